@@ -300,7 +300,7 @@ func (e *auditEngine) describeChanges(c Policies) (all []PolicyChange, more int)
 	size := 0
 	note := func(name string, after *policy.Policy, afterMessage policyMessage) {
 		change := PolicyChange{After: after, afterMessage: afterMessage}
-		if old := e.m.policies.Get([]byte(name)); old != nil && old.isListed() {
+		if old := e.m.lookUpPolicy([]byte(name)); old != nil && old.isListed() {
 			if after != nil && old.Policy.Equal(*after) {
 				return
 			}

@@ -193,7 +193,7 @@ func (e *auditEngine) addRecord(a *AuditRecord) uint64 {
 	a.Number, a.Index, a.At, a.classSeq = e.last, e.m.index, e.m.now, class.total+1
 	a.caller = e.m.bounds.currentCaller().Root() // A region counts as one caller, because it could invent names to displace records.
 	a.size = len(appendRecord(nil, a))
-	e.records.Put(numberKey(a.Number), a)
+	cow.Put(e.records, numberKey(a.Number), a)
 	class.push(a)
 	maxRecords, maxBytes := e.m.settings.MaxAudits, e.m.settings.MaxAuditBytes
 	if a.Denied {
@@ -232,13 +232,13 @@ func (e *auditEngine) dropOfLargestCaller(c *retainedAudits, measure func(auditQ
 		}
 	}
 	key := numberKey(largest.numbers[0])
-	a := e.records.Get(key)
+	a := cow.Get(e.records, key)
 	c.count, c.bytes = c.count-1, c.bytes-a.size
 	c.byCaller[a.caller] = auditQueue{largest.numbers[1:], largest.bytes - a.size}
 	if len(largest.numbers) == 1 {
 		delete(c.byCaller, a.caller)
 	}
-	e.records.Delete(key)
+	cow.Delete(e.records, key)
 }
 
 // rebuildClasses rebuilds the index of each class and the number of the newest record from the records table.
@@ -250,7 +250,7 @@ func (e *auditEngine) rebuildClasses() {
 
 func (e *auditEngine) deriveClasses() (last uint64, classes [numAuditClasses]retainedAudits) {
 	all := make([]*AuditRecord, 0, e.records.Len())
-	for _, a := range e.records.All() {
+	for _, a := range cow.All(e.records) {
 		all = append(all, a)
 	}
 	slices.SortFunc(all, func(a, b *AuditRecord) int { return cmp.Compare(a.Number, b.Number) })
@@ -325,7 +325,7 @@ func (e *auditEngine) listRecords(after uint64, f func(*AuditRecord) bool) Audit
 		}
 	}
 	slices.SortFunc(left, slices.Compare)
-	for len(left) > 0 && f(e.records.Get(numberKey(left[0][0]))) {
+	for len(left) > 0 && f(cow.Get(e.records, numberKey(left[0][0]))) {
 		rest := left[0][1:]
 		if len(rest) == 0 {
 			left = left[1:]

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
@@ -236,7 +237,7 @@ func (e *boundEngine) describe() []bound.Status {
 	}
 	budgets := &all[boundBudgets]
 	budgets.Used = e.m.countKeyRecords()
-	for name, p := range e.m.policies.Sorted() {
+	for name, p := range cow.Sorted(e.m.policies) {
 		if held := e.keyRecordsOf(p); held > budgets.LargestHeld {
 			budgets.Largest, budgets.LargestHeld = policyOwner(name), held
 		}

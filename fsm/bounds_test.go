@@ -7,6 +7,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -158,7 +159,7 @@ func TestTombstonesReplaceOnlyThoseOfTheirCaller(t *testing.T) {
 	release("search", 1)
 	kept := func(who string, i int) bool {
 		id := idOf(who, i)
-		return j.m.concurrency.tombstones.Get(id[:]) != nil
+		return cow.Get(j.m.concurrency.tombstones, id[:]) != nil
 	}
 	if !kept("search", 0) || !kept("search", 1) || kept("shop", 11) || !kept("shop", 12) || !kept("shop", 19) {
 		t.Errorf("want both tombstones of search and the newest 8 of shop, got %v", j.m.concurrency.tombstoneOrder.byCaller)

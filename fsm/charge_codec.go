@@ -235,9 +235,9 @@ func (m *Machine) expectCharge(r *reader) bool {
 		if parts > 1 {
 			return
 		}
-		if p := m.policies.Get(q.policyName); p != nil {
+		if p := m.lookUpPolicy(q.policyName); p != nil {
 			counter := m.counterOf(p)
-			counter.prefetcher().Expect(counter.locate(p, q.key))
+			counter.expect(counter.locate(p, q.key))
 		}
 	})
 	return parts == 1

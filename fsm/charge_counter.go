@@ -16,9 +16,12 @@ import (
 type counter interface {
 	keyCounter
 
-	// locate returns the location of a key's record in the counter's table, which prefetcher returns.
+	// locate returns the location of a key's record in the counter's table.
 	locate(p *policyState, key []byte) cow.Location
-	prefetcher() prefetcher
+	// expect notes that the record at a location will be needed soon, and prefetch loads the expected records into
+	// the CPU cache; see cow.Prefetch.
+	expect(at cow.Location)
+	prefetch()
 
 	// test sets x.Decision to whether x.need units fit at now, with the Remaining from before the charge. It also sets
 	// x.needsRecord, x.hasLeases, and x.balance if the part is incurred. If x.isTest is true, test changes nothing, and may
@@ -245,12 +248,6 @@ func (m *Machine) countIncurred(p *policyState, k *resolvedKey, cost escrow.Cred
 	m.testPart(&parts[0], m.now)
 	m.applyMaxKeys(parts)
 	m.countPart(&parts[0])
-}
-
-// A prefetcher is a cow.Table of any value type, whose records can be prefetched.
-type prefetcher interface {
-	Expect(cow.Location)
-	Prefetch()
 }
 
 // allocDecisions returns a slice of n zero decisions.

@@ -47,10 +47,10 @@ func (c *charging) prefetchRecords(parts []requestedPart) {
 	counter := c.m.counterOf(p)
 	for i := range parts {
 		if parts[i].policy == p {
-			counter.prefetcher().Expect(counter.locate(p, parts[i].key))
+			counter.expect(counter.locate(p, parts[i].key))
 		}
 	}
-	counter.prefetcher().Prefetch()
+	counter.prefetch()
 }
 
 // recallForEach recalls the leased credits that the requested parts need, each on top of those before it. If a part must

@@ -20,7 +20,7 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 	}
 	if c.IsKeyPeek() {
 		part := &c.Parts[0]
-		if p := m.policies.Get([]byte(part.Policy)); p != nil && p.isListed() && !p.Serves(policy.Charge) {
+		if p := m.lookUpPolicy([]byte(part.Policy)); p != nil && p.isListed() && !p.Serves(policy.Charge) {
 			s, err := m.Keys().Describe(p.Name, part.Key, part.Requested, now)
 			if err != nil {
 				return nil, err
@@ -92,7 +92,7 @@ func (m *Machine) peekLimit(p *policyState, key []byte, requested policy.Request
 // ErrUnsupported or ErrForward. It returns a FieldError if cost is out of range.
 func (m *Machine) Forecast(name, key string, cost int64, requested policy.Requested, now clock.Millis) (strategy.Forecast, error) {
 	now = max(now, m.now)
-	p := m.policies.Get([]byte(name))
+	p := m.lookUpPolicy([]byte(name))
 	if err := checkServes(p, []byte(name), policy.Forecast); err != nil {
 		return strategy.Forecast{}, err
 	}
@@ -105,7 +105,7 @@ func (m *Machine) Forecast(name, key string, cost int64, requested policy.Reques
 	}
 	k := m.newKeyTest(p, []byte(key), requested, now).parts[0].resolvedKey
 	f := m.forecastLimit(p, &k, cost, now)
-	for _, w := range p.windowsOf(m.policies.Get) {
+	for _, w := range p.windowsOf(m.lookUpPolicy) {
 		if !p.isTrial(w) {
 			f = joinForecasts(f, m.forecastLimit(w, new(m.resolveForWindow(w, &k, now)), cost, now))
 		}

@@ -57,7 +57,7 @@ func TestReasonAfterRecovery(t *testing.T) {
 		if p.Rate.Name != strategy.GCRA {
 			return
 		}
-		from := j.m.policies.Get([]byte("p")).exhaustedAt
+		from := j.m.lookUpPolicy([]byte("p")).exhaustedAt
 		if from <= j.now+escrow.MaxPendingLease {
 			t.Errorf("keys refill from %d, before the lost cluster's leases have expired", from)
 		}

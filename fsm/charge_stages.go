@@ -133,9 +133,9 @@ func (c *charging) findPolicies() (inherited int, _ error) {
 // lookUpPolicy returns the named policy or nil. Unless the charge is a test, the caller may modify it.
 func (c *charging) lookUpPolicy(name []byte) *policyState {
 	if c.mode == ModeTest {
-		return c.m.policies.Get(name)
+		return c.m.lookUpPolicy(name)
 	}
-	return c.m.policies.Edit(name)
+	return c.m.editPolicy(name)
 }
 
 // checkPartLimit returns an error if limit, a Part.Limit, is set although the policy does not

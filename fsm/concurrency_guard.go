@@ -5,6 +5,7 @@ import (
 	"math"
 
 	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -100,7 +101,7 @@ func (e *concurrencyEngine) resetGuard(p *policyState) {
 // slot was held and whether its request failed (dropped), and offers the freed capacity to waiting
 // tickets and to edges.
 func (e *concurrencyEngine) releaseSlot(fence uint64, s *heldSlot, dropped bool) {
-	p := e.m.policies.Edit([]byte(e.m.names[s.guard]))
+	p := e.m.editPolicy([]byte(e.m.names[s.guard]))
 	g := p.guard
 	g.inflight--
 	if !g.retired {
@@ -111,7 +112,7 @@ func (e *concurrencyEngine) releaseSlot(fence uint64, s *heldSlot, dropped bool)
 	e.m.bounds.release(boundSlots, s.caller, 1)
 	key := s.key
 	e.countKeySlot(s, -1)
-	e.slots.Delete(e.slotKey(fence))
+	cow.Delete(e.slots, e.slotKey(fence))
 	e.slotExpiries.remove(fence)
 	if g.tickets+g.sharedLimits > 0 {
 		e.serveNext(g.id, key)
@@ -120,7 +121,7 @@ func (e *concurrencyEngine) releaseSlot(fence uint64, s *heldSlot, dropped bool)
 
 // guardOf returns the guard that a slot belongs to, for writing.
 func (e *concurrencyEngine) guardOf(s *heldSlot) *guard {
-	return e.m.policies.Edit([]byte(e.m.names[s.guard])).guard
+	return e.m.editPolicy([]byte(e.m.names[s.guard])).guard
 }
 
 func appendGuardState(b []byte, g *guard) []byte {

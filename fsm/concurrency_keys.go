@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -107,12 +108,12 @@ func (e *concurrencyEngine) keysInUse(p *policyState) iter.Seq[string] {
 	for key := range keysWithID(e.sharedLimits, p.guard.id) {
 		keys[key] = true
 	}
-	for _, t := range e.tickets.All() {
+	for _, t := range cow.All(e.tickets) {
 		if t.guard == p.guard.id {
 			keys[t.key] = true
 		}
 	}
-	for _, s := range e.slots.All() {
+	for _, s := range cow.All(e.slots) {
 		if s.guard == p.guard.id && s.perKey {
 			keys[s.key] = true
 		}
@@ -149,7 +150,7 @@ func (e *concurrencyEngine) holdersOf(p *policyState, k []byte, _ clock.Millis) 
 	}
 	if l := e.queues.forKey(p.guard.id, key); l != nil {
 		for id := range l.holders { // any order: the caller sorts the holders
-			t := e.tickets.Get(id[:])
+			t := cow.Get(e.tickets, id[:])
 			all = append(all, KeyHolder{Name: t.holder, Used: escrow.Credits(t.permits)})
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"fmt"
 
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -42,9 +43,9 @@ func (e *concurrencyEngine) revoke(c Revoke) error {
 	ticketKey, slotKey, err := e.findHolder(c.Policy, c.Token)
 	switch {
 	case ticketKey != nil:
-		e.tickets.Edit(ticketKey).revoked = true
+		cow.Edit(e.tickets, ticketKey).revoked = true
 	case slotKey != nil:
-		e.slots.Edit(slotKey).revoked = true
+		cow.Edit(e.slots, slotKey).revoked = true
 	}
 	return err
 }
@@ -52,14 +53,14 @@ func (e *concurrencyEngine) revoke(c Revoke) error {
 // findHolder returns the table key of either the ticket or the slot that has a fencing token under the named policy, or
 // the error of a Revoke. It may run concurrently with itself.
 func (e *concurrencyEngine) findHolder(name string, token uint64) (ticketKey, slotKey []byte, _ error) {
-	if id, ok := e.queues.byToken[token]; ok && e.m.names[e.tickets.Get(id[:]).guard] == name {
+	if id, ok := e.queues.byToken[token]; ok && e.m.names[cow.Get(e.tickets, id[:]).guard] == name {
 		return id[:], nil, nil
 	}
 	key := binary.BigEndian.AppendUint64(nil, token)
-	if s := e.slots.Get(key); s != nil && e.m.names[s.guard] == name {
+	if s := cow.Get(e.slots, key); s != nil && e.m.names[s.guard] == name {
 		return nil, key, nil
 	}
-	switch p := e.m.policies.Get([]byte(name)); {
+	switch p := e.m.lookUpPolicy([]byte(name)); {
 	case p == nil || !p.isListed():
 		return nil, nil, unknownPolicy([]byte(name))
 	case p.inherited:
@@ -77,7 +78,7 @@ func (m *Machine) HolderOf(name string, token uint64) (TicketState, error) {
 	case err != nil:
 		return TicketState{}, err
 	case ticketKey != nil:
-		return e.tickets.Get(ticketKey).describe(), nil
+		return cow.Get(e.tickets, ticketKey).describe(), nil
 	}
-	return e.slots.Get(slotKey).describe(token), nil
+	return cow.Get(e.slots, slotKey).describe(token), nil
 }

@@ -76,7 +76,7 @@ func (e *concurrencyEngine) editSharedLimit(p *policyState, key string) *sharedL
 	if p.guard.sharedLimits == 0 {
 		return nil
 	}
-	c := e.sharedLimits.Edit(e.sharedLimitKey(p.guard.id, key))
+	c := cow.Edit(e.sharedLimits, e.sharedLimitKey(p.guard.id, key))
 	if c == nil {
 		return nil
 	}
@@ -170,7 +170,7 @@ func (e *concurrencyEngine) applyMemberChange(p *policyState, c *sharedLimit) {
 	id, key := c.guard, c.key
 	switch {
 	case len(c.Members()) == 0:
-		e.sharedLimits.Delete(e.sharedLimitKey(id, key))
+		cow.Delete(e.sharedLimits, e.sharedLimitKey(id, key))
 		e.shareExpiries.remove(sharedLimitID{id, key})
 		p.guard.sharedLimits--
 		if p.guard.retired && p.guard.unused() {
@@ -193,12 +193,12 @@ func (e *concurrencyEngine) applyMemberChange(p *policyState, c *sharedLimit) {
 // expireRegionShares marks the shares that this region has from its parent as expired. Their sizes
 // still apply, but the share of an edge cannot be renewed until the parent replies again.
 func (e *concurrencyEngine) expireRegionShares() {
-	e.sharedLimits.EditAllLater(func(c *sharedLimit) { c.fromParent.ttl = 0 })
+	cow.EditAllLater(e.sharedLimits, func(c *sharedLimit) { c.fromParent.ttl = 0 })
 }
 
 // dropRegionShares forgets the shares that this region has from its parent.
 func (e *concurrencyEngine) dropRegionShares() {
-	e.sharedLimits.EditAllLater(func(c *sharedLimit) { c.fromParent = regionShare{} })
+	cow.EditAllLater(e.sharedLimits, func(c *sharedLimit) { c.fromParent = regionShare{} })
 }
 
 func (e *concurrencyEngine) checkSharedLimit(_ string, c *sharedLimit) error {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // A sharedLimitID identifies a sharedLimit by the id of its guard and its key.
@@ -30,7 +31,7 @@ func (e *concurrencyEngine) scheduleShareExpiry(c *sharedLimit, at clock.Millis)
 func (e *concurrencyEngine) expireShares(maxRecords int) {
 	for maxRecords > 0 && e.shareExpiries.isDue(e.m.now) {
 		id := e.shareExpiries.first()
-		c := e.sharedLimits.Edit(e.sharedLimitKey(id.guard, id.key))
+		c := cow.Edit(e.sharedLimits, e.sharedLimitKey(id.guard, id.key))
 		maxRecords -= len(c.Members())
 		e.expireSharesOf(c)
 	}
@@ -43,7 +44,7 @@ func (e *concurrencyEngine) expireSharesOf(c *sharedLimit) {
 		e.scheduleShareExpiry(c, end)
 		return
 	}
-	p := e.m.policies.Edit([]byte(e.m.names[c.guard]))
+	p := e.m.editPolicy([]byte(e.m.names[c.guard]))
 	c = e.editSharedLimit(p, c.key)
 	before := len(c.Members())
 	e.updateSharedLimit(c, c.Expire)
@@ -56,7 +57,7 @@ func (e *concurrencyEngine) expireSharesOf(c *sharedLimit) {
 
 // shareDeadlines yields the ID and the expiryCheckAt of each shared limit.
 func (e *concurrencyEngine) shareDeadlines(yield func(sharedLimitID, clock.Millis) bool) {
-	for _, c := range e.sharedLimits.All() {
+	for _, c := range cow.All(e.sharedLimits) {
 		if !yield(sharedLimitID{c.guard, c.key}, c.expiryCheckAt) {
 			return
 		}

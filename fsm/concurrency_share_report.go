@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -90,7 +91,7 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 		return ShareResponse{Err: err}
 	}
 	if e.shareExpiries.isDue(e.m.now) {
-		if c := e.sharedLimits.Edit(e.sharedLimitKey(p.guard.id, u.Key)); c != nil && c.expiryCheckAt <= e.m.now {
+		if c := cow.Edit(e.sharedLimits, e.sharedLimitKey(p.guard.id, u.Key)); c != nil && c.expiryCheckAt <= e.m.now {
 			e.expireSharesOf(c)
 		}
 	}
@@ -192,7 +193,7 @@ func (e *concurrencyEngine) prepareForNewHolder(p *policyState, key string, c *s
 	if err := e.m.bounds.checkBudgets(p, 0, 0); err != nil && !hasRecord {
 		return nil, err
 	}
-	e.sharedLimits.Put(e.sharedLimitKey(p.guard.id, key), &sharedLimit{guard: p.guard.id, key: key})
+	cow.Put(e.sharedLimits, e.sharedLimitKey(p.guard.id, key), &sharedLimit{guard: p.guard.id, key: key})
 	p.guard.sharedLimits++
 	return e.editSharedLimit(p, key), nil
 }

@@ -102,7 +102,7 @@ func applyOne(t *rapid.T, m *Machine, stamp clock.Millis, c Command) Result {
 
 // totalInUse returns the slots, permits and highest shares that count against the limit of a key of policy p.
 func totalInUse(m *Machine, key string) (n, limit int64) {
-	p := m.policies.Get([]byte("p"))
+	p := m.lookUpPolicy([]byte("p"))
 	if p == nil || p.guard == nil {
 		return 0, 0
 	}

@@ -74,7 +74,7 @@ func (e *concurrencyEngine) recountKeySlots() {
 	if e.slots.Len() == 0 {
 		return
 	}
-	for _, s := range e.slots.All() {
+	for _, s := range cow.All(e.slots) {
 		e.countKeySlot(s, 1)
 	}
 }
@@ -157,7 +157,7 @@ func (e *concurrencyEngine) findSlot(id []byte) (fence uint64, s *heldSlot) {
 	if !ok {
 		return 0, nil
 	}
-	s = e.slots.Edit(e.slotKey(fence))
+	s = cow.Edit(e.slots, e.slotKey(fence))
 	if s == nil || s.nonce != nonce {
 		return 0, nil
 	}
@@ -183,7 +183,7 @@ func unhex(c byte) byte {
 func (e *concurrencyEngine) addSlot(s *heldSlot) uint64 {
 	fence := e.m.index<<positionBits | uint64(e.m.position)
 	s.caller = e.m.bounds.take(boundSlots, 1)
-	e.slots.Put(e.slotKey(fence), s)
+	cow.Put(e.slots, e.slotKey(fence), s)
 	e.countKeySlot(s, 1)
 	e.slotExpiries.set(fence, s.expiresAt)
 	return fence

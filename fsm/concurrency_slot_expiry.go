@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
@@ -12,7 +13,7 @@ import (
 func (e *concurrencyEngine) expireSlots(maxRecords int) {
 	for ; maxRecords > 0 && e.slotExpiries.isDue(e.m.now); maxRecords-- {
 		fence := e.slotExpiries.first()
-		s := e.slots.Edit(e.slotKey(fence))
+		s := cow.Edit(e.slots, e.slotKey(fence))
 		if mutant.Active(mutant.SlotRevived) {
 			e.guardOf(s).inflight--
 			e.slotExpiries.remove(fence)
@@ -24,7 +25,7 @@ func (e *concurrencyEngine) expireSlots(maxRecords int) {
 
 // slotDeadlines yields the fencing token and the expiry time of each slot.
 func (e *concurrencyEngine) slotDeadlines(yield func(uint64, clock.Millis) bool) {
-	for key, s := range e.slots.All() {
+	for key, s := range cow.All(e.slots) {
 		if !yield(binary.BigEndian.Uint64([]byte(key)), s.expiresAt) {
 			return
 		}
@@ -34,6 +35,6 @@ func (e *concurrencyEngine) slotDeadlines(yield func(uint64, clock.Millis) bool)
 // forgetSlots makes all slots expire with the next entry. It injects the deliberate bug
 // mutant.SlotForgotten into a machine that was just restored, for mutation tests.
 func (e *concurrencyEngine) forgetSlots() {
-	e.slots.EditAll(func(s *heldSlot) { s.expiresAt = 0 })
+	cow.EditAll(e.slots, func(s *heldSlot) { s.expiresAt = 0 })
 	e.slotExpiries.rebuild(e.slotDeadlines)
 }

@@ -122,11 +122,11 @@ const maxToken = 1 << 60
 // removeTicket deletes a ticket, and a retired guard that has no other records. Unless the guard is
 // retired, the caller must then call serveNext, so that waiting tickets get the freed permits.
 func (e *concurrencyEngine) removeTicket(id TicketID, t *ticket) {
-	p := e.m.policies.Edit([]byte(e.m.names[t.guard]))
+	p := e.m.editPolicy([]byte(e.m.names[t.guard]))
 	e.queues.remove(id, t)
 	e.ticketExpiries.remove(id)
 	e.m.bounds.release(boundTickets, t.caller, 1)
-	e.tickets.Delete(id[:])
+	cow.Delete(e.tickets, id[:])
 	p.guard.tickets--
 	if p.guard.retired && p.guard.unused() {
 		e.dropGuard(p)
@@ -164,7 +164,7 @@ func (p *policyState) checkConcurrencyKey(key string) error {
 // other ticket waits. No ticket is created if the command is refused with an error, if the key
 // is blocked, if the ticket has a tombstone, or if the client would have to wait and Wait is false.
 func (e *concurrencyEngine) acquire(c Acquire) Result {
-	t := e.tickets.Edit(c.Ticket[:])
+	t := cow.Edit(e.tickets, c.Ticket[:])
 	if t != nil && t.expiresAt <= e.m.now {
 		e.endTicket(c.Ticket)
 		t = nil
@@ -193,7 +193,7 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 		e.endTicket(c.Ticket)
 		p.Counters.refused++
 		return Result{ResultDetails: ResultDetails{Permit: &Permit{Blocked: true}}}
-	case t == nil && e.tombstones.Get(c.Ticket[:]) != nil:
+	case t == nil && cow.Get(e.tombstones, c.Ticket[:]) != nil:
 		return Result{ResultDetails: ResultDetails{Permit: &Permit{}}}
 	case t == nil && !c.Wait && !e.permitsAvailable(p, c.Key, c.N):
 		e.recordRefusal(p, c.Key, c.N)
@@ -202,7 +202,7 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 		if err := e.m.bounds.check(boundTickets, 1); err != nil {
 			return Result{Err: err}
 		}
-		t = e.tickets.Put(c.Ticket[:], &ticket{
+		t = cow.Put(e.tickets, c.Ticket[:], &ticket{
 			guard: p.guard.id, key: c.Key, permits: c.N, order: e.m.index<<positionBits | uint64(e.m.position), holder: c.Holder,
 			caller: e.m.bounds.take(boundTickets, 1),
 		})
@@ -230,7 +230,7 @@ func (e *concurrencyEngine) releaseTicket(c ReleaseTicket) Result {
 
 // endTicket removes a ticket, if it exists, and then serves the waiting tickets of the same key.
 func (e *concurrencyEngine) endTicket(id TicketID) {
-	if t := e.tickets.Get(id[:]); t != nil {
+	if t := cow.Get(e.tickets, id[:]); t != nil {
 		guard, key := t.guard, t.key
 		e.removeTicket(id, t)
 		e.serveNext(guard, key)

@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -121,7 +122,7 @@ type Permit struct {
 // describePermit returns the result of the Acquire c from the current state of its ticket. The
 // ticket need not exist.
 func (e *concurrencyEngine) describePermit(c *Acquire, guard uint32) *Permit {
-	a, t := &Permit{}, e.tickets.Get(c.Ticket[:])
+	a, t := &Permit{}, cow.Get(e.tickets, c.Ticket[:])
 	if t != nil {
 		a.Token, a.TTL = t.token, t.expiresAt-e.m.now-clock.Resolution
 	}
@@ -130,7 +131,7 @@ func (e *concurrencyEngine) describePermit(c *Acquire, guard uint32) *Permit {
 		if t != nil {
 			a.Ahead = int64(l.waiters.ahead(t.waiter(c.Ticket)))
 		}
-		if by := e.tickets.Get(l.lastServed[:]); by != nil {
+		if by := cow.Get(e.tickets, l.lastServed[:]); by != nil {
 			a.Holder = by.holder
 		}
 	}

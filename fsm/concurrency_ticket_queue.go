@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // ticketQueues indexes the tickets by the order in which they are served. It is
@@ -172,7 +173,7 @@ func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
 			break
 		}
 		next := l.waiters.first()
-		isOverdue := e.tickets.Get(next.id[:]).expiresAt <= e.m.now
+		isOverdue := cow.Get(e.tickets, next.id[:]).expiresAt <= e.m.now
 		if !isOverdue && next.permits > e.freePermits(p, key) {
 			return
 		}
@@ -181,7 +182,7 @@ func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
 			return
 		}
 		e.waitersLeft--
-		t := e.tickets.Edit(next.id[:])
+		t := cow.Edit(e.tickets, next.id[:])
 		if isOverdue {
 			e.removeTicket(next.id, t)
 			continue
@@ -227,7 +228,7 @@ func (e *concurrencyEngine) expireTickets(maxRecords int) {
 
 // ticketDeadlines yields the ID and the expiry time of each ticket.
 func (e *concurrencyEngine) ticketDeadlines(yield func(TicketID, clock.Millis) bool) {
-	for id, t := range e.tickets.All() {
+	for id, t := range cow.All(e.tickets) {
 		if !yield(TicketID([]byte(id)), t.expiresAt) {
 			return
 		}
@@ -238,17 +239,17 @@ func (e *concurrencyEngine) ticketDeadlines(yield func(TicketID, clock.Millis) b
 func (e *concurrencyEngine) rebuildQueues() {
 	e.queues = newTicketQueues()
 	var waiters []waiter
-	for key, t := range e.tickets.Sorted() {
+	for key, t := range cow.Sorted(e.tickets) {
 		waiters = append(waiters, t.waiter(TicketID([]byte(key))))
 	}
 	slices.SortFunc(waiters, waiter.compare)
 	for _, next := range waiters {
-		id, t, before := next.id, e.tickets.Get(next.id[:]), TicketID{}
+		id, t, before := next.id, cow.Get(e.tickets, next.id[:]), TicketID{}
 		if l := e.queues.forKey(t.guard, t.key); l != nil {
 			before = l.lastServed
 		}
 		e.queues.add(id, t)
-		if by := e.tickets.Get(before[:]); by != nil && by.token > t.token {
+		if by := cow.Get(e.tickets, before[:]); by != nil && by.token > t.token {
 			e.queues.forKey(t.guard, t.key).lastServed = before
 		}
 	}

@@ -79,7 +79,7 @@ func (q *tombstoneQueues) push(id TicketID, t *tombstone) {
 // caller has reached its part of the bound, the tombstone replaces that caller's oldest one. A caller
 // that has neither room nor a tombstone gets none.
 func (e *concurrencyEngine) addTombstone(id TicketID) {
-	if e.tombstones.Get(id[:]) != nil {
+	if cow.Get(e.tombstones, id[:]) != nil {
 		return
 	}
 	if caller := e.m.bounds.currentCaller(); !e.m.bounds.hasRoom(boundTombstones, 1) {
@@ -88,7 +88,7 @@ func (e *concurrencyEngine) addTombstone(id TicketID) {
 		}
 		e.dropOldestTombstone(caller)
 	}
-	e.tombstoneOrder.push(id, e.tombstones.Put(id[:], &tombstone{
+	e.tombstoneOrder.push(id, cow.Put(e.tombstones, id[:], &tombstone{
 		expiresAt: e.m.now + tombstoneTTL, order: e.m.index<<positionBits | uint64(e.m.position),
 		caller: e.m.bounds.take(boundTombstones, 1),
 	}))
@@ -98,7 +98,7 @@ func (e *concurrencyEngine) addTombstone(id TicketID) {
 func (e *concurrencyEngine) dropOldestTombstone(caller bound.Owner) {
 	q := &e.tombstoneOrder
 	ids := q.byCaller[caller]
-	e.tombstones.Delete(ids[0][:])
+	cow.Delete(e.tombstones, ids[0][:])
 	e.m.bounds.release(boundTombstones, caller, 1)
 	if len(ids) == 1 {
 		delete(q.byCaller, caller)
@@ -106,7 +106,7 @@ func (e *concurrencyEngine) dropOldestTombstone(caller bound.Owner) {
 		return
 	}
 	q.byCaller[caller] = ids[1:]
-	q.expiries.set(caller, e.tombstones.Get(ids[1][:]).expiresAt)
+	q.expiries.set(caller, cow.Get(e.tombstones, ids[1][:]).expiresAt)
 }
 
 // expireTombstones removes up to maxRecords tombstones that have expired.
@@ -122,15 +122,15 @@ func (e *concurrencyEngine) rebuildTombstoneOrder() { e.tombstoneOrder = e.tombs
 func (e *concurrencyEngine) tombstonesByAge() tombstoneQueues {
 	q := newTombstoneQueues()
 	var ids []TicketID
-	for id := range e.tombstones.Sorted() {
+	for id := range cow.Sorted(e.tombstones) {
 		ids = append(ids, TicketID([]byte(id)))
 	}
 	slices.SortFunc(ids, func(a, b TicketID) int {
-		x, y := e.tombstones.Get(a[:]), e.tombstones.Get(b[:])
+		x, y := cow.Get(e.tombstones, a[:]), cow.Get(e.tombstones, b[:])
 		return cmp.Or(cmp.Compare(x.expiresAt, y.expiresAt), cmp.Compare(x.order, y.order))
 	})
 	for _, id := range ids {
-		q.push(id, e.tombstones.Get(id[:]))
+		q.push(id, cow.Get(e.tombstones, id[:]))
 	}
 	return q
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -69,7 +70,7 @@ func (s *heldSlot) describe(fence uint64) TicketState {
 // limit per key. OccupancyOf scans the tickets and slots of all policies. It fails with ErrUnknownPolicy or a
 // FieldError.
 func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
-	p := v.policies.Get([]byte(name))
+	p := v.lookUpPolicy([]byte(name))
 	switch {
 	case p == nil || p.deleted:
 		return Occupancy{}, unknownPolicy([]byte(name))
@@ -88,12 +89,12 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 			return cmp.Or(cmp.Compare(b.Hold(), a.Hold()), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Holder, b.Holder))
 		})
 	}
-	for _, t := range v.concurrency.tickets.Sorted() {
+	for _, t := range cow.Sorted(v.concurrency.tickets) {
 		if t.guard == p.guard.id && t.key == key {
 			o.Tickets = append(o.Tickets, t.describe())
 		}
 	}
-	for fence, s := range v.concurrency.slots.All() {
+	for fence, s := range cow.All(v.concurrency.slots) {
 		if s.guard == p.guard.id && (!p.Guard.PerKey || !s.perKey || s.key == key) { // See heldSlots.
 			o.SlotHolders = append(o.SlotHolders, s.describe(binary.BigEndian.Uint64([]byte(fence))))
 		}
@@ -111,13 +112,13 @@ func (e *concurrencyEngine) findSharedLimit(g *guard, key string) *sharedLimit {
 	if g.sharedLimits == 0 {
 		return nil
 	}
-	return e.sharedLimits.Get(append(binary.BigEndian.AppendUint32(nil, g.id), key...))
+	return cow.Get(e.sharedLimits, append(binary.BigEndian.AppendUint32(nil, g.id), key...))
 }
 
 // allSharedLimits yields every sharedLimit with its table key. The caller must not modify the
 // records.
 func (e *concurrencyEngine) allSharedLimits() iter.Seq2[string, *sharedLimit] {
-	return e.sharedLimits.Sorted()
+	return cow.Sorted(e.sharedLimits)
 }
 
 func (e *concurrencyEngine) guardStatus(p *policyState) GuardStatus {
@@ -170,7 +171,7 @@ func (m *Machine) SlotPolicy(leaseID string) (name string, held bool) {
 	if !ok {
 		return "", false
 	}
-	s := m.concurrency.slots.Get(binary.BigEndian.AppendUint64(nil, fence))
+	s := cow.Get(m.concurrency.slots, binary.BigEndian.AppendUint64(nil, fence))
 	if s == nil || s.nonce != nonce {
 		return "", false
 	}
@@ -181,7 +182,7 @@ func (m *Machine) SlotPolicy(leaseID string) (name string, held bool) {
 // has its permits or can get them, or its policy is gone, or its key is blocked or has a limit that is too low.
 func (m *Machine) TicketStatus(id TicketID) (exists, decided bool) {
 	e := &m.concurrency
-	t := e.tickets.Get(id[:])
+	t := cow.Get(e.tickets, id[:])
 	if t == nil {
 		return false, false
 	}

@@ -190,7 +190,7 @@ func (e *delegationEngine) find(p *policyState, key []byte) *delegation {
 		return nil
 	}
 	var buf [128]byte
-	return e.table.Get(delegationKey(buf[:0], p.delegatedName(), key))
+	return cow.Get(e.table, delegationKey(buf[:0], p.delegatedName(), key))
 }
 
 // edit is like find, for writing. The result is valid until a record is added or removed.
@@ -199,7 +199,7 @@ func (e *delegationEngine) edit(p *policyState, key []byte) *delegation {
 		return nil
 	}
 	var buf [128]byte
-	return e.table.Edit(delegationKey(buf[:0], p.delegatedName(), key))
+	return cow.Edit(e.table, delegationKey(buf[:0], p.delegatedName(), key))
 }
 
 // isDelegated reports whether a key is at a home. It may run concurrently with itself.
@@ -213,7 +213,7 @@ func (e *delegationEngine) keysOf(p *policyState) iter.Seq[string] {
 		if !p.hasHalves() {
 			return
 		}
-		for tableKey, d := range e.table.All() { // any order: the caller sorts
+		for tableKey, d := range cow.All(e.table) { // any order: the caller sorts
 			if name, key := splitDelegationKey(tableKey); d.isActive() && name == p.delegatedName() && !yield(key) {
 				return
 			}
@@ -223,13 +223,13 @@ func (e *delegationEngine) keysOf(p *policyState) iter.Seq[string] {
 
 // replace stores d as the record with the given table key, or removes the record if d is nil.
 func (e *delegationEngine) replace(tableKey string, d *delegation) {
-	if old := e.table.Get([]byte(tableKey)); old != nil {
+	if old := cow.Get(e.table, []byte(tableKey)); old != nil {
 		e.m.bounds.release(boundDelegations, bound.Owner(old.policy), 1)
 		e.removeFromIndex(tableKey, old)
-		e.table.Delete([]byte(tableKey))
+		cow.Delete(e.table, []byte(tableKey))
 	}
 	if d != nil {
-		e.table.Put([]byte(tableKey), d)
+		cow.Put(e.table, []byte(tableKey), d)
 		e.m.bounds.add(charge{boundDelegations, bound.Owner(d.policy), 1})
 		e.addToIndex(tableKey, d)
 	}
@@ -266,7 +266,7 @@ func (e *delegationEngine) removeFromIndex(tableKey string, d *delegation) {
 func (e *delegationEngine) reindex() {
 	clear(e.counts)
 	clear(e.recalled)
-	for key, d := range e.table.All() { // any order: the results are maps
+	for key, d := range cow.All(e.table) { // any order: the results are maps
 		e.addToIndex(key, d)
 	}
 }
@@ -313,7 +313,7 @@ func (e *delegationEngine) homeOf(p *policyState, key []byte) KeyHome {
 
 // HomeOf returns the home to which this cluster has delegated a key of the named policy, if any.
 func (ops Keys) HomeOf(policyName, key string) KeyHome {
-	if p := ops.m.policies.Get([]byte(policyName)); p != nil {
+	if p := ops.m.lookUpPolicy([]byte(policyName)); p != nil {
 		return ops.m.delegations.homeOf(p, []byte(key))
 	}
 	return KeyHome{}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
@@ -89,7 +90,7 @@ func (ops delegator) answerAsk(x *homeExchange, ask Ask) {
 	var keys []DelegatedKey
 	room, delay := x.room, clock.Millis(0)
 	for _, a := range ask {
-		p := ops.m.policies.Get([]byte(a.Policy))
+		p := ops.m.lookUpPolicy([]byte(a.Policy))
 		if !p.mayDelegate() {
 			return
 		}
@@ -206,7 +207,7 @@ func (ops delegator) exportKey(p *policyState, a *AskedKey) (_ DelegatedKey, del
 // suitsHome reports whether the limits of a key of the policy p are large enough for a delegation, and its state is small enough.
 func (ops delegator) suitsHome(p *policyState, s *keyState) bool {
 	var enforced []escrow.Credits
-	for _, q := range p.limitsOf(ops.m.policies.Get) {
+	for _, q := range p.limitsOf(ops.m.lookUpPolicy) {
 		l := s.limitUnder(q)
 		if l == nil || l.exact.rate.Entries() > maxHistory/len(s.limits)/2 {
 			return false
@@ -255,7 +256,7 @@ func (ops delegator) recordDelegation(x *homeExchange, k *DelegatedKey) {
 func (ops delegator) listRecalls(x *homeExchange) {
 	e := &ops.m.delegations
 	for tableKey := range e.recalled[x.region.Name] { // any order: later replies have the others
-		d := e.table.Get([]byte(tableKey))
+		d := cow.Get(e.table, []byte(tableKey))
 		name, key := splitDelegationKey(tableKey)
 		r := DelegationRecall{DelegationID{name, key, d.index}, d.renews(ops.m.now) && x.region.mayBeHome()}
 		if len(x.reply.Recalls) == MaxHomeItems || !x.room.take(appendDelegationRecall(nil, &r)) {

@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -15,7 +16,7 @@ const waitersGrace clock.Millis = 500
 // delegationOf returns the root's record of k for writing, or nil if k is not the present delegation of its key to the region.
 func (ops delegator) delegationOf(x *homeExchange, k *DelegatedKey) (tableKey string, d *delegation) {
 	tableKey = string(delegationKey(nil, k.Policy, k.Key))
-	d = ops.m.delegations.table.Edit([]byte(tableKey))
+	d = cow.Edit(ops.m.delegations.table, []byte(tableKey))
 	if d == nil || d.home != x.region.Name || d.index != k.Index && !mutant.Active(mutant.EarlierReturn) {
 		return tableKey, nil
 	}
@@ -69,7 +70,7 @@ func (ops delegator) acceptReport(x *homeExchange, k *DelegatedKey) bool {
 // isHalfLow reports whether the home of a reported key may admit less than a third of what is free under a long window, and would
 // gain from new halves. Such a half is not refilled during an outage, so the root renews it before it is spent.
 func (ops delegator) isHalfLow(d *delegation, k *DelegatedKey) bool {
-	now, owner := ops.m.now, ops.m.policies.Get([]byte(d.policy))
+	now, owner := ops.m.now, ops.m.lookUpPolicy([]byte(d.policy))
 	if !owner.mayDelegate() || !ops.suitsHome(owner, &k.keyState) {
 		return false
 	}
@@ -89,8 +90,8 @@ func (ops delegator) isHalfLow(d *delegation, k *DelegatedKey) bool {
 
 // limitsThatCount returns, for writing, those limits of a delegation's policy under which its usage still counts.
 func (ops delegator) limitsThatCount(d *delegation) (limits []*policyState) {
-	if p := ops.m.policies.Edit([]byte(d.policy)); p != nil && p.isListed() {
-		for _, q := range p.limitsOf(ops.m.policies.Edit) {
+	if p := ops.m.editPolicy([]byte(d.policy)); p != nil && p.isListed() {
+		for _, q := range p.limitsOf(ops.m.editPolicy) {
 			if q.hasHalves() && d.version >= q.countsFrom {
 				limits = append(limits, q)
 			}

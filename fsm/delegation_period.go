@@ -58,7 +58,7 @@ func (ops delegator) mergePrevious(p *policyState, key []byte, home *homeLimit, 
 // owesPeriodReport reports whether a calendar window of a usable key has ended since the home's latest report.
 func (m *Machine) owesPeriodReport(h *heldKey) bool {
 	return slices.ContainsFunc(h.limits, func(l homeLimit) bool {
-		p := m.policies.Get([]byte(l.policy))
+		p := m.lookUpPolicy([]byte(l.policy))
 		if p == nil || !p.keepsPeriods() {
 			return false
 		}

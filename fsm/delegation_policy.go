@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -56,7 +57,7 @@ func (p *policyState) hasHalves() bool {
 	return !p.deleted && (p.hasLedgers || p.rate != nil && (p.Strategy != policy.LeakyBucket || mutant.Active(mutant.LeakyDelegated)))
 }
 
-// limitsOf returns the policy followed by its further windows. lookUp is the Get or the Edit method of the table of policies.
+// limitsOf returns the policy followed by its further windows. lookUp is state.lookUpPolicy or state.editPolicy.
 func (p *policyState) limitsOf(lookUp func(name []byte) *policyState) []*policyState {
 	return append([]*policyState{p}, p.windowsOf(lookUp)...)
 }
@@ -82,7 +83,7 @@ func (m *Machine) isCurrentDelegation(p *policyState, version versionStamp, limi
 	if !p.mayDelegate() || isOutdated(p) {
 		return false
 	}
-	windows := p.windowsOf(m.policies.Get)
+	windows := p.windowsOf(m.lookUpPolicy)
 	return limits == 1+len(windows) && !slices.ContainsFunc(windows, isOutdated)
 }
 
@@ -98,7 +99,7 @@ func (e *delegationEngine) countForgottenKeys(changes []plannedChange) {
 	if len(byPolicy) == 0 {
 		return
 	}
-	for _, d := range e.table.All() { // any order: the results are counts
+	for _, d := range cow.All(e.table) { // any order: the results are counts
 		for _, c := range byPolicy[d.policy] {
 			if d.isActive() && d.version >= c.before.countsFrom {
 				c.delegatedKeys++

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
@@ -25,7 +26,7 @@ func (s *state) awaitsHomes() bool {
 func (m *Machine) beginAwaitingHomes(at clock.Millis) {
 	m.review, m.holdsExtendedAt = review{}, 0
 	hasHomes := m.regions.markLostKeys(m.DelegatedKeys)
-	m.policies.EditAll(func(p *policyState) {
+	cow.EditAll(m.policies, func(p *policyState) {
 		hadHomes := p.homesAwaitedAt != 0 || m.bounds.delegationsOf(cmp.Or(p.WindowOf, p.Name)) > 0
 		p.policyDelegation = policyDelegation{}
 		if hasHomes && hadHomes { // The policy may no longer be one that delegates.
@@ -49,8 +50,8 @@ func (m *Machine) extendHoldsForHomes() {
 	}
 	m.holdsExtendedAt = m.now
 	var onHold []string
-	for name, p := range m.policies.Sorted() {
-		owner := m.policies.Get([]byte(p.delegatedName()))
+	for name, p := range cow.Sorted(m.policies) {
+		owner := m.lookUpPolicy([]byte(p.delegatedName()))
 		if p.hasHalves() && !p.reopened && !m.recovery.Reopened && (p.homesAwaitedAt != 0 || owner != nil && owner.Delegates()) {
 			onHold = append(onHold, name)
 		}
@@ -58,7 +59,7 @@ func (m *Machine) extendHoldsForHomes() {
 	// The state of a key with incurred costs includes the usage that the hold has assumed so far, and must follow the hold.
 	incurred := m.rates.takeStatesOf(onHold)
 	for _, name := range onHold {
-		p := m.policies.Edit([]byte(name))
+		p := m.editPolicy([]byte(name))
 		p.homesAwaitedAt = m.now
 		p.notBefore = max(p.notBefore, m.holdEnd(p, 0))
 		m.setUsageAfterRecovery(p)
@@ -69,12 +70,12 @@ func (m *Machine) extendHoldsForHomes() {
 // mergeLostKey takes back a key that the lost root has delegated. The key gets the higher of the home's usage and the recovered
 // one, from which it continues if its policy is reopened.
 func (ops delegator) mergeLostKey(k *DelegatedKey) {
-	m, owner := ops.m, ops.m.policies.Edit([]byte(k.Policy))
+	m, owner := ops.m, ops.m.editPolicy([]byte(k.Policy))
 	if owner == nil || !owner.isListed() {
 		return
 	}
 	at := max(m.now, k.chargedAt) // The recovery may have set the clock back.
-	for _, p := range owner.limitsOf(m.policies.Edit) {
+	for _, p := range owner.limitsOf(m.editPolicy) {
 		home := k.limitUnder(p)
 		if home == nil || !p.hasHalves() {
 			continue

@@ -53,9 +53,9 @@ func findDue[V any](m *Machine, t *cow.Table[V], isDue func(*V) bool) (tableKeys
 	shards := 0
 	for records := 0; shards < budgetShards && records < m.workPerEntry(); {
 		end := min(budgetShards, v.shard+budgetShards-shards)
-		next := t.NextShard(v.shard, end)
+		next := cow.NextShard(t, v.shard, end)
 		if next < end {
-			for key, record := range t.SortedShard(next) {
+			for key, record := range cow.SortedShard(t, next) {
 				records++
 				if isDue(record) {
 					tableKeys = append(tableKeys, key)
@@ -80,8 +80,8 @@ func (m *Machine) after(span clock.Millis) clock.Millis { return min(m.now+span,
 func (ops delegator) review() {
 	m, e := ops.m, &ops.m.delegations
 	for _, tableKey := range findDue(m, e.table, ops.isDue) {
-		d := e.table.Edit([]byte(tableKey))
-		p := m.policies.Get([]byte(d.policy))
+		d := cow.Edit(e.table, []byte(tableKey))
+		p := m.lookUpPolicy([]byte(d.policy))
 		switch {
 		case !d.isActive(), mutant.Active(mutant.DelegationDropped) && !m.isCurrentDelegation(p, d.version, len(d.halves)):
 			e.replace(tableKey, nil)
@@ -95,7 +95,7 @@ func (ops delegator) review() {
 
 // isDue reports whether delegator.review has anything to do for a record.
 func (ops delegator) isDue(d *delegation) bool {
-	m, p := ops.m, ops.m.policies.Get([]byte(d.policy))
+	m, p := ops.m, ops.m.lookUpPolicy([]byte(d.policy))
 	if !d.isActive() {
 		return m.now >= d.lastUseAt+sharedKeyMemory || !p.mayDelegate() || m.regions.hasParent()
 	}

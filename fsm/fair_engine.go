@@ -118,11 +118,14 @@ func (e *fairEngine) dropUnusedAllocators() {
 
 // locate implements counter.
 func (e *fairEngine) locate(p *policyState, key []byte) cow.Location {
-	return e.accounts.Locate(e.m.tableKey(p.statesID, key))
+	return cow.Locate(e.accounts, e.m.tableKey(p.statesID, key))
 }
 
-// prefetcher implements counter.
-func (e *fairEngine) prefetcher() prefetcher { return e.accounts }
+// expect implements counter.
+func (e *fairEngine) expect(at cow.Location) { cow.Expect(e.accounts, at) }
+
+// prefetch implements counter.
+func (e *fairEngine) prefetch() { cow.Prefetch(e.accounts) }
 
 // allocatorOf returns the allocator of a fair share, and creates it if necessary.
 func (e *fairEngine) allocatorOf(p *policyState) *fair.Allocator {
@@ -149,7 +152,7 @@ func (e *fairEngine) rebuildAllocators() {
 	if e.accounts.Len() == 0 {
 		return
 	}
-	e.accounts.EditAll(func(a *account) {
+	cow.EditAll(e.accounts, func(a *account) {
 		if p := e.m.owner(a.policy); p != nil {
 			x := e.allocatorOf(p)
 			x.Load(&a.Account)
@@ -293,12 +296,12 @@ func (e *fairEngine) updateExpiry(p *policyState, at cow.Location, a *account, x
 	if mutant.Active(mutant.TenantSwept) {
 		a.expiresAt = p.windowStart(a.Window + 1)
 	}
-	e.accounts.NoteExpiry(at, a.expiresAt)
+	cow.NoteExpiry(e.accounts, at, a.expiresAt)
 }
 
 // accountOf returns the account of a tenant for reading, or nil. It may run concurrently with itself.
 func (e *fairEngine) accountOf(p *policyState, tenant []byte) *account {
-	return e.accounts.Get(appendTableKey(make([]byte, 0, 128), p.statesID, tenant))
+	return cow.Get(e.accounts, appendTableKey(make([]byte, 0, 128), p.statesID, tenant))
 }
 
 // editAccount is like openAccount, but sets k.at, and fails with ErrExhausted if there is no room for the account.
@@ -316,12 +319,12 @@ func (e *fairEngine) editAccount(p *policyState, k *resolvedKey) (*account, erro
 // openAccount returns the account of a tenant for writing, and creates it if necessary. k.at must be set.
 func (e *fairEngine) openAccount(p *policyState, k *resolvedKey) *account {
 	key := e.m.tableKey(p.statesID, k.key)
-	if a := e.accounts.EditAt(k.at, key); a != nil {
+	if a := cow.EditAt(e.accounts, k.at, key); a != nil {
 		return a
 	}
 	e.m.newKeys++
 	p.Counters.states++
-	return e.accounts.PutAt(k.at, key, &account{policy: p.statesID}, 0)
+	return cow.PutAt(e.accounts, k.at, key, &account{policy: p.statesID}, 0)
 }
 
 // expectNamedTenants opens an account for each tenant that the policy lists by name, as if the
@@ -369,7 +372,7 @@ func (e *fairEngine) checkAllocators() error {
 		return nil
 	}
 	accounts := map[uint32][]*fair.Account{}
-	for _, a := range e.accounts.Sorted() {
+	for _, a := range cow.Sorted(e.accounts) {
 		if e.m.names[a.policy] != "" {
 			accounts[a.policy] = append(accounts[a.policy], &a.Account)
 		}
@@ -386,7 +389,7 @@ func (e *fairEngine) checkAllocators() error {
 			p.windowIsStale(b, e.m.now) {
 			continue
 		}
-		if a := e.accounts.Get(e.m.tableKey(p.statesID, []byte(key[4:]))); a == nil || a.Credits+a.Forgiven < b.Outstanding() {
+		if a := cow.Get(e.accounts, e.m.tableKey(p.statesID, []byte(key[4:]))); a == nil || a.Credits+a.Forgiven < b.Outstanding() {
 			errs = append(errs, fmt.Errorf("tenant %q has leased %d and its account is %+v", key[4:], b.Outstanding(), a))
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -87,7 +88,7 @@ func (e *fairEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, reserv
 		}
 	}
 	at := e.locate(p, k.key)
-	a := e.accounts.EditAt(at, e.m.tableKey(p.statesID, k.key))
+	a := cow.EditAt(e.accounts, at, e.m.tableKey(p.statesID, k.key))
 	if a == nil {
 		return 0, nil, nil
 	}
@@ -105,7 +106,7 @@ func (e *fairEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, reserv
 // limitChanged implements keyCounter. The other tenants get the shares of the new weights at once.
 // The tenant's leases are recalled, because they were sized for its old share.
 func (e *fairEngine) limitChanged(p *policyState, tenant []byte, _ *keyLimit) {
-	if a := e.accounts.Edit(e.m.tableKey(p.statesID, tenant)); a != nil {
+	if a := cow.Edit(e.accounts, e.m.tableKey(p.statesID, tenant)); a != nil {
 		e.allocatorOf(p).Reweigh(&a.Account, e.m.plainKey(p, tenant).limit.activeWeight())
 	}
 	e.m.ledgers.recallLeases(p, tenant)
@@ -129,7 +130,7 @@ func (e *fairEngine) windowOf(p *policyState, tenant []byte, now clock.Millis) c
 // giveBack implements windowCounter.
 func (e *fairEngine) giveBack(p *policyState, k *resolvedKey, n escrow.Credits) {
 	at, x := e.locate(p, k.key), e.allocatorOf(p)
-	a := e.accounts.EditAt(at, e.m.tableKey(p.statesID, k.key))
+	a := cow.EditAt(e.accounts, at, e.m.tableKey(p.statesID, k.key))
 	x.GiveBack(&a.Account, min(n, a.Credits))
 	e.updateExpiry(p, at, a, x)
 }
@@ -151,9 +152,9 @@ func (e *fairEngine) indexView(policies []*policyState) {
 	}
 	frozen := e.accounts
 	accountTable.open(&e.m.state)
-	for key, a := range frozen.All() { // any order: an allocator keeps its tenants sorted
+	for key, a := range cow.All(frozen) { // any order: an allocator keeps its tenants sorted
 		if allocator := allocators[a.policy]; allocator != nil {
-			allocator.Load(&e.accounts.Put([]byte(key), new(*a)).Account)
+			allocator.Load(&cow.Put(e.accounts, []byte(key), new(*a)).Account)
 		}
 	}
 	if hasLeases {

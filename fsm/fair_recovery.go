@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // recoverFrom carries the accounts of recent tenants across a recovery. old is the engine, and
@@ -18,7 +19,7 @@ import (
 // usage or debt. The allocator holds credits back only for tenants that were active recently, so the
 // first tenant to arrive after the hold could otherwise take the whole budget (G5).
 func (e *fairEngine) recoverFrom(old *fairEngine, before clock.Millis) {
-	for key, a := range old.accounts.Sorted() {
+	for key, a := range cow.Sorted(old.accounts) {
 		p := e.m.owner(a.policy)
 		if p == nil || p.statesID != a.policy {
 			continue
@@ -34,8 +35,8 @@ func (e *fairEngine) recoverFrom(old *fairEngine, before clock.Millis) {
 		default:
 			continue
 		}
-		e.accounts.Put([]byte(key), &kept)
-		e.m.policies.Edit([]byte(p.Name)).Counters.states++
+		cow.Put(e.accounts, []byte(key), &kept)
+		e.m.editPolicy([]byte(p.Name)).Counters.states++
 	}
 	e.rebuildAllocators()
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -51,7 +52,7 @@ type TenantShare struct {
 // fails with ErrUnknownPolicy, or with ErrUnsupported if the policy is of another kind. The
 // accounts of an inherited policy are kept by the root, so a region does not see them.
 func (v *View) TenantUsageOf(name string, maxTenants int) (*TenantUsage, error) {
-	p := v.policies.Get([]byte(name))
+	p := v.lookUpPolicy([]byte(name))
 	switch {
 	case p == nil || p.deleted:
 		return nil, unknownPolicy([]byte(name))
@@ -66,7 +67,7 @@ func (v *View) TenantUsageOf(name string, maxTenants int) (*TenantUsage, error) 
 // AllTenantUsage returns the result of TenantUsageOf for every fair share, sorted by policy name.
 func (v *View) AllTenantUsage(maxTenants int) []*TenantUsage {
 	byID, all := map[uint32]*TenantUsage{}, []*TenantUsage(nil)
-	for _, p := range v.policies.Sorted() {
+	for _, p := range cow.Sorted(v.policies) {
 		if p.Kind == policy.FairShare && !p.deleted {
 			byID[p.statesID] = v.newTenantUsage(p)
 			all = append(all, byID[p.statesID])
@@ -97,12 +98,12 @@ func (v *View) collectTenants(byID map[uint32]*TenantUsage, maxTenants int) {
 	if len(byID) == 0 {
 		return
 	}
-	for _, a := range v.fair.accounts.Sorted() {
+	for _, a := range cow.Sorted(v.fair.accounts) {
 		if s := byID[a.policy]; s != nil {
 			s.sum.Add(&a.Account)
 		}
 	}
-	for key, a := range v.fair.accounts.Sorted() {
+	for key, a := range cow.Sorted(v.fair.accounts) {
 		if s := byID[a.policy]; s != nil && s.sum.Includes(&a.Account) {
 			s.add(key[4:], a.Normalized(), maxTenants)
 		}

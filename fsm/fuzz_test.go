@@ -16,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -209,12 +210,12 @@ func exerciseMachine(t *testing.T, m *Machine) {
 			_, _ = m.Forecast(p.Name, key, 2, policy.Requested{}, m.now)
 		}
 	}
-	for k, s := range m.concurrency.slots.Sorted() {
+	for k, s := range cow.Sorted(m.concurrency.slots) {
 		if id := leaseID(binary.BigEndian.Uint64([]byte(k)), s.nonce); len(requests) < 1000 {
 			requests = append(requests, &Heartbeat{LeaseIDs: []string{id, id}}, &Release{LeaseID: id})
 		}
 	}
-	for id := range m.idempotency.responses.Sorted() {
+	for id := range cow.Sorted(m.idempotency.responses) {
 		requests = append(requests, &Idempotent{
 			Key: IdempotencyKey([]byte(id)), Command: NewCheck("rate", 1, "k", "l"),
 		})

@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -91,7 +92,7 @@ func (s *generator) request() Command {
 		kinds = 8
 	}
 	kind := s.one("request", kinds)
-	if p := s.m.policies.Get([]byte(name)); p != nil && s.one("fitting", 4) > 0 {
+	if p := s.m.lookUpPolicy([]byte(name)); p != nil && s.one("fitting", 4) > 0 {
 		switch {
 		case p.FleetLeases:
 			kind = s.one("reserve", 2)
@@ -142,13 +143,13 @@ func (s *generator) request() Command {
 			Policy: name, Key: pick(s, "lock", "", "", "k0"), Ticket: TicketID{byte(s.one("ticket", 9))}, N: int64(1 + s.one("permits", 3)),
 		}
 		c.TTL, c.Wait = pick(s, "ttl", MinTicketTTL, 5000), s.one("wait", 4) > 0
-		if t := s.m.concurrency.tickets.Get(c.Ticket[:]); t != nil && s.one("renews", 3) > 0 {
+		if t := cow.Get(s.m.concurrency.tickets, c.Ticket[:]); t != nil && s.one("renews", 3) > 0 {
 			c.Policy, c.Key, c.N, c.Token = s.m.names[t.guard], t.key, t.permits, t.token
 		}
 		return c
 	case 7:
 		id := TicketID{byte(s.one("ticket", 9))}
-		if t := s.m.concurrency.tickets.Get(id[:]); t != nil && t.token != 0 && s.one("revoke", 2) == 1 {
+		if t := cow.Get(s.m.concurrency.tickets, id[:]); t != nil && t.token != 0 && s.one("revoke", 2) == 1 {
 			return Revoke{Policy: s.m.names[t.guard], Token: t.token}
 		}
 		return ReleaseTicket{id}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -117,8 +118,8 @@ func (s *generator) ask(h escrow.HolderID) LeaseRequest {
 		Policy: pick(s, "policy", "p0", "p0", "p0", "p0", "p1", "p1", "p2", "nobody"), Key: pick(s, "key", "k0", "k0", "k0", "k1", "k2"),
 	}
 	var have escrow.Allotment
-	if p := s.m.policies.Get([]byte(a.Policy)); p != nil {
-		if b := s.m.ledgers.budgets.Get(s.m.tableKey(p.id, []byte(a.Key))); b != nil {
+	if p := s.m.lookUpPolicy([]byte(a.Policy)); p != nil {
+		if b := cow.Get(s.m.ledgers.budgets, s.m.tableKey(p.id, []byte(a.Key))); b != nil {
 			a.Window = b.Window().Start
 			have, _ = b.AllotmentOf(h)
 		}

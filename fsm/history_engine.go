@@ -99,7 +99,7 @@ var historyTable = tableSpec[PolicyVersion]{
 
 // definitionOf returns the definition of the named policy, or nil if no such policy is listed.
 func (e *historyEngine) definitionOf(name string) *PolicyDefinition {
-	p := e.m.policies.Get([]byte(name))
+	p := e.m.lookUpPolicy([]byte(name))
 	if p == nil || !p.isListed() {
 		return nil
 	}
@@ -138,7 +138,7 @@ func (e *historyEngine) addVersion(step uint64, before []ReplacedPolicy, inherit
 		e.clear()
 		return
 	}
-	e.versions.Put(numberKey(v.Version), v)
+	cow.Put(e.versions, numberKey(v.Version), v)
 	e.dropOldest()
 }
 
@@ -150,14 +150,14 @@ func (e *historyEngine) dropOldest() {
 	}
 	for ; len(all) > 1 && (len(all) > MaxHistoryVersions || bytes > maxHistoryBytes); all = all[1:] {
 		bytes -= all[0].size
-		e.versions.Delete(numberKey(all[0].Version))
+		cow.Delete(e.versions, numberKey(all[0].Version))
 	}
 }
 
 // list returns copies of the versions, oldest first.
 func (e *historyEngine) list() []PolicyVersion {
 	all := make([]PolicyVersion, 0, e.versions.Len())
-	for _, v := range e.versions.Sorted() {
+	for _, v := range cow.Sorted(e.versions) {
 		all = append(all, *v)
 	}
 	return all
@@ -166,13 +166,13 @@ func (e *historyEngine) list() []PolicyVersion {
 // clear drops all versions.
 func (e *historyEngine) clear() {
 	if e.versions.Len() > 0 {
-		e.versions.Clear()
+		cow.Clear(e.versions)
 	}
 }
 
 // attribute notes that the action in an audit record has created the current version.
 func (e *historyEngine) attribute(a *AuditRecord) {
-	if v := e.versions.Edit(numberKey(e.m.policyVersion)); v != nil {
+	if v := cow.Edit(e.versions, numberKey(e.m.policyVersion)); v != nil {
 		v.Audit, v.Who, v.Role, v.What, v.On, v.Message = a.Number, a.Who, a.Role, a.What, a.On, a.Message
 	}
 }

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"iter"
 	"slices"
+
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // ErrUnknownVersion means that the history does not have the requested version of the policies.
@@ -25,7 +27,7 @@ type PolicyHistory struct {
 // and versions, not to the size of the changes.
 func HistoryOf(m *Machine) *PolicyHistory {
 	h := &PolicyHistory{Current: m.policyVersion, versions: m.history.list()}
-	for name := range m.policies.Sorted() {
+	for name := range cow.Sorted(m.policies) {
 		if d := m.history.definitionOf(name); d != nil {
 			h.definitions = append(h.definitions, d)
 		}

@@ -85,7 +85,7 @@ var heldKeyTable = tableSpec[heldKey]{
 	table:  func(s *state) **cow.Table[heldKey] { return &s.homes.table },
 	append: appendHeldKey, read: func(_ *loader, r *reader) ([]byte, *heldKey) { return r.heldKey() }, verifiesAlone: true,
 	validate: func(m *Machine, key string, h *heldKey) error {
-		p := m.policies.Get([]byte(h.policy))
+		p := m.lookUpPolicy([]byte(h.policy))
 		if h.index == 0 || m.homes.isUsable(p, h) && !m.hasAllLimits(p, &h.keyState) {
 			return fmt.Errorf("held key %q has no index, or lacks a limit of its policy", key)
 		}
@@ -116,7 +116,7 @@ func (r *reader) heldKey() ([]byte, *heldKey) {
 
 // hasAllLimits reports whether s has a limit for the policy p and for each of its windows, and no others.
 func (m *Machine) hasAllLimits(p *policyState, s *keyState) bool {
-	limits := p.limitsOf(m.policies.Get)
+	limits := p.limitsOf(m.lookUpPolicy)
 	for _, q := range limits {
 		if s.limitUnder(q) == nil {
 			return false
@@ -130,7 +130,7 @@ func (s *state) HomeKeys() int { return s.homes.table.Len() }
 
 // IsHomeOf reports whether this region decides a key of the named policy as its home. It only reads, like Machine.Test.
 func (m *Machine) IsHomeOf(policyName, key string) bool {
-	p := m.policies.Get([]byte(policyName))
+	p := m.lookUpPolicy([]byte(policyName))
 	return p != nil && m.homes.findUsable(p, []byte(key)) != nil
 }
 
@@ -140,14 +140,14 @@ func (e *homeEngine) find(p *policyState, key []byte) *heldKey {
 		return nil
 	}
 	var buf [128]byte
-	return e.table.Get(delegationKey(buf[:0], p.delegatedName(), key))
+	return cow.Get(e.table, delegationKey(buf[:0], p.delegatedName(), key))
 }
 
 // findUsable is like find, but returns nil unless the region may decide the key. p may be a further window.
 func (e *homeEngine) findUsable(p *policyState, key []byte) *heldKey {
 	h := e.find(p, key)
 	if h != nil && p.WindowOf != "" && !p.deleted {
-		p = e.m.policies.Get([]byte(p.WindowOf))
+		p = e.m.lookUpPolicy([]byte(p.WindowOf))
 	}
 	if h == nil || !e.isUsable(p, h) {
 		return nil
@@ -161,7 +161,7 @@ func (e *homeEngine) editUsable(p *policyState, key []byte) *heldKey {
 		return nil
 	}
 	var buf [128]byte
-	return e.table.Edit(delegationKey(buf[:0], p.delegatedName(), key))
+	return cow.Edit(e.table, delegationKey(buf[:0], p.delegatedName(), key))
 }
 
 // isUsable reports whether the region may decide the requests of a key. p is the key's policy, or nil.
@@ -185,7 +185,7 @@ func (e *homeEngine) keepsFromEscrow(p *policyState, key []byte) bool {
 
 // replace stores h as the record with the given table key, or removes the record if h is nil.
 func (e *homeEngine) replace(tableKey string, h *heldKey) {
-	if old := e.table.Get([]byte(tableKey)); old != nil {
+	if old := cow.Get(e.table, []byte(tableKey)); old != nil {
 		e.m.bounds.release(boundDelegations, bound.Owner(old.policy), 1)
 		e.byIncarnation[old.incarnation]--
 		if e.byIncarnation[old.incarnation] == 0 {
@@ -193,11 +193,11 @@ func (e *homeEngine) replace(tableKey string, h *heldKey) {
 		}
 		delete(e.toReturn, tableKey)
 		delete(e.toReport, tableKey)
-		e.table.Delete([]byte(tableKey))
+		cow.Delete(e.table, []byte(tableKey))
 		e.m.outcome.Wakeups = append(e.m.outcome.Wakeups, BudgetID(tableKey))
 	}
 	if h != nil {
-		e.table.Put([]byte(tableKey), h)
+		cow.Put(e.table, []byte(tableKey), h)
 		e.m.bounds.add(charge{boundDelegations, bound.Owner(h.policy), 1})
 		e.byIncarnation[h.incarnation]++
 		e.updateIndex(tableKey, h)
@@ -220,7 +220,7 @@ func (e *homeEngine) reindex() {
 	clear(e.toReturn)
 	clear(e.toReport)
 	clear(e.byIncarnation)
-	for key, h := range e.table.All() { // any order: the results are maps
+	for key, h := range cow.All(e.table) { // any order: the results are maps
 		e.byIncarnation[h.incarnation]++
 		e.updateIndex(key, h)
 	}
@@ -242,7 +242,7 @@ func (e *homeEngine) checkIndex() error {
 // dropAll forgets all keys, because the cluster leaves its parent.
 func (e *homeEngine) dropAll() {
 	if e.table.Len() > 0 {
-		e.table.Clear()
+		cow.Clear(e.table)
 		e.m.bounds.reset(boundDelegations)
 		e.reindex()
 	}

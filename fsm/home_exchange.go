@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
@@ -53,7 +54,7 @@ var returnKeysCommand = newCommandSpec(KindReturnKeys, (*reader).returnKeys, asC
 // editByID returns the record of a delegation for writing, or nil.
 func (e *homeEngine) editByID(id *DelegationID) (tableKey string, h *heldKey) {
 	tableKey = string(delegationKey(nil, id.Policy, id.Key))
-	if h := e.table.Edit([]byte(tableKey)); h != nil && h.index == id.Index {
+	if h := cow.Edit(e.table, []byte(tableKey)); h != nil && h.index == id.Index {
 		return tableKey, h
 	}
 	return tableKey, nil
@@ -106,12 +107,12 @@ func (e *homeEngine) install(k *DelegatedKey, hasPolicies bool) {
 	if h != nil {
 		return
 	}
-	hasRoom := e.table.Get([]byte(tableKey)) != nil || e.m.bounds.roomOf(boundDelegations, bound.Owner(k.Policy)) > 0
+	hasRoom := cow.Get(e.table, []byte(tableKey)) != nil || e.m.bounds.roomOf(boundDelegations, bound.Owner(k.Policy)) > 0
 	if !hasRoom {
 		e.noteCrowded(k.Policy)
 	}
 	h = e.put(tableKey, k)
-	p := e.m.policies.Get([]byte(k.Policy))
+	p := e.m.lookUpPolicy([]byte(k.Policy))
 	if !hasPolicies || !hasRoom || !e.isUsable(p, h) || !e.m.hasAllLimits(p, &h.keyState) {
 		e.beginReturn(tableKey, h, !hasPolicies && hasRoom && p.mayDelegate())
 	}
@@ -123,15 +124,15 @@ func (e *homeEngine) put(tableKey string, k *DelegatedKey) *heldKey {
 		policy: k.Policy, index: k.Index, keyState: k.keyState, incarnation: e.m.Parent().Incarnation, version: e.m.currentVersion(),
 		activity: activity{usedAt: e.m.now}, reportedAt: e.m.now,
 	}
-	if old := e.table.Get([]byte(tableKey)); old != nil {
+	if old := cow.Get(e.table, []byte(tableKey)); old != nil {
 		h.activity = old.activity
 	}
 	e.replace(tableKey, h)
-	return e.table.Edit([]byte(tableKey))
+	return cow.Edit(e.table, []byte(tableKey))
 }
 
 func (e *homeEngine) noteCrowded(policyName string) {
-	if p := e.m.policies.Edit([]byte(policyName)); p != nil {
+	if p := e.m.editPolicy([]byte(policyName)); p != nil {
 		p.crowdedUntil = e.m.after(crowdedIdleAfter)
 	}
 }
@@ -140,7 +141,7 @@ func (e *homeEngine) isIdle(h *heldKey) bool {
 	if idle := e.m.now - h.usedAt; idle < crowdedIdleAfter || idle >= idleAfter {
 		return idle >= idleAfter
 	}
-	p := e.m.policies.Get([]byte(h.policy))
+	p := e.m.lookUpPolicy([]byte(h.policy))
 	return p == nil || e.m.now < p.crowdedUntil
 }
 
@@ -148,9 +149,9 @@ func (e *homeEngine) isIdle(h *heldKey) bool {
 func (e *homeEngine) review() {
 	isDue := func(h *heldKey) bool { return !h.isReturning && (e.shouldReturn(h) || e.shouldReport(h)) }
 	for _, tableKey := range findDue(e.m, e.table, isDue) {
-		h := e.table.Edit([]byte(tableKey))
+		h := cow.Edit(e.table, []byte(tableKey))
 		if e.shouldReturn(h) {
-			e.beginReturn(tableKey, h, e.m.policies.Get([]byte(h.policy)).mayDelegate())
+			e.beginReturn(tableKey, h, e.m.lookUpPolicy([]byte(h.policy)).mayDelegate())
 			continue
 		}
 		h.mustReport, h.hasNews, h.reportedAt = true, false, e.m.now
@@ -159,7 +160,7 @@ func (e *homeEngine) review() {
 }
 
 func (e *homeEngine) shouldReturn(h *heldKey) bool {
-	if !e.isUsable(e.m.policies.Get([]byte(h.policy)), h) {
+	if !e.isUsable(e.m.lookUpPolicy([]byte(h.policy)), h) {
 		return true
 	}
 	parent := e.m.Parent()
@@ -174,7 +175,7 @@ func (e *homeEngine) shouldReport(h *heldKey) bool {
 		return false
 	}
 	return age >= maxReportDelay || e.m.owesPeriodReport(h) ||
-		h.hasNews && slices.ContainsFunc(e.m.policies.Get([]byte(h.policy)).limitsOf(e.m.policies.Get), (*policyState).hasLongWindow)
+		h.hasNews && slices.ContainsFunc(e.m.lookUpPolicy([]byte(h.policy)).limitsOf(e.m.lookUpPolicy), (*policyState).hasLongWindow)
 }
 
 // hasLongWindow reports whether escrow.IsLong is true for the window of a limit, or for the time in which the limit refills.
@@ -195,7 +196,7 @@ func (m *Machine) NewHomeRequest(asks []Ask, skip func(DelegationID) bool) (q Ho
 	earlier := e.table.Len() - e.byIncarnation[incarnation]
 	for i := range q.Returns {
 		k := &q.Returns[i]
-		h := e.table.Get(delegationKey(nil, k.Policy, k.Key))
+		h := cow.Get(e.table, delegationKey(nil, k.Policy, k.Key))
 		if h.awaitedUntil != 0 {
 			q.Asks = append(q.Asks, k.renewal())
 		}
@@ -225,7 +226,7 @@ func (k *DelegatedKey) renewal() Ask {
 func (e *homeEngine) collect(tableKeys map[string]struct{}, skip func(DelegationID) bool, room *byteBudget) (keys []DelegatedKey) {
 	var encoded []byte
 	for tableKey := range tableKeys { // any order: later requests have the others
-		h := e.table.Get([]byte(tableKey))
+		h := cow.Get(e.table, []byte(tableKey))
 		name, key := splitDelegationKey(tableKey)
 		k := DelegatedKey{DelegationID{name, key, h.index}, h.keyState}
 		// A recovered root would end a delegation of an earlier session on its report, without taking its usage.

@@ -8,6 +8,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // Idempotent wraps a command so that a retry with the same idempotency key does not execute it
@@ -53,7 +54,7 @@ var idempotentCommand = commandSpec{
 	skip: func(r *reader) { r.idempotent() },
 	run:  func(m *Machine, r *reader, res *Result) error { return m.idempotency.runIdempotent(r, res) },
 	expect: func(m *Machine, r *reader) bool {
-		m.idempotency.responses.ExpectKey(r.fixed(len(IdempotencyKey{})))
+		cow.ExpectKey(m.idempotency.responses, r.fixed(len(IdempotencyKey{})))
 		r.bool()
 		r.bytes(MaxEntryBytes)
 		return true
@@ -152,7 +153,7 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 	if r.err != nil {
 		return r.err
 	}
-	if a := e.responses.Get(o.key); a != nil {
+	if a := cow.Get(e.responses, o.key); a != nil {
 		if a.requestHash != o.requestHash {
 			res.Err = ErrOtherRequest
 			return nil

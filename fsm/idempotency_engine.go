@@ -86,7 +86,7 @@ func (e *idempotencyEngine) count() int { return e.responses.Len() }
 
 func (e *idempotencyEngine) storeResponse(id []byte, a *storedResponse) {
 	a.caller, a.order = e.m.bounds.take(boundResponses, int(a.weight)), e.m.index<<positionBits|uint64(e.m.position)
-	e.responses.Put(id, a)
+	cow.Put(e.responses, id, a)
 	e.queue.push(IdempotencyKey(id))
 }
 
@@ -105,9 +105,9 @@ func (e *idempotencyEngine) renewResponse(id IdempotencyKey, a storedResponse) {
 // withdrawResponse deletes the response of a command before its expiry, if it is still stored. order identifies that
 // command; see storedResponse.order.
 func (e *idempotencyEngine) withdrawResponse(id IdempotencyKey, order uint64) {
-	if a := e.responses.Get(id[:]); a != nil && a.order == order {
+	if a := cow.Get(e.responses, id[:]); a != nil && a.order == order {
 		e.m.bounds.release(boundResponses, a.caller, int(a.weight))
-		e.responses.Delete(id[:])
+		cow.Delete(e.responses, id[:])
 		e.queue.withdraw(id)
 	}
 }
@@ -120,17 +120,17 @@ func (e *idempotencyEngine) expireResponses(maxRecords int) {
 			// Once four responses have expired, more are likely to follow, so prefetch the next
 			// ones.
 			for i := range min(len(rest), cow.PrefetchBatch) {
-				e.responses.ExpectKey(rest[i][:])
+				cow.ExpectKey(e.responses, rest[i][:])
 			}
-			e.responses.Prefetch()
+			cow.Prefetch(e.responses)
 		}
 		id := e.queue.list[e.queue.next][:]
-		a := e.responses.Get(id)
+		a := cow.Get(e.responses, id)
 		if a.expiresAt > e.m.now {
 			return
 		}
 		e.m.bounds.release(boundResponses, a.caller, int(a.weight))
-		e.responses.Delete(id)
+		cow.Delete(e.responses, id)
 		e.queue.next++
 		e.queue.skipWithdrawn()
 	}
@@ -141,7 +141,7 @@ func (e *idempotencyEngine) nextExpiry() clock.Millis {
 	if e.queue.next == len(e.queue.list) {
 		return clock.MaxInstant
 	}
-	return e.responses.Get(e.queue.list[e.queue.next][:]).expiresAt
+	return cow.Get(e.responses, e.queue.list[e.queue.next][:]).expiresAt
 }
 
 // A responseQueue lists the keys of the stored responses, earliest expiry first. That is also the
@@ -188,11 +188,11 @@ func (e *idempotencyEngine) rebuildQueue() {
 		return
 	}
 	e.queue = responseQueue{list: make([]IdempotencyKey, 0, e.responses.Len())}
-	for id := range e.responses.Sorted() {
+	for id := range cow.Sorted(e.responses) {
 		e.queue.list = append(e.queue.list, IdempotencyKey([]byte(id)))
 	}
 	slices.SortFunc(e.queue.list, func(a, b IdempotencyKey) int {
-		x, y := e.responses.Get(a[:]), e.responses.Get(b[:])
+		x, y := cow.Get(e.responses, a[:]), cow.Get(e.responses, b[:])
 		return cmp.Or(cmp.Compare(x.expiresAt, y.expiresAt), cmp.Compare(x.order, y.order))
 	})
 }
@@ -206,7 +206,7 @@ func (e *idempotencyEngine) checkQueue() error {
 			withdrawn[id]--
 			continue
 		}
-		a := e.responses.Get(id[:])
+		a := cow.Get(e.responses, id[:])
 		if a == nil || queued[id] || a.expiresAt < last {
 			return fmt.Errorf("response %x is queued twice, is out of order, or does not exist", id)
 		}

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"github.com/tkcoord/tkcoord/strategy"
 	"pgregory.net/rapid"
@@ -63,7 +64,7 @@ func isDenied(c Command, r Result) bool {
 
 // countCharged returns the statistics of the units that were ever charged under each policy.
 func countCharged(m *Machine) (text string) {
-	for _, p := range m.policies.Sorted() {
+	for _, p := range cow.Sorted(m.policies) {
 		if !p.deleted {
 			text += fmt.Sprintln(p.Counters.granted)
 		}

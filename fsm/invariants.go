@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // Check returns an error that joins the findings of CheckConsistency and checkOvershoot:
@@ -17,7 +19,7 @@ func (m *Machine) Check() error { return errors.Join(m.CheckConsistency(), m.che
 // granted.
 func (m *Machine) checkOvershoot() error {
 	var errs []error
-	for name, p := range m.policies.Sorted() {
+	for name, p := range cow.Sorted(m.policies) {
 		if p.Counters.overshoot > 0 {
 			errs = append(errs, fmt.Errorf("policy %q was overshot by %d", name, p.Counters.overshoot))
 		}
@@ -32,7 +34,7 @@ func (m *Machine) CheckConsistency() error {
 	errs := []error{m.checkHead()}
 	sums := make(map[uint32]*counters) // recomputed from the records, by owner ID
 	ids := 0
-	for _, p := range m.policies.Sorted() {
+	for _, p := range cow.Sorted(m.policies) {
 		for _, id := range p.ids() {
 			sums[id] = &counters{}
 			ids++
@@ -49,7 +51,7 @@ func (m *Machine) CheckConsistency() error {
 		}
 	}
 	errs = append(errs, m.checkOrphans(sums), m.bounds.checkUsage(), m.reservations.checkDerived())
-	for name, p := range m.policies.Sorted() {
+	for name, p := range cow.Sorted(m.policies) {
 		c, s := p.Counters, sums[p.id]
 		if p.countOwner != "" {
 			s = &counters{}

@@ -131,7 +131,7 @@ var adjustedReply = replyCodec{
 
 // adjustKey executes an AdjustKey.
 func (ops Keys) adjustKey(c *AdjustKey) Result {
-	p := ops.m.policies.Edit([]byte(c.Policy))
+	p := ops.m.editPolicy([]byte(c.Policy))
 	if err := cmp.Or(checkCountsKeys(p, c.Policy), c.Validate()); err != nil {
 		return Result{Err: err}
 	}

@@ -67,7 +67,7 @@ func checkCountsKeys(p *policyState, name string) error {
 func keysWithID[V any](t *cow.Table[V], id uint32) iter.Seq[string] {
 	prefix := string(binary.BigEndian.AppendUint32(nil, id))
 	return func(yield func(string) bool) {
-		for key := range t.All() {
+		for key := range cow.All(t) {
 			if key[:4] == prefix && !yield(key[4:]) {
 				return
 			}
@@ -80,7 +80,7 @@ type keyLists map[uint32][]string
 
 // collectKeys appends the keys of a table, without their IDs, to the lists that into already has.
 func collectKeys[V any](t *cow.Table[V], into keyLists) {
-	for key := range t.All() {
+	for key := range cow.All(t) {
 		id := binary.BigEndian.Uint32([]byte(key[:4]))
 		if list, wanted := into[id]; wanted {
 			into[id] = append(list, key[4:])

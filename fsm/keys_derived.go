@@ -18,7 +18,7 @@ func (e *keyEngine) recordOwnerOf(p *policyState) *policyState {
 	if p.WindowOf == "" {
 		return p
 	}
-	return e.m.policies.Get([]byte(p.WindowOf))
+	return e.m.lookUpPolicy([]byte(p.WindowOf))
 }
 
 // guaranteesRoom reports whether a key always has room for its count under p, because it has a record under p
@@ -38,7 +38,7 @@ func (m *Machine) reportKeyChange(p *policyState, key string) {
 
 // storeForAllWindows is like store, and tells the engines of p's windows if the key's limit changes in them.
 func (ops Keys) storeForAllWindows(p *policyState, key []byte, r storedKeyRecord) {
-	windows := p.windowsOf(ops.m.policies.Edit)
+	windows := p.windowsOf(ops.m.editPolicy)
 	before := make([]keyLimit, len(windows))
 	for i, w := range windows {
 		before[i] = ops.m.keys.limitOf(w, key, policy.Requested{}, ops.m.now)
@@ -54,7 +54,7 @@ func (ops Keys) storeForAllWindows(p *policyState, key []byte, r storedKeyRecord
 // limitsToAdjust returns, for writing, those of the policy p and its windows that c applies to. The result is empty if c refunds a
 // charge whose windows have ended.
 func (ops Keys) limitsToAdjust(p *policyState, k *resolvedKey, c *AdjustKey) ([]*policyState, error) {
-	limits := p.limitsOf(ops.m.policies.Edit)
+	limits := p.limitsOf(ops.m.editPolicy)
 	switch {
 	case c.ResetAt != 0:
 		return ops.limitsOfCharge(limits, k, c.ResetAt)

@@ -12,7 +12,7 @@ const dailyWindow = "strategy: gcra, limit: 100, period: 1s, windows: {day: {str
 // The sweep may remove a deleted policy before its windows.
 func TestWindowOutlastsItsPolicy(t *testing.T) {
 	j := newKeyJournal(t, dailyWindow)
-	w := new(*j.m.policies.Get([]byte("p@day")))
+	w := new(*j.m.lookUpPolicy([]byte("p@day")))
 	j.run(Policies{Delete: []string{"p"}})
 	j.wait(1)
 	if got := new(j.m.keys.limitOf(w, []byte("ann"), policy.Requested{}, j.now)).credits(w); got != 5 ||

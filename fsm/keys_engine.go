@@ -146,7 +146,7 @@ func (e *keyEngine) stored(p *policyState, key []byte) *storedKeyRecord {
 		return nil
 	}
 	var buf [4 + MaxKeyLen]byte
-	if r := e.records.Get(appendTableKey(buf[:0], p.recordsID, key)); r != nil && r.version >= p.recordsFrom {
+	if r := cow.Get(e.records, appendTableKey(buf[:0], p.recordsID, key)); r != nil && r.version >= p.recordsFrom {
 		return r
 	}
 	return nil
@@ -193,10 +193,10 @@ func (e *keyEngine) store(p *policyState, key []byte, next storedKeyRecord) {
 	}
 	tableKey := e.m.tableKey(p.recordsID, key)
 	if next.keptUntil() <= e.m.now {
-		e.records.Delete(tableKey)
+		cow.Delete(e.records, tableKey)
 		return
 	}
-	e.records.PutAt(e.records.Locate(tableKey), tableKey, &next, next.keptUntil())
+	cow.PutAt(e.records, cow.Locate(e.records, tableKey), tableKey, &next, next.keptUntil())
 	e.count(&next, 1)
 }
 
@@ -214,7 +214,7 @@ func (e *keyEngine) dropAll(p *policyState) {
 // count updates the derived state after a record was added, for which n is 1, or removed, for which n is -1.
 // It ignores a record that its policy has dropped.
 func (e *keyEngine) count(r *storedKeyRecord, n int) {
-	p := e.m.policies.Edit([]byte(e.m.names[r.policy]))
+	p := e.m.editPolicy([]byte(e.m.names[r.policy]))
 	if p == nil || r.version < p.recordsFrom {
 		return
 	}
@@ -227,8 +227,8 @@ func (e *keyEngine) count(r *storedKeyRecord, n int) {
 func (e *keyEngine) recount() {
 	clear(e.limits)
 	e.m.bounds.reset(boundKeyRecords)
-	e.m.policies.EditIf(func(p *policyState) bool { return p.keyRecords != 0 }, func(p *policyState) { p.keyRecords = 0 })
-	for _, r := range e.records.All() {
+	cow.EditIf(e.m.policies, func(p *policyState) bool { return p.keyRecords != 0 }, func(p *policyState) { p.keyRecords = 0 })
+	for _, r := range cow.All(e.records) {
 		e.count(r, 1)
 	}
 }
@@ -236,13 +236,13 @@ func (e *keyEngine) recount() {
 // checkCounts returns an error if the number of records of a policy is counted wrongly.
 func (e *keyEngine) checkCounts() error {
 	found := make(map[uint32]int)
-	for _, r := range e.records.All() {
+	for _, r := range cow.All(e.records) {
 		if e.policyOf(r) != nil {
 			found[r.policy]++
 		}
 	}
 	var errs []error
-	for name, p := range e.m.policies.Sorted() {
+	for name, p := range cow.Sorted(e.m.policies) {
 		if p.keyRecords != found[p.recordsID] {
 			errs = append(errs, fmt.Errorf("policy %q counts %d key records and has %d", name, p.keyRecords, found[p.recordsID]))
 		}

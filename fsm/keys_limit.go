@@ -149,7 +149,7 @@ func markBlocked(d *strategy.Decision, until, now clock.Millis) {
 // the client has sent only that form. If the request's limit depends on a part of the key that the stored form lacks,
 // MatchPattern adds the key's pattern to requested, or fails with a FieldError if it has no whole key. It only reads.
 func (m *Machine) MatchPattern(policyName, key, wholeKey string, requested *policy.Requested) error {
-	p := m.policies.Get([]byte(policyName))
+	p := m.lookUpPolicy([]byte(policyName))
 	if p == nil || requested.Plan != "" || requested.IsMatched || !p.patterns.NeedsWholeKey([]byte(key)) {
 		return nil
 	}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -120,7 +121,7 @@ func (e *keyEngine) checkPolicyChange(c Policies) error {
 	raised := make(map[uint32]*policy.Policy)
 	for i := range c.Put {
 		q := &c.Put[i]
-		p := e.m.policies.Get([]byte(q.Name))
+		p := e.m.lookUpPolicy([]byte(q.Name))
 		if p == nil || q.MinimumCredits() <= p.MinimumCredits() || !e.limits[p.recordsID].mayContradict(q) {
 			continue
 		}
@@ -138,7 +139,7 @@ func (e *keyEngine) checkPolicyChange(c Policies) error {
 	for id, q := range raised { // any order: the result is a map
 		guaranteed[id] = q.MinimumCredits()
 	}
-	for key, r := range e.records.Sorted() {
+	for key, r := range cow.Sorted(e.records) {
 		if q, p := raised[r.policy], e.policyOf(r); q != nil && p != nil && e.m.now < p.recordExpiry(r.end()) {
 			if err := checkRecordAbove(q, guaranteed[r.policy], key[4:], new(r.unpack().At(e.m.now))); err != nil {
 				return fmt.Errorf("put: a key record contradicts the policy: %w", err)

@@ -37,7 +37,7 @@ func (ops Keys) previousOf(p *policyState, k *resolvedKey, now clock.Millis) Pre
 
 // keysWithPrevious yields, in any order, each key that matches and has a previous period under a policy or one of its windows.
 func (ops Keys) keysWithPrevious(p *policyState, matches func(key string) bool) iter.Seq[string] {
-	limits, candidates := p.limitsOf(ops.m.policies.Get), []iter.Seq[string]{ops.m.delegations.keysOf(p)}
+	limits, candidates := p.limitsOf(ops.m.lookUpPolicy), []iter.Seq[string]{ops.m.delegations.keysOf(p)}
 	for _, q := range limits {
 		candidates = append(candidates, ops.m.periods.keysOf(q), ops.m.ledgers.keysInUse(q))
 	}
@@ -65,7 +65,7 @@ func (ops Keys) keysWithPrevious(p *policyState, matches func(key string) bool) 
 // checkKeepsPeriods returns a FieldError unless the keys of a policy may have previous periods. An empty list would tell a billing
 // job that nothing was used.
 func (ops Keys) checkKeepsPeriods(p *policyState) error {
-	for _, q := range p.limitsOf(ops.m.policies.Get) {
+	for _, q := range p.limitsOf(ops.m.lookUpPolicy) {
 		if q.keepsPeriods() {
 			return nil
 		}

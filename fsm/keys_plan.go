@@ -4,6 +4,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -31,7 +32,7 @@ func (e *keyEngine) countPlanRecords(changes []plannedChange) {
 	if len(byRecordsID) == 0 {
 		return
 	}
-	for _, r := range e.records.All() { // any order: the counts do not depend on it
+	for _, r := range cow.All(e.records) { // any order: the counts do not depend on it
 		c := byRecordsID[r.policy]
 		if c == nil || e.policyOf(r) == nil {
 			continue
@@ -71,7 +72,7 @@ func (m *Machine) planLimits(changes []plannedChange) {
 			}
 		}
 		if mayDeny {
-			before := append(slices.Clone(c.before.windowsOf(m.policies.Get)), c.before)
+			before := append(slices.Clone(c.before.windowsOf(m.lookUpPolicy)), c.before)
 			c.limitsBefore, c.limitsAfter = slices.DeleteFunc(before, func(p *policyState) bool { return !p.hasCounter() }), after
 		}
 	}

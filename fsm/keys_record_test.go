@@ -247,7 +247,7 @@ func TestBoundCoversTombstonesOfAllPolicies(t *testing.T) {
 func TestLimitOfRecordAllocatesNothing(t *testing.T) {
 	j := newKeyJournal(t, plannedWindows)
 	j.change("ann plan pro limit 5 ; ann window day limit 7 expires %d", j.now+1)
-	key, limits := []byte("ann"), j.m.policies.Get([]byte("p")).limitsOf(j.m.policies.Get)
+	key, limits := []byte("ann"), j.m.lookUpPolicy([]byte("p")).limitsOf(j.m.lookUpPolicy)
 	held := keyState{record: new(j.describe("ann").Record)}
 	if n := testing.AllocsPerRun(10, func() {
 		for _, p := range limits {

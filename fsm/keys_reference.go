@@ -153,7 +153,7 @@ func (x *storedReference) isKeptBy(p *policyState) bool {
 
 // findReference returns a reference of the policy for reading, or nil if it is not remembered. It may run concurrently with itself.
 func (e *keyEngine) findReference(p *policyState, id referenceID) *storedReference {
-	if x := e.references.Get(id.tableKey(p.recordsID)); x != nil && x.isKeptBy(p) && e.m.now < x.expiresAt {
+	if x := cow.Get(e.references, id.tableKey(p.recordsID)); x != nil && x.isKeptBy(p) && e.m.now < x.expiresAt {
 		return x
 	}
 	return nil
@@ -176,16 +176,16 @@ func (e *keyEngine) rememberReference(p *policyState, id referenceID, outcome re
 		x.createdAt, x.expiresAt = old.createdAt, max(x.expiresAt, old.expiresAt)
 	}
 	tableKey := id.tableKey(x.policy)
-	if old := e.references.Get(tableKey); old != nil {
+	if old := cow.Get(e.references, tableKey); old != nil {
 		e.countReference(old, -1)
 	}
-	e.references.PutAt(e.references.Locate(tableKey), tableKey, x, x.expiresAt)
+	cow.PutAt(e.references, cow.Locate(e.references, tableKey), tableKey, x, x.expiresAt)
 	e.countReference(x, 1)
 }
 
 // recoverReferences makes each top-up refer to the ledger in which a recovery has kept it.
 func (e *keyEngine) recoverReferences(successorOf func(key string, id ledgerID) ledgerID) {
-	e.references.EditAll(func(x *storedReference) { x.ledger = successorOf(x.key, x.ledger) })
+	cow.EditAll(e.references, func(x *storedReference) { x.ledger = successorOf(x.key, x.ledger) })
 }
 
 // referenceCounts has the number of a policy's references of each kind.
@@ -195,7 +195,7 @@ func (p *policyState) hasReferences() bool { return p.references != referenceCou
 
 // countReference is like keyEngine.count for a reference.
 func (e *keyEngine) countReference(x *storedReference, n int) {
-	if p := e.m.policies.Edit([]byte(e.m.names[x.policy])); p != nil && x.isKeptBy(p) {
+	if p := e.m.editPolicy([]byte(e.m.names[x.policy])); p != nil && x.isKeptBy(p) {
 		p.references[x.kind] += n
 		e.m.bounds.add(charge{boundReferences, x.kind.ownerUnder(p), n})
 	}
@@ -212,8 +212,8 @@ func (e *keyEngine) uncountReferences(p *policyState) {
 // recountReferences rebuilds the derived state from the references.
 func (e *keyEngine) recountReferences() {
 	e.m.bounds.reset(boundReferences)
-	e.m.policies.EditIf((*policyState).hasReferences, func(p *policyState) { p.references = referenceCounts{} })
-	for _, x := range e.references.All() {
+	cow.EditIf(e.m.policies, (*policyState).hasReferences, func(p *policyState) { p.references = referenceCounts{} })
+	for _, x := range cow.All(e.references) {
 		e.countReference(x, 1)
 	}
 }
@@ -221,14 +221,14 @@ func (e *keyEngine) recountReferences() {
 // checkReferenceCounts returns an error if the references of a policy are counted wrongly.
 func (e *keyEngine) checkReferenceCounts() error {
 	found := make(map[uint32]referenceCounts)
-	for _, x := range e.references.All() {
+	for _, x := range cow.All(e.references) {
 		if counts := found[x.policy]; e.policyOfReference(x) != nil {
 			counts[x.kind]++
 			found[x.policy] = counts
 		}
 	}
 	var errs []error
-	for name, p := range e.m.policies.Sorted() {
+	for name, p := range cow.Sorted(e.m.policies) {
 		if p.references != found[p.recordsID] {
 			errs = append(errs, fmt.Errorf("policy %q counts %d references and has %d", name, p.references, found[p.recordsID]))
 		}

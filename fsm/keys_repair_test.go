@@ -95,7 +95,7 @@ func TestRefundRepairsWrongCosts(t *testing.T) {
 
 func TestUnlimitedKeyIsAdmittedAfterWrongCosts(t *testing.T) {
 	forEachWrongCost(t, func(t *testing.T, j keyJournal, overcharge func()) {
-		if j.m.policies.Get([]byte("p")).Kind == policy.FairShare {
+		if j.m.lookUpPolicy([]byte("p")).Kind == policy.FairShare {
 			t.Skip("a tenant cannot be unlimited")
 		}
 		overcharge()

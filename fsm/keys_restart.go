@@ -34,7 +34,7 @@ func restartError(policyName string) error {
 func (ops Keys) checkRestarts(c *SetKeys) error {
 	hasPeriod := make(map[string]bool)
 	for i := range c.Changes {
-		if x := &c.Changes[i]; x.restarts() && ops.m.policies.Get([]byte(c.PolicyOf(i))).acceptsBillingDays() {
+		if x := &c.Changes[i]; x.restarts() && ops.m.lookUpPolicy([]byte(c.PolicyOf(i))).acceptsBillingDays() {
 			hasPeriod[x.Key] = true
 		}
 	}
@@ -78,7 +78,7 @@ func (ops Keys) restartedLimits(u *recordUpdate) []*policyState {
 	if !u.restarts {
 		return nil
 	}
-	return slices.DeleteFunc(u.policy.limitsOf(ops.m.policies.Edit), func(p *policyState) bool { return !p.Cadence.BillingDays })
+	return slices.DeleteFunc(u.policy.limitsOf(ops.m.editPolicy), func(p *policyState) bool { return !p.Cadence.BillingDays })
 }
 
 // checkRoomForRestarts returns an error if there is no room for the references of the updates.

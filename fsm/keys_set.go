@@ -209,7 +209,7 @@ func (ops Keys) applyUpdate(u *recordUpdate) bool {
 // have no changes.
 func (ops Keys) CheckChanges(c *SetKeys) error {
 	if len(c.Changes) == 0 {
-		return checkCountsKeys(ops.m.policies.Get([]byte(c.Policy)), c.Policy)
+		return checkCountsKeys(ops.m.lookUpPolicy([]byte(c.Policy)), c.Policy)
 	}
 	_, _, err := ops.planUpdates(c, true)
 	return err
@@ -221,9 +221,9 @@ func (ops Keys) planUpdates(c *SetKeys, onlyReads bool) (all []*recordUpdate, ig
 	if err := c.Validate(); err != nil {
 		return nil, nil, err
 	}
-	lookUp, checkMinimums := ops.m.policies.Edit, ops.checkAgainstMinimums
+	lookUp, checkMinimums := ops.m.editPolicy, ops.checkAgainstMinimums
 	if onlyReads {
-		lookUp, checkMinimums = ops.m.policies.Get, checkAgainstPolicyMinimum
+		lookUp, checkMinimums = ops.m.lookUpPolicy, checkAgainstPolicyMinimum
 	}
 	byKey, now := make(map[ChangedKey]*recordUpdate, len(c.Changes)), ops.m.now
 	for i := range c.Changes {

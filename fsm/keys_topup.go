@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -38,7 +39,7 @@ func (ops Keys) adjustOnce(p *policyState, c *AdjustKey) Result {
 		}
 	} else {
 		outcome.moved, outcome.windowEnded = res.Adjusted.Amount, res.Adjusted.WindowEnded
-		for _, limit := range p.limitsOf(ops.m.policies.Get) {
+		for _, limit := range p.limitsOf(ops.m.lookUpPolicy) {
 			windowEnd = max(windowEnd, ops.currentWindow(limit, ops.m.plainKey(limit, []byte(c.Key))).End)
 		}
 	}
@@ -95,7 +96,7 @@ func (ops Keys) revokeTopUp(p *policyState, c *AdjustKey) Result {
 	}
 	if res.Adjusted != nil {
 		outcome.moved, outcome.windowEnded, outcome.revokedAt = res.Adjusted.Amount, res.Adjusted.WindowEnded, max(1, ops.m.now)
-		ops.m.keys.rememberReference(ops.m.policies.Edit([]byte(owner)), id, outcome, 0)
+		ops.m.keys.rememberReference(ops.m.editPolicy([]byte(owner)), id, outcome, 0)
 	}
 	return res
 }
@@ -105,7 +106,7 @@ func (ops Keys) limitNamed(p *policyState, window string) *policyState {
 	if window == "" {
 		return p
 	}
-	return ops.m.policies.Get([]byte(p.Name + policy.WindowSeparator + window))
+	return ops.m.lookUpPolicy([]byte(p.Name + policy.WindowSeparator + window))
 }
 
 // revocableOf returns how many credits a revocation of the top-up x takes back. It returns 0 if the window of x has ended, and no
@@ -152,7 +153,7 @@ type TopUpQuery struct {
 // It visits all references of the view, and fails as ListKeys does.
 func (v *View) ListTopUps(q TopUpQuery) (page []TopUpStatus, more bool, err error) {
 	m := v.readOnlyMachine()
-	p := m.policies.Get([]byte(q.Policy))
+	p := m.lookUpPolicy([]byte(q.Policy))
 	if err := cmp.Or(checkCountsKeys(p, q.Policy), checkReference(q.Reference)); err != nil {
 		return nil, false, err
 	}
@@ -167,7 +168,7 @@ func (v *View) ListTopUps(q TopUpQuery) (page []TopUpStatus, more bool, err erro
 		owners[prefixOf(other)] = other.Name
 	}
 	first := firstKeys{size: q.PageSize + 1}
-	for tableKey, x := range m.keys.references.All() { // any order: first sorts them
+	for tableKey, x := range cow.All(m.keys.references) { // any order: first sorts them
 		owner, position := owners[tableKey[:prefixLen]], tableKey[prefixLen:]
 		if owner == "" || position <= q.After || q.Key != nil && x.key != *q.Key || q.Reference != "" && x.name != q.Reference {
 			continue

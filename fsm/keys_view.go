@@ -124,7 +124,7 @@ func (m *Machine) Keys() Keys { return Keys{m} }
 // ErrUnknownPlan, ErrUnsupported if the policy does not count keys, or ErrForward in a region that has
 // inherited the policy and is not the key's home.
 func (ops Keys) Describe(policyName, key string, requested policy.Requested, now clock.Millis) (KeyStatus, error) {
-	p := ops.m.policies.Get([]byte(policyName))
+	p := ops.m.lookUpPolicy([]byte(policyName))
 	err := cmp.Or(checkCountsKeys(p, policyName), checkKey("key", key))
 	now = max(now, ops.m.now)
 	if errors.Is(err, ErrForward) && p.checkRequested(requested) == nil {
@@ -140,7 +140,7 @@ func (ops Keys) Describe(policyName, key string, requested policy.Requested, now
 	}
 	s := ops.statusOf(p, []byte(key), requested, now)
 	ops.addHolders(p, &s, now)
-	for i, w := range p.windowsOf(ops.m.policies.Get) {
+	for i, w := range p.windowsOf(ops.m.lookUpPolicy) {
 		ops.addHolders(w, &s.Windows[i], now)
 	}
 	return s, nil
@@ -262,7 +262,7 @@ type KeyQuery struct {
 // as Keys.Describe does.
 func (v *View) ListKeys(q KeyQuery) (page []KeyStatus, more bool, err error) {
 	m := v.readOnlyMachine()
-	p := m.policies.Get([]byte(q.Policy))
+	p := m.lookUpPolicy([]byte(q.Policy))
 	if err := checkCountsKeys(p, q.Policy); err != nil {
 		return nil, false, err
 	}
@@ -323,7 +323,7 @@ func (ops Keys) selectKeys(p *policyState, q *KeyQuery) []rankedKey {
 			}
 		}
 	}
-	limits := p.limitsOf(ops.m.policies.Get)
+	limits := p.limitsOf(ops.m.lookUpPolicy)
 	for i, limit := range limits {
 		for key := range ops.m.keyCounterOf(limit).keysInUse(limit) {
 			if !matches(key) || q.Selection == AllKeys && (hasRecord(key) || ops.m.delegations.isDelegated(p, []byte(key))) {

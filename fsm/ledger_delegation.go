@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
@@ -30,7 +31,7 @@ func (e *ledgerEngine) adoptWindow(p *policyState, k *resolvedKey, w escrow.Wind
 	if b != nil && b.HasLeased() && !b.HasUnspent() && b.Window().Start < w.Start {
 		// A clock step may have extended the previous window for the leases that the key once had. The home has not followed.
 		b.Shorten(e.m.now)
-		e.budgets.NoteExpiry(at, e.m.now)
+		cow.NoteExpiry(e.budgets, at, e.m.now)
 	}
 	switch from := e.supplyOf(p, k, b, e.m.now); {
 	case from.live && mutant.Active(mutant.TopUpReplaced):

@@ -57,7 +57,7 @@ func (e *ledgerEngine) countHolders(b *budget, n int) {
 // recountHolders rebuilds e.holders from the budgets.
 func (e *ledgerEngine) recountHolders() {
 	clear(e.holders)
-	for _, b := range e.budgets.All() {
+	for _, b := range cow.All(e.budgets) {
 		if n := b.Holders(); n > 0 {
 			e.holders[b.policy] += n
 		}
@@ -172,27 +172,30 @@ func (*ledgerEngine) preparePolicy(p *policyState) error {
 
 // locate implements counter.
 func (e *ledgerEngine) locate(p *policyState, key []byte) cow.Location {
-	return e.budgets.Locate(e.m.tableKey(p.id, key))
+	return cow.Locate(e.budgets, e.m.tableKey(p.id, key))
 }
 
-// prefetcher implements counter.
-func (e *ledgerEngine) prefetcher() prefetcher { return e.budgets }
+// expect implements counter.
+func (e *ledgerEngine) expect(at cow.Location) { cow.Expect(e.budgets, at) }
+
+// prefetch implements counter.
+func (e *ledgerEngine) prefetch() { cow.Prefetch(e.budgets) }
 
 // budgetOf returns the budget of a key for reading, or nil. Its window may have ended. budgetOf may run
 // concurrently with itself.
 func (e *ledgerEngine) budgetOf(p *policyState, key []byte) *budget {
-	return p.withRevocation(e.budgets.Get(appendTableKey(make([]byte, 0, 128), p.id, key)))
+	return p.withRevocation(cow.Get(e.budgets, appendTableKey(make([]byte, 0, 128), p.id, key)))
 }
 
 // editBudget is like budgetOf, for writing.
 func (e *ledgerEngine) editBudget(p *policyState, key []byte) *budget {
 	tableKey := e.m.tableKey(p.id, key)
-	return e.editBudgetAt(p, e.budgets.Locate(tableKey), tableKey)
+	return e.editBudgetAt(p, cow.Locate(e.budgets, tableKey), tableKey)
 }
 
 // editBudgetAt is like editBudget, for a budget whose table key and location are known.
 func (e *ledgerEngine) editBudgetAt(p *policyState, at cow.Location, tableKey []byte) *budget {
-	b := e.budgets.EditAt(at, tableKey)
+	b := cow.EditAt(e.budgets, at, tableKey)
 	p.applyRevocation(b)
 	return b
 }
@@ -202,8 +205,8 @@ func (e *ledgerEngine) editBudgetAt(p *policyState, at cow.Location, tableKey []
 func (e *ledgerEngine) all(s *state) iter.Seq2[string, *budget] {
 	return func(yield func(string, *budget) bool) {
 		names := s.policyNames()
-		for key, b := range e.budgets.Sorted() {
-			if p := s.policies.Get([]byte(names[b.policy])); p != nil && !yield(key, p.withRevocation(b)) {
+		for key, b := range cow.Sorted(e.budgets) {
+			if p := s.lookUpPolicy([]byte(names[b.policy])); p != nil && !yield(key, p.withRevocation(b)) {
 				return
 			}
 		}
@@ -355,7 +358,7 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 		e.keepPreviousUntil(p, key[4:], b, s.End)
 	}
 	if b == nil {
-		b = e.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
+		b = cow.PutAt(e.budgets, at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
 	} else {
 		e.sumsOf(p).remove(&b.Ledger)
 		e.countHolders(b, -b.Holders())
@@ -408,13 +411,13 @@ func (e *ledgerEngine) forgetBudget(tableKey string, b *budget) {
 	if e.m.isOrphaned(b.policy) {
 		return
 	}
-	p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
+	p := e.m.editPolicy([]byte(e.m.names[b.policy]))
 	e.sumsOf(p).remove(&b.Ledger)
 	e.keepEnded(p, tableKey, b)
 	if end := p.withRevocation(b).Window().End; end > p.notBefore {
 		p.notBefore = end
 		for _, name := range p.members {
-			e.m.policies.Edit([]byte(name)).notBefore = end
+			e.m.editPolicy([]byte(name)).notBefore = end
 		}
 	}
 }
@@ -564,7 +567,7 @@ func (e *ledgerEngine) checkBudget(key string, b *budget) error {
 // spending more than it was granted.
 func (e *ledgerEngine) checkReportedUse() error {
 	var errs []error
-	for key, b := range e.budgets.Sorted() {
+	for key, b := range cow.Sorted(e.budgets) {
 		b.Each(func(h escrow.HolderID, a escrow.Allotment) {
 			if a.Unspent() < 0 {
 				errs = append(errs, fmt.Errorf("budget %q: holder %d spent more than it had: %+v", key[4:], h, a))

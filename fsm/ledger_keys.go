@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
@@ -264,8 +265,8 @@ func (e *ledgerEngine) collectKeys(into keyLists) { collectKeys(e.budgets, into)
 // forgetDebits discards the debits under all policies with an overdraft. It injects the deliberate bug mutant.DebitForgotten
 // into a machine that was just restored, for mutation tests.
 func (e *ledgerEngine) forgetDebits() {
-	e.budgets.EditAll(func(b *budget) {
-		if p := e.m.policies.Edit([]byte(e.m.names[b.policy])); p != nil && p.Overdraft {
+	cow.EditAll(e.budgets, func(b *budget) {
+		if p := e.m.editPolicy([]byte(e.m.names[b.policy])); p != nil && p.Overdraft {
 			b.uncount(&p.Counters, escrow.AllSpent)
 			b.setCorrections(corrections{})
 		}

@@ -50,7 +50,7 @@ type Wait struct {
 // result changes with an entry whose Outcome.Wakeups names the budget, and with time.
 // RecallProgress must not run concurrently with any other method.
 func (m *Machine) RecallProgress(w *Wait) (available escrow.Credits, awaitsAnswers bool) {
-	p, key := m.policies.Get([]byte(w.Policy)), []byte(w.Key)
+	p, key := m.lookUpPolicy([]byte(w.Policy)), []byte(w.Key)
 	switch {
 	case p == nil || p.deleted:
 		return 0, false

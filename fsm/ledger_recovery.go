@@ -20,12 +20,12 @@ func (e *ledgerEngine) recoverFrom(old *ledgerEngine, before clock.Millis) {
 func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Millis) {
 	// left is the longest remaining lifetime of a revoked window, in ms, by policy ID.
 	left := make(map[uint32]clock.Millis)
-	for _, b := range budgets.Sorted() {
+	for _, b := range cow.Sorted(budgets) {
 		if b.maxLeaseTTL == 0 {
 			left[b.policy] = max(left[b.policy], b.Window().End-before)
 		}
 	}
-	e.m.policies.EditAll(func(p *policyState) {
+	cow.EditAll(e.m.policies, func(p *policyState) {
 		if remaining := left[p.id]; remaining > 0 {
 			e.m.startHold(p, remaining)
 		}
@@ -36,15 +36,15 @@ func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Mill
 // that have not ended, with their Fleet leases, debt and adjustments. Leased credits count as used,
 // because their holders can no longer report or return them. An ended window becomes its key's previous period.
 func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
-	for key, b := range before.Sorted() {
+	for key, b := range cow.Sorted(before) {
 		if b.Window().End <= e.m.now {
 			e.keepEnded(e.m.owner(b.policy), key, b)
 			continue
 		}
-		p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
+		p := e.m.editPolicy([]byte(e.m.names[b.policy]))
 		if w, ok := p.recoveryWindow(e.m.now); ok {
 			limit := e.m.keys.limitOf(p, []byte(key[4:]), policy.Requested{}, e.m.now)
-			kept := e.budgets.Put([]byte(key), &budget{
+			kept := cow.Put(e.budgets, []byte(key), &budget{
 				Ledger: b.CopySpent(p.recoveredWindow(w, b.Window().End), b.adjustments().Capacity(limit.credits(p))), policy: p.id,
 				maxLeaseTTL: uint32(p.maxLeaseTTL(e.m.settings)), corrected: b.corrected,
 				version: e.m.currentVersion(), debtHasFleetLeases: b.debtHasFleetLeases,
@@ -61,7 +61,7 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 // was recovered.
 func (e *ledgerEngine) successorOf(old *ledgerEngine, key string, id ledgerID) ledgerID {
 	tableKey := newTableKey(id.count, key)
-	switch before, kept := old.budgets.Get(tableKey), e.budgets.Get(tableKey); {
+	switch before, kept := cow.Get(old.budgets, tableKey), cow.Get(e.budgets, tableKey); {
 	case kept == nil || before.revocable(id) == 0:
 		return ledgerID{}
 	case before.id() == id:

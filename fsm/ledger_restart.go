@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // A restart replaces the key's ledger by one that starts now. It must not extend the old ledger instead: a region forgets its
@@ -56,7 +57,7 @@ func (e *ledgerEngine) restart(p *policyState, k *resolvedKey) {
 
 	at := e.locate(p, k.key)
 	b = e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &supply{Window: w})
-	e.budgets.NoteExpiry(at, w.End)
+	cow.NoteExpiry(e.budgets, at, w.End)
 	b.setCorrections(corrections{carried.unreturned, escrow.Adjustments{ToppedUp: carried.toppedUp}})
 	if carried.toppedUp > 0 {
 		b.setTopUpUse(topUpUse{quota: k.limit.credits(p), carried: carried.toppedUp, origin: carried.origin})

@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // maxLeaseTTL returns the maximum lease TTL for new windows of the policy, in ms. The result fits
@@ -97,15 +98,15 @@ func (p *policyState) withRevocation(b *budget) *budget {
 // recovery, after which their times would be wrong.
 func (e *ledgerEngine) applyAllRevocations() {
 	revoked := make(map[uint32]*policyState)
-	for _, p := range e.m.policies.All() { // any order: the result is a map
+	for _, p := range cow.All(e.m.policies) { // any order: the result is a map
 		if p.revocations != nil && p.countOwner == "" {
 			revoked[p.id] = &policyState{revocations: p.revocations}
 		}
 	}
 	if len(revoked) > 0 {
-		e.budgets.EditAllLater(func(b *budget) { revoked[b.policy].applyRevocation(b) })
+		cow.EditAllLater(e.budgets, func(b *budget) { revoked[b.policy].applyRevocation(b) })
 	}
-	e.m.policies.EditIf(func(p *policyState) bool { return p.revocations != nil }, func(p *policyState) { p.revocations = nil })
+	cow.EditIf(e.m.policies, func(p *policyState) bool { return p.revocations != nil }, func(p *policyState) { p.revocations = nil })
 }
 
 func appendRevocation(b []byte, r *revocation) []byte {

@@ -93,7 +93,7 @@ func (e *ledgerEngine) locateRequests(requests []locatedRequest) {
 	for i := range requests {
 		a := &requests[i]
 		if i == 0 || string(a.policy) != string(requests[i-1].policy) {
-			p = e.m.policies.Edit(a.policy)
+			p = e.m.editPolicy(a.policy)
 		}
 		// a.state usually already has this value. Write the pointer only if it differs, because the
 		// write barrier is slow while the garbage collector runs.
@@ -108,13 +108,13 @@ func (e *ledgerEngine) locateRequests(requests []locatedRequest) {
 		// Hash the keys in a separate loop, because hashing bytes immediately after writing them is
 		// slower.
 		if a := &requests[i]; a.state != nil {
-			a.at = e.budgets.Locate(a.tableKey)
+			a.at = cow.Locate(e.budgets, a.tableKey)
 			if len(requests) > 1 {
-				e.budgets.Expect(a.at)
+				cow.Expect(e.budgets, a.at)
 			}
 		}
 	}
-	e.budgets.Prefetch()
+	cow.Prefetch(e.budgets)
 }
 
 // expectExchange reads an Exchange ahead of its execution, and marks the edge's session for
@@ -127,8 +127,8 @@ func (e *ledgerEngine) expectExchange(r *reader) bool {
 		return x.leases == 0
 	}
 	r.leaseRequest(&a.leaseRequestView)
-	if p := e.m.policies.Edit(a.policy); p != nil {
-		e.budgets.ExpectKey(e.m.tableKey(p.id, a.key))
+	if p := e.m.editPolicy(a.policy); p != nil {
+		cow.ExpectKey(e.budgets, e.m.tableKey(p.id, a.key))
 	}
 	return true
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -39,7 +40,7 @@ func (k poolKey) isShared(members []string) bool {
 
 // involvesCounters reports whether a policy names a counter, before or after c. Otherwise no pool is shared.
 func (s *state) involvesCounters(c Policies) bool {
-	for _, p := range s.policies.All() { // any order: the result does not depend on it
+	for _, p := range cow.All(s.policies) { // any order: the result does not depend on it
 		if p.Counter != "" {
 			return true
 		}
@@ -63,7 +64,7 @@ func (s *state) countOwnerOf(p *policyState) *policyState {
 	if p.countOwner == "" {
 		return p
 	}
-	return s.policies.Get([]byte(p.countOwner))
+	return s.lookUpPolicy([]byte(p.countOwner))
 }
 
 // sumsOf returns the counters that hold the sums over the budgets of p, for writing.
@@ -71,7 +72,7 @@ func (e *ledgerEngine) sumsOf(p *policyState) *counters {
 	if p.countOwner == "" {
 		return &p.Counters
 	}
-	return &e.m.policies.Edit([]byte(p.countOwner)).Counters
+	return &e.m.editPolicy([]byte(p.countOwner)).Counters
 }
 
 // otherMembers yields the other policies that share the count of p, for reading. It may run concurrently with
@@ -79,7 +80,7 @@ func (e *ledgerEngine) sumsOf(p *policyState) *counters {
 func (s *state) otherMembers(p *policyState) iter.Seq[*policyState] {
 	return func(yield func(*policyState) bool) {
 		for _, name := range p.members {
-			if name != p.Name && !yield(s.policies.Get([]byte(name))) {
+			if name != p.Name && !yield(s.lookUpPolicy([]byte(name))) {
 				return
 			}
 		}
@@ -89,7 +90,7 @@ func (s *state) otherMembers(p *policyState) iter.Seq[*policyState] {
 // listPools returns the sorted names of the members of each pool.
 func (s *state) listPools() map[poolKey][]string {
 	pools := make(map[poolKey][]string)
-	for name, p := range s.policies.All() { // any order: the lists are sorted below
+	for name, p := range cow.All(s.policies) { // any order: the lists are sorted below
 		if pool := p.pool(); pool != (poolKey{}) {
 			pools[pool] = append(pools[pool], name)
 		}
@@ -115,7 +116,7 @@ func (s *state) listPoolsAfter(c Policies, inherited bool) map[poolKey][]string 
 	}
 	for i := range c.Put {
 		// A region may repeat a policy of the root, which then stays inherited.
-		p := s.policies.Get([]byte(c.Put[i].Name))
+		p := s.lookUpPolicy([]byte(c.Put[i].Name))
 		staysInherited := p != nil && p.inherited && !p.deleted
 		if pool := poolOf(&c.Put[i]); pool != (poolKey{}) && !inherited && !staysInherited {
 			pools[pool] = append(pools[pool], c.Put[i].Name)
@@ -134,7 +135,7 @@ func (m *Machine) rebuildMembers() {
 			continue
 		}
 		for _, name := range names {
-			m.policies.Edit([]byte(name)).members = names
+			m.editPolicy([]byte(name)).members = names
 		}
 	}
 }
@@ -164,7 +165,7 @@ func (m *Machine) checkPoolZones(c Policies) error {
 		}
 		other := put[members[0]]
 		if j := slices.IndexFunc(members, func(name string) bool { return put[name] == nil }); j >= 0 {
-			other = &m.policies.Get([]byte(members[j])).Policy
+			other = &m.lookUpPolicy([]byte(members[j])).Policy
 		}
 		if other.Cadence != q.Cadence {
 			const want = "the time zone, zone rules and billingDays of policy %q, with which it shares the counter %q: change both together"
@@ -200,7 +201,7 @@ func (e *ledgerEngine) leavePools(c Policies, inherited bool) (changes []poolCha
 		changes = append(changes, e.leavePool(pool, before[pool], after[pool]))
 	}
 	notePresent := func(name string) {
-		if p := e.m.policies.Get([]byte(name)); p != nil {
+		if p := e.m.lookUpPolicy([]byte(name)); p != nil {
 			note(p.pool())
 		}
 	}
@@ -222,13 +223,13 @@ func (e *ledgerEngine) leavePool(pool poolKey, before, after []string) poolChang
 	if len(before) == 0 {
 		return change
 	}
-	owner := e.m.policies.Edit([]byte(e.m.policies.Get([]byte(before[0])).countOwnerName()))
+	owner := e.m.editPolicy([]byte(e.m.lookUpPolicy([]byte(before[0])).countOwnerName()))
 	if len(after) > 0 {
 		change.owner = new(*owner)
 		e.releaseCount(owner)
 	}
 	for _, name := range before {
-		p := e.m.policies.Edit([]byte(name))
+		p := e.m.editPolicy([]byte(name))
 		_, stays := slices.BinarySearch(after, name)
 		if !stays && (len(after) > 0 || p != owner) {
 			p.id, p.revocations, p.leasableFrom = e.m.newID(name), nil, 0
@@ -269,7 +270,7 @@ func (e *ledgerEngine) joinPools(changes []poolChange) {
 		if _, isMember := slices.BinarySearch(c.members, c.pool.Counter); isMember {
 			ownerName = c.pool.Counter
 		}
-		owner := e.m.policies.Edit([]byte(ownerName))
+		owner := e.m.editPolicy([]byte(ownerName))
 		if c.owner == nil {
 			c.owner = new(*owner)
 			e.releaseCount(owner)
@@ -282,7 +283,7 @@ func (e *ledgerEngine) joinPools(changes []poolChange) {
 			c.owner.leasableFrom = e.m.nextVersion()
 		}
 		for _, name := range c.members {
-			p := e.m.policies.Edit([]byte(name))
+			p := e.m.editPolicy([]byte(name))
 			e.joinCount(p, c.owner)
 			p.members = c.members
 			if p != owner {
@@ -315,7 +316,7 @@ func (e *ledgerEngine) joinCount(p, from *policyState) {
 func (m *Machine) checkPools() error {
 	var errs []error
 	pools := m.listPools()
-	for _, p := range m.policies.Sorted() {
+	for _, p := range cow.Sorted(m.policies) {
 		errs = append(errs, m.checkPool(p, pools[p.pool()]))
 	}
 	return errors.Join(errs...)
@@ -328,7 +329,7 @@ func (m *Machine) checkPool(p *policyState, members []string) error {
 		members = nil
 	}
 	switch {
-	case !slices.Equal(p.members, members) || len(members) > 0 && m.policies.Get([]byte(members[0])).id != p.id:
+	case !slices.Equal(p.members, members) || len(members) > 0 && m.lookUpPolicy([]byte(members[0])).id != p.id:
 		return fmt.Errorf("policy %q shares its count with %q, and its pool has %q", p.Name, p.members, members)
 	case owner == nil || owner.countOwner != "" || owner.id != p.id || owner.pool() != p.pool():
 		return fmt.Errorf("policy %q counts under %q, which does not own its count", p.Name, p.countOwner)

@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -104,7 +105,7 @@ func (e *ledgerEngine) settleRevoked(a *locatedRequest, b *budget, resp *LeaseRe
 	// No holder can spend credits of the window any more. End it now, and process the request again
 	// in the next window.
 	b.Shorten(e.m.now)
-	e.budgets.NoteExpiry(a.at, e.m.now)
+	cow.NoteExpiry(e.budgets, a.at, e.m.now)
 	a.want = want
 	e.settleRequest(a, resp)
 }

@@ -39,7 +39,7 @@ func TestRequestsVisitABoundedNumberOfHolders(t *testing.T) {
 			}
 
 			out := j.apply(slices.Repeat([]Command{check}, requests)...)
-			visits := j.m.visitedHolders[j.m.policies.Get([]byte("p")).id]
+			visits := j.m.visitedHolders[j.m.lookUpPolicy([]byte("p")).id]
 			if visits < edges || visits > passesPerRequest*edges {
 				t.Errorf("the entry has visited %d holders, want %d to %d", visits, edges, passesPerRequest*edges)
 			}
@@ -68,7 +68,7 @@ func TestReportsVisitABoundedNumberOfHolders(t *testing.T) {
 		reports = append(reports, &Exchange{EdgeID: strconv.Itoa(i), Incarnation: 1, Seq: 1, ConcurrencyReports: needs})
 	}
 	j.apply(reports...)
-	if visits := j.m.visitedHolders[j.m.policies.Get([]byte("p")).id]; visits < edges || visits > passesPerRequest*edges {
+	if visits := j.m.visitedHolders[j.m.lookUpPolicy([]byte("p")).id]; visits < edges || visits > passesPerRequest*edges {
 		t.Errorf("the entry has visited %d holders, want %d to %d", visits, edges, passesPerRequest*edges)
 	}
 }

@@ -3,6 +3,7 @@ package fsm
 import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // The unreported credits of a holder count as used once its session and its lease have ended; see
@@ -22,7 +23,7 @@ func (e *ledgerEngine) nextWriteOff(b *budget) clock.Millis {
 func (e *ledgerEngine) writeOff(b *budget) {
 	holders, sums := b.Holders(), new(counters) // An orphan is in no sums.
 	if !e.m.isOrphaned(b.policy) {
-		p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
+		p := e.m.editPolicy([]byte(e.m.names[b.policy]))
 		p.applyRevocation(b)
 		sums = e.sumsOf(p)
 	}
@@ -36,7 +37,7 @@ func (e *ledgerEngine) writeOff(b *budget) {
 // visits another shard of budgets. The sweep looks at all escrows anyway.
 func (e *ledgerEngine) noticeEndedSessions() {
 	if e.m.sessions.takeEnded() && len(e.holders) > 0 {
-		e.budgets.ResetExpiry()
+		cow.ResetExpiry(e.budgets)
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // An Image is the state of a small machine as plain values. It serves the model checker, which
@@ -114,7 +115,7 @@ func (e *tableSpec[V]) loadAll(m *Machine, img *Image) error {
 	}
 	t := e.of(&m.state)
 	if e.omittedFromImage && t.Len() > 0 {
-		t.Clear()
+		cow.Clear(t)
 	}
 	for i := 0; e.image != nil; i++ {
 		x := e.image(img, i)
@@ -122,12 +123,12 @@ func (e *tableSpec[V]) loadAll(m *Machine, img *Image) error {
 			break
 		}
 		key := x.key(m)
-		t.Delete(key)
+		cow.Delete(t, key)
 		if !x.exists() {
 			continue
 		}
 		var v V
-		at := t.Put(key, &v)
+		at := cow.Put(t, key, &v)
 		if err := x.load(m, at); err != nil {
 			return fmt.Errorf("%s %q: %w", e.name, x.key(m), err)
 		}
@@ -150,7 +151,7 @@ func (e *tableSpec[V]) loadEncoded(m *Machine, encoded []byte) error {
 	if t.Len() == 0 && len(encoded) == 0 {
 		return nil
 	}
-	t.Clear()
+	cow.Clear(t)
 	l := loader{m: m, format: NewestFormat, kind: e.record}
 	for r := (reader{buf: encoded}); len(r.buf) > 0; {
 		if kind, body := r.u8(), r.bytes(maxRecord); kind == e.record {
@@ -171,7 +172,7 @@ func (e *tableSpec[V]) loadEncoded(m *Machine, encoded []byte) error {
 func (e *tableSpec[V]) saveAll(m *Machine, img *Image) error {
 	n, t := 0, e.of(&m.state)
 	if e.encodedInImage && t.Len() > 0 {
-		for key, v := range t.Sorted() {
+		for key, v := range cow.Sorted(t) {
 			img.Encoded = appendFramedRecord(img.Encoded, e.record, e.append(nil, key, v))
 		}
 		return nil
@@ -181,7 +182,7 @@ func (e *tableSpec[V]) saveAll(m *Machine, img *Image) error {
 		if x == nil {
 			break
 		}
-		v := t.Get(x.key(m))
+		v := cow.Get(t, x.key(m))
 		if v != nil {
 			n++
 		}
@@ -199,7 +200,7 @@ func (e *tableSpec[V]) saveAll(m *Machine, img *Image) error {
 // number of orphans with that id if no policy does.
 func (m *Machine) countState(id uint32) {
 	if name, owned := m.names[id]; owned {
-		m.policies.Edit([]byte(name)).Counters.states++
+		m.editPolicy([]byte(name)).Counters.states++
 	} else {
 		m.orphans[id]++
 	}

@@ -8,6 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
 )
 
@@ -33,7 +34,7 @@ func imageListing(m *Machine) *Image {
 	for _, fence := range fencesOf(m) {
 		img.Slots = append(img.Slots, SlotImage{Fence: fence})
 	}
-	for id := range m.idempotency.responses.Sorted() {
+	for id := range cow.Sorted(m.idempotency.responses) {
 		img.Replies = append(img.Replies, ReplyImage{ID: IdempotencyKey([]byte(id))})
 	}
 	return img
@@ -50,7 +51,7 @@ func TestLoadedImageBehavesTheSame(t *testing.T) {
 		one(t, m, s.now, s.initialPolicies())
 		for range rapid.IntRange(1, 40).Draw(t, "entries") {
 			c, stamp := s.command(), s.stamp()
-			for _, b := range m.ledgers.budgets.Sorted() {
+			for _, b := range cow.Sorted(m.ledgers.budgets) {
 				if m.isOrphaned(b.policy) { // An image has no orphaned budgets, which count against the bound.
 					m.SweepAll()
 					break
@@ -114,7 +115,7 @@ func TestImageMustListAllRecords(t *testing.T) {
 
 // fencesOf returns the fencing tokens of all slots, in the order of the snapshot.
 func fencesOf(m *Machine) (all []uint64) {
-	for key := range m.concurrency.slots.Sorted() {
+	for key := range cow.Sorted(m.concurrency.slots) {
 		all = append(all, binary.BigEndian.Uint64([]byte(key)))
 	}
 	return all

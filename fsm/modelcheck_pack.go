@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // A Packed is the state of a small machine as one comparable value, for the model checker of
@@ -32,7 +33,7 @@ var packedTables = [...]anyTable{
 func (m *Machine) Pack() Packed {
 	m.index, m.sweepCursor = maxIndex, 0 // No record may have a higher index than the machine.
 	m.sessions.resetForPack()
-	for _, p := range m.policies.Sorted() {
+	for _, p := range cow.Sorted(m.policies) {
 		c := &p.Counters
 		c.granted, c.returned, c.usedTotal, c.refused = 0, 0, 0, 0
 	}
@@ -89,12 +90,12 @@ func (m *Machine) Unpack(p Packed) error {
 func (m *Machine) SweepAll() { m.sweep(EntriesPerSweep) }
 
 func (e *sessionEngine) resetForPack() {
-	e.edges.EditAll(func(s *session) { s.lastSeenAt = 0 })
+	cow.EditAll(e.edges, func(s *session) { s.lastSeenAt = 0 })
 }
 
 func (e *ledgerEngine) resetForPack() {
 	e.applyAllRevocations()
-	e.budgets.EditAll(func(b *budget) {
+	cow.EditAll(e.budgets, func(b *budget) {
 		b.version = 0
 		_ = b.LoadHistory(escrow.Outlook{}) // The zero Outlook is always valid.
 		forgetLeaseEnds(&b.Ledger)
@@ -114,7 +115,7 @@ func (e *regionEngine) resetForPack() {
 			r.LastSeen = 0
 		}
 	}
-	e.escrows.EditAll(func(s *regionEscrow) {
+	cow.EditAll(e.escrows, func(s *regionEscrow) {
 		_, s.AllHolders = s.LoadHistory(escrow.Outlook{}), escrow.Outlook{}
 		forgetLeaseEnds(&s.Ledger)
 	})

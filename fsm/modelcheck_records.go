@@ -189,7 +189,7 @@ func (img *BudgetImage) load(m *Machine, b *budget) error {
 	if err := b.LoadWithoutHolder(img.Taken, img.Untracked); err != nil {
 		return err
 	}
-	p := m.policies.Edit([]byte(m.names[img.PolicyID]))
+	p := m.editPolicy([]byte(m.names[img.PolicyID]))
 	if p == nil {
 		return fmt.Errorf("policy %d: %w", img.PolicyID, ErrUnknownPolicy)
 	}

@@ -89,7 +89,7 @@ func (e *penaltyEngine) policyOf(x *penalty) *policyState {
 // stored returns the penalty of a key for reading, or nil. It may have ended. stored may run concurrently
 // with itself.
 func (e *penaltyEngine) stored(p *policyState, key []byte) *penalty {
-	if x := e.table.Get(newTableKey(p.recordsID, key)); x != nil && x.version >= p.penaltiesFrom {
+	if x := cow.Get(e.table, newTableKey(p.recordsID, key)); x != nil && x.version >= p.penaltiesFrom {
 		return x
 	}
 	return nil
@@ -100,7 +100,7 @@ func (e *penaltyEngine) recount() { e.counts = e.countAll() }
 
 func (e *penaltyEngine) countAll() map[uint32]int {
 	counts := map[uint32]int{}
-	for _, x := range e.table.Sorted() {
+	for _, x := range cow.Sorted(e.table) {
 		if e.policyOf(x) != nil {
 			counts[x.policy]++
 		}
@@ -183,7 +183,7 @@ func (e *penaltyEngine) store(p *policyState, key []byte, b block) bool {
 		e.counts[p.recordsID]++
 	}
 	tableKey := e.m.tableKey(p.recordsID, key)
-	e.table.PutAt(e.table.Locate(tableKey), tableKey, &penalty{p.recordsID, e.m.currentVersion(), b}, b.retryAt)
+	cow.PutAt(e.table, cow.Locate(e.table, tableKey), tableKey, &penalty{p.recordsID, e.m.currentVersion(), b}, b.retryAt)
 	return true
 }
 
@@ -195,7 +195,7 @@ func (e *penaltyEngine) liftBlock(p *policyState, key []byte) bool {
 	}
 	blocked := e.m.now < x.until
 	e.uncount(x)
-	e.table.Delete(e.m.tableKey(p.recordsID, key))
+	cow.Delete(e.table, e.m.tableKey(p.recordsID, key))
 	return blocked
 }
 

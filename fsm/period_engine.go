@@ -164,7 +164,7 @@ func (l *loader) storedPeriod(r *reader) ([]byte, *storedPeriod) {
 // recount returns the value of e.counts that follows from the table.
 func (e *periodEngine) recount() map[uint32]int {
 	counts := make(map[uint32]int)
-	for _, x := range e.table.All() { // any order: the result is a map
+	for _, x := range cow.All(e.table) { // any order: the result is a map
 		counts[x.policy]++
 	}
 	return counts
@@ -186,7 +186,7 @@ func (e *periodEngine) keysOf(p *policyState) iter.Seq[string] { return keysWith
 // find returns a copy of a key's record, which may have expired, or zero. It may run concurrently with itself.
 func (e *periodEngine) find(p *policyState, key []byte) storedPeriod {
 	var buf [4 + MaxKeyLen]byte
-	if x := e.table.Get(appendTableKey(buf[:0], p.id, key)); x != nil {
+	if x := cow.Get(e.table, appendTableKey(buf[:0], p.id, key)); x != nil {
 		return *x
 	}
 	return storedPeriod{}
@@ -199,14 +199,14 @@ func (e *periodEngine) store(p *policyState, key []byte, x storedPeriod) {
 	}
 	var buf [4 + MaxKeyLen]byte
 	tableKey := appendTableKey(buf[:0], p.id, key)
-	if e.table.Get(tableKey) == nil {
+	if cow.Get(e.table, tableKey) == nil {
 		if e.isFull() && !e.m.keys.guaranteesRoom(p, key, e.m.now) {
 			return
 		}
 		e.counts[p.id]++
 	}
 	x.policy = p.id
-	e.table.PutAt(e.table.Locate(tableKey), tableKey, &x, p.recordExpiry(x.keptUntil))
+	cow.PutAt(e.table, cow.Locate(e.table, tableKey), tableKey, &x, p.recordExpiry(x.keptUntil))
 }
 
 // isFull reports whether the table has reached its bound. The result does not change during an entry, because replicas sweep the

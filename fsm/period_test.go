@@ -146,7 +146,7 @@ func TestSettlementCorrectsThePreviousPeriod(t *testing.T) {
 			t.Errorf("a cost of 3 was charged as %d", got)
 		}
 		j.expect(j.now, "k", 9, in2027(3, 1, 0))
-		if !j.m.reservations.mayCorrect(j.m.policies.Get([]byte("p")), []byte("k")) {
+		if !j.m.reservations.mayCorrect(j.m.lookUpPolicy([]byte("p")), []byte("k")) {
 			t.Error("the key may be delegated, and its home would report the estimates again")
 		}
 		j.reload()

@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -112,7 +113,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 		}
 	}
 	for _, name := range c.Delete {
-		p := m.policies.Edit([]byte(name))
+		p := m.editPolicy([]byte(name))
 		p.deleted, p.minimum, p.recordsKeptUntil = true, region.Minimum{}, min(m.now+deletedRecordsTTL, clock.MaxInstant)
 		m.applyPolicyToEngines(p, &p.Policy)
 		m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, name)
@@ -152,7 +153,7 @@ func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 		}
 	}
 	for _, name := range c.Delete {
-		if p := m.policies.Get([]byte(name)); p == nil || !p.isListed() {
+		if p := m.lookUpPolicy([]byte(name)); p == nil || !p.isListed() {
 			return fmt.Errorf("delete: %q: %w", name, ErrUnknownPolicy)
 		}
 		names = append(names, name)
@@ -181,11 +182,11 @@ func revokesWindows(before, after *policy.Policy) bool {
 // putPolicy adds or replaces one policy, and reports whether anything changed. message is the value for
 // policyState.message. inherited is true if the policy comes from this region's parent.
 func (m *Machine) putPolicy(q policy.Policy, message policyMessage, inherited bool) bool {
-	p := m.policies.Edit([]byte(q.Name))
+	p := m.editPolicy([]byte(q.Name))
 	restarts := p == nil || restartsWindows(&p.Policy, &q) || p.deleted
 	switch {
 	case p == nil:
-		p = m.policies.Put([]byte(q.Name), &policyState{
+		p = cow.Put(m.policies, []byte(q.Name), &policyState{
 			Policy:    policy.Policy{Name: q.Name},
 			id:        m.newID(q.Name),
 			notBefore: m.policyRemovedAt,
@@ -227,7 +228,7 @@ func (m *Machine) checkRules(c Policies) error {
 		changed[p.Name] = p
 		// A policy of kind policy.Domain, which holds the rules, serves no operation. A change to
 		// the rules therefore sets mayBreakRules too.
-		old := m.policies.Get([]byte(p.Name))
+		old := m.lookUpPolicy([]byte(p.Name))
 		mayBreakRules = mayBreakRules || !p.Serves(policy.Charge) || p.IsBalance() ||
 			old == nil || old.deleted || !maps.Equal(old.Plans, p.Plans)
 		if p.Kind == policy.Domain {
@@ -237,7 +238,7 @@ func (m *Machine) checkRules(c Policies) error {
 	if !mayBreakRules {
 		return nil
 	}
-	for name, p := range m.policies.Sorted() {
+	for name, p := range cow.Sorted(m.policies) {
 		if _, replaced := changed[name]; p.Kind == policy.Domain && !p.deleted && !replaced {
 			domains = append(domains, &p.Policy)
 		}
@@ -245,7 +246,7 @@ func (m *Machine) checkRules(c Policies) error {
 	for _, d := range domains {
 		for _, r := range d.Rules {
 			named, isChanged := changed[r.Policy]
-			if p := m.policies.Get([]byte(r.Policy)); p != nil && !p.deleted && !isChanged && changed[d.Name] != nil {
+			if p := m.lookUpPolicy([]byte(r.Policy)); p != nil && !p.deleted && !isChanged && changed[d.Name] != nil {
 				named = &p.Policy
 			}
 			if err := checkRule(&r, d.Name, named); err != nil {

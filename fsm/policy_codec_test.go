@@ -34,7 +34,7 @@ func TestSnapshotKeepsProposersMessage(t *testing.T) {
 		if got := bytes.Count(snapshot, []byte(foreign)); got != want || !bytes.Equal(bytesOf(t, restored.Freeze()), snapshot) {
 			t.Fatalf("the snapshot has %d copies of the message, want %d, or it changes when it is restored", got, want)
 		}
-		if got := restored.policies.Get([]byte("p@second")).Policy; !got.Equal(p.WindowPolicies()[0]) {
+		if got := restored.lookUpPolicy([]byte("p@second")).Policy; !got.Equal(p.WindowPolicies()[0]) {
 			t.Fatalf("the derived policy is restored as %+v", got)
 		}
 	}

@@ -3,6 +3,7 @@ package fsm
 import (
 	"fmt"
 
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -19,18 +20,18 @@ func (m *Machine) checkPolicyCount(c Policies, inherited bool) error {
 	}
 	counts := func(p *policyState) bool { return p != nil && !p.deleted && p.inherited == inherited }
 	live, records := 0, m.policies.Len()
-	for _, p := range m.policies.Sorted() {
+	for _, p := range cow.Sorted(m.policies) {
 		if counts(p) {
 			live++
 		}
 	}
 	for _, name := range c.Delete {
-		if counts(m.policies.Get([]byte(name))) {
+		if counts(m.lookUpPolicy([]byte(name))) {
 			live--
 		}
 	}
 	for i := range c.Put {
-		p := m.policies.Get([]byte(c.Put[i].Name))
+		p := m.lookUpPolicy([]byte(c.Put[i].Name))
 		if !counts(p) {
 			live++
 		}

@@ -24,8 +24,7 @@ func (p *policyState) prepareWindows() {
 	}
 }
 
-// windowsOf returns the derived policies of p. lookUp is the Get or the Edit method of the table of
-// policies.
+// windowsOf returns the derived policies of p. lookUp is state.lookUpPolicy or state.editPolicy.
 func (p *policyState) windowsOf(lookUp func(name []byte) *policyState) (all []*policyState) {
 	for _, name := range p.windows {
 		// In a region, a policy of the root may have replaced the window of a local policy.
@@ -79,8 +78,8 @@ func (m *Machine) withWindows(c Policies) Policies {
 	}
 	deleted := slices.Clone(c.Delete)
 	for _, name := range changed {
-		if p := m.policies.Get([]byte(name)); p != nil {
-			for _, w := range p.windowsOf(m.policies.Get) {
+		if p := m.lookUpPolicy([]byte(name)); p != nil {
+			for _, w := range p.windowsOf(m.lookUpPolicy) {
 				deleted = append(deleted, w.Name)
 			}
 		}
@@ -100,7 +99,7 @@ func (m *Machine) checkWindowNames(c Policies) error {
 	}
 	added := make(map[string]bool, len(c.Put))
 	for _, q := range m.withWindows(c).Put {
-		p := m.policies.Get([]byte(q.Name))
+		p := m.lookUpPolicy([]byte(q.Name))
 		taken := p != nil && !p.deleted && p.WindowOf != q.WindowOf && !changed[cmp.Or(p.WindowOf, p.Name)]
 		if taken || added[q.Name] {
 			return fieldError("put", q.Name, "another name: a policy and a window of another policy would both have this one")

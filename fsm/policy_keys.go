@@ -161,7 +161,7 @@ func (p *policyState) recordExpiry(end clock.Millis) clock.Millis {
 // ID or in m.orphans.
 func (m *Machine) forgetState(id uint32) {
 	if name, owned := m.names[id]; owned {
-		m.policies.Edit([]byte(name)).Counters.states--
+		m.editPolicy([]byte(name)).Counters.states--
 		return
 	}
 	m.orphans[id]--

@@ -206,7 +206,7 @@ func (m *Machine) owner(id uint32) *policyState {
 	if !owned {
 		return nil
 	}
-	return m.policies.Get([]byte(name))
+	return m.lookUpPolicy([]byte(name))
 }
 
 // checkServes returns an error unless p, the policy with the given name, exists and serves op. p may be nil.
@@ -220,11 +220,17 @@ func checkServes(p *policyState, name []byte, op policy.Operation) error {
 	return nil
 }
 
+// lookUpPolicy returns the policy with the given name for reading, or nil. The policy may be deleted.
+func (s *state) lookUpPolicy(name []byte) *policyState { return cow.Get(s.policies, name) }
+
+// editPolicy is like lookUpPolicy, for writing. The result is valid for as long as that of cow.Edit.
+func (s *state) editPolicy(name []byte) *policyState { return cow.Edit(s.policies, name) }
+
 // policyFor returns the named policy, for writing. It fails if the policy does not exist or does
 // not serve op. In a region, the policy may be inherited from the root, and the caller must handle
 // that case.
 func (m *Machine) policyFor(name []byte, op policy.Operation) (*policyState, error) {
-	p := m.policies.Edit(name)
+	p := m.editPolicy(name)
 	if err := checkServes(p, name, op); err != nil {
 		return nil, err
 	}
@@ -337,7 +343,7 @@ func (p *policyState) storedMessage() policyMessage {
 // checkMessages returns an error if a policy differs from its message. A snapshot would then restore another
 // policy, although the digests were equal.
 func (m *Machine) checkMessages() error {
-	for name, p := range m.policies.Sorted() {
+	for name, p := range cow.Sorted(m.policies) {
 		if p.message == "" {
 			continue
 		}

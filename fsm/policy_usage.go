@@ -122,7 +122,7 @@ func (m *Machine) listChanges(c Policies) (all []plannedChange) {
 	seen := make(map[string]bool) // A plan may repeat a name, and must not get a list of keys for each repetition.
 	poolsBefore, poolsAfter := m.listPools(), m.listPoolsAfter(c, false)
 	add := func(name string, after *policy.Policy) {
-		p := m.policies.Get([]byte(name))
+		p := m.lookUpPolicy([]byte(name))
 		if p == nil || p.inherited || seen[name] {
 			return
 		}
@@ -136,7 +136,7 @@ func (m *Machine) listChanges(c Policies) (all []plannedChange) {
 			change.forgetsUsage = p.losesUsage(nil)
 		}
 		if to := poolOf(after); to != p.pool() && to != (poolKey{}) && len(poolsBefore[to]) > 0 {
-			change.joins = m.policies.Get([]byte(poolsBefore[to][0]))
+			change.joins = m.lookUpPolicy([]byte(poolsBefore[to][0]))
 		}
 		all = append(all, change)
 	}

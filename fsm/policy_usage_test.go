@@ -97,7 +97,7 @@ func (j changeJournal) pass(d clock.Millis) {
 func (j changeJournal) spend(key string, n int64) (admitted int64) {
 	j.t.Helper()
 	var c Command = NewCheck("p", 10, key)
-	if j.m.policies.Get([]byte("p")).Overdraft {
+	if j.m.lookUpPolicy([]byte("p")).Overdraft {
 		c = NewDebit("p", key, 10)
 	}
 	for admitted < n && j.must(c).Decisions[0].Allowed {

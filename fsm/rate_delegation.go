@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -34,29 +35,29 @@ func (e *rateEngine) mergeUsage(p *policyState, k *resolvedKey, atHome *keyLimit
 	if atHome.Size != k.limit.Size {
 		strategy.Convert(p.resizedRate(atHome.Size, &e.previous), p.resizedRate(k.limit.Size, &e.builder), &s.State, now)
 	}
-	e.states.NoteExpiry(k.at, s.removableAt())
+	cow.NoteExpiry(e.states, k.at, s.removableAt())
 }
 
 // raiseRecovered raises the usage that a recovery hold has set aside for a key to the given number of units.
 func (e *rateEngine) raiseRecovered(p *policyState, k *resolvedKey, units escrow.Credits) {
 	tableKey, c := newTableKey(p.statesID, k.key), rateState{policy: p.statesID}
-	if kept := e.recovered.Get(tableKey); kept != nil {
+	if kept := cow.Get(e.recovered, tableKey); kept != nil {
 		c = rateState{kept.Clone(), kept.policy, kept.keptUntil}
 	}
 	by := e.rateFor(p, k).counter
 	addUnits(by, &c.State, e.m.now, int64(units)-strategy.RoundUp(strategy.Used(by, &c.State, int64(e.m.now))))
 	if c.removableAt() > e.m.now {
-		e.recovered.Put(tableKey, &c)
+		cow.Put(e.recovered, tableKey, &c)
 	}
 }
 
 // takeStatesOf is like takeStates, for all keys of the named policies. It takes none if the table is too large to visit.
 func (e *rateEngine) takeStatesOf(policyNames []string) []incurredUsage {
 	withStates := slices.DeleteFunc(slices.Clone(policyNames), func(name string) bool {
-		return e.m.policies.Get([]byte(name)).Counters.states == 0
+		return e.m.lookUpPolicy([]byte(name)).Counters.states == 0
 	})
 	if len(withStates) == 0 || e.states.Len() > e.m.maxScan() {
 		return nil
 	}
-	return e.takeStates(e.states.Sorted(), e.m.now, func(p *policyState) bool { return slices.Contains(withStates, p.Name) })
+	return e.takeStates(cow.Sorted(e.states), e.m.now, func(p *policyState) bool { return slices.Contains(withStates, p.Name) })
 }

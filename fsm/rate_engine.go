@@ -123,11 +123,14 @@ func (*rateEngine) preparePolicy(p *policyState) (err error) {
 
 // locate implements counter.
 func (e *rateEngine) locate(p *policyState, key []byte) cow.Location {
-	return e.states.Locate(e.m.tableKey(p.statesID, key))
+	return cow.Locate(e.states, e.m.tableKey(p.statesID, key))
 }
 
-// prefetcher implements counter.
-func (e *rateEngine) prefetcher() prefetcher { return e.states }
+// expect implements counter.
+func (e *rateEngine) expect(at cow.Location) { cow.Expect(e.states, at) }
+
+// prefetch implements counter.
+func (e *rateEngine) prefetch() { cow.Prefetch(e.states) }
 
 // test implements counter. A part that charges nothing ignores leased units, because a recall would probably make room.
 func (e *rateEngine) test(x *part, now clock.Millis) {
@@ -158,7 +161,7 @@ func (e *rateEngine) stateForTest(x *part, r keyRate, now clock.Millis) (*strate
 		s, c := e.stateOf(x.policy, &x.resolvedKey, r, now)
 		return &s, c
 	}
-	if c := e.states.Get(e.m.tableKey(x.policy.statesID, x.key)); c != nil {
+	if c := cow.Get(e.states, e.m.tableKey(x.policy.statesID, x.key)); c != nil {
 		return &c.State, c
 	}
 	e.initial, _ = e.stateOfNewKey(x.policy, &x.resolvedKey, r, now)
@@ -176,10 +179,10 @@ func (e *rateEngine) count(x *part) {
 		defer e.setAsideUncounted(x, e.unitsSinceRecovery(x))
 	}
 	r := e.rateFor(p, &x.resolvedKey)
-	if c := e.states.EditAt(x.at, e.m.tableKey(p.statesID, x.key)); c != nil {
+	if c := cow.EditAt(e.states, x.at, e.m.tableKey(p.statesID, x.key)); c != nil {
 		r.addCost(x, &c.State, e.m.now)
 		p.explainDenial(&x.Decision, c, false, e.m.now)
-		e.states.NoteExpiry(x.at, c.removableAt())
+		cow.NoteExpiry(e.states, x.at, c.removableAt())
 	} else {
 		e.countNewKey(x, r)
 	}
@@ -223,7 +226,7 @@ func (e *rateEngine) addState(p *policyState, k *resolvedKey, c *rateState, expi
 	tableKey := e.m.tableKey(p.statesID, k.key)
 	p.Counters.states++
 	e.countIfPending(tableKey, 1)
-	return e.states.PutAt(k.at, tableKey, c, expiresAt)
+	return cow.PutAt(e.states, k.at, tableKey, c, expiresAt)
 }
 
 // explainDenial corrects the reason of a decision at now whose denial rests on usage that the key
@@ -264,7 +267,7 @@ func (r keyRate) addCost(x *part, s *strategy.State, at clock.Millis) {
 // stateOf returns the state of a key at now, and the key's record or nil. Both are for reading
 // only. stateOf may run concurrently with itself.
 func (e *rateEngine) stateOf(p *policyState, k *resolvedKey, r keyRate, now clock.Millis) (strategy.State, *rateState) {
-	if c := e.states.Get(newTableKey(p.statesID, k.key)); c != nil {
+	if c := cow.Get(e.states, newTableKey(p.statesID, k.key)); c != nil {
 		return c.State, c
 	}
 	s, _ := e.stateOfNewKey(p, k, r, now)

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -44,7 +45,7 @@ func (e *rateEngine) keysInUse(p *policyState) iter.Seq[string] {
 			}
 		}
 		for key := range keysWithID(e.pending, p.statesID) {
-			if e.states.Get(newTableKey(p.statesID, key)) == nil && !yield(key) {
+			if cow.Get(e.states, newTableKey(p.statesID, key)) == nil && !yield(key) {
 				return
 			}
 		}
@@ -88,7 +89,7 @@ func (e *rateEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, _ escr
 		units = strategy.Cost(c.Amount)
 	}
 	given := strategy.Refund(r.counter, &s.State, now, units)
-	e.states.NoteExpiry(k.at, s.removableAt())
+	cow.NoteExpiry(e.states, k.at, s.removableAt())
 	return max(1, escrow.Credits(strategy.RoundUp(given))), nil, nil
 }
 
@@ -103,7 +104,7 @@ func (e *rateEngine) limitChanged(p *policyState, key []byte, before *keyLimit) 
 		return
 	}
 	from := p.rateOf(before, &e.previous)
-	s := e.states.EditAt(k.at, e.m.tableKey(p.statesID, key))
+	s := cow.EditAt(e.states, k.at, e.m.tableKey(p.statesID, key))
 	if s == nil {
 		if e.m.estimateOf(p, k, e.m.now).Expires() <= int64(e.m.now) {
 			return
@@ -119,7 +120,7 @@ func (e *rateEngine) limitChanged(p *policyState, key []byte, before *keyLimit) 
 	if s.Expires() == 0 {
 		s.keepUntil(e.m.now + 1)
 	}
-	e.states.NoteExpiry(k.at, s.removableAt())
+	cow.NoteExpiry(e.states, k.at, s.removableAt())
 }
 
 // editExactState returns the record of a key for writing, and creates it from the estimates if
@@ -128,7 +129,7 @@ func (e *rateEngine) limitChanged(p *policyState, key []byte, before *keyLimit) 
 func (e *rateEngine) editExactState(p *policyState, k *resolvedKey, r keyRate) (*rateState, error) {
 	now := e.m.now
 	k.at = e.locate(p, k.key)
-	s := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
+	s := cow.EditAt(e.states, k.at, e.m.tableKey(p.statesID, k.key))
 	if s == nil {
 		if e.pendingOf(p, k.key) == nil {
 			if err := e.m.checkKeyCapacity(p, k.key); err != nil {

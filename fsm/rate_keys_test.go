@@ -192,7 +192,7 @@ func TestSizesOfKeysInTheSketch(t *testing.T) {
 
 		j.now += 3_500_000 / 4 // The policy's own rate has given back two units, and the pattern's none.
 		j.expect("first", "pro", 1, 1)
-		if j.m.policies.Get([]byte("p")).Strategy == policy.LeakyBucket { // The wait for the next turn is below maxDelay again.
+		if j.m.lookUpPolicy([]byte("p")).Strategy == policy.LeakyBucket { // The wait for the next turn is below maxDelay again.
 			j.expect("trial:bob", "", 1, 1)
 		}
 		j.expect("trial:bob", "", 99, 0)

@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -117,7 +118,7 @@ func (e *rateEngine) checkRoomForHolder(p *policyState, k *resolvedKey) error {
 	if x := e.pendingOf(p, k.key); x != nil {
 		return e.m.ledgers.checkHolderLimit(p, &x.Ledger)
 	}
-	if e.states.Get(e.m.tableKey(p.statesID, k.key)) != nil {
+	if cow.Get(e.states, e.m.tableKey(p.statesID, k.key)) != nil {
 		return e.m.bounds.checkLeases(p)
 	}
 	// Every key with pending units gets a rate state when they are charged, so it needs room too.

@@ -192,7 +192,7 @@ func (x *pendingKey) check(now clock.Millis) error {
 
 // leaseDeadlines yields the table key and the expiryCheckAt of each key that has terms.
 func (e *rateEngine) leaseDeadlines(yield func(string, clock.Millis) bool) {
-	for key, x := range e.pending.All() {
+	for key, x := range cow.All(e.pending) {
 		if len(x.terms) > 0 && !yield(key, x.expiryCheckAt) {
 			return
 		}
@@ -209,12 +209,12 @@ func (e *rateEngine) scheduleExpiry(tableKey string, x *pendingKey) {
 func (e *rateEngine) rebuildPending() {
 	e.expiries.rebuild(e.leaseDeadlines)
 	hasPending := func(p *policyState) bool { return p.pendingKeys != 0 }
-	e.m.policies.EditIf(hasPending, func(p *policyState) { p.pendingKeys, p.pendingLeases, p.statelessKeys = 0, 0, 0 })
-	for key, x := range e.pending.All() {
+	cow.EditIf(e.m.policies, hasPending, func(p *policyState) { p.pendingKeys, p.pendingLeases, p.statelessKeys = 0, 0, 0 })
+	for key, x := range cow.All(e.pending) {
 		if e.m.isOrphaned(x.policy) {
 			continue
 		}
-		p := e.m.policies.Edit([]byte(e.m.names[x.policy]))
+		p := e.m.editPolicy([]byte(e.m.names[x.policy]))
 		p.pendingKeys, p.pendingLeases = p.pendingKeys+1, p.pendingLeases+x.Holders()
 		e.countIfStateless(p, []byte(key), 1)
 	}
@@ -222,7 +222,7 @@ func (e *rateEngine) rebuildPending() {
 
 // countIfStateless updates policyState.statelessKeys when a key's pendingKey is added (n is 1) or removed (n is -1).
 func (e *rateEngine) countIfStateless(p *policyState, tableKey []byte, n int) {
-	if e.states.Get(tableKey) == nil {
+	if cow.Get(e.states, tableKey) == nil {
 		p.statelessKeys += n
 	}
 }
@@ -232,20 +232,20 @@ func (e *rateEngine) countIfPending(tableKey []byte, n int) {
 	if e.pending.Len() == 0 {
 		return
 	}
-	if x := e.pending.Get(tableKey); x != nil && !e.m.isOrphaned(x.policy) {
-		e.m.policies.Edit([]byte(e.m.names[x.policy])).statelessKeys -= n
+	if x := cow.Get(e.pending, tableKey); x != nil && !e.m.isOrphaned(x.policy) {
+		e.m.editPolicy([]byte(e.m.names[x.policy])).statelessKeys -= n
 	}
 }
 
 // checkPending returns an error if the state that is derived from the table of pending units does not match it.
 func (e *rateEngine) checkPending() error {
 	stateless := make(map[uint32]int)
-	for key, x := range e.pending.All() {
-		if e.states.Get([]byte(key)) == nil {
+	for key, x := range cow.All(e.pending) {
+		if cow.Get(e.states, []byte(key)) == nil {
 			stateless[x.policy]++
 		}
 	}
-	for name, p := range e.m.policies.All() { // any order: each mismatch is an error
+	for name, p := range cow.All(e.m.policies) { // any order: each mismatch is an error
 		if want := stateless[p.statesID]; p.statelessKeys != want {
 			return fmt.Errorf("policy %q counts %d pending keys without a state, and has %d", name, p.statelessKeys, want)
 		}
@@ -260,23 +260,23 @@ func (e *rateEngine) pendingOf(p *policyState, key []byte) *pendingKey {
 		return nil
 	}
 	var buf [4 + MaxKeyLen]byte
-	return e.pending.Get(appendTableKey(buf[:0], p.statesID, key))
+	return cow.Get(e.pending, appendTableKey(buf[:0], p.statesID, key))
 }
 
 // allPending iterates over the pending units of all keys, for reading. It may run on a View.
-func (e *rateEngine) allPending() iter.Seq2[string, *pendingKey] { return e.pending.Sorted() }
+func (e *rateEngine) allPending() iter.Seq2[string, *pendingKey] { return cow.Sorted(e.pending) }
 
 // editPending returns the pending units of a key for writing, and creates the record if necessary. The
 // caller must call releasePending if the record may be empty afterwards.
 func (e *rateEngine) editPending(p *policyState, key []byte) *pendingKey {
 	tableKey := e.m.tableKey(p.statesID, key)
-	if x := e.pending.Edit(tableKey); x != nil {
+	if x := cow.Edit(e.pending, tableKey); x != nil {
 		return x
 	}
 	p.pendingKeys++
 	e.countIfStateless(p, tableKey, 1)
 	x := &pendingKey{Ledger: escrow.Open(ledgerWindow, 0), policy: p.statesID}
-	return e.pending.PutAt(e.pending.Locate(tableKey), tableKey, x, clock.MaxInstant)
+	return cow.PutAt(e.pending, cow.Locate(e.pending, tableKey), tableKey, x, clock.MaxInstant)
 }
 
 // releasePending removes x, the record of a key, if the key has neither leases nor reservations.
@@ -288,7 +288,7 @@ func (e *rateEngine) releasePending(p *policyState, key []byte, x *pendingKey) {
 	e.expiries.remove(string(tableKey))
 	x.expiryCheckAt = 0
 	if x.reserved == 0 {
-		e.pending.Delete(tableKey)
+		cow.Delete(e.pending, tableKey)
 		p.pendingKeys--
 		e.countIfStateless(p, tableKey, -1)
 	}
@@ -317,7 +317,7 @@ func (e *rateEngine) chargeSettled(p *policyState, k *resolvedKey, units escrow.
 	}
 	r := e.rateFor(p, k)
 	k.at = e.locate(p, k.key)
-	c := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
+	c := cow.EditAt(e.states, k.at, e.m.tableKey(p.statesID, k.key))
 	if c == nil {
 		initial, _ := e.stateOfNewKey(p, k, r, at)
 		c = e.addState(p, k, &rateState{State: initial, policy: p.statesID}, at)
@@ -328,7 +328,7 @@ func (e *rateEngine) chargeSettled(p *policyState, k *resolvedKey, units escrow.
 	} else {
 		units = escrow.Credits(strategy.ConsumeUnits(r.counter, &c.State, int64(at), int64(units)))
 	}
-	e.states.NoteExpiry(k.at, c.removableAt())
+	cow.NoteExpiry(e.states, k.at, c.removableAt())
 	return units
 }
 
@@ -366,7 +366,7 @@ func (e *rateEngine) settleReserved(p *policyState, k *resolvedKey, estimate, co
 // reservedByKey returns the reserved units of every key that has any.
 func (e *rateEngine) reservedByKey() map[countID]escrow.Credits {
 	all := make(map[countID]escrow.Credits)
-	for key, x := range e.pending.All() {
+	for key, x := range cow.All(e.pending) {
 		if x.reserved != 0 && !e.m.isOrphaned(x.policy) {
 			all[countID{table: string(sketchID(x.policy)), key: key[4:]}] = x.reserved
 		}
@@ -390,14 +390,14 @@ func (e *rateEngine) expireLeases(until clock.Millis, maxRecords int) (examined 
 // the holders may have spent. Each is charged at the instant of its expiry, so that the result does not depend on
 // when the next entry is applied. expireLeasesOf returns how many terms the key had.
 func (e *rateEngine) expireLeasesOf(tableKey string, until clock.Millis) (terms int) {
-	x := e.pending.Edit([]byte(tableKey))
+	x := cow.Edit(e.pending, []byte(tableKey))
 	terms = len(x.terms)
 	if e.m.isOrphaned(x.policy) {
 		e.expiries.remove(tableKey)
-		e.pending.Delete([]byte(tableKey))
+		cow.Delete(e.pending, []byte(tableKey))
 		return terms
 	}
-	p := e.m.policies.Edit([]byte(e.m.names[x.policy]))
+	p := e.m.editPolicy([]byte(e.m.names[x.policy]))
 	k := e.m.plainKey(p, []byte(tableKey[4:]))
 	var expired []leaseTerm
 	x.terms = slices.DeleteFunc(x.terms, func(t leaseTerm) bool {
@@ -426,6 +426,6 @@ func (e *rateEngine) resetForImage() {
 	if e.pending.Len() == 0 {
 		return
 	}
-	e.pending.EditIf(func(x *pendingKey) bool { return len(x.terms) > 0 }, func(x *pendingKey) { x.expiryCheckAt = x.firstExpiry() })
+	cow.EditIf(e.pending, func(x *pendingKey) bool { return len(x.terms) > 0 }, func(x *pendingKey) { x.expiryCheckAt = x.firstExpiry() })
 	e.expiries.rebuild(e.leaseDeadlines)
 }

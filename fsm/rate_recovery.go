@@ -58,8 +58,8 @@ func (e *rateEngine) rateOfState(p *policyState, tableKey string) keyRate {
 // storeState stores the rate state of a key that has none, unless the state has no effect.
 func (e *rateEngine) storeState(p *policyState, tableKey string, c rateState) {
 	if c.removableAt() > e.m.now {
-		e.states.Put([]byte(tableKey), &c)
-		e.m.policies.Edit([]byte(p.Name)).Counters.states++
+		cow.Put(e.states, []byte(tableKey), &c)
+		e.m.editPolicy([]byte(p.Name)).Counters.states++
 		e.countIfPending([]byte(tableKey), 1)
 	}
 }
@@ -74,7 +74,7 @@ func (e *rateEngine) recoverFrom(old *rateEngine, before clock.Millis) {
 			return
 		}
 		by := e.rateOfState(p, key).counter
-		if u := old.pending.Get([]byte(key)).units(); u.Leased+u.Reserved > 0 {
+		if u := cow.Get(old.pending, []byte(key)).units(); u.Leased+u.Reserved > 0 {
 			by.Consume(&c.State, int64(before), strategy.Cost(u.Leased+u.Reserved))
 		}
 		if now < before { // The instants in the state would block the key until the clock has caught up.
@@ -83,14 +83,14 @@ func (e *rateEngine) recoverFrom(old *rateEngine, before clock.Millis) {
 			addUnits(by, &c.State, now, used)
 		}
 		if c.removableAt() > now {
-			e.recovered.Put([]byte(key), &c)
+			cow.Put(e.recovered, []byte(key), &c)
 		}
 	}
-	for key, c := range old.states.Sorted() {
+	for key, c := range cow.Sorted(old.states) {
 		keep(key, rateState{c.Clone(), c.policy, c.keptUntil})
 	}
-	for key, x := range old.pending.Sorted() {
-		if old.states.Get([]byte(key)) == nil {
+	for key, x := range cow.Sorted(old.pending) {
+		if cow.Get(old.states, []byte(key)) == nil {
 			keep(key, rateState{policy: x.policy})
 		}
 	}
@@ -125,7 +125,7 @@ func (e *rateEngine) incurredUnits(p *policyState, key []byte, c *rateState, now
 
 // unitsSinceRecovery returns the result of incurredUnits for the key of a part.
 func (e *rateEngine) unitsSinceRecovery(x *part) int64 {
-	units, _ := e.incurredUnits(x.policy, x.key, e.states.Get(newTableKey(x.policy.statesID, x.key)), e.m.now)
+	units, _ := e.incurredUnits(x.policy, x.key, cow.Get(e.states, newTableKey(x.policy.statesID, x.key)), e.m.now)
 	return units
 }
 
@@ -134,18 +134,18 @@ func (e *rateEngine) unitsSinceRecovery(x *part) int64 {
 // unitsSinceRecovery from before the part was counted.
 func (e *rateEngine) setAsideUncounted(x *part, before int64) {
 	p, tableKey := x.policy, newTableKey(x.policy.statesID, x.key)
-	state := e.states.Get(tableKey)
+	state := cow.Get(e.states, tableKey)
 	after, isHeld := e.incurredUnits(p, x.key, state, e.m.now)
 	if state == nil || !isHeld || after-before >= x.cost {
 		return
 	}
 	c := e.stateFromSketch(p, string(tableKey))
-	if kept := e.recovered.Get(tableKey); kept != nil {
+	if kept := cow.Get(e.recovered, tableKey); kept != nil {
 		c = rateState{kept.Clone(), kept.policy, kept.keptUntil}
 	}
 	addUnits(e.rateOfState(p, string(tableKey)).counter, &c.State, e.m.now, x.cost-max(0, after-before))
 	if c.removableAt() > e.m.now {
-		e.recovered.Put(tableKey, &c)
+		cow.Put(e.recovered, tableKey, &c)
 	}
 }
 
@@ -162,11 +162,11 @@ func (e *rateEngine) stateFromSketch(p *policyState, tableKey string) rateState 
 // may run on a View.
 func (e *rateEngine) withoutAssumedUsage(p *policyState, key []byte, used escrow.Credits) escrow.Credits {
 	tableKey, now := newTableKey(p.statesID, key), e.m.now
-	units, isHeld := e.incurredUnits(p, key, e.states.Get(tableKey), now)
+	units, isHeld := e.incurredUnits(p, key, cow.Get(e.states, tableKey), now)
 	if !isHeld {
 		return used
 	}
-	if c := e.recovered.Get(tableKey); c != nil {
+	if c := cow.Get(e.recovered, tableKey); c != nil {
 		r := e.rateForRead(p, new(e.m.resolveKey(p, key, policy.Requested{}, now)))
 		units += strategy.RoundUp(strategy.Used(r.counter, &c.State, int64(now)))
 	}
@@ -187,8 +187,8 @@ func (e *rateEngine) takeStates(states iter.Seq2[string, *rateState], now clock.
 		}
 	}
 	for _, u := range all {
-		e.m.forgetState(e.states.Get([]byte(u.tableKey)).policy)
-		e.states.Delete([]byte(u.tableKey))
+		e.m.forgetState(cow.Get(e.states, []byte(u.tableKey)).policy)
+		cow.Delete(e.states, []byte(u.tableKey))
 		e.countIfPending([]byte(u.tableKey), -1)
 	}
 	return all
@@ -201,11 +201,11 @@ func (e *rateEngine) restoreShards(match func(*policyState) bool, from, to, maxR
 		return to, maxRecords
 	}
 	for next = from; ; next++ {
-		next = e.states.NextShard(next, e.recovered.NextShard(next, to))
+		next = cow.NextShard(e.states, next, cow.NextShard(e.recovered, next, to))
 		if next == to || maxRecords <= 0 {
 			return next, maxRecords
 		}
-		maxRecords -= e.states.ShardLen(next) + e.recovered.ShardLen(next)
+		maxRecords -= cow.ShardLen(e.states, next) + cow.ShardLen(e.recovered, next)
 		e.restoreShard(match, next)
 	}
 }
@@ -213,23 +213,23 @@ func (e *rateEngine) restoreShards(match func(*policyState) bool, from, to, maxR
 // restoreShard replaces the assumed usage of the keys of the matching policies in one shard by the usage that
 // the recovered state had. The keys keep what they have used since the recovery. The caller must end their holds.
 func (e *rateEngine) restoreShard(match func(*policyState) bool, shard int) {
-	incurred := e.takeStates(e.states.SortedShard(shard), e.m.now, match)
+	incurred := e.takeStates(cow.SortedShard(e.states, shard), e.m.now, match)
 	var restored []string
-	for key := range e.recovered.SortedShard(shard) {
+	for key := range cow.SortedShard(e.recovered, shard) {
 		if p := e.policyOfState(key); p != nil && match(p) {
 			restored = append(restored, key)
 		}
 	}
 	for _, key := range restored {
-		if c := e.recovered.Get([]byte(key)); e.states.Get([]byte(key)) == nil {
+		if c := cow.Get(e.recovered, []byte(key)); cow.Get(e.states, []byte(key)) == nil {
 			e.storeState(e.policyOfState(key), key, rateState{c.Clone(), c.policy, c.keptUntil})
 		}
-		e.recovered.Delete([]byte(key))
+		cow.Delete(e.recovered, []byte(key))
 	}
 	for _, u := range incurred {
 		p, key := e.policyOfState(u.tableKey), []byte(u.tableKey)
 		by := e.rateOfState(p, u.tableKey).counter
-		if c := e.states.Edit(key); c != nil {
+		if c := cow.Edit(e.states, key); c != nil {
 			addUnits(by, &c.State, e.m.now, u.units)
 			continue
 		}
@@ -246,7 +246,7 @@ func (e *rateEngine) takeIncurred(before clock.Millis) []incurredUsage {
 	if !e.awaitsExhaustion(before) {
 		return nil
 	}
-	return e.takeStates(e.states.Sorted(), before, func(p *policyState) bool { return before < p.exhaustedAt })
+	return e.takeStates(cow.Sorted(e.states), before, func(p *policyState) bool { return before < p.exhaustedAt })
 }
 
 // awaitsExhaustion reports whether the instant at which the keys of some policy count as exhausted is after now.
@@ -255,7 +255,7 @@ func (e *rateEngine) awaitsExhaustion(now clock.Millis) bool {
 	if e.m.recovery.At == 0 || now > e.m.recovery.Began+e.m.settings.pendingLeaseTTL() {
 		return false
 	}
-	for _, p := range e.m.policies.All() { // any order: the result is the same
+	for _, p := range cow.All(e.m.policies) { // any order: the result is the same
 		if now < p.exhaustedAt {
 			return true
 		}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
@@ -189,7 +190,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 		}
 	}
 	m.regions.applyRecovery()
-	m.policies.EditAll(func(p *policyState) { m.resetAfterRecovery(p) })
+	cow.EditAll(m.policies, func(p *policyState) { m.resetAfterRecovery(p) })
 	m.ledgers.recoverFrom(&old.ledgers, before)
 	m.keys.recoverReferences(func(key string, id ledgerID) ledgerID { return m.ledgers.successorOf(&old.ledgers, key, id) })
 	m.rates.recoverFrom(&old.rates, before)

@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -139,7 +140,7 @@ func (m *Machine) extendHolds(before, now clock.Millis) {
 	}
 	incurred := m.rates.takeIncurred(before)
 	m.recovery.Began += now - before
-	m.policies.EditAll(func(p *policyState) {
+	cow.EditAll(m.policies, func(p *policyState) {
 		p.notBefore = clock.Stretch(p.notBefore, before, now, max(SlotTTL, MaxTicketTTL, m.settings.MaxLeaseTTL))
 		m.setUsageAfterRecovery(p)
 	})
@@ -160,7 +161,7 @@ func (p *policyState) recoveryWindow(now clock.Millis) (w escrow.Window, ok bool
 // replenish from empty.
 func (m *Machine) Reopens() []Reopening {
 	var all []Reopening
-	for _, p := range m.policies.Sorted() {
+	for _, p := range cow.Sorted(m.policies) {
 		if p.deleted {
 			continue
 		}

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -54,14 +55,14 @@ var reopenCommand = allowAudited(newCommandSpec(KindReopen, func(r *reader) Reop
 func (m *Machine) reopen(c Reopen, maxRecords int) Result {
 	named := make(map[string]bool, len(c.Policies))
 	for _, name := range c.Policies {
-		switch p := m.policies.Get([]byte(name)); {
+		switch p := m.lookUpPolicy([]byte(name)); {
 		case p == nil || !p.isListed():
 			return Result{Err: unknownPolicy([]byte(name))}
 		case p.inherited:
 			return Result{Err: fmt.Errorf("%w: policy %q belongs to the root: reopen it there", ErrRegion, name)}
 		}
 		named[name] = true
-		for _, member := range m.policies.Get([]byte(name)).members { // They share the count, and so its hold.
+		for _, member := range m.lookUpPolicy([]byte(name)).members { // They share the count, and so its hold.
 			named[member] = true
 		}
 	}
@@ -70,13 +71,13 @@ func (m *Machine) reopen(c Reopen, maxRecords int) Result {
 	}
 	match := func(p *policyState) bool { return !p.inherited && (c.All || named[cmp.Or(p.WindowOf, p.Name)]) }
 	changed := len(m.outcome.ChangedPolicies)
-	for _, p := range m.policies.Sorted() {
+	for _, p := range cow.Sorted(m.policies) {
 		if !p.deleted && match(p) && p.ownHold().Until > m.now {
 			m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, cmp.Or(p.WindowOf, p.Name))
 		}
 	}
 	m.recovery.Reopened = m.recovery.Reopened || c.All
-	m.policies.EditIf(match, func(p *policyState) {
+	cow.EditIf(m.policies, match, func(p *policyState) {
 		p.reopened, p.isRestoring = true, p.isRestoring || p.exhaustedAt != 0
 		p.notBefore = min(p.notBefore, max(m.now, m.holdEnd(p, 0)))
 	})
@@ -109,7 +110,7 @@ func (m *Machine) restoreUsage(maxRecords int) (ended []string) {
 	for {
 		// The policies that were reopened last catch up with the others, and then share their pass.
 		from, to := budgetShards, budgetShards
-		for _, p := range m.policies.All() { // any order: from and to become the two lowest positions
+		for _, p := range cow.All(m.policies) { // any order: from and to become the two lowest positions
 			switch at := p.restoredShards; {
 			case p.isRestoring && at < from:
 				from, to = at, from
@@ -124,7 +125,7 @@ func (m *Machine) restoreUsage(maxRecords int) (ended []string) {
 		}
 		isNext := func(p *policyState) bool { return p.isRestoring && p.restoredShards == from }
 		to, maxRecords = m.rates.restoreShards(isNext, from, to, maxRecords)
-		m.policies.EditIf(isNext, func(p *policyState) {
+		cow.EditIf(m.policies, isNext, func(p *policyState) {
 			p.restoredShards = to
 			if to == budgetShards {
 				p.isRestoring, p.restoredShards = false, 0
@@ -146,7 +147,7 @@ func (p *policyState) exhaustedAtFor(key []byte) clock.Millis {
 // isReopened reports whether the policy with the name of q, or the one whose window q is, was
 // reopened.
 func isReopened(s *state, q *policy.Policy) bool {
-	p := s.policies.Get([]byte(cmp.Or(q.WindowOf, q.Name)))
+	p := s.lookUpPolicy([]byte(cmp.Or(q.WindowOf, q.Name)))
 	return p != nil && p.reopened
 }
 
@@ -200,7 +201,7 @@ func (h Hold) later(other Hold) Hold {
 // holdAt returns the longest hold among a policy and its further windows that lasts beyond now.
 func holdAt(s *state, p *policyState, now clock.Millis) Hold {
 	h := p.ownHold()
-	for _, w := range p.windowsOf(s.policies.Get) {
+	for _, w := range p.windowsOf(s.lookUpPolicy) {
 		h = h.later(w.ownHold())
 	}
 	if h.Until <= now {
@@ -215,7 +216,7 @@ func (s *state) Holds(now clock.Millis) (all []HeldPolicy) {
 	if s.recovery.At == 0 && !s.regions.hasParent() {
 		return nil
 	}
-	for name, p := range s.policies.All() { // any order: the result is sorted
+	for name, p := range cow.All(s.policies) { // any order: the result is sorted
 		if h := holdAt(s, p, max(now, s.now)); p.isListed() && h.Until != 0 {
 			all = append(all, HeldPolicy{name, h, p.inherited})
 		}
@@ -231,7 +232,7 @@ func (m *Machine) HoldAfterChange(q policy.Policy, now clock.Millis) (h Hold) {
 		return h
 	}
 	for _, q := range append(q.WindowPolicies(), q) {
-		p, old := policyState{Policy: q}, m.policies.Get([]byte(q.Name))
+		p, old := policyState{Policy: q}, m.lookUpPolicy([]byte(q.Name))
 		restarts := old == nil || old.deleted || restartsWindows(&old.Policy, &q)
 		p.reopened = isReopened(&m.state, &q)
 		if old != nil {

@@ -158,7 +158,7 @@ func TestHoldAfterChange(t *testing.T) {
 				q := policiesOfFile(t, "  p: "+after)[0]
 				predicted := j.m.HoldAfterChange(q, j.now)
 				j.must(Policies{Put: []policy.Policy{q}})
-				if got := holdAt(&j.m.state, j.m.policies.Get([]byte("p")), j.now); got != predicted || (got.Until == 0) != reopened {
+				if got := holdAt(&j.m.state, j.m.lookUpPolicy([]byte("p")), j.now); got != predicted || (got.Until == 0) != reopened {
 					t.Errorf("%s to %s, reopened %v: the hold is %+v, and %+v was predicted", from, to, reopened, got, predicted)
 				}
 			}
@@ -231,7 +231,7 @@ func TestKeysShowUsageDuringAHold(t *testing.T) {
 		if err != nil || s.Used != 8 || s.Remaining != 0 || s.Decision.Reason != strategy.ReasonRecovering {
 			t.Errorf("%s: Describe() = %+v, %v", kind, s, err)
 		}
-		keys := j.m.Keys().selectKeys(j.m.policies.Get([]byte("p")), &KeyQuery{Selection: AllKeys, MaxKeys: 10})
+		keys := j.m.Keys().selectKeys(j.m.lookUpPolicy([]byte("p")), &KeyQuery{Selection: AllKeys, MaxKeys: 10})
 		if len(keys) != 1 {
 			t.Errorf("%s: the keys in use are %+v", kind, keys)
 		}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // settle processes one lease request. keys counts the budgets that this exchange has created.
@@ -47,16 +48,16 @@ func (r *reference) settle(
 	case newest && (used < have.Used || returned < have.Returned):
 		return LeaseResponse{Err: escrow.ErrBackwards}, nil
 	}
-	record := m.ledgers.budgets.Get(m.tableKey(m.policies.Get([]byte(a.Policy)).id, []byte(a.Key))) != nil || l != nil && l.window == w
+	record := cow.Get(m.ledgers.budgets, m.tableKey(m.lookUpPolicy([]byte(a.Policy)).id, []byte(a.Key))) != nil || l != nil && l.window == w
 	if !record {
 		if want == 0 {
 			return r.answer(p, w, 0, p.Limit, 0), nil
 		}
-		if m.policies.Get([]byte(a.Policy)).Counters.keys+keys[a.Policy] >= int64(p.MaxKeys) {
+		if m.lookUpPolicy([]byte(a.Policy)).Counters.keys+keys[a.Policy] >= int64(p.MaxKeys) {
 			return LeaseResponse{Err: ErrExhausted}, nil
 		}
 		free := int64(r.settings.MaxBudgets-m.ledgers.budgets.Len()) - keys[""]
-		if m.policies.Get([]byte(a.Policy)).Counters.keys+keys[a.Policy] >= 4*free {
+		if m.lookUpPolicy([]byte(a.Policy)).Counters.keys+keys[a.Policy] >= 4*free {
 			return LeaseResponse{Err: ErrExhausted}, nil
 		}
 		keys[a.Policy]++
@@ -73,7 +74,7 @@ func (r *reference) settle(
 			leaseEnds: map[escrow.HolderID]clock.Millis{},
 		}
 		if before != nil && before.window.End == w.Start &&
-			m.ledgers.budgets.Get(m.tableKey(m.policies.Get([]byte(a.Policy)).id, []byte(a.Key))) != nil {
+			cow.Get(m.ledgers.budgets, m.tableKey(m.lookUpPolicy([]byte(a.Policy)).id, []byte(a.Key))) != nil {
 			l.past = escrow.Outlook{Demand: before.expected(), Holders: int64(len(before.holders))}
 		}
 		r.ledgers[name] = l
@@ -105,7 +106,7 @@ func (r *reference) window(m *Machine, p *refPolicy, l *refLedger) (escrow.Windo
 	if l != nil {
 		lo = max(lo, l.window.End)
 	}
-	w.Start = max(lo, m.policies.Get([]byte(p.Name)).notBefore)
+	w.Start = max(lo, m.lookUpPolicy([]byte(p.Name)).notBefore)
 	if w.Start > r.now || w.Start > lo && !p.odd && m.policyRemovedAt == 0 {
 		return w, false, fmt.Errorf("at %d the window begins at %d, want %d", r.now, w.Start, lo)
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -186,7 +187,7 @@ func (r *reference) change(m *Machine, c Policies) Result {
 		switch {
 		case old == nil:
 			r.policies[p.Name] = &refPolicy{Policy: p}
-		case m.policies.Get([]byte(p.Name)) == nil: // deleted, and removed by the sweep
+		case m.lookUpPolicy([]byte(p.Name)) == nil: // deleted, and removed by the sweep
 			r.policies[p.Name] = &refPolicy{Policy: p, odd: true}
 		case old.Policy.Equal(p) && !old.deleted:
 			continue
@@ -214,7 +215,7 @@ func (r *reference) change(m *Machine, c Policies) Result {
 
 func (r *reference) exchange(m *Machine, x *Exchange) (Result, error) {
 	s := r.sessions[x.EdgeID]
-	if s != nil && m.sessions.edges.Get([]byte(x.EdgeID)) == nil {
+	if s != nil && cow.Get(m.sessions.edges, []byte(x.EdgeID)) == nil {
 		if m.now-s.seen <= r.settings.SessionIdle {
 			return Result{}, fmt.Errorf("the session of %s ended after %d ms", x.EdgeID, m.now-s.seen)
 		}

@@ -244,7 +244,7 @@ func (r *reader) policyTopology(tag fieldTag) policyTopology {
 func (e *regionEngine) checkPolicyChange(c Policies) error {
 	// q is nil for a deletion.
 	check := func(name string, q *policy.Policy) error {
-		switch p := e.m.policies.Get([]byte(name)); {
+		switch p := e.m.lookUpPolicy([]byte(name)); {
 		case p == nil || p.deleted || q != nil && p.Policy.Equal(*q):
 			return nil
 		case p.inherited:

@@ -123,10 +123,10 @@ func (e *regionEngine) editEscrow(name string, isPending bool, key []byte) *regi
 
 // editEscrowAt returns the escrow with the given table key for writing, or nil if there is none.
 func (e *regionEngine) editEscrowAt(tableKey []byte) *regionEscrow {
-	s := e.escrows.Edit(tableKey)
+	s := cow.Edit(e.escrows, tableKey)
 	if s != nil && s.isDropped {
 		s.removeFromSums()
-		e.escrows.Delete(tableKey)
+		cow.Delete(e.escrows, tableKey)
 		return nil
 	}
 	return s
@@ -134,7 +134,7 @@ func (e *regionEngine) editEscrowAt(tableKey []byte) *regionEscrow {
 
 // findEscrow is like editEscrowAt, for reading. It may run concurrently with itself.
 func (e *regionEngine) findEscrow(tableKey []byte) *regionEscrow {
-	if s := e.escrows.Get(tableKey); s != nil && !s.isDropped {
+	if s := cow.Get(e.escrows, tableKey); s != nil && !s.isDropped {
 		return s
 	}
 	return nil
@@ -142,7 +142,7 @@ func (e *regionEngine) findEscrow(tableKey []byte) *regionEscrow {
 
 // allEscrows yields the table key and the escrow of each key, for reading, in the order of the snapshot.
 func (e *regionEngine) allEscrows(yield func(string, *regionEscrow) bool) {
-	for key, s := range e.escrows.Sorted() {
+	for key, s := range cow.Sorted(e.escrows) {
 		if !s.isDropped && !yield(key, s) {
 			return
 		}
@@ -185,7 +185,7 @@ func (e *regionEngine) recallCredits(p *policyState, key []byte, s *regionEscrow
 // newEscrow creates the record for a key. Call it directly after editEscrow has returned nil for that
 // key. The escrow has no window, so the caller must apply a grant or open a minimum window.
 func (e *regionEngine) newEscrow(p *policyState) *regionEscrow {
-	s := e.escrows.Put(e.key, &regionEscrow{sums: e.sumsOf(p.Name)})
+	s := cow.Put(e.escrows, e.key, &regionEscrow{sums: e.sumsOf(p.Name)})
 	s.addToSums()
 	return s
 }
@@ -233,7 +233,7 @@ var noMinimum region.Minimum
 // necessary. It ignores a grant under a policy that the region has not inherited. The clock sample
 // from the same reply must have been applied already.
 func (e *regionEngine) applyGrant(g *region.Grant) {
-	p := e.m.policies.Get([]byte(g.Policy))
+	p := e.m.lookUpPolicy([]byte(g.Policy))
 	if p == nil || !p.inherited {
 		return
 	}
@@ -293,7 +293,7 @@ func (r *reader) returnCredits() ReturnCredits {
 
 func (e *regionEngine) returnCredits(c ReturnCredits) Result {
 	for _, k := range c.Returns {
-		p, key := e.m.policies.Get([]byte(k.Policy)), []byte(k.Key)
+		p, key := e.m.lookUpPolicy([]byte(k.Policy)), []byte(k.Key)
 		if p == nil {
 			continue
 		}
@@ -340,7 +340,7 @@ func (s *regionEscrow) removeFromSums() {
 // checkSums returns an error unless the totals of each policy match its escrows.
 func (e *regionEngine) checkSums() error {
 	want := make(map[*escrowSums]*escrowSums)
-	for _, s := range e.escrows.All() {
+	for _, s := range cow.All(e.escrows) {
 		if want[s.sums] == nil {
 			want[s.sums] = &escrowSums{bounds: s.sums.bounds, policy: s.sums.policy}
 		}

@@ -19,7 +19,7 @@ func (s *state) MayBeHome() bool {
 // still admits requests from its guaranteed minimum, and as the home of their keys.
 func (m *Machine) ParentMayDecide(policyName string) bool {
 	p := &m.regions.parent
-	return !p.Unreachable || p.ParentCutOff && (m.Minimums().Has(policyName) || m.policies.Get([]byte(policyName)).mayDelegate())
+	return !p.Unreachable || p.ParentCutOff && (m.Minimums().Has(policyName) || m.lookUpPolicy([]byte(policyName)).mayDelegate())
 }
 
 // HomeTime returns the time at which this region decides its delegated keys when its cluster clock shows now; see
@@ -160,7 +160,7 @@ func (c *charging) awaitRenewal(res *Result) bool {
 // ReasonLeasedElsewhere if the part may be within its limit. ok is false unless the key is at home here, or is being renewed.
 // DenialAtHome only reads, like Machine.Test.
 func (m *Machine) DenialAtHome(x *Part, now clock.Millis) (denial strategy.Decision, ok bool) {
-	p := m.policies.Get([]byte(x.Policy))
+	p := m.lookUpPolicy([]byte(x.Policy))
 	if p == nil || !p.inherited {
 		return denial, false
 	}

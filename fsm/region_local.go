@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // A local policy belongs to a region instead of the root, and counts only that region's requests.
@@ -57,7 +59,7 @@ func (m *Machine) LocalReport() *LocalReport {
 		}
 		report.Policies = append(report.Policies, p)
 	}
-	for _, p := range m.policies.Sorted() {
+	for _, p := range cow.Sorted(m.policies) {
 		if !p.inherited && p.isListed() {
 			add(LocalPolicy{Name: p.Name})
 		}
@@ -98,7 +100,7 @@ func (e *regionEngine) checkDeclaredLocal(c Policies) error {
 	}
 	for i := range c.Put {
 		q := &c.Put[i]
-		if p := e.m.policies.Get([]byte(q.Name)); p == nil || p.deleted || !p.inherited && !p.Policy.Equal(*q) {
+		if p := e.m.lookUpPolicy([]byte(q.Name)); p == nil || p.deleted || !p.inherited && !p.Policy.Equal(*q) {
 			return fmt.Errorf("%w: this cluster is a region, so policy %q would count only the requests of this region, and each region "+
 				"would admit its whole limit: apply it at the root, or declare it local (--local) if that is meant", ErrRegion, q.Name)
 		}
@@ -108,10 +110,10 @@ func (e *regionEngine) checkDeclaredLocal(c Policies) error {
 
 // declareLocal marks a policy of this cluster as local, and reports whether that changed anything.
 func (e *regionEngine) declareLocal(name string) bool {
-	if p := e.m.policies.Get([]byte(name)); p.inherited || p.local {
+	if p := e.m.lookUpPolicy([]byte(name)); p.inherited || p.local {
 		return false
 	}
-	e.m.policies.Edit([]byte(name)).local = true
+	e.m.editPolicy([]byte(name)).local = true
 	return true
 }
 
@@ -127,7 +129,7 @@ func (e *regionEngine) updatePolicyAlarms() {
 func (e *regionEngine) updateUndeclaredAlarm() {
 	var names []string
 	if e.parent.Owner != "" {
-		for _, p := range e.m.policies.Sorted() {
+		for _, p := range cow.Sorted(e.m.policies) {
 			if !p.inherited && p.isListed() && !p.local {
 				names = append(names, p.Name)
 			}
@@ -148,7 +150,7 @@ func (e *regionEngine) raiseReplacedAlarm(regions ...RegionState) {
 	var replaced []LocalPolicy
 	for _, r := range regions {
 		for _, l := range r.Local.Policies {
-			if p := e.m.policies.Get([]byte(l.Name)); p != nil && !p.deleted && (p.inherited || e.parent.Owner == "") {
+			if p := e.m.lookUpPolicy([]byte(l.Name)); p != nil && !p.deleted && (p.inherited || e.parent.Owner == "") {
 				replaced = append(replaced, LocalPolicy{cmp.Or(l.Region, r.Name), l.Name})
 			}
 		}

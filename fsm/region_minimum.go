@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -63,7 +64,7 @@ func (e *regionEngine) reconcileMinimums(req *region.Request) (pending []region.
 	e.listKeptMinimums(req.Acks)
 	search, exceptionBytes := shortKeySearch{m: e.m}, 0
 	for _, name := range e.policiesWithMinimums() {
-		p := e.m.policies.Get([]byte(name))
+		p := e.m.lookUpPolicy([]byte(name))
 		// The halves of a delegated key leave no room for a minimum, which therefore begins when all keys have returned.
 		if p == nil || p.deleted || p.RegionMinimum > 0 && e.m.bounds.delegationsOf(p.delegatedName()) > 0 {
 			continue
@@ -80,7 +81,7 @@ func (e *regionEngine) reconcileMinimums(req *region.Request) (pending []region.
 		}
 		if changed {
 			e.minimumGeneration = max(e.minimumGeneration, minimum.Generation)
-			p = e.m.policies.Edit([]byte(name))
+			p = e.m.editPolicy([]byte(name))
 			p.minimums = p.minimums.Put(in, minimum)
 		}
 		if minimum.AwaitsAck() && len(pending) < MaxMinimumUpdates && exceptionBytes+len(minimum.Except) <= maxExceptionBytes {
@@ -95,7 +96,7 @@ func (e *regionEngine) reconcileMinimums(req *region.Request) (pending []region.
 // through a recovery of the root. The recovered state may be older than that minimum.
 func (e *regionEngine) listKeptMinimums(acks []region.MinimumAck) {
 	for _, a := range acks {
-		if p := e.m.policies.Get([]byte(a.Policy)); a.Kept > 0 && p != nil && p.CountsInWindows() {
+		if p := e.m.lookUpPolicy([]byte(a.Policy)); a.Kept > 0 && p != nil && p.CountsInWindows() {
 			if names := e.policiesWithMinimums(); !slices.Contains(names, a.Policy) {
 				e.withMinimums = append(slices.Clip(names), a.Policy)
 				slices.Sort(e.withMinimums)
@@ -111,7 +112,7 @@ func (e *regionEngine) minimumsEnded(p *policyState) bool { return p.minimums.En
 // revokeMinimums ends the guaranteed minimums of a destroyed region.
 func (e *regionEngine) revokeMinimums(regionName string) {
 	for _, name := range e.policiesWithMinimums() {
-		if p := e.m.policies.Edit([]byte(name)); p != nil {
+		if p := e.m.editPolicy([]byte(name)); p != nil {
 			p.minimums = p.minimums.Revoke(e.rootInputs(p), regionName)
 		}
 	}
@@ -123,7 +124,7 @@ func (e *regionEngine) revokeMinimums(regionName string) {
 func (e *regionEngine) policiesWithMinimums() []string {
 	if e.withMinimumsVersion != e.m.policyVersion {
 		e.withMinimums, e.withMinimumsVersion = nil, e.m.policyVersion
-		for _, p := range e.m.policies.Sorted() {
+		for _, p := range cow.Sorted(e.m.policies) {
 			if p.RegionMinimum > 0 || len(p.minimums) > 0 {
 				e.withMinimums = append(e.withMinimums, p.Name)
 			}
@@ -137,7 +138,7 @@ func (e *regionEngine) policiesWithMinimums() []string {
 // update that is not newer than the present size, is larger than the policy allows, or is for a
 // policy that the region has not inherited.
 func (e *regionEngine) applyMinimumUpdate(u *region.MinimumUpdate) {
-	if p := e.m.policies.Edit([]byte(u.Policy)); p != nil && p.inherited {
+	if p := e.m.editPolicy([]byte(u.Policy)); p != nil && p.inherited {
 		p.minimum.Apply(new(e.regionPolicy(p)), u.MinimumSize, e.parent.Earliest(e.m.now))
 	}
 }
@@ -145,7 +146,7 @@ func (e *regionEngine) applyMinimumUpdate(u *region.MinimumUpdate) {
 // MinimumAck returns the region's acknowledgement of the newest minimum update for the named
 // policy. Its Generation is 0 if the region has received no update.
 func (m *Machine) MinimumAck(name string) region.MinimumAck {
-	if p := m.policies.Get([]byte(name)); p != nil {
+	if p := m.lookUpPolicy([]byte(name)); p != nil {
 		return region.MinimumAck{Policy: name, Generation: p.minimum.Generation, Until: p.minimum.Until, Kept: p.minimum.Kept}
 	}
 	return region.MinimumAck{}
@@ -154,7 +155,7 @@ func (m *Machine) MinimumAck(name string) region.MinimumAck {
 // Kept returns the names of the policies under which this region has kept a minimum through a
 // recovery of the root, and has received no update since. The region must report their MinimumAck.
 func (s Minimums) Kept() (names []string) {
-	for name, p := range s.m.policies.Sorted() {
+	for name, p := range cow.Sorted(s.m.policies) {
 		if p.minimum.Kept > 0 && p.minimum.Generation == 0 {
 			names = append(names, name)
 		}
@@ -166,7 +167,7 @@ func (s Minimums) Kept() (names []string) {
 // keeps the guaranteed minimums and what the region has spent of them.
 func (e *regionEngine) keepMinimums(as escrow.Holder) {
 	e.dropGrants()
-	e.escrows.EditAllLater(func(s *regionEscrow) {
+	cow.EditAllLater(e.escrows, func(s *regionEscrow) {
 		rest, ok := s.WithoutGrants()
 		*s = regionEscrow{Escrow: rest, sums: s.sums, isDropped: !ok}
 	})
@@ -174,7 +175,7 @@ func (e *regionEngine) keepMinimums(as escrow.Holder) {
 		s.held, s.outstanding, s.used = s.minimumLeft, sum128{}, sum128{}
 	}
 	e.parent = e.parent.WithoutSession(as)
-	e.m.policies.EditAll(func(p *policyState) { p.minimum.Keep() })
+	cow.EditAll(e.m.policies, func(p *policyState) { p.minimum.Keep() })
 }
 
 // recoverMinimums updates the guaranteed minimums after this cluster was recovered. A region has
@@ -186,7 +187,7 @@ func (e *regionEngine) recoverMinimums() {
 			names = append(names, r.Name)
 		}
 	}
-	e.m.policies.EditAll(func(p *policyState) {
+	cow.EditAll(e.m.policies, func(p *policyState) {
 		p.minimum = region.Minimum{}
 		if !p.deleted && p.RegionMinimum > 0 || len(p.minimums) > 0 {
 			in := e.rootInputs(p)

@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -73,13 +74,13 @@ func (e *regionEngine) mirrorHolds(all []HeldPolicy) {
 		holds[h.Policy] = h.Hold
 	}
 	var changed []string
-	for name, p := range e.m.policies.Sorted() {
+	for name, p := range cow.Sorted(e.m.policies) {
 		if p.inherited && p.rootHold != holds[name] {
 			changed = append(changed, name)
 		}
 	}
 	for _, name := range changed {
-		e.m.policies.Edit([]byte(name)).rootHold = holds[name]
+		e.m.editPolicy([]byte(name)).rootHold = holds[name]
 	}
 	if len(changed) > 0 {
 		e.m.outcome.ChangedPolicies = append(e.m.outcome.ChangedPolicies, changed...)
@@ -94,7 +95,7 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 		return Result{Err: fmt.Errorf("%w: this cluster is not a region", ErrRegion)}
 	}
 	c.Change.Delete = slices.DeleteFunc(c.Change.Delete, func(name string) bool {
-		return !e.m.Inherits(name) || !e.m.policies.Get([]byte(name)).isListed()
+		return !e.m.Inherits(name) || !e.m.lookUpPolicy([]byte(name)).isListed()
 	})
 	if err := e.m.checkPolicies(c.Change, true); err != nil {
 		return Result{Err: err}
@@ -102,7 +103,7 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 	var replaced []string
 	for i := range c.Change.Put {
 		q := &c.Change.Put[i]
-		switch p := e.m.policies.Edit([]byte(q.Name)); {
+		switch p := e.m.editPolicy([]byte(q.Name)); {
 		case p == nil:
 		case !p.inherited:
 			// The totals that edges report refer to the ledgers of the replaced local policy, so
@@ -133,7 +134,7 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 // Inherits reports whether this cluster is a region that has a copy of the root's policy with this
 // name.
 func (m *Machine) Inherits(name string) bool {
-	p := m.policies.Get([]byte(name))
+	p := m.lookUpPolicy([]byte(name))
 	return p != nil && p.inherited && !p.deleted
 }
 
@@ -144,7 +145,7 @@ func (e *regionEngine) leaveParent() Result {
 		return Result{Err: fmt.Errorf("%w: this cluster is not a region", ErrRegion)}
 	}
 	var all Policies
-	for _, p := range e.m.policies.Sorted() {
+	for _, p := range cow.Sorted(e.m.policies) {
 		if p.inherited && p.isListed() {
 			all.Delete = append(all.Delete, p.Name)
 		}

@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
@@ -157,7 +158,7 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 // a guaranteed minimum or a key from it.
 func (e *regionEngine) hasDependents() bool {
 	for _, name := range e.policiesWithMinimums() {
-		if p := e.m.policies.Get([]byte(name)); p != nil && p.checkNoActiveMinimum() != nil {
+		if p := e.m.lookUpPolicy([]byte(name)); p != nil && p.checkNoActiveMinimum() != nil {
 			return true
 		}
 	}
@@ -234,10 +235,10 @@ func (e *regionEngine) dropClockSample() {
 // guaranteed minimums that it had under the old one.
 func (e *regionEngine) resetHolder(as escrow.Holder) {
 	e.dropGrants()
-	e.escrows.Clear()
+	cow.Clear(e.escrows)
 	e.resetEmptySums()
 	e.parent = region.ParentState{Holder: as, Root: region.RootClock{Rates: e.parent.Root.Rates}}
-	e.m.policies.EditAll(func(p *policyState) { p.minimum = region.Minimum{} })
+	cow.EditAll(e.m.policies, func(p *policyState) { p.minimum = region.Minimum{} })
 }
 
 // dropGrants ends everything that depends on the region's grants and shares. The caller must then remove

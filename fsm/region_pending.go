@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // A region leases pending units to its holders as the root does: each holder has a term of its own,
@@ -70,7 +71,7 @@ func (s *regionEscrow) applyClockStep(before, now clock.Millis) {
 // expirePendingLeases ends the region's leases of pending units, whose deadlines are invalid if the
 // region's clock may have fallen behind.
 func (e *regionEngine) expirePendingLeases() {
-	e.escrows.EditAllLater(func(s *regionEscrow) {
+	cow.EditAllLater(e.escrows, func(s *regionEscrow) {
 		if s.IsPending() {
 			s.RaftTerm = 0
 		}

@@ -1,6 +1,10 @@
 package fsm
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+)
 
 // A membership is the part of a region's state that outlasts its sessions at the parent.
 type membership struct {
@@ -45,7 +49,7 @@ func (s *state) Position() Position {
 // HasUndeclaredPolicies reports whether this cluster has policies of its own that were not declared local.
 // Only a cluster that has run without a parent can have any.
 func (s *state) HasUndeclaredPolicies() bool {
-	for _, p := range s.policies.Sorted() {
+	for _, p := range cow.Sorted(s.policies) {
 		if !p.inherited && p.isListed() && !p.local {
 			return true
 		}

@@ -43,7 +43,7 @@ type regionShare struct {
 // older than the present one, or is for a limit of which none of the region's edges has a share.
 // The clock sample from the same reply must have been applied already.
 func (e *regionEngine) applyShare(x *ShareGrant) {
-	p := e.m.policies.Edit([]byte(x.Policy))
+	p := e.m.editPolicy([]byte(x.Policy))
 	if p == nil || !p.inherited || p.guard == nil {
 		return
 	}
@@ -100,7 +100,7 @@ type RegionShareState struct {
 // RegionShare returns the state of the region's share of a concurrency limit of the root. ok is
 // false if the region has inherited no such limit, or none of its edges has a share of it.
 func (m *Machine) RegionShare(name, key string) (x RegionShareState, ok bool) {
-	p := m.policies.Get([]byte(name))
+	p := m.lookUpPolicy([]byte(name))
 	if p == nil || !p.inherited || p.guard == nil {
 		return x, false
 	}

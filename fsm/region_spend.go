@@ -31,7 +31,7 @@ func (m *Machine) Minimums() Minimums { return Minimums{m} }
 // MayCover reports whether this cluster is a region that may have credits left of its guaranteed
 // minimum for a key, when its clock shows now.
 func (s Minimums) MayCover(name, key string, now clock.Millis) bool {
-	p := s.m.policies.Get([]byte(name))
+	p := s.m.lookUpPolicy([]byte(name))
 	if p == nil || p.minimum.Credits == 0 {
 		return false
 	}
@@ -42,7 +42,7 @@ func (s Minimums) MayCover(name, key string, now clock.Millis) bool {
 
 // Has reports whether the named policy configures a guaranteed minimum, or this region has kept one.
 func (s Minimums) Has(name string) bool {
-	p := s.m.policies.Get([]byte(name))
+	p := s.m.lookUpPolicy([]byte(name))
 	return p != nil && (p.RegionMinimum > 0 || p.minimum.Credits > 0)
 }
 

@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // An EscrowState describes the credits that a region holds of one budget of the root. Window is
@@ -68,7 +69,7 @@ func (e *EscrowState) Unrecoverable() escrow.Credits {
 // so it may run concurrently with other queries.
 func (m *Machine) Escrow(name, key string) EscrowState {
 	var buf [128]byte
-	p := m.policies.Get([]byte(name))
+	p := m.lookUpPolicy([]byte(name))
 	return m.escrowState(name, key, m.regions.findEscrow(escrowKey(buf[:0], name, p != nil && p.rate != nil, key)))
 }
 
@@ -83,7 +84,7 @@ func (v *View) Escrows(f func(EscrowState) bool) {
 
 func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	e := EscrowState{Policy: name, Key: key}
-	if p := st.policies.Get([]byte(name)); p != nil && p.inherited && !p.deleted && p.servesLeases {
+	if p := st.lookUpPolicy([]byte(name)); p != nil && p.inherited && !p.deleted && p.servesLeases {
 		e.Limit, e.Cadence = p.inheritedLimit([]byte(key), s), p.Cadence
 		if p.rate != nil && s == nil {
 			e.Refill = region.Refill{RefillTime: refillTimeOf(p.defaultRate([]byte(key))), ReportWithin: escrow.MinReportDelay}
@@ -193,7 +194,7 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 			add(names[c.guard], x.Holder, escrow.Credits(x.Hold()), escrow.Credits(min(x.Want, x.Hold())), escrow.Credits(x.Hold()))
 		}
 	}
-	for _, p := range v.policies.Sorted() {
+	for _, p := range cow.Sorted(v.policies) {
 		for _, r := range p.minimums {
 			if n := r.In(v.now); !p.deleted && (n > 0 || !r.Acknowledged()) {
 				x := of(r.Region, p.Name)

@@ -46,7 +46,7 @@ func (e *regionEngine) checkSharedCounts(c Policies) error {
 		if _, hasOwner := slices.BinarySearch(pools[pool], pool.Counter); !hasOwner || !pool.isShared(pools[pool]) {
 			continue
 		}
-		owner := e.m.policies.Get([]byte(pool.Counter))
+		owner := e.m.lookUpPolicy([]byte(pool.Counter))
 		configured, isPut := hasMinimum[pool.Counter]
 		if configured || !isPut && owner.RegionMinimum > 0 || owner != nil && owner.members == nil && !e.minimumsEnded(owner) {
 			return fmt.Errorf("%w: no other policy can have the counter %q while the policy of that name has a regionMinimum, "+

@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"github.com/tkcoord/tkcoord/policy"
@@ -168,7 +169,7 @@ func TestRepeatsChangeNothing(t *testing.T) {
 	grew := func(before map[string]escrow.Credits, m *Machine) string {
 		for name, n := range outOf(m) {
 			policyName, _, _ := strings.Cut(name, "/")
-			if p := m.policies.Get([]byte(policyName)); n != before[name] && p.Kind != policy.FairShare {
+			if p := m.lookUpPolicy([]byte(policyName)); n != before[name] && p.Kind != policy.FairShare {
 				return fmt.Sprintf("%s has %d out after %d", name, n, before[name])
 			}
 		}
@@ -182,8 +183,8 @@ func TestRepeatsChangeNothing(t *testing.T) {
 		_, m := drawLog(rt, 10, wide)
 		// Keep the sessions alive. Once a session is swept, an exchange that it would have refused
 		// starts a new holder.
-		m.sessions.edges.EditAll(func(s *session) { s.lastSeenAt = m.now })
-		for _, p := range m.policies.Sorted() {
+		cow.EditAll(m.sessions.edges, func(s *session) { s.lastSeenAt = m.now })
+		for _, p := range cow.Sorted(m.policies) {
 			p.MaxKeys = 1000
 		}
 		s := newGenerator(rt, m)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -94,7 +95,7 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 	}
 	r.caller = e.m.bounds.take(boundReservations, r.weight())
 	number := e.m.index<<positionBits | uint64(e.m.position)
-	e.reservations.Put(reservationKey(number), r)
+	cow.Put(e.reservations, reservationKey(number), r)
 	e.schedule(number, r)
 	e.countHolds(r, 1)
 	return &Reservation{ID: e.idOf(number, c.Nonce), ExpiresAt: expiresAt}

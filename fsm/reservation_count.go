@@ -167,7 +167,7 @@ func (e *reservationEngine) settleHolds(r *reservation, holds []hold, costs []in
 	for i := range holds {
 		h := &holds[i]
 		estimate, cost := escrow.Credits(r.estimates[h.part]), escrow.Credits(costs[h.part])
-		p := e.m.policies.Edit([]byte(h.policy))
+		p := e.m.editPolicy([]byte(h.policy))
 		if p != nil && !p.deleted {
 			p.Counters.countSettlement(estimate, cost, r.hasExpired)
 		}

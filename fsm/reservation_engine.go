@@ -196,7 +196,7 @@ func (e *reservationEngine) rebuild() {
 	clear(e.open)
 	clear(e.correctable)
 	clear(e.ended)
-	for key, r := range e.reservations.All() {
+	for key, r := range cow.All(e.reservations) {
 		e.schedule(binary.BigEndian.Uint64([]byte(key)), r)
 		e.countHolds(r, 1)
 	}
@@ -293,7 +293,7 @@ func (e *reservationEngine) idOf(number uint64, nonce [16]byte) string {
 func (e *reservationEngine) lookUp(id string) (uint64, *reservation, error) {
 	number, nonce, ok := parseReservationID(id)
 	isForeign := !strings.HasPrefix(id, clusterTag(e.m.clusterID))
-	switch r := e.reservations.Get(reservationKey(number)); {
+	switch r := cow.Get(e.reservations, reservationKey(number)); {
 	case !ok:
 		return 0, nil, unknownReservation(id, malformedID)
 	case isForeign && e.m.regions.hasParent():
@@ -314,9 +314,9 @@ func (e *reservationEngine) find(id string) (uint64, *reservation, error) {
 		return 0, nil, err
 	}
 	if r.state == reservationOpen && r.deadline <= e.m.now {
-		e.expire(number, e.reservations.Edit(reservationKey(number)))
+		e.expire(number, cow.Edit(e.reservations, reservationKey(number)))
 	}
-	r = e.reservations.Edit(reservationKey(number))
+	r = cow.Edit(e.reservations, reservationKey(number))
 	if r == nil || r.deadline <= e.m.now {
 		return 0, nil, unknownReservation(id, notRemembered)
 	}
@@ -334,7 +334,7 @@ func (e *reservationEngine) expireReservations(maxRecords int) {
 	for maxRecords > 0 && e.deadlines.isDue(e.m.now) {
 		number := e.deadlines.first()
 		leases -= e.m.rates.expireLeases(e.deadlines.next(), leases)
-		r := e.reservations.Edit(reservationKey(number))
+		r := cow.Edit(e.reservations, reservationKey(number))
 		maxRecords -= r.weight()
 		if r.state == reservationOpen {
 			e.expire(number, r)
@@ -359,7 +359,7 @@ func (e *reservationEngine) expire(number uint64, r *reservation) {
 	e.settleHolds(r, r.holds, costs, r.deadline)
 	r.state, r.hasExpired, r.holds = reservationExpired, true, slices.Clone(r.holds)
 	for i := range r.holds {
-		p := e.m.policies.Edit([]byte(r.holds[i].policy))
+		p := e.m.editPolicy([]byte(r.holds[i].policy))
 		e.markExpired(p, &r.holds[i])
 		if p != nil && r.isFirstOfPolicy(i) {
 			p.Counters.expiredReservations++
@@ -402,11 +402,11 @@ func (e *reservationEngine) forgetOldest(caller bound.Owner) (weight int) {
 	if e.ended[caller].Len() == 0 {
 		delete(e.ended, caller)
 	}
-	r := e.reservations.Get(reservationKey(number))
+	r := cow.Get(e.reservations, reservationKey(number))
 	weight = r.weight()
 	e.uncountRecord(r)
 	e.deadlines.remove(number)
-	e.reservations.Delete(reservationKey(number))
+	cow.Delete(e.reservations, reservationKey(number))
 	return weight
 }
 
@@ -428,9 +428,9 @@ func (e *reservationEngine) checkDerived() error {
 		errs = append(errs, errors.New("the sums or deadlines of reservations do not match their records"))
 	}
 	held := make(map[countID]escrow.Credits)
-	for _, r := range e.reservations.All() {
+	for _, r := range cow.All(e.reservations) {
 		for _, h := range r.holds {
-			p := e.m.policies.Get([]byte(h.policy))
+			p := e.m.lookUpPolicy([]byte(h.policy))
 			if h.refundable && h.count.window == 0 && p != nil && string(sketchID(p.statesID)) == h.count.table {
 				held[h.count] += escrow.Credits(r.estimates[h.part])
 			}

@@ -247,7 +247,7 @@ func (x *reservationModel) reset() {
 
 func (x *reservationModel) compareCounts() {
 	for _, name := range append(slices.Clone(modelPolicyNames), "several@year") {
-		s := x.m.Keys().statusOf(x.m.policies.Get([]byte(name)), []byte("k"), policy.Requested{}, x.now)
+		s := x.m.Keys().statusOf(x.m.lookUpPolicy([]byte(name)), []byte("k"), policy.Requested{}, x.now)
 		want := *x.countOf(name)
 		// A strategy may cap its debt.
 		if int64(s.Reserved) != want.reserved || min(int64(s.Used), modelLimit) != min(want.used, modelLimit) {

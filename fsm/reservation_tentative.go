@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
 // A region makes its side of a reservation across clusters tentatively, before it asks the root. A tentative reservation holds its
@@ -99,5 +100,5 @@ func (e *reservationEngine) abandon(number uint64, r *reservation) {
 	e.settleHolds(r, r.holds, make([]int64, len(r.estimates)), e.m.now)
 	e.m.idempotency.withdrawResponse(r.tentative.response, number)
 	e.deadlines.remove(number)
-	e.reservations.Delete(reservationKey(number))
+	cow.Delete(e.reservations, reservationKey(number))
 }

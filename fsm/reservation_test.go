@@ -10,6 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -86,9 +87,9 @@ func TestReservationsSurviveChanges(t *testing.T) {
 }
 
 func checkCountsHaveReservedUnits(m *Machine) error {
-	for _, r := range m.reservations.reservations.All() {
+	for _, r := range cow.All(m.reservations.reservations) {
 		for _, h := range r.holds {
-			p, k := m.policies.Get([]byte(h.policy)), &resolvedKey{key: []byte(h.count.key)}
+			p, k := m.lookUpPolicy([]byte(h.policy)), &resolvedKey{key: []byte(h.count.key)}
 			if p == nil || p.deleted || h.count.window == 0 || m.reservations.countOf(p, k.key, m.now) != h.count {
 				continue
 			}
@@ -260,7 +261,7 @@ func TestKeyWithExpiredReservationIsNotDelegated(t *testing.T) {
 	r := reserveOne(j.journal, "p", "k", 10)
 	j.pass(6000)
 	for _, want := range []clock.Millis{indefinitely, 0} {
-		if _, delay := (delegator{j.m}).exportKey(j.m.policies.Get([]byte("p")), &AskedKey{Policy: "p", Key: "k", Cost: 1}); delay != want {
+		if _, delay := (delegator{j.m}).exportKey(j.m.lookUpPolicy([]byte("p")), &AskedKey{Policy: "p", Key: "k", Cost: 1}); delay != want {
 			t.Errorf("the key can be delegated in %d ms, want %d", delay, want)
 		}
 		settleOne(j.journal, r, 1)

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
@@ -46,7 +47,7 @@ type Estimate struct {
 // correct, oldest first and as of View.Now. It visits all reservations of the view, and fails as ListKeys does.
 func (v *View) ListReservations(q ReservationQuery) (page []ReservationStatus, more bool, err error) {
 	m := v.readOnlyMachine()
-	p := m.policies.Get([]byte(q.Policy))
+	p := m.lookUpPolicy([]byte(q.Policy))
 	if err := checkCountsKeys(p, q.Policy); err != nil {
 		return nil, false, err
 	}
@@ -58,7 +59,7 @@ func (v *View) ListReservations(q ReservationQuery) (page []ReservationStatus, m
 		return nil, false, fieldError("page_token", abbreviate(q.After), "the next_page_token of the previous page")
 	}
 	var tables []string
-	for _, limit := range p.limitsOf(m.policies.Get) {
+	for _, limit := range p.limitsOf(m.lookUpPolicy) {
 		tables = append(tables, string(limit.sketchID()))
 	}
 	page = m.reservations.listAfter(after, q.PageSize+1, func(h *hold) bool {
@@ -70,13 +71,13 @@ func (v *View) ListReservations(q ReservationQuery) (page []ReservationStatus, m
 // listAfter describes the first n reservations with a number above after that have a selected hold.
 func (e *reservationEngine) listAfter(after uint64, n int, selects func(*hold) bool) (page []ReservationStatus) {
 	first, last := firstKeys{size: n}, string(reservationKey(after))
-	for key, r := range e.reservations.All() {
+	for key, r := range cow.All(e.reservations) {
 		if key > last && first.accepts(rankedKey{key: key}) && e.describe(r, selects).Estimates != nil {
 			first.add(rankedKey{key: key})
 		}
 	}
 	for _, k := range first.sorted() {
-		r := e.reservations.Get([]byte(k.key))
+		r := cow.Get(e.reservations, []byte(k.key))
 		s := e.describe(r, selects)
 		s.ID = e.idOf(binary.BigEndian.Uint64([]byte(k.key)), r.nonce)
 		page = append(page, s)
@@ -92,7 +93,7 @@ func (e *reservationEngine) describe(r *reservation, selects func(*hold) bool) R
 	}
 	if r.tentative == nil && e.m.now < s.ExpiresAt+ReservationRetention {
 		s.Estimates = r.selectEstimates(func(h *hold) bool {
-			return selects(h) && (!s.Expired || e.outlastsExpiry(e.m.policies.Get([]byte(h.policy)), h))
+			return selects(h) && (!s.Expired || e.outlastsExpiry(e.m.lookUpPolicy([]byte(h.policy)), h))
 		})
 	}
 	return s

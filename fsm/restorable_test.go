@@ -286,7 +286,7 @@ func (s *extremeGenerator) exchangeWith(parent *extremeGenerator) {
 	}
 	mirror := Mirror{Version: parent.m.policyVersion}
 	for _, name := range []string{"p0", "p1", "p2"} {
-		if p := parent.m.policies.Get([]byte(name)); p != nil && !p.deleted {
+		if p := parent.m.lookUpPolicy([]byte(name)); p != nil && !p.deleted {
 			mirror.Change.Put = append(mirror.Change.Put, p.Policy)
 		} else {
 			mirror.Change.Delete = append(mirror.Change.Delete, name)

@@ -74,13 +74,13 @@ func (e *sequenceEngine) runSequenced(r *reader, res *Result) error {
 // openBatch returns the records of the command's sequence and batch, after applying the command's
 // acknowledgements. It returns an error if the command must be refused.
 func (e *sequenceEngine) openBatch(v *sequencedView) (*sequence, *storedBatch, error) {
-	s := e.records.Edit(v.sequence)
+	s := cow.Edit(e.records, v.sequence)
 	if s == nil {
 		if err := e.m.bounds.check(boundBatchResponses, emptySequenceWeight); err != nil {
 			return nil, nil, err
 		}
 		// The position makes the epoch differ from that of a record that this entry has removed.
-		s = e.records.Put(v.sequence, &sequence{
+		s = cow.Put(e.records, v.sequence, &sequence{
 			caller: e.m.bounds.take(boundBatchResponses, emptySequenceWeight), weight: emptySequenceWeight,
 			epoch: e.m.index<<positionBits | uint64(e.m.position), lastSeenAt: e.m.now,
 		})
@@ -121,9 +121,9 @@ func (e *sequenceEngine) addWeight(s *sequence, n int) {
 
 // end removes the record of a sequence, if there is one.
 func (e *sequenceEngine) end(id []byte) {
-	if s := e.records.Get(id); s != nil {
+	if s := cow.Get(e.records, id); s != nil {
 		e.m.bounds.release(boundBatchResponses, s.caller, s.weight)
-		e.records.Delete(id)
+		cow.Delete(e.records, id)
 	}
 }
 

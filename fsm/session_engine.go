@@ -105,7 +105,7 @@ type caller struct {
 //     cannot undo the replacement.
 //   - A claimed session that is not the current one is refused with ErrSession.
 func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escrow.HolderID, seq uint64) (caller, error) {
-	s := e.edges.Edit(id)
+	s := cow.Edit(e.edges, id)
 	if s == nil {
 		if claimed != 0 {
 			return caller{}, fmt.Errorf("session: %d of edge_id %q has ended: %w", claimed, id, ErrSession)
@@ -113,7 +113,7 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 		if err := e.m.bounds.check(boundSessions, 1); err != nil {
 			return caller{}, err
 		}
-		s = e.edges.Put(id, &session{
+		s = cow.Put(e.edges, id, &session{
 			incarnation: incarnation,
 			holder:      e.newHolder(),
 			isRegion:    bytes.HasPrefix(id, []byte(regionIDPrefix)),
@@ -151,7 +151,7 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 // ledgerEngine.checkFinalReport is called only for such a session, because session IDs are easy to
 // guess, and one edge must not report usage in the name of another.
 func (e *sessionEngine) ownsSession(id []byte, claimed escrow.HolderID) bool {
-	s := e.edges.Get(id)
+	s := cow.Get(e.edges, id)
 	return s != nil && claimed != 0 && (claimed == s.holder || claimed == s.previous)
 }
 
@@ -170,7 +170,7 @@ func (e *sessionEngine) edgeIDOf(h escrow.HolderID) string { return e.edgeIDs[h]
 func (e *sessionEngine) rebuildEdgeIDs() {
 	clear(e.edgeIDs)
 	e.regions = nil
-	for id, s := range e.edges.Sorted() {
+	for id, s := range cow.Sorted(e.edges) {
 		e.addHolder(s, id)
 	}
 }
@@ -223,7 +223,7 @@ func (e *sessionEngine) count() int { return e.edges.Len() }
 
 // lookUp returns a copy of the session of an edge. ok is false if the edge has no session.
 func (e *sessionEngine) lookUp(id string) (s session, ok bool) {
-	if found := e.edges.Get([]byte(id)); found != nil {
+	if found := cow.Get(e.edges, []byte(id)); found != nil {
 		return *found, true
 	}
 	return session{}, false
@@ -231,20 +231,20 @@ func (e *sessionEngine) lookUp(id string) (s session, ok bool) {
 
 // expect marks the session of an edge for prefetching, because a command will need it soon. See
 // Machine.readAhead.
-func (e *sessionEngine) expect(id []byte) { e.edges.ExpectKey(id) }
+func (e *sessionEngine) expect(id []byte) { cow.ExpectKey(e.edges, id) }
 
 // end ends the session of an edge or a region, if it has one.
 func (e *sessionEngine) end(id string) {
-	if s := e.edges.Get([]byte(id)); s != nil {
+	if s := cow.Get(e.edges, []byte(id)); s != nil {
 		e.release(s)
-		e.edges.Delete([]byte(id))
+		cow.Delete(e.edges, []byte(id))
 	}
 }
 
 // endAll ends the sessions of all edges and regions of this cluster, so that they must start new
 // ones.
 func (e *sessionEngine) endAll() {
-	e.edges.Clear()
+	cow.Clear(e.edges)
 	e.edgeIDs, e.regions = make(map[escrow.HolderID]string), nil
 	e.m.bounds.reset(boundSessions)
 	e.hasEnded = true
@@ -287,7 +287,7 @@ func (e *sessionEngine) checkSession(id string, s *session) error {
 // checkHolders checks that edgeIDs matches the sessions, which implies that no two sessions have the
 // same holder.
 func (e *sessionEngine) checkHolders() error {
-	for id, s := range e.edges.Sorted() {
+	for id, s := range cow.Sorted(e.edges) {
 		if e.edgeIDs[s.holder] != id {
 			return fmt.Errorf("edge %q has session %d, which is listed for edge %q", id, s.holder, e.edgeIDs[s.holder])
 		}
@@ -310,7 +310,7 @@ type SessionState struct {
 // Sessions calls f for each session, in the order of the snapshot, until f returns
 // false.
 func (v *View) Sessions(f func(SessionState) bool) {
-	for id, s := range v.sessions.edges.Sorted() {
+	for id, s := range cow.Sorted(v.sessions.edges) {
 		if !f(SessionState{id, s.holder, s.seq, s.lastSeenAt}) {
 			return
 		}

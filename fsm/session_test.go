@@ -19,7 +19,7 @@ func TestReportUnderForeignSession(t *testing.T) {
 	} {
 		x.Session, x.Seq, x.Leases = victim.Session, 2, report
 		res := j.apply(x).Results[0]
-		if c := j.m.policies.Get([]byte("p")).Counters; res.Err == nil || c.overshoot != 0 || c.usedTotal != 0 {
+		if c := j.m.lookUpPolicy([]byte("p")).Counters; res.Err == nil || c.overshoot != 0 || c.usedTotal != 0 {
 			t.Errorf("%s/%d: error %v, overshoot %d, used %d", x.EdgeID, x.Incarnation, res.Err, c.overshoot, c.usedTotal)
 		}
 	}

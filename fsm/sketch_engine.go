@@ -115,7 +115,7 @@ func (e *sketchEngine) estimate(sketch, key []byte, by strategy.Strategy, now cl
 		if n == 0 {
 			continue
 		}
-		page := e.pages.Get(pageKey(buf[:0], sketch, level, h.page(level)))
+		page := cow.Get(e.pages, pageKey(buf[:0], sketch, level, h.page(level)))
 		if page == nil {
 			continue
 		}
@@ -142,7 +142,7 @@ func (e *sketchEngine) mayHaveFleetLeases(sketch, key []byte) bool {
 		if n == 0 {
 			continue
 		}
-		if page := e.pages.Get(pageKey(nil, sketch, level, h.page(level))); page != nil && page.leased {
+		if page := cow.Get(e.pages, pageKey(nil, sketch, level, h.page(level))); page != nil && page.leased {
 			return true
 		}
 	}
@@ -156,10 +156,10 @@ func (e *sketchEngine) record(p *policyState, sketch, key []byte, usage strategy
 	h, level := e.hash(key), e.levelFor(p, sketch)
 	var buf [maxSketchKeyLen]byte
 	k := pageKey(buf[:0], sketch, level, h.page(level))
-	at := e.pages.Locate(k)
-	page := e.pages.EditAt(at, k)
+	at := cow.Locate(e.pages, k)
+	page := cow.EditAt(e.pages, at, k)
 	if page == nil {
-		page = e.pages.PutAt(at, k, newSketchPage(string(sketch), uint8(level)), clock.Millis(usage.Expires()))
+		page = cow.PutAt(e.pages, at, k, newSketchPage(string(sketch), uint8(level)), clock.Millis(usage.Expires()))
 		e.countPage(page, 1)
 	}
 	for row := range sketchRows {
@@ -231,9 +231,9 @@ func (e *sketchEngine) dropPages(id uint32, includesLeased bool) {
 	for level := range counts {
 		for number := uint32(0); number < 1<<level && counts[level] > 0; number++ {
 			k = pageKey(k[:0], sketch, level, number)
-			if page := e.pages.Get(k); page != nil && (includesLeased || !page.leased) {
+			if page := cow.Get(e.pages, k); page != nil && (includesLeased || !page.leased) {
 				e.countPage(page, -1)
-				e.pages.Delete(k)
+				cow.Delete(e.pages, k)
 			}
 		}
 	}

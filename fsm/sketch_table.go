@@ -78,7 +78,7 @@ func checkSketchPage(m *Machine, key string, x *sketchPage) error {
 func (e *sketchEngine) recountPages() {
 	clear(e.sketches)
 	e.reserved = 0
-	for _, x := range e.pages.Sorted() {
+	for _, x := range cow.Sorted(e.pages) {
 		e.countPage(x, 1)
 	}
 }
@@ -122,7 +122,7 @@ func (x *sketchPage) extendLeasedWindows(before, now clock.Millis) {
 // dropped if the clock goes back, because their cells hold instants.
 func (e *sketchEngine) recoverFrom(old *sketchEngine, before clock.Millis) {
 	owners := policiesBySketchID(&e.m.state)
-	for key, x := range old.pages.Sorted() {
+	for key, x := range cow.Sorted(old.pages) {
 		p := owners[key[:len(key)-pageAddressLen]]
 		w, hasWindows := p.recoveryWindow(e.m.now)
 		if p == nil || x.expiresAt <= e.m.now || !hasWindows && (p.rate == nil || e.m.now < before) {
@@ -133,14 +133,14 @@ func (e *sketchEngine) recoverFrom(old *sketchEngine, before clock.Millis) {
 		if hasWindows {
 			kept.moveWindowEnds(e.m.now, func(end clock.Millis) clock.Millis { return min(end, w.End) })
 		}
-		e.countPage(e.pages.Put([]byte(key), &kept), 1)
+		e.countPage(cow.Put(e.pages, []byte(key), &kept), 1)
 	}
 }
 
 // policiesBySketchID maps the ID of each sketch that may exist to a policy that counts in it.
 func policiesBySketchID(s *state) map[string]*policyState {
 	all := make(map[string]*policyState)
-	for _, p := range s.policies.Sorted() {
+	for _, p := range cow.Sorted(s.policies) {
 		if !p.deleted && !p.inherited {
 			all[string(p.sketchID())] = p
 		}

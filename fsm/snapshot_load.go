@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
@@ -36,7 +37,7 @@ type loader struct {
 	}
 }
 
-// advance reports whether a record comes after the previous one in the order of cow.Table.Sorted,
+// advance reports whether a record comes after the previous one in the order of cow.Sorted,
 // which proves that its key is new without a table of all keys.
 func (l *loader) advance(shard int, key []byte) bool {
 	p := &l.previous
@@ -93,7 +94,7 @@ func (l *loader) complete() error {
 	if l.kind == 0 {
 		return fmt.Errorf("%w: it is empty", errCorrupt)
 	}
-	for name, p := range l.m.policies.Sorted() {
+	for name, p := range cow.Sorted(l.m.policies) {
 		if owner := l.m.countOwnerOf(p); owner == nil || owner.id != p.id || owner.Counters.keys != l.records[p.id] {
 			return fmt.Errorf("policy %q counts %d keys and has %d", name, p.Counters.keys, l.records[p.id])
 		}

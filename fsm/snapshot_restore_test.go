@@ -12,6 +12,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -48,18 +49,20 @@ func TestRestorePassesErrorsOn(t *testing.T) {
 // TestRestoreChecksContent checks that Restore refuses a snapshot that has a valid checksum, but
 // whose contents would break the machine later.
 func TestRestoreChecksContent(t *testing.T) {
-	policyOf := func(m *Machine, name string) *policyState { return m.policies.Edit([]byte(name)) }
+	policyOf := func(m *Machine, name string) *policyState { return m.editPolicy([]byte(name)) }
 	budgetOf := func(m *Machine, name, key string) *budget {
-		return m.ledgers.budgets.Edit(m.tableKey(m.policies.Get([]byte(name)).id, []byte(key)))
+		return cow.Edit(m.ledgers.budgets, m.tableKey(m.lookUpPolicy([]byte(name)).id, []byte(key)))
 	}
 	cellOf := func(m *Machine) *strategy.State {
-		return &m.rates.states.Edit(m.tableKey(policyOf(m, "rate").statesID, []byte("k"))).State
+		return &cow.Edit(m.rates.states, m.tableKey(policyOf(m, "rate").statesID, []byte("k"))).State
 	}
 	accountOf := func(m *Machine) *account {
-		return m.fair.accounts.Edit(m.tableKey(policyOf(m, "shared").statesID, []byte("k")))
+		return cow.Edit(m.fair.accounts, m.tableKey(policyOf(m, "shared").statesID, []byte("k")))
 	}
 	answer := append([]byte{1}, make([]byte, 15)...) // the key of the first Idempotent
-	slotOf := func(m *Machine) *heldSlot { return m.concurrency.slots.Edit(m.concurrency.slotKey(fencesOf(m)[0])) }
+	slotOf := func(m *Machine) *heldSlot {
+		return cow.Edit(m.concurrency.slots, m.concurrency.slotKey(fencesOf(m)[0]))
+	}
 	for _, tc := range []struct {
 		name   string
 		breaks func(*Machine)
@@ -76,7 +79,7 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"keys miscounted", func(m *Machine) { policyOf(m, "gone").Counters.keys = 0 }, "counts 0 keys and has 1"},
 		{"a budget of a policy to come", func(m *Machine) {
 			b := &budget{Ledger: escrow.Open(escrow.Window{End: 1}, 1), policy: m.nextPolicy}
-			m.ledgers.budgets.Put(m.tableKey(m.nextPolicy, []byte("k")), b)
+			cow.Put(m.ledgers.budgets, m.tableKey(m.nextPolicy, []byte("k")), b)
 		}, "which is unknown"},
 		{"an empty window", func(m *Machine) {
 			budgetOf(m, "api", "k").Ledger = escrow.Open(escrow.Window{Start: 5, End: 5}, 1)
@@ -84,9 +87,9 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"a window to come", func(m *Machine) {
 			budgetOf(m, "api", "k").Ledger = escrow.Open(escrow.Window{Start: m.now + 1, End: m.now + 2}, 1)
 		}, "has not begun"},
-		{"an edge of the future", func(m *Machine) { m.sessions.edges.Edit([]byte("e1")).lastSeenAt = m.now + 1 }, "was seen at"},
+		{"an edge of the future", func(m *Machine) { cow.Edit(m.sessions.edges, []byte("e1")).lastSeenAt = m.now + 1 }, "was seen at"},
 		{"an edge with a session to come", func(m *Machine) {
-			m.sessions.edges.Edit([]byte("e1")).holder = m.nextHolder
+			cow.Edit(m.sessions.edges, []byte("e1")).holder = m.nextHolder
 		}, "was never assigned"},
 		{"an index that no fence holds", func(m *Machine) { m.index = 1 << 60 }, "is above"},
 		{"one id of two things", func(m *Machine) { policyOf(m, "rate").statesID = policyOf(m, "shared").statesID }, "appears twice"},
@@ -108,19 +111,19 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"a rate state of a fair share", func(m *Machine) {
 			p := policyOf(m, "shared")
 			c := &rateState{State: *cellOf(m), policy: p.statesID}
-			m.rates.states.Put(m.tableKey(p.statesID, []byte("c")), c)
+			cow.Put(m.rates.states, m.tableKey(p.statesID, []byte("c")), c)
 		}, "rate state \"c\" belongs to policy \"shared\""},
 		{"an empty rate state", func(m *Machine) {
 			*cellOf(m) = strategy.State{}
 		}, "is empty"},
 		{"a rate state of a policy to come", func(m *Machine) {
 			c := &rateState{State: *cellOf(m), policy: m.nextPolicy}
-			m.rates.states.Put(m.tableKey(m.nextPolicy, []byte("c")), c)
+			cow.Put(m.rates.states, m.tableKey(m.nextPolicy, []byte("c")), c)
 		}, "was never assigned"},
 		{"an account of a window to come", func(m *Machine) { accountOf(m).Window++ }, "has not begun"},
 		{"an account of a strategy", func(m *Machine) {
 			p := policyOf(m, "rate")
-			m.fair.accounts.Put(m.tableKey(p.statesID, []byte("x")), &account{
+			cow.Put(m.fair.accounts, m.tableKey(p.statesID, []byte("x")), &account{
 				Account: fair.Account{Window: 1, Weight: 1}, policy: p.statesID,
 			})
 		}, "account \"x\" belongs to policy \"rate\""},
@@ -128,25 +131,25 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"a slot of the future", func(m *Machine) { slotOf(m).start = m.now + 1 }, "has not begun"},
 		{"a slot of an entry to come", func(m *Machine) {
 			s := *slotOf(m)
-			m.concurrency.slots.Put(m.concurrency.slotKey((m.index+1)<<positionBits), &s)
+			cow.Put(m.concurrency.slots, m.concurrency.slotKey((m.index+1)<<positionBits), &s)
 		}, "entry to come"},
 		{"a slot of no guard", func(m *Machine) { slotOf(m).guard = policyOf(m, "rate").id }, "is not that of a guard"},
 		{"a slot out of none", func(m *Machine) { slotOf(m).inflightAtStart = 0 }, "in-flight count of 0"},
 		{"a response stored too long", func(m *Machine) {
-			m.idempotency.responses.Edit(answer).expiresAt = m.now + IdempotencyTTL + 1
+			cow.Edit(m.idempotency.responses, answer).expiresAt = m.now + IdempotencyTTL + 1
 		}, "is stored too long"},
 		{"a response of a future entry", func(m *Machine) {
-			a := m.idempotency.responses.Edit(answer)
+			a := cow.Edit(m.idempotency.responses, answer)
 			a.reply = string(appendReply(nil, FirstExecution{m.index + 1, m.now}, &Result{Decisions: make([]strategy.Decision, a.weight)}))
 		}, "is from entry"},
-		{"an empty response", func(m *Machine) { m.idempotency.responses.Edit(answer).reply = "" }, "cannot be read"},
+		{"an empty response", func(m *Machine) { cow.Edit(m.idempotency.responses, answer).reply = "" }, "cannot be read"},
 		{"an alarm of the future", func(m *Machine) { m.alarms[0].At = m.now + 1 }, "alarm"},
 		{"a policy forgotten in the future", func(m *Machine) { m.policyRemovedAt = m.now + 1 }, "was forgotten"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			m := populated(t)
 			tc.breaks(m)
-			for _, p := range m.policies.Sorted() {
+			for _, p := range cow.Sorted(m.policies) {
 				p.message = mustMarshal(&p.Policy)
 			}
 			snapshot := bytesOf(t, m.Freeze())
@@ -170,7 +173,7 @@ func TestRestoreChecksContent(t *testing.T) {
 func TestVerifyRefusesARepeatedRecord(t *testing.T) {
 	m := fill(t, 2)
 	var records [][]byte
-	for key, b := range m.ledgers.budgets.Sorted() {
+	for key, b := range cow.Sorted(m.ledgers.budgets) {
 		records = append(records, appendFramedRecord(nil, recordBudget, appendBudgetRecord(nil, key, b)))
 	}
 	whole := bytesOf(t, m.Freeze())

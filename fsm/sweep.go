@@ -1,5 +1,7 @@
 package fsm
 
+import "github.com/tkcoord/tkcoord/fsm/internal/cow"
+
 // After each entry, the sweep stops once it has visited sweepRecords records or sweepShards shards.
 // Both bounds grow by two for each new key in the entry. As a result, a small state is swept
 // completely within 64 entries, and the cost per entry does not grow with the state. Even if new
@@ -67,8 +69,8 @@ func (m *Machine) sweep(effort int) {
 				next = min(next, due[k])
 			}
 			if i < policyShards {
-				m.policies.DeleteIf(i, m.canRemovePolicy, m.onPolicyRemoved)
-				next = m.policies.NextShard(i+1, next)
+				cow.DeleteIf(m.policies, i, m.canRemovePolicy, m.onPolicyRemoved)
+				next = cow.NextShard(m.policies, i+1, next)
 			}
 			i++
 			if visited < maxVisits {

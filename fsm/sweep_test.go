@@ -12,7 +12,7 @@ import (
 func TestSweepStopsAfterAFullShard(t *testing.T) {
 	const full = 300
 	m, c := requestMachine(t), NewCheck("window", 1)
-	p := m.policies.Get([]byte("window"))
+	p := m.lookUpPolicy([]byte("window"))
 	for i, key := int64(0), []byte(nil); len(c.Parts) < sweepRecords; i++ {
 		key = strconv.AppendInt(key[:0], i, 36)
 		if m.ledgers.locate(p, key).Shard() == full {
@@ -36,7 +36,7 @@ func TestShardsDependOnTheSecret(t *testing.T) {
 		j.must(Bootstrap{ClusterID: "c", Secret: secret, Settings: DefaultSettings(), Policies: []policy.Policy{fixed("p", 1, 1000)}})
 		j.reload()
 		return func(key int) int {
-			return j.m.ledgers.locate(j.m.policies.Get([]byte("p")), fmt.Append(nil, key)).Shard()
+			return j.m.ledgers.locate(j.m.lookUpPolicy([]byte("p")), fmt.Append(nil, key)).Shard()
 		}
 	}
 	known, secret, shards := start(Secret{}), start(Secret{1}), map[int]bool{}

@@ -63,7 +63,7 @@ type anyTable interface {
 	// open.
 	asSized(*state) sized
 	// resetExpiry tells the table that records may expire earlier than it assumed; see
-	// cow.Table.ResetExpiry.
+	// cow.ResetExpiry.
 	resetExpiry(*state)
 	// prefetch loads into the CPU cache the records that the table was told to expect.
 	prefetch(*state)
@@ -84,7 +84,7 @@ type anyTable interface {
 	// endEntry applies the table's deferred edits to about n more records, which does not change the state. It reports
 	// whether such work is left.
 	endEntry(s *state, n int) (hasDeferredEdits bool)
-	// onVisit calls cow.Table.OnVisit.
+	// onVisit calls cow.OnVisit.
 	onVisit(s *state, f func())
 	// checkAll validates all records, and adds each one to the sums for its owner's ID.
 	checkAll(m *Machine, sums map[uint32]*counters) error
@@ -186,13 +186,13 @@ type tableSpec[V any] struct {
 	isExpired func(*Machine, *V) bool
 	// dueAt returns the time on the cluster clock from which the sweep calls onDue to change a record, or
 	// clock.MaxInstant. Both may be nil. If that time becomes earlier, the engine must call
-	// cow.Table.ResetExpiry.
+	// cow.ResetExpiry.
 	dueAt func(*Machine, *V) clock.Millis
 	onDue func(*Machine, *V)
 
 	// onClockStep is called for each record when the cluster clock steps from before to now. It
 	// postpones the deadlines that clients rely on, so that the step does not cut them short. If it
-	// is nil, the step counts as elapsed time. It must meet the conditions of cow.Table.EditAllLater.
+	// is nil, the step counts as elapsed time. It must meet the conditions of cow.EditAllLater.
 	onClockStep func(v *V, before, now clock.Millis)
 
 	// image returns the i-th record of this table that img lists, or nil after the last one. The
@@ -209,36 +209,36 @@ func (e *tableSpec[V]) of(s *state) *cow.Table[V] { return *e.table(s) }
 func (e *tableSpec[V]) open(s *state) {
 	*e.table(s) = cow.New(e.shards, e.clone, e.touch)
 	if e.record != recordPolicy { // Only operators name policies, and their order should be the same in all clusters.
-		e.of(s).SetShardKey(s.shardKey())
+		cow.SetShardKey(e.of(s), s.shardKey())
 	}
 }
 
-func (e *tableSpec[V]) freeze(view, live *state) { *e.table(view) = e.of(live).Freeze() }
+func (e *tableSpec[V]) freeze(view, live *state) { *e.table(view) = cow.Freeze(e.of(live)) }
 
 func (e *tableSpec[V]) share(to, from *state) { *e.table(to) = e.of(from) }
 
-func (e *tableSpec[V]) release(s *state) { e.of(s).Release() }
+func (e *tableSpec[V]) release(s *state) { cow.Release(e.of(s)) }
 
-func (e *tableSpec[V]) removeAll(s *state)     { e.of(s).Clear() }
+func (e *tableSpec[V]) removeAll(s *state)     { cow.Clear(e.of(s)) }
 func (e *tableSpec[V]) len(s *state) int       { return e.of(s).Len() }
 func (e *tableSpec[V]) asSized(s *state) sized { return e.of(s) }
-func (e *tableSpec[V]) resetExpiry(s *state)   { e.of(s).ResetExpiry() }
-func (e *tableSpec[V]) prefetch(s *state)      { e.of(s).Prefetch() }
+func (e *tableSpec[V]) resetExpiry(s *state)   { cow.ResetExpiry(e.of(s)) }
+func (e *tableSpec[V]) prefetch(s *state)      { cow.Prefetch(e.of(s)) }
 func (e *tableSpec[V]) kind() byte             { return e.record }
 
-func (e *tableSpec[V]) beginEntry(s *state) { e.of(s).RefreshOnRead(true) }
+func (e *tableSpec[V]) beginEntry(s *state) { cow.RefreshOnRead(e.of(s), true) }
 
 func (e *tableSpec[V]) endEntry(s *state, n int) bool {
 	t := e.of(s)
-	t.RefreshOnRead(false)
-	t.CatchUp(n)
-	return t.HasDeferredEdits()
+	cow.RefreshOnRead(t, false)
+	cow.CatchUp(t, n)
+	return cow.HasDeferredEdits(t)
 }
 
-func (e *tableSpec[V]) onVisit(s *state, f func()) { e.of(s).OnVisit(f) }
+func (e *tableSpec[V]) onVisit(s *state, f func()) { cow.OnVisit(e.of(s), f) }
 
 func (e *tableSpec[V]) writeAll(s *state, w *recordWriter) {
-	for key, v := range e.of(s).Sorted() {
+	for key, v := range cow.Sorted(e.of(s)) {
 		if w.err != nil {
 			return
 		}
@@ -253,12 +253,12 @@ func (e *tableSpec[V]) readOne(l *loader, r *reader) error {
 	}
 	t := e.of(&l.m.state)
 	if l.onlyVerifies && e.verifiesAlone {
-		if !l.advance(t.Locate(key).Shard(), key) {
+		if !l.advance(cow.Locate(t, key).Shard(), key) {
 			return fmt.Errorf("%s %q appears twice or out of order", e.name, key)
 		}
 	} else {
 		before := t.Len()
-		t.Put(key, v)
+		cow.Put(t, key, v)
 		if t.Len() == before {
 			return fmt.Errorf("%s %q appears twice", e.name, key)
 		}
@@ -280,7 +280,7 @@ func (e *tableSpec[V]) chargeAll(m *Machine, f func(charge)) {
 	if e.charge == nil {
 		return
 	}
-	for _, v := range e.of(&m.state).Sorted() {
+	for _, v := range cow.Sorted(e.of(&m.state)) {
 		f(e.charge(m, v))
 	}
 }
@@ -292,7 +292,7 @@ func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int
 	}
 	due, before := clock.MaxInstant, t.Len()
 	if e.dueAt != nil {
-		due = t.EditDue(shard, m.now, func(v *V) clock.Millis { return e.dueAt(m, v) }, func(v *V) { e.onDue(m, v) })
+		due = cow.EditDue(t, shard, m.now, func(v *V) clock.Millis { return e.dueAt(m, v) }, func(v *V) { e.onDue(m, v) })
 	}
 	onRemove := func(key string, v *V) {
 		if e.onRemoveKey != nil {
@@ -302,29 +302,29 @@ func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int
 		}
 	}
 	if e.isExpired != nil {
-		visited = t.DeleteIf(shard, func(v *V) bool { return e.isExpired(m, v) }, onRemove)
+		visited = cow.DeleteIf(t, shard, func(v *V) bool { return e.isExpired(m, v) }, onRemove)
 	} else {
-		visited = t.DeleteExpired(shard, m.now, func(v *V) clock.Millis { return e.expiresAt(m, v) }, onRemove)
-		t.NoteShardExpiry(shard, due)
+		visited = cow.DeleteExpired(t, shard, m.now, func(v *V) clock.Millis { return e.expiresAt(m, v) }, onRemove)
+		cow.NoteShardExpiry(t, shard, due)
 	}
 	if e.rarelyExpires {
 		visited = before - t.Len()
 	}
-	return visited, t.NextShard(shard+1, end)
+	return visited, cow.NextShard(t, shard+1, end)
 }
 
 func (e *tableSpec[V]) nextSweep(s *state) clock.Millis {
 	if e.expiresAt == nil {
 		return clock.MaxInstant
 	}
-	return e.of(s).NextExpiry()
+	return cow.NextExpiry(e.of(s))
 }
 
 func (e *tableSpec[V]) stepAll(m *Machine, before, now clock.Millis) {
 	if e.onClockStep == nil {
 		return
 	}
-	e.of(&m.state).EditAllLater(func(v *V) { e.onClockStep(v, before, now) })
+	cow.EditAllLater(e.of(&m.state), func(v *V) { e.onClockStep(v, before, now) })
 	if e.shift != nil {
 		e.shift(m, now-before)
 	}
@@ -333,7 +333,7 @@ func (e *tableSpec[V]) stepAll(m *Machine, before, now clock.Millis) {
 func (e *tableSpec[V]) checkAll(m *Machine, sums map[uint32]*counters) error {
 	var errs []error
 	n, t := 0, e.of(&m.state)
-	for key, v := range t.Sorted() {
+	for key, v := range cow.Sorted(t) {
 		n++
 		errs = append(errs, e.validate(m, key, v))
 		if e.owner == nil {

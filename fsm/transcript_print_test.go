@@ -9,6 +9,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -131,7 +132,7 @@ func describeState(m *Machine) []string {
 			lines = append(lines, fmt.Sprintf("    overshot by %d", c.WorstOvershoot))
 		}
 	}
-	edges := maps.Collect(m.sessions.edges.Sorted())
+	edges := maps.Collect(cow.Sorted(m.sessions.edges))
 	for _, id := range slices.Sorted(maps.Keys(edges)) {
 		e := edges[id]
 		replaced := slices.DeleteFunc(slices.Clone(e.replaced[:]), func(i uint64) bool { return i == 0 })

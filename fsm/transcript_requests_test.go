@@ -12,6 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -300,10 +301,10 @@ func describeStates(m *Machine) (lines []string) {
 	add := func(format string, args ...any) { lines = append(lines, fmt.Sprintf(format, args...)) }
 	v := m.Freeze()
 	names := v.policyNames()
-	for k, c := range v.rates.states.Sorted() {
+	for k, c := range cow.Sorted(v.rates.states) {
 		add("%s/%s used, until %d", names[c.policy], k[4:], c.removableAt())
 	}
-	for k, a := range v.fair.accounts.Sorted() {
+	for k, a := range cow.Sorted(v.fair.accounts) {
 		x := a.Normalized()
 		s := fmt.Sprintf("%s/%s has %d in window %d, its part is %d by weight %d",
 			names[a.policy], k[4:], x.Credits, x.Window, x.Share, x.Weight)
@@ -315,10 +316,10 @@ func describeStates(m *Machine) (lines []string) {
 		}
 		lines = append(lines, s)
 	}
-	for id, a := range v.idempotency.responses.Sorted() {
+	for id, a := range cow.Sorted(v.idempotency.responses) {
 		add("response %d of %d until %d", id[0], a.weight, a.expiresAt)
 	}
-	for k, s := range v.concurrency.slots.Sorted() {
+	for k, s := range cow.Sorted(v.concurrency.slots) {
 		id := leaseID(binary.BigEndian.Uint64([]byte(k)), s.nonce)
 		add("%s slot %s from %d to %d, one of %d", names[s.guard], shownLease(id), s.start, s.expiresAt, s.inflightAtStart)
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -151,7 +152,7 @@ type PolicyStatus struct {
 // Policies returns the policy version and the status of every policy that is not deleted, sorted by
 // name.
 func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
-	for _, p := range m.policies.Sorted() {
+	for _, p := range cow.Sorted(m.policies) {
 		if p.isListed() {
 			counters := p.Counters
 			counters.setSums(&m.countOwnerOf(p).Counters)
@@ -196,7 +197,7 @@ func (m *Machine) Idle() bool {
 // View lacks.
 func (s *state) policyNames() map[uint32]string {
 	names := make(map[uint32]string, s.policies.Len())
-	for name, p := range s.policies.Sorted() {
+	for name, p := range cow.Sorted(s.policies) {
 		for _, id := range p.ids() {
 			names[id] = name
 		}

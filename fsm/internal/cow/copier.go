@@ -1,6 +1,6 @@
 package cow
 
-// A freezeNumber counts the calls of Table.Freeze. Each page and slot records the value of
+// A freezeNumber counts the calls of Freeze. Each page and slot records the value of
 // copier.sharedBelow at the time when it was created or copied. No view with that number or a lower
 // one can refer to that page or slot.
 type freezeNumber uint32
@@ -19,7 +19,7 @@ type copier[V any] struct {
 	clone func(*V)
 	// deferred holds the edits that a stale page must receive before it is written.
 	deferred deferredEdits[V]
-	// onVisit is the argument of Table.OnVisit, or nil.
+	// onVisit is the argument of OnVisit, or nil.
 	onVisit func()
 
 	retired []*page[V] // originals that only views still refer to
@@ -29,7 +29,7 @@ type copier[V any] struct {
 }
 
 // countVisit notes that a value was read or written.
-func (c *copier[V]) countVisit() {
+func countVisit[V any](c *copier[V]) {
 	if c.onVisit != nil {
 		c.onVisit()
 	}
@@ -37,7 +37,7 @@ func (c *copier[V]) countVisit() {
 
 // openView registers a new view of a table with the given number of values. Up to half of the
 // table's pages are kept for reuse.
-func (c *copier[V]) openView(values int) {
+func openView[V any](c *copier[V], values int) {
 	c.freezes++
 	c.views++
 	c.sharedBelow, c.maxKept = c.freezes, values/pageSlots/2
@@ -48,7 +48,7 @@ func (c *copier[V]) openView(values int) {
 }
 
 // closeView registers that a view was released.
-func (c *copier[V]) closeView() {
+func closeView[V any](c *copier[V]) {
 	c.views--
 	if c.views == 0 {
 		c.sharedBelow, c.spare = 0, append(c.spare, c.retired...)
@@ -57,8 +57,8 @@ func (c *copier[V]) closeView() {
 	}
 }
 
-// copy returns a copy of p, which the caller must put into the table in place of p.
-func (c *copier[V]) copy(p *page[V]) (own *page[V]) {
+// copyPage returns a copy of p, which the caller must put into the table in place of p.
+func copyPage[V any](c *copier[V], p *page[V]) (own *page[V]) {
 	if last := len(c.spare) - 1; last >= 0 {
 		own, c.spare[last], c.spare = c.spare[last], nil, c.spare[:last]
 	} else {

@@ -7,7 +7,7 @@ import "slices"
 // written. A reader of such a stale page gets an edited copy of the value. No caller can therefore tell
 // when a page was edited, and replicas may do it at different times.
 
-// An editNumber counts the calls of Table.EditAllLater.
+// An editNumber counts the calls of EditAllLater.
 type editNumber uint32
 
 // deferredEdits holds the deferred edits that some page of a table may lack.
@@ -17,14 +17,14 @@ type deferredEdits[V any] struct {
 	// newest is the number of the latest edit. It stays valid after CatchUp has removed that edit from funcs.
 	newest editNumber
 
-	// Table.CatchUp makes passes over all pages. nextShard and nextSlot are its position, and passFor is
+	// CatchUp makes passes over all pages. nextShard and nextSlot are its position, and passFor is
 	// the newest edit that existed when the pass began.
 	nextShard, nextSlot int
 	passFor             editNumber
 }
 
-// missingFrom returns the edits that p has not received.
-func (d *deferredEdits[V]) missingFrom(p *page[V]) []func(*V) {
+// missingEdits returns the edits that p has not received.
+func missingEdits[V any](d *deferredEdits[V], p *page[V]) []func(*V) {
 	return d.funcs[max(0, len(d.funcs)-int(d.newest-p.edited)):]
 }
 
@@ -32,7 +32,7 @@ func (d *deferredEdits[V]) missingFrom(p *page[V]) []func(*V) {
 // times on copies of one value, and on the goroutines that read the table or its views. It must therefore read
 // only its argument and captured values that never change, and write only its argument. It must not move the value's
 // expiry to an earlier time, because DeleteExpired would not notice that.
-func (t *Table[V]) EditAllLater(f func(*V)) {
+func EditAllLater[V any](t *Table[V], f func(*V)) {
 	if t.len == 0 {
 		return
 	}
@@ -45,17 +45,17 @@ func (t *Table[V]) EditAllLater(f func(*V)) {
 
 // CatchUp applies the deferred edits to about n more values. Call it regularly, so that the table can
 // forget the edits, and reads stop making copies.
-func (t *Table[V]) CatchUp(n int) {
+func CatchUp[V any](t *Table[V], n int) {
 	for d := &t.copies.deferred; len(d.funcs) > 0 && n > 0; {
 		switch {
 		case d.nextShard == len(t.shards):
 			d.funcs = d.funcs[len(d.funcs)-int(d.newest-d.passFor):]
 			d.nextShard, d.passFor = 0, d.newest
 		case d.nextSlot >= int(t.shards[d.nextShard].len):
-			d.nextShard, d.nextSlot = t.NextShard(d.nextShard+1, len(t.shards)), 0
+			d.nextShard, d.nextSlot = NextShard(t, d.nextShard+1, len(t.shards)), 0
 		default:
-			if s := &t.shards[d.nextShard]; s.isStale(d.nextSlot, &t.copies) {
-				s.writableSlot(d.nextSlot, &t.copies)
+			if s := &t.shards[d.nextShard]; isStale(s, d.nextSlot, &t.copies) {
+				writableSlot(s, d.nextSlot, &t.copies)
 			}
 			d.nextSlot, n = d.nextSlot+pageSlots, n-pageSlots
 		}
@@ -63,33 +63,33 @@ func (t *Table[V]) CatchUp(n int) {
 }
 
 // HasDeferredEdits reports whether CatchUp has work left.
-func (t *Table[V]) HasDeferredEdits() bool { return len(t.copies.deferred.funcs) > 0 }
+func HasDeferredEdits[V any](t *Table[V]) bool { return len(t.copies.deferred.funcs) > 0 }
 
 // RefreshOnRead sets whether Get applies the deferred edits to the page that it reads, so that repeated reads of a large
 // value do not copy it each time. While that is on, Get must not run concurrently with itself.
-func (t *Table[V]) RefreshOnRead(on bool) { t.refreshesOnRead = on }
+func RefreshOnRead[V any](t *Table[V], on bool) { t.refreshesOnRead = on }
 
 // isStale reports whether the page of slot n lacks a deferred edit.
-func (s *shard[V]) isStale(n int, c *copier[V]) bool {
+func isStale[V any](s *shard[V], n int, c *copier[V]) bool {
 	return len(c.deferred.funcs) > 0 && s.pages[uint(n)/pageSlots].edited != c.deferred.newest
 }
 
-// value returns the value in slot n for reading.
-func (s *shard[V]) value(n int, c *copier[V]) *V {
-	c.countVisit()
-	if s.isStale(n, c) {
-		return s.editedCopy(n, c)
+// readValue returns the value in slot n for reading.
+func readValue[V any](s *shard[V], n int, c *copier[V]) *V {
+	countVisit(c)
+	if isStale(s, n, c) {
+		return editedCopy(s, n, c)
 	}
-	return &s.slot(n).value
+	return &slotAt(s, n).value
 }
 
 // editedCopy returns a copy of the value in slot n that has received all deferred edits.
-func (s *shard[V]) editedCopy(n int, c *copier[V]) *V {
-	v := new(s.slot(n).value)
+func editedCopy[V any](s *shard[V], n int, c *copier[V]) *V {
+	v := new(slotAt(s, n).value)
 	if c.clone != nil {
 		c.clone(v)
 	}
-	for _, f := range c.deferred.missingFrom(s.pages[n/pageSlots]) {
+	for _, f := range missingEdits(&c.deferred, s.pages[n/pageSlots]) {
 		f(v)
 	}
 	return v
@@ -97,15 +97,15 @@ func (s *shard[V]) editedCopy(n int, c *copier[V]) *V {
 
 // refreshPage applies the missing deferred edits to the values in the page with the given index, which no
 // view may share.
-func (s *shard[V]) refreshPage(index int, c *copier[V]) {
+func refreshPage[V any](s *shard[V], index int, c *copier[V]) {
 	p := s.pages[index]
 	for i := range min(pageSlots, int(s.len)-index*pageSlots) {
 		w := &p.slots[i]
-		w.own(c)
-		for _, f := range c.deferred.missingFrom(p) {
+		ownValue(w, c)
+		for _, f := range missingEdits(&c.deferred, p) {
 			f(&w.value)
 		}
-		c.countVisit()
+		countVisit(c)
 	}
 	p.edited = c.deferred.newest
 }

@@ -17,22 +17,22 @@ const (
 )
 
 // Expect notes that the value at a location will be needed soon. Call Prefetch after several calls.
-func (t *Table[V]) Expect(at Location) {
+func Expect[V any](t *Table[V], at Location) {
 	if t.len > PrefetchThreshold {
 		t.expected = append(t.expected, at)
 	}
 }
 
 // ExpectKey is like Expect, for a key whose location is not known.
-func (t *Table[V]) ExpectKey(key []byte) {
+func ExpectKey[V any](t *Table[V], key []byte) {
 	if t.len > PrefetchThreshold {
-		t.expected = append(t.expected, t.Locate(key))
+		t.expected = append(t.expected, Locate(t, key))
 	}
 }
 
 // Prefetch reads the memory that EditAt and PutAt will need for the expected locations. Each of its
 // loops follows one more pointer.
-func (t *Table[V]) Prefetch() {
+func Prefetch[V any](t *Table[V]) {
 	if len(t.expected) == 0 {
 		return
 	}
@@ -43,7 +43,7 @@ func (t *Table[V]) Prefetch() {
 	locations, sum := t.expected[:min(len(t.expected), PrefetchBatch)], uint32(0)
 	for _, at := range locations {
 		s := &t.shards[at.shard]
-		sum += s.len + uint32(s.text.Len())
+		sum += s.len + uint32(s.keys.text.Len())
 	}
 	for i, at := range locations {
 		buckets[i] = t.shards[at.shard].index.home(at.tag)
@@ -75,7 +75,7 @@ func (t *Table[V]) Prefetch() {
 		}
 	}
 	for i, at := range locations {
-		text := t.shards[at.shard].text.String()
+		text := t.shards[at.shard].keys.text.String()
 		if buckets[i] != 0 {
 			text = slots[i].key.in(text)
 		}
@@ -86,12 +86,12 @@ func (t *Table[V]) Prefetch() {
 	t.sink, t.expected = t.sink+sum, t.expected[:0]
 }
 
-// touchAll prefetches a shard by reading from each of its cache lines. It must not be inlined,
+// touchShard prefetches a shard by reading from each of its cache lines. It must not be inlined,
 // because the compiler would then remove the unused reads.
 //
 //go:noinline
-func (s *shard[V]) touchAll(touch func(*V) uint32) (sum uint32) {
-	for i, text := 0, s.text.String(); i < len(text); i += cacheLine {
+func touchShard[V any](s *shard[V], touch func(*V) uint32) (sum uint32) {
+	for i, text := 0, s.keys.text.String(); i < len(text); i += cacheLine {
 		sum += uint32(text[i])
 	}
 	for _, p := range s.pages {
@@ -100,7 +100,7 @@ func (s *shard[V]) touchAll(touch func(*V) uint32) (sum uint32) {
 		}
 	}
 	for n := 0; touch != nil && n < int(s.len); n++ {
-		sum += touch(&s.slot(n).value)
+		sum += touch(&slotAt(s, n).value)
 	}
 	return sum
 }

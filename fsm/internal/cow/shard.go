@@ -10,14 +10,14 @@ import (
 // copies little memory, and the garbage collector follows fewer pointers than it would with one
 // pointer per value. A pointer to a value is valid until the next add, remove or freeze.
 type shard[V any] struct {
-	minExpiry  clock.Millis // no value expires before this time; 0 if unknown
-	len        uint32       // slots [0, len) are in use
-	listCopied freezeNumber // when the slice pages was last copied
-	pages      []*page[V]   // slot n is in page n/pageSlots
-	index      index
-	keyText
+	minExpiry      clock.Millis // no value expires before this time; 0 if unknown
+	len            uint32       // slots [0, len) are in use
+	listCopied     freezeNumber // when the slice pages was last copied
+	pages          []*page[V]   // slot n is in page n/pageSlots
+	index          index
+	keys           keyText
 	indexCopied    freezeNumber // when index was last copied
-	hasRemovedKeys bool         // keyText still contains keys that were removed
+	hasRemovedKeys bool         // keys still contains keys that were removed
 }
 
 // pageSlots is the number of slots in a page. It is a compromise: the first write to a page after a
@@ -26,7 +26,7 @@ type shard[V any] struct {
 const pageSlots = 8
 
 // A page is the unit in which slots are copied. copied says when it was created or copied. edited is the number
-// of the latest call of Table.EditAllLater whose function has been applied to the page's values.
+// of the latest call of EditAllLater whose function has been applied to the page's values.
 type page[V any] struct {
 	slots  [pageSlots]slot[V]
 	copied freezeNumber
@@ -42,8 +42,8 @@ type slot[V any] struct {
 	copied freezeNumber // when value was last deep-copied
 }
 
-// own deep-copies the slot's value if a view may share memory with it. No view may share the slot itself.
-func (w *slot[V]) own(c *copier[V]) {
+// ownValue deep-copies the slot's value if a view may share memory with it. No view may share the slot itself.
+func ownValue[V any](w *slot[V], c *copier[V]) {
 	if w.copied >= c.sharedBelow {
 		return
 	}
@@ -53,20 +53,22 @@ func (w *slot[V]) own(c *copier[V]) {
 	}
 }
 
-// slot returns slot n for reading. Its value may lack deferred edits; see shard.value.
-func (s *shard[V]) slot(n int) *slot[V] { return &s.pages[uint(n)/pageSlots].slots[uint(n)%pageSlots] }
+// slotAt returns slot n for reading. Its value may lack deferred edits; see readValue.
+func slotAt[V any](s *shard[V], n int) *slot[V] {
+	return &s.pages[uint(n)/pageSlots].slots[uint(n)%pageSlots]
+}
 
-// key returns the key in slot n.
-func (s *shard[V]) key(n int) string { return s.slot(n).key.in(s.text.String()) }
+// keyAt returns the key in slot n.
+func keyAt[V any](s *shard[V], n int) string { return slotAt(s, n).key.in(s.keys.text.String()) }
 
-// find returns the number of key's slot, or -1.
-func (s *shard[V]) find(key []byte, tag uint32) int {
+// findSlot returns the number of key's slot, or -1.
+func findSlot[V any](s *shard[V], key []byte, tag uint32) int {
 	if len(s.index) == 0 {
 		return -1
 	}
 	mask := uint32(len(s.index) - 1)
 	for i := tag & mask; s.index[i] != 0; i = (i + 1) & mask {
-		if p := s.index[i]; p.tag() == tag && s.key(p.slot()) == string(key) {
+		if p := s.index[i]; p.tag() == tag && keyAt(s, p.slot()) == string(key) {
 			return p.slot()
 		}
 	}
@@ -74,7 +76,7 @@ func (s *shard[V]) find(key []byte, tag uint32) int {
 }
 
 // ownList copies the slice of pages if a view may share it.
-func (s *shard[V]) ownList(c *copier[V]) {
+func ownList[V any](s *shard[V], c *copier[V]) {
 	if s.listCopied < c.sharedBelow {
 		s.listCopied, s.pages = c.sharedBelow, slices.Clone(s.pages)
 	}
@@ -82,7 +84,7 @@ func (s *shard[V]) ownList(c *copier[V]) {
 
 // ownIndex copies the index if a view may share it. Only adding or removing a key changes the
 // index.
-func (s *shard[V]) ownIndex(c *copier[V]) {
+func ownIndex[V any](s *shard[V], c *copier[V]) {
 	if s.indexCopied < c.sharedBelow {
 		s.indexCopied, s.index = c.sharedBelow, slices.Clone(s.index)
 	}
@@ -90,43 +92,43 @@ func (s *shard[V]) ownIndex(c *copier[V]) {
 
 // writableSlot returns slot n for writing, after copying its page if a view may share the page. The
 // copy is shallow, so memory that the value points to may still be shared.
-func (s *shard[V]) writableSlot(n int, c *copier[V]) *slot[V] {
+func writableSlot[V any](s *shard[V], n int, c *copier[V]) *slot[V] {
 	p := s.pages[n/pageSlots]
 	if c.sharedBelow != 0 && p.copied < c.sharedBelow {
-		s.ownList(c)
-		p = c.copy(p)
+		ownList(s, c)
+		p = copyPage(c, p)
 		s.pages[n/pageSlots] = p
 	}
 	if p.edited != c.deferred.newest {
-		s.refreshPage(n/pageSlots, c)
+		refreshPage(s, n/pageSlots, c)
 	}
 	return &p.slots[n%pageSlots]
 }
 
 // ownSlot is like writableSlot, but also deep-copies the value if a view may share memory with it.
-func (s *shard[V]) ownSlot(n int, c *copier[V]) *slot[V] {
-	c.countVisit()
-	if w := s.slot(n); w.copied >= c.sharedBelow && !s.isStale(n, c) {
+func ownSlot[V any](s *shard[V], n int, c *copier[V]) *slot[V] {
+	countVisit(c)
+	if w := slotAt(s, n); w.copied >= c.sharedBelow && !isStale(s, n, c) {
 		return w
 	}
-	w := s.writableSlot(n, c)
-	w.own(c)
+	w := writableSlot(s, n, c)
+	ownValue(w, c)
 	return w
 }
 
-// add creates and returns an empty slot for a key that is not in the shard.
-func (s *shard[V]) add(key []byte, tag uint32, c *copier[V]) *slot[V] {
-	s.ownIndex(c)
+// addSlot creates and returns an empty slot for a key that is not in the shard.
+func addSlot[V any](s *shard[V], key []byte, tag uint32, c *copier[V]) *slot[V] {
+	ownIndex(s, c)
 	n := int(s.len)
 	if n == pageSlots*len(s.pages) {
-		s.grow(c)
+		growShard(s, c)
 	}
-	if !s.fits(key) {
-		s.compactKeys(len(key), c)
+	if !s.keys.fits(key) {
+		compactKeys(s, len(key), c)
 	}
-	w := s.writableSlot(n, c)
-	*w = slot[V]{key: s.nextSpan(len(key)), tag: tag, copied: c.sharedBelow}
-	s.text.Write(key)
+	w := writableSlot(s, n, c)
+	*w = slot[V]{key: s.keys.nextSpan(len(key)), tag: tag, copied: c.sharedBelow}
+	s.keys.text.Write(key)
 	s.len++
 	if !s.index.hasCapacity(s.len) {
 		s.index = s.index.resized(s.len)
@@ -142,9 +144,9 @@ const (
 	pagesAtOnce = 5
 )
 
-// grow adds empty pages.
-func (s *shard[V]) grow(c *copier[V]) {
-	s.ownList(c)
+// growShard adds empty pages.
+func growShard[V any](s *shard[V], c *copier[V]) {
+	ownList(s, c)
 	n := 1
 	if len(s.pages) >= manyPages {
 		n = pagesAtOnce
@@ -156,50 +158,50 @@ func (s *shard[V]) grow(c *copier[V]) {
 	}
 }
 
-// remove deletes slot n, and moves the last slot into its place.
-func (s *shard[V]) remove(n int, c *copier[V]) {
-	s.ownIndex(c)
-	s.index.remove(newBucket(s.slot(n).tag, n))
+// removeSlot deletes slot n, and moves the last slot into its place.
+func removeSlot[V any](s *shard[V], n int, c *copier[V]) {
+	ownIndex(s, c)
+	s.index.remove(newBucket(slotAt(s, n).tag, n))
 	end := int(s.len) - 1
-	last := s.writableSlot(end, c) // NB: This must precede the change of len, because refreshPage edits only the slots below len.
+	last := writableSlot(s, end, c) // NB: This must precede the change of len, because refreshPage edits only the slots below len.
 	s.len--
 	s.hasRemovedKeys = true
 	if n < end {
 		s.index.renumber(newBucket(last.tag, end), n)
 		// The slot keeps its freezeNumber, so shared memory is still copied before the next write.
-		*s.writableSlot(n, c) = *last
+		*writableSlot(s, n, c) = *last
 	}
 	*last = slot[V]{} // let the garbage collector free what the value points to
 }
 
 // compactKeys copies the keys to a new buffer and omits the removed keys. The new buffer has
 // capacity for at least extra further bytes.
-func (s *shard[V]) compactKeys(extra int, c *copier[V]) {
-	old := s.text.String()
+func compactKeys[V any](s *shard[V], extra int, c *copier[V]) {
+	old := s.keys.text.String()
 	if !s.hasRemovedKeys {
-		s.reset(len(old) + extra)
-		s.text.WriteString(old)
+		s.keys.reset(len(old) + extra)
+		s.keys.text.WriteString(old)
 		return
 	}
 	for n := range int(s.len) {
-		extra += s.slot(n).key.len()
+		extra += slotAt(s, n).key.len()
 	}
-	s.reset(extra)
+	s.keys.reset(extra)
 	s.hasRemovedKeys = false
 	for n := range int(s.len) {
-		w := s.writableSlot(n, c)
+		w := writableSlot(s, n, c)
 		key := w.key.in(old)
-		w.key = s.nextSpan(len(key))
-		s.text.WriteString(key)
+		w.key = s.keys.nextSpan(len(key))
+		s.keys.text.WriteString(key)
 	}
 }
 
-// shrink frees memory if the shard has more than 16 slots and at most a quarter of them are in use.
-func (s *shard[V]) shrink(c *copier[V]) {
+// shrinkShard frees memory if the shard has more than 16 slots and at most a quarter of them are in use.
+func shrinkShard[V any](s *shard[V], c *copier[V]) {
 	if capacity := pageSlots * len(s.pages); capacity <= 16 || 4*int(s.len) > capacity {
 		return
 	}
 	s.pages = slices.Clone(s.pages[:(int(s.len)+pageSlots-1)/pageSlots])
 	s.index = s.index.resized(s.len)
-	s.compactKeys(0, c)
+	compactKeys(s, 0, c)
 }

@@ -4,11 +4,20 @@
 // shards, and each shard stores its values in small pages. A frozen view shares all pages with the
 // table, and the first write to a shared page copies that page. Another goroutine can therefore
 // write a snapshot from the view while the table changes, and the cost of copying is spread over
-// the writes that happen before the view is released. [Table.EditAllLater] spreads the cost of changing
+// the writes that happen before the view is released. [EditAllLater] spreads the cost of changing
 // all values in the same way.
 //
 // The shard of a key depends only on the key and the table's [ShardKey], so all replicas iterate over equal tables, and
 // expire their values, in the same order.
+//
+// # Functions instead of methods
+//
+// The operations on a table are functions, such as Get(t, key). Go compiles all methods of an
+// instantiated generic type again in every package that can reach the type, even through unexported
+// fields, but it compiles a generic function only where it is called. With methods, each package that
+// uses an fsm.Machine compiled about 3,000 of them. Add no method to a generic type of this package.
+// The one exception is [Table.Len], which lets tables of different types share an interface.
+// TestImportersCompileLittle in internal/testing/repotest bounds what an importer compiles.
 package cow
 
 import (
@@ -63,7 +72,7 @@ func New[V any](shards int, clone func(*V), touch func(*V) uint32) *Table[V] {
 func (t *Table[V]) Len() int { return t.len }
 
 // ShardLen returns the number of values in shard i.
-func (t *Table[V]) ShardLen(i int) int {
+func ShardLen[V any](t *Table[V], i int) int {
 	if t.len == 0 {
 		return 0
 	}
@@ -72,7 +81,7 @@ func (t *Table[V]) ShardLen(i int) int {
 
 // OnVisit makes the table call f whenever it finds or yields a value. f may be nil. Views that are frozen
 // later do not inherit f.
-func (t *Table[V]) OnVisit(f func()) { t.copies.onVisit = f }
+func OnVisit[V any](t *Table[V], f func()) { t.copies.onVisit = f }
 
 // A Location holds the hashes that place a key in one particular table. A caller that uses a key
 // several times computes its Location once.
@@ -86,7 +95,7 @@ func (at Location) Shard() int { return at.shard }
 
 // Locate returns the location of a key. Tags differ between processes, so that nobody can choose
 // keys with equal tags. Tags do not affect the contents or the order of a table.
-func (t *Table[V]) Locate(key []byte) Location {
+func Locate[V any](t *Table[V], key []byte) Location {
 	return Location{t.shardKey.ShardOf(key, int(t.mask+1)), uint32(maphash.Bytes(t.seed, key))}
 }
 
@@ -95,7 +104,7 @@ func (t *Table[V]) Locate(key []byte) Location {
 type ShardKey [2]uint64
 
 // SetShardKey replaces the ShardKey, which is zero at first. The table must be empty.
-func (t *Table[V]) SetShardKey(k ShardKey) { t.shardKey = k }
+func SetShardKey[V any](t *Table[V], k ShardKey) { t.shardKey = k }
 
 // ShardOf returns the number of the shard for a key in a table with the given number of shards.
 func (k ShardKey) ShardOf(key []byte, shards int) int {
@@ -103,64 +112,64 @@ func (k ShardKey) ShardOf(key []byte, shards int) int {
 }
 
 // Get returns the value of key, or nil. The caller must not change the value.
-func (t *Table[V]) Get(key []byte) *V {
+func Get[V any](t *Table[V], key []byte) *V {
 	if t.len == 0 {
 		return nil
 	}
-	at := t.Locate(key)
+	at := Locate(t, key)
 	s := &t.shards[at.shard]
-	n := s.find(key, at.tag)
+	n := findSlot(s, key, at.tag)
 	if n < 0 {
 		return nil
 	}
-	if t.refreshesOnRead && s.isStale(n, &t.copies) {
-		s.writableSlot(n, &t.copies)
+	if t.refreshesOnRead && isStale(s, n, &t.copies) {
+		writableSlot(s, n, &t.copies)
 	}
-	return s.value(n, &t.copies)
+	return readValue(s, n, &t.copies)
 }
 
 // Edit returns the value of key for writing, or nil. The pointer is valid until the next call that
 // freezes the table, or adds or deletes a value.
-func (t *Table[V]) Edit(key []byte) *V {
+func Edit[V any](t *Table[V], key []byte) *V {
 	if t.len == 0 {
 		return nil
 	}
 	s, n := &t.shards[t.last.shard], t.last.slot
-	if n >= int(s.len) || s.key(n) != string(key) {
-		at := t.Locate(key)
+	if n >= int(s.len) || keyAt(s, n) != string(key) {
+		at := Locate(t, key)
 		s = &t.shards[at.shard]
-		n = s.find(key, at.tag)
+		n = findSlot(s, key, at.tag)
 		if n < 0 {
 			return nil
 		}
 		t.last.shard, t.last.slot = at.shard, n
 	}
-	return &s.ownSlot(n, &t.copies).value
+	return &ownSlot(s, n, &t.copies).value
 }
 
 // EditAt is like Edit, for a key whose location is known.
-func (t *Table[V]) EditAt(at Location, key []byte) *V {
+func EditAt[V any](t *Table[V], at Location, key []byte) *V {
 	if t.len == 0 {
 		return nil
 	}
 	s := &t.shards[at.shard]
-	n := s.find(key, at.tag)
+	n := findSlot(s, key, at.tag)
 	if n < 0 {
 		return nil
 	}
-	if w := s.slot(n); w.copied >= t.copies.sharedBelow && !s.isStale(n, &t.copies) {
-		t.copies.countVisit()
+	if w := slotAt(s, n); w.copied >= t.copies.sharedBelow && !isStale(s, n, &t.copies) {
+		countVisit(&t.copies)
 		return &w.value
 	}
-	return &s.ownSlot(n, &t.copies).value
+	return &ownSlot(s, n, &t.copies).value
 }
 
 // Put stores a copy of *v under key, and returns the stored value for writing.
-func (t *Table[V]) Put(key []byte, v *V) *V { return t.PutAt(t.Locate(key), key, v, 0) }
+func Put[V any](t *Table[V], key []byte, v *V) *V { return PutAt(t, Locate(t, key), key, v, 0) }
 
 // PutAt is like Put, for a key whose location is known. end is when the value expires, or any
 // earlier time: DeleteExpired visits the shard from end on. Pass 0 if the expiry is not known.
-func (t *Table[V]) PutAt(at Location, key []byte, v *V, end clock.Millis) *V {
+func PutAt[V any](t *Table[V], at Location, key []byte, v *V, end clock.Millis) *V {
 	if t.shards == nil {
 		t.shards, t.filled = make([]shard[V], t.mask+1), make(bitSet, t.mask/64+1)
 	}
@@ -169,11 +178,11 @@ func (t *Table[V]) PutAt(at Location, key []byte, v *V, end clock.Millis) *V {
 		s.minExpiry = end
 	}
 	var w *slot[V]
-	if n := s.find(key, at.tag); n >= 0 {
-		w = s.writableSlot(n, &t.copies)
+	if n := findSlot(s, key, at.tag); n >= 0 {
+		w = writableSlot(s, n, &t.copies)
 		w.copied = t.copies.sharedBelow
 	} else {
-		w = s.add(key, at.tag, &t.copies)
+		w = addSlot(s, key, at.tag, &t.copies)
 		t.filled.set(at.shard, true)
 		t.len++
 	}
@@ -182,15 +191,15 @@ func (t *Table[V]) PutAt(at Location, key []byte, v *V, end clock.Millis) *V {
 }
 
 // Delete removes the value of key, if there is one.
-func (t *Table[V]) Delete(key []byte) {
+func Delete[V any](t *Table[V], key []byte) {
 	if t.len == 0 {
 		return
 	}
-	at := t.Locate(key)
-	if n := t.shards[at.shard].find(key, at.tag); n >= 0 {
+	at := Locate(t, key)
+	if n := findSlot(&t.shards[at.shard], key, at.tag); n >= 0 {
 		s := &t.shards[at.shard]
-		s.remove(n, &t.copies)
-		s.shrink(&t.copies)
+		removeSlot(s, n, &t.copies)
+		shrinkShard(s, &t.copies)
 		t.filled.set(at.shard, s.len > 0)
 		t.len--
 	}
@@ -199,24 +208,24 @@ func (t *Table[V]) Delete(key []byte) {
 // DeleteIf removes the values of shard i for which match returns true, and returns how many values
 // the shard had before. It calls onRemove with each removed key and value, for reading only and in
 // any order. If it removes nothing, it copies no page.
-func (t *Table[V]) DeleteIf(i int, match func(*V) bool, onRemove func(key string, v *V)) int {
+func DeleteIf[V any](t *Table[V], i int, match func(*V) bool, onRemove func(key string, v *V)) int {
 	if t.len == 0 {
 		return 0
 	}
 	s := &t.shards[i]
 	before := int(s.len)
 	for n := range before { // Prefetch the slots: the processor overlaps consecutive reads.
-		t.sink += uint32(s.slot(n).key) // A value's expiry is usually in the same cache line as the key.
+		t.sink += uint32(slotAt(s, n).key) // A value's expiry is usually in the same cache line as the key.
 	}
-	for n := before - 1; n >= 0; n-- { // Iterate backwards, because remove moves the last slot into the gap.
-		if v := s.value(n, &t.copies); match(v) {
-			onRemove(s.key(n), v)
-			s.remove(n, &t.copies)
+	for n := before - 1; n >= 0; n-- { // Iterate backwards, because removeSlot moves the last slot into the gap.
+		if v := readValue(s, n, &t.copies); match(v) {
+			onRemove(keyAt(s, n), v)
+			removeSlot(s, n, &t.copies)
 			t.len--
 		}
 	}
 	if int(s.len) < before {
-		s.shrink(&t.copies)
+		shrinkShard(s, &t.copies)
 		t.filled.set(i, s.len > 0)
 	}
 	return before
@@ -225,13 +234,13 @@ func (t *Table[V]) DeleteIf(i int, match func(*V) bool, onRemove func(key string
 // DeleteExpired is like DeleteIf, for values that expire at the time that end returns. It skips a
 // shard until the earliest expiry that it knows of. A caller that moves the expiry of a value to an
 // earlier time must therefore call NoteExpiry or ResetExpiry. The table must not be empty.
-func (t *Table[V]) DeleteExpired(i int, now clock.Millis, end func(*V) clock.Millis, onRemove func(key string, v *V)) int {
+func DeleteExpired[V any](t *Table[V], i int, now clock.Millis, end func(*V) clock.Millis, onRemove func(key string, v *V)) int {
 	before := int(t.shards[i].len)
 	if before == 0 || now < t.shards[i].minExpiry {
 		return before
 	}
 	first := clock.MaxInstant
-	t.DeleteIf(i, func(v *V) bool {
+	DeleteIf(t, i, func(v *V) bool {
 		e := end(v)
 		if e > now {
 			first = min(first, e)
@@ -246,15 +255,15 @@ func (t *Table[V]) DeleteExpired(i int, now clock.Millis, end func(*V) clock.Mil
 // other than clock.MaxInstant. It returns the earliest time that due returns afterwards. Like DeleteExpired, it skips
 // a shard until the earliest expiry that it knows of, so the caller must pass the result to NoteShardExpiry after
 // DeleteExpired. The table must not be empty.
-func (t *Table[V]) EditDue(i int, now clock.Millis, due func(*V) clock.Millis, edit func(*V)) clock.Millis {
+func EditDue[V any](t *Table[V], i int, now clock.Millis, due func(*V) clock.Millis, edit func(*V)) clock.Millis {
 	s, next := &t.shards[i], clock.MaxInstant
 	if now < s.minExpiry {
 		return next
 	}
 	for n := range int(s.len) {
-		at := due(s.value(n, &t.copies))
+		at := due(readValue(s, n, &t.copies))
 		if at <= now && at != clock.MaxInstant {
-			v := &s.ownSlot(n, &t.copies).value
+			v := &ownSlot(s, n, &t.copies).value
 			edit(v)
 			at = due(v)
 		}
@@ -265,7 +274,7 @@ func (t *Table[V]) EditDue(i int, now clock.Millis, due func(*V) clock.Millis, e
 
 // NextExpiry returns a time before which DeleteExpired deletes no value, or clock.MaxInstant if the
 // table is empty.
-func (t *Table[V]) NextExpiry() clock.Millis {
+func NextExpiry[V any](t *Table[V]) clock.Millis {
 	next := clock.MaxInstant
 	for i := range t.shards {
 		if s := &t.shards[i]; s.len > 0 {
@@ -276,11 +285,11 @@ func (t *Table[V]) NextExpiry() clock.Millis {
 }
 
 // NextShard returns the first shard in [i, end) that has values, or end if there is none.
-func (t *Table[V]) NextShard(i, end int) int { return t.filled.next(i, end) }
+func NextShard[V any](t *Table[V], i, end int) int { return t.filled.next(i, end) }
 
 // ResetExpiry makes DeleteExpired visit every shard again. Call it after moving the expiry of many
 // values to an earlier time.
-func (t *Table[V]) ResetExpiry() {
+func ResetExpiry[V any](t *Table[V]) {
 	for i := range t.shards {
 		t.shards[i].minExpiry = 0
 	}
@@ -288,31 +297,31 @@ func (t *Table[V]) ResetExpiry() {
 
 // NoteExpiry tells DeleteExpired when the value at a location expires. Call it after changing the
 // value.
-func (t *Table[V]) NoteExpiry(at Location, end clock.Millis) { t.NoteShardExpiry(at.shard, end) }
+func NoteExpiry[V any](t *Table[V], at Location, end clock.Millis) { NoteShardExpiry(t, at.shard, end) }
 
 // NoteShardExpiry is like NoteExpiry, for any value of shard i.
-func (t *Table[V]) NoteShardExpiry(i int, end clock.Millis) {
+func NoteShardExpiry[V any](t *Table[V], i int, end clock.Millis) {
 	s := &t.shards[i]
 	s.minExpiry = min(s.minExpiry, end)
 }
 
 // EditAll calls f with every value, for writing, in any order.
-func (t *Table[V]) EditAll(f func(*V)) {
+func EditAll[V any](t *Table[V], f func(*V)) {
 	for i := range t.shards {
 		if t.shards[i].len > 0 {
-			t.editShard(i, f)
+			editShard(t, i, f)
 		}
 	}
 }
 
 // EditIf calls f with every value for which match returns true, for writing, in any order. It
 // copies no page of a shard that has no such value.
-func (t *Table[V]) EditIf(match func(*V) bool, f func(*V)) {
+func EditIf[V any](t *Table[V], match func(*V) bool, f func(*V)) {
 	for i := range t.shards {
-		if !t.any(i, match) {
+		if !shardContains(t, i, match) {
 			continue
 		}
-		t.editShard(i, func(v *V) {
+		editShard(t, i, func(v *V) {
 			if match(v) {
 				f(v)
 			}
@@ -321,18 +330,18 @@ func (t *Table[V]) EditIf(match func(*V) bool, f func(*V)) {
 }
 
 // editShard calls f with every value of shard i, for writing.
-func (t *Table[V]) editShard(i int, f func(*V)) {
+func editShard[V any](t *Table[V], i int, f func(*V)) {
 	s := &t.shards[i]
 	for n := range int(s.len) {
-		f(&s.ownSlot(n, &t.copies).value)
+		f(&ownSlot(s, n, &t.copies).value)
 	}
 }
 
-// any reports whether f is true for some value of shard i.
-func (t *Table[V]) any(i int, f func(*V) bool) bool {
+// shardContains reports whether f is true for some value of shard i.
+func shardContains[V any](t *Table[V], i int, f func(*V) bool) bool {
 	s := &t.shards[i]
 	for n := range int(s.len) {
-		if f(s.value(n, &t.copies)) {
+		if f(readValue(s, n, &t.copies)) {
 			return true
 		}
 	}
@@ -341,12 +350,12 @@ func (t *Table[V]) any(i int, f func(*V) bool) bool {
 
 // Freeze returns a read-only view of the table as it is now. Its cost depends on the number of
 // shards, which is fixed, and not on the number of values.
-func (t *Table[V]) Freeze() *Table[V] {
+func Freeze[V any](t *Table[V]) *Table[V] {
 	if t.len == 0 {
 		t.copies.spare, t.spare = nil, nil
 		return New[V](1, nil, nil)
 	}
-	t.copies.openView(t.len)
+	openView(&t.copies, t.len)
 	shards := append(t.spare, t.shards...)
 	t.spare = nil
 	return &Table[V]{
@@ -357,10 +366,10 @@ func (t *Table[V]) Freeze() *Table[V] {
 }
 
 // Release ends a frozen view, which must not be read afterwards. It modifies the table that the
-// view was taken from, so it must not run concurrently with that table's methods.
-func (t *Table[V]) Release() {
+// view was taken from, so it must not run concurrently with any use of that table.
+func Release[V any](t *Table[V]) {
 	if t.origin != nil {
-		t.origin.copies.closeView()
+		closeView(&t.origin.copies)
 		clear(t.shards)
 		t.origin.spare = t.shards[:0]
 	}
@@ -369,12 +378,12 @@ func (t *Table[V]) Release() {
 
 // All yields all keys and values, in an order that may differ between replicas. It is faster than Sorted.
 // The caller must not change the values.
-func (t *Table[V]) All() iter.Seq2[string, *V] {
+func All[V any](t *Table[V]) iter.Seq2[string, *V] {
 	return func(yield func(string, *V) bool) {
 		for i := range t.shards {
 			s := &t.shards[i]
 			for n := range int(s.len) {
-				if !yield(s.key(n), s.value(n, &t.copies)) {
+				if !yield(keyAt(s, n), readValue(s, n, &t.copies)) {
 					return
 				}
 			}
@@ -384,14 +393,14 @@ func (t *Table[V]) All() iter.Seq2[string, *V] {
 
 // Sorted yields all keys and values in an order that depends on the keys alone: by shard, and by
 // key within a shard. The caller must not change the values.
-func (t *Table[V]) Sorted() iter.Seq2[string, *V] {
+func Sorted[V any](t *Table[V]) iter.Seq2[string, *V] {
 	return func(yield func(string, *V) bool) {
 		var order []keyedSlot
 		if t.len == 0 {
 			return
 		}
-		for i, end := t.NextShard(0, len(t.shards)), len(t.shards); i < end; i = t.NextShard(i+1, end) {
-			if !t.yieldShard(i, &order, yield) {
+		for i, end := NextShard(t, 0, len(t.shards)), len(t.shards); i < end; i = NextShard(t, i+1, end) {
+			if !yieldShard(t, i, &order, yield) {
 				return
 			}
 		}
@@ -399,26 +408,26 @@ func (t *Table[V]) Sorted() iter.Seq2[string, *V] {
 }
 
 // SortedShard is like Sorted, for the values of shard i.
-func (t *Table[V]) SortedShard(i int) iter.Seq2[string, *V] {
+func SortedShard[V any](t *Table[V], i int) iter.Seq2[string, *V] {
 	return func(yield func(string, *V) bool) {
 		if t.len > 0 {
-			t.yieldShard(i, new([]keyedSlot), yield)
+			yieldShard(t, i, new([]keyedSlot), yield)
 		}
 	}
 }
 
 // yieldShard yields the keys and values of shard i, sorted by key, and returns false if yield does. order
 // is scratch memory.
-func (t *Table[V]) yieldShard(i int, order *[]keyedSlot, yield func(string, *V) bool) bool {
+func yieldShard[V any](t *Table[V], i int, order *[]keyedSlot, yield func(string, *V) bool) bool {
 	s := &t.shards[i]
 	*order = (*order)[:0]
-	s.touchAll(t.touch)
+	touchShard(s, t.touch)
 	for n := range int(s.len) {
-		*order = append(*order, keyedSlot{s.key(n), n})
+		*order = append(*order, keyedSlot{keyAt(s, n), n})
 	}
 	sortByKey(*order)
 	for _, e := range *order {
-		if !yield(e.key, s.value(e.n, &t.copies)) {
+		if !yield(e.key, readValue(s, e.n, &t.copies)) {
 			return false
 		}
 	}
@@ -430,15 +439,14 @@ type keyedSlot struct {
 	n   int
 }
 
-// sortByKey sorts slots by key. It is not generic, because every package that uses an fsm.Machine
-// would otherwise compile one sort function per table type.
+// sortByKey sorts slots by key. It is not generic, so that all types of tables share one sort function.
 func sortByKey(all []keyedSlot) {
 	slices.SortFunc(all, func(a, b keyedSlot) int { return cmp.Compare(a.key, b.key) })
 }
 
 // Clear removes all values. Its cost does not depend on their number.
-func (t *Table[V]) Clear() {
-	for i, end := t.NextShard(0, len(t.shards)), len(t.shards); i < end; i = t.NextShard(i+1, end) {
+func Clear[V any](t *Table[V]) {
+	for i, end := NextShard(t, 0, len(t.shards)), len(t.shards); i < end; i = NextShard(t, i+1, end) {
 		t.shards[i] = shard[V]{}
 	}
 	clear(t.filled)

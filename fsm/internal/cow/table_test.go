@@ -14,12 +14,12 @@ import (
 )
 
 // check reports a broken invariant of a table.
-func (t *Table[V]) check() error {
+func check[V any](t *Table[V]) error {
 	total := 0
 	for i := range t.shards {
 		s := &t.shards[i]
 		total += int(s.len)
-		if filled := t.NextShard(i, i+1) == i; filled != (s.len > 0) {
+		if filled := NextShard(t, i, i+1) == i; filled != (s.len > 0) {
 			return fmt.Errorf("shard %d has %d values, and filled is %t", i, s.len, filled)
 		}
 		used := 0
@@ -32,8 +32,8 @@ func (t *Table[V]) check() error {
 			return fmt.Errorf("shard %d has %d values, %d of %d places are used", i, s.len, used, len(s.index))
 		}
 		for n := range int(s.len) {
-			key := []byte(s.key(n))
-			if at := t.Locate(key); at.shard != i || at.tag != s.slot(n).tag || s.find(key, at.tag) != n {
+			key := []byte(keyAt(s, n))
+			if at := Locate(t, key); at.shard != i || at.tag != slotAt(s, n).tag || findSlot(s, key, at.tag) != n {
 				return fmt.Errorf("%q in slot %d of shard %d is not found", key, n, i)
 			}
 		}
@@ -63,8 +63,8 @@ func (d *deadline) delay(by clock.Millis) {
 func contents(tab *Table[deadline]) (map[string]clock.Millis, error) {
 	all := map[string]clock.Millis{}
 	shard, before := -1, ""
-	for k, d := range tab.Sorted() {
-		i := tab.Locate([]byte(k)).shard
+	for k, d := range Sorted(tab) {
+		i := Locate(tab, []byte(k)).shard
 		if i < shard || i == shard && k <= before {
 			return nil, fmt.Errorf("%q in shard %d comes after %q in shard %d", k, i, before, shard)
 		}
@@ -92,7 +92,7 @@ func (p *frozenView) check() error {
 		return fmt.Errorf("a frozen table has %v, want %v", got, p.want)
 	}
 	for k, end := range p.want {
-		if d := p.table.Get([]byte(k)); d == nil || d.end != end {
+		if d := Get(p.table, []byte(k)); d == nil || d.end != end {
 			return fmt.Errorf("a frozen table has %v for %q, want %d", d, k, end)
 		}
 	}
@@ -122,7 +122,7 @@ func TestTable(t *testing.T) {
 				for range rapid.IntRange(1, 30).Draw(t, "keys") {
 					k, v := key.Draw(t, "k"), ends(end.Draw(t, "v"))
 					known := rapid.SampledFrom([]clock.Millis{0, v.end - 1, v.end}).Draw(t, "known")
-					if got := tab.PutAt(tab.Locate(k), k, &v, known); *got != v || got == &v {
+					if got := PutAt(tab, Locate(tab, k), k, &v, known); *got != v || got == &v {
 						t.Fatalf("put(%q, %d) = %d", k, v.end, got.end)
 					}
 					want[string(k)] = v.end
@@ -131,7 +131,7 @@ func TestTable(t *testing.T) {
 			"edit": func(t *rapid.T) {
 				k := key.Draw(t, "k")
 				v, known := want[string(k)]
-				got := tab.Edit(k)
+				got := Edit(tab, k)
 				if (got != nil) != known || known && got.end != v {
 					t.Fatalf("edit(%q) = %v, want %d, %v", k, got, v, known)
 				}
@@ -142,13 +142,13 @@ func TestTable(t *testing.T) {
 			},
 			"drop": func(t *rapid.T) {
 				k := key.Draw(t, "k")
-				tab.Delete(k)
+				Delete(tab, k)
 				delete(want, string(k))
 			},
 			"dropEnded": func(t *rapid.T) {
 				now += clock.Millis(rapid.IntRange(0, 40).Draw(t, "pass"))
 				for i := range tab.shards {
-					if n, has := tab.DeleteExpired(i, now, func(d *deadline) clock.Millis { return d.end }, drop),
+					if n, has := DeleteExpired(tab, i, now, func(d *deadline) clock.Millis { return d.end }, drop),
 						int(tab.shards[i].len); n < has {
 						t.Fatalf("shard %d had %d values, %d are left", i, n, has)
 					}
@@ -160,21 +160,21 @@ func TestTable(t *testing.T) {
 				}
 			},
 			"editAll": func(t *rapid.T) {
-				tab.EditAll(func(d *deadline) { d.delay(3) })
+				EditAll(tab, func(d *deadline) { d.delay(3) })
 				for k := range want {
 					want[k] += 3
 				}
 			},
 			"editAllLater": func(t *rapid.T) {
 				step := clock.Millis(rapid.IntRange(2, 5).Draw(t, "step")) // Edits with different steps do not commute.
-				tab.EditAllLater(func(d *deadline) { d.delay(step - d.end%step) })
+				EditAllLater(tab, func(d *deadline) { d.delay(step - d.end%step) })
 				for k, end := range want {
 					want[k] += step - end%step
 				}
 			},
-			"catchUp": func(t *rapid.T) { tab.CatchUp(rapid.IntRange(1, 100).Draw(t, "values")) },
+			"catchUp": func(t *rapid.T) { CatchUp(tab, rapid.IntRange(1, 100).Draw(t, "values")) },
 			"editIf": func(t *rapid.T) {
-				tab.EditIf(func(d *deadline) bool { return d.end%16 == 0 }, func(d *deadline) { d.delay(5) })
+				EditIf(tab, func(d *deadline) bool { return d.end%16 == 0 }, func(d *deadline) { d.delay(5) })
 				for k, end := range want {
 					if end%16 == 0 {
 						want[k] += 5
@@ -182,7 +182,7 @@ func TestTable(t *testing.T) {
 				}
 			},
 			"freeze": func(t *rapid.T) {
-				p := &frozenView{tab.Freeze(), maps.Clone(want), make(chan error, 1)}
+				p := &frozenView{Freeze(tab), maps.Clone(want), make(chan error, 1)}
 				frozen = append(frozen, p)
 				go func() { p.read <- p.check() }()
 			},
@@ -192,20 +192,20 @@ func TestTable(t *testing.T) {
 					if err := errors.Join(<-frozen[i].read, frozen[i].check()); err != nil {
 						t.Fatal(err)
 					}
-					frozen[i].table.Release()
+					Release(frozen[i].table)
 					frozen = slices.Delete(frozen, i, i+1)
 				}
 			},
 			"": func(t *rapid.T) {
-				if err := tab.check(); err != nil {
+				if err := check(tab); err != nil {
 					t.Fatal(err)
 				}
 				if got, err := contents(tab); err != nil || !maps.Equal(got, want) {
 					t.Fatalf("the table has %v, want %v; %v", got, want, err)
 				}
 				k := key.Draw(t, "k")
-				if v, known := want[string(k)]; (tab.Get(k) != nil) != known || known && tab.Get(k).end != v {
-					t.Fatalf("get(%q) = %v, want %d, %v", k, tab.Get(k), v, known)
+				if v, known := want[string(k)]; (Get(tab, k) != nil) != known || known && Get(tab, k).end != v {
+					t.Fatalf("get(%q) = %v, want %d, %v", k, Get(tab, k), v, known)
 				}
 			},
 		})
@@ -229,27 +229,27 @@ func TestShardProbes(t *testing.T) {
 				k := fmt.Sprint(rapid.IntRange(0, 40).Draw(t, "key"))
 				if _, known := tags[k]; !known {
 					tags[k] = uint32(rapid.SampledFrom([]int{0, 1, 2, 6, 7, 8, 1<<32 - 1}).Draw(t, "tag"))
-					s.add([]byte(k), tags[k], c)
+					addSlot(&s, []byte(k), tags[k], c)
 				}
 			},
 			"remove": func(t *rapid.T) {
 				if keys := slices.Sorted(maps.Keys(tags)); len(keys) > 0 {
 					k := rapid.SampledFrom(keys).Draw(t, "key")
-					s.remove(s.find([]byte(k), tags[k]), c)
+					removeSlot(&s, findSlot(&s, []byte(k), tags[k]), c)
 					delete(tags, k)
 				}
 			},
-			"shrink": func(*rapid.T) { s.shrink(c) },
+			"shrink": func(*rapid.T) { shrinkShard(&s, c) },
 			"": func(t *rapid.T) {
 				if int(s.len) != len(tags) {
 					t.Fatalf("%d slots, want %d", s.len, len(tags))
 				}
 				for k, tag := range tags {
-					if n := s.find([]byte(k), tag); n < 0 || s.key(n) != k {
+					if n := findSlot(&s, []byte(k), tag); n < 0 || keyAt(&s, n) != k {
 						t.Fatalf("%q with tag %d is in slot %d", k, tag, n)
 					}
 				}
-				if n := s.find([]byte("nobody"), 7); n >= 0 {
+				if n := findSlot(&s, []byte("nobody"), 7); n >= 0 {
 					t.Fatalf("a key that is not there is in slot %d", n)
 				}
 			},
@@ -268,14 +268,14 @@ func TestFreezesMakeLittleGarbage(t *testing.T) {
 	write := func(every uint32) {
 		for i := uint32(0); i < values; i += every {
 			binary.BigEndian.PutUint32(key, i)
-			tab.Put(key, &ledger{})
+			Put(tab, key, &ledger{})
 		}
 	}
 	write(1)
 	got := testing.AllocsPerRun(5, func() {
-		view := tab.Freeze()
+		view := Freeze(tab)
 		write(16)
-		view.Release()
+		Release(view)
 		write(1)
 	})
 	if most := len(tab.shards) + 10; int(got) > most {
@@ -287,10 +287,10 @@ func TestFreezesMakeLittleGarbage(t *testing.T) {
 func TestKeyTextIsBounded(t *testing.T) {
 	tab := New[ledger](1, nil, nil)
 	for i := range uint64(10_000) {
-		tab.Put(binary.BigEndian.AppendUint64(nil, i+10), &ledger{})
-		tab.Delete(binary.BigEndian.AppendUint64(nil, i))
+		Put(tab, binary.BigEndian.AppendUint64(nil, i+10), &ledger{})
+		Delete(tab, binary.BigEndian.AppendUint64(nil, i))
 	}
-	if n := tab.shards[0].text.Cap(); n > 3*80 {
+	if n := tab.shards[0].keys.text.Cap(); n > 3*80 {
 		t.Errorf("%d bytes for keys of 80", n)
 	}
 }
@@ -299,20 +299,20 @@ func TestKeyTextIsBounded(t *testing.T) {
 func TestCatchUpEnds(t *testing.T) {
 	tab := New(4, (*deadline).part, nil)
 	for i := range 400 {
-		tab.Put(fmt.Append(nil, i), new(ends(0)))
+		Put(tab, fmt.Append(nil, i), new(ends(0)))
 	}
 	for range 1000 {
-		tab.EditAllLater(func(d *deadline) { d.delay(1) })
-		tab.CatchUp(100)
+		EditAllLater(tab, func(d *deadline) { d.delay(1) })
+		CatchUp(tab, 100)
 		if n := len(tab.copies.deferred.funcs); n > 12 {
 			t.Fatalf("the table remembers %d edits", n)
 		}
 	}
-	tab.CatchUp(1000)
+	CatchUp(tab, 1000)
 	if n := len(tab.copies.deferred.funcs); n > 0 {
 		t.Errorf("the table still remembers %d edits", n)
 	}
-	for key, d := range tab.All() {
+	for key, d := range All(tab) {
 		if d.end != 1000 {
 			t.Fatalf("%q has received %d of 1000 edits", key, d.end)
 		}
@@ -322,16 +322,16 @@ func TestCatchUpEnds(t *testing.T) {
 func TestRefreshOnReadCopiesOnce(t *testing.T) {
 	copies, key := 0, []byte("k")
 	tab := New(1, func(*int) { copies++ }, nil)
-	tab.Put(key, new(1))
-	tab.EditAllLater(func(v *int) { *v++ })
-	view := tab.Freeze()
-	tab.RefreshOnRead(true)
+	Put(tab, key, new(1))
+	EditAllLater(tab, func(v *int) { *v++ })
+	view := Freeze(tab)
+	RefreshOnRead(tab, true)
 	for range 10 {
-		if got := *tab.Get(key); got != 2 {
+		if got := *Get(tab, key); got != 2 {
 			t.Fatalf("got %d, want 2", got)
 		}
 	}
-	if copies != 1 || *view.Get(key) != 2 {
-		t.Errorf("ten reads have made %d copies, and the view has %d", copies, *view.Get(key))
+	if copies != 1 || *Get(view, key) != 2 {
+		t.Errorf("ten reads have made %d copies, and the view has %d", copies, *Get(view, key))
 	}
 }
