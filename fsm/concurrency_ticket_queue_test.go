@@ -5,6 +5,7 @@ package fsm
 import (
 	"bytes"
 	"encoding/binary"
+	"flag"
 	"fmt"
 	"runtime"
 	"runtime/debug"
@@ -13,9 +14,16 @@ import (
 	"time"
 )
 
+// timed enables the verdicts that depend on the speed of the machine. Only .ci/nightly sets it.
+var timed = flag.Bool("timed", false, "also compare processor times; needs an idle machine")
+
 // No operation on tickets costs more when they wait in one long queue than when they wait in many short
 // ones. With a queue that shifted its elements, one entry that expired 100,000 tickets took 7.6 s.
+// TestWaitListWritesFewElements guards against such a queue without measuring time.
 func TestTicketCostIsIndependentOfQueueLength(t *testing.T) {
+	if !*timed {
+		t.Skip("only with -timed: other processes disturb its measurements")
+	}
 	defer debug.SetGCPercent(debug.SetGCPercent(-1)) // a collection would be charged to whichever operation it interrupts
 	short, long := ticketCosts(t, 1000), ticketCosts(t, 1)
 	for name, cost := range long {
