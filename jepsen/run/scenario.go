@@ -277,12 +277,3 @@ func CI() []Scenario {
 		make("packets", "boundaries", func(s *Scenario) { s.Netns = true }, "link-loss", "link-reorder+partition-mute", "link-duplicate"),
 	}
 }
-
-// ShortCI lists the scenarios of CI that the gate runs. They still have every family of faults.
-func ShortCI() []Scenario {
-	nightlyOnly := []string{
-		"pause", "partition", "bridge", "ahead", "far-clocks", "full", "far-guards", "mixed",
-		"homes-outages", "homes-clocks", "homes-lost-root", "homes-lost-region",
-	}
-	return slices.DeleteFunc(CI(), func(s Scenario) bool { return slices.Contains(nightlyOnly, s.Name) })
-}

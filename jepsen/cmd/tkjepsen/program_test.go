@@ -45,7 +45,7 @@ func TestCommandsWithoutGo(t *testing.T) {
 	}
 }
 
-// Against a release, a scenario of the gate that needs fault hooks is skipped with the reason, and
+// Against a release, a standard scenario that needs fault hooks is skipped with the reason, and
 // its other faults run under another name.
 func TestGateWithoutHooks(t *testing.T) {
 	t.Setenv("TKTEST_MISSING_TOOLS", "") // The skips are expected.

@@ -8,6 +8,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -20,9 +21,12 @@ import (
 
 // runFlags are those of the commands that do runs.
 type runFlags struct {
-	scenario   run.Scenario
-	ci         bool
-	short      bool
+	scenario run.Scenario
+	ci       bool
+	// only and except select among the standard scenarios, by name.
+	only, except []string
+	// parallel is the number of standard scenarios that run at once.
+	parallel   int
 	out        string
 	tkcoord    string
 	mutantName string
@@ -48,7 +52,8 @@ with a report in report.html.
 
 Without flags it draws workload, faults and setup from a new seed, which the
 report and the last line name. With --ci it runs the standard scenarios
-instead, one after the other, with --untimed and with seed 1 unless --seed is given.
+instead, with --untimed and with seed 1 unless --seed is given. A scenario mostly
+waits, so a machine can run one for each of its cores; see --parallel.
 
 A released tkcoord has no hooks for faults of its clocks and log writes. Such
 faults are reported as skipped. In a checkout, tkcoord is built with the hooks.
@@ -62,7 +67,9 @@ done or the only scenario was skipped.`,
 	}
 	s := &f.scenario
 	c.Flags().BoolVar(&f.ci, "ci", false, "run the standard scenarios")
-	c.Flags().BoolVar(&f.short, "short", false, "with --ci, run only enough scenarios to have every family of faults")
+	c.Flags().StringSliceVar(&f.only, "only", nil, "with --ci, run only the scenarios with these `names`, see tkjepsen list")
+	c.Flags().StringSliceVar(&f.except, "except", nil, "with --ci, leave out the scenarios with these `names`")
+	c.Flags().IntVar(&f.parallel, "parallel", 1, "with --ci, the `number` of scenarios that run at once")
 	c.Flags().Uint64Var(&s.Seed, "seed", 0, "`seed` of what is drawn; 0 draws one")
 	c.Flags().StringVar(&s.Workload, "workload", s.Workload, "`name` of the workload, see tkjepsen list")
 	c.Flags().StringSliceVar(&s.Nemeses, "nemesis", nil, "`names` of nemeses, taken in turns; a plus sign combines two")
@@ -130,15 +137,18 @@ func (f *runFlags) runAll(ctx context.Context, out io.Writer, scenarios []run.Sc
 	if err != nil {
 		return err
 	}
+	runOne := func(ctx context.Context, out io.Writer, s run.Scenario) (outcome, error) {
+		return f.runScenario(ctx, out, s, options)
+	}
+	outcomes, err := runScenarios(ctx, out, scenarios, f.parallel, runOne)
+	if err != nil {
+		return err
+	}
 	failed := 0
 	var summary []string
-	for _, s := range scenarios {
-		res, line, err := f.one(ctx, out, s, options)
-		if err != nil {
-			return err
-		}
-		summary = append(summary, line)
-		if !res.OK {
+	for _, o := range outcomes {
+		summary = append(summary, o.summary)
+		if !o.passed {
 			failed++
 		}
 	}
@@ -203,19 +213,13 @@ func (f *runFlags) narrow(cmd *cobra.Command, drawn run.Scenario) run.Scenario {
 
 // scenarios are those that the flags ask for.
 func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
-	if f.short && !f.ci {
-		return nil, errors.New("--short applies only to --ci")
-	}
 	if f.ci {
-		all := run.CI()
-		if f.short {
-			all = run.ShortCI()
+		return f.standardScenarios()
+	}
+	for _, name := range []string{"only", "except", "parallel"} {
+		if cmd.Flags().Changed(name) {
+			return nil, fmt.Errorf("--%s applies only to --ci", name)
 		}
-		for i := range all {
-			all[i].Seed = cmp.Or(f.scenario.Seed, all[i].Seed)
-			all[i].Race, all[i].LogStore = f.scenario.Race, f.scenario.LogStore
-		}
-		return all, nil
 	}
 	if f.scenario.Seed == 0 {
 		f.scenario.Seed = uint64(time.Now().UnixNano()) % 1_000_000_000
@@ -253,6 +257,32 @@ func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 	return []run.Scenario{s}, s.Validate()
 }
 
+// standardScenarios returns the scenarios of --ci that --only and --except select.
+func (f *runFlags) standardScenarios() ([]run.Scenario, error) {
+	if f.parallel < 1 {
+		return nil, fmt.Errorf("--parallel is %d, and must be at least 1", f.parallel)
+	}
+	all := run.CI()
+	for _, name := range slices.Concat(f.only, f.except) {
+		if !slices.ContainsFunc(all, func(s run.Scenario) bool { return s.Name == name }) {
+			return nil, fmt.Errorf("there is no standard scenario named %q; tkjepsen list shows them", name)
+		}
+	}
+	var selected []run.Scenario
+	for _, s := range all {
+		isIncluded := len(f.only) == 0 || slices.Contains(f.only, s.Name)
+		if isIncluded && !slices.Contains(f.except, s.Name) {
+			s.Seed = cmp.Or(f.scenario.Seed, s.Seed)
+			s.Race, s.LogStore = f.scenario.Race, f.scenario.LogStore
+			selected = append(selected, s)
+		}
+	}
+	if len(selected) == 0 {
+		return nil, errors.New("--except leaves no scenario to run")
+	}
+	return selected, nil
+}
+
 // options prepares the program under test, and returns the options that all runs share. The clients
 // are processes of tkjepsen itself.
 func (f *runFlags) options(ctx context.Context, out io.Writer) (run.Options, error) {
@@ -269,23 +299,23 @@ func (f *runFlags) options(ctx context.Context, out io.Writer) (run.Options, err
 	p, err := f.program.prepare(ctx, out, f.out, f.scenario.Race)
 	return run.Options{
 		Node: p.path, NoFaultHooks: p.noHooks, Client: self, Version: p.version, Command: command,
-		Mutant: f.mutantName, KeepData: f.keep, Progress: out,
+		Mutant: f.mutantName, KeepData: f.keep,
 	}, err
 }
 
-// one does one run and returns its result, and a line about it.
-func (f *runFlags) one(ctx context.Context, out io.Writer, s run.Scenario, o run.Options) (report.Result, string, error) {
+// runScenario runs one scenario, and writes its progress and its verdicts to out.
+func (f *runFlags) runScenario(ctx context.Context, out io.Writer, s run.Scenario, o run.Options) (outcome, error) {
 	began := time.Now()
 	fmt.Fprintf(out, "\n=== %s: %s with %s\n", s.Name, s.Workload, orNone(s.Nemeses))
-	o.Dir = filepath.Join(f.out, s.Name)
+	o.Dir, o.Progress = filepath.Join(f.out, s.Name), out
 	res, err := run.Run(ctx, s, o)
 	if err != nil {
-		return res, "", err
+		return outcome{}, err
 	}
 	printResult(out, res)
 	line := fmt.Sprintf("%s in %.1fs: %s", verdictOf(res), time.Since(began).Seconds(), filepath.Join(o.Dir, report.PageFile))
 	fmt.Fprintf(out, "--- %s\n", line)
-	return res, fmt.Sprintf("%-15s %s", s.Name, line), nil
+	return outcome{passed: res.OK, summary: fmt.Sprintf("%-15s %s", s.Name, line)}, nil
 }
 
 func orNone(names []string) string {

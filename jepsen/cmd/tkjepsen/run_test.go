@@ -29,6 +29,8 @@ func TestRunRefuses(t *testing.T) {
 	for _, line := range []string{
 		"run --workload nothing", "run --nemesis nothing", "run --workload hot --time 1s", "run --workload hot --nodes 0",
 		"run --workload hot --edges 0", "run --workload hot --drift-ppm -1", "run surplus",
+		"run --ci --only crash,nothing", "run --ci --except nothing", "run --ci --only crash --except crash", "run --ci --parallel 0",
+		"run --only crash", "run --except crash", "run --parallel 2",
 		"mutants nothing",
 	} {
 		if out, err := execute(t, line); exitCode(err) != 2 {
@@ -37,22 +39,40 @@ func TestRunRefuses(t *testing.T) {
 	}
 }
 
-// The gate runs its scenarios with a fixed seed and without the verdicts that depend on the
-// speed of the machine.
-func TestGateIsFixed(t *testing.T) {
+// standardScenarioNames returns the names of the scenarios that --ci runs with the given flags. It also
+// checks that they have a fixed seed, and no verdicts that depend on the speed of the machine.
+func standardScenarioNames(t *testing.T, flags ...string) (names []string) {
+	t.Helper()
 	f := runFlags{scenario: run.DefaultScenario()}
 	c := newRunCommandWith(&f)
-	if err := c.ParseFlags([]string{"--ci", "--short"}); err != nil {
+	if err := c.ParseFlags(append(flags, "--ci")); err != nil {
 		t.Fatal(err)
 	}
-	got, err := f.scenarios(c)
-	if err != nil || len(got) != len(run.ShortCI()) {
-		t.Fatalf("got %d scenarios, %v; want %d", len(got), err, len(run.ShortCI()))
+	scenarios, err := f.scenarios(c)
+	if err != nil {
+		t.Fatal(err)
 	}
-	for _, s := range got {
+	for _, s := range scenarios {
 		if s.Seed != 1 || !s.Untimed {
 			t.Errorf("%s has seed %d and Untimed %v, want 1 and true", s.Name, s.Seed, s.Untimed)
 		}
+		names = append(names, s.Name)
+	}
+	return names
+}
+
+// The gate passes a list to --only, and the full run passes the same list to --except.
+func TestOnlyAndExceptDivideTheStandardScenarios(t *testing.T) {
+	all := standardScenarioNames(t)
+	if len(all) != len(run.CI()) {
+		t.Errorf("--ci runs %v, want all %d standard scenarios", all, len(run.CI()))
+	}
+	only, others := standardScenarioNames(t, "--only", "crash,homes"), standardScenarioNames(t, "--except", "crash,homes")
+	if want := []string{"crash", "homes"}; !slices.Equal(only, want) {
+		t.Errorf("--only selects %v, want %v", only, want)
+	}
+	if want := slices.DeleteFunc(all, func(name string) bool { return slices.Contains(only, name) }); !slices.Equal(others, want) {
+		t.Errorf("--except selects %v, want %v", others, want)
 	}
 }
 
@@ -75,16 +95,14 @@ func TestCommandRepeatsScenario(t *testing.T) {
 	}
 }
 
-// TestSelection holds the gate to cover every family of faults but power cuts, and every
-// way to mistreat packets, and what is drawn to be valid.
+// The standard scenarios cover every family of faults except power cuts, and every fault of
+// packets. Both they and the scenarios that are drawn from a seed are valid.
 func TestSelection(t *testing.T) {
 	covered := map[string]bool{}
 	for _, s := range run.CI() {
 		if err := s.Validate(); err != nil {
 			t.Errorf("%s: %v", s.Name, err)
 		}
-	}
-	for _, s := range run.ShortCI() {
 		for _, name := range s.Nemeses {
 			for part := range strings.SplitSeq(name, "+") {
 				n, _ := nemesis.Find(part)
@@ -97,7 +115,7 @@ func TestSelection(t *testing.T) {
 			continue
 		}
 		if !covered[n.Family()] || slices.Contains(n.Needs, host.CanPackets) && !covered[n.Name] {
-			t.Errorf("no scenario of the gate has a fault like %s", n.Name)
+			t.Errorf("no standard scenario has a fault like %s", n.Name)
 		}
 	}
 	for seed := range uint64(50) {
