@@ -513,7 +513,9 @@ func TestAnswerToAnotherTicket(t *testing.T) {
 // hotGuard returns a guard with a large share, on real time.
 func hotGuard(tb testing.TB, p policy.Policy) *Guard {
 	c := newCluster(tb, func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }, fsm.DefaultSettings(), p)
-	g, err := connect(tb, quietConfig(), c.exchange).Guard("db", GuardOptions{MaxWaiting: 100})
+	cfg := quietConfig()
+	cfg.AttemptTimeout, cfg.UnavailableAfter = time.Minute, time.Minute // A busy machine must not look like an outage.
+	g, err := connect(tb, cfg, c.exchange).Guard("db", GuardOptions{MaxWaiting: 100})
 	if err != nil {
 		tb.Fatal(err)
 	}

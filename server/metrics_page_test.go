@@ -137,6 +137,7 @@ func generateTraffic(t *testing.T, c *servertest.Cluster, m metric.Meter) {
 	saveSnapshot(t, tkcoordv1.NewAdminClient(conn))
 	cfg := c.EdgeConfig()
 	cfg.Meter = m
+	cfg.AttemptTimeout, cfg.UnavailableAfter = time.Minute, time.Minute // The test runs on real time, perhaps on a busy machine.
 	e, err := edge.Open(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)

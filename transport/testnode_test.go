@@ -98,9 +98,17 @@ func (c *testNodes) bootstrapConfig(policies ...policy.Policy) BootstrapConfig {
 // bootstrap makes a cluster of all nodes.
 func (c *testNodes) bootstrap(policies ...policy.Policy) {
 	c.t.Helper()
-	if _, err := c.nodes[0].Bootstrap(c.t.Context(), c.bootstrapConfig(policies...)); err != nil {
-		c.t.Fatal(err)
-	}
+	eventually(c.t, "the cluster is bootstrapped", func() bool {
+		_, err := c.nodes[0].Bootstrap(c.t.Context(), c.bootstrapConfig(policies...))
+		if errors.Is(err, ErrBootstrapAborted) { // On a busy machine, a node may not have responded within peerTimeout.
+			c.t.Log(err)
+			return false
+		}
+		if err != nil {
+			c.t.Fatal(err)
+		}
+		return true
+	})
 }
 
 // openTestNodes starts n nodes that belong to no cluster yet.

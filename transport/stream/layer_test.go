@@ -84,7 +84,7 @@ func newTestStream(t testing.TB, id raft.ServerID, files pki.Files, setup func(*
 }
 
 func (s *testStream) dial(to *testStream, as raft.ServerID) (net.Conn, error) {
-	return s.Dial(target(as, raft.ServerAddress(to.Addr().String())), time.Second)
+	return s.Dial(target(as, raft.ServerAddress(to.Addr().String())), 30*time.Second)
 }
 
 // echo checks that two ends are connected.

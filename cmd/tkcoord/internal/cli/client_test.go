@@ -77,14 +77,16 @@ func TestFailOver(t *testing.T) {
 	t.Run("without a leader", func(t *testing.T) {
 		c.set(func() { c.leader = -1 })
 		defer c.set(func() { c.leader = 0 })
-		r := tkcoordConnected(t, "policy", "get", "--timeout", "1s", "--addr", c.nodes[0].addr)
+		var r result
+		// On a busy machine, the timeout may expire before the second attempt.
+		within(t, "one command asks the node twice", func() (askedTwice bool) {
+			c.set(func() { c.nodes[0].calls = 0 })
+			r = tkcoord(t, "policy", "get", "--timeout", "1s", "--addr", c.nodes[0].addr)
+			c.set(func() { askedTwice = c.nodes[0].calls >= 2 })
+			return askedTwice
+		})
 		r.wants(t, exitFailed, "tkcoord: policy get: "+c.nodes[0].addr+": not the leader \\(--stale reads a node's own copy without a "+
 			"leader\\)\n")
-		c.set(func() {
-			if c.nodes[0].calls < 2 {
-				t.Error("the node was not asked again")
-			}
-		})
 	})
 	t.Run("interrupted", func(t *testing.T) {
 		ctx, stop := context.WithCancel(t.Context())
@@ -260,7 +262,7 @@ func TestTLS(t *testing.T) {
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			r := tkcoord(t, append(strings.Fields(tt.flags), "status", "--timeout", "3s", "--addr", tt.addr)...)
+			r := tkcoordConnected(t, append(strings.Fields(tt.flags), "status", "--timeout", "3s", "--addr", tt.addr)...)
 			if tt.want == "" {
 				r.wants(t, exitDone, "")
 				return

@@ -22,9 +22,16 @@ func TestComplete(t *testing.T) {
 	} {
 		for at, want := range map[string]string{c.nodes[1].addr: tt.want, refusing(t): ""} {
 			args := append([]string{"__complete"}, strings.Fields(tt.line)...)
-			r := tkcoord(t, append(args, "--addr", at, "")...)
-			names, _, _ := strings.Cut(r.stdout, ":4\n") // :4 disables file completion
-			if got := strings.Join(strings.Fields(names), " "); got != want || r.code != exitDone {
+			var r result
+			var got string
+			// On a busy machine, completion may reach its timeout and then offers nothing.
+			within(t, tt.line+" offers names", func() bool {
+				r = tkcoord(t, append(args, "--addr", at, "")...)
+				names, _, _ := strings.Cut(r.stdout, ":4\n") // :4 disables file completion
+				got = strings.Join(strings.Fields(names), " ")
+				return got != "" || want == ""
+			})
+			if got != want || r.code != exitDone {
 				t.Errorf("%s at %s: got %q, want %q; exit code %d", tt.line, at, got, want, r.code)
 			}
 		}

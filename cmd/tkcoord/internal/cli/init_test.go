@@ -25,7 +25,7 @@ func TestInit(t *testing.T) {
 		"! node a: it is in no cluster yet; if these nodes have had a cluster, restore its backup") {
 		t.Errorf("before init, status says\n%s", r.stdout)
 	}
-	tkcoord(t, "key", "get", "api", "k", "--addr", at[0], "--timeout", "3s").wants(t, exitFailed,
+	tkcoordConnected(t, "key", "get", "api", "k", "--addr", at[0], "--timeout", "3s").wants(t, exitFailed,
 		`tkcoord: key get: .*(it is in no cluster yet; if these nodes|no answer in 3s).*\n`)
 	tkcoord(t, append([]string{"init", "--policies", limits, "--strict-policies"}, at...)...).wants(t, exitFailed,
 		`(?s).*did you mean burst\?.*`)

@@ -7,7 +7,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -28,7 +27,7 @@ func TestGracefulStop(t *testing.T) {
 	policies := parse(t, onePerHour)
 	for _, id := range []string{"n1", "n2", "n3"} {
 		n := newNode(t, id, "e2e", nodes...)
-		n.cfg.Node.Heartbeat = time.Second // on a busy machine leadership must not move by itself
+		n.cfg.Node.Heartbeat = steadyHeartbeat
 		nodes = append(nodes, n.start())
 	}
 	t.Cleanup(func() { stopAll(nodes) })

@@ -166,8 +166,8 @@ func TestSnapshotWithoutLeader(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 1)
 	c.set(func() { c.leader = -1 })
-	c.on("snapshot", "save", "--timeout", "3s", filepath.Join(t.TempDir(), "a.snap")).wants(t, exitFailed,
-		`tkcoord: snapshot save: .*: not the leader\n`)
+	r := tkcoordConnected(t, "snapshot", "save", "--timeout", "3s", "--addr", c.nodes[0].addr, filepath.Join(t.TempDir(), "a.snap"))
+	r.wants(t, exitFailed, `tkcoord: snapshot save: .*: not the leader\n`)
 }
 
 // An unrestorable is a node that sends a snapshot with a valid checksum and a state that cannot be

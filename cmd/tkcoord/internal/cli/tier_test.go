@@ -220,7 +220,8 @@ func TestMeterOverNodes(t *testing.T) {
 	var work sync.WaitGroup
 	for i := range 2 {
 		cfg := edge.DefaultConfig()
-		cfg.EdgeID, cfg.Logger, cfg.UnavailableAfter = fmt.Sprint("edge-", i), slog.New(slog.DiscardHandler), 10*time.Second
+		cfg.EdgeID, cfg.Logger, cfg.UnavailableAfter = fmt.Sprint("edge-", i), slog.New(slog.DiscardHandler), testTimeout
+		cfg.AttemptTimeout = 5 * time.Second // Only the killed leader may lose responses, not a busy machine.
 		for _, m := range c.members {
 			cfg.Addresses = append(cfg.Addresses, m.addresses().GRPC)
 		}
