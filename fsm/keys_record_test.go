@@ -48,6 +48,146 @@ func TestExceptionLiesOnTopOfPlan(t *testing.T) {
 	j.expect("ann", "", 99, 99)
 }
 
+// A change replaces exactly the parts of a record that it names. A plan is replaced together with
+// its expiry, and so is an exception with all of its values.
+func TestChangeReplacesOnlyItsParts(t *testing.T) {
+	j := newKeyJournal(t, "limit: 100, period: month, billingDays: true, plans: {trial: {limit: 200}, pro: {limit: 300}}, "+
+		"windows: {day: {limit: 50, period: 1d}, second: {strategy: gcra, limit: 5, period: 1s}}")
+	type windows = []WindowException
+	soon, later, unlimited := j.now+1000, j.now+9000, policy.Size{Unlimited: true}
+	day := WindowException{"day", policy.Size{Limit: 60}, soon + 1}
+	second := WindowException{"second", policy.Size{Limit: 6, Burst: 9}, soon + 2}
+	before := KeyRecord{
+		Plan: "trial", PlanExpiresAt: soon + 3, Size: policy.Size{Limit: 250}, ExpiresAt: soon + 4, Windows: windows{day, second},
+		BlockedUntil: soon, BlockNote: "fraud", Note: "old", BillingDay: 3,
+	}
+	// These records have a new value for every part, and a change must ignore most of them.
+	newSecond, briefSecond := WindowException{"second", policy.Size{Limit: 7}, 0}, WindowException{"second", policy.Size{Limit: 7}, later}
+	permanent := KeyRecord{Plan: "pro", Size: unlimited, Windows: windows{newSecond}, BlockedUntil: Forever, Note: "new", BillingDay: 4}
+	temporary := permanent
+	temporary.PlanExpiresAt, temporary.ExpiresAt, temporary.Windows, temporary.BlockedUntil = later, later, windows{briefSecond}, later
+	for _, tt := range []struct {
+		name   string
+		fields KeyFields
+		record KeyRecord
+		want   func(r *KeyRecord)
+	}{
+		{"paid plan after a trial", FieldPlan, permanent, func(r *KeyRecord) { r.Plan, r.PlanExpiresAt = "pro", 0 }},
+		{"temporary plan", FieldPlan, temporary, func(r *KeyRecord) { r.Plan, r.PlanExpiresAt = "pro", later }},
+		{"same plan without an expiry", FieldPlan, KeyRecord{Plan: "trial"}, func(r *KeyRecord) { r.PlanExpiresAt = 0 }},
+		{"same plan with an earlier expiry", FieldPlan, KeyRecord{Plan: "trial", PlanExpiresAt: soon}, func(r *KeyRecord) {
+			r.PlanExpiresAt = soon
+		}},
+		{"no plan", FieldPlan, KeyRecord{}, func(r *KeyRecord) { r.Plan, r.PlanExpiresAt = "", 0 }},
+		{"no expiry of the plan", FieldPlanExpiry, permanent, func(r *KeyRecord) { r.PlanExpiresAt = 0 }},
+
+		{"permanent exception", FieldLimit, permanent, func(r *KeyRecord) { r.Size, r.ExpiresAt = unlimited, 0 }},
+		{"temporary exception", FieldLimit, temporary, func(r *KeyRecord) { r.Size, r.ExpiresAt = unlimited, later }},
+		{"same exception without an expiry", FieldLimit, limitRecord(250), func(r *KeyRecord) { r.ExpiresAt = 0 }},
+		{"no exception", FieldLimit, KeyRecord{}, func(r *KeyRecord) { r.Size, r.ExpiresAt = policy.Size{}, 0 }},
+
+		{"permanent window", FieldWindows, permanent, func(r *KeyRecord) { r.Windows = windows{day, newSecond} }},
+		{"temporary window", FieldWindows, temporary, func(r *KeyRecord) { r.Windows = windows{day, briefSecond} }},
+		{"window without a size", FieldWindows, KeyRecord{Windows: windows{{Window: "day"}}}, func(r *KeyRecord) {
+			r.Windows = windows{second}
+		}},
+		{"all windows", FieldWindows | FieldOtherWindows, permanent, func(r *KeyRecord) { r.Windows = windows{newSecond} }},
+		{"no windows", FieldOtherWindows, permanent, func(r *KeyRecord) { r.Windows = nil }},
+
+		{"longer block", FieldBlock, temporary, func(r *KeyRecord) { r.BlockedUntil = later }},
+		{"longer block with a note", FieldBlock, KeyRecord{BlockedUntil: later, BlockNote: "spam"}, func(r *KeyRecord) {
+			r.BlockedUntil, r.BlockNote = later, "spam"
+		}},
+		{"same block with a note", FieldBlock, KeyRecord{BlockedUntil: soon, BlockNote: "spam"}, func(r *KeyRecord) {
+			r.BlockNote = "spam"
+		}},
+		{"shorter block", FieldBlock, KeyRecord{BlockedUntil: soon - 1, BlockNote: "spam"}, func(*KeyRecord) {}},
+		{"unblock", FieldUnblock, temporary, func(r *KeyRecord) { r.BlockedUntil, r.BlockNote = 0, "" }},
+		{"unblock and a shorter block", FieldUnblock | FieldBlock, KeyRecord{BlockedUntil: soon - 1}, func(r *KeyRecord) {
+			r.BlockedUntil, r.BlockNote = soon-1, ""
+		}},
+
+		{"note", FieldNote, temporary, func(r *KeyRecord) { r.Note = "new" }},
+		{"no note", FieldNote, KeyRecord{}, func(r *KeyRecord) { r.Note = "" }},
+		{"billing day", FieldBillingDay, temporary, func(r *KeyRecord) { r.BillingDay = 4 }},
+		{"no billing day", FieldBillingDay, KeyRecord{}, func(r *KeyRecord) { r.BillingDay = 0 }},
+
+		{"unset", PlanAndExceptions, KeyRecord{}, func(r *KeyRecord) {
+			*r = KeyRecord{BlockedUntil: soon, BlockNote: "fraud", Note: "old", BillingDay: 3}
+		}},
+		{"all fields", AllKeyFields, KeyRecord{}, func(r *KeyRecord) { *r = KeyRecord{BlockedUntil: soon, BlockNote: "fraud"} }},
+	} {
+		j.set(tt.name, before)
+		j.run(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: tt.name, Fields: tt.fields, Record: tt.record}}})
+		want := before
+		tt.want(&want)
+		j.wantRecord(tt.name, want)
+	}
+}
+
+// wantRecord checks the record of a key. It does not use KeyRecord.Equal, on which a change relies.
+func (j keyJournal) wantRecord(key string, want KeyRecord) {
+	j.t.Helper()
+	if got := j.describe(key).Record; fmt.Sprintf("%#v", got) != fmt.Sprintf("%#v", want) {
+		j.t.Errorf("key %q has the record\n%+v, want\n%+v", key, got, want)
+	}
+}
+
+// ExpiresIn ends the exception that a change sets, or else the plan. Both ExpiresIn and BlockFor
+// count from the event time, or else from now.
+func TestDurationsOfAChange(t *testing.T) {
+	j := newKeyJournal(t, plannedWindows)
+	const duration = 5000
+	size, own := policy.Size{Limit: 7}, j.now+60_000
+	day := func(expiresAt clock.Millis) []WindowException { return []WindowException{{"day", size, expiresAt}} }
+	for eventTime, end := range map[clock.Millis]clock.Millis{0: j.now + duration, j.now - 2000: j.now - 2000 + duration} {
+		for name, tt := range map[string]struct{ record, want KeyRecord }{
+			"plan":                 {KeyRecord{Plan: "pro"}, KeyRecord{Plan: "pro", PlanExpiresAt: end}},
+			"plan and exception":   {KeyRecord{Plan: "pro", Size: size}, KeyRecord{Plan: "pro", Size: size, ExpiresAt: end}},
+			"plan and window":      {KeyRecord{Plan: "pro", Windows: day(0)}, KeyRecord{Plan: "pro", Windows: day(end)}},
+			"exception and window": {KeyRecord{Size: size, Windows: day(0)}, KeyRecord{Size: size, ExpiresAt: end, Windows: day(0)}},
+			"plan and no window": {
+				KeyRecord{Plan: "pro", Windows: []WindowException{{Window: "day"}}}, KeyRecord{Plan: "pro", PlanExpiresAt: end},
+			},
+			"plan with an expiry":      {KeyRecord{Plan: "pro", PlanExpiresAt: own}, KeyRecord{Plan: "pro", PlanExpiresAt: own}},
+			"exception with an expiry": {KeyRecord{Size: size, ExpiresAt: own}, KeyRecord{Size: size, ExpiresAt: own}},
+			"window with an expiry":    {KeyRecord{Windows: day(own)}, KeyRecord{Windows: day(own)}},
+		} {
+			key := fmt.Sprint(name, ", event time ", eventTime)
+			j.run(&SetKeys{Policy: "p", Changes: []KeyChange{
+				{Key: key, Fields: AllKeyFields, Record: tt.record, ExpiresIn: duration, BlockFor: duration + 1, EventTime: eventTime},
+			}})
+			tt.want.BlockedUntil = end + 1
+			j.wantRecord(key, tt.want)
+		}
+	}
+	j.run(&SetKeys{Policy: "p", Changes: []KeyChange{
+		{Key: "longest", Fields: AllKeyFields, Record: KeyRecord{Plan: "pro"}, ExpiresIn: Forever, BlockFor: Forever},
+	}})
+	j.wantRecord("longest", KeyRecord{Plan: "pro", PlanExpiresAt: Forever, BlockedUntil: Forever})
+}
+
+func TestExpiryOfAPlanCanBeMoved(t *testing.T) {
+	j := newKeyJournal(t, plannedWindows)
+	j.change("ann plan pro")
+	for _, end := range []clock.Millis{j.now + 2000, j.now + 3000, j.now + 1000} {
+		j.change("ann expires %d", end)
+		j.wantRecord("ann", KeyRecord{Plan: "pro", PlanExpiresAt: end})
+	}
+}
+
+func TestOnlyIfUnlimitedKeepsOtherExceptions(t *testing.T) {
+	j := newKeyJournal(t, plannedWindows)
+	j.change("ann unlimited expires %d ; bob limit 25 expires %[1]d", j.now+1000)
+	for _, key := range []string{"ann", "bob"} {
+		j.run(&SetKeys{Policy: "p", Changes: []KeyChange{
+			{Key: key, Fields: FieldPlan | FieldLimit, Record: KeyRecord{Plan: "pro"}, OnlyIfUnlimited: true},
+		}})
+	}
+	j.wantRecord("ann", KeyRecord{Plan: "pro"})
+	j.wantRecord("bob", KeyRecord{Plan: "pro", Size: policy.Size{Limit: 25}, ExpiresAt: j.now + 1000})
+}
+
 func TestExceptionOverridesOnlyItsValues(t *testing.T) {
 	j := newKeyJournal(t, "strategy: gcra, limit: 1, period: 1s, plans: {pro: {limit: 10, burst: 30}}")
 	j.change("ann plan pro limit 20 ; bob plan pro burst 40 ; cy burst 40")
