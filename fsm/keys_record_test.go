@@ -208,6 +208,68 @@ func TestRetryConsidersEachExpiry(t *testing.T) {
 	}
 }
 
+// A limit with an expiry needs no recall, because no lease under it lasts beyond that expiry.
+func TestLeaseEndsWithTemporaryLimit(t *testing.T) {
+	const maxTTL, plans = 4000, ", limit: 1000, period: 1m, plans: {pro: {limit: 2000}}"
+	settings := DefaultSettings()
+	settings.MaxLeaseTTL = maxTTL
+	for kind, spec := range map[string]string{
+		"gcra":      "strategy: gcra" + plans,
+		"token":     "strategy: tokenBucket" + plans,
+		"sliding":   "strategy: slidingWindow" + plans,
+		"log":       "strategy: slidingWindowLog" + plans,
+		"fixed":     "strategy: fixedWindow" + plans,
+		"overdraft": "overdraft: true" + plans,
+		"fair":      "fairShare: true, limit: 1000, period: 1m, plans: {pro: {weight: 2}}",
+	} {
+		t.Run(kind, func(t *testing.T) {
+			j := keyJournal{newJournal(t, settings)}
+			j.now = oneHour
+			j.put(spec)
+			j.run(ChangeRegion{Action: AddRegion, Name: "eu"})
+			size := policy.Size{Limit: 3000}
+			if kind == "fair" {
+				size = policy.Size{Weight: 3000}
+			}
+			first, second := j.now+1000, j.now+3000
+			tests := []struct {
+				key    string
+				record KeyRecord
+				// ttls has the TTLs of the grant and of renewals 999 ms and 1000 ms later.
+				ttls [3]clock.Millis
+			}{
+				{"plan", KeyRecord{Plan: "pro", PlanExpiresAt: first}, [3]clock.Millis{1000, 1, maxTTL}},
+				{"exception", KeyRecord{Size: size, ExpiresAt: first}, [3]clock.Millis{1000, 1, maxTTL}},
+				{"only the plan ends", KeyRecord{Plan: "pro", PlanExpiresAt: first, Size: size}, [3]clock.Millis{1000, 1, maxTTL}},
+				{"plan first", KeyRecord{Plan: "pro", PlanExpiresAt: first, Size: size, ExpiresAt: second}, [3]clock.Millis{1000, 1, 2000}},
+				{"plan last", KeyRecord{Plan: "pro", PlanExpiresAt: second, Size: size, ExpiresAt: first}, [3]clock.Millis{1000, 1, 2000}},
+				{"late expiry", KeyRecord{Size: size, ExpiresAt: first + maxTTL - 1}, [3]clock.Millis{maxTTL, maxTTL, maxTTL - 1}},
+				{"no expiry", KeyRecord{Plan: "pro", Size: size}, [3]clock.Millis{maxTTL, maxTTL, maxTTL}},
+			}
+			var requests []LeaseRequest
+			for _, tt := range tests {
+				j.set(tt.key, tt.record)
+				requests = append(requests, LeaseRequest{Policy: "p", Key: tt.key, Window: j.now, Need: 10, Want: 10})
+			}
+			for round, now := range []clock.Millis{j.now, first - 1, first} {
+				j.now = now
+				seq := uint64(round + 1)
+				region := Exchange{EdgeID: "eu", Incarnation: 1, Seq: seq, Leases: requests}
+				for _, c := range []Command{
+					&Exchange{EdgeID: "e", Incarnation: 1, Seq: seq, Leases: requests},
+					&RegionExchange{Exchange: region, ClusterID: "eu", OwnGeneration: 1},
+				} {
+					for i, got := range j.run(c).Leases {
+						if want := tests[i].ttls[round]; got.Granted != 10 || got.TTL != want {
+							t.Errorf("%s: %T %d got %+v, want 10 credits for %d ms", tests[i].key, c, seq, got, want)
+						}
+					}
+				}
+			}
+		})
+	}
+}
+
 func TestOnlyUnblockLiftsBlock(t *testing.T) {
 	j := newKeyJournal(t, "limit: 1, period: 1s, blockFor: 1h")
 	j.set("blocked", KeyRecord{BlockedUntil: Forever, BlockNote: "fraud"})

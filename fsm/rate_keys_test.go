@@ -177,6 +177,69 @@ func TestAdjustmentsOfRates(t *testing.T) {
 	})
 }
 
+// A lease under a rate is renewed unless its key is blocked or in debt, or its policy grants no
+// leases. The cluster ends the holder's term 1 ms after the full TTL of the latest renewal.
+func TestRenewalOfALeaseUnderARate(t *testing.T) {
+	const spec, ttl = "strategy: gcra, limit: 1000, period: 1m", escrow.MaxPendingLease
+	for _, tt := range []struct {
+		name   string
+		change func(j keyJournal)
+		// used is how many of its 600 credits the holder has reported before the change. A holder
+		// that has used all of them gets no recall, which would by itself prevent a renewal.
+		used    escrow.Credits
+		wantTTL clock.Millis
+	}{
+		{"unspent credits", func(keyJournal) {}, 0, ttl},
+		{"no unspent credits", func(keyJournal) {}, 600, ttl},
+		{"temporary limit", func(j keyJournal) { j.change("k limit 2000 expires %d", j.now+1100) }, 600, 100},
+		{"recall", func(j keyJournal) { j.change("k limit 2000") }, 0, 0},
+		{"block", func(j keyJournal) { j.change("k block") }, 600, 0},
+		{"lower limit of the policy", func(j keyJournal) { j.put("strategy: gcra, limit: 599, period: 1m") }, 0, 0},
+		{"no more leasing", func(j keyJournal) { j.put(spec + ", leasing: never") }, 0, 0},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			j := newKeyJournal(t, spec)
+			start := j.leaseFor("e", "p", 0, 0, 0, 600).Window.Start
+			j.leaseFor("e", "p", start, tt.used, 0, 600)
+			tt.change(j)
+			j.now += 1000
+			if got := j.leaseFor("e", "p", start, tt.used, 0, 600); got.Granted != 600 || got.TTL != tt.wantTTL {
+				t.Errorf("the renewal got %+v, want 600 credits for %d ms", got, tt.wantTTL)
+			}
+			renewedAt := start
+			if tt.wantTTL > 0 {
+				renewedAt = j.now
+			}
+			for late, want := range []int{1, 0} {
+				j.now = renewedAt + ttl + clock.Millis(late)
+				j.apply()
+				if got := j.describe("k").Holders; len(got) != want {
+					t.Errorf("%d ms after the grant, the holders are %+v, want %d", j.now-start, got, want)
+				}
+			}
+		})
+	}
+}
+
+// The totals of a term cannot exceed escrow.MaxCredits. A term that reaches that bound must end, or
+// the holders of an unlimited key would never get credits again.
+func TestLeaseWithLargestTotalsIsNotRenewed(t *testing.T) {
+	const most = escrow.MaxCredits - 10
+	for name, leaseTheRest := range map[string]func(j keyJournal) LeaseResponse{
+		"total of the key":    func(j keyJournal) LeaseResponse { return j.leaseFor("other", "p", 0, 0, 0, 10) },
+		"total of the holder": func(j keyJournal) LeaseResponse { return j.leaseFor("e", "p", j.now, 0, 100, escrow.MaxCredits) },
+	} {
+		j := newKeyJournal(t, "strategy: gcra, limit: 1000, period: 1s")
+		j.change("k unlimited")
+		if got := j.leaseFor("e", "p", 0, 0, 0, most); got.Granted != most || got.TTL == 0 {
+			t.Fatalf("below the bound: got %+v, want %d credits with a TTL", got, most)
+		}
+		if got := leaseTheRest(j); got.TTL != 0 {
+			t.Errorf("%s: got %+v, want no TTL", name, got)
+		}
+	}
+}
+
 func TestSizesOfKeysInTheSketch(t *testing.T) {
 	forEachRate(t, ", maxKeys: 1", func(t *testing.T, j keyJournal) {
 		j.expect("first", "", 1, 1)
