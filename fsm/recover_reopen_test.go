@@ -1,10 +1,12 @@
 package fsm
 
 import (
+	"fmt"
 	"slices"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -117,19 +119,90 @@ func TestReopenKeepsUsageSinceRecovery(t *testing.T) {
 	j.expectLeft("k", 20-(8-2)-2, strategy.ReasonLimit)
 }
 
-// Units that are reserved or leased in the recovered state may have been spent.
-func TestReopenCountsPendingUnits(t *testing.T) {
-	for _, kind := range []string{"quota", "tokens", "gcra", "sliding"} {
-		j := newHoldJournal(t, slowPolicies[kind])
-		granted := j.must(&Exchange{
-			EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 5, Want: 5}},
-		}).Leases[0].Granted
-		if granted != 5 {
-			t.Fatalf("%s: %d were granted", kind, granted)
-		}
-		j.recoverAt(j.now+1, true)
-		j.expectLeft("k", 15, strategy.ReasonLimit)
+// reserve makes a reservation for the key "k", which must be admitted.
+func (j holdJournal) reserve(cost int64) {
+	j.t.Helper()
+	if res := j.must(estimated(60_000, Part{Policy: "p", Key: "k", Cost: cost})); res.Reservation == nil {
+		j.t.Fatalf("a reservation of %d got %+v", cost, res.Decisions)
 	}
+}
+
+// Units that are reserved or leased in the recovered state may have been spent, so they count as
+// used. Under a rate, a key that has only such units has no rate state.
+func TestReopenCountsPendingUnits(t *testing.T) {
+	for kind, text := range slowPolicies {
+		for _, tt := range []struct {
+			used, reserved, leased int64
+			// shift is how many ms the recovery moves the clock.
+			shift clock.Millis
+		}{
+			{reserved: 4, shift: 1},
+			{leased: 5, shift: 1},
+			{used: 2, reserved: 4, leased: 5, shift: 1},
+			{reserved: 4, shift: -5 * dayMillis},
+			{used: 2, reserved: 4, leased: 5, shift: -5 * dayMillis},
+		} {
+			t.Run(fmt.Sprintf("%s/%+v", kind, tt), func(t *testing.T) {
+				j := newHoldJournal(t, text)
+				left := 20 - tt.used - tt.reserved
+				if tt.used > 0 {
+					j.spend(&j.p, "k", tt.used)
+				}
+				if tt.reserved > 0 {
+					j.reserve(tt.reserved)
+				}
+				if want := escrow.Credits(tt.leased); want > 0 && j.p.GrantsLeases() {
+					if got := j.leaseFor("e", "p", 0, 0, 0, want).Granted; got != want {
+						t.Fatalf("%d credits were granted, want %d", got, want)
+					}
+					left -= tt.leased
+				}
+				j.recoverAt(j.now+tt.shift, true)
+				j.expectLeft("k", int(left), strategy.ReasonLimit)
+			})
+		}
+	}
+}
+
+// A recovery counts pending units under the key's own limit, which may be far above the policy's.
+func TestReopenCountsPendingUnitsUnderTheKeysLimit(t *testing.T) {
+	for _, kind := range []string{"quota", "gcra", "sliding", "log"} {
+		for _, shift := range []clock.Millis{1, -5 * dayMillis} {
+			t.Run(fmt.Sprint(kind, "/", shift), func(t *testing.T) {
+				j := newHoldJournal(t, slowPolicies[kind])
+				j.setSize("p", "k", policy.Size{Limit: 200})
+				j.reserve(190)
+				j.recoverAt(j.now+shift, true)
+				j.expectLeft("k", 10, strategy.ReasonLimit)
+			})
+		}
+	}
+}
+
+// Under a rate, a key continues from its usage at the time of the recovered state, and its pending
+// units count as used at that time. The policy gives back one unit in five days.
+func TestRateRefillsFromTheRecoveredState(t *testing.T) {
+	for shift, want := range map[clock.Millis]int{25 * dayMillis: 15, -25 * dayMillis: 10} {
+		j := newHoldJournal(t, slowPolicies["gcra"])
+		j.spend(&j.p, "k", 8)
+		j.now += 14 * dayMillis // 5.2 units are still in use.
+		j.reserve(4)
+		j.recoverAt(j.now+shift, true)
+		j.expectLeft("k", want, strategy.ReasonLimit)
+	}
+}
+
+// The sketch still has the usage that a reset has forgiven, so a recovery must keep the key's empty
+// rate state.
+func TestReopenKeepsResetOfKeyInTheSketch(t *testing.T) {
+	forEachRate(t, ", maxKeys: 1", func(_ *testing.T, j keyJournal) {
+		j.expect("first", "", 1, 1)
+		j.expect("ann", "", 99, 10)
+		j.change("ann note known") // A key with a record has room for a rate state.
+		j.adjust("ann", Reset, 0)
+		j.run(Recover{Generation: j.m.NextGeneration(j.now), To: j.now, Reopen: true})
+		j.expect("ann", "", 99, 10)
+	})
 }
 
 // Locks depend on the hold of slots, so that stays.
