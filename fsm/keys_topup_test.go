@@ -71,6 +71,95 @@ func TestReferenceLifetime(t *testing.T) {
 	}
 }
 
+// wantTopUp checks the times in the only top-up of the policy.
+func (j changeJournal) wantTopUp(createdAt, revokedAt, rememberedUntil clock.Millis) {
+	j.t.Helper()
+	view := j.m.Freeze()
+	defer view.Release()
+	page, _, err := view.ListTopUps(TopUpQuery{Policy: "p", PageSize: 10})
+	if len(page) != 1 || page[0].CreatedAt != createdAt || page[0].RevokedAt != revokedAt || page[0].RememberedUntil != rememberedUntil {
+		j.t.Errorf("got %+v, %v; want one top-up from %d until %d, revoked at %d", page, err, createdAt, rememberedUntil, revokedAt)
+	}
+}
+
+// A revoked top-up is remembered for at least 35 days after its revocation, and never for less time
+// than without the revocation. A late repeat of the payment would otherwise be paid out again.
+func TestLifetimeOfARevokedReference(t *testing.T) {
+	for _, tt := range []struct {
+		definition string
+		// revoked and forgotten are in days after the top-up.
+		revoked, forgotten clock.Millis
+	}{
+		{perDay, 10, 45},
+		{"limit: 5, period: year", 10, 122},
+		{"limit: 5, period: year", 100, 135},
+		{"limit: 0, period: never", 10, 180},
+		{"limit: 0, period: never", 170, 205},
+	} {
+		t.Run(fmt.Sprintf("%+v", tt), func(t *testing.T) {
+			j := newChangeJournal(t, tt.definition)
+			paidAt, revokedAt, end := j.now, j.now+tt.revoked*dayMillis, j.now+tt.forgotten*dayMillis
+			j.must(paymentOf("r", 10))
+			j.now = revokedAt
+			j.must(chargebackOf("r"))
+			j.pass(end - 1 - j.now)
+			j.wantAdjusted(paymentOf("r", 10), Adjusted{Amount: 10, Repeated: true, Revoked: true})
+			j.must(chargebackOf("r"))
+			j.wantTopUp(paidAt, revokedAt, end) // Neither repeat has changed the reference.
+			j.now = end
+			j.wantAdjustError(chargebackOf("r"), ErrUnknownReference)
+		})
+	}
+}
+
+// A reference is remembered for 35 days, and until the windows that its operation has changed have
+// ended. The tests begin 122 days before the end of the year.
+func TestReferenceLastsAsLongAsItsWindows(t *testing.T) {
+	const dayAndYear, billingDays = perDay + ", windows: {year: {limit: 5000, period: year}}", perMonth + ", " + subscriptionKeys
+	topUpOfYear := paymentOf("r", 10)
+	topUpOfYear.Window = "year"
+	for _, tt := range []struct {
+		name, definition string
+		command          Command
+		days             clock.Millis
+	}{
+		{"top-up beside a longer window", dayAndYear, paymentOf("r", 10), 35},
+		{"top-up of a further window", dayAndYear, topUpOfYear, 122},
+		{"top-up that a restart may carry over", billingDays, paymentOf("r", 10), 30 + 35},
+		{"refund with a longer window", dayAndYear, refundOf("r", 10, 0), 122},
+		{"refund with a shorter window", "limit: 5, period: year, windows: {day: {limit: 5, period: 1d}}", refundOf("r", 10, 0), 122},
+		{"refund under a rate", gcraPerDay, refundOf("r", 10, 0), 35},
+		{"restart", billingDays, payment("r", 0, "p"), 35},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			j := newChangeJournal(t, tt.definition)
+			isRepeat := func() bool {
+				res := j.must(tt.command)
+				return res.Adjusted != nil && res.Adjusted.Repeated || res.KeysChanged != nil && len(res.KeysChanged.Ignored) > 0
+			}
+			j.must(tt.command)
+			j.pass(tt.days*dayMillis - 1)
+			if !isRepeat() {
+				t.Errorf("the reference is forgotten before %d days have passed", tt.days)
+			}
+			j.now++
+			if isRepeat() {
+				t.Errorf("the reference is still remembered after %d days", tt.days)
+			}
+		})
+	}
+}
+
+// A reference that is used again after its lifetime names a new top-up, also if the sweep has not
+// removed the earlier one.
+func TestReferenceIsReusedAfterItsLifetime(t *testing.T) {
+	j := newChangeJournal(t, perDay)
+	j.must(paymentOf("r", 10))
+	j.now += 35 * dayMillis
+	j.must(paymentOf("r", 20))
+	j.wantTopUp(j.now, 0, j.now+35*dayMillis)
+}
+
 func TestReferencesOfDeletedPolicy(t *testing.T) {
 	for _, sweeps := range []bool{false, true} {
 		j := newChangeJournal(t, perMonth)
