@@ -393,7 +393,9 @@ func (c *charging) hasExceededLimit(x *part) bool {
 	case p.hasLedgers:
 		return x.held != nil || c.m.ledgers.budgetAt(p, x.key, c.now) != nil
 	}
-	return x.policy.Rate.Name != policy.LeakyBucket || x.Remaining == 0
+	// A leaky bucket reports a Remaining of 0 in every denial. Only the contract's value shows that the policy's queue has
+	// room, so that the request's own delay has caused the denial.
+	return x.policy.Rate.Name != policy.LeakyBucket || x.ContractRemaining() == 0
 }
 
 // countCosts counts the incurred costs and, if the request is admitted, those of the parts that fit. It also keeps the
