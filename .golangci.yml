@@ -2,9 +2,9 @@
 version: "2"
 
 run:
-  # The fault hooks and the test with a kubelet are compiled only with these tags. `go build` checks
-  # the files that they exclude.
-  build-tags: [faults, kubelet, systemd]
+  # The fault hooks, the slow tests, and the tests with a kubelet or systemd are compiled only with
+  # these tags. `go build` checks the files that they exclude.
+  build-tags: [faults, kubelet, slow, systemd]
 
 linters:
   # The standard set is errcheck, govet, ineffassign, staticcheck and unused.

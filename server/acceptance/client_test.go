@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"flag"
 	"fmt"
 	"net/http"
 	"strconv"
@@ -21,16 +20,6 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
-
-var long = flag.Bool("long", false, "run more windows, edges and seeds")
-
-// ifLong returns full if the flag -long is set, and otherwise quick.
-func ifLong[T any](full, quick T) T {
-	if *long {
-		return full
-	}
-	return quick
-}
 
 // runOnCluster runs test in parallel with other tests, on virtual time, with three nodes.
 func runOnCluster(t *testing.T, policies string, test func(*testing.T, *servertest.Cluster)) {

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// scenarios is the number of worlds in a run, and shortScenarios is that with the flag -short.
-	scenarios, shortScenarios = 8, 2
+	// quickScenarios is the number of worlds in TestFrontEndsAgree. Of two consecutive worlds, one fails open.
+	quickScenarios = 2
 	// policiesPerScenario is the number of the root's policies with small limits, and homePoliciesPerScenario is that of its
 	// policies for users with homes. Consecutive scenarios take turns through the kinds.
 	policiesPerScenario, homePoliciesPerScenario = 4, 3
@@ -24,11 +24,12 @@ const (
 )
 
 func TestFrontEndsAgree(t *testing.T) {
-	n := scenarios
-	if testing.Short() {
-		n = shortScenarios
-	}
-	for seed := range testenv.Seeds(n) {
+	runScenarios(t, slices.Collect(testenv.Seeds(quickScenarios)))
+}
+
+// runScenarios runs one scenario for each seed, in parallel and on virtual time.
+func runScenarios(t *testing.T, seeds []uint64) {
+	for _, seed := range seeds {
 		// A scenario depends only on its own seed, so that TKTEST_SEED can make it the first.
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
 			t.Parallel()

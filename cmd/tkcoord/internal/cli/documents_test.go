@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -14,23 +13,16 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Every block of shell, Go and YAML in README.md and docs/ does what the page says. A block that
-// cannot be run has a comment with the reason, and its commands and flags must still exist.
-func TestDocuments(t *testing.T) {
+// The blocks of Go and YAML in README.md and docs/ agree with the examples and the parser. A block
+// that cannot be run has a comment with the reason, and its commands and flags must still exist.
+// TestDocuments, which needs the build tag slow, runs the other blocks.
+func TestCodeBlocks(t *testing.T) {
 	t.Parallel()
-	if runtime.GOOS != "linux" {
-		t.Skip("the machines of the pages are addresses of 127.0.0.0/8, which only Linux has")
-	}
 	for _, page := range pages(t) {
-		all := blocksOf(t, page)
 		t.Run(strings.TrimPrefix(page, "docs/"), func(t *testing.T) {
-			t.Parallel()
-			for i := range all {
-				all[i].checkText(t)
+			for _, b := range blocksOf(t, page) {
+				b.checkText(t)
 			}
-			blocks := withCluster(t, all)
-			requireLocalBlocks(t, blocks)
-			follow(t, chooseTab(blocks, "curl"))
 		})
 	}
 }

@@ -1,0 +1,20 @@
+//go:build slow
+
+package frontends
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
+)
+
+// allScenarios is the number of worlds in this test and TestFrontEndsAgree together.
+const allScenarios = 8
+
+func TestFrontEndsAgreeInMoreWorlds(t *testing.T) {
+	if testing.Short() {
+		t.Skip("short runs use the race detector, for which the worlds of TestFrontEndsAgree are enough")
+	}
+	runScenarios(t, slices.Collect(testenv.Seeds(allScenarios))[quickScenarios:])
+}

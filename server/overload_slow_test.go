@@ -1,0 +1,87 @@
+//go:build slow
+
+package server_test
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+// One caller sends five times the capacity to a node. Another caller of the same node keeps its lock
+// and its slot, and its checks are decided. The flood never gets the fail mode's admission.
+func TestOverload(t *testing.T) {
+	for name, target := range map[string]func(*servertest.Cluster) *servertest.Node{
+		"leader":   (*servertest.Cluster).Leader,
+		"follower": followerOf,
+		"region":   func(c *servertest.Cluster) *servertest.Node { return c.NewRegion("eu").Nodes[0] },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { testOverload(t, target(newSlowCluster(t)), name != "region") })
+		})
+	}
+}
+
+// testOverload floods a node. sharesFairly is false for a region, whose callers are one caller to its parent.
+func testOverload(t *testing.T, node *servertest.Node, sharesFairly bool) {
+	const duration = 4 * time.Second
+	flooder, other := throttlekitv1.NewRateLimiterClient(node.Conn()), throttlekitv1.NewRateLimiterClient(node.Conn())
+	slot, err := other.Admit(t.Context(), &throttlekitv1.AdmitRequest{Policy: "pool"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var decided, shed atomic.Int64
+	var callers sync.WaitGroup
+	callers.Go(func() {
+		req := &throttlekitv1.CheckManyRequest{Policy: "wide", Keys: make([]string, 4096)}
+		repeat(t.Context(), 2*slowSync/5, duration, func(ctx context.Context) {
+			res, err := flooder.CheckMany(ctx, req)
+			switch {
+			case reason.Of(err) == reason.Overloaded && reason.RetryDelay(err) > 0:
+				shed.Add(1)
+			case err != nil:
+				t.Errorf("a call of the flood: %v", err)
+			case res.Decisions[0].ResetAt != 0:
+				decided.Add(1)
+			case res.Decisions[0].Allowed:
+				t.Error("a call of the flood was allowed without a decision")
+			}
+		})
+	})
+	callers.Go(func() {
+		repeat(t.Context(), 250*time.Millisecond, duration, func(ctx context.Context) {
+			begin := time.Now()
+			res, err := other.Heartbeat(ctx, &throttlekitv1.HeartbeatRequest{LeaseIds: []string{slot.LeaseId}})
+			// A renewal waits for at most the entry in flight and its own.
+			if took := time.Since(begin); len(res.GetLiveIds()) != 1 || took > 5*slowSync {
+				t.Errorf("a heartbeat took %v and returned %v, %v", took, res, err)
+			}
+		})
+	})
+	if sharesFairly {
+		time.Sleep(duration / 2)
+		repeat(t.Context(), 250*time.Millisecond, duration/2, func(ctx context.Context) {
+			// The check waits for the calls that were admitted before it, whose number depends on the
+			// order of goroutines, so only its deadline bounds its latency.
+			res, err := other.Check(ctx, &throttlekitv1.CheckRequest{Policy: "wide", Key: "light"})
+			if res.GetDecision().GetResetAt() == 0 {
+				t.Errorf("a light caller's check returned %v, %v", res, err)
+			}
+		})
+	}
+	callers.Wait()
+	if capacity := int64(duration / (2 * slowSync)); decided.Load() < capacity*6/10 || shed.Load() < 2*capacity {
+		t.Errorf("%d calls of the flood were decided and %d were shed, with a capacity of %d", decided.Load(), shed.Load(), capacity)
+	}
+	time.Sleep(time.Second)
+	if res, err := flooder.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "wide"}); res.GetDecision().GetResetAt() == 0 {
+		t.Errorf("after the flood: %v, %v", res, err)
+	}
+}
