@@ -16,7 +16,7 @@ concurrency:
 jobs:
   gate:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     # The fault suite needs root and network namespaces, and the tests need an init process that
     # reaps orphans.
     container:
@@ -27,7 +27,11 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/prepare
-      - run: .ci/run
+      # A pull request gets the gate. The main branch and the tags of releases get the full run.
+      - if: github.event_name == 'pull_request'
+        run: .ci/run
+      - if: github.event_name != 'pull_request'
+        run: .ci/run full
       - if: failure()
         name: Keep the reports of the fault suite
         uses: actions/upload-artifact@v4

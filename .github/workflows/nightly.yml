@@ -59,7 +59,7 @@ jobs:
       pull-requests: write
     steps:
       - uses: actions/checkout@v5
-      - name: Open a pull request that adds the seeds to the gate
+      - name: Open a pull request that adds the seeds to .ci/seeds
         env:
           GH_TOKEN: ${{ github.token }}
           SEEDS: ${{ needs.nightly.outputs.seeds }}

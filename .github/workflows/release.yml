@@ -8,10 +8,10 @@ permissions:
   contents: read
 
 jobs:
-  gate:
+  full-run:
     uses: ./.github/workflows/ci.yml
 
-  # These steps are too long for the gate, and a release must pass them too.
+  # These steps are too long for the full run, and a release must pass them too.
   long-tests:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
@@ -23,10 +23,10 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/prepare
-      - run: .ci/nightly processes upgrade envoy all-faults
+      - run: .ci/nightly processes upgrade envoy
 
   build:
-    needs: [gate, long-tests]
+    needs: [full-run, long-tests]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container: golang:1.26-bookworm

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"runtime"
+	"slices"
 	"strings"
 	"testing"
 
@@ -113,6 +114,53 @@ func TestFailedSeedJoinsTheGate(t *testing.T) {
 	}
 }
 
+// listSteps returns the name and the seed of each step that .ci/run lists with the given arguments.
+func listSteps(t *testing.T, root string, args ...string) (steps []string) {
+	t.Helper()
+	out, status := bash(t, root, slices.Concat([]string{".ci/run"}, args, []string{"--list"})...)
+	if status != 0 {
+		t.Fatalf("got status %d:\n%s", status, out)
+	}
+	for _, match := range regexp.MustCompile(`(?m)^(.*?) +\d+ s$`).FindAllStringSubmatch(out, -1) {
+		steps = append(steps, match[1])
+	}
+	return steps
+}
+
+// The full run begins with the gate, and has every step that .ci/run defines and every seed.
+func TestFullRunIncludesEverything(t *testing.T) {
+	t.Parallel()
+	root := copyScripts(t)
+	gate, full := listSteps(t, root), listSteps(t, root, "full")
+	if len(gate) == 0 || len(full) <= len(gate) || !slices.Equal(full[:len(gate)], gate) {
+		t.Errorf("the full run has the steps %q, want those of the gate, %q, and more", full, gate)
+	}
+	defined, _ := bash(t, root, "-c", `sed -n 's/^step_\([a-z_]*\)().*/\1/p' .ci/run | tr _ -; grep '^[a-z]' .ci/seeds | cut -d ' ' -f 1,2`)
+	want := strings.Split(strings.TrimSpace(defined), "\n")
+	slices.Sort(want)
+	slices.Sort(full)
+	if !slices.Equal(full, want) {
+		t.Errorf("the full run has the steps %q, want %q", full, want)
+	}
+}
+
+// The gate finds the tests with the build tag slow by itself, and does not repeat the others.
+func TestGateRunsSlowTests(t *testing.T) {
+	t.Parallel()
+	root, path := withFakeGo(t, `[ "$1" != test ] || echo "go $*"`)
+	out, status := bash(t, root, "-c", path+`
+		mkdir a b c
+		printf '%s\n' '//go:build slow' 'func TestOne(' 'func helper(' 'func TestTwo(' >a/slow_test.go
+		printf '%s\n' 'func TestQuick(' >a/quick_test.go
+		printf '%s\n' '//go:build unix && slow' 'func TestThree(' >b/slow_test.go
+		printf '%s\n' '//go:build !slow' 'func TestUnlessSlow(' >c/quick_test.go
+		bash .ci/run slow-tests`)
+	want := regexp.MustCompile(`\ngo test -tags slow -run \^\(TestOne\|TestTwo\|TestThree\)\$ \./a \./b\n`)
+	if status != 0 || !want.MatchString(out) {
+		t.Errorf("got status %d, want 0 and output that matches %q:\n%s", status, want, out)
+	}
+}
+
 // The tools that tests report as missing reach the file that the step runner reads.
 func TestReportMissing(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "missing")
@@ -162,12 +210,14 @@ func TestSearch(t *testing.T) {
 		list) printf 'good %s\nbad %s\n' "$PWD/.ci" "$PWD/.ci" ;;
 		test)
 			echo '#!/bin/sh -e' >"$4"
+			test "$5 $6" = "-tags slow" || exit
 			echo 'test "$*" = "-test.shuffle $TKTEST_SEED -test.timeout 10m"; test -f nightly' >>"$4"
-			echo "test $5 = good || test \$TKTEST_SEED != 200007" >>"$4"
+			echo "test $7 = good || test \$TKTEST_SEED != 200007" >>"$4"
 			chmod +x "$4" ;;
 		esac`)
 	out, status := bash(t, root, "-c", path+" NIGHTLY_SEED=7 SEARCH_SECONDS=600 bash .ci/nightly search")
-	if status != 1 || !strings.Contains(out, "good: 100 runs") || !strings.Contains(out, "TKTEST_SEED=200007 go test -shuffle 200007 bad") {
+	const repeat = "TKTEST_SEED=200007 go test -tags slow -shuffle 200007 bad"
+	if status != 1 || !strings.Contains(out, "good: 100 runs") || !strings.Contains(out, repeat) {
 		t.Errorf("got status %d, want 1, 100 runs of one package and the failed seed of the other:\n%s", status, out)
 	}
 }
