@@ -136,6 +136,7 @@ func BenchmarkApplyConcurrencyReport(b *testing.B) {
 	for _, edges := range []int{64, 1000, 10_000} {
 		b.Run(fmt.Sprint("edges=", edges), func(b *testing.B) {
 			j := newJournal(b, DefaultSettings(), lockPolicy("p", 10*edges, false))
+			j.now = oneHour // A pool takes the time 0 for "never".
 			i := 0
 			report := func() {
 				i++
