@@ -23,15 +23,13 @@ type outcome struct {
 type scenarioFunc func(ctx context.Context, out io.Writer, s run.Scenario) (outcome, error)
 
 // runScenarios calls runOne for each scenario, with at most parallel calls at once, and returns the
-// outcomes in the order of the scenarios. If parallel is above 1, it holds back the output of each
-// scenario until that scenario has ended, so that the outputs do not interleave.
+// outcomes in the order of the scenarios. If parallel is above 1, each line of the output begins with
+// the name of its scenario.
 //
 // A failed verdict stops nothing. The first error cancels the running scenarios, and is returned
 // once they have ended. No further scenario starts after it.
 func runScenarios(ctx context.Context, out io.Writer, scenarios []run.Scenario, parallel int, runOne scenarioFunc) ([]outcome, error) {
-	if parallel > 1 {
-		runOne = withBufferedOutput(runOne)
-	}
+	var outMutex sync.Mutex
 	outcomes := make([]outcome, len(scenarios))
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(parallel)
@@ -40,27 +38,39 @@ func runScenarios(ctx context.Context, out io.Writer, scenarios []run.Scenario, 
 			if err := ctx.Err(); err != nil {
 				return err
 			}
-			outcomes[i], err = runOne(ctx, out, s)
+			scenarioOut := out
+			if parallel > 1 {
+				scenarioOut = &prefixWriter{prefix: fmt.Sprintf("%-17s | ", s.Name), mu: &outMutex, out: out}
+			}
+			outcomes[i], err = runOne(ctx, scenarioOut, s)
 			return err
 		})
 	}
 	return outcomes, group.Wait()
 }
 
-// withBufferedOutput returns a scenarioFunc whose concurrent calls may share one writer. Each call
-// announces its scenario at once, and writes the output of runOne when runOne has returned.
-func withBufferedOutput(runOne scenarioFunc) scenarioFunc {
-	var mu sync.Mutex // guards the shared writer
-	return func(ctx context.Context, out io.Writer, s run.Scenario) (outcome, error) {
-		write := func(text string) {
-			mu.Lock()
-			defer mu.Unlock()
-			fmt.Fprint(out, text)
+// A prefixWriter lets concurrent scenarios share one writer. It passes on only whole lines, and puts
+// a prefix before each. It is safe for concurrent use.
+type prefixWriter struct {
+	prefix string
+	mu     *sync.Mutex // guards out, which all writers with this mutex share, and unfinished
+	out    io.Writer
+	// unfinished is the beginning of a line whose end has not been written yet.
+	unfinished []byte
+}
+
+func (w *prefixWriter) Write(p []byte) (int, error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.unfinished = append(w.unfinished, p...)
+	for {
+		line, rest, isWhole := bytes.Cut(w.unfinished, []byte("\n"))
+		if !isWhole {
+			return len(p), nil
 		}
-		write("started " + s.Name + "\n")
-		var buffer bytes.Buffer
-		result, err := runOne(ctx, &buffer, s)
-		write(buffer.String())
-		return result, err
+		w.unfinished = rest
+		if _, err := fmt.Fprintf(w.out, "%s%s\n", w.prefix, line); err != nil {
+			return 0, err
+		}
 	}
 }

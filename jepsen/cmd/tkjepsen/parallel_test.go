@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -22,13 +23,13 @@ var waitingScenarios = []run.Scenario{
 
 // waitForScenario is a scenarioFunc that only waits for the scenario's time. Scenario b fails.
 func waitForScenario(ctx context.Context, out io.Writer, s run.Scenario) (outcome, error) {
-	fmt.Fprintln(out, s.Name, "begins")
+	fmt.Fprint(out, "began\nand ")
 	select {
 	case <-time.After(s.Time):
-		fmt.Fprintln(out, s.Name, "ends")
+		fmt.Fprintln(out, "ended")
 		return outcome{passed: s.Name != "b", summary: s.Name}, nil
 	case <-ctx.Done():
-		fmt.Fprintln(out, s.Name, "is canceled")
+		fmt.Fprintln(out, "was canceled")
 		return outcome{}, ctx.Err()
 	}
 }
@@ -36,19 +37,13 @@ func waitForScenario(ctx context.Context, out io.Writer, s run.Scenario) (outcom
 func TestScenariosRunInParallel(t *testing.T) {
 	for parallel, wantTime := range map[int]time.Duration{1: 55 * time.Second, 2: 30 * time.Second, 8: 25 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
-			var out strings.Builder
 			began := time.Now()
-			got, err := runScenarios(t.Context(), &out, waitingScenarios, parallel, waitForScenario)
+			got, err := runScenarios(t.Context(), io.Discard, waitingScenarios, parallel, waitForScenario)
 			if want := []outcome{{true, "a"}, {false, "b"}, {true, "c"}, {true, "d"}}; err != nil || !slices.Equal(got, want) {
 				t.Errorf("with %d at once, the outcomes are %v, %v; want %v", parallel, got, err, want)
 			}
 			if took := time.Since(began); took != wantTime {
 				t.Errorf("with %d at once, the scenarios took %v, want %v", parallel, took, wantTime)
-			}
-			for _, s := range waitingScenarios {
-				if !strings.Contains(out.String(), s.Name+" begins\n"+s.Name+" ends\n") {
-					t.Errorf("with %d at once, the output of %s is not in one piece:\n%s", parallel, s.Name, &out)
-				}
 			}
 		})
 	}
@@ -68,8 +63,11 @@ func TestErrorStopsParallelScenarios(t *testing.T) {
 		if _, err := runScenarios(t.Context(), &out, waitingScenarios, 2, runOne); !errors.Is(err, errDiskFull) {
 			t.Errorf("got the error %v, want %v", err, errDiskFull)
 		}
-		if !strings.HasSuffix(out.String(), "b begins\nb ends\na begins\na is canceled\n") {
-			t.Errorf("want the output of b and of the canceled a, and nothing after them:\n%s", &out)
+		// Each line is whole and names its scenario. Scenarios c and d do not begin.
+		got := strings.Split(strings.TrimSpace(regexp.MustCompile(" +").ReplaceAllString(out.String(), " ")), "\n")
+		slices.Sort(got)
+		if want := []string{"a | and was canceled", "a | began", "b | and ended", "b | began"}; !slices.Equal(got, want) {
+			t.Errorf("got the lines %q, want %q", got, want)
 		}
 	})
 }

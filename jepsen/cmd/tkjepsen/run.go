@@ -53,7 +53,7 @@ with a report in report.html.
 Without flags it draws workload, faults and setup from a new seed, which the
 report and the last line name. With --ci it runs the standard scenarios
 instead, with --untimed and with seed 1 unless --seed is given. A scenario mostly
-waits, so a machine can run one for each of its cores; see --parallel.
+waits, so even two cores are enough for --parallel 2.
 
 A released tkcoord has no hooks for faults of its clocks and log writes. Such
 faults are reported as skipped. In a checkout, tkcoord is built with the hooks.
@@ -278,7 +278,7 @@ func (f *runFlags) standardScenarios() ([]run.Scenario, error) {
 		}
 	}
 	if len(selected) == 0 {
-		return nil, errors.New("--except leaves no scenario to run")
+		return nil, errors.New("--except names all selected scenarios, so none is left to run")
 	}
 	return selected, nil
 }
