@@ -14,7 +14,7 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  gate:
+  checks:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     # The fault suite needs root and network namespaces, and the tests need an init process that
@@ -27,10 +27,11 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/prepare
-      # A pull request gets the gate. The main branch and the tags of releases get the full run.
-      - if: github.event_name == 'pull_request'
+      # A pull request gets the gate. The main branch and the tags of releases get the full run. So
+      # does a pull request with failed seeds of the nightly run, because the gate runs only some seeds.
+      - if: github.event_name == 'pull_request' && !startsWith(github.head_ref, 'failed-seeds-')
         run: .ci/run
-      - if: github.event_name != 'pull_request'
+      - if: github.event_name != 'pull_request' || startsWith(github.head_ref, 'failed-seeds-')
         run: .ci/run full
       - if: failure()
         name: Keep the reports of the fault suite

@@ -49,7 +49,7 @@ jobs:
           if-no-files-found: ignore
 
   # This is a job of its own, so that no third-party program runs with permission to write. GitHub
-  # runs the gate on the pull request once a maintainer pushes the fix to it.
+  # runs ci.yml on the pull request once a maintainer pushes the fix to it.
   add-failed-seeds:
     needs: nightly
     if: failure() && needs.nightly.outputs.seeds != ''

@@ -97,8 +97,8 @@ func TestStepRunner(t *testing.T) {
 	}
 }
 
-// A seed that fails in the nightly run becomes a step of the gate, and nothing else changes the
-// gate's steps.
+// A seed that fails in the nightly run becomes a step of .ci/run, and nothing else changes that
+// script's steps.
 func TestFailedSeedJoinsTheGate(t *testing.T) {
 	t.Parallel()
 	root := copyScripts(t) // It has no Go code, so every step fails.
@@ -152,10 +152,10 @@ func TestGateRunsSlowTests(t *testing.T) {
 		mkdir a b c
 		printf '%s\n' '//go:build slow' 'func TestOne(' 'func helper(' 'func TestTwo(' >a/slow_test.go
 		printf '%s\n' 'func TestQuick(' >a/quick_test.go
-		printf '%s\n' '//go:build unix && slow' 'func TestThree(' >b/slow_test.go
+		printf '%s\n' '//go:build unix && slow' 'func FuzzThree(' >b/slow_test.go
 		printf '%s\n' '//go:build !slow' 'func TestUnlessSlow(' >c/quick_test.go
 		bash .ci/run slow-tests`)
-	want := regexp.MustCompile(`\ngo test -tags slow -run \^\(TestOne\|TestTwo\|TestThree\)\$ \./a \./b\n`)
+	want := regexp.MustCompile(`\ngo test -tags slow -run \^\(TestOne\|TestTwo\|FuzzThree\)\$ \./a \./b\n`)
 	if status != 0 || !want.MatchString(out) {
 		t.Errorf("got status %d, want 0 and output that matches %q:\n%s", status, want, out)
 	}
