@@ -393,8 +393,8 @@ func (c *charging) hasExceededLimit(x *part) bool {
 	case p.hasLedgers:
 		return x.held != nil || c.m.ledgers.budgetAt(p, x.key, c.now) != nil
 	}
-	// A leaky bucket reports a Remaining of 0 in every denial. Only the contract's value shows that the policy's queue has
-	// room, so that the request's own delay has caused the denial.
+	// A leaky bucket sets Remaining to 0 in every denial, but ContractRemaining still is the room in the policy's queue.
+	// If there is room, the request's own MaxDelay has caused the denial.
 	return x.policy.Rate.Name != policy.LeakyBucket || x.ContractRemaining() == 0
 }
 

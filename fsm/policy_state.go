@@ -220,10 +220,11 @@ func checkServes(p *policyState, name []byte, op policy.Operation) error {
 	return nil
 }
 
-// lookUpPolicy returns the policy with the given name for reading, or nil. The policy may be deleted.
+// lookUpPolicy returns the policy with the given name for reading, or nil. The result may be a deleted policy.
 func (s *state) lookUpPolicy(name []byte) *policyState { return cow.Get(s.policies, name) }
 
-// editPolicy is like lookUpPolicy, for writing. The result is valid for as long as that of cow.Edit.
+// editPolicy is like lookUpPolicy, for writing. The result is valid until a policy is added or removed, or the
+// machine is frozen.
 func (s *state) editPolicy(name []byte) *policyState { return cow.Edit(s.policies, name) }
 
 // policyFor returns the named policy, for writing. It fails if the policy does not exist or does

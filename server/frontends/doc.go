@@ -8,7 +8,7 @@
 // view of a key must equal that of the reference. At the end, package replay must reach the
 // reference's decisions too. The test runs on virtual time. It uses only public interfaces, except to
 // find the home of a key and to align the time of that home with the root's. With the build
-// tag slow, TestFrontEndsAgreeInMoreWorlds does the same for further seeds.
+// tag slow, TestFrontEndsAgreeWithMoreSeeds repeats it six more times.
 //
 // Read the files in this order:
 //

@@ -9,12 +9,13 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
-// allScenarios is the number of worlds in this test and TestFrontEndsAgree together.
+// allScenarios is the number of scenarios in this test and TestFrontEndsAgree together.
 const allScenarios = 8
 
-func TestFrontEndsAgreeInMoreWorlds(t *testing.T) {
+// This test continues TestFrontEndsAgree with the next seeds.
+func TestFrontEndsAgreeWithMoreSeeds(t *testing.T) {
 	if testing.Short() {
-		t.Skip("short runs use the race detector, for which the worlds of TestFrontEndsAgree are enough")
+		t.Skip("short runs use the race detector, for which the scenarios of TestFrontEndsAgree are enough")
 	}
 	runScenarios(t, slices.Collect(testenv.Seeds(allScenarios))[quickScenarios:])
 }

@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// quickScenarios is the number of worlds in TestFrontEndsAgree. Of two consecutive worlds, one fails open.
+	// quickScenarios is the number of scenarios in TestFrontEndsAgree. Of two consecutive scenarios, one fails open.
 	quickScenarios = 2
 	// policiesPerScenario is the number of the root's policies with small limits, and homePoliciesPerScenario is that of its
 	// policies for users with homes. Consecutive scenarios take turns through the kinds.

@@ -23,14 +23,14 @@ var (
 func TestImportersCompileLittle(t *testing.T) {
 	t.Parallel()
 	// The bounds are about a fifth above the numbers for Go 1.26.
-	for importer, most := range map[string]int{"machine": 920, "node": 2100} {
+	for importer, maxFunctions := range map[string]int{"machine": 920, "node": 2100} {
 		functions := compileImporter(t, importer)
-		if len(functions) == 0 || len(functions) > most {
-			t.Errorf("testdata/%s compiles %d functions, want 1 to %d", importer, len(functions), most)
+		if len(functions) == 0 || len(functions) > maxFunctions {
+			t.Errorf("testdata/%s compiles %d functions, want 1 to %d", importer, len(functions), maxFunctions)
 		}
 		for _, name := range functions {
-			method, isOfTable := strings.CutPrefix(name, module+"/fsm/internal/cow.")
-			if isOfTable && method != "(*Table).Len" {
+			method, isOfCow := strings.CutPrefix(name, module+"/fsm/internal/cow.")
+			if isOfCow && method != "(*Table).Len" {
 				t.Fatalf("testdata/%s compiles cow.%s for each type of table", importer, method)
 			}
 		}
