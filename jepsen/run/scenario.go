@@ -164,6 +164,13 @@ func (s Scenario) mayLoseEntries() bool {
 	return s.truncatesLogs() || slices.ContainsFunc(s.Nemeses, func(name string) bool { return strings.Contains(name, "snapshot-storm") })
 }
 
+// HasRegions reports whether the scenario runs regions beside the root, and so several clusters. It is
+// false if the workload is unknown.
+func (s Scenario) HasRegions() bool {
+	w, err := traffic.Find(s.Workload)
+	return err == nil && len(w.Regions) > 0
+}
+
 // needs are what the run must have seen, for what it does.
 func (s Scenario) needs(w traffic.Workload) check.Requirements {
 	n := w.Requirements

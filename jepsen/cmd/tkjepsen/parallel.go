@@ -26,27 +26,42 @@ type scenarioFunc func(ctx context.Context, out io.Writer, s run.Scenario) (outc
 // outcomes in the order of the scenarios. If parallel is above 1, each line of the output begins with
 // the name of its scenario.
 //
+// The scenarios with regions run last, and one at a time. Their three clusters can keep two cores
+// busy, and a scenario beside them would then fail for lack of traffic.
+//
 // A failed verdict stops nothing. The first error cancels the running scenarios, and is returned
 // once they have ended. No further scenario starts after it.
 func runScenarios(ctx context.Context, out io.Writer, scenarios []run.Scenario, parallel int, runOne scenarioFunc) ([]outcome, error) {
 	var outMutex sync.Mutex
 	outcomes := make([]outcome, len(scenarios))
-	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(parallel)
-	for i, s := range scenarios {
-		group.Go(func() (err error) {
-			if err := ctx.Err(); err != nil {
-				return err
+	runSome := func(withRegions bool, atOnce int) error {
+		group, ctx := errgroup.WithContext(ctx)
+		group.SetLimit(atOnce)
+		for i, s := range scenarios {
+			if s.HasRegions() != withRegions {
+				continue
 			}
 			scenarioOut := out
 			if parallel > 1 {
 				scenarioOut = &prefixWriter{prefix: fmt.Sprintf("%-17s | ", s.Name), mu: &outMutex, out: out}
 			}
-			outcomes[i], err = runOne(ctx, scenarioOut, s)
-			return err
-		})
+			group.Go(func() (err error) {
+				if err := ctx.Err(); err != nil {
+					return err
+				}
+				outcomes[i], err = runOne(ctx, scenarioOut, s)
+				return err
+			})
+		}
+		return group.Wait()
 	}
-	return outcomes, group.Wait()
+	if err := runSome(false, parallel); err != nil {
+		return nil, err
+	}
+	if err := runSome(true, 1); err != nil {
+		return nil, err
+	}
+	return outcomes, nil
 }
 
 // A prefixWriter lets concurrent scenarios share one writer. It passes on only whole lines, and puts

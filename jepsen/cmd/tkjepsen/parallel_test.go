@@ -49,6 +49,23 @@ func TestScenariosRunInParallel(t *testing.T) {
 	}
 }
 
+func TestScenariosWithRegionsRunAlone(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		scenarios := []run.Scenario{
+			{Name: "w", Workload: "hot", Time: time.Second}, {Name: "x", Workload: "regions", Time: 10 * time.Second},
+			{Name: "y", Workload: "homes", Time: 20 * time.Second}, {Name: "z", Workload: "hot", Time: time.Second},
+		}
+		began := time.Now()
+		got, err := runScenarios(t.Context(), io.Discard, scenarios, 2, waitForScenario)
+		if want := []outcome{{true, "w"}, {true, "x"}, {true, "y"}, {true, "z"}}; err != nil || !slices.Equal(got, want) {
+			t.Errorf("the outcomes are %v, %v; want %v", got, err, want)
+		}
+		if took, want := time.Since(began), 31*time.Second; took != want {
+			t.Errorf("the scenarios took %v, want %v", took, want)
+		}
+	})
+}
+
 func TestErrorStopsParallelScenarios(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		errDiskFull := errors.New("the disk is full")

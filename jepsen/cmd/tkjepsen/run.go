@@ -52,8 +52,9 @@ with a report in report.html.
 
 Without flags it draws workload, faults and setup from a new seed, which the
 report and the last line name. With --ci it runs the standard scenarios
-instead, with --untimed and with seed 1 unless --seed is given. A scenario mostly
-waits, so even two cores are enough for --parallel 2.
+instead, with --untimed and with seed 1 unless --seed is given. A scenario without
+regions needs at most about one core, so --parallel may be the number of cores.
+Scenarios with regions always run one at a time.
 
 A released tkcoord has no hooks for faults of its clocks and log writes. Such
 faults are reported as skipped. In a checkout, tkcoord is built with the hooks.
@@ -69,7 +70,7 @@ done or the only scenario was skipped.`,
 	c.Flags().BoolVar(&f.ci, "ci", false, "run the standard scenarios")
 	c.Flags().StringSliceVar(&f.only, "only", nil, "with --ci, run only the scenarios with these `names`, see tkjepsen list")
 	c.Flags().StringSliceVar(&f.except, "except", nil, "with --ci, leave out the scenarios with these `names`")
-	c.Flags().IntVar(&f.parallel, "parallel", 1, "with --ci, the `number` of scenarios that run at once")
+	c.Flags().IntVar(&f.parallel, "parallel", 1, "with --ci, the `number` of scenarios without regions that run at once")
 	c.Flags().Uint64Var(&s.Seed, "seed", 0, "`seed` of what is drawn; 0 draws one")
 	c.Flags().StringVar(&s.Workload, "workload", s.Workload, "`name` of the workload, see tkjepsen list")
 	c.Flags().StringSliceVar(&s.Nemeses, "nemesis", nil, "`names` of nemeses, taken in turns; a plus sign combines two")
