@@ -16,7 +16,7 @@ concurrency:
 jobs:
   checks:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 150
     # The fault suite needs root and network namespaces, and the tests need an init process that
     # reaps orphans.
     container:
@@ -28,7 +28,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/prepare
       # A pull request gets the gate. The main branch and the tags of releases get the full run. So
-      # does a pull request with failed seeds of the nightly run, because the gate runs only some seeds.
+      # does a pull request with failed seeds of the nightly run, because the gate does not run seeds.
       - if: github.event_name == 'pull_request' && !startsWith(github.head_ref, 'failed-seeds-')
         run: .ci/run
       - if: github.event_name != 'pull_request' || startsWith(github.head_ref, 'failed-seeds-')

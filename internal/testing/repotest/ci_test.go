@@ -97,20 +97,20 @@ func TestStepRunner(t *testing.T) {
 	}
 }
 
-// A seed that fails in the nightly run becomes a step of .ci/run, and nothing else changes that
-// script's steps.
-func TestFailedSeedJoinsTheGate(t *testing.T) {
+// A seed that fails in the nightly run becomes a step of the full run, and nothing else changes
+// its steps.
+func TestFailedSeedJoinsTheFullRun(t *testing.T) {
 	t.Parallel()
 	root := copyScripts(t) // It has no Go code, so every step fails.
-	before, _ := bash(t, root, ".ci/run", "--list")
+	before, _ := bash(t, root, ".ci/run", "full", "--list")
 	out, status := bash(t, root, "-c", "NIGHTLY_SEED=4242 bash .ci/nightly model-tests")
 	if status != 1 || !strings.Contains(out, "failed: model-tests 4242") {
 		t.Fatalf("got status %d, want 1 and the seed in the output:\n%s", status, out)
 	}
-	after, _ := bash(t, root, ".ci/run", "--list")
+	after, _ := bash(t, root, ".ci/run", "full", "--list")
 	added := regexp.MustCompile(`(?m)^model-tests 4242 .*\n`)
 	if !added.MatchString(after) || added.ReplaceAllString(after, "") != before {
-		t.Errorf("the gate had the steps\n%s\nand now has\n%s", before, after)
+		t.Errorf("the full run had the steps\n%s\nand now has\n%s", before, after)
 	}
 }
 
