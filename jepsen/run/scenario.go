@@ -154,10 +154,7 @@ func (s Scenario) Flags() []string {
 
 // truncatesLogs reports whether the nodes delete the entries that their snapshots cover. With regions they never do, because
 // only the logs tell the checkers which cluster has decided a request.
-func (s Scenario) truncatesLogs() bool {
-	w, _ := traffic.Find(s.Workload) // Validate reports an unknown workload.
-	return s.Compact && len(w.Regions) == 0
-}
+func (s Scenario) truncatesLogs() bool { return s.Compact && !s.HasRegions() }
 
 // mayLoseEntries reports whether some entries may be on no node at the end of the run, so that snapshots must bridge them.
 func (s Scenario) mayLoseEntries() bool {
