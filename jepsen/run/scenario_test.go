@@ -25,3 +25,19 @@ func TestRequiredPartOfLog(t *testing.T) {
 		}
 	}
 }
+
+// A busy machine may send too little traffic to use up a budget. Only a timed run therefore requires recalls.
+func TestOnlyTimedRunsRequireRecalls(t *testing.T) {
+	s := DefaultScenario()
+	w, err := traffic.Find(s.Workload)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := s.needs(w).Recalls; got == 0 {
+		t.Error("a timed run requires no recalls")
+	}
+	s.Untimed = true
+	if got := s.needs(w); got.Recalls != 0 || got.Admissions == 0 {
+		t.Errorf("an untimed run requires %d recalls and %d admissions, want only admissions", got.Recalls, got.Admissions)
+	}
+}
