@@ -62,10 +62,15 @@ func (c *client) Close() error {
 	return errors.Join(errs...)
 }
 
-// connectTimeout returns the time allowed for connecting to one address. It is at most two seconds,
-// and short enough to try all addresses within c.timeout.
-func (c *client) connectTimeout() time.Duration {
-	return min(2*time.Second, c.timeout/time.Duration(max(2, len(c.addrs))))
+// connectTimeout returns the time allowed for connecting to addr. It is short enough to try all
+// addresses within c.timeout. It is at most two seconds, so that a node that hangs delays a command
+// only briefly, unless the user has chosen a timeout and given no other address.
+func (c *client) connectTimeout(addr string) time.Duration {
+	share := c.timeout / time.Duration(max(2, len(c.addrs)))
+	if !c.hasDefaultTimeout && slices.Equal(c.addrs, []string{addr}) {
+		return share
+	}
+	return min(2*time.Second, share)
 }
 
 // connection returns an established connection to addr, and dials if there is none yet.
@@ -82,7 +87,7 @@ func (c *client) connection(ctx context.Context, addr string) (*nodeConn, error)
 		c.conns[addr] = l
 	}
 	c.mu.Unlock()
-	if err := l.waitReady(ctx, c.connectTimeout()); err != nil {
+	if err := l.waitReady(ctx, c.connectTimeout(addr)); err != nil {
 		c.mu.Lock()
 		delete(c.conns, addr)
 		c.mu.Unlock()
@@ -150,7 +155,7 @@ func callClusterWithin[R any](
 	for {
 		res, err := tryEachNode(ctx, c, timeout, e, maybeApplied, f)
 		failed, unavailable := errors.AsType[*unavailableError](err)
-		if err != nil && (unavailable || e == retrySafe) && ctx.Err() != nil && lastRoundErr != nil {
+		if err != nil && (unavailable || e == retrySafe) && hasEnded(ctx) && lastRoundErr != nil {
 			return res, lastRoundErr // more informative than a timeout
 		}
 		if !unavailable || !failed.nodeResponded {
@@ -166,6 +171,13 @@ func callClusterWithin[R any](
 		case <-time.After(retryInterval):
 		}
 	}
+}
+
+// hasEnded reports whether ctx is done or its deadline has passed. An RPC can fail at the deadline
+// before the timer of ctx has fired.
+func hasEnded(ctx context.Context) bool {
+	deadline, hasDeadline := ctx.Deadline()
+	return ctx.Err() != nil || hasDeadline && !time.Now().Before(deadline)
 }
 
 // tryEachNode makes one round of attempts, one for each address. It returns an *unavailableError if
@@ -187,7 +199,7 @@ func tryEachNode[R any](
 			continue
 		}
 		l, err := c.connection(ctx, addr)
-		if err == nil && len(queue) > 0 && !slices.Contains(postponed, addr) && l.isUnready(ctx, c.connectTimeout()) {
+		if err == nil && len(queue) > 0 && !slices.Contains(postponed, addr) && l.isUnready(ctx, c.connectTimeout(addr)) {
 			queue, postponed = append(queue, addr), append(postponed, addr)
 			continue
 		}

@@ -55,6 +55,24 @@ func TestUnreachable(t *testing.T) {
 	}
 }
 
+func TestConnectTimeout(t *testing.T) {
+	for _, tt := range []struct {
+		name   string
+		client *client
+		want   time.Duration
+	}{
+		{"default timeout", &client{addrs: []string{"a"}, timeout: time.Minute, hasDefaultTimeout: true}, 2 * time.Second},
+		{"chosen timeout", &client{addrs: []string{"a"}, timeout: time.Minute}, 30 * time.Second},
+		{"short timeout", &client{addrs: []string{"a", "b", "c"}, timeout: 3 * time.Second}, time.Second},
+		{"another address is left to try", &client{addrs: []string{"a", "b"}, timeout: time.Minute}, 2 * time.Second},
+		{"address that the user did not give", &client{addrs: []string{"b"}, timeout: time.Minute}, 2 * time.Second},
+	} {
+		if got := tt.client.connectTimeout("a"); got != tt.want {
+			t.Errorf("%s: connectTimeout = %v, want %v", tt.name, got, tt.want)
+		}
+	}
+}
+
 func TestFailOver(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3).withPolicies(onePolicy)
@@ -192,6 +210,33 @@ func TestOutcomes(t *testing.T) {
 				t.Errorf("got %q, want %q", got, tt.want)
 			}
 		})
+	}
+}
+
+// A lateTimerContext reports a deadline that a test can move, and is not cancelled when it passes.
+type lateTimerContext struct {
+	context.Context
+	deadline time.Time
+}
+
+func (c *lateTimerContext) Deadline() (time.Time, bool) { return c.deadline, true }
+
+// A call that times out reports why its last attempt was refused. That also holds if gRPC notices
+// the deadline before the context does.
+func TestTimeoutReportsLastRefusal(t *testing.T) {
+	c := newTestClient(t, 2*testTimeout, startCluster(t, 1).addrs()...)
+	ctx := &lateTimerContext{t.Context(), time.Now().Add(testTimeout)}
+	attempts := 0
+	_, err := callCluster(ctx, c, retrySafe, func(context.Context, grpc.ClientConnInterface) (int, error) {
+		attempts++
+		if attempts == 1 {
+			return 0, wire.Error(codes.Unavailable, "this node does not serve", reason.NotServing, nil)
+		}
+		ctx.deadline = time.Now()
+		return 0, status.Error(codes.DeadlineExceeded, "x")
+	})
+	if err == nil || !strings.Contains(err.Error(), "does not serve") {
+		t.Errorf("got %v, want the refusal of the first attempt", err)
 	}
 }
 
