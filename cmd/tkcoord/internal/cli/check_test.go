@@ -49,6 +49,6 @@ func TestCheckLocalFails(t *testing.T) {
 	lost := refusing(t)
 	tkcoord(t, "check", "--local", "api", "a", "--addr", lost).wants(t, exitFailed, "tkcoord: check: "+lost+`: connection refused \(.*\)\n`)
 	c.set(func() { c.leader = -1 })
-	tkcoordConnected(t, "check", "--local", "api", "a", "--timeout", "300ms", "--addr", c.nodes[0].addr).wants(t, exitFailed,
+	tkcoord(t, "check", "--local", "api", "a", "--timeout", "300ms", "--addr", c.nodes[0].addr).wants(t, exitFailed,
 		`tkcoord: check: no answer in 300ms \(tkcoord status shows whether there is a leader\)\n`)
 }

@@ -47,7 +47,7 @@ func TestUnreachable(t *testing.T) {
 			test := func(t *testing.T) {
 				command, _, _ := strings.Cut(args, " a b")
 				command = strings.TrimSuffix(command, " x")
-				r := tkcoord(t, append(strings.Fields(args), "--addr", tt.addr)...)
+				r := tkcoordOnce(t, append(strings.Fields(args), "--addr", tt.addr)...)
 				r.wants(t, exitFailed, "tkcoord: "+command+": "+tt.want+"\n")
 			}
 			commands.Go(func() { t.Run(tt.name+" "+args, test) })
@@ -307,7 +307,7 @@ func TestTLS(t *testing.T) {
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			r := tkcoordConnected(t, append(strings.Fields(tt.flags), "status", "--timeout", "3s", "--addr", tt.addr)...)
+			r := tkcoord(t, append(strings.Fields(tt.flags), "status", "--timeout", "3s", "--addr", tt.addr)...)
 			if tt.want == "" {
 				r.wants(t, exitDone, "")
 				return

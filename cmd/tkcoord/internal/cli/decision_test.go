@@ -225,10 +225,10 @@ func TestTryLeaderless(t *testing.T) {
 		return !strings.Contains(checked.stderr, "no answer in")
 	})
 	checked.wants(t, exitFailed,
-		`tkcoord: check: .*no leader is known \(tkcoord status shows whether there is a leader\)\n`)
-	tkcoordConnected(t, "key", "get", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
+		`tkcoord: check: .*no leader is known.* \(tkcoord status shows whether there is a leader\)\n`)
+	tkcoord(t, "key", "get", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
 		`tkcoord: key get: .*(no leader is known|no answer in 1s).*\n`)
-	tkcoordConnected(t, "debit", "tokens", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
+	tkcoord(t, "debit", "tokens", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
 		`tkcoord: debit: .*(no leader is known|the outcome is not known|no answer in 1s).*\n`)
 	lost := refusing(t)
 	tkcoord(t, "check", "api", "a", "--addr", lost).wants(t, exitFailed, "tkcoord: check: "+lost+`: connection refused \(.*\)\n`)

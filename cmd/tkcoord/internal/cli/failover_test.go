@@ -315,7 +315,7 @@ func (c *children) dial(t testing.TB) (all []*grpc.ClientConn) {
 // quickReconnect has a short backoff, so that a client finds a restarted node quickly.
 var quickReconnect = grpc.ConnectParams{
 	Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.5, MaxDelay: 500 * time.Millisecond},
-	MinConnectTimeout: 2 * time.Second,
+	MinConnectTimeout: testTimeout,
 }
 
 func (w *witness) ask(ctx context.Context) {

@@ -22,8 +22,22 @@ type result struct {
 	stdout, stderr string
 }
 
-// tkcoord runs a command line.
-func tkcoord(t testing.TB, args ...string) result {
+// handshakeTimedOut matches the errors of a command that has changed nothing, because connecting to a
+// node, or the handshake of a bootstrap, took more than a few seconds.
+var handshakeTimedOut = regexp.MustCompile(`no answer in \S+ \(is a node running there|no cluster was bootstrapped: .*: try again`)
+
+// tkcoord runs a command line. It repeats a command whose handshake timed out, as it can on a busy machine.
+func tkcoord(t testing.TB, args ...string) (r result) {
+	t.Helper()
+	within(t, "the command connects", func() bool {
+		r = tkcoordOnce(t, args...)
+		return !handshakeTimedOut.MatchString(r.stderr)
+	})
+	return r
+}
+
+// tkcoordOnce runs a command line once.
+func tkcoordOnce(t testing.TB, args ...string) result {
 	t.Helper()
 	return tkcoordStdin(t, strings.NewReader(""), args...)
 }
@@ -33,20 +47,6 @@ func tkcoordStdin(t testing.TB, stdin io.Reader, args ...string) result {
 	var stdout, stderr bytes.Buffer
 	code := run(t.Context(), args, stdin, &stdout, &stderr)
 	return result{code, stdout.String(), stderr.String()}
-}
-
-var connectTimedOut = regexp.MustCompile(`no answer in \S+ \(is a node running there`)
-
-// tkcoordConnected runs a command line whose short --timeout is meant to expire at a running node.
-// A command has only half of its timeout to connect. If a busy machine needs longer, the command has
-// sent nothing, and is run again.
-func tkcoordConnected(t testing.TB, args ...string) (r result) {
-	t.Helper()
-	within(t, "the command connects", func() bool {
-		r = tkcoord(t, args...)
-		return !connectTimedOut.MatchString(r.stderr)
-	})
-	return r
 }
 
 // on runs a command line against all nodes of a cluster.

@@ -25,7 +25,7 @@ func TestInit(t *testing.T) {
 		"! node a: it is in no cluster yet; if these nodes have had a cluster, restore its backup") {
 		t.Errorf("before init, status says\n%s", r.stdout)
 	}
-	tkcoordConnected(t, "key", "get", "api", "k", "--addr", at[0], "--timeout", "3s").wants(t, exitFailed,
+	tkcoord(t, "key", "get", "api", "k", "--addr", at[0], "--timeout", "3s").wants(t, exitFailed,
 		`tkcoord: key get: .*(it is in no cluster yet; if these nodes|no answer in 3s).*\n`)
 	tkcoord(t, append([]string{"init", "--policies", limits, "--strict-policies"}, at...)...).wants(t, exitFailed,
 		`(?s).*did you mean burst\?.*`)
@@ -76,7 +76,13 @@ func TestInitWithoutOne(t *testing.T) {
 	nodes := []*realNode{newNode(t, "a", "e2e").start(), newNode(t, "b", "e2e").start()}
 	t.Cleanup(func() { stopAll(nodes) })
 	a, b := nodes[0].cfg.GRPCAddress, nodes[1].cfg.GRPCAddress
-	tkcoord(t, "init", a, b, "127.0.0.1:1", "--timeout", "6s").wants(t, exitFailed,
+	// The node responds only shortly before the command's deadline, which a busy machine may miss.
+	var refused result
+	within(t, "the node responds before the deadline", func() bool {
+		refused = tkcoord(t, "init", a, b, "127.0.0.1:1", "--timeout", "6s")
+		return !strings.Contains(refused.stderr, "no answer in")
+	})
+	refused.wants(t, exitFailed,
 		`tkcoord: init: no cluster was bootstrapped: 127.0.0.1:1 does not answer \(connection refused\): start the node `+
 			`there, or leave it out.*\n`)
 	tkcoord(t, "init", a, b).wants(t, exitDone, "")

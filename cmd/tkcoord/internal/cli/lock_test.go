@@ -43,7 +43,7 @@ type locked struct {
 // lockCommand returns a `tkcoord lock` in a session of its own, without a terminal. The command cannot run
 // inside the test's process, because it starts its own executable again and adopts orphans.
 func lockCommand(addresses string, args ...string) *exec.Cmd {
-	cmd := exec.Command(os.Args[0], append([]string{"lock", "--addr", addresses}, args...)...)
+	cmd := exec.Command(os.Args[0], append([]string{"lock", "--addr", addresses, "--timeout", testTimeout.String()}, args...)...)
 	cmd.Env = append(os.Environ(), asProgram+"=1")
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	return cmd

@@ -166,7 +166,7 @@ func TestSnapshotWithoutLeader(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 1)
 	c.set(func() { c.leader = -1 })
-	r := tkcoordConnected(t, "snapshot", "save", "--timeout", "3s", "--addr", c.nodes[0].addr, filepath.Join(t.TempDir(), "a.snap"))
+	r := tkcoord(t, "snapshot", "save", "--timeout", "3s", "--addr", c.nodes[0].addr, filepath.Join(t.TempDir(), "a.snap"))
 	r.wants(t, exitFailed, `tkcoord: snapshot save: .*: not the leader\n`)
 }
 
