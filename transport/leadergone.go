@@ -45,9 +45,6 @@ const (
 	// proxyCloseTimeout is how long a proxy in front of the leader may take to notice that the
 	// leader has exited and to close a new connection.
 	proxyCloseTimeout = 50 * time.Millisecond
-	// yieldTime is how long a voter refrains from starting an election after it has yielded to
-	// another candidate.
-	yieldTime = 300 * time.Millisecond
 	// gonePollTimeout bounds one round of LeaderGone requests to the other voters.
 	gonePollTimeout = 200 * time.Millisecond
 	// gonePollInterval is the delay before the next round of LeaderGone requests, if too few voters
@@ -66,7 +63,7 @@ type LeaderGoneReply struct {
 	// Gone is true if the leader's process has exited, or the leader is silent.
 	Gone bool
 	// Yielded is true if the candidate takes precedence over the responding node, which then starts
-	// no election for yieldTime.
+	// no election for NodeConfig.yieldTime.
 	Yielded bool
 }
 
@@ -96,7 +93,7 @@ func (n *Node) LeaderGone(ctx context.Context, id string, term uint64, c Candida
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	first := precedes && time.Since(n.candidateAt) > yieldTime
+	first := precedes && time.Since(n.candidateAt) > n.cfg.yieldTime
 	if first {
 		n.yieldedAt = time.Now()
 	} else if !n.leaderSilent() {
@@ -123,7 +120,7 @@ func (c Candidate) precedes(o Candidate) bool {
 func (n *Node) claimCandidacy() bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if time.Since(n.yieldedAt) <= yieldTime || time.Since(n.candidateAt) <= yieldTime {
+	if time.Since(n.yieldedAt) <= n.cfg.yieldTime || time.Since(n.candidateAt) <= n.cfg.yieldTime {
 		return false
 	}
 	n.candidateAt = time.Now()

@@ -17,10 +17,11 @@ import (
 )
 
 // slowTimeoutNodes returns nodes whose heartbeat timeout is longer than any test. Any leader after
-// the first must therefore have been elected by fast failover.
+// the first must therefore have been elected by fast failover. A voter yields to a candidate for just
+// as long, so that a stall of the machine cannot split the vote.
 func slowTimeoutNodes(t *testing.T, n int, dial map[string]*atomic.Pointer[error]) *testNodes {
 	c := newTestNodes(t, n, func(cfg *NodeConfig) {
-		cfg.Heartbeat = time.Minute
+		cfg.Heartbeat, cfg.yieldTime = time.Minute, time.Minute
 		if fails := dial[cfg.ID]; fails != nil {
 			cfg.RaftDial = func(at string, timeout time.Duration) (net.Conn, error) {
 				if err := fails.Load(); err != nil {
@@ -50,55 +51,29 @@ func TestFastFailover(t *testing.T) {
 	}{{"of three", 3, false}, {"of five", 5, false}, {"restarted", 3, true}} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel() // it mostly waits
-			for range 5 {
-				if checkFastFailover(t, tt.nodes, tt.back) {
-					return
-				}
+			c := slowTimeoutNodes(t, tt.nodes, nil)
+			old := c.leader()
+			term := old.raft.CurrentTerm()
+			others := c.followers(old)
+			c.crash(old)
+			if tt.back {
+				old.start()
+				c.silence(old, false)
 			}
-			t.Error("several voters started an election in each of five clusters")
+			var next *testNode
+			eventually(t, "another node leads", func() bool {
+				for _, n := range others {
+					if n.leading.Load() {
+						next = n
+					}
+				}
+				return next != nil
+			})
+			if now := next.raft.CurrentTerm(); now > term+2 {
+				t.Errorf("term %d after %d: they did not take turns", now, term)
+			}
 		})
 	}
-}
-
-// checkFastFailover crashes the leader of a new cluster, and checks that another node takes over. A
-// voter yields to a candidate only for yieldTime, so a stall of the machine can split the vote. The
-// result is false if several candidates first appeared after that time, which proves nothing.
-func checkFastFailover(t *testing.T, nodes int, restart bool) (conclusive bool) {
-	t.Helper()
-	c := slowTimeoutNodes(t, nodes, nil)
-	old := c.leader()
-	term := old.raft.CurrentTerm()
-	others := c.followers(old)
-	crashedAt := time.Now()
-	c.crash(old)
-	if restart {
-		old.start()
-		c.silence(old, false)
-	}
-	var next *testNode
-	var splitAfter time.Duration // 0 until there are several candidates
-	eventually(t, "another node leads", func() bool {
-		candidates := 0
-		for _, n := range others {
-			if n.leading.Load() {
-				next = n
-			}
-			if n.raft.State() == raft.Candidate {
-				candidates++
-			}
-		}
-		if candidates > 1 && splitAfter == 0 {
-			splitAfter = time.Since(crashedAt)
-		}
-		return next != nil || splitAfter > yieldTime
-	})
-	if splitAfter > yieldTime {
-		return false
-	}
-	if now := next.raft.CurrentTerm(); now > term+2 {
-		t.Errorf("term %d after %d: the voters did not take turns", now, term)
-	}
-	return true
 }
 
 // crashWithDialError crashes the leader of three nodes while all new Raft connections fail with err. It returns the followers,

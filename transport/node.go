@@ -103,6 +103,9 @@ type NodeConfig struct {
 	// steerEvery is how often the leader compares the cluster clock with the voters' wall clocks,
 	// and stableFor is membership.Config.StableFor. Only tests change them.
 	steerEvery, stableFor time.Duration
+	// yieldTime is how long a voter refrains from starting an election after it has yielded to
+	// another candidate; see Node.LeaderGone. Only tests change it.
+	yieldTime time.Duration
 }
 
 // DefaultNodeConfig returns the default settings. The caller must add ID, DataDir, RaftListener and
@@ -129,6 +132,7 @@ func DefaultNodeConfig() NodeConfig {
 		Log:    slog.New(slog.DiscardHandler),
 
 		steerEvery: time.Second, stableFor: membership.DefaultConfig().StableFor,
+		yieldTime: 300 * time.Millisecond,
 	}
 }
 
