@@ -50,8 +50,11 @@ func NewSession(c *host.Cluster, t *Timeline, seed uint64) *Session {
 }
 
 // Begin starts a nemesis. An error wrapping ErrSkipped says that it cannot run
-// here. A nemesis that is active already is refused.
+// here. A nemesis that is active already is refused, and so is every nemesis once ctx has ended.
 func (s *Session) Begin(ctx context.Context, n Nemesis) (*ActiveFault, error) {
+	if err := ctx.Err(); err != nil {
+		return nil, fmt.Errorf("start %s: %w", n.Name, err)
+	}
 	rng, err := s.admit(n)
 	if err != nil {
 		return nil, err

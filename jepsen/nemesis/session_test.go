@@ -117,6 +117,20 @@ func (s *stage) whole(t testing.TB) {
 	}
 }
 
+// An interrupted run must not go on to inject its remaining faults.
+func TestNoFaultBeginsAfterCancellation(t *testing.T) {
+	s := newStage(t, host.Loopback, 1, 0)
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	n := Nemesis{Name: "late", Start: func(context.Context, *host.Cluster, *rand.Rand) (Fault, error) {
+		t.Error("the fault was started")
+		return Fault{}, nil
+	}}
+	if _, err := s.Begin(ctx, n); !errors.Is(err, context.Canceled) {
+		t.Errorf("Begin = %v, want context.Canceled", err)
+	}
+}
+
 // Every nemesis leaves the cluster as it found it, and the record of having been
 // there.
 func TestEveryNemesis(t *testing.T) {
@@ -270,10 +284,15 @@ func TestSessionTracksFaults(t *testing.T) {
 	if _, err := s.Begin(ctx, fake("a-a", &notes, nil, nil)); err != nil {
 		t.Errorf("begin after the end: %v", err)
 	}
-	ended, cancel := context.WithCancel(ctx)
-	cancel()
+	interrupted, interrupt := context.WithCancel(ctx)
+	defer interrupt()
 	pause, _ := Find("pause-all-long")
-	if err := s.Run(ended, pause); err != nil { // the harness is being stopped
+	start := pause.Start
+	pause.Start = func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
+		interrupt() // The harness is stopped while the fault begins.
+		return start(ctx, c, rng)
+	}
+	if err := s.Run(interrupted, pause); err != nil {
 		t.Errorf("Run under a context that ended = %v", err)
 	}
 	s.whole(t)
