@@ -41,9 +41,11 @@ type Scenario struct {
 	// Race builds the programs with the race detector.
 	Race bool
 	// Untimed leaves out the verdicts that depend on the speed of the machine. Latencies are not
-	// judged, and a tenth of the usual traffic is enough to show that the run was not idle. That
-	// traffic need not use up a budget, and so need not cause a recall.
+	// judged, and a tenth of the usual traffic is enough to show that the run was not idle.
 	Untimed bool
+	// SharesMachine says that other scenarios run at the same time. The run's traffic may then be too
+	// little to use up a budget, so it need not cause a recall.
+	SharesMachine bool
 }
 
 // DefaultScenario returns a run without faults. Name, workload and nemeses are
@@ -192,7 +194,8 @@ func (s Scenario) needs(w traffic.Workload) check.Requirements {
 		n.Admissions, n.Denials, n.WarmRate = tenth(n.Admissions), tenth(n.Denials), n.WarmRate/10
 		n.FirstReply, n.CatchUp, n.SlowFloor = time.Hour, time.Hour, time.Hour
 		n.PromptAnswers, n.Served = false, min(n.Served, 0.7)
-		// Credits are recalled only when a budget runs out, so less traffic may cause no recall at all.
+	}
+	if s.SharesMachine {
 		n.Recalls = 0
 	}
 	return n

@@ -26,18 +26,19 @@ func TestRequiredPartOfLog(t *testing.T) {
 	}
 }
 
-// A busy machine may send too little traffic to use up a budget. Only a timed run therefore requires recalls.
-func TestOnlyTimedRunsRequireRecalls(t *testing.T) {
+// A scenario beside others may send too little traffic to use up a budget. All other runs require a recall.
+func TestRecallsAreRequiredUnlessMachineIsShared(t *testing.T) {
 	s := DefaultScenario()
+	s.Untimed = true
 	w, err := traffic.Find(s.Workload)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if got := s.needs(w).Recalls; got == 0 {
-		t.Error("a timed run requires no recalls")
+		t.Error("a scenario that runs alone requires no recalls")
 	}
-	s.Untimed = true
+	s.SharesMachine = true
 	if got := s.needs(w); got.Recalls != 0 || got.Admissions == 0 {
-		t.Errorf("an untimed run requires %d recalls and %d admissions, want only admissions", got.Recalls, got.Admissions)
+		t.Errorf("a scenario beside others requires %d recalls and %d admissions, want only admissions", got.Recalls, got.Admissions)
 	}
 }

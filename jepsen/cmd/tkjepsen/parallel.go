@@ -41,6 +41,7 @@ func runScenarios(ctx context.Context, out io.Writer, scenarios []run.Scenario, 
 			if s.HasRegions() != withRegions {
 				continue
 			}
+			s.SharesMachine = atOnce > 1
 			scenarioOut := out
 			if parallel > 1 {
 				scenarioOut = &prefixWriter{prefix: fmt.Sprintf("%-17s | ", s.Name), mu: &outMutex, out: out}

@@ -49,6 +49,21 @@ func TestScenariosRunInParallel(t *testing.T) {
 	}
 }
 
+func TestScenariosKnowWhetherTheyShareTheMachine(t *testing.T) {
+	scenarios := []run.Scenario{{Name: "a", Workload: "hot"}, {Name: "b", Workload: "regions"}}
+	for _, parallel := range []int{1, 2} {
+		check := func(_ context.Context, _ io.Writer, s run.Scenario) (outcome, error) {
+			if want := parallel > 1 && s.Name == "a"; s.SharesMachine != want {
+				t.Errorf("with %d at once, SharesMachine of %s is %v, want %v", parallel, s.Name, s.SharesMachine, want)
+			}
+			return outcome{}, nil
+		}
+		if _, err := runScenarios(t.Context(), io.Discard, scenarios, parallel, check); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
 func TestScenariosWithRegionsRunAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		scenarios := []run.Scenario{

@@ -215,6 +215,9 @@ func (f *runFlags) narrow(cmd *cobra.Command, drawn run.Scenario) run.Scenario {
 // scenarios are those that the flags ask for.
 func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 	if f.ci {
+		if cmd.Flags().Changed("only") && len(f.only) == 0 {
+			return nil, errors.New("--only names no scenario; tkjepsen list shows them")
+		}
 		return f.standardScenarios()
 	}
 	for _, name := range []string{"only", "except", "parallel"} {

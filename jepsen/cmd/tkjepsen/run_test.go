@@ -30,7 +30,7 @@ func TestRunRefuses(t *testing.T) {
 		"run --workload nothing", "run --nemesis nothing", "run --workload hot --time 1s", "run --workload hot --nodes 0",
 		"run --workload hot --edges 0", "run --workload hot --drift-ppm -1", "run surplus",
 		"run --ci --only crash,nothing", "run --ci --except nothing", "run --ci --only crash --except crash", "run --ci --parallel 0",
-		"run --only crash", "run --except crash", "run --parallel 2",
+		"run --ci --only=", "run --only crash", "run --except crash", "run --parallel 2",
 		"mutants nothing",
 	} {
 		if out, err := execute(t, line); exitCode(err) != 2 {
