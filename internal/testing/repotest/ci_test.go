@@ -97,6 +97,18 @@ func TestStepRunner(t *testing.T) {
 	}
 }
 
+// The scripts show their usage on request, and after arguments that they refuse.
+func TestScriptsShowUsage(t *testing.T) {
+	t.Parallel()
+	root := copyScripts(t)
+	for line, wantStatus := range map[string]int{".ci/run --help": 0, ".ci/nightly -h": 0, ".ci/run full lint": 2} {
+		args := strings.Fields(line)
+		if out, status := bash(t, root, args...); status != wantStatus || !strings.Contains(out, "  "+args[0]+" NAME...") {
+			t.Errorf("%s: got status %d, want %d and the usage:\n%s", line, status, wantStatus, out)
+		}
+	}
+}
+
 // A seed that fails in the nightly run becomes a step of the full run, and nothing else changes
 // its steps.
 func TestFailedSeedJoinsTheFullRun(t *testing.T) {
