@@ -203,7 +203,15 @@ func (n *nodePool) openDecide(ctx context.Context, address string) (decideClient
 	if err != nil {
 		return nil, err
 	}
-	return tkcoordv1.NewEdgeClient(conn).Decide(ctx, grpc.MaxCallRecvMsgSize(maxDecideResponseBytes))
+	stream, err := tkcoordv1.NewEdgeClient(conn).Decide(ctx, grpc.MaxCallRecvMsgSize(maxDecideResponseBytes))
+	if err != nil {
+		return nil, err
+	}
+	// NB: Calling Context turns off gRPC's transparent retry, which WithDisableRetry leaves on. During
+	// that retry, Recv waits for a new connection to the same node while it holds a mutex that Send
+	// needs. In a test with testing/synctest, the clock then stops, and the test hangs.
+	_ = stream.Context()
+	return stream, nil
 }
 
 // errAttemptTimeout is the cause of a context from attemptContext whose own timeout has expired.

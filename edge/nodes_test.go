@@ -258,6 +258,39 @@ func TestSilentNode(t *testing.T) {
 	})
 }
 
+// A commitSpy records whether a stream was committed to its first attempt, which gRPC does when
+// Context is called.
+type commitSpy struct {
+	grpc.ClientStream
+	isCommitted bool
+}
+
+func (s *commitSpy) Context() context.Context {
+	s.isCommitted = true
+	return s.ClientStream.Context()
+}
+
+func TestDecideStreamIsNotRetriedByGRPC(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var spy commitSpy
+		intercept := func(
+			ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
+		) (grpc.ClientStream, error) {
+			stream, err := open(ctx, desc, conn, method, opts...)
+			if err != nil || method != tkcoordv1.Edge_Decide_FullMethodName {
+				return stream, err
+			}
+			spy.ClientStream = stream
+			return &spy, nil
+		}
+		cfg := newFleet(t, perWindow("p", 1000, time.Hour)).config("n1")
+		cfg.DialOptions = append(cfg.DialOptions, grpc.WithStreamInterceptor(intercept))
+		if _, err := openEdge(t, cfg).nodes.openDecide(t.Context(), "n1"); err != nil || !spy.isCommitted {
+			t.Errorf("openDecide returned %v and committed the stream: %v; want no error and true", err, spy.isCommitted)
+		}
+	})
+}
+
 // A request that ends by its caller's deadline says nothing about the node. A request that exceeds
 // AttemptTimeout makes the edge use another node.
 func TestCallerDeadlineIsNotBlamedOnNode(t *testing.T) {
