@@ -173,7 +173,7 @@ func TestHistoryReusesCapacity(t *testing.T) {
 	for range 20_000 {
 		slide()
 	}
-	if cap(p.all) > minCapacity {
+	if cap(p.all) > 40 {
 		t.Errorf("room for %d items, of which 10 are left", cap(p.all))
 	}
 	for i := range int64(1000) {
