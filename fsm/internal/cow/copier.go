@@ -26,6 +26,8 @@ type copier[V any] struct {
 	spare   []*page[V] // unreferenced pages, ready for reuse
 	// maxKept bounds len(retired) + len(spare). Further pages are left to the garbage collector.
 	maxKept int
+	// copiedBytes is the result of CopiedBytes.
+	copiedBytes int
 }
 
 // countVisit notes that a value was read or written.
@@ -51,7 +53,7 @@ func openView[V any](c *copier[V], values int) {
 func closeView[V any](c *copier[V]) {
 	c.views--
 	if c.views == 0 {
-		c.sharedBelow, c.spare = 0, append(c.spare, c.retired...)
+		c.sharedBelow, c.copiedBytes, c.spare = 0, 0, append(c.spare, c.retired...)
 		clear(c.retired)
 		c.retired = c.retired[:0]
 	}
@@ -66,6 +68,9 @@ func copyPage[V any](c *copier[V], p *page[V]) (own *page[V]) {
 	}
 	if len(c.retired)+len(c.spare) < c.maxKept {
 		c.retired = append(c.retired, p)
+	}
+	for i := range p.slots {
+		c.copiedBytes += int(p.slots[i].size)
 	}
 	own.slots, own.copied, own.edited = p.slots, c.sharedBelow, p.edited
 	return own

@@ -66,7 +66,7 @@ func Prefetch[V any](t *Table[V]) {
 	for i, p := range pages[:len(locations)] {
 		if p != nil {
 			slots[i] = &p.slots[numbers[i]]
-			sum += slots[i].tag + uint32(slots[i].key)
+			sum += slots[i].size + uint32(slots[i].key)
 		}
 	}
 	for _, w := range slots[:len(locations)] {
@@ -96,7 +96,7 @@ func touchShard[V any](s *shard[V], touch func(*V) uint32) (sum uint32) {
 	}
 	for _, p := range s.pages {
 		for i := range p.slots {
-			sum += p.slots[i].tag
+			sum += p.slots[i].size
 		}
 	}
 	for n := 0; touch != nil && n < int(s.len); n++ {

@@ -10,14 +10,14 @@ import (
 // copies little memory, and the garbage collector follows fewer pointers than it would with one
 // pointer per value. A pointer to a value is valid until the next add, remove or freeze.
 type shard[V any] struct {
-	minExpiry      clock.Millis // no value expires before this time; 0 if unknown
-	len            uint32       // slots [0, len) are in use
-	listCopied     freezeNumber // when the slice pages was last copied
-	pages          []*page[V]   // slot n is in page n/pageSlots
-	index          index
-	keys           keyText
-	indexCopied    freezeNumber // when index was last copied
-	hasRemovedKeys bool         // keys still contains keys that were removed
+	minExpiry       clock.Millis // no value expires before this time; 0 if unknown
+	len             uint32       // slots [0, len) are in use
+	listCopied      freezeNumber // when the slice pages was last copied
+	pages           []*page[V]   // slot n is in page n/pageSlots
+	index           index
+	keys            keyText
+	indexCopied     freezeNumber // when index was last copied
+	removedKeyBytes uint32       // the total length of the removed keys that keys still contains
 }
 
 // pageSlots is the number of slots in a page. It is a compromise: the first write to a page after a
@@ -34,12 +34,12 @@ type page[V any] struct {
 }
 
 // A slot holds one key and its value. The slot of a budget spans three cache lines. key is in the
-// first line and tag in the last, so that Prefetch loads both ends by reading these two fields.
+// first line and size in the last, so that Prefetch loads both ends by reading these two fields.
 type slot[V any] struct {
 	key    keySpan
 	value  V
-	tag    uint32       // the hash of the key
 	copied freezeNumber // when value was last deep-copied
+	size   uint32       // the bytes that were last reported for the value; see Scale
 }
 
 // ownValue deep-copies the slot's value if a view may share memory with it. No view may share the slot itself.
@@ -127,7 +127,7 @@ func addSlot[V any](s *shard[V], key []byte, tag uint32, c *copier[V]) *slot[V] 
 		compactKeys(s, len(key), c)
 	}
 	w := writableSlot(s, n, c)
-	*w = slot[V]{key: s.keys.nextSpan(len(key)), tag: tag, copied: c.sharedBelow}
+	*w = slot[V]{key: s.keys.nextSpan(len(key)), copied: c.sharedBelow}
 	s.keys.text.Write(key)
 	s.len++
 	if !s.index.hasCapacity(s.len) {
@@ -158,16 +158,16 @@ func growShard[V any](s *shard[V], c *copier[V]) {
 	}
 }
 
-// removeSlot deletes slot n, and moves the last slot into its place.
-func removeSlot[V any](s *shard[V], n int, c *copier[V]) {
+// removeSlot deletes slot n, and moves the last slot into its place. tagOf returns the tag of a key.
+func removeSlot[V any](s *shard[V], n int, tagOf func(key string) uint32, c *copier[V]) {
 	ownIndex(s, c)
-	s.index.remove(newBucket(slotAt(s, n).tag, n))
+	s.index.remove(newBucket(tagOf(keyAt(s, n)), n))
+	s.removedKeyBytes += uint32(slotAt(s, n).key.len())
 	end := int(s.len) - 1
 	last := writableSlot(s, end, c) // NB: This must precede the change of len, because refreshPage edits only the slots below len.
 	s.len--
-	s.hasRemovedKeys = true
 	if n < end {
-		s.index.renumber(newBucket(last.tag, end), n)
+		s.index.renumber(newBucket(tagOf(keyAt(s, end)), end), n)
 		// The slot keeps its freezeNumber, so shared memory is still copied before the next write.
 		*writableSlot(s, n, c) = *last
 	}
@@ -178,7 +178,7 @@ func removeSlot[V any](s *shard[V], n int, c *copier[V]) {
 // capacity for at least extra further bytes.
 func compactKeys[V any](s *shard[V], extra int, c *copier[V]) {
 	old := s.keys.text.String()
-	if !s.hasRemovedKeys {
+	if s.removedKeyBytes == 0 {
 		s.keys.reset(len(old) + extra)
 		s.keys.text.WriteString(old)
 		return
@@ -187,7 +187,7 @@ func compactKeys[V any](s *shard[V], extra int, c *copier[V]) {
 		extra += slotAt(s, n).key.len()
 	}
 	s.keys.reset(extra)
-	s.hasRemovedKeys = false
+	s.removedKeyBytes = 0
 	for n := range int(s.len) {
 		w := writableSlot(s, n, c)
 		key := w.key.in(old)
@@ -196,12 +196,21 @@ func compactKeys[V any](s *shard[V], extra int, c *copier[V]) {
 	}
 }
 
-// shrinkShard frees memory if the shard has more than 16 slots and at most a quarter of them are in use.
+// minFreedKeyBytes is the length of the removed keys below which shrinkShard does not compact a shard's keys.
+const minFreedKeyBytes = 1024
+
+// shrinkShard frees the slots and the keys that a shard no longer needs. The owner of a table counts only the values that it has, so
+// the unused memory must stay in proportion to them.
 func shrinkShard[V any](s *shard[V], c *copier[V]) {
-	if capacity := pageSlots * len(s.pages); capacity <= 16 || 4*int(s.len) > capacity {
-		return
+	capacity := pageSlots * len(s.pages)
+	// A shard that has just grown must not shrink at the next removal.
+	tolerated := max(2*pageSlots, min(capacity/2, (pagesAtOnce+1)*pageSlots), capacity/4)
+	hasUnusedSlots := capacity-int(s.len) > tolerated
+	if hasUnusedSlots {
+		s.pages = slices.Clone(s.pages[:(int(s.len)+pageSlots-1)/pageSlots])
+		s.index = s.index.resized(s.len)
 	}
-	s.pages = slices.Clone(s.pages[:(int(s.len)+pageSlots-1)/pageSlots])
-	s.index = s.index.resized(s.len)
-	compactKeys(s, 0, c)
+	if hasUnusedSlots || int(s.removedKeyBytes) > max(minFreedKeyBytes, s.keys.text.Len()/2) {
+		compactKeys(s, 0, c)
+	}
 }

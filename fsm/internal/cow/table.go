@@ -7,6 +7,8 @@
 // the writes that happen before the view is released. [EditAllLater] spreads the cost of changing
 // all values in the same way.
 //
+// A table with a [Scale] reports the memory of its values, so that no code that adds, changes or removes a value has to.
+//
 // The shard of a key depends only on the key and the table's [ShardKey], so all replicas iterate over equal tables, and
 // expire their values, in the same order.
 //
@@ -52,6 +54,8 @@ type Table[V any] struct {
 	spare  []shard[V]
 	seed   maphash.Seed
 	copies copier[V]
+	// metering is nil unless the table has a Scale.
+	metering *metering[V]
 	// refreshesOnRead is the argument of RefreshOnRead.
 	refreshesOnRead bool
 	// origin is the table from which this view was frozen. It is nil for a live table, and for a
@@ -144,6 +148,7 @@ func Edit[V any](t *Table[V], key []byte) *V {
 		}
 		t.last.shard, t.last.slot = at.shard, n
 	}
+	noteWrite(t, t.last.shard, n)
 	return &ownSlot(s, n, &t.copies).value
 }
 
@@ -157,6 +162,7 @@ func EditAt[V any](t *Table[V], at Location, key []byte) *V {
 	if n < 0 {
 		return nil
 	}
+	noteWrite(t, at.shard, n)
 	if w := slotAt(s, n); w.copied >= t.copies.sharedBelow && !isStale(s, n, &t.copies) {
 		countVisit(&t.copies)
 		return &w.value
@@ -178,15 +184,20 @@ func PutAt[V any](t *Table[V], at Location, key []byte, v *V, end clock.Millis) 
 		s.minExpiry = end
 	}
 	var w *slot[V]
-	if n := findSlot(s, key, at.tag); n >= 0 {
+	n := findSlot(s, key, at.tag)
+	if n >= 0 {
+		uncountSlot(t, at.shard, n)
 		w = writableSlot(s, n, &t.copies)
 		w.copied = t.copies.sharedBelow
 	} else {
+		n = int(s.len)
 		w = addSlot(s, key, at.tag, &t.copies)
 		t.filled.set(at.shard, true)
 		t.len++
 	}
 	w.value = *v
+	countSlot(t, at.shard, n)
+	noteWrite(t, at.shard, n)
 	return &w.value
 }
 
@@ -198,10 +209,9 @@ func Delete[V any](t *Table[V], key []byte) {
 	at := Locate(t, key)
 	if n := findSlot(&t.shards[at.shard], key, at.tag); n >= 0 {
 		s := &t.shards[at.shard]
-		removeSlot(s, n, &t.copies)
+		deleteSlot(t, at.shard, n)
 		shrinkShard(s, &t.copies)
 		t.filled.set(at.shard, s.len > 0)
-		t.len--
 	}
 }
 
@@ -220,8 +230,7 @@ func DeleteIf[V any](t *Table[V], i int, match func(*V) bool, onRemove func(key 
 	for n := before - 1; n >= 0; n-- { // Iterate backwards, because removeSlot moves the last slot into the gap.
 		if v := readValue(s, n, &t.copies); match(v) {
 			onRemove(keyAt(s, n), v)
-			removeSlot(s, n, &t.copies)
-			t.len--
+			deleteSlot(t, i, n)
 		}
 	}
 	if int(s.len) < before {
@@ -264,6 +273,7 @@ func EditDue[V any](t *Table[V], i int, now clock.Millis, due func(*V) clock.Mil
 		at := due(readValue(s, n, &t.copies))
 		if at <= now && at != clock.MaxInstant {
 			v := &ownSlot(s, n, &t.copies).value
+			noteWrite(t, i, n)
 			edit(v)
 			at = due(v)
 		}
@@ -333,6 +343,7 @@ func EditIf[V any](t *Table[V], match func(*V) bool, f func(*V)) {
 func editShard[V any](t *Table[V], i int, f func(*V)) {
 	s := &t.shards[i]
 	for n := range int(s.len) {
+		noteWrite(t, i, n)
 		f(&ownSlot(s, n, &t.copies).value)
 	}
 }
@@ -444,8 +455,9 @@ func sortByKey(all []keyedSlot) {
 	slices.SortFunc(all, func(a, b keyedSlot) int { return cmp.Compare(a.key, b.key) })
 }
 
-// Clear removes all values. Its cost does not depend on their number.
+// Clear removes all values.
 func Clear[V any](t *Table[V]) {
+	uncountAll(t)
 	for i, end := NextShard(t, 0, len(t.shards)), len(t.shards); i < end; i = NextShard(t, i+1, end) {
 		t.shards[i] = shard[V]{}
 	}

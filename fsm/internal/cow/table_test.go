@@ -33,7 +33,7 @@ func check[V any](t *Table[V]) error {
 		}
 		for n := range int(s.len) {
 			key := []byte(keyAt(s, n))
-			if at := Locate(t, key); at.shard != i || at.tag != slotAt(s, n).tag || findSlot(s, key, at.tag) != n {
+			if at := Locate(t, key); at.shard != i || findSlot(s, key, at.tag) != n {
 				return fmt.Errorf("%q in slot %d of shard %d is not found", key, n, i)
 			}
 		}
@@ -235,7 +235,7 @@ func TestShardProbes(t *testing.T) {
 			"remove": func(t *rapid.T) {
 				if keys := slices.Sorted(maps.Keys(tags)); len(keys) > 0 {
 					k := rapid.SampledFrom(keys).Draw(t, "key")
-					removeSlot(&s, findSlot(&s, []byte(k), tags[k]), c)
+					removeSlot(&s, findSlot(&s, []byte(k), tags[k]), func(key string) uint32 { return tags[key] }, c)
 					delete(tags, k)
 				}
 			},
