@@ -65,9 +65,9 @@ type claim struct {
 }
 
 const (
-	// maxBudgets bounds the number of keys that a leader tracks, at about 400 bytes each. One policy
-	// may have only as many as are still free. Keys that the parent recalls are exempt.
-	maxBudgets = 1 << 20
+	// stateBytesPerBudget is the part of the region's state budget for which a leader may track one key. A tracked key takes up
+	// to about 1 KiB outside the state, and may soon get an escrow.
+	stateBytesPerBudget = 4 << 10
 	// maxRequestBytes is the approximate bound on the size of the lease requests in one request to
 	// the parent, and of the policies in one fsm.Mirror command. leaseRequestBytes is the estimated
 	// size of one lease request without its policy name and key.
@@ -137,10 +137,17 @@ func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Demand) {
 	l.scheduleBy(b, now)
 }
 
+// maxBudgets returns the number of keys that the leader may track. One policy may have only as many as are still free. Keys that
+// the parent recalls are exempt.
+func (l *Leader) maxBudgets() (n int) {
+	l.log.Query(func(m *fsm.Machine) { n = m.Settings().MaxStateBytes / stateBytesPerBudget })
+	return n
+}
+
 // trackIfBusy counts demand for a key without a budget. If the key is busy, it returns a new budget
 // with the key's earlier demand.
 func (l *Leader) trackIfBusy(now clock.Millis, d *fsm.Demand) *budget {
-	if d.Holder != 0 && d.Shortfall == 0 || l.budgetsOf[d.Policy] >= maxBudgets-len(l.budgets) {
+	if d.Holder != 0 && d.Shortfall == 0 {
 		return nil
 	}
 	if d.Need == 0 && l.homes.expectsHome(d.Policy, d.Key, now) {
@@ -149,6 +156,9 @@ func (l *Leader) trackIfBusy(now clock.Millis, d *fsm.Demand) *budget {
 	earlier, busy := l.slow.count(now, d)
 	// A holder asks for no more than it has admitted, so a large request shows that the key is busy.
 	if !busy && d.Need == 0 && d.Shortfall/max(1, d.Cost) < busyRequests {
+		return nil
+	}
+	if l.budgetsOf[d.Policy] >= l.maxBudgets()-len(l.budgets) {
 		return nil
 	}
 	b := l.budgetOf(limitID{d.Policy, d.Key}, earlier.firstAt)

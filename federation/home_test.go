@@ -378,11 +378,12 @@ func TestIdleKeyReturnsOnlyToAReachableRoot(t *testing.T) {
 func TestFloodOfKeysIsBounded(t *testing.T) {
 	root := newRoot(t, daily+", flooded: {limit: 100, period: 1m}")
 	eu := root.region("eu")
-	root.must(root.Commit(fsm.SetBounds{Limits: []fsm.Limit{{Bound: "delegations", Value: 20}}}))
+	root.must(root.Commit(fsm.SetBounds{MaxStateBytes: 96 << 10}))
 	for i := range 50 {
 		eu.settle(check("flooded", 1, fmt.Sprint(i)))
 	}
-	root.want("delegated keys", root.Machine().DelegatedKeys("eu"), 16)
+	delegated := root.Machine().DelegatedKeys("eu")
+	root.want("whether only some of the keys are delegated", delegated >= 10 && delegated <= 35, true)
 	root.want("whether another policy still gets homes", eu.settle(check("api", 1, "k")), true)
 	root.advance(3 * minute)
 	eu.settle(check("flooded", 1, "user"))

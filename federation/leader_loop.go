@@ -287,6 +287,7 @@ func (l *leaderLoop) forEachEscrow(f func(*fsm.EscrowState)) {
 // credits for which there is no demand.
 func (l *leaderLoop) adoptEscrows() {
 	var held []limitID
+	maxBudgets := l.leader.maxBudgets()
 	l.forEachEscrow(func(e *fsm.EscrowState) {
 		if e.Granted > 0 && len(held) < maxBudgets {
 			held = append(held, limitID{e.Policy, e.Key})

@@ -7,7 +7,7 @@ import (
 )
 
 // OnBehalf wraps a command to name its caller. The sessions, stored responses, tickets and slots that
-// the command creates count against that caller's part of their bounds. Those of a command that is
+// the command creates count against that caller's part of the state budget. Those of a command that is
 // not wrapped count against the part of the anonymous caller. Use OnBehalfOf to create one.
 type OnBehalf struct {
 	Caller  bound.Owner
@@ -91,69 +91,31 @@ func (e *boundEngine) runOnBehalf(r *reader, res *Result) error {
 	return err
 }
 
-// SetBounds is the command that changes bounds of the replicated state, all of them or none. A limit
-// below the current use removes no records; new ones are refused until enough have ended.
-type SetBounds struct{ Limits []Limit }
+// SetBounds is the command that changes Settings.MaxStateBytes. A budget below the current use removes no records. New records are
+// refused until enough have ended.
+type SetBounds struct{ MaxStateBytes int }
 
-// A Limit is the value of one of the bounds that Settings.Limits lists.
-type Limit struct {
-	Bound bound.Name
-	Value int
-}
-
-// maxBoundName bounds the length of Limit.Bound in bytes, and maxLimits the limits in a SetBounds.
-const maxBoundName, maxLimits = 64, 64
+// MaxStateBudget is the largest state budget in bytes. It keeps the arithmetic on budgets from overflowing.
+const MaxStateBudget int64 = 1 << 46
 
 func (SetBounds) kind() Kind { return KindSetBounds }
 
-// Validate returns an error if a bound is unknown or its value is out of range.
+// Validate returns an error if the budget is out of range.
 func (c SetBounds) Validate() error {
-	if len(c.Limits) == 0 || len(c.Limits) > maxLimits {
-		return fieldError("limits", fmt.Sprintf("%d of them", len(c.Limits)), "1 to %d", maxLimits)
+	if c.MaxStateBytes < 1 || int64(c.MaxStateBytes) > MaxStateBudget {
+		return fieldError("max_state_bytes", c.MaxStateBytes, "1 to %d", MaxStateBudget)
 	}
-	_, err := DefaultSettings().WithLimits(c.Limits)
-	return err
+	return nil
 }
 
-func (c SetBounds) append(b []byte) []byte {
-	return appendStructs(b, c.Limits, func(b []byte, l *Limit) []byte { return appendNumbers(appendString(b, string(l.Bound)), l.Value) })
-}
+func (c SetBounds) append(b []byte) []byte { return appendNumbers(b, c.MaxStateBytes) }
 
-func (r *reader) setBounds() SetBounds {
-	return SetBounds{readStructs(r, maxLimits, func(r *reader) Limit {
-		return Limit{Bound: bound.Name(r.string(maxBoundName)), Value: r.int()}
-	})}
-}
+func (r *reader) setBounds() SetBounds { return SetBounds{r.int()} }
 
 var setBoundsCommand = allowAudited(newCommandSpec(KindSetBounds, (*reader).setBounds, asCommand, func(m *Machine, c SetBounds) Result {
-	settings, err := m.settings.WithLimits(c.Limits)
+	err := c.Validate()
 	if err == nil {
-		m.settings = settings
+		m.settings.MaxStateBytes = c.MaxStateBytes
 	}
 	return Result{Err: err}
 }))
-
-// Limits returns the bounds that SetBounds can change.
-func (s Settings) Limits() []Limit {
-	var all []Limit
-	for _, spec := range boundSpecs[:boundTombstones] {
-		all = append(all, Limit{spec.name, *spec.limit(&s)})
-	}
-	return all
-}
-
-// WithLimits returns s with the given bounds changed. It fails if a bound is not among those that
-// Limits returns, or if the resulting settings are not valid.
-func (s Settings) WithLimits(limits []Limit) (Settings, error) {
-next:
-	for _, l := range limits {
-		for _, spec := range boundSpecs[:boundTombstones] {
-			if spec.name == l.Bound {
-				*spec.limit(&s) = l.Value
-				continue next
-			}
-		}
-		return Settings{}, fieldError("bound", string(l.Bound), "the name of a bound of the cluster")
-	}
-	return s, s.Validate()
-}

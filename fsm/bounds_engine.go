@@ -3,244 +3,335 @@ package fsm
 import (
 	"errors"
 	"fmt"
+	"maps"
+	"strings"
 
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
-// boundEngine divides the bounds of the replicated state by the rule of package bound. Sessions,
-// stored responses, sequences, tickets, tombstones, slots and reservations are charged to the
-// caller whose command created them (see OnBehalf), and each such record names its caller. The
-// counts of keys, key records, references, leases and delegations are charged to their policy, because all callers of the
-// policy share them.
+// boundEngine keeps the state within Settings.MaxStateBytes, the state budget. This file counts the bytes of the records,
+// bounds_room.go divides the budget, and bounds_view.go reports its use. docs/decisions/state-budget.md gives the reasons.
 //
-// A bound is checked only when a record is created, so a caller that has reached its part can still
-// renew and release what it holds.
+// No engine counts its records itself. Each table estimates the size of a record (tableSpec.size) and says whom the record is
+// charged to (tableSpec.charge). The table reports a record when it is added or removed, and a record that has grown or shrunk
+// in place when the command ends. An engine only asks for room before it creates a record or lets one grow.
+//
+// All fields but m are derived from the records, or are scratch memory.
 type boundEngine struct {
 	m *Machine // nil in a View
 
-	// usage is derived from the records; see tableSpec.charge. The element for boundBudgets is unused,
-	// because the policies count those records anyway.
-	usage [numBounds]bound.Usage
+	meter cow.Meter
+
+	// bytesOfKind is the size of the records of each table, by tableSpec.record.
+	bytesOfKind [numRecordKinds]int
+
+	// accounts has the sums over the records that are charged to policies. No account is empty.
+	accounts map[accountID]*policyAccount
+	claims   policyClaims
+	// claimedFor has the values from which the claims were last computed anew.
+	claimedFor claimInputs
+
+	// reserve has the records that are charged to callers, and ended has those of them that may be dropped early.
+	reserve, ended callerUsage
 
 	// caller is the caller of the current command, and reached is the last refusal during it.
 	caller  bound.Owner
 	reached *bound.Error
+	// isOperatorChange is true if the current command may use the room that is kept for operators.
+	isOperatorChange bool
 }
 
-func newBoundEngine(m *Machine) boundEngine { return boundEngine{m: m} }
+func newBoundEngine(m *Machine) boundEngine {
+	return boundEngine{m: m, accounts: make(map[accountID]*policyAccount), claims: policyClaims{byPolicy: make(map[string]int)}}
+}
 
-// A boundID is an index into boundSpecs. The numbers are not stored.
-type boundID int
+// A statePart is a part of the state budget.
+type statePart uint8
 
 const (
-	boundSessions boundID = iota
-	boundResponses
-	boundBatchResponses
-	boundTickets
-	boundSlots
-	boundBudgets
-	boundLeases
-	boundKeyRecords
-	boundReservations
-	boundDelegations
-	boundReferences
-	// Tombstones and ended reservations come last because operators do not see them: they have no
-	// setting of their own, and no request is refused for lack of one.
-	boundTombstones
-	boundEndedReservations
-	numBounds
+	// partPolicies has the records of keys, which all callers of a policy share.
+	partPolicies statePart = iota
+	// partReserve has the records that belong to one caller, such as sessions and reservations.
+	partReserve
+	// partEnded has what the cluster remembers of ended reservations and released tickets.
+	partEnded
+	partSketches
 )
 
-// boundSpecs has the name of each bound, and the setting that holds its limit.
-var boundSpecs = [numBounds]struct {
-	name  bound.Name
-	limit func(*Settings) *int
-}{
-	boundSessions:          {"sessions", func(s *Settings) *int { return &s.MaxSessions }},
-	boundResponses:         {"responses", func(s *Settings) *int { return &s.MaxResponses }},
-	boundBatchResponses:    {"batch_responses", func(s *Settings) *int { return &s.MaxBatchResponses }},
-	boundTickets:           {"tickets", func(s *Settings) *int { return &s.MaxTickets }},
-	boundSlots:             {"slots", func(s *Settings) *int { return &s.MaxSlots }},
-	boundBudgets:           {"budgets", func(s *Settings) *int { return &s.MaxBudgets }},
-	boundLeases:            {"leases", func(s *Settings) *int { return &s.MaxLeases }},
-	boundKeyRecords:        {"key_records", func(s *Settings) *int { return &s.MaxKeyRecords }},
-	boundReservations:      {"reservations", func(s *Settings) *int { return &s.MaxReservations }},
-	boundDelegations:       {"delegations", func(s *Settings) *int { return &s.MaxDelegations }},
-	boundReferences:        {"references", func(s *Settings) *int { return &s.MaxReferences }},
-	boundEndedReservations: {"ended_reservations", func(s *Settings) *int { return &s.MaxReservations }},
-	boundTombstones:        {"tombstones", func(s *Settings) *int { return &s.MaxTickets }},
-}
-
-// A charge is the number of units of a bound that one record takes, and their owner.
+// A charge says against whom a record counts. It must not change while the record is stored, except through cow.Put.
 type charge struct {
-	bound boundID
-	owner bound.Owner
-	units int
+	part statePart
+	// account is set in partPolicies, and caller in partReserve and partEnded.
+	account accountID
+	caller  bound.Owner
 }
 
-func (e *boundEngine) limit(id boundID) int { return *boundSpecs[id].limit(&e.m.settings) }
+// An accountID is a policy-owned ID (see policyState.ids), or the name of a policy for the tables whose keys have that name.
+type accountID struct {
+	id   uint32
+	name string
+}
 
-// used returns the number of units of a bound that all owners hold.
-func (e *boundEngine) used(id boundID) int { return e.usage[id].Used() }
+func chargeToID(id uint32) charge         { return charge{account: accountID{id: id}} }
+func chargeToName(name string) charge     { return charge{account: accountID{name: name}} }
+func chargeToCaller(c bound.Owner) charge { return charge{part: partReserve, caller: c} }
+
+// A policyAccount has the sums over the records with one accountID.
+type policyAccount struct {
+	// bytes is the size of all records, and periodBytes is that of the previous periods among them.
+	bytes, periodBytes  int
+	budgets, keyRecords keyTally
+	// delegations is the number of delegations at a root, or of held keys at a home.
+	delegations int
+
+	// policy is the name of the policy whose claim includes claim, or "" if the records are orphans. keepsPeriods is
+	// policyState.keepsPeriods. Both are set by boundEngine.attribute.
+	policy       string
+	keepsPeriods bool
+	// claim is the result of boundEngine.claimOf.
+	claim int
+}
+
+// A keyTally counts records, and the bytes of their table keys.
+type keyTally struct{ records, keyBytes int }
+
+func (t *keyTally) add(records, keyLen int) {
+	t.records += records
+	t.keyBytes += records * keyLen
+}
+
+// policyClaims has the bytes that each policy takes of partPolicies.
+type policyClaims struct {
+	// byPolicy has no zero values. The claim of orphans has the key "".
+	byPolicy map[string]int
+	// share is the guaranteed share of each policy.
+	share int
+	// total is the sum of all claims, and excess is the sum of the amounts by which they exceed share.
+	total, excess int
+}
+
+// add adds n bytes, which may be negative, to the claim of a policy.
+func (c *policyClaims) add(policy string, n int) {
+	if n == 0 {
+		return
+	}
+	before := c.byPolicy[policy]
+	c.total += n
+	c.excess += max(0, before+n-c.share) - max(0, before-c.share)
+	if before+n == 0 {
+		delete(c.byPolicy, policy)
+	} else {
+		c.byPolicy[policy] = before + n
+	}
+}
+
+// claimInputs change whenever the guaranteed share, the owner of an account or the windows of a policy may have changed.
+type claimInputs struct {
+	policyVersion    uint64
+	policies, budget int
+}
+
+// callerUsage has the bytes that each caller holds of one part of the budget, in total and for each kind of record.
+type callerUsage struct {
+	all    bound.Usage
+	byKind map[byte]*bound.Usage
+}
+
+func (u *callerUsage) add(kind byte, caller bound.Owner, n int) {
+	if u.byKind[kind] == nil {
+		if u.byKind == nil {
+			u.byKind = make(map[byte]*bound.Usage)
+		}
+		u.byKind[kind] = new(bound.Usage)
+	}
+	u.all.Add(caller, n)
+	u.byKind[kind].Add(caller, n)
+}
+
+// equal reports whether all callers hold the same bytes in u and in v.
+func (u *callerUsage) equal(v *callerUsage) bool {
+	for kind, held := range u.byKind { // any order: each difference gives the same result
+		other := v.byKind[kind]
+		if other == nil && held.Used() != 0 || other != nil && !held.Equal(other) {
+			return false
+		}
+	}
+	return u.all.Equal(&v.all)
+}
+
+// count adds the given bytes and records, which may be negative, to the sums. kind is the tableSpec.record of their table, and
+// keyLen is the length of their table key.
+func (e *boundEngine) count(kind byte, c charge, keyLen, bytes, records int) {
+	e.bytesOfKind[kind] += bytes
+	switch c.part {
+	case partPolicies:
+		e.countForPolicy(kind, c.account, keyLen, bytes, records)
+	case partReserve:
+		e.reserve.add(kind, c.caller, bytes)
+	case partEnded:
+		e.ended.add(kind, c.caller, bytes)
+	case partSketches: // The sketch engine divides this part itself.
+	}
+}
+
+func (e *boundEngine) countForPolicy(kind byte, id accountID, keyLen, bytes, records int) {
+	a := e.accounts[id]
+	if a == nil {
+		a, id.name = new(policyAccount), strings.Clone(id.name)
+		e.accounts[id] = a
+		e.attribute(id, a)
+	}
+	a.bytes += bytes
+	switch kind {
+	case recordBudget:
+		a.budgets.add(records, keyLen)
+	case recordKeyRecord:
+		a.keyRecords.add(records, keyLen)
+	case recordPeriod:
+		a.periodBytes += bytes
+	case recordDelegation, recordHeldKey:
+		a.delegations += records
+	}
+	e.updateClaim(a)
+	if a.bytes == 0 {
+		delete(e.accounts, id)
+	}
+}
+
+// attribute finds the policy of an account that is not part of any claim.
+func (e *boundEngine) attribute(id accountID, a *policyAccount) {
+	a.policy, a.keepsPeriods, a.claim = id.name, false, 0
+	if p := e.m.owner(id.id); p != nil {
+		a.policy, a.keepsPeriods = p.Name, p.keepsPeriods()
+	}
+}
+
+// updateClaim must be called after the sums of an account have changed.
+func (e *boundEngine) updateClaim(a *policyAccount) {
+	claim := e.claimOf(a)
+	e.claims.add(a.policy, claim-a.claim)
+	a.claim = claim
+}
+
+// claimOf returns the size of the records in an account, plus that of the records that they can cause later, and for which nobody can
+// then be refused.
+func (e *boundEngine) claimOf(a *policyAccount) int {
+	claim := a.bytes
+	if a.keepsPeriods {
+		// Each budget becomes a previous period. The present periods expire at the same time.
+		claim += max(0, a.budgets.records*periodBytes+tableKeyBytes(a.budgets.keyBytes)-a.periodBytes)
+	}
+	if a.keyRecords.records == 0 {
+		return claim
+	}
+	if p := e.m.lookUpPolicy([]byte(a.policy)); p != nil {
+		// A key with a record always has room for its counts. The account does not know which keys have their counts already.
+		claim += a.keyRecords.records * e.bytesOfCounts(p, a.keyRecords.keyBytes/a.keyRecords.records)
+	}
+	return claim
+}
+
+// bytesOfCounts returns the room that a key needs under the policy p and its further windows. keyLen includes the policy's ID.
+func (e *boundEngine) bytesOfCounts(p *policyState, keyLen int) int {
+	bytes := p.bytesOfCount(keyLen)
+	for _, window := range p.windowsOf(e.m.lookUpPolicy) {
+		bytes += window.bytesOfCount(keyLen)
+	}
+	return bytes
+}
+
+// tableMeter returns the meter of all tables.
+func (e *boundEngine) tableMeter() *cow.Meter { return &e.meter }
+
+// measure counts the records whose size has changed in place, and follows changes of the policies and the settings. No pointer
+// to a record may be written through afterwards.
+func (e *boundEngine) measure() {
+	e.meter.Measure()
+	if e.claimedFor != e.currentInputs() {
+		e.recomputeClaims()
+	}
+}
+
+// measureLoaded is like measure, for a machine whose policies and records have just been loaded.
+func (e *boundEngine) measureLoaded() {
+	e.meter.Measure()
+	e.recomputeClaims()
+}
+
+func (e *boundEngine) currentInputs() claimInputs {
+	return claimInputs{e.m.policyVersion, e.m.policies.Len(), e.m.settings.MaxStateBytes}
+}
+
+// recomputeClaims computes the claims anew from the accounts.
+func (e *boundEngine) recomputeClaims() {
+	e.claimedFor = e.currentInputs()
+	clear(e.claims.byPolicy)
+	e.claims = policyClaims{byPolicy: e.claims.byPolicy, share: e.percent(guaranteedPercent) / max(1, e.m.policies.Len())}
+	for id, a := range e.accounts { // any order: the results are sums
+		e.attribute(id, a)
+		e.updateClaim(a)
+	}
+}
 
 // currentCaller returns the caller of the command that is being executed.
 func (e *boundEngine) currentCaller() bound.Owner { return e.caller }
 
-// hasRoom reports whether the current caller may take n more units of a bound.
-func (e *boundEngine) hasRoom(id boundID, n int) bool {
-	return n <= e.usage[id].Room(e.limit(id), e.caller)
-}
+// beginOperatorChange lets the rest of the current command use the room that is kept for operators.
+func (e *boundEngine) beginOperatorChange() { e.isOperatorChange = true }
 
-// roomOf returns how many more units of a bound an owner may take.
-func (e *boundEngine) roomOf(id boundID, owner bound.Owner) int {
-	return e.usage[id].Room(e.limit(id), owner)
+// endCommand must be called after each command. It returns the command's last refusal, or nil.
+func (e *boundEngine) endCommand() *bound.Error {
+	e.measure()
+	reached := e.reached
+	e.reached, e.isOperatorChange = nil, false
+	return reached
 }
 
 // delegationsOf returns how many records of delegated keys the named policy has, at a root or at a home.
 func (e *boundEngine) delegationsOf(policy string) int {
-	return e.usage[boundDelegations].Held(bound.Owner(policy))
-}
-
-// check returns an error that wraps ErrExhausted unless the current caller may take n more units of
-// a bound.
-func (e *boundEngine) check(id boundID, n int) error {
-	if e.hasRoom(id, n) {
-		return nil
+	if a := e.accounts[accountID{name: policy}]; a != nil {
+		return a.delegations
 	}
-	return e.refuse(id, e.caller, e.usage[id].Held(e.caller), e.usage[id].Used())
+	return 0
 }
 
-// refuse returns the error for an owner that has reached its part, and keeps it for Result.Reached.
-func (e *boundEngine) refuse(id boundID, owner bound.Owner, held, used int) error {
-	e.reached = &bound.Error{Bound: boundSpecs[id].name, Owner: owner, Held: held, Used: used, Limit: e.limit(id)}
-	return e.reached
+// bytesOfLedgers returns the size of all records that have holders.
+func (e *boundEngine) bytesOfLedgers() int {
+	return e.bytesOfKind[recordBudget] + e.bytesOfKind[recordPendingKey] + e.bytesOfKind[recordEscrow]
 }
 
-// takeReached returns the last refusal since the previous call, or nil.
-func (e *boundEngine) takeReached() *bound.Error {
-	reached := e.reached
-	e.reached = nil
-	return reached
+// forView returns the engine of a View, which knows the room of the policies.
+func (e *boundEngine) forView() boundEngine {
+	claims := e.claims
+	claims.byPolicy = maps.Clone(claims.byPolicy)
+	return boundEngine{claims: claims}
 }
 
-// take charges n units of a bound to the current caller, and returns the caller for the new record.
-func (e *boundEngine) take(id boundID, n int) bound.Owner { return e.usage[id].Add(e.caller, n) }
+// shareClaims makes e use the claims of a view's engine, for reading.
+func (e *boundEngine) shareClaims(view *boundEngine) { e.claims = view.claims }
 
-// release returns the n units of a removed record to a bound.
-func (e *boundEngine) release(id boundID, owner bound.Owner, n int) { e.usage[id].Add(owner, -n) }
-
-// add counts a record that was loaded, or whose size has changed.
-func (e *boundEngine) add(c charge) { e.usage[c.bound].Add(c.owner, c.units) }
-
-// reset forgets the usage of a bound whose records were all dropped.
-func (e *boundEngine) reset(id boundID) { e.usage[id].Reset() }
-
-// resetAll forgets the usage of all bounds.
-func (e *boundEngine) resetAll() {
-	for id := range numBounds {
-		e.reset(id)
-	}
-}
-
-// checkUsage returns an error if the usage of a bound does not match the records.
+// checkUsage returns an error if the sums do not match the records.
 func (e *boundEngine) checkUsage() error {
-	var want [numBounds]bound.Usage
+	want := newBoundEngine(e.m)
+	want.recomputeClaims()
 	for _, t := range e.m.tables {
-		t.chargeAll(e.m, func(c charge) { want[c.bound].Add(c.owner, c.units) })
+		t.countAll(&e.m.state, &want)
 	}
 	var errs []error
-	for id := range numBounds {
-		if !e.usage[id].Equal(&want[id]) {
-			errs = append(errs, fmt.Errorf("%s are counted as %+v, and the records make %+v", boundSpecs[id].name, e.usage[id], want[id]))
-		}
+	if e.bytesOfKind != want.bytesOfKind {
+		errs = append(errs, fmt.Errorf("the tables are counted with %v bytes, and their records make %v", e.bytesOfKind, want.bytesOfKind))
+	}
+	if !maps.EqualFunc(e.accounts, want.accounts, func(a, b *policyAccount) bool { return *a == *b }) {
+		errs = append(errs, errors.New("the accounts of the policies do not match their records"))
+	}
+	haveSameSums := e.claims.share == want.claims.share && e.claims.total == want.claims.total && e.claims.excess == want.claims.excess
+	if !haveSameSums || !maps.Equal(e.claims.byPolicy, want.claims.byPolicy) {
+		errs = append(errs, fmt.Errorf("the claims of the policies are %+v, and the records make %+v", e.claims, want.claims))
+	}
+	if !e.reserve.equal(&want.reserve) || !e.ended.equal(&want.ended) {
+		errs = append(errs, fmt.Errorf("the callers hold %+v and %+v, and the records make %+v and %+v, or are of other kinds",
+			e.reserve.all, e.ended.all, want.reserve.all, want.ended.all))
 	}
 	return errors.Join(errs...)
-}
-
-// policyOwner returns the name under which a policy appears as an owner in errors and reports.
-func policyOwner(name string) bound.Owner { return bound.Owner("policy " + name) }
-
-// checkBudgets returns an error that wraps ErrExhausted unless a policy may take another per-key
-// record under Settings.MaxBudgets. It assumes that other records are added first: addedToPolicy of
-// them belong to p, and addedInTotal counts those of all policies.
-func (e *boundEngine) checkBudgets(p *policyState, addedToPolicy, addedInTotal int) error {
-	held, used := e.keyRecordsOf(p)+addedToPolicy, e.m.countKeyRecords()+addedInTotal
-	if bound.Room(held, e.limit(boundBudgets)-used) > 0 {
-		return nil
-	}
-	return e.refuse(boundBudgets, policyOwner(p.Name), held, used)
-}
-
-// hasBudgetRoom reports whether checkBudgets would succeed. It records no refusal, so it may run
-// concurrently with itself.
-func (e *boundEngine) hasBudgetRoom(p *policyState, addedToPolicy, addedInTotal int) bool {
-	return bound.Room(e.keyRecordsOf(p)+addedToPolicy, e.limit(boundBudgets)-e.m.countKeyRecords()-addedInTotal) > 0
-}
-
-// keyRecordsOf returns how many of the records that count against Settings.MaxBudgets belong to a
-// policy. The budgets of a pool count for each of its policies.
-func (e *boundEngine) keyRecordsOf(p *policyState) int {
-	n := e.m.countOwnerOf(p).Counters.keys + p.Counters.states
-	if p.guard != nil {
-		n += p.guard.sharedLimits
-	}
-	if p.inherited {
-		n += e.m.regions.countEscrows(p.Name)
-	}
-	return int(n)
-}
-
-// checkLeases returns an error that wraps ErrExhausted unless a policy may take another lease under
-// Settings.MaxLeases.
-func (e *boundEngine) checkLeases(p *policyState) error {
-	return e.checkPolicyRoom(boundLeases, bound.Owner(p.Name), 1, 0)
-}
-
-// checkPolicyRoom returns an error that wraps ErrExhausted unless owner may have n more records under a bound that is
-// divided among policies. n may be 0 or negative. addedByOthers is the number of records that the same command adds for
-// other owners, which the bound does not count yet.
-func (e *boundEngine) checkPolicyRoom(id boundID, owner bound.Owner, n, addedByOthers int) error {
-	u := &e.usage[id]
-	if n <= 0 || n <= u.Room(e.limit(id)-addedByOthers, owner) {
-		return nil
-	}
-	return e.refuse(id, policyOwner(string(owner)), u.Held(owner), u.Used())
-}
-
-// addLeases charges n leases to the named policy. n is negative if leases were removed.
-func (e *boundEngine) addLeases(policy string, n int) {
-	if n != 0 {
-		e.usage[boundLeases].Add(bound.Owner(policy), n)
-	}
-}
-
-// leasesOf returns the number of the holders of all ledgers of a policy.
-func (e *boundEngine) leasesOf(p *policyState) int {
-	return e.usage[boundLeases].Held(bound.Owner(p.Name))
-}
-
-// Bounds returns the use of each bound of the replicated state, or nil before Bootstrap. It takes time
-// in proportion to the number of policies and callers.
-func (m *Machine) Bounds() []bound.Status { return m.bounds.describe() }
-
-func (e *boundEngine) describe() []bound.Status {
-	if e.m.clusterID == "" {
-		return nil
-	}
-	all := make([]bound.Status, boundTombstones)
-	for id := range boundTombstones {
-		all[id] = e.usage[id].Status(boundSpecs[id].name, e.limit(id))
-	}
-	for _, id := range [...]boundID{boundLeases, boundKeyRecords, boundDelegations, boundReferences} {
-		all[id].Largest = policyOwner(string(all[id].Largest))
-	}
-	budgets := &all[boundBudgets]
-	budgets.Used = e.m.countKeyRecords()
-	for name, p := range cow.Sorted(e.m.policies) {
-		if held := e.keyRecordsOf(p); held > budgets.LargestHeld {
-			budgets.Largest, budgets.LargestHeld = policyOwner(name), held
-		}
-	}
-	return all
 }

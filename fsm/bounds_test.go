@@ -4,21 +4,24 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"os"
+	"reflect"
+	"regexp"
 	"slices"
+	"strings"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/memory"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// smallBounds returns settings under which one caller or policy gets 8 of the 10 units of the named
-// bound.
-func smallBounds(name bound.Name) Settings {
-	s, err := DefaultSettings().WithLimits([]Limit{{name, 10}})
-	if err != nil {
-		panic(err)
-	}
+// withStateBudget returns the default settings with another state budget.
+func withStateBudget(bytes int) Settings {
+	s := DefaultSettings()
+	s.MaxStateBytes = bytes
 	return s
 }
 
@@ -36,117 +39,376 @@ func (j *journal) restart() {
 	j.m = m
 }
 
-// firstError returns the error of a command, or else the bound that made its first key overflow, or
-// the error of its first lease request.
-func firstError(r *Result) error {
-	switch {
-	case r.Err != nil:
-		return r.Err
-	case len(r.Decisions) > 0 && r.Decisions[0].Overflow && r.Reached != nil:
-		return r.Reached
-	case len(r.Leases) > 0:
-		return r.Leases[0].Err
-	}
-	return nil
-}
-
 func idOf(who string, i int) (id [16]byte) {
 	copy(id[:], fmt.Sprint(who, i))
 	return id
 }
 
-func TestOneCallerCannotExhaustABound(t *testing.T) {
-	for _, tt := range []struct {
-		bound bound.Name
-		// take returns the command that takes the i-th unit for a caller, under the policy of that name.
-		// Repeating the command takes no further unit, unless once is true.
-		take  func(who string, i int) Command
-		once  bool
-		owner bound.Owner
-	}{
-		{bound: "sessions", owner: "shop", take: func(who string, i int) Command {
-			return &Exchange{EdgeID: fmt.Sprint(who, i), Incarnation: 1, Seq: 1}
-		}},
-		{bound: "responses", owner: "shop", take: func(who string, i int) Command {
-			return &Idempotent{Key: idOf(who, i), Command: NewCheck(who, 1, "k")}
-		}},
-		{bound: "tickets", owner: "shop", take: func(who string, i int) Command {
-			return Acquire{Policy: who + "-lock", Ticket: idOf(who, i), N: 1, TTL: MaxTicketTTL, Wait: true}
-		}},
-		{bound: "slots", owner: "shop", once: true, take: func(who string, _ int) Command { return &Admit{Policy: who + "-lock"} }},
-		{bound: "budgets", owner: "policy shop", take: func(who string, i int) Command {
-			lease := LeaseRequest{Policy: who, Key: fmt.Sprint(i), Need: 1, Want: 1}
-			return &Exchange{EdgeID: who, Incarnation: 1, Seq: 1, Leases: []LeaseRequest{lease}}
-		}},
-		{bound: "leases", owner: "policy shop", take: func(who string, i int) Command {
-			return &Exchange{EdgeID: fmt.Sprint(who, i), Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: who, Need: 1, Want: 1}}}
-		}},
-	} {
-		t.Run(string(tt.bound), func(t *testing.T) {
-			var policies []policy.Policy
-			for _, who := range []string{"shop", "search"} {
-				policies = append(policies, fixed(who, 1000, 60_000), lockPolicy(who+"-lock", 100, false))
-			}
-			j := newJournal(t, smallBounds(tt.bound), policies...)
-			take := func(who string, i int) *Result {
-				return &j.apply(OnBehalfOf(bound.Owner(who), tt.take(who, i))).Results[0]
-			}
-			mustTake := func(who string, i int) {
-				t.Helper()
-				if err := firstError(take(who, i)); err != nil {
-					t.Fatalf("unit %d of %s: %v", i, who, err)
-				}
-			}
-			for i := range 8 {
-				mustTake("shop", i)
-			}
-			j.restart()
-			r, want := take("shop", 8), bound.Error{Bound: tt.bound, Owner: tt.owner, Held: 8, Used: 8, Limit: 10}
-			if !errors.Is(firstError(r), ErrExhausted) || r.Reached == nil || *r.Reached != want {
-				t.Fatalf("beyond its part, the caller got %v and %+v, want %+v", firstError(r), r.Reached, want)
-			}
-			mustTake("search", 0)
-			if !tt.once {
-				mustTake("shop", 7) // The caller can still renew what it holds.
-			}
-			status := bound.Status{Bound: tt.bound, Used: 9, Limit: 10, Largest: tt.owner, LargestHeld: 8}
-			if got := j.m.Bounds(); !slices.Contains(got, status) {
-				t.Errorf("the bounds are %+v, want %+v among them", got, status)
-			}
-			if err := j.apply(SetBounds{[]Limit{{tt.bound, 20}}}).Results[0].Err; err != nil {
-				t.Fatal(err)
-			}
-			j.restart()
-			mustTake("shop", 8)
+// A flood is a way to create any number of records of one kind.
+type flood struct {
+	name string
+	// policy is the definition of the policy that the commands name.
+	policy string
+	// ofCaller is true if the records count against the caller, and false if they count against the policy.
+	ofCaller bool
+	// command returns the command that creates the i-th record for a caller, under the policy with the caller's name.
+	command func(who, key string, i int) Command
+}
 
-			j.now += j.m.settings.SessionIdle + 1
-			j.apply()
-			j.m.SweepAll()
-			for _, s := range j.m.Bounds() {
-				if s.Used != 0 {
-					t.Errorf("after all records have expired, the status is %+v", s)
-				}
+func checkOf(who, key string, _ int) Command { return NewCheck(who, 1, key) }
+
+func reservationOf(who, key string, _ int) Command {
+	return estimated(60_000, Part{Policy: who, Key: key, Cost: 1})
+}
+
+// leaseOf returns the command with which one of edges edges leases the key of a policy. Consecutive values of i name the same key.
+func leaseOf(edges int) func(who, key string, i int) Command {
+	return func(who, key string, i int) Command {
+		lease := LeaseRequest{Policy: who, Key: floodKey(i/edges, len(key)), Need: 1, Want: 1}
+		return &Exchange{EdgeID: fmt.Sprint(who, i%edges), Incarnation: 1, Seq: 1, Leases: []LeaseRequest{lease}}
+	}
+}
+
+const (
+	floodedWindow = "limit: 1000000, period: 1h, maxKeys: 50000000"
+	floodedGCRA   = "strategy: gcra, limit: 1000000, period: 100d, maxKeys: 50000000"
+	floodedLock   = "concurrency: {limit: 10, perKey: true}, maxKeys: 50000000"
+)
+
+var floods = []flood{
+	{name: "fixed windows", policy: floodedWindow, command: checkOf},
+	{name: "months", policy: "limit: 10, period: month, maxKeys: 50000000", command: checkOf},
+	{name: "rate states", policy: floodedGCRA, command: checkOf},
+	{name: "sliding logs", policy: "strategy: slidingWindowLog, limit: 10, period: 1h, maxKeys: 50000000", command: checkOf},
+	{name: "tenants", policy: "limit: 100000000, period: 1h, fairShare: true, maxKeys: 50000000", command: checkOf},
+	{name: "blocks", policy: "limit: 1, period: 1h, blockFor: 1h, maxKeys: 50000000", command: func(who, key string, _ int) Command {
+		return NewCheck(who, 1, key, key)
+	}},
+	{name: "leases", policy: floodedWindow, command: leaseOf(20)},
+	{name: "leases of pending units", policy: floodedGCRA, command: leaseOf(2)},
+	{name: "shares", policy: floodedLock, command: func(who, key string, i int) Command {
+		report := ConcurrencyReport{Policy: who, Key: floodKey(i/2, len(key))}
+		report.Want = 1
+		return &Exchange{EdgeID: fmt.Sprint(who, i%2), Incarnation: 1, Seq: 1, ConcurrencyReports: []ConcurrencyReport{report}}
+	}},
+	{name: "key records", policy: floodedWindow, command: func(who, key string, _ int) Command {
+		change := KeyChange{Key: key, Fields: FieldNote, Record: KeyRecord{Note: key}, EventTime: in2027(1, 15, 0)}
+		return &SetKeys{Policy: who, Changes: []KeyChange{change}}
+	}},
+	{name: "top-ups", policy: floodedWindow, command: func(who, key string, _ int) Command {
+		return &AdjustKey{Policy: who, Key: floodKey(0, len(key)), Kind: TopUp, Amount: 1, Reference: key}
+	}},
+	{name: "sessions", ofCaller: true, policy: floodedWindow, command: func(who, key string, _ int) Command {
+		return &Exchange{EdgeID: who + key, Incarnation: 1, Seq: 1}
+	}},
+	{name: "responses", ofCaller: true, policy: floodedWindow, command: func(who, _ string, i int) Command {
+		return &Idempotent{Key: idOf(who, i), Command: NewCheck(who, 1, "k")}
+	}},
+	{name: "sequences", ofCaller: true, policy: floodedWindow, command: func(who, _ string, i int) Command {
+		return &Sequenced{Batch: BatchHeader{Sequence: idOf(who, i), Number: 1}, Command: NewCheck(who, 1, "k")}
+	}},
+	{name: "slots", ofCaller: true, policy: floodedLock, command: func(who, key string, _ int) Command {
+		return &Admit{Policy: who, Key: key}
+	}},
+	{name: "tickets", ofCaller: true, policy: floodedLock, command: func(who, key string, i int) Command {
+		return Acquire{Policy: who, Key: key, Ticket: idOf(who, i), N: 1, TTL: MaxTicketTTL, Wait: true}
+	}},
+	{name: "reservations", ofCaller: true, policy: floodedWindow, command: reservationOf},
+	{name: "reservations of pending units", ofCaller: true, policy: floodedGCRA, command: reservationOf},
+	{name: "refunds", ofCaller: true, policy: floodedWindow + ", applicationRefunds: true", command: func(who, key string, _ int) Command {
+		return &AdjustKey{Policy: who, Key: key, Kind: Refund, Amount: 1, Reference: key, ByApplication: true}
+	}},
+}
+
+// floodKey returns the i-th key with the given length.
+func floodKey(i, length int) string { return fmt.Sprintf("%0*d", length, i) }
+
+// start returns a journal that has the flood's policy under each of the given names.
+func (f *flood) start(t testing.TB, stateBudget int, names ...string) *journal {
+	j := newJournal(t, withStateBudget(stateBudget))
+	j.now = in2027(1, 15, 0)
+	for _, name := range names {
+		j.must(Policies{Put: policiesOfFile(t, fmt.Sprintf("  %s: {%s}", name, f.policy))})
+	}
+	return j
+}
+
+// run creates records for a caller until the state budget refuses one. It returns the number of commands before that, and the refusal.
+func (f *flood) run(j *journal, who string, keyLen, perEntry int) (accepted int, _ *bound.Error) {
+	j.t.Helper()
+	for accepted < j.m.settings.MaxStateBytes/64 {
+		var commands []Command
+		for i := accepted; i < accepted+perEntry; i++ {
+			commands = append(commands, OnBehalfOf(bound.Owner(who), f.command(who, floodKey(i, keyLen), i)))
+		}
+		for _, res := range j.apply(commands...).Results {
+			if res.Reached != nil {
+				return accepted, res.Reached
+			}
+			if _, needsEpoch := errors.AsType[*EpochError](res.Err); res.Err != nil && !needsEpoch {
+				j.t.Fatal(res.Err)
+			}
+			accepted++
+		}
+	}
+	j.t.Fatalf("%d commands of %s were not refused, and the state is %+v", accepted, who, j.m.StateUsage())
+	return 0, nil
+}
+
+// fillPolicy checks new keys of a policy until the state budget has no room for them.
+func fillPolicy(j *journal, name string) (keys int) {
+	j.t.Helper()
+	keys, _ = (&flood{command: checkOf}).run(j, name, 12, 50)
+	return keys
+}
+
+func TestFloodsStayWithinTheStateBudget(t *testing.T) {
+	const stateBudget = 512 << 10
+	for _, f := range floods {
+		t.Run(f.name, func(t *testing.T) {
+			j := f.start(t, stateBudget, "shop", "search")
+			accepted, refusal := f.run(j, "shop", MaxKeyLen, 20)
+			owner := policyOwner("shop")
+			if f.ofCaller {
+				owner = "shop"
+			}
+			usage := j.m.StateUsage()
+			if refusal.Owner != owner || refusal.Bound != StateBound || usage.Used > stateBudget || usage.Used < stateBudget/12 {
+				t.Fatalf("after %d commands the refusal is %+v, and the state %+v", accepted, refusal, usage)
+			}
+			isFull := func(u StateUser) bool { return u.Name == "shop" && u.IsCaller == f.ofCaller && u.Room < 2<<10 }
+			if !slices.ContainsFunc(usage.Users, isFull) {
+				t.Errorf("the largest users are %+v, want shop without room", usage.Users)
+			}
+			j.restart()
+			if got := j.m.StateUsage(); !reflect.DeepEqual(got, usage) {
+				t.Errorf("after a restart the state is %+v, and before it was %+v", got, usage)
+			}
+			if others, _ := f.run(j, "search", MaxKeyLen, 5); others < accepted/8 {
+				t.Errorf("the flood took %d records, and left %d for others", accepted, others)
+			}
+			j.must(SetBounds{4 * stateBudget})
+			if res := j.apply(OnBehalfOf("shop", f.command("shop", floodKey(1e6, MaxKeyLen), 1e6))).Results[0]; res.Reached != nil {
+				t.Errorf("after the budget was raised: %v", res.Reached)
+			}
+			j.must(Policies{Delete: []string{"shop", "search"}})
+			for range 3 {
+				j.now += 40 * dayMillis
+				j.sweepAll()
+			}
+			if usage := j.m.StateUsage(); usage.Used != 0 || len(usage.Users) > 0 {
+				t.Errorf("after all records have expired, the state is %+v", usage)
 			}
 		})
 	}
 }
 
+func TestLongerKeysTakeMoreRoom(t *testing.T) {
+	f := &floods[0]
+	short, _ := f.run(f.start(t, 512<<10, "p"), "p", 10, 20)
+	long, _ := f.run(f.start(t, 512<<10, "p"), "p", MaxKeyLen, 20)
+	if long > short*3/4 {
+		t.Errorf("the budget has room for %d short keys and %d long ones", short, long)
+	}
+}
+
+// floodAll returns a journal in which many policies and callers have taken all that they can, with every kind of record that an
+// application can create. Only the policy "bank" is unused.
+func floodAll(t *testing.T, stateBudget int) *journal {
+	j := floods[0].start(t, stateBudget, "bank")
+	var attacks []*flood
+	for i := range floods {
+		if f := &floods[i]; f.name != "key records" && f.name != "top-ups" {
+			attacks = append(attacks, f, f)
+		}
+	}
+	for i, f := range attacks {
+		j.must(Policies{Put: policiesOfFile(t, fmt.Sprintf("  p%d: {%s}", i, f.policy))})
+	}
+	for i, f := range attacks {
+		f.run(j, fmt.Sprint("p", i), 100, 20)
+	}
+	return j
+}
+
+func TestFloodsUnderManyPoliciesLeaveRoomForOthers(t *testing.T) {
+	const stateBudget = 2 << 20
+	j := floodAll(t, stateBudget)
+	usage := j.m.StateUsage()
+	want := usage.PolicyShare / j.m.lookUpPolicy([]byte("bank")).bytesOfCount(policyIDLen+12)
+	if got := fillPolicy(j, "bank"); got < want || want < 40 {
+		t.Errorf("the unused policy has room for %d keys, want at least its share of %d", got, want)
+	}
+	if used := j.m.StateBytes(); used > stateBudget {
+		t.Errorf("the state has %d bytes", used)
+	}
+}
+
+// Each new policy is guaranteed a share, although the earlier ones have taken their larger shares already.
+func TestNewPoliciesDoNotRaiseTheBudget(t *testing.T) {
+	const stateBudget = 512 << 10
+	j := floods[0].start(t, stateBudget)
+	for i := range 20 {
+		name := fmt.Sprint("p", i)
+		j.must(Policies{Put: policiesOfFile(t, fmt.Sprintf("  %s: {%s, onMaxKeys: deny}", name, floodedWindow))})
+		fillPolicy(j, name)
+	}
+	if used := j.m.StateBytes(); used > stateBudget/100*(guaranteedPercent+commonPercent+1) {
+		t.Errorf("the keys take %d of %d bytes", used, stateBudget)
+	}
+}
+
+func TestOperatorsChangesGoOnAtTheBudget(t *testing.T) {
+	j := floodAll(t, 2<<20)
+	for i, c := range []Command{
+		&SetKeys{Policy: "p0", Changes: []KeyChange{{Key: "new", Fields: FieldBlock, Record: KeyRecord{BlockedUntil: Forever}}}},
+		&AdjustKey{Policy: "p0", Key: "other", Kind: TopUp, Amount: 1, Reference: "payment"},
+		&AdjustKey{Policy: "p0", Key: floodKey(0, 100), Kind: Refund, Amount: 1, Reference: "refund"},
+	} {
+		// Without authentication, the operator is the same caller as the flood.
+		floods[slices.IndexFunc(floods, func(f flood) bool { return f.name == "responses" })].run(j, "p0", 100, 20)
+		j.must(OnBehalfOf("p0", &Idempotent{Key: idOf("operator", i), Command: c}))
+	}
+	j.must(Policies{Put: policiesOfFile(t, "  new: {"+floodedWindow+"}")})
+	if d := j.must(NewCheck("new", 1, "k")).Decisions[0]; d.Overflow {
+		t.Errorf("the first key of a new policy gets %+v", d)
+	}
+}
+
+func TestKnownKeysAreServedAtTheBudget(t *testing.T) {
+	j := floods[0].start(t, 512<<10, "p")
+	fillPolicy(j, "p")
+	known := floodKey(0, 12)
+	if d := j.must(NewCheck("p", 1, known, "new")).Decisions; d[0].Overflow || d[0].Remaining != 999_998 || !d[1].Overflow {
+		t.Errorf("a known key and a new one get %+v", d)
+	}
+	j.must(&Idempotent{Key: idOf("", 0), Command: reservationOf("p", known, 0)})
+	for edge := range 10 {
+		if err := j.must(leaseOf(10)("p", known, edge)).Leases[0].Err; err != nil {
+			t.Errorf("the lease of edge %d: %v", edge, err)
+		}
+	}
+}
+
+func TestExhaustedCallerCanRenewSettleAndRelease(t *testing.T) {
+	j := floods[0].start(t, 512<<10, "p")
+	j.must(Policies{Put: policiesOfFile(t, "  lock: {"+floodedLock+"}")})
+	session, ticket := leaseOf(1)("p", "k", 0), Acquire{Policy: "lock", Key: "k", Ticket: idOf("", 0), N: 1, TTL: MaxTicketTTL}
+	stored := &Idempotent{Key: idOf("", 0), Command: NewCheck("p", 1, "k")}
+	for _, c := range []Command{session, ticket, stored} {
+		j.must(c)
+	}
+	reservation := j.must(reservationOf("p", "k", 0)).Reservation
+	j.must(SetBounds{1})
+	if err := j.apply(reservationOf("p", "k", 0)).Results[0].Err; !errors.Is(err, ErrExhausted) {
+		t.Errorf("another reservation: %v", err)
+	}
+	for _, c := range []Command{session, ticket, ReleaseTicket{ticket.Ticket}, &Settle{ID: reservation.ID, Costs: []int64{5}}} {
+		j.must(c)
+	}
+	if j.must(stored).First == nil {
+		t.Error("the stored response was evicted")
+	}
+}
+
+func TestOneKindOfRecordLeavesItsCallerRoomForOthers(t *testing.T) {
+	f := &floods[slices.IndexFunc(floods, func(f flood) bool { return f.name == "refunds" })]
+	j := f.start(t, 512<<10, "shop")
+	f.run(j, "shop", 10, 20)
+	for i := range 10 {
+		j.must(OnBehalfOf("shop", reservationOf("shop", "k", i)))
+	}
+}
+
+// Keys with a record always have room for their counts, so the records must have set that room aside.
+func TestKeyRecordsIncludeTheRoomForTheirCounts(t *testing.T) {
+	const stateBudget = 512 << 10
+	f := flood{policy: "limit: 10, period: month, windows: {day: {limit: 5, period: day}, hour: {limit: 2, period: 1h}}"}
+	f.command = func(who, key string, _ int) Command {
+		return &SetKeys{Policy: who, Changes: []KeyChange{{Key: key, Fields: FieldLimit, Record: KeyRecord{Size: policy.Size{Limit: 20}}}}}
+	}
+	j := f.start(t, stateBudget, "p")
+	records, _ := f.run(j, "p", 50, 20)
+	for range 2 {
+		for i := range records {
+			if d := j.must(NewCheck("p", 1, floodKey(i, 50))).Decisions[0]; d.Overflow {
+				t.Fatalf("key %d of %d gets %+v", i, records, d)
+			}
+		}
+		j.now += 24 * oneHour
+	}
+	stored := 0
+	for _, bytes := range j.m.bounds.bytesOfKind {
+		stored += bytes
+	}
+	if stored > stateBudget/100*(guaranteedPercent+commonPercent) {
+		t.Errorf("%d keys with a record take %d of %d bytes", records, stored, stateBudget)
+	}
+}
+
+// The logs of known keys stop growing at the budget, and the keys still get most of their limit, and never more.
+func TestSlidingLogsStayWithinTheStateBudget(t *testing.T) {
+	const stateBudget, limit, period = 128 << 10, 200, 1000
+	f := flood{policy: "strategy: slidingWindowLog, limit: 200, period: 1s, onMaxKeys: deny"}
+	j := f.start(t, stateBudget, "p")
+	keys := make([]string, fillPolicy(j, "p"))
+	for i := range keys {
+		keys[i] = floodKey(i, 12)
+	}
+	admittedAt := []clock.Millis{j.now}
+	for range 4 * limit {
+		j.now += period / limit
+		if j.must(NewCheck("p", 1, keys...)).Decisions[0].Allowed {
+			admittedAt = append(admittedAt, j.now)
+		}
+		if n := len(admittedAt); n > limit && j.now < admittedAt[n-1-limit]+period {
+			t.Fatalf("the key has got %d requests within one period", limit+1)
+		}
+		if used := j.m.StateBytes(); used > stateBudget/100*(guaranteedPercent+commonPercent) {
+			t.Fatalf("the logs of %d keys take %d of %d bytes", len(keys), used, stateBudget)
+		}
+	}
+	if len(admittedAt) < 3*limit {
+		t.Errorf("the key has got %d of %d requests", len(admittedAt), 4*limit)
+	}
+}
+
+func TestViewsThatKeepMuchMemoryAliveLeaveNoRoomForAnother(t *testing.T) {
+	j := floods[0].start(t, 512<<10, "p")
+	keys := fillPolicy(j, "p")
+	view := j.m.Freeze()
+	j.must(NewCheck("p", 1, floodKey(0, 12)))
+	if !j.m.HasRoomForView() {
+		t.Error("one changed key leaves no room")
+	}
+	for i := range keys {
+		j.must(NewCheck("p", 1, floodKey(i, 12)))
+	}
+	if j.m.HasRoomForView() {
+		t.Error("there is room although the view has its own copy of all keys")
+	}
+	view.Release()
+	if !j.m.HasRoomForView() {
+		t.Error("there is no room after the view was released")
+	}
+}
+
 func TestOneLargeResponseCannotTakeThePartOfOthers(t *testing.T) {
-	j := newJournal(t, smallBounds("responses"), fixed("p", 1000, 60_000))
+	j := newJournal(t, withStateBudget(64<<10), fixed("p", 1000, 60_000))
 	check := func(keys int) error {
 		c := &Idempotent{Key: idOf("shop", keys), Command: NewCheck("p", 1, make([]string, keys)...)}
 		return j.apply(OnBehalfOf("shop", c)).Results[0].Err
 	}
-	if err := check(9); !errors.Is(err, ErrExhausted) {
-		t.Errorf("9 of 10 decisions: got %v, want ErrExhausted", err)
+	if err := check(150); !errors.Is(err, ErrExhausted) {
+		t.Errorf("a response that would fill the reserve: got %v, want ErrExhausted", err)
 	}
-	if err := check(8); err != nil {
-		t.Errorf("8 of 10 decisions: %v", err)
+	if err := check(80); err != nil {
+		t.Errorf("a response of half that size: %v", err)
 	}
 }
 
 func TestTombstonesReplaceOnlyThoseOfTheirCaller(t *testing.T) {
-	j := newJournal(t, smallBounds("tickets"))
+	j := newJournal(t, withStateBudget(39_500))
 	release := func(who string, i int) { j.apply(OnBehalfOf(bound.Owner(who), ReleaseTicket{idOf(who, i)})) }
 	release("search", 0)
 	for i := range 20 {
@@ -161,8 +423,8 @@ func TestTombstonesReplaceOnlyThoseOfTheirCaller(t *testing.T) {
 		id := idOf(who, i)
 		return cow.Get(j.m.concurrency.tombstones, id[:]) != nil
 	}
-	if !kept("search", 0) || !kept("search", 1) || kept("shop", 11) || !kept("shop", 12) || !kept("shop", 19) {
-		t.Errorf("want both tombstones of search and the newest 8 of shop, got %v", j.m.concurrency.tombstoneOrder.byCaller)
+	if !kept("search", 0) || !kept("search", 1) || kept("shop", 10) || !kept("shop", 14) || !kept("shop", 19) {
+		t.Errorf("want both tombstones of search and only the newest of shop, got %v", j.m.concurrency.tombstoneOrder.byCaller)
 	}
 	j.now += tombstoneTTL - 1
 	j.apply()
@@ -171,10 +433,32 @@ func TestTombstonesReplaceOnlyThoseOfTheirCaller(t *testing.T) {
 	}
 }
 
-func TestSetBoundsRejectsInvalidLimits(t *testing.T) {
-	for _, limits := range [][]Limit{nil, {{"tombstones", 10}}, {{"sessions", 0}}, {{"sessions", 10}, {"slots", -1}}} {
-		if err := (SetBounds{limits}).Validate(); err == nil {
-			t.Errorf("%v was accepted", limits)
+// TestSizingGuideNamesTheKeysThatFit compares each row of the table in the sizing guide with what a machine accepts.
+func TestSizingGuideNamesTheKeysThatFit(t *testing.T) {
+	page, err := os.ReadFile("../docs/operators/sizing.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	rows := regexp.MustCompile(`(?m)^\| ([\d,]+) \| (\d+) GiB \| (\d+) MiB \|`).FindAllStringSubmatch(string(page), -1)
+	if len(rows) == 0 {
+		t.Fatal("the sizing guide has no table of keys and memory")
+	}
+	// The guide does not know the number of policies, so it does not count on a guaranteed share.
+	const scaledBudget, keyLen = 8 << 20, 15
+	fixedWindows := &flood{policy: floodedWindow, command: checkOf}
+	var names []string
+	for i := range 200 {
+		names = append(names, fmt.Sprint("p", i))
+	}
+	accepted, _ := fixedWindows.run(fixedWindows.start(t, scaledBudget, names...), "p0", keyLen, 50)
+	for _, row := range rows {
+		var keys, gibibytes, mebibytes int64
+		if _, err := fmt.Sscan(strings.ReplaceAll(strings.Join(row[1:], " "), ",", ""), &keys, &gibibytes, &mebibytes); err != nil {
+			t.Fatal(err)
+		}
+		budget := memory.StateBudgetFor(gibibytes << 30)
+		if fit := int64(accepted) * budget / scaledBudget; budget != mebibytes<<20 || keys > fit || keys < fit*9/10 {
+			t.Errorf("the guide has the row %q, but the budget is %d MiB, and %d keys fit", row[0], budget>>20, fit)
 		}
 	}
 }

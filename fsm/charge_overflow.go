@@ -33,13 +33,13 @@ func (m *Machine) applyMaxKeys(parts []part) {
 		if !x.needsRecord {
 			continue
 		}
-		addedToPolicy, addedInTotal := countNewRecords(parts[:i], x)
+		added := countNewRecords(parts[:i], x)
 		var hasRoom bool
 		if x.isTest || x.cost == 0 {
-			hasRoom = m.hasRoomAfter(x.policy, x.key, addedToPolicy, addedInTotal)
+			hasRoom = m.hasRoomAfter(x.policy, x.key, added)
 		} else {
 			m.newKeys++
-			hasRoom = m.checkKeyCapacityAfter(x.policy, x.key, addedToPolicy, addedInTotal) == nil
+			hasRoom = m.checkKeyCapacityAfter(x.policy, x.key, added) == nil
 		}
 		x.overflows = !hasRoom && !x.neverOverflows
 		x.fits = x.fits && (!x.overflows || !x.needsExactCount())
@@ -47,8 +47,8 @@ func (m *Machine) applyMaxKeys(parts []part) {
 	}
 }
 
-// countNewRecords returns how many records other than that of x the earlier parts create, under the policy of x and in total.
-func countNewRecords(earlier []part, x *part) (ofPolicy, inTotal int) {
+// countNewRecords returns how many records other than that of x the earlier parts create under the policy of x.
+func countNewRecords(earlier []part, x *part) (n int) {
 	// The policies of a pool have the same ID, and one record for a key.
 	hasRecordOf := func(a, b *part) bool { return a.policy.id == b.policy.id && bytes.Equal(a.key, b.key) }
 	for i := range earlier {
@@ -57,15 +57,11 @@ func countNewRecords(earlier []part, x *part) (ofPolicy, inTotal int) {
 		for j := 0; isNew && j < i && (y.sharesCount || len(y.policy.members) > 1); j++ {
 			isNew = !earlier[j].getsRecord || !hasRecordOf(&earlier[j], y)
 		}
-		if !isNew {
-			continue
-		}
-		inTotal++
-		if y.policy.id == x.policy.id {
-			ofPolicy++
+		if isNew && y.policy.id == x.policy.id {
+			n++
 		}
 	}
-	return ofPolicy, inTotal
+	return n
 }
 
 // sketchesOverflow reports whether the costs of keys that overflow are counted in the sketch. Under policy.Deny, only

@@ -120,10 +120,8 @@ func drawCommand() *rapid.Generator[Command] {
 			return Bootstrap{ClusterID: text.Draw(t, "cluster"), Settings: Settings{
 				Rates:       clock.Rates{Drift: ppm.Draw(t, "drift"), Slew: ppm.Draw(t, "slew")},
 				MaxLeaseTTL: millis.Draw(t, "longest"), SessionIdle: millis.Draw(t, "idle"),
-				MaxBudgets: bound.Draw(t, "budgets"), MaxSessions: bound.Draw(t, "edges"), MaxHolders: bound.Draw(t, "holders"),
-				MaxTickets: bound.Draw(t, "tickets"), MaxSlots: bound.Draw(t, "slots"), MaxLeases: bound.Draw(t, "leases"),
-				MaxBatchResponses: bound.Draw(t, "batchResponses"),
-				MaxResponses:      bound.Draw(t, "answers"), MaxAudits: bound.Draw(t, "audits"), MaxAuditBytes: bound.Draw(t, "auditBytes"),
+				MaxStateBytes: bound.Draw(t, "stateBytes"), MaxHolders: bound.Draw(t, "holders"),
+				MaxAudits: bound.Draw(t, "audits"), MaxAuditBytes: bound.Draw(t, "auditBytes"),
 			}, At: millis.Draw(t, "at"), Policies: some(rapid.SliceOfN(pol, 0, 3).Draw(t, "policies")), AuditNote: note.Draw(t, "asked")}
 		case KindStep:
 			return Step{To: millis.Draw(t, "to")}
@@ -254,10 +252,9 @@ func TestUnreadableIsNotProposed(t *testing.T) {
 		{"slew", settings(func(s *Settings) { s.Rates.Slew = -1 }), "rates"},
 		{"maximum lease TTL", settings(func(s *Settings) { s.MaxLeaseTTL = -1 }), "max_lease_ttl"},
 		{"session idle", settings(func(s *Settings) { s.SessionIdle = clock.MaxInstant + 1 }), "session_idle"},
-		{"budgets", settings(func(s *Settings) { s.MaxBudgets = -1 }), "max_budgets"},
-		{"edges", settings(func(s *Settings) { s.MaxSessions = -1 }), "max_sessions"},
+		{"state budget", settings(func(s *Settings) { s.MaxStateBytes = -1 }), "max_state_bytes"},
 		{"holders", settings(func(s *Settings) { s.MaxHolders = -1 }), "max_holders"},
-		{"responses", settings(func(s *Settings) { s.MaxResponses = -1 }), "max_responses"},
+		{"new state budget", SetBounds{-1}, "max_state_bytes"},
 		{"step", Step{To: clock.MaxInstant + 1}, "to"},
 		{"step back", Step{To: -1}, "to"},
 		{"put", Policies{Put: make([]policy.Policy, maxPolicyBatch+1)}, "put"},

@@ -109,7 +109,6 @@ func (e *concurrencyEngine) releaseSlot(fence uint64, s *heldSlot, dropped bool)
 	} else if g.unused() {
 		e.dropGuard(p)
 	}
-	e.m.bounds.release(boundSlots, s.caller, 1)
 	key := s.key
 	e.countKeySlot(s, -1)
 	cow.Delete(e.slots, e.slotKey(fence))

@@ -50,6 +50,8 @@ var sharedLimitTable = tableSpec[sharedLimit]{
 	read:     (*loader).sharedLimit,
 	validate: func(m *Machine, key string, c *sharedLimit) error { return m.concurrency.checkSharedLimit(key, c) },
 	owner:    func(c *sharedLimit) uint32 { return c.guard },
+	size:     (*sharedLimit).size,
+	charge:   func(c *sharedLimit) charge { return chargeToID(c.guard) },
 	tally:    func(c *counters, _ *sharedLimit) { c.states++ },
 	onClockStep: func(c *sharedLimit, before, now clock.Millis) {
 		c.Step(now - before)

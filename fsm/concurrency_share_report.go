@@ -184,14 +184,16 @@ func (e *concurrencyEngine) prepareForNewHolder(p *policyState, key string, c *s
 	case c != nil && len(c.Members()) >= maxShareHolders:
 		return nil, fmt.Errorf("policy: %d edges have a share of %q, the maximum: %w", maxShareHolders, p.Name, ErrExhausted)
 	case c != nil:
-		return c, nil
+		return c, e.m.bounds.checkRoomOfPolicy(p.Name, forKnownKey, shareHolderBytes+MaxEdgeIDLen)
 	case hasRecord:
 	case p.guard.sharedLimits >= int64(p.MaxKeys):
 		return nil, fmt.Errorf("key: edges have shares of %d keys of policy %q, the maximum (maxKeys): %w",
 			p.guard.sharedLimits, p.Name, ErrExhausted)
 	}
-	if err := e.m.bounds.checkBudgets(p, 0, 0); err != nil && !hasRecord {
-		return nil, err
+	if !hasRecord {
+		if err := e.m.bounds.checkRoomOfPolicy(p.Name, forNewKey, sharedLimitBytes+2*len(key)); err != nil {
+			return nil, err
+		}
 	}
 	cow.Put(e.sharedLimits, e.sharedLimitKey(p.guard.id, key), &sharedLimit{guard: p.guard.id, key: key})
 	p.guard.sharedLimits++

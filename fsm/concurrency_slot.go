@@ -33,7 +33,7 @@ type heldSlot struct {
 	start clock.Millis
 	// expiresAt is when the slot is reclaimed unless it is renewed, on the cluster clock.
 	expiresAt clock.Millis
-	// caller is the caller against whose part of Settings.MaxSlots the slot counts.
+	// caller is the caller against whose part of the state budget the slot counts.
 	caller bound.Owner
 	// perKey is true if the slot counts against the limit of key only. Otherwise key is "".
 	perKey bool
@@ -88,7 +88,8 @@ var slotTable = tableSpec[heldSlot]{
 	validate: func(m *Machine, key string, s *heldSlot) error { return m.concurrency.checkSlot(key, s) },
 	owner:    func(s *heldSlot) uint32 { return s.guard },
 	tally:    func(c *counters, _ *heldSlot) { c.states++ },
-	charge:   func(_ *Machine, s *heldSlot) charge { return charge{boundSlots, s.caller, 1} },
+	size:     (*heldSlot).size,
+	charge:   func(s *heldSlot) charge { return chargeToCaller(s.caller) },
 	onClockStep: func(s *heldSlot, before, now clock.Millis) {
 		s.start, s.expiresAt = s.start+now-before, s.expiresAt+now-before
 	},
@@ -182,7 +183,7 @@ func unhex(c byte) byte {
 // addSlot stores a slot that the current command has taken, and returns its fencing token.
 func (e *concurrencyEngine) addSlot(s *heldSlot) uint64 {
 	fence := e.m.index<<positionBits | uint64(e.m.position)
-	s.caller = e.m.bounds.take(boundSlots, 1)
+	s.caller = e.m.bounds.currentCaller()
 	cow.Put(e.slots, e.slotKey(fence), s)
 	e.countKeySlot(s, 1)
 	e.slotExpiries.set(fence, s.expiresAt)

@@ -222,7 +222,7 @@ func (e *concurrencyEngine) takeSlot(p *policyState, c admitView) Result {
 		e.recordRefusal(p, key, 1)
 		return Result{ResultDetails: ResultDetails{Admission: a}}
 	}
-	if err := e.m.bounds.check(boundSlots, 1); err != nil {
+	if err := e.m.bounds.checkRoomInReserve(recordSlot, slotBytes+len(key)); err != nil {
 		return Result{Err: err}
 	}
 	if p.Strategy != "" {

@@ -40,7 +40,7 @@ type ticket struct {
 	expiresAt clock.Millis
 	// holder is the client's name, which is only for display.
 	holder string
-	// caller is the caller against whose part of Settings.MaxTickets the ticket counts.
+	// caller is the caller against whose part of the state budget the ticket counts.
 	caller bound.Owner
 	// revoked is true if a Revoke has ended the renewals of the permits.
 	revoked bool
@@ -72,7 +72,8 @@ var ticketTable = tableSpec[ticket]{
 	validate:    func(m *Machine, key string, t *ticket) error { return m.concurrency.checkTicket(key, t) },
 	owner:       func(t *ticket) uint32 { return t.guard },
 	tally:       func(c *counters, _ *ticket) { c.states++ },
-	charge:      func(_ *Machine, t *ticket) charge { return charge{boundTickets, t.caller, 1} },
+	size:        (*ticket).size,
+	charge:      func(t *ticket) charge { return chargeToCaller(t.caller) },
 	onClockStep: func(t *ticket, before, now clock.Millis) { t.expiresAt += now - before },
 	hooks: hooks{
 		rebuild: func(m *Machine) {
@@ -125,7 +126,6 @@ func (e *concurrencyEngine) removeTicket(id TicketID, t *ticket) {
 	p := e.m.editPolicy([]byte(e.m.names[t.guard]))
 	e.queues.remove(id, t)
 	e.ticketExpiries.remove(id)
-	e.m.bounds.release(boundTickets, t.caller, 1)
 	cow.Delete(e.tickets, id[:])
 	p.guard.tickets--
 	if p.guard.retired && p.guard.unused() {
@@ -199,12 +199,12 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 		e.recordRefusal(p, c.Key, c.N)
 		return Result{ResultDetails: ResultDetails{Permit: e.describePermit(&c, p.guard.id)}}
 	case t == nil:
-		if err := e.m.bounds.check(boundTickets, 1); err != nil {
+		if err := e.m.bounds.checkRoomInReserve(recordTicket, ticketBytes+len(c.Key)+len(c.Holder)); err != nil {
 			return Result{Err: err}
 		}
 		t = cow.Put(e.tickets, c.Ticket[:], &ticket{
 			guard: p.guard.id, key: c.Key, permits: c.N, order: e.m.index<<positionBits | uint64(e.m.position), holder: c.Holder,
-			caller: e.m.bounds.take(boundTickets, 1),
+			caller: e.m.bounds.currentCaller(),
 		})
 		p.guard.tickets++
 		e.queues.add(c.Ticket, t)

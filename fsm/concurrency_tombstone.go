@@ -46,7 +46,8 @@ var tombstoneTable = tableSpec[tombstone]{
 		}
 	},
 	validate:    func(m *Machine, id string, t *tombstone) error { return m.concurrency.checkTombstone(id, t) },
-	charge:      func(_ *Machine, t *tombstone) charge { return charge{boundTombstones, t.caller, 1} },
+	size:        (*tombstone).size,
+	charge:      func(t *tombstone) charge { return charge{part: partEnded, caller: t.caller} },
 	onClockStep: func(t *tombstone, before, now clock.Millis) { t.expiresAt += now - before },
 	hooks: hooks{
 		ignoredByIdle: true,
@@ -76,13 +77,13 @@ func (q *tombstoneQueues) push(id TicketID, t *tombstone) {
 }
 
 // addTombstone records that a ticket was released, unless the ticket has a tombstone already. If the
-// caller has reached its part of the bound, the tombstone replaces that caller's oldest one. A caller
+// caller has reached its part of the state budget, the tombstone replaces that caller's oldest one. A caller
 // that has neither room nor a tombstone gets none.
 func (e *concurrencyEngine) addTombstone(id TicketID) {
 	if cow.Get(e.tombstones, id[:]) != nil {
 		return
 	}
-	if caller := e.m.bounds.currentCaller(); !e.m.bounds.hasRoom(boundTombstones, 1) {
+	if caller := e.m.bounds.currentCaller(); e.m.bounds.roomForEnded(caller, recordTombstone) < tombstoneBytes {
 		if len(e.tombstoneOrder.byCaller[caller]) == 0 {
 			return
 		}
@@ -90,7 +91,7 @@ func (e *concurrencyEngine) addTombstone(id TicketID) {
 	}
 	e.tombstoneOrder.push(id, cow.Put(e.tombstones, id[:], &tombstone{
 		expiresAt: e.m.now + tombstoneTTL, order: e.m.index<<positionBits | uint64(e.m.position),
-		caller: e.m.bounds.take(boundTombstones, 1),
+		caller: e.m.bounds.currentCaller(),
 	}))
 }
 
@@ -99,7 +100,6 @@ func (e *concurrencyEngine) dropOldestTombstone(caller bound.Owner) {
 	q := &e.tombstoneOrder
 	ids := q.byCaller[caller]
 	cow.Delete(e.tombstones, ids[0][:])
-	e.m.bounds.release(boundTombstones, caller, 1)
 	if len(ids) == 1 {
 		delete(q.byCaller, caller)
 		q.expiries.remove(caller)

@@ -11,7 +11,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -148,7 +147,8 @@ var delegationTable = tableSpec[delegation]{
 		}
 		return nil
 	},
-	charge: func(_ *Machine, d *delegation) charge { return charge{boundDelegations, bound.Owner(d.policy), 1} },
+	size:   (*delegation).size,
+	charge: func(d *delegation) charge { return chargeToName(d.policy) },
 	hooks: hooks{
 		rebuild: func(m *Machine) { m.delegations.reindex() },
 		check:   func(m *Machine) error { return m.delegations.checkIndex() },
@@ -224,13 +224,11 @@ func (e *delegationEngine) keysOf(p *policyState) iter.Seq[string] {
 // replace stores d as the record with the given table key, or removes the record if d is nil.
 func (e *delegationEngine) replace(tableKey string, d *delegation) {
 	if old := cow.Get(e.table, []byte(tableKey)); old != nil {
-		e.m.bounds.release(boundDelegations, bound.Owner(old.policy), 1)
 		e.removeFromIndex(tableKey, old)
 		cow.Delete(e.table, []byte(tableKey))
 	}
 	if d != nil {
 		cow.Put(e.table, []byte(tableKey), d)
-		e.m.bounds.add(charge{boundDelegations, bound.Owner(d.policy), 1})
 		e.addToIndex(tableKey, d)
 	}
 }

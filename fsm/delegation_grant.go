@@ -7,7 +7,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
 // A delegator moves keys between the root's counters and their homes. It has no state of its own.
@@ -160,7 +159,7 @@ func (ops delegator) noteAsk(x *homeExchange, d *delegation, a *AskedKey) (delay
 
 // hasRoom reports whether a policy may have n more delegations. Otherwise it asks the region to make room.
 func (ops delegator) hasRoom(x *homeExchange, p *policyState, n int) bool {
-	if n <= ops.m.bounds.roomOf(boundDelegations, bound.Owner(p.Name)) {
+	if n*(delegationBytes+halfBytes+p.bytesOfCount(MaxKeyLen)) <= ops.m.bounds.roomOfPolicy(p.Name, forNewKey) {
 		return true
 	}
 	if !slices.Contains(x.reply.Crowded, p.Name) && x.room.take(appendString(nil, p.Name)) {

@@ -161,6 +161,7 @@ func (e *delegationEngine) testHalf(x *part, now clock.Millis) {
 func (e *delegationEngine) chargeHalf(x *part) {
 	h := x.delegation.halfUnder(e.m.countOwnerOf(x.policy))
 	h.charge(x, e.m.now)
+	e.m.bounds.limitHistory(x.policy.delegatedName(), &h.doubled.rate)
 	h.charged = min(h.charged+escrow.Credits(x.cost), escrow.MaxCredits)
 	if x.policy.keepsPeriods() {
 		h.costs.add(min(h.window.End, clock.MaxInstant), escrow.Credits(x.cost))

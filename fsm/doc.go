@@ -46,14 +46,14 @@
 //	region_*        this cluster's parent, its regions, and its escrows   escrow/region
 //	delegation_*    the keys that this root has delegated to regions
 //	home_*          the keys that are delegated to this region
-//	bounds_*        the records that each caller and policy holds         internal/bound
+//	bounds_*        the memory that each caller and policy holds          internal/bound
 //
 // Three more types have no state of their own, and combine the engines: a charging (charge_*) decides
 // one [Charge], [Keys] has the operations on single keys, and a delegator (delegation_*) moves keys
 // between the counters and their homes.
 //
 // The packages in the last column hold the arithmetic as pure functions and value types. The engines
-// store those values, decode commands, and enforce the bounds of the state.
+// store those values, decode commands, and ask for room in the state budget.
 //
 // Tables are copy-on-write (package internal/cow). [Machine.Freeze] therefore returns a [View] in
 // constant time, and another goroutine can write a snapshot from it while entries are applied.
@@ -88,7 +88,8 @@
 // Declare the kind, its block in the policy file and the operations that it serves in package policy.
 // If no engine can count it, add one:
 //
-//  1. In NAME_engine.go, declare the engine, its records and a tableSpec for each table.
+//  1. In NAME_engine.go, declare the engine, its records and a tableSpec for each table. Estimate
+//     the size of each record in bounds_sizes.go.
 //  2. Assign a number to each of its commands in command.go, and to each record type in tables.go.
 //  3. In engines.go, add the engine, its tables and its commands to the lists, and call it from the
 //     functions that concern it. If it serves a [Charge], implement counter in charge_counter.go.

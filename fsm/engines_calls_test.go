@@ -43,7 +43,6 @@ var allowedCalls = map[string][]string{
 	"fairEngine":   {"ledgerEngine", "keyEngine", "sessionEngine", "boundEngine"},
 	"rateEngine":   {"ledgerEngine", "keyEngine", "sketchEngine", "delegationEngine", "sessionEngine", "boundEngine"},
 	"ledgerEngine": {"periodEngine", "keyEngine", "sketchEngine", "delegationEngine", "sessionEngine", "boundEngine"},
-	"periodEngine": {"keyEngine"},
 	"keyEngine":    {"penaltyEngine", "sketchEngine", "delegationEngine", "boundEngine"},
 
 	"auditEngine":       {"historyEngine", "boundEngine"},
@@ -51,7 +50,8 @@ var allowedCalls = map[string][]string{
 	"idempotencyEngine": {"boundEngine"},
 	"delegationEngine":  {"boundEngine"},
 	"sessionEngine":     {"boundEngine"},
-	"boundEngine":       {"regionEngine"}, // It only reads how many escrows a policy has.
+	"penaltyEngine":     {"boundEngine"},
+	"sketchEngine":      {"boundEngine"},
 }
 
 // decidingParts are the parts that decide a charge. None of them may call itself through the others.

@@ -54,7 +54,6 @@ func TestEveryEntryDoesBoundedWork(t *testing.T) {
 	start := func(t *testing.T) workJournal {
 		s := DefaultSettings()
 		s.WorkPerEntry = 4
-		s.MaxSessions, s.MaxResponses, s.MaxSlots, s.MaxReservations = 2*fullTable, 2*fullTable, 2*fullTable, 3*fullTable
 		s.MaxAudits = fullTable - 1
 		j := workJournal{newJournal(t, s), executed, largest}
 		j.now = in2027(1, 15, 0)
@@ -71,7 +70,7 @@ func TestEveryEntryDoesBoundedWork(t *testing.T) {
 		t.Run("root at its bounds with records that are "+name, func(t *testing.T) {
 			j := start(t)
 			j.fillRoot()
-			j.lowerBoundsToUse()
+			j.exhaustStateBudget()
 			j.now += pause
 			j.attemptNewRecords()
 			j.finishBacklog()
@@ -306,7 +305,7 @@ func (j workJournal) runRootCommands() {
 	j.run(Digest{})
 	j.run(RaiseClusterVersion{})
 	j.run(Step{To: j.now + 1})
-	j.run(SetBounds{Limits: []Limit{{"slots", 10}, {"reservations", 10}, {"tickets", 10}}})
+	j.run(SetBounds{1 << 30})
 
 	// A guaranteed minimum concerns all budgets and key records of its policy.
 	j.attempt(j.workPolicy("window", workPolicies["window"]+", regionMinimum: 0.1"))
@@ -332,16 +331,8 @@ func (j workJournal) runRootCommands() {
 	j.run(Sweep{})
 }
 
-// lowerBoundsToUse makes every bound of the state equal to its use.
-func (j workJournal) lowerBoundsToUse() {
-	var c SetBounds
-	for _, b := range j.m.Bounds() {
-		if limit := (Limit{b.Bound, b.Used}); (SetBounds{Limits: []Limit{limit}}).Validate() == nil { // Some bounds follow from others.
-			c.Limits = append(c.Limits, limit)
-		}
-	}
-	j.run(c)
-}
+// exhaustStateBudget leaves no room in any part of the state budget.
+func (j workJournal) exhaustStateBudget() { j.run(SetBounds{1}) }
 
 // attemptNewRecords runs each command that adds a record to a table with a bound, which refuses it or evicts another record.
 func (j workJournal) attemptNewRecords() {

@@ -19,12 +19,14 @@ func slowSettings(s Settings) Settings {
 	return s
 }
 
-// drawSettings returns tightSettings, in half of the cases with the least work per entry.
+// drawSettings returns tightSettings with one of several state budgets, in half of the cases with the least work per entry.
 func drawSettings(t *rapid.T) Settings {
+	s := tightSettings()
+	s.MaxStateBytes = rapid.SampledFrom([]int{s.MaxStateBytes, 6 << 10, 256 << 10}).Draw(t, "stateBytes")
 	if rapid.Bool().Draw(t, "slow") {
-		return slowSettings(tightSettings())
+		return slowSettings(s)
 	}
-	return tightSettings()
+	return s
 }
 
 // finishBacklog applies empty entries at j.now for as long as the leader would propose them.

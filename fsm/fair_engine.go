@@ -77,6 +77,8 @@ var accountTable = keyStateTable(tableSpec[account]{
 	},
 	validate: func(m *Machine, key string, a *account) error { return m.fair.checkAccount(key, a) },
 	owner:    func(a *account) uint32 { return a.policy },
+	size:     (*account).size,
+	charge:   func(a *account) charge { return chargeToID(a.policy) },
 	onRemove: func(m *Machine, a *account) {
 		if x := m.fair.allocators[a.policy]; x != nil {
 			x.Remove(&a.Account)
@@ -177,7 +179,7 @@ func (e *fairEngine) test(x *part, now clock.Millis) {
 	p := x.policy
 	x.hasLeases = p.hasUnspentLeases() || p.withheldIn(p.Cadence.At(now)) > 0 // The tenants share one budget.
 	a := e.accountOf(p, x.key)
-	if a == nil && !e.m.hasRoomAfter(p, x.key, 0, 0) {
+	if a == nil && !e.m.hasRoomAfter(p, x.key, 0) {
 		x.Decision, x.needsRecord = p.decideWithoutAccount(escrow.Credits(x.need), now), true
 		return
 	}
@@ -308,7 +310,7 @@ func (e *fairEngine) accountOf(p *policyState, tenant []byte) *account {
 func (e *fairEngine) editAccount(p *policyState, k *resolvedKey) (*account, error) {
 	k.at = e.locate(p, k.key)
 	if e.accountOf(p, k.key) == nil {
-		if err := e.m.checkKeyCapacityAfter(p, k.key, 0, 0); err != nil {
+		if err := e.m.checkKeyCapacityAfter(p, k.key, 0); err != nil {
 			e.m.newKeys++
 			return nil, err
 		}

@@ -74,7 +74,7 @@ func (e *fairEngine) leasingNames(p *policyState, now clock.Millis) map[string]s
 // mayVisitTenants is like Machine.mayVisitHolders, for the holders of all tenants of a fair share. Each tenant has a record of its
 // own, so it never allows more of them than maxScan.
 func (e *fairEngine) mayVisitTenants(p *policyState) bool {
-	n := e.m.bounds.leasesOf(p)
+	n := e.m.ledgers.holdersUnder(p)
 	return n <= e.m.maxScan() && e.m.mayVisitHolders(p, n)
 }
 

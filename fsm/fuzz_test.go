@@ -50,7 +50,7 @@ func transcriptEntries(t testing.TB) [][]byte {
 func populated(t testing.TB) *Machine {
 	j := &journal{t: t, m: New(), now: 1000}
 	s := tightSettings()
-	s.MaxBudgets = 40
+	s.MaxStateBytes = 1 << 20
 	j.apply(Bootstrap{ClusterID: "c", Settings: s}, Policies{Put: []policy.Policy{
 		fixed("api", 100, 100), fixed("gone", 5, 100),
 		{Name: "month", Strategy: policy.FixedWindow, Limit: 7, MaxKeys: 2, Cadence: escrow.Cadence{Kind: escrow.CalendarMonth}},

@@ -49,10 +49,15 @@ func newGenerator(t *rapid.T, m *Machine) *generator {
 func tightSettings() Settings {
 	return Settings{
 		Rates: clock.DefaultRates(), MaxLeaseTTL: 40, SessionIdle: 400,
-		MaxBudgets: 7, MaxSessions: 3, MaxHolders: 3, MaxResponses: 5, MaxTickets: 40, MaxSlots: 40, MaxLeases: 1000,
-		MaxBatchResponses: 30, MaxReservations: 8, MaxDelegations: 8, MaxReferences: 8,
-		MaxAudits: 4, MaxAuditBytes: 4000,
+		MaxStateBytes: 32 << 10, MaxHolders: 3, MaxAudits: 4, MaxAuditBytes: 4000,
 	}
+}
+
+// roomySettings returns tightSettings with a state budget that the generated commands do not reach.
+func roomySettings() Settings {
+	s := tightSettings()
+	s.MaxStateBytes = 16 << 20
+	return s
 }
 
 // one draws an index below n; smaller ones are simpler.

@@ -45,7 +45,9 @@ func (e *homeEngine) applyHalf(x *part, now clock.Millis) {
 	}
 	fits, retry := l.test(x, min(x.unitsAtOnce(), l.ceiling), now)
 	// The next charge drops the entries that have expired, and each of the others has at least one unit.
-	isFull := min(l.exact.rate.Entries(), int(l.exact.inUse(p, &x.limit, now))) >= maxHistory/len(x.held.limits)
+	entries := min(l.exact.rate.Entries(), int(l.exact.inUse(p, &x.limit, now)))
+	// NB: A home must not merge entries to save room, because strategy.Halves.Merge needs its exact usage.
+	isFull := entries >= maxHistory/len(x.held.limits) || entries >= minHistory && !e.m.bounds.hasRoomForHistory(x.held.policy)
 	// If the window is used up, then so is the root's half, and the root need not learn of more costs.
 	isExhausted := p.rate == nil && l.exact.units >= max(x.unitsAtOnce(), l.ceiling)+l.toppedUp
 	switch {

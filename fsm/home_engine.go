@@ -6,7 +6,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
@@ -91,7 +90,8 @@ var heldKeyTable = tableSpec[heldKey]{
 		}
 		return nil
 	},
-	charge: func(_ *Machine, h *heldKey) charge { return charge{boundDelegations, bound.Owner(h.policy), 1} },
+	size:   (*heldKey).size,
+	charge: func(h *heldKey) charge { return chargeToName(h.policy) },
 	hooks: hooks{
 		rebuild: func(m *Machine) { m.homes.reindex() },
 		check:   func(m *Machine) error { return m.homes.checkIndex() },
@@ -186,7 +186,6 @@ func (e *homeEngine) keepsFromEscrow(p *policyState, key []byte) bool {
 // replace stores h as the record with the given table key, or removes the record if h is nil.
 func (e *homeEngine) replace(tableKey string, h *heldKey) {
 	if old := cow.Get(e.table, []byte(tableKey)); old != nil {
-		e.m.bounds.release(boundDelegations, bound.Owner(old.policy), 1)
 		e.byIncarnation[old.incarnation]--
 		if e.byIncarnation[old.incarnation] == 0 {
 			delete(e.byIncarnation, old.incarnation)
@@ -198,7 +197,6 @@ func (e *homeEngine) replace(tableKey string, h *heldKey) {
 	}
 	if h != nil {
 		cow.Put(e.table, []byte(tableKey), h)
-		e.m.bounds.add(charge{boundDelegations, bound.Owner(h.policy), 1})
 		e.byIncarnation[h.incarnation]++
 		e.updateIndex(tableKey, h)
 	}
@@ -243,7 +241,6 @@ func (e *homeEngine) checkIndex() error {
 func (e *homeEngine) dropAll() {
 	if e.table.Len() > 0 {
 		cow.Clear(e.table)
-		e.m.bounds.reset(boundDelegations)
 		e.reindex()
 	}
 }

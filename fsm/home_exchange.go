@@ -7,7 +7,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
@@ -107,7 +106,8 @@ func (e *homeEngine) install(k *DelegatedKey, hasPolicies bool) {
 	if h != nil {
 		return
 	}
-	hasRoom := cow.Get(e.table, []byte(tableKey)) != nil || e.m.bounds.roomOf(boundDelegations, bound.Owner(k.Policy)) > 0
+	hasRoom := cow.Get(e.table, []byte(tableKey)) != nil ||
+		(&heldKey{keyState: k.keyState}).size(tableKey) <= e.m.bounds.roomOfPolicy(k.Policy, forNewKey)
 	if !hasRoom {
 		e.noteCrowded(k.Policy)
 	}

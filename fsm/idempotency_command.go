@@ -18,10 +18,8 @@ import (
 //
 // If the command fails with an error, or is denied and has charged nothing,
 // nothing is stored, and the next Idempotent with the same Key executes the command
-// again. A recovery drops all stored responses. Each stored response weighs as much as its number
-// of decisions, and at least 1. An Idempotent with a new Key is refused with ErrExhausted if its
-// response would exceed its caller's part of Settings.MaxResponses. The few parts of a Charge in
-// ModeAll count as one for that check.
+// again. A recovery drops all stored responses. An Idempotent with a new Key is refused with
+// ErrExhausted if its response would exceed its caller's part of the state budget.
 type Idempotent struct {
 	Key     IdempotencyKey
 	Command Command // a *Charge, *FleetLease, *Admit, *SetKeys or *AdjustKey
@@ -165,7 +163,10 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 		}
 		return nil
 	}
-	if err := e.m.bounds.check(boundResponses, o.maxWeight()); err != nil {
+	if o.isOperatorChange() {
+		e.m.bounds.beginOperatorChange()
+	}
+	if err := e.m.bounds.checkRoomInReserve(recordResponse, responseBytes+o.maxWeight()*decisionBytes); err != nil {
 		res.Err = err
 		return nil
 	}
@@ -180,7 +181,6 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 		requestHash: o.requestHash,
 		expiresAt:   e.m.now + IdempotencyTTL,
 		reply:       string(reply),
-		weight:      res.weight(),
 	})
 	return nil
 }
@@ -190,6 +190,19 @@ func (o *wrappedView) spec() *commandSpec {
 	body := o.command.buf
 	defer func() { o.command.buf = body }()
 	return o.command.command()
+}
+
+// isOperatorChange reports whether the wrapped command, which must not have been read yet, is a change by an operator.
+func (o *wrappedView) isOperatorChange() bool {
+	body := o.command.buf
+	defer func() { o.command.buf = body }()
+	switch o.command.command().kind {
+	case KindSetKeys:
+		return true
+	case KindAdjustKey:
+		return !o.command.adjustKey().ByApplication
+	}
+	return false
 }
 
 // maxWeight returns the most that the response to the wrapped command can weigh; see Result.weight.
@@ -217,6 +230,5 @@ func (e *idempotencyEngine) executeWrapped(command *reader, res *Result) (reply 
 	return e.reply, nil
 }
 
-// weight returns how much a stored response counts against Settings.MaxResponses: the number of its
-// decisions, but at least 1.
-func (r *Result) weight() uint32 { return uint32(max(1, len(r.Decisions))) }
+// weight returns the number of the decisions in a response, but at least 1.
+func (r *Result) weight() int { return max(1, len(r.Decisions)) }

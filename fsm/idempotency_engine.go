@@ -27,7 +27,6 @@ type idempotencyEngine struct {
 	// Scratch memory.
 	reply  []byte           // an encoded response
 	reader reader           // decodes the buffer in the field reply
-	result Result           // the response that setWeight decodes
 	firsts []FirstExecution // unused memory for Result.First; see allocFromSlab
 }
 
@@ -41,10 +40,7 @@ type storedResponse struct {
 	// which of the responses with the same expiry time are removed first.
 	order uint64
 	reply string // the Result, encoded by appendReply
-	// weight is how much the response counts against Settings.MaxResponses: the number of its
-	// decisions, but at least 1. It is derived from reply, and not written to snapshots.
-	weight uint32
-	// caller is the caller against whose part of Settings.MaxResponses the weight counts.
+	// caller is the caller against whose part of the state budget the response counts.
 	caller bound.Owner
 }
 
@@ -58,7 +54,7 @@ var responseTable = tableSpec[storedResponse]{
 		b = appendNumbers(b, uint64(a.expiresAt), a.order)
 		return appendCaller(appendString(b, a.reply), a.caller)
 	},
-	read: func(l *loader, r *reader) ([]byte, *storedResponse) {
+	read: func(_ *loader, r *reader) ([]byte, *storedResponse) {
 		id := r.fixed(len(IdempotencyKey{}))
 		a := &storedResponse{
 			requestHash: r.u64(),
@@ -67,11 +63,11 @@ var responseTable = tableSpec[storedResponse]{
 			reply:       r.string(maxRecord),
 			caller:      r.caller(),
 		}
-		l.m.idempotency.setWeight(a)
 		return id, a
 	},
 	validate:    func(m *Machine, id string, a *storedResponse) error { return m.idempotency.checkResponse(id, a) },
-	charge:      func(_ *Machine, a *storedResponse) charge { return charge{boundResponses, a.caller, int(a.weight)} },
+	size:        (*storedResponse).size,
+	charge:      func(a *storedResponse) charge { return chargeToCaller(a.caller) },
 	onClockStep: func(a *storedResponse, before, now clock.Millis) { a.expiresAt += now - before },
 	image:       images[storedResponse](func(img *Image) []ReplyImage { return img.Replies }),
 	hooks: hooks{
@@ -84,8 +80,11 @@ var responseTable = tableSpec[storedResponse]{
 // count returns the number of stored responses.
 func (e *idempotencyEngine) count() int { return e.responses.Len() }
 
+// StoredResponses returns the number of responses that are stored under idempotency keys.
+func (m *Machine) StoredResponses() int { return m.idempotency.count() }
+
 func (e *idempotencyEngine) storeResponse(id []byte, a *storedResponse) {
-	a.caller, a.order = e.m.bounds.take(boundResponses, int(a.weight)), e.m.index<<positionBits|uint64(e.m.position)
+	a.caller, a.order = e.m.bounds.currentCaller(), e.m.index<<positionBits|uint64(e.m.position)
 	cow.Put(e.responses, id, a)
 	e.queue.push(IdempotencyKey(id))
 }
@@ -106,7 +105,6 @@ func (e *idempotencyEngine) renewResponse(id IdempotencyKey, a storedResponse) {
 // command; see storedResponse.order.
 func (e *idempotencyEngine) withdrawResponse(id IdempotencyKey, order uint64) {
 	if a := cow.Get(e.responses, id[:]); a != nil && a.order == order {
-		e.m.bounds.release(boundResponses, a.caller, int(a.weight))
 		cow.Delete(e.responses, id[:])
 		e.queue.withdraw(id)
 	}
@@ -129,7 +127,6 @@ func (e *idempotencyEngine) expireResponses(maxRecords int) {
 		if a.expiresAt > e.m.now {
 			return
 		}
-		e.m.bounds.release(boundResponses, a.caller, int(a.weight))
 		cow.Delete(e.responses, id)
 		e.queue.next++
 		e.queue.skipWithdrawn()
@@ -218,8 +215,8 @@ func (e *idempotencyEngine) checkQueue() error {
 	return nil
 }
 
-// checkResponse returns an error if a stored response cannot be decoded, or if its times, index or
-// weight are impossible.
+// checkResponse returns an error if a stored response cannot be decoded, or if its times or its index
+// are impossible.
 func (e *idempotencyEngine) checkResponse(id string, a *storedResponse) error {
 	r := reader{buf: []byte(a.reply)}
 	res := Result{First: new(FirstExecution)}
@@ -229,8 +226,8 @@ func (e *idempotencyEngine) checkResponse(id string, a *storedResponse) error {
 		return fmt.Errorf("response %x cannot be read: %v, %d bytes are left", id, r.err, len(r.buf))
 	case a.expiresAt > e.m.now+IdempotencyTTL:
 		return fmt.Errorf("response %x, stored until %d, is stored too long at %d", id, a.expiresAt, e.m.now)
-	case res.First.Index > e.m.index || res.First.Now > e.m.now || res.weight() != a.weight:
-		return fmt.Errorf("response %x of weight %d is from entry %+v, after %d at %d", id, a.weight, *res.First, e.m.index, e.m.now)
+	case res.First.Index > e.m.index || res.First.Now > e.m.now:
+		return fmt.Errorf("response %x is from entry %+v, after %d at %d", id, *res.First, e.m.index, e.m.now)
 	}
 	return nil
 }

@@ -110,13 +110,6 @@ func (e *idempotencyEngine) replayReply(reply []byte, res *Result) {
 	e.reader.reply(res)
 }
 
-// setWeight computes the weight of a response that was loaded from a snapshot.
-func (e *idempotencyEngine) setWeight(a *storedResponse) {
-	e.result = Result{}
-	e.replayResponse(a, &e.result)
-	a.weight = e.result.weight()
-}
-
 // reply decodes a reply into res. res.First must not be nil.
 func (r *reader) reply(res *Result) {
 	kind := int(r.u8())

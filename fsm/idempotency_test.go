@@ -18,9 +18,7 @@ import (
 // on a replica that was restored in between.
 func TestIdempotentExecutesOnce(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
-		settings := tightSettings()
-		settings.MaxResponses = 1000
-		_, m := drawLog(rt, 12, settings)
+		_, m := drawLog(rt, 12, roomySettings())
 		s := newGenerator(rt, m)
 		s.wide, s.now = true, m.now
 		c := s.request()

@@ -46,8 +46,8 @@ func (m *Machine) CheckConsistency() error {
 	}
 	for _, t := range tables {
 		errs = append(errs, t.checkAll(m, sums))
-		if t.tableHooks().countsAsBudgets() != slices.Contains(m.keyedTables, t.asSized(&m.state)) {
-			errs = append(errs, fmt.Errorf("records of kind %d are counted wrongly against MaxBudgets", t.kind()))
+		if t.tableHooks().hasCounts() != slices.Contains(m.keyedTables, t.asSized(&m.state)) {
+			errs = append(errs, fmt.Errorf("records of kind %d are listed wrongly in keyedTables", t.kind()))
 		}
 	}
 	errs = append(errs, m.checkOrphans(sums), m.bounds.checkUsage(), m.reservations.checkDerived())

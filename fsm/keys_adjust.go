@@ -115,8 +115,8 @@ func (r *reader) adjustKey() *AdjustKey {
 	}
 }
 
-var adjustKeyCommand = allowAudited(allowIdempotent(newCommandSpec(KindAdjustKey, (*reader).adjustKey, asCommand,
-	func(m *Machine, c *AdjustKey) Result { return m.Keys().adjustKey(c) })))
+var adjustKeyCommand = chargeCaller(allowAudited(allowIdempotent(newCommandSpec(KindAdjustKey, (*reader).adjustKey, asCommand,
+	func(m *Machine, c *AdjustKey) Result { return m.Keys().adjustKey(c) }))))
 
 var adjustedReply = replyCodec{
 	matches: func(r *Result) bool { return r.Adjusted != nil },
@@ -137,6 +137,9 @@ func (ops Keys) adjustKey(c *AdjustKey) Result {
 	}
 	if c.ByApplication && !p.ApplicationRefunds {
 		return Result{Err: fmt.Errorf("policy: %q: %w", p.Name, ErrRefundNotAllowed)}
+	}
+	if !c.ByApplication {
+		ops.m.bounds.beginOperatorChange()
 	}
 	switch {
 	case c.Kind == RevokeTopUp:

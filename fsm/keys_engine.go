@@ -6,7 +6,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -118,12 +117,8 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 		}
 		return new(r.unpack()).validate()
 	},
-	charge: func(m *Machine, r *storedKeyRecord) charge {
-		if p := m.keys.policyOf(r); p != nil {
-			return charge{boundKeyRecords, bound.Owner(p.Name), 1}
-		}
-		return charge{bound: boundKeyRecords}
-	},
+	size:   (*storedKeyRecord).size,
+	charge: func(r *storedKeyRecord) charge { return chargeToID(r.policy) },
 	expiresAt: func(m *Machine, r *storedKeyRecord) clock.Millis {
 		if p := m.keys.policyOf(r); p != nil {
 			return p.recordExpiry(r.keptUntil())
@@ -202,12 +197,10 @@ func (e *keyEngine) store(p *policyState, key []byte, next storedKeyRecord) {
 
 // dropAll drops all records and references of a policy in constant time. The sweep removes them later.
 func (e *keyEngine) dropAll(p *policyState) {
-	if p.keyRecords == 0 && !p.hasReferences() {
+	if p.keyRecords == 0 && p.references == 0 {
 		return
 	}
-	e.uncountReferences(p)
-	e.m.bounds.release(boundKeyRecords, bound.Owner(p.Name), p.keyRecords)
-	p.keyRecords, p.recordsFrom = 0, e.m.nextVersion()
+	p.keyRecords, p.references, p.recordsFrom = 0, 0, e.m.nextVersion()
 	delete(e.limits, p.recordsID)
 }
 
@@ -219,14 +212,12 @@ func (e *keyEngine) count(r *storedKeyRecord, n int) {
 		return
 	}
 	p.keyRecords += n
-	e.m.bounds.add(charge{boundKeyRecords, bound.Owner(p.Name), n})
 	e.countLimit(r.policy, new(r.unpack()), n)
 }
 
 // recount rebuilds the derived state from the records.
 func (e *keyEngine) recount() {
 	clear(e.limits)
-	e.m.bounds.reset(boundKeyRecords)
 	cow.EditIf(e.m.policies, func(p *policyState) bool { return p.keyRecords != 0 }, func(p *policyState) { p.keyRecords = 0 })
 	for _, r := range cow.All(e.records) {
 		e.count(r, 1)

@@ -435,9 +435,9 @@ func TestBadChangeLeavesAllPoliciesAlone(t *testing.T) {
 
 func TestBoundCoversTombstonesOfAllPolicies(t *testing.T) {
 	settings := DefaultSettings()
-	settings.MaxKeyRecords = 100
+	settings.MaxStateBytes = 48 << 10 // One policy has room for about 45 tombstones.
 	j, c := newJournal(t, settings, fixed("p", 1, 1000), fixed("q", 1, 1000)), new(SetKeys)
-	for i := range 102 {
+	for i := range 110 {
 		name := []string{"p", "q"}[i%2]
 		c.Changes = append(c.Changes, KeyChange{Policy: name, Key: fmt.Sprint(i), Fields: FieldPlan, EventTime: j.now + 1})
 	}

@@ -51,6 +51,8 @@ type storedReference struct {
 	policy               uint32 // policyState.recordsID
 	version              versionStamp
 	createdAt, expiresAt clock.Millis
+	// caller is the caller of a refund, and is empty for the other kinds.
+	caller bound.Owner
 }
 
 // A referenceOutcome has the request and the result of a top-up or a refund. It is zero for other operations.
@@ -89,7 +91,7 @@ var referenceTable = tableSpec[storedReference]{
 		b = appendString(appendString(appendNumbers(b, int64(x.policy), int64(x.kind)), x.key), x.name)
 		b = appendNumbers(appendNumbers(b, x.version), x.createdAt, x.expiresAt)
 		b = appendBool(appendString(appendNumbers(b, x.amount, x.moved), x.window), x.windowEnded)
-		return appendNumbers(appendNumbers(b, int64(x.ledger.count)), x.ledger.start, x.revokedAt)
+		return appendCaller(appendNumbers(appendNumbers(b, int64(x.ledger.count)), x.ledger.start, x.revokedAt), x.caller)
 	},
 	read: func(_ *loader, r *reader) ([]byte, *storedReference) {
 		x := &storedReference{
@@ -100,6 +102,7 @@ var referenceTable = tableSpec[storedReference]{
 				amount: r.credits(), moved: r.credits(), window: r.policyName(), windowEnded: r.bool(),
 				ledger: ledgerID{uint32(r.count(math.MaxUint32)), r.millis()}, revokedAt: r.millis(),
 			},
+			caller: r.caller(),
 		}
 		return x.tableKey(x.policy), x
 	},
@@ -110,12 +113,8 @@ var referenceTable = tableSpec[storedReference]{
 		}
 		return checkReference(x.name)
 	},
-	charge: func(m *Machine, x *storedReference) charge {
-		if p := m.keys.policyOfReference(x); p != nil {
-			return charge{boundReferences, x.kind.ownerUnder(p), 1}
-		}
-		return charge{bound: boundReferences}
-	},
+	size:   (*storedReference).size,
+	charge: (*storedReference).charge,
 	expiresAt: func(m *Machine, x *storedReference) clock.Millis {
 		if p := m.keys.policyOfReference(x); p != nil {
 			return p.recordExpiry(x.expiresAt)
@@ -130,13 +129,13 @@ var referenceTable = tableSpec[storedReference]{
 	},
 }
 
-// ownerUnder returns the owner whose part of Settings.MaxReferences a reference of this kind takes. Refunds have a part
-// of their own, so that an application that makes many of them cannot keep a billing system from recording payments.
-func (k referenceKind) ownerUnder(p *policyState) bound.Owner {
-	if k == refundReference {
-		return bound.Owner(p.Name + " (refunds)")
+// charge implements tableSpec.charge. The references of refunds count against their caller, so that an application that makes
+// many of them takes no room from the policy's keys, and cannot keep a billing system from recording payments.
+func (x *storedReference) charge() charge {
+	if x.kind == refundReference {
+		return chargeToCaller(x.caller)
 	}
-	return bound.Owner(p.Name)
+	return chargeToID(x.policy)
 }
 
 // policyOfReference returns the policy of a reference for reading, or nil if the policy has dropped the reference.
@@ -159,10 +158,17 @@ func (e *keyEngine) findReference(p *policyState, id referenceID) *storedReferen
 	return nil
 }
 
-// checkReferenceRoom returns an error that wraps ErrExhausted unless the policy may have n more references of a kind. It assumes
-// that the same command first adds addedElsewhere references to other policies.
-func (e *keyEngine) checkReferenceRoom(p *policyState, kind referenceKind, n, addedElsewhere int) error {
-	return e.m.bounds.checkPolicyRoom(boundReferences, kind.ownerUnder(p), n, addedElsewhere)
+// bytes returns about how much room the reference needs.
+func (id referenceID) bytes() int {
+	return referenceBytes + len(id.key) + len(id.name) + tableKeyBytes(len(id.key)+len(id.name))
+}
+
+// checkReferenceRoom returns an error that wraps ErrExhausted unless there is room for a new reference of the policy p.
+func (e *keyEngine) checkReferenceRoom(p *policyState, id referenceID) error {
+	if id.kind == refundReference {
+		return e.m.bounds.checkRoomInReserve(recordReference, id.bytes())
+	}
+	return e.m.bounds.checkRoomOfPolicy(p.Name, forOperator, id.bytes())
 }
 
 // rememberReference stores a reference, or replaces its outcome. p must be writable. windowEnd is the end of the window that the
@@ -171,7 +177,13 @@ func (e *keyEngine) rememberReference(p *policyState, id referenceID, outcome re
 	if windowEnd >= escrow.NoEnd {
 		windowEnd = e.m.after(balanceReferenceTTL)
 	}
-	x := &storedReference{id, outcome, e.m.ensureRecordsID(p), e.m.currentVersion(), e.m.now, max(windowEnd, e.m.after(referenceTTL))}
+	x := &storedReference{
+		referenceID: id, referenceOutcome: outcome, policy: e.m.ensureRecordsID(p), version: e.m.currentVersion(),
+		createdAt: e.m.now, expiresAt: max(windowEnd, e.m.after(referenceTTL)),
+	}
+	if id.kind == refundReference {
+		x.caller = e.m.bounds.currentCaller()
+	}
 	if old := e.findReference(p, id); old != nil {
 		x.createdAt, x.expiresAt = old.createdAt, max(x.expiresAt, old.expiresAt)
 	}
@@ -188,31 +200,16 @@ func (e *keyEngine) recoverReferences(successorOf func(key string, id ledgerID) 
 	cow.EditAll(e.references, func(x *storedReference) { x.ledger = successorOf(x.key, x.ledger) })
 }
 
-// referenceCounts has the number of a policy's references of each kind.
-type referenceCounts [numReferenceKinds]int
-
-func (p *policyState) hasReferences() bool { return p.references != referenceCounts{} }
-
 // countReference is like keyEngine.count for a reference.
 func (e *keyEngine) countReference(x *storedReference, n int) {
 	if p := e.m.editPolicy([]byte(e.m.names[x.policy])); p != nil && x.isKeptBy(p) {
-		p.references[x.kind] += n
-		e.m.bounds.add(charge{boundReferences, x.kind.ownerUnder(p), n})
+		p.references += n
 	}
-}
-
-// uncountReferences updates the derived state for a policy that drops all its references.
-func (e *keyEngine) uncountReferences(p *policyState) {
-	for kind := range numReferenceKinds {
-		e.m.bounds.release(boundReferences, kind.ownerUnder(p), p.references[kind])
-	}
-	p.references = referenceCounts{}
 }
 
 // recountReferences rebuilds the derived state from the references.
 func (e *keyEngine) recountReferences() {
-	e.m.bounds.reset(boundReferences)
-	cow.EditIf(e.m.policies, (*policyState).hasReferences, func(p *policyState) { p.references = referenceCounts{} })
+	cow.EditIf(e.m.policies, func(p *policyState) bool { return p.references != 0 }, func(p *policyState) { p.references = 0 })
 	for _, x := range cow.All(e.references) {
 		e.countReference(x, 1)
 	}
@@ -220,11 +217,10 @@ func (e *keyEngine) recountReferences() {
 
 // checkReferenceCounts returns an error if the references of a policy are counted wrongly.
 func (e *keyEngine) checkReferenceCounts() error {
-	found := make(map[uint32]referenceCounts)
+	found := make(map[uint32]int)
 	for _, x := range cow.All(e.references) {
-		if counts := found[x.policy]; e.policyOfReference(x) != nil {
-			counts[x.kind]++
-			found[x.policy] = counts
+		if e.policyOfReference(x) != nil {
+			found[x.policy]++
 		}
 	}
 	var errs []error

@@ -2,7 +2,6 @@ package fsm
 
 import (
 	"cmp"
-	"fmt"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -79,25 +78,6 @@ func (ops Keys) restartedLimits(u *recordUpdate) []*policyState {
 		return nil
 	}
 	return slices.DeleteFunc(u.policy.limitsOf(ops.m.editPolicy), func(p *policyState) bool { return !p.Cadence.BillingDays })
-}
-
-// checkRoomForRestarts returns an error if there is no room for the references of the updates.
-func (ops Keys) checkRoomForRestarts(updates []*recordUpdate) error {
-	added, total := map[string]int{}, 0
-	for _, u := range updates {
-		added[u.policy.Name] += len(u.references)
-		total += len(u.references)
-	}
-	for _, u := range updates {
-		n := added[u.policy.Name]
-		if n == 0 {
-			continue
-		}
-		if err := ops.m.keys.checkReferenceRoom(u.policy, restartReference, n, total-n); err != nil {
-			return fmt.Errorf("there is no room for %d more references: %w", n, err)
-		}
-	}
-	return nil
 }
 
 // recallForRestarts recalls all keys that the updates restart, from their homes and their holders at once, and returns one of the

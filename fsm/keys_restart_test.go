@@ -330,11 +330,11 @@ func TestRestartUnderSeveralPolicies(t *testing.T) {
 
 func TestRefusedRestartChangesNothing(t *testing.T) {
 	j := newFreeUser(t, "")
-	j.must(SetBounds{Limits: []Limit{{"references", 1}}})
-	j.must(&AdjustKey{Policy: "p", Key: "other", Kind: TopUp, Amount: 1, Reference: "only"})
+	j.must(SetBounds{1})
 	if err := j.apply(payment("pay", 0, "p")).Results[0].Err; !errors.Is(err, ErrExhausted) {
 		t.Errorf("at the bound: %v", err)
 	}
+	j.must(SetBounds{1 << 20})
 	j.must(Recover{Generation: 1 << 40, To: j.now})
 	if err := j.apply(payment("", 0, "p")).Results[0].Err; !errors.Is(err, ErrOnHold) {
 		t.Errorf("during the hold: %v", err)

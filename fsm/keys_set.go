@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -22,7 +21,7 @@ const (
 // A restart waits for recalls as a reset does (see AdjustKey), and can also fail with ErrOnHold or ErrHomeUnreachable.
 //
 // It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy does not count keys,
-// ErrExhausted at Settings.MaxKeyRecords, ErrRegion if a record contradicts the regions' guaranteed
+// ErrExhausted at the state budget, ErrRegion if a record contradicts the regions' guaranteed
 // minimums, ErrForward in a region that has inherited the policy, or a FieldError.
 type SetKeys struct {
 	// Policy is the policy of the changes that name none.
@@ -164,9 +163,10 @@ func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (Ignore
 
 // setKeys executes a SetKeys.
 func (ops Keys) setKeys(c *SetKeys) Result {
+	ops.m.bounds.beginOperatorChange()
 	updates, ignored, err := ops.planUpdates(c, false)
 	if err == nil {
-		err = cmp.Or(ops.checkRoomFor(updates), ops.checkRoomForRestarts(updates))
+		err = ops.checkRoomFor(updates)
 	}
 	if err != nil {
 		return Result{Err: err}
@@ -254,24 +254,36 @@ func (ops Keys) planUpdates(c *SetKeys, onlyReads bool) (all []*recordUpdate, ig
 	return all, ignored, ops.checkRestarts(c)
 }
 
-// checkRoomFor returns an error if there is no room for the records that the updates add.
+// checkRoomFor returns an error if there is no room for the records and references that the updates add.
 func (ops Keys) checkRoomFor(updates []*recordUpdate) error {
-	added, total := map[string]int{}, 0
+	added := map[string]int{}
 	for _, u := range updates {
-		n := 0 // NB: The table may still hold a record that has ended, which an update replaces.
-		if u.needsStore() && ops.m.keys.stored(u.policy, []byte(u.key)) != nil {
-			n--
-		}
-		if u.needsStore() && ops.m.now < new(u.pack()).keptUntil() {
-			n++
-		}
-		added[u.policy.Name], total = added[u.policy.Name]+n, total+n
+		added[u.policy.Name] += ops.addedBytes(u)
 	}
 	for _, u := range updates {
-		n := added[u.policy.Name]
-		if err := ops.m.bounds.checkPolicyRoom(boundKeyRecords, bound.Owner(u.policy.Name), n, total-n); err != nil {
-			return fmt.Errorf("there is no room for %d more key records: %w", n, err)
+		if err := ops.m.bounds.checkRoomOfPolicy(u.policy.Name, forOperator, added[u.policy.Name]); err != nil {
+			return fmt.Errorf("there is no room for more key records: %w", err)
 		}
 	}
 	return nil
+}
+
+// addedBytes returns by how much an update raises the claim of its policy. The result may be negative.
+func (ops Keys) addedBytes(u *recordUpdate) (bytes int) {
+	for _, name := range u.references {
+		bytes += referenceID{key: u.key, name: name}.bytes()
+	}
+	if !u.needsStore() {
+		return bytes
+	}
+	keyLen := policyIDLen + len(u.key)
+	keyAndCounts := tableKeyBytes(keyLen) + ops.m.bounds.bytesOfCounts(u.policy, keyLen)
+	// NB: The table may still hold a record that has ended, which the update replaces.
+	if old := ops.m.keys.stored(u.policy, []byte(u.key)); old != nil {
+		bytes -= old.size(u.key) + keyAndCounts
+	}
+	if next := u.pack(); ops.m.now < next.keptUntil() {
+		bytes += next.size(u.key) + keyAndCounts
+	}
+	return bytes
 }

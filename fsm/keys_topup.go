@@ -22,7 +22,7 @@ func (ops Keys) adjustOnce(p *policyState, c *AdjustKey) Result {
 	if _, x := ops.findReferenceOfCount(p, id); x != nil {
 		return x.repeat(c)
 	}
-	if err := ops.m.keys.checkReferenceRoom(p, id.kind, 1, 0); err != nil {
+	if err := ops.m.keys.checkReferenceRoom(p, id); err != nil {
 		return Result{Err: fmt.Errorf("there is no room for another reference: %w", err)}
 	}
 	res := ops.adjustCount(p, c)

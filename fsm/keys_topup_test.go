@@ -63,7 +63,7 @@ func TestReferenceLifetime(t *testing.T) {
 		j.wantAdjusted(paymentOf("r", 10), Adjusted{Amount: 10, Repeated: true})
 		j.wantAdjusted(refundOf("r", 10, 0), Adjusted{Repeated: true})
 		j.pass(1)
-		if n := j.m.bounds.used(boundReferences); n != 0 {
+		if n := j.m.keys.references.Len(); n != 0 {
 			t.Errorf("%s: %d references are left", definition, n)
 		}
 		j.wantAdjustError(chargebackOf("r"), ErrUnknownReference)
@@ -179,13 +179,16 @@ func TestReferencesOfDeletedPolicy(t *testing.T) {
 
 func TestReferencesAtTheirBound(t *testing.T) {
 	j := newChangeJournal(t, perMonth)
-	j.must(SetBounds{Limits: []Limit{{"references", 5}}})
-	for i := range 4 {
-		j.must(refundOf(fmt.Sprint(i), 10, 0))
+	j.must(SetBounds{64 << 10})
+	for i := 0; j.apply(refundOf(fmt.Sprint(i), 10, 0)).Results[0].Err == nil; i++ {
+		if i == 100 {
+			t.Fatal("the references of refunds have no bound")
+		}
 	}
 	j.spend("k", 1000)
 	j.wantAdjustError(refundOf("more", 10, 0), ErrExhausted)
 	j.must(paymentOf("r", 50)) // Refunds cannot take the room of top-ups.
+	j.must(SetBounds{1})
 	j.wantAdjustError(paymentOf("more", 10), ErrExhausted)
 	j.wantAdjusted(paymentOf("r", 50), Adjusted{Amount: 50, Repeated: true})
 	j.wantLeft("k", 50)

@@ -11,7 +11,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -49,10 +48,10 @@ func (e *ledgerEngine) countHolders(b *budget, n int) {
 	if e.holders[b.policy] == 0 {
 		delete(e.holders, b.policy)
 	}
-	if !e.m.isOrphaned(b.policy) {
-		e.m.bounds.addLeases(e.m.names[b.policy], n)
-	}
 }
+
+// holdersUnder returns the number of the holders of all budgets of a policy.
+func (e *ledgerEngine) holdersUnder(p *policyState) int { return e.holders[p.id] }
 
 // recountHolders rebuilds e.holders from the budgets.
 func (e *ledgerEngine) recountHolders() {
@@ -130,12 +129,8 @@ var budgetTable = tableSpec[budget]{
 	validate: func(m *Machine, key string, b *budget) error { return m.ledgers.checkBudget(key, b) },
 	owner:    func(b *budget) uint32 { return b.policy },
 	tally:    func(c *counters, b *budget) { c.add(&b.Ledger) },
-	charge: func(m *Machine, b *budget) charge {
-		if m.isOrphaned(b.policy) {
-			return charge{bound: boundLeases}
-		}
-		return charge{boundLeases, bound.Owner(m.names[b.policy]), b.Holders()}
-	},
+	size:     (*budget).size,
+	charge:   func(b *budget) charge { return chargeToID(b.policy) },
 	expiresAt: func(m *Machine, b *budget) clock.Millis {
 		if m.now >= b.Window().End { // Most budgets that the sweep looks at need no lookup of their policy.
 			return b.Window().End
@@ -372,34 +367,34 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 }
 
 // checkHolderCapacity returns an error if adding a holder to a budget would exceed the maximum
-// number of holders or leases, or of keys if the budget is new. b is nil if the budget has no record yet, and
+// number of holders or the state budget, or maxKeys if the budget is new. b is nil if the budget has no record yet, and
 // live is true if b's ledger is open for the current window.
 func (e *ledgerEngine) checkHolderCapacity(p *policyState, key []byte, b *budget, live bool) error {
 	switch {
 	case b == nil && e.m.keys.guaranteesRoom(p, key, e.m.now):
-		return e.m.bounds.checkLeases(p)
+		return e.m.bounds.checkRoomForHolder(p)
 	case b == nil && p.Kind == policy.FairShare:
 		// The key already counts against the policy's maxKeys through the tenant's account, so
-		// check only the cluster-wide bound.
-		return cmp.Or(e.m.bounds.checkBudgets(p, 0, 0), e.m.bounds.checkLeases(p))
+		// check only the state budget.
+		return e.m.bounds.checkRoomOfPolicy(p.Name, forKnownKey, budgetBytes+tableKeyBytes(policyIDLen+len(key)))
 	case b == nil:
-		return cmp.Or(e.m.checkKeyCapacity(p, key), e.m.bounds.checkLeases(p))
+		return cmp.Or(e.m.checkKeyCapacity(p, key), e.m.bounds.checkRoomForHolder(p))
 	case live:
 		return e.checkHolderLimit(p, &b.Ledger)
 	case b.Holders() == 0:
-		return e.m.bounds.checkLeases(p)
+		return e.m.bounds.checkRoomForHolder(p)
 	}
 	return nil // The new window frees the leases of the ended one.
 }
 
 // checkHolderLimit returns an error if a ledger has as many holders as the settings allow, or its
-// policy has reached its part of Settings.MaxLeases.
+// policy has no room for another one.
 func (e *ledgerEngine) checkHolderLimit(p *policyState, l *escrow.Ledger) error {
 	if l.Holders() >= e.m.settings.MaxHolders {
 		return fmt.Errorf("key: %d edges have requested it in window %v, the maximum: %w: %w",
 			l.Holders(), l.Window(), escrow.ErrTooManyHolders, ErrExhausted)
 	}
-	return e.m.bounds.checkLeases(p)
+	return e.m.bounds.checkRoomForHolder(p)
 }
 
 // forgetBudget is called when the sweep removes a budget. It subtracts the ledger from the policy's

@@ -195,7 +195,7 @@ func (e *ledgerEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, rese
 // balance is exempt from maxKeys here, so that keys which have never paid cannot lock out one that does.
 func (e *ledgerEngine) checkRoomForAdjustment(p *policyState, key []byte) error {
 	if p.IsBalance() && !e.m.keys.guaranteesRoom(p, key, e.m.now) {
-		return e.m.bounds.checkBudgets(p, 0, 0)
+		return e.m.bounds.checkRoomForCounts(p, key, 1)
 	}
 	return e.m.checkKeyCapacity(p, key)
 }

@@ -256,7 +256,6 @@ func (p *policyState) keepPooledCount(now clock.Millis) {
 func (e *ledgerEngine) releaseCount(p *policyState) {
 	delete(e.m.names, p.id)
 	p.Counters.setSums(&counters{})
-	e.m.bounds.addLeases(p.Name, -e.holders[p.id])
 }
 
 // joinPools gives the members of each pool its count, after a change of policies. A new pool starts with the
@@ -295,7 +294,6 @@ func (e *ledgerEngine) joinPools(changes []poolChange) {
 		}
 		e.m.names[owner.id] = ownerName
 		owner.Counters.setSums(&c.owner.Counters)
-		e.m.bounds.addLeases(ownerName, e.holders[owner.id])
 	}
 }
 

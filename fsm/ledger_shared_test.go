@@ -240,6 +240,7 @@ func TestInheritedPolicyJoinsNoPool(t *testing.T) {
 	c.messages = []policyMessage{mustMarshal(&c.Put[0])}
 	j.m.changePolicies(c, true)
 	j.m.changePolicies(c, false)
+	j.apply()
 	if err := j.m.checkPools(); err != nil || j.m.lookUpPolicy([]byte("own")).countOwner != "" {
 		t.Errorf("the region's own policy counts under the root's: %v", err)
 	}

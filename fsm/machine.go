@@ -20,7 +20,7 @@ type Machine struct {
 	// tables holds the same specs as the package variable tables. Functions that a tableSpec refers
 	// to must use this field, because using the variable would be an initialization cycle.
 	tables []anyTable
-	// keyedTables are the tables whose records count against Settings.MaxBudgets.
+	// keyedTables are the tables whose records are the counts of keys.
 	keyedTables []sized
 
 	// sweepsOnDemand is true for a machine from NewUnreplicated.
@@ -137,6 +137,7 @@ func New() *Machine {
 	m.engines = newEngines(m)
 	for _, t := range tables {
 		t.open(&m.state)
+		t.reportSizes(&m.state, &m.bounds)
 	}
 	m.listKeyedTables()
 	return m
@@ -155,7 +156,7 @@ func NewUnreplicated() *Machine {
 func (m *Machine) listKeyedTables() {
 	m.keyedTables = nil
 	for _, t := range m.tables {
-		if t.tableHooks().countsAsBudgets() {
+		if t.tableHooks().hasCounts() {
 			m.keyedTables = append(m.keyedTables, t.asSized(&m.state))
 		}
 	}
@@ -211,6 +212,7 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	m.expireRecords(h.count)
 	m.continueReopening()
 	m.continueHoldsForHomes()
+	m.bounds.measure()
 	if results {
 		m.outcome.Results = make([]Result, h.count)
 	}
@@ -234,6 +236,7 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	}
 	m.reviewDelegations()
 	m.sweep(m.sweepEffort)
+	m.bounds.measure()
 	m.hasDeferredEdits = false
 	for _, t := range tables {
 		m.hasDeferredEdits = t.endEntry(&m.state, m.workPerEntry()) || m.hasDeferredEdits
@@ -261,6 +264,6 @@ func (m *Machine) runNextCommand(res *Result) error {
 		m.outcome.Routine = false
 	}
 	err := c.run(m, &m.commands, res)
-	res.Reached = m.bounds.takeReached()
+	res.Reached = m.bounds.endCommand()
 	return err
 }

@@ -61,7 +61,7 @@ func fixed(name string, limit escrow.Credits, period clock.Millis) policy.Policy
 
 // TestSweepKeepsUp uses short windows and a stream of new keys. The sweep once visited a fixed
 // number of records per entry, however many the entry created. Records of ended windows then
-// accumulated up to MaxBudgets, and new keys were refused needlessly.
+// accumulated up to the state budget, and new keys were refused needlessly.
 func TestSweepKeepsUp(t *testing.T) {
 	const perEntry, live = 2000, 10 * 2000
 	j := newJournal(t, DefaultSettings(), fixed("api", 10, 100))
@@ -85,7 +85,7 @@ func TestSweepKeepsUp(t *testing.T) {
 // remove the records of ended windows faster.
 func TestSweepRecoversFromBound(t *testing.T) {
 	s := DefaultSettings()
-	s.MaxBudgets = 50_000
+	s.MaxStateBytes = 20 << 20 // The policy has room for about 40,000 keys.
 	j := newJournal(t, s, fixed("api", 10, 100))
 	ask := func(window, n int) (refused int) {
 		x := &Exchange{EdgeID: "e", Incarnation: 1, Seq: j.index, Leases: make([]LeaseRequest, n)}

@@ -94,6 +94,9 @@ func TestMemoryPerDelegation(t *testing.T) {
 			return both[i].m
 		})
 		t.Logf("%d bytes for each key at the %s", heap/keys, side)
+		if estimate := m.StateBytes(); int(heap) > estimate {
+			t.Errorf("the heap has %d bytes, and the estimate is only %d", heap, estimate)
+		}
 		if heap/keys > bytesPerDelegation {
 			t.Errorf("want at most %d bytes", bytesPerDelegation)
 		}

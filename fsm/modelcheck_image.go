@@ -44,13 +44,13 @@ func (m *Machine) Load(img *Image) error {
 	m.recovery, m.token = img.Recovery, 0
 	clear(m.names)
 	clear(m.orphans)
-	m.bounds.resetAll()
 	m.policyVersion = max(m.policyVersion, imageVersion)
 	for _, t := range tables {
 		if err := t.loadAll(m, img); err != nil {
 			return err
 		}
 	}
+	m.bounds.measureLoaded()
 	return nil
 }
 
@@ -89,7 +89,7 @@ type imageOf[V any] interface {
 	// key returns the record's table key. The result may point into the machine's scratch buffer.
 	key(*Machine) []byte
 	exists() bool
-	// load fills in a newly inserted record from the image.
+	// load fills in a new record from the image.
 	load(*Machine, *V) error
 	// save sets the image from the record, which is nil if it does not exist.
 	save(*Machine, *V) error
@@ -122,21 +122,17 @@ func (e *tableSpec[V]) loadAll(m *Machine, img *Image) error {
 		if x == nil {
 			break
 		}
-		key := x.key(m)
-		cow.Delete(t, key)
+		cow.Delete(t, x.key(m))
 		if !x.exists() {
 			continue
 		}
 		var v V
-		at := cow.Put(t, key, &v)
-		if err := x.load(m, at); err != nil {
+		if err := x.load(m, &v); err != nil {
 			return fmt.Errorf("%s %q: %w", e.name, x.key(m), err)
 		}
+		cow.Put(t, x.key(m), &v)
 		if e.states != nil {
-			m.countState(e.owner(at))
-		}
-		if e.charge != nil {
-			m.bounds.add(e.charge(m, at))
+			m.countState(e.owner(&v))
 		}
 	}
 	if e.rebuild != nil {

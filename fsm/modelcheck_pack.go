@@ -66,7 +66,6 @@ func (m *Machine) Unpack(p Packed) error {
 	m.history.clear()
 	clear(m.names)
 	clear(m.orphans)
-	m.bounds.resetAll()
 	m.alarms = nil
 	l := loader{m: m, format: NewestFormat, records: make(map[uint32]int64)}
 	for r := (reader{buf: []byte(p.before + p.Escrows + p.after)}); len(r.buf) > 0; {
@@ -81,13 +80,17 @@ func (m *Machine) Unpack(p Packed) error {
 	}
 	m.index = 0
 	m.regions.unpackParent(p.Parent)
+	m.bounds.measureLoaded()
 	return nil
 }
 
 // SweepAll immediately removes the expired records of a small machine, which the next entries would
 // sweep gradually. Only the model checker may call it, because a replica that did would diverge
 // from the others.
-func (m *Machine) SweepAll() { m.sweep(EntriesPerSweep) }
+func (m *Machine) SweepAll() {
+	m.sweep(EntriesPerSweep)
+	m.bounds.measure()
+}
 
 func (e *sessionEngine) resetForPack() {
 	cow.EditAll(e.edges, func(s *session) { s.lastSeenAt = 0 })

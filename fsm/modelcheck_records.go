@@ -352,9 +352,8 @@ func (img *ReplyImage) key(*Machine) []byte { return img.ID[:] }
 
 func (img *ReplyImage) exists() bool { return img.Exists }
 
-func (img *ReplyImage) load(m *Machine, a *storedResponse) error {
+func (img *ReplyImage) load(_ *Machine, a *storedResponse) error {
 	*a = storedResponse{requestHash: img.CommandHash, expiresAt: img.End, reply: img.Reply}
-	m.idempotency.setWeight(a)
 	return nil
 }
 

@@ -6,13 +6,12 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
 // penaltyEngine keeps the blocks that policies with policy.Policy.BlockFor impose on keys that exceed
 // their limits. Such a policy grants no leases, so this machine decides each of its requests.
 //
-// Clients can cause penalties, so penalties are not key records, and have a bound of their own.
+// Clients can cause penalties, so penalties are not key records. A policy has at most maxKeys of them.
 type penaltyEngine struct {
 	m *Machine // nil in a View
 
@@ -53,6 +52,8 @@ var penaltyTable = tableSpec[penalty]{
 		return key, &penalty{id, r.versionStamp(), block{r.millis(), r.millis(), r.millis()}}
 	},
 	verifiesAlone: true,
+	size:          (*penalty).size,
+	charge:        func(x *penalty) charge { return chargeToID(x.policy) },
 	validate: func(m *Machine, key string, x *penalty) error {
 		if p := m.penalties.policyOf(x); p != nil && (p.recordsID != x.policy || p.BlockFor == 0) || x.retryAt < x.until {
 			return fmt.Errorf("penalty %q is %+v, and needs a policy that blocks keys and a retry time after the block", key[4:], *x)
@@ -177,7 +178,8 @@ func (e *penaltyEngine) store(p *policyState, key []byte, b block) bool {
 	e.m.ensureRecordsID(p)
 	if e.stored(p, key) == nil {
 		e.m.newKeys++ // makes the sweep free more records
-		if e.counts[p.recordsID] >= p.MaxKeys || bound.Room(e.counts[p.recordsID], e.m.settings.MaxBudgets-e.table.Len()) <= 0 {
+		bytes := penaltyBytes + tableKeyBytes(policyIDLen+len(key))
+		if e.counts[p.recordsID] >= p.MaxKeys || e.m.bounds.checkRoomOfPolicy(p.Name, forKnownKey, bytes) != nil {
 			return false
 		}
 		e.counts[p.recordsID]++

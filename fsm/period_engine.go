@@ -16,7 +16,8 @@ import (
 // its records. The ledger engine hands it each ledger that has ended (ledger_period.go), and holders and homes complete the
 // usage with their next reports.
 //
-// The records are not part of the budgets, because last month's keys must not take the room of this month's.
+// A record is never refused, and last month's keys do not take the room of this month's, because a budget counts against the state
+// budget together with its period; see boundEngine.claimOf.
 type periodEngine struct {
 	m *Machine // nil in a View
 
@@ -24,10 +25,6 @@ type periodEngine struct {
 
 	// counts is the number of records with each policy ID. It is derived from the table.
 	counts map[uint32]int
-
-	// wasFull is the result of isFull during the entry with the index measuredIn.
-	wasFull    bool
-	measuredIn uint64
 }
 
 func newPeriodEngine(m *Machine) periodEngine {
@@ -98,15 +95,13 @@ type awaitedHolder struct {
 	escrow.Allotment
 }
 
-// periodsPerBudget bounds the records of keys without a key record, as a multiple of Settings.MaxBudgets. Each record comes from
-// a budget, and those of two windows exist together while the sweep passes.
-const periodsPerBudget = 2
-
 // periodTable describes the table of the keys' previous periods.
 var periodTable = tableSpec[storedPeriod]{
 	name: "previous period", record: recordPeriod, shards: budgetShards,
 	table:  func(s *state) **cow.Table[storedPeriod] { return &s.periods.table },
 	append: appendStoredPeriod, read: (*loader).storedPeriod, verifiesAlone: true,
+	size:   (*storedPeriod).size,
+	charge: func(x *storedPeriod) charge { return chargeToID(x.policy) },
 	validate: func(m *Machine, key string, x *storedPeriod) error {
 		if x.policy == 0 || x.policy >= m.nextPolicy {
 			return fmt.Errorf("the previous period of %q belongs to policy %d, which is unknown", key[4:], x.policy)
@@ -192,7 +187,7 @@ func (e *periodEngine) find(p *policyState, key []byte) storedPeriod {
 	return storedPeriod{}
 }
 
-// store replaces the record of a key. It does nothing if x has expired, or if there is no room for a new record.
+// store replaces the record of a key. It does nothing if x has expired.
 func (e *periodEngine) store(p *policyState, key []byte, x storedPeriod) {
 	if e.m.now >= p.recordExpiry(x.keptUntil) {
 		return
@@ -200,22 +195,10 @@ func (e *periodEngine) store(p *policyState, key []byte, x storedPeriod) {
 	var buf [4 + MaxKeyLen]byte
 	tableKey := appendTableKey(buf[:0], p.id, key)
 	if cow.Get(e.table, tableKey) == nil {
-		if e.isFull() && !e.m.keys.guaranteesRoom(p, key, e.m.now) {
-			return
-		}
 		e.counts[p.id]++
 	}
 	x.policy = p.id
 	cow.PutAt(e.table, cow.Locate(e.table, tableKey), tableKey, &x, p.recordExpiry(x.keptUntil))
-}
-
-// isFull reports whether the table has reached its bound. The result does not change during an entry, because replicas sweep the
-// budgets of a shard in different orders, and must keep the same periods.
-func (e *periodEngine) isFull() bool {
-	if e.measuredIn != e.m.index {
-		e.measuredIn, e.wasFull = e.m.index, e.table.Len() >= periodsPerBudget*e.m.settings.MaxBudgets
-	}
-	return e.wasFull
 }
 
 // addReport adds the totals of a lease request for the ended window to the period, and reports whether they belong to it.

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -200,19 +201,23 @@ func TestPreviousPeriodSurvives(t *testing.T) {
 	}
 }
 
-func TestPreviousPeriodsAreBounded(t *testing.T) {
+// Keys that fill a policy's part of the state budget keep their previous periods, and have the same room in the next month.
+func TestPreviousPeriodsTakeNoRoomFromTheNextPeriod(t *testing.T) {
 	settings := DefaultSettings()
-	settings.MaxBudgets = 4
+	settings.MaxStateBytes = 64 << 10
 	j := newCalendarJournal(t, settings, "")
-	for i := range 12 { // The month of each policy ends an hour after that of the one before.
-		name := fmt.Sprint("p", i)
-		j.must(Policies{Put: policiesOfFile(t, fmt.Sprintf("  %s: {limit: 1, period: month, timezone: Etc/GMT+%d}", name, i))})
-		j.must(NewCheck(name, 1, "k"))
-		j.now = in2027(2, 1, i)
+	j.must(Policies{Put: policiesOfFile(t, "  p: {limit: 1, period: month, onMaxKeys: deny}")})
+	fill := func(month int) (keys int) {
+		j.now = in2027(time.Month(month), 2, 0)
 		j.sweepAll()
+		for j.must(NewCheck("p", 1, fmt.Sprintf("%d-%03d", month, keys))).Decisions[0].Allowed {
+			keys++
+		}
+		return keys
 	}
-	if n := j.m.periods.table.Len(); n != periodsPerBudget*settings.MaxBudgets {
-		t.Errorf("%d periods are kept with a bound of %d budgets", n, settings.MaxBudgets)
+	first, second := fill(1), fill(2)
+	if periods := j.m.periods.table.Len(); first < 50 || second < first-1 || periods != first {
+		t.Errorf("the policy has room for %d keys in one month and %d in the next, and keeps %d periods", first, second, periods)
 	}
 }
 

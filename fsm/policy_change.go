@@ -82,6 +82,7 @@ var policiesCommand = allowAudited(newCommandSpec(KindPolicies, (*reader).polici
 // A change does not visit the counts of keys, so that it delays requests by a time that does not depend on their
 // number. It only marks the policy, and the marks take effect when a key's record is next read or swept.
 func (m *Machine) applyPolicies(c Policies) Result {
+	m.bounds.beginOperatorChange()
 	if c.ExpectVersion != 0 && c.ExpectVersion != m.policyVersion {
 		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.ExpectVersion, m.policyVersion, ErrVersion)}
 	}

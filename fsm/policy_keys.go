@@ -247,7 +247,7 @@ func appendTableKey[K string | []byte](b []byte, id uint32, key K) []byte {
 	return append(binary.BigEndian.AppendUint32(b, id), key...)
 }
 
-// countKeyRecords returns the number of records that count against Settings.MaxBudgets.
+// countKeyRecords returns the number of the counts of all keys.
 func (m *Machine) countKeyRecords() (n int) {
 	for _, t := range m.keyedTables {
 		n += t.Len()
@@ -256,30 +256,29 @@ func (m *Machine) countKeyRecords() (n int) {
 }
 
 // checkKeyCapacity returns an error that wraps ErrExhausted if one more key would exceed the
-// policy's maxKeys or its part of Settings.MaxBudgets. A key that has a key record always has room.
+// policy's maxKeys or its part of the state budget. A key that has a key record always has room.
 // checkKeyCapacity also counts the attempt in m.newKeys.
 func (m *Machine) checkKeyCapacity(p *policyState, key []byte) error {
 	m.newKeys++
-	return m.checkKeyCapacityAfter(p, key, 0, 0)
+	return m.checkKeyCapacityAfter(p, key, 0)
 }
 
-// checkKeyCapacityAfter is like checkKeyCapacity, but assumes that other keys are added first.
-// addedToPolicy of them belong to p, and addedInTotal counts those of all policies. It does not
+// checkKeyCapacityAfter is like checkKeyCapacity, but assumes that p first gets the given number of other keys. It does not
 // change m.newKeys.
-func (m *Machine) checkKeyCapacityAfter(p *policyState, key []byte, addedToPolicy, addedInTotal int) error {
+func (m *Machine) checkKeyCapacityAfter(p *policyState, key []byte, added int) error {
 	if m.keys.guaranteesRoom(p, key, m.now) {
 		return nil
 	}
-	keys := m.countKeys(p) + int64(addedToPolicy)
+	keys := m.countKeys(p) + int64(added)
 	if keys >= int64(p.MaxKeys) {
 		return fmt.Errorf("key: policy %q has %d keys in use, the maximum (maxKeys): %w", p.Name, keys, ErrExhausted)
 	}
-	return m.bounds.checkBudgets(p, addedToPolicy, addedInTotal)
+	return m.bounds.checkRoomForCounts(p, key, 1+added)
 }
 
 // hasRoomAfter reports whether checkKeyCapacityAfter would succeed. It may run concurrently with itself.
-func (m *Machine) hasRoomAfter(p *policyState, key []byte, addedToPolicy, addedInTotal int) bool {
-	return m.countKeys(p)+int64(addedToPolicy) < int64(p.MaxKeys) && m.bounds.hasBudgetRoom(p, addedToPolicy, addedInTotal) ||
+func (m *Machine) hasRoomAfter(p *policyState, key []byte, added int) bool {
+	return m.countKeys(p)+int64(added) < int64(p.MaxKeys) && m.bounds.hasRoomForCounts(p, key, 1+added) ||
 		m.keys.guaranteesRoom(p, key, m.now)
 }
 

@@ -116,10 +116,9 @@ type policyState struct {
 	// keyRecords is the number of valid key records. The key engine derives it from its table.
 	keyRecords int
 	// references counts the valid references in the same way.
-	references referenceCounts
-	// pendingKeys is the number of keys that have pending units, and pendingLeases is the number of their
-	// leases. The rate engine derives both from its table.
-	pendingKeys, pendingLeases int
+	references int
+	// pendingKeys is the number of keys that have pending units. The rate engine derives it from its table.
+	pendingKeys int
 	// statelessKeys, which is derived too, is how many of the pendingKeys have no rate state. They count against maxKeys,
 	// because they get a state when their units are charged.
 	statelessKeys int

@@ -15,10 +15,10 @@ import (
 // commands from edges and operators, and that all invariants hold after every entry.
 func TestAgreesWithReference(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
-		m, ref := New(), newReference(tightSettings())
+		m, ref := New(), newReference(roomySettings())
 		s := newGenerator(t, m)
 		seen := witness{windows: map[string]escrow.Window{}, revoked: map[string]bool{}}
-		one(t, m, s.now, Bootstrap{ClusterID: "c", Settings: tightSettings()})
+		one(t, m, s.now, Bootstrap{ClusterID: "c", Settings: roomySettings()})
 		ref.now = s.now
 		c := Command(s.initialPolicies())
 		for range rapid.IntRange(1, 60).Draw(t, "entries") {

@@ -100,8 +100,10 @@ var rateTable = keyStateTable(tableSpec[rateState]{
 		m.forgetState(c.policy)
 		m.rates.countIfPending([]byte(key), -1)
 	},
-	owner: func(c *rateState) uint32 { return c.policy },
-	image: images[rateState](func(img *Image) []RateStateImage { return img.RateStates }),
+	owner:  func(c *rateState) uint32 { return c.policy },
+	size:   (*rateState).size,
+	charge: func(c *rateState) charge { return chargeToID(c.policy) },
+	image:  images[rateState](func(img *Image) []RateStateImage { return img.RateStates }),
 }, stateRule{
 	has: func(p *policy.Policy) bool { return p.Rate.Name != "" },
 	// The states stay valid if only the strategy's parameters change.
@@ -181,6 +183,7 @@ func (e *rateEngine) count(x *part) {
 	r := e.rateFor(p, &x.resolvedKey)
 	if c := cow.EditAt(e.states, x.at, e.m.tableKey(p.statesID, x.key)); c != nil {
 		r.addCost(x, &c.State, e.m.now)
+		e.m.bounds.limitHistory(p.Name, &c.State)
 		p.explainDenial(&x.Decision, c, false, e.m.now)
 		cow.NoteExpiry(e.states, x.at, c.removableAt())
 	} else {

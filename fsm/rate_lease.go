@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"cmp"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -69,7 +68,6 @@ func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 		}
 	}
 	x := e.editPending(p, a.key)
-	holders := x.Holders()
 	after := e.recordReport(a, k, x)
 	free := e.freeUnits(p, k)
 	if mutant.Active(mutant.OwnPendingOnly) {
@@ -95,7 +93,6 @@ func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 		e.chargeSettled(p, k, after.Granted-a.have.Granted, e.m.now)
 	}
 	p.Counters.addAllotmentChange(a.have, after)
-	e.countLeases(p, x.Holders()-holders)
 
 	e.describeKey(p, k, x, resp)
 	resp.Window, resp.Granted = a.supply.Window, after.Granted
@@ -118,12 +115,13 @@ func (e *rateEngine) checkRoomForHolder(p *policyState, k *resolvedKey) error {
 	if x := e.pendingOf(p, k.key); x != nil {
 		return e.m.ledgers.checkHolderLimit(p, &x.Ledger)
 	}
-	if cow.Get(e.states, e.m.tableKey(p.statesID, k.key)) != nil {
-		return e.m.bounds.checkLeases(p)
+	if cow.Get(e.states, e.m.tableKey(p.statesID, k.key)) == nil {
+		// Every key with pending units gets a rate state when they are charged, so it needs room too.
+		if err := e.m.checkKeyCapacity(p, k.key); err != nil {
+			return err
+		}
 	}
-	// Every key with pending units gets a rate state when they are charged, so it needs room too.
-	e.m.newKeys++
-	return cmp.Or(e.m.checkKeyCapacityAfter(p, k.key, 0, e.pending.Len()), e.m.bounds.checkLeases(p))
+	return e.m.bounds.checkRoomOfPolicy(p.Name, forKnownKey, pendingKeyBytes)
 }
 
 // recordReport records the totals of a request that has passed checkTotals in x, the record of its key, and

@@ -11,7 +11,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -151,12 +150,8 @@ var pendingTable = tableSpec[pendingKey]{
 		}
 		return nil
 	},
-	charge: func(m *Machine, x *pendingKey) charge {
-		if m.isOrphaned(x.policy) {
-			return charge{bound: boundLeases}
-		}
-		return charge{boundLeases, bound.Owner(m.names[x.policy]), x.Holders()}
-	},
+	size:   (*pendingKey).size,
+	charge: func(x *pendingKey) charge { return chargeToID(x.policy) },
 	expiresAt: func(m *Machine, x *pendingKey) clock.Millis {
 		if m.isOrphaned(x.policy) && len(x.terms) == 0 {
 			return 0
@@ -209,13 +204,13 @@ func (e *rateEngine) scheduleExpiry(tableKey string, x *pendingKey) {
 func (e *rateEngine) rebuildPending() {
 	e.expiries.rebuild(e.leaseDeadlines)
 	hasPending := func(p *policyState) bool { return p.pendingKeys != 0 }
-	cow.EditIf(e.m.policies, hasPending, func(p *policyState) { p.pendingKeys, p.pendingLeases, p.statelessKeys = 0, 0, 0 })
+	cow.EditIf(e.m.policies, hasPending, func(p *policyState) { p.pendingKeys, p.statelessKeys = 0, 0 })
 	for key, x := range cow.All(e.pending) {
 		if e.m.isOrphaned(x.policy) {
 			continue
 		}
 		p := e.m.editPolicy([]byte(e.m.names[x.policy]))
-		p.pendingKeys, p.pendingLeases = p.pendingKeys+1, p.pendingLeases+x.Holders()
+		p.pendingKeys++
 		e.countIfStateless(p, []byte(key), 1)
 	}
 }
@@ -294,16 +289,9 @@ func (e *rateEngine) releasePending(p *policyState, key []byte, x *pendingKey) {
 	}
 }
 
-// countLeases notes that the keys of a policy have n more leases. n is negative if leases have ended.
-func (e *rateEngine) countLeases(p *policyState, n int) {
-	p.pendingLeases += n
-	e.m.bounds.addLeases(p.Name, n)
-}
-
 // orphanPending forgets the pending units of a policy that drops its statesID. The sweep or expireLeases
 // removes their records later, and their holders get new terms with their next requests.
-func (e *rateEngine) orphanPending(p *policyState) {
-	e.countLeases(p, -p.pendingLeases)
+func (*rateEngine) orphanPending(p *policyState) {
 	p.pendingKeys, p.statelessKeys = 0, 0
 }
 
@@ -328,6 +316,7 @@ func (e *rateEngine) chargeSettled(p *policyState, k *resolvedKey, units escrow.
 	} else {
 		units = escrow.Credits(strategy.ConsumeUnits(r.counter, &c.State, int64(at), int64(units)))
 	}
+	e.m.bounds.limitHistory(p.Name, &c.State)
 	cow.NoteExpiry(e.states, k.at, c.removableAt())
 	return units
 }
@@ -412,7 +401,6 @@ func (e *rateEngine) expireLeasesOf(tableKey string, until clock.Millis) (terms 
 			e.chargeSettled(p, k, unspent, t.expiresAt)
 		}
 	}
-	e.countLeases(p, -len(expired))
 	if len(x.terms) > 0 {
 		e.scheduleExpiry(tableKey, x)
 	}

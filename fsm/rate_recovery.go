@@ -17,12 +17,12 @@ import (
 // assumed usage if the policy is reopened.
 
 // recoveredRateTable describes the table of the rate states that a recovery has set aside. No
-// decision reads them, and they count against no bound, because only a recovery adds records for keys
-// that have no rate state.
+// decision reads them.
 var recoveredRateTable = tableSpec[rateState]{
 	name: "recovered rate state", record: recordRecoveredRate, shards: budgetShards, clone: rateTable.clone,
 	table:  func(s *state) **cow.Table[rateState] { return &s.rates.recovered },
 	append: rateTable.append, read: rateTable.read, verifiesAlone: true,
+	size: rateTable.size, charge: rateTable.charge,
 	validate: func(m *Machine, key string, c *rateState) error {
 		if m.recovery.At == 0 || c.removableAt() == 0 {
 			return fmt.Errorf("recovered rate state %q is empty, or the cluster was never recovered", key[4:])

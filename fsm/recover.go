@@ -179,12 +179,8 @@ func (m *Machine) applyRecover(c Recover) Result {
 	m.alarms = nil
 	m.outcome.AlarmsChanged, m.outcome.Stepped = true, true
 	clear(m.orphans)
-	m.bounds.resetAll()
+	m.openTables(func(t anyTable) bool { return t.len(&m.state) > 0 && !t.tableHooks().survivesRecovery })
 	for _, t := range tables {
-		if t.len(&m.state) > 0 && !t.tableHooks().survivesRecovery {
-			t.open(&m.state)
-			m.listKeyedTables()
-		}
 		if rebuild := t.tableHooks().rebuild; rebuild != nil {
 			rebuild(m)
 		}

@@ -56,12 +56,7 @@ func (r *reference) settle(
 		if m.lookUpPolicy([]byte(a.Policy)).Counters.keys+keys[a.Policy] >= int64(p.MaxKeys) {
 			return LeaseResponse{Err: ErrExhausted}, nil
 		}
-		free := int64(r.settings.MaxBudgets-m.ledgers.budgets.Len()) - keys[""]
-		if m.lookUpPolicy([]byte(a.Policy)).Counters.keys+keys[a.Policy] >= 4*free {
-			return LeaseResponse{Err: ErrExhausted}, nil
-		}
 		keys[a.Policy]++
-		keys[""]++
 	}
 	if live && want > 0 && l.holders[h] == nil && len(l.holders) >= r.settings.MaxHolders {
 		return LeaseResponse{Err: ErrExhausted}, nil

@@ -224,8 +224,6 @@ func (r *reference) exchange(m *Machine, x *Exchange) (Result, error) {
 	switch {
 	case s == nil && x.Session != 0:
 		return Result{Err: ErrSession}, nil
-	case s == nil && m.sessions.edges.Len() >= 4*(r.settings.MaxSessions-m.sessions.edges.Len()):
-		return Result{Err: ErrExhausted}, nil
 	case s == nil:
 		s = &refSession{incarnation: x.Incarnation, holder: r.holders}
 		r.holders++

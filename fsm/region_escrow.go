@@ -12,7 +12,6 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -38,13 +37,9 @@ type regionEscrow struct {
 // escrowSums holds the totals over all stored escrows of one policy, for status queries and for the
 // bound on the number of keys.
 type escrowSums struct {
-	// bounds counts the holders of the escrows as leases of the policy.
-	bounds *boundEngine
 	policy string
 	// keys is the number of escrows.
 	keys int64
-	// holders is the number of their holders.
-	holders int
 	// held, outstanding and used are sums over the escrows: the credits that the region has,
 	// whether spent or not; those that it has spent or leased; and those that are known to be
 	// spent.
@@ -73,9 +68,8 @@ var escrowTable = tableSpec[regionEscrow]{
 		}
 		return nil
 	},
-	charge: func(_ *Machine, s *regionEscrow) charge {
-		return charge{boundLeases, bound.Owner(s.sums.policy), s.Holders()}
-	},
+	size:      (*regionEscrow).size,
+	charge:    func(s *regionEscrow) charge { return chargeToName(s.sums.policy) },
 	isExpired: func(m *Machine, s *regionEscrow) bool { return s.isDropped || s.Expired(&m.regions.parent, m.now) },
 	onRemove: func(m *Machine, s *regionEscrow) {
 		m.regions.parent.Forget(&s.Escrow)
@@ -313,14 +307,7 @@ func (e *regionEngine) returnCredits(c ReturnCredits) Result {
 
 // addToSums adds the escrow to the totals of its policy. removeFromSums reverses that.
 func (s *regionEscrow) addToSums() {
-	s.addCreditsToSums()
-	s.sums.bounds.addLeases(s.sums.policy, s.Holders())
-}
-
-// addCreditsToSums is addToSums for an escrow from a snapshot, whose leases the loader counts.
-func (s *regionEscrow) addCreditsToSums() {
 	s.sums.keys++
-	s.sums.holders += s.Holders()
 	s.sums.minimumLeft.add(s.MinimumLeft())
 	s.sums.held.add(s.Held())
 	s.sums.outstanding.add(s.Outstanding())
@@ -328,9 +315,7 @@ func (s *regionEscrow) addCreditsToSums() {
 }
 
 func (s *regionEscrow) removeFromSums() {
-	s.sums.bounds.addLeases(s.sums.policy, -s.Holders())
 	s.sums.keys--
-	s.sums.holders -= s.Holders()
 	s.sums.minimumLeft.sub(s.MinimumLeft())
 	s.sums.held.sub(s.Held())
 	s.sums.outstanding.sub(s.Outstanding())
@@ -342,9 +327,9 @@ func (e *regionEngine) checkSums() error {
 	want := make(map[*escrowSums]*escrowSums)
 	for _, s := range cow.All(e.escrows) {
 		if want[s.sums] == nil {
-			want[s.sums] = &escrowSums{bounds: s.sums.bounds, policy: s.sums.policy}
+			want[s.sums] = &escrowSums{policy: s.sums.policy}
 		}
-		(&regionEscrow{Escrow: s.Escrow, sums: want[s.sums]}).addCreditsToSums()
+		(&regionEscrow{Escrow: s.Escrow, sums: want[s.sums]}).addToSums()
 	}
 	for have, sums := range want { // any order: it affects only which error is reported
 		if *have != *sums || e.sums[have.policy] != have {
@@ -356,7 +341,7 @@ func (e *regionEngine) checkSums() error {
 
 func (e *regionEngine) sumsOf(name string) *escrowSums {
 	if e.sums[name] == nil {
-		e.sums[name] = &escrowSums{policy: name, bounds: &e.m.bounds}
+		e.sums[name] = &escrowSums{policy: name}
 	}
 	return e.sums[name]
 }
@@ -426,7 +411,7 @@ func (l *loader) regionEscrow(r *reader) ([]byte, *regionEscrow) {
 	name, _ := splitEscrowKey(string(key))
 	if isDropped := r.bool(); isDropped {
 		s := &regionEscrow{sums: l.m.regions.sumsOf(name), isDropped: true}
-		s.addCreditsToSums()
+		s.addToSums()
 		return key, s
 	}
 	b := r.budget(0)
@@ -443,6 +428,6 @@ func (l *loader) regionEscrow(r *reader) ([]byte, *regionEscrow) {
 	if s.IsPending() {
 		s.RaftTerm, s.SentAt, s.terms = r.uvarint(), r.millis(), r.leaseTerms(&s.Ledger)
 	}
-	s.addCreditsToSums()
+	s.addToSums()
 	return key, s
 }

@@ -36,10 +36,20 @@ type Demand struct {
 // unless the command's results are being built. Only the leader that proposed the entry acts on the
 // demand. A key that is at home here has no demand for an escrow, unless it is busy or a holder cannot do without credits.
 func (e *regionEngine) reportDemand(p *policyState, key []byte, d Demand) {
-	if e.m.wantResults && (d.Need > 0 || !e.m.homes.keepsFromEscrow(p, key)) {
-		d.Policy, d.Key = p.Name, string(key)
-		e.m.outcome.Demands = append(e.m.outcome.Demands, d)
+	if !e.m.wantResults || d.Need == 0 && e.m.homes.keepsFromEscrow(p, key) {
+		return
 	}
+	// The parent's grant would create an escrow, which the region could not refuse any more.
+	if d.Report == nil && !e.hasRoomForEscrow(p, key) {
+		return
+	}
+	d.Policy, d.Key = p.Name, string(key)
+	e.m.outcome.Demands = append(e.m.outcome.Demands, d)
+}
+
+// hasRoomForEscrow reports whether a key has an escrow, or the state budget has room for one.
+func (e *regionEngine) hasRoomForEscrow(p *policyState, key []byte) bool {
+	return e.m.bounds.hasRoomForCounts(p, key, 1) || e.findEscrow(escrowKey(nil, p.Name, p.rate != nil, key)) != nil
 }
 
 // reportClaim reports the demand of a lease request after which the holder's granted total is granted.
@@ -65,7 +75,7 @@ func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
 		if _, ok := in.MinimumWindow(); !ok || p.rate != nil {
 			return offer{}, e.parent.NoEscrowError()
 		}
-		if err := e.checkEscrowCapacity(p); err != nil {
+		if err := e.checkEscrowCapacity(p, key); err != nil {
 			return offer{}, err
 		}
 		s = e.newEscrow(p)
@@ -79,14 +89,14 @@ func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
 
 // checkEscrowCapacity returns an error that wraps ErrExhausted if the region cannot store another
 // escrow for the policy.
-func (e *regionEngine) checkEscrowCapacity(p *policyState) error {
+func (e *regionEngine) checkEscrowCapacity(p *policyState, key []byte) error {
 	e.m.newKeys++
 	// The root enforces maxKeys. A region forgets keys later than the root does, so it allows twice
 	// as many.
 	if n := e.countEscrows(p.Name); n >= 2*int64(p.MaxKeys) {
 		return fmt.Errorf("key: this region has escrows of %d keys of policy %q, twice its maxKeys: %w", n, p.Name, ErrExhausted)
 	}
-	return e.m.bounds.checkBudgets(p, 0, 0)
+	return e.m.bounds.checkRoomForCounts(p, key, 1)
 }
 
 // findSupply implements source. The supply consists of the credits that the region holds in escrow

@@ -249,10 +249,6 @@ func (e *regionEngine) dropGrants() {
 		// escrows.
 		e.m.sessions.endAll()
 	}
-	for _, s := range e.sums { // any order: the totals are independent
-		e.m.bounds.addLeases(s.policy, -s.holders)
-		s.holders = 0
-	}
 	e.m.concurrency.dropRegionShares()
 }
 

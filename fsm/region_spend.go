@@ -143,7 +143,7 @@ func (e *regionEngine) offerMinimum(p *policyState, key []byte) offer {
 	e.key = p.minimumKey(e.key[:0], key)
 	s := e.editEscrowAt(e.key)
 	if s == nil {
-		if _, ok := in.MinimumWindow(); !ok || e.checkEscrowCapacity(p) != nil {
+		if _, ok := in.MinimumWindow(); !ok || e.checkEscrowCapacity(p, key) != nil {
 			return offer{}
 		}
 		s = e.newEscrow(p)

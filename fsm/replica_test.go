@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"reflect"
 	"slices"
 	"strings"
 	"sync"
@@ -102,6 +103,9 @@ func TestReplicasAreByteEqual(t *testing.T) {
 		if !bytes.Equal(bytesOf(t, restored.Freeze()), at) {
 			rt.Fatalf("after %d entries the restored machine differs", cut)
 		}
+		if got, want := restored.StateUsage(), half.StateUsage(); !reflect.DeepEqual(got, want) {
+			rt.Fatalf("after %d entries the restored machine counts %+v, and the original one %+v", cut, got, want)
+		}
 		replay(t, restored, log, cut, len(log), false)
 		if !bytes.Equal(bytesOf(t, restored.Freeze()), want) {
 			rt.Fatalf("a replica restored after %d of %d entries differs at the end", cut, len(log))
@@ -178,8 +182,8 @@ func TestRepeatsChangeNothing(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		// Raise the size limits, because a key that is refused at a limit may be accepted a little
 		// later.
-		wide := tightSettings()
-		wide.MaxBudgets, wide.MaxSessions, wide.MaxHolders = 1000, 1000, 1000
+		wide := roomySettings()
+		wide.MaxHolders = 1000
 		_, m := drawLog(rt, 10, wide)
 		// Keep the sessions alive. Once a session is swept, an exchange that it would have refused
 		// starts a new holder.

@@ -457,13 +457,11 @@ func TestSlotExpiryQueueStaysShort(t *testing.T) {
 // TestRequestBounds checks that a new key is refused at each size limit, and that existing
 // ones keep working.
 func TestRequestBounds(t *testing.T) {
-	s := DefaultSettings()
-	s.MaxBudgets = 5
 	gcra := rated("gcra", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1000, Burst: 9})
 	gcra.MaxKeys, gcra.OnMaxKeys = 2, policy.Deny
 	both := gcra
 	both.Name, both.Kind, both.Guard = "both", policy.Concurrency, concurrency.DefaultConfig()
-	j := newJournal(t, s, gcra, both, fixed("window", 9, 1000))
+	j := newJournal(t, DefaultSettings(), gcra, both, fixed("window", 9, 1000))
 	check := func(name string, keys ...string) Result {
 		t.Helper()
 		return j.apply(NewCheck(name, 1, keys...)).Results[0]
@@ -475,12 +473,15 @@ func TestRequestBounds(t *testing.T) {
 	if d := r.Decisions[2]; d.Allowed || !d.Overflow || r.Decisions[3].Overflow {
 		t.Errorf("a third key: %+v, want a denial for it alone", r.Decisions)
 	}
-	if r := check("window", "a", "b", "c", "d"); r.Decisions[2].Overflow || !r.Decisions[3].Overflow {
-		t.Errorf("a sixth record: %+v, want it to overflow", r)
+	check("window", "a")
+	j.apply(SetBounds{1})
+	if r := check("window", "a", "b"); r.Decisions[0].Overflow || !r.Decisions[1].Overflow {
+		t.Errorf("at the state budget: %+v, want only the new key to overflow", r)
 	}
 	// No slot is taken if the rate cannot be charged.
+	j.apply(SetBounds{1 << 20}, &Admit{Policy: "both", Key: "a"}, &Admit{Policy: "both", Key: "b"})
 	r = j.apply(&Admit{Policy: "both", Key: "k"}).Results[0]
-	if r.Admission.Allowed || !r.Admission.Overflow || j.m.concurrency.slots.Len() != 0 {
+	if r.Admission.Allowed || !r.Admission.Overflow || j.m.concurrency.slots.Len() != 2 {
 		t.Errorf("admitted without a record: %+v, %d slots", r, j.m.concurrency.slots.Len())
 	}
 }

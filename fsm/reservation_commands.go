@@ -50,13 +50,13 @@ func (e *reservationEngine) checkParts(requested []requestedPart, parts []part) 
 				"with policies of the root is %w: check it separately", p.Name, ErrUnsupported)
 		}
 	}
-	holds := 0
+	bytes := reservationBytes + len(requested)*reservedPartBytes
 	for i := range requested {
-		if q := &requested[i]; !q.policy.inherited && parts[q.merged].heldCost() > 0 {
-			holds += 1 + len(q.policy.windows)
+		if q, x := &requested[i], &parts[requested[i].merged]; !q.policy.inherited && x.heldCost() > 0 {
+			bytes += (1 + len(q.policy.windows)) * sizeOfHold(q.policy.Name, x.requested, len(x.key), q.policy.rate != nil)
 		}
 	}
-	return e.m.bounds.check(boundReservations, max(1, holds))
+	return e.m.bounds.checkRoomInReserve(recordReservation, bytes)
 }
 
 // store records the reservation of an admitted charge, whose parts have been counted.
@@ -93,7 +93,7 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 		r.tentative = &tentativeTerms{ttl: c.TTL, response: e.m.idempotency.currentKey()}
 		r.deadline = min(e.m.now+tentativeTTL, clock.MaxInstant)
 	}
-	r.caller = e.m.bounds.take(boundReservations, r.weight())
+	r.caller = e.m.bounds.currentCaller()
 	number := e.m.index<<positionBits | uint64(e.m.position)
 	cow.Put(e.reservations, reservationKey(number), r)
 	e.schedule(number, r)

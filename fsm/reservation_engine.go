@@ -81,7 +81,7 @@ type reservation struct {
 	// reservation is settled or canceled. No slice is ever modified in place, so copies of the
 	// record share them.
 	holds []hold
-	// owner is ReservationTerms.Owner, and caller is the caller against whose part of a bound the record counts.
+	// owner is ReservationTerms.Owner, and caller is the caller against whose part of the state budget the record counts.
 	owner  string
 	caller bound.Owner
 	nonce  [16]byte
@@ -91,6 +91,8 @@ type reservation struct {
 	state    reservationState
 	// hasExpired is true from the expiry on, also after a late settlement or cancellation.
 	hasExpired bool
+	// isRetained is true from reservationEngine.retain on, and so equals state != reservationOpen between commands.
+	isRetained bool
 	// tentative is nil unless the reservation is open and awaits its confirmation. It is never modified.
 	tentative *tentativeTerms
 }
@@ -110,7 +112,7 @@ type hold struct {
 	rebases  uint32
 }
 
-// weight returns how much the record counts against its bound. Its memory grows with its holds.
+// weight returns how much work it is to end the reservation.
 func (r *reservation) weight() int { return max(1, len(r.holds)) }
 
 // isClosed reports whether the reservation was settled or canceled, so that its charges never change again.
@@ -121,12 +123,12 @@ func (r *reservation) isClosed() bool {
 // isFinal reports whether the part with index i has no estimate.
 func (r *reservation) isFinal(i int) bool { return r.final&(1<<i) != 0 }
 
-// boundOf returns the bound against which the record counts.
-func (r *reservation) boundOf() boundID {
-	if r.state == reservationOpen {
-		return boundReservations
+// charge implements tableSpec.charge.
+func (r *reservation) charge() charge {
+	if r.isRetained {
+		return charge{part: partEnded, caller: r.caller}
 	}
-	return boundEndedReservations
+	return chargeToCaller(r.caller)
 }
 
 // isFirstOfPolicy reports whether no earlier hold has the policy of the hold with index i.
@@ -160,7 +162,7 @@ var reservationTable = tableSpec[reservation]{
 		for range x.estimates {
 			x.charged = append(x.charged, int64(r.credits()))
 		}
-		x.hasExpired, x.tentative = r.bool(), r.tentativeTerms()
+		x.hasExpired, x.tentative, x.isRetained = r.bool(), r.tentativeTerms(), x.state != reservationOpen
 		x.holds = readStructs(r, maxRecord, func(r *reader) hold {
 			return hold{
 				part: int(r.count(MaxParts)), policy: r.policyName(), requested: r.requested(),
@@ -178,7 +180,8 @@ var reservationTable = tableSpec[reservation]{
 		}
 		return nil
 	},
-	charge:         func(_ *Machine, r *reservation) charge { return charge{r.boundOf(), r.caller, r.weight()} },
+	size:           (*reservation).size,
+	charge:         (*reservation).charge,
 	onClockStep:    func(r *reservation, before, now clock.Millis) { r.deadline += now - before },
 	encodedInImage: true,
 	hooks: hooks{
@@ -222,7 +225,8 @@ func (e *reservationEngine) shiftDeadlines(step clock.Millis) {
 	}
 }
 
-// countHolds adds the holds of r to the sums if sign is 1, and subtracts them if it is -1.
+// countHolds adds the holds of r to the sums if sign is 1, and subtracts them if it is -1. They must be subtracted
+// before each change of the state or the holds of r.
 func (e *reservationEngine) countHolds(r *reservation, sign int) {
 	for i, h := range r.holds {
 		if r.state == reservationOpen && r.isFirstOfPolicy(i) {
@@ -245,18 +249,6 @@ func addToSum[K comparable, N int | escrow.Credits](sums map[K]N, key K, n N) {
 	if sums[key] == 0 {
 		delete(sums, key)
 	}
-}
-
-// countRecord adds r to the sums and to its bound.
-func (e *reservationEngine) countRecord(r *reservation) {
-	e.countHolds(r, 1)
-	e.m.bounds.add(charge{r.boundOf(), r.caller, r.weight()})
-}
-
-// uncountRecord is the reverse of countRecord. It must precede each change of the state or the holds of r.
-func (e *reservationEngine) uncountRecord(r *reservation) {
-	e.countHolds(r, -1)
-	e.m.bounds.release(r.boundOf(), r.caller, r.weight())
 }
 
 // clusterTag returns the first part of the IDs of a cluster's reservations. It tells a region that an ID
@@ -355,7 +347,7 @@ func (e *reservationEngine) expire(number uint64, r *reservation) {
 	if mutant.Active(mutant.ExpiredReservationFree) {
 		costs = make([]int64, len(costs))
 	}
-	e.uncountRecord(r)
+	e.countHolds(r, -1)
 	e.settleHolds(r, r.holds, costs, r.deadline)
 	r.state, r.hasExpired, r.holds = reservationExpired, true, slices.Clone(r.holds)
 	for i := range r.holds {
@@ -370,14 +362,14 @@ func (e *reservationEngine) expire(number uint64, r *reservation) {
 
 // closeWith settles or cancels an open or expired reservation, with one real cost for each part.
 func (e *reservationEngine) closeWith(number uint64, r *reservation, state reservationState, costs []int64) *Settlement {
-	e.uncountRecord(r)
+	e.countHolds(r, -1)
 	e.settleHolds(r, r.holds, costs, e.m.now)
 	s := &Settlement{Late: r.hasExpired, Canceled: state == reservationCanceled, Costs: r.charged}
 	if !mutant.Active(mutant.RefundedTwice) {
 		r.state, r.estimates, r.holds = state, costs, nil
 	}
 	if r.hasExpired || mutant.Active(mutant.RefundedTwice) {
-		e.countRecord(r)
+		e.countHolds(r, 1)
 	} else {
 		e.retain(number, r, e.m.now)
 	}
@@ -388,26 +380,29 @@ func (e *reservationEngine) closeWith(number uint64, r *reservation, state reser
 // room for it, it replaces the caller's oldest ended reservations. r is invalid afterwards.
 func (e *reservationEngine) retain(number uint64, r *reservation, endedAt clock.Millis) {
 	r.deadline = min(endedAt+ReservationRetention, clock.MaxInstant)
-	caller, missing := r.caller, r.weight()-max(0, e.m.bounds.roomOf(boundEndedReservations, r.caller))
-	e.countRecord(r)
-	e.schedule(number, r)
+	missing := r.size("") - e.m.bounds.roomForEnded(r.caller, recordReservation)
+	retained := *r
+	retained.isRetained = true
+	cow.Put(e.reservations, reservationKey(number), &retained) // The record now counts against another part of the state budget.
+	e.countHolds(&retained, 1)
+	e.schedule(number, &retained)
 	for missing > 0 {
-		missing -= e.forgetOldest(caller)
+		missing -= e.forgetOldest(retained.caller)
 	}
 }
 
-// forgetOldest removes the record of the caller's ended reservation with the earliest deadline, and returns its weight.
-func (e *reservationEngine) forgetOldest(caller bound.Owner) (weight int) {
+// forgetOldest removes the record of the caller's ended reservation with the earliest deadline, and returns its size.
+func (e *reservationEngine) forgetOldest(caller bound.Owner) (bytes int) {
 	_, number := e.ended[caller].Pop()
 	if e.ended[caller].Len() == 0 {
 		delete(e.ended, caller)
 	}
 	r := cow.Get(e.reservations, reservationKey(number))
-	weight = r.weight()
-	e.uncountRecord(r)
+	bytes = r.size("")
+	e.countHolds(r, -1)
 	e.deadlines.remove(number)
 	cow.Delete(e.reservations, reservationKey(number))
-	return weight
+	return bytes
 }
 
 // checkDerived returns an error if the derived state, or the reserved units of a pendingKey, do not

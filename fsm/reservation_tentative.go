@@ -85,18 +85,18 @@ func (e *reservationEngine) findConfirmed(id string) (uint64, *reservation, erro
 
 // confirm charges the final parts of a tentative reservation, and starts its TTL.
 func (e *reservationEngine) confirm(number uint64, r *reservation) {
-	e.uncountRecord(r)
+	e.countHolds(r, -1)
 	finals := slices.DeleteFunc(slices.Clone(r.holds), func(h hold) bool { return !r.isFinal(h.part) })
 	e.settleHolds(r, finals, r.estimates, e.m.now)
 	r.holds = slices.DeleteFunc(slices.Clone(r.holds), func(h hold) bool { return r.isFinal(h.part) })
 	r.deadline, r.tentative = min(e.m.now+r.tentative.ttl, clock.MaxInstant), nil
-	e.countRecord(r)
+	e.countHolds(r, 1)
 	e.schedule(number, r)
 }
 
 // abandon gives back all parts of a tentative reservation, and removes its record and its stored response.
 func (e *reservationEngine) abandon(number uint64, r *reservation) {
-	e.uncountRecord(r)
+	e.countHolds(r, -1)
 	e.settleHolds(r, r.holds, make([]int64, len(r.estimates)), e.m.now)
 	e.m.idempotency.withdrawResponse(r.tentative.response, number)
 	e.deadlines.remove(number)

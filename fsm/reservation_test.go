@@ -115,13 +115,13 @@ func settleOne(j *journal, r Result, cost int64) Result {
 
 func TestReservationBounds(t *testing.T) {
 	settings := DefaultSettings()
-	settings.MaxReservations = 5
+	settings.MaxStateBytes = 32 << 10 // A caller has room for four reservations.
 	j := newJournal(t, settings, fixed("p", 1000, 100_000))
 	var open []Result
 	for range 4 {
 		open = append(open, reserveOne(j, "p", "k", 10))
 	}
-	if r := reserveOne(j, "p", "k", 10); !errors.Is(r.Err, ErrExhausted) || !strings.Contains(r.Err.Error(), "--max-reservations") {
+	if r := reserveOne(j, "p", "k", 10); !errors.Is(r.Err, ErrExhausted) || !strings.Contains(r.Err.Error(), "--max-state-bytes") {
 		t.Fatalf("a reservation beyond the bound: %v", r.Err)
 	}
 	// The newest settlements can be repeated, however many there have been.

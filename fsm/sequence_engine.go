@@ -31,9 +31,10 @@ var sequenceTable = tableSpec[sequence]{
 	},
 	validate:    func(m *Machine, id string, s *sequence) error { return m.sequences.checkSequence(id, s) },
 	expiresAt:   func(_ *Machine, s *sequence) clock.Millis { return s.lastSeenAt + SequenceIdle },
-	onRemove:    func(m *Machine, s *sequence) { m.bounds.release(boundBatchResponses, s.caller, s.weight) },
+	onRemove:    func(*Machine, *sequence) {},
 	onClockStep: func(s *sequence, before, now clock.Millis) { s.lastSeenAt += now - before },
-	charge:      func(_ *Machine, s *sequence) charge { return charge{boundBatchResponses, s.caller, s.weight} },
+	size:        (*sequence).size,
+	charge:      func(s *sequence) charge { return chargeToCaller(s.caller) },
 	hooks:       hooks{ignoredByIdle: true},
 }
 
@@ -64,9 +65,9 @@ func (e *sequenceEngine) runSequenced(r *reader, res *Result) error {
 	}
 	reply, err := e.m.idempotency.executeWrapped(v.command, res)
 	if reply != nil {
-		weight := int(res.weight())
+		weight := res.weight()
 		b.store(storedItem{position: v.position, fingerprint: fingerprint, reply: reply}, weight)
-		e.addWeight(s, weight)
+		s.weight += weight
 	}
 	return err
 }
@@ -76,12 +77,12 @@ func (e *sequenceEngine) runSequenced(r *reader, res *Result) error {
 func (e *sequenceEngine) openBatch(v *sequencedView) (*sequence, *storedBatch, error) {
 	s := cow.Edit(e.records, v.sequence)
 	if s == nil {
-		if err := e.m.bounds.check(boundBatchResponses, emptySequenceWeight); err != nil {
+		if err := e.m.bounds.checkRoomInReserve(recordSequence, emptySequenceWeight*decisionBytes); err != nil {
 			return nil, nil, err
 		}
 		// The position makes the epoch differ from that of a record that this entry has removed.
 		s = cow.Put(e.records, v.sequence, &sequence{
-			caller: e.m.bounds.take(boundBatchResponses, emptySequenceWeight), weight: emptySequenceWeight,
+			caller: e.m.bounds.currentCaller(), weight: emptySequenceWeight,
 			epoch: e.m.index<<positionBits | uint64(e.m.position), lastSeenAt: e.m.now,
 		})
 	}
@@ -97,7 +98,11 @@ func (e *sequenceEngine) openBatch(v *sequencedView) (*sequence, *storedBatch, e
 			}
 		}
 		s.advance(v.number, e.unacknowledged)
-		e.addWeight(s, growth)
+		s.weight += growth
+		if growth < 0 { // The acknowledged batches make room for this command already.
+			e.m.bounds.measure()
+			s = cow.Edit(e.records, v.sequence)
+		}
 	}
 	b := s.find(v.number)
 	if b == nil {
@@ -111,25 +116,18 @@ func (e *sequenceEngine) checkRoom(s *sequence, n int) error {
 	if s.weight+n > MaxSequenceDecisions {
 		return fmt.Errorf("unacknowledged: the batches hold %d decisions, the maximum: %w", s.weight, ErrExhausted)
 	}
-	return e.m.bounds.check(boundBatchResponses, n)
-}
-
-func (e *sequenceEngine) addWeight(s *sequence, n int) {
-	s.weight += n
-	e.m.bounds.add(charge{boundBatchResponses, s.caller, n})
+	return e.m.bounds.checkRoomInReserve(recordSequence, n*decisionBytes)
 }
 
 // end removes the record of a sequence, if there is one.
-func (e *sequenceEngine) end(id []byte) {
-	if s := cow.Get(e.records, id); s != nil {
-		e.m.bounds.release(boundBatchResponses, s.caller, s.weight)
-		cow.Delete(e.records, id)
-	}
-}
+func (e *sequenceEngine) end(id []byte) { cow.Delete(e.records, id) }
 
-// Sequences returns the number of sequences, and how much they count against Settings.MaxBatchResponses.
+// Sequences returns the number of sequences, and the sum of their weights; see MaxSequenceDecisions. It visits all sequences.
 func (m *Machine) Sequences() (sequences, weight int) {
-	return m.sequences.records.Len(), m.bounds.used(boundBatchResponses)
+	for _, s := range cow.All(m.sequences.records) { // any order: the result is a sum
+		weight += s.weight
+	}
+	return m.sequences.records.Len(), weight
 }
 
 // checkSequence returns an error if a record is malformed, or is from the future.

@@ -161,7 +161,7 @@ func decodeBatch(number uint64, items []byte) (storedBatch, error) {
 		if err := cmp.Or(r.err, reply.err); err != nil {
 			return b, fmt.Errorf("batch %d: %w", number, err)
 		}
-		b.store(item, int(res.weight()))
+		b.store(item, res.weight())
 	}
 	return b, nil
 }

@@ -142,7 +142,7 @@ func TestSequenceDoesNotGrowWithItems(t *testing.T) {
 // affected, and the caller itself is served again once it acknowledges its batches.
 func TestUnacknowledgedBatchesAreBounded(t *testing.T) {
 	settings := DefaultSettings()
-	settings.MaxBatchResponses = 200
+	settings.MaxStateBytes = 96 << 10
 	j := newSequenceJournal(t, settings)
 	greedy := newSender(t, j, "greedy", 1)
 	var res Result

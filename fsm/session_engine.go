@@ -50,7 +50,7 @@ type session struct {
 	// isRegion is true for the session of a region, which never expires. It is derived from the
 	// edge ID.
 	isRegion bool
-	// caller is the caller that opened the session, against whose part of Settings.MaxSessions it counts.
+	// caller is the caller that opened the session, against whose part of the state budget it counts.
 	caller bound.Owner
 }
 
@@ -71,8 +71,9 @@ var sessionTable = tableSpec[session]{
 		}
 		return s.lastSeenAt + m.settings.SessionIdle + 1
 	},
-	onRemove:    func(m *Machine, s *session) { m.sessions.release(s) },
-	charge:      func(_ *Machine, s *session) charge { return charge{boundSessions, s.caller, 1} },
+	onRemove:    func(m *Machine, s *session) { m.sessions.forgetHolder(s.holder) },
+	size:        (*session).size,
+	charge:      func(s *session) charge { return chargeToCaller(s.caller) },
 	onClockStep: func(s *session, before, now clock.Millis) { s.lastSeenAt += now - before },
 	image:       images[session](func(img *Image) []EdgeImage { return img.Edges }),
 	hooks: hooks{
@@ -98,7 +99,7 @@ type caller struct {
 // sent, or 0 if it has none. The rules are:
 //
 //   - An unknown edge that claims no session gets a new session, and so becomes a new holder. It is
-//     refused with ErrExhausted if its caller has reached its part of Settings.MaxSessions.
+//     refused with ErrExhausted if its caller has reached its part of the state budget.
 //   - If the same incarnation retries without claiming a session, it gets the same session.
 //   - A new incarnation that claims no session replaces the previous one. The session remembers the
 //     last four replaced incarnations and refuses them with ErrReplaced, so that a late message
@@ -110,14 +111,14 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 		if claimed != 0 {
 			return caller{}, fmt.Errorf("session: %d of edge_id %q has ended: %w", claimed, id, ErrSession)
 		}
-		if err := e.m.bounds.check(boundSessions, 1); err != nil {
+		if err := e.m.bounds.checkRoomInReserve(recordSession, sessionBytes+2*len(id)); err != nil {
 			return caller{}, err
 		}
 		s = cow.Put(e.edges, id, &session{
 			incarnation: incarnation,
 			holder:      e.newHolder(),
 			isRegion:    bytes.HasPrefix(id, []byte(regionIDPrefix)),
-			caller:      e.m.bounds.take(boundSessions, 1),
+			caller:      e.m.bounds.currentCaller(),
 		})
 		e.addHolder(s, string(id))
 	}
@@ -175,12 +176,6 @@ func (e *sessionEngine) rebuildEdgeIDs() {
 	}
 }
 
-// release updates the derived state for a session that is being deleted.
-func (e *sessionEngine) release(s *session) {
-	e.m.bounds.release(boundSessions, s.caller, 1)
-	e.forgetHolder(s.holder)
-}
-
 // addHolder updates the derived state for a session that has a new holder.
 func (e *sessionEngine) addHolder(s *session, id string) {
 	e.edgeIDs[s.holder] = id
@@ -236,7 +231,7 @@ func (e *sessionEngine) expect(id []byte) { cow.ExpectKey(e.edges, id) }
 // end ends the session of an edge or a region, if it has one.
 func (e *sessionEngine) end(id string) {
 	if s := cow.Get(e.edges, []byte(id)); s != nil {
-		e.release(s)
+		e.forgetHolder(s.holder)
 		cow.Delete(e.edges, []byte(id))
 	}
 }
@@ -246,7 +241,6 @@ func (e *sessionEngine) end(id string) {
 func (e *sessionEngine) endAll() {
 	cow.Clear(e.edges)
 	e.edgeIDs, e.regions = make(map[escrow.HolderID]string), nil
-	e.m.bounds.reset(boundSessions)
 	e.hasEnded = true
 }
 

@@ -9,8 +9,8 @@ import (
 )
 
 // Settings are cluster-wide parameters. They are part of the replicated state, because all nodes and
-// edges must use the same values. Bootstrap sets them, and SetBounds can change those that
-// Settings.Limits lists.
+// edges must use the same values. Bootstrap sets them, and SetBounds can change
+// MaxStateBytes.
 type Settings struct {
 	// Rates bounds the drift of monotonic clocks and the slew of the cluster clock.
 	Rates clock.Rates
@@ -24,29 +24,9 @@ type Settings struct {
 	// session. The sessions of regions never expire. A removed session's unreported credits count as
 	// used once their leases have ended.
 	SessionIdle clock.Millis
-	// The fields up to MaxReferences bound the size of the state. Each bound is divided among callers or
-	// policies (see boundEngine), of which one alone can take 80 %. A command, key or lease request
-	// that needs another record beyond its part is refused with ErrExhausted.
-	MaxSessions int // of edges and regions
-	// MaxResponses bounds the decisions in the stored responses to Idempotent commands. Each decision
-	// takes about 150 bytes of memory, and is kept for IdempotencyTTL.
-	MaxResponses int
-	// MaxBatchResponses bounds the decisions in the unacknowledged batches of Sequenced commands, each of
-	// which takes about 30 bytes. A batch counts as one more, and a sequence as eight more.
-	MaxBatchResponses int
-	MaxTickets        int // each takes about 250 bytes plus its key; also bounds the tombstones
-	MaxSlots          int // each takes about 150 bytes
-	MaxBudgets        int // per-key records, such as budgets and rate states, over all policies
-	MaxLeases         int // the sum, over all budgets and escrows, of their holders
-	MaxKeyRecords     int // over all policies
-	// MaxReservations bounds the open reservations, which count once, and take about 400 bytes, for each
-	// part. As many ended ones are remembered.
-	MaxReservations int
-	// MaxDelegations bounds the keys that a root has delegated to its regions, or that a region holds as their home. Other keys
-	// are decided at the root.
-	MaxDelegations int
-	// MaxReferences bounds the remembered references of operations on keys, such as top-ups, over all policies.
-	MaxReferences int
+	// MaxStateBytes is the state budget: the most memory that the records of keys and callers may take, by an estimate that is
+	// the same on all replicas. It is divided among policies and callers; see bounds_room.go.
+	MaxStateBytes int
 	// MaxHolders bounds the holders of one budget in one window, and so the time that an operation on
 	// one ledger can take. It is not divided, because it affects only the callers of that key, and each
 	// of them can spend the whole budget anyway.
@@ -60,26 +40,16 @@ type Settings struct {
 	WorkPerEntry int
 }
 
-// DefaultSettings returns the settings of a new cluster.
+// DefaultSettings returns the settings of a new cluster. Nodes that know their memory derive another MaxStateBytes.
 func DefaultSettings() Settings {
 	return Settings{
-		Rates:             clock.DefaultRates(),
-		MaxLeaseTTL:       600_000,
-		SessionIdle:       1_200_000,
-		MaxBudgets:        10_000_000,
-		MaxLeases:         25_000_000,
-		MaxKeyRecords:     5_000_000,
-		MaxReservations:   1_000_000,
-		MaxDelegations:    5_000_000,
-		MaxReferences:     5_000_000,
-		MaxTickets:        125_000,
-		MaxSlots:          1_250_000,
-		MaxBatchResponses: 8_000_000,
-		MaxSessions:       250_000,
-		MaxHolders:        200_000,
-		MaxResponses:      5_000_000,
-		MaxAudits:         10_000,
-		MaxAuditBytes:     4 << 20,
+		Rates:         clock.DefaultRates(),
+		MaxLeaseTTL:   600_000,
+		SessionIdle:   1_200_000,
+		MaxStateBytes: 4 << 30,
+		MaxHolders:    200_000,
+		MaxAudits:     10_000,
+		MaxAuditBytes: 4 << 20,
 	}
 }
 
@@ -100,24 +70,16 @@ func (s Settings) Validate() error {
 		field string
 		bound int
 	}{
-		{"max_budgets", s.MaxBudgets},
-		{"max_sessions", s.MaxSessions},
-		{"max_tickets", s.MaxTickets},
-		{"max_slots", s.MaxSlots},
-		{"max_batch_responses", s.MaxBatchResponses},
-		{"max_leases", s.MaxLeases},
-		{"max_key_records", s.MaxKeyRecords},
-		{"max_reservations", s.MaxReservations},
-		{"max_delegations", s.MaxDelegations},
-		{"max_references", s.MaxReferences},
 		{"max_holders", s.MaxHolders},
-		{"max_responses", s.MaxResponses},
 		{"audit_records", s.MaxAudits},
 		{"audit_bytes", s.MaxAuditBytes},
 	} {
 		if f.bound < 1 || f.bound > math.MaxInt32 {
 			return fieldError(f.field, f.bound, "1 to %d", math.MaxInt32)
 		}
+	}
+	if err := (SetBounds{s.MaxStateBytes}).Validate(); err != nil {
+		return err
 	}
 	if s.WorkPerEntry < 0 || s.WorkPerEntry > maxWorkPerEntry {
 		return fieldError("work_per_entry", s.WorkPerEntry, "0 to %d", maxWorkPerEntry)
@@ -134,10 +96,7 @@ const (
 func appendSettings(b []byte, s Settings) []byte {
 	for _, n := range [...]int64{
 		int64(s.Rates.Drift), int64(s.Rates.Slew), int64(s.MaxLeaseTTL), int64(s.SessionIdle),
-		int64(s.MaxBudgets), int64(s.MaxSessions), int64(s.MaxHolders), int64(s.MaxResponses),
-		int64(s.MaxTickets), int64(s.MaxSlots), int64(s.MaxLeases), int64(s.MaxBatchResponses),
-		int64(s.MaxAudits), int64(s.MaxAuditBytes), int64(s.MaxKeyRecords), int64(s.MaxReservations), int64(s.MaxDelegations),
-		int64(s.MaxReferences),
+		int64(s.MaxStateBytes), int64(s.MaxHolders), int64(s.MaxAudits), int64(s.MaxAuditBytes),
 	} {
 		b = binary.AppendUvarint(b, uint64(n))
 	}
@@ -146,24 +105,14 @@ func appendSettings(b []byte, s Settings) []byte {
 
 func (r *reader) settings() Settings {
 	s := Settings{
-		Rates:             clock.Rates{Drift: clock.PPM(r.count(uint64(clock.MaxRate))), Slew: clock.PPM(r.count(uint64(clock.MaxRate)))},
-		MaxLeaseTTL:       r.millis(),
-		SessionIdle:       r.millis(),
-		MaxBudgets:        r.int(),
-		MaxSessions:       r.int(),
-		MaxHolders:        r.int(),
-		MaxResponses:      r.int(),
-		MaxTickets:        r.int(),
-		MaxSlots:          r.int(),
-		MaxLeases:         r.int(),
-		MaxBatchResponses: r.int(),
-		MaxAudits:         r.int(),
-		MaxAuditBytes:     r.int(),
-		MaxKeyRecords:     r.int(),
-		MaxReservations:   r.int(),
-		MaxDelegations:    r.int(),
-		MaxReferences:     r.int(),
-		WorkPerEntry:      int(r.numberField(tagSettingsWorkPerEntry, maxWorkPerEntry)),
+		Rates:         clock.Rates{Drift: clock.PPM(r.count(uint64(clock.MaxRate))), Slew: clock.PPM(r.count(uint64(clock.MaxRate)))},
+		MaxLeaseTTL:   r.millis(),
+		SessionIdle:   r.millis(),
+		MaxStateBytes: r.int(),
+		MaxHolders:    r.int(),
+		MaxAudits:     r.int(),
+		MaxAuditBytes: r.int(),
+		WorkPerEntry:  int(r.numberField(tagSettingsWorkPerEntry, maxWorkPerEntry)),
 	}
 	r.endOfFields()
 	return s

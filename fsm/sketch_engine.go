@@ -52,13 +52,6 @@ const (
 	maxSketchKeyLen = 4 + pageAddressLen
 )
 
-// All sketches together may reserve one page for every recordsPerPage records of
-// Settings.MaxBudgets, but at least minPageBudget pages. Beyond that, a sketch gets a single page.
-const (
-	recordsPerPage = 64
-	minPageBudget  = 1024
-)
-
 // pageCounts holds the number of pages of one sketch, by level.
 type pageCounts [maxSketchLevel + 1]int32
 
@@ -176,10 +169,11 @@ func newSketchPage(sketch string, level uint8) *sketchPage {
 
 // levelFor returns the level in which a sketch records new usage: the highest one, up to the size
 // that the policy's maxKeys calls for, that is either in use or takes at most half of the pages that
-// no sketch has reserved. Full policies therefore cannot take all memory from those that fill later.
+// no sketch has reserved. Full policies therefore cannot take all memory from those that fill later. A sketch
+// always gets at least one page.
 func (e *sketchEngine) levelFor(p *policyState, sketch []byte) int {
 	counts := e.sketches[string(sketch)]
-	free := max(minPageBudget, e.m.settings.MaxBudgets/recordsPerPage) - e.reserved
+	free := e.m.bounds.bytesForSketches()/sketchPageBytes - e.reserved
 	level := min(max(minSketchLevel, bits.Len(uint(p.MaxKeys-1)/keysPerPage)), maxSketchLevel)
 	for level > 0 && (counts == nil || counts[level] == 0) && 1<<level > free/2 {
 		level--

@@ -18,6 +18,8 @@ var sketchTable = tableSpec[sketchPage]{
 	append:      appendSketchPage,
 	read:        func(_ *loader, r *reader) ([]byte, *sketchPage) { return r.sketchPage() },
 	validate:    checkSketchPage,
+	size:        (*sketchPage).size,
+	charge:      func(*sketchPage) charge { return charge{part: partSketches} },
 	expiresAt:   func(_ *Machine, x *sketchPage) clock.Millis { return x.expiresAt },
 	onRemove:    func(m *Machine, x *sketchPage) { m.sketches.countPage(x, -1) },
 	onClockStep: (*sketchPage).extendLeasedWindows,

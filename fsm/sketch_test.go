@@ -508,12 +508,15 @@ func TestSketchAcrossRecovery(t *testing.T) {
 // page each, and each of them serves newcomers.
 func TestSketchesShareBoundedMemory(t *testing.T) {
 	settings := DefaultSettings()
-	settings.MaxBudgets = 1
+	settings.MaxStateBytes = 4 << 20
 	var all []policy.Policy
 	for i := range 20 {
 		all = append(all, fixed(fmt.Sprint("p", i), 1000, 1000))
 	}
 	j := newJournal(t, settings, all...)
+	for _, p := range all {
+		fillPolicy(j, p.Name)
+	}
 	keys := make([]string, 2000)
 	for i := range keys {
 		keys[i] = strconv.Itoa(i)
@@ -524,7 +527,7 @@ func TestSketchesShareBoundedMemory(t *testing.T) {
 			t.Fatalf("key %d of policy %s: %+v", i, p.Name, got[i])
 		}
 	}
-	if n := j.m.sketches.pages.Len(); n > minPageBudget+len(all) {
+	if n := j.m.sketches.pages.Len(); n > settings.MaxStateBytes/100*sketchPercent/pageBytes+len(all) {
 		t.Errorf("the sketches have %d pages", n)
 	}
 }

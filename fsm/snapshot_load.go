@@ -111,6 +111,7 @@ func (l *loader) complete() error {
 			rebuild(l.m)
 		}
 	}
+	l.m.bounds.measureLoaded()
 	return nil
 }
 

@@ -140,7 +140,7 @@ func TestRestoreChecksContent(t *testing.T) {
 		}, "is stored too long"},
 		{"a response of a future entry", func(m *Machine) {
 			a := cow.Edit(m.idempotency.responses, answer)
-			a.reply = string(appendReply(nil, FirstExecution{m.index + 1, m.now}, &Result{Decisions: make([]strategy.Decision, a.weight)}))
+			a.reply = string(appendReply(nil, FirstExecution{m.index + 1, m.now}, &Result{Decisions: make([]strategy.Decision, 1)}))
 		}, "is from entry"},
 		{"an empty response", func(m *Machine) { cow.Edit(m.idempotency.responses, answer).reply = "" }, "cannot be read"},
 		{"an alarm of the future", func(m *Machine) { m.alarms[0].At = m.now + 1 }, "alarm"},

@@ -11,7 +11,7 @@ const (
 	sweepRecords = 512
 	sweepShards  = 64
 	// The sweep may read all holders of the records that it visits. It therefore divides sweepRecords
-	// by 1 + (leases per record) / holdersPerRecord.
+	// by about 1 + (leases per record) / holdersPerRecord.
 	holdersPerRecord = 16
 )
 
@@ -51,7 +51,7 @@ func (m *Machine) sweep(effort int) {
 			nonEmpty, records = append(nonEmpty, t), records+n
 		}
 	}
-	weight := 1 + m.bounds.used(boundLeases)/(holdersPerRecord*max(1, records))
+	weight := 1 + m.bounds.bytesOfLedgers()/(holdersPerRecord*holderBytes*max(1, records))
 	visited, maxVisits := 0, max(1, effort*sweepRecords/weight)+2*m.newKeys
 	// left is the number of shards that the sweep may still pass. The outer loop repeats when the
 	// cursor wraps around.
@@ -86,7 +86,7 @@ func (m *Machine) sweep(effort int) {
 // the same name would have to respect.
 func (m *Machine) canRemovePolicy(p *policyState) bool {
 	return p.deleted && p.Counters.keys == 0 && m.periods.count(p) == 0 && p.guard == nil && m.regions.minimumsEnded(p) &&
-		m.sketches.bytes(sketchID(p.id)) == 0 && p.keyRecords+m.penalties.count(p) == 0 && !p.hasReferences()
+		m.sketches.bytes(sketchID(p.id)) == 0 && p.keyRecords+p.references+m.penalties.count(p) == 0
 }
 
 func (m *Machine) onPolicyRemoved(_ string, p *policyState) {

@@ -42,6 +42,8 @@ const (
 
 	recordReference = 55
 	recordPeriod    = 60
+
+	numRecordKinds = 61 // one more than the highest kind
 )
 
 // anyTable is a tableSpec of any value type. Operations on the whole state, such as a snapshot, the
@@ -88,8 +90,12 @@ type anyTable interface {
 	onVisit(s *state, f func())
 	// checkAll validates all records, and adds each one to the sums for its owner's ID.
 	checkAll(m *Machine, sums map[uint32]*counters) error
-	// chargeAll calls f with the charge of each record, if the table has charges.
-	chargeAll(m *Machine, f func(charge))
+	// reportSizes makes the table report the sizes of its records to e, or to nobody if e is nil.
+	reportSizes(s *state, e *boundEngine)
+	// countAll adds all records to the sums of e.
+	countAll(s *state, e *boundEngine)
+	// copiedBytes calls cow.CopiedBytes.
+	copiedBytes(*state) int
 	// loadAll and saveAll copy the records from and to an Image, for the model checker.
 	loadAll(*Machine, *Image) error
 	saveAll(*Machine, *Image) error
@@ -106,9 +112,7 @@ type hooks struct {
 	// states says which policies keep their per-key state (rate states or accounts) in this
 	// table. keyStateTable sets it, and it is nil for all other tables.
 	states *stateRule
-	// keyed makes each record of the table count against Settings.MaxBudgets, the bound on the
-	// number of per-key records. A table that sets states need not set keyed, because its records
-	// always count against that bound.
+	// keyed is true if each record is the count of one key. A table that sets states need not set keyed.
 	keyed bool
 	// ignoredByIdle is true if Machine.Idle ignores the table, because its records stand for no
 	// credits or slots.
@@ -132,8 +136,8 @@ type hooks struct {
 
 func (h *hooks) tableHooks() *hooks { return h }
 
-// countsAsBudgets reports whether the records count against Settings.MaxBudgets.
-func (h *hooks) countsAsBudgets() bool { return h.keyed || h.states != nil }
+// hasCounts reports whether each record is the count of one key.
+func (h *hooks) hasCounts() bool { return h.keyed || h.states != nil }
 
 // A tableSpec tells the machine how to encode, validate and expire the records of one table, and
 // how a clock step affects them. Each spec is declared in the files of the engine that owns the
@@ -170,9 +174,10 @@ type tableSpec[V any] struct {
 	owner func(*V) uint32
 	tally func(*counters, *V)
 
-	// charge says which bound a record counts against, and for whom. It may be nil. The machine counts
-	// the records that it loads, and the engine must count those that it adds and removes.
-	charge func(*Machine, *V) charge
+	// size estimates the memory of a record without its table key (see bounds_sizes.go), and charge says against whom that
+	// counts. Both are nil for the tables of policies, their versions and audit records, which have bounds of their own.
+	size   func(v *V, key string) int
+	charge func(*V) charge
 
 	// expiresAt returns the time on the cluster clock from which the sweep may remove a record, and
 	// the sweep calls onRemove when it does. Both are nil if the sweep does not expire the records
@@ -259,6 +264,7 @@ func (e *tableSpec[V]) readOne(l *loader, r *reader) error {
 	} else {
 		before := t.Len()
 		cow.Put(t, key, v)
+		l.m.bounds.tableMeter().Measure() // Otherwise the table would list all its slots as written.
 		if t.Len() == before {
 			return fmt.Errorf("%s %q appears twice", e.name, key)
 		}
@@ -270,20 +276,31 @@ func (e *tableSpec[V]) readOne(l *loader, r *reader) error {
 			l.m.orphans[id]++
 		}
 	}
-	if e.charge != nil {
-		l.m.bounds.add(e.charge(l.m, v))
-	}
 	return e.validate(l.m, string(key), v)
 }
 
-func (e *tableSpec[V]) chargeAll(m *Machine, f func(charge)) {
-	if e.charge == nil {
+// sizeOf returns the estimated memory of a record and its table key, in bytes.
+func (e *tableSpec[V]) sizeOf(key string, v *V) int { return e.size(v, key) + tableKeyBytes(len(key)) }
+
+func (e *tableSpec[V]) reportSizes(s *state, to *boundEngine) {
+	if to == nil || e.size == nil {
+		cow.SetScale(e.of(s), nil)
 		return
 	}
-	for _, v := range cow.Sorted(e.of(&m.state)) {
-		f(e.charge(m, v))
+	count := func(key string, v *V, bytes, records int) { to.count(e.record, e.charge(v), len(key), bytes, records) }
+	cow.SetScale(e.of(s), &cow.Scale[V]{Size: e.sizeOf, Count: count, Meter: to.tableMeter()})
+}
+
+func (e *tableSpec[V]) countAll(s *state, to *boundEngine) {
+	if e.size == nil {
+		return
+	}
+	for key, v := range cow.All(e.of(s)) { // any order: the results are sums
+		to.count(e.record, e.charge(v), len(key), e.sizeOf(key, v), 1)
 	}
 }
+
+func (e *tableSpec[V]) copiedBytes(s *state) int { return cow.CopiedBytes(e.of(s)) }
 
 func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int) {
 	t := e.of(&m.state)
@@ -366,8 +383,17 @@ func (m *Machine) setSecret(secret Secret) {
 		return
 	}
 	m.secret = secret
+	m.openTables(func(anyTable) bool { return true })
+}
+
+// openTables replaces the tables for which match is true by empty ones. The replaced tables stay readable.
+func (m *Machine) openTables(match func(anyTable) bool) {
 	for _, t := range m.tables {
-		t.open(&m.state)
+		if match(t) {
+			t.reportSizes(&m.state, nil)
+			t.open(&m.state)
+			t.reportSizes(&m.state, &m.bounds)
+		}
 	}
 	m.listKeyedTables()
 }

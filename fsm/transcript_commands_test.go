@@ -53,6 +53,8 @@ func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) (
 			return brokenEntry(t, stamp, rest), nil
 		case "bootstrap":
 			cmds = append(cmds, p.bootstrap())
+		case "state-bytes":
+			cmds = append(cmds, SetBounds{int(p.number())})
 		case "step":
 			cmds = append(cmds, Step{To: clock.Millis(p.number())})
 		case "recover":
@@ -181,16 +183,10 @@ func (p *words) bootstrap() Bootstrap {
 			g.Settings.MaxLeaseTTL = clock.Millis(p.number())
 		case "idle":
 			g.Settings.SessionIdle = clock.Millis(p.number())
-		case "budgets":
-			g.Settings.MaxBudgets = int(p.number())
-		case "edges":
-			g.Settings.MaxSessions = int(p.number())
-		case "key-records":
-			g.Settings.MaxKeyRecords = int(p.number())
+		case "state-bytes":
+			g.Settings.MaxStateBytes = int(p.number())
 		case "holders":
 			g.Settings.MaxHolders = int(p.number())
-		case "responses":
-			g.Settings.MaxResponses = int(p.number())
 		default:
 			p.t.Fatalf("%q: unknown setting %q", p.line, w)
 		}

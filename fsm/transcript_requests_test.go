@@ -317,7 +317,7 @@ func describeStates(m *Machine) (lines []string) {
 		lines = append(lines, s)
 	}
 	for id, a := range cow.Sorted(v.idempotency.responses) {
-		add("response %d of %d until %d", id[0], a.weight, a.expiresAt)
+		add("response %d until %d", id[0], a.expiresAt)
 	}
 	for k, s := range cow.Sorted(v.concurrency.slots) {
 		id := leaseID(binary.BigEndian.Uint64([]byte(k)), s.nonce)

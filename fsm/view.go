@@ -24,7 +24,7 @@ type View struct {
 func (m *Machine) Freeze() *View {
 	v := &View{state: m.state}
 	v.alarms = slices.Clone(m.alarms)
-	v.engines = engines{regions: m.regions.forView()}
+	v.engines = engines{regions: m.regions.forView(), bounds: m.bounds.forView()}
 	for _, t := range tables {
 		t.freeze(&v.state, &m.state)
 	}
@@ -90,6 +90,7 @@ func (v *View) Scan(checkpoint, read func() error) (err error) {
 func (v *View) readOnlyMachine() *Machine {
 	m := &Machine{state: v.state, names: v.policyNames()}
 	m.engines = newEngines(m)
+	m.bounds.shareClaims(&v.bounds)
 	for _, t := range tables {
 		t.share(&m.state, &v.state)
 	}
@@ -100,7 +101,6 @@ func (v *View) readOnlyMachine() *Machine {
 // from readOnlyMachine. The tenants of other fair shares may not be read afterwards.
 func (m *Machine) indexForStatus(policies ...*policyState) {
 	m.tables = tables[:]
-	m.listKeyedTables() // This must precede fairEngine.indexView, which replaces a table.
 	if slices.ContainsFunc(policies, (*policyState).hasUnspentLeases) {
 		m.sessions.rebuildEdgeIDs()
 	}
@@ -178,8 +178,8 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 // PolicyVersion returns the version of the policies, which increases with every change.
 func (m *Machine) PolicyVersion() uint64 { return m.policyVersion }
 
-// Sizes returns the number of records that count against Settings.MaxBudgets, which include rate
-// states and accounts, and the number of sessions.
+// Sizes returns the number of the counts of keys, such as budgets, rate states and accounts,
+// and the number of sessions.
 func (m *Machine) Sizes() (budgets, edges int) { return m.countKeyRecords(), m.sessions.count() }
 
 // Idle reports whether the machine has no records other than policies, sessions, stored responses,

@@ -9,6 +9,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
@@ -40,9 +41,8 @@ policies:
 	}{
 		{"--max-streams", rpc.Limits{Streams: 5}, watch},
 		{"--max-connections", rpc.Limits{Connections: 5}, watch},
-		{"--max-batch-responses", rpc.Limits{}, func(t *testing.T, c *servertest.Cluster) {
-			req := &tkcoordv1.SetBoundsRequest{Limits: map[string]int64{"batch_responses": 5}}
-			if _, err := tkcoordv1.NewAdminClient(c.Conn()).SetBounds(t.Context(), req); err != nil {
+		{"--max-state-bytes", rpc.Limits{}, func(t *testing.T, c *servertest.Cluster) {
+			if _, err := c.Leader().Server().Node().Propose(t.Context(), fsm.SetBounds{MaxStateBytes: 1}); err != nil {
 				t.Fatal(err)
 			}
 		}},

@@ -142,15 +142,11 @@ func charged(t *testing.T, cluster *servertest.Cluster, policy string) int64 {
 	return 1000 - res.Decision.Remaining
 }
 
-// storedState returns the leader's number of sequences, and of decisions under idempotency keys.
+// storedState returns the leader's number of sequences, and of responses under idempotency keys.
 func storedState(cluster *servertest.Cluster) (sequences, responses int) {
 	cluster.Leader().Server().Node().Replica().Query(func(m *fsm.Machine) {
 		sequences, _ = m.Sequences()
-		for _, b := range m.Bounds() {
-			if b.Bound == "responses" {
-				responses = b.Used
-			}
-		}
+		responses = m.StoredResponses()
 	})
 	return sequences, responses
 }

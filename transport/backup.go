@@ -69,6 +69,9 @@ func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 	if !n.awaitCatchUp(ctx, n.LeaderChanged()) {
 		return nil, fmt.Errorf("%w: this node cannot catch up with a leader", ErrNotLeader)
 	}
+	if err := n.replica.AwaitRoomForView(ctx); err != nil {
+		return nil, err
+	}
 	view := n.replica.Freeze()
 	h := BackupHeader{
 		Version: backupVersion, Cluster: n.cfg.Cluster, ClusterID: view.ClusterID(), Generation: view.Generation(),

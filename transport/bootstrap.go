@@ -48,7 +48,8 @@ const promiseTTL = 30 * time.Second
 
 // A BootstrapConfig describes a cluster that Node.Bootstrap is to create.
 type BootstrapConfig struct {
-	Nodes    []string // gRPC addresses of the first voters, including the node that is called
+	Nodes []string // gRPC addresses of the first voters, including the node that is called
+	// Settings may have a MaxStateBytes of 0, which selects the largest budget that suits all nodes.
 	Settings fsm.Settings
 	Policies []policy.Policy
 	// Local declares that Policies count only the requests of this cluster; see fsm.Policies. If it
@@ -88,8 +89,9 @@ type Promise struct {
 	// Wall is the node's wall clock in Unix ms when it created the Promise.
 	Wall clock.Millis
 	// LogVersion is the newest log format that the node can read.
-	LogVersion uint32
-	HasParent  bool // the node was started with --parent
+	LogVersion  uint32
+	HasParent   bool  // the node was started with --parent
+	MemoryBytes int64 // NodeConfig.MemoryBytes
 	// Refusal is the reason why the node does not take part in the bootstrap, or "" if it does.
 	Refusal string
 	// ClusterID is the cluster to which the node already belongs, or "" if there is none. Members

@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/memory"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
@@ -74,6 +76,7 @@ func (n *Node) Bootstrap(ctx context.Context, f BootstrapConfig) (BootstrapResul
 			At:        r.medianWallClock(),
 			AuditNote: f.By,
 		}
+		g.Settings.MaxStateBytes = cmp.Or(f.Settings.MaxStateBytes, r.defaultStateBudget())
 		_, _ = rand.Read(g.Secret[:]) // crypto/rand.Read never fails.
 		if err := r.commit(ctx, g); err != nil {
 			return BootstrapResult{}, err
@@ -106,6 +109,7 @@ func (n *Node) validateBootstrap(f *BootstrapConfig) error {
 		return fmt.Errorf("nodes: %d of them, want 1 to %d: further nodes join automatically", len(f.Nodes), maxVoters)
 	}
 	g := fsm.Bootstrap{ClusterID: "dry run", Settings: f.Settings, Policies: f.Policies}
+	g.Settings.MaxStateBytes = cmp.Or(f.Settings.MaxStateBytes, memory.MinStateBudget)
 	if err := g.Validate(); err != nil {
 		return err
 	}
@@ -371,6 +375,21 @@ func (r *initiator) medianWallClock() clock.Millis {
 		return r.n.cfg.Clocks.Wall()
 	}
 	return max(0, min(median(walls), clock.MaxInstant))
+}
+
+// defaultStateBudget returns the largest state budget that suits all nodes that have promised, including those that will join. It
+// ignores nodes that do not know their memory.
+func (r *initiator) defaultStateBudget() int {
+	var budgets []int64
+	for _, p := range r.promises {
+		if p.MemoryBytes > 0 {
+			budgets = append(budgets, memory.StateBudgetFor(p.MemoryBytes))
+		}
+	}
+	if len(budgets) == 0 {
+		return fsm.DefaultSettings().MaxStateBytes
+	}
+	return int(min(slices.Min(budgets), fsm.MaxStateBudget))
 }
 
 // clusterVersion returns the initial cluster version, which is the newest log format that all

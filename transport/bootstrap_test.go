@@ -12,6 +12,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/memory"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
@@ -163,4 +164,19 @@ func TestNameConflictRaisesAlarms(t *testing.T) {
 	}
 	other.halt()
 	eventually(t, "the alarm is cleared", func() bool { return !one.hasAlarm(AlarmNameConflict, "") })
+}
+
+func TestDefaultStateBudgetSuitsTheSmallestNode(t *testing.T) {
+	t.Parallel()                                               // it mostly waits
+	memories := map[string]int64{"n0": 8 << 30, "n1": 2 << 30} // The third node does not know its memory.
+	c := openTestNodes(t, 3, func(cfg *NodeConfig) { cfg.MemoryBytes = memories[cfg.ID] })
+	f := c.bootstrapConfig()
+	f.Settings.MaxStateBytes = 0
+	eventually(t, "the cluster is bootstrapped", func() bool {
+		_, err := c.nodes[0].Bootstrap(t.Context(), f)
+		return err == nil
+	})
+	if _, got := c.nodes[0].replica.StateBytes(); got != memory.StateBudgetFor(2<<30) {
+		t.Errorf("the state budget is %d bytes, want that of a node with 2 GiB", got)
+	}
 }

@@ -29,9 +29,11 @@ type NodeDigest struct {
 var errNoDigest = errors.New("no digest in time")
 
 const (
-	// digestTimeout is how long nodes may take to hash their state. Hashing is paced, so a million
+	// digestTimeout is how long nodes may take at least to hash their state. Hashing is paced, so a million
 	// budgets take about six seconds, and twice as long while a snapshot is being written.
 	digestTimeout = 4 * time.Minute
+	// digestTimeoutPerUnit is how long they may take for each stateBytesPerDigestInterval of a large state.
+	digestTimeoutPerUnit = 20 * time.Second
 	// digestErrorGrace is how long failed requests for a node's digest are retried, because a node
 	// that has just restarted is not reachable immediately.
 	digestErrorGrace = 3 * time.Second
@@ -41,7 +43,17 @@ const (
 // The next one takes place, because faulty memory can change a state without a log entry.
 const maxSkippedDigests = 59
 
-// compareDigestsPeriodically calls CompareDigests every NodeConfig.DigestEvery until ctx ends. It
+// stateBytesPerDigestInterval is the size of the state up to which digests are compared every NodeConfig.DigestEvery. Beyond it the
+// interval grows in proportion, so that hashing takes a constant part of a node's time.
+const stateBytesPerDigestInterval = 64 << 20
+
+// scaleByState multiplies a duration by the size of the state in units of stateBytesPerDigestInterval, if that is more than 1.
+func (n *Node) scaleByState(d time.Duration) time.Duration {
+	used, _ := n.replica.StateBytes()
+	return time.Duration(float64(d) * max(1, float64(used)/stateBytesPerDigestInterval))
+}
+
+// compareDigestsPeriodically calls CompareDigests every NodeConfig.DigestEvery, scaled by the state, until ctx ends. It
 // omits a comparison if all replicas agreed in the last one, and only routine entries have followed.
 // A node that restarts requests a tick, and so causes a comparison too.
 func (n *Node) compareDigestsPeriodically(ctx context.Context) error {
@@ -52,12 +64,18 @@ func (n *Node) compareDigestsPeriodically(ctx context.Context) error {
 	t := time.NewTicker(n.cfg.DigestEvery)
 	defer t.Stop()
 	agreedAt, skipped := uint64(0), 0 // agreedAt is the log index of the last comparison that found no fault
+	comparedAt := time.Now()
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-t.C:
 		}
+		// Half a tick of tolerance keeps the ticker's jitter from postponing a comparison by a whole tick.
+		if time.Since(comparedAt)+n.cfg.DigestEvery/2 < n.scaleByState(n.cfg.DigestEvery) {
+			continue
+		}
+		comparedAt = time.Now()
 		if n.replica.lastChange.Load() < agreedAt && skipped < maxSkippedDigests {
 			skipped++
 			continue
@@ -83,11 +101,14 @@ func (n *Node) CompareDigests(ctx context.Context) (DigestReport, error) {
 			return DigestReport{}, err
 		}
 	}
+	if err := n.replica.AwaitRoomForView(ctx); err != nil {
+		return DigestReport{}, err
+	}
 	applied, err := n.Propose(ctx, fsm.Digest{})
 	if err != nil {
 		return DigestReport{}, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, digestTimeout)
+	ctx, cancel := context.WithTimeout(ctx, max(digestTimeout, n.scaleByState(digestTimeoutPerUnit)))
 	defer cancel()
 	r := DigestReport{Index: applied.Index}
 	members := slices.DeleteFunc(n.Members(), func(m MemberStatus) bool { return m.Replaced })

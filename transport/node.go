@@ -61,7 +61,8 @@ type NodeConfig struct {
 	Heartbeat time.Duration
 	// A node takes a snapshot as soon as the entries after the last one take SnapshotBytes, or as
 	// much as the state if that is larger. It also takes one after SnapshotThreshold entries, but not
-	// before one to two times SnapshotInterval has passed since the last one.
+	// before one to two times SnapshotInterval has passed since the last one, and not while the
+	// entries take less than a state of more than 1 MiB.
 	SnapshotBytes     int64
 	SnapshotThreshold uint64
 	SnapshotInterval  time.Duration
@@ -72,12 +73,14 @@ type NodeConfig struct {
 	// DiskReserve is how many bytes the node sets aside for the time when its disk is full. Renewals
 	// may use three quarters of them. The rest is for the operators' commands and the leader's own.
 	DiskReserve int64
+	// MemoryBytes is the memory that the node may use, or 0 if that is unknown.
+	MemoryBytes int64
 	Proposer    ProposerConfig
 	// Tick is how often an idle leader writes a log entry although nothing is due. If all nodes
 	// restart, the cluster clock lags by up to Tick more than their downtime, until it is stepped.
 	Tick time.Duration
 	// DigestEvery is how often the leader compares the digests of all replicas, if the log has
-	// grown. 0 disables the comparison.
+	// grown. The interval grows with a state of more than 64 MiB. 0 disables the comparison.
 	DigestEvery time.Duration
 	// DeadAfter is how long a server must be unreachable before the leader removes it.
 	DeadAfter time.Duration

@@ -33,10 +33,11 @@ type Replica struct {
 	initialized bool          // the state machine has a cluster id
 	changed     chan struct{} // closed and replaced when policies, alarms, digests or audit records change
 	// changes lists the last keptChanges policy changes, newest last.
-	changes      []policyChange
-	ticketServed chan struct{} // closed and replaced when a ticket gets its permits
-	digests      []StateDigest // newest last
-	times        [keptTimes]applyTimes
+	changes        []policyChange
+	ticketServed   chan struct{} // closed and replaced when a ticket gets its permits
+	digests        []StateDigest // newest last
+	runningDigests int           // the number of digests that are being computed
+	times          [keptTimes]applyTimes
 
 	// These fields are atomic because every request reads them, and must not wait for mu while an
 	// entry is applied.
@@ -46,6 +47,8 @@ type Replica struct {
 
 	stateSize atomic.Int64 // uncompressed size in bytes of the snapshot that was last written or restored
 	hurry     atomic.Bool  // views do not pause, because the log is waiting for a snapshot
+	// waitingViews counts the calls of AwaitRoomForView that wait. Views do not pause meanwhile.
+	waitingViews atomic.Int32
 
 	lastChange atomic.Uint64 // index of the last applied entry that was not fsm.Outcome.Routine
 	// entriesApplied counts the entries that this process has applied. Unlike the applied index, it does not
@@ -232,13 +235,21 @@ func (r *Replica) TicketServed() <-chan struct{} {
 
 // startDigest hashes the current state in the background, while later entries are applied. r.mu
 // must be held.
+//
+// A replica that replays its log or catches up can reach the next request for a digest long before it has finished the previous
+// one. It omits that digest if it lacks the memory for another view.
 func (r *Replica) startDigest() {
+	if r.runningDigests > 0 && !r.machine.HasRoomForView() {
+		return
+	}
+	r.runningDigests++
 	view := r.freeze()
 	r.hashing.Go(func() {
 		d := StateDigest{view.Index(), view.Digest()}
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		view.Release()
+		r.runningDigests--
 		r.digests = append(r.digests, d)
 		if len(r.digests) > keptDigests {
 			r.digests = slices.Delete(r.digests, 0, 1)
@@ -331,7 +342,7 @@ const viewPause = time.Millisecond
 // pause sleeps for viewPause, unless the node is closing or in a hurry. Concurrent views pause one
 // after another, so that together they use about as much CPU as one view.
 func (r *Replica) pause() {
-	if r.hurry.Load() {
+	if r.hurry.Load() || r.waitingViews.Load() > 0 {
 		return
 	}
 	r.pausing <- struct{}{}
@@ -419,9 +430,6 @@ type snapshotWriter struct {
 
 // Persist implements raft.FSMSnapshot.
 func (p *snapshotWriter) Persist(sink raft.SnapshotSink) error {
-	if verified, ok := sink.(*verifiedSink); ok {
-		verified.pause = p.view.Pause
-	}
 	n, err := p.writeCompressed(sink)
 	if err != nil {
 		return errors.Join(fmt.Errorf("persist snapshot %s: %w", sink.ID(), err), sink.Cancel())

@@ -189,6 +189,9 @@ func (n *Node) CurrentView() *fsm.View {
 // Wall returns this machine's wall clock in Unix ms.
 func (n *Node) Wall() clock.Millis { return n.cfg.Clocks.Wall() }
 
+// MemoryBytes returns NodeConfig.MemoryBytes.
+func (n *Node) MemoryBytes() int64 { return n.cfg.MemoryBytes }
+
 // ID returns the node's name.
 func (n *Node) ID() string { return n.cfg.ID }
 

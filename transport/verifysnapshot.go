@@ -1,7 +1,7 @@
 package transport
 
 import (
-	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -18,7 +18,7 @@ import (
 // be restored would leave the node without any usable state. This holds for the node's own
 // snapshots, for those from the leader, and for that of a recovery.
 //
-// Verifying needs memory for the compressed snapshot, but not for a second copy of the keys.
+// A snapshot is verified while it is written, which needs memory neither for the snapshot nor for a second copy of the keys.
 type verifiedSnapshots struct {
 	raft.SnapshotStore
 	log *slog.Logger
@@ -38,29 +38,39 @@ func (s *verifiedSnapshots) Create(
 	if err != nil {
 		return nil, err
 	}
-	return &verifiedSink{SnapshotSink: sink, store: s, index: index}, nil
+	written, verifier := io.Pipe()
+	verified := &verifiedSink{SnapshotSink: sink, store: s, index: index, verifier: verifier, verdict: make(chan error, 1)}
+	go func() { // The goroutine ends when the sink is closed or canceled.
+		err := decompressState(written, fsm.Verify)
+		_, _ = io.Copy(io.Discard, written) // The writer must not block if the verification has ended early.
+		verified.verdict <- err
+	}()
+	return verified, nil
 }
 
-// A verifiedSink is a snapshot being written.
+// A verifiedSink is a snapshot being written. The caller must call Close or Cancel.
 type verifiedSink struct {
 	raft.SnapshotSink
 	store *verifiedSnapshots
 	index uint64
-	// pause is called between pieces of the verification, see fsm.View.Pause. It is nil for a
-	// snapshot from the leader or of a recovery, which is verified at full speed.
-	pause func()
 
-	// written is a copy of all bytes written to the underlying sink, from which they cannot be read
-	// back before the snapshot is complete.
-	written bytes.Buffer
-	closed  bool
-	err     error // of the first Close
+	// verifier passes all bytes that were written to the underlying sink to fsm.Verify, whose result arrives on verdict.
+	verifier *io.PipeWriter
+	verdict  chan error
+	closed   bool
+	err      error // of the first Close
 }
 
 func (s *verifiedSink) Write(b []byte) (int, error) {
 	n, err := s.SnapshotSink.Write(b)
-	s.written.Write(b[:n])
-	return n, err
+	_, verifierErr := s.verifier.Write(b[:n])
+	return n, cmp.Or(err, verifierErr)
+}
+
+// Cancel implements raft.SnapshotSink.
+func (s *verifiedSink) Cancel() error {
+	_ = s.verifier.Close() // Closing a pipe cannot fail.
+	return s.SnapshotSink.Cancel()
 }
 
 // Close implements raft.SnapshotSink. A second call returns the result of the first.
@@ -69,13 +79,8 @@ func (s *verifiedSink) Close() error {
 		return s.err
 	}
 	s.closed = true
-	err := decompressState(&s.written, func(state io.Reader) error {
-		if s.pause != nil {
-			state = pacedReader{state, s.pause}
-		}
-		return fsm.Verify(state)
-	})
-	s.written = bytes.Buffer{}
+	_ = s.verifier.Close() // Closing a pipe cannot fail.
+	err := <-s.verdict
 	s.store.newest.Store(&err)
 	if err == nil {
 		s.err = s.SnapshotSink.Close()
@@ -85,18 +90,4 @@ func (s *verifiedSink) Close() error {
 	s.store.log.Error("a new snapshot cannot be restored and was discarded; the log is kept and grows", "index", s.index, "err", err)
 	s.err = errors.Join(fmt.Errorf("%w: %w", errUnrestorable, err), s.Cancel())
 	return s.err
-}
-
-// A pacedReader calls pause before each read, and reads at most pacedPiece bytes at once.
-type pacedReader struct {
-	io.Reader
-	pause func()
-}
-
-// pacedPiece is about a millisecond of work for fsm.Verify.
-const pacedPiece = 64 << 10
-
-func (r pacedReader) Read(b []byte) (int, error) {
-	r.pause()
-	return r.Reader.Read(b[:min(len(b), pacedPiece)])
 }

@@ -10,11 +10,12 @@ type Status struct {
 	ClusterVersion uint32 `json:"cluster_version" doc:"The newest log format in use, or 0 before the bootstrap."`
 	Stale          bool   `json:"stale" doc:"True if the node knows no leader, so that its view may be out of date."`
 	NodeStatus
-	MedianLagMs *int64   `json:"median_lag_ms,omitempty" doc:"At the leader, the voters' median wall clock minus clock_ms."`
-	Edges       int64    `json:"edges" doc:"The number of sessions of edges."`
-	Budgets     int64    `json:"budgets" doc:"The number of budgets in the state machine."`
-	Members     []Member `json:"members" doc:"The nodes of the cluster."`
-	Alarms      []Alarm  `json:"alarms" doc:"The alarms that the cluster has raised. Each is also among the conditions."`
+	MedianLagMs *int64      `json:"median_lag_ms,omitempty" doc:"At the leader, the voters' median wall clock minus clock_ms."`
+	Edges       int64       `json:"edges" doc:"The number of sessions of edges."`
+	Budgets     int64       `json:"budgets" doc:"The number of budgets in the state machine."`
+	State       *StateUsage `json:"state,omitempty" doc:"The use of the state budget. Absent before the bootstrap."`
+	Members     []Member    `json:"members" doc:"The nodes of the cluster."`
+	Alarms      []Alarm     `json:"alarms" doc:"The alarms that the cluster has raised. Each is also among the conditions."`
 
 	HeldPolicies int64          `json:"held_policies,omitempty" doc:"The number of policies that are on hold after a recovery."`
 	Holds        []RecoveryHold `json:"holds,omitempty" doc:"The ten recovery holds that last longest."`
@@ -37,10 +38,40 @@ type NodeStatus struct {
 	PolicyVersion uint64  `json:"policy_version" doc:"The version of the cluster's set of policies."`
 	Elections     uint64  `json:"elections" doc:"The number of leader changes that the node has seen since it started."`
 
+	MemoryBytes int64 `json:"memory_bytes" doc:"The memory that the node may use, or 0 if that is unknown."`
+
 	Ready           bool        `json:"ready" doc:"True if the node should be sent traffic, as /readyz reports it."`
 	Deciding        bool        `json:"deciding" doc:"True if the node can get requests decided."`
 	Conditions      []Condition `json:"conditions" doc:"What needs attention at the node, and in the cluster as the node sees it."`
 	ParentAddresses []string    `json:"parent_addresses,omitempty" doc:"The addresses that the node was given with --parent."`
+}
+
+// StateUsage describes the use of the state budget.
+type StateUsage struct {
+	BudgetBytes      int64       `json:"budget_bytes" doc:"The most memory that the records of keys and callers may take."`
+	UsedBytes        int64       `json:"used_bytes" doc:"The estimated memory that they take."`
+	PolicyShareBytes int64       `json:"policy_share_bytes" doc:"What each policy may take, whatever the other policies have."`
+	LargestUsers     []StateUser `json:"largest_users" doc:"The three largest policies and the three largest callers, largest first."`
+}
+
+// A StateUser is a policy or a caller that has records in the state.
+type StateUser struct {
+	Kind      string `json:"kind" enum:"policy,caller" doc:"Whether the user is a policy or a caller."`
+	Name      string `json:"name" doc:"The name of the policy or the caller."`
+	UsedBytes int64  `json:"used_bytes" doc:"The estimated memory of its records."`
+	RoomBytes int64  `json:"room_bytes" doc:"How much more a policy may take for new keys, or a caller for its most frequent records."`
+}
+
+// StateUsageOf converts s, and returns nil if s is nil.
+func StateUsageOf(s *tkcoordv1.StateUsage) *StateUsage {
+	if s == nil {
+		return nil
+	}
+	out := &StateUsage{BudgetBytes: s.BudgetBytes, UsedBytes: s.UsedBytes, PolicyShareBytes: s.PolicyShareBytes, LargestUsers: []StateUser{}}
+	for _, u := range s.LargestUsers {
+		out.LargestUsers = append(out.LargestUsers, StateUser{u.Kind, u.Name, u.UsedBytes, u.RoomBytes})
+	}
+	return out
 }
 
 // A Leader identifies the leader of a cluster.
@@ -98,7 +129,7 @@ func StatusOf(s *tkcoordv1.StatusResponse) Status {
 	out := Status{
 		Cluster: s.Cluster, ClusterID: s.ClusterId, Generation: s.Generation, ClusterVersion: s.ClusterVersion, Stale: s.Stale,
 		NodeStatus: NodeStatusOf(s), Edges: s.Edges, Budgets: s.Budgets, Members: MembersOf(s.Members), Alarms: []Alarm{},
-		HeldPolicies: s.HeldPolicies, Holds: RecoveryHoldsOf(s.Holds),
+		HeldPolicies: s.HeldPolicies, Holds: RecoveryHoldsOf(s.Holds), State: StateUsageOf(s.State),
 	}
 	if s.Leader != nil && s.Leader.NodeId == s.NodeId {
 		out.MedianLagMs = new(s.MedianLagMs)
@@ -114,7 +145,7 @@ func NodeStatusOf(s *tkcoordv1.StatusResponse) NodeStatus {
 	return NodeStatus{
 		NodeID: s.NodeId, Site: s.Site, Version: s.Version, Leader: OptionalLeader(s.Leader), Term: s.Term, RaftState: s.RaftState,
 		LastIndex: s.LastIndex, LastTerm: s.LastTerm, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
-		ClockMs: s.ClockMs, WallMs: s.WallMs, PolicyVersion: s.PolicyVersion, Elections: s.Elections,
+		ClockMs: s.ClockMs, WallMs: s.WallMs, PolicyVersion: s.PolicyVersion, Elections: s.Elections, MemoryBytes: s.MemoryBytes,
 		Ready: s.Ready, Deciding: s.Deciding, Conditions: ConditionsOf(s.Conditions), ParentAddresses: s.ParentAddresses,
 	}
 }

@@ -148,7 +148,7 @@ func (x *BootstrapRequest) GetLocalPolicies() bool {
 }
 
 // ClusterSettings are set when a cluster is bootstrapped, because all nodes and edges must use the
-// same values. Only the bounds can be changed later, with SetBounds.
+// same values. Only the state budget can be changed later, with SetBounds.
 type ClusterSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The longest time for which an edge may spend a grant without renewing its lease.
@@ -166,9 +166,9 @@ type ClusterSettings struct {
 	// The maximum total size of each of those two kinds of audit record, in bytes. 0 selects the
 	// default.
 	AuditBytes int64 `protobuf:"varint,6,opt,name=audit_bytes,json=auditBytes,proto3" json:"audit_bytes,omitempty"`
-	// The limits of the cluster's bounds, by the names that GetBounds lists. A bound that is absent
-	// gets its default.
-	Bounds        map[string]int64 `protobuf:"bytes,15,rep,name=bounds,proto3" json:"bounds,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// The state budget: the most memory that the records of keys and callers may take, at least 1 MiB.
+	// 0 selects the largest budget that suits the node with the least memory.
+	MaxStateBytes int64 `protobuf:"varint,7,opt,name=max_state_bytes,json=maxStateBytes,proto3" json:"max_state_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -245,11 +245,11 @@ func (x *ClusterSettings) GetAuditBytes() int64 {
 	return 0
 }
 
-func (x *ClusterSettings) GetBounds() map[string]int64 {
+func (x *ClusterSettings) GetMaxStateBytes() int64 {
 	if x != nil {
-		return x.Bounds
+		return x.MaxStateBytes
 	}
-	return nil
+	return 0
 }
 
 type GetBoundsRequest struct {
@@ -292,8 +292,8 @@ type GetBoundsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the called node.
 	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// The bounds of the replicated state, as of the called node's replica.
-	ClusterBounds []*Bound `protobuf:"bytes,2,rep,name=cluster_bounds,json=clusterBounds,proto3" json:"cluster_bounds,omitempty"`
+	// The use of the state budget, as of the called node's replica. Absent before the bootstrap.
+	State *StateUsage `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	// The bounds of the called node, which its flags set.
 	NodeBounds    []*Bound `protobuf:"bytes,3,rep,name=node_bounds,json=nodeBounds,proto3" json:"node_bounds,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -337,9 +337,9 @@ func (x *GetBoundsResponse) GetNodeId() string {
 	return ""
 }
 
-func (x *GetBoundsResponse) GetClusterBounds() []*Bound {
+func (x *GetBoundsResponse) GetState() *StateUsage {
 	if x != nil {
-		return x.ClusterBounds
+		return x.State
 	}
 	return nil
 }
@@ -351,13 +351,159 @@ func (x *GetBoundsResponse) GetNodeBounds() []*Bound {
 	return nil
 }
 
-// Bound describes the use of a bounded resource that is divided among callers or policies.
+// StateUsage describes the use of the state budget, by estimates that are the same on all nodes.
+type StateUsage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The state budget.
+	BudgetBytes int64 `protobuf:"varint,1,opt,name=budget_bytes,json=budgetBytes,proto3" json:"budget_bytes,omitempty"`
+	// The memory that the state takes, including the room that is set aside for keys with a record.
+	UsedBytes int64 `protobuf:"varint,2,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
+	// What each policy may take, whatever the other policies have.
+	PolicyShareBytes int64 `protobuf:"varint,3,opt,name=policy_share_bytes,json=policyShareBytes,proto3" json:"policy_share_bytes,omitempty"`
+	// The three largest policies and the three largest callers, largest first.
+	LargestUsers  []*StateUser `protobuf:"bytes,4,rep,name=largest_users,json=largestUsers,proto3" json:"largest_users,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StateUsage) Reset() {
+	*x = StateUsage{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StateUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StateUsage) ProtoMessage() {}
+
+func (x *StateUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StateUsage.ProtoReflect.Descriptor instead.
+func (*StateUsage) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *StateUsage) GetBudgetBytes() int64 {
+	if x != nil {
+		return x.BudgetBytes
+	}
+	return 0
+}
+
+func (x *StateUsage) GetUsedBytes() int64 {
+	if x != nil {
+		return x.UsedBytes
+	}
+	return 0
+}
+
+func (x *StateUsage) GetPolicyShareBytes() int64 {
+	if x != nil {
+		return x.PolicyShareBytes
+	}
+	return 0
+}
+
+func (x *StateUsage) GetLargestUsers() []*StateUser {
+	if x != nil {
+		return x.LargestUsers
+	}
+	return nil
+}
+
+// StateUser is a policy or a caller that has records in the state.
+type StateUser struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// "policy" or "caller".
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// The name of the policy or the caller.
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// The memory that its records take.
+	UsedBytes int64 `protobuf:"varint,3,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
+	// How much more a policy may take for new keys, or a caller for its most frequent kind of record.
+	RoomBytes     int64 `protobuf:"varint,4,opt,name=room_bytes,json=roomBytes,proto3" json:"room_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StateUser) Reset() {
+	*x = StateUser{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StateUser) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StateUser) ProtoMessage() {}
+
+func (x *StateUser) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StateUser.ProtoReflect.Descriptor instead.
+func (*StateUser) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *StateUser) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *StateUser) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *StateUser) GetUsedBytes() int64 {
+	if x != nil {
+		return x.UsedBytes
+	}
+	return 0
+}
+
+func (x *StateUser) GetRoomBytes() int64 {
+	if x != nil {
+		return x.RoomBytes
+	}
+	return 0
+}
+
+// Bound describes the use of a bounded resource of a node, which is divided among callers.
 type Bound struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Limit int64                  `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
 	Used  int64                  `protobuf:"varint,3,opt,name=used,proto3" json:"used,omitempty"`
-	// The caller or policy that holds the most units, or empty if no units are used.
+	// The caller that holds the most units, or empty if no units are used.
 	Largest       string `protobuf:"bytes,4,opt,name=largest,proto3" json:"largest,omitempty"`
 	LargestUsed   int64  `protobuf:"varint,5,opt,name=largest_used,json=largestUsed,proto3" json:"largest_used,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -366,7 +512,7 @@ type Bound struct {
 
 func (x *Bound) Reset() {
 	*x = Bound{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -378,7 +524,7 @@ func (x *Bound) String() string {
 func (*Bound) ProtoMessage() {}
 
 func (x *Bound) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -391,7 +537,7 @@ func (x *Bound) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Bound.ProtoReflect.Descriptor instead.
 func (*Bound) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Bound) GetName() string {
@@ -431,15 +577,15 @@ func (x *Bound) GetLargestUsed() int64 {
 
 type SetBoundsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The new limits, by the names of bounds of the replicated state. Other bounds stay as they are.
-	Limits        map[string]int64 `protobuf:"bytes,1,rep,name=limits,proto3" json:"limits,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// The new state budget, at least 1 MiB.
+	MaxStateBytes int64 `protobuf:"varint,1,opt,name=max_state_bytes,json=maxStateBytes,proto3" json:"max_state_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SetBoundsRequest) Reset() {
 	*x = SetBoundsRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -451,7 +597,7 @@ func (x *SetBoundsRequest) String() string {
 func (*SetBoundsRequest) ProtoMessage() {}
 
 func (x *SetBoundsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -464,14 +610,14 @@ func (x *SetBoundsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBoundsRequest.ProtoReflect.Descriptor instead.
 func (*SetBoundsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
-func (x *SetBoundsRequest) GetLimits() map[string]int64 {
+func (x *SetBoundsRequest) GetMaxStateBytes() int64 {
 	if x != nil {
-		return x.Limits
+		return x.MaxStateBytes
 	}
-	return nil
+	return 0
 }
 
 type SetBoundsResponse struct {
@@ -482,7 +628,7 @@ type SetBoundsResponse struct {
 
 func (x *SetBoundsResponse) Reset() {
 	*x = SetBoundsResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -494,7 +640,7 @@ func (x *SetBoundsResponse) String() string {
 func (*SetBoundsResponse) ProtoMessage() {}
 
 func (x *SetBoundsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -507,7 +653,7 @@ func (x *SetBoundsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBoundsResponse.ProtoReflect.Descriptor instead.
 func (*SetBoundsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 type BootstrapResponse struct {
@@ -518,13 +664,15 @@ type BootstrapResponse struct {
 	NodeIds []string `protobuf:"bytes,2,rep,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
 	// True if an earlier call formed the cluster, and this call changed nothing.
 	AlreadyBootstrapped bool `protobuf:"varint,3,opt,name=already_bootstrapped,json=alreadyBootstrapped,proto3" json:"already_bootstrapped,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// The state budget of the cluster.
+	MaxStateBytes int64 `protobuf:"varint,4,opt,name=max_state_bytes,json=maxStateBytes,proto3" json:"max_state_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BootstrapResponse) Reset() {
 	*x = BootstrapResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -536,7 +684,7 @@ func (x *BootstrapResponse) String() string {
 func (*BootstrapResponse) ProtoMessage() {}
 
 func (x *BootstrapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -549,7 +697,7 @@ func (x *BootstrapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BootstrapResponse.ProtoReflect.Descriptor instead.
 func (*BootstrapResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *BootstrapResponse) GetClusterId() string {
@@ -573,6 +721,13 @@ func (x *BootstrapResponse) GetAlreadyBootstrapped() bool {
 	return false
 }
 
+func (x *BootstrapResponse) GetMaxStateBytes() int64 {
+	if x != nil {
+		return x.MaxStateBytes
+	}
+	return 0
+}
+
 type PrepareBootstrapRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The ID of the new cluster.
@@ -589,7 +744,7 @@ type PrepareBootstrapRequest struct {
 
 func (x *PrepareBootstrapRequest) Reset() {
 	*x = PrepareBootstrapRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -601,7 +756,7 @@ func (x *PrepareBootstrapRequest) String() string {
 func (*PrepareBootstrapRequest) ProtoMessage() {}
 
 func (x *PrepareBootstrapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -614,7 +769,7 @@ func (x *PrepareBootstrapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareBootstrapRequest.ProtoReflect.Descriptor instead.
 func (*PrepareBootstrapRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PrepareBootstrapRequest) GetClusterId() string {
@@ -668,14 +823,16 @@ type PrepareBootstrapResponse struct {
 	// The other nodes that the node knows through gossip.
 	GossipPeers []*GossipPeer `protobuf:"bytes,12,rep,name=gossip_peers,json=gossipPeers,proto3" json:"gossip_peers,omitempty"`
 	// True if the node was started with --parent.
-	HasParent     bool `protobuf:"varint,13,opt,name=has_parent,json=hasParent,proto3" json:"has_parent,omitempty"`
+	HasParent bool `protobuf:"varint,13,opt,name=has_parent,json=hasParent,proto3" json:"has_parent,omitempty"`
+	// The memory that the node may use, or 0 if that is unknown.
+	MemoryBytes   int64 `protobuf:"varint,14,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PrepareBootstrapResponse) Reset() {
 	*x = PrepareBootstrapResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -687,7 +844,7 @@ func (x *PrepareBootstrapResponse) String() string {
 func (*PrepareBootstrapResponse) ProtoMessage() {}
 
 func (x *PrepareBootstrapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -700,7 +857,7 @@ func (x *PrepareBootstrapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareBootstrapResponse.ProtoReflect.Descriptor instead.
 func (*PrepareBootstrapResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PrepareBootstrapResponse) GetServerId() string {
@@ -787,6 +944,13 @@ func (x *PrepareBootstrapResponse) GetHasParent() bool {
 	return false
 }
 
+func (x *PrepareBootstrapResponse) GetMemoryBytes() int64 {
+	if x != nil {
+		return x.MemoryBytes
+	}
+	return 0
+}
+
 // GossipPeer is a node that another node knows through gossip.
 type GossipPeer struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -798,7 +962,7 @@ type GossipPeer struct {
 
 func (x *GossipPeer) Reset() {
 	*x = GossipPeer{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -810,7 +974,7 @@ func (x *GossipPeer) String() string {
 func (*GossipPeer) ProtoMessage() {}
 
 func (x *GossipPeer) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -823,7 +987,7 @@ func (x *GossipPeer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GossipPeer.ProtoReflect.Descriptor instead.
 func (*GossipPeer) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GossipPeer) GetServerId() string {
@@ -850,7 +1014,7 @@ type StageBootstrapRequest struct {
 
 func (x *StageBootstrapRequest) Reset() {
 	*x = StageBootstrapRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -862,7 +1026,7 @@ func (x *StageBootstrapRequest) String() string {
 func (*StageBootstrapRequest) ProtoMessage() {}
 
 func (x *StageBootstrapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -875,7 +1039,7 @@ func (x *StageBootstrapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageBootstrapRequest.ProtoReflect.Descriptor instead.
 func (*StageBootstrapRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StageBootstrapRequest) GetEntry() []byte {
@@ -893,7 +1057,7 @@ type StageBootstrapResponse struct {
 
 func (x *StageBootstrapResponse) Reset() {
 	*x = StageBootstrapResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -905,7 +1069,7 @@ func (x *StageBootstrapResponse) String() string {
 func (*StageBootstrapResponse) ProtoMessage() {}
 
 func (x *StageBootstrapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -918,7 +1082,7 @@ func (x *StageBootstrapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageBootstrapResponse.ProtoReflect.Descriptor instead.
 func (*StageBootstrapResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 type StatusRequest struct {
@@ -929,7 +1093,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -941,7 +1105,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -954,7 +1118,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 type StatusResponse struct {
@@ -1013,6 +1177,10 @@ type StatusResponse struct {
 	Stale bool `protobuf:"varint,26,opt,name=stale,proto3" json:"stale,omitempty"`
 	// What needs attention at this node, and in the cluster as this node sees it.
 	Conditions []*Condition `protobuf:"bytes,27,rep,name=conditions,proto3" json:"conditions,omitempty"`
+	// The use of the state budget, as of this node's replica. Absent before the bootstrap.
+	State *StateUsage `protobuf:"bytes,28,opt,name=state,proto3" json:"state,omitempty"`
+	// The memory that this node may use, or 0 if that is unknown.
+	MemoryBytes int64 `protobuf:"varint,29,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
 	// The addresses that this node was given with --parent.
 	ParentAddresses []string `protobuf:"bytes,90,rep,name=parent_addresses,json=parentAddresses,proto3" json:"parent_addresses,omitempty"`
 	// The number of policies that are on hold after a recovery.
@@ -1025,7 +1193,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1037,7 +1205,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1050,7 +1218,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *StatusResponse) GetNodeId() string {
@@ -1242,6 +1410,20 @@ func (x *StatusResponse) GetConditions() []*Condition {
 	return nil
 }
 
+func (x *StatusResponse) GetState() *StateUsage {
+	if x != nil {
+		return x.State
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetMemoryBytes() int64 {
+	if x != nil {
+		return x.MemoryBytes
+	}
+	return 0
+}
+
 func (x *StatusResponse) GetParentAddresses() []string {
 	if x != nil {
 		return x.ParentAddresses
@@ -1282,7 +1464,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1294,7 +1476,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1307,7 +1489,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Condition) GetCause() string {
@@ -1380,7 +1562,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1392,7 +1574,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1405,7 +1587,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Member) GetNodeId() string {
@@ -1530,7 +1712,7 @@ type Alarm struct {
 
 func (x *Alarm) Reset() {
 	*x = Alarm{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1542,7 +1724,7 @@ func (x *Alarm) String() string {
 func (*Alarm) ProtoMessage() {}
 
 func (x *Alarm) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1555,7 +1737,7 @@ func (x *Alarm) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alarm.ProtoReflect.Descriptor instead.
 func (*Alarm) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Alarm) GetKind() string {
@@ -1602,7 +1784,7 @@ type GetPoliciesRequest struct {
 
 func (x *GetPoliciesRequest) Reset() {
 	*x = GetPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1614,7 +1796,7 @@ func (x *GetPoliciesRequest) String() string {
 func (*GetPoliciesRequest) ProtoMessage() {}
 
 func (x *GetPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1627,7 +1809,7 @@ func (x *GetPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*GetPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *GetPoliciesRequest) GetNames() []string {
@@ -1667,7 +1849,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1679,7 +1861,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1692,7 +1874,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListPoliciesRequest) GetSearch() string {
@@ -1735,7 +1917,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1747,7 +1929,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1760,7 +1942,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*PolicyStatus {
@@ -1786,7 +1968,7 @@ type GetTrafficRequest struct {
 
 func (x *GetTrafficRequest) Reset() {
 	*x = GetTrafficRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1798,7 +1980,7 @@ func (x *GetTrafficRequest) String() string {
 func (*GetTrafficRequest) ProtoMessage() {}
 
 func (x *GetTrafficRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1811,7 +1993,7 @@ func (x *GetTrafficRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTrafficRequest.ProtoReflect.Descriptor instead.
 func (*GetTrafficRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetTrafficRequest) GetQuery() *TrafficQuery {
@@ -1841,7 +2023,7 @@ type GetTrafficResponse struct {
 
 func (x *GetTrafficResponse) Reset() {
 	*x = GetTrafficResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1853,7 +2035,7 @@ func (x *GetTrafficResponse) String() string {
 func (*GetTrafficResponse) ProtoMessage() {}
 
 func (x *GetTrafficResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1866,7 +2048,7 @@ func (x *GetTrafficResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTrafficResponse.ProtoReflect.Descriptor instead.
 func (*GetTrafficResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetTrafficResponse) GetTraffic() *RecentTraffic {
@@ -1919,7 +2101,7 @@ type GetActivityRequest struct {
 
 func (x *GetActivityRequest) Reset() {
 	*x = GetActivityRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1931,7 +2113,7 @@ func (x *GetActivityRequest) String() string {
 func (*GetActivityRequest) ProtoMessage() {}
 
 func (x *GetActivityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1944,7 +2126,7 @@ func (x *GetActivityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetActivityRequest.ProtoReflect.Descriptor instead.
 func (*GetActivityRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 type GetActivityResponse struct {
@@ -1958,7 +2140,7 @@ type GetActivityResponse struct {
 
 func (x *GetActivityResponse) Reset() {
 	*x = GetActivityResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1970,7 +2152,7 @@ func (x *GetActivityResponse) String() string {
 func (*GetActivityResponse) ProtoMessage() {}
 
 func (x *GetActivityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1983,7 +2165,7 @@ func (x *GetActivityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetActivityResponse.ProtoReflect.Descriptor instead.
 func (*GetActivityResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GetActivityResponse) GetJson() string {
@@ -2007,7 +2189,7 @@ type GetPolicyHistoryRequest struct {
 
 func (x *GetPolicyHistoryRequest) Reset() {
 	*x = GetPolicyHistoryRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2019,7 +2201,7 @@ func (x *GetPolicyHistoryRequest) String() string {
 func (*GetPolicyHistoryRequest) ProtoMessage() {}
 
 func (x *GetPolicyHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2032,7 +2214,7 @@ func (x *GetPolicyHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetPolicyHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *GetPolicyHistoryRequest) GetName() string {
@@ -2071,7 +2253,7 @@ type GetPolicyHistoryResponse struct {
 
 func (x *GetPolicyHistoryResponse) Reset() {
 	*x = GetPolicyHistoryResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2083,7 +2265,7 @@ func (x *GetPolicyHistoryResponse) String() string {
 func (*GetPolicyHistoryResponse) ProtoMessage() {}
 
 func (x *GetPolicyHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2096,7 +2278,7 @@ func (x *GetPolicyHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetPolicyHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetPolicyHistoryResponse) GetVersions() []*PolicyVersion {
@@ -2160,7 +2342,7 @@ type PolicyVersion struct {
 
 func (x *PolicyVersion) Reset() {
 	*x = PolicyVersion{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2172,7 +2354,7 @@ func (x *PolicyVersion) String() string {
 func (*PolicyVersion) ProtoMessage() {}
 
 func (x *PolicyVersion) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2185,7 +2367,7 @@ func (x *PolicyVersion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyVersion.ProtoReflect.Descriptor instead.
 func (*PolicyVersion) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *PolicyVersion) GetVersion() uint64 {
@@ -2313,7 +2495,7 @@ type GetPoliciesResponse struct {
 
 func (x *GetPoliciesResponse) Reset() {
 	*x = GetPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2325,7 +2507,7 @@ func (x *GetPoliciesResponse) String() string {
 func (*GetPoliciesResponse) ProtoMessage() {}
 
 func (x *GetPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2338,7 +2520,7 @@ func (x *GetPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*GetPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *GetPoliciesResponse) GetVersion() uint64 {
@@ -2446,7 +2628,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2458,7 +2640,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2471,7 +2653,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Policy) GetName() string {
@@ -2663,7 +2845,7 @@ type PolicyOrigin struct {
 
 func (x *PolicyOrigin) Reset() {
 	*x = PolicyOrigin{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2675,7 +2857,7 @@ func (x *PolicyOrigin) String() string {
 func (*PolicyOrigin) ProtoMessage() {}
 
 func (x *PolicyOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2688,7 +2870,7 @@ func (x *PolicyOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyOrigin.ProtoReflect.Descriptor instead.
 func (*PolicyOrigin) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *PolicyOrigin) GetStrategy() string {
@@ -2721,7 +2903,7 @@ type LimitSize struct {
 
 func (x *LimitSize) Reset() {
 	*x = LimitSize{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2733,7 +2915,7 @@ func (x *LimitSize) String() string {
 func (*LimitSize) ProtoMessage() {}
 
 func (x *LimitSize) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2746,7 +2928,7 @@ func (x *LimitSize) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitSize.ProtoReflect.Descriptor instead.
 func (*LimitSize) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *LimitSize) GetUnlimited() bool {
@@ -2821,7 +3003,7 @@ type Rule struct {
 
 func (x *Rule) Reset() {
 	*x = Rule{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2833,7 +3015,7 @@ func (x *Rule) String() string {
 func (*Rule) ProtoMessage() {}
 
 func (x *Rule) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2846,7 +3028,7 @@ func (x *Rule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rule.ProtoReflect.Descriptor instead.
 func (*Rule) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Rule) GetEntries() string {
@@ -2972,7 +3154,7 @@ type Rate struct {
 
 func (x *Rate) Reset() {
 	*x = Rate{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2984,7 +3166,7 @@ func (x *Rate) String() string {
 func (*Rate) ProtoMessage() {}
 
 func (x *Rate) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2997,7 +3179,7 @@ func (x *Rate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rate.ProtoReflect.Descriptor instead.
 func (*Rate) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Rate) GetLimit() float64 {
@@ -3064,7 +3246,7 @@ type Leasing struct {
 
 func (x *Leasing) Reset() {
 	*x = Leasing{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3076,7 +3258,7 @@ func (x *Leasing) String() string {
 func (*Leasing) ProtoMessage() {}
 
 func (x *Leasing) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3089,7 +3271,7 @@ func (x *Leasing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Leasing.ProtoReflect.Descriptor instead.
 func (*Leasing) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Leasing) GetNever() bool {
@@ -3175,7 +3357,7 @@ type Guard struct {
 
 func (x *Guard) Reset() {
 	*x = Guard{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3187,7 +3369,7 @@ func (x *Guard) String() string {
 func (*Guard) ProtoMessage() {}
 
 func (x *Guard) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3200,7 +3382,7 @@ func (x *Guard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Guard.ProtoReflect.Descriptor instead.
 func (*Guard) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Guard) GetMinLimit() int64 {
@@ -3314,7 +3496,7 @@ type Cadence struct {
 
 func (x *Cadence) Reset() {
 	*x = Cadence{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3326,7 +3508,7 @@ func (x *Cadence) String() string {
 func (*Cadence) ProtoMessage() {}
 
 func (x *Cadence) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3339,7 +3521,7 @@ func (x *Cadence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cadence.ProtoReflect.Descriptor instead.
 func (*Cadence) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Cadence) GetKind() string {
@@ -3413,7 +3595,7 @@ type PolicyStatus struct {
 
 func (x *PolicyStatus) Reset() {
 	*x = PolicyStatus{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3425,7 +3607,7 @@ func (x *PolicyStatus) String() string {
 func (*PolicyStatus) ProtoMessage() {}
 
 func (x *PolicyStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3438,7 +3620,7 @@ func (x *PolicyStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyStatus.ProtoReflect.Descriptor instead.
 func (*PolicyStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *PolicyStatus) GetPolicy() *Policy {
@@ -3496,7 +3678,7 @@ type PolicyCounters struct {
 
 func (x *PolicyCounters) Reset() {
 	*x = PolicyCounters{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3508,7 +3690,7 @@ func (x *PolicyCounters) String() string {
 func (*PolicyCounters) ProtoMessage() {}
 
 func (x *PolicyCounters) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3521,7 +3703,7 @@ func (x *PolicyCounters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyCounters.ProtoReflect.Descriptor instead.
 func (*PolicyCounters) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *PolicyCounters) GetLiveKeys() int64 {
@@ -3602,7 +3784,7 @@ type Staleness struct {
 
 func (x *Staleness) Reset() {
 	*x = Staleness{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3614,7 +3796,7 @@ func (x *Staleness) String() string {
 func (*Staleness) ProtoMessage() {}
 
 func (x *Staleness) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3627,7 +3809,7 @@ func (x *Staleness) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Staleness.ProtoReflect.Descriptor instead.
 func (*Staleness) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Staleness) GetNodeId() string {
@@ -3668,7 +3850,7 @@ type GetOccupancyRequest struct {
 
 func (x *GetOccupancyRequest) Reset() {
 	*x = GetOccupancyRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3680,7 +3862,7 @@ func (x *GetOccupancyRequest) String() string {
 func (*GetOccupancyRequest) ProtoMessage() {}
 
 func (x *GetOccupancyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3693,7 +3875,7 @@ func (x *GetOccupancyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOccupancyRequest.ProtoReflect.Descriptor instead.
 func (*GetOccupancyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *GetOccupancyRequest) GetPolicy() string {
@@ -3762,7 +3944,7 @@ type GetOccupancyResponse struct {
 
 func (x *GetOccupancyResponse) Reset() {
 	*x = GetOccupancyResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3774,7 +3956,7 @@ func (x *GetOccupancyResponse) String() string {
 func (*GetOccupancyResponse) ProtoMessage() {}
 
 func (x *GetOccupancyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3787,7 +3969,7 @@ func (x *GetOccupancyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOccupancyResponse.ProtoReflect.Descriptor instead.
 func (*GetOccupancyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *GetOccupancyResponse) GetLimit() int64 {
@@ -3907,7 +4089,7 @@ type RevokeHolderRequest struct {
 
 func (x *RevokeHolderRequest) Reset() {
 	*x = RevokeHolderRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3919,7 +4101,7 @@ func (x *RevokeHolderRequest) String() string {
 func (*RevokeHolderRequest) ProtoMessage() {}
 
 func (x *RevokeHolderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3932,7 +4114,7 @@ func (x *RevokeHolderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeHolderRequest.ProtoReflect.Descriptor instead.
 func (*RevokeHolderRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RevokeHolderRequest) GetPolicy() string {
@@ -3959,7 +4141,7 @@ type RevokeHolderResponse struct {
 
 func (x *RevokeHolderResponse) Reset() {
 	*x = RevokeHolderResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3971,7 +4153,7 @@ func (x *RevokeHolderResponse) String() string {
 func (*RevokeHolderResponse) ProtoMessage() {}
 
 func (x *RevokeHolderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3984,7 +4166,7 @@ func (x *RevokeHolderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeHolderResponse.ProtoReflect.Descriptor instead.
 func (*RevokeHolderResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RevokeHolderResponse) GetHolder() *Ticket {
@@ -4016,7 +4198,7 @@ type EdgeShare struct {
 
 func (x *EdgeShare) Reset() {
 	*x = EdgeShare{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4028,7 +4210,7 @@ func (x *EdgeShare) String() string {
 func (*EdgeShare) ProtoMessage() {}
 
 func (x *EdgeShare) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4041,7 +4223,7 @@ func (x *EdgeShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EdgeShare.ProtoReflect.Descriptor instead.
 func (*EdgeShare) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *EdgeShare) GetEdge() string {
@@ -4126,7 +4308,7 @@ type Ticket struct {
 
 func (x *Ticket) Reset() {
 	*x = Ticket{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4138,7 +4320,7 @@ func (x *Ticket) String() string {
 func (*Ticket) ProtoMessage() {}
 
 func (x *Ticket) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4151,7 +4333,7 @@ func (x *Ticket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ticket.ProtoReflect.Descriptor instead.
 func (*Ticket) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Ticket) GetHolder() string {
@@ -4202,7 +4384,7 @@ type GetSharesRequest struct {
 
 func (x *GetSharesRequest) Reset() {
 	*x = GetSharesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4214,7 +4396,7 @@ func (x *GetSharesRequest) String() string {
 func (*GetSharesRequest) ProtoMessage() {}
 
 func (x *GetSharesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4227,7 +4409,7 @@ func (x *GetSharesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSharesRequest.ProtoReflect.Descriptor instead.
 func (*GetSharesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *GetSharesRequest) GetPolicy() string {
@@ -4267,7 +4449,7 @@ type GetSharesResponse struct {
 
 func (x *GetSharesResponse) Reset() {
 	*x = GetSharesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4279,7 +4461,7 @@ func (x *GetSharesResponse) String() string {
 func (*GetSharesResponse) ProtoMessage() {}
 
 func (x *GetSharesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4292,7 +4474,7 @@ func (x *GetSharesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSharesResponse.ProtoReflect.Descriptor instead.
 func (*GetSharesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *GetSharesResponse) GetClockMs() int64 {
@@ -4383,7 +4565,7 @@ type TenantShare struct {
 
 func (x *TenantShare) Reset() {
 	*x = TenantShare{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4395,7 +4577,7 @@ func (x *TenantShare) String() string {
 func (*TenantShare) ProtoMessage() {}
 
 func (x *TenantShare) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4408,7 +4590,7 @@ func (x *TenantShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantShare.ProtoReflect.Descriptor instead.
 func (*TenantShare) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *TenantShare) GetTenant() string {
@@ -4475,7 +4657,7 @@ type SaveSnapshotRequest struct {
 
 func (x *SaveSnapshotRequest) Reset() {
 	*x = SaveSnapshotRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4487,7 +4669,7 @@ func (x *SaveSnapshotRequest) String() string {
 func (*SaveSnapshotRequest) ProtoMessage() {}
 
 func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4500,7 +4682,7 @@ func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 type SaveSnapshotResponse struct {
@@ -4513,7 +4695,7 @@ type SaveSnapshotResponse struct {
 
 func (x *SaveSnapshotResponse) Reset() {
 	*x = SaveSnapshotResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4525,7 +4707,7 @@ func (x *SaveSnapshotResponse) String() string {
 func (*SaveSnapshotResponse) ProtoMessage() {}
 
 func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4538,7 +4720,7 @@ func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *SaveSnapshotResponse) GetData() []byte {
@@ -4576,7 +4758,7 @@ type ApplyPoliciesRequest struct {
 
 func (x *ApplyPoliciesRequest) Reset() {
 	*x = ApplyPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4588,7 +4770,7 @@ func (x *ApplyPoliciesRequest) String() string {
 func (*ApplyPoliciesRequest) ProtoMessage() {}
 
 func (x *ApplyPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4601,7 +4783,7 @@ func (x *ApplyPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ApplyPoliciesRequest) GetPut() []*Policy {
@@ -4663,7 +4845,7 @@ type ApplyPoliciesResponse struct {
 
 func (x *ApplyPoliciesResponse) Reset() {
 	*x = ApplyPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4675,7 +4857,7 @@ func (x *ApplyPoliciesResponse) String() string {
 func (*ApplyPoliciesResponse) ProtoMessage() {}
 
 func (x *ApplyPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4688,7 +4870,7 @@ func (x *ApplyPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ApplyPoliciesResponse) GetVersion() uint64 {
@@ -4710,7 +4892,7 @@ type PlanPoliciesRequest struct {
 
 func (x *PlanPoliciesRequest) Reset() {
 	*x = PlanPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4722,7 +4904,7 @@ func (x *PlanPoliciesRequest) String() string {
 func (*PlanPoliciesRequest) ProtoMessage() {}
 
 func (x *PlanPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4735,7 +4917,7 @@ func (x *PlanPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*PlanPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *PlanPoliciesRequest) GetPut() []*Policy {
@@ -4767,7 +4949,7 @@ type PlanPoliciesResponse struct {
 
 func (x *PlanPoliciesResponse) Reset() {
 	*x = PlanPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4779,7 +4961,7 @@ func (x *PlanPoliciesResponse) String() string {
 func (*PlanPoliciesResponse) ProtoMessage() {}
 
 func (x *PlanPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4792,7 +4974,7 @@ func (x *PlanPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*PlanPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *PlanPoliciesResponse) GetVersion() uint64 {
@@ -4856,7 +5038,7 @@ type UsageEffect struct {
 
 func (x *UsageEffect) Reset() {
 	*x = UsageEffect{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4868,7 +5050,7 @@ func (x *UsageEffect) String() string {
 func (*UsageEffect) ProtoMessage() {}
 
 func (x *UsageEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4881,7 +5063,7 @@ func (x *UsageEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageEffect.ProtoReflect.Descriptor instead.
 func (*UsageEffect) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *UsageEffect) GetPolicy() string {
@@ -4997,7 +5179,7 @@ type RecoveryHold struct {
 
 func (x *RecoveryHold) Reset() {
 	*x = RecoveryHold{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5009,7 +5191,7 @@ func (x *RecoveryHold) String() string {
 func (*RecoveryHold) ProtoMessage() {}
 
 func (x *RecoveryHold) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5022,7 +5204,7 @@ func (x *RecoveryHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoveryHold.ProtoReflect.Descriptor instead.
 func (*RecoveryHold) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RecoveryHold) GetPolicy() string {
@@ -5072,7 +5254,7 @@ type ReopenPoliciesRequest struct {
 
 func (x *ReopenPoliciesRequest) Reset() {
 	*x = ReopenPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5084,7 +5266,7 @@ func (x *ReopenPoliciesRequest) String() string {
 func (*ReopenPoliciesRequest) ProtoMessage() {}
 
 func (x *ReopenPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5097,7 +5279,7 @@ func (x *ReopenPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReopenPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ReopenPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ReopenPoliciesRequest) GetNames() []string {
@@ -5125,7 +5307,7 @@ type ReopenPoliciesResponse struct {
 
 func (x *ReopenPoliciesResponse) Reset() {
 	*x = ReopenPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5137,7 +5319,7 @@ func (x *ReopenPoliciesResponse) String() string {
 func (*ReopenPoliciesResponse) ProtoMessage() {}
 
 func (x *ReopenPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5150,7 +5332,7 @@ func (x *ReopenPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReopenPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ReopenPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ReopenPoliciesResponse) GetHolds() []*RecoveryHold {
@@ -5169,7 +5351,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5181,7 +5363,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5194,7 +5376,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *TransferLeadershipRequest) GetNodeId() string {
@@ -5213,7 +5395,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5225,7 +5407,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5238,7 +5420,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() *Leader {
@@ -5257,7 +5439,7 @@ type RemoveMemberRequest struct {
 
 func (x *RemoveMemberRequest) Reset() {
 	*x = RemoveMemberRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5269,7 +5451,7 @@ func (x *RemoveMemberRequest) String() string {
 func (*RemoveMemberRequest) ProtoMessage() {}
 
 func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5282,7 +5464,7 @@ func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberRequest.ProtoReflect.Descriptor instead.
 func (*RemoveMemberRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *RemoveMemberRequest) GetNodeId() string {
@@ -5300,7 +5482,7 @@ type RemoveMemberResponse struct {
 
 func (x *RemoveMemberResponse) Reset() {
 	*x = RemoveMemberResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5312,7 +5494,7 @@ func (x *RemoveMemberResponse) String() string {
 func (*RemoveMemberResponse) ProtoMessage() {}
 
 func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5325,7 +5507,7 @@ func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberResponse.ProtoReflect.Descriptor instead.
 func (*RemoveMemberResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 type GetClusterVersionRequest struct {
@@ -5336,7 +5518,7 @@ type GetClusterVersionRequest struct {
 
 func (x *GetClusterVersionRequest) Reset() {
 	*x = GetClusterVersionRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5348,7 +5530,7 @@ func (x *GetClusterVersionRequest) String() string {
 func (*GetClusterVersionRequest) ProtoMessage() {}
 
 func (x *GetClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5361,7 +5543,7 @@ func (x *GetClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 type GetClusterVersionResponse struct {
@@ -5376,7 +5558,7 @@ type GetClusterVersionResponse struct {
 
 func (x *GetClusterVersionResponse) Reset() {
 	*x = GetClusterVersionResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5388,7 +5570,7 @@ func (x *GetClusterVersionResponse) String() string {
 func (*GetClusterVersionResponse) ProtoMessage() {}
 
 func (x *GetClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5401,7 +5583,7 @@ func (x *GetClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *GetClusterVersionResponse) GetClusterVersion() uint32 {
@@ -5440,7 +5622,7 @@ type VoterFormat struct {
 
 func (x *VoterFormat) Reset() {
 	*x = VoterFormat{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5452,7 +5634,7 @@ func (x *VoterFormat) String() string {
 func (*VoterFormat) ProtoMessage() {}
 
 func (x *VoterFormat) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5465,7 +5647,7 @@ func (x *VoterFormat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VoterFormat.ProtoReflect.Descriptor instead.
 func (*VoterFormat) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *VoterFormat) GetNodeId() string {
@@ -5500,7 +5682,7 @@ type AcceptClockRequest struct {
 
 func (x *AcceptClockRequest) Reset() {
 	*x = AcceptClockRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5512,7 +5694,7 @@ func (x *AcceptClockRequest) String() string {
 func (*AcceptClockRequest) ProtoMessage() {}
 
 func (x *AcceptClockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5525,7 +5707,7 @@ func (x *AcceptClockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptClockRequest.ProtoReflect.Descriptor instead.
 func (*AcceptClockRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *AcceptClockRequest) GetLagMs() int64 {
@@ -5546,7 +5728,7 @@ type AcceptClockResponse struct {
 
 func (x *AcceptClockResponse) Reset() {
 	*x = AcceptClockResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5558,7 +5740,7 @@ func (x *AcceptClockResponse) String() string {
 func (*AcceptClockResponse) ProtoMessage() {}
 
 func (x *AcceptClockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5571,7 +5753,7 @@ func (x *AcceptClockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptClockResponse.ProtoReflect.Descriptor instead.
 func (*AcceptClockResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *AcceptClockResponse) GetFromMs() int64 {
@@ -5598,7 +5780,7 @@ type RaiseClusterVersionRequest struct {
 
 func (x *RaiseClusterVersionRequest) Reset() {
 	*x = RaiseClusterVersionRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5610,7 +5792,7 @@ func (x *RaiseClusterVersionRequest) String() string {
 func (*RaiseClusterVersionRequest) ProtoMessage() {}
 
 func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5623,7 +5805,7 @@ func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *RaiseClusterVersionRequest) GetTo() uint32 {
@@ -5642,7 +5824,7 @@ type RaiseClusterVersionResponse struct {
 
 func (x *RaiseClusterVersionResponse) Reset() {
 	*x = RaiseClusterVersionResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5654,7 +5836,7 @@ func (x *RaiseClusterVersionResponse) String() string {
 func (*RaiseClusterVersionResponse) ProtoMessage() {}
 
 func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5667,7 +5849,7 @@ func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *RaiseClusterVersionResponse) GetClusterVersion() uint32 {
@@ -5685,7 +5867,7 @@ type DigestRequest struct {
 
 func (x *DigestRequest) Reset() {
 	*x = DigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5697,7 +5879,7 @@ func (x *DigestRequest) String() string {
 func (*DigestRequest) ProtoMessage() {}
 
 func (x *DigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5710,7 +5892,7 @@ func (x *DigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestRequest.ProtoReflect.Descriptor instead.
 func (*DigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 type DigestResponse struct {
@@ -5725,7 +5907,7 @@ type DigestResponse struct {
 
 func (x *DigestResponse) Reset() {
 	*x = DigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5737,7 +5919,7 @@ func (x *DigestResponse) String() string {
 func (*DigestResponse) ProtoMessage() {}
 
 func (x *DigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5750,7 +5932,7 @@ func (x *DigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestResponse.ProtoReflect.Descriptor instead.
 func (*DigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *DigestResponse) GetIndex() uint64 {
@@ -5787,7 +5969,7 @@ type NodeDigest struct {
 
 func (x *NodeDigest) Reset() {
 	*x = NodeDigest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5799,7 +5981,7 @@ func (x *NodeDigest) String() string {
 func (*NodeDigest) ProtoMessage() {}
 
 func (x *NodeDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5812,7 +5994,7 @@ func (x *NodeDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeDigest.ProtoReflect.Descriptor instead.
 func (*NodeDigest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *NodeDigest) GetNodeId() string {
@@ -5844,7 +6026,7 @@ type StatsRequest struct {
 
 func (x *StatsRequest) Reset() {
 	*x = StatsRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5856,7 +6038,7 @@ func (x *StatsRequest) String() string {
 func (*StatsRequest) ProtoMessage() {}
 
 func (x *StatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5869,7 +6051,7 @@ func (x *StatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsRequest.ProtoReflect.Descriptor instead.
 func (*StatsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 type StatsResponse struct {
@@ -5901,7 +6083,7 @@ type StatsResponse struct {
 
 func (x *StatsResponse) Reset() {
 	*x = StatsResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5913,7 +6095,7 @@ func (x *StatsResponse) String() string {
 func (*StatsResponse) ProtoMessage() {}
 
 func (x *StatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5926,7 +6108,7 @@ func (x *StatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsResponse.ProtoReflect.Descriptor instead.
 func (*StatsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *StatsResponse) GetNodeId() string {
@@ -6027,7 +6209,7 @@ type RecentRequests struct {
 
 func (x *RecentRequests) Reset() {
 	*x = RecentRequests{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6039,7 +6221,7 @@ func (x *RecentRequests) String() string {
 func (*RecentRequests) ProtoMessage() {}
 
 func (x *RecentRequests) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6052,7 +6234,7 @@ func (x *RecentRequests) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecentRequests.ProtoReflect.Descriptor instead.
 func (*RecentRequests) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *RecentRequests) GetTotal() int64 {
@@ -6085,7 +6267,7 @@ type DiskStatus struct {
 
 func (x *DiskStatus) Reset() {
 	*x = DiskStatus{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6097,7 +6279,7 @@ func (x *DiskStatus) String() string {
 func (*DiskStatus) ProtoMessage() {}
 
 func (x *DiskStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6110,7 +6292,7 @@ func (x *DiskStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStatus.ProtoReflect.Descriptor instead.
 func (*DiskStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *DiskStatus) GetLevel() DiskLevel {
@@ -6150,7 +6332,7 @@ type AwaitAppliedRequest struct {
 
 func (x *AwaitAppliedRequest) Reset() {
 	*x = AwaitAppliedRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6162,7 +6344,7 @@ func (x *AwaitAppliedRequest) String() string {
 func (*AwaitAppliedRequest) ProtoMessage() {}
 
 func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6175,7 +6357,7 @@ func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedRequest.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *AwaitAppliedRequest) GetIndex() uint64 {
@@ -6193,7 +6375,7 @@ type AwaitAppliedResponse struct {
 
 func (x *AwaitAppliedResponse) Reset() {
 	*x = AwaitAppliedResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6205,7 +6387,7 @@ func (x *AwaitAppliedResponse) String() string {
 func (*AwaitAppliedResponse) ProtoMessage() {}
 
 func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6218,7 +6400,7 @@ func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedResponse.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 type TickRequest struct {
@@ -6229,7 +6411,7 @@ type TickRequest struct {
 
 func (x *TickRequest) Reset() {
 	*x = TickRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6241,7 +6423,7 @@ func (x *TickRequest) String() string {
 func (*TickRequest) ProtoMessage() {}
 
 func (x *TickRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6254,7 +6436,7 @@ func (x *TickRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickRequest.ProtoReflect.Descriptor instead.
 func (*TickRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 type TickResponse struct {
@@ -6267,7 +6449,7 @@ type TickResponse struct {
 
 func (x *TickResponse) Reset() {
 	*x = TickResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6279,7 +6461,7 @@ func (x *TickResponse) String() string {
 func (*TickResponse) ProtoMessage() {}
 
 func (x *TickResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6292,7 +6474,7 @@ func (x *TickResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickResponse.ProtoReflect.Descriptor instead.
 func (*TickResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *TickResponse) GetLastIndex() uint64 {
@@ -6311,7 +6493,7 @@ type StateDigestRequest struct {
 
 func (x *StateDigestRequest) Reset() {
 	*x = StateDigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6323,7 +6505,7 @@ func (x *StateDigestRequest) String() string {
 func (*StateDigestRequest) ProtoMessage() {}
 
 func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6336,7 +6518,7 @@ func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestRequest.ProtoReflect.Descriptor instead.
 func (*StateDigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *StateDigestRequest) GetIndex() uint64 {
@@ -6355,7 +6537,7 @@ type StateDigestResponse struct {
 
 func (x *StateDigestResponse) Reset() {
 	*x = StateDigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6367,7 +6549,7 @@ func (x *StateDigestResponse) String() string {
 func (*StateDigestResponse) ProtoMessage() {}
 
 func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6380,7 +6562,7 @@ func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestResponse.ProtoReflect.Descriptor instead.
 func (*StateDigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *StateDigestResponse) GetDigest() string {
@@ -6400,7 +6582,7 @@ type CheckSafeToStopRequest struct {
 
 func (x *CheckSafeToStopRequest) Reset() {
 	*x = CheckSafeToStopRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6412,7 +6594,7 @@ func (x *CheckSafeToStopRequest) String() string {
 func (*CheckSafeToStopRequest) ProtoMessage() {}
 
 func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6425,7 +6607,7 @@ func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopRequest.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *CheckSafeToStopRequest) GetNodeId() string {
@@ -6447,7 +6629,7 @@ type CheckSafeToStopResponse struct {
 
 func (x *CheckSafeToStopResponse) Reset() {
 	*x = CheckSafeToStopResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6459,7 +6641,7 @@ func (x *CheckSafeToStopResponse) String() string {
 func (*CheckSafeToStopResponse) ProtoMessage() {}
 
 func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6472,7 +6654,7 @@ func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopResponse.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *CheckSafeToStopResponse) GetSafe() bool {
@@ -6506,7 +6688,7 @@ type LeaderGoneRequest struct {
 
 func (x *LeaderGoneRequest) Reset() {
 	*x = LeaderGoneRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6518,7 +6700,7 @@ func (x *LeaderGoneRequest) String() string {
 func (*LeaderGoneRequest) ProtoMessage() {}
 
 func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6531,7 +6713,7 @@ func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneRequest.ProtoReflect.Descriptor instead.
 func (*LeaderGoneRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *LeaderGoneRequest) GetServerId() string {
@@ -6582,7 +6764,7 @@ type LeaderGoneResponse struct {
 
 func (x *LeaderGoneResponse) Reset() {
 	*x = LeaderGoneResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6594,7 +6776,7 @@ func (x *LeaderGoneResponse) String() string {
 func (*LeaderGoneResponse) ProtoMessage() {}
 
 func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6607,7 +6789,7 @@ func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneResponse.ProtoReflect.Descriptor instead.
 func (*LeaderGoneResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *LeaderGoneResponse) GetGone() bool {
@@ -6645,7 +6827,7 @@ type GetAuditRequest struct {
 
 func (x *GetAuditRequest) Reset() {
 	*x = GetAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6657,7 +6839,7 @@ func (x *GetAuditRequest) String() string {
 func (*GetAuditRequest) ProtoMessage() {}
 
 func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6670,7 +6852,7 @@ func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditRequest.ProtoReflect.Descriptor instead.
 func (*GetAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *GetAuditRequest) GetAfter() uint64 {
@@ -6731,7 +6913,7 @@ type GetAuditResponse struct {
 
 func (x *GetAuditResponse) Reset() {
 	*x = GetAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6743,7 +6925,7 @@ func (x *GetAuditResponse) String() string {
 func (*GetAuditResponse) ProtoMessage() {}
 
 func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6756,7 +6938,7 @@ func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditResponse.ProtoReflect.Descriptor instead.
 func (*GetAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *GetAuditResponse) GetRecords() []*AuditRecord {
@@ -6860,7 +7042,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6872,7 +7054,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6885,7 +7067,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -7057,7 +7239,7 @@ type AuditedKeyChange struct {
 
 func (x *AuditedKeyChange) Reset() {
 	*x = AuditedKeyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7069,7 +7251,7 @@ func (x *AuditedKeyChange) String() string {
 func (*AuditedKeyChange) ProtoMessage() {}
 
 func (x *AuditedKeyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7082,7 +7264,7 @@ func (x *AuditedKeyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditedKeyChange.ProtoReflect.Descriptor instead.
 func (*AuditedKeyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *AuditedKeyChange) GetKey() string {
@@ -7118,7 +7300,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7130,7 +7312,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7143,7 +7325,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -7170,7 +7352,7 @@ type AppendAuditRequest struct {
 
 func (x *AppendAuditRequest) Reset() {
 	*x = AppendAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7182,7 +7364,7 @@ func (x *AppendAuditRequest) String() string {
 func (*AppendAuditRequest) ProtoMessage() {}
 
 func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7195,7 +7377,7 @@ func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditRequest.ProtoReflect.Descriptor instead.
 func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *AppendAuditRequest) GetRecord() *AuditRecord {
@@ -7215,7 +7397,7 @@ type AppendAuditResponse struct {
 
 func (x *AppendAuditResponse) Reset() {
 	*x = AppendAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7227,7 +7409,7 @@ func (x *AppendAuditResponse) String() string {
 func (*AppendAuditResponse) ProtoMessage() {}
 
 func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7240,7 +7422,7 @@ func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditResponse.ProtoReflect.Descriptor instead.
 func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *AppendAuditResponse) GetNumber() uint64 {
@@ -7260,7 +7442,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05nodes\x18\x01 \x03(\tR\x05nodes\x127\n" +
 	"\bsettings\x18\x02 \x01(\v2\x1b.tkcoord.v1.ClusterSettingsR\bsettings\x12.\n" +
 	"\bpolicies\x18\x03 \x03(\v2\x12.tkcoord.v1.PolicyR\bpolicies\x12%\n" +
-	"\x0elocal_policies\x18\x04 \x01(\bR\rlocalPolicies\"\xf2\x02\n" +
+	"\x0elocal_policies\x18\x04 \x01(\bR\rlocalPolicies\"\x9e\x02\n" +
 	"\x0fClusterSettings\x12'\n" +
 	"\x10max_lease_ttl_ms\x18\x01 \x01(\x03R\rmaxLeaseTtlMs\x12&\n" +
 	"\x0fsession_idle_ms\x18\x02 \x01(\x03R\rsessionIdleMs\x12&\n" +
@@ -7268,40 +7450,49 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x0eclock_slew_ppm\x18\x04 \x01(\x03R\fclockSlewPpm\x12#\n" +
 	"\raudit_records\x18\x05 \x01(\x03R\fauditRecords\x12\x1f\n" +
 	"\vaudit_bytes\x18\x06 \x01(\x03R\n" +
-	"auditBytes\x12?\n" +
-	"\x06bounds\x18\x0f \x03(\v2'.tkcoord.v1.ClusterSettings.BoundsEntryR\x06bounds\x1a9\n" +
-	"\vBoundsEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\x12\n" +
-	"\x10GetBoundsRequest\"\x9a\x01\n" +
+	"auditBytes\x12&\n" +
+	"\x0fmax_state_bytes\x18\a \x01(\x03R\rmaxStateBytes\"\x12\n" +
+	"\x10GetBoundsRequest\"\x8e\x01\n" +
 	"\x11GetBoundsResponse\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x128\n" +
-	"\x0ecluster_bounds\x18\x02 \x03(\v2\x11.tkcoord.v1.BoundR\rclusterBounds\x122\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12,\n" +
+	"\x05state\x18\x02 \x01(\v2\x16.tkcoord.v1.StateUsageR\x05state\x122\n" +
 	"\vnode_bounds\x18\x03 \x03(\v2\x11.tkcoord.v1.BoundR\n" +
-	"nodeBounds\"\x82\x01\n" +
+	"nodeBounds\"\xb8\x01\n" +
+	"\n" +
+	"StateUsage\x12!\n" +
+	"\fbudget_bytes\x18\x01 \x01(\x03R\vbudgetBytes\x12\x1d\n" +
+	"\n" +
+	"used_bytes\x18\x02 \x01(\x03R\tusedBytes\x12,\n" +
+	"\x12policy_share_bytes\x18\x03 \x01(\x03R\x10policyShareBytes\x12:\n" +
+	"\rlargest_users\x18\x04 \x03(\v2\x15.tkcoord.v1.StateUserR\flargestUsers\"q\n" +
+	"\tStateUser\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n" +
+	"\n" +
+	"used_bytes\x18\x03 \x01(\x03R\tusedBytes\x12\x1d\n" +
+	"\n" +
+	"room_bytes\x18\x04 \x01(\x03R\troomBytes\"\x82\x01\n" +
 	"\x05Bound\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x03R\x05limit\x12\x12\n" +
 	"\x04used\x18\x03 \x01(\x03R\x04used\x12\x18\n" +
 	"\alargest\x18\x04 \x01(\tR\alargest\x12!\n" +
-	"\flargest_used\x18\x05 \x01(\x03R\vlargestUsed\"\x8f\x01\n" +
-	"\x10SetBoundsRequest\x12@\n" +
-	"\x06limits\x18\x01 \x03(\v2(.tkcoord.v1.SetBoundsRequest.LimitsEntryR\x06limits\x1a9\n" +
-	"\vLimitsEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\x13\n" +
-	"\x11SetBoundsResponse\"\x80\x01\n" +
+	"\flargest_used\x18\x05 \x01(\x03R\vlargestUsed\":\n" +
+	"\x10SetBoundsRequest\x12&\n" +
+	"\x0fmax_state_bytes\x18\x01 \x01(\x03R\rmaxStateBytes\"\x13\n" +
+	"\x11SetBoundsResponse\"\xa8\x01\n" +
 	"\x11BootstrapResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x19\n" +
 	"\bnode_ids\x18\x02 \x03(\tR\anodeIds\x121\n" +
-	"\x14already_bootstrapped\x18\x03 \x01(\bR\x13alreadyBootstrapped\"\x97\x01\n" +
+	"\x14already_bootstrapped\x18\x03 \x01(\bR\x13alreadyBootstrapped\x12&\n" +
+	"\x0fmax_state_bytes\x18\x04 \x01(\x03R\rmaxStateBytes\"\x97\x01\n" +
 	"\x17PrepareBootstrapRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +
 	"\tinitiator\x18\x02 \x01(\tR\tinitiator\x12%\n" +
 	"\x0ejoin_addresses\x18\x03 \x03(\tR\rjoinAddresses\x12\x18\n" +
-	"\arelease\x18\x04 \x01(\bR\arelease\"\xa5\x03\n" +
+	"\arelease\x18\x04 \x01(\bR\arelease\"\xc8\x03\n" +
 	"\x18PrepareBootstrapResponse\x12\x1b\n" +
 	"\tserver_id\x18\x01 \x01(\tR\bserverId\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12!\n" +
@@ -7318,7 +7509,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\amembers\x18\v \x03(\tR\amembers\x129\n" +
 	"\fgossip_peers\x18\f \x03(\v2\x16.tkcoord.v1.GossipPeerR\vgossipPeers\x12\x1d\n" +
 	"\n" +
-	"has_parent\x18\r \x01(\bR\thasParent\"L\n" +
+	"has_parent\x18\r \x01(\bR\thasParent\x12!\n" +
+	"\fmemory_bytes\x18\x0e \x01(\x03R\vmemoryBytes\"L\n" +
 	"\n" +
 	"GossipPeer\x12\x1b\n" +
 	"\tserver_id\x18\x01 \x01(\tR\bserverId\x12!\n" +
@@ -7326,7 +7518,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x15StageBootstrapRequest\x12\x14\n" +
 	"\x05entry\x18\x01 \x01(\fR\x05entry\"\x18\n" +
 	"\x16StageBootstrapResponse\"\x0f\n" +
-	"\rStatusRequest\"\xe1\a\n" +
+	"\rStatusRequest\"\xb2\b\n" +
 	"\x0eStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x1d\n" +
@@ -7362,7 +7554,9 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05stale\x18\x1a \x01(\bR\x05stale\x125\n" +
 	"\n" +
 	"conditions\x18\x1b \x03(\v2\x15.tkcoord.v1.ConditionR\n" +
-	"conditions\x12)\n" +
+	"conditions\x12,\n" +
+	"\x05state\x18\x1c \x01(\v2\x16.tkcoord.v1.StateUsageR\x05state\x12!\n" +
+	"\fmemory_bytes\x18\x1d \x01(\x03R\vmemoryBytes\x12)\n" +
 	"\x10parent_addresses\x18Z \x03(\tR\x0fparentAddresses\x12#\n" +
 	"\rheld_policies\x18K \x01(\x03R\fheldPolicies\x12.\n" +
 	"\x05holds\x18L \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\x86\x01\n" +
@@ -7898,98 +8092,98 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*ClusterSettings)(nil),             // 2: tkcoord.v1.ClusterSettings
 	(*GetBoundsRequest)(nil),            // 3: tkcoord.v1.GetBoundsRequest
 	(*GetBoundsResponse)(nil),           // 4: tkcoord.v1.GetBoundsResponse
-	(*Bound)(nil),                       // 5: tkcoord.v1.Bound
-	(*SetBoundsRequest)(nil),            // 6: tkcoord.v1.SetBoundsRequest
-	(*SetBoundsResponse)(nil),           // 7: tkcoord.v1.SetBoundsResponse
-	(*BootstrapResponse)(nil),           // 8: tkcoord.v1.BootstrapResponse
-	(*PrepareBootstrapRequest)(nil),     // 9: tkcoord.v1.PrepareBootstrapRequest
-	(*PrepareBootstrapResponse)(nil),    // 10: tkcoord.v1.PrepareBootstrapResponse
-	(*GossipPeer)(nil),                  // 11: tkcoord.v1.GossipPeer
-	(*StageBootstrapRequest)(nil),       // 12: tkcoord.v1.StageBootstrapRequest
-	(*StageBootstrapResponse)(nil),      // 13: tkcoord.v1.StageBootstrapResponse
-	(*StatusRequest)(nil),               // 14: tkcoord.v1.StatusRequest
-	(*StatusResponse)(nil),              // 15: tkcoord.v1.StatusResponse
-	(*Condition)(nil),                   // 16: tkcoord.v1.Condition
-	(*Member)(nil),                      // 17: tkcoord.v1.Member
-	(*Alarm)(nil),                       // 18: tkcoord.v1.Alarm
-	(*GetPoliciesRequest)(nil),          // 19: tkcoord.v1.GetPoliciesRequest
-	(*ListPoliciesRequest)(nil),         // 20: tkcoord.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),        // 21: tkcoord.v1.ListPoliciesResponse
-	(*GetTrafficRequest)(nil),           // 22: tkcoord.v1.GetTrafficRequest
-	(*GetTrafficResponse)(nil),          // 23: tkcoord.v1.GetTrafficResponse
-	(*GetActivityRequest)(nil),          // 24: tkcoord.v1.GetActivityRequest
-	(*GetActivityResponse)(nil),         // 25: tkcoord.v1.GetActivityResponse
-	(*GetPolicyHistoryRequest)(nil),     // 26: tkcoord.v1.GetPolicyHistoryRequest
-	(*GetPolicyHistoryResponse)(nil),    // 27: tkcoord.v1.GetPolicyHistoryResponse
-	(*PolicyVersion)(nil),               // 28: tkcoord.v1.PolicyVersion
-	(*GetPoliciesResponse)(nil),         // 29: tkcoord.v1.GetPoliciesResponse
-	(*Policy)(nil),                      // 30: tkcoord.v1.Policy
-	(*PolicyOrigin)(nil),                // 31: tkcoord.v1.PolicyOrigin
-	(*LimitSize)(nil),                   // 32: tkcoord.v1.LimitSize
-	(*Rule)(nil),                        // 33: tkcoord.v1.Rule
-	(*Rate)(nil),                        // 34: tkcoord.v1.Rate
-	(*Leasing)(nil),                     // 35: tkcoord.v1.Leasing
-	(*Guard)(nil),                       // 36: tkcoord.v1.Guard
-	(*Cadence)(nil),                     // 37: tkcoord.v1.Cadence
-	(*PolicyStatus)(nil),                // 38: tkcoord.v1.PolicyStatus
-	(*PolicyCounters)(nil),              // 39: tkcoord.v1.PolicyCounters
-	(*Staleness)(nil),                   // 40: tkcoord.v1.Staleness
-	(*GetOccupancyRequest)(nil),         // 41: tkcoord.v1.GetOccupancyRequest
-	(*GetOccupancyResponse)(nil),        // 42: tkcoord.v1.GetOccupancyResponse
-	(*RevokeHolderRequest)(nil),         // 43: tkcoord.v1.RevokeHolderRequest
-	(*RevokeHolderResponse)(nil),        // 44: tkcoord.v1.RevokeHolderResponse
-	(*EdgeShare)(nil),                   // 45: tkcoord.v1.EdgeShare
-	(*Ticket)(nil),                      // 46: tkcoord.v1.Ticket
-	(*GetSharesRequest)(nil),            // 47: tkcoord.v1.GetSharesRequest
-	(*GetSharesResponse)(nil),           // 48: tkcoord.v1.GetSharesResponse
-	(*TenantShare)(nil),                 // 49: tkcoord.v1.TenantShare
-	(*SaveSnapshotRequest)(nil),         // 50: tkcoord.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),        // 51: tkcoord.v1.SaveSnapshotResponse
-	(*ApplyPoliciesRequest)(nil),        // 52: tkcoord.v1.ApplyPoliciesRequest
-	(*ApplyPoliciesResponse)(nil),       // 53: tkcoord.v1.ApplyPoliciesResponse
-	(*PlanPoliciesRequest)(nil),         // 54: tkcoord.v1.PlanPoliciesRequest
-	(*PlanPoliciesResponse)(nil),        // 55: tkcoord.v1.PlanPoliciesResponse
-	(*UsageEffect)(nil),                 // 56: tkcoord.v1.UsageEffect
-	(*RecoveryHold)(nil),                // 57: tkcoord.v1.RecoveryHold
-	(*ReopenPoliciesRequest)(nil),       // 58: tkcoord.v1.ReopenPoliciesRequest
-	(*ReopenPoliciesResponse)(nil),      // 59: tkcoord.v1.ReopenPoliciesResponse
-	(*TransferLeadershipRequest)(nil),   // 60: tkcoord.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),  // 61: tkcoord.v1.TransferLeadershipResponse
-	(*RemoveMemberRequest)(nil),         // 62: tkcoord.v1.RemoveMemberRequest
-	(*RemoveMemberResponse)(nil),        // 63: tkcoord.v1.RemoveMemberResponse
-	(*GetClusterVersionRequest)(nil),    // 64: tkcoord.v1.GetClusterVersionRequest
-	(*GetClusterVersionResponse)(nil),   // 65: tkcoord.v1.GetClusterVersionResponse
-	(*VoterFormat)(nil),                 // 66: tkcoord.v1.VoterFormat
-	(*AcceptClockRequest)(nil),          // 67: tkcoord.v1.AcceptClockRequest
-	(*AcceptClockResponse)(nil),         // 68: tkcoord.v1.AcceptClockResponse
-	(*RaiseClusterVersionRequest)(nil),  // 69: tkcoord.v1.RaiseClusterVersionRequest
-	(*RaiseClusterVersionResponse)(nil), // 70: tkcoord.v1.RaiseClusterVersionResponse
-	(*DigestRequest)(nil),               // 71: tkcoord.v1.DigestRequest
-	(*DigestResponse)(nil),              // 72: tkcoord.v1.DigestResponse
-	(*NodeDigest)(nil),                  // 73: tkcoord.v1.NodeDigest
-	(*StatsRequest)(nil),                // 74: tkcoord.v1.StatsRequest
-	(*StatsResponse)(nil),               // 75: tkcoord.v1.StatsResponse
-	(*RecentRequests)(nil),              // 76: tkcoord.v1.RecentRequests
-	(*DiskStatus)(nil),                  // 77: tkcoord.v1.DiskStatus
-	(*AwaitAppliedRequest)(nil),         // 78: tkcoord.v1.AwaitAppliedRequest
-	(*AwaitAppliedResponse)(nil),        // 79: tkcoord.v1.AwaitAppliedResponse
-	(*TickRequest)(nil),                 // 80: tkcoord.v1.TickRequest
-	(*TickResponse)(nil),                // 81: tkcoord.v1.TickResponse
-	(*StateDigestRequest)(nil),          // 82: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),         // 83: tkcoord.v1.StateDigestResponse
-	(*CheckSafeToStopRequest)(nil),      // 84: tkcoord.v1.CheckSafeToStopRequest
-	(*CheckSafeToStopResponse)(nil),     // 85: tkcoord.v1.CheckSafeToStopResponse
-	(*LeaderGoneRequest)(nil),           // 86: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),          // 87: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),             // 88: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),            // 89: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                 // 90: tkcoord.v1.AuditRecord
-	(*AuditedKeyChange)(nil),            // 91: tkcoord.v1.AuditedKeyChange
-	(*PolicyChange)(nil),                // 92: tkcoord.v1.PolicyChange
-	(*AppendAuditRequest)(nil),          // 93: tkcoord.v1.AppendAuditRequest
-	(*AppendAuditResponse)(nil),         // 94: tkcoord.v1.AppendAuditResponse
-	nil,                                 // 95: tkcoord.v1.ClusterSettings.BoundsEntry
-	nil,                                 // 96: tkcoord.v1.SetBoundsRequest.LimitsEntry
+	(*StateUsage)(nil),                  // 5: tkcoord.v1.StateUsage
+	(*StateUser)(nil),                   // 6: tkcoord.v1.StateUser
+	(*Bound)(nil),                       // 7: tkcoord.v1.Bound
+	(*SetBoundsRequest)(nil),            // 8: tkcoord.v1.SetBoundsRequest
+	(*SetBoundsResponse)(nil),           // 9: tkcoord.v1.SetBoundsResponse
+	(*BootstrapResponse)(nil),           // 10: tkcoord.v1.BootstrapResponse
+	(*PrepareBootstrapRequest)(nil),     // 11: tkcoord.v1.PrepareBootstrapRequest
+	(*PrepareBootstrapResponse)(nil),    // 12: tkcoord.v1.PrepareBootstrapResponse
+	(*GossipPeer)(nil),                  // 13: tkcoord.v1.GossipPeer
+	(*StageBootstrapRequest)(nil),       // 14: tkcoord.v1.StageBootstrapRequest
+	(*StageBootstrapResponse)(nil),      // 15: tkcoord.v1.StageBootstrapResponse
+	(*StatusRequest)(nil),               // 16: tkcoord.v1.StatusRequest
+	(*StatusResponse)(nil),              // 17: tkcoord.v1.StatusResponse
+	(*Condition)(nil),                   // 18: tkcoord.v1.Condition
+	(*Member)(nil),                      // 19: tkcoord.v1.Member
+	(*Alarm)(nil),                       // 20: tkcoord.v1.Alarm
+	(*GetPoliciesRequest)(nil),          // 21: tkcoord.v1.GetPoliciesRequest
+	(*ListPoliciesRequest)(nil),         // 22: tkcoord.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),        // 23: tkcoord.v1.ListPoliciesResponse
+	(*GetTrafficRequest)(nil),           // 24: tkcoord.v1.GetTrafficRequest
+	(*GetTrafficResponse)(nil),          // 25: tkcoord.v1.GetTrafficResponse
+	(*GetActivityRequest)(nil),          // 26: tkcoord.v1.GetActivityRequest
+	(*GetActivityResponse)(nil),         // 27: tkcoord.v1.GetActivityResponse
+	(*GetPolicyHistoryRequest)(nil),     // 28: tkcoord.v1.GetPolicyHistoryRequest
+	(*GetPolicyHistoryResponse)(nil),    // 29: tkcoord.v1.GetPolicyHistoryResponse
+	(*PolicyVersion)(nil),               // 30: tkcoord.v1.PolicyVersion
+	(*GetPoliciesResponse)(nil),         // 31: tkcoord.v1.GetPoliciesResponse
+	(*Policy)(nil),                      // 32: tkcoord.v1.Policy
+	(*PolicyOrigin)(nil),                // 33: tkcoord.v1.PolicyOrigin
+	(*LimitSize)(nil),                   // 34: tkcoord.v1.LimitSize
+	(*Rule)(nil),                        // 35: tkcoord.v1.Rule
+	(*Rate)(nil),                        // 36: tkcoord.v1.Rate
+	(*Leasing)(nil),                     // 37: tkcoord.v1.Leasing
+	(*Guard)(nil),                       // 38: tkcoord.v1.Guard
+	(*Cadence)(nil),                     // 39: tkcoord.v1.Cadence
+	(*PolicyStatus)(nil),                // 40: tkcoord.v1.PolicyStatus
+	(*PolicyCounters)(nil),              // 41: tkcoord.v1.PolicyCounters
+	(*Staleness)(nil),                   // 42: tkcoord.v1.Staleness
+	(*GetOccupancyRequest)(nil),         // 43: tkcoord.v1.GetOccupancyRequest
+	(*GetOccupancyResponse)(nil),        // 44: tkcoord.v1.GetOccupancyResponse
+	(*RevokeHolderRequest)(nil),         // 45: tkcoord.v1.RevokeHolderRequest
+	(*RevokeHolderResponse)(nil),        // 46: tkcoord.v1.RevokeHolderResponse
+	(*EdgeShare)(nil),                   // 47: tkcoord.v1.EdgeShare
+	(*Ticket)(nil),                      // 48: tkcoord.v1.Ticket
+	(*GetSharesRequest)(nil),            // 49: tkcoord.v1.GetSharesRequest
+	(*GetSharesResponse)(nil),           // 50: tkcoord.v1.GetSharesResponse
+	(*TenantShare)(nil),                 // 51: tkcoord.v1.TenantShare
+	(*SaveSnapshotRequest)(nil),         // 52: tkcoord.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),        // 53: tkcoord.v1.SaveSnapshotResponse
+	(*ApplyPoliciesRequest)(nil),        // 54: tkcoord.v1.ApplyPoliciesRequest
+	(*ApplyPoliciesResponse)(nil),       // 55: tkcoord.v1.ApplyPoliciesResponse
+	(*PlanPoliciesRequest)(nil),         // 56: tkcoord.v1.PlanPoliciesRequest
+	(*PlanPoliciesResponse)(nil),        // 57: tkcoord.v1.PlanPoliciesResponse
+	(*UsageEffect)(nil),                 // 58: tkcoord.v1.UsageEffect
+	(*RecoveryHold)(nil),                // 59: tkcoord.v1.RecoveryHold
+	(*ReopenPoliciesRequest)(nil),       // 60: tkcoord.v1.ReopenPoliciesRequest
+	(*ReopenPoliciesResponse)(nil),      // 61: tkcoord.v1.ReopenPoliciesResponse
+	(*TransferLeadershipRequest)(nil),   // 62: tkcoord.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),  // 63: tkcoord.v1.TransferLeadershipResponse
+	(*RemoveMemberRequest)(nil),         // 64: tkcoord.v1.RemoveMemberRequest
+	(*RemoveMemberResponse)(nil),        // 65: tkcoord.v1.RemoveMemberResponse
+	(*GetClusterVersionRequest)(nil),    // 66: tkcoord.v1.GetClusterVersionRequest
+	(*GetClusterVersionResponse)(nil),   // 67: tkcoord.v1.GetClusterVersionResponse
+	(*VoterFormat)(nil),                 // 68: tkcoord.v1.VoterFormat
+	(*AcceptClockRequest)(nil),          // 69: tkcoord.v1.AcceptClockRequest
+	(*AcceptClockResponse)(nil),         // 70: tkcoord.v1.AcceptClockResponse
+	(*RaiseClusterVersionRequest)(nil),  // 71: tkcoord.v1.RaiseClusterVersionRequest
+	(*RaiseClusterVersionResponse)(nil), // 72: tkcoord.v1.RaiseClusterVersionResponse
+	(*DigestRequest)(nil),               // 73: tkcoord.v1.DigestRequest
+	(*DigestResponse)(nil),              // 74: tkcoord.v1.DigestResponse
+	(*NodeDigest)(nil),                  // 75: tkcoord.v1.NodeDigest
+	(*StatsRequest)(nil),                // 76: tkcoord.v1.StatsRequest
+	(*StatsResponse)(nil),               // 77: tkcoord.v1.StatsResponse
+	(*RecentRequests)(nil),              // 78: tkcoord.v1.RecentRequests
+	(*DiskStatus)(nil),                  // 79: tkcoord.v1.DiskStatus
+	(*AwaitAppliedRequest)(nil),         // 80: tkcoord.v1.AwaitAppliedRequest
+	(*AwaitAppliedResponse)(nil),        // 81: tkcoord.v1.AwaitAppliedResponse
+	(*TickRequest)(nil),                 // 82: tkcoord.v1.TickRequest
+	(*TickResponse)(nil),                // 83: tkcoord.v1.TickResponse
+	(*StateDigestRequest)(nil),          // 84: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),         // 85: tkcoord.v1.StateDigestResponse
+	(*CheckSafeToStopRequest)(nil),      // 86: tkcoord.v1.CheckSafeToStopRequest
+	(*CheckSafeToStopResponse)(nil),     // 87: tkcoord.v1.CheckSafeToStopResponse
+	(*LeaderGoneRequest)(nil),           // 88: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),          // 89: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),             // 90: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),            // 91: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                 // 92: tkcoord.v1.AuditRecord
+	(*AuditedKeyChange)(nil),            // 93: tkcoord.v1.AuditedKeyChange
+	(*PolicyChange)(nil),                // 94: tkcoord.v1.PolicyChange
+	(*AppendAuditRequest)(nil),          // 95: tkcoord.v1.AppendAuditRequest
+	(*AppendAuditResponse)(nil),         // 96: tkcoord.v1.AppendAuditResponse
 	nil,                                 // 97: tkcoord.v1.Policy.PlansEntry
 	nil,                                 // 98: tkcoord.v1.Policy.PatternsEntry
 	(*Leader)(nil),                      // 99: tkcoord.v1.Leader
@@ -7999,125 +8193,125 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	2,   // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
-	30,  // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
-	95,  // 2: tkcoord.v1.ClusterSettings.bounds:type_name -> tkcoord.v1.ClusterSettings.BoundsEntry
-	5,   // 3: tkcoord.v1.GetBoundsResponse.cluster_bounds:type_name -> tkcoord.v1.Bound
-	5,   // 4: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
-	96,  // 5: tkcoord.v1.SetBoundsRequest.limits:type_name -> tkcoord.v1.SetBoundsRequest.LimitsEntry
-	11,  // 6: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
-	99,  // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
-	17,  // 8: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
-	18,  // 9: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
-	16,  // 10: tkcoord.v1.StatusResponse.conditions:type_name -> tkcoord.v1.Condition
-	57,  // 11: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	38,  // 12: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	32,  // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
+	5,   // 2: tkcoord.v1.GetBoundsResponse.state:type_name -> tkcoord.v1.StateUsage
+	7,   // 3: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
+	6,   // 4: tkcoord.v1.StateUsage.largest_users:type_name -> tkcoord.v1.StateUser
+	13,  // 5: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
+	99,  // 6: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	19,  // 7: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
+	20,  // 8: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
+	18,  // 9: tkcoord.v1.StatusResponse.conditions:type_name -> tkcoord.v1.Condition
+	5,   // 10: tkcoord.v1.StatusResponse.state:type_name -> tkcoord.v1.StateUsage
+	59,  // 11: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	40,  // 12: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
 	100, // 13: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
 	101, // 14: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
-	28,  // 15: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
-	92,  // 16: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
-	38,  // 17: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	40,  // 18: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
-	57,  // 19: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	37,  // 20: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
-	34,  // 21: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
-	36,  // 22: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
-	33,  // 23: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
+	30,  // 15: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
+	94,  // 16: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
+	40,  // 17: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	42,  // 18: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
+	59,  // 19: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	39,  // 20: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
+	36,  // 21: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
+	38,  // 22: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
+	35,  // 23: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
 	97,  // 24: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
 	98,  // 25: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
-	30,  // 26: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
-	35,  // 27: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
-	31,  // 28: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
-	30,  // 29: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
-	39,  // 30: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
+	32,  // 26: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
+	37,  // 27: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
+	33,  // 28: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
+	32,  // 29: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
+	41,  // 30: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
 	102, // 31: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
-	45,  // 32: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
-	46,  // 33: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
-	46,  // 34: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
-	46,  // 35: tkcoord.v1.RevokeHolderResponse.holder:type_name -> tkcoord.v1.Ticket
-	49,  // 36: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
-	30,  // 37: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	30,  // 38: tkcoord.v1.PlanPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	56,  // 39: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
-	57,  // 40: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	57,  // 41: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	47,  // 32: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
+	48,  // 33: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
+	48,  // 34: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
+	48,  // 35: tkcoord.v1.RevokeHolderResponse.holder:type_name -> tkcoord.v1.Ticket
+	51,  // 36: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
+	32,  // 37: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	32,  // 38: tkcoord.v1.PlanPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	58,  // 39: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
+	59,  // 40: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	59,  // 41: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
 	99,  // 42: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
-	66,  // 43: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
-	73,  // 44: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	77,  // 45: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
-	76,  // 46: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	68,  // 43: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
+	75,  // 44: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
+	79,  // 45: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
+	78,  // 46: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
 	0,   // 47: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
-	90,  // 48: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	92,  // 49: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	91,  // 50: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
-	30,  // 51: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	30,  // 52: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	90,  // 53: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	32,  // 54: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
-	32,  // 55: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
-	14,  // 56: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	92,  // 48: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	94,  // 49: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	93,  // 50: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
+	32,  // 51: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	32,  // 52: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	92,  // 53: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	34,  // 54: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
+	34,  // 55: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
+	16,  // 56: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
 	1,   // 57: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
-	19,  // 58: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	20,  // 59: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
-	22,  // 60: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
-	24,  // 61: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
-	52,  // 62: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	54,  // 63: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
-	26,  // 64: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
-	58,  // 65: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
-	47,  // 66: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
-	41,  // 67: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	43,  // 68: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
-	50,  // 69: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	60,  // 70: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	62,  // 71: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	84,  // 72: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
-	64,  // 73: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	69,  // 74: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	67,  // 75: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
+	21,  // 58: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	22,  // 59: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
+	24,  // 60: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
+	26,  // 61: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
+	54,  // 62: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	56,  // 63: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
+	28,  // 64: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
+	60,  // 65: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
+	49,  // 66: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
+	43,  // 67: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	45,  // 68: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
+	52,  // 69: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	62,  // 70: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	64,  // 71: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	86,  // 72: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	66,  // 73: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	71,  // 74: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	69,  // 75: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
 	3,   // 76: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
-	6,   // 77: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
-	88,  // 78: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	71,  // 79: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	74,  // 80: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	80,  // 81: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	78,  // 82: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
-	82,  // 83: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	86,  // 84: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	9,   // 85: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	12,  // 86: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	93,  // 87: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	15,  // 88: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	8,   // 89: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	29,  // 90: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	21,  // 91: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
-	23,  // 92: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
-	25,  // 93: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
-	53,  // 94: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	55,  // 95: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
-	27,  // 96: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
-	59,  // 97: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
-	48,  // 98: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	42,  // 99: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	44,  // 100: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
-	51,  // 101: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	61,  // 102: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	63,  // 103: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	85,  // 104: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	65,  // 105: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	70,  // 106: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	68,  // 107: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
+	8,   // 77: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
+	90,  // 78: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	73,  // 79: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	76,  // 80: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	82,  // 81: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	80,  // 82: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
+	84,  // 83: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	88,  // 84: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	11,  // 85: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	14,  // 86: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	95,  // 87: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	17,  // 88: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	10,  // 89: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	31,  // 90: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	23,  // 91: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
+	25,  // 92: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
+	27,  // 93: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
+	55,  // 94: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	57,  // 95: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
+	29,  // 96: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
+	61,  // 97: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
+	50,  // 98: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	44,  // 99: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	46,  // 100: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
+	53,  // 101: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	63,  // 102: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	65,  // 103: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	87,  // 104: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	67,  // 105: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	72,  // 106: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	70,  // 107: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
 	4,   // 108: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
-	7,   // 109: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
-	89,  // 110: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	72,  // 111: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	75,  // 112: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	81,  // 113: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	79,  // 114: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
-	83,  // 115: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	87,  // 116: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	10,  // 117: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	13,  // 118: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	94,  // 119: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	9,   // 109: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
+	91,  // 110: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	74,  // 111: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	77,  // 112: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	83,  // 113: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	81,  // 114: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
+	85,  // 115: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	89,  // 116: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	12,  // 117: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	15,  // 118: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	96,  // 119: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
 	88,  // [88:120] is the sub-list for method output_type
 	56,  // [56:88] is the sub-list for method input_type
 	56,  // [56:56] is the sub-list for extension type_name
@@ -8132,9 +8326,9 @@ func file_tkcoord_v1_admin_proto_init() {
 	}
 	file_tkcoord_v1_edge_proto_init()
 	file_tkcoord_v1_traffic_proto_init()
-	file_tkcoord_v1_admin_proto_msgTypes[18].OneofWrappers = []any{}
-	file_tkcoord_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
-	file_tkcoord_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
+	file_tkcoord_v1_admin_proto_msgTypes[20].OneofWrappers = []any{}
+	file_tkcoord_v1_admin_proto_msgTypes[33].OneofWrappers = []any{}
+	file_tkcoord_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -2,14 +2,14 @@ package wire
 
 import (
 	"cmp"
-	"maps"
-	"slices"
+	"fmt"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/memory"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -144,25 +144,49 @@ func AlarmToProto(a fsm.RaisedAlarm) *tkcoordv1.Alarm {
 }
 
 // SettingsFromProto converts the settings for a new cluster. It returns the defaults if s is nil,
-// and uses the default for an audit bound that is 0. It fails if a setting is out of range.
+// and uses the default for an audit bound that is 0. MaxStateBytes is 0 in the result unless s sets it. SettingsFromProto fails if a
+// setting is out of range.
 func SettingsFromProto(s *tkcoordv1.ClusterSettings) (fsm.Settings, error) {
 	settings := fsm.DefaultSettings()
 	if s == nil {
+		settings.MaxStateBytes = 0
 		return settings, nil
 	}
 	settings.MaxLeaseTTL, settings.SessionIdle = clock.Millis(s.MaxLeaseTtlMs), clock.Millis(s.SessionIdleMs)
 	settings.Rates = clock.Rates{Drift: clock.PPM(s.ClockDriftPpm), Slew: clock.PPM(s.ClockSlewPpm)}
 	settings.MaxAudits = int(cmp.Or(s.AuditRecords, int64(settings.MaxAudits)))
 	settings.MaxAuditBytes = int(cmp.Or(s.AuditBytes, int64(settings.MaxAuditBytes)))
-	return settings.WithLimits(LimitsFromProto(s.Bounds))
+	err := settings.Validate()
+	settings.MaxStateBytes = int(s.MaxStateBytes)
+	if s.MaxStateBytes != 0 {
+		err = cmp.Or(err, CheckStateBudget(s.MaxStateBytes))
+	}
+	return settings, err
 }
 
-// LimitsFromProto converts the limits of bounds, and sorts them by name.
-func LimitsFromProto(limits map[string]int64) (all []fsm.Limit) {
-	for _, name := range slices.Sorted(maps.Keys(limits)) {
-		all = append(all, fsm.Limit{Bound: bound.Name(name), Value: int(limits[name])})
+// CheckStateBudget returns an *fsm.FieldError unless a cluster accepts a state budget of the given bytes.
+func CheckStateBudget(bytes int64) error {
+	if bytes < memory.MinStateBudget || bytes > fsm.MaxStateBudget {
+		want := fmt.Sprintf("%s to %s", memory.Format(memory.MinStateBudget), memory.Format(fsm.MaxStateBudget))
+		return &fsm.FieldError{Field: "max_state_bytes", Value: fmt.Sprint(bytes), Want: want}
 	}
-	return all
+	return nil
+}
+
+// StateUsageToProto converts the use of the state budget. It returns nil before the bootstrap.
+func StateUsageToProto(s fsm.StateUsage) *tkcoordv1.StateUsage {
+	if s.Budget == 0 {
+		return nil
+	}
+	out := &tkcoordv1.StateUsage{BudgetBytes: int64(s.Budget), UsedBytes: int64(s.Used), PolicyShareBytes: int64(s.PolicyShare)}
+	for _, u := range s.Users {
+		user := &tkcoordv1.StateUser{Kind: "policy", Name: u.Name, UsedBytes: int64(u.Bytes), RoomBytes: int64(u.Room)}
+		if u.IsCaller {
+			user.Kind = "caller"
+		}
+		out.LargestUsers = append(out.LargestUsers, user)
+	}
+	return out
 }
 
 // BoundsToProto converts the status of bounds.

@@ -56,6 +56,9 @@ type Facts struct {
 	LowDisk *tkcoordv1.DiskStatus
 	// FullVoters names the voters that are short of disk space, if the others are no majority.
 	FullVoters []string
+	// MemoryBytes is the memory that the node may use, or 0 if that is unknown. State is nil before the bootstrap.
+	MemoryBytes int64
+	State       *tkcoordv1.StateUsage
 
 	// ClockIsBehind is true at a leader whose cluster clock has not made up for an outage yet.
 	ClockIsBehind bool
@@ -89,6 +92,7 @@ type Facts struct {
 func Derive(f *Facts) Report {
 	d := derivation{Facts: f}
 	d.addResources()
+	d.addMemory()
 	d.addMembership()
 	if f.IsStopping {
 		d.add(Stopping, "it is about to stop", "")

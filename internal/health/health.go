@@ -22,6 +22,9 @@ const (
 	CertificateExpired Cause = "certificate-expired"
 	DisksFull          Cause = "disks-full"
 	DiskLow            Cause = "disk-low"
+	MemoryLow          Cause = "memory-low"
+	StateFull          Cause = "state-full"
+	StateNearlyFull    Cause = "state-nearly-full"
 	NotServing         Cause = "not-serving"
 	Superseded         Cause = "superseded"
 	NoCluster          Cause = "no-cluster"
@@ -72,6 +75,9 @@ var causes = map[Cause]traits{
 	CertificateExpired: {title: "A certificate has expired", unready: true, undecided: true},
 	DisksFull:          {title: "The disks are full", ofCluster: true, undecided: true},
 	DiskLow:            {title: "A node is short of disk space"},
+	MemoryLow:          {title: "A node has too little memory for the state budget"},
+	StateFull:          {title: "The state budget is used up", ofCluster: true},
+	StateNearlyFull:    {title: "The state budget is nearly used up", ofCluster: true, warning: true},
 	NotServing:         {title: "This node does not serve", unready: true, undecided: true},
 	Superseded:         {title: "The cluster was recovered without this node", unready: true, undecided: true},
 	NoCluster:          {title: "This node is in no cluster", unready: true, undecided: true},

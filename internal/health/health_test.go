@@ -15,6 +15,10 @@ var errNoLeader = errors.New("no leader is known")
 
 func TestDerive(t *testing.T) {
 	lowDisk := &tkcoordv1.DiskStatus{SizeBytes: 1 << 30}
+	stateWithRoom := func(bytes int64) *tkcoordv1.StateUsage {
+		user := &tkcoordv1.StateUser{Kind: "policy", Name: "api", UsedBytes: 100 << 20, RoomBytes: bytes}
+		return &tkcoordv1.StateUsage{BudgetBytes: 384 << 20, LargestUsers: []*tkcoordv1.StateUser{user}}
+	}
 	for name, tt := range map[string]struct {
 		facts           Facts
 		causes          string
@@ -26,16 +30,20 @@ func TestDerive(t *testing.T) {
 		"a leader after an outage": {
 			Facts{Unavailable: errNoLeader, LeaderlessFor: time.Hour, ClockIsBehind: true}, "election clock-catching-up", true, false,
 		},
-		"starting":            {Facts{Starting: errNoLeader, LeaderlessFor: time.Second}, "starting", false, false},
-		"stopping":            {Facts{IsStopping: true}, "stopping", false, true},
-		"superseded":          {Facts{IsSuperseded: true, NotServing: errNoLeader}, "superseded", false, false},
-		"no gRPC":             {Facts{UnreachedFor: 6 * time.Second}, "leader-unreachable", false, false},
-		"no parent":           {Facts{ParentUnreachable: true}, "parent-unreachable", true, true},
-		"not joined":          {Facts{ParentJoinProblem: "refused"}, "parent-not-joined", true, true},
-		"a mistaken --parent": {Facts{ParentJoinProblem: "refused", ParentMismatch: "superfluous"}, "parent-mismatch", true, true},
-		"drained":             {Facts{IsDrained: true}, "drained", false, true},
-		"one disk":            {Facts{LowDisk: lowDisk}, "disk-low", true, true},
-		"all disks":           {Facts{LowDisk: lowDisk, FullVoters: []string{"a", "b"}}, "disks-full disk-low", true, false},
+		"starting":             {Facts{Starting: errNoLeader, LeaderlessFor: time.Second}, "starting", false, false},
+		"stopping":             {Facts{IsStopping: true}, "stopping", false, true},
+		"superseded":           {Facts{IsSuperseded: true, NotServing: errNoLeader}, "superseded", false, false},
+		"no gRPC":              {Facts{UnreachedFor: 6 * time.Second}, "leader-unreachable", false, false},
+		"no parent":            {Facts{ParentUnreachable: true}, "parent-unreachable", true, true},
+		"not joined":           {Facts{ParentJoinProblem: "refused"}, "parent-not-joined", true, true},
+		"a mistaken --parent":  {Facts{ParentJoinProblem: "refused", ParentMismatch: "superfluous"}, "parent-mismatch", true, true},
+		"drained":              {Facts{IsDrained: true}, "drained", false, true},
+		"one disk":             {Facts{LowDisk: lowDisk}, "disk-low", true, true},
+		"a small node":         {Facts{MemoryBytes: 1 << 30, State: stateWithRoom(80 << 20)}, "memory-low", true, true},
+		"enough memory":        {Facts{MemoryBytes: 2 << 30, State: stateWithRoom(80 << 20)}, "", true, true},
+		"a nearly full policy": {Facts{State: stateWithRoom(20 << 20)}, "state-nearly-full", true, true},
+		"a full policy":        {Facts{State: stateWithRoom(100)}, "state-full", true, true},
+		"all disks":            {Facts{LowDisk: lowDisk, FullVoters: []string{"a", "b"}}, "disks-full disk-low", true, false},
 		"expired": {
 			Facts{ExpiredAt: time.Unix(1, 0), Unavailable: errNoLeader, LeaderlessFor: time.Minute},
 			"certificate-expired no-leader", false, false,

@@ -13,6 +13,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/memory"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -25,6 +26,7 @@ var functions = template.FuncMap{
 	"reason":  func(r throttlekitv1.Reason) string { return describeReason(strategy.Reason(r)) },
 	"summary": summarizeChange,
 	"meter":   newMeter,
+	"bytes":   memory.Format,
 	"add":     func(a, b int64) int64 { return a + b },
 	"sub":     func(a, b int64) int64 { return a - b },
 	"weight":  func(thousandths uint32) float64 { return float64(thousandths) / 1000 },

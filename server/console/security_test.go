@@ -21,7 +21,7 @@ func TestSessions(t *testing.T) {
 		next := b.get(annsPage).want(401, "Sign in", "!Cluster").find(`"next" value="([^"]*)"`)
 		signIn("a-wrong-token", next).want(401, "does not know that token")
 		signIn("token-of-the-client", next).want(401, "reader, support or operator")
-		signIn("token-of-the-reader", "//evil.example/").want(200, "Healthy nodes")
+		signIn("token-of-the-reader", "//evil.example/").want(200, "Healthy nodes", "State", "of 4 GiB")
 		landed := signIn("token-of-the-reader", next).want(200, "0 of 10")
 		cookie := must(http.ParseSetCookie(landed.Request.Response.Header.Get("Set-Cookie")))
 		if !cookie.HttpOnly || cookie.SameSite != http.SameSiteLaxMode || strings.Contains(cookie.Value, "token-of") {

@@ -116,14 +116,14 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 		LastIndex: s.LastIndex, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
 		ClockMs: int64(s.Clock), WallMs: int64(s.Wall), MedianLagMs: int64(s.MedianLag),
 		Elections: s.Elections, ClusterVersion: uint32(a.node.Replica().ClusterVersion()), LastTerm: s.LastTerm,
-		Ready: report.IsReady(), Deciding: report.IsDeciding(), Conditions: report,
+		Ready: report.IsReady(), Deciding: report.IsDeciding(), Conditions: report, MemoryBytes: a.node.MemoryBytes(),
 	}
 	res.Stale = res.Leader == nil
 	res.Holds, res.HeldPolicies = longestHolds(a.node)
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		res.ClusterId, res.Generation, res.PolicyVersion = cmp.Or(m.ClusterID(), s.ClusterID), m.Generation(), m.PolicyVersion()
 		budgets, edges := m.Sizes()
-		res.Budgets, res.Edges = int64(budgets), int64(edges)
+		res.Budgets, res.Edges, res.State = int64(budgets), int64(edges), wire.StateUsageToProto(m.StateUsage())
 		for _, al := range m.Alarms() {
 			res.Alarms = append(res.Alarms, wire.AlarmToProto(al))
 		}
@@ -159,7 +159,10 @@ func (a *Admin) Bootstrap(ctx context.Context, req *tkcoordv1.BootstrapRequest) 
 	if err != nil {
 		return nil, toStatus(err, "", a.log)
 	}
-	return &tkcoordv1.BootstrapResponse{ClusterId: done.ClusterID, NodeIds: done.Nodes, AlreadyBootstrapped: done.AlreadyExisted}, nil
+	_, budget := a.node.Replica().StateBytes()
+	return &tkcoordv1.BootstrapResponse{
+		ClusterId: done.ClusterID, NodeIds: done.Nodes, AlreadyBootstrapped: done.AlreadyExisted, MaxStateBytes: budget,
+	}, nil
 }
 
 // GetPolicies returns policies with their counters. The read is linearizable unless the request

@@ -3,36 +3,29 @@ package rpc
 import (
 	"context"
 	"fmt"
-	"slices"
-	"strings"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// GetBounds reports the use of the bounds of the cluster, from this node's replica, and of this node.
+// GetBounds reports the use of the state budget, from this node's replica, and of the bounds of this node.
 func (a *Admin) GetBounds(context.Context, *tkcoordv1.GetBoundsRequest) (*tkcoordv1.GetBoundsResponse, error) {
 	res := &tkcoordv1.GetBoundsResponse{NodeId: a.node.ID(), NodeBounds: wire.BoundsToProto(a.node.Bounds().Pools())}
-	a.node.Replica().Query(func(m *fsm.Machine) { res.ClusterBounds = wire.BoundsToProto(m.Bounds()) })
+	a.node.Replica().Query(func(m *fsm.Machine) { res.State = wire.StateUsageToProto(m.StateUsage()) })
 	return res, nil
 }
 
-// SetBounds changes bounds of the replicated state, and writes an audit record.
+// SetBounds changes the state budget, and writes an audit record.
 func (a *Admin) SetBounds(ctx context.Context, req *tkcoordv1.SetBoundsRequest) (*tkcoordv1.SetBoundsResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.SetBounds, func() (*tkcoordv1.SetBoundsResponse, error) {
-		cmd := fsm.SetBounds{Limits: wire.LimitsFromProto(req.Limits)}
-		var current []fsm.Limit
-		a.node.Replica().Query(func(m *fsm.Machine) { current = m.Settings().Limits() })
-		var before, after []string
-		for _, old := range current {
-			if i := slices.IndexFunc(cmd.Limits, func(l fsm.Limit) bool { return l.Bound == old.Bound }); i >= 0 {
-				before = append(before, fmt.Sprintf("%s=%d", old.Bound, old.Value))
-				after = append(after, fmt.Sprintf("%s=%d", old.Bound, cmd.Limits[i].Value))
-			}
+		if err := wire.CheckStateBudget(req.MaxStateBytes); err != nil {
+			return nil, err
 		}
-		note := a.audit.newNote(ctx, Change{Action: changeBounds, Before: strings.Join(before, " "), After: strings.Join(after, " ")})
-		applied, err := a.node.Propose(ctx, &fsm.Audited{Command: cmd, Note: note})
+		_, before := a.node.Replica().StateBytes()
+		describe := func(budget int64) string { return fmt.Sprintf("%s=%d", fsm.StateBound, budget) }
+		note := a.audit.newNote(ctx, Change{Action: changeBounds, Before: describe(before), After: describe(req.MaxStateBytes)})
+		applied, err := a.node.Propose(ctx, &fsm.Audited{Command: fsm.SetBounds{MaxStateBytes: int(req.MaxStateBytes)}, Note: note})
 		if err != nil {
 			return nil, err
 		}

@@ -12,6 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"google.golang.org/grpc"
@@ -49,25 +50,37 @@ func (n *testNode) used(name bound.Name) int {
 
 func ticketID(i int) []byte { return append(make([]byte, 15), byte(i)) }
 
-// A caller that has reached its part of a bound of the cluster does not affect another one. The calls
-// go through a follower, so the leader learns their callers from the relay.
-func TestClusterBoundsAreDividedByCaller(t *testing.T) {
+// A caller that has reached its part of the state budget does not affect another one. The calls go
+// through a follower, so the leader learns their callers from the relay.
+func TestStateBudgetIsDividedByCaller(t *testing.T) {
 	t.Parallel()
 	certs := newCertificates(t)
 	c := startSecure(t, certs, 3, boundPolicies, func(c *Config) { c.Fail = FailOpen })
 	ctx, follower := t.Context(), c.follower()
-	admin := tkcoordv1.NewAdminClient(follower.as(certs.of("ann", access.Operator)))
-	setLimit := func(t *testing.T, name bound.Name, limit int64) {
+	// The budget is far smaller than the API accepts, so that a few calls exhaust it.
+	budget := 0
+	raiseBudget := func(t *testing.T) {
 		t.Helper()
-		_, err := admin.SetBounds(ctx, &tkcoordv1.SetBoundsRequest{Limits: map[string]int64{string(name): limit}})
-		expectCode(t, "SetBounds", err, codes.OK)
+		budget += 32 << 10
+		if applied, err := c.leader().node.Propose(ctx, fsm.SetBounds{MaxStateBytes: budget}); err != nil || applied.Err != nil {
+			t.Fatal(err, applied.Err)
+		}
+	}
+	// exhaust calls take until it fails, and returns the number of the failed call and its error.
+	exhaust := func(take func(who string, i int) error) (i int, err error) {
+		for ; i < 100; i++ {
+			if err := take("shop", i); err != nil {
+				return i, err
+			}
+		}
+		return i, nil
 	}
 	conns := map[string]*grpc.ClientConn{
 		"shop": follower.as(certs.of("shop", access.Edge, "shop-*")), "bank": follower.as(certs.of("bank", access.Edge, "bank-*")),
 	}
 	for _, tt := range []struct {
-		bound bound.Name
-		take  func(who string, i int) error
+		records string
+		take    func(who string, i int) error
 	}{
 		{"sessions", func(who string, i int) error {
 			req := &tkcoordv1.ExchangeRequest{EdgeId: fmt.Sprint(i), Incarnation: 1, Seq: 1}
@@ -80,7 +93,7 @@ func TestClusterBoundsAreDividedByCaller(t *testing.T) {
 			return err
 		}},
 		{"tickets", func(who string, i int) error {
-			req := &tkcoordv1.AcquireRequest{EdgeId: "pod", Policy: who + "-db", Ticket: ticketID(i), N: 1, TtlMs: 10_000}
+			req := &tkcoordv1.AcquireRequest{EdgeId: "pod", Policy: who + "-db", Ticket: ticketID(i), N: 1, TtlMs: 30_000}
 			_, err := tkcoordv1.NewEdgeClient(conns[who]).Acquire(ctx, req)
 			return err
 		}},
@@ -89,29 +102,28 @@ func TestClusterBoundsAreDividedByCaller(t *testing.T) {
 			return err
 		}},
 	} {
-		t.Run(string(tt.bound), func(t *testing.T) {
-			setLimit(t, tt.bound, 10)
-			for i := range 8 {
-				expectCode(t, "shop within its part", tt.take("shop", i), codes.OK)
-			}
-			c.expectReached(t, tt.take("shop", 8), "shop", tt.bound)
+		t.Run(tt.records, func(t *testing.T) {
+			raiseBudget(t)
+			before := c.leader().node.Bounds().Refusals(fsm.StateBound)
+			refused, err := exhaust(tt.take)
+			c.expectReached(t, err, "shop", fsm.StateBound)
 			expectCode(t, "bank", tt.take("bank", 0), codes.OK)
-			if n := c.leader().node.Bounds().Refusals(tt.bound); n != 1 {
-				t.Errorf("the leader has counted %d refusals, want 1", n)
+			if n := c.leader().node.Bounds().Refusals(fsm.StateBound) - before; n != 1 || refused == 0 {
+				t.Errorf("the leader has counted %d refusals after %d calls, want 1", n, refused)
 			}
-			setLimit(t, tt.bound, 20)
-			expectCode(t, "shop after the limit was raised", tt.take("shop", 8), codes.OK)
+			raiseBudget(t)
+			expectCode(t, "shop after the budget was raised", tt.take("shop", refused), codes.OK)
 		})
 	}
 
 	t.Run("callers of a region", func(t *testing.T) {
-		setLimit(t, "tickets", 35) // 25 are free. The region can take 20 of them, and one of its callers 16.
+		raiseBudget(t)
 		_, err := tkcoordv1.NewRegionsClient(follower.as(certs.of("ann", access.Operator))).Change(ctx,
 			&tkcoordv1.RegionsChangeRequest{Change: "add", Region: "eu"})
 		expectCode(t, "adding the region", err, codes.OK)
 		conn := follower.as(certs.of("eu", access.Region))
 		forward := func(who string, i int) error {
-			req := &tkcoordv1.AcquireRequest{EdgeId: "pod", Policy: "shop-db", Ticket: ticketID(i), N: 1, TtlMs: 10_000}
+			req := &tkcoordv1.AcquireRequest{EdgeId: "pod", Policy: "shop-db", Ticket: ticketID(i), N: 1, TtlMs: 30_000}
 			sent := must(newCall(withCaller(ctx, &Caller{Identity: access.Identity{Name: who}, Via: ByCertificate}), req))
 			var reply *tkcoordv1.Reply
 			within(t, "the follower knows the region", func() bool {
@@ -121,14 +133,13 @@ func TestClusterBoundsAreDividedByCaller(t *testing.T) {
 			})
 			return publicStatus(sent.decodeReply(reply), follower.cfg.Log)
 		}
-		for i := range 16 {
-			expectCode(t, "shop within its part", forward("shop", i), codes.OK)
-		}
-		c.expectReached(t, forward("shop", 16), "shop through region eu", "tickets")
-		for i := range 4 {
-			expectCode(t, "another caller of the region", forward(fmt.Sprint("caller", i), 20+i), codes.OK)
-		}
-		expectCode(t, "a further invented caller", forward("caller4", 30), codes.ResourceExhausted)
+		_, refusal := exhaust(forward)
+		c.expectReached(t, refusal, "shop through region eu", fsm.StateBound)
+		expectCode(t, "another caller of the region", forward("bank", 0), codes.OK)
+		_, refusal = exhaust(func(_ string, i int) error { return forward(fmt.Sprint("caller", i), i) })
+		expectCode(t, "a further invented caller", refusal, codes.ResourceExhausted)
+		_, err = throttlekitv1.NewRateLimiterClient(conns["bank"]).Admit(ctx, &throttlekitv1.AdmitRequest{Policy: "bank-db"})
+		expectCode(t, "a caller of the root", err, codes.OK)
 	})
 }
 

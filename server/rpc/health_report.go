@@ -40,12 +40,13 @@ func (d *dispatcher) recentHealth() health.Report {
 // deriveHealth returns all conditions of the node and its cluster.
 func (d *dispatcher) deriveHealth() health.Report {
 	f := d.serviceFacts()
-	f.ParentMismatch = d.node.ParentMismatch()
+	f.ParentMismatch, f.MemoryBytes = d.node.ParentMismatch(), d.node.MemoryBytes()
 	holds, count := longestHolds(d.node)
 	f.Holds, f.UnlistedHolds = holds, count-int64(len(holds))
 	isAccepted, now := false, d.node.ClusterTime()
 	d.node.Replica().Query(func(m *fsm.Machine) {
 		f.ParentUnreachable, isAccepted = m.Parent().Unreachable, m.Position().AcceptedBy != 0
+		f.State = wire.StateUsageToProto(m.StateUsage())
 		for _, a := range m.Alarms() {
 			f.Alarms = append(f.Alarms, wire.AlarmToProto(a))
 		}

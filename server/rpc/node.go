@@ -96,7 +96,7 @@ func (n *Node) PrepareBootstrap(_ context.Context, req *tkcoordv1.PrepareBootstr
 		ServerId: p.ServerID, Cluster: p.Cluster, GrpcAddress: p.GRPCAddress, RaftAddress: p.RaftAddress,
 		GossipAddress: p.GossipAddress, WallMs: int64(p.Wall), LogVersion: p.LogVersion, Refusal: p.Refusal, ClusterId: p.ClusterID,
 		Members:   p.Members,
-		HasParent: p.HasParent,
+		HasParent: p.HasParent, MemoryBytes: p.MemoryBytes,
 	}
 	for _, s := range p.Visible {
 		res.GossipPeers = append(res.GossipPeers, &tkcoordv1.GossipPeer{ServerId: s.ServerID, GrpcAddress: s.GRPCAddress})
@@ -228,7 +228,7 @@ func (p Peers) PrepareBootstrap(ctx context.Context, address string, req transpo
 		ServerID: res.ServerId, Cluster: res.Cluster, GRPCAddress: res.GrpcAddress, RaftAddress: res.RaftAddress,
 		GossipAddress: res.GossipAddress, Wall: clock.Millis(res.WallMs), LogVersion: res.LogVersion, Refusal: res.Refusal,
 		ClusterID: res.ClusterId, Members: res.Members,
-		HasParent: res.HasParent,
+		HasParent: res.HasParent, MemoryBytes: res.MemoryBytes,
 	}
 	for _, s := range res.GossipPeers {
 		a.Visible = append(a.Visible, transport.VisibleNode{ServerID: s.ServerId, GRPCAddress: s.GrpcAddress})

@@ -34,11 +34,13 @@ type scanner struct {
 	// calls bounds the calls in the lane reads, including those that wait or have been forwarded to the leader.
 	calls          *capacity.Pool
 	reads, changes *scanLane
+	// memory has maxOpenScans tokens, of which each running read takes one or more; see awaitMemory.
+	memory *semaphore.Weighted
 }
 
 func newScanner(node *transport.Node, calls *capacity.Pool) *scanner {
 	changes := newScanLane(nil)
-	return &scanner{node: node, calls: calls, reads: newScanLane(changes), changes: changes}
+	return &scanner{node: node, calls: calls, reads: newScanLane(changes), changes: changes, memory: semaphore.NewWeighted(maxOpenScans)}
 }
 
 // admit moves the call of ctx from the admission gate, where it would hold up other calls, to the bound of a lane. The
@@ -55,11 +57,35 @@ func (s *scanner) admit(ctx context.Context, lane *scanLane) (release func(), er
 // scan calls read with a view of this node's replica, which read must not retain. The call must have been admitted. If
 // ctx ends, scan abandons read and returns the error of ctx.
 func (s *scanner) scan(ctx context.Context, lane *scanLane, read func(*fsm.View) error) error {
-	return lane.run(ctx, func(checkpoint func() error) error {
-		view := s.node.CurrentView()
-		defer s.node.Replica().Release(view)
-		return view.Scan(checkpoint, func() error { return read(view) })
+	return lane.withOpenScan(ctx, func() error {
+		if lane == s.reads { // The plans of operators do not wait.
+			release, err := s.awaitMemory(ctx)
+			if err != nil {
+				return err
+			}
+			defer release()
+		}
+		return lane.takeTurns(ctx, func(checkpoint func() error) error {
+			view := s.node.CurrentView()
+			defer s.node.Replica().Release(view)
+			return view.Scan(checkpoint, func() error { return read(view) })
+		})
 	})
+}
+
+// awaitMemory waits until the node has the memory for another read, or ctx ends. The caller must call release when the read ends.
+// Besides its view, a read may need an index that grows with the state, so the fuller the state budget is, the fewer reads run at once.
+func (s *scanner) awaitMemory(ctx context.Context) (release func(), err error) {
+	used, budget := s.node.Replica().StateBytes()
+	weight := min(1+2*maxOpenScans*used/max(1, budget), maxOpenScans)
+	if err := s.memory.Acquire(ctx, weight); err != nil {
+		return nil, err
+	}
+	if err := s.node.Replica().AwaitRoomForView(ctx); err != nil {
+		s.memory.Release(weight)
+		return nil, err
+	}
+	return func() { s.memory.Release(weight) }, nil
 }
 
 // scanLinearizably is like scanner.scan, but the view includes every command that was acknowledged before the call. It fails
@@ -161,30 +187,28 @@ func (l *scanLane) awaitIdle(ctx context.Context) {
 	}
 }
 
-// run calls scan once it is open and has its first turn. scan must call checkpoint often, and must return as soon as
+// takeTurns calls scan, which must be open, once it has its first turn. scan must call checkpoint often, and must return as soon as
 // checkpoint returns an error, which is that of ctx.
-func (l *scanLane) run(ctx context.Context, scan func(checkpoint func() error) error) error {
-	return l.withOpenScan(ctx, func() error {
-		// turnErr is nil while the scan has the turn.
-		turnErr := l.turn.Acquire(ctx, 1)
-		if turnErr != nil {
-			return turnErr
+func (l *scanLane) takeTurns(ctx context.Context, scan func(checkpoint func() error) error) error {
+	// turnErr is nil while the scan has the turn.
+	turnErr := l.turn.Acquire(ctx, 1)
+	if turnErr != nil {
+		return turnErr
+	}
+	defer func() {
+		if turnErr == nil {
+			l.turn.Release(1)
 		}
-		defer func() {
-			if turnErr == nil {
-				l.turn.Release(1)
-			}
-		}()
-		sliceStart := time.Now()
-		return scan(func() error {
-			if time.Since(sliceStart) >= scanSlice {
-				time.Sleep(scanPause)
-				l.turn.Release(1)
-				l.yieldsTo.awaitIdle(ctx)
-				turnErr = l.turn.Acquire(ctx, 1)
-				sliceStart = time.Now()
-			}
-			return ctx.Err()
-		})
+	}()
+	sliceStart := time.Now()
+	return scan(func() error {
+		if time.Since(sliceStart) >= scanSlice {
+			time.Sleep(scanPause)
+			l.turn.Release(1)
+			l.yieldsTo.awaitIdle(ctx)
+			turnErr = l.turn.Acquire(ctx, 1)
+			sliceStart = time.Now()
+		}
+		return ctx.Err()
 	})
 }

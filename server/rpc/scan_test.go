@@ -26,7 +26,7 @@ func asCaller(ctx context.Context, name string) context.Context {
 // scanFor runs a scan that needs the processor for the given virtual time, and returns how long it took.
 func scanFor(ctx context.Context, lane *scanLane, work time.Duration) (time.Duration, error) {
 	begin := time.Now()
-	err := lane.run(ctx, func(checkpoint func() error) error {
+	scan := func(checkpoint func() error) error {
 		for range work / scanSlice {
 			time.Sleep(scanSlice)
 			if err := checkpoint(); err != nil {
@@ -34,7 +34,8 @@ func scanFor(ctx context.Context, lane *scanLane, work time.Duration) (time.Dura
 			}
 		}
 		return nil
-	})
+	}
+	err := lane.withOpenScan(ctx, func() error { return lane.takeTurns(ctx, scan) })
 	return time.Since(begin), err
 }
 

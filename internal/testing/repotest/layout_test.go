@@ -40,7 +40,7 @@ var mayImport = map[string]string{
 	"api":             "",
 	"api/jsonv1":      "escrow policy strategy api/throttlekitv1 api/tkcoordv1",
 	"api/policyproto": domain + " api/tkcoordv1",
-	"api/wire":        domain + " api fsm internal/timezone",
+	"api/wire":        domain + " api fsm internal/memory internal/timezone",
 
 	// The SDK.
 	"edge": "clock escrow strategy forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
@@ -49,7 +49,7 @@ var mayImport = map[string]string{
 
 	// The Raft node.
 	"transport": "clock escrow policy access api/tkcoordv1 fsm transport " +
-		"internal/capacity internal/gather internal/handshake internal/health internal/loglimit internal/pki",
+		"internal/capacity internal/gather internal/handshake internal/health internal/loglimit internal/memory internal/pki",
 	"transport/internal":   "internal/loglimit",
 	"transport/store":      "fsm transport/internal",
 	"transport/gossip":     "transport/internal internal/handshake internal/loglimit internal/preauth",
@@ -60,7 +60,7 @@ var mayImport = map[string]string{
 	"access":           "internal/secretfile",
 	"federation":       domain + " api forecast fsm transport internal/deadline",
 	"server/admission": "api/reason api/wire transport internal/bound internal/capacity internal/loglimit",
-	"server/console":   domain + " access api server/monitor server/rpc internal/health internal/policytext",
+	"server/console":   domain + " access api server/monitor server/rpc internal/health internal/memory internal/policytext",
 	"server/httpapi":   domain + " api edge fsm server/admission server/console server/decide server/rpc internal/preauth",
 	"server/decide":    domain + " api/reason api/tkcoordv1 fsm transport server/admission",
 	"server/monitor":   "strategy",
@@ -76,7 +76,7 @@ var mayImport = map[string]string{
 	"replay":            domain + " edge/clientip fsm server/envoy/descriptor",
 	"server/servertest": domain + " api edge fsm server transport internal/memnet",
 	"cmd": domain + " access api edge federation fsm replay server transport internal/ca internal/faulthook " +
-		"internal/health internal/nodeaddr internal/pki internal/policytext internal/ports " +
+		"internal/health internal/memory internal/nodeaddr internal/pki internal/policytext internal/ports " +
 		"internal/secretfile internal/spelling internal/wan",
 
 	// Internal packages. Those that are not listed import nothing of the project.
@@ -86,7 +86,7 @@ var mayImport = map[string]string{
 	"internal/testing/fakecluster/fakenode": domain + " api fsm transport server/decide internal/testing/fakecluster",
 	"internal/faulthook":                    "clock",
 	"internal/handshake":                    "internal/pki",
-	"internal/health":                       "api/tkcoordv1",
+	"internal/health":                       "api/tkcoordv1 internal/memory",
 	"internal/policytext":                   "policy",
 	"internal/preauth":                      "internal/deadline internal/handshake",
 	"internal/timezone":                     "escrow",

@@ -44,8 +44,7 @@ func (s *state) driver() *driver {
 		d = &driver{machine: fsm.NewUnreplicated(), checked: make(map[string]bool), restored: make(map[string]bool)}
 		d.img.Settings = fsm.Settings{
 			Rates: s.w.rates(), MaxLeaseTTL: s.w.MaxLeaseTTL, SessionIdle: s.w.Idle,
-			MaxBudgets: 13, MaxSessions: 13, MaxHolders: 100, MaxResponses: 13, MaxTickets: 100, MaxSlots: 100, MaxLeases: 10_000,
-			MaxBatchResponses: 100, MaxKeyRecords: 100, MaxReservations: 100, MaxDelegations: 100, MaxReferences: 100,
+			MaxStateBytes: 1 << 20, MaxHolders: 100,
 		}
 		if s.w.Idle == 0 {
 			d.img.Settings.SessionIdle = clock.MaxInstant

@@ -55,7 +55,8 @@ func TestWatched(t *testing.T) {
 	var at []string
 	for _, n := range c.nodes {
 		faults[n] = faulthook.NewFile(filepath.Join(c.dir, n.name+".faults"))
-		n.args = append(n.args, "--fault-file", faults[n].Path(), "--envoy", "127.0.0.1:0") // takes effect at the restart
+		// The flags take effect at the restart.
+		n.args = append(n.args, "--fault-file", faults[n].Path(), "--envoy", "127.0.0.1:0", "--max-monitor-streams", "5")
 		at = append(at, n.at["http"])
 	}
 	admin := newAdmins(t, c)
@@ -88,11 +89,13 @@ func TestWatched(t *testing.T) {
 	sendForbiddenCalls(t, c)
 	stopMistakes := sendMistakenRequests(t, c)
 	stopPlaintext := sendPlaintext(t, a.at["grpc"], a.at["envoy"])
-	exhaustTickets(t, c, admin.clients["c"])
+	setStateBudget(t, admin.clients["c"], 16<<40)
+	w.expect("TkcoordMemoryLow")
+	exhaustBounds(t, c, admin.clients["c"])
 	denyList := filepath.Join(c.dir, pki.DenyListFile)
 	replaceFile(t, denyList, fileOf(t, "malformed", "nmae eve\n"))
 	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateExpiring", "TkcoordLimitExceeded",
-		"TkcoordBackupOld", "TkcoordAccessRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
+		"TkcoordBackupOld", "TkcoordStateBudgetFull", "TkcoordAccessRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
 		"TkcoordDenyListInvalid", "TkcoordBoundNearlyFull", "TkcoordBoundReached", "TkcoordEnvoyRefused", "TkcoordHandshakesFailing",
 		"TkcoordEnvoyNotLimited", "TkcoordUnexpectedDenials", "TkcoordShadowDenials", "TkcoordCallerCertificateExpiring")
 	stopPlaintext()
@@ -314,13 +317,25 @@ func sendForbiddenCalls(t *testing.T, c *children) {
 	})
 }
 
-// exhaustTickets lowers the bound on tickets, and takes tickets until one is refused.
-func exhaustTickets(t *testing.T, c *children, admin tkcoordv1.AdminClient) {
+func setStateBudget(t *testing.T, admin tkcoordv1.AdminClient, bytes int64) {
 	t.Helper()
-	within(t, "the bound is lowered", func() bool {
-		_, err := admin.SetBounds(t.Context(), &tkcoordv1.SetBoundsRequest{Limits: map[string]int64{"tickets": 5}})
+	within(t, "the state budget is changed", func() bool {
+		_, err := admin.SetBounds(t.Context(), &tkcoordv1.SetBoundsRequest{MaxStateBytes: bytes})
 		return err == nil
 	})
+}
+
+// exhaustBounds opens as many streams that watch denials as a caller may. It also lowers the state budget, and takes tickets until one
+// is refused.
+func exhaustBounds(t *testing.T, c *children, admin tkcoordv1.AdminClient) {
+	t.Helper()
+	monitor := throttlekitv1.NewMonitorClient(c.dial(t)[2])
+	for range 4 {
+		if _, err := monitor.Watch(t.Context(), &throttlekitv1.WatchRequest{}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	setStateBudget(t, admin, 1<<20)
 	client := tkcoordv1.NewEdgeClient(c.dial(t)[2])
 	req := &tkcoordv1.AcquireRequest{EdgeId: "greedy", Policy: "jobs", Ticket: make([]byte, 16), N: 1, TtlMs: 30_000, Wait: true}
 	within(t, "a ticket is refused", func() bool {

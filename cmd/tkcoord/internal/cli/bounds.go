@@ -1,86 +1,31 @@
 package cli
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"strings"
 
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/memory"
 	"google.golang.org/grpc"
 )
 
-// boundUsage has the help text of the flag of each bound of the replicated state.
-var boundUsage = map[bound.Name]string{
-	"sessions":        "maximum number of sessions of edges and regions",
-	"responses":       "maximum number of decisions that are remembered for calls with an idempotency key",
-	"batch_responses": "maximum number of decisions that are remembered until the SDK acknowledges them",
-	"tickets":         "maximum number of tickets that hold or wait for permits",
-	"slots":           "maximum number of slots taken with Admit",
-	"budgets":         "maximum number of keys of all policies",
-	"delegations":     "maximum number of keys that have a home region",
-	"references":      "maximum number of remembered references of top-ups, refunds and restarts",
-	"key_records":     "maximum number of key records of all policies",
-	"reservations":    "maximum number of open reservations",
-	"leases":          "maximum number of leases, counting one for each key and edge",
-}
-
-// boundOptions are the flags for the bounds of the replicated state.
-type boundOptions struct {
-	flags  *pflag.FlagSet
-	values map[bound.Name]*int64
-}
+// stateBudgetFlag is the name of the flag for the state budget.
+var stateBudgetFlag = flagName(fsm.StateBound)
 
 // flagName returns the name of a bound's flag, without its hyphens.
 func flagName(name bound.Name) string { return strings.TrimPrefix(name.Flag(), "--") }
 
-// register defines a flag for each bound. Their help shows the defaults of a new cluster if
-// showDefaults is true.
-func (o *boundOptions) register(f *pflag.FlagSet, showDefaults bool) {
-	o.flags, o.values = f, make(map[bound.Name]*int64)
-	for _, l := range fsm.DefaultSettings().Limits() {
-		if !showDefaults {
-			l.Value = 0
-		}
-		o.values[l.Bound] = f.Int64(flagName(l.Bound), int64(l.Value), boundUsage[l.Bound])
-	}
-}
-
-// given returns the limits that were set by flags, by the names of their bounds.
-func (o *boundOptions) given() map[string]int64 {
-	limits := make(map[string]int64)
-	for name, value := range o.values {
-		if o.flags.Changed(flagName(name)) {
-			limits[string(name)] = *value
-		}
-	}
-	return limits
-}
-
-func (o *boundOptions) validate() error {
-	var errs []error
-	given := o.given()
-	for _, l := range fsm.DefaultSettings().Limits() {
-		if value, ok := given[string(l.Bound)]; ok {
-			errs = append(errs, validateLimit(l.Bound, value))
-		}
-	}
-	return errors.Join(errs...)
-}
-
-// minLimit is the smallest limit of a bound at which one caller leaves a unit for the others.
-const minLimit = 5
-
-func validateLimit(name bound.Name, value int64) error {
-	if value < minLimit || value > math.MaxInt32 {
-		return fmt.Errorf("%s: got %d, want %d to %d", name.Flag(), value, minLimit, math.MaxInt32)
+// validateStateBudget returns an error unless a cluster accepts the value of stateBudgetFlag.
+func validateStateBudget(budget byteSize) error {
+	if field, ok := errors.AsType[*fsm.FieldError](wire.CheckStateBudget(int64(budget))); ok {
+		return fmt.Errorf("--%s: got %v, want %s", stateBudgetFlag, budget, field.Want)
 	}
 	return nil
 }
@@ -88,16 +33,16 @@ func validateLimit(name bound.Name, value int64) error {
 func newBoundsCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bounds",
-		Short: "Show who uses sessions, streams and other bounded resources",
-		Long: `Show the limit and the use of each bound of the cluster and of the node that
-responds, with the caller or policy that uses the most. One caller alone can
-take 80 % of a bound, so that the others are not affected when it reaches its
-part.
+		Short: "Show who uses the state budget and the bounds of a node",
+		Long: `Show the use of the cluster's state budget, with the policies and callers that
+use the most and how much more each of them may take. Also show the limit and
+the use of each bound of the node that responds. One caller alone can take 80 %
+of such a bound, so that the others are not affected when it reaches its part.
 
-'tkcoord operator bounds set' changes the bounds of the cluster. The bounds of a
-node are flags of 'tkcoord serve'.`,
+'tkcoord operator bounds set' changes the state budget. The bounds of a node are
+flags of 'tkcoord serve'.`,
 		Example: `  tkcoord operator bounds
-  tkcoord operator bounds set --max-sessions 500000`,
+  tkcoord operator bounds set --max-state-bytes 768MiB`,
 		Args:              unknownCommand,
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -120,11 +65,16 @@ node are flags of 'tkcoord serve'.`,
 	return cmd
 }
 
-// A boundReport is one element of the JSON output of tkcoord operator bounds.
+// A boundsReport is the JSON output of tkcoord operator bounds.
+type boundsReport struct {
+	State      *jsonv1.StateUsage `json:"state"` // null before the bootstrap
+	NodeID     string             `json:"node_id"`
+	NodeBounds []boundReport      `json:"node_bounds"`
+}
+
+// A boundReport describes one bound of a node.
 type boundReport struct {
-	Name string `json:"name"`
-	// NodeID is empty for a bound of the cluster.
-	NodeID      string `json:"node_id"`
+	Name        string `json:"name"`
 	Flag        string `json:"flag"`
 	Limit       int64  `json:"limit"`
 	Used        int64  `json:"used"`
@@ -133,47 +83,63 @@ type boundReport struct {
 }
 
 func (a *cli) showBounds(res *tkcoordv1.GetBoundsResponse) error {
-	reports := []boundReport{}
-	var t table
-	t.row("BOUND", "OF", "USED", "LIMIT", "FLAG", "LARGEST USER")
-	add := func(node string, bounds []*tkcoordv1.Bound) {
-		for _, b := range bounds {
-			r := boundReport{b.Name, node, bound.Name(b.Name).Flag(), b.Limit, b.Used, b.Largest, b.LargestUsed}
-			largest := "-"
-			if r.LargestUsed > 0 {
-				largest = fmt.Sprintf("%s (%d)", r.Largest, r.LargestUsed)
-			}
-			reports = append(reports, r)
-			t.row(r.Name, cmp.Or(node, "cluster"), fmt.Sprint(r.Used), fmt.Sprint(r.Limit), r.Flag, largest)
+	r := boundsReport{State: jsonv1.StateUsageOf(res.State), NodeID: res.NodeId}
+	for _, b := range res.NodeBounds {
+		r.NodeBounds = append(r.NodeBounds, boundReport{b.Name, bound.Name(b.Name).Flag(), b.Limit, b.Used, b.Largest, b.LargestUsed})
+	}
+	if a.opts.output == formatJSON {
+		return writeJSON(a.stdout, r)
+	}
+	if r.State != nil {
+		if err := a.showStateUsage(r.State); err != nil {
+			return err
 		}
 	}
-	add("", res.ClusterBounds)
-	add(res.NodeId, res.NodeBounds)
-	if a.opts.output == formatJSON {
-		return writeJSON(a.stdout, struct {
-			Bounds []boundReport `json:"bounds"`
-		}{reports})
+	var t table
+	t.row("BOUND OF NODE "+r.NodeID, "USED", "LIMIT", "FLAG", "LARGEST USER")
+	for _, b := range r.NodeBounds {
+		largest := "-"
+		if b.LargestUsed > 0 {
+			largest = fmt.Sprintf("%s (%d)", b.Largest, b.LargestUsed)
+		}
+		t.row(b.Name, fmt.Sprint(b.Used), fmt.Sprint(b.Limit), b.Flag, largest)
 	}
 	return t.write(a.stdout)
 }
 
+// showStateUsage prints the use of the state budget, followed by an empty line.
+func (a *cli) showStateUsage(s *jsonv1.StateUsage) error {
+	err := a.print("the state takes %s of its budget of %s (--%s)\neach policy can take at least %s\n\n",
+		memory.Format(s.UsedBytes), memory.Format(s.BudgetBytes), stateBudgetFlag, memory.Format(s.PolicyShareBytes))
+	if err != nil || len(s.LargestUsers) == 0 {
+		return err
+	}
+	var t table
+	t.row("LARGEST USER", "USED", "ROOM LEFT")
+	for _, u := range s.LargestUsers {
+		t.row(u.Kind+" "+u.Name, memory.Format(u.UsedBytes), memory.Format(u.RoomBytes))
+	}
+	t.rows = append(t.rows, nil)
+	return t.write(a.stdout)
+}
+
 func newBoundsSetCommand(a *cli) *cobra.Command {
-	var o boundOptions
+	var budget byteSize
 	cmd := &cobra.Command{
 		Use:   "set",
-		Short: "Change bounds of the running cluster",
-		Long: `Change bounds of the cluster. The change takes effect at once on all nodes, each
-of which needs the memory for a full bound. A limit below the current use ends
-nothing: new sessions, tickets and so on are refused until enough have ended.`,
-		Example:           `  tkcoord operator bounds set --max-sessions 500000 --max-tickets 250000`,
+		Short: "Change the state budget of the running cluster",
+		Long: `Change the state budget of the cluster. The change takes effect at once on all
+nodes, so give them the memory first; see docs/operators/sizing.md. A budget
+below the current use removes nothing: new keys, sessions and other records are
+refused until enough have ended.`,
+		Example:           `  tkcoord operator bounds set --max-state-bytes 768MiB`,
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			limits := o.given()
-			if len(limits) == 0 {
-				return usageError{errors.New("no bound is given: use a flag such as --max-sessions")}
+			if !cmd.Flags().Changed(stateBudgetFlag) {
+				return usagef("no budget is given: use --%s", stateBudgetFlag)
 			}
-			if err := o.validate(); err != nil {
+			if err := validateStateBudget(budget); err != nil {
 				return usageError{err}
 			}
 			c, err := a.connect(cmd)
@@ -181,26 +147,25 @@ nothing: new sessions, tickets and so on are refused until enough have ended.`,
 				return err
 			}
 			defer c.Close()
-			_, err = callCluster(cmd.Context(), c, retrySafe,
-				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.SetBoundsResponse, error) {
-					return tkcoordv1.NewAdminClient(conn).SetBounds(ctx, &tkcoordv1.SetBoundsRequest{Limits: limits})
-				})
-			if err != nil {
-				return err
-			}
-			if a.opts.output == formatJSON {
-				return writeJSON(a.stdout, struct {
-					Limits map[string]int64 `json:"limits"`
-				}{limits})
-			}
-			for _, l := range wire.LimitsFromProto(limits) {
-				if err := a.print("%s: the limit is now %d\n", l.Bound, l.Value); err != nil {
-					return err
-				}
-			}
-			return nil
+			return a.setStateBudget(cmd.Context(), c, int64(budget))
 		},
 	}
-	o.register(cmd.Flags(), false)
+	cmd.Flags().Var(&budget, stateBudgetFlag, "the state budget: the maximum `size` of the records of all keys and callers")
 	return cmd
+}
+
+func (a *cli) setStateBudget(ctx context.Context, c *client, budget int64) error {
+	_, err := callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.SetBoundsResponse, error) {
+		return tkcoordv1.NewAdminClient(conn).SetBounds(ctx, &tkcoordv1.SetBoundsRequest{MaxStateBytes: budget})
+	})
+	if err != nil {
+		return err
+	}
+	defer a.warnOfSmallNodes(ctx, c, budget)
+	if a.opts.output == formatJSON {
+		return writeJSON(a.stdout, struct {
+			MaxStateBytes int64 `json:"max_state_bytes"`
+		}{budget})
+	}
+	return a.print("the state budget is now %s\n", memory.Format(budget))
 }

@@ -2,6 +2,8 @@ package cli
 
 import (
 	"errors"
+	"fmt"
+	"math"
 
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/internal/bound"
@@ -15,33 +17,60 @@ type nodeBoundOptions struct{ server.Limits }
 type nodeBound struct {
 	name  bound.Name
 	limit *int
-	usage string
+	// unitBytes is about the most memory that one unit takes, or 0 if the default limit is small on any node.
+	unitBytes int64
+	usage     string
 }
 
 func (o *nodeBoundOptions) list() []nodeBound {
 	return []nodeBound{
-		{"connections", &o.RPC.Connections, "maximum number of connections of clients"},
-		{"streams", &o.RPC.Streams, "maximum number of open streams of clients"},
-		{"monitor_streams", &o.RPC.MonitorStreams, "maximum number of streams that watch denials"},
-		{"waiters", &o.RPC.Waiters, "maximum number of calls that wait for a permit, a recall or an audit record"},
-		{"scans", &o.RPC.Scans, "maximum number of plans, lists of keys and other scans that run or wait"},
-		{"request_bytes", &o.RPC.RequestBytes, "maximum memory for the calls that are arriving, waiting or in progress"},
-		{"quota_streams", &o.Quota.Streams, "maximum number of Envoy's RLQS streams"},
-		{"quota_buckets", &o.Quota.Buckets, "maximum number of buckets of all RLQS streams"},
-		{"quota_report_bytes", &o.Quota.ReportBytes, "maximum memory for RLQS usage reports that wait to be handled"},
+		{"connections", &o.RPC.Connections, 48 << 10, "maximum number of connections of clients"},
+		{"streams", &o.RPC.Streams, 16 << 10, "maximum number of open streams of clients"},
+		{"monitor_streams", &o.RPC.MonitorStreams, 0, "maximum number of streams that watch denials"},
+		{"waiters", &o.RPC.Waiters, 16 << 10, "maximum number of calls that wait for a permit, a recall or an audit record"},
+		{"scans", &o.RPC.Scans, 0, "maximum number of plans, lists of keys and other scans that run or wait"},
+		{"request_bytes", &o.RPC.RequestBytes, 1, "maximum memory for the calls that are arriving, waiting or in progress"},
+		{"quota_streams", &o.Quota.Streams, 32 << 10, "maximum number of Envoy's RLQS streams"},
+		{"quota_buckets", &o.Quota.Buckets, 1 << 10, "maximum number of buckets of all RLQS streams"},
+		{"quota_report_bytes", &o.Quota.ReportBytes, 1, "maximum memory for RLQS usage reports that wait to be handled"},
 	}
 }
 
 func (o *nodeBoundOptions) register(f *pflag.FlagSet) {
 	for _, b := range o.list() {
-		f.IntVar(b.limit, flagName(b.name), *b.limit, b.usage+"; one caller can take 80 %")
+		usage := b.usage + "; one caller can take 80 %"
+		if b.unitBytes > 0 {
+			usage += "; a small --memory lowers the default"
+		}
+		f.IntVar(b.limit, flagName(b.name), *b.limit, usage)
 	}
 }
+
+// boundMemoryDivisor says which part of a node's memory each of its bounds may take by default. minBoundBytes is the least that each
+// may take. A smaller bound on the memory for requests could refuse a single request of the largest size.
+const (
+	boundMemoryDivisor = 8
+	minBoundBytes      = 32 << 20
+)
+
+// fitDefaults lowers the limits that flags has not set, for a node with the given bytes of memory, which are 0 if they are unknown.
+func (o *nodeBoundOptions) fitDefaults(flags *pflag.FlagSet, available int64) {
+	for _, b := range o.list() {
+		if available > 0 && b.unitBytes > 0 && !flags.Changed(flagName(b.name)) {
+			*b.limit = int(min(int64(*b.limit), max(minBoundBytes, available/boundMemoryDivisor)/b.unitBytes))
+		}
+	}
+}
+
+// minLimit is the smallest limit of a bound at which one caller leaves a unit for the others.
+const minLimit = 5
 
 func (o *nodeBoundOptions) validate() error {
 	var errs []error
 	for _, b := range o.list() {
-		errs = append(errs, validateLimit(b.name, int64(*b.limit)))
+		if *b.limit < minLimit || *b.limit > math.MaxInt32 {
+			errs = append(errs, fmt.Errorf("%s: got %d, want %d to %d", b.name.Flag(), *b.limit, minLimit, math.MaxInt32))
+		}
 	}
 	return errors.Join(errs...)
 }

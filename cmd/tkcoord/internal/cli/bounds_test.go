@@ -3,46 +3,71 @@ package cli
 import (
 	"log/slog"
 	"regexp"
+	"strconv"
 	"strings"
 	"testing"
 
 	"github.com/spf13/pflag"
+
+	"github.com/tkcoord/tkcoord/fsm"
 )
 
 func TestBounds(t *testing.T) {
 	t.Parallel() // The test mostly waits.
-	n := newNode(t, "a", "e2e").start()
+	n := newNode(t, "a", "e2e")
+	n.cfg.Node.MemoryBytes = 2 << 30
+	n.start()
 	t.Cleanup(func() { stopAll([]*realNode{n}) })
 	at := n.cfg.GRPCAddress
-	expectRow := func(row string) {
+	// expect checks that the output of a command has a line that begins with a pattern, in which a space stands for several.
+	expect := func(pattern string, args ...string) {
 		t.Helper()
-		r := tkcoord(t, "operator", "bounds", "--addr", at)
-		if !regexp.MustCompile(`(?m)^` + strings.ReplaceAll(row, " ", " +")).MatchString(r.stdout) {
-			t.Errorf("want the row %q in\n%s%s", row, r.stdout, r.stderr)
+		r := tkcoord(t, append(args, "--addr", at)...)
+		if !regexp.MustCompile(`(?m)^` + strings.ReplaceAll(pattern, " ", `\s+`)).MatchString(r.stdout + r.stderr) {
+			t.Errorf("want %q in the output of %v:\n%s%s", pattern, args, r.stdout, r.stderr)
 		}
 	}
-	tkcoord(t, "init", at, "--max-sessions", "2").wants(t, exitUsage, `(?s).*--max-sessions: got 2, want 5 to .*`)
-	tkcoord(t, "init", at, "--max-sessions", "10").wants(t, exitDone, "")
-	expectRow("sessions cluster 0 10 --max-sessions -")
-	expectRow(`connections a \d+ 50000 --max-connections address 127.0.0.1 \(\d+\)`)
+	tkcoord(t, "init", at, "--max-state-bytes", "2KiB").wants(t, exitUsage, `(?s).*--max-state-bytes: got 2KiB, want 1 MiB to .*`)
+	policies := fileOf(t, "policies.yaml", "version: 2\npolicies:\n  api: {limit: 10, period: 100d}\n")
+	tkcoord(t, "init", at, "--policies", policies).wants(t, exitDone, "")
+	expect("the state takes 0 B of its budget of 384 MiB", "operator", "bounds")
+	expect(`connections \d+ 50000 --max-connections address 127.0.0.1 \(\d+\)`, "operator", "bounds")
+	tkcoord(t, "operator", "bounds", "set", "--addr", at).wants(t, exitUsage, `(?s).*no budget is given.*`)
 
-	tkcoord(t, "operator", "bounds", "set", "--addr", at).wants(t, exitUsage, `(?s).*no bound is given.*`)
-	tkcoord(t, "operator", "bounds", "set", "--max-tickets", "77", "--addr", at).wants(t, exitDone, "")
-	expectRow("tickets cluster 0 77 --max-tickets -")
-	expectRow("sessions cluster 0 10 --max-sessions -")
-	if r := tkcoord(t, "audit", "--addr", at); !strings.Contains(r.stdout, "bounds set") || !strings.Contains(r.stdout, "tickets=77") {
-		t.Errorf("the change is not in the audit log:\n%s", r.stdout)
+	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "1GiB", "--addr", at).wants(t, exitDone,
+		"warning: a node needs 5.12 GiB of memory for this state budget, but a has 2 GiB\n")
+	expect("! node a: it has 2 GiB of memory, and needs 5.12 GiB .* --max-state-bytes 384MiB", "status")
+	expect("(?i:fail) memory a: it has 2 GiB", "doctor")
+
+	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "1MiB", "--addr", at).wants(t, exitDone, "")
+	expect("ok memory the state takes 0 B of 1 MiB", "doctor")
+	keys := make([]string, 3000)
+	for i := range keys {
+		keys[i] = strconv.Itoa(i)
 	}
-	if _, body := httpGet(t, n.cfg.HTTPAddress, "/metrics"); !strings.Contains(body, `tkcoord_bound_limit{bound="tickets"} 77`) {
-		t.Error("the metrics do not have the new limit")
+	if _, err := n.Server.Node().Propose(t.Context(), fsm.NewCheck("api", 1, keys...)); err != nil {
+		t.Fatal(err)
+	}
+	expect(`state \d+ KiB of 1 MiB; most by policy api \(\d+ KiB\)`, "status")
+	expect(`! the state budget of 1 MiB has no room for new records of policy api`, "status")
+	expect(`(?i:fail) memory the state budget of 1 MiB has no room`, "doctor")
+	expect(`policy api \d+ KiB \d+ B`, "operator", "bounds")
+	expect(".*state_bytes=1048576", "audit")
+	_, metrics := httpGet(t, n.cfg.HTTPAddress, "/metrics")
+	for _, want := range []string{
+		`tkcoord_bound_limit{bound="state_bytes"} 1.048576e+06`, `tkcoord_health_condition{cause="state-full",stops_service="false"} 1`,
+	} {
+		if !strings.Contains(metrics, want) {
+			t.Errorf("the metrics lack %s", want)
+		}
 	}
 
 	// The flag that errors and logs name exists, for each bound that a node reports.
-	var report struct{ Bounds []boundReport }
+	var report boundsReport
 	tkcoord(t, "operator", "bounds", "--addr", at, "-o", "json").json(t, &report)
-	help := map[string]string{"": tkcoord(t, "operator", "bounds", "set", "--help").stdout, "a": tkcoord(t, "serve", "--help").stdout}
-	for _, b := range report.Bounds {
-		if !regexp.MustCompile(b.Flag + ` \w+ +\w`).MatchString(help[b.NodeID]) {
+	help := tkcoord(t, "serve", "--help").stdout
+	for _, b := range report.NodeBounds {
+		if !regexp.MustCompile(b.Flag + ` \w+ +\w`).MatchString(help) {
 			t.Errorf("the bound %s has no flag %s with a help text", b.Name, b.Flag)
 		}
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/memory"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/policy"
@@ -107,6 +108,10 @@ func (c *devCluster) bootstrap(ctx context.Context, policies []policy.Policy) er
 	ctx, cancel := context.WithTimeout(ctx, bootstrapTimeout)
 	defer cancel()
 	f := transport.BootstrapConfig{Settings: fsm.DefaultSettings(), Policies: policies, Nodes: c.addresses()}
+	if available, _ := systemMemorySources().available(); available > 0 { // All nodes share the memory of this process.
+		limitRuntime(available)
+		f.Settings.MaxStateBytes = int(memory.StateBudgetFor(available) / int64(len(c.members)))
+	}
 	_, err := c.members[0].server.Node().Bootstrap(ctx, f)
 	return err
 }

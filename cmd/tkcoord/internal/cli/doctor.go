@@ -22,8 +22,8 @@ func newDoctorCommand(a *cli) *cobra.Command {
 		Short:   "Find the problems of a cluster or a node, and their fixes",
 		Long: `Check a cluster, and say what to do about each problem: quorum, nodes, alarms,
 recovery holds, clocks, certificates, access, refused callers, gossip keys, disk
-space, backups, versions and parents. The command changes nothing, needs the
-role reader, and also works without a leader or with unreachable nodes.
+space, memory, backups, versions and parents. The command changes nothing, needs
+the role reader, and also works without a leader or with unreachable nodes.
 
 For a node that does not start, run tkcoord doctor node on its machine.
 
@@ -81,6 +81,7 @@ const (
 	checkRefused      = "refused"
 	checkGossip       = "gossip"
 	checkDisk         = "disk"
+	checkMemory       = "memory"
 	checkBackups      = "backups"
 	checkVersions     = "versions"
 	checkParents      = "parents"

@@ -127,6 +127,7 @@ var checksByCause = map[health.Cause]string{
 	health.Drained: checkParents, health.RegionNotReady: checkParents, health.ParentMismatch: checkParents,
 	health.ParentUnreachable: checkParents, health.ParentNotJoined: checkParents, health.RegionApplicant: checkParents,
 	health.RegionCopy: checkParents, health.RegionAwaited: checkHolds,
+	health.MemoryLow: checkMemory, health.StateFull: checkMemory, health.StateNearlyFull: checkMemory,
 }
 
 // defaultAdvice has the advice of each check for a condition that has none of its own.
@@ -158,6 +159,9 @@ func (d *diagnosis) examineStatus(r *statusReport) {
 	}
 	if r.Leader != nil {
 		d.pass(checkNodes, "all members answer and serve")
+	}
+	if r.State != nil {
+		d.pass(checkMemory, "the state takes "+r.stateText)
 	}
 	d.pass(checkAlarms, "none is raised")
 	d.pass(checkHolds, "no policy is on a recovery hold")

@@ -104,15 +104,12 @@ func TestKeyImportAndExport(t *testing.T) {
 	wantOutput(on(lines, "key", "import", "reports", "--dry-run"), "checked 1500 records, and imported none\n")
 	wantOutput(on("", "key", "export", "reports"), "")
 
-	on("", "operator", "bounds", "set", "--max-key-records", "1500").wants(t, exitDone, "")
+	on("", "operator", "bounds", "set", "--max-state-bytes", "2MiB").wants(t, exitDone, "")
 	on(lines, "key", "import", "reports").wants(t, exitFailed,
-		`.*--max-key-records.*; lines 1 to 1000 were imported, and no later line was.*\n`)
-	on("", "operator", "bounds", "set", "--max-key-records", "10000").wants(t, exitDone, "")
+		`.*--max-state-bytes.*; lines 1 to 1000 were imported, and no later line was.*\n`)
+	on("", "operator", "bounds", "set", "--max-state-bytes", "16MiB").wants(t, exitDone, "")
 	wantOutput(on(lines, "key", "import", "reports"), "imported 1500 records, 500 changed\n")
 	wantOutput(on("", "key", "export", "reports"), lines)
-	if n := c.series(`tkcoord_bound_used{bound="key_records"}`); n != 1500 {
-		t.Errorf("the metric counts %d records, want 1500", n)
-	}
 	var listed jsonv1.KeyPage
 	on("", "key", "list", "reports", "--prefix", "customer-00001", "--limit", "30", "-o", "json").json(t, &listed)
 	if len(listed.Keys) != 30 || listed.Keys[0].Reason != "BLOCKED" || listed.Keys[2].Limit != 100 {

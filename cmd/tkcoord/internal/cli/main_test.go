@@ -55,6 +55,9 @@ func TestMain(m *testing.M) {
 		}
 		signal.Ignore(syscall.SIGXFSZ) // so that writes fail instead
 	}
+	if err := enterMemoryGroup(); err != nil {
+		panic(err)
+	}
 	if os.Getenv(asNobody) != "" && os.Getuid() == 0 {
 		if err := syscall.Setuid(65534); err != nil {
 			panic(err)

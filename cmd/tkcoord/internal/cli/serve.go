@@ -57,6 +57,8 @@ type serveOptions struct {
 	aliasNotice    string
 	unknownEnv     []string // TKCOORD_ variables that are not settings
 	secretWarnings []string // about secrets on the command line
+	// memoryErr says why the memory limit of the node's container could not be read. It is usually nil.
+	memoryErr error
 	faultOptions
 }
 
@@ -105,6 +107,8 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 		"the default is "+pki.DenyListFile+" beside --tls-ca, which need not exist")
 	o.services.register(f)
 	o.access.register(f)
+	f.Var((*byteSize)(&o.tuning.MemoryBytes), "memory",
+		"`size` of the memory that this node may use, if that is less than the machine's or the container's")
 	o.bounds.register(f)
 	f.DurationVar(&o.maxQueueDelay, "max-queue-delay", o.maxQueueDelay,
 		"how long the calls of one caller may wait before the node sheds that caller's excess")
@@ -123,7 +127,8 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.DurationVar(&o.tuning.Heartbeat, "heartbeat", o.tuning.Heartbeat,
 		"how long the leader's heartbeats may be overdue before the other nodes elect a new leader")
 	f.DurationVar(&o.tuning.Tick, "tick", o.tuning.Tick, "longest time for which an idle leader writes no log entry")
-	f.Uint64Var(&o.tuning.SnapshotThreshold, "snapshot-threshold", o.tuning.SnapshotThreshold, "new log `entries` that cause a snapshot")
+	f.Uint64Var(&o.tuning.SnapshotThreshold, "snapshot-threshold", o.tuning.SnapshotThreshold,
+		"new log `entries` that cause a snapshot, unless they take less than a state of more than 1 MiB")
 	f.Uint64Var(&o.tuning.TrailingLogs, "trailing-logs", o.tuning.TrailingLogs, "log `entries` kept after a snapshot, for slow nodes")
 	f.DurationVar(&o.tuning.SnapshotInterval, "snapshot-interval", o.tuning.SnapshotInterval,
 		"minimum time between a snapshot and one that --snapshot-threshold causes")
@@ -131,7 +136,8 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 		"`size` of new log entries after which a snapshot is taken; the size of the state is used if that is larger")
 	f.Var((*byteSize)(&o.tuning.TrailingBytes), "trailing-bytes", "maximum `size` of the entries that --trailing-logs keeps")
 	f.Var((*byteSize)(&o.tuning.DiskReserve), "disk-reserve", "`size` of the disk space that is set aside for when the disk is full")
-	f.DurationVar(&o.tuning.DigestEvery, "digest-every", o.tuning.DigestEvery, "how often changed replicas are compared; 0 means never")
+	f.DurationVar(&o.tuning.DigestEvery, "digest-every", o.tuning.DigestEvery,
+		"how often changed replicas are compared, for each 64 MiB of the state; 0 means never")
 	f.DurationVar(&o.tuning.DeadAfter, "dead-after", o.tuning.DeadAfter,
 		"how long a node must be unreachable before it is removed from the cluster")
 	f.DurationVar(&o.tuning.RaiseClusterVersionAfter, "raise-cluster-version-after", o.tuning.RaiseClusterVersionAfter,
@@ -158,8 +164,7 @@ func (o *serveOptions) validate() error {
 	want(err == nil && slices.Contains([]int{0, 16, 24, 32}, len(key)), "gossip-key", "a secret", "16, 24 or 32 bytes in base64")
 	want(o.maxQueueDelay >= 50*time.Millisecond && o.maxQueueDelay <= time.Minute, "max-queue-delay", o.maxQueueDelay, "50ms to 1m")
 	want(o.shutdownDelay >= 0 && o.shutdownDelay <= 5*time.Minute, "shutdown-delay", o.shutdownDelay, "0 to 5m")
-	// A smaller bound could refuse a single request of the largest size.
-	want(o.bounds.RPC.RequestBytes >= 32<<20, "max-request-bytes", o.bounds.RPC.RequestBytes, "at least 33554432")
+	want(o.bounds.RPC.RequestBytes >= minBoundBytes, "max-request-bytes", o.bounds.RPC.RequestBytes, "at least 33554432")
 	t := &o.tuning
 	want(t.LogStore == store.WAL || t.LogStore == store.BoltDB, "log-store", t.LogStore, "wal or boltdb")
 	want(t.Heartbeat >= 50*time.Millisecond && t.Heartbeat <= 30*time.Second, "heartbeat", t.Heartbeat, "50ms to 30s")
@@ -168,6 +173,7 @@ func (o *serveOptions) validate() error {
 	want(t.SnapshotInterval >= 50*time.Millisecond, "snapshot-interval", t.SnapshotInterval, "at least 50ms")
 	want(t.SnapshotBytes >= 1<<20, "snapshot-bytes", byteSize(t.SnapshotBytes), "at least 1MiB")
 	want(t.DiskReserve >= 16<<20, "disk-reserve", byteSize(t.DiskReserve), "at least 16MiB")
+	want(t.MemoryBytes == 0 || t.MemoryBytes >= 64<<20, "memory", byteSize(t.MemoryBytes), "at least 64MiB")
 	want(t.DigestEvery == 0 || t.DigestEvery >= time.Second, "digest-every", t.DigestEvery, "0 or at least 1s")
 	want(t.DeadAfter >= time.Second, "dead-after", t.DeadAfter, "at least 1s")
 	want(t.Proposer.MaxGather >= 0 && t.Proposer.MaxGather <= 100*time.Millisecond, "batch-wait", t.Proposer.MaxGather, "0 to 100ms")
@@ -307,7 +313,21 @@ func (o *serveOptions) resolve(flags *pflag.FlagSet, file string, getenv func(st
 		return err
 	}
 	o.unknownEnv, err = unknownEnvVars(flags, environ)
-	return errors.Join(err, secretErr, o.validate())
+	err = errors.Join(err, secretErr, o.validate())
+	o.resolveMemory(flags, systemMemorySources())
+	return err
+}
+
+// resolveMemory lowers --memory to what the process can get, and fits the defaults of the node's bounds to the result.
+func (o *serveOptions) resolveMemory(flags *pflag.FlagSet, sources memorySources) {
+	available, err := sources.available()
+	if given := o.tuning.MemoryBytes; given == 0 {
+		o.memoryErr = err
+	} else if available == 0 || given < available {
+		available = given
+	}
+	o.tuning.MemoryBytes = available
+	o.bounds.fitDefaults(flags, available)
 }
 
 // serve runs a node until ctx is done or the node fails.
@@ -333,6 +353,11 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 		log.Error("node stops", attrs...)
 		os.Exit(exitFailed) // NB: Raft must not keep running without its store.
 	}
+	if o.memoryErr != nil {
+		log.Warn("the memory limit of the container cannot be read, so the node assumes the machine's memory",
+			"err", o.memoryErr, "setting", "--memory")
+	}
+	limitRuntime(c.Node.MemoryBytes)
 	defer runtime.KeepAlive(newBallast(os.Getenv))
 	s, err := server.Open(c)
 	if err != nil {

@@ -17,6 +17,8 @@ type statusReport struct {
 	Conditions []jsonv1.Condition `json:"conditions"` // takes the place of Status.Conditions
 	// health is the source of Conditions.
 	health health.Report
+	// stateText describes Status.State, and is empty if that is absent.
+	stateText string
 }
 
 // A memberReport is a member with its own response to a status request.
@@ -36,6 +38,9 @@ func newStatusReport(results []statusResult) *statusReport {
 	view := freshestStatus(results)
 	r := &statusReport{Status: jsonv1.StatusOf(view), Members: []memberReport{}, health: health.Combine(view, responses)}
 	r.Conditions = jsonv1.ConditionsOf(r.health)
+	if view.State != nil {
+		r.stateText = health.DescribeState(view.State)
+	}
 	for i, m := range view.Members {
 		member := memberReport{Member: r.Status.Members[i]}
 		if s, failure := health.FindMember(m, responses); s != nil {

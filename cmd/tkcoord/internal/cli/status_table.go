@@ -65,6 +65,7 @@ func (r *statusReport) summaryTable() *table {
 	}
 	t.row("policies", r.ifKnown(fmt.Sprintf("version %d", r.PolicyVersion)))
 	t.row("in use", r.ifKnown(fmt.Sprintf("%s, %s", pluralize(r.Edges, "edge"), pluralize(r.Budgets, "budget"))))
+	t.row("state", r.ifKnown(r.stateText))
 	t.row("seen by", r.NodeID)
 	return &t
 }
@@ -140,6 +141,8 @@ func (m *memberReport) state() string {
 		return "NOT HEALTHY"
 	case slices.ContainsFunc(m.Node.Conditions, func(c jsonv1.Condition) bool { return health.Cause(c.Cause) == health.DiskLow }):
 		return "DISK LOW"
+	case slices.ContainsFunc(m.Node.Conditions, func(c jsonv1.Condition) bool { return health.Cause(c.Cause) == health.MemoryLow }):
+		return "MEMORY LOW"
 	case m.Gossip != "alive":
 		return "gossip: " + cmp.Or(m.Gossip, "none")
 	}

@@ -1,0 +1,56 @@
+package cli
+
+import (
+	"errors"
+	"math"
+	"testing"
+
+	"github.com/KimMachineGun/automemlimit/memlimit"
+	"github.com/spf13/pflag"
+)
+
+func TestMemoryIsTheLeastThatAnySourceAllows(t *testing.T) {
+	const gib = 1 << 30
+	fail := func(err error) memlimit.Provider { return func() (uint64, error) { return 0, err } }
+	machine, noLimit := memlimit.Limit(16*gib), fail(memlimit.ErrNoLimit)
+	for name, tt := range map[string]struct {
+		sources  memorySources
+		flag     string
+		want     int64
+		isUnsure bool
+	}{
+		"a machine":                     {sources: memorySources{machine, noLimit, math.MaxInt64}, want: 16 * gib},
+		"another operating system":      {sources: memorySources{machine, fail(memlimit.ErrCgroupsNotSupported), math.MaxInt64}, want: 16 * gib},
+		"a container":                   {sources: memorySources{machine, memlimit.Limit(2 * gib), math.MaxInt64}, want: 2 * gib},
+		"a limit beyond the machine":    {sources: memorySources{machine, memlimit.Limit(64 * gib), math.MaxInt64}, want: 16 * gib},
+		"GOMEMLIMIT":                    {sources: memorySources{machine, noLimit, runtimePercent << 24}, want: 100 << 24},
+		"the flag":                      {sources: memorySources{machine, noLimit, math.MaxInt64}, flag: "1GiB", want: gib},
+		"a flag beyond the container":   {sources: memorySources{machine, memlimit.Limit(gib), math.MaxInt64}, flag: "4GiB", want: gib},
+		"nothing is known":              {sources: memorySources{noLimit, noLimit, math.MaxInt64}},
+		"an unreadable container limit": {sources: memorySources{machine, fail(errors.New("denied")), math.MaxInt64}, want: 16 * gib, isUnsure: true},
+	} {
+		o, flags := defaultServeOptions(), pflag.NewFlagSet("serve", pflag.ContinueOnError)
+		o.register(flags)
+		if tt.flag != "" {
+			if err := flags.Set("memory", tt.flag); err != nil {
+				t.Fatal(err)
+			}
+		}
+		o.resolveMemory(flags, tt.sources)
+		if got := o.tuning.MemoryBytes; got != tt.want || (o.memoryErr != nil) != tt.isUnsure {
+			t.Errorf("%s: got %d bytes and %v, want %d", name, got, o.memoryErr, tt.want)
+		}
+	}
+}
+
+func TestDefaultBoundsFitASmallNode(t *testing.T) {
+	o, flags := defaultServeOptions(), pflag.NewFlagSet("serve", pflag.ContinueOnError)
+	o.register(flags)
+	if err := flags.Parse([]string{"--max-streams=40000"}); err != nil {
+		t.Fatal(err)
+	}
+	o.bounds.fitDefaults(flags, 512<<20)
+	if l := o.bounds.RPC; l.RequestBytes != 64<<20 || l.Connections > 2000 || l.Streams != 40_000 {
+		t.Errorf("the limits are %+v, want lower defaults and the given number of streams", l)
+	}
+}

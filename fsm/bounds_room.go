@@ -1,0 +1,150 @@
+package fsm
+
+import (
+	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// StateBound is the name of the state budget, Settings.MaxStateBytes, in errors and metrics.
+const StateBound bound.Name = "state_bytes"
+
+// These are the parts of the state budget, in percent. Changing them changes the results of log entries.
+const (
+	// guaranteedPercent is divided equally among all policies. A policy within its share has room whatever the others do.
+	guaranteedPercent = 20
+	// commonPercent is for what policies take beyond their shares. They divide it by the rule of package bound.
+	commonPercent = 50
+	// reservePercent and endedPercent are the sizes of partReserve and partEnded, which the callers divide by the same rule.
+	reservePercent = 18
+	endedPercent   = 6
+	sketchPercent  = 6
+)
+
+// A priority says how much of the common part a record may fill, in percent of the state budget. A flood of new keys therefore
+// leaves room for known keys to grow, and both leave room for an operator's changes.
+type priority int
+
+const (
+	forNewKey   priority = 40
+	forKnownKey priority = 45 // for leases, blocks and the entries of sliding windows
+	forOperator priority = commonPercent
+)
+
+// applicationReservePercent is how much of the reserve may be filled by commands other than an operator's changes, in percent of
+// the state budget.
+const applicationReservePercent = 16
+
+// ownerBytes is the memory that the machine needs for each caller that has records. A region can invent any number of callers.
+const ownerBytes = 256
+
+// percent returns n percent of the state budget, in bytes.
+func (e *boundEngine) percent(n int) int {
+	return int(int64(e.m.settings.MaxStateBytes) * int64(n) / 100)
+}
+
+// roomOfPolicy returns how many more bytes the named policy may take. It may run concurrently with itself.
+func (e *boundEngine) roomOfPolicy(policy string, use priority) int {
+	if e.isOperatorChange {
+		use = forOperator
+	}
+	c := &e.claims
+	beyondShare := c.byPolicy[policy] - c.share
+	room := max(0, -beyondShare) + bound.Room(max(0, beyondShare), e.percent(int(use))-c.excess)
+	// The policies may hold more than the present shares and the common part allow, because the shares shrink with each new policy.
+	return max(0, min(room, e.percent(guaranteedPercent+commonPercent)-c.total))
+}
+
+// checkRoomOfPolicy returns an error that wraps ErrExhausted unless the named policy may take the given bytes, which may be
+// negative.
+func (e *boundEngine) checkRoomOfPolicy(policy string, use priority, bytes int) error {
+	if bytes <= e.roomOfPolicy(policy, use) {
+		return nil
+	}
+	return e.refuse(policyOwner(policy), e.claims.byPolicy[policy])
+}
+
+// checkRoomForCounts is like checkRoomOfPolicy for the counts of n new keys under p, which are as long as key.
+func (e *boundEngine) checkRoomForCounts(p *policyState, key []byte, n int) error {
+	return e.checkRoomOfPolicy(p.chargedName(), forNewKey, n*p.bytesOfCount(policyIDLen+len(key)))
+}
+
+// hasRoomForCounts reports whether checkRoomForCounts would succeed. It records no refusal, so it may run concurrently with itself.
+func (e *boundEngine) hasRoomForCounts(p *policyState, key []byte, n int) bool {
+	return n*p.bytesOfCount(policyIDLen+len(key)) <= e.roomOfPolicy(p.chargedName(), forNewKey)
+}
+
+// checkRoomForHolder is like checkRoomOfPolicy for another holder of a ledger of p.
+func (e *boundEngine) checkRoomForHolder(p *policyState) error {
+	return e.checkRoomOfPolicy(p.chargedName(), forKnownKey, holderBytes)
+}
+
+// hasRoomForHistory reports whether the sliding windows of the named policy may grow beyond minHistory entries. It may run
+// concurrently with itself.
+func (e *boundEngine) hasRoomForHistory(policy string) bool {
+	return historyEntryBytes <= e.roomOfPolicy(policy, forKnownKey)
+}
+
+// limitHistory must be called after a cost was charged to s, a state that counts against the named policy. If the policy has no room
+// for the entries of a sliding window, limitHistory merges them, so that the key is still decided and never exceeds its limit.
+func (e *boundEngine) limitHistory(policy string, s *strategy.State) {
+	if s.Entries() > minHistory && !e.hasRoomForHistory(policy) {
+		s.Coarsen(minHistory)
+	}
+}
+
+// chargedName returns the name of the policy against which the counts of p are charged.
+func (p *policyState) chargedName() string {
+	if p.inherited { // A region stores escrows under the name of their own policy, even if that shares its count.
+		return p.Name
+	}
+	return p.countOwnerName()
+}
+
+// room returns how many more bytes a caller may take for one kind of record, if the part has limit bytes. The kinds divide the
+// caller's room as the callers divide the part, so that a caller with too many stored responses can still open a session.
+func (u *callerUsage) room(limit int, caller bound.Owner, kind byte) int {
+	held := 0
+	if ofKind := u.byKind[kind]; ofKind != nil {
+		held = ofKind.Held(caller)
+	}
+	return bound.Room(held, u.all.Room(limit-u.all.Owners()*ownerBytes, caller))
+}
+
+// roomInReserve returns how many more bytes a caller may take for records of one kind, which is a tableSpec.record.
+func (e *boundEngine) roomInReserve(caller bound.Owner, kind byte) int {
+	if e.isOperatorChange {
+		return e.reserve.room(e.percent(reservePercent), caller, kind)
+	}
+	return e.reserve.room(e.percent(applicationReservePercent), caller, kind)
+}
+
+// checkRoomInReserve returns an error that wraps ErrExhausted unless the current caller may take the given bytes for records of
+// one kind.
+func (e *boundEngine) checkRoomInReserve(kind byte, bytes int) error {
+	if bytes <= e.roomInReserve(e.caller, kind) {
+		return nil
+	}
+	return e.refuse(e.caller, e.reserve.all.Held(e.caller))
+}
+
+// roomForEnded is like roomInReserve for partEnded.
+func (e *boundEngine) roomForEnded(caller bound.Owner, kind byte) int {
+	return e.ended.room(e.percent(endedPercent), caller, kind)
+}
+
+// bytesForSketches returns the size of partSketches.
+func (e *boundEngine) bytesForSketches() int { return e.percent(sketchPercent) }
+
+// refuse returns the error for an owner that has no more room, and keeps it for Result.Reached.
+func (e *boundEngine) refuse(owner bound.Owner, held int) error {
+	e.reached = &bound.Error{Bound: StateBound, Owner: owner, Held: held, Used: e.used(), Limit: e.m.settings.MaxStateBytes}
+	return e.reached
+}
+
+// used returns the bytes that count against the state budget.
+func (e *boundEngine) used() int {
+	return e.claims.total + e.reserve.all.Used() + e.ended.all.Used() + e.bytesOfKind[recordSketchPage]
+}
+
+// policyOwner returns the name under which a policy appears as an owner in errors and reports.
+func policyOwner(name string) bound.Owner { return bound.Owner("policy " + name) }

@@ -1,0 +1,202 @@
+package fsm
+
+import (
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// This file estimates the memory of each kind of record on a 64-bit machine, in bytes. An estimate includes the record's slot in
+// its table, and its entries in derived state such as expiry queues. It depends only on the replicated contents of the record, so all
+// replicas count the same. Changing an estimate changes the results of log entries. TestEstimatesCoverTheHeap compares the
+// estimates with the memory of a real process.
+//
+// The methods size leave out the table key, which tableSpec.sizeOf adds.
+
+// These are the fixed sizes of the records of keys.
+const (
+	budgetBytes      = 248
+	rateStateBytes   = 104
+	accountBytes     = 208
+	pendingKeyBytes  = 384 + rateStateBytes // The key gets a rate state when its units are charged.
+	escrowBytes      = 400
+	sharedLimitBytes = 384
+	penaltyBytes     = 88
+	periodBytes      = 168
+	keyRecordBytes   = 112
+	referenceBytes   = 200
+	delegationBytes  = 256
+	heldKeyBytes     = 320
+	sketchPageBytes  = pageBytes + 128
+)
+
+// These are the sizes of the parts of those records.
+const (
+	// holderBytes is for each holder of a ledger but the first, and termBytes is for each leaseTerm.
+	holderBytes, termBytes = 128, 32
+	shareHolderBytes       = 224
+	awaitedHolderBytes     = 40
+	// historyBytes and historyEntryBytes are for a sliding window, which always counts as having minHistory entries.
+	historyBytes, historyEntryBytes = 64, 32
+	minHistory                      = 8
+	// fullRecordBytes is for a KeyRecord that is stored in full, and exceptionBytes is for each of its windows.
+	fullRecordBytes, exceptionBytes = 192, 80
+	eventsBytes, eventBytes         = 48, 80
+	// halfBytes is for each limit of a delegated key, at the root and at the home.
+	halfBytes = 288
+)
+
+// These are the fixed sizes of the records of callers, and of their parts.
+const (
+	sessionBytes     = 208
+	responseBytes    = 144
+	slotBytes        = 288
+	ticketBytes      = 704
+	tombstoneBytes   = 104
+	reservationBytes = 352
+	// reservedPartBytes is for each part of a reservation's charge, and holdBytes is for each hold.
+	reservedPartBytes, holdBytes = 16, 288
+	// decisionBytes is for each decision in a stored response that is not encoded yet, and for each unit of sequence.weight.
+	decisionBytes = 64
+)
+
+// policyIDLen is the length of the policy-owned ID at the start of a table key.
+const policyIDLen = 4
+
+// tableKeyBytes returns the memory for table keys with the given total length. A shard's buffer of keys has spare capacity.
+func tableKeyBytes(length int) int { return length * 3 / 2 }
+
+// bytesOfCount returns the room that one key needs under p, without further windows. keyLen is the length of its table key.
+func (p *policyState) bytesOfCount(keyLen int) int {
+	key := tableKeyBytes(keyLen)
+	switch {
+	case p.inherited:
+		return escrowBytes + key
+	case p.keepsPeriods():
+		return budgetBytes + periodBytes + 2*key
+	case p.hasLedgers:
+		return budgetBytes + key
+	case p.Kind == policy.FairShare:
+		return accountBytes + key
+	case p.Strategy == policy.SlidingWindow || p.Strategy == policy.SlidingWindowLog:
+		return rateStateBytes + historyBytes + minHistory*historyEntryBytes + key
+	case p.rate != nil:
+		return rateStateBytes + key
+	}
+	return sharedLimitBytes + shareHolderBytes + 2*key
+}
+
+// sizeOfHolders returns the memory of the holders of l that are not stored in the ledger itself.
+func sizeOfHolders(l *escrow.Ledger) int { return max(0, l.Holders()-1) * holderBytes }
+
+// sizeOfHistory returns the memory of the entries of a sliding window, or 0 under another strategy.
+func sizeOfHistory(s *strategy.State) int {
+	if n := s.Entries(); n > 0 {
+		return historyBytes + max(n, minHistory)*historyEntryBytes
+	}
+	return 0
+}
+
+// size leaves out the budget's corrections and its recall, because nobody can be refused for them. They add at most a third.
+func (b *budget) size(string) int { return budgetBytes + sizeOfHolders(&b.Ledger) }
+
+func (c *rateState) size(string) int { return rateStateBytes + sizeOfHistory(&c.State) }
+
+func (*account) size(string) int { return accountBytes }
+
+func (x *pendingKey) size(key string) int {
+	return pendingKeyBytes + 2*len(key) + sizeOfHolders(&x.Ledger) + len(x.terms)*termBytes
+}
+
+func (s *regionEscrow) size(string) int {
+	return escrowBytes + sizeOfHolders(&s.Ledger) + len(s.terms)*termBytes
+}
+
+// size counts each holder's name with its greatest length, so that a report need not visit all holders.
+func (c *sharedLimit) size(string) int {
+	return sharedLimitBytes + len(c.key) + len(c.Members())*(shareHolderBytes+MaxEdgeIDLen)
+}
+
+func (*penalty) size(string) int { return penaltyBytes }
+
+func (x *storedPeriod) size(string) int { return periodBytes + len(x.awaited)*awaitedHolderBytes }
+
+func (*sketchPage) size(string) int { return sketchPageBytes }
+
+func (r *storedKeyRecord) size(string) int {
+	bytes := keyRecordBytes + len(r.plan) + sizeOfFullRecord(r.full)
+	if r.events == nil {
+		return bytes
+	}
+	bytes += eventsBytes
+	for _, event := range r.events.latest {
+		bytes += eventBytes + len(event.window) + 8*len(event.digests)
+	}
+	return bytes
+}
+
+// sizeOfFullRecord returns the memory that r points to. r may be nil.
+func sizeOfFullRecord(r *KeyRecord) int {
+	if r == nil {
+		return 0
+	}
+	bytes := fullRecordBytes + len(r.Plan) + len(r.BlockNote) + len(r.Note)
+	for _, w := range r.Windows {
+		bytes += exceptionBytes + len(w.Window)
+	}
+	return bytes
+}
+
+func (x *storedReference) size(string) int {
+	return referenceBytes + len(x.key) + len(x.name) + len(x.window) + len(x.caller)
+}
+
+// size includes the counts of the key, for which a delegated key always has room.
+func (d *delegation) size(key string) int {
+	bytes := delegationBytes + len(d.policy) + len(d.lastSite) + len(d.home) + len(d.requested.Plan) + len(d.requested.Pattern)
+	for i := range d.halves {
+		h := &d.halves[i]
+		bytes += halfBytes + len(h.policy) + sizeOfHistory(&h.doubled.rate) + budgetBytes + periodBytes + 2*tableKeyBytes(len(key))
+	}
+	return bytes
+}
+
+func (h *heldKey) size(string) int {
+	bytes := heldKeyBytes + len(h.policy) + len(h.requested.Plan) + len(h.requested.Pattern) + sizeOfFullRecord(h.record)
+	for i := range h.limits {
+		l := &h.limits[i]
+		bytes += halfBytes + len(l.policy) + sizeOfHistory(&l.doubled.rate) + sizeOfHistory(&l.exact.rate)
+	}
+	return bytes
+}
+
+func (s *session) size(id string) int { return sessionBytes + len(id) + len(s.caller) }
+
+func (a *storedResponse) size(string) int { return responseBytes + len(a.reply) + len(a.caller) }
+
+func (s *sequence) size(string) int { return s.weight*decisionBytes + len(s.caller) }
+
+func (s *heldSlot) size(string) int { return slotBytes + len(s.key) + len(s.caller) }
+
+func (t *ticket) size(string) int { return ticketBytes + len(t.key) + len(t.holder) + len(t.caller) }
+
+func (t *tombstone) size(string) int { return tombstoneBytes + len(t.caller) }
+
+func (r *reservation) size(string) int {
+	bytes := reservationBytes + len(r.estimates)*reservedPartBytes + len(r.owner) + len(r.caller)
+	for i := range r.holds {
+		h := &r.holds[i]
+		bytes += sizeOfHold(h.policy, h.requested, len(h.count.key), h.count.window == 0)
+	}
+	return bytes
+}
+
+// sizeOfHold returns the memory of one hold of a reservation. A hold of pending units includes the key's pendingKey, because the
+// key's policy cannot refuse that record.
+func sizeOfHold(policyName string, requested policy.Requested, keyLen int, isPending bool) int {
+	bytes := holdBytes + len(policyName) + len(requested.Plan) + len(requested.Pattern) + keyLen
+	if isPending {
+		bytes += pendingKeyBytes + tableKeyBytes(keyLen)
+	}
+	return bytes
+}

@@ -1,0 +1,66 @@
+package health
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/memory"
+)
+
+// A user of the state budget counts as full if its room is less than the largest single record of a key, and as nearly full once it
+// has taken nearlyFullPercent of what it can get.
+const (
+	minRoomBytes      = 2 << 10
+	nearlyFullPercent = 80
+)
+
+const stateAdvice = "run tkcoord operator bounds to see the largest users; if they are legitimate, give the nodes more memory and " +
+	"raise the budget with tkcoord operator bounds set"
+
+// addMemory adds the conditions of the node's memory and of the state budget.
+func (d *derivation) addMemory() {
+	budget := d.State.GetBudgetBytes()
+	if needed := memory.NeededFor(budget); budget > 0 && d.MemoryBytes > 0 && d.MemoryBytes < needed {
+		d.add(MemoryLow,
+			fmt.Sprintf("it has %s of memory, and needs %s for the state budget of %s",
+				memory.Format(d.MemoryBytes), memory.Format(needed), memory.Format(budget)),
+			fmt.Sprintf("give the node more memory, or run: tkcoord operator bounds set --max-state-bytes %dMiB",
+				memory.StateBudgetFor(d.MemoryBytes)>>20))
+	}
+	var full, nearlyFull []*tkcoordv1.StateUser
+	for _, u := range d.State.GetLargestUsers() {
+		if u.RoomBytes < minRoomBytes {
+			full = append(full, u)
+		} else if 100*u.UsedBytes >= nearlyFullPercent*(u.UsedBytes+u.RoomBytes) {
+			nearlyFull = append(nearlyFull, u)
+		}
+	}
+	if len(full) > 0 {
+		d.add(StateFull, fmt.Sprintf("the state budget of %s has no room for new records of %s", memory.Format(budget), describeUsers(full)),
+			stateAdvice)
+	}
+	if len(nearlyFull) > 0 {
+		d.add(StateNearlyFull, fmt.Sprintf("the state budget of %s will soon have no room for new records of %s",
+			memory.Format(budget), describeUsers(nearlyFull)), stateAdvice)
+	}
+}
+
+// DescribeState describes the use of the state budget in words such as "12 MiB of 384 MiB; most by policy api (11 MiB)".
+func DescribeState(s *tkcoordv1.StateUsage) string {
+	const named = 2
+	text := memory.Format(s.GetUsedBytes()) + " of " + memory.Format(s.GetBudgetBytes())
+	if users := s.GetLargestUsers(); len(users) > 0 {
+		text += "; most by " + describeUsers(users[:min(len(users), named)])
+	}
+	return text
+}
+
+// describeUsers lists users of the state budget with their sizes.
+func describeUsers(users []*tkcoordv1.StateUser) string {
+	texts := make([]string, len(users))
+	for i, u := range users {
+		texts[i] = fmt.Sprintf("%s %s (%s)", u.Kind, u.Name, memory.Format(u.UsedBytes))
+	}
+	return strings.Join(texts, ", ")
+}
