@@ -390,23 +390,44 @@ tests:
       - eval_time: 7m
         alertname: TkcoordKeysNearlyFull
         exp_alerts: [{exp_labels: {severity: warning, instance: n1, policy: api}, exp_annotations: {summary: "api is close to maxKeys, beyond which new keys are not counted exactly", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordkeysnearlyfull'}}]
+  - name: TkcoordStateBudgetFull
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_health_condition{job="a", instance="n1", cause="state-nearly-full"}', values: '0x4 1x3 0x40'}
+      - {series: 'tkcoord_health_condition{job="a", instance="n1", cause="state-full"}', values: '0x8 1x39'}
+      - {series: 'tkcoord_health_condition{job="b", instance="n2", cause="disk-low"}', values: '1x48'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TkcoordStateBudgetFull, exp_alerts: []}
+      - eval_time: 4m
+        alertname: TkcoordStateBudgetFull
+        exp_alerts: [{exp_labels: {severity: warning, job: a}, exp_annotations: {summary: "A policy or a caller has used up most or all of its part of the state budget: tkcoord status names it", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordstatebudgetfull'}}]
+  - name: TkcoordMemoryLow
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_health_condition{instance="n1", cause="memory-low"}', values: '0x4 1x40'}
+      - {series: 'tkcoord_health_condition{instance="n2", cause="memory-low"}', values: '0x44'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: TkcoordMemoryLow, exp_alerts: []}
+      - eval_time: 7m
+        alertname: TkcoordMemoryLow
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, cause: memory-low}, exp_annotations: {summary: "n1 has too little memory for the state budget, so a flood of keys can end the node", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordmemorylow'}}]
   - name: TkcoordBoundNearlyFull
     interval: 15s
     input_series:
-      - {series: 'tkcoord_bound_used{instance="n1", bound="sessions"}', values: '60x4 61x40'}
-      - {series: 'tkcoord_bound_limit{instance="n1", bound="sessions"}', values: '100x44'}
-      - {series: 'tkcoord_bound_used{instance="n1", bound="tickets"}', values: '61x44'}
-      - {series: 'tkcoord_bound_limit{instance="n1", bound="tickets"}', values: '200x44'}
+      - {series: 'tkcoord_bound_used{instance="n1", bound="waiters"}', values: '60x4 61x40'}
+      - {series: 'tkcoord_bound_limit{instance="n1", bound="waiters"}', values: '100x44'}
+      - {series: 'tkcoord_bound_used{instance="n1", bound="scans"}', values: '61x44'}
+      - {series: 'tkcoord_bound_limit{instance="n1", bound="scans"}', values: '200x44'}
     alert_rule_test:
       - {eval_time: 5m, alertname: TkcoordBoundNearlyFull, exp_alerts: []}
       - eval_time: 7m
         alertname: TkcoordBoundNearlyFull
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, bound: sessions}, exp_annotations: {summary: "The bound sessions is nearly full at n1: its largest caller will soon be refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordboundnearlyfull'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, bound: waiters}, exp_annotations: {summary: "The bound waiters is nearly full at n1: its largest caller will soon be refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordboundnearlyfull'}}]
   - name: TkcoordBoundReached
     interval: 15s
     input_series:
       - {series: 'tkcoord_bound_refused_total{instance="n1", bound="streams"}', values: '0x8 1x80'}
-      - {series: 'tkcoord_bound_refused_total{instance="n1", bound="tickets"}', values: '0x88'}
+      - {series: 'tkcoord_bound_refused_total{instance="n1", bound="scans"}', values: '0x88'}
     alert_rule_test:
       - {eval_time: 1m, alertname: TkcoordBoundReached, exp_alerts: []}
       - eval_time: 4m

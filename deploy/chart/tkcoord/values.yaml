@@ -136,9 +136,10 @@ storage:
   # "" is the default class of the Kubernetes cluster.
   class: ""
 
-# These values apply to the nodes only.
+# These values apply to the nodes only. The cluster derives its state budget from the memory limit.
 resources:
-  requests: {cpu: 500m, memory: 512Mi}
+  requests: {cpu: 500m, memory: 2Gi}
+  limits: {memory: 2Gi}
 # Settings of tkcoord serve as environment variables, such as TKCOORD_FAIL: open
 settings: {}
 extraArgs: []
