@@ -9,6 +9,7 @@
 //	sizes.go      knows the size of the log in bytes
 //	raft.LogCache serves the newest entries from memory
 //	chunked.go    deletes long ranges in pieces, so that appends do not wait for a compaction
+//	speed.go      measures the appends, and finds that the disk is slow
 //	failstop.go   stops the node when a write fails or hangs
 //	checksums.go  detects damaged entries and a damaged vote
 //	files.go      selects the backend of the log, and moves the watermark with the end of the log

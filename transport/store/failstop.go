@@ -17,6 +17,11 @@ const (
 	OpSet         = "set"
 )
 
+// syncsPerSet is the factor by which the deadline of OpSet exceeds that of the other writes. Such a write has two syncs, and may
+// wait for the two syncs of the watermark. With the usual deadline, a node whose appends are slow but in time would stop at
+// the election that relieves it. The longer deadline costs no service, because a leader does not wait for these writes.
+const syncsPerSet = 4
+
 // ErrFailed means that the log or the stable store has failed, in this call or an earlier one. The
 // process must be restarted.
 var ErrFailed = errors.New("store failed")
@@ -111,15 +116,18 @@ func (s *failStop) write(op string, f func() error) error {
 // the whole process was paused, for example in a stopped container or a migrated VM. That says
 // nothing about the disk, so the write gets a new deadline.
 func (s *failStop) watch(op string, done *atomic.Bool) *time.Timer {
-	armed := s.now()
-	return time.AfterFunc(s.deadline, func() {
-		late := s.now().Sub(armed) - s.deadline
+	armed, deadline := s.now(), s.deadline
+	if op == OpSet {
+		deadline *= syncsPerSet
+	}
+	return time.AfterFunc(deadline, func() {
+		late := s.now().Sub(armed) - deadline
 		switch {
 		case done.Load():
 		case late > s.deadline/4:
 			s.watch(op, done)
 		default:
-			_ = s.fail(op, fmt.Errorf("no answer within %v", s.deadline))
+			_ = s.fail(op, fmt.Errorf("no answer within %v", deadline))
 		}
 	})
 }

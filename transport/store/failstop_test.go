@@ -116,7 +116,11 @@ func TestFailStopOnHungWrite(t *testing.T) {
 				s.delay = func(string) { <-release }
 				result := make(chan error)
 				go func() { result <- op(s) }()
-				time.Sleep(5*time.Second - time.Millisecond)
+				deadline := 5 * time.Second
+				if name == "Set" || name == "SetUint64" { // These may wait for four syncs.
+					deadline = 20 * time.Second
+				}
+				time.Sleep(deadline - time.Millisecond)
 				if errs := fatalErrs(); len(errs) > 0 {
 					t.Fatalf("fatal was called with %v before the deadline", errs)
 				}

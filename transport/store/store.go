@@ -38,7 +38,8 @@ type Config struct {
 	// Deadline is how long one write may take before the node stops. While the leader's disk hangs,
 	// nothing can be granted and the followers do not notice, so such an outage lasts for Deadline
 	// plus an election. But a cloud volume may pause for a second or two, possibly on all nodes at
-	// once. With a shorter Deadline, each such pause would restart the cluster.
+	// once. With a shorter Deadline, each such pause would restart the cluster. A write to the
+	// stable store may take four times as long; see syncsPerSet.
 	Deadline time.Duration
 
 	// Fatal is called once, from any goroutine, when the node cannot continue, because the store
@@ -137,6 +138,7 @@ type Store struct {
 
 	file      LogFile
 	stop      *failStop
+	meter     speedMeter
 	unguarded raft.LogStore      // Log without its guardedLog
 	snapshots raft.SnapshotStore // Disk.Snapshots
 
@@ -178,7 +180,8 @@ func Open(c Config) (*Store, error) {
 }
 
 func (s *Store) assemble(c Config, snaps raft.SnapshotStore) error {
-	cached, err := raft.NewLogCache(c.Cache, chunkedLog{s.stop, deleteChunk})
+	s.meter.LogStore = s.stop
+	cached, err := raft.NewLogCache(c.Cache, chunkedLog{&s.meter, deleteChunk})
 	if err != nil {
 		return err
 	}
