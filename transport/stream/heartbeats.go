@@ -1,6 +1,10 @@
 package stream
 
-import "github.com/hashicorp/raft"
+import (
+	"time"
+
+	"github.com/hashicorp/raft"
+)
 
 // SetHeartbeatHandler implements raft.Transport. handle gets only the heartbeats that change neither
 // the term nor the state of this node. The others go to Raft's main loop like any other request.
@@ -14,14 +18,21 @@ func (t *Transport) SetHeartbeatHandler(handle func(raft.RPC)) {
 	t.NetworkTransport.SetHeartbeatHandler(func(rpc raft.RPC) { t.dispatchHeartbeat(rpc, handle) })
 }
 
+// heartbeatRetryInterval is how often a heartbeat that waits for Raft's main loop checks whether it still has to. The
+// main loop of a node with a slow disk stores a vote for seconds after it has adopted the new term, and the node
+// cannot forward requests until a heartbeat has named the new leader.
+const heartbeatRetryInterval = 50 * time.Millisecond
+
 func (t *Transport) dispatchHeartbeat(rpc raft.RPC, handle func(raft.RPC)) {
-	if t.handleIfFollowing(rpc, handle) {
-		return
-	}
-	select {
-	case t.inbound <- rpc:
-	case <-t.closed:
-		rpc.Respond(nil, raft.ErrTransportShutdown)
+	for !t.handleIfFollowing(rpc, handle) {
+		select {
+		case t.inbound <- rpc:
+			return
+		case <-t.closed:
+			rpc.Respond(nil, raft.ErrTransportShutdown)
+			return
+		case <-time.After(heartbeatRetryInterval):
+		}
 	}
 }
 
