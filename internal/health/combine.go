@@ -207,6 +207,9 @@ func (c *combination) explainMissingLeader() *Condition {
 				"see docs/operators/recovery.md")
 	case cause != nil:
 		return newCondition(NoQuorum, "", "no leader, and disks are short of space", cause.Advice)
+	case c.report.Has(DiskSlow):
+		return newCondition(NoQuorum, "", "no leader, and a slow disk may be delaying the votes",
+			"an election takes seconds; if this lasts, see docs/operators/operations.md#slow-disks")
 	}
 	return newCondition(NoQuorum, "", "no leader, although a majority of the voters answers",
 		"an election takes seconds; if this lasts, check the nodes' logs and the connections between their Raft ports")

@@ -56,6 +56,9 @@ type Facts struct {
 	LowDisk *tkcoordv1.DiskStatus
 	// FullVoters names the voters that are short of disk space, if the others are no majority.
 	FullVoters []string
+	// HasSlowDisk is true if the node's writes to its log stay slow. They then take about DiskLatency.
+	HasSlowDisk bool
+	DiskLatency time.Duration
 	// MemoryBytes is the memory that the node may use, or 0 if that is unknown. State is nil before the bootstrap.
 	MemoryBytes int64
 	State       *tkcoordv1.StateUsage
@@ -139,6 +142,10 @@ func (d *derivation) addResources() {
 	if disk := d.LowDisk; disk != nil {
 		d.add(DiskLow, fmt.Sprintf("it is short of disk space: %d MiB of %d MiB are available, and it needs %d MiB",
 			disk.AvailableBytes>>20, disk.SizeBytes>>20, disk.NeededBytes>>20), DiskAdvice)
+	}
+	if d.HasSlowDisk {
+		d.add(DiskSlow, fmt.Sprintf("its disk is slow: a write to its log takes about %v", d.DiskLatency.Round(time.Millisecond)),
+			"check the disk, what else uses it, and the node's processor time; see docs/operators/operations.md#slow-disks")
 	}
 }
 

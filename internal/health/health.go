@@ -22,6 +22,7 @@ const (
 	CertificateExpired Cause = "certificate-expired"
 	DisksFull          Cause = "disks-full"
 	DiskLow            Cause = "disk-low"
+	DiskSlow           Cause = "disk-slow"
 	MemoryLow          Cause = "memory-low"
 	StateFull          Cause = "state-full"
 	StateNearlyFull    Cause = "state-nearly-full"
@@ -75,6 +76,7 @@ var causes = map[Cause]traits{
 	CertificateExpired: {title: "A certificate has expired", unready: true, undecided: true},
 	DisksFull:          {title: "The disks are full", ofCluster: true, undecided: true},
 	DiskLow:            {title: "A node is short of disk space"},
+	DiskSlow:           {title: "A node has a slow disk"},
 	MemoryLow:          {title: "A node has too little memory for the state budget"},
 	StateFull:          {title: "The state budget is used up", ofCluster: true},
 	StateNearlyFull:    {title: "The state budget is nearly used up", ofCluster: true, warning: true},
@@ -171,8 +173,10 @@ func (r Report) IsDeciding() bool {
 func (r Report) Explain() string {
 	var texts []string
 	for _, c := range r {
-		// A node without disk space may be the reason why there is no leader.
-		if cause := Cause(c.Cause); cause.StopsService() || cause == DiskLow && !r.IsDeciding() {
+		// A disk that is full or slow may be the reason why there is no leader.
+		cause := Cause(c.Cause)
+		isAboutDisk := cause == DiskLow || cause == DiskSlow
+		if cause.StopsService() || isAboutDisk && !r.IsDeciding() {
 			texts = append(texts, Describe(c))
 		}
 	}

@@ -44,6 +44,8 @@ func TestDerive(t *testing.T) {
 		"a nearly full policy": {Facts{State: stateWithRoom(20 << 20)}, "state-nearly-full", true, true},
 		"a full policy":        {Facts{State: stateWithRoom(100)}, "state-full", true, true},
 		"all disks":            {Facts{LowDisk: lowDisk, FullVoters: []string{"a", "b"}}, "disks-full disk-low", true, false},
+		"a slow disk":          {Facts{HasSlowDisk: true}, "disk-slow", true, true},
+		"a slow vote":          {Facts{HasSlowDisk: true, Unavailable: errNoLeader, LeaderlessFor: 1}, "disk-slow election", true, false},
 		"expired": {
 			Facts{ExpiredAt: time.Unix(1, 0), Unavailable: errNoLeader, LeaderlessFor: time.Minute},
 			"certificate-expired no-leader", false, false,
@@ -65,8 +67,8 @@ func TestDerive(t *testing.T) {
 }
 
 // combineVoters combines the responses of voters without a leader. Each letter of states describes one:
-// d has its data, f also has a full disk, e is empty, x has an expired certificate, s is superseded,
-// and - does not answer.
+// d has its data, f also has a full disk, w a slow one, e is empty, x has an expired certificate,
+// s is superseded, and - does not answer.
 func combineVoters(states string) Report {
 	view := &tkcoordv1.StatusResponse{}
 	var responses []Response
@@ -86,6 +88,9 @@ func combineVoters(states string) Report {
 			facts.IsSuperseded = true
 			r.Status = &tkcoordv1.StatusResponse{NodeId: name, ClusterId: "id", LastIndex: 9, Conditions: Derive(&facts)}
 			view.Conditions = r.Status.Conditions
+		case 'w':
+			facts.HasSlowDisk = true
+			r.Status = &tkcoordv1.StatusResponse{NodeId: name, ClusterId: "id", LastIndex: 9, Conditions: Derive(&facts)}
 		case 'f':
 			facts.LowDisk = &tkcoordv1.DiskStatus{}
 			fallthrough
@@ -103,6 +108,7 @@ func TestAdviceWithoutLeader(t *testing.T) {
 		"": "no node that answers is in a cluster", "dee": "the majority is lost", "de-": "c must run", "d--": "b or c must run",
 		"dde": "a majority of the voters answers", "ddee-": "e must run", "ddeee": "the majority is lost",
 		"fff": "disks are short of space", "dxx": "certificates have expired", "-ss": "the cluster was recovered",
+		"dw-": "a slow disk",
 	} {
 		report := combineVoters(states)
 		if got := report.Find(NoQuorum).GetSummary(); !strings.Contains(got, want) {
