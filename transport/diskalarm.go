@@ -75,8 +75,9 @@ func (n *Node) watchVoterDisks(ctx context.Context) error {
 // transferToRoom transfers leadership to a voter whose DiskLevel is better than this node's, if
 // there is one. reported has the disks by server id.
 //
-// This rule and that of transferToAny follow one order, so that neither undoes the other: a leader
-// should have a disk that is not full, then a link to the parent, and then a disk that is not low.
+// This rule and those of transferToAny and transferToFasterDisk follow one order, so that none undoes
+// another: a leader should have a disk that is not full, then a link to the parent, then a disk that is
+// not low, and then a disk that is not slow.
 func (n *Node) transferToRoom(ctx context.Context, reported map[string]DiskStatus) {
 	own := reported[string(n.id)].Level
 	for level := range own {

@@ -44,6 +44,7 @@
 //	compaction and disk space compaction.go, diskspace.go, diskalarm.go, restriction.go
 //	addresses of other nodes  directory.go, directoryprobe.go
 //	fast failover             leadergone.go, silence.go
+//	slow disks                slowdisk.go
 //	health and status         ready.go, catchup.go, status.go, safetostop.go, digests.go, alarms.go
 //	operations on members     memberview.go, audit.go
 //	notices for edges         pushes.go, keychanges.go

@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/transport/gossip"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // A node is not ready once it has been without a leader for patienceInHeartbeats times
@@ -51,6 +52,9 @@ func (n *Node) HealthFacts() health.Facts {
 	disk := n.disk.status()
 	if disk.Level != DiskOK {
 		f.LowDisk = disk.Proto()
+	}
+	if speed := n.stores.Speed(); speed.Level == store.Slow {
+		f.HasSlowDisk, f.DiskLatency = true, speed.Latency
 	}
 	f.FullVoters = n.findFullVoters(disk.Level)
 	if t := n.cfg.TLS; t != nil {

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/hashicorp/raft"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -65,11 +66,46 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 	g.Go(func() error { return n.finishOpenAudits(gctx) })
 	g.Go(func() error { return n.watchServing(gctx) })
 	g.Go(func() error { return n.watchVoterDisks(gctx) })
+	g.Go(func() error { return n.watchDiskSpeed(gctx) })
+	g.Go(func() error { return n.cancelWhenDeposed(gctx, cancel) })
 	if err := g.Wait(); err != nil && ctx.Err() == nil {
 		return err
 	}
 	return nil
 }
+
+// cancelWhenDeposed calls cancel as soon as Raft has given up leadership, unless ctx ends first. Raft notifies the LeadershipLoop
+// only after it has stored the new term and its vote, which takes seconds on a slow disk. Until then, this node would accept
+// commands that it can neither commit nor forward.
+func (n *Node) cancelWhenDeposed(ctx context.Context, cancel func()) error {
+	for {
+		changed := n.LeaderChanged()
+		if _, leader := n.raft.LeaderWithID(); leader != n.id {
+			cancel()
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-changed:
+		}
+	}
+}
+
+// applyAsLeader is like raft.Raft.Apply, but fails immediately if this node is not the leader. Raft itself refuses the entry only
+// when its main loop is free; see cancelWhenDeposed.
+func (n *Node) applyAsLeader(entry []byte, timeout time.Duration) raft.ApplyFuture {
+	if n.raft.State() != raft.Leader {
+		return notLeaderFuture{}
+	}
+	return n.raft.Apply(entry, timeout)
+}
+
+// A notLeaderFuture is the raft.ApplyFuture of an entry that was refused with raft.ErrNotLeader.
+type notLeaderFuture struct{}
+
+func (notLeaderFuture) Error() error  { return raft.ErrNotLeader }
+func (notLeaderFuture) Index() uint64 { return 0 }
+func (notLeaderFuture) Response() any { return nil }
 
 // watchServing returns the error of Serving as soon as there is one, which makes this node give up
 // leadership. A leader that does not serve would also keep the other nodes from serving, because

@@ -37,6 +37,8 @@ type MemberStatus struct {
 	// Healthy is true if the server is alive in gossip, has authenticated its addresses, has not
 	// been replaced and, as far as this node knows, lags by at most readyLag entries.
 	Healthy bool
+	// SlowDisk is true if the server says in gossip that its disk is slow.
+	SlowDisk bool
 	// LogVersion is the newest log format that the server can read, or 0 if it is unknown.
 	LogVersion uint32
 }
@@ -64,7 +66,7 @@ func (n *Node) Members() []MemberStatus {
 			m.RaftAddress, m.GRPCAddress, m.HTTPAddress = info.RaftAddress, info.GRPCAddress, info.HTTPAddress
 		}
 		if p, ok := n.gossip.Load().Peer(string(s.ID)); ok {
-			m.Gossip = p.State.String()
+			m.Gossip, m.SlowDisk = p.State.String(), p.SlowDisk && p.Present()
 		}
 		_, m.Replaced = ident.Replacement(s)
 		if m.Replaced { // NB: the addresses now belong to the server's replacement
@@ -172,7 +174,8 @@ func (n *Node) Remove(ctx context.Context, name string) error {
 }
 
 // Transfer transfers leadership to the named voter, or to the first voter that is ready if name is
-// empty. See membership.Controller.Transfer for the errors.
+// empty. See membership.Controller.Transfer for the errors. It also fails with membership.ErrTransferFailed
+// if the named voter has a slow disk, or if slow disks would prevent the election.
 func (n *Node) Transfer(ctx context.Context, name string) error {
 	if !n.leading.Load() {
 		return ErrNotLeader
@@ -184,6 +187,9 @@ func (n *Node) Transfer(ctx context.Context, name string) error {
 		if err != nil {
 			return err
 		}
+	}
+	if err := n.checkDisksForTransfer(id); err != nil {
+		return err
 	}
 	return n.members.Transfer(ctx, id)
 }
@@ -233,7 +239,7 @@ func (n *Node) transferWithRetry(ctx context.Context) error {
 			return nil
 		}
 		if n.leading.Load() {
-			last = n.Transfer(ctx, "")
+			last = n.members.Transfer(ctx, "") // The election is inevitable, however slow the disks are.
 		}
 		select {
 		case <-ctx.Done():

@@ -169,6 +169,7 @@ type Node struct {
 	reads          *ReadIndexer
 	peers          Peers
 	running        atomic.Bool // Run has set peers
+	slowTransfers  transferBackoff
 	bootstrap      bootstrapState
 	initiating     chan struct{} // holds a token while this node is the initiator of a bootstrap
 
@@ -230,7 +231,7 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 	n.disk = newDiskWatcher(n.stores.Space, cfg.DiskReserve, n.log)
 	n.compactor = newCompactor(n)
 	n.trans.FilterAppends(n.compactor.filterAppend)
-	n.proposer = NewProposer(cfg.Proposer, ownID, n.raft.Apply, n.clock.Stamp)
+	n.proposer = NewProposer(cfg.Proposer, ownID, n.applyAsLeader, n.clock.Stamp)
 	n.proposer.restrict = n.restrictProposals
 	n.proposer.predictOutcome, n.proposer.clusterVersion = n.predictOutcome, n.replica.ClusterVersion
 	if cfg.Timed {
@@ -242,6 +243,7 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 	mc := membership.DefaultConfig()
 	mc.ID, mc.DeadAfter, mc.StableFor, mc.Stats = n.id, cfg.DeadAfter, cfg.stableFor, n.peerLastEntry
 	mc.Elect, mc.Pause, mc.SaveRemoved, mc.Removed = n.triggerElection, n.pauseProposals, n.saveRemoved, n.removedServers
+	mc.VoteDelay = n.voteDelayOf
 	n.members, err = membership.New(mc, n.raft, n.directory, n.log)
 	if err != nil {
 		return n, fmt.Errorf("membership: %w", err)
@@ -438,6 +440,7 @@ func (n *Node) runMember(ctx context.Context) error {
 	g.Go(func() error { return n.trackCatchUp(gctx) })
 	g.Go(func() error { return n.inheritReference(gctx) })
 	g.Go(func() error { return n.compactor.run(gctx) })
+	g.Go(func() error { return n.publishDiskSpeed(gctx) })
 	g.Go(func() error { return n.watchLeaderProcess(gctx) })
 	g.Go(func() error { return n.watchLeaderSilence(gctx) })
 	g.Go(func() error { return n.watchParentFlag(gctx) })

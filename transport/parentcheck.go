@@ -184,7 +184,10 @@ func (n *Node) hasRoomToLead(ctx context.Context, name string) bool {
 // transferToAny transfers leadership to the first of the named nodes that takes it, and reports whether
 // one did. It skips a node whose disk is full, which would transfer it back; see transferToRoom.
 func (n *Node) transferToAny(ctx context.Context, names []string) bool {
-	i := slices.IndexFunc(names, func(name string) bool { return n.hasRoomToLead(ctx, name) && n.Transfer(ctx, name) == nil })
+	i := slices.IndexFunc(names, func(name string) bool {
+		id, err := n.resolveServer(name, false)
+		return err == nil && n.hasRoomToLead(ctx, name) && n.members.Transfer(ctx, id) == nil
+	})
 	if i >= 0 {
 		n.log.Warn("transferred leadership, because this node has no link to the parent", "to", names[i])
 	}

@@ -39,13 +39,16 @@ func (p *Proposer) resume() {
 	p.signal()
 }
 
-func (p *Proposer) isPaused() bool {
+// takeEmptyBatch records that a tick is in flight, unless there is a pause, and reports whether it did. A pause
+// must wait for a tick too, because the target of a transfer needs every entry.
+func (p *Proposer) takeEmptyBatch() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.paused
+	p.inFlight = !p.paused
+	return p.inFlight
 }
 
-// finishBatch records that the batch from takeBatch is no longer in flight, and wakes pause.
+// finishBatch records that the batch from takeBatch or takeEmptyBatch is no longer in flight, and wakes pause.
 func (p *Proposer) finishBatch() {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport/gossip"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // Peers sends requests to other nodes of the cluster, which it identifies by their gRPC addresses.
@@ -43,6 +44,7 @@ type PeerStats struct {
 	NameConflict string       // describes another cluster with the same name; "" if none was seen
 	Newest       fsm.Format   // newest log format that the node can read
 	Disk         DiskStatus
+	Speed        store.Speed
 	IsStopping   bool // see Node.AnnounceStop
 }
 
@@ -87,7 +89,8 @@ const maxFollowerClockLag clock.Millis = 250
 //
 // A follower that applied the last entry late, for example after a pause, estimates the cluster clock
 // too low until the next entry, and would set the clock back if it became the leader. medianLag
-// proposes a tick if it finds such a follower, whether or not that follower votes.
+// proposes a tick if it finds such a follower, whether or not that follower votes. It also calls
+// probeDisk for each follower.
 func (n *Node) medianLag(ctx context.Context) (clock.Millis, bool) {
 	voters, _ := n.voters()
 	others := slices.DeleteFunc(n.Members(), func(m MemberStatus) bool { return m.ServerID == string(n.id) || m.Replaced })
@@ -108,6 +111,7 @@ func (n *Node) medianLag(ctx context.Context) (clock.Millis, bool) {
 	lags := []clock.Millis{n.clock.WallOffset()}
 	samples := make(map[string]voterSample, len(answers))
 	for _, a := range answers {
+		n.probeDisk(a.Speed)
 		if a.Voter {
 			lags = append(lags, a.offset)
 			samples[a.ServerID] = a.voterSample

@@ -88,6 +88,8 @@ type Proposer struct {
 	singles gather.Forecast
 	// submittedAt is when the entry in flight was submitted, or zero if there is none.
 	submittedAt time.Time
+	// completedAt is when the last entry had its outcome.
+	completedAt time.Time
 
 	wakeup   chan struct{} // signaled when the queue may be non-empty
 	ticks    chan struct{} // signaled when an entry is wanted even without commands
@@ -155,7 +157,6 @@ func (p *Proposer) lead(ctx context.Context) {
 		// NB: the clock is read after the last command was added, so the stamp is later than the
 		// time at which any request in the batch was sent.
 		entry := batch.Finish(stamp(), p.id)
-		taken := len(calls) > 0
 		if mutant.Active(mutant.AckEarly) {
 			calls = p.ackEarly(entry, calls)
 		}
@@ -163,9 +164,7 @@ func (p *Proposer) lead(ctx context.Context) {
 		p.beginEntry(submitted.at)
 		future := p.apply(entry, p.cfg.EnqueueTimeout)
 		p.completeCalls(ctx, future, calls, submitted)
-		if taken {
-			p.finishBatch()
-		}
+		p.finishBatch()
 	}
 }
 
@@ -183,7 +182,7 @@ func (p *Proposer) nextBatch(ctx context.Context) ([]*call, bool) {
 			p.finishBatch()
 			return calls, p.refuse(calls)
 		}
-		if tickDue && !p.isPaused() {
+		if tickDue && p.takeEmptyBatch() {
 			return nil, true
 		}
 		var due <-chan time.Time
@@ -277,6 +276,13 @@ func (p *Proposer) commitDelay() time.Duration {
 	return time.Since(p.submittedAt)
 }
 
+// isIdleFor reports whether no entry has been in flight for at least d.
+func (p *Proposer) isIdleFor(d time.Duration) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return !p.inFlight && time.Since(p.completedAt) >= d
+}
+
 // endEntry records that the entry in flight has its outcome, and that its calls are about to complete.
 func (p *Proposer) endEntry(calls []*call) {
 	singles, now := 0, time.Now()
@@ -289,7 +295,7 @@ func (p *Proposer) endEntry(calls []*call) {
 	defer p.mu.Unlock()
 	// Most callers come back through a follower, which takes about as long again in each direction.
 	p.singles.Answer(singles, now, min(3*now.Sub(p.submittedAt), p.cfg.MaxGather))
-	p.submittedAt = time.Time{}
+	p.submittedAt, p.completedAt = time.Time{}, now
 }
 
 // completeCalls waits for the outcome of one entry and completes its calls. Raft may never resolve

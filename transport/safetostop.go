@@ -10,6 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // errUnsafeToStop is wrapped by every error that gives a reason not to stop a node.
@@ -18,7 +19,8 @@ var errUnsafeToStop = errors.New("not now")
 // CheckSafeToStop returns nil if a server can be stopped now without losing the quorum, for example
 // for a restart or to replace its disk. Otherwise it returns the reason. A server can be stopped if
 //
-//   - the other voters that respond, have caught up and are not stopping are a majority of all voters, and
+//   - the other voters that respond, have caught up and are not stopping are a majority of all voters,
+//     where a voter with a slow disk counts only if the server's own disk is slow too, and
 //   - no membership change is in progress, and no server is waiting to become a voter.
 //
 // name is a node name or a server id, or "" for this node. Any node can check any server. The
@@ -74,14 +76,16 @@ func (n *Node) checkQuorumWithout(ctx context.Context, conf raft.Configuration, 
 		return answer{m.ServerID, s}, err
 	})
 	own := PeerStats{LastIndex: n.raft.LastIndex(), AppliedIndex: n.raft.AppliedIndex(), IsStopping: n.IsStopping()}
+	own.Speed = n.stores.Speed()
 	answers = append(answers, answer{string(n.id), own})
 	newest := uint64(0)
 	for _, a := range answers {
 		newest = max(newest, a.LastIndex)
 	}
-	isCaughtUp, isStopping := map[string]bool{}, map[string]bool{}
+	isCaughtUp, isStopping, isSlow := map[string]bool{}, map[string]bool{}, map[string]bool{}
 	for _, a := range answers {
 		isCaughtUp[a.id], isStopping[a.id] = a.AppliedIndex+n.members.MaxLag() >= newest, a.IsStopping
+		isSlow[a.id] = a.Speed.Level == store.Slow
 	}
 	remaining, lacking := 0, []string(nil)
 	for _, s := range hraft.Voters(conf) {
@@ -89,6 +93,8 @@ func (n *Node) checkQuorumWithout(ctx context.Context, conf raft.Configuration, 
 		case s.ID == without:
 		case isStopping[string(s.ID)]:
 			lacking = append(lacking, ident.NodeName(s.ID)+" is stopping")
+		case isSlow[string(s.ID)] && !isSlow[string(without)]: // One of several slow nodes must be able to stop for its repair.
+			lacking = append(lacking, ident.NodeName(s.ID)+" has a slow disk")
 		case caughtUp:
 			remaining++
 		case answered:

@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // Leader identifies the leader of the cluster.
@@ -148,6 +149,7 @@ type NodeStatus struct {
 	EntriesApplied uint64 // log entries that were applied since the start
 	Unrestorable   uint64 // snapshots that were discarded since the start because they could not be restored
 	Disk           DiskStatus
+	Speed          store.Speed
 	LogBytes       int64 // size of the entries in the log
 }
 
@@ -171,6 +173,7 @@ func (n *Node) Status() NodeStatus {
 		EntriesApplied: n.replica.entriesApplied.Load(),
 		Unrestorable:   n.snapshots.failures.Load(),
 		Disk:           n.disk.status(), LogBytes: n.stores.Sizes.Between(0, math.MaxUint64),
+		Speed: n.stores.Speed(),
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 //   - a tick, which is an empty entry, when a slot, a ticket or a share expires (Node.tickWhenDue);
 //   - one tick after another while the state machine has a backlog (Node.workOffBacklog);
 //   - a tick when a follower needs a new sample of the cluster clock (Node.Tick, Node.medianLag);
+//   - a tick about once a second while a member's disk is suspect or slow (Node.probeDisk);
 //   - an fsm.Sweep when other records have expired;
 //   - an fsm.Sweep once per NodeConfig.Tick. This periodic entry bounds the time that the cluster
 //     clock loses if all nodes restart, and removes the records whose expiry is not scheduled.

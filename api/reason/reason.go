@@ -110,8 +110,6 @@ const (
 	ClusterVersion = "CLUSTER_VERSION"
 	// TransferFailed means that a leadership transfer did not complete.
 	TransferFailed = "TRANSFER_FAILED"
-	// Transferring means that another leadership transfer is in progress.
-	Transferring = "TRANSFERRING"
 	// Ambiguous means that the node name in the request matches several members.
 	Ambiguous = "AMBIGUOUS"
 	// Quorum means that the membership change would cost the cluster its quorum.

@@ -21,6 +21,62 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// DiskSpeedLevel is a node's verdict on its recent appends.
+type DiskSpeedLevel int32
+
+const (
+	// The node has appended nothing since it started.
+	DiskSpeedLevel_DISK_SPEED_LEVEL_UNSPECIFIED DiskSpeedLevel = 0
+	DiskSpeedLevel_DISK_SPEED_LEVEL_FAST        DiskSpeedLevel = 1
+	// Some appends were slow, but too few for a verdict.
+	DiskSpeedLevel_DISK_SPEED_LEVEL_SUSPECT DiskSpeedLevel = 2
+	// The node reports the condition disk-slow.
+	DiskSpeedLevel_DISK_SPEED_LEVEL_SLOW DiskSpeedLevel = 3
+)
+
+// Enum value maps for DiskSpeedLevel.
+var (
+	DiskSpeedLevel_name = map[int32]string{
+		0: "DISK_SPEED_LEVEL_UNSPECIFIED",
+		1: "DISK_SPEED_LEVEL_FAST",
+		2: "DISK_SPEED_LEVEL_SUSPECT",
+		3: "DISK_SPEED_LEVEL_SLOW",
+	}
+	DiskSpeedLevel_value = map[string]int32{
+		"DISK_SPEED_LEVEL_UNSPECIFIED": 0,
+		"DISK_SPEED_LEVEL_FAST":        1,
+		"DISK_SPEED_LEVEL_SUSPECT":     2,
+		"DISK_SPEED_LEVEL_SLOW":        3,
+	}
+)
+
+func (x DiskSpeedLevel) Enum() *DiskSpeedLevel {
+	p := new(DiskSpeedLevel)
+	*p = x
+	return p
+}
+
+func (x DiskSpeedLevel) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (DiskSpeedLevel) Descriptor() protoreflect.EnumDescriptor {
+	return file_tkcoord_v1_admin_proto_enumTypes[0].Descriptor()
+}
+
+func (DiskSpeedLevel) Type() protoreflect.EnumType {
+	return &file_tkcoord_v1_admin_proto_enumTypes[0]
+}
+
+func (x DiskSpeedLevel) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use DiskSpeedLevel.Descriptor instead.
+func (DiskSpeedLevel) EnumDescriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{0}
+}
+
 // DiskLevel says how short of disk space a node is.
 type DiskLevel int32
 
@@ -58,11 +114,11 @@ func (x DiskLevel) String() string {
 }
 
 func (DiskLevel) Descriptor() protoreflect.EnumDescriptor {
-	return file_tkcoord_v1_admin_proto_enumTypes[0].Descriptor()
+	return file_tkcoord_v1_admin_proto_enumTypes[1].Descriptor()
 }
 
 func (DiskLevel) Type() protoreflect.EnumType {
-	return &file_tkcoord_v1_admin_proto_enumTypes[0]
+	return &file_tkcoord_v1_admin_proto_enumTypes[1]
 }
 
 func (x DiskLevel) Number() protoreflect.EnumNumber {
@@ -71,7 +127,7 @@ func (x DiskLevel) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DiskLevel.Descriptor instead.
 func (DiskLevel) EnumDescriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{0}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{1}
 }
 
 type BootstrapRequest struct {
@@ -1555,7 +1611,9 @@ type Member struct {
 	ServerId string `protobuf:"bytes,14,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
 	// True if the node has lost its disk and runs under a new server ID. This member is removed once
 	// its replacement is a voter.
-	Replaced      bool `protobuf:"varint,15,opt,name=replaced,proto3" json:"replaced,omitempty"`
+	Replaced bool `protobuf:"varint,15,opt,name=replaced,proto3" json:"replaced,omitempty"`
+	// True if the node says in gossip that it has the condition disk-slow.
+	SlowDisk      bool `protobuf:"varint,16,opt,name=slow_disk,json=slowDisk,proto3" json:"slow_disk,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1691,6 +1749,13 @@ func (x *Member) GetServerId() string {
 func (x *Member) GetReplaced() bool {
 	if x != nil {
 		return x.Replaced
+	}
+	return false
+}
+
+func (x *Member) GetSlowDisk() bool {
+	if x != nil {
+		return x.SlowDisk
 	}
 	return false
 }
@@ -6077,6 +6142,7 @@ type StatsResponse struct {
 	Stopping bool `protobuf:"varint,10,opt,name=stopping,proto3" json:"stopping,omitempty"`
 	// In a region, the requests that this node has received.
 	RecentRequests *RecentRequests `protobuf:"bytes,11,opt,name=recent_requests,json=recentRequests,proto3" json:"recent_requests,omitempty"`
+	DiskSpeed      *DiskSpeed      `protobuf:"bytes,12,opt,name=disk_speed,json=diskSpeed,proto3" json:"disk_speed,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -6195,6 +6261,67 @@ func (x *StatsResponse) GetRecentRequests() *RecentRequests {
 	return nil
 }
 
+func (x *StatsResponse) GetDiskSpeed() *DiskSpeed {
+	if x != nil {
+		return x.DiskSpeed
+	}
+	return nil
+}
+
+// DiskSpeed describes how quickly a node's disk has recently completed appends to the log.
+type DiskSpeed struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Level DiskSpeedLevel         `protobuf:"varint,1,opt,name=level,proto3,enum=tkcoord.v1.DiskSpeedLevel" json:"level,omitempty"`
+	// A moving average of the duration of an append, in microseconds.
+	LatencyUs     int64 `protobuf:"varint,2,opt,name=latency_us,json=latencyUs,proto3" json:"latency_us,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiskSpeed) Reset() {
+	*x = DiskSpeed{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiskSpeed) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiskSpeed) ProtoMessage() {}
+
+func (x *DiskSpeed) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiskSpeed.ProtoReflect.Descriptor instead.
+func (*DiskSpeed) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{77}
+}
+
+func (x *DiskSpeed) GetLevel() DiskSpeedLevel {
+	if x != nil {
+		return x.Level
+	}
+	return DiskSpeedLevel_DISK_SPEED_LEVEL_UNSPECIFIED
+}
+
+func (x *DiskSpeed) GetLatencyUs() int64 {
+	if x != nil {
+		return x.LatencyUs
+	}
+	return 0
+}
+
 // RecentRequests counts the requests under the root's policies that the nodes of a region have received
 // from their clients in about the last minute. It leaves out reads, concurrency limits, and the requests
 // that edges decide from their leases.
@@ -6209,7 +6336,7 @@ type RecentRequests struct {
 
 func (x *RecentRequests) Reset() {
 	*x = RecentRequests{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6221,7 +6348,7 @@ func (x *RecentRequests) String() string {
 func (*RecentRequests) ProtoMessage() {}
 
 func (x *RecentRequests) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6234,7 +6361,7 @@ func (x *RecentRequests) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecentRequests.ProtoReflect.Descriptor instead.
 func (*RecentRequests) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *RecentRequests) GetTotal() int64 {
@@ -6267,7 +6394,7 @@ type DiskStatus struct {
 
 func (x *DiskStatus) Reset() {
 	*x = DiskStatus{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6279,7 +6406,7 @@ func (x *DiskStatus) String() string {
 func (*DiskStatus) ProtoMessage() {}
 
 func (x *DiskStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6292,7 +6419,7 @@ func (x *DiskStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStatus.ProtoReflect.Descriptor instead.
 func (*DiskStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *DiskStatus) GetLevel() DiskLevel {
@@ -6332,7 +6459,7 @@ type AwaitAppliedRequest struct {
 
 func (x *AwaitAppliedRequest) Reset() {
 	*x = AwaitAppliedRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6344,7 +6471,7 @@ func (x *AwaitAppliedRequest) String() string {
 func (*AwaitAppliedRequest) ProtoMessage() {}
 
 func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6357,7 +6484,7 @@ func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedRequest.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *AwaitAppliedRequest) GetIndex() uint64 {
@@ -6375,7 +6502,7 @@ type AwaitAppliedResponse struct {
 
 func (x *AwaitAppliedResponse) Reset() {
 	*x = AwaitAppliedResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6387,7 +6514,7 @@ func (x *AwaitAppliedResponse) String() string {
 func (*AwaitAppliedResponse) ProtoMessage() {}
 
 func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6400,7 +6527,7 @@ func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedResponse.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 type TickRequest struct {
@@ -6411,7 +6538,7 @@ type TickRequest struct {
 
 func (x *TickRequest) Reset() {
 	*x = TickRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6423,7 +6550,7 @@ func (x *TickRequest) String() string {
 func (*TickRequest) ProtoMessage() {}
 
 func (x *TickRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6436,7 +6563,7 @@ func (x *TickRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickRequest.ProtoReflect.Descriptor instead.
 func (*TickRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 type TickResponse struct {
@@ -6449,7 +6576,7 @@ type TickResponse struct {
 
 func (x *TickResponse) Reset() {
 	*x = TickResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6461,7 +6588,7 @@ func (x *TickResponse) String() string {
 func (*TickResponse) ProtoMessage() {}
 
 func (x *TickResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6474,7 +6601,7 @@ func (x *TickResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickResponse.ProtoReflect.Descriptor instead.
 func (*TickResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *TickResponse) GetLastIndex() uint64 {
@@ -6493,7 +6620,7 @@ type StateDigestRequest struct {
 
 func (x *StateDigestRequest) Reset() {
 	*x = StateDigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6505,7 +6632,7 @@ func (x *StateDigestRequest) String() string {
 func (*StateDigestRequest) ProtoMessage() {}
 
 func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6518,7 +6645,7 @@ func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestRequest.ProtoReflect.Descriptor instead.
 func (*StateDigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *StateDigestRequest) GetIndex() uint64 {
@@ -6537,7 +6664,7 @@ type StateDigestResponse struct {
 
 func (x *StateDigestResponse) Reset() {
 	*x = StateDigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6549,7 +6676,7 @@ func (x *StateDigestResponse) String() string {
 func (*StateDigestResponse) ProtoMessage() {}
 
 func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6562,7 +6689,7 @@ func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestResponse.ProtoReflect.Descriptor instead.
 func (*StateDigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *StateDigestResponse) GetDigest() string {
@@ -6582,7 +6709,7 @@ type CheckSafeToStopRequest struct {
 
 func (x *CheckSafeToStopRequest) Reset() {
 	*x = CheckSafeToStopRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6594,7 +6721,7 @@ func (x *CheckSafeToStopRequest) String() string {
 func (*CheckSafeToStopRequest) ProtoMessage() {}
 
 func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6607,7 +6734,7 @@ func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopRequest.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *CheckSafeToStopRequest) GetNodeId() string {
@@ -6629,7 +6756,7 @@ type CheckSafeToStopResponse struct {
 
 func (x *CheckSafeToStopResponse) Reset() {
 	*x = CheckSafeToStopResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6641,7 +6768,7 @@ func (x *CheckSafeToStopResponse) String() string {
 func (*CheckSafeToStopResponse) ProtoMessage() {}
 
 func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6654,7 +6781,7 @@ func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopResponse.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *CheckSafeToStopResponse) GetSafe() bool {
@@ -6688,7 +6815,7 @@ type LeaderGoneRequest struct {
 
 func (x *LeaderGoneRequest) Reset() {
 	*x = LeaderGoneRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6700,7 +6827,7 @@ func (x *LeaderGoneRequest) String() string {
 func (*LeaderGoneRequest) ProtoMessage() {}
 
 func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6713,7 +6840,7 @@ func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneRequest.ProtoReflect.Descriptor instead.
 func (*LeaderGoneRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *LeaderGoneRequest) GetServerId() string {
@@ -6764,7 +6891,7 @@ type LeaderGoneResponse struct {
 
 func (x *LeaderGoneResponse) Reset() {
 	*x = LeaderGoneResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6776,7 +6903,7 @@ func (x *LeaderGoneResponse) String() string {
 func (*LeaderGoneResponse) ProtoMessage() {}
 
 func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6789,7 +6916,7 @@ func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneResponse.ProtoReflect.Descriptor instead.
 func (*LeaderGoneResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *LeaderGoneResponse) GetGone() bool {
@@ -6827,7 +6954,7 @@ type GetAuditRequest struct {
 
 func (x *GetAuditRequest) Reset() {
 	*x = GetAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6839,7 +6966,7 @@ func (x *GetAuditRequest) String() string {
 func (*GetAuditRequest) ProtoMessage() {}
 
 func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6852,7 +6979,7 @@ func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditRequest.ProtoReflect.Descriptor instead.
 func (*GetAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *GetAuditRequest) GetAfter() uint64 {
@@ -6913,7 +7040,7 @@ type GetAuditResponse struct {
 
 func (x *GetAuditResponse) Reset() {
 	*x = GetAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6925,7 +7052,7 @@ func (x *GetAuditResponse) String() string {
 func (*GetAuditResponse) ProtoMessage() {}
 
 func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6938,7 +7065,7 @@ func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditResponse.ProtoReflect.Descriptor instead.
 func (*GetAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *GetAuditResponse) GetRecords() []*AuditRecord {
@@ -7042,7 +7169,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7054,7 +7181,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7067,7 +7194,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -7239,7 +7366,7 @@ type AuditedKeyChange struct {
 
 func (x *AuditedKeyChange) Reset() {
 	*x = AuditedKeyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7251,7 +7378,7 @@ func (x *AuditedKeyChange) String() string {
 func (*AuditedKeyChange) ProtoMessage() {}
 
 func (x *AuditedKeyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7264,7 +7391,7 @@ func (x *AuditedKeyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditedKeyChange.ProtoReflect.Descriptor instead.
 func (*AuditedKeyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *AuditedKeyChange) GetKey() string {
@@ -7300,7 +7427,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7312,7 +7439,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7325,7 +7452,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -7352,7 +7479,7 @@ type AppendAuditRequest struct {
 
 func (x *AppendAuditRequest) Reset() {
 	*x = AppendAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7364,7 +7491,7 @@ func (x *AppendAuditRequest) String() string {
 func (*AppendAuditRequest) ProtoMessage() {}
 
 func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7377,7 +7504,7 @@ func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditRequest.ProtoReflect.Descriptor instead.
 func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *AppendAuditRequest) GetRecord() *AuditRecord {
@@ -7397,7 +7524,7 @@ type AppendAuditResponse struct {
 
 func (x *AppendAuditResponse) Reset() {
 	*x = AppendAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7409,7 +7536,7 @@ func (x *AppendAuditResponse) String() string {
 func (*AppendAuditResponse) ProtoMessage() {}
 
 func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7422,7 +7549,7 @@ func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditResponse.ProtoReflect.Descriptor instead.
 func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *AppendAuditResponse) GetNumber() uint64 {
@@ -7565,7 +7692,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\asummary\x18\x03 \x01(\tR\asummary\x12\x16\n" +
 	"\x06advice\x18\x04 \x01(\tR\x06advice\x12\x18\n" +
-	"\awarning\x18\x05 \x01(\bR\awarning\"\xaa\x03\n" +
+	"\awarning\x18\x05 \x01(\bR\awarning\"\xc7\x03\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04site\x18\x02 \x01(\tR\x04site\x12!\n" +
@@ -7583,7 +7710,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\vlog_version\x18\r \x01(\rR\n" +
 	"logVersion\x12\x1b\n" +
 	"\tserver_id\x18\x0e \x01(\tR\bserverId\x12\x1a\n" +
-	"\breplaced\x18\x0f \x01(\bR\breplaced\"n\n" +
+	"\breplaced\x18\x0f \x01(\bR\breplaced\x12\x1b\n" +
+	"\tslow_disk\x18\x10 \x01(\bR\bslowDisk\"n\n" +
 	"\x05Alarm\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x16\n" +
@@ -7927,7 +8055,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\"\x0e\n" +
-	"\fStatsRequest\"\xae\x03\n" +
+	"\fStatsRequest\"\xe4\x03\n" +
 	"\rStatsResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1d\n" +
@@ -7942,7 +8070,13 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\freference_ms\x18P \x01(\x03R\vreferenceMs\x12\x1a\n" +
 	"\bstopping\x18\n" +
 	" \x01(\bR\bstopping\x12C\n" +
-	"\x0frecent_requests\x18\v \x01(\v2\x1a.tkcoord.v1.RecentRequestsR\x0erecentRequests\"<\n" +
+	"\x0frecent_requests\x18\v \x01(\v2\x1a.tkcoord.v1.RecentRequestsR\x0erecentRequests\x124\n" +
+	"\n" +
+	"disk_speed\x18\f \x01(\v2\x15.tkcoord.v1.DiskSpeedR\tdiskSpeed\"\\\n" +
+	"\tDiskSpeed\x120\n" +
+	"\x05level\x18\x01 \x01(\x0e2\x1a.tkcoord.v1.DiskSpeedLevelR\x05level\x12\x1d\n" +
+	"\n" +
+	"latency_us\x18\x02 \x01(\x03R\tlatencyUs\"<\n" +
 	"\x0eRecentRequests\x12\x14\n" +
 	"\x05total\x18\x01 \x01(\x03R\x05total\x12\x14\n" +
 	"\x05local\x18\x02 \x01(\x03R\x05local\"\xa4\x01\n" +
@@ -8030,7 +8164,12 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x12AppendAuditRequest\x12/\n" +
 	"\x06record\x18\x01 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x06record\"-\n" +
 	"\x13AppendAuditResponse\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\x04R\x06number*P\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number*\x86\x01\n" +
+	"\x0eDiskSpeedLevel\x12 \n" +
+	"\x1cDISK_SPEED_LEVEL_UNSPECIFIED\x10\x00\x12\x19\n" +
+	"\x15DISK_SPEED_LEVEL_FAST\x10\x01\x12\x1c\n" +
+	"\x18DISK_SPEED_LEVEL_SUSPECT\x10\x02\x12\x19\n" +
+	"\x15DISK_SPEED_LEVEL_SLOW\x10\x03*P\n" +
 	"\tDiskLevel\x12\x1a\n" +
 	"\x16DISK_LEVEL_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eDISK_LEVEL_LOW\x10\x01\x12\x13\n" +
@@ -8084,239 +8223,243 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_admin_proto_rawDescData
 }
 
-var file_tkcoord_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 98)
+var file_tkcoord_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 99)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
-	(DiskLevel)(0),                      // 0: tkcoord.v1.DiskLevel
-	(*BootstrapRequest)(nil),            // 1: tkcoord.v1.BootstrapRequest
-	(*ClusterSettings)(nil),             // 2: tkcoord.v1.ClusterSettings
-	(*GetBoundsRequest)(nil),            // 3: tkcoord.v1.GetBoundsRequest
-	(*GetBoundsResponse)(nil),           // 4: tkcoord.v1.GetBoundsResponse
-	(*StateUsage)(nil),                  // 5: tkcoord.v1.StateUsage
-	(*StateUser)(nil),                   // 6: tkcoord.v1.StateUser
-	(*Bound)(nil),                       // 7: tkcoord.v1.Bound
-	(*SetBoundsRequest)(nil),            // 8: tkcoord.v1.SetBoundsRequest
-	(*SetBoundsResponse)(nil),           // 9: tkcoord.v1.SetBoundsResponse
-	(*BootstrapResponse)(nil),           // 10: tkcoord.v1.BootstrapResponse
-	(*PrepareBootstrapRequest)(nil),     // 11: tkcoord.v1.PrepareBootstrapRequest
-	(*PrepareBootstrapResponse)(nil),    // 12: tkcoord.v1.PrepareBootstrapResponse
-	(*GossipPeer)(nil),                  // 13: tkcoord.v1.GossipPeer
-	(*StageBootstrapRequest)(nil),       // 14: tkcoord.v1.StageBootstrapRequest
-	(*StageBootstrapResponse)(nil),      // 15: tkcoord.v1.StageBootstrapResponse
-	(*StatusRequest)(nil),               // 16: tkcoord.v1.StatusRequest
-	(*StatusResponse)(nil),              // 17: tkcoord.v1.StatusResponse
-	(*Condition)(nil),                   // 18: tkcoord.v1.Condition
-	(*Member)(nil),                      // 19: tkcoord.v1.Member
-	(*Alarm)(nil),                       // 20: tkcoord.v1.Alarm
-	(*GetPoliciesRequest)(nil),          // 21: tkcoord.v1.GetPoliciesRequest
-	(*ListPoliciesRequest)(nil),         // 22: tkcoord.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),        // 23: tkcoord.v1.ListPoliciesResponse
-	(*GetTrafficRequest)(nil),           // 24: tkcoord.v1.GetTrafficRequest
-	(*GetTrafficResponse)(nil),          // 25: tkcoord.v1.GetTrafficResponse
-	(*GetActivityRequest)(nil),          // 26: tkcoord.v1.GetActivityRequest
-	(*GetActivityResponse)(nil),         // 27: tkcoord.v1.GetActivityResponse
-	(*GetPolicyHistoryRequest)(nil),     // 28: tkcoord.v1.GetPolicyHistoryRequest
-	(*GetPolicyHistoryResponse)(nil),    // 29: tkcoord.v1.GetPolicyHistoryResponse
-	(*PolicyVersion)(nil),               // 30: tkcoord.v1.PolicyVersion
-	(*GetPoliciesResponse)(nil),         // 31: tkcoord.v1.GetPoliciesResponse
-	(*Policy)(nil),                      // 32: tkcoord.v1.Policy
-	(*PolicyOrigin)(nil),                // 33: tkcoord.v1.PolicyOrigin
-	(*LimitSize)(nil),                   // 34: tkcoord.v1.LimitSize
-	(*Rule)(nil),                        // 35: tkcoord.v1.Rule
-	(*Rate)(nil),                        // 36: tkcoord.v1.Rate
-	(*Leasing)(nil),                     // 37: tkcoord.v1.Leasing
-	(*Guard)(nil),                       // 38: tkcoord.v1.Guard
-	(*Cadence)(nil),                     // 39: tkcoord.v1.Cadence
-	(*PolicyStatus)(nil),                // 40: tkcoord.v1.PolicyStatus
-	(*PolicyCounters)(nil),              // 41: tkcoord.v1.PolicyCounters
-	(*Staleness)(nil),                   // 42: tkcoord.v1.Staleness
-	(*GetOccupancyRequest)(nil),         // 43: tkcoord.v1.GetOccupancyRequest
-	(*GetOccupancyResponse)(nil),        // 44: tkcoord.v1.GetOccupancyResponse
-	(*RevokeHolderRequest)(nil),         // 45: tkcoord.v1.RevokeHolderRequest
-	(*RevokeHolderResponse)(nil),        // 46: tkcoord.v1.RevokeHolderResponse
-	(*EdgeShare)(nil),                   // 47: tkcoord.v1.EdgeShare
-	(*Ticket)(nil),                      // 48: tkcoord.v1.Ticket
-	(*GetSharesRequest)(nil),            // 49: tkcoord.v1.GetSharesRequest
-	(*GetSharesResponse)(nil),           // 50: tkcoord.v1.GetSharesResponse
-	(*TenantShare)(nil),                 // 51: tkcoord.v1.TenantShare
-	(*SaveSnapshotRequest)(nil),         // 52: tkcoord.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),        // 53: tkcoord.v1.SaveSnapshotResponse
-	(*ApplyPoliciesRequest)(nil),        // 54: tkcoord.v1.ApplyPoliciesRequest
-	(*ApplyPoliciesResponse)(nil),       // 55: tkcoord.v1.ApplyPoliciesResponse
-	(*PlanPoliciesRequest)(nil),         // 56: tkcoord.v1.PlanPoliciesRequest
-	(*PlanPoliciesResponse)(nil),        // 57: tkcoord.v1.PlanPoliciesResponse
-	(*UsageEffect)(nil),                 // 58: tkcoord.v1.UsageEffect
-	(*RecoveryHold)(nil),                // 59: tkcoord.v1.RecoveryHold
-	(*ReopenPoliciesRequest)(nil),       // 60: tkcoord.v1.ReopenPoliciesRequest
-	(*ReopenPoliciesResponse)(nil),      // 61: tkcoord.v1.ReopenPoliciesResponse
-	(*TransferLeadershipRequest)(nil),   // 62: tkcoord.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),  // 63: tkcoord.v1.TransferLeadershipResponse
-	(*RemoveMemberRequest)(nil),         // 64: tkcoord.v1.RemoveMemberRequest
-	(*RemoveMemberResponse)(nil),        // 65: tkcoord.v1.RemoveMemberResponse
-	(*GetClusterVersionRequest)(nil),    // 66: tkcoord.v1.GetClusterVersionRequest
-	(*GetClusterVersionResponse)(nil),   // 67: tkcoord.v1.GetClusterVersionResponse
-	(*VoterFormat)(nil),                 // 68: tkcoord.v1.VoterFormat
-	(*AcceptClockRequest)(nil),          // 69: tkcoord.v1.AcceptClockRequest
-	(*AcceptClockResponse)(nil),         // 70: tkcoord.v1.AcceptClockResponse
-	(*RaiseClusterVersionRequest)(nil),  // 71: tkcoord.v1.RaiseClusterVersionRequest
-	(*RaiseClusterVersionResponse)(nil), // 72: tkcoord.v1.RaiseClusterVersionResponse
-	(*DigestRequest)(nil),               // 73: tkcoord.v1.DigestRequest
-	(*DigestResponse)(nil),              // 74: tkcoord.v1.DigestResponse
-	(*NodeDigest)(nil),                  // 75: tkcoord.v1.NodeDigest
-	(*StatsRequest)(nil),                // 76: tkcoord.v1.StatsRequest
-	(*StatsResponse)(nil),               // 77: tkcoord.v1.StatsResponse
-	(*RecentRequests)(nil),              // 78: tkcoord.v1.RecentRequests
-	(*DiskStatus)(nil),                  // 79: tkcoord.v1.DiskStatus
-	(*AwaitAppliedRequest)(nil),         // 80: tkcoord.v1.AwaitAppliedRequest
-	(*AwaitAppliedResponse)(nil),        // 81: tkcoord.v1.AwaitAppliedResponse
-	(*TickRequest)(nil),                 // 82: tkcoord.v1.TickRequest
-	(*TickResponse)(nil),                // 83: tkcoord.v1.TickResponse
-	(*StateDigestRequest)(nil),          // 84: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),         // 85: tkcoord.v1.StateDigestResponse
-	(*CheckSafeToStopRequest)(nil),      // 86: tkcoord.v1.CheckSafeToStopRequest
-	(*CheckSafeToStopResponse)(nil),     // 87: tkcoord.v1.CheckSafeToStopResponse
-	(*LeaderGoneRequest)(nil),           // 88: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),          // 89: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),             // 90: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),            // 91: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                 // 92: tkcoord.v1.AuditRecord
-	(*AuditedKeyChange)(nil),            // 93: tkcoord.v1.AuditedKeyChange
-	(*PolicyChange)(nil),                // 94: tkcoord.v1.PolicyChange
-	(*AppendAuditRequest)(nil),          // 95: tkcoord.v1.AppendAuditRequest
-	(*AppendAuditResponse)(nil),         // 96: tkcoord.v1.AppendAuditResponse
-	nil,                                 // 97: tkcoord.v1.Policy.PlansEntry
-	nil,                                 // 98: tkcoord.v1.Policy.PatternsEntry
-	(*Leader)(nil),                      // 99: tkcoord.v1.Leader
-	(*TrafficQuery)(nil),                // 100: tkcoord.v1.TrafficQuery
-	(*RecentTraffic)(nil),               // 101: tkcoord.v1.RecentTraffic
-	(*ShareTerms)(nil),                  // 102: tkcoord.v1.ShareTerms
+	(DiskSpeedLevel)(0),                 // 0: tkcoord.v1.DiskSpeedLevel
+	(DiskLevel)(0),                      // 1: tkcoord.v1.DiskLevel
+	(*BootstrapRequest)(nil),            // 2: tkcoord.v1.BootstrapRequest
+	(*ClusterSettings)(nil),             // 3: tkcoord.v1.ClusterSettings
+	(*GetBoundsRequest)(nil),            // 4: tkcoord.v1.GetBoundsRequest
+	(*GetBoundsResponse)(nil),           // 5: tkcoord.v1.GetBoundsResponse
+	(*StateUsage)(nil),                  // 6: tkcoord.v1.StateUsage
+	(*StateUser)(nil),                   // 7: tkcoord.v1.StateUser
+	(*Bound)(nil),                       // 8: tkcoord.v1.Bound
+	(*SetBoundsRequest)(nil),            // 9: tkcoord.v1.SetBoundsRequest
+	(*SetBoundsResponse)(nil),           // 10: tkcoord.v1.SetBoundsResponse
+	(*BootstrapResponse)(nil),           // 11: tkcoord.v1.BootstrapResponse
+	(*PrepareBootstrapRequest)(nil),     // 12: tkcoord.v1.PrepareBootstrapRequest
+	(*PrepareBootstrapResponse)(nil),    // 13: tkcoord.v1.PrepareBootstrapResponse
+	(*GossipPeer)(nil),                  // 14: tkcoord.v1.GossipPeer
+	(*StageBootstrapRequest)(nil),       // 15: tkcoord.v1.StageBootstrapRequest
+	(*StageBootstrapResponse)(nil),      // 16: tkcoord.v1.StageBootstrapResponse
+	(*StatusRequest)(nil),               // 17: tkcoord.v1.StatusRequest
+	(*StatusResponse)(nil),              // 18: tkcoord.v1.StatusResponse
+	(*Condition)(nil),                   // 19: tkcoord.v1.Condition
+	(*Member)(nil),                      // 20: tkcoord.v1.Member
+	(*Alarm)(nil),                       // 21: tkcoord.v1.Alarm
+	(*GetPoliciesRequest)(nil),          // 22: tkcoord.v1.GetPoliciesRequest
+	(*ListPoliciesRequest)(nil),         // 23: tkcoord.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),        // 24: tkcoord.v1.ListPoliciesResponse
+	(*GetTrafficRequest)(nil),           // 25: tkcoord.v1.GetTrafficRequest
+	(*GetTrafficResponse)(nil),          // 26: tkcoord.v1.GetTrafficResponse
+	(*GetActivityRequest)(nil),          // 27: tkcoord.v1.GetActivityRequest
+	(*GetActivityResponse)(nil),         // 28: tkcoord.v1.GetActivityResponse
+	(*GetPolicyHistoryRequest)(nil),     // 29: tkcoord.v1.GetPolicyHistoryRequest
+	(*GetPolicyHistoryResponse)(nil),    // 30: tkcoord.v1.GetPolicyHistoryResponse
+	(*PolicyVersion)(nil),               // 31: tkcoord.v1.PolicyVersion
+	(*GetPoliciesResponse)(nil),         // 32: tkcoord.v1.GetPoliciesResponse
+	(*Policy)(nil),                      // 33: tkcoord.v1.Policy
+	(*PolicyOrigin)(nil),                // 34: tkcoord.v1.PolicyOrigin
+	(*LimitSize)(nil),                   // 35: tkcoord.v1.LimitSize
+	(*Rule)(nil),                        // 36: tkcoord.v1.Rule
+	(*Rate)(nil),                        // 37: tkcoord.v1.Rate
+	(*Leasing)(nil),                     // 38: tkcoord.v1.Leasing
+	(*Guard)(nil),                       // 39: tkcoord.v1.Guard
+	(*Cadence)(nil),                     // 40: tkcoord.v1.Cadence
+	(*PolicyStatus)(nil),                // 41: tkcoord.v1.PolicyStatus
+	(*PolicyCounters)(nil),              // 42: tkcoord.v1.PolicyCounters
+	(*Staleness)(nil),                   // 43: tkcoord.v1.Staleness
+	(*GetOccupancyRequest)(nil),         // 44: tkcoord.v1.GetOccupancyRequest
+	(*GetOccupancyResponse)(nil),        // 45: tkcoord.v1.GetOccupancyResponse
+	(*RevokeHolderRequest)(nil),         // 46: tkcoord.v1.RevokeHolderRequest
+	(*RevokeHolderResponse)(nil),        // 47: tkcoord.v1.RevokeHolderResponse
+	(*EdgeShare)(nil),                   // 48: tkcoord.v1.EdgeShare
+	(*Ticket)(nil),                      // 49: tkcoord.v1.Ticket
+	(*GetSharesRequest)(nil),            // 50: tkcoord.v1.GetSharesRequest
+	(*GetSharesResponse)(nil),           // 51: tkcoord.v1.GetSharesResponse
+	(*TenantShare)(nil),                 // 52: tkcoord.v1.TenantShare
+	(*SaveSnapshotRequest)(nil),         // 53: tkcoord.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),        // 54: tkcoord.v1.SaveSnapshotResponse
+	(*ApplyPoliciesRequest)(nil),        // 55: tkcoord.v1.ApplyPoliciesRequest
+	(*ApplyPoliciesResponse)(nil),       // 56: tkcoord.v1.ApplyPoliciesResponse
+	(*PlanPoliciesRequest)(nil),         // 57: tkcoord.v1.PlanPoliciesRequest
+	(*PlanPoliciesResponse)(nil),        // 58: tkcoord.v1.PlanPoliciesResponse
+	(*UsageEffect)(nil),                 // 59: tkcoord.v1.UsageEffect
+	(*RecoveryHold)(nil),                // 60: tkcoord.v1.RecoveryHold
+	(*ReopenPoliciesRequest)(nil),       // 61: tkcoord.v1.ReopenPoliciesRequest
+	(*ReopenPoliciesResponse)(nil),      // 62: tkcoord.v1.ReopenPoliciesResponse
+	(*TransferLeadershipRequest)(nil),   // 63: tkcoord.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),  // 64: tkcoord.v1.TransferLeadershipResponse
+	(*RemoveMemberRequest)(nil),         // 65: tkcoord.v1.RemoveMemberRequest
+	(*RemoveMemberResponse)(nil),        // 66: tkcoord.v1.RemoveMemberResponse
+	(*GetClusterVersionRequest)(nil),    // 67: tkcoord.v1.GetClusterVersionRequest
+	(*GetClusterVersionResponse)(nil),   // 68: tkcoord.v1.GetClusterVersionResponse
+	(*VoterFormat)(nil),                 // 69: tkcoord.v1.VoterFormat
+	(*AcceptClockRequest)(nil),          // 70: tkcoord.v1.AcceptClockRequest
+	(*AcceptClockResponse)(nil),         // 71: tkcoord.v1.AcceptClockResponse
+	(*RaiseClusterVersionRequest)(nil),  // 72: tkcoord.v1.RaiseClusterVersionRequest
+	(*RaiseClusterVersionResponse)(nil), // 73: tkcoord.v1.RaiseClusterVersionResponse
+	(*DigestRequest)(nil),               // 74: tkcoord.v1.DigestRequest
+	(*DigestResponse)(nil),              // 75: tkcoord.v1.DigestResponse
+	(*NodeDigest)(nil),                  // 76: tkcoord.v1.NodeDigest
+	(*StatsRequest)(nil),                // 77: tkcoord.v1.StatsRequest
+	(*StatsResponse)(nil),               // 78: tkcoord.v1.StatsResponse
+	(*DiskSpeed)(nil),                   // 79: tkcoord.v1.DiskSpeed
+	(*RecentRequests)(nil),              // 80: tkcoord.v1.RecentRequests
+	(*DiskStatus)(nil),                  // 81: tkcoord.v1.DiskStatus
+	(*AwaitAppliedRequest)(nil),         // 82: tkcoord.v1.AwaitAppliedRequest
+	(*AwaitAppliedResponse)(nil),        // 83: tkcoord.v1.AwaitAppliedResponse
+	(*TickRequest)(nil),                 // 84: tkcoord.v1.TickRequest
+	(*TickResponse)(nil),                // 85: tkcoord.v1.TickResponse
+	(*StateDigestRequest)(nil),          // 86: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),         // 87: tkcoord.v1.StateDigestResponse
+	(*CheckSafeToStopRequest)(nil),      // 88: tkcoord.v1.CheckSafeToStopRequest
+	(*CheckSafeToStopResponse)(nil),     // 89: tkcoord.v1.CheckSafeToStopResponse
+	(*LeaderGoneRequest)(nil),           // 90: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),          // 91: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),             // 92: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),            // 93: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                 // 94: tkcoord.v1.AuditRecord
+	(*AuditedKeyChange)(nil),            // 95: tkcoord.v1.AuditedKeyChange
+	(*PolicyChange)(nil),                // 96: tkcoord.v1.PolicyChange
+	(*AppendAuditRequest)(nil),          // 97: tkcoord.v1.AppendAuditRequest
+	(*AppendAuditResponse)(nil),         // 98: tkcoord.v1.AppendAuditResponse
+	nil,                                 // 99: tkcoord.v1.Policy.PlansEntry
+	nil,                                 // 100: tkcoord.v1.Policy.PatternsEntry
+	(*Leader)(nil),                      // 101: tkcoord.v1.Leader
+	(*TrafficQuery)(nil),                // 102: tkcoord.v1.TrafficQuery
+	(*RecentTraffic)(nil),               // 103: tkcoord.v1.RecentTraffic
+	(*ShareTerms)(nil),                  // 104: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
-	2,   // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
-	32,  // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
-	5,   // 2: tkcoord.v1.GetBoundsResponse.state:type_name -> tkcoord.v1.StateUsage
-	7,   // 3: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
-	6,   // 4: tkcoord.v1.StateUsage.largest_users:type_name -> tkcoord.v1.StateUser
-	13,  // 5: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
-	99,  // 6: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
-	19,  // 7: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
-	20,  // 8: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
-	18,  // 9: tkcoord.v1.StatusResponse.conditions:type_name -> tkcoord.v1.Condition
-	5,   // 10: tkcoord.v1.StatusResponse.state:type_name -> tkcoord.v1.StateUsage
-	59,  // 11: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	40,  // 12: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	100, // 13: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
-	101, // 14: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
-	30,  // 15: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
-	94,  // 16: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
-	40,  // 17: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	42,  // 18: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
-	59,  // 19: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	39,  // 20: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
-	36,  // 21: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
-	38,  // 22: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
-	35,  // 23: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
-	97,  // 24: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
-	98,  // 25: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
-	32,  // 26: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
-	37,  // 27: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
-	33,  // 28: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
-	32,  // 29: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
-	41,  // 30: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	102, // 31: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
-	47,  // 32: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
-	48,  // 33: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
-	48,  // 34: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
-	48,  // 35: tkcoord.v1.RevokeHolderResponse.holder:type_name -> tkcoord.v1.Ticket
-	51,  // 36: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
-	32,  // 37: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	32,  // 38: tkcoord.v1.PlanPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	58,  // 39: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
-	59,  // 40: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	59,  // 41: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	99,  // 42: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
-	68,  // 43: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
-	75,  // 44: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	79,  // 45: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
-	78,  // 46: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
-	0,   // 47: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
-	92,  // 48: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	94,  // 49: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	93,  // 50: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
-	32,  // 51: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	32,  // 52: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	92,  // 53: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	34,  // 54: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
-	34,  // 55: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
-	16,  // 56: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	1,   // 57: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
-	21,  // 58: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	22,  // 59: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
-	24,  // 60: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
-	26,  // 61: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
-	54,  // 62: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	56,  // 63: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
-	28,  // 64: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
-	60,  // 65: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
-	49,  // 66: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
-	43,  // 67: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	45,  // 68: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
-	52,  // 69: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	62,  // 70: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	64,  // 71: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	86,  // 72: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
-	66,  // 73: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	71,  // 74: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	69,  // 75: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
-	3,   // 76: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
-	8,   // 77: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
-	90,  // 78: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	73,  // 79: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	76,  // 80: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	82,  // 81: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	80,  // 82: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
-	84,  // 83: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	88,  // 84: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	11,  // 85: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	14,  // 86: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	95,  // 87: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	17,  // 88: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	10,  // 89: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	31,  // 90: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	23,  // 91: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
-	25,  // 92: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
-	27,  // 93: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
-	55,  // 94: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	57,  // 95: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
-	29,  // 96: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
-	61,  // 97: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
-	50,  // 98: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	44,  // 99: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	46,  // 100: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
-	53,  // 101: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	63,  // 102: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	65,  // 103: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	87,  // 104: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	67,  // 105: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	72,  // 106: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	70,  // 107: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
-	4,   // 108: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
-	9,   // 109: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
-	91,  // 110: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	74,  // 111: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	77,  // 112: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	83,  // 113: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	81,  // 114: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
-	85,  // 115: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	89,  // 116: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	12,  // 117: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	15,  // 118: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	96,  // 119: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
-	88,  // [88:120] is the sub-list for method output_type
-	56,  // [56:88] is the sub-list for method input_type
-	56,  // [56:56] is the sub-list for extension type_name
-	56,  // [56:56] is the sub-list for extension extendee
-	0,   // [0:56] is the sub-list for field type_name
+	3,   // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
+	33,  // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
+	6,   // 2: tkcoord.v1.GetBoundsResponse.state:type_name -> tkcoord.v1.StateUsage
+	8,   // 3: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
+	7,   // 4: tkcoord.v1.StateUsage.largest_users:type_name -> tkcoord.v1.StateUser
+	14,  // 5: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
+	101, // 6: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	20,  // 7: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
+	21,  // 8: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
+	19,  // 9: tkcoord.v1.StatusResponse.conditions:type_name -> tkcoord.v1.Condition
+	6,   // 10: tkcoord.v1.StatusResponse.state:type_name -> tkcoord.v1.StateUsage
+	60,  // 11: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	41,  // 12: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	102, // 13: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
+	103, // 14: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
+	31,  // 15: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
+	96,  // 16: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
+	41,  // 17: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	43,  // 18: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
+	60,  // 19: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	40,  // 20: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
+	37,  // 21: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
+	39,  // 22: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
+	36,  // 23: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
+	99,  // 24: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
+	100, // 25: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
+	33,  // 26: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
+	38,  // 27: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
+	34,  // 28: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
+	33,  // 29: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
+	42,  // 30: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
+	104, // 31: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	48,  // 32: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
+	49,  // 33: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
+	49,  // 34: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
+	49,  // 35: tkcoord.v1.RevokeHolderResponse.holder:type_name -> tkcoord.v1.Ticket
+	52,  // 36: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
+	33,  // 37: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	33,  // 38: tkcoord.v1.PlanPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	59,  // 39: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
+	60,  // 40: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	60,  // 41: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	101, // 42: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	69,  // 43: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
+	76,  // 44: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
+	81,  // 45: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
+	80,  // 46: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	79,  // 47: tkcoord.v1.StatsResponse.disk_speed:type_name -> tkcoord.v1.DiskSpeed
+	0,   // 48: tkcoord.v1.DiskSpeed.level:type_name -> tkcoord.v1.DiskSpeedLevel
+	1,   // 49: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
+	94,  // 50: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	96,  // 51: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	95,  // 52: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
+	33,  // 53: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	33,  // 54: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	94,  // 55: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	35,  // 56: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
+	35,  // 57: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
+	17,  // 58: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	2,   // 59: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
+	22,  // 60: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	23,  // 61: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
+	25,  // 62: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
+	27,  // 63: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
+	55,  // 64: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	57,  // 65: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
+	29,  // 66: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
+	61,  // 67: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
+	50,  // 68: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
+	44,  // 69: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	46,  // 70: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
+	53,  // 71: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	63,  // 72: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	65,  // 73: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	88,  // 74: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	67,  // 75: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	72,  // 76: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	70,  // 77: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
+	4,   // 78: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
+	9,   // 79: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
+	92,  // 80: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	74,  // 81: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	77,  // 82: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	84,  // 83: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	82,  // 84: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
+	86,  // 85: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	90,  // 86: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	12,  // 87: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	15,  // 88: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	97,  // 89: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	18,  // 90: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	11,  // 91: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	32,  // 92: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	24,  // 93: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
+	26,  // 94: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
+	28,  // 95: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
+	56,  // 96: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	58,  // 97: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
+	30,  // 98: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
+	62,  // 99: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
+	51,  // 100: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	45,  // 101: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	47,  // 102: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
+	54,  // 103: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	64,  // 104: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	66,  // 105: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	89,  // 106: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	68,  // 107: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	73,  // 108: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	71,  // 109: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
+	5,   // 110: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
+	10,  // 111: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
+	93,  // 112: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	75,  // 113: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	78,  // 114: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	85,  // 115: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	83,  // 116: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
+	87,  // 117: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	91,  // 118: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	13,  // 119: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	16,  // 120: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	98,  // 121: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	90,  // [90:122] is the sub-list for method output_type
+	58,  // [58:90] is the sub-list for method input_type
+	58,  // [58:58] is the sub-list for extension type_name
+	58,  // [58:58] is the sub-list for extension extendee
+	0,   // [0:58] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_admin_proto_init() }
@@ -8334,8 +8477,8 @@ func file_tkcoord_v1_admin_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   98,
+			NumEnums:      2,
+			NumMessages:   99,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -50,7 +50,7 @@ func showOverview(v *visit) {
 	})
 	page.Busiest = head(page.Busiest, maxBusiest)
 	for _, m := range status.Members {
-		if m.Healthy {
+		if m.Healthy && !m.SlowDisk {
 			page.Healthy++
 		}
 	}

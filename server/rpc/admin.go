@@ -138,6 +138,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 			NodeId: m.ID, Site: m.Site, RaftAddress: m.RaftAddress, GrpcAddress: m.GRPCAddress, HttpAddress: m.HTTPAddress,
 			Version: m.Version, Voter: m.Voter, Leader: m.Leader, Gossip: m.Gossip, Lag: m.Lag,
 			WallOffsetMs: m.WallOffset, Healthy: m.Healthy, LogVersion: m.LogVersion, ServerId: m.ServerID, Replaced: m.Replaced,
+			SlowDisk: m.SlowDisk,
 		})
 	}
 	return res, nil

@@ -42,7 +42,6 @@ var errorTable = slices.Concat(wire.ErrorTable{
 	{Err: transport.ErrClockNotAccepted, Code: codes.FailedPrecondition},
 	{Err: transport.ErrBootstrapAborted, Code: codes.FailedPrecondition},
 	{Err: membership.ErrUnknownMember, Code: codes.NotFound},
-	{Err: membership.ErrTransferring, Code: codes.FailedPrecondition, Reason: reason.Transferring},
 	{Err: transport.ErrAmbiguous, Code: codes.InvalidArgument, Reason: reason.Ambiguous},
 	{Err: membership.ErrQuorum, Code: codes.FailedPrecondition, Reason: reason.Quorum},
 })

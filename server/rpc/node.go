@@ -41,6 +41,7 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 		NewestFormat: uint32(fsm.NewestFormat),
 		NameConflict: s.NameConflict,
 		Disk:         s.Disk.Proto(),
+		DiskSpeed:    transport.SpeedProto(s.Speed),
 		Stopping:     n.node.IsStopping(),
 
 		RecentRequests: recentRequestsOf(n.decider),
@@ -138,6 +139,7 @@ func (p Peers) Stats(ctx context.Context, address string) (transport.PeerStats, 
 		Newest:       fsm.Format(min(s.NewestFormat, math.MaxUint8)),
 		NameConflict: s.NameConflict,
 		Disk:         diskFromProto(s.Disk),
+		Speed:        transport.SpeedFromProto(s.DiskSpeed),
 	}, nil
 }
 

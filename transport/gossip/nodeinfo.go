@@ -28,6 +28,8 @@ type NodeInfo struct {
 
 	HasParent     bool // the node was started with --parent
 	ReachesParent bool // the parent of the node's cluster has responded to the node's latest ping
+
+	SlowDisk bool // the node's disk is slow; for display only
 }
 
 // CheckPeer returns an error if peer cannot belong to the same cluster as the node that n
@@ -59,6 +61,7 @@ const (
 	flagLeaving
 	flagHasParent
 	flagReachesParent
+	flagSlowDisk
 )
 
 // errNodeInfo means that metadata cannot be decoded, because it is truncated or uses the encoding
@@ -76,7 +79,7 @@ func (n *NodeInfo) flags() (f byte) {
 		bit byte
 	}{
 		{n.HasState, flagHasState}, {n.Removed, flagRemoved}, {n.Leaving, flagLeaving},
-		{n.HasParent, flagHasParent}, {n.ReachesParent, flagReachesParent},
+		{n.HasParent, flagHasParent}, {n.ReachesParent, flagReachesParent}, {n.SlowDisk, flagSlowDisk},
 	} {
 		if b.set {
 			f |= b.bit
@@ -129,6 +132,7 @@ func DecodeNodeInfo(b []byte) (NodeInfo, error) {
 	f := b[1]
 	n.HasState, n.Removed, n.Leaving = f&flagHasState != 0, f&flagRemoved != 0, f&flagLeaving != 0
 	n.HasParent, n.ReachesParent = f&flagHasParent != 0, f&flagReachesParent != 0
+	n.SlowDisk = f&flagSlowDisk != 0
 	r := infoReader{rest: b[2:]}
 	for _, s := range n.strings() {
 		*s = r.text()

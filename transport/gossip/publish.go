@@ -36,6 +36,11 @@ func (g *Gossip) SetParentState(has, reaches bool) {
 	g.updateInfo(func(n *NodeInfo) { n.HasParent, n.ReachesParent = has, reaches })
 }
 
+// SetSlowDisk publishes whether this node's disk is slow.
+func (g *Gossip) SetSlowDisk(isSlow bool) {
+	g.updateInfo(func(n *NodeInfo) { n.SlowDisk = isSlow })
+}
+
 // updateInfo applies change to this node's NodeInfo, and has Run publish the result if it differs.
 func (g *Gossip) updateInfo(change func(*NodeInfo)) {
 	g.mu.Lock()

@@ -49,6 +49,9 @@ type Config struct {
 	// Pause holds back new commands until resume is called. It returns when no command is in
 	// flight, or with ctx's error. resume is never nil.
 	Pause func(ctx context.Context) (resume func(), err error)
+	// VoteDelay returns how long a slow disk delays the vote of another server, or 0 if its disk is
+	// not slow. isTooLate is true if no election waits for that long. VoteDelay must not block.
+	VoteDelay func(raft.ServerID) (d time.Duration, isTooLate bool)
 	// Removed returns the servers that an operator is known to have removed under earlier leaders.
 	// It may be nil.
 	Removed func() []raft.ServerID
@@ -68,6 +71,7 @@ func DefaultConfig() Config {
 		MaxLag:       250,
 		RemovedAfter: 5 * time.Second,
 		Interval:     250 * time.Millisecond,
+		VoteDelay:    func(raft.ServerID) (time.Duration, bool) { return 0, false },
 	}
 }
 

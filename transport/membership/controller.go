@@ -59,8 +59,6 @@ type Controller struct {
 	removed    atomic.Bool
 	lead       atomic.Pointer[leadership] // nil unless Lead is running
 	configLock chan struct{}              // holds a token during a configuration change; see lockConfig
-
-	transferring atomic.Bool
 }
 
 // New returns the Controller of a node. It fails if cfg is invalid.

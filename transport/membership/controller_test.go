@@ -324,7 +324,9 @@ func TestMembershipTransferToNobody(t *testing.T) {
 	var second error      // the result of a transfer that starts during another one
 	pause := func(ctx context.Context) (func(), error) {
 		held.Add(1)
-		second = l.Transfer(ctx, "")
+		brief, cancel := context.WithTimeout(ctx, time.Millisecond)
+		defer cancel()
+		second = l.Transfer(brief, "")
 		return func() { held.Add(1 << 32) }, nil
 	}
 	l.pausing.Store(&pause)
@@ -346,8 +348,8 @@ func TestMembershipTransferToNobody(t *testing.T) {
 		t.Errorf("Transfer to a node that hangs = %v, want %v", err, ErrTransferFailed)
 	}
 	c.poll("the target was asked to take over", asked.Load)
-	if !errors.Is(second, ErrTransferring) {
-		t.Errorf("a second transfer = %v, want %v", second, ErrTransferring)
+	if !errors.Is(second, ErrTransferFailed) || !errors.Is(second, context.DeadlineExceeded) {
+		t.Errorf("a second transfer = %v, want it to wait for the first until its deadline", second)
 	}
 	if n := held.Load(); n != 1<<32+1 {
 		t.Errorf("held up %d times, and released %d times", n&(1<<32-1), n>>32)

@@ -17,7 +17,4 @@ var (
 	// ErrTransferFailed means that a leadership transfer failed, because the target is down, is too
 	// far behind, or did not win an election in time.
 	ErrTransferFailed = errors.New("leadership was not handed over")
-
-	// ErrTransferring means that another leadership transfer is in progress.
-	ErrTransferring = errors.New("leadership is being handed over already")
 )

@@ -19,24 +19,27 @@ import (
 // built-in transfer does the same, but it rejects all commands while the target does not respond,
 // and a second transfer may never finish (see TestRaftForgetsTransfer). An operator's mistake could
 // therefore stop the cluster. Here, commands are paused only after the target has responded and has
-// nearly caught up, and for at most transferTimeout.
+// nearly caught up, and for at most transferTimeout after the entry in flight has completed.
 
 const (
-	// transferTimeout bounds how long commands are paused during a transfer. An election takes two
-	// disk writes and one round trip.
+	// drainTimeout bounds the wait for the entry in flight. That wait delays no command, because each
+	// command would wait for the entry anyway. The timeout exceeds the store's default deadline for a write.
+	drainTimeout = 10 * time.Second
+	// transferTimeout bounds how long commands stay paused after that. An election takes two
+	// disk writes and one round trip. A target with a slow disk also gets its Config.VoteDelay, because
+	// it would depose the leader and then lose the election if the leader appended an entry meanwhile.
 	transferTimeout = time.Second
 	// statsTimeout is how long the candidates for a transfer may take to report their last log index.
 	statsTimeout = time.Second
 )
 
 // Transfer transfers leadership to the voter id or, if id is empty, to the first voter that
-// responds and has nearly caught up. It returns nil once this node is no longer the leader, or
-// immediately if id is this node. A leader keeps accepting commands after a failed transfer. The
-// errors are:
+// responds and has nearly caught up. A voter with a slow disk is then the last choice. Transfer returns nil
+// once this node is no longer the leader, or immediately if id is this node. It first waits for any other
+// transfer. A leader keeps accepting commands after a failed transfer. The errors are:
 //
-//   - ErrNotLeader;
+//   - ErrNotLeader, also if id is not empty and another transfer has succeeded meanwhile;
 //   - ErrUnknownMember if id is not a voter, and ErrQuorum if there is no other voter;
-//   - ErrTransferring while another transfer is in progress;
 //   - ErrTransferFailed, with the reason. The target may still take over later.
 func (m *Controller) Transfer(ctx context.Context, id raft.ServerID) error {
 	if m.raft.State() != raft.Leader {
@@ -45,15 +48,17 @@ func (m *Controller) Transfer(ctx context.Context, id raft.ServerID) error {
 	if id == m.cfg.ID {
 		return nil
 	}
-	if !m.transferring.CompareAndSwap(false, true) {
-		return ErrTransferring
-	}
-	defer m.transferring.Store(false)
 	if err := m.lockConfig(ctx); err != nil { // NB: a configuration change would put the target behind
 		return fmt.Errorf("%w: %w", ErrTransferFailed, err)
 	}
 	defer m.unlockConfig()
-	return m.transferLocked(ctx, id)
+	switch {
+	case m.raft.State() == raft.Leader:
+		return m.transferLocked(ctx, id)
+	case id == "":
+		return nil
+	}
+	return hraft.ErrNotLeader
 }
 
 // transferLocked implements Transfer. The caller must hold the configuration lock.
@@ -66,15 +71,21 @@ func (m *Controller) transferLocked(ctx context.Context, id raft.ServerID) error
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, transferTimeout)
+	drain, cancel := context.WithTimeout(ctx, drainTimeout)
 	defer cancel()
-	resume, err := m.cfg.Pause(ctx)
+	resume, err := m.cfg.Pause(drain)
 	defer resume()
-	if err == nil {
-		err = hraft.Poll(ctx, func() bool {
-			index, _, err := m.cfg.Stats(ctx, to.peer)
-			return err == nil && index >= m.raft.LastIndex()
-		})
+	if err != nil && m.raft.State() == raft.Leader {
+		return fmt.Errorf("%w: %w", ErrTransferFailed, err)
+	}
+	ctx, cancel = context.WithTimeout(ctx, transferTimeout+to.voteDelay)
+	defer cancel()
+	err = hraft.Poll(ctx, func() bool {
+		index, _, err := m.cfg.Stats(ctx, to.peer)
+		return err == nil && index >= m.raft.LastIndex()
+	})
+	if m.raft.State() != raft.Leader { // An election has overtaken the transfer, and must not be disturbed.
+		return nil
 	}
 	if err == nil {
 		err = hraft.AwaitCall(ctx, func() error { return m.elect(to.server) })
@@ -106,6 +117,9 @@ func (m *Controller) elect(s raft.Server) (err error) {
 type successor struct {
 	server raft.Server
 	peer   gossip.Peer
+	// voteDelay and isTooLate are the results of Config.VoteDelay.
+	voteDelay time.Duration
+	isTooLate bool
 }
 
 // successors returns the voter id, or all voters other than this node if id is empty.
@@ -117,7 +131,8 @@ func (m *Controller) successors(id raft.ServerID) (all []successor, err error) {
 	for _, s := range hraft.Voters(conf) {
 		if s.ID != m.cfg.ID && (id == "" || s.ID == id) {
 			p, _ := m.directory.Peer(string(s.ID))
-			all = append(all, successor{s, p})
+			delay, isTooLate := m.cfg.VoteDelay(s.ID)
+			all = append(all, successor{s, p, delay, isTooLate})
 		}
 	}
 	if len(all) == 0 {
@@ -127,7 +142,7 @@ func (m *Controller) successors(id raft.ServerID) (all []successor, err error) {
 }
 
 // firstReady checks all candidates concurrently, and returns the first one that responds and lags
-// by at most Config.MaxLag entries.
+// by at most Config.MaxLag entries. It returns a candidate with a slow disk only if no other is ready.
 func (m *Controller) firstReady(ctx context.Context, candidates []successor) (successor, error) {
 	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
 	defer cancel()
@@ -140,12 +155,19 @@ func (m *Controller) firstReady(ctx context.Context, candidates []successor) (su
 		go func() { answers <- answer{c, m.checkCaughtUp(ctx, c)} }() // ends with ctx
 	}
 	var errs []error
+	var slow []successor
 	for range candidates {
-		a := <-answers
-		if a.err == nil {
+		switch a := <-answers; {
+		case a.err != nil:
+			errs = append(errs, a.err)
+		case a.voteDelay > 0:
+			slow = append(slow, a.successor)
+		default:
 			return a.successor, nil
 		}
-		errs = append(errs, a.err)
+	}
+	if len(slow) > 0 {
+		return slow[0], nil
 	}
 	return successor{}, fmt.Errorf("%w, no command had to wait: %w", ErrTransferFailed, errors.Join(errs...))
 }
@@ -154,6 +176,9 @@ func (m *Controller) firstReady(ctx context.Context, candidates []successor) (su
 func (m *Controller) checkCaughtUp(ctx context.Context, c successor) error {
 	if !c.peer.Present() || c.peer.RaftAddress == "" {
 		return fmt.Errorf("%s is down", c.server.ID)
+	}
+	if c.isTooLate {
+		return fmt.Errorf("the disk of %s is too slow for it to win an election", c.server.ID)
 	}
 	index, _, err := m.cfg.Stats(ctx, c.peer)
 	if err != nil {
