@@ -42,7 +42,7 @@ func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1
 	for _, a := range state.Alarms() {
 		res.Alarms = append(res.Alarms, wire.AlarmToProto(a))
 	}
-	facts := health.Facts{Node: n.id, Alarms: res.Alarms, IsBlank: state.ClusterID() == ""}
+	facts := health.Facts{Node: n.id, Alarms: res.Alarms, IsBlank: state.ClusterID() == "", HasSlowDisk: n.hasSlowDisk}
 	if c.leader < 0 {
 		facts.Unavailable, facts.LeaderlessFor = errors.New("no leader is known"), time.Minute
 	}
@@ -121,7 +121,7 @@ func (n *testNode) PlanPolicies(_ context.Context, req *tkcoordv1.PlanPoliciesRe
 }
 
 func (n *testNode) TransferLeadership(
-	_ context.Context, req *tkcoordv1.TransferLeadershipRequest,
+	ctx context.Context, req *tkcoordv1.TransferLeadershipRequest,
 ) (*tkcoordv1.TransferLeadershipResponse, error) {
 	if err := n.acceptCall("TransferLeadership"); err != nil {
 		return nil, err
@@ -137,6 +137,9 @@ func (n *testNode) TransferLeadership(
 		return nil, status.Errorf(codes.NotFound, "node %q: no such member", req.NodeId)
 	}
 	c.leader = to
+	if deadline, _ := ctx.Deadline(); n.afterTransfer != nil {
+		n.afterTransfer(time.Until(deadline))
+	}
 	if n.omitsNewLeader {
 		return &tkcoordv1.TransferLeadershipResponse{}, nil
 	}

@@ -6,6 +6,7 @@ import (
 	"net"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -69,6 +70,9 @@ type testNode struct {
 	// calls counts the Admin and Edge calls other than Status. It is guarded by cluster.mu.
 	calls          int
 	omitsNewLeader bool // omits the new leader from its response to a transfer
+	// afterTransfer, if not nil, runs with cluster.mu held after a transfer, and gets the time that the caller has allowed for it.
+	afterTransfer func(timeout time.Duration)
+	hasSlowDisk   bool
 	// before, if not nil, runs before each call that the node accepts.
 	before func(method string)
 }

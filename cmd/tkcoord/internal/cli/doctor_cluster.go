@@ -126,7 +126,7 @@ var checksByCause = map[health.Cause]string{
 	health.DisksFull: checkDisk, health.DiskLow: checkDisk, health.ClockCatchingUp: checkClocks, health.ClockLag: checkClocks,
 	health.Drained: checkParents, health.RegionNotReady: checkParents, health.ParentMismatch: checkParents,
 	health.ParentUnreachable: checkParents, health.ParentNotJoined: checkParents, health.RegionApplicant: checkParents,
-	health.RegionCopy: checkParents, health.RegionAwaited: checkHolds,
+	health.RegionCopy: checkParents, health.RegionAwaited: checkHolds, health.DiskSlow: checkDisk,
 	health.MemoryLow: checkMemory, health.StateFull: checkMemory, health.StateNearlyFull: checkMemory,
 }
 

@@ -342,7 +342,7 @@ func TestDoctorSortsProblemsOfStatus(t *testing.T) {
 		Members: []*tkcoordv1.Member{{NodeId: "a", Leader: true, Healthy: true}},
 		Conditions: health.Derive(&health.Facts{
 			Node: "a", ClockLag: 5 * time.Second, ParentMismatch: "it has no --parent", Applicants: []string{"eu"},
-			LowDisk: &tkcoordv1.DiskStatus{}, Holds: []*tkcoordv1.RecoveryHold{{Policy: "monthly"}},
+			LowDisk: &tkcoordv1.DiskStatus{}, Holds: []*tkcoordv1.RecoveryHold{{Policy: "monthly"}}, HasSlowDisk: true,
 		}),
 	}
 	var d diagnosis
@@ -353,6 +353,7 @@ func TestDoctorSortsProblemsOfStatus(t *testing.T) {
 	d.wants(t, severityWarn, checkParents, "tkcoord region add eu")
 	d.wants(t, severityFail, checkHolds, "monthly", "tkcoord policy reopen")
 	d.wants(t, severityFail, checkDisk, "a: it is short of disk space")
+	d.wants(t, severityFail, checkDisk, "a: its disk is slow")
 	d.wants(t, severityWarn, checkClocks, "5s behind")
 }
 

@@ -3,6 +3,7 @@ package cli
 import (
 	"strings"
 	"testing"
+	"time"
 )
 
 func TestMemberTransfer(t *testing.T) {
@@ -16,6 +17,28 @@ func TestMemberTransfer(t *testing.T) {
 		t.Errorf("got %q, %q", r.stdout, r.stderr)
 	}
 	c.on("operator", "member", "transfer", "n9").wants(t, exitFailed, `tkcoord: operator member transfer: node "n9": no such member\n`)
+}
+
+// The command allows for a leader with a slow disk, and succeeds only if the requested node leads.
+func TestMemberTransferReportsOutcome(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, 3)
+	first := c.nodes[0]
+	first.omitsNewLeader = true
+	var allowed time.Duration
+	first.afterTransfer = func(timeout time.Duration) { allowed, c.leader = timeout, 0 }
+	r := tkcoord(t, "operator", "member", "transfer", "n1", "--addr", first.addr)
+	c.mu.Lock()
+	if r.stderr != "" || allowed < 10*time.Second {
+		t.Errorf("the command allowed %v, want more than three writes of 3 s; it said %q", allowed, r.stderr)
+	}
+	c.mu.Unlock()
+	for leader, want := range map[int]string{2: "but node n3 leads now", -1: "but no new leader is known"} {
+		c.mu.Lock()
+		c.leader, first.afterTransfer = 0, func(time.Duration) { c.leader = leader }
+		c.mu.Unlock()
+		tkcoord(t, "operator", "member", "transfer", "n2", "--addr", first.addr, "--timeout", "2s").wants(t, exitFailed, ".*"+want+".*\n")
+	}
 }
 
 func TestMemberRemove(t *testing.T) {

@@ -2,6 +2,8 @@ package cli
 
 import (
 	"context"
+	"fmt"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -14,6 +16,10 @@ func newMemberTransferCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
 		Use:   "transfer [NODE]",
 		Short: "Transfer leadership to a given voter, or to any that is up to date",
+		Long: `Transfer leadership to a given voter, or to any that is up to date, and print
+the new leader. The command fails if the voter has a slow disk, or if slow disks
+would prevent the election. A leader with a slow disk takes several seconds to
+step down, so the default --timeout of this command is ` + transferTimeout.String() + `.`,
 		Example: `  tkcoord operator member transfer
   tkcoord operator member transfer n2`,
 		Args:              wantArgs(0, 1, "at most one NODE"),
@@ -37,13 +43,19 @@ func newMemberTransferCommand(a *cli) *cobra.Command {
 	}
 }
 
+// transferTimeout is the default timeout of a transfer. A leader with a slow disk needs time for three writes: the
+// entry in flight, the audit record, and the entry that is in flight after that.
+const transferTimeout = 30 * time.Second
+
 // transferLeadership transfers leadership to the named node, or to any voter if to is empty, and
-// returns the new leader. The leader is nil if the transfer succeeded but the new leader did not
-// become known within the timeout.
+// returns the new leader. It succeeds only after a node has named that leader.
 func transferLeadership(ctx context.Context, c *client, to string) (*tkcoordv1.Leader, error) {
 	before, err := getStatus(ctx, c)
 	if err != nil {
 		return nil, err
+	}
+	if c.hasDefaultTimeout && before.Leader != nil {
+		c.timeout = transferTimeout
 	}
 	res, err := callCluster(ctx, c, retryUnsafe,
 		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.TransferLeadershipResponse, error) {
@@ -52,25 +64,36 @@ func transferLeadership(ctx context.Context, c *client, to string) (*tkcoordv1.L
 	if err != nil {
 		return nil, err
 	}
-	// Nodes, including the previous leader, learn of the new leader only after a short delay.
-	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	// Nodes, including the previous leader, learn of the new leader only after a delay.
+	waiting, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
+	name, _, _ := strings.Cut(to, "/") // A server ID is a name and an incarnation.
 	for l := res.Leader; ; {
-		asked := to == l.GetNodeId() || to == "" && l.GetNodeId() != before.Leader.GetNodeId()
-		if l != nil && asked {
+		isRequested := name == l.GetNodeId() || to == "" && l.GetNodeId() != before.Leader.GetNodeId()
+		if l != nil && isRequested {
 			return l, nil
 		}
 		select {
-		case <-ctx.Done():
-			return nil, nil
+		case <-waiting.Done():
+			return nil, explainUnconfirmedTransfer(ctx, l, c.timeout)
 		case <-time.After(leaderPollInterval):
 		}
-		s, err := getStatus(ctx, c)
-		if err != nil {
-			return nil, nil // the transfer itself has succeeded
+		if s, err := getStatus(waiting, c); err == nil {
+			l = s.Leader
 		}
-		l = s.Leader
 	}
+}
+
+// explainUnconfirmedTransfer returns the error of a transfer after which the requested leader did not appear within timeout.
+// l is the leader that was last seen, or nil.
+func explainUnconfirmedTransfer(ctx context.Context, l *tkcoordv1.Leader, timeout time.Duration) error {
+	switch {
+	case ctx.Err() != nil:
+		return errInterrupted
+	case l == nil:
+		return fmt.Errorf("the leader has stepped down, but no new leader is known after %v: run tkcoord status", timeout)
+	}
+	return fmt.Errorf("the leader has stepped down, but node %s leads now", l.NodeId)
 }
 
 // leaderPollInterval is the time between two status requests while waiting for the new leader.
@@ -79,11 +102,8 @@ const leaderPollInterval = 50 * time.Millisecond
 func (a *cli) showTransfer(l *tkcoordv1.Leader) error {
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, struct {
-			Leader *jsonv1.Leader `json:"leader"` // null if the new leader is unknown
+			Leader *jsonv1.Leader `json:"leader"`
 		}{jsonv1.OptionalLeader(l)})
-	}
-	if l == nil {
-		return a.print("leadership was transferred\n")
 	}
 	return a.print("leader: %s at %s, term %d\n", l.NodeId, l.Address, l.Term)
 }

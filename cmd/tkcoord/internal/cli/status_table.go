@@ -137,9 +137,11 @@ func (m *memberReport) state() string {
 		return "NOT DECIDING"
 	case !m.Node.Ready:
 		return "NOT READY"
+	case m.hasCondition(health.DiskSlow): // Such a node often lags too.
+		return "DISK SLOW"
 	case !m.Healthy:
 		return "NOT HEALTHY"
-	case slices.ContainsFunc(m.Node.Conditions, func(c jsonv1.Condition) bool { return health.Cause(c.Cause) == health.DiskLow }):
+	case m.hasCondition(health.DiskLow):
 		return "DISK LOW"
 	case slices.ContainsFunc(m.Node.Conditions, func(c jsonv1.Condition) bool { return health.Cause(c.Cause) == health.MemoryLow }):
 		return "MEMORY LOW"
@@ -147,6 +149,11 @@ func (m *memberReport) state() string {
 		return "gossip: " + cmp.Or(m.Gossip, "none")
 	}
 	return "ok"
+}
+
+// hasCondition reports whether the member, which must have responded, reports a condition with the given cause.
+func (m *memberReport) hasCondition(cause health.Cause) bool {
+	return slices.ContainsFunc(m.Node.Conditions, func(c jsonv1.Condition) bool { return health.Cause(c.Cause) == cause })
 }
 
 // formatLag formats the number of log entries by which a member lags the leader, or returns "" if

@@ -78,6 +78,14 @@ func TestStatusInTrouble(t *testing.T) {
 	})
 }
 
+func TestStatusShowsSlowDisk(t *testing.T) {
+	c := startCluster(t, 3)
+	c.nodes[1].hasSlowDisk = true
+	if r := c.on("status"); strings.Count(r.stdout, "DISK SLOW") != 1 || !strings.Contains(r.stdout, "its disk is slow") {
+		t.Errorf("got %q, %q", r.stdout, r.stderr)
+	}
+}
+
 // The followers know a leader, but neither they nor the command reach its gRPC port.
 func TestStatusWithUnreachableLeader(t *testing.T) {
 	members := []*tkcoordv1.Member{{NodeId: "a", GrpcAddress: "a:7700"}, {NodeId: "b", GrpcAddress: "b:7700"}}
