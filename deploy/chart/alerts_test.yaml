@@ -241,16 +241,13 @@ tests:
   - name: TkcoordSlowDisk
     interval: 15s
     input_series:
-      - {series: 'tkcoord_log_store_write_seconds_bucket{instance="n1", op="log", le="0.1"}', values: '0+90x80'}
-      - {series: 'tkcoord_log_store_write_seconds_bucket{instance="n1", op="log", le="0.25"}', values: '0+100x80'}
-      - {series: 'tkcoord_log_store_write_seconds_bucket{instance="n1", op="log", le="+Inf"}', values: '0+100x80'}
-      - {series: 'tkcoord_log_store_write_seconds_bucket{instance="n2", op="log", le="0.1"}', values: '0+100x80'}
-      - {series: 'tkcoord_log_store_write_seconds_bucket{instance="n2", op="log", le="+Inf"}', values: '0+100x80'}
+      - {series: 'tkcoord_health_condition{instance="n1", cause="disk-slow", stops_service="false"}', values: '1+0x20'}
+      - {series: 'tkcoord_health_condition{instance="n2", cause="disk-slow", stops_service="false"}', values: '1 1 0+0x18'}
     alert_rule_test:
-      - {eval_time: 4m, alertname: TkcoordSlowDisk, exp_alerts: []}
-      - eval_time: 6m
+      - {eval_time: 30s, alertname: TkcoordSlowDisk, exp_alerts: []}
+      - eval_time: 2m
         alertname: TkcoordSlowDisk
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, op: log}, exp_annotations: {summary: "Writes to the log of n1 are slow: latencies close to --heartbeat cause elections", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordslowdisk'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, cause: disk-slow, stops_service: "false"}, exp_annotations: {summary: "The disk of n1 is slow, which delays all requests whenever a majority needs that node", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordslowdisk'}}]
   - name: TkcoordDiskSpaceLow
     interval: 15s
     input_series:

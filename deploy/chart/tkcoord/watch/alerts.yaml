@@ -138,11 +138,11 @@ groups:
           summary: "{{ $labels.instance }} has seen frequent leader changes: a disk, a CPU or the network is too slow"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordleaderchanges
       - alert: TkcoordSlowDisk
-        expr: histogram_quantile(0.99, rate(tkcoord_log_store_write_seconds_bucket[5m])) > 0.1
-        for: 5m
+        expr: tkcoord_health_condition{cause="disk-slow"} > 0
+        for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Writes to the log of {{ $labels.instance }} are slow: latencies close to --heartbeat cause elections"
+          summary: "The disk of {{ $labels.instance }} is slow, which delays all requests whenever a majority needs that node"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordslowdisk
       - alert: TkcoordDiskSpaceLow
         expr: >-
