@@ -116,6 +116,7 @@ func Checkers() []Checker {
 		{"I9 replicas", "all replicas have the same state at the same index, which is the state of a replay; so do snapshots",
 			replicas, eachCluster},
 		{"I10 liveness", "after the faults the cluster answers soon, as fast as before, and all nodes catch up", liveness, eachCluster},
+		{"slow disk", "a leader's disk that stays slow stops delaying the clients within 20 s", slowDiskService, theRoot},
 		{"I12 logs", "no node panicked, raced or reported an error that the faults do not explain", nodeLogs, theWhole},
 		{"linearizable", "takes, returns and reads of each budget have an order that the clients' times allow; so has the log",
 			linearizable, eachCluster},

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/faulthook"
+	"github.com/tkcoord/tkcoord/jepsen/check"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
@@ -32,6 +33,13 @@ func stores() []Nemesis {
 			},
 		})
 	}
+	all = append(all, Nemesis{
+		Name:        check.DegradedLeader,
+		Description: "make each log write of the leader very slow, for longer than the cluster may take to replace that leader",
+		Needs:       []host.Capability{host.CanHooks},
+		Exclusive:   true,
+		Start:       degradeLeader,
+	})
 	for _, who := range []nodeSelector{oneNode(), theLeader()} {
 		all = append(all, Nemesis{
 			Name:           "store-hang-" + who.name,
@@ -68,6 +76,18 @@ func stores() []Nemesis {
 		})
 	}
 	return all
+}
+
+func degradeLeader(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
+	if len(c.Nodes()) < 3 {
+		return Fault{}, fmt.Errorf("%w: with fewer than three nodes, every majority has the slow disk", ErrSkipped)
+	}
+	nodes, err := theLeader().pick(ctx, c, rng)
+	if err != nil {
+		return Fault{}, err
+	}
+	fault := Fault{Detail: fmt.Sprintf("%v per write", check.DegradedWrite), Hold: check.DegradedGrace + check.DegradedProof + time.Second}
+	return injectStoreFault(ctx, nodes, fault, func(f *faulthook.Faults) { f.StoreDelayMS = check.DegradedWrite.Milliseconds() })
 }
 
 // writeDeadline is after what time a node gives up a write, see

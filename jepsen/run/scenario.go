@@ -60,6 +60,9 @@ const (
 	calmTime = 3500 * time.Millisecond // after the faults
 )
 
+// degradedTime is the least time of traffic in which the nemesis check.DegradedLeader lasts long enough to be judged.
+const degradedTime = warmTime + check.DegradedGrace + check.DegradedProof + time.Second + leastTurn + calmTime
+
 // Validate reports all problems at once.
 func (s Scenario) Validate() error {
 	var errs []error
@@ -72,6 +75,9 @@ func (s Scenario) Validate() error {
 		if _, ok := nemesis.Find(name); !ok {
 			errs = append(errs, fmt.Errorf("nemesis %q is not known, see tkjepsen list", name))
 		}
+	}
+	if slices.Contains(s.Nemeses, check.DegradedLeader) && (len(s.Nemeses) > 1 || s.Time < degradedTime) {
+		errs = append(errs, fmt.Errorf("%s is judged only as the one nemesis of a run of at least %v", check.DegradedLeader, degradedTime))
 	}
 	if s.Nodes < 1 || s.Nodes > 9 {
 		errs = append(errs, fmt.Errorf("%d nodes, want 1 to 9", s.Nodes))
@@ -234,9 +240,11 @@ func RandomScenario(seed uint64) Scenario {
 
 const year = 365 * 24 * time.Hour
 
-// loopbackNemeses are those that hosts on loopback can be given.
+// loopbackNemeses are those that hosts on loopback can be given, and for which a drawn scenario is long enough.
 func loopbackNemeses() []nemesis.Nemesis {
-	return slices.DeleteFunc(nemesis.All(), func(n nemesis.Nemesis) bool { return slices.Contains(n.Needs, host.CanPackets) })
+	return slices.DeleteFunc(nemesis.All(), func(n nemesis.Nemesis) bool {
+		return slices.Contains(n.Needs, host.CanPackets) || n.Name == check.DegradedLeader
+	})
 }
 
 // CI lists the standard scenarios: every family of faults, with the workloads that it is
@@ -263,6 +271,7 @@ func CI() []Scenario {
 		make("bridge", "zipf", func(s *Scenario) { s.Nodes = 5 }, "partition-ring", "partition-bridge", "kill-minority"),
 		make("clocks", "boundaries", drift, "clock-drift", "clock-bump+leader-transfer", "clock-step"),
 		make("slow", "returns", nil, "link-jitter", "store-slow-leader", "cpu-leader"),
+		make("slow-disk", "hot", func(s *Scenario) { s.Time = degradedTime }, check.DegradedLeader),
 		make("operators", "churn", func(s *Scenario) { s.TLS = true }, "restart-rolling", "member-remove-leader"),
 		make("disks", "mixed", func(s *Scenario) { s.InitiatorClock = 10 * year },
 			"disk-rolling", "disk-lose-log", "disk-flip-record", "duplicate-init"),

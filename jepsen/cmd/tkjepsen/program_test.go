@@ -72,7 +72,8 @@ func TestGateWithoutHooks(t *testing.T) {
 			len(all), len(supported), len(skipped), rests, wantRests)
 	}
 	wantSkipped := []string{
-		"clocks skipped: clock-drift, clock-bump, clock-step", "slow skipped: store-slow-leader", "disks skipped: --initiator-clock",
+		"clocks skipped: clock-drift, clock-bump, clock-step", "slow skipped: store-slow-leader",
+		"slow-disk skipped: store-degraded-leader", "disks skipped: --initiator-clock",
 		"ahead skipped: recover-clock", "far-clocks skipped: region-clock-step, clock-step",
 		"full skipped: store-full-leader, store-full-all", "slots skipped: clock-drift",
 		"homes-clocks skipped: region-clock-step, clock-step",
