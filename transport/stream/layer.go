@@ -285,7 +285,9 @@ func (s *Layer) recordFailure(conn *handshake.Conn, theirs hello, err error) {
 		conn.Fail(err)
 	case s.wantsPredecessor(theirs): // That is expected until the leader has replaced the old server.
 		s.refusalLog.Do(func() { s.cfg.Log.Info("a node has dialed the server that this node has replaced", "err", err) })
-	case errors.Is(err, ErrRefused):
+	case s.isOtherGeneration(theirs): // The node of the earlier generation stops, and reports that as its own condition.
+		s.refusalLog.Do(func() { s.cfg.Log.Info("a node from before or after a recovery has dialed this node", "err", err) })
+	case errors.Is(err, ErrRefused) && !errors.Is(err, errDialAgain):
 		conn.FailWith(handshake.WrongCluster, err)
 	case errors.Is(err, errNotPeer) && s.cfg.ServerTLS == nil && conn.BeganTLS():
 		conn.FailWith(handshake.UnexpectedTLS, err)
@@ -300,6 +302,13 @@ func (s *Layer) wantsPredecessor(theirs hello) bool {
 	return theirs.cluster == s.cfg.Cluster && theirs.to != s.cfg.ID && ident.NodeName(theirs.to) == ident.NodeName(s.cfg.ID)
 }
 
+// isOtherGeneration reports whether an authentic peer belongs to an earlier or a later generation of this node's cluster.
+func (s *Layer) isOtherGeneration(theirs hello) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return theirs.authentic && (ident.Supersedes(s.clusterID, theirs.clusterID) || ident.Supersedes(theirs.clusterID, s.clusterID))
+}
+
 // add registers a connection so that CloseStreams and Close can close it. It returns the cluster
 // identity for this node's hello.
 func (s *Layer) add(c *stream) (clusterID string, err error) {
@@ -312,13 +321,16 @@ func (s *Layer) add(c *stream) (clusterID string, err error) {
 	return s.clusterID, nil
 }
 
+// errDialAgain ends the handshake during which a new node learns its cluster's identity. The peer has done nothing wrong.
+var errDialAgain = fmt.Errorf("%w: the cluster id became known, dial again", ErrRefused)
+
 // establish marks the handshake of c as complete. It fails if this node's cluster identity changed
 // during the handshake.
 func (s *Layer) establish(c *stream, mine, theirs hello) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.clusterID != mine.clusterID {
-		return fmt.Errorf("%w: the cluster id became known, dial again", ErrRefused)
+		return errDialAgain
 	}
 	c.peer = &theirs
 	if !s.closed && c.certificate != nil {

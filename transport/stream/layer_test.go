@@ -12,6 +12,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/preauth"
 	"github.com/tkcoord/tkcoord/internal/testing/catest"
@@ -128,6 +129,8 @@ func TestStreamHandshake(t *testing.T) {
 			`n2 belongs to cluster "test", n1 to "prod"`, `n1 belongs to cluster \"prod\", n2 to \"test\"`},
 		{"another cluster of that name", end{"n1", n1, cluster("test", "7f")}, end{"n2", n2, cluster("test", "80")}, "n2",
 			"n2 belongs to cluster test with id 80", "n1 belongs to cluster test with id 7f"},
+		{"the generation before", end{"n1", n1, cluster("test", "7f")}, end{"n2", n2, cluster("test", "7f+5")}, "n2",
+			"was recovered without", "was recovered without"},
 		{"another node at this address", end{id: "n1"}, end{id: "n2"}, "n3", "this is n2, not n3", "this is n2, not n3"},
 		{"the incarnation before", end{id: "n1"}, end{id: "n2/9"}, "n2/8", "this is n2/9, not n2/8", "this is n2/9, not n2/8"},
 		{"itself", end{id: "n1"}, end{id: "n1"}, "n1", "both ends are n1", "both ends are n1"},
@@ -156,8 +159,8 @@ func TestStreamHandshake(t *testing.T) {
 				t.Errorf("Dial = %v, want %q", err, tt.dialler)
 			}
 			rafttest.PollUntil(t, "the acceptor logs the reason", func() bool { return strings.Contains(to.log.String(), tt.acceptor) })
-			if strings.Contains(t.Name(), "incarnation_before") && len(to.cfg.Handshakes.Entries()) > 0 {
-				t.Error("the replacement of a disk counts as a failed handshake")
+			if strings.Contains(t.Name(), "_before") && len(to.cfg.Handshakes.Entries()) > 0 {
+				t.Error("the replacement of a disk, or a recovery, counts as a failed handshake")
 			}
 			if len(to.accepted) > 0 {
 				t.Error("the connection was accepted")
@@ -321,8 +324,14 @@ func TestStreamClusterIDDuringHandshake(t *testing.T) {
 		t.Fatal(err)
 	}
 	n1.SetClusterID("7f")
-	if err := n1.establish(c, hello{clusterID: id}, hello{}); !errors.Is(err, ErrRefused) {
+	err = n1.establish(c, hello{clusterID: id}, hello{})
+	if !errors.Is(err, ErrRefused) {
 		t.Errorf("establish = %v, want ErrRefused", err)
+	}
+	conn, _ := net.Pipe()
+	n1.recordFailure(n1.cfg.Handshakes.Watch(handshake.Raft, conn), hello{}, err)
+	if failures := n1.cfg.Handshakes.Entries(); len(failures) > 0 {
+		t.Errorf("the peer counts as one of another cluster: %+v", failures)
 	}
 	n1.mu.Lock()
 	delete(n1.streams, c)
