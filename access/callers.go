@@ -8,7 +8,9 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/tkcoord/tkcoord/internal/secretfile"
 	"go.yaml.in/yaml/v3"
@@ -26,6 +28,7 @@ import (
 //
 // Callers is safe for concurrent use.
 type Callers struct {
+	path string
 	file *secretfile.File[*callerTable]
 }
 
@@ -34,11 +37,12 @@ const MinTokenLen = 16
 
 // A callerEntry is one entry of the callers file.
 type callerEntry struct {
-	Name        string   `yaml:"name"`
-	Role        string   `yaml:"role"`
-	Token       string   `yaml:"token"`
-	Certificate string   `yaml:"certificate"`
-	Policies    []string `yaml:"policies"`
+	Name        string `yaml:"name"`
+	Role        string `yaml:"role"`
+	Token       string `yaml:"token"`
+	Certificate string `yaml:"certificate"`
+	// Policies is zero only if the entry lacks the key. A list would not tell that from a key without a value.
+	Policies yaml.Node `yaml:"policies"`
 }
 
 // A callerTable is the parsed content of the callers file. tokens is keyed by the SHA-256 digest of
@@ -49,18 +53,33 @@ type callerTable struct {
 	nodeToken     string   // the token that this node sends to other nodes
 	nodeSecrets   [][]byte // see NodeSecrets
 	hasUserTokens bool     // see HasUserTokens
+	digest        []byte   // see Digest
 }
 
 // OpenCallers reads a callers file. The error lists everything that is wrong with the file. Later
 // changes to the file take effect within a second. While the file is invalid, its last valid
-// content stays in effect and a warning is logged.
+// content stays in effect, a warning is logged, and Check fails.
 func OpenCallers(path string, log *slog.Logger) (*Callers, error) {
 	f, err := secretfile.Open(path, log, parseCallers)
 	if err != nil {
 		return nil, err
 	}
-	return &Callers{f}, nil
+	return &Callers{path, f}, nil
 }
+
+// Check returns an error if a node could not start with the file as it was at most a second ago. needsNodeToken is true for a node
+// whose gRPC listener has no TLS.
+func (c *Callers) Check(needsNodeToken bool) error {
+	table, err := c.file.Status()
+	if err == nil && needsNodeToken && table.nodeToken == "" {
+		return fmt.Errorf("%s has no token with the role node, which nodes need to authenticate without TLS", c.path)
+	}
+	return err
+}
+
+// Digest returns a hash of the entries in force, which does not depend on their order or their layout. Whoever knows all else about
+// the entries can test guesses of a token against the hash, so only nodes may see it. The caller must not modify the result.
+func (c *Callers) Digest() []byte { return c.file.Current().digest }
 
 // LookupToken returns the identity that the file assigns to token.
 func (c *Callers) LookupToken(token string) (id Identity, ok bool) {
@@ -87,13 +106,20 @@ func (c *Callers) NodeToken() string { return c.file.Current().nodeToken }
 // caller must not modify the result.
 func (c *Callers) NodeSecrets() [][]byte { return c.file.Current().nodeSecrets }
 
+// linePrefix matches the position in an error of the YAML parser.
+var linePrefix = regexp.MustCompile(`line \d+: `)
+
 func parseCallers(text []byte) (*callerTable, error) {
 	var all []callerEntry
 	d := yaml.NewDecoder(bytes.NewReader(text))
 	d.KnownFields(true)
 	if err := d.Decode(&all); err != nil && !errors.Is(err, io.EOF) {
 		// NB: Do not wrap err, which may quote tokens.
-		return nil, errors.New("want a list of callers, each with role and token or certificate, and perhaps name and policies")
+		return nil, fmt.Errorf("%swant a list of callers, each with role and token or certificate, and perhaps name and policies",
+			linePrefix.FindString(err.Error()))
+	}
+	if err := d.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) {
+		return nil, errors.New("want one list of callers, and no further YAML document")
 	}
 	l := &callerTable{tokens: make(map[[sha256.Size]byte]Identity), certificates: make(map[string]Identity)}
 	var errs []error
@@ -102,16 +128,55 @@ func parseCallers(text []byte) (*callerTable, error) {
 			errs = append(errs, fmt.Errorf("caller %d (%s): %w", i+1, cmp.Or(e.Name, e.Certificate, "no name"), err))
 		}
 	}
+	l.digest = l.computeDigest()
 	return l, errors.Join(errs...)
+}
+
+func (l *callerTable) computeDigest() []byte {
+	var lines []string
+	add := func(credential string, id Identity) {
+		policies := slices.Compact(slices.Sorted(slices.Values(id.Policies)))
+		lines = append(lines, fmt.Sprintf("%s %q %s %q", credential, id.Name, id.Role, policies))
+	}
+	for sum, id := range l.tokens {
+		add(fmt.Sprintf("token %x", sum), id)
+	}
+	for name, id := range l.certificates {
+		add(fmt.Sprintf("certificate %q", name), id)
+	}
+	slices.Sort(lines)
+	sum := sha256.Sum256([]byte(strings.Join(lines, "\n")))
+	return sum[:]
+}
+
+// parsePolicies returns the value of Identity.Policies for the entry.
+func (e *callerEntry) parsePolicies() (names []string, _ error) {
+	if e.Policies.IsZero() {
+		return nil, nil
+	}
+	var all []*string // The decoder would drop a null from a list of strings.
+	if err := e.Policies.Decode(&all); err != nil || len(all) == 0 {
+		return nil, errors.New("policies: want a list of at least one name; remove the caller to allow none, or the key to allow all")
+	}
+	for _, name := range all {
+		if name == nil || *name == "" {
+			return nil, errors.New("a policy without a name")
+		}
+		names = append(names, *name)
+	}
+	return names, nil
 }
 
 // add validates an entry and adds it to the table.
 func (l *callerTable) add(e callerEntry) error {
-	id := Identity{Name: cmp.Or(e.Name, e.Certificate), Role: Role(e.Role), Policies: e.Policies}
+	policies, err := e.parsePolicies()
+	if err != nil {
+		return err
+	}
+	id := Identity{Name: cmp.Or(e.Name, e.Certificate), Role: Role(e.Role), Policies: policies}
 	if !id.Role.IsOfNodes() || e.Certificate != "" {
 		// Only tokens can be listed with the roles node and region. A certificate gets those roles
 		// from its DNS name.
-		var err error
 		id.Role, err = ParseRole(e.Role)
 		if err != nil {
 			return err
@@ -120,9 +185,7 @@ func (l *callerTable) add(e callerEntry) error {
 	switch {
 	case (e.Token == "") == (e.Certificate == ""):
 		return errors.New("want a token or a certificate, and not both")
-	case slices.Contains(e.Policies, ""):
-		return errors.New("a policy without a name")
-	case len(e.Policies) > 0 && !id.Role.CanBeConfined():
+	case len(policies) > 0 && !id.Role.CanBeConfined():
 		return fmt.Errorf("policies are for the roles client, edge and support, not for the role %s", id.Role)
 	case e.Certificate != "":
 		if _, duplicate := l.certificates[e.Certificate]; duplicate {

@@ -69,6 +69,15 @@ func TestCallersRefused(t *testing.T) {
 			"}": "caller 2 (b): the token is listed twice",
 		"- {name: a, role: edge, tokn: " + secret + "}": "want a list of callers",
 		"a: " + secret: "want a list of callers",
+
+		"- {certificate: a, role: edge, policies: []}":        "at least one name",
+		"- {certificate: a, role: edge, policies: }":          "at least one name",
+		"- {certificate: a, role: edge, policies: ''}":        "at least one name",
+		"- {certificate: a, role: edge, policies: {}}":        "at least one name",
+		"- certificate: a\n  role: edge\n  policies:\n#  - x": "at least one name",
+		"- {certificate: a, role: edge, policies: [~]}":       "a policy without a name",
+		"- {certificate: a, role: edge, policies: ['']}":      "a policy without a name",
+		"[]\n---\n- {certificate: a, role: edge}":             "no further YAML document",
 	} {
 		if _, err := callersOf(t, text); err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "0123") {
 			t.Errorf("%s: %v, want %q and no token", text, err, want)

@@ -84,8 +84,11 @@ func IdentifyCertificate(c *x509.Certificate, cluster string) (Identity, error) 
 			otherCluster = u.Host
 			continue
 		}
-		text, policy, _ := strings.Cut(strings.TrimPrefix(u.Path, "/"), "/")
+		text, policy, isConfined := strings.Cut(strings.TrimPrefix(u.Path, "/"), "/")
 		r, err := ParseRole(text)
+		if isConfined && policy == "" { // A template with a missing value must not allow all policies.
+			err = errors.New("a policy without a name")
+		}
 		switch {
 		case err != nil:
 			return Identity{Name: id.Name}, fmt.Errorf("%w: the certificate of %s has the name %s: %w", ErrNoRole, id.Name, u, err)

@@ -37,6 +37,7 @@ func TestIdentifyCertificate(t *testing.T) {
 			"names two roles, operator and edge"},
 		{"node by URI", "ann", "", "tkcoord://prod/node", Identity{Name: "ann"}, `role "node": want reader`},
 		{"misspelt", "ann", "", "tkcoord://prod/Operator", Identity{Name: "ann"}, `role "Operator": want reader`},
+		{"an empty policy", "shop", "", "tkcoord://prod/edge/", Identity{Name: "shop"}, "a policy without a name"},
 		{"SPIFFE", "", "", "spiffe://example.org/shop", Identity{Name: "spiffe://example.org/shop"}, "names none"},
 	} {
 		c := &x509.Certificate{Subject: pkix.Name{CommonName: tt.cn}, DNSNames: strings.Fields(tt.dns), SerialNumber: big.NewInt(7)}

@@ -8,6 +8,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	"github.com/tkcoord/tkcoord/internal/policyset"
 )
 
 // A Role determines which RPCs a caller may make. server/rpc/permission.go has the mapping.
@@ -80,12 +82,4 @@ func (id *Identity) Principal() string {
 }
 
 // MayUse reports whether an identity may use a policy.
-func (id *Identity) MayUse(policy string) bool {
-	if len(id.Policies) == 0 {
-		return true
-	}
-	return slices.ContainsFunc(id.Policies, func(p string) bool {
-		prefix, wildcard := strings.CutSuffix(p, "*")
-		return p == policy || wildcard && strings.HasPrefix(policy, prefix)
-	})
-}
+func (id *Identity) MayUse(policy string) bool { return policyset.Set(id.Policies).Contains(policy) }

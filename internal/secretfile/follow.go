@@ -28,7 +28,7 @@ type File[T any] struct {
 	raw       []byte
 	value     T
 	checkedAt time.Time
-	failed    bool // true if the last read failed, which has been logged
+	err       error // the error of the last read, which has been logged
 }
 
 // Open reads and parses a file. Errors from parse are returned with the file's name and may be
@@ -44,20 +44,26 @@ func Open[T any](path string, log *slog.Logger, parse func([]byte) (T, error)) (
 // Current returns the file's content, which is at most a second old. While the file is missing or
 // invalid, Current returns the last valid content.
 func (f *File[T]) Current() T {
+	value, _ := f.Status()
+	return value
+}
+
+// Status is like Current, and also returns what is wrong with the file, or nil.
+func (f *File[T]) Status() (T, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if time.Since(f.checkedAt) < recheckInterval {
-		return f.value
+		return f.value, f.err
 	}
-	switch err := f.read(); {
-	case err != nil && !f.failed:
-		f.failed = true
+	err := f.read()
+	switch {
+	case err != nil && f.err == nil:
 		f.log.Warn("cannot reload the file; keeping its previous content", "file", f.path, "err", err)
-	case err == nil && f.failed:
-		f.failed = false
+	case err == nil && f.err != nil:
 		f.log.Info("file is valid again", "file", f.path)
 	}
-	return f.value
+	f.err = err
+	return f.value, f.err
 }
 
 // read reads the file and parses it if it has changed. The caller holds mu, or is the only user of

@@ -34,7 +34,7 @@ var mayImport = map[string]string{
 	"strategy":    "clock escrow",
 	"concurrency": "clock escrow",
 	"policy":      domain + " internal/spelling internal/timezone",
-	"fsm":         domain + " api/policyproto internal/deadline",
+	"fsm":         domain + " api/policyproto internal/deadline internal/policyset",
 
 	// The contract.
 	"api":             "",
@@ -57,7 +57,7 @@ var mayImport = map[string]string{
 	"transport/membership": "transport/internal transport/gossip transport/stream internal/loglimit",
 
 	// The server and its command line.
-	"access":           "internal/secretfile",
+	"access":           "internal/policyset internal/secretfile",
 	"federation":       domain + " api forecast fsm transport internal/deadline",
 	"server/admission": "api/reason api/wire transport internal/bound internal/capacity internal/loglimit",
 	"server/console":   domain + " access api server/monitor server/rpc internal/health internal/memory internal/policytext",
@@ -66,7 +66,7 @@ var mayImport = map[string]string{
 	"server/monitor":   "strategy",
 	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private",
 	"server/rpc": domain +
-		" access api fsm transport server/admission server/decide server/monitor " +
+		" access api fsm transport server/admission server/decide server/monitor internal/policyset " +
 		"internal/capacity internal/gather internal/handshake internal/health internal/pki internal/preauth internal/rpclimit",
 	"server/envoy": domain + " access api/envoyv1 edge fsm server/admission server/decide " +
 		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
@@ -76,7 +76,7 @@ var mayImport = map[string]string{
 	"replay":            domain + " edge/clientip fsm server/envoy/descriptor",
 	"server/servertest": domain + " api edge fsm server transport internal/memnet",
 	"cmd": domain + " access api edge federation fsm replay server transport internal/ca internal/faulthook " +
-		"internal/health internal/memory internal/nodeaddr internal/pki internal/policytext internal/ports " +
+		"internal/health internal/memory internal/nodeaddr internal/pki internal/policyset internal/policytext internal/ports " +
 		"internal/secretfile internal/spelling internal/wan",
 
 	// Internal packages. Those that are not listed import nothing of the project.

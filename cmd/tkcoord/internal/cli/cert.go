@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -149,6 +150,14 @@ func (f *certFlags) resolve(a *cli, cmd *cobra.Command) error {
 	}
 	if f.days < 1 || f.days > 36_500 {
 		return usagef("--days: got %d, want 1 to 36500", f.days)
+	}
+	return checkPolicyFlag(cmd, f.policy)
+}
+
+// checkPolicyFlag refuses a --policy without a name, which would otherwise allow all policies.
+func checkPolicyFlag(cmd *cobra.Command, names []string) error {
+	if cmd.Flags().Changed("policy") && (len(names) == 0 || slices.Contains(names, "")) {
+		return usagef("--policy: got an empty name, want names of policies, or '*' for all")
 	}
 	return nil
 }
