@@ -86,8 +86,8 @@ type Part struct {
 	// policy, and sets the capacity of the key's ledger. A plan that the policy does not have refuses the
 	// whole command with ErrUnknownPlan.
 	Requested policy.Requested
-	// WholeKey is the key that the client has sent, if Key is its shortened form, and otherwise "". It is not in the log: the
-	// node that has received the request passes it to Machine.MatchPattern, and clears it.
+	// WholeKey is the key that the client has sent if Key is its shortened form, the IPv6 address if Key is its prefix, and
+	// otherwise "". It is not in the log: the node that has received the request passes it to Machine.MatchPattern, and clears it.
 	WholeKey string
 
 	// Alternative is true if the request needs only one of the parts with this attribute to fit. Those that fit are

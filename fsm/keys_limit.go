@@ -145,12 +145,17 @@ func markBlocked(d *strategy.Decision, until, now clock.Millis) {
 	*d = strategy.Decision{Reason: strategy.ReasonBlocked, Limit: d.Limit, ResetAt: int64(now) + retry, RetryAfter: retry}
 }
 
-// MatchPattern completes requested for a request under the named policy. key is the stored form of wholeKey, which is "" if
-// the client has sent only that form. If the request's limit depends on a part of the key that the stored form lacks,
+// MatchPattern completes requested for a request under the named policy. key is the stored form or the IPv6 prefix of wholeKey,
+// which is "" if the client has sent only key. If the request's limit depends on a part of wholeKey that key lacks,
 // MatchPattern adds the key's pattern to requested, or fails with a FieldError if it has no whole key. It only reads.
 func (m *Machine) MatchPattern(policyName, key, wholeKey string, requested *policy.Requested) error {
 	p := m.lookUpPolicy([]byte(policyName))
-	if p == nil || requested.Plan != "" || requested.IsMatched || !p.patterns.NeedsWholeKey([]byte(key)) {
+	if p == nil || requested.Plan != "" || requested.IsMatched {
+		return nil
+	}
+	isMatchedByKey := !p.patterns.NeedsWholeKey([]byte(key)) &&
+		(wholeKey == "" || escrow.IsShortened(key) || p.patterns.MatchWhole(wholeKey) == p.patterns.MatchWhole(key))
+	if isMatchedByKey {
 		return nil
 	}
 	if wholeKey == "" {

@@ -134,8 +134,8 @@ type Requested struct {
 	// Limit is the limit in an Envoy descriptor, in [0, escrow.MaxCredits]. It can exceed the policy's
 	// limit, so it must not come from any other client.
 	Limit int64
-	// IsMatched is true if a node has matched the whole key against the policy's patterns, because its shortened form
-	// is not enough; see SizeTable.NeedsWholeKey. Pattern is then the pattern that has won, or "" if none matches.
+	// IsMatched is true if a node has matched the whole key against the policy's patterns, because its shortened form or its
+	// IPv6 prefix is not enough. Pattern is then the pattern that has won, or "" if none matches.
 	IsMatched bool
 	Pattern   string
 }
@@ -185,8 +185,10 @@ type SizeTable struct {
 	// ascending order.
 	networks      map[netip.Prefix]*NamedSize
 	prefixLengths []int
-	// ofWholeKeys holds those patterns with a wildcard that look at a part of a long key which its shortened form lacks.
-	ofWholeKeys map[string]*NamedSize
+	// byName holds all entries.
+	byName map[string]*NamedSize
+	// needsWholeKeys is true if wildcard.needsWholeKey is true for any pattern.
+	needsWholeKeys bool
 }
 
 // A wildcard is a pattern with at least one * that is not escaped.
@@ -194,7 +196,7 @@ type wildcard struct {
 	NamedSize
 	inner         [][]byte // the texts between the stars
 	literal       int      // the number of bytes in the texts around the stars
-	needsWholeKey bool     // see SizeTable.ofWholeKeys
+	needsWholeKey bool     // true if the pattern looks at a part of a long key which its shortened form lacks
 }
 
 // An affixIndex maps the prefixes or the suffixes of keys to values.
@@ -222,23 +224,22 @@ func (s Sizes) Table() *SizeTable {
 	if len(s) == 0 {
 		return nil
 	}
-	t := &SizeTable{exact: map[string]*NamedSize{}, networks: map[netip.Prefix]*NamedSize{}, ofWholeKeys: map[string]*NamedSize{}}
+	t := &SizeTable{exact: map[string]*NamedSize{}, networks: map[netip.Prefix]*NamedSize{}, byName: map[string]*NamedSize{}}
 	for name, size := range s.All() {
+		t.byName[name] = &NamedSize{name, size}
 		if network, ok := parseAddressKey(name); ok { // A single address has several spellings too.
 			network = network.Masked()
-			t.networks[network], t.prefixLengths = &NamedSize{name, size}, append(t.prefixLengths, network.Bits())
+			t.networks[network], t.prefixLengths = t.byName[name], append(t.prefixLengths, network.Bits())
 		}
 		pieces := splitPattern(name)
 		last := len(pieces) - 1
 		if last == 0 {
-			t.exact[escrow.KeyOf(string(pieces[0]))] = &NamedSize{name, size}
+			t.exact[escrow.KeyOf(string(pieces[0]))] = t.byName[name]
 			continue
 		}
 		needsWholeKey := len(slices.Concat(pieces[1:last]...)) > 0 ||
 			len(pieces[0]) > escrow.KeyPrefixLen || len(pieces[last]) > escrow.KeySuffixLen
-		if needsWholeKey {
-			t.ofWholeKeys[name] = &NamedSize{name, size}
-		}
+		t.needsWholeKeys = t.needsWholeKeys || needsWholeKey
 		list := t.wildcards.add(string(pieces[0])).add(string(pieces[last]))
 		*list = append(*list, wildcard{NamedSize{name, size}, pieces[1:last], len(slices.Concat(pieces...)), needsWholeKey})
 	}
@@ -251,15 +252,24 @@ func (s Sizes) Table() *SizeTable {
 // key is shortened, and a pattern has a text between two *, as "*:eu:*" does, or a longer prefix or suffix than
 // escrow.KeyOf keeps.
 func (t *SizeTable) NeedsWholeKey(key []byte) bool {
-	return escrow.IsShortened(key) && t != nil && len(t.ofWholeKeys) > 0 && t.exact[string(key)] == nil
+	return escrow.IsShortened(key) && t != nil && t.needsWholeKeys && t.exact[string(key)] == nil
 }
 
 // Select returns the pattern of a request for key, which is a result of escrow.KeyOf, or nil. The caller must not modify it.
 func (t *SizeTable) Select(key []byte, requested Requested) *NamedSize {
-	if t != nil && requested.IsMatched && t.ofWholeKeys[requested.Pattern] != nil {
-		return t.ofWholeKeys[requested.Pattern]
+	// NB: A region can claim any result, so the result counts only for a key that may stand for a longer one.
+	if t == nil || !requested.IsMatched || !t.NeedsWholeKey(key) && !isIPv6Address(key) {
+		return t.Match(key)
 	}
-	return t.Match(key) // The winner does not need the whole key, so the shortened key finds it too.
+	if named := t.byName[requested.Pattern]; named != nil || requested.Pattern == "" {
+		return named
+	}
+	return t.Match(key) // The pattern has been removed since the key was matched.
+}
+
+func isIPv6Address(key []byte) bool {
+	addr, err := netip.ParseAddr(string(key))
+	return err == nil && addr.Is6()
 }
 
 // Named returns the plan with the given name, or nil. The caller must not modify it.

@@ -70,7 +70,7 @@ func (d *Decider) accept(r *Request) (*request, error) {
 	if q.some(q.isInherited) {
 		q.isDecidedByParent = new(atomic.Bool)
 	}
-	if !slices.ContainsFunc(q.Parts, func(p fsm.Part) bool { return escrow.IsShortened(p.Key) }) {
+	if !slices.ContainsFunc(q.Parts, func(p fsm.Part) bool { return escrow.IsShortened(p.Key) || p.WholeKey != "" }) {
 		return q, nil
 	}
 	if err := d.matchPatterns(q); err != nil {
@@ -79,7 +79,7 @@ func (d *Decider) accept(r *Request) (*request, error) {
 	return q, q.Validate() // The names of the patterns take room in the log entry.
 }
 
-// matchPatterns finds the patterns of the long keys of q, and forgets the whole keys; see fsm.Machine.MatchPattern.
+// matchPatterns finds the patterns of the long keys and the IPv6 addresses of q, and forgets the whole keys; see fsm.Machine.MatchPattern.
 func (d *Decider) matchPatterns(q *request) (err error) {
 	q.Parts = slices.Clone(q.Parts) // They belong to the caller.
 	d.replica.Query(func(m *fsm.Machine) {

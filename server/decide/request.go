@@ -215,7 +215,7 @@ func (q *request) isInShadow(i int) bool {
 	return q.Parts[i].Shadow || q.policies[i].Policy != nil && q.policies[i].Shadow
 }
 
-// namesLimit reports whether the part names a plan, a limit or the pattern of a long key. Only the log of the
+// namesLimit reports whether the part names a plan, a limit or the pattern of a whole key. Only the log of the
 // policy's owner can decide such a part.
 func (q *request) namesLimit(i int) bool {
 	return q.Parts[i].Limit != 0 || q.Parts[i].Requested != policy.Requested{}

@@ -108,10 +108,11 @@ func (rule *authRule) partOf(r *http.Request, policyName string) (part fsm.Part,
 	case rule.key != "":
 		part.Key = strings.Clone(rule.key) // The node's statistics keep the key, and must not keep the whole URL.
 	case rule.header == "":
-		part.Key = rule.addressOf(r)
+		part.Key, part.WholeKey = rule.addressOf(r)
 	case len(values) == 0 && rule.preflight != "" && slices.Equal(r.Header.Values("X-Forwarded-Method"), []string{http.MethodOptions}):
 		// Any client can send the other headers of a preflight, so they would prove nothing.
-		part = fsm.Part{Policy: rule.preflight, Key: rule.addressOf(r), Cost: 1}
+		part = fsm.Part{Policy: rule.preflight, Cost: 1}
+		part.Key, part.WholeKey = rule.addressOf(r)
 	case len(values) == 1 && utf8.ValidString(values[0]):
 		// With two values, the application might serve one customer while another one is charged.
 		part.Key = values[0]
@@ -119,12 +120,18 @@ func (rule *authRule) partOf(r *http.Request, policyName string) (part fsm.Part,
 	return part, part.Key != ""
 }
 
-// addressOf returns the key of the client's address.
-func (rule *authRule) addressOf(r *http.Request) string {
+// addressOf returns the key of the client's address. If that is a prefix, wholeKey is the address, against which patterns are matched.
+func (rule *authRule) addressOf(r *http.Request) (key, wholeKey string) {
 	addresses := clientip.Default()
 	addresses.Trust, _ = clientip.Hops(int(rule.hops)) // Only a negative number is an error.
 	addresses.IPv6Prefix = int(rule.ipv6Prefix)
-	return addresses.Key(r.RemoteAddr, r.Header.Values("X-Forwarded-For"))
+	forwarded := r.Header.Values("X-Forwarded-For")
+	key = addresses.Key(r.RemoteAddr, forwarded)
+	if strings.Contains(key, ":") {
+		addresses.IPv6Prefix = 128
+		wholeKey = addresses.Key(r.RemoteAddr, forwarded)
+	}
+	return key, wholeKey
 }
 
 // missingKey is the reason for refusing an end user's request that lacks the header with its key.

@@ -3,6 +3,8 @@ package httpapi_test
 import (
 	"strings"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 // wantRefusal checks that forward authentication has refused an end user's request, without a body.
@@ -86,4 +88,32 @@ func TestForwardAuthLimitsPreflightsByAddress(t *testing.T) {
 		proxy.get("/v1/auth/api/header=X-Api-Key").wantRefusal(401, "MISSING_KEY")
 		proxy.get(path).want(200).wantHeader("RateLimit-Remaining", "1")
 	})
+}
+
+func TestForwardAuthMatchesTheWholeAddress(t *testing.T) {
+	run(t, func(c client) {
+		c.cluster.ApplyPolicies(`
+policies:
+  addresses:
+    limit: 2
+    period: day
+    patterns:
+      "2001:db8:0:1::5/128": {limit: 0}
+      "2001:db8:0:2::/120": {unlimited: true}
+      "2001:db8:0:3::": {limit: 0}
+      "*::bad": {limit: 0}
+`)
+		for _, cluster := range []*servertest.Cluster{c.cluster.NewRegion("eu"), c.cluster} {
+			c.url = cluster.Leader().APIURL()
+			for _, address := range []string{"2001:db8:0:1::5", "2001:db8:0:3::", "2001:db8:0:4::bad"} {
+				c.with("X-Forwarded-For: "+address).get("/v1/auth/addresses/ip").wantRefusal(429, "TOO_LARGE")
+			}
+			// The neighbors have the policy's limit, of which each cluster takes one request.
+			for _, address := range []string{"2001:db8:0:1::6", "2001:db8:0:2:aaaa::1", "2001:db8:0:3::1"} {
+				c.with("X-Forwarded-For: "+address).get("/v1/auth/addresses/ip").want(200).wantHeader("RateLimit-Limit", "2")
+			}
+		}
+		c.with("X-Forwarded-For: 2001:db8:0:2:bbbb::1").get("/v1/auth/addresses/ip").wantRefusal(429, "LIMIT")
+		c.with("X-Forwarded-For: 2001:db8:0:2::7").get("/v1/auth/addresses/ip").want(200)
+	}, servertest.WithNodes(3))
 }
