@@ -270,9 +270,15 @@ func callKeys[Q, R any](
 	if _, isList := any(req).(interface{ GetPageToken() string }); isList {
 		timeout = max(timeout, listTimeout)
 	}
-	return retryCall(ctx, k.cfg, timeout, func(ctx context.Context) (R, error) {
+	res, err := retryCall(ctx, k.cfg, timeout, func(ctx context.Context) (R, error) {
 		return callService(ctx, k.nodes, req, tkcoordv1.NewKeysClient, call)
 	})
+	if changed, ok := any(res).(interface{ GetWarnings() []string }); ok {
+		for _, warning := range changed.GetWarnings() {
+			k.cfg.Logger.Warn("a change of a key may have no effect", "policy", policy, "reason", warning)
+		}
+	}
+	return res, err
 }
 
 // retryCall calls send, which must be safe to repeat, until it succeeds or fails for good, or has been

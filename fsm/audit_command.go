@@ -232,6 +232,9 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 		res.Audit = e.addRecord(&a)
 		return nil
 	}
+	if adjust, ok := withoutIdempotent(c.Command).(*AdjustKey); ok {
+		a.isByApplication = adjust.ByApplication || adjust.AllWindows // Only the refund of an Envoy has AllWindows.
+	}
 	change, isPolicies := c.Command.(Policies)
 	if isPolicies {
 		a.Changes, a.OmittedChanges = e.describeChanges(change)

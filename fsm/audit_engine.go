@@ -52,6 +52,8 @@ type AuditRecord struct {
 
 	// changesKeys is true for the record of a SetKeys or an AdjustKey.
 	changesKeys bool
+	// isByApplication is true for the record of a reset or a refund that needs no more than the role of an application.
+	isByApplication bool
 	// batch has the changes that Batch returns. They stay encoded, so that the record takes no more memory than its size.
 	batch string
 	// caller is the owner on whose behalf the command ran, or the region that forwarded it. It is set only for
@@ -76,6 +78,8 @@ const (
 	auditOfKeys
 	// auditOfBatches covers batches of such changes. A few of their records are as large as thousands of others.
 	auditOfBatches
+	// auditOfApplications covers the resets and refunds that regions forward for their applications, perhaps one for each login.
+	auditOfApplications
 	// auditOfDenied covers the requests of unauthorized callers.
 	auditOfDenied
 	numAuditClasses
@@ -87,6 +91,8 @@ func (a *AuditRecord) class() auditClass {
 		return auditOfDenied
 	case a.batch != "":
 		return auditOfBatches
+	case a.isByApplication:
+		return auditOfApplications
 	case a.changesKeys:
 		return auditOfKeys
 	}
@@ -138,6 +144,7 @@ const (
 	tagAuditChangesKeys fieldTag = iota + 1
 	tagAuditCaller
 	tagAuditBatch
+	tagAuditByApplication
 )
 
 func appendRecord(b []byte, a *AuditRecord) []byte {
@@ -147,7 +154,7 @@ func appendRecord(b []byte, a *AuditRecord) []byte {
 	b = appendAuditNote(append(b, a.refusal), &a.AuditNote)
 	b = appendStructs(b, a.Changes, appendChange)
 	b = appendStringField(appendFlagField(b, tagAuditChangesKeys, a.changesKeys), tagAuditCaller, string(a.caller))
-	return appendStringField(b, tagAuditBatch, a.batch)
+	return appendFlagField(appendStringField(b, tagAuditBatch, a.batch), tagAuditByApplication, a.isByApplication)
 }
 
 func (r *reader) auditRecord() *AuditRecord {
@@ -165,6 +172,7 @@ func (r *reader) auditRecord() *AuditRecord {
 		caller:         bound.Owner(r.bytesField(tagAuditCaller, bound.MaxOwnerLen)),
 		batch:          string(r.bytesField(tagAuditBatch, maxRecord)),
 	}
+	a.isByApplication = r.hasField(tagAuditByApplication)
 	a.size = size - len(r.buf)
 	if int(a.refusal) >= len(refusals) {
 		r.fail(fmt.Sprintf("refusal %d", a.refusal))

@@ -112,7 +112,9 @@ func TestAuditClasses(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		s := DefaultSettings()
 		s.MaxAudits, s.MaxAuditBytes = rapid.IntRange(1, 40).Draw(rt, "records"), rapid.IntRange(1, 5000).Draw(rt, "bytes")
-		j := newJournal(t, s, fixed("p", 10, 1000))
+		p := fixed("p", 10, 1000)
+		p.ApplicationRefunds = true
+		j := newJournal(t, s, p)
 		var before []AuditRecord
 		var want AuditLogStats
 		for range rapid.IntRange(1, 80).Draw(rt, "requests") {
@@ -128,6 +130,9 @@ func TestAuditClasses(t *testing.T) {
 				change := KeyChange{Key: "a", Fields: FieldNote, Record: KeyRecord{Note: fmt.Sprint(want.Last)}}
 				batch := &Audited{Command: &SetKeys{Policy: "p", Changes: []KeyChange{change, change}}, Note: note}
 				cmd = OnBehalfOf(rapid.SampledFrom([]bound.Owner{"", "ann", "bob"}).Draw(rt, "caller"), batch)
+			case auditOfApplications:
+				reset := &AdjustKey{Policy: "p", Key: "k", Kind: Reset, ByApplication: true}
+				cmd = OnBehalfOf(rapid.SampledFrom([]bound.Owner{"eu", "us"}).Draw(rt, "caller"), &Audited{Command: reset, Note: note})
 			case auditOfDenied:
 				maxRecords, maxBytes, dropped = maxRecords/deniedAuditDivisor, maxBytes/deniedAuditDivisor, &want.DroppedDenied
 			}

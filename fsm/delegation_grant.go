@@ -90,7 +90,7 @@ func (ops delegator) answerAsk(x *homeExchange, ask Ask) {
 	room, delay := x.room, clock.Millis(0)
 	for _, a := range ask {
 		p := ops.m.lookUpPolicy([]byte(a.Policy))
-		if !p.mayDelegate() {
+		if !p.mayDelegate() || !x.region.Access.mayUse(p) {
 			return
 		}
 		d := ops.m.delegations.edit(p, []byte(a.Key))

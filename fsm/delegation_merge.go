@@ -33,7 +33,8 @@ func (ops delegator) isAhead(k *DelegatedKey) bool {
 func (ops delegator) acceptReturn(x *homeExchange, k *DelegatedKey) bool {
 	switch tableKey, d := ops.delegationOf(x, k); {
 	case d == nil:
-		if x.region.MayHoldLostKeys && k.generation != ops.m.recovery.Generation {
+		isLostKey := x.region.MayHoldLostKeys && k.generation != ops.m.recovery.Generation
+		if isLostKey && x.region.Access.mayUse(ops.m.lookUpPolicy([]byte(k.Policy))) {
 			ops.mergeLostKey(k)
 		}
 	case len(k.limits) == 0 && d.session != x.session && !mutant.Active(mutant.LostHomeTrusted):

@@ -118,7 +118,8 @@ func TestEncodings(t *testing.T) {
 			Parts:       []Part{{Policy: "p", Key: "k", Cost: 1, Estimate: true}},
 			Reservation: &ReservationTerms{TTL: 5, Owner: "o", Nonce: [16]byte{6}},
 		},
-		ReturnCredits{[]CreditReturn{{"p", "k", escrow.RecallReports}}}, ChangeRegion{AddRegion, "e", "pem", 2, true},
+		ReturnCredits{[]CreditReturn{{"p", "k", escrow.RecallReports}}},
+		ChangeRegion{Action: AddRegion, Name: "e", Authority: "pem", Generation: 2, TrustsReports: true},
 		&RegionExchange{*exchange, "d", 1, 2, true, 80, []region.MinimumAck{{Policy: "p", Generation: 1, Until: 2}}, local, HomeRequest{
 			Returns: []DelegatedKey{delegated}, Asks: []Ask{delegated.renewal()}, HoldsEarlierKeys: true,
 		}},

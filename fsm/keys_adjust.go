@@ -40,7 +40,7 @@ type AdjustKey struct {
 	// Requested is what the key's requests ask for, so that the command knows their limit.
 	Requested policy.Requested
 	// ByApplication is true if an application asks for the change. The command is then refused with ErrRefundNotAllowed,
-	// unless the policy has ApplicationRefunds.
+	// unless the policy and all others that share its count have ApplicationRefunds.
 	ByApplication bool
 	// NoWait makes the command use what holders have reported so far. An Idempotent ignores it when it
 	// compares requests.
@@ -135,8 +135,8 @@ func (ops Keys) adjustKey(c *AdjustKey) Result {
 	if err := cmp.Or(checkCountsKeys(p, c.Policy), c.Validate()); err != nil {
 		return Result{Err: err}
 	}
-	if c.ByApplication && !p.ApplicationRefunds {
-		return Result{Err: fmt.Errorf("policy: %q: %w", p.Name, ErrRefundNotAllowed)}
+	if err := ops.checkApplicationRefunds(p); err != nil && c.ByApplication {
+		return Result{Err: err}
 	}
 	if !c.ByApplication {
 		ops.m.bounds.beginOperatorChange()
@@ -148,6 +148,19 @@ func (ops Keys) adjustKey(c *AdjustKey) Result {
 		return ops.adjustOnce(p, c)
 	}
 	return ops.adjustCount(p, c)
+}
+
+// checkApplicationRefunds returns an error that wraps ErrRefundNotAllowed unless applications may lower the counts of p.
+func (ops Keys) checkApplicationRefunds(p *policyState) error {
+	if !p.ApplicationRefunds {
+		return fmt.Errorf("policy: %q: %w", p.Name, ErrRefundNotAllowed)
+	}
+	for other := range ops.m.otherMembers(p) {
+		if !other.ApplicationRefunds {
+			return fmt.Errorf("policy: %q shares its count with %q: %w", p.Name, other.Name, ErrRefundNotAllowed)
+		}
+	}
+	return nil
 }
 
 // adjustCount changes the key's count under the policy p, whatever the reference of c is. A RevokeTopUp must have the Amount

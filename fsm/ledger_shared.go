@@ -87,6 +87,15 @@ func (s *state) otherMembers(p *policyState) iter.Seq[*policyState] {
 	}
 }
 
+// PoliciesWithCountOf returns the sorted names of the policies that share the count of the named policy, which is one of them. The
+// caller must not modify the result.
+func (m *Machine) PoliciesWithCountOf(name string) []string {
+	if p := m.lookUpPolicy([]byte(name)); p != nil && len(p.members) > 0 {
+		return p.members
+	}
+	return []string{name}
+}
+
 // listPools returns the sorted names of the members of each pool.
 func (s *state) listPools() map[poolKey][]string {
 	pools := make(map[poolKey][]string)

@@ -21,6 +21,7 @@ import (
 // The parent's side:
 //
 //	region_members.go     the list of regions, and the commands that change it
+//	region_access.go      what each region may do
 //	region_nonmembers.go  clusters that were not added, or were declared destroyed
 //	region_claims.go      restored copies of regions
 //	region_exchange.go    the requests of regions

@@ -133,7 +133,7 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	if status.Removed || status.Unreachable {
 		status.Root.Latest = 0
 	}
-	e.restrictExchange(x, status.Root.Latest != 0)
+	e.restrictExchange(x, &r.Access, status.Root.Latest != 0)
 	x.EdgeID = RegionEdgeID(x.EdgeID)
 	wanted := e.m.wantResults
 	// RegionState.Refused is replicated state and is computed from the responses, so followers must
@@ -167,8 +167,8 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 		e.raiseReplacedAlarm(r)
 	}
 	e.putRegion(r)
-	req := &region.Request{Region: r.Name, Holder: res.Session, Removed: r.Removed || status.Draining, Acks: x.Acks}
-	status.MinimumUpdates, res.ParentStatus = e.reconcileMinimums(req), status
+	req := region.Request{Region: r.Name, Holder: res.Session, Removed: r.Removed || status.Draining, Acks: x.Acks}
+	status.MinimumUpdates, res.ParentStatus = e.reconcileMinimums(req, &r.Access), status
 	return res
 }
 
@@ -203,11 +203,19 @@ func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
 	return r, nil
 }
 
-// restrictExchange removes from x what a region may not request. If this cluster is itself a
-// region, it blanks the names of policies that are not the root's, so that they count as unknown.
+// restrictExchange removes from x what a region may not request. It blanks the names of policies that
+// the region may not use, or that are not the root's, so that they count as unknown.
 // If canGrant is false, it also removes all requests for more credits and for shares.
-func (e *regionEngine) restrictExchange(x *RegionExchange, canGrant bool) {
-	hidden := func(name string) bool { return e.parent.Owner != "" && !e.m.Inherits(name) }
+func (e *regionEngine) restrictExchange(x *RegionExchange, access *RegionAccess, canGrant bool) {
+	hidden := func(name string) bool {
+		return e.parent.Owner != "" && !e.m.Inherits(name) || !access.mayUse(e.m.lookUpPolicy([]byte(name)))
+	}
+	for i := range x.Acks {
+		// The root withholds a kept minimum from every key, and only a root that was recovered can have forgotten one.
+		if a := &x.Acks[i]; e.m.recovery.At == 0 || hidden(a.Policy) {
+			a.Kept = 0
+		}
+	}
 	for i := range x.Leases {
 		a := &x.Leases[i]
 		if hidden(a.Policy) {

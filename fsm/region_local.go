@@ -150,7 +150,9 @@ func (e *regionEngine) raiseReplacedAlarm(regions ...RegionState) {
 	var replaced []LocalPolicy
 	for _, r := range regions {
 		for _, l := range r.Local.Policies {
-			if p := e.m.lookUpPolicy([]byte(l.Name)); p != nil && !p.deleted && (p.inherited || e.parent.Owner == "") {
+			p := e.m.lookUpPolicy([]byte(l.Name))
+			isOfRoot := p != nil && !p.deleted && (p.inherited || e.parent.Owner == "")
+			if isOfRoot && r.Access.mayUse(p) {
 				replaced = append(replaced, LocalPolicy{cmp.Or(l.Region, r.Name), l.Name})
 			}
 		}

@@ -38,6 +38,8 @@ type RegionState struct {
 	// Authority holds the PEM-encoded CA certificates that are trusted for this region alone, or
 	// "".
 	Authority string
+	// Access says what the region may do at this cluster.
+	Access RegionAccess
 	// LastSeen is the time of the region's most recent successful exchange, on the parent's cluster
 	// clock. It is 0 if there was none, and a recovery of the parent resets it to 0. For an
 	// applicant or a destroyed region, it is the time of the most recent refused request.
@@ -111,6 +113,10 @@ type ChangeRegion struct {
 	// Authority holds the PEM-encoded CA certificates that AddRegion trusts for this region. If it
 	// is empty, the region keeps its current ones.
 	Authority string
+	// Policies and MayChangeKeys set the RegionAccess for AddRegion. If a field is empty, the region keeps its present value, which
+	// a new region takes from the latest destroyed region of its name. The name * allows all policies.
+	Policies      []string
+	MayChangeKeys *bool
 	// Generation is the generation of the region's cluster to which ReplaceRegion gives the name.
 	Generation uint64
 	// TrustsReports chooses service over safety for DestroyRegion and ReplaceRegion. The keys that were at home in the lost
@@ -159,18 +165,26 @@ func (c ChangeRegion) Validate() error {
 	if err := checkRegionName(c.Name); err != nil && c.Action != LeaveParent && c.Action != BecomeRoot {
 		return err
 	}
-	return validateByDecoding(c, (*reader).changeRegion)
+	return cmp.Or(checkRegionPolicies(c.Policies), validateByDecoding(c, (*reader).changeRegion))
 }
 
 func (c ChangeRegion) append(b []byte) []byte {
 	b = appendNumbers(appendString(appendString(append(b, byte(c.Action)), c.Name), c.Authority), c.Generation)
-	return appendBool(b, c.TrustsReports)
+	b = appendRegionAccess(appendBool(b, c.TrustsReports), RegionAccess{c.Policies, c.MayChangeKeys != nil && *c.MayChangeKeys})
+	return appendFlagField(b, tagAccessForbidsKeyChanges, c.MayChangeKeys != nil && !*c.MayChangeKeys)
 }
 
 func (r *reader) changeRegion() ChangeRegion {
-	return ChangeRegion{
-		RegionChange(r.count(uint64(BecomeRoot))), r.string(maxRegionName), r.string(maxAuthority), r.count(MaxGeneration), r.bool(),
+	c := ChangeRegion{
+		Action: RegionChange(r.count(uint64(BecomeRoot))), Name: r.string(maxRegionName), Authority: r.string(maxAuthority),
+		Generation: r.count(MaxGeneration), TrustsReports: r.bool(),
 	}
+	access := r.regionAccess()
+	c.Policies = access.Policies
+	if access.MayChangeKeys || r.hasField(tagAccessForbidsKeyChanges) {
+		c.MayChangeKeys = &access.MayChangeKeys
+	}
+	return c
 }
 
 // livenessTimeout is for how many ms of the parent's cluster clock a region must have been silent
@@ -181,7 +195,7 @@ const livenessTimeout clock.Millis = 10_000
 func (e *regionEngine) changeRegion(c ChangeRegion) Result {
 	switch c.Action {
 	case AddRegion:
-		return e.addRegion(c.Name, c.Authority)
+		return e.addRegion(&c)
 	case LeaveParent:
 		return e.leaveParent()
 	case ClearRegionAlarm:
@@ -215,9 +229,14 @@ func (e *regionEngine) changeRegion(c ChangeRegion) Result {
 	return Result{}
 }
 
-func (e *regionEngine) addRegion(name, authority string) Result {
-	r := RegionState{Name: name}
-	if i, known := e.findRegion(name); known {
+func (e *regionEngine) addRegion(c *ChangeRegion) Result {
+	r := RegionState{Name: c.Name}
+	for _, destroyed := range e.destroyed {
+		if destroyed.Name == c.Name { // The replacement of a lost region must not gain access unnoticed.
+			r.Access = destroyed.Access
+		}
+	}
+	if i, known := e.findRegion(c.Name); known {
 		r = e.regions[i]
 	} else if len(e.regions) >= MaxRegions {
 		return Result{Err: fmt.Errorf("region: there are %d regions, the maximum: %w", MaxRegions, ErrExhausted)}
@@ -225,12 +244,13 @@ func (e *regionEngine) addRegion(name, authority string) Result {
 	if r.Removed {
 		r.Drain = NotDraining
 	}
-	r.Removed, r.Authority = false, cmp.Or(authority, r.Authority)
+	r.Removed, r.Authority = false, cmp.Or(c.Authority, r.Authority)
 	if r.ClusterID == "" {
 		// A destroyed region may be readmitted only if no other cluster has joined under its name.
-		former := e.readmitRegion(name)
+		former := e.readmitRegion(c.Name)
 		r.Authority = cmp.Or(r.Authority, former)
 	}
+	e.changeAccess(&r, c)
 	e.putRegion(r)
 	return Result{}
 }
@@ -259,7 +279,7 @@ func appendRegion(b []byte, r *RegionState) []byte {
 	b = appendNumbers(b, r.Generation, r.Exchanges, r.Refused)
 	b = appendBool(appendNumbers(b, r.LastSeen, r.RoundTrip), r.Removed)
 	b = appendNumbers(appendLocalReport(b, &r.Local), r.localSeq, r.trustedUntil, uint64(r.Drain))
-	return appendBool(appendStructs(b, r.Claims, appendRegionClaim), r.MayHoldLostKeys)
+	return appendRegionAccess(appendBool(appendStructs(b, r.Claims, appendRegionClaim), r.MayHoldLostKeys), r.Access)
 }
 
 func (r *reader) region() RegionState {
@@ -269,6 +289,6 @@ func (r *reader) region() RegionState {
 		Removed: r.bool(),
 		Local:   r.localReport(), localSeq: r.uvarint(), trustedUntil: r.uvarint(),
 		Drain: DrainState(r.count(uint64(DrainAcknowledged))), Claims: readStructs(r, maxClaims, (*reader).regionClaim),
-		MayHoldLostKeys: r.bool(),
+		MayHoldLostKeys: r.bool(), Access: r.regionAccess(),
 	}
 }

@@ -57,7 +57,7 @@ func (p *policyState) checkNoActiveMinimum() error {
 // minimums under all policies, and returns up to MaxMinimumUpdates updates that the region has not
 // acknowledged. It does nothing if this cluster is itself a region, because only the root
 // guarantees minimums.
-func (e *regionEngine) reconcileMinimums(req *region.Request) (pending []region.MinimumUpdate) {
+func (e *regionEngine) reconcileMinimums(req region.Request, access *RegionAccess) (pending []region.MinimumUpdate) {
 	if e.parent.Owner != "" {
 		return nil
 	}
@@ -72,10 +72,17 @@ func (e *regionEngine) reconcileMinimums(req *region.Request) (pending []region.
 		if _, known := p.minimums.Of(req.Region); !known && len(p.minimums) >= MaxRegions {
 			continue
 		}
+		underPolicy := req
+		if !access.mayUse(p) {
+			if !p.hasMinimumFor(req.Region) {
+				continue
+			}
+			underPolicy.Removed = true
+		}
 		in := e.rootInputs(p)
 		in.Room = e.m.keys.smallestLimit(p)
 		in.FindShortKeys = func(n escrow.Credits) (region.KeySet, bool) { return search.find(p, n) }
-		minimum, changed := p.minimums.Reconcile(in, req, e.minimumGeneration+1)
+		minimum, changed := p.minimums.Reconcile(in, &underPolicy, e.minimumGeneration+1)
 		if search.takeDeferred() {
 			continue
 		}
@@ -181,18 +188,18 @@ func (e *regionEngine) keepMinimums(as escrow.Holder) {
 // recoverMinimums updates the guaranteed minimums after this cluster was recovered. A region has
 // forgotten what it spent, and a root withholds all that its regions may have.
 func (e *regionEngine) recoverMinimums() {
-	var names []string
-	for _, r := range e.regions {
-		if !r.Removed && e.parent.Owner == "" {
-			names = append(names, r.Name)
-		}
-	}
 	cow.EditAll(e.m.policies, func(p *policyState) {
 		p.minimum = region.Minimum{}
 		if !p.deleted && p.RegionMinimum > 0 || len(p.minimums) > 0 {
 			in := e.rootInputs(p)
 			if !p.deleted {
 				in.Room = e.m.keys.smallestLimit(p)
+			}
+			var names []string
+			for _, r := range e.regions {
+				if !r.Removed && e.parent.Owner == "" && r.Access.mayUse(p) {
+					names = append(names, r.Name)
+				}
 			}
 			p.minimums = p.minimums.AfterRecovery(in, names)
 		}

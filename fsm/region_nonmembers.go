@@ -91,7 +91,10 @@ func (e *regionEngine) rememberDestroyed(r RegionState) {
 	if r.ClusterID == "" { // No cluster ever joined under this name, so there is none to refuse later.
 		return
 	}
-	r = RegionState{Name: r.Name, ClusterID: r.ClusterID, Generation: r.Generation, Authority: r.Authority, trustedUntil: r.trustedUntil}
+	r = RegionState{
+		Name: r.Name, ClusterID: r.ClusterID, Generation: r.Generation, Authority: r.Authority, Access: r.Access,
+		trustedUntil: r.trustedUntil,
+	}
 	e.destroyed = appendBounded(e.destroyed, r, maxDestroyed)
 	e.updateReturnedAlarm()
 }

@@ -442,9 +442,11 @@ policies:
   paid: {limit: 3, period: 1h}
   login: {limit: 3, period: 1h, applicationRefunds: true}
 `
+		root := servertest.NewCluster(outer, policies)
+		region := root.NewRegion("eu", withSupportTokens(outer))
+		setAccess(outer, root, "eu", new(true))
 		for i, cluster := range []*servertest.Cluster{
-			servertest.NewCluster(outer, policies, servertest.WithNodes(3), withSupportTokens(outer)),
-			servertest.NewCluster(outer, policies).NewRegion("eu", withSupportTokens(outer)),
+			servertest.NewCluster(outer, policies, servertest.WithNodes(3), withSupportTokens(outer)), region,
 		} {
 			t := newKeysAPITest(outer, cluster)
 			for _, tt := range []struct {

@@ -17,13 +17,14 @@ import (
 func TestKeysAPIInARegion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
-		root := newKeysAPITest(outer, servertest.NewCluster(outer, keysAPIPolicies))
+		policies := strings.Replace(keysAPIPolicies, "login: {", "login: {applicationRefunds: true, ", 1)
+		root := newKeysAPITest(outer, servertest.NewCluster(outer, policies))
 		t := newKeysAPITest(outer, root.cluster.NewRegion("eu", withSupportTokens(outer)))
 		t.wantAdmitted("login", "ann", 3)
 		if s := t.get("login", "ann"); s.Allowed || s.Used != 3 {
 			t.Errorf("got %v, want 3 used units", s)
 		}
-		for _, ctx := range []context.Context{t.Context(), t.asSupport("helpdesk")} { // Only the second reset is audited.
+		for _, ctx := range []context.Context{t.Context(), t.asSupport("helpdesk")} {
 			t.must(t.keys.ResetKey(ctx, &tkcoordv1.ResetKeyRequest{Policy: "login", Key: "ann"}))
 			t.wantAdmitted("login", "ann", 3)
 		}
@@ -38,7 +39,7 @@ func TestKeysAPIInARegion(t *testing.T) {
 		t.cluster.ApplyPolicies("version: 2\npolicies:\n  own: {strategy: fixedWindow, limit: 1, period: 1h}\n")
 		t.must(t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "own", Key: "ann", Amount: 1}))
 		t.wantAdmitted("own", "ann", 2)
-		root.wantAudited("eu/helpdesk key reset login ann")
+		root.wantAudited("eu key reset login ann", "eu/helpdesk key reset login ann")
 		t.wantAudited("key topup own ann amount=1")
 	})
 }

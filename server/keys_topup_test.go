@@ -100,6 +100,7 @@ func TestTopUpAndRefundWithHome(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		root, eu := newHomeOfKey(t)
+		setAccess(t, root, "eu", new(true))
 		ctx, keys, payment := t.Context(), root.NewEdge().Keys(), edge.TopUpOptions{Reference: "pay-1"}
 		wantAdjustment(t, edge.Adjustment{Amount: 9000})(keys.TopUpWith(ctx, "plain", "k", 9000, payment))
 		time.Sleep(time.Second)

@@ -113,6 +113,7 @@ func TestWindowsAndBlocksHoldAtEveryEntrance(t *testing.T) {
 		if s := describe("login"); s.Reason != strategy.ReasonBlocked || s.RetryAfter > 13*time.Minute || s.BlockedUntil.IsZero() {
 			t.Errorf("the status of a blocked key is %+v", s)
 		}
+		setAccess(t, root, "eu", new(true))
 		change(inRegion.Reset(t.Context(), "login", "ann"))
 		expect("login", 12, 12)
 	})

@@ -113,6 +113,7 @@ type KeysChanged struct {
 	Changed      int64      `json:"changed" doc:"The number of records that are different than before."`
 	Status       *KeyStatus `json:"status,omitempty" doc:"The key just after the change, if the request changes only one key."`
 	PendingHomes []string   `json:"pending_homes,omitempty" doc:"The home regions where the change applies only when their links return."`
+	Warnings     []string   `json:"warnings,omitempty" doc:"Reasons why the change may not have the intended effect."`
 
 	Ignored []IgnoredChange `json:"ignored,omitempty" doc:"The repeated events, and those that later ones supersede in any part."`
 }
@@ -220,7 +221,7 @@ func masked[T any](mask *[]string, name string, field *T) (value T) {
 
 // KeysChangedOf converts res, which must not be nil.
 func KeysChangedOf(res *tkcoordv1.SetKeysResponse) KeysChanged {
-	out := KeysChanged{Changed: res.Changed, Status: OptionalKeyStatus(res.Status), PendingHomes: res.PendingHomes}
+	out := KeysChanged{Changed: res.Changed, Status: OptionalKeyStatus(res.Status), PendingHomes: res.PendingHomes, Warnings: res.Warnings}
 	for _, x := range res.Ignored {
 		out.Ignored = append(out.Ignored, IgnoredChange{Subject{Policy: x.Policy, Key: x.Key}, x.Fields, x.LatestEventTimeMs, x.Repeated})
 	}

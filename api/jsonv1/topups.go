@@ -12,17 +12,19 @@ type KeyAdjusted struct {
 	Revoked     bool       `json:"revoked,omitempty" doc:"True if the call repeats a top-up that has been revoked."`
 	WindowEnded bool       `json:"window_ended,omitempty" doc:"True if the window of the charge or the top-up had ended, so amount is 0."`
 	Status      *KeyStatus `json:"status,omitempty" doc:"The key just after the change."`
+	Warnings    []string   `json:"warnings,omitempty" doc:"Reasons why the change may not have the intended effect."`
 }
 
 // An AdjustmentResponse is the response of TopUpKey, RevokeTopUp, ResetKey or RefundKey.
 type AdjustmentResponse interface {
 	GetAmount() int64
 	GetStatus() *tkcoordv1.KeyStatus
+	GetWarnings() []string
 }
 
 // KeyAdjustedOf converts res, which must not be nil.
 func KeyAdjustedOf(res AdjustmentResponse) KeyAdjusted {
-	out := KeyAdjusted{Amount: res.GetAmount(), Status: OptionalKeyStatus(res.GetStatus())}
+	out := KeyAdjusted{Amount: res.GetAmount(), Status: OptionalKeyStatus(res.GetStatus()), Warnings: res.GetWarnings()}
 	switch res := res.(type) {
 	case *tkcoordv1.TopUpKeyResponse:
 		out.Repeated, out.Revoked = res.Repeated, res.Revoked

@@ -2351,7 +2351,9 @@ type SetKeysResponse struct {
 	// name. The changes apply in each of them when it reaches the root again.
 	PendingHomes []string `protobuf:"bytes,3,rep,name=pending_homes,json=pendingHomes,proto3" json:"pending_homes,omitempty"`
 	// The changes that were ignored, wholly or in part, because of their event times or references.
-	Ignored       []*IgnoredChange `protobuf:"bytes,4,rep,name=ignored,proto3" json:"ignored,omitempty"`
+	Ignored []*IgnoredChange `protobuf:"bytes,4,rep,name=ignored,proto3" json:"ignored,omitempty"`
+	// Reasons why the change may not have the intended effect, such as a key that is an IPv6 address.
+	Warnings      []string `protobuf:"bytes,50,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2410,6 +2412,13 @@ func (x *SetKeysResponse) GetPendingHomes() []string {
 func (x *SetKeysResponse) GetIgnored() []*IgnoredChange {
 	if x != nil {
 		return x.Ignored
+	}
+	return nil
+}
+
+func (x *SetKeysResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
 	}
 	return nil
 }
@@ -2624,7 +2633,9 @@ type RevokeTopUpResponse struct {
 	// the result of that call with the present status.
 	Repeated bool `protobuf:"varint,3,opt,name=repeated,proto3" json:"repeated,omitempty"`
 	// True if nothing was taken back because the top-up's window had ended.
-	WindowEnded   bool `protobuf:"varint,4,opt,name=window_ended,json=windowEnded,proto3" json:"window_ended,omitempty"`
+	WindowEnded bool `protobuf:"varint,4,opt,name=window_ended,json=windowEnded,proto3" json:"window_ended,omitempty"`
+	// As in SetKeysResponse.
+	Warnings      []string `protobuf:"bytes,50,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2685,6 +2696,13 @@ func (x *RevokeTopUpResponse) GetWindowEnded() bool {
 		return x.WindowEnded
 	}
 	return false
+}
+
+func (x *RevokeTopUpResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
 }
 
 type ListTopUpsRequest struct {
@@ -3140,7 +3158,9 @@ type TopUpKeyResponse struct {
 	// the result of that call with the present status.
 	Repeated bool `protobuf:"varint,3,opt,name=repeated,proto3" json:"repeated,omitempty"`
 	// True if the call repeats a top-up that has been revoked.
-	Revoked       bool `protobuf:"varint,4,opt,name=revoked,proto3" json:"revoked,omitempty"`
+	Revoked bool `protobuf:"varint,4,opt,name=revoked,proto3" json:"revoked,omitempty"`
+	// As in SetKeysResponse.
+	Warnings      []string `protobuf:"bytes,50,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3203,12 +3223,21 @@ func (x *TopUpKeyResponse) GetRevoked() bool {
 	return false
 }
 
+func (x *TopUpKeyResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
 type ResetKeyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of units that were given back.
 	Amount int64 `protobuf:"varint,1,opt,name=amount,proto3" json:"amount,omitempty"`
 	// The key just after the change.
-	Status        *KeyStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
+	Status *KeyStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
+	// As in SetKeysResponse.
+	Warnings      []string `protobuf:"bytes,50,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3257,6 +3286,13 @@ func (x *ResetKeyResponse) GetStatus() *KeyStatus {
 	return nil
 }
 
+func (x *ResetKeyResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
 type RefundKeyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of units that were given back.
@@ -3267,7 +3303,9 @@ type RefundKeyResponse struct {
 	// the result of that call with the present status.
 	Repeated bool `protobuf:"varint,3,opt,name=repeated,proto3" json:"repeated,omitempty"`
 	// True if nothing was given back because the window that reset_at_ms names had ended.
-	WindowEnded   bool `protobuf:"varint,4,opt,name=window_ended,json=windowEnded,proto3" json:"window_ended,omitempty"`
+	WindowEnded bool `protobuf:"varint,4,opt,name=window_ended,json=windowEnded,proto3" json:"window_ended,omitempty"`
+	// As in SetKeysResponse.
+	Warnings      []string `protobuf:"bytes,50,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3328,6 +3366,13 @@ func (x *RefundKeyResponse) GetWindowEnded() bool {
 		return x.WindowEnded
 	}
 	return false
+}
+
+func (x *RefundKeyResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
 }
 
 var File_tkcoord_v1_keys_proto protoreflect.FileDescriptor
@@ -3531,12 +3576,13 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12/\n" +
 	"\achanges\x18\x02 \x03(\v2\x15.tkcoord.v1.KeyChangeR\achanges\x12'\n" +
 	"\x0fidempotency_key\x18\x03 \x01(\tR\x0eidempotencyKey\x12#\n" +
-	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\xb4\x01\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\xd0\x01\n" +
 	"\x0fSetKeysResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\x03R\achanged\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12#\n" +
 	"\rpending_homes\x18\x03 \x03(\tR\fpendingHomes\x123\n" +
-	"\aignored\x18\x04 \x03(\v2\x19.tkcoord.v1.IgnoredChangeR\aignored\"\xe4\x01\n" +
+	"\aignored\x18\x04 \x03(\v2\x19.tkcoord.v1.IgnoredChangeR\aignored\x12\x1a\n" +
+	"\bwarnings\x182 \x03(\tR\bwarnings\"\xe4\x01\n" +
 	"\x0fTopUpKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
@@ -3552,12 +3598,13 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\treference\x18\x03 \x01(\tR\treference\x12\x12\n" +
 	"\x04plan\x18\x04 \x01(\tR\x04plan\x12'\n" +
 	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
-	"\tshortened\x18\x06 \x01(\bR\tshortened\"\x9b\x01\n" +
+	"\tshortened\x18\x06 \x01(\bR\tshortened\"\xb7\x01\n" +
 	"\x13RevokeTopUpResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
 	"\brepeated\x18\x03 \x01(\bR\brepeated\x12!\n" +
-	"\fwindow_ended\x18\x04 \x01(\bR\vwindowEnded\"\xc2\x01\n" +
+	"\fwindow_ended\x18\x04 \x01(\bR\vwindowEnded\x12\x1a\n" +
+	"\bwarnings\x182 \x03(\tR\bwarnings\"\xc2\x01\n" +
 	"\x11ListTopUpsRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x15\n" +
 	"\x03key\x18\x02 \x01(\tH\x00R\x03key\x88\x01\x01\x12\x1c\n" +
@@ -3593,20 +3640,23 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
 	"\tshortened\x18\x06 \x01(\bR\tshortened\x12\x1c\n" +
 	"\treference\x18\a \x01(\tR\treference\x12\x1e\n" +
-	"\vreset_at_ms\x18\b \x01(\x03R\tresetAtMs\"\x8f\x01\n" +
+	"\vreset_at_ms\x18\b \x01(\x03R\tresetAtMs\"\xab\x01\n" +
 	"\x10TopUpKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
 	"\brepeated\x18\x03 \x01(\bR\brepeated\x12\x18\n" +
-	"\arevoked\x18\x04 \x01(\bR\arevoked\"Y\n" +
+	"\arevoked\x18\x04 \x01(\bR\arevoked\x12\x1a\n" +
+	"\bwarnings\x182 \x03(\tR\bwarnings\"u\n" +
 	"\x10ResetKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
-	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\"\x99\x01\n" +
+	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
+	"\bwarnings\x182 \x03(\tR\bwarnings\"\xb5\x01\n" +
 	"\x11RefundKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
 	"\brepeated\x18\x03 \x01(\bR\brepeated\x12!\n" +
-	"\fwindow_ended\x18\x04 \x01(\bR\vwindowEnded*\x91\x01\n" +
+	"\fwindow_ended\x18\x04 \x01(\bR\vwindowEnded\x12\x1a\n" +
+	"\bwarnings\x182 \x03(\tR\bwarnings*\x91\x01\n" +
 	"\vLimitSource\x12\x1c\n" +
 	"\x18LIMIT_SOURCE_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13LIMIT_SOURCE_POLICY\x10\x01\x12\x18\n" +

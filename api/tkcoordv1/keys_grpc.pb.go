@@ -40,9 +40,10 @@ const (
 // Keys reads and changes the limit and the count of single keys. docs/developers/keys.md describes its use.
 //
 // Every node serves every method. For a policy of the root, a node of a region forwards GetKey,
-// LookUpKey, ResetKey and RefundKey to the root, answers ListDenials itself, and refuses the other
-// methods with the reason REGION. A key of more than 80 bytes is shortened with a hash, exactly as in
-// a check, and responses have the shortened key.
+// LookUpKey, ResetKey and RefundKey to the root, and answers ListDenials itself. SetKeys, TopUpKey and
+// RevokeTopUp need a region that may change keys, and otherwise fail with the reason REGION, as the
+// other methods always do. A key of more than 80 bytes is shortened with a hash, exactly as in a
+// check, and responses have the shortened key.
 //
 // If a key is delegated to a region, that region answers GetKey itself, and a change returns once the
 // region has given the key back. If the region does not answer, ResetKey, RefundKey, RevokeTopUp and
@@ -50,7 +51,9 @@ const (
 // succeed, and their responses say that the region lacks the change.
 //
 // A caller with the role client or edge may call ResetKey and RefundKey only under a policy with
-// applicationRefunds, and otherwise gets PERMISSION_DENIED with the reason REFUND_NOT_ALLOWED.
+// applicationRefunds, and otherwise gets PERMISSION_DENIED with the reason REFUND_NOT_ALLOWED. So does a
+// region that may not change keys. A change of a count that several policies share needs the
+// permission of each of them.
 //
 // A request that fails with one of these codes has changed nothing: INVALID_ARGUMENT for a value that
 // is out of range or an unknown plan, NOT_FOUND for an unknown policy, UNIMPLEMENTED for an operation
@@ -236,9 +239,10 @@ func (c *keysClient) CancelReservation(ctx context.Context, in *CancelReservatio
 // Keys reads and changes the limit and the count of single keys. docs/developers/keys.md describes its use.
 //
 // Every node serves every method. For a policy of the root, a node of a region forwards GetKey,
-// LookUpKey, ResetKey and RefundKey to the root, answers ListDenials itself, and refuses the other
-// methods with the reason REGION. A key of more than 80 bytes is shortened with a hash, exactly as in
-// a check, and responses have the shortened key.
+// LookUpKey, ResetKey and RefundKey to the root, and answers ListDenials itself. SetKeys, TopUpKey and
+// RevokeTopUp need a region that may change keys, and otherwise fail with the reason REGION, as the
+// other methods always do. A key of more than 80 bytes is shortened with a hash, exactly as in a
+// check, and responses have the shortened key.
 //
 // If a key is delegated to a region, that region answers GetKey itself, and a change returns once the
 // region has given the key back. If the region does not answer, ResetKey, RefundKey, RevokeTopUp and
@@ -246,7 +250,9 @@ func (c *keysClient) CancelReservation(ctx context.Context, in *CancelReservatio
 // succeed, and their responses say that the region lacks the change.
 //
 // A caller with the role client or edge may call ResetKey and RefundKey only under a policy with
-// applicationRefunds, and otherwise gets PERMISSION_DENIED with the reason REFUND_NOT_ALLOWED.
+// applicationRefunds, and otherwise gets PERMISSION_DENIED with the reason REFUND_NOT_ALLOWED. So does a
+// region that may not change keys. A change of a count that several policies share needs the
+// permission of each of them.
 //
 // A request that fails with one of these codes has changed nothing: INVALID_ARGUMENT for a value that
 // is out of range or an unknown plan, NOT_FOUND for an unknown policy, UNIMPLEMENTED for an operation

@@ -1674,7 +1674,11 @@ type RegionStatus struct {
 	// The generation of the region's cluster that the parent accepts.
 	Generation uint64 `protobuf:"varint,92,opt,name=generation,proto3" json:"generation,omitempty"`
 	// The other generations of the region's cluster that were refused within the last minute, at most 4.
-	Claims        []*RegionClaim `protobuf:"bytes,93,rep,name=claims,proto3" json:"claims,omitempty"`
+	Claims []*RegionClaim `protobuf:"bytes,93,rep,name=claims,proto3" json:"claims,omitempty"`
+	// The policies that the region may use. An empty list allows all policies.
+	Policies []string `protobuf:"bytes,50,rep,name=policies,proto3" json:"policies,omitempty"`
+	// True if the region's staff may change the keys of those policies.
+	MayChangeKeys bool `protobuf:"varint,51,opt,name=may_change_keys,json=mayChangeKeys,proto3" json:"may_change_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1826,6 +1830,20 @@ func (x *RegionStatus) GetClaims() []*RegionClaim {
 		return x.Claims
 	}
 	return nil
+}
+
+func (x *RegionStatus) GetPolicies() []string {
+	if x != nil {
+		return x.Policies
+	}
+	return nil
+}
+
+func (x *RegionStatus) GetMayChangeKeys() bool {
+	if x != nil {
+		return x.MayChangeKeys
+	}
+	return false
 }
 
 // RegionClaim describes a cluster that has a region's cluster ID, but another generation: a restored
@@ -2012,7 +2030,14 @@ type RegionsChangeRequest struct {
 	// For destroy and replace, true to choose service: the keys that were at home in the lost cluster
 	// continue from its latest reports, and each may exceed its limit once, by up to half. Otherwise each
 	// counts as if that cluster had spent its whole half.
-	TrustReports  bool `protobuf:"varint,5,opt,name=trust_reports,json=trustReports,proto3" json:"trust_reports,omitempty"`
+	TrustReports bool `protobuf:"varint,5,opt,name=trust_reports,json=trustReports,proto3" json:"trust_reports,omitempty"`
+	// For add, at most 256 names of the policies that the region may use. A final * matches any suffix,
+	// so the name * allows all policies. If the list is empty, the region keeps its policies. A new
+	// region has those of a destroyed region of its name, or else all.
+	Policies []string `protobuf:"bytes,50,rep,name=policies,proto3" json:"policies,omitempty"`
+	// For add, whether the region's staff may change the keys of those policies. If it is absent, the
+	// value is kept in the same way, and is false for a new region.
+	MayChangeKeys *bool `protobuf:"varint,51,opt,name=may_change_keys,json=mayChangeKeys,proto3,oneof" json:"may_change_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2089,8 +2114,24 @@ func (x *RegionsChangeRequest) GetTrustReports() bool {
 	return false
 }
 
+func (x *RegionsChangeRequest) GetPolicies() []string {
+	if x != nil {
+		return x.Policies
+	}
+	return nil
+}
+
+func (x *RegionsChangeRequest) GetMayChangeKeys() bool {
+	if x != nil && x.MayChangeKeys != nil {
+		return *x.MayChangeKeys
+	}
+	return false
+}
+
 type RegionsChangeResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// For add, what the region may do now, in words.
+	Access        string `protobuf:"bytes,1,opt,name=access,proto3" json:"access,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2123,6 +2164,13 @@ func (x *RegionsChangeResponse) ProtoReflect() protoreflect.Message {
 // Deprecated: Use RegionsChangeResponse.ProtoReflect.Descriptor instead.
 func (*RegionsChangeResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *RegionsChangeResponse) GetAccess() string {
+	if x != nil {
+		return x.Access
+	}
+	return ""
 }
 
 var File_tkcoord_v1_region_proto protoreflect.FileDescriptor
@@ -2260,7 +2308,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\arefused\x18\a \x01(\x03R\arefused\x12\x1c\n" +
 	"\tforwarded\x18\b \x01(\bR\tforwarded\x12/\n" +
 	"\x14minimum_starts_in_ms\x18U \x01(\x03R\x11minimumStartsInMs\x12-\n" +
-	"\x12minimum_exceptions\x18V \x01(\x03R\x11minimumExceptions\"\xa7\x05\n" +
+	"\x12minimum_exceptions\x18V \x01(\x03R\x11minimumExceptions\"\xeb\x05\n" +
 	"\fRegionStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -2282,7 +2330,9 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\\ \x01(\x04R\n" +
 	"generation\x12/\n" +
-	"\x06claims\x18] \x03(\v2\x17.tkcoord.v1.RegionClaimR\x06claims\"J\n" +
+	"\x06claims\x18] \x03(\v2\x17.tkcoord.v1.RegionClaimR\x06claims\x12\x1a\n" +
+	"\bpolicies\x182 \x03(\tR\bpolicies\x12&\n" +
+	"\x0fmay_change_keys\x183 \x01(\bR\rmayChangeKeys\"J\n" +
 	"\vRegionClaim\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x01 \x01(\x04R\n" +
@@ -2296,7 +2346,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\aminimum\x18\x05 \x01(\x03R\aminimum\x12&\n" +
 	"\x0eunacknowledged\x18\x06 \x01(\bR\x0eunacknowledged\x12\x18\n" +
 	"\aunspent\x18Z \x01(\x03R\aunspent\x12(\n" +
-	"\x10minimum_until_ms\x18[ \x01(\x03R\x0eminimumUntilMs\"\xd6\x01\n" +
+	"\x10minimum_until_ms\x18[ \x01(\x03R\x0eminimumUntilMs\"\xb3\x02\n" +
 	"\x14RegionsChangeRequest\x12\x16\n" +
 	"\x06change\x18\x01 \x01(\tR\x06change\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x1c\n" +
@@ -2305,8 +2355,12 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18Z \x01(\x04R\n" +
 	"generation\x12#\n" +
-	"\rtrust_reports\x18\x05 \x01(\bR\ftrustReports\"\x17\n" +
-	"\x15RegionsChangeResponse2\x95\x03\n" +
+	"\rtrust_reports\x18\x05 \x01(\bR\ftrustReports\x12\x1a\n" +
+	"\bpolicies\x182 \x03(\tR\bpolicies\x12+\n" +
+	"\x0fmay_change_keys\x183 \x01(\bH\x00R\rmayChangeKeys\x88\x01\x01B\x12\n" +
+	"\x10_may_change_keys\"/\n" +
+	"\x15RegionsChangeResponse\x12\x16\n" +
+	"\x06access\x18\x01 \x01(\tR\x06access2\x95\x03\n" +
 	"\x06Region\x12Q\n" +
 	"\bExchange\x12!.tkcoord.v1.RegionExchangeRequest\x1a\".tkcoord.v1.RegionExchangeResponse\x12Q\n" +
 	"\bPolicies\x12!.tkcoord.v1.RegionPoliciesRequest\x1a\".tkcoord.v1.RegionPoliciesResponse\x12E\n" +
@@ -2428,6 +2482,7 @@ func file_tkcoord_v1_region_proto_init() {
 	file_tkcoord_v1_admin_proto_init()
 	file_tkcoord_v1_edge_proto_init()
 	file_tkcoord_v1_relay_proto_init()
+	file_tkcoord_v1_region_proto_msgTypes[25].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -38,7 +38,7 @@ type RegionClient interface {
 	// operator has added it. The reason is REGION_DESTROYED if an operator has declared the caller
 	// destroyed.
 	Exchange(ctx context.Context, in *RegionExchangeRequest, opts ...grpc.CallOption) (*RegionExchangeResponse, error)
-	// Policies returns the root's policies from this node's replica.
+	// Policies returns those policies of the root that the region may use, from this node's replica.
 	Policies(ctx context.Context, in *RegionPoliciesRequest, opts ...grpc.CallOption) (*RegionPoliciesResponse, error)
 	// Ping succeeds if this node serves the calling region. Each node of a region uses it to check its
 	// --parent.
@@ -48,7 +48,8 @@ type RegionClient interface {
 	Watch(ctx context.Context, in *RegionWatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RegionWatchResponse], error)
 	// Forward executes calls that clients of the region have made under policies of the root. The
 	// calls are independent, and each gets its reply as soon as it is decided. If the stream ends
-	// with the status OK, the calls without a reply were not executed.
+	// with the status OK, the calls without a reply were not executed. The parent authorizes each call
+	// by the region's access, and writes its own audit record for each change to a key.
 	Forward(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[RegionForwardRequest, RegionForwardResponse], error)
 }
 
@@ -134,7 +135,7 @@ type RegionServer interface {
 	// operator has added it. The reason is REGION_DESTROYED if an operator has declared the caller
 	// destroyed.
 	Exchange(context.Context, *RegionExchangeRequest) (*RegionExchangeResponse, error)
-	// Policies returns the root's policies from this node's replica.
+	// Policies returns those policies of the root that the region may use, from this node's replica.
 	Policies(context.Context, *RegionPoliciesRequest) (*RegionPoliciesResponse, error)
 	// Ping succeeds if this node serves the calling region. Each node of a region uses it to check its
 	// --parent.
@@ -144,7 +145,8 @@ type RegionServer interface {
 	Watch(*RegionWatchRequest, grpc.ServerStreamingServer[RegionWatchResponse]) error
 	// Forward executes calls that clients of the region have made under policies of the root. The
 	// calls are independent, and each gets its reply as soon as it is decided. If the stream ends
-	// with the status OK, the calls without a reply were not executed.
+	// with the status OK, the calls without a reply were not executed. The parent authorizes each call
+	// by the region's access, and writes its own audit record for each change to a key.
 	Forward(grpc.BidiStreamingServer[RegionForwardRequest, RegionForwardResponse]) error
 	mustEmbedUnimplementedRegionServer()
 }

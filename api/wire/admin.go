@@ -98,7 +98,7 @@ func RegionStatusToProto(x *fsm.RegionState, now clock.Millis) *tkcoordv1.Region
 		Name: x.Name, ClusterId: x.ClusterID, Removed: x.Removed, SilentMs: -1, RoundTripMs: int64(x.RoundTrip),
 		Exchanges: x.Exchanges, Refused: x.Refused, OwnAuthority: x.Authority != "", LocalPolicies: LocalReportToProto(&x.Local),
 		Draining: x.Drain != fsm.NotDraining, DrainAcknowledged: x.Drain == fsm.DrainAcknowledged, Generation: x.Generation,
-		MayHoldLostKeys: x.MayHoldLostKeys,
+		MayHoldLostKeys: x.MayHoldLostKeys, Policies: x.Access.Policies, MayChangeKeys: x.Access.MayChangeKeys,
 	}
 	for _, c := range x.LiveClaims(now) {
 		s.Claims = append(s.Claims, &tkcoordv1.RegionClaim{Generation: c.Generation, SilentMs: int64(max(0, now-c.LastSeen))})

@@ -249,6 +249,7 @@ func ChangeRegionCommand(req *tkcoordv1.RegionsChangeRequest) (fsm.ChangeRegion,
 	}
 	return fsm.ChangeRegion{
 		Action: action, Name: req.Region, Authority: req.Authority, Generation: req.Generation, TrustsReports: req.TrustReports,
+		Policies: req.Policies, MayChangeKeys: req.MayChangeKeys,
 	}, nil
 }
 

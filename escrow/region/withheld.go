@@ -57,6 +57,9 @@ type WithheldMinimum struct {
 // Acknowledged reports whether the region has confirmed the newest size, or does not need to.
 func (m *WithheldMinimum) Acknowledged() bool { return m.PreviousUntil != 0 }
 
+// IsActive reports whether the region may still open new windows with a minimum.
+func (m *WithheldMinimum) IsActive() bool { return m.Credits > 0 || !m.Acknowledged() }
+
 // AwaitsAck reports whether the region must be sent the newest size.
 func (m *WithheldMinimum) AwaitsAck() bool { return !m.Acknowledged() && m.Generation != 0 }
 
@@ -122,7 +125,7 @@ func (ms WithheldMinimums) Of(region string) (WithheldMinimum, bool) {
 // one. While there is, the policy's cadence must not change.
 func (ms WithheldMinimums) Active() (region string, ok bool) {
 	for _, m := range ms {
-		if m.Credits > 0 || !m.Acknowledged() {
+		if m.IsActive() {
 			return m.Region, true
 		}
 	}

@@ -221,6 +221,9 @@ func TestKeyChangeReachesRegions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		root := servertest.NewCluster(t, keyPolicies)
 		region := root.NewRegion("eu", servertest.WithNodes(3), servertest.WithRoundTrip(roundTrip))
+		allow := &tkcoordv1.RegionsChangeRequest{Change: "add", Region: "eu", MayChangeKeys: new(true)}
+		_, err := tkcoordv1.NewRegionsClient(root.Leader().Conn()).Change(t.Context(), allow)
+		must(t, err)
 		time.Sleep(time.Second) // The region opens its streams.
 		keys, edges := root.NewEdge().Keys(), sdk.newClients(region, 2)
 		clients := append(contractCheck.newClients(region, 3), edges...)

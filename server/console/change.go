@@ -156,6 +156,9 @@ type changePage struct {
 	Expired bool
 }
 
+// Warning returns the reason why the change may not have the intended effect, or "".
+func (p changePage) Warning() string { return wire.WarnOfAddressKey(p.Key) }
+
 // Reference returns the reference that a top-up gets.
 func (p changePage) Reference() string { return topUpReference(p.Confirmation) }
 

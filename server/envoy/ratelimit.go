@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -50,7 +51,9 @@ func (it *item) isOverLimit() bool { return it.decided && it.WouldDeny() }
 
 // shouldRateLimit decides an RLS request. An error is a gRPC status, and means that no decision was
 // made.
-func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequest) (*envoyv1.RateLimitResponse, error) {
+func (s *Server) shouldRateLimit(
+	ctx context.Context, req *envoyv1.RateLimitRequest, caller *access.Identity,
+) (*envoyv1.RateLimitResponse, error) {
 	items, matches, err := s.match(req)
 	if err != nil {
 		return nil, err
@@ -61,7 +64,7 @@ func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequ
 		s.chargeReported(callCtx, matches)
 		return nil, err
 	}
-	s.applyRefunds(callCtx, items)
+	s.applyRefunds(callCtx, items, caller)
 	err = s.decide(callCtx, items, matches)
 	if errors.Is(err, admission.ErrOverloaded) {
 		return nil, admission.Status(err)

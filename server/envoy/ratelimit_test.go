@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/types/known/structpb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
@@ -131,7 +132,7 @@ func request(text string) *envoyv1.RateLimitRequest {
 func (n *testNode) ask(text string) string {
 	ctx, cancel := context.WithTimeout(context.Background(), 250*time.Millisecond)
 	defer cancel()
-	res, err := n.shouldRateLimit(ctx, request(text))
+	res, err := n.shouldRateLimit(ctx, request(text), &access.Identity{})
 	if end, _ := ctx.Deadline(); time.Until(end) < 10*time.Millisecond {
 		n.t.Errorf("%s: answered too late for Envoy", text)
 	}
@@ -281,7 +282,7 @@ func TestStatusFieldsForHeaders(t *testing.T) {
 			"user=a": "usual UNIT_MINUTE 0 40", "path=/a//b": " UNIT_SECOND 30 10", "user=banned": " UNIT_HOUR 0 0",
 			"smooth=a": " UNIT_MINUTE 0 30",
 		} {
-			res, err := n.shouldRateLimit(t.Context(), request(text))
+			res, err := n.shouldRateLimit(t.Context(), request(text), &access.Identity{})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -307,7 +308,7 @@ func TestDynamicMetadata(t *testing.T) {
 			// The request can pass again as soon as one of the quotas has room.
 			{"model=a model=b", `{` + described + `,"key":"a","policy":"d/model","reason":"LIMIT","retry_after_ms":60000}`},
 		} {
-			res, err := n.shouldRateLimit(t.Context(), request(step[0]))
+			res, err := n.shouldRateLimit(t.Context(), request(step[0]), &access.Identity{})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -326,7 +327,7 @@ func TestShadowAmongQuotas(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := startNode(t, fakecluster.FromFile(t, rules), "n")
 		for i, want := range []bool{false, true} {
-			res, err := n.shouldRateLimit(t.Context(), request("model=a model=trial"))
+			res, err := n.shouldRateLimit(t.Context(), request("model=a model=trial"), &access.Identity{})
 			if got := res.GetDynamicMetadata().GetFields()["shadow"] != nil; err != nil || got != want {
 				t.Errorf("request %d: shadow mode is reported: %t (%v), want %t", i, got, err, want)
 			}
@@ -489,7 +490,7 @@ func TestExpiredDeadlineAdmitsNothing(t *testing.T) {
 			allowed := 0
 			for range 100 {
 				ctx, cancel := context.WithTimeout(t.Context(), 0)
-				if res, _ := n.shouldRateLimit(ctx, request(text)); res.GetOverallCode() == envoyv1.Code_CODE_OK {
+				if res, _ := n.shouldRateLimit(ctx, request(text), &access.Identity{}); res.GetOverallCode() == envoyv1.Code_CODE_OK {
 					allowed++
 				}
 				cancel()
@@ -560,7 +561,7 @@ func TestLeakyBucketDelayIsNotWork(t *testing.T) {
 			t.Fatal(err)
 		}
 		var delayed sync.WaitGroup
-		delayed.Go(func() { _, _ = n.shouldRateLimit(call, request("a")) })
+		delayed.Go(func() { _, _ = n.shouldRateLimit(call, request("a"), &access.Identity{}) })
 		time.Sleep(500 * time.Millisecond)
 		if got := n.cfg.Gate.Stats(admission.Normal).InProgress; got != 0 {
 			t.Errorf("a call that a leaky bucket delays has the weight %d", got)
@@ -574,7 +575,7 @@ func BenchmarkShouldRateLimit(b *testing.B) {
 	n, req := startNode(b, fakecluster.FromFile(b, rules), "n"), request("wide=ann wide=bob")
 	b.ReportAllocs()
 	for b.Loop() {
-		if _, err := n.shouldRateLimit(b.Context(), req); err != nil {
+		if _, err := n.shouldRateLimit(b.Context(), req, &access.Identity{}); err != nil {
 			b.Fatal(err)
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -16,7 +17,7 @@ import (
 // applyRefunds refunds the items with negative hits, and sets their decisions. It removes the rule
 // from the Match of each such item, so that the item takes no part in the decision on the request.
 // It leaves at least half of the time until the deadline of ctx for that decision.
-func (s *Server) applyRefunds(ctx context.Context, items []item) {
+func (s *Server) applyRefunds(ctx context.Context, items []item, caller *access.Identity) {
 	var refunds []*item
 	for i := range items {
 		if it := &items[i]; it.isRefund && it.rule != nil {
@@ -32,7 +33,7 @@ func (s *Server) applyRefunds(ctx context.Context, items []item) {
 	var all sync.WaitGroup
 	for _, it := range refunds {
 		all.Go(func() {
-			if s.refund(ctx, it) {
+			if s.refund(ctx, it, caller) {
 				s.preview(ctx, it)
 			}
 			it.Rule = nil
@@ -44,13 +45,13 @@ func (s *Server) applyRefunds(ctx context.Context, items []item) {
 // refund gives the item's units back, and reports whether that has succeeded before ctx ended. Like
 // a reported cost, a refund is retried in the background after that, because Envoy never repeats
 // it.
-func (s *Server) refund(ctx context.Context, it *item) bool {
+func (s *Server) refund(ctx context.Context, it *item, caller *access.Identity) bool {
 	if it.refund == 0 {
 		return true
 	}
 	part := it.ToPart(it.refund)
 	_, err := outlastCall(ctx, s, func(ctx context.Context) (struct{}, error) {
-		err := s.cfg.Refund(ctx, part)
+		err := s.cfg.Refund(ctx, part, caller.Policies)
 		if err != nil {
 			s.counts.lostReports.Add(1)
 		}

@@ -74,8 +74,9 @@ type Config struct {
 	Clock func() clock.Millis
 	// Decider decides the charges of RLS calls.
 	Decider *decide.Decider
-	// Refund gives the cost of part back to its key, but no more than the key has used.
-	Refund func(ctx context.Context, part fsm.Part) error
+	// Refund gives the cost of part back to its key, but no more than the key has used. policies
+	// is the access.Identity.Policies of the caller.
+	Refund func(ctx context.Context, part fsm.Part, policies []string) error
 	Quota  quota.Config
 	Meter  metric.Meter
 	Log    *slog.Logger
@@ -184,7 +185,7 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 			return nil, s.counts.recordRefusal(err)
 		}
 	}
-	res, err := s.shouldRateLimit(call, req)
+	res, err := s.shouldRateLimit(call, req, identity)
 	s.counts.recordCall(res, err)
 	if err != nil {
 		s.undecidedLog.Do(func() {

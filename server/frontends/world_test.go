@@ -13,6 +13,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
@@ -174,6 +175,10 @@ func newWorld(t *testing.T, policies []*policySpec, failsOpen bool) *world {
 	w.clusters = map[site]*servertest.Cluster{rootSite: w.root}
 	for _, s := range regionSites {
 		w.clusters[s] = w.root.NewRegion(string(s), failMode)
+		allow := fsm.ChangeRegion{Action: fsm.AddRegion, Name: string(s), MayChangeKeys: new(true)}
+		if applied, err := w.root.Leader().Server().Node().Propose(t.Context(), allow); err != nil || applied.Err != nil {
+			t.Fatal(applied, err)
+		}
 	}
 	if slices.ContainsFunc(policies, isLocal) {
 		w.clusters[eu].ApplyPolicies(policyFile(policies, true))

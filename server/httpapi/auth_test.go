@@ -117,3 +117,24 @@ policies:
 		c.with("X-Forwarded-For: 2001:db8:0:2::7").get("/v1/auth/addresses/ip").want(200)
 	}, servertest.WithNodes(3))
 }
+
+func TestChangeOfAnAddressWarns(t *testing.T) {
+	run(t, func(c client) {
+		const subject, prefix = `{"policy": "api", "key": "2001:db8::5"`, "2001:db8::/64"
+		for _, change := range [][2]string{
+			{"reset"}, {"refund", `, "amount": 1`}, {"topup", `, "amount": 1, "reference": "r"`}, {"revoke", `, "reference": "r"`},
+			{"set", `, "limit": 5`}, {"block"},
+		} {
+			if r := c.post("/v1/keys/"+change[0], subject+change[1]+"}").want(200); !strings.Contains(r.text, prefix) {
+				t.Errorf("the response to %s does not name the prefix: %s", change[0], r.text)
+			}
+		}
+		// The change applies to the key that it names.
+		c.post("/v1/check", subject+"}").want(200, "allowed=false")
+		c.with("X-Forwarded-For: 2001:db8::5").get("/v1/auth/api/ip").want(200)
+		if r := c.post("/v1/keys/block", `{"policy": "api", "key": "2001:db8::"}`).want(200); strings.Contains(r.text, "warnings") {
+			t.Errorf("a block of the prefix has a warning: %s", r.text)
+		}
+		c.with("X-Forwarded-For: 2001:db8::5").get("/v1/auth/api/ip").wantRefusal(429, "BLOCKED")
+	})
+}

@@ -72,7 +72,11 @@ func newAuditor(node *transport.Node, forward *Forwarder, log *slog.Logger) *Aud
 
 // newNote returns the audit note for a change that the caller in ctx requested.
 func (a *Auditor) newNote(ctx context.Context, c Change) fsm.AuditNote {
-	by := CallerOf(ctx)
+	return a.noteOf(CallerOf(ctx), c)
+}
+
+// noteOf returns the audit note for a change that the given caller requested.
+func (a *Auditor) noteOf(by Caller, c Change) fsm.AuditNote {
 	if by.Node == "" {
 		by.Node, by.Wall = a.node.ID(), int64(a.node.Wall())
 	}

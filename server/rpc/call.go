@@ -61,7 +61,7 @@ type call struct {
 	gateName string
 	// audit is the note for the audit record of a change to keys, or nil if the call leaves no record.
 	audit *fsm.AuditNote
-	// byApplication is fsm.AdjustKey.ByApplication. A parent relies on its region for it, as it does for audit.
+	// byApplication is fsm.AdjustKey.ByApplication.
 	byApplication bool
 	// noWait is true for a reset, a refund, a revocation or a restart that must not wait for a recall.
 	noWait bool
@@ -78,7 +78,7 @@ type call struct {
 	dryRun           bool
 	// owner is the caller against whose part of the bounds the call counts.
 	owner bound.Owner
-	// policies lists the policies whose slots or reservations the call may name; see dispatcher.confine. An empty
+	// policies lists the policies whose slots, reservations or counts the call may change; see dispatcher.confine. An empty
 	// list allows all policies.
 	policies []string
 

@@ -46,6 +46,8 @@ type catalogSnapshot struct {
 	// Debit or Admit, Fleet.Reserve, and Edge.Acquire, respectively. Each list is computed on first
 	// use.
 	checkNames, fleetNames, permitNames func() string
+	// domainUses returns the result of listDomainUses, which it computes on first use.
+	domainUses func() map[string][]domainUse
 }
 
 // A catalogEntry is one policy in the catalog.
@@ -111,6 +113,7 @@ func newCatalogSnapshot(version uint64, all []fsm.PolicyStatus) *catalogSnapshot
 	p.checkNames = sync.OnceValue(func() string { return p.listNames(policy.Check, policy.Debit, policy.Admit) })
 	p.fleetNames = sync.OnceValue(func() string { return p.listNames(policy.FleetLease) })
 	p.permitNames = sync.OnceValue(func() string { return p.listNames(policy.Acquire) })
+	p.domainUses = sync.OnceValue(p.listDomainUses)
 	return p
 }
 

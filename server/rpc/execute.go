@@ -143,6 +143,9 @@ func (d *dispatcher) buildCommand(c *call) (fsm.Command, error) {
 		settle.Owner, settle.DryRun = string(c.reservationOwner), c.dryRun
 	}
 	if c.isKeyCall() {
+		if err := d.confineCounts(c, cmd); err != nil {
+			return nil, err
+		}
 		return c.wrapKeyCommand(cmd), nil
 	}
 	return c.wrapCommand(cmd)

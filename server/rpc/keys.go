@@ -56,42 +56,40 @@ func (d *dispatcher) explainOutage(s *tkcoordv1.KeyStatus) {
 
 // SetKeys changes the records of keys atomically.
 func (k *Keys) SetKeys(ctx context.Context, req *tkcoordv1.SetKeysRequest) (*tkcoordv1.SetKeysResponse, error) {
-	if req.ValidateOnly {
-		return dispatchPublic[*tkcoordv1.SetKeysResponse](ctx, k.dispatcher, req)
+	if !req.ValidateOnly {
+		return changeKeys[*tkcoordv1.SetKeysResponse](ctx, k, req)
 	}
-	cmd, err := wire.SetKeysCommand(req)
-	if err != nil {
-		return nil, toStatus(err, "", k.dispatcher.log)
+	res, err := dispatchPublic[*tkcoordv1.SetKeysResponse](ctx, k.dispatcher, req)
+	if err == nil {
+		addWarnings(req, res)
 	}
-	return changeKeys[*tkcoordv1.SetKeysResponse](ctx, k, req, describeSetKeys(cmd, req.Policies()))
+	return res, err
 }
 
 // TopUpKey adds units to the current window of a key.
 func (k *Keys) TopUpKey(ctx context.Context, req *tkcoordv1.TopUpKeyRequest) (*tkcoordv1.TopUpKeyResponse, error) {
-	after := describeAmount(req.Amount, req.Reference) + formatUnlessZero(" window=%s", req.Window)
-	change := Change{Action: changeKeyTopUp, Target: targetOf(req), After: after}
-	return changeKeys[*tkcoordv1.TopUpKeyResponse](ctx, k, req, change)
+	return changeKeys[*tkcoordv1.TopUpKeyResponse](ctx, k, req)
 }
 
 // RevokeTopUp takes back a top-up by its reference.
 func (k *Keys) RevokeTopUp(ctx context.Context, req *tkcoordv1.RevokeTopUpRequest) (*tkcoordv1.RevokeTopUpResponse, error) {
-	change := Change{Action: changeKeyRevoke, Target: targetOf(req), After: fmt.Sprintf("reference=%q", req.Reference)}
-	return changeKeys[*tkcoordv1.RevokeTopUpResponse](ctx, k, req, change)
+	return changeKeys[*tkcoordv1.RevokeTopUpResponse](ctx, k, req)
 }
 
 // ResetKey gives a key its whole limit again.
 func (k *Keys) ResetKey(ctx context.Context, req *tkcoordv1.ResetKeyRequest) (*tkcoordv1.ResetKeyResponse, error) {
-	return changeKeys[*tkcoordv1.ResetKeyResponse](ctx, k, req, describeReset(req))
+	return changeKeys[*tkcoordv1.ResetKeyResponse](ctx, k, req)
 }
 
 // RefundKey gives used units back to a key.
 func (k *Keys) RefundKey(ctx context.Context, req *tkcoordv1.RefundKeyRequest) (*tkcoordv1.RefundKeyResponse, error) {
-	return changeKeys[*tkcoordv1.RefundKeyResponse](ctx, k, req, describeRefund(req))
+	return changeKeys[*tkcoordv1.RefundKeyResponse](ctx, k, req)
 }
 
 // Refund gives the cost of part back to its key, but no more than the key has used, and writes no audit
-// record. It waits for a leader until ctx ends, and refunds at most once. It is safe for concurrent use.
-func (s *Server) Refund(ctx context.Context, part fsm.Part) error {
+// record. It waits for a leader until ctx ends, and refunds at most once. policies is access.Identity.Policies
+// of the Envoy that asks. Refund is safe for concurrent use.
+func (s *Server) Refund(ctx context.Context, part fsm.Part, policies []string) error {
 	d, ctx := s.limiter.dispatcher, withCaller(ctx, nil)
 	c, err := newCall(context.Background(), &tkcoordv1.RefundKeyRequest{
 		Policy: part.Policy, Key: cmp.Or(part.WholeKey, part.Key), Shortened: part.WholeKey == "", Amount: part.Cost,
@@ -101,6 +99,7 @@ func (s *Server) Refund(ctx context.Context, part fsm.Part) error {
 		return err
 	}
 	c.envoyRefund = &tkcoordv1.PartLimits{Requested: part.Requested.Limit}
+	d.confine(c, &Caller{Identity: access.Identity{Policies: policies}})
 	if err := d.dispatch(ctx, c); err != nil {
 		return err
 	}
@@ -110,8 +109,8 @@ func (s *Server) Refund(ctx context.Context, part fsm.Part) error {
 
 // classifyChange says how c, a change to keys, is treated for the given caller. byApplication is true for a reset or a refund
 // that needs the policy's applicationRefunds. Such a change is not audited, because an application may make one for each login.
-// All front ends share this rule, and no field of a request affects it. A region applies it to its own callers, and its parent
-// relies on that.
+// All front ends share this rule, and no field of a request affects it. For the calls of regions, see
+// Region.authorizeForwarded.
 func (c *call) classifyChange(by Caller) (byApplication, isAudited bool) {
 	switch {
 	case !c.isOpenToApplications():
@@ -125,9 +124,13 @@ func (c *call) classifyChange(by Caller) (byApplication, isAudited bool) {
 }
 
 // changeKeys dispatches a request that changes keys. If the call is audited, the log entry that makes the
-// change also writes the audit record that change describes.
-func changeKeys[Response proto.Message](ctx context.Context, k *Keys, req proto.Message, change Change) (Response, error) {
+// change also writes the audit record.
+func changeKeys[Response proto.Message](ctx context.Context, k *Keys, req proto.Message) (Response, error) {
 	d, begin := k.dispatcher, time.Now()
+	change, err := describeKeyCall(req)
+	if err != nil {
+		return *new(Response), toStatus(err, "", d.log)
+	}
 	c, err := newCall(ctx, req)
 	if err == nil {
 		var isAudited bool
@@ -143,7 +146,40 @@ func changeKeys[Response proto.Message](ctx context.Context, k *Keys, req proto.
 	}
 	d.awaitHomes(ctx, c)
 	d.awaitKeyChange(ctx, c)
+	addWarnings(req, c.res)
 	return c.res.(Response), nil
+}
+
+// maxWarnings bounds the warnings of one response.
+const maxWarnings = 10
+
+// addWarnings sets the warnings in res, which is the response to req, a change to keys.
+func addWarnings(req, res proto.Message) {
+	var keys []keyRequest
+	switch req := req.(type) {
+	case *tkcoordv1.SetKeysRequest:
+		keys = changedKeys(req)
+	case keyRequest:
+		keys = []keyRequest{req}
+	}
+	var warnings []string
+	for _, key := range keys {
+		if text := wire.WarnOfAddressKey(key.GetKey()); text != "" && len(warnings) < maxWarnings && !slices.Contains(warnings, text) {
+			warnings = append(warnings, text)
+		}
+	}
+	switch res := res.(type) {
+	case *tkcoordv1.SetKeysResponse:
+		res.Warnings = warnings
+	case *tkcoordv1.TopUpKeyResponse:
+		res.Warnings = warnings
+	case *tkcoordv1.RevokeTopUpResponse:
+		res.Warnings = warnings
+	case *tkcoordv1.ResetKeyResponse:
+		res.Warnings = warnings
+	case *tkcoordv1.RefundKeyResponse:
+		res.Warnings = warnings
+	}
 }
 
 // keyTarget returns the Change.Target of a change to one key.
@@ -166,8 +202,7 @@ func (c *call) isKeyCall() bool { return isKeysMethod(c.fullMethod) }
 
 func isKeysMethod(fullMethod string) bool { return strings.HasPrefix(fullMethod, "/tkcoord.v1.Keys/") }
 
-// isOpenToApplications reports whether the role client may make the key call c. A parent accepts only such
-// calls from a region, because it cannot verify the roles of the region's callers.
+// isOpenToApplications reports whether the role client may make the key call c.
 func (c *call) isOpenToApplications() bool {
 	return slices.Contains(permissions[c.fullMethod], access.Client)
 }
@@ -185,13 +220,14 @@ func (d *dispatcher) dispatchKeyCallInRegion(ctx context.Context, c *call) error
 			return err
 		}
 	}
-	if !c.isOpenToApplications() {
+	err := d.forwardToParent(ctx, c)
+	if errors.Is(err, fsm.ErrRegion) && !c.isOpenToApplications() {
 		return d.sendToRootError(cmp.Or(inherited, c.policy()))
 	}
-	return d.forwardToParent(ctx, c)
+	return err
 }
 
-// sendToRootError returns the error of a region for a key call that only the root serves.
+// sendToRootError returns the error of a region for a key call that its parent does not accept from it.
 func (d *dispatcher) sendToRootError(policy string) error {
 	var parent tkcoordv1.ParentStatus
 	if d.parent != nil {
@@ -201,42 +237,32 @@ func (d *dispatcher) sendToRootError(policy string) error {
 	if len(parent.Addresses) > 0 {
 		text += "; the parent of this region is at " + strings.Join(parent.Addresses, ",")
 	}
-	return wire.WithMessage(fsm.ErrRegion, text)
+	return wire.WithMessage(fsm.ErrRegion, text+"; tkcoord region add --allow-key-changes lets a region forward such requests")
 }
 
-// acceptKeyCallFromRegion checks a key call that a region has forwarded, and attributes its audit note
-// to that region.
-func (c *call) acceptKeyCallFromRegion(region string) error {
-	if !c.isOpenToApplications() {
-		return fmt.Errorf("%w: a region may not forward %s", fsm.ErrRegion, c.fullMethod)
-	}
-	c.noWait = false
-	if c.audit == nil {
-		return nil
-	}
-	// NB: The region's note is not trusted to say what the call does, or that it was made in this cluster.
-	var change Change
-	switch req := c.req.(type) {
+// describeKeyCall returns the Change for the request of a call that changes keys. It fails if the request is invalid.
+func describeKeyCall(req proto.Message) (Change, error) {
+	switch req := req.(type) {
+	case *tkcoordv1.SetKeysRequest:
+		cmd, err := wire.SetKeysCommand(req)
+		if err != nil {
+			return Change{}, err
+		}
+		return describeSetKeys(cmd, req.Policies()), nil
+	case *tkcoordv1.TopUpKeyRequest:
+		after := describeAmount(req.Amount, req.Reference) + formatUnlessZero(" window=%s", req.Window)
+		return Change{Action: changeKeyTopUp, Target: targetOf(req), After: after}, nil
+	case *tkcoordv1.RevokeTopUpRequest:
+		return Change{Action: changeKeyRevoke, Target: targetOf(req), After: fmt.Sprintf("reference=%q", req.Reference)}, nil
 	case *tkcoordv1.ResetKeyRequest:
-		change = describeReset(req)
+		return Change{Action: changeKeyReset, Target: targetOf(req)}, nil
 	case *tkcoordv1.RefundKeyRequest:
-		change = describeRefund(req)
+		after := describeAmount(req.Amount, req.Reference) + formatUnlessZero(" reset_at_ms=%d", req.ResetAtMs)
+		return Change{Action: changeKeyRefund, Target: targetOf(req), After: after}, nil
+	case *tkcoordv1.CancelReservationRequest:
+		return Change{Action: changeReservationCancel, Target: req.Id}, nil
 	}
-	clean, note := wire.SanitizeNoteText, c.audit
-	c.audit = &fsm.AuditNote{
-		Who: clean(region + "/" + note.Who), Role: string(access.Region), Auth: note.Auth, From: note.From,
-		Node: clean(region + "/" + note.Node), Wall: note.Wall, What: change.Action, On: clean(change.Target), After: clean(change.After),
-	}
-	return nil
-}
-
-func describeReset(req *tkcoordv1.ResetKeyRequest) Change {
-	return Change{Action: changeKeyReset, Target: targetOf(req)}
-}
-
-func describeRefund(req *tkcoordv1.RefundKeyRequest) Change {
-	after := describeAmount(req.Amount, req.Reference) + formatUnlessZero(" reset_at_ms=%d", req.ResetAtMs)
-	return Change{Action: changeKeyRefund, Target: targetOf(req), After: after}
+	return Change{}, fmt.Errorf("%s changes no key", typeName(req))
 }
 
 func describeAmount(amount int64, reference string) string {

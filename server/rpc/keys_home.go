@@ -14,6 +14,9 @@ import (
 // awaitHomes returns once no home decides a key without the change that c has made, or such homes have had enough time to
 // answer. It then brings the response of c up to date. A reset or a refund has waited for its key before it took effect.
 func (d *dispatcher) awaitHomes(ctx context.Context, c *call) {
+	if d.inRegion() { // Only the root delegates keys, and it has waited already.
+		return
+	}
 	switch res := c.res.(type) {
 	case *tkcoordv1.SetKeysResponse:
 		res.Status, res.PendingHomes = d.awaitReturns(ctx, c, changedKeys(c.req.(*tkcoordv1.SetKeysRequest)), res.Status)

@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -80,23 +79,10 @@ policies:
 	}
 }
 
-// A region that forwards a change to a limit in spite of the rules is refused, and cannot forge audit records.
-func TestKeyCallsFromARegion(t *testing.T) {
-	for req, accepted := range map[proto.Message]bool{
-		&tkcoordv1.SetKeysRequest{}: false, &tkcoordv1.TopUpKeyRequest{}: false, &tkcoordv1.ResetKeyRequest{Policy: "p", Key: "k"}: true,
-	} {
-		c, err := newCall(t.Context(), req)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if c.priority != admission.Normal {
+func TestKeyCallsHaveNormalPriority(t *testing.T) {
+	for _, req := range []proto.Message{&tkcoordv1.SetKeysRequest{}, &tkcoordv1.TopUpKeyRequest{}, &tkcoordv1.ResetKeyRequest{}} {
+		if c, _ := newCall(t.Context(), req); c.priority != admission.Normal {
 			t.Errorf("%s overtakes checks, and competes with renewals", c.fullMethod)
-		}
-		c.audit = &fsm.AuditNote{Who: "ann", Role: "operator", What: "member remove", On: "n1", Ends: 7}
-		err = c.acceptKeyCallFromRegion("eu")
-		want := fsm.AuditNote{Who: "eu/ann", Role: "region", Node: "eu/", What: "key reset", On: "p k"}
-		if accepted && (err != nil || *c.audit != want) || !accepted && !errors.Is(err, fsm.ErrRegion) {
-			t.Errorf("%s: got %v and the note %+v", c.fullMethod, err, c.audit)
 		}
 	}
 }

@@ -88,7 +88,7 @@ func regionExchangeResponse(
 	return wire.RegionExchangeResponse(req, wireApplied(a), d.cluster()), nil
 }
 
-// Policies returns the policies of the root cluster.
+// Policies returns those policies of the root cluster that the calling region may use.
 func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequest) (*tkcoordv1.RegionPoliciesResponse, error) {
 	// A removed region is served too, because it needs the policies to return its guaranteed
 	// minimums.
@@ -99,12 +99,19 @@ func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequ
 	d.catalog.refresh()
 	current, root := d.catalog.current.Load(), d.parentState().Owner == ""
 	res := &tkcoordv1.RegionPoliciesResponse{ClusterId: d.node.Replica().Notice().ClusterID, Version: current.version}
+	// NB: A change of the region's access changes the version too, so the access must not be read before the catalog.
+	isVisible := make(map[string]bool, len(current.all))
+	d.node.Replica().Query(func(m *fsm.Machine) {
+		for _, e := range current.all {
+			isVisible[e.Name] = (root || e.inherited) && m.IsVisibleTo(req.Identity.GetRegion(), e.Name)
+		}
+	})
 	for _, e := range current.all {
-		if root || e.inherited {
+		if isVisible[e.Name] {
 			res.Policies = append(res.Policies, policyproto.ToProto(e.Policy))
 		}
 	}
-	res.Holds = slices.DeleteFunc(currentHolds(d.node, nil), func(h *tkcoordv1.RecoveryHold) bool { return !root && !h.Inherited })
+	res.Holds = slices.DeleteFunc(currentHolds(d.node, nil), func(h *tkcoordv1.RecoveryHold) bool { return !isVisible[h.Policy] })
 	return res, nil
 }
 
@@ -128,7 +135,7 @@ func (r *Region) Watch(req *tkcoordv1.RegionWatchRequest, stream grpc.ServerStre
 	d := r.edges.dispatcher
 	mayUse := func(policy string) bool { // The local policies of a region are not visible to its own regions.
 		e := d.catalog.find(policy)
-		return e != nil && e.inherited || !d.inRegion()
+		return (e != nil && e.inherited || !d.inRegion()) && d.accessOf(req.Identity.GetRegion()).Policies.Contains(policy)
 	}
 	return r.edges.watch(stream.Context(), fsm.RegionEdgeID(req.Identity.GetRegion()), mayUse, func(update *tkcoordv1.WatchResponse) error {
 		return stream.Send(&tkcoordv1.RegionWatchResponse{Update: update})

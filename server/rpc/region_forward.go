@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -35,9 +36,8 @@ type forwardStream struct {
 	replies []*tkcoordv1.ForwardedReply
 }
 
-// Forward executes the calls that a region cannot decide itself; see region.proto. The region has
-// already checked the roles of its clients. Each call has a goroutine of its own, so a call that waits
-// for a recall or a lock delays no other.
+// Forward executes the calls that a region cannot decide itself; see region.proto. Each call has a
+// goroutine of its own, so a call that waits for a recall or a lock delays no other.
 func (r *Region) Forward(stream tkcoordv1.Region_ForwardServer) error {
 	ctx := stream.Context()
 	s := &forwardStream{Region: r, stream: stream, sending: make(chan struct{}, 1), cancels: make(map[uint64]context.CancelFunc)}
@@ -136,6 +136,9 @@ func (s *forwardStream) serveBatch(ctx context.Context, req *tkcoordv1.RegionFor
 		s.failCalls(req.Calls, err, true)
 		return
 	}
+	region := CallerOf(ctx)
+	region.Identity = access.Identity{Name: req.Identity.GetRegion(), Role: access.Region} // A cluster may authenticate nobody.
+	region.Node, region.Wall = "", 0
 	expandHeaders(req.Calls)
 	priority, weight, timeout := admission.High, admission.CallWeight, time.Duration(0)
 	for i, w := range req.Calls {
@@ -160,7 +163,7 @@ func (s *forwardStream) serveBatch(ctx context.Context, req *tkcoordv1.RegionFor
 			c.decodeCall(w.Call)
 			c.maxPark, c.deadline = time.Duration(w.Call.GetMaxWaitNs()), deadlineAfter(time.Now(), w.Call.GetTimeLeftMs())
 			if c.err == nil {
-				c.err = s.serveForwarded(withCaller(gated.Within(contexts[i]), nil), req.Identity.GetRegion(), &c)
+				c.err = s.serveForwarded(withCaller(gated.Within(contexts[i]), nil), &region, &c)
 			}
 			if undecided.Add(-1) == 0 {
 				admission.Yield(gated) // The region can delay sending for as long as it likes.
@@ -237,24 +240,22 @@ func (s *forwardStream) sendReplies(replies ...*tkcoordv1.ForwardedReply) {
 	}
 }
 
-// serveForwarded executes a call that the named region has forwarded. It first scopes the call's
-// idempotency key, owner, edge ID, ticket and sequence to that region. It refuses exchanges.
-func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (err error) {
+// serveForwarded executes a call that a region has forwarded. It first authorizes the call, and scopes its
+// idempotency key, owner, edge ID, ticket and sequence to that region.
+func (r *Region) serveForwarded(ctx context.Context, caller *Caller, c *call) (err error) {
 	if c.needs == policy.FleetLease && len(r.fleetGate.secrets()) > 0 {
 		// Check the Fleet secret here, because the region may have none configured.
 		if err := r.fleetGate.checkDigest(c.secretDigest); err != nil {
 			return err
 		}
 	}
-	d := r.edges.dispatcher
+	if err := r.authorizeForwarded(caller, c); err != nil {
+		return err
+	}
+	d, region := r.edges.dispatcher, caller.Name
 	// If this cluster is itself a region, its local policies are not visible to its own regions.
 	if _, own := d.policiesByOwner(c); own != "" && d.parentState().Owner != "" {
 		return fmt.Errorf("policy: %s: %w", quoted(own), fsm.ErrUnknownPolicy)
-	}
-	if c.isKeyCall() {
-		if err := c.acceptKeyCallFromRegion(region); err != nil {
-			return err
-		}
 	}
 	c.scope, c.owner = regionScope(region, c.scope), fsm.RegionOwner(region).Member(c.owner.String())
 	if len(c.reservationOwner) > 0 {
@@ -268,9 +269,6 @@ func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (er
 		return r.serveCharge(ctx, c)
 	}
 	switch req := c.req.(type) {
-	case *tkcoordv1.ExchangeRequest, *tkcoordv1.RegionExchangeRequest:
-		// NB: A forwarded exchange could impersonate any holder.
-		return fmt.Errorf("%w: an exchange cannot be forwarded", fsm.ErrRegion)
 	case *tkcoordv1.AcquireRequest:
 		if len(region)+1+len(req.EdgeId) <= fsm.MaxEdgeIDLen {
 			req.EdgeId = region + "/" + req.EdgeId
@@ -286,6 +284,7 @@ func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (er
 	default:
 		err = d.dispatchToLog(ctx, c)
 		if err == nil && c.isKeyCall() && c.read == nil {
+			d.awaitHomes(ctx, c)
 			d.awaitKeyChange(ctx, c)
 		}
 	}
@@ -294,9 +293,6 @@ func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (er
 
 // serveCharge decides the charge that a region has forwarded in c, and stores the result in c.
 func (r *Region) serveCharge(ctx context.Context, c *call) error {
-	if c.charge.FromMinimum {
-		return fmt.Errorf("%w: a region can spend only its own minimums", fsm.ErrRegion)
-	}
 	res, err := r.edges.server.charges.decider.DecideForRegion(r.edges.dispatcher.traceContext(ctx, c), c.chargeRequest())
 	c.setChargeResult(res)
 	return err

@@ -130,15 +130,28 @@ func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeReques
 			if err := r.checkReplacement(ctx, cmd); err != nil {
 				return nil, err
 			}
-			applied, err := r.admin.node.Propose(ctx, &fsm.Audited{
-				Command: cmd,
-				Note:    r.admin.audit.newNote(ctx, Change{Action: "region " + req.Change, Target: req.Region}),
-			})
+			change := Change{Action: "region " + req.Change, Target: req.Region, After: describeAccessChange(&cmd)}
+			applied, err := r.admin.node.Propose(ctx, &fsm.Audited{Command: cmd, Note: r.admin.audit.newNote(ctx, change)})
 			if err == nil {
 				err = applied.Err
 			}
-			return &tkcoordv1.RegionsChangeResponse{}, err
+			res := &tkcoordv1.RegionsChangeResponse{}
+			r.admin.node.Replica().Query(func(m *fsm.Machine) {
+				if granted, ok := m.AccessOf(cmd.Name); ok && cmd.Action == fsm.AddRegion {
+					res.Access = granted.String()
+				}
+			})
+			return res, err
 		})
+}
+
+// describeAccessChange lists the parts of a region's access that cmd sets.
+func describeAccessChange(cmd *fsm.ChangeRegion) string {
+	text := formatUnlessZero("policies=%s", strings.Join(cmd.Policies, ","))
+	if cmd.MayChangeKeys != nil {
+		text = fmt.Sprintf("may_change_keys=%t %s", *cmd.MayChangeKeys, text)
+	}
+	return strings.TrimSpace(text)
 }
 
 // checkReplacement returns an error if cmd would give a region's name to a cluster that is not asking for

@@ -40,7 +40,7 @@ func (k *Keys) CancelReservation(
 	if _, err := cancelCommand(k.dispatcher, req); err != nil {
 		return nil, publicStatus(err, k.dispatcher.log)
 	}
-	return changeKeys[*tkcoordv1.CancelReservationResponse](ctx, k, req, Change{Action: changeReservationCancel, Target: req.Id})
+	return changeKeys[*tkcoordv1.CancelReservationResponse](ctx, k, req)
 }
 
 // prepareCancellation checks, at the leader, that the caller of c may use the policies of all estimates of the reservation with the

@@ -9,7 +9,6 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
@@ -69,15 +68,16 @@ func scopedSequence(scope, sequence []byte) []byte {
 	return id[:]
 }
 
-// confine restricts a Release, Heartbeat or CancelReservation to the policies that caller may use. caller may be nil.
-// These requests name slots or a reservation instead of policies, so only the leader can check them, in
-// confineSlots and prepareCancellation. A lenient node restricts nothing.
+// confine restricts a Release, a Heartbeat or a change to keys to the policies that caller may use. caller may be nil.
+// These requests can affect policies that they do not name, so only the leader can check them, in confineSlots,
+// confineCounts and prepareCancellation. A lenient node restricts nothing.
 func (d *dispatcher) confine(c *call, caller *Caller) {
 	if caller == nil || len(caller.Policies) == 0 || d.lenient {
 		return
 	}
-	switch c.req.(type) {
-	case *throttlekitv1.ReleaseRequest, *throttlekitv1.HeartbeatRequest, *tkcoordv1.CancelReservationRequest:
+	_, isRelease := c.req.(*throttlekitv1.ReleaseRequest)
+	_, isHeartbeat := c.req.(*throttlekitv1.HeartbeatRequest)
+	if isRelease || isHeartbeat || c.isKeyCall() {
 		c.policies = caller.toWire().Policies
 	}
 }

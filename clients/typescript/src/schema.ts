@@ -264,6 +264,8 @@ export interface components {
             revoked?: boolean;
             /** @description The key just after the change. */
             status?: components["schemas"]["KeyStatus"];
+            /** @description Reasons why the change may not have the intended effect. */
+            warnings?: string[];
             /** @description True if the window of the charge or the top-up had ended, so amount is 0. */
             windowEnded?: boolean;
         };
@@ -503,6 +505,8 @@ export interface components {
             pendingHomes?: string[];
             /** @description The key just after the change, if the request changes only one key. */
             status?: components["schemas"]["KeyStatus"];
+            /** @description Reasons why the change may not have the intended effect. */
+            warnings?: string[];
         };
         KeyStatus: {
             /** @description Whether a request with a cost of 1 would be allowed now. */

@@ -33,7 +33,7 @@ func (c *Cluster) Test(ctx context.Context, charge *fsm.Charge) ([]strategy.Deci
 
 // Refund gives the cost of part back to its key. If a recall has no result, the key gets back only what its
 // holders have reported.
-func (c *Cluster) Refund(ctx context.Context, part fsm.Part) error {
+func (c *Cluster) Refund(ctx context.Context, part fsm.Part, _ []string) error {
 	cmd := &fsm.AdjustKey{Policy: part.Policy, Key: part.Key, Kind: fsm.Refund, Amount: part.Cost, Requested: part.Requested}
 	_, err := roundTrip(ctx, c, func() (wire.Applied, error) {
 		a, err := c.applyAndWait(ctx, cmd, maxParkTime)

@@ -308,6 +308,8 @@ class KeysChanged:
     """The home regions where the change applies only when their links return."""
     status: KeyStatus | None = None
     """The key just after the change, if the request changes only one key."""
+    warnings: list[str] = field(default_factory=list)
+    """Reasons why the change may not have the intended effect."""
 
 
 @dataclass(kw_only=True)
@@ -400,6 +402,8 @@ class KeyAdjusted:
     """True if the call repeats a top-up that has been revoked."""
     status: KeyStatus | None = None
     """The key just after the change."""
+    warnings: list[str] = field(default_factory=list)
+    """Reasons why the change may not have the intended effect."""
     window_ended: bool = False
     """True if the window of the charge or the top-up had ended, so amount is 0."""
 

@@ -32,7 +32,8 @@ count under a policy. Its record can give it a plan or a limit of its own, or
 block it, and the key keeps its count when its limit changes.
 
 Each change is written to the audit log, together with its key. Resets and
-refunds are written only for a caller with the role support or operator.`
+refunds are written only for a caller with the role support or operator, and
+for a region.`
 	cmd.Example = `  tkcoord key get api ann
   tkcoord key set api ann --limit 15
   tkcoord key topup api ann 3
@@ -50,6 +51,8 @@ type keySession struct {
 	secret []byte
 	// shortened is the value of --shortened.
 	shortened bool
+	// warned has the warnings of the cluster that have been printed.
+	warned map[string]bool
 }
 
 // withKeySession completes a subcommand of tkcoord key whose first argument is a policy. run receives
@@ -67,7 +70,7 @@ func (a *cli) withKeySession(cmd *cobra.Command, takesKeys bool, run func(s *key
 		cmd.ValidArgsFunction = a.completePolicies(1)
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		s := &keySession{cli: a, cmd: cmd, policy: args[0], shortened: shortened}
+		s := &keySession{cli: a, cmd: cmd, policy: args[0], shortened: shortened, warned: make(map[string]bool)}
 		for _, arg := range args {
 			if !utf8.ValidString(arg) {
 				return usagef("got %q, want valid UTF-8", arg)
@@ -113,7 +116,7 @@ func (s *keySession) sentKey(key string) string {
 	return key
 }
 
-// callKeys makes one call of the Keys service with callCluster.
+// callKeys makes one call of the Keys service with callCluster, and prints the warnings of its response.
 func callKeys[Q, R any](
 	s *keySession, e retrySafety, req Q, method func(tkcoordv1.KeysClient, context.Context, Q, ...grpc.CallOption) (R, error),
 ) (R, error) {
@@ -121,9 +124,18 @@ func callKeys[Q, R any](
 	if _, isList := any(req).(interface{ GetPageToken() string }); isList {
 		call = scanCluster[R]
 	}
-	return call(s.cmd.Context(), s.client, e, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
+	res, err := call(s.cmd.Context(), s.client, e, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
 		return method(tkcoordv1.NewKeysClient(conn), ctx, req)
 	})
+	if changed, ok := any(res).(interface{ GetWarnings() []string }); ok {
+		for _, warning := range changed.GetWarnings() {
+			if !s.warned[warning] { // An import sends each change twice, first only to validate it.
+				s.warned[warning] = true
+				fmt.Fprint(s.stderr, wrapText("", "warning: "+oneLine(warning)))
+			}
+		}
+	}
+	return res, err
 }
 
 // addPlanFlag defines the flag for the plan that a key's requests name.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/policyset"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -91,7 +92,9 @@ func (p *plan) warnOfReplaced(regions []*tkcoordv1.RegionStatus) {
 	var incomplete []string             // regions that have more local policies than they can report
 	for _, r := range regions {
 		for _, l := range r.LocalPolicies.GetPolicies() {
-			owners[l.Name] = append(owners[l.Name], cmp.Or(l.Region, r.Name))
+			if policyset.Set(r.Policies).Contains(l.Name) {
+				owners[l.Name] = append(owners[l.Name], cmp.Or(l.Region, r.Name))
+			}
 		}
 		if r.LocalPolicies.GetOmitted() > 0 {
 			incomplete = append(incomplete, r.Name)

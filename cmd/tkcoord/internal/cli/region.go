@@ -30,22 +30,39 @@ func newRegionCommand(a *cli) *cobra.Command {
 
 func newRegionAddCommand(a *cli) *cobra.Command {
 	var ca string
+	var policies []string
+	var allowsKeyChanges bool
 	cmd := &cobra.Command{
 		Use:   "add NAME",
 		Short: "Let a cluster join as a region",
 		Long: `Allow the cluster with this name to join as a region. Run the command at the
 parent, before or after that cluster is started with --parent. Until it is
 added, the cluster gets nothing from the parent, and 'tkcoord region status' at
-the parent lists it as waiting. Once added, it joins within about a second, and
-can then lease credits from all budgets of the root.
+the parent lists it as waiting. Once added, it joins within about a second.
+
+A region may do what the role edge may, and be the home of keys. With --policy,
+it gets only those policies. With --allow-key-changes, it may also change their
+keys as the role support may, and decides itself who of its callers is staff.
+
+To change these permissions, run the command again. Those for which you give no
+flag stay as they are, also for the replacement of a destroyed region. A region
+that loses a policy starts a new session: its unreported credits count as used,
+and its guaranteed minimums pause until their next windows.
 
 The command also readmits a region that was removed, or that was declared
 destroyed and has since returned.`,
 		Example: `  tkcoord region add eu
-  tkcoord region add eu --ca eu-ca.pem`,
+  tkcoord region add eu --ca eu-ca.pem --policy 'orders,login-*'
+  tkcoord region add eu --policy '*' --allow-key-changes`,
 		Args: wantArgs(1, 1, "one NAME"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			req := &tkcoordv1.RegionsChangeRequest{Change: "add", Region: args[0]}
+			req := &tkcoordv1.RegionsChangeRequest{Change: "add", Region: args[0], Policies: policies}
+			if err := checkPolicyFlag(cmd, policies); err != nil {
+				return err
+			}
+			if cmd.Flags().Changed("allow-key-changes") {
+				req.MayChangeKeys = &allowsKeyChanges
+			}
 			if ca != "" {
 				text, err := os.ReadFile(ca)
 				if err != nil || len(text) == 0 {
@@ -57,6 +74,10 @@ destroyed and has since returned.`,
 		},
 	}
 	cmd.Flags().StringVar(&ca, "ca", "", "`file` with certificates of authorities to trust for this region's nodes, and for nobody else")
+	cmd.Flags().StringSliceVar(&policies, "policy", nil,
+		"`names` of the policies that the region may use, where a trailing * matches any suffix; a new region may use all")
+	cmd.Flags().BoolVar(&allowsKeyChanges, "allow-key-changes", false,
+		"let the region's staff change, reset and refund the keys of its policies; --allow-key-changes=false ends that")
 	return cmd
 }
 
@@ -285,24 +306,28 @@ func (a *cli) changeRegion(cmd *cobra.Command, req *tkcoordv1.RegionsChangeReque
 			return err
 		}
 	}
-	if err := sendRegionChange(cmd.Context(), c, req); err != nil {
+	res, err := sendRegionChange(cmd.Context(), c, req)
+	if err != nil {
 		return err
 	}
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, map[string]string{"cluster": now.Cluster, "change": req.Change, "region": req.Region})
 	}
+	if res.Access != "" {
+		done += "\nit " + oneLine(res.Access)
+	}
 	return a.print("cluster %s: %s\n", now.Cluster, done)
 }
 
-func sendRegionChange(ctx context.Context, c *client, req *tkcoordv1.RegionsChangeRequest) error {
-	_, err := callCluster(ctx, c, retryUnsafe,
+func sendRegionChange(ctx context.Context, c *client, req *tkcoordv1.RegionsChangeRequest) (*tkcoordv1.RegionsChangeResponse, error) {
+	res, err := callCluster(ctx, c, retryUnsafe,
 		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RegionsChangeResponse, error) {
 			return tkcoordv1.NewRegionsClient(conn).Change(ctx, req)
 		})
 	if errors.Is(err, errUnknownOutcome) {
-		return hint(err, "tkcoord region status shows whether it was done")
+		return nil, hint(err, "tkcoord region status shows whether it was done")
 	}
-	return err
+	return res, err
 }
 
 // awaitRegion polls the parent's view of a region until pending returns "" for it or wait has passed, and

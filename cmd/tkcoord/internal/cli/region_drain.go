@@ -64,7 +64,7 @@ func (a *cli) drainRegion(cmd *cobra.Command, name string, wait time.Duration) e
 		return err
 	}
 	defer c.Close()
-	if err := sendRegionChange(cmd.Context(), c, &tkcoordv1.RegionsChangeRequest{Change: "drain", Region: name}); err != nil {
+	if _, err := sendRegionChange(cmd.Context(), c, &tkcoordv1.RegionsChangeRequest{Change: "drain", Region: name}); err != nil {
 		return err
 	}
 	r, err := a.awaitRegion(cmd.Context(), c, name, wait, pendingDrain)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/health"
 	"google.golang.org/grpc"
 )
@@ -107,6 +108,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 	}
 	write(&regions, len(res.Regions))
 	write(&holdings, rows)
+	b.WriteString(regionAccessText(res.Regions))
 	b.WriteString(localPoliciesText(res))
 	b.WriteString(nonmembersText(res))
 	b.WriteString(claimsText(res.Regions))
@@ -116,6 +118,17 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 		}
 	}
 	return b.String()
+}
+
+// regionAccessText describes the access of those regions that have another one than the default.
+func regionAccessText(regions []*tkcoordv1.RegionStatus) (text string) {
+	for _, r := range regions {
+		if len(r.Policies) > 0 || r.MayChangeKeys {
+			granted := fsm.RegionAccess{Policies: r.Policies, MayChangeKeys: r.MayChangeKeys}
+			text = cmp.Or(text, "\n") + wrapText("", oneLine("region "+r.Name+" "+granted.String()))
+		}
+	}
+	return text
 }
 
 // localShareText formats the share of the requests that a region has decided itself, rounded down, or "-" if there were none.
@@ -354,7 +367,9 @@ type regionReport struct {
 	Generation   uint64              `json:"generation"`
 	Claims       []claimReport       `json:"claims"`
 	homeReport
-	MayHoldLostKeys bool `json:"may_hold_lost_keys"`
+	MayHoldLostKeys bool     `json:"may_hold_lost_keys"`
+	Policies        []string `json:"policies"` // empty if the region may use all
+	MayChangeKeys   bool     `json:"may_change_keys"`
 }
 
 // A claimReport describes a refused copy of a region.
@@ -393,7 +408,7 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 		x := regionReport{
 			r.Name, r.ClusterId, r.Removed, r.OwnAuthority, r.SilentMs, r.RoundTripMs, r.Exchanges, r.Refused, []holdingReport{},
 			newLocalPoliciesReport(r.Name, r.LocalPolicies), r.Draining, pendingDrain(r) == "", r.Generation, []claimReport{},
-			newHomeReport(r.DelegatedKeys, r.RecentRequests), r.MayHoldLostKeys,
+			newHomeReport(r.DelegatedKeys, r.RecentRequests), r.MayHoldLostKeys, append([]string{}, r.Policies...), r.MayChangeKeys,
 		}
 		for _, c := range r.Claims {
 			x.Claims = append(x.Claims, claimReport{c.Generation, c.SilentMs})

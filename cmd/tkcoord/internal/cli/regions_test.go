@@ -135,6 +135,12 @@ func TestRegionMustBeAdded(t *testing.T) {
 			t.Errorf("status after the region has joined:\n%s", r.stdout)
 		}
 	}
+	root.on("region", "add", "eu", "--policy", "").wants(t, exitUsage, `.*--policy: got an empty name.*\n`)
+	root.awaitOutput(t, "it may use api, and its staff may change keys", "region", "add", "eu", "--policy", "api", "--allow-key-changes")
+	root.awaitOutput(t, "region eu may use api, and its staff may change keys", "region", "status")
+	eu.awaitOutput(t, "2001:db8::/64", "key", "block", "api", "2001:db8::5")
+	root.on("region", "add", "eu", "--allow-key-changes=false").wants(t, exitDone, "")
+	eu.awaitOutput(t, "send this request there", "key", "unblock", "api", "2001:db8::5")
 }
 
 // wantRefusal checks that a command failed with a message that contains want.
