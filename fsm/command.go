@@ -18,6 +18,7 @@ const (
 	KindPolicies  Kind = 4
 	KindDigest    Kind = 5
 	KindAlarm     Kind = 6
+	KindSignOut   Kind = 9
 
 	KindCharge              Kind = 7
 	KindFleetLease          Kind = 8
@@ -126,6 +127,7 @@ var machineCommands = []commandSpec{
 		return Result{}
 	}),
 	newCommandSpec(KindAlarm, (*reader).alarm, asCommand, (*Machine).applyAlarm),
+	newCommandSpec(KindSignOut, (*reader).signOut, asCommand, (*Machine).applySignOut),
 	allowAudited(newCommandSpec(KindRaiseClusterVersion, func(*reader) RaiseClusterVersion { return RaiseClusterVersion{} },
 		asCommand, (*Machine).raiseClusterVersion)),
 	policiesCommand,

@@ -275,6 +275,7 @@ func (j workJournal) runRootCommands() {
 	j.attempt()
 	j.run(leaseAndShare("new"))
 	j.attempt(leaseAndShare("0"))
+	j.run(SignOut{Caller: "ann"})
 	for _, name := range []string{"window", "gcra", "fair", "strict", "sketch"} {
 		j.run(NewCheck(name, 1, "0", "new"))
 		j.run(&AdjustKey{Policy: name, Key: "0", Kind: Reset, NoWait: true})

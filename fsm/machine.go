@@ -102,6 +102,8 @@ type state struct {
 	// token is at least the highest number that was issued as a permit's fencing token or as a
 	// concurrency share's generation. Both come from this one counter, which a recovery advances.
 	token uint64
+	// signOuts lists the latest SignOut of each caller, oldest first. Views share the slice, so it is never modified.
+	signOuts []signOut
 	// upgradeProbes counts the executed UpgradeProbe commands.
 	upgradeProbes uint64
 	alarms        []RaisedAlarm

@@ -131,6 +131,7 @@ const (
 	tagHeadTopology        fieldTag = 1
 	tagHeadReview          fieldTag = 2
 	tagHeadHoldsExtendedAt fieldTag = 3
+	tagHeadSignOuts        fieldTag = 4
 	// tagHeadUpgradeProbes exists only in nextFormat, and leaves the lower tags to real fields.
 	tagHeadUpgradeProbes fieldTag = 255
 )
@@ -153,5 +154,6 @@ func (s *state) appendHead(b []byte) []byte {
 	})
 	b = s.regions.appendTopology(b, tagHeadTopology)
 	b = appendNumberField(appendReview(b, tagHeadReview, &s.review), tagHeadHoldsExtendedAt, s.holdsExtendedAt)
+	b = appendSignOuts(b, tagHeadSignOuts, s.signOuts)
 	return appendNumberField(b, tagHeadUpgradeProbes, s.upgradeProbes)
 }

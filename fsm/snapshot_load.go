@@ -134,6 +134,7 @@ func (m *Machine) loadHead(r *reader) {
 	m.regions.loadTopology(r, tagHeadTopology)
 	m.review = r.review(tagHeadReview)
 	m.holdsExtendedAt = clock.Millis(r.numberField(tagHeadHoldsExtendedAt, uint64(clock.MaxInstant)))
+	m.signOuts = r.signOuts(tagHeadSignOuts)
 	if r.format >= nextFormat {
 		m.upgradeProbes = r.numberField(tagHeadUpgradeProbes, math.MaxUint64)
 	}

@@ -237,8 +237,8 @@ type Call struct {
 	// For calls with an idempotency key, a 16-byte hash that identifies the caller. Keys with
 	// different scopes never match. It is empty if the caller is not authenticated.
 	Scope []byte `protobuf:"bytes,6,opt,name=scope,proto3" json:"scope,omitempty"`
-	// For Release, Heartbeat and CancelReservation, the policies whose slots and reservations the
-	// caller may name, as in Caller.policies. An empty list allows all of them.
+	// For Release, Heartbeat and changes to keys, the policies whose slots, reservations and counts the
+	// caller may change, as in Caller.policies. An empty list allows all of them.
 	Policies []string `protobuf:"bytes,7,rep,name=policies,proto3" json:"policies,omitempty"`
 	// For an item of Edge.Decide, the header of its batch and its position in the batch. The sequence
 	// ID is already scoped to the caller, and the first epoch is that of the receiving cluster. Such
@@ -258,10 +258,11 @@ type Call struct {
 	// The caller against whose part of the cluster's bounds the call counts. It is empty if the caller
 	// is not authenticated. A parent counts the call against the forwarding region as well.
 	Owner string `protobuf:"bytes,15,opt,name=owner,proto3" json:"owner,omitempty"`
-	// For a change to keys that is audited, the note of the node that received the call.
+	// For a change to keys that is audited, the note of the node that received the call. A parent takes
+	// only the name of the caller from it.
 	Audit *AuditRecord `protobuf:"bytes,16,opt,name=audit,proto3" json:"audit,omitempty"`
 	// For ResetKey and RefundKey, true if the caller has the role client or edge, so that the policy
-	// must allow the call.
+	// must allow the call. A parent sets it unless the region may change keys.
 	ByApplication bool `protobuf:"varint,27,opt,name=by_application,json=byApplication,proto3" json:"by_application,omitempty"`
 	// For a reset, a refund, a revocation or a restart, true if it must not wait for a recall.
 	// For a charge in a region, true if it must not wait for the renewal of a delegated key.
@@ -1005,6 +1006,90 @@ func (*ResolveReservationResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{10}
 }
 
+// SignOutRequest is the request of a Call that ends a caller's sessions in the web console. No client
+// can send it.
+type SignOutRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The caller, as in Call.owner.
+	Caller        string `protobuf:"bytes,1,opt,name=caller,proto3" json:"caller,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SignOutRequest) Reset() {
+	*x = SignOutRequest{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignOutRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignOutRequest) ProtoMessage() {}
+
+func (x *SignOutRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignOutRequest.ProtoReflect.Descriptor instead.
+func (*SignOutRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *SignOutRequest) GetCaller() string {
+	if x != nil {
+		return x.Caller
+	}
+	return ""
+}
+
+// SignOutResponse is the response to a SignOutRequest.
+type SignOutResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SignOutResponse) Reset() {
+	*x = SignOutResponse{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignOutResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignOutResponse) ProtoMessage() {}
+
+func (x *SignOutResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignOutResponse.ProtoReflect.Descriptor instead.
+func (*SignOutResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{12}
+}
+
 var File_tkcoord_v1_relay_proto protoreflect.FileDescriptor
 
 const file_tkcoord_v1_relay_proto_rawDesc = "" +
@@ -1094,7 +1179,10 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x19ResolveReservationRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aconfirm\x18\x02 \x01(\bR\aconfirm\"\x1c\n" +
-	"\x1aResolveReservationResponse2C\n" +
+	"\x1aResolveReservationResponse\"(\n" +
+	"\x0eSignOutRequest\x12\x16\n" +
+	"\x06caller\x18\x01 \x01(\tR\x06caller\"\x11\n" +
+	"\x0fSignOutResponse2C\n" +
 	"\x05Relay\x12:\n" +
 	"\x03Run\x12\x16.tkcoord.v1.RunRequest\x1a\x17.tkcoord.v1.RunResponse(\x010\x01B4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
@@ -1110,7 +1198,7 @@ func file_tkcoord_v1_relay_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_relay_proto_rawDescData
 }
 
-var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_tkcoord_v1_relay_proto_goTypes = []any{
 	(*RunRequest)(nil),                 // 0: tkcoord.v1.RunRequest
 	(*Caller)(nil),                     // 1: tkcoord.v1.Caller
@@ -1123,16 +1211,18 @@ var file_tkcoord_v1_relay_proto_goTypes = []any{
 	(*Balance)(nil),                    // 8: tkcoord.v1.Balance
 	(*ResolveReservationRequest)(nil),  // 9: tkcoord.v1.ResolveReservationRequest
 	(*ResolveReservationResponse)(nil), // 10: tkcoord.v1.ResolveReservationResponse
-	(*BatchHeader)(nil),                // 11: tkcoord.v1.BatchHeader
-	(*WaitQueue)(nil),                  // 12: tkcoord.v1.WaitQueue
-	(*AuditRecord)(nil),                // 13: tkcoord.v1.AuditRecord
+	(*SignOutRequest)(nil),             // 11: tkcoord.v1.SignOutRequest
+	(*SignOutResponse)(nil),            // 12: tkcoord.v1.SignOutResponse
+	(*BatchHeader)(nil),                // 13: tkcoord.v1.BatchHeader
+	(*WaitQueue)(nil),                  // 14: tkcoord.v1.WaitQueue
+	(*AuditRecord)(nil),                // 15: tkcoord.v1.AuditRecord
 }
 var file_tkcoord_v1_relay_proto_depIdxs = []int32{
 	2,  // 0: tkcoord.v1.RunRequest.calls:type_name -> tkcoord.v1.Call
 	1,  // 1: tkcoord.v1.RunRequest.callers:type_name -> tkcoord.v1.Caller
-	11, // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
-	12, // 3: tkcoord.v1.Call.wait_queue:type_name -> tkcoord.v1.WaitQueue
-	13, // 4: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
+	13, // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
+	14, // 3: tkcoord.v1.Call.wait_queue:type_name -> tkcoord.v1.WaitQueue
+	15, // 4: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
 	4,  // 5: tkcoord.v1.Call.limits:type_name -> tkcoord.v1.PartLimits
 	3,  // 6: tkcoord.v1.Call.at_home:type_name -> tkcoord.v1.HomeView
 	6,  // 7: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
@@ -1161,7 +1251,7 @@ func file_tkcoord_v1_relay_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_relay_proto_rawDesc), len(file_tkcoord_v1_relay_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -28,16 +28,36 @@ func TestSessions(t *testing.T) {
 			t.Errorf("the cookie is %v", cookie)
 		}
 		b.get("/v1/status").want(401)
-		b.post("/console/sign-out", nil).want(401, "Sign in")
 
 		copied := b.with("Cookie: " + cookie.Name + "=" + cookie.Value)
 		for _, n := range b.cluster.Nodes {
 			copied.url = n.APIURL()
 			copied.get("/").want(200, "board")
 		}
+		b.post("/console/sign-out", nil).want(401, "Sign in")
+		b.cluster.Nodes[0].RestartFromSnapshot()
+		for _, n := range b.cluster.Nodes {
+			copied.url = n.APIURL()
+			copied.get("/").want(401, "Sign in")
+		}
 		b.with("Cookie: " + cookie.Name + "=AAAA" + cookie.Value).get("/").want(401)
 		b.with("Authorization: Bearer token-of-the-reader").get("/").want(200, "board", "!Sign out")
 		b.with("Authorization: Bearer token-of-the-client").get("/").want(403, "This needs the role reader, support or operator")
+
+		signIn("token-of-the-reader", next).want(200, "0 of 10")
+		copied.get("/").want(401, "Sign in")
+		for _, n := range b.cluster.Nodes {
+			if n.APIURL() != b.url {
+				n.Kill()
+			}
+		}
+		b.post("/console/sign-out", nil).want(503, "You are still signed in")
+	})
+}
+
+func TestChangeOfAnAddressWarns(t *testing.T) {
+	run(t, 1, func(b browser) {
+		b.as("operator").get("/console/change?kind=block&key=2001:db8::5").want(200, "2001:db8::/64 with the key 2001:db8::")
 	})
 }
 

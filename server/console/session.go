@@ -21,18 +21,15 @@ import (
 
 // A browser presents a client certificate by itself, but not a token. The user therefore enters the token
 // once, and a cookie carries it. The cookie is encrypted and expires, because browsers also send it to the
-// other ports of the same host. The token is checked anew for each call.
+// other ports of the same host. The token is checked anew for each call. The cookie also has the
+// caller's rpc.Server.SessionEpoch, so that signing out makes all copies of it useless at all nodes.
 
 const sessionLength = 12 * time.Hour
 
 // signedIn returns an action that calls page if the caller has a role, or needs none.
 func signedIn(page func(*visit)) func(*visit) {
 	return func(v *visit) {
-		authorization := v.r.Header.Get("Authorization") // A proxy may have signed the user in.
-		if token := v.sessionToken(); token != "" {
-			authorization, v.hasSession = "Bearer "+token, true
-		}
-		req := v.identify(authorization)
+		req := v.identifyUser()
 		if req == nil {
 			return
 		}
@@ -45,6 +42,22 @@ func signedIn(page func(*visit)) func(*visit) {
 		v.req = req
 		page(v)
 	}
+}
+
+// identifyUser is like identify, with the token of the request's session if that has not ended.
+func (v *visit) identifyUser() *rpc.HTTPRequest {
+	if s, ok := v.findSession(); ok {
+		req := v.identify("Bearer " + s.token)
+		if req == nil {
+			return nil
+		}
+		if caller := req.Caller(); caller.Via == rpc.ByToken && v.console.cfg.RPC.SessionEpoch(&caller) == s.epoch {
+			v.hasSession = true
+			return req
+		}
+		req.End()
+	}
+	return v.identify(v.r.Header.Get("Authorization")) // A proxy may have signed the user in.
 }
 
 // identify returns a request that names the caller, who need not have a role. If the caller is being shed or its
@@ -76,8 +89,9 @@ func signIn(v *visit) {
 	req, err := v.begin("Bearer "+token, tkcoordv1.Admin_ListPolicies_FullMethodName)
 	switch status.Code(err) {
 	case codes.OK:
+		s := session{token, v.console.cfg.RPC.SessionEpoch(new(req.Caller()))}
 		req.End()
-		v.setSession(v.console.sealSession(token, v.node.ClockMs), 0)
+		v.setSession(v.console.sealSession(s, v.node.ClockMs), 0)
 		v.redirect(next)
 	case codes.Unauthenticated:
 		v.showSignIn(next, "This cluster does not know that token.")
@@ -88,7 +102,21 @@ func signIn(v *visit) {
 	}
 }
 
+// signOut ends all sessions of the caller. If the cluster cannot record that, the browser keeps its cookie, so that the user can
+// try again.
 func signOut(v *visit) {
+	req := v.identifyUser()
+	if req == nil {
+		return
+	}
+	caller := req.Caller()
+	req.End()
+	if v.hasSession {
+		if err := v.console.cfg.RPC.SignOut(v.r.Context(), &caller); err != nil {
+			v.showError(http.StatusServiceUnavailable, "You are still signed in", failureOf(err).Text+" Reload this page to try again.")
+			return
+		}
+	}
 	v.setSession("", -1)
 	v.redirect("/")
 }
@@ -107,32 +135,41 @@ func (v *visit) setSession(value string, maxAge int) {
 	})
 }
 
-// sessionToken returns the token in the request's cookie, or "" if there is no valid cookie.
-func (v *visit) sessionToken() string {
+// A session is the content of a cookie.
+type session struct {
+	token string
+	epoch [2]uint64
+}
+
+// findSession returns the session in the request's cookie. ok is false if there is no valid cookie.
+func (v *visit) findSession() (_ session, ok bool) {
 	cookie, err := v.r.Cookie(v.cookieName())
 	if err != nil {
-		return ""
+		return session{}, false
 	}
 	return v.console.openSession(cookie.Value, v.node.ClockMs)
 }
 
 // sealSession returns the value of the cookie for a session that begins at nowMs.
-func (c *Console) sealSession(token string, nowMs int64) string {
-	plain := append(binary.BigEndian.AppendUint64(nil, uint64(nowMs+sessionLength.Milliseconds())), token...)
-	return base64.RawURLEncoding.EncodeToString(c.sessionCipher().Seal(nil, nil, plain, nil))
+func (c *Console) sealSession(s session, nowMs int64) string {
+	var plain []byte
+	for _, n := range [...]uint64{uint64(nowMs + sessionLength.Milliseconds()), s.epoch[0], s.epoch[1]} {
+		plain = binary.BigEndian.AppendUint64(plain, n)
+	}
+	return base64.RawURLEncoding.EncodeToString(c.sessionCipher().Seal(nil, nil, append(plain, s.token...), nil))
 }
 
-// openSession returns the token in the value of a cookie, or "" if the value is forged or has expired.
-func (c *Console) openSession(value string, nowMs int64) string {
+// openSession returns the session in the value of a cookie. ok is false if the value is forged or has expired.
+func (c *Console) openSession(value string, nowMs int64) (_ session, ok bool) {
 	sealed, err := base64.RawURLEncoding.DecodeString(value)
 	if err != nil {
-		return ""
+		return session{}, false
 	}
 	plain, err := c.sessionCipher().Open(nil, nil, sealed, nil)
-	if err != nil || int64(binary.BigEndian.Uint64(plain)) <= nowMs {
-		return ""
+	if err != nil || len(plain) < 24 || int64(binary.BigEndian.Uint64(plain)) <= nowMs {
+		return session{}, false
 	}
-	return string(plain[8:])
+	return session{string(plain[24:]), [2]uint64{binary.BigEndian.Uint64(plain[8:]), binary.BigEndian.Uint64(plain[16:])}}, true
 }
 
 func (c *Console) sessionCipher() cipher.AEAD {

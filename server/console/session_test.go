@@ -5,15 +5,16 @@ import "testing"
 func TestSessionEnds(t *testing.T) {
 	secret := "first"
 	c := New(Config{SessionSecret: func() string { return secret }})
-	cookie, end := c.sealSession("token", 0), sessionLength.Milliseconds()
-	if got := c.openSession(cookie, end-1); got != "token" {
-		t.Errorf("got %q before the end of the session", got)
+	s := session{"token", [2]uint64{1, 2}}
+	cookie, end := c.sealSession(s, 0), sessionLength.Milliseconds()
+	if got, _ := c.openSession(cookie, end-1); got != s {
+		t.Errorf("got %v before the end of the session", got)
 	}
-	if got := c.openSession(cookie, end); got != "" {
-		t.Errorf("got %q at the end of the session", got)
+	if got, ok := c.openSession(cookie, end); ok {
+		t.Errorf("got %v at the end of the session", got)
 	}
 	secret = "second"
-	if got := c.openSession(cookie, 0); got != "" {
-		t.Errorf("got %q after the secret has changed", got)
+	if got, ok := c.openSession(cookie, 0); ok {
+		t.Errorf("got %v after the secret has changed", got)
 	}
 }

@@ -47,6 +47,8 @@ var operations = [...]*operation{
 	24: writeOperation(tkcoordv1.Keys_CancelReservation_FullMethodName, noPolicy, cancelCommand, cancelResponse),
 	// This is a step of a reservation, which needs the permission and the priority of a settlement.
 	25: writeOperation(tkcoordv1.Charges_Settle_FullMethodName, noPolicy, resolveCommand, resolveResponse),
+	// A node makes this call for a user of the console, which needs the roles of this method.
+	26: writeOperation(tkcoordv1.Admin_ListPolicies_FullMethodName, noPolicy, signOutCommand, signOutResponse),
 }
 
 // settleOperation is the index in operations of Charges.Settle.

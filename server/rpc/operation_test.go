@@ -54,7 +54,10 @@ func TestOperations(t *testing.T) {
 			}
 		}
 	}
-	found += 3
+	found += 4
+	if n := operationNumbers["tkcoord.v1.SignOutRequest"]; n != 26 {
+		t.Errorf("signing out has number %d, want 26", n)
+	}
 	if n := operationNumbers["tkcoord.v1.ResolveReservationRequest"]; n != 25 {
 		t.Errorf("the resolution of a reservation has number %d, want 25", n)
 	}
