@@ -40,6 +40,9 @@ type Config struct {
 	// accept. They may be nil.
 	FleetSecrets, MonitorSecrets func() []string
 
+	// Files lists the reloaded files that no other field stands for, so that the node can report an invalid one.
+	Files []rpc.ReloadedFile
+
 	// Fail says how checks are answered while the cluster cannot decide them.
 	Fail rpc.FailMode
 	// Limits bounds what clients can keep open at this node.

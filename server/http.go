@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/handshake"
-	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/preauth"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -25,7 +25,7 @@ import (
 //
 // Unknown paths and methods other than GET and HEAD get the responses that the ThrottleKit contract
 // specifies.
-func httpHandler(n *transport.Node, serviceHealth func() health.Report, metrics http.Handler, profiles bool) http.Handler {
+func httpHandler(n *transport.Node, services *rpc.Server, metrics http.Handler, profiles bool) http.Handler {
 	mux := http.NewServeMux()
 	if profiles {
 		mux.HandleFunc("GET /debug/pprof/", throttled(pprof.Index))
@@ -37,14 +37,14 @@ func httpHandler(n *transport.Node, serviceHealth func() health.Report, metrics 
 	mux.HandleFunc("GET /healthz", alive)
 	mux.HandleFunc("GET /health", alive)
 	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
-		if report := serviceHealth(); !report.IsReady() {
+		if report := services.ServiceHealth(); !report.IsReady() {
 			plainText(w, http.StatusServiceUnavailable, "node "+n.ID()+" is not ready: "+report.Explain())
 			return
 		}
 		respondProbe(w, nil)
 	})
 	mux.HandleFunc("GET /safez", throttled(func(w http.ResponseWriter, r *http.Request) {
-		respondProbe(w, n.CheckSafeToStop(r.Context(), "")) // This calls all other voters, and an old result would be unsafe.
+		respondProbe(w, services.CheckSafeToStop(r.Context(), "")) // This calls all other nodes, and an old result would be unsafe.
 	}))
 	mux.HandleFunc("/", func(w http.ResponseWriter, req *http.Request) {
 		if req.Method != http.MethodGet && req.Method != http.MethodHead {

@@ -11,26 +11,20 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// watchCertificates registers how long the certificates of a node and of its callers are still valid,
-// and the state of its deny list. Without TLS these metrics have no values.
+// watchCertificates registers how long the certificates of a node and of its callers are still valid.
+// Without TLS these metrics have no values.
 func watchCertificates(meter metric.Meter, t *pki.TLS, expiringCallers func() []*tkcoordv1.ExpiringCaller) error {
 	r := registrar{meter: meter}
 	left := r.gauge("tkcoord.certificate.expires_in", "s",
 		"Time until this node's certificate, or that of its issuing authority, expires. Negative after the expiry.")
 	callerLeft := r.gauge("tkcoord.caller_certificate.expires_in", "s", "Time until the certificate of a caller expires. "+
 		"Present only for recently connected callers whose certificates have less than 30 days and a quarter of their lifetime left.")
-	invalid := r.gauge("tkcoord.deny_list.invalid", "", "1 while the deny list is malformed, unreadable or missing, otherwise 0.")
 	if r.err != nil {
 		return r.err
 	}
 	_, err := meter.RegisterCallback(func(_ context.Context, o metric.Observer) error {
 		if t == nil {
 			return nil
-		}
-		if _, _, err := t.DenyList().Status(); err != nil {
-			o.ObserveInt64(invalid, 1)
-		} else {
-			o.ObserveInt64(invalid, 0)
 		}
 		for _, c := range expiringCallers() {
 			o.ObserveInt64(callerLeft, int64(time.Until(time.UnixMilli(c.ExpiresMs)).Seconds()),

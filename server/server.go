@@ -133,6 +133,7 @@ func (s *Server) openRPC() (err error) {
 		TLS:            s.cfg.GRPCTLS,
 		Callers:        s.cfg.Callers,
 		Lenient:        s.cfg.Lenient,
+		Files:          s.cfg.Files,
 		FleetSecrets:   s.cfg.FleetSecrets,
 		MonitorSecrets: s.cfg.MonitorSecrets,
 		Fail:           s.cfg.Fail,
@@ -200,7 +201,7 @@ func (s *Server) Run(ctx context.Context) error {
 	}
 	if s.listeners.http != nil {
 		metrics := newMetricsHandler(s.rpc.WriteMetrics, s.metrics.registry, s.log)
-		handler := httpHandler(s.node, s.rpc.ServiceHealth, metrics, s.cfg.Profiles)
+		handler := httpHandler(s.node, s.rpc, metrics, s.cfg.Profiles)
 		g.Go(func() error { return serveHTTP(running, s.listeners.http, handler, s.node.Handshakes()) })
 	}
 	select {

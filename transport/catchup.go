@@ -2,6 +2,7 @@ package transport
 
 import (
 	"context"
+	"errors"
 	"time"
 )
 
@@ -39,6 +40,8 @@ func (n *Node) trackCatchUp(ctx context.Context) error {
 // false if there is no leader, if the leader does not respond, or if changed is closed
 // first.
 func (n *Node) awaitCatchUp(ctx context.Context, changed <-chan struct{}) bool {
+	var dialErr *error
+	defer func() { n.leaderDialErr.Store(dialErr) }()
 	if n.leading.Load() {
 		return n.AwaitClock(ctx) == nil && n.leading.Load()
 	}
@@ -58,8 +61,12 @@ func (n *Node) awaitCatchUp(ctx context.Context, changed <-chan struct{}) bool {
 	actx, done := context.WithTimeout(ctx, peerTimeout)
 	defer done()
 	last, err := n.peers.Tick(actx, l.Address)
+	if errors.Is(err, ErrPeerUnreachable) {
+		dialErr = &err
+	}
 	if err != nil {
 		return false
 	}
+	n.leaderDialErr.Store(nil)
 	return n.replica.applied.Wait(ctx, last+1) == nil
 }

@@ -41,6 +41,9 @@ func (n *Node) HealthFacts() health.Facts {
 	if since := n.leaderlessSince.Load(); since != nil {
 		f.LeaderlessFor = max(time.Nanosecond, time.Since(*since))
 	}
+	if err := n.leaderDialErr.Load(); err != nil {
+		f.LeaderDialError = *err
+	}
 	if n.leading.Load() {
 		f.ClockIsBehind, f.ClockLag = n.IsClockBehind(), time.Duration(n.lag.Load())*time.Millisecond
 	}

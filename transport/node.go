@@ -187,6 +187,7 @@ type Node struct {
 	outvoted           atomic.Bool                   // the cluster is no region, and at least half of its live nodes have no --parent
 	unreachedSince     atomic.Pointer[time.Time]     // since when other nodes reach the parent and this one does not, or nil
 	leaderlessSince    atomic.Pointer[time.Time]     // since when caughtUp has been false, or nil
+	leaderDialErr      atomic.Pointer[error]         // health.Facts.LeaderDialError, or nil
 	clockCatchUp       atomic.Pointer[clockCatchUp]  // nil unless IsClockBehind
 	unsupportedVersion atomic.Uint32                 // the cluster version, if this release cannot read it; otherwise 0
 	supersededBy       atomic.Pointer[string]        // identity of the recovered cluster that excludes this node, or nil

@@ -2,6 +2,7 @@ package transport
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -17,7 +18,7 @@ import (
 type Peers interface {
 	// Stats returns a node's log position and wall clock.
 	Stats(ctx context.Context, address string) (PeerStats, error)
-	// Tick calls Node.Tick on the node at address.
+	// Tick calls Node.Tick on the node at address. Its error wraps ErrPeerUnreachable if there is no connection.
 	Tick(ctx context.Context, address string) (lastIndex uint64, err error)
 	// Digest returns the digest of a node's state at a log index, or "" if the node has not
 	// computed it yet.
@@ -32,6 +33,9 @@ type Peers interface {
 	PrepareBootstrap(ctx context.Context, address string, req PrepareRequest) (Promise, error)
 	StageBootstrap(ctx context.Context, address string, entry []byte) error
 }
+
+// ErrPeerUnreachable means that no connection to another node could be made.
+var ErrPeerUnreachable = errors.New("no connection")
 
 // PeerStats is the status that a node reports to other nodes.
 type PeerStats struct {

@@ -13,8 +13,8 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// errUnsafeToStop is wrapped by every error that gives a reason not to stop a node.
-var errUnsafeToStop = errors.New("not now")
+// ErrUnsafeToStop is wrapped by every error that gives a reason not to stop a node.
+var ErrUnsafeToStop = errors.New("not now")
 
 // CheckSafeToStop returns nil if a server can be stopped now without losing the quorum, for example
 // for a restart or to replace its disk. Otherwise it returns the reason. A server can be stopped if
@@ -37,15 +37,15 @@ func (n *Node) CheckSafeToStop(ctx context.Context, name string) error {
 		}
 	}
 	if _, ok := n.Leader(); !ok || !n.running.Load() {
-		return fmt.Errorf("%w: no leader is known", errUnsafeToStop)
+		return fmt.Errorf("%w: no leader is known", ErrUnsafeToStop)
 	}
 	conf := n.members.Configuration()
 	for _, s := range conf.Servers {
 		if replacement, replaced := ident.Replacement(s); replaced {
-			return fmt.Errorf("%w: %s replaces %s and does not vote yet", errUnsafeToStop, replacement, s.ID)
+			return fmt.Errorf("%w: %s replaces %s and does not vote yet", ErrUnsafeToStop, replacement, s.ID)
 		}
 		if n.members.Present(s.ID) && n.members.AwaitsVote(s.ID) {
-			return fmt.Errorf("%w: %s does not vote yet", errUnsafeToStop, s.ID)
+			return fmt.Errorf("%w: %s does not vote yet", ErrUnsafeToStop, s.ID)
 		}
 	}
 	if err := n.checkQuorumWithout(ctx, conf, id); err != nil {
@@ -54,7 +54,7 @@ func (n *Node) CheckSafeToStop(ctx context.Context, name string) error {
 	// The configuration that was checked above is committed once the current last entry is.
 	last := n.raft.LastIndex()
 	if hraft.Poll(ctx, func() bool { return n.raft.CommitIndex() >= last }) != nil {
-		return fmt.Errorf("%w: nothing is committed at present", errUnsafeToStop)
+		return fmt.Errorf("%w: nothing is committed at present", ErrUnsafeToStop)
 	}
 	return nil
 }
@@ -107,13 +107,13 @@ func (n *Node) checkQuorumWithout(ctx context.Context, conf raft.Configuration, 
 		return nil
 	}
 	why := fmt.Sprintf("without it %d of %d voters would be left, and %d are needed", remaining, count, hraft.Majority(count))
-	return fmt.Errorf("%w: %s", errUnsafeToStop, strings.Join(append([]string{why}, lacking...), "; "))
+	return fmt.Errorf("%w: %s", ErrUnsafeToStop, strings.Join(append([]string{why}, lacking...), "; "))
 }
 
 // UnsafeReason splits the result of CheckSafeToStop. It returns the reason not to stop the server,
 // which is "" if stopping is safe, or an error if the check itself failed.
 func UnsafeReason(err error) (reason string, _ error) {
-	if errors.Is(err, errUnsafeToStop) {
+	if errors.Is(err, ErrUnsafeToStop) {
 		return err.Error(), nil
 	}
 	return "", err

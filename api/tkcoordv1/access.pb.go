@@ -466,7 +466,9 @@ type ConnectedCertificate struct {
 	ExpiresMs   int64 `protobuf:"varint,5,opt,name=expires_ms,json=expiresMs,proto3" json:"expires_ms,omitempty"`
 	Connections int64 `protobuf:"varint,6,opt,name=connections,proto3" json:"connections,omitempty"`
 	// The client's address on one of the connections.
-	Address       string `protobuf:"bytes,7,opt,name=address,proto3" json:"address,omitempty"`
+	Address string `protobuf:"bytes,7,opt,name=address,proto3" json:"address,omitempty"`
+	// The common name of the issuing authority, and the first digits of its key ID.
+	Issuer        string `protobuf:"bytes,8,opt,name=issuer,proto3" json:"issuer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -550,6 +552,13 @@ func (x *ConnectedCertificate) GetAddress() string {
 	return ""
 }
 
+func (x *ConnectedCertificate) GetIssuer() string {
+	if x != nil {
+		return x.Issuer
+	}
+	return ""
+}
+
 type DiagnosticsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -590,8 +599,8 @@ type DiagnosticsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The node's certificate and its authority. It is empty if the node does not use TLS.
 	Certificates []*CertificateExpiry `protobuf:"bytes,1,rep,name=certificates,proto3" json:"certificates,omitempty"`
-	// What is wrong with the node's TLS files as they are on disk now, and what to change.
-	TlsFileProblems []string `protobuf:"bytes,2,rep,name=tls_file_problems,json=tlsFileProblems,proto3" json:"tls_file_problems,omitempty"`
+	// Not empty if every user of the node's machine has access to its private key. It says what to change.
+	ExposedKey string `protobuf:"bytes,2,opt,name=exposed_key,json=exposedKey,proto3" json:"exposed_key,omitempty"`
 	// True if the node identifies its callers, by certificate or by token.
 	Authenticates bool `protobuf:"varint,3,opt,name=authenticates,proto3" json:"authenticates,omitempty"`
 	// False with --roles warn.
@@ -650,11 +659,11 @@ func (x *DiagnosticsResponse) GetCertificates() []*CertificateExpiry {
 	return nil
 }
 
-func (x *DiagnosticsResponse) GetTlsFileProblems() []string {
+func (x *DiagnosticsResponse) GetExposedKey() string {
 	if x != nil {
-		return x.TlsFileProblems
+		return x.ExposedKey
 	}
-	return nil
+	return ""
 }
 
 func (x *DiagnosticsResponse) GetAuthenticates() bool {
@@ -893,7 +902,7 @@ const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"\aomitted\x18\x03 \x01(\x03R\aomitted\x12$\n" +
 	"\x0edeny_list_path\x18\x04 \x01(\tR\fdenyListPath\x12*\n" +
 	"\x11deny_list_entries\x18\x05 \x01(\x03R\x0fdenyListEntries\x12&\n" +
-	"\x0fdeny_list_error\x18\x06 \x01(\tR\rdenyListError\"\xd3\x01\n" +
+	"\x0fdeny_list_error\x18\x06 \x01(\tR\rdenyListError\"\xeb\x01\n" +
 	"\x14ConnectedCertificate\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x16\n" +
@@ -902,11 +911,13 @@ const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"expires_ms\x18\x05 \x01(\x03R\texpiresMs\x12 \n" +
 	"\vconnections\x18\x06 \x01(\x03R\vconnections\x12\x18\n" +
-	"\aaddress\x18\a \x01(\tR\aaddress\"\x14\n" +
-	"\x12DiagnosticsRequest\"\xe5\x03\n" +
+	"\aaddress\x18\a \x01(\tR\aaddress\x12\x16\n" +
+	"\x06issuer\x18\b \x01(\tR\x06issuer\"\x14\n" +
+	"\x12DiagnosticsRequest\"\xda\x03\n" +
 	"\x13DiagnosticsResponse\x12A\n" +
-	"\fcertificates\x18\x01 \x03(\v2\x1d.tkcoord.v1.CertificateExpiryR\fcertificates\x12*\n" +
-	"\x11tls_file_problems\x18\x02 \x03(\tR\x0ftlsFileProblems\x12$\n" +
+	"\fcertificates\x18\x01 \x03(\v2\x1d.tkcoord.v1.CertificateExpiryR\fcertificates\x12\x1f\n" +
+	"\vexposed_key\x18\x02 \x01(\tR\n" +
+	"exposedKey\x12$\n" +
 	"\rauthenticates\x18\x03 \x01(\bR\rauthenticates\x12%\n" +
 	"\x0eroles_enforced\x18\x04 \x01(\bR\rrolesEnforced\x12\x1f\n" +
 	"\vgossip_keys\x18\x05 \x03(\tR\n" +

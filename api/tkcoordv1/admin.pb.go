@@ -6143,8 +6143,12 @@ type StatsResponse struct {
 	// In a region, the requests that this node has received.
 	RecentRequests *RecentRequests `protobuf:"bytes,11,opt,name=recent_requests,json=recentRequests,proto3" json:"recent_requests,omitempty"`
 	DiskSpeed      *DiskSpeed      `protobuf:"bytes,12,opt,name=disk_speed,json=diskSpeed,proto3" json:"disk_speed,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// By the name of its flag, a SHA-256 digest of each file that must be equal on all nodes.
+	FileDigests map[string][]byte `protobuf:"bytes,13,rep,name=file_digests,json=fileDigests,proto3" json:"file_digests,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The SHA-256 fingerprint of the node's certificate, in hexadecimal. It is empty without TLS.
+	CertificateFingerprint string `protobuf:"bytes,14,opt,name=certificate_fingerprint,json=certificateFingerprint,proto3" json:"certificate_fingerprint,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *StatsResponse) Reset() {
@@ -6266,6 +6270,20 @@ func (x *StatsResponse) GetDiskSpeed() *DiskSpeed {
 		return x.DiskSpeed
 	}
 	return nil
+}
+
+func (x *StatsResponse) GetFileDigests() map[string][]byte {
+	if x != nil {
+		return x.FileDigests
+	}
+	return nil
+}
+
+func (x *StatsResponse) GetCertificateFingerprint() string {
+	if x != nil {
+		return x.CertificateFingerprint
+	}
+	return ""
 }
 
 // DiskSpeed describes how quickly a node's disk has recently completed appends to the log.
@@ -8055,7 +8073,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\"\x0e\n" +
-	"\fStatsRequest\"\xe4\x03\n" +
+	"\fStatsRequest\"\xac\x05\n" +
 	"\rStatsResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1d\n" +
@@ -8072,7 +8090,12 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	" \x01(\bR\bstopping\x12C\n" +
 	"\x0frecent_requests\x18\v \x01(\v2\x1a.tkcoord.v1.RecentRequestsR\x0erecentRequests\x124\n" +
 	"\n" +
-	"disk_speed\x18\f \x01(\v2\x15.tkcoord.v1.DiskSpeedR\tdiskSpeed\"\\\n" +
+	"disk_speed\x18\f \x01(\v2\x15.tkcoord.v1.DiskSpeedR\tdiskSpeed\x12M\n" +
+	"\ffile_digests\x18\r \x03(\v2*.tkcoord.v1.StatsResponse.FileDigestsEntryR\vfileDigests\x127\n" +
+	"\x17certificate_fingerprint\x18\x0e \x01(\tR\x16certificateFingerprint\x1a>\n" +
+	"\x10FileDigestsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"\\\n" +
 	"\tDiskSpeed\x120\n" +
 	"\x05level\x18\x01 \x01(\x0e2\x1a.tkcoord.v1.DiskSpeedLevelR\x05level\x12\x1d\n" +
 	"\n" +
@@ -8224,7 +8247,7 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 99)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 100)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(DiskSpeedLevel)(0),                 // 0: tkcoord.v1.DiskSpeedLevel
 	(DiskLevel)(0),                      // 1: tkcoord.v1.DiskLevel
@@ -8327,10 +8350,11 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*AppendAuditResponse)(nil),         // 98: tkcoord.v1.AppendAuditResponse
 	nil,                                 // 99: tkcoord.v1.Policy.PlansEntry
 	nil,                                 // 100: tkcoord.v1.Policy.PatternsEntry
-	(*Leader)(nil),                      // 101: tkcoord.v1.Leader
-	(*TrafficQuery)(nil),                // 102: tkcoord.v1.TrafficQuery
-	(*RecentTraffic)(nil),               // 103: tkcoord.v1.RecentTraffic
-	(*ShareTerms)(nil),                  // 104: tkcoord.v1.ShareTerms
+	nil,                                 // 101: tkcoord.v1.StatsResponse.FileDigestsEntry
+	(*Leader)(nil),                      // 102: tkcoord.v1.Leader
+	(*TrafficQuery)(nil),                // 103: tkcoord.v1.TrafficQuery
+	(*RecentTraffic)(nil),               // 104: tkcoord.v1.RecentTraffic
+	(*ShareTerms)(nil),                  // 105: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	3,   // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
@@ -8339,15 +8363,15 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	8,   // 3: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
 	7,   // 4: tkcoord.v1.StateUsage.largest_users:type_name -> tkcoord.v1.StateUser
 	14,  // 5: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
-	101, // 6: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	102, // 6: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
 	20,  // 7: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
 	21,  // 8: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
 	19,  // 9: tkcoord.v1.StatusResponse.conditions:type_name -> tkcoord.v1.Condition
 	6,   // 10: tkcoord.v1.StatusResponse.state:type_name -> tkcoord.v1.StateUsage
 	60,  // 11: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
 	41,  // 12: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	102, // 13: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
-	103, // 14: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
+	103, // 13: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
+	104, // 14: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
 	31,  // 15: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
 	96,  // 16: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
 	41,  // 17: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
@@ -8364,7 +8388,7 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	34,  // 28: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
 	33,  // 29: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
 	42,  // 30: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	104, // 31: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	105, // 31: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
 	48,  // 32: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
 	49,  // 33: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
 	49,  // 34: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
@@ -8375,91 +8399,92 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	59,  // 39: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
 	60,  // 40: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
 	60,  // 41: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	101, // 42: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	102, // 42: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
 	69,  // 43: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
 	76,  // 44: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
 	81,  // 45: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
 	80,  // 46: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
 	79,  // 47: tkcoord.v1.StatsResponse.disk_speed:type_name -> tkcoord.v1.DiskSpeed
-	0,   // 48: tkcoord.v1.DiskSpeed.level:type_name -> tkcoord.v1.DiskSpeedLevel
-	1,   // 49: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
-	94,  // 50: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	96,  // 51: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	95,  // 52: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
-	33,  // 53: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	33,  // 54: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	94,  // 55: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	35,  // 56: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
-	35,  // 57: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
-	17,  // 58: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	2,   // 59: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
-	22,  // 60: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	23,  // 61: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
-	25,  // 62: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
-	27,  // 63: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
-	55,  // 64: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	57,  // 65: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
-	29,  // 66: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
-	61,  // 67: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
-	50,  // 68: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
-	44,  // 69: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	46,  // 70: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
-	53,  // 71: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	63,  // 72: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	65,  // 73: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	88,  // 74: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
-	67,  // 75: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	72,  // 76: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	70,  // 77: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
-	4,   // 78: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
-	9,   // 79: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
-	92,  // 80: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	74,  // 81: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	77,  // 82: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	84,  // 83: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	82,  // 84: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
-	86,  // 85: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	90,  // 86: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	12,  // 87: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	15,  // 88: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	97,  // 89: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	18,  // 90: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	11,  // 91: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	32,  // 92: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	24,  // 93: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
-	26,  // 94: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
-	28,  // 95: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
-	56,  // 96: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	58,  // 97: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
-	30,  // 98: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
-	62,  // 99: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
-	51,  // 100: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	45,  // 101: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	47,  // 102: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
-	54,  // 103: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	64,  // 104: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	66,  // 105: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	89,  // 106: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	68,  // 107: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	73,  // 108: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	71,  // 109: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
-	5,   // 110: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
-	10,  // 111: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
-	93,  // 112: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	75,  // 113: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	78,  // 114: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	85,  // 115: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	83,  // 116: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
-	87,  // 117: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	91,  // 118: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	13,  // 119: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	16,  // 120: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	98,  // 121: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
-	90,  // [90:122] is the sub-list for method output_type
-	58,  // [58:90] is the sub-list for method input_type
-	58,  // [58:58] is the sub-list for extension type_name
-	58,  // [58:58] is the sub-list for extension extendee
-	0,   // [0:58] is the sub-list for field type_name
+	101, // 48: tkcoord.v1.StatsResponse.file_digests:type_name -> tkcoord.v1.StatsResponse.FileDigestsEntry
+	0,   // 49: tkcoord.v1.DiskSpeed.level:type_name -> tkcoord.v1.DiskSpeedLevel
+	1,   // 50: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
+	94,  // 51: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	96,  // 52: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	95,  // 53: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
+	33,  // 54: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	33,  // 55: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	94,  // 56: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	35,  // 57: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
+	35,  // 58: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
+	17,  // 59: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	2,   // 60: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
+	22,  // 61: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	23,  // 62: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
+	25,  // 63: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
+	27,  // 64: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
+	55,  // 65: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	57,  // 66: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
+	29,  // 67: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
+	61,  // 68: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
+	50,  // 69: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
+	44,  // 70: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	46,  // 71: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
+	53,  // 72: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	63,  // 73: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	65,  // 74: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	88,  // 75: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	67,  // 76: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	72,  // 77: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	70,  // 78: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
+	4,   // 79: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
+	9,   // 80: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
+	92,  // 81: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	74,  // 82: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	77,  // 83: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	84,  // 84: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	82,  // 85: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
+	86,  // 86: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	90,  // 87: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	12,  // 88: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	15,  // 89: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	97,  // 90: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	18,  // 91: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	11,  // 92: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	32,  // 93: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	24,  // 94: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
+	26,  // 95: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
+	28,  // 96: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
+	56,  // 97: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	58,  // 98: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
+	30,  // 99: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
+	62,  // 100: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
+	51,  // 101: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	45,  // 102: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	47,  // 103: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
+	54,  // 104: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	64,  // 105: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	66,  // 106: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	89,  // 107: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	68,  // 108: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	73,  // 109: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	71,  // 110: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
+	5,   // 111: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
+	10,  // 112: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
+	93,  // 113: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	75,  // 114: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	78,  // 115: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	85,  // 116: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	83,  // 117: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
+	87,  // 118: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	91,  // 119: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	13,  // 120: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	16,  // 121: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	98,  // 122: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	91,  // [91:123] is the sub-list for method output_type
+	59,  // [59:91] is the sub-list for method input_type
+	59,  // [59:59] is the sub-list for extension type_name
+	59,  // [59:59] is the sub-list for extension extendee
+	0,   // [0:59] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_admin_proto_init() }
@@ -8478,7 +8503,7 @@ func file_tkcoord_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   99,
+			NumMessages:   100,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

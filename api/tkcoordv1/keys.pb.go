@@ -2353,7 +2353,7 @@ type SetKeysResponse struct {
 	// The changes that were ignored, wholly or in part, because of their event times or references.
 	Ignored []*IgnoredChange `protobuf:"bytes,4,rep,name=ignored,proto3" json:"ignored,omitempty"`
 	// Reasons why the change may not have the intended effect, such as a key that is an IPv6 address.
-	Warnings      []string `protobuf:"bytes,50,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Warnings      []string `protobuf:"bytes,5,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2635,7 +2635,7 @@ type RevokeTopUpResponse struct {
 	// True if nothing was taken back because the top-up's window had ended.
 	WindowEnded bool `protobuf:"varint,4,opt,name=window_ended,json=windowEnded,proto3" json:"window_ended,omitempty"`
 	// As in SetKeysResponse.
-	Warnings      []string `protobuf:"bytes,50,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Warnings      []string `protobuf:"bytes,5,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3160,7 +3160,7 @@ type TopUpKeyResponse struct {
 	// True if the call repeats a top-up that has been revoked.
 	Revoked bool `protobuf:"varint,4,opt,name=revoked,proto3" json:"revoked,omitempty"`
 	// As in SetKeysResponse.
-	Warnings      []string `protobuf:"bytes,50,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Warnings      []string `protobuf:"bytes,5,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3237,7 +3237,7 @@ type ResetKeyResponse struct {
 	// The key just after the change.
 	Status *KeyStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
 	// As in SetKeysResponse.
-	Warnings      []string `protobuf:"bytes,50,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Warnings      []string `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3305,7 +3305,7 @@ type RefundKeyResponse struct {
 	// True if nothing was given back because the window that reset_at_ms names had ended.
 	WindowEnded bool `protobuf:"varint,4,opt,name=window_ended,json=windowEnded,proto3" json:"window_ended,omitempty"`
 	// As in SetKeysResponse.
-	Warnings      []string `protobuf:"bytes,50,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Warnings      []string `protobuf:"bytes,5,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3582,7 +3582,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12#\n" +
 	"\rpending_homes\x18\x03 \x03(\tR\fpendingHomes\x123\n" +
 	"\aignored\x18\x04 \x03(\v2\x19.tkcoord.v1.IgnoredChangeR\aignored\x12\x1a\n" +
-	"\bwarnings\x182 \x03(\tR\bwarnings\"\xe4\x01\n" +
+	"\bwarnings\x18\x05 \x03(\tR\bwarnings\"\xe4\x01\n" +
 	"\x0fTopUpKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
@@ -3604,7 +3604,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
 	"\brepeated\x18\x03 \x01(\bR\brepeated\x12!\n" +
 	"\fwindow_ended\x18\x04 \x01(\bR\vwindowEnded\x12\x1a\n" +
-	"\bwarnings\x182 \x03(\tR\bwarnings\"\xc2\x01\n" +
+	"\bwarnings\x18\x05 \x03(\tR\bwarnings\"\xc2\x01\n" +
 	"\x11ListTopUpsRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x15\n" +
 	"\x03key\x18\x02 \x01(\tH\x00R\x03key\x88\x01\x01\x12\x1c\n" +
@@ -3646,17 +3646,17 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
 	"\brepeated\x18\x03 \x01(\bR\brepeated\x12\x18\n" +
 	"\arevoked\x18\x04 \x01(\bR\arevoked\x12\x1a\n" +
-	"\bwarnings\x182 \x03(\tR\bwarnings\"u\n" +
+	"\bwarnings\x18\x05 \x03(\tR\bwarnings\"u\n" +
 	"\x10ResetKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
-	"\bwarnings\x182 \x03(\tR\bwarnings\"\xb5\x01\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xb5\x01\n" +
 	"\x11RefundKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
 	"\brepeated\x18\x03 \x01(\bR\brepeated\x12!\n" +
 	"\fwindow_ended\x18\x04 \x01(\bR\vwindowEnded\x12\x1a\n" +
-	"\bwarnings\x182 \x03(\tR\bwarnings*\x91\x01\n" +
+	"\bwarnings\x18\x05 \x03(\tR\bwarnings*\x91\x01\n" +
 	"\vLimitSource\x12\x1c\n" +
 	"\x18LIMIT_SOURCE_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13LIMIT_SOURCE_POLICY\x10\x01\x12\x18\n" +

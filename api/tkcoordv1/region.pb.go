@@ -1676,9 +1676,9 @@ type RegionStatus struct {
 	// The other generations of the region's cluster that were refused within the last minute, at most 4.
 	Claims []*RegionClaim `protobuf:"bytes,93,rep,name=claims,proto3" json:"claims,omitempty"`
 	// The policies that the region may use. An empty list allows all policies.
-	Policies []string `protobuf:"bytes,50,rep,name=policies,proto3" json:"policies,omitempty"`
+	Policies []string `protobuf:"bytes,14,rep,name=policies,proto3" json:"policies,omitempty"`
 	// True if the region's staff may change the keys of those policies.
-	MayChangeKeys bool `protobuf:"varint,51,opt,name=may_change_keys,json=mayChangeKeys,proto3" json:"may_change_keys,omitempty"`
+	MayChangeKeys bool `protobuf:"varint,15,opt,name=may_change_keys,json=mayChangeKeys,proto3" json:"may_change_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2034,10 +2034,10 @@ type RegionsChangeRequest struct {
 	// For add, at most 256 names of the policies that the region may use. A final * matches any suffix,
 	// so the name * allows all policies. If the list is empty, the region keeps its policies. A new
 	// region has those of a destroyed region of its name, or else all.
-	Policies []string `protobuf:"bytes,50,rep,name=policies,proto3" json:"policies,omitempty"`
+	Policies []string `protobuf:"bytes,6,rep,name=policies,proto3" json:"policies,omitempty"`
 	// For add, whether the region's staff may change the keys of those policies. If it is absent, the
 	// value is kept in the same way, and is false for a new region.
-	MayChangeKeys *bool `protobuf:"varint,51,opt,name=may_change_keys,json=mayChangeKeys,proto3,oneof" json:"may_change_keys,omitempty"`
+	MayChangeKeys *bool `protobuf:"varint,7,opt,name=may_change_keys,json=mayChangeKeys,proto3,oneof" json:"may_change_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2331,8 +2331,8 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"generation\x18\\ \x01(\x04R\n" +
 	"generation\x12/\n" +
 	"\x06claims\x18] \x03(\v2\x17.tkcoord.v1.RegionClaimR\x06claims\x12\x1a\n" +
-	"\bpolicies\x182 \x03(\tR\bpolicies\x12&\n" +
-	"\x0fmay_change_keys\x183 \x01(\bR\rmayChangeKeys\"J\n" +
+	"\bpolicies\x18\x0e \x03(\tR\bpolicies\x12&\n" +
+	"\x0fmay_change_keys\x18\x0f \x01(\bR\rmayChangeKeys\"J\n" +
 	"\vRegionClaim\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x01 \x01(\x04R\n" +
@@ -2356,8 +2356,8 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"generation\x18Z \x01(\x04R\n" +
 	"generation\x12#\n" +
 	"\rtrust_reports\x18\x05 \x01(\bR\ftrustReports\x12\x1a\n" +
-	"\bpolicies\x182 \x03(\tR\bpolicies\x12+\n" +
-	"\x0fmay_change_keys\x183 \x01(\bH\x00R\rmayChangeKeys\x88\x01\x01B\x12\n" +
+	"\bpolicies\x18\x06 \x03(\tR\bpolicies\x12+\n" +
+	"\x0fmay_change_keys\x18\a \x01(\bH\x00R\rmayChangeKeys\x88\x01\x01B\x12\n" +
 	"\x10_may_change_keys\"/\n" +
 	"\x15RegionsChangeResponse\x12\x16\n" +
 	"\x06access\x18\x01 \x01(\tR\x06access2\x95\x03\n" +

@@ -280,15 +280,24 @@ tests:
       - eval_time: 45s
         alertname: TkcoordCertificateExpiring
         exp_alerts: [{exp_labels: {severity: warning, instance: n1, certificate: node}, exp_annotations: {summary: "A certificate of n1 (node) expires soon: replace its file", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordcertificateexpiring'}}]
-  - name: TkcoordDenyListInvalid
+  - name: TkcoordFileInvalid
     interval: 15s
     input_series:
-      - {series: 'tkcoord_deny_list_invalid{instance="n1"}', values: '0 0 0 1 1'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="file-invalid", stops_service="false"}', values: '0 0 0 1 1'}
     alert_rule_test:
-      - {eval_time: 30s, alertname: TkcoordDenyListInvalid, exp_alerts: []}
+      - {eval_time: 30s, alertname: TkcoordFileInvalid, exp_alerts: []}
       - eval_time: 45s
-        alertname: TkcoordDenyListInvalid
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "The deny list of n1 is invalid, so a certificate may not be revoked: see tkcoord cert connected", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoorddenylistinvalid'}}]
+        alertname: TkcoordFileInvalid
+        exp_alerts: [{exp_labels: {severity: warning, job: prod, instance: n1}, exp_annotations: {summary: "A file of n1 is invalid, so a revocation may have no effect and the node may not start again: see tkcoord doctor", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordfileinvalid'}}]
+  - name: TkcoordFileDiffers
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="file-differs", stops_service="false"}', values: '1 1 0 1x10'}
+    alert_rule_test:
+      - {eval_time: 2m30s, alertname: TkcoordFileDiffers, exp_alerts: []}
+      - eval_time: 3m
+        alertname: TkcoordFileDiffers
+        exp_alerts: [{exp_labels: {severity: warning, job: prod, instance: n1}, exp_annotations: {summary: "A file of n1 differs from that of another node, so a revoked credential may still be accepted: see tkcoord doctor", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordfilediffers'}}]
   - name: TkcoordRecoveryHold
     interval: 15s
     input_series: # a short hold, then a long one, which an operator ends

@@ -43,7 +43,9 @@ type Facts struct {
 	LeaderlessFor time.Duration
 	// UnreachedFor is for how long the node's calls to the leader have failed, or 0 if they succeed.
 	UnreachedFor time.Duration
-	// Patience is how long those two states may last before the node is not ready. It is longer than
+	// LeaderDialError is why the node, which has not caught up with its leader yet, cannot connect to that leader. It may be nil.
+	LeaderDialError error
+	// Patience is how long those states may last before the node is not ready. It is longer than
 	// an election.
 	Patience time.Duration
 
@@ -51,6 +53,11 @@ type Facts struct {
 	ExpiredAt time.Time
 	// AuthorityExpired is true if it is the authority that has expired.
 	AuthorityExpired bool
+	// UncertifiedHost is the host that the node advertises if its certificate does not name that host, and is otherwise empty.
+	UncertifiedHost string
+	InvalidFiles    []FileProblem
+	// DifferingFiles has, by the flag of a file, the nodes whose copies have differed from this node's for too long.
+	DifferingFiles map[string][]string
 
 	// LowDisk describes the node's disk if the node is short of space, and is otherwise nil.
 	LowDisk *tkcoordv1.DiskStatus
@@ -96,6 +103,7 @@ func Derive(f *Facts) Report {
 	d := derivation{Facts: f}
 	d.addResources()
 	d.addMemory()
+	d.addFiles()
 	d.addMembership()
 	if f.IsStopping {
 		d.add(Stopping, "it is about to stop", "")
@@ -161,6 +169,9 @@ func (d *derivation) addMembership() {
 		d.add(NotServing, d.NotServing.Error(), "")
 	case d.IsBlank:
 		d.add(NoCluster, "it is in no cluster yet", NoClusterAdvice)
+	case d.LeaderDialError != nil && isOverdue:
+		d.add(LeaderUnreachable, "it cannot connect to the leader's gRPC port: "+d.LeaderDialError.Error(),
+			"check the leader's certificate, and the network path to that port")
 	case d.Starting != nil && !isOverdue:
 		d.add(Starting, d.Starting.Error(), "")
 	case d.Starting != nil:

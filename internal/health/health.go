@@ -47,6 +47,10 @@ const (
 	RegionApplicant    Cause = "region-applicant"
 	RegionCopy         Cause = "region-copy"
 	RegionAwaited      Cause = "region-awaited"
+
+	CertificateMismatch Cause = "certificate-mismatch"
+	FileInvalid         Cause = "file-invalid"
+	FileDiffers         Cause = "file-differs"
 )
 
 // These are the causes that only Combine finds, because they need the responses of several nodes.
@@ -103,6 +107,10 @@ var causes = map[Cause]traits{
 	RegionAwaited:      {title: "The recovery waits for a region", ofCluster: true, warning: true},
 	NoQuorum:           {title: "The cluster has no leader", ofCluster: true, undecided: true},
 	Member:             {title: "A member is not healthy"},
+
+	CertificateMismatch: {title: "A certificate does not name its node's address"},
+	FileInvalid:         {title: "A file of a node is invalid"},
+	FileDiffers:         {title: "A file differs between nodes"},
 }
 
 // NodeCauses returns the causes that Derive can report, in alphabetical order.

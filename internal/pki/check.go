@@ -1,6 +1,8 @@
 package pki
 
 import (
+	"cmp"
+	"crypto/sha256"
 	"crypto/x509"
 	"fmt"
 	"os"
@@ -68,13 +70,61 @@ func CheckPrivate(path string) error {
 	return fmt.Errorf("every user of the machine has access to %s (mode %04o): run chmod o-rw on it", path, info.Mode().Perm())
 }
 
-// FileProblems returns what is wrong with t's files as they are on disk now. A running process keeps
-// its old certificates while the files are unusable, but would not start with those files.
-func (t *TLS) FileProblems() (all []error) {
+// CheckPrivateKey is CheckPrivate for t's key file.
+func (t *TLS) CheckPrivateKey() error { return CheckPrivate(t.files.Key) }
+
+// The following methods check t's files as they are on disk now. A running process keeps its old certificates while the files are
+// unusable, but would not start with those files.
+
+// CheckAuthorities returns what is wrong with the CA file.
+func (t *TLS) CheckAuthorities() error {
+	_, _, err := readAuthorities(t.files.CA)
+	return err
+}
+
+// CheckCertificate returns what is wrong with the certificate and its key. It returns nil while CheckAuthorities fails.
+func (t *TLS) CheckCertificate() error {
 	id, err := t.files.read()
-	if err == nil && t.name != "" {
+	switch {
+	case err != nil && t.CheckAuthorities() != nil:
+		return nil
+	case err != nil:
+		return err
+	case t.name != "":
 		err = id.checkNode(t.files, t.name, time.Now())
 	}
-	_, _, denyListErr := t.denyList.Status()
-	return slices.DeleteFunc([]error{err, CheckPrivate(t.files.Key), denyListErr}, func(err error) bool { return err == nil })
+	return cmp.Or(err, t.denyList.checkOwn(t.files.Cert, id.cert.Leaf))
+}
+
+// CheckDenyList returns what is wrong with the deny list.
+func (t *TLS) CheckDenyList() error {
+	_, _, err := t.denyList.Status()
+	return err
+}
+
+// DigestAuthorities returns a hash of the authorities that t trusts, which does not depend on their order.
+func (t *TLS) DigestAuthorities() []byte { return t.identity().caDigest }
+
+// Certificate returns the certificate that t presents in new connections.
+func (t *TLS) Certificate() *x509.Certificate { return t.identity().cert.Leaf }
+
+// Fingerprint returns the fingerprint of t's Certificate, or "" if t is nil.
+func (t *TLS) Fingerprint() string {
+	if t == nil {
+		return ""
+	}
+	return Fingerprint(t.Certificate())
+}
+
+// DescribeIssuer returns the common name of the authority that has issued c, with the first digits of its key ID. Those tell an
+// authority from its replacement, which usually has the same name.
+func DescribeIssuer(c *x509.Certificate) string {
+	return strings.TrimSpace(fmt.Sprintf("%s %.4x", c.Issuer.CommonName, c.AuthorityKeyId))
+}
+
+// digestSet returns a hash of a set of strings that have no line breaks. It may reorder them.
+func digestSet(all []string) []byte {
+	slices.Sort(all)
+	sum := sha256.Sum256([]byte(strings.Join(slices.Compact(all), "\n")))
+	return sum[:]
 }

@@ -117,12 +117,26 @@ type DenyList struct {
 }
 
 // A denySet is immutable. A new pointer tells its users that they must check their certificates again.
-type denySet struct{ entries map[DenyEntry]bool }
+type denySet struct {
+	entries map[DenyEntry]bool
+	// digest returns the result of DenyList.Digest, which it computes on first use.
+	digest func() []byte
+}
+
+func newDenySet(entries map[DenyEntry]bool) *denySet {
+	return &denySet{entries, sync.OnceValue(func() []byte {
+		var lines []string
+		for e := range entries {
+			lines = append(lines, e.String())
+		}
+		return digestSet(lines)
+	})}
+}
 
 // OpenDenyList reads a deny list, and fails if the file is malformed or unreadable. If required is
 // false, a file that does not exist yet counts as empty.
 func OpenDenyList(path string, required bool, log *slog.Logger) (*DenyList, error) {
-	l := &DenyList{path: path, required: required, log: log, denied: &denySet{}}
+	l := &DenyList{path: path, required: required, log: log, denied: newDenySet(nil)}
 	l.read()
 	if l.err != nil {
 		return nil, l.err
@@ -139,6 +153,14 @@ func (l *DenyList) Status() (path string, entries int, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.path, len(l.denied.entries), l.err
+}
+
+// Digest returns a hash of the entries in force, which does not depend on their order.
+func (l *DenyList) Digest() []byte {
+	if l == nil {
+		return digestSet(nil)
+	}
+	return l.current().digest()
 }
 
 // current returns the entries in force.
@@ -190,7 +212,7 @@ func (l *DenyList) read() {
 		entries[e] = true
 	}
 	if !maps.Equal(entries, l.denied.entries) {
-		l.denied = &denySet{entries}
+		l.denied = newDenySet(entries)
 	}
 }
 

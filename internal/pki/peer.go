@@ -14,10 +14,18 @@ import (
 // UseDenyList makes t refuse the certificates on the list, both of clients and of servers. It fails
 // if the list revokes t's own certificate. Call it before t is used for a connection.
 func (t *TLS) UseDenyList(l *DenyList) error {
-	if _, err := l.current().filter([][]*x509.Certificate{{t.identity().cert.Leaf}}); err != nil {
-		return fmt.Errorf("certificate %s: %w: issue a new one, or remove the entry from %s", t.files.Cert, err, l.path)
+	if err := l.checkOwn(t.files.Cert, t.Certificate()); err != nil {
+		return err
 	}
 	t.denyList = l
+	return nil
+}
+
+// checkOwn returns an error if the list revokes the process's own certificate, which is in the given file.
+func (l *DenyList) checkOwn(file string, own *x509.Certificate) error {
+	if _, err := l.current().filter([][]*x509.Certificate{{own}}); err != nil {
+		return fmt.Errorf("certificate %s: %w: issue a new one, or remove the entry from %s", file, err, l.path)
+	}
 	return nil
 }
 

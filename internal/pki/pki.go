@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -56,6 +57,7 @@ func (f Files) open(name string, log *slog.Logger) (*TLS, error) {
 type identity struct {
 	cert     tls.Certificate
 	ca       *x509.CertPool
+	caDigest []byte // see TLS.DigestAuthorities
 	expiries []Expiry
 }
 
@@ -70,10 +72,7 @@ func (f Files) read() (*identity, error) {
 			errs[0] = fmt.Errorf("certificate %s with key %s: %w", f.Cert, f.Key, errs[0])
 		}
 	}
-	id.ca, errs[1] = ReadPool(f.CA)
-	if errs[1] != nil {
-		errs[1] = fmt.Errorf("authority %q: %w", f.CA, errs[1])
-	}
+	id.ca, id.caDigest, errs[1] = readAuthorities(f.CA)
 	if err := errors.Join(errs[:]...); err != nil {
 		return nil, err
 	}
@@ -81,17 +80,35 @@ func (f Files) read() (*identity, error) {
 	return &id, nil
 }
 
+// readAuthorities is like ReadPool, but also returns the result of TLS.DigestAuthorities, and names the file in its error.
+func readAuthorities(path string) (_ *x509.CertPool, digest []byte, _ error) {
+	pool, text, err := readPool(path)
+	if err != nil {
+		return nil, nil, fmt.Errorf("authority %q: %w", path, err)
+	}
+	var fingerprints []string
+	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
+		fingerprints = append(fingerprints, fingerprint(block.Bytes))
+	}
+	return pool, digestSet(fingerprints), nil
+}
+
 // ReadPool reads a PEM file of CA certificates.
 func ReadPool(path string) (*x509.CertPool, error) {
+	pool, _, err := readPool(path)
+	return pool, err
+}
+
+func readPool(path string) (_ *x509.CertPool, text []byte, _ error) {
 	text, err := os.ReadFile(path)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	pool := x509.NewCertPool()
 	if !pool.AppendCertsFromPEM(text) {
-		return nil, errors.New("no certificate in it")
+		return nil, nil, errors.New("no certificate in it")
 	}
-	return pool, nil
+	return pool, text, nil
 }
 
 // fileInfos holds the metadata of the three files, to detect changes since they were read.

@@ -37,6 +37,8 @@ type Admin struct {
 	isAuthDisabled bool
 	// deriveHealth is Server.Health.
 	deriveHealth func() health.Report
+	// checkSafeToStop is Server.CheckSafeToStop.
+	checkSafeToStop func(ctx context.Context, name string) error
 	// explainLeaderless is dispatcher.explainLeaderless.
 	explainLeaderless func() error
 	// monitor is nil if the Monitor service is disabled.
@@ -293,7 +295,7 @@ func (a *Admin) RemoveMember(ctx context.Context, req *tkcoordv1.RemoveMemberReq
 
 // CheckSafeToStop reports whether, in this node's view, the given node can safely be stopped now.
 func (a *Admin) CheckSafeToStop(ctx context.Context, req *tkcoordv1.CheckSafeToStopRequest) (*tkcoordv1.CheckSafeToStopResponse, error) {
-	reason, err := transport.UnsafeReason(a.node.CheckSafeToStop(ctx, req.NodeId))
+	reason, err := transport.UnsafeReason(a.checkSafeToStop(ctx, req.NodeId))
 	if err != nil {
 		return nil, toStatus(err, leaderAddress(a.node), a.log)
 	}

@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
@@ -38,8 +39,9 @@ const (
 // authority is no longer trusted, new calls are refused, streams end, and the connection is closed.
 type connection struct {
 	net.Conn
-	// goAway asks the client to reconnect, and may block.
-	goAway func()
+	// drain asks the client to reconnect. It does not block, and only its first call has an effect.
+	drain  func()
+	opened time.Time
 	peer   *pki.Peer
 	caller *Caller
 	set    *connectionSet
@@ -64,9 +66,17 @@ type connectionSet struct {
 // add starts to watch a connection whose handshake is complete. raw is the connection below TLS.
 func (s *connectionSet) add(conn, raw net.Conn, goAway func(), p *pki.Peer, caller *Caller, log *slog.Logger) *connection {
 	c := &connection{
-		Conn: conn, goAway: goAway, peer: p, caller: caller, set: s,
+		Conn: conn, opened: time.Now(), peer: p, caller: caller, set: s,
 		draining: make(chan struct{}), invalid: make(chan struct{}), closed: make(chan struct{}),
 	}
+	c.drain = sync.OnceFunc(func() {
+		go func() {
+			// goAway blocks if the client does not read, which must not delay closing the
+			// connection.
+			goAway()
+			close(c.draining)
+		}()
+	})
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.all == nil {
@@ -93,30 +103,35 @@ func (c *connection) Close() error {
 // connection before the certificate expires, and closes the connection once the certificate is
 // invalid.
 func (c *connection) watch(raw net.Conn, log *slog.Logger) {
-	drain := sync.OnceFunc(func() {
-		go func() {
-			// goAway blocks if the client does not read, which must not delay closing the
-			// connection.
-			c.goAway()
-			close(c.draining)
-		}()
-	})
 	lead := drainBeforeExpiry + rand.N(drainBeforeExpiry)
 	err := c.peer.Watch(c.closed, func() {
 		if time.Until(c.peer.Expires()) < lead {
-			drain()
+			c.drain()
 		}
 	})
 	if err == nil {
 		return
 	}
-	drain()
+	c.drain()
 	close(c.invalid)
 	log.Info("closing a connection whose certificate is no longer valid", "caller", c.caller, "err", err)
 	select {
 	case <-c.closed:
 	case <-time.After(closeGrace):
 		_ = raw.Close() // gRPC then gets a read error and calls Close.
+	}
+}
+
+// drainReplaced drains the connections that the named node of this cluster has opened with another certificate than the one with the
+// given fingerprint, which the node had at some time after askedAt.
+func (s *connectionSet) drainReplaced(node, fingerprint string, askedAt time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for c := range s.all {
+		isOfNode := c.caller.Role == access.Node && c.caller.Name == node
+		if isOfNode && c.opened.Before(askedAt) && pki.Fingerprint(c.peer.Certificate()) != fingerprint {
+			c.drain()
+		}
 	}
 }
 
@@ -167,8 +182,8 @@ func (s *connectionSet) certificates() []*tkcoordv1.ConnectedCertificate {
 		if byFingerprint[fingerprint] == nil {
 			byFingerprint[fingerprint] = &tkcoordv1.ConnectedCertificate{
 				Name: validUTF8(revocableName(c)), Role: string(c.caller.Role), Serial: cert.SerialNumber.Text(16),
-				Fingerprint: fingerprint,
-				ExpiresMs:   c.peer.Expires().UnixMilli(), Address: c.caller.Address,
+				Fingerprint: fingerprint, Issuer: validUTF8(pki.DescribeIssuer(cert)),
+				ExpiresMs: c.peer.Expires().UnixMilli(), Address: c.caller.Address,
 			}
 		}
 		byFingerprint[fingerprint].Connections++

@@ -38,8 +38,8 @@ func (a accessService) Diagnostics(context.Context, *tkcoordv1.DiagnosticsReques
 		})
 	}
 	res.ExpiringCallers = s.ExpiringCallers()
-	for _, err := range t.FileProblems() {
-		res.TlsFileProblems = append(res.TlsFileProblems, validUTF8(err.Error()))
+	if err := t.CheckPrivateKey(); err != nil {
+		res.ExposedKey = validUTF8(err.Error())
 	}
 	return res, nil
 }

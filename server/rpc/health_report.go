@@ -37,9 +37,11 @@ func (d *dispatcher) recentHealth() health.Report {
 	return d.deriveServiceHealth()
 }
 
-// deriveHealth returns all conditions of the node and its cluster.
-func (d *dispatcher) deriveHealth() health.Report {
+// Health returns all conditions of the node and its cluster.
+func (s *Server) Health() health.Report {
+	d := s.route.dispatcher
 	f := d.serviceFacts()
+	s.addFileFacts(&f)
 	f.ParentMismatch, f.MemoryBytes = d.node.ParentMismatch(), d.node.MemoryBytes()
 	holds, count := longestHolds(d.node)
 	f.Holds, f.UnlistedHolds = holds, count-int64(len(holds))
@@ -71,9 +73,6 @@ func (d *dispatcher) deriveHealth() health.Report {
 	}
 	return health.Derive(&f)
 }
-
-// Health returns all conditions of the node and its cluster.
-func (s *Server) Health() health.Report { return s.route.deriveHealth() }
 
 // ServiceHealth returns the conditions that decide whether the node is ready and deciding. It is much
 // cheaper than Health, and meant for probes.

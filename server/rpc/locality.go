@@ -50,20 +50,8 @@ func (s *Server) reportLocality(ctx context.Context) {
 func (s *Server) sumRecentRequests(ctx context.Context) *tkcoordv1.RecentRequests {
 	ctx, cancel := context.WithTimeout(ctx, localityInterval)
 	defer cancel()
-	members := s.node.Members()
-	responses := make([]*tkcoordv1.StatsResponse, len(members))
-	var calls sync.WaitGroup
-	for i, m := range members {
-		if m.ID == s.node.ID() || m.GRPCAddress == "" {
-			continue
-		}
-		if conn, err := s.forwarder.ConnTo(m.GRPCAddress); err == nil {
-			calls.Go(func() { responses[i], _ = tkcoordv1.NewNodeClient(conn).Stats(ctx, &tkcoordv1.StatsRequest{}) })
-		}
-	}
-	calls.Wait()
 	sum := recentRequestsOf(s.Decider())
-	for _, res := range responses {
+	for _, res := range askPeers(ctx, s, s.node.Members(), tkcoordv1.NewNodeClient, tkcoordv1.NodeClient.Stats) {
 		sum.Total += res.GetRecentRequests().GetTotal()
 		sum.Local += res.GetRecentRequests().GetLocal()
 	}

@@ -24,6 +24,8 @@ type Node struct {
 	node    *transport.Node
 	audit   *Auditor
 	decider *decide.Decider
+	// digestFiles is Server.digestFiles.
+	digestFiles func() map[string][]byte
 }
 
 // Stats returns this node's log position and wall clock, and the newest log format that it can
@@ -45,6 +47,8 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 		Stopping:     n.node.IsStopping(),
 
 		RecentRequests: recentRequestsOf(n.decider),
+
+		FileDigests: n.digestFiles(), CertificateFingerprint: n.node.TLS().Fingerprint(),
 	}, nil
 }
 
@@ -150,6 +154,9 @@ func (p Peers) Tick(ctx context.Context, address string) (uint64, error) {
 		return 0, err
 	}
 	res, err := tkcoordv1.NewNodeClient(conn).Tick(ctx, &tkcoordv1.TickRequest{})
+	if status.Code(err) == codes.Unavailable {
+		return 0, fmt.Errorf("%w to %s: %w", transport.ErrPeerUnreachable, address, simplifyDialError(err))
+	}
 	if err != nil {
 		return 0, fmt.Errorf("request a tick from %s: %w", address, err)
 	}

@@ -7,6 +7,7 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/tkcoord/tkcoord/access"
@@ -54,6 +55,8 @@ type Config struct {
 	// DenyList is the node's list of revoked certificates, whose state Access.Certificates reports.
 	// It may be nil.
 	DenyList *pki.DenyList
+	// Files lists the reloaded files that no other field stands for.
+	Files []ReloadedFile
 	// Dial opens connections to other nodes. If it is nil, the server uses TCP.
 	Dial func(ctx context.Context, hostport string) (net.Conn, error)
 	// Observe is called after every unary request and every item of Edge.Decide, for metrics. It may
@@ -127,6 +130,10 @@ type Server struct {
 	// roles is the snapshot of Config.Callers that NewServer took.
 	roles access.Snapshot
 	edges *Edge
+	// files is the result of listFiles.
+	files []ReloadedFile
+	// differingFiles is health.Facts.DifferingFiles. It is nil before the first comparison.
+	differingFiles atomic.Pointer[map[string][]string]
 
 	fleetGate, monitorGate secretGate
 	// monitor is nil unless Config.Monitor is true.
@@ -166,6 +173,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	if cfg.Callers != nil {
 		s.roles = cfg.Callers.Snapshot()
 	}
+	s.files = s.listFiles()
 	s.relays = newRelays(s.forwarder, s.node.MaxGather(), cfg.Log)
 	s.guard, s.gate = newGuard(node.Handshakes()), s.newGate()
 	s.unary = make(map[string]unaryHandler)
@@ -189,7 +197,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	admin := &Admin{
 		node: node, parent: cfg.Parent, forwarder: s.forwarder, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain,
 		scans: s.scans, deriveHealth: s.Health, explainLeaderless: s.route.explainLeaderless, isAuthDisabled: s.authDisabled(),
-		waiters: s.pools.waiters, log: cfg.Log, catalog: s.catalog, monitor: s.monitor,
+		waiters: s.pools.waiters, log: cfg.Log, catalog: s.catalog, monitor: s.monitor, checkSafeToStop: s.CheckSafeToStop,
 		traffic: trafficReader{hub: cfg.Hub, peers: peers, authorizeKeys: s.authorizeTrafficKeys},
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
@@ -197,7 +205,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	tkcoordv1.RegisterChargesServer(s.grpc, s.charges)
 	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, fleetGate: &s.fleetGate})
 	tkcoordv1.RegisterRegionsServer(s.grpc, &Regions{admin: admin, localities: &s.route.localities})
-	tkcoordv1.RegisterNodeServer(s.grpc, &Node{node: node, audit: s.audit, decider: s.Decider()})
+	tkcoordv1.RegisterNodeServer(s.grpc, &Node{node: node, audit: s.audit, decider: s.Decider(), digestFiles: s.digestFiles})
 	tkcoordv1.RegisterUploadServer(s.grpc, newUploadService(s))
 	tkcoordv1.RegisterAccessServer(s.grpc, accessService{server: s})
 	grpc_health_v1.RegisterHealthServer(s.grpc, &healthService{Server: s.health, drain: s.drain})
@@ -283,6 +291,7 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 	var tasks sync.WaitGroup
 	tasks.Go(func() { s.reportHealth(background) })
 	tasks.Go(func() { s.reportLocality(background) })
+	tasks.Go(func() { s.compareWithPeers(background) })
 	tasks.Go(func() { s.catalog.run(background) })
 	tasks.Go(func() { logHolds(background, s.audit.node, s.audit.logger) })
 	tasks.Go(func() { s.route.watchLeader(background, s.cfg.Fail == FailOpen) })

@@ -47,8 +47,8 @@ func (o *accessOptions) register(f *pflag.FlagSet) {
 			secretEnvHelp("monitor-secret"))
 }
 
-// validate reports the settings that are invalid or inconsistent, and the files that cannot be
-// read. hasTLS is true if the node has certificates.
+// validate reports the settings that are invalid or inconsistent, and a file of callers that
+// cannot be used. hasTLS is true if the node has certificates.
 func (o *accessOptions) validate(hasTLS bool) error {
 	var errs []error
 	if o.roles != rolesEnforce && o.roles != rolesWarn {
@@ -57,24 +57,13 @@ func (o *accessOptions) validate(hasTLS bool) error {
 	if o.plainGRPC && o.callersFile == "" {
 		errs = append(errs, errors.New("--tls-terminated-by-proxy: without certificates callers need tokens: give --callers"))
 	}
-	quiet := slog.New(slog.DiscardHandler)
 	if o.callersFile != "" {
-		c, err := access.OpenCallers(o.callersFile, quiet)
+		c, err := access.OpenCallers(o.callersFile, slog.New(slog.DiscardHandler))
+		if err == nil {
+			err = c.Check(o.plainGRPC || !hasTLS)
+		}
 		if err != nil {
 			errs = append(errs, fmt.Errorf("--callers: %w", err))
-		} else if (o.plainGRPC || !hasTLS) && c.NodeToken() == "" {
-			errs = append(errs,
-				fmt.Errorf("--callers: %s has no token with the role node, which nodes need to authenticate without TLS", o.callersFile))
-		}
-	}
-	if _, err := openGossipKeys("", o.gossipKeyFile, quiet); err != nil {
-		errs = append(errs, fmt.Errorf("--gossip-key-file: %w", err))
-	}
-	for _, s := range []struct{ flag, path string }{
-		{"fleet-secret-file", o.fleetSecretFile}, {"monitor-secret-file", o.monitorSecretFile},
-	} {
-		if _, err := openSecrets("", s.path, quiet); err != nil {
-			errs = append(errs, fmt.Errorf("--%s: %w", s.flag, err))
 		}
 	}
 	return errors.Join(errs...)

@@ -17,7 +17,8 @@ func newCertConnectedCommand(a *cli) *cobra.Command {
 		Short: "Show the certificates in use, and each node's deny list",
 		Long: `Show the certificates of the clients that are connected to the nodes, with the
 serial numbers that tkcoord cert revoke takes, and the state of each node's deny
-list. The JSON form also has the fingerprints.
+list. ISSUER has the name of an authority and the first digits of its key ID.
+The JSON form also has the fingerprints.
 
 The exit code is 3 if a node is unreachable or its deny list is invalid.`,
 		Example:           "  tkcoord cert connected\n  tkcoord cert connected -o json | jq .certificates",
@@ -54,6 +55,7 @@ type connectedReport struct {
 type connectedCertificate struct {
 	Name        string `json:"name"`
 	Role        string `json:"role"`
+	Issuer      string `json:"issuer"`
 	Serial      string `json:"serial"`
 	Fingerprint string `json:"fingerprint"`
 	ExpiresMs   int64  `json:"expires_ms"`
@@ -105,7 +107,7 @@ func fetchCertificates(ctx context.Context, c *client) (*connectedReport, error)
 			}
 			index[x.Fingerprint] = len(r.Certificates)
 			r.Certificates = append(r.Certificates, connectedCertificate{
-				Name: x.Name, Role: x.Role, Serial: x.Serial, Fingerprint: x.Fingerprint,
+				Name: x.Name, Role: x.Role, Issuer: x.Issuer, Serial: x.Serial, Fingerprint: x.Fingerprint,
 				ExpiresMs: x.ExpiresMs, Connections: x.Connections, Address: x.Address,
 			})
 		}
@@ -134,9 +136,9 @@ func (a *cli) showConnected(r *connectedReport) error {
 			fmt.Fprintf(&b, "! %s has %s that it does not list\n", n.Node, pluralize(n.Omitted, "certificate"))
 		}
 	}
-	certificates.row("NAME", "ROLE", "SERIAL", "EXPIRES", "CONNS")
+	certificates.row("NAME", "ROLE", "SERIAL", "EXPIRES", "CONNS", "ISSUER")
 	for _, x := range r.Certificates {
-		certificates.row(x.Name, x.Role, x.Serial, formatSeconds(x.ExpiresMs), x.Connections)
+		certificates.row(x.Name, x.Role, x.Serial, formatSeconds(x.ExpiresMs), x.Connections, oneLine(x.Issuer))
 	}
 	if err := nodes.write(&b); err != nil {
 		return err

@@ -20,6 +20,7 @@ func TestCertRevoke(t *testing.T) {
 	revoke("--name", "ann").wants(t, exitFailed, `.*no node would read a deny list in .*\n`)
 	tkcoord(t, "cert", "ca", "--dir", dir).wants(t, exitDone, "")
 	tkcoord(t, "cert", "operator", "ann", "--dir", dir).wants(t, exitDone, "")
+	tkcoord(t, "cert", "edge", "shop", "--dir", dir, "--policy", "").wants(t, exitUsage, `.*--policy: got an empty name.*\n`)
 	revoke().wants(t, exitUsage, `.*want a certificate FILE, --serial, --fingerprint or --name.*\n`)
 	revoke(ann, "--serial", "xyz").wants(t, exitUsage, `.*--serial "xyz": want a hexadecimal number.*\n`)
 	revoke("ann").wants(t, exitFailed, `.*to revoke by name, use --name.*\n`)
@@ -90,6 +91,7 @@ func TestRevokedNodeLeavesTheCluster(t *testing.T) {
 	within(t, "the malformed list is reported", func() bool {
 		r := ask("cert", "connected")
 		_, metrics := httpGet(t, other.at["http"], "/metrics")
-		return r.code == exitNo && strings.Contains(r.stdout, `"nmae"`) && strings.Contains(metrics, "\ntkcoord_deny_list_invalid 1\n")
+		return r.code == exitNo && strings.Contains(r.stdout, `"nmae"`) &&
+			strings.Contains(metrics, `{cause="file-invalid",stops_service="false"} 1`)
 	})
 }

@@ -21,9 +21,10 @@ func newDoctorCommand(a *cli) *cobra.Command {
 		GroupID: groupCluster,
 		Short:   "Find the problems of a cluster or a node, and their fixes",
 		Long: `Check a cluster, and say what to do about each problem: quorum, nodes, alarms,
-recovery holds, clocks, certificates, access, refused callers, gossip keys, disk
-space, memory, backups, versions and parents. The command changes nothing, needs
-the role reader, and also works without a leader or with unreachable nodes.
+recovery holds, clocks, certificates, access, files, refused callers, gossip
+keys, disks, memory, backups, versions and parents. The command changes nothing,
+needs the role reader, and also works without a leader or with unreachable
+nodes.
 
 For a node that does not start, run tkcoord doctor node on its machine.
 
@@ -78,6 +79,7 @@ const (
 	checkClocks       = "clocks"
 	checkCertificates = "certificates"
 	checkAccess       = "access"
+	checkFiles        = "files"
 	checkRefused      = "refused"
 	checkGossip       = "gossip"
 	checkDisk         = "disk"

@@ -128,6 +128,7 @@ var checksByCause = map[health.Cause]string{
 	health.ParentUnreachable: checkParents, health.ParentNotJoined: checkParents, health.RegionApplicant: checkParents,
 	health.RegionCopy: checkParents, health.RegionAwaited: checkHolds, health.DiskSlow: checkDisk,
 	health.MemoryLow: checkMemory, health.StateFull: checkMemory, health.StateNearlyFull: checkMemory,
+	health.CertificateMismatch: checkCertificates, health.FileInvalid: checkFiles, health.FileDiffers: checkFiles,
 }
 
 // defaultAdvice has the advice of each check for a condition that has none of its own.
@@ -163,6 +164,7 @@ func (d *diagnosis) examineStatus(r *statusReport) {
 	if r.State != nil {
 		d.pass(checkMemory, "the state takes "+r.stateText)
 	}
+	d.pass(checkFiles, "no reloaded file is invalid, or differs between nodes")
 	d.pass(checkAlarms, "none is raised")
 	d.pass(checkHolds, "no policy is on a recovery hold")
 	d.pass(checkParents, "no problem with a parent or a region")
@@ -246,8 +248,8 @@ func (d *diagnosis) examineCertificates(nodes []*nodeFacts) {
 				d.examineExpiry(n.NodeId, expiry, renewalAdvice(n.NodeId))
 			}
 		}
-		for _, problem := range n.TlsFileProblems {
-			d.fail(checkCertificates, n.NodeId, problem, "Correct the file on the node's machine. No restart is needed.")
+		if n.ExposedKey != "" {
+			d.fail(checkCertificates, n.NodeId, n.ExposedKey, "Correct the file on the node's machine. No restart is needed.")
 		}
 	}
 	d.examineCallerCertificates(nodes)

@@ -162,6 +162,52 @@ func TestDoctorCluster(t *testing.T) {
 	testDoctorOnStoppedNode(t, node, filepath.Join(c.dir, "b"))
 }
 
+// Each file that a node reloads makes doctor fail while it is invalid.
+func TestDoctorNamesInvalidFiles(t *testing.T) {
+	t.Parallel()
+	c := startChildren(t, []string{"a"}, onePolicy)
+	n, files := c.nodes[0], make(map[string]string)
+	for flag, text := range map[string]string{
+		"callers": "[]", "gossip-key-file": "MDEyMzQ1Njc4OWFiY2RlZg==", "fleet-secret-file": "secret", "monitor-secret-file": "secret",
+	} {
+		files[flag] = fileOf(t, flag, text)
+		n.args = append(n.args, "--"+flag, files[flag])
+	}
+	n.kill()
+	n.start()
+	c.waitReady(t)
+	operator := []string{"--addr", n.at["grpc"], "--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key}
+	awaitFinding(t, operator, severityOK, checkFiles)
+	for _, path := range files {
+		if err := os.WriteFile(path, []byte("\x01"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for flag := range files {
+		if _, code := awaitFinding(t, operator, severityFail, checkFiles, "--"+flag+" is invalid"); code != exitNo {
+			t.Errorf("--%s: the exit code is %d", flag, code)
+		}
+	}
+	if r := tkcoord(t, append([]string{"status"}, operator...)...); !contains(r.stdout, "--callers is invalid") {
+		t.Errorf("status does not name the file:\n%s", r.stdout)
+	}
+}
+
+func TestFilesForTheParentAreChecked(t *testing.T) {
+	var o serveOptions
+	o.parent.addresses = []string{"127.0.0.1:1"}
+	o.parent.ca, o.parent.tokenFile = fileOf(t, "ca.pem", ""), fileOf(t, "token", "")
+	var invalid []string
+	for _, file := range o.listSecretFiles() {
+		if file.Check() != nil {
+			invalid = append(invalid, file.Flag)
+		}
+	}
+	if want := []string{"parent-token-file", "parent-ca"}; !slices.Equal(invalid, want) {
+		t.Errorf("the invalid files are %q, want %q", invalid, want)
+	}
+}
+
 // testDoctorOnStoppedNode damages the data directory of a stopped node step by step.
 func testDoctorOnStoppedNode(t *testing.T, node []string, dir string) {
 	t.Helper()

@@ -15,9 +15,10 @@ func newMemberSafeCommand(a *cli) *cobra.Command {
 		Short: "Check whether it is safe to stop a node",
 		Long: fmt.Sprintf(`Check whether it is safe to stop a node now, for example to restart it, upgrade
 it or replace its disk. It is safe if the other voters that are reachable and up
-to date form a majority, no membership change is in progress, and no new server
-is waiting to become a voter. A voter with a slow disk counts only if the disk
-of NODE is slow too.
+to date form a majority, no membership change is in progress, no new server
+is waiting to become a voter, and no node has an invalid file or an expired
+certificate, with which it could not start again. A voter with a slow disk
+counts only if the disk of NODE is slow too.
 
 The exit code is 0 if it is safe. Otherwise the exit code is %d, and the reason
 is printed. Each node serves the same check for itself at /safez.`, exitNo),

@@ -8,7 +8,32 @@ import (
 	"syscall"
 
 	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/secretfile"
+	"github.com/tkcoord/tkcoord/server/rpc"
 )
+
+// listSecretFiles returns the files that the node reloads, apart from those that server.Config has fields for. The same checks
+// decide whether a node starts, and whether a running node reports a file as invalid.
+func (o *serveOptions) listSecretFiles() (files []rpc.ReloadedFile) {
+	quiet := slog.New(slog.DiscardHandler)
+	add := func(flag, path string, open func(path string) (any, error)) {
+		check := func() error {
+			_, err := open(path)
+			return err
+		}
+		if path != "" {
+			files = append(files, rpc.ReloadedFile{Flag: flag, Check: check})
+		}
+	}
+	add("gossip-key-file", o.access.gossipKeyFile, func(path string) (any, error) { return openGossipKeys("", path, quiet) })
+	add("fleet-secret-file", o.access.fleetSecretFile, func(path string) (any, error) { return openSecrets("", path, quiet) })
+	add("monitor-secret-file", o.access.monitorSecretFile, func(path string) (any, error) { return openSecrets("", path, quiet) })
+	if len(o.parent.addresses) > 0 {
+		add("parent-token-file", o.parent.tokenFile, func(path string) (any, error) { return secretfile.OpenToken(path, quiet) })
+		add("parent-ca", o.parent.ca, func(path string) (any, error) { return pki.ReadPool(path) })
+	}
+	return files
+}
 
 // handleDaemonSignals keeps SIGPIPE and SIGHUP from terminating the process. SIGPIPE, which arrives
 // when the reader of the log has exited, is ignored. SIGHUP, which conventionally asks a daemon to

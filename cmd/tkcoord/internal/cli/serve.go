@@ -185,6 +185,11 @@ func (o *serveOptions) validate() error {
 	errs = append(errs, o.bounds.validate())
 	secure := o.tls != pki.Files{}
 	errs = append(errs, o.access.validate(secure), o.validateParent(), o.envoy.validate(secure || o.insecure))
+	for _, file := range o.listSecretFiles() {
+		if err := file.Check(); err != nil {
+			errs = append(errs, fmt.Errorf("--%s: %w", file.Flag, err))
+		}
+	}
 	if secure {
 		errs = append(errs, o.tls.ValidateNode(access.NodeName(o.nodeID, o.cluster)))
 		_, err := o.openDenyList(slog.New(slog.DiscardHandler))
@@ -445,6 +450,7 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		Limits:        o.bounds.Limits,
 		MaxQueueDelay: o.maxQueueDelay,
 		ShutdownDelay: o.shutdownDelay,
+		Files:         o.listSecretFiles(),
 		API:           o.api,
 		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure, DeliveryDelay: o.envoy.deliveryTime},
 	}

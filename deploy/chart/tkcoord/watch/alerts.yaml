@@ -176,12 +176,19 @@ groups:
         annotations:
           summary: "The certificate of the caller {{ $labels.caller }} expires soon: see tkcoord doctor"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordcallercertificateexpiring
-      - alert: TkcoordDenyListInvalid
-        expr: tkcoord_deny_list_invalid > 0
+      - alert: TkcoordFileInvalid
+        expr: max by (job, instance) (tkcoord_health_condition{cause="file-invalid"}) > 0
         labels: {severity: warning}
         annotations:
-          summary: "The deny list of {{ $labels.instance }} is invalid, so a certificate may not be revoked: see tkcoord cert connected"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoorddenylistinvalid
+          summary: "A file of {{ $labels.instance }} is invalid, so a revocation may have no effect and the node may not start again: see tkcoord doctor"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordfileinvalid
+      - alert: TkcoordFileDiffers
+        expr: max by (job, instance) (tkcoord_health_condition{cause="file-differs"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A file of {{ $labels.instance }} differs from that of another node, so a revoked credential may still be accepted: see tkcoord doctor"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordfilediffers
       - alert: TkcoordRecoveryHold
         # The second line covers a short hold that begins again and again, because a region is missing.
         # The third covers prepaid balances, whose holds do not end by themselves.
