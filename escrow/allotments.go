@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
 // allotments holds the accounts of a ledger's holders other than the first. A lookup takes
@@ -68,16 +69,23 @@ func (r *allotments) find(h HolderID) *account {
 // add appends an empty account for h, which must not be present.
 func (r *allotments) add(h HolderID) *account {
 	r.list = append(r.list, holderAccount{holder: h})
-	switch n := len(r.list); {
-	case r.index != nil:
-		r.index[h] = int32(n - 1)
-	case n >= minIndexedLen:
-		r.index = make(map[HolderID]int32, 2*n)
+	if r.index != nil {
+		r.index[h] = int32(len(r.list) - 1)
+	} else {
+		r.buildIndex()
+	}
+	return &r.list[len(r.list)-1].account
+}
+
+// buildIndex replaces the index by one that suits the present length of the list.
+func (r *allotments) buildIndex() {
+	r.index = nil
+	if len(r.list) >= minIndexedLen {
+		r.index = make(map[HolderID]int32, len(r.list))
 		for i := range r.list {
 			r.index[r.list[i].holder] = int32(i)
 		}
 	}
-	return &r.list[len(r.list)-1].account
 }
 
 // remove deletes the account of h, which must be present. The last account takes its position.
@@ -92,8 +100,13 @@ func (r *allotments) remove(h HolderID) {
 	}
 	r.list[i] = last
 	r.list = r.list[:len(r.list)-1]
+	if bound.IsSparse(r.list) { // A map never gives memory back either.
+		r.list = slices.Clone(r.list)
+		r.buildIndex()
+	}
 }
 
 func (r *allotments) clone() *allotments {
-	return &allotments{list: append([]holderAccount(nil), r.list...), index: maps.Clone(r.index)}
+	// The copy keeps the capacity, which tells remove how large the index may be.
+	return &allotments{list: append(make([]holderAccount, 0, cap(r.list)), r.list...), index: maps.Clone(r.index)}
 }

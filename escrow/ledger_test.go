@@ -135,3 +135,20 @@ func TestLedgerConserves(t *testing.T) {
 		})
 	})
 }
+
+func TestRemovedHoldersKeepNoMemory(t *testing.T) {
+	r := new(allotments)
+	for h := HolderID(1); h <= 1000; h++ {
+		r.add(h).expected = Credits(h)
+	}
+	for h := HolderID(1); h < 1000; h++ {
+		r.remove(h)
+		if last := r.find(1000); last == nil || last.expected != 1000 || r.find(h) != nil {
+			t.Fatalf("after holder %d was removed, the last one has the account %+v", h, last)
+		}
+		r = r.clone()
+	}
+	if cap(r.list) > 10 || r.index != nil {
+		t.Errorf("one holder is left in a list for %d, with the index %v", cap(r.list), r.index)
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -163,7 +164,7 @@ func (e *rateEngine) updateTerm(a *locatedRequest, x *pendingKey, ttl clock.Mill
 	expiresAt := min(e.m.now+e.m.settings.pendingLeaseTTL()+clock.Resolution, clock.MaxInstant)
 	switch totals, hasAccount := x.AllotmentOf(a.holder); {
 	case hasTerm && !hasAccount:
-		x.terms = slices.Delete(x.terms, i, i+1)
+		x.terms = bound.Shrink(slices.Delete(x.terms, i, i+1))
 		taken, _ := x.WithoutHolder() // The usage of a holder that has left is in the rate state.
 		x.Untake(taken)
 	case hasAccount && !hasTerm:

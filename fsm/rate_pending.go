@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -395,6 +396,7 @@ func (e *rateEngine) expireLeasesOf(tableKey string, until clock.Millis) (terms 
 		}
 		return t.expiresAt <= until
 	})
+	x.terms = bound.Shrink(x.terms)
 	slices.SortStableFunc(expired, func(a, b leaseTerm) int { return cmp.Compare(a.expiresAt, b.expiresAt) })
 	for _, t := range expired {
 		if unspent := x.Drop(t.holder).Unspent(); !mutant.Active(mutant.ExpiredLeaseFree) {

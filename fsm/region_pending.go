@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
 // A region leases pending units to its holders as the root does: each holder has a term of its own,
@@ -32,6 +33,7 @@ func (s *regionEscrow) expireTerms(now clock.Millis) {
 		s.termsLastUntil = min(s.termsLastUntil, t.expiresAt)
 		return false
 	})
+	s.terms = bound.Shrink(s.terms)
 }
 
 // checkTermsLastUntil returns an error if expireTerms would skip a term that has expired.
@@ -49,7 +51,7 @@ func (s *regionEscrow) updateTerm(h escrow.HolderID, now, ttl clock.Millis) {
 	expiresAt := min(now+ttl+clock.Resolution, clock.MaxInstant)
 	switch hasAccount := s.HasHolder(h); {
 	case hasTerm && !hasAccount:
-		s.terms = slices.Delete(s.terms, i, i+1)
+		s.terms = bound.Shrink(slices.Delete(s.terms, i, i+1))
 	case hasAccount && !hasTerm:
 		s.terms = slices.Insert(s.terms, i, leaseTerm{h, now, expiresAt})
 		s.termsLastUntil = min(s.termsLastUntil, expiresAt)

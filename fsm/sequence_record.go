@@ -87,10 +87,7 @@ func (s *sequence) advance(number uint64, unacknowledged []uint64) {
 			s.batches = append(s.batches, storedBatch{number: n})
 		}
 	}
-	s.batches = append(s.batches, storedBatch{number: number})
-	if cap(s.batches) > 4*len(s.batches) {
-		s.batches = slices.Clone(s.batches) // The bound on the weight must also bound the memory.
-	}
+	s.batches = bound.Shrink(append(s.batches, storedBatch{number: number}))
 }
 
 // weightAfter returns the weight that s has after advance.

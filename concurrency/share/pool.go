@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
 // A Pool is the owner's record of one concurrency limit: which holders have shares of it, and how
@@ -162,6 +163,7 @@ func (c *Pool) Expire(t *Env) {
 		return false
 	})
 	if len(c.members) < n {
+		c.members = bound.Shrink(c.members)
 		c.balance(t)
 	}
 }
@@ -246,7 +248,7 @@ func (c *Pool) find(h escrow.HolderID) (int, bool) {
 
 func (c *Pool) remove(i int) {
 	c.addToSums(&c.members[i], -1)
-	c.members = slices.Delete(c.members, i, i+1)
+	c.members = bound.Shrink(slices.Delete(c.members, i, i+1))
 }
 
 // addToSums adds a member to held and busy if sign is 1, and subtracts it if sign is -1.

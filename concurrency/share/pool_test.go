@@ -226,3 +226,24 @@ func BenchmarkReport(b *testing.B) {
 		})
 	}
 }
+
+func TestHoldersThatAreGoneKeepNoMemory(t *testing.T) {
+	const holders = 200
+	for _, doLeave := range []bool{true, false} {
+		var c share.Pool
+		turn := share.Env{Now: 1000}
+		c.SetLimit(&turn, 10)
+		c.ApplyReport(&turn, holders, share.Report{Seq: 1, Want: 1}, 2*ttl)
+		for h := escrow.HolderID(1); h < holders; h++ {
+			c.ApplyReport(&turn, h, share.Report{Seq: 1, Want: 1}, ttl)
+		}
+		for h := escrow.HolderID(1); h < holders && doLeave; h++ {
+			c.ApplyReport(&turn, h, share.Report{Seq: 2, Applied: turn.Newest, Leave: true}, ttl)
+		}
+		turn.Now += ttl + 1
+		c.Expire(&turn)
+		if members := c.Members(); len(members) != 1 || cap(members) > 10 {
+			t.Errorf("leave %t: %d holders are left in a list for %d", doLeave, len(members), cap(members))
+		}
+	}
+}
