@@ -233,7 +233,7 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 		return nil
 	}
 	if adjust, ok := withoutIdempotent(c.Command).(*AdjustKey); ok {
-		a.isByApplication = adjust.ByApplication || adjust.AllWindows // Only the refund of an Envoy has AllWindows.
+		a.isByApplication = !adjust.isByStaff()
 	}
 	change, isPolicies := c.Command.(Policies)
 	if isPolicies {

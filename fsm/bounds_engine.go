@@ -85,7 +85,7 @@ type policyAccount struct {
 	// delegations is the number of delegations at a root, or of held keys at a home.
 	delegations int
 
-	// policy is the name of the policy whose claim includes claim, or "" if the records are orphans. keepsPeriods is
+	// policy is the name of the policy to which the records belong, or "" if the records are orphans. keepsPeriods is
 	// policyState.keepsPeriods. Both are set by boundEngine.attribute.
 	policy       string
 	keepsPeriods bool
@@ -199,7 +199,7 @@ func (e *boundEngine) countForPolicy(kind byte, id accountID, keyLen, bytes, rec
 	}
 }
 
-// attribute finds the policy of an account that is not part of any claim.
+// attribute finds the policy of an account. The account must not be counted in e.claims yet.
 func (e *boundEngine) attribute(id accountID, a *policyAccount) {
 	a.policy, a.keepsPeriods, a.claim = id.name, false, 0
 	if p := e.m.owner(id.id); p != nil {
@@ -219,7 +219,7 @@ func (e *boundEngine) updateClaim(a *policyAccount) {
 func (e *boundEngine) claimOf(a *policyAccount) int {
 	claim := a.bytes
 	if a.keepsPeriods {
-		// Each budget becomes a previous period. The present periods expire at the same time.
+		// Each budget becomes a previous period when its window ends, and then replaces the previous period that is stored now.
 		claim += max(0, a.budgets.records*periodBytes+tableKeyBytes(a.budgets.keyBytes)-a.periodBytes)
 	}
 	if a.keyRecords.records == 0 {

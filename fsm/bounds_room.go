@@ -30,6 +30,17 @@ const (
 	forOperator priority = commonPercent
 )
 
+// below returns the limit of the next lower priority, or 0 if there is none.
+func (p priority) below() int {
+	switch p {
+	case forOperator:
+		return int(forKnownKey)
+	case forKnownKey:
+		return int(forNewKey)
+	}
+	return 0
+}
+
 // applicationReservePercent is how much of the reserve may be filled by commands other than an operator's changes, in percent of
 // the state budget.
 const applicationReservePercent = 16
@@ -49,7 +60,9 @@ func (e *boundEngine) roomOfPolicy(policy string, use priority) int {
 	}
 	c := &e.claims
 	beyondShare := c.byPolicy[policy] - c.share
-	room := max(0, -beyondShare) + bound.Room(max(0, beyondShare), e.percent(int(use))-c.excess)
+	// What the policy may have taken at lower priorities does not count against it, or a flood would cost it the room of this one.
+	held := max(0, beyondShare-e.percent(use.below()))
+	room := max(0, -beyondShare) + bound.Room(held, e.percent(int(use))-c.excess)
 	// The policies may hold more than the present shares and the common part allow, because the shares shrink with each new policy.
 	return max(0, min(room, e.percent(guaranteedPercent+commonPercent)-c.total))
 }
@@ -71,11 +84,6 @@ func (e *boundEngine) checkRoomForCounts(p *policyState, key []byte, n int) erro
 // hasRoomForCounts reports whether checkRoomForCounts would succeed. It records no refusal, so it may run concurrently with itself.
 func (e *boundEngine) hasRoomForCounts(p *policyState, key []byte, n int) bool {
 	return n*p.bytesOfCount(policyIDLen+len(key)) <= e.roomOfPolicy(p.chargedName(), forNewKey)
-}
-
-// checkRoomForHolder is like checkRoomOfPolicy for another holder of a ledger of p.
-func (e *boundEngine) checkRoomForHolder(p *policyState) error {
-	return e.checkRoomOfPolicy(p.chargedName(), forKnownKey, holderBytes)
 }
 
 // hasRoomForHistory reports whether the sliding windows of the named policy may grow beyond minHistory entries. It may run

@@ -56,7 +56,7 @@ const (
 	reservationBytes = 352
 	// reservedPartBytes is for each part of a reservation's charge, and holdBytes is for each hold.
 	reservedPartBytes, holdBytes = 16, 288
-	// decisionBytes is for each decision in a stored response that is not encoded yet, and for each unit of sequence.weight.
+	// decisionBytes is the room that a decision needs before its response is stored. It is also for each unit of sequence.weight.
 	decisionBytes = 64
 )
 
@@ -97,7 +97,8 @@ func sizeOfHistory(s *strategy.State) int {
 	return 0
 }
 
-// size leaves out the budget's corrections and its recall, because nobody can be refused for them. They add at most a third.
+// size leaves out the budget's corrections and its recall, because nobody can be refused for them. They add at most a third
+// to the budget's memory.
 func (b *budget) size(string) int { return budgetBytes + sizeOfHolders(&b.Ledger) }
 
 func (c *rateState) size(string) int { return rateStateBytes + sizeOfHistory(&c.State) }

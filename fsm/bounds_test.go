@@ -275,6 +275,22 @@ func TestOperatorsChangesGoOnAtTheBudget(t *testing.T) {
 	}
 }
 
+// TestLargestPolicyKeepsTheRoomOfEachPriority floods a second policy after the first, which then holds far more than is free.
+func TestLargestPolicyKeepsTheRoomOfEachPriority(t *testing.T) {
+	j := floods[0].start(t, 2<<20, "a", "b")
+	fillPolicy(j, "a")
+	fillPolicy(j, "b")
+	leases := &flood{command: leaseOf(20)}
+	if accepted, _ := leases.run(j, "a", 12, 1); accepted < 100 {
+		t.Errorf("known keys got %d leases", accepted)
+	}
+	leases.run(j, "b", 12, 1)
+	j.must(&SetKeys{Policy: "a", Changes: []KeyChange{{Key: "new", Fields: FieldBlock, Record: KeyRecord{BlockedUntil: Forever}}}})
+	if err := j.must(leaseOf(1)("a", floodKey(0, 12), 500)).Leases[0].Err; err != nil {
+		t.Errorf("the first lease of a known key, which takes no memory: %v", err)
+	}
+}
+
 func TestKnownKeysAreServedAtTheBudget(t *testing.T) {
 	j := floods[0].start(t, 512<<10, "p")
 	fillPolicy(j, "p")

@@ -200,7 +200,7 @@ func (o *wrappedView) isOperatorChange() bool {
 	case KindSetKeys:
 		return true
 	case KindAdjustKey:
-		return !o.command.adjustKey().ByApplication
+		return o.command.adjustKey().isByStaff()
 	}
 	return false
 }

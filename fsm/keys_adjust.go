@@ -101,6 +101,9 @@ func (c *AdjustKey) Validate() error {
 	return cmp.Or(checkPolicyName(c.Policy), checkKey("key", c.Key), validateRequested(c.Requested), checkReference(c.Reference), err)
 }
 
+// isByStaff reports whether c needs the role support or operator. Only the refund of an Envoy has AllWindows.
+func (c *AdjustKey) isByStaff() bool { return !c.ByApplication && !c.AllWindows }
+
 func (c *AdjustKey) append(b []byte) []byte {
 	b = append(appendAmount(b, c.Policy, c.Key, c.Amount), byte(c.Kind))
 	b = appendBool(appendNumbers(appendString(appendString(b, c.Window), c.Reference), c.ResetAt), c.AllWindows)
@@ -138,7 +141,7 @@ func (ops Keys) adjustKey(c *AdjustKey) Result {
 	if err := ops.checkApplicationRefunds(p); err != nil && c.ByApplication {
 		return Result{Err: err}
 	}
-	if !c.ByApplication {
+	if c.isByStaff() {
 		ops.m.bounds.beginOperatorChange()
 	}
 	switch {

@@ -372,17 +372,15 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 func (e *ledgerEngine) checkHolderCapacity(p *policyState, key []byte, b *budget, live bool) error {
 	switch {
 	case b == nil && e.m.keys.guaranteesRoom(p, key, e.m.now):
-		return e.m.bounds.checkRoomForHolder(p)
+		return nil
 	case b == nil && p.Kind == policy.FairShare:
 		// The key already counts against the policy's maxKeys through the tenant's account, so
 		// check only the state budget.
 		return e.m.bounds.checkRoomOfPolicy(p.Name, forKnownKey, budgetBytes+tableKeyBytes(policyIDLen+len(key)))
 	case b == nil:
-		return cmp.Or(e.m.checkKeyCapacity(p, key), e.m.bounds.checkRoomForHolder(p))
+		return e.m.checkKeyCapacity(p, key)
 	case live:
 		return e.checkHolderLimit(p, &b.Ledger)
-	case b.Holders() == 0:
-		return e.m.bounds.checkRoomForHolder(p)
 	}
 	return nil // The new window frees the leases of the ended one.
 }
@@ -394,7 +392,10 @@ func (e *ledgerEngine) checkHolderLimit(p *policyState, l *escrow.Ledger) error 
 		return fmt.Errorf("key: %d edges have requested it in window %v, the maximum: %w: %w",
 			l.Holders(), l.Window(), escrow.ErrTooManyHolders, ErrExhausted)
 	}
-	return e.m.bounds.checkRoomForHolder(p)
+	if l.Holders() == 0 { // The ledger itself has room for one holder.
+		return nil
+	}
+	return e.m.bounds.checkRoomOfPolicy(p.chargedName(), forKnownKey, holderBytes)
 }
 
 // forgetBudget is called when the sweep removes a budget. It subtracts the ledger from the policy's

@@ -376,8 +376,9 @@ func (e *reservationEngine) closeWith(number uint64, r *reservation, state reser
 	return s
 }
 
-// retain keeps the uncounted record of a reservation that has ended at the given instant for ReservationRetention. If the caller has no
-// room for it, it replaces the caller's oldest ended reservations. r is invalid afterwards.
+// retain keeps the record of a reservation that has ended at the given instant for ReservationRetention. countHolds must have
+// subtracted its holds. If the caller has no room for the record, it replaces the caller's oldest ended reservations. r is invalid
+// afterwards.
 func (e *reservationEngine) retain(number uint64, r *reservation, endedAt clock.Millis) {
 	r.deadline = min(endedAt+ReservationRetention, clock.MaxInstant)
 	missing := r.size("") - e.m.bounds.roomForEnded(r.caller, recordReservation)
