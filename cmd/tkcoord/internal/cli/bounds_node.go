@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
+	"strings"
 
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/internal/bound"
@@ -46,18 +48,23 @@ func (o *nodeBoundOptions) register(f *pflag.FlagSet) {
 	}
 }
 
-// boundMemoryDivisor says which part of a node's memory each of its bounds may take by default. minBoundBytes is the least that each
+// boundMemoryDivisor says which part of a node's memory its bounds may take together by default. minBoundBytes is the least that each
 // may take. A smaller bound on the memory for requests could refuse a single request of the largest size.
 const (
-	boundMemoryDivisor = 8
+	boundMemoryDivisor = 3
 	minBoundBytes      = 32 << 20
 )
 
 // fitDefaults lowers the limits that flags has not set, for a node with the given bytes of memory, which are 0 if they are unknown.
-func (o *nodeBoundOptions) fitDefaults(flags *pflag.FlagSet, available int64) {
-	for _, b := range o.list() {
-		if available > 0 && b.unitBytes > 0 && !flags.Changed(flagName(b.name)) {
-			*b.limit = int(min(int64(*b.limit), max(minBoundBytes, available/boundMemoryDivisor)/b.unitBytes))
+// The bounds of RLQS get a part of that memory only if the node serves Envoy.
+func (o *nodeBoundOptions) fitDefaults(flags *pflag.FlagSet, available int64, servesEnvoy bool) {
+	sharing := slices.DeleteFunc(o.list(), func(b nodeBound) bool {
+		return b.unitBytes == 0 || !servesEnvoy && strings.HasPrefix(string(b.name), "quota_")
+	})
+	bytesOfEach := max(minBoundBytes, available/boundMemoryDivisor/int64(len(sharing)))
+	for _, b := range sharing {
+		if available > 0 && !flags.Changed(flagName(b.name)) {
+			*b.limit = int(min(int64(*b.limit), bytesOfEach/b.unitBytes))
 		}
 	}
 }

@@ -13,6 +13,7 @@ func TestMemoryIsTheLeastThatAnySourceAllows(t *testing.T) {
 	const gib = 1 << 30
 	fail := func(err error) memlimit.Provider { return func() (uint64, error) { return 0, err } }
 	machine, noLimit := memlimit.Limit(16*gib), fail(memlimit.ErrNoLimit)
+	unsupported, denied := fail(memlimit.ErrCgroupsNotSupported), fail(errors.New("denied"))
 	for name, tt := range map[string]struct {
 		sources  memorySources
 		flag     string
@@ -20,14 +21,14 @@ func TestMemoryIsTheLeastThatAnySourceAllows(t *testing.T) {
 		isUnsure bool
 	}{
 		"a machine":                     {sources: memorySources{machine, noLimit, math.MaxInt64}, want: 16 * gib},
-		"another operating system":      {sources: memorySources{machine, fail(memlimit.ErrCgroupsNotSupported), math.MaxInt64}, want: 16 * gib},
+		"another operating system":      {sources: memorySources{machine, unsupported, math.MaxInt64}, want: 16 * gib},
 		"a container":                   {sources: memorySources{machine, memlimit.Limit(2 * gib), math.MaxInt64}, want: 2 * gib},
 		"a limit beyond the machine":    {sources: memorySources{machine, memlimit.Limit(64 * gib), math.MaxInt64}, want: 16 * gib},
 		"GOMEMLIMIT":                    {sources: memorySources{machine, noLimit, runtimePercent << 24}, want: 100 << 24},
 		"the flag":                      {sources: memorySources{machine, noLimit, math.MaxInt64}, flag: "1GiB", want: gib},
 		"a flag beyond the container":   {sources: memorySources{machine, memlimit.Limit(gib), math.MaxInt64}, flag: "4GiB", want: gib},
 		"nothing is known":              {sources: memorySources{noLimit, noLimit, math.MaxInt64}},
-		"an unreadable container limit": {sources: memorySources{machine, fail(errors.New("denied")), math.MaxInt64}, want: 16 * gib, isUnsure: true},
+		"an unreadable container limit": {sources: memorySources{machine, denied, math.MaxInt64}, want: 16 * gib, isUnsure: true},
 	} {
 		o, flags := defaultServeOptions(), pflag.NewFlagSet("serve", pflag.ContinueOnError)
 		o.register(flags)
@@ -49,8 +50,15 @@ func TestDefaultBoundsFitASmallNode(t *testing.T) {
 	if err := flags.Parse([]string{"--max-streams=40000"}); err != nil {
 		t.Fatal(err)
 	}
-	o.bounds.fitDefaults(flags, 512<<20)
-	if l := o.bounds.RPC; l.RequestBytes != 64<<20 || l.Connections > 2000 || l.Streams != 40_000 {
-		t.Errorf("the limits are %+v, want lower defaults and the given number of streams", l)
+	const available = 2 << 30
+	o.bounds.fitDefaults(flags, available, true)
+	var total int64
+	for _, b := range o.bounds.list() {
+		if b.name != "streams" {
+			total += int64(*b.limit) * b.unitBytes
+		}
+	}
+	if total > available/3 || total < available/5 || o.bounds.RPC.Streams != 40_000 {
+		t.Errorf("the limits are %+v, and allow %d bytes, want nearly a third of the memory and the given streams", o.bounds.Limits, total)
 	}
 }
