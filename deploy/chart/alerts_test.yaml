@@ -294,8 +294,8 @@ tests:
     input_series:
       - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="file-differs", stops_service="false"}', values: '1 1 0 1x10'}
     alert_rule_test:
-      - {eval_time: 2m30s, alertname: TkcoordFileDiffers, exp_alerts: []}
-      - eval_time: 3m
+      - {eval_time: 1m30s, alertname: TkcoordFileDiffers, exp_alerts: []}
+      - eval_time: 2m
         alertname: TkcoordFileDiffers
         exp_alerts: [{exp_labels: {severity: warning, job: prod, instance: n1}, exp_annotations: {summary: "A file of n1 differs from that of another node, so a revoked credential may still be accepted: see tkcoord doctor", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordfilediffers'}}]
   - name: TkcoordRecoveryHold

@@ -56,7 +56,7 @@ type Facts struct {
 	// UncertifiedHost is the host that the node advertises if its certificate does not name that host, and is otherwise empty.
 	UncertifiedHost string
 	InvalidFiles    []FileProblem
-	// DifferingFiles has, by the flag of a file, the nodes whose copies have differed from this node's for too long.
+	// DifferingFiles has, by the flag of a file, the nodes whose copies differ from this node's.
 	DifferingFiles map[string][]string
 
 	// LowDisk describes the node's disk if the node is short of space, and is otherwise nil.

@@ -184,7 +184,7 @@ groups:
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordfileinvalid
       - alert: TkcoordFileDiffers
         expr: max by (job, instance) (tkcoord_health_condition{cause="file-differs"}) > 0
-        for: 2m
+        for: 1m
         labels: {severity: warning}
         annotations:
           summary: "A file of {{ $labels.instance }} differs from that of another node, so a revoked credential may still be accepted: see tkcoord doctor"
