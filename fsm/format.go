@@ -29,11 +29,11 @@ type Format uint8
 
 // OldestFormat is the oldest log format that this release can read. Before version 1.0, a release
 // may raise it and thereby require a new log. From 1.0 on it will not change.
-const OldestFormat Format = 7
+const OldestFormat Format = 8
 
 // currentFormat is the constant to increase in a release that changes the log format. Other code
 // should use NewestFormat, which is higher in builds for upgrade tests.
-const currentFormat Format = 7
+const currentFormat Format = 8
 
 // Errors for a log or a snapshot that this release cannot read. An error of Apply that wraps one of
 // them also wraps ErrHalt, and an error of Restore also wraps ErrSnapshot.

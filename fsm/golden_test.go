@@ -138,7 +138,7 @@ func TestEncodings(t *testing.T) {
 	_, _ = m.Freeze().WriteTo(&snapshot) // writing to a buffer cannot fail
 	show("snapshot of a region", snapshot.Bytes())
 
-	const path = "testdata/format7.golden"
+	const path = "testdata/format8.golden"
 	if *update {
 		if err := os.WriteFile(path, out.Bytes(), 0o644); err != nil {
 			t.Fatal(err)

@@ -60,7 +60,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 // The expected digest comes from a version without prefetching. The other tests have too few
 // records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
-	const want = "87dd1148366fa11a56d4a49a8103f04bcff777800296c4edc793c60d029d477c"
+	const want = "9b5dadeb7d449a5928c4f900732fce0d9e49fbc6ad2d9b3b36cb5ad84224c2ae"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
 		n := min(m.ledgers.budgets.Len(), m.sessions.count(), m.idempotency.count())

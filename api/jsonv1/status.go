@@ -67,7 +67,9 @@ func StateUsageOf(s *tkcoordv1.StateUsage) *StateUsage {
 	if s == nil {
 		return nil
 	}
-	out := &StateUsage{BudgetBytes: s.BudgetBytes, UsedBytes: s.UsedBytes, PolicyShareBytes: s.PolicyShareBytes, LargestUsers: []StateUser{}}
+	out := &StateUsage{
+		BudgetBytes: s.BudgetBytes, UsedBytes: s.UsedBytes, PolicyShareBytes: s.PolicyShareBytes, LargestUsers: []StateUser{},
+	}
 	for _, u := range s.LargestUsers {
 		out.LargestUsers = append(out.LargestUsers, StateUser{u.Kind, u.Name, u.UsedBytes, u.RoomBytes})
 	}
@@ -103,6 +105,7 @@ type Member struct {
 	LogVersion   uint32 `json:"log_version" doc:"The newest log format that the node can read."`
 	Gossip       string `json:"gossip" enum:"alive,suspect,dead,left,unknown" doc:"The node's state in gossip."`
 	Healthy      bool   `json:"healthy" doc:"True if the node is reachable and up to date."`
+	SlowDisk     bool   `json:"slow_disk" doc:"True if the node's writes to its log stay slow."`
 	Lag          *int64 `json:"lag,omitempty" doc:"By how many log entries the node is behind the leader. Absent if unknown."`
 	WallOffsetMs int64  `json:"wall_offset_ms" doc:"The node's wall clock minus the cluster clock."`
 }
@@ -174,7 +177,7 @@ func MembersOf(members []*tkcoordv1.Member) []Member {
 		all[i] = Member{
 			NodeID: m.NodeId, ServerID: m.ServerId, Site: m.Site, Role: RoleOf(m), RaftAddress: m.RaftAddress, GRPCAddress: m.GrpcAddress,
 			HTTPAddress: m.HttpAddress, Version: m.Version, LogVersion: m.LogVersion, Gossip: m.Gossip, Healthy: m.Healthy,
-			WallOffsetMs: m.WallOffsetMs,
+			SlowDisk: m.SlowDisk, WallOffsetMs: m.WallOffsetMs,
 		}
 		if m.Lag >= 0 {
 			all[i].Lag = new(m.Lag)

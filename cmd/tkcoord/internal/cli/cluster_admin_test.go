@@ -30,7 +30,7 @@ func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1
 		LastIndex: state.Index(), CommitIndex: state.Index(), AppliedIndex: state.Index(),
 		ClockMs: int64(state.Now()), WallMs: int64(c.now) + 12,
 		PolicyVersion: state.PolicyVersion(), Elections: 1, Edges: int64(edges), Budgets: int64(budgets),
-		ClusterVersion: uint32(state.ClusterVersion()),
+		ClusterVersion: uint32(state.ClusterVersion()), State: wire.StateUsageToProto(state.StateUsage()), MemoryBytes: 32 << 30,
 	}
 	res.Generation, res.Stale = state.Generation(), c.leader < 0
 	if c.leader >= 0 {
