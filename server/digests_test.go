@@ -48,7 +48,8 @@ func TestDigestsOfALargeStateAreRarer(t *testing.T) {
 			set := &fsm.SetKeys{Policy: "api"}
 			for range 1000 {
 				n++
-				set.Changes = append(set.Changes, fsm.KeyChange{Key: fmt.Sprintf("%0100d", n), Fields: fsm.FieldNote, Record: fsm.KeyRecord{Note: "n"}})
+				change := fsm.KeyChange{Key: fmt.Sprintf("%0100d", n), Fields: fsm.FieldNote, Record: fsm.KeyRecord{Note: "n"}}
+				set.Changes = append(set.Changes, change)
 			}
 			propose(set)
 		}

@@ -37,8 +37,8 @@ func (d *derivation) addMemory() {
 		}
 	}
 	if len(full) > 0 {
-		d.add(StateFull, fmt.Sprintf("the state budget of %s has no room for new records of %s", memory.Format(budget), describeUsers(full)),
-			stateAdvice)
+		d.add(StateFull, fmt.Sprintf("the state budget of %s has no room for new records of %s",
+			memory.Format(budget), describeUsers(full)), stateAdvice)
 	}
 	if len(nearlyFull) > 0 {
 		d.add(StateNearlyFull, fmt.Sprintf("the state budget of %s will soon have no room for new records of %s",

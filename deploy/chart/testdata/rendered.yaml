@@ -439,9 +439,11 @@ spec:
             periodSeconds: 10
             failureThreshold: 6
           resources:
+            limits:
+              memory: 2Gi
             requests:
               cpu: 500m
-              memory: 512Mi
+              memory: 2Gi
           volumeMounts:
             - {name: data, mountPath: /var/lib/tkcoord}
             - {name: tls, mountPath: /tls, readOnly: true}

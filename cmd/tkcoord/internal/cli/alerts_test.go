@@ -64,12 +64,12 @@ var comparison = regexp.MustCompile(
 // The closing parenthesis is missing if the aggregation has been cut off at an exception.
 var aggregatedComparison = regexp.MustCompile(`^max by \([\w, ]+\) \( ?([^()]* > [^()]*)\)?$`)
 
-var labelMatcher = regexp.MustCompile(`(\w+)(!?)=("[^"]*")`)
+var labelMatcher = regexp.MustCompile(`(\w+)(!?)=~?"([^"]*)"`)
 
 // matches reports whether the sample satisfies all label matchers in expr.
 func (s sample) matches(expr string) bool {
 	return !slices.ContainsFunc(labelMatcher.FindAllStringSubmatch(expr, -1), func(m []string) bool {
-		return strings.Contains(s.labels, m[1]+"="+m[3]) == (m[2] == "!")
+		return regexp.MustCompile(m[1]+`="(`+m[3]+`)"`).MatchString(s.labels) == (m[2] == "!")
 	})
 }
 

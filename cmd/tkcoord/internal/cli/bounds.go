@@ -155,9 +155,10 @@ refused until enough have ended.`,
 }
 
 func (a *cli) setStateBudget(ctx context.Context, c *client, budget int64) error {
-	_, err := callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.SetBoundsResponse, error) {
-		return tkcoordv1.NewAdminClient(conn).SetBounds(ctx, &tkcoordv1.SetBoundsRequest{MaxStateBytes: budget})
-	})
+	_, err := callCluster(ctx, c, retrySafe,
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.SetBoundsResponse, error) {
+			return tkcoordv1.NewAdminClient(conn).SetBounds(ctx, &tkcoordv1.SetBoundsRequest{MaxStateBytes: budget})
+		})
 	if err != nil {
 		return err
 	}

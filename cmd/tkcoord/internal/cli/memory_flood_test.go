@@ -327,7 +327,8 @@ func snapshotsOf(n *child) int { return strings.Count(n.out.String(), "snapshot 
 // readWholeState runs a digest, scans and a backup at the same time, again and again, until each node has also written a snapshot.
 func (f *memoryFlood) readWholeState() {
 	args := []string{
-		"--addr", strings.Join(f.addresses(), ","), "--timeout", "5m", "--tls-ca", f.tls.CA, "--tls-cert", f.tls.Cert, "--tls-key", f.tls.Key,
+		"--addr", strings.Join(f.addresses(), ","), "--timeout", "5m",
+		"--tls-ca", f.tls.CA, "--tls-cert", f.tls.Cert, "--tls-key", f.tls.Key,
 	}
 	var readers sync.WaitGroup
 	var finished atomic.Int64
@@ -370,7 +371,9 @@ func (f *memoryFlood) catchUpFromSnapshot() {
 	before := snapshotsOf(leader)
 	f.await("the leader has trimmed its log", func() bool { return snapshotsOf(leader) >= before+4 })
 	follower.start()
-	f.await("the follower has installed a snapshot", func() bool { return strings.Count(follower.out.String(), "restored from snapshot") > 1 })
+	f.await("the follower has installed a snapshot", func() bool {
+		return strings.Count(follower.out.String(), "restored from snapshot") > 1
+	})
 	f.stop()
 	f.running.Wait()
 	f.await("the follower is ready", follower.ready)

@@ -143,7 +143,7 @@ func (m *memberReport) state() string {
 		return "NOT HEALTHY"
 	case m.hasCondition(health.DiskLow):
 		return "DISK LOW"
-	case slices.ContainsFunc(m.Node.Conditions, func(c jsonv1.Condition) bool { return health.Cause(c.Cause) == health.MemoryLow }):
+	case m.hasCondition(health.MemoryLow):
 		return "MEMORY LOW"
 	case m.Gossip != "alive":
 		return "gossip: " + cmp.Or(m.Gossip, "none")
