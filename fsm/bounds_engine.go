@@ -43,7 +43,7 @@ type boundEngine struct {
 }
 
 func newBoundEngine(m *Machine) boundEngine {
-	return boundEngine{m: m, accounts: make(map[accountID]*policyAccount), claims: policyClaims{byPolicy: make(map[string]int)}}
+	return boundEngine{m: m, accounts: make(map[accountID]*policyAccount), claims: policyClaims{byPolicy: make(map[string]bytesByPurpose)}}
 }
 
 // A statePart is a part of the state budget.
@@ -80,8 +80,11 @@ func chargeToCaller(c bound.Owner) charge { return charge{part: partReserve, cal
 // A policyAccount has the sums over the records with one accountID.
 type policyAccount struct {
 	// bytes is the size of all records, and periodBytes is that of the previous periods among them.
-	bytes, periodBytes  int
-	budgets, keyRecords keyTally
+	bytes, periodBytes int
+	// operatorBytes is the size of the records for the purpose forOperator. baseBytes is the most of the other records that counts for
+	// the purpose forNewKey; see baseSizeOf.
+	operatorBytes, baseBytes int
+	budgets, keyRecords      keyTally
 	// delegations is the number of delegations at a root, or of held keys at a home.
 	delegations int
 
@@ -90,7 +93,7 @@ type policyAccount struct {
 	policy       string
 	keepsPeriods bool
 	// claim is the result of boundEngine.claimOf.
-	claim int
+	claim bytesByPurpose
 }
 
 // A keyTally counts records, and the bytes of their table keys.
@@ -104,25 +107,29 @@ func (t *keyTally) add(records, keyLen int) {
 // policyClaims has the bytes that each policy takes of partPolicies.
 type policyClaims struct {
 	// byPolicy has no zero values. The claim of orphans has the key "".
-	byPolicy map[string]int
-	// share is the guaranteed share of each policy.
-	share int
-	// total is the sum of all claims, and excess is the sum of the amounts by which they exceed share.
+	byPolicy map[string]bytesByPurpose
+	// shares has the guaranteed shares of each policy.
+	shares bytesByPurpose
+	// total is the sum of all claims, and excess is the sum of the amounts by which they exceed their shares.
 	total, excess int
 }
 
-// add adds n bytes, which may be negative, to the claim of a policy.
-func (c *policyClaims) add(policy string, n int) {
-	if n == 0 {
+// replace changes a part of the claim of a policy from before to after.
+func (c *policyClaims) replace(policy string, before, after bytesByPurpose) {
+	if before == after {
 		return
 	}
-	before := c.byPolicy[policy]
-	c.total += n
-	c.excess += max(0, before+n-c.share) - max(0, before-c.share)
-	if before+n == 0 {
+	held := c.byPolicy[policy]
+	for use, share := range c.shares {
+		n := after[use] - before[use]
+		c.total += n
+		c.excess += max(0, held[use]+n-share) - max(0, held[use]-share)
+		held[use] += n
+	}
+	if held == (bytesByPurpose{}) {
 		delete(c.byPolicy, policy)
 	} else {
-		c.byPolicy[policy] = before + n
+		c.byPolicy[policy] = held
 	}
 }
 
@@ -183,6 +190,14 @@ func (e *boundEngine) countForPolicy(kind byte, id accountID, keyLen, bytes, rec
 		e.attribute(id, a)
 	}
 	a.bytes += bytes
+	switch base, canGrow := baseSizeOf(kind, keyLen); {
+	case kind == recordKeyRecord || kind == recordReference:
+		a.operatorBytes += bytes
+	case canGrow:
+		a.baseBytes += records * base
+	default:
+		a.baseBytes += bytes
+	}
 	switch kind {
 	case recordBudget:
 		a.budgets.add(records, keyLen)
@@ -201,7 +216,7 @@ func (e *boundEngine) countForPolicy(kind byte, id accountID, keyLen, bytes, rec
 
 // attribute finds the policy of an account. The account must not be counted in e.claims yet.
 func (e *boundEngine) attribute(id accountID, a *policyAccount) {
-	a.policy, a.keepsPeriods, a.claim = id.name, false, 0
+	a.policy, a.keepsPeriods, a.claim = id.name, false, bytesByPurpose{}
 	if p := e.m.owner(id.id); p != nil {
 		a.policy, a.keepsPeriods = p.Name, p.keepsPeriods()
 	}
@@ -210,24 +225,25 @@ func (e *boundEngine) attribute(id accountID, a *policyAccount) {
 // updateClaim must be called after the sums of an account have changed.
 func (e *boundEngine) updateClaim(a *policyAccount) {
 	claim := e.claimOf(a)
-	e.claims.add(a.policy, claim-a.claim)
+	e.claims.replace(a.policy, a.claim, claim)
 	a.claim = claim
 }
 
 // claimOf returns the size of the records in an account, plus that of the records that they can cause later, and for which nobody can
 // then be refused.
-func (e *boundEngine) claimOf(a *policyAccount) int {
-	claim := a.bytes
+func (e *boundEngine) claimOf(a *policyAccount) bytesByPurpose {
+	ofCounts := a.bytes - a.operatorBytes
+	claim := bytesByPurpose{forNewKey: min(ofCounts, a.baseBytes), forKnownKey: max(0, ofCounts-a.baseBytes), forOperator: a.operatorBytes}
 	if a.keepsPeriods {
 		// Each budget becomes a previous period when its window ends, and then replaces the previous period that is stored now.
-		claim += max(0, a.budgets.records*periodBytes+tableKeyBytes(a.budgets.keyBytes)-a.periodBytes)
+		claim[forNewKey] += max(0, a.budgets.records*periodBytes+tableKeyBytes(a.budgets.keyBytes)-a.periodBytes)
 	}
 	if a.keyRecords.records == 0 {
 		return claim
 	}
 	if p := e.m.lookUpPolicy([]byte(a.policy)); p != nil {
 		// A key with a record always has room for its counts. The account does not know which keys have their counts already.
-		claim += a.keyRecords.records * e.bytesOfCounts(p, a.keyRecords.keyBytes/a.keyRecords.records)
+		claim[forOperator] += a.keyRecords.records * e.bytesOfCounts(p, a.keyRecords.keyBytes/a.keyRecords.records)
 	}
 	return claim
 }
@@ -267,7 +283,10 @@ func (e *boundEngine) currentInputs() claimInputs {
 func (e *boundEngine) recomputeClaims() {
 	e.claimedFor = e.currentInputs()
 	clear(e.claims.byPolicy)
-	e.claims = policyClaims{byPolicy: e.claims.byPolicy, share: e.percent(guaranteedPercent) / max(1, e.m.policies.Len())}
+	e.claims = policyClaims{byPolicy: e.claims.byPolicy}
+	for use, part := range partsByPurpose {
+		e.claims.shares[use] = e.percent(part.guaranteed) / max(1, e.m.policies.Len())
+	}
 	for id, a := range e.accounts { // any order: the results are sums
 		e.attribute(id, a)
 		e.updateClaim(a)
@@ -325,7 +344,7 @@ func (e *boundEngine) checkUsage() error {
 	if !maps.EqualFunc(e.accounts, want.accounts, func(a, b *policyAccount) bool { return *a == *b }) {
 		errs = append(errs, errors.New("the accounts of the policies do not match their records"))
 	}
-	haveSameSums := e.claims.share == want.claims.share && e.claims.total == want.claims.total && e.claims.excess == want.claims.excess
+	haveSameSums := e.claims.shares == want.claims.shares && e.claims.total == want.claims.total && e.claims.excess == want.claims.excess
 	if !haveSameSums || !maps.Equal(e.claims.byPolicy, want.claims.byPolicy) {
 		errs = append(errs, fmt.Errorf("the claims of the policies are %+v, and the records make %+v", e.claims, want.claims))
 	}

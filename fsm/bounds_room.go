@@ -10,7 +10,7 @@ const StateBound bound.Name = "state_bytes"
 
 // These are the parts of the state budget, in percent. Changing them changes the results of log entries.
 const (
-	// guaranteedPercent is divided equally among all policies. A policy within its share has room whatever the others do.
+	// guaranteedPercent is divided equally among all policies; see partsByPurpose.
 	guaranteedPercent = 20
 	// commonPercent is for what policies take beyond their shares. They divide it by the rule of package bound.
 	commonPercent = 50
@@ -20,25 +20,29 @@ const (
 	sketchPercent  = 6
 )
 
-// A priority says how much of the common part a record may fill, in percent of the state budget. A flood of new keys therefore
-// leaves room for known keys to grow, and both leave room for an operator's changes.
-type priority int
+// A purpose is what a policy needs room for. The bytes of a policy are counted for each purpose separately, so that a flood of one kind
+// leaves room for the others.
+type purpose int
 
 const (
-	forNewKey   priority = 40
-	forKnownKey priority = 45 // for leases, blocks and the entries of sliding windows
-	forOperator priority = commonPercent
+	forNewKey   purpose = iota // the first record of each key
+	forKnownKey                // leases, blocks and the entries of sliding windows
+	forOperator                // key records, and the references of top-ups
+	numPurposes
 )
 
-// below returns the limit of the next lower priority, or 0 if there is none.
-func (p priority) below() int {
-	switch p {
-	case forOperator:
-		return int(forKnownKey)
-	case forKnownKey:
-		return int(forNewKey)
-	}
-	return 0
+// bytesByPurpose has a number of bytes for each purpose.
+type bytesByPurpose [numPurposes]int
+
+func (b bytesByPurpose) sum() int { return b[forNewKey] + b[forKnownKey] + b[forOperator] }
+
+// partsByPurpose has two percentages of the state budget for each purpose. guaranteed is divided equally among all policies, and a
+// policy within its share has room whatever the others do. Beyond its share, a policy has room until all policies together have filled
+// the common part up to common.
+var partsByPurpose = [numPurposes]struct{ guaranteed, common int }{
+	forNewKey:   {guaranteedPercent - 6, commonPercent - 10},
+	forKnownKey: {3, commonPercent - 5},
+	forOperator: {3, commonPercent},
 }
 
 // applicationReservePercent is how much of the reserve may be filled by commands other than an operator's changes, in percent of
@@ -53,27 +57,33 @@ func (e *boundEngine) percent(n int) int {
 	return int(int64(e.m.settings.MaxStateBytes) * int64(n) / 100)
 }
 
-// roomOfPolicy returns how many more bytes the named policy may take. It may run concurrently with itself.
-func (e *boundEngine) roomOfPolicy(policy string, use priority) int {
-	if e.isOperatorChange {
-		use = forOperator
-	}
+// roomOfPolicy returns how many more bytes the named policy may take for a purpose. It may run concurrently with itself.
+func (e *boundEngine) roomOfPolicy(policy string, use purpose) int {
 	c := &e.claims
-	beyondShare := c.byPolicy[policy] - c.share
-	// What the policy may have taken at lower priorities does not count against it, or a flood would cost it the room of this one.
-	held := max(0, beyondShare-e.percent(use.below()))
-	room := max(0, -beyondShare) + bound.Room(held, e.percent(int(use))-c.excess)
-	// The policies may hold more than the present shares and the common part allow, because the shares shrink with each new policy.
-	return max(0, min(room, e.percent(guaranteedPercent+commonPercent)-c.total))
+	held := c.byPolicy[policy]
+	room := max(0, c.shares[use]-held[use]) + e.roomInCommonPart(held, use)
+	if use == forNewKey {
+		// The policies may hold more than the present shares and the common part allow, because the shares shrink with each new policy.
+		room = max(0, min(room, e.percent(guaranteedPercent+commonPercent)-c.total))
+	}
+	if e.isOperatorChange { // A top-up may need the first record of its key.
+		room = max(room, e.roomInCommonPart(held, forOperator))
+	}
+	return room
+}
+
+// roomInCommonPart returns how much of the common part a policy that holds the given bytes may still take for a purpose.
+func (e *boundEngine) roomInCommonPart(held bytesByPurpose, use purpose) int {
+	return bound.Room(max(0, held[use]-e.claims.shares[use]), e.percent(partsByPurpose[use].common)-e.claims.excess)
 }
 
 // checkRoomOfPolicy returns an error that wraps ErrExhausted unless the named policy may take the given bytes, which may be
 // negative.
-func (e *boundEngine) checkRoomOfPolicy(policy string, use priority, bytes int) error {
+func (e *boundEngine) checkRoomOfPolicy(policy string, use purpose, bytes int) error {
 	if bytes <= e.roomOfPolicy(policy, use) {
 		return nil
 	}
-	return e.refuse(policyOwner(policy), e.claims.byPolicy[policy])
+	return e.refuse(policyOwner(policy), e.claims.byPolicy[policy].sum())
 }
 
 // checkRoomForCounts is like checkRoomOfPolicy for the counts of n new keys under p, which are as long as key.
@@ -120,10 +130,12 @@ func (u *callerUsage) room(limit int, caller bound.Owner, kind byte) int {
 
 // roomInReserve returns how many more bytes a caller may take for records of one kind, which is a tableSpec.record.
 func (e *boundEngine) roomInReserve(caller bound.Owner, kind byte) int {
-	if e.isOperatorChange {
-		return e.reserve.room(e.percent(reservePercent), caller, kind)
+	if !e.isOperatorChange {
+		return e.reserve.room(e.percent(applicationReservePercent), caller, kind)
 	}
-	return e.reserve.room(e.percent(applicationReservePercent), caller, kind)
+	// The other callers may hold more than the whole reserve after the budget has been lowered.
+	keptRoom := e.percent(reservePercent-applicationReservePercent) - e.reserve.all.Held(caller.Root())
+	return max(keptRoom, e.reserve.room(e.percent(reservePercent), caller, kind))
 }
 
 // checkRoomInReserve returns an error that wraps ErrExhausted unless the current caller may take the given bytes for records of

@@ -86,6 +86,29 @@ func (p *policyState) bytesOfCount(keyLen int) int {
 	return sharedLimitBytes + shareHolderBytes + 2*key
 }
 
+// baseSizeOf returns how much of a record of the given kind counts for the purpose forNewKey. Anything beyond that is the growth of a
+// known key. keyLen is the length of the record's table key. canGrow is false if the whole record counts, whatever its size.
+func baseSizeOf(kind byte, keyLen int) (bytes int, canGrow bool) {
+	key := tableKeyBytes(keyLen)
+	switch kind {
+	case recordPenalty, recordPendingKey:
+		return 0, true
+	case recordBudget:
+		return budgetBytes + key, true
+	case recordRateState:
+		return rateStateBytes + historyBytes + minHistory*historyEntryBytes + key, true
+	case recordEscrow:
+		return escrowBytes + key, true
+	case recordSharedLimit:
+		return sharedLimitBytes + shareHolderBytes + MaxEdgeIDLen + 2*key, true
+	case recordDelegation:
+		return delegationBytes + halfBytes + budgetBytes + periodBytes + 3*key, true
+	case recordHeldKey:
+		return heldKeyBytes + halfBytes + key, true
+	}
+	return 0, false
+}
+
 // sizeOfHolders returns the memory of the holders of l that are not stored in the ledger itself.
 func sizeOfHolders(l *escrow.Ledger) int { return max(0, l.Holders()-1) * holderBytes }
 

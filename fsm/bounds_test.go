@@ -16,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/memory"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // withStateBudget returns the default settings with another state budget.
@@ -232,7 +233,7 @@ func floodAll(t *testing.T, stateBudget int) *journal {
 }
 
 func TestFloodsUnderManyPoliciesLeaveRoomForOthers(t *testing.T) {
-	const stateBudget = 2 << 20
+	const stateBudget = 3 << 20
 	j := floodAll(t, stateBudget)
 	usage := j.m.StateUsage()
 	want := usage.PolicyShare / j.m.lookUpPolicy([]byte("bank")).bytesOfCount(policyIDLen+12)
@@ -275,8 +276,8 @@ func TestOperatorsChangesGoOnAtTheBudget(t *testing.T) {
 	}
 }
 
-// TestLargestPolicyKeepsTheRoomOfEachPriority floods a second policy after the first, which then holds far more than is free.
-func TestLargestPolicyKeepsTheRoomOfEachPriority(t *testing.T) {
+// TestLargestPolicyKeepsTheRoomOfEachPurpose floods a second policy after the first, which then holds far more than is free.
+func TestLargestPolicyKeepsTheRoomOfEachPurpose(t *testing.T) {
 	j := floods[0].start(t, 2<<20, "a", "b")
 	fillPolicy(j, "a")
 	fillPolicy(j, "b")
@@ -288,6 +289,45 @@ func TestLargestPolicyKeepsTheRoomOfEachPriority(t *testing.T) {
 	j.must(&SetKeys{Policy: "a", Changes: []KeyChange{{Key: "new", Fields: FieldBlock, Record: KeyRecord{BlockedUntil: Forever}}}})
 	if err := j.must(leaseOf(1)("a", floodKey(0, 12), 500)).Leases[0].Err; err != nil {
 		t.Errorf("the first lease of a known key, which takes no memory: %v", err)
+	}
+}
+
+// TestFullPolicyKeepsItsBlocksAndItsOperators takes all other room from a policy that has filled its own room for keys.
+func TestFullPolicyKeepsItsBlocksAndItsOperators(t *testing.T) {
+	named := func(name string) *flood {
+		return &floods[slices.IndexFunc(floods, func(f flood) bool { return f.name == name })]
+	}
+	for name, attack := range map[string]func(j *journal){
+		"floods of every purpose": func(j *journal) {
+			for _, kind := range []string{"fixed windows", "blocks", "leases", "key records"} {
+				for i := range 4 {
+					named(kind).run(j, fmt.Sprint("p", i), 12, 20)
+				}
+			}
+		},
+		"many new policies": func(j *journal) {
+			for i := range 30 {
+				j.must(Policies{Put: policiesOfFile(t, fmt.Sprintf("  new%d: {%s}", i, floodedWindow))})
+				fillPolicy(j, fmt.Sprint("new", i))
+			}
+		},
+		"a lower budget": func(j *journal) {
+			named("responses").run(j, "p0", 12, 20)
+			j.must(SetBounds{512 << 10})
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			j := floods[0].start(t, 2<<20, "p0", "p1", "p2", "p3")
+			j.must(Policies{Put: policiesOfFile(t, "  login: {"+named("blocks").policy+"}")})
+			fillPolicy(j, "login")
+			attack(j)
+			known := floodKey(0, 12)
+			if d := j.must(NewCheck("login", 1, known, known)).Decisions[1]; d.Reason != strategy.ReasonBlocked {
+				t.Errorf("a known key that has exceeded its limit gets %+v, want a block", d)
+			}
+			block := KeyChange{Key: "new", Fields: FieldBlock, Record: KeyRecord{BlockedUntil: Forever}}
+			j.must(OnBehalfOf("operator", &Idempotent{Key: idOf("", 0), Command: &SetKeys{Policy: "login", Changes: []KeyChange{block}}}))
+		})
 	}
 }
 

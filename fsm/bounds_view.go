@@ -12,7 +12,7 @@ type StateUsage struct {
 	// Budget is Settings.MaxStateBytes. Used includes the room that is set aside for the counts of keys with a record, and for
 	// previous periods.
 	Budget, Used int
-	// PolicyShare is what each policy may take, whatever the others have.
+	// PolicyShare is what each policy may take for new keys, whatever the others have.
 	PolicyShare int
 	// Users lists the listedUsers largest policies and as many callers, largest first.
 	Users []StateUser
@@ -26,7 +26,7 @@ type StateUser struct {
 	Name     string
 	IsCaller bool
 	Bytes    int
-	// Room is how much more a policy may take for new keys, or a caller for the kind of record of which it has most.
+	// Room is how much more the user may take for the kind of record for which it has the least room.
 	Room int
 }
 
@@ -41,14 +41,15 @@ func (e *boundEngine) describe() StateUsage {
 	var policies, callers []StateUser
 	for name, claim := range e.claims.byPolicy { // any order: addIfLarge sorts
 		if name != "" {
-			policies = addIfLarge(policies, StateUser{Name: name, Bytes: claim})
+			policies = addIfLarge(policies, StateUser{Name: name, Bytes: claim.sum()})
 		}
 	}
 	for caller, held := range e.reserve.all.Roots() {
 		callers = addIfLarge(callers, StateUser{Name: string(caller), IsCaller: true, Bytes: held})
 	}
 	for i := range policies {
-		policies[i].Room = e.roomOfPolicy(policies[i].Name, forNewKey)
+		name := policies[i].Name
+		policies[i].Room = min(e.roomOfPolicy(name, forNewKey), e.roomOfPolicy(name, forKnownKey), e.roomOfPolicy(name, forOperator))
 	}
 	for i := range callers {
 		caller := bound.Owner(callers[i].Name)
@@ -59,7 +60,7 @@ func (e *boundEngine) describe() StateUsage {
 	}
 	users := append(policies, callers...)
 	slices.SortStableFunc(users, compareUsers)
-	return StateUsage{Budget: e.m.settings.MaxStateBytes, Used: e.used(), PolicyShare: e.claims.share, Users: users}
+	return StateUsage{Budget: e.m.settings.MaxStateBytes, Used: e.used(), PolicyShare: e.claims.shares[forNewKey], Users: users}
 }
 
 // addIfLarge inserts u into a sorted list of the listedUsers largest users, if it is one of them.

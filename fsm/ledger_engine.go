@@ -376,7 +376,7 @@ func (e *ledgerEngine) checkHolderCapacity(p *policyState, key []byte, b *budget
 	case b == nil && p.Kind == policy.FairShare:
 		// The key already counts against the policy's maxKeys through the tenant's account, so
 		// check only the state budget.
-		return e.m.bounds.checkRoomOfPolicy(p.Name, forKnownKey, budgetBytes+tableKeyBytes(policyIDLen+len(key)))
+		return e.m.bounds.checkRoomOfPolicy(p.Name, forNewKey, budgetBytes+tableKeyBytes(policyIDLen+len(key)))
 	case b == nil:
 		return e.m.checkKeyCapacity(p, key)
 	case live:
