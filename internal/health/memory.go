@@ -22,11 +22,12 @@ const stateAdvice = "run tkcoord operator bounds to see the largest users; if th
 func (d *derivation) addMemory() {
 	budget := d.State.GetBudgetBytes()
 	if needed := memory.NeededFor(budget); budget > 0 && d.MemoryBytes > 0 && d.MemoryBytes < needed {
-		d.add(MemoryLow,
-			fmt.Sprintf("it has %s of memory, and needs %s for the state budget of %s",
-				memory.Format(d.MemoryBytes), memory.Format(needed), memory.Format(budget)),
-			fmt.Sprintf("give the node more memory, or run: tkcoord operator bounds set --max-state-bytes %dMiB",
-				memory.StateBudgetFor(d.MemoryBytes)>>20))
+		advice := "give the node more memory"
+		if lower := memory.StateBudgetFor(d.MemoryBytes); memory.NeededFor(lower) <= d.MemoryBytes {
+			advice += fmt.Sprintf(", or run: tkcoord operator bounds set --max-state-bytes %dMiB", lower>>20)
+		}
+		d.add(MemoryLow, fmt.Sprintf("it has %s of memory, and needs %s for the state budget of %s",
+			memory.Format(d.MemoryBytes), memory.Format(needed), memory.Format(budget)), advice)
 	}
 	var full, nearlyFull []*tkcoordv1.StateUser
 	for _, u := range d.State.GetLargestUsers() {
@@ -44,6 +45,30 @@ func (d *derivation) addMemory() {
 		d.add(StateNearlyFull, fmt.Sprintf("the state budget of %s will soon have no room for new records of %s",
 			memory.Format(budget), describeUsers(nearlyFull)), stateAdvice)
 	}
+}
+
+// DescribeShortage says whose new records would be refused if the state budget were lowered to the given bytes. It returns "" if
+// there would be room, or if the budget is not lower than the present one.
+func DescribeShortage(s *tkcoordv1.StateUsage, budget int64) string {
+	if budget >= s.GetBudgetBytes() {
+		return ""
+	}
+	scale := float64(budget) / float64(s.BudgetBytes) // What a user can take is proportional to the budget.
+	var full []*tkcoordv1.StateUser
+	for _, u := range s.LargestUsers {
+		if capacity := int64(scale * float64(u.UsedBytes+u.RoomBytes)); capacity-u.UsedBytes < minRoomBytes {
+			full = append(full, u)
+		}
+	}
+	if len(full) == 0 && budget >= s.UsedBytes {
+		return ""
+	}
+	text := fmt.Sprintf("the state takes %s, and a budget of %s has no room for new records",
+		memory.Format(s.UsedBytes), memory.Format(budget))
+	if len(full) > 0 {
+		text += " of " + describeUsers(full)
+	}
+	return text
 }
 
 // DescribeState describes the use of the state budget in words such as "12 MiB of 384 MiB; most by policy api (11 MiB)".

@@ -12,6 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/memory"
 	"google.golang.org/grpc"
 )
@@ -51,10 +52,7 @@ flags of 'tkcoord serve'.`,
 				return err
 			}
 			defer c.Close()
-			res, err := callCluster(cmd.Context(), c, retrySafe,
-				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetBoundsResponse, error) {
-					return tkcoordv1.NewAdminClient(conn).GetBounds(ctx, &tkcoordv1.GetBoundsRequest{})
-				})
+			res, err := getBounds(cmd.Context(), c)
 			if err != nil {
 				return err
 			}
@@ -63,6 +61,12 @@ flags of 'tkcoord serve'.`,
 	}
 	cmd.AddCommand(newBoundsSetCommand(a))
 	return cmd
+}
+
+func getBounds(ctx context.Context, c *client) (*tkcoordv1.GetBoundsResponse, error) {
+	return callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetBoundsResponse, error) {
+		return tkcoordv1.NewAdminClient(conn).GetBounds(ctx, &tkcoordv1.GetBoundsRequest{})
+	})
 }
 
 // A boundsReport is the JSON output of tkcoord operator bounds.
@@ -125,13 +129,17 @@ func (a *cli) showStateUsage(s *jsonv1.StateUsage) error {
 
 func newBoundsSetCommand(a *cli) *cobra.Command {
 	var budget byteSize
+	var yes bool
 	cmd := &cobra.Command{
 		Use:   "set",
 		Short: "Change the state budget of the running cluster",
 		Long: `Change the state budget of the cluster. The change takes effect at once on all
 nodes, so give them the memory first; see docs/operators/sizing.md. A budget
 below the current use removes nothing: new keys, sessions and other records are
-refused until enough have ended.`,
+refused until enough have ended.
+
+The command asks for confirmation if it raises the budget beyond the memory of a
+node, or lowers it so far that a policy or a caller has no room left.`,
 		Example:           `  tkcoord operator bounds set --max-state-bytes 768MiB`,
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
@@ -147,11 +155,33 @@ refused until enough have ended.`,
 				return err
 			}
 			defer c.Close()
+			if err := a.confirmStateBudget(cmd.Context(), c, int64(budget), yes); err != nil {
+				return err
+			}
 			return a.setStateBudget(cmd.Context(), c, int64(budget))
 		},
 	}
 	cmd.Flags().Var(&budget, stateBudgetFlag, "the state budget: the maximum `size` of the records of all keys and callers")
+	registerYes(cmd, &yes)
 	return cmd
+}
+
+// confirmStateBudget states the harm that a new state budget would do, also if yes is set, and otherwise asks on the terminal.
+func (a *cli) confirmStateBudget(ctx context.Context, c *client, budget int64, yes bool) error {
+	res, err := getBounds(ctx, c)
+	if err != nil || res.State == nil { // Before the bootstrap, SetBounds reports the error.
+		return err
+	}
+	hasSmallNodes := a.warnOfSmallNodes(ctx, c, budget)
+	var harm string
+	if shortage := health.DescribeShortage(res.State, budget); shortage != "" {
+		fmt.Fprintf(a.stderr, "warning: %s\n", oneLine(shortage))
+		harm = "New keys, sessions and other records without room will be refused."
+	} else if hasSmallNodes && budget > res.State.BudgetBytes {
+		harm = "A node with too little memory can be killed when the state grows."
+	}
+	return a.confirm(ctx, yes || harm == "", "%s\nChange the state budget from %s to %s?",
+		harm, memory.Format(res.State.BudgetBytes), memory.Format(budget))
 }
 
 func (a *cli) setStateBudget(ctx context.Context, c *client, budget int64) error {
@@ -162,7 +192,6 @@ func (a *cli) setStateBudget(ctx context.Context, c *client, budget int64) error
 	if err != nil {
 		return err
 	}
-	defer a.warnOfSmallNodes(ctx, c, budget)
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, struct {
 			MaxStateBytes int64 `json:"max_state_bytes"`

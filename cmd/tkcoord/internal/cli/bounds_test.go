@@ -34,7 +34,10 @@ func TestBounds(t *testing.T) {
 	expect(`connections \d+ 50000 --max-connections address 127.0.0.1 \(\d+\)`, "operator", "bounds")
 	tkcoord(t, "operator", "bounds", "set", "--addr", at).wants(t, exitUsage, `(?s).*no budget is given.*`)
 
-	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "1GiB", "--addr", at).wants(t, exitDone,
+	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "1GiB", "--addr", at).wants(t, exitFailed,
+		`(?s).*but a has 2 GiB.*can be killed.*from 384 MiB to 1 GiB.*--yes.*`)
+	expect("the state takes 0 B of its budget of 384 MiB", "operator", "bounds")
+	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "1GiB", "--yes", "--addr", at).wants(t, exitDone,
 		"warning: a node needs 5.12 GiB of memory for this state budget, but a has 2 GiB\n")
 	expect("! node a: it has 2 GiB of memory, and needs 5.12 GiB .* --max-state-bytes 384MiB", "status")
 	expect("(?i:fail) memory a: it has 2 GiB", "doctor")
@@ -61,6 +64,11 @@ func TestBounds(t *testing.T) {
 			t.Errorf("the metrics lack %s", want)
 		}
 	}
+
+	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "64MiB", "--addr", at).wants(t, exitDone, "")
+	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "1MiB", "--addr", at).wants(t, exitFailed,
+		`(?s).*no room for new records of policy api.*from 64 MiB to 1 MiB.*--yes.*`)
+	expect(`the state takes \d+ KiB of its budget of 64 MiB`, "operator", "bounds")
 
 	// The flag that errors and logs name exists, for each bound that a node reports.
 	var report boundsReport

@@ -63,8 +63,9 @@ func limitRuntime(available int64) {
 	}
 }
 
-// warnOfSmallNodes tells the user which of the nodes that respond have too little memory for a state budget.
-func (a *cli) warnOfSmallNodes(ctx context.Context, c *client, stateBudget int64) {
+// warnOfSmallNodes tells the user which of the nodes that respond have too little memory for a state budget, and reports
+// whether there are any.
+func (a *cli) warnOfSmallNodes(ctx context.Context, c *client, stateBudget int64) bool {
 	results, _ := statusOfAll(ctx, c) // tkcoord status reports the nodes that do not respond.
 	needed, seen := memory.NeededFor(stateBudget), make(map[string]bool)
 	var small []string
@@ -78,4 +79,5 @@ func (a *cli) warnOfSmallNodes(ctx context.Context, c *client, stateBudget int64
 		fmt.Fprintf(a.stderr, "warning: a node needs %s of memory for this state budget, but %s\n",
 			memory.Format(needed), strings.Join(small, ", "))
 	}
+	return len(small) > 0
 }
