@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/tkcoord/tkcoord/internal/policyset"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
 	"go.yaml.in/yaml/v3"
 )
@@ -162,7 +163,11 @@ func (e *callerEntry) parsePolicies() (names []string, _ error) {
 		if name == nil || *name == "" {
 			return nil, errors.New("a policy without a name")
 		}
-		names = append(names, *name)
+		trimmed, err := policyset.ParseName(*name)
+		if err != nil {
+			return nil, fmt.Errorf("policies: %w", err)
+		}
+		names = append(names, trimmed)
 	}
 	return names, nil
 }

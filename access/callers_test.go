@@ -75,6 +75,8 @@ func TestCallersRefused(t *testing.T) {
 		"- {certificate: a, role: edge, policies: ''}":        "at least one name",
 		"- {certificate: a, role: edge, policies: {}}":        "at least one name",
 		"- certificate: a\n  role: edge\n  policies:\n#  - x": "at least one name",
+		"- {certificate: a, role: edge, policies: [' ']}":     "an empty name",
+		"- {certificate: a, role: edge, policies: ['*s']}":    "only at the end",
 		"- {certificate: a, role: edge, policies: [~]}":       "a policy without a name",
 		"- {certificate: a, role: edge, policies: ['']}":      "a policy without a name",
 		"[]\n---\n- {certificate: a, role: edge}":             "no further YAML document",

@@ -2,13 +2,36 @@
 package policyset
 
 import (
+	"errors"
+	"fmt"
 	"slices"
 	"strings"
+	"unicode"
+	"unicode/utf8"
 )
 
 // A Set lists names of policies. A name that ends in * stands for every policy with that prefix. An empty Set has all policies, so
 // code that reads a Set from a user must refuse an empty list.
 type Set []string
+
+// maxNameLen is policy.MaxNameLen, which the users of this package must not depend on.
+const maxNameLen = 256
+
+// ParseName returns an element of a Set that a user has written, without the spaces around it. It fails if the result is neither a
+// possible name of a policy nor a prefix followed by *. The error does not quote the text.
+func ParseName(text string) (string, error) {
+	name := strings.TrimSpace(text)
+	prefix := strings.TrimSuffix(name, "*")
+	switch {
+	case name == "":
+		return "", errors.New("got an empty name, want names of policies, or '*' for all")
+	case strings.Contains(prefix, "*"):
+		return "", errors.New("got a * before the end of a name, want it only at the end")
+	case len(prefix) > maxNameLen || !utf8.ValidString(prefix) || strings.ContainsFunc(prefix, unicode.IsControl):
+		return "", fmt.Errorf("want names of at most %d bytes of UTF-8 without control characters", maxNameLen)
+	}
+	return name, nil
+}
 
 // Contains reports whether s has the named policy.
 func (s Set) Contains(policy string) bool {

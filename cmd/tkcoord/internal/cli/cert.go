@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -13,6 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/policyset"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -151,13 +151,20 @@ func (f *certFlags) resolve(a *cli, cmd *cobra.Command) error {
 	if f.days < 1 || f.days > 36_500 {
 		return usagef("--days: got %d, want 1 to 36500", f.days)
 	}
-	return checkPolicyFlag(cmd, f.policy)
+	return parsePolicyFlag(cmd, f.policy)
 }
 
-// checkPolicyFlag refuses a --policy without a name, which would otherwise allow all policies.
-func checkPolicyFlag(cmd *cobra.Command, names []string) error {
-	if cmd.Flags().Changed("policy") && (len(names) == 0 || slices.Contains(names, "")) {
-		return usagef("--policy: got an empty name, want names of policies, or '*' for all")
+// parsePolicyFlag validates the names of --policy and trims them in place. It refuses a --policy without a name, which would
+// otherwise allow all policies.
+func parsePolicyFlag(cmd *cobra.Command, names []string) (err error) {
+	if cmd.Flags().Changed("policy") && len(names) == 0 {
+		names = []string{""}
+	}
+	for i, text := range names {
+		names[i], err = policyset.ParseName(text)
+		if err != nil {
+			return usagef("--policy: %w", err)
+		}
 	}
 	return nil
 }

@@ -92,7 +92,7 @@ func TestRenewedCertificate(t *testing.T) {
 	cert("node", "a", "--cluster", "prod", "--host", "10.0.0.1,a.example.com")
 	cert("node", "a")
 	is("a", true, ca.Request{Cluster: "prod", Hosts: []string{"a.example.com", "10.0.0.1"}})
-	cert("edge", "shop", "--cluster", "prod", "--policy", "orders,login-*")
+	cert("edge", "shop", "--cluster", "prod", "--policy", "orders, login-*")
 	cert("edge", "shop")
 	is("shop", false, ca.Request{Cluster: "prod", Role: access.Edge, Policies: []string{"orders", "login-*"}})
 	cert("operator", "shop", "--cluster", "test")

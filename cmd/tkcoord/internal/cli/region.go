@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/policyset"
 	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc"
 )
@@ -57,7 +58,7 @@ destroyed and has since returned.`,
 		Args: wantArgs(1, 1, "one NAME"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req := &tkcoordv1.RegionsChangeRequest{Change: "add", Region: args[0], Policies: policies}
-			if err := checkPolicyFlag(cmd, policies); err != nil {
+			if err := parsePolicyFlag(cmd, policies); err != nil {
 				return err
 			}
 			if cmd.Flags().Changed("allow-key-changes") {
@@ -70,7 +71,7 @@ destroyed and has since returned.`,
 				}
 				req.Authority = string(text)
 			}
-			return a.changeRegion(cmd, req, "region "+args[0]+" is added", a.warnBeforeAdd(args[0]))
+			return a.changeRegion(cmd, req, "region "+args[0]+" is added", a.warnBeforeAdd(args[0], policies))
 		},
 	}
 	cmd.Flags().StringVar(&ca, "ca", "", "`file` with certificates of authorities to trust for this region's nodes, and for nobody else")
@@ -86,10 +87,17 @@ destroyed and has since returned.`,
 type regionPreflight func(ctx context.Context, c *client, now *tkcoordv1.RegionsGetResponse) error
 
 // warnBeforeAdd warns if adding this name will not have the effect that the operator probably expects.
-func (a *cli) warnBeforeAdd(name string) regionPreflight {
-	return func(_ context.Context, _ *client, now *tkcoordv1.RegionsGetResponse) error {
+func (a *cli) warnBeforeAdd(name string, policies []string) regionPreflight {
+	return func(ctx context.Context, c *client, now *tkcoordv1.RegionsGetResponse) error {
 		warn := func(format string, args ...any) {
 			fmt.Fprint(a.stderr, wrapText("", "warning: "+fmt.Sprintf(format, args...)))
+		}
+		unmatched, err := findUnmatchedNames(ctx, c, policies)
+		if err != nil {
+			return err
+		}
+		for _, pattern := range unmatched {
+			warn("--policy %q matches no present policy", pattern)
 		}
 		if r := findRegion(now.Regions, name); r.GetClusterId() != "" {
 			if len(r.Claims) > 0 {
@@ -113,6 +121,25 @@ func (a *cli) warnBeforeAdd(name string) regionPreflight {
 		}
 		return nil
 	}
+}
+
+// findUnmatchedNames returns the elements of a policyset.Set, other than *, that match none of the cluster's policies.
+func findUnmatchedNames(ctx context.Context, c *client, names []string) ([]string, error) {
+	if len(names) == 0 {
+		return nil, nil
+	}
+	res, err := getPolicies(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+	return slices.DeleteFunc(slices.Clone(names), func(name string) bool {
+		for _, p := range res.Policies {
+			if (policyset.Set{name}).Contains(p.Policy.GetName()) {
+				return true
+			}
+		}
+		return name == "*"
+	}), nil
 }
 
 func newRegionRemoveCommand(a *cli) *cobra.Command {

@@ -136,7 +136,8 @@ func TestRegionMustBeAdded(t *testing.T) {
 		}
 	}
 	root.on("region", "add", "eu", "--policy", "").wants(t, exitUsage, `.*--policy: got an empty name.*\n`)
-	root.awaitOutput(t, "it may use api, and its staff may change keys", "region", "add", "eu", "--policy", "api", "--allow-key-changes")
+	root.on("region", "add", "eu", "--policy", "api, ap*, nope").wants(t, exitDone, `warning: --policy "nope" matches no present policy\n`)
+	root.awaitOutput(t, "it may use api, and its staff may change keys", "region", "add", "eu", "--policy", " api", "--allow-key-changes")
 	root.awaitOutput(t, "region eu may use api, and its staff may change keys", "region", "status")
 	eu.awaitOutput(t, "2001:db8::/64", "key", "block", "api", "2001:db8::5")
 	root.on("region", "add", "eu", "--allow-key-changes=false").wants(t, exitDone, "")
