@@ -71,23 +71,30 @@ func CheckPrivate(path string) error {
 }
 
 // CheckPrivateKey is CheckPrivate for t's key file.
-func (t *TLS) CheckPrivateKey() error { return CheckPrivate(t.files.Key) }
+func (t *TLS) CheckPrivateKey() error { return t.keyModeChecker.Read() }
 
 // The following methods check t's files as they are on disk now. A running process keeps its old certificates while the files are
 // unusable, but would not start with those files.
 
 // CheckAuthorities returns what is wrong with the CA file.
-func (t *TLS) CheckAuthorities() error {
+func (t *TLS) CheckAuthorities() error { return t.authoritiesChecker.Read() }
+
+func (t *TLS) checkAuthorities() error {
 	_, _, err := readAuthorities(t.files.CA)
 	return err
 }
 
 // CheckCertificate returns what is wrong with the certificate and its key. It returns nil while CheckAuthorities fails.
 func (t *TLS) CheckCertificate() error {
+	if err := t.certificateChecker.Read(); err != nil && t.CheckAuthorities() == nil {
+		return err
+	}
+	return nil
+}
+
+func (t *TLS) checkCertificate() error {
 	id, err := t.files.read()
 	switch {
-	case err != nil && t.CheckAuthorities() != nil:
-		return nil
 	case err != nil:
 		return err
 	case t.name != "":

@@ -20,6 +20,8 @@ import (
 	"sync"
 	"time"
 	"unicode"
+
+	"github.com/tkcoord/tkcoord/internal/secretfile"
 )
 
 // DenyListFile is the default name of the deny list, in the directory of the CA file.
@@ -40,7 +42,30 @@ const (
 // A DenyEntry is one line of a deny list, with its value in canonical form.
 type DenyEntry struct{ Kind, Value string }
 
-func (e DenyEntry) String() string { return e.Kind + " " + e.Value }
+// String returns the entry as a line of a deny list.
+func (e DenyEntry) String() string {
+	if needsQuotes(e.Value) {
+		return e.Kind + ` "` + e.Value + `"`
+	}
+	return e.Kind + " " + e.Value
+}
+
+// needsQuotes reports whether a name could be mistaken for a list of names.
+func needsQuotes(name string) bool {
+	return strings.ContainsAny(name, ",;") || strings.ContainsFunc(name, unicode.IsSpace)
+}
+
+// parseDenyLine is like ParseDenyEntry for a value in a file, where a name may be in double quotes.
+func parseDenyLine(kind, value string) (DenyEntry, error) {
+	isQuoted := len(value) >= 2 && value[0] == '"' && value[len(value)-1] == '"'
+	switch {
+	case kind == ByName && isQuoted:
+		value = value[1 : len(value)-1]
+	case kind == ByName && needsQuotes(value):
+		return DenyEntry{}, fmt.Errorf("name %q: want one name on a line, in double quotes if it has spaces, commas or semicolons", value)
+	}
+	return ParseDenyEntry(kind, value)
+}
 
 // ParseDenyEntry validates and normalises an entry. Hexadecimal values may have either case and colons.
 func ParseDenyEntry(kind, value string) (DenyEntry, error) {
@@ -83,7 +108,7 @@ func ParseDenyList(text []byte) ([]DenyEntry, error) {
 		if len(words) == 0 {
 			continue
 		}
-		e, err := ParseDenyEntry(words[0], strings.TrimSpace(strings.TrimPrefix(strings.TrimSpace(line), words[0])))
+		e, err := parseDenyLine(words[0], strings.TrimSpace(strings.TrimPrefix(strings.TrimSpace(line), words[0])))
 		if err == nil {
 			entries = append(entries, e)
 		} else if len(problems) < maxLineErrors {
@@ -103,8 +128,9 @@ func ParseDenyList(text []byte) ([]DenyEntry, error) {
 // file that is malformed, deleted, unreadable or half written therefore never undoes a revocation.
 // The well-formed lines of a malformed file take effect.
 type DenyList struct {
-	path string
-	log  *slog.Logger
+	path     string
+	log      *slog.Logger
+	reloader *secretfile.Reader
 
 	mu       sync.Mutex // guards the fields below
 	required bool       // the file must exist, because the operator named it or it has existed
@@ -112,7 +138,6 @@ type DenyList struct {
 	text     []byte // the file's content at the last read
 	settled  bool   // true if denied holds exactly the entries of text
 	err      error  // the error of the last read
-	checked  time.Time
 	errorLog logThrottle
 }
 
@@ -137,10 +162,11 @@ func newDenySet(entries map[DenyEntry]bool) *denySet {
 // false, a file that does not exist yet counts as empty.
 func OpenDenyList(path string, required bool, log *slog.Logger) (*DenyList, error) {
 	l := &DenyList{path: path, required: required, log: log, denied: newDenySet(nil)}
-	l.read()
+	l.apply(os.ReadFile(path))
 	if l.err != nil {
 		return nil, l.err
 	}
+	l.reloader = secretfile.NewReloader("deny list "+path, RecheckInterval, l.reload)
 	return l, nil
 }
 
@@ -149,10 +175,10 @@ func (l *DenyList) Status() (path string, entries int, err error) {
 	if l == nil {
 		return "", 0, nil
 	}
-	l.current()
+	err = l.reloader.Read()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.path, len(l.denied.entries), l.err
+	return l.path, len(l.denied.entries), err
 }
 
 // Digest returns a hash of the entries in force, which does not depend on their order.
@@ -168,27 +194,31 @@ func (l *DenyList) current() *denySet {
 	if l == nil {
 		return nil
 	}
+	_ = l.reloader.Read() // Status reports the error.
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if time.Since(l.checked) < RecheckInterval {
-		return l.denied
-	}
+	return l.denied
+}
+
+// reload reads the file, logs what has changed, and returns what is wrong with the file.
+func (l *DenyList) reload() error {
+	text, err := os.ReadFile(l.path)
+	l.mu.Lock()
+	defer l.mu.Unlock()
 	before, failed := l.denied, l.err != nil
-	l.read()
+	l.apply(text, err)
 	switch {
-	case l.err != nil && l.errorLog.shouldLog(l.err.Error(), l.checked):
+	case l.err != nil && l.errorLog.shouldLog(l.err.Error(), time.Now()):
 		l.log.Error("the deny list is invalid; its earlier entries and its valid lines stay in force", "err", l.err)
 	case l.err == nil && (failed || l.denied != before):
 		l.errorLog = logThrottle{}
 		l.log.Info("deny list reloaded", "file", l.path, "entries", len(l.denied.entries))
 	}
-	return l.denied
+	return l.err
 }
 
-// read reads the file. The caller holds mu, or is the only user of l.
-func (l *DenyList) read() {
-	l.checked = time.Now()
-	text, err := os.ReadFile(l.path)
+// apply takes in the result of a read of the file. The caller holds mu, or is the only user of l.
+func (l *DenyList) apply(text []byte, err error) {
 	if err != nil {
 		if l.required || !errors.Is(err, fs.ErrNotExist) {
 			l.err, l.text, l.settled = fmt.Errorf("deny list: %w", err), nil, false

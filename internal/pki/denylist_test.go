@@ -98,7 +98,7 @@ func TestDenyListEntries(t *testing.T) {
 			fmt.Sprint("serial ", chain[0].SerialNumber):                true,
 			"fingerprint " + strings.ToUpper(pki.Fingerprint(chain[0])): true,
 			"fingerprint " + pki.Fingerprint(chain[1]):                  true,
-			"\r\n  name\tann lee\r\n":                                   true,
+			"\r\n  name\t\"ann lee\"\r\n":                               true,
 			"name ann.example.org":                                      true,
 			"name ann":                                                  false,
 			"serial 1000":                                               false, // of the intermediate authority
@@ -138,7 +138,8 @@ func TestMalformedDenyListIsRefused(t *testing.T) {
 		t.Errorf("a missing file: got %v", err)
 	}
 	for _, line := range []string{
-		"ann", "serail 12", "serial=12", "serial", "serial 12 34", "fingerprint 12ab", "name", `name "ann"`, "name shop-*",
+		"ann", "serail 12", "serial=12", "serial", "serial 12 34", "fingerprint 12ab", "name", `name "ann`, "name shop-*",
+		"name shop, other", "name shop other", "name shop,other", `name "shop" "other"`, `name ""`,
 	} {
 		if err := os.WriteFile(path, []byte("name bob\n"+line), 0o600); err != nil {
 			t.Fatal(err)
@@ -222,4 +223,11 @@ func TestRevokedServer(t *testing.T) {
 			t.Error("a node starts with a revoked certificate")
 		}
 	})
+}
+
+func TestDenyEntryWithSpacesCanBeReadBack(t *testing.T) {
+	want := must(pki.ParseDenyEntry(pki.ByName, "Lee, Ann"))
+	if got, err := pki.ParseDenyList([]byte(want.String())); err != nil || len(got) != 1 || got[0] != want {
+		t.Errorf("got %v, %v; want %v", got, err, want)
+	}
 }

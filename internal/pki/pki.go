@@ -3,6 +3,7 @@
 package pki
 
 import (
+	"bytes"
 	"cmp"
 	"crypto/tls"
 	"crypto/x509"
@@ -12,6 +13,8 @@ import (
 	"log/slog"
 	"os"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/secretfile"
 )
 
 // Files names the PEM files of one process: its certificate followed by any intermediates, the
@@ -50,6 +53,10 @@ func (f Files) open(name string, log *slog.Logger) (*TLS, error) {
 	if _, err := t.Reload(); err != nil {
 		return nil, err
 	}
+	t.reloader = secretfile.NewReloader(f.Cert, RecheckInterval, t.reloadAndLog)
+	t.authoritiesChecker = secretfile.NewChecker("authority "+f.CA, t.checkAuthorities)
+	t.certificateChecker = secretfile.NewChecker("certificate "+f.Cert+" with key "+f.Key, t.checkCertificate)
+	t.keyModeChecker = secretfile.NewChecker(f.Key, func() error { return CheckPrivate(f.Key) })
 	return t, nil
 }
 
@@ -93,7 +100,7 @@ func readAuthorities(path string) (_ *x509.CertPool, digest []byte, _ error) {
 	return pool, digestSet(fingerprints), nil
 }
 
-// ReadPool reads a PEM file of CA certificates.
+// ReadPool reads a PEM file of CA certificates. It fails if any of them is truncated or cannot be decoded.
 func ReadPool(path string) (*x509.CertPool, error) {
 	pool, _, err := readPool(path)
 	return pool, err
@@ -105,8 +112,28 @@ func readPool(path string) (_ *x509.CertPool, text []byte, _ error) {
 		return nil, nil, err
 	}
 	pool := x509.NewCertPool()
-	if !pool.AppendCertsFromPEM(text) {
+	blocks, certificates := 0, 0
+	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
+		blocks++
+		if block.Type != "CERTIFICATE" {
+			continue
+		}
+		certificates++
+		c, err := x509.ParseCertificate(block.Bytes)
+		if err != nil {
+			return nil, nil, fmt.Errorf("certificate %d in it: %w", certificates, err)
+		}
+		pool.AddCert(c)
+	}
+	if certificates == 0 {
 		return nil, nil, errors.New("no certificate in it")
+	}
+	// pem.Decode skips a damaged block, so look for boundaries that belong to no decoded block, and for one that is cut off.
+	const begin, end = "-----BEGIN ", "-----END "
+	trimmed := bytes.TrimSpace(text)
+	isCutOff := bytes.HasPrefix([]byte(begin), trimmed[bytes.LastIndexByte(trimmed, '\n')+1:])
+	if isCutOff || bytes.Count(text, []byte(begin)) != blocks || bytes.Count(text, []byte(end)) != blocks {
+		return nil, nil, errors.New("a certificate in it is truncated or is not valid PEM")
 	}
 	return pool, text, nil
 }

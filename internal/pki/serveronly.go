@@ -8,6 +8,7 @@ import (
 	"net"
 	"sync/atomic"
 
+	"github.com/tkcoord/tkcoord/internal/secretfile"
 	"google.golang.org/grpc/credentials"
 )
 
@@ -19,14 +20,21 @@ func ServerOnlyCredentials(caFile string) (credentials.TransportCredentials, err
 	if err != nil {
 		return nil, fmt.Errorf("authority %q: %w", caFile, err)
 	}
-	c := serverOnlyCredentials{trusting(pool), caFile, new(atomic.Pointer[x509.CertPool])}
+	c := serverOnlyCredentials{TransportCredentials: trusting(pool), pool: new(atomic.Pointer[x509.CertPool])}
 	c.pool.Store(pool)
+	c.reader = secretfile.NewChecker(caFile, func() error {
+		pool, err := ReadPool(caFile)
+		if err == nil {
+			c.pool.Store(pool)
+		}
+		return err
+	})
 	return c, nil
 }
 
 type serverOnlyCredentials struct {
 	credentials.TransportCredentials
-	caFile string
+	reader *secretfile.Reader // updates pool
 	pool   *atomic.Pointer[x509.CertPool]
 }
 
@@ -37,9 +45,7 @@ func trusting(pool *x509.CertPool) credentials.TransportCredentials {
 
 // ClientHandshake implements credentials.TransportCredentials.
 func (c serverOnlyCredentials) ClientHandshake(ctx context.Context, name string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	if pool, err := ReadPool(c.caFile); err == nil {
-		c.pool.Store(pool)
-	}
+	_ = c.reader.Read() // After an error, the last authorities stay in use.
 	return trusting(c.pool.Load()).ClientHandshake(ctx, name, conn)
 }
 

@@ -5,6 +5,8 @@ import (
 	"log/slog"
 	"sync"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/secretfile"
 )
 
 // A TLS holds the certificates that a process uses on the network. During handshakes it checks the
@@ -21,11 +23,15 @@ type TLS struct {
 	// denyList holds the revoked certificates; nil if there is none. It is set before t is used.
 	denyList *DenyList
 
+	// All reads of the files, except those of an explicit Reload, go through these, so that a blocked read blocks no caller.
+	reloader, authoritiesChecker, certificateChecker, keyModeChecker *secretfile.Reader
+
+	reloadMu sync.Mutex // held during a Reload; guards seen
+	seen     fileInfos
+
 	mu         sync.Mutex // guards the fields below
 	current    *identity
 	reads      uint64 // the number of successful loads
-	seen       fileInfos
-	checked    time.Time
 	reloadLog  logThrottle
 	expiryLog  logThrottle
 	revokedLog logThrottle
@@ -37,20 +43,21 @@ const RecheckInterval = time.Second
 // Reload reloads the files immediately if they have changed, and reports whether they had. After an
 // error the old certificates stay in use.
 func (t *TLS) Reload() (changed bool, err error) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.checked = time.Now()
+	t.reloadMu.Lock()
+	defer t.reloadMu.Unlock()
 	seen, err := t.files.stat()
 	if err == nil && seen.same(t.seen) {
 		return false, nil
 	}
 	id, err := t.files.read()
 	if err == nil && t.name != "" {
-		err = id.checkNode(t.files, t.name, t.checked)
+		err = id.checkNode(t.files, t.name, time.Now())
 	}
 	if err != nil {
 		return false, err // t.seen is not updated, so the next call tries again
 	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	t.current, t.seen, t.reloadLog = id, seen, logThrottle{}
 	t.reads++
 	return true, nil
@@ -88,22 +95,23 @@ func (t *TLS) refresh() uint64 {
 }
 
 func (t *TLS) identity() *identity {
-	t.mu.Lock()
-	due := time.Since(t.checked) >= RecheckInterval
-	t.mu.Unlock()
-	if due {
-		changed, err := t.Reload()
-		t.mu.Lock()
-		shouldLog := err != nil && t.reloadLog.shouldLog(err.Error(), time.Now())
-		t.mu.Unlock()
-		switch {
-		case shouldLog:
-			t.log.Warn("keeping the TLS certificates in use", "err", err)
-		case changed:
-			t.log.Info("TLS certificates reloaded", "cert", t.files.Cert)
-		}
-	}
+	_ = t.reloader.Read() // CheckAuthorities and CheckCertificate report the error.
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.current
+}
+
+// reloadAndLog calls Reload and logs its result.
+func (t *TLS) reloadAndLog() error {
+	changed, err := t.Reload()
+	t.mu.Lock()
+	shouldLog := err != nil && t.reloadLog.shouldLog(err.Error(), time.Now())
+	t.mu.Unlock()
+	switch {
+	case shouldLog:
+		t.log.Warn("keeping the TLS certificates in use", "err", err)
+	case changed:
+		t.log.Info("TLS certificates reloaded", "cert", t.files.Cert)
+	}
+	return err
 }

@@ -267,3 +267,24 @@ func TestFilesValidate(t *testing.T) {
 		})
 	}
 }
+
+func TestDamagedAuthorityIsRefused(t *testing.T) {
+	path := issueNode(t, t.TempDir(), "n1").CA
+	good := string(must(os.ReadFile(path)))
+	for second, isValid := range map[string]bool{
+		"# the next authority\n" + good + "\n": true,
+		good[:4]:                               false,
+		good[:len(good)/2]:                     false,
+		good[len(good)/2:]:                     false,
+		good[:len(good)/2] + "\n" + good:       false,
+		strings.Replace(good, "MII", "M!I", 1): false,
+		strings.Replace(good, "MII", "AAA", 1): false,
+	} {
+		if err := os.WriteFile(path, []byte(good+second), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := pki.ReadPool(path); (err == nil) != isValid {
+			t.Errorf("with %q after a certificate: got %v", second, err)
+		}
+	}
+}

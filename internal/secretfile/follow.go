@@ -8,7 +8,7 @@ import (
 	"io"
 	"log/slog"
 	"os"
-	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -24,11 +24,10 @@ type File[T any] struct {
 	parse func([]byte) (T, error)
 	log   *slog.Logger
 
-	mu        sync.Mutex // guards the fields below
-	raw       []byte
-	value     T
-	checkedAt time.Time
-	err       error // the error of the last read, which has been logged
+	reloader  *Reader
+	raw       []byte // the content that value was parsed from; only read uses it
+	value     atomic.Pointer[T]
+	isInvalid atomic.Bool // true if an error has been logged, and no recovery since
 }
 
 // Open reads and parses a file. Errors from parse are returned with the file's name and may be
@@ -38,11 +37,12 @@ func Open[T any](path string, log *slog.Logger, parse func([]byte) (T, error)) (
 	if err := f.read(); err != nil {
 		return nil, err
 	}
+	f.reloader = NewReloader(path, recheckInterval, f.read)
 	return f, nil
 }
 
 // Current returns the file's content, which is at most a second old. While the file is missing or
-// invalid, Current returns the last valid content.
+// invalid, or a read of it is slow or blocked, Current returns the last valid content.
 func (f *File[T]) Current() T {
 	value, _ := f.Status()
 	return value
@@ -50,26 +50,20 @@ func (f *File[T]) Current() T {
 
 // Status is like Current, and also returns what is wrong with the file, or nil.
 func (f *File[T]) Status() (T, error) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if time.Since(f.checkedAt) < recheckInterval {
-		return f.value, f.err
+	err := f.reloader.Read()
+	isInvalid := err != nil
+	if f.isInvalid.Load() != isInvalid && f.isInvalid.Swap(isInvalid) != isInvalid {
+		if isInvalid {
+			f.log.Warn("cannot reload the file; keeping its previous content", "file", f.path, "err", err)
+		} else {
+			f.log.Info("file is valid again", "file", f.path)
+		}
 	}
-	err := f.read()
-	switch {
-	case err != nil && f.err == nil:
-		f.log.Warn("cannot reload the file; keeping its previous content", "file", f.path, "err", err)
-	case err == nil && f.err != nil:
-		f.log.Info("file is valid again", "file", f.path)
-	}
-	f.err = err
-	return f.value, f.err
+	return *f.value.Load(), err
 }
 
-// read reads the file and parses it if it has changed. The caller holds mu, or is the only user of
-// f.
+// read reads the file and parses it if it has changed. It must not run concurrently with itself.
 func (f *File[T]) read() error {
-	f.checkedAt = time.Now()
 	in, err := os.Open(f.path)
 	if err != nil {
 		return err
@@ -89,6 +83,7 @@ func (f *File[T]) read() error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", f.path, err)
 	}
-	f.raw, f.value = append([]byte{}, raw...), v
+	f.raw = append([]byte{}, raw...)
+	f.value.Store(&v)
 	return nil
 }

@@ -69,3 +69,37 @@ func TestFileIsReloaded(t *testing.T) {
 		}
 	})
 }
+
+// While a reload is blocked, callers get the last content, and then also an error. The reload takes effect when it returns.
+func TestBlockedReloadKeepsTheContent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		path, unblock := filepath.Join(t.TempDir(), "secret"), make(chan struct{})
+		if err := os.WriteFile(path, []byte("one"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		f, err := secretfile.Open(path, slog.New(slog.DiscardHandler), func(text []byte) (string, error) {
+			if string(text) == "two" {
+				<-unblock
+			}
+			return string(text), nil
+		})
+		if err := errors.Join(err, os.WriteFile(path, []byte("two"), 0o600)); err != nil {
+			t.Fatal(err)
+		}
+		expect := func(want string, isInvalid bool, maxWait time.Duration) {
+			t.Helper()
+			start := time.Now()
+			if got, err := f.Status(); got != want || (err != nil) != isInvalid || time.Since(start) > maxWait {
+				t.Errorf("got %q, %v after %v; want %q", got, err, time.Since(start), want)
+			}
+		}
+		time.Sleep(time.Second)
+		expect("one", false, 100*time.Millisecond)
+		expect("one", false, 0)
+		time.Sleep(2 * time.Second)
+		expect("one", true, 0)
+		close(unblock)
+		synctest.Wait()
+		expect("two", false, 0)
+	})
+}

@@ -87,6 +87,7 @@ var mayImport = map[string]string{
 	"internal/faulthook":                    "clock",
 	"internal/handshake":                    "internal/pki",
 	"internal/health":                       "api/tkcoordv1 internal/memory",
+	"internal/pki":                          "internal/secretfile",
 	"internal/policytext":                   "policy",
 	"internal/preauth":                      "internal/deadline internal/handshake",
 	"internal/timezone":                     "escrow",

@@ -22,7 +22,7 @@ func (o *serveOptions) listSecretFiles() (files []rpc.ReloadedFile) {
 			return err
 		}
 		if path != "" {
-			files = append(files, rpc.ReloadedFile{Flag: flag, Check: check})
+			files = append(files, rpc.ReloadedFile{Flag: flag, Check: secretfile.NewChecker(path, check).Read})
 		}
 	}
 	add("gossip-key-file", o.access.gossipKeyFile, func(path string) (any, error) { return openGossipKeys("", path, quiet) })

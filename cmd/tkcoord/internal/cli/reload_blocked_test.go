@@ -1,0 +1,27 @@
+//go:build unix
+
+package cli
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+)
+
+// A named pipe stands for a file on a hung mount.
+func TestBlockedSecretFileIsInvalid(t *testing.T) {
+	t.Parallel() // The test mostly waits.
+	o, path := defaultServeOptions(), filepath.Join(t.TempDir(), "secret")
+	o.access.fleetSecretFile = path
+	if err := syscall.Mkfifo(path, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if err := o.listSecretFiles()[0].Check(); err == nil || !strings.Contains(err.Error(), "blocked") {
+		t.Errorf("got %v, want an error for a blocked read", err)
+	}
+	if pipe, err := os.OpenFile(path, os.O_RDWR, 0); err == nil {
+		_ = pipe.Close() // ends the blocked read
+	}
+}
