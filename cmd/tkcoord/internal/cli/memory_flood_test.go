@@ -22,6 +22,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/memory"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
@@ -120,7 +121,7 @@ func floodWithLeases(ctx context.Context, conn *grpc.ClientConn, policy string, 
 	const edgesPerKey = 4
 	req := &tkcoordv1.ExchangeRequest{EdgeId: fmt.Sprint("edge-", i%edgesPerKey), Incarnation: 1, Seq: 1}
 	for _, key := range floodKeys(i / edgesPerKey) {
-		req.LeaseRequests = append(req.LeaseRequests, &tkcoordv1.LeaseRequest{Policy: policy, Key: key, Need: 1, Want: 1})
+		req.LeaseRequests = append(req.LeaseRequests, &tkcoordv1.LeaseRequest{Policy: policy, Key: escrow.KeyOf(key), Need: 1, Want: 1})
 	}
 	_, _ = tkcoordv1.NewEdgeClient(conn).Exchange(ctx, req)
 }
@@ -130,7 +131,8 @@ func floodWithShares(ctx context.Context, conn *grpc.ClientConn, policy string, 
 	for keys := range slices.Chunk(floodKeys(i), 250) {
 		req.ConcurrencyReports = nil
 		for _, key := range keys {
-			req.ConcurrencyReports = append(req.ConcurrencyReports, &tkcoordv1.ConcurrencyReport{Policy: policy, Key: key, Want: 1})
+			report := &tkcoordv1.ConcurrencyReport{Policy: policy, Key: escrow.KeyOf(key), Want: 1}
+			req.ConcurrencyReports = append(req.ConcurrencyReports, report)
 		}
 		_, _ = tkcoordv1.NewEdgeClient(conn).Exchange(ctx, req)
 	}
