@@ -63,9 +63,12 @@ func (p *policyState) hasMinimumFor(region string) bool {
 
 // checkRegionPolicies returns an error unless names is a valid ChangeRegion.Policies.
 func checkRegionPolicies(names []string) error {
-	isInvalid := func(name string) bool { return name == "" || len(name) > policy.MaxNameLen }
+	isInvalid := func(name string) bool {
+		parsed, err := policyset.ParseName(name)
+		return err != nil || parsed != name
+	}
 	if len(names) > maxRegionPolicies || slices.ContainsFunc(names, isInvalid) {
-		const want = "at most %d names of 1 to %d bytes"
+		const want = "at most %d names of policies, each of 1 to %d bytes, without spaces around it and with a * only at its end"
 		return fieldError("policies", abbreviate(fmt.Sprintf("%q", names)), want, maxRegionPolicies, policy.MaxNameLen)
 	}
 	return nil

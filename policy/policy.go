@@ -20,6 +20,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/policyset"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -39,9 +40,9 @@ const (
 // These constants bound policies. A file that exceeds them is rejected.
 const (
 	MaxPolicies       = 10_000
-	MaxNameLen        = 256      // bytes
-	MaxFileSize       = 16 << 20 // bytes
-	MaxDescriptionLen = 1024     // bytes
+	MaxNameLen        = policyset.MaxNameLen // 256 bytes
+	MaxFileSize       = 16 << 20             // bytes
+	MaxDescriptionLen = 1024                 // bytes
 	// DefaultMaxKeys is the default of Policy.MaxKeys.
 	DefaultMaxKeys = 1_000_000
 	MaxMaxKeys     = 100_000_000

@@ -14,8 +14,8 @@ import (
 // code that reads a Set from a user must refuse an empty list.
 type Set []string
 
-// maxNameLen is policy.MaxNameLen, which the users of this package must not depend on.
-const maxNameLen = 256
+// MaxNameLen is the greatest length of the name of a policy, in bytes.
+const MaxNameLen = 256
 
 // ParseName returns an element of a Set that a user has written, without the spaces around it. It fails if the result is neither a
 // possible name of a policy nor a prefix followed by *. The error does not quote the text.
@@ -27,8 +27,8 @@ func ParseName(text string) (string, error) {
 		return "", errors.New("got an empty name, want names of policies, or '*' for all")
 	case strings.Contains(prefix, "*"):
 		return "", errors.New("got a * before the end of a name, want it only at the end")
-	case len(prefix) > maxNameLen || !utf8.ValidString(prefix) || strings.ContainsFunc(prefix, unicode.IsControl):
-		return "", fmt.Errorf("want names of at most %d bytes of UTF-8 without control characters", maxNameLen)
+	case len(prefix) > MaxNameLen || !utf8.ValidString(prefix) || strings.ContainsFunc(prefix, unicode.IsControl):
+		return "", fmt.Errorf("want names of at most %d bytes of UTF-8 without control characters", MaxNameLen)
 	}
 	return name, nil
 }

@@ -33,7 +33,7 @@ var mayImport = map[string]string{
 	"forecast":    "clock escrow",
 	"strategy":    "clock escrow",
 	"concurrency": "clock escrow",
-	"policy":      domain + " internal/spelling internal/timezone",
+	"policy":      domain + " internal/policyset internal/spelling internal/timezone",
 	"fsm":         domain + " api/policyproto internal/deadline internal/policyset",
 
 	// The contract.
