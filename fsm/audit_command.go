@@ -194,7 +194,7 @@ func (r *reader) auditNote() (n AuditNote) {
 }
 
 var auditedCommand = commandSpec{
-	kind: KindAudited, chargesCaller: true,
+	kind: KindAudited, usesCallerRoom: true,
 	read: func(r *reader) Command { return r.auditedCommand() },
 	skip: func(r *reader) { r.auditedCommand() },
 	run:  func(m *Machine, r *reader, res *Result) error { return m.audit.runAudited(r, res) },

@@ -15,10 +15,10 @@ type OnBehalf struct {
 }
 
 // OnBehalfOf returns the command that executes c for a caller. That is c itself if the caller is
-// anonymous, or if c creates no records that are charged to callers. A charge that a region has forwarded
+// anonymous, or if c creates no records that count against callers. A charge that a region has forwarded
 // always keeps its caller; see RegionOwner.
 func OnBehalfOf(caller bound.Owner, c Command) Command {
-	if caller == "" || !commands[c.kind()].chargesCaller {
+	if caller == "" || !commands[c.kind()].usesCallerRoom {
 		return c
 	}
 	if charge, ok := c.(*Charge); ok && charge.Reservation == nil && !isRegionOwner(caller) {
@@ -34,7 +34,7 @@ func (c *OnBehalf) Validate() error {
 	switch {
 	case len(c.Caller) > bound.MaxOwnerLen:
 		return fieldError("caller", abbreviate(string(c.Caller)), "at most %d bytes", bound.MaxOwnerLen)
-	case !commands[c.Command.kind()].chargesCaller:
+	case !commands[c.Command.kind()].usesCallerRoom:
 		return fieldError("command", fmt.Sprintf("%T", c.Command), "a command that creates records for its caller")
 	}
 	return c.Command.Validate()
@@ -52,7 +52,7 @@ func (r *reader) caller() bound.Owner { return bound.Owner(r.bytes(bound.MaxOwne
 // is nil if r.err is set.
 func (r *reader) onBehalfHead() (caller []byte, wrapped *commandSpec) {
 	caller, wrapped = r.bytes(bound.MaxOwnerLen), r.command()
-	if wrapped != nil && !wrapped.chargesCaller {
+	if wrapped != nil && !wrapped.usesCallerRoom {
 		r.fail("a command that cannot name its caller")
 		return nil, nil
 	}

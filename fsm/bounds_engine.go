@@ -13,8 +13,8 @@ import (
 // boundEngine keeps the state within Settings.MaxStateBytes, the state budget. This file counts the bytes of the records,
 // bounds_room.go divides the budget, and bounds_view.go reports its use. docs/decisions/state-budget.md gives the reasons.
 //
-// No engine counts its records itself. Each table estimates the size of a record (tableSpec.size) and says whom the record is
-// charged to (tableSpec.charge). The table reports a record when it is added or removed, and a record that has grown or shrunk
+// No engine counts its records itself. Each table estimates the size of a record (tableSpec.size) and says against whom the record
+// counts (tableSpec.attribution). The table reports a record when it is added or removed, and a record that has grown or shrunk
 // in place when the command ends. An engine only asks for room before it creates a record or lets one grow.
 //
 // All fields but m are derived from the records, or are scratch memory.
@@ -26,13 +26,13 @@ type boundEngine struct {
 	// bytesOfKind is the size of the records of each table, by tableSpec.record.
 	bytesOfKind [numRecordKinds]int
 
-	// accounts has the sums over the records that are charged to policies. No account is empty.
-	accounts map[accountID]*policyAccount
-	claims   policyClaims
-	// claimedFor has the values from which the claims were last computed anew.
-	claimedFor claimInputs
+	// groups has the sums over the records that count against policies. No group is empty.
+	groups     map[groupID]*recordGroup
+	footprints policyFootprints
+	// computedFor has the values from which the footprints were last computed anew.
+	computedFor footprintInputs
 
-	// reserve has the records that are charged to callers, and ended has those of them that may be dropped early.
+	// reserve has the records that count against callers, and ended has those of them that may be dropped early.
 	reserve, ended callerUsage
 
 	// caller is the caller of the current command, and reached is the last refusal during it.
@@ -43,7 +43,8 @@ type boundEngine struct {
 }
 
 func newBoundEngine(m *Machine) boundEngine {
-	return boundEngine{m: m, accounts: make(map[accountID]*policyAccount), claims: policyClaims{byPolicy: make(map[string]bytesByPurpose)}}
+	footprints := policyFootprints{byPolicy: make(map[string]bytesByPurpose)}
+	return boundEngine{m: m, groups: make(map[groupID]*recordGroup), footprints: footprints}
 }
 
 // A statePart is a part of the state budget.
@@ -59,26 +60,26 @@ const (
 	partSketches
 )
 
-// A charge says against whom a record counts. It must not change while the record is stored, except through cow.Put.
-type charge struct {
+// An attribution says against whom a record counts. It must not change while the record is stored, except through cow.Put.
+type attribution struct {
 	part statePart
-	// account is set in partPolicies, and caller in partReserve and partEnded.
-	account accountID
-	caller  bound.Owner
+	// group is set in partPolicies, and caller in partReserve and partEnded.
+	group  groupID
+	caller bound.Owner
 }
 
-// An accountID is a policy-owned ID (see policyState.ids), or the name of a policy for the tables whose keys have that name.
-type accountID struct {
+// A groupID is a policy-owned ID (see policyState.ids), or the name of a policy for the tables whose keys have that name.
+type groupID struct {
 	id   uint32
 	name string
 }
 
-func chargeToID(id uint32) charge         { return charge{account: accountID{id: id}} }
-func chargeToName(name string) charge     { return charge{account: accountID{name: name}} }
-func chargeToCaller(c bound.Owner) charge { return charge{part: partReserve, caller: c} }
+func attributeToID(id uint32) attribution         { return attribution{group: groupID{id: id}} }
+func attributeToName(name string) attribution     { return attribution{group: groupID{name: name}} }
+func attributeToCaller(c bound.Owner) attribution { return attribution{part: partReserve, caller: c} }
 
-// A policyAccount has the sums over the records with one accountID.
-type policyAccount struct {
+// A recordGroup has the sums over the records with one groupID.
+type recordGroup struct {
 	// bytes is the size of all records, and periodBytes is that of the previous periods among them.
 	bytes, periodBytes int
 	// operatorBytes is the size of the records for the purpose forOperator. baseBytes is the most of the other records that counts for
@@ -89,11 +90,11 @@ type policyAccount struct {
 	delegations int
 
 	// policy is the name of the policy to which the records belong, or "" if the records are orphans. keepsPeriods is
-	// policyState.keepsPeriods. Both are set by boundEngine.attribute.
+	// policyState.keepsPeriods. Both are set by boundEngine.findPolicy.
 	policy       string
 	keepsPeriods bool
-	// claim is the result of boundEngine.claimOf.
-	claim bytesByPurpose
+	// footprint is the result of boundEngine.footprintOf.
+	footprint bytesByPurpose
 }
 
 // A keyTally counts records, and the bytes of their table keys.
@@ -104,37 +105,42 @@ func (t *keyTally) add(records, keyLen int) {
 	t.keyBytes += records * keyLen
 }
 
-// policyClaims has the bytes that each policy takes of partPolicies.
-type policyClaims struct {
-	// byPolicy has no zero values. The claim of orphans has the key "".
+// policyFootprints has the bytes that each policy takes of partPolicies.
+type policyFootprints struct {
+	// byPolicy has no zero values. The footprint of orphans has the key "".
 	byPolicy map[string]bytesByPurpose
 	// shares has the guaranteed shares of each policy.
 	shares bytesByPurpose
-	// total is the sum of all claims, and excess is the sum of the amounts by which they exceed their shares.
+	// total is the sum of all footprints, and excess is the sum of the amounts by which they exceed their shares.
 	total, excess int
 }
 
-// replace changes a part of the claim of a policy from before to after.
-func (c *policyClaims) replace(policy string, before, after bytesByPurpose) {
+// replace changes a part of the footprint of a policy from before to after.
+func (f *policyFootprints) replace(policy string, before, after bytesByPurpose) {
 	if before == after {
 		return
 	}
-	held := c.byPolicy[policy]
-	for use, share := range c.shares {
+	held := f.byPolicy[policy]
+	for use, share := range f.shares {
 		n := after[use] - before[use]
-		c.total += n
-		c.excess += max(0, held[use]+n-share) - max(0, held[use]-share)
+		f.total += n
+		f.excess += max(0, held[use]+n-share) - max(0, held[use]-share)
 		held[use] += n
 	}
 	if held == (bytesByPurpose{}) {
-		delete(c.byPolicy, policy)
+		delete(f.byPolicy, policy)
 	} else {
-		c.byPolicy[policy] = held
+		f.byPolicy[policy] = held
 	}
 }
 
-// claimInputs change whenever the guaranteed share, the owner of an account or the windows of a policy may have changed.
-type claimInputs struct {
+func (f *policyFootprints) equal(other *policyFootprints) bool {
+	haveSameSums := f.shares == other.shares && f.total == other.total && f.excess == other.excess
+	return haveSameSums && maps.Equal(f.byPolicy, other.byPolicy)
+}
+
+// footprintInputs change whenever the guaranteed share, the owner of a group or the windows of a policy may have changed.
+type footprintInputs struct {
 	policyVersion    uint64
 	policies, budget int
 }
@@ -160,7 +166,10 @@ func (u *callerUsage) add(kind byte, caller bound.Owner, n int) {
 func (u *callerUsage) equal(v *callerUsage) bool {
 	for kind, held := range u.byKind { // any order: each difference gives the same result
 		other := v.byKind[kind]
-		if other == nil && held.Used() != 0 || other != nil && !held.Equal(other) {
+		if other == nil {
+			other = new(bound.Usage)
+		}
+		if !held.Equal(other) {
 			return false
 		}
 	}
@@ -169,11 +178,11 @@ func (u *callerUsage) equal(v *callerUsage) bool {
 
 // count adds the given bytes and records, which may be negative, to the sums. kind is the tableSpec.record of their table, and
 // keyLen is the length of their table key.
-func (e *boundEngine) count(kind byte, c charge, keyLen, bytes, records int) {
+func (e *boundEngine) count(kind byte, c attribution, keyLen, bytes, records int) {
 	e.bytesOfKind[kind] += bytes
 	switch c.part {
 	case partPolicies:
-		e.countForPolicy(kind, c.account, keyLen, bytes, records)
+		e.countForPolicy(kind, c.group, keyLen, bytes, records)
 	case partReserve:
 		e.reserve.add(kind, c.caller, bytes)
 	case partEnded:
@@ -182,70 +191,71 @@ func (e *boundEngine) count(kind byte, c charge, keyLen, bytes, records int) {
 	}
 }
 
-func (e *boundEngine) countForPolicy(kind byte, id accountID, keyLen, bytes, records int) {
-	a := e.accounts[id]
-	if a == nil {
-		a, id.name = new(policyAccount), strings.Clone(id.name)
-		e.accounts[id] = a
-		e.attribute(id, a)
+func (e *boundEngine) countForPolicy(kind byte, id groupID, keyLen, bytes, records int) {
+	g := e.groups[id]
+	if g == nil {
+		g, id.name = new(recordGroup), strings.Clone(id.name)
+		e.groups[id] = g
+		e.findPolicy(id, g)
 	}
-	a.bytes += bytes
+	g.bytes += bytes
 	switch base, canGrow := baseSizeOf(kind, keyLen); {
 	case kind == recordKeyRecord || kind == recordReference:
-		a.operatorBytes += bytes
+		g.operatorBytes += bytes
 	case canGrow:
-		a.baseBytes += records * base
+		g.baseBytes += records * base
 	default:
-		a.baseBytes += bytes
+		g.baseBytes += bytes
 	}
 	switch kind {
 	case recordBudget:
-		a.budgets.add(records, keyLen)
+		g.budgets.add(records, keyLen)
 	case recordKeyRecord:
-		a.keyRecords.add(records, keyLen)
+		g.keyRecords.add(records, keyLen)
 	case recordPeriod:
-		a.periodBytes += bytes
+		g.periodBytes += bytes
 	case recordDelegation, recordHeldKey:
-		a.delegations += records
+		g.delegations += records
 	}
-	e.updateClaim(a)
-	if a.bytes == 0 {
-		delete(e.accounts, id)
+	e.updateFootprint(g)
+	if g.bytes == 0 {
+		delete(e.groups, id)
 	}
 }
 
-// attribute finds the policy of an account. The account must not be counted in e.claims yet.
-func (e *boundEngine) attribute(id accountID, a *policyAccount) {
-	a.policy, a.keepsPeriods, a.claim = id.name, false, bytesByPurpose{}
+// findPolicy sets the policy of a group. The group must not be counted in e.footprints yet.
+func (e *boundEngine) findPolicy(id groupID, g *recordGroup) {
+	g.policy, g.keepsPeriods, g.footprint = id.name, false, bytesByPurpose{}
 	if p := e.m.owner(id.id); p != nil {
-		a.policy, a.keepsPeriods = p.Name, p.keepsPeriods()
+		g.policy, g.keepsPeriods = p.Name, p.keepsPeriods()
 	}
 }
 
-// updateClaim must be called after the sums of an account have changed.
-func (e *boundEngine) updateClaim(a *policyAccount) {
-	claim := e.claimOf(a)
-	e.claims.replace(a.policy, a.claim, claim)
-	a.claim = claim
+// updateFootprint must be called after the sums of a group have changed.
+func (e *boundEngine) updateFootprint(g *recordGroup) {
+	footprint := e.footprintOf(g)
+	e.footprints.replace(g.policy, g.footprint, footprint)
+	g.footprint = footprint
 }
 
-// claimOf returns the size of the records in an account, plus that of the records that they can cause later, and for which nobody can
-// then be refused.
-func (e *boundEngine) claimOf(a *policyAccount) bytesByPurpose {
-	ofCounts := a.bytes - a.operatorBytes
-	claim := bytesByPurpose{forNewKey: min(ofCounts, a.baseBytes), forKnownKey: max(0, ofCounts-a.baseBytes), forOperator: a.operatorBytes}
-	if a.keepsPeriods {
+// footprintOf returns the footprint of the records in a group: their size, plus that of the records that they can cause later, and
+// for which nobody can then be refused.
+func (e *boundEngine) footprintOf(g *recordGroup) bytesByPurpose {
+	ofCounts := g.bytes - g.operatorBytes
+	ofNewKeys := min(ofCounts, g.baseBytes)
+	footprint := bytesByPurpose{forNewKey: ofNewKeys, forKnownKey: ofCounts - ofNewKeys, forOperator: g.operatorBytes}
+	if g.keepsPeriods {
 		// Each budget becomes a previous period when its window ends, and then replaces the previous period that is stored now.
-		claim[forNewKey] += max(0, a.budgets.records*periodBytes+tableKeyBytes(a.budgets.keyBytes)-a.periodBytes)
+		footprint[forNewKey] += max(0, g.budgets.records*periodBytes+tableKeyBytes(g.budgets.keyBytes)-g.periodBytes)
 	}
-	if a.keyRecords.records == 0 {
-		return claim
+	if g.keyRecords.records == 0 {
+		return footprint
 	}
-	if p := e.m.lookUpPolicy([]byte(a.policy)); p != nil {
-		// A key with a record always has room for its counts. The account does not know which keys have their counts already.
-		claim[forOperator] += a.keyRecords.records * e.bytesOfCounts(p, a.keyRecords.keyBytes/a.keyRecords.records)
+	if p := e.m.lookUpPolicy([]byte(g.policy)); p != nil {
+		// A key with a record always has room for its counts. The group does not know which keys have their counts already.
+		footprint[forOperator] += g.keyRecords.records * e.bytesOfCounts(p, g.keyRecords.keyBytes/g.keyRecords.records)
 	}
-	return claim
+	return footprint
 }
 
 // bytesOfCounts returns the room that a key needs under the policy p and its further windows. keyLen includes the policy's ID.
@@ -264,32 +274,32 @@ func (e *boundEngine) tableMeter() *cow.Meter { return &e.meter }
 // to a record may be written through afterwards.
 func (e *boundEngine) measure() {
 	e.meter.Measure()
-	if e.claimedFor != e.currentInputs() {
-		e.recomputeClaims()
+	if e.computedFor != e.currentInputs() {
+		e.recomputeFootprints()
 	}
 }
 
 // measureLoaded is like measure, for a machine whose policies and records have just been loaded.
 func (e *boundEngine) measureLoaded() {
 	e.meter.Measure()
-	e.recomputeClaims()
+	e.recomputeFootprints()
 }
 
-func (e *boundEngine) currentInputs() claimInputs {
-	return claimInputs{e.m.policyVersion, e.m.policies.Len(), e.m.settings.MaxStateBytes}
+func (e *boundEngine) currentInputs() footprintInputs {
+	return footprintInputs{e.m.policyVersion, e.m.policies.Len(), e.m.settings.MaxStateBytes}
 }
 
-// recomputeClaims computes the claims anew from the accounts.
-func (e *boundEngine) recomputeClaims() {
-	e.claimedFor = e.currentInputs()
-	clear(e.claims.byPolicy)
-	e.claims = policyClaims{byPolicy: e.claims.byPolicy}
+// recomputeFootprints computes the footprints anew from the groups.
+func (e *boundEngine) recomputeFootprints() {
+	e.computedFor = e.currentInputs()
+	clear(e.footprints.byPolicy)
+	e.footprints = policyFootprints{byPolicy: e.footprints.byPolicy}
 	for use, part := range partsByPurpose {
-		e.claims.shares[use] = e.percent(part.guaranteed) / max(1, e.m.policies.Len())
+		e.footprints.shares[use] = e.percent(part.guaranteed) / max(1, e.m.policies.Len())
 	}
-	for id, a := range e.accounts { // any order: the results are sums
-		e.attribute(id, a)
-		e.updateClaim(a)
+	for id, g := range e.groups { // any order: the results are sums
+		e.findPolicy(id, g)
+		e.updateFootprint(g)
 	}
 }
 
@@ -309,8 +319,8 @@ func (e *boundEngine) endCommand() *bound.Error {
 
 // delegationsOf returns how many records of delegated keys the named policy has, at a root or at a home.
 func (e *boundEngine) delegationsOf(policy string) int {
-	if a := e.accounts[accountID{name: policy}]; a != nil {
-		return a.delegations
+	if g := e.groups[groupID{name: policy}]; g != nil {
+		return g.delegations
 	}
 	return 0
 }
@@ -322,18 +332,18 @@ func (e *boundEngine) bytesOfLedgers() int {
 
 // forView returns the engine of a View, which knows the room of the policies.
 func (e *boundEngine) forView() boundEngine {
-	claims := e.claims
-	claims.byPolicy = maps.Clone(claims.byPolicy)
-	return boundEngine{claims: claims}
+	footprints := e.footprints
+	footprints.byPolicy = maps.Clone(footprints.byPolicy)
+	return boundEngine{footprints: footprints}
 }
 
-// shareClaims makes e use the claims of a view's engine, for reading.
-func (e *boundEngine) shareClaims(view *boundEngine) { e.claims = view.claims }
+// shareFootprints makes e use the footprints of a view's engine, for reading.
+func (e *boundEngine) shareFootprints(view *boundEngine) { e.footprints = view.footprints }
 
 // checkUsage returns an error if the sums do not match the records.
 func (e *boundEngine) checkUsage() error {
 	want := newBoundEngine(e.m)
-	want.recomputeClaims()
+	want.recomputeFootprints()
 	for _, t := range e.m.tables {
 		t.countAll(&e.m.state, &want)
 	}
@@ -341,12 +351,11 @@ func (e *boundEngine) checkUsage() error {
 	if e.bytesOfKind != want.bytesOfKind {
 		errs = append(errs, fmt.Errorf("the tables are counted with %v bytes, and their records make %v", e.bytesOfKind, want.bytesOfKind))
 	}
-	if !maps.EqualFunc(e.accounts, want.accounts, func(a, b *policyAccount) bool { return *a == *b }) {
-		errs = append(errs, errors.New("the accounts of the policies do not match their records"))
+	if !maps.EqualFunc(e.groups, want.groups, func(a, b *recordGroup) bool { return *a == *b }) {
+		errs = append(errs, errors.New("the groups of the policies do not match their records"))
 	}
-	haveSameSums := e.claims.shares == want.claims.shares && e.claims.total == want.claims.total && e.claims.excess == want.claims.excess
-	if !haveSameSums || !maps.Equal(e.claims.byPolicy, want.claims.byPolicy) {
-		errs = append(errs, fmt.Errorf("the claims of the policies are %+v, and the records make %+v", e.claims, want.claims))
+	if !e.footprints.equal(&want.footprints) {
+		errs = append(errs, fmt.Errorf("the footprints of the policies are %+v, and the records make %+v", e.footprints, want.footprints))
 	}
 	if !e.reserve.equal(&want.reserve) || !e.ended.equal(&want.ended) {
 		errs = append(errs, fmt.Errorf("the callers hold %+v and %+v, and the records make %+v and %+v, or are of other kinds",

@@ -59,12 +59,12 @@ func (e *boundEngine) percent(n int) int {
 
 // roomOfPolicy returns how many more bytes the named policy may take for a purpose. It may run concurrently with itself.
 func (e *boundEngine) roomOfPolicy(policy string, use purpose) int {
-	c := &e.claims
-	held := c.byPolicy[policy]
-	room := max(0, c.shares[use]-held[use]) + e.roomInCommonPart(held, use)
+	f := &e.footprints
+	held := f.byPolicy[policy]
+	room := max(0, f.shares[use]-held[use]) + e.roomInCommonPart(held, use)
 	if use == forNewKey {
 		// The policies may hold more than the present shares and the common part allow, because the shares shrink with each new policy.
-		room = max(0, min(room, e.percent(guaranteedPercent+commonPercent)-c.total))
+		room = max(0, min(room, e.percent(guaranteedPercent+commonPercent)-f.total))
 	}
 	if e.isOperatorChange { // A top-up may need the first record of its key.
 		room = max(room, e.roomInCommonPart(held, forOperator))
@@ -74,7 +74,7 @@ func (e *boundEngine) roomOfPolicy(policy string, use purpose) int {
 
 // roomInCommonPart returns how much of the common part a policy that holds the given bytes may still take for a purpose.
 func (e *boundEngine) roomInCommonPart(held bytesByPurpose, use purpose) int {
-	return bound.Room(max(0, held[use]-e.claims.shares[use]), e.percent(partsByPurpose[use].common)-e.claims.excess)
+	return bound.Room(max(0, held[use]-e.footprints.shares[use]), e.percent(partsByPurpose[use].common)-e.footprints.excess)
 }
 
 // checkRoomOfPolicy returns an error that wraps ErrExhausted unless the named policy may take the given bytes, which may be
@@ -83,17 +83,17 @@ func (e *boundEngine) checkRoomOfPolicy(policy string, use purpose, bytes int) e
 	if bytes <= e.roomOfPolicy(policy, use) {
 		return nil
 	}
-	return e.refuse(policyOwner(policy), e.claims.byPolicy[policy].sum())
+	return e.refuse(policyOwner(policy), e.footprints.byPolicy[policy].sum())
 }
 
 // checkRoomForCounts is like checkRoomOfPolicy for the counts of n new keys under p, which are as long as key.
 func (e *boundEngine) checkRoomForCounts(p *policyState, key []byte, n int) error {
-	return e.checkRoomOfPolicy(p.chargedName(), forNewKey, n*p.bytesOfCount(policyIDLen+len(key)))
+	return e.checkRoomOfPolicy(p.nameInStateBudget(), forNewKey, n*p.bytesOfCount(policyIDLen+len(key)))
 }
 
 // hasRoomForCounts reports whether checkRoomForCounts would succeed. It records no refusal, so it may run concurrently with itself.
 func (e *boundEngine) hasRoomForCounts(p *policyState, key []byte, n int) bool {
-	return n*p.bytesOfCount(policyIDLen+len(key)) <= e.roomOfPolicy(p.chargedName(), forNewKey)
+	return n*p.bytesOfCount(policyIDLen+len(key)) <= e.roomOfPolicy(p.nameInStateBudget(), forNewKey)
 }
 
 // hasRoomForHistory reports whether the sliding windows of the named policy may grow beyond minHistory entries. It may run
@@ -110,8 +110,8 @@ func (e *boundEngine) limitHistory(policy string, s *strategy.State) {
 	}
 }
 
-// chargedName returns the name of the policy against which the counts of p are charged.
-func (p *policyState) chargedName() string {
+// nameInStateBudget returns the name of the policy whose room the counts of p take.
+func (p *policyState) nameInStateBudget() string {
 	if p.inherited { // A region stores escrows under the name of their own policy, even if that shares its count.
 		return p.Name
 	}
@@ -163,7 +163,7 @@ func (e *boundEngine) refuse(owner bound.Owner, held int) error {
 
 // used returns the bytes that count against the state budget.
 func (e *boundEngine) used() int {
-	return e.claims.total + e.reserve.all.Used() + e.ended.all.Used() + e.bytesOfKind[recordSketchPage]
+	return e.footprints.total + e.reserve.all.Used() + e.ended.all.Used() + e.bytesOfKind[recordSketchPage]
 }
 
 // policyOwner returns the name under which a policy appears as an owner in errors and reports.

@@ -39,6 +39,8 @@ const (
 	// historyBytes and historyEntryBytes are for a sliding window, which always counts as having minHistory entries.
 	historyBytes, historyEntryBytes = 64, 32
 	minHistory                      = 8
+	// slidingStateBytes is for the rate state of a sliding window that has not grown beyond minHistory entries.
+	slidingStateBytes = rateStateBytes + historyBytes + minHistory*historyEntryBytes
 	// fullRecordBytes is for a KeyRecord that is stored in full, and exceptionBytes is for each of its windows.
 	fullRecordBytes, exceptionBytes = 192, 80
 	eventsBytes, eventBytes         = 48, 80
@@ -79,7 +81,7 @@ func (p *policyState) bytesOfCount(keyLen int) int {
 	case p.Kind == policy.FairShare:
 		return accountBytes + key
 	case p.Strategy == policy.SlidingWindow || p.Strategy == policy.SlidingWindowLog:
-		return rateStateBytes + historyBytes + minHistory*historyEntryBytes + key
+		return slidingStateBytes + key
 	case p.rate != nil:
 		return rateStateBytes + key
 	}
@@ -96,7 +98,7 @@ func baseSizeOf(kind byte, keyLen int) (bytes int, canGrow bool) {
 	case recordBudget:
 		return budgetBytes + key, true
 	case recordRateState:
-		return rateStateBytes + historyBytes + minHistory*historyEntryBytes + key, true
+		return slidingStateBytes + key, true
 	case recordEscrow:
 		return escrowBytes + key, true
 	case recordSharedLimit:

@@ -39,9 +39,9 @@ func (m *Machine) StateBytes() int { return m.bounds.used() }
 
 func (e *boundEngine) describe() StateUsage {
 	var policies, callers []StateUser
-	for name, claim := range e.claims.byPolicy { // any order: addIfLarge sorts
+	for name, footprint := range e.footprints.byPolicy { // any order: addIfLarge sorts
 		if name != "" {
-			policies = addIfLarge(policies, StateUser{Name: name, Bytes: claim.sum()})
+			policies = addIfLarge(policies, StateUser{Name: name, Bytes: footprint.sum()})
 		}
 	}
 	for caller, held := range e.reserve.all.Roots() {
@@ -60,7 +60,7 @@ func (e *boundEngine) describe() StateUsage {
 	}
 	users := append(policies, callers...)
 	slices.SortStableFunc(users, compareUsers)
-	return StateUsage{Budget: e.m.settings.MaxStateBytes, Used: e.used(), PolicyShare: e.claims.shares[forNewKey], Users: users}
+	return StateUsage{Budget: e.m.settings.MaxStateBytes, Used: e.used(), PolicyShare: e.footprints.shares[forNewKey], Users: users}
 }
 
 // addIfLarge inserts u into a sorted list of the listedUsers largest users, if it is one of them.

@@ -44,15 +44,15 @@ func (c *sharedLimit) isContended(now clock.Millis) bool { return now < c.conten
 // sharedLimitTable describes the table of the concurrency limits of which edges have shares.
 var sharedLimitTable = tableSpec[sharedLimit]{
 	name: "shared limit", record: recordSharedLimit, shards: edgeShards,
-	table:    func(s *state) **cow.Table[sharedLimit] { return &s.concurrency.sharedLimits },
-	clone:    func(c *sharedLimit) { c.Pool = c.Clone() },
-	append:   appendSharedLimit,
-	read:     (*loader).sharedLimit,
-	validate: func(m *Machine, key string, c *sharedLimit) error { return m.concurrency.checkSharedLimit(key, c) },
-	owner:    func(c *sharedLimit) uint32 { return c.guard },
-	size:     (*sharedLimit).size,
-	charge:   func(c *sharedLimit) charge { return chargeToID(c.guard) },
-	tally:    func(c *counters, _ *sharedLimit) { c.states++ },
+	table:       func(s *state) **cow.Table[sharedLimit] { return &s.concurrency.sharedLimits },
+	clone:       func(c *sharedLimit) { c.Pool = c.Clone() },
+	append:      appendSharedLimit,
+	read:        (*loader).sharedLimit,
+	validate:    func(m *Machine, key string, c *sharedLimit) error { return m.concurrency.checkSharedLimit(key, c) },
+	owner:       func(c *sharedLimit) uint32 { return c.guard },
+	size:        (*sharedLimit).size,
+	attribution: func(c *sharedLimit) attribution { return attributeToID(c.guard) },
+	tally:       func(c *counters, _ *sharedLimit) { c.states++ },
 	onClockStep: func(c *sharedLimit, before, now clock.Millis) {
 		c.Step(now - before)
 		c.expiryCheckAt += now - before

@@ -82,14 +82,14 @@ func (e *concurrencyEngine) recountKeySlots() {
 // slotTable describes the table of held slots.
 var slotTable = tableSpec[heldSlot]{
 	name: "slot", record: recordSlot, shards: edgeShards,
-	table:    func(s *state) **cow.Table[heldSlot] { return &s.concurrency.slots },
-	append:   func(b []byte, key string, s *heldSlot) []byte { return appendSlot(append(b, key...), s) },
-	read:     func(_ *loader, r *reader) ([]byte, *heldSlot) { return r.fixed(8), r.slot() },
-	validate: func(m *Machine, key string, s *heldSlot) error { return m.concurrency.checkSlot(key, s) },
-	owner:    func(s *heldSlot) uint32 { return s.guard },
-	tally:    func(c *counters, _ *heldSlot) { c.states++ },
-	size:     (*heldSlot).size,
-	charge:   func(s *heldSlot) charge { return chargeToCaller(s.caller) },
+	table:       func(s *state) **cow.Table[heldSlot] { return &s.concurrency.slots },
+	append:      func(b []byte, key string, s *heldSlot) []byte { return appendSlot(append(b, key...), s) },
+	read:        func(_ *loader, r *reader) ([]byte, *heldSlot) { return r.fixed(8), r.slot() },
+	validate:    func(m *Machine, key string, s *heldSlot) error { return m.concurrency.checkSlot(key, s) },
+	owner:       func(s *heldSlot) uint32 { return s.guard },
+	tally:       func(c *counters, _ *heldSlot) { c.states++ },
+	size:        (*heldSlot).size,
+	attribution: func(s *heldSlot) attribution { return attributeToCaller(s.caller) },
 	onClockStep: func(s *heldSlot, before, now clock.Millis) {
 		s.start, s.expiresAt = s.start+now-before, s.expiresAt+now-before
 	},

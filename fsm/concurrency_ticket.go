@@ -73,7 +73,7 @@ var ticketTable = tableSpec[ticket]{
 	owner:       func(t *ticket) uint32 { return t.guard },
 	tally:       func(c *counters, _ *ticket) { c.states++ },
 	size:        (*ticket).size,
-	charge:      func(t *ticket) charge { return chargeToCaller(t.caller) },
+	attribution: func(t *ticket) attribution { return attributeToCaller(t.caller) },
 	onClockStep: func(t *ticket, before, now clock.Millis) { t.expiresAt += now - before },
 	hooks: hooks{
 		rebuild: func(m *Machine) {

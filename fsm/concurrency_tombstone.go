@@ -47,7 +47,7 @@ var tombstoneTable = tableSpec[tombstone]{
 	},
 	validate:    func(m *Machine, id string, t *tombstone) error { return m.concurrency.checkTombstone(id, t) },
 	size:        (*tombstone).size,
-	charge:      func(t *tombstone) charge { return charge{part: partEnded, caller: t.caller} },
+	attribution: func(t *tombstone) attribution { return attribution{part: partEnded, caller: t.caller} },
 	onClockStep: func(t *tombstone, before, now clock.Millis) { t.expiresAt += now - before },
 	hooks: hooks{
 		ignoredByIdle: true,

@@ -147,8 +147,8 @@ var delegationTable = tableSpec[delegation]{
 		}
 		return nil
 	},
-	size:   (*delegation).size,
-	charge: func(d *delegation) charge { return chargeToName(d.policy) },
+	size:        (*delegation).size,
+	attribution: func(d *delegation) attribution { return attributeToName(d.policy) },
 	hooks: hooks{
 		rebuild: func(m *Machine) { m.delegations.reindex() },
 		check:   func(m *Machine) error { return m.delegations.checkIndex() },

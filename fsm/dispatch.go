@@ -12,9 +12,9 @@ type commandSpec struct {
 	allowsIdempotent bool
 	// allowsAudited is true if the command may be wrapped in an Audited.
 	allowsAudited bool
-	// chargesCaller is true if the command may create records that count against its caller's part of
+	// usesCallerRoom is true if the command may create records that count against its caller's part of
 	// a bound. Only such a command may be wrapped in an OnBehalf.
-	chargesCaller bool
+	usesCallerRoom bool
 	// countDecisions returns how many decisions the encoded command asks for, without advancing the
 	// reader. It is nil for commands that never have more than a few.
 	countDecisions func(reader) int
@@ -67,9 +67,9 @@ func allowAudited(c commandSpec) commandSpec {
 	return c
 }
 
-// chargeCaller returns c with chargesCaller set.
+// chargeCaller returns c with usesCallerRoom set.
 func chargeCaller(c commandSpec) commandSpec {
-	c.chargesCaller = true
+	c.usesCallerRoom = true
 	return c
 }
 

@@ -75,10 +75,10 @@ var accountTable = keyStateTable(tableSpec[account]{
 			Forgiven: r.credits(),
 		}}
 	},
-	validate: func(m *Machine, key string, a *account) error { return m.fair.checkAccount(key, a) },
-	owner:    func(a *account) uint32 { return a.policy },
-	size:     (*account).size,
-	charge:   func(a *account) charge { return chargeToID(a.policy) },
+	validate:    func(m *Machine, key string, a *account) error { return m.fair.checkAccount(key, a) },
+	owner:       func(a *account) uint32 { return a.policy },
+	size:        (*account).size,
+	attribution: func(a *account) attribution { return attributeToID(a.policy) },
 	onRemove: func(m *Machine, a *account) {
 		if x := m.fair.allocators[a.policy]; x != nil {
 			x.Remove(&a.Account)

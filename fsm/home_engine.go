@@ -90,8 +90,8 @@ var heldKeyTable = tableSpec[heldKey]{
 		}
 		return nil
 	},
-	size:   (*heldKey).size,
-	charge: func(h *heldKey) charge { return chargeToName(h.policy) },
+	size:        (*heldKey).size,
+	attribution: func(h *heldKey) attribution { return attributeToName(h.policy) },
 	hooks: hooks{
 		rebuild: func(m *Machine) { m.homes.reindex() },
 		check:   func(m *Machine) error { return m.homes.checkIndex() },

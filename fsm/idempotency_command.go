@@ -47,7 +47,7 @@ func (c *Idempotent) Validate() error {
 func (*Idempotent) kind() Kind { return KindIdempotent }
 
 var idempotentCommand = commandSpec{
-	kind: KindIdempotent, chargesCaller: true,
+	kind: KindIdempotent, usesCallerRoom: true,
 	read: func(r *reader) Command { return r.decodeIdempotent() },
 	skip: func(r *reader) { r.idempotent() },
 	run:  func(m *Machine, r *reader, res *Result) error { return m.idempotency.runIdempotent(r, res) },

@@ -67,7 +67,7 @@ var responseTable = tableSpec[storedResponse]{
 	},
 	validate:    func(m *Machine, id string, a *storedResponse) error { return m.idempotency.checkResponse(id, a) },
 	size:        (*storedResponse).size,
-	charge:      func(a *storedResponse) charge { return chargeToCaller(a.caller) },
+	attribution: func(a *storedResponse) attribution { return attributeToCaller(a.caller) },
 	onClockStep: func(a *storedResponse, before, now clock.Millis) { a.expiresAt += now - before },
 	image:       images[storedResponse](func(img *Image) []ReplyImage { return img.Replies }),
 	hooks: hooks{

@@ -117,8 +117,8 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 		}
 		return new(r.unpack()).validate()
 	},
-	size:   (*storedKeyRecord).size,
-	charge: func(r *storedKeyRecord) charge { return chargeToID(r.policy) },
+	size:        (*storedKeyRecord).size,
+	attribution: func(r *storedKeyRecord) attribution { return attributeToID(r.policy) },
 	expiresAt: func(m *Machine, r *storedKeyRecord) clock.Millis {
 		if p := m.keys.policyOf(r); p != nil {
 			return p.recordExpiry(r.keptUntil())

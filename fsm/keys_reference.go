@@ -113,8 +113,8 @@ var referenceTable = tableSpec[storedReference]{
 		}
 		return checkReference(x.name)
 	},
-	size:   (*storedReference).size,
-	charge: (*storedReference).charge,
+	size:        (*storedReference).size,
+	attribution: (*storedReference).attribution,
 	expiresAt: func(m *Machine, x *storedReference) clock.Millis {
 		if p := m.keys.policyOfReference(x); p != nil {
 			return p.recordExpiry(x.expiresAt)
@@ -129,13 +129,13 @@ var referenceTable = tableSpec[storedReference]{
 	},
 }
 
-// charge implements tableSpec.charge. The references of refunds count against their caller, so that an application that makes
+// attribution implements tableSpec.attribution. The references of refunds count against their caller, so that an application that makes
 // many of them takes no room from the policy's keys, and cannot keep a billing system from recording payments.
-func (x *storedReference) charge() charge {
+func (x *storedReference) attribution() attribution {
 	if x.kind == refundReference {
-		return chargeToCaller(x.caller)
+		return attributeToCaller(x.caller)
 	}
-	return chargeToID(x.policy)
+	return attributeToID(x.policy)
 }
 
 // policyOfReference returns the policy of a reference for reading, or nil if the policy has dropped the reference.

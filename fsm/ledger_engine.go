@@ -126,11 +126,11 @@ var budgetTable = tableSpec[budget]{
 	append: appendBudgetRecord,
 	touch:  func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.History().Holders) },
 	read:   (*loader).budget, verifiesAlone: true,
-	validate: func(m *Machine, key string, b *budget) error { return m.ledgers.checkBudget(key, b) },
-	owner:    func(b *budget) uint32 { return b.policy },
-	tally:    func(c *counters, b *budget) { c.add(&b.Ledger) },
-	size:     (*budget).size,
-	charge:   func(b *budget) charge { return chargeToID(b.policy) },
+	validate:    func(m *Machine, key string, b *budget) error { return m.ledgers.checkBudget(key, b) },
+	owner:       func(b *budget) uint32 { return b.policy },
+	tally:       func(c *counters, b *budget) { c.add(&b.Ledger) },
+	size:        (*budget).size,
+	attribution: func(b *budget) attribution { return attributeToID(b.policy) },
 	expiresAt: func(m *Machine, b *budget) clock.Millis {
 		if m.now >= b.Window().End { // Most budgets that the sweep looks at need no lookup of their policy.
 			return b.Window().End
@@ -395,7 +395,7 @@ func (e *ledgerEngine) checkHolderLimit(p *policyState, l *escrow.Ledger) error 
 	if l.Holders() == 0 { // The ledger itself has room for one holder.
 		return nil
 	}
-	return e.m.bounds.checkRoomOfPolicy(p.chargedName(), forKnownKey, holderBytes)
+	return e.m.bounds.checkRoomOfPolicy(p.nameInStateBudget(), forKnownKey, holderBytes)
 }
 
 // forgetBudget is called when the sweep removes a budget. It subtracts the ledger from the policy's

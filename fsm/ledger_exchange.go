@@ -111,7 +111,7 @@ func (a *LeaseRequest) Validate() error {
 func creditsOutOfRange(c escrow.Credits) bool { return c < 0 || c > escrow.MaxCredits }
 
 var exchangeCommand = commandSpec{
-	kind: KindExchange, chargesCaller: true,
+	kind: KindExchange, usesCallerRoom: true,
 	read: func(r *reader) Command { return r.decodeExchange() },
 	skip: func(r *reader) {
 		var a leaseRequestView

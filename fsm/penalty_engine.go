@@ -53,7 +53,7 @@ var penaltyTable = tableSpec[penalty]{
 	},
 	verifiesAlone: true,
 	size:          (*penalty).size,
-	charge:        func(x *penalty) charge { return chargeToID(x.policy) },
+	attribution:   func(x *penalty) attribution { return attributeToID(x.policy) },
 	validate: func(m *Machine, key string, x *penalty) error {
 		if p := m.penalties.policyOf(x); p != nil && (p.recordsID != x.policy || p.BlockFor == 0) || x.retryAt < x.until {
 			return fmt.Errorf("penalty %q is %+v, and needs a policy that blocks keys and a retry time after the block", key[4:], *x)

@@ -17,7 +17,7 @@ import (
 // usage with their next reports.
 //
 // A record is never refused, and last month's keys do not take the room of this month's, because a budget counts against the state
-// budget together with its period; see boundEngine.claimOf.
+// budget together with its period; see boundEngine.footprintOf.
 type periodEngine struct {
 	m *Machine // nil in a View
 
@@ -100,8 +100,8 @@ var periodTable = tableSpec[storedPeriod]{
 	name: "previous period", record: recordPeriod, shards: budgetShards,
 	table:  func(s *state) **cow.Table[storedPeriod] { return &s.periods.table },
 	append: appendStoredPeriod, read: (*loader).storedPeriod, verifiesAlone: true,
-	size:   (*storedPeriod).size,
-	charge: func(x *storedPeriod) charge { return chargeToID(x.policy) },
+	size:        (*storedPeriod).size,
+	attribution: func(x *storedPeriod) attribution { return attributeToID(x.policy) },
 	validate: func(m *Machine, key string, x *storedPeriod) error {
 		if x.policy == 0 || x.policy >= m.nextPolicy {
 			return fmt.Errorf("the previous period of %q belongs to policy %d, which is unknown", key[4:], x.policy)

@@ -247,8 +247,8 @@ func appendTableKey[K string | []byte](b []byte, id uint32, key K) []byte {
 	return append(binary.BigEndian.AppendUint32(b, id), key...)
 }
 
-// countKeyRecords returns the number of the counts of all keys.
-func (m *Machine) countKeyRecords() (n int) {
+// countKeyStates returns the number of records, such as budgets and rate states, that hold the count of a key.
+func (m *Machine) countKeyStates() (n int) {
 	for _, t := range m.keyedTables {
 		n += t.Len()
 	}

@@ -6,7 +6,7 @@ import "github.com/tkcoord/tkcoord/fsm/internal/cow"
 // if the state is small or few commands remain. left is the number of the entry's commands that
 // have not been executed yet. It returns how many commands to execute before calling it again.
 func (m *Machine) readAhead(left int) (commands int) {
-	if left < 4 || m.countKeyRecords()+m.sessions.count()+m.idempotency.count() <= cow.PrefetchThreshold {
+	if left < 4 || m.countKeyStates()+m.sessions.count()+m.idempotency.count() <= cow.PrefetchThreshold {
 		return left
 	}
 	r := &m.scratch.ahead

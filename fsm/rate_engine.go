@@ -100,10 +100,10 @@ var rateTable = keyStateTable(tableSpec[rateState]{
 		m.forgetState(c.policy)
 		m.rates.countIfPending([]byte(key), -1)
 	},
-	owner:  func(c *rateState) uint32 { return c.policy },
-	size:   (*rateState).size,
-	charge: func(c *rateState) charge { return chargeToID(c.policy) },
-	image:  images[rateState](func(img *Image) []RateStateImage { return img.RateStates }),
+	owner:       func(c *rateState) uint32 { return c.policy },
+	size:        (*rateState).size,
+	attribution: func(c *rateState) attribution { return attributeToID(c.policy) },
+	image:       images[rateState](func(img *Image) []RateStateImage { return img.RateStates }),
 }, stateRule{
 	has: func(p *policy.Policy) bool { return p.Rate.Name != "" },
 	// The states stay valid if only the strategy's parameters change.

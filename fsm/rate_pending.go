@@ -151,8 +151,8 @@ var pendingTable = tableSpec[pendingKey]{
 		}
 		return nil
 	},
-	size:   (*pendingKey).size,
-	charge: func(x *pendingKey) charge { return chargeToID(x.policy) },
+	size:        (*pendingKey).size,
+	attribution: func(x *pendingKey) attribution { return attributeToID(x.policy) },
 	expiresAt: func(m *Machine, x *pendingKey) clock.Millis {
 		if m.isOrphaned(x.policy) && len(x.terms) == 0 {
 			return 0

@@ -22,7 +22,7 @@ var recoveredRateTable = tableSpec[rateState]{
 	name: "recovered rate state", record: recordRecoveredRate, shards: budgetShards, clone: rateTable.clone,
 	table:  func(s *state) **cow.Table[rateState] { return &s.rates.recovered },
 	append: rateTable.append, read: rateTable.read, verifiesAlone: true,
-	size: rateTable.size, charge: rateTable.charge,
+	size: rateTable.size, attribution: rateTable.attribution,
 	validate: func(m *Machine, key string, c *rateState) error {
 		if m.recovery.At == 0 || c.removableAt() == 0 {
 			return fmt.Errorf("recovered rate state %q is empty, or the cluster was never recovered", key[4:])

@@ -68,9 +68,9 @@ var escrowTable = tableSpec[regionEscrow]{
 		}
 		return nil
 	},
-	size:      (*regionEscrow).size,
-	charge:    func(s *regionEscrow) charge { return chargeToName(s.sums.policy) },
-	isExpired: func(m *Machine, s *regionEscrow) bool { return s.isDropped || s.Expired(&m.regions.parent, m.now) },
+	size:        (*regionEscrow).size,
+	attribution: func(s *regionEscrow) attribution { return attributeToName(s.sums.policy) },
+	isExpired:   func(m *Machine, s *regionEscrow) bool { return s.isDropped || s.Expired(&m.regions.parent, m.now) },
 	onRemove: func(m *Machine, s *regionEscrow) {
 		m.regions.parent.Forget(&s.Escrow)
 		s.removeFromSums()

@@ -123,12 +123,12 @@ func (r *reservation) isClosed() bool {
 // isFinal reports whether the part with index i has no estimate.
 func (r *reservation) isFinal(i int) bool { return r.final&(1<<i) != 0 }
 
-// charge implements tableSpec.charge.
-func (r *reservation) charge() charge {
+// attribution implements tableSpec.attribution.
+func (r *reservation) attribution() attribution {
 	if r.isRetained {
-		return charge{part: partEnded, caller: r.caller}
+		return attribution{part: partEnded, caller: r.caller}
 	}
-	return chargeToCaller(r.caller)
+	return attributeToCaller(r.caller)
 }
 
 // isFirstOfPolicy reports whether no earlier hold has the policy of the hold with index i.
@@ -181,7 +181,7 @@ var reservationTable = tableSpec[reservation]{
 		return nil
 	},
 	size:           (*reservation).size,
-	charge:         (*reservation).charge,
+	attribution:    (*reservation).attribution,
 	onClockStep:    func(r *reservation, before, now clock.Millis) { r.deadline += now - before },
 	encodedInImage: true,
 	hooks: hooks{

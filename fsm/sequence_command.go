@@ -128,7 +128,7 @@ func (c *Sequenced) append(b []byte) []byte {
 func (c EndSequence) append(b []byte) []byte { return append(b, c.Sequence[:]...) }
 
 var sequencedCommand = commandSpec{
-	kind: KindSequenced, chargesCaller: true,
+	kind: KindSequenced, usesCallerRoom: true,
 	read: func(r *reader) Command { return r.decodeSequenced() },
 	skip: func(r *reader) { r.sequenced(nil) },
 	run:  func(m *Machine, r *reader, res *Result) error { return m.sequences.runSequenced(r, res) },

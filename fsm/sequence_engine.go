@@ -34,7 +34,7 @@ var sequenceTable = tableSpec[sequence]{
 	onRemove:    func(*Machine, *sequence) {},
 	onClockStep: func(s *sequence, before, now clock.Millis) { s.lastSeenAt += now - before },
 	size:        (*sequence).size,
-	charge:      func(s *sequence) charge { return chargeToCaller(s.caller) },
+	attribution: func(s *sequence) attribution { return attributeToCaller(s.caller) },
 	hooks:       hooks{ignoredByIdle: true},
 }
 

@@ -73,7 +73,7 @@ var sessionTable = tableSpec[session]{
 	},
 	onRemove:    func(m *Machine, s *session) { m.sessions.forgetHolder(s.holder) },
 	size:        (*session).size,
-	charge:      func(s *session) charge { return chargeToCaller(s.caller) },
+	attribution: func(s *session) attribution { return attributeToCaller(s.caller) },
 	onClockStep: func(s *session, before, now clock.Millis) { s.lastSeenAt += now - before },
 	image:       images[session](func(img *Image) []EdgeImage { return img.Edges }),
 	hooks: hooks{

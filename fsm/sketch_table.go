@@ -19,7 +19,7 @@ var sketchTable = tableSpec[sketchPage]{
 	read:        func(_ *loader, r *reader) ([]byte, *sketchPage) { return r.sketchPage() },
 	validate:    checkSketchPage,
 	size:        (*sketchPage).size,
-	charge:      func(*sketchPage) charge { return charge{part: partSketches} },
+	attribution: func(*sketchPage) attribution { return attribution{part: partSketches} },
 	expiresAt:   func(_ *Machine, x *sketchPage) clock.Millis { return x.expiresAt },
 	onRemove:    func(m *Machine, x *sketchPage) { m.sketches.countPage(x, -1) },
 	onClockStep: (*sketchPage).extendLeasedWindows,

@@ -317,7 +317,7 @@ func TestStackWithAnOverflowingPartChargesNothing(t *testing.T) {
 			{Policy: "other", Key: "k", Cost: 1}, {Policy: "p", Key: "a", Cost: 1}, {Policy: "p", Key: "b", Cost: 1},
 		}}).Results[0].Decisions
 		if !got[0].Allowed || !got[1].Allowed || got[2].Allowed || !got[2].Overflow || !j.m.Idle() {
-			t.Errorf("got %+v and %d records, want a denial by the last part and no record", got, j.m.countKeyRecords())
+			t.Errorf("got %+v and %d records, want a denial by the last part and no record", got, j.m.countKeyStates())
 		}
 	})
 }

@@ -174,10 +174,10 @@ type tableSpec[V any] struct {
 	owner func(*V) uint32
 	tally func(*counters, *V)
 
-	// size estimates the memory of a record without its table key (see bounds_sizes.go), and charge says against whom that
-	// counts. Both are nil for the tables of policies, their versions and audit records, which have bounds of their own.
-	size   func(v *V, key string) int
-	charge func(*V) charge
+	// size estimates the memory of a record without its table key (see bounds_sizes.go), and attribution says against whom the
+	// record counts. Both are nil for the tables of policies, their versions and audit records, which have bounds of their own.
+	size        func(v *V, key string) int
+	attribution func(*V) attribution
 
 	// expiresAt returns the time on the cluster clock from which the sweep may remove a record, and
 	// the sweep calls onRemove when it does. Both are nil if the sweep does not expire the records
@@ -287,7 +287,9 @@ func (e *tableSpec[V]) reportSizes(s *state, to *boundEngine) {
 		cow.SetScale(e.of(s), nil)
 		return
 	}
-	count := func(key string, v *V, bytes, records int) { to.count(e.record, e.charge(v), len(key), bytes, records) }
+	count := func(key string, v *V, bytes, records int) {
+		to.count(e.record, e.attribution(v), len(key), bytes, records)
+	}
 	cow.SetScale(e.of(s), &cow.Scale[V]{Size: e.sizeOf, Count: count, Meter: to.tableMeter()})
 }
 
@@ -296,7 +298,7 @@ func (e *tableSpec[V]) countAll(s *state, to *boundEngine) {
 		return
 	}
 	for key, v := range cow.All(e.of(s)) { // any order: the results are sums
-		to.count(e.record, e.charge(v), len(key), e.sizeOf(key, v), 1)
+		to.count(e.record, e.attribution(v), len(key), e.sizeOf(key, v), 1)
 	}
 }
 

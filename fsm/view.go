@@ -90,7 +90,7 @@ func (v *View) Scan(checkpoint, read func() error) (err error) {
 func (v *View) readOnlyMachine() *Machine {
 	m := &Machine{state: v.state, names: v.policyNames()}
 	m.engines = newEngines(m)
-	m.bounds.shareClaims(&v.bounds)
+	m.bounds.shareFootprints(&v.bounds)
 	for _, t := range tables {
 		t.share(&m.state, &v.state)
 	}
@@ -180,7 +180,7 @@ func (m *Machine) PolicyVersion() uint64 { return m.policyVersion }
 
 // Sizes returns the number of the counts of keys, such as budgets, rate states and accounts,
 // and the number of sessions.
-func (m *Machine) Sizes() (budgets, edges int) { return m.countKeyRecords(), m.sessions.count() }
+func (m *Machine) Sizes() (budgets, edges int) { return m.countKeyStates(), m.sessions.count() }
 
 // Idle reports whether the machine has no records other than policies, sessions, stored responses,
 // tombstones, key records and audit records. Expired records count until they are removed.
