@@ -159,11 +159,10 @@ func (c *compactor) findSnapshot() {
 // threshold in bytes or, if byCount is true, the threshold in entries.
 func (c *compactor) isSnapshotDue(byCount bool) bool {
 	after, applied := c.snapshot.Load().Index, c.replica.applied.Load()
-	backlog, stateSize := c.stores.Sizes.Between(after, applied), c.replica.stateSize.Load()
-	// Many small entries are no reason to write a large state, which would take longer than to replay them.
-	isWorthWriting := stateSize <= max(backlog, minThreshold)
-	hasManyEntries := byCount && applied >= after+c.cfg.SnapshotThreshold
-	return hasManyEntries && isWorthWriting || backlog >= c.limits(c.disk.status()).threshold
+	// The threshold in entries grows with the state, because writing a large state takes longer than replaying a few entries.
+	stateMebibytes := uint64(max(1, c.replica.stateSize.Load()>>20))
+	hasManyEntries := applied > after && (applied-after)/stateMebibytes >= c.cfg.SnapshotThreshold
+	return byCount && hasManyEntries || c.stores.Sizes.Between(after, applied) >= c.limits(c.disk.status()).threshold
 }
 
 // takeSnapshot takes a snapshot, unless one of the previous size would not fit on the disk. Raft

@@ -189,23 +189,22 @@ func TestSkipCovered(t *testing.T) {
 	}
 }
 
-// Many small entries cause no snapshot of a large state until they take as much space as the state.
-func TestNumberOfEntriesCausesNoSnapshotOfALargeState(t *testing.T) {
+func TestThresholdInEntriesGrowsWithTheState(t *testing.T) {
 	t.Parallel()
 	c := newTestNodes(t, 1, func(cfg *NodeConfig) { cfg.SnapshotThreshold, cfg.SnapshotInterval = 8, time.Hour }, weekly)
 	n := c.ready()
-	for range n.cfg.SnapshotThreshold {
+	for range 4 * n.cfg.SnapshotThreshold {
 		c.must(fsm.Sweep{})
 	}
 	if !n.compactor.isSnapshotDue(true) {
 		t.Error("no snapshot of a small state is due")
 	}
-	n.replica.stateSize.Store(2 * mib)
+	n.replica.stateSize.Store(1 << 40)
 	if n.compactor.isSnapshotDue(true) {
 		t.Error("a snapshot of a large state is due after a few small entries")
 	}
-	c.growBy(3*mib, nil)
+	n.replica.stateSize.Store(4 * mib)
 	if !n.compactor.isSnapshotDue(true) {
-		t.Error("no snapshot is due although the entries are larger than the state")
+		t.Error("no snapshot is due although the entries have reached the threshold for each MiB of the state")
 	}
 }

@@ -60,9 +60,8 @@ type NodeConfig struct {
 	// has exited. With 250 ms or less, load on the machine is enough to cause elections.
 	Heartbeat time.Duration
 	// A node takes a snapshot as soon as the entries after the last one take SnapshotBytes, or as
-	// much as the state if that is larger. It also takes one after SnapshotThreshold entries, but not
-	// before one to two times SnapshotInterval has passed since the last one, and not while the
-	// entries take less than a state of more than 1 MiB.
+	// much as the state if that is larger. It also takes one after SnapshotThreshold entries for each
+	// MiB of the state, but not before one to two times SnapshotInterval has passed since the last one.
 	SnapshotBytes     int64
 	SnapshotThreshold uint64
 	SnapshotInterval  time.Duration

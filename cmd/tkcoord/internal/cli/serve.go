@@ -128,7 +128,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 		"how long the leader's heartbeats may be overdue before the other nodes elect a new leader")
 	f.DurationVar(&o.tuning.Tick, "tick", o.tuning.Tick, "longest time for which an idle leader writes no log entry")
 	f.Uint64Var(&o.tuning.SnapshotThreshold, "snapshot-threshold", o.tuning.SnapshotThreshold,
-		"new log `entries` that cause a snapshot; a state of more than 1 MiB also waits for a log of its own size")
+		"new log `entries` that cause a snapshot, for each MiB of the state")
 	f.Uint64Var(&o.tuning.TrailingLogs, "trailing-logs", o.tuning.TrailingLogs, "log `entries` kept after a snapshot, for slow nodes")
 	f.DurationVar(&o.tuning.SnapshotInterval, "snapshot-interval", o.tuning.SnapshotInterval,
 		"minimum time between a snapshot and one that --snapshot-threshold causes")
