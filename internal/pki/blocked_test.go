@@ -32,7 +32,11 @@ func TestBlockedFilesStayInForce(t *testing.T) {
 		t.Cleanup(func() { _ = must(os.OpenFile(name, os.O_RDWR, 0)).Close() }) // ends the blocked reads
 	}
 	isBlocked := func(err error) bool { return err != nil && strings.Contains(err.Error(), "blocked") }
+	deadline := time.Now().Add(time.Minute)
 	for isReported := false; !isReported; time.Sleep(pki.RecheckInterval / 10) {
+		if time.Now().After(deadline) {
+			t.Fatal("the blocked reads are not reported")
+		}
 		_, entries, err := list.Status()
 		if entries != 1 || id.Fingerprint() != before {
 			t.Fatalf("the deny list has %d entries, or the certificate has changed", entries)

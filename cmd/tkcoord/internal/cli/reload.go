@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"os"
 	"os/signal"
+	"sync/atomic"
 	"syscall"
 
 	"github.com/tkcoord/tkcoord/internal/pki"
@@ -64,11 +65,18 @@ func reloadTLS(t *pki.TLS, log *slog.Logger) string {
 	if t == nil {
 		return "none"
 	}
-	switch changed, err := t.Reload(); {
+	var changed atomic.Bool
+	// A read that blocks must not keep the node from stopping.
+	err := secretfile.NewChecker("the TLS files", func() error {
+		isNew, err := t.Reload()
+		changed.Store(isNew)
+		return err
+	}).Read()
+	switch {
 	case err != nil:
 		log.Warn("keeping the TLS certificates in use", "err", err)
 		return "kept"
-	case changed:
+	case changed.Load():
 		return "new"
 	default:
 		return "unchanged"
