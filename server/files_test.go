@@ -1,12 +1,14 @@
 package server_test
 
 import (
+	"errors"
 	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -20,6 +22,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/testing/catest"
 	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -37,7 +40,8 @@ type filesTest struct {
 	dirs, hosts []string
 }
 
-func newFilesTest(t *testing.T) *filesTest {
+// newFilesTest starts the cluster, whose last node also has the given files.
+func newFilesTest(t *testing.T, filesOfLastNode ...rpc.ReloadedFile) *filesTest {
 	f, quiet := &filesTest{T: t, authority: t.TempDir()}, slog.New(slog.DiscardHandler)
 	f.cluster = servertest.NewCluster(t, "", servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) {
 		i, dir := len(f.dirs), t.TempDir()
@@ -53,6 +57,9 @@ func newFilesTest(t *testing.T) *filesTest {
 		denied, err := pki.OpenDenyList(f.path(i, "deny-list.txt"), true, quiet)
 		f.check(err)
 		f.check(cfg.GRPCTLS.UseDenyList(denied))
+		if i == 2 {
+			cfg.Files = filesOfLastNode
+		}
 		cfg.Callers, err = access.OpenCallers(f.path(i, "callers.yaml"), quiet)
 		f.check(err)
 	}))
@@ -224,5 +231,28 @@ func TestCertificateForAnotherAddress(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		f.wantConditions(leader, health.CertificateMismatch)
 		f.wantConditions(follower, health.LeaderUnreachable)
+	})
+}
+
+// A node whose mount hangs responds late, because it waits for its reads.
+func TestBlockedFilesOfAnotherNodeMakeAStopUnsafe(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var isHung atomic.Bool
+		check := func() error {
+			if !isHung.Load() {
+				return nil
+			}
+			time.Sleep(3 * time.Second)
+			return errors.New("a read is blocked")
+		}
+		f := newFilesTest(t, rpc.ReloadedFile{Flag: "first", Check: check}, rpc.ReloadedFile{Flag: "second", Check: check})
+		isHung.Store(true)
+		err := f.cluster.Nodes[0].Server().RPC().CheckSafeToStop(t.Context(), f.nameOf(2))
+		isHung.Store(false)
+		if err == nil || !strings.Contains(err.Error(), "a read is blocked") {
+			t.Errorf("got %v, want a refusal that names the blocked read", err)
+		}
+		time.Sleep(5 * time.Second) // Other checks may still wait.
 	})
 }

@@ -35,8 +35,11 @@ type ReloadedFile struct {
 const (
 	// comparisonInterval is how often a node compares its files and its connections with what the other nodes report.
 	comparisonInterval = time.Second
-	// peerTimeout is for how long askPeers waits for an answer.
-	peerTimeout = 2 * time.Second
+	// statsTimeout is for how long a node waits for the statistics of the other nodes.
+	statsTimeout = 2 * time.Second
+	// statusTimeout is for how long a node waits for the status of the other nodes. It exceeds the time that a node needs to find
+	// that the reads of its files are blocked.
+	statusTimeout = 5 * time.Second
 )
 
 // listFiles returns Config.Files, together with the files of the other fields of the configuration.
@@ -73,9 +76,15 @@ func (s *Server) digestFiles() map[string][]byte {
 
 // addFileFacts adds what is wrong with the node's files to f. It reads the files.
 func (s *Server) addFileFacts(f *health.Facts) {
-	for _, file := range s.files {
-		if err := file.Check(); err != nil {
-			f.InvalidFiles = append(f.InvalidFiles, health.FileProblem{Flag: file.Flag, Problem: validUTF8(err.Error())})
+	errs := make([]error, len(s.files))
+	var checking sync.WaitGroup
+	for i, file := range s.files {
+		checking.Go(func() { errs[i] = file.Check() }) // On a hung mount, each check waits for its timeout.
+	}
+	checking.Wait()
+	for i, err := range errs {
+		if err != nil {
+			f.InvalidFiles = append(f.InvalidFiles, health.FileProblem{Flag: s.files[i].Flag, Problem: validUTF8(err.Error())})
 		}
 	}
 	if differing := s.differingFiles.Load(); differing != nil {
@@ -101,7 +110,7 @@ func (s *Server) compareWithPeers(ctx context.Context) {
 		case <-tick.C:
 		}
 		askedAt, differing := time.Now(), make(map[string][]string)
-		peers := askPeers(ctx, s, s.node.Members(), tkcoordv1.NewNodeClient, tkcoordv1.NodeClient.Stats)
+		peers := askPeers(ctx, s, statsTimeout, tkcoordv1.NewNodeClient, tkcoordv1.NodeClient.Stats)
 		own := s.digestFiles()
 		for _, stats := range peers {
 			s.connections.drainReplaced(stats.NodeId, stats.CertificateFingerprint, askedAt)
@@ -116,13 +125,14 @@ func (s *Server) compareWithPeers(ctx context.Context) {
 }
 
 // askPeers calls a method with an empty request at all members but this node. It returns the responses that arrive within
-// peerTimeout, in the order of members.
+// timeout, in the order of the members.
 func askPeers[C, Q, R any](
-	ctx context.Context, s *Server, members []transport.MemberStatus,
+	ctx context.Context, s *Server, timeout time.Duration,
 	client func(grpc.ClientConnInterface) C, method func(C, context.Context, *Q, ...grpc.CallOption) (*R, error),
 ) []*R {
-	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+	members := s.node.Members()
 	responses := make([]*R, len(members))
 	var calls sync.WaitGroup
 	for i, m := range members {
@@ -144,7 +154,7 @@ func (s *Server) CheckSafeToStop(ctx context.Context, name string) error {
 	var asking sync.WaitGroup
 	asking.Go(func() {
 		conditions = s.Health()
-		for _, status := range askPeers(ctx, s, s.node.Members(), tkcoordv1.NewAdminClient, tkcoordv1.AdminClient.Status) {
+		for _, status := range askPeers(ctx, s, statusTimeout, tkcoordv1.NewAdminClient, tkcoordv1.AdminClient.Status) {
 			conditions = append(conditions, status.Conditions...)
 		}
 	})

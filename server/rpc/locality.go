@@ -51,7 +51,7 @@ func (s *Server) sumRecentRequests(ctx context.Context) *tkcoordv1.RecentRequest
 	ctx, cancel := context.WithTimeout(ctx, localityInterval)
 	defer cancel()
 	sum := recentRequestsOf(s.Decider())
-	for _, res := range askPeers(ctx, s, s.node.Members(), tkcoordv1.NewNodeClient, tkcoordv1.NodeClient.Stats) {
+	for _, res := range askPeers(ctx, s, statsTimeout, tkcoordv1.NewNodeClient, tkcoordv1.NodeClient.Stats) {
 		sum.Total += res.GetRecentRequests().GetTotal()
 		sum.Local += res.GetRecentRequests().GetLocal()
 	}
