@@ -23,9 +23,18 @@ const (
 // client must be acknowledged in half the time of one slow write, which no leader with that disk can do. In a timed run,
 // 99% of all exchanges must also be acknowledged within Requirements.SlowFloor.
 func slowDiskService(x *Case, p *problems) {
+	isFirst := true
 	for _, f := range x.Faults {
 		from, to := f.From.Add(DegradedGrace), f.end(x)
-		if f.Nemesis != DegradedLeader || to.Sub(from) < DegradedProof {
+		if f.Nemesis != DegradedLeader {
+			continue
+		}
+		isTooShort := to.Sub(from) < DegradedProof
+		if isTooShort && isFirst { // The end of a run may cut a later fault short.
+			p.add(Problem{At: f.From}, "the disk of %v was slow for only %v, which is too short to judge", f.Targets, to.Sub(f.From))
+		}
+		isFirst = false
+		if isTooShort {
 			continue
 		}
 		const limit = DegradedWrite / 2
@@ -46,6 +55,9 @@ func slowDiskService(x *Case, p *problems) {
 				lastBad = o.At.Sub(f.From)
 			}
 			if o.At < from {
+				if byClient[o.Client] == nil {
+					byClient[o.Client] = []time.Duration{} // A client that stops sending is judged too.
+				}
 				continue
 			}
 			all, byClient[o.Client] = append(all, took), append(byClient[o.Client], took)
@@ -59,7 +71,10 @@ func slowDiskService(x *Case, p *problems) {
 			p.add(Problem{At: from}, "no exchange was sent from %v after the disk of %v became slow", DegradedGrace, f.Targets)
 		}
 		for _, client := range slices.Sorted(maps.Keys(byClient)) {
-			if percentile(byClient[client], 50) > limit {
+			if len(byClient[client]) == 0 {
+				p.add(Problem{At: from, Client: client},
+					"%s sent no exchange from %v after the disk of %v became slow", client, DegradedGrace, f.Targets)
+			} else if percentile(byClient[client], 50) > limit {
 				p.add(Problem{At: from, Client: client},
 					"%v after the disk of %v became slow, most exchanges of %s still fail or take over %v",
 					DegradedGrace, f.Targets, client, limit)
