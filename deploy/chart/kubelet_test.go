@@ -172,7 +172,7 @@ func (r *reader) install(t *testing.T) {
 	// The lab has one small machine. No backup is scheduled during the test.
 	r.write(t, "values.yaml", r.text(t, "Install", "bootstrap:")+"        "+quota+"\n"+
 		r.text(t, "Backups", "backup:")+"  schedule: 0 0 29 2 *\n"+
-		"affinity: {podAntiAffinity: {}}\nresources: {requests: {cpu: 200m}}\n")
+		"affinity: {podAntiAffinity: {}}\nresources: {requests: {cpu: 200m, memory: 256Mi}}\n")
 	r.editValues(t, "2027-01-15", time.Now().UTC().Add(time.Hour).Format(time.DateOnly))
 	r.follow(t, "Install", "helm upgrade --install")
 	r.follow(t, "Connect a client", "tkcoord cert client")

@@ -9,6 +9,7 @@ import (
 	"io"
 	"net"
 	"net/http/httptest"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -59,6 +60,17 @@ func TestWatched(t *testing.T) {
 		n.args = append(n.args, "--fault-file", faults[n].Path(), "--envoy", "127.0.0.1:0", "--max-monitor-streams", "5")
 		at = append(at, n.at["http"])
 	}
+	// The first node reads the deny list through a link, so that the test can give it a different list.
+	denyList, ownDenyList := filepath.Join(c.dir, pki.DenyListFile), filepath.Join(t.TempDir(), pki.DenyListFile)
+	useSharedDenyList := func() {
+		link := filepath.Join(t.TempDir(), "link")
+		if err := errors.Join(os.Symlink(denyList, link), os.Rename(link, ownDenyList)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	replaceFile(t, denyList)
+	useSharedDenyList()
+	c.nodes[0].args = append(c.nodes[0].args, "--tls-deny-list", ownDenyList)
 	admin := newAdmins(t, c)
 	edges := useCluster(t, c)
 	w := startPrometheus(t, root, at, edges)
@@ -76,6 +88,11 @@ func TestWatched(t *testing.T) {
 		t.Errorf("%v fired while nodes were restarted one by one", fired)
 	}
 
+	setStateBudget(t, admin.clients["c"], 16<<40)
+	replaceFile(t, ownDenyList, fileOf(t, "eve", "name eve\n"))
+	w.expect("TkcoordMemoryLow", "TkcoordFileDiffers")
+	useSharedDenyList()
+
 	a, b := c.nodes[0], c.nodes[1]
 	// Two of the three clocks are late, so their median is late too.
 	change(t, faults[a], func(f *faulthook.Faults) { f.WallOffsetMS = -10_000 })
@@ -89,14 +106,11 @@ func TestWatched(t *testing.T) {
 	sendForbiddenCalls(t, c)
 	stopMistakes := sendMistakenRequests(t, c)
 	stopPlaintext := sendPlaintext(t, a.at["grpc"], a.at["envoy"])
-	setStateBudget(t, admin.clients["c"], 16<<40)
-	w.expect("TkcoordMemoryLow")
 	exhaustBounds(t, c, admin.clients["c"])
-	denyList := filepath.Join(c.dir, pki.DenyListFile)
 	replaceFile(t, denyList, fileOf(t, "malformed", "nmae eve\n"))
 	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateExpiring", "TkcoordLimitExceeded",
 		"TkcoordBackupOld", "TkcoordStateBudgetFull", "TkcoordAccessRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
-		"TkcoordDenyListInvalid", "TkcoordBoundNearlyFull", "TkcoordBoundReached", "TkcoordEnvoyRefused", "TkcoordHandshakesFailing",
+		"TkcoordFileInvalid", "TkcoordBoundNearlyFull", "TkcoordBoundReached", "TkcoordEnvoyRefused", "TkcoordHandshakesFailing",
 		"TkcoordEnvoyNotLimited", "TkcoordUnexpectedDenials", "TkcoordShadowDenials", "TkcoordCallerCertificateExpiring")
 	stopPlaintext()
 	stopMistakes()

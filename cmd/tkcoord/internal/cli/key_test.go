@@ -147,7 +147,7 @@ func TestManyKeyRecords(t *testing.T) {
 	if *manyRecords == 0 {
 		t.Skip("takes minutes: run with -records 1000000")
 	}
-	c := startChildren(t, []string{"a", "b", "c"}, keyPolicies)
+	c := startChildren(t, []string{"a", "b", "c"}, keyPolicies, "--max-state-bytes", "4GiB")
 	admin, lines := newAdmins(t, c), keyLines(*manyRecords)
 	timed := func(args ...string) string {
 		t.Helper()

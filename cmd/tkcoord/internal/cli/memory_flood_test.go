@@ -19,6 +19,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -110,14 +112,30 @@ func floodKeys(i int) []string {
 	return keys
 }
 
-// A floodCall makes the i-th call of a flood under a policy. Refusals are expected, so it returns no error.
-type floodCall func(ctx context.Context, conn *grpc.ClientConn, policy string, i int)
+// A floodConn is the connection of a flood. It fails the test if the cluster refuses a call as a mistake of the caller, because such a
+// call creates no records.
+type floodConn struct {
+	*grpc.ClientConn
+	t *testing.T
+}
 
-func floodWithKeys(ctx context.Context, conn *grpc.ClientConn, policy string, i int) {
+func (c floodConn) Invoke(ctx context.Context, method string, req, res any, options ...grpc.CallOption) error {
+	err := c.ClientConn.Invoke(ctx, method, req, res, options...)
+	mistakes := []codes.Code{codes.InvalidArgument, codes.NotFound, codes.PermissionDenied, codes.Unimplemented}
+	if slices.Contains(mistakes, status.Code(err)) && !c.t.Failed() {
+		c.t.Errorf("%s: %v", method, err)
+	}
+	return err
+}
+
+// A floodCall makes the i-th call of a flood under a policy. It returns no error, because a full or restarting cluster refuses calls.
+type floodCall func(ctx context.Context, conn floodConn, policy string, i int)
+
+func floodWithKeys(ctx context.Context, conn floodConn, policy string, i int) {
 	_, _ = throttlekitv1.NewRateLimiterClient(conn).CheckMany(ctx, &throttlekitv1.CheckManyRequest{Policy: policy, Keys: floodKeys(i)})
 }
 
-func floodWithLeases(ctx context.Context, conn *grpc.ClientConn, policy string, i int) {
+func floodWithLeases(ctx context.Context, conn floodConn, policy string, i int) {
 	const edgesPerKey = 4
 	req := &tkcoordv1.ExchangeRequest{EdgeId: fmt.Sprint("edge-", i%edgesPerKey), Incarnation: 1, Seq: 1}
 	for _, key := range floodKeys(i / edgesPerKey) {
@@ -126,7 +144,7 @@ func floodWithLeases(ctx context.Context, conn *grpc.ClientConn, policy string, 
 	_, _ = tkcoordv1.NewEdgeClient(conn).Exchange(ctx, req)
 }
 
-func floodWithShares(ctx context.Context, conn *grpc.ClientConn, policy string, i int) {
+func floodWithShares(ctx context.Context, conn floodConn, policy string, i int) {
 	req := &tkcoordv1.ExchangeRequest{EdgeId: "edge", Incarnation: 1, Seq: uint64(time.Now().Unix())}
 	for keys := range slices.Chunk(floodKeys(i), 250) {
 		req.ConcurrencyReports = nil
@@ -138,7 +156,7 @@ func floodWithShares(ctx context.Context, conn *grpc.ClientConn, policy string, 
 	}
 }
 
-func floodWithKeyRecords(ctx context.Context, conn *grpc.ClientConn, policy string, i int) {
+func floodWithKeyRecords(ctx context.Context, conn floodConn, policy string, i int) {
 	req := &tkcoordv1.SetKeysRequest{Policy: policy}
 	for _, key := range floodKeys(i) {
 		req.Changes = append(req.Changes, &tkcoordv1.KeyChange{Key: key, Record: &tkcoordv1.KeyRecord{Limit: new(int64(5)), Note: key}})
@@ -148,7 +166,7 @@ func floodWithKeyRecords(ctx context.Context, conn *grpc.ClientConn, policy stri
 }
 
 // floodWithRecordsOfCaller creates one record of each kind that belongs to a caller.
-func floodWithRecordsOfCaller(ctx context.Context, conn *grpc.ClientConn, _ string, i int) {
+func floodWithRecordsOfCaller(ctx context.Context, conn floodConn, _ string, i int) {
 	key, limiter, edges := floodKey(i), throttlekitv1.NewRateLimiterClient(conn), tkcoordv1.NewEdgeClient(conn)
 	ticket := binary.BigEndian.AppendUint64(make([]byte, 8), uint64(i))
 	_, _ = edges.Exchange(ctx, &tkcoordv1.ExchangeRequest{EdgeId: key[:min(len(key), 60)], Incarnation: 1, Seq: 1})
@@ -201,7 +219,7 @@ func TestFloodsStayWithinTheMemory(t *testing.T) {
 	}
 }
 
-// floodedPolicies are the policies under which a memoryFlood runs. Together they can take more than one policy.
+// floodedPolicies are the policies under which a memoryFlood runs. Three policies fill more of the budget than one can.
 var floodedPolicies = []string{"p1", "p2", "p3"}
 
 // A memoryFlood is a cluster under a flood.
@@ -210,7 +228,7 @@ type memoryFlood struct {
 	t      *testing.T
 	admins *admins
 	// conn leads to the first node.
-	conn *grpc.ClientConn
+	conn floodConn
 
 	ctx     context.Context
 	stop    context.CancelFunc
@@ -228,7 +246,7 @@ func newMemoryFlood(t *testing.T, definition string) *memoryFlood {
 		policies += fmt.Sprintf("  %s: {%s, maxKeys: 50000000}\n", name, definition)
 	}
 	f := &memoryFlood{t: t, children: startChildren(t, []string{"a", "b", "c"}, policies)}
-	f.admins, f.conn = newAdmins(t, f.children), f.dial(t)[0]
+	f.admins, f.conn = newAdmins(t, f.children), floodConn{f.dial(t)[0], t}
 	f.ctx, f.stop = context.WithCancel(t.Context())
 	t.Cleanup(f.running.Wait) // The test's context has ended by then.
 	if got, want := f.state().GetBudgetBytes(), memory.StateBudgetFor(*nodeMemory<<20); got != want {
