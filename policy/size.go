@@ -187,7 +187,7 @@ type SizeTable struct {
 	prefixLengths []int
 	// byName holds all entries.
 	byName map[string]*NamedSize
-	// needsWholeKeys is true if wildcard.needsWholeKey is true for any pattern.
+	// needsWholeKeys is true if some pattern cannot be matched against a shortened key; see NeedsWholeKey.
 	needsWholeKeys bool
 }
 
@@ -257,8 +257,12 @@ func (t *SizeTable) NeedsWholeKey(key []byte) bool {
 
 // Select returns the pattern of a request for key, which is a result of escrow.KeyOf, or nil. The caller must not modify it.
 func (t *SizeTable) Select(key []byte, requested Requested) *NamedSize {
+	if t == nil || !requested.IsMatched {
+		return t.Match(key)
+	}
 	// NB: A region can claim any result, so the result counts only for a key that may stand for a longer one.
-	if t == nil || !requested.IsMatched || !t.NeedsWholeKey(key) && !isIPv6Address(key) {
+	mayStandForLongerKey := t.NeedsWholeKey(key) || isIPv6Address(key)
+	if !mayStandForLongerKey {
 		return t.Match(key)
 	}
 	if named := t.byName[requested.Pattern]; named != nil || requested.Pattern == "" {

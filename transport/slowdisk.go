@@ -142,9 +142,9 @@ type transferBackoff struct {
 	// transferredAt is the time of the last transfer, and recoveries is the disk's count at that time.
 	transferredAt time.Time
 	recoveries    uint64
-	// relapsedAt is when isDue first saw the count relapse.
-	relapsedAt time.Time
-	relapse    uint64
+	// latestRecoveries is the latest count that isDue has seen, and relapsedAt is when isDue first saw that count.
+	latestRecoveries uint64
+	relapsedAt       time.Time
 }
 
 // isDue reports whether a leader whose disk is slow may transfer leadership now.
@@ -152,8 +152,8 @@ func (b *transferBackoff) isDue(recoveries uint64, now time.Time) bool {
 	if now.Sub(b.transferredAt) > backoffMemory {
 		b.delay = 0
 	}
-	if recoveries != b.relapse {
-		b.relapse, b.relapsedAt = recoveries, now
+	if recoveries != b.latestRecoveries {
+		b.latestRecoveries, b.relapsedAt = recoveries, now
 	}
 	return recoveries == b.recoveries || now.Sub(b.relapsedAt) >= b.delay
 }

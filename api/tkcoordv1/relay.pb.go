@@ -255,7 +255,7 @@ type Call struct {
 	TimeLeftMs uint32 `protobuf:"varint,12,opt,name=time_left_ms,json=timeLeftMs,proto3" json:"time_left_ms,omitempty"`
 	// For an item of Edge.Decide, BatchItem.wait_queue.
 	WaitQueue *WaitQueue `protobuf:"bytes,13,opt,name=wait_queue,json=waitQueue,proto3" json:"wait_queue,omitempty"`
-	// The caller against whose part of the cluster's bounds the call counts. It is empty if the caller
+	// The caller against whose part of the state budget the call counts. It is empty if the caller
 	// is not authenticated. A parent counts the call against the forwarding region as well.
 	Owner string `protobuf:"bytes,15,opt,name=owner,proto3" json:"owner,omitempty"`
 	// For a change to keys that is audited, the note of the node that received the call. A parent takes

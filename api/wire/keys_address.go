@@ -14,7 +14,9 @@ const clientPrefixBits = 64
 func WarnOfAddressKey(key string) string {
 	host, bits, isNetwork := strings.Cut(key, "/")
 	addr, err := netip.ParseAddr(strings.TrimSuffix(strings.TrimPrefix(host, "["), "]"))
-	if err != nil || !addr.Is6() || isNetwork && (bits == "" || strings.Trim(bits, "0123456789") != "") {
+	isIPv6 := err == nil && addr.Is6()
+	isPrefixLength := bits != "" && strings.Trim(bits, "0123456789") == ""
+	if !isIPv6 || isNetwork && !isPrefixLength {
 		return ""
 	}
 	const effect = "This change applies only to requests with exactly the key that it names"

@@ -28,7 +28,7 @@ import (
 // alpha is the factor of the dynamic threshold. Changing it changes the results of log entries.
 const alpha = 4
 
-// A Name identifies a bound in errors, metrics and logs, for example "sessions".
+// A Name identifies a bound in errors, metrics and logs, for example "streams".
 type Name string
 
 // Flag returns the command-line flag that sets the limit of the bound.

@@ -59,7 +59,7 @@ type Caller struct {
 	// Scope identifies the caller to whom the idempotency key belongs. It is nil for the node
 	// itself, and for callers that are not authenticated.
 	Scope []byte
-	// Owner is the caller against whose part of the cluster's bounds the request counts.
+	// Owner is the caller against whose part of the state budget the request counts.
 	Owner bound.Owner
 }
 

@@ -133,9 +133,11 @@ func (r *Region) Watch(req *tkcoordv1.RegionWatchRequest, stream grpc.ServerStre
 		return err
 	}
 	d := r.edges.dispatcher
-	mayUse := func(policy string) bool { // The local policies of a region are not visible to its own regions.
+	mayUse := func(policy string) bool {
 		e := d.catalog.find(policy)
-		return (e != nil && e.inherited || !d.inRegion()) && d.accessOf(req.Identity.GetRegion()).Policies.Contains(policy)
+		isInherited := e != nil && e.inherited
+		isVisible := isInherited || !d.inRegion() // The local policies of a region are not visible to its own regions.
+		return isVisible && d.accessOf(req.Identity.GetRegion()).Policies.Contains(policy)
 	}
 	return r.edges.watch(stream.Context(), fsm.RegionEdgeID(req.Identity.GetRegion()), mayUse, func(update *tkcoordv1.WatchResponse) error {
 		return stream.Send(&tkcoordv1.RegionWatchResponse{Update: update})

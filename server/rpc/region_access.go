@@ -49,7 +49,9 @@ func (r *Region) authorizeForwarded(region *Caller, c *call) error {
 		return nil
 	}
 	// The refund of an Envoy needs a rule instead of applicationRefunds; see dispatcher.confineCounts.
-	c.noWait, c.byApplication = false, c.byApplication || !granted.MayChangeKeys && c.envoyRefund == nil
+	needsApplicationRefunds := !granted.MayChangeKeys && c.envoyRefund == nil
+	c.byApplication = c.byApplication || needsApplicationRefunds
+	c.noWait = false
 	change, err := describeKeyCall(c.req)
 	if err != nil {
 		return err

@@ -25,8 +25,8 @@ const (
 	// drainTimeout bounds the wait for the entry in flight. That wait delays no command, because each
 	// command would wait for the entry anyway. The timeout exceeds the store's default deadline for a write.
 	drainTimeout = 10 * time.Second
-	// transferTimeout bounds how long commands stay paused after that. An election takes two
-	// disk writes and one round trip. A target with a slow disk also gets its Config.VoteDelay, because
+	// transferTimeout bounds how long commands stay paused after that. An election takes a
+	// stored vote and a round trip. A target with a slow disk also gets its Config.VoteDelay, because
 	// it would depose the leader and then lose the election if the leader appended an entry meanwhile.
 	transferTimeout = time.Second
 	// statsTimeout is how long the candidates for a transfer may take to report their last log index.

@@ -155,7 +155,8 @@ func callClusterWithin[R any](
 	for {
 		res, err := tryEachNode(ctx, c, timeout, e, maybeApplied, f)
 		failed, unavailable := errors.AsType[*unavailableError](err)
-		if err != nil && (unavailable || e == retrySafe) && hasEnded(ctx) && lastRoundErr != nil {
+		mayRetry := err != nil && (unavailable || e == retrySafe)
+		if mayRetry && contextHasEnded(ctx) && lastRoundErr != nil {
 			return res, lastRoundErr // more informative than a timeout
 		}
 		if !unavailable || !failed.nodeResponded {
@@ -173,9 +174,9 @@ func callClusterWithin[R any](
 	}
 }
 
-// hasEnded reports whether ctx is done or its deadline has passed. An RPC can fail at the deadline
+// contextHasEnded reports whether ctx is done or its deadline has passed. An RPC can fail at the deadline
 // before the timer of ctx has fired.
-func hasEnded(ctx context.Context) bool {
+func contextHasEnded(ctx context.Context) bool {
 	deadline, hasDeadline := ctx.Deadline()
 	return ctx.Err() != nil || hasDeadline && !time.Now().Before(deadline)
 }
@@ -199,7 +200,8 @@ func tryEachNode[R any](
 			continue
 		}
 		l, err := c.connection(ctx, addr)
-		if err == nil && len(queue) > 0 && !slices.Contains(postponed, addr) && l.isUnready(ctx, c.connectTimeout(addr)) {
+		mayPostpone := len(queue) > 0 && !slices.Contains(postponed, addr)
+		if err == nil && mayPostpone && l.isUnready(ctx, c.connectTimeout(addr)) {
 			queue, postponed = append(queue, addr), append(postponed, addr)
 			continue
 		}
