@@ -402,6 +402,24 @@ func TestKeyRecordsIncludeTheRoomForTheirCounts(t *testing.T) {
 	}
 }
 
+// Nobody can be refused when a window ends, so a new key must set aside the room for its previous period.
+func TestKeysIncludeTheRoomForTheirPreviousPeriods(t *testing.T) {
+	f := flood{policy: "limit: 10, period: day, onMaxKeys: deny"}
+	j := f.start(t, 512<<10, "p")
+	keys := fillPolicy(j, "p")
+	before := j.m.StateBytes()
+	j.now += dayMillis
+	for i := range keys {
+		j.must(NewCheck("p", 1, floodKey(i, 12)))
+	}
+	if j.m.bounds.bytesOfKind[recordPeriod] == 0 {
+		t.Fatal("no previous period is stored")
+	}
+	if after := j.m.StateBytes(); after > before {
+		t.Errorf("the state of a full policy has grown from %d to %d bytes at the end of the period", before, after)
+	}
+}
+
 // The logs of known keys stop growing at the budget, and the keys still get most of their limit, and never more.
 func TestSlidingLogsStayWithinTheStateBudget(t *testing.T) {
 	const stateBudget, limit, period = 128 << 10, 200, 1000
