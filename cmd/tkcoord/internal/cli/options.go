@@ -75,10 +75,13 @@ func (o *options) resolve(cmd *cobra.Command, formats ...string) error {
 	// A token replaces the certificate, unless only the certificate is on the command line.
 	given := cmd.Flags().Changed
 	prefersToken := given("token-file") || !given("tls-dir") && !given("tls-cert")
+	hasDirectoryFlag := given("tls-dir") // The loop below makes given true for the flags that it sets.
 	var errs []error
 	for _, name := range globalFlags {
 		value, set := os.LookupEnv(envName(name))
-		if !set || given(name) {
+		// The directory on the command line also takes precedence over single files in the environment.
+		isReplaced := given(name) || hasDirectoryFlag && strings.HasPrefix(name, "tls-")
+		if !set || isReplaced {
 			continue
 		}
 		if err := cmd.Flags().Set(name, value); err != nil {

@@ -116,6 +116,14 @@ func TestEnvironment(t *testing.T) {
 	tkcoord(t, "status").wants(t, exitUsage, `tkcoord: status: TKCOORD_TIMEOUT: invalid argument "soon" for "--timeout" flag: .*\n`)
 }
 
+func TestTLSDirectoryOverridesFilesInTheEnvironment(t *testing.T) {
+	t.Setenv("TKCOORD_TLS_CERT", "from-the-environment.pem")
+	r := tkcoord(t, "status", "--addr", refusing(t), "--tls-dir", t.TempDir())
+	if !strings.Contains(r.stderr, "has no client.pem") {
+		t.Errorf("got %q, want an error about the directory", r.stderr)
+	}
+}
+
 func TestFullAddress(t *testing.T) {
 	for addr, want := range map[string]string{
 		"node1": "node1:7700", "node1:80": "node1:80", "10.0.0.1": "10.0.0.1:7700", " h:1 ": "h:1",
