@@ -2,6 +2,7 @@ package edge
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -77,7 +78,10 @@ func (e *Edge) awaitContact(ctx context.Context) {
 	// An edge inside a node has no addresses or credentials to check, and is opened without waiting.
 	if err := e.contact.err(); err != nil && e.cfg.exchange == nil {
 		e.contact.logged = true
-		e.log.Warn("the edge has not reached the cluster and keeps trying: check its addresses, certificates and role",
-			"addresses", e.cfg.Addresses, "err", err)
+		advice := "check its addresses, certificates and role"
+		if errors.Is(err, ErrExhausted) {
+			advice = "the cluster has no room for another session of this caller"
+		}
+		e.log.Warn("the edge has not reached the cluster and keeps trying: "+advice, "addresses", e.cfg.Addresses, "err", err)
 	}
 }

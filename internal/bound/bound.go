@@ -53,8 +53,8 @@ type Error struct {
 }
 
 func (e *Error) Error() string {
-	return fmt.Sprintf("%s: %s has reached its part with %d, and %d of %d are in use (%s): %v",
-		e.Bound, e.Owner, e.Held, e.Used, e.Limit, e.Bound.Flag(), ErrReached)
+	return fmt.Sprintf("%v: %s holds %d %s and may take no more; %d of %d are in use, and an operator can raise %s",
+		ErrReached, e.Owner, e.Held, strings.ReplaceAll(string(e.Bound), "_", " "), e.Used, e.Limit, e.Bound.Flag())
 }
 
 // Unwrap returns ErrReached.

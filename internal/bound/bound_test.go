@@ -38,7 +38,8 @@ func TestGreedyOwnersLeaveRoomForANewcomer(t *testing.T) {
 		}
 	}
 	err := u.Check("open_things", 10_000, "caller0", 1)
-	want := "open_things: caller0 has reached its part with 8000, and 9984 of 10000 are in use (--max-open-things): a bound is reached"
+	want := "a bound is reached: caller0 holds 8000 open things and may take no more; 9984 of 10000 are in use, " +
+		"and an operator can raise --max-open-things"
 	if !errors.Is(err, ErrReached) || err.Error() != want {
 		t.Errorf("got %v, want %s", err, want)
 	}

@@ -59,7 +59,8 @@ func (r *Reader) Read() error {
 		r.mu.Lock()
 	}
 	if r.done != nil && time.Since(r.startedAt) >= blockedAfter {
-		return fmt.Errorf("%s: a read has been blocked for more than %v", r.name, blockedAfter)
+		return fmt.Errorf("%s: a read has been blocked for more than %v, and the next read waits for its end or for a restart",
+			r.name, blockedAfter)
 	}
 	return r.err
 }

@@ -222,13 +222,14 @@ func (d *dispatcher) dispatchKeyCallInRegion(ctx context.Context, c *call) error
 	}
 	err := d.forwardToParent(ctx, c)
 	if errors.Is(err, fsm.ErrRegion) && !c.isOpenToApplications() {
-		return d.sendToRootError(cmp.Or(inherited, c.policy()))
+		const advice = "; tkcoord region add --allow-key-changes lets a region forward such requests"
+		return d.sendToRootError(cmp.Or(inherited, c.policy()), advice)
 	}
 	return err
 }
 
-// sendToRootError returns the error of a region for a key call that its parent does not accept from it.
-func (d *dispatcher) sendToRootError(policy string) error {
+// sendToRootError returns the error of a region for a key call that its parent does not accept from it. advice ends the message.
+func (d *dispatcher) sendToRootError(policy, advice string) error {
 	var parent tkcoordv1.ParentStatus
 	if d.parent != nil {
 		d.parent.Describe(&parent)
@@ -237,7 +238,7 @@ func (d *dispatcher) sendToRootError(policy string) error {
 	if len(parent.Addresses) > 0 {
 		text += "; the parent of this region is at " + strings.Join(parent.Addresses, ",")
 	}
-	return wire.WithMessage(fsm.ErrRegion, text+"; tkcoord region add --allow-key-changes lets a region forward such requests")
+	return wire.WithMessage(fsm.ErrRegion, text+advice)
 }
 
 // describeKeyCall returns the Change for the request of a call that changes keys. It fails if the request is invalid.

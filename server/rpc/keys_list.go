@@ -56,7 +56,7 @@ func scanKeys[Q policyRequest, R any](
 	return serveAtLeaderVia(ctx, k.admin, req, tkcoordv1.NewKeysClient, remote, func() (R, error) {
 		res, err := scanLinearizably(ctx, scans, scans.reads, read)
 		if errors.Is(err, fsm.ErrForward) {
-			return none, k.dispatcher.sendToRootError(req.GetPolicy())
+			return none, k.dispatcher.sendToRootError(req.GetPolicy(), "")
 		}
 		return res, err
 	})
