@@ -243,7 +243,7 @@ func TestBlockedFilesOfAnotherNodeMakeAStopUnsafe(t *testing.T) {
 			if !isHung.Load() {
 				return nil
 			}
-			time.Sleep(3 * time.Second)
+			time.Sleep(2100 * time.Millisecond) // a little more than secretfile waits for a read
 			return errors.New("a read is blocked")
 		}
 		f := newFilesTest(t, rpc.ReloadedFile{Flag: "first", Check: check}, rpc.ReloadedFile{Flag: "second", Check: check})

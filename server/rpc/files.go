@@ -38,8 +38,8 @@ const (
 	// statsTimeout is for how long a node waits for the statistics of the other nodes.
 	statsTimeout = 2 * time.Second
 	// statusTimeout is for how long a node waits for the status of the other nodes. It exceeds the time that a node needs to find
-	// that the reads of its files are blocked.
-	statusTimeout = 5 * time.Second
+	// that the reads of its files are blocked, and is shorter than the default timeout of the CLI.
+	statusTimeout = 3 * time.Second
 )
 
 // listFiles returns Config.Files, together with the files of the other fields of the configuration.
