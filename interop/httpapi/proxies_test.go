@@ -457,6 +457,8 @@ func (p proxy) testPreflights(t *testing.T, c *cluster) {
 
 // testIPv6 has only the address ::1. The limit of its key, which a denial reports, shows which prefix was applied.
 func (p proxy) testIPv6(t *testing.T, c *cluster) {
+	// The pattern for ::1 matches under both prefixes, so the key of the shorter prefix needs a limit of its own.
+	check(t, c.Run(t.Context(), "key", "set", "ranges", "::", "--limit", "2"))
 	for bits, limit := range map[string]string{"56": "q=2", "128": "q=3"} {
 		s := p.startAt(t, c, "ranges/ip,cost=2,ipv6="+bits, strings.Replace(freeAddress(t), "127.0.0.1", "[::1]", 1))
 		s.ask(t, "::1", "GET /")
