@@ -113,6 +113,10 @@ func drawCommand() *rapid.Generator[Command] {
 		return n
 	})
 	var command func(t *rapid.T, least, most Kind) Command
+	storable := func(t *rapid.T) Command {
+		kind := rapid.SampledFrom([]Kind{KindCharge, KindFleetLease, KindAdmit}).Draw(t, "storable")
+		return command(t, kind, kind)
+	}
 	command = func(t *rapid.T, least, most Kind) Command {
 		isUsed := func(k int) bool { return commands[k].run != nil }
 		switch Kind(rapid.IntRange(int(least), int(most)).Filter(isUsed).Draw(t, "kind")) {
@@ -167,7 +171,7 @@ func drawCommand() *rapid.Generator[Command] {
 			return &Heartbeat{LeaseIDs: some(rapid.SliceOfN(text, 0, 3).Draw(t, "leases"))}
 		case KindIdempotent:
 			return &Idempotent{
-				Key: IdempotencyKey(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "id")), Command: command(t, KindCharge, KindAdmit),
+				Key: IdempotencyKey(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "id")), Command: storable(t),
 			}
 		case KindSequenced:
 			h := BatchHeader{
@@ -177,7 +181,7 @@ func drawCommand() *rapid.Generator[Command] {
 			}
 			slices.Sort(h.Unacknowledged)
 			position := rapid.IntRange(0, MaxBatchItems-1).Draw(t, "position")
-			return &Sequenced{Batch: h, Position: position, Command: command(t, KindCharge, KindAdmit)}
+			return &Sequenced{Batch: h, Position: position, Command: storable(t)}
 		case KindEndSequence:
 			return EndSequence{SequenceID{rapid.Byte().Draw(t, "sequence")}}
 		case KindRaiseClusterVersion:
