@@ -1,9 +1,13 @@
 package httpapi_test
 
 import (
+	"encoding/json"
+	"fmt"
+	"os"
 	"strings"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/edge/clientip"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -58,6 +62,30 @@ func TestForwardAuth(t *testing.T) {
 		}
 		if r := proxy.get("/v1/auth/none/ip").want(404); strings.Contains(r.text, "smooth") {
 			t.Errorf("an end user is told the names of policies: %s", r.text)
+		}
+	})
+}
+
+// The packages for Python and TypeScript are tested with the same vectors, so all three give an address the same key.
+func TestForwardAuthKeysOfAddresses(t *testing.T) {
+	var keys map[string]string
+	if err := json.Unmarshal(must(os.ReadFile("../../clients/testdata/addresses.json")), &keys); err != nil || len(keys) == 0 {
+		t.Fatalf("cannot read the vectors: %v", err)
+	}
+	run(t, func(c client) {
+		rule := clientip.Default()
+		rule.Trust = must(clientip.Hops(1))
+		charges := make(map[string]int)
+		for address, key := range keys {
+			if got := rule.Key("203.0.113.1:80", []string{address}); got != key {
+				t.Errorf("the address %q has the key %q, want %q", address, got, key)
+			}
+			if strings.Contains(address, "\n") { // No header can carry this address.
+				continue
+			}
+			c.with("X-Forwarded-For: " + address).get("/v1/auth/tokens/ip").want(200)
+			charges[key]++
+			c.post("/v1/peek", fmt.Sprintf(`{"policy": "tokens", "key": %q}`, key)).want(200, fmt.Sprint("remaining=", 100-charges[key]))
 		}
 	})
 }
