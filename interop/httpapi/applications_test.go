@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
+	"fmt"
 	"io"
 	"log"
 	"net"
@@ -57,16 +58,40 @@ func (apps applications) each(f func(application)) {
 	wg.Wait()
 }
 
-// get returns the status of a route. The route must end with the key, to which get appends the application's name.
-func (a application) get(t *testing.T, route string) int {
+// fetch returns the response of a route, which must not show the address of a node. The route must end with the key, to
+// which fetch appends the application's name.
+func (a application) fetch(t *testing.T, route string) response {
 	client := http.Client{Timeout: startTimeout, Transport: &http.Transport{DisableKeepAlives: true}}
 	res, err := client.Get("http://" + a.address + "/" + route + "-" + a.name)
 	if err != nil {
 		t.Error(err)
-		return 0
+		return response{}
 	}
 	defer res.Body.Close()
-	return res.StatusCode
+	body, err := io.ReadAll(res.Body)
+	if err != nil {
+		t.Error(err)
+	}
+	if text := fmt.Sprint(res.Header, string(body)); strings.Contains(text, loopback) {
+		t.Errorf("%s: the response to %s shows the address of a node: %s", a.name, route, text)
+	}
+	return response{res.StatusCode, res.Header, string(body)}
+}
+
+// get returns the status of a route.
+func (a application) get(t *testing.T, route string) int { return a.fetch(t, route).status }
+
+// wantWithin requests a route several times in a row. All requests together must end within the limit.
+func (a application) wantWithin(t *testing.T, limit time.Duration, requests int, route string, status int) {
+	t.Helper()
+	began := time.Now()
+	for i := range requests {
+		a.want(t, route, status)
+		if took := time.Since(began); took > limit {
+			t.Errorf("%s: %d requests for %s took %v, want at most %v for %d", a.name, i+1, route, took, limit, requests)
+			return
+		}
+	}
 }
 
 func (a application) want(t *testing.T, route string, status int) {
@@ -93,6 +118,13 @@ func (a application) wantChange(t *testing.T, c *cluster, key string, want int) 
 	if got := a.change(t, c, key); got != want {
 		t.Errorf("%s: the balance of the key %s has changed by %d, want %d", a.name, key, got, want)
 	}
+}
+
+// awaitCharge waits until retries in the background have charged a cost to the application's key, and no more than that.
+func (a application) awaitCharge(t *testing.T, c *cluster, key string, cost int) {
+	t.Helper()
+	await(t, a.name+" has charged the key "+key, func() bool { return t.Failed() || a.change(t, c, key) <= -cost })
+	a.wantChange(t, c, key, -cost)
 }
 
 // transport connects to nodes with TLS.

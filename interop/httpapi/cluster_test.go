@@ -123,6 +123,18 @@ func startCluster(t *testing.T, withTLS bool, nodeFlags ...string) *cluster {
 	return c
 }
 
+func (c *cluster) killAll(t *testing.T) {
+	for _, node := range c.Nodes {
+		check(t, node.Kill())
+	}
+}
+
+func (c *cluster) startAll(t *testing.T) {
+	for _, node := range c.Nodes {
+		check(t, node.Start())
+	}
+}
+
 // withLeaderlessNode returns c with a node that has no leader in the place of the node with the index i. c
 // must use tokens.
 func (c *cluster) withLeaderlessNode(t *testing.T, i int) *cluster {

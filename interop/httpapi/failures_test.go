@@ -3,6 +3,7 @@ package httpapi
 import (
 	"crypto/tls"
 	"fmt"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -30,6 +31,13 @@ func TestClientFailures(t *testing.T) {
 		{"leader cut off from its peers", testCutOffFromPeers},
 		{"leader cut off from the clients", testCutOffFromClients},
 		{"no quorum", testNoQuorum},
+		{"long election", testLongElection},
+		{"brief restarts", testBriefRestarts},
+		{"all nodes killed", testAllKilled},
+		{"local limit in an outage", testLocalLimitInOutage},
+		{"local limit under overload", testLocalLimitUnderOverload},
+		{"one dropped connection", testDroppedConnection},
+		{"dropped pool of connections", testDroppedPool},
 		{"lost response", testLostResponse},
 		{"deadline", testDeadline},
 		{"late grant", testLateGrant},
@@ -149,14 +157,17 @@ func testCutOffFromClients(t *testing.T, c *cluster) {
 		if !isProbe(r) {
 			dropped.Add(1)
 		}
-		// The clients' timeout would let an attempt last for 15 s, and they need about one second to notice the silence.
+		// An attempt that waits for a permit may last for a minute, and clients need about one second to notice the silence.
 		if !awaitDisconnect(r, 12*time.Second) {
 			t.Errorf("a client has kept waiting for %s at a silent node", r.URL.Path)
 		}
 	}))
-	wantInvisible(t, c, apps, func() { isCutOff.Store(true) })
-	// Each application has four concurrent users.
-	if got := dropped.Load(); got > int64(4*len(apps)) {
+	wantInvisible(t, c, apps, func() {
+		isCutOff.Store(true)
+		apps.each(func(a application) { a.want(t, "permit?wait_ms=60000&key=free", http.StatusOK) })
+	})
+	// Each application has five concurrent users.
+	if got := dropped.Load(); got > int64(5*len(apps)) {
 		t.Errorf("the silent node got %d requests, so a client has not remembered it", got)
 	}
 }
@@ -180,16 +191,10 @@ func testNoQuorum(t *testing.T, c *cluster) {
 		check(t, node.Kill())
 	}
 	apps.each(func(a application) {
-		began := time.Now()
-		for range requests {
-			a.want(t, "check?key=ann", http.StatusServiceUnavailable)
-		}
-		if took := time.Since(began); took >= requests*timeout/2 {
-			t.Errorf("%s: the checks have kept waiting for their timeouts, %v in all", a.name, took)
-		}
+		a.wantWithin(t, requests*timeout/2, requests, "check?key=ann", http.StatusServiceUnavailable)
 		a.want(t, "lenient?key=ann", http.StatusOK)
 		for operation := range idempotentOperations {
-			a.want(t, operation+"?key=ann", http.StatusServiceUnavailable)
+			a.want(t, operation+"?key="+operation, http.StatusServiceUnavailable)
 		}
 	})
 	check(t, followers[0].Start())
@@ -197,7 +202,201 @@ func testNoQuorum(t *testing.T, c *cluster) {
 		await(t, a.name+" has recovered", func() bool { return a.get(t, "check?key=ann") == http.StatusOK })
 		await(t, a.name+" has settled", func() bool { return t.Failed() || a.change(t, c, "held") == -1 })
 		a.want(t, "permit?wait_ms=8000&key=held", http.StatusOK) // The permit would expire after 20 s.
+		a.awaitCharge(t, c, "debit", 1)
 	}
+}
+
+// Two nodes refuse connections for much longer than 2 s. The third responds, so the calls wait for their timeout.
+func testLongElection(t *testing.T, c *cluster) {
+	wantInvisible(t, c, c.startApplications(t, c.api), func() {
+		leader := c.leader(t)
+		killed := []int{leader, (leader + 1) % 3}
+		for _, i := range killed {
+			check(t, c.Nodes[i].Kill())
+		}
+		time.Sleep(5 * time.Second)
+		for _, i := range killed {
+			check(t, c.Nodes[i].Start())
+		}
+	})
+}
+
+// All nodes refuse connections several times, for more than 2 s in all. Relays stand in for the restarts, because a busy
+// machine may need more than 2 s to start a process.
+func testBriefRestarts(t *testing.T, c *cluster) {
+	var relays []*relay
+	var addresses []string
+	for _, address := range c.api {
+		r := startRelay(t, address)
+		relays, addresses = append(relays, r), append(addresses, r.address)
+	}
+	apps := c.startApplications(t, addresses)
+	wantInvisible(t, c, apps, func() {
+		for range 5 {
+			for _, r := range relays {
+				r.close()
+			}
+			time.Sleep(500 * time.Millisecond)
+			for _, r := range relays {
+				r.listen(t)
+			}
+			apps.each(func(a application) { a.want(t, "check?key=plain", http.StatusOK) })
+		}
+	})
+}
+
+// recoveryTime bounds a call that should take two or three seconds. It is far below the clients' timeout of 30 s.
+const recoveryTime = 12 * time.Second
+
+func testAllKilled(t *testing.T, c *cluster) {
+	// If each request of one kind waited for half a second, the requests would exceed noWait.
+	const requests, noWait = 20, 8 * time.Second
+	apps := c.startApplications(t, c.api)
+	var blocks sync.WaitGroup
+	defer blocks.Wait()
+	for _, a := range apps {
+		a.want(t, "check?key=ann", http.StatusOK)
+	}
+	for _, a := range apps {
+		for _, route := range []string{"reserve?hold_ms=8000&key=held", "permit?hold_ms=8000&ttl=30&wait_ms=60000&key=held"} {
+			blocks.Go(func() { a.wantWithin(t, 8*time.Second+recoveryTime, 1, route, http.StatusOK) })
+		}
+	}
+	for _, a := range apps {
+		await(t, "the reservation is open", func() bool { return t.Failed() || a.change(t, c, "held") < 0 })
+		await(t, "the permit is held", func() bool { return t.Failed() || a.get(t, "permit?key=held") == http.StatusTooManyRequests })
+	}
+	c.killAll(t)
+	apps.each(func(a application) {
+		a.wantWithin(t, recoveryTime, 1, "check?key=ann", http.StatusServiceUnavailable)
+		a.wantWithin(t, noWait, requests, "check?key=ann", http.StatusServiceUnavailable)
+		a.wantWithin(t, noWait, requests, "lenient?key=ann", http.StatusOK)
+		a.wantWithin(t, noWait, requests, "permit?wait_ms=60000&key=ann", http.StatusServiceUnavailable)
+		for operation := range idempotentOperations {
+			a.wantWithin(t, noWait, requests, operation+"?key="+operation, http.StatusServiceUnavailable)
+		}
+	})
+	blocks.Wait()
+	c.startAll(t)
+	for _, a := range apps {
+		// No request reaches the applications until their retries in the background have succeeded.
+		a.awaitCharge(t, c, "debit", requests)
+		await(t, a.name+" has settled", func() bool { return t.Failed() || a.change(t, c, "held") == -1 })
+	}
+	apps.each(func(a application) {
+		a.want(t, "permit?wait_ms=5000&key=held", http.StatusOK) // The permit would expire after 30 s.
+		for key, change := range map[string]int{"debit": -requests, "held": -1, "exact": 0, "reserve": 0, "topup": 0} {
+			a.wantChange(t, c, key, change)
+		}
+	})
+}
+
+// localLimit is the number of requests in an hour that the route local admits for each key while the cluster decides none.
+const localLimit = 3
+
+// wantLocalLimit checks that the local limit applies after begin and until end, and at no other time.
+func wantLocalLimit(t *testing.T, apps applications, begin, end func()) {
+	apps.each(func(a application) {
+		for range 2 * localLimit {
+			a.want(t, "local?key=ann", http.StatusOK)
+		}
+	})
+	begin()
+	apps.each(func(a application) {
+		a.wantWithin(t, recoveryTime, localLimit, "local?key=ann", http.StatusOK)
+		denial := a.fetch(t, "local?key=ann")
+		seconds, _ := strconv.Atoi(denial.header.Get("Retry-After"))
+		if denial.status != http.StatusTooManyRequests || seconds < 3000 || seconds > 3600 {
+			t.Errorf("%s: got %v beyond the local limit, want 429 with a Retry-After of almost an hour", a.name, denial)
+			return
+		}
+		var admitted atomic.Int64
+		slices.Repeat(applications{a}, 20).each(func(a application) {
+			if a.get(t, "local?key=bob") == http.StatusOK {
+				admitted.Add(1)
+			}
+		})
+		if got := admitted.Load(); got != localLimit {
+			t.Errorf("%s has admitted %d concurrent requests of another key, want %d", a.name, got, localLimit)
+		}
+	})
+	end()
+	for _, a := range apps {
+		await(t, a.name+" has recovered", func() bool { return a.get(t, "check?key=eve") == http.StatusOK })
+		a.want(t, "local?key=ann", http.StatusOK)
+	}
+}
+
+func testLocalLimitInOutage(t *testing.T, c *cluster) {
+	wantLocalLimit(t, c.startApplications(t, c.api), func() { c.killAll(t) }, func() { c.startAll(t) })
+}
+
+func testLocalLimitUnderOverload(t *testing.T, c *cluster) {
+	var isOverloaded atomic.Bool
+	apps := c.startApplications(t, c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
+		if isProbe(r) || !isOverloaded.Load() {
+			forward.ServeHTTP(w, r)
+			return
+		}
+		respondOverloaded(w, time.Minute)
+	}))
+	wantLocalLimit(t, apps, func() { isOverloaded.Store(true) }, func() { isOverloaded.Store(false) })
+}
+
+// wantRecovery drops all connections of a relay. Each operation must then succeed once, and only the first may be delayed.
+func wantRecovery(t *testing.T, c *cluster, apps applications, r *relay) {
+	r.dropConnections()
+	apps.each(func(a application) {
+		a.wantWithin(t, recoveryTime, 10, "debit?key=first", http.StatusOK)
+		if t.Failed() {
+			return
+		}
+		a.wantChange(t, c, "first", -10)
+		for operation, effect := range idempotentOperations {
+			a.wantWithin(t, recoveryTime, 1, operation+"?key="+operation, http.StatusOK)
+			a.wantChange(t, c, operation, effect)
+		}
+	})
+}
+
+// The clients have one URL, and have never needed two connections at once. Probes on new connections succeed.
+func testDroppedConnection(t *testing.T, c *cluster) {
+	r := startRelay(t, c.api[c.leader(t)])
+	apps := c.startApplications(t, []string{r.address})
+	apps.each(func(a application) { a.want(t, "debit?key=ann", http.StatusOK) })
+	wantRecovery(t, c, apps, r)
+}
+
+// The clients have one URL and many idle connections. One more connection has a user who waits for a permit.
+func testDroppedPool(t *testing.T, c *cluster) {
+	const users, poolSize = 30, 20
+	var connections atomic.Pointer[sync.Map]
+	fronts := c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
+		if body := peekBody(r); strings.Contains(body, "burst") {
+			connections.Load().Store(r.RemoteAddr, body)
+			time.Sleep(time.Second)
+		}
+		forward.ServeHTTP(w, r)
+	})
+	r := startRelay(t, fronts[c.leader(t)])
+	apps := c.startApplications(t, []string{r.address})
+	var waiters sync.WaitGroup
+	defer waiters.Wait()
+	for _, a := range slices.Repeat(apps, 2) {
+		waiters.Go(func() { a.wantWithin(t, time.Minute, 1, "permit?hold_ms=5000&wait_ms=90000&key=held", http.StatusOK) })
+	}
+	await(t, "all pools are filled", func() bool {
+		connections.Store(new(sync.Map))
+		slices.Repeat(apps, users).each(func(a application) { a.want(t, "debit?key=burst", http.StatusOK) })
+		return t.Failed() || !slices.ContainsFunc(apps, func(a application) bool {
+			size := 0
+			for _, body := range connections.Load().Range {
+				size += strings.Count(body.(string), a.name)
+			}
+			return size < poolSize
+		})
+	})
+	wantRecovery(t, c, apps, r)
 }
 
 // Every request is executed, and its first response is lost. A top-up gets an error, a debit's connection stays open, and
@@ -229,24 +428,67 @@ func testLostResponse(t *testing.T, c *cluster) {
 	})
 }
 
-// The first attempt takes half of the timeout. The second may take twice as long, but must end with the call.
+// The attempts may take 2.5 s, 5 s and 10 s, but the third must end with the call, after 9 s. The nodes respond only after
+// 14 s, to a retry in the background. Until then, they execute the debits of one key, and do not get those of the other.
 func testDeadline(t *testing.T, c *cluster) {
-	c.startApplications(t, c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
-		if isProbe(r) || !awaitDisconnect(r, 11*time.Second) {
+	var firstAttempts sync.Map
+	var responses atomic.Int64
+	apps := c.startApplications(t, c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
+		if isProbe(r) {
 			forward.ServeHTTP(w, r)
+			return
 		}
-	}), "TKCOORD_TIMEOUT=12s").each(func(a application) { a.want(t, "debit?key=ann", http.StatusServiceUnavailable) })
+		body := peekBody(r)
+		first, _ := firstAttempts.LoadOrStore(body, time.Now())
+		if strings.Contains(body, "executed") {
+			forward.ServeHTTP(httptest.NewRecorder(), r)
+			r.Body = io.NopCloser(strings.NewReader(body))
+		}
+		if !awaitDisconnect(r, 14*time.Second-time.Since(first.(time.Time))) {
+			forward.ServeHTTP(w, r)
+			responses.Add(1)
+		}
+	}), "TKCOORD_TIMEOUT=9s")
+	keys := []string{"executed", "dropped"}
+	var users sync.WaitGroup
+	for _, key := range keys {
+		users.Go(func() { apps.each(func(a application) { a.want(t, "debit?key="+key, http.StatusServiceUnavailable) }) })
+	}
+	users.Wait()
+	await(t, "all debits have been retried", func() bool { return t.Failed() || responses.Load() >= int64(len(keys)*len(apps)) })
+	for _, a := range apps {
+		for _, key := range keys {
+			a.awaitCharge(t, c, key, 1)
+		}
+	}
 }
 
-// A permit has expired when its grant arrives, as it does for a process that was paused.
+// A permit has expired when its grant arrives, as it does for a process that was paused. The attempt must outlast the
+// delay, so one user is prepared to wait for the permit, and the other gets the grant in the second, longer attempt.
 func testLateGrant(t *testing.T, c *cluster) {
-	var seen sync.Map
+	var attempts sync.Map
 	c.startApplications(t, c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
-		forward.ServeHTTP(w, r) // The response stays in a buffer until this function returns.
-		if _, isRetry := seen.LoadOrStore(r.Header.Get("Idempotency-Key"), true); !isRetry && r.URL.Path == "/v1/permits/acquire" {
-			time.Sleep(5 * time.Second)
+		if r.URL.Path != "/v1/permits/acquire" {
+			forward.ServeHTTP(w, r)
+			return
 		}
-	})).each(func(a application) { a.want(t, "permit?ttl=3&key=ann", http.StatusOK) })
+		counter, _ := attempts.LoadOrStore(r.Header.Get("Idempotency-Key"), new(atomic.Int64))
+		attempt, isWaiter := counter.(*atomic.Int64).Add(1), strings.Contains(peekBody(r), "waiter")
+		if !isWaiter && attempt == 1 {
+			awaitDisconnect(r, startTimeout)
+			return
+		}
+		forward.ServeHTTP(w, r) // The response stays in a buffer until this function returns.
+		switch {
+		case isWaiter && attempt == 1 && awaitDisconnect(r, 5*time.Second):
+			t.Error("a waiter has given up its attempt, so it got no late grant")
+		case !isWaiter && attempt == 2:
+			time.Sleep(4 * time.Second)
+		}
+	})).each(func(a application) {
+		a.want(t, "permit?ttl=3&wait_ms=30000&key=waiter", http.StatusOK)
+		a.want(t, "permit?ttl=3&key=ann", http.StatusOK)
+	})
 }
 
 // A real overload would starve the clients too, so the nodes' response to a shed request is injected.
