@@ -587,7 +587,8 @@ const file_tkcoord_envoy_v1_quota_proto_rawDesc = "" +
 	"\rfill_interval\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\ffillInterval*F\n" +
 	"\vBlanketRule\x12\x1c\n" +
 	"\x18BLANKET_RULE_UNSPECIFIED\x10\x00\x12\x19\n" +
-	"\x15BLANKET_RULE_DENY_ALL\x10\x01B(Z&github.com/tkcoord/tkcoord/api/envoyv1b\x06proto3"
+	"\x15BLANKET_RULE_DENY_ALL\x10\x01BF\n" +
+	"\x1aio.github.tkcoord.envoy.v1P\x01Z&github.com/tkcoord/tkcoord/api/envoyv1b\x06proto3"
 
 var (
 	file_tkcoord_envoy_v1_quota_proto_rawDescOnce sync.Once

@@ -639,7 +639,8 @@ const file_tkcoord_envoy_v1_ratelimit_proto_rawDesc = "" +
 	"\x04Code\x12\x14\n" +
 	"\x10CODE_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aCODE_OK\x10\x01\x12\x13\n" +
-	"\x0fCODE_OVER_LIMIT\x10\x02B(Z&github.com/tkcoord/tkcoord/api/envoyv1b\x06proto3"
+	"\x0fCODE_OVER_LIMIT\x10\x02BF\n" +
+	"\x1aio.github.tkcoord.envoy.v1P\x01Z&github.com/tkcoord/tkcoord/api/envoyv1b\x06proto3"
 
 var (
 	file_tkcoord_envoy_v1_ratelimit_proto_rawDescOnce sync.Once

@@ -943,7 +943,8 @@ const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"\x06Access\x12B\n" +
 	"\aRefused\x12\x1a.tkcoord.v1.RefusedRequest\x1a\x1b.tkcoord.v1.RefusedResponse\x12Q\n" +
 	"\fCertificates\x12\x1f.tkcoord.v1.CertificatesRequest\x1a .tkcoord.v1.CertificatesResponse\x12N\n" +
-	"\vDiagnostics\x12\x1e.tkcoord.v1.DiagnosticsRequest\x1a\x1f.tkcoord.v1.DiagnosticsResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\vDiagnostics\x12\x1e.tkcoord.v1.DiagnosticsRequest\x1a\x1f.tkcoord.v1.DiagnosticsResponseBL\n" +
+	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_access_proto_rawDescOnce sync.Once

@@ -8232,7 +8232,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"LeaderGone\x12\x1d.tkcoord.v1.LeaderGoneRequest\x1a\x1e.tkcoord.v1.LeaderGoneResponse\x12]\n" +
 	"\x10PrepareBootstrap\x12#.tkcoord.v1.PrepareBootstrapRequest\x1a$.tkcoord.v1.PrepareBootstrapResponse\x12W\n" +
 	"\x0eStageBootstrap\x12!.tkcoord.v1.StageBootstrapRequest\x1a\".tkcoord.v1.StageBootstrapResponse\x12N\n" +
-	"\vAppendAudit\x12\x1e.tkcoord.v1.AppendAuditRequest\x1a\x1f.tkcoord.v1.AppendAuditResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\vAppendAudit\x12\x1e.tkcoord.v1.AppendAuditRequest\x1a\x1f.tkcoord.v1.AppendAuditResponseBL\n" +
+	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_admin_proto_rawDescOnce sync.Once

@@ -822,7 +822,8 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\x15CHARGE_OPERATION_PEEK\x10\x032\x8b\x01\n" +
 	"\aCharges\x12?\n" +
 	"\x06Charge\x12\x19.tkcoord.v1.ChargeRequest\x1a\x1a.tkcoord.v1.ChargeResponse\x12?\n" +
-	"\x06Settle\x12\x19.tkcoord.v1.SettleRequest\x1a\x1a.tkcoord.v1.SettleResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\x06Settle\x12\x19.tkcoord.v1.SettleRequest\x1a\x1a.tkcoord.v1.SettleResponseBL\n" +
+	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_charge_proto_rawDescOnce sync.Once

@@ -682,7 +682,8 @@ const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\x06epochs\x18\x02 \x03(\x04R\x06epochs\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x03 \x01(\tR\tclusterId\"\x15\n" +
-	"\x13EndSequenceResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\x13EndSequenceResponseBL\n" +
+	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_decide_proto_rawDescOnce sync.Once

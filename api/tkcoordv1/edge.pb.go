@@ -2687,7 +2687,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\aAcquire\x12\x1a.tkcoord.v1.AcquireRequest\x1a\x1b.tkcoord.v1.AcquireResponse\x12T\n" +
 	"\rReleaseTicket\x12 .tkcoord.v1.ReleaseTicketRequest\x1a!.tkcoord.v1.ReleaseTicketResponse\x12C\n" +
 	"\x06Decide\x12\x19.tkcoord.v1.DecideRequest\x1a\x1a.tkcoord.v1.DecideResponse(\x010\x01\x12N\n" +
-	"\vEndSequence\x12\x1e.tkcoord.v1.EndSequenceRequest\x1a\x1f.tkcoord.v1.EndSequenceResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\vEndSequence\x12\x1e.tkcoord.v1.EndSequenceRequest\x1a\x1f.tkcoord.v1.EndSequenceResponseBL\n" +
+	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_edge_proto_rawDescOnce sync.Once

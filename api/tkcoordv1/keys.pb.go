@@ -3681,7 +3681,8 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\bResetKey\x12\x1b.tkcoord.v1.ResetKeyRequest\x1a\x1c.tkcoord.v1.ResetKeyResponse\x12H\n" +
 	"\tRefundKey\x12\x1c.tkcoord.v1.RefundKeyRequest\x1a\x1d.tkcoord.v1.RefundKeyResponse\x12]\n" +
 	"\x10ListReservations\x12#.tkcoord.v1.ListReservationsRequest\x1a$.tkcoord.v1.ListReservationsResponse\x12`\n" +
-	"\x11CancelReservation\x12$.tkcoord.v1.CancelReservationRequest\x1a%.tkcoord.v1.CancelReservationResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\x11CancelReservation\x12$.tkcoord.v1.CancelReservationRequest\x1a%.tkcoord.v1.CancelReservationResponseBL\n" +
+	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_keys_proto_rawDescOnce sync.Once

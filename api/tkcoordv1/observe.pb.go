@@ -623,7 +623,8 @@ const file_tkcoord_v1_observe_proto_rawDesc = "" +
 	"\x06denial\x18\x01 \x01(\v2\x1a.tkcoord.v1.ObservedDenialR\x06denial2\x90\x01\n" +
 	"\aObserve\x12?\n" +
 	"\x06Report\x12\x19.tkcoord.v1.ReportRequest\x1a\x1a.tkcoord.v1.ReportResponse\x12D\n" +
-	"\aDenials\x12\x1a.tkcoord.v1.DenialsRequest\x1a\x1b.tkcoord.v1.DenialsResponse0\x01B4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\aDenials\x12\x1a.tkcoord.v1.DenialsRequest\x1a\x1b.tkcoord.v1.DenialsResponse0\x01BL\n" +
+	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_observe_proto_rawDescOnce sync.Once

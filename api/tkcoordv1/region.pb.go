@@ -2369,7 +2369,8 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\aForward\x12 .tkcoord.v1.RegionForwardRequest\x1a!.tkcoord.v1.RegionForwardResponse(\x010\x012\x9e\x01\n" +
 	"\aRegions\x12D\n" +
 	"\x03Get\x12\x1d.tkcoord.v1.RegionsGetRequest\x1a\x1e.tkcoord.v1.RegionsGetResponse\x12M\n" +
-	"\x06Change\x12 .tkcoord.v1.RegionsChangeRequest\x1a!.tkcoord.v1.RegionsChangeResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\x06Change\x12 .tkcoord.v1.RegionsChangeRequest\x1a!.tkcoord.v1.RegionsChangeResponseBL\n" +
+	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_region_proto_rawDescOnce sync.Once

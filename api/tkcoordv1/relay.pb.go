@@ -1184,7 +1184,8 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x06caller\x18\x01 \x01(\tR\x06caller\"\x11\n" +
 	"\x0fSignOutResponse2C\n" +
 	"\x05Relay\x12:\n" +
-	"\x03Run\x12\x16.tkcoord.v1.RunRequest\x1a\x17.tkcoord.v1.RunResponse(\x010\x01B4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\x03Run\x12\x16.tkcoord.v1.RunRequest\x1a\x17.tkcoord.v1.RunResponse(\x010\x01BL\n" +
+	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_relay_proto_rawDescOnce sync.Once

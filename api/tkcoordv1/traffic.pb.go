@@ -492,7 +492,8 @@ const file_tkcoord_v1_traffic_proto_rawDesc = "" +
 	"\rTrafficCounts\x12\x1a\n" +
 	"\badmitted\x18\x01 \x01(\x03R\badmitted\x12*\n" +
 	"\x11refused_by_reason\x18\x02 \x03(\x03R\x0frefusedByReason\x12\x1a\n" +
-	"\bshadowed\x18\x03 \x01(\x03R\bshadowedB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\bshadowed\x18\x03 \x01(\x03R\bshadowedBL\n" +
+	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_traffic_proto_rawDescOnce sync.Once

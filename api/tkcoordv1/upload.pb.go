@@ -143,7 +143,8 @@ const file_tkcoord_v1_upload_proto_rawDesc = "" +
 	"\x14CallInChunksResponse\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data2]\n" +
 	"\x06Upload\x12S\n" +
-	"\fCallInChunks\x12\x1f.tkcoord.v1.CallInChunksRequest\x1a .tkcoord.v1.CallInChunksResponse(\x01B4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\fCallInChunks\x12\x1f.tkcoord.v1.CallInChunksRequest\x1a .tkcoord.v1.CallInChunksResponse(\x01BL\n" +
+	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_upload_proto_rawDescOnce sync.Once
