@@ -20,7 +20,7 @@ import (
 func (ops Keys) limitsOfCharge(limits []*policyState, k *resolvedKey, resetAt clock.Millis) (open []*policyState, _ error) {
 	now := ops.m.now
 	reporting := slices.DeleteFunc(slices.Clone(limits), func(p *policyState) bool { return p != limits[0] && limits[0].isTrial(p) })
-	if err := checkNamesWindows(reporting, now); err != nil {
+	if err := checkNamesWindows(reporting, resetAt, now); err != nil {
 		return nil, err
 	}
 	earliest := Forever
@@ -58,15 +58,16 @@ func (ops Keys) covers(p *policyState, k *resolvedKey, interval escrow.Window) b
 	return start <= interval.Start
 }
 
-// checkNamesWindows returns an error that wraps ErrUnsupported unless the ResetAt of a decision under the given limits of one
-// policy says enough about the time of the charge. A limit without fixed windows can report any time, so it must be the shortest.
-func checkNamesWindows(limits []*policyState, now clock.Millis) error {
+// checkNamesWindows returns an error that wraps ErrUnsupported unless resetAt, from a decision under the given limits of one
+// policy, says enough about the time of the charge. A limit without fixed windows can report any time, so it must be the shortest.
+func checkNamesWindows(limits []*policyState, resetAt, now clock.Millis) error {
 	if p := limits[0]; !p.hasCounter() || len(limits) == 1 && p.IsBalance() {
 		return fmt.Errorf("policy: %q has no window that ends, so a refund with reset_at_ms is %w", p.Name, ErrUnsupported)
 	}
-	if p := limits[0]; len(limits) == 1 && p.Strategy == policy.SlidingWindowLog {
-		return fmt.Errorf("policy: the reset time under %q is that of the key's oldest request, so a refund with reset_at_ms is %w: "+
-			"omit it, or use a reservation", p.Name, ErrUnsupported)
+	// A log reports when its oldest entry expires. The charge is no older than that entry, and at most one period younger.
+	if p := limits[0]; len(limits) == 1 && p.Strategy == policy.SlidingWindowLog && resetAt <= now && now < resetAt+p.usageLifetime(now) {
+		return fmt.Errorf("policy: the reset time under %q is that of the key's oldest request, which has left the window. "+
+			"The charge may have left it too, so a refund with reset_at_ms is %w: omit it, or use a reservation", p.Name, ErrUnsupported)
 	}
 	for _, p := range limits {
 		isNoLonger := func(q *policyState) bool { return q != p && q.usageLifetime(now) <= p.usageLifetime(now) }

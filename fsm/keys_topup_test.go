@@ -341,6 +341,8 @@ func TestRefundNamesItsWindow(t *testing.T) {
 		{gcraPerDay, 0, oneHour, [2]escrow.Credits{}},
 		{sliding, 0, oneHour, [2]escrow.Credits{10}},
 		{sliding, 0, 2 * dayMillis, [2]escrow.Credits{}},
+		{logPerDay, 0, dayMillis - 1, [2]escrow.Credits{10}},
+		{logPerDay, 0, 3 * dayMillis, [2]escrow.Credits{}},
 		{dayBinds, dayMillis, oneHour, [2]escrow.Credits{10, 10}},
 		{dayBinds, dayMillis, dayMillis, [2]escrow.Credits{0, 10}},
 		{dayBinds, month - 1, 1, [2]escrow.Credits{}},
@@ -383,11 +385,20 @@ func TestRefundOfWindowThatWasCutShort(t *testing.T) {
 func TestRefundWithWindowThatCannotBeNamed(t *testing.T) {
 	for _, definition := range []string{
 		"limit: 10, period: never", "concurrency: {limit: 1, perKey: true}", gcraPerDay + ", windows: {short: {limit: 10, period: 1m}}",
-		logPerDay,
 	} {
 		j := newChangeJournal(t, definition)
 		j.wantAdjustError(refundOf("", 1, int64(j.now+1)), ErrUnsupported)
 	}
+}
+
+// Two charges under a log have the same reset time. After that time, only the second one still counts.
+func TestRefundAfterOldestEntryOfLog(t *testing.T) {
+	j := newChangeJournal(t, logPerDay)
+	j.must(NewCheck("p", 10, "k"))
+	j.now += oneHour
+	charged := j.must(NewCheck("p", 10, "k")).Decisions[0]
+	j.now = clock.Millis(charged.ResetAt)
+	j.wantAdjustError(refundOf("", 10, charged.ResetAt), ErrUnsupported)
 }
 
 // adjustment generates an AdjustKey with few references, so that they repeat, conflict and reach their bound.
