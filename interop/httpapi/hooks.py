@@ -7,8 +7,17 @@ import schemathesis
 POLICIES = ["api", "hourly", "tokens", "deploy", None]
 
 
+def drop_nulls(value):
+    """Removes the fields that are null. A node accepts most of them, although the schemas do not."""
+    if isinstance(value, dict):
+        return {name: drop_nulls(field) for name, field in value.items() if field is not None}
+    return [drop_nulls(item) for item in value] if isinstance(value, list) else value
+
+
 @schemathesis.hook
 def before_call(ctx, case, kwargs):
+    if isinstance(case.body, dict) and drop_nulls(case.body) != case.body:
+        case.body = drop_nulls(case.body)
     for part in (case.body, case.query, case.path_parameters):
         name = part.get("policy") if isinstance(part, dict) else None
         if isinstance(name, str) and name:

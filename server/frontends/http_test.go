@@ -234,6 +234,9 @@ func (c httpClient) change(ctx context.Context, x keyChange, idempotencyKey stri
 	case x.amount > 0:
 		body["amount"] = x.amount
 	}
+	if x.action == unsetAction && body["window"] == nil {
+		body["all"] = true
+	}
 	if x.reference != "" {
 		body["reference"] = x.reference
 	}

@@ -15,6 +15,10 @@ type boundField struct {
 	index []int
 	// fallback is the number in the field's tag "default", or nil.
 	fallback any
+	// acceptsNull is true if null is the same as an absent field. That holds for the optional fields without the tag
+	// null:"refuse". The tag marks an amount for which an absent field selects another amount, because JavaScript
+	// encodes NaN as null.
+	acceptsNull bool
 }
 
 // boundFields caches the result of fieldsOf for each type.
@@ -27,11 +31,11 @@ func fieldsOf(t reflect.Type) []boundField {
 	}
 	var fields []boundField
 	for _, f := range reflect.VisibleFields(t) {
-		name, _, _ := strings.Cut(f.Tag.Get("json"), ",")
+		name, options, _ := strings.Cut(f.Tag.Get("json"), ",")
 		if name == "" {
 			continue
 		}
-		field := boundField{name: name, index: f.Index}
+		field := boundField{name: name, index: f.Index, acceptsNull: options == "omitempty" && f.Tag.Get("null") != "refuse"}
 		if text := f.Tag.Get("default"); text != "" {
 			field.fallback = json.Number(text)
 		}
@@ -44,6 +48,7 @@ func fieldsOf(t reflect.Type) []boundField {
 // bind stores a result of parseStrictly in target, and gives absent fields their defaults. The value must be valid under the
 // schema of target's type. bind then fails only for:
 //   - a name that is not in snake_case, which the validation has matched with a field of another spelling;
+//   - a null that must not stand for an absent field, which the validation lets pass;
 //   - a number that JSON Schema counts as an integer although it is not written as one, because it may have been rounded.
 func bind(target reflect.Value, value any) *Violation {
 	if target.Kind() == reflect.Pointer {
@@ -77,12 +82,27 @@ func bindMap(target reflect.Value, object map[string]any) *Violation {
 	target.Set(reflect.MakeMapWithSize(target.Type(), len(object)))
 	for name, value := range object {
 		element := reflect.New(target.Type().Elem()).Elem()
-		if v := bind(element, value); v != nil {
+		v := bind(element, value)
+		if hasOnlyNulls(value) { // An empty object removes its entry, which a limit of NaN must not do.
+			v = &Violation{Message: "expected a field that is not null, or {} to remove the entry"}
+		}
+		if v != nil {
 			return v.within(fmt.Sprintf(".%.64s", name))
 		}
 		target.SetMapIndex(reflect.ValueOf(name), element)
 	}
 	return nil
+}
+
+// hasOnlyNulls reports whether value is an object that has fields, all of which are null.
+func hasOnlyNulls(value any) bool {
+	object, _ := value.(map[string]any)
+	for _, field := range object {
+		if field != nil {
+			return false
+		}
+	}
+	return len(object) > 0
 }
 
 func bindObject(target reflect.Value, object map[string]any) *Violation {
@@ -93,7 +113,10 @@ func bindObject(target reflect.Value, object map[string]any) *Violation {
 	}
 	for _, f := range fieldsOf(target.Type()) {
 		value, isPresent := object[f.name]
-		if !isPresent {
+		if isPresent && value == nil && !f.acceptsNull {
+			return &Violation{Location: "." + f.name, Message: "expected a value instead of null"}
+		}
+		if value == nil {
 			value = f.fallback
 		}
 		if value == nil {

@@ -24,7 +24,7 @@ type PlannedSubject struct {
 // A Part is the cost of a request under one policy.
 type Part struct {
 	PlannedSubject
-	Cost int64 `json:"cost,omitempty" minimum:"1" maximum:"9007199254740991" default:"1" doc:"The units to charge."`
+	Cost int64 `json:"cost,omitempty" minimum:"1" maximum:"9007199254740991" default:"1" null:"refuse" doc:"The units to charge."`
 }
 
 // A CheckRequest is the body of a check.

@@ -76,7 +76,7 @@ func TestBadRequestsChangeNothing(t *testing.T) {
 	run(t, func(c client) {
 		for rest, status := range map[string]int{
 			`"cost": 0`: 422, `"cost": -1`: 422, `"cost": 1.5`: 422, `"cost": 2.0`: 422, `"cost": "1"`: 422, `"cost": 1e400`: 400,
-			`"cost": 9007199254740992`: 422, `"cost": 18446744073709551617`: 422, `"cost": null`: 400, `"coast": 1`: 422,
+			`"cost": 9007199254740992`: 422, `"cost": 18446744073709551617`: 422, `"cost": null`: 422, `"coast": 1`: 422,
 			`"cost": 1, "Cost": -1`: 422, `"cost": -1, "cost": 1`: 400, `"limit": 100`: 422, `"plan": "gold"`: 422, `"cost": 1}{`: 400,
 			`"also": [{"policy": "api", "key": "b", "cost": 0}]`: 422, `"also": [null]`: 422, "\"plan\": \"\xff\"": 400,
 			`"also": [{"policy": "none", "key": "b"}]`:      404,

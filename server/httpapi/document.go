@@ -18,7 +18,7 @@ func (s *Server) newDocument() *huma.OpenAPI {
 	delete(schemas, "ErrorDetail")
 	for name, schema := range schemas {
 		for _, property := range schema.Properties {
-			property.Nullable = false // Neither requests nor responses have null.
+			property.Nullable = false // Responses have no null, and no request needs one.
 			if property.Default != nil {
 				// Some generators take a field with a default for a required one.
 				property.Description += fmt.Sprintf(" The default is %v.", property.Default)
@@ -41,7 +41,7 @@ func (s *Server) newDocument() *huma.OpenAPI {
 			}
 			for _, res := range op.Responses {
 				for _, content := range res.Content {
-					allowNewFields(doc.Components.Schemas, content.Schema)
+					allowAdditions(doc.Components.Schemas, content.Schema)
 				}
 			}
 		}
@@ -57,22 +57,29 @@ func newReasonSchema() *huma.Schema {
 	return schema
 }
 
-// allowNewFields lets all objects in the schema of a response have further fields, which later versions may add.
-func allowNewFields(registry huma.Registry, schema *huma.Schema) {
+// openEnum is the extension that lists the known values of a string. Unlike enum, it does not make a generated client
+// fail on another value.
+const openEnum = "x-extensible-enum"
+
+// allowAdditions lets the schema of a response have further fields and values, which later versions may add.
+func allowAdditions(registry huma.Registry, schema *huma.Schema) {
 	if schema == nil {
 		return
 	}
 	if schema.Ref != "" {
 		schema = registry.SchemaFromRef(schema.Ref)
 	}
-	allowNewFields(registry, schema.Items)
+	if schema.Enum != nil {
+		schema.Extensions, schema.Enum = map[string]any{openEnum: schema.Enum}, nil
+	}
+	allowAdditions(registry, schema.Items)
 	switch additional := schema.AdditionalProperties.(type) {
 	case *huma.Schema: // The object is a map.
-		allowNewFields(registry, additional)
+		allowAdditions(registry, additional)
 	case bool: // The object has not been visited yet.
 		schema.AdditionalProperties = nil
 		for _, property := range schema.Properties {
-			allowNewFields(registry, property)
+			allowAdditions(registry, property)
 		}
 	}
 }

@@ -97,9 +97,8 @@ func countFields(data []byte) (fields, values int) {
 	return fields, values
 }
 
-// checkFields subtracts the number of fields in v from fields, which lets the caller detect duplicates. It returns an error for:
-//   - a number beyond the range of a float64;
-//   - a field that is null, because JavaScript encodes a cost of NaN as null.
+// checkFields subtracts the number of fields in v from fields, which lets the caller detect duplicates. It returns an error for
+// a number beyond the range of a float64.
 func checkFields(v any, fields *int) error {
 	switch v := v.(type) {
 	case json.Number:
@@ -114,10 +113,7 @@ func checkFields(v any, fields *int) error {
 		}
 	case map[string]any:
 		*fields -= len(v)
-		for name, value := range v {
-			if value == nil {
-				return fmt.Errorf("the field %.64q is null: give it a value, or leave it out", name)
-			}
+		for _, value := range v {
 			if err := checkFields(value, fields); err != nil {
 				return err
 			}

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"net/http"
 	"reflect"
+	"slices"
 	"testing"
 
 	"github.com/danielgtaylor/huma/v2"
@@ -36,6 +37,7 @@ func FuzzDecodeBody(f *testing.F) {
 			f.Errorf("%s refuses %s: %v, %v", path, full, err, p)
 		}
 		f.Add(full)
+		checkNulls(f, registry, schema)
 		bodies = append(bodies, typ)
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
@@ -53,6 +55,29 @@ func FuzzDecodeBody(f *testing.F) {
 			}
 		}
 	})
+}
+
+// checkNulls checks that each optional field of a body may be null, unless it is an amount, and that each optional list may be empty.
+func checkNulls(f *testing.F, registry huma.Registry, ref *huma.Schema) {
+	typ, schema := registry.TypeFromRef(ref.Ref), registry.SchemaFromRef(ref.Ref)
+	for name, field := range schema.Properties {
+		isAccepted := func(value any) bool {
+			object := valueWithAllFields(registry, schema).(map[string]any)
+			object[name] = value
+			text, err := json.Marshal(object)
+			f.Add(text)
+			return err == nil && newBodyDecoder(registry, typ).decode(text, reflect.New(typ).Elem()) == nil
+		}
+		isOptional := !slices.Contains(schema.Required, name)
+		// A settlement without cost needs costs, so null cannot stand for another amount there.
+		isAmount := name == "permits" || name == "for_ms" || name == "cost" && typ != reflect.TypeFor[SettleRequest]()
+		if got := isAccepted(nil); got != (isOptional && !isAmount) {
+			f.Errorf("%v accepts null for %s: %t", typ, name, got)
+		}
+		if field.Type == huma.TypeArray && isAccepted([]any{}) != isOptional {
+			f.Errorf("%v accepts an empty list for %s: %t", typ, name, !isOptional)
+		}
+	}
 }
 
 // valueWithAllFields returns a valid value of a schema in which no field is absent, and no list or map is empty.

@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"context"
+	"errors"
 	"net/http"
 
 	"github.com/danielgtaylor/huma/v2"
@@ -34,9 +35,10 @@ type KeyWindow struct {
 	Window string `json:"window,omitempty" minLength:"1" doc:"The further window to change instead of the policy's own limit."`
 }
 
-// KeyParts selects the parts of a record to remove.
+// KeyParts selects the parts of a record to remove. An empty list selects nothing.
 type KeyParts struct {
-	Only []string `json:"only,omitempty" minItems:"1" enum:"plan,limit,windows,billing_day,note" doc:"Unset only these parts."`
+	Only []string `json:"only,omitempty" enum:"plan,limit,windows,billing_day,note" doc:"Unset only these parts."`
+	All  bool     `json:"all,omitempty" doc:"Unset the plan and all exceptions. It excludes only and window."`
 }
 
 // An UnsetKeyRequest removes parts of the record of one key.
@@ -78,7 +80,7 @@ type SetKeyRequest struct {
 // A BlockKeyRequest blocks one key.
 type BlockKeyRequest struct {
 	KeyRequest
-	ForMs int64   `json:"for_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Without it, the block lasts until it is lifted."`
+	ForMs int64   `json:"for_ms,omitempty" minimum:"1" maximum:"9007199254740991" null:"refuse" doc:"Without it, the block has no end."`
 	Note  *string `json:"note,omitempty" doc:"Why the key is blocked. It becomes the record's block_note."`
 }
 
@@ -90,7 +92,7 @@ type KeyChange struct {
 	KeySettings
 	KeyEvent
 	KeyParts
-	Unset   bool `json:"unset,omitempty" doc:"Remove the plan and the exceptions. It excludes the fields of the record."`
+	Unset   bool `json:"unset,omitempty" doc:"Remove what all, only or window selects. It excludes the fields of the record."`
 	Unblock bool `json:"unblock,omitempty" doc:"Lift the key's block, also one that its policy has imposed."`
 }
 
@@ -198,7 +200,9 @@ func addKeys(api huma.API) {
 		func(ctx context.Context, in *change[SetKeyRequest]) (*response[jsonv1.KeysChanged], error) {
 			return setKey(ctx, in.body.Policy, in.body.change(in.body.KeySettings))
 		})
-	register(api, post("unset", set, "Remove a key's plan and exceptions, and keep its block, billing day and count"),
+	unset := post("unset", set, "Remove a key's plan and exceptions, or some parts of its record")
+	unset.description = "The body needs all, only or window. The key keeps its block and its count."
+	register(api, unset,
 		func(ctx context.Context, in *change[UnsetKeyRequest]) (*response[jsonv1.KeysChanged], error) {
 			c := in.body.change(KeySettings{KeyWindow: in.body.KeyWindow})
 			c.Unset, c.KeyParts = true, in.body.KeyParts
@@ -285,8 +289,12 @@ func setKey(ctx context.Context, policy string, c KeyChange) (*response[jsonv1.K
 
 func setKeys(ctx context.Context, b *KeyBatch) (*response[jsonv1.KeysChanged], error) {
 	for i := range b.Changes {
-		if c := &b.Changes[i]; len(c.Only) > 0 && (!c.Unset || c.Replace || len(c.ToChange().UpdateMask.Paths) > 0) {
-			return nil, invalidf("changes[%d]: the field only needs unset, and excludes replace and the fields of the record", i)
+		err := b.Changes[i].checkUnset()
+		switch {
+		case err != nil && len(b.Changes) > 1:
+			return nil, invalidf("changes[%d]: %v", i, err)
+		case err != nil:
+			return nil, invalidf("%v", err)
 		}
 	}
 	req := &tkcoordv1.SetKeysRequest{Policy: b.Policy, Changes: convertAll(b.Changes, KeyChange.toProto), ValidateOnly: b.DryRun}
@@ -295,6 +303,24 @@ func setKeys(ctx context.Context, b *KeyBatch) (*response[jsonv1.KeysChanged], e
 		return nil, err
 	}
 	return &response[jsonv1.KeysChanged]{jsonv1.KeysChangedOf(res)}, nil
+}
+
+// checkUnset returns an error unless c either removes nothing, or says exactly what it removes.
+func (c *KeyChange) checkUnset() error {
+	selectsParts := len(c.Only) > 0 || c.Window != ""
+	switch {
+	case !c.Unset && (c.All || len(c.Only) > 0):
+		return errors.New("the fields all and only need unset")
+	case !c.Unset:
+		return nil
+	case c.Replace || len(c.ToChange().UpdateMask.Paths) > 0:
+		return errors.New("unset excludes replace and the fields of the record")
+	case c.All && selectsParts:
+		return errors.New("the field all excludes only and window")
+	case !c.All && !selectsParts:
+		return errors.New(`nothing is selected to unset: list parts in only, name a window, or send "all": true for the whole record`)
+	}
+	return nil
 }
 
 func adjusted(res jsonv1.AdjustmentResponse, err error) (*response[jsonv1.KeyAdjusted], error) {

@@ -63,7 +63,7 @@ func TestKeys(t *testing.T) {
 		time.Sleep(6 * time.Second)
 		c.get("/v1/key?policy=api&key=ann").want(200, "limit=10")
 		ann("set", `, "limit": 11`).want(200, "changed=1")
-		ann("unset", ``).want(200, "changed=1", "status.limit=10")
+		ann("unset", `, "all": true`).want(200, "changed=1", "status.limit=10")
 
 		for _, amount := range []string{"0", "-1", "0.5", "9223372036854775808"} {
 			ann("topup", `, "amount": `+amount).want(422)
@@ -79,7 +79,7 @@ func TestKeys(t *testing.T) {
 		}
 
 		const batch = `{"policy": "api",
-			"changes": [{"key": "b:1", "limit": 1}, {"key": "b:2", "plan": %q}, {"key": "b:3", "unset": true}]}`
+			"changes": [{"key": "b:1", "limit": 1}, {"key": "b:2", "plan": %q}, {"key": "b:3", "unset": true, "all": true}]}`
 		c.post("/v1/keys/batch", fmt.Sprintf(batch, "gold")).want(422)
 		c.post("/v1/keys/batch", `{"policy": "api", "dry_run": true, "changes": [{"key": "b:1", "limit": 1}]}`).want(200)
 		c.get("/v1/keys?policy=api").want(200, "keys=[]")
@@ -105,6 +105,62 @@ func TestKeys(t *testing.T) {
 			c.post("/v1/keys/set", subject+`, "limit": 7}`).want(200, "changed=1")
 			c.post("/v1/check", subject+`}`).want(200, "remaining=6")
 			c.get("/v1/key?"+url.Values{"policy": {policy}, "key": {key}}.Encode()).want(200, "limit=7", "used=1")
+		}
+	}, servertest.WithNodes(3))
+}
+
+// No absent, null or empty field selects the whole record.
+func TestUnsetNeedsSelection(t *testing.T) {
+	run(t, func(c client) {
+		const ann = `{"policy": "double", "key": "ann"`
+		unsetBothWays := func(rest string, status int, fields ...string) {
+			t.Helper()
+			bodies := map[string]string{"unset": ann + rest + `}`, "batch": `{"changes": [` + ann + rest + `, "unset": true}]}`}
+			for path, body := range bodies {
+				c.post("/v1/keys/set", ann+`, "limit": 5, "windows": {"minute": {"limit": 3}}}`).want(200)
+				c.post("/v1/keys/"+path, body).want(status)
+				c.get("/v1/key?policy=double&key=ann").want(200, fields...)
+			}
+		}
+		for _, rest := range []string{
+			``, `, "only": []`, `, "only": null`, `, "window": null`, `, "all": null`, `, "all": false, "only": []`,
+			`, "all": true, "only": ["note"]`, `, "all": true, "window": "minute"`,
+		} {
+			unsetBothWays(rest, 422, "limit=5", "windows.0.limit=3")
+		}
+		unsetBothWays(`, "only": ["limit"], "all": false`, 200, "limit=9", "windows.0.limit=3")
+		unsetBothWays(`, "only": [], "window": "minute"`, 200, "limit=5", "windows.0.limit=2")
+		unsetBothWays(`, "only": [], "window": null, "all": true`, 200, "record=")
+		c.post("/v1/keys/batch", `{"changes": [`+ann+`, "limit": 5, "all": true}]}`).want(422)
+		c.post("/v1/keys/batch", `{"changes": [`+ann+`, "limit": 5, "only": [], "windows": {}}]}`).want(200, "changed=1")
+	})
+}
+
+// Middleware refunds each part of a failed request at once, with the part's reset time.
+func TestRefundOfFailedRequest(t *testing.T) {
+	const sizes = "limit: 100000, plans: {pro: {limit: 200000}}, "
+	run(t, func(c client) {
+		for i, definition := range []string{
+			"period: 1h", "period: month", "period: never", "period: 1h, overdraft: true",
+			"period: 1h, windows: {day: {limit: 900000, period: 24h}}",
+			"strategy: gcra, period: 2400h", "strategy: tokenBucket, period: 2400h", "strategy: leakyBucket, period: 2400h, maxDelay: 1h",
+			"strategy: slidingWindow, period: 1h", "strategy: slidingWindowLog, period: 1h",
+		} {
+			name := fmt.Sprint("p", i)
+			c.post("/v1/policies", fmt.Sprintf("version: 2\npolicies: {%s: {%s}}", name, sizes+definition)).want(200)
+			time.Sleep(time.Second)
+			// Many requests make the key busy, so that a node pays for it from a lease.
+			for key, requests := range map[string]int{"quiet": 1, "busy": 30} {
+				part := fmt.Sprintf(`"policy": %q, "key": %q, "plan": "pro"`, name, key)
+				for range requests {
+					c.post("/v1/check", `{`+part+`, "self_paced": true}`).want(200, "allowed=true")
+				}
+				for prefix, also := range map[string]string{"": ``, "parts.0.": `{"policy": "tokens", "key": "` + name + `"}`} {
+					charged := c.post("/v1/check", `{`+part+`, "cost": 2, "self_paced": true, "also": [`+also+`]}`).want(200)
+					c.post("/v1/keys/refund", `{`+part+`, "amount": 2, "reset_at_ms": `+charged.field(prefix+"reset_at_ms")+`}`).
+						want(200, "amount=2")
+				}
+			}
 		}
 	}, servertest.WithNodes(3))
 }

@@ -66,13 +66,15 @@ func newAPI(mux *http.ServeMux) huma.API {
 			Info: &huma.Info{
 				Title: "tkcoord", Version: "1",
 				Description: "Rate limits, quotas and locks that hold across a fleet. Any node serves any request. A denial is a " +
-					"response with the status 200. Times are Unix milliseconds on the cluster clock.",
+					"response with the status 200. Times are Unix milliseconds on the cluster clock. In a request, null and an empty " +
+					"list are the same as an absent optional field, but the amounts cost, permits and for_ms must not be null.",
 			},
-			Components: &huma.Components{SecuritySchemes: map[string]*huma.SecurityScheme{
-				"token":       {Type: "http", Scheme: "bearer", Description: "A token from the file of --callers."},
-				"certificate": {Type: "mutualTLS", Description: "A client certificate, on a node with TLS."},
-			}},
-			Security: []map[string][]string{{}, {"token": {}}, {"certificate": {}}},
+			// The document has no scheme of the type mutualTLS, because openapi-generator reports it as an error.
+			Components: &huma.Components{SecuritySchemes: map[string]*huma.SecurityScheme{"token": {
+				Type: "http", Scheme: "bearer",
+				Description: "A token from the file of --callers. A node with TLS also accepts a client certificate instead.",
+			}}},
+			Security: []map[string][]string{{}, {"token": {}}},
 		},
 		Formats:      map[string]huma.Format{"application/json": huma.DefaultJSONFormat, "json": huma.DefaultJSONFormat},
 		Transformers: []huma.Transformer{convertValidationError},

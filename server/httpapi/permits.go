@@ -35,7 +35,7 @@ const (
 type AcquireRequest struct {
 	Policy  string `json:"policy" minLength:"1" example:"deploy" doc:"A policy with a concurrency limit. A lock has the limit 1."`
 	Key     string `json:"key,omitempty" doc:"Only for a policy that has a limit for each key (perKey)."`
-	Permits int64  `json:"permits,omitempty" minimum:"1" maximum:"1000000" default:"1" doc:"How many permits to take."`
+	Permits int64  `json:"permits,omitempty" minimum:"1" maximum:"1000000" default:"1" null:"refuse" doc:"How many permits to take."`
 	TTLMs   int64  `json:"ttl_ms,omitempty" minimum:"1000" maximum:"30000" default:"10000" doc:"How long the permits last unless renewed."`
 	WaitMs  int64  `json:"wait_ms,omitempty" minimum:"0" maximum:"300000" doc:"How long to wait in the queue."`
 	Holder  string `json:"holder,omitempty" maxLength:"128" doc:"A name for the caller, which other callers see."`

@@ -16,6 +16,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/danielgtaylor/huma/v2"
 	"google.golang.org/grpc/codes"
 
 	"github.com/tkcoord/tkcoord/internal/testing/docpage"
@@ -51,6 +52,7 @@ type (
 		Type                      any
 		Description               string
 		Enum                      []string
+		OpenEnum                  []string `json:"x-extensible-enum"`
 		Minimum, Maximum, Default json.RawMessage
 		Items                     *apiSchema
 		Properties                map[string]apiSchema
@@ -79,8 +81,8 @@ func TestReferenceOperations(t *testing.T) {
 	}
 	for _, name := range slices.Sorted(maps.Keys(doc.Components.Schemas)) {
 		object := doc.Components.Schemas[name]
-		if object.Enum != nil {
-			text := object.Description + " The values are " + strings.Join(object.Enum, ", ") + "."
+		if object.OpenEnum != nil {
+			text := object.Description + " The values are " + strings.Join(object.OpenEnum, ", ") + "."
 			fmt.Fprintf(&objects, "### %s\n\n%s", name, docpage.Prose(text))
 			continue
 		}
@@ -110,8 +112,13 @@ func TestDocumentSuitsGenerators(t *testing.T) {
 	if request.AdditionalProperties == nil || request.Properties["cost"].Default != nil || len(request.Required) != 2 {
 		t.Errorf("CheckRequest is %+v, want a closed object that needs only the policy and the key", request)
 	}
-	if reason := schemas.SchemaFromRef(schemas.Map()["Decision"].Properties["reason"].Ref); !slices.Contains(reason.Enum, "LIMIT") {
-		t.Errorf("the reasons are %v", reason.Enum)
+	reason := schemas.SchemaFromRef(schemas.Map()["Decision"].Properties["reason"].Ref)
+	for value, s := range map[string]*huma.Schema{
+		"LIMIT": reason, "EXPIRED": schemas.Map()["Permit"].Properties["reason"], "leader": schemas.Map()["Health"].Properties["state"],
+	} {
+		if known, _ := s.Extensions[openEnum].([]any); s.Enum != nil || !slices.Contains(known, any(value)) {
+			t.Errorf("got the enumeration %v and the known values %v, want only known values, with %s", s.Enum, known, value)
+		}
 	}
 }
 
@@ -156,8 +163,8 @@ func (s apiSchema) describe(required bool) string {
 		text = fmt.Sprintf("[%s](#%s)", name, strings.ToLower(name))
 	case s.Items != nil:
 		text = "array of " + s.Items.describe(false)
-	case s.Enum != nil:
-		text = "one of `" + strings.Join(s.Enum, "`, `") + "`"
+	case s.Enum != nil || s.OpenEnum != nil:
+		text = "one of `" + strings.Join(slices.Concat(s.Enum, s.OpenEnum), "`, `") + "`"
 	case s.Minimum != nil && s.Maximum != nil:
 		text += fmt.Sprintf(", %s to %s", s.Minimum, strings.Replace(string(s.Maximum), "9007199254740991", "2^53 − 1", 1))
 	case s.Minimum != nil:

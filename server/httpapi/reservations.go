@@ -33,7 +33,7 @@ type ReserveRequest struct {
 // A SettleRequest has the real costs of a reservation, in exactly one of its fields.
 type SettleRequest struct {
 	Cost  *int64  `json:"cost,omitempty" minimum:"0" maximum:"9007199254740991" doc:"The real cost of all parts that are not final."`
-	Costs []int64 `json:"costs,omitempty" minItems:"1" maxItems:"64" doc:"Instead of cost, the real cost of each part, final or not."`
+	Costs []int64 `json:"costs,omitempty" maxItems:"64" doc:"Instead of cost, the real cost of each part, final or not."`
 }
 
 type settleInput struct {
@@ -140,7 +140,7 @@ func (s *Server) awaitTurn(ctx context.Context, out *jsonv1.CheckResponse) error
 
 func settle(ctx context.Context, in *settleInput) (*response[jsonv1.Settlement], error) {
 	req := &tkcoordv1.SettleRequest{Id: strings.ToValidUTF8(in.ID, "?"), Costs: in.body.Costs}
-	if (in.body.Cost == nil) == (in.body.Costs == nil) {
+	if (in.body.Cost == nil) == (len(in.body.Costs) == 0) {
 		return nil, invalidf("the body must have either cost, or costs with one element for each part")
 	}
 	if in.body.Cost != nil {

@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
-DOCUMENT = json.loads((ROOT / "../../docs/reference/openapi.json").read_text())
+TEXT = (ROOT / "../../docs/reference/openapi.json").read_text()
+# The types list the known values of an open enumeration. They do not reject others at run time.
+DOCUMENT = json.loads(TEXT.replace('"x-extensible-enum"', '"enum"'))
 SCHEMAS = DOCUMENT["components"]["schemas"]
 
 RESPONSES = [

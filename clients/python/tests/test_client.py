@@ -57,7 +57,10 @@ def test_keys(client: Client) -> None:
     keys.set("api", key, plan="pro")
     assert keys.get("api", key, shortened=False).limit == 6
     assert [status.key for status in keys.list("api", page_size=5).keys] == [key]
-    keys.unset("api", key)
+    with pytest.raises(tkcoord.APIError, match="nothing is selected"):
+        keys.unset("api", key, only=[])
+    assert keys.unset("api", key, only=["note"]).changed == 0
+    assert keys.unset("api", key).changed == 1
     keys.block("api", key)
     assert client.check("api", key).reason == "BLOCKED"
     assert keys.denials(key).denials[0].reason == "BLOCKED"

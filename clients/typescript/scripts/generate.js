@@ -5,7 +5,9 @@ import openapiTS, { astToString } from "openapi-typescript";
 
 const source = new URL("../../../docs/reference/openapi.json", import.meta.url);
 const target = new URL("../src/schema.ts", import.meta.url);
-const { openapi, info, paths, components } = JSON.parse(readFileSync(source, "utf8"));
+// The types list the known values of an open enumeration. They do not reject others at run time.
+const document = readFileSync(source, "utf8").replaceAll('"x-extensible-enum"', '"enum"');
+const { openapi, info, paths, components } = JSON.parse(document);
 const camelCase = (name) => name.replace(/_([a-z])/g, (_, letter) => letter.toUpperCase());
 const schemas = {};
 

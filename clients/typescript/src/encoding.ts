@@ -32,6 +32,8 @@ type FieldConverter = (name: string, value: unknown) => [string, unknown];
 
 /** Converts all fields in value. The names in a map of windows are the user's, and stay. */
 function convert(value: unknown, convertField: FieldConverter, keepsNames = false): unknown {
+  // JSON would have null, which a node takes for an absent field. A node rejects the string.
+  if (typeof value === "number" && !Number.isFinite(value)) return String(value);
   if (Array.isArray(value)) return value.map((item) => convert(item, convertField));
   if (typeof value !== "object" || value === null) return value;
   return Object.fromEntries(

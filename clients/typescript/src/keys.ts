@@ -50,9 +50,15 @@ export class Keys {
     return this.#call<api.KeysChanged>("POST", "/v1/keys/set", { policy, key }, options);
   }
 
-  /** Removes a key's plan and exceptions, and keeps its block, billing day and count. */
+  /**
+   * Removes a key's plan and exceptions, and keeps its block, billing day and count. With `only` or
+   * `window`, it removes just those parts. If they are empty or undefined, it throws APIError and
+   * removes nothing.
+   */
   unset(policy: string, key: Key, options?: Options<api.UnsetKeyRequest>) {
-    return this.#call<api.KeysChanged>("POST", "/v1/keys/unset", { policy, key }, options);
+    const selectsParts = ["all", "only", "window"].some((name) => name in Object(options));
+    const fields = selectsParts ? { policy, key } : { policy, key, all: true };
+    return this.#call<api.KeysChanged>("POST", "/v1/keys/unset", fields, options);
   }
 
   /** Applies up to 1,000 changes under any policies, all of them or none. */

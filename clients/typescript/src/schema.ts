@@ -38,7 +38,7 @@ export interface components {
             eventTimeMs?: number;
             /**
              * Format: int64
-             * @description Without it, the block lasts until it is lifted.
+             * @description Without it, the block has no end.
              */
             forMs?: number;
             /**
@@ -281,6 +281,8 @@ export interface components {
             policy?: string;
         };
         KeyChange: {
+            /** @description Unset the plan and all exceptions. It excludes only and window. */
+            all?: boolean;
             /**
              * Format: int32
              * @description The day on which a monthly quota resets.
@@ -356,7 +358,7 @@ export interface components {
             unblock?: boolean;
             /** @description True if the key is counted, but never denied for its usage. */
             unlimited?: boolean;
-            /** @description Remove the plan and the exceptions. It excludes the fields of the record. */
+            /** @description Remove what all, only or window selects. It excludes the fields of the record. */
             unset?: boolean;
             /**
              * Format: double
@@ -1256,6 +1258,8 @@ export interface components {
             policy: string;
         };
         UnsetKeyRequest: {
+            /** @description Unset the plan and all exceptions. It excludes only and window. */
+            all?: boolean;
             /**
              * Format: int64
              * @description The event's time. Durations count from it. Later events prevail.

@@ -38,7 +38,12 @@ test("keys", async () => {
   await keys.set("api", key, { plan: "pro", eventTimeMs: Date.now() });
   assert.equal((await keys.get("api", key, { shortened: false })).limit, 6);
   assert.equal((await keys.list("api", { pageSize: 5, pageToken: undefined })).keys[0]?.key, key);
-  await keys.unset("api", key);
+  await assert.rejects(keys.set("api", key, { limit: 9, expiresInMs: Number.NaN }), /INVALID/);
+  for (const only of [[], undefined]) {
+    await assert.rejects(keys.unset("api", key, { only }), /nothing is selected/);
+  }
+  assert.equal((await keys.unset("api", key, { only: ["note"] })).changed, 0);
+  assert.equal((await keys.unset("api", key)).changed, 1);
   await keys.block("api", key);
   assert.equal((await client.check("api", key)).reason, "BLOCKED");
   assert.equal((await keys.denials(key)).denials[0]?.reason, "BLOCKED");

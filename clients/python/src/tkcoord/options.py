@@ -85,7 +85,7 @@ class BlockKeyOptions(TypedDict):
     event_time_ms: NotRequired[int]
     """The event's time. Durations count from it. Later events prevail."""
     for_ms: NotRequired[int]
-    """Without it, the block lasts until it is lifted."""
+    """Without it, the block has no end."""
     note: NotRequired[str]
     """Why the key is blocked. It becomes the record's block_note."""
     shortened: NotRequired[bool]
@@ -194,6 +194,8 @@ class UnblockKeyOptions(TypedDict):
 
 
 class UnsetKeyOptions(TypedDict):
+    all: NotRequired[bool]
+    """Unset the plan and all exceptions. It excludes only and window."""
     event_time_ms: NotRequired[int]
     """The event's time. Durations count from it. Later events prevail."""
     only: NotRequired[list[Literal["plan", "limit", "windows", "billing_day", "note"]]]
@@ -205,6 +207,8 @@ class UnsetKeyOptions(TypedDict):
 
 
 class KeyChange(TypedDict):
+    all: NotRequired[bool]
+    """Unset the plan and all exceptions. It excludes only and window."""
     billing_day: NotRequired[int]
     """The day on which a monthly quota resets."""
     block_for_ms: NotRequired[int]
@@ -250,7 +254,7 @@ class KeyChange(TypedDict):
     unlimited: NotRequired[bool]
     """True if the key is counted, but never denied for its usage."""
     unset: NotRequired[bool]
-    """Remove the plan and the exceptions. It excludes the fields of the record."""
+    """Remove what all, only or window selects. It excludes the fields of the record."""
     weight: NotRequired[float]
     """Only for a fair share."""
     window: NotRequired[str]
