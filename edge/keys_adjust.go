@@ -89,6 +89,13 @@ func (k *Keys) RefundWith(ctx context.Context, policy, key string, n int64, o Re
 	return Adjustment{Amount: res.GetAmount(), Repeated: res.GetRepeated(), WindowEnded: res.GetWindowEnded()}, err
 }
 
+// Refund gives back what a check of key with the cost n has charged, if the window of that charge has not ended. d is the
+// check's decision. Refund does nothing if d is a denial, or an admission by shadow mode or the fail policy. It logs and returns
+// the errors of [Keys.RefundWith], so the policy needs applicationRefunds.
+func (l *Limiter) Refund(ctx context.Context, key string, n int64, d Decision) error {
+	return l.WithPlan("").Refund(ctx, key, n, d)
+}
+
 // checkReferenceOf returns an error that matches ErrInvalid if req has a reference that protobuf cannot encode.
 func checkReferenceOf(req any) error {
 	if r, ok := req.(interface{ GetReference() string }); ok && !utf8.ValidString(r.GetReference()) {

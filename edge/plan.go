@@ -51,6 +51,18 @@ func (p PlanLimiter) Peek(ctx context.Context, key string) (Decision, error) {
 	return p.limiter.peek(ctx, key, p.plan)
 }
 
+// Refund is like [Limiter.Refund].
+func (p PlanLimiter) Refund(ctx context.Context, key string, n int64, d Decision) error {
+	if !d.Allowed || d.Shadow || d.Reason.Undecided() {
+		return nil
+	}
+	_, err := p.limiter.edge.Keys().WithPlan(p.plan).RefundWith(ctx, p.limiter.policy, key, max(1, n), RefundOptions{ResetAt: d.ResetAt})
+	if err != nil {
+		p.limiter.edge.cfg.Logger.Warn("cannot refund a request", "policy", p.limiter.policy, "err", err)
+	}
+	return err
+}
+
 // A PlanMeter is a [Meter] whose debits name one of the policy's plans; see [PlanLimiter]. Get one from
 // [Meter.WithPlan].
 type PlanMeter struct {

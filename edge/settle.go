@@ -191,13 +191,17 @@ func WithReservation(ctx context.Context, r *Reservation) context.Context {
 	return context.WithValue(ctx, reservationKey{}, r)
 }
 
-// ReportCost calls [Reservation.Report] on the innermost reservation in ctx, and reports whether
-// there is one. A handler behind edgehttp.Reserve or edgegrpc.Reserve calls it with the request's
-// total cost so far.
+// ReportCost calls [Reservation.Report] on the innermost reservation in ctx. It returns false if
+// there is none, or if that reservation has been settled, so that the costs have no effect. A handler
+// behind edgehttp.Reserve or edgegrpc.Reserve calls it with the request's total cost so far, before
+// the handler returns.
 func ReportCost(ctx context.Context, costs ...int64) bool {
 	r, ok := ctx.Value(reservationKey{}).(*Reservation)
-	if ok {
-		r.Report(costs...)
+	if !ok {
+		return false
 	}
-	return ok
+	r.Report(costs...)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return !r.ended
 }

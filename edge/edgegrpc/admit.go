@@ -46,10 +46,14 @@ type Admitter struct {
 // The slot of a call or stream is released when its handler returns. The call counts as dropped if
 // the handler panics, or if the call's context has ended by then. The handler's context is also
 // canceled when this process loses its concurrency share, and an error from the handler is then
-// replaced by UNAVAILABLE.
+// replaced by UNAVAILABLE. A stream then fails even if its handler returns nil, because the handler
+// may have sent only some of its messages.
 func Admit(x edge.Axes, o AdmitOptions) (*Admitter, error) {
 	if err := errors.Join(o.Validate(), x.Validate()); err != nil {
 		return nil, fmt.Errorf("admit calls: %w", err)
+	}
+	if o.RefundIf != nil {
+		return nil, fmt.Errorf("admit calls: %w", errRefundIf)
 	}
 	o.PolicyName = cmp.Or(o.PolicyName, x.Policy())
 	return &Admitter{x, o}, nil
@@ -68,7 +72,8 @@ func (a *Admitter) Unary(ctx context.Context, req any, info *grpc.UnaryServerInf
 // Stream is a grpc.StreamServerInterceptor.
 func (a *Admitter) Stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
 	return a.run(stream.Context(), info.FullMethod, stream.SetHeader, func(ctx context.Context) error {
-		return next(srv, guardedStream{stream, ctx})
+		guarded := guardedStream{stream, ctx}
+		return cmp.Or(next(srv, guarded), guarded.ended())
 	})
 }
 
@@ -111,6 +116,10 @@ func (a *Admitter) run(ctx context.Context, method string, setHeader func(metada
 	}
 	if a.o.GuardKey != nil {
 		req.GuardKey = a.o.GuardKey(ctx, method)
+	}
+	usesKey, usesGuardKey := a.axes.Rate != nil || a.axes.Cost != nil, a.o.GuardKey != nil
+	if usesKey && req.Key == "" || usesGuardKey && req.GuardKey == "" {
+		return a.o.applyDecision(ctx, method, setHeader, edge.Decision{}, errEmptyKey)
 	}
 	admission, err := a.axes.Admit(ctx, req)
 	// Release the slot even if a callback in Options panics. A second Release has no effect.

@@ -75,6 +75,21 @@ func TestAdmitStreams(t *testing.T) {
 	})
 }
 
+// A handler that stops because its slot is lost must not end its stream as if the stream were complete.
+func TestAdmitFailsFencedStream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, g := admitter(t, false)
+		err := a.Stream(nil, endless{}, &grpc.StreamServerInfo{}, func(_ any, s grpc.ServerStream) error {
+			g.CutOff()
+			<-s.Context().Done()
+			return nil
+		})
+		if status.Code(err) != codes.Unavailable {
+			t.Errorf("got %v, want UNAVAILABLE", err)
+		}
+	})
+}
+
 func TestAdmitAppliesPrices(t *testing.T) {
 	cluster := exampletest.NewCluster("version: 2\npolicies: {tokens: {limit: 100, period: 24h}}")
 	defer cluster.Close()

@@ -35,12 +35,23 @@ type planLimiter interface {
 	WithPlan(plan string) edge.PlanLimiter
 }
 
+// A refunder is a Limiter that supports Options.RefundIf.
+type refunder interface {
+	Refund(ctx context.Context, key string, n int64, d edge.Decision) error
+}
+
+var (
+	errRefundIf = errors.New("RefundIf: only New supports it; under Reserve, report a cost of 0 instead")
+	// An empty key usually means that a request lacks its credentials. All such requests would share one count.
+	errEmptyKey = fmt.Errorf("the key is empty, so authenticate the request before it is limited: %w", edge.ErrInvalid)
+)
+
 // Options configures how calls are counted and how denials are reported. Start from
 // [DefaultOptions]. The method argument of the callbacks is the full method name,
 // /package.Service/Method.
 type Options struct {
 	// Key returns the rate limit key of a call. See [ByPeer] and, for policies whose keys are
-	// tenants, [ByTenant].
+	// tenants, [ByTenant]. A call with an empty key is passed to OnError, and fails with UNAVAILABLE.
 	Key func(ctx context.Context, method string) string
 	// Cost returns the cost of a call. A value below 1 counts as 1.
 	Cost func(ctx context.Context, method string) int64
@@ -48,6 +59,11 @@ type Options struct {
 	// [edge.PlanLimiter]. It may be nil. Derive the plan from the authenticated user, never from metadata
 	// that the client can choose.
 	Plan func(ctx context.Context, method string) string
+	// RefundIf reports whether a call that has ended with the given code gets its cost back; see
+	// [edge.Limiter.Refund]. A panic counts as INTERNAL. A call that its client has canceled, or whose
+	// deadline has passed, is never refunded. The error of a refund is passed to OnError. RefundIf may be
+	// nil, and only [New] supports it.
+	RefundIf func(codes.Code) bool
 	// Emit enables the rate limit headers that Style selects. They are sent as response metadata,
 	// in lower case.
 	Emit  bool
@@ -122,6 +138,9 @@ func New(l Limiter, o Options) (*Interceptor, error) {
 	if _, hasPlans := l.(planLimiter); o.Plan != nil && !hasPlans {
 		return nil, fmt.Errorf("limit calls: Plan: a %T has no method WithPlan", l)
 	}
+	if _, hasRefunds := l.(refunder); o.RefundIf != nil && !hasRefunds {
+		return nil, fmt.Errorf("limit calls: RefundIf: a %T has no method Refund", l)
+	}
 	if o.PolicyName == "" {
 		o.PolicyName = l.Policy()
 	}
@@ -129,31 +148,49 @@ func New(l Limiter, o Options) (*Interceptor, error) {
 }
 
 // Unary is a grpc.UnaryServerInterceptor.
-func (i *Interceptor) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-	err := i.admit(ctx, info.FullMethod, func(md metadata.MD) error { return grpc.SetHeader(ctx, md) })
-	if err != nil {
-		return nil, err
-	}
-	return next(ctx, req)
+func (i *Interceptor) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (res any, err error) {
+	err = i.run(ctx, info.FullMethod, func(md metadata.MD) error { return grpc.SetHeader(ctx, md) }, func() (err error) {
+		res, err = next(ctx, req)
+		return err
+	})
+	return res, err
 }
 
 // Stream is a grpc.StreamServerInterceptor.
 func (i *Interceptor) Stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
-	if err := i.admit(stream.Context(), info.FullMethod, stream.SetHeader); err != nil {
-		return err
-	}
-	return next(srv, stream)
+	return i.run(stream.Context(), info.FullMethod, stream.SetHeader, func() error { return next(srv, stream) })
 }
 
-// admit checks a call. It returns nil if the call is admitted, and the status error for the client
-// otherwise.
-func (i *Interceptor) admit(ctx context.Context, method string, setHeader func(metadata.MD) error) error {
+// run checks a call, and calls handler if the call is admitted. It returns the status error for the client.
+func (i *Interceptor) run(ctx context.Context, method string, setHeader func(metadata.MD) error, handler func() error) error {
 	limiter := i.limiter
 	if i.o.Plan != nil {
 		limiter = limiter.(planLimiter).WithPlan(i.o.Plan(ctx, method))
 	}
-	d, err := limiter.Check(ctx, i.o.Key(ctx, method), i.o.Cost(ctx, method))
-	return i.o.applyDecision(ctx, method, setHeader, d, err)
+	key, cost := i.o.Key(ctx, method), i.o.Cost(ctx, method)
+	if key == "" {
+		return i.o.applyDecision(ctx, method, setHeader, edge.Decision{}, errEmptyKey)
+	}
+	d, err := limiter.Check(ctx, key, cost)
+	if refusal := i.o.applyDecision(ctx, method, setHeader, d, err); refusal != nil {
+		return refusal
+	}
+	if i.o.RefundIf == nil || err != nil {
+		return handler()
+	}
+	code := codes.Internal
+	defer func() {
+		// A client could otherwise get work for free, by canceling the call just before its end.
+		if ctx.Err() != nil || !i.o.RefundIf(code) {
+			return
+		}
+		if err := limiter.(refunder).Refund(context.WithoutCancel(ctx), key, cost, d); err != nil && i.o.OnError != nil {
+			i.o.OnError(ctx, method, err)
+		}
+	}()
+	err = handler()
+	code = status.Code(err)
+	return err
 }
 
 var errUnavailable = status.Error(codes.Unavailable, "rate limiter unavailable")

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/edge"
 	"google.golang.org/grpc"
@@ -52,6 +53,9 @@ func Reserve(l *edge.Limiter, o ReserveOptions) (*Reserver, error) {
 	if err := errors.Join(o.Validate(), o.Reservation.Validate()); err != nil {
 		return nil, fmt.Errorf("reserve for calls: %w", err)
 	}
+	if o.RefundIf != nil {
+		return nil, fmt.Errorf("reserve for calls: %w", errRefundIf)
+	}
 	o.PolicyName = cmp.Or(o.PolicyName, l.Policy())
 	return &Reserver{l, o}, nil
 }
@@ -80,6 +84,9 @@ func (r *Reserver) run(ctx context.Context, method string, setHeader func(metada
 	}
 	if r.o.Also != nil {
 		parts = append(parts, r.o.Also(ctx, method, parts[0].Cost)...)
+	}
+	if slices.ContainsFunc(parts, func(p edge.Part) bool { return p.Key == "" }) {
+		return r.o.applyDecision(ctx, method, setHeader, edge.Decision{}, errEmptyKey)
 	}
 	reservation, err := edge.ReserveAll(ctx, r.o.Reservation, parts...)
 	defer func() {

@@ -38,14 +38,19 @@ func DefaultAdmitOptions() AdmitOptions { return AdmitOptions{Options: DefaultOp
 // The slot of a request is released only when its handler returns, even if the client disconnects
 // earlier. The request counts as dropped if the handler panics, or if the request's context has
 // ended by then. The handler's context is also canceled when this process loses its concurrency
-// share. If the handler then returns without writing a response, Options.Unavailable writes one.
+// share. If the handler then returns without writing a response, Options.Unavailable writes one. If it
+// has begun a response with 200 and without a Content-Length, the middleware panics with
+// [http.ErrAbortHandler], so that the client does not take a truncated body for a complete one.
 func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error) {
 	if err := errors.Join(o.Validate(), x.Validate()); err != nil {
 		return nil, fmt.Errorf("admit requests: %w", err)
 	}
+	if o.RefundIf != nil {
+		return nil, fmt.Errorf("admit requests: %w", errRefundIf)
+	}
 	o.PolicyName = cmp.Or(o.PolicyName, x.Policy())
 	return func(next http.Handler) http.Handler {
-		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		return answerPreflights(func(w http.ResponseWriter, r *http.Request) {
 			req := edge.Request{Key: o.Key(r), Cost: o.Cost(r), Value: 1}
 			if o.Value != nil {
 				req.Value = o.Value(r)
@@ -59,6 +64,11 @@ func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error)
 			if o.GuardKey != nil {
 				req.GuardKey = o.GuardKey(r)
 			}
+			usesKey, usesGuardKey := x.Rate != nil || x.Cost != nil, o.GuardKey != nil
+			if usesKey && req.Key == "" || usesGuardKey && req.GuardKey == "" {
+				o.applyDecision(w, r, edge.Decision{}, errEmptyKey)
+				return
+			}
 			a, err := x.Admit(r.Context(), req)
 			// Release the slot even if a callback in Options panics. A second Release has no
 			// effect.
@@ -66,18 +76,25 @@ func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error)
 			if !o.applyDecision(w, r, a.Decision, err) {
 				return
 			}
+			isTruncated := false
 			a.Do(r.Context(), func(ctx context.Context) edge.Outcome {
 				status := 0
 				next.ServeHTTP(recordStatus(w, &status), r.WithContext(ctx))
-				if status == 0 && a.Context().Err() != nil {
+				switch isLost := a.Context().Err() != nil; {
+				case isLost && status == 0:
 					// Without this, net/http would send status 200 for the aborted request.
 					o.Unavailable(w, r, a.Decision)
+				case isLost && status == http.StatusOK && w.Header().Get("Content-Length") == "":
+					isTruncated = true
 				}
 				if o.DropOn5xx && status >= http.StatusInternalServerError {
 					return edge.Dropped
 				}
 				return edge.OK
 			})
+			if isTruncated {
+				panic(http.ErrAbortHandler)
+			}
 		})
 	}, nil
 }

@@ -76,6 +76,27 @@ func TestAdmitShedsLoad(t *testing.T) {
 	})
 }
 
+// A handler that stops because its slot is lost must not end its body as if the body were complete.
+func TestAdmitAbortsFencedStream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := guardtest.New(t)
+		limit, err := Admit(edge.Axes{Guard: g.Guard}, DefaultAdmitOptions())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() {
+			if got := recover(); got != any(http.ErrAbortHandler) || g.Stats().InUse != 0 {
+				t.Errorf("got the panic %v and %+v, want an aborted response and a free slot", got, g.Stats())
+			}
+		}()
+		limit(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			w.(http.Flusher).Flush()
+			g.CutOff()
+			<-r.Context().Done()
+		})).ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("GET", "/", nil))
+	})
+}
+
 func TestAdmitAppliesPrices(t *testing.T) {
 	cluster := exampletest.NewCluster("version: 2\npolicies: {tokens: {limit: 100, period: 24h}}")
 	defer cluster.Close()

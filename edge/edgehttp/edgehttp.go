@@ -2,6 +2,10 @@
 //
 //	limit, err := edgehttp.New(e.Limiter("api"), edgehttp.DefaultOptions())
 //	http.Handle("/", limit(handler))
+//
+// All middleware answers a CORS preflight itself, with 204. A preflight is not charged, and never
+// reaches the limited handler. Put your CORS handler in front of the middleware, so that it answers
+// preflights and adds its headers to a 429.
 package edgehttp
 
 import (
@@ -9,7 +13,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net/http"
+	"sync"
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/clientip"
@@ -28,11 +34,22 @@ type planLimiter interface {
 	WithPlan(plan string) edge.PlanLimiter
 }
 
+// A refunder is a Limiter that supports Options.RefundIf.
+type refunder interface {
+	Refund(ctx context.Context, key string, n int64, d edge.Decision) error
+}
+
+var (
+	errRefundIf = errors.New("RefundIf: only New supports it; under Reserve, report a cost of 0 instead")
+	// An empty key usually means that a request lacks its credentials. All such requests would share one count.
+	errEmptyKey = fmt.Errorf("the key is empty, so authenticate the request before it is limited: %w", edge.ErrInvalid)
+)
+
 // Options configures how requests are counted and how denials are reported. Start from
 // [DefaultOptions].
 type Options struct {
 	// Key returns the rate limit key of a request. See [ByClientIP] and, for policies whose keys
-	// are tenants, [ByTenant].
+	// are tenants, [ByTenant]. A request with an empty key is passed to OnError and Unavailable.
 	Key func(*http.Request) string
 	// Cost returns the cost of a request. A value below 1 counts as 1.
 	Cost func(*http.Request) int64
@@ -40,6 +57,11 @@ type Options struct {
 	// [edge.PlanLimiter]. It may be nil. Derive the plan from the authenticated user, never from a header
 	// that the client can choose.
 	Plan func(*http.Request) string
+	// RefundIf reports whether a request whose response has the given status gets its cost back; see
+	// [edge.Limiter.Refund]. A panic before the status is sent counts as 500, and a request whose client
+	// has disconnected is never refunded. The error of a refund is passed to OnError. RefundIf may be nil,
+	// and only [New] supports it.
+	RefundIf func(status int) bool
 	// Emit enables the rate limit headers that Style selects, and Retry-After on refusals.
 	Emit  bool
 	Style headers.Style
@@ -106,21 +128,69 @@ func New(l Limiter, o Options) (func(http.Handler) http.Handler, error) {
 	if o.Plan != nil && !hasPlans {
 		return nil, fmt.Errorf("limit requests: Plan: a %T has no method WithPlan", l)
 	}
+	if _, hasRefunds := l.(refunder); o.RefundIf != nil && !hasRefunds {
+		return nil, fmt.Errorf("limit requests: RefundIf: a %T has no method Refund", l)
+	}
 	if o.PolicyName == "" {
 		o.PolicyName = l.Policy()
 	}
 	return func(next http.Handler) http.Handler {
-		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		return answerPreflights(func(w http.ResponseWriter, r *http.Request) {
 			limiter := l
 			if o.Plan != nil {
 				limiter = plans.WithPlan(o.Plan(r))
 			}
-			d, err := limiter.Check(r.Context(), o.Key(r), o.Cost(r))
-			if o.applyDecision(w, r, d, err) {
-				next.ServeHTTP(w, r)
+			key, cost := o.Key(r), o.Cost(r)
+			if key == "" {
+				o.applyDecision(w, r, edge.Decision{}, errEmptyKey)
+				return
 			}
+			d, err := limiter.Check(r.Context(), key, cost)
+			if !o.applyDecision(w, r, d, err) {
+				return
+			}
+			if o.RefundIf == nil || err != nil {
+				next.ServeHTTP(w, r)
+				return
+			}
+			o.serveAndRefund(w, r, next, func(ctx context.Context) error { return limiter.(refunder).Refund(ctx, key, cost, d) })
 		})
 	}, nil
+}
+
+// serveAndRefund passes a request to next, and calls refund if RefundIf selects the response.
+func (o *Options) serveAndRefund(w http.ResponseWriter, r *http.Request, next http.Handler, refund func(context.Context) error) {
+	sent, unsent := 0, http.StatusInternalServerError
+	defer func() {
+		// A client could otherwise get work for free, by disconnecting just before its end.
+		hasDisconnected := errors.Is(r.Context().Err(), context.Canceled)
+		if hasDisconnected || !o.RefundIf(cmp.Or(sent, unsent)) {
+			return
+		}
+		if err := refund(context.WithoutCancel(r.Context())); err != nil && o.OnError != nil {
+			o.OnError(r, err)
+		}
+	}()
+	next.ServeHTTP(recordStatus(w, &sent), r)
+	unsent = http.StatusOK
+}
+
+// answerPreflights returns a handler that responds to CORS preflights, and passes all other requests to limited.
+func answerPreflights(limited http.HandlerFunc) http.Handler {
+	var warning sync.Once
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		isPreflight := r.Method == http.MethodOptions && r.Header.Get("Origin") != "" && r.Header.Get("Access-Control-Request-Method") != ""
+		if !isPreflight {
+			limited(w, r)
+			return
+		}
+		if w.Header().Get("Access-Control-Allow-Origin") == "" {
+			warning.Do(func() {
+				slog.Warn("edgehttp has answered a CORS preflight without CORS headers: put your CORS handler in front of the limit")
+			})
+		}
+		w.WriteHeader(http.StatusNoContent)
+	})
 }
 
 // applyDecision calls OnError or OnLimited, and sets the headers for a request's decision. It

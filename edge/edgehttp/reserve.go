@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/edge"
 )
@@ -43,15 +44,22 @@ func Reserve(l *edge.Limiter, o ReserveOptions) (func(http.Handler) http.Handler
 	if err := errors.Join(o.Validate(), o.Reservation.Validate()); err != nil {
 		return nil, fmt.Errorf("reserve for requests: %w", err)
 	}
+	if o.RefundIf != nil {
+		return nil, fmt.Errorf("reserve for requests: %w", errRefundIf)
+	}
 	o.PolicyName = cmp.Or(o.PolicyName, l.Policy())
 	return func(next http.Handler) http.Handler {
-		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		return answerPreflights(func(w http.ResponseWriter, r *http.Request) {
 			parts := []edge.Part{{Limiter: l, Key: o.Key(r), Cost: o.Cost(r)}}
 			if o.Plan != nil {
 				parts[0].Plan = o.Plan(r)
 			}
 			if o.Also != nil {
 				parts = append(parts, o.Also(r, parts[0].Cost)...)
+			}
+			if slices.ContainsFunc(parts, func(p edge.Part) bool { return p.Key == "" }) {
+				o.applyDecision(w, r, edge.Decision{}, errEmptyKey)
+				return
 			}
 			reservation, err := edge.ReserveAll(r.Context(), o.Reservation, parts...)
 			defer func() {

@@ -46,6 +46,7 @@ policies:
 			{"denied", func(context.Context, func()) { t.Error("the handler ran") }, 429, 640},
 		} {
 			ctx, cancel := context.WithCancel(t.Context())
+			var handlerCtx context.Context
 			response := httptest.NewRecorder()
 			func() {
 				defer cancel()
@@ -54,9 +55,15 @@ policies:
 						t.Errorf("%s: panicked is %v", c.name, panicked)
 					}
 				}()
-				handler := reserve(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { c.handle(r.Context(), cancel) }))
+				handler := reserve(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+					handlerCtx = r.Context()
+					c.handle(handlerCtx, cancel)
+				}))
 				handler.ServeHTTP(response, httptest.NewRequestWithContext(ctx, http.MethodPost, "/", nil))
 			}()
+			if handlerCtx != nil && edge.ReportCost(handlerCtx, 1) {
+				t.Errorf("%s: a cost was accepted after the settlement", c.name)
+			}
 			if d, err := e.Meter("tokens").Peek(t.Context(), "ann"); response.Code != c.status || d.Remaining != c.remaining {
 				t.Errorf("%s: status %d, and %d remain (%v), want %d and %d",
 					c.name, response.Code, d.Remaining, err, c.status, c.remaining)

@@ -21,10 +21,11 @@ func (printing) Check(_ context.Context, key string, _ int64) (edge.Decision, er
 }
 
 // The middleware that verifies the token determines the tenant. A header that the client sets has
-// no effect.
+// no effect, and a request without a tenant is refused.
 func ExampleByTenant() {
 	o := edgehttp.DefaultOptions()
 	o.Key = edgehttp.ByTenant
+	o.OnError = func(*http.Request, error) { fmt.Println("refused") }
 	limit, err := edgehttp.New(printing{}, o) // in a program: e.Limiter("tenants")
 	if err != nil {
 		panic(err)
@@ -47,5 +48,5 @@ func ExampleByTenant() {
 	}
 	// Output:
 	// "gold"
-	// ""
+	// refused
 }

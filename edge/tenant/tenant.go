@@ -16,7 +16,7 @@ func With(ctx context.Context, name string) context.Context {
 	return context.WithValue(ctx, key{}, name)
 }
 
-// Of returns the tenant's name that With stored in ctx, or "" if there is none. An edge.Limiter
+// Of returns the tenant's name that With stored in ctx, or "" if there is none. The middleware
 // rejects the empty key with edge.ErrInvalid, so to admit unauthenticated requests, store a common
 // name for them.
 func Of(ctx context.Context) string {

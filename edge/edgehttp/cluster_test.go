@@ -1,0 +1,119 @@
+package edgehttp_test
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"net/http/httptest"
+	"testing"
+	"testing/synctest"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/edgehttp"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+const policies = `
+version: 2
+policies:
+  api:   {limit: 10, period: 24h, applicationRefunds: true, plans: {pro: {limit: 20}}}
+  trial: {limit: 3, period: 24h, applicationRefunds: true, shadow: true}
+`
+
+// forEachMiddleware calls test with the middleware of New, Admit and Reserve, which all use the policy api and the key in
+// the header X-Key. The limited handler responds with 202.
+func forEachMiddleware(t *testing.T, test func(name string, h http.Handler, api *edge.Limiter, failure *error)) {
+	synctest.Test(t, func(t *testing.T) {
+		var failure error
+		api, o := servertest.NewCluster(t, policies).NewEdge().Limiter("api"), edgehttp.DefaultOptions()
+		o.Key = func(r *http.Request) string { return r.Header.Get("X-Key") }
+		o.OnError = func(_ *http.Request, err error) { failure = err }
+		limit, err1 := edgehttp.New(api, o)
+		admit, err2 := edgehttp.Admit(edge.Axes{Rate: api}, edgehttp.AdmitOptions{Options: o})
+		reserve, err3 := edgehttp.Reserve(api, edgehttp.ReserveOptions{Options: o})
+		if err := errors.Join(err1, err2, err3); err != nil {
+			t.Fatal(err)
+		}
+		accept := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusAccepted) })
+		for name, h := range map[string]http.Handler{"New": limit(accept), "Admit": admit(accept), "Reserve": reserve(accept)} {
+			failure = nil
+			test(name, h, api, &failure)
+		}
+	})
+}
+
+func TestEmptyKey(t *testing.T) {
+	forEachMiddleware(t, func(name string, h http.Handler, _ *edge.Limiter, failure *error) {
+		w := httptest.NewRecorder()
+		h.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/", nil))
+		if w.Code != http.StatusServiceUnavailable || !errors.Is(*failure, edge.ErrInvalid) {
+			t.Errorf("%s: got the status %d and the error %v", name, w.Code, *failure)
+		}
+	})
+}
+
+func TestPreflight(t *testing.T) {
+	forEachMiddleware(t, func(name string, h http.Handler, api *edge.Limiter, _ *error) {
+		for _, c := range []struct {
+			method, origin, requested string
+			status                    int
+			remaining                 int64
+		}{
+			{http.MethodOptions, "https://shop.example", "POST", http.StatusNoContent, 10},
+			{http.MethodOptions, "https://shop.example", "", http.StatusAccepted, 9},
+			{http.MethodOptions, "", "POST", http.StatusAccepted, 8},
+			{http.MethodPost, "https://shop.example", "POST", http.StatusAccepted, 7},
+		} {
+			w, r := httptest.NewRecorder(), httptest.NewRequest(c.method, "/", nil)
+			r.Header = http.Header{"X-Key": {name}, "Origin": {c.origin}, "Access-Control-Request-Method": {c.requested}}
+			h.ServeHTTP(w, r)
+			if d, err := api.Peek(context.Background(), name); w.Code != c.status || d.Remaining != c.remaining {
+				t.Errorf("%s, %+v: got the status %d, and %d remain (%v)", name, c, w.Code, d.Remaining, err)
+			}
+		}
+	})
+}
+
+func TestRefundIf(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		e, o := servertest.NewCluster(t, policies).NewEdge(), edgehttp.DefaultOptions()
+		o.Key, o.Cost = func(*http.Request) string { return "ann" }, func(*http.Request) int64 { return 2 }
+		o.RefundIf = func(status int) bool { return status >= 500 }
+		o.OnError = func(_ *http.Request, err error) { t.Error(err) }
+		if _, err := edgehttp.Admit(edge.Axes{Rate: e.Limiter("api")}, edgehttp.AdmitOptions{Options: o}); err == nil {
+			t.Error("Admit has accepted RefundIf, which it would ignore")
+		}
+		fail := func(w http.ResponseWriter, _ func()) { w.WriteHeader(http.StatusBadGateway) }
+		succeed := func(http.ResponseWriter, func()) {}
+		for _, c := range []struct {
+			name, policy, plan string
+			handle             func(w http.ResponseWriter, disconnect func())
+			used               int64
+		}{
+			{"success", "api", "", succeed, 2},
+			{"failure", "api", "", fail, 2},
+			{"failure with a plan", "api", "pro", fail, 2},
+			{"panic", "api", "", func(http.ResponseWriter, func()) { panic(http.ErrAbortHandler) }, 2},
+			{"late panic", "api", "", func(w http.ResponseWriter, _ func()) { w.WriteHeader(200); panic(http.ErrAbortHandler) }, 4},
+			{"disconnect", "api", "", func(w http.ResponseWriter, disconnect func()) { disconnect(); fail(w, nil) }, 6},
+			{"success in shadow mode", "trial", "", succeed, 2},
+			{"failure that only shadow mode has admitted", "trial", "", fail, 2},
+		} {
+			o.Plan = func(*http.Request) string { return c.plan }
+			limit, err := edgehttp.New(e.Limiter(c.policy), o)
+			if err != nil {
+				t.Fatal(err)
+			}
+			ctx, disconnect := context.WithCancel(t.Context())
+			func() {
+				defer disconnect()
+				defer func() { _ = recover() }()
+				h := limit(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { c.handle(w, disconnect) }))
+				h.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, http.MethodGet, "/", nil))
+			}()
+			if s, err := e.Keys().Get(t.Context(), c.policy, "ann"); err != nil || s.Used != c.used {
+				t.Errorf("%s: %d units are used (%v), want %d", c.name, s.Used, err, c.used)
+			}
+		}
+	})
+}
