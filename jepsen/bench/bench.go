@@ -1,9 +1,9 @@
 // Package bench benchmarks a cluster of real node processes. It measures the throughput of grants,
 // exchanges and ThrottleKit checks, the admissions of edges, concurrency limits, the cost of many
 // lease holders, the latency during snapshots and digests of a large state, failover times,
-// spurious elections on a busy machine, the processor time of an idle cluster, and the rate of
-// decisions under overload. If etcd, Gubernator, Redis or envoyproxy/ratelimit is installed, it
-// measures them too, for comparison.
+// spurious elections on a busy machine, the processor time of an idle cluster, the rate of
+// decisions under overload, and what a check costs a caller in Python or Node.js. If etcd, Gubernator,
+// Redis or envoyproxy/ratelimit is installed, it measures them too, for comparison.
 //
 // Systems that are compared take turns within one run, because machines differ and the speed of a
 // shared machine changes from minute to minute.
@@ -97,6 +97,7 @@ var measurements = []struct {
 	{"failover", true, (*Config).failover},
 	{"silent", true, (*Config).silent},
 	{"idle", true, (*Config).idle},
+	{Clients, false, (*Config).clients},
 	{"overload", false, (*Config).overload},
 	{"edges", false, (*Config).edges},
 	{"gcra", false, (*Config).hotGCRA},

@@ -22,6 +22,9 @@ var (
 	latencyLayout = layout{"| | p50 | p99 | server CPU for each |\n|---|--:|--:|--:|", func(r Row) string {
 		return fmt.Sprintf("%s ms | %s ms | %s µs", rounded(r.P50), rounded(r.P99), rounded(r.CPU))
 	}}
+	clientLayout = layout{"| | caller's CPU for each | per second | p50 |\n|---|--:|--:|--:|", func(r Row) string {
+		return fmt.Sprintf("%s µs | %s | %s ms", rounded(r.CPU), rounded(r.Value), rounded(r.P50))
+	}}
 	localLayout = layout{"| | time of a decision |\n|---|--:|", func(r Row) string {
 		return rounded(r.Value) + " ns"
 	}}
@@ -55,14 +58,32 @@ var pageTables = []struct {
 	{"idle", idleLayout, []string{idleCluster, idleEtcd}},
 }
 
-// UpdatePage replaces all figures of the performance page at path. Each table lies between the lines
-// "<!-- measured: NAME -->" and "<!-- end -->". If the report lacks a row or the page lacks a mark,
-// the page stays unchanged, so that it never mixes two runs.
+// UpdatePage replaces all figures of the performance page at path, except those of the clients. Each table
+// lies between the lines "<!-- measured: NAME -->" and "<!-- end -->". If the report lacks a row or the page
+// lacks a mark, the page stays unchanged, so that it never mixes two runs.
 func (r *Report) UpdatePage(path string) error {
 	parts, err := r.pageParts()
 	if err != nil {
 		return err
 	}
+	return replaceParts(path, parts)
+}
+
+// UpdateClientTable is like UpdatePage, but replaces only the table of the clients, which describes its own run.
+func (r *Report) UpdateClientTable(path string) error {
+	var names []string
+	for _, load := range clientLoads() {
+		names = append(names, load.name)
+	}
+	table, err := r.formatTable(clientLayout, names)
+	if err != nil {
+		return err
+	}
+	return replaceParts(path, map[string]string{Clients: table + "\n" + r.describeRun()})
+}
+
+// replaceParts replaces the Markdown after each given mark of the page at path.
+func replaceParts(path string, parts map[string]string) error {
 	old, err := os.ReadFile(path)
 	if err != nil {
 		return err
@@ -82,27 +103,38 @@ func (r *Report) UpdatePage(path string) error {
 
 // pageParts returns the Markdown for each mark of the page.
 func (r *Report) pageParts() (map[string]string, error) {
-	parts := map[string]string{
-		"run": fmt.Sprintf("- Date and commit: %s, %s\n- Machine: %s\n- Programs: %s, %s\n- Rounds: %d of %s each, with %d nodes\n",
-			r.When.Format(time.DateOnly), r.Commit, r.Machine, r.Go, strings.Join(r.Others, ", "), r.Rounds, r.Duration, r.Nodes),
-	}
+	parts := map[string]string{"run": r.describeRun()}
 	ratios := []string{"| ratio | median | range of the rounds |\n|---|--:|--:|\n"}
 	for _, ratio := range r.Ratios {
 		ratios = append(ratios, fmt.Sprintf("| %s | %.2f | %.2f to %.2f |\n", ratio.Name, ratio.Value, ratio.Min, ratio.Max))
 	}
 	parts["ratios"] = strings.Join(ratios, "")
 	for _, table := range pageTables {
-		lines := []string{table.layout.header + "\n"}
-		for _, name := range table.rows {
-			i := slices.IndexFunc(r.Rows, func(row Row) bool { return row.Name == name })
-			if i < 0 {
-				return nil, fmt.Errorf("the page needs the row %q, which was not measured", name)
-			}
-			lines = append(lines, fmt.Sprintf("| %s | %s |\n", strings.TrimSuffix(name, oneCaller), table.layout.cells(r.Rows[i])))
+		text, err := r.formatTable(table.layout, table.rows)
+		if err != nil {
+			return nil, err
 		}
-		parts[table.mark] = strings.Join(lines, "")
+		parts[table.mark] = text
 	}
 	return parts, nil
+}
+
+func (r *Report) describeRun() string {
+	return fmt.Sprintf("- Date and commit: %s, %s\n- Machine: %s\n- Programs: %s, %s\n- Rounds: %d of %s each, with %d nodes\n",
+		r.When.Format(time.DateOnly), r.Commit, r.Machine, r.Go, strings.Join(r.Others, ", "), r.Rounds, r.Duration, r.Nodes)
+}
+
+// formatTable returns the Markdown for the named rows. It fails if the report lacks one.
+func (r *Report) formatTable(l layout, names []string) (string, error) {
+	lines := []string{l.header + "\n"}
+	for _, name := range names {
+		i := slices.IndexFunc(r.Rows, func(row Row) bool { return row.Name == name })
+		if i < 0 {
+			return "", fmt.Errorf("the page needs the row %q, which was not measured", name)
+		}
+		lines = append(lines, fmt.Sprintf("| %s | %s |\n", strings.TrimSuffix(name, oneCaller), l.cells(r.Rows[i])))
+	}
+	return strings.Join(lines, ""), nil
 }
 
 // rounded formats a number that is not negative with two significant digits, because the rounds of

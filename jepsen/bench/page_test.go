@@ -8,8 +8,8 @@ import (
 	"testing"
 )
 
-// TestUpdatePage checks that one report replaces every table of the real performance page and none
-// of its prose, and that an incomplete report replaces nothing.
+// TestUpdatePage checks that the default run and that of the clients together replace every table of
+// the real performance page and none of its prose, and that an incomplete report replaces nothing.
 func TestUpdatePage(t *testing.T) {
 	page, err := os.ReadFile("../../docs/performance.md")
 	if err != nil {
@@ -21,8 +21,8 @@ func TestUpdatePage(t *testing.T) {
 	if err := os.WriteFile(path, []byte(stale), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	update := func(rows []Row) (string, error) {
-		updateErr := (&Report{Rows: rows}).UpdatePage(path)
+	update := func(method func(*Report, string) error, rows []Row) (string, error) {
+		updateErr := method(&Report{Rows: rows}, path)
 		text, err := os.ReadFile(path)
 		if err != nil {
 			t.Fatal(err)
@@ -35,11 +35,25 @@ func TestUpdatePage(t *testing.T) {
 			rows = append(rows, Row{Name: name, Value: 1_234_567, P50: 0.0456, P99: 20.9, CPU: 997})
 		}
 	}
+	var clientRows []Row
+	for _, load := range clientLoads() {
+		clientRows = append(clientRows, Row{Name: load.name, Value: 4321, P50: 0.234, CPU: 123})
+	}
 
-	if got, err := update(rows[1:]); err == nil || got != stale {
+	if got, err := update((*Report).UpdateClientTable, clientRows[1:]); err == nil || got != stale {
+		t.Errorf("an incomplete report of the clients returned %v, and changed the page: %t", err, got != stale)
+	}
+	if got, err := update((*Report).UpdatePage, rows[1:]); err == nil || got != stale {
 		t.Errorf("an incomplete report returned %v, and changed the page: %t", err, got != stale)
 	}
-	got, err := update(rows)
+	got, err := update((*Report).UpdateClientTable, clientRows)
+	if err != nil || strings.Count(got, "STALE") != strings.Count(stale, "STALE")-1 {
+		t.Errorf("the report of the clients returned %v, or did not replace exactly one table:\n%s", err, got)
+	}
+	if want := "| Node.js: tkcoord | 120 µs | 4,300 | 0.23 ms |\n"; !strings.Contains(got, want) {
+		t.Errorf("the page lacks %q:\n%s", want, got)
+	}
+	got, err = update((*Report).UpdatePage, rows)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -15,7 +15,7 @@ type sample struct {
 	ops       int
 	took      time.Duration
 	latencies []time.Duration
-	cpu       time.Duration // of the server processes
+	cpu       time.Duration // of the server processes, unless the measurement says otherwise
 }
 
 // closedLoop measures callers that each make their next call as soon as the previous one has

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"flag"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -9,6 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 )
+
+var long = flag.Bool("long", false, "run the tests that install programs")
 
 // commandLine matches the arguments of tkbench in a document or in the help, up to the end of the
 // line, a shell comment or a closing backquote.
@@ -49,7 +52,7 @@ func TestDocumentedCommands(t *testing.T) {
 func TestInvalidCommands(t *testing.T) {
 	for _, line := range []string{
 		"bench", "run grants", "run --round 1", "run --nodes 2", "run --only grant", "run --duration 1ms", "eval --regions --out docs",
-		"run --only checks --out docs",
+		"run --only checks --out docs", "run --only clients,checks --out docs",
 	} {
 		if err := validateCommandLine(line); err == nil {
 			t.Errorf("tkbench %s was accepted", line)
@@ -82,5 +85,28 @@ func TestRun(t *testing.T) {
 	}
 	if !strings.Contains(stdout.String(), "tkcoord, HTTP") {
 		t.Errorf("the report has no row for strict checks:\n%s", &stdout)
+	}
+}
+
+// TestRunClients installs the packages and their peers, and replaces their table after one short round.
+func TestRunClients(t *testing.T) {
+	if !*long {
+		t.Skip("the test installs third-party programs; run it with -long")
+	}
+	dir := t.TempDir()
+	page := filepath.Join(dir, "performance.md")
+	if err := os.WriteFile(page, []byte("<!-- measured: clients -->\n<!-- end -->\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	root := newRootCommand()
+	root.SetOut(t.Output())
+	root.SetErr(t.Output())
+	root.SetArgs(append(strings.Fields("run --only clients --duration 100ms --rounds 1 --out"), dir))
+	if err := root.ExecuteContext(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	text, err := os.ReadFile(page)
+	if rows := regexp.MustCompile(`\| [1-9][\d,.]* µs \|`).FindAll(text, -1); len(rows) != 10 {
+		t.Errorf("got %d rows with a processor time, want 10 (%v):\n%s", len(rows), err, text)
 	}
 }

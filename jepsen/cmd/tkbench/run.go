@@ -52,6 +52,8 @@ measurements of docs/performance.md, which take about six minutes:
 
 These run only if --only names them:
 
+  clients     what a check costs a caller in Python and Node.js, beside limits and
+              rate-limiter-flexible; it needs Redis, pip and npm
   overload    decisions at three times the capacity of three throttled nodes
   edges       what edges admit for each CPU second of the nodes, beside Gubernator
   gcra        what a hot gcra key costs the nodes with leases, and without
@@ -66,6 +68,7 @@ Compare the ratios: machines differ.
 Every grant is replicated and synced. No other machine is involved.`,
 		Example: `  tkbench run
   tkbench run --out docs --gubernator ~/go/bin/gubernator --ratelimit ~/go/bin/service_cmd
+  tkbench run --only clients --out docs
   tkbench run --only throughput --duration 10s --json bench.json
   tkbench run --only edges,freeze --duration 5s --rounds 3
   tkbench run --only failover --kills 50
@@ -89,7 +92,6 @@ Every grant is replicated and synced. No other machine is involved.`,
 	f.StringVar(&o.ratelimit, "ratelimit", o.ratelimit, "`path` of the server of envoyproxy/ratelimit; off leaves it out")
 	f.StringVar(&o.out, "out", "", "`directory` with performance.md, whose tables are replaced; needs all of the other programs")
 	f.StringVar(&o.json, "json", "", "`file` to write the report to as JSON")
-	cmd.MarkFlagsMutuallyExclusive("out", "only")
 	return cmd
 }
 
@@ -109,7 +111,12 @@ func (o *runOptions) validate() error {
 	for _, m := range c.Only {
 		want(slices.Contains(bench.Measurements(), m), "only", m, "some of "+strings.Join(bench.Measurements(), ", "))
 	}
+	want(o.out == "" || len(c.Only) == 0 || o.measuresOnlyClients(), "only", c.Only, "none or only "+bench.Clients+" with --out")
 	return errors.Join(errs...)
+}
+
+func (o *runOptions) measuresOnlyClients() bool {
+	return slices.Equal(o.cfg.Only, []string{bench.Clients})
 }
 
 // findOthers locates the programs with which tkcoord is compared.
@@ -129,6 +136,10 @@ func (o *runOptions) findOthers() (err error) {
 	o.cfg.Ratelimit, err = findProgram("ratelimit", o.ratelimit, "ratelimit")
 	if err != nil {
 		return err
+	}
+	if o.measuresOnlyClients() {
+		o.cfg.Etcd, o.cfg.Gubernator, o.cfg.Ratelimit = "", "", "" // The report must not name programs that have not run.
+		return nil
 	}
 	if o.out != "" && slices.Contains([]string{o.cfg.Etcd, o.cfg.Gubernator, o.cfg.Redis, o.cfg.Ratelimit}, "") {
 		return errors.New("--out needs etcd, gubernator, redis-server and --ratelimit; docs/performance.md says how to install them")
@@ -182,7 +193,11 @@ func (o *runOptions) write(report *bench.Report, stdout io.Writer) error {
 	if o.out == "" {
 		return nil
 	}
-	return report.UpdatePage(filepath.Join(o.out, "performance.md"))
+	page := filepath.Join(o.out, "performance.md")
+	if o.measuresOnlyClients() {
+		return report.UpdateClientTable(page)
+	}
+	return report.UpdatePage(page)
 }
 
 // findProgram returns the path of the program that a flag selects, or "" if the flag leaves it out.
