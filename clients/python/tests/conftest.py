@@ -1,7 +1,21 @@
+import django
 import pytest
+from django.conf import settings
 
 import tkcoord
 from tkcoord.testing import Node
+
+settings.configure(
+    SECRET_KEY="test",
+    ALLOWED_HOSTS=["*"],
+    CORS_ALLOW_ALL_ORIGINS=True,
+    REST_FRAMEWORK={
+        "DEFAULT_AUTHENTICATION_CLASSES": [],
+        "DEFAULT_RENDERER_CLASSES": ["rest_framework.renderers.JSONRenderer"],
+        "UNAUTHENTICATED_USER": None,
+    },
+)
+django.setup()
 
 
 @pytest.fixture

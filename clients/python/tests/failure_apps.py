@@ -16,6 +16,7 @@ from tkcoord.fastapi import rate_limit
 
 blocking_app, async_app = FastAPI(), FastAPI()
 client, async_client = tkcoord.Client(), tkcoord.AsyncClient()
+local_limit = tkcoord.LocalLimit(3, period=3600)
 
 
 @blocking_app.get("/{operation}")
@@ -27,6 +28,8 @@ def run_blocking(
             client.check("units", key).raise_for_denial()
         case "lenient":
             client.check("units", key, on_outage="allow").raise_for_denial()
+        case "local":
+            client.check("units", key, on_outage=local_limit).raise_for_denial()
         case "exact":
             client.check("units", key, idempotency_key=True).raise_for_denial()
         case "debit":
@@ -48,6 +51,7 @@ def get_key(key: str) -> str:
 
 @async_app.get("/check", dependencies=[rate_limit("units", key=get_key)])
 @async_app.get("/lenient", dependencies=[rate_limit("units", key=get_key, on_outage="allow")])
+@async_app.get("/local", dependencies=[rate_limit("units", key=get_key, on_outage=local_limit)])
 @async_app.get("/exact", dependencies=[rate_limit("units", key=get_key, idempotency_key=True)])
 async def limited() -> None:
     pass

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import anyio
 import pytest
 
 import tkcoord
@@ -83,7 +84,47 @@ async def test_cancelled_block(async_client: AsyncClient) -> None:
         assert (await async_client.keys.get("tokens", "ann")).remaining == 970
 
 
+async def test_block_in_a_cancelled_scope(async_client: AsyncClient) -> None:
+    """Under anyio, each await in a cancelled scope is cancelled again, also the settlement's."""
+    with anyio.CancelScope() as scope:
+        async with (
+            async_client.permit("exports", "ann", ttl=30),
+            async_client.reserve("tokens", "ann", 100) as reservation,
+        ):
+            reservation.cost = 30
+            scope.cancel()
+            await asyncio.sleep(60)
+    await await_key("tokens", lambda key: key.remaining == 970)
+    async with async_client.permit("exports", "ann", wait=20):
+        pass
+
+
+def test_cost_cannot_change_after_the_settlement(client: Client) -> None:
+    with client.reserve("tokens", "ann", 100) as reservation:
+        pass
+    with pytest.raises(tkcoord.ConfigError, match="until_response_ends"):
+        reservation.cost = 5
+
+
+def test_forgotten_permit_is_released(client: Client) -> None:
+    client.permit("exports", "ann", ttl=3).__enter__()
+    with client.permit("exports", "ann", wait=20):
+        pass
+
+
+def test_hold_for_a_response_needs_middleware(client: Client) -> None:
+    with pytest.raises(tkcoord.ConfigError, match="RefusalMiddleware"):
+        client.permit("exports", "ann").until_response_ends()
+
+
+async def test_permit_is_renewed_while_the_loop_is_blocked(async_client: AsyncClient) -> None:
+    async with async_client.permit("exports", "ann", ttl=4) as permit:
+        time.sleep(5)  # noqa: ASYNC251
+        assert permit.held
+
+
 async def test_cancelled_opening(async_client: AsyncClient) -> None:
+    await async_client.peek("api", "ann")  # The next request is sent without waiting for a probe.
     opening = asyncio.create_task(
         async_client.open_reservation(
             "tokens", "ann", 100, also=[{"policy": "api", "key": "ann", "final": True}]

@@ -1,8 +1,10 @@
 import asyncio
+import json
 import math
 import pickle
 import subprocess
 import sys
+import threading
 import time
 import uuid
 from pathlib import Path
@@ -11,7 +13,7 @@ from typing import Any
 import pytest
 
 import tkcoord
-from tkcoord import AsyncClient, Client
+from tkcoord import AsyncClient, Client, _cluster
 from tkcoord._encoding import decode
 from tkcoord.models import Permit
 from tkcoord.testing import Node
@@ -122,6 +124,13 @@ def test_timeout_variable_has_a_unit(monkeypatch: pytest.MonkeyPatch) -> None:
         Client(timeout=2)
 
 
+def test_address_key() -> None:
+    vectors = json.loads((Path(__file__).parents[2] / "testdata/addresses.json").read_text())
+    assert {address: tkcoord.address_key(address) for address in vectors} == vectors
+    with pytest.raises(tkcoord.ConfigError):
+        tkcoord.address_key(None)
+
+
 def test_responses_may_grow() -> None:
     body = {"acquired": False, "reason": "NEW", "ttl_ms": 0, "waited_ms": 0, "new": {"a": []}}
     assert str(decode(Permit, body).reason) == "NEW"
@@ -131,6 +140,27 @@ def test_both_clients_have_all_methods() -> None:
     for pair in [(Client, AsyncClient), (tkcoord.Keys, tkcoord.AsyncKeys)]:
         blocking, asynchronous = ({n for n in vars(c) if not n.startswith("_")} for c in pair)
         assert blocking == asynchronous
+
+
+def test_calls_run_on_the_thread_of_their_caller(
+    client: Client, async_client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client.peek("api", "ann")  # The first call waits for a probe.
+    threads, parse_reply = [], _cluster.parse_reply  # type: ignore[attr-defined]
+
+    def record_thread(*arguments: Any) -> Any:
+        threads.append(threading.current_thread())
+        return parse_reply(*arguments)
+
+    async def work() -> None:
+        async with async_client.permit("exports", "ann"), async_client.reserve("tokens", "ann", 1):
+            await async_client.check("api", "ann")
+
+    monkeypatch.setattr(_cluster, "parse_reply", record_thread)
+    with client.permit("exports", "ann"), client.reserve("tokens", "ann", 1):
+        client.debit("api", "ann", 1)
+    asyncio.run(work())
+    assert threads == [threading.current_thread()] * 10
 
 
 def test_burst_from_several_event_loops(async_client: AsyncClient) -> None:
@@ -155,26 +185,24 @@ assert client.check("api", "ann").remaining == 0
 assert client.keys.get("tokens", "ann").used == 10
 """
 
-# One generator is finalized on the client's own thread, and one when the interpreter exits.
+# One generator is finalized on a thread of the client, and one when the interpreter exits.
 GENERATORS = """
-import contextlib, tkcoord
+import tkcoord
 client = tkcoord.Client()
 def rows():
     with client.permit("exports", "ann", wait=30):
         try:
             yield
         finally:
-            with contextlib.suppress(RuntimeError):
-                client.debit("tokens", "ann", 1)
+            client.debit("tokens", "ann", 1)
 first, second = rows(), rows()
 next(first)
-tkcoord._background.current().loop.call_soon_threadsafe(first.close)
+tkcoord._cluster.find_cluster(client._async._settings).timer.call_at(0, first.close)
 next(second)
-while not client.keys.get("tokens", "ann").used:
-    pass
+assert client.keys.get("tokens", "ann").used == 1
 """
 
-# The tracer stands for a signal handler that calls the client, at each line of a call in turn.
+# The tracer stands for a signal handler that calls the client, at lines of a call in turn.
 SIGNALS = """
 import sys, tkcoord
 client = tkcoord.Client()
@@ -183,34 +211,82 @@ def trace(*event):
     global countdown
     countdown -= 1
     if countdown == 0:
-        client.debit("tokens", "ann", 1)
-    return trace
-for countdown in range(1, 200):
+        client.peek("tokens", "ann")
+    return trace if "tkcoord" in event[0].f_code.co_filename else None
+for step in range(1, 100_000, 3):
+    countdown = step
     sys.settrace(trace)
     client.peek("api", "ann")
     sys.settrace(None)
+    if countdown > 0:
+        break
 """
 
-GEVENT = """
-import gevent.monkey
-gevent.monkey.patch_all()
-import asyncio, tkcoord
-def work():
-    with tkcoord.Client().permit("exports", "ann", wait=30):
-        assert asyncio._get_running_loop() is None
-        gevent.sleep(0.01)
-gevent.joinall([gevent.spawn(work) for _ in range(20)], raise_error=True)
+# There are more greenlets than slots, and the permit outlasts its TTL. The first call precedes the
+# fork and the patch, as under gunicorn --preload.
+GREENLETS = """
+import asyncio, os, sys, time, tkcoord
+client = tkcoord.Client()
+client.peek("api", "ann")
+if os.fork():
+    sys.exit(os.wait()[1] > 0)
+{patch}
+import threading
+def work(key):
+    with client.permit("exports", key % 4, wait=30):
+        time.sleep(0.01)
+def run(job, count):
+    threads = [threading.Thread(target=job, args=[i]) for i in range(count)]
+    [thread.start() for thread in threads]
+    [thread.join() for thread in threads]
+with client.permit("exports", "ann", ttl=4) as permit:
+    run(work, 20)
+    run(lambda _: client.debit("tokens", "ann", 1), 200)
+    time.sleep(4)
+    asyncio.run(asyncio.sleep(0))  # It fails if another loop is running on this thread.
+assert client.keys.get("tokens", "ann").used == 200
+"""
+GEVENT = GREENLETS.format(patch="import gevent.monkey; gevent.monkey.patch_all()")
+EVENTLET = GREENLETS.format(patch="import eventlet; eventlet.monkey_patch()")
+
+# The package is imported while the time is frozen, and is then used during an outage.
+FROZEN_TIME = """
+import asyncio, freezegun
+with freezegun.freeze_time("2020-01-01"):
+    import tkcoord
+    with tkcoord.Client().permit("exports", "ann"):
+        assert tkcoord.Client().check("api", "ann")
+    tkcoord._background.log.disabled = True
+    down = {"urls": "http://127.0.0.1:1", "timeout": 0.2}
+    assert tkcoord.Client(**down).check("api", "ann", on_outage="allow").reason == "UNAVAILABLE"
+    down["timeout"] = 0.3
+    assert asyncio.run(tkcoord.AsyncClient(**down).check("api", "ann", on_outage="allow"))
 """
 
+# No way to end an event loop leaves a complaint about an unclosed session.
+LOOPS = """
+import asyncio, gc, tkcoord
+client = tkcoord.AsyncClient()
+for closes in (True, True, False):
+    asyncio.run(client.peek("api", "ann"))
+    loop = asyncio.new_event_loop()
+    loop.run_until_complete(client.peek("api", "ann"))
+    if closes:
+        loop.close()
+    gc.collect()
+assert len(tkcoord._async_io._pools) == 1
+"""
 
-@pytest.mark.parametrize(
-    "program", [FORK, GENERATORS, SIGNALS, GEVENT], ids=["fork", "generators", "signals", "gevent"]
-)
+PROGRAMS = ["FORK", "GENERATORS", "SIGNALS", "GEVENT", "EVENTLET", "FROZEN_TIME", "LOOPS"]
+
+
+@pytest.mark.parametrize("program", [globals()[name] for name in PROGRAMS], ids=PROGRAMS)
 def test_worker_processes(
     tkcoord_node: Node, monkeypatch: pytest.MonkeyPatch, program: str
 ) -> None:
     monkeypatch.setenv("TKCOORD_URLS", tkcoord_node.url.replace("127.0.0.1", "localhost"))
-    command = [sys.executable, "-Wignore::DeprecationWarning", "-c", program]
+    monkeypatch.setenv("TKCOORD_TIMEOUT", "30s")
+    command = [sys.executable, "-Wignore", "-c", program]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (result.returncode, result.stderr) == (0, "")
 

@@ -1,23 +1,18 @@
-"""The blocking client. It runs the methods of the asynchronous one on the background thread."""
+"""The blocking client. It runs the coroutines of the asynchronous one with the blocking IO."""
 
-import contextlib
 import functools
-import os
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
-from tkcoord._background import run_blocking
+from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._client import AsyncClient
+from tkcoord._exchange import run_blocking
+from tkcoord._hold import AsyncBlock, Block
 from tkcoord._keys import AsyncKeys
 from tkcoord._settings import ClientOptions
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-# These references keep the garbage collector from closing the asynchronous half of an abandoned
-# block while its blocking half does the same.
-_open_blocks: set[object] = set()
 
 
 def _blocking(
@@ -30,32 +25,14 @@ def _blocking(
     return call
 
 
-def _blocking_scope(
-    method: Callable[Concatenate[Any, P], AbstractAsyncContextManager[T]],
-) -> Callable[Concatenate[Any, P], AbstractContextManager[T, None]]:
+def _blocking_block(
+    method: Callable[Concatenate[Any, P], AsyncBlock[T]],
+) -> Callable[Concatenate[Any, P], Block[T]]:
     @functools.wraps(method)
-    def scope(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        manager = method(self._async, *args, **kwargs)
-        value = run_blocking(manager.__aenter__())
-        _open_blocks.add(manager)
-        pid = os.getpid()
+    def create_block(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Block[T]:
+        return Block(method(self._async, *args, **kwargs)._hold)
 
-        def end_block() -> None:
-            if os.getpid() == pid:  # A forked child must not end the block of its parent.
-                _open_blocks.discard(manager)
-                run_blocking(manager.__aexit__(None, None, None))
-
-        try:
-            yield value
-        except BaseException:
-            # The exception is not passed on, because KeyboardInterrupt would stop the event loop.
-            # It takes precedence over a lost permit or an invalid cost.
-            with contextlib.suppress(Exception):
-                end_block()
-            raise
-        end_block()
-
-    return contextlib.contextmanager(scope)  # type: ignore[return-value]  # It swallows nothing.
+    return create_block
 
 
 class Keys:
@@ -90,19 +67,14 @@ class Client:
     """
 
     def __init__(self, **options: Unpack[ClientOptions]) -> None:
-        self._async = AsyncClient(**options)
+        self._async = AsyncClient(**options)._with_io(BLOCKING_IO)
         self.keys = Keys(self._async.keys)
 
     check = _blocking(AsyncClient.check)
     wait = _blocking(AsyncClient.wait)
     peek = _blocking(AsyncClient.peek)
     debit = _blocking(AsyncClient.debit)
-    reserve = _blocking_scope(AsyncClient.reserve)
+    reserve = _blocking_block(AsyncClient.reserve)
     open_reservation = _blocking(AsyncClient.open_reservation)
     settle = _blocking(AsyncClient.settle)
-    permit = _blocking_scope(AsyncClient.permit)
-
-
-def as_async(client: Client | AsyncClient | None) -> AsyncClient:
-    """Returns an asynchronous client with the settings of client, or of the environment."""
-    return client._async if isinstance(client, Client) else client or AsyncClient()
+    permit = _blocking_block(AsyncClient.permit)

@@ -1,34 +1,34 @@
 """The asynchronous client, from which the blocking one is derived."""
 
-import asyncio
-import concurrent.futures
-import contextlib
+import copy
 import math
 import random
+import time
 import uuid
-from collections.abc import AsyncIterator, Sequence
-from time import monotonic
-from typing import Any, Literal, TypeAlias, TypedDict, TypeVar, Unpack
-from urllib.parse import quote
+from collections.abc import Sequence
+from typing import Any, Literal, Self, TypedDict, TypeVar, Unpack
 
-from tkcoord import _background
-from tkcoord._cluster import Request, call
+from tkcoord._async_io import ASYNC_IO
+from tkcoord._background import now
+from tkcoord._cluster import find_cluster, local_counts
 from tkcoord._decision import Decision, Reservation
 from tkcoord._encoding import Key, decode, to_ms
-from tkcoord._errors import APIError, Error, UnavailableError
+from tkcoord._errors import Error, UnavailableError
+from tkcoord._exchange import IO
+from tkcoord._hold import AsyncBlock
 from tkcoord._keys import AsyncKeys
-from tkcoord._permit import Permit, hold_permit
-from tkcoord._settings import ClientOptions, resolve_settings
+from tkcoord._local_limit import LocalLimit, OnOutage, validate_on_outage
+from tkcoord._permit import Permit, PermitHold
+from tkcoord._request import Request, Response
+from tkcoord._reservation import ReservationHold, give_back, give_back_unanswered, settle
+from tkcoord._settings import MAX_TIMEOUT, ClientOptions, resolve_settings
 from tkcoord.models import Settlement
 from tkcoord.options import Part, ReservedPart
 
 D = TypeVar("D", bound=Decision)
 
-OnOutage: TypeAlias = Literal["refuse", "allow"]
-"""What a call does if the cluster cannot decide: raise UnavailableError, or admit the request."""
-
-# How many seconds the settlement at the end of a block is retried.
-_SETTLEMENT_TIMEOUT = 60.0
+# How many seconds a debit is retried in the background.
+_DEBIT_TIMEOUT = 60.0
 # The largest max_delay that the HTTP API accepts.
 _MAX_DELAY = 3600.0
 
@@ -65,13 +65,6 @@ class ReserveOptions(TypedDict, total=False):
     """The default is "refuse"."""
 
 
-def allows_outage(on_outage: object) -> bool:
-    """Validates an OnOutage, so that a typo is found before the first outage."""
-    if on_outage not in ("refuse", "allow"):
-        raise ValueError(f'on_outage must be "refuse" or "allow", not {on_outage!r}')
-    return on_outage == "allow"
-
-
 class AsyncClient:
     """A client for asyncio. ClientOptions describes its settings.
 
@@ -84,7 +77,8 @@ class AsyncClient:
 
     def __init__(self, **options: Unpack[ClientOptions]) -> None:
         self._settings = resolve_settings(options)
-        self.keys = AsyncKeys(self._settings)
+        self._io: IO = ASYNC_IO
+        self.keys = AsyncKeys(self._settings, self._io)
 
     async def check(
         self,
@@ -101,8 +95,9 @@ class AsyncClient:
         if that would take more than max_delay seconds.
         """
         fields = {"policy": policy, "key": key, "cost": cost, "max_delay": max_delay, **options}
-        decision = await self._admit(Decision, "/v1/check", fields)
-        await _await_turn(decision)
+        on_outage, request = _prepare_admission("/v1/check", fields)
+        decision = await self._admit(Decision, request, on_outage)
+        await self._await_turn(decision)
         return decision
 
     async def wait(
@@ -120,21 +115,21 @@ class AsyncClient:
             DeniedError: The request cannot be allowed within max_wait seconds, which may be
                 math.inf. It is raised as soon as that is known.
         """
-        deadline = monotonic() + max_wait
+        deadline = now() + max_wait
         while True:
-            max_delay = min(_MAX_DELAY, deadline - monotonic())
+            max_delay = min(_MAX_DELAY, deadline - now())
             decision = await self.check(policy, key, cost, max_delay=max_delay, **options)
-            pause, remaining = decision.retry_after_ms / 1000, deadline - monotonic()
+            pause, remaining = decision.retry_after_ms / 1000, deadline - now()
             if decision.allowed or not 0 < pause <= remaining:
                 decision.raise_for_denial()
                 return decision
             # The jitter keeps the same caller from always coming first.
-            await asyncio.sleep(min(remaining, pause + random.uniform(0, min(pause, 1) / 10)))
+            await self._io.sleep(min(remaining, pause + random.uniform(0, min(pause, 1) / 10)))
 
     async def peek(self, policy: str, key: Key, *, plan: str | None = None) -> Decision:
         """Returns the decision for a cost of 1, and charges nothing."""
-        fields = {"policy": policy, "key": key, "plan": plan}
-        return await self._decide(Decision, Request("/v1/peek", fields, is_admission=True))
+        request = Request("/v1/peek", {"policy": policy, "key": key, "plan": plan})
+        return await self._admit(Decision, request, "refuse")
 
     async def debit(
         self,
@@ -144,43 +139,53 @@ class AsyncClient:
         *,
         plan: str | None = None,
         idempotency_key: str | None = None,
+        on_outage: Literal["refuse", "allow"] = "refuse",
     ) -> Decision:
         """Counts a cost that was already incurred, even beyond the limit.
 
         The decision is allowed if the cost fitted. The default idempotency key is random.
-        """
-        fields = {"policy": policy, "key": key, "cost": cost, "plan": plan}
-        request = Request("/v1/debit", fields, idempotency_key=idempotency_key or uuid.uuid4().hex)
-        return await self._decide(Decision, request)
 
-    @contextlib.asynccontextmanager
-    async def reserve(
+        After an outage or a cancellation, the debit is retried in the background for up to a
+        minute. In an outage, the call raises UnavailableError, whose is_retried says so. With
+        on_outage="allow", it returns an allowed decision with the error's reason instead.
+        """
+        validate_on_outage(on_outage, allows_local_limit=False)
+        request = Request(
+            "/v1/debit",
+            {"policy": policy, "key": key, "cost": cost, "plan": plan},
+            idempotency_key=idempotency_key or uuid.uuid4().hex,
+            repeatable_for=MAX_TIMEOUT,
+        )
+        cluster, action = find_cluster(self._settings), f"count a debit of {cost} under {policy}"
+        try:
+            response = await cluster.deliver(request, self._io, action, _DEBIT_TIMEOUT)
+        except UnavailableError as error:
+            return _decide_in_outage(Decision, request, on_outage, error)
+        return _decode_decision(Decision, request, response)
+
+    def reserve(
         self, policy: str, key: Key, cost: int, **options: Unpack[ReserveOptions]
-    ) -> AsyncIterator[Reservation]:
+    ) -> AsyncBlock[Reservation]:
         """Sets an estimated cost aside during a block, and settles however the block ends.
 
         The block sets the reservation's cost to the real cost, which may be 0. If it does not, the
         estimates are charged. In an outage, the settlement is retried in the background for a
         minute. The work has been done, so a failure is only logged, unless the cost is invalid.
 
+        For a streamed response, call until_response_ends() on the result instead of entering it.
+
         Raises:
             DeniedError: The estimate does not fit. The block does not run.
             APIError: The block has set an invalid cost, such as one cost for unequal estimates.
         """
-        reservation = await self.open_reservation(policy, key, cost, **options)
-        reservation.raise_for_denial()
-        estimates = [cost, *(part.get("cost", 1) for part in options.get("also", ()))]
-        failure = None
-        try:
-            yield reservation
-        finally:
-            if reservation.id:
-                real = estimates if reservation.cost is None else reservation.cost
-                settlement = self._settle(reservation.id, real, _SETTLEMENT_TIMEOUT)
-                cleanup = _background.start_cleanup("settle, so the estimate stays", settlement)
-                failure = await _background.await_cleanup(cleanup, self._settings.timeout)
-        if failure and _is_invalid_argument(failure):
-            raise failure
+        estimates = [cost, *(part.get("cost", 1) for part in options.get("also") or ())]
+        hold = ReservationHold(
+            find_cluster(self._settings),
+            policy,
+            estimates,
+            lambda: self.open_reservation(policy, key, cost, **options),
+        )
+        return AsyncBlock(hold)
 
     async def open_reservation(
         self, policy: str, key: Key, cost: int, **options: Unpack[ReserveOptions]
@@ -194,12 +199,18 @@ class AsyncClient:
         fields: dict[str, Any] = {"policy": policy, "key": key, "cost": cost, **options}
         fields["ttl_ms"] = to_ms(fields.pop("ttl", None))
         fields["idempotency_key"] = True
-        opening = _background.submit(self._admit(Reservation, "/v1/reservations", fields))
+        on_outage, request = _prepare_admission("/v1/reservations", fields)
+        reservation = None
         try:
-            reservation = await asyncio.shield(asyncio.wrap_future(opening))
-            await _await_turn(reservation)
-        except asyncio.CancelledError:
-            _background.start_cleanup("give back an unused reservation", self._undo(opening))
+            reservation = await self._admit(Reservation, request, on_outage)
+            await self._await_turn(reservation)
+        except Error:
+            raise
+        except BaseException:  # The caller was cancelled or interrupted.
+            if reservation is None:
+                give_back_unanswered(find_cluster(self._settings), request)
+            else:
+                give_back(find_cluster(self._settings), reservation.id)
             raise
         return reservation
 
@@ -207,12 +218,12 @@ class AsyncClient:
         """Ends a reservation. It is safe to repeat.
 
         cost is either the real cost of every part that is not final, or has one for each part.
-        A fraction is rounded up.
+        A fraction is rounded up. After an outage or a cancellation, the settlement is retried in
+        the background for a minute.
         """
-        return await self._settle(reservation_id, cost, None)
+        return await settle(find_cluster(self._settings), self._io, reservation_id, cost)
 
-    @contextlib.asynccontextmanager
-    async def permit(
+    def permit(
         self,
         policy: str,
         key: Key = "",
@@ -221,12 +232,14 @@ class AsyncClient:
         wait: float = 0,
         ttl: float = 10,
         holder: str | None = None,
-        on_outage: OnOutage = "refuse",
-    ) -> AsyncIterator[Permit]:
+        on_outage: Literal["refuse", "allow"] = "refuse",
+    ) -> AsyncBlock[Permit]:
         """Holds a permit of a concurrency limit during a block, and releases it afterwards.
 
         If the permit is lost, an asynchronous block is cancelled. A blocking one cannot be, and
         should call the permit's raise_if_lost() between its steps.
+
+        For a streamed response, call until_response_ends() on the result instead of entering it.
 
         Args:
             policy: A policy with a concurrency limit. A lock has the limit 1.
@@ -248,94 +261,78 @@ class AsyncClient:
             "ttl_ms": to_ms(ttl),
             "holder": holder,
         }
-        loop, block = asyncio.get_running_loop(), asyncio.timeout(None)
+        validate_on_outage(on_outage, allows_local_limit=False)
+        hold = PermitHold(find_cluster(self._settings), fields, wait, on_outage == "allow")
+        return AsyncBlock(hold)
 
-        def cancel_block() -> None:
-            with contextlib.suppress(RuntimeError):  # The block has ended in the meantime.
-                block.reschedule(0)
+    def _with_io(self, io: IO) -> Self:
+        """Returns a client with the same settings that waits in another way."""
+        client = copy.copy(self)
+        client._io, client.keys = io, AsyncKeys(self._settings, io)
+        return client
 
-        async with hold_permit(
-            self._settings,
-            fields,
-            wait,
-            allows_outage(on_outage),
-            stop=lambda: loop.call_soon_threadsafe(cancel_block),
-        ) as permit:
-            if loop is _background.current().loop:  # The block is that of a blocking client.
-                yield permit
-                return
-            try:
-                async with block:
-                    yield permit
-            except TimeoutError:
-                if not block.expired():
-                    raise
-
-    async def _admit(self, model: type[D], path: str, fields: dict[str, Any]) -> D:
-        """Decides a check or a reservation. It takes the client's own options out of fields."""
-        allows = allows_outage(fields.pop("on_outage", "refuse"))
-        idempotency_key = fields.pop("idempotency_key", None)
-        if idempotency_key is True:
-            idempotency_key = uuid.uuid4().hex
-        if (max_delay_ms := to_ms(fields.pop("max_delay", None))) is not None:
-            fields["max_delay_ms"] = max(1, max_delay_ms)
-        fields["self_paced"] = True
-        request = Request(path, fields, idempotency_key=idempotency_key, is_admission=True)
+    async def _admit(self, model: type[D], request: Request, on_outage: OnOutage) -> D:
         try:
-            return await self._decide(model, request)
+            response = await find_cluster(self._settings).call(request, self._io)
         except UnavailableError as error:
-            if not allows:
-                raise
-            return model(
-                allowed=True,
-                reason="OVERLOADED" if error.reason == "OVERLOADED" else "UNAVAILABLE",
-                binding_policy=fields["policy"],
-                headers={},
-                limit=0,
-                remaining=0,
-                remaining_is_estimate=True,
-                reset_after_ms=0,
-                reset_at_ms=0,
-                retry_after_ms=0,
-            )
+            return _decide_in_outage(model, request, on_outage, error)
+        return _decode_decision(model, request, response)
 
-    async def _decide(self, model: type[D], request: Request) -> D:
-        response = await call(self._settings, request)
-        headers = {
-            str(name): value
-            for name, value in response.headers.items()
-            if name.lower().startswith(("ratelimit", "retry-after"))
-        }
-        policy = request.fields["policy"]
-        return decode(model, {"binding_policy": policy, **response.body, "headers": headers})
-
-    async def _settle(
-        self, reservation_id: str, cost: int | Sequence[int], seconds: float | None
-    ) -> Settlement:
-        path = f"/v1/reservations/{quote(reservation_id, safe='')}/settle"
-        fields: dict[str, Any] = (
-            {"costs": [math.ceil(part) for part in cost]}
-            if isinstance(cost, Sequence)
-            else {"cost": math.ceil(cost)}
-        )
-        response = await call(self._settings, Request(path, fields, timeout=seconds))
-        return decode(Settlement, response.body)
-
-    async def _undo(self, opening: concurrent.futures.Future[Reservation]) -> None:
-        try:
-            reservation = await asyncio.wrap_future(opening)
-        except Error:
-            return
-        if reservation.id:
-            await self._settle(reservation.id, 0, _SETTLEMENT_TIMEOUT)
+    async def _await_turn(self, decision: Decision) -> None:
+        if decision.allowed and decision.delay_ms:
+            await self._io.sleep(decision.delay_ms / 1000)
 
 
-def _is_invalid_argument(error: Exception) -> bool:
-    if isinstance(error, APIError):
-        return error.reason == "INVALID"
-    return isinstance(error, TypeError | ValueError | OverflowError)
+def _prepare_admission(path: str, fields: dict[str, Any]) -> tuple[OnOutage, Request]:
+    """Returns the request for a check or a reservation. It takes the client's options out."""
+    on_outage = fields.pop("on_outage", "refuse")
+    validate_on_outage(on_outage)
+    idempotency_key = fields.pop("idempotency_key", None)
+    if idempotency_key is True:
+        idempotency_key = uuid.uuid4().hex
+    if (max_delay_ms := to_ms(fields.pop("max_delay", None))) is not None:
+        fields["max_delay_ms"] = max(1, max_delay_ms)
+    fields["self_paced"] = True
+    request = Request(path, fields, idempotency_key=idempotency_key, repeatable_for=MAX_TIMEOUT)
+    return on_outage, request
 
 
-async def _await_turn(decision: Decision) -> None:
-    if decision.allowed and decision.delay_ms:
-        await asyncio.sleep(decision.delay_ms / 1000)
+def _decode_decision(model: type[D], request: Request, response: Response) -> D:
+    decision = decode(
+        model, {"binding_policy": request.fields["policy"], **response.body, "headers": None}
+    )
+    decision.headers = response.headers
+    return decision
+
+
+def _decide_in_outage(
+    model: type[D], request: Request, on_outage: OnOutage, error: UnavailableError
+) -> D:
+    """Returns the decision that on_outage makes in place of the cluster, or raises error."""
+    if on_outage == "refuse":
+        raise error
+    policy, key, cost = (request.fields.get(name) for name in ("policy", "key", "cost"))
+    decision = model(
+        allowed=True,
+        reason="OVERLOADED" if error.reason == "OVERLOADED" else "UNAVAILABLE",
+        binding_policy=str(policy),
+        headers={},
+        limit=0,
+        remaining=0,
+        remaining_is_estimate=True,
+        reset_after_ms=0,
+        reset_at_ms=0,
+        retry_after_ms=0,
+    )
+    if isinstance(on_outage, LocalLimit):
+        if not isinstance(cost, int) or cost < 0:  # A node would have rejected the request.
+            raise ValueError(f"got the cost {cost!r}, want a whole number that is not negative")
+        local = local_counts.charge(str(policy), str(key), cost, on_outage)
+        decision.limit, decision.remaining = on_outage.limit, local.remaining
+        decision.reset_after_ms = math.ceil(local.reset_after * 1000)
+        decision.reset_at_ms = int(time.time() * 1000) + decision.reset_after_ms
+        if not local.allowed:
+            decision.allowed, decision.reason = False, "LIMIT"
+            decision.retry_after_ms = decision.reset_after_ms
+            decision.headers = {"Retry-After": str(math.ceil(local.reset_after))}
+    return decision

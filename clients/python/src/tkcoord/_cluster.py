@@ -1,151 +1,197 @@
-"""Failover and retries. The TypeScript package follows the same rules, in cluster.ts.
+"""Failover and retries. The TypeScript package follows the same rules. Durations are in seconds."""
 
-Durations are in seconds, and instants are on the monotonic clock. Cluster is used only on the
-background thread.
-"""
-
-import asyncio
-import contextlib
-import json
+import atexit
+import functools
 import math
 import os
 import random
-from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from time import monotonic
-from typing import Any
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from typing import TypeVar
 
-import aiohttp
-
-from tkcoord import _background
-from tkcoord._encoding import decode, encode, to_ms
-from tkcoord._errors import APIError, RefusalError, UnavailableError
-from tkcoord._settings import Credentials, Settings
+from tkcoord._background import Timer, Workers, log, now
+from tkcoord._blocking_io import BLOCKING_IO
+from tkcoord._encoding import decode
+from tkcoord._errors import APIError, Error, RefusalError, UnavailableError, describe
+from tkcoord._exchange import (
+    IO,
+    USABLE_STATES,
+    AbandonedError,
+    BrokenError,
+    Exchange,
+    Node,
+    run_blocking,
+)
+from tkcoord._local_limit import LocalCounts
+from tkcoord._nodes import Nodes
+from tkcoord._request import Request, Response, create_api_error, parse_reply
+from tkcoord._settings import Settings
+from tkcoord._slots import Slots
 from tkcoord.models import Problem
 
-# The states in which a node gets requests, from best to worst.
-_USABLE_STATES = ("leader", "follower", "draining")
+E = TypeVar("E", bound=Error)
+
 # Errors that are the same at all nodes, and that last longer than a call.
 _LASTING_REASONS = ("PARENT_UNREACHABLE", "NO_SPACE")
-# A request keeps its slot while it pauses before a retry, so overload slows down all calls.
-_MAX_REQUESTS = 128
-_MAX_BODY = 128 << 10
-_MAX_PATIENCE = 0.5
-_PROBE_TIMEOUT = 3.0
-# The least time between probes while no node is usable, and while none is known to be the leader.
-_OUTAGE_PROBE_INTERVAL, _LEADER_PROBE_INTERVAL = 0.1, 1.0
+# A call keeps its slot while it pauses before a retry, so overload slows down all calls.
+_MAX_CALLS = 128
+# A connection that a network has dropped shows only as silence. This bounds the time to notice it.
+_MAX_FIRST_ATTEMPT = 2.5
+# The least time between probes while no node is known to be the leader.
+_LEADER_PROBE_INTERVAL = 1.0
 _FIRST_BACKOFF, _MAX_BACKOFF = 0.025, 1.0
 _WARNING_INTERVAL = 10.0
+# The most requests that wait for a retry in the background.
+_MAX_UNDELIVERED = 10_000
+# The numbers of threads for those retries, and for renewals, which must not queue behind them.
+_RETRY_THREADS, _RENEWAL_THREADS = 16, 64
+# How long a process that exits waits for its undelivered requests.
+_EXIT_TIMEOUT = 2.0
 
 
-@dataclass
-class Request:
-    """An operation of the HTTP API."""
+class _Call:
+    """Decides where one request is sent, when an attempt is lost, and whether it is repeated."""
 
-    path: str
-    fields: Mapping[str, Any] = field(default_factory=dict)
-    method: str = "POST"
-    idempotency_key: str | None = None
-    timeout: float | None = None
-    """Replaces the client's timeout."""
-    wait_until: float = -math.inf
-    """Until when the node may keep the request in a queue. The timeout begins then."""
-    is_admission: bool = False
-    """Whether an end user waits for the result. Such a call fails at once in a long outage."""
-    was_sent: bool = field(default=False, init=False)
-    """Whether an attempt has begun, so that the request may have taken effect."""
-
-    def __post_init__(self) -> None:
-        self.fields = encode(self.fields)
-        # A node may reset the connection of a huge request, which would look like an outage.
-        if self.is_admission and len(json.dumps(self.fields)) > _MAX_BODY:
-            raise _own_error(413, "TOO_LARGE", f"the request has more than {_MAX_BODY} bytes")
-
-    def remaining_wait(self) -> float:
-        """Returns the time until wait_until, or 0."""
-        return max(0, self.wait_until - monotonic())
-
-
-@dataclass
-class Response:
-    """A node's response to one attempt, which was sent at sent_at."""
-
-    status: int
-    headers: Mapping[str, str]
-    body: dict[str, Any]
-    sent_at: float
-
-
-@dataclass(eq=False)
-class _Node:
-    url: str
-    state: str = "silent"
-    failure: str = "no response"
-    probe: asyncio.Task[None] | None = None
-
-    @property
-    def is_usable(self) -> bool:
-        return self.state in _USABLE_STATES
-
-    def mark_silent(self, failure: str) -> None:
-        self.state, self.failure = "silent", failure
-
-
-class _Retries:
-    """Decides whether and when one call is repeated."""
-
-    def __init__(self, attempt_timeout: float, deadline: float) -> None:
-        self.attempts = Counter[_Node]()
-        self.attempt_timeout = attempt_timeout
-        self._deadline = deadline
+    def __init__(self, nodes: Nodes, request: Request, attempt_timeout: float) -> None:
+        self._nodes, self._request, self._attempt_timeout = nodes, request, attempt_timeout
+        self._failures: dict[Node, int] = {}
         self._overloads = 0
 
-    def plan(self, node: _Node, response: Response | None, usable: list[_Node]) -> float:
+    async def run(self, io: IO) -> Response:
+        """Sends the request until a node decides it. It raises RefusalError or APIError."""
+        nodes, request = self._nodes, self._request
+        while now() < request.deadline and not nodes.is_closed:
+            nodes.refresh_credentials()
+            node = self._choose_node()
+            if node is None:
+                if await nodes.await_usable(request, io):
+                    continue
+                break
+            response = await self._attempt(node, io)
+            if response and _is_result(response):
+                return response
+            await io.sleep(min(self._plan_retry(node, response), request.deadline - now()))
+        raise _create_timeout_error(nodes)
+
+    def _choose_node(self) -> Node | None:
+        node = min(self._nodes.list_usable(), key=self._rank, default=None)
+        if node and node.state != "leader" and len(self._nodes.all) > 1:
+            self._nodes.start_probes(_LEADER_PROBE_INTERVAL)
+        return node
+
+    def _rank(self, node: Node) -> tuple[int, int]:
+        return self._failures.get(node, 0), _RANKS.get(node.state, len(_RANKS))
+
+    async def _attempt(self, node: Node, io: IO) -> Response | None:
+        """Sends the request once. It tells a slow decision from a failed node by probing."""
+        nodes, request = self._nodes, self._request
+        sent_at, generation = now(), node.generation
+        lost_at = max(sent_at, request.wait_until) + self._attempt_timeout
+
+        def keep_waiting() -> bool:
+            nonlocal lost_at
+            instant = now()
+            if instant >= request.deadline:
+                return False
+            if instant < sent_at + nodes.patience:
+                return True
+            nodes.start_probes(nodes.patience)
+            if not node.is_usable:
+                # Without another node, a retry gains nothing and may be charged twice. If this
+                # node comes back, its response gets some time to arrive.
+                lost_at = max(lost_at, instant + nodes.patience)
+                return not nodes.list_usable() and not nodes.is_outage_for(request)
+            if instant < request.wait_until:
+                return node.generation == generation  # The node keeps the place in the queue.
+            if instant < lost_at:
+                return True
+            # The node answers probes, so the network may have dropped all pooled connections.
+            node.generation = max(node.generation, generation + 1)
+            self._attempt_timeout *= 2
+            return False
+
+        exchange = Exchange(
+            request.method,
+            request.target,
+            nodes.credentials.headers | request.headers,
+            request.begin_attempt(sent_at),
+            nodes.credentials.tls,
+            keep_waiting,
+            nodes.patience / 4,
+        )
+        try:
+            response = parse_reply(await io.exchange(node, exchange), sent_at)
+        except AbandonedError:
+            if node.is_usable:
+                node.failure = "no response"
+            return None
+        except BrokenError as error:
+            node.mark_silent(str(error))
+            return None
+        nodes.record_response(node, response)
+        return response
+
+    def _plan_retry(self, node: Node, response: Response | None) -> float:
         """Returns the pause after a failed attempt, or raises the error that ends the call."""
         if response is None:
-            self.attempts[node] += 1
-            return self._backoff()
+            return self._back_off(node)
         status, reason = response.status, response.body.get("reason")
         node.failure = response.body.get("detail") or reason or f"HTTP status {status}"
-        message = f"{node.url}: {node.failure}"
+        details = f"{node.url}: {node.failure}"
         if reason == "OVERLOADED" or (status == 429 and not reason):
             # Another node would forward the request to the same leader.
             header = response.headers.get("Retry-After", "")
             pause = max(1, int(header) if header.isdecimal() else 0) * 2.0**self._overloads
             pause *= random.uniform(1, 1.5)
             self._overloads += 1
-            if monotonic() + pause >= self._deadline:
-                raise UnavailableError(message, "OVERLOADED")
+            if now() + pause >= self._request.deadline:
+                raise _annotate(
+                    UnavailableError("the cluster is overloaded", "OVERLOADED"), details
+                )
             return pause
-        self.attempts[node] += 1
         if reason in _LASTING_REASONS:
-            raise UnavailableError(message)
+            raise _annotate(UnavailableError(f"the cluster cannot decide ({reason})"), details)
+        pause = self._back_off(node)
         if status >= 500 or status == 408:
-            return self._backoff()
+            return pause
         # These failures may be those of one node: it has failed open (200), has not loaded a new
         # token yet (401), or has reached a bound (429). Each other node gets one attempt. If none
         # is usable now, the call waits for one.
-        if status in (200, 401, 429) and (
-            not usable or any(n not in self.attempts for n in usable)
-        ):
+        usable = self._nodes.list_usable()
+        has_other_node = not usable or any(other not in self._failures for other in usable)
+        if status in (200, 401, 429) and has_other_node:
             return 0
         if status == 200 and reason:
-            raise UnavailableError(message)
+            raise _annotate(UnavailableError("no node could decide the request"), details)
         if status == 429:  # A user can cause this, so on_outage must not admit the request.
-            raise RefusalError(message, str(reason))
+            message = f"the caller has reached a bound of the cluster ({reason})"
+            raise _annotate(RefusalError(message, str(reason)), details)
         if reason and "detail" in response.body:
             raise APIError(decode(Problem, response.body))
-        raise _own_error(status, "INVALID", f"{message}, but no response of tkcoord's HTTP API")
+        message = f"got the HTTP status {status}, but no response of tkcoord's HTTP API"
+        raise _annotate(create_api_error(status, "INVALID", message), details)
 
-    def _backoff(self) -> float:
-        longest = min(_MAX_BACKOFF, _FIRST_BACKOFF * 2.0 ** (self.attempts.total() - 1))
+    def _back_off(self, node: Node) -> float:
+        """Counts a failure of a node, and returns the pause before the next attempt."""
+        earlier_failures = min(sum(self._failures.values()), 16)
+        self._failures[node] = self._failures.get(node, 0) + 1
+        longest = min(_MAX_BACKOFF, _FIRST_BACKOFF * 2.0**earlier_failures)
         return random.uniform(longest / 2, longest)
 
 
-def _own_error(status: int, reason: str, detail: str) -> APIError:
-    return APIError(
-        Problem(type="about:blank", title="", status=status, reason=reason, detail=detail)
+_RANKS = {state: rank for rank, state in enumerate(USABLE_STATES)}
+
+
+def _annotate(error: E, details: str) -> E:
+    """Adds text with addresses as a note, because frameworks may show the message to end users."""
+    error.add_note(details)
+    return error
+
+
+def _create_timeout_error(nodes: Nodes) -> UnavailableError:
+    return _annotate(
+        UnavailableError("no node decided the request in time"), nodes.describe_failures()
     )
 
 
@@ -159,179 +205,142 @@ def _is_result(response: Response) -> bool:
 
 
 class Cluster:
-    """The nodes of a cluster, and what this process knows about their health."""
+    """What all clients of a process with the same settings share. Any thread may use it.
+
+    Attributes:
+        timer: Schedules renewals and retries.
+        renewals: The threads that renew permits.
+        undelivered: The requests that are being retried in the background.
+    """
 
     def __init__(self, settings: Settings) -> None:
-        self._nodes = [_Node(url) for url in settings.urls]
-        self._credentials = Credentials(settings)
+        self.nodes = Nodes(settings)
+        self.timer, self.renewals = Timer(), Workers(_RENEWAL_THREADS)
+        self.undelivered: set[Request] = set()
         self._timeout = settings.timeout
-        # After this time without a response, a request causes probes, and a probe marks its node.
-        self._patience = min(_MAX_PATIENCE, settings.timeout / 4)
-        self._slots = asyncio.Semaphore(_MAX_REQUESTS)
-        self._node_found = asyncio.Event()
-        self._probed_at = self._warned_at = -math.inf
-        # While no node is usable, this is when admissions stop waiting for one.
-        self._fail_fast_at: float | None = None
+        self._retries = Workers(_RETRY_THREADS)
+        # A blocking call from an event loop must not wait for the slots of that loop's tasks.
+        self._slots = defaultdict[IO, Slots](functools.partial(Slots, _MAX_CALLS))
+        self._warned_at: dict[str, float] = {}
 
-    async def call(self, request: Request) -> Response:
-        """Sends a request until a node decides it. It raises RefusalError or APIError."""
+    async def call(self, request: Request, io: IO) -> Response:
+        """Sends a request for a caller. It raises RefusalError or APIError."""
+        request.set_timeout(self._timeout)
+        call = self._prepare(request, self._timeout)
         try:
-            return await self._retry(request)
+            if request.wait_until > now():  # A caller in a queue would keep a slot for too long.
+                return await call.run(io)
+            slots = self._slots[io]
+            if not slots.try_take() and not await slots.take(io, request.deadline):
+                raise _create_timeout_error(self.nodes)
+            try:
+                return await call.run(io)
+            finally:
+                slots.give_back()
         except UnavailableError as error:
-            if monotonic() - self._warned_at > _WARNING_INTERVAL:
-                self._warned_at = monotonic()
-                _background.log.warning("tkcoord: %s", error)
+            self.warn("%s", describe(error))
             raise
 
-    async def _retry(self, request: Request) -> Response:
-        timeout = self._timeout if request.timeout is None else request.timeout
-        deadline = monotonic() + request.remaining_wait() + timeout
-        retries = _Retries(min(timeout, self._timeout) / 2, deadline)
-        # A renewal must not wait for a slot, and a caller in a queue would keep one for too long.
-        is_exempt = request.path == "/v1/permits/renew" or request.remaining_wait()
-        slot = contextlib.nullcontext() if is_exempt else self._slots
-        self._credentials.refresh()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(deadline):
-                while await self._await_usable_node(request):
-                    async with slot:
-                        node = self._choose_node(retries)
-                        if node is None:
-                            continue
-                        response = await self._attempt(node, request, retries)
-                        if response and _is_result(response):
-                            return response
-                        await asyncio.sleep(retries.plan(node, response, self._usable_nodes()))
-                    self._credentials.refresh()
-        failures = "; ".join(f"{node.url}: {node.failure}" for node in self._nodes)
-        raise UnavailableError(f"no node decided the request in time: {failures}")
+    def call_in_background(self, request: Request) -> Response:
+        """Like call, for a thread of the background. The request must have its deadline."""
+        request.is_background = True
+        timeout = min(self._timeout, request.deadline - now())
+        return run_blocking(self._prepare(request, timeout).run(BLOCKING_IO))
 
-    def _usable_nodes(self) -> list[_Node]:
-        return [node for node in self._nodes if node.is_usable]
+    def _prepare(self, request: Request, timeout: float) -> _Call:
+        return _Call(self.nodes, request, min(timeout / 2, _MAX_FIRST_ATTEMPT))
 
-    def _choose_node(self, retries: _Retries) -> _Node | None:
-        node = min(
-            self._usable_nodes(),
-            key=lambda node: (retries.attempts[node], _USABLE_STATES.index(node.state)),
-            default=None,
-        )
-        if node and node.state != "leader":
-            self._start_probes(_LEADER_PROBE_INTERVAL)
-        return node
+    async def deliver(self, request: Request, io: IO, action: str, seconds: float) -> Response:
+        """Like call, for a request that must take effect and that is safe to repeat.
 
-    async def _await_usable_node(self, request: Request) -> bool:
-        """Waits until a node is usable. It returns False if the request should fail at once."""
-        while not self._usable_nodes():
-            now = monotonic()
-            if self._fail_fast_at is None:
-                self._fail_fast_at = now + self._timeout
-            elif now - self._probed_at > _LEADER_PROBE_INTERVAL:
-                # The outage may have ended while the client was idle.
-                self._fail_fast_at = max(self._fail_fast_at, now + self._patience)
-            self._start_probes(_OUTAGE_PROBE_INTERVAL)
-            if request.is_admission and now > max(self._fail_fast_at, request.wait_until):
-                return False
-            self._node_found.clear()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_OUTAGE_PROBE_INTERVAL):
-                    await self._node_found.wait()
+        After an outage or an interruption, the request is passed on to deliver_later.
+        """
+        try:
+            return await self.call(request, io)
+        except UnavailableError as error:
+            if self.deliver_later(request, action, seconds):
+                error.is_retried = True
+                error.args = (f"{error}; it is retried in the background, so do not repeat it",)
+            raise
+        except Error:
+            raise
+        except BaseException:
+            self.deliver_later(request, action, seconds)
+            raise
+
+    def deliver_later(
+        self,
+        request: Request,
+        action: str,
+        seconds: float,
+        then: Callable[[Response], object] | None = None,
+    ) -> bool:
+        """Sends a request in the background, for up to seconds, and passes the response to then.
+
+        A failure is logged as "cannot ACTION". The result is False if the request is not sent.
+        """
+        request.set_timeout(seconds)
+
+        def retry() -> None:
+            try:
+                response = self.call_in_background(request)
+                if then:
+                    then(response)
+            except Error as error:
+                retry_at = now() + _MAX_BACKOFF
+                may_pass = isinstance(error, UnavailableError) and not self.nodes.is_closed
+                if may_pass and retry_at < request.deadline:
+                    self.timer.call_at(retry_at, functools.partial(self._retries.submit, retry))
+                    return
+                if not self.nodes.is_closed:
+                    log.warning("tkcoord: cannot %s: %s", action, describe(error))
+            self.undelivered.discard(request)
+
+        if now() >= request.deadline:
+            log.warning("tkcoord: cannot %s: it is too late for a retry", action)
+            return False
+        if len(self.undelivered) >= _MAX_UNDELIVERED:
+            self.warn("cannot %s: %d other requests wait for a retry", action, _MAX_UNDELIVERED)
+            return False
+        self.undelivered.add(request)
+        self._retries.submit(retry)
         return True
 
-    async def _attempt(self, node: _Node, request: Request, retries: _Retries) -> Response | None:
-        """Sends a request once. It tells a slow decision from a failed node by probing the node."""
-        lost_at = monotonic() + request.remaining_wait() + retries.attempt_timeout
-        request.was_sent = True
-        exchange = asyncio.create_task(self._exchange(node, request))
-        try:
-            await asyncio.wait([exchange], timeout=min(self._patience, lost_at - monotonic()))
-            while not exchange.done():
-                self._start_probes(self._patience)
-                if not node.is_usable and self._usable_nodes():
-                    return None
-                if monotonic() >= lost_at:
-                    node.failure = "no response"
-                    retries.attempt_timeout *= 2
-                    return None
-                await asyncio.wait([exchange], timeout=self._patience / 4)
-            return exchange.result()
-        finally:
-            exchange.cancel()
-
-    def _start_probes(self, interval: float) -> None:
-        """Asks all nodes for their state, unless that was done within the last interval."""
-        if monotonic() - self._probed_at < interval:
-            return
-        self._probed_at = monotonic()
-        for node in self._nodes:
-            if node.probe is None or node.probe.done():
-                node.probe = asyncio.create_task(self._probe(node))
-
-    async def _probe(self, node: _Node) -> None:
-        overdue = asyncio.get_running_loop().call_later(
-            self._patience, node.mark_silent, "no response"
-        )
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_PROBE_TIMEOUT):
-                await self._exchange(node, Request("/v1/health", method="GET"))
-        overdue.cancel()
-
-    async def _exchange(self, node: _Node, request: Request) -> Response | None:
-        """Makes one HTTP request, and records the state of the node."""
-        sent_at, fields, headers = (
-            monotonic(),
-            dict(request.fields),
-            dict(self._credentials.headers),
-        )
-        if request.idempotency_key:
-            headers["Idempotency-Key"] = request.idempotency_key
-        if wait := request.remaining_wait():
-            fields["wait_ms"] = to_ms(wait)
-        is_query = request.method == "GET"
-        try:
-            async with _background.current().session.request(
-                request.method,
-                node.url + request.path,
-                params=_to_query(fields) if is_query else None,
-                json=None if is_query else fields,
-                headers=headers,
-                ssl=self._credentials.tls,
-                allow_redirects=False,
-            ) as response:
-                body = _parse_object(await response.read())
-        except (aiohttp.ClientError, OSError) as error:
-            node.mark_silent(str(error) or type(error).__name__)
-            return None
-        # A proxy's own responses lack the header.
-        assumed = "follower" if response.status < 500 else "unavailable"
-        node.state = response.headers.get("Tkcoord-Node-State", assumed)
-        if node.is_usable:
-            self._fail_fast_at = None
-            self._node_found.set()
-        else:
-            node.failure = "the node cannot decide requests (see `tkcoord status`)"
-        return Response(response.status, response.headers, body, sent_at)
+    def warn(self, template: str, *values: object) -> None:
+        """Logs a warning, unless one with the same template was logged a short time ago."""
+        if now() - self._warned_at.get(template, -math.inf) > _WARNING_INTERVAL:
+            self._warned_at[template] = now()
+            log.warning("tkcoord: " + template, *values)
 
 
-def _to_query(fields: Mapping[str, Any]) -> dict[str, str]:
-    return {name: v if isinstance(v, str) else json.dumps(v) for name, v in fields.items()}
-
-
-def _parse_object(text: bytes) -> dict[str, Any]:
-    with contextlib.suppress(ValueError):
-        if isinstance(body := json.loads(text), dict):
-            return body
-    return {}
-
-
-# The keys are a process ID and settings, so that a new client knows what earlier ones have learned.
+# The keys are a process ID and settings, so that a new client knows what earlier ones have learned,
+# and so that a forked process shares neither connections nor threads with its parent.
 _clusters: dict[tuple[int, Settings], Cluster] = {}
+
+local_counts = LocalCounts()
+"""The counts of all local limits of this process."""
 
 test_nodes: list[Settings] = []
 """The running instances of testing.Node. The last one replaces the cluster of every client."""
 
 
-async def call(settings: Settings, request: Request) -> Response:
-    """Runs Cluster.call from any event loop."""
+def find_cluster(settings: Settings) -> Cluster:
+    """Returns this process's view of a cluster."""
     key = (os.getpid(), test_nodes[-1] if test_nodes else settings)
-    cluster = _clusters.get(key) or _clusters.setdefault(key, Cluster(key[1]))
-    return await _background.run(cluster.call(request))
+    return _clusters.get(key) or _clusters.setdefault(key, Cluster(key[1]))
+
+
+def forget_cluster(settings: Settings) -> None:
+    """Closes the connections to a cluster that is gone for good, and ends its retries."""
+    if cluster := _clusters.pop((os.getpid(), settings), None):
+        cluster.nodes.close()
+
+
+@atexit.register
+def _finish_deliveries() -> None:
+    clusters = [cluster for (pid, _), cluster in list(_clusters.items()) if pid == os.getpid()]
+    deadline = now() + _EXIT_TIMEOUT
+    while (left := sum(len(cluster.undelivered) for cluster in clusters)) and now() < deadline:
+        time.sleep(0.01)
+    if left:
+        log.warning("tkcoord: exiting before %d debits, settlements or releases are done", left)

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from tkcoord._errors import DeniedError
+from tkcoord._errors import ConfigError, DeniedError
 from tkcoord.models import CheckResponse
 
 
@@ -11,8 +11,8 @@ from tkcoord.models import CheckResponse
 class Decision(CheckResponse):
     """The cluster's decision about a request. It is true if the request is allowed.
 
-    If on_outage has allowed the request, the reason is UNAVAILABLE or OVERLOADED, all numbers are
-    0, and there are no headers.
+    If on_outage has allowed the request, the reason is UNAVAILABLE or OVERLOADED, and there are no
+    headers. The numbers are then those of the LocalLimit, or 0.
     """
 
     binding_policy: str
@@ -41,3 +41,13 @@ class Reservation(Decision):
     """The Unix time at which the estimate is charged, unless it was settled."""
     cost: int | Sequence[int] | None = None
     """The real cost, which the block of reserve() sets. It has the forms that settle() takes."""
+
+    _is_settled = False
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name == "cost" and self._is_settled and value != self.cost:
+            raise ConfigError(
+                "the reservation has been settled, so its cost cannot change. For a streamed"
+                " response, use until_response_ends(), and update the cost with each chunk"
+            )
+        super().__setattr__(name, value)

@@ -13,6 +13,7 @@ T = TypeVar("T")
 Key: TypeAlias = str | int | UUID
 """Whose usage is counted, such as a customer's ID. The cluster stores it as a string."""
 
+_CONTAINERS = (dict, list)
 _field_types = functools.cache(get_type_hints)
 
 
@@ -28,7 +29,7 @@ def encode(fields: Mapping[str, Any]) -> dict[str, Any]:
             encoded[name] = str(value).encode(errors="replace").decode()
         elif name == "cost" and value is None:
             raise TypeError("a cost must be a number, not None")
-        elif name in ("also", "changes"):
+        elif name in ("also", "changes") and value is not None:
             encoded[name] = [encode(part) for part in value]
         elif value is not None:
             encoded[name] = value
@@ -46,11 +47,15 @@ def decode(model: type[T], body: Mapping[str, Any]) -> T:
 
 
 def _decode(hint: Any, value: Any) -> Any:
-    if not isinstance(value, dict | list):
+    if not isinstance(value, _CONTAINERS):
         return value
     if isinstance(hint, type) and dataclasses.is_dataclass(hint) and isinstance(value, dict):
         hints = _field_types(hint)
-        return hint(**{name: _decode(hints[name], value[name]) for name in value if name in hints})
+        fields = {name: item for name, item in value.items() if name in hints}
+        for name, item in fields.items():
+            if isinstance(item, _CONTAINERS):
+                fields[name] = _decode(hints[name], item)
+        return hint(**fields)
     if get_origin(hint) is UnionType:  # The only unions have the form T | None.
         return _decode(get_args(hint)[0], value)
     element = get_args(hint)[-1]

@@ -16,7 +16,7 @@ class Error(Exception):
 
 
 class ConfigError(Error):
-    """The settings of a client are invalid, or its credentials cannot be read."""
+    """The settings or the use of a client are invalid, or its credentials cannot be read."""
 
 
 class APIError(Error):
@@ -85,8 +85,15 @@ class DeniedError(RefusalError):
 class UnavailableError(RefusalError):
     """No node has decided the request in time. It may still have taken effect.
 
-    The reason is UNAVAILABLE or OVERLOADED.
+    The reason is UNAVAILABLE or OVERLOADED. The addresses of the nodes and their failures are in
+    the exception's notes, and not in its message.
+
+    Attributes:
+        is_retried: Whether the client goes on sending the debit or the settlement in the
+            background. The caller must then not repeat it.
     """
+
+    is_retried = False
 
     def __init__(self, message: str, reason: str = "UNAVAILABLE") -> None:
         super().__init__(message, reason)
@@ -94,3 +101,8 @@ class UnavailableError(RefusalError):
 
 class PermitLostError(RefusalError):
     """A permit was lost before its block ended. The reason is EXPIRED, REVOKED or BLOCKED."""
+
+
+def describe(error: Exception) -> str:
+    """Returns the message of an error together with its notes, for the log."""
+    return ": ".join([str(error), *getattr(error, "__notes__", ())])

@@ -5,8 +5,10 @@ from collections.abc import Sequence
 from typing import Any, TypeVar, Unpack
 
 from tkcoord import models, options
-from tkcoord._cluster import Request, call
+from tkcoord._cluster import find_cluster
 from tkcoord._encoding import Key, decode
+from tkcoord._exchange import IO
+from tkcoord._request import Request
 from tkcoord._settings import Settings
 
 T = TypeVar("T")
@@ -19,8 +21,8 @@ class AsyncKeys:
     except for a reset or a refund under a policy with applicationRefunds.
     """
 
-    def __init__(self, settings: Settings) -> None:
-        self._settings = settings
+    def __init__(self, settings: Settings, io: IO) -> None:
+        self._settings, self._io = settings, io
 
     async def get(
         self, policy: str, key: Key, **fields: Unpack[options.GetKeyOptions]
@@ -131,9 +133,11 @@ class AsyncKeys:
         )
 
     async def _read(self, model: type[T], path: str, /, **fields: Any) -> T:
-        response = await call(self._settings, Request(path, fields, method="GET"))
-        return decode(model, response.body)
+        return await self._call(model, Request(path, fields, method="GET"))
 
     async def _change(self, model: type[T], path: str, /, **fields: Any) -> T:
-        request = Request(path, fields, idempotency_key=uuid.uuid4().hex)
-        return decode(model, (await call(self._settings, request)).body)
+        return await self._call(model, Request(path, fields, idempotency_key=uuid.uuid4().hex))
+
+    async def _call(self, model: type[T], request: Request) -> T:
+        response = await find_cluster(self._settings).call(request, self._io)
+        return decode(model, response.body)

@@ -1,27 +1,20 @@
-"""What the middleware for all frameworks has in common."""
+"""How the middleware of all frameworks charges a request."""
 
-import ipaddress
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import functools
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any, TypedDict
 
-from tkcoord._blocking import Client, as_async
-from tkcoord._client import AsyncClient, OnOutage, allows_outage
-from tkcoord._errors import ConfigError
+from tkcoord._async_io import ASYNC_IO
+from tkcoord._background import log
+from tkcoord._blocking import Client
+from tkcoord._blocking_io import BLOCKING_IO
+from tkcoord._client import AsyncClient
+from tkcoord._decision import Decision
+from tkcoord._errors import APIError, ConfigError, Error, RefusalError, describe
+from tkcoord._exchange import IO
+from tkcoord._local_limit import OnOutage, validate_on_outage
+from tkcoord._response import current_scope
 from tkcoord.options import Part
-
-
-def address_key(address: str | None) -> str:
-    """Returns the key for a client's IP address, as forward authentication and Go derive it.
-
-    For IPv6 it is the first address of the /64, all of which one user may own.
-    """
-    if not address:
-        raise ConfigError("the request has no client address, so the rate limit needs a key")
-    try:
-        ip = ipaddress.IPv6Address(address)
-    except ValueError:
-        return address
-    return str(ip.ipv4_mapped or ipaddress.IPv6Network((int(ip), 64), strict=False).network_address)
 
 
 class RuleOptions(TypedDict, total=False):
@@ -37,12 +30,40 @@ class RuleOptions(TypedDict, total=False):
     """Further limits on the same request. All parts are charged, or none."""
     skip: Callable[..., Any]
     """Returns True for a request that is not limited."""
+    refund_if: Callable[[int], bool]
+    """Gets the status of the response, and returns True to give the charge back.
+
+    The policy must have applicationRefunds, and the request must have passed a RefusalMiddleware.
+    """
     on_outage: OnOutage
-    """Whether a request that the cluster cannot decide gets 503 (the default) or is admitted."""
+    """What happens to a request that the cluster cannot decide. By default, it gets 503."""
     idempotency_key: bool
     """Whether a check that the client has to repeat counts once, at the price of a Raft entry."""
     client: Client | AsyncClient
     """The default is a client with the settings of the environment."""
+
+
+class PreflightError(RefusalError):
+    """A CORS preflight has reached a limit.
+
+    Any client can send the headers of a preflight. A preflight is therefore only free of charge
+    because the limit answers it in place of the handler.
+    """
+
+    status_code = 204
+
+    def __init__(self) -> None:
+        super().__init__("a CORS preflight is not passed on to a limited handler", "PREFLIGHT")
+        self.headers = {}
+
+
+def is_preflight(method: str | None, header_names: Container[str]) -> bool:
+    """Reports whether a request is a CORS preflight. header_names must find lowercase names."""
+    return (
+        method == "OPTIONS"
+        and "origin" in header_names
+        and "access-control-request-method" in header_names
+    )
 
 
 class Rule:
@@ -52,42 +73,98 @@ class Rule:
         sources: The values, or the functions that return them, for skip and the fields of a check.
     """
 
-    def __init__(self, policy: str, options: RuleOptions, default_key: Callable[..., str]) -> None:
+    def __init__(
+        self, policy: str, options: RuleOptions, default_key: Callable[..., object]
+    ) -> None:
         if not isinstance(policy, str):
             raise TypeError("the first argument of a rate limit must be the name of a policy")
         if unknown := options.keys() - RuleOptions.__optional_keys__:
             raise TypeError(f"a rate limit has no option {min(unknown)}")
-        defaults = {"skip": False, "key": default_key, "cost": 1, "plan": None, "also": ()}
+        defaults = {"skip": False, "key": default_key, "cost": 1, "plan": None, "also": None}
         self.sources: dict[str, Any] = {name: options.get(name, v) for name, v in defaults.items()}
         self._policy = policy
-        self._client = as_async(options.get("client"))
+        self._refund_if = options.get("refund_if")
+        if self._refund_if is not None and not callable(self._refund_if):
+            raise TypeError("refund_if must be a function, such as lambda status: status >= 400")
+        client = options.get("client") or AsyncClient()
+        client = client._async if isinstance(client, Client) else client
+        ios: list[IO] = [ASYNC_IO, BLOCKING_IO]
+        self._clients = {io: client._with_io(io) for io in ios}
         self._on_outage = options.get("on_outage", "refuse")
         self._is_idempotent = bool(options.get("idempotency_key"))
-        allows_outage(self._on_outage)
+        self._has_warned = False
+        validate_on_outage(self._on_outage)
 
-    def evaluate(self, request: object) -> dict[str, Any] | None:
-        """Returns the fields of the check for a request, or None if the request is skipped."""
+    def evaluate(self, request: object, is_preflight: bool) -> dict[str, Any] | None:
+        """Returns the fields of the check for a request, or None if the request is skipped.
 
-        def get(name: str) -> Any:
-            source = self.sources[name]
-            value = source(request) if callable(source) else source
-            if hasattr(value, "__await__"):  # It would count as true, and skip every request.
-                raise TypeError(f"the function for {name} must not be async")
-            return value
+        It raises PreflightError for a preflight, which has no credentials from which to get a key.
+        """
+        if _evaluate("skip", self.sources["skip"], request):
+            return None
+        if is_preflight:
+            raise PreflightError
+        return {
+            name: _evaluate(name, source, request)
+            for name, source in self.sources.items()
+            if name != "skip"
+        }
 
-        return None if get("skip") else {name: get(name) for name in self.sources if name != "skip"}
+    def warn_of_preflight(self) -> None:
+        """Logs, once, that a preflight was answered without the application's CORS headers."""
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "tkcoord: the rate limit %s has answered a CORS preflight itself. If browsers of"
+                " other origins must get through, put your CORS middleware in front of the limit",
+                self._policy,
+            )
 
-    async def enforce(self, fields: Mapping[str, Any] | None) -> Mapping[str, str]:
+    async def enforce(self, fields: Mapping[str, Any] | None, io: IO) -> Mapping[str, str]:
         """Returns the headers for a request that may proceed, or raises RefusalError."""
         if fields is None:
             return {}
-        decision = await self._client.check(
+        parts = [{"policy": self._policy, **fields}, *(fields["also"] or ())]
+        for part in parts:
+            if part.get("key") == "":  # All requests that lack their key would share one count.
+                raise ValueError(f"the key for the rate limit {part.get('policy')} is empty")
+        scope = current_scope.get()
+        if self._refund_if and scope is None:
+            raise ConfigError("refund_if needs RefusalMiddleware in front of the rate limit")
+        decision = await self._clients[io].check(
             self._policy, on_outage=self._on_outage, idempotency_key=self._is_idempotent, **fields
         )
         decision.raise_for_denial()
+        if self._refund_if and scope:
+            scope.refunds.append(functools.partial(self._refund, parts, decision))
         return decision.headers
 
+    async def _refund(
+        self, parts: Sequence[Mapping[str, Any]], decision: Decision, status: int, io: IO
+    ) -> None:
+        if not _evaluate("refund_if", self._refund_if, status):
+            return
+        outcomes: Sequence[Any] = decision.parts or [decision]
+        for part, outcome in zip(parts, outcomes, strict=False):
+            cost = part.get("cost", 1)
+            # With another reason, an outage or shadow mode has let the request pass uncharged.
+            if outcome.reason != "NONE" or not cost:
+                continue
+            window: dict[str, Any] = {"plan": part.get("plan"), "reset_at_ms": outcome.reset_at_ms}
+            try:
+                await self._clients[io].keys.refund(part["policy"], part["key"], cost, **window)
+            except Error as error:
+                is_forbidden = isinstance(error, APIError) and error.reason == "REFUND_NOT_ALLOWED"
+                remedy = "; refund_if needs applicationRefunds: true" if is_forbidden else ""
+                log.error(
+                    "tkcoord: cannot refund under %s: %s%s", part["policy"], describe(error), remedy
+                )
 
-def describes_limit(status: int, header_names: Iterable[str]) -> bool:
-    """Reports whether a response is about an inner limit, whose headers must not be mixed up."""
-    return status == 429 or any(name.lower().startswith("ratelimit") for name in header_names)
+
+def _evaluate(name: str, source: Any, argument: object) -> Any:
+    if not callable(source):
+        return source
+    value = source(argument)
+    if hasattr(value, "__await__"):  # It would count as true, and skip every request.
+        raise TypeError(f"the function for {name} must not be async")
+    return value

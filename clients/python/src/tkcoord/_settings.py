@@ -128,8 +128,10 @@ class Credentials:
 
     def __init__(self, settings: Settings) -> None:
         self.headers: dict[str, str] = {}
-        self.tls: ssl.SSLContext | bool = True
+        self.tls: ssl.SSLContext | None = None
         self._settings = settings
+        files = [settings.token_file, settings.tls_ca, settings.tls_cert, settings.tls_key]
+        self._paths = [path for path in files if path]
         self._version: object = None
 
     def refresh(self) -> None:
@@ -137,17 +139,14 @@ class Credentials:
 
         While a renewal has replaced only some of them, the previous credentials stay in use.
         """
-        settings = self._settings
-        paths = [settings.token_file, settings.tls_ca, settings.tls_cert, settings.tls_key]
         try:
-            stats = [os.stat(path) for path in paths if path]
-            version = [(stat.st_ino, stat.st_ctime_ns, stat.st_size) for stat in stats]
+            version = [(s.st_ino, s.st_ctime_ns, s.st_size) for s in map(os.stat, self._paths)]
             if version != self._version:
                 self.headers, self.tls = self._read_token(), self._read_tls()
                 self._version = version
         except (OSError, ValueError) as error:
             if self._version is None:
-                files = ", ".join(filter(None, paths)) or "the settings"
+                files = ", ".join(self._paths) or "the settings"
                 raise ConfigError(f"cannot use the credentials in {files}: {error}") from error
 
     def _read_token(self) -> dict[str, str]:
@@ -159,9 +158,9 @@ class Credentials:
             raise ValueError("the token must be one line of ASCII text")
         return {"Authorization": f"Bearer {token.strip()}"}
 
-    def _read_tls(self) -> ssl.SSLContext | bool:
-        if not self._settings.tls_ca and not self._settings.tls_cert:
-            return True
+    def _read_tls(self) -> ssl.SSLContext | None:
+        if not any(url.startswith("https:") for url in self._settings.urls):
+            return None
         context = ssl.create_default_context(cafile=self._settings.tls_ca)
         if self._settings.tls_cert:
             context.load_cert_chain(self._settings.tls_cert, self._settings.tls_key)

@@ -1,11 +1,24 @@
-"""Middleware for any ASGI application, such as one of FastAPI, Starlette or Quart."""
+"""Middleware for any ASGI application, such as one of FastAPI or Starlette."""
 
-import json
-from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+import asyncio
+import copy
+import functools
+import sys
+from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import Any, TypeAlias, Unpack
 
+from tkcoord._address import address_key
+from tkcoord._async_io import ASYNC_IO
 from tkcoord._errors import RefusalError
-from tkcoord._rule import Rule, RuleOptions, address_key, describes_limit
+from tkcoord._response import (
+    Headers,
+    ResponseScope,
+    current_scope,
+    find_length,
+    find_refusal,
+    render_refusal,
+)
+from tkcoord._rule import PreflightError, Rule, RuleOptions, is_preflight
 
 __all__ = ["RateLimitMiddleware", "RefusalMiddleware"]
 
@@ -15,44 +28,60 @@ Receive: TypeAlias = Callable[[], Awaitable[Message]]
 Send: TypeAlias = Callable[[Message], Awaitable[None]]
 App: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
 
-# The entry of the scope that lists the headers of each limit that has allowed the request.
-SCOPE_HEADERS = "tkcoord.headers"
+# For how many seconds the status of a stream waits for its first chunk.
+_STATUS_DELAY = 0.5
 
 
 class RefusalMiddleware:
-    """Responds with 429 or 503 if the application raises RefusalError, as a refused permit does."""
+    """Responds with 429 or 503 if the application raises RefusalError, as a refused permit does.
+
+    It also ends the permits and reservations that were taken with until_response_ends().
+    """
 
     def __init__(self, app: App) -> None:
-        self._app = app
+        self.app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serves one connection."""
         if scope["type"] not in ("http", "websocket"):
-            return await self._app(scope, receive, send)
-        limit_headers = scope.setdefault(SCOPE_HEADERS, [])
-        has_responded = False
-
-        async def send_with_headers(message: Message) -> None:
-            nonlocal has_responded
-            has_responded = True
-            if message["type"] == "http.response.start" and limit_headers:
-                headers = list(message.get("headers", ()))
-                if not describes_limit(
-                    message["status"], (h[0].decode("latin-1") for h in headers)
-                ):
-                    headers += _encode(limit_headers[-1])
-                message = {**message, "headers": headers}
-            await send(message)
-
+            return await self.app(scope, receive, send)
+        limits = ResponseScope()
+        response = _Response(limits, receive, send)
+        token = current_scope.set(limits)
         try:
-            await self._serve(scope, receive, send_with_headers)
-        except RefusalError as refusal:
-            if has_responded:
+            await self._serve(limits, scope, response.receive, response.send)
+        except Exception as error:
+            refusal = find_refusal(error)
+            has_status = await response.stop_waiting()
+            if refusal is None or (has_status and not response.is_replaced):
+                if not response.has_user_left:  # A user must not earn a refund by leaving.
+                    await limits.commit(500, ASYNC_IO)
                 raise
-            await _refuse(scope, send, refusal)
+            if not response.is_replaced:
+                await self._refuse(refusal, response, scope, receive)
+        finally:
+            response.cancel_timer()
+            current_scope.reset(token)
+            await limits.end(
+                ASYNC_IO, has_failed=response.has_user_left or not response.is_complete
+            )
 
-    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await self._app(scope, receive, send)
+    async def _serve(
+        self, limits: ResponseScope, scope: Scope, receive: Receive, send: Send
+    ) -> None:
+        await self.app(scope, receive, send)
+
+    async def _refuse(
+        self, refusal: RefusalError, response: "_Response", scope: Scope, receive: Receive
+    ) -> None:
+        await response.limits.end(ASYNC_IO, has_failed=True)
+        await response.limits.commit(refusal.status_code, ASYNC_IO)
+        app: App = functools.partial(_send_refusal, refusal, response.withheld_headers)
+        # The headers of a response that has begun have already passed the CORS middleware.
+        if not response.has_begun and (cors := _find_cors_middleware(self.app)):
+            cors = copy.copy(cors)
+            cors.app, app = app, cors
+        await app(scope, receive, response.send_to_server)
 
 
 class RateLimitMiddleware(RefusalMiddleware):
@@ -67,30 +96,164 @@ class RateLimitMiddleware(RefusalMiddleware):
         super().__init__(app)
         self._rule = Rule(policy, options, _client_address)
 
-    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
-        scope[SCOPE_HEADERS].append(await self._rule.enforce(self._rule.evaluate(scope)))
-        await self._app(scope, receive, send)
+    async def _serve(
+        self, limits: ResponseScope, scope: Scope, receive: Receive, send: Send
+    ) -> None:
+        try:
+            fields = self._rule.evaluate(scope, _is_preflight(scope))
+        except PreflightError:
+            if _find_cors_middleware(self.app) is None:
+                self._rule.warn_of_preflight()
+            raise
+        limits.limit_headers = await self._rule.enforce(fields, ASYNC_IO)
+        await self.app(scope, receive, send)
+
+
+class _Response:
+    """Passes the messages of one response on, and withholds its status until the first chunk.
+
+    A refusal inside a stream can then still replace the response.
+    """
+
+    def __init__(self, limits: ResponseScope, receive: Receive, send: Send) -> None:
+        self.limits, self._receive, self.send_to_server = limits, receive, send
+        self.withheld_headers: Headers = []
+        self.has_begun = self.is_complete = self.is_replaced = self.has_user_left = False
+        self._start: Message | None = None
+        self._is_status_sent = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._late_start: asyncio.Task[None] | None = None
+
+    async def receive(self) -> Message:
+        """Returns the next message for the application."""
+        message = await self._receive()
+        # Middleware may complete the response of a user who has left, as if nothing had happened.
+        if message["type"] == "http.disconnect" and not self.is_complete:
+            self.has_user_left = True
+        return message
+
+    async def send(self, message: Message) -> None:
+        """Takes a message of the application."""
+        if self.is_replaced:
+            return
+        if message["type"] == "http.response.start":
+            self._withhold(message)
+            return
+        is_body = message["type"] == "http.response.body"
+        has_more = is_body and message.get("more_body", False)
+        if self._start and not await self.stop_waiting():
+            if refusal := self._find_replacement(self._start["status"], message):
+                await self._replace(refusal)
+                return
+            if has_more:
+                self.limits.reject_early_end(self._start["status"], self.withheld_headers)
+        if is_body and not has_more:
+            # The user may send the next request as soon as this message has arrived.
+            self.is_complete = True
+            await self.limits.end(ASYNC_IO, has_failed=False)
+        else:
+            self.limits.raise_if_lost()
+        if self._start and not self._is_status_sent:
+            await self._send_status(self._start)
+        elif message["type"].startswith("websocket.") and not self._is_status_sent:
+            self._is_status_sent = True
+            await self.limits.commit(_find_handshake_status(message), ASYNC_IO)
+        await self.send_to_server(message)
+
+    async def stop_waiting(self) -> bool:
+        """Ends the wait for the first chunk, and reports whether the status has been sent."""
+        self.cancel_timer()
+        if self._late_start:
+            late_start, self._late_start = self._late_start, None
+            await late_start
+        return self._is_status_sent
+
+    def cancel_timer(self) -> None:
+        """Keeps the status from being sent without a chunk."""
+        if self._timer:
+            self._timer.cancel()
+
+    def _withhold(self, start: Message) -> None:
+        self._start, self.has_begun = start, True
+        self.withheld_headers = _decode(start.get("headers", ()))
+        self.limits.begin_body()
+        # The client of an event stream needs the status even if the first event is far off.
+        if find_length(self.withheld_headers) is None and not self.limits.ended_before_body:
+            self._timer = asyncio.get_running_loop().call_later(_STATUS_DELAY, self._start_late)
+
+    def _start_late(self) -> None:
+        assert self._start
+        if self.limits.admissions:
+            self._timer = asyncio.get_running_loop().call_later(_STATUS_DELAY, self._start_late)
+        else:
+            self._late_start = asyncio.create_task(self._send_status(self._start))
+
+    async def _send_status(self, start: Message) -> None:
+        await self.limits.commit(start["status"], ASYNC_IO)
+        headers = self.limits.add_limit_headers(start["status"], self.withheld_headers)
+        self._is_status_sent = True
+        await self.send_to_server({**start, "headers": _encode(headers)})
+
+    def _find_replacement(self, status: int, first: Message) -> RefusalError | None:
+        if self.limits.replacement and self.limits.replacement.status_code == status:
+            return self.limits.replacement
+        # Starlette's BaseHTTPMiddleware ends a stream that has failed before it raises the error.
+        is_empty = not first.get("body") and not first.get("more_body")
+        is_stream = status == 200 and find_length(self.withheld_headers) is None
+        return self.limits.last_refusal if is_empty and is_stream else None
+
+    async def _replace(self, refusal: RefusalError) -> None:
+        await self.limits.end(ASYNC_IO, has_failed=True)
+        await self.limits.commit(refusal.status_code, ASYNC_IO)
+        self.is_replaced = True
+        await _send_response(refusal, self.withheld_headers, "http.response", self.send_to_server)
 
 
 def _client_address(scope: Scope) -> str:
     return address_key(scope["client"][0] if scope.get("client") else None)
 
 
-def _encode(headers: Mapping[str, str]) -> list[tuple[bytes, bytes]]:
-    return [(name.lower().encode(), value.encode()) for name, value in headers.items()]
+def _is_preflight(scope: Scope) -> bool:
+    method = scope.get("method")
+    return method == "OPTIONS" and is_preflight(method, dict(_decode(scope["headers"])))
 
 
-async def _refuse(scope: Scope, send: Send, refusal: RefusalError) -> None:
+def _find_handshake_status(message: Message) -> int:
+    statuses = {"websocket.accept": 101, "websocket.close": 403}
+    return int(message.get("status") or statuses.get(message["type"], 500))
+
+
+def _find_cors_middleware(app: Any) -> Any:
+    """Returns Starlette's CORSMiddleware if it is among the middleware inside, or else None."""
+    cors = sys.modules.get("starlette.middleware.cors")
+    if cors is None:
+        return None
+    for _ in range(64):  # The attributes of unknown middleware may form a cycle.
+        if app is None or isinstance(app, cors.CORSMiddleware):
+            return app
+        app = getattr(app, "middleware_stack", None) or getattr(app, "app", None)
+    return None
+
+
+def _decode(headers: Iterable[tuple[bytes, bytes]]) -> Headers:
+    return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in headers]
+
+
+def _encode(headers: Headers) -> list[tuple[bytes, bytes]]:
+    return [(name.lower().encode("latin-1"), value.encode("latin-1")) for name, value in headers]
+
+
+async def _send_refusal(
+    refusal: RefusalError, replaced: Headers, scope: Scope, receive: Receive, send: Send
+) -> None:
     kind = "http.response" if scope["type"] == "http" else "websocket.http.response"
     if scope["type"] == "websocket" and kind not in (scope.get("extensions") or {}):
         return await send({"type": "websocket.close"})
-    body = json.dumps(refusal.body).encode()
-    headers = {
-        "Content-Type": "application/json",
-        "Content-Length": str(len(body)),
-        **refusal.headers,
-    }
-    await send(
-        {"type": f"{kind}.start", "status": refusal.status_code, "headers": _encode(headers)}
-    )
+    await _send_response(refusal, replaced, kind, send)
+
+
+async def _send_response(refusal: RefusalError, replaced: Headers, kind: str, send: Send) -> None:
+    headers, body = render_refusal(refusal, replaced)
+    start = {"type": f"{kind}.start", "status": refusal.status_code, "headers": _encode(headers)}
+    await send(start)
     await send({"type": f"{kind}.body", "body": body})

@@ -1,23 +1,32 @@
 """Rate limits for Django, with blocking and asynchronous views."""
 
 import functools
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any, TypeVar, Unpack, cast
 
-from asgiref.sync import iscoroutinefunction, sync_to_async
-from django.http import HttpRequest, HttpResponseBase, JsonResponse
+from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from django.core.handlers.asgi import ASGIRequest
+from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.utils.decorators import sync_and_async_middleware
-from django.utils.deprecation import MiddlewareMixin
 
-from tkcoord._background import run_blocking
+from tkcoord._address import address_key
+from tkcoord._async_io import ASYNC_IO
+from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._errors import RefusalError
-from tkcoord._permit import Permit
-from tkcoord._rule import Rule, RuleOptions, address_key, describes_limit
+from tkcoord._exchange import IO, run_blocking
+from tkcoord._response import (
+    BlockingBody,
+    ResponseScope,
+    close_body,
+    describes_limit,
+    find_length,
+    find_refusal,
+    render_refusal,
+)
+from tkcoord._rule import PreflightError, Rule, RuleOptions, is_preflight
 
-__all__ = ["RefusalMiddleware", "rate_limit", "stream_with"]
+__all__ = ["RefusalMiddleware", "rate_limit"]
 
-T = TypeVar("T")
 View = TypeVar("View", bound=Callable[..., Any])
 
 
@@ -33,10 +42,18 @@ def rate_limit(policy: str, **options: Unpack[RuleOptions]) -> Callable[[View], 
     """
     rule = Rule(policy, options, lambda request: address_key(request.META.get("REMOTE_ADDR")))
 
+    def evaluate(request: HttpRequest) -> dict[str, Any] | None:
+        try:
+            is_options = request.method == "OPTIONS"  # Django builds request.headers on first use.
+            return rule.evaluate(request, is_options and is_preflight("OPTIONS", request.headers))
+        except PreflightError:
+            rule.warn_of_preflight()
+            raise
+
     def decorate(view: View) -> View:
         def limited(request: HttpRequest, /, *args: Any, **kwargs: Any) -> HttpResponseBase:
             try:
-                headers = run_blocking(rule.enforce(rule.evaluate(request)))
+                headers = run_blocking(rule.enforce(evaluate(request), BLOCKING_IO))
             except RefusalError as refusal:
                 return _refuse(refusal)
             return _add_headers(view(request, *args, **kwargs), headers)
@@ -45,7 +62,8 @@ def rate_limit(policy: str, **options: Unpack[RuleOptions]) -> Callable[[View], 
             request: HttpRequest, /, *args: Any, **kwargs: Any
         ) -> HttpResponseBase:
             try:
-                headers = await rule.enforce(await sync_to_async(rule.evaluate)(request))
+                fields = await sync_to_async(evaluate)(request)
+                headers = await rule.enforce(fields, ASYNC_IO)
             except RefusalError as refusal:
                 return _refuse(refusal)
             return _add_headers(await view(request, *args, **kwargs), headers)
@@ -62,36 +80,117 @@ def _is_async(view: Callable[..., Any]) -> bool:
     return iscoroutinefunction(view) or getattr(instance, "view_is_async", False)
 
 
-def stream_with(permit: AbstractContextManager[Permit], chunks: Iterable[T]) -> Iterator[T]:
-    """Takes a permit now, and holds it until a streamed response ends or its user disconnects.
+class RefusalMiddleware:
+    """Responds with 429 or 503 if a view raises RefusalError, as a refused permit does.
 
-    The stream breaks off if the permit is lost.
-
-        return StreamingHttpResponse(stream_with(client.permit("exports", key), rows()))
+    It also ends the permits and reservations that were taken with until_response_ends().
     """
 
-    def stream() -> Iterator[Any]:
-        with permit as held:
-            yield
-            for chunk in chunks:
-                held.raise_if_lost()
-                yield chunk
+    sync_capable = async_capable = True
 
-    started = stream()
-    next(started)  # A refusal is raised in the view, where it can still set the status.
-    return started
+    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
+        self._get_response = get_response
+        self._io: IO = ASYNC_IO if iscoroutinefunction(get_response) else BLOCKING_IO
+        if self._io is ASYNC_IO:
+            markcoroutinefunction(self)
 
+    def __call__(self, request: HttpRequest) -> Any:
+        """Serves one request."""
+        serving = self._serve(request)
+        return serving if self._io is ASYNC_IO else run_blocking(serving)
 
-class RefusalMiddleware(MiddlewareMixin):
-    """Responds with 429 or 503 if a view raises RefusalError, as a refused permit does."""
-
-    def process_exception(self, request: HttpRequest, exception: Exception) -> JsonResponse | None:
+    def process_exception(self, request: HttpRequest, exception: Exception) -> HttpResponse | None:
         """Leaves all other exceptions to Django."""
-        return _refuse(exception) if isinstance(exception, RefusalError) else None
+        refusal = find_refusal(exception)
+        return _refuse(refusal) if refusal else None
+
+    async def _serve(self, request: HttpRequest) -> HttpResponseBase:
+        limits, response = ResponseScope(), None
+        try:
+            with limits.activate():
+                result = self._get_response(request)
+                response = await result if self._io is ASYNC_IO else result
+            limits.begin_body()
+            # A file with a known length keeps the server's more efficient way to send it.
+            if response.streaming and (limits.holds or not response.has_header("Content-Length")):
+                await self._wrap_stream(limits, request, response)
+            else:
+                await limits.end(self._io, has_failed=False)
+        except BaseException as error:
+            await limits.end(self._io, has_failed=True)
+            refusal = find_refusal(error)
+            if refusal is None:
+                if isinstance(error, Exception):
+                    await limits.commit(500, self._io)
+                raise
+            response = _refuse(refusal, response)
+        await limits.commit(response.status_code, self._io)
+        return cast(HttpResponseBase, response)
+
+    async def _wrap_stream(
+        self, limits: ResponseScope, request: HttpRequest, response: Any
+    ) -> None:
+        limits.reject_early_end(response.status_code, response.items())
+        if response.is_async:
+            response.streaming_content = _AsyncBody(limits, response.streaming_content)
+            return
+        body = BlockingBody(limits, response.streaming_content, find_length(response.items()))
+        if self._io is ASYNC_IO:
+            await sync_to_async(body.produce_first_chunk)()
+        else:
+            body.produce_first_chunk()
+        # Under ASGI, Django would read all of a blocking iterator before it sends anything.
+        is_asgi = isinstance(request, ASGIRequest)
+        response.streaming_content = _BodyFromThread(body) if is_asgi else body
 
 
-def _refuse(refusal: RefusalError) -> JsonResponse:
-    return JsonResponse(refusal.body, status=refusal.status_code, headers=refusal.headers)
+class _BodyFromThread:
+    """A blocking body as an asynchronous iterator."""
+
+    def __init__(self, body: BlockingBody) -> None:
+        self._body, self.close = body, body.close
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        def read_chunk() -> bytes | None:
+            return next(self._body, None)
+
+        while (chunk := await sync_to_async(read_chunk)()) is not None:
+            yield chunk
+
+
+class _AsyncBody:
+    """An asynchronous body, after which the holds of its request end."""
+
+    def __init__(self, limits: ResponseScope, chunks: AsyncIterator[bytes]) -> None:
+        self._limits, self._chunks = limits, chunks
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        # Django sends the status first. The first chunk cannot be produced before that, because
+        # the middleware may run in another task than the stream, and a generator must stay in one.
+        limits = self._limits
+        limits.is_status_fixed = True
+        try:
+            while True:
+                with limits.activate():
+                    chunk = await anext(self._chunks, None)
+                limits.is_status_fixed = False
+                if chunk is None:
+                    break
+                limits.raise_if_lost()
+                yield chunk
+        except BaseException:
+            await limits.end(ASYNC_IO, has_failed=True)
+            raise
+        await limits.end(ASYNC_IO, has_failed=False)
+
+    def close(self) -> None:
+        """Django calls this method on a thread, also if the user has disconnected."""
+        close_body(self._limits, None)
+
+
+def _refuse(refusal: RefusalError, replaced: HttpResponseBase | None = None) -> HttpResponse:
+    headers, body = render_refusal(refusal, replaced.items() if replaced is not None else ())
+    return HttpResponse(body, status=refusal.status_code, headers=dict(headers))
 
 
 def _add_headers(response: HttpResponseBase, headers: Mapping[str, str]) -> HttpResponseBase:

@@ -1,14 +1,17 @@
 """Rate limits for single routes and routers of FastAPI."""
 
 import inspect
-from typing import Annotated, Any, Unpack
+from collections.abc import Callable
+from typing import Any, Unpack
 
 from fastapi import Depends, HTTPException, Response, params
 from fastapi.requests import HTTPConnection
 
+from tkcoord._address import address_key
+from tkcoord._async_io import ASYNC_IO
 from tkcoord._errors import RefusalError
-from tkcoord._rule import Rule, RuleOptions, address_key
-from tkcoord.asgi import SCOPE_HEADERS
+from tkcoord._response import current_scope
+from tkcoord._rule import Rule, RuleOptions, is_preflight
 
 __all__ = ["rate_limit"]
 
@@ -20,47 +23,50 @@ def rate_limit(policy: str, **options: Unpack[RuleOptions]) -> params.Depends:
 
         @app.get("/report", dependencies=[rate_limit("reports", key=current_customer)])
 
-    FastAPI drops a dependency's headers if the route returns a Response or raises an exception.
-    tkcoord.asgi.RefusalMiddleware restores them.
+    Add tkcoord.asgi.RefusalMiddleware too. Without it, FastAPI wraps the body of a refusal in
+    "detail", and drops the headers if the route returns a Response or raises an exception.
     """
     rule = Rule(policy, options, _client_address)
 
-    def source(name: str) -> Any:
-        value = rule.sources[name]
-
-        async def constant() -> Any:
-            return value
-
-        if not callable(value):
-            return Depends(constant)
-        for parameter in inspect.signature(value).parameters.values():
-            if parameter.annotation is parameter.empty and parameter.default is parameter.empty:
-                raise TypeError(
-                    f"the function for {name} is a dependency, so a user could set its parameter"
-                    f" {parameter.name} in the query: annotate that, for example with Request"
-                )
-        return Depends(value)
-
-    async def enforce(
-        connection: HTTPConnection,
-        response: Response,
-        skip: Annotated[Any, source("skip")],
-        key: Annotated[Any, source("key")],
-        cost: Annotated[Any, source("cost")],
-        plan: Annotated[Any, source("plan")],
-        also: Annotated[Any, source("also")],
-    ) -> None:
-        if skip:
+    async def enforce(connection: HTTPConnection, response: Response, **results: Any) -> None:
+        fields = rule.sources | results
+        if fields.pop("skip"):
             return
+        if is_preflight(connection.scope.get("method"), connection.headers):
+            rule.warn_of_preflight()
+            raise HTTPException(204)
+        limits = current_scope.get()
         try:
-            headers = await rule.enforce({"key": key, "cost": cost, "plan": plan, "also": also})
+            headers = await rule.enforce(fields, ASYNC_IO)
         except RefusalError as refusal:
+            # FastAPI's response passes all middleware, and then gets the body of all refusals.
+            if limits:
+                limits.replacement = refusal
             raise HTTPException(refusal.status_code, refusal.body, refusal.headers) from refusal
-        response.headers.update(headers)
-        connection.scope.get(SCOPE_HEADERS, []).append(headers)
+        if limits:
+            limits.limit_headers = headers
+        else:
+            response.headers.update(headers)
 
+    # FastAPI takes time for each dependency, so only the functions among the options become one.
+    signature = inspect.signature(enforce)
+    connection, response, _ = signature.parameters.values()
+    dependencies = [_declare(name, f) for name, f in rule.sources.items() if callable(f)]
+    declared = signature.replace(parameters=[connection, response, *dependencies])
+    enforce.__signature__ = declared  # type: ignore[attr-defined]
     return params.Depends(enforce)
 
 
-def _client_address(connection: HTTPConnection) -> str:
+def _declare(name: str, function: Callable[..., Any]) -> inspect.Parameter:
+    """Returns a parameter that gets the result of the function for an option."""
+    for parameter in inspect.signature(function).parameters.values():
+        if parameter.annotation is parameter.empty and parameter.default is parameter.empty:
+            raise TypeError(
+                f"the function for {name} is a dependency, so a user could set its parameter"
+                f" {parameter.name} in the query: annotate that, for example with Request"
+            )
+    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=Depends(function))
+
+
+async def _client_address(connection: HTTPConnection) -> str:
     return address_key(connection.client.host if connection.client else None)

@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 from typing import Self
 
-from tkcoord._cluster import test_nodes
+from tkcoord._cluster import forget_cluster, local_counts, test_nodes
 from tkcoord._errors import ConfigError
 from tkcoord._settings import MAX_TIMEOUT, Settings
 
@@ -66,11 +66,14 @@ class Node:
 
     def __exit__(self, *exception: object) -> None:
         test_nodes.remove(self._settings)
+        forget_cluster(self._settings)
+        local_counts.clear()
         self._terminate()
 
     def stop(self) -> None:
         """Stops the node early, so that a test sees an outage. Calls then fail within 0.1 s."""
         self._terminate()
+        forget_cluster(self._settings)
         index = test_nodes.index(self._settings)
         test_nodes[index] = self._settings = Settings(urls=(self.url,), timeout=0.1)
 

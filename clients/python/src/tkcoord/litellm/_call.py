@@ -102,6 +102,8 @@ class Call:
             return
         try:
             await asyncio.shield(self._client.settle(reservation_id, cost))
+        except tkcoord.UnavailableError:
+            pass  # The client retries the settlement, and logs it if that fails.
         except tkcoord.Error as error:
             log.warning("cannot settle with %d tokens, so the bound is charged: %s", cost, error)
 

@@ -1,0 +1,124 @@
+"""The requests and the responses of the HTTP API."""
+
+import json
+import math
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+from urllib.parse import quote, urlencode
+
+from tkcoord._background import now
+from tkcoord._encoding import encode, to_ms
+from tkcoord._errors import APIError
+from tkcoord._exchange import Reply
+from tkcoord.models import Problem
+
+# The largest body of any request but a batch, in bytes.
+_MAX_BODY = 128 << 10
+
+
+class Request:
+    """An operation of the HTTP API, with all of its attempts.
+
+    Attributes:
+        wait_until: Until when the node may keep the request in a queue. The timeout begins then.
+        repeatable_for: For how many seconds after the first attempt a retry still counts once.
+        deadline: When the call gives up. The cluster sets it.
+        first_sent_at: When the first attempt began, after which the request may have taken effect.
+        is_background: Whether no caller waits for the request, so that it sits out an outage.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        fields: Mapping[str, Any],
+        *,
+        method: str = "POST",
+        idempotency_key: str | None = None,
+        wait_until: float = -math.inf,
+        repeatable_for: float = math.inf,
+    ) -> None:
+        self.method, self.target, self.fields = method, path, encode(fields)
+        self.wait_until, self.repeatable_for = wait_until, repeatable_for
+        self.deadline = math.inf
+        self.first_sent_at: float | None = None
+        self.is_background = False
+        self.headers: dict[str, str] = {}
+        self._body: bytes | None = None
+        if idempotency_key:
+            if not re.fullmatch(r"[ -~]+", idempotency_key):
+                raise ValueError("an idempotency key must be one line of ASCII text")
+            self.headers["Idempotency-Key"] = idempotency_key
+        if method == "GET":
+            self.target += "?" + _to_query(self.fields)
+            return
+        self.headers["Content-Type"] = "application/json"
+        self._body = json.dumps(self.fields).encode()
+        # A node may reset the connection of a huge request, which would look like an outage.
+        if len(self._body) > _MAX_BODY and "changes" not in fields:
+            raise create_api_error(413, "TOO_LARGE", f"the request has more than {_MAX_BODY} bytes")
+
+    def set_timeout(self, seconds: float) -> None:
+        """Sets the deadline of the call."""
+        self.deadline = max(now(), self.wait_until) + seconds
+        if self.first_sent_at is not None:
+            self.deadline = min(self.deadline, self.first_sent_at + self.repeatable_for)
+
+    def begin_attempt(self, instant: float) -> bytes | None:
+        """Returns the body for an attempt that begins at the given instant."""
+        if self.first_sent_at is None:
+            self.first_sent_at = instant
+            self.deadline = min(self.deadline, instant + self.repeatable_for)
+        if self.wait_until > instant:
+            return json.dumps({**self.fields, "wait_ms": to_ms(self.wait_until - instant)}).encode()
+        return self._body
+
+
+@dataclass(slots=True)
+class Response:
+    """A node's response to one attempt, which was sent at sent_at.
+
+    Attributes:
+        headers: The headers RateLimit* and Retry-After.
+        body: The JSON object, or an empty one if the body is something else.
+        node_state: The state of the node that has responded.
+    """
+
+    status: int
+    headers: dict[str, str]
+    body: dict[str, Any]
+    node_state: str
+    sent_at: float
+
+
+def parse_reply(reply: Reply, sent_at: float) -> Response:
+    """Extracts what the client needs from an HTTP response."""
+    # A proxy's own responses lack the header with the state.
+    state = "follower" if reply.status < 500 else "unavailable"
+    headers = {}
+    for name, value in reply.headers:
+        lowered = name.lower()
+        if lowered.startswith("ratelimit"):
+            headers[str(name)] = value
+        elif lowered == "retry-after":
+            headers["Retry-After"] = value
+        elif lowered == "tkcoord-node-state":
+            state = value
+    try:
+        body = json.loads(reply.body)
+    except ValueError:
+        body = None
+    return Response(reply.status, headers, body if isinstance(body, dict) else {}, state, sent_at)
+
+
+def create_api_error(status: int, reason: str, detail: str) -> APIError:
+    """Returns the error for a request that the client itself rejects."""
+    return APIError(
+        Problem(type="about:blank", title="", status=status, reason=reason, detail=detail)
+    )
+
+
+def _to_query(fields: Mapping[str, Any]) -> str:
+    texts = {name: v if isinstance(v, str) else json.dumps(v) for name, v in fields.items()}
+    return urlencode(texts, quote_via=quote)

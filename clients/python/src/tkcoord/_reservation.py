@@ -1,0 +1,95 @@
+"""The settlement of reservations."""
+
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+from urllib.parse import quote
+
+from tkcoord._background import log
+from tkcoord._cluster import Cluster
+from tkcoord._decision import Reservation
+from tkcoord._encoding import decode
+from tkcoord._errors import APIError, Error, UnavailableError, describe
+from tkcoord._exchange import IO
+from tkcoord._hold import Hold
+from tkcoord._request import Request, Response
+from tkcoord.models import Settlement
+
+# How many seconds a settlement is retried in the background.
+_SETTLEMENT_TIMEOUT = 60.0
+_SETTLE = "settle, so the estimate stays"
+_GIVE_BACK = "give back an unused reservation"
+
+
+def _create_settlement(reservation_id: str, cost: int | Sequence[int]) -> Request:
+    fields: dict[str, Any] = (
+        {"costs": [math.ceil(part) for part in cost]}
+        if isinstance(cost, Sequence)
+        else {"cost": math.ceil(cost)}
+    )
+    return Request(f"/v1/reservations/{quote(reservation_id, safe='')}/settle", fields)
+
+
+async def settle(
+    cluster: Cluster, io: IO, reservation_id: str, cost: int | Sequence[int]
+) -> Settlement:
+    """Ends a reservation. After an outage or an interruption, the background goes on trying."""
+    request = _create_settlement(reservation_id, cost)
+    response = await cluster.deliver(request, io, _SETTLE, _SETTLEMENT_TIMEOUT)
+    return decode(Settlement, response.body)
+
+
+def give_back(cluster: Cluster, reservation_id: str | None) -> None:
+    """Settles a reservation with a cost of 0, in the background."""
+    if reservation_id:
+        settlement = _create_settlement(reservation_id, 0)
+        cluster.deliver_later(settlement, _GIVE_BACK, _SETTLEMENT_TIMEOUT)
+
+
+def give_back_unanswered(cluster: Cluster, opening: Request) -> None:
+    """Like give_back, if the caller has left before the response. A retry gets the same ID."""
+
+    def give_back_opened(response: Response) -> None:
+        give_back(cluster, response.body.get("id"))
+
+    if opening.first_sent_at is not None:
+        cluster.deliver_later(opening, _GIVE_BACK, _SETTLEMENT_TIMEOUT, give_back_opened)
+
+
+class ReservationHold(Hold[Reservation]):
+    """Opens a reservation, and settles it with the cost that the work has set."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        policy: str,
+        estimates: Sequence[int],
+        open_reservation: Callable[[], Awaitable[Reservation]],
+    ) -> None:
+        super().__init__(f"the reservation of {policy}")
+        self._cluster, self._estimates, self._open = cluster, estimates, open_reservation
+
+    def raise_if_lost(self) -> None:
+        """Implements Hold. A reservation that has expired is charged, and its work may go on."""
+
+    async def _acquire(self, io: IO) -> Reservation:
+        self._reservation = await self._open()
+        self._reservation.raise_for_denial()
+        return self._reservation
+
+    async def _release(self, io: IO, has_failed: bool) -> None:
+        reservation = self._reservation
+        reservation._is_settled = True
+        if not reservation.id:
+            return
+        cost = self._estimates if reservation.cost is None else reservation.cost
+        try:
+            await settle(self._cluster, io, reservation.id, cost)
+        except UnavailableError:
+            pass  # Either the settlement is retried, or its loss has been logged.
+        except (Error, TypeError, ValueError, OverflowError) as error:
+            is_invalid = error.reason == "INVALID" if isinstance(error, APIError) else False
+            if (is_invalid or not isinstance(error, Error)) and not has_failed:
+                raise
+            # The work has been done, so another failure must not fail the request.
+            log.warning("tkcoord: cannot %s: %s", _SETTLE, describe(error))

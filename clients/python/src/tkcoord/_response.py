@@ -1,0 +1,259 @@
+"""What the middleware of all frameworks keeps about a request until its response has ended."""
+
+import asyncio
+import contextlib
+import itertools
+import json
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextvars import ContextVar
+from typing import Protocol, Self, TypeAlias
+
+from tkcoord._blocking_io import BLOCKING_IO
+from tkcoord._errors import ConfigError, RefusalError
+from tkcoord._exchange import IO, run_blocking
+
+Headers: TypeAlias = list[tuple[str, str]]
+
+# The headers of an application's response that are wrong for a refusal that replaces it.
+_HEADERS_OF_BODY = (
+    "cache-control",
+    "content-disposition",
+    "content-encoding",
+    "content-length",
+    "content-range",
+    "content-type",
+    "etag",
+    "expires",
+    "last-modified",
+    "ratelimit",
+    "retry-after",
+    "transfer-encoding",
+)
+
+
+class _Hold(Protocol):
+    description: str
+
+    def raise_if_lost(self) -> None: ...
+
+    async def end(self, io: IO, has_failed: bool) -> None: ...
+
+
+class ResponseScope:
+    """The limits of one request.
+
+    The middleware calls begin_body when the handler has returned, commit before it sends the
+    status, and end after the body.
+
+    Attributes:
+        limit_headers: The headers of the innermost limit that has allowed the request.
+        refunds: Each function gets the status of the response, and gives a charge back if it must.
+        admissions: The permits and reservations that are being requested.
+        last_refusal: The last refusal of a permit or a reservation.
+        replacement: A refusal whose standard response must replace the framework's own.
+        is_status_fixed: Whether the first chunk is being produced, and a refusal is already too
+            late to change the status.
+    """
+
+    def __init__(self) -> None:
+        self.limit_headers: Mapping[str, str] = {}
+        self.refunds: list[Callable[[int, IO], Awaitable[None]]] = []
+        self.holds: list[_Hold] = []
+        self.admissions: list[str] = []
+        self.last_refusal: RefusalError | None = None
+        self.replacement: RefusalError | None = None
+        self.is_status_fixed = False
+        self.has_ended = False
+        self.ended_before_body: str | None = None
+        self._has_body_begun = False
+        self._blocks_in_body: dict[_Hold, asyncio.Task[object] | None] = {}
+
+    @contextlib.contextmanager
+    def activate(self) -> Iterator[Self]:
+        """Makes this the scope of the code in the with statement."""
+        token = current_scope.set(self)
+        try:
+            yield self
+        finally:
+            current_scope.reset(token)
+
+    @contextlib.contextmanager
+    def admit(self, description: str) -> Iterator[None]:
+        """Surrounds the request for a permit or a reservation."""
+        if self.is_status_fixed:
+            raise ConfigError(
+                f"{description} is taken inside a stream, where a denial can no longer be a 429:"
+                " take it in the view, with until_response_ends()"
+            )
+        self.admissions.append(description)
+        try:
+            yield
+        except RefusalError as refusal:
+            self.last_refusal = refusal
+            raise
+        finally:
+            self.admissions.remove(description)
+
+    async def add_hold(self, hold: _Hold, io: IO) -> None:
+        """Makes a hold end with the response."""
+        self.holds.append(hold)
+        if self.has_ended:  # The user has disconnected while a thread was taking the hold.
+            await self.end(io, has_failed=True)
+
+    def note_block_entered(self, hold: _Hold, task: asyncio.Task[object] | None) -> None:
+        """Records a with statement. task is the one that runs an asynchronous statement."""
+        if self._has_body_begun and not self.has_ended:
+            self._blocks_in_body[hold] = task
+
+    def note_block_left(self, hold: _Hold, may_cover_body: bool) -> None:
+        """Records the end of a with statement."""
+        self._blocks_in_body.pop(hold, None)
+        if may_cover_body and not self._has_body_begun:
+            self.ended_before_body = hold.description
+
+    def begin_body(self) -> None:
+        """Records that the handler has returned its response."""
+        self._has_body_begun = True
+
+    def reject_early_end(self, status: int, headers: Iterable[tuple[str, str]]) -> None:
+        """Raises ConfigError if a body is being streamed after a block that was meant for it."""
+        if self.ended_before_body is None or status != 200:
+            return
+        # Middleware that compresses a response also streams one that was complete.
+        if not any(name.lower() in ("content-length", "content-encoding") for name, _ in headers):
+            raise ConfigError(
+                f"{self.ended_before_body} has ended before the streamed response began. Take it"
+                " with until_response_ends() instead of a with statement. If the stream does not"
+                " need it, call before_response() on it"
+            )
+
+    def add_limit_headers(self, status: int, headers: Headers) -> Headers:
+        """Returns the headers of a response together with those of the limit."""
+        if not self.limit_headers or describes_limit(status, (name for name, _ in headers)):
+            return headers
+        return [*headers, *self.limit_headers.items()]
+
+    async def commit(self, status: int, io: IO) -> None:
+        """Gives back the charges that a response with this status must not cost."""
+        while self.refunds:
+            await self.refunds.pop()(status, io)
+
+    def raise_if_lost(self) -> None:
+        """Raises PermitLostError if the body must break off."""
+        for hold in self.holds:
+            hold.raise_if_lost()
+
+    async def end(self, io: IO, has_failed: bool) -> None:
+        """Ends all holds, as Hold.end does. It may be called again."""
+        self.has_ended = True
+        if has_failed:
+            self._adopt_abandoned_blocks()
+        if self.holds:
+            hold = self.holds.pop()
+            try:
+                await hold.end(io, has_failed)
+            finally:
+                await self.end(io, has_failed)
+
+    def _adopt_abandoned_blocks(self) -> None:
+        """Finds the blocks of a generator that the framework has dropped without closing it."""
+        for hold, task in list(self._blocks_in_body.items()):
+            # A task that the stream has started may rightly outlive the request.
+            if task is None or task.done() or task is asyncio.current_task(task.get_loop()):
+                self._blocks_in_body.pop(hold, None)
+                self.holds.append(hold)
+
+
+current_scope: ContextVar[ResponseScope | None] = ContextVar("tkcoord_response", default=None)
+
+
+class BlockingBody:
+    """The body of a response as a blocking iterator, after which the holds of its request end.
+
+    length is the number of bytes that the response declares, or None.
+    """
+
+    def __init__(self, scope: ResponseScope, source: Iterable[bytes], length: int | None) -> None:
+        self._unsent_length = length
+        self._scope, self._source, self._chunks = scope, source, iter(source)
+        self._first: list[bytes] = []
+
+    def produce_first_chunk(self) -> None:
+        """Runs the body up to its first chunk, so that a refusal can still set the status."""
+        with self._scope.activate():
+            self._first = list(itertools.islice(self._chunks, 1))
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> bytes:
+        with self._scope.activate():
+            chunk = self._first.pop() if self._first else next(self._chunks, None)
+            is_last = chunk is None
+            if chunk is not None and self._unsent_length is not None:
+                self._unsent_length -= len(chunk)
+                # A user who has all bytes may send the next request at once, so the holds end now.
+                if self._unsent_length <= 0:
+                    chunk, is_last = b"".join([chunk, *self._chunks]), True
+        if is_last:
+            run_blocking(self._scope.end(BLOCKING_IO, has_failed=False))
+        if chunk is None:
+            raise StopIteration
+        self._scope.raise_if_lost()
+        return chunk
+
+    def close(self) -> None:
+        """Ends the body. The server calls it also after an error or a disconnect."""
+        close_body(self._scope, self._source)
+
+
+def close_body(scope: ResponseScope, source: object) -> None:
+    """Closes a body, whose generator may then still set a cost, and ends the holds."""
+    try:
+        if close := getattr(source, "close", None):
+            close()
+    finally:
+        run_blocking(scope.end(BLOCKING_IO, has_failed=True))
+
+
+def describes_limit(status: int, header_names: Iterable[str]) -> bool:
+    """Reports whether a response is about an inner limit, whose headers must not be mixed up."""
+    return status == 429 or any(name.lower().startswith("ratelimit") for name in header_names)
+
+
+def find_length(headers: Iterable[tuple[str, str]]) -> int | None:
+    """Returns the declared length of a response, or None."""
+    lengths = (value for name, value in headers if name.lower() == "content-length")
+    return next((int(value) for value in lengths if value.isdecimal()), None)
+
+
+def find_refusal(error: BaseException) -> RefusalError | None:
+    """Returns the refusal that an error stands for, or None.
+
+    A group of exceptions is a refusal only if all of its members are, so that no bug is hidden.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        members = [find_refusal(member) for member in error.exceptions]
+        refusals = [member for member in members if member]
+        is_refusal = len(refusals) == len(members)
+        return min(refusals, key=lambda refusal: refusal.status_code) if is_refusal else None
+    return error if isinstance(error, RefusalError) else None
+
+
+def render_refusal(
+    refusal: RefusalError, replaced: Iterable[tuple[str, str]] = ()
+) -> tuple[Headers, bytes]:
+    """Returns the headers and the body of a refusal.
+
+    replaced has the headers of the response that the refusal replaces, such as those for CORS.
+    """
+    headers = [field for field in replaced if not field[0].lower().startswith(_HEADERS_OF_BODY)]
+    headers += refusal.headers.items()
+    if refusal.status_code == 204:
+        return headers, b""
+    body = json.dumps(refusal.body).encode()
+    return [
+        *headers,
+        ("Content-Type", "application/json"),
+        ("Content-Length", str(len(body))),
+    ], body

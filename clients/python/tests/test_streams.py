@@ -1,0 +1,300 @@
+"""Permits and reservations last as long as a streamed body, behind real servers."""
+
+import asyncio
+import contextlib
+import http.client
+import socket
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any
+
+import django.test
+import fastapi
+import flask
+import pytest
+import uvicorn
+import werkzeug.serving
+from django.core.handlers.asgi import ASGIHandler
+from django.core.handlers.wsgi import WSGIHandler
+from django.http import StreamingHttpResponse
+from django.urls import path
+from fastapi.middleware.gzip import GZipMiddleware
+from fastapi.responses import StreamingResponse
+from fastapi.testclient import TestClient
+
+import tkcoord
+import tkcoord.asgi
+import tkcoord.wsgi
+from tkcoord import AsyncClient, Client
+from tkcoord.testing import Node
+
+TIMEOUT = 20
+
+
+class Export:
+    """Handlers whose bodies go on until the test lets them end."""
+
+    def __init__(self) -> None:
+        self.may_end = threading.Event()
+        self.ttl = 30
+        self.leaks: list[object] = []  # These references keep the garbage collector from helping.
+
+    def rows(self, reservation: Any = None) -> Iterator[bytes]:
+        while True:
+            if reservation:
+                reservation.cost = 5
+            yield b"row\n"
+            if self.may_end.wait(0.02):
+                return
+
+    async def async_rows(self, reservation: Any = None) -> AsyncIterator[bytes]:
+        while True:
+            if reservation:
+                reservation.cost = 5
+            yield b"row\n"
+            await asyncio.sleep(0.02)
+            if self.may_end.is_set():
+                return
+
+    def held(self) -> Any:
+        self.leaks.append(Client().permit("exports", "ann", ttl=self.ttl).until_response_ends())
+        return self.rows(Client().reserve("tokens", "ann", 400).until_response_ends())
+
+    async def async_held(self) -> Any:
+        client = AsyncClient()
+        self.leaks.append(await client.permit("exports", "ann", ttl=self.ttl).until_response_ends())
+        return self.async_rows(await client.reserve("tokens", "ann", 400).until_response_ends())
+
+    def inside(self) -> Any:
+        def generate() -> Iterator[bytes]:
+            with Client().permit("exports", "ann"), Client().reserve("tokens", "ann", 400) as r:
+                yield from self.rows(r)
+
+        self.leaks.append(generate())
+        return self.leaks[-1]
+
+    async def async_inside(self) -> Any:
+        async def generate() -> AsyncIterator[bytes]:
+            client = AsyncClient()
+            async with client.permit("exports", "ann"), client.reserve("tokens", "ann", 400) as r:
+                async for row in self.async_rows(r):
+                    yield row
+
+        self.leaks.append(generate())
+        return self.leaks[-1]
+
+    def too_early(self) -> Any:
+        with Client().permit("exports", "ann"):
+            return self.rows()
+
+    async def async_too_early(self) -> Any:
+        async with AsyncClient().reserve("tokens", "ann", 400):
+            return self.async_rows()
+
+    def prepared(self) -> Any:
+        with Client().permit("exports", "ann").before_response():
+            return self.rows()
+
+    async def async_silent(self) -> Any:
+        async def generate() -> AsyncIterator[bytes]:
+            await asyncio.to_thread(self.may_end.wait, TIMEOUT * 2)
+            yield b"row\n"
+
+        return generate()
+
+
+def respond_with(kind: Any, handler: Callable[[], Any]) -> Any:
+    async def async_view(request: Any = None) -> Any:
+        return kind(await handler())
+
+    is_async = handler.__name__.startswith("async")
+    return async_view if is_async else lambda request=None: kind(handler())
+
+
+@contextlib.contextmanager
+def run_asgi(app: Any) -> Iterator[int]:
+    server = uvicorn.Server(uvicorn.Config(app, log_config=None, lifespan="off"))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=server.run, args=[[listener]], daemon=True)
+        thread.start()
+        try:
+            yield listener.getsockname()[1]
+        finally:
+            server.should_exit = True
+            thread.join(TIMEOUT)
+
+
+@contextlib.contextmanager
+def run_wsgi(app: Any) -> Iterator[int]:
+    server = werkzeug.serving.make_server("127.0.0.1", 0, app, threaded=True)
+    threading.Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
+    try:
+        yield server.port
+    finally:
+        server.shutdown()
+
+
+async def pass_on(request: Any, call_next: Any) -> Any:
+    return await call_next(request)
+
+
+@contextlib.contextmanager
+def serve(framework: str, handler: Callable[[], Any]) -> Iterator[int]:
+    """Runs an application with one route, and yields its port."""
+    app: Any
+    with contextlib.ExitStack() as stack:
+        if framework.startswith("fastapi"):
+            app = fastapi.FastAPI()
+            app.get("/", response_model=None)(respond_with(StreamingResponse, handler))
+            if framework == "fastapi-http-middleware":
+                app.middleware("http")(pass_on)
+            app.add_middleware(tkcoord.asgi.RefusalMiddleware)
+            server = run_asgi(app)
+        elif framework == "flask":
+            app = flask.Flask(__name__)
+            app.add_url_rule("/", "only", respond_with(flask.Response, handler))
+            app.wsgi_app = tkcoord.wsgi.RefusalMiddleware(app.wsgi_app)
+            server = run_wsgi(app)
+        else:
+            urls = (path("", respond_with(StreamingHttpResponse, handler)),)
+            middleware = ["tkcoord.django.RefusalMiddleware"]
+            stack.enter_context(
+                django.test.override_settings(ROOT_URLCONF=urls, MIDDLEWARE=middleware)
+            )
+            is_asgi = framework == "django-asgi"
+            server = run_asgi(ASGIHandler()) if is_asgi else run_wsgi(WSGIHandler())
+        yield stack.enter_context(server)
+
+
+def get(port: int) -> http.client.HTTPResponse:
+    """Returns a response as soon as its status has arrived. Closing the response disconnects."""
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
+    connection.request("GET", "/", headers={"Connection": "close"})
+    return connection.getresponse()
+
+
+@pytest.fixture
+def export(tkcoord_node: Node) -> Export:
+    return Export()
+
+
+BLOCKING = ["fastapi", "fastapi-http-middleware", "flask", "django-wsgi", "django-asgi"]
+ASYNC = ["fastapi", "fastapi-http-middleware", "django-asgi"]
+
+
+@pytest.mark.parametrize(
+    ("framework", "handler"),
+    [
+        *((framework, handler) for framework in BLOCKING for handler in ("held", "inside")),
+        *((framework, "async_held") for framework in ASYNC),
+        *((framework, "async_inside") for framework in ASYNC[:2]),
+    ],
+)
+def test_holds_last_as_long_as_the_body(framework: str, handler: str, export: Export) -> None:
+    client = Client()
+    with serve(framework, getattr(export, handler)) as port:
+        with get(port) as abandoned:
+            assert (abandoned.status, abandoned.read(8)) == (200, b"row\nrow\n")
+            with get(port) as denial:
+                assert (denial.status, b'"exports"' in denial.read()) == (429, True)
+            assert client.keys.get("tokens", "ann").reserved == 400
+        with client.permit("exports", "ann", wait=TIMEOUT):
+            assert client.keys.get("tokens", "ann").remaining == 995
+
+        export.may_end.set()
+        with get(port) as complete:
+            assert complete.read() == b"row\n"
+        with client.permit("exports", "ann"):
+            assert client.keys.get("tokens", "ann").remaining == 990
+
+        # The denial of the reservation ends the permit.
+        client.debit("tokens", "ann", 900)
+        with get(port) as denial:
+            assert (denial.status, b'"tokens"' in denial.read()) == (429, True)
+        with client.permit("exports", "ann", wait=TIMEOUT):
+            pass
+
+
+@pytest.mark.parametrize(
+    ("framework", "handler"),
+    [*((name, "too_early") for name in BLOCKING), *((name, "async_too_early") for name in ASYNC)],
+)
+def test_block_that_ends_before_the_body_is_an_error(
+    framework: str, handler: str, export: Export, caplog: pytest.LogCaptureFixture
+) -> None:
+    export.may_end.set()
+    with serve(framework, getattr(export, handler)) as port, get(port) as response:
+        assert response.status == 500
+    # Flask's server logs the error only after it has responded.
+    assert framework == "flask" or "with until_response_ends()" in caplog.text
+    with serve(framework, export.prepared) as port, get(port) as response:
+        assert response.read() == b"row\n"
+
+
+def test_block_inside_an_asynchronous_stream_of_django(
+    export: Export, caplog: pytest.LogCaptureFixture
+) -> None:
+    with (
+        serve("django-asgi", export.async_inside) as port,
+        pytest.raises(http.client.IncompleteRead),
+    ):
+        get(port).read()
+    assert "take it in the view" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("framework", "handler"),
+    [("fastapi", "async_held"), ("django-asgi", "async_held"), ("flask", "held")],
+)
+def test_lost_permit_breaks_the_stream(
+    framework: str, handler: str, export: Export, tkcoord_node: Node
+) -> None:
+    export.ttl = 3
+    with serve(framework, getattr(export, handler)) as port, get(port) as response:
+        tkcoord_node.stop()
+        deadline = time.monotonic() + TIMEOUT
+        with contextlib.suppress(http.client.IncompleteRead):
+            while response.read(4):
+                assert time.monotonic() < deadline
+
+
+def test_status_does_not_wait_for_a_late_first_chunk(export: Export) -> None:
+    with serve("fastapi", export.async_silent) as port, get(port) as response:
+        export.may_end.set()
+        assert response.read() == b"row\n"
+
+
+def test_dependency_that_ends_before_the_body_is_an_error(export: Export) -> None:
+    """In FastAPI 0.106 to 0.117, all dependencies have the scope "function"."""
+
+    async def hold() -> AsyncIterator[tkcoord.Permit]:
+        async with AsyncClient().permit("exports", "ann") as permit:
+            yield permit
+
+    def stream(permit: Any) -> StreamingResponse:
+        return StreamingResponse(str(permit.held) for _ in range(2))
+
+    early, late = fastapi.Depends(hold, scope="function"), fastapi.Depends(hold)
+    app = fastapi.FastAPI()
+    app.add_middleware(tkcoord.asgi.RefusalMiddleware)
+    app.get("/early")(lambda permit=early: stream(permit))
+    app.get("/late")(lambda permit=late: stream(permit))
+    assert TestClient(app).get("/late").text == "TrueTrue"
+    with pytest.raises(tkcoord.ConfigError, match="permit of exports has ended before"):
+        TestClient(app).get("/early")
+
+
+def test_complete_response_is_no_stream(export: Export) -> None:
+    """These two kinds of middleware together send any response in chunks, without a length."""
+    app = fastapi.FastAPI()
+    app.middleware("http")(pass_on)
+    app.add_middleware(GZipMiddleware)
+    app.add_middleware(tkcoord.asgi.RefusalMiddleware)
+
+    @app.get("/")
+    def report() -> str:
+        with Client().permit("exports", "ann"):
+            return "row" * 1000
+
+    assert TestClient(app).get("/").status_code == 200
