@@ -1,5 +1,6 @@
 """A service with plans, a login throttle and a limit on concurrent exports."""
 
+import contextlib
 import time
 import unicodedata
 
@@ -31,11 +32,16 @@ def usage(request):
     return JsonResponse({"plan": key.plan or "free", "remaining": key.remaining})
 
 
-@rate_limit("logins", key=account, skip=lambda request: request.method != "POST")
 def login(request):
+    return check_password(request) if account(request) else HttpResponse(status=400)
+
+
+@rate_limit("logins", key=account, on_outage=tkcoord.LocalLimit(5, period=3600))
+def check_password(request):
     if request.POST.get("password") != "open sesame":
         return HttpResponse(status=401)
-    client.keys.reset("logins", account(request))  # A good login clears the failed ones.
+    with contextlib.suppress(tkcoord.UnavailableError):
+        client.keys.reset("logins", account(request))  # A good login clears the failed ones.
     return HttpResponse("welcome")
 
 

@@ -23,3 +23,5 @@ class LimitTests(SimpleTestCase):
     def test_outage(self):
         self.node.stop()
         self.assertEqual(self.status("/report"), 503)
+        login = self.client.post("/login", {"user": "ann", "password": "open sesame"})
+        self.assertEqual(login.status_code, 200)
