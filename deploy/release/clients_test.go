@@ -58,6 +58,7 @@ func TestClientPackages(t *testing.T) {
 	onlyFile(t, "venv/lib/*/site-packages/tkcoord/py.typed")
 	mustRun(t, "npm", "install", "--prefix", ".", "--no-audit", onlyFile(t, filepath.Join(dist, "*.tgz")))
 	mustRun(t, "node", "--input-type=module", "--eval",
-		`import { Client } from "tkcoord"; import "tkcoord/express"; import "tkcoord/testing";`)
+		`import { Client } from "tkcoord"; import "tkcoord/express"; import "tkcoord/fetch"; import "tkcoord/testing";`)
+	mustRun(t, "node", "--eval", `require("tkcoord"); require("./node_modules/tkcoord/dist/undici.js");`)
 	onlyFile(t, "node_modules/tkcoord/dist/index.d.ts")
 }

@@ -1,16 +1,24 @@
-import { randomUUID } from "node:crypto";
-import { type CallOptions, call, type Request, warn } from "./cluster.js";
-import { allowsOutage, type Decision, type OnOutage, throwIfDenied } from "./decision.js";
+import { type CallOptions, call, type Request } from "./cluster.js";
+import {
+  allowsOutage,
+  type Decision,
+  decideInOutage,
+  type OnOutage,
+  throwIfDenied,
+  validateOnOutage,
+} from "./decision.js";
+import { deliver } from "./delivery.js";
 import { type Key, requireObject } from "./encoding.js";
 import { APIError, UnavailableError } from "./errors.js";
+import { type HoldOptions, responseOf, runHolding, trackOpening } from "./hold.js";
 import { Keys } from "./keys.js";
-import { type Permit, type PermitOptions, withPermit } from "./permit.js";
+import type { Response } from "./node.js";
+import { type OpenPermit, openPermit, type Permit, type PermitOptions } from "./permit.js";
+import { randomUUID, warn } from "./runtime.js";
 import type * as api from "./schema.js";
 import { type ClientOptions, resolveSettings, type Settings } from "./settings.js";
 import { now, sleep, waitFor } from "./waiting.js";
 
-/** How long the settlement at the end of withReservation is retried. */
-const SETTLEMENT_TIMEOUT_MS = 60_000;
 /** The largest maxDelayMs that the HTTP API accepts. */
 const MAX_DELAY_MS = 3_600_000;
 
@@ -32,6 +40,8 @@ export interface WaitOptions extends Omit<CheckOptions, "maxDelayMs"> {
 export interface DebitOptions extends Pick<api.DebitRequest, "plan">, CallOptions {
   /** The default is a random key. */
   idempotencyKey?: string;
+  /** With "allow", an outage is a decision with the reason UNAVAILABLE. The default is "refuse". */
+  onOutage?: "refuse" | "allow";
 }
 
 export interface ReserveOptions
@@ -49,7 +59,7 @@ export type Cost = number | number[];
 
 /** The decision about an estimate. It has an id if the cluster has set the estimate aside. */
 export interface Reservation extends Decision, Pick<api.ReserveResponse, "id" | "expiresAtMs"> {
-  /** The real cost, which the work of withReservation sets. */
+  /** The real cost, which the work of withReservation sets. That throws after the settlement. */
   cost?: Cost;
 }
 
@@ -74,7 +84,7 @@ export class Client {
   async check(policy: string, key: Key, options: CheckOptions = {}): Promise<Decision> {
     requireObject(options);
     const decision = await this.#admit("/v1/check", policy, key, options);
-    await awaitTurn(decision, options.signal);
+    if (decision.delayMs) await awaitTurn(decision, options.signal);
     return decision;
   }
 
@@ -109,28 +119,40 @@ export class Client {
   ): Promise<Decision> {
     const { signal, ...rest } = options;
     const fields = { ...rest, policy, key };
-    return this.#decide(policy, { path: "/v1/peek", fields, isAdmission: true, signal });
+    return decisionOf(policy, await call(this.#settings, { path: "/v1/peek", fields, signal }));
   }
 
-  /** Counts a cost that was already incurred, even beyond the limit. It is allowed if it fitted. */
+  /**
+   * Counts a cost that was already incurred, even beyond the limit. It is allowed if it fitted. If
+   * an outage or the signal ends the call, the debit is retried in the background for up to 60 s.
+   */
   async debit(
     policy: string,
     key: Key,
     cost: number,
     options: DebitOptions = {},
   ): Promise<Decision> {
-    const { signal, idempotencyKey, ...rest } = options;
+    requireObject(options);
+    const { signal, idempotencyKey, onOutage, ...rest } = options;
+    const allows = allowsOutage(onOutage);
     const fields = { ...rest, policy, key, cost };
-    return this.#decide(policy, {
+    const request = {
       path: "/v1/debit",
       fields,
       idempotencyKey: idempotencyKey || randomUUID(),
       signal,
-    });
+    };
+    try {
+      return decisionOf(policy, await deliver(this.#settings, "debit", request));
+    } catch (error) {
+      if (!allows || !(error instanceof UnavailableError)) throw error;
+      return decideInOutage(error, onOutage, fields);
+    }
   }
 
   /**
-   * Sets an estimated cost aside while work runs, and settles however work ends.
+   * Sets an estimated cost aside while work runs, and settles however work ends. A streamed result
+   * extends the reservation as it extends the permit of withPermit.
    *
    * Work sets the reservation's cost to the real cost, which may be 0. If it does not, the
    * estimates are charged. In an outage, the settlement is retried in the background for a minute.
@@ -144,22 +166,20 @@ export class Client {
     key: Key,
     cost: number,
     work: (reservation: Reservation) => T | Promise<T>,
-    options: ReserveOptions = {},
+    options: ReserveOptions & HoldOptions = {},
   ): Promise<T> {
     requireObject(options);
-    const reservation = await this.openReservation(policy, key, cost, options);
+    const { until, ...rest } = options;
+    const response = responseOf(until);
+    const reservation = await this.openReservation(policy, key, cost, rest);
     throwIfDenied(reservation);
     const estimates = [cost, ...(options.also ?? []).map((part) => part.cost ?? 1)];
-    let result: T;
-    let failure: unknown;
-    try {
-      result = await work(reservation);
-    } finally {
-      const settlement = this.#settleInBackground(reservation, reservation.cost ?? estimates);
-      if (await waitFor(settlement, this.#settings.timeoutMs)) failure = await settlement;
-    }
-    if (isInvalidArgument(failure)) throw failure;
-    return result;
+    const end = () => {
+      const realCost = reservation.cost;
+      Object.defineProperty(reservation, "cost", { get: () => realCost, set: rejectLateCost });
+      return this.#endReservation(reservation, realCost ?? estimates);
+    };
+    return runHolding({ end }, () => work(reservation), response);
   }
 
   /**
@@ -178,11 +198,9 @@ export class Client {
     if ("idempotencyKey" in rest) {
       throw new TypeError("a reservation takes no idempotencyKey: each call has its own cost");
     }
-    const opening = this.#admit("/v1/reservations", policy, key, {
-      ...rest,
-      cost,
-      idempotencyKey: true,
-    });
+    const opening = trackOpening(
+      this.#admit("/v1/reservations", policy, key, { ...rest, cost, idempotencyKey: true }),
+    );
     try {
       await waitFor(opening, Number.POSITIVE_INFINITY, signal);
       const reservation = await opening;
@@ -190,79 +208,97 @@ export class Client {
       return reservation;
     } catch (error) {
       // If the signal has ended the call, its reservation is given back when it arrives.
-      opening.then((unused) => this.#settleInBackground(unused, 0)).catch(() => {});
+      opening.then((unused) => this.#endReservation(unused, 0)).catch(() => {});
       throw error;
     }
   }
 
-  /** Ends a reservation. It is safe to repeat. */
+  /**
+   * Ends a reservation. If an outage or the signal ends the call, the settlement is retried in the
+   * background for 60 s.
+   */
   async settle(id: string, cost: Cost, { signal }: CallOptions = {}): Promise<api.Settlement> {
-    return (await call<api.Settlement>(this.#settings, { ...settlementOf(id, cost), signal })).body;
+    const request = { ...settlementOf(id, cost), signal };
+    return (await deliver<api.Settlement>(this.#settings, "settlement", request)).body;
   }
 
   /**
    * Holds a permit of a concurrency limit while work runs, and releases it afterwards. Work must
    * stop when the permit's signal is aborted.
    *
+   * If work returns a Response, a ReadableStream or an async generator, the result is a copy that
+   * holds the permit until it has ended, failed or been cancelled, and that fails if the permit is
+   * lost. A copy that nobody begins to read within 10 s is cancelled. For a response of Node.js,
+   * pass the option until.
+   *
    * @param key Whose permits are counted. It is "" unless the policy has a limit for each key.
    * @throws DeniedError if no permit was free in time. Work does not run then.
    * @throws PermitLostError if the permit was lost before work ended.
+   * @throws TypeError if work returns another kind of stream, and there is no option until.
    */
   async withPermit<T>(
     policy: string,
     key: Key,
     work: (permit: Permit) => T | Promise<T>,
-    options: PermitOptions = {},
+    options: PermitOptions & HoldOptions = {},
   ): Promise<T> {
     requireObject(options);
-    return withPermit(this.#settings, policy, key, work, options);
+    const { until, ...rest } = options;
+    const response = responseOf(until);
+    const permit = await trackOpening(openPermit(this.#settings, policy, key, rest));
+    return runHolding(permit, () => work(permit), response);
+  }
+
+  /**
+   * Like withPermit, for work that does not fit into one function. The caller must release the
+   * permit, and stop its work when the permit's signal is aborted.
+   *
+   * @throws DeniedError if no permit was free in time.
+   */
+  async openPermit(policy: string, key: Key, options: PermitOptions = {}): Promise<OpenPermit> {
+    requireObject(options);
+    return trackOpening(openPermit(this.#settings, policy, key, options));
   }
 
   /** Decides a check or a reservation. */
   async #admit(path: string, policy: string, key: Key, options: CheckOptions): Promise<Decision> {
     const { onOutage, idempotencyKey, signal, ...rest } = options;
-    const allows = allowsOutage(onOutage);
+    validateOnOutage(onOutage);
     try {
-      return await this.#decide(policy, {
+      const response = await call<api.CheckResponse>(this.#settings, {
         path,
-        fields: { ...rest, policy, key, selfPaced: true },
+        fields: Object.assign(rest, { policy, key, selfPaced: true }),
         idempotencyKey: idempotencyKey === true ? randomUUID() : idempotencyKey || undefined,
-        isAdmission: true,
         signal,
       });
+      return decisionOf(policy, response);
     } catch (error) {
-      if (!allows || !(error instanceof UnavailableError)) throw error;
-      return {
-        allowed: true,
-        reason: error.reason,
-        bindingPolicy: policy,
-        headers: {},
-        limit: 0,
-        remaining: 0,
-        remainingIsEstimate: true,
-        resetAfterMs: 0,
-        resetAtMs: 0,
-        retryAfterMs: 0,
-      };
+      if (!(error instanceof UnavailableError)) throw error;
+      return decideInOutage(error, onOutage, { policy, key, cost: rest.cost ?? 1 });
     }
   }
 
-  async #decide(policy: string, request: Request): Promise<Decision> {
-    const { body, headers } = await call<api.CheckResponse>(this.#settings, request);
-    return { bindingPolicy: policy, ...body, headers };
-  }
-
-  /** Settles a reservation. An error is logged as a warning and returned, not thrown. */
-  async #settleInBackground({ id }: Reservation, cost: Cost): Promise<unknown> {
-    if (!id) return undefined;
+  /** Settles a reservation whose work has been done. Only an invalid cost is thrown. */
+  async #endReservation({ id }: Reservation, cost: Cost): Promise<void> {
     try {
-      await call(this.#settings, { ...settlementOf(id, cost), timeoutMs: SETTLEMENT_TIMEOUT_MS });
-      return undefined;
+      if (id) await this.settle(id, cost);
     } catch (error) {
+      if (error instanceof UnavailableError) return; // The client retries, or has logged why not.
       warn(`cannot settle, so the estimate stays: ${error}`);
-      return error;
+      if (isInvalidArgument(error)) throw error;
     }
   }
+}
+
+function decisionOf(policy: string, { body, headers }: Response<api.CheckResponse>): Decision {
+  return Object.assign(body, { bindingPolicy: body.bindingPolicy ?? policy, headers });
+}
+
+function rejectLateCost(): never {
+  throw new TypeError(
+    "the reservation has been settled, so its cost can no longer be set: set it before work or " +
+      "its stream ends, or pass the option until",
+  );
 }
 
 function isInvalidArgument(error: unknown): boolean {

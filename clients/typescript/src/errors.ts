@@ -1,29 +1,39 @@
 import type { Problem } from "./schema.js";
 
-/** The base class of this package's errors. */
+/**
+ * The base class of this package's errors. Frameworks show messages to users, so the addresses of
+ * nodes are only in the cause. The names are literals, because a minifier renames the classes.
+ */
 export class TkcoordError extends Error {
-  override name = this.constructor.name;
+  override name = "TkcoordError";
 }
 
 /** The settings of a client are invalid, or its credentials cannot be read. */
-export class ConfigError extends TkcoordError {}
+export class ConfigError extends TkcoordError {
+  override name = "ConfigError";
+}
 
 /**
  * The cluster has rejected a request, for example because its policy does not exist. This is
  * neither a denial nor an outage, so onOutage does not apply.
  */
 export class APIError extends TkcoordError {
+  override name = "APIError";
   /** The cause, such as UNKNOWN_POLICY or FORBIDDEN. */
   readonly reason: string;
 
-  constructor(readonly problem: Problem) {
-    super(`${problem.detail} (${problem.reason})`);
+  constructor(
+    readonly problem: Problem,
+    options?: { cause?: unknown },
+  ) {
+    super(`${problem.detail} (${problem.reason})`, options);
     this.reason = problem.reason;
   }
 }
 
 /** Work must not proceed. handleRefusals turns this error into a response. */
 export class RefusalError extends TkcoordError {
+  override name = "RefusalError";
   /** The cause, such as LIMIT, BLOCKED or UNAVAILABLE. */
   readonly reason: string;
   /** The HTTP status for the end user: 429 for a denial, and otherwise 503. */
@@ -33,8 +43,8 @@ export class RefusalError extends TkcoordError {
   /** Its JSON body, which reveals nothing about the cluster. */
   body: Record<string, unknown>;
 
-  constructor(message: string, reason: string) {
-    super(message);
+  constructor(message: string, reason: string, options?: { cause?: unknown }) {
+    super(message, options);
     this.reason = reason;
     this.body = { error: "Service Unavailable", reason };
   }
@@ -42,6 +52,8 @@ export class RefusalError extends TkcoordError {
 
 /** The cluster has denied a request or a permit. */
 export class DeniedError extends RefusalError {
+  override name = "DeniedError";
+
   /**
    * @param policy The policy that denied it.
    * @param window The window that denied it, if the policy has several.
@@ -69,13 +81,31 @@ export class DeniedError extends RefusalError {
 
 /** No node has decided the request in time. It may still have taken effect. */
 export class UnavailableError extends RefusalError {
+  override name = "UnavailableError";
+  /** True if the client repeats this debit or settlement in the background. Do not repeat it. */
+  isRetried = false;
+
   constructor(
     message: string,
     override readonly reason: "UNAVAILABLE" | "OVERLOADED" = "UNAVAILABLE",
+    options?: { cause?: unknown },
   ) {
-    super(message, reason);
+    super(message, reason, options);
   }
 }
 
 /** A permit was lost before its work ended. The reason is EXPIRED, REVOKED or BLOCKED. */
-export class PermitLostError extends RefusalError {}
+export class PermitLostError extends RefusalError {
+  override name = "PermitLostError";
+}
+
+/**
+ * Returns the refusal that an error stands for, or undefined. An AggregateError whose members are
+ * all refusals, as from Promise.any, stands for the first of them.
+ */
+export function findRefusal(error: unknown): RefusalError | undefined {
+  if (error instanceof RefusalError) return error;
+  const { errors } = Object(error); // A test runner may have an AggregateError of its own.
+  const members = Array.isArray(errors) ? errors.map(findRefusal) : [];
+  return members.every(Boolean) ? members[0] : undefined;
+}

@@ -7,12 +7,14 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { Request, RequestHandler, Response } from "express";
 import * as upstream from "express-rate-limit";
+import { addressKey, normalizeAddress } from "./address.js";
 import { Client } from "./client.js";
-import { warn } from "./cluster.js";
 import type { Decision } from "./decision.js";
 import { UnavailableError } from "./errors.js";
 import { handleRefusals } from "./express.js";
-import { evaluate, type Middleware, type PerRequest } from "./rule.js";
+import { evaluate, type PerRequest, requireKey } from "./rule.js";
+import { warn, warnOnce } from "./runtime.js";
+import { answerPreflight, isNodePreflight, type Middleware } from "./server-response.js";
 
 /**
  * The options of express-rate-limit, without store. The policy sets the limit and the window:
@@ -24,7 +26,7 @@ export interface Options extends Partial<Omit<upstream.Options, "store">> {
   /** The name of the policy. */
   policy: string;
   /** One of the policy's plans. A plan that is stored with the key takes precedence. */
-  plan?: PerRequest<string | undefined>;
+  plan?: PerRequest<string | undefined, [req: Request, res: Response]>;
   /** The default is a client with the settings of the environment. */
   client?: Client;
 }
@@ -37,6 +39,8 @@ interface Hit {
   limit: number;
   /** The length of the window in the middleware's headers. */
   windowMs: number;
+  /** True if the request is a CORS preflight that the option skip has not exempted. */
+  isPreflight?: boolean;
   /** What a refund needs, if the cluster has charged the request. */
   charge?: { plan?: string; resetAtMs?: number };
 }
@@ -68,9 +72,10 @@ class TkcoordStore implements upstream.Store {
 
   async increment(key: string): Promise<upstream.ClientRateLimitInfo> {
     const hit = currentHit();
+    requireKey(this.policy, key);
     const ownLimit = await this.#evaluateLimit(hit);
     if (ownLimit < 1) return { totalHits: 1, resetTime: undefined };
-    const plan = await evaluate(this.plan, hit.req, hit.res);
+    const plan = await evaluate(this.plan, [hit.req, hit.res]);
     // A lower limit needs the exact count, which a check that is paid from a lease does not get.
     const idempotencyKey = Number.isFinite(ownLimit);
     const decision = await this.client.check(this.policy, key, { plan, idempotencyKey });
@@ -105,7 +110,7 @@ class TkcoordStore implements upstream.Store {
   }
 
   async #evaluateLimit({ req, res }: Hit): Promise<number> {
-    const limit = Number(await evaluate(this.ownLimit ?? Number.POSITIVE_INFINITY, req, res));
+    const limit = Number(await evaluate(this.ownLimit ?? Number.POSITIVE_INFINITY, [req, res]));
     if (Number.isNaN(limit)) throw new TypeError("limit must be a number, or return one");
     return limit;
   }
@@ -130,6 +135,19 @@ function dateIn(ms: number): Date | undefined {
   return ms > 0 ? new Date(Date.now() + ms) : undefined;
 }
 
+/** Replaces the default keyGenerator, which takes an address with a port for a new client. */
+async function keyOfAddress(req: Request, res: Response, subnet: Options["ipv6Subnet"]) {
+  const trust = req.app.get("trust proxy");
+  if (trust === true) {
+    warnOnce('with "trust proxy" set to true, users can choose their address: name your proxies');
+  } else if (!trust && req.headers["x-forwarded-for"]) {
+    warnOnce('got X-Forwarded-For without "trust proxy": all users of a proxy share one limit');
+  }
+  if (subnet === undefined) return addressKey(req.ip);
+  const prefixLength = typeof subnet === "function" ? await subnet(req, res) : subnet;
+  return upstream.ipKeyGenerator(normalizeAddress(req.ip), prefixLength);
+}
+
 /** The middleware. Unlike the original's, its resetKey can be awaited. */
 export type Limiter = Middleware & {
   getKey(key: string): Promise<upstream.ClientRateLimitInfo | undefined>;
@@ -141,7 +159,16 @@ export function rateLimit(options: Options): Limiter {
   if (!options?.policy || "store" in options) {
     throw new TypeError("the options must have the name of a policy, and no store");
   }
-  const { policy, plan, client = new Client(), limit, max, passOnStoreError, ...rest } = options;
+  const {
+    policy,
+    plan,
+    client = new Client(),
+    limit,
+    max,
+    passOnStoreError,
+    ipv6Subnet,
+    ...rest
+  } = options;
   const store = new TkcoordStore(client, policy, plan, limit ?? max);
   // These checks take a key without a reset time, or with a limit of 0, for a mistake.
   const validate = rest.validate !== false && {
@@ -163,16 +190,25 @@ export function rateLimit(options: Options): Limiter {
     store,
     validate,
     handler,
+    keyGenerator: options.keyGenerator ?? ((req, res) => keyOfAddress(req, res, ipv6Subnet)),
+    skip: async (req, res) => {
+      if (await options.skip?.(req, res)) return true;
+      currentHit().isPreflight = isNodePreflight(req);
+      return isNodePreflight(req);
+    },
     limit: () => currentHit().limit,
     // This option takes no function, but the middleware converts it to a number for each response.
     windowMs: { valueOf: () => hits.getStore()?.windowMs ?? windowMs } as number,
   });
 
-  const limiter: RequestHandler = (req, res, next) =>
-    hits.run({ req, res, limit: 0, windowMs }, middleware, req, res, (error?: unknown) => {
+  const limiter: RequestHandler = (req, res, next) => {
+    const hit: Hit = { req, res, limit: 0, windowMs };
+    return hits.run(hit, middleware, req, res, (error?: unknown) => {
+      if (hit.isPreflight) return answerPreflight(res);
       if (passOnStoreError && error instanceof UnavailableError) return next();
       handleRefusals(error, req, res, next);
     });
+  };
 
   function resetKey(key: string): Promise<void> {
     const reset = store.resetKey(key);

@@ -1,6 +1,6 @@
-import { randomUUID } from "node:crypto";
 import { type CallOptions, call, type Request } from "./cluster.js";
 import { type Key, requireObject } from "./encoding.js";
+import { randomUUID } from "./runtime.js";
 import type * as api from "./schema.js";
 import type { Settings } from "./settings.js";
 

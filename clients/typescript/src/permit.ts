@@ -1,24 +1,24 @@
-import { randomUUID } from "node:crypto";
-import { setTimeout } from "node:timers/promises";
-import { type CallOptions, call, type Request, type Response, warn } from "./cluster.js";
-import { allowsOutage, type OnOutage } from "./decision.js";
+import { type CallOptions, call, type Request } from "./cluster.js";
+import { allowsOutage } from "./decision.js";
+import { deliver } from "./delivery.js";
 import type { Key } from "./encoding.js";
 import { APIError, DeniedError, PermitLostError, UnavailableError } from "./errors.js";
+import type { Hold } from "./hold.js";
+import type { Response } from "./node.js";
+import { randomUUID, warn } from "./runtime.js";
 import type * as api from "./schema.js";
 import type { Settings } from "./settings.js";
-import { now, sleep, waitFor } from "./waiting.js";
+import { now, sleep } from "./waiting.js";
 
-/** How long a release is retried. A permit does not expire while there is no leader. */
-const WITHDRAWAL_TIMEOUT_MS = 300_000;
-/** The time before a renewal or a release that has failed is tried again. */
+/** The time before a renewal that has failed is tried again. */
 const RETRY_PAUSE_MS = 250;
 /** After this many grants that had expired when they arrived, the cluster counts as unavailable. */
 const MAX_LATE_GRANTS = 3;
 
-/** The options of Client.withPermit. The signal ends the wait for the permit. */
+/** The options of a request for a permit. The signal ends the wait for the permit. */
 export interface PermitOptions extends Omit<api.AcquireRequest, "policy" | "key">, CallOptions {
   /** With "allow", an outage neither prevents nor stops the work. The default is "refuse". */
-  onOutage?: OnOutage;
+  onOutage?: "refuse" | "allow";
 }
 
 /** A part of a concurrency limit, which the client renews. */
@@ -27,21 +27,32 @@ export interface Permit {
   readonly fencingToken: number | undefined;
   /** Whether the cluster is certain to count this permit now. */
   readonly held: boolean;
-  /** Aborted with a PermitLostError when the work must stop. */
+  /**
+   * Aborted when the work must stop: with a PermitLostError if the permit is lost, and with an
+   * AbortError if the response or the stream that holds the permit is cancelled.
+   */
   readonly signal: AbortSignal;
 }
 
-class RenewedPermit implements Permit {
+/** A permit that is renewed, and keeps the process running, until its holder releases it. */
+export interface OpenPermit extends Permit {
+  /** Ends the permit. It is safe to repeat, and never fails: an outage only delays the release. */
+  release(): Promise<void>;
+}
+
+class RenewedPermit implements OpenPermit, Hold {
   fencingToken: number | undefined;
   readonly #lost = new AbortController();
   readonly #ended = new AbortController();
   readonly signal = this.#lost.signal;
   #expiresAt = Number.NEGATIVE_INFINITY;
   #lossReason = "EXPIRED";
+  #release?: Promise<void>;
 
   constructor(
     private readonly policy: string,
     private readonly allowsOutage: boolean,
+    private readonly withdraw: () => Promise<void>,
   ) {}
 
   get held(): boolean {
@@ -50,7 +61,11 @@ class RenewedPermit implements Permit {
 
   throwIfLost(): void {
     this.#signalLoss();
-    this.signal.throwIfAborted();
+    if (this.signal.reason instanceof PermitLostError) throw this.signal.reason;
+  }
+
+  cancel(): void {
+    this.#lost.abort();
   }
 
   /** Renews the permit after each third of its TTL, until it is lost or ends. */
@@ -73,11 +88,17 @@ class RenewedPermit implements Permit {
         leastPause = RETRY_PAUSE_MS;
       }
     }
-    if (!signal.aborted) this.#signalLoss();
+    this.#signalLoss();
   }
 
-  end(): void {
+  release(): Promise<void> {
     this.#ended.abort();
+    this.#release ??= this.withdraw();
+    return this.#release;
+  }
+
+  end(): Promise<void> {
+    return this.release();
   }
 
   #update(response: Response<api.Permit>): void {
@@ -92,6 +113,7 @@ class RenewedPermit implements Permit {
   }
 
   #signalLoss(): void {
+    if (this.#ended.signal.aborted) return;
     if (this.held || (this.allowsOutage && this.#lossReason === "EXPIRED")) return;
     const message = `lost a permit under the policy ${this.policy} (${this.#lossReason})`;
     this.#lost.abort(new PermitLostError(message, this.#lossReason));
@@ -111,67 +133,54 @@ async function acquire(settings: Settings, request: Request): Promise<Response<a
   throw new UnavailableError("each permit had expired when it arrived");
 }
 
-/** Implements Client.withPermit. */
-export async function withPermit<T>(
+/** Implements Client.openPermit. */
+export async function openPermit(
   settings: Settings,
   policy: string,
   key: Key,
-  work: (permit: Permit) => T | Promise<T>,
   { onOutage, signal, waitMs = 0, ...rest }: PermitOptions,
-): Promise<T> {
+): Promise<OpenPermit & Hold> {
   const idempotencyKey = randomUUID();
   const allows = allowsOutage(onOutage);
-  const permit = new RenewedPermit(policy, allows);
-  let grant: Response<api.Permit> | undefined;
   let mayHaveTicket = false;
+  const giveBack = async () => {
+    if (mayHaveTicket) await withdraw(settings, { policy, idempotencyKey });
+  };
+  let grant: Response<api.Permit>;
   try {
     grant = await acquire(settings, {
       path: "/v1/permits/acquire",
       fields: { ...rest, policy, key },
       idempotencyKey,
       waitUntil: now() + waitMs,
-      isAdmission: true,
       signal,
-      onAttempt: () => {
+      onSent: () => {
         mayHaveTicket = true;
       },
-    }).catch((error) => {
-      if (error instanceof APIError) mayHaveTicket = false;
-      if (allows && error instanceof UnavailableError) return undefined;
-      throw error;
     });
-    if (grant && !grant.body.acquired) {
-      mayHaveTicket = waitMs > 0;
-      const { reason } = grant.body;
-      throw new DeniedError(policy, reason, reason === "LIMIT" ? { "Retry-After": "1" } : {});
-    }
-    if (grant) void permit.keep(settings, grant);
-    const result = await work(permit);
-    permit.throwIfLost();
-    return result;
   } catch (error) {
-    // The functions of Node.js wrap a signal's reason in an AbortError.
-    if ((error as Error | undefined)?.name === "AbortError") permit.signal.throwIfAborted();
-    throw error;
-  } finally {
-    permit.end();
-    if (mayHaveTicket) {
-      const withdrawal = withdraw(settings, { policy, idempotencyKey });
-      if (grant) await waitFor(withdrawal, settings.timeoutMs);
+    if (allows && error instanceof UnavailableError) {
+      // If the cluster has granted the permit after all, that counts until the work ends.
+      return new RenewedPermit(policy, allows, async () => void giveBack());
     }
+    if (!(error instanceof APIError)) void giveBack();
+    throw error;
   }
+  if (!grant.body.acquired) {
+    if (waitMs > 0) await giveBack();
+    const { reason } = grant.body;
+    throw new DeniedError(policy, reason, reason === "LIMIT" ? { "Retry-After": "1" } : {});
+  }
+  const permit = new RenewedPermit(policy, allows, giveBack);
+  void permit.keep(settings, grant);
+  return permit;
 }
 
 /** Releases a permit or leaves the queue, even if the acquisition got no response. */
 async function withdraw(settings: Settings, fields: api.WithdrawRequest): Promise<void> {
-  const deadline = now() + WITHDRAWAL_TIMEOUT_MS;
-  while (now() < deadline) {
-    try {
-      await call(settings, { path: "/v1/permits/withdraw", fields });
-      return;
-    } catch (error) {
-      if (!(error instanceof UnavailableError)) return warn(`cannot release a permit: ${error}`);
-      await setTimeout(RETRY_PAUSE_MS, undefined, { ref: false }); // The process may exit here.
-    }
+  try {
+    await deliver(settings, "release", { path: "/v1/permits/withdraw", fields });
+  } catch (error) {
+    if (!(error instanceof UnavailableError)) warn(`cannot release a permit: ${error}`);
   }
 }

@@ -1,16 +1,15 @@
-import { readFileSync, statSync } from "node:fs";
-import http from "node:http";
-import https from "node:https";
-import { createSecureContext } from "node:tls";
+import type { Credentials } from "./connections.js";
 import { rejectUnknown } from "./encoding.js";
 import { ConfigError } from "./errors.js";
+import { loadBuiltin } from "./runtime.js";
+import { LONG_AGO, now } from "./waiting.js";
 
 const DEV_URLS = "http://127.0.0.1:7705,http://127.0.0.1:7715,http://127.0.0.1:7725";
 const DEFAULT_TIMEOUT_MS = 5000;
 /** All attempts of a call must arrive while the cluster remembers its idempotency key. */
 export const MAX_TIMEOUT_MS = 30_000;
-/** A node keeps an idle connection for longer than this timeout. */
-const POOL = { keepAlive: true, timeout: 60_000 };
+/** A busy client looks for changes of its files only this often. */
+const FILE_CHECK_INTERVAL_MS = 10;
 
 /**
  * The settings of a client. Each defaults to an environment variable. A client that is given a
@@ -31,6 +30,11 @@ export interface ClientOptions {
   tlsCert?: string;
   /** TKCOORD_TLS_KEY: a PEM file with the key of that certificate. */
   tlsKey?: string;
+  /**
+   * Gets the promise of each retry in the background. On a platform that stops a process after its
+   * response, pass the platform's function of this name, or `after` of Next.js.
+   */
+  waitUntil?: (retry: Promise<void>) => void;
 }
 
 /** Validated ClientOptions. */
@@ -41,7 +45,7 @@ export interface Settings extends ClientOptions {
 
 /** Completes options from the environment, and validates them. */
 export function resolveSettings(options: ClientOptions): Settings {
-  const env = process.env;
+  const env = globalThis.process?.env ?? {};
   const hasCredential = options.token || options.tokenFile || options.tlsCert || options.tlsKey;
   const credentials = hasCredential ? {} : env;
   const urls = options.urls ?? (env.TKCOORD_URLS || DEV_URLS);
@@ -55,6 +59,7 @@ export function resolveSettings(options: ClientOptions): Settings {
     tlsCa: options.tlsCa ?? env.TKCOORD_TLS_CA,
     tlsCert: options.tlsCert ?? credentials.TKCOORD_TLS_CERT,
     tlsKey: options.tlsKey ?? credentials.TKCOORD_TLS_KEY,
+    waitUntil: options.waitUntil,
   };
   rejectUnknown(options, Object.keys(settings));
   const { timeoutMs } = settings;
@@ -73,7 +78,13 @@ export function resolveSettings(options: ClientOptions): Settings {
     throw new ConfigError("set both tlsCert (TKCOORD_TLS_CERT) and tlsKey, or neither");
   }
   if ((settings.tlsCa || settings.tlsCert) && !settings.urls.every(isSecure)) {
-    throw new ConfigError(`with TLS files, all URLs must use https: ${settings.urls.join(", ")}`);
+    throw new ConfigError("with TLS files, all URLs must use https", { cause: settings.urls });
+  }
+  if (!loadBuiltin && listFiles(settings).length > 0) {
+    throw new ConfigError(
+      "this runtime cannot read tokenFile, tlsCa, tlsCert or tlsKey: use Node.js, or a token and " +
+        "nodes with certificates that the runtime trusts",
+    );
   }
   return settings;
 }
@@ -85,69 +96,83 @@ function parseDuration(text: string): number {
 }
 
 function parseURL(text: string): string {
-  const url = URL.canParse(text) && new URL(text);
-  if (!url || !/^https?:$/.test(url.protocol) || url.username || url.search || url.hash) {
-    throw new ConfigError(`got the URL "${text}", want one such as https://HOST:7705`);
+  try {
+    const { protocol, username, password, search, hash, href } = new URL(text);
+    const hasExtras = username || password || search || hash;
+    if (/^https?:$/.test(protocol) && !hasExtras) return href.replace(/\/+$/, "");
+  } catch {
+    // The error below says more.
   }
-  return url.href.replace(/\/+$/, "");
+  const message = "each of urls (TKCOORD_URLS) must be a URL such as https://HOST:7705";
+  throw new ConfigError(message, { cause: `got "${text}"` });
 }
 
 function isSecure(url: string): boolean {
   return url.startsWith("https:");
 }
 
-/** The connections of a client, whose credentials follow their files. */
-export class Connections {
-  readonly #settings: Settings;
-  readonly #plainAgent = new http.Agent(POOL);
-  #secureAgent?: https.Agent;
-  #token?: string;
+function listFiles({ tokenFile, tlsCa, tlsCert, tlsKey }: Settings): string[] {
+  return [tokenFile, tlsCa, tlsCert, tlsKey].flatMap((path) => path || []);
+}
+
+/** The credentials of a client, which follow their files. */
+export class CredentialSource {
+  #current?: Credentials;
   #version?: string;
+  #checkedAt = LONG_AGO;
 
-  constructor(settings: Settings) {
-    this.#settings = settings;
-  }
-
-  /** Begins an authenticated request. */
-  request(url: string, method: string, fields: http.OutgoingHttpHeaders): http.ClientRequest {
-    const headers = this.#token ? { ...fields, Authorization: `Bearer ${this.#token}` } : fields;
-    return isSecure(url)
-      ? https.request(url, { method, headers, agent: this.#secureAgent })
-      : http.request(url, { method, headers, agent: this.#plainAgent });
-  }
+  constructor(private readonly settings: Settings) {}
 
   /**
-   * Reads the files if they have changed. While a renewal has replaced only some of them, the
-   * previous credentials stay in use. Their connections are closed when they have been idle.
+   * Returns the same object until a file changes. While a renewal has replaced only some of the
+   * files, the previous credentials stay in use.
    */
-  refreshCredentials(): void {
-    const { tokenFile, tlsCa, tlsCert, tlsKey } = this.#settings;
-    const paths = [tokenFile, tlsCa, tlsCert, tlsKey].flatMap((path) => path || []);
+  read(): Credentials {
+    if (this.#current && now() - this.#checkedAt < FILE_CHECK_INTERVAL_MS) return this.#current;
+    this.#checkedAt = now();
+    const paths = listFiles(this.settings);
     try {
-      const stats = paths.map((path) => statSync(path));
+      const stats = paths.map((path) => fileSystem().statSync(path));
       const version = String(stats.map(({ ino, ctimeMs, size }) => [ino, ctimeMs, size]));
-      if (version === this.#version) return;
-      const token = (tokenFile ? readFileSync(tokenFile, "utf8") : this.#settings.token)?.trim();
-      if (token !== undefined && !/^[ -~]+$/.test(token)) {
-        throw new Error("the token must be one line of ASCII text");
-      }
-      const [ca, cert, key] = [tlsCa, tlsCert, tlsKey].map(readPEM);
-      const secureContext = createSecureContext({ ca, cert, key });
-      this.#secureAgent = new https.Agent({ ...POOL, secureContext });
-      this.#token = token;
+      if (!this.#current || version !== this.#version)
+        this.#current = loadCredentials(this.settings);
       this.#version = version;
+      return this.#current;
     } catch (cause) {
-      if (this.#version !== undefined) return;
+      if (this.#current) return this.#current;
       const files = paths.join(", ") || "the settings";
       throw new ConfigError(`cannot use the credentials in ${files}: ${cause}`, { cause });
     }
   }
 }
 
+function loadCredentials(settings: Settings): Credentials {
+  const { urls, tokenFile, tlsCa, tlsCert, tlsKey } = settings;
+  const token = (tokenFile ? fileSystem().readFileSync(tokenFile, "utf8") : settings.token)?.trim();
+  if (token !== undefined && !/^[ -~]+$/.test(token)) {
+    throw new Error("the token must be one line of ASCII text");
+  }
+  const headers = {
+    "Content-Type": "application/json",
+    ...(token && { Authorization: `Bearer ${token}` }),
+  };
+  if (!urls.some(isSecure)) return { headers };
+  const [ca, cert, key] = [tlsCa, tlsCert, tlsKey].map(readPEM);
+  return {
+    headers,
+    secureContext: loadBuiltin?.("node:tls")?.createSecureContext({ ca, cert, key }),
+  };
+}
+
 /** Rejects an empty or partly written file, which createSecureContext would ignore. */
 function readPEM(path: string | undefined): string | undefined {
   if (!path) return undefined;
-  const text = readFileSync(path, "utf8");
+  const text = fileSystem().readFileSync(path, "utf8");
   if (!text.includes("-----END ")) throw new Error(`${path} is not a complete PEM file`);
   return text;
+}
+
+/** resolveSettings has rejected all files if the runtime lacks this module. */
+function fileSystem() {
+  return loadBuiltin?.("node:fs") as typeof import("node:fs");
 }

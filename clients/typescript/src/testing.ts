@@ -1,8 +1,9 @@
 // A real node for the tests of an application.
 
 import { spawn } from "node:child_process";
-import { testNodes } from "./cluster.js";
+import { Cluster, testClusters } from "./cluster.js";
 import { ConfigError } from "./errors.js";
+import { localCounters } from "./local-limit.js";
 import { MAX_TIMEOUT_MS } from "./settings.js";
 import { waitFor } from "./waiting.js";
 
@@ -58,7 +59,9 @@ export async function startNode(policies = "policies.yaml"): Promise<TestNode> {
   }
 
   const settings = { urls: [url], timeoutMs: MAX_TIMEOUT_MS }; // The machine may be busy.
-  testNodes.push(settings);
+  const cluster = new Cluster(settings);
+  testClusters.push(cluster);
+  localCounters.clear();
   return {
     url,
     async stop() {
@@ -67,7 +70,8 @@ export async function startNode(policies = "policies.yaml"): Promise<TestNode> {
     },
     async close() {
       await terminate();
-      if (testNodes.includes(settings)) testNodes.splice(testNodes.indexOf(settings), 1);
+      if (!cluster.isClosed) testClusters.splice(testClusters.indexOf(cluster), 1);
+      cluster.isClosed = true;
     },
   };
 }

@@ -1,14 +1,30 @@
 // Bounded waits. Instants are milliseconds on the monotonic clock.
 
-// These imports keep the client working while a test has replaced the global timers.
-import { performance } from "node:perf_hooks";
-import { clearTimeout, setImmediate, setTimeout } from "node:timers";
+import { loadBuiltin } from "./runtime.js";
+
+// These copies keep the client working while a test has replaced the global timers or clocks.
+const timers = loadBuiltin?.("node:timers");
+const { setTimeout, clearTimeout } = (timers ?? globalThis) as typeof globalThis;
+const setImmediate = timers?.setImmediate;
+const clock = loadBuiltin?.("node:perf_hooks")?.performance ?? performance;
 
 /** A timer with a longer delay would fire at once. */
 const MAX_TIMER_MS = 2 ** 31 - 1;
 
-export function now(): number {
-  return performance.now();
+export const LONG_AGO = Number.NEGATIVE_INFINITY;
+
+export const now: () => number = clock.now.bind(clock);
+
+/** Reports whether the global timers are those of Node.js. */
+export function hasRealTimers(): boolean {
+  return globalThis.setTimeout === setTimeout && globalThis.setImmediate === setImmediate;
+}
+
+/** Calls expire after ms, unless the function that it returns is called first. */
+export function startTimer(expire: () => void, ms: number, keepsProcess = true): () => void {
+  const timer = setTimeout(expire, Math.min(MAX_TIMER_MS, Math.max(0, Math.ceil(ms))));
+  if (!keepsProcess) timer.unref?.();
+  return () => clearTimeout(timer);
 }
 
 /**
@@ -19,11 +35,12 @@ export function waitFor(
   event: Promise<unknown> | undefined,
   ms: number,
   signal?: AbortSignal,
+  keepsProcess = true,
 ): Promise<boolean> {
   return new Promise((resolve, reject) => {
     signal?.throwIfAborted();
     const finish = (hasSettled: boolean) => {
-      clearTimeout(timer);
+      stopTimer();
       signal?.removeEventListener("abort", giveUp);
       if (signal?.aborted) reject(signal.reason);
       else resolve(hasSettled);
@@ -31,11 +48,16 @@ export function waitFor(
     const giveUp = () => finish(false);
     const succeed = () => finish(true);
     // If the application has blocked the event loop, a response that has arrived is read first.
-    const expire = () => setImmediate(giveUp);
-    const timer = setTimeout(expire, Math.min(MAX_TIMER_MS, Math.max(0, Math.ceil(ms))));
+    const expire = () => (setImmediate ? setImmediate(giveUp) : giveUp());
+    const stopTimer = startTimer(expire, ms, keepsProcess);
     signal?.addEventListener("abort", giveUp);
     event?.then(succeed, succeed);
   });
+}
+
+/** Like waitFor, but the process may exit meanwhile. */
+export function waitInBackground(event: Promise<unknown> | undefined, ms: number) {
+  return waitFor(event, ms, undefined, false);
 }
 
 /** Waits for at least ms, although a timer may fire a little early. */
@@ -49,14 +71,14 @@ export class Waiters {
   readonly #waiting = new Set<() => void>();
 
   /** Waits until the caller is woken, or ms have passed. */
-  async wait(ms: number, signal?: AbortSignal): Promise<void> {
+  async wait(ms: number, signal?: AbortSignal, keepsProcess = true): Promise<void> {
     let wake = () => {};
     const woken = new Promise<void>((resolve) => {
       wake = resolve;
     });
     this.#waiting.add(wake);
     try {
-      await waitFor(woken, ms, signal);
+      await waitFor(woken, ms, signal, keepsProcess);
     } finally {
       this.#waiting.delete(wake);
     }
@@ -71,5 +93,27 @@ export class Waiters {
       this.#waiting.delete(wake);
       wake();
     }
+  }
+}
+
+/** A bound on concurrent tasks. A caller that gets no slot waits until one is freed. */
+export class Slots extends Waiters {
+  #free: number;
+
+  constructor(count: number) {
+    super();
+    // An edge runtime drops the tasks of a request that has ended, and their slots would be lost.
+    this.#free = loadBuiltin ? count : Number.POSITIVE_INFINITY;
+  }
+
+  tryTake(): boolean {
+    if (this.#free === 0) return false;
+    this.#free--;
+    return true;
+  }
+
+  free(): void {
+    this.#free++;
+    this.wake(this.#free);
   }
 }

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { type Options, rateLimit } from "tkcoord/express-rate-limit";
-import { awaitKey, client, node, serve } from "./setup.js";
+import { awaitKey, client, node, preflight, serve } from "./setup.js";
 
 const logger = { warn: assert.ifError, error: assert.ifError };
 const limiter = (options: Partial<Options> = {}) =>
@@ -73,6 +73,23 @@ test("failed and broken requests are refunded", async (t) => {
 test("the default key is the address", async (t) => {
   await (await serve(t, rateLimit({ policy: "quota" }))).get();
   assert.equal((await client.keys.get("quota", "127.0.0.1")).used, 1);
+});
+
+test("addresses, empty keys and preflights are treated as in the other middleware", async (t) => {
+  const from = (address: string) => ({ headers: { "X-Forwarded-For": address } });
+  const { get } = await serve(t, rateLimit({ policy: "quota", logger }));
+  await get(200, from("192.0.2.1:40001"));
+  await get(200, from("[2001:db8:0:1::3]:40001"));
+  assert.equal((await get(200, preflight)).status, 204);
+  const wide = await serve(t, rateLimit({ policy: "quota", ipv6Subnet: 48, logger }));
+  await wide.get(200, from("[2001:db8:0:1::3]:40001"));
+  const keys = ["192.0.2.1", "2001:db8:0:1::", "2001:db8::/48", "127.0.0.1"];
+  const statuses = await Promise.all(keys.map((key) => client.keys.get("quota", key)));
+  assert.deepEqual(
+    statuses.map(({ used }) => used),
+    [1, 1, 1, 0],
+  );
+  assert.equal((await (await serve(t, limiter({ keyGenerator: () => "" }))).get()).status, 500);
 });
 
 test("the key's record applies", async (t) => {

@@ -1,8 +1,11 @@
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { addressKey } from "tkcoord";
+import { setTimeout } from "node:timers/promises";
+import { APIError, addressKey, ConfigError, DeniedError } from "tkcoord";
 import { rateLimit } from "tkcoord/express";
-import { client, node, serve } from "./setup.js";
+import { awaitKey, client, collectWarnings, eventually, node, preflight, serve } from "./setup.js";
 
 test("statuses and headers", async (t) => {
   const { get, admitted } = await serve(t, rateLimit("api"));
@@ -31,9 +34,118 @@ test("a refused permit becomes a response", async (t) => {
   assert.deepEqual([refusal.status, refusal.headers.get("RateLimit")], [429, null]);
 });
 
-test("the key of an address", () => {
-  assert.equal(addressKey("2001:DB8:0:1:2::3%eth0"), "2001:db8:0:1::");
-  assert.equal(addressKey("2001::5:1:2:3:4"), "2001:0:0:5::");
-  assert.equal(addressKey("::1"), "::");
-  assert.equal(addressKey("::ffff:7f00:9"), "127.0.0.9");
+test("the key of an address", async (t) => {
+  const vectors = JSON.parse(readFileSync("../testdata/addresses.json", "utf8"));
+  for (const [address, key] of Object.entries(vectors))
+    assert.equal(addressKey(address), key, address);
+  assert.throws(() => addressKey(undefined), ConfigError);
+  const { get } = await serve(t, rateLimit("api"));
+  await get(200, { headers: { "X-Forwarded-For": "192.0.2.1:40001" } });
+  assert.equal((await client.keys.get("api", "192.0.2.1")).used, 1);
+});
+
+test("an empty key is an error", async (t) => {
+  for (const options of [
+    { key: "" },
+    { key: () => null },
+    { also: [{ policy: "quota", key: "" }] },
+  ]) {
+    assert.equal((await (await serve(t, rateLimit("api", options))).get()).status, 500);
+  }
+});
+
+test("a preflight is free, and does not reach the handler", async (t) => {
+  const warnings = collectWarnings(t);
+  const { get } = await serve(t, rateLimit("api", { key: () => assert.fail() }), () =>
+    assert.fail(),
+  );
+  for (let i = 0; i < 2; i++) assert.equal((await get(200, preflight)).status, 204);
+  assert.match(String(warnings), /CORS middleware in front/);
+  assert.equal(warnings.length, 1);
+  const skipping = await serve(t, rateLimit("api", { skip: true }));
+  assert.equal((await skipping.get(200, preflight)).status, 200);
+  await (await serve(t, rateLimit("api", { key: "ann" }))).get(200, { method: "OPTIONS" });
+  assert.equal((await client.keys.get("api", "ann")).used, 1);
+});
+
+test("a group of refusals is a refusal", async (t) => {
+  const denial = new DeniedError("api", "LIMIT", {});
+  const status = async (...errors: unknown[]) =>
+    (await (await serve(t, () => Promise.reject(new AggregateError(errors)))).get()).status;
+  assert.equal(await status(denial, new AggregateError([denial])), 429);
+  assert.equal(await status(denial, new Error("failed")), 500);
+  assert.equal(await status(), 500);
+});
+
+const refundIf = (status: number) => status >= 400;
+
+test("a failed request is refunded before its response", async (t) => {
+  const also = [
+    { policy: "login", key: "ann", cost: 2 },
+    { policy: "trial", key: "ann" },
+  ];
+  await client.check("trial", "ann"); // Only shadow mode admits further requests.
+  const { get } = await serve(
+    t,
+    rateLimit("quota", { key: "ann", cost: 3, also, refundIf }),
+    (req, res, next) => {
+      if (req.path === "/500") throw new Error("failed");
+      if (req.path === "/401") assert(res.sendStatus(401).writableEnded && res.headersSent);
+      else next();
+    },
+  );
+  const used = () =>
+    Promise.all(
+      ["quota", "login", "trial"].map(
+        async (policy) => (await client.keys.get(policy, "ann")).used,
+      ),
+    );
+  const { refund } = Object.getPrototypeOf(client.keys);
+  t.mock.method(Object.getPrototypeOf(client.keys), "refund", async (...args: unknown[]) => {
+    await setTimeout(100);
+    return refund.apply(client.keys, args);
+  });
+  for (const status of [422, 500, 401]) {
+    assert.equal((await get(status)).status, status);
+    assert.deepEqual(await used(), [0, 0, 1]);
+  }
+  await get(200);
+  assert.deepEqual(await used(), [3, 2, 1]);
+});
+
+test("a disconnect is not refunded", async (t) => {
+  const user = new AbortController();
+  let hasEnded = false;
+  const limit = rateLimit("quota", { key: "ann", refundIf: () => assert.fail("refunded") });
+  const warnings = collectWarnings(t);
+  const { get } = await serve(t, limit, async (_req, res) => {
+    user.abort();
+    await once(res, "close");
+    res.sendStatus(500);
+    hasEnded = true;
+  });
+  await assert.rejects(get(200, { signal: user.signal }));
+  await eventually(() => hasEnded);
+  await awaitKey("quota", (key) => key.used === 1);
+  assert.deepEqual(warnings, []);
+});
+
+test("a refund that fails is logged, and leaves the response alone", async (t) => {
+  const warnings = collectWarnings(t);
+  const reason = "REFUND_NOT_ALLOWED"; // The test node checks no roles.
+  const problem = { type: "about:blank", title: "", status: 403, detail: "", reason };
+  t.mock.method(client.keys, "refund", () => Promise.reject(new APIError(problem)));
+  const { get } = await serve(t, rateLimit("api", { refundIf, client }));
+  assert.equal((await get(422)).status, 422);
+  assert.match(String(warnings), /policy api.*applicationRefunds: true/);
+});
+
+test("a local limit applies in an outage", async (t) => {
+  await node.stop();
+  const { get, admitted } = await serve(
+    t,
+    rateLimit("api", { onOutage: { limit: 4, periodMs: 3_600_000 } }),
+  );
+  assert.equal(await admitted(), 4);
+  assert(Number((await get()).headers.get("Retry-After")) > 3000);
 });

@@ -28,6 +28,7 @@ express()
   .get("/check", rateLimit("units", { key }))
   .get("/exact", rateLimit("units", { key, idempotencyKey: true }))
   .get("/lenient", rateLimit("units", { key, onOutage: "allow" }))
+  .get("/local", rateLimit("units", { key, onOutage: { limit: 3, periodMs: 3_600_000 } }))
   // This route compiles only if middleware leaves the type of its parameter alone.
   .get("/:operation", rateLimit("units", { skip: true }), async (req, res) => {
     await operations[req.params.operation]?.(req);

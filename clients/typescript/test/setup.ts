@@ -2,6 +2,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import type { AddressInfo } from "node:net";
 import { afterEach, beforeEach, type TestContext } from "node:test";
+import { setTimeout } from "node:timers/promises";
 import express, { type RequestHandler } from "express";
 import { type api, Client } from "tkcoord";
 import { handleRefusals } from "tkcoord/express";
@@ -16,21 +17,43 @@ beforeEach(async () => {
 afterEach(() => node.close());
 
 export async function awaitKey(policy: string, condition: (key: api.KeyStatus) => boolean) {
-  const signal = AbortSignal.timeout(20_000);
-  while (!condition(await client.keys.get(policy, "ann"))) {
-    assert(!signal.aborted, `the key never met the condition ${condition}`);
+  await eventually(async () => condition(await client.keys.get(policy, "ann")));
+}
+
+/** Waits until a condition holds. */
+export async function eventually(condition: () => unknown) {
+  const signal = AbortSignal.timeout(30_000);
+  while (!(await condition())) {
+    assert(!signal.aborted, `the condition ${condition} never held`);
+    await setTimeout(10);
   }
 }
 
+/** Reports whether the key ann has its permit under the policy exports. */
+export const isHeld = async () => (await client.keys.get("exports", "ann")).used > 0;
+export const awaitRelease = () => eventually(async () => !(await isHeld()));
+
+/** Returns a list that collects the package's warnings. */
+export function collectWarnings(t: TestContext): string[] {
+  const warnings: string[] = [];
+  t.mock.method(process, "emitWarning", (message: string) => warnings.push(message));
+  return warnings;
+}
+
+export const preflight = {
+  method: "OPTIONS",
+  headers: { Origin: "http://localhost", "Access-Control-Request-Method": "POST" },
+};
+
 /** Serves a route behind middleware. The caller chooses the status of the route's response. */
 export async function serve(t: TestContext, ...middleware: RequestHandler[]) {
-  const app = express().set("env", "test").use(middleware);
+  const app = express().set("env", "test").set("trust proxy", "loopback").use(middleware);
   app.get("/:status", (req, res) => res.sendStatus(Number(req.params.status))).use(handleRefusals);
   const server = app.listen(0, "127.0.0.1");
   t.after(() => server.close().closeAllConnections());
   await once(server, "listening");
-  const get = (status = 200) =>
-    fetch(`http://127.0.0.1:${(server.address() as AddressInfo).port}/${status}`);
+  const get = (status = 200, init?: RequestInit) =>
+    fetch(`http://127.0.0.1:${(server.address() as AddressInfo).port}/${status}`, init);
 
   /** Sends ten requests, and returns how many reached the route. All others must get 429. */
   async function admitted(status = 200) {

@@ -1,0 +1,3 @@
+// The target of the import "#undici" in all other runtimes, whose bundlers must not follow undici.
+
+export const Client = undefined;

@@ -1,0 +1,104 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { type Context, Hono } from "hono";
+import { cors } from "hono/cors";
+import { HTTPException } from "hono/http-exception";
+import { stream } from "hono/streaming";
+import { handleRefusals, rateLimit } from "tkcoord/fetch";
+import { awaitRelease, client, isHeld, node, preflight } from "./setup.js";
+
+const request = (init?: RequestInit) => new Request("http://localhost/", init);
+const key = "ann";
+
+test("statuses and headers", async () => {
+  const handler = rateLimit("api", { key: (req) => req.method }, () => Response.json("done"));
+  const admitted = await handler(request());
+  assert.deepEqual(
+    [await admitted.json(), admitted.headers.get("RateLimit-Remaining")],
+    ["done", "2"],
+  );
+  const redirect = rateLimit("api", { key: "GET" }, () => Response.redirect("http://localhost/a"));
+  assert.equal((await redirect(request())).headers.get("RateLimit-Remaining"), "1");
+  assert.equal(await rateLimit("api", { key: "GET" }, () => {})(request()), undefined);
+  const denial = await handler(request());
+  assert.deepEqual([denial.status, (await denial.json()).policy], [429, "api"]);
+  assert(denial.headers.has("Retry-After"));
+  assert.equal(
+    (await rateLimit("api", { key }, () => assert.fail())(request(preflight))).status,
+    204,
+  );
+  assert.equal((await client.keys.get("api", key)).used, 0);
+  // @ts-expect-error
+  assert.throws(() => rateLimit("api", {}, handler), /needs the option key/);
+  await assert.rejects(
+    rateLimit("api", { key: (req) => req.headers.get("X") }, handler)(request()),
+    /missing/,
+  );
+  await node.stop();
+  assert.equal((await handler(request())).status, 503);
+});
+
+test("an error is refunded by the status that the user gets, but a disconnect is not", async () => {
+  const user = new AbortController();
+  const usedAfter = async (handler: () => Response) => {
+    const limited = rateLimit("quota", { key, refundIf: (status) => status >= 500 }, handler);
+    await limited(request({ signal: user.signal })).catch(() => {});
+    return (await client.keys.get("quota", key)).used;
+  };
+  const throwing = (error: unknown) => () => {
+    throw error;
+  };
+  assert.equal(await usedAfter(() => new Response("failed", { status: 502 })), 0);
+  assert.equal(await usedAfter(throwing(new Error("failed"))), 0);
+  assert.equal(await usedAfter(throwing(new HTTPException(401))), 1);
+  assert.equal(await usedAfter(throwing({ digest: "NEXT_REDIRECT;replace;/a;307;" })), 2);
+  user.abort();
+  assert.equal(await usedAfter(throwing(new Error("failed"))), 3);
+});
+
+test("a denial before the first chunk is a 429, even after a long wait", async () => {
+  const permit = await client.openPermit("exports", key);
+  for (const waitMs of [0, 2500]) {
+    const pull = () => client.withPermit("exports", key, () => assert.fail(), { waitMs });
+    const handler = rateLimit("api", { key }, () => new Response(new ReadableStream({ pull })));
+    const { status, headers } = await handler(request());
+    assert.deepEqual([status, headers.get("RateLimit-Remaining")], [429, null]);
+  }
+  await permit.release();
+});
+
+test("a silent stream gets its status, and ends with its request", async () => {
+  const handler = handleRefusals(() =>
+    client.withPermit("exports", key, () => new Response(new ReadableStream())),
+  );
+  const user = new AbortController();
+  // A request no longer follows its signal once the garbage collector has removed it.
+  const kept = request({ signal: user.signal });
+  assert.equal((await handler(kept)).status, 200);
+  assert(await isHeld());
+  let hasWarned = false;
+  process.once("warning", () => {
+    hasWarned = true;
+  });
+  user.abort();
+  await awaitRelease();
+  assert(kept.signal.aborted && !hasWarned);
+});
+
+test("Hono's streams, HEAD requests and CORS headers", async () => {
+  const rows = (c: Context) =>
+    stream(c, async (body) => {
+      while (!body.aborted) await body.write("a");
+    });
+  const handler = (c: Context) => client.withPermit("exports", key, () => rows(c));
+  const app = new Hono()
+    .use(cors())
+    .get("/", rateLimit("tokens", { key: (c) => c.req.method }, handler));
+  assert.equal((await app.request("/", { method: "HEAD" })).status, 200);
+  assert.equal(await isHeld(), false);
+  const { body } = await app.request("/");
+  const { status, headers } = await app.request("/");
+  assert.deepEqual([status, headers.get("Access-Control-Allow-Origin")], [429, "*"]);
+  await body?.cancel();
+  assert.equal(await isHeld(), false);
+});
