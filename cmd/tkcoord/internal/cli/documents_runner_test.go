@@ -175,7 +175,7 @@ func (r *reader) replacePorts() {
 		}
 	}
 	for port, offset := range offsets {
-		for _, context := range []string{"127.0.0.1:", "127.0.0.1, port_value: ", "--port ", "http.server ", "listen("} {
+		for _, context := range []string{"127.0.0.1:", "127.0.0.1, port_value: ", "--port ", "http.server ", "listen(", "{ port: "} {
 			r.replace(fmt.Sprint(context, port), fmt.Sprint(context, r.base+offset))
 		}
 	}
