@@ -91,6 +91,8 @@ def test_mistakes_are_never_admitted(client: Client) -> None:
         untyped.check("api", None)
     with pytest.raises(TypeError, match="cost"):
         untyped.check("api", "ann", None)
+    with pytest.raises(TypeError, match="must be a list"):
+        untyped.reserve("api", "ann", 1, also=iter([{"policy": "login", "key": "ann"}])).__enter__()
     with pytest.raises(ValueError, match="alow"):
         untyped.check("api", "ann", on_outage="alow")
 

@@ -281,6 +281,19 @@ def test_refunds(serve: Serve, client: tkcoord.Client) -> None:
         assert used == [2 * charged, charged, 1]
 
 
+def test_user_who_leaves_gets_no_refund(client: tkcoord.Client) -> None:
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        await receive()
+        await fastapi.Response(status_code=400)(scope, receive, send)
+
+    async def leave() -> Any:
+        return {"type": "http.disconnect"}
+
+    limited = RateLimitMiddleware(app, "quota", key="ann", refund_if=lambda status: status >= 400)
+    asyncio.run(limited({"type": "http"}, leave, lambda message: asyncio.sleep(0)))
+    assert client.keys.get("quota", "ann").used == 1
+
+
 def test_refund_needs_the_middleware(tkcoord_node: Node) -> None:
     app = fastapi.FastAPI(dependencies=[tkcoord.fastapi.rate_limit("quota", refund_if=bool)])
     app.get("/")(lambda: "ok")
@@ -298,6 +311,36 @@ def test_denial_in_a_task_group(tkcoord_node: Node) -> None:
             tasks.create_task(tkcoord.AsyncClient().wait("api", "ann", 4, max_wait=1))
 
     assert TestClient(app).get("/").status_code == 429
+
+
+def test_refusal_in_an_inner_application(client: tkcoord.Client) -> None:
+    """Each application of FastAPI sends a page for an error before it passes the error on."""
+    inner, outer = fastapi.FastAPI(), fastapi.FastAPI()
+    inner.get("/export")(export)
+    inner.get("/bug")(lambda: 1 / 0)
+    inner.get("/own")(lambda: fastapi.Response("own", 500))
+    outer.mount("/", inner)
+    outer.add_middleware(CORSMiddleware, allow_origins=["*"])
+    browser = TestClient(RefusalMiddleware(outer), headers=ORIGIN, raise_server_exceptions=False)
+    with client.permit("exports", "ann"):
+        denial = browser.get("/export")
+    assert (denial.status_code, denial.headers["Access-Control-Allow-Origin"]) == (429, "*")
+    assert [browser.get(path).text for path in ("/bug", "/own")] == ["Internal Server Error", "own"]
+
+
+def test_flask_with_handlers_of_its_own(client: tkcoord.Client) -> None:
+    app: Any = flask.Flask(__name__)
+    api = flask.Blueprint("api", __name__)
+    api.add_url_rule("/", "only", lambda: ("", export()))
+    api.register_error_handler(Exception, lambda error: ("", 500))
+    app.register_blueprint(api)
+    app.before_request(lambda: None if "Password" in flask.request.headers else ("", 401))
+    app.wsgi_app = tkcoord.wsgi.RateLimitMiddleware(app.wsgi_app, "api")
+    send = send_to_wsgi(app)
+    with client.permit("exports", "ann"):
+        assert send("GET", {"Password": "right"}).status_code == 429
+    # A limit for addresses also counts the requests that the authentication answers.
+    assert [send().status_code for _ in range(3)] == [401, 401, 429]
 
 
 def test_throttle_follows_authentication(client: tkcoord.Client) -> None:

@@ -1,7 +1,9 @@
 """What a client does by itself in an outage. The suite in interop/httpapi has real faults."""
 
+import asyncio
 import contextlib
 import logging
+import signal
 import socket
 import threading
 import time
@@ -11,7 +13,12 @@ from typing import Any
 import pytest
 
 import tkcoord
-from tkcoord import Client, LocalLimit, _cluster, _local_limit
+from tkcoord import AsyncClient, Client, LocalLimit, _cluster, _local_limit
+from tkcoord._blocking_io import BLOCKING_IO
+from tkcoord._exchange import run_blocking
+from tkcoord._request import Request
+from tkcoord._settings import Settings
+from tkcoord._slots import Slots
 from tkcoord.testing import Node
 
 
@@ -42,6 +49,23 @@ def test_debits_wait_in_bounded_memory(
             cut_off.debit("tokens", "ann", 7)
         assert outage.value.is_retried == is_retried == ("do not repeat" in str(outage.value))
     assert "cannot count a debit of 7 under tokens" in caplog.text
+
+
+def test_unanswered_reservation_is_given_back(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call = _cluster.Cluster.call
+
+    async def lose_response(*arguments: Any) -> None:
+        await call(*arguments)
+        raise tkcoord.UnavailableError("the response was lost")
+
+    with monkeypatch.context() as patch, pytest.raises(tkcoord.UnavailableError):  # noqa: PT012
+        patch.setattr(_cluster.Cluster, "call", lose_response)
+        client.open_reservation("tokens", "ann", 100)
+    deadline = time.monotonic() + 20
+    while client.peek("tokens", "ann").remaining < 1000:
+        assert time.monotonic() < deadline
 
 
 def test_local_limit(cut_off: Client) -> None:
@@ -102,6 +126,30 @@ def test_flood_of_keys_resets_no_local_count(monkeypatch: pytest.MonkeyPatch) ->
     assert count_admitted("late") == 2
 
 
+@pytest.mark.anyio
+async def test_blocked_loop_is_no_outage(tkcoord_node: Node) -> None:
+    await AsyncClient().peek("quota", "ann")  # The node is ready.
+    _cluster.test_nodes.append(Settings(urls=(tkcoord_node.url,), timeout=3))
+    try:
+        # The first check waits for a probe, and the second one for its connection.
+        for key in ("ann", "bob"):
+            checking = asyncio.create_task(AsyncClient().check("quota", key, on_outage="allow"))
+            await asyncio.sleep(0)
+            time.sleep(3.1)  # noqa: ASYNC251
+            assert (await checking).remaining == 4
+            _cluster.find_cluster(_cluster.test_nodes[-1]).nodes.all[0].generation += 1
+    finally:
+        _cluster.forget_cluster(_cluster.test_nodes.pop())
+
+
+def test_leaked_slots_come_back() -> None:
+    slots, leaked, request = Slots(1), Request("/", {}), Request("/", {})
+    leaked.set_timeout(-60)
+    request.set_timeout(5)
+    assert slots.try_take(leaked)
+    assert run_blocking(slots.take(request, BLOCKING_IO))
+
+
 @contextlib.contextmanager
 def serve_trickle() -> Iterator[str]:
     """Runs a server that answers probes, and that never completes any other response."""
@@ -131,3 +179,15 @@ def test_timeout_covers_a_response_that_trickles_in(caplog: pytest.LogCaptureFix
     with serve_trickle() as url, pytest.raises(tkcoord.UnavailableError):
         Client(urls=url, timeout=1).check("api", "ann")
     assert time.monotonic() - began < 60  # The whole response would take 500 s.
+
+
+def test_timeout_of_a_signal_handler_reaches_the_caller() -> None:
+    def interrupt(*details: object) -> None:
+        raise TimeoutError("the job is too slow")
+
+    previous = signal.signal(signal.SIGALRM, interrupt)
+    with serve_trickle() as url:
+        signal.setitimer(signal.ITIMER_REAL, 0.5)
+        with pytest.raises(TimeoutError, match="too slow"):
+            Client(urls=url).check("api", "ann")
+    signal.signal(signal.SIGALRM, previous)

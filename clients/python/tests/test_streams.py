@@ -3,10 +3,14 @@
 import asyncio
 import contextlib
 import http.client
+import io
+import itertools
+import queue
 import socket
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import django.test
@@ -20,11 +24,12 @@ from django.core.handlers.wsgi import WSGIHandler
 from django.http import StreamingHttpResponse
 from django.urls import path
 from fastapi.middleware.gzip import GZipMiddleware
-from fastapi.responses import StreamingResponse
+from fastapi.responses import FileResponse, StreamingResponse
 from fastapi.testclient import TestClient
 
 import tkcoord
 import tkcoord.asgi
+import tkcoord.django
 import tkcoord.wsgi
 from tkcoord import AsyncClient, Client
 from tkcoord.testing import Node
@@ -104,12 +109,12 @@ class Export:
         return generate()
 
 
-def respond_with(kind: Any, handler: Callable[[], Any]) -> Any:
+def respond_with(kind: Any, handler: Callable[[], Any], headers: Any) -> Any:
     async def async_view(request: Any = None) -> Any:
-        return kind(await handler())
+        return kind(await handler(), headers=headers)
 
     is_async = handler.__name__.startswith("async")
-    return async_view if is_async else lambda request=None: kind(handler())
+    return async_view if is_async else lambda request=None: kind(handler(), headers=headers)
 
 
 @contextlib.contextmanager
@@ -140,24 +145,26 @@ async def pass_on(request: Any, call_next: Any) -> Any:
 
 
 @contextlib.contextmanager
-def serve(framework: str, handler: Callable[[], Any]) -> Iterator[int]:
+def serve(framework: str, handler: Callable[[], Any], headers: Any = None) -> Iterator[int]:
     """Runs an application with one route, and yields its port."""
     app: Any
     with contextlib.ExitStack() as stack:
         if framework.startswith("fastapi"):
             app = fastapi.FastAPI()
-            app.get("/", response_model=None)(respond_with(StreamingResponse, handler))
+            app.get("/", response_model=None)(respond_with(StreamingResponse, handler, headers))
             if framework == "fastapi-http-middleware":
                 app.middleware("http")(pass_on)
+            if framework == "fastapi-gzip":
+                app.add_middleware(GZipMiddleware)
             app.add_middleware(tkcoord.asgi.RefusalMiddleware)
             server = run_asgi(app)
         elif framework == "flask":
             app = flask.Flask(__name__)
-            app.add_url_rule("/", "only", respond_with(flask.Response, handler))
+            app.add_url_rule("/", "only", respond_with(flask.Response, handler, headers))
             app.wsgi_app = tkcoord.wsgi.RefusalMiddleware(app.wsgi_app)
             server = run_wsgi(app)
         else:
-            urls = (path("", respond_with(StreamingHttpResponse, handler)),)
+            urls = (path("", respond_with(StreamingHttpResponse, handler, headers)),)
             middleware = ["tkcoord.django.RefusalMiddleware"]
             stack.enter_context(
                 django.test.override_settings(ROOT_URLCONF=urls, MIDDLEWARE=middleware)
@@ -170,7 +177,7 @@ def serve(framework: str, handler: Callable[[], Any]) -> Iterator[int]:
 def get(port: int) -> http.client.HTTPResponse:
     """Returns a response as soon as its status has arrived. Closing the response disconnects."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
-    connection.request("GET", "/", headers={"Connection": "close"})
+    connection.request("GET", "/", headers={"Connection": "close", "Accept-Encoding": "gzip"})
     return connection.getresponse()
 
 
@@ -226,10 +233,67 @@ def test_block_that_ends_before_the_body_is_an_error(
     export.may_end.set()
     with serve(framework, getattr(export, handler)) as port, get(port) as response:
         assert response.status == 500
-    # Flask's server logs the error only after it has responded.
-    assert framework == "flask" or "with until_response_ends()" in caplog.text
+    assert "with until_response_ends()" in caplog.text
     with serve(framework, export.prepared) as port, get(port) as response:
         assert response.read() == b"row\n"
+
+
+@pytest.mark.parametrize("framework", [*BLOCKING, "fastapi-gzip"])
+def test_stream_that_declares_its_length(framework: str, export: Export) -> None:
+    length = {"Content-Length": "400"}
+    with serve(framework, export.too_early, length) as port, get(port) as response:
+        assert response.status == 500
+    with Client().permit("exports", "ann"), serve(framework, export.inside, length) as port:
+        assert get(port).status == 429
+
+
+@pytest.mark.parametrize("framework", BLOCKING)
+def test_failed_stream_ends_its_holds(framework: str, export: Export) -> None:
+    def fail() -> Any:
+        export.may_end.set()
+        return (row if row else 1 / 0 for row in itertools.chain(export.held(), [b""]))
+
+    with serve(framework, fail) as port, get(port), Client().permit("exports", "ann", wait=TIMEOUT):
+        assert Client().keys.get("tokens", "ann").remaining == 995
+
+
+def test_disconnect_leaves_a_running_block_alone(export: Export) -> None:
+    is_working, has_ended, outcomes = threading.Event(), threading.Event(), queue.Queue[bool]()
+
+    def work() -> None:
+        with Client().permit("exports", "ann") as permit:
+            is_working.set()
+            has_ended.wait(TIMEOUT)
+            outcomes.put(permit.held)
+
+    async def async_handler() -> Any:
+        async def generate() -> AsyncIterator[bytes]:
+            yield b"row\n"
+            await asyncio.to_thread(work)
+
+        # This reservation ends after all blocks that the middleware takes for abandoned.
+        await AsyncClient().reserve("tokens", "ann", 400).until_response_ends()
+        return generate()
+
+    with serve("fastapi", async_handler) as port:
+        with get(port):
+            assert is_working.wait(TIMEOUT)
+        deadline = time.monotonic() + TIMEOUT
+        while Client().keys.get("tokens", "ann").reserved:
+            assert time.monotonic() < deadline
+        has_ended.set()
+        assert outcomes.get(timeout=TIMEOUT)
+
+
+def test_django_ends_a_stream_that_nobody_reads(
+    export: Export, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tkcoord.django, "_UNREAD_TIMEOUT", 0.1)
+    view = respond_with(StreamingHttpResponse, export.async_held, None)
+    request = django.test.AsyncRequestFactory().get("/")
+    export.leaks.append(asyncio.run(tkcoord.django.RefusalMiddleware(view)(request)))
+    with Client().permit("exports", "ann", wait=TIMEOUT):
+        pass
 
 
 def test_block_inside_an_asynchronous_stream_of_django(
@@ -298,3 +362,31 @@ def test_complete_response_is_no_stream(export: Export) -> None:
             return "row" * 1000
 
     assert TestClient(app).get("/").status_code == 200
+
+
+def test_files_and_other_tasks_are_no_mistakes(export: Export, tmp_path: Path) -> None:
+    def send(respond: Callable[[], Any]) -> Any:
+        with Client().permit("exports", "ann"):
+            return respond()
+
+    async def work() -> None:
+        async with AsyncClient().permit("exports", "ann"):
+            pass
+
+    async def stream() -> StreamingResponse:
+        await asyncio.create_task(work())
+        return StreamingResponse(iter("abc"))
+
+    app = fastapi.FastAPI()
+    app.add_middleware(GZipMiddleware)
+    app.add_middleware(tkcoord.asgi.RefusalMiddleware)
+    large = tmp_path / "large"
+    large.write_bytes(bytes(1 << 20))
+    app.get("/file")(lambda: send(lambda: FileResponse(large)))
+    app.get("/stream")(stream)
+    assert [TestClient(app).get(path).status_code for path in ("/file", "/stream")] == [200, 200]
+
+    site: Any = flask.Flask(__name__)
+    site.add_url_rule("/", "only", lambda: send(lambda: flask.send_file(io.BytesIO(b"abc"), "a/b")))
+    site.wsgi_app = tkcoord.wsgi.RefusalMiddleware(site.wsgi_app)
+    assert site.test_client().get("/").data == b"abc"

@@ -1,9 +1,9 @@
 """The clock, and the threads for probes, renewals and retries.
 
 A signal handler or a finalizer may call a client while its thread is inside another call. This
-package therefore has no lock that such a call could wait for, and relies on the atomic operations
-of lists, sets and deques instead. It looks up the names of the module threading only when it uses
-them, so that gevent and eventlet can replace them after the import.
+package therefore has no lock that such a call could wait for forever, and relies on the atomic
+operations of lists, sets and deques instead. It looks up the names of the module threading only
+when it uses them, so that gevent and eventlet can replace them after the import.
 """
 
 import contextlib
@@ -80,26 +80,25 @@ class Workers:
 
     def __init__(self, size: int) -> None:
         self._jobs = deque[Job]()
-        self._vacancies = [None] * size
+        self._vacancies = [None] * size  # Each running thread has taken one element.
 
     def submit(self, job: Job) -> None:
         """Runs a job as soon as a thread is free."""
         self._jobs.append(job)
-        self._start_worker()
-
-    def _start_worker(self) -> None:
-        with contextlib.suppress(IndexError):
-            self._vacancies.pop()
-            if not start_thread(self._work):
-                self._vacancies.append(None)
+        if self._vacancies:
+            start_thread(self._work)
 
     def _work(self) -> None:
-        with contextlib.suppress(IndexError):
-            while True:
-                _run_job(self._jobs.popleft())
-        self._vacancies.append(None)
-        if self._jobs:  # A job has arrived while there was no vacancy.
-            self._start_worker()
+        # The thread takes its vacancy itself, because the caller of submit may be interrupted.
+        while self._jobs:  # A job may arrive just before the vacancy is back.
+            try:
+                self._vacancies.pop()
+            except IndexError:
+                return
+            with contextlib.suppress(IndexError):
+                while True:
+                    _run_job(self._jobs.popleft())
+            self._vacancies.append(None)
 
 
 class Timer:

@@ -25,7 +25,7 @@ def _blocking(
     return call
 
 
-def _blocking_block(
+def _blocking_hold(
     method: Callable[Concatenate[Any, P], AsyncBlock[T]],
 ) -> Callable[Concatenate[Any, P], Block[T]]:
     @functools.wraps(method)
@@ -74,7 +74,7 @@ class Client:
     wait = _blocking(AsyncClient.wait)
     peek = _blocking(AsyncClient.peek)
     debit = _blocking(AsyncClient.debit)
-    reserve = _blocking_block(AsyncClient.reserve)
+    reserve = _blocking_hold(AsyncClient.reserve)
     open_reservation = _blocking(AsyncClient.open_reservation)
     settle = _blocking(AsyncClient.settle)
-    permit = _blocking_block(AsyncClient.permit)
+    permit = _blocking_hold(AsyncClient.permit)

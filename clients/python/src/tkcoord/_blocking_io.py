@@ -7,6 +7,7 @@ a socket that polls, and that asks the exchange after each short timeout whether
 import contextlib
 import http.client
 import io
+import re
 import socket
 import time
 from collections import deque
@@ -24,7 +25,7 @@ _DEFAULT_PORTS = {"http": 80, "https": 443}
 _MAX_CONNECT_TIMEOUT = 1.0
 
 
-class RefusedError(BrokenError):
+class ConnectError(BrokenError):
     """A connection has failed at once, for example because no process listens at the port."""
 
 
@@ -48,7 +49,7 @@ class Connection:
         self._socket: socket.socket | None = None
         self._unsent: list[bytes] = []
         self._reads = 0
-        self._keep_waiting: Callable[[], bool] = bool
+        self._keep_waiting: Callable[[], bool] = _stop_waiting
         self._http = http.client.HTTPConnection(self._host, self._port)
 
     def send_request(self, exchange: Exchange, *, resolves_name: bool = False) -> Reply:
@@ -69,11 +70,11 @@ class Connection:
         except BaseException as error:
             self.disconnect()
             # An exception of another kind, as from a signal handler, is not the node's fault.
-            if isinstance(error, OSError | http.client.HTTPException):
+            if isinstance(error, Exception) and _is_from_network(error):
                 raise BrokenError(error) from error
             raise
         finally:
-            self._http.sock, self._keep_waiting = None, bool
+            self._http.sock, self._keep_waiting = None, _stop_waiting
         self.used_at = now()
         if not self.is_reusable:
             self.disconnect()
@@ -96,7 +97,9 @@ class Connection:
                     raise
                 self._socket = self._connect_to(known_host, exchange)
         except OSError as error:
-            raise RefusedError(error) from error
+            if not _is_from_network(error):
+                raise
+            raise ConnectError(error) from error
         self._node.address = self._socket.getpeername()[0]
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket.settimeout(exchange.poll_interval)
@@ -111,7 +114,9 @@ class Connection:
         while True:
             try:
                 return socket.create_connection((host, self._port), timeout)
-            except TimeoutError:
+            except TimeoutError as error:
+                if not _is_socket_timeout(error):
+                    raise
                 if not exchange.keep_waiting():
                     raise AbandonedError from None
                 # A TCP handshake cannot be resumed, and the network may be slow.
@@ -122,7 +127,7 @@ class Connection:
             try:
                 return operation(*arguments)
             except TimeoutError as error:
-                if error.errno:  # The kernel has given up on the connection.
+                if not _is_socket_timeout(error):
                     raise
             if not self._keep_waiting():
                 raise AbandonedError
@@ -147,10 +152,24 @@ class Connection:
         """Reads a part of the response."""
         assert self._socket
         self._reads += 1
-        # A response that trickles in causes no timeouts.
+        # A response that trickles in causes no timeouts. Any other has at most a head and a body.
         if self._reads > 2 and not self._keep_waiting():
             raise AbandonedError
         return self._poll(self._socket.recv_into, buffer)
+
+
+def _stop_waiting() -> bool:
+    return False
+
+
+def _is_socket_timeout(error: TimeoutError) -> bool:
+    """Tells the timeout of a socket from that of the kernel, and from one of a signal handler."""
+    return error.errno is None and re.search(r"(^|operation )timed out", str(error)) is not None
+
+
+def _is_from_network(error: BaseException) -> bool:
+    is_from_handler = isinstance(error, TimeoutError) and error.errno is None
+    return isinstance(error, OSError | http.client.HTTPException) and not is_from_handler
 
 
 class _Reader(io.RawIOBase):

@@ -204,7 +204,13 @@ class AsyncClient:
         try:
             reservation = await self._admit(Reservation, request, on_outage)
             await self._await_turn(reservation)
-        except Error:
+        except Error as error:
+            # A reservation whose response was lost would be charged at its TTL. A retry may be the
+            # first attempt that arrives, so it is made only if it cannot charge a final part.
+            may_be_open = isinstance(error, UnavailableError) and error.reason == "UNAVAILABLE"
+            parts = [request.fields, *request.fields.get("also", ())]
+            if may_be_open and not any(part.get("final") for part in parts):
+                give_back_unanswered(find_cluster(self._settings), request)
             raise
         except BaseException:  # The caller was cancelled or interrupted.
             if reservation is None:

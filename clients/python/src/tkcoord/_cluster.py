@@ -3,6 +3,7 @@
 import atexit
 import functools
 import math
+import multiprocessing.util
 import os
 import random
 import time
@@ -87,11 +88,14 @@ class _Call:
         """Sends the request once. It tells a slow decision from a failed node by probing."""
         nodes, request = self._nodes, self._request
         sent_at, generation = now(), node.generation
-        lost_at = max(sent_at, request.wait_until) + self._attempt_timeout
+        lost_at, polled_at = max(sent_at, request.wait_until) + self._attempt_timeout, sent_at
 
         def keep_waiting() -> bool:
-            nonlocal lost_at
+            nonlocal lost_at, polled_at
             instant = now()
+            if request.extend_after_stall(polled_at):
+                lost_at = max(lost_at, instant + self._attempt_timeout)
+            polled_at = instant
             if instant >= request.deadline:
                 return False
             if instant < sent_at + nodes.patience:
@@ -199,7 +203,7 @@ def _is_result(response: Response) -> bool:
     """Reports whether a response ends its call. The application's fail mode replaces the node's."""
     is_undecided = response.body.get("reason") in ("UNAVAILABLE", "OVERLOADED")
     is_decision = "reset_after_ms" in response.body  # The status of a key has a reason too.
-    if is_decision and is_undecided:
+    if is_decision and is_undecided:  # Under shadow mode, a request never needs a decision.
         return bool(response.body.get("shadow"))
     return response.status == 200 and bool(response.body)
 
@@ -231,12 +235,12 @@ class Cluster:
             if request.wait_until > now():  # A caller in a queue would keep a slot for too long.
                 return await call.run(io)
             slots = self._slots[io]
-            if not slots.try_take() and not await slots.take(io, request.deadline):
-                raise _create_timeout_error(self.nodes)
             try:
+                if not slots.try_take(request) and not await slots.take(request, io):
+                    raise _create_timeout_error(self.nodes)
                 return await call.run(io)
             finally:
-                slots.give_back()
+                slots.give_back(request)
         except UnavailableError as error:
             self.warn("%s", describe(error))
             raise
@@ -288,8 +292,8 @@ class Cluster:
                     then(response)
             except Error as error:
                 retry_at = now() + _MAX_BACKOFF
-                may_pass = isinstance(error, UnavailableError) and not self.nodes.is_closed
-                if may_pass and retry_at < request.deadline:
+                is_transient = isinstance(error, UnavailableError) and not self.nodes.is_closed
+                if is_transient and retry_at < request.deadline:
                     self.timer.call_at(retry_at, functools.partial(self._retries.submit, retry))
                     return
                 if not self.nodes.is_closed:
@@ -302,6 +306,7 @@ class Cluster:
         if len(self.undelivered) >= _MAX_UNDELIVERED:
             self.warn("cannot %s: %d other requests wait for a retry", action, _MAX_UNDELIVERED)
             return False
+        _register_exit_of_worker(os.getpid())
         self.undelivered.add(request)
         self._retries.submit(retry)
         return True
@@ -344,3 +349,10 @@ def _finish_deliveries() -> None:
         time.sleep(0.01)
     if left:
         log.warning("tkcoord: exiting before %d debits, settlements or releases are done", left)
+
+
+@functools.cache
+def _register_exit_of_worker(pid: int) -> None:
+    """A worker of multiprocessing runs the exit handlers of that module, and not of atexit."""
+    if multiprocessing.parent_process() is not None:
+        multiprocessing.util.Finalize(None, _finish_deliveries, exitpriority=0)

@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from types import UnionType
 from typing import Any, TypeAlias, TypeVar, cast, get_args, get_origin, get_type_hints
 from uuid import UUID
@@ -30,10 +30,17 @@ def encode(fields: Mapping[str, Any]) -> dict[str, Any]:
         elif name == "cost" and value is None:
             raise TypeError("a cost must be a number, not None")
         elif name in ("also", "changes") and value is not None:
-            encoded[name] = [encode(part) for part in value]
+            encoded[name] = [encode(part) for part in require_list(value)]
         elif value is not None:
             encoded[name] = value
     return encoded
+
+
+def require_list(parts: T) -> T:
+    """Rejects an iterator of parts, because its second use would silently have none."""
+    if isinstance(parts, Iterator):
+        raise TypeError(f"the parts of a request must be a list, not a {type(parts).__name__}")
+    return parts
 
 
 def to_ms(seconds: float | None) -> int | None:

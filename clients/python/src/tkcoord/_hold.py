@@ -3,16 +3,17 @@
 import abc
 import asyncio
 import contextlib
+import inspect
 import os
 from collections.abc import Callable
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import Generic, Self, TypeVar
 
 from tkcoord._async_io import ASYNC_IO
 from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._errors import ConfigError
 from tkcoord._exchange import IO, run_blocking
-from tkcoord._response import ResponseScope, current_scope
+from tkcoord._response import BlockSite, ResponseScope, current_scope, find_generator
 
 T = TypeVar("T")
 
@@ -69,7 +70,7 @@ class Hold(abc.ABC, Generic[T]):
 class _BaseBlock(Generic[T]):
     def __init__(self, hold: Hold[T]) -> None:
         self._hold = hold
-        self._scope: ResponseScope | None = None
+        self._site: tuple[ResponseScope, BlockSite] | None = None
         self._is_before_response = False
 
     def before_response(self) -> Self:
@@ -81,17 +82,20 @@ class _BaseBlock(Generic[T]):
         self._is_before_response = True
         return self
 
-    async def _enter(self, io: IO, task: asyncio.Task[object] | None) -> T:
-        self._scope = current_scope.get()
-        value = await self._hold.begin(io, self._scope)
-        if self._scope:
-            self._scope.note_block_entered(self._hold, task)
+    async def _enter(self, io: IO, entry: FrameType | None, task: asyncio.Task[object] | None) -> T:
+        scope = current_scope.get()
+        if scope is None:
+            return await self._hold.begin(io, None)
+        site = BlockSite(self._hold, find_generator(entry), task)
+        value = await self._hold.begin(io, scope)
+        self._site = scope, site
+        scope.note_block_entered(site)
         return value
 
     async def _exit(self, io: IO, has_failed: bool) -> None:
-        if self._scope:
-            may_cover_body = not has_failed and not self._is_before_response
-            self._scope.note_block_left(self._hold, may_cover_body)
+        if self._site:
+            (scope, site), self._site = self._site, None
+            scope.note_block_left(site, not has_failed and not self._is_before_response)
         await self._hold.end(io, has_failed)
 
     async def _hold_for_response(self, io: IO) -> T:
@@ -125,7 +129,7 @@ class Block(_BaseBlock[T]):
         return run_blocking(self._hold_for_response(BLOCKING_IO))
 
     def __enter__(self) -> T:
-        return run_blocking(self._enter(BLOCKING_IO, None))
+        return run_blocking(self._enter(BLOCKING_IO, inspect.currentframe(), None))
 
     def __exit__(self, kind: type[BaseException] | None, *details: object) -> None:
         run_blocking(self._exit(BLOCKING_IO, has_failed=kind is not None))
@@ -154,7 +158,7 @@ class AsyncBlock(_BaseBlock[T]):
                 loop.call_soon_threadsafe(cancel_block)
 
         self._hold.on_loss = on_loss
-        value = await self._enter(ASYNC_IO, asyncio.current_task())
+        value = await self._enter(ASYNC_IO, inspect.currentframe(), asyncio.current_task())
         await cancellation.__aenter__()
         return value
 

@@ -6,7 +6,7 @@ import math
 import time
 
 from tkcoord._background import now, start_thread
-from tkcoord._blocking_io import BLOCKING_IO, Connection, RefusedError
+from tkcoord._blocking_io import BLOCKING_IO, ConnectError, Connection
 from tkcoord._exchange import IO, AbandonedError, BrokenError, Exchange, Node, Signal
 from tkcoord._request import Request, Response, parse_reply
 from tkcoord._settings import Credentials, Settings
@@ -27,7 +27,8 @@ class _Prober:
     """The state of the probes of one node, of which at most one runs at a time."""
 
     def __init__(self) -> None:
-        self.vacancy = [None]
+        self.vacancy = [None]  # A running probe has taken this element, which is an atomic step.
+        self.has_failed = False
         self.started_at = -math.inf
         self.connection: Connection | None = None
 
@@ -99,12 +100,17 @@ class Nodes:
                     return True
                 self.start_probes(0)
                 # The outage may have ended while the client was idle.
-                has_news = all(node.probed_at > began - _MAX_PROBE_AGE for node in self.all)
-                is_confirmed = has_news or now() >= began + self.patience
+                are_probes_recent = all(
+                    node.probed_at > began - _MAX_PROBE_AGE for node in self.all
+                )
+                is_confirmed = are_probes_recent or now() >= began + self.patience
                 is_late = now() >= request.deadline or self.is_closed
                 if is_late or (is_confirmed and self.is_outage_for(request)):
                     return False
-                await signal.wait(min(self.patience, request.deadline - now()))
+                ran_at = now()
+                await signal.wait(min(self.patience, request.deadline - ran_at))
+                if request.extend_after_stall(ran_at):
+                    began = now()
             finally:
                 self._waiters.discard(signal)
 
@@ -114,12 +120,8 @@ class Nodes:
             return
         self._probed_at = now()
         for node, prober in self._probers.items():
-            try:
-                prober.vacancy.pop()
-            except IndexError:
-                continue
             probe = functools.partial(self._probe, node, prober)
-            if not start_thread(probe):
+            if prober.vacancy and not start_thread(probe):
                 probe()
 
     def close(self) -> None:
@@ -138,18 +140,22 @@ class Nodes:
 
     def _probe(self, node: Node, prober: _Prober) -> None:
         try:
+            prober.vacancy.pop()
+        except IndexError:
+            return
+        try:
             time.sleep(max(0, prober.started_at + _MIN_PROBE_INTERVAL - now()))
             prober.started_at = now()
             with contextlib.suppress(AbandonedError):
                 self._ask_for_state(node, prober)
         except BrokenError as error:
-            is_refused = isinstance(error, RefusedError)
+            is_refused = isinstance(error, ConnectError)
             node.refuses_since = (node.refuses_since or now()) if is_refused else None
             node.mark_silent(str(error))
         finally:
             if self.is_closed and prober.connection:
                 prober.connection.disconnect()
-            node.probed_at = now()
+            node.probed_at, prober.has_failed = now(), not node.is_usable
             prober.vacancy.append(None)
             self._wake_waiters()
 
@@ -173,7 +179,9 @@ class Nodes:
 
         headers, tls = self.credentials.headers, self.credentials.tls
         probe = Exchange("GET", "/v1/health", headers, None, tls, keep_waiting, self.patience / 4)
-        response = parse_reply(connection.send_request(probe, resolves_name=True), now())
+        # The lookup of a name can hang, so it waits until the known address has failed.
+        reply = connection.send_request(probe, resolves_name=prober.has_failed)
+        response = parse_reply(reply, now())
         node.refuses_since = None
         self.record_response(node, response)
 

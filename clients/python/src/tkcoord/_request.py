@@ -16,6 +16,9 @@ from tkcoord.models import Problem
 
 # The largest body of any request but a batch, in bytes.
 _MAX_BODY = 128 << 10
+# A call that has not run for this many seconds was stalled by its own process. It then gets some
+# more seconds, but only a few times.
+_MIN_STALL, _TIME_AFTER_STALL, _MAX_STALLS = 1.5, 2.0, 3
 
 
 class Request:
@@ -26,7 +29,7 @@ class Request:
         repeatable_for: For how many seconds after the first attempt a retry still counts once.
         deadline: When the call gives up. The cluster sets it.
         first_sent_at: When the first attempt began, after which the request may have taken effect.
-        is_background: Whether no caller waits for the request, so that it sits out an outage.
+        is_background: Whether no caller waits for the request, so that an outage does not end it.
     """
 
     def __init__(
@@ -46,6 +49,7 @@ class Request:
         self.is_background = False
         self.headers: dict[str, str] = {}
         self._body: bytes | None = None
+        self._stalls = 0
         if idempotency_key:
             if not re.fullmatch(r"[ -~]+", idempotency_key):
                 raise ValueError("an idempotency key must be one line of ASCII text")
@@ -61,7 +65,23 @@ class Request:
 
     def set_timeout(self, seconds: float) -> None:
         """Sets the deadline of the call."""
-        self.deadline = max(now(), self.wait_until) + seconds
+        self.deadline = -math.inf
+        self._extend_deadline(max(now(), self.wait_until) + seconds)
+
+    def extend_after_stall(self, ran_at: float) -> bool:
+        """Extends the call if it has not run for long, as on a blocked event loop, and says so.
+
+        That time says nothing about the nodes, and must not end in a retry or in an outage.
+        """
+        if now() - ran_at < _MIN_STALL or self._stalls == _MAX_STALLS:
+            return False
+        self._stalls += 1
+        self._extend_deadline(now() + _TIME_AFTER_STALL)
+        return True
+
+    def _extend_deadline(self, instant: float) -> None:
+        """Lets the call last until an instant, as far as a retry still counts once."""
+        self.deadline = max(self.deadline, instant)
         if self.first_sent_at is not None:
             self.deadline = min(self.deadline, self.first_sent_at + self.repeatable_for)
 

@@ -33,7 +33,7 @@ def _create_settlement(reservation_id: str, cost: int | Sequence[int]) -> Reques
 async def settle(
     cluster: Cluster, io: IO, reservation_id: str, cost: int | Sequence[int]
 ) -> Settlement:
-    """Ends a reservation. After an outage or an interruption, the background goes on trying."""
+    """Ends a reservation. After an outage or an interruption, it is retried in the background."""
     request = _create_settlement(reservation_id, cost)
     response = await cluster.deliver(request, io, _SETTLE, _SETTLEMENT_TIMEOUT)
     return decode(Settlement, response.body)

@@ -2,10 +2,13 @@
 
 import asyncio
 import contextlib
+import inspect
 import itertools
 import json
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
+from dataclasses import dataclass
+from types import FrameType
 from typing import Protocol, Self, TypeAlias
 
 from tkcoord._blocking_io import BLOCKING_IO
@@ -39,10 +42,44 @@ class _Hold(Protocol):
     async def end(self, io: IO, has_failed: bool) -> None: ...
 
 
+@dataclass(eq=False)
+class BlockSite:
+    """Where a with statement runs.
+
+    Attributes:
+        generator: The frame of the generator around the statement, which may be a response's body.
+        task: The task that runs an asynchronous statement.
+    """
+
+    hold: _Hold
+    generator: FrameType | None
+    task: asyncio.Task[object] | None
+
+    def is_abandoned(self) -> bool:
+        """Reports whether the statement is in a generator that nobody is running."""
+        if self.task:
+            return self.task.done() or self.task is asyncio.current_task(self.task.get_loop())
+        return self.generator is not None and self.generator.f_back is None
+
+
+def find_generator(entry: FrameType | None) -> FrameType | None:
+    """Returns the outermost generator between the frame of a call and the middleware, or None."""
+    found, frame = None, entry.f_back if entry else None
+    while frame and not frame.f_globals.get("__name__", "").startswith("tkcoord."):
+        code, caller = frame.f_code, frame.f_back
+        is_generator = code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR)
+        # These generators produce no values. They are context managers, or implement await.
+        is_manager = caller is not None and caller.f_globals.get("__name__") == "contextlib"
+        if is_generator and not is_manager and code.co_name != "__await__":
+            found = frame
+        frame = caller
+    return found
+
+
 class ResponseScope:
     """The limits of one request.
 
-    The middleware calls begin_body when the handler has returned, commit before it sends the
+    The middleware calls begin_body when the handler has returned, refund_for before it sends the
     status, and end after the body.
 
     Attributes:
@@ -53,6 +90,10 @@ class ResponseScope:
         replacement: A refusal whose standard response must replace the framework's own.
         is_status_fixed: Whether the first chunk is being produced, and a refusal is already too
             late to change the status.
+        holds: The permits and reservations that end with the response.
+        ended_before_body: The last block that has ended in the handler, and may have been meant to
+            cover the body.
+        blocks_in_generators: The open blocks that stay open if a body is dropped and not closed.
     """
 
     def __init__(self) -> None:
@@ -64,9 +105,9 @@ class ResponseScope:
         self.replacement: RefusalError | None = None
         self.is_status_fixed = False
         self.has_ended = False
-        self.ended_before_body: str | None = None
+        self.ended_before_body: BlockSite | None = None
+        self.blocks_in_generators: set[BlockSite] = set()
         self._has_body_begun = False
-        self._blocks_in_body: dict[_Hold, asyncio.Task[object] | None] = {}
 
     @contextlib.contextmanager
     def activate(self) -> Iterator[Self]:
@@ -100,31 +141,29 @@ class ResponseScope:
         if self.has_ended:  # The user has disconnected while a thread was taking the hold.
             await self.end(io, has_failed=True)
 
-    def note_block_entered(self, hold: _Hold, task: asyncio.Task[object] | None) -> None:
-        """Records a with statement. task is the one that runs an asynchronous statement."""
-        if self._has_body_begun and not self.has_ended:
-            self._blocks_in_body[hold] = task
+    def note_block_entered(self, site: BlockSite) -> None:
+        """Records the beginning of a with statement."""
+        if site.generator:
+            self.blocks_in_generators.add(site)
 
-    def note_block_left(self, hold: _Hold, may_cover_body: bool) -> None:
+    def note_block_left(self, site: BlockSite, may_cover_body: bool) -> None:
         """Records the end of a with statement."""
-        self._blocks_in_body.pop(hold, None)
-        if may_cover_body and not self._has_body_begun:
-            self.ended_before_body = hold.description
+        self.blocks_in_generators.discard(site)
+        if may_cover_body and not site.generator and not self._has_body_begun:
+            self.ended_before_body = site
 
     def begin_body(self) -> None:
         """Records that the handler has returned its response."""
         self._has_body_begun = True
 
-    def reject_early_end(self, status: int, headers: Iterable[tuple[str, str]]) -> None:
-        """Raises ConfigError if a body is being streamed after a block that was meant for it."""
-        if self.ended_before_body is None or status != 200:
-            return
-        # Middleware that compresses a response also streams one that was complete.
-        if not any(name.lower() in ("content-length", "content-encoding") for name, _ in headers):
+    def reject_early_end(self, status: int) -> None:
+        """Raises ConfigError if a block has ended in the handler. The body must be a stream."""
+        has_content = 200 <= status < 300 and status != 204
+        if self.ended_before_body and has_content:
             raise ConfigError(
-                f"{self.ended_before_body} has ended before the streamed response began. Take it"
-                " with until_response_ends() instead of a with statement. If the stream does not"
-                " need it, call before_response() on it"
+                f"{self.ended_before_body.hold.description} has ended before the streamed response"
+                " began. Take it with until_response_ends() instead of a with statement. If the"
+                " stream does not need it, call before_response() on it"
             )
 
     def add_limit_headers(self, status: int, headers: Headers) -> Headers:
@@ -133,7 +172,7 @@ class ResponseScope:
             return headers
         return [*headers, *self.limit_headers.items()]
 
-    async def commit(self, status: int, io: IO) -> None:
+    async def refund_for(self, status: int, io: IO) -> None:
         """Gives back the charges that a response with this status must not cost."""
         while self.refunds:
             await self.refunds.pop()(status, io)
@@ -157,11 +196,10 @@ class ResponseScope:
 
     def _adopt_abandoned_blocks(self) -> None:
         """Finds the blocks of a generator that the framework has dropped without closing it."""
-        for hold, task in list(self._blocks_in_body.items()):
-            # A task that the stream has started may rightly outlive the request.
-            if task is None or task.done() or task is asyncio.current_task(task.get_loop()):
-                self._blocks_in_body.pop(hold, None)
-                self.holds.append(hold)
+        for site in list(self.blocks_in_generators):
+            if site.is_abandoned():
+                self.blocks_in_generators.discard(site)
+                self.holds.append(site.hold)
 
 
 current_scope: ContextVar[ResponseScope | None] = ContextVar("tkcoord_response", default=None)
@@ -182,11 +220,23 @@ class BlockingBody:
         """Runs the body up to its first chunk, so that a refusal can still set the status."""
         with self._scope.activate():
             self._first = list(itertools.islice(self._chunks, 1))
+        if self._scope.has_ended:  # The user has disconnected in the meantime.
+            self.close()
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> bytes:
+        try:
+            chunk = self._read_chunk()
+        except BaseException:
+            self.close()  # Under ASGI, Django does not close a body that has failed.
+            raise
+        if chunk is None:
+            raise StopIteration
+        return chunk
+
+    def _read_chunk(self) -> bytes | None:
         with self._scope.activate():
             chunk = self._first.pop() if self._first else next(self._chunks, None)
             is_last = chunk is None
@@ -197,8 +247,6 @@ class BlockingBody:
                     chunk, is_last = b"".join([chunk, *self._chunks]), True
         if is_last:
             run_blocking(self._scope.end(BLOCKING_IO, has_failed=False))
-        if chunk is None:
-            raise StopIteration
         self._scope.raise_if_lost()
         return chunk
 

@@ -10,6 +10,7 @@ from tkcoord._blocking import Client
 from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._client import AsyncClient
 from tkcoord._decision import Decision
+from tkcoord._encoding import require_list
 from tkcoord._errors import APIError, ConfigError, Error, RefusalError, describe
 from tkcoord._exchange import IO
 from tkcoord._local_limit import OnOutage, validate_on_outage
@@ -124,7 +125,7 @@ class Rule:
         """Returns the headers for a request that may proceed, or raises RefusalError."""
         if fields is None:
             return {}
-        parts = [{"policy": self._policy, **fields}, *(fields["also"] or ())]
+        parts = [{"policy": self._policy, **fields}, *(require_list(fields["also"]) or ())]
         for part in parts:
             if part.get("key") == "":  # All requests that lack their key would share one count.
                 raise ValueError(f"the key for the rate limit {part.get('policy')} is empty")

@@ -50,12 +50,14 @@ class RefusalMiddleware:
         token = current_scope.set(limits)
         try:
             await self._serve(limits, scope, response.receive, response.send)
+            await response.send_first_chunk()
         except Exception as error:
             refusal = find_refusal(error)
-            has_status = await response.stop_waiting()
-            if refusal is None or (has_status and not response.is_replaced):
-                if not response.has_user_left:  # A user must not earn a refund by leaving.
-                    await limits.commit(500, ASYNC_IO)
+            await response.stop_waiting()
+            if refusal is None or (response.is_status_sent and not response.is_replaced):
+                await limits.refund_for(500, ASYNC_IO)
+                if response.is_error_page:
+                    await response.send_first_chunk()
                 raise
             if not response.is_replaced:
                 await self._refuse(refusal, response, scope, receive)
@@ -75,10 +77,11 @@ class RefusalMiddleware:
         self, refusal: RefusalError, response: "_Response", scope: Scope, receive: Receive
     ) -> None:
         await response.limits.end(ASYNC_IO, has_failed=True)
-        await response.limits.commit(refusal.status_code, ASYNC_IO)
+        await response.limits.refund_for(refusal.status_code, ASYNC_IO)
         app: App = functools.partial(_send_refusal, refusal, response.withheld_headers)
-        # The headers of a response that has begun have already passed the CORS middleware.
-        if not response.has_begun and (cors := _find_cors_middleware(self.app)):
+        # Starlette's page for an error is made outside of its CORS middleware.
+        has_passed_cors = response.has_begun and not response.is_error_page
+        if not has_passed_cors and (cors := _find_cors_middleware(self.app)):
             cors = copy.copy(cors)
             cors.app, app = app, cors
         await app(scope, receive, response.send_to_server)
@@ -120,7 +123,8 @@ class _Response:
         self.withheld_headers: Headers = []
         self.has_begun = self.is_complete = self.is_replaced = self.has_user_left = False
         self._start: Message | None = None
-        self._is_status_sent = False
+        self._first_chunk: Message | None = None
+        self.is_status_sent = self.is_error_page = False
         self._timer: asyncio.TimerHandle | None = None
         self._late_start: asyncio.Task[None] | None = None
 
@@ -130,6 +134,7 @@ class _Response:
         # Middleware may complete the response of a user who has left, as if nothing had happened.
         if message["type"] == "http.disconnect" and not self.is_complete:
             self.has_user_left = True
+            self.limits.refunds.clear()  # A user must not earn a refund by leaving.
         return message
 
     async def send(self, message: Message) -> None:
@@ -139,34 +144,65 @@ class _Response:
         if message["type"] == "http.response.start":
             self._withhold(message)
             return
-        is_body = message["type"] == "http.response.body"
-        has_more = is_body and message.get("more_body", False)
-        if self._start and not await self.stop_waiting():
-            if refusal := self._find_replacement(self._start["status"], message):
-                await self._replace(refusal)
-                return
-            if has_more:
-                self.limits.reject_early_end(self._start["status"], self.withheld_headers)
-        if is_body and not has_more:
+        await self.stop_waiting()
+        if self._start and not self.is_status_sent:
+            status = self._start["status"]
+            if self._first_chunk is None:
+                if refusal := self._find_replacement(status, message):
+                    await self._replace(refusal)
+                    return
+                if self._must_withhold(status, message):
+                    self._first_chunk = message
+                    return
+            if message.get("more_body") and self._may_have_ended_early():
+                self.limits.reject_early_end(status)
+            await self.send_first_chunk()
+        await self._pass_on(message)
+
+    async def send_first_chunk(self) -> None:
+        """Sends the first chunk, if it has been withheld."""
+        if self._first_chunk:
+            chunk, self._first_chunk = self._first_chunk, None
+            await self._pass_on(chunk)
+
+    def _must_withhold(self, status: int, first: Message) -> bool:
+        if not first.get("more_body"):
+            # An inner application of Starlette sends this page before it raises its error, which
+            # may be a refusal.
+            self.is_error_page = status == 500
+            return self.is_error_page
+        # Middleware may send a complete body as a stream. Only a second chunk tells them apart.
+        names = {name.lower() for name, _ in self.withheld_headers}
+        may_be_complete = not names.isdisjoint(("content-length", "content-encoding"))
+        return may_be_complete and self._may_have_ended_early()
+
+    def _may_have_ended_early(self) -> bool:
+        site = self.limits.ended_before_body
+        if site is None or (site.task and site.task.done()):  # Such a task is not the handler.
+            return False
+        # A file is complete, although it is sent in chunks.
+        return not any(name.lower() == "last-modified" for name, _ in self.withheld_headers)
+
+    async def _pass_on(self, message: Message) -> None:
+        if message["type"] == "http.response.body" and not message.get("more_body"):
             # The user may send the next request as soon as this message has arrived.
             self.is_complete = True
             await self.limits.end(ASYNC_IO, has_failed=False)
         else:
             self.limits.raise_if_lost()
-        if self._start and not self._is_status_sent:
+        if self._start and not self.is_status_sent:
             await self._send_status(self._start)
-        elif message["type"].startswith("websocket.") and not self._is_status_sent:
-            self._is_status_sent = True
-            await self.limits.commit(_find_handshake_status(message), ASYNC_IO)
+        elif message["type"].startswith("websocket.") and not self.is_status_sent:
+            self.is_status_sent = True
+            await self.limits.refund_for(_find_handshake_status(message), ASYNC_IO)
         await self.send_to_server(message)
 
-    async def stop_waiting(self) -> bool:
-        """Ends the wait for the first chunk, and reports whether the status has been sent."""
+    async def stop_waiting(self) -> None:
+        """Ends the wait for the first chunk. If the status is being sent, that is completed."""
         self.cancel_timer()
         if self._late_start:
             late_start, self._late_start = self._late_start, None
             await late_start
-        return self._is_status_sent
 
     def cancel_timer(self) -> None:
         """Keeps the status from being sent without a chunk."""
@@ -178,7 +214,7 @@ class _Response:
         self.withheld_headers = _decode(start.get("headers", ()))
         self.limits.begin_body()
         # The client of an event stream needs the status even if the first event is far off.
-        if find_length(self.withheld_headers) is None and not self.limits.ended_before_body:
+        if find_length(self.withheld_headers) is None and not self._may_have_ended_early():
             self._timer = asyncio.get_running_loop().call_later(_STATUS_DELAY, self._start_late)
 
     def _start_late(self) -> None:
@@ -189,9 +225,9 @@ class _Response:
             self._late_start = asyncio.create_task(self._send_status(self._start))
 
     async def _send_status(self, start: Message) -> None:
-        await self.limits.commit(start["status"], ASYNC_IO)
+        await self.limits.refund_for(start["status"], ASYNC_IO)
         headers = self.limits.add_limit_headers(start["status"], self.withheld_headers)
-        self._is_status_sent = True
+        self.is_status_sent = True
         await self.send_to_server({**start, "headers": _encode(headers)})
 
     def _find_replacement(self, status: int, first: Message) -> RefusalError | None:
@@ -199,12 +235,12 @@ class _Response:
             return self.limits.replacement
         # Starlette's BaseHTTPMiddleware ends a stream that has failed before it raises the error.
         is_empty = not first.get("body") and not first.get("more_body")
-        is_stream = status == 200 and find_length(self.withheld_headers) is None
+        is_stream = status == 200 and find_length(self.withheld_headers) != 0
         return self.limits.last_refusal if is_empty and is_stream else None
 
     async def _replace(self, refusal: RefusalError) -> None:
         await self.limits.end(ASYNC_IO, has_failed=True)
-        await self.limits.commit(refusal.status_code, ASYNC_IO)
+        await self.limits.refund_for(refusal.status_code, ASYNC_IO)
         self.is_replaced = True
         await _send_response(refusal, self.withheld_headers, "http.response", self.send_to_server)
 

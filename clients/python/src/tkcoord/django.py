@@ -1,12 +1,13 @@
 """Rate limits for Django, with blocking and asynchronous views."""
 
 import functools
+import threading
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any, TypeVar, Unpack, cast
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.core.handlers.asgi import ASGIRequest
-from django.http import HttpRequest, HttpResponse, HttpResponseBase
+from django.http import FileResponse, HttpRequest, HttpResponse, HttpResponseBase
 from django.utils.decorators import sync_and_async_middleware
 
 from tkcoord._address import address_key
@@ -28,6 +29,9 @@ from tkcoord._rule import PreflightError, Rule, RuleOptions, is_preflight
 __all__ = ["RefusalMiddleware", "rate_limit"]
 
 View = TypeVar("View", bound=Callable[..., Any])
+
+# The seconds after which a stream that nobody has begun to read counts as dropped.
+_UNREAD_TIMEOUT = 10.0
 
 
 def rate_limit(policy: str, **options: Unpack[RuleOptions]) -> Callable[[View], View]:
@@ -111,8 +115,8 @@ class RefusalMiddleware:
                 result = self._get_response(request)
                 response = await result if self._io is ASYNC_IO else result
             limits.begin_body()
-            # A file with a known length keeps the server's more efficient way to send it.
-            if response.streaming and (limits.holds or not response.has_header("Content-Length")):
+            # A file keeps the server's more efficient way to send it.
+            if response.streaming and (limits.holds or not isinstance(response, FileResponse)):
                 await self._wrap_stream(limits, request, response)
             else:
                 await limits.end(self._io, has_failed=False)
@@ -121,16 +125,17 @@ class RefusalMiddleware:
             refusal = find_refusal(error)
             if refusal is None:
                 if isinstance(error, Exception):
-                    await limits.commit(500, self._io)
+                    await limits.refund_for(500, self._io)
                 raise
             response = _refuse(refusal, response)
-        await limits.commit(response.status_code, self._io)
+        await limits.refund_for(response.status_code, self._io)
         return cast(HttpResponseBase, response)
 
     async def _wrap_stream(
         self, limits: ResponseScope, request: HttpRequest, response: Any
     ) -> None:
-        limits.reject_early_end(response.status_code, response.items())
+        if not isinstance(response, FileResponse):
+            limits.reject_early_end(response.status_code)
         if response.is_async:
             response.streaming_content = _AsyncBody(limits, response.streaming_content)
             return
@@ -141,16 +146,31 @@ class RefusalMiddleware:
             body.produce_first_chunk()
         # Under ASGI, Django would read all of a blocking iterator before it sends anything.
         is_asgi = isinstance(request, ASGIRequest)
-        response.streaming_content = _BodyFromThread(body) if is_asgi else body
+        response.streaming_content = _BodyFromThread(limits, body) if is_asgi else body
+
+
+def _guard_unread_body(limits: ResponseScope) -> Callable[[], None]:
+    """Ends the holds of a body that nobody reads, unless the returned function is called.
+
+    Django does not close a response if its user disconnects while it passes other middleware.
+    """
+    timer = threading.Timer(_UNREAD_TIMEOUT, close_body, [limits, None])
+    timer.daemon = True
+    if limits.holds or limits.blocks_in_generators:
+        timer.start()
+    return timer.cancel
 
 
 class _BodyFromThread:
     """A blocking body as an asynchronous iterator."""
 
-    def __init__(self, body: BlockingBody) -> None:
+    def __init__(self, limits: ResponseScope, body: BlockingBody) -> None:
         self._body, self.close = body, body.close
+        self._note_read = _guard_unread_body(limits)
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
+        self._note_read()
+
         def read_chunk() -> bytes | None:
             return next(self._body, None)
 
@@ -163,8 +183,10 @@ class _AsyncBody:
 
     def __init__(self, limits: ResponseScope, chunks: AsyncIterator[bytes]) -> None:
         self._limits, self._chunks = limits, chunks
+        self._note_read = _guard_unread_body(limits)
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
+        self._note_read()
         # Django sends the status first. The first chunk cannot be produced before that, because
         # the middleware may run in another task than the stream, and a generator must stay in one.
         limits = self._limits

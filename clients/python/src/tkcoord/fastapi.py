@@ -39,7 +39,8 @@ def rate_limit(policy: str, **options: Unpack[RuleOptions]) -> params.Depends:
         try:
             headers = await rule.enforce(fields, ASYNC_IO)
         except RefusalError as refusal:
-            # FastAPI's response passes all middleware, and then gets the body of all refusals.
+            # FastAPI's own response passes the application's middleware, which may add headers.
+            # RefusalMiddleware then gives it the same body as every other refusal.
             if limits:
                 limits.replacement = refusal
             raise HTTPException(refusal.status_code, refusal.body, refusal.headers) from refusal

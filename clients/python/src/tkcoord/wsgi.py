@@ -1,5 +1,6 @@
 """Middleware for any WSGI application, such as one of Flask."""
 
+import inspect
 import sys
 from collections.abc import Callable, Iterable
 from http import HTTPStatus
@@ -42,6 +43,7 @@ class RefusalMiddleware:
             for kind in (RefusalError, ExceptionGroup):
                 if kind not in self._flask.error_handler_spec[None][None]:
                     self._flask.register_error_handler(kind, _handle_error_of_flask)
+            self._flask.after_request(_inspect_response_of_flask)
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Serves one request."""
@@ -58,7 +60,7 @@ class RefusalMiddleware:
             finally:
                 if isinstance(error, Exception):
                     run_blocking(
-                        limits.commit(refusal.status_code if refusal else 500, BLOCKING_IO)
+                        limits.refund_for(refusal.status_code if refusal else 500, BLOCKING_IO)
                     )
             if refusal is None:
                 raise
@@ -78,27 +80,36 @@ class RateLimitMiddleware(RefusalMiddleware):
 
         app.wsgi_app = RateLimitMiddleware(app.wsgi_app, "api")
 
-    In Flask, the request is charged after the functions that have been registered with
-    before_request so far. The functions among the options can therefore use flask.request and
-    flask.g, and a 429 gets the application's CORS headers.
+    In Flask, the functions can also use flask.request, and a 429 gets the application's CORS
+    headers. If key is a function, the request is charged after the functions that have been
+    registered with before_request so far, so that key can read the user from flask.g. Otherwise the
+    request is charged first, so that the limit also covers failed authentication.
     """
 
     def __init__(self, app: WSGIApplication, policy: str, **options: Unpack[RuleOptions]) -> None:
         super().__init__(app)
         self._rule = Rule(policy, options, lambda environ: address_key(environ.get("REMOTE_ADDR")))
         if self._flask:
-            self._flask.before_request(self._admit_in_flask)
+            hooks = self._flask.before_request_funcs.setdefault(None, [])
+            hooks.insert(len(hooks) if callable(options.get("key")) else 0, self._admit_in_flask)
 
     def _admit(self, environ: WSGIEnvironment) -> None:
         if not self._flask:
             self._enforce(environ)
 
-    def _admit_in_flask(self) -> None:
+    def _admit_in_flask(self) -> Any:
+        """Returns the response to a request that must not reach its view, or None."""
         request = sys.modules["flask"].request
         # Flask answers such a preflight itself, without calling the view.
         is_automatic = getattr(request.url_rule, "provide_automatic_options", False)
-        if not (is_automatic and _is_preflight(request.environ)):
+        if is_automatic and _is_preflight(request.environ):
+            return None
+        try:
             self._enforce(request.environ)
+        except RefusalError as refusal:
+            # A raised error would first go to the handlers of a blueprint or an extension.
+            return self._flask.error_handler_spec[None][None][RefusalError](refusal)
+        return None
 
     def _enforce(self, environ: WSGIEnvironment) -> None:
         try:
@@ -134,15 +145,18 @@ class _Response:
         """Sends the status, and returns the body for the server."""
         limits, self._source = self._limits, source
         limits.begin_body()
-        length = find_length(self.headers)
-        if isinstance(source, list | tuple) or (length is not None and not limits.holds):
+        # A framework's handler for all exceptions has turned a refusal into an error.
+        if limits.last_refusal and self._status and self._status.startswith("500"):
+            raise limits.last_refusal
+        is_file = hasattr(source, "filelike")  # PEP 3333 suggests this name for file wrappers.
+        if isinstance(source, list | tuple) or (is_file and not limits.holds):
             # The server gets the application's own object, and may send a file more efficiently.
             run_blocking(limits.end(BLOCKING_IO, has_failed=False))
             self._send_status()
             return source
-        if self._status:
-            limits.reject_early_end(int(self._status[:3]), self.headers)
-        body = BlockingBody(limits, source, length)
+        if self._status and inspect.isgenerator(source):
+            limits.reject_early_end(int(self._status[:3]))
+        body = BlockingBody(limits, source, find_length(self.headers))
         body.produce_first_chunk()
         self._send_status()
         return body
@@ -158,7 +172,7 @@ class _Response:
     def _send_status(self) -> None:
         if self._status and not self.is_status_sent:
             code = int(self._status[:3])
-            run_blocking(self._limits.commit(code, BLOCKING_IO))
+            run_blocking(self._limits.refund_for(code, BLOCKING_IO))
             self.is_status_sent = True
             headers = self._limits.add_limit_headers(code, self.headers)
             self._write_to_server = self._start_response(self._status, headers)
@@ -184,6 +198,14 @@ def _find_flask_application(app: Any) -> Any:
             return app
         app = getattr(app, "app", None)
     return None
+
+
+def _inspect_response_of_flask(response: Any) -> Any:
+    """Looks for a block that has ended too early. Only Flask knows whether a body is a stream."""
+    limits = current_scope.get()
+    if limits and response.is_streamed and not response.direct_passthrough:
+        limits.reject_early_end(response.status_code)
+    return response
 
 
 def _handle_error_of_flask(error: Exception) -> tuple[bytes, int, Headers]:
