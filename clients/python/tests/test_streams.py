@@ -166,6 +166,8 @@ def serve(framework: str, handler: Callable[[], Any], headers: Any = None) -> It
         else:
             urls = (path("", respond_with(StreamingHttpResponse, handler, headers)),)
             middleware = ["tkcoord.django.RefusalMiddleware"]
+            if framework == "django-gzip":
+                middleware.append("django.middleware.gzip.GZipMiddleware")
             stack.enter_context(
                 django.test.override_settings(ROOT_URLCONF=urls, MIDDLEWARE=middleware)
             )
@@ -238,7 +240,7 @@ def test_block_that_ends_before_the_body_is_an_error(
         assert response.read() == b"row\n"
 
 
-@pytest.mark.parametrize("framework", [*BLOCKING, "fastapi-gzip"])
+@pytest.mark.parametrize("framework", [*BLOCKING, "fastapi-gzip", "django-gzip"])
 def test_stream_that_declares_its_length(framework: str, export: Export) -> None:
     length = {"Content-Length": "400"}
     with serve(framework, export.too_early, length) as port, get(port) as response:
@@ -260,8 +262,9 @@ def test_failed_stream_ends_its_holds(framework: str, export: Export) -> None:
 def test_disconnect_leaves_a_running_block_alone(export: Export) -> None:
     is_working, has_ended, outcomes = threading.Event(), threading.Event(), queue.Queue[bool]()
 
-    def work() -> None:
+    def work() -> Iterator[None]:
         with Client().permit("exports", "ann") as permit:
+            yield
             is_working.set()
             has_ended.wait(TIMEOUT)
             outcomes.put(permit.held)
@@ -269,7 +272,7 @@ def test_disconnect_leaves_a_running_block_alone(export: Export) -> None:
     async def async_handler() -> Any:
         async def generate() -> AsyncIterator[bytes]:
             yield b"row\n"
-            await asyncio.to_thread(work)
+            await asyncio.to_thread(list, work())
 
         # This reservation ends after all blocks that the middleware takes for abandoned.
         await AsyncClient().reserve("tokens", "ann", 400).until_response_ends()

@@ -208,18 +208,21 @@ current_scope: ContextVar[ResponseScope | None] = ContextVar("tkcoord_response",
 class BlockingBody:
     """The body of a response as a blocking iterator, after which the holds of its request end.
 
-    length is the number of bytes that the response declares, or None.
+    headers are those of the response.
     """
 
-    def __init__(self, scope: ResponseScope, source: Iterable[bytes], length: int | None) -> None:
-        self._unsent_length = length
+    def __init__(self, scope: ResponseScope, source: Iterable[bytes], headers: Headers) -> None:
+        self._unsent_length = find_length(headers)
+        self._is_compressed = any(name.lower() == "content-encoding" for name, _ in headers)
         self._scope, self._source, self._chunks = scope, source, iter(source)
         self._first: list[bytes] = []
 
     def produce_first_chunk(self) -> None:
         """Runs the body up to its first chunk, so that a refusal can still set the status."""
+        # A compressor may send its header before it reads the first chunk.
+        count = 2 if self._is_compressed else 1
         with self._scope.activate():
-            self._first = list(itertools.islice(self._chunks, 1))
+            self._first = list(itertools.islice(self._chunks, count))
         if self._scope.has_ended:  # The user has disconnected in the meantime.
             self.close()
 
@@ -238,13 +241,14 @@ class BlockingBody:
 
     def _read_chunk(self) -> bytes | None:
         with self._scope.activate():
-            chunk = self._first.pop() if self._first else next(self._chunks, None)
+            chunk = self._first.pop(0) if self._first else next(self._chunks, None)
             is_last = chunk is None
             if chunk is not None and self._unsent_length is not None:
                 self._unsent_length -= len(chunk)
                 # A user who has all bytes may send the next request at once, so the holds end now.
                 if self._unsent_length <= 0:
-                    chunk, is_last = b"".join([chunk, *self._chunks]), True
+                    chunk, is_last = b"".join([chunk, *self._first, *self._chunks]), True
+                    self._first = []
         if is_last:
             run_blocking(self._scope.end(BLOCKING_IO, has_failed=False))
         self._scope.raise_if_lost()

@@ -20,7 +20,6 @@ from tkcoord._response import (
     ResponseScope,
     close_body,
     describes_limit,
-    find_length,
     find_refusal,
     render_refusal,
 )
@@ -139,7 +138,7 @@ class RefusalMiddleware:
         if response.is_async:
             response.streaming_content = _AsyncBody(limits, response.streaming_content)
             return
-        body = BlockingBody(limits, response.streaming_content, find_length(response.items()))
+        body = BlockingBody(limits, response.streaming_content, list(response.items()))
         if self._io is ASYNC_IO:
             await sync_to_async(body.produce_first_chunk)()
         else:

@@ -17,7 +17,6 @@ from tkcoord._response import (
     ResponseScope,
     close_body,
     current_scope,
-    find_length,
     find_refusal,
     render_refusal,
 )
@@ -156,7 +155,7 @@ class _Response:
             return source
         if self._status and inspect.isgenerator(source):
             limits.reject_early_end(int(self._status[:3]))
-        body = BlockingBody(limits, source, find_length(self.headers))
+        body = BlockingBody(limits, source, self.headers)
         body.produce_first_chunk()
         self._send_status()
         return body
