@@ -7,7 +7,7 @@ import { FRESH_CONNECTION_MS, Node, type Response } from "./node.js";
 import { warn } from "./runtime.js";
 import type { Problem } from "./schema.js";
 import { CredentialSource, type Settings } from "./settings.js";
-import { LONG_AGO, now, Slots, sleep, Waiters, waitFor } from "./waiting.js";
+import { LONG_AGO, measureStalls, now, Slots, sleep, Waiters, waitFor } from "./waiting.js";
 
 /** Errors that are the same at all nodes, and that last longer than a call. */
 const LASTING_REASONS: unknown[] = ["PARENT_UNREACHABLE", "NO_SPACE"];
@@ -16,6 +16,11 @@ const MAX_REQUESTS = 128;
 const MAX_BODY_BYTES = 128 << 10;
 const MAX_PATIENCE_MS = 500;
 const MAX_FIRST_ATTEMPT_MS = 2500;
+/**
+ * The most that a blocked event loop adds to a call's timeout. The sum must stay below the 60 s for
+ * which the cluster remembers an idempotency key.
+ */
+const MAX_STALL_MS = 20_000;
 /** After all nodes have refused connections for this long, calls stop waiting for one. */
 const MAX_REFUSAL_MS = 2000;
 /** The least time between probes while no node is usable. */
@@ -38,7 +43,7 @@ export interface Request extends CallOptions {
   fields: object;
   method?: "GET" | "POST";
   idempotencyKey?: string;
-  /** Replaces the client's timeout. */
+  /** Replaces the client's timeout. Unlike that, it also runs while the event loop is blocked. */
   timeoutMs?: number;
   /** Until when the node may keep the request in a queue. The timeout begins then. */
   waitUntil?: number;
@@ -49,12 +54,25 @@ export interface Request extends CallOptions {
 /** Decides whether and when one call is repeated. */
 class Retries {
   readonly #failedAt: Node[] = [];
+  readonly #measureStalls?: () => number;
   #overloads = 0;
 
   constructor(
     public attemptTimeoutMs: number,
-    readonly deadline: number,
-  ) {}
+    private readonly firstDeadline: number,
+    isDeadlineFixed: boolean,
+  ) {
+    if (!isDeadlineFixed) this.#measureStalls = measureStalls(firstDeadline);
+  }
+
+  /** The time in which this call could neither send nor receive. It counts against no node. */
+  get stalledMs(): number {
+    return Math.min(MAX_STALL_MS, this.#measureStalls?.() ?? 0);
+  }
+
+  get deadline(): number {
+    return this.firstDeadline + this.stalledMs;
+  }
 
   attemptsAt(node: Node): number {
     return this.#failedAt.filter((failed) => failed === node).length;
@@ -195,23 +213,26 @@ export class Cluster {
   async #retry(request: Request): Promise<Response> {
     const fields = serialize(request);
     const { signal, timeoutMs = this.settings.timeoutMs } = request;
-    const deadline = now() + remainingWait(request) + timeoutMs;
     const firstAttemptMs = Math.min(timeoutMs, this.settings.timeoutMs) / 2;
-    const retries = new Retries(Math.min(firstAttemptMs, MAX_FIRST_ATTEMPT_MS), deadline);
+    const retries = new Retries(
+      Math.min(firstAttemptMs, MAX_FIRST_ATTEMPT_MS),
+      now() + remainingWait(request) + timeoutMs,
+      request.timeoutMs !== undefined,
+    );
     const isRenewal = request.path === "/v1/permits/renew";
     // A renewal must not wait for a slot, and a caller in a queue would keep one for too long.
     const slots = isRenewal || remainingWait(request) ? undefined : this.#slots;
-    while (now() < deadline) {
+    while (now() < retries.deadline) {
       signal?.throwIfAborted();
       const credentials = this.#credentials.read();
       const node = this.#chooseNode(retries);
       if (!node) {
         if (this.#probeForOutage(remainingWait(request) > 0) && !isRenewal) break;
-        await this.#news.wait(Math.min(OUTAGE_PROBE_INTERVAL_MS, deadline - now()), signal);
+        await this.#news.wait(Math.min(OUTAGE_PROBE_INTERVAL_MS, retries.deadline - now()), signal);
         continue;
       }
       if (slots && !slots.tryTake()) {
-        await slots.wait(deadline - now(), signal);
+        await slots.wait(retries.deadline - now(), signal);
         continue;
       }
       try {
@@ -219,7 +240,7 @@ export class Cluster {
         const response = await this.#attempt(node, request, message, retries);
         if (response && isResult(response)) return response;
         const pause = retries.plan(node, response, this.#usableNodes());
-        await sleep(Math.min(pause, deadline - now()), signal);
+        await sleep(Math.min(pause, retries.deadline - now()), signal);
       } finally {
         slots?.free();
       }
@@ -266,23 +287,25 @@ export class Cluster {
   ): Promise<Response | undefined> {
     const sentAt = now();
     const waitMs = remainingWait(request);
-    let lostAt = sentAt + waitMs + retries.attemptTimeoutMs;
+    // lostAt is on a clock that stops while the event loop is blocked.
+    const unblockedNow = () => now() - retries.stalledMs;
+    let lostAt = unblockedNow() + waitMs + retries.attemptTimeoutMs;
+    const remainingMs = () => Math.min(lostAt - unblockedNow(), retries.deadline - now());
     // A caller in a queue would notice a dropped connection only at the end of its wait.
     const maxIdleMs = waitMs ? FRESH_CONNECTION_MS : undefined;
     const exchange = node.send(message, this.#credentials.read(), maxIdleMs);
     try {
       for (let pause = this.#patienceMs; ; pause = this.#patienceMs / 4) {
-        const remainingMs = Math.min(lostAt, retries.deadline) - now();
         // The connection keeps the process running, and a timer that does not is cheaper.
-        if (await waitFor(exchange.result, Math.min(pause, remainingMs), request.signal, false)) {
+        if (await waitFor(exchange.result, Math.min(pause, remainingMs()), request.signal, false)) {
           return await exchange.result;
         }
         this.#startProbes(this.#patienceMs);
         if (!node.isUsable && this.#usableNodes().length > 0) return undefined;
         if (exchange.pool.isDiscarded && remainingWait(request)) return undefined;
         // A frozen node would execute both this request and its repetition when it resumes.
-        if (node.state === "silent") lostAt = Math.max(lostAt, now() + this.#patienceMs);
-        if (now() >= Math.min(lostAt, retries.deadline)) {
+        if (node.state === "silent") lostAt = Math.max(lostAt, unblockedNow() + this.#patienceMs);
+        if (remainingMs() <= 0) {
           // The node's other connections may have been dropped too, as a NAT does.
           exchange.pool.discard();
           node.failure = "no response";

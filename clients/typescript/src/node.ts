@@ -2,7 +2,7 @@
 
 import { type Credentials, isRefusal, type Message, Pool, type Reply } from "./connections.js";
 import { decode, type Fields, memoize } from "./encoding.js";
-import { LONG_AGO, now, waitInBackground } from "./waiting.js";
+import { LONG_AGO, measureStalls, now, waitInBackground } from "./waiting.js";
 
 /** The states in which a node gets requests, from best to worst. */
 const USABLE_STATES = ["leader", "follower", "draining"];
@@ -72,7 +72,11 @@ export class Node {
     this.#probePool = this.#renewPool(this.#probePool, credentials, true);
     const message: Message = { method: "GET", path: "/v1/health", headers: credentials.headers };
     const { result, abandon } = this.#exchange(this.#probePool, message, FRESH_CONNECTION_MS);
-    if (!(await waitInBackground(result, patienceMs))) {
+    const stalledMs = measureStalls(now() + patienceMs);
+    let hasEnded = await waitInBackground(result, patienceMs);
+    // A blocked event loop may have kept the probe from being sent.
+    if (!hasEnded && stalledMs() > 0) hasEnded = await waitInBackground(result, patienceMs);
+    if (!hasEnded) {
       this.#markSilent("no response", false);
       await waitInBackground(result, PROBE_TIMEOUT_MS - patienceMs);
     }

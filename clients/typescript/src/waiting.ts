@@ -10,6 +10,9 @@ const clock = loadBuiltin?.("node:perf_hooks")?.performance ?? performance;
 
 /** A timer with a longer delay would fire at once. */
 const MAX_TIMER_MS = 2 ** 31 - 1;
+/** If a timer with the period STALL_TIMER_MS pauses for MIN_STALL_MS, the event loop was blocked. */
+const STALL_TIMER_MS = 100;
+const MIN_STALL_MS = 300;
 
 export const LONG_AGO = Number.NEGATIVE_INFINITY;
 
@@ -64,6 +67,39 @@ export function waitInBackground(event: Promise<unknown> | undefined, ms: number
 export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   const end = now() + ms;
   while (now() < end) await waitFor(undefined, end - now(), signal);
+}
+
+/** The timer that detects stalls, and their total length. */
+const stalls = { totalMs: 0, isWatched: false, seenAt: 0, watchUntil: LONG_AGO };
+
+/** Adds the time since the previous call to the total if it was a stall, and returns the total. */
+function countStalls(): number {
+  const time = now();
+  const gapMs = time - stalls.seenAt;
+  if (stalls.isWatched && gapMs > MIN_STALL_MS) {
+    stalls.totalMs += gapMs;
+    stalls.watchUntil += gapMs;
+  }
+  stalls.seenAt = time;
+  return stalls.totalMs;
+}
+
+function watchStalls(): void {
+  countStalls();
+  stalls.isWatched = now() < stalls.watchUntil;
+  if (stalls.isWatched) startTimer(watchStalls, STALL_TIMER_MS, false);
+}
+
+/**
+ * Watches the event loop until the instant until, which each stall postpones. The result returns
+ * for how many ms the event loop has been blocked since this call.
+ */
+export function measureStalls(until: number): () => number {
+  if (!loadBuiltin) return () => 0; // An edge runtime may drop the timer.
+  const before = countStalls();
+  stalls.watchUntil = Math.max(stalls.watchUntil, until);
+  if (!stalls.isWatched) watchStalls();
+  return () => countStalls() - before;
 }
 
 /** Callers that wait for a condition, in the order of their arrival. */

@@ -166,6 +166,21 @@ test("a request to the only node is not repeated while that is silent", async (t
   assert.equal(count("/v1/check"), 1);
 });
 
+for (const stallMs of [1500, 3000]) {
+  test(`a blocked event loop of ${stallMs} ms is no outage, and no check counts twice`, async () => {
+    testClusters.pop();
+    const warm = new Client({ urls: node.url, timeoutMs: 2000 });
+    const cold = new Client({ urls: node.url, timeoutMs: 2001 });
+    await warm.peek("tokens", "ann");
+    // Some of these checks have a connection, some need a new one, and some wait for a slot.
+    const checks = Array.from({ length: 140 }, () => warm.check("tokens", "ann"));
+    checks.push(cold.check("tokens", "ann"));
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, stallMs);
+    await Promise.all(checks);
+    assert.equal((await warm.keys.get("tokens", "ann")).used, checks.length);
+  });
+}
+
 test("a process exits with idle connections, and with a pending release", async (t) => {
   const { url, refuse } = await startProxy(t);
   const program = `
