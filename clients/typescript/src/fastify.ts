@@ -31,8 +31,9 @@ export function rateLimit(policy: string, options: RateLimitOptions = {}) {
         done();
       },
       (error) => {
-        if (findRefusal(error)) handleRefusals(error, request, reply);
-        else done(error || new Error("the rate limit has failed"));
+        if (!findRefusal(error)) done(error || new Error("the rate limit has failed"));
+        // A timeout may have responded during the check.
+        else if (!reply.raw.headersSent) handleRefusals(error, request, reply);
       },
     );
   };

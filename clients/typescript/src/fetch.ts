@@ -1,9 +1,9 @@
 // Wrappers for handlers from Request to Response, as in Next.js, Hono, Bun and edge runtimes.
 
 import { findRefusal } from "./errors.js";
-import { holdSource, isUnreadResponse, openings, replaceBody, toStream } from "./hold.js";
+import { holdSource, isUnreadResponse, openingsSince, replaceBody, toStream } from "./hold.js";
 import { createRule, isPreflight, type RuleOptions, warnAboutPreflight } from "./rule.js";
-import { waitFor } from "./waiting.js";
+import { now, waitFor } from "./waiting.js";
 
 /** How long the status waits for a body's first chunk, unless a decision is outstanding. */
 const FIRST_CHUNK_TIMEOUT_MS = 1000;
@@ -40,6 +40,7 @@ export function rateLimit<
 
   return async (...args) => {
     const request = requestOf(args[0]);
+    const { signal } = request; // NB: As in handleRefusals, this must precede the first await.
     const asksForCORS = isPreflight(request.method, (name) => request.headers.has(name));
     const admission = await rule(args, asksForCORS).catch(respondToRefusal);
     if (admission === "preflight") {
@@ -48,7 +49,7 @@ export function rateLimit<
     }
     if ("status" in admission) return admission;
     // A user who disconnects may make the handler fail, and must not get its work for free.
-    const refund = (status: number) => (request.signal.aborted ? null : admission.refund?.(status));
+    const refund = (status: number) => (signal.aborted ? null : admission.refund?.(status));
     let response: Result;
     try {
       response = await respond(...args);
@@ -75,9 +76,12 @@ export function handleRefusals<
 ): (request: First, ...rest: Rest) => Promise<R | Response> {
   if (typeof handler !== "function") throw new TypeError("the last argument must be a handler");
   return async (...args) => {
+    // NB: @hono/node-server creates the signal on demand, and misses a disconnect before that.
+    const { method, signal } = requestOf(args[0]);
+    const call = { method, signal, beganAt: now() };
     try {
       const response = await handler(...args);
-      return isUnreadResponse(response) ? await startBody(response, requestOf(args[0])) : response;
+      return isUnreadResponse(response) ? await startBody(response, call) : response;
     } catch (error) {
       return respondToRefusal(error);
     }
@@ -103,7 +107,10 @@ function respondToRefusal(error: unknown): Response {
 }
 
 /** Reads the beginning of a body, so that its failure can still decide the status. */
-async function startBody(response: Response, { method, signal }: Request): Promise<Response> {
+async function startBody(
+  response: Response,
+  { method, signal, beganAt }: { method: string; signal: AbortSignal; beganAt: number },
+): Promise<Response> {
   if (refusals.has(response)) return response;
   const reader = (response.body as ReadableStream).getReader();
   const cancel = (reason?: unknown) => reader.cancel(reason).catch(() => {});
@@ -117,12 +124,15 @@ async function startBody(response: Response, { method, signal }: Request): Promi
   const first = reader.read();
   const reads = [first];
   let hasBegun = await waitFor(first, FIRST_CHUNK_TIMEOUT_MS);
-  if (!hasBegun && openings.size > 0) {
+  const openings = hasBegun ? [] : openingsSince(beganAt);
+  if (openings.length > 0) {
     // One of the permits and reservations that are being requested may belong to this body.
     await Promise.race([first, Promise.allSettled(openings)]);
     hasBegun = await waitFor(first, FIRST_CHUNK_TIMEOUT_MS);
   }
-  if (hasBegun) {
+  if (hasBegun) await first; // This throws the failure of the body.
+  // A server would add Content-Length to a complete body, which is invalid beside this header.
+  if (hasBegun && !response.headers.has("Transfer-Encoding")) {
     const { value } = await first;
     const second = reader.read();
     reads.push(second);

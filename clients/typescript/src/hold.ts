@@ -2,7 +2,7 @@
 
 import { TkcoordError } from "./errors.js";
 import { warn } from "./runtime.js";
-import { startTimer, waitFor } from "./waiting.js";
+import { now, startTimer, waitFor } from "./waiting.js";
 
 /** A body that nobody begins to read, such as that for a HEAD request, ends after this time. */
 const MAX_UNREAD_MS = 10_000;
@@ -16,8 +16,16 @@ export interface NodeResponse {
   readonly headersSent: boolean;
   readonly writableFinished: boolean;
   readonly destroyed: boolean;
+  readonly socket?: unknown;
+  readonly req?: { readonly socket?: NodeSocket | null };
   once(event: "close", listener: () => void): unknown;
   destroy(): unknown;
+}
+
+interface NodeSocket {
+  readonly destroyed: boolean;
+  once(event: "close", listener: () => void): unknown;
+  off(event: "close", listener: () => void): unknown;
 }
 
 export interface HoldOptions {
@@ -39,12 +47,17 @@ export interface Hold {
   end(): Promise<void>;
 }
 
-/** The requests for permits and reservations that wait for their decisions. */
-export const openings = new Set<Promise<unknown>>();
+/** The requests for permits and reservations that wait for their decisions, and when each began. */
+const openings = new Map<Promise<unknown>, number>();
+
+/** Returns the undecided requests for permits and reservations that began at or after an instant. */
+export function openingsSince(instant: number): Promise<unknown>[] {
+  return [...openings].filter(([, beganAt]) => beganAt >= instant).map(([opening]) => opening);
+}
 
 /** Lists a request in openings until it is decided. */
 export function trackOpening<T>(opening: Promise<T>): Promise<T> {
-  openings.add(opening);
+  openings.set(opening, now());
   return opening.finally(() => openings.delete(opening));
 }
 
@@ -93,13 +106,17 @@ export async function runHolding<T>(
 /** Resolves when a response has closed. A lost permit breaks the response if mayBreak agrees. */
 function watchResponse(hold: Hold, response: NodeResponse, mayBreak = () => true): Promise<void> {
   hold.signal?.addEventListener("abort", () => mayBreak() && response.destroy());
+  // The response to a pipelined request has no socket until its turn, and misses a disconnect.
+  const socket = response.socket ? undefined : response.req?.socket;
   return new Promise((resolve) => {
     const finish = () => {
+      socket?.off("close", finish);
       if (!response.writableFinished) hold.cancel?.();
       resolve();
     };
-    if (response.destroyed || response.writableFinished) finish();
-    else response.once("close", finish);
+    if (response.destroyed || response.writableFinished || socket?.destroyed) return finish();
+    response.once("close", finish);
+    socket?.once("close", finish);
   });
 }
 

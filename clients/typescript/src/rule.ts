@@ -23,7 +23,7 @@ export interface RuleOptions<Args extends unknown[]> {
   /** True for a request that is not limited. */
   skip?: PerRequest<boolean, Args>;
   /** True for the status of a response whose charge is given back. It needs applicationRefunds. */
-  refundIf?: (status: number) => boolean;
+  refundIf?: (status: number) => boolean | Promise<boolean>;
   /** What a request gets if the cluster cannot decide it. The default is "refuse", with 503. */
   onOutage?: OnOutage;
   /** Whether a check that the client has to repeat counts once, at the price of a Raft entry. */
@@ -36,7 +36,7 @@ export interface RuleOptions<Args extends unknown[]> {
 export interface Admission {
   /** The headers for its response, or undefined if those of an earlier limit stay. */
   headers?: Record<string, string>;
-  /** Refunds if the status calls for that, and returns undefined if not. It never fails. */
+  /** Refunds if the status calls for that, and may return undefined if not. It never fails. */
   refund?: (status: number) => Promise<unknown> | undefined;
 }
 
@@ -87,14 +87,22 @@ export function createRule<Args extends unknown[]>(
     const parts = [{ policy, key: String(ownKey), cost, plan }, ...(also ?? [])];
     const refund = (status: number) => {
       try {
-        return refundIf(status) ? refundParts(client, parts, decision) : undefined;
+        const verdict = refundIf(status);
+        if (!verdict) return undefined;
+        return Promise.resolve(verdict).then(
+          (isDue) => isDue && refundParts(client, parts, decision),
+          keepCharge,
+        );
       } catch (error) {
-        warn(`refundIf has failed, so the charge stays: ${error}`);
-        return undefined;
+        return keepCharge(error);
       }
     };
     return { headers, refund };
   };
+}
+
+function keepCharge(error: unknown): undefined {
+  warn(`refundIf has failed, so the charge stays: ${error}`);
 }
 
 function refundParts(client: Client, parts: Part[], decision: Decision): Promise<unknown> {

@@ -36,13 +36,15 @@ export function replaceLimitHeaders(res: ServerResponse, headers: Record<string,
 /** Delays the end of a response until its refund is done, so that a retry finds the units again. */
 function refundBeforeEnd(res: ServerResponse, refund: NonNullable<Admission["refund"]>): void {
   const { end } = res;
+  // A response has no socket while it waits in a pipeline, or after its HTTP/2 stream has closed.
+  const socket = res.req?.socket ?? res.socket;
   let isDecided = false;
   let refunding: Promise<unknown> | undefined;
   res.end = (...args: unknown[]) => {
     if (!isDecided) {
       isDecided = true;
       // A user who disconnects may make the handler fail, and must not get its work for free.
-      refunding = res.destroyed || res.socket?.destroyed ? undefined : refund(res.statusCode);
+      refunding = res.destroyed || socket?.destroyed ? undefined : refund(res.statusCode);
     }
     if (!refunding) return Reflect.apply(end, res, args);
     // The framework must see a complete response, or it would go on to the next handler.

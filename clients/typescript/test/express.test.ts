@@ -130,6 +130,31 @@ test("a disconnect is not refunded", async (t) => {
   assert.deepEqual(warnings, []);
 });
 
+test("the disconnect of a pipelined request is not refunded", async (t) => {
+  let hasEnded = false;
+  const refundIf = t.mock.fn(() => true);
+  const limit = rateLimit("quota", { key: "ann", refundIf });
+  const { pipeline } = await serve(t, limit, async (req, res) => {
+    if (req.path === "/200") return; // This response keeps the next one in the queue.
+    socket.destroy();
+    await eventually(() => req.socket.destroyed);
+    res.sendStatus(500);
+    hasEnded = true;
+  });
+  const socket = pipeline(200, 500);
+  await eventually(() => hasEnded);
+  assert.equal(refundIf.mock.callCount(), 0);
+});
+
+test("refundIf may be asynchronous", async (t) => {
+  const warnings = collectWarnings(t);
+  const refundIf = async (status: number) => (status === 404 ? assert.fail() : status >= 500);
+  const { get } = await serve(t, rateLimit("quota", { key: "ann", refundIf }));
+  for (const status of [200, 404, 500]) assert.equal((await get(status)).status, status);
+  assert.equal((await client.keys.get("quota", "ann")).used, 2);
+  assert.match(String(warnings), /refundIf has failed/);
+});
+
 test("a refund that fails is logged, and leaves the response alone", async (t) => {
   const warnings = collectWarnings(t);
   const reason = "REFUND_NOT_ALLOWED"; // The test node checks no roles.

@@ -1,9 +1,10 @@
 import assert from "node:assert/strict";
 import { PassThrough } from "node:stream";
 import { test } from "node:test";
+import { setTimeout } from "node:timers/promises";
 import fastify from "fastify";
 import { handleRefusals, rateLimit } from "tkcoord/fastify";
-import { awaitRelease, client, node, preflight } from "./setup.js";
+import { awaitRelease, client, eventually, node, preflight } from "./setup.js";
 
 test("limits, refunds, preflights and streams", async (t) => {
   const app = fastify({ forceCloseConnections: true }).setErrorHandler(handleRefusals);
@@ -50,4 +51,16 @@ test("limits, refunds, preflights and streams", async (t) => {
   await awaitRelease();
   await node.stop();
   assert.equal((await fetch(`${url}/success`)).status, 503);
+});
+
+test("a denial after the request has timed out is no unhandled rejection", async (t) => {
+  const app = fastify({ handlerTimeout: 10, forceCloseConnections: true });
+  t.after(() => app.close());
+  const check = t.mock.method(client, "check");
+  const key = () => setTimeout(200, "ann");
+  app.get("/", { preHandler: rateLimit("api", { key, cost: 4, client }) }, () => assert.fail());
+  assert.equal((await fetch(await app.listen({ port: 0, host: "127.0.0.1" }))).status, 503);
+  await eventually(() => check.mock.callCount() > 0);
+  await check.mock.calls[0]?.result;
+  await setTimeout(10);
 });

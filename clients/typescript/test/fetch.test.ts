@@ -1,9 +1,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setTimeout } from "node:timers/promises";
 import { type Context, Hono } from "hono";
 import { cors } from "hono/cors";
 import { HTTPException } from "hono/http-exception";
-import { stream } from "hono/streaming";
+import { stream, streamSSE } from "hono/streaming";
 import { handleRefusals, rateLimit } from "tkcoord/fetch";
 import { awaitRelease, client, isHeld, node, preflight } from "./setup.js";
 
@@ -101,4 +102,54 @@ test("Hono's streams, HEAD requests and CORS headers", async () => {
   assert.deepEqual([status, headers.get("Access-Control-Allow-Origin")], [429, "*"]);
   await body?.cancel();
   assert.equal(await isHeld(), false);
+});
+
+test("a disconnect is seen although the server creates the signal on demand", async () => {
+  // As in @hono/node-server, a disconnect aborts only a signal that has been read.
+  const serve = (wrap: typeof handleRefusals, work: () => Promise<Response>) => {
+    let user: AbortController | undefined;
+    const get = () => {
+      user ??= new AbortController();
+      return user.signal;
+    };
+    const handler = wrap(() => {
+      user?.abort();
+      return work();
+    });
+    return handler(Object.defineProperty(request(), "signal", { get }));
+  };
+  await serve(
+    (handler) => rateLimit("quota", { key, refundIf: () => true }, handler),
+    async () => new Response(null, { status: 500 }),
+  );
+  assert.equal((await client.keys.get("quota", key)).used, 1);
+  await serve(handleRefusals, () =>
+    client.withPermit("exports", key, () => new Response(new ReadableStream())),
+  );
+  assert.equal(await isHeld(), false);
+});
+
+test("a short chunked body stays a stream, so that it gets no Content-Length", async (t) => {
+  const handler = handleRefusals((c: Context) =>
+    streamSSE(c, (sse) => sse.writeSSE({ data: "a" })),
+  );
+  const constructed = t.mock.method(globalThis, "Response");
+  const response = await new Hono().get("/", handler).request("/");
+  assert.equal(response.headers.get("Transfer-Encoding"), "chunked");
+  assert(constructed.mock.calls.every((call) => call.arguments[0] instanceof ReadableStream));
+  assert.equal(await response.text(), "data: a\n\n");
+});
+
+test("the status of a silent stream does not wait for an earlier request's permit", async () => {
+  const permit = await client.openPermit("exports", key);
+  const waiter = client.withPermit("exports", key, () => {}, { waitMs: 60_000 });
+  const handler = handleRefusals(() => new Response(new ReadableStream()));
+  const response = await Promise.race([
+    handler(request()),
+    setTimeout(10_000, null, { ref: false }),
+  ]);
+  await permit.release();
+  await waiter;
+  assert(response);
+  await response.body?.cancel();
 });

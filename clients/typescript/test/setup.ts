@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import type { AddressInfo } from "node:net";
+import { type AddressInfo, connect } from "node:net";
 import { afterEach, beforeEach, type TestContext } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import express, { type RequestHandler } from "express";
@@ -52,8 +52,16 @@ export async function serve(t: TestContext, ...middleware: RequestHandler[]) {
   const server = app.listen(0, "127.0.0.1");
   t.after(() => server.close().closeAllConnections());
   await once(server, "listening");
+  const { port } = server.address() as AddressInfo;
   const get = (status = 200, init?: RequestInit) =>
-    fetch(`http://127.0.0.1:${(server.address() as AddressInfo).port}/${status}`, init);
+    fetch(`http://127.0.0.1:${port}/${status}`, init);
+
+  /** Sends requests on one connection without waiting for their responses. */
+  function pipeline(...statuses: number[]) {
+    const socket = connect(port, "127.0.0.1");
+    for (const status of statuses) socket.write(`GET /${status} HTTP/1.1\r\nHost: a\r\n\r\n`);
+    return socket;
+  }
 
   /** Sends ten requests, and returns how many reached the route. All others must get 429. */
   async function admitted(status = 200) {
@@ -65,5 +73,5 @@ export async function serve(t: TestContext, ...middleware: RequestHandler[]) {
     }
     return count;
   }
-  return { get, admitted };
+  return { get, pipeline, admitted };
 }

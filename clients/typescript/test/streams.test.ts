@@ -4,7 +4,16 @@ import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import type { Response as ExpressResponse } from "express";
 import { PermitLostError, type Reservation } from "tkcoord";
-import { awaitKey, awaitRelease, client, collectWarnings, isHeld, node, serve } from "./setup.js";
+import {
+  awaitKey,
+  awaitRelease,
+  client,
+  collectWarnings,
+  eventually,
+  isHeld,
+  node,
+  serve,
+} from "./setup.js";
 
 /** Yields two rows, fails if it is told to, and sets a cost however it ends. */
 async function* rows(reservation: Partial<Reservation> = {}, failure?: Error) {
@@ -139,3 +148,21 @@ test("after a disconnect, the body's cleanup still sets the cost", async (t) => 
   await (await get()).body?.cancel();
   await awaitKey("tokens", (key) => key.remaining === 995);
 });
+
+for (const moment of ["before", "after"]) {
+  test(`a pipelined request that disconnects ${moment} its grant frees its permit`, async (t) => {
+    let hasArrived = false;
+    let stop: AbortSignal | undefined;
+    const { pipeline } = await serve(t, async (req, res) => {
+      if (req.path === "/200") return; // This response keeps the next one in the queue.
+      hasArrived = true;
+      if (moment === "before") await eventually(() => req.socket.destroyed);
+      stop = await client.withPermit("exports", "ann", ({ signal }) => signal, { until: res });
+    });
+    const socket = pipeline(200, 201);
+    await eventually(() => (moment === "before" ? hasArrived : stop));
+    socket.destroy();
+    await eventually(() => stop?.aborted);
+    await awaitRelease();
+  });
+}
