@@ -1,7 +1,14 @@
 // Wrappers for handlers from Request to Response, as in Next.js, Hono, Bun and edge runtimes.
 
 import { findRefusal } from "./errors.js";
-import { holdSource, isUnreadResponse, openingsSince, replaceBody, toStream } from "./hold.js";
+import {
+  holdSource,
+  isFinalizedContext,
+  isUnreadResponse,
+  openingsSince,
+  replaceBody,
+  toStream,
+} from "./hold.js";
 import { createRule, isPreflight, type RuleOptions, warnAboutPreflight } from "./rule.js";
 import { now, waitFor } from "./waiting.js";
 
@@ -56,6 +63,16 @@ export function rateLimit<
     } catch (error) {
       await refund(statusOf(error));
       throw error;
+    }
+    const [context] = args;
+    if (isFinalizedContext(context) && (!response || isFinalizedContext(response))) {
+      // Middleware of Hono has called next, which leaves the response in the context.
+      const { res } = context;
+      await refund(res.status);
+      if (!refusals.has(res) && res.status !== 101) {
+        context.res = addLimitHeaders(replaceBody(res, res.body), admission.headers ?? {});
+      }
+      return undefined as R;
     }
     if (!response) return response as R;
     await refund(response.status);

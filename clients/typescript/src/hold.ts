@@ -50,7 +50,7 @@ export interface Hold {
 /** The requests for permits and reservations that wait for their decisions, and when each began. */
 const openings = new Map<Promise<unknown>, number>();
 
-/** Returns the undecided requests for permits and reservations that began at or after an instant. */
+/** Returns the undecided requests for permits and reservations that began since an instant. */
 export function openingsSince(instant: number): Promise<unknown>[] {
   return [...openings].filter(([, beganAt]) => beganAt >= instant).map(([opening]) => opening);
 }
@@ -85,6 +85,10 @@ export async function runHolding<T>(
     if (closed) return endAfter(closed, hold, result);
     if (isUnreadResponse(result)) {
       return replaceBody(result, holdStream(hold, result.body as ReadableStream)) as T;
+    }
+    if (isFinalizedContext(result) && isUnreadResponse(result.res)) {
+      result.res = replaceBody(result.res, holdStream(hold, result.res.body as ReadableStream));
+      return result;
     }
     if (isWebStream(result)) return holdStream(hold, result) as T;
     if (isAsyncIterator(result)) return holdIterator(hold, result) as T;
@@ -301,6 +305,11 @@ export function isUnreadResponse(value: unknown): value is Response {
   const response = value as Response;
   const isResponse = hasMethod(value, "arrayBuffer") && typeof response.status === "number";
   return isResponse && !response.bodyUsed && isWebStream(response.body) && !response.body.locked;
+}
+
+/** Reports whether value is a context of Hono that has its response. Its next returns one. */
+export function isFinalizedContext(value: unknown): value is { res: Response } {
+  return hasMethod(value, "newResponse") && "finalized" in value && value.finalized === true;
 }
 
 function isWebStream(value: unknown): value is ReadableStream {

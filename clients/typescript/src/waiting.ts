@@ -10,7 +10,7 @@ const clock = loadBuiltin?.("node:perf_hooks")?.performance ?? performance;
 
 /** A timer with a longer delay would fire at once. */
 const MAX_TIMER_MS = 2 ** 31 - 1;
-/** If a timer with the period STALL_TIMER_MS pauses for MIN_STALL_MS, the event loop was blocked. */
+/** If a timer with this period pauses for MIN_STALL_MS, the event loop was blocked. */
 const STALL_TIMER_MS = 100;
 const MIN_STALL_MS = 300;
 

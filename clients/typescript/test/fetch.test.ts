@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
-import { type Context, Hono } from "hono";
+import { type Context, Hono, type Next } from "hono";
 import { cors } from "hono/cors";
 import { HTTPException } from "hono/http-exception";
 import { stream, streamSSE } from "hono/streaming";
@@ -152,4 +152,28 @@ test("the status of a silent stream does not wait for an earlier request's permi
   await waiter;
   assert(response);
   await response.body?.cancel();
+});
+
+test("a permit in middleware of Hono lasts until the body has ended", async () => {
+  const app = new Hono()
+    .use((_c, next) => client.withPermit("exports", key, next))
+    .get("/", (c) => stream(c, async (body) => void (await body.write("a"))));
+  const response = await app.request("/");
+  assert(await isHeld());
+  assert.equal(await response.text(), "a");
+  assert.equal(await isHeld(), false);
+});
+
+test("a limit in middleware of Hono sets headers and refunds", async () => {
+  const options = { key, refundIf: (status: number) => status >= 500 };
+  const app = new Hono()
+    .use(rateLimit("quota", options, (_c: Context, next: Next) => next()))
+    .use(rateLimit("quota", options, async (_c: Context, next: Next) => void (await next())))
+    .get("/:status", (c) => new Response("a", { status: Number(c.req.param("status")) }));
+  assert.equal((await app.request("/502")).status, 502);
+  const response = await app.request("/200");
+  assert.deepEqual(
+    [await response.text(), response.headers.get("RateLimit-Remaining")],
+    ["a", "3"],
+  );
 });

@@ -167,7 +167,7 @@ test("a request to the only node is not repeated while that is silent", async (t
 });
 
 for (const stallMs of [1500, 3000]) {
-  test(`a blocked event loop of ${stallMs} ms is no outage, and no check counts twice`, async () => {
+  test(`a stall of ${stallMs} ms is no outage, and no check counts twice`, async () => {
     testClusters.pop();
     const warm = new Client({ urls: node.url, timeoutMs: 2000 });
     const cold = new Client({ urls: node.url, timeoutMs: 2001 });
