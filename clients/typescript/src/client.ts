@@ -7,7 +7,7 @@ import {
   throwIfDenied,
   validateOnOutage,
 } from "./decision.js";
-import { deliver } from "./delivery.js";
+import { deliver, findReservation } from "./delivery.js";
 import { type Key, requireObject } from "./encoding.js";
 import { APIError, UnavailableError } from "./errors.js";
 import { type HoldOptions, responseOf, runHolding, trackOpening } from "./hold.js";
@@ -264,18 +264,36 @@ export class Client {
   async #admit(path: string, policy: string, key: Key, options: CheckOptions): Promise<Decision> {
     const { onOutage, idempotencyKey, signal, ...rest } = options;
     validateOnOutage(onOutage);
+    let firstSentAt: number | undefined;
+    const request: Request = {
+      path,
+      fields: Object.assign(rest, { policy, key, selfPaced: true }),
+      idempotencyKey: idempotencyKey === true ? randomUUID() : idempotencyKey || undefined,
+      signal,
+      onSent(sentAt) {
+        firstSentAt ??= sentAt;
+      },
+    };
     try {
-      const response = await call<api.CheckResponse>(this.#settings, {
-        path,
-        fields: Object.assign(rest, { policy, key, selfPaced: true }),
-        idempotencyKey: idempotencyKey === true ? randomUUID() : idempotencyKey || undefined,
-        signal,
-      });
-      return decisionOf(policy, response);
+      return decisionOf(policy, await call<api.CheckResponse>(this.#settings, request));
     } catch (error) {
       if (!(error instanceof UnavailableError)) throw error;
+      const isRefused = (onOutage ?? "refuse") === "refuse" && error.reason === "UNAVAILABLE";
+      if (path === "/v1/reservations" && isRefused && firstSentAt !== undefined) {
+        this.#giveBackUnanswered(request, firstSentAt);
+      }
       return decideInOutage(error, onOutage, { policy, key, cost: rest.cost ?? 1 });
     }
+  }
+
+  /** Gives back a reservation whose response was lost, which would be charged at its TTL. */
+  #giveBackUnanswered(request: Request, sentAt: number): void {
+    // The retry may be the first attempt that arrives, and must not charge a final part then.
+    const fields = request.fields as ReserveOptions;
+    if ([fields, ...(fields.also ?? [])].some((part) => part.final)) return;
+    findReservation(this.#settings, request, sentAt, (reservation) => {
+      this.#endReservation(reservation as Reservation, 0).catch(() => {});
+    });
   }
 
   /** Settles a reservation whose work has been done. Only an invalid cost is thrown. */

@@ -14,6 +14,8 @@ const SCHEDULES = {
   settlement: { totalMs: 60_000, afterSentMs: 60_000, keepsProcess: true },
   // A permit does not expire while there is no leader. It does expire after the process has exited.
   release: { totalMs: 300_000, afterSentMs: 300_000, keepsProcess: false },
+  // The retry of a reservation only finds out its ID, so that it can be given back.
+  reservation: { totalMs: 30_000, afterSentMs: 30_000, keepsProcess: false },
 };
 const MAX_PENDING = 10_000;
 /** After an outage, the backlog must leave most of the client's slots to the users' requests. */
@@ -29,6 +31,7 @@ interface Delivery {
   kind: Kind;
   request: Request;
   deadline: number;
+  onResponse?: (body: unknown) => void;
 }
 
 /** The pending retries of one cluster. */
@@ -64,7 +67,9 @@ class Backlog {
       }
       try {
         const timeoutMs = Math.min(this.cluster.settings.timeoutMs, delivery.deadline - now());
-        await this.cluster.call({ ...delivery.request, timeoutMs, signal: undefined });
+        const request = { ...delivery.request, timeoutMs, signal: undefined };
+        const { body } = await this.cluster.call(request);
+        delivery.onResponse?.(body);
         return;
       } catch (error) {
         if (!(error instanceof UnavailableError)) return this.#drop(delivery, String(error));
@@ -85,6 +90,24 @@ class Backlog {
 }
 
 const backlogs = new WeakMap<Cluster, Backlog>();
+
+function backlogOf(cluster: Cluster): Backlog {
+  const backlog = backlogs.get(cluster) ?? new Backlog(cluster);
+  backlogs.set(cluster, backlog);
+  return backlog;
+}
+
+/** Repeats a reservation that was first sent at sentAt and got no response, to find out its ID. */
+export function findReservation(
+  settings: Settings,
+  request: Request,
+  sentAt: number,
+  onResponse: (body: unknown) => void,
+): void {
+  const deadline = sentAt + SCHEDULES.reservation.afterSentMs;
+  const delivery: Delivery = { kind: "reservation", request, deadline, onResponse };
+  void backlogOf(clusterOf(settings)).add(delivery, undefined);
+}
 
 /**
  * Like call, but the request is retried in the background if the call ends with UnavailableError,
@@ -107,9 +130,7 @@ export async function deliver<Body>(
     const isUnavailable = error instanceof UnavailableError;
     const isCancelled = request.signal?.aborted && error === request.signal.reason;
     if (!isUnavailable && !isCancelled) throw error;
-    const backlog = backlogs.get(cluster) ?? new Backlog(cluster);
-    backlogs.set(cluster, backlog);
-    const retry = backlog.add(delivery, error);
+    const retry = backlogOf(cluster).add(delivery, error);
     if (retry && isUnavailable) {
       error.isRetried = true;
       error.message += `; the ${kind} is retried in the background, so do not repeat the call`;

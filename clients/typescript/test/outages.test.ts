@@ -57,6 +57,16 @@ async function startProxy(t: TestContext, options: ClientOptions = {}) {
   };
 }
 
+test("a reservation whose responses are lost is given back", async (t) => {
+  collectWarnings(t);
+  const { client, direct, freeze } = await startProxy(t, { timeoutMs: 3000 });
+  await eventually(() => client.peek("tokens", "ann").then(Boolean, () => false));
+  const thaw = freeze(5000);
+  await assert.rejects(client.openReservation("tokens", "ann", 100), UnavailableError);
+  await thaw;
+  await eventually(async () => (await direct.peek("tokens", "ann")).remaining === 1000);
+});
+
 test("refused connections are an outage for all calls, and lose no cost", async (t) => {
   const warnings = collectWarnings(t);
   const retries: Promise<void>[] = [];
