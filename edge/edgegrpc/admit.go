@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/internal/middleware"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -53,7 +54,7 @@ func Admit(x edge.Axes, o AdmitOptions) (*Admitter, error) {
 		return nil, fmt.Errorf("admit calls: %w", err)
 	}
 	if o.RefundIf != nil {
-		return nil, fmt.Errorf("admit calls: %w", errRefundIf)
+		return nil, fmt.Errorf("admit calls: %w", middleware.ErrRefundIf)
 	}
 	o.PolicyName = cmp.Or(o.PolicyName, x.Policy())
 	return &Admitter{x, o}, nil
@@ -117,9 +118,8 @@ func (a *Admitter) run(ctx context.Context, method string, setHeader func(metada
 	if a.o.GuardKey != nil {
 		req.GuardKey = a.o.GuardKey(ctx, method)
 	}
-	usesKey, usesGuardKey := a.axes.Rate != nil || a.axes.Cost != nil, a.o.GuardKey != nil
-	if usesKey && req.Key == "" || usesGuardKey && req.GuardKey == "" {
-		return a.o.applyDecision(ctx, method, setHeader, edge.Decision{}, errEmptyKey)
+	if middleware.RequestLacksKey(a.axes, req, a.o.GuardKey != nil) {
+		return a.o.applyDecision(ctx, method, setHeader, edge.Decision{}, middleware.ErrEmptyKey)
 	}
 	admission, err := a.axes.Admit(ctx, req)
 	// Release the slot even if a callback in Options panics. A second Release has no effect.

@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/clientip"
 	"github.com/tkcoord/tkcoord/edge/headers"
+	"github.com/tkcoord/tkcoord/edge/internal/middleware"
 	"github.com/tkcoord/tkcoord/edge/tenant"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
@@ -29,22 +30,6 @@ type Limiter interface {
 	Check(ctx context.Context, key string, n int64) (edge.Decision, error)
 	Policy() string
 }
-
-// A planLimiter is a Limiter that supports Options.Plan.
-type planLimiter interface {
-	WithPlan(plan string) edge.PlanLimiter
-}
-
-// A refunder is a Limiter that supports Options.RefundIf.
-type refunder interface {
-	Refund(ctx context.Context, key string, n int64, d edge.Decision) error
-}
-
-var (
-	errRefundIf = errors.New("RefundIf: only New supports it; under Reserve, report a cost of 0 instead")
-	// An empty key usually means that a request lacks its credentials. All such requests would share one count.
-	errEmptyKey = fmt.Errorf("the key is empty, so authenticate the request before it is limited: %w", edge.ErrInvalid)
-)
 
 // Options configures how calls are counted and how denials are reported. Start from
 // [DefaultOptions]. The method argument of the callbacks is the full method name,
@@ -135,11 +120,8 @@ func New(l Limiter, o Options) (*Interceptor, error) {
 	if err := o.Validate(); err != nil {
 		return nil, fmt.Errorf("limit calls: %w", err)
 	}
-	if _, hasPlans := l.(planLimiter); o.Plan != nil && !hasPlans {
-		return nil, fmt.Errorf("limit calls: Plan: a %T has no method WithPlan", l)
-	}
-	if _, hasRefunds := l.(refunder); o.RefundIf != nil && !hasRefunds {
-		return nil, fmt.Errorf("limit calls: RefundIf: a %T has no method Refund", l)
+	if err := middleware.CheckLimiter(l, o.Plan != nil, o.RefundIf != nil); err != nil {
+		return nil, fmt.Errorf("limit calls: %w", err)
 	}
 	if o.PolicyName == "" {
 		o.PolicyName = l.Policy()
@@ -165,11 +147,11 @@ func (i *Interceptor) Stream(srv any, stream grpc.ServerStream, info *grpc.Strea
 func (i *Interceptor) run(ctx context.Context, method string, setHeader func(metadata.MD) error, handler func() error) error {
 	limiter := i.limiter
 	if i.o.Plan != nil {
-		limiter = limiter.(planLimiter).WithPlan(i.o.Plan(ctx, method))
+		limiter = limiter.(middleware.PlanLimiter).WithPlan(i.o.Plan(ctx, method))
 	}
 	key, cost := i.o.Key(ctx, method), i.o.Cost(ctx, method)
 	if key == "" {
-		return i.o.applyDecision(ctx, method, setHeader, edge.Decision{}, errEmptyKey)
+		return i.o.applyDecision(ctx, method, setHeader, edge.Decision{}, middleware.ErrEmptyKey)
 	}
 	d, err := limiter.Check(ctx, key, cost)
 	if refusal := i.o.applyDecision(ctx, method, setHeader, d, err); refusal != nil {
@@ -184,7 +166,8 @@ func (i *Interceptor) run(ctx context.Context, method string, setHeader func(met
 		if ctx.Err() != nil || !i.o.RefundIf(code) {
 			return
 		}
-		if err := limiter.(refunder).Refund(context.WithoutCancel(ctx), key, cost, d); err != nil && i.o.OnError != nil {
+		err := limiter.(middleware.Refunder).Refund(context.WithoutCancel(ctx), key, cost, d)
+		if err != nil && i.o.OnError != nil {
 			i.o.OnError(ctx, method, err)
 		}
 	}()

@@ -5,9 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/internal/middleware"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 )
@@ -54,7 +54,7 @@ func Reserve(l *edge.Limiter, o ReserveOptions) (*Reserver, error) {
 		return nil, fmt.Errorf("reserve for calls: %w", err)
 	}
 	if o.RefundIf != nil {
-		return nil, fmt.Errorf("reserve for calls: %w", errRefundIf)
+		return nil, fmt.Errorf("reserve for calls: %w", middleware.ErrRefundIf)
 	}
 	o.PolicyName = cmp.Or(o.PolicyName, l.Policy())
 	return &Reserver{l, o}, nil
@@ -85,8 +85,8 @@ func (r *Reserver) run(ctx context.Context, method string, setHeader func(metada
 	if r.o.Also != nil {
 		parts = append(parts, r.o.Also(ctx, method, parts[0].Cost)...)
 	}
-	if slices.ContainsFunc(parts, func(p edge.Part) bool { return p.Key == "" }) {
-		return r.o.applyDecision(ctx, method, setHeader, edge.Decision{}, errEmptyKey)
+	if middleware.PartLacksKey(parts) {
+		return r.o.applyDecision(ctx, method, setHeader, edge.Decision{}, middleware.ErrEmptyKey)
 	}
 	reservation, err := edge.ReserveAll(ctx, r.o.Reservation, parts...)
 	defer func() {

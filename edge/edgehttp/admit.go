@@ -11,6 +11,7 @@ import (
 
 	"github.com/felixge/httpsnoop"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/internal/middleware"
 )
 
 // AdmitOptions configures [Admit]. Start from [DefaultAdmitOptions].
@@ -46,7 +47,7 @@ func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error)
 		return nil, fmt.Errorf("admit requests: %w", err)
 	}
 	if o.RefundIf != nil {
-		return nil, fmt.Errorf("admit requests: %w", errRefundIf)
+		return nil, fmt.Errorf("admit requests: %w", middleware.ErrRefundIf)
 	}
 	o.PolicyName = cmp.Or(o.PolicyName, x.Policy())
 	return func(next http.Handler) http.Handler {
@@ -64,9 +65,8 @@ func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error)
 			if o.GuardKey != nil {
 				req.GuardKey = o.GuardKey(r)
 			}
-			usesKey, usesGuardKey := x.Rate != nil || x.Cost != nil, o.GuardKey != nil
-			if usesKey && req.Key == "" || usesGuardKey && req.GuardKey == "" {
-				o.applyDecision(w, r, edge.Decision{}, errEmptyKey)
+			if middleware.RequestLacksKey(x, req, o.GuardKey != nil) {
+				o.applyDecision(w, r, edge.Decision{}, middleware.ErrEmptyKey)
 				return
 			}
 			a, err := x.Admit(r.Context(), req)

@@ -20,6 +20,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/clientip"
 	"github.com/tkcoord/tkcoord/edge/headers"
+	"github.com/tkcoord/tkcoord/edge/internal/middleware"
 	"github.com/tkcoord/tkcoord/edge/tenant"
 )
 
@@ -28,22 +29,6 @@ type Limiter interface {
 	Check(ctx context.Context, key string, n int64) (edge.Decision, error)
 	Policy() string
 }
-
-// A planLimiter is a Limiter that supports Options.Plan.
-type planLimiter interface {
-	WithPlan(plan string) edge.PlanLimiter
-}
-
-// A refunder is a Limiter that supports Options.RefundIf.
-type refunder interface {
-	Refund(ctx context.Context, key string, n int64, d edge.Decision) error
-}
-
-var (
-	errRefundIf = errors.New("RefundIf: only New supports it; under Reserve, report a cost of 0 instead")
-	// An empty key usually means that a request lacks its credentials. All such requests would share one count.
-	errEmptyKey = fmt.Errorf("the key is empty, so authenticate the request before it is limited: %w", edge.ErrInvalid)
-)
 
 // Options configures how requests are counted and how denials are reported. Start from
 // [DefaultOptions].
@@ -124,12 +109,8 @@ func New(l Limiter, o Options) (func(http.Handler) http.Handler, error) {
 	if err := o.Validate(); err != nil {
 		return nil, fmt.Errorf("limit requests: %w", err)
 	}
-	plans, hasPlans := l.(planLimiter)
-	if o.Plan != nil && !hasPlans {
-		return nil, fmt.Errorf("limit requests: Plan: a %T has no method WithPlan", l)
-	}
-	if _, hasRefunds := l.(refunder); o.RefundIf != nil && !hasRefunds {
-		return nil, fmt.Errorf("limit requests: RefundIf: a %T has no method Refund", l)
+	if err := middleware.CheckLimiter(l, o.Plan != nil, o.RefundIf != nil); err != nil {
+		return nil, fmt.Errorf("limit requests: %w", err)
 	}
 	if o.PolicyName == "" {
 		o.PolicyName = l.Policy()
@@ -138,11 +119,11 @@ func New(l Limiter, o Options) (func(http.Handler) http.Handler, error) {
 		return answerPreflights(func(w http.ResponseWriter, r *http.Request) {
 			limiter := l
 			if o.Plan != nil {
-				limiter = plans.WithPlan(o.Plan(r))
+				limiter = l.(middleware.PlanLimiter).WithPlan(o.Plan(r))
 			}
 			key, cost := o.Key(r), o.Cost(r)
 			if key == "" {
-				o.applyDecision(w, r, edge.Decision{}, errEmptyKey)
+				o.applyDecision(w, r, edge.Decision{}, middleware.ErrEmptyKey)
 				return
 			}
 			d, err := limiter.Check(r.Context(), key, cost)
@@ -153,7 +134,8 @@ func New(l Limiter, o Options) (func(http.Handler) http.Handler, error) {
 				next.ServeHTTP(w, r)
 				return
 			}
-			o.serveAndRefund(w, r, next, func(ctx context.Context) error { return limiter.(refunder).Refund(ctx, key, cost, d) })
+			refund := func(ctx context.Context) error { return limiter.(middleware.Refunder).Refund(ctx, key, cost, d) }
+			o.serveAndRefund(w, r, next, refund)
 		})
 	}, nil
 }

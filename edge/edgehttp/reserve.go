@@ -5,9 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"slices"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/internal/middleware"
 )
 
 // ReserveOptions configures [Reserve]. Start from [DefaultReserveOptions].
@@ -45,7 +45,7 @@ func Reserve(l *edge.Limiter, o ReserveOptions) (func(http.Handler) http.Handler
 		return nil, fmt.Errorf("reserve for requests: %w", err)
 	}
 	if o.RefundIf != nil {
-		return nil, fmt.Errorf("reserve for requests: %w", errRefundIf)
+		return nil, fmt.Errorf("reserve for requests: %w", middleware.ErrRefundIf)
 	}
 	o.PolicyName = cmp.Or(o.PolicyName, l.Policy())
 	return func(next http.Handler) http.Handler {
@@ -57,8 +57,8 @@ func Reserve(l *edge.Limiter, o ReserveOptions) (func(http.Handler) http.Handler
 			if o.Also != nil {
 				parts = append(parts, o.Also(r, parts[0].Cost)...)
 			}
-			if slices.ContainsFunc(parts, func(p edge.Part) bool { return p.Key == "" }) {
-				o.applyDecision(w, r, edge.Decision{}, errEmptyKey)
+			if middleware.PartLacksKey(parts) {
+				o.applyDecision(w, r, edge.Decision{}, middleware.ErrEmptyKey)
 				return
 			}
 			reservation, err := edge.ReserveAll(r.Context(), o.Reservation, parts...)

@@ -44,8 +44,9 @@ var mayImport = map[string]string{
 
 	// The SDK.
 	"edge": "clock escrow strategy forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
-		"internal/deadline internal/edgehook internal/nodeaddr internal/pki internal/secretfile",
-	"edge/internal": "clock concurrency api/tkcoordv1 edge internal/private server server/servertest",
+		"edge/internal/middleware internal/deadline internal/edgehook internal/nodeaddr internal/pki internal/secretfile",
+	"edge/internal":            "clock concurrency api/tkcoordv1 edge internal/private server server/servertest",
+	"edge/internal/middleware": "edge",
 
 	// The Raft node.
 	"transport": "clock escrow policy access api/tkcoordv1 fsm transport " +

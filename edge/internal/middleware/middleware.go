@@ -1,0 +1,55 @@
+// Package middleware has the rules that the packages edgehttp and edgegrpc share.
+package middleware
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/edge"
+)
+
+// A PlanLimiter is a limiter that supports the option Plan.
+type PlanLimiter interface {
+	WithPlan(plan string) edge.PlanLimiter
+}
+
+// A Refunder is a limiter that supports the option RefundIf.
+type Refunder interface {
+	Refund(ctx context.Context, key string, n int64, d edge.Decision) error
+}
+
+var (
+	// ErrRefundIf is the error of the constructors that do not support the option RefundIf.
+	ErrRefundIf = errors.New("RefundIf: only New supports it; under Reserve, report a cost of 0 instead")
+	// ErrEmptyKey rejects a request with an empty key, which usually means that the request lacks its credentials. All such
+	// requests would share one count.
+	ErrEmptyKey = fmt.Errorf("the key is empty, so authenticate the request before it is limited: %w", edge.ErrInvalid)
+)
+
+// CheckLimiter returns an error if limiter lacks a method that the option Plan or RefundIf needs.
+func CheckLimiter(limiter any, usesPlans, usesRefunds bool) error {
+	if _, hasPlans := limiter.(PlanLimiter); usesPlans && !hasPlans {
+		return fmt.Errorf("Plan: a %T has no method WithPlan", limiter)
+	}
+	if _, hasRefunds := limiter.(Refunder); usesRefunds && !hasRefunds {
+		return fmt.Errorf("RefundIf: a %T has no method Refund", limiter)
+	}
+	return nil
+}
+
+// RequestLacksKey reports whether one of the axes would count req under an empty key. usesGuardKey is true if the guard has a
+// limit for each key.
+func RequestLacksKey(axes edge.Axes, req edge.Request, usesGuardKey bool) bool {
+	if usesGuardKey && req.GuardKey == "" {
+		return true
+	}
+	usesKey := axes.Rate != nil || axes.Cost != nil
+	return usesKey && req.Key == ""
+}
+
+// PartLacksKey reports whether any part of a reservation has an empty key.
+func PartLacksKey(parts []edge.Part) bool {
+	return slices.ContainsFunc(parts, func(p edge.Part) bool { return p.Key == "" })
+}
