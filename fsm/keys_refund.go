@@ -58,14 +58,22 @@ func (ops Keys) covers(p *policyState, k *resolvedKey, interval escrow.Window) b
 	return start <= interval.Start
 }
 
+// mayHaveLeftLog reports whether p is a sliding window log, and resetAt leaves open whether a charge is still in that log. The
+// reset time of such a policy is when the key's oldest entry expires, and the charge expires up to one period later.
+func mayHaveLeftLog(p *policyState, resetAt, now clock.Millis) bool {
+	if p.Strategy != policy.SlidingWindowLog {
+		return false
+	}
+	return resetAt <= now && now < resetAt+p.usageLifetime(now)
+}
+
 // checkNamesWindows returns an error that wraps ErrUnsupported unless resetAt, from a decision under the given limits of one
 // policy, says enough about the time of the charge. A limit without fixed windows can report any time, so it must be the shortest.
 func checkNamesWindows(limits []*policyState, resetAt, now clock.Millis) error {
 	if p := limits[0]; !p.hasCounter() || len(limits) == 1 && p.IsBalance() {
 		return fmt.Errorf("policy: %q has no window that ends, so a refund with reset_at_ms is %w", p.Name, ErrUnsupported)
 	}
-	// A log reports when its oldest entry expires. The charge is no older than that entry, and at most one period younger.
-	if p := limits[0]; len(limits) == 1 && p.Strategy == policy.SlidingWindowLog && resetAt <= now && now < resetAt+p.usageLifetime(now) {
+	if p := limits[0]; len(limits) == 1 && mayHaveLeftLog(p, resetAt, now) {
 		return fmt.Errorf("policy: the reset time under %q is that of the key's oldest request, which has left the window. "+
 			"The charge may have left it too, so a refund with reset_at_ms is %w: omit it, or use a reservation", p.Name, ErrUnsupported)
 	}

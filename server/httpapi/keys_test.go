@@ -149,7 +149,7 @@ func TestRefundOfFailedRequest(t *testing.T) {
 			name := fmt.Sprint("p", i)
 			c.post("/v1/policies", fmt.Sprintf("version: 2\npolicies: {%s: {%s}}", name, sizes+definition)).want(200)
 			time.Sleep(time.Second)
-			// Many requests make the key busy, so that a node pays for it from a lease.
+			// The node leases credits for a key with many requests, and decides the last checks from that lease.
 			for key, requests := range map[string]int{"quiet": 1, "busy": 30} {
 				part := fmt.Sprintf(`"policy": %q, "key": %q, "plan": "pro"`, name, key)
 				for range requests {
