@@ -268,11 +268,19 @@ export class Cluster {
    */
   #probeForOutage(waitsForPermit: boolean): boolean {
     this.#noteStates();
-    // The outage may have ended while the client was idle.
-    if (now() - this.#probedAt > LEADER_PROBE_INTERVAL_MS)
-      this.#staleUntil = now() + this.#patienceMs;
+    // The outage may have ended while the client was idle, so no call fails before new probes end.
+    const wasIdle = now() - this.#probedAt > LEADER_PROBE_INTERVAL_MS;
+    if (wasIdle) this.#staleUntil = now() + this.#patienceMs;
     this.#startProbes(OUTAGE_PROBE_INTERVAL_MS);
     if (now() < this.#staleUntil) return false;
+    return this.#noteOutage(waitsForPermit);
+  }
+
+  /**
+   * Records whether all nodes have refused connections for long, and reports whether that or a
+   * whole timeout without a usable node ends a call.
+   */
+  #noteOutage(waitsForPermit: boolean): boolean {
     this.#isRefused ||= this.#nodes.every((node) => now() - node.refusesSince >= MAX_REFUSAL_MS);
     const hasTimedOut = now() - this.#unusableSince >= this.settings.timeoutMs;
     return this.#isRefused || (hasTimedOut && !waitsForPermit);
