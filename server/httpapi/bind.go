@@ -83,8 +83,8 @@ func bindMap(target reflect.Value, object map[string]any) *Violation {
 	for name, value := range object {
 		element := reflect.New(target.Type().Elem()).Elem()
 		v := bind(element, value)
-		if hasOnlyNulls(value) { // An empty object removes its entry, which a limit of NaN must not do.
-			v = &Violation{Message: "expected a field that is not null, or {} to remove the entry"}
+		if v == nil && element.IsZero() && hasNull(value) { // An empty object removes its entry, which a limit of NaN must not do.
+			v = &Violation{Message: "expected a field that sets an exception, or {} to remove the entry"}
 		}
 		if v != nil {
 			return v.within(fmt.Sprintf(".%.64s", name))
@@ -94,15 +94,15 @@ func bindMap(target reflect.Value, object map[string]any) *Violation {
 	return nil
 }
 
-// hasOnlyNulls reports whether value is an object that has fields, all of which are null.
-func hasOnlyNulls(value any) bool {
+// hasNull reports whether value is an object with a field that is null.
+func hasNull(value any) bool {
 	object, _ := value.(map[string]any)
 	for _, field := range object {
-		if field != nil {
-			return false
+		if field == nil {
+			return true
 		}
 	}
-	return len(object) > 0
+	return false
 }
 
 func bindObject(target reflect.Value, object map[string]any) *Violation {

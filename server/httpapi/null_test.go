@@ -35,6 +35,10 @@ func TestNullAndEmptyFields(t *testing.T) {
 			{"keys/set", ann + `"limit": null}`},
 			{"keys/set", `{"policy": "double", "key": "ann", "windows": {"minute": null}}`},
 			{"keys/set", `{"policy": "double", "key": "ann", "windows": {"minute": {"limit": null}}}`},
+			{"keys/set", `{"policy": "double", "key": "ann", "windows": {"minute": {"limit": null, "unlimited": false}}}`},
+			{"keys/set", ann + `"limit": null, "replace": true}`},
+			{"keys/set", ann + `"windows": {}, "replace": true}`},
+			{"keys/batch", `{"policy": "api", "changes": [{"key": "ann", "replace": true}]}`},
 			{"keys/batch", `{"policy": "api", "changes": null}`},
 		} {
 			c.post("/v1/"+bad[0], bad[1]).want(422)
