@@ -83,7 +83,8 @@ type Request struct {
 	// Plan, if it is not empty, names a plan that the policies of both Rate and Cost must have; see
 	// [PlanLimiter]. It does not apply to the Guard.
 	Plan string
-	// GuardKey is the key for the Guard. It must be empty unless the guard's policy sets perKey.
+	// GuardKey is the key for the Guard. It is required if the guard's policy sets perKey, and must be
+	// empty otherwise.
 	GuardKey string
 	// Value is the benefit of admitting the request, in the unit of Axes.Prices. It has no default: a
 	// request with the Value 0 is below every positive price.
@@ -154,6 +155,11 @@ func (x Axes) applyLimits(ctx context.Context, r Request) (Admission, error) {
 	var err error
 	if g := x.Guard; g != nil {
 		a.Slot, err = g.AcquireKey(ctx, r.GuardKey, 1)
+		if g.lacksKey(r.GuardKey) {
+			a.Release(Ignored)
+			err = fmt.Errorf("%w: the policy %q sets perKey, but GuardKey is empty", ErrInvalid, g.policy)
+			return Admission{Binding: ConcurrencyAxis}, err
+		}
 		if err != nil || a.token == 0 || x.Rate == nil && x.Cost == nil {
 			a.Decision = g.decision(r.GuardKey, a.Slot, err)
 		}
@@ -195,6 +201,12 @@ func (x Axes) applyLimits(ctx context.Context, r Request) (Admission, error) {
 	d.Shadow, d.Reason = d.Shadow || a.Shadow, cmp.Or(d.Reason, a.Reason)
 	a.Decision = d
 	return a, err
+}
+
+// lacksKey reports whether key is empty although the guard's policy has a limit for each key, so that all callers would share
+// one limit. The guard learns that from the cluster's answer to its first request. Config.Shadow rejects no request.
+func (g *Guard) lacksKey(key string) bool {
+	return key == "" && g.isPerKey.Load() && !g.edge.cfg.Shadow
 }
 
 // fullRetryAfter is the RetryAfter of a request that a guard denied. It is a constant because the

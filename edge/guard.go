@@ -36,6 +36,9 @@ type Guard struct {
 	// cells is a pool of *cell, so that acquiring a slot does not allocate.
 	cells sync.Pool
 
+	// isPerKey is true if the latest share that the cluster sent belongs to a policy with perKey.
+	isPerKey atomic.Bool
+
 	// refused counts the calls that were rejected, or would have been without shadow mode. fenced
 	// counts how often a share expired and its slots were canceled. unguarded counts the calls that
 	// got a slot without a share during an outage.

@@ -218,6 +218,7 @@ func (o *guardKey) applyResponse(wire *tkcoordv1.Share, holder *escrow.Holder, r
 			o.problem = fmt.Errorf("%s: %w", p.Message, errorOf(p.Reason))
 			return
 		}
+		o.guard.isPerKey.Store(wire.Terms.GetPerKey())
 		if terms := configOf(wire.Terms); terms != o.config {
 			o.config = terms
 			o.heartbeatAt = min(o.heartbeatAt, o.nextHeartbeat(now))

@@ -1051,7 +1051,9 @@ type ShareTerms struct {
 	// Set if each edge estimates the limit by itself (adaptive.by is median or min).
 	Estimator *Estimator `protobuf:"bytes,4,opt,name=estimator,proto3" json:"estimator,omitempty"`
 	// True if the policy says onOutage: local.
-	LocalOnly     bool `protobuf:"varint,5,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
+	LocalOnly bool `protobuf:"varint,5,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
+	// True if the policy has a limit for each key.
+	PerKey        bool `protobuf:"varint,6,opt,name=per_key,json=perKey,proto3" json:"per_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1117,6 +1119,13 @@ func (x *ShareTerms) GetEstimator() *Estimator {
 func (x *ShareTerms) GetLocalOnly() bool {
 	if x != nil {
 		return x.LocalOnly
+	}
+	return false
+}
+
+func (x *ShareTerms) GetPerKey() bool {
+	if x != nil {
+		return x.PerKey
 	}
 	return false
 }
@@ -2543,7 +2552,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x05terms\x18\f \x01(\v2\x16.tkcoord.v1.ShareTermsR\x05terms\x12\x1c\n" +
 	"\tcontended\x18\r \x01(\bR\tcontended\x12\x12\n" +
 	"\x04full\x18\x0e \x01(\bR\x04full\x12\x18\n" +
-	"\ablocked\x18\x0f \x01(\bR\ablocked\"\xbd\x01\n" +
+	"\ablocked\x18\x0f \x01(\bR\ablocked\"\xd6\x01\n" +
 	"\n" +
 	"ShareTerms\x12!\n" +
 	"\fheartbeat_ms\x18\x01 \x01(\x03R\vheartbeatMs\x12\x1b\n" +
@@ -2551,7 +2560,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\tmax_limit\x18\x03 \x01(\x03R\bmaxLimit\x123\n" +
 	"\testimator\x18\x04 \x01(\v2\x15.tkcoord.v1.EstimatorR\testimator\x12\x1d\n" +
 	"\n" +
-	"local_only\x18\x05 \x01(\bR\tlocalOnly\"\xec\x01\n" +
+	"local_only\x18\x05 \x01(\bR\tlocalOnly\x12\x17\n" +
+	"\aper_key\x18\x06 \x01(\bR\x06perKey\"\xec\x01\n" +
 	"\tEstimator\x12#\n" +
 	"\rinitial_limit\x18\x01 \x01(\x03R\finitialLimit\x12\x1c\n" +
 	"\talgorithm\x18\x02 \x01(\tR\talgorithm\x12\x1d\n" +

@@ -84,6 +84,7 @@ func shareToProto(s *share.Share) *tkcoordv1.Share {
 func termsToProto(c *concurrency.Config) *tkcoordv1.ShareTerms {
 	t := &tkcoordv1.ShareTerms{
 		HeartbeatMs: int64(c.Heartbeat), MinLimit: int64(c.MinLimit), MaxLimit: int64(c.MaxLimit), LocalOnly: c.LocalOnly,
+		PerKey: c.PerKey,
 	}
 	if c.Aggregate != "" {
 		t.Estimator = &tkcoordv1.Estimator{

@@ -18,8 +18,8 @@ import (
 // AdmitOptions configures [Admit]. Start from [DefaultAdmitOptions].
 type AdmitOptions struct {
 	Options
-	// GuardKey returns a call's key for the guard. Leave it nil unless the guard's policy sets
-	// perKey.
+	// GuardKey returns a call's key for the guard. It is required if the guard's policy sets
+	// perKey, and must be nil otherwise.
 	GuardKey func(ctx context.Context, method string) string
 	// Value returns a call's value for Axes.Prices. If it is nil, each call has the value 1.
 	Value func(ctx context.Context, method string) float64
