@@ -53,7 +53,10 @@ func (p PlanLimiter) Peek(ctx context.Context, key string) (Decision, error) {
 
 // Refund is like [Limiter.Refund].
 func (p PlanLimiter) Refund(ctx context.Context, key string, n int64, d Decision) error {
-	if !d.Allowed || d.Shadow || d.Reason.Undecided() {
+	// If only a window in shadow mode would have denied the request, the other windows have been charged. Config.Shadow admits
+	// requests that the cluster has denied, and their decisions look the same.
+	isDeniedByCluster := d.Shadow && p.limiter.edge.cfg.Shadow
+	if d.wouldDeny() || isDeniedByCluster || d.Reason.Undecided() {
 		return nil
 	}
 	_, err := p.limiter.edge.Keys().WithPlan(p.plan).RefundWith(ctx, p.limiter.policy, key, max(1, n), RefundOptions{ResetAt: d.ResetAt})

@@ -6,6 +6,11 @@ policies:
   trial: { strategy: gcra, limit: 1, period: 2400h, shadow: true }
   tokens: { limit: 1000, period: never }
   quota: { limit: 5, period: 87600h, applicationRefunds: true }
+  tried:
+    limit: 5
+    period: 87600h
+    applicationRefunds: true
+    windows: { trial: { strategy: gcra, limit: 1, period: 2400h, shadow: true } }
   windows:
     limit: 100
     period: 87600h

@@ -3,6 +3,7 @@ package edgegrpc_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"testing"
 	"testing/synctest"
 
@@ -40,7 +41,7 @@ func TestRefundIf(t *testing.T) {
 		e := servertest.NewCluster(t, "version: 2\npolicies: {api: {limit: 10, period: 24h, applicationRefunds: true}}").NewEdge()
 		o := edgegrpc.DefaultOptions()
 		o.Key = func(context.Context, string) string { return "ann" }
-		o.RefundIf = func(code codes.Code) bool { return code == codes.Internal }
+		o.RefundIf = func(code codes.Code) bool { return code == codes.Internal || code == codes.DeadlineExceeded }
 		o.OnError = func(_ context.Context, _ string, err error) { t.Error(err) }
 		limit, err := edgegrpc.New(e.Limiter("api"), o)
 		if err != nil {
@@ -55,6 +56,7 @@ func TestRefundIf(t *testing.T) {
 			{"success", func(func()) error { return nil }, 1},
 			{"failure", func(func()) error { return internal }, 1},
 			{"panic", func(func()) error { panic("injected") }, 1},
+			{"timeout of a dependency", func(func()) error { return fmt.Errorf("query: %w", context.DeadlineExceeded) }, 1},
 			{"other failure", func(func()) error { return status.Error(codes.NotFound, "") }, 2},
 			{"canceled", func(cancel func()) error { cancel(); return internal }, 3},
 		} {

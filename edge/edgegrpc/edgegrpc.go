@@ -172,8 +172,16 @@ func (i *Interceptor) run(ctx context.Context, method string, setHeader func(met
 		}
 	}()
 	err = handler()
-	code = status.Code(err)
+	code = codeForClient(err)
 	return err
+}
+
+// codeForClient returns the code that a gRPC server sends if its handler returns err.
+func codeForClient(err error) codes.Code {
+	if s, isStatus := status.FromError(err); isStatus {
+		return s.Code()
+	}
+	return status.FromContextError(err).Code()
 }
 
 var errUnavailable = status.Error(codes.Unavailable, "rate limiter unavailable")

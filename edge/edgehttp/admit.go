@@ -1,11 +1,13 @@
 package edgehttp
 
 import (
+	"bufio"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"time"
 
@@ -17,8 +19,8 @@ import (
 // AdmitOptions configures [Admit]. Start from [DefaultAdmitOptions].
 type AdmitOptions struct {
 	Options
-	// GuardKey returns a request's key for the guard. Leave it nil unless the guard's policy sets
-	// perKey.
+	// GuardKey returns a request's key for the guard. It is required if the guard's policy sets
+	// perKey, and must be nil otherwise.
 	GuardKey func(*http.Request) string
 	// Value returns a request's value for Axes.Prices. If it is nil, each request has the value 1.
 	Value func(*http.Request) float64
@@ -116,6 +118,15 @@ func recordStatus(w http.ResponseWriter, status *int) http.ResponseWriter {
 		},
 		ReadFrom: func(next httpsnoop.ReadFromFunc) httpsnoop.ReadFromFunc {
 			return func(r io.Reader) (int64, error) { note(http.StatusOK); return next(r) }
+		},
+		Hijack: func(next httpsnoop.HijackFunc) httpsnoop.HijackFunc {
+			return func() (net.Conn, *bufio.ReadWriter, error) {
+				conn, buffer, err := next()
+				if err == nil {
+					*status = cmp.Or(*status, http.StatusSwitchingProtocols)
+				}
+				return conn, buffer, err
+			}
 		},
 		Flush: func(next httpsnoop.FlushFunc) httpsnoop.FlushFunc {
 			return func() { note(http.StatusOK); next() }

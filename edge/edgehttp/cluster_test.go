@@ -1,12 +1,15 @@
 package edgehttp_test
 
 import (
+	"bufio"
 	"context"
 	"errors"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/edgehttp"
@@ -18,6 +21,8 @@ version: 2
 policies:
   api:   {limit: 10, period: 24h, applicationRefunds: true, plans: {pro: {limit: 20}}}
   trial: {limit: 3, period: 24h, applicationRefunds: true, shadow: true}
+  tried: {limit: 9, period: 24h, applicationRefunds: true, windows: {hour: {limit: 3, period: 1h, shadow: true}}}
+  jobs:  {concurrency: {limit: 2, perKey: true}}
 `
 
 // forEachMiddleware calls test with the middleware of New, Admit and Reserve, which all use the policy api and the key in
@@ -52,6 +57,33 @@ func TestEmptyKey(t *testing.T) {
 	})
 }
 
+// Without the option GuardKey, all users would share the limit of the empty key.
+func TestMissingGuardKey(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		guard, err := servertest.NewCluster(t, policies).NewEdge().Guard("jobs", edge.GuardOptions{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		var failure error
+		o := edgehttp.DefaultAdmitOptions()
+		o.OnError = func(_ *http.Request, err error) { failure = err }
+		admit, err := edgehttp.Admit(edge.Axes{Guard: guard}, o)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for i := range 5 {
+			w := httptest.NewRecorder()
+			admit(http.NotFoundHandler()).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/", nil))
+			if w.Code != http.StatusServiceUnavailable || !errors.Is(failure, edge.ErrInvalid) {
+				t.Errorf("request %d: got the status %d and the error %v", i, w.Code, failure)
+			}
+		}
+		if inUse := guard.Stats().InUse; inUse != 0 {
+			t.Errorf("the rejected requests hold %d slots", inUse)
+		}
+	})
+}
+
 func TestPreflight(t *testing.T) {
 	forEachMiddleware(t, func(name string, h http.Handler, api *edge.Limiter, _ *error) {
 		for _, c := range []struct {
@@ -74,6 +106,11 @@ func TestPreflight(t *testing.T) {
 	})
 }
 
+// hijackable is a ResponseWriter whose connection a handler can take over.
+type hijackable struct{ http.ResponseWriter }
+
+func (hijackable) Hijack() (net.Conn, *bufio.ReadWriter, error) { return nil, nil, nil }
+
 func TestRefundIf(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e, o := servertest.NewCluster(t, policies).NewEdge(), edgehttp.DefaultOptions()
@@ -85,6 +122,10 @@ func TestRefundIf(t *testing.T) {
 		}
 		fail := func(w http.ResponseWriter, _ func()) { w.WriteHeader(http.StatusBadGateway) }
 		succeed := func(http.ResponseWriter, func()) {}
+		hijackAndPanic := func(w http.ResponseWriter, _ func()) {
+			_, _, _ = http.NewResponseController(w).Hijack()
+			panic(http.ErrAbortHandler)
+		}
 		for _, c := range []struct {
 			name, policy, plan string
 			handle             func(w http.ResponseWriter, disconnect func())
@@ -98,18 +139,22 @@ func TestRefundIf(t *testing.T) {
 			{"disconnect", "api", "", func(w http.ResponseWriter, disconnect func()) { disconnect(); fail(w, nil) }, 6},
 			{"success in shadow mode", "trial", "", succeed, 2},
 			{"failure that only shadow mode has admitted", "trial", "", fail, 2},
+			{"success under a window in shadow mode", "tried", "", succeed, 2},
+			{"failure that such a window would have denied", "tried", "", fail, 2},
+			{"timeout without a response", "api", "", func(http.ResponseWriter, func()) { time.Sleep(2 * time.Minute) }, 6},
+			{"panic on a hijacked connection", "api", "", hijackAndPanic, 8},
 		} {
 			o.Plan = func(*http.Request) string { return c.plan }
 			limit, err := edgehttp.New(e.Limiter(c.policy), o)
 			if err != nil {
 				t.Fatal(err)
 			}
-			ctx, disconnect := context.WithCancel(t.Context())
+			ctx, disconnect := context.WithTimeout(t.Context(), time.Minute)
 			func() {
 				defer disconnect()
 				defer func() { _ = recover() }()
 				h := limit(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { c.handle(w, disconnect) }))
-				h.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, http.MethodGet, "/", nil))
+				h.ServeHTTP(hijackable{httptest.NewRecorder()}, httptest.NewRequestWithContext(ctx, http.MethodGet, "/", nil))
 			}()
 			if s, err := e.Keys().Get(t.Context(), c.policy, "ann"); err != nil || s.Used != c.used {
 				t.Errorf("%s: %d units are used (%v), want %d", c.name, s.Used, err, c.used)

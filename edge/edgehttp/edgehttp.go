@@ -43,9 +43,10 @@ type Options struct {
 	// that the client can choose.
 	Plan func(*http.Request) string
 	// RefundIf reports whether a request whose response has the given status gets its cost back; see
-	// [edge.Limiter.Refund]. A panic before the status is sent counts as 500, and a request whose client
-	// has disconnected is never refunded. The error of a refund is passed to OnError. RefundIf may be nil,
-	// and only [New] supports it.
+	// [edge.Limiter.Refund]. If the handler has sent no status, a panic counts as 500, and a deadline that
+	// has passed as 503. A hijacked connection counts as 101. A request whose client has disconnected is
+	// never refunded. The error of a refund is passed to OnError. RefundIf may be nil, and only [New]
+	// supports it.
 	RefundIf func(status int) bool
 	// Emit enables the rate limit headers that Style selects, and Retry-After on refusals.
 	Emit  bool
@@ -155,6 +156,9 @@ func (o *Options) serveAndRefund(w http.ResponseWriter, r *http.Request, next ht
 	}()
 	next.ServeHTTP(recordStatus(w, &sent), r)
 	unsent = http.StatusOK
+	if errors.Is(r.Context().Err(), context.DeadlineExceeded) {
+		unsent = http.StatusServiceUnavailable // That is the status of http.TimeoutHandler.
+	}
 }
 
 // answerPreflights returns a handler that responds to CORS preflights, and passes all other requests to limited.

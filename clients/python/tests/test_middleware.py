@@ -281,6 +281,13 @@ def test_refunds(serve: Serve, client: tkcoord.Client) -> None:
         assert used == [2 * charged, charged, 1]
 
 
+def test_refund_despite_a_window_in_shadow_mode(client: tkcoord.Client) -> None:
+    client.check("tried", "ann")  # The window would deny all further requests.
+    get = serve_asgi(lambda: 500, "tried", key="ann", refund_if=lambda status: status >= 500)
+    assert get().status_code == 500
+    assert client.keys.get("tried", "ann").used == 1
+
+
 def test_user_who_leaves_gets_no_refund(client: tkcoord.Client) -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         await receive()

@@ -105,17 +105,23 @@ function keepCharge(error: unknown): undefined {
   warn(`refundIf has failed, so the charge stays: ${error}`);
 }
 
+/** Reports whether an admitted request counts, unlike one that an outage has let pass. */
+function wasCharged({ reason, unenforced }: Pick<Decision, "reason" | "unenforced">): boolean {
+  if (reason === "UNAVAILABLE" || reason === "OVERLOADED") return false;
+  // If only one window is in shadow mode, the policy's other windows have counted the request.
+  return reason === "NONE" || !unenforced;
+}
+
 function refundParts(client: Client, parts: Part[], decision: Decision): Promise<unknown> {
   const refunds = parts.map(async ({ policy, key, cost, plan }, i) => {
-    const { reason, resetAtMs } = decision.parts?.[i] ?? decision;
-    if (reason !== "NONE") return; // Shadow mode or an outage has admitted the part for free.
+    const outcome = decision.parts?.[i] ?? decision;
+    if (!wasCharged(outcome)) return;
+    const { resetAtMs } = outcome;
     try {
       await client.keys.refund(policy, key, cost ?? 1, { plan, resetAtMs: resetAtMs || undefined });
     } catch (error) {
       const isForbidden = error instanceof APIError && error.reason === "REFUND_NOT_ALLOWED";
-      const remedy = isForbidden
-        ? "; set `applicationRefunds: true` there, or remove refundIf"
-        : "";
+      const remedy = isForbidden ? "; refundIf needs applicationRefunds: true" : "";
       warn(`cannot refund a request under the policy ${policy}: ${error}${remedy}`);
     }
   });

@@ -113,6 +113,13 @@ test("a failed request is refunded before its response", async (t) => {
   assert.deepEqual(await used(), [3, 2, 1]);
 });
 
+test("a window in shadow mode does not prevent a refund", async (t) => {
+  await client.check("tried", "ann"); // The window would deny all further requests.
+  const { get } = await serve(t, rateLimit("tried", { key: "ann", refundIf }));
+  assert.equal((await get(422)).status, 422);
+  assert.equal((await client.keys.get("tried", "ann")).used, 1);
+});
+
 test("a disconnect is not refunded", async (t) => {
   const user = new AbortController();
   let hasEnded = false;

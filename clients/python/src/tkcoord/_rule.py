@@ -148,8 +148,7 @@ class Rule:
         outcomes: Sequence[Any] = decision.parts or [decision]
         for part, outcome in zip(parts, outcomes, strict=False):
             cost = part.get("cost", 1)
-            # With another reason, an outage or shadow mode has let the request pass uncharged.
-            if outcome.reason != "NONE" or not cost:
+            if not _was_charged(outcome) or not cost:
                 continue
             window: dict[str, Any] = {"plan": part.get("plan"), "reset_at_ms": outcome.reset_at_ms}
             try:
@@ -160,6 +159,14 @@ class Rule:
                 log.error(
                     "tkcoord: cannot refund under %s: %s%s", part["policy"], describe(error), remedy
                 )
+
+
+def _was_charged(outcome: Any) -> bool:
+    """Reports whether an admitted request counts, unlike one that an outage has let pass."""
+    if outcome.reason in ("UNAVAILABLE", "OVERLOADED"):
+        return False
+    # If only one window is in shadow mode, the policy's other windows have counted the request.
+    return outcome.reason == "NONE" or not outcome.unenforced
 
 
 def _evaluate(name: str, source: Any, argument: object) -> Any:
