@@ -32,6 +32,7 @@ import tkcoord.asgi
 import tkcoord.django
 import tkcoord.wsgi
 from tkcoord import AsyncClient, Client
+from tkcoord._hold import Hold
 from tkcoord.testing import Node
 
 TIMEOUT = 20
@@ -223,6 +224,37 @@ def test_holds_last_as_long_as_the_body(framework: str, handler: str, export: Ex
             assert (denial.status, b'"tokens"' in denial.read()) == (429, True)
         with client.permit("exports", "ann", wait=TIMEOUT):
             pass
+
+
+def test_abandoned_blocks_end_from_the_inside_out(
+    export: Export, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The next holder of a permit must find the reservations of the previous one settled."""
+    entered: list[object] = []
+    ended: queue.Queue[object] = queue.Queue()
+    end = Hold.end
+
+    async def record_end(hold: Hold[Any], *args: Any) -> None:
+        ended.put(hold)
+        await end(hold, *args)
+
+    def generate() -> Iterator[bytes]:
+        with contextlib.ExitStack() as blocks:
+            for _ in range(12):
+                block = Client().reserve("tokens", "ann", 1)
+                entered.append(block._hold)
+                blocks.enter_context(block)
+            yield from export.rows()
+
+    def handler() -> Any:
+        export.leaks.append(generate())
+        return export.leaks[-1]
+
+    with monkeypatch.context() as patch, serve("fastapi", handler) as port:
+        patch.setattr(Hold, "end", record_end)
+        with get(port) as abandoned:
+            assert abandoned.read(8) == b"row\nrow\n"
+        assert [ended.get(timeout=TIMEOUT) for _ in entered] == entered[::-1]
 
 
 @pytest.mark.parametrize(

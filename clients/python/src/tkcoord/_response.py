@@ -94,6 +94,7 @@ class ResponseScope:
         ended_before_body: The last block that has ended in the handler, and may have been meant to
             cover the body.
         blocks_in_generators: The open blocks that stay open if a body is dropped and not closed.
+            The keys are in the order of entry, because an inner block must end first.
     """
 
     def __init__(self) -> None:
@@ -106,7 +107,7 @@ class ResponseScope:
         self.is_status_fixed = False
         self.has_ended = False
         self.ended_before_body: BlockSite | None = None
-        self.blocks_in_generators: set[BlockSite] = set()
+        self.blocks_in_generators: dict[BlockSite, None] = {}
         self._has_body_begun = False
 
     @contextlib.contextmanager
@@ -144,11 +145,11 @@ class ResponseScope:
     def note_block_entered(self, site: BlockSite) -> None:
         """Records the beginning of a with statement."""
         if site.generator:
-            self.blocks_in_generators.add(site)
+            self.blocks_in_generators[site] = None
 
     def note_block_left(self, site: BlockSite, may_cover_body: bool) -> None:
         """Records the end of a with statement."""
-        self.blocks_in_generators.discard(site)
+        self.blocks_in_generators.pop(site, None)
         if may_cover_body and not site.generator and not self._has_body_begun:
             self.ended_before_body = site
 
@@ -198,7 +199,7 @@ class ResponseScope:
         """Finds the blocks of a generator that the framework has dropped without closing it."""
         for site in list(self.blocks_in_generators):
             if site.is_abandoned():
-                self.blocks_in_generators.discard(site)
+                self.blocks_in_generators.pop(site, None)
                 self.holds.append(site.hold)
 
 
