@@ -4,6 +4,7 @@ policies:
     limit: 3
     period: month
     plans:
+      free: {}
       pro: { limit: 1000 }
   logins:
     strategy: gcra
@@ -13,4 +14,5 @@ policies:
   exports:
     concurrency: { limit: 1, perKey: true }
     plans:
+      free: {}
       pro: { limit: 5 }
