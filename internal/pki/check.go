@@ -1,7 +1,6 @@
 package pki
 
 import (
-	"cmp"
 	"crypto/sha256"
 	"crypto/x509"
 	"fmt"
@@ -17,15 +16,12 @@ import (
 // in their logs.
 func (id *identity) checkNode(f Files, name string, now time.Time) error {
 	leaf := id.cert.Leaf
-	switch {
-	case !slices.Contains(leaf.DNSNames, name):
+	if !slices.Contains(leaf.DNSNames, name) {
 		return fmt.Errorf("certificate %s is for %s, and this node needs one for %s: name the file of this node, or issue one",
 			f.Cert, names(leaf), name)
-	case now.After(leaf.NotAfter):
-		return ValidityError{fmt.Errorf("certificate %s expired at %s: issue a new one", f.Cert, formatTime(leaf.NotAfter))}
-	case now.Before(leaf.NotBefore):
-		return ValidityError{fmt.Errorf("certificate %s is not valid until %s, and this machine's clock shows %s: set the clock, "+
-			"or issue one that is valid now", f.Cert, formatTime(leaf.NotBefore), formatTime(now))}
+	}
+	if err := id.checkValidity(f, now); err != nil {
+		return err
 	}
 	if _, err := id.chains(now, x509.ExtKeyUsageAny); err != nil {
 		return fmt.Errorf("certificate %s was not issued by an authority in %s: put that authority there, "+
@@ -36,6 +32,28 @@ func (id *identity) checkNode(f Files, name string, now time.Time) error {
 			return fmt.Errorf("certificate %s is not for %s authentication: issue one that is for server and client authentication",
 				f.Cert, text)
 		}
+	}
+	return nil
+}
+
+// checkServer returns an error if clients would refuse the certificate, whichever authorities they trust.
+func (id *identity) checkServer(f Files, now time.Time) error {
+	usages := id.cert.Leaf.ExtKeyUsage
+	isForServers := len(usages) == 0 || slices.Contains(usages, x509.ExtKeyUsageServerAuth) || slices.Contains(usages, x509.ExtKeyUsageAny)
+	if !isForServers {
+		return fmt.Errorf("certificate %s is not for server authentication: issue one that is", f.Cert)
+	}
+	return id.checkValidity(f, now)
+}
+
+// checkValidity returns a ValidityError if the certificate is not valid at now.
+func (id *identity) checkValidity(f Files, now time.Time) error {
+	switch leaf := id.cert.Leaf; {
+	case now.After(leaf.NotAfter):
+		return ValidityError{fmt.Errorf("certificate %s expired at %s: issue a new one", f.Cert, formatTime(leaf.NotAfter))}
+	case now.Before(leaf.NotBefore):
+		return ValidityError{fmt.Errorf("certificate %s is not valid until %s, and this machine's clock shows %s: set the clock, "+
+			"or issue one that is valid now", f.Cert, formatTime(leaf.NotBefore), formatTime(now))}
 	}
 	return nil
 }
@@ -80,6 +98,9 @@ func (t *TLS) CheckPrivateKey() error { return t.keyModeChecker.Read() }
 func (t *TLS) CheckAuthorities() error { return t.authoritiesChecker.Read() }
 
 func (t *TLS) checkAuthorities() error {
+	if t.isServerOnly {
+		return nil
+	}
 	_, _, err := readAuthorities(t.files.CA)
 	return err
 }
@@ -93,14 +114,11 @@ func (t *TLS) CheckCertificate() error {
 }
 
 func (t *TLS) checkCertificate() error {
-	id, err := t.files.read()
-	switch {
-	case err != nil:
+	id, err := t.readChecked()
+	if err != nil {
 		return err
-	case t.name != "":
-		err = id.checkNode(t.files, t.name, time.Now())
 	}
-	return cmp.Or(err, t.denyList.checkOwn(t.files.Cert, id.cert.Leaf))
+	return t.denyList.checkOwn(t.files.Cert, id.cert.Leaf)
 }
 
 // CheckDenyList returns what is wrong with the deny list.

@@ -32,7 +32,9 @@ func (t *TLS) ServerConfigWith(o ListenerOptions) *tls.Config {
 				SessionTicketsDisabled: true,
 				VerifyConnection:       t.refuseRevoked,
 			}
-			if o.IsCertificateOptional != nil && o.IsCertificateOptional() {
+			if t.isServerOnly {
+				c.ClientAuth = tls.NoClientCert
+			} else if o.IsCertificateOptional != nil && o.IsCertificateOptional() {
 				c.ClientAuth = tls.VerifyClientCertIfGiven
 			}
 			return c, nil

@@ -23,14 +23,14 @@ type Files struct{ Cert, Key, CA string }
 
 // Validate reads the files and reports all problems at once.
 func (f Files) Validate() error {
-	_, err := f.read()
+	_, err := f.read(false)
 	return err
 }
 
 // ValidateNode is like Validate, for a node. In addition, the certificate must be valid now, must
 // allow both server and client authentication, and must have the given DNS name.
 func (f Files) ValidateNode(name string) error {
-	id, err := f.read()
+	id, err := f.read(false)
 	if err != nil {
 		return err
 	}
@@ -42,14 +42,26 @@ type ValidityError struct{ error }
 
 // Open loads the files. Configurations and credentials created from the result pick up later
 // changes to the files.
-func (f Files) Open(log *slog.Logger) (*TLS, error) { return f.open("", log) }
+func (f Files) Open(log *slog.Logger) (*TLS, error) { return (&TLS{files: f}).open(log) }
 
 // OpenNode is like Open, but applies the checks of ValidateNode. If changed files fail those
 // checks, the node keeps its old certificates and logs the reason.
-func (f Files) OpenNode(name string, log *slog.Logger) (*TLS, error) { return f.open(name, log) }
+func (f Files) OpenNode(name string, log *slog.Logger) (*TLS, error) {
+	return (&TLS{files: f, name: name}).open(log)
+}
 
-func (f Files) open(name string, log *slog.Logger) (*TLS, error) {
-	t := &TLS{files: f, name: name, log: cmp.Or(log, slog.New(slog.DiscardHandler))}
+// OpenServer is like Open for an ordinary server certificate, which may come from any authority. The certificate must be valid now, and
+// must allow server authentication. f.CA is ignored, and a listener that uses the result asks no client for a certificate.
+func (f Files) OpenServer(log *slog.Logger) (*TLS, error) {
+	return (&TLS{files: Files{Cert: f.Cert, Key: f.Key}, isServerOnly: true}).open(log)
+}
+
+// IsServerOnly reports whether t is a result of OpenServer.
+func (t *TLS) IsServerOnly() bool { return t.isServerOnly }
+
+func (t *TLS) open(log *slog.Logger) (*TLS, error) {
+	f := t.files
+	t.log = cmp.Or(log, slog.New(slog.DiscardHandler))
 	if _, err := t.Reload(); err != nil {
 		return nil, err
 	}
@@ -68,8 +80,23 @@ type identity struct {
 	expiries []Expiry
 }
 
-func (f Files) read() (*identity, error) {
-	var id identity
+// readChecked reads the files, and checks that they suit t's use.
+func (t *TLS) readChecked() (*identity, error) {
+	id, err := t.files.read(t.isServerOnly)
+	switch {
+	case err != nil:
+		return nil, err
+	case t.isServerOnly:
+		return id, id.checkServer(t.files, time.Now())
+	case t.name != "":
+		return id, id.checkNode(t.files, t.name, time.Now())
+	}
+	return id, nil
+}
+
+// read reads the files. If trustsNobody is true, it does not read f.CA.
+func (f Files) read(trustsNobody bool) (*identity, error) {
+	id := identity{ca: x509.NewCertPool()}
 	var errs [2]error
 	if f.Cert == "" || f.Key == "" {
 		errs[0] = errors.New("TLS needs a certificate and its key")
@@ -79,7 +106,9 @@ func (f Files) read() (*identity, error) {
 			errs[0] = fmt.Errorf("certificate %s with key %s: %w", f.Cert, f.Key, errs[0])
 		}
 	}
-	id.ca, id.caDigest, errs[1] = readAuthorities(f.CA)
+	if !trustsNobody {
+		id.ca, id.caDigest, errs[1] = readAuthorities(f.CA)
+	}
 	if err := errors.Join(errs[:]...); err != nil {
 		return nil, err
 	}
@@ -142,7 +171,7 @@ func readPool(path string) (_ *x509.CertPool, text []byte, _ error) {
 type fileInfos [3]os.FileInfo
 
 func (f Files) stat() (s fileInfos, err error) {
-	for i, path := range []string{f.Cert, f.Key, f.CA} {
+	for i, path := range []string{f.Cert, f.Key, cmp.Or(f.CA, f.Cert)} { // A server certificate has no CA file.
 		var e error
 		s[i], e = os.Stat(path)
 		err = errors.Join(err, e)

@@ -12,10 +12,16 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
+// SystemAuthorities stands for the CAs that the operating system trusts, in place of the name of a file.
+const SystemAuthorities = "system"
+
 // ServerOnlyCredentials returns credentials for a gRPC client that has a token instead of a certificate.
 // Each handshake verifies the server against the CAs that are then in the PEM file caFile or, while that file
-// is unreadable, against those that were last read from it.
+// is unreadable, against those that were last read from it. caFile may be SystemAuthorities.
 func ServerOnlyCredentials(caFile string) (credentials.TransportCredentials, error) {
+	if caFile == SystemAuthorities {
+		return trusting(nil), nil
+	}
 	pool, err := ReadPool(caFile)
 	if err != nil {
 		return nil, fmt.Errorf("authority %q: %w", caFile, err)

@@ -19,7 +19,9 @@ import (
 type TLS struct {
 	files Files
 	name  string // the DNS name that a node's certificate must have; "" for clients
-	log   *slog.Logger
+	// isServerOnly is true for a result of OpenServer.
+	isServerOnly bool
+	log          *slog.Logger
 	// denyList holds the revoked certificates; nil if there is none. It is set before t is used.
 	denyList *DenyList
 
@@ -49,10 +51,7 @@ func (t *TLS) Reload() (changed bool, err error) {
 	if err == nil && seen.same(t.seen) {
 		return false, nil
 	}
-	id, err := t.files.read()
-	if err == nil && t.name != "" {
-		err = id.checkNode(t.files, t.name, time.Now())
-	}
+	id, err := t.readChecked()
 	if err != nil {
 		return false, err // t.seen is not updated, so the next call tries again
 	}
