@@ -11,6 +11,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync/atomic"
 
 	"github.com/tkcoord/tkcoord/internal/policyset"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
@@ -27,10 +28,13 @@ import (
 //	# A token between nodes without TLS. A node sends the first such token and accepts all of them.
 //	- {name: nodes, role: node, token: 9a41...}
 //
-// Callers is safe for concurrent use.
+// Further callers can each have a Token that is kept outside the file. Callers is safe for concurrent use.
 type Callers struct {
-	path string
-	file *secretfile.File[*callerTable]
+	path   string
+	file   *secretfile.File[*callerTable] // nil if path is empty
+	tokens []Token
+	// merged caches the table that has both the file's entries and the tokens. It is nil without tokens.
+	merged atomic.Pointer[mergedTable]
 }
 
 // MinTokenLen is the minimum length of a token, in bytes.
@@ -57,55 +61,81 @@ type callerTable struct {
 	digest        []byte   // see Digest
 }
 
-// OpenCallers reads a callers file. The error lists everything that is wrong with the file. Later
-// changes to the file take effect within a second. While the file is invalid, its last valid
-// content stays in effect, a warning is logged, and Check fails.
-func OpenCallers(path string, log *slog.Logger) (*Callers, error) {
-	f, err := secretfile.Open(path, log, parseCallers)
+// OpenCallers reads a callers file, and adds the callers of tokens. If path is empty, there is no file. The error lists everything that
+// is wrong with the file. Later changes to the file take effect within a second. While the file is invalid, its last valid content
+// stays in effect, a warning is logged, and Check fails.
+func OpenCallers(path string, log *slog.Logger, tokens ...Token) (*Callers, error) {
+	c := &Callers{path: path, tokens: tokens}
+	if path == "" {
+		return c, nil
+	}
+	var err error
+	c.file, err = secretfile.Open(path, log, parseCallers)
 	if err != nil {
 		return nil, err
 	}
-	return &Callers{path, f}, nil
+	return c, nil
 }
 
-// Check returns an error if a node could not start with the file as it was at most a second ago. needsNodeToken is true for a node
-// whose gRPC listener has no TLS.
+// Check returns an error if a node could not start with the files as they were at most a second ago. needsNodeToken is true for a node
+// whose gRPC listener has no TLS, and that may be called by other nodes.
 func (c *Callers) Check(needsNodeToken bool) error {
-	table, err := c.file.Status()
+	table, err := c.status()
 	if err == nil && needsNodeToken && table.nodeToken == "" {
-		return fmt.Errorf("%s has no token with the role node, which nodes need to authenticate without TLS", c.path)
+		return fmt.Errorf("%s has no token with the role node, which nodes need to authenticate without TLS", cmp.Or(c.path, "the node"))
 	}
 	return err
 }
 
+// noCallers is the content of a missing callers file.
+var noCallers, _ = parseCallers(nil)
+
+// status returns the callers in force, and what is wrong with the files or tokens that they come from.
+func (c *Callers) status() (table *callerTable, err error) {
+	table = noCallers
+	if c.file != nil {
+		table, err = c.file.Status()
+	}
+	if len(c.tokens) == 0 {
+		return table, err
+	}
+	table, tokenErr := c.addTokens(table)
+	return table, errors.Join(err, tokenErr)
+}
+
+func (c *Callers) current() *callerTable {
+	table, _ := c.status()
+	return table
+}
+
 // Digest returns a hash of the entries in force, which does not depend on their order or their layout. Whoever knows all else about
 // the entries can test guesses of a token against the hash, so only nodes may see it. The caller must not modify the result.
-func (c *Callers) Digest() []byte { return c.file.Current().digest }
+func (c *Callers) Digest() []byte { return c.current().digest }
 
 // LookupToken returns the identity that the file assigns to token.
 func (c *Callers) LookupToken(token string) (id Identity, ok bool) {
 	// NB: Looking up the token's digest keeps the timing from revealing anything about the valid
 	// tokens.
-	id, ok = c.file.Current().tokens[sha256.Sum256([]byte(token))]
+	id, ok = c.current().tokens[sha256.Sum256([]byte(token))]
 	return id, ok
 }
 
 // LookupCertificate returns the identity that the file assigns to a certificate with the given
 // name. It is for certificates that name no role themselves.
 func (c *Callers) LookupCertificate(name string) (id Identity, ok bool) {
-	id, ok = c.file.Current().certificates[name]
+	id, ok = c.current().certificates[name]
 	return id, ok
 }
 
 // HasUserTokens reports whether the file has a token for a caller other than a node or a region.
-func (c *Callers) HasUserTokens() bool { return c.file.Current().hasUserTokens }
+func (c *Callers) HasUserTokens() bool { return c.current().hasUserTokens }
 
 // NodeToken returns the token that this node sends to other nodes, or "" if there is none.
-func (c *Callers) NodeToken() string { return c.file.Current().nodeToken }
+func (c *Callers) NodeToken() string { return c.current().nodeToken }
 
 // NodeSecrets returns the SHA-256 digest of each token that has the role node, in file order. The
 // caller must not modify the result.
-func (c *Callers) NodeSecrets() [][]byte { return c.file.Current().nodeSecrets }
+func (c *Callers) NodeSecrets() [][]byte { return c.current().nodeSecrets }
 
 // linePrefix matches the position in an error of the YAML parser.
 var linePrefix = regexp.MustCompile(`line \d+: `)
@@ -200,9 +230,9 @@ func (l *callerTable) add(e callerEntry) error {
 		return nil
 	case e.Name == "":
 		return errors.New("a token needs a name, which identifies it in logs")
-	case len(e.Token) < MinTokenLen || !IsSendable(e.Token):
-		return fmt.Errorf("want a token of %d to %d printable ASCII characters without spaces, as from: openssl rand -hex 32",
-			MinTokenLen, maxTokenLen)
+	}
+	if err := checkToken(e.Token); err != nil {
+		return err
 	}
 	sum := sha256.Sum256([]byte(e.Token))
 	if _, duplicate := l.tokens[sum]; duplicate {
@@ -218,6 +248,15 @@ func (l *callerTable) add(e callerEntry) error {
 }
 
 const maxTokenLen = 1024
+
+// checkToken returns an error, which does not quote the token, if a caller cannot be given that token.
+func checkToken(token string) error {
+	if len(token) < MinTokenLen || !IsSendable(token) {
+		return fmt.Errorf("want a token of %d to %d printable ASCII characters without spaces, as from: openssl rand -hex 32",
+			MinTokenLen, maxTokenLen)
+	}
+	return nil
+}
 
 // IsSendable reports whether a token can be sent in request metadata: it has at most 1024 bytes,
 // all of them printable ASCII other than the space.

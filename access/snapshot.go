@@ -10,7 +10,7 @@ import (
 type Snapshot struct{ list *callerTable }
 
 // Snapshot returns the current content of the callers file, which is at most a second old.
-func (c *Callers) Snapshot() Snapshot { return Snapshot{c.file.Current()} }
+func (c *Callers) Snapshot() Snapshot { return Snapshot{c.current()} }
 
 // Diff returns the entries that were removed from and added to the callers file since before, as
 // sorted descriptions such as "shop: edge by token, for orders". A replaced token appears as one
