@@ -61,6 +61,7 @@ func (n *Node) HealthFacts() health.Facts {
 	}
 	f.FullVoters = n.findFullVoters(disk.Level)
 	if t := n.cfg.TLS; t != nil {
+		f.HasServerCertificate = t.IsServerOnly()
 		for _, e := range t.Expiries() { // The authority comes last. If it has expired, a new certificate would not help.
 			if time.Now().After(e.At) {
 				f.ExpiredAt, f.AuthorityExpired = e.At, e.Certificate != "own"

@@ -72,6 +72,9 @@ func (n *Node) Members() []MemberStatus {
 		if m.Replaced { // NB: the addresses now belong to the server's replacement
 			m.RaftAddress, m.GRPCAddress, m.HTTPAddress = "", "", ""
 		}
+		if n.cfg.IsStandalone {
+			m.RaftAddress = ""
+		}
 		if st, ok := stats[string(s.ID)]; ok {
 			m.Lag, m.WallOffset = max(0, int64(n.raft.AppliedIndex())-int64(st.AppliedIndex)), int64(st.offset)
 		}

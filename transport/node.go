@@ -38,6 +38,10 @@ type NodeConfig struct {
 	Site    string // label of the node's location, for display only; nodes of one cluster may differ
 	Version string // release of the program, for display only
 
+	// IsStandalone makes the node the only member of its cluster; see standalone.go. RaftListener, RaftAddress and the addresses in
+	// Gossip are then ignored.
+	IsStandalone bool
+
 	DataDir      string
 	LogStore     store.Backend // see store.Config.Backend
 	RaftListener net.Listener  // owned by the node once OpenNode is called
@@ -205,6 +209,9 @@ type Node struct {
 // OpenNode opens a node's data directory and starts Raft and gossip. The caller must call Run for
 // the node to do its work, and Close to release its resources.
 func OpenNode(cfg NodeConfig) (_ *Node, err error) {
+	if cfg.IsStandalone {
+		cfg.removeSockets()
+	}
 	n := &Node{
 		cfg:           cfg,
 		log:           cfg.Log,
@@ -298,6 +305,11 @@ func (n *Node) openRaft() (err error) {
 		return fmt.Errorf("start raft: %w", err)
 	}
 	n.trans.Attach(n.raft)
+	if c.IsStandalone {
+		if err := n.checkAlone(); err != nil {
+			return err
+		}
+	}
 	// After a recovery, the new generation may be recorded only in the snapshot that Raft has just
 	// restored.
 	n.replica.Query(func(m *fsm.Machine) {
@@ -365,7 +377,9 @@ func (n *Node) openGossip() error {
 	if err != nil {
 		return err
 	}
-	c.Join = append(slices.Clone(c.Join), readSeeds(n.cfg.DataDir)...)
+	if !n.cfg.IsStandalone {
+		c.Join = append(slices.Clone(c.Join), readSeeds(n.cfg.DataDir)...)
+	}
 	g, err := gossip.Open(c, n.log)
 	if err != nil {
 		return err

@@ -53,9 +53,13 @@ type Facts struct {
 	ExpiredAt time.Time
 	// AuthorityExpired is true if it is the authority that has expired.
 	AuthorityExpired bool
+	// HasServerCertificate is true if the node's certificate is an ordinary one, which tkcoord cert has not issued.
+	HasServerCertificate bool
 	// UncertifiedHost is the host that the node advertises if its certificate does not name that host, and is otherwise empty.
 	UncertifiedHost string
 	InvalidFiles    []FileProblem
+	// PolicyFileProblem says why the node has not applied its policy file, and PolicyFileAdvice what to do. Both may be empty.
+	PolicyFileProblem, PolicyFileAdvice string
 	// DifferingFiles has, by the flag of a file, the nodes whose copies differ from this node's.
 	DifferingFiles map[string][]string
 
@@ -139,6 +143,9 @@ func (d *derivation) addResources() {
 	case d.AuthorityExpired:
 		d.add(CertificateExpired, "the authority of its certificate expired at "+formatTime(d.ExpiredAt),
 			"replace the authority as docs/operators/operations.md#certificates describes")
+	case d.HasServerCertificate:
+		d.add(CertificateExpired, "its certificate expired at "+formatTime(d.ExpiredAt),
+			"renew the certificate, and replace the node's files, which needs no restart")
 	default:
 		d.add(CertificateExpired, "its certificate expired at "+formatTime(d.ExpiredAt),
 			"run tkcoord cert node "+d.Node+", and replace the node's files, which needs no restart")

@@ -28,6 +28,10 @@ func (d *derivation) addFiles() {
 			"correct the file, which needs no restart; until then a change in it, such as a revocation, may have no effect, "+
 				"and the node may not start again")
 	}
+	if d.PolicyFileProblem != "" {
+		d.add(PolicyFileRefused, "it keeps its earlier policies, because it has refused its policy file: "+d.PolicyFileProblem,
+			d.PolicyFileAdvice)
+	}
 	for _, flag := range slices.Sorted(maps.Keys(d.DifferingFiles)) {
 		nodes := strings.Join(slices.Sorted(slices.Values(d.DifferingFiles[flag])), " and ")
 		d.add(FileDiffers, fmt.Sprintf("its file of --%s differs from that of %s", flag, nodes),

@@ -51,6 +51,7 @@ const (
 	CertificateMismatch Cause = "certificate-mismatch"
 	FileInvalid         Cause = "file-invalid"
 	FileDiffers         Cause = "file-differs"
+	PolicyFileRefused   Cause = "policy-file-refused"
 )
 
 // These are the causes that only Combine finds, because they need the responses of several nodes.
@@ -111,6 +112,7 @@ var causes = map[Cause]traits{
 	CertificateMismatch: {title: "A certificate does not name its node's address"},
 	FileInvalid:         {title: "A file of a node is invalid"},
 	FileDiffers:         {title: "A file differs between nodes"},
+	PolicyFileRefused:   {title: "The policy file was not applied"},
 }
 
 // NodeCauses returns the causes that Derive can report, in alphabetical order.

@@ -25,6 +25,8 @@ type Config struct {
 
 	Bind      string // host:port to listen on, with TCP and UDP; port 0 picks a free port
 	Advertise string // host:port at which other nodes reach this one; "" means Bind
+	// IsIsolated is true if the node neither listens for gossip nor sends any. Bind and Advertise are then ignored.
+	IsIsolated bool
 	// Join lists the seeds, which are the host:port addresses of other nodes. Seeds may be down or
 	// not resolvable yet, and may include this node.
 	Join []string
@@ -108,16 +110,9 @@ func (c Config) NodeInfo() NodeInfo {
 // down the configuration's transport.
 func (g *Gossip) listConfig() (*memberlist.Config, error) {
 	mc := g.cfg.Timing()
-	var err error
-	mc.BindAddr, mc.BindPort, err = ipPort(g.cfg.Bind)
+	err := g.cfg.setAddresses(mc)
 	if err != nil {
-		return nil, fmt.Errorf("gossip bind address: %w", err)
-	}
-	if g.cfg.Advertise != "" {
-		mc.AdvertiseAddr, mc.AdvertisePort, err = ipPort(g.cfg.Advertise)
-		if err != nil {
-			return nil, fmt.Errorf("gossip advertise address: %w", err)
-		}
+		return nil, err
 	}
 	mc.Name, mc.Label = g.cfg.NodeID, g.cfg.Cluster
 	g.ring, err = newKeyring(g.cfg.keys())
@@ -141,6 +136,25 @@ func (g *Gossip) listConfig() (*memberlist.Config, error) {
 	}
 	mc.Transport = guardTransport(mc.Transport, g.cfg.Handshakes)
 	return mc, nil
+}
+
+// setAddresses tells memberlist where to listen, and which address to advertise.
+func (c Config) setAddresses(mc *memberlist.Config) (err error) {
+	if c.IsIsolated {
+		mc.Transport = isolatedTransport{}
+		return nil
+	}
+	mc.BindAddr, mc.BindPort, err = ipPort(c.Bind)
+	if err != nil {
+		return fmt.Errorf("gossip bind address: %w", err)
+	}
+	if c.Advertise != "" {
+		mc.AdvertiseAddr, mc.AdvertisePort, err = ipPort(c.Advertise)
+		if err != nil {
+			return fmt.Errorf("gossip advertise address: %w", err)
+		}
+	}
+	return nil
 }
 
 // ipPort resolves a host:port to an IP address and a port. memberlist needs an IP address, and

@@ -1,0 +1,99 @@
+package transport
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport/internal/ident"
+)
+
+// A standalone node is the only member of its cluster. It runs Raft and gossip like every node, but gives them no sockets, so no
+// other node can join it. Nothing in its data directory says that it was standalone.
+
+// ErrHasOtherMembers means that a node was started as standalone, and that its cluster has other members.
+var ErrHasOtherMembers = errors.New("its cluster has other members")
+
+// standaloneRaftAddress is the address that a standalone node records for itself in the Raft configuration. RFC 2606 reserves the
+// domain. The node replaces the address when it is started with a real one.
+const standaloneRaftAddress = "standalone.invalid:1"
+
+// removeSockets replaces the settings with which Raft and gossip reach other nodes.
+func (c *NodeConfig) removeSockets() {
+	c.RaftListener, c.RaftAddress = newIdleListener(), standaloneRaftAddress
+	c.RaftDial = func(string, time.Duration) (net.Conn, error) {
+		return nil, errors.New("a standalone node does not connect to other nodes")
+	}
+	c.Gossip.IsIsolated = true
+}
+
+// An idleListener is a net.Listener at which no connection ever arrives.
+type idleListener struct {
+	closed chan struct{}
+	close  func()
+}
+
+func newIdleListener() idleListener {
+	closed := make(chan struct{})
+	return idleListener{closed, sync.OnceFunc(func() { close(closed) })}
+}
+
+func (l idleListener) Accept() (net.Conn, error) {
+	<-l.closed
+	return nil, net.ErrClosed
+}
+
+func (l idleListener) Close() error {
+	l.close()
+	return nil
+}
+
+func (idleListener) Addr() net.Addr { return &net.TCPAddr{} }
+
+// checkAlone returns an error that wraps ErrHasOtherMembers if the Raft configuration has another server, even one without a vote.
+func (n *Node) checkAlone() error {
+	var others []string
+	for _, s := range n.raft.GetConfiguration().Configuration().Servers {
+		if s.ID != n.id {
+			others = append(others, ident.NodeName(s.ID))
+		}
+	}
+	if len(others) > 0 {
+		return fmt.Errorf("the node in %s cannot run standalone, because %w: %s", n.cfg.DataDir, ErrHasOtherMembers,
+			strings.Join(others, ", "))
+	}
+	return nil
+}
+
+// IsStandalone returns NodeConfig.IsStandalone.
+func (n *Node) IsStandalone() bool { return n.cfg.IsStandalone }
+
+// BootstrapAlone creates a cluster without policies whose only member is this node, unless the data directory already has a
+// cluster. Run must be running.
+func (n *Node) BootstrapAlone(ctx context.Context) error {
+	if n.hadState {
+		return nil
+	}
+	settings := fsm.DefaultSettings()
+	settings.MaxStateBytes = 0 // Bootstrap derives the state budget from the node's memory.
+	_, err := n.Bootstrap(ctx, BootstrapConfig{Nodes: []string{n.cfg.GRPCAddress}, Settings: settings})
+	return err
+}
+
+// ReadOwner returns the name of the node that the data directory dir belongs to, and whether that node has been in a cluster. The name
+// is empty if dir is unused or cannot be read. ReadOwner neither changes nor locks dir.
+func ReadOwner(dir string) (name string, hasCluster bool) {
+	text, err := os.ReadFile(filepath.Join(dir, identityFile))
+	if err != nil {
+		return "", false
+	}
+	identity := parseIdentity(string(text))
+	return ident.NodeName(identity.server), identity.cluster != ""
+}
