@@ -19,7 +19,8 @@ type Config struct {
 	Node transport.NodeConfig
 
 	// GRPCAddress, RaftAddress and HTTPAddress are the host:port addresses to listen on. Port 0
-	// picks a free port. If HTTPAddress is empty, the node does not serve HTTP.
+	// picks a free port. If HTTPAddress is empty, the node does not serve HTTP. A node with
+	// Node.IsStandalone ignores RaftAddress.
 	GRPCAddress, RaftAddress, HTTPAddress string
 	// AdvertiseHost is the host name or IP address at which others reach those three listeners.
 	// If it is empty, the node advertises the IP address of each listener.
@@ -30,6 +31,8 @@ type Config struct {
 	// GRPCTLS secures the gRPC listener and the gRPC connections to other nodes. If it is nil, they
 	// use plaintext. Node.TLS secures the Raft connections.
 	GRPCTLS *pki.TLS
+	// IsBehindProxy is true if a proxy encrypts the traffic of clients, so that the node needs no GRPCTLS. It affects only diagnostics.
+	IsBehindProxy bool
 	// Callers assigns roles to tokens, and to certificates that name no role. Without Callers and
 	// GRPCTLS, every caller may do everything.
 	Callers *access.Callers
@@ -42,6 +45,9 @@ type Config struct {
 
 	// Files lists the reloaded files that no other field stands for, so that the node can report an invalid one.
 	Files []rpc.ReloadedFile
+
+	// PolicyFile is the only source of the policies of a standalone node. It may be nil.
+	PolicyFile *rpc.PolicyFile
 
 	// Fail says how checks are answered while the cluster cannot decide them.
 	Fail rpc.FailMode

@@ -7,8 +7,11 @@ import (
 	"net"
 	"net/http"
 	"net/http/pprof"
+	"slices"
+	"strings"
 	"time"
 
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/preauth"
 	"github.com/tkcoord/tkcoord/server/rpc"
@@ -23,17 +26,17 @@ import (
 //	/safez         200 while the node can safely be stopped, otherwise 503 with the reason
 //	/debug/pprof/  profiles, if they are enabled
 //
-// Unknown paths and methods other than GET and HEAD get the responses that the ThrottleKit contract
-// specifies.
-func httpHandler(n *transport.Node, services *rpc.Server, metrics http.Handler, profiles bool) http.Handler {
+// Unless callers is nil, the metrics and the profiles need a token. Unknown paths and methods other than GET and HEAD get the
+// responses that the ThrottleKit contract specifies.
+func httpHandler(n *transport.Node, services *rpc.Server, metrics http.Handler, profiles bool, callers *access.Callers) http.Handler {
 	mux := http.NewServeMux()
 	if profiles {
-		mux.HandleFunc("GET /debug/pprof/", throttled(pprof.Index))
-		mux.HandleFunc("GET /debug/pprof/profile", throttled(pprof.Profile))
-		mux.HandleFunc("GET /debug/pprof/trace", throttled(pprof.Trace))
+		mux.HandleFunc("GET /debug/pprof/", requireRole(callers, throttled(pprof.Index), access.Operator))
+		mux.HandleFunc("GET /debug/pprof/profile", requireRole(callers, throttled(pprof.Profile), access.Operator))
+		mux.HandleFunc("GET /debug/pprof/trace", requireRole(callers, throttled(pprof.Trace), access.Operator))
 	}
 	alive := func(w http.ResponseWriter, _ *http.Request) { respondProbe(w, n.Replica().Halted()) }
-	mux.HandleFunc("GET /metrics", throttled(metrics.ServeHTTP))
+	mux.HandleFunc("GET /metrics", requireRole(callers, throttled(metrics.ServeHTTP), access.Reader, access.Operator))
 	mux.HandleFunc("GET /healthz", alive)
 	mux.HandleFunc("GET /health", alive)
 	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
@@ -54,6 +57,31 @@ func httpHandler(n *transport.Node, services *rpc.Server, metrics http.Handler, 
 		plainText(w, http.StatusNotFound, "not found (try /metrics or /healthz)")
 	})
 	return mux
+}
+
+// requireRole returns a handler that passes a request to h only if its bearer token has one of roles. It returns h if callers is nil.
+func requireRole(callers *access.Callers, h http.HandlerFunc, roles ...access.Role) http.HandlerFunc {
+	if callers == nil {
+		return h
+	}
+	var names []string
+	for _, role := range roles {
+		names = append(names, string(role))
+	}
+	return func(w http.ResponseWriter, r *http.Request) {
+		scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " ")
+		id, isKnown := callers.LookupToken(strings.TrimSpace(token))
+		need := fmt.Sprintf("%s needs a bearer token with the role %s", r.Pattern, strings.Join(names, " or "))
+		switch {
+		case !isKnown || !strings.EqualFold(scheme, "Bearer"):
+			w.Header().Set("WWW-Authenticate", `Bearer realm="tkcoord"`)
+			plainText(w, http.StatusUnauthorized, need)
+		case !slices.Contains(roles, id.Role):
+			plainText(w, http.StatusForbidden, fmt.Sprintf("%s, and %s has the role %s", need, id.Name, id.Role))
+		default:
+			h(w, r)
+		}
+	}
 }
 
 func plainText(w http.ResponseWriter, code int, text string) {
@@ -86,7 +114,7 @@ func throttled(h http.HandlerFunc) http.HandlerFunc {
 	}
 }
 
-// These limits apply to each request to the operational endpoints, whose clients never authenticate.
+// These limits apply to each request to the operational endpoints, whose clients count as unauthenticated.
 const (
 	maxHeaderBytes = 16 << 10
 	readTimeout    = 5 * time.Second

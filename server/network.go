@@ -11,6 +11,8 @@ import (
 
 	"github.com/hashicorp/memberlist"
 	"google.golang.org/grpc"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
 // A Network replaces the operating system's network in tests. Addresses have the form host:port.
@@ -46,9 +48,11 @@ func (l *listeners) open(cfg *Config) error {
 			return fmt.Errorf("listen for HTTP: %w", err)
 		}
 	}
-	l.raft, err = listen(cfg.RaftAddress)
-	if err != nil {
-		return fmt.Errorf("listen for raft: %w", err)
+	if !cfg.Node.IsStandalone {
+		l.raft, err = listen(cfg.RaftAddress)
+		if err != nil {
+			return fmt.Errorf("listen for raft: %w", err)
+		}
 	}
 	if cfg.API.Address != "" {
 		l.api, err = listen(cfg.API.Address)
@@ -62,7 +66,7 @@ func (l *listeners) open(cfg *Config) error {
 			return fmt.Errorf("listen for Envoys: %w", err)
 		}
 	}
-	if cfg.Network != nil {
+	if cfg.Network != nil && !cfg.Node.IsStandalone {
 		l.gossip, err = cfg.Network.ListenGossip(cfg.Node.Gossip.Bind)
 		if err != nil {
 			return fmt.Errorf("listen for gossip: %w", err)
@@ -102,6 +106,29 @@ func (cfg *Config) useNetwork(gossip memberlist.Transport) {
 		return c
 	}
 	cfg.Parent.Options = append(slices.Clip(cfg.Parent.Options), grpc.WithContextDialer(network.Dial))
+}
+
+// describeListeners returns the value of DiagnosticsResponse.listeners.
+func (s *Server) describeListeners() (all []*tkcoordv1.Listener) {
+	add := func(name string, l net.Listener, isEncrypted, authenticates bool) {
+		if l != nil {
+			all = append(all, &tkcoordv1.Listener{
+				Name: name, Address: l.Addr().String(), Encrypted: isEncrypted, Authenticates: authenticates,
+			})
+		}
+	}
+	cfg := &s.cfg
+	isEncrypted, authenticates := cfg.GRPCTLS != nil || cfg.IsBehindProxy, cfg.GRPCTLS != nil || cfg.Callers != nil
+	add("grpc", s.listeners.grpc, isEncrypted, authenticates)
+	add("api", s.listeners.api, isEncrypted, authenticates)
+	add("envoy", s.listeners.envoy, isEncrypted && !cfg.Envoy.Insecure, authenticates && !cfg.Envoy.Insecure)
+	add("http", s.listeners.http, false, cfg.metricsCallers() != nil)
+	add("raft", s.listeners.raft, cfg.Node.TLS != nil, cfg.Node.TLS != nil || cfg.Node.Secrets != nil)
+	if !cfg.Node.IsStandalone {
+		hasKey := len(s.node.GossipKeyFingerprints()) > 0
+		all = append(all, &tkcoordv1.Listener{Name: "gossip", Address: cfg.Node.Gossip.Bind, Encrypted: hasKey, Authenticates: hasKey})
+	}
+	return all
 }
 
 // advertisedAddress returns the address of l with its host replaced by host, unless host is empty.

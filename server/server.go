@@ -44,6 +44,10 @@ type Server struct {
 	api       *httpapi.Server // api is nil without a listener for the HTTP API.
 	envoy     *envoy.Server   // envoy is nil without an Envoy listener.
 
+	// started is closed when a standalone node has bootstrapped itself and has tried to apply its policy file. For any other node, it is
+	// closed from the beginning.
+	started chan struct{}
+
 	killed context.Context // killed ends when Kill is called.
 	kill   context.CancelFunc
 }
@@ -51,7 +55,7 @@ type Server struct {
 // Open binds the listeners, opens the data directory and starts Raft. The node does not answer
 // requests until Run is called. The caller must call Close unless Open returns an error.
 func Open(cfg Config) (*Server, error) {
-	s := &Server{cfg: cfg, log: cfg.Node.Log}
+	s := &Server{cfg: cfg, log: cfg.Node.Log, started: make(chan struct{})}
 	s.killed, s.kill = context.WithCancel(context.Background())
 	steps := []func() error{
 		s.listen,
@@ -78,6 +82,11 @@ func (s *Server) listen() error {
 	}
 	if s.cfg.Network != nil {
 		s.cfg.useNetwork(s.listeners.gossip)
+	}
+	if s.cfg.Node.IsStandalone {
+		s.listeners.holdClients(s.started)
+	} else {
+		close(s.started)
 	}
 	return nil
 }
@@ -134,6 +143,8 @@ func (s *Server) openRPC() (err error) {
 		Callers:        s.cfg.Callers,
 		Lenient:        s.cfg.Lenient,
 		Files:          s.cfg.Files,
+		Listeners:      s.describeListeners(),
+		PolicyFile:     s.cfg.PolicyFile,
 		FleetSecrets:   s.cfg.FleetSecrets,
 		MonitorSecrets: s.cfg.MonitorSecrets,
 		Fail:           s.cfg.Fail,
@@ -193,6 +204,9 @@ func (s *Server) Run(ctx context.Context) error {
 	g, running := errgroup.WithContext(running)
 	g.Go(func() error { return s.node.Run(running, s.rpc.Peers()) })
 	g.Go(func() error { return s.rpc.Run(running, DrainTimeout) })
+	if s.cfg.Node.IsStandalone {
+		g.Go(func() error { return s.startStandalone(running) })
+	}
 	if s.api != nil {
 		g.Go(func() error { return s.api.Run(running, s.listeners.api) })
 	}
@@ -201,7 +215,7 @@ func (s *Server) Run(ctx context.Context) error {
 	}
 	if s.listeners.http != nil {
 		metrics := newMetricsHandler(s.rpc.WriteMetrics, s.metrics.registry, s.log)
-		handler := httpHandler(s.node, s.rpc, metrics, s.cfg.Profiles)
+		handler := httpHandler(s.node, s.rpc, metrics, s.cfg.Profiles, s.cfg.metricsCallers())
 		g.Go(func() error { return serveHTTP(running, s.listeners.http, handler, s.node.Handshakes()) })
 	}
 	select {
@@ -276,9 +290,18 @@ func (s *Server) closeMetrics() {
 	}
 }
 
-// WaitReady blocks until the node has become a working member of its cluster. It returns the error of
-// ctx if ctx ends first.
+// WaitReady blocks until the node has become a working member of its cluster, and has tried to apply its
+// policy file. It returns the error of ctx if ctx ends first.
 func (s *Server) WaitReady(ctx context.Context) error {
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-s.started:
+		return s.waitJoined(ctx)
+	}
+}
+
+func (s *Server) waitJoined(ctx context.Context) error {
 	t := time.NewTicker(10 * time.Millisecond)
 	defer t.Stop()
 	for s.node.CheckJoined() != nil {

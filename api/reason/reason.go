@@ -104,6 +104,8 @@ const (
 	// ForgetsUsage means that a change of policies would forget usage or key records, and that the request
 	// does not accept that.
 	ForgetsUsage = "FORGETS_USAGE"
+	// PolicyFile means that the node takes its policies from a file, and that the change would not make them equal to that file.
+	PolicyFile = "POLICY_FILE"
 	// UnknownVersion means that the history does not have the requested version of the policies.
 	UnknownVersion = "UNKNOWN_VERSION"
 	// ClusterVersion means that the cluster version, or a voter's version, does not allow the request.

@@ -601,8 +601,6 @@ type DiagnosticsResponse struct {
 	Certificates []*CertificateExpiry `protobuf:"bytes,1,rep,name=certificates,proto3" json:"certificates,omitempty"`
 	// Not empty if every user of the node's machine has access to its private key. It says what to change.
 	ExposedKey string `protobuf:"bytes,2,opt,name=exposed_key,json=exposedKey,proto3" json:"exposed_key,omitempty"`
-	// True if the node identifies its callers, by certificate or by token.
-	Authenticates bool `protobuf:"varint,3,opt,name=authenticates,proto3" json:"authenticates,omitempty"`
 	// False with --roles warn.
 	RolesEnforced bool `protobuf:"varint,4,opt,name=roles_enforced,json=rolesEnforced,proto3" json:"roles_enforced,omitempty"`
 	// Short fingerprints of the gossip keys that the node accepts. It encrypts with the first one.
@@ -618,8 +616,10 @@ type DiagnosticsResponse struct {
 	// The callers whose certificates end soon, at most 1,000. It has those that are connected, and
 	// those that have connected within the last day and have not shown a newer certificate since.
 	ExpiringCallers []*ExpiringCaller `protobuf:"bytes,10,rep,name=expiring_callers,json=expiringCallers,proto3" json:"expiring_callers,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// All ports on which the node listens.
+	Listeners     []*Listener `protobuf:"bytes,11,rep,name=listeners,proto3" json:"listeners,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DiagnosticsResponse) Reset() {
@@ -664,13 +664,6 @@ func (x *DiagnosticsResponse) GetExposedKey() string {
 		return x.ExposedKey
 	}
 	return ""
-}
-
-func (x *DiagnosticsResponse) GetAuthenticates() bool {
-	if x != nil {
-		return x.Authenticates
-	}
-	return false
 }
 
 func (x *DiagnosticsResponse) GetRolesEnforced() bool {
@@ -722,6 +715,86 @@ func (x *DiagnosticsResponse) GetExpiringCallers() []*ExpiringCaller {
 	return nil
 }
 
+func (x *DiagnosticsResponse) GetListeners() []*Listener {
+	if x != nil {
+		return x.Listeners
+	}
+	return nil
+}
+
+// A Listener is a port on which a node listens.
+type Listener struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the flag that sets the address: grpc, api, envoy, http, raft or gossip.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The local address as host:port. The host is [::] or 0.0.0.0 for all interfaces.
+	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	// True if the traffic is encrypted, by the node or by a proxy that the node was told about.
+	Encrypted bool `protobuf:"varint,3,opt,name=encrypted,proto3" json:"encrypted,omitempty"`
+	// True if a client needs a certificate, a token or a key for anything but health checks.
+	Authenticates bool `protobuf:"varint,4,opt,name=authenticates,proto3" json:"authenticates,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Listener) Reset() {
+	*x = Listener{}
+	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Listener) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Listener) ProtoMessage() {}
+
+func (x *Listener) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Listener.ProtoReflect.Descriptor instead.
+func (*Listener) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *Listener) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Listener) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *Listener) GetEncrypted() bool {
+	if x != nil {
+		return x.Encrypted
+	}
+	return false
+}
+
+func (x *Listener) GetAuthenticates() bool {
+	if x != nil {
+		return x.Authenticates
+	}
+	return false
+}
+
 // An ExpiringCaller is a caller whose certificate ends soon.
 type ExpiringCaller struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -739,7 +812,7 @@ type ExpiringCaller struct {
 
 func (x *ExpiringCaller) Reset() {
 	*x = ExpiringCaller{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -751,7 +824,7 @@ func (x *ExpiringCaller) String() string {
 func (*ExpiringCaller) ProtoMessage() {}
 
 func (x *ExpiringCaller) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -764,7 +837,7 @@ func (x *ExpiringCaller) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpiringCaller.ProtoReflect.Descriptor instead.
 func (*ExpiringCaller) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ExpiringCaller) GetName() string {
@@ -816,7 +889,7 @@ type CertificateExpiry struct {
 
 func (x *CertificateExpiry) Reset() {
 	*x = CertificateExpiry{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -828,7 +901,7 @@ func (x *CertificateExpiry) String() string {
 func (*CertificateExpiry) ProtoMessage() {}
 
 func (x *CertificateExpiry) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -841,7 +914,7 @@ func (x *CertificateExpiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificateExpiry.ProtoReflect.Descriptor instead.
 func (*CertificateExpiry) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CertificateExpiry) GetCertificate() string {
@@ -913,12 +986,11 @@ const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"\vconnections\x18\x06 \x01(\x03R\vconnections\x12\x18\n" +
 	"\aaddress\x18\a \x01(\tR\aaddress\x12\x16\n" +
 	"\x06issuer\x18\b \x01(\tR\x06issuer\"\x14\n" +
-	"\x12DiagnosticsRequest\"\xda\x03\n" +
+	"\x12DiagnosticsRequest\"\xe8\x03\n" +
 	"\x13DiagnosticsResponse\x12A\n" +
 	"\fcertificates\x18\x01 \x03(\v2\x1d.tkcoord.v1.CertificateExpiryR\fcertificates\x12\x1f\n" +
 	"\vexposed_key\x18\x02 \x01(\tR\n" +
-	"exposedKey\x12$\n" +
-	"\rauthenticates\x18\x03 \x01(\bR\rauthenticates\x12%\n" +
+	"exposedKey\x12%\n" +
 	"\x0eroles_enforced\x18\x04 \x01(\bR\rrolesEnforced\x12\x1f\n" +
 	"\vgossip_keys\x18\x05 \x03(\tR\n" +
 	"gossipKeys\x12&\n" +
@@ -927,7 +999,13 @@ const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"\x11disk_needed_bytes\x18\b \x01(\x03R\x0fdiskNeededBytes\x12$\n" +
 	"\x0elast_backup_ms\x18\t \x01(\x03R\flastBackupMs\x12E\n" +
 	"\x10expiring_callers\x18\n" +
-	" \x03(\v2\x1a.tkcoord.v1.ExpiringCallerR\x0fexpiringCallers\"\x8a\x01\n" +
+	" \x03(\v2\x1a.tkcoord.v1.ExpiringCallerR\x0fexpiringCallers\x122\n" +
+	"\tlisteners\x18\v \x03(\v2\x14.tkcoord.v1.ListenerR\tlisteners\"|\n" +
+	"\bListener\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1c\n" +
+	"\tencrypted\x18\x03 \x01(\bR\tencrypted\x12$\n" +
+	"\rauthenticates\x18\x04 \x01(\bR\rauthenticates\"\x8a\x01\n" +
 	"\x0eExpiringCaller\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x18\n" +
@@ -958,7 +1036,7 @@ func file_tkcoord_v1_access_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_access_proto_rawDescData
 }
 
-var file_tkcoord_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_tkcoord_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_tkcoord_v1_access_proto_goTypes = []any{
 	(*RefusedRequest)(nil),       // 0: tkcoord.v1.RefusedRequest
 	(*RefusedResponse)(nil),      // 1: tkcoord.v1.RefusedResponse
@@ -969,26 +1047,28 @@ var file_tkcoord_v1_access_proto_goTypes = []any{
 	(*ConnectedCertificate)(nil), // 6: tkcoord.v1.ConnectedCertificate
 	(*DiagnosticsRequest)(nil),   // 7: tkcoord.v1.DiagnosticsRequest
 	(*DiagnosticsResponse)(nil),  // 8: tkcoord.v1.DiagnosticsResponse
-	(*ExpiringCaller)(nil),       // 9: tkcoord.v1.ExpiringCaller
-	(*CertificateExpiry)(nil),    // 10: tkcoord.v1.CertificateExpiry
+	(*Listener)(nil),             // 9: tkcoord.v1.Listener
+	(*ExpiringCaller)(nil),       // 10: tkcoord.v1.ExpiringCaller
+	(*CertificateExpiry)(nil),    // 11: tkcoord.v1.CertificateExpiry
 }
 var file_tkcoord_v1_access_proto_depIdxs = []int32{
 	3,  // 0: tkcoord.v1.RefusedResponse.refusals:type_name -> tkcoord.v1.Refusal
 	2,  // 1: tkcoord.v1.RefusedResponse.handshakes:type_name -> tkcoord.v1.FailedHandshake
 	6,  // 2: tkcoord.v1.CertificatesResponse.certificates:type_name -> tkcoord.v1.ConnectedCertificate
-	10, // 3: tkcoord.v1.DiagnosticsResponse.certificates:type_name -> tkcoord.v1.CertificateExpiry
-	9,  // 4: tkcoord.v1.DiagnosticsResponse.expiring_callers:type_name -> tkcoord.v1.ExpiringCaller
-	0,  // 5: tkcoord.v1.Access.Refused:input_type -> tkcoord.v1.RefusedRequest
-	4,  // 6: tkcoord.v1.Access.Certificates:input_type -> tkcoord.v1.CertificatesRequest
-	7,  // 7: tkcoord.v1.Access.Diagnostics:input_type -> tkcoord.v1.DiagnosticsRequest
-	1,  // 8: tkcoord.v1.Access.Refused:output_type -> tkcoord.v1.RefusedResponse
-	5,  // 9: tkcoord.v1.Access.Certificates:output_type -> tkcoord.v1.CertificatesResponse
-	8,  // 10: tkcoord.v1.Access.Diagnostics:output_type -> tkcoord.v1.DiagnosticsResponse
-	8,  // [8:11] is the sub-list for method output_type
-	5,  // [5:8] is the sub-list for method input_type
-	5,  // [5:5] is the sub-list for extension type_name
-	5,  // [5:5] is the sub-list for extension extendee
-	0,  // [0:5] is the sub-list for field type_name
+	11, // 3: tkcoord.v1.DiagnosticsResponse.certificates:type_name -> tkcoord.v1.CertificateExpiry
+	10, // 4: tkcoord.v1.DiagnosticsResponse.expiring_callers:type_name -> tkcoord.v1.ExpiringCaller
+	9,  // 5: tkcoord.v1.DiagnosticsResponse.listeners:type_name -> tkcoord.v1.Listener
+	0,  // 6: tkcoord.v1.Access.Refused:input_type -> tkcoord.v1.RefusedRequest
+	4,  // 7: tkcoord.v1.Access.Certificates:input_type -> tkcoord.v1.CertificatesRequest
+	7,  // 8: tkcoord.v1.Access.Diagnostics:input_type -> tkcoord.v1.DiagnosticsRequest
+	1,  // 9: tkcoord.v1.Access.Refused:output_type -> tkcoord.v1.RefusedResponse
+	5,  // 10: tkcoord.v1.Access.Certificates:output_type -> tkcoord.v1.CertificatesResponse
+	8,  // 11: tkcoord.v1.Access.Diagnostics:output_type -> tkcoord.v1.DiagnosticsResponse
+	9,  // [9:12] is the sub-list for method output_type
+	6,  // [6:9] is the sub-list for method input_type
+	6,  // [6:6] is the sub-list for extension type_name
+	6,  // [6:6] is the sub-list for extension extendee
+	0,  // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_access_proto_init() }
@@ -1002,7 +1082,7 @@ func file_tkcoord_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_access_proto_rawDesc), len(file_tkcoord_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1237,6 +1237,8 @@ type StatusResponse struct {
 	State *StateUsage `protobuf:"bytes,28,opt,name=state,proto3" json:"state,omitempty"`
 	// The memory that this node may use, or 0 if that is unknown.
 	MemoryBytes int64 `protobuf:"varint,29,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
+	// True if the node was started with --standalone, so that it is meant to be the only member.
+	Standalone bool `protobuf:"varint,30,opt,name=standalone,proto3" json:"standalone,omitempty"`
 	// The addresses that this node was given with --parent.
 	ParentAddresses []string `protobuf:"bytes,90,rep,name=parent_addresses,json=parentAddresses,proto3" json:"parent_addresses,omitempty"`
 	// The number of policies that are on hold after a recovery.
@@ -1478,6 +1480,13 @@ func (x *StatusResponse) GetMemoryBytes() int64 {
 		return x.MemoryBytes
 	}
 	return 0
+}
+
+func (x *StatusResponse) GetStandalone() bool {
+	if x != nil {
+		return x.Standalone
+	}
+	return false
 }
 
 func (x *StatusResponse) GetParentAddresses() []string {
@@ -7663,7 +7672,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x15StageBootstrapRequest\x12\x14\n" +
 	"\x05entry\x18\x01 \x01(\fR\x05entry\"\x18\n" +
 	"\x16StageBootstrapResponse\"\x0f\n" +
-	"\rStatusRequest\"\xb2\b\n" +
+	"\rStatusRequest\"\xd2\b\n" +
 	"\x0eStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x1d\n" +
@@ -7701,7 +7710,10 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"conditions\x18\x1b \x03(\v2\x15.tkcoord.v1.ConditionR\n" +
 	"conditions\x12,\n" +
 	"\x05state\x18\x1c \x01(\v2\x16.tkcoord.v1.StateUsageR\x05state\x12!\n" +
-	"\fmemory_bytes\x18\x1d \x01(\x03R\vmemoryBytes\x12)\n" +
+	"\fmemory_bytes\x18\x1d \x01(\x03R\vmemoryBytes\x12\x1e\n" +
+	"\n" +
+	"standalone\x18\x1e \x01(\bR\n" +
+	"standalone\x12)\n" +
 	"\x10parent_addresses\x18Z \x03(\tR\x0fparentAddresses\x12#\n" +
 	"\rheld_policies\x18K \x01(\x03R\fheldPolicies\x12.\n" +
 	"\x05holds\x18L \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\x86\x01\n" +

@@ -33,6 +33,8 @@ type Admin struct {
 	audit   *Auditor
 	catalog *catalog
 	traffic trafficReader
+	// policyFile is nil unless the node takes its policies from a file.
+	policyFile *PolicyFile
 	// isAuthDisabled is true if every caller may make every call.
 	isAuthDisabled bool
 	// deriveHealth is Server.Health.
@@ -119,6 +121,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 		ClockMs: int64(s.Clock), WallMs: int64(s.Wall), MedianLagMs: int64(s.MedianLag),
 		Elections: s.Elections, ClusterVersion: uint32(a.node.Replica().ClusterVersion()), LastTerm: s.LastTerm,
 		Ready: report.IsReady(), Deciding: report.IsDeciding(), Conditions: report, MemoryBytes: a.node.MemoryBytes(),
+		Standalone: a.node.IsStandalone(),
 	}
 	res.Stale = res.Leader == nil
 	res.Holds, res.HeldPolicies = longestHolds(a.node)
@@ -214,7 +217,7 @@ func (a *Admin) stalePolicies(req *tkcoordv1.GetPoliciesRequest) (res *tkcoordv1
 // ApplyPolicies adds, replaces and deletes policies atomically.
 func (a *Admin) ApplyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.ApplyPolicies, func() (*tkcoordv1.ApplyPoliciesResponse, error) {
-		res, err := a.applyPolicies(ctx, req)
+		res, err := a.applyRequestedPolicies(ctx, req)
 		// Audit a request that failed validation, unless the state machine has already done so.
 		_, logged := errors.AsType[auditedError](err)
 		if wrong, ok := errors.AsType[*fsm.FieldError](err); ok && !logged {

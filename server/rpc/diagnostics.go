@@ -24,7 +24,7 @@ func (a *Admin) AcceptClock(ctx context.Context, req *tkcoordv1.AcceptClockReque
 func (a accessService) Diagnostics(context.Context, *tkcoordv1.DiagnosticsRequest) (*tkcoordv1.DiagnosticsResponse, error) {
 	s, node := a.server, a.server.node.Status()
 	res := &tkcoordv1.DiagnosticsResponse{
-		Authenticates: !s.authDisabled(), RolesEnforced: !s.cfg.Lenient, GossipKeys: s.node.GossipKeyFingerprints(),
+		Listeners: s.cfg.Listeners, RolesEnforced: !s.cfg.Lenient, GossipKeys: s.node.GossipKeyFingerprints(),
 		DiskSizeBytes: node.Disk.Size, DiskAvailableBytes: node.Disk.Available, DiskNeededBytes: node.Disk.Needed,
 		LastBackupMs: int64(max(node.LastBackup, s.lastAuditedBackup())),
 	}

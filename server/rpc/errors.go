@@ -37,6 +37,7 @@ var errorTable = slices.Concat(wire.ErrorTable{
 	{Err: transport.ErrNotProposed, Code: codes.Unavailable, Reason: reason.NotLeader},
 	{Err: errNotServing, Code: codes.Unavailable, Reason: reason.NotServing},
 }, wire.MachineErrors, wire.ErrorTable{
+	{Err: errBypassesFile, Code: codes.FailedPrecondition, Reason: reason.PolicyFile},
 	{Err: transport.ErrClusterVersion, Code: codes.FailedPrecondition, Reason: reason.ClusterVersion},
 	{Err: transport.ErrOldVoter, Code: codes.FailedPrecondition, Reason: reason.ClusterVersion},
 	{Err: transport.ErrClockNotAccepted, Code: codes.FailedPrecondition},

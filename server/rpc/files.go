@@ -45,7 +45,8 @@ const (
 // listFiles returns Config.Files, together with the files of the other fields of the configuration.
 func (s *Server) listFiles() (files []ReloadedFile) {
 	if callers := s.cfg.Callers; callers != nil {
-		files = append(files, ReloadedFile{"callers", func() error { return callers.Check(s.cfg.TLS == nil) }, callers.Digest})
+		needsNodeToken := s.cfg.TLS == nil && !s.node.IsStandalone()
+		files = append(files, ReloadedFile{"callers", func() error { return callers.Check(needsNodeToken) }, callers.Digest})
 	}
 	if t := s.node.TLS(); t != nil {
 		checkCertificate := func() error {
@@ -90,7 +91,10 @@ func (s *Server) addFileFacts(f *health.Facts) {
 	if differing := s.differingFiles.Load(); differing != nil {
 		f.DifferingFiles = *differing
 	}
-	if host, _, _ := net.SplitHostPort(s.node.Addresses().GRPC); s.cfg.TLS != nil && s.cfg.TLS.Certificate().VerifyHostname(host) != nil {
+	f.PolicyFileProblem, f.PolicyFileAdvice = s.admin.policyFile.describeRefusal()
+	// Only other nodes, and the clients that they redirect, dial the advertised address.
+	isDialed := s.cfg.TLS != nil && !s.node.IsStandalone()
+	if host, _, _ := net.SplitHostPort(s.node.Addresses().GRPC); isDialed && s.cfg.TLS.Certificate().VerifyHostname(host) != nil {
 		f.UncertifiedHost = host
 	}
 }
@@ -98,7 +102,7 @@ func (s *Server) addFileFacts(f *health.Facts) {
 // compareWithPeers keeps Server.differingFiles up to date until ctx ends. It also drains the connections that other nodes have opened
 // with a certificate that they have replaced since, which would otherwise last until that certificate is no longer valid.
 func (s *Server) compareWithPeers(ctx context.Context) {
-	if len(s.digestFiles()) == 0 {
+	if len(s.digestFiles()) == 0 || s.node.IsStandalone() {
 		return
 	}
 	tick := time.NewTicker(comparisonInterval)

@@ -75,12 +75,24 @@ func (a *Admin) checkConsent(ctx context.Context, cmd fsm.Policies, consent poli
 	return err
 }
 
-// forgetsUsageError returns the error for a change with the given effects, which lack consent.
-func forgetsUsageError(effects []fsm.UsageEffect) error {
+// A forgetsUsageError is the error for a change whose effects lack consent. It has at least one effect.
+type forgetsUsageError []fsm.UsageEffect
+
+func (forgetsUsageError) Unwrap() error { return fsm.ErrForgetsUsage }
+
+func (effects forgetsUsageError) Error() string {
+	return fmt.Sprintf("%s; to accept that, add %q to forget_usage", effects.describeLoss(), policy.ConsentFor(effects.policyNames()))
+}
+
+func (effects forgetsUsageError) policyNames() []string {
 	names := make([]string, len(effects))
 	for i := range effects {
 		names[i] = effects[i].Policy
 	}
+	return names
+}
+
+func (effects forgetsUsageError) describeLoss() string {
 	e, others := effects[0], ""
 	if len(effects) > 1 {
 		others = fmt.Sprintf(", and %d more policies or windows", len(effects)-1)
@@ -89,6 +101,5 @@ func forgetsUsageError(effects []fsm.UsageEffect) error {
 	if e.LoweredBalances > 0 {
 		lost += fmt.Sprintf(", lowered prepaid balances: %d", e.LoweredBalances)
 	}
-	return fmt.Errorf("%w: policy %q (%s)%s; to accept that, add %q to forget_usage",
-		fsm.ErrForgetsUsage, e.Policy, lost, others, policy.ConsentFor(names))
+	return fmt.Sprintf("%v: policy %q (%s)%s", fsm.ErrForgetsUsage, e.Policy, lost, others)
 }

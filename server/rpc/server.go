@@ -57,6 +57,10 @@ type Config struct {
 	DenyList *pki.DenyList
 	// Files lists the reloaded files that no other field stands for.
 	Files []ReloadedFile
+	// Listeners describes all listeners of the node, for Access.Diagnostics.
+	Listeners []*tkcoordv1.Listener
+	// PolicyFile is the only source of the policies, unless it is nil.
+	PolicyFile *PolicyFile
 	// Dial opens connections to other nodes. If it is nil, the server uses TCP.
 	Dial func(ctx context.Context, hostport string) (net.Conn, error)
 	// Observe is called after every unary request and every item of Edge.Decide, for metrics. It may
@@ -122,6 +126,7 @@ type Server struct {
 	// unary has the handler of each unary method, which gRPC and the HTTP API share.
 	unary map[string]unaryHandler
 
+	admin   *Admin
 	limiter *RateLimiter
 	charges *Charges
 	route   *chargeRoute
@@ -200,6 +205,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 		waiters: s.pools.waiters, log: cfg.Log, catalog: s.catalog, monitor: s.monitor, checkSafeToStop: s.CheckSafeToStop,
 		traffic: trafficReader{hub: cfg.Hub, peers: peers, authorizeKeys: s.authorizeTrafficKeys},
 	}
+	s.admin, admin.policyFile = admin, cfg.PolicyFile
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
 	tkcoordv1.RegisterKeysServer(s.grpc, &Keys{dispatcher: s.limiter.dispatcher, admin: admin, denials: s.newDenialReader(), gate: s.gate})
 	tkcoordv1.RegisterChargesServer(s.grpc, s.charges)

@@ -2,45 +2,59 @@ package rpc
 
 import (
 	"bufio"
+	"cmp"
+	"context"
+	"io"
 
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 )
 
 // snapshotChunkBytes is the maximum amount of data in one SaveSnapshotResponse.
 const snapshotChunkBytes = 64 << 10
 
-// SaveSnapshot streams a snapshot of this node's state, after the node has caught up with the
-// leader. It serves one caller at a time, because each stream keeps a frozen copy of the state in
-// memory.
+// SaveSnapshot streams a snapshot of this node's state, after the node has caught up with the leader.
 func (a *Admin) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.ServerStreamingServer[tkcoordv1.SaveSnapshotResponse]) error {
 	ctx := stream.Context()
+	_, _, err := a.writeSnapshot(ctx, chunkWriter{stream})
+	if ctx.Err() != nil { // The caller has disconnected.
+		return toStatus(ctx.Err(), "", a.log)
+	}
+	return toStatus(err, leaderAddress(a.node), a.log)
+}
+
+// WriteSnapshot writes what Admin.SaveSnapshot would stream to w, and returns the snapshot's header and its size in bytes.
+func (s *Server) WriteSnapshot(ctx context.Context, w io.Writer) (transport.BackupHeader, int64, error) {
+	return s.admin.writeSnapshot(withCaller(ctx, &Caller{Identity: access.Identity{Name: "scheduled backup"}}), w)
+}
+
+// writeSnapshot serves one caller at a time, because each keeps a frozen copy of the state in memory.
+func (a *Admin) writeSnapshot(ctx context.Context, w io.Writer) (header transport.BackupHeader, size int64, _ error) {
 	select {
 	case a.saving <- struct{}{}:
 		defer func() { <-a.saving }()
 	case <-ctx.Done():
-		return toStatus(ctx.Err(), "", a.log)
+		return header, 0, ctx.Err()
 	}
 	b, err := a.node.Backup(ctx)
 	if err != nil {
-		return toStatus(err, leaderAddress(a.node), a.log)
+		return header, 0, err
 	}
 	defer b.Release()
-	out := bufio.NewWriterSize(chunkWriter{stream}, snapshotChunkBytes)
-	n, err := b.WriteTo(out)
+	out := bufio.NewWriterSize(w, snapshotChunkBytes)
+	size, err = b.WriteTo(out)
 	if err == nil {
 		err = out.Flush()
 	}
 	a.audit.Record(ctx, Change{Action: changeSnapshot, Target: a.node.ID()}, err)
-	if ctx.Err() != nil { // The caller has disconnected.
-		return toStatus(ctx.Err(), "", a.log)
-	}
-	if err != nil {
-		return toStatus(err, "", a.log)
+	if err := cmp.Or(ctx.Err(), err); err != nil {
+		return header, 0, err
 	}
 	a.node.RecordBackup()
-	a.log.Info("snapshot saved", "index", b.Header.Index, "bytes", n, "caller", CallerOf(ctx))
-	return nil
+	a.log.Info("snapshot saved", "index", b.Header.Index, "bytes", size, "caller", CallerOf(ctx))
+	return b.Header, size, nil
 }
 
 // A chunkWriter sends the bytes that are written to it as messages of at most snapshotChunkBytes.

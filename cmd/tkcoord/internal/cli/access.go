@@ -4,6 +4,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"slices"
 	"strings"
@@ -22,6 +23,81 @@ type accessOptions struct {
 	fleetSecretFile, monitorSecretFile string
 	gossipKeyFile                      string
 	plainGRPC                          bool
+	// tokens has the settings of the application's token and of the operator's.
+	tokens [2]tokenOptions
+}
+
+func defaultAccessOptions() accessOptions {
+	return accessOptions{roles: rolesEnforce, tokens: [2]tokenOptions{
+		{caller: access.Identity{Name: "app", Role: access.Edge}},
+		{caller: access.Identity{Name: "operator", Role: access.Operator}},
+	}}
+}
+
+// tokenOptions are the settings of a token that needs no callers file. At most one of text and file is set.
+type tokenOptions struct {
+	caller     access.Identity
+	text, file string
+	// isGenerated is true if file is in the data directory, and the node creates it if it is missing.
+	isGenerated bool
+}
+
+// setting returns the name of the setting that holds the token itself.
+func (o *tokenOptions) setting() string { return o.caller.Name + "-token" }
+
+func (o *tokenOptions) isSet() bool { return o.text != "" || o.file != "" }
+
+func (o *tokenOptions) register(f *pflag.FlagSet) {
+	f.StringVar(&o.file, o.setting()+"-file", "", fmt.Sprintf("`file` with the token of the caller %s, which has the role %s; "+
+		"%s can hold the token instead; without both, --standalone generates one", o.caller.Name, o.caller.Role, envName(o.setting())))
+	f.StringVar(&o.text, o.setting(), "", "") // see checkSecretFlags
+	_ = f.MarkHidden(o.setting())             // fails only for an undefined flag
+}
+
+// open returns the token, which must be set.
+func (o *tokenOptions) open(log *slog.Logger) (token access.Token, err error) {
+	source := envName(o.setting())
+	switch {
+	case o.file == "":
+		token, err = access.FixedToken(o.caller, o.text)
+	case o.text != "":
+		err = fmt.Errorf("--%s-file is set too, want only one of them", o.setting())
+	default:
+		source = "--" + o.setting() + "-file"
+		token, err = access.OpenToken(o.caller, o.file, log)
+	}
+	if err != nil {
+		return token, fmt.Errorf("%s: %w", source, err)
+	}
+	return token, nil
+}
+
+// hasCallers reports whether any token or callers file is set.
+func (o *accessOptions) hasCallers() bool {
+	return o.callersFile != "" || o.tokens[0].isSet() || o.tokens[1].isSet()
+}
+
+// openCallers opens the callers file and the tokens, except for generated tokens that do not exist yet. o.hasCallers must be true.
+func (o *accessOptions) openCallers(log *slog.Logger) (*access.Callers, error) {
+	var tokens []access.Token
+	var errs []error
+	for i := range o.tokens {
+		if !o.tokens[i].isSet() {
+			continue
+		}
+		token, err := o.tokens[i].open(log)
+		switch {
+		case err == nil:
+			tokens = append(tokens, token)
+		case !o.tokens[i].isGenerated || !errors.Is(err, fs.ErrNotExist):
+			errs = append(errs, err)
+		}
+	}
+	callers, err := access.OpenCallers(o.callersFile, log, tokens...)
+	if err != nil {
+		errs = append(errs, fmt.Errorf("--callers: %w", err))
+	}
+	return callers, errors.Join(errs...)
 }
 
 // Values of --roles.
@@ -35,6 +111,9 @@ func (o *accessOptions) register(f *pflag.FlagSet) {
 		"enforce rejects them, and warn only records them; see tkcoord doctor refused")
 	f.StringVar(&o.callersFile, "callers", "",
 		"`file` that assigns roles to tokens, and to certificates without a role; see docs/operators/security.md")
+	for i := range o.tokens {
+		o.tokens[i].register(f)
+	}
 	f.BoolVar(&o.plainGRPC, "tls-terminated-by-proxy", false,
 		"a proxy or mesh terminates TLS, so --grpc is plaintext; callers and nodes authenticate with tokens, see --callers")
 	f.StringVar(&o.gossipKeyFile, "gossip-key-file", "", "`file` with the gossip keys, each 16, 24 or 32 bytes in base64, "+
@@ -49,31 +128,35 @@ func (o *accessOptions) register(f *pflag.FlagSet) {
 
 // validate reports the settings that are invalid or inconsistent, and a file of callers that
 // cannot be used. hasTLS is true if the node has certificates.
-func (o *accessOptions) validate(hasTLS bool) error {
+func (o *accessOptions) validate(hasTLS, isStandalone bool) error {
 	var errs []error
 	if o.roles != rolesEnforce && o.roles != rolesWarn {
 		errs = append(errs, fmt.Errorf("--roles: got %q, want enforce or warn", o.roles))
 	}
-	if o.plainGRPC && o.callersFile == "" {
+	if o.plainGRPC && !o.hasCallers() {
 		errs = append(errs, errors.New("--tls-terminated-by-proxy: without certificates callers need tokens: give --callers"))
 	}
-	if o.callersFile != "" {
-		c, err := access.OpenCallers(o.callersFile, slog.New(slog.DiscardHandler))
-		if err == nil {
-			err = c.Check(o.plainGRPC || !hasTLS)
-		}
-		if err != nil {
-			errs = append(errs, fmt.Errorf("--callers: %w", err))
-		}
+	if !o.hasCallers() {
+		return errors.Join(errs...)
+	}
+	c, err := o.openCallers(slog.New(slog.DiscardHandler))
+	if err != nil {
+		return errors.Join(append(errs, err)...)
+	}
+	needsNodeToken := !isStandalone && (o.plainGRPC || !hasTLS)
+	if err := c.Check(needsNodeToken); err != nil && o.callersFile != "" {
+		errs = append(errs, fmt.Errorf("--callers: %w", err))
+	} else if err != nil {
+		errs = append(errs, fmt.Errorf("--app-token-file, --operator-token-file: %w", err))
 	}
 	return errors.Join(errs...)
 }
 
 // configure sets the authorization fields of c. It opens the callers file and the secret files.
 func (o *accessOptions) configure(c *server.Config, d *serviceOptions, log *slog.Logger) (err error) {
-	c.Lenient = o.roles == rolesWarn
-	if o.callersFile != "" {
-		c.Callers, err = access.OpenCallers(o.callersFile, log)
+	c.Lenient, c.IsBehindProxy = o.roles == rolesWarn, o.plainGRPC
+	if o.hasCallers() {
+		c.Callers, err = o.openCallers(log)
 		if err != nil {
 			return err
 		}

@@ -81,13 +81,14 @@ func (o *devOptions) applyContractFlags(flags *pflag.FlagSet) string {
 	return ""
 }
 
-// policyFilePattern matches the key that a policy file has, in the native format or in ThrottleKit's. No
-// settings file has either.
-var policyFilePattern = regexp.MustCompile(`(?m)(?:^|[\s{,])["']?(?:policies|limiters)["']?\s*:`)
+// policyFilePattern matches the key that a policy file has, in the native format or in ThrottleKit's. In a
+// settings file, the key policies is followed by a path.
+var policyFilePattern = regexp.MustCompile(`(?m)(?:^|[\s{,])["']?(?:limiters["']?\s*:|policies["']?\s*:[ \t]*(?:$|[\r{\[#&]))`)
 
 // errPoliciesAsSettings returns the error for a policy file that was passed to tkcoord serve
 // --config, which is how the ThrottleKit server takes its policies.
 func errPoliciesAsSettings(file string) error {
-	return fmt.Errorf("--config: %s contains policies, but this flag is for the settings of a node. Policies belong to the cluster: "+
-		"give them to tkcoord init --policies %[1]s, or to tkcoord policy apply -f %[1]s once the cluster exists", file)
+	return fmt.Errorf("--config: %s contains policies, but this flag is for the settings of a node. Give them to "+
+		"tkcoord serve --standalone --policies %[1]s. A cluster takes them from tkcoord init --policies %[1]s, "+
+		"or from tkcoord policy apply -f %[1]s once it exists", file)
 }

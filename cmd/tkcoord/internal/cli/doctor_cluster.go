@@ -71,8 +71,10 @@ func (d *diagnosis) examineFacts(nodes []*nodeFacts, r *statusReport) {
 	}
 	d.examineClocks(nodes)
 	d.examineCertificates(nodes)
-	d.examineAccess(nodes, r)
-	d.examineGossipKeys(nodes, r)
+	d.examineAccess(nodes)
+	if !r.isStandalone {
+		d.examineGossipKeys(nodes)
+	}
 	d.examineDisks(nodes)
 	d.examineBackups(nodes, r)
 }
@@ -129,6 +131,7 @@ var checksByCause = map[health.Cause]string{
 	health.RegionCopy: checkParents, health.RegionAwaited: checkHolds, health.DiskSlow: checkDisk,
 	health.MemoryLow: checkMemory, health.StateFull: checkMemory, health.StateNearlyFull: checkMemory,
 	health.CertificateMismatch: checkCertificates, health.FileInvalid: checkFiles, health.FileDiffers: checkFiles,
+	health.PolicyFileRefused: checkFiles,
 }
 
 // defaultAdvice has the advice of each check for a condition that has none of its own.
@@ -181,8 +184,11 @@ func (d *diagnosis) examineQuorum(r *statusReport) {
 		}
 	}
 	switch {
+	case r.isStandalone:
+		d.pass(checkQuorum, r.Leader.NodeID+" runs standalone")
 	case voters == 1:
-		d.warn(checkQuorum, "", "there is only one voter, so the cluster stops when that node does", "Run three nodes in production.")
+		d.warn(checkQuorum, "", "there is only one voter, so the cluster stops when that node does",
+			"Add two nodes, or start this one with --standalone if one node is meant.")
 	case voters%2 == 0:
 		d.warn(checkQuorum, "", fmt.Sprintf("%d voters survive no more failures than %d would", voters, voters-1),
 			"Add a node, or remove one with tkcoord operator member remove.")
@@ -245,7 +251,7 @@ func (d *diagnosis) examineCertificates(nodes []*nodeFacts) {
 			ends = append(ends, c.ExpiresMs)
 			expiry := pki.Expiry{Certificate: c.Certificate, At: time.UnixMilli(c.ExpiresMs), WarnAt: time.UnixMilli(c.WarnMs)}
 			if !health.Report(n.Conditions).Has(health.CertificateExpired) {
-				d.examineExpiry(n.NodeId, expiry, renewalAdvice(n.NodeId))
+				d.examineExpiry(n.NodeId, expiry, renewalAdvice(n.NodeId, n.Standalone && len(n.Certificates) == 1))
 			}
 		}
 		if n.ExposedKey != "" {
@@ -275,7 +281,11 @@ func (d *diagnosis) examineCallerCertificates(nodes []*nodeFacts) {
 	}
 }
 
-func renewalAdvice(node string) string {
+// renewalAdvice says how to renew the certificate of a node. isOrdinary is true for a server certificate from any authority.
+func renewalAdvice(node string, isOrdinary bool) string {
+	if isOrdinary {
+		return "Renew the certificate, and replace the node's files. No restart is needed."
+	}
 	return "Run tkcoord cert node " + node + ", and replace the node's files. No restart is needed."
 }
 
@@ -309,13 +319,6 @@ func (d *diagnosis) examineOwnCertificate(files pki.Files) {
 	}
 }
 
-// isLocalOnly reports whether all members advertise loopback addresses, as those of tkcoord dev do.
-func (r *statusReport) isLocalOnly() bool {
-	return len(r.Members) > 0 && !slices.ContainsFunc(r.Members, func(m memberReport) bool {
-		return m.GRPCAddress != "" && !isLoopbackAddress(m.GRPCAddress)
-	})
-}
-
 // These are the findings about a node that does not secure its connections.
 const (
 	noTLS           = "TLS is off, so others on the network can read requests and pose as a node"
@@ -324,25 +327,70 @@ const (
 	gossipKeyAdvice = "Give every node the same --gossip-key-file; see Gossip and addresses in docs/operators/security.md."
 )
 
-func (d *diagnosis) examineAccess(nodes []*nodeFacts, r *statusReport) {
+// tlsAdvice says how to secure the connections of a node.
+func tlsAdvice(isStandalone bool) string {
+	if isStandalone {
+		return "Give the node --tls-cert and --tls-key; see Serve other machines in docs/operators/standalone.md."
+	}
+	return noTLSAdvice
+}
+
+// examineAccess judges each listener of each node, apart from those for gossip, which examineGossipKeys judges.
+func (d *diagnosis) examineAccess(nodes []*nodeFacts) {
 	for _, n := range nodes {
-		switch {
-		case !n.Authenticates && r.isLocalOnly():
-			d.warn(checkAccess, "", "callers are not authenticated, so every user of this machine may change limits", noTLSAdvice)
-		case !n.Authenticates:
-			d.warn(checkAccess, n.NodeId, "callers are not authenticated, so whoever reaches it may change limits", noTLSAdvice)
-		case len(n.Certificates) == 0:
-			d.warn(checkAccess, n.NodeId, noTLS, noTLSAdvice)
-		case !n.RolesEnforced:
+		d.examineListeners(n)
+		if !n.RolesEnforced {
 			d.warn(checkAccess, n.NodeId, "roles are not enforced",
 				"Once tkcoord doctor refused lists nobody, restart it without --roles warn.")
 		}
 	}
-	d.pass(checkAccess, "all nodes use TLS and enforce roles")
+	d.pass(checkAccess, "callers are authenticated, and other machines connect with TLS")
+}
+
+func (d *diagnosis) examineListeners(n *nodeFacts) {
+	openAdvice := noTLSAdvice
+	if n.Standalone {
+		openAdvice = "Start the node without --insecure; see Tokens in docs/operators/standalone.md."
+	}
+	var open, openToEnvoy, unencrypted []string
+	isOpenLocally := false
+	for _, l := range n.Listeners {
+		setting := "--" + l.Name + " " + l.Address
+		switch {
+		case l.Name == "gossip" || l.Name == "http": // The HTTP listener changes nothing, and shows no keys.
+		case isLoopbackAddress(l.Address):
+			isOpenLocally = isOpenLocally || !l.Authenticates && (l.Name == "grpc" || l.Name == "api")
+		case !l.Authenticates && l.Name == "envoy":
+			openToEnvoy = append(openToEnvoy, setting)
+		case !l.Authenticates:
+			open = append(open, setting)
+		case !l.Encrypted:
+			unencrypted = append(unencrypted, setting)
+		}
+	}
+	if len(open) > 0 {
+		d.warn(checkAccess, n.NodeId, "callers are not authenticated, so whoever reaches "+strings.Join(open, " or ")+" may change limits",
+			openAdvice)
+	} else if isOpenLocally {
+		d.warn(checkAccess, "", "callers are not authenticated, so every user of this machine may change limits", openAdvice)
+	}
+	if len(openToEnvoy) > 0 {
+		d.warn(checkAccess, n.NodeId, "Envoys are not authenticated, so whoever reaches "+openToEnvoy[0]+" may use up budgets",
+			"Let only the Envoys reach that port, or give them credentials; see docs/operators/envoy.md.")
+	}
+	if len(unencrypted) > 0 {
+		d.warn(checkAccess, n.NodeId, "TLS is off at "+strings.Join(unencrypted, " and ")+
+			", so others on the network can read requests and copy tokens", tlsAdvice(n.Standalone))
+	}
+}
+
+// isGossipExposed reports whether other machines can reach the node's gossip port.
+func (n *nodeFacts) isGossipExposed() bool {
+	return slices.ContainsFunc(n.Listeners, func(l *tkcoordv1.Listener) bool { return l.Name == "gossip" && !isLoopbackAddress(l.Address) })
 }
 
 // examineGossipKeys checks that each node accepts the key with which each other node encrypts.
-func (d *diagnosis) examineGossipKeys(nodes []*nodeFacts, r *statusReport) {
+func (d *diagnosis) examineGossipKeys(nodes []*nodeFacts) {
 	var keys []string
 	agree := true
 	for _, n := range nodes {
@@ -359,7 +407,7 @@ func (d *diagnosis) examineGossipKeys(nodes []*nodeFacts, r *statusReport) {
 		d.fail(checkGossip, "", "the nodes' gossip keys differ; by fingerprint, "+strings.Join(keys, ", "), gossipKeyAdvice)
 	case len(nodes[0].GossipKeys) > 0:
 		d.pass(checkGossip, "all nodes accept each other's key")
-	case r.isLocalOnly():
+	case !slices.ContainsFunc(nodes, (*nodeFacts).isGossipExposed):
 		d.pass(checkGossip, "no key is needed on loopback")
 	default:
 		d.warn(checkGossip, "", noGossipKey, gossipKeyAdvice)
@@ -388,7 +436,10 @@ func diskText(available, needed int64) string {
 }
 
 func (d *diagnosis) examineBackups(nodes []*nodeFacts, r *statusReport) {
-	const advice = "Run tkcoord snapshot save FILE now, and schedule it with --every; see Backups in docs/operators/recovery.md."
+	advice := "Run tkcoord snapshot save FILE now, and schedule it with --every; see Backups in docs/operators/recovery.md."
+	if r.isStandalone {
+		advice = "Start the node with --backup-dir; if it has that flag, see its log. See Backups in docs/operators/standalone.md."
+	}
 	newest := slices.MaxFunc(nodes, func(a, b *nodeFacts) int { return cmp.Compare(a.LastBackupMs, b.LastBackupMs) })
 	age := max(0, newest.wall().Sub(time.UnixMilli(newest.LastBackupMs)))
 	switch {

@@ -3,6 +3,7 @@ package cli
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -14,9 +15,11 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
@@ -139,16 +142,28 @@ func splitErrors(err error) (all []error) {
 // examineNode checks the files, the ports and the peers that a node's settings name.
 func (d *diagnosis) examineNode(ctx context.Context, o *serveOptions, timeout time.Duration) {
 	d.examineNodeSecurity(o)
+	d.examinePolicyFile(o)
 	listening := d.examinePorts(ctx, o, timeout)
 	d.examineSeeds(ctx, o)
 	d.examineParent(ctx, o, timeout)
 	d.examineData(o, listening)
 }
 
+// examinePolicyFile checks the policy file of a standalone node that has been started before. For a new node, examineSettings does.
+func (d *diagnosis) examinePolicyFile(o *serveOptions) {
+	if _, hasCluster := transport.ReadOwner(o.data); !hasCluster {
+		return
+	}
+	if err := o.checkPolicyFile(); err != nil {
+		d.addError(checkFiles, "", err, "Correct the file: the node would refuse it, and keep its earlier policies.")
+	}
+}
+
 func (d *diagnosis) examineNodeSecurity(o *serveOptions) {
 	for _, secret := range []struct{ check, path string }{
 		{checkCertificates, o.tls.Key}, {checkGossip, o.access.gossipKeyFile}, {checkAccess, o.parent.tokenFile},
 		{checkAccess, o.access.callersFile}, {checkAccess, o.access.fleetSecretFile}, {checkAccess, o.access.monitorSecretFile},
+		{checkAccess, o.access.tokens[0].file}, {checkAccess, o.access.tokens[1].file},
 	} {
 		if err := pki.CheckPrivate(secret.path); err != nil {
 			d.fail(secret.check, "", err.Error(), "If others may have read the file, also replace its secret.")
@@ -157,33 +172,47 @@ func (d *diagnosis) examineNodeSecurity(o *serveOptions) {
 	if o.insecure && o.gossipExposed() {
 		d.warn(checkGossip, "", noGossipKey, gossipKeyAdvice)
 	}
-	if o.insecure && o.tls == (pki.Files{}) {
+	if o.standalone.isOn {
+		d.examineListeners(o.describeStandaloneListeners())
+	} else if o.insecure && !o.hasTLS() {
 		d.warn(checkAccess, "", noTLS, noTLSAdvice)
 	}
-	t, err := o.tls.OpenNode(access.NodeName(o.nodeID, o.cluster), nil)
-	if err != nil { // The node has no TLS, or examineSettings has reported the error.
+	t, err := o.openTLS(slog.New(slog.DiscardHandler))
+	if t == nil || err != nil { // The node has no TLS, or examineSettings has reported the error.
 		return
 	}
 	for _, e := range t.Expiries() {
-		d.examineExpiry(o.nodeID, e, renewalAdvice(o.nodeID))
+		d.examineExpiry(o.nodeID, e, renewalAdvice(o.nodeID, t.IsServerOnly()))
 	}
 	host, _, _ := net.SplitHostPort(o.grpc)
 	host = cmp.Or(o.advertise, host)
-	if cert, err := readCertificate(o.tls.Cert); err == nil && host != "" && !o.access.plainGRPC && cert.VerifyHostname(host) != nil {
+	isDialedByPeers := host != "" && !o.access.plainGRPC && !o.standalone.isOn
+	if isDialedByPeers && t.Certificate().VerifyHostname(host) != nil {
 		d.fail(checkCertificates, "", fmt.Sprintf("%s does not name %s, at which other nodes and clients dial this node", o.tls.Cert, host),
 			fmt.Sprintf("Run tkcoord cert node %s --host %s, with all other names of the node.", o.nodeID, host))
 	}
 	d.pass(checkCertificates, "valid until "+formatSeconds(t.Expiries()[0].At.UnixMilli()))
 }
 
+// describeStandaloneListeners returns what a standalone node with these settings would report about its listeners for clients.
+func (o *serveOptions) describeStandaloneListeners() *nodeFacts {
+	n := &nodeFacts{StatusResponse: &tkcoordv1.StatusResponse{Standalone: true}, DiagnosticsResponse: &tkcoordv1.DiagnosticsResponse{}}
+	for _, l := range append(o.listListeners(), listenerSetting{"envoy", o.envoy.address}) {
+		if l.address != "" {
+			n.Listeners = append(n.Listeners, &tkcoordv1.Listener{
+				Name: l.flag, Address: l.address, Encrypted: o.hasTLS() || o.access.plainGRPC, Authenticates: !o.insecure,
+			})
+		}
+	}
+	return n
+}
+
 // examinePorts checks that the node could listen on its addresses, and reports whether a process
-// listens on its Raft address. It dials the ports instead of binding them, which could make a node
-// fail that is just starting.
+// listens on its Raft address or, for a standalone node, on any of them. It dials the ports instead of
+// binding them, which could make a node fail that is just starting.
 func (d *diagnosis) examinePorts(ctx context.Context, o *serveOptions, timeout time.Duration) (listening bool) {
 	var inUse []string
-	for _, l := range []struct{ flag, address string }{
-		{"grpc", o.grpc}, {"raft", o.raft}, {"gossip", o.gossip}, {"http", o.http}, {"api", o.api.Address}, {"envoy", o.envoy.address},
-	} {
+	for _, l := range append(o.listListeners(), listenerSetting{"envoy", o.envoy.address}) {
 		host, _, err := net.SplitHostPort(l.address)
 		if err != nil {
 			continue
@@ -195,7 +224,7 @@ func (d *diagnosis) examinePorts(ctx context.Context, o *serveOptions, timeout t
 		}
 		_ = anyPort.Close() // It has no connections.
 		if probeTCP(ctx, l.address) == nil {
-			inUse, listening = append(inUse, "--"+l.flag+" "+l.address), listening || l.flag == "raft"
+			inUse, listening = append(inUse, "--"+l.flag+" "+l.address), listening || l.flag == "raft" || o.standalone.isOn
 		}
 	}
 	if len(inUse) == 0 {
@@ -234,11 +263,15 @@ func probeTCP(ctx context.Context, address string) error {
 func (o *serveOptions) checkRunning(ctx context.Context, timeout time.Duration) error {
 	host, port, _ := net.SplitHostPort(o.grpc)
 	if host == "" || net.ParseIP(host).IsUnspecified() {
-		host = o.advertise
+		host = cmp.Or(o.advertise, "localhost")
 	}
 	c := &client{timeout: timeout, creds: insecure.NewCredentials(), conns: make(map[string]*nodeConn)}
 	defer c.Close()
-	if o.tls != (pki.Files{}) && !o.access.plainGRPC {
+	if o.standalone.isOn {
+		if err := o.useOperatorCredentials(c); err != nil {
+			return errUnusableCertificate
+		}
+	} else if o.hasTLS() && !o.access.plainGRPC {
 		t, err := o.tls.Open(nil)
 		if err != nil {
 			return errUnusableCertificate
@@ -252,6 +285,31 @@ func (o *serveOptions) checkRunning(ctx context.Context, timeout time.Duration) 
 		return fmt.Errorf("node %s of cluster %s answers instead", s.res.NodeId, s.res.Cluster)
 	}
 	return s.err
+}
+
+// useOperatorCredentials makes c present the operator's token of a standalone node, and accept only that node's own certificate,
+// which need not name a local address.
+func (o *serveOptions) useOperatorCredentials(c *client) error {
+	if operator := o.access.tokens[1]; operator.text != "" {
+		c.token = secretfile.FixedToken(operator.text)
+	} else if token, err := secretfile.OpenToken(operator.file, slog.New(slog.DiscardHandler)); err == nil {
+		c.token = token
+	}
+	t, err := o.openTLS(slog.New(slog.DiscardHandler))
+	if t == nil || err != nil {
+		return err
+	}
+	c.creds = credentials.NewTLS(&tls.Config{
+		MinVersion:         tls.VersionTLS13,
+		InsecureSkipVerify: true, // VerifyConnection takes the place of the verification.
+		VerifyConnection: func(state tls.ConnectionState) error {
+			if !state.PeerCertificates[0].Equal(t.Certificate()) {
+				return errors.New("it presents another certificate than " + o.tls.Cert)
+			}
+			return nil
+		},
+	})
+	return nil
 }
 
 // examineData checks the data directory and its disk. It reads the log only if the node is stopped,
@@ -275,6 +333,8 @@ func (d *diagnosis) examineData(o *serveOptions, running bool) {
 		d.addError(checkData, "", explainStartError(err), "Check --data and --node-id. If data is lost, see docs/operators/recovery.md.")
 	case running:
 		d.pass(checkData, o.data+" is in use, so its log was not read")
+	case report.LastIndex == 0 && o.standalone.isOn:
+		d.pass(checkData, o.data+" has no log: the node bootstraps itself")
 	case report.LastIndex == 0:
 		d.pass(checkData, o.data+" has no log: the node waits for a cluster")
 	default:

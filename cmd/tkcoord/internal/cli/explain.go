@@ -73,7 +73,10 @@ func describeRPCError(err error) error {
 		text = "no answer in time"
 	case s.Code() == codes.Canceled:
 		return errInterrupted
-	case s.Code() == codes.PermissionDenied, s.Code() == codes.Unauthenticated:
+	case s.Code() == codes.Unauthenticated:
+		return hint(errors.New("not allowed: "+text), "give a token with --token-file or %s; "+
+			"a standalone node prints at its start where its tokens are", tokenVariable)
+	case s.Code() == codes.PermissionDenied:
 		text = "not allowed: " + text
 	}
 	return errors.New(text)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/internal/nodeaddr"
+	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
 // Output formats, the values of --output.
@@ -50,7 +51,8 @@ func (o *options) register(root *cobra.Command) {
 	f.StringVarP(&o.output, "output", "o", o.output, "output `format`: table or json")
 	f.DurationVar(&o.timeout, "timeout", o.timeout, "timeout of each request to the cluster; by default, one that visits all keys gets 4m")
 	f.StringVar(&o.tls.dir, "tls-dir", "", "use TLS with the ca.pem, client.pem and client-key.pem of this `directory`")
-	f.StringVar(&o.tls.ca, "tls-ca", "", "use TLS; `file` with the CA certificates for verifying nodes")
+	f.StringVar(&o.tls.ca, "tls-ca", "", "use TLS; `file` with the CA certificates for verifying nodes; "+
+		"with a token, "+pki.SystemAuthorities+" stands for those of the operating system")
 	f.StringVar(&o.tls.cert, "tls-cert", "", "use TLS; `file` with the client certificate")
 	f.StringVar(&o.tls.key, "tls-key", "", "use TLS; `file` with the key of the client certificate")
 	f.StringVar(&o.tokenFile, "token-file", "",

@@ -10,6 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
+	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
@@ -46,15 +47,17 @@ func handleDaemonSignals() (hangups <-chan os.Signal, stop func()) {
 	return c, func() { signal.Stop(c) }
 }
 
-// reloadOnHangup reloads the certificates at each SIGHUP until ctx is done.
-func reloadOnHangup(ctx context.Context, hangups <-chan os.Signal, t *pki.TLS, manager *serviceManager, log *slog.Logger) {
+// reloadOnHangup reloads the certificates and the policy file at each SIGHUP until ctx is done.
+func reloadOnHangup(ctx context.Context, hangups <-chan os.Signal, s *server.Server, manager *serviceManager, log *slog.Logger) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-hangups:
 			manager.reportReload(func() {
-				log.Info("reload: SIGHUP reads certificates again; other settings need a restart", "certificates", reloadTLS(t, log))
+				log.Info("reload: SIGHUP reads certificates and the file of --policies again; other settings need a restart",
+					"certificates", reloadTLS(s.Node().TLS(), log))
+				s.ReloadPolicies(ctx)
 			})
 		}
 	}

@@ -16,7 +16,7 @@ import (
 
 // secretSettings are the settings of a node whose values are secrets. Each has a counterpart with
 // the suffix -file.
-var secretSettings = []string{"gossip-key", "fleet-secret", "monitor-secret"}
+var secretSettings = []string{"gossip-key", "fleet-secret", "monitor-secret", "app-token", "operator-token"}
 
 // checkSecretFlags looks for secrets on the command line of a node. It returns a warning for each
 // one that is accepted, and an error for the others. It must be called before resolveSettings,

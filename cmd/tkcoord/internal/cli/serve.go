@@ -43,6 +43,8 @@ type serveOptions struct {
 	profiles                    bool
 	services                    serviceOptions
 	access                      accessOptions
+	standalone                  standaloneOptions
+	backups                     backupOptions
 	parent                      parentOptions
 	api                         server.APIConfig
 	envoy                       envoyOptions
@@ -73,13 +75,15 @@ func defaultServeOptions() serveOptions {
 	return serveOptions{
 		nodeID: host, cluster: n.Cluster, data: "tkcoord-data",
 		grpc: "127.0.0.1:7700", raft: "127.0.0.1:7701", gossip: "127.0.0.1:7702", http: "127.0.0.1:7703",
-		logLevel: "info", logFormat: "text", services: defaultServiceOptions(), access: accessOptions{roles: rolesEnforce},
-		bounds: nodeBoundOptions{server.DefaultConfig().Limits},
+		logLevel: "info", logFormat: "text", services: defaultServiceOptions(), access: defaultAccessOptions(),
+		bounds: nodeBoundOptions{server.DefaultConfig().Limits}, backups: defaultBackupOptions(),
 		tuning: n, maxQueueDelay: server.DefaultConfig().MaxQueueDelay,
 	}
 }
 
 func (o *serveOptions) register(f *pflag.FlagSet) {
+	o.standalone.register(f)
+	o.backups.register(f)
 	f.StringVar(&o.nodeID, "node-id", o.nodeID, "`name` of this node, unique in the cluster and the same at every start")
 	f.StringVar(&o.cluster, "cluster", o.cluster, "`name` of the cluster; nodes of another one are refused")
 	f.StringVar(&o.site, "site", "", "`label` of this node's location, such as a zone; only status and telemetry use it")
@@ -93,16 +97,19 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.gossip, "gossip", o.gossip, "`address` for gossip, TCP and UDP")
 	f.StringVar(&o.http, "http", o.http, "`address` for /metrics, /healthz, /readyz and /safez; the HTTP API is at --api")
 	f.StringVar(&o.api.Address, "api", "",
-		"`address` for the HTTP API, such as 127.0.0.1:7705, which is secured like --grpc; see docs/reference/http.md")
+		"`address` for the HTTP API and the console, which is secured like --grpc; the default is none, or "+standaloneAPIAddress+
+			" with --standalone")
 	f.StringSliceVar(&o.api.Hosts, "api-hosts", nil,
 		"public DNS `names` by which clients may reach --api if the node does not authenticate them")
 	f.StringVar(&o.advertise, "advertise", "", "`host` at which others reach this node; needed when it listens on all interfaces")
 	f.StringSliceVar(&o.join, "join", nil, "gossip `addresses` of other nodes; one reachable node is enough")
-	f.StringVar(&o.tls.Cert, "tls-cert", "", "`file` with this node's certificate; it must name the node, see docs/operators/security.md")
+	f.StringVar(&o.tls.Cert, "tls-cert", "", "`file` with this node's certificate; it must name the node, see docs/operators/security.md; "+
+		"with --standalone and no --tls-ca, any server certificate will do")
 	f.StringVar(&o.tls.Key, "tls-key", "", "`file` with the key of this node's certificate")
 	f.StringVar(&o.tls.CA, "tls-ca", "", "`file` with the CA certificates for verifying nodes and clients")
 	f.BoolVar(&o.insecure, "insecure", false,
-		"listen beyond this machine without TLS or a gossip key: anyone who reaches the ports is trusted")
+		"listen beyond this machine without TLS or a gossip key, or with --standalone, need no tokens: "+
+			"anyone who reaches the ports is trusted")
 	f.StringVar(&o.denyList, "tls-deny-list", "", "`file` that lists revoked certificates, see tkcoord cert revoke; "+
 		"the default is "+pki.DenyListFile+" beside --tls-ca, which need not exist")
 	o.services.register(f)
@@ -182,26 +189,18 @@ func (o *serveOptions) validate() error {
 	want(level.UnmarshalText([]byte(o.logLevel)) == nil, "log-level", o.logLevel, "debug, info, warn or error")
 	_, err = newOTLPConfig(o.otlp, os.Getenv)
 	errs = append(errs, o.services.validate(), err)
-	errs = append(errs, o.bounds.validate())
-	secure := o.tls != pki.Files{}
-	errs = append(errs, o.access.validate(secure), o.validateParent(), o.envoy.validate(secure || o.insecure))
+	errs = append(errs, o.bounds.validate(), o.backups.validate(), o.validateStandalone())
+	_, err = o.openTLS(slog.New(slog.DiscardHandler))
+	errs = append(errs, err)
+	mayListenPublicly := o.hasTLS() || o.insecure || o.standalone.isOn
+	errs = append(errs, o.access.validate(o.hasTLS(), o.standalone.isOn), o.validateParent(), o.envoy.validate(mayListenPublicly))
 	for _, file := range o.listSecretFiles() {
 		if err := file.Check(); err != nil {
 			errs = append(errs, fmt.Errorf("--%s: %w", file.Flag, err))
 		}
 	}
-	if secure {
-		errs = append(errs, o.tls.ValidateNode(access.NodeName(o.nodeID, o.cluster)))
-		_, err := o.openDenyList(slog.New(slog.DiscardHandler))
-		errs = append(errs, err)
-	} else if o.denyList != "" {
-		errs = append(errs, errors.New("--tls-deny-list: it needs --tls-cert, --tls-key and --tls-ca"))
-	}
-	for _, l := range []struct{ flag, at string }{{"grpc", o.grpc}, {"raft", o.raft}, {"gossip", o.gossip}, {"http", o.http}} {
-		errs = append(errs, o.validateListener(l.flag, l.at, secure))
-	}
-	if o.api.Address != "" {
-		errs = append(errs, o.validateListener("api", o.api.Address, secure))
+	for _, l := range o.listListeners() {
+		errs = append(errs, o.validateListener(l.flag, l.address))
 	}
 	if o.gossipExposed() && !o.insecure {
 		errs = append(errs, fmt.Errorf("--gossip: %q is reachable from other machines and needs a key: create one with "+
@@ -211,10 +210,56 @@ func (o *serveOptions) validate() error {
 	return errors.Join(errs...)
 }
 
+// hasTLS reports whether any of the node's TLS files is set.
+func (o *serveOptions) hasTLS() bool { return o.tls != pki.Files{} }
+
+// hasServerCertificate reports whether the node has an ordinary server certificate, with which it cannot authenticate to other nodes.
+func (o *serveOptions) hasServerCertificate() bool {
+	return o.standalone.isOn && o.hasTLS() && o.tls.CA == ""
+}
+
+// openTLS reads the node's certificate and its deny list. It returns nil if the node has no TLS.
+func (o *serveOptions) openTLS(log *slog.Logger) (*pki.TLS, error) {
+	switch {
+	case o.denyList != "" && o.tls.CA == "":
+		return nil, errors.New("--tls-deny-list: it needs --tls-cert, --tls-key and --tls-ca")
+	case !o.hasTLS():
+		return nil, nil //nolint:nilnil // A nil TLS means plaintext.
+	case o.hasServerCertificate():
+		return o.tls.OpenServer(log)
+	}
+	name := access.NodeName(o.nodeID, o.cluster)
+	denied, err := o.openDenyList(log)
+	if err := errors.Join(o.tls.ValidateNode(name), err); err != nil {
+		return nil, err
+	}
+	t, err := o.tls.OpenNode(name, log)
+	if err != nil {
+		return nil, err
+	}
+	return t, t.UseDenyList(denied)
+}
+
+// A listenerSetting is the address of one listener, and the flag that sets it.
+type listenerSetting struct{ flag, address string }
+
+// listListeners returns the listeners of the node, apart from the one for Envoy.
+func (o *serveOptions) listListeners() []listenerSetting {
+	all := []listenerSetting{{"grpc", o.grpc}}
+	if !o.standalone.isOn {
+		all = append(all, listenerSetting{"raft", o.raft}, listenerSetting{"gossip", o.gossip})
+	}
+	all = append(all, listenerSetting{"http", o.http})
+	if o.api.Address != "" {
+		all = append(all, listenerSetting{"api", o.api.Address})
+	}
+	return all
+}
+
 // gossipExposed reports whether other machines can reach the gossip port, and gossip has no key.
 func (o *serveOptions) gossipExposed() bool {
 	host, _, err := net.SplitHostPort(o.gossip)
-	return err == nil && !isLoopbackHost(host) && o.gossipKey == "" && o.access.gossipKeyFile == ""
+	return err == nil && !o.standalone.isOn && !isLoopbackHost(host) && o.gossipKey == "" && o.access.gossipKeyFile == ""
 }
 
 // isLoopbackHost reports whether only this machine can reach a listener on host.
@@ -228,18 +273,20 @@ func isLoopbackAddress(address string) bool {
 
 // validateListener rejects an address that other machines can reach if the node has neither TLS nor
 // --insecure, and a wildcard address if there is no --advertise. The HTTP listener is exempt from
-// both rules, and the API, which is not advertised, from the second.
-func (o *serveOptions) validateListener(flag, address string, secure bool) error {
+// both rules, and the API, which is not advertised, from the second. A standalone node is exempt from
+// both, because it has tokens, and no other node dials it.
+func (o *serveOptions) validateListener(flag, address string) error {
 	host, _, err := net.SplitHostPort(address)
 	if err != nil {
 		return fmt.Errorf("--%s: got %q, want HOST:PORT: %w", flag, address, err)
 	}
 	ip := net.ParseIP(host)
 	switch {
+	case o.standalone.isOn:
 	case (host == "" || ip != nil && ip.IsUnspecified()) && o.advertise == "" && flag != "http" && flag != "api":
 		return fmt.Errorf("--%s: got %q, which listens on all interfaces: set --advertise to the host at which others reach this node",
 			flag, address)
-	case !isLoopbackHost(host) && !secure && !o.insecure && flag != "http":
+	case !isLoopbackHost(host) && !o.hasTLS() && !o.insecure && flag != "http":
 		return fmt.Errorf("--%s: %q is reachable from other machines: give --tls-cert, --tls-key and --tls-ca, "+
 			"or --insecure if everyone who reaches it may change limits", flag, address)
 	}
@@ -266,13 +313,20 @@ Each setting can be given as a flag, as an environment variable (TKCOORD_NODE_ID
 for --node-id), or in the file named by --config (node-id: a). A flag takes
 precedence over the variable, and the variable over the file.
 
-A node with an empty --data directory waits until 'tkcoord init' bootstraps a
-cluster that includes it, or until a cluster that it finds through --join adds
-it. A node that is already a member rejoins its cluster from its --data
-directory, regardless of the flags.
+With --standalone, the node is a whole deployment. It bootstraps itself, serves
+the HTTP API, gRPC and the console to callers with a token, and has no port for
+Raft or gossip. It applies --policies at each start and on SIGHUP. It generates
+the tokens that it is not given, and prints where they are. See
+docs/operators/standalone.md.
+
+Otherwise, a node with an empty --data directory waits until 'tkcoord init'
+bootstraps a cluster that includes it, or until a cluster that it finds through
+--join adds it. A node that is already a member rejoins its cluster from its
+--data directory.
 
 Under systemd, the node reports its start, reloads and stop for Type=notify.`,
-		Example: `  tkcoord serve --node-id a
+		Example: `  tkcoord serve --standalone --data tkcoord-data --policies limits.yaml
+  tkcoord serve --node-id a
   tkcoord serve --config /etc/tkcoord/node.yaml
   tkcoord serve --node-id a --join 192.0.2.2:7702,192.0.2.3:7702 \
       --grpc 192.0.2.1:7700 --raft 192.0.2.1:7701 \
@@ -318,7 +372,8 @@ func (o *serveOptions) resolve(flags *pflag.FlagSet, file string, getenv func(st
 		return err
 	}
 	o.unknownEnv, err = unknownEnvVars(flags, environ)
-	err = errors.Join(err, secretErr, o.validate())
+	err = errors.Join(err, secretErr, o.resolveStandalone(flags))
+	err = errors.Join(err, o.validate())
 	o.resolveMemory(flags, systemMemorySources())
 	return err
 }
@@ -340,6 +395,9 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	hangups, stop := handleDaemonSignals()
 	defer stop()
 	log := newLogger(stderr, o.logLevel, o.logFormat).With("node", o.nodeID)
+	if err := errors.Join(o.generateTokens(), o.backups.createDirectory()); err != nil {
+		return explainStartError(err)
+	}
 	c, err := o.serverConfig(log)
 	if err != nil {
 		return err
@@ -368,6 +426,29 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	if err != nil {
 		return explainStartError(err)
 	}
+	o.logWarnings(log, s)
+	where := o.describeAddresses(s)
+	fmt.Fprintln(stdout, "listening", where)
+	fmt.Fprint(stdout, o.describeTokens())
+	running, ended := context.WithCancel(ctx)
+	var background sync.WaitGroup
+	background.Go(func() {
+		if s.WaitReady(running) == nil {
+			fmt.Fprintln(stdout, "ready", where)
+			o.backups.run(running, s, log)
+		}
+	})
+	manager := &serviceManager{log: log}
+	background.Go(func() { manager.followNode(running, s, o.shutdownDelay) })
+	background.Go(func() { reloadOnHangup(running, hangups, s, manager, log) })
+	err = s.Run(ctx)
+	ended()
+	background.Wait()
+	return errors.Join(err, s.Close())
+}
+
+// logWarnings logs the settings of the node s that an operator should know about.
+func (o *serveOptions) logWarnings(log *slog.Logger, s *server.Server) {
 	if o.aliasNotice != "" {
 		log.Info(o.aliasNotice)
 	}
@@ -377,7 +458,14 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	for _, line := range o.secretWarnings {
 		log.Warn(line)
 	}
-	o.services.logWarnings(log, o.tls == pki.Files{} && o.access.callersFile == "", !s.GRPCAddr().(*net.TCPAddr).IP.IsLoopback())
+	authenticates := o.hasTLS() || o.access.hasCallers()
+	isExposed := isReachableFromOutside(s.GRPCAddr()) || isReachableFromOutside(s.APIAddr())
+	sendsTokensInClear := o.standalone.isOn && authenticates && !o.hasTLS() && !o.access.plainGRPC
+	o.services.logWarnings(log, !authenticates, isExposed)
+	if sendsTokensInClear && (isExposed || isReachableFromOutside(s.EnvoyAddr())) {
+		log.Warn("other machines connect without TLS: whoever can read that traffic sees the keys of requests, and can copy a token to "+
+			"use up or change limits", "setting", "--tls-cert and --tls-key")
+	}
 	if o.gossipExposed() {
 		log.Warn("gossip has no key: anyone who reaches its port can read it and forge the health of nodes", "setting", "--gossip-key-file")
 	}
@@ -385,27 +473,25 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 		log.Warn("roles are not enforced: calls that a role does not permit are served, and listed by tkcoord doctor refused",
 			"setting", "--roles warn")
 	}
+}
+
+// isReachableFromOutside reports whether other machines can reach a TCP listener. address is nil if there is no listener.
+func isReachableFromOutside(address net.Addr) bool {
+	return address != nil && !isLoopbackAddress(address.String())
+}
+
+// describeAddresses returns the node's name and addresses, for the lines that it prints at its start.
+func (o *serveOptions) describeAddresses(s *server.Server) string {
 	at := s.Node().Addresses()
-	where := fmt.Sprintf("node=%s grpc=%s raft=%s gossip=%s http=%s",
-		o.nodeID, at.GRPC, at.Raft, at.Gossip, at.HTTP) + envoyAddress(" envoy=", s)
-	if s.APIAddr() != nil {
-		where += " api=" + s.APIAddr().String()
+	text := fmt.Sprintf("node=%s grpc=%s", o.nodeID, at.GRPC)
+	if !o.standalone.isOn {
+		text += fmt.Sprintf(" raft=%s gossip=%s", at.Raft, at.Gossip)
 	}
-	fmt.Fprintln(stdout, "listening", where)
-	running, ended := context.WithCancel(ctx)
-	var background sync.WaitGroup
-	background.Go(func() {
-		if s.WaitReady(running) == nil {
-			fmt.Fprintln(stdout, "ready", where)
-		}
-	})
-	manager := &serviceManager{log: log}
-	background.Go(func() { manager.followNode(running, s, o.shutdownDelay) })
-	background.Go(func() { reloadOnHangup(running, hangups, c.Node.TLS, manager, log) })
-	err = s.Run(ctx)
-	ended()
-	background.Wait()
-	return errors.Join(err, s.Close())
+	text += " http=" + at.HTTP + envoyAddress(" envoy=", s)
+	if s.APIAddr() != nil {
+		text += " api=" + s.APIAddr().String()
+	}
+	return text
 }
 
 // serverConfig converts validated settings into the configuration of a node. It opens the files
@@ -413,7 +499,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 	n := o.tuning
 	n.ID, n.Cluster, n.Site, n.Version, n.DataDir = o.nodeID, o.cluster, o.site, buildVersion(), o.data
-	n.Log = log
+	n.Log, n.IsStandalone = log, o.standalone.isOn
 	n.Gossip.Bind, n.Gossip.Join = o.gossip, o.join
 	if net.ParseIP(o.advertise) != nil { // For a host name, gossip determines its own address.
 		_, port, err := net.SplitHostPort(o.gossip)
@@ -427,7 +513,7 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 	if err != nil {
 		return server.Config{}, fmt.Errorf("--gossip-key: %w", err)
 	}
-	if o.access.callersFile != "" && (o.tls == pki.Files{}) {
+	if o.access.callersFile != "" && !o.hasTLS() {
 		// The server logs changes of this file, so this second reader does not.
 		callers, err := access.OpenCallers(o.access.callersFile, slog.New(slog.DiscardHandler))
 		if err != nil {
@@ -451,28 +537,23 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		MaxQueueDelay: o.maxQueueDelay,
 		ShutdownDelay: o.shutdownDelay,
 		Files:         o.listSecretFiles(),
+		PolicyFile:    o.newPolicyFile(log),
 		API:           o.api,
 		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure, DeliveryDelay: o.envoy.deliveryTime},
 	}
 	if err := o.access.configure(&c, &o.services, log); err != nil {
 		return server.Config{}, err
 	}
+	c.Node.TLS, err = o.openTLS(log)
+	if err != nil {
+		return server.Config{}, err
+	}
 	var denied *pki.DenyList
-	if (o.tls != pki.Files{}) {
-		c.Node.TLS, err = o.tls.OpenNode(access.NodeName(o.nodeID, o.cluster), log)
-		if err != nil {
-			return server.Config{}, err
-		}
-		denied, err = o.openDenyList(log)
-		if err != nil {
-			return server.Config{}, err
-		}
-		if err := c.Node.TLS.UseDenyList(denied); err != nil {
-			return server.Config{}, err
-		}
-		if !o.access.plainGRPC {
-			c.GRPCTLS = c.Node.TLS
-		}
+	if c.Node.TLS != nil {
+		denied = c.Node.TLS.DenyList()
+	}
+	if !o.access.plainGRPC {
+		c.GRPCTLS = c.Node.TLS
 	}
 	c.Parent, err = o.parent.config(o.tls, denied, log)
 	return c, err

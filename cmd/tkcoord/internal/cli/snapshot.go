@@ -74,7 +74,9 @@ for the next chunk of the snapshot.`,
 			defer c.Close()
 			switch {
 			case k.every > 0:
-				return a.saveEvery(cmd.Context(), c, args[0], k)
+				save := func() error { return a.saveInto(cmd.Context(), c, args[0], k.keep) }
+				saveEvery(cmd.Context(), args[0], k.every, save, a.reportFailedSave)
+				return nil
 			case directory:
 				return a.saveInto(cmd.Context(), c, args[0], k.keep)
 			}
@@ -103,7 +105,7 @@ func (a *cli) saveAs(ctx context.Context, c *client, path string, overwrite bool
 	return a.showSaved(s, path)
 }
 
-func (a *cli) showSaved(s *downloadedSnapshot, path string) error {
+func (a *cli) showSaved(s *partialSnapshot, path string) error {
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, newSnapshotReport(path, s.head, s.size))
 	}

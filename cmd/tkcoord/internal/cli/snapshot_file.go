@@ -20,9 +20,8 @@ func errExists(path string) error {
 	return hint(fmt.Errorf("%s exists already", path), "--overwrite replaces it")
 }
 
-// A downloadedSnapshot is a snapshot that was received and verified, and is still in a hidden
-// temporary file.
-type downloadedSnapshot struct {
+// A partialSnapshot is a snapshot that is still in a hidden temporary file.
+type partialSnapshot struct {
 	file *os.File
 	head transport.BackupHeader
 	size int64
@@ -30,6 +29,15 @@ type downloadedSnapshot struct {
 
 // partialSuffix is the suffix of snapshot files that are still being written.
 const partialSuffix = ".partial"
+
+// newPartialSnapshot creates an empty temporary file in the directory of path. The caller must call discard on the result.
+func newPartialSnapshot(path string) (*partialSnapshot, error) {
+	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*"+partialSuffix)
+	if err != nil {
+		return nil, err
+	}
+	return &partialSnapshot{file: f}, nil
+}
 
 // downloadTimeout bounds the total duration of a download, even one that makes progress.
 const downloadTimeout = 24 * time.Hour
@@ -39,12 +47,12 @@ var errStalled = errors.New("no answer in time")
 
 // downloadSnapshot receives a snapshot into a temporary file in the directory of path, and verifies
 // it by restoring the state from that file. The caller must call discard on the result.
-func downloadSnapshot(ctx context.Context, c *client, path string) (_ *downloadedSnapshot, err error) {
-	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*"+partialSuffix)
+func downloadSnapshot(ctx context.Context, c *client, path string) (_ *partialSnapshot, err error) {
+	s, err := newPartialSnapshot(path)
 	if err != nil {
 		return nil, err
 	}
-	s := &downloadedSnapshot{file: f}
+	f := s.file
 	defer func() {
 		if err != nil {
 			s.discard()
@@ -115,7 +123,7 @@ func seekStart(f *os.File) error {
 
 // publish atomically gives the file its final name, path. Unless overwrite is set, it fails if that
 // file exists.
-func (s *downloadedSnapshot) publish(path string, overwrite bool) error {
+func (s *partialSnapshot) publish(path string, overwrite bool) error {
 	if err := s.file.Close(); err != nil {
 		return err
 	}
@@ -138,7 +146,7 @@ func (s *downloadedSnapshot) publish(path string, overwrite bool) error {
 }
 
 // discard closes and removes the temporary file.
-func (s *downloadedSnapshot) discard() {
+func (s *partialSnapshot) discard() {
 	_ = s.file.Close()
 	_ = os.Remove(s.file.Name()) // fails if publish has renamed the file
 }

@@ -91,16 +91,25 @@ func readSnapshotHeader(path string) (k storedSnapshot, ok bool) {
 // snapshots beyond keep.
 func (a *cli) saveInto(ctx context.Context, c *client, dir string, keep int) error {
 	removeAbandoned(dir)
-	s, err := downloadSnapshot(ctx, c, filepath.Join(dir, "tkcoord"+snapshotSuffix))
+	s, err := downloadSnapshot(ctx, c, partialPathIn(dir))
 	if err != nil {
 		return err
 	}
 	defer s.discard()
-	path := filepath.Join(dir, fmt.Sprintf("%s-%s%s", s.head.Cluster, time.Now().UTC().Format("20060102T150405.000Z"), snapshotSuffix))
-	if err := s.publish(path, false); err != nil {
+	path, err := s.publishIn(dir)
+	if err != nil {
 		return err
 	}
 	return errors.Join(a.showSaved(s, path), pruneSnapshots(dir, s.head.ClusterID, keep))
+}
+
+// partialPathIn returns the argument of newPartialSnapshot for a snapshot that will be published in dir.
+func partialPathIn(dir string) string { return filepath.Join(dir, "tkcoord"+snapshotSuffix) }
+
+// publishIn publishes the snapshot in dir, under a name with the current time, and returns its path.
+func (s *partialSnapshot) publishIn(dir string) (string, error) {
+	path := filepath.Join(dir, fmt.Sprintf("%s-%s%s", s.head.Cluster, time.Now().UTC().Format("20060102T150405.000Z"), snapshotSuffix))
+	return path, s.publish(path, false)
 }
 
 // pruneSnapshots deletes all but the newest keep snapshots of a cluster. If keep is 0, it deletes
@@ -150,27 +159,32 @@ func escapeGlob(dir string) string {
 // saveRetryInterval is the longest wait before a failed save is retried.
 const saveRetryInterval = time.Minute
 
-// saveEvery saves a snapshot every k.every until ctx is done. After a restart it waits until the
-// next snapshot is due, because otherwise a command in a restart loop would soon replace all older
+// saveEvery calls save, which saves a snapshot in dir, at each interval until ctx is done, and passes each failure to report. After
+// a restart it waits until the next snapshot is due, because otherwise a process in a restart loop would soon replace all older
 // snapshots.
-func (a *cli) saveEvery(ctx context.Context, c *client, dir string, k saveOptions) error {
+func saveEvery(ctx context.Context, dir string, interval time.Duration, save func() error, report func(err error, retryIn time.Duration)) {
 	wait := time.Duration(0)
 	if all, err := listSnapshots(dir); err == nil && len(all) > 0 {
-		wait = min(max(0, k.every-time.Since(all[0].modTime)), k.every)
+		wait = min(max(0, interval-time.Since(all[0].modTime)), interval)
 	}
 	for {
 		select {
 		case <-ctx.Done():
-			return nil
+			return
 		case <-time.After(wait):
 		}
-		wait = k.every
+		wait = interval
 		begun := time.Now()
-		if err := a.saveInto(ctx, c, dir, k.keep); err != nil && ctx.Err() == nil {
-			wait = min(k.every, saveRetryInterval)
-			fmt.Fprintf(a.stderr, "tkcoord: snapshot save: %s: will try again in %v: %s\n",
-				formatSeconds(begun.UnixMilli()), wait, oneLine(err.Error()))
+		if err := save(); err != nil && ctx.Err() == nil {
+			wait = min(interval, saveRetryInterval)
+			report(err, wait)
 		}
 		wait = max(0, wait-time.Since(begun))
 	}
+}
+
+// reportFailedSave writes a failure of tkcoord snapshot save --every to stderr.
+func (a *cli) reportFailedSave(err error, retryIn time.Duration) {
+	fmt.Fprintf(a.stderr, "tkcoord: snapshot save: %s: will try again in %v: %s\n",
+		formatSeconds(time.Now().UnixMilli()), retryIn, oneLine(err.Error()))
 }

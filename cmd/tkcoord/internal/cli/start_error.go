@@ -6,6 +6,7 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/tkcoord/tkcoord/transport"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
@@ -25,6 +26,8 @@ var startErrorHints = []struct {
 	{syscall.ENOSPC, "", "free some space, or name another directory with --data"},
 	{syscall.EDQUOT, "", "free some space, or name another directory with --data"},
 	{syscall.ENOTDIR, "", "--data must be a directory"},
+	{transport.ErrHasOtherMembers, "", "on its own, it would grant the same budgets as they do: start it without --standalone; " +
+		"if they are permanently lost, see docs/operators/recovery.md"},
 	{store.ErrDamaged, "", damagedDiskHint},
 	{errors.New("timeout"), "open log", "another process runs on this --data directory: each node needs its own"},
 }

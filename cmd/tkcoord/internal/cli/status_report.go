@@ -17,6 +17,8 @@ type statusReport struct {
 	Conditions []jsonv1.Condition `json:"conditions"` // takes the place of Status.Conditions
 	// health is the source of Conditions.
 	health health.Report
+	// isStandalone is true if the only node was started with --standalone.
+	isStandalone bool
 	// stateText describes Status.State, and is empty if that is absent.
 	stateText string
 }
@@ -37,7 +39,7 @@ func newStatusReport(results []statusResult) *statusReport {
 	}
 	view := freshestStatus(results)
 	r := &statusReport{Status: jsonv1.StatusOf(view), Members: []memberReport{}, health: health.Combine(view, responses)}
-	r.Conditions = jsonv1.ConditionsOf(r.health)
+	r.Conditions, r.isStandalone = jsonv1.ConditionsOf(r.health), view.Standalone
 	if view.State != nil {
 		r.stateText = health.DescribeState(view.State)
 	}

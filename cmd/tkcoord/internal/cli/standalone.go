@@ -1,0 +1,216 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/spf13/pflag"
+
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/transport/store"
+)
+
+// standaloneOptions are the settings of a node that is a whole deployment. docs/decisions/standalone.md has the reasons.
+type standaloneOptions struct {
+	isOn bool
+	// policies is the path of the policy file or directory, or "" if clients manage the policies.
+	policies string
+}
+
+// These defaults differ from those of a node in a cluster. The name is not the host's, which changes with each container.
+const (
+	standaloneNodeID     = "node-1"
+	standaloneAPIAddress = "127.0.0.1:7705"
+)
+
+// clusterOnlySettings are the settings that would have no effect on a standalone node.
+var clusterOnlySettings = []string{"raft", "gossip", "join", "gossip-key", "gossip-key-file", "parent"}
+
+func (o *standaloneOptions) register(f *pflag.FlagSet) {
+	f.BoolVar(&o.isOn, "standalone", false, "run as the only node, with tokens, and without init or ports for Raft and gossip")
+	f.StringVar(&o.policies, "policies", "",
+		"with --standalone: `file` or directory with all policies, applied at each start and on SIGHUP; other changes are refused")
+}
+
+// resolveStandalone fills in the defaults of a standalone node for the flags that are not set. It reports the flags that such a node
+// would ignore.
+func (o *serveOptions) resolveStandalone(flags *pflag.FlagSet) error {
+	if !o.standalone.isOn {
+		return nil
+	}
+	if !flags.Changed("node-id") { // The directory may come from a restore, or from a cluster that has shrunk.
+		owner, _ := transport.ReadOwner(o.data)
+		o.nodeID = cmp.Or(owner, standaloneNodeID)
+	}
+	if !flags.Changed("api") {
+		o.api.Address = standaloneAPIAddress
+	}
+	for i := range o.access.tokens {
+		if t := &o.access.tokens[i]; !t.isSet() && !o.insecure {
+			t.file, t.isGenerated = filepath.Join(o.data, t.caller.Name+".token"), true
+		}
+	}
+	var errs []error
+	for _, name := range clusterOnlySettings {
+		if flags.Changed(name) {
+			errs = append(errs, fmt.Errorf("--%s: a standalone node has no peers: leave the setting out, "+
+				"or leave out --standalone as docs/operators/growing.md describes", name))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// validateStandalone reports the settings that contradict --standalone or need it, and what would make a first start a mistake.
+func (o *serveOptions) validateStandalone() error {
+	var errs []error
+	refuse := func(isWrong bool, text string) {
+		if isWrong {
+			errs = append(errs, errors.New(text))
+		}
+	}
+	if !o.standalone.isOn {
+		refuse(o.standalone.policies != "", "--policies: it needs --standalone; a cluster takes its policies from "+
+			"tkcoord init --policies, and later from tkcoord policy apply")
+		return errors.Join(errs...)
+	}
+	refuse(o.insecure && (o.access.hasCallers() || o.hasTLS()), "--insecure: it makes a standalone node serve everyone, "+
+		"but the node also has tokens, --callers or a certificate: leave out --insecure, which tokens without TLS do not need")
+	refuse(o.access.roles == rolesWarn, "--roles: with warn, a standalone node would serve callers without a token: "+
+		"leave it out, or give --insecure if that is meant")
+	refuse(o.envoy.insecure && !o.insecure, "--envoy-insecure: a standalone node needs a token for every call: "+
+		"let Envoy send the application's token in the initial_metadata of its grpc_service, or give --insecure")
+	refuse(o.access.plainGRPC && o.hasTLS(), "--tls-terminated-by-proxy: a standalone node would then not use its certificate: "+
+		"leave out one of them")
+	refuse(o.standalone.policies == stdinPath, "--policies: got -, want a file or directory that the node can read again")
+	if _, hasCluster := transport.ReadOwner(o.data); !hasCluster && len(errs) == 0 {
+		errs = append(errs, o.checkNoBackups(), o.checkPolicyFile())
+	}
+	return errors.Join(errs...)
+}
+
+// checkNoBackups returns an error if a node without data has backups. The node has then most likely lost its disk or has not mounted
+// it, and a bootstrap would grant every quota again.
+func (o *serveOptions) checkNoBackups() error {
+	if o.backups.dir == "" {
+		return nil
+	}
+	backups, err := listSnapshots(o.backups.dir)
+	if err != nil || len(backups) == 0 {
+		return err
+	}
+	return fmt.Errorf("--data: %s has no counts, but %s has backups, so a start would forget all usage: mount the right disk, "+
+		"or run tkcoord snapshot restore %s --data %s, or move the backups away to begin anew",
+		o.data, o.backups.dir, shellWord(o.backups.dir), shellWord(o.data))
+}
+
+// checkPolicyFile returns what is wrong with the node's policy file, if it has one.
+func (o *serveOptions) checkPolicyFile() error {
+	if o.standalone.policies == "" {
+		return nil
+	}
+	if _, err := readPolicyFile(context.Background(), o.standalone.policies, slog.New(slog.DiscardHandler)); err != nil {
+		return fmt.Errorf("--policies: %w", err)
+	}
+	return nil
+}
+
+// newPolicyFile returns the value of server.Config.PolicyFile.
+func (o *serveOptions) newPolicyFile(log *slog.Logger) *rpc.PolicyFile {
+	if o.standalone.policies == "" {
+		return nil
+	}
+	path := absolutePath(o.standalone.policies)
+	return &rpc.PolicyFile{
+		Path: path,
+		Read: func(ctx context.Context) ([]policy.Policy, error) { return readPolicyFile(ctx, path, log) },
+		FormatCommand: func(forgotten []string) string {
+			command := "tkcoord policy apply -f " + shellWord(path) + " --prune"
+			if len(forgotten) > 0 {
+				command += " --yes " + forgetFlag(forgotten)
+			}
+			return command
+		},
+	}
+}
+
+// absolutePath returns a form of path that can be pasted into a shell with another working directory, if there is one.
+func absolutePath(path string) string {
+	absolute, _ := filepath.Abs(path)
+	return cmp.Or(absolute, path)
+}
+
+// policyReadTimeout bounds a read of the policy file, which may be on a mount that hangs.
+const policyReadTimeout = 10 * time.Second
+
+// readPolicyFile returns the policies of the file or directory at path, of which there is at least one, and logs their warnings.
+func readPolicyFile(ctx context.Context, path string, log *slog.Logger) ([]policy.Policy, error) {
+	ctx, cancel := context.WithTimeout(ctx, policyReadTimeout)
+	defer cancel()
+	loaded, err := runInterruptible(ctx, func() (*policySources, error) { return loadPolicySources([]string{path}, nil) })
+	if errors.Is(err, errInterrupted) {
+		return nil, fmt.Errorf("read %s: %w", path, ctx.Err())
+	}
+	if err != nil {
+		return nil, err
+	}
+	f, err := policy.ParseAll(loaded.sources, false)
+	if err != nil {
+		return nil, err
+	}
+	if len(f.Policies) == 0 { // Applying such a file, which may be truncated, would delete all policies.
+		return nil, fmt.Errorf("%s defines no policy", path)
+	}
+	for _, warning := range f.Warnings.List {
+		loaded.warnings = append(loaded.warnings, warning.String())
+	}
+	for _, warning := range loaded.warnings {
+		log.Warn("the policy file has a warning", "warning", warning)
+	}
+	return f.Policies, nil
+}
+
+// generateTokens creates the files of the generated tokens that do not exist yet.
+func (o *serveOptions) generateTokens() error {
+	for _, t := range o.access.tokens {
+		if _, err := os.Lstat(t.file); !t.isGenerated || !errors.Is(err, fs.ErrNotExist) {
+			continue
+		}
+		if err := os.MkdirAll(o.data, 0o700); err != nil {
+			return fmt.Errorf("data directory: %w", err)
+		}
+		if err := store.WriteFile(t.file, []byte(rand.Text()+"\n")); err != nil { // The text has 128 random bits.
+			return fmt.Errorf("generate a token: %w", err)
+		}
+	}
+	return nil
+}
+
+// describeTokens returns a line for each token of a standalone node, which says where the token is.
+func (o *serveOptions) describeTokens() string {
+	if !o.standalone.isOn {
+		return ""
+	}
+	if o.insecure {
+		return "no call needs a token, because of --insecure\n"
+	}
+	var lines strings.Builder
+	for _, t := range o.access.tokens {
+		place := envName(t.setting())
+		if t.file != "" {
+			place = absolutePath(t.file)
+		}
+		fmt.Fprintf(&lines, "the %s token is in %s\n", t.caller.Name, place)
+	}
+	return lines.String()
+}

@@ -1,0 +1,126 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/rpc"
+)
+
+// maxClientHold bounds how long a starting standalone node leaves the connections of clients unaccepted. An operator must be able to
+// ask a node that does not get ready for the reason.
+const maxClientHold = 3 * time.Second
+
+// policyFileTimeout bounds one attempt to apply the policy file, which may visit all keys.
+const policyFileTimeout = 5 * time.Minute
+
+// startStandalone bootstraps a standalone node if it is new, applies its policy file, and closes s.started. It returns an error if the
+// node refuses the file and has never had policies, because such a node could serve nobody.
+func (s *Server) startStandalone(ctx context.Context) error {
+	err := s.node.BootstrapAlone(ctx)
+	if err == nil {
+		err = s.waitJoined(ctx)
+	}
+	if err == nil {
+		err = s.applyPolicyFile(ctx, "at the start")
+	}
+	if ctx.Err() != nil {
+		return nil //nolint:nilerr // The node was stopped during its start.
+	}
+	var hasHadPolicies bool
+	s.node.Replica().Query(func(m *fsm.Machine) { hasHadPolicies = m.PolicyVersion() > 0 })
+	refusal, isRefusal := errors.AsType[*rpc.RefusedFileError](err)
+	switch {
+	case isRefusal && hasHadPolicies:
+		s.logRefusal(refusal)
+	case isRefusal:
+		return fmt.Errorf("apply the policy file: %w", err)
+	case err != nil:
+		return fmt.Errorf("bootstrap: %w", err)
+	}
+	close(s.started)
+	return nil
+}
+
+// ReloadPolicies applies Config.PolicyFile again, if there is one, and logs the result. It waits for the node's start.
+func (s *Server) ReloadPolicies(ctx context.Context) {
+	if s.cfg.PolicyFile == nil || s.WaitReady(ctx) != nil {
+		return
+	}
+	if refusal, ok := errors.AsType[*rpc.RefusedFileError](s.applyPolicyFile(ctx, "on SIGHUP")); ok && ctx.Err() == nil {
+		s.logRefusal(refusal)
+	}
+}
+
+func (s *Server) applyPolicyFile(ctx context.Context, occasion string) error {
+	if s.cfg.PolicyFile == nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, policyFileTimeout)
+	defer cancel()
+	isChanged, err := s.rpc.ApplyPolicyFile(ctx, occasion)
+	if err == nil {
+		s.log.Info("the policy file is in force", "file", s.cfg.PolicyFile.Path, "changed", isChanged)
+	}
+	return err
+}
+
+func (s *Server) logRefusal(refusal *rpc.RefusedFileError) {
+	s.log.Error("the policy file is refused, and the node keeps its earlier policies",
+		"file", s.cfg.PolicyFile.Path, "err", refusal.Err, "advice", refusal.Advice)
+}
+
+// metricsCallers returns the callers that may read the metrics and profiles, or nil if everyone may. The HTTP listener of a cluster is
+// meant for a private network, whereas a standalone node must be safe wherever it listens.
+func (cfg *Config) metricsCallers() *access.Callers {
+	if cfg.Node.IsStandalone {
+		return cfg.Callers
+	}
+	return nil
+}
+
+// holdClients makes the listeners for clients accept nothing until started is closed, or maxClientHold has passed. The operating system
+// queues the connections meanwhile, so the clients see a pause, and no decision by policies that the file has replaced.
+func (l *listeners) holdClients(started <-chan struct{}) {
+	for _, listener := range []*net.Listener{&l.grpc, &l.api, &l.envoy} {
+		if *listener != nil {
+			*listener = newHeldListener(*listener, started)
+		}
+	}
+}
+
+// A heldListener is a listener whose first Accept waits; see holdClients.
+type heldListener struct {
+	net.Listener
+	wait, endWait func()
+}
+
+func newHeldListener(l net.Listener, started <-chan struct{}) heldListener {
+	closed := make(chan struct{})
+	wait := func() {
+		select {
+		case <-started:
+		case <-closed:
+		case <-time.After(maxClientHold):
+		}
+	}
+	return heldListener{l, sync.OnceFunc(wait), sync.OnceFunc(func() { close(closed) })}
+}
+
+// Accept implements net.Listener.
+func (l heldListener) Accept() (net.Conn, error) {
+	l.wait()
+	return l.Listener.Accept()
+}
+
+// Close implements net.Listener.
+func (l heldListener) Close() error {
+	l.endWait()
+	return l.Listener.Close()
+}
