@@ -47,6 +47,8 @@ type Server struct {
 	// started is closed when a standalone node has bootstrapped itself and has tried to apply its policy file. For any other node, it is
 	// closed from the beginning.
 	started chan struct{}
+	// releaseClients is the result of listeners.holdClients. It is nil unless the node is standalone.
+	releaseClients func()
 
 	killed context.Context // killed ends when Kill is called.
 	kill   context.CancelFunc
@@ -84,7 +86,7 @@ func (s *Server) listen() error {
 		s.cfg.useNetwork(s.listeners.gossip)
 	}
 	if s.cfg.Node.IsStandalone {
-		s.listeners.holdClients(s.started)
+		s.releaseClients = s.listeners.holdClients()
 	} else {
 		close(s.started)
 	}

@@ -13,9 +13,13 @@ import (
 	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
-// maxClientHold bounds how long a starting standalone node leaves the connections of clients unaccepted. An operator must be able to
-// ask a node that does not get ready for the reason.
-const maxClientHold = 3 * time.Second
+// These bound how long a starting standalone node holds the connections of clients; see holdClients.
+const (
+	// maxHoldForJoin lets an operator reach a node that does not get ready.
+	maxHoldForJoin = 30 * time.Second
+	// maxHoldForPolicies keeps a slow read of the file, or a plan that visits many keys, from delaying decisions for long.
+	maxHoldForPolicies = 2 * time.Second
+)
 
 // policyFileTimeout bounds one attempt to apply the policy file, which may visit all keys.
 const policyFileTimeout = 5 * time.Minute
@@ -23,11 +27,14 @@ const policyFileTimeout = 5 * time.Minute
 // startStandalone bootstraps a standalone node if it is new, applies its policy file, and closes s.started. It returns an error if the
 // node refuses the file and has never had policies, because such a node could serve nobody.
 func (s *Server) startStandalone(ctx context.Context) error {
+	hold := time.AfterFunc(maxHoldForJoin, s.releaseClients)
+	defer hold.Stop()
 	err := s.node.BootstrapAlone(ctx)
 	if err == nil {
 		err = s.waitJoined(ctx)
 	}
 	if err == nil {
+		hold.Reset(maxHoldForPolicies)
 		err = s.applyPolicyFile(ctx, "at the start")
 	}
 	if ctx.Err() != nil {
@@ -44,6 +51,7 @@ func (s *Server) startStandalone(ctx context.Context) error {
 	case err != nil:
 		return fmt.Errorf("bootstrap: %w", err)
 	}
+	s.releaseClients()
 	close(s.started)
 	return nil
 }
@@ -85,42 +93,34 @@ func (cfg *Config) metricsCallers() *access.Callers {
 	return nil
 }
 
-// holdClients makes the listeners for clients accept nothing until started is closed, or maxClientHold has passed. The operating system
-// queues the connections meanwhile, so the clients see a pause, and no decision by policies that the file has replaced.
-func (l *listeners) holdClients(started <-chan struct{}) {
+// holdClients makes the listeners for clients accept nothing until release is called. The operating system queues the connections
+// meanwhile, so the clients see a pause, and no decision by policies that the file has replaced. release may be called more than once.
+func (l *listeners) holdClients() (release func()) {
+	released := make(chan struct{})
+	release = sync.OnceFunc(func() { close(released) })
 	for _, listener := range []*net.Listener{&l.grpc, &l.api, &l.envoy} {
 		if *listener != nil {
-			*listener = newHeldListener(*listener, started)
+			*listener = heldListener{*listener, released, release}
 		}
 	}
+	return release
 }
 
-// A heldListener is a listener whose first Accept waits; see holdClients.
+// A heldListener is a listener that accepts nothing until released is closed; see holdClients.
 type heldListener struct {
 	net.Listener
-	wait, endWait func()
-}
-
-func newHeldListener(l net.Listener, started <-chan struct{}) heldListener {
-	closed := make(chan struct{})
-	wait := func() {
-		select {
-		case <-started:
-		case <-closed:
-		case <-time.After(maxClientHold):
-		}
-	}
-	return heldListener{l, sync.OnceFunc(wait), sync.OnceFunc(func() { close(closed) })}
+	released <-chan struct{}
+	release  func()
 }
 
 // Accept implements net.Listener.
 func (l heldListener) Accept() (net.Conn, error) {
-	l.wait()
+	<-l.released
 	return l.Listener.Accept()
 }
 
-// Close implements net.Listener.
+// Close implements net.Listener. It releases all listeners, because the node is stopping.
 func (l heldListener) Close() error {
-	l.endWait()
+	defer l.release()
 	return l.Listener.Close()
 }

@@ -87,13 +87,9 @@ func (n *Node) BootstrapAlone(ctx context.Context) error {
 	return err
 }
 
-// ReadOwner returns the name of the node that the data directory dir belongs to, and whether that node has been in a cluster. The name
-// is empty if dir is unused or cannot be read. ReadOwner neither changes nor locks dir.
-func ReadOwner(dir string) (name string, hasCluster bool) {
+// ReadOwner returns the name of the node that the data directory dir belongs to, or "" if that is unknown. isUnused is true if no node
+// has opened dir yet. ReadOwner neither changes nor locks dir.
+func ReadOwner(dir string) (name string, isUnused bool) {
 	text, err := os.ReadFile(filepath.Join(dir, identityFile))
-	if err != nil {
-		return "", false
-	}
-	identity := parseIdentity(string(text))
-	return ident.NodeName(identity.server), identity.cluster != ""
+	return ident.NodeName(parseIdentity(string(text)).server), errors.Is(err, os.ErrNotExist)
 }

@@ -289,6 +289,15 @@ tests:
       - eval_time: 45s
         alertname: TkcoordFileInvalid
         exp_alerts: [{exp_labels: {severity: warning, job: prod, instance: n1}, exp_annotations: {summary: "A file of n1 is invalid, so a revocation may have no effect and the node may not start again: see tkcoord doctor", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordfileinvalid'}}]
+  - name: TkcoordPolicyFileRefused
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="policy-file-refused", stops_service="false"}', values: '0 0 1x10'}
+    alert_rule_test:
+      - {eval_time: 15s, alertname: TkcoordPolicyFileRefused, exp_alerts: []}
+      - eval_time: 1m
+        alertname: TkcoordPolicyFileRefused
+        exp_alerts: [{exp_labels: {severity: warning, job: prod, instance: n1}, exp_annotations: {summary: "The policy file of n1 was refused, so the node keeps its earlier policies: see tkcoord doctor", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordpolicyfilerefused'}}]
   - name: TkcoordFileDiffers
     interval: 15s
     input_series:

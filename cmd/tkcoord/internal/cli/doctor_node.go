@@ -151,7 +151,7 @@ func (d *diagnosis) examineNode(ctx context.Context, o *serveOptions, timeout ti
 
 // examinePolicyFile checks the policy file of a standalone node that has been started before. For a new node, examineSettings does.
 func (d *diagnosis) examinePolicyFile(o *serveOptions) {
-	if _, hasCluster := transport.ReadOwner(o.data); !hasCluster {
+	if _, isUnused := transport.ReadOwner(o.data); isUnused {
 		return
 	}
 	if err := o.checkPolicyFile(); err != nil {

@@ -326,7 +326,10 @@ func TestDoctorComparesNodes(t *testing.T) {
 	node := func(name string, offset time.Duration, keys ...string) *nodeFacts {
 		return &nodeFacts{
 			&tkcoordv1.StatusResponse{NodeId: name, Version: "v1", WallMs: now.UnixMilli()},
-			&tkcoordv1.DiagnosticsResponse{GossipKeys: keys, DiskSizeBytes: 1 << 40, DiskAvailableBytes: 1 << 30, DiskNeededBytes: 1 << 25},
+			&tkcoordv1.DiagnosticsResponse{
+				GossipKeys: keys, DiskSizeBytes: 1 << 40, DiskAvailableBytes: 1 << 30, DiskNeededBytes: 1 << 25,
+				Listeners: []*tkcoordv1.Listener{{Name: "grpc", Address: "192.0.2.1:7700"}},
+			},
 			offset, offset + time.Millisecond,
 		}
 	}

@@ -66,6 +66,7 @@ func newReader(t *testing.T) *reader {
 	}
 	for name, text := range map[string]string{
 		"tkcoord": fmt.Sprintf("case \"$* \" in *--base-port*) ;; 'dev '*) shift; set -- dev --base-port %d \"$@\" ;; esac\n", r.base) +
+			fmt.Sprintf(standaloneDefaults, r.base, r.base+3, r.base+5) +
 			"[ \"$1\" != serve ] || { printf \"'%s' \" \"$@\" >served; echo $$ >pid; }\n" +
 			fmt.Sprintf("%s=1 exec %q \"$@\"\n", asProgram, self),
 		"ssh": "cd \"" + r.dir + "/$1\"\nshift\nunset TKCOORD_ADDR TKCOORD_TLS_DIR\nexec sh -c \"$*\"\n",
@@ -73,7 +74,7 @@ func newReader(t *testing.T) *reader {
 "start tkcoord" | "enable --now") ! grep -qs "^State:.[^Z]" "/proc/$(cat pid 2>/dev/null)/status" || exit 0
 	[ ! -f tkcoord-etc/tkcoord.env ] || { set -a; . tkcoord-etc/tkcoord.env; echo serve >served; }
 	eval "setsid tkcoord $(cat served) >>log 2>&1 &" ;;
-"stop tkcoord") pid=$(cat pid); kill $pid
+"stop tkcoord" | "disable --now") pid=$(cat pid); kill $pid
 	while grep -qs "^State:.[^Z]" /proc/$pid/status; do sleep 0.05; done ;;
 "restart tkcoord") systemctl stop tkcoord && systemctl start tkcoord ;;
 *) exit 1 ;;
@@ -115,6 +116,12 @@ while [ $# -gt 1 ]; do cp "$1" "$home/${to#*:}" || exit; shift; done
 	t.Cleanup(r.stop)
 	return r
 }
+
+// standaloneDefaults is the part of the reader's tkcoord that replaces the default ports of a standalone node.
+const standaloneDefaults = `case "$* " in *' --standalone '*)
+	export TKCOORD_GRPC=127.0.0.1:%d TKCOORD_HTTP=127.0.0.1:%d TKCOORD_API=127.0.0.1:%d ;;
+esac
+`
 
 // avoidMidnight waits for the next day in UTC if a page could still be running then. The pages use up
 // daily and monthly quotas to show a denial, and their nodes run on the machine's clock. A page must
@@ -297,7 +304,7 @@ func (r *reader) run(b *block) error {
 		return err
 	}
 	if b.after != "" {
-		if err := r.shell(b, b.after+"\n", r.dir); err != nil {
+		if err := r.shell(&block{page: b.page, line: b.line}, b.after+"\n", r.dir); err != nil {
 			return err
 		}
 	}

@@ -93,7 +93,7 @@ const testTimeout = 30 * time.Second
 // A child is a `tkcoord serve` in a process of its own.
 type child struct {
 	t    testing.TB
-	name string
+	name string   // empty for a standalone node, which chooses its own name
 	args []string // arguments other than the addresses
 	env  []string
 	at   map[string]string // address by listener, once the node has started
@@ -122,7 +122,8 @@ func (o *output) String() string {
 	return o.buf.String()
 }
 
-var listening = regexp.MustCompile(`(?m)^listening node=\S+ grpc=(\S+) raft=(\S+) gossip=(\S+) http=(\S+)(?: envoy=(\S+))?(?: api=\S+)?$`)
+var listening = regexp.MustCompile(`(?m)^listening node=\S+ grpc=(\S+)(?: raft=(\S+) gossip=(\S+))? http=(\S+)` +
+	`(?: envoy=(\S+))?(?: api=\S+)?$`)
 
 // start starts the process, on its previous addresses if it has run before, and waits until it
 // listens.
@@ -168,8 +169,12 @@ func dropOverridden(args []string) []string {
 
 func (c *child) run() {
 	c.t.Helper()
-	args := append([]string{"serve", "--node-id", c.name}, c.args...)
-	for _, listener := range []string{"grpc", "raft", "gossip", "http"} {
+	args, listeners := []string{"serve"}, []string{"grpc", "http"}
+	if c.name != "" {
+		args, listeners = append(args, "--node-id", c.name), append(listeners, "raft", "gossip")
+	}
+	args = append(args, c.args...)
+	for _, listener := range listeners {
 		at, ok := c.at[listener]
 		if !ok {
 			at = ports.Must(c.t)

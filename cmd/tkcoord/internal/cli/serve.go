@@ -97,8 +97,8 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.gossip, "gossip", o.gossip, "`address` for gossip, TCP and UDP")
 	f.StringVar(&o.http, "http", o.http, "`address` for /metrics, /healthz, /readyz and /safez; the HTTP API is at --api")
 	f.StringVar(&o.api.Address, "api", "",
-		"`address` for the HTTP API and the console, which is secured like --grpc; the default is none, or "+standaloneAPIAddress+
-			" with --standalone")
+		"`address` for the HTTP API and the console, such as "+standaloneAPIAddress+", which is the default with --standalone; "+
+			"it is secured like --grpc")
 	f.StringSliceVar(&o.api.Hosts, "api-hosts", nil,
 		"public DNS `names` by which clients may reach --api if the node does not authenticate them")
 	f.StringVar(&o.advertise, "advertise", "", "`host` at which others reach this node; needed when it listens on all interfaces")
@@ -426,15 +426,14 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	if err != nil {
 		return explainStartError(err)
 	}
-	o.logWarnings(log, s)
+	o.logWarnings(log, []net.Addr{s.GRPCAddr(), s.APIAddr()}, s.EnvoyAddr())
 	where := o.describeAddresses(s)
 	fmt.Fprintln(stdout, "listening", where)
-	fmt.Fprint(stdout, o.describeTokens())
 	running, ended := context.WithCancel(ctx)
 	var background sync.WaitGroup
 	background.Go(func() {
 		if s.WaitReady(running) == nil {
-			fmt.Fprintln(stdout, "ready", where)
+			fmt.Fprintf(stdout, "%sready %s\n", o.describeTokens(), where)
 			o.backups.run(running, s, log)
 		}
 	})
@@ -447,8 +446,9 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	return errors.Join(err, s.Close())
 }
 
-// logWarnings logs the settings of the node s that an operator should know about.
-func (o *serveOptions) logWarnings(log *slog.Logger, s *server.Server) {
+// logWarnings logs the settings that an operator should know about. apis are the addresses of the listeners that can change limits,
+// and envoy is that of the listener for Envoy. The address of a listener that is off is nil.
+func (o *serveOptions) logWarnings(log *slog.Logger, apis []net.Addr, envoy net.Addr) {
 	if o.aliasNotice != "" {
 		log.Info(o.aliasNotice)
 	}
@@ -459,10 +459,10 @@ func (o *serveOptions) logWarnings(log *slog.Logger, s *server.Server) {
 		log.Warn(line)
 	}
 	authenticates := o.hasTLS() || o.access.hasCallers()
-	isExposed := isReachableFromOutside(s.GRPCAddr()) || isReachableFromOutside(s.APIAddr())
+	isExposed := slices.ContainsFunc(apis, isReachableFromOutside)
 	sendsTokensInClear := o.standalone.isOn && authenticates && !o.hasTLS() && !o.access.plainGRPC
 	o.services.logWarnings(log, !authenticates, isExposed)
-	if sendsTokensInClear && (isExposed || isReachableFromOutside(s.EnvoyAddr())) {
+	if sendsTokensInClear && (isExposed || isReachableFromOutside(envoy)) {
 		log.Warn("other machines connect without TLS: whoever can read that traffic sees the keys of requests, and can copy a token to "+
 			"use up or change limits", "setting", "--tls-cert and --tls-key")
 	}

@@ -93,7 +93,7 @@ func (o *serveOptions) validateStandalone() error {
 	refuse(o.access.plainGRPC && o.hasTLS(), "--tls-terminated-by-proxy: a standalone node would then not use its certificate: "+
 		"leave out one of them")
 	refuse(o.standalone.policies == stdinPath, "--policies: got -, want a file or directory that the node can read again")
-	if _, hasCluster := transport.ReadOwner(o.data); !hasCluster && len(errs) == 0 {
+	if _, isUnused := transport.ReadOwner(o.data); isUnused && len(errs) == 0 {
 		errs = append(errs, o.checkNoBackups(), o.checkPolicyFile())
 	}
 	return errors.Join(errs...)

@@ -182,6 +182,12 @@ groups:
         annotations:
           summary: "A file of {{ $labels.instance }} is invalid, so a revocation may have no effect and the node may not start again: see tkcoord doctor"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordfileinvalid
+      - alert: TkcoordPolicyFileRefused
+        expr: max by (job, instance) (tkcoord_health_condition{cause="policy-file-refused"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The policy file of {{ $labels.instance }} was refused, so the node keeps its earlier policies: see tkcoord doctor"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordpolicyfilerefused
       - alert: TkcoordFileDiffers
         expr: max by (job, instance) (tkcoord_health_condition{cause="file-differs"}) > 0
         for: 1m

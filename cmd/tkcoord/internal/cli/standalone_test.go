@@ -1,0 +1,585 @@
+package cli
+
+import (
+	"crypto/tls"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/spf13/pflag"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/ports"
+	"github.com/tkcoord/tkcoord/internal/secretfile"
+	"github.com/tkcoord/tkcoord/internal/testing/catest"
+)
+
+// A standaloneChild is a `tkcoord serve --standalone` in a process of its own.
+type standaloneChild struct {
+	*child
+	data, policies, api string
+}
+
+// dailyLimits returns a policy file with a policy for each argument, which has the form "NAME LIMIT". The windows slide, so none ends
+// during a test.
+func dailyLimits(policies ...string) string {
+	text := "version: 2\npolicies:\n"
+	for _, p := range policies {
+		name, limit, _ := strings.Cut(p, " ")
+		text += fmt.Sprintf("  %s: { strategy: slidingWindowLog, limit: %s, period: 24h }\n", name, limit)
+	}
+	return text
+}
+
+// newStandalone returns a node with a policy file and further flags, which has not been started.
+func newStandalone(t *testing.T, policies string, args ...string) *standaloneChild {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("starts a process")
+	}
+	n := &standaloneChild{data: filepath.Join(t.TempDir(), "data"), policies: fileOf(t, "policies.yaml", policies), api: ports.Must(t)}
+	n.child = &child{t: t, args: append([]string{"--standalone=true", "--data", n.data, "--policies", n.policies, "--api", n.api}, args...)}
+	t.Cleanup(func() {
+		if n.cmd != nil {
+			n.kill()
+		}
+		if t.Failed() {
+			t.Logf("the node said:\n%s", n.out)
+		}
+	})
+	return n
+}
+
+func (n *standaloneChild) startReady() {
+	n.t.Helper()
+	n.start()
+	n.awaitOutput(0, "\nready node=")
+}
+
+// awaitOutput waits until the node's output has all texts after its first offset bytes.
+func (n *standaloneChild) awaitOutput(offset int, texts ...string) {
+	n.t.Helper()
+	within(n.t, fmt.Sprintf("the node prints %q", texts), func() bool {
+		hasEnded, said := n.gone(), n.out.String()[offset:]
+		isComplete := !slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(said, text) })
+		if hasEnded && !isComplete {
+			n.t.Fatalf("the node ended before it printed %q", texts)
+		}
+		return isComplete
+	})
+}
+
+func (n *standaloneChild) writePolicies(text string) {
+	n.t.Helper()
+	if err := os.WriteFile(n.policies, []byte(text), 0o600); err != nil {
+		n.t.Fatal(err)
+	}
+}
+
+// reload replaces the policy file, sends SIGHUP, and waits until the node has logged the texts.
+func (n *standaloneChild) reload(policies string, texts ...string) {
+	n.t.Helper()
+	n.writePolicies(policies)
+	offset := len(n.out.String())
+	n.signal(syscall.SIGHUP)
+	n.awaitOutput(offset, texts...)
+}
+
+// token returns the generated token of a caller.
+func (n *standaloneChild) token(caller string) string {
+	n.t.Helper()
+	text, err := os.ReadFile(filepath.Join(n.data, caller+".token"))
+	if err != nil {
+		n.t.Fatal(err)
+	}
+	return strings.TrimSpace(string(text))
+}
+
+// asOperator returns the flags with which the CLI reaches the node with the operator's generated token.
+func (n *standaloneChild) asOperator() []string {
+	return []string{"--addr", n.at["grpc"], "--token-file", filepath.Join(n.data, "operator.token"), "--timeout", testTimeout.String()}
+}
+
+func (n *standaloneChild) operate(args ...string) result {
+	n.t.Helper()
+	return tkcoord(n.t, append(args, n.asOperator()...)...)
+}
+
+// requestWithToken sends one request, with a bearer token unless that is empty, and returns the status and the body of the response.
+func requestWithToken(t testing.TB, config *tls.Config, method, url, token, body string) (int, string) {
+	t.Helper()
+	req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if token != "" {
+		req.Header.Set("Authorization", "Bearer "+token)
+	}
+	client := &http.Client{Timeout: testTimeout, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: config}}
+	res, err := client.Do(req)
+	if err != nil {
+		return 0, err.Error()
+	}
+	defer res.Body.Close()
+	text, _ := io.ReadAll(res.Body) // A part of the body is enough for a failed comparison.
+	return res.StatusCode, string(text)
+}
+
+func (n *standaloneChild) check(token, policy string) (int, string) {
+	n.t.Helper()
+	return requestWithToken(n.t, nil, http.MethodPost, "http://"+n.api+"/v1/check", token, `{"key": "ann", "policy": "`+policy+`"}`)
+}
+
+// wantRemaining charges one unit as the application, and compares what remains.
+func (n *standaloneChild) wantRemaining(policy string, want int) {
+	n.t.Helper()
+	if _, body := n.check(n.token("app"), policy); !strings.Contains(body, fmt.Sprintf(`"remaining":%d,`, want)) {
+		n.t.Fatalf("check of %s: got %s, want %d remaining", policy, body, want)
+	}
+}
+
+func TestStandaloneKeepsCountsAndTokens(t *testing.T) {
+	t.Parallel()
+	n := newStandalone(t, dailyLimits("reports 10"))
+	n.startReady()
+	n.wantRemaining("reports", 9)
+	app := n.token("app")
+	for _, caller := range []string{"app", "operator"} {
+		path := filepath.Join(n.data, caller+".token")
+		if said := n.out.String(); !strings.Contains(said, path) || strings.Contains(said, n.token(caller)) {
+			t.Errorf("the node must print the path %s, and not the token", path)
+		}
+		if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
+			t.Errorf("%s: got %v and %v, want a file that only its owner reads", path, info, err)
+		}
+	}
+
+	// The first request after a restart already meets the policies of the edited file.
+	n.kill()
+	n.writePolicies(dailyLimits("reports 20", "exports 5"))
+	n.start()
+	n.wantRemaining("exports", 4)
+	n.wantRemaining("reports", 18)
+	if n.token("app") != app || app == n.token("operator") {
+		t.Error("the tokens must differ from each other, and stay the same across a restart")
+	}
+
+	d, _ := runDoctor(t, n.asOperator()...)
+	for _, f := range d.Findings {
+		isAboutMachine := f.Check == checkDisk || f.Check == checkClocks
+		if f.Severity != severityOK && f.Check != checkBackups && !isAboutMachine {
+			t.Errorf("doctor objects to a default node: %+v", f)
+		}
+	}
+	d.wants(t, severityWarn, checkBackups, "--backup-dir")
+	d, _ = runDoctor(t, "node", "--standalone", "--data", n.data, "--grpc", n.at["grpc"], "--http", n.at["http"], "--api", n.api)
+	d.wants(t, severityOK, checkPorts, "the node is running")
+
+	res, err := tkcoordv1.NewAccessClient(dialPlain(t, n.at["grpc"])).Diagnostics(t.Context(), &tkcoordv1.DiagnosticsRequest{},
+		grpc.PerRPCCredentials(secretfile.FixedToken(n.token("operator"))))
+	if err != nil || len(res.Listeners) != 3 {
+		t.Errorf("got the listeners %v and %v, want those for gRPC, the API and HTTP", res.GetListeners(), err)
+	}
+	if sockets := countBoundSockets(t, n.cmd.Process.Pid); sockets != 3 && sockets >= 0 {
+		t.Errorf("the process listens on %d sockets, want 3", sockets)
+	}
+}
+
+// countBoundSockets returns the number of a process's listening TCP sockets and UDP sockets, or -1 on a system without /proc.
+func countBoundSockets(t *testing.T, pid int) (count int) {
+	t.Helper()
+	descriptors, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", pid)) // The pattern is valid.
+	if len(descriptors) == 0 {
+		return -1
+	}
+	isOwn := make(map[string]bool)
+	for _, path := range descriptors {
+		target, _ := os.Readlink(path) // A connection may have been closed.
+		isOwn[target] = true
+	}
+	for _, protocol := range []string{"tcp", "tcp6", "udp", "udp6"} {
+		table, _ := os.ReadFile(fmt.Sprintf("/proc/%d/net/%s", pid, protocol)) // IPv6 may be off.
+		for line := range strings.Lines(string(table)) {
+			const stateColumn, inodeColumn, listening = 3, 9, "0A"
+			fields := strings.Fields(line)
+			if socket := "socket:[" + fields[inodeColumn] + "]"; isOwn[socket] && (protocol[0] == 'u' || fields[stateColumn] == listening) {
+				delete(isOwn, socket) // The table may change between reads, and repeat a line.
+				count++
+			}
+		}
+	}
+	return count
+}
+
+func TestStandaloneNeedsTokenForEveryCall(t *testing.T) {
+	t.Parallel()
+	n := newStandalone(t, dailyLimits("reports 10"), "--pprof=true", "--envoy", ports.Must(t))
+	n.startReady()
+	n.wantRemaining("reports", 9)
+
+	served := 0
+	for _, address := range []string{n.at["grpc"], n.at["envoy"]} {
+		protoregistry.GlobalFiles.RangeFiles(func(file protoreflect.FileDescriptor) bool {
+			for i := range file.Services().Len() {
+				if service := file.Services().Get(i); service.FullName() != "grpc.health.v1.Health" {
+					served += wantUnauthenticated(t, address, service)
+				}
+			}
+			return true
+		})
+	}
+	if served < 60 {
+		t.Errorf("only %d methods were tried", served)
+	}
+
+	probes, api := "http://"+n.at["http"], "http://"+n.api
+	app, operator := n.token("app"), n.token("operator")
+	for _, c := range []struct {
+		url, token string
+		want       int
+	}{
+		{probes + "/healthz", "", http.StatusOK},
+		{probes + "/metrics", "", http.StatusUnauthorized},
+		{probes + "/metrics", app + "x", http.StatusUnauthorized},
+		{probes + "/metrics", app, http.StatusForbidden},
+		{probes + "/metrics", operator, http.StatusOK},
+		{probes + "/debug/pprof/cmdline", "", http.StatusUnauthorized},
+		{probes + "/debug/pprof/profile", app, http.StatusForbidden},
+		{probes + "/debug/pprof/trace", "", http.StatusUnauthorized},
+		{api + "/v1/policies", "", http.StatusUnauthorized},
+		{api + "/v1/policies", app, http.StatusForbidden},
+		{api + "/v1/policies", operator, http.StatusOK},
+	} {
+		if code, body := requestWithToken(t, nil, http.MethodGet, c.url, c.token, ""); code != c.want {
+			t.Errorf("GET %s: got %d %.100s, want %d", c.url, code, body, c.want)
+		}
+	}
+	if code, _ := n.check("", "reports"); code != http.StatusUnauthorized {
+		t.Errorf("a check without a token: got %d", code)
+	}
+	n.wantRemaining("reports", 8)
+
+	// A new token in the file revokes the old one.
+	if err := os.WriteFile(filepath.Join(n.data, "app.token"), []byte("a-new-token-for-the-app\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	within(t, "the old token is refused", func() bool {
+		code, _ := n.check(app, "no-such-policy")
+		return code == http.StatusUnauthorized
+	})
+	n.wantRemaining("reports", 7)
+}
+
+// wantUnauthenticated calls each method of a service without a token, and returns the number of those that the address serves.
+func wantUnauthenticated(t *testing.T, address string, service protoreflect.ServiceDescriptor) (served int) {
+	t.Helper()
+	conn := dialPlain(t, address)
+	defer conn.Close()
+	for i := range service.Methods().Len() {
+		method := fmt.Sprintf("/%s/%s", service.FullName(), service.Methods().Get(i).Name())
+		var err error
+		within(t, method+" is not throttled", func() bool {
+			err = conn.Invoke(t.Context(), method, &emptypb.Empty{}, &emptypb.Empty{})
+			return status.Code(err) != codes.ResourceExhausted && status.Code(err) != codes.Unavailable
+		})
+		if status.Code(err) == codes.Unauthenticated {
+			served++
+		} else if status.Code(err) != codes.Unimplemented {
+			t.Errorf("%s without a token: got %v", method, err)
+		}
+	}
+	return served
+}
+
+func TestStandaloneTakesGivenTokens(t *testing.T) {
+	t.Parallel()
+	const app, operator, reader = "the-token-of-the-app", "the-token-of-the-operator", "the-token-of-the-reader"
+	n := newStandalone(t, dailyLimits("reports 10"), "--operator-token-file", fileOf(t, "token", operator+"\n"),
+		"--callers", fileOf(t, "callers.yaml", "- {name: board, role: reader, token: "+reader+"}"))
+	n.env = []string{"TKCOORD_APP_TOKEN=" + app}
+	n.startReady()
+	for token, want := range map[string]int{app: http.StatusOK, operator: http.StatusOK, reader: http.StatusForbidden} {
+		if code, body := n.check(token, "reports"); code != want {
+			t.Errorf("a check with %s: got %d %s, want %d", token, code, body, want)
+		}
+	}
+	if generated, _ := filepath.Glob(filepath.Join(n.data, "*.token")); len(generated) > 0 {
+		t.Errorf("the node has generated %v", generated)
+	}
+}
+
+func TestStandaloneInsecure(t *testing.T) {
+	t.Parallel()
+	n := newStandalone(t, dailyLimits("reports 10"), "--insecure=true")
+	n.startReady()
+	if code, body := n.check("", "reports"); code != http.StatusOK {
+		t.Errorf("a check without a token: got %d %s", code, body)
+	}
+	d, _ := runDoctor(t, "--addr", n.at["grpc"])
+	d.wants(t, severityWarn, checkAccess, "every user of this machine", "without --insecure")
+}
+
+func TestDoctorJudgesEachListener(t *testing.T) {
+	type listener = tkcoordv1.Listener
+	for _, c := range []struct {
+		listener *listener
+		want     string
+	}{
+		{&listener{Name: "api", Address: "[::]:7705"}, "whoever reaches --api [::]:7705 may change limits"},
+		{&listener{Name: "raft", Address: "192.0.2.1:7701"}, "whoever reaches --raft 192.0.2.1:7701"},
+		{&listener{Name: "envoy", Address: "0.0.0.0:7704"}, "whoever reaches --envoy 0.0.0.0:7704 may use up budgets"},
+		{&listener{Name: "api", Address: "192.0.2.1:7705", Authenticates: true}, "TLS is off at --api 192.0.2.1:7705"},
+		{&listener{Name: "api", Address: "127.0.0.1:7705"}, "every user of this machine"},
+		{&listener{Name: "api", Address: "[::]:7705", Authenticates: true, Encrypted: true}, ""},
+		{&listener{Name: "api", Address: "[::1]:7705", Authenticates: true}, ""},
+	} {
+		var d diagnosis
+		local := &listener{Name: "grpc", Address: "127.0.0.1:7700", Authenticates: true}
+		d.examineAccess([]*nodeFacts{{
+			StatusResponse:      &tkcoordv1.StatusResponse{NodeId: "a"},
+			DiagnosticsResponse: &tkcoordv1.DiagnosticsResponse{RolesEnforced: true, Listeners: []*listener{local, c.listener}},
+		}})
+		if c.want == "" {
+			d.wants(t, severityOK, checkAccess)
+		} else {
+			d.wants(t, severityWarn, checkAccess, c.want)
+		}
+	}
+}
+
+// The test must not listen beyond loopback, so it gives the warnings the addresses that such a node would have.
+func TestStandaloneWarnsWithoutTLS(t *testing.T) {
+	exposed, local := &net.TCPAddr{IP: net.IPv6unspecified}, &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}
+	warnings := func(change func(*serveOptions), addresses ...net.Addr) string {
+		o := defaultServeOptions()
+		o.standalone.isOn, o.access.tokens[0].text = true, "the-token-of-the-app"
+		change(&o)
+		var log strings.Builder
+		o.logWarnings(textLog(&log), addresses, nil)
+		return log.String()
+	}
+	if got := warnings(func(*serveOptions) {}, local, exposed, nil); !strings.Contains(got, "can copy a token") {
+		t.Errorf("with an open API and no TLS, got the warnings %q", got)
+	}
+	quiet := warnings(func(*serveOptions) {}, local, local, nil) + warnings(func(o *serveOptions) { o.tls.Cert = "cert.pem" }, exposed)
+	if quiet != "" {
+		t.Errorf("on loopback or with TLS, got the warnings %q", quiet)
+	}
+}
+
+func TestStandaloneWithServerCertificate(t *testing.T) {
+	t.Parallel()
+	files := catest.Node(t, t.TempDir(), "any-name", "127.0.0.1")
+	n := newStandalone(t, dailyLimits("reports 10"), "--tls-cert", files.Cert, "--tls-key", files.Key)
+	n.startReady()
+	roots, err := pki.ReadPool(files.CA)
+	if err != nil {
+		t.Fatal(err)
+	}
+	config := &tls.Config{RootCAs: roots, GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		t.Error("the node asks for a client certificate, for which a browser would prompt its user")
+		return &tls.Certificate{}, nil
+	}}
+	for token, want := range map[string]int{n.token("app"): http.StatusOK, "": http.StatusUnauthorized} {
+		code, body := requestWithToken(t, config, http.MethodPost, "https://"+n.api+"/v1/check", token, `{"key": "ann", "policy": "reports"}`)
+		if code != want {
+			t.Errorf("got %d %s, want %d", code, body, want)
+		}
+	}
+	d, _ := runDoctor(t, append(n.asOperator(), "--tls-ca", files.CA)...)
+	d.wants(t, severityOK, checkFiles)
+	d.wants(t, severityOK, checkAccess)
+	d, _ = runDoctor(t, "node", "--standalone", "--data", n.data, "--grpc", n.at["grpc"], "--http", n.at["http"], "--api", n.api,
+		"--tls-cert", files.Cert, "--tls-key", files.Key)
+	d.wants(t, severityOK, checkPorts, "the node is running")
+
+	if runtime.GOOS == "linux" { // Other systems ignore SSL_CERT_FILE.
+		cmd := exec.Command(os.Args[0], append([]string{"status", "--tls-ca", "system"}, n.asOperator()...)...)
+		cmd.Env = append(os.Environ(), asProgram+"=1", "SSL_CERT_FILE="+files.CA)
+		if out, err := cmd.CombinedOutput(); err != nil {
+			t.Errorf("status with the system's authorities: %v: %s", err, out)
+		}
+	}
+}
+
+func TestStandalonePolicyFile(t *testing.T) {
+	t.Parallel()
+	const inForce, refused = "the policy file is in force", "the policy file is refused"
+	n := newStandalone(t, dailyLimits("reports 10", "unused 1"))
+	n.startReady()
+	n.wantRemaining("reports", 9)
+	n.reload(dailyLimits("reports 20", "exports 5"), inForce)
+	n.wantRemaining("reports", 18)
+	if code, _ := n.check(n.token("app"), "unused"); code != http.StatusNotFound {
+		t.Errorf("a policy that has left the file: got %d", code)
+	}
+
+	for _, args := range [][]string{
+		{"policy", "delete", "exports", "--yes"},
+		{"policy", "apply", "-f", fileOf(t, "other.yaml", dailyLimits("reports 99"))},
+		{"policy", "apply", "-f", fileOf(t, "other.yaml", dailyLimits("more 1"))},
+		{"policy", "rollback", "1", "--yes"},
+	} {
+		if r := n.operate(args...); r.code != exitFailed || !strings.Contains(r.stderr, "takes its policies from a file, "+n.policies) {
+			t.Errorf("%s bypasses the file: %+v", args, r)
+		}
+	}
+	code, body := requestWithToken(t, nil, http.MethodDelete, "http://"+n.api+"/v1/policies?name=exports", n.token("operator"), "")
+	if code != http.StatusConflict || !strings.Contains(body, `"POLICY_FILE"`) {
+		t.Errorf("a deletion over HTTP: got %d %s", code, body)
+	}
+
+	// The node keeps its policies through each refusal, on SIGHUP and at a start.
+	remaining := 18
+	for _, c := range []struct{ file, reason string }{
+		{strings.Replace(dailyLimits("reports 30"), "limit", "limt", 1), "limt"},
+		{"version: 2\npolicies: {}\n", n.policies},
+		{dailyLimits("exports 5"), "--forget-usage reports"},
+	} {
+		n.reload(c.file, refused, c.reason)
+		n.wantRemaining("reports", remaining-1)
+		n.kill()
+		n.startReady()
+		n.awaitOutput(0, refused, c.reason)
+		n.wantRemaining("reports", remaining-2)
+		remaining -= 2
+		d, _ := runDoctor(t, n.asOperator()...)
+		d.wants(t, severityFail, checkFiles, "keeps its earlier policies", c.reason)
+	}
+
+	// The command that the node has logged accepts the loss.
+	_, command, _ := strings.Cut(n.out.String(), "by running: tkcoord ")
+	command, _, _ = strings.Cut(command, `"`)
+	if r := n.operate(strings.Fields(command)...); r.code != exitDone {
+		t.Fatalf("tkcoord %s: %+v", command, r)
+	}
+	if code, _ := n.check(n.token("app"), "reports"); code != http.StatusNotFound {
+		t.Errorf("the deleted policy: got %d", code)
+	}
+	d, _ := runDoctor(t, n.asOperator()...)
+	d.wants(t, severityOK, checkFiles)
+}
+
+// A node that has never had policies does not start with an invalid file, even if it has been bootstrapped.
+func TestStandaloneWithoutEarlierPolicies(t *testing.T) {
+	t.Parallel()
+	n := newStandalone(t, "policies: [")
+	withFile := n.args
+	n.args = append(slices.Clone(withFile), "--policies", "")
+	n.startReady()
+	n.kill()
+	n.args = withFile
+	n.run()
+	if code := n.wait(); code != exitFailed || !strings.Contains(n.out.String(), n.policies) {
+		t.Errorf("the node ended with %d, want a failure that names its file", code)
+	}
+}
+
+func TestStandaloneRefusesClusterMember(t *testing.T) {
+	t.Parallel()
+	n := newStandalone(t, dailyLimits("reports 10"))
+	c := startChildren(t, []string{"a", "b"}, onePerHour)
+	for _, member := range c.nodes {
+		member.kill()
+	}
+	n.args = append(n.args, "--data", filepath.Join(c.dir, "a"), "--cluster", "e2e")
+	n.run()
+	if code := n.wait(); code == exitDone || !strings.Contains(n.out.String(), "its cluster has other members: b") {
+		t.Errorf("the node ended with %d, want a refusal", code)
+	}
+	for _, member := range c.nodes {
+		member.start()
+	}
+	c.waitReady(t)
+}
+
+func TestStandaloneBackups(t *testing.T) {
+	t.Parallel()
+	dir := filepath.Join(t.TempDir(), "backups")
+	n := newStandalone(t, dailyLimits("reports 10"), "--backup-dir", dir, "--backup-every", "1s", "--backup-keep", "2")
+	n.startReady()
+	n.wantRemaining("reports", 9)
+	offset := len(n.out.String())
+	within(t, "three more backups are saved", func() bool { return strings.Count(n.out.String()[offset:], `msg="snapshot saved"`) >= 3 })
+	n.signal(syscall.SIGTERM)
+	n.wait()
+	if files, err := os.ReadDir(dir); err != nil || len(files) != 2 {
+		t.Errorf("got the backups %v and %v, want 2", files, err)
+	}
+
+	if err := os.RemoveAll(n.data); err != nil {
+		t.Fatal(err)
+	}
+	n.run()
+	if code := n.wait(); code == exitDone || !strings.Contains(n.out.String(), "tkcoord snapshot restore "+dir) {
+		t.Fatalf("without its data, the node ended with %d, want a refusal", code)
+	}
+	r := tkcoord(t, "snapshot", "restore", dir, "--data", n.data, "--node-id", "restored", "--choose", "service", "--yes")
+	if r.code != exitDone {
+		t.Fatalf("restore: %+v", r)
+	}
+	n.startReady()
+	n.wantRemaining("reports", 8)
+}
+
+func TestStandaloneSettings(t *testing.T) {
+	const token = "the-token-of-the-app"
+	valid := fileOf(t, "valid.yaml", dailyLimits("reports 10"))
+	for _, c := range []struct{ args, env, want string }{
+		{"--standalone --api :7705 --grpc :7700 --http :7703 --envoy :7704", "", ""},
+		{"--config " + fileOf(t, "node.yaml", "standalone: true\npolicies: "+valid+"\n"), "", ""},
+		{"--config " + valid, "", "tkcoord serve --standalone --policies"},
+		{"--policies " + valid, "", "--policies: it needs --standalone"},
+		{"--standalone --policies " + fileOf(t, "typo.yaml", "version: 2\npolicies:\n  a: { limt: 1 }\n"), "", "typo.yaml:3"},
+		{"--standalone --policies missing.yaml", "", "missing.yaml"},
+		{"--standalone --policies -", "", "read again"},
+		{"--standalone --join 127.0.0.1:7702", "", "--join: a standalone node has no peers"},
+		{"--standalone", "TKCOORD_RAFT=127.0.0.1:7701", "--raft: a standalone node has no peers"},
+		{"--standalone --roles warn", "", "without a token"},
+		{"--standalone --envoy 127.0.0.1:7704 --envoy-insecure", "", "needs a token for every call"},
+		{"--standalone --insecure", "TKCOORD_APP_TOKEN=" + token, "leave out --insecure"},
+		{"--standalone", "TKCOORD_APP_TOKEN=short", "TKCOORD_APP_TOKEN: want a token of 16"},
+		{"--standalone", "TKCOORD_APP_TOKN=" + token, "did you mean TKCOORD_APP_TOKEN"},
+		{"--standalone", "TKCOORD_APP_TOKEN=" + token + " TKCOORD_OPERATOR_TOKEN=" + token, "have the same token"},
+		{"--standalone --app-token-file " + valid, "TKCOORD_APP_TOKEN=" + token, "only one of them"},
+		{"--standalone --app-token-file missing.token", "", "--app-token-file: open missing.token"},
+		{"--standalone --app-token " + token, "", "can read command lines"},
+		{"--standalone --tls-cert cert.pem", "", "a certificate and its key"},
+		{"--standalone --backup-keep 3", "", "need --backup-dir"},
+		{"--node-id a", "TKCOORD_APP_TOKEN=" + token, "no token with the role node"},
+	} {
+		data := filepath.Join(t.TempDir(), "data")
+		o, flags := defaultServeOptions(), pflag.NewFlagSet("serve", pflag.ContinueOnError)
+		o.register(flags)
+		config := flags.String("config", "", "")
+		if err := flags.Parse(append(strings.Fields(c.args), "--data", data)); err != nil {
+			t.Fatal(err)
+		}
+		var d diagnosis
+		d.examineSettings(&o, flags, *config, strings.Fields(c.env))
+		if c.want == "" {
+			d.wants(t, severityOK, checkSettings, "node node-1")
+		} else {
+			d.wants(t, severityFail, checkSettings, c.want)
+		}
+		if _, err := os.Stat(data); err == nil || d.has(severityFail, checkSettings, token) {
+			t.Errorf("%s: the check has created the data directory, or has printed the token", c.args)
+		}
+	}
+}
