@@ -47,6 +47,21 @@ func TestFirstNodeLosesItsDisk(t *testing.T) {
 	}
 }
 
+// Regression test: a node that was killed between the two writes of Raft's bootstrap had a term and no log. It could never be
+// bootstrapped again, and never elected a leader.
+func TestBootstrapAfterInterruptedBootstrap(t *testing.T) {
+	t.Parallel()
+	c := openTestNodes(t, 1, nil)
+	n := c.nodes[0]
+	if err := n.stores.Stable.SetUint64([]byte("CurrentTerm"), 1); err != nil {
+		t.Fatal(err)
+	}
+	n.halt()
+	n.start()
+	c.bootstrap(testPolicy)
+	c.ready()
+}
+
 // A node that has lost its log but kept its identity must not start, because it would vote as if it
 // still had the lost entries. Regression test: with one of three nodes unreachable and another
 // without its log, 1000 acknowledged credits were granted again.

@@ -325,6 +325,9 @@ func (n *Node) openRaft() (err error) {
 // is complete and undamaged.
 func (n *Node) loadIdentity() (err error) {
 	s := n.stores
+	if err := s.UndoPartialBootstrap(); err != nil {
+		return fmt.Errorf("read the log: %w", err)
+	}
 	n.hadState, err = raft.HasExistingState(s.Log, s.Stable, s.Snapshots)
 	if err != nil {
 		return fmt.Errorf("read the log: %w", err)

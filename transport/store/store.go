@@ -223,6 +223,24 @@ func (s *Store) Close() error {
 	return s.file.Close()
 }
 
+// UndoPartialBootstrap resets the term if a crash or a full disk has interrupted raft.BootstrapCluster, which saves the term 1 before it
+// writes the first entry. Raft would neither bootstrap such a store again nor elect a leader. No vote is forgotten, because the first
+// election has the term 2. Raft must not be running.
+func (s *Store) UndoPartialBootstrap() error {
+	term, err := s.Stable.GetUint64([]byte(currentTermKey))
+	if err != nil && !isKeyNotFound(err) {
+		return err
+	}
+	if term != 1 {
+		return nil
+	}
+	_, last, covered, err := logBounds(s.Log, s.Snapshots)
+	if err != nil || last > 0 || covered > 0 {
+		return err
+	}
+	return s.Stable.Set([]byte(currentTermKey), make([]byte, 8)) // SetUint64 refuses to lower the term.
+}
+
 // ReadValue returns the value of key in stable, or "" if the key does not exist.
 func ReadValue(stable raft.StableStore, key []byte) (string, error) {
 	v, err := stable.Get(key)
