@@ -77,7 +77,7 @@ func OpenCallers(path string, log *slog.Logger, tokens ...Token) (*Callers, erro
 	return c, nil
 }
 
-// Check returns an error if a node could not start with the files as they were at most a second ago. needsNodeToken is true for a node
+// Check returns an error if a node could not start with the file as it was at most a second ago. needsNodeToken is true for a node
 // whose gRPC listener has no TLS, and that may be called by other nodes.
 func (c *Callers) Check(needsNodeToken bool) error {
 	table, err := c.status()
@@ -90,7 +90,7 @@ func (c *Callers) Check(needsNodeToken bool) error {
 // noCallers is the content of a missing callers file.
 var noCallers, _ = parseCallers(nil)
 
-// status returns the callers in force, and what is wrong with the files or tokens that they come from.
+// status returns the callers in force, and what is wrong with the file or with its combination with the tokens.
 func (c *Callers) status() (table *callerTable, err error) {
 	table = noCallers
 	if c.file != nil {

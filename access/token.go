@@ -2,7 +2,6 @@ package access
 
 import (
 	"crypto/sha256"
-	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -15,16 +14,17 @@ import (
 // A Token is the bearer token of one caller that the callers file does not have to list.
 type Token struct {
 	id Identity
-	// status returns the token in force, and what is wrong with its file.
-	status func() (string, error)
+	// current returns the token in force.
+	current func() string
 }
 
 // FixedToken returns a token that never changes, for the caller id.
 func FixedToken(id Identity, text string) (Token, error) {
-	return Token{id, func() (string, error) { return text, nil }}, checkToken(text)
+	return Token{id, func() string { return text }}, checkToken(text)
 }
 
-// OpenToken returns the token in a file, for the caller id. The file is reloaded like the callers file.
+// OpenToken returns the token in a file, for the caller id. The file is reloaded like the callers file, but Callers.Check does not
+// report that it has become invalid.
 func OpenToken(id Identity, path string, log *slog.Logger) (Token, error) {
 	f, err := secretfile.Open(path, log, func(content []byte) (string, error) {
 		text := strings.TrimSpace(string(content))
@@ -33,7 +33,7 @@ func OpenToken(id Identity, path string, log *slog.Logger) (Token, error) {
 	if err != nil {
 		return Token{}, err
 	}
-	return Token{id, f.Status}, nil
+	return Token{id, f.Current}, nil
 }
 
 // A mergedTable is a callerTable that was made from the table of a file and from the texts of tokens.
@@ -46,13 +46,11 @@ type mergedTable struct {
 	conflict error
 }
 
-// addTokens returns a table with the entries of file and c's tokens, and what is wrong with those tokens.
+// addTokens returns a table with the entries of file and c's tokens, and an error if two callers share a token.
 func (c *Callers) addTokens(file *callerTable) (*callerTable, error) {
-	var errs error
 	texts := make([]string, 0, 2) // The constant capacity keeps the usual slice off the heap.
 	for _, token := range c.tokens {
-		text, err := token.status()
-		texts, errs = append(texts, text), errors.Join(errs, err)
+		texts = append(texts, token.current())
 	}
 	m := c.merged.Load()
 	if m == nil || m.file != file || !slices.Equal(m.texts, texts) {
@@ -60,7 +58,7 @@ func (c *Callers) addTokens(file *callerTable) (*callerTable, error) {
 		m.merge(c.tokens)
 		c.merged.Store(m)
 	}
-	return m.table, errors.Join(errs, m.conflict)
+	return m.table, m.conflict
 }
 
 // merge sets m.table and m.conflict. A token that two different callers have stays with the first of them.

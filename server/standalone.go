@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 // These bound how long a starting standalone node holds the connections of clients; see holdClients.
@@ -33,6 +34,10 @@ func (s *Server) startStandalone(ctx context.Context) error {
 	if err == nil {
 		err = s.waitJoined(ctx)
 	}
+	var hasHadPolicies bool
+	if err == nil {
+		s.node.Replica().Query(func(m *fsm.Machine) { hasHadPolicies, err = m.PolicyVersion() > 0, transport.CheckNoParent(m) })
+	}
 	if err == nil {
 		hold.Reset(maxHoldForPolicies)
 		err = s.applyPolicyFile(ctx, "at the start")
@@ -40,8 +45,6 @@ func (s *Server) startStandalone(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return nil //nolint:nilerr // The node was stopped during its start.
 	}
-	var hasHadPolicies bool
-	s.node.Replica().Query(func(m *fsm.Machine) { hasHadPolicies = m.PolicyVersion() > 0 })
 	refusal, isRefusal := errors.AsType[*rpc.RefusedFileError](err)
 	switch {
 	case isRefusal && hasHadPolicies:
@@ -49,7 +52,7 @@ func (s *Server) startStandalone(ctx context.Context) error {
 	case isRefusal:
 		return fmt.Errorf("apply the policy file: %w", err)
 	case err != nil:
-		return fmt.Errorf("bootstrap: %w", err)
+		return err
 	}
 	s.releaseClients()
 	close(s.started)

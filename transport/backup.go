@@ -36,6 +36,7 @@ type BackupHeader struct {
 	Wall           clock.Millis   `json:"wall_ms"`  // the node's wall clock at that time
 	Node           string         `json:"node_id"`  // node that created the backup
 	Members        []BackupMember `json:"members"`
+	Standalone     bool           `json:"standalone,omitempty"` // the node was standalone
 }
 
 // A BackupMember is a server that was in the Raft configuration when a backup was taken.
@@ -77,7 +78,7 @@ func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 		Version: backupVersion, Cluster: n.cfg.Cluster, ClusterID: view.ClusterID(), Generation: view.Generation(),
 		ClusterVersion: view.ClusterVersion(), Index: view.Index(), Clock: view.Now(), Wall: n.cfg.Clocks.Wall(), Node: n.cfg.ID,
 	}
-	h.Members = backupMembers(n.members.Configuration())
+	h.Members, h.Standalone = backupMembers(n.members.Configuration()), n.cfg.IsStandalone
 	for _, known := range n.Members() {
 		if i := slices.IndexFunc(h.Members, func(m BackupMember) bool { return m.ServerID == known.ServerID }); i >= 0 {
 			h.Members[i].GRPCAddress = known.GRPCAddress

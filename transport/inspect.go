@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -21,6 +22,8 @@ var ErrNotInspected = errors.New("the log was not read")
 type DirectoryReport struct {
 	LastIndex uint64
 	Clock     clock.Millis // the cluster clock at LastIndex
+	// NotStandalone says why the node cannot run standalone. It is nil if the node can.
+	NotStandalone error
 }
 
 // InspectDirectory returns the error that would keep the node with this name from starting in dir.
@@ -61,7 +64,7 @@ func replayCopy(dir string) (_ DirectoryReport, err error) {
 	if err != nil {
 		return DirectoryReport{}, renamedError{err, strings.ReplaceAll(err.Error(), temp, dir)}
 	}
-	return DirectoryReport{s.LastIndex, s.Machine.Now()}, s.Close()
+	return DirectoryReport{s.LastIndex, s.Machine.Now(), cmp.Or(checkAlone(s.id, s.conf), CheckNoParent(s.Machine))}, s.Close()
 }
 
 // A renamedError is an error about a copy, with a text that names the original.

@@ -306,8 +306,8 @@ func (n *Node) openRaft() (err error) {
 	}
 	n.trans.Attach(n.raft)
 	if c.IsStandalone {
-		if err := n.checkAlone(); err != nil {
-			return err
+		if err := checkAlone(n.id, n.raft.GetConfiguration().Configuration()); err != nil {
+			return fmt.Errorf("%s: %w", c.DataDir, err)
 		}
 	}
 	// After a recovery, the new generation may be recorded only in the snapshot that Raft has just

@@ -11,6 +11,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
@@ -57,20 +59,30 @@ func (l idleListener) Close() error {
 
 func (idleListener) Addr() net.Addr { return &net.TCPAddr{} }
 
-// checkAlone returns an error that wraps ErrHasOtherMembers if the Raft configuration has another server, even one without a vote.
-func (n *Node) checkAlone() error {
+// checkAlone returns an error that wraps ErrHasOtherMembers if conf has another server than self, even one without a vote.
+func checkAlone(self raft.ServerID, conf raft.Configuration) error {
 	var others []string
-	for _, s := range n.raft.GetConfiguration().Configuration().Servers {
-		if s.ID != n.id {
+	for _, s := range conf.Servers {
+		if s.ID != self {
 			others = append(others, ident.NodeName(s.ID))
 		}
 	}
 	if len(others) > 0 {
-		return fmt.Errorf("the node in %s cannot run standalone, because %w: %s", n.cfg.DataDir, ErrHasOtherMembers,
-			strings.Join(others, ", "))
+		return fmt.Errorf("the node cannot run standalone, because %w: %s", ErrHasOtherMembers, strings.Join(others, ", "))
 	}
 	return nil
 }
+
+// CheckNoParent returns an error if the cluster of m is a region, whose nodes cannot run standalone.
+func CheckNoParent(m *fsm.Machine) error {
+	if m.Parent().Owner != "" {
+		return errors.New("the node cannot run standalone, because its cluster is a region: start it with --parent instead")
+	}
+	return nil
+}
+
+// IsNew reports whether the data directory had no log when the node opened it.
+func (n *Node) IsNew() bool { return !n.hadState }
 
 // IsStandalone returns NodeConfig.IsStandalone.
 func (n *Node) IsStandalone() bool { return n.cfg.IsStandalone }
@@ -78,13 +90,16 @@ func (n *Node) IsStandalone() bool { return n.cfg.IsStandalone }
 // BootstrapAlone creates a cluster without policies whose only member is this node, unless the data directory already has a
 // cluster. Run must be running.
 func (n *Node) BootstrapAlone(ctx context.Context) error {
-	if n.hadState {
+	if !n.IsNew() {
 		return nil
 	}
 	settings := fsm.DefaultSettings()
 	settings.MaxStateBytes = 0 // Bootstrap derives the state budget from the node's memory.
 	_, err := n.Bootstrap(ctx, BootstrapConfig{Nodes: []string{n.cfg.GRPCAddress}, Settings: settings})
-	return err
+	if err != nil {
+		return fmt.Errorf("bootstrap: %w", err)
+	}
+	return nil
 }
 
 // ReadOwner returns the name of the node that the data directory dir belongs to, or "" if that is unknown. isUnused is true if no node

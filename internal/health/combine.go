@@ -152,7 +152,8 @@ func (c *combination) addNonmember(r Response) {
 func IsExpiry(failure string) bool { return strings.Contains(failure, "x509: certificate has expired") }
 
 // ExpiryAdvice is the advice for an error for which IsExpiry is true.
-const ExpiryAdvice = "compare this machine's clock, then run tkcoord cert node NAME and replace the node's files, which needs no restart"
+const ExpiryAdvice = "compare this machine's clock, then renew the certificate, with tkcoord cert node NAME if that has issued it, " +
+	"and replace the node's files, which needs no restart"
 
 // OfFailedConnection returns the condition of a node to which no connection can be made. node is its
 // name or its address, and failure is the text of the error.

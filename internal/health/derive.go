@@ -60,6 +60,8 @@ type Facts struct {
 	InvalidFiles    []FileProblem
 	// PolicyFileProblem says why the node has not applied its policy file, and PolicyFileAdvice what to do. Both may be empty.
 	PolicyFileProblem, PolicyFileAdvice string
+	// BackupProblem says why the node's latest scheduled backup has failed, or is empty.
+	BackupProblem string
 	// DifferingFiles has, by the flag of a file, the nodes whose copies differ from this node's.
 	DifferingFiles map[string][]string
 

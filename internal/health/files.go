@@ -32,6 +32,9 @@ func (d *derivation) addFiles() {
 		d.add(PolicyFileRefused, "it keeps its earlier policies, because it has refused its policy file: "+d.PolicyFileProblem,
 			d.PolicyFileAdvice)
 	}
+	if d.BackupProblem != "" {
+		d.add(BackupFailed, "its latest backup has failed: "+d.BackupProblem, "repair the directory of --backup-dir; the node tries again")
+	}
 	for _, flag := range slices.Sorted(maps.Keys(d.DifferingFiles)) {
 		nodes := strings.Join(slices.Sorted(slices.Values(d.DifferingFiles[flag])), " and ")
 		d.add(FileDiffers, fmt.Sprintf("its file of --%s differs from that of %s", flag, nodes),

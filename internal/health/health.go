@@ -52,6 +52,7 @@ const (
 	FileInvalid         Cause = "file-invalid"
 	FileDiffers         Cause = "file-differs"
 	PolicyFileRefused   Cause = "policy-file-refused"
+	BackupFailed        Cause = "backup-failed"
 )
 
 // These are the causes that only Combine finds, because they need the responses of several nodes.
@@ -113,6 +114,7 @@ var causes = map[Cause]traits{
 	FileInvalid:         {title: "A file of a node is invalid"},
 	FileDiffers:         {title: "A file differs between nodes"},
 	PolicyFileRefused:   {title: "The policy file was not applied"},
+	BackupFailed:        {title: "A backup has failed"},
 }
 
 // NodeCauses returns the causes that Derive can report, in alphabetical order.

@@ -92,6 +92,9 @@ func (s *Server) addFileFacts(f *health.Facts) {
 		f.DifferingFiles = *differing
 	}
 	f.PolicyFileProblem, f.PolicyFileAdvice = s.admin.policyFile.describeRefusal()
+	if err := s.backupErr.Load(); err != nil && *err != nil {
+		f.BackupProblem = validUTF8((*err).Error())
+	}
 	// Only other nodes, and the clients that they redirect, dial the advertised address.
 	isDialed := s.cfg.TLS != nil && !s.node.IsStandalone()
 	if host, _, _ := net.SplitHostPort(s.node.Addresses().GRPC); isDialed && s.cfg.TLS.Certificate().VerifyHostname(host) != nil {

@@ -80,7 +80,7 @@ func (s *Server) ApplyPolicyFile(ctx context.Context, occasion string) (isChange
 	refusal := &RefusedFileError{err, "correct the cause, and send the node SIGHUP"}
 	if effects, ok := errors.AsType[forgetsUsageError](err); ok {
 		refusal.Err = errors.New(effects.describeLoss())
-		refusal.Advice = "undo the edit and send the node SIGHUP, or accept the loss by running: " + f.FormatCommand(effects.policyNames())
+		refusal.Advice = "run " + f.FormatCommand(effects.policyNames()) + " to accept the loss, or undo the edit and send the node SIGHUP"
 	}
 	f.refusal.Store(refusal)
 	return false, refusal

@@ -137,6 +137,8 @@ type Server struct {
 	edges *Edge
 	// files is the result of listFiles.
 	files []ReloadedFile
+	// backupErr is the argument of the last call of SetBackupError. It is nil before the first call.
+	backupErr atomic.Pointer[error]
 	// differingFiles is health.Facts.DifferingFiles. It is nil before the first comparison.
 	differingFiles atomic.Pointer[map[string][]string]
 

@@ -30,6 +30,9 @@ func (s *Server) WriteSnapshot(ctx context.Context, w io.Writer) (transport.Back
 	return s.admin.writeSnapshot(withCaller(ctx, &Caller{Identity: access.Identity{Name: "scheduled backup"}}), w)
 }
 
+// SetBackupError records the result of the node's latest scheduled backup. The node reports an error as a condition.
+func (s *Server) SetBackupError(err error) { s.backupErr.Store(&err) }
+
 // writeSnapshot serves one caller at a time, because each keeps a frozen copy of the state in memory.
 func (a *Admin) writeSnapshot(ctx context.Context, w io.Writer) (header transport.BackupHeader, size int64, _ error) {
 	select {

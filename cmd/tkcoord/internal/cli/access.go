@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
 	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
 // accessOptions are the settings of a node for authentication and authorization.
@@ -70,6 +71,20 @@ func (o *tokenOptions) open(log *slog.Logger) (token access.Token, err error) {
 		return token, fmt.Errorf("%s: %w", source, err)
 	}
 	return token, nil
+}
+
+// listTokenFiles returns the files of the tokens, so that a running node can report an invalid one.
+func (o *accessOptions) listTokenFiles() (files []rpc.ReloadedFile) {
+	for _, t := range o.tokens {
+		check := func() error {
+			_, err := access.OpenToken(t.caller, t.file, slog.New(slog.DiscardHandler))
+			return err
+		}
+		if t.file != "" {
+			files = append(files, rpc.ReloadedFile{Flag: t.setting() + "-file", Check: secretfile.NewChecker(t.file, check).Read})
+		}
+	}
+	return files
 }
 
 // hasCallers reports whether any token or callers file is set.
@@ -144,12 +159,11 @@ func (o *accessOptions) validate(hasTLS, isStandalone bool) error {
 		return errors.Join(append(errs, err)...)
 	}
 	needsNodeToken := !isStandalone && (o.plainGRPC || !hasTLS)
-	if err := c.Check(needsNodeToken); err != nil && o.callersFile != "" {
-		errs = append(errs, fmt.Errorf("--callers: %w", err))
-	} else if err != nil {
-		errs = append(errs, fmt.Errorf("--app-token-file, --operator-token-file: %w", err))
+	err = c.Check(needsNodeToken)
+	if err != nil && o.callersFile != "" {
+		err = fmt.Errorf("--callers: %w", err)
 	}
-	return errors.Join(errs...)
+	return errors.Join(append(errs, err)...)
 }
 
 // configure sets the authorization fields of c. It opens the callers file and the secret files.

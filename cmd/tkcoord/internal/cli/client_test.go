@@ -296,7 +296,7 @@ func TestTLS(t *testing.T) {
 		{"directory", secure, "--tls-dir " + dir, ""},
 		{"files", secure, "--tls-ca " + dir + "/ca.pem --tls-cert " + dir + "/client-ops.pem --tls-key " + dir + "/client-ops-key.pem", ""},
 		{"plaintext client", secure, "",
-			`it does not accept plaintext gRPC \(use the port of the node's --grpc, usually 7700, and --tls-dir if the node has TLS\)`},
+			`it does not accept plaintext gRPC \(use the port of the node's --grpc, usually 7700, and --tls-dir or --tls-ca if it has TLS\)`},
 		{"plaintext node", plaintext, "--tls-dir " + dir, `the node does not use TLS \(leave out the --tls flags\)`},
 		{"other authority", secure, "--tls-dir " + stranger,
 			`its certificate was issued by an authority that is not in --tls-ca \(use the ca.pem of this cluster\)`},
@@ -326,12 +326,12 @@ func TestConnectErrors(t *testing.T) {
 		want   string
 	}{
 		{"address not listed", true, &tls.CertificateVerificationError{Err: x509.HostnameError{Certificate: cert, Host: "db"}},
-			"x509: certificate is valid for n1.demo.tkcoord, not db (the node's certificate has to list the address, " +
-				"see tkcoord cert node --host)"},
+			"x509: certificate is valid for n1.demo.tkcoord, not db (give --addr a name that the node's certificate lists, " +
+				"or see tkcoord cert node --host)"},
 		{"closed", true, io.EOF, "it closed the connection (it is not a gRPC server, or refuses the certificate)"},
 		{"reset", false, &net.OpError{
 			Op: "read", Err: os.NewSyscallError("read", syscall.ECONNRESET),
-		}, "it does not accept plaintext gRPC (use the port of the node's --grpc, usually 7700, and --tls-dir if the node has TLS)"},
+		}, "it does not accept plaintext gRPC (use the port of the node's --grpc, usually 7700, and --tls-dir or --tls-ca if it has TLS)"},
 		{"unreachable", false, &net.OpError{Op: "dial", Err: os.NewSyscallError("connect", syscall.EHOSTUNREACH)}, "no route to host"},
 		{"no such host", false, &net.OpError{Op: "dial", Err: &net.DNSError{Name: "db", Err: "no such host"}}, "no such host"},
 	}

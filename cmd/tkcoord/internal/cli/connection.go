@@ -120,7 +120,7 @@ func (l *nodeConn) connectError() error {
 		return hint(errors.New("the node does not use TLS"), "leave out the --tls flags")
 	}
 	if _, ok := errors.AsType[x509.HostnameError](l.lastErr); ok {
-		return hint(rootCause(l.lastErr), "the node's certificate has to list the address, see tkcoord cert node --host")
+		return hint(rootCause(l.lastErr), "give --addr a name that the node's certificate lists, or see tkcoord cert node --host")
 	}
 	if l.lastErr != nil && health.IsExpiry(l.lastErr.Error()) {
 		return hint(rootCause(l.lastErr), "%s", health.ExpiryAdvice)
@@ -141,7 +141,7 @@ func (l *nodeConn) connectError() error {
 	case closed && l.secure:
 		return hint(errors.New("it closed the connection"), "it is not a gRPC server, or refuses the certificate")
 	case closed:
-		return hint(errors.New("it does not accept plaintext gRPC"), wrongPortHint+", and --tls-dir if the node has TLS")
+		return hint(errors.New("it does not accept plaintext gRPC"), wrongPortHint+", and --tls-dir or --tls-ca if it has TLS")
 	}
 	return rootCause(l.lastErr)
 }

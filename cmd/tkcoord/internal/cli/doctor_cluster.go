@@ -131,7 +131,7 @@ var checksByCause = map[health.Cause]string{
 	health.RegionCopy: checkParents, health.RegionAwaited: checkHolds, health.DiskSlow: checkDisk,
 	health.MemoryLow: checkMemory, health.StateFull: checkMemory, health.StateNearlyFull: checkMemory,
 	health.CertificateMismatch: checkCertificates, health.FileInvalid: checkFiles, health.FileDiffers: checkFiles,
-	health.PolicyFileRefused: checkFiles,
+	health.PolicyFileRefused: checkFiles, health.BackupFailed: checkBackups,
 }
 
 // defaultAdvice has the advice of each check for a condition that has none of its own.
@@ -344,7 +344,7 @@ func (d *diagnosis) examineAccess(nodes []*nodeFacts) {
 				"Once tkcoord doctor refused lists nobody, restart it without --roles warn.")
 		}
 	}
-	d.pass(checkAccess, "callers are authenticated, and other machines connect with TLS")
+	d.pass(checkAccess, "all callers are authenticated, and none can come from another machine without TLS")
 }
 
 func (d *diagnosis) examineListeners(n *nodeFacts) {

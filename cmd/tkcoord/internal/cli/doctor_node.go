@@ -331,8 +331,12 @@ func (d *diagnosis) examineData(o *serveOptions, running bool) {
 		d.warn(checkData, "", err.Error(), "Set TMPDIR to a directory with room for a copy of the data directory.")
 	case err != nil:
 		d.addError(checkData, "", explainStartError(err), "Check --data and --node-id. If data is lost, see docs/operators/recovery.md.")
+	case o.standalone.isOn && report.NotStandalone != nil:
+		d.addError(checkData, "", report.NotStandalone, "Start the node without --standalone.")
 	case running:
 		d.pass(checkData, o.data+" is in use, so its log was not read")
+	case report.LastIndex == 0 && o.standalone.isOn && o.checkNoBackups() != nil:
+		d.addError(checkData, "", o.checkNoBackups(), "The node does not start like this.")
 	case report.LastIndex == 0 && o.standalone.isOn:
 		d.pass(checkData, o.data+" has no log: the node bootstraps itself")
 	case report.LastIndex == 0:

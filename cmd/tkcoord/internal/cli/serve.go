@@ -395,7 +395,10 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	hangups, stop := handleDaemonSignals()
 	defer stop()
 	log := newLogger(stderr, o.logLevel, o.logFormat).With("node", o.nodeID)
-	if err := errors.Join(o.generateTokens(), o.backups.createDirectory()); err != nil {
+	if err := o.backups.createDirectory(); err != nil {
+		return fmt.Errorf("--backup-dir: %w", err)
+	}
+	if err := o.generateTokens(); err != nil {
 		return explainStartError(err)
 	}
 	c, err := o.serverConfig(log)
@@ -424,7 +427,12 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	defer runtime.KeepAlive(newBallast(os.Getenv))
 	s, err := server.Open(c)
 	if err != nil {
-		return explainStartError(err)
+		return o.explainOpenError(err)
+	}
+	if o.standalone.isOn && s.Node().IsNew() { // An earlier start may have opened the directory, so that validate has not checked it.
+		if err := o.checkNoBackups(); err != nil {
+			return errors.Join(err, s.Close())
+		}
 	}
 	o.logWarnings(log, []net.Addr{s.GRPCAddr(), s.APIAddr()}, s.EnvoyAddr())
 	where := o.describeAddresses(s)
@@ -536,7 +544,7 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		Limits:        o.bounds.Limits,
 		MaxQueueDelay: o.maxQueueDelay,
 		ShutdownDelay: o.shutdownDelay,
-		Files:         o.listSecretFiles(),
+		Files:         append(o.listSecretFiles(), o.access.listTokenFiles()...),
 		PolicyFile:    o.newPolicyFile(log),
 		API:           o.api,
 		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure, DeliveryDelay: o.envoy.deliveryTime},

@@ -49,11 +49,11 @@ func (o *backupOptions) createDirectory() error {
 		return nil
 	}
 	if err := os.MkdirAll(o.dir, 0o700); err != nil {
-		return fmt.Errorf("--backup-dir: %v", err) //nolint:errorlint // The advice of explainStartError is about --data.
+		return err
 	}
 	probe, err := newPartialSnapshot(partialPathIn(o.dir))
 	if err != nil {
-		return fmt.Errorf("--backup-dir: %v", err) //nolint:errorlint // See above.
+		return err
 	}
 	probe.discard()
 	return nil
@@ -64,7 +64,12 @@ func (o *backupOptions) run(ctx context.Context, s *server.Server, log *slog.Log
 	if o.dir == "" {
 		return
 	}
-	saveEvery(ctx, o.dir, o.every, func() error { return o.save(ctx, s) }, func(err error, retryIn time.Duration) {
+	save := func() error {
+		err := o.save(ctx, s)
+		s.RPC().SetBackupError(err)
+		return err
+	}
+	saveEvery(ctx, o.dir, o.every, save, func(err error, retryIn time.Duration) {
 		log.Error("the backup has failed", "directory", o.dir, "err", err, "retry_in", retryIn)
 	})
 }

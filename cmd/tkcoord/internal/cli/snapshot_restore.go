@@ -46,13 +46,16 @@ has newer data than the snapshot.`,
 				c.addrs = nil // the default address is this node, which is stopped
 			}
 			r.resolveDataDir(cmd)
-			if v := os.Getenv(envName("node-id")); v != "" && !cmd.Flags().Changed("node-id") {
-				node = v
+			path, err := chooseSnapshot(args[0])
+			if !cmd.Flags().Changed("node-id") {
+				if stored, ok := readSnapshotHeader(path); ok && stored.head.Standalone {
+					node = stored.head.Node
+				}
+				node = cmp.Or(os.Getenv(envName("node-id")), node)
 			}
 			if !isValidName(node) {
 				return usagef("--node-id: got %q, want 1 to 63 lower-case letters, digits and inner hyphens", node)
 			}
-			path, err := chooseSnapshot(args[0])
 			if err != nil {
 				return err
 			}
@@ -60,7 +63,7 @@ has newer data than the snapshot.`,
 		},
 	}
 	r.register(cmd.Flags())
-	cmd.Flags().StringVar(&node, "node-id", node, "`name` of the node, the same as for tkcoord serve")
+	cmd.Flags().StringVar(&node, "node-id", node, "`name` of the node, the same as for tkcoord serve; a standalone node keeps its name")
 	cmd.Flags().BoolVar(&r.drill, "drill", false, "test the backup: the copy gets a new cluster ID, so that it cannot affect production")
 	registerYes(cmd, &r.yes)
 	return cmd
@@ -115,6 +118,9 @@ func (a *cli) restore(ctx context.Context, c *client, path, node string, r *reco
 			Choice     recoveryChoice `json:"choice"`
 			Holds      []plannedHold  `json:"holds"` // with the choice safety
 		}{node, head.ClusterID, r.generation, r.choice, r.holds})
+	}
+	if head.Standalone {
+		return a.print("restored. Start node %s now, with --standalone\n%s", node, r.outcomeText())
 	}
 	return a.print("restored. Start node %s now; the others join it with empty data directories\n%s", node, r.outcomeText())
 }

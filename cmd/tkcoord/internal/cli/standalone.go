@@ -58,7 +58,7 @@ func (o *serveOptions) resolveStandalone(flags *pflag.FlagSet) error {
 	}
 	for i := range o.access.tokens {
 		if t := &o.access.tokens[i]; !t.isSet() && !o.insecure {
-			t.file, t.isGenerated = filepath.Join(o.data, t.caller.Name+".token"), true
+			t.file, t.isGenerated = o.generatedTokenPath(t), true
 		}
 	}
 	var errs []error
@@ -82,6 +82,9 @@ func (o *serveOptions) validateStandalone() error {
 	if !o.standalone.isOn {
 		refuse(o.standalone.policies != "", "--policies: it needs --standalone; a cluster takes its policies from "+
 			"tkcoord init --policies, and later from tkcoord policy apply")
+		_, err := os.Stat(o.generatedTokenPath(&o.access.tokens[1]))
+		refuse(err == nil && !o.hasTLS() && !o.access.hasCallers() && !o.insecure, "--data: "+o.data+" has the tokens of a standalone "+
+			"node, and this node would serve callers without a token: add --standalone, or give --insecure if that is meant")
 		return errors.Join(errs...)
 	}
 	refuse(o.insecure && (o.access.hasCallers() || o.hasTLS()), "--insecure: it makes a standalone node serve everyone, "+
@@ -92,7 +95,6 @@ func (o *serveOptions) validateStandalone() error {
 		"let Envoy send the application's token in the initial_metadata of its grpc_service, or give --insecure")
 	refuse(o.access.plainGRPC && o.hasTLS(), "--tls-terminated-by-proxy: a standalone node would then not use its certificate: "+
 		"leave out one of them")
-	refuse(o.standalone.policies == stdinPath, "--policies: got -, want a file or directory that the node can read again")
 	if _, isUnused := transport.ReadOwner(o.data); isUnused && len(errs) == 0 {
 		errs = append(errs, o.checkNoBackups(), o.checkPolicyFile())
 	}
@@ -130,12 +132,15 @@ func (o *serveOptions) newPolicyFile(log *slog.Logger) *rpc.PolicyFile {
 	if o.standalone.policies == "" {
 		return nil
 	}
-	path := absolutePath(o.standalone.policies)
+	path, tokenFile := absolutePath(o.standalone.policies), o.access.tokens[1].file
 	return &rpc.PolicyFile{
 		Path: path,
 		Read: func(ctx context.Context) ([]policy.Policy, error) { return readPolicyFile(ctx, path, log) },
 		FormatCommand: func(forgotten []string) string {
 			command := "tkcoord policy apply -f " + shellWord(path) + " --prune"
+			if tokenFile != "" {
+				command += " --token-file " + shellWord(absolutePath(tokenFile))
+			}
 			if len(forgotten) > 0 {
 				command += " --yes " + forgetFlag(forgotten)
 			}
@@ -157,7 +162,12 @@ const policyReadTimeout = 10 * time.Second
 func readPolicyFile(ctx context.Context, path string, log *slog.Logger) ([]policy.Policy, error) {
 	ctx, cancel := context.WithTimeout(ctx, policyReadTimeout)
 	defer cancel()
-	loaded, err := runInterruptible(ctx, func() (*policySources, error) { return loadPolicySources([]string{path}, nil) })
+	loaded, err := runInterruptible(ctx, func() (*policySources, error) {
+		if info, err := os.Stat(path); path == stdinPath || err == nil && !info.IsDir() && !info.Mode().IsRegular() {
+			return nil, fmt.Errorf("got %s, want a file or directory that the node can read again", path)
+		}
+		return loadPolicySources([]string{path}, nil)
+	})
 	if errors.Is(err, errInterrupted) {
 		return nil, fmt.Errorf("read %s: %w", path, ctx.Err())
 	}
@@ -178,6 +188,20 @@ func readPolicyFile(ctx context.Context, path string, log *slog.Logger) ([]polic
 		log.Warn("the policy file has a warning", "warning", warning)
 	}
 	return f.Policies, nil
+}
+
+// explainOpenError is like explainStartError, but knows that a standalone node cannot get lost data from other nodes.
+func (o *serveOptions) explainOpenError(err error) error {
+	if o.standalone.isOn && (errors.Is(err, store.ErrIncomplete) || errors.Is(err, store.ErrDamaged)) {
+		problem := strings.Replace(err.Error(), "; "+store.ResetAdvice, "", 1)
+		return hint(errors.New(problem), "if it cannot be repaired, move the data directory away and restore a backup; "+
+			"see Backups in docs/operators/standalone.md")
+	}
+	return explainStartError(err)
+}
+
+func (o *serveOptions) generatedTokenPath(t *tokenOptions) string {
+	return filepath.Join(o.data, t.caller.Name+".token")
 }
 
 // generateTokens creates the files of the generated tokens that do not exist yet.

@@ -2,8 +2,10 @@ package cli
 
 import (
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"net"
 	"net/http"
 	"os"
@@ -284,6 +286,14 @@ func TestStandaloneNeedsTokenForEveryCall(t *testing.T) {
 		return code == http.StatusUnauthorized
 	})
 	n.wantRemaining("reports", 7)
+	if err := os.Remove(filepath.Join(n.data, "app.token")); err != nil {
+		t.Fatal(err)
+	}
+	awaitFinding(t, n.asOperator(), severityFail, checkFiles, "--app-token-file is invalid")
+
+	// Without --standalone, the node would serve the same data to everyone.
+	d, _ := runDoctor(t, "node", "--node-id", "node-1", "--data", n.data, "--raft", n.at["grpc"], "--grpc", n.at["grpc"])
+	d.wants(t, severityFail, checkSettings, "add --standalone")
 }
 
 // wantUnauthenticated calls each method of a service without a token, and returns the number of those that the address serves.
@@ -464,9 +474,9 @@ func TestStandalonePolicyFile(t *testing.T) {
 	}
 
 	// The command that the node has logged accepts the loss.
-	_, command, _ := strings.Cut(n.out.String(), "by running: tkcoord ")
-	command, _, _ = strings.Cut(command, `"`)
-	if r := n.operate(strings.Fields(command)...); r.code != exitDone {
+	_, command, _ := strings.Cut(n.out.String(), `advice="run tkcoord `)
+	command, _, _ = strings.Cut(command, " to accept the loss")
+	if r := tkcoord(t, append(strings.Fields(command), "--addr", n.at["grpc"], "--timeout", testTimeout.String())...); r.code != exitDone {
 		t.Fatalf("tkcoord %s: %+v", command, r)
 	}
 	if code, _ := n.check(n.token("app"), "reports"); code != http.StatusNotFound {
@@ -503,10 +513,32 @@ func TestStandaloneRefusesClusterMember(t *testing.T) {
 	if code := n.wait(); code == exitDone || !strings.Contains(n.out.String(), "its cluster has other members: b") {
 		t.Errorf("the node ended with %d, want a refusal", code)
 	}
+	d, _ := runDoctor(t, "node", "--standalone", "--data", filepath.Join(c.dir, "a"),
+		"--grpc", ports.Must(t), "--http", ports.Must(t), "--api", n.api)
+	d.wants(t, severityFail, checkData, "its cluster has other members: b")
 	for _, member := range c.nodes {
 		member.start()
 	}
 	c.waitReady(t)
+}
+
+func TestRegionCannotRunStandalone(t *testing.T) {
+	t.Parallel()
+	n := newStandalone(t, dailyLimits("reports 10"))
+	o := devOptions{nodes: 1, services: defaultServiceOptions(), regions: devRegionOptions{names: []string{"eu"}}}
+	dir, log := t.TempDir(), slog.New(slog.DiscardHandler)
+	c, err := openDevCluster(t.Context(), &o, dir, nil, log)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(c.waitReady(t.Context(), testTimeout), c.openRegions(t.Context(), &o, dir, log), c.close()); err != nil {
+		t.Fatal(err)
+	}
+	n.args = append(n.args, "--data", nodeDir(filepath.Join(dir, "regions", "eu"), "eu-1"), "--cluster", "eu")
+	n.run()
+	if code := n.wait(); code == exitDone || !strings.Contains(n.out.String(), "its cluster is a region") {
+		t.Errorf("the node ended with %d, want a refusal", code)
+	}
 }
 
 func TestStandaloneBackups(t *testing.T) {
@@ -526,16 +558,30 @@ func TestStandaloneBackups(t *testing.T) {
 	if err := os.RemoveAll(n.data); err != nil {
 		t.Fatal(err)
 	}
-	n.run()
-	if code := n.wait(); code == exitDone || !strings.Contains(n.out.String(), "tkcoord snapshot restore "+dir) {
-		t.Fatalf("without its data, the node ended with %d, want a refusal", code)
+	wantRefusal := func() {
+		t.Helper()
+		n.run()
+		if code := n.wait(); code == exitDone || !strings.Contains(n.out.String(), "tkcoord snapshot restore "+dir) {
+			t.Fatalf("without its data, the node ended with %d, want a refusal", code)
+		}
 	}
-	r := tkcoord(t, "snapshot", "restore", dir, "--data", n.data, "--node-id", "restored", "--choose", "service", "--yes")
-	if r.code != exitDone {
+	wantRefusal()
+	mistaken := &child{t: t, name: "node-1", args: []string{"--data", n.data}} // A start without --standalone creates an empty log.
+	mistaken.start()
+	mistaken.kill()
+	wantRefusal()
+
+	r := tkcoord(t, "snapshot", "restore", dir, "--data", n.data, "--choose", "service", "--yes")
+	if r.code != exitDone || !strings.Contains(r.stdout, "Start node node-1 now, with --standalone") {
 		t.Fatalf("restore: %+v", r)
 	}
 	n.startReady()
 	n.wantRemaining("reports", 8)
+
+	if err := os.Rename(dir, dir+".away"); err != nil {
+		t.Fatal(err)
+	}
+	awaitFinding(t, n.asOperator(), severityFail, checkBackups, "its latest backup has failed")
 }
 
 func TestStandaloneSettings(t *testing.T) {
@@ -549,6 +595,7 @@ func TestStandaloneSettings(t *testing.T) {
 		{"--standalone --policies " + fileOf(t, "typo.yaml", "version: 2\npolicies:\n  a: { limt: 1 }\n"), "", "typo.yaml:3"},
 		{"--standalone --policies missing.yaml", "", "missing.yaml"},
 		{"--standalone --policies -", "", "read again"},
+		{"--standalone --policies " + os.DevNull, "", "read again"},
 		{"--standalone --join 127.0.0.1:7702", "", "--join: a standalone node has no peers"},
 		{"--standalone", "TKCOORD_RAFT=127.0.0.1:7701", "--raft: a standalone node has no peers"},
 		{"--standalone --roles warn", "", "without a token"},
