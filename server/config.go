@@ -31,6 +31,8 @@ type Config struct {
 	// GRPCTLS secures the gRPC listener and the gRPC connections to other nodes. If it is nil, they
 	// use plaintext. Node.TLS secures the Raft connections.
 	GRPCTLS *pki.TLS
+	// AcceptsPlaintext makes the listeners that GRPCTLS secures also serve clients that use no TLS and present a token.
+	AcceptsPlaintext bool
 	// IsBehindProxy is true if a proxy encrypts the traffic of clients, so that the node needs no GRPCTLS. It affects only diagnostics.
 	IsBehindProxy bool
 	// Callers assigns roles to tokens, and to certificates that name no role. Without Callers and

@@ -118,7 +118,8 @@ func (s *Server) describeListeners() (all []*tkcoordv1.Listener) {
 		}
 	}
 	cfg := &s.cfg
-	isEncrypted, authenticates := cfg.GRPCTLS != nil || cfg.IsBehindProxy, cfg.GRPCTLS != nil || cfg.Callers != nil
+	isEncrypted := cfg.GRPCTLS != nil && !cfg.AcceptsPlaintext || cfg.IsBehindProxy
+	authenticates := cfg.GRPCTLS != nil || cfg.Callers != nil
 	add("grpc", s.listeners.grpc, isEncrypted, authenticates)
 	add("api", s.listeners.api, isEncrypted, authenticates)
 	add("envoy", s.listeners.envoy, isEncrypted && !cfg.Envoy.Insecure, authenticates && !cfg.Envoy.Insecure)

@@ -163,6 +163,7 @@ func (s *Server) openRPC() (err error) {
 		Traces:         s.telemetry.tracerProvider(),
 		Log:            s.log,
 	}
+	cfg.AcceptsPlaintext = s.cfg.AcceptsPlaintext
 	if s.cfg.Network != nil {
 		cfg.Dial = s.cfg.Network.Dial
 	}

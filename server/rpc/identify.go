@@ -91,12 +91,12 @@ func (s *Server) handshake(
 	listener handshake.Listener,
 	guarded *preauth.Conn,
 	paced *admission.Conn,
-	secure func(net.Conn) (net.Conn, credentials.AuthInfo, error),
+	secure secureFunc,
 	watch func(conn net.Conn, paced *admission.Conn, caller *Caller) net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
 	caller := &Caller{Address: paced.RemoteAddr().String()}
 	watched := s.node.Handshakes().Watch(listener, paced)
-	conn, info, err := secure(watched)
+	conn, info, err := s.secureConn(watched, secure)
 	if err != nil {
 		watched.Fail(err)
 		return conn, info, err

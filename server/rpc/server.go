@@ -52,6 +52,8 @@ type Config struct {
 	// TLS secures the listener and requires a certificate from every client. If it is nil, the
 	// listener uses plaintext.
 	TLS *pki.TLS
+	// AcceptsPlaintext makes the listeners with TLS also serve clients that use no TLS and present a token.
+	AcceptsPlaintext bool
 	// DenyList is the node's list of revoked certificates, whose state Access.Certificates reports.
 	// It may be nil.
 	DenyList *pki.DenyList

@@ -23,7 +23,7 @@ type accessOptions struct {
 	callersFile                        string
 	fleetSecretFile, monitorSecretFile string
 	gossipKeyFile                      string
-	plainGRPC                          bool
+	plainGRPC, acceptsPlaintext        bool
 	// tokens has the settings of the application's token and of the operator's.
 	tokens [2]tokenOptions
 }
@@ -131,6 +131,8 @@ func (o *accessOptions) register(f *pflag.FlagSet) {
 	}
 	f.BoolVar(&o.plainGRPC, "tls-terminated-by-proxy", false,
 		"a proxy or mesh terminates TLS, so --grpc is plaintext; callers and nodes authenticate with tokens, see --callers")
+	f.BoolVar(&o.acceptsPlaintext, "accept-plaintext", false,
+		"while clients move to TLS: also serve those that send a token without TLS, at the same ports")
 	f.StringVar(&o.gossipKeyFile, "gossip-key-file", "", "`file` with the gossip keys, each 16, 24 or 32 bytes in base64, "+
 		"one per line: the first is used to encrypt, and all are accepted. "+
 		"Required unless --gossip is a loopback address. "+envName("gossip-key")+" can hold the key instead")
@@ -151,6 +153,9 @@ func (o *accessOptions) validate(hasTLS, isStandalone bool) error {
 	if o.plainGRPC && !o.hasCallers() {
 		errs = append(errs, errors.New("--tls-terminated-by-proxy: without certificates callers need tokens: give --callers"))
 	}
+	if terminatesTLS := hasTLS && !o.plainGRPC; o.acceptsPlaintext && (!terminatesTLS || !o.hasCallers()) {
+		errs = append(errs, errors.New("--accept-plaintext: it needs --tls-cert and tokens, and no --tls-terminated-by-proxy"))
+	}
 	if !o.hasCallers() {
 		return errors.Join(errs...)
 	}
@@ -168,7 +173,7 @@ func (o *accessOptions) validate(hasTLS, isStandalone bool) error {
 
 // configure sets the authorization fields of c. It opens the callers file and the secret files.
 func (o *accessOptions) configure(c *server.Config, d *serviceOptions, log *slog.Logger) (err error) {
-	c.Lenient, c.IsBehindProxy = o.roles == rolesWarn, o.plainGRPC
+	c.Lenient, c.IsBehindProxy, c.AcceptsPlaintext = o.roles == rolesWarn, o.plainGRPC, o.acceptsPlaintext
 	if o.hasCallers() {
 		c.Callers, err = o.openCallers(log)
 		if err != nil {

@@ -378,7 +378,10 @@ func (d *diagnosis) examineListeners(n *nodeFacts) {
 		d.warn(checkAccess, n.NodeId, "Envoys are not authenticated, so whoever reaches "+openToEnvoy[0]+" may use up budgets",
 			"Let only the Envoys reach that port, or give them credentials; see docs/operators/envoy.md.")
 	}
-	if len(unencrypted) > 0 {
+	if len(unencrypted) > 0 && len(n.Certificates) > 0 {
+		d.warn(checkAccess, n.NodeId, "TLS is optional at "+strings.Join(unencrypted, " and ")+", so clients may still expose their tokens",
+			"Once all clients use TLS, restart it without --accept-plaintext.")
+	} else if len(unencrypted) > 0 {
 		d.warn(checkAccess, n.NodeId, "TLS is off at "+strings.Join(unencrypted, " and ")+
 			", so others on the network can read requests and copy tokens", tlsAdvice(n.Standalone))
 	}
