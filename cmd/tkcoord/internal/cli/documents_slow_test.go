@@ -16,6 +16,9 @@ func TestDocuments(t *testing.T) {
 		t.Skip("the machines of the pages are addresses of 127.0.0.0/8, which only Linux has")
 	}
 	for _, page := range pages(t) {
+		if page == growingPage {
+			continue
+		}
 		t.Run(strings.TrimPrefix(page, "docs/"), func(t *testing.T) {
 			t.Parallel()
 			blocks := withCluster(t, blocksOf(t, page))

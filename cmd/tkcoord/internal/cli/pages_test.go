@@ -53,8 +53,8 @@ type directives struct {
 	needs []string
 	// "stops TEXT": before the block runs, the running block that contains TEXT is stopped, as with Ctrl-C.
 	stops string
-	// "after COMMAND": before the block runs, COMMAND causes the failure that the block repairs. Readers do not see it, so they
-	// cannot paste it.
+	// "after COMMAND": before the block runs, COMMAND causes the failure that the block repairs, or stands in for a block that is
+	// not run. Readers do not see it, so they cannot paste it.
 	after string
 	// "long": the rest of the page runs only with -long.
 	long bool
