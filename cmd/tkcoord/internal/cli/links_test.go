@@ -59,6 +59,17 @@ func TestLinks(t *testing.T) {
 	}
 }
 
+// The home page of the site begins with the opening of the README, which ends at the README's first section, and with the picture.
+func TestHomePageHasTheOpeningOfTheReadme(t *testing.T) {
+	t.Parallel()
+	opening, _, _ := strings.Cut(docpage.Read(t, "../../../../README.md"), "\n## ")
+	opening = strings.ReplaceAll(opening, "](docs/", "](")
+	rest, ok := strings.CutPrefix(docpage.Read(t, "../../../../docs/README.md"), opening)
+	if !ok || !strings.HasPrefix(rest, "\n![") {
+		t.Errorf("docs/README.md must begin with this text and a picture:\n%s", opening)
+	}
+}
+
 // pageReference matches the path of a page, and its anchor, as messages, comments and URLs have them.
 var pageReference = regexp.MustCompile(`(docs/[\w/-]+\.md)(?:#([\w-]+))?`)
 
