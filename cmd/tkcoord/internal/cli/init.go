@@ -90,9 +90,9 @@ func newInitCommand(a *cli) *cobra.Command {
 		Short:   "Bootstrap a new cluster",
 		GroupID: groupCluster,
 		Long: `Bootstrap a cluster from the nodes at these gRPC addresses. The nodes must be
-running and have empty data directories. Three nodes is the usual number, and
-tolerates one failure. Run this once for each cluster. Nodes that are started
-later with --join are added automatically.
+running and have empty data directories. Name one node, or three to tolerate one
+failure. Run this once for each cluster. Nodes that are started later with
+--join are added automatically. A node with --standalone bootstraps itself.
 
 Nothing is changed unless every named node responds, is empty, and sees no node
 of an existing cluster. It is therefore safe to run the command again: if the

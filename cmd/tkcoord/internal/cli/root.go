@@ -90,7 +90,8 @@ func newRootCommand(a *cli) *cobra.Command {
 		Use:   "tkcoord",
 		Short: "a replicated coordinator for rate budgets",
 		Long: `tkcoord enforces rate limits and concurrency limits across many processes, from
-a cluster that replicates its state with Raft.
+one node or from a cluster that replicates its state with Raft. To begin, run
+'tkcoord dev' for a trial, or 'tkcoord serve --standalone' for a durable node.
 
 Commands contact the node at --addr, or the first that responds if there are
 several addresses. Each global flag can also be set in the environment, such as
