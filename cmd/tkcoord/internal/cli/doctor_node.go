@@ -197,10 +197,14 @@ func (d *diagnosis) examineNodeSecurity(o *serveOptions) {
 // describeStandaloneListeners returns what a standalone node with these settings would report about its listeners for clients.
 func (o *serveOptions) describeStandaloneListeners() *nodeFacts {
 	n := &nodeFacts{StatusResponse: &tkcoordv1.StatusResponse{Standalone: true}, DiagnosticsResponse: &tkcoordv1.DiagnosticsResponse{}}
+	if o.hasTLS() {
+		n.Certificates = []*tkcoordv1.CertificateExpiry{{Certificate: "own"}}
+	}
+	isEncrypted := o.hasTLS() && !o.access.acceptsPlaintext || o.access.plainGRPC
 	for _, l := range append(o.listListeners(), listenerSetting{"envoy", o.envoy.address}) {
 		if l.address != "" {
 			n.Listeners = append(n.Listeners, &tkcoordv1.Listener{
-				Name: l.flag, Address: l.address, Encrypted: o.hasTLS() || o.access.plainGRPC, Authenticates: !o.insecure,
+				Name: l.flag, Address: l.address, Encrypted: isEncrypted, Authenticates: !o.insecure,
 			})
 		}
 	}

@@ -407,7 +407,8 @@ func TestStandaloneWithServerCertificate(t *testing.T) {
 		return &tls.Certificate{}, nil
 	}}
 	for token, want := range map[string]int{n.token("app"): http.StatusOK, "": http.StatusUnauthorized} {
-		code, body := requestWithToken(t, config, http.MethodPost, "https://"+n.api+"/v1/check", token, `{"key": "ann", "policy": "reports"}`)
+		const check = `{"key": "ann", "policy": "reports"}`
+		code, body := requestWithToken(t, config, http.MethodPost, "https://"+n.api+"/v1/check", token, check)
 		if code != want {
 			t.Errorf("got %d %s, want %d", code, body, want)
 		}
