@@ -115,6 +115,9 @@ func (e *Edge) nextUpdate(last *tkcoordv1.WatchResponse, mail transport.Mail, ke
 		Shares:    wire.PushesToProto(mail.Shares),
 		Recalls:   wire.RecallsToProto(mail.Recalls), RecallsMissed: mail.RecallsMissed,
 	}
+	if next.Leader != nil {
+		next.Leader.Address = leaderAddress(e.dispatcher.node)
+	}
 	keys.addNotices(next)
 	if last == nil {
 		next.PolicyVersion = e.dispatcher.node.Replica().Notice().PolicyVersion
@@ -141,8 +144,13 @@ func wireLeader(n *transport.Node) *tkcoordv1.Leader {
 	return &tkcoordv1.Leader{NodeId: l.ID, Address: l.Address, Term: l.Term}
 }
 
-// leaderAddress returns the leader's gRPC address, or "" if no leader is known.
+// leaderAddress returns the gRPC address to which callers should send their next request. It is the
+// leader's address, or "" if no leader is known. It is also "" at the only member of a cluster: a caller
+// has reached the leader already, perhaps through a port mapping that the node knows nothing about.
 func leaderAddress(n *transport.Node) string {
+	if n.IsOnlyMember() {
+		return ""
+	}
 	l, _ := n.Leader()
 	return l.Address
 }

@@ -124,7 +124,7 @@ func (r *Region) Ping(ctx context.Context, req *tkcoordv1.RegionPingRequest) (*t
 	if err := node.Serving(); err != nil {
 		return nil, toStatus(fmt.Errorf("%w: %w", errNotServing, err), "", r.edges.log)
 	}
-	return &tkcoordv1.RegionPingResponse{LeaderAddress: leaderAddress(node)}, nil
+	return &tkcoordv1.RegionPingResponse{LeaderAddress: wireLeader(node).GetAddress()}, nil
 }
 
 // Watch streams the same updates to a region as Edge.Watch streams to an edge.
