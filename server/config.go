@@ -44,6 +44,9 @@ type Config struct {
 	// FleetSecrets and MonitorSecrets return the shared secrets that the Fleet and Monitor services
 	// accept. They may be nil.
 	FleetSecrets, MonitorSecrets func() []string
+	// TrustsRemoteCallers makes those services, while they have no secrets, accept callers on other
+	// machines like those on this one. It is for development, where a container's host is another machine.
+	TrustsRemoteCallers bool
 
 	// Files lists the reloaded files that no other field stands for, so that the node can report an invalid one.
 	Files []rpc.ReloadedFile

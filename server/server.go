@@ -163,6 +163,8 @@ func (s *Server) openRPC() (err error) {
 		KeyChanged:       s.metrics.observeKeyChange,
 		Traces:           s.telemetry.tracerProvider(),
 		Log:              s.log,
+
+		TrustsRemoteCallers: s.cfg.TrustsRemoteCallers,
 	}
 	if s.cfg.Network != nil {
 		cfg.Dial = s.cfg.Network.Dial

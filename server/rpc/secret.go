@@ -25,6 +25,8 @@ type secretGate struct {
 	header string
 	// secrets returns the secrets that are currently accepted. There are several during a rotation.
 	secrets func() []string
+	// admitsRemote is true if, while no secret is set, callers on other machines are served too.
+	admitsRemote bool
 }
 
 // secretsOf returns f or, if f is nil, a function that returns no secrets.
@@ -40,7 +42,8 @@ func secretsOf(f func() []string) func() []string {
 func (g *secretGate) authorize(ctx context.Context) error {
 	if len(g.secrets()) == 0 {
 		p, ok := peer.FromContext(ctx)
-		if ok && p.Addr != nil && isLocalAddress(p.Addr.Network(), p.Addr.String()) {
+		isLocal := ok && p.Addr != nil && isLocalAddress(p.Addr.Network(), p.Addr.String())
+		if isLocal || g.admitsRemote {
 			return nil
 		}
 		return status.Errorf(codes.Unauthenticated, "%s: no secret is set, so only callers on the node's own machine are served: "+

@@ -83,6 +83,8 @@ type Config struct {
 	// A caller must present one of them. If a function is nil or returns no secrets, its service
 	// accepts callers on this machine and callers that have a role.
 	FleetSecrets, MonitorSecrets func() []string
+	// TrustsRemoteCallers makes a service without secrets accept callers on other machines too.
+	TrustsRemoteCallers bool
 	// Callers assigns roles to tokens, and to certificates that name no role. It may be nil.
 	// Without Callers and TLS, every client that can reach the listener may do everything.
 	Callers *access.Callers
@@ -167,8 +169,8 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	s := &Server{
 		cfg: cfg, node: node, health: health.NewServer(), drain: make(chan struct{}),
 		forwarder: NewForwarder(node, creds, cfg.Dial), catalog: newCatalog(node.Replica()),
-		fleetGate:   secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: secretsOf(cfg.FleetSecrets)},
-		monitorGate: secretGate{name: "monitor", header: reason.MonitorSecretHeader, secrets: secretsOf(cfg.MonitorSecrets)},
+		fleetGate:   secretGate{"fleet", reason.FleetSecretHeader, secretsOf(cfg.FleetSecrets), cfg.TrustsRemoteCallers},
+		monitorGate: secretGate{"monitor", reason.MonitorSecretHeader, secretsOf(cfg.MonitorSecrets), cfg.TrustsRemoteCallers},
 	}
 	s.pools = newPools(node.Bounds(), cfg.Limits)
 	s.scans = newScanner(node, s.pools.scans)

@@ -44,6 +44,7 @@ func (c *contractAddress) overrideGRPC(flags *pflag.FlagSet, grpc *string) (line
 		return "", fmt.Errorf("--port: got %d, want 0 to 65535", c.port)
 	}
 	*grpc = net.JoinHostPort(c.host, strconv.Itoa(c.port))
+	flags.Lookup("grpc").Changed = true // Like any flag, the aliases take precedence over TKCOORD_GRPC, which the image sets.
 	return "--host and --port are read as --grpc " + *grpc, nil
 }
 

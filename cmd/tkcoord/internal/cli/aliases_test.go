@@ -20,15 +20,12 @@ func TestContractFlags(t *testing.T) {
 	} {
 		o, flags := defaultServeOptions(), pflag.NewFlagSet("serve", pflag.ContinueOnError)
 		o.register(flags)
-		if err := flags.Parse(strings.Fields(tt.args)); err != nil {
+		if err := flags.Parse(strings.Fields(tt.args + " --node-id=a --insecure")); err != nil {
 			t.Fatal(err)
 		}
-		if err := resolveSettings(flags, "", func(name string) string {
-			return map[string]string{"TKCOORD_PORT": "tcp://10.0.0.1:7700"}[name]
-		}); err != nil {
-			t.Fatal(err)
-		}
-		line, err := o.contract.overrideGRPC(flags, &o.grpc)
+		environment := map[string]string{"TKCOORD_PORT": "tcp://10.0.0.1:7700", "TKCOORD_GRPC": "127.0.0.1:7700"}
+		err := o.resolve(flags, "", func(name string) string { return environment[name] }, nil)
+		line := o.aliasNotice
 		if err != nil {
 			line, o.grpc = err.Error(), ""
 		}

@@ -9,13 +9,16 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"net/netip"
 	"os"
 	"os/signal"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/internal/policytext"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
@@ -24,11 +27,22 @@ import (
 //go:embed samples.yaml
 var samplePolicies []byte
 
+// devLoopback is the address at which the nodes of a development cluster reach each other.
+var devLoopback = netip.AddrFrom4([4]byte{127, 0, 0, 1})
+
+// devOnlySettings name the variables of the flags that tkcoord serve does not have; see envName.
+var devOnlySettings = []string{"dev-listen", "dev-nodes"}
+
 // devOptions are the settings of a development cluster.
 type devOptions struct {
 	nodes    int
 	data     string
 	basePort int
+	// listen is the IP address of the listeners for clients. The zero value means 127.0.0.1.
+	listen   netip.Addr
+	apiHosts []string
+	// untilEOF is true if the end of standard input stops the cluster.
+	untilEOF bool
 	policies []string
 	strict   bool
 	verbose  bool
@@ -50,7 +64,11 @@ func newDevCommand(a *cli) *cobra.Command {
 		Long: `Run a cluster of one, three or five nodes in this process until Ctrl-C. The
 nodes use real gRPC, gossip and HTTP listeners, logs on disk, and Raft over
 mutual TLS with generated certificates. gRPC and the HTTP API are plaintext and
-listen only on 127.0.0.1, so that tkcoord and curl work without further flags.
+need no token, so that tkcoord and curl work without further flags. They listen
+only on 127.0.0.1, unless --listen names another address.
+
+Four flags can also be set in the environment, for example in a container:
+TKCOORD_DEV_LISTEN, TKCOORD_DEV_NODES, TKCOORD_POLICIES and TKCOORD_API_HOSTS.
 
 With --demo, a fleet of edges sends traffic, and a live view shows what is
 admitted and denied. With --kill-leader, the leader is killed repeatedly, and
@@ -68,10 +86,10 @@ region is cut off, and how the escrow of one busy key follows its demand.`,
 			if err != nil {
 				return usageError{err}
 			}
-			if err := o.services.resolveFromEnv(cmd.LocalFlags()); err != nil {
+			if err := refuseBothNames(cmd.LocalFlags()); err != nil {
 				return usageError{err}
 			}
-			if err := refuseBothNames(cmd.LocalFlags()); err != nil {
+			if err := resolveDevFlags(cmd.LocalFlags()); err != nil {
 				return usageError{err}
 			}
 			alias := o.applyContractFlags(cmd.LocalFlags())
@@ -84,20 +102,20 @@ region is cut off, and how the escrow of one busy key follows its demand.`,
 			for _, line := range advice {
 				fmt.Fprintln(a.stderr, line)
 			}
-			// clean up if the terminal is closed
-			ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP)
-			defer stop()
-			policies, err := o.initialPolicies(ctx, a)
-			if err != nil {
-				return err
-			}
-			return runDev(ctx, &o, policies, a.stdout, a.stderr)
+			return a.dev(cmd.Context(), &o)
 		},
 	}
-	f := cmd.Flags()
+	o.register(cmd.Flags())
+	return cmd
+}
+
+func (o *devOptions) register(f *pflag.FlagSet) {
 	f.IntVar(&o.nodes, "nodes", o.nodes, "`number` of nodes: 1, 3 or 5")
 	f.StringVar(&o.data, "data", "", "`directory` for the nodes' data, kept after exit; the default is a temporary directory")
 	f.IntVar(&o.basePort, "base-port", o.basePort, "first `port`: node i uses up to six ports from base + 10·i; 0 picks free ones")
+	f.TextVar(&o.listen, "listen", devLoopback, "IP `address` for gRPC, the HTTP API and metrics; 0.0.0.0 means all interfaces")
+	f.StringSliceVar(&o.apiHosts, "api-hosts", nil, "public DNS `names` by which clients may reach the HTTP API")
+	f.BoolVar(&o.untilEOF, "until-eof", false, "also stop at the end of standard input, so that the cluster cannot outlive a test")
 	f.StringArrayVar(&o.policies, "policies", nil, "`file` or directory of policies instead of the samples; may be repeated")
 	o.registerContractFlags(f)
 	registerStrict(f, "strict-policies", &o.strict)
@@ -106,8 +124,54 @@ region is cut off, and how the escrow of one busy key follows its demand.`,
 	o.regions.register(f)
 	o.envoy.register(f, "node i adds 10·i to the port")
 	o.demo.register(f)
-	return cmd
 }
+
+// resolveDevFlags fills some of the flags that were not given from the environment. The other flags
+// ignore it, because variables such as TKCOORD_DATA are meant for tkcoord serve.
+func resolveDevFlags(flags *pflag.FlagSet) error {
+	names := []string{"listen", "nodes", "api-hosts", "fail", "monitor", "monitor-secret", "fleet-secret"}
+	if !flags.Changed("config") {
+		names = append(names, "policies")
+	}
+	some := pflag.NewFlagSet("dev", pflag.ContinueOnError)
+	for _, name := range names {
+		flag := *flags.Lookup(name)
+		if slices.Contains(devOnlySettings, "dev-"+name) {
+			flag.Name = "dev-" + name
+		}
+		some.AddFlag(&flag)
+	}
+	return resolveSettings(some, "", func(name string) string {
+		if name == envName("config") {
+			return ""
+		}
+		return os.Getenv(name)
+	})
+}
+
+// dev runs a development cluster until ctx is done, the terminal is closed or, with --until-eof, stdin ends.
+func (a *cli) dev(ctx context.Context, o *devOptions) error {
+	ctx, stop := signal.NotifyContext(ctx, syscall.SIGHUP)
+	defer stop()
+	policies, err := o.initialPolicies(ctx, a)
+	if err != nil {
+		return err
+	}
+	if o.untilEOF {
+		signal.Ignore(syscall.SIGPIPE) // The reader of stdout has usually gone too, and the cluster must still clean up.
+		go func() {
+			_, _ = io.Copy(io.Discard, a.stdin) // An error also ends the input.
+			stop()
+		}()
+	}
+	if o.isExposed() {
+		fmt.Fprintf(a.stderr, "warning: listening on %s without tokens: anyone who connects can read keys and change limits\n", o.listen)
+	}
+	return runDev(ctx, o, policies, a.stdout, a.stderr)
+}
+
+// isExposed reports whether other machines may be able to reach the cluster.
+func (o *devOptions) isExposed() bool { return o.listen.IsValid() && !o.listen.IsLoopback() }
 
 func (o *devOptions) validate() error {
 	var errs []error
@@ -222,6 +286,9 @@ func programName() string {
 	if exe, err := os.Executable(); err == nil && strings.Contains(exe, "go-build") && filepath.Base(filepath.Dir(exe)) == "exe" {
 		return "go run ./cmd/tkcoord"
 	}
+	if filepath.Base(os.Args[0]) == devProgramName {
+		return "tkcoord"
+	}
 	return os.Args[0]
 }
 
@@ -253,7 +320,7 @@ func suggestions(policies []policy.Policy, program, addr string) string {
 }
 
 // apiURL returns the base URL of the HTTP API of the first node.
-func (c *devCluster) apiURL() string { return "http://" + c.members[0].cfg.API.Address }
+func (c *devCluster) apiURL() string { return "http://" + dialAddress(c.members[0].cfg.API.Address) }
 
 // consoleLines returns a line with the URL of the cluster's console, and one for each of its regions.
 func (c *devCluster) consoleLines() string {
@@ -284,7 +351,7 @@ func (o *devOptions) address(i, portOffset int) string {
 	if o.basePort != 0 {
 		port = o.basePort + 10*i + portOffset
 	}
-	return net.JoinHostPort("127.0.0.1", fmt.Sprint(port))
+	return net.JoinHostPort(devLoopback.String(), fmt.Sprint(port))
 }
 
 func nodeDir(dir, id string) string { return filepath.Join(dir, id) }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -131,12 +132,21 @@ func (p *devPosition) config(o *devOptions, i int, id, dir string, files pki.Fil
 			}
 		}
 	}
-	s.services = o.services
+	if o.listen.IsValid() {
+		for _, at := range []*string{&s.grpc, &s.http, &s.api.Address} {
+			*at = netip.AddrPortFrom(o.listen, netip.MustParseAddrPort(*at).Port()).String()
+		}
+	}
+	if o.listen.IsUnspecified() {
+		s.advertise = devLoopback.String()
+	}
+	s.services, s.api.Hosts = o.services, o.apiHosts
 	s.tuning.Gossip.Timing = loopbackTiming
 	c, err := s.serverConfig(log)
 	if err != nil {
 		return c, err
 	}
+	c.TrustsRemoteCallers = o.isExposed()
 	if o.configureNode != nil {
 		o.configureNode(&c.Node)
 	}
@@ -165,8 +175,6 @@ func (c *devCluster) start(m *devMember) error {
 	if err != nil {
 		return fmt.Errorf("node %s: %w", m.id, err)
 	}
-	a := s.Node().Addresses()
-	m.cfg.GRPCAddress, m.cfg.RaftAddress, m.cfg.HTTPAddress, m.cfg.Node.Gossip.Bind = a.GRPC, a.Raft, a.HTTP, a.Gossip
 	ctx, cancel := context.WithCancel(m.parentCtx)
 	m.server, m.cancel, m.ended = s, cancel, make(chan struct{})
 	ended := m.ended

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"os"
 	"strings"
 
 	"github.com/spf13/pflag"
@@ -44,21 +43,6 @@ func (o *serviceOptions) register(f *pflag.FlagSet) {
 	// These flags are hidden because they expose secrets; see checkSecretFlags. MarkHidden fails
 	// only for undefined flags.
 	_ = errors.Join(f.MarkHidden("monitor-secret"), f.MarkHidden("fleet-secret"))
-}
-
-// resolveFromEnv fills the service flags that were not given from the environment, and never from a
-// settings file. It is for tkcoord dev, whose other flags are not read from the environment.
-func (o *serviceOptions) resolveFromEnv(flags *pflag.FlagSet) error {
-	some := pflag.NewFlagSet("services", pflag.ContinueOnError)
-	for _, name := range []string{"fail", "monitor", "monitor-secret", "fleet-secret"} {
-		some.AddFlag(flags.Lookup(name))
-	}
-	return resolveSettings(some, "", func(name string) string {
-		if name == envName("config") {
-			return ""
-		}
-		return os.Getenv(name)
-	})
 }
 
 // validate reports every setting that is out of range.

@@ -37,15 +37,15 @@ func TestServiceSettings(t *testing.T) {
 			for k, v := range c.env {
 				t.Setenv(k, v)
 			}
-			t.Setenv("TKCOORD_CONFIG", "/nowhere") // resolveFromEnv must not read it
-			o := defaultServiceOptions()
+			t.Setenv("TKCOORD_CONFIG", "/nowhere") // resolveDevFlags must not read it
+			o := devOptions{services: defaultServiceOptions()}
 			f := pflag.NewFlagSet("test", pflag.ContinueOnError)
 			o.register(f)
 			if err := f.Parse(c.args); err != nil {
 				t.Fatal(err)
 			}
-			if err := o.resolveFromEnv(f); err != nil || o != c.want {
-				t.Errorf("got %+v, %v, want %+v", o, err, c.want)
+			if err := resolveDevFlags(f); err != nil || o.services != c.want {
+				t.Errorf("got %+v, %v, want %+v", o.services, err, c.want)
 			}
 		})
 	}

@@ -5,8 +5,18 @@ import (
 	"context"
 	"os"
 	"os/signal"
+	"path/filepath"
 	"syscall"
+	"time"
 )
+
+// devProgramName is the name under which the program runs tkcoord dev. The image has a link with this
+// name, for CI services that can choose a container's entry point but not its arguments.
+const devProgramName = "tkcoord-dev"
+
+// duplicateSignalTime is the time after the first SIGINT or SIGTERM in which further ones are ignored.
+// Launchers such as npx pass on a Ctrl-C that the terminal has already sent to the whole process group.
+const duplicateSignalTime = time.Second
 
 // Main runs the command line of this process and returns its exit code.
 func Main() int {
@@ -14,6 +24,10 @@ func Main() int {
 		return code
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	context.AfterFunc(ctx, stop) // a second signal kills the process immediately
-	return run(ctx, os.Args[1:], os.Stdin, os.Stdout, os.Stderr)
+	context.AfterFunc(ctx, func() { time.AfterFunc(duplicateSignalTime, stop) }) // A later signal kills the process immediately.
+	args := os.Args[1:]
+	if filepath.Base(os.Args[0]) == devProgramName {
+		args = append([]string{"dev"}, args...)
+	}
+	return run(ctx, args, os.Stdin, os.Stdout, os.Stderr)
 }

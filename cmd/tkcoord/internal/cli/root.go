@@ -80,6 +80,7 @@ func commands(a *cli) []*cobra.Command {
 		newSettleCommand(a),
 		newLockCommand(a),
 		newCertCommand(a),
+		newHealthCommand(a),
 		newVersionCommand(a),
 		newManCommand(),
 	}

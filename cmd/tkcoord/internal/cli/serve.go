@@ -364,11 +364,11 @@ func classifySettingsError(err error, settingsFile string) error {
 func (o *serveOptions) resolve(flags *pflag.FlagSet, file string, getenv func(string) string, environ []string) (err error) {
 	var secretErr error
 	o.secretWarnings, secretErr = checkSecretFlags(flags)
-	if err := resolveSettings(flags, file, getenv); err != nil {
-		return err
-	}
 	o.aliasNotice, err = o.contract.overrideGRPC(flags, &o.grpc)
 	if err != nil {
+		return err
+	}
+	if err := resolveSettings(flags, file, getenv); err != nil {
 		return err
 	}
 	o.unknownEnv, err = unknownEnvVars(flags, environ)

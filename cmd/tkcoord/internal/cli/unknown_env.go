@@ -21,7 +21,7 @@ var kubernetesEnvPattern = regexp.MustCompile(`_(SERVICE_HOST|SERVICE_PORT(_\w+)
 // are only returned.
 func unknownEnvVars(flags *pflag.FlagSet, environ []string) (others []string, err error) {
 	known := []string{tokenVariable, lockTokenVariable}
-	for _, name := range globalFlags {
+	for _, name := range slices.Concat(globalFlags, devOnlySettings) {
 		known = append(known, envName(name))
 	}
 	flags.VisitAll(func(f *pflag.Flag) {
