@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import threading
+from importlib import metadata
 from pathlib import Path
 from typing import Self
 
@@ -21,7 +22,8 @@ class Node:
     """A context manager that runs a node with the policies of a file, and without any counts.
 
     While it is entered, all clients of this process use the node, whatever their settings are. The
-    program is $TKCOORD_BINARY, or else tkcoord on the PATH. The node checks no roles.
+    program is $TKCOORD_BINARY, or else that of the package tkcoord-bin, or else tkcoord on the
+    PATH. The node checks no roles. It stops by itself if this process dies.
 
         def setUp(self):
             self.enterContext(Node("policies.yaml"))
@@ -36,13 +38,11 @@ class Node:
         self._policies = policies
 
     def __enter__(self) -> Self:
-        name = os.environ.get("TKCOORD_BINARY") or "tkcoord"
-        program = shutil.which(name)
-        if program is None:
-            raise ConfigError(f"cannot find {name}: put tkcoord on the PATH, or set TKCOORD_BINARY")
+        flags = ["--nodes=1", "--base-port=0", "--until-eof", f"--policies={self._policies}"]
         self._process = subprocess.Popen(
-            [program, "dev", "--nodes=1", "--base-port=0", f"--policies={self._policies}"],
+            [_find_program(), "dev", *flags],
             env={name: v for name, v in os.environ.items() if not name.startswith("TKCOORD_")},
+            stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             encoding="utf-8",
@@ -57,8 +57,7 @@ class Node:
             raise
         finally:
             watchdog.cancel()
-        # A full pipe would block the node.
-        self._reader = threading.Thread(target=self._process.communicate, daemon=True)
+        self._reader = threading.Thread(target=self._discard_output, daemon=True)
         self._reader.start()
         self._settings = Settings(urls=(self.url,), timeout=MAX_TIMEOUT)  # The machine may be busy.
         test_nodes.append(self._settings)
@@ -81,6 +80,12 @@ class Node:
         self._process.terminate()
         self._reader.join()
 
+    def _discard_output(self) -> None:
+        """Reads the node's output, because a full pipe would block it, and cleans up after it."""
+        with self._process:
+            for _ in self._process.stdout or ():
+                pass
+
     def _await_ready(self) -> None:
         output = ""
         for line in self._process.stdout or ():
@@ -90,3 +95,32 @@ class Node:
             if line.startswith("ready 127."):
                 return
         raise ConfigError(f"the node did not start:\n{output}")
+
+
+def _find_program() -> str:
+    """Returns the path of the program tkcoord, or raises ConfigError."""
+    if name := os.environ.get("TKCOORD_BINARY"):
+        program = shutil.which(name)
+        if program is None:
+            raise ConfigError(f"TKCOORD_BINARY is {name}, which is not a program")
+        return program
+    program = _find_packaged_program() or shutil.which("tkcoord")
+    if program is None:
+        raise ConfigError(
+            "cannot find the program tkcoord: run 'pip install tkcoord-bin', with '--no-index "
+            "--find-links DIRECTORY' for the files of a release, or set TKCOORD_BINARY"
+        )
+    return program
+
+
+def _find_packaged_program() -> str | None:
+    """Returns the program of tkcoord-bin, also if its virtual environment is not activated."""
+    try:
+        package = metadata.distribution("tkcoord-bin")
+    except metadata.PackageNotFoundError:
+        return None
+    for file in package.files or ():
+        if file.stem == "tkcoord" and (program := shutil.which(str(file.locate()))):
+            return program
+    # After 'pip install --target', the list of files has a wrong path for the program.
+    return shutil.which("tkcoord", path=str(package.locate_file("bin")))
