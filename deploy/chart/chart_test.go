@@ -112,6 +112,9 @@ func testOptions(t *testing.T) {
 	if found := regexp.MustCompile(`kind: Job|NetworkPolicy|7704|7705|/operator|callers`).FindString(plain); found != "" {
 		t.Errorf("without options, the resources contain %q", found)
 	}
+	if !strings.Contains(plain, `{name: TKCOORD_API, value: ""}`) {
+		t.Error("without the API, the nodes would still get the image's TKCOORD_API")
+	}
 	if found := regexp.MustCompile(`--forget-usage|--prune`).FindString(render(t, typical)); found != "" {
 		t.Errorf("policies are applied with %s by default", found)
 	}

@@ -4,17 +4,19 @@ import (
 	"archive/tar"
 	"archive/zip"
 	"bytes"
+	"compress/flate"
 	"compress/gzip"
 	"crypto/sha256"
 	"fmt"
+	"hash/crc32"
 	"io/fs"
 	"os"
 	"path/filepath"
 	"time"
 )
 
-// A file is a file or directory in a release, an archive or an image. A directory has fs.ModeDir in
-// its mode, and no data.
+// A file is a file, directory or symbolic link in a release, an archive or an image. A directory has
+// fs.ModeDir in its mode, and no data. A link has fs.ModeSymlink, and its target as data.
 type file struct {
 	// name is a slash-separated path.
 	name string
@@ -67,13 +69,13 @@ func checksums(files []file) file {
 // file for Windows and a tar.gz file for other systems.
 func (t target) archive(extras []file) (file, error) {
 	dir := t.node.releaseName()
-	write, suffix, executable := makeTarGzip, ".tar.gz", ""
+	write, suffix := makeTarGzip, ".tar.gz"
 	if t.node.os == "windows" {
-		write, suffix, executable = makeZip, ".zip", ".exe"
+		write, suffix = makeZip, ".zip"
 	}
 	var all []file
 	for _, b := range t.programs() {
-		all = append(all, file{dir + "/" + b.name + executable, 0o755, b.data})
+		all = append(all, file{dir + "/" + b.fileName(), 0o755, b.data})
 	}
 	for _, f := range extras {
 		all = append(all, file{dir + "/" + f.name, f.mode, f.data})
@@ -117,10 +119,13 @@ func makeTar(files []file, at time.Time, owner int) ([]byte, error) {
 		if f.mode.IsDir() {
 			h.Typeflag, h.Uid, h.Gid = tar.TypeDir, owner, owner
 		}
+		if f.mode&fs.ModeSymlink != 0 {
+			h.Typeflag, h.Linkname, h.Size = tar.TypeSymlink, string(f.data), 0
+		}
 		if err := w.WriteHeader(h); err != nil {
 			return nil, err
 		}
-		if _, err := w.Write(f.data); err != nil {
+		if _, err := w.Write(f.data[:h.Size]); err != nil {
 			return nil, err
 		}
 	}
@@ -128,20 +133,45 @@ func makeTar(files []file, at time.Time, owner int) ([]byte, error) {
 	return b.Bytes(), err
 }
 
+// makeZip returns a zip archive of files, all with the modification time at. Each header has the sizes
+// and the checksum of its file, because PyPI refuses wheels with the data descriptors that
+// zip.Writer.CreateHeader would write.
 func makeZip(files []file, at time.Time) ([]byte, error) {
 	var b bytes.Buffer
 	w := zip.NewWriter(&b)
 	for _, f := range files {
-		h := &zip.FileHeader{Name: f.name, Method: zip.Deflate, Modified: at}
-		h.SetMode(f.mode)
-		part, err := w.CreateHeader(h)
+		packed, err := compressDeflate(f.data)
 		if err != nil {
 			return nil, err
 		}
-		if _, err := part.Write(f.data); err != nil {
+		const deflateVersion = 20 // Version 2.0 of the format has introduced deflate.
+		h := &zip.FileHeader{
+			Name: f.name, Method: zip.Deflate, CreatorVersion: deflateVersion, ReaderVersion: deflateVersion,
+			CRC32: crc32.ChecksumIEEE(f.data), CompressedSize64: uint64(len(packed)), UncompressedSize64: uint64(len(f.data)),
+		}
+		h.SetMode(f.mode)
+		h.SetModTime(at) //nolint:staticcheck // CreateRaw ignores the field Modified.
+		part, err := w.CreateRaw(h)
+		if err != nil {
+			return nil, err
+		}
+		if _, err := part.Write(packed); err != nil {
 			return nil, err
 		}
 	}
 	err := w.Close()
+	return b.Bytes(), err
+}
+
+func compressDeflate(data []byte) ([]byte, error) {
+	var b bytes.Buffer
+	w, err := flate.NewWriter(&b, flate.DefaultCompression)
+	if err != nil {
+		return nil, err
+	}
+	if _, err := w.Write(data); err != nil {
+		return nil, err
+	}
+	err = w.Close()
 	return b.Bytes(), err
 }

@@ -28,6 +28,14 @@ type binary struct {
 
 func (b *binary) platform() string { return b.os + "/" + b.arch }
 
+// fileName returns the name of b when it is installed.
+func (b *binary) fileName() string {
+	if b.os == "windows" {
+		return b.name + ".exe"
+	}
+	return b.name
+}
+
 // releaseName returns the name of b's release files, without their extension.
 func (b *binary) releaseName() string {
 	return strings.Join([]string{b.name, b.version, b.os, b.arch}, "-")

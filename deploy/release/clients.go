@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 )
 
@@ -20,11 +21,14 @@ type clientPackage struct {
 	// commands run in a copy of dir, and create the file that matches the pattern result.
 	commands []string
 	result   string
+	// packProgram returns the packages tkcoord-bin for the same package manager. The argument client
+	// is the name of the client's file, whose version they get.
+	packProgram func(root, client string, programs []*binary) ([]file, error)
 }
 
 var clientPackages = []clientPackage{
 	{
-		dir: "clients/python", manifest: "pyproject.toml", result: "dist/*.whl",
+		dir: "clients/python", manifest: "pyproject.toml", result: "dist/*.whl", packProgram: packWheels,
 		commands: []string{
 			"python3 -m venv .venv",
 			".venv/bin/python -m pip install " + hatchling,
@@ -32,7 +36,7 @@ var clientPackages = []clientPackage{
 		},
 	},
 	{
-		dir: "clients/typescript", manifest: "package.json", result: "*.tgz",
+		dir: "clients/typescript", manifest: "package.json", result: "*.tgz", packProgram: packNPMPackages,
 		// The flags override a user's settings that would leave the package without its compiled code.
 		commands: []string{"npm ci --include=dev --ignore-scripts --no-audit --no-fund", "npm pack --ignore-scripts=false"},
 	},
@@ -45,8 +49,13 @@ var (
 	manifestVersion = regexp.MustCompile(`(?m)^(?:version =|  "version":) "(.+)"`)
 )
 
-// buildClients returns the wheel and the npm tarball that are released with node.
-func buildClients(root string, node *binary) ([]file, error) {
+// buildClients returns the files for pip and npm that are released with node: the clients, and the
+// packages with the program of each of the targets.
+func buildClients(root string, node *binary, targets []target) ([]file, error) {
+	var programs []*binary
+	for _, t := range targets {
+		programs = append(programs, t.node)
+	}
 	var all []file
 	for _, p := range clientPackages {
 		if err := p.checkVersion(root, node.version); err != nil {
@@ -56,7 +65,11 @@ func buildClients(root string, node *binary) ([]file, error) {
 		if err != nil {
 			return nil, fmt.Errorf("build %s, which --clients=false leaves out: %w", p.dir, err)
 		}
-		all = append(all, files...)
+		withProgram, err := p.packProgram(root, files[0].name, programs)
+		if err != nil {
+			return nil, err
+		}
+		all = slices.Concat(all, files, withProgram)
 	}
 	return all, nil
 }

@@ -19,8 +19,11 @@ func TestClientVersions(t *testing.T) {
 			}
 		}
 	}
+	if extra := `bin = ["tkcoord-bin==` + current + `"]`; !strings.Contains(readText(t, "../../clients/python/pyproject.toml"), extra) {
+		t.Errorf("pyproject.toml must have the line %s", extra)
+	}
 	t.Setenv("PATH", "") // The version must be refused before a tool runs.
-	if _, err := buildClients("../..", &binary{version: "99.0.0"}); err == nil || !strings.Contains(err.Error(), "the tag v99.0.0") {
+	if _, err := buildClients("../..", &binary{version: "99.0.0"}, nil); err == nil || !strings.Contains(err.Error(), "the tag v99.0.0") {
 		t.Errorf("got %v, want an error that names the tag", err)
 	}
 }
@@ -30,7 +33,8 @@ func TestClientPackages(t *testing.T) {
 	requireLong(t, "python3", "node", "npm")
 	t.Setenv("NODE_ENV", "production")
 	t.Setenv("npm_config_ignore_scripts", "true")
-	clients, err := buildClients("../..", &binary{version: "0.0.0-20260102030405-0123456789ab", time: time.Unix(1767323045, 0)})
+	node := &binary{version: "0.0.0-20260102030405-0123456789ab", time: time.Unix(1767323045, 0)}
+	clients, err := buildClients("../..", node, []target{sampleTarget("amd64")})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -47,16 +51,16 @@ func TestClientPackages(t *testing.T) {
 	}
 	t.Chdir(dist)
 	t.Log(readText(t, "SHA256SUMS"))
-	if checked := mustRun(t, "sha256sum", "--check", "--strict", "SHA256SUMS"); strings.Count(checked, "tkcoord-") != 2 {
-		t.Errorf("SHA256SUMS must cover both files:\n%s", checked)
+	if checked := mustRun(t, "sha256sum", "--check", "--strict", "SHA256SUMS"); strings.Count(checked, ": OK") != 5 {
+		t.Errorf("SHA256SUMS must cover two clients and three packages of the program:\n%s", checked)
 	}
 
 	t.Chdir(t.TempDir())
 	mustRun(t, "python3", "-m", "venv", "venv")
-	mustRun(t, "venv/bin/pip", "install", onlyFile(t, filepath.Join(dist, "*.whl")))
+	mustRun(t, "venv/bin/pip", "install", onlyFile(t, filepath.Join(dist, "tkcoord-*.whl")))
 	mustRun(t, "venv/bin/python", "-c", "from tkcoord import AsyncClient, Client, testing")
 	onlyFile(t, "venv/lib/*/site-packages/tkcoord/py.typed")
-	mustRun(t, "npm", "install", "--prefix", ".", "--no-audit", onlyFile(t, filepath.Join(dist, "*.tgz")))
+	mustRun(t, "npm", "install", "--prefix", ".", "--no-audit", onlyFile(t, filepath.Join(dist, "tkcoord-[0-9]*.tgz")))
 	mustRun(t, "node", "--input-type=module", "--eval",
 		`import { Client } from "tkcoord"; import "tkcoord/express"; import "tkcoord/fetch"; import "tkcoord/testing";`)
 	mustRun(t, "node", "--eval", `require("tkcoord"); require("./node_modules/tkcoord/dist/undici.js");`)

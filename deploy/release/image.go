@@ -12,6 +12,15 @@ import (
 // nonRoot is the user and group ID under which the image runs.
 const nonRoot = 65532
 
+// imageEnvironment makes tkcoord serve and tkcoord dev reachable through published ports. The settings
+// are variables and not arguments, so that they also apply if a user gives another command. tkcoord dev
+// has one node, because the addresses of further nodes would be wrong outside the container.
+var imageEnvironment = []string{
+	"PATH=/usr/bin", "TKCOORD_DATA=/var/lib/tkcoord",
+	"TKCOORD_GRPC=:7700", "TKCOORD_HTTP=:7703", "TKCOORD_API=:7705",
+	"TKCOORD_DEV_LISTEN=0.0.0.0", "TKCOORD_DEV_NODES=1",
+}
+
 const (
 	typeManifest = "application/vnd.oci.image.manifest.v1+json"
 	typeConfig   = "application/vnd.oci.image.config.v1+json"
@@ -84,10 +93,11 @@ func image(programs []*binary) (file, error) {
 }
 
 // addProgram adds the configuration and the only layer for b's platform. The layer contains the
-// program, a data directory and a directory for temporary files.
+// program, the link that runs tkcoord dev, a data directory and a directory for temporary files.
 func (l *layout) addProgram(b *binary) (config, layer descriptor, err error) {
 	plain, err := makeTar([]file{
 		{"usr/bin/tkcoord", 0o755, b.data},
+		{"usr/bin/tkcoord-dev", fs.ModeSymlink | 0o777, []byte("tkcoord")},
 		{"var/lib/tkcoord/", fs.ModeDir | 0o700, nil},
 		{"tmp/", fs.ModeDir | 0o700, nil},
 	}, b.time, nonRoot)
@@ -103,9 +113,18 @@ func (l *layout) addProgram(b *binary) (config, layer descriptor, err error) {
 		"rootfs": object{"type": "layers", "diff_ids": []string{digest(plain)}},
 		"config": object{
 			"User":       fmt.Sprintf("%d:%d", nonRoot, nonRoot),
-			"Env":        []string{"PATH=/usr/bin", "TKCOORD_DATA=/var/lib/tkcoord"},
-			"Entrypoint": []string{"/usr/bin/tkcoord"}, "Cmd": []string{"serve"},
-			"Volumes": object{"/var/lib/tkcoord": object{}},
+			"Env":        imageEnvironment,
+			"Entrypoint": []string{"/usr/bin/tkcoord"}, "Cmd": []string{"serve", "--standalone"},
+			"Volumes":      object{"/var/lib/tkcoord": object{}},
+			"ExposedPorts": object{"7700/tcp": object{}, "7703/tcp": object{}, "7705/tcp": object{}},
+			// Without a stop signal, Docker takes SIGHUP for one, and does not restart the container afterwards.
+			"StopSignal": "SIGTERM",
+			// The durations are in nanoseconds. A node with a large state may need minutes to read it.
+			"Healthcheck": object{
+				"Test":     []string{"CMD", "/usr/bin/tkcoord", "health"},
+				"Interval": 5 * time.Second, "Timeout": 10 * time.Second, "Retries": 3,
+				"StartPeriod": 10 * time.Minute, "StartInterval": time.Second,
+			},
 			"Labels": object{
 				"org.opencontainers.image.title": "tkcoord", "org.opencontainers.image.version": b.version,
 				"org.opencontainers.image.licenses": "Apache-2.0",

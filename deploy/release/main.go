@@ -13,6 +13,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"regexp"
 	"runtime"
 	"slices"
 	"strings"
@@ -23,7 +24,7 @@ const platforms = "linux/amd64,linux/arm64,darwin/amd64,darwin/arm64,windows/amd
 func main() {
 	out := flag.String("out", "dist", "`directory` for the release files; its contents are replaced")
 	on := flag.String("platforms", platforms, "platforms to build for, as `OS/ARCH,...`")
-	withClients := flag.Bool("clients", true, "also build the packages for Python and TypeScript, which needs python3 and npm")
+	withClients := flag.Bool("clients", true, "also build the packages for pip and npm, which needs python3 and npm")
 	flag.Parse()
 	if err := release(".", *out, strings.Split(*on, ","), *withClients); err != nil {
 		fmt.Fprintln(os.Stderr, "release:", err)
@@ -49,13 +50,6 @@ func release(root, out string, platforms []string, withClients bool) error {
 	if err != nil {
 		return err
 	}
-	var clients []file
-	if withClients {
-		clients, err = buildClients(root, native)
-		if err != nil {
-			return err
-		}
-	}
 	var targets []target
 	for _, platform := range platforms {
 		t, err := buildTarget(root, platform, native)
@@ -63,6 +57,13 @@ func release(root, out string, platforms []string, withClients bool) error {
 			return err
 		}
 		targets = append(targets, t)
+	}
+	var clients []file
+	if withClients {
+		clients, err = buildClients(root, native, targets)
+		if err != nil {
+			return err
+		}
 	}
 	files, err := pack(targets, extras, clients, nfpm)
 	if err != nil {
@@ -74,6 +75,9 @@ func release(root, out string, platforms []string, withClients bool) error {
 	return writeFiles(out, files)
 }
 
+// releaseFileName matches the names of all release files.
+var releaseFileName = regexp.MustCompile(`^(SHA256SUMS$|(tkcoord|tkcoord_bin|tkjepsen)-)`)
+
 // checkReplaceable returns an error if the directory out holds something other than a release.
 func checkReplaceable(out string) error {
 	entries, err := os.ReadDir(out)
@@ -82,7 +86,7 @@ func checkReplaceable(out string) error {
 	}
 	for _, e := range entries {
 		name := e.Name()
-		if name != "SHA256SUMS" && !strings.HasPrefix(name, "tkcoord-") && !strings.HasPrefix(name, "tkjepsen-") {
+		if !releaseFileName.MatchString(name) {
 			return fmt.Errorf("--out: %s would be replaced, but it holds %s, which is not a release file", out, name)
 		}
 	}
@@ -90,7 +94,7 @@ func checkReplaceable(out string) error {
 }
 
 // pack returns the release files: an archive for each target, an SBOM for each program, deb and rpm
-// packages for each Linux target, one container image for all Linux targets, the client packages, and
+// packages for each Linux target, one container image for all Linux targets, the files in clients, and
 // a SHA256SUMS file that covers all of them.
 func pack(targets []target, extras, clients []file, nfpm string) ([]file, error) {
 	all := slices.Clone(clients)

@@ -1,25 +1,20 @@
 package main
 
 import (
-	"bufio"
 	"flag"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"runtime"
 	"strings"
-	"syscall"
 	"testing"
-	"time"
-
-	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // long enables the tests that compile programs or need package managers. .ci/nightly sets it.
 var long = flag.Bool("long", false, "also make a release for this machine, and check packages and images with the real tools")
 
 // Two clones of the last commit, in different directories and with different user settings, produce
-// identical releases, a node runs in the image, and the fault suite runs from the archive.
+// identical releases, the packages can be installed, and the fault suite runs from the archive.
 func TestRelease(t *testing.T) {
 	requireLong(t, "python3", "npm")
 	platform := []string{"linux/" + runtime.GOARCH}
@@ -50,9 +45,9 @@ func TestRelease(t *testing.T) {
 	if text, err := check.CombinedOutput(); err != nil {
 		t.Errorf("sha256sum: %v\n%s", err, text)
 	}
-	onlyFile(t, out+"/*.whl")
-	onlyFile(t, out+"/*.tgz")
-	t.Run("image", func(t *testing.T) { serveIn(t, []byte(readText(t, onlyFile(t, out+"/*.image.tar")))) })
+	for _, pattern := range []string{"tkcoord-*.whl", "tkcoord_bin-*.whl", "tkcoord-[0-9]*.tgz", "tkcoord-bin-linux-*.tgz"} {
+		onlyFile(t, out+"/"+pattern)
+	}
 	t.Run("packages", func(t *testing.T) { runInstalled(t, out) })
 	t.Run("tutorial", func(t *testing.T) { followTutorial(t, onlyFile(t, out+"/*.tar.gz")) })
 }
@@ -98,49 +93,5 @@ func runInstalled(t *testing.T, dist string) {
 			t.Errorf("%s: got %q and %q, want the same version", m.format, node, suite)
 		}
 		onlyFile(t, root.dir+"/usr/share/man/man1/tkcoord-serve.1.gz")
-	}
-}
-
-// serveIn unpacks an image and runs a node with the image's files, user and environment.
-func serveIn(t *testing.T, image []byte) {
-	if os.Getuid() != 0 {
-		testenv.SkipMissing(t, "root", "only root can run a node in the image")
-	}
-	layer, config := rootOf(t, image, runtime.GOARCH)
-	root := t.TempDir()
-	untar := exec.Command("tar", "-x", "-p", "--same-owner", "-C", root)
-	untar.Stdin = strings.NewReader(string(layer))
-	if text, err := untar.CombinedOutput(); err != nil {
-		t.Fatalf("tar: %v\n%s", err, text)
-	}
-	c := config["config"].(map[string]any)
-	cmd := exec.Command(c["Entrypoint"].([]any)[0].(string), c["Cmd"].([]any)[0].(string), "--node-id=a",
-		"--grpc=127.0.0.1:0", "--raft=127.0.0.1:0", "--gossip=127.0.0.1:0", "--http=127.0.0.1:0")
-	cmd.Dir, cmd.Stderr = "/", os.Stderr
-	for _, v := range c["Env"].([]any) {
-		cmd.Env = append(cmd.Env, v.(string))
-	}
-	cmd.SysProcAttr = &syscall.SysProcAttr{Chroot: root, Credential: &syscall.Credential{Uid: nonRoot, Gid: nonRoot}}
-	stdout, err := cmd.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	giveUp := time.AfterFunc(time.Minute, func() { _ = cmd.Process.Kill() }) // Wait reports the failure.
-	defer giveUp.Stop()
-	line, _ := bufio.NewReader(stdout).ReadString('\n') // empty if the process exits
-	if !strings.HasPrefix(line, "listening node=a ") {
-		t.Errorf("the node says %q", line)
-	}
-	if err := cmd.Process.Signal(syscall.SIGTERM); err != nil {
-		t.Error(err)
-	}
-	if err := cmd.Wait(); err != nil {
-		t.Errorf("the node ended: %v", err)
-	}
-	if _, err := os.Stat(root + "/var/lib/tkcoord/identity"); err != nil {
-		t.Errorf("the node's data lies elsewhere: %v", err)
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"encoding/base64"
 	"encoding/pem"
 	"fmt"
 	"math/rand/v2"
@@ -333,4 +334,12 @@ func TestChart(t *testing.T) {
 	nodes = c.startNodes()
 	kubectlExec(exitNo, " limit ", "check", "monthly", "ann")
 	kubectlExec(exitDone, "", "check", "monthly", "bob")
+}
+
+// writeGossipKey writes the key file that docs/operators/production-cluster.md creates.
+func writeGossipKey(t *testing.T, dir string) {
+	t.Helper()
+	if err := os.WriteFile(dir+"/gossip.key", []byte(base64.StdEncoding.EncodeToString(make([]byte, 32))+"\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
 }

@@ -9,6 +9,10 @@ TKCOORD_HTTP: ":7703"
 {{- range $name, $port := include "tkcoord.clientPorts" . | fromYaml }}
 TKCOORD_{{ upper $name }}: ":{{ $port }}"
 {{- end }}
+{{- if not .Values.api }}
+{{- /* The image has a value for this variable. */}}
+TKCOORD_API: ""
+{{- end }}
 TKCOORD_SHUTDOWN_DELAY: {{ int .Values.shutdownDelaySeconds }}s
 TKCOORD_GOSSIP_KEY_FILE: /tls/gossip.key
 {{- if .Values.callersSecret }}

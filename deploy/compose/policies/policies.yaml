@@ -1,0 +1,3 @@
+version: 2
+policies:
+  reports: { limit: 2, period: month }
