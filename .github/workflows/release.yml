@@ -1,3 +1,5 @@
+# Tests, builds and publishes the release of a tag. "Releasing" in CONTRIBUTING.md lists the settings that
+# it needs. Every job can be run again: it skips what is already published.
 name: Release
 
 on:
@@ -6,6 +8,8 @@ on:
 
 permissions:
   contents: read
+
+concurrency: release-${{ github.ref }}
 
 jobs:
   full-run:
@@ -41,7 +45,7 @@ jobs:
       - uses: actions/setup-node@v4
         with:
           node-version: 20
-      - run: .ci/nightly portability release chart
+      - run: .ci/nightly portability release install chart
       - run: go run ./deploy/release
       - uses: actions/upload-artifact@v4
         with:
@@ -49,9 +53,92 @@ jobs:
           path: dist
           if-no-files-found: error
 
-  publish:
+  # The extra tkcoord[bin] depends on tkcoord-bin, which is therefore published first.
+  pypi-bin:
     needs: build
     runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: pypi-bin
+    permissions:
+      id-token: write # for trusted publishing
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+          path: dist
+      - run: mkdir wheels && mv dist/tkcoord_bin-*.whl wheels
+      - uses: pypa/gh-action-pypi-publish@release/v1
+        with:
+          packages-dir: wheels
+          skip-existing: true
+
+  pypi:
+    needs: pypi-bin
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: pypi
+    permissions:
+      id-token: write # for trusted publishing
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+          path: dist
+      - run: mkdir wheels && mv dist/tkcoord-*.whl wheels
+      - uses: pypa/gh-action-pypi-publish@release/v1
+        with:
+          packages-dir: wheels
+          skip-existing: true
+
+  npm:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: npm
+    permissions:
+      contents: read
+      id-token: write # for trusted publishing
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          sparse-checkout: deploy/release
+          persist-credentials: false
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+          path: dist
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 24 # Trusted publishing needs npm 11.5.1.
+      - run: deploy/release/publish-npm.sh dist
+
+  image:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: image
+    permissions: {}
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+          path: dist
+      - name: Push the image for both architectures
+        env:
+          REPOSITORY: ${{ vars.IMAGE_REPOSITORY }}
+          REGISTRY_USER: ${{ secrets.REGISTRY_USER }}
+          REGISTRY_PASSWORD: ${{ secrets.REGISTRY_PASSWORD }}
+        run: |
+          : "${REPOSITORY:?set the variable IMAGE_REPOSITORY to a name such as registry.example.com/tkcoord}"
+          version=${GITHUB_REF_NAME#v}
+          printenv REGISTRY_PASSWORD | skopeo login --username "$REGISTRY_USER" --password-stdin "${REPOSITORY%%/*}"
+          skopeo copy --all --preserve-digests "oci-archive:dist/tkcoord-$version.image.tar" "docker://$REPOSITORY:$version"
+
+  # The release is announced last, when everything that it mentions can be installed.
+  announce:
+    needs: [pypi, npm, image]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
     permissions:
       contents: write
     steps:
@@ -59,10 +146,16 @@ jobs:
         with:
           name: dist
           path: dist
-      # The draft gets the archives, packages, image, SBOMs and checksums. When a maintainer
-      # publishes it, image.yml pushes the image to a registry.
-      - name: Create a draft release
+      - name: Publish the release with all of its files
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
-        run: gh release create "$GITHUB_REF_NAME" dist/* --draft --verify-tag --generate-notes
+          IS_PRERELEASE: ${{ contains(github.ref_name, '-') }}
+        run: |
+          gh release view "$GITHUB_REF_NAME" >/dev/null ||
+            gh release create "$GITHUB_REF_NAME" --draft --verify-tag --generate-notes --prerelease="$IS_PRERELEASE"
+          is_draft=$(gh release view "$GITHUB_REF_NAME" --json isDraft --jq .isDraft)
+          if [ "$is_draft" = true ]; then
+            gh release upload "$GITHUB_REF_NAME" dist/* --clobber
+            gh release edit "$GITHUB_REF_NAME" --draft=false
+          fi
