@@ -45,7 +45,7 @@ type Config struct {
 	// accept. They may be nil.
 	FleetSecrets, MonitorSecrets func() []string
 	// TrustsRemoteCallers makes those services, while they have no secrets, accept callers on other
-	// machines like those on this one. It is for development, where a container's host is another machine.
+	// machines like those on this one. It is for nodes that are open by intent, and may run in a container.
 	TrustsRemoteCallers bool
 
 	// Files lists the reloaded files that no other field stands for, so that the node can report an invalid one.

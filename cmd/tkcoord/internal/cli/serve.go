@@ -549,6 +549,7 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		API:           o.api,
 		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure, DeliveryDelay: o.envoy.deliveryTime},
 	}
+	c.TrustsRemoteCallers = o.standalone.isOn && o.insecure // Such a node serves every call to everyone.
 	if err := o.access.configure(&c, &o.services, log); err != nil {
 		return server.Config{}, err
 	}
