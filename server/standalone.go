@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// These bound how long a starting standalone node holds the connections of clients; see holdClients.
+// These timeouts bound how long a starting standalone node holds the connections of clients; see holdClients.
 const (
 	// maxHoldForJoin lets an operator reach a node that does not get ready.
 	maxHoldForJoin = 30 * time.Second
@@ -36,7 +36,10 @@ func (s *Server) startStandalone(ctx context.Context) error {
 	}
 	var hasHadPolicies bool
 	if err == nil {
-		s.node.Replica().Query(func(m *fsm.Machine) { hasHadPolicies, err = m.PolicyVersion() > 0, transport.CheckNoParent(m) })
+		s.node.Replica().Query(func(m *fsm.Machine) {
+			hasHadPolicies = m.PolicyVersion() > 0
+			err = transport.CheckNoParent(m)
+		})
 	}
 	if err == nil {
 		hold.Reset(maxHoldForPolicies)
@@ -97,7 +100,7 @@ func (cfg *Config) metricsCallers() *access.Callers {
 }
 
 // holdClients makes the listeners for clients accept nothing until release is called. The operating system queues the connections
-// meanwhile, so the clients see a pause, and no decision by policies that the file has replaced. release may be called more than once.
+// meanwhile, so the clients see only a pause. release may be called more than once.
 func (l *listeners) holdClients() (release func()) {
 	released := make(chan struct{})
 	release = sync.OnceFunc(func() { close(released) })

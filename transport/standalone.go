@@ -18,7 +18,7 @@ import (
 )
 
 // A standalone node is the only member of its cluster. It runs Raft and gossip like every node, but gives them no sockets, so no
-// other node can join it. Nothing in its data directory says that it was standalone.
+// other node can join it. Its log and its state are those of any node.
 
 // ErrHasOtherMembers means that a node was started as standalone, and that its cluster has other members.
 var ErrHasOtherMembers = errors.New("its cluster has other members")

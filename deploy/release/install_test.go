@@ -175,7 +175,7 @@ func installForPython(u *user, block string) {
 	u.wantNoNodeLeft()
 
 	u.run("venv/bin/pip uninstall --yes tkcoord-bin")
-	u.wantFailure("venv/bin/pytest", "pip install tkcoord-bin")
+	u.wantFailure("venv/bin/pytest", "pip install --no-index --find-links DIRECTORY tkcoord-bin")
 	u.run("venv/bin/pip install --no-index --find-links ~/tkcoord-release --target other tkcoord-bin; PYTHONPATH=other venv/bin/pytest")
 	u.run(`venv/bin/pip install --no-index --find-links ~/tkcoord-release "tkcoord[bin]"; venv/bin/pytest`)
 }
@@ -193,5 +193,5 @@ func installForNode(u *user, block string) {
 	u.wantNoNodeLeft()
 
 	u.run("npm uninstall tkcoord-bin")
-	u.wantFailure("node --test node.test.mjs", "npm install --save-dev tkcoord-bin")
+	u.wantFailure("node --test node.test.mjs", "npm install --save-optional DIRECTORY/tkcoord-bin-")
 }

@@ -20,8 +20,8 @@ export interface TestNode {
 }
 
 const INSTALL_ADVICE =
-  "run 'npm install --save-dev tkcoord-bin', or 'npm install --save-optional " +
-  "DIRECTORY/tkcoord-bin-*.tgz' for the files of a release, or set TKCOORD_BINARY";
+  "run 'npm install --save-optional DIRECTORY/tkcoord-bin-*.tgz' with the files of a release, " +
+  "or set TKCOORD_BINARY";
 
 /** Returns the program of the package tkcoord-bin, or undefined if that is not installed. */
 function findPackagedProgram(): string | undefined {

@@ -107,8 +107,8 @@ def _find_program() -> str:
     program = _find_packaged_program() or shutil.which("tkcoord")
     if program is None:
         raise ConfigError(
-            "cannot find the program tkcoord: run 'pip install tkcoord-bin', with '--no-index "
-            "--find-links DIRECTORY' for the files of a release, or set TKCOORD_BINARY"
+            "cannot find the program tkcoord: run 'pip install --no-index --find-links DIRECTORY "
+            "tkcoord-bin' with the files of a release, or set TKCOORD_BINARY"
         )
     return program
 

@@ -24,15 +24,19 @@ type accessOptions struct {
 	fleetSecretFile, monitorSecretFile string
 	gossipKeyFile                      string
 	plainGRPC, acceptsPlaintext        bool
-	// tokens has the settings of the application's token and of the operator's.
-	tokens [2]tokenOptions
+	appToken, operatorToken            tokenOptions
+}
+
+func (o *accessOptions) tokens() []*tokenOptions {
+	return []*tokenOptions{&o.appToken, &o.operatorToken}
 }
 
 func defaultAccessOptions() accessOptions {
-	return accessOptions{roles: rolesEnforce, tokens: [2]tokenOptions{
-		{caller: access.Identity{Name: "app", Role: access.Edge}},
-		{caller: access.Identity{Name: "operator", Role: access.Operator}},
-	}}
+	return accessOptions{
+		roles:         rolesEnforce,
+		appToken:      tokenOptions{caller: access.Identity{Name: "app", Role: access.Edge}},
+		operatorToken: tokenOptions{caller: access.Identity{Name: "operator", Role: access.Operator}},
+	}
 }
 
 // tokenOptions are the settings of a token that needs no callers file. At most one of text and file is set.
@@ -75,7 +79,7 @@ func (o *tokenOptions) open(log *slog.Logger) (token access.Token, err error) {
 
 // listTokenFiles returns the files of the tokens, so that a running node can report an invalid one.
 func (o *accessOptions) listTokenFiles() (files []rpc.ReloadedFile) {
-	for _, t := range o.tokens {
+	for _, t := range o.tokens() {
 		check := func() error {
 			_, err := access.OpenToken(t.caller, t.file, slog.New(slog.DiscardHandler))
 			return err
@@ -89,22 +93,22 @@ func (o *accessOptions) listTokenFiles() (files []rpc.ReloadedFile) {
 
 // hasCallers reports whether any token or callers file is set.
 func (o *accessOptions) hasCallers() bool {
-	return o.callersFile != "" || o.tokens[0].isSet() || o.tokens[1].isSet()
+	return o.callersFile != "" || o.appToken.isSet() || o.operatorToken.isSet()
 }
 
 // openCallers opens the callers file and the tokens, except for generated tokens that do not exist yet. o.hasCallers must be true.
 func (o *accessOptions) openCallers(log *slog.Logger) (*access.Callers, error) {
 	var tokens []access.Token
 	var errs []error
-	for i := range o.tokens {
-		if !o.tokens[i].isSet() {
+	for _, t := range o.tokens() {
+		if !t.isSet() {
 			continue
 		}
-		token, err := o.tokens[i].open(log)
+		token, err := t.open(log)
 		switch {
 		case err == nil:
 			tokens = append(tokens, token)
-		case !o.tokens[i].isGenerated || !errors.Is(err, fs.ErrNotExist):
+		case !t.isGenerated || !errors.Is(err, fs.ErrNotExist):
 			errs = append(errs, err)
 		}
 	}
@@ -126,8 +130,8 @@ func (o *accessOptions) register(f *pflag.FlagSet) {
 		"enforce rejects them, and warn only records them; see tkcoord doctor refused")
 	f.StringVar(&o.callersFile, "callers", "",
 		"`file` that assigns roles to tokens, and to certificates without a role; see docs/operators/security.md")
-	for i := range o.tokens {
-		o.tokens[i].register(f)
+	for _, t := range o.tokens() {
+		t.register(f)
 	}
 	f.BoolVar(&o.plainGRPC, "tls-terminated-by-proxy", false,
 		"a proxy or mesh terminates TLS, so --grpc is plaintext; callers and nodes authenticate with tokens, see --callers")

@@ -344,7 +344,7 @@ func (d *diagnosis) examineAccess(nodes []*nodeFacts) {
 				"Once tkcoord doctor refused lists nobody, restart it without --roles warn.")
 		}
 	}
-	d.pass(checkAccess, "all callers are authenticated, and none can come from another machine without TLS")
+	d.pass(checkAccess, "all callers are authenticated, and no API is open to other machines without TLS")
 }
 
 func (d *diagnosis) examineListeners(n *nodeFacts) {
@@ -357,6 +357,9 @@ func (d *diagnosis) examineListeners(n *nodeFacts) {
 	for _, l := range n.Listeners {
 		setting := "--" + l.Name + " " + l.Address
 		switch {
+		case l.Name == "http" && l.Authenticates && len(n.Certificates) > 0 && !isLoopbackAddress(l.Address):
+			d.warn(checkAccess, n.NodeId, setting+" has no TLS, so others on the network can copy a token that reads the metrics",
+				"Send only a token with the role reader there, or let --http listen on loopback.")
 		case l.Name == "gossip" || l.Name == "http": // The HTTP listener changes nothing, and shows no keys.
 		case isLoopbackAddress(l.Address):
 			isOpenLocally = isOpenLocally || !l.Authenticates && (l.Name == "grpc" || l.Name == "api")

@@ -163,7 +163,7 @@ func (d *diagnosis) examineNodeSecurity(o *serveOptions) {
 	for _, secret := range []struct{ check, path string }{
 		{checkCertificates, o.tls.Key}, {checkGossip, o.access.gossipKeyFile}, {checkAccess, o.parent.tokenFile},
 		{checkAccess, o.access.callersFile}, {checkAccess, o.access.fleetSecretFile}, {checkAccess, o.access.monitorSecretFile},
-		{checkAccess, o.access.tokens[0].file}, {checkAccess, o.access.tokens[1].file},
+		{checkAccess, o.access.appToken.file}, {checkAccess, o.access.operatorToken.file},
 	} {
 		if err := pki.CheckPrivate(secret.path); err != nil {
 			d.fail(secret.check, "", err.Error(), "If others may have read the file, also replace its secret.")
@@ -294,7 +294,7 @@ func (o *serveOptions) checkRunning(ctx context.Context, timeout time.Duration) 
 // useOperatorCredentials makes c present the operator's token of a standalone node, and accept only that node's own certificate,
 // which need not name a local address.
 func (o *serveOptions) useOperatorCredentials(c *client) error {
-	if operator := o.access.tokens[1]; operator.text != "" {
+	if operator := o.access.operatorToken; operator.text != "" {
 		c.token = secretfile.FixedToken(operator.text)
 	} else if token, err := secretfile.OpenToken(operator.file, slog.New(slog.DiscardHandler)); err == nil {
 		c.token = token

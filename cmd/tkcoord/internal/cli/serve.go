@@ -108,7 +108,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.tls.Key, "tls-key", "", "`file` with the key of this node's certificate")
 	f.StringVar(&o.tls.CA, "tls-ca", "", "`file` with the CA certificates for verifying nodes and clients")
 	f.BoolVar(&o.insecure, "insecure", false,
-		"listen beyond this machine without TLS or a gossip key, or with --standalone, need no tokens: "+
+		"listen beyond this machine without TLS or a gossip key; with --standalone, disable the tokens; "+
 			"anyone who reaches the ports is trusted")
 	f.StringVar(&o.denyList, "tls-deny-list", "", "`file` that lists revoked certificates, see tkcoord cert revoke; "+
 		"the default is "+pki.DenyListFile+" beside --tls-ca, which need not exist")

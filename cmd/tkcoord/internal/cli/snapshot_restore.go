@@ -47,6 +47,9 @@ has newer data than the snapshot.`,
 			}
 			r.resolveDataDir(cmd)
 			path, err := chooseSnapshot(args[0])
+			if err != nil {
+				return err
+			}
 			if !cmd.Flags().Changed("node-id") {
 				if stored, ok := readSnapshotHeader(path); ok && stored.head.Standalone {
 					node = stored.head.Node
@@ -55,9 +58,6 @@ has newer data than the snapshot.`,
 			}
 			if !isValidName(node) {
 				return usagef("--node-id: got %q, want 1 to 63 lower-case letters, digits and inner hyphens", node)
-			}
-			if err != nil {
-				return err
 			}
 			return a.restore(cmd.Context(), c, path, node, &r)
 		},

@@ -56,9 +56,9 @@ func (o *serveOptions) resolveStandalone(flags *pflag.FlagSet) error {
 	if !flags.Changed("api") {
 		o.api.Address = standaloneAPIAddress
 	}
-	for i := range o.access.tokens {
-		if t := &o.access.tokens[i]; !t.isSet() && !o.insecure {
-			t.file, t.isGenerated = o.generatedTokenPath(t), true
+	for _, t := range o.access.tokens() {
+		if !t.isSet() && !o.insecure {
+			t.file, t.isGenerated = filepath.Join(o.data, t.caller.Name+".token"), true
 		}
 	}
 	var errs []error
@@ -82,9 +82,9 @@ func (o *serveOptions) validateStandalone() error {
 	if !o.standalone.isOn {
 		refuse(o.standalone.policies != "", "--policies: it needs --standalone; a cluster takes its policies from "+
 			"tkcoord init --policies, and later from tkcoord policy apply")
-		_, err := os.Stat(o.generatedTokenPath(&o.access.tokens[1]))
-		refuse(err == nil && !o.hasTLS() && !o.access.hasCallers() && !o.insecure, "--data: "+o.data+" has the tokens of a standalone "+
-			"node, and this node would serve callers without a token: add --standalone, or give --insecure if that is meant")
+		_, err := os.Stat(filepath.Join(o.data, tokensMarker))
+		refuse(err == nil && !o.hasTLS() && !o.access.hasCallers() && !o.insecure, "--data: "+o.data+" belongs to a standalone node "+
+			"with tokens, and this node would serve callers without a token: add --standalone, or give --insecure if that is meant")
 		return errors.Join(errs...)
 	}
 	refuse(o.insecure && (o.access.hasCallers() || o.hasTLS()), "--insecure: it makes a standalone node serve everyone, "+
@@ -132,7 +132,7 @@ func (o *serveOptions) newPolicyFile(log *slog.Logger) *rpc.PolicyFile {
 	if o.standalone.policies == "" {
 		return nil
 	}
-	path, tokenFile := absolutePath(o.standalone.policies), o.access.tokens[1].file
+	path, tokenFile := absolutePath(o.standalone.policies), o.access.operatorToken.file
 	return &rpc.PolicyFile{
 		Path: path,
 		Read: func(ctx context.Context) ([]policy.Policy, error) { return readPolicyFile(ctx, path, log) },
@@ -200,21 +200,29 @@ func (o *serveOptions) explainOpenError(err error) error {
 	return explainStartError(err)
 }
 
-func (o *serveOptions) generatedTokenPath(t *tokenOptions) string {
-	return filepath.Join(o.data, t.caller.Name+".token")
-}
+// tokensMarker is the file in the data directory that says that a standalone node with tokens has used the directory.
+const tokensMarker = "needs-tokens"
 
-// generateTokens creates the files of the generated tokens that do not exist yet.
+// generateTokens creates the files of a standalone node's generated tokens and its tokensMarker, unless they exist.
 func (o *serveOptions) generateTokens() error {
-	for _, t := range o.access.tokens {
-		if _, err := os.Lstat(t.file); !t.isGenerated || !errors.Is(err, fs.ErrNotExist) {
+	if !o.standalone.isOn || o.insecure {
+		return nil
+	}
+	if err := os.MkdirAll(o.data, 0o700); err != nil {
+		return fmt.Errorf("data directory: %w", err)
+	}
+	files := map[string]string{filepath.Join(o.data, tokensMarker): "A node without authentication needs --insecure to start here."}
+	for _, t := range o.access.tokens() {
+		if t.isGenerated {
+			files[t.file] = rand.Text() // The text has 128 random bits.
+		}
+	}
+	for path, text := range files {
+		if _, err := os.Lstat(path); !errors.Is(err, fs.ErrNotExist) {
 			continue
 		}
-		if err := os.MkdirAll(o.data, 0o700); err != nil {
+		if err := store.WriteFile(path, []byte(text+"\n")); err != nil {
 			return fmt.Errorf("data directory: %w", err)
-		}
-		if err := store.WriteFile(t.file, []byte(rand.Text()+"\n")); err != nil { // The text has 128 random bits.
-			return fmt.Errorf("generate a token: %w", err)
 		}
 	}
 	return nil
@@ -229,7 +237,7 @@ func (o *serveOptions) describeTokens() string {
 		return "no call needs a token, because of --insecure\n"
 	}
 	var lines strings.Builder
-	for _, t := range o.access.tokens {
+	for _, t := range o.access.tokens() {
 		place := envName(t.setting())
 		if t.file != "" {
 			place = absolutePath(t.file)

@@ -290,10 +290,6 @@ func TestStandaloneNeedsTokenForEveryCall(t *testing.T) {
 		t.Fatal(err)
 	}
 	awaitFinding(t, n.asOperator(), severityFail, checkFiles, "--app-token-file is invalid")
-
-	// Without --standalone, the node would serve the same data to everyone.
-	d, _ := runDoctor(t, "node", "--node-id", "node-1", "--data", n.data, "--raft", n.at["grpc"], "--grpc", n.at["grpc"])
-	d.wants(t, severityFail, checkSettings, "add --standalone")
 }
 
 // wantUnauthenticated calls each method of a service without a token, and returns the number of those that the address serves.
@@ -332,6 +328,15 @@ func TestStandaloneTakesGivenTokens(t *testing.T) {
 	if generated, _ := filepath.Glob(filepath.Join(n.data, "*.token")); len(generated) > 0 {
 		t.Errorf("the node has generated %v", generated)
 	}
+
+	// Without --standalone, a node would serve the same data to everyone.
+	n.kill()
+	forgetful := &child{t: t, name: "node-1", args: []string{"--data", n.data}}
+	forgetful.run()
+	defer forgetful.kill()
+	if code := forgetful.wait(); code != exitUsage || !strings.Contains(forgetful.out.String(), "add --standalone") {
+		t.Errorf("the node ended with %d, want a refusal: %s", code, forgetful.out)
+	}
 }
 
 func TestStandaloneInsecure(t *testing.T) {
@@ -355,16 +360,18 @@ func TestDoctorJudgesEachListener(t *testing.T) {
 		{&listener{Name: "raft", Address: "192.0.2.1:7701"}, "whoever reaches --raft 192.0.2.1:7701"},
 		{&listener{Name: "envoy", Address: "0.0.0.0:7704"}, "whoever reaches --envoy 0.0.0.0:7704 may use up budgets"},
 		{&listener{Name: "api", Address: "192.0.2.1:7705", Authenticates: true}, "TLS is off at --api 192.0.2.1:7705"},
+		{&listener{Name: "http", Address: "[::]:7703", Authenticates: true}, "--http [::]:7703 has no TLS"},
 		{&listener{Name: "api", Address: "127.0.0.1:7705"}, "every user of this machine"},
 		{&listener{Name: "api", Address: "[::]:7705", Authenticates: true, Encrypted: true}, ""},
 		{&listener{Name: "api", Address: "[::1]:7705", Authenticates: true}, ""},
 	} {
 		var d diagnosis
 		local := &listener{Name: "grpc", Address: "127.0.0.1:7700", Authenticates: true}
-		d.examineAccess([]*nodeFacts{{
-			StatusResponse:      &tkcoordv1.StatusResponse{NodeId: "a"},
-			DiagnosticsResponse: &tkcoordv1.DiagnosticsResponse{RolesEnforced: true, Listeners: []*listener{local, c.listener}},
-		}})
+		facts := &tkcoordv1.DiagnosticsResponse{RolesEnforced: true, Listeners: []*listener{local, c.listener}}
+		if c.listener.Name == "http" { // Without a certificate, the warning about the APIs covers all tokens.
+			facts.Certificates = []*tkcoordv1.CertificateExpiry{{Certificate: "own"}}
+		}
+		d.examineAccess([]*nodeFacts{{StatusResponse: &tkcoordv1.StatusResponse{NodeId: "a"}, DiagnosticsResponse: facts}})
 		if c.want == "" {
 			d.wants(t, severityOK, checkAccess)
 		} else {
@@ -378,7 +385,7 @@ func TestStandaloneWarnsWithoutTLS(t *testing.T) {
 	exposed, local := &net.TCPAddr{IP: net.IPv6unspecified}, &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}
 	warnings := func(change func(*serveOptions), addresses ...net.Addr) string {
 		o := defaultServeOptions()
-		o.standalone.isOn, o.access.tokens[0].text = true, "the-token-of-the-app"
+		o.standalone.isOn, o.access.appToken.text = true, "the-token-of-the-app"
 		change(&o)
 		var log strings.Builder
 		o.logWarnings(textLog(&log), addresses, nil)
