@@ -81,7 +81,7 @@ func (n *Node) Bootstrap(ctx context.Context, f BootstrapConfig) (BootstrapResul
 		if err := r.commit(ctx, g); err != nil {
 			return BootstrapResult{}, err
 		}
-		n.startFirstElection(ctx)
+		n.startElection(ctx)
 	}
 	if err := n.awaitInitialized(ctx); err != nil {
 		return BootstrapResult{}, fmt.Errorf("cluster %s was bootstrapped but is not initialized yet: is a majority of %s running? %w",
@@ -90,9 +90,9 @@ func (n *Node) Bootstrap(ctx context.Context, f BootstrapConfig) (BootstrapResul
 	return done, nil
 }
 
-// startFirstElection makes this node start the cluster's first election immediately. Otherwise, or
-// if the attempt fails, the election starts after Raft's heartbeat timeout.
-func (n *Node) startFirstElection(ctx context.Context) {
+// startElection makes this node start an election immediately. Otherwise, or if the attempt fails,
+// the election starts after Raft's heartbeat timeout.
+func (n *Node) startElection(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.Heartbeat)
 	defer cancel()
 	if self, votes := hraft.FindServer(n.members.Configuration(), n.id); votes {

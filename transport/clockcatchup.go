@@ -16,7 +16,7 @@ import (
 // for old usage, and a top-up would vanish with the step. Requests therefore wait for the step.
 
 // MaxClockWait is for how long after an election decisions wait for the cluster clock to catch up. The
-// step normally comes after four seconds, but needs the wall clocks of a majority.
+// step normally comes after four seconds, or at once for a lone voter, but needs the wall clocks of a majority.
 const MaxClockWait = 10 * time.Second
 
 // A clockCatchUp is the state of a leader whose cluster clock may lack the duration of an outage.

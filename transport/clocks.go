@@ -124,13 +124,15 @@ const idleStepThreshold clock.Millis = 50
 
 // stepRounds is the number of consecutive measurements that must find the cluster clock late before
 // the leader steps it, by the smallest of the measured lags. A step cannot be undone: in one test,
-// wall clocks that were wrong for two seconds put a cluster 55 years ahead.
+// wall clocks that were wrong for two seconds put a cluster 55 years ahead. The exception is
+// the start of a lone voter; see Node.isOwnDowntime.
 const stepRounds = 5
 
 // steer makes the cluster clock follow the voters' median wall clock until ctx ends. Once per
 // interval every, it calls median to measure how far the cluster clock lags. It corrects a small
 // difference by slewing, and a large lag by calling step. A failed step is retried in the next
-// round. idle reports whether the state machine is idle.
+// round. idle reports whether the state machine is idle. isDowntime reports whether a single
+// measurement of a lag is enough for a step.
 //
 // A cluster clock that is ahead is never stepped back. After each successful measurement, steer
 // calls onAhead with the amount by which the clock is ahead, which is negative if it lags.
@@ -139,6 +141,7 @@ func (c *ClusterClock) steer(
 	every time.Duration,
 	median func() (clock.Millis, bool),
 	idle func() bool,
+	isDowntime func(lag clock.Millis) bool,
 	step func(context.Context, clock.Millis),
 	onAhead func(clock.Millis),
 ) error {
@@ -153,7 +156,7 @@ func (c *ClusterClock) steer(
 			late = nil
 		}
 		switch {
-		case len(late) == stepRounds:
+		case len(late) == stepRounds, len(late) > 0 && isDowntime(lag):
 			step(ctx, c.Now()+slices.Min(late))
 		case ok:
 			c.slew(lag)

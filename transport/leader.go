@@ -140,6 +140,7 @@ func (n *Node) steerClock(ctx context.Context) error {
 			n.replica.Query(func(m *fsm.Machine) { idle = m.Idle() })
 			return idle
 		},
+		n.isOwnDowntime,
 		func(ctx context.Context, to clock.Millis) {
 			level, now := slog.LevelWarn, n.clock.Now()
 			if to-now <= stepThreshold {
@@ -149,6 +150,9 @@ func (n *Node) steerClock(ctx context.Context) error {
 			applied, err := n.Propose(ctx, fsm.Step{To: to})
 			if err := errors.Join(err, applied.Err); err == nil {
 				n.lag.Add(int64(now - to))
+				if n.clock.reference() == 0 { // The step has made up for a long outage. Any further lag is a jump.
+					n.clock.raiseReference(to)
+				}
 				n.finishClockCatchUp()
 			} else if ctx.Err() == nil {
 				n.log.Warn("clock not stepped, will try again", "err", err)

@@ -453,6 +453,7 @@ func (n *Node) runMember(ctx context.Context) error {
 	g.Go(func() error { return n.watchInitialization(gctx) })
 	g.Go(func() error { return n.members.Run(gctx) })
 	g.Go(func() error { return n.loop.Run(gctx, controllerTransfer{n.raft, n.members}, n.lead) })
+	g.Go(func() error { return n.electLoneVoter(gctx) })
 	g.Go(func() error { return n.watchLeader(gctx) })
 	g.Go(func() error { return n.trackCatchUp(gctx) })
 	g.Go(func() error { return n.inheritReference(gctx) })

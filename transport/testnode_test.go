@@ -124,9 +124,6 @@ func openTestNodes(t testing.TB, n int, setup func(*NodeConfig)) *testNodes {
 		cfg.ID, cfg.Cluster, cfg.DataDir, cfg.GRPCAddress = id, "test", filepath.Join(dir, id), "grpc-"+id
 		cfg.DigestEvery, cfg.RaftDial = 0, node.conns.dial
 		cfg.Heartbeat = steadyHeartbeat
-		if n == 1 { // A single voter cannot lose leadership, and waits for the timeout after a restart.
-			cfg.Heartbeat = quickHeartbeat
-		}
 		cfg.steerEvery, cfg.stableFor = 50*time.Millisecond, 100*time.Millisecond
 		cfg.Gossip.Bind, cfg.Gossip.Timing = ports.Must(t), calmTiming
 		cfg.Gossip.JoinRetry, cfg.Gossip.Rejoin = 20*time.Millisecond, 300*time.Millisecond

@@ -1,0 +1,163 @@
+package server_test
+
+import (
+	"context"
+	"fmt"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+const (
+	month = 30 * 24 * time.Hour
+	year  = 365 * 24 * time.Hour
+)
+
+// waysToStop are a graceful shutdown and a crash.
+var waysToStop = map[string]func(*servertest.Node){"stop": (*servertest.Node).Stop, "kill": (*servertest.Node).Kill}
+
+// restartLoneVoter restarts the only node, and moves its wall clock while it is down.
+func (c *clockTest) restartLoneVoter(stop func(*servertest.Node), wallChange time.Duration) {
+	stop(c.cluster.Nodes[0])
+	c.wall.Add(int64(wallChange))
+	c.cluster.Nodes[0].Start()
+}
+
+// The only voter of a cluster waits neither for an election timeout nor for further measurements of
+// its clock. Its first decision is made on the right day.
+func TestLoneVoterDecidesAtOnce(t *testing.T) {
+	for way, stop := range waysToStop {
+		for downtime, wantAdmitted := range map[time.Duration]int{0: 1, 3 * time.Second: 1, month: 3} {
+			t.Run(fmt.Sprint(way, " for ", downtime), func(t *testing.T) {
+				runClockTest(t, 1, func(c *clockTest) {
+					c.admitted(2)
+					begin := time.Now()
+					c.restartLoneVoter(stop, downtime)
+					got := c.admitted(5)
+					if took := time.Since(begin); got != wantAdmitted || took > 100*time.Millisecond {
+						c.Errorf("%d requests were admitted %v after the stop, want %d at once", got, took, wantAdmitted)
+					}
+					if lag := time.Now().Add(downtime).Sub(c.cluster.Now()); lag.Abs() > time.Second {
+						c.Errorf("the cluster clock is %v behind the wall clock", lag)
+					}
+				})
+			})
+		}
+	}
+}
+
+// Only a lone voter trusts a single measurement, only at its start, and only for a plausible downtime.
+func TestBrieflyWrongWallClockIsIgnored(t *testing.T) {
+	for name, tt := range map[string]struct {
+		nodes   int
+		restart bool
+		wrongBy time.Duration
+	}{
+		"lone voter starts years ahead":  {1, true, 55 * year},
+		"lone voter starts years behind": {1, true, -20 * year},
+		"lone voter is running":          {1, false, 10 * time.Minute},
+		"three voters start":             {3, true, tenDays},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runClockTest(t, tt.nodes, func(c *clockTest) {
+				c.admitted(2)
+				c.wall.Add(int64(tt.wrongBy))
+				time.AfterFunc(3500*time.Millisecond, func() { c.wall.Add(int64(-tt.wrongBy)) })
+				if tt.restart {
+					c.restartAll(0)
+				}
+				time.Sleep(10 * time.Second)
+				c.want(0)
+				if got := c.admitted(5); got != 1 {
+					c.Errorf("%d more requests were admitted on the same day, want 1", got)
+				}
+			})
+		})
+	}
+}
+
+func TestLoneVoterWithWrongWallClock(t *testing.T) {
+	runClockTest(t, 1, func(c *clockTest) {
+		kill := (*servertest.Node).Kill
+		c.admitted(3)
+
+		// A clock that was set back opens no window again.
+		c.restartLoneVoter(kill, -tenDays)
+		if got := c.admitted(1); got != 0 {
+			c.Error("a request was admitted on a day whose limit is used up")
+		}
+		time.Sleep(2 * time.Second)
+		c.want(0, transport.AlarmClock)
+		c.jump(tenDays)
+
+		// A restart does not accept a jump that the node has refused.
+		c.jump(tenDays)
+		c.restartLoneVoter(kill, 0)
+		c.want(0, transport.AlarmClockJump)
+		c.jump(-tenDays)
+
+		// A jump right after the start is refused like any other.
+		c.restartLoneVoter(kill, month)
+		c.jump(tenDays)
+		c.want(month, transport.AlarmClockJump)
+		c.jump(-tenDays)
+
+		c.restartLoneVoter(kill, year)
+		c.want(month + year)
+	})
+}
+
+// Lemma 2: whatever the wall clock shows at the start, no new window opens while an edge can still
+// spend the credits of the old one.
+func TestLoneVoterKeepsLeasesWithAnyWallClock(t *testing.T) {
+	const limit, batch = 1000, 500
+	for _, wallChange := range []time.Duration{-year, 0, 2 * time.Second, 25 * time.Hour, month, 55 * year} {
+		t.Run(wallChange.String(), func(t *testing.T) {
+			runClockTest(t, 1, func(c *clockTest) {
+				c.cluster.ApplyPolicies(fmt.Sprintf("version: 2\npolicies:\n  daily: {limit: 3, period: day}\n"+
+					"  leased: {limit: %d, period: day}\n", limit))
+				var isCutOff atomic.Bool
+				cfg := c.cluster.EdgeConfig()
+				cfg.DialOptions = append(cfg.DialOptions, grpc.WithUnaryInterceptor(func(
+					ctx context.Context, method string, req, res any, conn *grpc.ClientConn, send grpc.UnaryInvoker, opts ...grpc.CallOption,
+				) error {
+					if isCutOff.Load() {
+						return status.Error(codes.Unavailable, "cut off")
+					}
+					return send(ctx, method, req, res, conn, opts...)
+				}))
+				e, err := edge.Open(c.Context(), cfg)
+				if err != nil {
+					c.Fatal(err)
+				}
+				defer e.Abandon()
+				holder := e.Limiter("leased")
+				if err := holder.SetBatch(edge.Batch{Size: batch}); err != nil {
+					c.Fatal(err)
+				}
+				for !holder.TryAllow("ann", 1) {
+					time.Sleep(10 * time.Millisecond)
+				}
+				admitted := 1
+				isCutOff.Store(true) // The holder's exchanges fail, so the holder answers no recall.
+				c.restartLoneVoter((*servertest.Node).Kill, wallChange)
+
+				other := c.cluster.NewEdge().Limiter("leased")
+				for other.Allow(c.Context(), "ann", 100) {
+					admitted += 100
+				}
+				if admitted != 1+limit-batch {
+					c.Errorf("%d units were admitted while %d of %d are leased", admitted, batch, limit)
+				}
+			})
+		})
+	}
+}
