@@ -208,7 +208,13 @@ func (s *Server) Run(ctx context.Context) error {
 	defer stop()
 	g, running := errgroup.WithContext(running)
 	g.Go(func() error { return s.node.Run(running, s.rpc.Peers()) })
-	g.Go(func() error { return s.rpc.Run(running, DrainTimeout) })
+	serving, drain := context.WithCancel(running)
+	defer drain()
+	drained := make(chan struct{})
+	g.Go(func() error {
+		defer close(drained)
+		return s.rpc.Run(serving, DrainTimeout)
+	})
 	if s.cfg.Node.IsStandalone {
 		g.Go(func() error { return s.startStandalone(running) })
 	}
@@ -228,6 +234,13 @@ func (s *Server) Run(ctx context.Context) error {
 	case <-s.killed.Done():
 	case <-ctx.Done():
 		s.prepareShutdown()
+		// The gRPC calls in flight end before the node stops leading. Otherwise those at the only
+		// voter would wait for another leader until their deadlines, and delay its restart.
+		drain()
+		select {
+		case <-drained:
+		case <-s.killed.Done():
+		}
 	}
 	stop()
 	return g.Wait()

@@ -18,8 +18,8 @@ import (
 // yet, and needs stepRounds measurements like the lag of any other cluster.
 const maxPlausibleDowntime clock.Millis = 90 * 24 * 3_600_000
 
-// isLoneVoter reports whether this node is the only voter in its latest Raft configuration.
-func (n *Node) isLoneVoter() bool {
+// IsLoneVoter reports whether this node is the only voter in its latest Raft configuration.
+func (n *Node) IsLoneVoter() bool {
 	isVoter := false
 	for _, s := range n.members.Configuration().Servers {
 		if s.Suffrage != raft.Voter {
@@ -37,7 +37,7 @@ func (n *Node) isLoneVoter() bool {
 // and always returns nil.
 func (n *Node) electLoneVoter(ctx context.Context) error {
 	// NB: If Raft's own timeout has already made this node the leader, an election would depose it.
-	if n.isLoneVoter() && n.raft.State() == raft.Follower {
+	if n.IsLoneVoter() && n.raft.State() == raft.Follower {
 		n.startElection(ctx)
 	}
 	return nil
@@ -46,5 +46,5 @@ func (n *Node) electLoneVoter(ctx context.Context) error {
 // isOwnDowntime reports whether this node is a lone voter that has not made up for its downtime yet,
 // and lag, by which the cluster clock is behind the wall clock, can be that downtime.
 func (n *Node) isOwnDowntime(lag clock.Millis) bool {
-	return n.IsClockBehind() && lag <= maxPlausibleDowntime && n.isLoneVoter()
+	return n.IsClockBehind() && lag <= maxPlausibleDowntime && n.IsLoneVoter()
 }

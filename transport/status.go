@@ -43,12 +43,6 @@ func (n *Node) Leader() (Leader, bool) {
 	return l, true
 }
 
-// IsOnlyMember reports whether the latest Raft configuration consists of this node alone.
-func (n *Node) IsOnlyMember() bool {
-	servers := n.members.Configuration().Servers
-	return len(servers) == 1 && servers[0].ID == n.id
-}
-
 // LeaderChanged returns a channel that is closed at the next change of leader
 // after this call.
 func (n *Node) LeaderChanged() <-chan struct{} {

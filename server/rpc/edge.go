@@ -144,11 +144,11 @@ func wireLeader(n *transport.Node) *tkcoordv1.Leader {
 	return &tkcoordv1.Leader{NodeId: l.ID, Address: l.Address, Term: l.Term}
 }
 
-// leaderAddress returns the gRPC address to which callers should send their next request. It is the
-// leader's address, or "" if no leader is known. It is also "" at the only member of a cluster: a caller
-// has reached the leader already, perhaps through a port mapping that the node knows nothing about.
+// leaderAddress returns the gRPC address at which a client can find the leader, or "" if no leader is
+// known. A lone voter returns "" too: its client has already reached the leader, and the advertised
+// address may be wrong for that client, for example behind the port mapping of a container.
 func leaderAddress(n *transport.Node) string {
-	if n.IsOnlyMember() {
+	if n.IsLoneVoter() {
 		return ""
 	}
 	l, _ := n.Leader()

@@ -138,8 +138,15 @@ func (s *Server) TraitsOf(policy string) *tkcoordv1.PolicyTraits { return s.cata
 // "draining" or "unavailable". A draining node asks for no traffic, but still has requests decided. NodeState is cheap
 // enough to be called for each request.
 func (s *Server) NodeState() string {
-	switch report := s.route.recentHealth(); {
-	case !s.route.knowsLeader(), !report.IsReady() && !report.IsDeciding():
+	if !s.route.knowsLeader() {
+		return "unavailable"
+	}
+	report := s.route.recentHealth()
+	if !report.IsReady() && !report.IsDeciding() { // An old report would keep clients waiting after a restart or an election.
+		report = s.route.deriveServiceHealth()
+	}
+	switch {
+	case !report.IsReady() && !report.IsDeciding():
 		return "unavailable"
 	case s.node.IsStopping(), !report.IsReady():
 		return "draining"

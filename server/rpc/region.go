@@ -71,7 +71,7 @@ func (r *Region) Exchange(ctx context.Context, req *tkcoordv1.RegionExchangeRequ
 	if err != nil {
 		return nil, err
 	}
-	if at := leaderAddress(r.edges.dispatcher.node); at != "" {
+	if at := wireLeader(r.edges.dispatcher.node).GetAddress(); at != "" {
 		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.LeaderHeader, at)) // The header is only a hint.
 	}
 	return res.(*tkcoordv1.RegionExchangeResponse), nil
