@@ -16,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
+	"github.com/tkcoord/tkcoord/internal/secretfile"
 	"go.opentelemetry.io/otel/metric"
 	"google.golang.org/grpc"
 )
@@ -40,7 +41,7 @@ func (f Fail) String() string {
 
 // TLSFiles names the PEM files of an edge. Cert has the edge's certificate followed by any
 // intermediate certificates, Key has its private key, and CA has the certificate authorities that
-// the edge trusts. An edge with [Config.TokenFile] needs only CA.
+// the edge trusts. An edge with a token needs only CA.
 type TLSFiles struct{ Cert, Key, CA string }
 
 // A Config configures an [Edge]. Only Addresses is required. Any other field that has its zero value
@@ -73,6 +74,8 @@ type Config struct {
 	// client certificate. The file is read again when it changes. Also set TLSFiles.CA or TLS, unless
 	// a service mesh encrypts the connections.
 	TokenFile string
+	// Token is an alternative to TokenFile, for a token that does not come from a file.
+	Token string
 	// DialOptions are applied after the edge's own options and override them. The edge ignores
 	// HTTPS_PROXY and connects directly. To connect through a proxy, pass grpc.WithContextDialer
 	// with a function that dials through it.
@@ -123,10 +126,12 @@ type Config struct {
 	// UnavailableAfter is how long attempts must keep failing before the edge treats the cluster as
 	// unreachable, up to 1 h. Until then, requests without credits wait for the cluster; afterwards
 	// the fail policy decides immediately. No check waits for longer than UnavailableAfter plus
-	// AttemptTimeout. The default outlasts both the replacement of a silent leader and a recall.
+	// AttemptTimeout. The default outlasts the replacement of a silent leader, a recall, and the
+	// restart of a single node.
 	UnavailableAfter time.Duration
-	// CloseTimeout bounds how long Close spends returning credits, and how long releasing a permit or
-	// leaving its queue waits for the cluster. It is at most 1 h.
+	// CloseTimeout bounds how long Close spends returning credits. Releasing a permit or leaving its
+	// queue waits for the cluster for CloseTimeout or UnavailableAfter, whichever is longer.
+	// CloseTimeout is at most 1 h.
 	CloseTimeout time.Duration
 
 	// Rates bounds the error of this machine's clock. The cluster sends its own bounds with each
@@ -227,7 +232,9 @@ func (c *Config) validate() error {
 	}
 	check(len(c.Addresses) > 0 || c.exchange != nil, "Addresses: none given")
 	check(len(c.Addresses) == 0 || c.exchange == nil, "Addresses: cannot be combined with an exchange function")
-	check(c.TokenFile == "" || c.exchange == nil, "TokenFile: cannot be combined with an exchange function")
+	check(!c.hasToken() || c.exchange == nil, "TokenFile or Token: cannot be combined with an exchange function")
+	check(c.Token == "" || c.TokenFile == "", "Token: cannot be combined with TokenFile")
+	check(c.Token == "" || secretfile.IsToken(c.Token), "Token: must consist of printable ASCII characters without spaces")
 	check(c.TLS == nil || c.TLSFiles == TLSFiles{}, "TLSFiles: cannot be combined with TLS")
 	for i, a := range c.Addresses {
 		check(a != "" && strings.TrimSpace(a) == a, "Addresses[%d]: %q is not an address", i, a)
@@ -257,6 +264,8 @@ func (c *Config) validate() error {
 	}
 	return errors.Join(errs...)
 }
+
+func (c *Config) hasToken() bool { return c.Token != "" || c.TokenFile != "" }
 
 // printable reports whether s is valid UTF-8 without ASCII control characters and U+FFFD.
 func printable(s string) bool {

@@ -16,6 +16,7 @@ import (
 //	TKCOORD_ADDR        nodes as HOST or HOST:PORT, separated by commas; by default, that of "tkcoord dev"
 //	TKCOORD_TLS_CA      the file with the cluster's CA, which enables TLS
 //	TKCOORD_TOKEN_FILE  a file with a bearer token
+//	TKCOORD_TOKEN       a bearer token, which is used unless there is such a file or a certificate
 //	TKCOORD_TLS_CERT    a file with a client certificate, instead of a token
 //	TKCOORD_TLS_KEY     the file with the key of that certificate
 //
@@ -33,7 +34,10 @@ func ConfigFromEnv() (Config, error) {
 	}
 	cfg.TLSFiles = TLSFiles{Cert: os.Getenv("TKCOORD_TLS_CERT"), Key: os.Getenv("TKCOORD_TLS_KEY"), CA: os.Getenv("TKCOORD_TLS_CA")}
 	cfg.TokenFile = os.Getenv("TKCOORD_TOKEN_FILE")
-	if err := checkEnvCredentials(cfg.TLSFiles, cfg.TokenFile); err != nil {
+	if cfg.TokenFile == "" && cfg.TLSFiles.Cert == "" {
+		cfg.Token = strings.TrimSpace(os.Getenv("TKCOORD_TOKEN"))
+	}
+	if err := checkEnvCredentials(cfg.TLSFiles, cfg.hasToken()); err != nil {
 		return Config{}, err
 	}
 	return cfg, nil
@@ -41,14 +45,12 @@ func ConfigFromEnv() (Config, error) {
 
 // checkEnvCredentials refuses an environment that asks for credentials but does not supply them to an
 // edge. Such an edge would never reach its cluster, and with FailOpen would admit every request.
-func checkEnvCredentials(files TLSFiles, tokenFile string) error {
-	const credential = "either TKCOORD_TOKEN_FILE, or TKCOORD_TLS_CERT and TKCOORD_TLS_KEY"
-	hasCredential := tokenFile != "" || files.Cert != ""
+func checkEnvCredentials(files TLSFiles, hasToken bool) error {
+	const credential = "TKCOORD_TOKEN, TKCOORD_TOKEN_FILE, or TKCOORD_TLS_CERT and TKCOORD_TLS_KEY"
+	hasCredential := hasToken || files.Cert != ""
 	switch {
 	case os.Getenv("TKCOORD_TLS_DIR") != "" && files.CA == "":
 		return errors.New("TKCOORD_TLS_DIR is only for the tkcoord command: give this program TKCOORD_TLS_CA and " + credential)
-	case os.Getenv("TKCOORD_TOKEN") != "" && !hasCredential:
-		return errors.New("TKCOORD_TOKEN is not read by the Go SDK: put the token into a file, and set TKCOORD_TOKEN_FILE")
 	case (files.Cert == "") != (files.Key == ""):
 		return errors.New("TKCOORD_TLS_CERT and TKCOORD_TLS_KEY must be set together")
 	case files.Cert != "" && files.CA == "":

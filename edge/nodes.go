@@ -83,7 +83,7 @@ func newNodePool(cfg Config) (*nodePool, error) {
 	switch {
 	case cfg.TLS != nil:
 		creds = credentials.NewTLS(cfg.TLS)
-	case cfg.TokenFile != "" && cfg.TLSFiles.CA != "" && cfg.TLSFiles == TLSFiles{CA: cfg.TLSFiles.CA}:
+	case cfg.hasToken() && cfg.TLSFiles.CA != "" && cfg.TLSFiles == TLSFiles{CA: cfg.TLSFiles.CA}:
 		var err error
 		creds, err = pki.ServerOnlyCredentials(cfg.TLSFiles.CA)
 		if err != nil {
@@ -102,8 +102,10 @@ func newNodePool(cfg Config) (*nodePool, error) {
 		// Without keepalives, a connection across a network partition that drops packets stays open
 		// for a quarter of an hour. 10 s is the shortest interval that gRPC accepts.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second, PermitWithoutStream: true}),
+		// The delay grows slowly, so that a node that has restarted is found before Config.UnavailableAfter
+		// has passed. After a downtime d, the delay is about 50 ms + d/20.
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second},
+			Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.05, Jitter: 0.2, MaxDelay: time.Second},
 			MinConnectTimeout: time.Second,
 		}),
 		// With dynamic flow-control windows, gRPC would send a ping after nearly every response to
@@ -113,6 +115,9 @@ func newNodePool(cfg Config) (*nodePool, error) {
 		grpc.WithIdleTimeout(0), // Keep idle connections open, so that the next exchange is fast.
 		grpc.WithDisableServiceConfig(),
 		grpc.WithNoProxy(), // Ignore HTTPS_PROXY; see Config.DialOptions.
+	}
+	if cfg.Token != "" {
+		options = append(options, grpc.WithPerRPCCredentials(secretfile.FixedToken(cfg.Token)))
 	}
 	if cfg.TokenFile != "" {
 		token, err := secretfile.OpenToken(cfg.TokenFile, cfg.Logger)

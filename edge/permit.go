@@ -52,7 +52,7 @@ func (p *Permit) Held() bool {
 }
 
 // Release returns the permits to the cluster and cancels Context. It waits for the cluster's
-// acknowledgement for at most Config.CloseTimeout. If no node responds, the permits expire
+// acknowledgement for a limited time; see Config.CloseTimeout. If no node responds, the permits expire
 // SemaphoreOptions.TTL after their latest renewal. Only the first call has an effect.
 func (p *Permit) Release() {
 	p.release.Do(func() {

@@ -84,8 +84,8 @@ func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) 
 //
 // Acquire returns either a permit or an error. Before it returns an error, it releases its place in
 // the queue and any permits that were granted meanwhile. That takes one round trip after ctx has
-// ended, and at most Config.CloseTimeout; if no node responds in that time, the place expires after
-// SemaphoreOptions.TTL.
+// ended, and at most as long as [Permit.Release]; if no node responds in that time, the place expires
+// after SemaphoreOptions.TTL.
 //
 // Acquire fails with [ErrUnavailable] if the cluster does not respond for Config.UnavailableAfter
 // or, once the caller is in the queue, for SemaphoreOptions.TTL. It can also fail with
@@ -269,12 +269,12 @@ func (t *ticket) deadline(res *tkcoordv1.AcquireResponse, sent clock.Nanos) cloc
 	return sent + rates.Usable(clock.Millis(res.TtlMs)) - clock.Nanos(t.s.opts.TTL/8)
 }
 
-// release tells the cluster to drop the ticket and its permits. It retries for at most
-// Config.CloseTimeout or the TTL, whichever is shorter. If no node receives the request, the ticket
-// expires.
+// release tells the cluster to drop the ticket and its permits. It retries for the longer of
+// Config.CloseTimeout and Config.UnavailableAfter, but not beyond the TTL. If no node receives the
+// request, the ticket expires.
 func (t *ticket) release() {
 	e := t.s.edge
-	ctx, cancel := context.WithTimeout(context.Background(), min(e.cfg.CloseTimeout, t.s.opts.TTL))
+	ctx, cancel := context.WithTimeout(context.Background(), min(max(e.cfg.CloseTimeout, e.cfg.UnavailableAfter), t.s.opts.TTL))
 	defer cancel()
 	for {
 		actx, done := attemptContext(ctx, e.cfg.AttemptTimeout)

@@ -14,11 +14,16 @@ type Token struct{ current func() string }
 // FixedToken returns a token that never changes.
 func FixedToken(text string) Token { return Token{func() string { return text }} }
 
+// IsToken reports whether text consists of one or more printable ASCII characters, without spaces.
+func IsToken(text string) bool {
+	return text != "" && !strings.ContainsFunc(text, func(r rune) bool { return r <= ' ' || r > '~' })
+}
+
 // OpenToken returns the token in a file, which is read again when it changes.
 func OpenToken(path string, log *slog.Logger) (Token, error) {
 	f, err := Open(path, log, func(text []byte) (string, error) {
 		t := strings.TrimSpace(string(text))
-		if t == "" || strings.IndexFunc(t, func(r rune) bool { return r <= ' ' || r > '~' }) >= 0 {
+		if !IsToken(t) {
 			return "", errors.New("want one token of printable ASCII characters without spaces, and nothing else")
 		}
 		return t, nil
