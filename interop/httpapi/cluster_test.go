@@ -58,7 +58,7 @@ const (
 `
 )
 
-// A cluster has three nodes that authenticate their callers.
+// A cluster has nodes that authenticate their callers.
 type cluster struct {
 	*local.Cluster
 	// api has the address of each node's HTTP API.
@@ -77,14 +77,19 @@ func needLong(t *testing.T) {
 	}
 }
 
+// startCluster starts three nodes.
 func startCluster(t *testing.T, withTLS bool, nodeFlags ...string) *cluster {
+	return startNodes(t, 3, withTLS, nodeFlags...)
+}
+
+func startNodes(t *testing.T, nodes int, withTLS bool, nodeFlags ...string) *cluster {
 	dir, binary := t.TempDir(), *program
 	if binary == "" {
 		binary = filepath.Join(dir, "tkcoord")
 		check(t, host.Build(t.Context(), host.BuildOptions{Package: host.Program, NoFaults: true, Out: binary}))
 	}
 	c := &cluster{binary: binary, dir: dir}
-	cfg := local.Config{Binary: binary, Dir: dir, Name: "http", Nodes: 3, Policies: write(t, dir, "policies.yaml", policies)}
+	cfg := local.Config{Binary: binary, Dir: dir, Name: "http", Nodes: nodes, Policies: write(t, dir, "policies.yaml", policies)}
 	cfg.ClientFlags = []string{"--token-file=" + write(t, dir, "token", operatorToken)}
 	security := func(string) []string { return []string{"--callers=" + write(t, dir, "callers.yaml", callers)} }
 	if withTLS {

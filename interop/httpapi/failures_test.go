@@ -42,6 +42,14 @@ func TestClientFailures(t *testing.T) {
 		// The nodes fail open, which must not override an application's choice.
 		t.Run(scenario.name, func(t *testing.T) { scenario.run(t, startCluster(t, true, "--fail=open")) })
 	}
+	t.Run("only node restarted", func(t *testing.T) {
+		c := startNodes(t, 1, true)
+		testOnlyNodeRestarted(t, c, func() error { return c.Nodes[0].Stop(t.Context()) })
+	})
+	t.Run("only node killed and restarted", func(t *testing.T) {
+		c := startNodes(t, 1, true)
+		testOnlyNodeRestarted(t, c, c.Nodes[0].Kill)
+	})
 }
 
 // idempotentOperations are the routes of an application that must take effect once, with their effects on a key's balance.

@@ -2,12 +2,17 @@ package httpapi
 
 import (
 	"net/http"
+	"os/exec"
+	"path/filepath"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
 // This file has the scenarios of TestClientFailures in which no node can decide.
@@ -46,7 +51,7 @@ func testNoQuorum(t *testing.T, c *cluster) {
 	}
 }
 
-// Two nodes refuse connections for much longer than 2 s. The third responds, so the calls wait for their timeout.
+// Two nodes refuse connections for longer than 3 s. The third responds, so the calls wait for their timeout.
 func testLongElection(t *testing.T, c *cluster) {
 	wantInvisible(t, c, c.startApplications(t, c.api), func() {
 		leader := c.leader(t)
@@ -61,8 +66,8 @@ func testLongElection(t *testing.T, c *cluster) {
 	})
 }
 
-// All nodes refuse connections several times, for more than 2 s in all. Relays stand in for the restarts, because a busy
-// machine may need more than 2 s to start a process.
+// All nodes refuse connections several times, for more than 3 s in all. Relays stand in for the restarts, because a busy
+// machine may need more than 3 s to start a process.
 func testBriefRestarts(t *testing.T, c *cluster) {
 	var relays []*relay
 	var addresses []string
@@ -72,7 +77,7 @@ func testBriefRestarts(t *testing.T, c *cluster) {
 	}
 	apps := c.startApplications(t, addresses)
 	wantInvisible(t, c, apps, func() {
-		for range 5 {
+		for range 7 {
 			for _, r := range relays {
 				r.close()
 			}
@@ -85,7 +90,43 @@ func testBriefRestarts(t *testing.T, c *cluster) {
 	})
 }
 
-// recoveryTime bounds a call that should take two or three seconds. It is far below the clients' timeout of 30 s.
+// The only node refuses connections for two seconds and the time of a start. No request of the applications or of the
+// tkcoord command is lost. Relays determine the downtime, so that it does not depend on how fast the process starts. They
+// also are a port mapping, with addresses that the node does not know.
+func testOnlyNodeRestarted(t *testing.T, c *cluster, stop func() error) {
+	const downtime = 2300 * time.Millisecond
+	api, grpc := startRelay(t, c.api[0]), startRelay(t, c.Nodes[0].GRPC)
+	command := func(args ...string) []byte {
+		cmd := exec.CommandContext(t.Context(), c.binary, args...)
+		cmd.Env = append(host.CleanEnviron(),
+			"TKCOORD_ADDR="+grpc.address, "TKCOORD_TLS_CA="+filepath.Join(c.tlsDir, "ca.pem"), "TKCOORD_TOKEN="+operatorToken)
+		output, err := cmd.CombinedOutput()
+		if err != nil {
+			t.Errorf("tkcoord %q: %v\n%s", args, err, output)
+		}
+		return output
+	}
+	reservation := string(command("reserve", "units", "ann-command", "--cost=10", "--quiet"))
+	wantInvisible(t, c, c.startApplications(t, []string{api.address}), func() {
+		check(t, stop())
+		api.close()
+		grpc.close()
+		var commands sync.WaitGroup
+		defer commands.Wait()
+		for _, line := range []string{
+			"check units ann-command", "debit units ann-command --cost=1", "settle " + reservation + " 1", "lock deploy -- true",
+		} {
+			commands.Go(func() { command(strings.Fields(line)...) })
+		}
+		check(t, c.Nodes[0].Start())
+		time.Sleep(downtime)
+		api.listen(t)
+		grpc.listen(t)
+	})
+	application{name: "command"}.wantChange(t, c, "ann", -3)
+}
+
+// recoveryTime bounds a call that should take three or four seconds. It is far below the clients' timeout of 30 s.
 const recoveryTime = 12 * time.Second
 
 func testAllKilled(t *testing.T, c *cluster) {

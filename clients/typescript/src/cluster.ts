@@ -22,7 +22,7 @@ const MAX_FIRST_ATTEMPT_MS = 2500;
  */
 const MAX_STALL_MS = 20_000;
 /** After all nodes have refused connections for this long, calls stop waiting for one. */
-const MAX_REFUSAL_MS = 2000;
+const MAX_REFUSAL_MS = 3000;
 /** The least time between probes while no node is usable. */
 const OUTAGE_PROBE_INTERVAL_MS = 100;
 /** The least time between probes while no node is known to be the leader. */

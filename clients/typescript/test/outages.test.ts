@@ -79,7 +79,7 @@ test("refused connections are an outage for all calls, and lose no cost", async 
     reservation.cost = 20;
     proxy.refuse();
   });
-  assert(performance.now() - began >= 2000);
+  assert(performance.now() - began >= 3000);
 
   const error = await client.check("api", "ann").catch((error) => error);
   assert(error instanceof UnavailableError && !error.isRetried);

@@ -18,7 +18,7 @@ _MIN_PROBE_INTERVAL = 0.1
 # A probe's connection is replaced after this idle time, so that a network has no time to drop it.
 _PROBE_IDLE_TIMEOUT = 2.0
 # All nodes must have refused connections for this long, so that a restart is no outage.
-_REFUSAL_GRACE = 2.0
+_REFUSAL_GRACE = 3.0
 # Only probes that are more recent than this can show that an outage goes on.
 _MAX_PROBE_AGE = 1.0
 

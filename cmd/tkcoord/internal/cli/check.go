@@ -201,7 +201,9 @@ func (a *cli) checkLocal(ctx context.Context, c *client, r *checkReport, repeat 
 
 // checkReachable returns an error unless the client can connect to at least one of its addresses.
 func (c *client) checkReachable(ctx context.Context) error {
-	_, err := callCluster(ctx, c, retrySafe, func(context.Context, grpc.ClientConnInterface) (struct{}, error) { return struct{}{}, nil })
+	_, err := callAcrossRestart(ctx, c, retrySafe, func(context.Context, grpc.ClientConnInterface) (struct{}, error) {
+		return struct{}{}, nil
+	})
 	return err
 }
 

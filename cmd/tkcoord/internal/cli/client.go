@@ -124,7 +124,19 @@ const retryInterval = 100 * time.Millisecond
 func callCluster[R any](
 	ctx context.Context, c *client, e retrySafety, f func(context.Context, grpc.ClientConnInterface) (R, error),
 ) (R, error) {
-	return callClusterWithin(ctx, c, c.timeout, e, f)
+	return callClusterWithin(ctx, c, c.timeout, 0, e, f)
+}
+
+// restartGrace is how long a command that makes decisions waits for a node that may be restarting.
+// The client packages wait equally long.
+const restartGrace = 3 * time.Second
+
+// callAcrossRestart is like callCluster, but also tries again for up to restartGrace while no node
+// responds. Other commands report at once that no node is running.
+func callAcrossRestart[R any](
+	ctx context.Context, c *client, e retrySafety, f func(context.Context, grpc.ClientConnInterface) (R, error),
+) (R, error) {
+	return callClusterWithin(ctx, c, c.timeout, restartGrace, e, f)
 }
 
 // scanTimeout is the default timeout of an RPC whose duration grows with the cluster's state. It is long because
@@ -137,15 +149,18 @@ func scanCluster[R any](
 	ctx context.Context, c *client, e retrySafety, f func(context.Context, grpc.ClientConnInterface) (R, error),
 ) (R, error) {
 	if c.hasDefaultTimeout {
-		return callClusterWithin(ctx, c, max(c.timeout, scanTimeout), e, f)
+		return callClusterWithin(ctx, c, max(c.timeout, scanTimeout), 0, e, f)
 	}
 	return callCluster(ctx, c, e, f)
 }
 
-// callClusterWithin implements callCluster with a timeout that is at least the client's.
+// callClusterWithin implements callCluster with a timeout that is at least the client's. For the time
+// grace, it tries again even if no node responds.
 func callClusterWithin[R any](
-	ctx context.Context, c *client, timeout time.Duration, e retrySafety, f func(context.Context, grpc.ClientConnInterface) (R, error),
+	ctx context.Context, c *client, timeout, grace time.Duration, e retrySafety,
+	f func(context.Context, grpc.ClientConnInterface) (R, error),
 ) (R, error) {
+	graceEnd := time.Now().Add(grace)
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	retrying, stopRetrying := context.WithTimeout(ctx, c.timeout)
@@ -159,7 +174,8 @@ func callClusterWithin[R any](
 		if mayRetry && contextHasEnded(ctx) && lastRoundErr != nil {
 			return res, lastRoundErr // more informative than a timeout
 		}
-		if !unavailable || !failed.nodeResponded {
+		awaitsRestart := unavailable && time.Now().Before(graceEnd) && slices.ContainsFunc(failed.errors, mayBeRestarting)
+		if !unavailable || !failed.nodeResponded && !awaitsRestart {
 			return res, err
 		}
 		lastRoundErr, maybeApplied = err, failed.maybeApplied

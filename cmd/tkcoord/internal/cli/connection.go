@@ -112,6 +112,19 @@ func (l *nodeConn) isUnready(ctx context.Context, d time.Duration) bool {
 // port.
 const wrongPortHint = "use the port of the node's --grpc, usually 7700"
 
+// These errors describe a new connection that the other side has closed.
+var (
+	errClosedTLS       = errors.New("it closed the connection")
+	errClosedPlaintext = errors.New("it does not accept plaintext gRPC")
+)
+
+// mayBeRestarting reports whether a node that is restarting can cause err. An error with a hint is a
+// mistake in the flags, except that a proxy in front of a stopped node closes new connections too.
+func mayBeRestarting(err error) bool {
+	_, hasHint := errors.AsType[hintedError](err)
+	return !hasHint || errors.Is(err, errClosedTLS) || errors.Is(err, errClosedPlaintext)
+}
+
 // connectError explains why the connection could not be established.
 func (l *nodeConn) connectError() error {
 	l.mu.Lock()
@@ -139,9 +152,9 @@ func (l *nodeConn) connectError() error {
 	closed := l.lastErr == nil || errors.Is(l.lastErr, io.EOF) || errors.Is(l.lastErr, syscall.ECONNRESET)
 	switch {
 	case closed && l.secure:
-		return hint(errors.New("it closed the connection"), "it is not a gRPC server, or refuses the certificate")
+		return hint(errClosedTLS, "it is not a gRPC server, or refuses the certificate")
 	case closed:
-		return hint(errors.New("it does not accept plaintext gRPC"), wrongPortHint+", and --tls-dir or --tls-ca if it has TLS")
+		return hint(errClosedPlaintext, wrongPortHint+", and --tls-dir or --tls-ca if it has TLS")
 	}
 	return rootCause(l.lastErr)
 }

@@ -125,9 +125,9 @@ func (c *client) charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkc
 	return res, checkDecided(wire.DecisionFromProto(res.Decision))
 }
 
-// callCharges is callCluster for an RPC of the service Charges, which the cluster deduplicates.
+// callCharges is callAcrossRestart for an RPC of the service Charges, which the cluster deduplicates.
 func callCharges[R any](ctx context.Context, c *client, f func(context.Context, tkcoordv1.ChargesClient) (R, error)) (R, error) {
-	res, err := callCluster(ctx, c, retryDeduplicated, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
+	res, err := callAcrossRestart(ctx, c, retryDeduplicated, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
 		return f(ctx, tkcoordv1.NewChargesClient(conn))
 	})
 	unavailable, ok := errors.AsType[*unavailableError](err)

@@ -161,7 +161,7 @@ the estimates under fixed windows. It prints what each policy was charged.`,
 				return err
 			}
 			defer c.Close()
-			res, err := callCluster(cmd.Context(), c, retrySafe,
+			res, err := callAcrossRestart(cmd.Context(), c, retrySafe,
 				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.SettleResponse, error) {
 					return tkcoordv1.NewChargesClient(conn).Settle(ctx, req)
 				})
