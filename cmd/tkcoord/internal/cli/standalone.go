@@ -32,6 +32,8 @@ type standaloneOptions struct {
 const (
 	standaloneNodeID     = "node-1"
 	standaloneAPIAddress = "127.0.0.1:7705"
+	// A start replays the log after the last snapshot, and no other node decides requests meanwhile.
+	standaloneSnapshotBytes = 4 << 20
 )
 
 // clusterOnlySettings are the settings that would have no effect on a standalone node.
@@ -52,6 +54,9 @@ func (o *serveOptions) resolveStandalone(flags *pflag.FlagSet) error {
 	if !flags.Changed("node-id") { // The directory may come from a restore, or from a cluster that has shrunk.
 		owner, _ := transport.ReadOwner(o.data)
 		o.nodeID = cmp.Or(owner, standaloneNodeID)
+	}
+	if !flags.Changed("snapshot-bytes") {
+		o.tuning.SnapshotBytes = standaloneSnapshotBytes
 	}
 	if !flags.Changed("api") {
 		o.api.Address = standaloneAPIAddress
