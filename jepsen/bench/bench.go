@@ -2,8 +2,9 @@
 // exchanges and ThrottleKit checks, the admissions of edges, concurrency limits, the cost of many
 // lease holders, the latency during snapshots and digests of a large state, failover times,
 // spurious elections on a busy machine, the processor time of an idle cluster, the rate of
-// decisions under overload, and what a check costs a caller in Python or Node.js. If etcd, Gubernator,
-// Redis or envoyproxy/ratelimit is installed, it measures them too, for comparison.
+// decisions under overload, the checks and restarts of a standalone node, and what a check costs a
+// caller in Python or Node.js. If etcd, Gubernator, Redis or envoyproxy/ratelimit is installed, it
+// measures them too, for comparison.
 //
 // Systems that are compared take turns within one run, because machines differ and the speed of a
 // shared machine changes from minute to minute.
@@ -39,6 +40,9 @@ type Config struct {
 	// Ratelimit is the path of the server of envoyproxy/ratelimit, "" leaves it out. It needs Redis.
 	Ratelimit string
 	Progress  io.Writer
+
+	// standalone makes the only node of each cluster run with --standalone.
+	standalone bool
 }
 
 // A Row is one line of the report.
@@ -98,6 +102,7 @@ var measurements = []struct {
 	{"silent", true, (*Config).silent},
 	{"idle", true, (*Config).idle},
 	{Clients, false, (*Config).clients},
+	{OneNode, false, (*Config).oneNode},
 	{"overload", false, (*Config).overload},
 	{"edges", false, (*Config).edges},
 	{"gcra", false, (*Config).hotGCRA},

@@ -29,7 +29,7 @@ func startCluster(ctx context.Context, c *Config, name string, flags ...string) 
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	started, err := local.Start(ctx, local.Config{
-		Binary: c.Binary, Dir: filepath.Join(c.Dir, name), Name: name, Nodes: c.Nodes, Policies: policies,
+		Binary: c.Binary, Dir: filepath.Join(c.Dir, name), Name: name, Nodes: c.Nodes, Standalone: c.standalone, Policies: policies,
 		NodeSettings: func(string) (_, env []string) { return append([]string{"--log-level=warn"}, flags...), nil },
 	})
 	if err != nil {

@@ -31,17 +31,23 @@ var (
 	outageLayout = layout{"| | median | worst | trials | |\n|---|--:|--:|--:|---|", func(r Row) string {
 		return fmt.Sprintf("%s ms | %s ms | %d | %s", rounded(r.P50), rounded(r.Value), r.Samples, r.Note)
 	}}
+	restartLayout = layout{"| | median | worst | trials |\n|---|--:|--:|--:|", func(r Row) string {
+		return fmt.Sprintf("%s ms | %s ms | %d", rounded(r.P50), rounded(r.Value), r.Samples)
+	}}
 	idleLayout = layout{"| | CPU time of all processes in a minute |\n|---|--:|", func(r Row) string {
 		return rounded(r.Value) + " ms"
 	}}
 )
 
-// pageTables lists the tables of the performance page, with the names of their marks and rows.
-var pageTables = []struct {
+// A pageTable is a table of the performance page, with the names of its mark and its rows.
+type pageTable struct {
 	mark   string
 	layout layout
 	rows   []string
-}{
+}
+
+// pageTables lists the tables of the default run.
+var pageTables = []pageTable{
 	{"checks", loadLayout, []string{
 		sdkChecks, unaryChecks, httpChecks, envoyChecks, durableRedis, memoryRedis, gubernatorChecks, ratelimitChecks,
 	}},
@@ -58,15 +64,23 @@ var pageTables = []struct {
 	{"idle", idleLayout, []string{idleCluster, idleEtcd}},
 }
 
-// UpdatePage replaces all figures of the performance page at path, except those of the clients. Each table
-// lies between the lines "<!-- measured: NAME -->" and "<!-- end -->". If the report lacks a row or the page
+// oneNodeTables lists the tables of the measurement OneNode.
+var oneNodeTables = []pageTable{
+	{"one-node-checks", loadLayout, []string{sdkChecks, unaryChecks, httpChecks, busyHTTPChecks, syncedRedis}},
+	{"one-node-one-caller", latencyLayout, []string{
+		sdkChecks + oneCaller, unaryChecks + oneCaller, httpChecks + oneCaller, syncedRedis + oneCaller,
+	}},
+	{"one-node-restarts", restartLayout, []string{afterStop, afterCrash, afterLoadedStop}},
+}
+
+// UpdatePage replaces the figures of the default run on the performance page at path. Each table lies
+// between the lines "<!-- measured: NAME -->" and "<!-- end -->". If the report lacks a row or the page
 // lacks a mark, the page stays unchanged, so that it never mixes two runs.
-func (r *Report) UpdatePage(path string) error {
-	parts, err := r.pageParts()
-	if err != nil {
-		return err
-	}
-	return replaceParts(path, parts)
+func (r *Report) UpdatePage(path string) error { return r.updateTables(path, "", pageTables) }
+
+// UpdateOneNodeTables is like UpdatePage, but replaces only the figures of the measurement OneNode.
+func (r *Report) UpdateOneNodeTables(path string) error {
+	return r.updateTables(path, OneNode+"-", oneNodeTables)
 }
 
 // UpdateClientTable is like UpdatePage, but replaces only the table of the clients, which describes its own run.
@@ -101,27 +115,31 @@ func replaceParts(path string, parts map[string]string) error {
 	return os.WriteFile(path, []byte(text), 0o644)
 }
 
-// pageParts returns the Markdown for each mark of the page.
-func (r *Report) pageParts() (map[string]string, error) {
-	parts := map[string]string{"run": r.describeRun()}
+// updateTables replaces the given tables, and the marks "run" and "ratios" with the given prefix.
+func (r *Report) updateTables(path, prefix string, tables []pageTable) error {
+	parts := map[string]string{prefix + "run": r.describeRun()}
 	ratios := []string{"| ratio | median | range of the rounds |\n|---|--:|--:|\n"}
 	for _, ratio := range r.Ratios {
 		ratios = append(ratios, fmt.Sprintf("| %s | %.2f | %.2f to %.2f |\n", ratio.Name, ratio.Value, ratio.Min, ratio.Max))
 	}
-	parts["ratios"] = strings.Join(ratios, "")
-	for _, table := range pageTables {
+	parts[prefix+"ratios"] = strings.Join(ratios, "")
+	for _, table := range tables {
 		text, err := r.formatTable(table.layout, table.rows)
 		if err != nil {
-			return nil, err
+			return err
 		}
 		parts[table.mark] = text
 	}
-	return parts, nil
+	return replaceParts(path, parts)
 }
 
 func (r *Report) describeRun() string {
-	return fmt.Sprintf("- Date and commit: %s, %s\n- Machine: %s\n- Programs: %s, %s\n- Rounds: %d of %s each, with %d nodes\n",
-		r.When.Format(time.DateOnly), r.Commit, r.Machine, r.Go, strings.Join(r.Others, ", "), r.Rounds, r.Duration, r.Nodes)
+	nodes := fmt.Sprint(r.Nodes, " nodes")
+	if r.Nodes == 1 {
+		nodes = "one node"
+	}
+	return fmt.Sprintf("- Date and commit: %s, %s\n- Machine: %s\n- Programs: %s, %s\n- Rounds: %d of %s each, with %s\n",
+		r.When.Format(time.DateOnly), r.Commit, r.Machine, r.Go, strings.Join(r.Others, ", "), r.Rounds, r.Duration, nodes)
 }
 
 // formatTable returns the Markdown for the named rows. It fails if the report lacks one.

@@ -4,12 +4,14 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
 
-// TestUpdatePage checks that the default run and that of the clients together replace every table of
-// the real performance page and none of its prose, and that an incomplete report replaces nothing.
+// TestUpdatePage checks that the default run and those of the clients and of one node together replace
+// every table of the real performance page and none of its prose, and that an incomplete report replaces
+// nothing.
 func TestUpdatePage(t *testing.T) {
 	page, err := os.ReadFile("../../docs/performance.md")
 	if err != nil {
@@ -30,7 +32,7 @@ func TestUpdatePage(t *testing.T) {
 		return string(text), updateErr
 	}
 	var rows []Row
-	for _, table := range pageTables {
+	for _, table := range slices.Concat(pageTables, oneNodeTables) {
 		for _, name := range table.rows {
 			rows = append(rows, Row{Name: name, Value: 1_234_567, P50: 0.0456, P99: 20.9, CPU: 997})
 		}
@@ -43,7 +45,7 @@ func TestUpdatePage(t *testing.T) {
 	if got, err := update((*Report).UpdateClientTable, clientRows[1:]); err == nil || got != stale {
 		t.Errorf("an incomplete report of the clients returned %v, and changed the page: %t", err, got != stale)
 	}
-	if got, err := update((*Report).UpdatePage, rows[1:]); err == nil || got != stale {
+	if got, err := update((*Report).UpdatePage, rows[:len(rows)/2]); err == nil || got != stale {
 		t.Errorf("an incomplete report returned %v, and changed the page: %t", err, got != stale)
 	}
 	got, err := update((*Report).UpdateClientTable, clientRows)
@@ -52,6 +54,10 @@ func TestUpdatePage(t *testing.T) {
 	}
 	if want := "| Node.js: tkcoord | 120 µs | 4,300 | 0.23 ms |\n"; !strings.Contains(got, want) {
 		t.Errorf("the page lacks %q:\n%s", want, got)
+	}
+	got, err = update((*Report).UpdateOneNodeTables, rows)
+	if err != nil || !strings.Contains(got, "<!-- measured: run -->\nSTALE") {
+		t.Errorf("the report of one node returned %v, or replaced the description of the default run:\n%s", err, got)
 	}
 	got, err = update((*Report).UpdatePage, rows)
 	if err != nil {

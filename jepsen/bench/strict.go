@@ -25,6 +25,7 @@ const (
 	gubernatorChecks    = "Gubernator"
 	memoryRedis         = "Redis in memory"
 	durableRedis        = "Redis, durable"
+	syncedRedis         = "Redis, one process that syncs each write"
 	settledReservations = "tkcoord, gRPC, a reservation and its settlement"
 
 	// oneCaller is the suffix of a contender that has one request in flight.
@@ -41,6 +42,10 @@ var strictRatios = []struct{ ours, theirs string }{
 	{httpChecks, durableRedis},
 	{envoyChecks, ratelimitChecks},
 	{busyHTTPChecks, ratelimitChecks},
+	{sdkChecks, syncedRedis},
+	{unaryChecks, syncedRedis},
+	{httpChecks, syncedRedis},
+	{busyHTTPChecks, syncedRedis},
 }
 
 // A checkFunc has one request for a key decided, and fails unless it is allowed. Consecutive
@@ -163,7 +168,8 @@ func (t *contest) report(r *Report) {
 }
 
 // enterUnary adds the contenders that send Check to all nodes of a cluster.
-func (t *contest) enterUnary(cl *cluster) error {
+// They include one for each of the rates, in checks a second.
+func (t *contest) enterUnary(cl *cluster, rates []int) error {
 	clients, closeAll, err := connect(cl.Addresses())
 	if err != nil {
 		return err
@@ -173,7 +179,7 @@ func (t *contest) enterUnary(cl *cluster) error {
 		return checkKey(ctx, clients[route%len(clients)], strictPolicy, key)
 	}
 	t.addTwice(unaryChecks, cl.cpu, check)
-	for _, rate := range lowRates {
+	for _, rate := range rates {
 		t.add(atRate(rate), checkCallers, cl.cpu, check).traffic.rate = rate
 	}
 	return nil
@@ -185,6 +191,18 @@ func (t *contest) enterTkcoord(ctx context.Context, c *Config, _ *Report) error 
 		return err
 	}
 	t.onClose(cl.stop)
+	envoy, err := cl.listeners(ctx, "envoy")
+	if err != nil {
+		return err
+	}
+	return errors.Join(
+		t.enterSDK(ctx, cl), t.enterUnary(cl, lowRates), t.enterHTTP(ctx, cl),
+		t.enterEnvoyService(envoyChecks, cl.cpu, envoy), t.enterReservations(cl),
+	)
+}
+
+// enterSDK adds the contenders that use the Go SDK.
+func (t *contest) enterSDK(ctx context.Context, cl *cluster) error {
 	cfg := edge.DefaultConfig()
 	cfg.Addresses, cfg.Logger = cl.Addresses(), slog.New(slog.DiscardHandler)
 	e, err := edge.Open(ctx, cfg)
@@ -201,11 +219,7 @@ func (t *contest) enterTkcoord(ctx context.Context, c *Config, _ *Report) error 
 		return err
 	}
 	t.addTwice(sdkChecks, cl.cpu, check)
-	envoy, err := cl.listeners(ctx, "envoy")
-	if err != nil {
-		return err
-	}
-	return errors.Join(t.enterUnary(cl), t.enterHTTP(ctx, cl), t.enterEnvoyService(envoyChecks, cl.cpu, envoy), t.enterReservations(cl))
+	return nil
 }
 
 func (t *contest) enterGubernator(ctx context.Context, c *Config, r *Report) error {

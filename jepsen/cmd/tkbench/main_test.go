@@ -110,3 +110,30 @@ func TestRunClients(t *testing.T) {
 		t.Errorf("got %d rows with a processor time, want 10 (%v):\n%s", len(rows), err, text)
 	}
 }
+
+// TestRunOneNode replaces the tables of one node after one short round.
+func TestRunOneNode(t *testing.T) {
+	if !*long {
+		t.Skip("the test needs Redis; run it with -long")
+	}
+	old, err := os.ReadFile("../../../docs/performance.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	dir := t.TempDir()
+	page := filepath.Join(dir, "performance.md")
+	if err := os.WriteFile(page, old, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	root := newRootCommand()
+	root.SetOut(t.Output())
+	root.SetErr(t.Output())
+	root.SetArgs(append(strings.Fields("run --only one-node --duration 100ms --rounds 1 --kills 1 --out"), dir))
+	if err := root.ExecuteContext(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	text, err := os.ReadFile(page)
+	if want := "1 of 100ms each, with one node"; !strings.Contains(string(text), want) {
+		t.Errorf("the page lacks %q (%v):\n%s", want, err, text)
+	}
+}

@@ -54,6 +54,8 @@ These run only if --only names them:
 
   clients     what a check costs a caller in Python and Node.js, beside limits and
               rate-limiter-flexible; it needs Redis, pip and npm
+  one-node    the checks and restarts of a standalone node, beside one Redis that
+              syncs each write
   overload    decisions at three times the capacity of three throttled nodes
   edges       what edges admit for each CPU second of the nodes, beside Gubernator
   gcra        what a hot gcra key costs the nodes with leases, and without
@@ -69,6 +71,7 @@ Every grant is replicated and synced. No other machine is involved.`,
 		Example: `  tkbench run
   tkbench run --out docs --gubernator ~/go/bin/gubernator --ratelimit ~/go/bin/service_cmd
   tkbench run --only clients --out docs
+  tkbench run --only one-node --out docs
   tkbench run --only throughput --duration 10s --json bench.json
   tkbench run --only edges,freeze --duration 5s --rounds 3
   tkbench run --only failover --kills 50
@@ -111,12 +114,16 @@ func (o *runOptions) validate() error {
 	for _, m := range c.Only {
 		want(slices.Contains(bench.Measurements(), m), "only", m, "some of "+strings.Join(bench.Measurements(), ", "))
 	}
-	want(o.out == "" || len(c.Only) == 0 || o.measuresOnlyClients(), "only", c.Only, "none or only "+bench.Clients+" with --out")
+	want(o.out == "" || len(c.Only) == 0 || o.hasOwnTables(), "only", c.Only,
+		"none, only "+bench.Clients+" or only "+bench.OneNode+" with --out")
 	return errors.Join(errs...)
 }
 
-func (o *runOptions) measuresOnlyClients() bool {
-	return slices.Equal(o.cfg.Only, []string{bench.Clients})
+func (o *runOptions) measuresOnly(name string) bool { return slices.Equal(o.cfg.Only, []string{name}) }
+
+// hasOwnTables reports whether the run makes only a measurement that has its own part of the performance page.
+func (o *runOptions) hasOwnTables() bool {
+	return o.measuresOnly(bench.Clients) || o.measuresOnly(bench.OneNode)
 }
 
 // findOthers locates the programs with which tkcoord is compared.
@@ -137,7 +144,7 @@ func (o *runOptions) findOthers() (err error) {
 	if err != nil {
 		return err
 	}
-	if o.measuresOnlyClients() {
+	if o.hasOwnTables() {
 		o.cfg.Etcd, o.cfg.Gubernator, o.cfg.Ratelimit = "", "", "" // The report must not name programs that have not run.
 		return nil
 	}
@@ -168,6 +175,9 @@ func (o *runOptions) run(ctx context.Context, stdout, stderr io.Writer) (err err
 			return err
 		}
 	}
+	if o.measuresOnly(bench.OneNode) {
+		o.cfg.Nodes = 1 // The report names the number of nodes.
+	}
 	o.cfg.Progress = stderr
 	report, err := bench.Run(ctx, o.cfg)
 	if err != nil {
@@ -194,8 +204,11 @@ func (o *runOptions) write(report *bench.Report, stdout io.Writer) error {
 		return nil
 	}
 	page := filepath.Join(o.out, "performance.md")
-	if o.measuresOnlyClients() {
+	switch {
+	case o.measuresOnly(bench.Clients):
 		return report.UpdateClientTable(page)
+	case o.measuresOnly(bench.OneNode):
+		return report.UpdateOneNodeTables(page)
 	}
 	return report.UpdatePage(page)
 }

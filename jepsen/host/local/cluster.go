@@ -34,6 +34,8 @@ type Config struct {
 	Name string
 	// Nodes is the number of nodes. They are named n1, n2, and so on.
 	Nodes int
+	// Standalone starts the node with --standalone, so that it bootstraps itself. Nodes must be 1.
+	Standalone bool
 	// Policies is the path of the policy file with which the cluster is bootstrapped.
 	Policies string
 	// NodeSettings returns additional flags of "tkcoord serve" and additional environment
@@ -87,8 +89,10 @@ func (c *Cluster) start(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := c.Run(ctx, append([]string{"init", "--policies=" + c.cfg.Policies}, c.Addresses()...)...); err != nil {
-		return err
+	if !c.cfg.Standalone {
+		if err := c.Run(ctx, append([]string{"init", "--policies=" + c.cfg.Policies}, c.Addresses()...)...); err != nil {
+			return err
+		}
 	}
 	for _, n := range c.Nodes {
 		if _, err := n.AwaitReady(ctx); err != nil {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -39,10 +40,14 @@ func startNode(cfg Config, name, gossip string, seeds []string) (*Node, error) {
 	if cfg.NodeSettings != nil {
 		flags, env = cfg.NodeSettings(name)
 	}
-	argv := append([]string{
+	membership := []string{"--raft=" + raft, "--gossip=" + gossip, "--join=" + strings.Join(seeds, ",")}
+	if cfg.Standalone {
+		membership = []string{"--standalone", "--policies=" + cfg.Policies}
+	}
+	argv := slices.Concat([]string{
 		cfg.Binary, "serve", "--node-id=" + name, "--cluster=" + cfg.Name, "--data=" + filepath.Join(cfg.Dir, name),
-		"--grpc=" + n.GRPC, "--http=" + n.HTTP, "--raft=" + raft, "--gossip=" + gossip, "--join=" + strings.Join(seeds, ","),
-	}, flags...)
+		"--grpc=" + n.GRPC, "--http=" + n.HTTP,
+	}, membership, flags)
 	n.Process, err = host.StartProcess(host.Spec{
 		Name: name, Argv: func(int) []string { return argv }, Env: env, Dir: cfg.Dir, Log: filepath.Join(cfg.Dir, name+".log"),
 	})
