@@ -302,6 +302,7 @@ func TestMinimumThroughARestoreOfTheRoot(t *testing.T) {
 				for _, policy := range minimumPolicies {
 					us.want(policy, "k", 1, 1)
 				}
+				time.Sleep(settleTime) // The node returns its idle credit, which would count as spent after the restore.
 				root.Restore(backup)
 				time.Sleep(settleTime)
 				for _, policy := range minimumPolicies {
@@ -343,6 +344,7 @@ func TestMinimumThroughARestoreForService(t *testing.T) {
 		for _, policy := range minimumPolicies {
 			us.want(policy, "k", 1, 1)
 		}
+		time.Sleep(settleTime) // The node returns its idle credit, which would count as spent after the restore.
 		root.RestoreForService(backup)
 		time.Sleep(settleTime)
 		atRoot := newCounter(t, root)
