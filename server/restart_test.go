@@ -130,12 +130,12 @@ func TestLoneVoterKeepsLeasesWithAnyWallClock(t *testing.T) {
 				var isCutOff atomic.Bool
 				cfg := c.cluster.EdgeConfig()
 				cfg.DialOptions = append(cfg.DialOptions, grpc.WithUnaryInterceptor(func(
-					ctx context.Context, method string, req, res any, conn *grpc.ClientConn, send grpc.UnaryInvoker, opts ...grpc.CallOption,
+					ctx context.Context, method string, req, res any, cc *grpc.ClientConn, send grpc.UnaryInvoker, opts ...grpc.CallOption,
 				) error {
 					if isCutOff.Load() {
 						return status.Error(codes.Unavailable, "cut off")
 					}
-					return send(ctx, method, req, res, conn, opts...)
+					return send(ctx, method, req, res, cc, opts...)
 				}))
 				e, err := edge.Open(c.Context(), cfg)
 				if err != nil {
