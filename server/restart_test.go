@@ -63,17 +63,19 @@ func TestBrieflyWrongWallClockIsIgnored(t *testing.T) {
 		nodes   int
 		restart bool
 		wrongBy time.Duration
+		// wrongFor ends just before the fifth measurement. Three voters first need a second for their election.
+		wrongFor time.Duration
 	}{
-		"lone voter starts years ahead":  {1, true, 55 * year},
-		"lone voter starts years behind": {1, true, -20 * year},
-		"lone voter is running":          {1, false, 10 * time.Minute},
-		"three voters start":             {3, true, tenDays},
+		"lone voter starts years ahead":  {1, true, 55 * year, 3500 * time.Millisecond},
+		"lone voter starts years behind": {1, true, -20 * year, 3500 * time.Millisecond},
+		"lone voter is running":          {1, false, 10 * time.Minute, 3500 * time.Millisecond},
+		"three voters start":             {3, true, tenDays, 5 * time.Second},
 	} {
 		t.Run(name, func(t *testing.T) {
 			runClockTest(t, tt.nodes, func(c *clockTest) {
 				c.admitted(2)
 				c.wall.Add(int64(tt.wrongBy))
-				time.AfterFunc(3500*time.Millisecond, func() { c.wall.Add(int64(-tt.wrongBy)) })
+				time.AfterFunc(tt.wrongFor, func() { c.wall.Add(int64(-tt.wrongBy)) })
 				if tt.restart {
 					c.restartAll(0)
 				}
