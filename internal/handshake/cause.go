@@ -34,7 +34,7 @@ const (
 
 // advice tells an operator what a cause means, and what to change.
 var advice = map[Cause]string{
-	Plaintext:     "the peer does not use TLS, which this listener requires: configure TLS at the peer, with a client certificate or a token",
+	Plaintext:     "the peer does not use TLS, which this listener requires: configure TLS and a certificate or token at the peer",
 	UnexpectedTLS: "the peer uses TLS, and this listener does not: turn TLS on here, or off at the peer",
 	TLSVersion:    "the peer does not offer TLS 1.3: enable it, in Envoy with tls_maximum_protocol_version: TLSv1_3",
 	NoCertificate: "the peer sent no client certificate: give it one from an authority in this node's --tls-ca",

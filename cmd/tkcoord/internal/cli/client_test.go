@@ -296,7 +296,7 @@ func TestTLS(t *testing.T) {
 		{"directory", secure, "--tls-dir " + dir, ""},
 		{"files", secure, "--tls-ca " + dir + "/ca.pem --tls-cert " + dir + "/client-ops.pem --tls-key " + dir + "/client-ops-key.pem", ""},
 		{"plaintext client", secure, "",
-			`it does not accept plaintext gRPC \(use the port of the node's --grpc, usually 7700, and --tls-dir or --tls-ca if it has TLS\)`},
+			`it does not accept plaintext gRPC \(use the port of the node's --grpc, usually 7700, and --tls-dir or --tls-ca for TLS\)`},
 		{"plaintext node", plaintext, "--tls-dir " + dir, `the node does not use TLS \(leave out the --tls flags\)`},
 		{"other authority", secure, "--tls-dir " + stranger,
 			`its certificate was issued by an authority that is not in --tls-ca \(use the ca.pem of this cluster\)`},
@@ -331,7 +331,7 @@ func TestConnectErrors(t *testing.T) {
 		{"closed", true, io.EOF, "it closed the connection (it is not a gRPC server, or refuses the certificate)"},
 		{"reset", false, &net.OpError{
 			Op: "read", Err: os.NewSyscallError("read", syscall.ECONNRESET),
-		}, "it does not accept plaintext gRPC (use the port of the node's --grpc, usually 7700, and --tls-dir or --tls-ca if it has TLS)"},
+		}, "it does not accept plaintext gRPC (use the port of the node's --grpc, usually 7700, and --tls-dir or --tls-ca for TLS)"},
 		{"unreachable", false, &net.OpError{Op: "dial", Err: os.NewSyscallError("connect", syscall.EHOSTUNREACH)}, "no route to host"},
 		{"no such host", false, &net.OpError{Op: "dial", Err: &net.DNSError{Name: "db", Err: "no such host"}}, "no such host"},
 	}

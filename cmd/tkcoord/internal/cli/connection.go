@@ -154,7 +154,7 @@ func (l *nodeConn) connectError() error {
 	case closed && l.secure:
 		return hint(errClosedTLS, "it is not a gRPC server, or refuses the certificate")
 	case closed:
-		return hint(errClosedPlaintext, wrongPortHint+", and --tls-dir or --tls-ca if it has TLS")
+		return hint(errClosedPlaintext, wrongPortHint+", and --tls-dir or --tls-ca for TLS")
 	}
 	return rootCause(l.lastErr)
 }

@@ -126,7 +126,7 @@ func TestDoctorCluster(t *testing.T) {
 		args []string
 	}{
 		{"refuses the certificate", as(c.tls.CA, foreign.Cert, foreign.Key)}, // The later refusals must not hide this one.
-		{"--tls-dir if the node has TLS", addr},
+		{"--tls-dir or --tls-ca for TLS", addr},
 		{"not in --tls-ca", as(foreign.CA, c.tls.Cert, c.tls.Key)},
 		{"tkcoord cert reader", as(c.tls.CA, roleless.Cert, roleless.Key)},
 		{"no such file", as(c.tls.CA, "missing.pem", c.tls.Key)},
