@@ -74,10 +74,11 @@ func TestBrieflyWrongWallClockIsIgnored(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			runClockTest(t, tt.nodes, func(c *clockTest) {
 				c.admitted(2)
-				c.wall.Add(int64(tt.wrongBy))
 				time.AfterFunc(tt.wrongFor, func() { c.wall.Add(int64(-tt.wrongBy)) })
 				if tt.restart {
-					c.restartAll(0)
+					c.restartAll(tt.wrongBy)
+				} else {
+					c.jump(tt.wrongBy)
 				}
 				time.Sleep(10 * time.Second)
 				c.want(0)
