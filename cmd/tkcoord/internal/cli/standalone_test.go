@@ -26,6 +26,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
@@ -324,6 +325,14 @@ func TestStandaloneTakesGivenTokens(t *testing.T) {
 		if code, body := n.check(token, "reports"); code != want {
 			t.Errorf("a check with %s: got %d %s, want %d", token, code, body, want)
 		}
+	}
+	e, err := edge.Open(t.Context(), edge.Config{Addresses: []string{n.at["grpc"]}, Token: app, UnavailableAfter: testTimeout})
+	if err != nil {
+		t.Fatal(err)
+	}
+	decision, err := e.Limiter("reports").Check(t.Context(), "bob", 1)
+	if err := errors.Join(err, e.Close()); err != nil || !decision.Allowed {
+		t.Errorf("the Go SDK with the application's token: got %+v and %v", decision, err)
 	}
 	if generated, _ := filepath.Glob(filepath.Join(n.data, "*.token")); len(generated) > 0 {
 		t.Errorf("the node has generated %v", generated)
