@@ -28,7 +28,7 @@ func TestConversionsDropNoField(t *testing.T) {
 
 func TestStatusDropsNoField(t *testing.T) {
 	ofLeader := func() *tkcoordv1.StatusResponse { return &tkcoordv1.StatusResponse{Leader: &tkcoordv1.Leader{}} }
-	fields.CheckConversion(t, ofLeader, StatusOf, nil)
+	fields.CheckConversion(t, ofLeader, StatusOf, map[string]string{"Standalone": "it only tells tkcoord doctor which advice fits"})
 }
 
 func TestPolicyListDropsNoField(t *testing.T) {
