@@ -211,7 +211,12 @@ class BlockingIO:
 
     def forget(self, node: Node) -> None:
         """Closes the idle connections to a node."""
-        for connection in self._idle.pop(node, ()):
+        idle = self._idle.pop(node, deque())
+        while True:  # Other threads may still use the deque, which would break an iterator.
+            try:
+                connection = idle.pop()
+            except IndexError:
+                return
             connection.disconnect()
 
 
