@@ -36,8 +36,9 @@ func (n *Node) IsLoneVoter() bool {
 // electLoneVoter makes a lone voter that has just started the leader. It does nothing on other nodes,
 // and always returns nil.
 func (n *Node) electLoneVoter(ctx context.Context) error {
-	// NB: If Raft's own timeout has already made this node the leader, an election would depose it.
-	if n.IsLoneVoter() && n.raft.State() == raft.Follower {
+	// NB: An election would depose this node if it already leads. A new node is elected by its bootstrap,
+	// which may be running now, and any node may have been elected after Raft's own timeout.
+	if !n.IsNew() && n.IsLoneVoter() && n.raft.State() == raft.Follower {
 		n.startElection(ctx)
 	}
 	return nil
