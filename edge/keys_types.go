@@ -155,9 +155,6 @@ type KeyStatus struct {
 	// Reserved is the number of units that open reservations hold. Neither Used nor Remaining includes it.
 	// Only Keys.Get sets it.
 	Reserved int64
-	// Withheld is the number of units that are set aside as the guaranteed minimums of regions. Remaining
-	// excludes it.
-	Withheld int64
 	// InFlight is true under a concurrency limit, where Used is the number of requests in flight.
 	InFlight bool
 	// Waiting is the number of requests that wait under a concurrency limit.
@@ -302,7 +299,7 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 	status := KeyStatus{
 		Policy: s.Policy, Key: s.Key, Known: s.Known, Record: keyRecordFromProto(s.Record),
 		Limit: s.Limit, Unlimited: s.Unlimited, Plan: s.Plan, Pattern: s.Pattern, Burst: s.Burst, Weight: s.Weight,
-		Unenforced: s.Unenforced, Withheld: s.Withheld, InFlight: s.InFlight, OmittedHolders: s.OmittedHolders,
+		Unenforced: s.Unenforced, InFlight: s.InFlight, OmittedHolders: s.OmittedHolders,
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")),
 		Used:   s.Used, Leased: s.Leased, Remaining: s.Remaining, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Waiting: s.Waiting,
 		Reserved: s.Reserved, ResetAt: timeOfMillis(s.ResetAtMs), Allowed: s.Allowed, Reason: Reason(s.Reason), Explanation: s.Explanation,

@@ -19,7 +19,7 @@ import (
 func BenchmarkKeys(b *testing.B) {
 	const keys = 100_000
 	must := (&tree{t: b}).must
-	file, err := policy.Parse("test", []byte("version: 2\npolicies: {"+federated(1000, "1m", 0)+"}"))
+	file, err := policy.Parse("test", []byte("version: 2\npolicies: {"+federated(1000, "1m")+"}"))
 	must(err)
 	for b.Loop() {
 		now := func() clock.Millis { return start }
@@ -75,9 +75,12 @@ func freed[T any](p **T) float64 {
 
 // BenchmarkRegionLease measures one lease request of an edge, at a root and in a region.
 func BenchmarkRegionLease(b *testing.B) {
-	root := newRoot(b, federated(1e15, "1m", 0.5))
+	root := newRoot(b, federated(1e15, "1m"))
 	us := root.region("us")
-	root.nextWindow(minute)
+	for i := range 100 {
+		us.leader.RecordDemand(us.Now(), []fsm.Demand{{Policy: "api", Key: fmt.Sprint(i), Holder: 1, Shortfall: 5, Need: 5}})
+	}
+	root.runExchanges()
 	for _, c := range []*cluster{root, us} {
 		b.Run(c.name, func(b *testing.B) {
 			x, m := &fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 1}, c.load(c.Snapshot())

@@ -22,7 +22,7 @@ func (c *cluster) checkReplacement(by *cluster) error {
 func TestDrillDoesNotAffectTheRegion(t *testing.T) {
 	for _, production := range []string{"connected", "cut off", "cut off from a restored root"} {
 		t.Run(production, func(t *testing.T) {
-			root := newRoot(t, federated(20, "1m", 0.25))
+			root := newRoot(t, federated(20, "1m"))
 			us := root.region("us")
 			root.nextWindow(minute)
 			us.requestsLost = production != "connected"
@@ -34,10 +34,8 @@ func TestDrillDoesNotAffectTheRegion(t *testing.T) {
 			root.nextWindow(minute)
 			root.want("the reply to the copy", drill.problem, fsm.ErrRegion)
 			root.want("it names the command", strings.Contains(drill.problem.Error(), "tkcoord region replace us"), true)
-			root.want("the copy's minimum", drill.do(check("api", 1, "k")).Decisions, "[]")
-			if us.requestsLost {
-				root.want("admitted during the cut", us.drain("api"), 5)
-			} else {
+			root.want("a check in the copy", drill.do(check("api", 1, "k")).Decisions, "[]")
+			if !us.requestsLost {
 				root.want("replacing a running region", root.checkReplacement(drill), fsm.ErrRegion)
 			}
 			root.restart()
@@ -52,7 +50,7 @@ func TestDrillDoesNotAffectTheRegion(t *testing.T) {
 }
 
 func TestReplacementIsReversed(t *testing.T) {
-	root := newRoot(t, federated(20, "1m", 0.25))
+	root := newRoot(t, federated(20, "1m"))
 	us := root.region("us")
 	us.requestsLost = true
 	other := us.restoredCopy()
@@ -79,7 +77,7 @@ func TestReplacementIsReversed(t *testing.T) {
 
 // The root's backup is older than the operator's replacement of the region.
 func TestReplacementOutlastsARecoveryOfTheRoot(t *testing.T) {
-	root := newRoot(t, federated(20, "1m", 0))
+	root := newRoot(t, federated(20, "1m"))
 	us := root.region("us")
 	backup := root.Snapshot()
 	us.restore(us.Snapshot())
@@ -92,7 +90,7 @@ func TestReplacementOutlastsARecoveryOfTheRoot(t *testing.T) {
 // If the region was cut off from the replacement until the recovery of the root, then neither of them
 // knows of the replacement, and the operator must repeat it.
 func TestReplacementThatOnlyALostLogKnew(t *testing.T) {
-	root := newRoot(t, federated(20, "1m", 0))
+	root := newRoot(t, federated(20, "1m"))
 	us := root.region("us")
 	backup := root.Snapshot()
 	us.requestsLost = true
@@ -107,13 +105,13 @@ func TestReplacementThatOnlyALostLogKnew(t *testing.T) {
 }
 
 func TestRegionWithRegionsChangesItsParent(t *testing.T) {
-	root := newRoot(t, federated(20, "1m", 0.25))
+	root := newRoot(t, federated(20, "1m"))
 	eu := root.region("eu")
 	paris := eu.region("paris")
 	root.want("admitted under the first root", paris.drain("api"), 20)
 
 	other := root.bootstrap("other")
-	other.must(other.put(federated(7, "1m", 0)))
+	other.must(other.put(federated(7, "1m")))
 	other.must(other.change(fsm.AddRegion, "eu"))
 	eu.parent = other
 	eu.must(eu.change(fsm.LeaveParent, ""))

@@ -20,7 +20,7 @@ func (c *cluster) leaseRequests() (n int) {
 }
 
 func TestSlowKeysCostNoEscrow(t *testing.T) {
-	root := newRoot(t, federated(1000, "30s", 0))
+	root := newRoot(t, federated(1000, "30s"))
 	us := root.region("us")
 	for range 40 {
 		before := us.call(check("api", 1, "k")).Decisions[0]
@@ -35,7 +35,7 @@ func TestSlowKeysCostNoEscrow(t *testing.T) {
 
 // A busy key is decided in the region, which never holds more than it has admitted.
 func TestEscrowIsEarned(t *testing.T) {
-	root := newRoot(t, federated(100_000, "10s", 0))
+	root := newRoot(t, federated(100_000, "10s"))
 	us := root.region("us")
 	const requests = 3000
 	admitted := make(map[int64]escrow.Credits)
@@ -53,7 +53,7 @@ func TestEscrowIsEarned(t *testing.T) {
 }
 
 func TestRefusedRequestsEarnNothing(t *testing.T) {
-	us := newRoot(t, federated(1000, "1m", 0)).region("us")
+	us := newRoot(t, federated(1000, "1m")).region("us")
 	for range 2 * busyRequests {
 		us.want("the reason", us.call(check("api", 1001, "k")).Decisions[0].Reason, strategy.ReasonTooLarge)
 	}
@@ -61,7 +61,7 @@ func TestRefusedRequestsEarnNothing(t *testing.T) {
 }
 
 func TestIdleCreditsAreReturned(t *testing.T) {
-	root := newRoot(t, federated(1000, "1h", 0))
+	root := newRoot(t, federated(1000, "1h"))
 	us := root.region("us")
 	us.warm("api")
 	us.call(check("api", 1, "k"))
@@ -72,7 +72,7 @@ func TestIdleCreditsAreReturned(t *testing.T) {
 
 // A recall passes through a middle region to an edge, and the credits come back the same way.
 func TestRecallReachesEdges(t *testing.T) {
-	root := newRoot(t, federated(1000, "1h", 0))
+	root := newRoot(t, federated(1000, "1h"))
 	paris := root.region("eu").region("paris")
 	us := root.region("us")
 	paris.warm("api")
@@ -94,7 +94,7 @@ func TestRecallReachesEdges(t *testing.T) {
 
 // A recall of reports reaches the edges, but an edge that is silent does not delay the region's answer for long.
 func TestRecallOfReports(t *testing.T) {
-	us := newRoot(t, federated(1000, "1h", 0)).region("us")
+	us := newRoot(t, federated(1000, "1h")).region("us")
 	us.lease("api", 100)
 	us.requests = nil
 	us.leader.HandleRecall("api", "k", false)
@@ -106,7 +106,7 @@ func TestRecallOfReports(t *testing.T) {
 
 // The parent sends one notice, which may arrive before the credits that it recalls.
 func TestNoticeOvertakesGrant(t *testing.T) {
-	root := newRoot(t, federated(1000, "1h", 0))
+	root := newRoot(t, federated(1000, "1h"))
 	us := root.region("us")
 	us.exchangeAs(fsm.LeaseRequest{Policy: "api", Need: 1000, Want: 1000})
 	q, _, _ := us.leader.Next()
@@ -116,22 +116,14 @@ func TestNoticeOvertakesGrant(t *testing.T) {
 	root.want("returned", us.Machine().Escrow("api", "k").Returned, 1000)
 }
 
-func TestRecallLeavesTheMinimum(t *testing.T) {
-	root := newRoot(t, federated(1000, "1m", 0.1))
-	us := root.region("us")
-	root.nextWindow(minute)
-	us.call(check("api", 30, "k"))
-	us.leader.RecordDemand(us.Now(), []fsm.Demand{{Policy: "api", Key: "k", Holder: 1, Shortfall: 500, Need: 500}})
-	root.runExchanges()
-	root.want("admitted at the root and in the region", []int{root.drain("api"), us.drain("api")}, []int{900, 70})
-}
-
-// The root cannot spend a region's minimum, so the region recalls that from its edges itself.
-func TestMinimumIsRecalledFromEdges(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 1))
+// The root cannot recall the credits of a region that is cut off, so the region recalls them from its edges itself.
+func TestCutOffRegionRecallsFromEdges(t *testing.T) {
+	root := newRoot(t, federated(100, "1m"))
 	us := root.region("us")
 	root.nextWindow(minute)
 	lease := us.lease("api", 100)
+	us.requestsLost = true
+	root.advance(5000)
 	r := us.do(check("api", 60, "k"))
 	us.want("the wait", []any{r.Wait != nil, r.Decisions[0].Reason, len(us.notices)}, []any{true, strategy.ReasonLeasedElsewhere, 1})
 	us.exchangeAs(fsm.LeaseRequest{Policy: "api", Window: lease.Window.Start, Used: 40, Returned: 60})
@@ -139,38 +131,9 @@ func TestMinimumIsRecalledFromEdges(t *testing.T) {
 	us.want("the request", us.decides(check("api", 60, "k")), true)
 }
 
-// Between two windows of a minimum, a request waits for the next one. The root may have nothing.
-func TestMinimumBetweenWindows(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 1))
-	us := root.region("us")
-	root.nextWindow(minute)
-	root.advance(minute - 1020)
-	for range 40 {
-		root.advance(1)
-		us.want("allowed", us.call(check("api", 1, "k")).Decisions[0].Allowed, true)
-	}
-}
-
-// The root cannot pay for this request alone, and neither can the minimum.
-func TestMinimumPaysPartOfACost(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 0.25))
-	us, _, _ := root.region("us"), root.region("eu"), root.region("ap")
-	root.nextWindow(minute)
-	allowed := func(cost int64) bool { return us.call(check("api", cost, "k")).Decisions[0].Allowed }
-	root.want("costs of 51, 40, 11 and 10", []bool{allowed(51), allowed(40), allowed(11), allowed(10)}, []bool{false, true, false, true})
-}
-
-func TestMinimumAfterAnElection(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 1))
-	us := root.region("us")
-	root.nextWindow(minute)
-	us.elect()
-	us.want("allowed", us.call(check("api", 1, "k")).Decisions[0].Allowed, true)
-}
-
 // The requests in flight are independent calls, so the parent may execute a later one first.
 func TestOvertakenRequestIsRepeated(t *testing.T) {
-	root := newRoot(t, federated(1000, "1h", 0))
+	root := newRoot(t, federated(1000, "1h"))
 	us := root.region("us")
 	var requests []*Request
 	for _, key := range []string{"first", "second"} {
@@ -189,7 +152,7 @@ func TestOvertakenRequestIsRepeated(t *testing.T) {
 }
 
 func TestNewLeaderReportsAnEarlierReturn(t *testing.T) {
-	root := newRoot(t, federated(1000, "1h", 0))
+	root := newRoot(t, federated(1000, "1h"))
 	us := root.region("us")
 	us.warm("api")
 	us.must(us.Commit(fsm.ReturnCredits{Returns: []fsm.CreditReturn{{Policy: "api", Key: "k"}}}))
@@ -201,7 +164,7 @@ func TestNewLeaderReportsAnEarlierReturn(t *testing.T) {
 
 // A retry goes to the root, which recognizes it, even if the region has got credits in the meantime.
 func TestRepeatsOfForwardedChecksAreForwarded(t *testing.T) {
-	root := newRoot(t, federated(1000, "1m", 0))
+	root := newRoot(t, federated(1000, "1m"))
 	us := root.region("us")
 	first := &fsm.Idempotent{Key: fsm.IdempotencyKey{1}, Command: check("api", 1, "k")}
 	us.call(first)
@@ -213,7 +176,7 @@ func TestRepeatsOfForwardedChecksAreForwarded(t *testing.T) {
 
 // Recalled keys come first, and then the policies take turns, each with its oldest keys.
 func TestOrderOfLeaseRequests(t *testing.T) {
-	us := newRoot(t, federated(1000, "1h", 0)+", other: {strategy: fixedWindow, limit: 1000, period: 1h}").region("us")
+	us := newRoot(t, federated(1000, "1h")+", other: {strategy: fixedWindow, limit: 1000, period: 1h}").region("us")
 	need := func(policy string, key any) {
 		us.leader.RecordDemand(us.Now(), []fsm.Demand{{Policy: policy, Key: fmt.Sprint(key), Holder: 1, Shortfall: 2, Need: 2}})
 		us.now++

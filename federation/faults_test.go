@@ -100,7 +100,7 @@ func TestFaults(t *testing.T) {
 
 func faults(t *testing.T, rnd *rand.Rand) {
 	const limit, largest = 40, 3
-	root := newRoot(t, federated(limit, "5s", 0.2)+", "+db+", llm: {limit: 40, period: 5s, overdraft: true}, "+
+	root := newRoot(t, federated(limit, "5s")+", "+db+", llm: {limit: 40, period: 5s, overdraft: true}, "+
 		"fair: {limit: 40, period: 5s, fairShare: true}")
 	root.region("us")
 	root.region("eu").region("paris")
@@ -120,7 +120,7 @@ func faults(t *testing.T, rnd *rand.Rand) {
 		if r := c.try(cmd); len(r.Decisions) > 0 && r.Decisions[0].Allowed {
 			window := fmt.Sprint(name, " until ", r.Decisions[0].ResetAt)
 			admitted[window] += cost
-			if admitted[window] > bound || name != "api" && r.Decisions[0].ResetAt <= int64(root.Now()) {
+			if admitted[window] > bound || r.Decisions[0].ResetAt <= int64(root.Now()) {
 				t.Fatalf("%s: %d are admitted, the last in %s at %d", window, admitted[window], c.name, root.Now())
 			}
 		}
@@ -166,7 +166,8 @@ func (c *cluster) injectFault(rnd *rand.Rand, backup []byte) {
 	case n < 70 && c.parent != nil:
 		c.step(clock.Millis(rnd.IntN(20_000)))
 	case n < 75:
-		c.must(c.all[0].put(federated(40, "5s", []float64{0, 0.1, 0.2}[rnd.IntN(3)])))
+		const format = "api: {limit: 40, period: 5s, leasing: {batch: %d}, fleetLeases: true, failOpen: false}"
+		c.must(c.all[0].put(fmt.Sprintf(format, 1+rnd.IntN(3))))
 	case n < 80:
 		c.restart()
 	case n < 82:

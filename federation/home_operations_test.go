@@ -128,7 +128,7 @@ func TestEveryWindowIsDivided(t *testing.T) {
 }
 
 func TestLeasesAndReservationsNeedTheWholeKey(t *testing.T) {
-	root, eu := newHome(t, federated(100, "24h", 0))
+	root, eu := newHome(t, federated(100, "24h"))
 	eu.admits(40)
 	eu.cutOff()
 	lease := &fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: "api", Key: "k", Need: 90, Want: 90}}}
@@ -193,16 +193,13 @@ func TestPolicyThatNoLongerDelegatesKeepsItsUsage(t *testing.T) {
 	for name, policies := range map[string]string{
 		"leasing: never":   "api: {strategy: fixedWindow, limit: 100, period: 24h, leasing: never}",
 		"a shared counter": daily + ", another: {strategy: fixedWindow, limit: 100, period: 24h, counter: api}",
-		"a minimum":        "api: {strategy: fixedWindow, limit: 100, period: 24h, regionMinimum: 0.1}",
 	} {
 		t.Run(name, func(t *testing.T) {
 			root, eu := newHome(t, daily)
-			us := root.region("us")
 			eu.cutOff()
 			root.must(root.put(policies))
 			root.advance(5000)
 			eu.admits(30)
-			root.want("whether a minimum has begun", us.Machine().Minimums().MayCover("api", "k", us.Now()), false)
 			root.want("admitted at the root", root.drain("another")+root.drain("api"), 49)
 			eu.heal()
 			root.want("the key after its return", []any{root.status().Used, root.status().Home.Region}, "[81 ]")
@@ -307,13 +304,13 @@ func TestRecoveredRootWaitsForItsHomes(t *testing.T) {
 
 // A policy goes on hold again if it begins to delegate while a home is missing. The hold is then older than the windows of escrows.
 func TestLinkOutlastsAResumedHold(t *testing.T) {
-	root := newRoot(t, federated(10_000, "1m", 0.01))
+	root := newRoot(t, "api: {limit: 10000, period: 1m, fairShare: true}")
 	eu, us := root.region("eu"), root.region("us")
 	eu.cutOff()
 	root.restore(root.Snapshot())
 	root.nextWindow(hour)
 	root.want("credits after the first hold", us.lease("api", 200).Granted, 200)
-	root.must(root.put(federated(10_000, "1m", 0)))
+	root.must(root.put(federated(10_000, "1m")))
 	us.leader.HandleRecall("api", "k", true)
 	q, _, _ := us.leader.Next()
 	to, r := root.reply(q)

@@ -138,7 +138,7 @@ func TestOnlyTheRootLetsADebitCross(t *testing.T) {
 func TestIncurredCostsCountOnBothSides(t *testing.T) {
 	root, eu := newHome(t, daily)
 	incurred := &fsm.Charge{Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: 60, Incurred: true}}}
-	eu.want("what is left to a reachable root", eu.do(incurred).Consumed.Balances[0].Net, -60)
+	eu.want("the decision that leaves it to a reachable root", eu.do(incurred).Decisions[0], strategy.Decision{})
 	eu.cutOff()
 	eu.must(eu.do(incurred).Err)
 	incurred.NoWait = true
@@ -166,7 +166,6 @@ func TestWhatGetsNoHome(t *testing.T) {
 		"a leaky bucket":   "api: {strategy: leakyBucket, limit: 100, period: 1s, maxDelay: 1s}",
 		"a fair share":     "api: {limit: 100, period: 1h, fairShare: true}",
 		"leasing: never":   "api: {limit: 100, period: 1h, leasing: never}",
-		"a minimum":        "api: {limit: 100, period: 1h, regionMinimum: 0.1}",
 		"a shared counter": "api: {limit: 100, period: 1h}, other: {limit: 100, period: 1h, counter: api}",
 		"a sketched key":   "api: {limit: 100, period: 1h, maxKeys: 1}",
 	} {
@@ -276,7 +275,7 @@ func TestStackOfAHomeAnEscrowAndALocalPolicy(t *testing.T) {
 }
 
 func TestDeeperRegionUsesItsParentAsTheHome(t *testing.T) {
-	root := newRoot(t, federated(100, "1h", 0))
+	root := newRoot(t, federated(100, "1h"))
 	eu := root.region("eu")
 	paris := eu.region("paris")
 	root.want("whether the deeper region is the home", paris.settle(check("api", 1, "k")), false)

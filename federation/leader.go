@@ -78,12 +78,6 @@ type Leader struct {
 	sharedLimits map[limitID]*sharedLimit
 	// reportsDue is the earliest instant at which a concurrency limit is due for review.
 	reportsDue clock.Millis
-	// acks names the policies whose minimum updates the next request acknowledges.
-	acks []string
-	// kept names the policies whose minimums the region has kept through a recovery of the root, and has
-	// yet to report. It is valid only if keptListed is true.
-	kept       []string
-	keptListed bool
 
 	local localReporter
 	homes homeTracker
@@ -181,7 +175,6 @@ func (l *Leader) Next() (q *Request, due clock.Millis, err error) {
 			l.addConcurrencyReports(m, q)
 			q.Local = l.local.pending(m, now)
 		}
-		l.addAcks(m, q)
 		l.addHomeRequest(m, q)
 	})
 	isEmpty := len(q.Leases)+len(q.ConcurrencyReports) == 0 && q.Local == nil && !l.homes.needsExchange(&q.Homes)
@@ -191,16 +184,6 @@ func (l *Leader) Next() (q *Request, due clock.Millis, err error) {
 	l.seq, q.RoundTrip, l.inFlight = q.Seq, l.avgRTT, append(l.inFlight, q)
 	l.homes.noteSent(&q.Homes)
 	return q, now, nil
-}
-
-// addAcks adds to q the acknowledgements of minimum updates, and then as many reports of kept minimums as fit.
-func (l *Leader) addAcks(m *fsm.Machine, q *Request) {
-	if !l.keptListed {
-		l.kept, l.keptListed = m.Minimums().Kept(), true
-	}
-	for _, name := range slices.Concat(l.acks, l.kept[:min(len(l.kept), fsm.MaxMinimumUpdates-len(l.acks))]) {
-		q.Acks = append(q.Acks, m.MinimumAck(name))
-	}
 }
 
 // earliestRequest returns the instant before which no request may be sent, unless one in flight gets
@@ -280,7 +263,7 @@ func (l *Leader) HandleReply(q *Request, to escrow.Holder, r *fsm.Result) error 
 	l.recordRoundTrip(now - q.SentAt)
 	l.local.acknowledge(q.Local)
 	l.homes.noteReply(&q.Homes, &reply.Homes, now)
-	l.lastReplyAt, l.failingSince, l.parentVersion, l.acks = now, 0, reply.PolicyVersion, nil
+	l.lastReplyAt, l.failingSince, l.parentVersion = now, 0, reply.PolicyVersion
 	if reply.Root.Latest == 0 { // the parent grants nothing at present
 		l.notBefore = now + minHeartbeat
 	}
@@ -298,14 +281,8 @@ func (l *Leader) HandleReply(q *Request, to escrow.Holder, r *fsm.Result) error 
 		}
 	}
 	l.heartbeatAt = q.SentAt + l.heartbeat
-	l.kept = slices.DeleteFunc(l.kept, func(name string) bool {
-		return slices.ContainsFunc(q.Acks, func(a region.MinimumAck) bool { return a.Policy == name })
-	})
-	if len(reply.MinimumUpdates)+len(l.kept) > 0 || reply.Root.Latest == 0 && !reply.Removed {
+	if reply.Root.Latest == 0 && !reply.Removed {
 		l.heartbeatAt = now + minHeartbeat
-	}
-	for _, h := range reply.MinimumUpdates {
-		l.acks = append(l.acks, h.Policy)
 	}
 	return nil
 }
@@ -347,9 +324,9 @@ func (l *Leader) HandleFailure(q *Request, cause error) error {
 	}
 	var p region.ParentState
 	l.log.Query(func(m *fsm.Machine) { p = m.Parent() })
-	// A parent that refuses a region may no longer withhold that region's guaranteed minimums, so the
-	// region must drop them by starting a new session. It may have kept them from an earlier session.
-	replaced := errors.Is(cause, fsm.ErrRegion) && (q.Session != 0 || p.LastReplyAt != 0)
+	// A parent that refuses a region may have taken the region's delegated keys back, so the region must
+	// stop deciding them by starting a new session.
+	replaced := errors.Is(cause, fsm.ErrRegion) && q.Session != 0
 	if replaced || errors.Is(cause, fsm.ErrSession) || errors.Is(cause, fsm.ErrReplaced) || errors.Is(cause, ErrTotalsMismatch) {
 		return l.startNewSession(0)
 	}
@@ -386,7 +363,7 @@ func (l *Leader) raiseDestroyedAlarm() error {
 		return nil
 	}
 	return l.log.Commit(fsm.Alarm{Kind: fsm.AlarmDestroyed, Detail: "the parent has declared this region destroyed and refuses it; " +
-		"limits with delegated keys or a guaranteed minimum may have been exceeded; run tkcoord region status for the next steps"})
+		"limits with delegated keys may have been exceeded; run tkcoord region status for the next steps"})
 }
 
 // startNewSession makes the region a new holder at its parent, without any credits. generation is
@@ -396,7 +373,7 @@ func (l *Leader) startNewSession(generation uint64) error {
 	clear(l.budgetsOf)
 	l.schedule.Clear()
 	l.due, l.dueRecalled, l.recalls = fairQueue[*budget]{}, fairQueue[*budget]{}, nil
-	l.acks, l.keptListed, l.heartbeatAt, l.local = nil, false, 0, localReporter{}
+	l.heartbeatAt, l.local = 0, localReporter{}
 	return l.log.Commit(fsm.ParentLost{Lost: fsm.LostSession, Incarnation: l.newIncarnation(), Generation: generation})
 }
 

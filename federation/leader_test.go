@@ -16,13 +16,13 @@ import (
 
 const minute, hour clock.Millis = 60_000, 3_600_000
 
-func federated(limit int, period string, minimum float64) string {
-	const format = "api: {limit: %d, period: %s, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: %v}"
-	return fmt.Sprintf(format, limit, period, minimum)
+func federated(limit int, period string) string {
+	const format = "api: {limit: %d, period: %s, leasing: {}, fleetLeases: true, failOpen: false}"
+	return fmt.Sprintf(format, limit, period)
 }
 
 func TestOneLimit(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 0))
+	root := newRoot(t, federated(100, "1m"))
 	us, eu := root.region("us"), root.region("eu")
 	paris := eu.region("paris")
 	d := us.call(check("api", 30, "k")).Decisions[0]
@@ -42,7 +42,7 @@ func TestOneLimit(t *testing.T) {
 // A region forwards every command on a policy of the root that it cannot serve from its escrow, and
 // never counts it locally.
 func TestWhatIsForwarded(t *testing.T) {
-	root := newRoot(t, federated(9, "1m", 0)+
+	root := newRoot(t, federated(9, "1m")+
 		`, plain: {strategy: fixedWindow, limit: 9, period: 1m, leasing: never},
   rate: {strategy: gcra, limit: 9, period: 1m, leasing: never},
   db: {concurrency: {limit: 512, adaptive: {min: 4}}}`)
@@ -67,7 +67,7 @@ func (c *cluster) decides(cmd fsm.Command) bool {
 }
 
 func TestNewLeaderLeasesAfterOneRequest(t *testing.T) {
-	us := newRoot(t, federated(1000, "1m", 0)).region("us")
+	us := newRoot(t, federated(1000, "1m")).region("us")
 	us.warm("api")
 	us.elect()
 	us.want("before the request", us.decides(check("api", 1, "k")), false)
@@ -81,7 +81,7 @@ func TestNewLeaderLeasesAfterOneRequest(t *testing.T) {
 
 // A command that must be forwarded for one key charges none of its other keys in the region.
 func TestAllKeysOrNone(t *testing.T) {
-	us := newRoot(t, "api: {limit: 1000, period: 1m, fairShare: true}, "+strings.Replace(federated(1000, "1m", 0), "api", "other", 1)).
+	us := newRoot(t, "api: {limit: 1000, period: 1m, fairShare: true}, "+strings.Replace(federated(1000, "1m"), "api", "other", 1)).
 		region("us")
 	us.warm("api")
 	us.warm("other")
@@ -98,7 +98,7 @@ func TestAllKeysOrNone(t *testing.T) {
 }
 
 func TestFailClosed(t *testing.T) {
-	root := newRoot(t, federated(100_000, "10m", 0))
+	root := newRoot(t, federated(100_000, "10m"))
 	us := root.region("us")
 	us.warm("api")
 	us.requestsLost = true
@@ -119,89 +119,24 @@ func TestFailClosed(t *testing.T) {
 	root.want("the session after a long silence", us.Machine().Parent().Session, session)
 }
 
-func TestMinimum(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 0.2))
-	us, eu := root.region("us"), root.region("eu")
-	root.want("in the window of the minimum update", []int{us.drain("api"), eu.drain("api")}, []int{80, 20})
-	eu.requestsLost = true
-	for range 3 {
-		root.nextWindow(minute)
-		root.want("admitted in us and eu", []int{us.drain("api"), eu.drain("api")}, []int{80, 20})
-		eu.elect()
-		eu.step(hour)
-		root.want("after an election and a step of its clock", eu.drain("api"), 0)
-	}
-	root.want("another period", root.put(federated(100, "1h", 0)), fsm.ErrRegion)
-	root.must(root.put(federated(100, "1m", 0)))
-	root.nextWindow(minute)
-	root.want("while eu has not received the update", []int{us.drain("api"), eu.drain("api")}, []int{80, 20})
-	root.want("deleting it", root.Commit(fsm.Policies{Delete: []string{"api"}}), fsm.ErrRegion)
-	eu.requestsLost = false
-	root.advance(3000)
-	root.want("in the window in which it receives the update", us.drain("api"), 0)
-	root.nextWindow(minute)
-	root.want("after that", us.drain("api")+eu.drain("api"), 100)
-	root.must(root.put(federated(100, "1h", 0)))
-}
-
-func TestMinimumsStayWithinTheLimit(t *testing.T) {
-	root := newRoot(t, federated(1000, "1m", 0.4))
-	all := []*cluster{root.region("a"), root.region("b"), root.region("c")}
-	root.must(root.put(federated(100, "1m", 0.4)))
-	root.advance(2 * minute)
-	root.want("admitted", all[0].drain("api")+all[1].drain("api")+all[2].drain("api"), 100)
-}
-
-// A guaranteed minimum does not extend the lease of granted credits, because the limit may have
-// been lowered in the meantime.
-func TestGrantsExpireDespiteMinimum(t *testing.T) {
-	root := newRoot(t, federated(10_000, "10m", 0.001))
-	us := root.region("us")
-	root.nextWindow(10 * minute)
-	us.leader.RecordDemand(us.Now(), []fsm.Demand{{Policy: "api", Key: "k", Holder: 1, Shortfall: 50, Need: 50}})
-	root.runExchanges()
-	root.want("held", us.Machine().Escrow("api", "k").Free, 60)
-	us.repliesLost = true
-	root.advance(minute)
-	root.want("admitted", us.drain("api"), 10)
-}
-
 func TestLoweredLimit(t *testing.T) {
-	root := newRoot(t, federated(10_000, "1h", 0))
+	root := newRoot(t, federated(10_000, "1h"))
 	us := root.region("us")
 	us.warm("api")
-	root.must(root.put(federated(busyRequests+5, "1h", 0)))
+	root.must(root.put(federated(busyRequests+5, "1h")))
 	root.advance(5000)
 	n := us.drain("api")
 	root.advance(3000)
 	root.want("admitted", n+us.drain("api"), 5)
 }
 
-// The region has spent its minimum, which is then lowered twice. The root once stopped withholding the
-// first size if one request both acknowledged the second size and found the third.
-func TestMinimumIsLoweredTwiceInOneWindow(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 0.2))
-	us := root.region("us")
-	root.nextWindow(minute)
-	admitted := us.drain("api") + root.drain("api")
-	generation := us.Machine().MinimumAck("api").Generation
-	root.must(root.put(federated(100, "1m", 0.1)))
-	for us.Machine().MinimumAck("api").Generation == generation {
-		root.now += 10
-		us.exchange()
-	}
-	root.must(root.put(federated(100, "1m", 0)))
-	root.advance(3000)
-	root.want("admitted", admitted+root.drain("api"), 100)
-}
-
 func TestRemovedAndAdded(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 0.2))
+	root := newRoot(t, federated(100, "1m"))
 	us := root.region("us")
 	root.nextWindow(minute)
 	root.must(root.Commit(fsm.ChangeRegion{Action: fsm.RemoveRegion, Name: "us"}))
 	root.advance(3000)
-	root.want("once removed", []int{us.drain("api"), root.drain("api")}, []int{0, 80})
+	root.want("once removed", []int{us.drain("api"), root.drain("api")}, []int{0, 100})
 	root.nextWindow(minute)
 	root.want("a window later", []int{us.drain("api"), root.drain("api")}, []int{0, 100})
 	root.must(root.Commit(fsm.ChangeRegion{Action: fsm.AddRegion, Name: "us"}))
@@ -210,7 +145,7 @@ func TestRemovedAndAdded(t *testing.T) {
 }
 
 func TestTwoClustersWithOneName(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 0.2))
+	root := newRoot(t, federated(100, "1m"))
 	old, duplicate := root.region("us"), root.region("us")
 	root.want("the second one", duplicate.problem, fsm.ErrRegion)
 	destroy := fsm.ChangeRegion{Action: fsm.DestroyRegion, Name: "us"}
@@ -226,7 +161,7 @@ func TestTwoClustersWithOneName(t *testing.T) {
 }
 
 func TestWrongParent(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 0))
+	root := newRoot(t, federated(100, "1m"))
 	us := root.region("us")
 	other := root.bootstrap("other")
 	root.must(errors.Join(other.change(fsm.AddRegion, "root"), other.change(fsm.AddRegion, "us")))
@@ -239,13 +174,13 @@ func TestWrongParent(t *testing.T) {
 	root.want("a region that is given another parent", us.problem, escrow.ErrOtherOwner)
 	root.must(us.Commit(fsm.ChangeRegion{Action: fsm.RemoveRegion, Name: "ohio"}))
 	root.must(us.Commit(fsm.ChangeRegion{Action: fsm.LeaveParent}))
-	root.must(other.put(federated(7, "1m", 0)))
+	root.must(other.put(federated(7, "1m")))
 	root.advance(3000)
 	root.want("admitted after it has left the first", us.drain("api"), 7)
 }
 
 func TestRestored(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 0))
+	root := newRoot(t, federated(100, "1m"))
 	us := root.region("us")
 	ofRoot, ofRegion := root.Snapshot(), us.Snapshot()
 	root.want("at first", us.drain("api"), 100)
@@ -262,8 +197,8 @@ func TestRestored(t *testing.T) {
 func TestPoliciesOfTheRoot(t *testing.T) {
 	root := newRoot(t, "first: {concurrency: {limit: 512, adaptive: {min: 4}}}")
 	us := root.region("us")
-	root.must(us.putLocal(federated(1000, "1m", 0) + ", own: {strategy: fixedWindow, limit: 3, period: 1m}"))
-	many := federated(5, "1m", 0)
+	root.must(us.putLocal(federated(1000, "1m") + ", own: {strategy: fixedWindow, limit: 3, period: 1m}"))
+	many := federated(5, "1m")
 	for i := range 1500 { // more policies than fit into one log entry
 		many += fmt.Sprintf(", p%0250d: {concurrency: {limit: 512, adaptive: {min: 4}}}", i)
 	}
@@ -276,7 +211,7 @@ func TestPoliciesOfTheRoot(t *testing.T) {
 	root.want("policies of the root", len(all), 1501)
 	root.want("the alarm", us.Machine().Alarms()[0].Kind, fsm.AlarmPolicy)
 	root.want("admitted", []int{us.drain("api"), us.drain("own")}, []int{5, 3})
-	root.want("changing one", us.putLocal(federated(6, "1m", 0)), fsm.ErrRegion)
+	root.want("changing one", us.putLocal(federated(6, "1m")), fsm.ErrRegion)
 	root.want("deleting one", us.Commit(fsm.Policies{Delete: []string{"api"}}), fsm.ErrRegion)
 	root.must(us.Commit(fsm.Policies{Delete: []string{"own"}}))
 	root.want("alarms after that", len(us.Machine().Alarms()), 0)
@@ -327,7 +262,7 @@ func TestKeysThatTheRootRefuses(t *testing.T) {
 
 // A proxy between the region and its parent may forge or replay any reply.
 func TestInvalidRepliesAreRefused(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 0))
+	root := newRoot(t, federated(100, "1m"))
 	us := root.region("us")
 	us.leader.HandleRecall("api", "k", true)
 	q, _, _ := us.leader.Next()
@@ -352,7 +287,7 @@ func TestInvalidRepliesAreRefused(t *testing.T) {
 
 // If several regions have a burst one after another, the credits that one keeps are recalled for the next.
 func TestBurstsInTurn(t *testing.T) {
-	root := newRoot(t, federated(300, "1m", 0))
+	root := newRoot(t, federated(300, "1m"))
 	regions := []*cluster{root.region("us"), root.region("eu"), root.region("ap")}
 	for range 2 {
 		admitted := 0
@@ -389,7 +324,7 @@ func (c *cluster) lease(name string, need escrow.Credits) (a fsm.LeaseResponse) 
 
 // A region that is cut off cannot know that the limit is used up, so it never says that.
 func TestExhaustedBeforePartition(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 0))
+	root := newRoot(t, federated(100, "1m"))
 	us := root.region("us")
 	root.want("admitted", us.drain("api"), 100)
 	us.requestsLost = true
@@ -398,17 +333,17 @@ func TestExhaustedBeforePartition(t *testing.T) {
 }
 
 func TestRecalledCreditsAreNotLeased(t *testing.T) {
-	root := newRoot(t, federated(10_000, "1h", 0))
+	root := newRoot(t, federated(10_000, "1h"))
 	us := root.region("us")
 	us.lease("api", 10)
-	root.must(root.put(federated(5, "1h", 0)))
+	root.must(root.put(federated(5, "1h")))
 	root.advance(5000)
 	a := us.lease("api", 11)
 	root.want("error, grant and ttl", []any{a.Err, a.Granted, a.TTL}, []any{nil, 10, 0})
 }
 
 func TestEdgeOverspendsInRegion(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 0))
+	root := newRoot(t, federated(100, "1m"))
 	us := root.region("us")
 	ask := fsm.LeaseRequest{Policy: "api", Key: "k", Window: us.lease("api", 100).Window.Start, Used: 107}
 	// The test uses a copy, because any overshoot in the tree's own machines fails the test.

@@ -15,7 +15,7 @@ func (c *cluster) reported() []fsm.LocalPolicy { return c.Machine().Regions()[0]
 func TestFileAppliedToRegionsFirst(t *testing.T) {
 	root := newRoot(t, "other: {concurrency: {limit: 512, adaptive: {min: 4}}}")
 	eu := root.region("eu")
-	regions, file := []*cluster{eu, eu.region("paris"), root.region("us")}, federated(20, "1d", 0)
+	regions, file := []*cluster{eu, eu.region("paris"), root.region("us")}, federated(20, "1d")
 	admitted := 0
 	for _, r := range regions {
 		root.want("the file in "+r.name, r.put(file), fsm.ErrRegion)
@@ -32,13 +32,13 @@ func TestFileAppliedToRegionsFirst(t *testing.T) {
 
 func TestLocalPolicyIsChangedOnlyIfDeclared(t *testing.T) {
 	us := newRoot(t, "other: {concurrency: {limit: 512, adaptive: {min: 4}}}").region("us")
-	us.must(us.putLocal(federated(20, "1d", 0)))
-	us.want("changing it undeclared", us.put(federated(21, "1d", 0)), fsm.ErrRegion)
-	us.must(us.putLocal(federated(22, "1d", 0)))
+	us.must(us.putLocal(federated(20, "1d")))
+	us.want("changing it undeclared", us.put(federated(21, "1d")), fsm.ErrRegion)
+	us.must(us.putLocal(federated(22, "1d")))
 	us.want("alarms", us.alarms(), []string{})
 	us.want("admitted", us.drain("api"), 22)
 	us.must(us.Commit(fsm.Policies{Delete: []string{"api"}}))
-	us.want("adding it again undeclared", us.put(federated(22, "1d", 0)), fsm.ErrRegion)
+	us.want("adding it again undeclared", us.put(federated(22, "1d")), fsm.ErrRegion)
 }
 
 // The root learns of a local policy two levels below it, and raises an alarm when it gets a policy
@@ -48,14 +48,14 @@ func TestRootTakesLocalName(t *testing.T) {
 	eu := root.region("eu")
 	paris := eu.region("paris")
 	root.must(eu.putLocal("mine: {concurrency: {limit: 512, adaptive: {min: 4}}}"))
-	root.must(paris.putLocal("mine: {concurrency: {limit: 512, adaptive: {min: 4}}}, " + federated(20, "1d", 0)))
+	root.must(paris.putLocal("mine: {concurrency: {limit: 512, adaptive: {min: 4}}}, " + federated(20, "1d")))
 	root.advance(3000)
 	root.want("reported", root.reported(),
 		[]fsm.LocalPolicy{{Name: "mine"}, {Region: "paris", Name: "api"}, {Region: "paris", Name: "mine"}})
 	root.want("alarms about two local policies of one name", append(root.alarms(), eu.alarms()...), []string{})
 	root.restart()
 
-	root.must(root.put(federated(20, "1d", 0)))
+	root.must(root.put(federated(20, "1d")))
 	root.advance(8000)
 	root.want("alarms at the root and in the region", append(root.alarms(), paris.alarms()...), []string{fsm.AlarmPolicy, fsm.AlarmPolicy})
 	root.want("reported afterwards", root.reported(), []fsm.LocalPolicy{{Name: "mine"}, {Region: "paris", Name: "mine"}})
@@ -65,9 +65,9 @@ func TestRootTakesLocalName(t *testing.T) {
 
 func TestClusterWithPoliciesJoins(t *testing.T) {
 	const own = "own: {strategy: fixedWindow, limit: 3, period: 1m}"
-	root := newRoot(t, federated(20, "1d", 0))
+	root := newRoot(t, federated(20, "1d"))
 	us := root.applicant("us")
-	root.must(us.put(federated(20, "1d", 0) + ", " + own))
+	root.must(us.put(federated(20, "1d") + ", " + own))
 	root.must(root.change(fsm.AddRegion, "us"))
 	root.advance(3000)
 	root.want("alarms at the root", root.alarms(), []string{fsm.AlarmPolicy})
@@ -81,7 +81,7 @@ func TestClusterWithPoliciesJoins(t *testing.T) {
 func TestClusterWithPoliciesJoinsRootWithout(t *testing.T) {
 	root := (&tree{t: t, now: start}).bootstrap("root")
 	us := root.applicant("us")
-	root.must(us.put(federated(20, "1d", 0)))
+	root.must(us.put(federated(20, "1d")))
 	root.must(root.change(fsm.AddRegion, "us"))
 	root.advance(3000)
 	root.want("alarms", us.alarms(), []string{fsm.AlarmUndeclared})

@@ -9,13 +9,13 @@ import (
 )
 
 func TestClusterThatWasNotAdded(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 0.2))
+	root := newRoot(t, federated(100, "1m"))
 	us := root.applicant("us")
 	root.nextWindow(minute)
 	root.want("the parent's reply", us.problem, fsm.ErrRegion)
 	root.want("it names the command", strings.Contains(us.problem.Error(), "tkcoord region add us"), true)
 	root.want("a check in that cluster", us.do(check("api", 1, "k")).Err, fsm.ErrUnknownPolicy)
-	root.want("admitted at the root, which withholds no minimum", root.drain("api"), 100)
+	root.want("admitted at the root", root.drain("api"), 100)
 	root.want("regions and applicants", []int{len(root.Machine().Regions()), len(root.Machine().Applicants())}, []int{0, 1})
 	root.restart()
 
@@ -27,7 +27,7 @@ func TestClusterThatWasNotAdded(t *testing.T) {
 
 // Applicants do not count against MaxRegions, and are forgotten when they stop sending requests.
 func TestApplicantsAreBounded(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 0))
+	root := newRoot(t, federated(100, "1m"))
 	for i := range 2 * fsm.MaxRegions {
 		x := &fsm.RegionExchange{Exchange: fsm.Exchange{EdgeID: fmt.Sprint("r", i), Incarnation: 1, Seq: 1}, ClusterID: "other"}
 		root.want("an exchange", root.Commit(x), fsm.ErrRegion)
@@ -42,9 +42,12 @@ func TestApplicantsAreBounded(t *testing.T) {
 // destroyedByMistake returns a root, and a region that was declared destroyed although it was only
 // partitioned.
 func destroyedByMistake(t *testing.T) (root, us *cluster) {
-	root = newRoot(t, federated(20, "1m", 0.25))
+	root = newRoot(t, federated(20, "1m"))
 	us = root.region("us")
 	root.nextWindow(minute)
+	us.call(check("api", 1, "k"))
+	us.call(check("api", 1, "k"))
+	root.advance(1000) // The key goes home.
 	us.requestsLost = true
 	root.advance(11_000)
 	root.must(root.change(fsm.DestroyRegion, "us"))
@@ -67,7 +70,7 @@ func (c *cluster) reconnect() {
 
 func TestDestroyedRegionIsTakenBack(t *testing.T) {
 	root, us := destroyedByMistake(t)
-	root.want("admitted during the cut, as the documents warn", []int{us.drain("api"), root.drain("api")}, []int{5, 20})
+	root.want("admitted during the cut, as the documents warn", []int{us.drain("api"), root.drain("api")}, []int{10, 20})
 	us.reconnect()
 	root.nextWindow(minute)
 	root.want("admitted after it has returned", []int{us.drain("api"), root.drain("api")}, []int{0, 20})

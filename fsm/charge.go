@@ -32,11 +32,6 @@ type Charge struct {
 	// Reservation is not nil if an admitted charge must become a reservation, which Result.Reservation then names
 	// for a Settle. It needs ModeAll, and allows neither alternatives nor incurred parts.
 	Reservation *ReservationTerms
-	// FromMinimum makes a region pay from its guaranteed minimums, after the root could not be reached or had
-	// nothing left but those minimums. A part that they do not cover gets the zero decision, which does not mean
-	// that its key has reached the limit. The minimums ignore Part.Limit, and pay for the parts in
-	// shadow mode last. See region_spend.go.
-	FromMinimum bool
 
 	// The remaining fields may differ between the attempts at one request. An Idempotent ignores them when it compares requests.
 
@@ -132,11 +127,10 @@ type Consumed struct {
 }
 
 // A Balance describes the ledger of an incurred part after it was charged. Net is the key's limit, or Part.Limit
-// if that is lower, plus its adjustments, minus the regions' guaranteed minimums and everything that was charged or
+// if that is lower, plus its adjustments, minus everything that was charged or
 // leased, and is negative if the key is in debt. Leased is the number of credits that holders have leased and not
 // yet reported as used or returned; it excludes Fleet leases. Both are 0 for a fair share and a strategy without a
-// ledger, during a recovery hold, and for a key that onMaxKeys denies. Under a policy that a region has inherited,
-// Leased is 0 and Net is the negated cost that the root must still count.
+// ledger, during a recovery hold, for a key that onMaxKeys denies, and for a part that a region leaves to the root.
 type Balance struct{ Net, Leased escrow.Credits }
 
 // NewCheck returns the charge for a check, which decides the same cost for each of the keys by itself.
@@ -219,10 +213,9 @@ func (c *Charge) Join(decisions []strategy.Decision) strategy.StackDecision {
 
 // chargeTerms are the fields of a Charge other than its parts, with a summary of the parts.
 type chargeTerms struct {
-	mode        Mode
-	operation   policy.Operation
-	maxDelay    int64
-	fromMinimum bool
+	mode      Mode
+	operation policy.Operation
+	maxDelay  int64
 	attemptTerms
 	// reservation is zero unless the charge makes a reservation.
 	reservation ReservationTerms
@@ -239,7 +232,7 @@ type attemptTerms struct {
 
 // terms returns the terms of c, without the summary of its parts.
 func (c *Charge) terms() chargeTerms {
-	t := chargeTerms{mode: c.Mode, operation: c.Operation, maxDelay: c.MaxDelay, fromMinimum: c.FromMinimum}
+	t := chargeTerms{mode: c.Mode, operation: c.Operation, maxDelay: c.MaxDelay}
 	t.attemptTerms = attemptTerms{c.NoWait, c.CannotWaitForRoot, c.AtHome}
 	if c.Reservation != nil {
 		t.reservation = *c.Reservation
@@ -271,10 +264,8 @@ func (t *chargeTerms) validate(parts int) error {
 		return fieldError("parts", "an alternative", "none if each part is decided by itself")
 	case t.hasEstimate && !t.isReservation():
 		return fieldError("parts", "an estimate", "none unless the request makes a reservation")
-	case t.isReservation() && (t.mode != ModeAll || t.hasAlternative || t.hasIncurred || t.fromMinimum):
+	case t.isReservation() && (t.mode != ModeAll || t.hasAlternative || t.hasIncurred):
 		return fieldError("parts", "a reservation that may be charged in part", "one that is charged to all of its parts or to none")
-	case t.fromMinimum && (t.mode == ModeTest || t.hasAlternative):
-		return fieldError("parts", "a test or an alternative", "neither if a region pays from its guaranteed minimums")
 	}
 	return checkHomeViews(t.atHome, parts)
 }

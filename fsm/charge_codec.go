@@ -25,7 +25,6 @@ const (
 	tagChargeMode fieldTag = iota + 1
 	tagChargeOperation
 	tagChargeMaxDelay
-	tagChargeFromMinimum
 	tagChargeReservation
 	tagChargeNoWait
 	tagChargeCannotWaitForRoot
@@ -98,7 +97,6 @@ func (c *Charge) append(b []byte) []byte {
 	b = appendNumberField(b, tagChargeMode, c.Mode)
 	b = appendNumberField(b, tagChargeOperation, c.Operation)
 	b = appendNumberField(b, tagChargeMaxDelay, c.MaxDelay)
-	b = appendFlagField(b, tagChargeFromMinimum, c.FromMinimum)
 	if x := c.Reservation; x != nil {
 		b = appendFlagField(b, tagChargeReservation, true)
 		b = append(appendBool(appendString(appendNumbers(b, x.TTL), x.Owner), x.Tentative), x.Nonce[:]...)
@@ -146,7 +144,6 @@ func (r *reader) charge(each func(*requestedPart)) (t chargeTerms) {
 	t.mode = Mode(r.numberField(tagChargeMode, uint64(ModeTest)))
 	t.operation = policy.Operation(r.numberField(tagChargeOperation, math.MaxUint8))
 	t.maxDelay = int64(r.numberField(tagChargeMaxDelay, strategy.MaxQueue))
-	t.fromMinimum = r.hasField(tagChargeFromMinimum)
 	perAttemptFrom := len(r.buf)
 	if r.hasField(tagChargeReservation) {
 		t.reservation.TTL = clock.Millis(r.count(uint64(MaxReservationTTL)))
@@ -200,7 +197,7 @@ func (r *reader) runHead(q *requestedPart) {
 func (r *reader) decodeCharge() Command {
 	c := new(Charge)
 	t := r.charge(func(q *requestedPart) { c.Parts = append(c.Parts, q.toPart()) })
-	c.Mode, c.Operation, c.MaxDelay, c.FromMinimum = t.mode, t.operation, t.maxDelay, t.fromMinimum
+	c.Mode, c.Operation, c.MaxDelay = t.mode, t.operation, t.maxDelay
 	c.NoWait, c.CannotWaitForRoot, c.AtHome = t.noWait, t.cannotWaitForRoot, t.atHome
 	if t.isReservation() {
 		c.Reservation = &t.reservation

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -34,7 +33,7 @@ func (c *charging) decideEach(res *Result) {
 		c.addPart(q)
 		res.Wait = cmp.Or(res.Wait, c.decideParts())
 		if c.exceedsHalf {
-			c.report(res, i, strategy.Decision{}, Balance{Net: -escrow.Credits(q.cost)})
+			c.report(res, i, strategy.Decision{}, Balance{})
 			continue
 		}
 		c.report(res, i, c.parts[0].Decision, c.parts[0].balance)

@@ -9,8 +9,8 @@ import (
 )
 
 // Test decides a charge in ModeTest, whatever its Mode is, and returns the decision of each part. It evaluates the keys at
-// now, in Unix ms, or at the time of the cluster clock if that is later. It ignores Charge.Reservation and
-// Charge.FromMinimum. It fails as the command does, and with ErrForward if this region has inherited one of the policies,
+// now, in Unix ms, or at the time of the cluster clock if that is later. It ignores Charge.Reservation.
+// It fails as the command does, and with ErrForward if this region has inherited one of the policies,
 // and is not the home of its key.
 //
 // Test and Forecast may be called concurrently with each other, but not with Apply.

@@ -80,8 +80,6 @@ func (c *charging) execute(res *Result) {
 			c.allocResult(res)
 		}
 		switch {
-		case c.fromMinimum:
-			err = c.payFromMinimums(res)
 		case inherited > 0:
 			err = c.decideInRegion(inherited, res)
 		case c.awaitReturns(res):
@@ -529,9 +527,9 @@ func (c *charging) isUnchargedDenial(decisions []strategy.Decision) bool {
 	switch {
 	case c.hasIncurredCost || len(decisions) == 0:
 		return false
-	case !c.fromMinimum && slices.Contains(decisions, strategy.Decision{}): // The root may yet charge that part.
+	case slices.Contains(decisions, strategy.Decision{}): // The root may yet charge that part.
 		return false
-	case c.mode == ModeEach || c.fromMinimum:
+	case c.mode == ModeEach:
 		return !slices.ContainsFunc(decisions, func(d strategy.Decision) bool { return d.Allowed })
 	}
 	return !strategy.CombineMixed(decisions, func(i int) bool { return c.requested[i].isAlternative }).Decision().Allowed

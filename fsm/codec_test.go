@@ -281,7 +281,6 @@ func TestUnreadableIsNotProposed(t *testing.T) {
 		{"an estimate without a reservation", &Charge{Parts: []Part{{Cost: 1, Estimate: true}}}, "parts"},
 		{"a reservation of an incurred cost", estimated(1, Part{Cost: 1, Incurred: true}), "parts"},
 		{"a reservation without an end", estimated(0, Part{Cost: 1}), "ttl_ms"},
-		{"a test of minimums", &Charge{Parts: make([]Part, 1), Mode: ModeTest, FromMinimum: true}, "parts"},
 		{"wants", &FleetLease{Policy: "p", Wants: -1}, "wants"},
 		{"key of a reserve", &FleetLease{Policy: "p", Key: long, Wants: 1}, "key"},
 		{"tokens", NewDebit("p", "", strategy.MaxCost+1), "tokens"},
@@ -345,11 +344,10 @@ func drawCharge(t *rapid.T, name, key *rapid.Generator[string], cost *rapid.Gene
 		c.Reservation = &ReservationTerms{TTL: MaxReservationTTL, Owner: name.Draw(t, "owner"), Nonce: [16]byte{1, 15: 2}}
 	}
 	isReservation := c.Reservation != nil
-	c.FromMinimum = !isReservation && c.Mode != ModeTest && flag("from minimum")
 	for range rapid.IntRange(1, 4).Draw(t, "runs") {
 		p := Part{
 			Policy: name.Draw(t, "policy"), Cost: cost.Draw(t, "cost"), Crossing: flag("crossing"), Shadow: flag("shadow"),
-			Alternative: !isReservation && !c.FromMinimum && c.Mode != ModeEach && flag("alternative"),
+			Alternative: !isReservation && c.Mode != ModeEach && flag("alternative"),
 			Incurred:    !isReservation && flag("incurred"), Estimate: isReservation && flag("estimate"),
 		}
 		if flag("limits") {

@@ -223,8 +223,7 @@ func (ops delegator) suitsHome(p *policyState, s *keyState) bool {
 func (ops delegator) exportLimit(x *part) (l homeLimit, ok bool) {
 	m, p := ops.m, x.policy
 	isSketched := x.overflows || x.needsRecord && x.sketched.Expires() > int64(m.now)
-	if isSketched || x.hasLeases || m.now < p.ownHold().Until || m.reservations.mayCorrect(p, x.key) ||
-		p.checkNoActiveMinimum() != nil {
+	if isSketched || x.hasLeases || m.now < p.ownHold().Until || m.reservations.mayCorrect(p, x.key) {
 		return l, false
 	}
 	l.policy, l.ceiling = p.Name, x.unitsAtOnce()

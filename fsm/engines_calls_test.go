@@ -14,7 +14,7 @@ import (
 var allowedCalls = map[string][]string{
 	// The operations on keys combine the records with the counts.
 	"Keys": {
-		"charging", "regionEngine", "reservationEngine", "concurrencyEngine", "fairEngine", "rateEngine", "ledgerEngine", "keyEngine",
+		"charging", "reservationEngine", "concurrencyEngine", "fairEngine", "rateEngine", "ledgerEngine", "keyEngine",
 		"penaltyEngine", "periodEngine", "homeEngine", "delegationEngine", "boundEngine",
 	},
 	// A delegator tests a key as a charge does, and moves its usage out of the counters and back.

@@ -28,7 +28,7 @@ func (s *state) workPerEntry() int {
 	return s.settings.WorkPerEntry
 }
 
-// maxScan returns the size of the largest table that one entry may read completely, as a new guaranteed minimum or a clock
+// maxScan returns the size of the largest table that one entry may read completely, as a clock
 // step after a recovery must. With a larger table, the command is postponed or refused.
 func (s *state) maxScan() int { return 100 * s.workPerEntry() }
 

@@ -308,9 +308,6 @@ func (j workJournal) runRootCommands() {
 	j.run(Step{To: j.now + 1})
 	j.run(SetBounds{1 << 30})
 
-	// A guaranteed minimum concerns all budgets and key records of its policy.
-	j.attempt(j.workPolicy("window", workPolicies["window"]+", regionMinimum: 0.1"))
-	j.attempt(j.workPolicy("strict", "limit: 100, period: 1h, regionMinimum: 0.1"))
 	fromRegion := &RegionExchange{Exchange: *leaseAndShare("0"), ClusterID: "eu", OwnGeneration: 1}
 	fromRegion.EdgeID = "eu"
 	j.run(fromRegion)

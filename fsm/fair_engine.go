@@ -177,7 +177,7 @@ func (p *policyState) windowStart(number int64) clock.Millis {
 // unless the tenant is blocked.
 func (e *fairEngine) test(x *part, now clock.Millis) {
 	p := x.policy
-	x.hasLeases = p.hasUnspentLeases() || p.withheldIn(p.Cadence.At(now)) > 0 // The tenants share one budget.
+	x.hasLeases = p.hasUnspentLeases() // The tenants share one budget.
 	a := e.accountOf(p, x.key)
 	if a == nil && !e.m.hasRoomAfter(p, x.key, 0) {
 		x.Decision, x.needsRecord = p.decideWithoutAccount(escrow.Credits(x.need), now), true
@@ -285,7 +285,7 @@ func (p *policyState) fairRequest(weight fair.Weight, cost escrow.Credits, now c
 		Window:  p.windowNumber(w.End),
 		Elapsed: now - w.Start,
 		Length:  w.End - w.Start,
-		Limit:   p.sharedLimit(now),
+		Limit:   p.Limit,
 		Weight:  weight,
 		Cost:    cost,
 	}

@@ -195,7 +195,7 @@ func (e *fairEngine) recallEarly(p *policyState, cost escrow.Credits) {
 // missingCredits returns by how much cost exceeds the credits of the common budget that are neither
 // spent nor leased at now. The result is negative if credits would be left.
 func (e *fairEngine) missingCredits(p *policyState, cost escrow.Credits, now clock.Millis) escrow.Credits {
-	return cost - p.sharedLimit(now) + e.allocatorForRead(p).Granted(p.windowNumber(p.Cadence.At(now).End))
+	return cost - p.Limit + e.allocatorForRead(p).Granted(p.windowNumber(p.Cadence.At(now).End))
 }
 
 // explainDenial sets the reason for a part that the allocator has denied at now. It may run concurrently with itself.

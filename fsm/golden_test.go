@@ -87,10 +87,9 @@ func TestEncodings(t *testing.T) {
 	}
 	show("snapshot", snapshot.Bytes())
 
-	pol.Leasing.ByNodes, pol.FleetLeases, pol.RegionMinimum = true, true, 500_000
+	pol.Leasing.ByNodes, pol.FleetLeases = true, true
 	local := &LocalReport{[]LocalPolicy{{"f", "l"}}, 1}
 	root := region.RootClock{ID: "r", RootStamp: 900, Latest: 901, SteppedAt: 800, PolicyVersion: 2, Rates: clock.DefaultRates()}
-	minimum := region.MinimumUpdate{Policy: "p", MinimumSize: region.MinimumSize{Generation: 1, Credits: 3, From: 1000}}
 	grant := region.Grant{
 		Policy: "p", Key: "k", Window: escrow.Window{Start: 1, End: 1000}, Granted: 4, TTL: 98,
 		Upstream: region.Upstream{
@@ -106,11 +105,11 @@ func TestEncodings(t *testing.T) {
 		Reopen{Policies: []string{"p"}},
 		&ParentReply{
 			Term: 3, SentAt: 1200, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 6},
-			ParentStatus: ParentStatus{Root: root, PolicyVersion: 2, MinimumUpdates: []region.MinimumUpdate{minimum}},
+			ParentStatus: ParentStatus{Root: root, PolicyVersion: 2},
 			Grants:       []region.Grant{grant},
 			Shares:       []ShareGrant{{"q", "k", share.Share{Generation: 1, Share: 2, Limit: 3, Holders: 4, Others: 5, TTL: 6}}},
 		},
-		&Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 1, Requested: policy.Requested{Plan: "a"}}}, Mode: ModeEach, FromMinimum: true},
+		&Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 1, Requested: policy.Requested{Plan: "a"}}}, Mode: ModeEach},
 		&Charge{Parts: []Part{
 			{Policy: "p", Key: "k", Limit: 2, Requested: policy.Requested{Limit: 3}, Incurred: true, Crossing: true, Shadow: true},
 		}, MaxDelay: 4},
@@ -120,7 +119,7 @@ func TestEncodings(t *testing.T) {
 		},
 		ReturnCredits{[]CreditReturn{{"p", "k", escrow.RecallReports}}},
 		ChangeRegion{Action: AddRegion, Name: "e", Authority: "pem", Generation: 2, TrustsReports: true},
-		&RegionExchange{*exchange, "d", 1, 2, true, 80, []region.MinimumAck{{Policy: "p", Generation: 1, Until: 2}}, local, HomeRequest{
+		&RegionExchange{*exchange, "d", 1, 2, true, 80, local, HomeRequest{
 			Returns: []DelegatedKey{delegated}, Asks: []Ask{delegated.renewal()}, HoldsEarlierKeys: true,
 		}},
 		&ParentReply{ParentStatus: ParentStatus{Homes: HomeReply{

@@ -22,14 +22,9 @@ type keyEngine struct {
 
 	records    *cow.Table[storedKeyRecord] // by policy ID and key
 	references *cow.Table[storedReference] // by referenceID.tableKey
-
-	// limits counts the valid records that set a limit or a block, for each policy ID. It is derived from records.
-	limits map[uint32]*limitCounts
 }
 
-func newKeyEngine(m *Machine) keyEngine {
-	return keyEngine{m: m, limits: make(map[uint32]*limitCounts)}
-}
+func newKeyEngine(m *Machine) keyEngine { return keyEngine{m: m} }
 
 // A storedKeyRecord is a KeyRecord in its table, with its event times. The record may have ended, or be empty.
 type storedKeyRecord struct {
@@ -201,7 +196,6 @@ func (e *keyEngine) dropAll(p *policyState) {
 		return
 	}
 	p.keyRecords, p.references, p.recordsFrom = 0, 0, e.m.nextVersion()
-	delete(e.limits, p.recordsID)
 }
 
 // count updates the derived state after a record was added, for which n is 1, or removed, for which n is -1.
@@ -212,12 +206,10 @@ func (e *keyEngine) count(r *storedKeyRecord, n int) {
 		return
 	}
 	p.keyRecords += n
-	e.countLimit(r.policy, new(r.unpack()), n)
 }
 
 // recount rebuilds the derived state from the records.
 func (e *keyEngine) recount() {
-	clear(e.limits)
 	cow.EditIf(e.m.policies, func(p *policyState) bool { return p.keyRecords != 0 }, func(p *policyState) { p.keyRecords = 0 })
 	for _, r := range cow.All(e.records) {
 		e.count(r, 1)

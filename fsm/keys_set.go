@@ -21,8 +21,8 @@ const (
 // A restart waits for recalls as a reset does (see AdjustKey), and can also fail with ErrOnHold or ErrHomeUnreachable.
 //
 // It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy does not count keys,
-// ErrExhausted at the state budget, ErrRegion if a record contradicts the regions' guaranteed
-// minimums, ErrForward in a region that has inherited the policy, or a FieldError.
+// ErrExhausted at the state budget, ErrForward in a region
+// that has inherited the policy, or a FieldError.
 type SetKeys struct {
 	// Policy is the policy of the changes that name none.
 	Policy string
@@ -204,8 +204,7 @@ func (ops Keys) applyUpdate(u *recordUpdate) bool {
 	return isChanged || unblocked
 }
 
-// CheckChanges returns the error with which the machine would refuse c, if there is room for the records. It considers
-// a policy's regionMinimum, but not the minimums that regions still have from an earlier version of the policy. c may
+// CheckChanges returns the error with which the machine would refuse c, if there is room for the records. c may
 // have no changes.
 func (ops Keys) CheckChanges(c *SetKeys) error {
 	if len(c.Changes) == 0 {
@@ -221,9 +220,9 @@ func (ops Keys) planUpdates(c *SetKeys, onlyReads bool) (all []*recordUpdate, ig
 	if err := c.Validate(); err != nil {
 		return nil, nil, err
 	}
-	lookUp, checkMinimums := ops.m.editPolicy, ops.checkAgainstMinimums
+	lookUp := ops.m.editPolicy
 	if onlyReads {
-		lookUp, checkMinimums = ops.m.lookUpPolicy, checkAgainstPolicyMinimum
+		lookUp = ops.m.lookUpPolicy
 	}
 	byKey, now := make(map[ChangedKey]*recordUpdate, len(c.Changes)), ops.m.now
 	for i := range c.Changes {
@@ -243,7 +242,7 @@ func (ops Keys) planUpdates(c *SetKeys, onlyReads bool) (all []*recordUpdate, ig
 			continue
 		}
 		x, err := u.addChange(&c.Changes[i], now)
-		if err := cmp.Or(err, checkMinimums(u.policy, u.key, &u.after)); err != nil {
+		if err != nil {
 			return nil, nil, c.ErrorAt(i, err)
 		}
 		if x.LatestEvent != 0 {

@@ -32,10 +32,8 @@ type KeyUsage struct {
 	Used escrow.Credits
 	// Leased is what holders have leased and not reported as used.
 	Leased escrow.Credits
-	// Withheld is the sum of the regions' guaranteed minimums. The root does not know how much of it is used.
-	Withheld escrow.Credits
 	escrow.Adjustments
-	// Remaining is what is left. It includes Leased, and excludes Withheld.
+	// Remaining is what is left. It includes Leased.
 	Remaining escrow.Credits
 	// InFlight is true under a concurrency limit. Used is then the number of requests in flight,
 	// Leased is the idle part of the shares, and Waiting is the number of permits and requests that

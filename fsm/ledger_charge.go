@@ -98,8 +98,8 @@ func (e *ledgerEngine) grantUntracked(x *part, wants escrow.Credits) *FleetGrant
 	return res
 }
 
-// test implements counter. Charges draw on the same ledger that grants leases. Without leases, debt and guaranteed
-// minimums, the decisions equal those of the strategy fixedWindow.
+// test implements counter. Charges draw on the same ledger that grants leases. Without leases and debt,
+// the decisions equal those of the strategy fixedWindow.
 func (e *ledgerEngine) test(x *part, now clock.Millis) {
 	b := e.budgetOf(x.policy, x.key)
 	e.testSupply(x, b, e.supplyOf(x.policy, &x.resolvedKey, b, now), now)
@@ -108,7 +108,7 @@ func (e *ledgerEngine) test(x *part, now clock.Millis) {
 
 // testSupply tests a part against the supply of its key. b is the key's budget, or nil.
 func (e *ledgerEngine) testSupply(x *part, b *budget, from supply, now clock.Millis) {
-	x.hasLeases = from.unspent(b) > 0 || from.withheld > 0
+	x.hasLeases = from.unspent(b) > 0
 	if x.isIncurred {
 		x.balance = from.balance(b, escrow.Credits(x.ownLimit))
 	}
@@ -118,12 +118,12 @@ func (e *ledgerEngine) testSupply(x *part, b *budget, from supply, now clock.Mil
 // balance returns the balance of a key with the supply s and the budget b, which may be nil. ownLimit is Part.Limit.
 func (s *supply) balance(b *budget, ownLimit escrow.Credits) Balance {
 	limit := min(s.limit, cmp.Or(ownLimit, s.limit))
-	balance := Balance{Net: limit - s.withheld - s.prior, Leased: s.unspent(b)}
+	balance := Balance{Net: limit - s.prior, Leased: s.unspent(b)}
 	switch {
 	case s.unlimited && limit == s.limit:
 		balance.Net = s.left(b)
 	case s.live:
-		balance.Net = b.adjustments().Capacity(limit) - s.withheld - b.Outstanding() - b.debt()
+		balance.Net = b.adjustments().Capacity(limit) - b.Outstanding() - b.debt()
 	}
 	return balance
 }

@@ -223,9 +223,6 @@ type supply struct {
 	capacity escrow.Credits
 	// limit is the key's limit, without its adjustments.
 	limit escrow.Credits
-	// withheld is the part of the key's limit that the regions' guaranteed minimums take. It is already
-	// subtracted from capacity.
-	withheld escrow.Credits
 	// limitEnd is when leases must end at the latest, as they must when the limit in the key's record expires, or 0.
 	limitEnd clock.Millis
 	// prior is what the key has used in a window for which its ledger is not open yet, by the sketch's
@@ -246,7 +243,7 @@ type supply struct {
 }
 
 // supplyOf returns a key's supply at now. Its capacity is the key's limit plus its adjustments,
-// minus the regions' guaranteed minimums and the key's debt or estimate. b is the key's budget, or
+// minus the key's debt or estimate. b is the key's budget, or
 // nil if the key has none yet. During a recovery hold, the supply's window is the period of the
 // hold, and its capacity is the whole limit, none of which can be granted. now is on the cluster
 // clock.
@@ -297,9 +294,7 @@ func (e *ledgerEngine) setSupply(s *supply, p *policyState, l *keyLimit, b *budg
 	if s.live {
 		adjusted, debt = b.adjustments().Capacity(s.limit), b.debt()
 	}
-	// A shared count has minimums only if regions have kept them through a recovery from an older state.
-	s.withheld = min(adjusted, e.m.countOwnerOf(p).withheldIn(s.Window))
-	s.capacity = adjusted - s.withheld
+	s.capacity = adjusted
 	s.subtractDebt(debt)
 }
 
@@ -336,8 +331,7 @@ func (s *supply) unspent(b *budget) escrow.Credits {
 }
 
 // lowerLimit applies ownLimit, a Part.Limit or 0, to the supply, and returns the limit that then
-// applies. It subtracts the difference, so that the regions' guaranteed minimums also count against
-// the lower limit.
+// applies.
 func (s *supply) lowerLimit(ownLimit escrow.Credits) escrow.Credits {
 	limit := min(s.limit, cmp.Or(ownLimit, s.limit))
 	if limit < s.limit {

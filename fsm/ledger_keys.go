@@ -97,7 +97,7 @@ func (b *budget) rebase(sums *counters, from *supply, reserved escrow.Credits) {
 func (e *ledgerEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis) KeyUsage {
 	b := e.budgetOf(p, k.key)
 	from := e.supplyOf(p, k, b, now)
-	u := KeyUsage{Limit: from.limit, Used: from.prior, Withheld: from.withheld, Remaining: from.remaining(b), ResetAt: from.End}
+	u := KeyUsage{Limit: from.limit, Used: from.prior, Remaining: from.remaining(b), ResetAt: from.End}
 	if from.live {
 		u.Used, u.Leased, u.Adjustments = b.adjustments().Counted(b.spent()), b.Unspent(), b.adjustments()
 	}
@@ -255,9 +255,6 @@ func (e *ledgerEngine) giveBack(p *policyState, k *resolvedKey, n escrow.Credits
 		e.updateCapacity(p, k, b)
 	}
 }
-
-// countRecords returns the number of budgets of all policies, which keysInUse visits.
-func (e *ledgerEngine) countRecords() int { return e.budgets.Len() }
 
 // collectKeys appends the keys that have a budget to the lists of their policies.
 func (e *ledgerEngine) collectKeys(into keyLists) { collectKeys(e.budgets, into) }

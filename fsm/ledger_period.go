@@ -21,7 +21,6 @@ func (e *ledgerEngine) latestPeriod(p *policyState, key []byte, b *budget, now c
 	if isStored := u.End <= stored.End && stored.End <= now; isStored || u.isEmpty() {
 		return stored
 	}
-	u.Unreported += e.m.countOwnerOf(p).withheldIn(u.Window)
 	billingDay := e.m.keys.limitOf(p, key, policy.Requested{}, now).billingDay
 	x := storedPeriod{pastPeriod: p.newPastPeriod(u, billingDay, &stored.pastPeriod), ledgerStart: max(0, u.Start)}
 	b.Each(func(h escrow.HolderID, a escrow.Allotment) {

@@ -201,24 +201,14 @@ func (m *Machine) recordAnswer(a *locatedRequest, l *escrow.Ledger) {
 	}
 }
 
-// leasedCredits sums the credits of a budget that are not known to be used, but are leased or
-// withheld, and so cannot pay for a request now.
+// leasedCredits sums the credits of a budget that are not known to be used, but are leased,
+// and so cannot pay for a request now.
 type leasedCredits struct {
 	escrow.Leased
 	// total also includes the credits that cannot come back in this window.
 	total escrow.Credits
 	// silentSince is the latest escrow.Ledger.SilentSince of the ledgers.
 	silentSince clock.Millis
-}
-
-// unreturnableCredits returns the credits of a key's supply that may be unspent but never come
-// back: the regions' guaranteed minimums, and Fleet leases. b may be nil unless from.live is true.
-func unreturnableCredits(b *budget, from *supply) leasedCredits {
-	c := leasedCredits{total: from.withheld}
-	if from.live {
-		c.total += b.Untracked()
-	}
-	return c
 }
 
 // add adds the unspent credits of a ledger, which more classifies at now.
@@ -254,8 +244,9 @@ func (e *ledgerEngine) decide(p *policyState, b *budget, from *supply, cost, own
 		return d
 	}
 	d.Reason, d.RetryAfter = strategy.ReasonLimit, int64(from.End-now)
-	leased, missing := unreturnableCredits(b, from), cost-from.capacity
+	leased, missing := leasedCredits{}, cost-from.capacity
 	if from.live {
+		leased.total = b.Untracked() // Fleet leases may be unspent, but never come back.
 		missing += b.Outstanding()
 	}
 	switch {

@@ -126,7 +126,6 @@ func (e *regionEngine) resetForPack() {
 
 func (e *regionEngine) clearForUnpack() {
 	clear(e.sums)
-	e.withMinimumsVersion = 0
 }
 
 func (e *regionEngine) unpackParent(p region.ParentState) { e.parent = p }

@@ -38,7 +38,7 @@ type PeriodUsage struct {
 	escrow.Window
 	// Used is what counted against the limit in the end, including the estimates of open reservations and costs beyond the limit.
 	Used escrow.Credits
-	// Unreported is how many more units holders may have admitted, from their leases and from guaranteed minimums.
+	// Unreported is how many more units holders may have admitted from their leases.
 	Unreported escrow.Credits
 	escrow.Adjustments
 }

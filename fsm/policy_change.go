@@ -9,7 +9,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -115,7 +114,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	}
 	for _, name := range c.Delete {
 		p := m.editPolicy([]byte(name))
-		p.deleted, p.minimum, p.recordsKeptUntil = true, region.Minimum{}, min(m.now+deletedRecordsTTL, clock.MaxInstant)
+		p.deleted, p.recordsKeptUntil = true, min(m.now+deletedRecordsTTL, clock.MaxInstant)
 		m.applyPolicyToEngines(p, &p.Policy)
 		m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, name)
 	}
@@ -132,7 +131,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 // reads, like Machine.Test.
 func (m *Machine) CheckPolicyChange(c Policies) error {
 	return cmp.Or(
-		m.checkPolicies(c, false), m.regions.checkPolicyChange(c), m.keys.checkPolicyChange(c), m.checkRules(c),
+		m.checkPolicies(c, false), m.regions.checkPolicyChange(c), m.checkRules(c),
 		m.checkPoolZones(c), m.checkWindowNames(c),
 	)
 }
@@ -210,7 +209,6 @@ func (m *Machine) putPolicy(q policy.Policy, message policyMessage, inherited bo
 		// have leased credits under any cadence, so use the cluster-wide maximum lease TTL.
 		m.startHold(p, m.settings.MaxLeaseTTL)
 	}
-	p.redefineMinimums(&before)
 	m.applyPolicyToEngines(p, &before)
 	return true
 }

@@ -107,8 +107,6 @@ type policyState struct {
 	windows [][]byte
 	// plans and patterns are the tables of Policy.Plans and Policy.Patterns.
 	plans, patterns *policy.SizeTable
-	// smallestLimit caches Policy.SmallestLimit.
-	smallestLimit escrow.Credits
 
 	// members lists the sorted names of the policies of the policy's pool, including its own, or is nil if
 	// the pool is not shared. It is never modified in place.
@@ -147,7 +145,7 @@ var policyTable = tableSpec[policyState]{
 func (m *Machine) preparePolicy(p *policyState) error {
 	p.hasLedgers = p.HasFixedWindows() && p.Kind != policy.FairShare
 	p.servesLeases, p.learnedLeasing = p.Serves(policy.Lease), nil
-	p.plans, p.patterns, p.smallestLimit = p.Plans.Table(), p.Patterns.Table(), p.SmallestLimit()
+	p.plans, p.patterns = p.Plans.Table(), p.Patterns.Table()
 	if p.Leasing.Sizing != policy.FixedSizes {
 		p.learnedLeasing = new(p.Leasing)
 	}

@@ -44,21 +44,10 @@ func (s *state) AccessOf(region string) (_ RegionAccess, ok bool) {
 	return RegionAccess{}, false
 }
 
-// IsVisibleTo reports whether the named region gets a copy of the named policy. A region keeps its copy of a policy that it may no
-// longer use until it has acknowledged the end of its guaranteed minimums.
+// IsVisibleTo reports whether the named region gets a copy of the named policy.
 func (m *Machine) IsVisibleTo(region, policyName string) bool {
 	r, p := m.regionNamed(region), m.lookUpPolicy([]byte(policyName))
-	if r == nil || p == nil {
-		return false
-	}
-	hasMinimum := func(q *policyState) bool { return q.hasMinimumFor(region) }
-	return r.Access.mayUse(p) || slices.ContainsFunc(p.limitsOf(m.lookUpPolicy), hasMinimum)
-}
-
-// hasMinimumFor reports whether the named region may still open windows of a guaranteed minimum under p.
-func (p *policyState) hasMinimumFor(region string) bool {
-	minimum, ok := p.minimums.Of(region)
-	return ok && minimum.IsActive()
+	return r != nil && p != nil && r.Access.mayUse(p)
 }
 
 // checkRegionPolicies returns an error unless names is a valid ChangeRegion.Policies.

@@ -9,7 +9,7 @@ import (
 
 // A cluster that was restored from a region's backup has the region's name and cluster ID, and a higher
 // generation. The parent cannot tell a real recovery from a drill, not even if the region is silent,
-// because the region may be cut off and still spend its guaranteed minimums. So the parent refuses the
+// because the region may be cut off and still decide its delegated keys. So the parent refuses the
 // copy, records its claim to the name, and leaves the decision to an operator.
 
 // maxClaims bounds the number of claims that a parent remembers for one region.

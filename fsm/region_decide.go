@@ -2,11 +2,9 @@ package fsm
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"slices"
 
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/internal/mutant"
@@ -128,10 +126,7 @@ func (c *charging) decideAtHome(res *Result) error {
 func (c *charging) decideRemotePart(res *Result, i int) {
 	e, q := &c.m.regions, &c.requested[i]
 	var d strategy.Decision
-	var balance Balance
-	if q.isIncurred {
-		d, balance = e.payIncurred(q)
-	} else if q.isServedFromEscrow() {
+	if !q.isIncurred && q.isServedFromEscrow() {
 		if waiting, forward, err := e.test([]escrowPart{q.inEscrow()}, false); waiting == nil && !forward && err == nil {
 			d = e.chargeCovered(q)
 		}
@@ -139,7 +134,7 @@ func (c *charging) decideRemotePart(res *Result, i int) {
 	if c.usesHomes && !d.Allowed {
 		c.reportAsk(c.requested[i : i+1])
 	}
-	c.report(res, i, d, balance)
+	c.report(res, i, d, Balance{})
 }
 
 // chargeEscrows pays for the remote parts, which the escrows must cover.
@@ -220,8 +215,7 @@ func (c *charging) isServedFromEscrows() bool {
 //
 //   - Each part is allowed. A crossing part must be covered in full too, because only the root can pick the one that
 //     crosses the limit among all regions.
-//   - Wait is set, if the charge needs credits of the guaranteed minimum, which the root cannot
-//     spend, and the region will soon be able to cover it; see regionEngine.mustWait.
+//   - Wait is set, if the region's own holders can return what the charge lacks; see regionEngine.canRecallFor.
 //   - ForwardToRoot is set.
 //   - The error wraps region.ErrParentUnreachable.
 func (c *charging) payFromEscrows(res *Result) error {
@@ -265,7 +259,8 @@ func (e *regionEngine) test(parts []escrowPart, allInShadow bool) (waiting *escr
 		x.cost = max(1, x.cost)
 		switch o, err := e.offerOf(x.policy, x.key); {
 		case err == nil && x.cost <= o.Available:
-		case (allInShadow || !x.isShadow) && e.mustWait(&x, &o, err): // A part in shadow mode must not hold up the others.
+		case err == nil && (allInShadow || !x.isShadow) && e.canRecallFor(x.policy, &o, x.cost):
+			// A part in shadow mode must not hold up the others.
 			if waiting == nil {
 				waiting = &x
 			}
@@ -301,57 +296,27 @@ func sumCosts(parts []escrowPart) []escrowPart {
 	return sums
 }
 
-// mustWait reports whether a part that the region does not cover should wait instead of being forwarded.
-// o and err are the results of offerOf.
-func (e *regionEngine) mustWait(x *escrowPart, o *offer, err error) bool {
-	switch {
-	case errors.Is(err, region.ErrBetweenWindows):
-		return x.cost <= x.policy.minimum.Credits
-	case errors.Is(err, region.ErrNoEscrow):
-		// After an election or a change of the policies, the minimum needs the parent's next reply.
-		return o.regionEscrow != nil && o.Minimum > 0 && x.cost <= o.Minimum-o.Outstanding() && e.parent.Earliest(e.m.now) < o.Window().End
-	case err != nil:
-		return false
-	}
-	// The rest of the minimum can pay a part of the cost, if the parent grants the other part.
-	needsGrant := o.Outstanding() < o.Minimum && o.TTL > 0 && !e.parent.Unreachable && x.cost-o.Available <= o.ParentLeft
-	return needsGrant || e.canRecallFor(x.policy, o, x.cost)
-}
-
 // canRecallFor reports whether a request that the available credits do not cover should wait for the
-// region's own holders. The root cannot spend the guaranteed minimum, so the region recalls that
-// itself. Granted credits are left to the root's recall, unless the parent is unreachable.
+// region's own holders. A recall is left to the root, unless the parent is unreachable.
 func (e *regionEngine) canRecallFor(p *policyState, o *offer, cost escrow.Credits) bool {
 	missing := cost - o.Available
-	if missing > o.Unspent() || cost > o.Minimum-o.Used() && (!e.parent.Unreachable || o.TTL == 0) {
+	if missing > o.Unspent() || !e.parent.Unreachable || o.TTL == 0 {
 		return false
 	}
 	return missing <= e.m.leased(p, &o.Ledger, e.m.now).Recallable
 }
 
-// waitFor returns the wait for the part x, and the denial for a request that cannot wait. It starts the recall, or
-// reports the demand, that x needs.
+// waitFor starts the recall for a part that canRecallFor has accepted. It returns the wait, and the denial for a request
+// that cannot wait.
 func (e *regionEngine) waitFor(x *escrowPart) (denial strategy.Decision, wait *Wait) {
 	p := x.policy
-	reason, retry := strategy.ReasonLeasedElsewhere, minLeasedRetry
-	o, err := e.offerOf(p, x.key)
-	end, limit, remaining := o.Window().End, p.inheritedLimit(x.key, o.regionEscrow), o.Remaining()
-	switch {
-	case err == nil && e.canRecallFor(p, &o, x.cost):
-		recallEnd := e.m.startRecall(p, x.key, &o.Ledger, escrow.RecallReturns)
-		retry = min(retry, end-o.RootNow)
-		wait = p.newWait(x.key, x.cost, min(recallEnd, e.m.now+retry), true)
-	case errors.Is(err, region.ErrBetweenWindows):
-		reason, retry = strategy.ReasonUnavailable, e.parent.Root.Rates.MaxElapsed(end-e.parent.Earliest(e.m.now))+clock.Resolution
-		wait = p.newWait(x.key, x.cost, e.m.now+retry, false)
-	default: // The leader's next request is delayed by a fraction of a round trip at most.
-		e.reportDemand(p, x.key, Demand{Shortfall: x.cost, Need: x.cost})
-		reason, retry = strategy.ReasonUnavailable, e.parent.RoundTrip()*5/4+escrow.RecallGrace/2
-		wait = p.newWait(x.key, x.cost, e.m.now+retry, false)
-	}
+	o, _ := e.offerOf(p, x.key) // The test has ruled out an error.
+	end := o.Window().End
+	recallEnd, retry := e.m.startRecall(p, x.key, &o.Ledger, escrow.RecallReturns), min(minLeasedRetry, end-o.RootNow)
 	return strategy.Decision{
-		Reason: reason, Limit: int64(limit), Remaining: int64(remaining), ResetAt: int64(end), RetryAfter: int64(retry),
-	}, wait
+		Reason: strategy.ReasonLeasedElsewhere, Limit: int64(p.inheritedLimit(x.key, o.regionEscrow)), Remaining: int64(o.Remaining()),
+		ResetAt: int64(end), RetryAfter: int64(retry),
+	}, p.newWait(x.key, x.cost, min(recallEnd, e.m.now+retry), true)
 }
 
 // recallProgress implements Machine.RecallProgress for an inherited policy.
@@ -384,25 +349,4 @@ var forwardToRootReply = replyCodec{
 	matches: func(r *Result) bool { return r.ForwardToRoot },
 	append:  func(b []byte, _ *Result) []byte { return b },
 	read:    func(_ *reader, res *Result) { res.ForwardToRoot = true },
-}
-
-// payIncurred decides an incurred part in a region, under a policy of the root.
-//
-// The root cannot spend the region's guaranteed minimum, so a region that spends it first pays from its
-// escrow, and allows the part if the escrow covers the cost. If it does not, or if the region
-// has no minimum or the part names a plan or a limit, the decision is zero, and the negated Net of
-// the returned Balance is the cost that the root must still count.
-func (e *regionEngine) payIncurred(q *requestedPart) (strategy.Decision, Balance) {
-	p, key, cost := q.policy, q.key, escrow.Credits(q.cost)
-	if p.SpendsMinimumFirst() && p.minimum.Credits > 0 && q.requested == (policy.Requested{}) {
-		o, err := e.offerOf(p, key)
-		if err == nil && o.Available >= max(cost, 1) {
-			return e.charge(p, key, &o, cost), Balance{}
-		}
-		if err == nil && o.Available > 0 {
-			cost -= o.Available
-			e.charge(p, key, &o, o.Available)
-		}
-	}
-	return strategy.Decision{}, Balance{Net: -cost}
 }

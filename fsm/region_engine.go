@@ -25,7 +25,6 @@ import (
 //	region_nonmembers.go  clusters that were not added, or were declared destroyed
 //	region_claims.go      restored copies of regions
 //	region_exchange.go    the requests of regions
-//	region_withheld.go    what the root withholds for guaranteed minimums
 //
 // The region's side:
 //
@@ -36,12 +35,10 @@ import (
 //	region_grant.go       how the region leases them to its own holders
 //	region_pending.go     the rules for strategies without fixed windows
 //	region_decide.go      how it spends them on checks, stacks and debits, or forwards those
-//	region_spend.go       how it spends its guaranteed minimums on requests that the root does not admit
 //	region_share.go       the region's share of a concurrency limit
 //
 // Both sides:
 //
-//	region_minimum.go     guaranteed minimums
 //	region_home.go        regions as the homes of keys; see delegationEngine
 //	region_local.go       policies that belong to one region
 //	region_view.go        queries
@@ -54,14 +51,8 @@ type regionEngine struct {
 	// table key.
 	escrows *cow.Table[regionEscrow]
 
-	// The following fields are derived from the escrows and the policies, and are not in snapshots.
-	// sums holds the totals over the escrows of each policy, by policy name.
+	// sums holds the totals over the escrows of each policy, by policy name. It is not in snapshots.
 	sums map[string]*escrowSums
-	// withMinimums caches the names of the policies that configure a guaranteed minimum or still
-	// withhold one. Read it through policiesWithMinimums.
-	withMinimums []string
-	// withMinimumsVersion is the version of the policies for which withMinimums was computed.
-	withMinimumsVersion uint64
 
 	// The following fields are scratch memory, which is valid only during one command.
 	// key is a buffer for building keys of the escrows table.
@@ -94,9 +85,6 @@ type topology struct {
 	// steppedAt is this cluster's clock just after the most recent clock step that happened while
 	// the cluster had regions. It is 0 if there was no such step, and a recovery resets it to 0.
 	steppedAt clock.Millis
-	// minimumGeneration is the highest generation number that this cluster has assigned to a
-	// guaranteed minimum.
-	minimumGeneration uint64
 }
 
 // Errors that concern regions. A command that fails with one of them has spent no credits.
@@ -152,7 +140,6 @@ func (e *regionEngine) applyRecovery() {
 		// with its next request.
 		e.destroyed[i].LastSeen = 0
 	}
-	e.recoverMinimums()
 }
 
 // appendTopology appends the topology as an optional field. It appends nothing if the topology is
@@ -160,13 +147,13 @@ func (e *regionEngine) applyRecovery() {
 func (f *topology) appendTopology(b []byte, tag fieldTag) []byte {
 	p := &f.parent
 	if *p == (region.ParentState{}) && len(f.regions)+len(f.applicants)+len(f.destroyed) == 0 && f.steppedAt == 0 &&
-		f.minimumGeneration == 0 && f.membership == (membership{}) {
+		f.membership == (membership{}) {
 		return b
 	}
 	b = appendFlagField(b, tag, true)
 	b = appendRootClock(appendHolder(b, &p.Holder), &p.Root)
-	b = appendNumbers(b, p.Term, p.MirroredVersion, f.minimumGeneration, uint64(p.UnreportedDivisor))
-	b = appendNumbers(b, p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt, p.HomeTimeAtReply)
+	b = appendNumbers(b, p.Term, p.MirroredVersion, uint64(p.UnreportedDivisor))
+	b = appendNumbers(b, p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt)
 	b = appendStructs(appendBool(appendBool(appendBool(b, p.Unreachable), p.ParentCutOff), p.Removed), f.regions, appendRegion)
 	b = appendMembership(b, &f.membership)
 	return appendStructs(appendStructs(b, f.applicants, appendRegion), f.destroyed, appendRegion)
@@ -181,10 +168,9 @@ func (r *reader) topology(tag fieldTag) (f topology) {
 	}
 	p := &f.parent
 	p.Holder, p.Root = r.holder(), r.rootClock()
-	p.Term, p.MirroredVersion, f.minimumGeneration = r.uvarint(), r.uvarint(), r.uvarint()
+	p.Term, p.MirroredVersion = r.uvarint(), r.uvarint()
 	p.UnreportedDivisor = uint32(r.count(math.MaxUint32))
 	p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt = r.millis(), r.millis(), r.millis(), r.millis(), r.millis()
-	p.HomeTimeAtReply = r.millis()
 	p.Unreachable, p.ParentCutOff, p.Removed = r.bool(), r.bool(), r.bool()
 	f.regions = readStructs(r, MaxRegions, (*reader).region)
 	f.membership = r.membership()
@@ -215,46 +201,35 @@ type policyTopology struct {
 	// local is true if an operator has declared, with Policies.Local, that the policy is meant to
 	// count only the requests of this cluster.
 	local bool
-	// minimum is this region's guaranteed minimum under the policy. It is zero at the root.
-	minimum region.Minimum
-	// minimums lists the guaranteed minimums that the root withholds for its regions. Frozen views
-	// share the slice, so a change must replace it.
-	minimums region.WithheldMinimums
 }
 
 // appendPolicyTopology appends f as an optional field.
 func appendPolicyTopology(b []byte, tag fieldTag, f *policyTopology) []byte {
-	if !f.inherited && !f.local && len(f.minimums) == 0 {
+	if !f.inherited && !f.local {
 		return b
 	}
 	b = appendFlagField(b, tag, true)
-	return appendStructs(appendMinimum(appendBool(appendBool(b, f.inherited), f.local), &f.minimum), f.minimums, appendWithheldMinimum)
+	return appendBool(appendBool(b, f.inherited), f.local)
 }
 
 func (r *reader) policyTopology(tag fieldTag) policyTopology {
 	if !r.hasField(tag) {
 		return policyTopology{}
 	}
-	return policyTopology{r.bool(), r.bool(), r.minimum(), readStructs(r, MaxRegions, (*reader).withheldMinimum)}
+	return policyTopology{r.bool(), r.bool()}
 }
 
 // checkPolicyChange returns an error that wraps ErrRegion if c is not allowed at this cluster's
 // position in the tree. A region may not change an inherited policy, and may add or change its own
-// policies only if they are declared local. The root may not delete a policy, or change its kind or
-// windows, while a region has a guaranteed minimum under it.
+// policies only if they are declared local.
 func (e *regionEngine) checkPolicyChange(c Policies) error {
 	// q is nil for a deletion.
 	check := func(name string, q *policy.Policy) error {
-		switch p := e.m.lookUpPolicy([]byte(name)); {
-		case p == nil || p.deleted || q != nil && p.Policy.Equal(*q):
+		p := e.m.lookUpPolicy([]byte(name))
+		if p == nil || p.deleted || !p.inherited || q != nil && p.Policy.Equal(*q) {
 			return nil
-		case p.inherited:
-			return fmt.Errorf("%w: policy %q belongs to the root, and this cluster is a region: change it there", ErrRegion, name)
-		case q != nil && keepsMinimums(&p.Policy, q):
-			return nil
-		default:
-			return p.checkNoActiveMinimum()
 		}
+		return fmt.Errorf("%w: policy %q belongs to the root, and this cluster is a region: change it there", ErrRegion, name)
 	}
 	all := e.m.withWindows(c)
 	for i := range all.Put {
@@ -266,9 +241,6 @@ func (e *regionEngine) checkPolicyChange(c Policies) error {
 		if err := check(name, nil); err != nil {
 			return err
 		}
-	}
-	if err := e.checkSharedCounts(c); err != nil {
-		return err
 	}
 	if e.parent.Owner != "" {
 		return e.checkDeclaredLocal(c)

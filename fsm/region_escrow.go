@@ -29,9 +29,6 @@ type regionEscrow struct {
 	// sums points to the totals of the escrow's policy, which include this escrow. Call
 	// removeFromSums before changing the escrow, and addToSums afterwards.
 	sums *escrowSums
-	// isDropped is true if the record counts as absent, and only waits for the sweep. All fields but sums are
-	// zero then. Read escrows with findEscrow or editEscrowAt, which skip such records.
-	isDropped bool
 }
 
 // escrowSums holds the totals over all stored escrows of one policy, for status queries and for the
@@ -44,8 +41,6 @@ type escrowSums struct {
 	// whether spent or not; those that it has spent or leased; and those that are known to be
 	// spent.
 	held, outstanding, used sum128
-	// minimumLeft is the sum of region.Escrow.MinimumLeft.
-	minimumLeft sum128
 }
 
 var escrowTable = tableSpec[regionEscrow]{
@@ -56,9 +51,6 @@ var escrowTable = tableSpec[regionEscrow]{
 	read:          (*loader).regionEscrow,
 	verifiesAlone: true,
 	validate: func(m *Machine, key string, s *regionEscrow) error {
-		if s.isDropped {
-			return nil
-		}
 		err := s.Check()
 		if err == nil && s.IsPending() {
 			err = errors.Join(s.terms.check(&s.Ledger, m.now), s.checkTermsLastUntil())
@@ -70,7 +62,7 @@ var escrowTable = tableSpec[regionEscrow]{
 	},
 	size:        (*regionEscrow).size,
 	attribution: func(s *regionEscrow) attribution { return attributeToName(s.sums.policy) },
-	isExpired:   func(m *Machine, s *regionEscrow) bool { return s.isDropped || s.Expired(&m.regions.parent, m.now) },
+	isExpired:   func(m *Machine, s *regionEscrow) bool { return s.Expired(&m.regions.parent, m.now) },
 	onRemove: func(m *Machine, s *regionEscrow) {
 		m.regions.parent.Forget(&s.Escrow)
 		s.removeFromSums()
@@ -96,13 +88,9 @@ func escrowKey[K string | []byte](b []byte, name string, isPending bool, key K) 
 	return append(appendBool(append(b, name...), isPending), key...)
 }
 
-// minimumSeparator is the separator in the table key of an escrow that holds only a guaranteed minimum; see
-// policyState.minimumKey.
-const minimumSeparator byte = 2
-
 // splitEscrowKey returns the policy name and the key in the table key of an escrow.
 func splitEscrowKey(tableKey string) (name, key string) {
-	if i := strings.IndexAny(tableKey, "\x00\x01"+string(minimumSeparator)); i >= 0 {
+	if i := strings.IndexAny(tableKey, "\x00\x01"); i >= 0 {
 		return tableKey[:i], tableKey[i+1:]
 	}
 	return tableKey, ""
@@ -112,36 +100,11 @@ func splitEscrowKey(tableKey string) (name, key string) {
 // key in e.key, where newEscrow expects it.
 func (e *regionEngine) editEscrow(name string, isPending bool, key []byte) *regionEscrow {
 	e.key = escrowKey(e.key[:0], name, isPending, key)
-	return e.editEscrowAt(e.key)
+	return cow.Edit(e.escrows, e.key)
 }
 
-// editEscrowAt returns the escrow with the given table key for writing, or nil if there is none.
-func (e *regionEngine) editEscrowAt(tableKey []byte) *regionEscrow {
-	s := cow.Edit(e.escrows, tableKey)
-	if s != nil && s.isDropped {
-		s.removeFromSums()
-		cow.Delete(e.escrows, tableKey)
-		return nil
-	}
-	return s
-}
-
-// findEscrow is like editEscrowAt, for reading. It may run concurrently with itself.
-func (e *regionEngine) findEscrow(tableKey []byte) *regionEscrow {
-	if s := cow.Get(e.escrows, tableKey); s != nil && !s.isDropped {
-		return s
-	}
-	return nil
-}
-
-// allEscrows yields the table key and the escrow of each key, for reading, in the order of the snapshot.
-func (e *regionEngine) allEscrows(yield func(string, *regionEscrow) bool) {
-	for key, s := range cow.Sorted(e.escrows) {
-		if !s.isDropped && !yield(key, s) {
-			return
-		}
-	}
-}
+// findEscrow returns the escrow with the given table key for reading, or nil. It may run concurrently with itself.
+func (e *regionEngine) findEscrow(tableKey []byte) *regionEscrow { return cow.Get(e.escrows, tableKey) }
 
 // returnFree gives up the granted credits that the region has neither spent nor leased, and updates
 // the policy's totals.
@@ -167,7 +130,7 @@ func (e *regionEngine) writeOff(s *regionEscrow) {
 }
 
 // recallCredits answers a recall of the parent as far as the region can at once. It gives up the free
-// credits, and recalls those of the region's holders unless the guaranteed minimum covers them.
+// credits, and recalls those of the region's holders.
 // region.Escrow.Offer gives up each credit that a holder then returns.
 func (e *regionEngine) recallCredits(p *policyState, key []byte, s *regionEscrow) {
 	s.returnFree()
@@ -177,19 +140,11 @@ func (e *regionEngine) recallCredits(p *policyState, key []byte, s *regionEscrow
 }
 
 // newEscrow creates the record for a key. Call it directly after editEscrow has returned nil for that
-// key. The escrow has no window, so the caller must apply a grant or open a minimum window.
+// key. The escrow has no window, so the caller must apply a grant.
 func (e *regionEngine) newEscrow(p *policyState) *regionEscrow {
 	s := cow.Put(e.escrows, e.key, &regionEscrow{sums: e.sumsOf(p.Name)})
 	s.addToSums()
 	return s
-}
-
-// regionPolicy returns the part of a policy that package region depends on.
-func (e *regionEngine) regionPolicy(p *policyState) region.Policy {
-	return region.Policy{
-		Name: p.Name, Limit: p.Limit, Cadence: p.Cadence, Minimum: p.RegionMinimum.Of(p.smallestLimit),
-		MaxLeaseTTL: p.maxLeaseTTL(e.m.settings),
-	}
 }
 
 // inheritedLimit returns the limit of a key of an inherited policy, as far as the region knows it.
@@ -210,18 +165,10 @@ func (p *policyState) inheritedLimit(key []byte, s *regionEscrow) escrow.Credits
 	return cmp.Or(p.Limit, insteadOfZero)
 }
 
-// regionInputs collects the state that the methods of region.Escrow need during the current command, for
-// the escrow that gets the grants of a key of an inherited policy.
-func (e *regionEngine) regionInputs(p *policyState, key []byte) region.Inputs {
-	in := region.Inputs{Policy: e.regionPolicy(p), Minimum: &noMinimum, Key: key, Parent: &e.parent, Term: e.m.term, Now: e.m.now}
-	if p.SpendsMinimumFirst() {
-		in.Minimum = &p.minimum
-	}
-	return in
+// regionInputs collects the state that the methods of region.Escrow need during the current command.
+func (e *regionEngine) regionInputs(p *policyState) region.Inputs {
+	return region.Inputs{Parent: &e.parent, MaxLeaseTTL: p.maxLeaseTTL(e.m.settings), Term: e.m.term, Now: e.m.now}
 }
-
-// noMinimum is never modified.
-var noMinimum region.Minimum
 
 // applyGrant records a grant from the parent in the escrow of its key, which it creates if
 // necessary. It ignores a grant under a policy that the region has not inherited. The clock sample
@@ -240,7 +187,7 @@ func (e *regionEngine) applyGrant(g *region.Grant) {
 		s = e.newEscrow(p)
 	}
 	s.removeFromSums()
-	in := e.regionInputs(p, []byte(g.Key))
+	in := e.regionInputs(p)
 	s.ApplyGrant(&in, g)
 	if s.Holders() == 0 { // A new term at the parent ends the terms of the region's holders.
 		s.terms = nil
@@ -308,7 +255,6 @@ func (e *regionEngine) returnCredits(c ReturnCredits) Result {
 // addToSums adds the escrow to the totals of its policy. removeFromSums reverses that.
 func (s *regionEscrow) addToSums() {
 	s.sums.keys++
-	s.sums.minimumLeft.add(s.MinimumLeft())
 	s.sums.held.add(s.Held())
 	s.sums.outstanding.add(s.Outstanding())
 	s.sums.used.add(s.Used())
@@ -316,7 +262,6 @@ func (s *regionEscrow) addToSums() {
 
 func (s *regionEscrow) removeFromSums() {
 	s.sums.keys--
-	s.sums.minimumLeft.sub(s.MinimumLeft())
 	s.sums.held.sub(s.Held())
 	s.sums.outstanding.sub(s.Outstanding())
 	s.sums.used.sub(s.Used())
@@ -344,14 +289,6 @@ func (e *regionEngine) sumsOf(name string) *escrowSums {
 		e.sums[name] = &escrowSums{policy: name}
 	}
 	return e.sums[name]
-}
-
-// countEscrows returns the number of keys of a policy that have an escrow.
-func (e *regionEngine) countEscrows(name string) int64 {
-	if s := e.sums[name]; s != nil {
-		return s.keys
-	}
-	return 0
 }
 
 // resetEmptySums clears the totals of all policies if the escrows table is empty, as it is after a
@@ -392,13 +329,10 @@ func (r *reader) grant() region.Grant {
 }
 
 func appendEscrow(b []byte, key string, s *regionEscrow) []byte {
-	b = appendBool(appendString(b, key), s.isDropped)
-	if s.isDropped {
-		return b
-	}
+	b = appendString(b, key)
 	b = appendBudget(b, &budget{Ledger: s.Ledger, maxLeaseTTL: uint32(s.LeaseLength)})
-	b = appendNumbers(appendNumbers(b, s.Granted, s.Returned, s.Minimum, s.Forfeited, s.UsedOfGrant), s.PolicyVersion)
-	b = appendNumbers(b, s.LastReplyAt, s.Retention.GrantEnd, s.Retention.StepMargin, s.Retention.MinimumEnd)
+	b = appendNumbers(appendNumbers(b, s.Granted, s.Returned), s.PolicyVersion)
+	b = appendNumbers(b, s.LastReplyAt, s.Retention.GrantEnd, s.Retention.StepMargin)
 	b = appendUpstream(b, &s.Upstream)
 	if s.IsPending() {
 		b = appendLeaseTerms(appendNumbers(b, s.RaftTerm, uint64(s.SentAt)), s.terms)
@@ -409,20 +343,15 @@ func appendEscrow(b []byte, key string, s *regionEscrow) []byte {
 func (l *loader) regionEscrow(r *reader) ([]byte, *regionEscrow) {
 	key := r.bytes(policy.MaxNameLen + 1 + MaxKeyLen)
 	name, _ := splitEscrowKey(string(key))
-	if isDropped := r.bool(); isDropped {
-		s := &regionEscrow{sums: l.m.regions.sumsOf(name), isDropped: true}
-		s.addToSums()
-		return key, s
-	}
 	b := r.budget(0)
 	if r.err != nil {
 		return nil, nil
 	}
 	s := &regionEscrow{sums: l.m.regions.sumsOf(name), Escrow: region.Escrow{
 		Ledger: b.Ledger, LeaseLength: clock.Millis(b.maxLeaseTTL),
-		Granted: r.credits(), Returned: r.credits(), Minimum: r.credits(), Forfeited: r.credits(), UsedOfGrant: r.credits(),
+		Granted: r.credits(), Returned: r.credits(),
 		PolicyVersion: r.uvarint(), LastReplyAt: r.millis(),
-		Retention: region.Retention{GrantEnd: r.millis(), StepMargin: r.millis(), MinimumEnd: r.millis()},
+		Retention: region.Retention{GrantEnd: r.millis(), StepMargin: r.millis()},
 		Upstream:  r.upstream(),
 	}}
 	if s.IsPending() {

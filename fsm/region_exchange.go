@@ -37,8 +37,6 @@ type RegionExchange struct {
 	Draining bool
 	// RoundTrip is the region's average round-trip time to the parent in ms, for status output.
 	RoundTrip clock.Millis
-	// Acks acknowledges the updates of guaranteed minimums that the region has received.
-	Acks []region.MinimumAck
 	// Local lists the region's local policies. It is nil if the list has not changed since the last
 	// exchange to which the parent replied.
 	Local *LocalReport
@@ -65,9 +63,6 @@ type ParentStatus struct {
 	Overtaken bool
 	// UnreportedDivisor is the value for the region's region.ParentState.UnreportedDivisor.
 	UnreportedDivisor uint32
-	// MinimumUpdates lists the changes of guaranteed minimums that the region has not acknowledged
-	// yet, at most MaxMinimumUpdates of them.
-	MinimumUpdates []region.MinimumUpdate
 	// Homes is the response to RegionExchange.Homes.
 	Homes HomeReply
 }
@@ -92,7 +87,7 @@ func (x *RegionExchange) append(b []byte) []byte {
 	b = appendEndOfFields(x.Exchange.append(b))
 	b = appendNumbers(appendString(b, x.ClusterID), x.OwnGeneration, uint64(x.RoundTrip), x.AcceptedBy)
 	b = appendBool(b, x.Draining)
-	b = appendFlagField(appendStructs(b, x.Acks, appendMinimumAck), tagRegionExchangeLocal, x.Local != nil)
+	b = appendFlagField(b, tagRegionExchangeLocal, x.Local != nil)
 	if x.Local != nil {
 		b = appendLocalReport(b, x.Local)
 	}
@@ -109,7 +104,6 @@ func (r *reader) regionExchange() *RegionExchange {
 		RoundTrip:     r.millis(),
 		AcceptedBy:    r.uvarint(),
 		Draining:      r.bool(),
-		Acks:          readStructs(r, MaxMinimumUpdates, (*reader).minimumAck),
 	}
 	if r.hasField(tagRegionExchangeLocal) {
 		x.Local = new(r.localReport())
@@ -167,8 +161,7 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 		e.raiseReplacedAlarm(r)
 	}
 	e.putRegion(r)
-	req := region.Request{Region: r.Name, Holder: res.Session, Removed: r.Removed || status.Draining, Acks: x.Acks}
-	status.MinimumUpdates, res.ParentStatus = e.reconcileMinimums(req, &r.Access), status
+	res.ParentStatus = status
 	return res
 }
 
@@ -209,12 +202,6 @@ func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
 func (e *regionEngine) restrictExchange(x *RegionExchange, access *RegionAccess, canGrant bool) {
 	hidden := func(name string) bool {
 		return e.parent.Owner != "" && !e.m.Inherits(name) || !access.mayUse(e.m.lookUpPolicy([]byte(name)))
-	}
-	for i := range x.Acks {
-		// The root withholds a kept minimum from every key, and only a root that was recovered can have forgotten one.
-		if a := &x.Acks[i]; e.m.recovery.At == 0 || hidden(a.Policy) {
-			a.Kept = 0
-		}
 	}
 	for i := range x.Leases {
 		a := &x.Leases[i]

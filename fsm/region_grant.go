@@ -2,7 +2,6 @@ package fsm
 
 import (
 	"cmp"
-	"fmt"
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
@@ -21,8 +20,7 @@ type Demand struct {
 	// Forwarded is true if the escrow did not cover the check or debit.
 	Forwarded bool
 	// Shortfall is the number of credits that a lease request wanted and did not get, and Need is how
-	// many of them it needed. Both are the cost of a check that waits for the parent's reply. Expect is
-	// LeaseRequest.Expect.
+	// many of them it needed. Expect is LeaseRequest.Expect.
 	Shortfall, Need, Expect escrow.Credits
 	// Report is the holder's report if the demand is for a concurrency limit, and nil if it is for
 	// a budget.
@@ -65,38 +63,18 @@ type offer struct {
 	region.Offer
 }
 
-// offerOf returns what the region may spend or lease for a key now. It creates the key's escrow if
-// a guaranteed minimum applies, and may change the escrow even if it fails, as region.Escrow.Offer
-// does. Its errors match region.ErrNoEscrow, region.ErrParentUnreachable or ErrExhausted.
+// offerOf returns what the region may spend or lease for a key now. It may change the escrow even if it
+// fails, as region.Escrow.Offer does. Its errors are region.ErrNoEscrow and region.ErrParentUnreachable.
 func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
-	in, s := e.regionInputs(p, key), e.editEscrow(p.Name, p.rate != nil, key)
-	in.Policy.Limit = p.inheritedLimit(key, s)
+	in, s := e.regionInputs(p), e.editEscrow(p.Name, p.rate != nil, key)
 	if s == nil {
-		if _, ok := in.MinimumWindow(); !ok || p.rate != nil {
-			return offer{}, e.parent.NoEscrowError()
-		}
-		if err := e.checkEscrowCapacity(p, key); err != nil {
-			return offer{}, err
-		}
-		s = e.newEscrow(p)
+		return offer{}, e.parent.NoEscrowError()
 	}
 	s.removeFromSums()
 	s.expireTerms(e.m.now)
 	o, err := s.Offer(&in)
 	s.addToSums()
 	return offer{s, o}, err
-}
-
-// checkEscrowCapacity returns an error that wraps ErrExhausted if the region cannot store another
-// escrow for the policy.
-func (e *regionEngine) checkEscrowCapacity(p *policyState, key []byte) error {
-	e.m.newKeys++
-	// The root enforces maxKeys. A region forgets keys later than the root does, so it allows twice
-	// as many.
-	if n := e.countEscrows(p.Name); n >= 2*int64(p.MaxKeys) {
-		return fmt.Errorf("key: this region has escrows of %d keys of policy %q, twice its maxKeys: %w", n, p.Name, ErrExhausted)
-	}
-	return e.m.bounds.checkRoomForCounts(p, key, 1)
 }
 
 // findSupply implements source. The supply consists of the credits that the region holds in escrow

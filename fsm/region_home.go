@@ -16,10 +16,10 @@ func (s *state) MayBeHome() bool {
 }
 
 // ParentMayDecide reports whether it is of use to forward a request under the named policy. A parent that is cut off from the root
-// still admits requests from its guaranteed minimum, and as the home of their keys.
+// still decides requests as the home of their keys.
 func (m *Machine) ParentMayDecide(policyName string) bool {
 	p := &m.regions.parent
-	return !p.Unreachable || p.ParentCutOff && (m.Minimums().Has(policyName) || m.lookUpPolicy([]byte(policyName)).mayDelegate())
+	return !p.Unreachable || p.ParentCutOff && m.lookUpPolicy([]byte(policyName)).mayDelegate()
 }
 
 // HomeTime returns the time at which this region decides its delegated keys when its cluster clock shows now; see

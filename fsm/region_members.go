@@ -23,8 +23,7 @@ type RegionState struct {
 	Name string
 	// ClusterID and Generation identify the cluster that has joined under this name. They are ""
 	// and 0 until its first successful exchange. The parent accepts only that cluster in that
-	// generation, because two clusters with one name would both spend the region's
-	// guaranteed minimum.
+	// generation, because two clusters with one name would both decide the region's delegated keys.
 	ClusterID  string
 	Generation uint64
 	// Removed is true from a RemoveRegion command until the next AddRegion. The parent grants the
@@ -132,11 +131,10 @@ const (
 	// that was removed, or that was declared destroyed and has contacted the parent since.
 	AddRegion RegionChange = iota
 	// RemoveRegion stops all further grants to a region. The credits that the region holds stay
-	// counted until their windows end. Its guaranteed minimums stay withheld until it acknowledges
-	// that they have ended.
+	// counted until their windows end.
 	RemoveRegion
-	// DestroyRegion deletes a region from the parent's list of regions. The region's guaranteed
-	// minimums become available to other holders from their next windows on, so none of its nodes
+	// DestroyRegion deletes a region from the parent's list of regions. The parent takes
+	// the region's delegated keys back without its consent, so none of its nodes
 	// may ever run again. If one does, the parent refuses it and raises AlarmReturned. The command
 	// fails if the region's last successful exchange was less than livenessTimeout ago.
 	DestroyRegion
@@ -145,7 +143,7 @@ const (
 	// ClearRegionAlarm ends AlarmReturned for a destroyed region whose nodes have been stopped.
 	ClearRegionAlarm
 	// DrainRegion prepares a region for its removal. The region's nodes report that they are not ready,
-	// its guaranteed minimums end, and it keeps only the credits that its holders ask for. The parent
+	// and it keeps only the credits that its holders ask for. The parent
 	// serves it as before.
 	DrainRegion
 	// UndrainRegion reverses DrainRegion.
@@ -262,7 +260,6 @@ func (e *regionEngine) destroyRegion(i int, r RegionState) Result {
 	e.m.extendHoldsForHomes() // The region may have decided lost keys until now.
 	e.regions = slices.Delete(slices.Clone(e.regions), i, i+1)
 	e.m.sessions.end(RegionEdgeID(r.Name))
-	e.revokeMinimums(r.Name)
 	e.rememberDestroyed(r)
 	return Result{}
 }

@@ -139,7 +139,7 @@ func (m *Machine) Inherits(name string) bool {
 }
 
 // leaveParent turns this region into a cluster without a parent. It drops the region's escrows,
-// shares, delegated keys and guaranteed minimums, and deletes all inherited policies.
+// shares and delegated keys, and deletes all inherited policies.
 func (e *regionEngine) leaveParent() Result {
 	if e.parent.Owner == "" {
 		return Result{Err: fmt.Errorf("%w: this cluster is not a region", ErrRegion)}

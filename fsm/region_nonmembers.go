@@ -25,8 +25,7 @@ const (
 )
 
 // These alarms report that a region is still running although it was declared destroyed. While it
-// was disconnected, it may have spent guaranteed minimums that the root had already released to
-// other holders.
+// was disconnected, it may have decided delegated keys that the root had already taken back.
 const (
 	// AlarmReturned is raised at the parent. It ends when AddRegion or ClearRegionAlarm has been
 	// applied to each destroyed region that has contacted the parent again.
@@ -155,7 +154,7 @@ func (e *regionEngine) updateReturnedAlarm() {
 	}
 	const maxNamed = 16 // keeps the text within maxDetailLen
 	e.m.applyAlarm(Alarm{Kind: AlarmReturned, Detail: fmt.Sprintf(
-		"region %s was declared destroyed and has returned, so limits with delegated keys or a guaranteed minimum may have been exceeded; "+
+		"region %s was declared destroyed and has returned, so limits with delegated keys may have been exceeded; "+
 			"run tkcoord region status for the next steps", strings.Join(names[:min(len(names), maxNamed)], ", "))})
 }
 

@@ -50,7 +50,7 @@ func (c *ParentReply) Validate() error { return validateByDecoding(c, (*reader).
 func (c *ParentReply) append(b []byte) []byte {
 	b = appendRootClock(appendHolder(appendNumbers(b, c.Term, uint64(c.SentAt)), &c.To), &c.Root)
 	b = appendBool(appendBool(appendBool(appendNumbers(b, c.PolicyVersion), c.Removed), c.Draining), c.Unreachable)
-	b = appendStructs(appendNumbers(b, uint64(c.UnreportedDivisor)), c.MinimumUpdates, appendMinimumUpdate)
+	b = appendNumbers(b, uint64(c.UnreportedDivisor))
 	b = appendStructs(appendStructs(b, c.Grants, appendGrant), c.Shares, appendShareGrant)
 	return append(appendFlagField(b, tagParentReplyHomes, !c.Homes.IsEmpty()), c.Homes.Encode()...)
 }
@@ -68,7 +68,6 @@ func (r *reader) parentReply() *ParentReply {
 			Draining:          r.bool(),
 			Unreachable:       r.bool(),
 			UnreportedDivisor: uint32(r.count(math.MaxUint32)),
-			MinimumUpdates:    readStructs(r, MaxMinimumUpdates, (*reader).minimumUpdate),
 		},
 		Grants: readStructs(r, MaxLeaseRequests, (*reader).grant), Shares: readStructs(r, MaxConcurrencyReports, (*reader).shareGrant),
 	}
@@ -92,8 +91,7 @@ func (r *reader) rootClock() region.RootClock {
 }
 
 // applyReply executes a ParentReply command. It records the region's session. If the reply has a
-// clock sample, it records the sample and then applies the grants and shares. It applies the
-// minimum updates only if the region has copied the parent's current policies.
+// clock sample, it records the sample and then applies the grants and shares.
 func (e *regionEngine) applyReply(c *ParentReply) Result {
 	p := &e.parent
 	if c.Term != e.m.term || p.Incarnation == 0 || p.IsStale(c.To.Seq, &c.Root) && !mutant.Active(mutant.LateDelegation) {
@@ -128,9 +126,6 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 	case c.Root.Latest != 0:
 		root := c.Root
 		root.Rates = e.m.Rates().Widest(root.Rates)
-		if p.IsClockCorrected(&root, e.m.now) {
-			e.resetHolder(p.Holder)
-		}
 		p.ApplySample(root, c.Term, c.SentAt, e.m.now)
 		for i := range c.Grants {
 			e.applyGrant(&c.Grants[i])
@@ -144,24 +139,12 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 	e.m.homes.applyReply(&c.Homes, c.PolicyVersion == p.MirroredVersion)
 	e.expirePolicyAlarm()
 	e.m.applyAlarm(Alarm{Kind: AlarmDestroyed, Clear: true})
-	if c.PolicyVersion == p.MirroredVersion {
-		// Minimum updates apply only if the region has the parent's current policies, which define
-		// their windows.
-		for i := range c.MinimumUpdates {
-			e.applyMinimumUpdate(&c.MinimumUpdates[i])
-		}
-	}
 	return Result{}
 }
 
 // hasDependents reports whether this cluster is the root of other regions, or any region may still use
-// a guaranteed minimum or a key from it.
+// a key from it.
 func (e *regionEngine) hasDependents() bool {
-	for _, name := range e.policiesWithMinimums() {
-		if p := e.m.lookUpPolicy([]byte(name)); p != nil && p.checkNoActiveMinimum() != nil {
-			return true
-		}
-	}
 	return e.isRootOfRegions() || !e.m.delegations.isEmpty()
 }
 
@@ -187,8 +170,7 @@ const (
 	// Raft term.
 	LostClockSample
 	// LostSession means that the region starts a new session at its parent, without credits or
-	// shares. The region's own holders lose their sessions too. The region keeps its guaranteed
-	// minimums only if the parent was recovered.
+	// shares. The region's own holders lose their sessions too.
 	LostSession
 )
 
@@ -213,12 +195,7 @@ func (e *regionEngine) applyParentLost(c ParentLost) Result {
 		e.dropClockSample()
 	case LostSession:
 		e.m.review.begin() // The region returns its delegated keys.
-		as := escrow.Holder{Owner: p.Owner, Generation: max(p.Generation, c.Generation), Incarnation: c.Incarnation}
-		if c.Generation != 0 {
-			e.keepMinimums(as)
-		} else {
-			e.resetHolder(as)
-		}
+		e.resetHolder(escrow.Holder{Owner: p.Owner, Generation: max(p.Generation, c.Generation), Incarnation: c.Incarnation})
 	}
 	return Result{}
 }
@@ -231,25 +208,18 @@ func (e *regionEngine) dropClockSample() {
 	e.m.concurrency.expireRegionShares()
 }
 
-// resetHolder gives the region a new identity at its parent, and drops all escrows, shares and
-// guaranteed minimums that it had under the old one.
+// resetHolder gives the region a new identity at its parent, and drops all escrows and shares that it
+// had under the old one.
 func (e *regionEngine) resetHolder(as escrow.Holder) {
-	e.dropGrants()
-	cow.Clear(e.escrows)
-	e.resetEmptySums()
-	e.parent = region.ParentState{Holder: as, Root: region.RootClock{Rates: e.parent.Root.Rates}}
-	cow.EditAll(e.m.policies, func(p *policyState) { p.minimum = region.Minimum{} })
-}
-
-// dropGrants ends everything that depends on the region's grants and shares. The caller must then remove
-// the grants and the holders from the escrows.
-func (e *regionEngine) dropGrants() {
 	if e.parent.Session != 0 || e.escrows.Len() > 0 {
 		// The region's own holders must start new sessions, because their totals are stored in the
 		// escrows.
 		e.m.sessions.endAll()
 	}
 	e.m.concurrency.dropRegionShares()
+	cow.Clear(e.escrows)
+	e.resetEmptySums()
+	e.parent = region.ParentState{Holder: as, Root: region.RootClock{Rates: e.parent.Root.Rates}}
 }
 
 // hasParent reports whether this cluster is a region that has heard from its parent.

@@ -17,11 +17,8 @@ type EscrowState struct {
 	// Holding has the totals to report to the parent.
 	escrow.Holding
 	region.Upstream
-	// Minimum is the region's guaranteed minimum in this window.
-	Minimum escrow.Credits
-	// Spent, Leased and Free divide the credits that the region holds, whether they were granted or are
-	// part of the minimum: those that are known to be spent, those that the region's holders have not
-	// reported as used, and the rest.
+	// Spent, Leased and Free divide the credits that the region holds: those that are known to be spent,
+	// those that the region's holders have not reported as used, and the rest.
 	Spent, Leased, Free escrow.Credits
 	// Expect is the demand per window that the holders of the current window have forecast.
 	// PreviousExpect is the same sum for the previous window.
@@ -45,8 +42,7 @@ type EscrowState struct {
 }
 
 // Report returns a lease request that reports the escrow's totals to the parent and asks for
-// nothing. If the region was granted no credits, the request names no window, because the escrow's
-// window may not have begun at the parent yet.
+// nothing. If the region was granted no credits, the request names no window.
 func (e *EscrowState) Report() LeaseRequest {
 	if e.Granted == 0 {
 		return LeaseRequest{Policy: e.Policy, Key: e.Key}
@@ -75,7 +71,7 @@ func (m *Machine) Escrow(name, key string) EscrowState {
 
 // Escrows calls f for each escrow, in the order of the snapshot, until f returns false.
 func (v *View) Escrows(f func(EscrowState) bool) {
-	for k, s := range v.regions.allEscrows {
+	for k, s := range cow.Sorted(v.regions.escrows) {
 		if name, key := splitEscrowKey(k); !f(v.escrowState(name, key, s)) {
 			return
 		}
@@ -94,7 +90,7 @@ func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 		return e
 	}
 	e.Holding = s.Holding()
-	e.Upstream, e.Minimum, e.Spent, e.Leased, e.Free = s.Upstream, s.Minimum, s.Used(), s.Unspent(), s.Free()
+	e.Upstream, e.Spent, e.Leased, e.Free = s.Upstream, s.Used(), s.Unspent(), s.Free()
 	e.Expect, e.PreviousExpect = s.TotalExpected(), s.History().Demand
 	parent := &st.regions.parent
 	e.Current, e.LeaseLength = s.PolicyVersion == parent.Root.PolicyVersion && (!s.IsPending() || s.RaftTerm == parent.Term), s.LeaseLength
@@ -111,11 +107,6 @@ func (e *regionEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	if x := e.sums[p.Name]; x != nil {
 		c.LiveKeys, c.LiveCapacity, c.LiveOutstanding, c.LiveUsed = x.keys, x.held.credits(), x.outstanding.credits(), x.used.credits()
 	}
-	rootNow := e.parent.Earliest(e.m.now)
-	s.RegionMinimumCredits, s.RegionMinimumExceptions = p.minimum.Current(p.Cadence, rootNow)
-	if s.RegionMinimumCredits == 0 && p.minimum.Credits > 0 {
-		s.RegionMinimumStartsIn = p.minimum.From - rootNow
-	}
 }
 
 // A RegionHolding is the parent's view of what one region holds under one policy.
@@ -131,14 +122,6 @@ type RegionHolding struct {
 	Held, Used escrow.Credits
 	// Unspent is Held less Used. For a concurrency limit it is Held.
 	Unspent escrow.Credits
-	// Minimum is the guaranteed minimum that the root currently withholds for the region from each
-	// key.
-	Minimum escrow.Credits
-	// MinimumUntil is when the root stops withholding Minimum. It is 0 unless the region has acknowledged
-	// that its minimum ends.
-	MinimumUntil clock.Millis
-	// Unacknowledged is true if the region has not acknowledged the newest update of its minimum.
-	Unacknowledged bool
 }
 
 // RegionHoldings returns what the regions of this cluster hold, sorted by region and policy. It
@@ -176,7 +159,7 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 	for _, b := range v.ledgers.all(&v.state) {
 		ledger(names[b.policy], &b.Ledger, v.now)
 	}
-	for key, s := range v.regions.allEscrows {
+	for key, s := range cow.Sorted(v.regions.escrows) {
 		name, _ := splitEscrowKey(key)
 		if s.IsPending() {
 			ledger(name, &s.Ledger, 0) // The window is on the parent's clock, and ends only with a later grant.
@@ -192,17 +175,6 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 	for _, c := range v.concurrency.allSharedLimits() {
 		for _, x := range c.Members() {
 			add(names[c.guard], x.Holder, escrow.Credits(x.Hold()), escrow.Credits(min(x.Want, x.Hold())), escrow.Credits(x.Hold()))
-		}
-	}
-	for _, p := range cow.Sorted(v.policies) {
-		for _, r := range p.minimums {
-			if n := r.In(v.now); !p.deleted && (n > 0 || !r.Acknowledged()) {
-				x := of(r.Region, p.Name)
-				x.Minimum, x.Unacknowledged = n, !r.Acknowledged()
-				if r.Credits == 0 {
-					x.MinimumUntil = r.PreviousUntil
-				}
-			}
 		}
 	}
 	slices.SortFunc(all, func(a, b RegionHolding) int {

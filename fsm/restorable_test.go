@@ -154,7 +154,7 @@ func (s *extremeGenerator) changePolicies(n int) Command {
 			p = policy.Policy{Name: p.Name, Kind: policy.Concurrency, MaxKeys: 9, Guard: concurrency.DefaultConfig()}
 		case 4:
 			p = fixed(p.Name, 1000, 100)
-			p.Leasing.ByNodes, p.FleetLeases, p.RegionMinimum = true, true, pick(s.generator, "reserve", policy.Whole/4, 0)
+			p.Leasing.ByNodes, p.FleetLeases = true, true
 		}
 		if q := s.stretch(p); q.Validate() == nil {
 			p = q
@@ -260,7 +260,7 @@ func (s *extremeGenerator) exchangeWith(parent *extremeGenerator) {
 			Policy: name, Key: "k0", Window: held.Window.Start, Used: held.Used, Returned: held.Returned, Want: want, Expect: want,
 		})
 		use.Policy = name
-		x.ConcurrencyReports, x.Acks = append(x.ConcurrencyReports, use), append(x.Acks, s.m.MinimumAck(name))
+		x.ConcurrencyReports = append(x.ConcurrencyReports, use)
 	}
 	res := parent.run(x).Results[0]
 	if res.Err != nil {

@@ -142,8 +142,7 @@ type LeaseResponse struct {
 
 	// RootClock is set only by a region, for a budget that the root owns. Window is then on the root's
 	// clock, and RootClock is the instant on that clock from which TTL counts (region.Offer.RootNow).
-	// It is an upper bound on the root's current time, or a low estimate while the parent is
-	// unreachable and the region relies on its guaranteed minimum.
+	// It is an upper bound on the root's current time.
 	RootClock clock.Millis
 }
 

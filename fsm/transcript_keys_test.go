@@ -176,7 +176,6 @@ func describeKey(s *KeyStatus) string {
 		{"weight", escrow.Credits(s.Weight)},
 		{"leased", s.Leased},
 		{"reserved", s.Reserved},
-		{"withheld", s.Withheld},
 		{"topped up", s.ToppedUp},
 		{"forgiven", s.Forgiven},
 		{"plan expires at", escrow.Credits(s.Record.PlanExpiresAt)},

@@ -17,20 +17,19 @@ import (
 // At the parent:
 //
 //	region add|remove|destroy NAME
-//	request NAME/INCARNATION session S seq N[: LEASE_REQUEST; REPORT; ACK ...]
+//	request NAME/INCARNATION session S seq N[: LEASE_REQUEST; REPORT ...]
 //
-//	ACK is ack POLICY generation G until START. The id of the region's cluster is its NAME.
+//	The id of the region's cluster is its NAME.
 //
 // In a region, whose parent is always the cluster with the id "root":
 //
 //	reply to INCARNATION session S seq N term T sent-at MS stamp MS version V [removed]
-//	      [: GRANT; MINIMUM; SHARE ...]
+//	      [: GRANT; SHARE ...]
 //	mirror VERSION: CHANGES                as for the command policies
 //	return POLICY/KEY [recalled | reports]
 //	lost contact     lost clock-sample     lost session INCARNATION
 //
 //	GRANT is grant POLICY/KEY TOTAL in START..END ttl MS left N [obtainable N] [report-within MS].
-//	MINIMUM is minimum POLICY CREDITS generation G from START.
 //	SHARE is share POLICY/KEY N of LIMIT generation G holders N others N ttl MS.
 
 func (p *words) changeRegion() ChangeRegion {
@@ -46,12 +45,7 @@ func parseRegionRequest(t testing.TB, line string) *RegionExchange {
 	x := &RegionExchange{Exchange: *head.exchangeHead(), OwnGeneration: 1}
 	x.ClusterID = x.EdgeID
 	for _, p := range rest {
-		if p.accept("ack") {
-			ack := region.MinimumAck{Policy: p.next(), Generation: uint64(p.labeled("generation")), Until: p.millis("until")}
-			x.Acks = append(x.Acks, ack)
-		} else {
-			p.addTo(&x.Exchange)
-		}
+		p.addTo(&x.Exchange)
 	}
 	return x
 }
@@ -77,8 +71,6 @@ func parseParentReply(t testing.TB, line string) *ParentReply {
 		switch w := p.next(); w {
 		case "grant":
 			c.Grants = append(c.Grants, p.grant())
-		case "minimum":
-			c.MinimumUpdates = append(c.MinimumUpdates, p.minimumUpdate())
 		case "share":
 			c.Shares = append(c.Shares, p.regionShare())
 		default:
@@ -106,14 +98,6 @@ func (p *words) grant() region.Grant {
 		g.Refill = region.Refill{RefillTime: 1000, ReportWithin: clock.Millis(p.number())}
 	}
 	return g
-}
-
-func (p *words) minimumUpdate() region.MinimumUpdate {
-	u := region.MinimumUpdate{Policy: p.next()}
-	u.Credits = escrow.Credits(p.number())
-	u.Generation = uint64(p.labeled("generation"))
-	u.From = p.millis("from")
-	return u
 }
 
 func (p *words) regionShare() ShareGrant {
@@ -158,11 +142,7 @@ func describeParentStatus(n *ParentStatus) []string {
 	if n.Removed {
 		s += ", removed"
 	}
-	lines := []string{s}
-	for _, u := range n.MinimumUpdates {
-		lines = append(lines, fmt.Sprintf("minimum %s %d, generation %d, from %d", u.Policy, u.Credits, u.Generation, u.From))
-	}
-	return lines
+	return []string{s}
 }
 
 func describeDemand(d Demand) string {
@@ -193,11 +173,7 @@ func describeRegions(m *Machine) (lines []string) {
 		lines = append(lines, s)
 	}
 	for _, h := range v.RegionHoldings() {
-		s := fmt.Sprintf("region %s, policy %s: holds %d, used %d, minimum withheld %d", h.Region, h.Policy, h.Held, h.Used, h.Minimum)
-		if h.Unacknowledged {
-			s += ", not acknowledged"
-		}
-		lines = append(lines, s)
+		lines = append(lines, fmt.Sprintf("region %s, policy %s: holds %d, used %d", h.Region, h.Policy, h.Held, h.Used))
 	}
 	return lines
 }
@@ -215,19 +191,13 @@ func describeParent(m *Machine) (lines []string) {
 	if latest, ok := p.Latest(p.Term, v.Now()); ok {
 		add("clock sample of term %d, sent at %d: the root clock is at most %d", p.Term, p.SentAt, latest)
 	}
-	_, policies := m.Policies()
-	for _, q := range policies {
-		if a := m.MinimumAck(q.Name); a.Generation != 0 {
-			add("minimum %s: %d in this window, ack generation %d until %d", q.Name, q.RegionMinimumCredits, a.Generation, a.Until)
-		}
-	}
 	for e := range v.Escrows {
 		note := ""
 		if e.Recalled {
 			note = ", recalled"
 		}
-		add("escrow %s/%s %v: granted %d, returned %d, minimum %d, out %d, unspent %d, parent has %d left%s",
-			e.Policy, e.Key, e.Window, e.Granted, e.Returned, e.Minimum, e.Spent+e.Leased, e.Leased, e.ParentLeft, note)
+		add("escrow %s/%s %v: granted %d, returned %d, out %d, unspent %d, parent has %d left%s",
+			e.Policy, e.Key, e.Window, e.Granted, e.Returned, e.Spent+e.Leased, e.Leased, e.ParentLeft, note)
 	}
 	return lines
 }

@@ -31,8 +31,6 @@ func (p *words) policy() policy.Policy {
 			q.Leasing, q.ThrottleKit.Block = policy.Leasing{ByNodes: true, Batch: 10}, "twoTier"
 		case "federated":
 			q.Leasing.ByNodes, q.FleetLeases = true, true
-		case "minimum":
-			q.RegionMinimum = policy.Whole / 100 * policy.Fraction(p.number())
 		case "plan":
 			p.addSize(&q.Plans)
 		case "pattern":

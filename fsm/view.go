@@ -139,14 +139,6 @@ type PolicyStatus struct {
 	MayHaveHomes bool
 	// Local is true if the policy was declared to apply to this cluster only, with Policies.Local.
 	Local bool
-	// RegionMinimumCredits is this region's guaranteed minimum for each key in the current window,
-	// by the region's estimate of the root's clock. It is 0 unless Inherited is true.
-	RegionMinimumCredits escrow.Credits
-	// RegionMinimumExceptions is the number of keys to which that minimum does not apply yet.
-	RegionMinimumExceptions int
-	// RegionMinimumStartsIn is the time in ms until a minimum that the region has received comes into
-	// force. It is 0 if RegionMinimumCredits is not.
-	RegionMinimumStartsIn clock.Millis
 }
 
 // Policies returns the policy version and the status of every policy that is not deleted, sorted by

@@ -17,7 +17,6 @@ func (p *Policy) checkBalance(c *checker) {
 	const excludes = "excludes `period: never`, because "
 	c.refuseIf(p.Kind == Concurrency, "concurrency", excludes+"a slot has no cost: write two policies")
 	c.refuseIf(p.BlockFor > 0, "blockFor", excludes+"a customer who has paid would stay blocked: remove it")
-	c.refuseIf(p.RegionMinimum > 0, "regionMinimum", excludes+"the root would never get a region's part of a balance back: remove it")
 	c.refuseIf(p.OnMaxKeys == Allow, "onMaxKeys", problemOverflow)
 }
 

@@ -33,21 +33,19 @@ const (
 	noteNoRefunds     = "only support staff and operators may reset and refund keys"
 	noteOrigin        = "only throttlekit.v1 is affected, whose services refuse some RPCs and report a strategy by the key throttlekit"
 	noteDescription   = "only the description changes, which has no effect on requests"
-	noteRegionMinimum = "each region uses the new guaranteed minimum when it receives the update; " +
-		"the root withholds the larger of the old and new minimum until that window ends"
-	noteGuard     = "the new bounds apply immediately: held slots are kept, and the estimated limit is clamped to the bounds"
-	noteUnguarded = "held slots expire within 2s, and permits and shares within 30s, because they can no longer be renewed"
-	noteNoRate    = "from now on only concurrency is limited"
-	noteRate      = "until now only concurrency was limited: every key starts with no usage"
-	noteRules     = "the new rules apply immediately, in their new order"
-	noteNoRules   = "requests that Envoy sends for this domain are no longer limited"
-	noteCache     = "denials are cached for up to 1s from now on"
-	noteNoCache   = "denials are no longer cached: each repeated denial costs a command in the log"
-	noteNoLeasing = "edges return their credits, and each request costs a command in the log from now on"
-	noteMoreKeys  = "more keys are accepted immediately"
-	noteFewerKeys = "keys that are in use stay; onMaxKeys applies to new ones until there are fewer than the new bound"
-	noteDelete    = "requests for the policy are refused immediately; credits that edges hold may be spent until their leases end"
-	noteKept      = "not in the file: kept"
+	noteGuard         = "the new bounds apply immediately: held slots are kept, and the estimated limit is clamped to the bounds"
+	noteUnguarded     = "held slots expire within 2s, and permits and shares within 30s, because they can no longer be renewed"
+	noteNoRate        = "from now on only concurrency is limited"
+	noteRate          = "until now only concurrency was limited: every key starts with no usage"
+	noteRules         = "the new rules apply immediately, in their new order"
+	noteNoRules       = "requests that Envoy sends for this domain are no longer limited"
+	noteCache         = "denials are cached for up to 1s from now on"
+	noteNoCache       = "denials are no longer cached: each repeated denial costs a command in the log"
+	noteNoLeasing     = "edges return their credits, and each request costs a command in the log from now on"
+	noteMoreKeys      = "more keys are accepted immediately"
+	noteFewerKeys     = "keys that are in use stay; onMaxKeys applies to new ones until there are fewer than the new bound"
+	noteDelete        = "requests for the policy are refused immediately; credits that edges hold may be spent until their leases end"
+	noteKept          = "not in the file: kept"
 
 	noteStrict = "cannot be leased, so each request goes through the log: "
 
@@ -210,7 +208,6 @@ func effects(o, n Policy) []string {
 	note(o.NeverFailsOpen && !n.NeverFailsOpen && n.Serves(Charge), noteFailOpen)
 	note(n.ApplicationRefunds && !o.ApplicationRefunds, noteRefunds)
 	note(o.ApplicationRefunds && !n.ApplicationRefunds, noteNoRefunds)
-	note(n.RegionMinimum != o.RegionMinimum, noteRegionMinimum)
 	note(sameKind && n.Guard != o.Guard, noteGuard)
 	note(o.Guard != (concurrency.Config{}) && !sameKind, noteUnguarded)
 	note(sameKind && !slices.EqualFunc(n.Rules, o.Rules, Rule.Equal), noteRules)

@@ -85,10 +85,6 @@ func drawChargeOptions(t *rapid.T, p *Policy) {
 		p.Leasing = drawLeasing(t, p.HasFixedWindows())
 		p.FleetLeases = p.HasFixedWindows() && rapid.Bool().Draw(t, "fleetLeases")
 	}
-	excludesMinimum := p.HasWindows() || p.Counter != "" || p.Cadence.BillingDays || p.BlockFor > 0
-	if p.HasFixedWindows() && !excludesMinimum && rapid.Bool().Draw(t, "guarantees") {
-		p.RegionMinimum = Fraction(rapid.IntRange(1, int(Whole)).Draw(t, "regionMinimum"))
-	}
 }
 
 // drawSizes draws the plans and the patterns of a policy and of its windows.

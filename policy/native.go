@@ -22,7 +22,7 @@ var (
 	}
 	policyKeys = slices.Concat(limitKeys, []string{
 		"description", "overdraft", "fairShare", "concurrency", "counter", "plans", "patterns", "windows", "blockFor", "shadow",
-		"maxKeys", "onMaxKeys", "cacheDenials", "failOpen", "leasing", "fleetLeases", "regionMinimum", "applicationRefunds", "throttlekit",
+		"maxKeys", "onMaxKeys", "cacheDenials", "failOpen", "leasing", "fleetLeases", "applicationRefunds", "throttlekit",
 	})
 )
 
@@ -138,7 +138,7 @@ func (m section) readOptions(p *Policy) {
 	p.NoDenialCache, p.NeverFailsOpen = m.isFalse("cacheDenials"), m.isFalse("failOpen")
 	p.Leasing, p.FleetLeases = m.readLeasing(), m.boolean("fleetLeases")
 	p.ApplicationRefunds = m.boolean("applicationRefunds")
-	p.RegionMinimum, p.ThrottleKit = m.readRegionMinimum(), m.readOrigin()
+	p.ThrottleKit = m.readOrigin()
 }
 
 // readLimit reads the limitKeys of a policy or a window into p. It returns a description of the limit for the

@@ -101,8 +101,11 @@ func (p *Policy) Delegates() bool {
 		isLeaky = isLeaky || p.Windows[i].Strategy == LeakyBucket
 	}
 	return p.Kind == Limit && (!isLeaky || mutant.Active(mutant.LeakyDelegated)) &&
-		p.Counter == "" && p.RegionMinimum == 0 && !p.Leasing.Never && !p.IsBalance()
+		p.Counter == "" && !p.Leasing.Never && !p.IsBalance()
 }
+
+// CountsInWindows reports whether the policy serves charges, and its own limit holds for fixed or calendar windows.
+func (p *Policy) CountsInWindows() bool { return p.HasFixedWindows() && p.Serves(Charge) }
 
 // FixedWindowLength returns the length of the windows in which the policy's credits are counted. It is 0
 // for calendar windows, whose length varies, for a prepaid balance, and for a strategy without fixed windows.

@@ -88,7 +88,7 @@ func planByName(old, want map[string]Policy, prune bool) []Change {
 	counts := listCounts(changes)
 	for i := range changes {
 		if c := &changes[i]; c.Kind == Add || c.Kind == Update {
-			c.Notes = slices.Concat(c.Notes, counts.notesOn(c), fractionWarnings(&c.New), minimumWarnings(&c.New))
+			c.Notes = slices.Concat(c.Notes, counts.notesOn(c), fractionWarnings(&c.New))
 		}
 	}
 	return changes

@@ -144,10 +144,6 @@ type Policy struct {
 	// ApplicationRefunds is true if applications may reset and refund the policy's keys. Support staff and
 	// operators always may. It requires a Strategy.
 	ApplicationRefunds bool
-	// RegionMinimum is the fraction of the limit that is guaranteed to each region, and that the region
-	// may use while its parent is unreachable. It requires CountsInWindows, and excludes BlockFor,
-	// billing days, Windows and a shared count.
-	RegionMinimum Fraction
 
 	// ThrottleKit is set if the policy was converted from a file of ThrottleKit.
 	ThrottleKit Origin

@@ -13,7 +13,6 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // These constants bound the plans and patterns of one policy.
@@ -109,21 +108,6 @@ func (p *Policy) CheckSize(s Size) error {
 		return fmt.Errorf("%s would have parameters that are out of range: %w", p.Rate.Name, err)
 	}
 	return nil
-}
-
-// SmallestLimit returns the lowest number of credits in each window that the policy, its plans and its
-// patterns give any key.
-func (p *Policy) SmallestLimit() escrow.Credits {
-	smallest := p.Limit
-	if mutant.Active(mutant.MinimumOfPolicy) {
-		return smallest
-	}
-	for _, sizes := range [...]Sizes{p.Plans, p.Patterns} {
-		for _, s := range sizes { // any order: the minimum does not depend on it
-			smallest = min(smallest, s.CreditsOr(p.Limit))
-		}
-	}
-	return smallest
 }
 
 // Requested is the size that a request asks for. It replaces the size of a pattern or of the policy,

@@ -335,7 +335,7 @@ const nativeKeyProblem = "`%s` needs tkcoord's own format: remove it, convert th
 // the same place. ThrottleKit ignores unknown keys, but whoever writes one of these relies on it.
 var nativeOnlyKeys = []string{
 	"maxDelay", "timezone", "billingDays", "overdraft", "fairShare", "counter", "plans", "patterns", "windows", "blockFor", "shadow",
-	"maxKeys", "onMaxKeys", "cacheDenials", "failOpen", "leasing", "fleetLeases", "regionMinimum", "perKey", "adaptive", "heartbeat",
+	"maxKeys", "onMaxKeys", "cacheDenials", "failOpen", "leasing", "fleetLeases", "perKey", "adaptive", "heartbeat",
 	"onOutage", "returnIdleAfter", "sizing", "orderCost", "strandPenalty", "policies", "domains",
 }
 

@@ -81,7 +81,6 @@ func (p *Policy) check() (c checker) {
 	c.refuseFor(plansKey.name, plansKey.check(p))
 	c.refuseFor(patternsKey.name, cmp.Or(patternsKey.check(p), checkNetworks(p.Patterns)))
 	p.checkWindows(&c)
-	p.checkRegionMinimum(&c)
 	c.refuseIf(p.ApplicationRefunds && p.Strategy == "", "applicationRefunds", "needs a limit and a period: remove it")
 	c.refuseFor("throttlekit", p.ThrottleKit.validate())
 	if p.BlockFor < 0 || p.BlockFor > escrow.MaxPeriod {

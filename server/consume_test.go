@@ -51,7 +51,7 @@ func testConsumeInATreeOfClusters(t *testing.T) {
 	root := servertest.NewCluster(t, `version: 2
 policies:
   tokens: {strategy: fixedWindow, limit: 1000, period: 8760h}
-  reserved: {strategy: fixedWindow, limit: 1000, period: 8760h, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: 0.4}
+  leased: {strategy: fixedWindow, limit: 1000, period: 8760h, leasing: {}, fleetLeases: true, failOpen: false}
 `, servertest.WithNodes(3))
 	region := root.NewRegion("eu")
 	region.ApplyPolicies("version: 2\npolicies:\n  own: {strategy: fixedWindow, limit: 50, period: 8760h}")
@@ -86,10 +86,10 @@ policies:
 		t.Errorf("got %+v, want a balance of 0 and nothing leased", got)
 	}
 
-	// The region is not limited to its minimum.
+	// The region can use the whole limit.
 	served := 0
-	for ; served < 10 && consumeAt(t, eu, incurred("reserved", "k", 0)).Decisions[0].Allowed; served++ {
-		consumeAt(t, eu, incurred("reserved", "k", 300))
+	for ; served < 10 && consumeAt(t, eu, incurred("leased", "k", 0)).Decisions[0].Allowed; served++ {
+		consumeAt(t, eu, incurred("leased", "k", 300))
 	}
 	if served != 4 {
 		t.Errorf("the region served %d requests of 300 under a limit of 1000, want 4", served)

@@ -42,7 +42,7 @@ var update = flag.Bool("update", false, "rewrite the tables of "+metricsPage)
 const observedPolicies = `version: 2
 policies:
   api: {strategy: fixedWindow, limit: 4, period: 720h}
-  global: {strategy: fixedWindow, limit: 9, period: 1m, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: 0.5}
+  global: {strategy: fixedWindow, limit: 9, period: 1m, leasing: {}, fleetLeases: true, failOpen: false}
   jobs:
     concurrency: {limit: 1}
   tokens:

@@ -77,8 +77,6 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent,
 	requests := r.counter("tkcoord.parent.requests", "",
 		"Requests of this node's clients under the root's policies, by whether this region has decided them itself. "+
 			"Reads, concurrency limits and the requests that edges decide from their leases are left out.")
-	minimum := r.gauge("tkcoord.policy.region_minimum", "{credit}",
-		"This region's guaranteed minimum per key in the current window, for policies that have one.")
 	if r.err != nil {
 		return r.err
 	}
@@ -94,12 +92,6 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent,
 			o.ObserveInt64(unreachable, boolToInt(report.Has(health.ParentUnreachable) || report.Has(health.ParentNotJoined)))
 			if p.SentAt != 0 {
 				o.ObserveInt64(age, int64(max(m.Now(), n.ClusterTime())-p.SentAt))
-			}
-			_, all := m.Policies()
-			for _, x := range all[:min(len(all), maxPolicySeries)] {
-				if x.Inherited && x.RegionMinimum > 0 {
-					o.ObserveInt64(minimum, int64(x.RegionMinimumCredits), metric.WithAttributes(attribute.String("policy", x.Name)))
-				}
 			}
 		})
 		if agent == nil {

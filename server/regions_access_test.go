@@ -150,9 +150,7 @@ func TestRootBelievesNoClaimOfARegion(t *testing.T) {
 func TestExchangeOfAConfinedRegion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		const withMinimums = regionAccessPolicies + "  shop-a: {limit: 100, period: day, regionMinimum: 0.1}\n" +
-			"  hr: {limit: 100, period: day, regionMinimum: 0.1}\n"
-		r := newRogueRegion(t, servertest.NewCluster(t, withMinimums, servertest.WithNodes(3)), "shop*")
+		r := newRogueRegion(t, servertest.NewCluster(t, regionAccessPolicies, servertest.WithNodes(3)), "shop*")
 		ask := func(policy string) fsm.Ask { return fsm.Ask{{Policy: policy, Key: "home", Cost: 1}} }
 		res := r.exchange(&tkcoordv1.RegionExchangeRequest{
 			Exchange: &tkcoordv1.ExchangeRequest{
@@ -160,7 +158,6 @@ func TestExchangeOfAConfinedRegion(t *testing.T) {
 				LeaseRequests:      []*tkcoordv1.LeaseRequest{{Policy: "shop", Need: 5, Want: 5}, {Policy: "payroll", Need: 5, Want: 5}},
 				ConcurrencyReports: []*tkcoordv1.ConcurrencyReport{{Policy: "jobs"}},
 			},
-			Acks:        []*tkcoordv1.MinimumAck{{Policy: "shop", Kept: 100}, {Policy: "payroll", Kept: 100}},
 			Delegations: (&fsm.HomeRequest{Asks: []fsm.Ask{ask("shop"), ask("payroll")}}).Encode(),
 		})
 		leases := res.Exchange.LeaseResponses
@@ -170,9 +167,6 @@ func TestExchangeOfAConfinedRegion(t *testing.T) {
 		homes, err := fsm.DecodeHomeReply(res.Delegations)
 		if err != nil || len(homes.Delegations) != 1 || homes.Delegations[0].Policy != "shop" {
 			t.Errorf("got the delegations %+v and %v, want one under shop", homes.Delegations, err)
-		}
-		if len(res.MinimumUpdates) != 1 || res.MinimumUpdates[0].Policy != "shop-a" {
-			t.Errorf("got the minimums %v, want one under shop-a", res.MinimumUpdates)
 		}
 		r.wantAdmitted("shop", "k", 100)
 		r.wantAdmitted("payroll", "k", 100)
@@ -189,12 +183,12 @@ func inheritedPolicies(c *servertest.Cluster) (names []string) {
 	return names
 }
 
-// A region that loses a policy and gets it back admits no more than the limit, and returns its keys and its minimums.
+// A region that loses a policy and gets it back admits no more than the limit, and returns its keys.
 func TestRegionLosesAndRegainsAPolicy(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		root := servertest.NewCluster(t, regionAccessPolicies+`
-  hr: {limit: 100, period: 1m, regionMinimum: 0.1}
+  hr: {limit: 100, period: 1m}
   leased: {limit: 1000, period: day, leasing: {batch: 300}}
 `)
 		eu := root.NewRegion("eu")

@@ -27,7 +27,7 @@ version: 2
 policies:
   daily: {strategy: fixedWindow, limit: 1000, period: 1d, leasing: {}, fleetLeases: true, failOpen: false}
   plain: {strategy: fixedWindow, limit: 1000, period: 1d}
-  short: {strategy: fixedWindow, limit: 100, period: 20s, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: 0.2}
+  short: {strategy: fixedWindow, limit: 100, period: 20s, leasing: {}, fleetLeases: true, failOpen: false}
 `
 
 // admitAt sends n checks of the key "k" to a node, and returns how many were allowed.
@@ -158,23 +158,23 @@ func TestDrainedRegion(t *testing.T) {
 				time.Sleep(20 * time.Millisecond)
 			}
 		}
-		holdings := func() (unspent, minimum int64) {
+		holdings := func() (unspent int64) {
 			res, err := tkcoordv1.NewRegionsClient(root.Conn()).Get(t.Context(), &tkcoordv1.RegionsGetRequest{Holdings: true})
 			if err != nil {
 				t.Fatal(err)
 			}
 			for _, h := range res.Regions[0].Holdings {
-				unspent, minimum = unspent+h.Unspent, minimum+h.Minimum
+				unspent += h.Unspent
 			}
-			return unspent, minimum
+			return unspent
 		}
 		time.Sleep(20 * time.Second)
 		admitted := admitAt(t, node, "daily", 80)
 		useEdge(19)
 		admitAt(t, root.Nodes[0], "plain", 1) // A key that two sites use gets an escrow instead of a home.
 		useEdge(130)
-		if unspent, minimum := holdings(); unspent == 0 || minimum != 20 {
-			t.Fatalf("before the drain, the region holds %d credits and a minimum of %d", unspent, minimum)
+		if holdings() == 0 {
+			t.Fatal("before the drain, the region holds no credits")
 		}
 		wantHealthy(t, node, true)
 
@@ -184,7 +184,7 @@ func TestDrainedRegion(t *testing.T) {
 		useEdge(150)
 		admitted += admitAt(t, node, "daily", 60)
 		time.Sleep(10 * time.Second)
-		if unspent, _ := holdings(); unspent != 0 || admitted != 140 {
+		if unspent := holdings(); unspent != 0 || admitted != 140 {
 			t.Errorf("the drained region holds %d credits, and has admitted %d of 140 requests", unspent, admitted)
 		}
 		region.Partition()
@@ -199,9 +199,6 @@ func TestDrainedRegion(t *testing.T) {
 		changeRegion(t, root, "undrain", "eu")
 		time.Sleep(30 * time.Second)
 		wantHealthy(t, node, true)
-		if _, minimum := holdings(); minimum != 20 {
-			t.Errorf("after the drain was undone, the minimum is %d, want 20", minimum)
-		}
 		changeRegion(t, root, "remove", "eu")
 		time.Sleep(3 * time.Second)
 		wantHealthy(t, node, false)
@@ -216,7 +213,7 @@ func TestNewRegionIsNotReadyUntilItJoins(t *testing.T) {
 		node := region.Nodes[0]
 		node.Restart(withParent("198.18.9.9:7700"))
 		time.Sleep(5 * time.Second)
-		wantHealthy(t, node, true) // A region that is cut off serves from its minimums.
+		wantHealthy(t, node, true) // A region that is cut off still serves the keys that are at home there.
 		changeRegion(t, region, "leave", "")
 		time.Sleep(time.Second)
 		wantHealthy(t, node, false)

@@ -42,7 +42,7 @@ func TestRegionLeasesAfterAnEdgeIsKilled(t *testing.T) {
 	const limit, roundTrip = 100_000, 40 * time.Millisecond
 	for name, settings := range map[string]string{
 		"month":   "period: month",
-		"minimum": "period: 30m, leasing: {}, regionMinimum: 0.001",
+		"leasing": "period: 30m, leasing: {}",
 		"fair":    "period: 30m, fairShare: true",
 		"pending": "period: 1000h, strategy: gcra",
 	} {

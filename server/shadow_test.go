@@ -448,37 +448,14 @@ func TestShadowInQuotaAssignments(t *testing.T) {
 	})
 }
 
-const shadowMinimums = `
-  real: {strategy: fixedWindow, limit: 20, period: 1d, regionMinimum: 0.3}
-  trial: {strategy: fixedWindow, limit: 10, period: 1d, regionMinimum: 0.3, shadow: SHADOW}
+const shadowInRegions = `
+  real: {strategy: fixedWindow, limit: 20, period: 1d}
   loose: {strategy: fixedWindow, limit: 1000, period: 1d, shadow: SHADOW}
-domains: {d: {real: {policy: real}, trial: {policy: trial}, loose: {policy: loose}}}
+domains: {d: {real: {policy: real}, loose: {policy: loose}}}
 `
 
-// A region's minimum pays for a policy in shadow mode as if it were enforced, and such a policy never keeps the
-// minimum of another one from paying.
-func TestShadowWithMinimums(t *testing.T) {
-	runShadowTest(t, shadowMinimums, func(t *shadowTest) {
-		region := t.cluster.NewRegion("eu")
-		time.Sleep(settleTime)
-		stack := t.requestsIn(region, "real", "trial", "loose")
-		for _, api := range []string{"grpc", "sdk"} {
-			t.want(stack[api], api, 22, 2, 10)
-		}
-		t.want(t.requestsIn(region, "trial")["grpc"], "alone", 12, 0, 2)
-
-		t.cluster.Partition()
-		time.Sleep(settleTime)
-		res, err := newCounter(t.T, region).client.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "trial", Key: "new"})
-		if d := res.GetDecision(); !d.GetUnenforced() || d.Remaining != 2 {
-			t.Errorf("a check that the minimum pays for: got %v, %v", res, err)
-		}
-		t.want(stack["grpc"], "cut off", 8, 2, 0)
-	})
-}
-
 func TestShadowDuringARecoveryHold(t *testing.T) {
-	runShadowTest(t, shadowMinimums, func(t *shadowTest) {
+	runShadowTest(t, shadowInRegions, func(t *shadowTest) {
 		region := t.cluster.NewRegion("eu")
 		time.Sleep(settleTime)
 		t.cluster.Restore(t.cluster.Backup())
@@ -489,6 +466,6 @@ func TestShadowDuringARecoveryHold(t *testing.T) {
 			}
 		}
 		t.want(t.requestsIn(t.cluster, "real", "loose")["grpc"], "root", 2, 2, 0)
-		t.want(t.requestsIn(region, "real", "loose")["grpc"], "region", 8, 2, 6)
+		t.want(t.requestsIn(region, "real", "loose")["grpc"], "region", 2, 2, 0)
 	})
 }

@@ -19,8 +19,7 @@ const (
 	// onMaxKeys refused the key.
 	ReasonTooManyKeys
 	// ReasonLeasedElsewhere means that the rest of the limit may be unspent, but is held by a holder
-	// that has not answered a recall, by an Envoy, by a Fleet client, or by a region as its guaranteed
-	// minimum.
+	// that has not answered a recall, by an Envoy, or by a Fleet client.
 	ReasonLeasedElsewhere
 	// ReasonFairShare means that the rest of a shared budget is kept for other tenants.
 	ReasonFairShare

@@ -220,7 +220,7 @@ var (
 
 // CheckTraffic returns the reason why this node should not be sent traffic because of its cluster's place
 // in the tree of regions, or nil. The node still serves the requests that it gets. An unreachable parent is
-// no such reason, because a region serves from its escrows and guaranteed minimums.
+// no such reason, because a region serves from its escrows and as the home of keys.
 func (n *Node) CheckTraffic() error {
 	p := n.position()
 	if !p.IsRegion && n.outvoted.Load() { // This is the usual case outside of a tree, so it must be cheap.

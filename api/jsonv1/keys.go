@@ -65,7 +65,6 @@ type KeyStatus struct {
 	Explanation    string      `json:"explanation,omitempty" doc:"The same answer in English sentences. Its wording may change."`
 	Holders        []KeyHolder `json:"holders,omitempty" doc:"At most 100 of the edges and regions that have leased units."`
 	OmittedHolders int64       `json:"omitted_holders,omitempty" doc:"The number of holders that are not listed."`
-	Withheld       int64       `json:"withheld,omitempty" doc:"The guaranteed minimums of regions. remaining excludes them."`
 	BlockedUntilMs int64       `json:"blocked_until_ms,omitempty" doc:"When the key's block ends, if it has an end."`
 	Windows        []KeyStatus `json:"windows,omitempty" doc:"The key in each further window of the policy."`
 	Window         string      `json:"window,omitempty" doc:"The name of the window, in an element of windows."`
@@ -148,7 +147,7 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")), Plan: s.Plan, Pattern: s.Pattern,
 		Used: s.Used, Leased: s.Leased, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Remaining: s.Remaining, ResetAtMs: s.ResetAtMs,
 		Allowed: s.Allowed, Reason: strategy.Reason(s.Reason).String(), RetryAfterMs: s.RetryAfterMs, Explanation: s.Explanation,
-		OmittedHolders: s.OmittedHolders, Withheld: s.Withheld, Reserved: s.Reserved, BlockedUntilMs: s.BlockedUntilMs, NowMs: s.NowMs,
+		OmittedHolders: s.OmittedHolders, Reserved: s.Reserved, BlockedUntilMs: s.BlockedUntilMs, NowMs: s.NowMs,
 		Waiting: s.Waiting, InFlight: s.InFlight, Unenforced: s.Unenforced, Window: s.Window, Known: s.Known,
 	}
 	for _, w := range s.Windows {

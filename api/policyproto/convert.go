@@ -31,7 +31,7 @@ func ToProto(p policy.Policy) *tkcoordv1.Policy {
 		Name: p.Name, Description: p.Description, Kind: p.Kind.String(), Strategy: string(p.Strategy), Limit: int64(p.Limit),
 		Overdraft: p.Overdraft, Counter: p.Counter, Plans: sizesToProto(p.Plans), Patterns: sizesToProto(p.Patterns),
 		BlockForMs: int64(p.BlockFor), Shadow: p.Shadow, MaxKeys: int64(p.MaxKeys), NoDenialCache: p.NoDenialCache,
-		NeverFailsOpen: p.NeverFailsOpen, FleetLeases: p.FleetLeases, RegionMinimumPpm: uint32(p.RegionMinimum),
+		NeverFailsOpen: p.NeverFailsOpen, FleetLeases: p.FleetLeases,
 		ApplicationRefunds: p.ApplicationRefunds,
 	}
 	if o := p.ThrottleKit; o != (policy.Origin{}) {
@@ -84,8 +84,8 @@ func FromProto(p *tkcoordv1.Policy, compile ZoneCompiler) (policy.Policy, error)
 		Overdraft: p.GetOverdraft(), Counter: p.GetCounter(), BlockFor: escrow.Millis(p.GetBlockForMs()), Shadow: p.GetShadow(),
 		MaxKeys: int(p.GetMaxKeys()), NoDenialCache: p.GetNoDenialCache(), NeverFailsOpen: p.GetNeverFailsOpen(),
 		ApplicationRefunds: p.GetApplicationRefunds(),
-		FleetLeases:        p.GetFleetLeases(), RegionMinimum: policy.Fraction(p.GetRegionMinimumPpm()),
-		ThrottleKit: policy.Origin{Strategy: p.GetThrottlekit().GetStrategy(), Block: p.GetThrottlekit().GetBlock()},
+		FleetLeases:        p.GetFleetLeases(),
+		ThrottleKit:        policy.Origin{Strategy: p.GetThrottlekit().GetStrategy(), Block: p.GetThrottlekit().GetBlock()},
 	}
 	if q.Counter == q.Name { // A client may spell the default out, as in a policy file.
 		q.Counter = ""

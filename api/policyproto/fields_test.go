@@ -32,7 +32,6 @@ type policyFields struct {
 	MaxKeys         int
 	OnMaxKeys       policy.Overflow
 	Leasing         policy.Leasing
-	RegionMinimum   policy.Fraction
 	ThrottleKit     policy.Origin
 }
 

@@ -2692,8 +2692,6 @@ type Policy struct {
 	FleetLeases bool `protobuf:"varint,30,opt,name=fleet_leases,json=fleetLeases,proto3" json:"fleet_leases,omitempty"`
 	// If true, callers with the role client or edge may reset and refund keys.
 	ApplicationRefunds bool `protobuf:"varint,32,opt,name=application_refunds,json=applicationRefunds,proto3" json:"application_refunds,omitempty"`
-	// The guaranteed minimum of each region, in millionths of the limit.
-	RegionMinimumPpm uint32 `protobuf:"varint,14,opt,name=region_minimum_ppm,json=regionMinimumPpm,proto3" json:"region_minimum_ppm,omitempty"`
 	// Set if the policy was converted from a file of ThrottleKit.
 	Throttlekit   *PolicyOrigin `protobuf:"bytes,31,opt,name=throttlekit,proto3" json:"throttlekit,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2889,13 +2887,6 @@ func (x *Policy) GetApplicationRefunds() bool {
 		return x.ApplicationRefunds
 	}
 	return false
-}
-
-func (x *Policy) GetRegionMinimumPpm() uint32 {
-	if x != nil {
-		return x.RegionMinimumPpm
-	}
-	return 0
 }
 
 func (x *Policy) GetThrottlekit() *PolicyOrigin {
@@ -7806,7 +7797,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\x12\x1b\n" +
 	"\tin_region\x18\x04 \x01(\bR\binRegion\x12.\n" +
 	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\x12\x19\n" +
-	"\bmay_hold\x18L \x01(\bR\amayHold\"\xdc\b\n" +
+	"\bmay_hold\x18L \x01(\bR\amayHold\"\xae\b\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
 	"\vdescription\x18\x1b \x01(\tR\vdescription\x12\x12\n" +
@@ -7831,8 +7822,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x10never_fails_open\x18\x1d \x01(\bR\x0eneverFailsOpen\x12-\n" +
 	"\aleasing\x18\b \x01(\v2\x13.tkcoord.v1.LeasingR\aleasing\x12!\n" +
 	"\ffleet_leases\x18\x1e \x01(\bR\vfleetLeases\x12/\n" +
-	"\x13application_refunds\x18  \x01(\bR\x12applicationRefunds\x12,\n" +
-	"\x12region_minimum_ppm\x18\x0e \x01(\rR\x10regionMinimumPpm\x12:\n" +
+	"\x13application_refunds\x18  \x01(\bR\x12applicationRefunds\x12:\n" +
 	"\vthrottlekit\x18\x1f \x01(\v2\x18.tkcoord.v1.PolicyOriginR\vthrottlekit\x1aO\n" +
 	"\n" +
 	"PlansEntry\x12\x10\n" +

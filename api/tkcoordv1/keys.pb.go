@@ -675,9 +675,6 @@ type KeyStatus struct {
 	Used int64 `protobuf:"varint,11,opt,name=used,proto3" json:"used,omitempty"`
 	// The units that holders have leased and not reported as used.
 	Leased int64 `protobuf:"varint,12,opt,name=leased,proto3" json:"leased,omitempty"`
-	// The units that regions keep as their guaranteed minimums. The root does not know how many of them
-	// are used, and remaining does not include them.
-	Withheld int64 `protobuf:"varint,24,opt,name=withheld,proto3" json:"withheld,omitempty"`
 	// The units that open reservations hold. Neither used nor remaining includes them.
 	Reserved int64 `protobuf:"varint,50,opt,name=reserved,proto3" json:"reserved,omitempty"`
 	// The units that top-ups have added to the current window.
@@ -839,13 +836,6 @@ func (x *KeyStatus) GetUsed() int64 {
 func (x *KeyStatus) GetLeased() int64 {
 	if x != nil {
 		return x.Leased
-	}
-	return 0
-}
-
-func (x *KeyStatus) GetWithheld() int64 {
-	if x != nil {
-		return x.Withheld
 	}
 	return 0
 }
@@ -3437,7 +3427,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x03key\x18\x03 \x01(\tR\x03key\x12\x16\n" +
 	"\x06fields\x18\x04 \x03(\tR\x06fields\x12/\n" +
 	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\x12\x1a\n" +
-	"\brepeated\x18\x06 \x01(\bR\brepeated\"\xc4\b\n" +
+	"\brepeated\x18\x06 \x01(\bR\brepeated\"\xa8\b\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
@@ -3452,7 +3442,6 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	" \x01(\tR\apattern\x12\x12\n" +
 	"\x04used\x18\v \x01(\x03R\x04used\x12\x16\n" +
 	"\x06leased\x18\f \x01(\x03R\x06leased\x12\x1a\n" +
-	"\bwithheld\x18\x18 \x01(\x03R\bwithheld\x12\x1a\n" +
 	"\breserved\x182 \x01(\x03R\breserved\x12\x1b\n" +
 	"\ttopped_up\x18\r \x01(\x03R\btoppedUp\x12\x1a\n" +
 	"\bforgiven\x18\x0e \x01(\x03R\bforgiven\x12\x1c\n" +

@@ -99,8 +99,6 @@ type RegionExchangeRequest struct {
 	// The region's lease requests and reports. The fields edge_id, cluster_id, traffic and linger_ms
 	// are ignored.
 	Exchange *ExchangeRequest `protobuf:"bytes,2,opt,name=exchange,proto3" json:"exchange,omitempty"`
-	// At most 128 acknowledgements of minimum updates.
-	Acks []*MinimumAck `protobuf:"bytes,3,rep,name=acks,proto3" json:"acks,omitempty"`
 	// The round-trip time of the region's exchanges. It is used only for display.
 	RoundTripMs int64 `protobuf:"varint,4,opt,name=round_trip_ms,json=roundTripMs,proto3" json:"round_trip_ms,omitempty"`
 	// The region's local policies. The field is absent if they have not changed since the last
@@ -160,13 +158,6 @@ func (x *RegionExchangeRequest) GetIdentity() *RegionIdentity {
 func (x *RegionExchangeRequest) GetExchange() *ExchangeRequest {
 	if x != nil {
 		return x.Exchange
-	}
-	return nil
-}
-
-func (x *RegionExchangeRequest) GetAcks() []*MinimumAck {
-	if x != nil {
-		return x.Acks
 	}
 	return nil
 }
@@ -333,8 +324,6 @@ type RegionExchangeResponse struct {
 	Removed bool `protobuf:"varint,3,opt,name=removed,proto3" json:"removed,omitempty"`
 	// True if the responding cluster is itself a region, and cannot reach its own parent.
 	ParentUnreachable bool `protobuf:"varint,4,opt,name=parent_unreachable,json=parentUnreachable,proto3" json:"parent_unreachable,omitempty"`
-	// The updates that the region has not acknowledged yet, at most 128.
-	MinimumUpdates []*MinimumUpdate `protobuf:"bytes,5,rep,name=minimum_updates,json=minimumUpdates,proto3" json:"minimum_updates,omitempty"`
 	// True if a later exchange of the region was executed first. This one has then granted nothing and
 	// answered no recall.
 	Overtaken bool `protobuf:"varint,6,opt,name=overtaken,proto3" json:"overtaken,omitempty"`
@@ -406,13 +395,6 @@ func (x *RegionExchangeResponse) GetParentUnreachable() bool {
 		return x.ParentUnreachable
 	}
 	return false
-}
-
-func (x *RegionExchangeResponse) GetMinimumUpdates() []*MinimumUpdate {
-	if x != nil {
-		return x.MinimumUpdates
-	}
-	return nil
 }
 
 func (x *RegionExchangeResponse) GetOvertaken() bool {
@@ -528,166 +510,6 @@ func (x *RootClock) GetPolicyVersion() uint64 {
 	return 0
 }
 
-// MinimumUpdate tells a region its guaranteed minimum under a policy: the credits that it owns for
-// each key, in every window that starts at or after from_ms on the root's clock.
-type MinimumUpdate struct {
-	state      protoimpl.MessageState `protogen:"open.v1"`
-	Policy     string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Generation uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	Credits    int64                  `protobuf:"varint,3,opt,name=credits,proto3" json:"credits,omitempty"`
-	FromMs     int64                  `protobuf:"varint,4,opt,name=from_ms,json=fromMs,proto3" json:"from_ms,omitempty"`
-	// The keys that have too little left for this minimum in windows that start before
-	// except_until_ms: their CRC-32 (IEEE) checksums, sorted, as 4 big-endian bytes each.
-	ExceptKeys    []byte `protobuf:"bytes,85,opt,name=except_keys,json=exceptKeys,proto3" json:"except_keys,omitempty"`
-	ExceptUntilMs int64  `protobuf:"varint,86,opt,name=except_until_ms,json=exceptUntilMs,proto3" json:"except_until_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *MinimumUpdate) Reset() {
-	*x = MinimumUpdate{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *MinimumUpdate) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*MinimumUpdate) ProtoMessage() {}
-
-func (x *MinimumUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[6]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use MinimumUpdate.ProtoReflect.Descriptor instead.
-func (*MinimumUpdate) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *MinimumUpdate) GetPolicy() string {
-	if x != nil {
-		return x.Policy
-	}
-	return ""
-}
-
-func (x *MinimumUpdate) GetGeneration() uint64 {
-	if x != nil {
-		return x.Generation
-	}
-	return 0
-}
-
-func (x *MinimumUpdate) GetCredits() int64 {
-	if x != nil {
-		return x.Credits
-	}
-	return 0
-}
-
-func (x *MinimumUpdate) GetFromMs() int64 {
-	if x != nil {
-		return x.FromMs
-	}
-	return 0
-}
-
-func (x *MinimumUpdate) GetExceptKeys() []byte {
-	if x != nil {
-		return x.ExceptKeys
-	}
-	return nil
-}
-
-func (x *MinimumUpdate) GetExceptUntilMs() int64 {
-	if x != nil {
-		return x.ExceptUntilMs
-	}
-	return 0
-}
-
-// MinimumAck acknowledges a MinimumUpdate. The region never uses an earlier, larger minimum in any
-// window that starts at or after until_ms on the root's clock.
-type MinimumAck struct {
-	state      protoimpl.MessageState `protogen:"open.v1"`
-	Policy     string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Generation uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	UntilMs    int64                  `protobuf:"varint,3,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
-	// The minimum that the region has kept through a recovery of the root, which may not know of it.
-	// The generation is 0 if the region has received no update since.
-	Kept          int64 `protobuf:"varint,85,opt,name=kept,proto3" json:"kept,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *MinimumAck) Reset() {
-	*x = MinimumAck{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[7]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *MinimumAck) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*MinimumAck) ProtoMessage() {}
-
-func (x *MinimumAck) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[7]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use MinimumAck.ProtoReflect.Descriptor instead.
-func (*MinimumAck) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{7}
-}
-
-func (x *MinimumAck) GetPolicy() string {
-	if x != nil {
-		return x.Policy
-	}
-	return ""
-}
-
-func (x *MinimumAck) GetGeneration() uint64 {
-	if x != nil {
-		return x.Generation
-	}
-	return 0
-}
-
-func (x *MinimumAck) GetUntilMs() int64 {
-	if x != nil {
-		return x.UntilMs
-	}
-	return 0
-}
-
-func (x *MinimumAck) GetKept() int64 {
-	if x != nil {
-		return x.Kept
-	}
-	return 0
-}
-
 type RegionPoliciesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Identity      *RegionIdentity        `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
@@ -697,7 +519,7 @@ type RegionPoliciesRequest struct {
 
 func (x *RegionPoliciesRequest) Reset() {
 	*x = RegionPoliciesRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -709,7 +531,7 @@ func (x *RegionPoliciesRequest) String() string {
 func (*RegionPoliciesRequest) ProtoMessage() {}
 
 func (x *RegionPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -722,7 +544,7 @@ func (x *RegionPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*RegionPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *RegionPoliciesRequest) GetIdentity() *RegionIdentity {
@@ -745,7 +567,7 @@ type RegionPoliciesResponse struct {
 
 func (x *RegionPoliciesResponse) Reset() {
 	*x = RegionPoliciesResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -757,7 +579,7 @@ func (x *RegionPoliciesResponse) String() string {
 func (*RegionPoliciesResponse) ProtoMessage() {}
 
 func (x *RegionPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -770,7 +592,7 @@ func (x *RegionPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*RegionPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RegionPoliciesResponse) GetClusterId() string {
@@ -810,7 +632,7 @@ type RegionPingRequest struct {
 
 func (x *RegionPingRequest) Reset() {
 	*x = RegionPingRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -822,7 +644,7 @@ func (x *RegionPingRequest) String() string {
 func (*RegionPingRequest) ProtoMessage() {}
 
 func (x *RegionPingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -835,7 +657,7 @@ func (x *RegionPingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPingRequest.ProtoReflect.Descriptor instead.
 func (*RegionPingRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RegionPingRequest) GetIdentity() *RegionIdentity {
@@ -855,7 +677,7 @@ type RegionPingResponse struct {
 
 func (x *RegionPingResponse) Reset() {
 	*x = RegionPingResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -867,7 +689,7 @@ func (x *RegionPingResponse) String() string {
 func (*RegionPingResponse) ProtoMessage() {}
 
 func (x *RegionPingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -880,7 +702,7 @@ func (x *RegionPingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPingResponse.ProtoReflect.Descriptor instead.
 func (*RegionPingResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RegionPingResponse) GetLeaderAddress() string {
@@ -899,7 +721,7 @@ type RegionWatchRequest struct {
 
 func (x *RegionWatchRequest) Reset() {
 	*x = RegionWatchRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -911,7 +733,7 @@ func (x *RegionWatchRequest) String() string {
 func (*RegionWatchRequest) ProtoMessage() {}
 
 func (x *RegionWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -924,7 +746,7 @@ func (x *RegionWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionWatchRequest.ProtoReflect.Descriptor instead.
 func (*RegionWatchRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RegionWatchRequest) GetIdentity() *RegionIdentity {
@@ -943,7 +765,7 @@ type RegionWatchResponse struct {
 
 func (x *RegionWatchResponse) Reset() {
 	*x = RegionWatchResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -955,7 +777,7 @@ func (x *RegionWatchResponse) String() string {
 func (*RegionWatchResponse) ProtoMessage() {}
 
 func (x *RegionWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -968,7 +790,7 @@ func (x *RegionWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionWatchResponse.ProtoReflect.Descriptor instead.
 func (*RegionWatchResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RegionWatchResponse) GetUpdate() *WatchResponse {
@@ -995,7 +817,7 @@ type RegionForwardRequest struct {
 
 func (x *RegionForwardRequest) Reset() {
 	*x = RegionForwardRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1007,7 +829,7 @@ func (x *RegionForwardRequest) String() string {
 func (*RegionForwardRequest) ProtoMessage() {}
 
 func (x *RegionForwardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1020,7 +842,7 @@ func (x *RegionForwardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionForwardRequest.ProtoReflect.Descriptor instead.
 func (*RegionForwardRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RegionForwardRequest) GetIdentity() *RegionIdentity {
@@ -1064,7 +886,7 @@ type ForwardedCall struct {
 
 func (x *ForwardedCall) Reset() {
 	*x = ForwardedCall{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1076,7 +898,7 @@ func (x *ForwardedCall) String() string {
 func (*ForwardedCall) ProtoMessage() {}
 
 func (x *ForwardedCall) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1089,7 +911,7 @@ func (x *ForwardedCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardedCall.ProtoReflect.Descriptor instead.
 func (*ForwardedCall) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ForwardedCall) GetId() uint64 {
@@ -1122,7 +944,7 @@ type RegionForwardResponse struct {
 
 func (x *RegionForwardResponse) Reset() {
 	*x = RegionForwardResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1134,7 +956,7 @@ func (x *RegionForwardResponse) String() string {
 func (*RegionForwardResponse) ProtoMessage() {}
 
 func (x *RegionForwardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1147,7 +969,7 @@ func (x *RegionForwardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionForwardResponse.ProtoReflect.Descriptor instead.
 func (*RegionForwardResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RegionForwardResponse) GetReplies() []*ForwardedReply {
@@ -1170,7 +992,7 @@ type ForwardedReply struct {
 
 func (x *ForwardedReply) Reset() {
 	*x = ForwardedReply{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1182,7 +1004,7 @@ func (x *ForwardedReply) String() string {
 func (*ForwardedReply) ProtoMessage() {}
 
 func (x *ForwardedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1195,7 +1017,7 @@ func (x *ForwardedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardedReply.ProtoReflect.Descriptor instead.
 func (*ForwardedReply) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ForwardedReply) GetId() uint64 {
@@ -1230,7 +1052,7 @@ type RegionsGetRequest struct {
 
 func (x *RegionsGetRequest) Reset() {
 	*x = RegionsGetRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1242,7 +1064,7 @@ func (x *RegionsGetRequest) String() string {
 func (*RegionsGetRequest) ProtoMessage() {}
 
 func (x *RegionsGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1255,7 +1077,7 @@ func (x *RegionsGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsGetRequest.ProtoReflect.Descriptor instead.
 func (*RegionsGetRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RegionsGetRequest) GetHoldings() bool {
@@ -1284,7 +1106,7 @@ type RegionsGetResponse struct {
 
 func (x *RegionsGetResponse) Reset() {
 	*x = RegionsGetResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1296,7 +1118,7 @@ func (x *RegionsGetResponse) String() string {
 func (*RegionsGetResponse) ProtoMessage() {}
 
 func (x *RegionsGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1309,7 +1131,7 @@ func (x *RegionsGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsGetResponse.ProtoReflect.Descriptor instead.
 func (*RegionsGetResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RegionsGetResponse) GetCluster() string {
@@ -1383,7 +1205,7 @@ type ParentStatus struct {
 
 func (x *ParentStatus) Reset() {
 	*x = ParentStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1395,7 +1217,7 @@ func (x *ParentStatus) String() string {
 func (*ParentStatus) ProtoMessage() {}
 
 func (x *ParentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1408,7 +1230,7 @@ func (x *ParentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParentStatus.ProtoReflect.Descriptor instead.
 func (*ParentStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ParentStatus) GetAddresses() []string {
@@ -1515,35 +1337,28 @@ type EscrowStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the policy.
 	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// What the region does while its parent is unreachable: "minimum" if a guaranteed minimum is in
-	// force, "half" if each key that is at home here keeps half of its limit, and otherwise
-	// "fail-closed".
+	// What the region does while its parent is unreachable: "half" if each key that is at home here
+	// keeps half of its limit, and otherwise "fail-closed".
 	Outage string `protobuf:"bytes,2,opt,name=outage,proto3" json:"outage,omitempty"`
 	Keys   int64  `protobuf:"varint,3,opt,name=keys,proto3" json:"keys,omitempty"`
-	// The credits that the region was granted or owns as its minimum. For a concurrency limit, it is
+	// The credits that the region was granted. For a concurrency limit, it is
 	// the region's share.
 	Held int64 `protobuf:"varint,4,opt,name=held,proto3" json:"held,omitempty"`
 	// The credits that the region has granted and that were not returned. For a concurrency limit, it
 	// is the sum of the shares of the region's edges.
 	Outstanding int64 `protobuf:"varint,5,opt,name=outstanding,proto3" json:"outstanding,omitempty"`
-	// The region's guaranteed minimum for each key in the current window, in credits.
-	Minimum int64 `protobuf:"varint,6,opt,name=minimum,proto3" json:"minimum,omitempty"`
 	// The total number of denials, and of lease requests that were granted less than they needed.
 	Refused int64 `protobuf:"varint,7,opt,name=refused,proto3" json:"refused,omitempty"`
 	// True if the region forwards the policy's ThrottleKit calls to the root, unless their keys are at
 	// home here.
-	Forwarded bool `protobuf:"varint,8,opt,name=forwarded,proto3" json:"forwarded,omitempty"`
-	// The time until a guaranteed minimum that is not in force yet begins, or 0.
-	MinimumStartsInMs int64 `protobuf:"varint,85,opt,name=minimum_starts_in_ms,json=minimumStartsInMs,proto3" json:"minimum_starts_in_ms,omitempty"`
-	// The number of keys that have no minimum yet, because they had too little left when it began.
-	MinimumExceptions int64 `protobuf:"varint,86,opt,name=minimum_exceptions,json=minimumExceptions,proto3" json:"minimum_exceptions,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	Forwarded     bool `protobuf:"varint,8,opt,name=forwarded,proto3" json:"forwarded,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *EscrowStatus) Reset() {
 	*x = EscrowStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1555,7 +1370,7 @@ func (x *EscrowStatus) String() string {
 func (*EscrowStatus) ProtoMessage() {}
 
 func (x *EscrowStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1568,7 +1383,7 @@ func (x *EscrowStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EscrowStatus.ProtoReflect.Descriptor instead.
 func (*EscrowStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *EscrowStatus) GetPolicy() string {
@@ -1606,13 +1421,6 @@ func (x *EscrowStatus) GetOutstanding() int64 {
 	return 0
 }
 
-func (x *EscrowStatus) GetMinimum() int64 {
-	if x != nil {
-		return x.Minimum
-	}
-	return 0
-}
-
 func (x *EscrowStatus) GetRefused() int64 {
 	if x != nil {
 		return x.Refused
@@ -1625,20 +1433,6 @@ func (x *EscrowStatus) GetForwarded() bool {
 		return x.Forwarded
 	}
 	return false
-}
-
-func (x *EscrowStatus) GetMinimumStartsInMs() int64 {
-	if x != nil {
-		return x.MinimumStartsInMs
-	}
-	return 0
-}
-
-func (x *EscrowStatus) GetMinimumExceptions() int64 {
-	if x != nil {
-		return x.MinimumExceptions
-	}
-	return 0
 }
 
 // RegionStatus describes a region as its parent sees it.
@@ -1685,7 +1479,7 @@ type RegionStatus struct {
 
 func (x *RegionStatus) Reset() {
 	*x = RegionStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1697,7 +1491,7 @@ func (x *RegionStatus) String() string {
 func (*RegionStatus) ProtoMessage() {}
 
 func (x *RegionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1710,7 +1504,7 @@ func (x *RegionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionStatus.ProtoReflect.Descriptor instead.
 func (*RegionStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{22}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RegionStatus) GetName() string {
@@ -1859,7 +1653,7 @@ type RegionClaim struct {
 
 func (x *RegionClaim) Reset() {
 	*x = RegionClaim{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1871,7 +1665,7 @@ func (x *RegionClaim) String() string {
 func (*RegionClaim) ProtoMessage() {}
 
 func (x *RegionClaim) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1884,7 +1678,7 @@ func (x *RegionClaim) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionClaim.ProtoReflect.Descriptor instead.
 func (*RegionClaim) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{23}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RegionClaim) GetGeneration() uint64 {
@@ -1911,23 +1705,16 @@ type RegionHolding struct {
 	Held   int64  `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`
 	// The credits that the region last reported as spent.
 	Used int64 `protobuf:"varint,4,opt,name=used,proto3" json:"used,omitempty"`
-	// The credits of each key that the parent withholds as the region's guaranteed minimum.
-	Minimum int64 `protobuf:"varint,5,opt,name=minimum,proto3" json:"minimum,omitempty"`
-	// True if the region has not yet acknowledged a change of its minimum.
-	Unacknowledged bool `protobuf:"varint,6,opt,name=unacknowledged,proto3" json:"unacknowledged,omitempty"`
 	// The held credits that the region has not reported as spent. For a concurrency limit, it is the
 	// region's share.
-	Unspent int64 `protobuf:"varint,90,opt,name=unspent,proto3" json:"unspent,omitempty"`
-	// When the parent stops withholding the minimum, in Unix milliseconds on its cluster clock. It is 0
-	// unless the region has acknowledged that its minimum ends.
-	MinimumUntilMs int64 `protobuf:"varint,91,opt,name=minimum_until_ms,json=minimumUntilMs,proto3" json:"minimum_until_ms,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	Unspent       int64 `protobuf:"varint,90,opt,name=unspent,proto3" json:"unspent,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RegionHolding) Reset() {
 	*x = RegionHolding{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1939,7 +1726,7 @@ func (x *RegionHolding) String() string {
 func (*RegionHolding) ProtoMessage() {}
 
 func (x *RegionHolding) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1952,7 +1739,7 @@ func (x *RegionHolding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionHolding.ProtoReflect.Descriptor instead.
 func (*RegionHolding) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{24}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RegionHolding) GetPolicy() string {
@@ -1983,30 +1770,9 @@ func (x *RegionHolding) GetUsed() int64 {
 	return 0
 }
 
-func (x *RegionHolding) GetMinimum() int64 {
-	if x != nil {
-		return x.Minimum
-	}
-	return 0
-}
-
-func (x *RegionHolding) GetUnacknowledged() bool {
-	if x != nil {
-		return x.Unacknowledged
-	}
-	return false
-}
-
 func (x *RegionHolding) GetUnspent() int64 {
 	if x != nil {
 		return x.Unspent
-	}
-	return 0
-}
-
-func (x *RegionHolding) GetMinimumUntilMs() int64 {
-	if x != nil {
-		return x.MinimumUntilMs
 	}
 	return 0
 }
@@ -2020,7 +1786,7 @@ type RegionsChangeRequest struct {
 	// For add, the PEM certificates of the authorities to trust for this region alone.
 	Authority string `protobuf:"bytes,3,opt,name=authority,proto3" json:"authority,omitempty"`
 	// Required for destroy. It confirms that no node of the region will ever run again. A region that
-	// is merely partitioned keeps spending its guaranteed minimums and its half of each delegated key,
+	// is merely partitioned keeps spending its half of each delegated key,
 	// so that limits would be exceeded by that much in every window.
 	ConfirmDestroyed bool `protobuf:"varint,4,opt,name=confirm_destroyed,json=confirmDestroyed,proto3" json:"confirm_destroyed,omitempty"`
 	// Required for replace: the generation that takes the region's name. It must be one of the region's
@@ -2044,7 +1810,7 @@ type RegionsChangeRequest struct {
 
 func (x *RegionsChangeRequest) Reset() {
 	*x = RegionsChangeRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2056,7 +1822,7 @@ func (x *RegionsChangeRequest) String() string {
 func (*RegionsChangeRequest) ProtoMessage() {}
 
 func (x *RegionsChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2069,7 +1835,7 @@ func (x *RegionsChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsChangeRequest.ProtoReflect.Descriptor instead.
 func (*RegionsChangeRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{25}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RegionsChangeRequest) GetChange() string {
@@ -2138,7 +1904,7 @@ type RegionsChangeResponse struct {
 
 func (x *RegionsChangeResponse) Reset() {
 	*x = RegionsChangeResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2150,7 +1916,7 @@ func (x *RegionsChangeResponse) String() string {
 func (*RegionsChangeResponse) ProtoMessage() {}
 
 func (x *RegionsChangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2163,7 +1929,7 @@ func (x *RegionsChangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsChangeResponse.ProtoReflect.Descriptor instead.
 func (*RegionsChangeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{26}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RegionsChangeResponse) GetAccess() string {
@@ -2186,11 +1952,10 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
-	"\tparent_id\x18\x04 \x01(\tR\bparentId\"\xbe\x03\n" +
+	"\tparent_id\x18\x04 \x01(\tR\bparentId\"\x92\x03\n" +
 	"\x15RegionExchangeRequest\x126\n" +
 	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\x127\n" +
-	"\bexchange\x18\x02 \x01(\v2\x1b.tkcoord.v1.ExchangeRequestR\bexchange\x12*\n" +
-	"\x04acks\x18\x03 \x03(\v2\x16.tkcoord.v1.MinimumAckR\x04acks\x12\"\n" +
+	"\bexchange\x18\x02 \x01(\v2\x1b.tkcoord.v1.ExchangeRequestR\bexchange\x12\"\n" +
 	"\rround_trip_ms\x18\x04 \x01(\x03R\vroundTripMs\x12@\n" +
 	"\x0elocal_policies\x18\x05 \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12 \n" +
 	"\vdelegations\x18\x06 \x01(\fR\vdelegations\x12C\n" +
@@ -2203,13 +1968,12 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\aomitted\x18\x02 \x01(\x04R\aomitted\"9\n" +
 	"\vLocalPolicy\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\x95\x03\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\xd1\x02\n" +
 	"\x16RegionExchangeResponse\x128\n" +
 	"\bexchange\x18\x01 \x01(\v2\x1c.tkcoord.v1.ExchangeResponseR\bexchange\x12)\n" +
 	"\x04root\x18\x02 \x01(\v2\x15.tkcoord.v1.RootClockR\x04root\x12\x18\n" +
 	"\aremoved\x18\x03 \x01(\bR\aremoved\x12-\n" +
-	"\x12parent_unreachable\x18\x04 \x01(\bR\x11parentUnreachable\x12B\n" +
-	"\x0fminimum_updates\x18\x05 \x03(\v2\x19.tkcoord.v1.MinimumUpdateR\x0eminimumUpdates\x12\x1c\n" +
+	"\x12parent_unreachable\x18\x04 \x01(\bR\x11parentUnreachable\x12\x1c\n" +
 	"\tovertaken\x18\x06 \x01(\bR\tovertaken\x12-\n" +
 	"\x12unreported_divisor\x18\a \x01(\rR\x11unreportedDivisor\x12 \n" +
 	"\vdelegations\x18\b \x01(\fR\vdelegations\x12\x1a\n" +
@@ -2220,25 +1984,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\rroot_stamp_ms\x18\x02 \x01(\x03R\vrootStampMs\x12\x1b\n" +
 	"\tlatest_ms\x18\x03 \x01(\x03R\blatestMs\x12\"\n" +
 	"\rstepped_at_ms\x18\x04 \x01(\x03R\vsteppedAtMs\x12%\n" +
-	"\x0epolicy_version\x18\x05 \x01(\x04R\rpolicyVersion\"\xc3\x01\n" +
-	"\rMinimumUpdate\x12\x16\n" +
-	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x1e\n" +
-	"\n" +
-	"generation\x18\x02 \x01(\x04R\n" +
-	"generation\x12\x18\n" +
-	"\acredits\x18\x03 \x01(\x03R\acredits\x12\x17\n" +
-	"\afrom_ms\x18\x04 \x01(\x03R\x06fromMs\x12\x1f\n" +
-	"\vexcept_keys\x18U \x01(\fR\n" +
-	"exceptKeys\x12&\n" +
-	"\x0fexcept_until_ms\x18V \x01(\x03R\rexceptUntilMs\"s\n" +
-	"\n" +
-	"MinimumAck\x12\x16\n" +
-	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x1e\n" +
-	"\n" +
-	"generation\x18\x02 \x01(\x04R\n" +
-	"generation\x12\x19\n" +
-	"\buntil_ms\x18\x03 \x01(\x03R\auntilMs\x12\x12\n" +
-	"\x04kept\x18U \x01(\x03R\x04kept\"O\n" +
+	"\x0epolicy_version\x18\x05 \x01(\x04R\rpolicyVersion\"O\n" +
 	"\x15RegionPoliciesRequest\x126\n" +
 	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\"\xb1\x01\n" +
 	"\x16RegionPoliciesResponse\x12\x1d\n" +
@@ -2297,18 +2043,15 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\x0elocal_policies\x18\v \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12%\n" +
 	"\x0edelegated_keys\x18\f \x01(\x03R\rdelegatedKeys\x12C\n" +
 	"\x0frecent_requests\x18\r \x01(\v2\x1a.tkcoord.v1.RecentRequestsR\x0erecentRequests\x12\x1a\n" +
-	"\bdraining\x18Z \x01(\bR\bdraining\"\xba\x02\n" +
+	"\bdraining\x18Z \x01(\bR\bdraining\"\xc0\x01\n" +
 	"\fEscrowStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06outage\x18\x02 \x01(\tR\x06outage\x12\x12\n" +
 	"\x04keys\x18\x03 \x01(\x03R\x04keys\x12\x12\n" +
 	"\x04held\x18\x04 \x01(\x03R\x04held\x12 \n" +
 	"\voutstanding\x18\x05 \x01(\x03R\voutstanding\x12\x18\n" +
-	"\aminimum\x18\x06 \x01(\x03R\aminimum\x12\x18\n" +
 	"\arefused\x18\a \x01(\x03R\arefused\x12\x1c\n" +
-	"\tforwarded\x18\b \x01(\bR\tforwarded\x12/\n" +
-	"\x14minimum_starts_in_ms\x18U \x01(\x03R\x11minimumStartsInMs\x12-\n" +
-	"\x12minimum_exceptions\x18V \x01(\x03R\x11minimumExceptions\"\xeb\x05\n" +
+	"\tforwarded\x18\b \x01(\bR\tforwarded\"\xeb\x05\n" +
 	"\fRegionStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -2337,16 +2080,13 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x01 \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
-	"\tsilent_ms\x18\x02 \x01(\x03R\bsilentMs\"\xe9\x01\n" +
+	"\tsilent_ms\x18\x02 \x01(\x03R\bsilentMs\"}\n" +
 	"\rRegionHolding\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x12\n" +
 	"\x04keys\x18\x02 \x01(\x03R\x04keys\x12\x12\n" +
 	"\x04held\x18\x03 \x01(\x03R\x04held\x12\x12\n" +
 	"\x04used\x18\x04 \x01(\x03R\x04used\x12\x18\n" +
-	"\aminimum\x18\x05 \x01(\x03R\aminimum\x12&\n" +
-	"\x0eunacknowledged\x18\x06 \x01(\bR\x0eunacknowledged\x12\x18\n" +
-	"\aunspent\x18Z \x01(\x03R\aunspent\x12(\n" +
-	"\x10minimum_until_ms\x18[ \x01(\x03R\x0eminimumUntilMs\"\xb3\x02\n" +
+	"\aunspent\x18Z \x01(\x03R\aunspent\"\xb3\x02\n" +
 	"\x14RegionsChangeRequest\x12\x16\n" +
 	"\x06change\x18\x01 \x01(\tR\x06change\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x1c\n" +
@@ -2384,7 +2124,7 @@ func file_tkcoord_v1_region_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_region_proto_rawDescData
 }
 
-var file_tkcoord_v1_region_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_tkcoord_v1_region_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_tkcoord_v1_region_proto_goTypes = []any{
 	(*RegionIdentity)(nil),         // 0: tkcoord.v1.RegionIdentity
 	(*RegionExchangeRequest)(nil),  // 1: tkcoord.v1.RegionExchangeRequest
@@ -2392,87 +2132,83 @@ var file_tkcoord_v1_region_proto_goTypes = []any{
 	(*LocalPolicy)(nil),            // 3: tkcoord.v1.LocalPolicy
 	(*RegionExchangeResponse)(nil), // 4: tkcoord.v1.RegionExchangeResponse
 	(*RootClock)(nil),              // 5: tkcoord.v1.RootClock
-	(*MinimumUpdate)(nil),          // 6: tkcoord.v1.MinimumUpdate
-	(*MinimumAck)(nil),             // 7: tkcoord.v1.MinimumAck
-	(*RegionPoliciesRequest)(nil),  // 8: tkcoord.v1.RegionPoliciesRequest
-	(*RegionPoliciesResponse)(nil), // 9: tkcoord.v1.RegionPoliciesResponse
-	(*RegionPingRequest)(nil),      // 10: tkcoord.v1.RegionPingRequest
-	(*RegionPingResponse)(nil),     // 11: tkcoord.v1.RegionPingResponse
-	(*RegionWatchRequest)(nil),     // 12: tkcoord.v1.RegionWatchRequest
-	(*RegionWatchResponse)(nil),    // 13: tkcoord.v1.RegionWatchResponse
-	(*RegionForwardRequest)(nil),   // 14: tkcoord.v1.RegionForwardRequest
-	(*ForwardedCall)(nil),          // 15: tkcoord.v1.ForwardedCall
-	(*RegionForwardResponse)(nil),  // 16: tkcoord.v1.RegionForwardResponse
-	(*ForwardedReply)(nil),         // 17: tkcoord.v1.ForwardedReply
-	(*RegionsGetRequest)(nil),      // 18: tkcoord.v1.RegionsGetRequest
-	(*RegionsGetResponse)(nil),     // 19: tkcoord.v1.RegionsGetResponse
-	(*ParentStatus)(nil),           // 20: tkcoord.v1.ParentStatus
-	(*EscrowStatus)(nil),           // 21: tkcoord.v1.EscrowStatus
-	(*RegionStatus)(nil),           // 22: tkcoord.v1.RegionStatus
-	(*RegionClaim)(nil),            // 23: tkcoord.v1.RegionClaim
-	(*RegionHolding)(nil),          // 24: tkcoord.v1.RegionHolding
-	(*RegionsChangeRequest)(nil),   // 25: tkcoord.v1.RegionsChangeRequest
-	(*RegionsChangeResponse)(nil),  // 26: tkcoord.v1.RegionsChangeResponse
-	(*ExchangeRequest)(nil),        // 27: tkcoord.v1.ExchangeRequest
-	(*RecentRequests)(nil),         // 28: tkcoord.v1.RecentRequests
-	(*ExchangeResponse)(nil),       // 29: tkcoord.v1.ExchangeResponse
-	(*Policy)(nil),                 // 30: tkcoord.v1.Policy
-	(*RecoveryHold)(nil),           // 31: tkcoord.v1.RecoveryHold
-	(*WatchResponse)(nil),          // 32: tkcoord.v1.WatchResponse
-	(*Call)(nil),                   // 33: tkcoord.v1.Call
-	(*Reply)(nil),                  // 34: tkcoord.v1.Reply
+	(*RegionPoliciesRequest)(nil),  // 6: tkcoord.v1.RegionPoliciesRequest
+	(*RegionPoliciesResponse)(nil), // 7: tkcoord.v1.RegionPoliciesResponse
+	(*RegionPingRequest)(nil),      // 8: tkcoord.v1.RegionPingRequest
+	(*RegionPingResponse)(nil),     // 9: tkcoord.v1.RegionPingResponse
+	(*RegionWatchRequest)(nil),     // 10: tkcoord.v1.RegionWatchRequest
+	(*RegionWatchResponse)(nil),    // 11: tkcoord.v1.RegionWatchResponse
+	(*RegionForwardRequest)(nil),   // 12: tkcoord.v1.RegionForwardRequest
+	(*ForwardedCall)(nil),          // 13: tkcoord.v1.ForwardedCall
+	(*RegionForwardResponse)(nil),  // 14: tkcoord.v1.RegionForwardResponse
+	(*ForwardedReply)(nil),         // 15: tkcoord.v1.ForwardedReply
+	(*RegionsGetRequest)(nil),      // 16: tkcoord.v1.RegionsGetRequest
+	(*RegionsGetResponse)(nil),     // 17: tkcoord.v1.RegionsGetResponse
+	(*ParentStatus)(nil),           // 18: tkcoord.v1.ParentStatus
+	(*EscrowStatus)(nil),           // 19: tkcoord.v1.EscrowStatus
+	(*RegionStatus)(nil),           // 20: tkcoord.v1.RegionStatus
+	(*RegionClaim)(nil),            // 21: tkcoord.v1.RegionClaim
+	(*RegionHolding)(nil),          // 22: tkcoord.v1.RegionHolding
+	(*RegionsChangeRequest)(nil),   // 23: tkcoord.v1.RegionsChangeRequest
+	(*RegionsChangeResponse)(nil),  // 24: tkcoord.v1.RegionsChangeResponse
+	(*ExchangeRequest)(nil),        // 25: tkcoord.v1.ExchangeRequest
+	(*RecentRequests)(nil),         // 26: tkcoord.v1.RecentRequests
+	(*ExchangeResponse)(nil),       // 27: tkcoord.v1.ExchangeResponse
+	(*Policy)(nil),                 // 28: tkcoord.v1.Policy
+	(*RecoveryHold)(nil),           // 29: tkcoord.v1.RecoveryHold
+	(*WatchResponse)(nil),          // 30: tkcoord.v1.WatchResponse
+	(*Call)(nil),                   // 31: tkcoord.v1.Call
+	(*Reply)(nil),                  // 32: tkcoord.v1.Reply
 }
 var file_tkcoord_v1_region_proto_depIdxs = []int32{
 	0,  // 0: tkcoord.v1.RegionExchangeRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	27, // 1: tkcoord.v1.RegionExchangeRequest.exchange:type_name -> tkcoord.v1.ExchangeRequest
-	7,  // 2: tkcoord.v1.RegionExchangeRequest.acks:type_name -> tkcoord.v1.MinimumAck
-	2,  // 3: tkcoord.v1.RegionExchangeRequest.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	28, // 4: tkcoord.v1.RegionExchangeRequest.recent_requests:type_name -> tkcoord.v1.RecentRequests
-	3,  // 5: tkcoord.v1.LocalPolicies.policies:type_name -> tkcoord.v1.LocalPolicy
-	29, // 6: tkcoord.v1.RegionExchangeResponse.exchange:type_name -> tkcoord.v1.ExchangeResponse
-	5,  // 7: tkcoord.v1.RegionExchangeResponse.root:type_name -> tkcoord.v1.RootClock
-	6,  // 8: tkcoord.v1.RegionExchangeResponse.minimum_updates:type_name -> tkcoord.v1.MinimumUpdate
-	0,  // 9: tkcoord.v1.RegionPoliciesRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	30, // 10: tkcoord.v1.RegionPoliciesResponse.policies:type_name -> tkcoord.v1.Policy
-	31, // 11: tkcoord.v1.RegionPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	0,  // 12: tkcoord.v1.RegionPingRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	0,  // 13: tkcoord.v1.RegionWatchRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	32, // 14: tkcoord.v1.RegionWatchResponse.update:type_name -> tkcoord.v1.WatchResponse
-	0,  // 15: tkcoord.v1.RegionForwardRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	15, // 16: tkcoord.v1.RegionForwardRequest.calls:type_name -> tkcoord.v1.ForwardedCall
-	33, // 17: tkcoord.v1.ForwardedCall.call:type_name -> tkcoord.v1.Call
-	17, // 18: tkcoord.v1.RegionForwardResponse.replies:type_name -> tkcoord.v1.ForwardedReply
-	34, // 19: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
-	20, // 20: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
-	22, // 21: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
-	22, // 22: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
-	22, // 23: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
-	21, // 24: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
-	2,  // 25: tkcoord.v1.ParentStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	28, // 26: tkcoord.v1.ParentStatus.recent_requests:type_name -> tkcoord.v1.RecentRequests
-	24, // 27: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
-	2,  // 28: tkcoord.v1.RegionStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	28, // 29: tkcoord.v1.RegionStatus.recent_requests:type_name -> tkcoord.v1.RecentRequests
-	23, // 30: tkcoord.v1.RegionStatus.claims:type_name -> tkcoord.v1.RegionClaim
-	1,  // 31: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
-	8,  // 32: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
-	10, // 33: tkcoord.v1.Region.Ping:input_type -> tkcoord.v1.RegionPingRequest
-	12, // 34: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
-	14, // 35: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
-	18, // 36: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
-	25, // 37: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
-	4,  // 38: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
-	9,  // 39: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
-	11, // 40: tkcoord.v1.Region.Ping:output_type -> tkcoord.v1.RegionPingResponse
-	13, // 41: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
-	16, // 42: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
-	19, // 43: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
-	26, // 44: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
-	38, // [38:45] is the sub-list for method output_type
-	31, // [31:38] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	25, // 1: tkcoord.v1.RegionExchangeRequest.exchange:type_name -> tkcoord.v1.ExchangeRequest
+	2,  // 2: tkcoord.v1.RegionExchangeRequest.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	26, // 3: tkcoord.v1.RegionExchangeRequest.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	3,  // 4: tkcoord.v1.LocalPolicies.policies:type_name -> tkcoord.v1.LocalPolicy
+	27, // 5: tkcoord.v1.RegionExchangeResponse.exchange:type_name -> tkcoord.v1.ExchangeResponse
+	5,  // 6: tkcoord.v1.RegionExchangeResponse.root:type_name -> tkcoord.v1.RootClock
+	0,  // 7: tkcoord.v1.RegionPoliciesRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	28, // 8: tkcoord.v1.RegionPoliciesResponse.policies:type_name -> tkcoord.v1.Policy
+	29, // 9: tkcoord.v1.RegionPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	0,  // 10: tkcoord.v1.RegionPingRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	0,  // 11: tkcoord.v1.RegionWatchRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	30, // 12: tkcoord.v1.RegionWatchResponse.update:type_name -> tkcoord.v1.WatchResponse
+	0,  // 13: tkcoord.v1.RegionForwardRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	13, // 14: tkcoord.v1.RegionForwardRequest.calls:type_name -> tkcoord.v1.ForwardedCall
+	31, // 15: tkcoord.v1.ForwardedCall.call:type_name -> tkcoord.v1.Call
+	15, // 16: tkcoord.v1.RegionForwardResponse.replies:type_name -> tkcoord.v1.ForwardedReply
+	32, // 17: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
+	18, // 18: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
+	20, // 19: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
+	20, // 20: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
+	20, // 21: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
+	19, // 22: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
+	2,  // 23: tkcoord.v1.ParentStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	26, // 24: tkcoord.v1.ParentStatus.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	22, // 25: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
+	2,  // 26: tkcoord.v1.RegionStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	26, // 27: tkcoord.v1.RegionStatus.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	21, // 28: tkcoord.v1.RegionStatus.claims:type_name -> tkcoord.v1.RegionClaim
+	1,  // 29: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
+	6,  // 30: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
+	8,  // 31: tkcoord.v1.Region.Ping:input_type -> tkcoord.v1.RegionPingRequest
+	10, // 32: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
+	12, // 33: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
+	16, // 34: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
+	23, // 35: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
+	4,  // 36: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
+	7,  // 37: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
+	9,  // 38: tkcoord.v1.Region.Ping:output_type -> tkcoord.v1.RegionPingResponse
+	11, // 39: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
+	14, // 40: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
+	17, // 41: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
+	24, // 42: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
+	36, // [36:43] is the sub-list for method output_type
+	29, // [29:36] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_region_proto_init() }
@@ -2483,14 +2219,14 @@ func file_tkcoord_v1_region_proto_init() {
 	file_tkcoord_v1_admin_proto_init()
 	file_tkcoord_v1_edge_proto_init()
 	file_tkcoord_v1_relay_proto_init()
-	file_tkcoord_v1_region_proto_msgTypes[25].OneofWrappers = []any{}
+	file_tkcoord_v1_region_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_region_proto_rawDesc), len(file_tkcoord_v1_region_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   27,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

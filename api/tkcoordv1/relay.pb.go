@@ -272,8 +272,6 @@ type Call struct {
 	// limit can raise a key's limit, so these numbers are not part of the request, which any client
 	// can send.
 	Limits []*PartLimits `protobuf:"bytes,18,rep,name=limits,proto3" json:"limits,omitempty"`
-	// For a charge, true if a region's leader must pay for it from the region's guaranteed minimums.
-	FromMinimum bool `protobuf:"varint,19,opt,name=from_minimum,json=fromMinimum,proto3" json:"from_minimum,omitempty"`
 	// For a reservation and for Settle, a 16-byte hash that identifies the caller. Unlike scope, it
 	// is empty in every cluster of a tree if the caller is not authenticated.
 	ReservationOwner []byte `protobuf:"bytes,21,opt,name=reservation_owner,json=reservationOwner,proto3" json:"reservation_owner,omitempty"`
@@ -453,13 +451,6 @@ func (x *Call) GetLimits() []*PartLimits {
 		return x.Limits
 	}
 	return nil
-}
-
-func (x *Call) GetFromMinimum() bool {
-	if x != nil {
-		return x.FromMinimum
-	}
-	return false
 }
 
 func (x *Call) GetReservationOwner() []byte {
@@ -1112,7 +1103,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\x93\a\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xf0\x06\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -1136,8 +1127,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x05audit\x18\x10 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x05audit\x12%\n" +
 	"\x0eby_application\x18\x1b \x01(\bR\rbyApplication\x12\x17\n" +
 	"\ano_wait\x18\x11 \x01(\bR\x06noWait\x12.\n" +
-	"\x06limits\x18\x12 \x03(\v2\x16.tkcoord.v1.PartLimitsR\x06limits\x12!\n" +
-	"\ffrom_minimum\x18\x13 \x01(\bR\vfromMinimum\x12+\n" +
+	"\x06limits\x18\x12 \x03(\v2\x16.tkcoord.v1.PartLimitsR\x06limits\x12+\n" +
 	"\x11reservation_owner\x18\x15 \x01(\fR\x10reservationOwner\x12\x17\n" +
 	"\adry_run\x18\x16 \x01(\bR\x06dryRun\x12 \n" +
 	"\fmay_skip_log\x18\x17 \x01(\bR\n" +

@@ -115,13 +115,10 @@ func EscrowStatusToProto(x *fsm.PolicyStatus, mayBeHome bool) *tkcoordv1.EscrowS
 	c := &x.Counters
 	e := &tkcoordv1.EscrowStatus{
 		Policy: x.Name, Outage: "fail-closed", Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Outstanding: int64(c.LiveOutstanding),
-		Minimum: int64(x.RegionMinimumCredits), Refused: c.Refused,
-		MinimumStartsInMs: int64(x.RegionMinimumStartsIn), MinimumExceptions: int64(x.RegionMinimumExceptions),
+		Refused:   c.Refused,
 		Forwarded: !x.ServedFromEscrow(policy.Charge) && !x.Leasing.ByNodes,
 	}
-	if x.RegionMinimumCredits > 0 {
-		e.Outage = "minimum"
-	} else if mayBeHome && x.MayHaveHomes {
+	if mayBeHome && x.MayHaveHomes {
 		e.Outage = "half"
 	}
 	if x.Guard.Shared > 0 {
@@ -133,8 +130,7 @@ func EscrowStatusToProto(x *fsm.PolicyStatus, mayBeHome bool) *tkcoordv1.EscrowS
 // RegionHoldingToProto converts what a region holds under one policy.
 func RegionHoldingToProto(h fsm.RegionHolding) *tkcoordv1.RegionHolding {
 	return &tkcoordv1.RegionHolding{
-		Policy: h.Policy, Keys: h.Keys, Held: int64(h.Held), Used: int64(h.Used), Minimum: int64(h.Minimum),
-		Unacknowledged: h.Unacknowledged, Unspent: int64(h.Unspent), MinimumUntilMs: int64(h.MinimumUntil),
+		Policy: h.Policy, Keys: h.Keys, Held: int64(h.Held), Used: int64(h.Used), Unspent: int64(h.Unspent),
 	}
 }
 

@@ -42,7 +42,7 @@ func listedStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) 
 		Allowed: decision.Allowed, Reason: decision.Reason, RetryAfterMs: decision.TrueRetryAfterMs(), Unenforced: s.InShadow,
 		Policy: policyName, Key: strings.ToValidUTF8(s.Key, "\uFFFD"), Record: keyRecordToProto(&s.Record), Unlimited: s.Unlimited,
 		Weight: weightToFloat(s.Weight), Source: limitSources[s.Source], Plan: s.Plan, Pattern: s.Pattern,
-		Used: int64(s.Used), Leased: int64(s.Leased), Withheld: int64(s.Withheld), ToppedUp: int64(s.ToppedUp),
+		Used: int64(s.Used), Leased: int64(s.Leased), ToppedUp: int64(s.ToppedUp),
 		Forgiven: int64(s.Forgiven), Reserved: int64(s.Reserved),
 		ResetAtMs: int64(s.ResetAt), NowMs: int64(now), InFlight: s.InFlight, Waiting: s.Waiting, Window: s.Window, Known: s.IsKnown(),
 	}

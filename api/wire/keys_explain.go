@@ -36,10 +36,6 @@ func explainKey(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 	if plan := s.Record.GetPlan(); plan != "" && s.Source != tkcoordv1.LimitSource_LIMIT_SOURCE_RECORD {
 		sentences = append(sentences, fmt.Sprintf("The key's record names the plan %s, which the policy no longer has.", plan))
 	}
-	if s.Withheld > 0 {
-		sentences = append(sentences,
-			fmt.Sprintf("Regions keep %d units as their guaranteed minimums, which only their own requests can use.", s.Withheld))
-	}
 	if h := s.Home; h.GetUsageAgeMs() > 0 {
 		sentences = append(sentences, fmt.Sprintf("These figures lack what the key's home, the region %s, has admitted in the last %s. "+
 			"The nodes of that region show the current usage.", h.Region, formatWait(h.UsageAgeMs)))

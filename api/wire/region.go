@@ -40,11 +40,6 @@ func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.Regi
 		Exchange: w, RoundTripMs: int64(x.RoundTrip), Draining: x.Draining, AcceptedBy: x.AcceptedBy, Delegations: x.Homes.Encode(),
 	}
 	req.LocalPolicies = LocalReportToProto(x.Local)
-	for _, a := range x.Acks {
-		req.Acks = append(req.Acks, &tkcoordv1.MinimumAck{
-			Policy: a.Policy, Generation: a.Generation, UntilMs: int64(a.Until), Kept: int64(a.Kept),
-		})
-	}
 	return req
 }
 
@@ -72,14 +67,6 @@ func RegionExchangeCommand(req *tkcoordv1.RegionExchangeRequest, c Cluster) (*fs
 		return nil, err
 	}
 	cmd.EdgeID, cmd.Local = req.Identity.GetRegion(), localReportFromProto(req.LocalPolicies)
-	for _, a := range req.Acks {
-		cmd.Acks = append(cmd.Acks, region.MinimumAck{
-			Policy:     a.GetPolicy(),
-			Generation: a.GetGeneration(),
-			Until:      clock.Millis(a.GetUntilMs()),
-			Kept:       escrow.Credits(a.GetKept()),
-		})
-	}
 	return cmd, nil
 }
 
@@ -123,16 +110,6 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 	}
 	res.Exchange.PolicyVersion, res.Exchange.DriftPpm, res.Exchange.SlewPpm = n.PolicyVersion, uint32(root.Rates.Drift),
 		uint32(root.Rates.Slew)
-	for _, h := range n.MinimumUpdates {
-		res.MinimumUpdates = append(res.MinimumUpdates, &tkcoordv1.MinimumUpdate{
-			Policy:        h.Policy,
-			Generation:    h.Generation,
-			Credits:       int64(h.Credits),
-			FromMs:        int64(h.From),
-			ExceptKeys:    []byte(h.Except),
-			ExceptUntilMs: int64(h.ExceptUntil),
-		})
-	}
 	return res
 }
 
@@ -150,15 +127,6 @@ func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder,
 			PolicyVersion: root.GetPolicyVersion(), Rates: clock.Rates{Drift: clock.PPM(x.GetDriftPpm()), Slew: clock.PPM(x.GetSlewPpm())},
 		}}}}
 	r.ParentStatus.Homes, r.Err = fsm.DecodeHomeReply(res.GetDelegations())
-	for _, h := range res.GetMinimumUpdates() {
-		r.ParentStatus.MinimumUpdates = append(r.ParentStatus.MinimumUpdates, region.MinimumUpdate{
-			Policy: h.Policy,
-			MinimumSize: region.MinimumSize{
-				Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs),
-				Except: region.KeySet(h.ExceptKeys), ExceptUntil: clock.Millis(h.ExceptUntilMs),
-			},
-		})
-	}
 	for _, a := range x.GetLeaseResponses() {
 		r.Leases = append(r.Leases, fsm.LeaseResponse{
 			Err: problemFromProto(a.Problem), Window: escrow.Window{
@@ -244,7 +212,7 @@ func ChangeRegionCommand(req *tkcoordv1.RegionsChangeRequest) (fsm.ChangeRegion,
 	}
 	if action == fsm.DestroyRegion && !req.ConfirmDestroyed {
 		return fsm.ChangeRegion{}, &fsm.FieldError{Field: "confirm_destroyed", Value: "false", Want: "true, which confirms that no node " +
-			"of the region will run again: a region that is only cut off goes on spending its guaranteed minimums and its half " +
+			"of the region will run again: a region that is only cut off goes on spending its half " +
 			"of each delegated key, and limits are exceeded by that much"}
 	}
 	return fsm.ChangeRegion{

@@ -194,7 +194,7 @@ tests:
       - {eval_time: 2m30s, alertname: TkcoordParentUnreachable, exp_alerts: []}
       - eval_time: 3m
         alertname: TkcoordParentUnreachable
-        exp_alerts: [{exp_labels: {severity: critical}, exp_annotations: {summary: "The region cannot reach its parent, and has only half of each delegated key and its guaranteed minimums", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordparentunreachable'}}]
+        exp_alerts: [{exp_labels: {severity: critical}, exp_annotations: {summary: "The region cannot reach its parent, and has only half of each delegated key", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordparentunreachable'}}]
   - name: TkcoordParentMismatch
     interval: 1m
     input_series:

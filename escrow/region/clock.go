@@ -41,10 +41,8 @@ type ParentState struct {
 	// LastReplyAt is when the newest clock sample was applied, on the region's clock. It is 0 if
 	// there has been none.
 	LastReplyAt clock.Millis
-	// EarliestAtReply is the value that Earliest had at LastReplyAt.
+	// EarliestAtReply is the value that Earliest had at LastReplyAt, or 0 before the first sample of the session.
 	EarliestAtReply clock.Millis
-	// HomeTimeAtReply is the value that HomeTime had at LastReplyAt, or 0 before the first sample of the session.
-	HomeTimeAtReply clock.Millis
 
 	// ForgottenStart is the latest start, on the parent's clock, of a term whose pending units the
 	// region has forgotten, or 0. No timestamp proves that a term is over, because a request whose
@@ -61,7 +59,7 @@ type ParentState struct {
 	// Unreachable is true while the parent does not reply, or replies that it grants nothing.
 	Unreachable bool
 	// ParentCutOff is true if Unreachable is set although the parent replies, because the parent gets no
-	// grants from its own parent. It may still admit forwarded requests from its guaranteed minimum.
+	// grants from its own parent. It may still decide forwarded requests as the home of their keys.
 	ParentCutOff bool
 	// Removed is true if the parent has removed this region.
 	Removed bool
@@ -79,26 +77,22 @@ func (p *ParentState) Latest(term uint64, now clock.Millis) (at clock.Millis, ok
 }
 
 // Earliest returns a low estimate of the root's clock when the region's clock shows now, or 0 before
-// the first reply. It never decreases, and it decides when the windows of a guaranteed minimum open.
+// the first clock sample of the session. It never decreases within a session.
 // It is a lower bound unless the root lost time in an election or an outage.
 func (p *ParentState) Earliest(now clock.Millis) clock.Millis {
-	if p.LastReplyAt == 0 {
+	if p.EarliestAtReply == 0 {
 		return 0
 	}
 	return min(p.EarliestAtReply+p.Root.Rates.MinElapsed(now-p.LastReplyAt), clock.MaxInstant)
 }
 
 // HomeTime returns the time, on the root's clock, at which the region decides its delegated keys when its own clock shows now. It is
-// never before the stamp of a delegation. It is like Earliest, but begins anew with each session, because no key is used in two
-// sessions, and the clock of a recovered root may be behind that of the lost one.
+// never before the stamp of a delegation. It begins anew with each session, which is safe because no key is used in two sessions.
 func (p *ParentState) HomeTime(now clock.Millis) clock.Millis {
 	if mutant.Active(mutant.HomeOwnClock) {
 		return now
 	}
-	if p.HomeTimeAtReply == 0 {
-		return 0
-	}
-	return min(p.HomeTimeAtReply+p.Root.Rates.MinElapsed(now-p.LastReplyAt), clock.MaxInstant)
+	return p.Earliest(now)
 }
 
 // RoundTrip returns the duration of the latest exchange with the parent in ms, but at most a second.
@@ -121,31 +115,15 @@ func (p *ParentState) IsStale(seq uint64, root *RootClock) bool {
 // stepped in between, and credits granted after a step must not be leased by a sample from before.
 func (p *ParentState) ApplySample(root RootClock, term uint64, sentAt, now clock.Millis) {
 	p.EarliestAtReply = max(p.Earliest(now), root.RootStamp)
-	p.HomeTimeAtReply = max(p.HomeTime(now), root.RootStamp)
 	p.LastReplyAt = now
 	p.Root, p.Term, p.SentAt = root, term, min(sentAt, now)
-}
-
-// WithoutSession returns the state of a region that starts a new session as the given holder, and keeps its
-// guaranteed minimums. Earliest continues, so that no window of a minimum is opened again.
-func (p *ParentState) WithoutSession(as escrow.Holder) ParentState {
-	return ParentState{
-		Holder: as, Root: RootClock{Rates: p.Root.Rates}, SentAt: p.SentAt, LastReplyAt: p.LastReplyAt, EarliestAtReply: p.EarliestAtReply,
-		Unreachable: p.Unreachable,
-	}
-}
-
-// IsClockCorrected reports whether root, from the first clock sample after WithoutSession, shows that the
-// recovery has set the root's clock far back. The region's windows would then stay ahead of the root's.
-func (p *ParentState) IsClockCorrected(root *RootClock, now clock.Millis) bool {
-	return p.Root.RootStamp == 0 && root.RootStamp+escrow.MaxLease < p.Earliest(now)
 }
 
 // DropSample invalidates the clock sample, so that Latest fails until the next reply.
 func (p *ParentState) DropSample() { p.Root.Latest = 0 }
 
 // Step records that the region's clock has jumped forward by the given amount. Earliest ignores
-// the jump, so that a wrong wall clock in the region cannot open windows of a guaranteed minimum.
+// the jump, so that a wrong wall clock in the region cannot open the windows of delegated keys.
 // Latest counts it as elapsed time, which is safe for an upper bound.
 func (p *ParentState) Step(by clock.Millis) {
 	if p.LastReplyAt != 0 {

@@ -11,12 +11,11 @@
 //
 // For each key and window, the credits spent in the whole tree do not exceed the root's limit:
 //
-//	root:    spent at the root + Σ (granted − returned) + Σ withheld minimums <= limit
-//	region:  spent in the region + leased to its holders <= minimum + granted − returned
+//	root:    spent at the root + Σ (granted − returned) <= limit
+//	region:  spent in the region + leased to its holders <= granted − returned
 //
-// The root's [escrow.Ledger] keeps the first line, with the capacity from
-// [WithheldMinimums.Capacity]. An [Escrow] keeps the second. In addition, granted credits must be
-// spent before their window ends on the root's clock, or they would add to the next window's.
+// The root's [escrow.Ledger] keeps the first line, and an [Escrow] keeps the second. In addition, granted
+// credits must be spent before their window ends on the root's clock, or they would add to the next window's.
 // A region therefore never compares a window with its own clock. It derives bounds on the root's
 // clock from the parent's replies; see [ParentState].
 //
@@ -38,20 +37,7 @@
 // A clock sample is therefore valid only in the Raft term that took it, and a reply to an earlier
 // term's request is refused. Until the first reply of its own term, the new leader spends no granted
 // credits, and the root decides its requests; see [ErrNoEscrow]. That one reply renews all escrows,
-// because each lease is counted from the root's newest timestamp; see [Escrow.Offer]. If the parent
-// is unreachable, the leader spends only the guaranteed minimum.
-//
-// # Guaranteed minimums
-//
-// A policy may guarantee each region a part of every window, which the root withholds from all
-// other holders. The region may spend that part even while the root is unreachable. It opens windows
-// by a low estimate of the root's clock, and spends each window's minimum once. A minimum changes in
-// two steps: the root sends a [MinimumUpdate], and withholds the larger of the old and the new size
-// until a [MinimumAck] says from which window on the old size is no longer in use. A new size applies
-// to the current window, except for the keys that the update lists as having too little left.
-//
-// When the root is recovered, a region keeps its minimums and what it has spent of them, and reports
-// their sizes to the recovered root; see [Minimum.Keep] and [Escrow.WithoutGrants].
+// because each lease is counted from the root's newest timestamp; see [Escrow.Offer].
 //
 // # Pending units
 //
@@ -60,7 +46,6 @@
 // credits when the term expires. A region is such a holder to its parent, and such an owner to its
 // own holders. It counts its deadline from its own request, grants no TTL beyond that deadline, and
 // reports a credit as used only after a holder has reported it or the holder's term has expired.
-// There are no guaranteed minimums.
 //
 // # Reading order
 //
@@ -68,9 +53,6 @@
 //	escrow.go    what a region holds of one budget: Grant, Escrow
 //	offer.go     what it may spend or lease at one instant: Offer
 //	pending.go   escrows of pending units
-//	minimum.go   guaranteed minimums in a region: Minimum
-//	keyset.go    the keys to which a new minimum does not apply yet: KeySet
-//	withheld.go  guaranteed minimums at the root: WithheldMinimums
 //
 // The transcripts fsm/testdata/region_*.txt show the rules at work, and docs/decisions/regions.md
 // gives the reasons for them.

@@ -1,7 +1,6 @@
 package region
 
 import (
-	"cmp"
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -9,25 +8,11 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// A Policy is the part of one of the root's policies that the rules depend on.
-type Policy struct {
-	Name    string
-	Limit   escrow.Credits // for each window of a key that has no other limit
-	Cadence escrow.Cadence
-	// Minimum is the guaranteed minimum that the operator has configured for each region.
-	Minimum escrow.Credits
-	// MaxLeaseTTL is the maximum TTL of a lease that this cluster grants under the policy, in ms.
-	MaxLeaseTTL clock.Millis
-}
-
 // Inputs are the state of a region, apart from the Escrow, when it applies one command.
 type Inputs struct {
-	Policy Policy
-	// Minimum is the region's guaranteed minimum under Policy.
-	Minimum *Minimum
-	// Key is the key of the Escrow.
-	Key    []byte
 	Parent *ParentState
+	// MaxLeaseTTL is the maximum TTL of a lease that this cluster grants under the policy, in ms.
+	MaxLeaseTTL clock.Millis
 	// Term and Now are the Raft term of the log entry, and the region's clock.
 	Term uint64
 	Now  clock.Millis
@@ -66,22 +51,13 @@ type Upstream struct {
 // An Escrow is what a region holds of one budget of the root, in the newest window that the region
 // knows. A fixed window has the same start in all clusters. The zero Escrow has no window yet.
 //
-// Invariant: Returned <= Granted, and Outstanding() <= Minimum + Granted − Returned.
+// Invariant: Returned <= Granted, and Outstanding() <= Granted − Returned.
 type Escrow struct {
 	// Ledger counts what the region has spent and what it has leased to its own holders. Its
 	// capacity is not used; see Free.
 	escrow.Ledger
 	// Granted and Returned are the region's totals at its parent for the window.
 	Granted, Returned escrow.Credits
-	// Minimum is the region's guaranteed minimum in the window, without Forfeited.
-	Minimum escrow.Credits
-	// Forfeited is how much of the minimum the region had spent or leased before this escrow began. The root
-	// may open a second window within one window of the cadence, or be recovered, but the minimum is
-	// spent only once.
-	Forfeited escrow.Credits
-	// UsedOfGrant is how many granted credits were used when Minimum last rose. The parent may have been
-	// told of them, so the new minimum cannot pay for them.
-	UsedOfGrant escrow.Credits
 
 	// LeaseLength is the length of the region's lease in ms. Granted credits may be spent until the
 	// root's clock shows RootClock.RootStamp + LeaseLength. It is 0 while the parent recalls them.
@@ -110,30 +86,27 @@ type Retention struct {
 	GrantEnd clock.Millis
 	// StepMargin is for how many ms after a step of the root's clock such a window may last.
 	StepMargin clock.Millis
-	// MinimumEnd is the latest end of a window in which the region had a guaranteed minimum.
-	MinimumEnd clock.Millis
 }
 
 // Held returns the credits that the region has for the window, whether spent or not.
-func (e *Escrow) Held() escrow.Credits { return e.Minimum + e.Granted - e.Returned }
+func (e *Escrow) Held() escrow.Credits { return e.Granted - e.Returned }
 
 // Free returns the credits that the region has neither spent nor leased.
 func (e *Escrow) Free() escrow.Credits { return min(e.Held(), escrow.MaxCredits) - e.Outstanding() }
 
-// Holding returns the totals that the region reports to its parent. The guaranteed minimum is spent
-// first, because it cannot be recalled for the requests of other regions.
+// Holding returns the totals that the region reports to its parent.
 func (e *Escrow) Holding() escrow.Holding {
 	return escrow.Holding{
 		Window:    e.Window(),
-		Allotment: escrow.Allotment{Granted: e.Granted, Returned: e.Returned, Used: max(e.UsedOfGrant, e.Used()-e.Minimum)},
+		Allotment: escrow.Allotment{Granted: e.Granted, Returned: e.Returned, Used: e.Used()},
 	}
 }
 
 // Check returns an error if the invariant is broken or the window is empty.
 func (e *Escrow) Check() error {
 	if w := e.Window(); e.Free() < 0 || e.Returned > e.Granted || w.Start >= w.End {
-		return fmt.Errorf("inconsistent escrow in window %v: outstanding %d, minimum %d, granted %d, returned %d",
-			w, e.Outstanding(), e.Minimum, e.Granted, e.Returned)
+		return fmt.Errorf("inconsistent escrow in window %v: outstanding %d, granted %d, returned %d",
+			w, e.Outstanding(), e.Granted, e.Returned)
 	}
 	return nil
 }
@@ -148,13 +121,11 @@ func (e *Escrow) ApplyGrant(in *Inputs, g *Grant) {
 	root := &in.Parent.Root
 	switch {
 	case e.precedes(g.Window):
-		e.open(in, g.Window)
+		*e = Escrow{Ledger: e.Next(g.Window, escrow.MaxCredits), Retention: e.Retention}
 		if g.Window.Start <= root.RootStamp { // the root has left all earlier windows
 			e.Retention.GrantEnd, e.Retention.StepMargin = 0, 0
 		}
 	case g.Window.Start < e.Window().Start:
-		// The region has opened a window with its minimum before the root did, so the parent has
-		// nothing to grant in that window yet.
 		return
 	}
 	// The root may have moved the end of the window in either direction.
@@ -180,72 +151,11 @@ func (e *Escrow) precedes(w escrow.Window) bool {
 	return e.Window() == escrow.Window{} || w.Start > e.Window().Start
 }
 
-// open moves the escrow to the later window w, in which it holds only the guaranteed minimum.
-func (e *Escrow) open(in *Inputs, w escrow.Window) {
-	forfeited := escrow.Credits(0)
-	if e.Retention.MinimumEnd > w.Start && e.Retention.MinimumEnd == in.Policy.windowEnd(w.Start) {
-		forfeited = e.Forfeited + e.takenOfMinimum()
-	}
-	*e = Escrow{
-		Ledger:    e.Next(w, escrow.MaxCredits),
-		Forfeited: forfeited,
-		Upstream:  Upstream{Limit: e.Limit, AllHolders: e.AllHolders},
-		Retention: e.Retention,
-	}
-	e.raiseMinimum(in)
-	rest := max(0, cmp.Or(e.Limit, in.Policy.Limit)-e.Minimum)
-	e.ParentLeft, e.Obtainable = rest, rest
-}
-
-// raiseMinimum gives the escrow the guaranteed minimum of its window, if that is more than it has.
-func (e *Escrow) raiseMinimum(in *Inputs) {
-	start := e.Window().Start
-	if n := in.Minimum.In(in.Policy.Cadence, in.Key, start, in.Parent.Earliest(in.Now)) - e.Forfeited; n > e.Minimum {
-		e.UsedOfGrant, e.Minimum = e.Holding().Used, n
-		e.Retention.MinimumEnd = max(e.Retention.MinimumEnd, in.Policy.windowEnd(start))
-	}
-}
-
-// takenOfMinimum returns how much of Minimum is spent or leased.
-func (e *Escrow) takenOfMinimum() escrow.Credits {
-	return min(e.Minimum, max(0, e.Outstanding()-e.UsedOfGrant))
-}
-
-// MinimumLeft returns the credits that the result of WithoutGrants holds.
-func (e *Escrow) MinimumLeft() escrow.Credits {
-	if e.Retention.MinimumEnd == 0 {
-		return 0
-	}
-	return e.Minimum - e.takenOfMinimum()
-}
-
-// WithoutGrants returns what remains of the escrow when the region starts a new session at a recovered
-// root: the part of the guaranteed minimum that is neither spent nor leased. ok is false if the key never
-// had a minimum, so that nothing need be kept.
-func (e *Escrow) WithoutGrants() (rest Escrow, ok bool) {
-	if e.Retention.MinimumEnd == 0 {
-		return Escrow{}, false
-	}
-	taken := e.takenOfMinimum()
-	return Escrow{
-		Ledger:    escrow.Open(e.Window(), escrow.MaxCredits),
-		Minimum:   e.Minimum - taken,
-		Forfeited: e.Forfeited + taken,
-		Upstream:  Upstream{Limit: e.Limit},
-		Retention: Retention{MinimumEnd: e.Retention.MinimumEnd},
-	}, true
-}
-
-// windowEnd returns the end of the window of the policy's cadence that contains the instant at.
-func (p *Policy) windowEnd(at clock.Millis) clock.Millis {
-	return min(p.Cadence.At(at).End, clock.MaxInstant)
-}
-
 // Return gives up the granted credits that are neither spent nor leased. The region may report the new
 // total to its parent only after the return is in its log. Otherwise its next leader could spend the
 // credits again.
 func (e *Escrow) Return() {
-	n := min(e.Granted-e.Returned-e.UsedOfGrant, e.Held()-e.Outstanding())
+	n := e.Held() - e.Outstanding()
 	e.Returned += n
 	e.ParentLeft = min(e.ParentLeft+n, escrow.MaxCredits)
 }
@@ -258,8 +168,7 @@ func (e *Escrow) IsRecalled() bool { return e.LeaseLength == 0 && e.LastReplyAt 
 // For fixed windows, a timestamp must prove that the root has left every window in which it granted
 // credits, even if all of them were returned. Otherwise the parent could repeat its total, and the
 // region would take it for new credits. A step of the root's clock may have extended such a window
-// by StepMargin. Likewise, the region must be unable to open a window of its guaranteed minimum a
-// second time.
+// by StepMargin.
 func (e *Escrow) Expired(parent *ParentState, now clock.Millis) bool {
 	if e.IsPending() {
 		return now >= e.LastReplyAt+pendingRetention
@@ -272,5 +181,5 @@ func (e *Escrow) Expired(parent *ParentState, now clock.Millis) bool {
 	if root.RootStamp < r.GrantEnd || mayBeExtended {
 		return false
 	}
-	return parent.Earliest(now) >= max(e.Window().End, r.MinimumEnd)
+	return parent.Earliest(now) >= e.Window().End
 }

@@ -7,10 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// testPolicy allows 100 credits in windows of 10 s, and guarantees each region 20 of them.
-var testPolicy = Policy{
-	Name: "api", Limit: 100, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 10_000}, Minimum: 20, MaxLeaseTTL: 30_000,
-}
+var testCadence = escrow.Cadence{Kind: escrow.Fixed, Period: 10_000}
 
 // A fixture is a region with one escrow.
 type fixture struct {
@@ -19,26 +16,21 @@ type fixture struct {
 }
 
 // newFixture returns a region that has just applied the reply of sampledParent. Its escrow has no
-// window, and it has no guaranteed minimum.
+// window.
 func newFixture() *fixture {
-	return &fixture{Inputs: Inputs{Policy: testPolicy, Minimum: &Minimum{}, Parent: sampledParent(), Term: 1, Now: 5020}}
+	return &fixture{Inputs: Inputs{MaxLeaseTTL: 30_000, Parent: sampledParent(), Term: 1, Now: 5020}}
 }
 
 // grant applies a grant for the window that starts at start. The parent has 30 credits left.
 func (f *fixture) grant(start clock.Millis, total escrow.Credits, ttl clock.Millis) {
 	upstream := Upstream{ParentLeft: 30, Obtainable: 70}
-	f.ApplyGrant(&f.Inputs, &Grant{Window: testPolicy.Cadence.At(start), Granted: total, TTL: ttl, Upstream: upstream})
+	f.ApplyGrant(&f.Inputs, &Grant{Window: testCadence.At(start), Granted: total, TTL: ttl, Upstream: upstream})
 }
 
 // reply advances the region's clock by ms, and applies a reply that took no time.
 func (f *fixture) reply(ms clock.Millis, root RootClock) {
 	f.Now += ms
 	f.Parent.ApplySample(root, f.Term, f.Now, f.Now)
-}
-
-// guarantee gives the region a minimum of 20 credits in all windows.
-func (f *fixture) guarantee() {
-	f.Inputs.Minimum.Apply(&f.Policy, MinimumSize{Generation: 1, Credits: 20}, 0)
 }
 
 func TestEscrowTotals(t *testing.T) {
@@ -66,16 +58,6 @@ func TestEscrowTotals(t *testing.T) {
 			},
 			totals{100_000, 40, 25, 0, 30},
 		},
-		{
-			"the minimum adds to a grant, and is never returned",
-			func(f *fixture) {
-				f.guarantee()
-				f.reply(10_000, rootAt(110_000))
-				f.grant(110_000, 10, 5000)
-				f.Return()
-			},
-			totals{110_000, 10, 10, 20, 40},
-		},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -93,17 +75,16 @@ func TestEscrowTotals(t *testing.T) {
 	}
 }
 
-func TestHoldingCountsTheMinimumFirst(t *testing.T) {
+func TestHolding(t *testing.T) {
 	f := newFixture()
-	f.guarantee()
 	f.grant(100_000, 10, 5000)
-	f.Take(25)
+	f.Take(5)
 	if got, want := f.Holding().Allotment, (escrow.Allotment{Granted: 10, Used: 5}); got != want {
 		t.Errorf("Holding() = %+v, want %+v", got, want)
 	}
 	f.Take(6)
 	if f.Check() == nil {
-		t.Error("Check() = nil with 31 of 30 credits spent, want an error")
+		t.Error("Check() = nil with 11 of 10 credits spent, want an error")
 	}
 }
 
@@ -138,15 +119,5 @@ func TestExpired(t *testing.T) {
 				t.Errorf("Expired() = %t, want %t", got, tt.want)
 			}
 		})
-	}
-}
-
-// If the root shortens a window, the region must still not open it again with a fresh minimum.
-func TestEscrowOutlivesWindowOfMinimum(t *testing.T) {
-	f := newFixture()
-	f.guarantee()
-	f.ApplyGrant(&f.Inputs, &Grant{Window: escrow.Window{Start: 100_000, End: 102_000}})
-	if f.Expired(f.Parent, f.Now+10_000) || !f.Expired(f.Parent, f.Now+10_001) {
-		t.Errorf("the escrow does not expire when the root's clock reaches 110000; its retention is %+v", f.Retention)
 	}
 }

@@ -14,7 +14,6 @@ func TestOffer(t *testing.T) {
 	var (
 		granted     = func(f *fixture) { f.grant(100_000, 40, 5000) }
 		recalled    = func(f *fixture) { f.grant(100_000, 40, 0) }
-		guaranteed  = (*fixture).guarantee
 		election    = func(f *fixture) { f.Term++ }
 		unreachable = func(f *fixture) { f.Parent.Unreachable = true }
 		removed     = func(f *fixture) { f.Parent.Unreachable, f.Parent.Removed = true, true }
@@ -44,18 +43,7 @@ func TestOffer(t *testing.T) {
 		{"a recall ends with the next grant", []event{granted, recalled, granted}, 40, 4979, nil},
 		{"the lease outlasts the loss of the parent", []event{granted, unreachable, wait(1000)}, 40, 3979, nil},
 		{"the lease ends without the parent", []event{granted, unreachable, wait(5000)}, 0, 0, ErrParentUnreachable},
-		{"a removed region has nothing", []event{guaranteed, granted, removed}, 0, 0, ErrParentUnreachable},
-
-		{"the minimum needs no grant", []event{guaranteed}, 20, 9978, nil},
-		{"the minimum adds to a grant", []event{guaranteed, granted}, 60, 4979, nil},
-		{"a new leader with a minimum needs a reply", []event{guaranteed, election}, 0, 0, ErrNoEscrow},
-		{"the minimum survives an election without the parent", []event{guaranteed, election, unreachable}, 20, 9999, nil},
-		{"an ended lease needs a renewal", []event{guaranteed, granted, wait(5000)}, 0, 0, ErrNoEscrow},
-		{"only the minimum outlasts the lease", []event{guaranteed, granted, spend(5), unreachable, wait(5000)}, 15, 5000, nil},
-		{"the minimum is spent first", []event{guaranteed, granted, spend(30), unreachable, wait(5000)}, 0, 5000, nil},
-		{"a recall leaves the rest of the minimum", []event{guaranteed, granted, spend(5), recalled}, 15, 9978, nil},
-		{"each window has a new minimum", []event{guaranteed, granted, spend(60), unreachable, wait(10_001)}, 20, 9999, nil},
-		{"the bounds are in different windows", []event{guaranteed, wait(9990)}, 0, 0, ErrBetweenWindows},
+		{"a removed region has nothing", []event{granted, removed}, 0, 0, ErrParentUnreachable},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -88,12 +76,11 @@ func (f *fixture) mustOffer(t *testing.T, ttl, age clock.Millis) Offer {
 
 func TestRemaining(t *testing.T) {
 	f := newFixture()
-	f.guarantee()
 	f.grant(100_000, 40, 5000)
 	f.Take(25)
 	f.Grant(1, 10)
-	if got := f.Remaining(); got != 65 {
-		t.Errorf("Remaining() = %d, want 65: the minimum of 20 and 70 of the parent, less 25 that are spent", got)
+	if got := f.Remaining(); got != 45 {
+		t.Errorf("Remaining() = %d, want 45: 70 of the parent, less 25 that are spent", got)
 	}
 }
 

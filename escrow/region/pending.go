@@ -69,7 +69,7 @@ func (e *Escrow) offerPending(in *Inputs) (Offer, error) {
 	}
 	o, parent := Offer{escrow: e}, in.Parent
 	if e.RaftTerm == in.Term && !parent.Removed {
-		o.TTL = min(max(0, e.LeaseLength-parent.Root.Rates.MaxElapsed(in.Now-e.SentAt)), in.Policy.MaxLeaseTTL)
+		o.TTL = min(max(0, e.LeaseLength-parent.Root.Rates.MaxElapsed(in.Now-e.SentAt)), in.MaxLeaseTTL)
 	}
 	switch {
 	case o.TTL > 0:

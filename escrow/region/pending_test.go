@@ -11,7 +11,7 @@ import (
 // newPendingFixture returns a region that has requested 100 pending units at 1000 and got them at
 // 1100, in a term that began at 50,000 on the parent's clock.
 func newPendingFixture() *fixture {
-	f := &fixture{Inputs: Inputs{Policy: Policy{MaxLeaseTTL: escrow.MaxPendingLease}, Parent: new(ParentState), Term: 1}}
+	f := &fixture{Inputs: Inputs{MaxLeaseTTL: escrow.MaxPendingLease, Parent: new(ParentState), Term: 1}}
 	f.replyAt(1100, pendingGrant(50_000, 100, 5000))
 	return f
 }
@@ -51,7 +51,7 @@ func TestPendingOffer(t *testing.T) {
 		{"a recall", func(f *fixture) { f.replyAt(1200, pendingGrant(50_000, 100, 0)) }, 0, 0, nil},
 		{"a removed region", func(f *fixture) { f.Parent.Removed = true }, 0, 0, ErrNoEscrow},
 		{"an unreachable parent", func(f *fixture) { f.Parent.Unreachable, f.Now = true, 5999 }, 0, 0, ErrParentUnreachable},
-		{"the region's own maximum", func(f *fixture) { f.Policy.MaxLeaseTTL = 300 }, 300, 100, nil},
+		{"the region's own maximum", func(f *fixture) { f.MaxLeaseTTL = 300 }, 300, 100, nil},
 	} {
 		f := newPendingFixture()
 		c.change(f)

@@ -9,9 +9,6 @@ const (
 	// LeasedForgiven lets a reset or a refund of a token budget forgive tokens that holders can
 	// still return.
 	LeasedForgiven Name = "leased-forgiven"
-	// MinimumOfPolicy computes the regions' guaranteed minimum from the policy's limit, although a plan has
-	// a smaller one.
-	MinimumOfPolicy Name = "minimum-of-policy"
 	// WindowMoved lets a new billing day or time zone end the current window early.
 	WindowMoved Name = "window-moved"
 )

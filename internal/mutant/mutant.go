@@ -117,8 +117,6 @@ const (
 	// SampleLate makes a region take its clock sample when the parent's response arrives instead of
 	// when the request is sent.
 	SampleLate Name = "sample-late"
-	// MinimumGranted lets the root grant the credits that regions hold as their guaranteed minimums.
-	MinimumGranted Name = "minimum-granted"
 
 	// VoteForgotten lets a node that has lost its log rejoin under its old Raft identity.
 	VoteForgotten Name = "vote-forgotten"

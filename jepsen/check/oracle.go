@@ -26,7 +26,6 @@ type oracle struct {
 	tenantUsage map[string]tenantUsage // by fair share
 	hasGap      bool                   // part of the log is missing: slots are not known
 	maxLeaseTTL clock.Millis           // max_lease_ttl
-	regions     int                    // that have asked
 	open        map[history.Budget]*Window
 	latest      map[history.Budget]*Window // the newest window of each budget, even if it has ended
 	soonest     clock.Millis               // no open window ends before it
@@ -188,12 +187,6 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 		out = b.sharedOutstanding(&p, e.now)
 	}
 	b.checkResponse(w, ans, out, need, blocked, at)
-}
-
-// regionMinimums returns the most that the root holds back of each key of a policy.
-func (b *oracle) regionMinimums(name string) escrow.Credits {
-	p := b.policy[name]
-	return escrow.Credits(b.regions) * p.RegionMinimum.Of(p.Limit)
 }
 
 func repeatNote(repeated bool) string {

@@ -92,7 +92,7 @@ func (b *oracle) withheld(budget history.Budget, now clock.Millis) escrow.Credit
 	if b.hasHiddenUsage(budget, now) {
 		return escrow.MaxCredits
 	}
-	return b.regionMinimums(budget.Policy)
+	return 0
 }
 
 // timeAtHome returns bounds on the time, on the root's clock, at which a home decides in the current entry.

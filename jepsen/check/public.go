@@ -128,7 +128,7 @@ func publicCommandOf(c fsm.Command) any {
 	switch {
 	case !ok:
 		return c
-	case len(charge.Parts) == 0 || len(charge.Parts) > 1 && charge.Mode != fsm.ModeEach || charge.FromMinimum:
+	case len(charge.Parts) == 0 || len(charge.Parts) > 1 && charge.Mode != fsm.ModeEach:
 		return nil
 	}
 	first := &charge.Parts[0]

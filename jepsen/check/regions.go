@@ -119,7 +119,7 @@ func regionLimits(x *Case, p *problems) {
 // is far below the limit.
 func regionEscrows(x *Case, p *problems) {
 	for _, r := range x.clusters[1:] {
-		sums, closest, alone := make(map[WindowID]escrow.Credits), time.Hour, 0
+		sums, closest := make(map[WindowID]escrow.Credits), time.Hour
 		for _, u := range r.allAdmissions() {
 			if u.atHome {
 				continue
@@ -129,7 +129,7 @@ func regionEscrows(x *Case, p *problems) {
 				Budget:   u.Budget,
 				Admitted: history.Admitted{Window: u.Start, First: u.at},
 			})]
-			if w == nil || w.Ended == history.Never || u.at == 0 || x.Replayed.Policies[u.Policy].RegionMinimum > 0 {
+			if w == nil || w.Ended == history.Never || u.at == 0 {
 				continue
 			}
 			late := u.at.Sub(w.Ended)
@@ -148,19 +148,15 @@ func regionEscrows(x *Case, p *problems) {
 		}
 		kept := x.outstandingOf(regionEdge + r.Name)
 		for _, id := range sortedWindows(sums) {
-			of := x.Replayed.Policies[id.Policy]
 			if id.Start < 0 || len(x.Replayed.Bridged)+len(x.Replayed.Missing) > 0 {
 				continue
 			}
-			if own := of.RegionMinimum.Of(of.Limit); sums[id] > kept[id]+own {
-				p.add(Problem{Budget: id.String()}, "%s admitted %d units in window %d; it was granted %d more than it returned, "+
-					"and its minimum is %d", r.Name, sums[id], id.Start, kept[id], own)
-			} else if kept[id] == 0 {
-				alone++
+			if sums[id] > kept[id] {
+				p.add(Problem{Budget: id.String()}, "%s admitted %d units in window %d; it was granted %d more than it returned",
+					r.Name, sums[id], id.Start, kept[id])
 			}
 		}
-		p.stat(r.Name, "%d windows, %d of them from the minimum alone; closest to an end: %v before it",
-			len(sums), alone, closest.Round(time.Microsecond))
+		p.stat(r.Name, "%d windows; closest to an end: %v before it", len(sums), closest.Round(time.Microsecond))
 	}
 }
 

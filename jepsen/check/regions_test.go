@@ -16,21 +16,18 @@ import (
 func TestRegionVerdicts(t *testing.T) {
 	for _, tt := range []struct {
 		name                    string
-		reserve                 string
 		root, us, late, usAgain escrow.Credits // admitted; late is of the first window, after its end
 		want                    string
 	}{
-		{"all of it", "0", 70, 30, 0, 1, ""},
-		{"more than the limit", "0", 71, 30, 0, 1, "F1"},
-		{"more than the escrow", "0", 1, 31, 0, 1, "F2"},
-		{"too late", "0", 1, 29, 1, 1, "F2"},
-		{"late with a minimum", "0.2", 1, 49, 1, 1, ""},
-		{"more than the minimum", "0.2", 1, 51, 0, 1, "F2"},
-		{"never again", "0", 1, 30, 0, 0, "F3"},
+		{"all of it", 70, 30, 0, 1, ""},
+		{"more than the limit", 71, 30, 0, 1, "F1"},
+		{"more than the escrow", 1, 31, 0, 1, "F2"},
+		{"too late", 1, 29, 1, 1, "F2"},
+		{"never again", 1, 30, 0, 0, "F3"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			f, err := policy.Parse("test", []byte("version: 2\npolicies: {hot: {strategy: fixedWindow, limit: 100, period: 1s, "+
-				"leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: "+tt.reserve+"}}"))
+				"leasing: {}, fleetLeases: true, failOpen: false}}"))
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -184,7 +184,7 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 			n.applyExchange(&effect{index: at.Index, at: at.At, now: n.now, cmd: c, result: res})
 		}
 	case *fsm.RegionExchange:
-		c.EdgeID, n.oracle.regions = regionEdge+c.EdgeID, len(n.machine.Regions())
+		c.EdgeID = regionEdge + c.EdgeID
 		n.applyCommand(&c.Exchange, res, at)
 		if res.Err == nil {
 			n.applyHomeReply(&res.ParentStatus.Homes)

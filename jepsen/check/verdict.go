@@ -145,8 +145,8 @@ func Checkers() []Checker {
 			"a block, a lower limit and a reset recall the key's leases", keyChanges, theRoot},
 		{"F1 regions", "the root and all regions together admit at most the limit in the window of each number; " +
 			"a meter is overdrawn by less than one debit", withRegions(regionLimits), theWhole},
-		{"F2 escrow", "a region admits at most its minimum and what it was granted and did not return; without a minimum, " +
-			"nothing after the window has ended at the root", withRegions(regionEscrows), theWhole},
+		{"F2 escrow", "a region admits at most what it was granted and did not return, and nothing after the window has ended at the root",
+			withRegions(regionEscrows), theWhole},
 		{"F3 service", "after the faults each region admits, has shares and forwards calls again", withRegions(regionService), theWhole},
 		{"G11 limit", "all sites together admit an ordinary user at most the limit, on the root's clock", withUsers(userLimits), theWhole},
 		{"G11 denials", "an ordinary user is denied only if the limit, or the half of the side that denies, is used up",

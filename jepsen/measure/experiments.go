@@ -121,11 +121,8 @@ func moving(l *lab) {
 func cutOff(l *lab) {
 	states := []string{"whole", "cut in the middle", "cut", "cut", "cut", "whole from the middle", "whole"}
 	edges := l.openEdges(3)
-	l.until(time.Now().Add(time.Second)) // a new cluster has its minimums from the next window on
 	begin, us := l.nextWindow(), l.root.Regions()[0].Prefix()
-	for _, name := range []string{"reserved", "batch8"} {
-		l.send(begin, &load{decider: edges, policy: name, windows: len(states), demand: skewed(offered, 0)})
-	}
+	l.send(begin, &load{decider: edges, policy: "batch8", windows: len(states), demand: skewed(offered, 0)})
 	l.until(begin.Add(window * 3 / 2))
 	heal := l.root.Net.Add(func(f netfault.Flow) netfault.Effect {
 		return netfault.Effect{
@@ -135,21 +132,12 @@ func cutOff(l *lab) {
 	l.until(begin.Add(window * 11 / 2))
 	heal()
 	l.work.Wait()
-	l.row("window | link of us | minimum: us | all regions | fail-closed: us | all regions")
-	l.plot = &plot.Plot{
-		Title:  "The region us is cut off from the middle of window 1 to that of window 5",
-		XLabel: "window",
-		YLabel: "admitted",
-		High:   limit,
-		Lines:  lines("minimum: us", "minimum: all", "fail-closed: us", "fail-closed: all"),
-	}
-	with, without := l.loads[0], l.loads[1]
+	l.row("window | link of us | us | all regions")
 	for w, state := range states {
-		a, b, c, d := with.in(w, 0), with.in(w, anyRegion), without.in(w, 0), without.in(w, anyRegion)
-		l.row("%d | %s | %d | %d | %d | %d", w, state, a, b, c, d)
-		l.point(float64(w), float64(a), float64(b), float64(c), float64(d))
-		l.want(state != "cut" || a == regionMinimum*limit && c == 0, "exactly the minimum in window %d", w)
-		l.want(state != "whole" || min(a, c) > regionMinimum*limit, "more than the minimum in window %d", w)
+		inUS := l.loads[0].in(w, 0)
+		l.row("%d | %s | %d | %d", w, state, inUS, l.loads[0].in(w, anyRegion))
+		l.want(state != "cut" || inUS == 0, "no admissions in window %d", w)
+		l.want(state != "whole" || inUS > limit/5, "more than a fifth of the limit in window %d", w)
 	}
 }
 

@@ -10,21 +10,19 @@ import (
 )
 
 const (
-	ms            = time.Millisecond
-	window        = 5 * time.Second
-	limit         = 300
-	largeLimit    = 2000
-	regionMinimum = 0.2
-	anyRegion     = -1
+	ms         = time.Millisecond
+	window     = 5 * time.Second
+	limit      = 300
+	largeLimit = 2000
+	anyRegion  = -1
 )
 
 var policies = fmt.Appendf(nil, `version: 2
 policies:
   batch8: { strategy: fixedWindow, limit: %d, period: %v, leasing: { batch: 8 }, fleetLeases: true, failOpen: false }
   batch16: { strategy: fixedWindow, limit: %[1]d, period: %[2]v, leasing: {}, fleetLeases: true, failOpen: false }
-  reserved: { limit: %[1]d, period: %[2]v, leasing: { batch: 8 }, fleetLeases: true, failOpen: false, regionMinimum: %v }
-  large: { strategy: fixedWindow, limit: %d, period: %[2]v }
-`, limit, window, regionMinimum, largeLimit)
+  large: { strategy: fixedWindow, limit: %[3]d, period: %[2]v }
+`, limit, window, largeLimit)
 
 // skewed divides requests among three regions as the reference does: evenly at 0, all to the first at 1.
 func skewed(total int, skew float64) [3]int {

@@ -113,8 +113,6 @@ func Mutants() []Mutant {
 		newMutant(mutant.SampleLate,
 			"makes a region take its clock sample when the parent's response arrives instead of when the request is sent",
 			"F2 escrow", "regions", far, "wan-late"),
-		newMutant(mutant.MinimumGranted, "lets the root grant the credits that regions hold as their guaranteed minimums",
-			"F1 regions", "regions", far, "wan-cut"),
 		newMutant(mutant.NotDoubled, "charges a cost only once to the half of a delegated key", "G11 limit", "homes", far, "wan-root"),
 		newMutant(mutant.VoteForgotten, "lets a node that has lost its log rejoin under its old Raft identity", "identity",
 			"hot", nil, "disk-lose-log"),

@@ -18,27 +18,26 @@ func (w Workload) InRegion() Workload {
 
 func regions() Workload {
 	return Workload{
-		Name: "regions", Description: "a root and two regions spend from the same budgets: leases, checks with and without a minimum, " +
-			"debits, tenants and a token bucket",
-		Regions: []string{"us", "eu"},
+		Name:        "regions",
+		Description: "a root and two regions spend from the same budgets: leases, checks, debits, tenants and a token bucket",
+		Regions:     []string{"us", "eu"},
 		// Credits of ample are left when its windows end. A window of long outlasts the restore of a region.
 		Policies: parsed(`version: 2
 policies:
   ample: { strategy: fixedWindow, limit: 5000, period: 1s }
   long: { strategy: fixedWindow, limit: 1500, period: 12s }
   closed: { strategy: fixedWindow, limit: 120, period: 1s, leasing: { batch: 4 }, fleetLeases: true, failOpen: false }
-  reserved: { strategy: fixedWindow, limit: 120, period: 1s, leasing: { batch: 4 }, fleetLeases: true, failOpen: false, regionMinimum: 0.2 }
   tenants: { limit: 300, period: 1s, fairShare: true, patterns: { ka00: { weight: 3 } } }
   refill: { strategy: tokenBucket, burst: 500, limit: 250, period: 1s }
   tokens: { limit: 250, period: 1s, overdraft: true }
 `),
 		Edge: EdgeLoad{
-			Policies: []string{"ample", "long", "closed", "reserved", "tenants", "refill"}, Keys: 2, Rate: 600, Units: 1, Checks: 0.02,
+			Policies: []string{"ample", "long", "closed", "tenants", "refill"}, Keys: 2, Rate: 600, Units: 1, Checks: 0.02,
 			On: 900 * time.Millisecond, Off: 400 * time.Millisecond, IdleAfter: 150 * time.Millisecond, Horizon: 500 * time.Millisecond,
 			Meters: []string{"tokens"}, Block: 12, Debits: 20, Tokens: 5,
 		},
 		Public: &PublicLoad{Clients: 6, Rate: 12, Keys: 2, IdempotentPolicies: []string{"tokens"}, Calls: []PublicCall{
-			{history.Check, "closed", 4}, {history.Check, "reserved", 4}, {history.Check, "tenants", 4}, {history.Debit, "tokens", 20},
+			{history.Check, "closed", 4}, {history.Check, "tenants", 4}, {history.Debit, "tokens", 20},
 			{history.Reserve, "closed", 4},
 		}},
 		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.PublicDenied, n.Local, n.Regional = 500, 20, 100, 20 }),

@@ -25,15 +25,25 @@ func newFarRegion(parent *servertest.Cluster, name string) *servertest.Cluster {
 const partitionPolicies = `
 version: 2
 policies:
-  api: {limit: 100, period: 1h, strategy: fixedWindow, regionMinimum: 0.1}
+  api: {limit: 100, period: 1h, strategy: fixedWindow}
   lock: {concurrency: {limit: 5}}
 `
 
-// A region that is cut off refuses what its minimum of 10 does not cover, and serves other keys meanwhile.
+// sendHome makes the region of e the home of a key of the policy api, at the cost of two units.
+func sendHome(t *testing.T, e *edge.Edge, key string) {
+	for range 2 {
+		_, err := e.Limiter("api").Check(t.Context(), key, 1)
+		must(t, err)
+	}
+	time.Sleep(time.Second)
+}
+
+// A region that is cut off refuses the keys that are not at home there, and serves the others meanwhile.
 func TestRefusalOfACutOffRegionIsFinal(t *testing.T) {
 	runOnNode(t, partitionPolicies, func(t *testing.T, root *servertest.Cluster) {
 		ctx, e := t.Context(), newFarRegion(root, "eu").NewEdge()
 		l := e.Limiter("api")
+		sendHome(t, e, "other")
 		reserved, err := l.Reserve(ctx, "reserved", 1, edge.ReserveOptions{})
 		must(t, err)
 		lock, err := e.Semaphore("lock", edge.SemaphoreOptions{})
@@ -57,7 +67,7 @@ func TestRefusalOfACutOffRegionIsFinal(t *testing.T) {
 			if err := call(); !errors.Is(err, edge.ErrUnavailable) || time.Since(start) > 20*time.Millisecond {
 				t.Errorf("%s returned %v after %v, want ErrUnavailable at once", name, err, time.Since(start))
 			}
-			if d, err := l.Check(ctx, name, 1); !d.Allowed {
+			if d, err := l.Check(ctx, "other", 1); !d.Allowed {
 				t.Errorf("after %s, another key got %+v, %v", name, d, err)
 			}
 			time.Sleep(20 * time.Millisecond)
@@ -76,10 +86,13 @@ func TestFlushSkipsTheKeysThatACutOffRegionRefuses(t *testing.T) {
 		e, err := edge.Open(t.Context(), cfg)
 		must(t, err)
 		defer e.Abandon()
+		for i := 1; i < 40; i += 2 {
+			sendHome(t, e, fmt.Sprint(i))
+		}
 		region.Partition()
 		m := e.Meter("api")
-		for i := range 40 { // The minimum covers the tokens of the odd keys.
-			_, _ = m.Debit(t.Context(), fmt.Sprint(i), int64(11-i%2))
+		for i := range 40 {
+			_, _ = m.Debit(t.Context(), fmt.Sprint(i), 49)
 		}
 		region.Heal()
 		root.Partition()

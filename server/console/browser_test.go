@@ -25,7 +25,7 @@ policies:
   api:     { strategy: fixedWindow, limit: 10, period: 1h, plans: { pro: { limit: 20 } } }
   hourly:  { strategy: fixedWindow, limit: 1000, period: 1h, windows: { second: { strategy: gcra, limit: 900, period: 1s } } }
   monthly: { strategy: fixedWindow, limit: 10, period: 8760h }
-  leased:  { strategy: fixedWindow, limit: 1000, period: 1h, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: 0.1 }
+  leased:  { strategy: fixedWindow, limit: 1000, period: 1h, leasing: {}, fleetLeases: true, failOpen: false }
   smooth:  { strategy: gcra, limit: 100, period: 100h }
   trial:   { strategy: fixedWindow, limit: 1, period: 1h, shadow: true }
   tenants: { limit: 100, period: 1h, fairShare: true }

@@ -39,7 +39,7 @@ var changeKinds = map[string]changeKind{
 var belongsToRoot = &failure{http.StatusConflict, "Not possible", "Change the keys of the root's policies in the console of the root."}
 
 var noPolicyToChange = &failure{http.StatusConflict, "Not possible",
-	"Each of your policies belongs to the root, or has a regionMinimum that rules out blocks. " + belongsToRoot.Text}
+	"Each of your policies belongs to the root. " + belongsToRoot.Text}
 
 // A change is a change of a key that the user has asked for.
 type change struct {
@@ -102,7 +102,7 @@ func (v *visit) listPoliciesOf(c change) (names, skipped []string, _ *failure) {
 			}
 			switch {
 			case !d.CountsKeys():
-			case d.Inherited, c.Kind == "block" && d.MinimumCredits() > 0 && d.SpendsMinimumFirst():
+			case d.Inherited:
 				skipped = append(skipped, d.Name)
 			default:
 				names = append(names, d.Name)

@@ -75,8 +75,8 @@ func TestBlockAndUnblock(t *testing.T) {
 		time.Sleep(6 * time.Second)
 		support.get(customerAnn).want(200, "!Key blocked")
 
-		everywhere := b.as("operator").get(customerAnn).submit("block", nil).want(200, "Nothing changes under leased")
-		everywhere.confirm().want(200, "jobs Key blocked", "tenants Key blocked", "leased Not in use")
+		everywhere := b.as("operator").get(customerAnn).submit("block", nil).want(200, "!Nothing changes")
+		everywhere.confirm().want(200, "jobs Key blocked", "tenants Key blocked", "leased Key blocked")
 	})
 }
 

@@ -138,11 +138,18 @@ func TestEdgesAndRegions(t *testing.T) {
 		}
 		time.Sleep(3 * time.Second)
 		b.get("/").want(200, "Admitted 5")
+		busy := region.NewEdge().Limiter("leased")
+		for range 300 { // The key earns an escrow.
+			must(busy.Check(t.Context(), "bob", 1))
+			time.Sleep(5 * time.Millisecond)
+		}
 		b.get("/console/policy?name=leased").want(200, "eu region all", "Busiest keys")
 		b.get("/console/regions").want(200, "eu connected", "round trip", "eu leased")
 		inRegion := newBrowser(t, region)
 		inRegion.get("/console/regions").want(200, "Parent root", "eu this cluster")
 		inRegion.get(annsPage).want(200, "in the console of the root").submit("block", nil).want(409, "in the console of the root")
+		region.ApplyPolicies("version: 2\npolicies: {own: {limit: 5, period: 1h}}")
+		inRegion.get(customerAnn).submit("block", nil).want(200, "Nothing changes under", "belongs to the root")
 
 		region.Partition()
 		time.Sleep(15 * time.Second)

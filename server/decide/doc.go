@@ -11,7 +11,7 @@
 //	denialCache        the owner has denied the same request within the last second
 //	askOwner           chooses the cluster: this one or, in a region, the root
 //	  askLog           proposes the charge in this cluster, and waits for a recall if one may help
-//	  askRoot          forwards the charge, and pays from the region's minimum if the root cannot
+//	  askRoot          forwards the charge to the parent
 //	answerUndecided    nobody has decided, so shadow mode or the fail mode answers
 //
 // In fsm.ModeEach, the first two stages take each part by itself. [Decider.DecideForRegion] begins at
@@ -38,8 +38,7 @@
 //     locality.go counts the requests that a region decides itself.
 //  3. credits.go and denialcache.go answer at the node.
 //  4. owner.go asks the clusters, and home.go has the steps for keys that are at home in a region.
-//     minimum.go spends a region's guaranteed minimums, and incurred.go
-//     has the steps that only incurred costs take.
+//     incurred.go has the steps that only incurred costs take.
 //  5. split.go divides a request, and reservation.go joins the reservations of two clusters.
 //  6. undecided.go answers when nobody can decide.
 //  7. batch.go lets the items of one of the SDK's batches share their first attempt.

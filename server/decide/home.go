@@ -75,11 +75,6 @@ func (d *Decider) forward(ctx context.Context, q *request) (Result, error) {
 		d.replica.Query(func(m *fsm.Machine) { q.AtHome = m.ViewsAtHome(q.Parts, now) })
 		defer func() { q.AtHome = nil }()
 	}
-	if q.Once.Key != "" && !q.Once.StoresDenial && d.minimumMayPay(q) {
-		// NB: If a minimum pays for what the root denies, the root must not admit the retry.
-		q.Once.StoresDenial = true
-		defer func() { q.Once.StoresDenial = false }()
-	}
 	return q.send(ctx, d.cluster.Forward)
 }
 

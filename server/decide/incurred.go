@@ -2,19 +2,14 @@ package decide
 
 import (
 	"context"
-	"slices"
 
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // askRootForIncurred is like askRoot for a request whose parts are all incurred. The region's log first counts the costs of the keys
-// that are at home there. It also pays what it can under a policy that spends its minimum first, because the root cannot spend that.
-// Only the rest is forwarded.
+// that are at home there. Only the rest is forwarded.
 func (d *Decider) askRootForIncurred(ctx context.Context, q *request) (Result, error) {
-	spendsMinimum := func(i int) bool {
-		return q.isKnown && q.policies[i].RegionMinimum > 0 && q.policies[i].SpendsMinimumFirst() && !q.namesLimit(i)
-	}
-	paidFirst, _ := q.partition(func(i int) bool { return spendsMinimum(i) || q.mayBeAtHome(i) })
+	paidFirst, _ := q.partition(q.mayBeAtHome)
 	if len(paidFirst) == 0 || q.some(q.namesUnknownPlan) {
 		return d.askRoot(ctx, q)
 	}
@@ -27,22 +22,7 @@ func (d *Decider) askRootForIncurred(ctx context.Context, q *request) (Result, e
 	}
 	res := Result{Decisions: make([]strategy.Decision, len(q.Parts)), Index: paid.Index}
 	res.merge(first, &paid)
-	unpaid := *q
-	unpaid.Parts = slices.Clone(q.Parts)
-	for _, i := range paidFirst {
-		if isLeftToRoot(&res.Decisions[i]) {
-			unpaid.Parts[i].Cost = -int64(res.Balances[i].Net)
-		}
-	}
-	res, err = d.askRootForRest(ctx, &unpaid, res)
-	for i := range res.Balances {
-		// This keeps recheckIncurred from asking again. The region would answer from its minimum,
-		// which says nothing about the debt at the root.
-		if spendsMinimum(i) {
-			res.Balances[i].Leased = 0
-		}
-	}
-	return res, err
+	return d.askRootForRest(ctx, q, res)
 }
 
 // recheckIncurred updates the decisions of the incurred parts that were denied while credits of

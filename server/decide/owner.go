@@ -43,7 +43,7 @@ func (d *Decider) continuesAtParent(q *request, err error) (continues bool) {
 	if errors.Is(err, region.ErrParentUnreachable) && d.cluster.InRegion() && q.some(q.isDelegable) && !q.regionMayBeHome {
 		d.replica.Query(func(m *fsm.Machine) { continues = m.ParentMayDecide(q.Parts[0].Policy) })
 	}
-	return continues || errors.Is(err, fsm.ErrForward) || d.mayNeedMinimum(q, err)
+	return continues || errors.Is(err, fsm.ErrForward)
 }
 
 // isMixed reports whether q has policies both of a region and of the root.
@@ -96,14 +96,12 @@ func (d *Decider) askLogForOtherKeys(ctx context.Context, q *request, res Result
 	return d.split(ctx, q, res, []group{{name: "other keys", parts: others}}, d.askLog)
 }
 
-// askRoot forwards q to the parent, and pays from the region's guaranteed minimums for what the
-// root does not admit.
+// askRoot forwards q to the parent.
 func (d *Decider) askRoot(ctx context.Context, q *request) (Result, error) {
 	res, err := d.forward(ctx, q)
 	if err == nil && q.isDecidedByParent != nil {
 		q.isDecidedByParent.Store(true)
 	}
-	res, err = d.spendMinimum(ctx, q, res, err)
 	if errors.Is(err, ErrDeadlineTooShort) && !q.Once.mayRepeat() || IsUndecided(err) && d.mayFailOpen(q) {
 		return d.denyAtHome(q, err)
 	}

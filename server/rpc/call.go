@@ -208,7 +208,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	}
 	req := c.req
 	if c.charge != nil {
-		req, w.Limits, w.FromMinimum = wire.ChargeToProto(c.charge), wire.LimitsToProto(c.charge.Parts), c.charge.FromMinimum
+		req, w.Limits = wire.ChargeToProto(c.charge), wire.LimitsToProto(c.charge.Parts)
 		w.NoWait, w.CannotWaitForRoot, w.AtHome = c.charge.NoWait, c.charge.CannotWaitForRoot, wire.HomeViewsToProto(c.charge.AtHome)
 		w.Tentative = c.charge.Reservation != nil && c.charge.Reservation.Tentative
 	}

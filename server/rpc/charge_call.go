@@ -166,7 +166,7 @@ func (c *call) chargeCommand() *fsm.Charge {
 // decodeCharge makes req, the request of the forwarded call w, the charge of c.
 func (c *call) decodeCharge(req *tkcoordv1.ChargeRequest, w *tkcoordv1.Call) error {
 	charge, err := wire.ChargeFromProto(req)
-	charge.FromMinimum, charge.NoWait = w.GetFromMinimum(), w.GetNoWait()
+	charge.NoWait = w.GetNoWait()
 	charge.CannotWaitForRoot, charge.AtHome = w.GetCannotWaitForRoot(), wire.HomeViewsFromProto(w.GetAtHome())
 	wire.SetLimits(charge.Parts, w.GetLimits())
 	if charge.Reservation != nil {

@@ -112,7 +112,7 @@ func (c *call) isDeniedWithoutEffect(policies *catalogSnapshot) bool {
 	}
 	x := c.charge
 	isOneRequest := x.Mode == fsm.ModeAll || x.Mode == fsm.ModeEach && len(x.Parts) == 1
-	return c.maySkipLog && isOneRequest && x.Reservation == nil && !x.FromMinimum && !slices.ContainsFunc(x.Parts, needsLog)
+	return c.maySkipLog && isOneRequest && x.Reservation == nil && !slices.ContainsFunc(x.Parts, needsLog)
 }
 
 // testForDenial tests c at now, on the cluster clock, or at the time of the replica if that is later. isDenied is true if a

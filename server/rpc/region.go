@@ -90,8 +90,7 @@ func regionExchangeResponse(
 
 // Policies returns those policies of the root cluster that the calling region may use.
 func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequest) (*tkcoordv1.RegionPoliciesResponse, error) {
-	// A removed region is served too, because it needs the policies to return its guaranteed
-	// minimums.
+	// A removed region is served too, because its exchanges continue until it has returned its keys.
 	if err := r.authorizeJoined(ctx, req.Identity, true); err != nil {
 		return nil, err
 	}

@@ -73,8 +73,6 @@ func (c *call) checkForwardable(mayChangeKeys bool) error {
 		return fmt.Errorf("%w: a region may not forward %s", fsm.ErrRegion, typeName(c.req).Name())
 	}
 	switch {
-	case c.charge != nil && c.charge.FromMinimum:
-		return fmt.Errorf("%w: a region can spend only its own minimums", fsm.ErrRegion)
 	case c.charge != nil && c.charge.Reservation != nil && c.charge.Reservation.Tentative:
 		return fmt.Errorf("%w: only a region's own side of a reservation is tentative", fsm.ErrRegion)
 	case slices.Contains(permissions[c.fullMethod], access.Edge), mayChangeKeys && c.isKeyCall():

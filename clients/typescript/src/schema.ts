@@ -633,11 +633,6 @@ export interface components {
             window?: string;
             /** @description The key in each further window of the policy. */
             windows?: components["schemas"]["KeyStatus"][];
-            /**
-             * Format: int64
-             * @description The guaranteed minimums of regions. remaining excludes them.
-             */
-            withheld?: number;
         };
         ListDenialsQuery: {
             /** @description True if key is the shortened form of a long key, as lists show it. */

@@ -25,7 +25,6 @@ judges every decision. --limit must then be 16 or 32.`,
 			f.Int8Var(&w.Limit, "limit", 1, "credits of a window")
 			f.Int8Var(&w.Window, "window", 1, "ticks of a window")
 			f.Int8Var(&w.MaxLeaseTTL, "max-lease-ttl", 2, "maximum lease TTL in ticks")
-			f.Int8Var(&w.Minimum, "minimum", 0, "guaranteed minimum of each region, in credits")
 			f.Int8Var(&w.Plan, "plan", 0, "limit of the plan that the key has at first, 0 for none")
 			f.Int8Var(&w.Ticks, "ticks", 1, "how long time goes on")
 			f.Int8Var(&w.Requests, "requests", 2, "requests that regions send to their parents")
@@ -35,7 +34,6 @@ judges every decision. --limit must then be 16 or 32.`,
 			f.Int8Var(&w.Steps, "steps", 0, "steps of a region's clock")
 			f.Int8Var(&w.RootSteps, "root-steps", 0, "steps of the root's clock")
 			f.Int8Var(&w.Corrections, "corrections", 0, "changes of the period")
-			f.Int8Var(&w.Resizes, "resizes", 0, "changes of the minimum")
 			f.Int8Var(&w.Outages, "outages", 0, "times that a region considers its parent unreachable")
 			f.Int8Var(&w.Restores, "restores", 0, "regions that are restored from an older state")
 			f.Int8Var(&w.RootRestores, "root-restores", 0, "the same for the root")
@@ -48,9 +46,9 @@ judges every decision. --limit must then be 16 or 32.`,
 			}
 		},
 		flags: []string{
-			"regions", "deep", "slow", "limit", "window", "max-lease-ttl", "minimum", "ticks", "requests", "returns", "elections",
+			"regions", "deep", "slow", "limit", "window", "max-lease-ttl", "ticks", "requests", "returns", "elections",
 			"root-elections",
-			"steps", "root-steps", "corrections", "resizes", "outages", "restores", "root-restores", "plan", "key-changes", "rule",
+			"steps", "root-steps", "corrections", "outages", "restores", "root-restores", "plan", "key-changes", "rule",
 			"homes", "at-home", "long", "checks", "debits", "attempts", "leases",
 			"limit-changes", "redefinitions", "adjustments", "destructions",
 		},

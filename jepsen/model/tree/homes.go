@@ -49,8 +49,8 @@ func (w *World) validateHomes() error {
 		}
 	case !slices.Contains(strategies, w.Homes.Strategy) || w.Limit != lowLimit && w.Limit != highLimit:
 		return fmt.Errorf("with homes, want one of the strategies %v, and the limit %d or %d", strategies, lowLimit, highLimit)
-	case w.Deep || w.hasMinimums() || w.Plan > 0 || w.Corrections > 0 || w.Rule != Intact:
-		return errors.New("a world with homes has no deeper region, minimum, plan, correction or shortcut")
+	case w.Deep || w.Plan > 0 || w.Corrections > 0 || w.Rule != Intact:
+		return errors.New("a world with homes has no deeper region, plan, correction or shortcut")
 	case charges > maxCharges || int(w.LimitChanges)+int(w.KeyChanges) > maxKeyChanges || w.Redefinitions > maxRedefinitions:
 		return fmt.Errorf("want at most %d charges, %d changes of limits and %d redefinitions", maxCharges, maxKeyChanges, maxRedefinitions)
 	case w.Leases > 0 && max(w.Redefinitions, w.RootSteps) > 0:

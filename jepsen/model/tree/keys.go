@@ -109,13 +109,9 @@ func (s *State) toggleBlock(int) {
 	s.setKey(change, after)
 }
 
-// setKey changes the key's record. The root may refuse that only because of guaranteed minimums.
+// setKey changes the key's record.
 func (s *State) setKey(change fsm.KeyChange, after keyChange) {
-	err := s.commit(root, &fsm.SetKeys{Policy: thePolicy, Changes: []fsm.KeyChange{change}}).Err
-	if errors.Is(err, fsm.ErrRegion) && s.w.hasMinimums() {
-		return
-	}
-	must(err)
+	must(s.commit(root, &fsm.SetKeys{Policy: thePolicy, Changes: []fsm.KeyChange{change}}).Err)
 	s.record(after)
 }
 

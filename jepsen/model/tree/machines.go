@@ -6,7 +6,6 @@ import (
 	"sync"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
@@ -28,7 +27,6 @@ type machine struct {
 	policy        policy.Policy
 	version       uint64
 	escrow        fsm.EscrowState
-	ack           region.MinimumAck
 	parentRequest federation.Request // without asks, of term 0
 	// homeAsk is like parentRequest.Homes, with an ask for the key.
 	homeAsk fsm.HomeRequest
@@ -67,7 +65,6 @@ func (ms *machines) save(m *fsm.Machine) ref {
 		packed:        m.Pack(),
 		now:           m.Now(),
 		escrow:        m.Escrow(thePolicy, theKey),
-		ack:           m.MinimumAck(thePolicy),
 		parentRequest: *federation.NewRequest(m.ClusterID(), m, 0, 0, 0),
 	}
 	skipNone := func(fsm.DelegationID) bool { return false }

@@ -13,7 +13,7 @@ import (
 // TestMutant requires that the mutant of this build is refuted by the world of TestHomes that names it, or else by one of the
 // worlds of TestKeys. Without a mutant it fails:
 //
-//	go test -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=minimum-of-policy" \
+//	go test -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=keys-unrecovered" \
 //		./jepsen/model/tree -run Mutant -v
 func TestMutant(t *testing.T) {
 	worlds := slices.Collect(maps.Values(keyWorlds()))

@@ -4,7 +4,6 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/fsm"
 )
@@ -25,29 +24,20 @@ const (
 	ReportsFirst    Rule = "report-first"      // a return is reported before it is in the log
 	ForgetsReturned Rule = "forget-returned"   // an escrow is forgotten when all of it was returned
 	NoMaxTTL        Rule = "no-max-ttl"        // credits are leased until the window ends, beyond the maximum lease TTL
-	MinimumAtOnce   Rule = "minimum-at-once"   // a region uses a new minimum for a key that has too little left
-	TakenAtOnce     Rule = "minimum-unacked"   // the root takes a minimum back before the region knows
-	AckWithoutStart Rule = "ack-no-start"      // an acknowledgement does not say which windows the region has opened
 	SameHolder      Rule = "same-holder"       // a restored region goes on as who it was
-	MinimumAgain    Rule = "minimum-again"     // a region follows the root back into a window that it has left
 	MaxTTLPerLevel  Rule = "max-ttl-per-level" // each level counts the maximum lease TTL from its own response
 	AnyVersion      Rule = "any-version"       // a clock sample renews escrows although the root's policies have changed
 )
 
 func (r Rule) breakRequest(q *federation.Request, m *machine) {
-	switch r {
-	case ReportsFirst:
-		if len(q.Leases) > 0 && q.Leases[0].Need == 0 {
-			q.Leases[0].Returned += spare(m.escrow)
-		}
-	case AckWithoutStart:
-		q.Acks[0].Until = 0
+	if r == ReportsFirst && len(q.Leases) > 0 && q.Leases[0].Need == 0 {
+		q.Leases[0].Returned += spare(m.escrow)
 	}
 }
 
 func (s *State) breakLink(i int, l *fsm.ParentReply) {
 	c, p := &s.Clusters[i], s.at(i).packed.Parent
-	l.Grants, l.MinimumUpdates = slices.Clone(l.Grants), slices.Clone(l.MinimumUpdates)
+	l.Grants = slices.Clone(l.Grants)
 	longer := clock.Millis(0)
 	switch s.w.Rule {
 	case RootClockSweep:
@@ -62,12 +52,6 @@ func (s *State) breakLink(i int, l *fsm.ParentReply) {
 		}
 	case NoMaxTTL:
 		longer = begin
-	case MinimumAtOnce:
-		for k := range l.MinimumUpdates {
-			l.MinimumUpdates[k].From, l.MinimumUpdates[k].Except = 0, ""
-		}
-	case MinimumAgain:
-		s.tamper(i, func(p *fsm.Packed) { p.Parent.LastReplyAt = 0 })
 	case MaxTTLPerLevel:
 		l.Root.RootStamp = l.Root.Latest
 	case AnyVersion:
@@ -104,13 +88,7 @@ func Refutations() []Refutation {
 		{ReportsFirst, "Limit", func(w *World) { w.Returns = 1 }},
 		{ForgetsReturned, "Limit", func(w *World) { w.Returns, w.Requests = 1, 3 }},
 		{NoMaxTTL, "Window", func(w *World) { w.Window, w.MaxLeaseTTL, w.RootSteps = 3, 1, 1 }},
-		{MinimumAtOnce, "Limit", func(w *World) { w.Resizes = 1 }},
-		{TakenAtOnce, "Limit", func(w *World) { w.Minimum, w.Resizes, w.Ticks, w.Requests, w.Outages = 1, 1, 2, 1, 1 }},
-		{AckWithoutStart, "Limit", func(w *World) {
-			w.Minimum, w.Resizes, w.Ticks, w.Requests, w.RootElections = 1, 1, 2, 3, 1
-		}},
 		{SameHolder, "Limit", func(w *World) { w.Restores = 1 }},
-		{MinimumAgain, "Limit", func(w *World) { w.Minimum, w.Ticks, w.RootElections = 1, 2, 1 }},
 		{MaxTTLPerLevel, "Window", func(w *World) {
 			w.Regions, w.Deep, w.Window, w.MaxLeaseTTL, w.RootSteps, w.Requests = 2, true, 3, 1, 1, 3
 		}},
@@ -124,13 +102,4 @@ func Rules() (all []Rule) {
 		all = append(all, r.Rule)
 	}
 	return all
-}
-
-// assumeAcknowledged tells the root that the first region has acknowledged a change, which it has not learned of.
-func (s *State) assumeAcknowledged() {
-	q := s.at(1).parentRequest
-	for _, h := range s.commit(root, &q.RegionExchange).ParentStatus.MinimumUpdates {
-		q.Acks = append(q.Acks, region.MinimumAck{Policy: h.Policy, Generation: h.Generation})
-	}
-	s.commit(root, &q.RegionExchange)
 }

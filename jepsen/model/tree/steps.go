@@ -67,9 +67,6 @@ var kinds = append([]kind{
 	{"correct", "the period is corrected", func(b *Budget, _ int) *int8 { return &b.Corrections }, atRoot, func(s *State, _ int) {
 		s.change(func(p *policy.Policy) { p.Cadence.Period = p.Cadence.Period%(2*tick) + tick })
 	}},
-	{"resize", "the minimum is changed", func(b *Budget, _ int) *int8 { return &b.Resizes }, atRoot, func(s *State, _ int) {
-		s.change(func(p *policy.Policy) { p.RegionMinimum = (1 - min(p.RegionMinimum, 1)) * s.w.fraction(1) })
-	}},
 	{"unreachable", "X considers its parent unreachable", func(b *Budget, _ int) *int8 { return &b.Outages }, inRegion,
 		func(s *State, i int) {
 			s.commit(i, fsm.ParentLost{Lost: fsm.LostContact})
@@ -96,10 +93,6 @@ func mail(name, text string, slot int, responseMessage bool) kind {
 
 func spare(e fsm.EscrowState) escrow.Credits { return min(e.Granted-e.Returned, e.Free) }
 
-func (w *World) fraction(credits int8) policy.Fraction {
-	return policy.Whole / policy.Fraction(w.Limit) * policy.Fraction(credits)
-}
-
 // bootstrap makes the clusters, a tick before a window begins, and links them.
 func (s *State) bootstrap() {
 	w, settings := s.w, fsm.DefaultSettings()
@@ -117,7 +110,7 @@ func (s *State) bootstrap() {
 	p := policy.Policy{
 		Name: thePolicy, Strategy: policy.FixedWindow, Limit: escrow.Credits(w.Limit), MaxKeys: 1,
 		Leasing: policy.Leasing{ByNodes: true, Batch: 1}, FleetLeases: true,
-		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: clock.Millis(w.Window) * tick}, RegionMinimum: w.fraction(w.Minimum),
+		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: clock.Millis(w.Window) * tick},
 	}
 	if w.hasHomes() {
 		p = w.firstDefinition().policy(w.Limit)
@@ -177,10 +170,7 @@ func (s *State) change(f func(*policy.Policy)) {
 	p := s.at(root).policy
 	f(&p)
 	s.commit(root, fsm.Policies{Put: []policy.Policy{p}})
-	if s.w.Rule == TakenAtOnce {
-		s.assumeAcknowledged()
-	}
-	s.Clusters[root].Backup = 0 // a recovery assumes that periods and minimums are those of the backup
+	s.Clusters[root].Backup = 0 // a recovery assumes that periods are those of the backup
 }
 
 func (s *State) sweep(i int) {
@@ -225,7 +215,7 @@ func (s *State) send(i int, fill func(*federation.Request, *machine)) {
 	}
 	c, m := &s.Clusters[i], s.at(i)
 	q := m.parentRequest
-	q.Term, q.SentAt, q.Acks = uint64(c.Term), clock.Millis(c.Clock), []region.MinimumAck{m.ack}
+	q.Term, q.SentAt = uint64(c.Term), clock.Millis(c.Clock)
 	if last := c.Mail[0].Request; last != 0 {
 		q.Seq = max(q.Seq, get[*federation.Request](&s.w.machines, last).Seq+1)
 	}

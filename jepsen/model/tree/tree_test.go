@@ -34,11 +34,7 @@ func TestRefutations(t *testing.T) {
 // keyWorlds returns small worlds in which the key has a limit of its own.
 func keyWorlds() map[string]*World {
 	return map[string]*World{
-		"recalls": {Regions: 1, Limit: 1, Window: 1, MaxLeaseTTL: 2, Budget: Budget{Requests: 2, Returns: 1, KeyChanges: 1}},
-		"minimum": {Regions: 1, Limit: 4, Plan: 2, Minimum: 3, Window: 1, MaxLeaseTTL: 2, Budget: Budget{Requests: 1, KeyChanges: 1}},
-		"kept": {
-			Regions: 1, Limit: 2, Minimum: 1, Window: 1, MaxLeaseTTL: 1, Budget: Budget{Ticks: 1, Requests: 2, RootRestores: 1},
-		},
+		"recalls":  {Regions: 1, Limit: 1, Window: 1, MaxLeaseTTL: 2, Budget: Budget{Requests: 2, Returns: 1, KeyChanges: 1}},
 		"recovery": {Regions: 1, Limit: 2, Plan: 1, Window: 1, MaxLeaseTTL: 1, Budget: Budget{Ticks: 2, RootRestores: 1}},
 	}
 }
@@ -96,9 +92,6 @@ func TestWalks(t *testing.T) {
 				Ticks: 14, Requests: 60, Returns: upTo(8), Elections: upTo(3), RootElections: upTo(2), Steps: upTo(1), RootSteps: upTo(2),
 				Corrections: upTo(2), Outages: upTo(4), Restores: upTo(1), RootRestores: upTo(1),
 			}}
-		if seed%2 == 0 {
-			w.Minimum, w.Resizes = upTo(1), upTo(3)
-		}
 		w.KeyChanges = upTo(maxKeyChanges)
 		spent += int(walk(t, w, seed, rnd, taken).Clusters[2].Edge.Granted)
 	}

@@ -5,7 +5,7 @@
 //
 // Two invariants are checked in every state. Limit: the credits of a window that have been spent or
 // can still be spent add up to at most the limit. Window: no credit can be spent after the root has
-// left the credit's window. If regions have a guaranteed minimum, only Limit applies.
+// left the credit's window.
 //
 // An operator may change the key at the root. The limit of a window is then the highest that the key had in
 // it, plus the window's top-ups and what resets have given back.
@@ -38,7 +38,6 @@ type World struct {
 	Limit       int8 // credits of a window
 	Window      int8 // its length in ticks
 	MaxLeaseTTL int8 // lease, in ticks
-	Minimum     int8 // credits that each region of the root owns at first
 	Plan        int8 // limit of the plan that the key has at first, or 0 for no plan
 	Slow        bool // requests and responses of regions are late, lost, repeated and overtaken
 	Homes       Homes
@@ -55,7 +54,6 @@ type Budget struct {
 	// Elections and Steps are in regions. A new leader's clock goes on from the last entry.
 	Elections, RootElections, Steps, RootSteps int8
 	Corrections                                int8 // of the period
-	Resizes                                    int8 // of the minimum
 	Outages                                    int8 // a region considers its parent unreachable
 	Restores, RootRestores                     int8 // from any earlier state
 	KeyChanges                                 int8 // by an operator at the root, at most maxKeyChanges
@@ -84,8 +82,8 @@ func (w *World) Validate() error {
 	switch {
 	case w.Regions < 1 || w.Regions >= clusters || w.Deep && w.Regions < 2:
 		return errors.New("want 1 or 2 regions, and 2 if one is below the other")
-	case !w.hasHomes() && !slices.Contains([]int8{1, 2, 4, 5}, w.Limit) || w.Minimum < 0 || w.Minimum > w.Limit:
-		return fmt.Errorf("limit %d and minimum %d: want 1, 2, 4 or 5, and at most that", w.Limit, w.Minimum)
+	case !w.hasHomes() && (w.Limit < 1 || w.Limit > 5):
+		return fmt.Errorf("limit %d: want 1 to 5", w.Limit)
 	case w.Window < 1 || w.Window > 6 || w.MaxLeaseTTL < 1 || w.Ticks < 0 || w.Ticks > 20:
 		return errors.New("want a window of 1 to 6 ticks, a maximum lease TTL of 1 or more, and at most 20 ticks")
 	case w.Plan < 0 || w.Plan > w.Limit || w.KeyChanges < 0 || w.KeyChanges > maxKeyChanges:
@@ -95,8 +93,6 @@ func (w *World) Validate() error {
 	}
 	return w.validateHomes()
 }
-
-func (w *World) hasMinimums() bool { return w.Minimum > 0 || w.Resizes > 0 }
 
 func (w *World) parentOf(i int) int {
 	if w.Deep {
@@ -117,7 +113,7 @@ type facts struct {
 	Spent      [windows]struct{ Start, Credits int32 }
 	KeyChanges [maxKeyChanges]keyChange
 	Left       Budget
-	_          [3]byte
+	_          [4]byte
 	Now        int32   // real time in ms
 	Central    central // must be last; see Encode
 }
@@ -157,7 +153,7 @@ func (w *World) Label(a model.Action) string {
 // New implements model.Model.
 func (w *World) New() *State { return &State{w: w} }
 
-// Init implements model.Model. The regions know the policy and their minimums, and a window begins.
+// Init implements model.Model. The regions know the policy, and a window begins.
 func (w *World) Init(emit func(*State)) {
 	s := w.New()
 	s.bootstrap()
@@ -198,7 +194,7 @@ func (w *World) Check(s *State) error {
 	all := *s
 	for i := range w.Regions + 1 {
 		e := &all.Clusters[i].Edge
-		if all.spend(e) == 0 || w.hasMinimums() {
+		if all.spend(e) == 0 {
 			continue
 		}
 		if now := s.rootResponse(); int32(now.Window.Start) > e.Start && now.Left > 0 {
@@ -236,7 +232,7 @@ func (s *State) String() string {
 	for i, c := range s.Clusters[:s.w.Regions+1] {
 		text += fmt.Sprintf("; %s at %d", names[i], c.Clock)
 		if e := s.at(i).escrow; e.Window.End != 0 {
-			text += fmt.Sprintf(" has %d+%d−%d of %v", e.Minimum, e.Granted, e.Returned, e.Window)
+			text += fmt.Sprintf(" has %d−%d of %v", e.Granted, e.Returned, e.Window)
 		}
 		if s.at(i).isHome {
 			text += " is the home"

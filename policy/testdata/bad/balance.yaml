@@ -5,7 +5,6 @@ policies:
   shares: {limit: 5, period: never, fairShare: true}
   slots: {limit: 5, period: never, concurrency: {limit: 2}}
   blocks: {limit: 0, period: never, blockFor: 1m}
-  minimum: {limit: 100, period: never, regionMinimum: 0.1}
   sketch: {limit: 0, period: never, onMaxKeys: sketch}
   uncounted: {limit: 0, period: never, onMaxKeys: allow}
   leased: {limit: 0, period: never, leasing: {batch: 10}, fleetLeases: true}

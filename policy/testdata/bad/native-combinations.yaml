@@ -13,7 +13,6 @@ policies:
     limit: 5
     period: 1m
     counter: team
-    regionMinimum: 0.1
   fleet-rate: { strategy: gcra, limit: 5, period: 1m, fleetLeases: true }
   leased-windows:
     limit: 10

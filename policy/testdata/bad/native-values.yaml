@@ -11,7 +11,7 @@ policies:
   octal:     { limit: 010, period: 60 }
   null-keys: { limit: 5, period: 1m, shadow: ~ }
   types:     { limit: true, period: [1m], description: 5, overdraft: yes, maxKeys: {}, counter: 7 }
-  options:   { limit: 5, period: 1m, maxKeys: 100000001, onMaxKeys: evict, regionMinimum: 2, leasing: false }
+  options:   { limit: 5, period: 1m, maxKeys: 100000001, onMaxKeys: evict, leasing: false }
   calendar:  { limit: 5, period: week, weekStartsOn: 7, timezone: "+15:00" }
   anchor:    { limit: 5, period: 1s, anchor: 0.5 }
   strategy:  { strategy: perMinute, limit: 5, period: 1m }

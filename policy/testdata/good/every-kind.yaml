@@ -63,7 +63,7 @@ policies:
     failOpen: false
     fleetLeases: true
     throttlekit: { strategy: slidingWindow, block: federated }
-  global-3: { limit: 10000, period: 1m, leasing: { batch: 1 }, regionMinimum: 0.25 }
+  global-3: { limit: 10000, period: 1m, leasing: { batch: 1 } }
   tokens:   { limit: 100000, period: 1m, overdraft: true }
   fleet:    { limit: 100000, period: 1m, overdraft: true, maxKeys: 100, counter: x }
   shares:   { limit: 1000, period: 1m, fairShare: true }

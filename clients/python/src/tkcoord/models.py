@@ -294,8 +294,6 @@ class KeyStatus:
     """The name of the window, in an element of windows."""
     windows: list[KeyStatus] = field(default_factory=list)
     """The key in each further window of the policy."""
-    withheld: int | None = None
-    """The guaranteed minimums of regions. remaining excludes them."""
 
 
 @dataclass(kw_only=True)

@@ -183,7 +183,7 @@ func (t *regionDemo) render() (screen, line string) {
 				parent = "cut off"
 			}
 		})
-		admitted, held := s.admitted.Swap(0), e.Minimum+e.Granted-e.Returned
+		admitted, held := s.admitted.Swap(0), e.Granted-e.Returned
 		leased, has := int(min(e.Spent+e.Leased, limit)*width/limit), int(min(held, limit)*width/limit)
 		bar := strings.Repeat("#", leased) + strings.Repeat("+", has-leased) + strings.Repeat(".", width-has)
 		fmt.Fprintf(&b, "%-8.8s %-7s %10d %9d  %s %d\n", s.name, parent, admitted, s.denied.Swap(0), bar, held)

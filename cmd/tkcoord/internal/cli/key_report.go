@@ -109,7 +109,6 @@ func (r *keyText) write(w io.Writer) error {
 	optional("leased", r.Leased, r.Leased != 0)
 	optional("reserved", r.Reserved, r.Reserved != 0)
 	optional("waiting", r.Waiting, r.Waiting != 0)
-	optional("withheld", fmt.Sprintf("%d, as the guaranteed minimums of regions", r.Withheld), r.Withheld != 0)
 	t.row("remaining", r.remainingText())
 	optional("resets", formatSeconds(r.ResetAtMs), r.ResetAtMs != 0)
 	for _, s := range r.withPrevious() {

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policyset"
 	"github.com/tkcoord/tkcoord/policy"
@@ -47,7 +48,6 @@ func (p *plan) checkRegions(ctx context.Context, c *client, wanted []policy.Poli
 	}
 	p.warnOfReplaced(res.Regions)
 	p.warnOfDelays(res.Regions)
-	p.explainMinimums(res.Regions)
 	p.warnOfLostHomes(res.Regions)
 	p.warnOfUnsuitable(slices.DeleteFunc(res.Regions, (*tkcoordv1.RegionStatus).GetRemoved))
 	return nil
@@ -114,12 +114,41 @@ func (p *plan) warnOfReplaced(regions []*tkcoordv1.RegionStatus) {
 	}
 }
 
+// warnOfDelays adds a warning to each change in a root's plan that does not reach a region at once.
+func (p *plan) warnOfDelays(regions []*tkcoordv1.RegionStatus) {
+	for _, r := range regions {
+		for i := range p.Changes {
+			if c := &p.Changes[i]; changesPolicy(*c) && !r.Removed && r.SilentMs > regionSilentAfterMs {
+				c.Notes = append(c.Notes, delayNote(c, r))
+			}
+		}
+	}
+}
+
+// delayNote says for how long the silent region r goes on admitting requests as before the change.
+func delayNote(c *policy.Change, r *tkcoordv1.RegionStatus) string {
+	silent := fmt.Sprintf("warning: region %s has been silent for %s, and gets this change only when it reaches the root again",
+		r.Name, formatDuration(r.SilentMs/1000*1000))
+	ttl := int64(escrow.MaxPendingLease)
+	if c.Old.CountsInWindows() {
+		ttl = int64(c.Old.Cadence.MaxLeaseTTL(escrow.MaxLease))
+	}
+	switch {
+	case c.Kind != policy.Add && c.Old.Delegates() && r.DelegatedKeys > 0:
+		return silent + ". Until then, it spends its credits, and admits half of the old limit for each key of which it is the home"
+	case c.Kind != policy.Add && c.Old.GrantsLeases() && r.SilentMs < ttl:
+		return fmt.Sprintf("%s. It may spend the credits that it holds for up to %s more", silent,
+			formatDuration((ttl-r.SilentMs+999)/1000*1000))
+	}
+	return silent
+}
+
 // minWindowRoundTrips is the shortest window that causes no warning, measured in round trips to the
 // farthest region. A region has no credits during the first round trip of each window.
 const minWindowRoundTrips = 20
 
 // warnOfUnsuitable adds a warning to each change in a root's plan whose window is too short for the
-// regions, or whose guaranteed minimums add up to more than the limit.
+// regions.
 func (p *plan) warnOfUnsuitable(regions []*tkcoordv1.RegionStatus) {
 	if len(regions) == 0 {
 		return
@@ -128,14 +157,7 @@ func (p *plan) warnOfUnsuitable(regions []*tkcoordv1.RegionStatus) {
 	for i := range p.Changes {
 		c := &p.Changes[i]
 		q := &c.New
-		if !putsPolicy(*c) {
-			continue
-		}
-		if int(q.RegionMinimum)*len(regions) > int(policy.Whole) {
-			c.Notes = append(c.Notes,
-				fmt.Sprintf("warning: the guaranteed minimums of %d regions exceed the limit: the last regions get less", len(regions)))
-		}
-		if !q.ServedFromEscrow(policy.Charge) {
+		if !putsPolicy(*c) || !q.ServedFromEscrow(policy.Charge) {
 			continue
 		}
 		if length := int64(q.Cadence.Period); length > 0 && length < minWindowRoundTrips*far.RoundTripMs {
@@ -152,8 +174,7 @@ func (p *plan) warnOfLostHomes(regions []*tkcoordv1.RegionStatus) {
 		return
 	}
 	for i := range p.Changes {
-		// explainMinimums covers a new regionMinimum.
-		if c := &p.Changes[i]; c.Kind == policy.Update && c.New.RegionMinimum == 0 && fsm.SuitsHomes(&c.Old) && !fsm.SuitsHomes(&c.New) {
+		if c := &p.Changes[i]; c.Kind == policy.Update && fsm.SuitsHomes(&c.Old) && !fsm.SuitsHomes(&c.New) {
 			c.Notes = append(c.Notes, "warning: the keys of this policy no longer get home regions, "+
 				"so the requests of ordinary users wait for the root, and are not decided in a region that is cut off")
 		}

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"os"
 	"os/user"
-	"slices"
 	"strings"
 	"time"
 
@@ -26,8 +25,6 @@ type recoveryPlan struct {
 	generation        uint64
 	// drill is true if the restored cluster gets a new cluster ID.
 	drill bool
-	// mayHaveMinimums is true if regions may hold guaranteed minimums from this cluster.
-	mayHaveMinimums bool
 	// holds are those of a recovery that chooses safety, longest first.
 	holds []plannedHold
 	// machine is the recovered state.
@@ -73,9 +70,6 @@ func (r *recoveryPlan) apply(m *fsm.Machine, last uint64, what, node string) err
 	}
 	_, all := m.Policies()
 	r.machine, r.holds = m, planHolds(m, all)
-	r.mayHaveMinimums = len(m.Regions()) > 0 || slices.ContainsFunc(all, func(p fsm.PolicyStatus) bool {
-		return p.RegionMinimum > 0 && !p.Inherited
-	})
 	return nil
 }
 
@@ -91,9 +85,8 @@ func (r *recoveryPlan) clockText() string {
 	return text
 }
 
-// regionsText returns a warning that regions may hold guaranteed minimums that the recovered state
-// does not record or, in a region, the step that is needed at the parent. It returns "" if neither
-// applies.
+// regionsText names the regions for which the holds wait or, in a region, the step that is needed at the
+// parent. It returns "" if neither applies.
 func (r *recoveryPlan) regionsText() string {
 	if r.drill {
 		return ""
@@ -101,15 +94,6 @@ func (r *recoveryPlan) regionsText() string {
 	if r.machine.Position().IsRegion {
 		return wrapText("", "This cluster is a region. Once it runs, give it the region's name at the parent: tkcoord region replace NAME")
 	}
-	if !r.mayHaveMinimums {
-		return ""
-	}
-	return r.awaitedRegionsText() + wrapText("", "Regions must reach this cluster before the holds end, or be stopped. "+
-		"A region that is cut off may spend a guaranteed minimum that this state does not record.")
-}
-
-// awaitedRegionsText names the regions for which the holds wait. It returns "" if there are none.
-func (r *recoveryPlan) awaitedRegionsText() string {
 	var names []string
 	for _, x := range r.machine.Regions() {
 		if x.MayHoldLostKeys {

@@ -7,13 +7,11 @@ import (
 	"fmt"
 	"os"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/policyset"
-	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc"
 )
 
@@ -47,8 +45,7 @@ keys as the role support may, and decides itself who of its callers is staff.
 
 To change these permissions, run the command again. Those for which you give no
 flag stay as they are, also for the replacement of a destroyed region. A region
-that loses a policy starts a new session: its unreported credits count as used,
-and its guaranteed minimums pause until their next windows.
+that loses a policy starts a new session: its unreported credits count as used.
 
 The command also readmits a region that was removed, or that was declared
 destroyed and has since returned.`,
@@ -152,17 +149,15 @@ func newRegionRemoveCommand(a *cli) *cobra.Command {
 the command at the parent. The region then denies requests, so run 'tkcoord
 region drain' first if it still has traffic.
 
-The credits that the region holds stay counted until their windows end. Its
-guaranteed minimums stay set aside until the region has acknowledged the
-removal, and it keeps its half of each delegated key until it has returned the
-key. So the command never causes a limit to be exceeded.
+The credits that the region holds stay counted until their windows end, and it
+keeps its half of each delegated key until it has returned the key. So the
+command never causes a limit to be exceeded.
 
 --destroyed can cause limits to be exceeded. With it you declare that no node of
-the region will ever run again, and the parent frees the region's guaranteed
-minimums, its delegated keys and its name. The parent cannot distinguish a
-destroyed region from one that is cut off. A region that is only cut off keeps
-spending: with a limit of 20, up to 30 are admitted in every window for each
-delegated key, or 25 for each key under a minimum of 5. The command shows what
+the region will ever run again, and the parent frees the region's delegated keys
+and its name. The parent cannot distinguish a destroyed region from one that is
+cut off. A region that is only cut off keeps spending: with a limit of 20, up to
+30 are admitted in every window for each delegated key. The command shows what
 is at risk and asks for confirmation; without a terminal it needs --yes. If the
 region returns, it is refused and both clusters raise an alarm.
 
@@ -207,63 +202,28 @@ func (a *cli) confirmRemoval(name string, yes bool) regionPreflight {
 // asks on the terminal.
 func (a *cli) confirmDestroyed(req *tkcoordv1.RegionsChangeRequest, yes bool) regionPreflight {
 	name := req.Region
-	return func(ctx context.Context, c *client, _ *tkcoordv1.RegionsGetResponse) error {
-		now, err := getRegions(ctx, c, &tkcoordv1.RegionsGetRequest{Holdings: true})
-		if err != nil {
-			return err
-		}
+	return func(ctx context.Context, c *client, now *tkcoordv1.RegionsGetResponse) error {
 		region := findRegion(now.Regions, name)
 		if region == nil {
 			return hint(fmt.Errorf("cluster %s has no region %q", now.Cluster, name), "tkcoord region status lists its regions")
 		}
-		res, err := getPolicies(ctx, c)
-		if err != nil {
-			return err
-		}
-		policies, err := policiesFromProto(res)
-		if err != nil {
-			return err
-		}
-		fmt.Fprint(a.stderr, destroyRiskText(region, policies, now.Parent == nil), lostKeysText(region, req.TrustReports))
+		fmt.Fprint(a.stderr, destroyRiskText(region), lostKeysText(region, req.TrustReports))
 		return a.confirmRegionChange(yes, "Are you sure that no node of region "+name+" will ever run again?")(ctx, c, now)
 	}
 }
 
-// destroyRiskText says by how much each limit can be exceeded if a region that is declared
-// destroyed is still running. Only the direct regions of a root have guaranteed minimums.
-func destroyRiskText(region *tkcoordv1.RegionStatus, policies []policy.Policy, atRoot bool) string {
+// destroyRiskText warns that a region which is declared destroyed may still be running.
+func destroyRiskText(region *tkcoordv1.RegionStatus) string {
 	lastContact := "has not been seen"
 	if region.SilentMs >= 0 {
 		lastContact = "was last seen " + formatDuration(region.SilentMs) + " ago"
 	}
 	text := wrapText("", fmt.Sprintf("warning: region %s %s. The parent cannot tell whether it is destroyed or only cut off.",
 		region.Name, lastContact))
-	heldBack := make(map[string]int64)
-	for _, h := range region.Holdings {
-		heldBack[h.Policy] = h.Minimum
-	}
-	var risks strings.Builder
-	for _, p := range policies {
-		limit, minimum := int64(p.Limit), heldBack[p.Name]
-		if atRoot && !region.Removed {
-			// The region's guaranteed minimum may take effect only in a later window.
-			minimum = max(minimum, int64(p.RegionMinimum.Of(p.Limit)))
-		}
-		if minimum > 0 {
-			risks.WriteString(wrapText("  ", fmt.Sprintf("%q: up to %d admitted under a limit of %d", p.Name, limit+minimum, limit)))
-		}
-	}
-	if risks.Len() == 0 && mayHaveKeys(region) {
+	if mayHaveKeys(region) {
 		return text
 	}
-	if risks.Len() == 0 {
-		return text + wrapText("",
-			"It has no guaranteed minimums and no delegated keys, so no limit is exceeded if it still runs. "+
-				"It will be refused when it returns.")
-	}
-	return text + wrapText("",
-		"If it still runs, it keeps spending its guaranteed minimums while the parent grants the same credits to others. "+
-			"These limits are then exceeded for each key, in every window, until it reaches the parent again:") + risks.String()
+	return text + wrapText("", "It has no delegated keys, so no limit is exceeded if it still runs. It will be refused when it returns.")
 }
 
 func newRegionClearAlarmCommand(a *cli) *cobra.Command {

@@ -23,8 +23,7 @@ Run the command at the parent.
 The region's nodes report that they are not ready, so that load balancers send
 their traffic elsewhere. Requests that still arrive are served: the root decides
 them, and edges get the credits that they ask for. The region returns all other
-credits and its delegated keys, and its guaranteed minimums end with their
-current windows.
+credits and its delegated keys.
 
 The command prints whether the region can be stopped or removed without losing
 credits, and may be repeated. With --wait it waits for that, and fails if the
@@ -54,8 +53,6 @@ type drainReport struct {
 	Region  string `json:"region"`
 	Drained bool   `json:"drained"`
 	Pending string `json:"pending"` // why the region is not drained yet
-	// MinimumsUntilMs is when the last guaranteed minimum of the region returns to the parent, or 0.
-	MinimumsUntilMs int64 `json:"minimums_until_ms"`
 }
 
 func (a *cli) drainRegion(cmd *cobra.Command, name string, wait time.Duration) error {
@@ -73,9 +70,6 @@ func (a *cli) drainRegion(cmd *cobra.Command, name string, wait time.Duration) e
 	}
 	report := drainReport{Region: name, Pending: pendingDrain(r)}
 	report.Drained = report.Pending == ""
-	for _, h := range r.Holdings {
-		report.MinimumsUntilMs = max(report.MinimumsUntilMs, h.MinimumUntilMs)
-	}
 	if a.opts.output == formatJSON {
 		err = writeJSON(a.stdout, report)
 	} else {
@@ -91,24 +85,16 @@ func (r *drainReport) text() string {
 	if !r.Drained {
 		return wrapText("", fmt.Sprintf("region %s is draining: %s. Repeat the command, or give --wait.", r.Region, r.Pending))
 	}
-	text := wrapText("", fmt.Sprintf("region %s is drained: it holds no credits, and can be stopped or removed", r.Region))
-	if r.MinimumsUntilMs > 0 {
-		text += wrapText("", "Its guaranteed minimums return when their windows end, the last at "+formatSeconds(r.MinimumsUntilMs)+
-			". The region need not run until then.")
-	}
-	return text
+	return wrapText("", fmt.Sprintf("region %s is drained: it holds no credits, and can be stopped or removed", r.Region))
 }
 
 // pendingDrain says why a region that is being drained cannot be removed yet without losing credits. It
 // returns "" if it can. r must include the region's holdings.
 func pendingDrain(r *tkcoordv1.RegionStatus) string {
-	var unspent, minimums []string
+	var unspent []string
 	for _, h := range r.Holdings {
 		if h.Unspent > 0 {
 			unspent = append(unspent, fmt.Sprintf("%d under %q", h.Unspent, h.Policy))
-		}
-		if h.Unacknowledged {
-			minimums = append(minimums, fmt.Sprintf("%q", h.Policy))
 		}
 	}
 	const maxNamed = 5
@@ -123,8 +109,6 @@ func pendingDrain(r *tkcoordv1.RegionStatus) string {
 		return "it is still the home of " + pluralize(r.DelegatedKeys, "key")
 	case r.MayHoldLostKeys:
 		return "it has not returned the keys that were delegated before the recovery"
-	case len(minimums) > 0:
-		return "it has not confirmed the end of its guaranteed minimum under " + strings.Join(minimums[:min(len(minimums), maxNamed)], ", ")
 	case len(unspent) > 0:
 		return "it, its edges or its regions still hold credits: " + strings.Join(unspent[:min(len(unspent), maxNamed)], ", ")
 	}

@@ -31,9 +31,9 @@ started that cluster with --parent. Until then the parent refuses the copy,
 because it may be a drill. Afterwards the parent refuses the former region.
 
 The former region must have been silent for 10 seconds. The parent cannot tell
-whether it is lost or only cut off. If it is cut off, it keeps spending its
-guaranteed minimums and its half of each delegated key, and limits are exceeded
-by that much until it reaches the parent again.
+whether it is lost or only cut off. If it is cut off, it keeps spending its half
+of each delegated key, and limits are exceeded by that much until it reaches the
+parent again.
 
 ` + lostKeysHelp + `
 
@@ -80,7 +80,7 @@ func (a *cli) confirmReplacement(req *tkcoordv1.RegionsChangeRequest, wait time.
 		req.Generation = copies[0].Generation
 		fmt.Fprint(a.stderr, lostKeysText(r, req.TrustReports))
 		question := wrapText("", fmt.Sprintf("Generation %s takes the name %s, and generation %s is refused from now on. If that one is "+
-			"only cut off, limits are exceeded by its guaranteed minimums and its halves of keys. Are its nodes stopped or lost?",
+			"only cut off, limits are exceeded by its halves of keys. Are its nodes stopped or lost?",
 			generationText(req.Generation), r.Name, generationText(r.Generation)))
 		return a.confirmRegionChange(yes, strings.TrimSpace(question))(ctx, c, now)
 	}

@@ -33,8 +33,8 @@ a policy behaves while the parent is unreachable: with "half", each key that is
 at home here keeps half of its limit. The clock sample comes from the parent's
 latest response. The region's credits expire at most one lease TTL after it.
 
-At a parent, HELD is what each region holds in the current windows, USED is the
-usage that it last reported, and MINIMUM is its guaranteed minimum for each key.
+At a parent, HELD is what each region holds in the current windows, and USED is
+the usage that it last reported.
 Clusters that are waiting for 'tkcoord region add', destroyed regions that have
 returned, and restored copies of regions are listed at the end.`,
 		Example: `  tkcoord region status
@@ -78,7 +78,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 		fmt.Fprintf(&b, "cluster %s is a root with %s\n", res.Cluster, pluralize(len(res.Regions), "region"))
 	} else {
 		b.WriteString(parentText(res.Cluster, p))
-		escrows.row("POLICY", "CALLS", "OUTAGE", "KEYS", "HELD", "GRANTED", "MINIMUM", "REFUSED")
+		escrows.row("POLICY", "CALLS", "OUTAGE", "KEYS", "HELD", "GRANTED", "REFUSED")
 		for _, e := range p.Escrows {
 			calls := "here"
 			if e.Forwarded && e.Outage == "half" {
@@ -86,24 +86,19 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 			} else if e.Forwarded {
 				calls = "root"
 			}
-			escrows.row(shortName(e.Policy), calls, e.Outage, e.Keys, e.Held, e.Outstanding, e.Minimum, e.Refused)
+			escrows.row(shortName(e.Policy), calls, e.Outage, e.Keys, e.Held, e.Outstanding, e.Refused)
 		}
 		write(&escrows, len(p.Escrows))
-		b.WriteString(pendingMinimumsText(p.Escrows))
 	}
 	regions.row("REGION", "STATE", "ROUND TRIP", "DELEGATED", "LOCAL", "EXCHANGES", "REFUSED")
-	holdings.row("REGION", "POLICY", "KEYS", "HELD", "USED", "MINIMUM")
+	holdings.row("REGION", "POLICY", "KEYS", "HELD", "USED")
 	rows := 0
 	for _, r := range res.Regions {
 		regions.row(r.Name, regionState(r), formatDuration(r.RoundTripMs), r.DelegatedKeys, localShareText(r.RecentRequests),
 			r.Exchanges, r.Refused)
 		for _, h := range r.Holdings {
-			minimum := fmt.Sprint(h.Minimum)
 			rows++
-			if h.Unacknowledged {
-				minimum += ", changing"
-			}
-			holdings.row(r.Name, shortName(h.Policy), h.Keys, h.Held, h.Used, minimum)
+			holdings.row(r.Name, shortName(h.Policy), h.Keys, h.Held, h.Used)
 		}
 	}
 	write(&regions, len(res.Regions))
@@ -186,7 +181,7 @@ func nonmembersText(res *tkcoordv1.RegionsGetResponse) string {
 			continue
 		}
 		b.WriteString("\n" + wrapText("", fmt.Sprintf("!!! ALARM: region %s (%s) was declared destroyed and has returned; "+
-			"it last asked %s ago. It is refused. Limits with delegated keys or a guaranteed minimum may have been exceeded.",
+			"it last asked %s ago. It is refused. Limits with delegated keys may have been exceeded.",
 			r.Name, oneLine(r.ClusterId), formatDuration(r.SilentMs))))
 		if findRegion(res.Regions, r.Name).GetClusterId() == "" {
 			fmt.Fprintf(&b, "  to take it back: tkcoord region add %s\n", r.Name)
@@ -235,7 +230,7 @@ func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
 		text += wrapText("", "problem: "+p.Problem)
 	}
 	if p.Destroyed {
-		text += wrapText("", "!!! ALARM: limits with delegated keys or a guaranteed minimum may have been exceeded "+
+		text += wrapText("", "!!! ALARM: limits with delegated keys may have been exceeded "+
 			"while this region was cut off")
 	}
 	if p.ClusterId == "" {
@@ -344,11 +339,7 @@ type escrowReport struct {
 	Keys        int64  `json:"keys"`
 	Held        int64  `json:"held"`
 	Outstanding int64  `json:"outstanding"`
-	Minimum     int64  `json:"minimum"`
 	Refused     int64  `json:"refused"`
-
-	MinimumStartsInMs int64 `json:"minimum_starts_in_ms,omitempty"`
-	MinimumExceptions int64 `json:"minimum_exceptions,omitempty"`
 }
 
 type regionReport struct {
@@ -379,12 +370,10 @@ type claimReport struct {
 }
 
 type holdingReport struct {
-	Policy         string `json:"policy"`
-	Keys           int64  `json:"keys"`
-	Held           int64  `json:"held"`
-	Used           int64  `json:"used"`
-	Minimum        int64  `json:"minimum"`
-	Unacknowledged bool   `json:"unacknowledged"`
+	Policy string `json:"policy"`
+	Keys   int64  `json:"keys"`
+	Held   int64  `json:"held"`
+	Used   int64  `json:"used"`
 }
 
 func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
@@ -399,8 +388,7 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 		}
 		for _, e := range p.Escrows {
 			all.Parent.Escrows = append(all.Parent.Escrows, escrowReport{
-				e.Policy, e.Forwarded, e.Outage, e.Keys, e.Held, e.Outstanding, e.Minimum, e.Refused,
-				e.MinimumStartsInMs, e.MinimumExceptions,
+				e.Policy, e.Forwarded, e.Outage, e.Keys, e.Held, e.Outstanding, e.Refused,
 			})
 		}
 	}
@@ -414,7 +402,7 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 			x.Claims = append(x.Claims, claimReport{c.Generation, c.SilentMs})
 		}
 		for _, h := range r.Holdings {
-			x.Holdings = append(x.Holdings, holdingReport{h.Policy, h.Keys, h.Held, h.Used, h.Minimum, h.Unacknowledged})
+			x.Holdings = append(x.Holdings, holdingReport{h.Policy, h.Keys, h.Held, h.Used})
 		}
 		all.Regions = append(all.Regions, x)
 	}

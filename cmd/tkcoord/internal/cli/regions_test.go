@@ -197,10 +197,6 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 	}
 
 	wantRefusal(t, "--local at the root", root.on("policy", "plan", "-f", limits, "--local"), "cannot be local")
-	minimum := strings.NewReader("version: 2\npolicies: {floor: {limit: 100, period: 1d, regionMinimum: 0.1}}")
-	if r := tkcoordStdin(t, minimum, "policy", "plan", "-f", "-", "--addr", root.addresses()); !strings.Contains(r.stdout, "withholds 10") {
-		t.Errorf("the plan does not state the cost of a minimum: %+v", r)
-	}
 	root.awaitOutput(t, "eu day", "region", "status")
 	for _, file := range []string{limits, domain} {
 		root.awaitOutput(t, "replaces the local policy of the same name in region eu", "policy", "plan", "-f", file)
@@ -244,7 +240,7 @@ func TestClusterWithPoliciesBecomesRegion(t *testing.T) {
 func TestDestroyedRegionReturns(t *testing.T) {
 	t.Parallel() // it mostly waits
 	root := startReal(t, 1,
-		"version: 2\npolicies: {api: {limit: 20, period: 10s, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: 0.25}}")
+		"version: 2\npolicies: {api: {limit: 20, period: 10s, leasing: {}, fleetLeases: true, failOpen: false}}")
 	eu := root.withRegions("eu")[0]
 	eu.link.Cut(true)
 	destroy := []string{"region", "remove", "eu", "--destroyed", "--addr", root.addresses()}
@@ -257,7 +253,7 @@ func TestDestroyedRegionReturns(t *testing.T) {
 	}
 	for name, stdin := range map[string]io.Reader{"a pipe": strings.NewReader("y\n"), "a terminal": terminal{strings.NewReader("n\n")}} {
 		r := tkcoordStdin(t, stdin, destroy...)
-		wantRefusal(t, "on "+name, r, `"api": up to 25 admitted under a limit of 20`)
+		wantRefusal(t, "on "+name, r, "cannot tell whether")
 		wantRefusal(t, "on "+name, r, "not confirmed")
 	}
 	within(t, "the region is declared destroyed", func() bool {

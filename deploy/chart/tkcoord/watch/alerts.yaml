@@ -57,7 +57,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The region cannot reach its parent, and has only half of each delegated key and its guaranteed minimums"
+          summary: "The region cannot reach its parent, and has only half of each delegated key"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordparentunreachable
       - alert: TkcoordEnvoyRefused
         expr: >-
