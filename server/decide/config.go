@@ -96,7 +96,7 @@ type Cause uint8
 
 const (
 	// Refusal means that the request is at fault, that its caller has been shed or has reached a
-	// bound, or that its caller has left. No Fallback applies.
+	// bound, or that its caller has left. No FailMode applies.
 	Refusal Cause = iota
 	// NoAnswer means that the request has got no answer, but that there is no evidence of an
 	// outage. A caller can bring that about with a short deadline, so the request never fails open.
@@ -111,7 +111,7 @@ const (
 type Recorder interface {
 	// Decision records the decision of a check for one key, and how long it took.
 	Decision(ctx context.Context, policy string, s strategy.Name, key string, cost int64, d strategy.Decision, took time.Duration)
-	// Outcome records a decision that does not count as a check: that of a debit, or of a Fallback.
+	// Outcome records a decision that does not count as a check: that of a debit, or of a FailMode.
 	Outcome(ctx context.Context, p *policy.Policy, key string, d strategy.Decision)
 }
 

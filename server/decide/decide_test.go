@@ -322,7 +322,7 @@ func TestSidesOfAFailedReservation(t *testing.T) {
 func TestUndecidedRequests(t *testing.T) {
 	for _, tt := range []struct {
 		request  string
-		fallback Fallback
+		failMode FailMode
 		cause    Cause
 		// closed and open are the verdicts of a node that fails closed and of one that fails open.
 		closed, open string
@@ -350,7 +350,7 @@ func TestUndecidedRequests(t *testing.T) {
 			s, d := newScript(failsOpen)
 			s.ownErr, s.cause = transport.ErrNotLeader, tt.cause
 			r := parse(tt.request)
-			r.Fallback = tt.fallback
+			r.FailMode = tt.failMode
 			if got := verdict(t, d, r); got != want {
 				t.Errorf("%+v, failing open %t: %s, want %s", tt, failsOpen, got, want)
 			}
@@ -461,7 +461,7 @@ func TestFailModeAppliesOnlyToUndecidedKeys(t *testing.T) {
 	s, d := newScript(false)
 	s.ownErr = transport.ErrNotLeader
 	r := parse("leased/held leased")
-	r.Mode, r.Fallback = fsm.ModeEach, UseFailMode
+	r.Mode, r.FailMode = fsm.ModeEach, UseFailMode
 	if res, err := d.Decide(t.Context(), r); err != nil || !res.Decisions[0].Allowed || res.Decisions[1].Allowed {
 		t.Errorf("got %+v, %v, want only the first key admitted", res.Decisions, err)
 	}

@@ -80,7 +80,7 @@ func (d *Decider) forward(ctx context.Context, q *request) (Result, error) {
 
 // mayFailOpen reports whether this node, or the proxy that has sent q, may admit q if nobody decides it.
 func (d *Decider) mayFailOpen(q *request) bool {
-	return q.Fallback == DenyIfClosed || q.Fallback == UseFailMode && d.failsOpen
+	return q.FailMode == DenyIfClosed || q.FailMode == UseFailMode && d.failsOpen
 }
 
 // denyAtHome turns err, the failure to forward q, into denials for the keys that are at home here. Failing open would otherwise admit

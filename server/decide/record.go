@@ -16,7 +16,7 @@ func (d *Decider) record(ctx context.Context, q *request, res *Result, took time
 		for i := range q.Parts {
 			d.recordPart(ctx, q, res, i, took/time.Duration(len(q.Parts)))
 		}
-	case res.IsFallback:
+	case res.IsUndecided:
 		whole := q.Join(res.Decisions)
 		d.recorder.Outcome(ctx, q.policies[whole.Binding].Policy, q.Parts[whole.Binding].Key, whole.Decision())
 	default:
@@ -45,7 +45,7 @@ func explains(part *strategy.Decision, whole strategy.StackDecision) bool {
 func (d *Decider) recordPart(ctx context.Context, q *request, res *Result, i int, took time.Duration) {
 	part, p, decision := &q.Parts[i], q.policies[i].Policy, res.Decisions[i]
 	switch {
-	case res.IsFallback && (decision.Reason.Undecided() || decision.Reason == strategy.ReasonBlocked):
+	case res.IsUndecided && (decision.Reason.Undecided() || decision.Reason == strategy.ReasonBlocked):
 		d.recorder.Outcome(ctx, p, part.Key, decision)
 	case decision.Reason.Undecided() && !decision.Unenforced: // Another part has denied the request.
 	case q.IsDebit():

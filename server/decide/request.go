@@ -27,8 +27,8 @@ type Request struct {
 	// TestsLocally is true if those credits may also answer a request in fsm.ModeTest. Otherwise the owner does, whose
 	// numbers are more recent.
 	TestsLocally bool
-	// Fallback says how the request is answered if the cluster cannot decide it.
-	Fallback Fallback
+	// FailMode says how the request is answered if the cluster cannot decide it.
+	FailMode FailMode
 	// SkipsCache is true if a denial must come from the log, and not from the node's cache or the leader's state.
 	SkipsCache bool
 	// MaxWait bounds how long the request may wait for recalls. If it is 0, only its deadline does.
@@ -103,13 +103,13 @@ const (
 	EarnedCredits
 )
 
-// A Fallback says how a request is answered if the cluster cannot decide it. Whatever the Fallback
+// A FailMode says how a request is answered if the cluster cannot decide it. Whatever the FailMode
 // is, a request is admitted if it needs only limits that are in shadow mode.
-type Fallback uint8
+type FailMode uint8
 
 const (
 	// ReturnError leaves the answer to the caller, who gets the error.
-	ReturnError Fallback = iota
+	ReturnError FailMode = iota
 	// DenyIfClosed is like ReturnError, but denies a request that needs a policy that fails closed,
 	// so that the caller cannot fail open.
 	DenyIfClosed
@@ -141,9 +141,9 @@ type Result struct {
 	Transit time.Duration
 	// CacheAge is the age of a denial that the node has repeated from its cache.
 	CacheAge time.Duration
-	// IsFallback is true if nobody has decided the request, and Request.Fallback has answered it.
-	IsFallback bool
-	// Failure is the error for which Request.Fallback has answered, or nil. It says whether the request may have been charged.
+	// IsUndecided is true if nobody has decided the request, and Request.FailMode has answered it.
+	IsUndecided bool
+	// Failure is the error for which Request.FailMode has answered, or nil. It says whether the request may have been charged.
 	Failure error
 }
 

@@ -41,18 +41,18 @@ func UndecidedInShadow(limit int64, why strategy.Reason) strategy.Decision {
 }
 
 // answerUndecided answers a request that has arrived at begin and has failed with err, or returns
-// an error. Shadow mode admits a request that needs no enforced limit, and Request.Fallback applies
+// an error. Shadow mode admits a request that needs no enforced limit, and Request.FailMode applies
 // to all others. Neither hides a misspelled policy, and neither answers a test.
 //
 // partial has the decisions of the parts that were decided before the failure, if there are any. A
-// denial among them stands, and in fsm.ModeEach the Fallback applies only to the other parts.
+// denial among them stands, and in fsm.ModeEach the FailMode applies only to the other parts.
 func (d *Decider) answerUndecided(ctx context.Context, q *request, begin time.Time, partial Result, err error) (Result, error) {
 	if !q.isKnown || q.Mode == fsm.ModeTest {
 		return Result{}, err
 	}
 	isDecided := func(i int) bool { return len(partial.Decisions) > 0 && !partial.Decisions[i].Reason.Undecided() }
 	// Unless the caller needs an answer for each part, one denial answers the request.
-	if q.Mode == fsm.ModeAll || q.Fallback == DenyIfClosed {
+	if q.Mode == fsm.ModeAll || q.FailMode == DenyIfClosed {
 		if IsUndecided(err) && !q.admitsIf(func(i int) bool { return !isDecided(i) || partial.Decisions[i].Allowed }) {
 			return partial, nil
 		}
@@ -61,7 +61,7 @@ func (d *Decider) answerUndecided(ctx context.Context, q *request, begin time.Ti
 		return Result{Decisions: d.undecidedParts(q, NoAnswer)}, nil
 	}
 	isDeniedAnyway := !q.admitsIf(func(i int) bool { return !q.failsClosed(i) || q.isIncurred(i) })
-	if q.Fallback == ReturnError || q.Fallback == DenyIfClosed && !isDeniedAnyway {
+	if q.FailMode == ReturnError || q.FailMode == DenyIfClosed && !isDeniedAnyway {
 		return Result{}, err
 	}
 	decisions := 1
@@ -72,7 +72,7 @@ func (d *Decider) answerUndecided(ctx context.Context, q *request, begin time.Ti
 	if cause == Refusal {
 		return Result{}, err
 	}
-	res := Result{Decisions: d.undecidedParts(q, cause), IsFallback: true, Failure: err}
+	res := Result{Decisions: d.undecidedParts(q, cause), IsUndecided: true, Failure: err}
 	for i := range q.Parts {
 		if q.Mode == fsm.ModeEach && isDecided(i) {
 			res.Decisions[i] = partial.Decisions[i]
@@ -133,7 +133,7 @@ func (q *request) admitsIf(isAllowed func(i int) bool) bool {
 
 // keepBlocks replaces the decision of each part by a denial if this node's replica says that its
 // key is blocked. It fails if a part names a plan that the replica does not know, so that a
-// Fallback does not hide a misspelled name.
+// FailMode does not hide a misspelled name.
 func (d *Decider) keepBlocks(q *request, decisions []strategy.Decision) (err error) {
 	now := d.replica.Now()
 	d.replica.Query(func(m *fsm.Machine) {

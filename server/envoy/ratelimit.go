@@ -241,7 +241,7 @@ func (s *Server) decide(ctx context.Context, items []item, matches []*descriptor
 func newRequest(charge fsm.Charge) *decide.Request {
 	return &decide.Request{
 		Charge: charge, Caller: decide.Caller{Method: envoyv1.ShouldRateLimit},
-		Credits: decide.EarnedCredits, TestsLocally: true, Fallback: decide.DenyIfClosed, MixesAlternatives: true,
+		Credits: decide.EarnedCredits, TestsLocally: true, FailMode: decide.DenyIfClosed, MixesAlternatives: true,
 	}
 }
 

@@ -90,7 +90,7 @@ func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*response
 // answered it, the result has only one part. A check that is neither decided nor admitted fails.
 func check(ctx context.Context, pacing Pacing, parts ...fsm.Part) (strategy.StackDecision, error) {
 	r := &decide.Request{
-		Charge: fsm.Charge{Parts: parts, MaxDelay: pacing.MaxDelayMs}, Credits: decide.EarnedCredits, Fallback: decide.UseFailMode,
+		Charge: fsm.Charge{Parts: parts, MaxDelay: pacing.MaxDelayMs}, Credits: decide.EarnedCredits, FailMode: decide.UseFailMode,
 	}
 	if len(parts) == 1 {
 		r.Parts[0].Alternative = false
@@ -103,7 +103,7 @@ func check(ctx context.Context, pacing Pacing, parts ...fsm.Part) (strategy.Stac
 	if d := v.Decision(); !d.Allowed && d.Reason.Undecided() {
 		return strategy.StackDecision{}, cmp.Or(res.Failure, error(undecided(d.Reason)))
 	}
-	if res.IsFallback {
+	if res.IsUndecided {
 		v = strategy.StackDecision{Parts: []strategy.Decision{v.Decision()}}
 	}
 	return v, nil

@@ -82,7 +82,7 @@ func (s *Charges) serve(ctx context.Context, method string, r *decide.Request, p
 	}
 	res, err := s.decider.Decide(ctx, r)
 	switch {
-	case err != nil && r.Fallback == decide.UseFailMode:
+	case err != nil && r.FailMode == decide.UseFailMode:
 		return res, publicStatus(err, d.log)
 	case err != nil:
 		return res, d.callerStatus(ctx, begin, err)

@@ -32,7 +32,7 @@ func (r *RateLimiter) Check(ctx context.Context, req *throttlekitv1.CheckRequest
 	switch {
 	case err != nil:
 		return nil, err
-	case res.IsFallback:
+	case res.IsUndecided:
 		return &throttlekitv1.CheckResponse{Decision: wire.DecisionToProto(new(charge.Join(res.Decisions).Decision()))}, nil
 	}
 	return wire.CheckResponse(req, charge.Join(res.Decisions)), nil
@@ -60,7 +60,7 @@ func (r *RateLimiter) CheckMany(ctx context.Context, req *throttlekitv1.CheckMan
 // which the node's fail mode applies.
 func checkRequest(charge fsm.Charge, idempotencyKey string) *decide.Request {
 	return &decide.Request{
-		Charge: charge, Once: decide.Once{Key: idempotencyKey}, Credits: decide.ConfiguredCredits, Fallback: decide.UseFailMode,
+		Charge: charge, Once: decide.Once{Key: idempotencyKey}, Credits: decide.ConfiguredCredits, FailMode: decide.UseFailMode,
 	}
 }
 

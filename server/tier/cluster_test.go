@@ -83,7 +83,7 @@ type node struct {
 
 // check decides a request, which may use the node's credits as the argument credits says.
 func (n *node) check(ctx context.Context, credits decide.CreditUse, parts ...fsm.Part) (strategy.Decision, error) {
-	r := &decide.Request{Charge: fsm.Charge{Parts: parts}, Credits: credits, Fallback: decide.DenyIfClosed}
+	r := &decide.Request{Charge: fsm.Charge{Parts: parts}, Credits: credits, FailMode: decide.DenyIfClosed}
 	res, err := n.decider.Decide(ctx, r)
 	if err != nil {
 		return strategy.Decision{}, err
