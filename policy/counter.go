@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"cmp"
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/escrow"
@@ -15,7 +16,7 @@ type CountID struct {
 
 // CountID returns the identity of the policy's count. It is zero if the policy cannot share its count.
 func (p *Policy) CountID() CountID {
-	if p.Kind != Limit || !p.HasFixedWindows() || p.WindowOf != "" {
+	if p.Kind != Limit || !p.HasFixedWindows() || cmp.Or(p.WindowOf, p.FallbackOf) != "" {
 		return CountID{}
 	}
 	return CountID{p.CounterName(), p.Cadence.Unit()}

@@ -151,10 +151,11 @@ func maxLeaseTTLText(p *Policy) string {
 
 // effectsOfAdding returns the notes for adding p.
 func effectsOfAdding(p Policy) []string {
+	notes := effectsOnShadow(nil, &p)
 	if note := leasingNote(&p); note != "" {
-		return append(effectsOnShadow(nil, &p), note)
+		notes = append(notes, note)
 	}
-	return effectsOnShadow(nil, &p)
+	return append(notes, effectsOnFallback(&Policy{}, &p)...)
 }
 
 // effectsOfDeleting returns the notes for deleting p.
@@ -221,6 +222,7 @@ func effects(o, n Policy) []string {
 	note(n.MaxKeys < o.MaxKeys, noteFewerKeys)
 	note(n.OnMaxKeys != o.OnMaxKeys, overflowNotes[n.Overflow()])
 	notes = slices.Concat(effectsOnShadow(&o, &n), notes, effectsOnBalances(&o, &n), effectsOnSizes(&o, &n), effectsOnWindows(&o, &n))
+	notes = append(notes, effectsOnFallback(&o, &n)...)
 	note(len(notes) == 0 && n.ThrottleKit != o.ThrottleKit, noteOrigin)
 	note(len(notes) == 0 && n.Leasing != o.Leasing, noteLeasing)
 	note(len(notes) == 0 && n.Description != o.Description, noteDescription)

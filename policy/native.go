@@ -22,7 +22,7 @@ var (
 	}
 	policyKeys = slices.Concat(limitKeys, []string{
 		"description", "overdraft", "fairShare", "concurrency", "counter", "plans", "patterns", "windows", "blockFor", "shadow",
-		"maxKeys", "onMaxKeys", "cacheDenials", "failOpen", "leasing", "fleetLeases", "applicationRefunds", "throttlekit",
+		"maxKeys", "onMaxKeys", "cacheDenials", "failOpen", "leasing", "fleetLeases", FallbackName, "applicationRefunds", "throttlekit",
 	})
 )
 
@@ -84,6 +84,7 @@ func (m section) readPolicy(name string) Policy {
 	m.readKind(&p)
 	m.readOptions(&p)
 	m.readWindows(&p)
+	m.readFallback(&p)
 	if m.problems.count() == problems { // Sizes cannot be checked against an invalid limit.
 		m.readPlansAndPatterns(&p)
 	} else {

@@ -22,9 +22,17 @@ func (p *Policy) FailsClosed() bool { return p.NeverFailsOpen && !p.Shadow }
 // denial.
 func (p *Policy) MaxDelayWithin(timeLeft int64) int64 {
 	ms := max(1, timeLeft-min(timeLeft/4, 500))
-	if p.Rate.Name != LeakyBucket || p.Shadow || float64(ms) >= p.Rate.MaxDelay {
+	if p.Shadow || float64(ms) >= p.LongestDelay() {
 		return 0
 	}
 	dropped := max(0, bits.Len64(uint64(ms))-3)
 	return ms >> dropped << dropped
+}
+
+// LongestDelay returns for how many ms the policy or its fallback may delay a request. It is 0 unless one of them is a leaky bucket.
+func (p *Policy) LongestDelay() float64 {
+	if p.Fallback != nil {
+		return max(p.Rate.MaxDelay, p.Fallback.Rate.MaxDelay)
+	}
+	return p.Rate.MaxDelay
 }

@@ -94,9 +94,10 @@ func planByName(old, want map[string]Policy, prune bool) []Change {
 	return changes
 }
 
-// fractionWarnings returns a warning if a fraction keeps p, or one of its windows, from ever having room for one unit.
+// fractionWarnings returns a warning if a fraction keeps p, one of its windows or its fallback from ever having room for one unit.
 func fractionWarnings(p *Policy) []string {
-	for _, q := range append([]Policy{*p}, p.Windows...) {
+	fallback, _ := p.FallbackPolicy()
+	for _, q := range append([]Policy{*p, fallback}, p.Windows...) {
 		if q.Rate.Name != "" && q.Rate.AtOnce() < 1 {
 			return []string{"warning: admits nothing, because less than one unit fits at once: lengthen the period, and raise the limit"}
 		}

@@ -86,7 +86,7 @@ func ParseKind(name string) (Kind, error) {
 // from the same key in other policies (except those with the same counter). Fields that do not apply to a
 // policy are zero.
 //
-// Copies of a Policy share its maps and slices, which therefore must be replaced and never modified.
+// Copies of a Policy share its maps, slices and Fallback, which therefore must be replaced and never modified.
 type Policy struct {
 	Name string // 1 to MaxNameLen bytes, no control characters
 	// Description is a text for people, of at most MaxDescriptionLen bytes.
@@ -121,6 +121,11 @@ type Policy struct {
 	Windows []Policy
 	// WindowOf is set only in the results of WindowPolicies, to the name of the policy that has the window.
 	WindowOf string
+	// Fallback, if it is not nil, limits the requests that a region cannot otherwise decide while it is cut off. It has a strategy,
+	// a limit, a BlockFor, and the sizes that the policy's plans and patterns give to it. Its other fields are zero.
+	Fallback *Policy
+	// FallbackOf is set only in the result of FallbackPolicy, to the name of the policy that has the fallback.
+	FallbackOf string
 	// BlockFor is how many ms a key is blocked after a request has exceeded its limit, in [0,
 	// escrow.MaxPeriod]. 0 means not at all.
 	BlockFor escrow.Millis
@@ -156,6 +161,9 @@ func (p Policy) Equal(q Policy) bool {
 		return false
 	}
 	q.Plans, q.Patterns, q.Windows, q.Rules = p.Plans, p.Patterns, p.Windows, p.Rules // DeepEqual tells nil from empty.
+	if p.Fallback != nil && q.Fallback != nil && p.Fallback.Equal(*q.Fallback) {
+		q.Fallback = p.Fallback
+	}
 	return reflect.DeepEqual(p, q)
 }
 

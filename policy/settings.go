@@ -109,6 +109,9 @@ func settings(p Policy) []setting {
 	w.wordIf(p.NeverFailsOpen, "failOpen", "false")
 	w.wordIf(p.Leasing != Leasing{}, "leasing", p.Leasing.format())
 	w.flag("fleetLeases", p.FleetLeases)
+	if p.Fallback != nil {
+		w.word(FallbackName, formatFallback(&p), "")
+	}
 	w.flag("applicationRefunds", p.ApplicationRefunds)
 	w.wordIf(p.ThrottleKit != Origin{}, "throttlekit", p.ThrottleKit.format())
 	return slices.Concat(w.list, formatWindows(&p), plansKey.format(&p), patternsKey.format(&p))

@@ -88,7 +88,7 @@ func (m section) readPlansAndPatterns(p *Policy) {
 	}
 }
 
-// readSizes reads the section, which is the value of the key k, into p and its windows.
+// readSizes reads the section, which is the value of the key k, into p, its windows and its fallback.
 func (m section) readSizes(k sizesKey, p *Policy) {
 	for i := range m.node.fields {
 		e := &m.node.fields[i]
@@ -99,10 +99,14 @@ func (m section) readSizes(k sizesKey, p *Policy) {
 		if !s.isMap(sizeExample) {
 			continue
 		}
-		sized, ok := s.optionalMap("windows", "a map from the names of the policy's windows to limits")
+		ofWindows, sizesWindows := s.optionalMap("windows", "a map from the names of the policy's windows to limits")
+		ofFallback, sizesFallback := s.optionalMap(FallbackName, "the limit in the policy's fallback, such as {limit: 100}")
 		k.of(p).Set(e.key, s.readSize(p))
-		if ok {
-			sized.readWindowSizes(k, p, e.key)
+		if sizesWindows {
+			ofWindows.readWindowSizes(k, p, e.key)
+		}
+		if sizesFallback {
+			ofFallback.readFallbackSize(k, p, e.key)
 		}
 	}
 }
@@ -130,9 +134,9 @@ func (m section) readWindowSizes(k sizesKey, p *Policy, name string) {
 	}
 }
 
-var sizeKeys = []string{"limit", "burst", "weight", "unlimited", "windows"}
+var sizeKeys = []string{"limit", "burst", "weight", "unlimited", "windows", FallbackName}
 
-// readSize reads the size that a plan or a pattern gives to p, which is a policy or a window.
+// readSize reads the size that a plan or a pattern gives to p, which is a policy, a window or a fallback.
 func (m section) readSize(p *Policy) Size {
 	m.respell(sizeSpelling)
 	problems := m.problems.count()
@@ -186,7 +190,7 @@ func sizeHint(p *Policy) string {
 	return "limit"
 }
 
-// format returns one setting for each plan or pattern of p, which includes the sizes of p's windows.
+// format returns one setting for each plan or pattern of p, which includes the sizes of p's windows and fallback.
 func (k sizesKey) format(p *Policy) (list []setting) {
 	ofWindows := map[string][]string{}
 	for _, w := range p.Windows {
@@ -198,6 +202,9 @@ func (k sizesKey) format(p *Policy) (list []setting) {
 		pairs := sizePairs(s)
 		if windows := ofWindows[name]; windows != nil {
 			pairs = append(pairs, "windows: "+formatMap(windows))
+		}
+		if p.Fallback != nil && k.of(p.Fallback).Has(name) {
+			pairs = append(pairs, FallbackName+": "+formatMap(sizePairs((*k.of(p.Fallback))[name])))
 		}
 		list = append(list, setting{block: k.name, key: formatKey(name), value: formatMap(pairs)})
 	}

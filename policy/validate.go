@@ -81,6 +81,7 @@ func (p *Policy) check() (c checker) {
 	c.refuseFor(plansKey.name, plansKey.check(p))
 	c.refuseFor(patternsKey.name, cmp.Or(patternsKey.check(p), checkNetworks(p.Patterns)))
 	p.checkWindows(&c)
+	p.checkFallback(&c)
 	c.refuseIf(p.ApplicationRefunds && p.Strategy == "", "applicationRefunds", "needs a limit and a period: remove it")
 	c.refuseFor("throttlekit", p.ThrottleKit.validate())
 	if p.BlockFor < 0 || p.BlockFor > escrow.MaxPeriod {
@@ -206,6 +207,8 @@ func checkName(name string) error {
 		return fmt.Errorf("a name must have 1 to %d bytes, this one has %d", MaxNameLen, len(name))
 	case !utf8.ValidString(name):
 		return fmt.Errorf("name %q is not valid UTF-8", name)
+	case strings.HasSuffix(name, fallbackSuffix):
+		return fmt.Errorf("name %q ends in %s, which is reserved for the fallbacks of policies", name, fallbackSuffix)
 	case isReservedKey(name):
 		return fmt.Errorf("name %q is reserved in the ThrottleKit contract", name)
 	}

@@ -27,17 +27,21 @@ func (p *Policy) WindowPolicies() []Policy {
 		w.Name, w.WindowOf = p.Name+WindowSeparator+w.Name, p.Name
 		w.MaxKeys, w.OnMaxKeys, w.Leasing.Never = p.MaxKeys, p.OnMaxKeys, true
 		w.Overdraft, w.Shadow, w.ApplicationRefunds = p.Overdraft, w.Shadow || p.Shadow, p.ApplicationRefunds
-		w.Plans, w.Patterns = completeSizes(w.Plans, p.Plans), completeSizes(w.Patterns, p.Patterns)
+		w.Plans, w.Patterns = completeSizes(w.Plans, p.Plans, sizeInWindow), completeSizes(w.Patterns, p.Patterns, sizeInWindow)
 	}
 	return all
 }
 
-// completeSizes returns the sizes of a window with an entry for each name that its policy has.
-func completeSizes(ofWindow, ofPolicy Sizes) Sizes {
-	complete := maps.Clone(ofWindow)
+// sizeInWindow returns the size in a window of a plan or a pattern that has the size s, and does not mention the window.
+func sizeInWindow(s Size) Size { return Size{Unlimited: s.Unlimited} }
+
+// completeSizes returns the sizes of a window or a fallback, with an entry for each name that its policy has. inherit makes a
+// missing entry from that of the policy.
+func completeSizes(own, ofPolicy Sizes, inherit func(Size) Size) Sizes {
+	complete := maps.Clone(own)
 	for name, s := range ofPolicy { // any order: each name has its own entry
-		if _, ok := ofWindow[name]; !ok {
-			complete.Set(name, Size{Unlimited: s.Unlimited})
+		if !own.Has(name) {
+			complete.Set(name, inherit(s))
 		}
 	}
 	return complete
@@ -76,6 +80,8 @@ func (p *Policy) checkWindow(w *Policy) error {
 	switch {
 	case !windowName.MatchString(w.Name) || isReservedKey(w.Name):
 		return errors.New("the name of a window has 1 to 32 letters, digits, - and _, and begins with a letter or a digit")
+	case w.Name == FallbackName:
+		return errors.New("this name is reserved for the policy's fallback: rename the window")
 	case len(p.Name)+len(WindowSeparator)+len(w.Name) > MaxNameLen:
 		return fmt.Errorf("the names of a policy and its window may have %d bytes together", MaxNameLen-len(WindowSeparator))
 	case w.Strategy == LeakyBucket:
@@ -88,7 +94,7 @@ func (p *Policy) checkWindow(w *Policy) error {
 	return nil
 }
 
-// checkWindowSizes returns an error unless each size of a window changes the window, and belongs to a
+// checkWindowSizes returns an error unless each size of a window or a fallback changes it, and belongs to a
 // plan or pattern of the policy that is not unlimited.
 func checkWindowSizes(ofWindow, ofPolicy Sizes) error {
 	for name, s := range ofWindow.All() {
@@ -124,19 +130,8 @@ func (m section) readWindow(p *Policy, name string) Policy {
 	if !m.isMap("expected a map, such as {limit: 10, period: 1s}") {
 		return w
 	}
-	m.respell(windowSpelling)
-	what := m.readLimit(&w)
 	w.Shadow = m.boolean("shadow")
-	if zone := zoneText(p.Cadence); zone != "" && w.followsCalendar() && m.find("timezone") == nil {
-		m.reject(m.line, m.at.to("timezone"), "required, because the policy has a time zone, which its windows do not inherit: "+
-			"write `timezone: %s`", zone)
-	}
-	for _, key := range policyKeys[len(limitKeys):] {
-		if e := m.find(key); e != nil && key != "shadow" {
-			m.reject(e.line, m.at.to(key), "belongs to the policy, and not to one of its windows: move it up, beside windows")
-		}
-	}
-	m.reportUnread(what, append(slices.Clip(limitKeys), "shadow"))
+	m.readFurtherLimit(p, &w, "shadow", "one of its windows: move it up, beside windows")
 	if m.problems.count() == problems {
 		var c checker
 		c.refuseFor("", p.checkWindow(&w))
@@ -146,14 +141,36 @@ func (m section) readWindow(p *Policy, name string) Policy {
 	return w
 }
 
+// readFurtherLimit reads the limitKeys of a window or the fallback of p into limit. The caller must have read ownKey, which is the
+// only other key that the section may have. remedy completes the message about a key that belongs to the policy.
+func (m section) readFurtherLimit(p, limit *Policy, ownKey, remedy string) {
+	m.respell(windowSpelling)
+	what := m.readLimit(limit)
+	if zone := zoneText(p.Cadence); zone != "" && limit.followsCalendar() && m.find("timezone") == nil {
+		m.reject(m.line, m.at.to("timezone"), "required, because the policy has a time zone, which only its own limit follows: "+
+			"write `timezone: %s`", zone)
+	}
+	for _, key := range policyKeys[len(limitKeys):] {
+		if e := m.find(key); e != nil && key != ownKey {
+			m.reject(e.line, m.at.to(key), "belongs to the policy, and not to %s", remedy)
+		}
+	}
+	m.reportUnread(what, append(slices.Clip(limitKeys), ownKey))
+}
+
+// furtherLimit writes the limitKeys of limit, which is a window or the fallback of p.
+func (w *writer) furtherLimit(p, limit *Policy) {
+	w.limit(limit)
+	isInUTC := limit.followsCalendar() && zoneText(limit.Cadence) == ""
+	w.wordIf(isInUTC && zoneText(p.Cadence) != "", "timezone", formatOffset(0))
+}
+
 // formatWindows returns one setting for each window of p.
 func formatWindows(p *Policy) (list []setting) {
 	for i := range p.Windows {
 		var w writer
 		window := &p.Windows[i]
-		w.limit(window)
-		isInUTC := window.followsCalendar() && zoneText(window.Cadence) == ""
-		w.wordIf(isInUTC && zoneText(p.Cadence) != "", "timezone", formatOffset(0))
+		w.furtherLimit(p, window)
 		w.flag("shadow", window.Shadow)
 		list = append(list, setting{block: "windows", key: window.Name, value: w.flowMap()})
 	}

@@ -9,6 +9,7 @@ package policyproto
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -39,6 +40,9 @@ func ToProto(p policy.Policy) *tkcoordv1.Policy {
 	}
 	for _, window := range p.Windows {
 		w.Windows = append(w.Windows, ToProto(window))
+	}
+	if p.Fallback != nil {
+		w.Fallback = ToProto(*p.Fallback)
 	}
 	if p.OnMaxKeys != policy.Sketch {
 		w.OnMaxKeys = p.OnMaxKeys.String()
@@ -128,10 +132,11 @@ func FromProto(p *tkcoordv1.Policy, compile ZoneCompiler) (policy.Policy, error)
 		}
 	}
 	q.Rules = rulesFromProto(p.GetRules())
-	var errs [3]error
+	var errs [4]error
 	q.Plans, errs[0] = sizesFromProto("plans", p.GetPlans())
 	q.Patterns, errs[1] = sizesFromProto("patterns", p.GetPatterns())
 	q.Windows, errs[2] = windowsFromProto(p.GetWindows(), compile)
+	q.Fallback, errs[3] = fallbackFromProto(p.GetFallback(), compile)
 	return q, cmp.Or(errs[:]...)
 }
 
@@ -167,10 +172,7 @@ func windowsFromProto(messages []*tkcoordv1.Policy, compile ZoneCompiler) (all [
 		return nil, fmt.Errorf("windows: got %d, want at most %d", len(messages), policy.MaxWindows)
 	}
 	for i, w := range messages {
-		if len(w.GetWindows()) > 0 {
-			return nil, fmt.Errorf("windows[%d]: a window has no windows of its own", i)
-		}
-		window, err := FromProto(w, compile)
+		window, err := furtherLimitFromProto(w, compile)
 		if err != nil {
 			return nil, fmt.Errorf("windows[%d]: %w", i, err)
 		}
@@ -178,6 +180,26 @@ func windowsFromProto(messages []*tkcoordv1.Policy, compile ZoneCompiler) (all [
 	}
 	slices.SortStableFunc(all, func(a, b policy.Policy) int { return strings.Compare(a.Name, b.Name) })
 	return all, nil
+}
+
+// fallbackFromProto converts a fallback. It returns nil if message is nil.
+func fallbackFromProto(message *tkcoordv1.Policy, compile ZoneCompiler) (*policy.Policy, error) {
+	if message == nil {
+		return nil, nil
+	}
+	fallback, err := furtherLimitFromProto(message, compile)
+	if err != nil {
+		return nil, fmt.Errorf("fallback: %w", err)
+	}
+	return &fallback, nil
+}
+
+// furtherLimitFromProto converts a window or a fallback.
+func furtherLimitFromProto(message *tkcoordv1.Policy, compile ZoneCompiler) (policy.Policy, error) {
+	if len(message.GetWindows()) > 0 || message.GetFallback() != nil {
+		return policy.Policy{}, errors.New("it has no windows and no fallback of its own")
+	}
+	return FromProto(message, compile)
 }
 
 func rulesFromProto(messages []*tkcoordv1.Rule) (all []policy.Rule) {

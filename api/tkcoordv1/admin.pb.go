@@ -2692,6 +2692,9 @@ type Policy struct {
 	FleetLeases bool `protobuf:"varint,30,opt,name=fleet_leases,json=fleetLeases,proto3" json:"fleet_leases,omitempty"`
 	// If true, callers with the role client or edge may reset and refund keys.
 	ApplicationRefunds bool `protobuf:"varint,32,opt,name=application_refunds,json=applicationRefunds,proto3" json:"application_refunds,omitempty"`
+	// The limit of a region that is cut off from the root. It has a limit, block_for_ms, and the sizes
+	// that the policy's plans and patterns give to it. Its name is empty, and its max_keys is 0.
+	Fallback *Policy `protobuf:"bytes,33,opt,name=fallback,proto3" json:"fallback,omitempty"`
 	// Set if the policy was converted from a file of ThrottleKit.
 	Throttlekit   *PolicyOrigin `protobuf:"bytes,31,opt,name=throttlekit,proto3" json:"throttlekit,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2887,6 +2890,13 @@ func (x *Policy) GetApplicationRefunds() bool {
 		return x.ApplicationRefunds
 	}
 	return false
+}
+
+func (x *Policy) GetFallback() *Policy {
+	if x != nil {
+		return x.Fallback
+	}
+	return nil
 }
 
 func (x *Policy) GetThrottlekit() *PolicyOrigin {
@@ -7797,7 +7807,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\x12\x1b\n" +
 	"\tin_region\x18\x04 \x01(\bR\binRegion\x12.\n" +
 	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\x12\x19\n" +
-	"\bmay_hold\x18L \x01(\bR\amayHold\"\xae\b\n" +
+	"\bmay_hold\x18L \x01(\bR\amayHold\"\xde\b\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
 	"\vdescription\x18\x1b \x01(\tR\vdescription\x12\x12\n" +
@@ -7822,7 +7832,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x10never_fails_open\x18\x1d \x01(\bR\x0eneverFailsOpen\x12-\n" +
 	"\aleasing\x18\b \x01(\v2\x13.tkcoord.v1.LeasingR\aleasing\x12!\n" +
 	"\ffleet_leases\x18\x1e \x01(\bR\vfleetLeases\x12/\n" +
-	"\x13application_refunds\x18  \x01(\bR\x12applicationRefunds\x12:\n" +
+	"\x13application_refunds\x18  \x01(\bR\x12applicationRefunds\x12.\n" +
+	"\bfallback\x18! \x01(\v2\x12.tkcoord.v1.PolicyR\bfallback\x12:\n" +
 	"\vthrottlekit\x18\x1f \x01(\v2\x18.tkcoord.v1.PolicyOriginR\vthrottlekit\x1aO\n" +
 	"\n" +
 	"PlansEntry\x12\x10\n" +
@@ -8388,106 +8399,107 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	100, // 25: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
 	33,  // 26: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
 	38,  // 27: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
-	34,  // 28: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
-	33,  // 29: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
-	42,  // 30: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	105, // 31: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
-	48,  // 32: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
-	49,  // 33: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
-	49,  // 34: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
-	49,  // 35: tkcoord.v1.RevokeHolderResponse.holder:type_name -> tkcoord.v1.Ticket
-	52,  // 36: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
-	33,  // 37: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	33,  // 38: tkcoord.v1.PlanPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	59,  // 39: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
-	60,  // 40: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	60,  // 41: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	102, // 42: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
-	69,  // 43: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
-	76,  // 44: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	81,  // 45: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
-	80,  // 46: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
-	79,  // 47: tkcoord.v1.StatsResponse.disk_speed:type_name -> tkcoord.v1.DiskSpeed
-	101, // 48: tkcoord.v1.StatsResponse.file_digests:type_name -> tkcoord.v1.StatsResponse.FileDigestsEntry
-	0,   // 49: tkcoord.v1.DiskSpeed.level:type_name -> tkcoord.v1.DiskSpeedLevel
-	1,   // 50: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
-	94,  // 51: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	96,  // 52: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	95,  // 53: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
-	33,  // 54: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	33,  // 55: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	94,  // 56: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	35,  // 57: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
-	35,  // 58: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
-	17,  // 59: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	2,   // 60: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
-	22,  // 61: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	23,  // 62: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
-	25,  // 63: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
-	27,  // 64: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
-	55,  // 65: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	57,  // 66: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
-	29,  // 67: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
-	61,  // 68: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
-	50,  // 69: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
-	44,  // 70: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	46,  // 71: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
-	53,  // 72: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	63,  // 73: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	65,  // 74: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	88,  // 75: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
-	67,  // 76: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	72,  // 77: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	70,  // 78: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
-	4,   // 79: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
-	9,   // 80: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
-	92,  // 81: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	74,  // 82: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	77,  // 83: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	84,  // 84: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	82,  // 85: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
-	86,  // 86: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	90,  // 87: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	12,  // 88: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	15,  // 89: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	97,  // 90: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	18,  // 91: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	11,  // 92: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	32,  // 93: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	24,  // 94: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
-	26,  // 95: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
-	28,  // 96: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
-	56,  // 97: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	58,  // 98: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
-	30,  // 99: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
-	62,  // 100: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
-	51,  // 101: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	45,  // 102: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	47,  // 103: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
-	54,  // 104: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	64,  // 105: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	66,  // 106: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	89,  // 107: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	68,  // 108: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	73,  // 109: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	71,  // 110: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
-	5,   // 111: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
-	10,  // 112: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
-	93,  // 113: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	75,  // 114: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	78,  // 115: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	85,  // 116: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	83,  // 117: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
-	87,  // 118: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	91,  // 119: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	13,  // 120: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	16,  // 121: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	98,  // 122: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
-	91,  // [91:123] is the sub-list for method output_type
-	59,  // [59:91] is the sub-list for method input_type
-	59,  // [59:59] is the sub-list for extension type_name
-	59,  // [59:59] is the sub-list for extension extendee
-	0,   // [0:59] is the sub-list for field type_name
+	33,  // 28: tkcoord.v1.Policy.fallback:type_name -> tkcoord.v1.Policy
+	34,  // 29: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
+	33,  // 30: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
+	42,  // 31: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
+	105, // 32: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	48,  // 33: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
+	49,  // 34: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
+	49,  // 35: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
+	49,  // 36: tkcoord.v1.RevokeHolderResponse.holder:type_name -> tkcoord.v1.Ticket
+	52,  // 37: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
+	33,  // 38: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	33,  // 39: tkcoord.v1.PlanPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	59,  // 40: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
+	60,  // 41: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	60,  // 42: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	102, // 43: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	69,  // 44: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
+	76,  // 45: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
+	81,  // 46: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
+	80,  // 47: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	79,  // 48: tkcoord.v1.StatsResponse.disk_speed:type_name -> tkcoord.v1.DiskSpeed
+	101, // 49: tkcoord.v1.StatsResponse.file_digests:type_name -> tkcoord.v1.StatsResponse.FileDigestsEntry
+	0,   // 50: tkcoord.v1.DiskSpeed.level:type_name -> tkcoord.v1.DiskSpeedLevel
+	1,   // 51: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
+	94,  // 52: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	96,  // 53: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	95,  // 54: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
+	33,  // 55: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	33,  // 56: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	94,  // 57: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	35,  // 58: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
+	35,  // 59: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
+	17,  // 60: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	2,   // 61: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
+	22,  // 62: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	23,  // 63: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
+	25,  // 64: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
+	27,  // 65: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
+	55,  // 66: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	57,  // 67: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
+	29,  // 68: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
+	61,  // 69: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
+	50,  // 70: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
+	44,  // 71: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	46,  // 72: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
+	53,  // 73: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	63,  // 74: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	65,  // 75: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	88,  // 76: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	67,  // 77: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	72,  // 78: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	70,  // 79: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
+	4,   // 80: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
+	9,   // 81: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
+	92,  // 82: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	74,  // 83: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	77,  // 84: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	84,  // 85: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	82,  // 86: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
+	86,  // 87: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	90,  // 88: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	12,  // 89: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	15,  // 90: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	97,  // 91: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	18,  // 92: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	11,  // 93: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	32,  // 94: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	24,  // 95: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
+	26,  // 96: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
+	28,  // 97: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
+	56,  // 98: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	58,  // 99: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
+	30,  // 100: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
+	62,  // 101: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
+	51,  // 102: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	45,  // 103: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	47,  // 104: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
+	54,  // 105: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	64,  // 106: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	66,  // 107: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	89,  // 108: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	68,  // 109: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	73,  // 110: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	71,  // 111: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
+	5,   // 112: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
+	10,  // 113: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
+	93,  // 114: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	75,  // 115: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	78,  // 116: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	85,  // 117: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	83,  // 118: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
+	87,  // 119: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	91,  // 120: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	13,  // 121: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	16,  // 122: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	98,  // 123: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	92,  // [92:124] is the sub-list for method output_type
+	60,  // [60:92] is the sub-list for method input_type
+	60,  // [60:60] is the sub-list for extension type_name
+	60,  // [60:60] is the sub-list for extension extendee
+	0,   // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_admin_proto_init() }

@@ -100,6 +100,9 @@ func Describe(p *policy.Policy) string {
 	if p.BlockFor > 0 {
 		b.WriteString(", then blocked for " + policy.FormatPeriod(float64(p.BlockFor)))
 	}
+	if p.Fallback != nil {
+		b.WriteString("; fallback " + Describe(p.Fallback))
+	}
 	return b.String()
 }
 
