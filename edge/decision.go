@@ -56,6 +56,9 @@ type Decision struct {
 	// Unenforced is true if the counts and times describe a policy that is in shadow mode. Do not pass them on
 	// to clients, which would slow down for a limit that denies nothing.
 	Unenforced bool
+	// Fallback is true if the cluster is a region that is cut off from the root, and the policy's fallback has decided. The counts
+	// and times then describe the fallback, and the root never learns of the cost.
+	Fallback bool
 }
 
 // Unlimited is the Decision.Limit of a key that has no limit.
@@ -79,7 +82,8 @@ const (
 	ReasonTooLarge = strategy.ReasonTooLarge
 	// ReasonTooManyKeys means that the policy has reached maxKeys, and has refused the key.
 	ReasonTooManyKeys = strategy.ReasonTooManyKeys
-	// ReasonLeasedElsewhere means that the rest of the limit is leased to a holder that has not returned it.
+	// ReasonLeasedElsewhere means that the rest of the limit is leased to a holder that has not returned it, or that a
+	// region which is cut off from the root may admit no more.
 	ReasonLeasedElsewhere = strategy.ReasonLeasedElsewhere
 	// ReasonFairShare means that the rest of a shared budget is kept for other tenants.
 	ReasonFairShare = strategy.ReasonFairShare

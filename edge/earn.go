@@ -111,7 +111,7 @@ func (l *Limiter) recordAdmission(c *charge, earns bool) {
 		k = e.addKey(l, c.Key)
 	}
 	k.updateDenial(c)
-	if c.Plan != "" { // The decision is for another limit than that of the key's leases.
+	if !c.describesLeasedLimit() {
 		return
 	}
 	e.mu.Lock()

@@ -90,8 +90,8 @@ func (k *Keys) RefundWith(ctx context.Context, policy, key string, n int64, o Re
 }
 
 // Refund gives back what a check of key with the cost n has charged, if the window of that charge has not ended. d is the
-// check's decision. Refund does nothing if the check has charged nothing: if d is a denial, or an admission by the fail policy or
-// by the shadow mode of the whole policy. It logs and returns the errors of [Keys.RefundWith], so the policy needs
+// check's decision. Refund does nothing if the check has charged nothing: if d is a denial, or an admission by the fail policy, by
+// a fallback, or by the shadow mode of the whole policy. It logs and returns the errors of [Keys.RefundWith], so the policy needs
 // applicationRefunds.
 func (l *Limiter) Refund(ctx context.Context, key string, n int64, d Decision) error {
 	return l.WithPlan("").Refund(ctx, key, n, d)

@@ -59,6 +59,9 @@ func (p PlanLimiter) Refund(ctx context.Context, key string, n int64, d Decision
 	if d.wouldDeny() || isDeniedByCluster || d.Reason.Undecided() {
 		return nil
 	}
+	if d.Fallback { // The root would give back units that it has never charged.
+		return nil
+	}
 	_, err := p.limiter.edge.Keys().WithPlan(p.plan).RefundWith(ctx, p.limiter.policy, key, max(1, n), RefundOptions{ResetAt: d.ResetAt})
 	if err != nil {
 		p.limiter.edge.cfg.Logger.Warn("cannot refund a request", "policy", p.limiter.policy, "err", err)

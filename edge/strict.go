@@ -142,7 +142,7 @@ func earliestDecisionAt(res *tkcoordv1.BatchResult, sentAt clock.Nanos) clock.Na
 func (l *Limiter) decodeDecision(res *tkcoordv1.ChargeResponse, i int, d *throttlekitv1.Decision) Decision {
 	window := l.windowMillis.Load()
 	if i < len(res.Policies) {
-		window = res.Policies[i].DescribedWindowMs(!d.GetAllowed() && Reason(d.GetReason()) == ReasonLimit, d.GetWindow())
+		window = res.Policies[i].DescribedWindowMs(!d.GetAllowed() && Reason(d.GetReason()) == ReasonLimit, d.GetFallback(), d.GetWindow())
 		storeIfChanged(&l.windowMillis, res.Policies[i].GetWindowMs())
 		storeIfChanged(&l.refillMillis, min(res.Policies[i].GetRefillMs(), int64(escrow.MaxPeriod)))
 		setFlag(&l.strict, !res.Policies[i].GetLeasable())
@@ -159,7 +159,7 @@ func (l *Limiter) decodeDecision(res *tkcoordv1.ChargeResponse, i int, d *thrott
 		Allowed: d.GetAllowed(), Reason: Reason(d.GetReason()), Limit: d.GetLimit(), Remaining: d.TrueRemaining(),
 		ResetAt: timeOfMillis(d.GetResetAt()), ResetAfter: duration(d.GetResetAt() - now), RetryAfter: duration(d.TrueRetryAfterMs()),
 		Window: duration(window), WindowName: d.GetWindow(), Source: FromExchange, Shadow: d.GetShadow(), Unenforced: d.GetUnenforced(),
-		RemainingIsEstimate: d.GetRemainingIsEstimate(),
+		RemainingIsEstimate: d.GetRemainingIsEstimate(), Fallback: d.GetFallback(),
 	}
 }
 
@@ -183,7 +183,7 @@ func (s stack) countDecisions(sentAt clock.Nanos, cache bool) {
 	earns := admitted && !s[0].Limiter.edge.cfg.NoLeases
 	for i := range s {
 		c := &s[i]
-		earns = earns && c.Plan == "" && (c.wouldDeny() || c.Limiter.canLease(&c.Decision, c.Cost))
+		earns = earns && c.describesLeasedLimit() && (c.wouldDeny() || c.Limiter.canLease(&c.Decision, c.Cost))
 	}
 	for i := range s {
 		switch c := &s[i]; {
@@ -199,11 +199,13 @@ func (s stack) countDecisions(sentAt clock.Nanos, cache bool) {
 	}
 }
 
-// correctRemaining calls Limiter.correctRemaining for the parts of the stack. A plan selects another limit than that
-// of the key's leases.
+// describesLeasedLimit reports whether the decision of c is about the limit of the key's leases, unlike that of a plan or a fallback.
+func (c *charge) describesLeasedLimit() bool { return c.Plan == "" && !c.Fallback }
+
+// correctRemaining calls Limiter.correctRemaining for the parts of the stack.
 func (s stack) correctRemaining(sentAt clock.Nanos) {
 	for i := range s {
-		if c := &s[i]; c.Plan == "" {
+		if c := &s[i]; c.describesLeasedLimit() {
 			c.Limiter.correctRemaining(c.Key, &c.Decision, sentAt)
 		}
 	}

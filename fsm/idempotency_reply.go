@@ -68,6 +68,7 @@ const (
 	tagDecisionContract
 	tagDecisionRemainingIsEstimate
 	tagDecisionWindow
+	tagDecisionFallback
 )
 
 func appendReply(b []byte, f FirstExecution, r *Result) []byte {
@@ -94,6 +95,7 @@ func appendDecision(b []byte, d *strategy.Decision) []byte {
 	}
 	b = appendFlagField(b, tagDecisionRemainingIsEstimate, d.RemainingIsEstimate)
 	b = appendStringField(b, tagDecisionWindow, d.Window)
+	b = appendFlagField(b, tagDecisionFallback, d.Fallback)
 	return appendEndOfFields(b)
 }
 
@@ -134,6 +136,7 @@ func (r *reader) decision() (d strategy.Decision) {
 	}
 	d.RemainingIsEstimate = r.hasField(tagDecisionRemainingIsEstimate)
 	d.Window = string(r.bytesField(tagDecisionWindow, policy.MaxNameLen))
+	d.Fallback = r.hasField(tagDecisionFallback)
 	r.endOfFields()
 	return d
 }

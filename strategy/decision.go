@@ -29,6 +29,8 @@ type Decision struct {
 	// RemainingIsEstimate is true if Remaining is not exact, usually because it includes leased credits that their
 	// holders may have spent. A Strategy never sets it.
 	RemainingIsEstimate bool
+	// Fallback is true if the decision is that of the policy's fallback, in a region that is cut off. Only the state machine sets it.
+	Fallback bool
 	// Delay is how many ms an admitted request must wait before it proceeds. It is 0 except under
 	// Leaky.
 	Delay int32

@@ -24,6 +24,7 @@ type Decision struct {
 	DelayMs      int64  `json:"delay_ms,omitempty" doc:"With self_paced, how long an allowed request must wait before it proceeds."`
 	Shadow       bool   `json:"shadow,omitempty" doc:"True if only shadow mode allows the request. reason says why it would be denied."`
 	Unenforced   bool   `json:"unenforced,omitempty" doc:"True if the numbers describe a limit in shadow mode. Do not show them to users."`
+	Fallback     bool   `json:"fallback,omitempty" doc:"True if the region is cut off, and the numbers are those of the policy's fallback."`
 
 	RemainingIsEstimate bool `json:"remaining_is_estimate" doc:"False if remaining is exact. For a busy key, it may be too high."`
 }
@@ -61,7 +62,7 @@ func DecisionOf(d strategy.Decision, nowMs int64) Decision {
 	out := Decision{
 		Allowed: d.Allowed, Reason: d.Reason.String(), Limit: d.Limit, Remaining: d.Remaining, RetryAfterMs: d.RetryAfter,
 		ResetAtMs: d.ResetAt, ResetAfterMs: max(0, d.ResetAt-nowMs), DelayMs: int64(d.Delay),
-		Shadow: d.Shadowed(), Unenforced: d.Unenforced, RemainingIsEstimate: d.RemainingIsEstimate, Window: d.Window,
+		Shadow: d.Shadowed(), Unenforced: d.Unenforced, RemainingIsEstimate: d.RemainingIsEstimate, Window: d.Window, Fallback: d.Fallback,
 	}
 	if out.Allowed {
 		out.RetryAfterMs = 0

@@ -156,7 +156,10 @@ type Decision struct {
 	RemainingIsEstimate bool `protobuf:"varint,112,opt,name=remaining_is_estimate,json=remainingIsEstimate,proto3" json:"remaining_is_estimate,omitempty"`
 	// The name of the further window of the policy that has denied the request. It is empty for the
 	// policy's own limit and for a block.
-	Window        string `protobuf:"bytes,113,opt,name=window,proto3" json:"window,omitempty"`
+	Window string `protobuf:"bytes,113,opt,name=window,proto3" json:"window,omitempty"`
+	// True if the policy's fallback has decided, because the region is cut off from the root. The numbers
+	// then describe the fallback, and the root never learns of the cost.
+	Fallback      bool `protobuf:"varint,114,opt,name=fallback,proto3" json:"fallback,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -280,6 +283,13 @@ func (x *Decision) GetWindow() string {
 		return x.Window
 	}
 	return ""
+}
+
+func (x *Decision) GetFallback() bool {
+	if x != nil {
+		return x.Fallback
+	}
+	return false
 }
 
 type CheckRequest struct {
@@ -1507,7 +1517,7 @@ var File_throttlekit_v1_rate_limiter_proto protoreflect.FileDescriptor
 
 const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\n" +
-	"!throttlekit/v1/rate_limiter.proto\x12\x0ethrottlekit.v1\"\xff\x03\n" +
+	"!throttlekit/v1/rate_limiter.proto\x12\x0ethrottlekit.v1\"\x9b\x04\n" +
 	"\bDecision\x12\x18\n" +
 	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x03R\x05limit\x12\x1c\n" +
@@ -1523,7 +1533,8 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"unenforced\x18o \x01(\bR\n" +
 	"unenforced\x122\n" +
 	"\x15remaining_is_estimate\x18p \x01(\bR\x13remainingIsEstimate\x12\x16\n" +
-	"\x06window\x18q \x01(\tR\x06windowB\x17\n" +
+	"\x06window\x18q \x01(\tR\x06window\x12\x1a\n" +
+	"\bfallback\x18r \x01(\bR\bfallbackB\x17\n" +
 	"\x15_exact_retry_after_msB\x12\n" +
 	"\x10_exact_remainingJ\x04\b\x06\x10\x10\"\xa1\x02\n" +
 	"\fCheckRequest\x12\x16\n" +

@@ -541,7 +541,7 @@ type PolicyTraits struct {
 	Leasable bool `protobuf:"varint,1,opt,name=leasable,proto3" json:"leasable,omitempty"`
 	// The length of the policy's fixed window. It is 0 for calendar windows and other strategies.
 	WindowMs int64 `protobuf:"varint,2,opt,name=window_ms,json=windowMs,proto3" json:"window_ms,omitempty"`
-	// True if the policy is a leaky bucket, to which ChargeRequest.max_delay_ms applies.
+	// True if the policy or its fallback is a leaky bucket, to which ChargeRequest.max_delay_ms applies.
 	Paces bool `protobuf:"varint,3,opt,name=paces,proto3" json:"paces,omitempty"`
 	// The time in which the policy's strategy gives back a whole limit, if it has no fixed windows,
 	// and otherwise 0. A key with a limit of its own may differ; see LeaseResponse.window_ms.
@@ -549,8 +549,10 @@ type PolicyTraits struct {
 	// If the policy has further windows, window_ms is 0, and this field has that value for each window,
 	// by name. The policy's own limit has the empty name.
 	WindowMsByName map[string]int64 `protobuf:"bytes,5,rep,name=window_ms_by_name,json=windowMsByName,proto3" json:"window_ms_by_name,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The value of window_ms for the policy's fallback.
+	FallbackWindowMs int64 `protobuf:"varint,6,opt,name=fallback_window_ms,json=fallbackWindowMs,proto3" json:"fallback_window_ms,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *PolicyTraits) Reset() {
@@ -616,6 +618,13 @@ func (x *PolicyTraits) GetWindowMsByName() map[string]int64 {
 		return x.WindowMsByName
 	}
 	return nil
+}
+
+func (x *PolicyTraits) GetFallbackWindowMs() int64 {
+	if x != nil {
+		return x.FallbackWindowMs
+	}
+	return 0
 }
 
 type SettleRequest struct {
@@ -792,13 +801,14 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\x0ereservation_id\x18\x04 \x01(\tR\rreservationId\x12\"\n" +
 	"\rexpires_at_ms\x18\x05 \x01(\x03R\vexpiresAtMs\x12\x19\n" +
 	"\bclock_ms\x18\x06 \x01(\x03R\aclockMs\x124\n" +
-	"\bpolicies\x18\a \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\"\x96\x02\n" +
+	"\bpolicies\x18\a \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\"\xc4\x02\n" +
 	"\fPolicyTraits\x12\x1a\n" +
 	"\bleasable\x18\x01 \x01(\bR\bleasable\x12\x1b\n" +
 	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\x12\x14\n" +
 	"\x05paces\x18\x03 \x01(\bR\x05paces\x12\x1b\n" +
 	"\trefill_ms\x18\x04 \x01(\x03R\brefillMs\x12W\n" +
-	"\x11window_ms_by_name\x18\x05 \x03(\v2,.tkcoord.v1.PolicyTraits.WindowMsByNameEntryR\x0ewindowMsByName\x1aA\n" +
+	"\x11window_ms_by_name\x18\x05 \x03(\v2,.tkcoord.v1.PolicyTraits.WindowMsByNameEntryR\x0ewindowMsByName\x12,\n" +
+	"\x12fallback_window_ms\x18\x06 \x01(\x03R\x10fallbackWindowMs\x1aA\n" +
 	"\x13WindowMsByNameEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"5\n" +

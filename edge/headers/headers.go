@@ -41,7 +41,7 @@ type Field struct{ Name, Value string }
 // waiting does not help. The other headers are left out if the decision has no limit, which happens when
 // the cluster has not responded, for an unlimited key, and for a policy in shadow mode. A prepaid balance never
 // resets, so its headers have no reset time. If a further window has denied the request, the headers have
-// the name POLICY@WINDOW.
+// the name POLICY@WINDOW, and if the fallback has decided it, POLICY@fallback.
 func (s Style) Of(d edge.Decision, policy string) (fields []Field) {
 	retry := !d.Allowed && d.RetryAfter > 0
 	if d.Limit > 0 && d.Limit != edge.Unlimited && !d.Unenforced {
@@ -69,7 +69,9 @@ func (s Style) limitFields(d edge.Decision, policy, reset string) []Field {
 		}
 		return append(fields, Field{"X-RateLimit-Reset", integer(ceil(time.Duration(d.ResetAt.UnixMilli())*time.Millisecond, time.Second))})
 	}
-	if !d.Allowed && d.WindowName != "" {
+	if d.Fallback {
+		policy += "@fallback"
+	} else if !d.Allowed && d.WindowName != "" {
 		policy += "@" + d.WindowName
 	}
 	name, window := quoted(policy), ""

@@ -76,6 +76,11 @@ func (d *domain) newRule(r policy.Rule) rule {
 
 // reportedLimit returns the limit that a response reports with d, which is a decision for key.
 func (r *rule) reportedLimit(key string, d *strategy.Decision) *envoyv1.Limit {
+	if d.Fallback && r.Counter != nil && r.Counter.FallbackCounter != nil {
+		fallback := r.Counter.FallbackCounter
+		perPeriod, _ := fallback.LimitsOf(key, policy.Requested{Plan: r.Plan})
+		return wireLimit(r.Name, perPeriod, descriptor.Period(fallback.Policy))
+	}
 	// With these reasons, a limit of 0 is the key's own.
 	hasNoLimit := d.Limit == 0 && d.Reason != strategy.ReasonTooLarge && d.Reason != strategy.ReasonInsufficientBalance
 	if r.Counter == nil || r.Counter.Kind == policy.FairShare || hasNoLimit { // A fair share's decisions have the tenant's share.

@@ -19,22 +19,27 @@ type valueMap = map[string]*structpb.Value
 // the result of bindingItem.
 func buildMetadata(req *envoyv1.RateLimitRequest, items []item, binding *item) *structpb.Struct {
 	var passed valueMap
-	describes := false
+	describes, usesFallback := false, false
 	for i := range items {
 		it := &items[i]
 		if it.rule == nil || it.rule.Unlimited {
 			continue
 		}
 		describes = describes || it.rule.QuotaMode || it.rule.metadata != nil
+		usesFallback = usesFallback || it.Fallback
 		if it.status.Code == envoyv1.Code_CODE_OK {
 			passed = mergeFields(passed, it.rule.metadata)
 		}
 	}
 	shadowed := shadowedItem(items, binding)
-	if !describes && binding == nil && shadowed == nil {
+	isPlainAdmission := binding == nil && shadowed == nil && !usesFallback
+	if isPlainAdmission && !describes {
 		return nil
 	}
 	fields := valueMap{}
+	if usesFallback {
+		fields["fallback"] = structpb.NewBoolValue(true)
+	}
 	if describes {
 		describeRequest(fields, req)
 	}

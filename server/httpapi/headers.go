@@ -21,10 +21,11 @@ func (s *Server) setLimitHeaders(ctx context.Context, policy string, decision st
 	if d.ResetAtMs != 0 {
 		resetAt = time.UnixMilli(d.ResetAtMs)
 	}
-	window := s.cfg.RPC.TraitsOf(policy).DescribedWindowMs(!d.Allowed && decision.Reason == strategy.ReasonLimit, d.Window)
+	isOverLimit := !d.Allowed && decision.Reason == strategy.ReasonLimit
+	window := s.cfg.RPC.TraitsOf(policy).DescribedWindowMs(isOverLimit, d.Fallback, d.Window)
 	fields := headers.Draft.Of(edge.Decision{
 		Allowed: d.Allowed, Unenforced: d.Unenforced, Limit: d.Limit, Remaining: d.Remaining, RemainingIsEstimate: d.RemainingIsEstimate,
-		Window: duration(window), WindowName: d.Window,
+		Window: duration(window), WindowName: d.Window, Fallback: d.Fallback,
 		ResetAt: resetAt, ResetAfter: duration(d.ResetAfterMs), RetryAfter: duration(d.RetryAfterMs),
 	}, policy)
 	header := responseHeaderIn(ctx)

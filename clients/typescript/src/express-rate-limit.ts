@@ -85,7 +85,7 @@ class TkcoordStore implements upstream.Store {
       hit.limit = Math.min(ownLimit, decision.limit);
       return { totalHits: hit.limit + 1, resetTime: dateIn(decision.retryAfterMs) };
     }
-    if (decision.reason === "NONE")
+    if (decision.reason === "NONE" && !decision.fallback)
       hit.charge = { plan, resetAtMs: decision.resetAtMs || undefined };
     // After a top-up, more than the limit may remain.
     const limit = Math.max(decision.limit, decision.remaining + 1);

@@ -106,8 +106,9 @@ function keepCharge(error: unknown): undefined {
 }
 
 /** Reports whether an admitted request counts, unlike one that an outage has let pass. */
-function wasCharged({ reason, unenforced }: Pick<Decision, "reason" | "unenforced">): boolean {
-  if (reason === "UNAVAILABLE" || reason === "OVERLOADED") return false;
+function wasCharged(outcome: Pick<Decision, "reason" | "unenforced" | "fallback">): boolean {
+  const { reason, unenforced, fallback } = outcome;
+  if (reason === "UNAVAILABLE" || reason === "OVERLOADED" || fallback) return false;
   // If only one window is in shadow mode, the policy's other windows have counted the request.
   return reason === "NONE" || !unenforced;
 }

@@ -11,7 +11,9 @@ import (
 type Counter struct {
 	*policy.Policy
 	// MoreWindows holds the policy's additional windows.
-	MoreWindows     []*Counter
+	MoreWindows []*Counter
+	// FallbackCounter is the policy's fallback, or nil.
+	FallbackCounter *Counter
 	plans, patterns *policy.SizeTable
 }
 
@@ -19,6 +21,9 @@ func newCounter(p *policy.Policy) *Counter {
 	c := &Counter{Policy: p, plans: p.Plans.Table(), patterns: p.Patterns.Table()}
 	for _, w := range p.WindowPolicies() {
 		c.MoreWindows = append(c.MoreWindows, newCounter(&w))
+	}
+	if fallback, ok := p.FallbackPolicy(); ok {
+		c.FallbackCounter = newCounter(&fallback)
 	}
 	return c
 }

@@ -163,7 +163,7 @@ class Rule:
 
 def _was_charged(outcome: Any) -> bool:
     """Reports whether an admitted request counts, unlike one that an outage has let pass."""
-    if outcome.reason in ("UNAVAILABLE", "OVERLOADED"):
+    if outcome.reason in ("UNAVAILABLE", "OVERLOADED") or outcome.fallback:
         return False
     # If only one window is in shadow mode, the policy's other windows have counted the request.
     return outcome.reason == "NONE" or not outcome.unenforced

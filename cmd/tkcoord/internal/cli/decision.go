@@ -81,10 +81,11 @@ func (d *decisionReport) row() []any {
 	} else if d.RemainingIsEstimate && d.Remaining > 0 {
 		remaining = fmt.Sprintf("~%d", d.Remaining)
 	}
-	return []any{
-		d.verdict(), limit, remaining, formatSeconds(d.ResetAtMs), resetsIn, retry,
-		reasonText(d.Reason), cmp.Or(d.Source, fromCluster),
+	source := cmp.Or(d.Source, fromCluster)
+	if d.Fallback {
+		source = "fallback"
 	}
+	return []any{d.verdict(), limit, remaining, formatSeconds(d.ResetAtMs), resetsIn, retry, reasonText(d.Reason), source}
 }
 
 // verdict says in one word whether the request was allowed.
