@@ -317,10 +317,8 @@ func (l *Leader) HandleFailure(q *Request, cause error) error {
 	if g, ok := errors.AsType[*fsm.GenerationError](cause); ok && g.Current > q.Generation && g.Current <= fsm.MaxGeneration {
 		return l.startNewSession(g.Current)
 	}
-	if errors.Is(cause, fsm.ErrDestroyed) {
-		if err := l.raiseDestroyedAlarm(); err != nil {
-			return err
-		}
+	if err := l.recordRefusal(cause); err != nil {
+		return err
 	}
 	var p region.ParentState
 	l.log.Query(func(m *fsm.Machine) { p = m.Parent() })
@@ -354,12 +352,18 @@ func (l *Leader) abandonRequests(n int, now clock.Millis) {
 	l.inFlight = slices.Delete(l.inFlight, 0, n)
 }
 
-// raiseDestroyedAlarm commits fsm.AlarmDestroyed to the region's log, unless that alarm is already
-// raised.
-func (l *Leader) raiseDestroyedAlarm() error {
-	raised := false
-	l.log.Query(func(m *fsm.Machine) { raised = m.HasAlarm(fsm.AlarmDestroyed) })
-	if raised {
+// recordRefusal commits to the region's log that the parent refuses the region, and raises fsm.AlarmDestroyed, if cause says so and
+// the log does not yet.
+func (l *Leader) recordRefusal(cause error) error {
+	var position fsm.Position
+	var hasAlarm bool
+	l.log.Query(func(m *fsm.Machine) { position, hasAlarm = m.Position(), m.HasAlarm(fsm.AlarmDestroyed) })
+	if errors.Is(cause, fsm.ErrRegion) && position.IsRegion && !position.IsRefused {
+		if err := l.log.Commit(fsm.ParentLost{Lost: fsm.LostAcceptance}); err != nil {
+			return err
+		}
+	}
+	if !errors.Is(cause, fsm.ErrDestroyed) || hasAlarm {
 		return nil
 	}
 	return l.log.Commit(fsm.Alarm{Kind: fsm.AlarmDestroyed, Detail: "the parent has declared this region destroyed and refuses it; " +

@@ -25,7 +25,7 @@ func (c *charging) decideEach(res *Result) {
 			c.prefetchRecords(c.requested[i:min(i+cow.PrefetchBatch, len(c.requested))])
 		}
 		q := &c.requested[i]
-		if q.isRemote() {
+		if q.isRemote() && !c.fallsBackAlone(q) {
 			c.decideRemotePart(res, i)
 			continue
 		}

@@ -11,7 +11,7 @@ import (
 // Test decides a charge in ModeTest, whatever its Mode is, and returns the decision of each part. It evaluates the keys at
 // now, in Unix ms, or at the time of the cluster clock if that is later. It ignores Charge.Reservation.
 // It fails as the command does, and with ErrForward if this region has inherited one of the policies,
-// and is not the home of its key.
+// is not the home of its key, and uses no fallback for it.
 //
 // Test and Forecast may be called concurrently with each other, but not with Apply.
 func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error) {
@@ -40,6 +40,7 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 	switch inherited, err := test.findPolicies(); {
 	case err != nil:
 		return nil, err
+	case inherited > 0 && test.substituteFallbacks():
 	case inherited > 0 && (!test.mayUseHomes() || test.findHeldKeys() < inherited):
 		return nil, test.forwardError()
 	}

@@ -25,7 +25,8 @@ import (
 //  8. countCosts counts the costs.
 //  9. completeDecisions and joinWindows make one decision for each part.
 //  10. beginBlocks applies blockFor.
-//  11. report applies shadow mode.
+//  11. markFallbacks marks the decisions of the fallbacks that a cut-off region has substituted.
+//  12. report applies shadow mode.
 //
 // All parts are tested before any is counted. Parts that draw on the same credits are merged or tested on top of each
 // other, so the counting has the outcome that the tests have predicted. The exception are crossing parts under the
@@ -289,7 +290,7 @@ func (x *part) precedence() (rank int) {
 	return rank
 }
 
-// decideParts runs the stages from addWindows to beginBlocks on c.parts. It returns the wait of the request, if any.
+// decideParts runs the stages from addWindows to markFallbacks on c.parts. It returns the wait of the request, if any.
 func (c *charging) decideParts() *Wait {
 	c.addWindows()
 	c.testParts()
@@ -313,6 +314,7 @@ func (c *charging) decideParts() *Wait {
 	if wait == nil && !isTest {
 		c.beginBlocks()
 	}
+	c.markFallbacks()
 	return wait
 }
 

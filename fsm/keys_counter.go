@@ -50,7 +50,7 @@ func (p *policyState) hasCounter() bool {
 // cluster. p is nil if no policy has the name.
 func checkCountsKeys(p *policyState, name string) error {
 	switch {
-	case p == nil || p.deleted:
+	case p == nil || p.deleted || p.FallbackOf != "":
 		return unknownPolicy([]byte(name))
 	case p.WindowOf != "":
 		const want = "the policy %q, which covers all of its windows; give %q as the window of a limit or a top-up"

@@ -102,14 +102,16 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	for i := range c.Put {
 		messages[c.Put[i].Name] = c.messages[i]
 	}
-	c = m.withWindows(c)
+	c = m.withDerived(c, inherited)
 	changed, before := len(m.outcome.ChangedPolicies), m.history.beforeChange(c)
 	pools := m.ledgers.leavePools(c, inherited)
 	for i := range c.Put {
-		replaced := m.putPolicy(c.Put[i], messages[cmp.Or(c.Put[i].WindowOf, c.Put[i].Name)], inherited)
-		declared := c.Local && m.regions.declareLocal(c.Put[i].Name)
+		q := &c.Put[i]
+		isFallback := q.FallbackOf != ""
+		replaced := m.putPolicy(*q, messages[cmp.Or(originOf(q), q.Name)], inherited && !isFallback)
+		declared := c.Local && !isFallback && m.regions.declareLocal(q.Name)
 		if replaced || declared {
-			m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, c.Put[i].Name)
+			m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, q.Name)
 		}
 	}
 	for _, name := range c.Delete {
@@ -132,7 +134,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 func (m *Machine) CheckPolicyChange(c Policies) error {
 	return cmp.Or(
 		m.checkPolicies(c, false), m.regions.checkPolicyChange(c), m.checkRules(c),
-		m.checkPoolZones(c), m.checkWindowNames(c),
+		m.checkPoolZones(c), m.checkWindowNames(c), m.checkFallbacks(c),
 	)
 }
 
@@ -146,7 +148,7 @@ func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 		}
 		names = append(names, c.Put[i].Name)
 	}
-	whole := m.withWindows(c)
+	whole := m.withDerived(c, inherited)
 	for _, q := range whole.Put {
 		if err := m.preparePolicy(&policyState{Policy: q}); err != nil {
 			return fmt.Errorf("put: policy %q: %w", q.Name, err)

@@ -35,8 +35,8 @@ func checkProposable(p *policy.Policy) error {
 	if err := p.Validate(); err != nil {
 		return err
 	}
-	if p.WindowOf != "" {
-		return errors.New("it is a window of another policy")
+	if originOf(p) != "" {
+		return errors.New("it is derived from another policy")
 	}
 	encoded, err := policyproto.Marshal(*p)
 	if err != nil {
@@ -56,12 +56,12 @@ func (message policyMessage) decode(derivedName string) (policy.Policy, error) {
 	case derivedName == "":
 		return p, nil
 	}
-	for _, derived := range p.WindowPolicies() {
+	for _, derived := range derivedPolicies(&p, true) {
 		if derived.Name == derivedName {
 			return derived, nil
 		}
 	}
-	return p, fmt.Errorf("it has no window %q", derivedName)
+	return p, fmt.Errorf("it has no derived policy %q", derivedName)
 }
 
 // checkDecodesTo returns an error unless p is the policy in the message, or one of its derived policies.
@@ -75,7 +75,7 @@ func (message policyMessage) checkDecodesTo(p *policy.Policy) error {
 
 // derivedNameOf returns the name of p if it is a derived policy, and otherwise "".
 func derivedNameOf(p *policy.Policy) string {
-	if p.WindowOf == "" {
+	if originOf(p) == "" {
 		return ""
 	}
 	return p.Name

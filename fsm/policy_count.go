@@ -14,11 +14,14 @@ const maxPolicyRecords = 5 * policy.MaxPolicies
 // checkPolicyCount returns an error if there would be too many policies after c, which must include
 // the changes of derived policies. A region's own policies and those that it inherits are counted
 // separately, so that its own cannot keep it from copying the root's. inherited says to which c belongs.
+// Fallbacks are not counted, because the root has accepted their policies without them.
 func (m *Machine) checkPolicyCount(c Policies, inherited bool) error {
 	if m.policies.Len()+len(c.Put) <= policy.MaxPolicies {
 		return nil
 	}
-	counts := func(p *policyState) bool { return p != nil && !p.deleted && p.inherited == inherited }
+	counts := func(p *policyState) bool {
+		return p != nil && !p.deleted && p.inherited == inherited && p.FallbackOf == ""
+	}
 	live, records := 0, m.policies.Len()
 	for _, p := range cow.Sorted(m.policies) {
 		if counts(p) {
@@ -32,7 +35,7 @@ func (m *Machine) checkPolicyCount(c Policies, inherited bool) error {
 	}
 	for i := range c.Put {
 		p := m.lookUpPolicy([]byte(c.Put[i].Name))
-		if !counts(p) {
+		if !counts(p) && c.Put[i].FallbackOf == "" {
 			live++
 		}
 		if p == nil {

@@ -12,9 +12,32 @@ import (
 // policyState, so that the engines need not know about windows. Derived policies are added, changed and
 // deleted only together with their policy, and Machine.Policies does not list them. No request may
 // name a derived policy. charge_derived.go decides the requests.
+//
+// A region also derives a policy from the fallback of each inherited policy. That policy is the region's own, and not inherited.
+// region_fallback.go decides its requests.
 
 // isListed reports whether p is a policy that an operator has applied and not deleted.
-func (p *policyState) isListed() bool { return !p.deleted && p.WindowOf == "" }
+func (p *policyState) isListed() bool { return !p.deleted && originOf(&p.Policy) == "" }
+
+// originOf returns the name of the policy from which p is derived, or "" if p is not derived.
+func originOf(p *policy.Policy) string { return cmp.Or(p.WindowOf, p.FallbackOf) }
+
+// derivedPolicies returns the policies that are derived from p. inherited is true if p comes from this region's parent.
+func derivedPolicies(p *policy.Policy, inherited bool) []policy.Policy {
+	all := p.WindowPolicies()
+	if fallback, ok := p.FallbackPolicy(); ok && inherited {
+		all = append(all, fallback)
+	}
+	return all
+}
+
+// fallbackOf returns the policy that is derived from the fallback of p, or nil. lookUp is as for windowsOf.
+func (p *policyState) fallbackOf(lookUp func(name []byte) *policyState) *policyState {
+	if p.Fallback == nil || !p.inherited || p.deleted {
+		return nil
+	}
+	return lookUp([]byte(p.Name + policy.WindowSeparator + policy.FallbackName))
+}
 
 // prepareWindows sets p.windows.
 func (p *policyState) prepareWindows() {
@@ -24,7 +47,7 @@ func (p *policyState) prepareWindows() {
 	}
 }
 
-// windowsOf returns the derived policies of p. lookUp is state.lookUpPolicy or state.editPolicy.
+// windowsOf returns the policies that are derived from the windows of p. lookUp is state.lookUpPolicy or state.editPolicy.
 func (p *policyState) windowsOf(lookUp func(name []byte) *policyState) (all []*policyState) {
 	for _, name := range p.windows {
 		// In a region, a policy of the root may have replaced the window of a local policy.
@@ -64,13 +87,14 @@ func (p *policyState) unknownWindow(name string) error {
 	return fieldError("window", abbreviate(name), "a further window of policy %q, which has: %s", p.Name, p.listWindows())
 }
 
-// withWindows returns c with the changes of derived policies that it implies.
-func (m *Machine) withWindows(c Policies) Policies {
+// withDerived returns c with the changes of derived policies that it implies. inherited is true if c comes from this region's parent.
+func (m *Machine) withDerived(c Policies, inherited bool) Policies {
 	var derived []policy.Policy
 	changed := slices.Clone(c.Delete)
 	put := make(map[string]bool, len(c.Put))
 	for i := range c.Put {
-		derived = append(derived, c.Put[i].WindowPolicies()...)
+		staysInherited := m.Inherits(c.Put[i].Name) // A region may repeat a policy of the root.
+		derived = append(derived, derivedPolicies(&c.Put[i], inherited || staysInherited)...)
 		changed, put[c.Put[i].Name] = append(changed, c.Put[i].Name), true
 	}
 	for i := range derived {
@@ -81,6 +105,9 @@ func (m *Machine) withWindows(c Policies) Policies {
 		if p := m.lookUpPolicy([]byte(name)); p != nil {
 			for _, w := range p.windowsOf(m.lookUpPolicy) {
 				deleted = append(deleted, w.Name)
+			}
+			if fallback := p.fallbackOf(m.lookUpPolicy); fallback != nil {
+				deleted = append(deleted, fallback.Name)
 			}
 		}
 	}
@@ -98,7 +125,7 @@ func (m *Machine) checkWindowNames(c Policies) error {
 		changed[c.Put[i].Name] = true
 	}
 	added := make(map[string]bool, len(c.Put))
-	for _, q := range m.withWindows(c).Put {
+	for _, q := range m.withDerived(c, false).Put {
 		p := m.lookUpPolicy([]byte(q.Name))
 		taken := p != nil && !p.deleted && p.WindowOf != q.WindowOf && !changed[cmp.Or(p.WindowOf, p.Name)]
 		if taken || added[q.Name] {

@@ -15,7 +15,7 @@ import (
 // A policyState is a policy together with its counters and its other replicated state.
 type policyState struct {
 	policy.Policy
-	// message is the encoding of Policy or, for a derived policy, of the policy that has the window. It is
+	// message is the encoding of Policy or, for a derived policy, of the policy from which it is derived. It is
 	// empty in a machine that has loaded an Image; see storedMessage.
 	message policyMessage
 

@@ -68,7 +68,7 @@ func (v *View) PlanConsent(c Policies) (version uint64, effects []UsageEffect) {
 
 func (v *View) planPolicies(c Policies, countsDenials bool) (version uint64, effects []UsageEffect) {
 	m := v.readOnlyMachine()
-	changes := m.listChanges(m.withWindows(c))
+	changes := m.listChanges(m.withDerived(c, false))
 	if countsDenials {
 		m.planLimits(changes)
 	}

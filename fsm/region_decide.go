@@ -13,12 +13,15 @@ import (
 )
 
 // Under a policy of the root, a region decides the keys that are at home there. All other keys are remote. A region cannot know that
-// the limit of a remote key is used up, so it admits a request if its escrows cover it, and otherwise leaves it to the root.
+// the limit of a remote key is used up, so it admits a request if its escrows cover it, and otherwise leaves it to the root or, while
+// the region is cut off, to the policy's fallback; see region_fallback.go.
 
 // decideInRegion decides a charge of which the given number of parts have inherited policies.
 func (c *charging) decideInRegion(inherited int, res *Result) error {
-	isOrdinary := func(q requestedPart) bool { return !q.isIncurred }
-	isAllIncurred, isMixed := !slices.ContainsFunc(c.requested, isOrdinary), inherited < len(c.requested)
+	if c.substituteFallbacks() {
+		return c.decideWithFallbacks(res)
+	}
+	isAllIncurred, isMixed := c.isAllIncurred(), inherited < len(c.requested)
 	if c.mode == ModeTest || !isAllIncurred && (c.hasIncurred || isMixed && (c.mode == ModeEach || c.hasAlternative)) {
 		return c.forwardError()
 	}
@@ -57,6 +60,11 @@ func (c *charging) decideInRegion(inherited int, res *Result) error {
 	return c.leaveToRoot(res)
 }
 
+// isAllIncurred reports whether the costs of all parts were already spent.
+func (c *charging) isAllIncurred() bool {
+	return !slices.ContainsFunc(c.requested, func(q requestedPart) bool { return !q.isIncurred })
+}
+
 // leaveToRoot makes res say that the root must decide the charge, and counts the charge towards a home for its keys. Unlike
 // ErrForward, that result is stored, so a retry goes to the root too, even if the region could decide it by then.
 func (c *charging) leaveToRoot(res *Result) error {
@@ -91,10 +99,12 @@ func (c *charging) escrowParts() (parts []escrowPart) {
 
 // areRemotePartsCovered reports whether the escrows can pay for all remote parts now.
 func (c *charging) areRemotePartsCovered() bool {
-	if c.hasAlternative || !c.isServedFromEscrows() {
-		return false
-	}
-	waiting, forward, err := c.m.regions.test(c.escrowParts(), false)
+	return !c.hasAlternative && c.isServedFromEscrows() && c.m.regions.covers(c.escrowParts())
+}
+
+// covers reports whether the escrows can pay for all of the parts now.
+func (e *regionEngine) covers(parts []escrowPart) bool {
+	waiting, forward, err := e.test(parts, false)
 	return waiting == nil && !forward && err == nil
 }
 

@@ -231,7 +231,7 @@ func (e *regionEngine) checkPolicyChange(c Policies) error {
 		}
 		return fmt.Errorf("%w: policy %q belongs to the root, and this cluster is a region: change it there", ErrRegion, name)
 	}
-	all := e.m.withWindows(c)
+	all := e.m.withDerived(c, false)
 	for i := range all.Put {
 		if err := check(all.Put[i].Name, &all.Put[i]); err != nil {
 			return err

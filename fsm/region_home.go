@@ -16,10 +16,14 @@ func (s *state) MayBeHome() bool {
 }
 
 // ParentMayDecide reports whether it is of use to forward a request under the named policy. A parent that is cut off from the root
-// still decides requests as the home of their keys.
+// still decides requests as the home of their keys, and by its fallbacks. It also settles the reservations of those, whose calls
+// have the policy name "".
 func (m *Machine) ParentMayDecide(policyName string) bool {
-	p := &m.regions.parent
-	return !p.Unreachable || p.ParentCutOff && m.lookUpPolicy([]byte(policyName)).mayDelegate()
+	if parent := &m.regions.parent; !parent.ParentCutOff {
+		return !parent.Unreachable
+	}
+	p := m.lookUpPolicy([]byte(policyName))
+	return p == nil || p.mayDelegate() || p.Fallback != nil
 }
 
 // HomeTime returns the time at which this region decides its delegated keys when its cluster clock shows now; see
@@ -168,6 +172,8 @@ func (m *Machine) DenialAtHome(x *Part, now clock.Millis) (denial strategy.Decis
 	parent, homeNow := m.Parent(), m.HomeTime(now)
 	retry := min(2*parent.RoundTrip()+escrow.RecallGrace, minLeasedRetry) // A renewal takes two round trips.
 	switch tested, err := m.Test(&Charge{Parts: []Part{test}}, now); {
+	case err == nil && tested[0].Fallback:
+		return denial, false
 	case err == nil && !tested[0].Allowed:
 		return tested[0], true
 	case err == nil:

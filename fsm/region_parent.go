@@ -116,7 +116,7 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 	newSession := p.Session == 0
 	p.Holder, p.Unreachable, p.Removed = h, c.Unreachable || c.Removed, c.Removed
 	p.ParentCutOff, p.UnreportedDivisor = c.Unreachable && !c.Removed, c.UnreportedDivisor
-	e.seeksParent, e.draining, e.acceptedBy = false, c.Draining, h.Generation
+	e.seeksParent, e.draining, e.isRefused, e.acceptedBy = false, c.Draining, c.Removed, h.Generation
 	if newSession && c.PolicyVersion == 0 {
 		// The parent has never had a policy, so no Mirror command will follow to update the alarm.
 		e.updateUndeclaredAlarm()
@@ -149,7 +149,7 @@ func (e *regionEngine) hasDependents() bool {
 }
 
 // ParentLost is the command that records that a region has lost contact with its parent, its clock
-// sample, or its session at the parent. Lost says which.
+// sample, its session at the parent, or the parent's acceptance. Lost says which.
 type ParentLost struct {
 	Lost Loss
 	// Incarnation and Generation are used only with LostSession. Incarnation is the region's new
@@ -172,6 +172,8 @@ const (
 	// LostSession means that the region starts a new session at its parent, without credits or
 	// shares. The region's own holders lose their sessions too.
 	LostSession
+	// LostAcceptance means that the parent refuses the region. Until the parent accepts it again, the region uses no fallbacks.
+	LostAcceptance
 )
 
 func (ParentLost) kind() Kind { return KindParentLost }
@@ -184,13 +186,15 @@ func (c ParentLost) append(b []byte) []byte {
 }
 
 func (r *reader) parentLost() ParentLost {
-	return ParentLost{Loss(r.count(uint64(LostSession))), r.uvarint(), r.count(MaxGeneration)}
+	return ParentLost{Loss(r.count(uint64(LostAcceptance))), r.uvarint(), r.count(MaxGeneration)}
 }
 
 func (e *regionEngine) applyParentLost(c ParentLost) Result {
 	switch p := &e.parent; c.Lost {
 	case LostContact:
 		p.Unreachable, p.ParentCutOff = p.Owner != "", false
+	case LostAcceptance:
+		e.isRefused = true
 	case LostClockSample:
 		e.dropClockSample()
 	case LostSession:

@@ -15,6 +15,8 @@ type membership struct {
 	hasRootPolicies bool
 	// draining is true if the parent's newest reply said that the region is being drained.
 	draining bool
+	// isRefused is true if the parent's newest answer has refused the region, or has said that the region is removed.
+	isRefused bool
 	// acceptedBy is the parent's generation in its newest reply to this generation of the region, or 0.
 	acceptedBy uint64
 }
@@ -27,6 +29,8 @@ type Position struct {
 	// Draining is true if an operator is draining the region. Removed is true if an operator has removed
 	// it or declared it destroyed.
 	Draining, Removed bool
+	// IsRefused is true if the parent's newest answer has refused the region, or has said that the region is removed.
+	IsRefused bool
 	// AcceptedBy is the value for RegionExchange.AcceptedBy.
 	AcceptedBy uint64
 	// SeeksParent is true if the cluster has left a parent, and has neither joined another one nor become
@@ -42,7 +46,7 @@ func (s *state) Position() Position {
 	destroyed := slices.ContainsFunc(s.alarms, func(a RaisedAlarm) bool { return a.Kind == AlarmDestroyed })
 	return Position{
 		IsRegion: e.hasParent(), HasRootPolicies: e.hasRootPolicies, Draining: e.draining, Removed: e.parent.Removed || destroyed,
-		AcceptedBy: e.acceptedBy, SeeksParent: e.seeksParent, IsRootOfRegions: e.isRootOfRegions(),
+		IsRefused: e.isRefused, AcceptedBy: e.acceptedBy, SeeksParent: e.seeksParent, IsRootOfRegions: e.isRootOfRegions(),
 	}
 }
 
@@ -63,9 +67,10 @@ func (f *topology) isRootOfRegions() bool {
 }
 
 func appendMembership(b []byte, m *membership) []byte {
-	return appendNumbers(appendBool(appendBool(appendBool(b, m.seeksParent), m.hasRootPolicies), m.draining), m.acceptedBy)
+	b = appendBool(appendBool(b, m.seeksParent), m.hasRootPolicies)
+	return appendNumbers(appendBool(appendBool(b, m.draining), m.isRefused), m.acceptedBy)
 }
 
 func (r *reader) membership() membership {
-	return membership{r.bool(), r.bool(), r.bool(), r.uvarint()}
+	return membership{r.bool(), r.bool(), r.bool(), r.bool(), r.uvarint()}
 }

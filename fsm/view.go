@@ -139,6 +139,8 @@ type PolicyStatus struct {
 	MayHaveHomes bool
 	// Local is true if the policy was declared to apply to this cluster only, with Policies.Local.
 	Local bool
+	// FallbackCounters are those of the policy's fallback. They are zero unless the policy is inherited.
+	FallbackCounters Counters
 }
 
 // Policies returns the policy version and the status of every policy that is not deleted, sorted by
@@ -156,6 +158,9 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 			}
 			if p.inherited {
 				m.regions.fillStatus(p, &s)
+			}
+			if fallback := p.fallbackOf(m.lookUpPolicy); fallback != nil {
+				s.FallbackCounters = fallback.Counters.export()
 			}
 			if p.guard != nil && !p.guard.retired {
 				s.Guard = m.concurrency.guardStatus(p)

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -77,6 +78,9 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent,
 	requests := r.counter("tkcoord.parent.requests", "",
 		"Requests of this node's clients under the root's policies, by whether this region has decided them itself. "+
 			"Reads, concurrency limits and the requests that edges decide from their leases are left out.")
+	fallbackUsed := r.counter("tkcoord.policy.fallback.used", "{credit}",
+		"Units that this region has counted under the policy's fallback, of which the root never learns.")
+	fallbackRefused := r.counter("tkcoord.policy.fallback.refused", "", "Requests that the policy's fallback has denied in this region's log.")
 	if r.err != nil {
 		return r.err
 	}
@@ -92,6 +96,13 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent,
 			o.ObserveInt64(unreachable, boolToInt(report.Has(health.ParentUnreachable) || report.Has(health.ParentNotJoined)))
 			if p.SentAt != 0 {
 				o.ObserveInt64(age, int64(max(m.Now(), n.ClusterTime())-p.SentAt))
+			}
+			_, all := m.Policies()
+			all = slices.DeleteFunc(all, func(x fsm.PolicyStatus) bool { return !x.Inherited || x.Fallback == nil })
+			for _, x := range all[:min(len(all), maxPolicySeries)] {
+				by := metric.WithAttributes(attribute.String("policy", x.Name))
+				o.ObserveInt64(fallbackUsed, int64(x.FallbackCounters.Used), by)
+				o.ObserveInt64(fallbackRefused, x.FallbackCounters.Refused, by)
 			}
 		})
 		if agent == nil {

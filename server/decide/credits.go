@@ -82,7 +82,9 @@ func (d *Decider) spendCreditsOfEnforced(q *request) (paid Result, groups []grou
 // earnCredits counts an admission by the owner towards the leases of its keys. A lease is useless
 // if an enforced part of the request needs the owner anyway.
 func (d *Decider) earnCredits(q *request, res *Result) {
-	earns := func(i int) bool { return q.isLeasable(i) && !res.Decisions[i].WouldDeny() }
+	earns := func(i int) bool {
+		return q.isLeasable(i) && !res.Decisions[i].WouldDeny() && !res.Decisions[i].Fallback
+	}
 	if q.Mode == fsm.ModeTest || !d.mayUseCredits(q) || !q.every(func(i int) bool { return earns(i) || q.isInShadow(i) }) {
 		return
 	}
@@ -119,7 +121,7 @@ func (d *Decider) correctRemaining(q *request, res *Result) {
 	}
 	age := time.Since(q.arrivedAt) + res.CacheAge
 	for i := range q.Parts {
-		if q.namesLimit(i) || !q.policies[i].GrantsLeases() {
+		if q.namesLimit(i) || !q.policies[i].GrantsLeases() || res.Decisions[i].Fallback {
 			continue
 		}
 		x := &res.Decisions[i]

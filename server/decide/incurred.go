@@ -7,9 +7,9 @@ import (
 )
 
 // askRootForIncurred is like askRoot for a request whose parts are all incurred. The region's log first counts the costs of the keys
-// that are at home there. Only the rest is forwarded.
+// that are at home there, and those that its fallbacks take. Only the rest is forwarded.
 func (d *Decider) askRootForIncurred(ctx context.Context, q *request) (Result, error) {
-	paidFirst, _ := q.partition(q.mayBeAtHome)
+	paidFirst, _ := q.partition(func(i int) bool { return q.mayBeAtHome(i) || q.mayUseFallback(i) })
 	if len(paidFirst) == 0 || q.some(q.namesUnknownPlan) {
 		return d.askRoot(ctx, q)
 	}

@@ -40,7 +40,9 @@ func (d *Decider) askOwner(ctx context.Context, q *request) (Result, error) {
 
 // continuesAtParent reports whether q must be forwarded, after the region's log has failed it with err.
 func (d *Decider) continuesAtParent(q *request, err error) (continues bool) {
-	if errors.Is(err, region.ErrParentUnreachable) && d.cluster.InRegion() && q.some(q.isDelegable) && !q.regionMayBeHome {
+	// A region further up may be cut off too, and still decide q as the home of its keys, or by its fallbacks.
+	mayBeDecidedAbove := q.some(q.isDelegable) && !q.regionMayBeHome || q.some(q.hasFallback)
+	if errors.Is(err, region.ErrParentUnreachable) && d.cluster.InRegion() && mayBeDecidedAbove {
 		d.replica.Query(func(m *fsm.Machine) { continues = m.ParentMayDecide(q.Parts[0].Policy) })
 	}
 	return continues || errors.Is(err, fsm.ErrForward)
@@ -50,13 +52,15 @@ func (d *Decider) continuesAtParent(q *request, err error) (continues bool) {
 func (q *request) isMixed() bool { return q.some(q.isInherited) && q.some(q.isOwn) }
 
 // beginsInOwnLog reports whether this cluster's log has anything to say about q. A region's log
-// decides what its delegated keys and its escrows cover, and tests the region's own parts of a mixed request.
+// decides what its delegated keys, its escrows and its fallbacks cover, and tests the region's own parts of a mixed request.
 //
 // NB: A request passes through the log even if its key is not at home yet. Otherwise the root could charge the request, and the new
 // home its retry.
 func (q *request) beginsInOwnLog() bool {
 	switch {
 	case !q.isKnown || !q.some(q.isInherited):
+		return true
+	case q.some(q.mayUseFallback) && !q.every(q.isIncurred): // Incurred costs reach the log through askRootForIncurred.
 		return true
 	case q.Mode == fsm.ModeTest || q.some(q.isIncurred):
 		return false

@@ -170,6 +170,8 @@ type request struct {
 	isKnown bool
 	// regionMayBeHome is true if a policy delegates its keys, and this cluster is a region that can be their home.
 	regionMayBeHome bool
+	// regionUsesFallbacks is true if a policy has a fallback, and this cluster is a region that was cut off when the request arrived.
+	regionUsesFallbacks bool
 	// isDecidedByParent is set when the parent has answered the request or one of its subsets, which share it. It is nil unless the
 	// request was known to have a policy of the root when it arrived.
 	isDecidedByParent *atomic.Bool
@@ -192,6 +194,9 @@ func (d *Decider) resolve(q *request) {
 	if q.isKnown && q.some(q.isDelegable) {
 		d.replica.Query(func(m *fsm.Machine) { q.regionMayBeHome = m.MayBeHome() })
 	}
+	if q.isKnown && q.some(q.hasFallback) {
+		d.replica.Query(func(m *fsm.Machine) { q.regionUsesFallbacks = m.UsesFallbacks() })
+	}
 }
 
 // findPolicies fills in q.policies and the fields that depend on it.
@@ -210,6 +215,9 @@ func (q *request) isOwn(i int) bool         { return q.policies[i].Policy != nil
 func (q *request) isAlternative(i int) bool { return q.Parts[i].Alternative }
 func (q *request) isIncurred(i int) bool    { return q.Parts[i].Incurred && q.Mode != fsm.ModeTest }
 func (q *request) owesCost(i int) bool      { return q.isIncurred(i) && q.Parts[i].Cost > 0 }
+
+func (q *request) hasFallback(i int) bool    { return q.isInherited(i) && q.policies[i].Fallback != nil }
+func (q *request) mayUseFallback(i int) bool { return q.regionUsesFallbacks && q.hasFallback(i) }
 
 func (q *request) isInShadow(i int) bool {
 	return q.Parts[i].Shadow || q.policies[i].Policy != nil && q.policies[i].Shadow

@@ -21,6 +21,7 @@
 //     envoy_test.go and replay_test.go.
 //   - generated_test.go draws the operations, and faults_test.go injects the faults.
 //   - homes_test.go has the users who stay in a home region, travel, or use two regions at once.
+//   - fallbacks_test.go has the requests in a region that is cut off, and decides by fallbacks.
 //   - denials_test.go compares the lists of recent denials.
 //   - directed_test.go has small cases that are written out.
 package frontends

@@ -34,6 +34,7 @@ func (c envoyClient) send(ctx context.Context, descriptors ...*envoyv1.Descripto
 	if len(descriptors) > 1 {
 		return f, nil
 	}
+	f["fallback"] = metadata["fallback"].GetBoolValue()
 	if s := res.Statuses[0]; s.CurrentLimit != nil { // Envoy gets no numbers for an unlimited key or a policy in shadow mode.
 		f["remaining"] = int64(s.LimitRemaining)
 	}

@@ -23,6 +23,9 @@ type policySpec struct {
 	cacheDenials bool
 	// overdraft gives an overdraft to a policy of any kind. One of the kind tokenBudget has it in any case.
 	overdraft bool
+	// fallback is nil, or the local policy by which the reference decides while the root is cut off. That policy has isFallback set.
+	fallback   *policySpec
+	isFallback bool
 }
 
 // A limitSpec describes a policy's own limit, or one of its further windows.
@@ -275,6 +278,9 @@ func policyFile(policies []*policySpec, local bool) string {
 		if len(windows) > 0 {
 			keys = append(keys, "windows: {"+strings.Join(windows, ", ")+"}")
 		}
+		if p.fallback != nil && limitOf(p.fallback.limits[0]) != 0 {
+			keys = append(keys, fmt.Sprintf("fallback: {limit: %d}", limitOf(p.fallback.limits[0])))
+		}
 		return "{" + strings.Join(keys, ", ") + "}"
 	}
 
@@ -294,6 +300,11 @@ func policyFile(policies []*policySpec, local bool) string {
 		}
 		if p.blockFor > 0 {
 			keys = append(keys, fmt.Sprintf("blockFor: %dms", p.blockFor.Milliseconds()))
+		}
+		if f := p.fallback; f != nil && f.blockFor > 0 {
+			keys = append(keys, fmt.Sprintf("fallback: {%s, blockFor: %dms}", describeLimit(f.limits[0]), f.blockFor.Milliseconds()))
+		} else if f != nil {
+			keys = append(keys, "fallback: {"+describeLimit(f.limits[0])+"}")
 		}
 		pattern := describeSize(p, func(l *limitSpec) int64 { return l.patternLimit })
 		keys = append(keys, fmt.Sprintf("\n    plans: {%s}, patterns: {%q: %s}", plans, vipPrefix+"*", pattern))

@@ -142,6 +142,8 @@ const (
 	reasonBlocked     reason = "BLOCKED"
 	reasonRecovering  reason = "RECOVERING"
 	reasonUnavailable reason = "UNAVAILABLE"
+
+	reasonLeasedElsewhere reason = "LEASED_ELSEWHERE"
 )
 
 func reasonOf(r strategy.Reason) reason { return reason(strings.TrimPrefix(r.String(), "NONE")) }
@@ -159,6 +161,7 @@ type decision struct {
 	Shadow     bool `json:"shadow"`
 	Unenforced bool `json:"unenforced"`
 	IsEstimate bool `json:"remaining_is_estimate"`
+	Fallback   bool `json:"fallback"`
 	// Window names the further window that a denial describes. It is compared with the list of the key's denials.
 	Window string `json:"window"`
 	// Parts has the decision of each part, if the request has several.
