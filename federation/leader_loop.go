@@ -267,7 +267,7 @@ func (l *leaderLoop) handleFailure(to *peer, q *Request, err error) error {
 	} else if since := l.leader.failingSince; since != 0 && l.Now()-since >= unreachableAfter && !l.warnedUnreachable {
 		l.warnedUnreachable = true
 		l.cfg.Log.Warn("the parent is unreachable: this region serves only from its half of the keys that are at home here, "+
-			"and from the credits that it holds", "err", problem)
+			"from the credits that it holds, and from the fallbacks of policies", "err", problem)
 	}
 	return l.leader.HandleFailure(q, err)
 }

@@ -62,7 +62,7 @@ func TestUnknownFieldOfPolicyHalts(t *testing.T) {
 func TestDerivedPolicyIsNotProposable(t *testing.T) {
 	p := fixed("p@second", 1, 1000)
 	p.WindowOf = "p"
-	if err := (Policies{Put: []policy.Policy{p}}).Validate(); err == nil || !strings.Contains(err.Error(), "a window of another policy") {
+	if err := (Policies{Put: []policy.Policy{p}}).Validate(); err == nil || !strings.Contains(err.Error(), "derived from another policy") {
 		t.Errorf("Validate: %v, want it to refuse the window", err)
 	}
 }

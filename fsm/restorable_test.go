@@ -31,6 +31,11 @@ func TestEveryStateRestores(t *testing.T) {
 		for range rapid.IntRange(4, 16).Draw(t, "steps") {
 			if linked && root.one("inRegion", 2) == 1 {
 				region.exchangeWith(root)
+				if root.one("isCutOff", 2) == 1 {
+					region.run(ParentLost{Lost: LostContact})
+					region.runCommands()
+					region.mustRestore()
+				}
 				region.step()
 				region.exchangeWith(root)
 				region.mustRestore()
@@ -135,10 +140,15 @@ func (s *extremeGenerator) step() {
 	case 8:
 		s.run(ChangeRegion{Action: pick(s.generator, "change", AddRegion, AddRegion, RemoveRegion, DestroyRegion, LeaveParent), Name: "eu"})
 	default:
-		for range 6 {
-			if c := s.command(); c != nil {
-				s.observeResult(c, s.run(c).Results[0])
-			}
+		s.runCommands()
+	}
+}
+
+// runCommands runs a few commands of the ordinary generator.
+func (s *extremeGenerator) runCommands() {
+	for range 6 {
+		if c := s.command(); c != nil {
+			s.observeResult(c, s.run(c).Results[0])
 		}
 	}
 }
@@ -157,6 +167,11 @@ func (s *extremeGenerator) changePolicies(n int) Command {
 			p.Leasing.ByNodes, p.FleetLeases = true, true
 		}
 		if q := s.stretch(p); q.Validate() == nil {
+			p = q
+		}
+		q, limit := p, s.policy(p.Name)
+		q.Fallback = &policy.Policy{Strategy: limit.Strategy, Limit: limit.Limit, Cadence: limit.Cadence, Rate: limit.Rate}
+		if !c.Local && q.Validate() == nil && s.one("hasFallback", 3) > 0 {
 			p = q
 		}
 		c.Put = append(c.Put, p)
@@ -245,7 +260,7 @@ func (s *extremeGenerator) crowd() {
 func (s *extremeGenerator) exchangeWith(parent *extremeGenerator) {
 	s.seq++
 	if s.m.regions.parent.Incarnation == 0 || s.one("lost", 10) == 9 {
-		s.run(ParentLost{Lost: pick(s.generator, "loss", LostSession, LostContact, LostClockSample), Incarnation: s.seq})
+		s.run(ParentLost{Lost: pick(s.generator, "loss", LostSession, LostContact, LostClockSample, LostAcceptance), Incarnation: s.seq})
 	}
 	self := s.m.regions.parent.Holder
 	x := &RegionExchange{ClusterID: s.m.clusterID, OwnGeneration: s.m.Generation()}

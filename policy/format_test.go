@@ -51,6 +51,7 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 		}
 		if kind != Concurrency {
 			drawChargeOptions(t, &p)
+			drawFallback(t, &p)
 		}
 		drawSizes(t, &p)
 		p.ApplicationRefunds = p.Strategy != "" && rapid.Bool().Draw(t, "applicationRefunds")
@@ -87,7 +88,19 @@ func drawChargeOptions(t *rapid.T, p *Policy) {
 	}
 }
 
-// drawSizes draws the plans and the patterns of a policy and of its windows.
+// drawFallback may draw a fallback for a Limit or a FairShare.
+func drawFallback(t *rapid.T, p *Policy) {
+	if !rapid.Bool().Draw(t, "fallback") {
+		return
+	}
+	p.Fallback = &Policy{BlockFor: rapid.SampledFrom([]escrow.Millis{0, 0, 900_000}).Draw(t, "blockFor")}
+	drawStrategy(t, p.Fallback)
+	if p.Validate() != nil {
+		p.Fallback = nil
+	}
+}
+
+// drawSizes draws the plans and the patterns of a policy, of its windows and of its fallback.
 func drawSizes(t *rapid.T, p *Policy) {
 	size := rapid.SampledFrom([]Size{
 		{}, {Unlimited: true}, {ZeroLimit: true}, {Limit: 7}, {Burst: 3}, {Limit: 70, Burst: 30}, {Weight: 2500},
@@ -109,6 +122,9 @@ func drawSizes(t *rapid.T, p *Policy) {
 		}
 		for i := 0; i < len(p.Windows) && len(limited) > 0; i++ {
 			*k.of(&p.Windows[i]) = draw(&p.Windows[i], rapid.SampledFrom(limited))
+		}
+		if fallback, ok := p.FallbackPolicy(); ok && len(limited) > 0 {
+			*k.of(p.Fallback) = draw(&fallback, rapid.SampledFrom(limited))
 		}
 	}
 }

@@ -3,11 +3,13 @@ package server_test
 import (
 	"context"
 	"fmt"
+	"net/http"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -30,6 +32,8 @@ policies:
   fair: {limit: 1000, period: 1h, fairShare: true, plans: {gold: {weight: 3}}, fallback: {limit: 40, period: 1h}}
   logins: {limit: 5, period: 1h, blockFor: 1h, fallback: {limit: 2, period: 10s, blockFor: 10m}}
   few: {limit: 1000, period: day, maxKeys: 3, onMaxKeys: deny, fallback: {limit: 5, period: 1h}}
+domains:
+  shop: {user: {policy: api, limit: 700}}
 `
 
 // cutNoticeTime is the time after which a region has recorded the loss of its parent, or has found the parent again.
@@ -219,8 +223,47 @@ func TestEscrowPaysBeforeFallback(t *testing.T) {
 		if e.Limiter("cap").TryAllow("all", 1) {
 			t.Error("TryAllow has got a unit from the fallback")
 		}
-		if d, err := e.Limiter("cap").Check(t.Context(), "all", 1); err != nil || !d.Allowed || !d.Fallback || d.Window != time.Hour {
-			t.Errorf("Check got %+v, %v, want the last unit of the fallback", d, err)
+		eu.want(1, stackOf("cap/all"), "ok*")
+	})
+}
+
+// The numbers of a fallback must not pass for those of the policy.
+func TestFrontEndsDescribeFallback(t *testing.T) {
+	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+		cutOff(root)
+		limiter := eu.NewEdge().Limiter("api")
+		d, err := limiter.Check(t.Context(), "sdk", 1)
+		if err != nil || !d.Fallback || d.Window != time.Hour {
+			t.Errorf("the SDK got %+v, %v", d, err)
+		}
+		if err := limiter.Refund(t.Context(), "sdk", 1, d); err != nil {
+			t.Errorf("the SDK has asked the root to refund what a fallback has charged: %v", err)
+		}
+
+		get, err := http.NewRequestWithContext(t.Context(), http.MethodGet, eu.Nodes[0].APIURL()+"/v1/auth/api/key=proxy", nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		get.Header.Set("X-Forwarded-For", "127.0.0.1")
+		res, err := eu.HTTPClient().Do(get)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer res.Body.Close()
+		if got, want := res.Header.Get("RateLimit-Policy"), `"api@fallback";q=5;w=3600`; got != want {
+			t.Errorf("forward authentication describes the policy as %s, want %s", got, want)
+		}
+
+		descriptor := &envoyv1.Descriptor{Entries: []*envoyv1.Entry{{Key: "user", Value: []byte("envoy")}}}
+		req, answer := &envoyv1.RateLimitRequest{Domain: "shop", Descriptors: []*envoyv1.Descriptor{descriptor}}, &envoyv1.RateLimitResponse{}
+		if err := eu.EnvoyConn().Invoke(t.Context(), envoyv1.ShouldRateLimit, req, answer); err != nil {
+			t.Fatal(err)
+		}
+		if left := answer.Statuses[0].LimitRemaining; left != 4 {
+			t.Errorf("Envoy has %d requests left, want 4: the limit of its rule must not replace that of the fallback", left)
+		}
+		if limit := answer.Statuses[0].CurrentLimit; limit.GetRequestsPerUnit() != 5 || limit.GetUnit() != envoyv1.Unit_UNIT_HOUR {
+			t.Errorf("Envoy gets the limit %v, want the fallback's instead of the rule's", limit)
 		}
 	})
 }

@@ -16,7 +16,7 @@ import (
 // policyFields has the fields of a policy.Policy, but its maps hold pointers, because fields.CheckConversion cannot change
 // a struct that is stored in a map.
 type policyFields struct {
-	Name, Description, Counter, WindowOf                                              string
+	Name, Description, Counter, WindowOf, FallbackOf                                  string
 	Overdraft, Shadow, NoDenialCache, NeverFailsOpen, FleetLeases, ApplicationRefunds bool
 
 	Kind            policy.Kind
@@ -28,6 +28,7 @@ type policyFields struct {
 	Rules           []policy.Rule
 	Plans, Patterns map[string]*policy.Size
 	Windows         []policyFields
+	Fallback        *policyFields
 	BlockFor        escrow.Millis
 	MaxKeys         int
 	OnMaxKeys       policy.Overflow
@@ -58,11 +59,15 @@ func (f policyFields) toPolicy(t *testing.T) (p policy.Policy) {
 	for _, window := range f.Windows {
 		p.Windows = append(p.Windows, window.toPolicy(t))
 	}
+	if f.Fallback != nil {
+		p.Fallback = new(f.Fallback.toPolicy(t))
+	}
 	return p
 }
 
 func TestToProtoDropsNoField(t *testing.T) {
 	const followsStrategy = "it follows from the policy's strategy"
+	const isDerived = "only derived policies have it, and they are derived again from the message of their policy"
 	// The message has a cadence and a rate only if they are not zero.
 	newPolicy := func() *policyFields {
 		p := new(policyFields)
@@ -72,7 +77,8 @@ func TestToProtoDropsNoField(t *testing.T) {
 	fields.CheckConversion(t, newPolicy, func(f *policyFields) any { return ToProto(f.toPolicy(t)) }, map[string]string{
 		"Rate.Name":    followsStrategy,
 		"Rate.Cadence": "it is zero in a valid policy",
-		"WindowOf":     "only derived policies have it, and they are derived again from the message of their policy",
+		"WindowOf":     isDerived,
+		"FallbackOf":   isDerived,
 	})
 }
 

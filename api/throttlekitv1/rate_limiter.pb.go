@@ -34,7 +34,8 @@ const (
 	// The policy has reached maxKeys, and its sketch or its setting onMaxKeys refused the key. The
 	// time to wait may be too long.
 	Reason_REASON_TOO_MANY_KEYS Reason = 3
-	// The rest of the limit may be unspent, but it is leased to a holder that has not returned it.
+	// The rest of the limit may be unspent, but it is leased to a holder that has not returned it,
+	// or a region that is cut off may admit no more of it.
 	Reason_REASON_LEASED_ELSEWHERE Reason = 4
 	// The rest of a shared budget is kept for other tenants.
 	Reason_REASON_FAIR_SHARE Reason = 5

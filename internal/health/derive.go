@@ -209,7 +209,7 @@ func (d *derivation) addClock() {
 func (d *derivation) addRegions() {
 	if d.ParentUnreachable {
 		d.add(ParentUnreachable, "this region is cut off from its parent, and can use only its half of each key that is at home here, "+
-			"and its escrow", "run tkcoord region status to see why")
+			"its escrow, and the fallbacks of policies", "run tkcoord region status to see why")
 	}
 	if d.ParentJoinProblem != "" && d.ParentMismatch == "" { // A node with a mistaken --parent does not make its cluster a region.
 		d.add(ParentNotJoined, "this cluster has not joined its parent: "+d.ParentJoinProblem, "")

@@ -1,6 +1,7 @@
 """The same requests get the same responses from the middleware of each framework."""
 
 import asyncio
+import dataclasses
 import json
 import types
 from collections.abc import Callable
@@ -286,6 +287,20 @@ def test_refund_despite_a_window_in_shadow_mode(client: tkcoord.Client) -> None:
     get = serve_asgi(lambda: 500, "tried", key="ann", refund_if=lambda status: status >= 500)
     assert get().status_code == 500
     assert client.keys.get("tried", "ann").used == 1
+
+
+def test_no_refund_of_what_a_fallback_has_charged(
+    client: tkcoord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    check = tkcoord.AsyncClient.check
+
+    async def check_by_fallback(*args: Any, **options: Any) -> tkcoord.Decision:
+        return dataclasses.replace(await check(*args, **options), fallback=True)
+
+    monkeypatch.setattr(tkcoord.AsyncClient, "check", check_by_fallback)
+    get = serve_asgi(lambda: 500, "quota", key="ann", refund_if=lambda status: status >= 500)
+    assert get().status_code == 500
+    assert client.keys.get("quota", "ann").used == 1
 
 
 def test_user_who_leaves_gets_no_refund(client: tkcoord.Client) -> None:

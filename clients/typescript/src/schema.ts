@@ -100,6 +100,8 @@ export interface components {
              * @description With self_paced, how long an allowed request must wait before it proceeds.
              */
             delayMs?: number;
+            /** @description True if the region is cut off, and the numbers are those of the policy's fallback. */
+            fallback?: boolean;
             /**
              * Format: int64
              * @description The key's limit, or the burst of a bucket.
@@ -166,6 +168,8 @@ export interface components {
              * @description With self_paced, how long an allowed request must wait before it proceeds.
              */
             delayMs?: number;
+            /** @description True if the region is cut off, and the numbers are those of the policy's fallback. */
+            fallback?: boolean;
             /**
              * Format: int64
              * @description The key's limit, or the burst of a bucket.
@@ -709,6 +713,8 @@ export interface components {
              * @description With self_paced, how long an allowed request must wait before it proceeds.
              */
             delayMs?: number;
+            /** @description True if the region is cut off, and the numbers are those of the policy's fallback. */
+            fallback?: boolean;
             /**
              * @description Whose usage is counted, such as a customer's ID. It may be any string.
              * @example ann
@@ -980,6 +986,8 @@ export interface components {
              * @description When the estimates are charged, unless the reservation has been settled.
              */
             expiresAtMs?: number;
+            /** @description True if the region is cut off, and the numbers are those of the policy's fallback. */
+            fallback?: boolean;
             /** @description Names the reservation in its settlement, at any node. A denial has no id. */
             id?: string;
             /**

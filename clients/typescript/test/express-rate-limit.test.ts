@@ -1,5 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { Client } from "tkcoord";
+import { rateLimit as ownRateLimit } from "tkcoord/express";
 import { type Options, rateLimit } from "tkcoord/express-rate-limit";
 import { awaitKey, client, node, preflight, serve } from "./setup.js";
 
@@ -68,6 +70,20 @@ test("failed and broken requests are refunded", async (t) => {
   await Promise.all([get(), get(500)]);
   await awaitKey("quota", (key) => key.used === 1);
   assert.equal(await admitted(), 4);
+});
+
+test("no middleware refunds what a fallback has charged", async (t) => {
+  const { check } = Client.prototype;
+  async function checkByFallback(this: Client, ...args: Parameters<Client["check"]>) {
+    return { ...(await check.apply(this, args)), fallback: true };
+  }
+  t.mock.method(Client.prototype, "check", checkByFallback);
+  const refund = t.mock.method(Object.getPrototypeOf(client.keys), "refund");
+  const own = ownRateLimit("quota", { key: "ann", refundIf: () => true });
+  const { get } = await serve(t, own, limiter({ skipFailedRequests: true }));
+  assert.equal((await get(500)).status, 500);
+  await get();
+  assert.equal(refund.mock.callCount(), 0);
 });
 
 test("the default key is the address", async (t) => {

@@ -334,6 +334,8 @@ class PartDecision:
     """How long a denied request must wait. It is 0 if waiting does not help."""
     delay_ms: int | None = None
     """With self_paced, how long an allowed request must wait before it proceeds."""
+    fallback: bool = False
+    """True if the region is cut off, and the numbers are those of the policy's fallback."""
     shadow: bool = False
     """True if only shadow mode allows the request. reason says why it would be denied."""
     unenforced: bool = False
@@ -380,6 +382,8 @@ class CheckResponse:
     """For a stack, the policy that denied it or has the least left."""
     delay_ms: int | None = None
     """With self_paced, how long an allowed request must wait before it proceeds."""
+    fallback: bool = False
+    """True if the region is cut off, and the numbers are those of the policy's fallback."""
     parts: list[PartDecision] = field(default_factory=list)
     """For a stack, the decision of each part, in the order of the request."""
     shadow: bool = False
