@@ -157,7 +157,9 @@ func (o *accessOptions) validate(hasTLS, isStandalone bool) error {
 	if o.plainGRPC && !o.hasCallers() {
 		errs = append(errs, errors.New("--tls-terminated-by-proxy: without certificates callers need tokens: give --callers"))
 	}
-	if terminatesTLS := hasTLS && !o.plainGRPC; o.acceptsPlaintext && (!terminatesTLS || !o.hasCallers()) {
+	terminatesTLS := hasTLS && !o.plainGRPC
+	mayAcceptPlaintext := terminatesTLS && o.hasCallers()
+	if o.acceptsPlaintext && !mayAcceptPlaintext {
 		errs = append(errs, errors.New("--accept-plaintext: it needs --tls-cert and tokens, and no --tls-terminated-by-proxy"))
 	}
 	if !o.hasCallers() {

@@ -362,7 +362,8 @@ func (d *diagnosis) examineListeners(n *nodeFacts) {
 				"Send only a token with the role reader there, or let --http listen on loopback.")
 		case l.Name == "gossip" || l.Name == "http": // The HTTP listener changes nothing, and shows no keys.
 		case isLoopbackAddress(l.Address):
-			isOpenLocally = isOpenLocally || !l.Authenticates && (l.Name == "grpc" || l.Name == "api")
+			canChangeLimits := l.Name == "grpc" || l.Name == "api"
+			isOpenLocally = isOpenLocally || canChangeLimits && !l.Authenticates
 		case !l.Authenticates && l.Name == "envoy":
 			openToEnvoy = append(openToEnvoy, setting)
 		case !l.Authenticates:

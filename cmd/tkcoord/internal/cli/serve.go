@@ -259,7 +259,9 @@ func (o *serveOptions) listListeners() []listenerSetting {
 // gossipExposed reports whether other machines can reach the gossip port, and gossip has no key.
 func (o *serveOptions) gossipExposed() bool {
 	host, _, err := net.SplitHostPort(o.gossip)
-	return err == nil && !o.standalone.isOn && !isLoopbackHost(host) && o.gossipKey == "" && o.access.gossipKeyFile == ""
+	isReachable := err == nil && !o.standalone.isOn && !isLoopbackHost(host)
+	hasKey := o.gossipKey != "" || o.access.gossipKeyFile != ""
+	return isReachable && !hasKey
 }
 
 // isLoopbackHost reports whether only this machine can reach a listener on host.
@@ -281,12 +283,15 @@ func (o *serveOptions) validateListener(flag, address string) error {
 		return fmt.Errorf("--%s: got %q, want HOST:PORT: %w", flag, address, err)
 	}
 	ip := net.ParseIP(host)
+	isOnAllInterfaces := host == "" || ip != nil && ip.IsUnspecified()
+	isAdvertised := flag != "http" && flag != "api"
+	isUnprotected := !o.hasTLS() && !o.insecure
 	switch {
 	case o.standalone.isOn:
-	case (host == "" || ip != nil && ip.IsUnspecified()) && o.advertise == "" && flag != "http" && flag != "api":
+	case isOnAllInterfaces && isAdvertised && o.advertise == "":
 		return fmt.Errorf("--%s: got %q, which listens on all interfaces: set --advertise to the host at which others reach this node",
 			flag, address)
-	case !isLoopbackHost(host) && !o.hasTLS() && !o.insecure && flag != "http":
+	case !isLoopbackHost(host) && isUnprotected && flag != "http":
 		return fmt.Errorf("--%s: %q is reachable from other machines: give --tls-cert, --tls-key and --tls-ca, "+
 			"or --insecure if everyone who reaches it may change limits", flag, address)
 	}

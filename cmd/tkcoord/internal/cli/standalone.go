@@ -88,7 +88,8 @@ func (o *serveOptions) validateStandalone() error {
 		refuse(o.standalone.policies != "", "--policies: it needs --standalone; a cluster takes its policies from "+
 			"tkcoord init --policies, and later from tkcoord policy apply")
 		_, err := os.Stat(filepath.Join(o.data, tokensMarker))
-		refuse(err == nil && !o.hasTLS() && !o.access.hasCallers() && !o.insecure, "--data: "+o.data+" belongs to a standalone node "+
+		hadTokens, authenticates := err == nil, o.hasTLS() || o.access.hasCallers()
+		refuse(hadTokens && !authenticates && !o.insecure, "--data: "+o.data+" belongs to a standalone node "+
 			"with tokens, and this node would serve callers without a token: add --standalone, or give --insecure if that is meant")
 		return errors.Join(errs...)
 	}
@@ -168,7 +169,9 @@ func readPolicyFile(ctx context.Context, path string, log *slog.Logger) ([]polic
 	ctx, cancel := context.WithTimeout(ctx, policyReadTimeout)
 	defer cancel()
 	loaded, err := runInterruptible(ctx, func() (*policySources, error) {
-		if info, err := os.Stat(path); path == stdinPath || err == nil && !info.IsDir() && !info.Mode().IsRegular() {
+		info, err := os.Stat(path)
+		isPipeOrDevice := err == nil && !info.IsDir() && !info.Mode().IsRegular()
+		if path == stdinPath || isPipeOrDevice {
 			return nil, fmt.Errorf("got %s, want a file or directory that the node can read again", path)
 		}
 		return loadPolicySources([]string{path}, nil)
