@@ -296,6 +296,8 @@ type requestedPart struct {
 	merged int
 	// held is the key's record if this region decides the part as the key's home; see charging.findHeldKeys.
 	held *heldKey
+	// isLeftOut is true for a remote part in shadow mode that nobody decides; see charging.substituteFallbacks.
+	isLeftOut bool
 }
 
 // toPart is the inverse of Part.terms.

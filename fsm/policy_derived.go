@@ -31,12 +31,12 @@ func derivedPolicies(p *policy.Policy, inherited bool) []policy.Policy {
 	return all
 }
 
-// fallbackOf returns the policy that is derived from the fallback of p, or nil. lookUp is as for windowsOf.
+// fallbackOf returns the policy that is derived from the fallback of p, or nil. p may be nil, and lookUp is as for windowsOf.
 func (p *policyState) fallbackOf(lookUp func(name []byte) *policyState) *policyState {
-	if p.Fallback == nil || !p.inherited || p.deleted {
+	if p == nil || p.Fallback == nil || !p.inherited || p.deleted {
 		return nil
 	}
-	return lookUp([]byte(p.Name + policy.WindowSeparator + policy.FallbackName))
+	return lookUp([]byte(p.Name + policy.FallbackSuffix))
 }
 
 // prepareWindows sets p.windows.

@@ -147,10 +147,14 @@ func (c *charging) decideRemotePart(res *Result, i int) {
 	c.report(res, i, d, Balance{})
 }
 
-// chargeEscrows pays for the remote parts, which the escrows must cover.
+// chargeEscrows pays for the remote parts, which the escrows must cover unless they are left out.
 func (c *charging) chargeEscrows(res *Result) {
 	for i := range c.requested {
-		if q := &c.requested[i]; q.isRemote() {
+		switch q := &c.requested[i]; {
+		case q.isLeftOut:
+			limit := int64(q.policy.inheritedLimit(q.key, nil))
+			c.report(res, i, strategy.Decision{Reason: strategy.ReasonUnavailable, Limit: limit, Remaining: limit}, Balance{})
+		case q.isRemote():
 			c.report(res, i, c.m.regions.chargeCovered(q), Balance{})
 		}
 	}

@@ -41,6 +41,8 @@ func (c *charging) substituteFallbacks() bool {
 		case !q.isRemote() || c.isCoveredInStack(q):
 		case c.substituteFallback(q):
 			isSubstituted = true
+		case q.isShadow && !q.isAlternative && !q.isIncurred: // A limit that is being tried must not fail a request.
+			q.isLeftOut = true
 		default:
 			needsRoot = true
 		}

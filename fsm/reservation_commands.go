@@ -69,7 +69,7 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 		if !q.isEstimate {
 			r.final |= 1 << i
 		}
-		if parts[q.merged].isCounted {
+		if !q.isLeftOut && parts[q.merged].isCounted {
 			r.charged[i] = q.cost
 		}
 	}
@@ -81,7 +81,9 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 		count := e.countOf(x.policy, x.key, e.m.now)
 		x.policy.Counters.countReservation(escrow.Credits(x.heldCost()))
 		for j := range requested {
-			if q := &requested[j]; q.merged == x.owner && (q.isEstimate || c.Tentative && q.cost > 0) {
+			q := &requested[j]
+			isHeld := q.isEstimate || c.Tentative && q.cost > 0
+			if isHeld && !q.isLeftOut && q.merged == x.owner {
 				r.holds = append(r.holds, hold{
 					part: j, policy: x.policy.Name, requested: x.requested, count: count, refundable: x.isPending || count.window != 0,
 				})

@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // MaxListedReservations bounds ReservationQuery.PageSize.
@@ -44,11 +45,14 @@ type Estimate struct {
 }
 
 // ListReservations returns a page of the open reservations that q selects, and of the expired ones that a settlement can still
-// correct, oldest first and as of View.Now. It visits all reservations of the view, and fails as ListKeys does.
+// correct, oldest first and as of View.Now. It visits all reservations of the view, and fails as ListKeys does. Under a policy of
+// the root, a region lists the reservations of the policy's fallback, if it has any.
 func (v *View) ListReservations(q ReservationQuery) (page []ReservationStatus, more bool, err error) {
 	m := v.readOnlyMachine()
 	p := m.lookUpPolicy([]byte(q.Policy))
-	if err := checkCountsKeys(p, q.Policy); err != nil {
+	if fallback := p.fallbackOf(m.lookUpPolicy); fallback != nil && m.reservations.hasHoldUnder(fallback) {
+		p = fallback
+	} else if err := checkCountsKeys(p, q.Policy); err != nil {
 		return nil, false, err
 	}
 	after, _, isID := parseReservationID(q.After)
@@ -66,6 +70,11 @@ func (v *View) ListReservations(q ReservationQuery) (page []ReservationStatus, m
 		return (q.Key == nil || *q.Key == h.count.key) && (h.policy == p.Name || slices.Contains(tables, h.count.table))
 	})
 	return page[:min(len(page), q.PageSize)], len(page) > q.PageSize, nil
+}
+
+// hasHoldUnder reports whether a reservation that is neither settled nor canceled has a hold under p. It visits all reservations.
+func (e *reservationEngine) hasHoldUnder(p *policyState) bool {
+	return len(e.listAfter(0, 1, func(h *hold) bool { return h.policy == p.Name })) > 0
 }
 
 // listAfter describes the first n reservations with a number above after that have a selected hold.
@@ -121,7 +130,11 @@ func (m *Machine) EstimatesOf(id string) ([]Estimate, error) {
 	if err != nil {
 		return nil, err
 	}
-	return r.selectEstimates(func(*hold) bool { return true }), nil
+	estimates := r.selectEstimates(func(*hold) bool { return true })
+	for i := range estimates { // Permissions name the policy, and not its fallback.
+		estimates[i].Policy = strings.TrimSuffix(estimates[i].Policy, policy.FallbackSuffix)
+	}
+	return estimates, nil
 }
 
 // parseReservationID returns the number and the nonce in the ID of any cluster's reservation.

@@ -13,8 +13,8 @@ import (
 // window may have this name.
 const FallbackName = "fallback"
 
-// fallbackSuffix ends the name of each result of Policy.FallbackPolicy, and of no other policy.
-const fallbackSuffix = WindowSeparator + FallbackName
+// FallbackSuffix ends the name of each result of Policy.FallbackPolicy, and of no other policy.
+const FallbackSuffix = WindowSeparator + FallbackName
 
 // FallbackPolicy returns the derived policy under which a region that is cut off counts the requests that neither a home nor an
 // escrow can pay for. It has all plans and patterns of p. ok is false if p has no fallback.
@@ -23,7 +23,7 @@ func (p *Policy) FallbackPolicy() (derived Policy, ok bool) {
 		return derived, false
 	}
 	derived = *p.Fallback
-	derived.Name, derived.FallbackOf, derived.Kind = p.Name+fallbackSuffix, p.Name, p.Kind
+	derived.Name, derived.FallbackOf, derived.Kind = p.Name+FallbackSuffix, p.Name, p.Kind
 	derived.MaxKeys, derived.OnMaxKeys, derived.Leasing.Never = p.MaxKeys, p.OnMaxKeys, true
 	derived.Overdraft, derived.Shadow = p.Overdraft, p.Shadow
 	derived.Plans = completeSizes(derived.Plans, p.Plans, p.sizeInFallback)
@@ -64,8 +64,8 @@ func (p *Policy) checkFallbackBlock(f *Policy) error {
 	case p.Counter != "":
 		return errors.New("excludes counter, because each policy that shares the count would get a fallback of its own: " +
 			"remove one of the two")
-	case len(p.Name)+len(fallbackSuffix) > MaxNameLen:
-		return fmt.Errorf("needs a policy whose name has at most %d bytes", MaxNameLen-len(fallbackSuffix))
+	case len(p.Name)+len(FallbackSuffix) > MaxNameLen:
+		return fmt.Errorf("needs a policy whose name has at most %d bytes", MaxNameLen-len(FallbackSuffix))
 	case f.IsBalance():
 		return errors.New("cannot be a prepaid balance, because nobody could top it up: give it a period, such as 1h")
 	case f.Cadence.BillingDays:
@@ -124,18 +124,21 @@ func effectsOnFallback(o, n *Policy) []string {
 	}
 	own := after.mostUnitsInAnHour(Size{})
 	most := own
-	for _, sizes := range []Sizes{after.Plans, after.Patterns} {
-		for _, s := range sizes.All() {
-			if !s.Unlimited {
+	for _, k := range []sizesKey{plansKey, patternsKey} {
+		for name, s := range k.of(&after).All() {
+			if isLimited := !(*k.of(n))[name].Unlimited; isLimited {
 				most = max(most, after.mostUnitsInAnHour(s))
 			}
 		}
 	}
-	note := fmt.Sprintf("in a cut of one hour, each region may admit %.0f units beyond the limit for each key", own)
+	forWhom := "for each key"
 	if n.Kind == FairShare {
-		note = fmt.Sprintf("in a cut of one hour, each region may admit %.0f units beyond the limit for all tenants together", own)
+		forWhom = "for all tenants together"
 	}
-	if most > own {
+	note := fmt.Sprintf("in a cut of one hour, each region may admit %.0f units beyond the limit %s", own, forWhom)
+	if math.IsInf(most, 1) {
+		note += ", and any number under a plan or pattern whose fallback is unlimited"
+	} else if most > own {
 		note += fmt.Sprintf(", and %.0f under the largest plan or pattern", most)
 	}
 	if n.Overdraft {
@@ -152,6 +155,8 @@ func (p *Policy) mostUnitsInAnHour(s Size) float64 {
 	switch {
 	case s.ZeroLimit:
 		return 0
+	case s.Unlimited:
+		return math.Inf(1)
 	case refillsAtRate:
 		rate := p.Rate.Resized(s.Limit, s.Burst)
 		return math.Ceil(atOnce + rate.Limit*hour/rate.Period)

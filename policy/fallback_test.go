@@ -68,11 +68,12 @@ func TestInvalidFallbacks(t *testing.T) {
 func TestPlanStatesCostOfFallback(t *testing.T) {
 	const limit = "limit: 9, period: 1h"
 	for options, want := range map[string]string{
-		"fallback: {limit: 30, period: 1m}":                                      "may admit 1830 units beyond the limit for each key",
-		"fallback: {limit: 30, period: day}, overdraft: true":                    "may admit 60 units beyond the limit for each key, plus overdrafts",
-		"fallback: {strategy: gcra, limit: 30, period: 1m, burst: 5}":            "may admit 1805 units",
-		"fallback: {limit: 30, period: 1h}, fairShare: true":                     "may admit 60 units beyond the limit for all tenants together",
-		"fallback: {limit: 30, period: 1h}, plans: {a: {fallback: {limit: 50}}}": "and 100 under the largest plan or pattern",
+		"fallback: {limit: 30, period: 1m}":                                           "may admit 1830 units beyond the limit for each key",
+		"fallback: {limit: 30, period: day}, overdraft: true":                         "may admit 60 units beyond the limit for each key, plus overdrafts",
+		"fallback: {strategy: gcra, limit: 30, period: 1m, burst: 5}":                 "may admit 1805 units",
+		"fallback: {limit: 30, period: 1h}, fairShare: true":                          "may admit 60 units beyond the limit for all tenants together",
+		"fallback: {limit: 30, period: 1h}, plans: {a: {fallback: {limit: 50}}}":      "and 100 under the largest plan or pattern",
+		"fallback: {limit: 3, period: 1h}, plans: {a: {fallback: {unlimited: true}}}": "and any number under a plan",
 	} {
 		without, with := mustParse(t, nativeFile(limit)), mustParse(t, nativeFile(limit+", "+options))
 		for _, current := range [][]Policy{nil, without} {

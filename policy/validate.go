@@ -207,8 +207,8 @@ func checkName(name string) error {
 		return fmt.Errorf("a name must have 1 to %d bytes, this one has %d", MaxNameLen, len(name))
 	case !utf8.ValidString(name):
 		return fmt.Errorf("name %q is not valid UTF-8", name)
-	case strings.HasSuffix(name, fallbackSuffix):
-		return fmt.Errorf("name %q ends in %s, which is reserved for the fallbacks of policies", name, fallbackSuffix)
+	case strings.HasSuffix(name, FallbackSuffix):
+		return fmt.Errorf("name %q ends in %s, which is reserved for the fallbacks of policies", name, FallbackSuffix)
 	case isReservedKey(name):
 		return fmt.Errorf("name %q is reserved in the ThrottleKit contract", name)
 	}

@@ -4,7 +4,9 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -202,8 +204,65 @@ func TestRequestWithoutFallbackStaysUndecided(t *testing.T) {
 		unknownPlan.Parts[0].Plan = "new"
 		eu.want(1, unknownPlan, reason.ParentUnreachable)
 		eu.want(1, stackOf("api@fallback/k"), reason.UnknownPolicy)
-		eu.want(5, stackOf("api/k", "trial/k"), "ok* ok") // The requests above have charged nothing.
+		eu.want(5, stackOf("api/k"), "ok*") // The requests above have charged nothing.
+	})
+}
+
+func TestShadowPolicyWithoutFallbackFailsNoRequest(t *testing.T) {
+	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+		cutOff(root)
+		eu.want(1, stackOf("trial/k", "api/k"), "ok ok*")
+		req := reserveUnits("trial/k", 3)
+		req.Parts = append(req.Parts, reserveUnits("api/k", 4).Parts...)
+		id := eu.want(1, req, "ok ok*").ReservationId
+		eu.want(1, req, "ok LEASED_ELSEWHERE*")
+		res, err := eu.charges.Settle(t.Context(), &tkcoordv1.SettleRequest{Id: id, Costs: []int64{0, 1}})
+		if err != nil || !slices.Equal(res.Costs, []int64{0, 1}) {
+			t.Errorf("the settlement: %v, %v", res, err)
+		}
+		eu.want(3, stackOf("api/k"), "ok*")
 		eu.want(1, stackOf("api/k"), "LEASED_ELSEWHERE*")
+	})
+}
+
+// The first attempt is lost on its way to the root. Its retries must be served, and be charged once.
+func TestRetryFromBeforeTheCutGetsFallback(t *testing.T) {
+	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+		check, debit := stackOf("api/k"), stackOf("api/k")
+		check.IdempotencyKey, debit.IdempotencyKey, debit.Parts[0].Incurred = "check", "debit", true
+		root.Partition()
+		var attempts sync.WaitGroup
+		for _, req := range []*tkcoordv1.ChargeRequest{check, debit} {
+			attempts.Go(func() {
+				if res, _ := eu.send(req); res != nil {
+					t.Errorf("the first attempt got %v", res)
+				}
+			})
+		}
+		attempts.Wait()
+		time.Sleep(cutNoticeTime)
+		eu.want(3, check, "ok*")
+		eu.want(3, debit, "ok*")
+		eu.want(3, stackOf("api/k"), "ok*")
+		eu.want(1, stackOf("api/k"), "LEASED_ELSEWHERE*")
+	})
+}
+
+func TestReservationsOfFallbackAreListedInTheRegion(t *testing.T) {
+	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+		cutOff(root)
+		id, keys := eu.want(1, reserveUnits("api/k", 5), "ok*").ReservationId, tkcoordv1.NewKeysClient(eu.Conn())
+		listed, err := keys.ListReservations(t.Context(), &tkcoordv1.ListReservationsRequest{Policy: "api"})
+		if err != nil || len(listed.Reservations) != 1 || listed.Reservations[0].Id != id {
+			t.Fatalf("the list: %v, %v", listed, err)
+		}
+		if _, err := keys.CancelReservation(t.Context(), &tkcoordv1.CancelReservationRequest{Id: id}); err != nil {
+			t.Fatal(err)
+		}
+		eu.want(5, stackOf("api/k"), "ok*")
+		if listed, err := keys.ListReservations(t.Context(), &tkcoordv1.ListReservationsRequest{Policy: "api"}); err == nil {
+			t.Errorf("got %v, want the advice to ask the root", listed)
+		}
 	})
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // askOwner has the cluster that owns the policies of q decide it. A region first tries its own log,
@@ -102,12 +103,31 @@ func (d *Decider) askLogForOtherKeys(ctx context.Context, q *request, res Result
 
 // askRoot forwards q to the parent.
 func (d *Decider) askRoot(ctx context.Context, q *request) (Result, error) {
+	if res, err := d.retryWithFallbacks(ctx, q); !errors.Is(err, fsm.ErrForward) {
+		return res, err
+	}
 	res, err := d.forward(ctx, q)
 	if err == nil && q.isDecidedByParent != nil {
 		q.isDecidedByParent.Store(true)
 	}
 	if errors.Is(err, ErrDeadlineTooShort) && !q.Once.mayRepeat() || IsUndecided(err) && d.mayFailOpen(q) {
 		return d.denyAtHome(q, err)
+	}
+	return res, err
+}
+
+// retryWithFallbacks has the log of a cut-off region decide q anew, if q may repeat a request from before the cut. The log has stored
+// that it has left such a request to the root, and would say so for as long as the caller retries. The error is
+// fsm.ErrForward if q still needs the root.
+func (d *Decider) retryWithFallbacks(ctx context.Context, q *request) (Result, error) {
+	if !q.Once.mayRepeat() || !q.some(q.mayUseFallback) {
+		return Result{}, fsm.ErrForward
+	}
+	all, _ := q.partition(func(int) bool { return true })
+	res, err := d.askLog(ctx, q.subset(group{name: "fallback", parts: all}))
+	isIncomplete := slices.ContainsFunc(res.Decisions, func(x strategy.Decision) bool { return isLeftToRoot(&x) })
+	if isIncomplete || errors.Is(err, region.ErrParentUnreachable) {
+		return Result{}, fsm.ErrForward
 	}
 	return res, err
 }
