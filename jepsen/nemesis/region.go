@@ -2,8 +2,10 @@ package nemesis
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	"github.com/tkcoord/tkcoord/jepsen/check"
@@ -14,7 +16,7 @@ import (
 // OverRegions returns nemeses for a root with regions. Those of All hit the root. Find also knows
 // each of them with "region-" before its name, and then it hits one region.
 func OverRegions() []Nemesis {
-	all := append(wans(), outages()...)
+	all := slices.Concat(wans(), longCuts(), outages())
 	for _, name := range []string{
 		"kill-leader", "kill-all", "pause-leader-long", "partition-leader", "clock-step", "clock-drift", "recover-backup",
 	} {
@@ -124,4 +126,70 @@ func (w wan) start(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, e
 		return nil
 	}
 	return f, nil
+}
+
+// LongCut is for how long wan-long and wan-flap last. That leaves regions several seconds after they have noticed a cut.
+const LongCut = 11 * time.Second
+
+// longCuts returns the nemeses that cut all regions from the root, and take further steps while they last.
+func longCuts() []Nemesis {
+	rootCut := wan{all: true, up: 1, down: 1, effect: netfault.Effect{Cut: true}}
+	withSteps := func(steps func(context.Context, *host.Cluster, *rand.Rand, *Fault) error) startFunc {
+		return func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
+			cut, err := rootCut.start(ctx, c, rng)
+			if err != nil {
+				return Fault{}, err
+			}
+			f, ownRNG, done := cut, rand.New(rand.NewPCG(rng.Uint64(), 0)), make(chan error, 1)
+			running, stop := context.WithCancel(context.WithoutCancel(ctx))
+			go func() { done <- steps(running, c, ownRNG, &cut) }()
+			f.Hold, f.Stop = LongCut, func(ctx context.Context) error {
+				stop()
+				err := <-done // The steps may replace cut.
+				return errors.Join(err, cut.Stop(ctx))
+			}
+			return f, nil
+		}
+	}
+	flap := func(ctx context.Context, c *host.Cluster, rng *rand.Rand, cut *Fault) (err error) {
+		// The regions notice the first cut, and some of the later ones.
+		for down := 4 * time.Second; err == nil && lasts(ctx, down); down = between(rng, time.Second, 4*time.Second) {
+			err = cut.Stop(ctx)
+			lasts(ctx, between(rng, 300*time.Millisecond, 1500*time.Millisecond))
+			*cut, _ = rootCut.start(ctx, c, rng) // It has not failed the first time.
+		}
+		return err
+	}
+	kill := kills()[slices.IndexFunc(kills(), func(n Nemesis) bool { return n.Name == "kill-leader" })]
+	elect := func(ctx context.Context, c *host.Cluster, rng *rand.Rand, _ *Fault) error {
+		if !lasts(ctx, LongCut/2) {
+			return nil
+		}
+		killed, err := inRegion(kill).Start(ctx, c, rng)
+		if killed.Stop == nil {
+			return ignore(err, context.Canceled)
+		}
+		lasts(ctx, time.Second)
+		return errors.Join(err, killed.Stop(context.WithoutCancel(ctx)))
+	}
+	return []Nemesis{
+		{
+			Name: "wan-long", Description: "cut the root from all regions for long, and crash the leader of one region meanwhile",
+			ExpectedErrors: kill.ExpectedErrors, MayLoseLeader: true, Exclusive: true, Start: withSteps(elect),
+		},
+		{Name: "wan-flap", Description: "cut the root from all regions again and again, with short pauses", Start: withSteps(flap)},
+	}
+}
+
+// A startFunc is the type of Nemesis.Start.
+type startFunc = func(context.Context, *host.Cluster, *rand.Rand) (Fault, error)
+
+// lasts waits for d, and reports whether ctx has lasted that long.
+func lasts(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+		return true
+	case <-ctx.Done():
+		return false
+	}
 }
