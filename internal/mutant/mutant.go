@@ -117,6 +117,12 @@ const (
 	// SampleLate makes a region take its clock sample when the parent's response arrives instead of
 	// when the request is sent.
 	SampleLate Name = "sample-late"
+	// FallbackAlways makes a region use its fallbacks although it reaches its parent.
+	FallbackAlways Name = "fallback-always"
+	// FallbackUncounted makes a fallback count nothing of what it admits.
+	FallbackUncounted Name = "fallback-uncounted"
+	// FallbackUnused keeps a region that is cut off from using its fallbacks.
+	FallbackUnused Name = "fallback-unused"
 
 	// VoteForgotten lets a node that has lost its log rejoin under its old Raft identity.
 	VoteForgotten Name = "vote-forgotten"

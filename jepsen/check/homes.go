@@ -142,7 +142,7 @@ func userDenials(x *Case, users map[history.Budget][]*userRequest, p *problems) 
 		for _, r := range users[budget] {
 			hasGap := func(c *Case) bool { return c.Replayed.hasGapIn(r.sent.Add(-usageLifetime), r.ended) }
 			since, wasLeased := leased[budget] // The denials of a leased key are the subject of G8.
-			if r.effect == nil || r.Allowed || x.isRecovering(r) || wasLeased && since <= r.ended ||
+			if r.effect == nil || r.Allowed || x.isRecovering(r.sent, r.ended) || wasLeased && since <= r.ended ||
 				slices.ContainsFunc(x.clusters, hasGap) {
 				continue
 			}
@@ -217,8 +217,8 @@ const (
 )
 
 // isRecovering reports whether the recovery of any cluster may have affected a request.
-func (x *Case) isRecovering(r *userRequest) bool {
+func (x *Case) isRecovering(sent, ended history.Time) bool {
 	return slices.ContainsFunc(x.Faults, func(f Fault) bool {
-		return strings.Contains(f.Nemesis, "recover-") && r.ended >= f.From && r.sent < f.end(x).Add(recoveryAftermath)
+		return strings.Contains(f.Nemesis, "recover-") && ended >= f.From && sent < f.end(x).Add(recoveryAftermath)
 	})
 }

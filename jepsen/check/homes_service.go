@@ -24,24 +24,33 @@ const (
 // A healthRecord has the exchanges of a cluster's direct clients, which need no other cluster.
 type healthRecord []*history.Op
 
-func (x *Case) healthRecord() (h healthRecord) {
-	for _, c := range x.History {
-		for i := range c.Ops {
-			if c.Role == history.RoleDirect {
-				h = append(h, &c.Ops[i])
+// healthRecords returns the record of each cluster.
+func (x *Case) healthRecords() map[*Case]healthRecord {
+	all := make(map[*Case]healthRecord)
+	for _, cluster := range x.clusters {
+		for _, c := range cluster.History {
+			for i := range c.Ops {
+				if c.Role == history.RoleDirect {
+					all[cluster] = append(all[cluster], &c.Ops[i])
+				}
 			}
 		}
 	}
-	return h
+	return all
 }
 
 // isHealthy reports whether the cluster had exchanges between two instants, and has answered all of them promptly.
-func (h healthRecord) isHealthy(from, to history.Time) (healthy bool) {
+func (h healthRecord) isHealthy(from, to history.Time) bool {
+	return h.repliesWithin(promptReply, from, to)
+}
+
+// repliesWithin is like isHealthy, for exchanges that may take up to longest.
+func (h healthRecord) repliesWithin(longest time.Duration, from, to history.Time) (healthy bool) {
 	for _, o := range h {
 		if o.Ended < from.Add(-promptReply) || o.At.Add(-promptReply) > to {
 			continue
 		}
-		if o.Outcome != history.OK || o.Ended.Sub(o.At) > promptReply {
+		if o.Outcome != history.OK || o.Ended.Sub(o.At) > longest {
 			return false
 		}
 		healthy = true
@@ -52,22 +61,19 @@ func (h healthRecord) isHealthy(from, to history.Time) (healthy bool) {
 // userService checks that users who stay within half of their limits are admitted: by their home whatever
 // happens to the root, and by the root whatever happens to their home.
 func userService(x *Case, users map[history.Budget][]*userRequest, p *problems) {
-	health := make(map[*Case]healthRecord)
-	for _, c := range x.clusters {
-		health[c] = c.healthRecord()
-	}
+	health := x.healthRecords()
 	owed, admitted, atHome := make(map[string]int), make(map[string]int), 0
 	for budget, requests := range users {
 		requests = slices.DeleteFunc(slices.Clone(requests), func(r *userRequest) bool { return r.isUnseen })
 		var home *Case // home is nil unless the key is certain to be at a home.
 		for i, r := range requests {
 			isLight, isAlone := x.describeDemand(budget, requests, i)
-			if !isLight || !isAlone || x.isRecovering(r) {
+			if !isLight || !isAlone || x.isRecovering(r.sent, r.ended) {
 				home = nil
 			}
 			group := ""
 			switch {
-			case !isLight || x.isRecovering(r) || !health[r.site].isHealthy(r.sent, r.ended):
+			case !isLight || x.isRecovering(r.sent, r.ended) || !health[r.site].isHealthy(r.sent, r.ended):
 			case home == r.site:
 				group = "at home in "
 			case x.areLinksUp(r) && health[x.clusters[0]].isHealthy(r.sent.Add(-reconnectTime), r.ended):

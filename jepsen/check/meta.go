@@ -94,6 +94,9 @@ type Requirements struct {
 	// the admissions that users are owed which they must get, in [0, 1]; see userService.
 	AtHome int     `json:"at_home,omitempty"`
 	Served float64 `json:"served,omitempty"`
+	// Fallbacks is the number of requests that fallbacks must admit, and also deny, for each kind of visit and each API. If it is
+	// not 0, the run needs a cut that lasts for several seconds after the regions have noticed it.
+	Fallbacks int `json:"fallbacks,omitempty"`
 	// PromptAnswers requires that holders answer every recall in time until the first fault.
 	PromptAnswers bool `json:"prompt_answers,omitempty"`
 	// Of calls of the public contract:

@@ -70,6 +70,9 @@ func (n *replayer) applyPublic(e *publicEffect, at Problem) {
 	}
 	name := commandSignature(e.cmd).policy
 	_, policies := n.machine.Policies()
+	if slices.ContainsFunc(policies, func(p fsm.PolicyStatus) bool { return p.Name == name && p.Fallback != nil }) {
+		return // Visits are judged by what clients say; see fallbacks.go.
+	}
 	e.viaTier = slices.ContainsFunc(policies, func(p fsm.PolicyStatus) bool { return p.Name == name && p.Leasing.ByNodes })
 	n.Public = append(n.Public, e)
 	for key := range strings.SplitSeq(commandSignature(e.cmd).keys, "\x00") {

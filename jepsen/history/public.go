@@ -103,6 +103,34 @@ type ShadowStack struct {
 	Parts []strategy.Decision `json:"parts,omitempty"`
 }
 
+// A VisitKind says what a Visit asks for.
+type VisitKind string
+
+// The kinds of visits.
+const (
+	VisitCheck   VisitKind = "check"
+	VisitDebit   VisitKind = "debit"
+	VisitReserve VisitKind = "reservation"
+)
+
+// A Visit records one request under a policy with a fallback, whether or not it got a decision.
+type Visit struct {
+	Kind VisitKind `json:"kind"`
+	// ViaSDK is true if the Go SDK has sent the request, and false for a unary gRPC call.
+	ViaSDK bool   `json:"sdk,omitempty"`
+	Policy string `json:"policy"`
+	Key    string `json:"key"`
+	// Estimate is the cost in the request. Cost is the same, except that a reservation may be settled for less.
+	Estimate int64 `json:"estimate"`
+	Cost     int64 `json:"cost"`
+	// Sent and Ended enclose the request and its settlement.
+	Sent     Time              `json:"f"`
+	Ended    Time              `json:"l"`
+	Decision strategy.Decision `json:"d"`
+	// Error is that of the request, or of its settlement if the Decision allows a reservation.
+	Error string `json:"error,omitempty"`
+}
+
 // A Settlement is the response to a Settle.
 type Settlement struct {
 	Repeated bool  `json:"repeated,omitempty"`

@@ -28,6 +28,7 @@ type Client struct {
 	Held     []SlotHold // by the time of their end
 	Reserved []Reservation
 	Stacks   []ShadowStack
+	Visits   []Visit
 	// Truncated: the file ends in the middle of a line, as it does when its
 	// client is killed.
 	Truncated bool
@@ -172,6 +173,8 @@ func (c *Client) take(l *line, n int, open map[int64]int) error {
 		c.Reserved = append(c.Reserved, *l.Reserved)
 	case l.Stack != nil:
 		c.Stacks = append(c.Stacks, *l.Stack)
+	case l.Visit != nil:
+		c.Visits = append(c.Visits, *l.Visit)
 	case l.End != nil:
 		c.Complete = true
 	default:

@@ -226,5 +226,6 @@ type line struct {
 	Held     *SlotHold    `json:"held,omitempty"`
 	Reserved *Reservation `json:"reserved,omitempty"`
 	Stack    *ShadowStack `json:"stack,omitempty"`
+	Visit    *Visit       `json:"visit,omitempty"`
 	End      *Time        `json:"end,omitempty"` // the client closed its record: nothing is missing
 }

@@ -147,6 +147,14 @@ func (w *Writer) Stack(s ShadowStack) {
 	w.flush()
 }
 
+// Visit records a request of a visitor that has ended.
+func (w *Writer) Visit(v Visit) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.put(line{Visit: &v})
+	w.flush()
+}
+
 // Flush writes the sums of all time buckets that have ended, and returns the Writer's first error.
 // Call it about once per BucketWidth, because unwritten sums are lost if the process is killed.
 func (w *Writer) Flush() error {

@@ -35,6 +35,7 @@ func Mutants() []Mutant {
 		return Mutant{Name: name, About: about, Scenario: s, Verdicts: []string{verdict}}
 	}
 	far := func(s *Scenario) { s.Edges = 2 }
+	longCut := func(s *Scenario) { s.Edges, s.Time = 1, DefaultScenario().Time }
 	return []Mutant{
 		newMutant(mutant.ForgetUsed, "resets a budget that is fully granted, so that it is granted again", "I1 limit", "hot", nil),
 		newMutant(mutant.GrantTwice, "grants a repeated exchange twice what it requests", "I4 repeats", "hot", nil),
@@ -114,6 +115,12 @@ func Mutants() []Mutant {
 			"makes a region take its clock sample when the parent's response arrives instead of when the request is sent",
 			"F2 escrow", "regions", far, "wan-late"),
 		newMutant(mutant.NotDoubled, "charges a cost only once to the half of a delegated key", "G11 limit", "homes", far, "wan-root"),
+		newMutant(mutant.FallbackAlways, "makes a region use its fallbacks although it reaches its parent", "G12 use",
+			"fallbacks", longCut, "wan-long"),
+		newMutant(mutant.FallbackUncounted, "makes a fallback count nothing of what it admits", "G12 limit",
+			"fallbacks", longCut, "wan-long"),
+		newMutant(mutant.FallbackUnused, "keeps a region that is cut off from using its fallbacks", "G12 service",
+			"fallbacks", longCut, "wan-long"),
 		newMutant(mutant.VoteForgotten, "lets a node that has lost its log rejoin under its old Raft identity", "identity",
 			"hot", nil, "disk-lose-log"),
 		newMutant(mutant.RecordUnchecked, "makes the log store skip the checksums of entries", "identity", "hot", nil, "disk-flip-record"),

@@ -63,6 +63,9 @@ const (
 // degradedTime is the least time of traffic in which the nemesis check.DegradedLeader lasts long enough to be judged.
 const degradedTime = warmTime + check.DegradedGrace + check.DegradedProof + time.Second + leastTurn + calmTime
 
+// fallbacksTime is the time of traffic in which wan-long and a second fault of its length are not shortened.
+const fallbacksTime = warmTime + 2*(nemesis.LongCut+leastTurn) + calmTime
+
 // Validate reports all problems at once.
 func (s Scenario) Validate() error {
 	var errs []error
@@ -183,7 +186,7 @@ func (s Scenario) needs(w traffic.Workload) check.Requirements {
 	counts := []*int{
 		&n.Exchanges, &n.Windows, &n.Full, &n.Repeats, &n.Changes, &n.Linear, &n.Public, &n.PublicDenied,
 		&n.PublicLinear, &n.Local, &n.Slots, &n.Writes, &n.Shared, &n.Regional, &n.Recalls, &n.KeyChanges, &n.Pending, &n.Reservations,
-		&n.AtHome,
+		&n.AtHome, &n.Fallbacks,
 	}
 	share := float64(s.Time) / float64(DefaultScenario().Time)
 	if s.mayLoseEntries() {
@@ -224,6 +227,9 @@ func RandomScenario(seed uint64) Scenario {
 	}
 	for _, n := range nemesis.RandomCombinations(seed, from, 3, 2) {
 		s.Nemeses = append(s.Nemeses, n.Name)
+	}
+	if w.Requirements.Fallbacks > 0 { // The other faults are too short to show what fallbacks do.
+		s.Nemeses, s.Time = []string{"wan-long", s.Nemeses[0]}, fallbacksTime
 	}
 	if rng.IntN(4) == 0 {
 		s.Nodes = 5
@@ -292,6 +298,7 @@ func CI() []Scenario {
 		make("homes-clocks", "homes", users(30*time.Second), "kill-leader+region-kill-leader", "region-clock-step", "wan-cut+clock-step"),
 		make("homes-lost-root", "homes", users(12*time.Second), "recover-backup"),
 		make("homes-lost-region", "homes", users(12*time.Second), "region-recover-backup"),
+		make("fallbacks", "fallbacks", users(fallbacksTime), "wan-long", "wan-flap"),
 		make("mixed", "mixed", nil, "restart-rolling"),
 		make("packets", "boundaries", func(s *Scenario) { s.Netns = true }, "link-loss", "link-reorder+partition-mute", "link-duplicate"),
 	}

@@ -43,6 +43,8 @@ type PublicLoad struct {
 
 	// UserPolicies lists the policies under which each region has ordinary users; see users.go. It needs two regions.
 	UserPolicies []string `json:"user_policies,omitempty"`
+	// Visits lists the requests that new users send at every site; see visitors.go. It excludes UserPolicies.
+	Visits []VisitLoad `json:"visits,omitempty"`
 
 	Holders int `json:"holders"` // of slots
 	// Guards are the policies that they take slots of.
@@ -72,8 +74,11 @@ func runPublic(ctx context.Context, r *program) error {
 			return err
 		}
 		defer func(c *grpc.ClientConn) { _ = c.Close() }(conn) // nothing is under way
-		endpoints = append(endpoints, publicEndpoint{a, throttlekitv1.NewRateLimiterClient(conn), throttlekitv1.NewFleetClient(conn)})
-		reserver.Nodes = append(reserver.Nodes, tkcoordv1.NewChargesClient(conn))
+		charges := tkcoordv1.NewChargesClient(conn)
+		endpoints = append(endpoints, publicEndpoint{
+			a, throttlekitv1.NewRateLimiterClient(conn), throttlekitv1.NewFleetClient(conn), charges,
+		})
+		reserver.Nodes = append(reserver.Nodes, charges)
 	}
 	r.started()
 	var work sync.WaitGroup
@@ -84,7 +89,7 @@ func runPublic(ctx context.Context, r *program) error {
 		work.Go(func() { r.checkShadowStacks(ctx, endpoints, rand.New(rand.NewPCG(r.Seed, 6000))) })
 	}
 	if r.Public.Waiters > 0 {
-		e, err := r.openQueue(ctx)
+		e, err := r.openEdgeWithoutLeases(ctx)
 		if err != nil {
 			return err
 		}
@@ -102,6 +107,9 @@ func runPublic(ctx context.Context, r *program) error {
 		}
 	}
 	defer work.Wait()
+	if len(r.Public.Visits) > 0 {
+		return r.serveVisitors(ctx, endpoints)
+	}
 	if len(r.Public.UserPolicies) > 0 {
 		return r.serveOrdinaryUsers(ctx, endpoints)
 	}
@@ -113,6 +121,7 @@ type publicEndpoint struct {
 	address string
 	limiter throttlekitv1.RateLimiterClient
 	fleet   throttlekitv1.FleetClient
+	charges tkcoordv1.ChargesClient
 }
 
 // A caller makes one call at a time.

@@ -107,3 +107,23 @@ policies:
 		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.PublicDenied, n.AtHome, n.Served = 1000, 20, 1000, 0.95 }),
 	}
 }
+
+func fallbacks() Workload {
+	return Workload{
+		Name: "fallbacks",
+		Description: "new users check, debit and reserve at a root and in two regions, which serve them from fallbacks during cuts; " +
+			"some users want more than the fallbacks admit",
+		Regions: []string{"us", "eu"},
+		Policies: append(parsed(`version: 2
+policies:
+  pages: { limit: 20, period: 2s, failOpen: false, fallback: { limit: 8, period: 2s } }
+  tokens: { limit: 20, period: 2s, overdraft: true, failOpen: false, fallback: { limit: 8, period: 1h } }
+  jobs: { limit: 20, period: 2s, failOpen: false, fallback: { strategy: gcra, limit: 8, period: 4s } }
+`), window("aside", 990, 1100)),
+		Edge: aside(),
+		Public: &PublicLoad{
+			Visits: []VisitLoad{{history.VisitCheck, "pages"}, {history.VisitDebit, "tokens"}, {history.VisitReserve, "jobs"}},
+		},
+		Requirements: publicNeeds(func(n *check.Requirements) { n.Fallbacks, n.Served = 3, 0.95 }),
+	}
+}

@@ -39,7 +39,7 @@ const fixedBatch = 24
 func Workloads() []Workload {
 	all := []Workload{
 		hot(), zipf(), boundaries(), returns(), long(), limits(), churn(), strict(), debits(), slots(), guards(),
-		shares(), mixed(), regions(), regionsGuards(), homes(),
+		shares(), mixed(), regions(), regionsGuards(), homes(), fallbacks(),
 	}
 	for i := range all {
 		w := &all[i]
