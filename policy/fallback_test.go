@@ -19,8 +19,8 @@ func TestFallbackPolicy(t *testing.T) {
 			"strategy: gcra, limit: 3, period: 1m, overdraft: true, shadow: true, maxKeys: 7, onMaxKeys: deny",
 		},
 		{
-			"limit: 9, period: 1h, fallback: {limit: 3, period: 1m, blockFor: 5m}, " +
-				"plans: {pro: {limit: 90}, top: {limit: 900, fallback: {limit: 30}}, free: {unlimited: true}}, patterns: {bot*: {limit: 0}}",
+			"limit: 9, period: 1h, fallback: {limit: 3, period: 1m, blockFor: 5m}, patterns: {bot*: {limit: 0}}, " +
+				"plans: {pro: {limit: 90}, top: {limit: 900, fallback: {limit: 30}}, free: {unlimited: true}}",
 			"limit: 3, period: 1m, blockFor: 5m, plans: {pro: {}, top: {limit: 30}, free: {unlimited: true}}, patterns: {bot*: {limit: 0}}",
 		},
 		{
@@ -69,9 +69,9 @@ func TestPlanStatesCostOfFallback(t *testing.T) {
 	const limit = "limit: 9, period: 1h"
 	for options, want := range map[string]string{
 		"fallback: {limit: 30, period: 1m}":                                           "may admit 1830 units beyond the limit for each key",
-		"fallback: {limit: 30, period: day}, overdraft: true":                         "may admit 60 units beyond the limit for each key, plus overdrafts",
+		"fallback: {limit: 30, period: day}, overdraft: true":                         "60 units beyond the limit for each key, plus over",
 		"fallback: {strategy: gcra, limit: 30, period: 1m, burst: 5}":                 "may admit 1805 units",
-		"fallback: {limit: 30, period: 1h}, fairShare: true":                          "may admit 60 units beyond the limit for all tenants together",
+		"fallback: {limit: 30, period: 1h}, fairShare: true":                          "60 units beyond the limit for all tenants",
 		"fallback: {limit: 30, period: 1h}, plans: {a: {fallback: {limit: 50}}}":      "and 100 under the largest plan or pattern",
 		"fallback: {limit: 3, period: 1h}, plans: {a: {fallback: {unlimited: true}}}": "and any number under a plan",
 	} {

@@ -80,7 +80,8 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent,
 			"Reads, concurrency limits and the requests that edges decide from their leases are left out.")
 	fallbackUsed := r.counter("tkcoord.policy.fallback.used", "{credit}",
 		"Units that this region has counted under the policy's fallback, of which the root never learns.")
-	fallbackRefused := r.counter("tkcoord.policy.fallback.refused", "", "Requests that the policy's fallback has denied in this region's log.")
+	fallbackRefused := r.counter("tkcoord.policy.fallback.refused", "",
+		"Requests that the policy's fallback has denied in this region's log.")
 	if r.err != nil {
 		return r.err
 	}

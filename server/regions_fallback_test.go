@@ -314,7 +314,8 @@ func TestFrontEndsDescribeFallback(t *testing.T) {
 		}
 
 		descriptor := &envoyv1.Descriptor{Entries: []*envoyv1.Entry{{Key: "user", Value: []byte("envoy")}}}
-		req, answer := &envoyv1.RateLimitRequest{Domain: "shop", Descriptors: []*envoyv1.Descriptor{descriptor}}, &envoyv1.RateLimitResponse{}
+		req := &envoyv1.RateLimitRequest{Domain: "shop", Descriptors: []*envoyv1.Descriptor{descriptor}}
+		answer := new(envoyv1.RateLimitResponse)
 		if err := eu.EnvoyConn().Invoke(t.Context(), envoyv1.ShouldRateLimit, req, answer); err != nil {
 			t.Fatal(err)
 		}
