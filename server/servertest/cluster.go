@@ -195,6 +195,23 @@ func (c *Cluster) Partition() {
 			outside = append(outside, n.ip)
 		}
 	}
+	c.cutLinksTo(outside...)
+}
+
+// PartitionFromParent cuts a region off from its parent until Heal is called. The clients and the other
+// regions still reach both clusters.
+func (c *Cluster) PartitionFromParent() {
+	c.t.Helper()
+	if c.parent == nil {
+		c.t.Fatalf("servertest: cluster %s has no parent", c.name)
+	}
+	for _, n := range c.parent.Nodes {
+		c.cutLinksTo(n.ip)
+	}
+}
+
+// cutLinksTo drops all packets between the nodes of c and the given IP addresses.
+func (c *Cluster) cutLinksTo(outside ...string) {
 	for _, n := range c.Nodes {
 		for _, ip := range outside {
 			c.network.SetCut(n.ip, ip, true)
