@@ -122,7 +122,9 @@ func cutOff(l *lab) {
 	states := []string{"whole", "cut in the middle", "cut", "cut", "cut", "whole from the middle", "whole"}
 	edges := l.openEdges(3)
 	begin, us := l.nextWindow(), l.root.Regions()[0].Prefix()
-	l.send(begin, &load{decider: edges, policy: "batch8", windows: len(states), demand: skewed(offered, 0)})
+	for _, name := range []string{"batch8", "fallback"} {
+		l.send(begin, &load{decider: edges, policy: name, windows: len(states), demand: skewed(offered, 0)})
+	}
 	l.until(begin.Add(window * 3 / 2))
 	heal := l.root.Net.Add(func(f netfault.Flow) netfault.Effect {
 		return netfault.Effect{
@@ -132,12 +134,13 @@ func cutOff(l *lab) {
 	l.until(begin.Add(window * 11 / 2))
 	heal()
 	l.work.Wait()
-	l.row("window | link of us | us | all regions")
+	l.row("window | link of us | without a fallback: us | all regions | with one: us | all regions")
+	without, with := l.loads[0], l.loads[1]
 	for w, state := range states {
-		inUS := l.loads[0].in(w, 0)
-		l.row("%d | %s | %d | %d", w, state, inUS, l.loads[0].in(w, anyRegion))
-		l.want(state != "cut" || inUS == 0, "no admissions in window %d", w)
-		l.want(state != "whole" || inUS > limit/5, "more than a fifth of the limit in window %d", w)
+		usWithout, usWith := without.in(w, 0), with.in(w, 0)
+		l.row("%d | %s | %d | %d | %d | %d", w, state, usWithout, without.in(w, anyRegion), usWith, with.in(w, anyRegion))
+		l.want(state != "cut" || usWithout == 0 && usWith == fallback, "exactly the fallback in window %d", w)
+		l.want(state != "whole" || min(usWithout, usWith) > fallback, "more than the fallback in window %d", w)
 	}
 }
 

@@ -14,6 +14,7 @@ const (
 	window     = 5 * time.Second
 	limit      = 300
 	largeLimit = 2000
+	fallback   = 60
 	anyRegion  = -1
 )
 
@@ -22,7 +23,8 @@ policies:
   batch8: { strategy: fixedWindow, limit: %d, period: %v, leasing: { batch: 8 }, fleetLeases: true, failOpen: false }
   batch16: { strategy: fixedWindow, limit: %[1]d, period: %[2]v, leasing: {}, fleetLeases: true, failOpen: false }
   large: { strategy: fixedWindow, limit: %[3]d, period: %[2]v }
-`, limit, window, largeLimit)
+  fallback: { limit: %[1]d, period: %[2]v, leasing: { batch: 8 }, failOpen: false, fallback: { limit: %[4]d, period: %[2]v } }
+`, limit, window, largeLimit, fallback)
 
 // skewed divides requests among three regions as the reference does: evenly at 0, all to the first at 1.
 func skewed(total int, skew float64) [3]int {
@@ -103,9 +105,13 @@ func (l *lab) send(begin time.Time, d *load) time.Time {
 	return begin.Add(time.Duration(d.windows) * window)
 }
 
+// limit returns the most that may be admitted in one window.
 func (d *load) limit() int {
-	if d.policy == "large" {
+	switch d.policy {
+	case "large":
 		return largeLimit
+	case "fallback": // One region is cut off.
+		return limit + fallback
 	}
 	return limit
 }
