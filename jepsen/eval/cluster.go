@@ -1,12 +1,14 @@
 package eval
 
 import (
+	"errors"
 	"slices"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
+	escrowregion "github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
@@ -38,6 +40,8 @@ type call struct {
 	caller bound.Owner
 	// respond receives the decision, and the instant at which it was made.
 	respond func(a wire.Applied, at clock.Nanos)
+	// fail is called instead of respond if the call needs the root during a cut.
+	fail func()
 	// wait is not nil while the call is parked.
 	wait *fsm.Wait
 	// parkedUntil is when the call stops waiting for recalls, or 0 if it has not waited yet.
@@ -67,6 +71,10 @@ func (t *simulation) newCluster(id string, ahead clock.Millis, policies ...polic
 func (c *cluster) decide(x *call) {
 	t := c.t
 	a, err := c.Apply(fsm.OnBehalfOf(x.caller, x.cmd))
+	if errors.Is(err, escrowregion.ErrParentUnreachable) {
+		x.fail()
+		return
+	}
 	must(err)
 	if a.Result.ForwardToRoot {
 		x.caller, x.cmd.NoWait, x.parkedUntil = fsm.RegionOwner(c.id), false, 0

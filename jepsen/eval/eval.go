@@ -29,10 +29,15 @@ type Case struct {
 	WarmUp, Windows int
 	RoundTrip       time.Duration // RoundTrip is the mean time from an edge to its cluster and back.
 	// Regions is the number of regions, to which the edges are assigned in round-robin order. If it is 0,
-	// the edges use the root. Otherwise the policy has a leasing block.
+	// the edges use the root. Otherwise the policy has a leasing block, unless the Traffic is a population.
 	Regions       int
 	RootRoundTrip time.Duration // RootRoundTrip is the time from a region to the root and back.
-	Seed          uint64
+	// Cut is for how long the traffic goes on after the last window, while the links between the regions and
+	// the root lose all messages.
+	Cut time.Duration
+	// Fallback is the limit of the policy's fallback for each Window, or 0 if the policy has none.
+	Fallback int
+	Seed     uint64
 }
 
 func (c Case) String() string { return fmt.Sprintf("%v, %d edges", c.Traffic, c.Edges) }
@@ -77,6 +82,8 @@ type Counts struct {
 	Waited int
 	// Forwarded counts the requests that a region sent on to the root.
 	Forwarded int
+	// WaitedForRoot counts the requests whose decision took more than half of a Case.RootRoundTrip.
+	WaitedForRoot int
 	// Messages counts the strict checks, exchanges and recall notices between edges and their cluster.
 	// A real edge sends concurrent strict checks in one batch, but each counts as a message here.
 	Messages int
@@ -95,10 +102,21 @@ type Result struct {
 	Used float64
 	// Over is the most that one key was admitted beyond the limit in one window. It must be 0.
 	Over int64
+	// InCut counts the requests that arrived during the Case.Cut.
+	InCut CutCounts
+}
+
+// CutCounts describe what the clients have got during a cut.
+type CutCounts struct {
+	Requests, Admitted int
+	// Users counts the keys that had a request, and RefusedUsers those that had one which was not admitted.
+	Users, RefusedUsers int
 }
 
 // percent returns n for each 100 requests.
-func (r Result) percent(n int) float64 { return 100 * float64(n) / float64(max(1, r.Requests)) }
+func (r Result) percent(n int) float64 { return percentOf(n, r.Requests) }
+
+func percentOf(part, whole int) float64 { return 100 * float64(part) / float64(max(1, whole)) }
 
 // Run plays one case. It returns an error if the limit was exceeded.
 func Run(c Case, r Rule) (Result, error) {

@@ -20,6 +20,8 @@ type region struct {
 	leader      *federation.Leader
 	lastReplyAt clock.Nanos // lastReplyAt is when the reply to the newest exchange arrives.
 	wakeAt      clock.Nanos
+	// sentSeq is the sequence number of the newest exchange. A failure has abandoned those up to abandonedSeq.
+	sentSeq, abandonedSeq uint64
 }
 
 // addRegion adds a region that has the root's policy. Its clock is ahead of the root's.
@@ -42,7 +44,7 @@ func (t *simulation) addRegion(i int) error {
 	})
 	t.root.holders[fsm.RegionEdgeID(name)] = func(notice *tkcoordv1.RecallNotice) {
 		t.count(&t.counts.RootMessages)
-		t.after(t.oneWayToRoot(), func() {
+		t.crossLink(func() {}, func() {
 			if notice.Delegation != 0 {
 				id := fsm.DelegationID{Policy: notice.Policy, Key: notice.Key, Index: notice.Delegation}
 				r.leader.HandleKeyRecall(fsm.DelegationRecall{DelegationID: id, Renews: notice.Renews})
@@ -68,13 +70,24 @@ func (t *simulation) addRegion(i int) error {
 // oneWayToRoot returns how long a message between a region and the root takes.
 func (t *simulation) oneWayToRoot() clock.Nanos { return clock.Nanos(t.RootRoundTrip/2) + t.oneWay() }
 
+// crossLink sends a message between a region and the root. It calls lose or deliver when the message would arrive.
+func (t *simulation) crossLink(lose, deliver func()) {
+	t.after(t.oneWayToRoot(), func() {
+		if t.isCut() {
+			lose()
+		} else {
+			deliver()
+		}
+	})
+}
+
 // forward has the root decide a call that a region has received.
 func (t *simulation) forward(x *call) {
 	t.count(&t.counts.Forwarded)
 	t.count(&t.counts.RootMessages)
 	respond := x.respond
-	x.respond = func(a wire.Applied, at clock.Nanos) { t.after(t.oneWayToRoot(), func() { respond(a, at) }) }
-	t.after(t.oneWayToRoot(), func() { t.root.decide(x) })
+	x.respond = func(a wire.Applied, at clock.Nanos) { t.crossLink(x.fail, func() { respond(a, at) }) }
+	t.crossLink(x.fail, func() { t.root.decide(x) })
 }
 
 // wake makes the leader look for work after d, or earlier.
@@ -90,15 +103,34 @@ func (r *region) step() {
 	}
 	r.t.count(&r.t.counts.RootMessages)
 	var deliverReply func()
-	outward := r.t.oneWayToRoot()
-	r.t.after(outward, func() { deliverReply = r.serveAtRoot(q) })
+	sentAt, outward := r.t.now, r.t.oneWayToRoot()
+	r.sentSeq = q.Seq
+	r.t.after(outward, func() {
+		if !r.t.isCut() {
+			deliverReply = r.serveAtRoot(q)
+		}
+	})
 	// The leader takes the replies in the order of its requests.
 	r.lastReplyAt = max(r.lastReplyAt+1, r.t.now+outward+r.t.oneWayToRoot())
 	r.t.after(r.lastReplyAt-r.t.now, func() {
+		if r.t.isCut() {
+			timeout := clock.Nanos(500*time.Millisecond + 3*r.leader.RoundTrip()) // A node waits as long.
+			r.t.after(sentAt+timeout-r.t.now, func() { r.failExchange(q) })
+			return
+		}
 		deliverReply()
 		r.wake(0)
 	})
 	r.wake(0)
+}
+
+// failExchange tells the leader that a request has timed out, unless an earlier failure has abandoned the request.
+func (r *region) failExchange(q *federation.Request) {
+	if q.Seq > r.abandonedSeq {
+		r.abandonedSeq = r.sentSeq
+		must(r.leader.HandleFailure(q, context.DeadlineExceeded))
+		r.wake(0)
+	}
 }
 
 // serveAtRoot has the root answer a request. Calling the result delivers the reply to the region.

@@ -17,7 +17,7 @@ import (
 
 // A Report is the whole evaluation. Its methods return the tables for evaluation.md.tmpl.
 type Report struct {
-	slow, shortLived, local, grid, rules, distant, regions, refill, published []Row
+	slow, shortLived, local, grid, rules, distant, regions, populations, refill, published []Row
 }
 
 // comparedRules are the rules of the table Rules and of the plots.
@@ -34,6 +34,7 @@ func Evaluate(ctx context.Context, progress func(table string)) (*Report, error)
 	}{
 		{"many slow keys", &r.slow, slowCases(3, 10, 50), []Rule{Default}},
 		{"short-lived processes", &r.shortLived, shortLivedCases(), []Rule{Default, NoLeases}},
+		{"populations in a region that is cut off", &r.populations, populationCases(), []Rule{Default}},
 		{"local decisions", &r.local, localCases(), []Rule{Default}},
 		{"shapes of demand", &r.grid, grid(Shapes, gridLoads), []Rule{Default}},
 		{"lease sizes", &r.rules, grid([]Shape{Drift}, []float64{0.8, 1.5}), comparedRules},
@@ -133,6 +134,21 @@ func (r *Report) ShortLived() string {
 	t := newTable("workload | %s | used with `NoLeases`", measures)
 	for _, row := range r.shortLived {
 		t.addRow("%v | %s | %.4f", row.Traffic, row.Results[Default].cells(), row.Results[NoLeases].Used)
+	}
+	return t.String()
+}
+
+// Populations returns the table of the users of a region that is cut off.
+func (r *Report) Populations() string {
+	t := newTable("population | fallback | waited for the root, %% | requests in the cut | served, %% | users in the cut | refused, %%")
+	for _, row := range r.populations {
+		res, fallback := row.Results[Default], "none"
+		if row.Fallback > 0 {
+			fallback = fmt.Sprint(row.Fallback, " a minute")
+		}
+		cut := res.InCut
+		t.addRow("%v | %s | %.1f | %d | %.1f | %d | %.1f", row.Traffic, fallback, res.percent(res.WaitedForRoot),
+			cut.Requests, percentOf(cut.Admitted, cut.Requests), cut.Users, percentOf(cut.RefusedUsers, cut.Users))
 	}
 	return t.String()
 }

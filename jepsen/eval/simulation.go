@@ -2,6 +2,7 @@ package eval
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"math"
@@ -38,6 +39,9 @@ type simulation struct {
 
 	counts  Counts
 	budgets map[budgetID]*budget
+	inCut   CutCounts
+	// wasRefused has each key with a request during the cut, and says whether any of them was not admitted.
+	wasRefused map[string]bool
 	// arrivals and admissions have the instants of all requests and admissions under a Case.Strategy.
 	arrivals, admissions timeline
 }
@@ -72,7 +76,7 @@ const (
 func newSimulation(c Case, r Rule) (*simulation, error) {
 	t := &simulation{
 		Case: c, rule: r, random: rand.New(rand.NewPCG(c.Seed, uint64(c.Edges))), budgets: map[budgetID]*budget{},
-		latency: rand.New(rand.NewPCG(c.Seed, 1<<32+uint64(c.Edges))), edges: make([]*simEdge, c.Edges),
+		latency: rand.New(rand.NewPCG(c.Seed, 1<<32+uint64(c.Edges))), edges: make([]*simEdge, c.Edges), wasRefused: map[string]bool{},
 	}
 	t.policy = policy.Policy{
 		Name: onePolicy, Strategy: policy.FixedWindow, Limit: escrow.Credits(c.Limit), MaxKeys: 100_000,
@@ -87,8 +91,11 @@ func newSimulation(c Case, r Rule) (*simulation, error) {
 			StrandPenalty: policy.DefaultStrandPenalty,
 		}
 	}
-	if c.Regions > 0 {
+	if _, isPopulation := c.Traffic.(population); c.Regions > 0 && !isPopulation {
 		t.policy.Leasing.ByNodes = true
+	}
+	if c.Fallback > 0 {
+		t.policy.Fallback = &policy.Policy{Strategy: policy.FixedWindow, Limit: escrow.Credits(c.Fallback), Cadence: t.policy.Cadence}
 	}
 	var err error
 	t.root, err = t.newCluster("root", 0, t.policy)
@@ -161,6 +168,12 @@ func (t *simulation) end() clock.Nanos {
 	return clock.Nanos(t.Window) * clock.Nanos(t.WarmUp+t.Windows)
 }
 
+// isCut reports whether the links between the regions and the root have failed.
+func (t *simulation) isCut() bool { return t.Cut > 0 && t.now >= t.end() }
+
+// hasEnded reports whether the last window and the cut are over.
+func (t *simulation) hasEnded() bool { return t.now >= t.end()+clock.Nanos(t.Cut) }
+
 // isMeasured reports whether an instant lies in a measured window.
 func (t *simulation) isMeasured(at clock.Nanos) bool {
 	return at >= clock.Nanos(t.Window)*clock.Nanos(t.WarmUp) && at < t.end()
@@ -173,10 +186,10 @@ func (t *simulation) count(counter *int) {
 	}
 }
 
-// run plays the traffic until the last window has ended and all requests are decided.
+// run plays the traffic until it has ended and all requests are decided.
 func (t *simulation) run() Result {
 	t.Traffic.start(t)
-	for t.events.Len() > 0 && (t.now < t.end() || t.pending > 0) {
+	for t.events.Len() > 0 && (!t.hasEnded() || t.pending > 0) {
 		at, do := t.events.Pop()
 		t.now = at
 		do()
@@ -187,9 +200,9 @@ func (t *simulation) run() Result {
 	return t.result()
 }
 
-// request makes a request at edge i now, unless the last window has ended.
+// request makes a request at edge i now, unless the traffic has ended.
 func (t *simulation) request(i int, key string, cost int64) {
-	if t.now >= t.end() {
+	if t.hasEnded() {
 		return
 	}
 	e, arrivedAt, decidedAt := t.edges[i], t.now, t.now
@@ -199,12 +212,12 @@ func (t *simulation) request(i int, key string, cost int64) {
 	t.count(&t.counts.Requests)
 	t.pending++
 	check := e.Check(onePolicy, key, cost, func(allowed bool, _ edge.Reason, err error) {
-		must(err)
 		t.pending--
-		if allowed && t.isMeasured(arrivedAt) {
-			t.counts.Admitted++
+		t.countResponse(key, allowed, arrivedAt)
+		if !errors.Is(err, errCutOff) {
+			must(err)
+			t.recordDecision(key, cost, allowed, decidedAt)
 		}
-		t.recordDecision(key, cost, allowed, decidedAt)
 	})
 	if check == nil {
 		t.count(&t.counts.Local)
@@ -223,8 +236,34 @@ func (t *simulation) request(i int, key string, cost int64) {
 			t.step(e)
 		})
 	}
-	t.after(t.oneWay(), func() { e.cluster.decide(&call{cmd: &cmd, respond: respond}) })
+	fail := func() {
+		check.Complete(nil, errCutOff)
+		t.step(e)
+	}
+	t.after(t.oneWay(), func() { e.cluster.decide(&call{cmd: &cmd, respond: respond, fail: fail}) })
 	t.step(e)
+}
+
+// errCutOff is the error of a strict check that needs the root during a cut.
+var errCutOff = fmt.Errorf("%w: the link to the root has failed", edge.ErrUnavailable)
+
+// countResponse counts what a client gets now for a request that has arrived at the given instant.
+func (t *simulation) countResponse(key string, allowed bool, arrivedAt clock.Nanos) {
+	switch {
+	case arrivedAt >= t.end():
+		t.inCut.Requests++
+		if allowed {
+			t.inCut.Admitted++
+		}
+		t.wasRefused[key] = t.wasRefused[key] || !allowed
+	case t.isMeasured(arrivedAt):
+		if allowed {
+			t.counts.Admitted++
+		}
+		if t.Regions > 0 && t.now-arrivedAt > clock.Nanos(t.RootRoundTrip/2) {
+			t.counts.WaitedForRoot++
+		}
+	}
 }
 
 // recordDecision records a decision in the window in which an edge or a cluster made it.
@@ -285,7 +324,13 @@ func (t *simulation) wakeBy(wakeAt *clock.Nanos, d clock.Nanos, wake func()) {
 
 // result compares the decisions with those of a central limiter.
 func (t *simulation) result() Result {
-	r := Result{Counts: t.counts}
+	r := Result{Counts: t.counts, InCut: t.inCut}
+	for _, wasRefused := range t.wasRefused {
+		r.InCut.Users++
+		if wasRefused {
+			r.InCut.RefusedUsers++
+		}
+	}
 	var admitted, missed int64
 	for id, b := range t.budgets {
 		left := int64(t.Limit) - b.admitted
@@ -305,7 +350,7 @@ func (t *simulation) result() Result {
 	return r
 }
 
-// must panics if err is not nil: nothing fails in a simulation.
+// must panics if err is not nil: nothing but a link fails in a simulation.
 func must(err error) {
 	if err != nil {
 		panic(err)

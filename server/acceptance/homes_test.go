@@ -54,6 +54,21 @@ type experience struct {
 
 func (e *experience) waitedPercent() float64 { return 100 * float64(e.waited) / float64(e.sent) }
 
+func (e *experience) admittedPercent() float64 { return 100 * float64(e.admitted) / float64(e.sent) }
+
+// add counts one request.
+func (e *experience) add(isAdmitted, hasWaited bool) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.sent++
+	if isAdmitted {
+		e.admitted++
+	}
+	if hasWaited {
+		e.waited++
+	}
+}
+
 // use sends one request in each interval, at a random time within it, until the duration has passed. A request counts as having
 // waited for the root if it takes more than a tenth of a round trip.
 func (e *experience) use(t *testing.T, clients []client, policy, key string, interval, duration time.Duration, seed uint64) {
@@ -65,15 +80,7 @@ func (e *experience) use(t *testing.T, clients []client, policy, key string, int
 			time.Sleep(delay)
 			begin := time.Now()
 			d, err := clients[i%len(clients)](t.Context(), policy, key, 1)
-			e.mu.Lock()
-			defer e.mu.Unlock()
-			e.sent++
-			if err == nil && d.Allowed && d.Reason == edge.ReasonNone {
-				e.admitted++
-			}
-			if time.Since(begin) > rootRoundTrip/10 {
-				e.waited++
-			}
+			e.add(err == nil && d.Allowed && d.Reason == edge.ReasonNone, time.Since(begin) > rootRoundTrip/10)
 		})
 		time.Sleep(interval)
 	}

@@ -3,7 +3,10 @@
 package docpage
 
 import (
+	"math"
 	"os"
+	"slices"
+	"strconv"
 	"strings"
 	"testing"
 )
@@ -125,4 +128,21 @@ func wrap(text string) string {
 		}
 	}
 	return strings.Join(lines, "\n")
+}
+
+// CheckPercentages compares measured percentages with the table row of a page that begins with the given
+// text. The row must have one cell such as "12 %" for each, which may differ by tolerance percentage points.
+func CheckPercentages(t testing.TB, path, beginning string, tolerance float64, measured ...float64) {
+	t.Helper()
+	_, row, _ := strings.Cut(Read(t, path), "\n| "+beginning)
+	row, _, _ = strings.Cut(row, "\n")
+	var stated []float64
+	for cell := range strings.SplitSeq(row, "|") {
+		if figure, err := strconv.ParseFloat(strings.Trim(cell, " %"), 64); err == nil {
+			stated = append(stated, figure)
+		}
+	}
+	if !slices.EqualFunc(stated, measured, func(a, b float64) bool { return math.Abs(a-b) <= tolerance }) {
+		t.Errorf("%s: the row %q has the percentages %v, but %.1f were measured", path, beginning, stated, measured)
+	}
 }
