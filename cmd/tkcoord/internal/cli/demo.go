@@ -95,7 +95,7 @@ func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies []poli
 		}
 	}()
 	if len(c.regions) > 0 {
-		return d.runRegionDemo(ctx, out)
+		return d.runRegionDemo(ctx, newUserPolicy(policies, &p), out)
 	}
 	for i := range o.edges {
 		e, err := d.openEdge(ctx, i)

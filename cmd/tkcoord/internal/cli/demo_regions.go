@@ -18,21 +18,26 @@ import (
 
 // A regionDemo is the demo of a cluster with regions. All regions send requests for one key, and
 // together they ask for 20% more than its limit. Each region also has ordinary users, who stay
-// far below their limits. The root is killed and restarted. Then most of the demand moves to the next
-// region, which is partitioned from its parent and reconnected, and so on.
+// far below their limits, and a stream of new users. The root is killed and restarted. Then most of the
+// demand moves to the next region, which is partitioned from its parent and reconnected, and so on.
 type regionDemo struct {
 	*demo
 	regions []*demoRegion
 	phase   atomic.Pointer[demoPhase]
 	// withoutRoot counts the requests of ordinary users that began and ended while the root was down.
 	withoutRoot userCounts
+	// newUserPolicy is the policy of the new users. newWhileCutOff counts those of a region that had noticed the loss of its parent,
+	// and byFallback those that a fallback has admitted.
+	newUserPolicy  string
+	newWhileCutOff userCounts
+	byFallback     atomic.Int64
 }
 
 // A demoRegion is one region of a regionDemo.
 type demoRegion struct {
 	*devCluster
 	admitted, denied atomic.Int64 // since the last update of the view
-	users            userCounts   // likewise
+	users, newUsers  userCounts   // likewise
 }
 
 // A demoPhase is one step of a regionDemo. It lasts for phaseDuration.
@@ -66,8 +71,8 @@ func (t *regionDemo) phaseAt(n int) *demoPhase {
 }
 
 // runRegionDemo sends traffic to the regions and displays the results until ctx is done.
-func (d *demo) runRegionDemo(ctx context.Context, out io.Writer) error {
-	t := &regionDemo{demo: d}
+func (d *demo) runRegionDemo(ctx context.Context, newUserPolicy string, out io.Writer) error {
+	t := &regionDemo{demo: d, newUserPolicy: newUserPolicy}
 	for _, r := range d.cluster.regions {
 		t.regions = append(t.regions, &demoRegion{devCluster: r})
 	}
@@ -89,6 +94,7 @@ func (d *demo) runRegionDemo(ctx context.Context, out io.Writer) error {
 		running.Go(func() { t.sendTraffic(ctx, e.Limiter(d.policy.Name), i/each, each) })
 	}
 	for i, r := range t.regions {
+		running.Go(func() { t.sendNewUsers(ctx, d.edges[i*each].Limiter(newUserPolicy), r) })
 		for n := range demoUsers {
 			l := d.edges[i*each+n%each].Limiter(d.policy.Name)
 			running.Go(func() { t.sendUserTraffic(ctx, l, r, fmt.Sprintf("user-%s-%d", r.name, n)) })
@@ -144,6 +150,8 @@ func (t *regionDemo) show(ctx context.Context, out io.Writer) error {
 		case <-ctx.Done():
 			t.printSummary(out, time.Since(begin))
 			fmt.Fprintf(out, "ordinary users while the root was down: %s admitted\n", t.withoutRoot.take())
+			fmt.Fprintf(out, "new users once their region had noticed a cut: %s admitted, %d by a fallback\n",
+				t.newWhileCutOff.take(), t.byFallback.Load())
 			return nil
 		case <-tick.C:
 		}
@@ -172,7 +180,7 @@ func (t *regionDemo) render() (screen, line string) {
 	fmt.Fprintf(&b, "policy %s: %d per %s, for %s together\nnow: %s\n\n",
 		t.policy.Name, limit, policytext.Window(&t.policy), pluralize(len(t.regions), "region"), text)
 	fmt.Fprintf(&b, "%-8s %-7s %10s %9s  %s\n", "REGION", "PARENT", "ADMITTED/S", "DENIED/S", "ESCROW: # granted, + available")
-	users := fmt.Sprintf("\n%-8s %12s  %s\n", "REGION", "KEYS AT HOME", "REQUESTS OF ORDINARY USERS")
+	users := fmt.Sprintf("\n%-8s %12s  %-18s %s\n", "REGION", "KEYS AT HOME", "ORDINARY USERS", "NEW USERS, UNDER "+t.newUserPolicy)
 	for _, s := range t.regions {
 		var e fsm.EscrowState
 		var homeKeys int
@@ -187,9 +195,9 @@ func (t *regionDemo) render() (screen, line string) {
 		leased, has := int(min(e.Spent+e.Leased, limit)*width/limit), int(min(held, limit)*width/limit)
 		bar := strings.Repeat("#", leased) + strings.Repeat("+", has-leased) + strings.Repeat(".", width-has)
 		fmt.Fprintf(&b, "%-8.8s %-7s %10d %9d  %s %d\n", s.name, parent, admitted, s.denied.Swap(0), bar, held)
-		served := s.users.take()
-		users += fmt.Sprintf("%-8.8s %12d  %s admitted\n", s.name, homeKeys, served)
-		line += fmt.Sprintf("%s %4d/s escrow %-5d users %-9s ", s.name, admitted, held, served)
+		served, servedNew := s.users.take(), s.newUsers.take()
+		users += fmt.Sprintf("%-8.8s %12d  %-18s %s admitted\n", s.name, homeKeys, served+" admitted", servedNew)
+		line += fmt.Sprintf("%s %4d/s escrow %-5d users %-9s new %-8s ", s.name, admitted, held, served, servedNew)
 	}
 	b.WriteString(users)
 	worst, _ := t.tally.overshoot()
@@ -197,8 +205,9 @@ func (t *regionDemo) render() (screen, line string) {
 	if keys := t.tally.topKeys(1); len(keys) > 0 && keys[0].key == regionDemoKey {
 		admitted = keys[0].admitted
 	}
-	fmt.Fprintf(&b, "\nall      admitted %d of %d in this window; ever exceeded by Δ = %d\nroot     leader killed %s\n\n",
-		admitted, limit, worst, pluralize(t.kills.Load(), "time"))
+	fmt.Fprintf(&b, "\nall      admitted %d of %d in this window; ever exceeded by Δ = %d\n", admitted, limit, worst)
+	fmt.Fprintf(&b, "new      %s admitted by a fallback so far\n", pluralize(t.byFallback.Load(), "user"))
+	fmt.Fprintf(&b, "root     leader killed %s\n\n", pluralize(t.kills.Load(), "time"))
 	b.WriteString(t.cluster.consoleLines() + "Ctrl-C stops it\n")
 	return b.String(), fmt.Sprintf("%sworst Δ %d  %s", line, worst, text)
 }

@@ -43,9 +43,13 @@ func (t *tally) admitLeased(_, key string, n int64, w escrow.Window, _ clock.Nan
 	t.admit(key, n, w.End)
 }
 
-// admitStrict counts the decision on a request of cost 1 if the cluster has admitted that request.
+// admitStrict counts the decision on a request of cost 1 if the cluster has admitted that request. A fallback admits requests in
+// addition to the limit, and has windows of its own.
 func (t *tally) admitStrict(key string, d *edge.Decision) {
-	if d.Allowed && d.Source == edge.FromExchange {
+	switch {
+	case d.Allowed && d.Fallback:
+		t.admitted.Add(1)
+	case d.Allowed && d.Source == edge.FromExchange:
 		t.admit(key, 1, escrow.Millis(d.ResetAt.UnixMilli()))
 	}
 }

@@ -76,7 +76,8 @@ the view shows that no limit is exceeded and no request is denied as a result.
 
 With --regions, the cluster is the root of regions that share its limits. The
 demo then shows that ordinary users are served while the root is down or their
-region is cut off, and how the escrow of one busy key follows its demand.`,
+region is cut off, that a fallback serves new users meanwhile, and how the
+escrow of one busy key follows its demand.`,
 		Example: `  tkcoord dev
   tkcoord dev --nodes 5 --data ./cluster --policies limits.yaml
   tkcoord dev --demo --edges 20 --rate 5000 --kill-leader 5s

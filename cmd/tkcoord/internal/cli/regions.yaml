@@ -9,3 +9,5 @@ policies:
   tokens:  { limit: 100000, period: 1h, overdraft: true }
   tenants: { limit: 1000, period: 10s, fairShare: true }
   db:      { concurrency: { limit: 20 } }
+  # A region that is cut off serves new keys too, under the fallback.
+  visits:  { limit: 100, period: 1m, fallback: { limit: 20, period: 1m } }
