@@ -37,6 +37,8 @@ type leaderLoop struct {
 	sending   sync.WaitGroup
 	// watch is the current stream of the parent's notifications, or nil.
 	watch atomic.Pointer[parentWatch]
+	// sentRequests is the latest value of Agent.recentRequests that an exchange has carried.
+	sentRequests atomic.Pointer[tkcoordv1.RecentRequests]
 	// warnedUnreachable is true if the loop has logged that the parent is unreachable, and has had
 	// no reply since.
 	warnedUnreachable bool
@@ -221,7 +223,11 @@ func (l *leaderLoop) timeoutOf(q *Request) time.Duration {
 func (l *leaderLoop) send(ctx context.Context, to *peer, q *Request) (escrow.Holder, *fsm.Result, error) {
 	var header metadata.MD
 	req := wire.RegionExchangeRequest(&q.RegionExchange, q.Parent)
-	req.RecentRequests = l.recentRequests.Load()
+	recent := l.recentRequests.Load()
+	isNew := l.sentRequests.Swap(recent) != recent
+	if isNew { // If the counts are lost, newer ones soon follow.
+		req.RecentRequests = wire.LimitOutlooks(recent)
+	}
 	res, err := to.Exchange(ctx, req, grpc.Header(&header))
 	if err != nil {
 		return escrow.Holder{}, nil, wire.RegionExchangeError(err)

@@ -26,6 +26,7 @@ func (s *Server) openEnvoy() (err error) {
 			Policy: p.Name, Strategy: string(p.ContractStrategy()), Key: key, Admitted: allowed, Limit: int64(p.Limit),
 			Refused: monitor.ReasonCounts{strategy.ReasonLimit: denied}, // An Envoy does not report why it has denied a request.
 		})
+		s.rpc.Decider().SampleLeaseOnly(p.Name, allowed)
 	}
 	quotas.Shadowed = func(p *policy.Policy, key string, n int64) {
 		s.hub.RecordShadowed(p.Name, key, strategy.ReasonLimit, n)

@@ -88,7 +88,7 @@ func TestMetricsPage(t *testing.T) {
 	generateTraffic(t, c, edges)
 	waitForAdmission(t, c.Nodes[0].Server().RPC().Gate())
 	certifiedEdge(t, authority, edges)
-	ofRegion := labelsOf(t, c.NewRegion("eu").Nodes[0].Server().Gatherer())
+	ofRegion := labelsOfRegion(t, c.NewRegion("eu"))
 	seen, seenByEdges := labelsOf(t, c.Nodes[0].Server().Gatherer()), labelsOf(t, reg)
 	maps.Copy(ofRegion, labelsOfExpiringCaller(t, authority))
 	for name, s := range ofRegion {
@@ -108,6 +108,18 @@ func TestMetricsPage(t *testing.T) {
 			t.Errorf("%s is in neither namespace", name)
 		}
 	}
+}
+
+// labelsOfRegion is like labelsOf for the only node of a region, once that node has an outlook.
+func labelsOfRegion(t *testing.T, region *servertest.Cluster) (all map[string]shown) {
+	t.Helper()
+	limiter := throttlekitv1.NewRateLimiterClient(region.Conn())
+	for n, tick := 0, time.Tick(100*time.Millisecond); all["tkcoord_parent_outage_requests"].name == ""; n++ {
+		_, _ = limiter.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: fmt.Sprint(n)}) // An undecided one counts too.
+		<-tick
+		all = labelsOf(t, region.Nodes[0].Server().Gatherer())
+	}
+	return all
 }
 
 // generateTraffic exercises a node and an edge, so that each of their metrics has a value.

@@ -108,7 +108,7 @@ type RegionExchangeRequest struct {
 	// strategies, so they are encoded as in the log, in its oldest supported format. The field is
 	// empty if there are none.
 	Delegations []byte `protobuf:"bytes,6,opt,name=delegations,proto3" json:"delegations,omitempty"`
-	// It is used only for display.
+	// It is used only for display, and is absent if an earlier exchange has carried the same counts.
 	RecentRequests *RecentRequests `protobuf:"bytes,7,opt,name=recent_requests,json=recentRequests,proto3" json:"recent_requests,omitempty"`
 	// True if the region has learned that it is being drained.
 	Draining bool `protobuf:"varint,90,opt,name=draining,proto3" json:"draining,omitempty"`
@@ -1337,10 +1337,9 @@ type EscrowStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the policy.
 	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// What the region does while its parent is unreachable: "half" if each key that is at home here
-	// keeps half of its limit, and otherwise "fail-closed".
-	Outage string `protobuf:"bytes,2,opt,name=outage,proto3" json:"outage,omitempty"`
-	Keys   int64  `protobuf:"varint,3,opt,name=keys,proto3" json:"keys,omitempty"`
+	// True if keys of the policy can be at home in this region.
+	MayHaveHomes bool  `protobuf:"varint,2,opt,name=may_have_homes,json=mayHaveHomes,proto3" json:"may_have_homes,omitempty"`
+	Keys         int64 `protobuf:"varint,3,opt,name=keys,proto3" json:"keys,omitempty"`
 	// The credits that the region was granted. For a concurrency limit, it is
 	// the region's share.
 	Held int64 `protobuf:"varint,4,opt,name=held,proto3" json:"held,omitempty"`
@@ -1393,11 +1392,11 @@ func (x *EscrowStatus) GetPolicy() string {
 	return ""
 }
 
-func (x *EscrowStatus) GetOutage() string {
+func (x *EscrowStatus) GetMayHaveHomes() bool {
 	if x != nil {
-		return x.Outage
+		return x.MayHaveHomes
 	}
-	return ""
+	return false
 }
 
 func (x *EscrowStatus) GetKeys() int64 {
@@ -2043,10 +2042,10 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\x0elocal_policies\x18\v \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12%\n" +
 	"\x0edelegated_keys\x18\f \x01(\x03R\rdelegatedKeys\x12C\n" +
 	"\x0frecent_requests\x18\r \x01(\v2\x1a.tkcoord.v1.RecentRequestsR\x0erecentRequests\x12\x1a\n" +
-	"\bdraining\x18Z \x01(\bR\bdraining\"\xc0\x01\n" +
+	"\bdraining\x18Z \x01(\bR\bdraining\"\xce\x01\n" +
 	"\fEscrowStatus\x12\x16\n" +
-	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
-	"\x06outage\x18\x02 \x01(\tR\x06outage\x12\x12\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12$\n" +
+	"\x0emay_have_homes\x18\x02 \x01(\bR\fmayHaveHomes\x12\x12\n" +
 	"\x04keys\x18\x03 \x01(\x03R\x04keys\x12\x12\n" +
 	"\x04held\x18\x04 \x01(\x03R\x04held\x12 \n" +
 	"\voutstanding\x18\x05 \x01(\x03R\voutstanding\x12\x18\n" +

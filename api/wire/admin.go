@@ -114,12 +114,8 @@ func RegionStatusToProto(x *fsm.RegionState, now clock.Millis) *tkcoordv1.Region
 func EscrowStatusToProto(x *fsm.PolicyStatus, mayBeHome bool) *tkcoordv1.EscrowStatus {
 	c := &x.Counters
 	e := &tkcoordv1.EscrowStatus{
-		Policy: x.Name, Outage: "fail-closed", Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Outstanding: int64(c.LiveOutstanding),
-		Refused:   c.Refused,
-		Forwarded: !x.ServedFromEscrow(policy.Charge) && !x.Leasing.ByNodes,
-	}
-	if mayBeHome && x.MayHaveHomes {
-		e.Outage = "half"
+		Policy: x.Name, Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Outstanding: int64(c.LiveOutstanding),
+		Refused: c.Refused, Forwarded: !x.ServedFromEscrow(policy.Charge) && !x.Leasing.ByNodes, MayHaveHomes: mayBeHome && x.MayHaveHomes,
 	}
 	if x.Guard.Shared > 0 {
 		e.Held, e.Outstanding = x.Guard.Limit, x.Guard.Shared

@@ -64,7 +64,7 @@ func (d *Decider) Attempt(ctx context.Context, begin time.Time, items []*Item) {
 	took := time.Since(begin)
 	for _, x := range items {
 		if x.q != nil && !x.IsPending {
-			d.locality.count(x.q, x.Err)
+			d.countInRegion(x.q, x.Result.Decisions, x.Err)
 		}
 		if x.Err != nil || x.IsPending {
 			continue

@@ -24,6 +24,7 @@ type Decider struct {
 	credits  Credits
 	denials  denialCache
 	locality localityCounter
+	samples  sampler
 }
 
 // New returns a Decider that leases no credits.
@@ -99,7 +100,7 @@ func (d *Decider) complete(ctx context.Context, q *request, begin time.Time) (Re
 	if !q.isKnown { // The policies may have arrived in the meantime.
 		d.resolve(q)
 	}
-	d.locality.count(q, err)
+	d.countInRegion(q, res.Decisions, err)
 	if err != nil {
 		res, err = d.answerUndecided(ctx, q, begin, res, err)
 	}

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // Locality counts the requests under the root's policies that a node of a region has received from its clients. Tests are not counted.
@@ -43,12 +44,13 @@ func (c *localityCounter) advance(now time.Time) {
 	}
 }
 
-// count counts q if it has a policy of the root. err is the error of its decision, before any fail mode was applied.
-func (c *localityCounter) count(q *request, err error) {
+// countInRegion counts and samples q if it has a policy of the root. decisions and err are its outcome before any fail mode was applied.
+func (d *Decider) countInRegion(q *request, decisions []strategy.Decision, err error) {
 	if q.isDecidedByParent == nil || q.Mode == fsm.ModeTest || err != nil && !IsUndecided(err) {
 		return
 	}
-	one := Locality{Total: 1}
+	d.sampleRequest(q, decisions)
+	c, one := &d.locality, Locality{Total: 1}
 	if err == nil && !q.isDecidedByParent.Load() {
 		one.Local = 1
 	}

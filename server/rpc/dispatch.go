@@ -41,6 +41,8 @@ type dispatcher struct {
 	parent Parent
 	// hub receives the traffic that edges report.
 	hub *monitor.Hub
+	// decider samples the requests of a region that are not charges.
+	decider *decide.Decider
 	// traces is nil if tracing is off.
 	traces *tracing
 	log    *slog.Logger

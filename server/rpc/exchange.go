@@ -18,6 +18,7 @@ func exchangeCommand(d *dispatcher, req *tkcoordv1.ExchangeRequest) (fsm.Command
 
 func exchangeResponse(d *dispatcher, req *tkcoordv1.ExchangeRequest, a *transport.Applied) (*tkcoordv1.ExchangeResponse, error) {
 	d.recordTraffic(req.Traffic)
+	d.sampleGuards(req.ConcurrencyReports)
 	return wire.ExchangeResponse(req, wireApplied(a), d.cluster()), nil
 }
 
@@ -54,6 +55,16 @@ func (d *dispatcher) recordTraffic(traffic []*tkcoordv1.Traffic) {
 		copy(counts.Refused[:], t.DeniedByReason)
 		copy(counts.Shadowed[:], t.ShadowedByReason)
 		d.hub.RecordTraffic(counts)
+		d.decider.SampleEdge(p.Name, t.Key, t.Admitted)
+	}
+}
+
+// sampleGuards counts each report of a guard in use as one request that a cut would fail, unless the guard would go on by itself.
+func (d *dispatcher) sampleGuards(reports []*tkcoordv1.ConcurrencyReport) {
+	for _, r := range reports {
+		if p := d.catalog.find(r.GetPolicy()); p != nil && !p.Guard.LocalOnly && r.Want > 0 {
+			d.decider.SampleConcurrency(p.Name)
+		}
 	}
 }
 

@@ -35,6 +35,8 @@ func (f *Fleet) Reserve(ctx context.Context, req *throttlekitv1.ReserveRequest) 
 		f.grantInShadow(req, res.Lease)
 	case res.Lease.GetCapacity() == 0: // A lease does not say why it is empty.
 		f.dispatcher.hub.RecordDenial(cmp.Or(req.GetCaller().GetDomain(), e.Name), monitor.DenialCause{Policy: e.Name})
+	default:
+		f.dispatcher.decider.SampleLeaseOnly(e.Name, res.Lease.Capacity)
 	}
 	return res, err
 }

@@ -30,8 +30,12 @@ type Node struct {
 
 // Stats returns this node's log position and wall clock, and the newest log format that it can
 // read.
-func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.StatsResponse, error) {
+func (n *Node) Stats(_ context.Context, req *tkcoordv1.StatsRequest) (*tkcoordv1.StatsResponse, error) {
 	s := n.node.Status()
+	var samples *tkcoordv1.RequestSamples
+	if req.GetTakeSamples() {
+		samples = n.decider.TakeSamples()
+	}
 	return &tkcoordv1.StatsResponse{
 		NodeId:       s.ID,
 		Term:         s.LastTerm,
@@ -46,7 +50,7 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 		DiskSpeed:    transport.SpeedProto(s.Speed),
 		Stopping:     n.node.IsStopping(),
 
-		RecentRequests: recentRequestsOf(n.decider),
+		RecentRequests: recentRequestsOf(n.decider), Samples: samples,
 
 		FileDigests: n.digestFiles(), CertificateFingerprint: n.node.TLS().Fingerprint(),
 	}, nil

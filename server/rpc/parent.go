@@ -250,6 +250,9 @@ func (e *Edge) acquireAtRoot(ctx context.Context, req *tkcoordv1.AcquireRequest)
 		return nil, toStatus(err, "", e.log)
 	}
 	e.dispatcher.recordRefusedPermit(req, res)
+	if req.Token == 0 && res.Token != 0 {
+		e.dispatcher.decider.SampleConcurrency(req.Policy)
+	}
 	res.ClusterId = e.dispatcher.node.Replica().Notice().ClusterID
 	return res, nil
 }

@@ -251,7 +251,8 @@ func (s *Server) registerPublic(peers *clusterObserver) {
 		undecided = func(int) {}
 	}
 	s.route = &chargeRoute{dispatcher: d, countUndecided: undecided}
-	s.charges = &Charges{dispatcher: d, decider: s.route.newDecider(fail, s.cfg.Record), authorize: s.authorizeCharge, drain: s.drain}
+	d.decider = s.route.newDecider(fail, s.cfg.Record)
+	s.charges = &Charges{dispatcher: d, decider: d.decider, authorize: s.authorizeCharge, drain: s.drain}
 	s.limiter = &RateLimiter{dispatcher: d, charges: s.charges, recorder: s.cfg.Record}
 	throttlekitv1.RegisterRateLimiterServer(s.grpc, s.limiter)
 	throttlekitv1.RegisterFleetServer(s.grpc, &Fleet{dispatcher: d})

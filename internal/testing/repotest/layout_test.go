@@ -72,8 +72,8 @@ var mayImport = map[string]string{
 	"server/envoy": domain + " access api/envoyv1 edge fsm server/admission server/decide " +
 		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
 	"server": domain +
-		" access api/tkcoordv1 federation fsm transport server/admission server/envoy server/httpapi server/monitor server/rpc " +
-		"server/console server/tier internal/handshake internal/health internal/pki internal/preauth",
+		" access api/tkcoordv1 api/wire federation fsm transport server/admission server/envoy server/httpapi server/monitor " +
+		"server/rpc server/console server/tier internal/handshake internal/health internal/pki internal/preauth",
 	"replay":            domain + " edge/clientip fsm server/envoy/descriptor",
 	"server/servertest": domain + " api edge fsm server transport internal/memnet",
 	"cmd": domain + " access api edge federation fsm replay server transport internal/ca internal/faulthook " +

@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/health"
 	"google.golang.org/grpc"
@@ -24,14 +25,18 @@ DELEGATED is the number of keys of which a region is the home. LOCAL is the
 share of its requests under the root's policies that the region has decided
 itself in the last minute, without those that edges decide from their leases.
 
+SERVED IN A CUT predicts which share of a policy's requests of the last minute
+the region would serve if it were cut off from its parent for 15 minutes. It
+leaves out the requests that a limit has denied. MAIN REASON says why the others
+would fail. A policy without such requests is not listed.
+
 In a region, CALLS says where the calls under a policy are decided: "here" from
 an escrow, at the "root", or at the key's "home" once it has one.
 
 In a region, HELD is the number of credits that the region holds of the root's
-budgets, and GRANTED is how many of those it has granted in turn. OUTAGE is how
-a policy behaves while the parent is unreachable: with "half", each key that is
-at home here keeps half of its limit. The clock sample comes from the parent's
-latest response. The region's credits expire at most one lease TTL after it.
+budgets, and GRANTED is how many of those it has granted in turn. The clock
+sample comes from the parent's latest response. The region's credits expire at
+most one lease TTL after it.
 
 At a parent, HELD is what each region holds in the current windows, and USED is
 the usage that it last reported.
@@ -78,15 +83,15 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 		fmt.Fprintf(&b, "cluster %s is a root with %s\n", res.Cluster, pluralize(len(res.Regions), "region"))
 	} else {
 		b.WriteString(parentText(res.Cluster, p))
-		escrows.row("POLICY", "CALLS", "OUTAGE", "KEYS", "HELD", "GRANTED", "REFUSED")
+		escrows.row("POLICY", "CALLS", "KEYS", "HELD", "GRANTED", "REFUSED")
 		for _, e := range p.Escrows {
 			calls := "here"
-			if e.Forwarded && e.Outage == "half" {
+			if e.Forwarded && e.MayHaveHomes {
 				calls = "home"
 			} else if e.Forwarded {
 				calls = "root"
 			}
-			escrows.row(shortName(e.Policy), calls, e.Outage, e.Keys, e.Held, e.Outstanding, e.Refused)
+			escrows.row(shortName(e.Policy), calls, e.Keys, e.Held, e.Outstanding, e.Refused)
 		}
 		write(&escrows, len(p.Escrows))
 	}
@@ -102,6 +107,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 		}
 	}
 	write(&regions, len(res.Regions))
+	b.WriteString(outlooksText(res))
 	write(&holdings, rows)
 	b.WriteString(regionAccessText(res.Regions))
 	b.WriteString(localPoliciesText(res))
@@ -115,6 +121,27 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 	return b.String()
 }
 
+// outlooksText lists what a cut would cost each policy, in the cluster itself and in its regions.
+func outlooksText(res *tkcoordv1.RegionsGetResponse) string {
+	var t table
+	t.row("REGION", "POLICY", "REQUESTS", "SERVED IN A CUT", "MAIN REASON")
+	rows := 0
+	self := &tkcoordv1.RegionStatus{Name: res.Cluster, RecentRequests: res.Parent.GetRecentRequests()}
+	for _, r := range append([]*tkcoordv1.RegionStatus{self}, res.Regions...) {
+		for _, x := range r.RecentRequests.GetPolicies() {
+			rows++
+			reason := cmp.Or(wire.DescribeOutageReason(x.MainReason), "-")
+			t.row(r.Name, shortName(oneLine(x.Policy)), x.Requests, shareText(x.Served, x.Requests), reason)
+		}
+	}
+	if rows == 0 {
+		return ""
+	}
+	var b strings.Builder
+	_ = t.write(&b) // a Builder does not fail
+	return "\n" + b.String()
+}
+
 // regionAccessText describes the access of those regions that have another one than the default.
 func regionAccessText(regions []*tkcoordv1.RegionStatus) (text string) {
 	for _, r := range regions {
@@ -126,12 +153,15 @@ func regionAccessText(regions []*tkcoordv1.RegionStatus) (text string) {
 	return text
 }
 
-// localShareText formats the share of the requests that a region has decided itself, rounded down, or "-" if there were none.
-func localShareText(r *tkcoordv1.RecentRequests) string {
-	if r.GetTotal() <= 0 {
+// localShareText formats the share of the requests that a region has decided itself.
+func localShareText(r *tkcoordv1.RecentRequests) string { return shareText(r.GetLocal(), r.GetTotal()) }
+
+// shareText formats a share of some requests, rounded down, or returns "-" if there were none.
+func shareText(part, total int64) string {
+	if total <= 0 {
 		return "-"
 	}
-	return fmt.Sprintf("%d%%", 100*r.Local/r.Total)
+	return fmt.Sprintf("%d%%", 100*part/total)
 }
 
 // localPoliciesText lists the local policies of a region and of the regions below a cluster.
@@ -326,16 +356,31 @@ type homeReport struct {
 	DelegatedKeys  int64 `json:"delegated_keys"`
 	RecentRequests int64 `json:"recent_requests"`
 	LocalRequests  int64 `json:"recent_local_requests"`
+	// Outlooks has the policies with recent requests.
+	Outlooks []outlookReport `json:"outage_outlook"`
+}
+
+// An outlookReport predicts how many of a policy's recent requests a region would serve in a cut.
+type outlookReport struct {
+	Policy     string           `json:"policy"`
+	Requests   int64            `json:"requests"`
+	Served     int64            `json:"served"`
+	MainReason string           `json:"main_reason"`
+	Unserved   map[string]int64 `json:"unserved_by_reason"`
 }
 
 func newHomeReport(delegatedKeys int64, recent *tkcoordv1.RecentRequests) homeReport {
-	return homeReport{delegatedKeys, recent.GetTotal(), recent.GetLocal()}
+	report := homeReport{delegatedKeys, recent.GetTotal(), recent.GetLocal(), []outlookReport{}}
+	for _, x := range recent.GetPolicies() {
+		outlook := outlookReport{x.Policy, x.Requests, x.Served, wire.OutageReasonName(x.MainReason), wire.UnservedByReason(x)}
+		report.Outlooks = append(report.Outlooks, outlook)
+	}
+	return report
 }
 
 type escrowReport struct {
 	Policy      string `json:"policy"`
 	Forwarded   bool   `json:"forwarded"`
-	Outage      string `json:"outage"`
 	Keys        int64  `json:"keys"`
 	Held        int64  `json:"held"`
 	Outstanding int64  `json:"outstanding"`
@@ -388,7 +433,7 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 		}
 		for _, e := range p.Escrows {
 			all.Parent.Escrows = append(all.Parent.Escrows, escrowReport{
-				e.Policy, e.Forwarded, e.Outage, e.Keys, e.Held, e.Outstanding, e.Refused,
+				e.Policy, e.Forwarded, e.Keys, e.Held, e.Outstanding, e.Refused,
 			})
 		}
 	}

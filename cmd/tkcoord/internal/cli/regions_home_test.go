@@ -39,7 +39,15 @@ func TestCommandsShowHomes(t *testing.T) {
 			root.gauge(t, "tkcoord_region_delegated_keys", `"eu"`) == 1 && eu.gauge(t, "tkcoord_parent_delegated_keys", "") == 1
 	})
 	eu.awaitOutput(t, "this region is the home of 1 key, and has decided", "region", "status")
-	wantSays(t, eu.on("region", "status"), exitDone, "api home half", "login root fail-closed")
+	wantSays(t, eu.on("region", "status"), exitDone, "api home", "login root")
+	eu.on("check", "login", "a")
+	for _, c := range []*realCluster{eu, root} {
+		c.awaitOutput(t, "eu login 1 0% only the root can decide", "region", "status")
+		wantSays(t, c.on("region", "status", "-o", "json"), exitDone, `"main_reason": "needs-root"`, `"needs-root": 1`)
+	}
+	if n := eu.gauge(t, "tkcoord_parent_outage_requests", `outcome="needs-root",policy="login"`); n != 1 {
+		t.Errorf("the metric has %v logins that need the root, want 1", n)
+	}
 	for _, setting := range []string{"leasing: never", "windows: {second: {limit: 2, period: 1s}}"} {
 		changed := strings.NewReader(strings.Replace(policies, "3650d", "3650d, "+setting, 1))
 		planned := tkcoordStdin(t, changed, "policy", "plan", "-f", "-", "--addr", root.addresses())
