@@ -25,7 +25,8 @@ func (c *charging) decideEach(res *Result) {
 			c.prefetchRecords(c.requested[i:min(i+cow.PrefetchBatch, len(c.requested))])
 		}
 		q := &c.requested[i]
-		if q.isRemote() && !c.fallsBackAlone(q) {
+		c.substituteIfUncovered(q)
+		if q.isRemote() {
 			c.decideRemotePart(res, i)
 			continue
 		}

@@ -37,15 +37,17 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 	if err := test.validate(len(c.Parts)); err != nil {
 		return nil, err
 	}
+	decide := (*charging).decideAll
 	switch inherited, err := test.findPolicies(); {
 	case err != nil:
 		return nil, err
 	case inherited > 0 && test.substituteFallbacks():
+		decide = (*charging).decideWithFallbacks
 	case inherited > 0 && (!test.mayUseHomes() || test.findHeldKeys() < inherited):
 		return nil, test.forwardError()
 	}
 	res := Result{Decisions: make([]strategy.Decision, len(c.Parts))}
-	if err := test.decideAll(&res); err != nil {
+	if err := decide(&test, &res); err != nil {
 		return nil, err
 	}
 	test.applyHomeViews(res.Decisions)

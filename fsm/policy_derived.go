@@ -93,7 +93,7 @@ func (m *Machine) withDerived(c Policies, inherited bool) Policies {
 	changed := slices.Clone(c.Delete)
 	put := make(map[string]bool, len(c.Put))
 	for i := range c.Put {
-		staysInherited := m.Inherits(c.Put[i].Name) // A region may repeat a policy of the root.
+		staysInherited := m.Inherits(c.Put[i].Name) // An operator may apply an inherited policy again, unchanged.
 		derived = append(derived, derivedPolicies(&c.Put[i], inherited || staysInherited)...)
 		changed, put[c.Put[i].Name] = append(changed, c.Put[i].Name), true
 	}

@@ -36,10 +36,10 @@ func (c *charging) substituteFallbacks() bool {
 		return false
 	}
 	original := slices.Clone(c.requested)
-	if c.mayUseHomes() {
+	if !c.isReservation() && c.m.MayBeHome() {
 		c.findHeldKeys()
 	}
-	if c.arePartsIndependent() { // What an escrow covers depends on the earlier parts, so decideEach calls fallsBackAlone.
+	if c.arePartsIndependent() { // What an escrow covers depends on the earlier parts, so decideEach calls substituteIfUncovered.
 		return true
 	}
 	isSubstituted, needsRoot := false, false
@@ -103,14 +103,16 @@ func (c *charging) isCoveredInStack(q *requestedPart) bool {
 	return c.m.regions.covers(slices.DeleteFunc(ofPolicy, hasOtherKey))
 }
 
-// fallsBackAlone moves a remote part that is decided by itself to the fallback of its policy, unless an escrow covers the part. It
-// reports whether it has.
-func (c *charging) fallsBackAlone(q *requestedPart) bool {
-	if q.policy.Fallback == nil || !c.m.UsesFallbacks() {
-		return false
+// substituteIfUncovered moves a part that is decided by itself to the fallback of its policy, if the part is remote and no escrow
+// covers it.
+func (c *charging) substituteIfUncovered(q *requestedPart) {
+	if !q.isRemote() || q.policy.Fallback == nil || !c.m.UsesFallbacks() {
+		return
 	}
 	isCovered := !q.isIncurred && q.isServedFromEscrow() && c.m.regions.covers([]escrowPart{q.inEscrow()})
-	return !isCovered && c.substituteFallback(q)
+	if !isCovered {
+		c.substituteFallback(q)
+	}
 }
 
 // substituteFallback moves the remote part q to the fallback of its policy, and reports whether there is one that can decide q.
@@ -121,9 +123,7 @@ func (c *charging) substituteFallback(q *requestedPart) bool {
 		return false
 	case fallback.isOnHold(nil, c.now), c.m.HomeTime(c.now) < q.policy.rootHold.Until:
 		return false
-	case q.policy.checkPartLimit(q.ownLimit) != nil || q.policy.checkRequested(q.requested) != nil:
-		return false // Only the root can tell whether a plan that this region does not know is an error.
-	case fallback.Strategy == policy.LeakyBucket && q.isEstimate: // The request is valid, so it must not be refused.
+	case !q.suitsPolicy() || q.isEstimate && !fallback.takesEstimates(): // The root may accept the request, so it must not be refused.
 		return false
 	}
 	// A limit in the request is meant for the period of the policy.
@@ -133,6 +133,9 @@ func (c *charging) substituteFallback(q *requestedPart) bool {
 	}
 	return true
 }
+
+// takesEstimates reports whether a reservation may have an estimate under p.
+func (p *policyState) takesEstimates() bool { return p.Strategy != policy.LeakyBucket }
 
 // markFallbacks marks the decisions that fallbacks have made. Their denials say nothing about the key's real limit, and end with
 // the cut, so each becomes a denial like that of a home whose half is used up.

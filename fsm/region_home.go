@@ -16,8 +16,8 @@ func (s *state) MayBeHome() bool {
 }
 
 // ParentMayDecide reports whether it is of use to forward a request under the named policy. A parent that is cut off from the root
-// still decides requests as the home of their keys, and by its fallbacks. It also settles the reservations of those, whose calls
-// have the policy name "".
+// still decides requests as the home of their keys, and by its fallbacks. It also settles the reservations that its fallbacks
+// have admitted. A settlement passes an empty policyName.
 func (m *Machine) ParentMayDecide(policyName string) bool {
 	if parent := &m.regions.parent; !parent.ParentCutOff {
 		return !parent.Unreachable
@@ -77,13 +77,18 @@ func (e *regionEngine) clearLostKeys(name string) {
 // isRemote reports whether the part has a policy of the root, and its key is not at home here.
 func (q *requestedPart) isRemote() bool { return q.policy.inherited && q.held == nil }
 
-// mayUseHomes reports whether delegated keys could pay for the charge. Only the root makes reservations, and only the root can tell
-// whether a plan that this region does not know is an error.
+// suitsPolicy reports whether this cluster's copy of the part's policy accepts the plan and the limit that the part names. Only the
+// root can tell whether a plan that this region does not know is an error.
+func (q *requestedPart) suitsPolicy() bool {
+	return cmp.Or(q.policy.checkPartLimit(q.ownLimit), q.policy.checkRequested(q.requested)) == nil
+}
+
+// mayUseHomes reports whether delegated keys could pay for the charge. No home makes reservations.
 func (c *charging) mayUseHomes() bool {
 	may := false
 	for i := range c.requested {
 		q := &c.requested[i]
-		if cmp.Or(q.policy.checkPartLimit(q.ownLimit), q.policy.checkRequested(q.requested)) != nil {
+		if !q.suitsPolicy() {
 			return false
 		}
 		may = may || q.policy.inherited && q.policy.Delegates()
@@ -100,7 +105,7 @@ func (c *charging) findHeldKeys() (held int) {
 	c.homeNow = c.m.HomeTime(c.now)
 	for i := range c.requested {
 		q := &c.requested[i]
-		if q.policy.inherited {
+		if q.policy.inherited && q.suitsPolicy() {
 			q.held = find(q.policy, q.key)
 		}
 		if q.held != nil {

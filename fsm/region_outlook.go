@@ -40,7 +40,7 @@ func (m *Machine) OutlookOf(x *Part, isReservation bool, now clock.Millis) (o Ou
 	if p == nil {
 		return o
 	}
-	if fallback := p.fallbackOf(m.lookUpPolicy); fallback != nil {
+	if fallback := p.fallbackOf(m.lookUpPolicy); fallback != nil && (!x.Estimate || fallback.takesEstimates()) {
 		requested := x.Requested
 		requested.Limit = 0
 		o.Fallback = new(fallback.allowanceOf(fallback.limitWithoutRecord(key, requested).Size))

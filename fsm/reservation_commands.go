@@ -42,7 +42,7 @@ func (e *reservationEngine) checkParts(requested []requestedPart, parts []part) 
 		if slices.ContainsFunc(parts[:i], sharesPool) {
 			return fieldError("parts", fmt.Sprintf("two policies with the pool of %q", p.Name), "one policy of each pool for a key")
 		}
-		if p.Strategy == policy.LeakyBucket && x.estimated > 0 {
+		if x.estimated > 0 && !p.takesEstimates() {
 			return fmt.Errorf("policy: %q is a leaky bucket, under which an estimate is %w: mark the part as final", p.Name, ErrUnsupported)
 		}
 		if p.Strategy == policy.LeakyBucket && x.heldCost() > 0 {

@@ -183,6 +183,11 @@ func TestKeyAtHomeUsesFallbackOnlyInReservations(t *testing.T) {
 		eu.want(499-8, stackOf("api/k"), "ok")
 		eu.want(1, stackOf("api/k"), "LEASED_ELSEWHERE")
 		eu.want(1, stackOf("api/k", "org/other"), "LEASED_ELSEWHERE ok*")
+		besideUnknownPlan := stackOf("api/k", "trial/k")
+		besideUnknownPlan.Parts[1].Plan = "new"
+		if _, got := eu.send(besideUnknownPlan); strings.Contains(got, "*") {
+			t.Errorf("beside an unknown plan, the key at home got %q", got)
+		}
 
 		id := eu.want(1, reserveUnits("api/k", 5), "ok*").ReservationId
 		eu.want(1, reserveUnits("api/k", 1), "LEASED_ELSEWHERE*")
@@ -211,6 +216,9 @@ func TestRequestWithoutFallbackStaysUndecided(t *testing.T) {
 func TestShadowPolicyWithoutFallbackFailsNoRequest(t *testing.T) {
 	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
 		cutOff(root)
+		peek := stackOf("trial/k", "api/k")
+		peek.Mode = tkcoordv1.ChargeMode_CHARGE_MODE_TEST
+		eu.want(1, peek, "ok ok*")
 		eu.want(1, stackOf("trial/k", "api/k"), "ok ok*")
 		req := reserveUnits("trial/k", 3)
 		req.Parts = append(req.Parts, reserveUnits("api/k", 4).Parts...)

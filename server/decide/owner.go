@@ -120,7 +120,11 @@ func (d *Decider) askRoot(ctx context.Context, q *request) (Result, error) {
 // that it has left such a request to the root, and would say so for as long as the caller retries. The error is
 // fsm.ErrForward if q still needs the root.
 func (d *Decider) retryWithFallbacks(ctx context.Context, q *request) (Result, error) {
-	if !q.Once.mayRepeat() || !q.some(q.mayUseFallback) {
+	mayBeDecided := q.some(q.mayUseFallback)
+	if q.Mode == fsm.ModeEach || q.every(q.isIncurred) { // Some parts would be charged although the others stay undecided.
+		mayBeDecided = q.every(q.mayUseFallback)
+	}
+	if !q.Once.mayRepeat() || !mayBeDecided {
 		return Result{}, fsm.ErrForward
 	}
 	all, _ := q.partition(func(int) bool { return true })

@@ -39,8 +39,8 @@ type Rehearsal struct {
 }
 
 type rehearsedKey struct {
-	// newAt is when the key first appeared, or 0 if it may be older than the Rehearsal. seenAt is when it last appeared.
-	newAt, seenAt int64
+	// firstSeenAt is when the key first appeared, or 0 if it may be older than the Rehearsal. seenAt is when it last appeared.
+	firstSeenAt, seenAt int64
 	// served is the share of the key's latest requests that its own policy would serve, in [0, 1].
 	served float64
 	// stackedWith is the least served of the other keys in the key's latest stack, or 0. The SDK reports each key of a stack by itself.
@@ -174,7 +174,7 @@ func (r *Rehearsal) noteKey(s *timedSample, part *tkcoordv1.PartSample) (k rehea
 	}
 	k, isRemembered := r.keys[part.KeyHash]
 	if !isRemembered && len(part.Halves) == 0 && s.first > p.firstAt+recentPeriod {
-		k.newAt, p.newKeyAt = s.first, s.first
+		k.firstSeenAt, p.newKeyAt = s.first, s.first
 	}
 	k.seenAt, p.seenAt = s.last, s.last
 	switch {
@@ -183,7 +183,7 @@ func (r *Rehearsal) noteKey(s *timedSample, part *tkcoordv1.PartSample) (k rehea
 	case p.newKeyAt < s.last-recentPeriod:
 		return k, 1
 	}
-	return k, min(1, max(0, float64(s.last-k.newAt)/rehearsedCut))
+	return k, min(1, max(0, float64(s.last-k.firstSeenAt)/rehearsedCut))
 }
 
 // spend charges an allowance for as many requests of s as it admits, and returns their share. cost is that of all requests together.
@@ -196,7 +196,8 @@ func (r *Rehearsal) spend(a *tkcoordv1.Allowance, s *timedSample, cost float64) 
 	if s.ReportedByEdge {
 		first -= edgeReportPeriod
 	}
-	if s.ReportedByEdge && refill < edgeReportPeriod { // A later request of the key would make the allowance forget its unused time.
+	if s.ReportedByEdge && refill < edgeReportPeriod {
+		// The report gets a bucket of its own, because it covers a time that the key's later checks have already passed.
 		id++
 	}
 	if !a.Paced && refill <= recentPeriod { // A longer window would make the figure swing between its start and its end.

@@ -169,7 +169,7 @@ func (d *Decider) describePart(x *fsm.Part, by payer) *tkcoordv1.PartSample {
 	}
 	switch {
 	case len(o.AtHome) > 0:
-		part.Reason = tkcoordv1.OutageReason_OUTAGE_REASON_NO_HOME // It applies as far as the key is new.
+		part.Reason = tkcoordv1.OutageReason_OUTAGE_REASON_NO_HOME // It applies to the cuts that begin before the key's first request.
 	case o.HasEscrow || by == paidByEdge || by == paidByLeaseOnly:
 		part.Reason = tkcoordv1.OutageReason_OUTAGE_REASON_ESCROW
 	case o.MayHaveHome:
