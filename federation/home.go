@@ -111,8 +111,9 @@ func (t *homeTracker) remember(hash uint64, c candidate, now clock.Millis) {
 	t.recent[hash] = c
 }
 
-// recordAsk counts a request that the region has left to the root, and queues its ask if that is due.
-func (l *Leader) recordAsk(ask fsm.Ask, now clock.Millis) {
+// recordAsk counts a request that the region has left to the root, and queues its ask if that is due. Under a crowded policy it skips the
+// first ask, so that the room goes to keys that stay in use, and not to keys that a client has invented for a few requests.
+func (l *Leader) recordAsk(ask fsm.Ask, isCrowded bool, now clock.Millis) {
 	if l.usesEscrow(ask) {
 		return
 	}
@@ -126,7 +127,9 @@ func (l *Leader) recordAsk(ask fsm.Ask, now clock.Millis) {
 		c = candidate{}
 	case now >= c.askedAt+c.pause:
 		c.askedAt, c.pause = now, min(max(minAskPause, 2*c.pause), maxAskPause)
-		t.queueAsk(ask, now+askDelay)
+		if !isCrowded || c.pause > minAskPause {
+			t.queueAsk(ask, now+askDelay)
+		}
 	}
 	c.forwardedAt = now
 	t.remember(hash, c, now)

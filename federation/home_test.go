@@ -390,6 +390,73 @@ func TestFloodOfKeysIsBounded(t *testing.T) {
 	root.want("whether idle keys have made room", eu.settle(check("flooded", 1, "user")), true)
 }
 
+// boundedKeys is a policy whose counts expire soon, so that only its delegations are bounded.
+const boundedKeys = "api: {strategy: fixedWindow, limit: 20, period: 1s, maxKeys: %d, onMaxKeys: deny}"
+
+// invent sends two requests for each of n new keys, at 4 keys a second.
+func (c *cluster) invent(n int) {
+	for range n {
+		c.settle(check("api", 1, fmt.Sprint("invented-", c.now)))
+		c.advance(200)
+	}
+}
+
+// homeKeys returns how many keys the root has delegated, and how many its regions hold.
+func (tr *tree) homeKeys() (keys [2]int) {
+	for _, c := range tr.all[1:] {
+		keys[0], keys[1] = keys[0]+tr.all[0].Machine().DelegatedKeys(c.name), keys[1]+c.Machine().HomeKeys()
+	}
+	return keys
+}
+
+func TestDelegationsStayWithinMaxKeys(t *testing.T) {
+	root := newRoot(t, fmt.Sprintf(boundedKeys, 30))
+	eu, us := root.region("eu"), root.region("us")
+	eu.invent(20)
+	us.invent(9)
+	root.advance(2000)
+	pair := &fsm.Charge{Parts: []fsm.Part{{Policy: "api", Key: "a", Cost: 1}, {Policy: "api", Key: "b", Cost: 1}}}
+	us.want("whether a stack gets two homes in the room for one", us.settle(pair), false)
+	for _, key := range []string{"c", "d"} {
+		for range 2 {
+			us.settle(check("api", 1, key))
+			root.advance(2000)
+		}
+	}
+	root.want("delegated and held keys", root.homeKeys(), [2]int{30, 30})
+	root.must(root.put(fmt.Sprintf(boundedKeys, 12)))
+	root.advance(10_000)
+	root.want("delegated and held keys under a lower maxKeys", root.homeKeys(), [2]int{12, 12})
+}
+
+func TestKeyKeepsItsHomeInAFullPolicy(t *testing.T) {
+	root, eu := newHome(t, "api: {strategy: fixedWindow, limit: 100, period: 24h, maxKeys: 1}")
+	eu.admits(60)
+	root.want("the home after a renewal", root.status().Home.Region, "eu")
+}
+
+func TestInventedKeysMakeRoomForACustomer(t *testing.T) {
+	root := newRoot(t, fmt.Sprintf(boundedKeys, 30))
+	eu := root.region("eu")
+	for range 15 {
+		eu.invent(40)
+		eu.admits(1)
+	}
+	root.want("the customer's home and all homes after a flood of 150 s", []any{root.status().Home.Region, root.homeKeys()}, "[eu [1 1]]")
+}
+
+// The root has refused no key of the region that must make room.
+func TestIdleKeysMakeRoomForAnotherRegion(t *testing.T) {
+	root := newRoot(t, fmt.Sprintf(boundedKeys, 30))
+	eu := root.region("eu")
+	root.region("us").invent(30)
+	for range 15 {
+		root.advance(10_000)
+		eu.admits(1)
+	}
+	root.want("the customer's home", root.status().Home.Region, "eu")
+}
+
 // A key that returns to a full policy must keep its exact count.
 func TestReturnedKeyHasRoom(t *testing.T) {
 	root, eu := newHome(t, "api: {strategy: fixedWindow, limit: 100, period: 1m, maxKeys: 1, onMaxKeys: allow}")

@@ -130,7 +130,7 @@ func (l *Leader) RecordDemand(now clock.Millis, demands []fsm.Demand) {
 		case d.Report != nil:
 			l.recordConcurrencyReport(d, now)
 		case d.Ask != nil:
-			l.recordAsk(d.Ask, now)
+			l.recordAsk(d.Ask, d.IsCrowded, now)
 		default:
 			l.recordBudgetDemand(now, d)
 		}

@@ -46,10 +46,15 @@ type delegationEngine struct {
 	// The following fields are derived from the table, and are indexed by the name of the home.
 	counts   map[string]int
 	recalled map[string]map[string]struct{} // the table keys of the recalled delegations
+
+	// crowded has the names of the crowded policies, and may have others. It is derived from the policies.
+	crowded map[string]struct{}
 }
 
 func newDelegationEngine(m *Machine) delegationEngine {
-	return delegationEngine{m: m, counts: make(map[string]int), recalled: make(map[string]map[string]struct{})}
+	return delegationEngine{
+		m: m, counts: make(map[string]int), recalled: make(map[string]map[string]struct{}), crowded: make(map[string]struct{}),
+	}
 }
 
 // A delegation is the root's record of one key. If several sites use the key, the record outlasts the key's return, and
@@ -266,6 +271,11 @@ func (e *delegationEngine) reindex() {
 	clear(e.recalled)
 	for key, d := range cow.All(e.table) { // any order: the results are maps
 		e.addToIndex(key, d)
+	}
+	for _, p := range cow.All(e.m.policies) { // any order: the result is a map
+		if e.m.isCrowded(p) {
+			e.crowded[p.Name] = struct{}{}
+		}
 	}
 }
 

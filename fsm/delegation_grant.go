@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -77,6 +78,7 @@ func (ops delegator) answer(region *RegionState, session escrow.HolderID, q *Hom
 			ops.answerAsk(x, ask)
 		}
 	}
+	ops.listCrowded(x)
 	if ops.m.wantResults {
 		ops.listRecalls(x)
 	}
@@ -87,6 +89,7 @@ func (ops delegator) answer(region *RegionState, session escrow.HolderID, q *Hom
 // that is only a matter of time.
 func (ops delegator) answerAsk(x *homeExchange, ask Ask) {
 	var keys []DelegatedKey
+	var added []*policyState // the policies of the keys that have no record yet
 	room, delay := x.room, clock.Millis(0)
 	for _, a := range ask {
 		p := ops.m.lookUpPolicy([]byte(a.Policy))
@@ -109,7 +112,10 @@ func (ops delegator) answerAsk(x *homeExchange, ask Ask) {
 		}
 		k, refill := ops.exportKey(p, &a)
 		keys, delay = append(keys, k), max(delay, refill)
-		if delay == 0 && (!room.take(appendDelegatedKey(nil, &k)) || d == nil && !ops.hasRoom(x, p, len(keys))) {
+		if d == nil {
+			added = append(added, p)
+		}
+		if delay == 0 && (!room.take(appendDelegatedKey(nil, &k)) || !ops.findRoom(p, added)) {
 			delay = indefinitely
 		}
 	}
@@ -157,15 +163,37 @@ func (ops delegator) noteAsk(x *homeExchange, d *delegation, a *AskedKey) (delay
 	return max(0, d.keptUntil-now, d.sharedUntil-now)
 }
 
-// hasRoom reports whether a policy may have n more delegations. Otherwise it asks the region to make room.
-func (ops delegator) hasRoom(x *homeExchange, p *policyState, n int) bool {
-	if n*(delegationBytes+halfBytes+p.bytesOfCount(MaxKeyLen)) <= ops.m.bounds.roomOfPolicy(p.Name, forNewKey) {
+// findRoom reports whether the records of the policy p stay within its maxKeys and the state budget, if one record is added for each
+// element of added. Otherwise it marks the policy as crowded, so that its homes make room.
+func (ops delegator) findRoom(p *policyState, added []*policyState) bool {
+	m, records := ops.m, ops.m.bounds.delegationsOf(p.Name)
+	for _, other := range added {
+		if other.Name == p.Name {
+			records++
+		}
+	}
+	bytes := len(added) * (delegationBytes + halfBytes + p.bytesOfCount(MaxKeyLen))
+	if records <= p.MaxKeys && (bytes == 0 || bytes <= m.bounds.roomOfPolicy(p.Name, forNewKey)) {
 		return true
 	}
-	if !slices.Contains(x.reply.Crowded, p.Name) && x.room.take(appendString(nil, p.Name)) {
-		x.reply.Crowded = append(x.reply.Crowded, p.Name)
-	}
+	m.markCrowded(p.Name)
+	m.delegations.crowded[p.Name] = struct{}{}
 	return false
+}
+
+// listCrowded adds the crowded policies to the reply. Every region gets them, because the idle keys may be at another region than
+// the one that lacks room.
+func (ops delegator) listCrowded(x *homeExchange) {
+	crowded := ops.m.delegations.crowded
+	for _, name := range slices.Sorted(maps.Keys(crowded)) {
+		switch {
+		case !ops.m.isCrowded(ops.m.lookUpPolicy([]byte(name))):
+			delete(crowded, name)
+		case !x.region.Access.mayUse(ops.m.lookUpPolicy([]byte(name))):
+		case len(x.reply.Crowded) < MaxHomeItems && x.room.take(appendString(nil, name)):
+			x.reply.Crowded = append(x.reply.Crowded, name)
+		}
+	}
 }
 
 // exportKey returns the delegation of a key that has none. It is valid only if delay is 0. Otherwise the key cannot be delegated for

@@ -74,7 +74,7 @@ type HomeReply struct {
 	Delegations     []DelegatedKey
 	// Recalls lists delegations that the root wants back. Each reply repeats them until they are returned.
 	Recalls []DelegationRecall
-	// Crowded names the policies for which the root had no room for another delegation.
+	// Crowded names the policies for which the root has recently had no room for another delegation.
 	Crowded  []string
 	Deferred []DeferredAsk
 }

@@ -21,7 +21,7 @@ type policyDelegation struct {
 	// countsFrom is the lowest version of the delegations whose usage still counts, and calendarFrom is that of the
 	// delegations whose windows follow the policy's calendar. Both change only while the policy has delegations.
 	countsFrom, calendarFrom versionStamp
-	// crowdedUntil is the time, on the cluster clock, until which a region returns idle keys early to make room.
+	// crowdedUntil is the time, on the cluster clock, until which the policy is crowded; see Machine.markCrowded.
 	crowdedUntil clock.Millis
 	// homesAwaitedAt is the latest time, on the cluster clock, at which this recovered root has found that homes may still
 	// decide keys that the lost root had delegated, or 0. See delegation_recovery.go.
@@ -32,6 +32,17 @@ type policyDelegation struct {
 func (p *policyState) mayDelegate() bool {
 	return p != nil && p.isListed() && p.Delegates() && len(p.members) <= 1
 }
+
+// markCrowded records that the named policy has had no room for a delegation. While a policy is crowded, homes return its idle keys
+// early, regions ask only for keys that stay in use, and the root forgets returned keys early.
+func (m *Machine) markCrowded(policyName string) {
+	if p := m.editPolicy([]byte(policyName)); p != nil {
+		p.crowdedUntil = m.after(crowdedIdleAfter)
+	}
+}
+
+// isCrowded reports whether the policy p, which may be nil, is crowded.
+func (m *Machine) isCrowded(p *policyState) bool { return p != nil && m.now < p.crowdedUntil }
 
 // SuitsHomes reports whether keys can get homes under the limits that p, its plans and its patterns define. It ignores the records of
 // single keys, and assumes that no other policy shares the counter of p.

@@ -96,15 +96,21 @@ func (ops delegator) review() {
 // isDue reports whether delegator.review has anything to do for a record.
 func (ops delegator) isDue(d *delegation) bool {
 	m, p := ops.m, ops.m.lookUpPolicy([]byte(d.policy))
+	// After maxKeys was lowered, the homes return their keys, and get as many of them back as fit.
+	exceedsMaxKeys := p != nil && m.bounds.delegationsOf(d.policy) > p.MaxKeys
 	if !d.isActive() {
-		return m.now >= d.lastUseAt+sharedKeyMemory || !p.mayDelegate() || m.regions.hasParent()
+		memory := sharedKeyMemory
+		if m.isCrowded(p) {
+			memory = crowdedIdleAfter
+		}
+		return m.now >= d.lastUseAt+memory || exceedsMaxKeys || !p.mayDelegate() || m.regions.hasParent()
 	}
 	home := m.regionNamed(d.home)
 	if home == nil || d.recalledAt != 0 {
 		return home == nil
 	}
 	session, _ := m.sessions.lookUp(RegionEdgeID(d.home))
-	return !home.mayBeHome() || session.holder != d.session || m.now >= d.reportedAt+maxSilence ||
+	return !home.mayBeHome() || session.holder != d.session || m.now >= d.reportedAt+maxSilence || exceedsMaxKeys ||
 		!m.isCurrentDelegation(p, d.version, len(d.halves))
 }
 

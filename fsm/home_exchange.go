@@ -96,7 +96,7 @@ func (e *homeEngine) applyReply(a *HomeReply, hasPolicies bool) {
 		e.beginReturn(tableKey, h, r.Renews && len(h.limits) > 0)
 	}
 	for _, name := range a.Crowded {
-		e.noteCrowded(name)
+		e.m.markCrowded(name)
 	}
 }
 
@@ -109,7 +109,7 @@ func (e *homeEngine) install(k *DelegatedKey, hasPolicies bool) {
 	hasRoom := cow.Get(e.table, []byte(tableKey)) != nil ||
 		(&heldKey{keyState: k.keyState}).size(tableKey) <= e.m.bounds.roomOfPolicy(k.Policy, forNewKey)
 	if !hasRoom {
-		e.noteCrowded(k.Policy)
+		e.m.markCrowded(k.Policy)
 	}
 	h = e.put(tableKey, k)
 	p := e.m.lookUpPolicy([]byte(k.Policy))
@@ -131,18 +131,12 @@ func (e *homeEngine) put(tableKey string, k *DelegatedKey) *heldKey {
 	return cow.Edit(e.table, []byte(tableKey))
 }
 
-func (e *homeEngine) noteCrowded(policyName string) {
-	if p := e.m.editPolicy([]byte(policyName)); p != nil {
-		p.crowdedUntil = e.m.after(crowdedIdleAfter)
-	}
-}
-
 func (e *homeEngine) isIdle(h *heldKey) bool {
 	if idle := e.m.now - h.usedAt; idle < crowdedIdleAfter || idle >= idleAfter {
 		return idle >= idleAfter
 	}
 	p := e.m.lookUpPolicy([]byte(h.policy))
-	return p == nil || e.m.now < p.crowdedUntil
+	return p == nil || e.m.isCrowded(p)
 }
 
 // review does the home's step of the scan; see type review.

@@ -26,8 +26,10 @@ type Demand struct {
 	// a budget.
 	Report *ConcurrencyReport
 	// Ask is not nil if the region has left a request to the root that it could decide as the home of these keys. All other
-	// fields are then zero.
+	// fields but IsCrowded are then zero.
 	Ask Ask
+	// IsCrowded is true if a policy of Ask has recently had no room for another delegation.
+	IsCrowded bool
 }
 
 // reportDemand adds d, for the given policy and key, to the outcome of the entry. It does nothing

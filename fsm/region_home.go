@@ -207,19 +207,20 @@ func (c *charging) reportAsk(parts []requestedPart) {
 	if !e.m.wantResults || e.draining || e.parent.Unreachable {
 		return
 	}
-	var ask Ask
+	var d Demand
 	for i := range parts {
 		switch q := &parts[i]; {
 		case !q.policy.inherited || e.m.homes.find(q.policy, q.key) != nil || len(parts) > 1 && e.hasEscrowFor(q):
 		case !q.policy.mayDelegate():
 			return
 		default:
-			ask = append(ask, AskedKey{
+			d.IsCrowded = d.IsCrowded || e.m.isCrowded(q.policy)
+			d.Ask = append(d.Ask, AskedKey{
 				Policy: q.policy.Name, Key: string(q.key), Cost: q.cost, Requested: q.requested, CannotWaitForRoot: c.cannotWaitForRoot,
 			})
 		}
 	}
-	if len(ask) > 0 {
-		e.m.outcome.Demands = append(e.m.outcome.Demands, Demand{Ask: ask})
+	if len(d.Ask) > 0 {
+		e.m.outcome.Demands = append(e.m.outcome.Demands, d)
 	}
 }
