@@ -46,6 +46,8 @@ const (
 	eventsBytes, eventBytes         = 48, 80
 	// halfBytes is for each limit of a delegated key, at the root and at the home.
 	halfBytes = 288
+	// attemptsBytes is for each limit under which a home counts the attempts of a key.
+	attemptsBytes = 64
 )
 
 // These are the fixed sizes of the records of callers, and of their parts.
@@ -192,6 +194,9 @@ func (h *heldKey) size(string) int {
 	for i := range h.limits {
 		l := &h.limits[i]
 		bytes += halfBytes + len(l.policy) + sizeOfHistory(&l.doubled.rate) + sizeOfHistory(&l.exact.rate)
+		if l.attempts != nil {
+			bytes += attemptsBytes + sizeOfHistory(&l.attempts.rate)
+		}
 	}
 	return bytes
 }

@@ -139,6 +139,9 @@ type part struct {
 	returnWait *Wait
 	// exceedsHalf is true if the key's home must leave the part to the root, because its half or its history has no room.
 	exceedsHalf bool
+	// lacksOnlyHalf is true if a home that is cut off denies the part, although the key's attempts leave room for it. exceedsAttempts
+	// is true if they leave no room, and the part must therefore begin a block. See home_attempts.go.
+	lacksOnlyHalf, exceedsAttempts bool
 	// isRecallable is true if the part does not fit, but a recall may change that.
 	isRecallable bool
 	// passes is true if the part and all of its enforced windows fit, and mayPass if they would after a recall.

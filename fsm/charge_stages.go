@@ -22,7 +22,7 @@ import (
 //  5. Machine.applyMaxKeys finds the keys for which there is no room.
 //  6. recallLeases recalls leased credits if they could change the outcome. The charge may then have to wait.
 //  7. explainDenials finds the denials that a settlement could reverse, and those that may begin a block.
-//  8. countCosts counts the costs.
+//  8. countCosts counts the costs. At a home that is cut off, countRefusals counts the refused ones towards a block.
 //  9. completeDecisions and joinWindows make one decision for each part.
 //  10. beginBlocks applies blockFor.
 //  11. markFallbacks marks the decisions of the fallbacks that a cut-off region has substituted.
@@ -308,6 +308,7 @@ func (c *charging) decideParts() *Wait {
 	}
 	if wait == nil && !isTest {
 		c.countCosts()
+		c.countRefusals()
 	}
 	c.completeDecisions()
 	c.joinWindows(wait == nil && !isTest)
@@ -343,7 +344,11 @@ func (c *charging) testPart(x *part) {
 	c.m.testPart(x, c.timeOf(x))
 	switch {
 	case x.held != nil:
+		fitsLimit := x.fits
 		c.m.homes.applyHalf(x, c.homeNow)
+		if fitsLimit {
+			c.testAttempts(x)
+		}
 	case x.isTest:
 		c.m.delegations.testHalf(x, c.now)
 	default:
@@ -386,6 +391,8 @@ func (c *charging) explainDenials() {
 // lowered its own limit or delay, or if the usage is a sketch's estimate.
 func (c *charging) hasExceededLimit(x *part) bool {
 	switch p := x.policy; {
+	case x.exceedsAttempts:
+		return true
 	case x.Reason != strategy.ReasonLimit || x.cost == 0 || x.ownLimit > 0 || x.overflows || p.BlockFor == 0 && p.WindowOf == "":
 		return false
 	case x.isShadow && !p.Shadow: // The block would deny the requests for which the policy is enforced.
@@ -473,7 +480,8 @@ func (c *charging) beginBlocks() {
 		if p.BlockFor > 0 && x.isCounted && x.Allowed {
 			c.forgetBlock(x)
 		}
-		if !x.exceeded || x.isTooLarge || p.BlockFor == 0 || x.Reason != strategy.ReasonLimit {
+		isForUsage := x.Reason == strategy.ReasonLimit || x.held != nil && x.Reason == strategy.ReasonLeasedElsewhere
+		if !x.exceeded || x.isTooLarge || p.BlockFor == 0 || !isForUsage {
 			continue
 		}
 		if c.isAdmitted && (!x.isShadow || c.admits(func(y *part) bool { return y.passes })) {

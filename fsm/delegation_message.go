@@ -114,6 +114,8 @@ type homeLimit struct {
 	half
 	// exact is the usage at the delegation plus the home's real costs. It supplies the numbers of each decision.
 	exact usage
+	// attempts is exact plus the costs that the home has refused for its half, or nil; see home_attempts.go. No message has it.
+	attempts *usage
 	// forgiven is what resets and refunds had given back in the window before the delegation. It is only for display.
 	forgiven escrow.Credits
 	// previous is the key's usage in an earlier calendar window, or nil. It is never modified.
@@ -126,7 +128,7 @@ func (l *homeLimit) advance(p *policyState, billingDay int, now clock.Millis) {
 	if !l.half.advance(p, billingDay, now) {
 		return
 	}
-	l.exact, l.forgiven = usage{}, 0
+	l.exact, l.attempts, l.forgiven = usage{}, nil, 0
 	if p.keepsPeriods() && !ended.isEmpty() {
 		l.previous = new(p.newPastPeriod(ended, billingDay, l.previous))
 		l.previous.keptUntil = min(max(l.previous.keptUntil, l.secondEnd), clock.MaxInstant)
@@ -169,6 +171,9 @@ func (s *keyState) clone() {
 	for i := range s.limits {
 		l := &s.limits[i]
 		l.exact, l.doubled = l.exact.clone(), l.doubled.clone()
+		if l.attempts != nil {
+			l.attempts = new(l.attempts.clone())
+		}
 	}
 }
 

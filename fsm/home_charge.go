@@ -29,6 +29,11 @@ func (l *homeLimit) supply(p *policyState, limit *keyLimit) supply {
 // test is like counter.test for a part whose key is held. The decision comes from the exact usage.
 func (e *homeEngine) test(x *part, now clock.Millis) {
 	l := x.limitAt(x.policy, now)
+	e.testLimit(x, &l, now)
+}
+
+// testLimit sets the decision of a part from the exact usage in l.
+func (e *homeEngine) testLimit(x *part, l *homeLimit, now clock.Millis) {
 	if x.policy.rate != nil {
 		x.policy.rateOf(&x.limit, nil).testPart(x, &l.exact.rate, now)
 		return
@@ -75,6 +80,7 @@ func (e *homeEngine) count(x *part, now clock.Millis) {
 		l.exact.add(p, &x.limit, x.cost, now)
 	}
 	l.charge(x, now)
+	e.countAttempt(x, l, now)
 	if hasRoom, _ := l.test(x, min(x.unitsAtOnce(), l.ceiling), now); !hasRoom {
 		e.askForRenewal(x)
 	}
@@ -104,6 +110,7 @@ func (h *heldKey) blockKey(p *policyState, retryAfter, now clock.Millis) (until 
 		return 0
 	}
 	h.penalty, h.hasNews = p.newBlock(retryAfter, now), true
+	h.forgetAttempts()
 	return h.penalty.until
 }
 

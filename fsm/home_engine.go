@@ -10,7 +10,7 @@ import (
 )
 
 // homeEngine keeps the keys that the root has delegated to this region; see delegationEngine. home_charge.go decides their
-// requests, and home_exchange.go receives, reports and returns them.
+// requests, home_attempts.go begins their blocks during an outage, and home_exchange.go receives, reports and returns them.
 type homeEngine struct {
 	m *Machine // nil in a View
 
@@ -101,17 +101,20 @@ var heldKeyTable = tableSpec[heldKey]{
 func appendHeldKey(b []byte, key string, h *heldKey) []byte {
 	b = appendNumbers(appendKeyState(appendString(b, key), &h.keyState), h.index, h.incarnation, uint64(h.version), uint64(h.charges))
 	b = appendNumbers(b, h.usedAt, h.countedSince, h.busyUntil, h.reportedAt, h.awaitedUntil)
-	return appendBool(appendBool(appendBool(appendBool(b, h.isReturning), h.hasNews), h.mustReport), h.needsRenewal)
+	b = appendBool(appendBool(appendBool(appendBool(b, h.isReturning), h.hasNews), h.mustReport), h.needsRenewal)
+	return appendAttempts(b, h)
 }
 
 func (r *reader) heldKey() ([]byte, *heldKey) {
 	key, name := r.delegationKey()
-	return key, &heldKey{
+	h := &heldKey{
 		policy: name, keyState: r.keyState(), index: r.uvarint(), incarnation: r.uvarint(), version: r.versionStamp(),
 		activity:   activity{charges: int(r.count(busyCharges)), usedAt: r.millis(), countedSince: r.millis(), busyUntil: r.millis()},
 		reportedAt: r.millis(), awaitedUntil: r.millis(),
 		isReturning: r.bool(), hasNews: r.bool(), mustReport: r.bool(), needsRenewal: r.bool(),
 	}
+	r.attempts(h)
+	return key, h
 }
 
 // hasAllLimits reports whether s has a limit for the policy p and for each of its windows, and no others.

@@ -110,4 +110,6 @@ func (d *Decider) Complete(ctx context.Context, begin time.Time, x *Item) {
 
 // MayBeRepeated reports whether the item's caller may repeat its result from a cache of its own, if
 // that is a denial.
-func (x *Item) MayBeRepeated() bool { return x.Err == nil && x.Result.Wait == nil && x.q.isCacheable() }
+func (x *Item) MayBeRepeated() bool {
+	return x.Err == nil && x.Result.Wait == nil && x.q.isCacheable() && !x.q.countsTowardsBlock(x.Result.Decisions)
+}

@@ -59,6 +59,15 @@ func (q *request) isCacheable() bool {
 		q.every(func(i int) bool { return q.policies[i].CachesDenials() })
 }
 
+// countsTowardsBlock reports whether a home may have counted the refusal of q, with the given decisions, as an attempt under a policy
+// with blockFor. A cache would hide the repetitions of q from the home. q.isKnown must be true.
+func (q *request) countsTowardsBlock(decisions []strategy.Decision) bool {
+	isForHalf := func(x strategy.Decision) bool { return x.Reason == strategy.ReasonLeasedElsewhere && !x.Fallback }
+	isBlocked := func(x strategy.Decision) bool { return x.Reason == strategy.ReasonBlocked }
+	return slices.ContainsFunc(decisions, isForHalf) && !slices.ContainsFunc(decisions, isBlocked) &&
+		q.some(func(i int) bool { return q.isDelegable(i) && q.policies[i].BlockFor > 0 })
+}
+
 // cacheKeyOf returns the cacheKey of a request that is about to be sent.
 func (d *Decider) cacheKeyOf(q *request) (key cacheKey) {
 	if !q.MaySkipLog() || !q.isCacheable() || q.WaitQueue != nil {
@@ -103,7 +112,7 @@ func (d *Decider) updateCache(q *request, key cacheKey, res *Result) {
 	case q.Mode == fsm.ModeTest:
 	case isCharged || q.some(q.owesCost):
 		d.denials.forget(q.Parts)
-	case !key.sent.IsZero() && res.Wait == nil && !q.some(isProvisional):
+	case !key.sent.IsZero() && res.Wait == nil && !q.some(isProvisional) && !q.countsTowardsBlock(res.Decisions):
 		d.denials.record(q, key, res, time.Now())
 	}
 }
