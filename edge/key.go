@@ -42,7 +42,8 @@ type Key struct {
 
 	// nonBlocking is true once TryAllow has been called, or many deadlines were too short. Such
 	// callers cannot wait for credits, so the key requests credits even if the budget is small.
-	nonBlocking atomic.Bool
+	// isTried is true once TryAllow has been called.
+	nonBlocking, isTried atomic.Bool
 	// ceiling is Decision.Remaining plus the credits that were spent from the lease, or ceilingChanging.
 	ceiling atomic.Int64
 	// status summarizes the cluster's latest lease response. It is not nil if lease is not.
@@ -145,8 +146,8 @@ func (k *Key) Allow(ctx context.Context, n int64) bool {
 // Config.NoLeases, and for a key that finds no room within Config.MaxKeys.
 func (k *Key) TryAllow(n int64) bool {
 	n = max(n, 1)
-	if !k.nonBlocking.Load() {
-		k.nonBlocking.Store(true)
+	if !k.isTried.Load() {
+		k.markTried()
 	}
 	at := k.edge.now()
 	if k.spend(at, n) {
@@ -198,7 +199,7 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) Decision {
 	}
 	if k.state.Load() == stateEvicted {
 		if current := e.addKey(l, k.name); current.state.Load() != stateEvicted {
-			current.nonBlocking.Store(true)
+			current.markTried()
 			if current.spend(at, n) {
 				return current.localDecision(at)
 			}
@@ -272,4 +273,10 @@ func (k *Key) enqueue() bool {
 			return true
 		}
 	}
+}
+
+// markTried records that the key serves TryAllow.
+func (k *Key) markTried() {
+	k.isTried.Store(true)
+	k.nonBlocking.Store(true)
 }

@@ -189,6 +189,7 @@ func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, req *tkcoordv1.LeaseReq
 	} else {
 		q = e.leaseRequest(k, l, now)
 		req.ExpectedDemand, req.TypicalCost = int64(k.forecast.PerWindow(k.windowLen)), int64(k.typicalCost())
+		req.AcceptsHome = k.nonBlocking.Load() && !k.isTried.Load() && k.limiter.batch.Load() == nil
 		if k.windowLen == 0 {
 			req.ExpectedDemand = int64(k.earnings.current)
 		}

@@ -50,6 +50,7 @@ type budget struct {
 	hasPendingUnits bool
 
 	recallState
+	handover
 
 	heapHandle deadline.Handle // the position in Leader.schedule
 	// queue is the queue in which the budget has waited for its review since dueAt, or nil.
@@ -62,6 +63,8 @@ type budget struct {
 type claim struct {
 	shortfall, need, expect escrow.Credits
 	at                      clock.Millis
+	// isNeeded is fsm.Demand.IsNeeded.
+	isNeeded bool
 }
 
 const (
@@ -113,6 +116,9 @@ func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Demand) {
 		return
 	}
 	b.lastDemandAt = now
+	if d.IsNeeded {
+		b.quietSince, b.lostHome = now, false
+	}
 	if cost := float64(max(1, d.Cost)); b.typicalCost == 0 {
 		b.typicalCost = cost
 	} else {
@@ -132,7 +138,7 @@ func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Demand) {
 		if b.claims == nil {
 			b.claims = make(map[escrow.HolderID]claim)
 		}
-		b.claims[d.Holder] = claim{shortfall: d.Shortfall, need: d.Need, expect: d.Expect, at: now}
+		b.claims[d.Holder] = claim{shortfall: d.Shortfall, need: d.Need, expect: d.Expect, at: now, isNeeded: d.IsNeeded}
 	}
 	l.scheduleBy(b, now)
 }
@@ -142,6 +148,11 @@ func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Demand) {
 func (l *Leader) maxBudgets() (n int) {
 	l.log.Query(func(m *fsm.Machine) { n = m.Settings().MaxStateBytes / stateBytesPerBudget })
 	return n
+}
+
+// hasRoomForBudget reports whether the leader may track another key of the named policy.
+func (l *Leader) hasRoomForBudget(policy string) bool {
+	return l.budgetsOf[policy] < l.maxBudgets()-len(l.budgets)
 }
 
 // trackIfBusy counts demand for a key without a budget. If the key is busy, it returns a new budget
@@ -158,7 +169,7 @@ func (l *Leader) trackIfBusy(now clock.Millis, d *fsm.Demand) *budget {
 	if !busy && d.Need == 0 && d.Shortfall/max(1, d.Cost) < busyRequests {
 		return nil
 	}
-	if l.budgetsOf[d.Policy] >= l.maxBudgets()-len(l.budgets) {
+	if !l.hasRoomForBudget(d.Policy) {
 		return nil
 	}
 	b := l.budgetOf(limitID{d.Policy, d.Key}, earlier.firstAt)
@@ -223,7 +234,7 @@ func (l *Leader) estimateRootClock(m *fsm.Machine, now clock.Millis) clock.Milli
 	return p.Earliest(now)
 }
 
-// idleCredits returns the command that gives up the free credits of the keys that are idle.
+// idleCredits returns the command that gives up the free credits of the keys that are idle, and all credits of those in a handover.
 // Nothing is returned while the parent does not reply, because then no cluster could use the credits.
 func (l *Leader) idleCredits(m *fsm.Machine, due []*budget, now clock.Millis) (idle fsm.ReturnCredits) {
 	if l.failingSince != 0 || l.lastReplyAt == 0 {
@@ -233,10 +244,16 @@ func (l *Leader) idleCredits(m *fsm.Machine, due []*budget, now clock.Millis) (i
 		return l.creditsToDrain(m, due, now)
 	}
 	for _, b := range due {
-		if now-b.lastDemandAt < horizon && !b.hasPendingUnits {
+		if now-b.lastDemandAt < horizon && !b.hasPendingUnits && b.offer == nil {
 			continue
 		}
-		if v, ok := l.viewOf(m, b, now); ok && !v.ended && min(v.Free, v.Holding.Unspent()) > 0 && v.isIdle() {
+		v, ok := l.viewOf(m, b, now)
+		isHandedOver := b.offer != nil && b.isQuiet(now)
+		switch {
+		case !ok || v.ended:
+		case isHandedOver && v.Leased > 0 && !v.Recalled:
+			idle.Returns = append(idle.Returns, fsm.CreditReturn{Policy: b.policy, Key: b.key, Recall: escrow.RecallReturns})
+		case min(v.Free, v.Holding.Unspent()) > 0 && (isHandedOver || v.isIdle()):
 			idle.Returns = append(idle.Returns, fsm.CreditReturn{Policy: b.policy, Key: b.key})
 		}
 	}
@@ -254,6 +271,7 @@ func (l *Leader) addLeaseRequests(m *fsm.Machine, q *Request, due []*budget) {
 			continue
 		}
 		b.recalled = v.Recalled && !v.ended
+		l.reviewHandover(m, &v)
 		reportsNow := b.reportAt != 0 && (now >= b.reportAt || !v.AwaitsAnswers)
 		if early := v.Window.End + l.rootClockMargin(m, now) - l.estimateRootClock(m, now); v.ended && early > 0 && !reportsNow {
 			l.scheduleBy(b, now+early) // An earlier request could be answered for the old window.
@@ -272,6 +290,7 @@ func (l *Leader) addLeaseRequests(m *fsm.Machine, q *Request, due []*budget) {
 				b.reportAt = 0
 			}
 		case !inFlight && b.reportAt == 0 && v.canForget():
+			l.askForLostHome(&v)
 			l.forgetBudget(b)
 			continue
 		}

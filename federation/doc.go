@@ -48,6 +48,7 @@
 //	budget.go    the demand for each of them, and the schedule on which they are reviewed
 //	size.go      how many credits to ask for
 //	pending.go   the rules for strategies without fixed windows
+//	handover.go  how a key that has become quiet gives up its escrow for a home
 //	recall.go    answering the parent's recalls
 //	drain.go     giving up credits while the region is drained
 //	queue.go     the queue in which policies take turns

@@ -91,9 +91,12 @@ func (t *homeTracker) queueAsk(ask fsm.Ask, from clock.Millis) {
 	}
 }
 
-// usesEscrow reports whether a key of the ask is served from an escrow, and so needs no home.
+// usesEscrow reports whether a key of the ask is served from an escrow, and so must not get a home now.
 func (l *Leader) usesEscrow(ask fsm.Ask) bool {
-	return slices.ContainsFunc(ask, func(k fsm.AskedKey) bool { return l.budgets[limitID{k.Policy, k.Key}] != nil })
+	return slices.ContainsFunc(ask, func(k fsm.AskedKey) bool {
+		b := l.budgets[limitID{k.Policy, k.Key}]
+		return b != nil && !b.isReleased
+	})
 }
 
 func (t *homeTracker) find(hash uint64) (c candidate, known bool) {
@@ -115,6 +118,11 @@ func (t *homeTracker) remember(hash uint64, c candidate, now clock.Millis) {
 // first ask, so that the room goes to keys that stay in use, and not to keys that a client has invented for a few requests.
 func (l *Leader) recordAsk(ask fsm.Ask, isCrowded bool, now clock.Millis) {
 	if l.usesEscrow(ask) {
+		for _, k := range ask {
+			if b := l.budgets[limitID{k.Policy, k.Key}]; b != nil {
+				b.stack = ask
+			}
+		}
 		return
 	}
 	t, hash := &l.homes, l.homes.hashAsk(ask)

@@ -271,7 +271,11 @@ func (l *Leader) HandleReply(q *Request, to escrow.Holder, r *fsm.Result) error 
 		for i := range q.Leases {
 			l.recordLeaseResponse(m, &q.Leases[i], &r.Leases[i], now)
 		}
+		for _, offer := range reply.Homes.Offers {
+			l.acceptOffer(m, offer, now)
+		}
 	})
+	l.noteLostHomes(reply.Homes.Ended, now)
 	for i, u := range q.ConcurrencyReports {
 		if c := l.sharedLimits[limitID{u.Policy, u.Key}]; c != nil {
 			l.markDue(c)

@@ -88,7 +88,7 @@ func nanos(ms clock.Millis) clock.Nanos { return clock.Nanos(ms) * clock.NanosPe
 // estimate of the root's clock, and trip is the round-trip time. It also brings the budget's forecast,
 // claims and counts up to date.
 func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
-	v := view{budget: b, EscrowState: e, now: now, roundTrip: trip, claimed: b.sumClaims(now, e.Limit)}
+	v := view{budget: b, EscrowState: e, now: now, roundTrip: trip, claimed: b.sumClaims(now, e.Limit, b.offer != nil || e.IsAtHome)}
 	b.hasPendingUnits = e.IsPending()
 	if e.IsPending() {
 		v.timeLeft = v.pendingHorizon()
@@ -125,10 +125,10 @@ func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
 }
 
 // sumClaims drops the claims that are out of date, and returns the sum of the others. limit is the
-// key's limit.
-func (b *budget) sumClaims(now clock.Millis, limit escrow.Credits) (sum claim) {
+// key's limit. If prefersHome is true, it also drops the claims of holders that a home serves as well.
+func (b *budget) sumClaims(now clock.Millis, limit escrow.Credits, prefersHome bool) (sum claim) {
 	for h, c := range b.claims {
-		if now-c.at >= refreshInterval {
+		if now-c.at >= refreshInterval || prefersHome && !c.isNeeded {
 			delete(b.claims, h)
 			continue
 		}
@@ -149,7 +149,8 @@ func (v *view) isIdle() bool {
 // isBusy reports whether an escrow pays for the key.
 func (v *view) isBusy() bool {
 	requests := busyRequests * max(1, v.typicalCost)
-	return 2*v.rate*float64(busyPeriod) >= requests || float64(v.claimed.shortfall) >= requests
+	hasDemand := 2*v.rate*float64(busyPeriod) >= requests || float64(v.claimed.shortfall) >= requests
+	return hasDemand && v.offer == nil && !v.IsAtHome
 }
 
 // creditsToHold returns how many free credits the region should have.
@@ -191,6 +192,9 @@ func (v *view) totalsToRequest() (need, want escrow.Credits) {
 	}
 	r := v.Report()
 	consumed := escrow.Holding{Allotment: escrow.Allotment{Used: r.Used, Returned: r.Returned}}
+	if v.IsNeeded && have > 0 {
+		needed = max(needed, 1) // This earns nothing more, but a parent that is a region learns that it must keep its escrow.
+	}
 	q := consumed.Request(needed, have+more)
 	return q.Need, q.Want
 }
@@ -232,7 +236,7 @@ func (v *view) needsRefresh() bool {
 // knows that the region has no unspent credits of it.
 func (v *view) canForget() bool {
 	settled := v.ended || v.Holding.Unspent() == 0 && !v.HasUnreported(v.lastReport)
-	return settled && v.creditsToHold() == 0 && (!v.isBusy() || v.ended) && v.now-v.trackedSince >= refreshInterval
+	return settled && v.offer == nil && v.creditsToHold() == 0 && (!v.isBusy() || v.ended) && v.now-v.trackedSince >= refreshInterval
 }
 
 // nextReview returns when the budget should be reviewed again if it has no new demand.

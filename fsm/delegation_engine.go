@@ -65,9 +65,13 @@ type delegation struct {
 	// requests that a home decides.
 	lastSite  string
 	lastUseAt clock.Millis
-	// The root does not delegate the key again before keptUntil, because a lease, a reservation or a waiting request needs it.
+	// The root does not delegate the key again before keptUntil, because a reservation, a waiting request or the lease of an earlier
+	// site needs it.
 	// Before sharedUntil, the key counts as used by several sites, and is delegated only for requests that cannot wait for the root.
 	keptUntil, sharedUntil clock.Millis
+	// leasedUntil is like keptUntil for the lease requests of lastSite, but only towards other sites. A region knows itself
+	// whether it still needs credits; see ownLeaseGrace.
+	leasedUntil clock.Millis
 
 	// The remaining fields are zero once the key has returned.
 
@@ -162,7 +166,7 @@ var delegationTable = tableSpec[delegation]{
 
 func appendDelegation(b []byte, key string, d *delegation) []byte {
 	b = appendString(appendString(appendString(b, key), d.lastSite), d.home)
-	b = appendNumbers(b, d.lastUseAt, d.keptUntil, d.sharedUntil, d.delegatedAt, d.reportedAt, d.recalledAt, d.waitUntil)
+	b = appendNumbers(b, d.lastUseAt, d.keptUntil, d.sharedUntil, d.leasedUntil, d.delegatedAt, d.reportedAt, d.recalledAt, d.waitUntil)
 	b = appendNumbers(b, uint64(d.session), d.index, uint64(d.version))
 	b = appendRequested(b, d.requested)
 	b = appendBool(appendBool(appendBool(b, d.isAwaited), d.isChanged), d.liftsPenalty)
@@ -175,7 +179,7 @@ func (r *reader) delegation() ([]byte, *delegation) {
 	key, name := r.delegationKey()
 	return key, &delegation{
 		policy: name, lastSite: r.string(maxRegionName), home: r.string(maxRegionName),
-		lastUseAt: r.millis(), keptUntil: r.millis(), sharedUntil: r.millis(),
+		lastUseAt: r.millis(), keptUntil: r.millis(), sharedUntil: r.millis(), leasedUntil: r.millis(),
 		delegatedAt: r.millis(), reportedAt: r.millis(), recalledAt: r.millis(), waitUntil: r.millis(),
 		session: escrow.HolderID(r.uvarint()), index: r.uvarint(), version: r.versionStamp(), requested: r.requested(),
 		isAwaited: r.bool(), isChanged: r.bool(), liftsPenalty: r.bool(),

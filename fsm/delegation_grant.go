@@ -23,6 +23,9 @@ const (
 	minFreeRequests = 4
 	// lostReplyAfter is after how many ms a region that asks for its own key is taken to have missed the delegation.
 	lostReplyAfter clock.Millis = 2000
+	// ownLeaseGrace is for how many ms a region's lease request keeps the key from that region itself. Otherwise a renewal that is
+	// under way could take the key away before the region has repeated the request.
+	ownLeaseGrace clock.Millis = 3000
 	// minDeferral is the shortest delay of a DeferredAsk, in ms.
 	minDeferral clock.Millis = 500
 	// indefinitely is the delay of a delegation that the passing of time alone does not make possible.
@@ -86,7 +89,7 @@ func (ops delegator) answer(region *RegionState, session escrow.HolderID, q *Hom
 }
 
 // answerAsk delegates the keys of an Ask, if each of them can be delegated or is at the asking region already. It defers the ask if
-// that is only a matter of time.
+// that is only a matter of time. It answers an inquiry with an offer instead.
 func (ops delegator) answerAsk(x *homeExchange, ask Ask) {
 	var keys []DelegatedKey
 	var added []*policyState // the policies of the keys that have no record yet
@@ -110,7 +113,7 @@ func (ops delegator) answerAsk(x *homeExchange, ask Ask) {
 		if d.isActive() || isListed {
 			continue
 		}
-		k, refill := ops.exportKey(p, &a)
+		k, refill := ops.exportKey(p, &a, a.IsInquiry && ops.isOnlyHolder(x.session, p, []byte(a.Key)))
 		keys, delay = append(keys, k), max(delay, refill)
 		if d == nil {
 			added = append(added, p)
@@ -118,6 +121,12 @@ func (ops delegator) answerAsk(x *homeExchange, ask Ask) {
 		if delay == 0 && (!room.take(appendDelegatedKey(nil, &k)) || !ops.findRoom(p, added)) {
 			delay = indefinitely
 		}
+	}
+	if slices.ContainsFunc(ask, func(a AskedKey) bool { return a.IsInquiry }) {
+		if delay == 0 && x.room.take(appendAsk(nil, &ask)) {
+			x.reply.Offers = append(x.reply.Offers, ask)
+		}
+		return
 	}
 	if delay > 0 || len(x.reply.Delegations)+len(keys) > MaxHomeItems {
 		x.deferAsk(ask, delay)
@@ -127,6 +136,23 @@ func (ops delegator) answerAsk(x *homeExchange, ask Ask) {
 		ops.recordDelegation(x, &keys[i])
 	}
 	x.reply.Delegations, x.room = append(x.reply.Delegations, keys...), room
+}
+
+// isOnlyHolder reports whether all unspent credits of a key belong to the given holder.
+func (ops delegator) isOnlyHolder(holder escrow.HolderID, p *policyState, key []byte) bool {
+	var ledger *escrow.Ledger
+	if p.rate != nil {
+		if pending := ops.m.rates.pendingOf(p, key); pending != nil {
+			ledger = &pending.Ledger
+		}
+	} else if b := ops.m.ledgers.liveBudget(p, key); b != nil {
+		ledger = &b.Ledger
+	}
+	if ledger == nil {
+		return true
+	}
+	own, _ := ledger.AllotmentOf(holder)
+	return own.Unspent() >= ledger.Unspent()
 }
 
 // deferAsk tells the region to repeat an ask after delay ms or more, unless its keys would be idle by then or the reply has no room.
@@ -152,15 +178,19 @@ func (ops delegator) noteAsk(x *homeExchange, d *delegation, a *AskedKey) (delay
 	if isElsewhere && isNew || d.home == x.region.Name && now >= d.reportedAt+lostReplyAfter {
 		ops.m.delegations.recall(d, []byte(a.Key))
 	}
+	keptUntil := d.keptUntil
+	if !a.ReplacesEscrow {
+		keptUntil = max(keptUntil, d.leasedUntil-quietPeriod+ownLeaseGrace)
+	}
 	switch {
 	case d.lastSite != x.region.Name, isElsewhere && now >= d.waitUntil: // The user has moved on, or the home does not answer.
 		return indefinitely
 	case isElsewhere:
 		return minDeferral
 	case a.CannotWaitForRoot:
-		return max(0, d.keptUntil-now)
+		return max(0, keptUntil-now)
 	}
-	return max(0, d.keptUntil-now, d.sharedUntil-now)
+	return max(0, keptUntil-now, d.sharedUntil-now)
 }
 
 // findRoom reports whether the records of the policy p stay within its maxKeys and the state budget, if one record is added for each
@@ -197,8 +227,8 @@ func (ops delegator) listCrowded(x *homeExchange) {
 }
 
 // exportKey returns the delegation of a key that has none. It is valid only if delay is 0. Otherwise the key cannot be delegated for
-// that many ms.
-func (ops delegator) exportKey(p *policyState, a *AskedKey) (_ DelegatedKey, delay clock.Millis) {
+// that many ms. If ignoresLeases is true, the key may have unspent credits, and only the delay may be used.
+func (ops delegator) exportKey(p *policyState, a *AskedKey, ignoresLeases bool) (_ DelegatedKey, delay clock.Millis) {
 	m, key := ops.m, []byte(a.Key)
 	if cmp.Or(validateRequested(a.Requested), p.checkRequested(a.Requested)) != nil {
 		return DelegatedKey{}, indefinitely
@@ -213,6 +243,7 @@ func (ops delegator) exportKey(p *policyState, a *AskedKey) (_ DelegatedKey, del
 	needed := minFreeRequests * escrow.Credits(max(1, a.Cost))
 	for i := range test.parts {
 		x := &test.parts[i]
+		x.hasLeases = x.hasLeases && !ignoresLeases
 		l, ok := ops.exportLimit(x)
 		if !ok {
 			return DelegatedKey{}, indefinitely

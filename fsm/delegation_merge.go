@@ -188,7 +188,9 @@ func (ops delegator) endDelegation(tableKey string, d *delegation) {
 	}
 	var rest *delegation
 	if !d.renews(m.now) {
-		rest = &delegation{policy: d.policy, lastSite: d.lastSite, keptUntil: d.keptUntil, sharedUntil: d.sharedUntil}
+		rest = &delegation{
+			policy: d.policy, lastSite: d.lastSite, keptUntil: d.keptUntil, sharedUntil: d.sharedUntil, leasedUntil: d.leasedUntil,
+		}
 		rest.lastUseAt = max(d.lastUseAt, m.now-quietPeriod) // The review must not remove the record at once.
 	}
 	limits, requested := ops.limitsThatCount(d), d.requested

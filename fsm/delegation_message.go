@@ -58,6 +58,11 @@ type AskedKey struct {
 	// CannotWaitForRoot is that field of the request's Charge. Such requests fail while their key has no home, so the
 	// root delegates the key even if it is shared or used up.
 	CannotWaitForRoot bool
+	// ReplacesEscrow is true if the region wants no more credits of the key, whatever it has requested a moment ago.
+	ReplacesEscrow bool
+	// IsInquiry is true for all keys of an ask, or for none. The root then delegates nothing, but lists the ask in HomeReply.Offers
+	// if only the region's own unspent credits keep it from delegating the keys.
+	IsInquiry bool
 }
 
 // A DeferredAsk names keys that the root cannot delegate yet. The region repeats the ask Delay ms after the reply, so that the keys
@@ -77,6 +82,8 @@ type HomeReply struct {
 	// Crowded names the policies for which the root has recently had no room for another delegation.
 	Crowded  []string
 	Deferred []DeferredAsk
+	// Offers lists the asks whose keys the region can get if it returns their credits; see AskedKey.IsInquiry.
+	Offers []Ask
 }
 
 // A DelegationRecall asks a home to return a key.
@@ -196,7 +203,7 @@ func (q *HomeRequest) IsEmpty() bool {
 
 // IsEmpty reports whether a is the zero HomeReply.
 func (a *HomeReply) IsEmpty() bool {
-	return len(a.Ended)+len(a.Reported)+len(a.Delegations)+len(a.Recalls)+len(a.Crowded)+len(a.Deferred) == 0
+	return len(a.Ended)+len(a.Reported)+len(a.Delegations)+len(a.Recalls)+len(a.Crowded)+len(a.Deferred)+len(a.Offers) == 0
 }
 
 // Encode returns q as both clusters store it in their logs, or nil if q is empty.
@@ -255,7 +262,8 @@ func (r *reader) homeRequest() HomeRequest {
 func appendHomeReply(b []byte, a *HomeReply) []byte {
 	b = appendList(appendList(b, a.Ended, appendDelegationID), a.Reported, appendDelegationID)
 	b = appendStructs(appendStructs(b, a.Delegations, appendDelegatedKey), a.Recalls, appendDelegationRecall)
-	return appendEndOfFields(appendList(appendStrings(b, a.Crowded), a.Deferred, appendDeferredAsk))
+	b = appendList(appendStrings(b, a.Crowded), a.Deferred, appendDeferredAsk)
+	return appendEndOfFields(appendList(b, a.Offers, appendAsk))
 }
 
 func (r *reader) homeReply() HomeReply {
@@ -265,6 +273,7 @@ func (r *reader) homeReply() HomeReply {
 		Recalls:     readStructs(r, MaxHomeItems, (*reader).delegationRecall),
 		Crowded:     readList(r, MaxHomeItems, (*reader).policyName),
 		Deferred:    readList(r, MaxHomeItems, (*reader).deferredAsk),
+		Offers:      readList(r, MaxHomeItems, (*reader).ask),
 	}
 	r.endOfFields()
 	return a
@@ -273,7 +282,8 @@ func (r *reader) homeReply() HomeReply {
 func appendAsk(b []byte, ask *Ask) []byte {
 	return appendStructs(b, *ask, func(b []byte, k *AskedKey) []byte {
 		b = appendNumbers(appendRequested(appendAmount(b, k.Policy, k.Key, k.Cost), k.Requested), k.Replaces)
-		return appendBool(appendNumbers(b, k.DeferredFor), k.CannotWaitForRoot)
+		b = appendBool(appendNumbers(b, k.DeferredFor), k.CannotWaitForRoot)
+		return appendBool(appendBool(b, k.ReplacesEscrow), k.IsInquiry)
 	})
 }
 
@@ -282,6 +292,7 @@ func (r *reader) ask() Ask {
 		k := AskedKey{
 			Policy: r.policyName(), Key: string(r.key()), Cost: int64(r.credits()), Requested: r.requested(), Replaces: r.uvarint(),
 			DeferredFor: clock.Millis(r.count(uint64(idleAfter))), CannotWaitForRoot: r.bool(),
+			ReplacesEscrow: r.bool(), IsInquiry: r.bool(),
 		}
 		r.failOn(checkKey("key", k.Key))
 		return k

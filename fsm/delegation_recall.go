@@ -44,6 +44,7 @@ func (e *delegationEngine) currentSite() string {
 func (d *delegation) noteSite(site string, now clock.Millis) {
 	if site != d.lastSite {
 		d.noteOtherSite(d.lastUseAt)
+		d.keepUntil(d.leasedUntil)
 	}
 	d.lastSite, d.lastUseAt = site, now
 }
@@ -59,7 +60,7 @@ func (d *delegation) keepUntil(t clock.Millis) {
 
 // renews reports whether the root would delegate the key to its home again, if the key returned at now.
 func (d *delegation) renews(now clock.Millis) bool {
-	return d.lastSite == d.home && now >= max(d.keptUntil, d.sharedUntil) && !d.isAwaited
+	return d.lastSite == d.home && now >= max(d.keptUntil, d.sharedUntil, d.leasedUntil) && !d.isAwaited
 }
 
 // markRecalled recalls a delegation that is not recalled yet, in the next replies to its home.
@@ -203,15 +204,15 @@ func (c *charging) awaitReturns(res *Result) bool {
 	return res.Wait != nil
 }
 
-// recallForLease notes that a holder wants credits of a key, and reports whether it must wait because the key is delegated.
-// A silent holder could spend its credits after the halves were renewed, so a delegated key is never leased.
-func (e *delegationEngine) recallForLease(p *policyState, key []byte) bool {
+// recallForLease notes that a holder at a site wants credits of a key, and reports whether it must wait because the key is
+// delegated. A silent holder could spend its credits after the halves were renewed, so a delegated key is never leased.
+func (e *delegationEngine) recallForLease(p *policyState, key []byte, site string) bool {
 	d := e.edit(p, key)
 	if d == nil || mutant.Active(mutant.DelegatedLeased) {
 		return false
 	}
-	d.lastUseAt = e.m.now
-	d.keepUntil(e.m.now + quietPeriod)
+	d.noteSite(site, e.m.now)
+	d.leasedUntil = e.m.after(quietPeriod)
 	if d.isActive() {
 		e.recall(d, key)
 	}

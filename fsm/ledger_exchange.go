@@ -50,6 +50,8 @@ type LeaseRequest struct {
 	Irrevocable bool
 	// Unrecoverable is the value for escrow.Claim.Unrecoverable, in that window. Only regions set it.
 	Unrecoverable escrow.Credits
+	// AcceptsHome is true if the holder has a Need only because its requests cannot wait for the root.
+	AcceptsHome bool
 }
 
 func (*Exchange) kind() Kind { return KindExchange }
@@ -144,6 +146,7 @@ const (
 	tagLeaseLeave fieldTag = iota + 1
 	tagLeaseIrrevocable
 	tagLeaseUnrecoverable
+	tagLeaseAcceptsHome
 )
 
 func (x *Exchange) append(b []byte) []byte {
@@ -176,7 +179,8 @@ func appendLeaseRequest(b []byte, a *LeaseRequest) []byte {
 	b = binary.AppendUvarint(b, uint64(a.Expect))
 	b = binary.AppendUvarint(b, uint64(a.TypicalCost))
 	b = appendFlagField(appendFlagField(b, tagLeaseLeave, a.Leave), tagLeaseIrrevocable, a.Irrevocable)
-	return appendEndOfFields(appendNumberField(b, tagLeaseUnrecoverable, a.Unrecoverable))
+	b = appendNumberField(b, tagLeaseUnrecoverable, a.Unrecoverable)
+	return appendEndOfFields(appendFlagField(b, tagLeaseAcceptsHome, a.AcceptsHome))
 }
 
 // An exchangeView is the decoded header of an Exchange. edgeID points into the entry, and leases is
@@ -207,6 +211,7 @@ type leaseRequestView struct {
 	typicalCost           escrow.Credits
 	unrecoverable         escrow.Credits
 	leaves, isIrrevocable bool
+	acceptsHome           bool
 }
 
 // leaseRequest decodes a LeaseRequest into a. Lease requests make up most of the log, so the common
@@ -225,6 +230,7 @@ func (r *reader) leaseRequestSlow(a *leaseRequestView) {
 	a.typicalCost = r.credits()
 	a.leaves, a.isIrrevocable = r.hasField(tagLeaseLeave), r.hasField(tagLeaseIrrevocable)
 	a.unrecoverable = escrow.Credits(r.numberField(tagLeaseUnrecoverable, uint64(escrow.MaxCredits)))
+	a.acceptsHome = r.hasField(tagLeaseAcceptsHome)
 	r.endOfFields()
 }
 
@@ -263,7 +269,7 @@ func (a *leaseRequestView) readFast(b []byte) int {
 	a.policy, a.key, a.window = b[1:key], b[key+1:numbers], clock.Millis(n[0])
 	a.used, a.returned = escrow.Credits(n[1]), escrow.Credits(n[2])
 	a.need, a.want, a.expect = escrow.Credits(n[3]), escrow.Credits(n[4]), escrow.Credits(n[5])
-	a.typicalCost, a.unrecoverable, a.leaves, a.isIrrevocable = escrow.Credits(n[6]), 0, false, false
+	a.typicalCost, a.unrecoverable, a.leaves, a.isIrrevocable, a.acceptsHome = escrow.Credits(n[6]), 0, false, false, false
 	return at + 1
 }
 
@@ -279,7 +285,7 @@ func (r *reader) decodeExchange() *Exchange {
 		x.Leases = append(x.Leases, LeaseRequest{
 			Policy: string(a.policy), Key: string(a.key), Window: a.window, Used: a.used, Returned: a.returned,
 			Need: a.need, Want: a.want, Expect: a.expect, TypicalCost: a.typicalCost, Leave: a.leaves, Irrevocable: a.isIrrevocable,
-			Unrecoverable: a.unrecoverable,
+			Unrecoverable: a.unrecoverable, AcceptsHome: a.acceptsHome,
 		})
 	}
 	x.ConcurrencyReports = r.concurrencyReports(tagExchangeReports)

@@ -157,7 +157,7 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 		a.need, a.want = 0, 0
 		defer func() { resp.TTL, resp.Left, resp.Remaining = 0, 0, 0 }()
 	}
-	if a.want > a.used+a.returned && e.m.delegations.recallForLease(p, a.key) {
+	if a.want > a.used+a.returned && e.m.delegations.recallForLease(p, a.key, a.site) {
 		a.want = 0
 		defer func() { resp.TTL, resp.RetryAfter = 0, escrow.RecallGrace }()
 	}

@@ -119,6 +119,7 @@ func (e *regionEngine) resetForPack() {
 		}
 	}
 	cow.EditAll(e.escrows, func(s *regionEscrow) {
+		s.neededBy = 0
 		_, s.AllHolders = s.LoadHistory(escrow.Outlook{}), escrow.Outlook{}
 		forgetLeaseEnds(&s.Ledger)
 	})

@@ -26,6 +26,8 @@ type regionEscrow struct {
 	// termsLastUntil is a time before which no term expires, so that most requests need not visit the terms. It is
 	// not replicated, and 0 is always correct.
 	termsLastUntil clock.Millis
+	// neededBy is the latest holder that has said that it cannot do without credits, or 0.
+	neededBy escrow.HolderID
 	// sums points to the totals of the escrow's policy, which include this escrow. Call
 	// removeFromSums before changing the escrow, and addToSums afterwards.
 	sums *escrowSums
@@ -105,6 +107,12 @@ func (e *regionEngine) editEscrow(name string, isPending bool, key []byte) *regi
 
 // findEscrow returns the escrow with the given table key for reading, or nil. It may run concurrently with itself.
 func (e *regionEngine) findEscrow(tableKey []byte) *regionEscrow { return cow.Get(e.escrows, tableKey) }
+
+// isNeeded reports whether a holder that cannot do without credits has some.
+func (s *regionEscrow) isNeeded() bool {
+	totals, _ := s.AllotmentOf(s.neededBy)
+	return s.neededBy != 0 && totals.Unspent() > 0
+}
 
 // returnFree gives up the granted credits that the region has neither spent nor leased, and updates
 // the policy's totals.
@@ -333,7 +341,7 @@ func appendEscrow(b []byte, key string, s *regionEscrow) []byte {
 	b = appendBudget(b, &budget{Ledger: s.Ledger, maxLeaseTTL: uint32(s.LeaseLength)})
 	b = appendNumbers(appendNumbers(b, s.Granted, s.Returned), s.PolicyVersion)
 	b = appendNumbers(b, s.LastReplyAt, s.Retention.GrantEnd, s.Retention.StepMargin)
-	b = appendUpstream(b, &s.Upstream)
+	b = appendNumbers(appendUpstream(b, &s.Upstream), uint64(s.neededBy))
 	if s.IsPending() {
 		b = appendLeaseTerms(appendNumbers(b, s.RaftTerm, uint64(s.SentAt)), s.terms)
 	}
@@ -354,6 +362,7 @@ func (l *loader) regionEscrow(r *reader) ([]byte, *regionEscrow) {
 		Retention: region.Retention{GrantEnd: r.millis(), StepMargin: r.millis()},
 		Upstream:  r.upstream(),
 	}}
+	s.neededBy = escrow.HolderID(r.uvarint())
 	if s.IsPending() {
 		s.RaftTerm, s.SentAt, s.terms = r.uvarint(), r.millis(), r.leaseTerms(&s.Ledger)
 	}

@@ -22,6 +22,8 @@ type Demand struct {
 	// Shortfall is the number of credits that a lease request wanted and did not get, and Need is how
 	// many of them it needed. Expect is LeaseRequest.Expect.
 	Shortfall, Need, Expect escrow.Credits
+	// IsNeeded is true if the holder cannot do without credits, whether or not it has got them.
+	IsNeeded bool
 	// Report is the holder's report if the demand is for a concurrency limit, and nil if it is for
 	// a budget.
 	Report *ConcurrencyReport
@@ -36,7 +38,7 @@ type Demand struct {
 // unless the command's results are being built. Only the leader that proposed the entry acts on the
 // demand. A key that is at home here has no demand for an escrow, unless it is busy or a holder cannot do without credits.
 func (e *regionEngine) reportDemand(p *policyState, key []byte, d Demand) {
-	if !e.m.wantResults || d.Need == 0 && e.m.homes.keepsFromEscrow(p, key) {
+	if !e.m.wantResults || !d.IsNeeded && e.m.homes.keepsFromEscrow(p, key) {
 		return
 	}
 	// The parent's grant would create an escrow, which the region could not refuse any more.
@@ -56,7 +58,14 @@ func (e *regionEngine) hasRoomForEscrow(p *policyState, key []byte) bool {
 func (e *regionEngine) reportClaim(a *locatedRequest, granted escrow.Credits) {
 	e.reportDemand(a.state, a.key, Demand{
 		Holder: a.holder, Cost: a.typicalCost, Shortfall: max(0, a.want-granted), Need: max(0, a.need-granted), Expect: a.expect,
+		IsNeeded: a.needsCredits(),
 	})
+}
+
+// needsCredits reports whether the holder asks for credits that it cannot do without, as it does for TryAllow, RLQS, a Fleet lease or
+// an explicit batch.
+func (a *locatedRequest) needsCredits() bool {
+	return a.need > 0 && !a.acceptsHome || a.isIrrevocable && a.want > 0
 }
 
 // An offer is a region.Offer together with the record of its escrow.
@@ -176,6 +185,11 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 		claim := e.m.ledgers.claim(a, &o.Ledger, limit, length, e.parent.UnreportedDivisor)
 		claim.Expected = min(claim.Expected, a.supply.limit)
 		after.Granted = o.Offer.Lease(h, claim, e.m.now)
+		if a.needsCredits() {
+			o.neededBy = h
+		} else if o.neededBy == h && a.want > 0 {
+			o.neededBy = 0
+		}
 		if !a.known && a.isIrrevocable { // recordAnswer has found no account.
 			o.RecordAnswer(h, true, e.m.now)
 		}

@@ -195,10 +195,23 @@ func (m *Machine) DenialAtHome(x *Part, now clock.Millis) (denial strategy.Decis
 	return denial, true
 }
 
-// hasEscrowFor reports whether the region has an escrow that could pay for a part.
+// hasEscrowFor reports whether the region has an escrow that could pay for a part. The record of an escrow outlasts its credits.
 func (e *regionEngine) hasEscrowFor(q *requestedPart) bool {
 	var buf [128]byte
-	return q.isServedFromEscrow() && e.findEscrow(escrowKey(buf[:0], q.policy.Name, false, q.key)) != nil
+	s := e.findEscrow(escrowKey(buf[:0], q.policy.Name, false, q.key))
+	return s != nil && q.isServedFromEscrow() && s.Holding().Unspent() > 0
+}
+
+// MayReplaceEscrow reports whether a home could take the place of this region's escrow for a key, as far as the region knows. That
+// requires that a recall can get all credits back from the region's holders, and that none of them depends on its credits.
+// MayReplaceEscrow only reads, and takes time linear in the number of holders.
+func (m *Machine) MayReplaceEscrow(policyName, key string) bool {
+	p := m.lookUpPolicy([]byte(policyName))
+	if !p.mayDelegate() || !m.MayBeHome() || m.regions.draining {
+		return false
+	}
+	s := m.regions.findEscrow(escrowKey(nil, policyName, p.rate != nil, key))
+	return s == nil || !s.isNeeded() && m.leased(p, &s.Ledger, m.now).Recallable >= s.Unspent()
 }
 
 // reportAsk tells the leader which keys the region lacks to decide a request with the given parts, if it could get all of them.

@@ -32,6 +32,10 @@ type EscrowState struct {
 	// Recalled is true while the parent wants the region's unspent credits back. AwaitsAnswers is true
 	// if one of the region's own holders has yet to answer a recall.
 	Recalled, AwaitsAnswers bool
+	// IsNeeded is true if a holder that cannot do without credits has some.
+	IsNeeded bool
+	// IsAtHome is true if the region is the key's home, and the key is not busy enough to leave it. Only Machine.Escrow sets it.
+	IsAtHome bool
 
 	// Limit is the key's limit, as far as the region knows it, and Cadence describes the policy.
 	// They are zero if the region has not inherited a policy with this name that serves leases. If
@@ -66,7 +70,9 @@ func (e *EscrowState) Unrecoverable() escrow.Credits {
 func (m *Machine) Escrow(name, key string) EscrowState {
 	var buf [128]byte
 	p := m.lookUpPolicy([]byte(name))
-	return m.escrowState(name, key, m.regions.findEscrow(escrowKey(buf[:0], name, p != nil && p.rate != nil, key)))
+	e := m.escrowState(name, key, m.regions.findEscrow(escrowKey(buf[:0], name, p != nil && p.rate != nil, key)))
+	e.IsAtHome = p != nil && m.homes.keepsFromEscrow(p, []byte(key))
+	return e
 }
 
 // Escrows calls f for each escrow, in the order of the snapshot, until f returns false.
@@ -94,7 +100,7 @@ func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	e.Expect, e.PreviousExpect = s.TotalExpected(), s.History().Demand
 	parent := &st.regions.parent
 	e.Current, e.LeaseLength = s.PolicyVersion == parent.Root.PolicyVersion && (!s.IsPending() || s.RaftTerm == parent.Term), s.LeaseLength
-	e.Recalled, e.AwaitsAnswers = s.IsRecalled(), s.AwaitsAnswers(st.now)
+	e.Recalled, e.AwaitsAnswers, e.IsNeeded = s.IsRecalled(), s.AwaitsAnswers(st.now), s.isNeeded()
 	return e
 }
 

@@ -261,7 +261,8 @@ func TestKeyWithExpiredReservationIsNotDelegated(t *testing.T) {
 	r := reserveOne(j.journal, "p", "k", 10)
 	j.pass(6000)
 	for _, want := range []clock.Millis{indefinitely, 0} {
-		if _, delay := (delegator{j.m}).exportKey(j.m.lookUpPolicy([]byte("p")), &AskedKey{Policy: "p", Key: "k", Cost: 1}); delay != want {
+		asked := &AskedKey{Policy: "p", Key: "k", Cost: 1}
+		if _, delay := (delegator{j.m}).exportKey(j.m.lookUpPolicy([]byte("p")), asked, false); delay != want {
 			t.Errorf("the key can be delegated in %d ms, want %d", delay, want)
 		}
 		settleOne(j.journal, r, 1)

@@ -93,6 +93,8 @@ type caller struct {
 	// Only mutant.GrantTwice uses it.
 	repeated bool
 	isRegion bool
+	// site is the name of the holder if that is a region, and otherwise "".
+	site string
 }
 
 // openSession finds or creates the session of an edge. claimed is the session ID that the edge
@@ -143,6 +145,9 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 		return caller{}, fmt.Errorf("session: %d, edge_id %q has %d now: %w", claimed, id, s.holder, ErrSession)
 	}
 	c := caller{holder: s.holder, newest: seq >= s.seq, repeated: seq <= s.seq, isRegion: s.isRegion}
+	if s.isRegion {
+		c.site, _ = RegionOf(string(id))
+	}
 	s.seq = max(s.seq, seq)
 	s.lastSeenAt = e.m.now
 	return c, nil

@@ -1355,6 +1355,9 @@ type LeaseRequest struct {
 	// return. If the region has no other unspent credits, it has answered the recall, and may be
 	// granted more. The unrecoverable credits still count as leased.
 	Unrecoverable int64 `protobuf:"varint,12,opt,name=unrecoverable,proto3" json:"unrecoverable,omitempty"`
+	// True if the holder needs the credits only because its requests cannot wait for the root. A region
+	// that is the key's home serves such requests too, so it need not keep an escrow for the holder.
+	AcceptsHome   bool `protobuf:"varint,13,opt,name=accepts_home,json=acceptsHome,proto3" json:"accepts_home,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1471,6 +1474,13 @@ func (x *LeaseRequest) GetUnrecoverable() int64 {
 		return x.Unrecoverable
 	}
 	return 0
+}
+
+func (x *LeaseRequest) GetAcceptsHome() bool {
+	if x != nil {
+		return x.AcceptsHome
+	}
+	return false
 }
 
 type ExchangeResponse struct {
@@ -2577,7 +2587,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\badmitted\x18\x03 \x01(\x03R\badmitted\x12(\n" +
 	"\x10denied_by_reason\x18\x05 \x03(\x03R\x0edeniedByReason\x12,\n" +
 	"\x12shadowed_by_reason\x18F \x03(\x03R\x10shadowedByReason\x12\x16\n" +
-	"\x06window\x18\x06 \x01(\tR\x06window\"\xe2\x02\n" +
+	"\x06window\x18\x06 \x01(\tR\x06window\"\x85\x03\n" +
 	"\fLeaseRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12&\n" +
@@ -2591,7 +2601,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x05leave\x18\n" +
 	" \x01(\bR\x05leave\x12 \n" +
 	"\virrevocable\x18\v \x01(\bR\virrevocable\x12$\n" +
-	"\runrecoverable\x18\f \x01(\x03R\runrecoverable\"\x80\x04\n" +
+	"\runrecoverable\x18\f \x01(\x03R\runrecoverable\x12!\n" +
+	"\faccepts_home\x18\r \x01(\bR\vacceptsHome\"\x80\x04\n" +
 	"\x10ExchangeResponse\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12B\n" +
 	"\x0flease_responses\x18\x02 \x03(\v2\x19.tkcoord.v1.LeaseResponseR\x0eleaseResponses\x12\x19\n" +
