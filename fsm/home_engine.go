@@ -61,10 +61,10 @@ type activity struct {
 }
 
 // A key is busy for busyPeriod ms after it has had busyCharges charges within that time, which is 100 a second. The region then
-// passes the lease requests of its edges on to the root, which ends the delegation. The home decides a smaller burst itself.
+// passes the lease requests of its edges on to the root, which ends the delegation.
 const (
-	busyCharges              = 1000
-	busyPeriod  clock.Millis = 10_000
+	busyCharges              = 200
+	busyPeriod  clock.Millis = 2000
 )
 
 // countCharge records a charge at now.

@@ -117,7 +117,8 @@ func (c regionClient) want(n int, req *tkcoordv1.ChargeRequest, want string) (re
 	c.t.Helper()
 	for i := range n {
 		var got string
-		if res, got = c.send(req); got != want {
+		res, got = c.send(req)
+		if got != want {
 			c.t.Fatalf("request %d of %v: got %q, want %q", i+1, req, got, want)
 		}
 	}

@@ -221,10 +221,7 @@ func TestUserMovesBetweenRegions(t *testing.T) {
 				})
 				time.Sleep(8 * time.Millisecond)
 			}
-			send(1, 1)
-			send(1, 1)
-			time.Sleep(time.Second)
-			for range 598 { // The key has just had its home in another region, so it gets an escrow instead of a new home.
+			for range 600 { // The key first gets a home, and an escrow only after about three seconds.
 				send(0, 1)
 			}
 			callers.Wait()

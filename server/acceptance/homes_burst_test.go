@@ -102,16 +102,6 @@ func TestKeyGoesHomeAfterABurst(t *testing.T) {
 	})
 }
 
-func TestSmallBurstIsDecidedAtHome(t *testing.T) {
-	runOnNode(t, burstPolicies, func(t *testing.T, root *servertest.Cluster) {
-		c := customer{t, "month", "k", sdk.newClients(newFarRegion(root, "eu"), 1)}
-		c.send(3, 2*time.Second)
-		if e := c.send(200, 2*time.Second); e.waited > 0 || c.send(3, 5*time.Second).waited > 0 || c.home(root.NewEdge().Keys()) != "eu" {
-			t.Errorf("the burst got %+v, and the key must keep its home", e)
-		}
-	})
-}
-
 func TestQuietKeyKeepsCreditsThatItNeeds(t *testing.T) {
 	runOnNode(t, burstPolicies, func(t *testing.T, root *servertest.Cluster) {
 		eu, us, keys := newFarRegion(root, "eu"), newFarRegion(root, "us"), root.NewEdge().Keys()

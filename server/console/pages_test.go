@@ -139,7 +139,7 @@ func TestEdgesAndRegions(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		b.get("/").want(200, "Admitted 5")
 		busy := region.NewEdge().Limiter("leased")
-		for range 300 { // The key earns an escrow.
+		for range 600 { // The key earns an escrow.
 			must(busy.Check(t.Context(), "bob", 1))
 			time.Sleep(5 * time.Millisecond)
 		}
