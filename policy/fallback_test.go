@@ -8,6 +8,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -90,7 +91,7 @@ func TestPlanStatesCostOfFallback(t *testing.T) {
 // A caller who takes every unit as soon as it is free gets no more in an hour than the plan has stated, and not much less.
 func TestMostUnitsInAnHour(t *testing.T) {
 	const hour, step = 3_600_000, 1000
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		spec := rapid.SampledFrom([]string{
 			"strategy: fixedWindow", "strategy: gcra, burst: 20", "strategy: tokenBucket", "strategy: slidingWindow, buckets: 2",
 			"strategy: slidingWindowLog", "strategy: leakyBucket, maxDelay: 10m",

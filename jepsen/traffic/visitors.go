@@ -109,7 +109,7 @@ func (c *visitClient) sendThroughSDK(v *history.Visit) (err error) {
 		}
 	}
 	v.Decision = strategy.Decision{
-		Allowed: d.Allowed, Reason: strategy.Reason(d.Reason), ResetAt: d.ResetAt.UnixMilli(), Fallback: d.Fallback,
+		Allowed: d.Allowed, Reason: d.Reason, ResetAt: d.ResetAt.UnixMilli(), Fallback: d.Fallback,
 	}
 	return err
 }
