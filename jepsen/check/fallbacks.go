@@ -21,8 +21,8 @@ const (
 	noticeTime = 4500 * time.Millisecond
 	// linkRecoveryTime is how long after a fault a region may still consider its parent lost.
 	linkRecoveryTime = 2 * reconnectTime
-	// stalledReply is the duration of an exchange from which on a cluster may have been too slow to keep its link. A
-	// region gives its parent up after 2 s.
+	// stalledReply is the shortest duration of an exchange that shows that a cluster may have been too slow to keep its link. A
+	// region declares its parent unreachable after 2 s without a reply.
 	stalledReply = 450 * time.Millisecond
 )
 
