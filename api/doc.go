@@ -7,7 +7,6 @@
 //   - tkcoordv1 has tkcoord's own services, for edges, regions, administrators and other nodes.
 //   - envoyv1 has the parts of Envoy's rate limit and quota services that a node implements.
 //
-// Package reason lists the error reasons and the metadata keys that the services use. Package wire
-// converts between the messages and the commands and results of the state machine; unlike the
-// other packages here, it is not a stable API. The services are implemented in server/rpc.
+// Package reason lists the error reasons and the metadata keys that the services use. The services
+// are implemented in server/rpc.
 package api

@@ -7,7 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/forecast"
+	"github.com/tkcoord/tkcoord/internal/forecast"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 

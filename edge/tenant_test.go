@@ -4,7 +4,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
 func TestTenantSeesItsShare(t *testing.T) {

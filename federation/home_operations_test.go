@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 func TestChangesOfAKeyReachItsHome(t *testing.T) {

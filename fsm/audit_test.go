@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
-	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
 )
 

@@ -7,8 +7,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // A prepaid balance is a ledger whose window ends at escrow.NoEnd. The sweep therefore never removes it, its debt lasts until a

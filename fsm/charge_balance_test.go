@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // TestBalancesAreLostOnlyWithConsent changes a balance of which nothing was spent yet.

@@ -5,8 +5,8 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/internal/mutant"
-	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // This file has the stage of a charging that recalls leases; ledger_recall.go explains recalls.

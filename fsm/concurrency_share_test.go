@@ -9,8 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
-	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
 )
 

@@ -7,7 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
 // Acquire is the command that requests permits under a policy's concurrency limit. Requests are

@@ -4,7 +4,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // A request for a key that is at home passes through the same stages as at the root. Only the key's usage, record and penalty

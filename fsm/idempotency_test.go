@@ -8,8 +8,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
-	"github.com/tkcoord/tkcoord/strategy"
 	"pgregory.net/rapid"
 )
 

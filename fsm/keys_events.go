@@ -6,7 +6,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
 // This file orders the changes of a key's record by the times of their events; see KeyChange.EventTime.

@@ -6,8 +6,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // A refund names the window of its charge by the ResetAt of the charge's decision. Under a policy with further windows, that is

@@ -6,7 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
 // A restart, which is a KeyChange with FieldRestart, ends the key's window under each limit that has billing days, and opens one

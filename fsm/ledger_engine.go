@@ -12,8 +12,8 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
-	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // ledgerEngine keeps the ledger of each key that is limited per window, except that the region

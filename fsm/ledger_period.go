@@ -3,7 +3,7 @@ package fsm
 import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
 // A ledger whose calendar window has ended becomes its key's previous period when the key opens another window, when a report

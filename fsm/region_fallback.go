@@ -7,7 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/mutant"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
 // A region derives a local policy from the fallback of each policy of the root; see policy_derived.go. While the region is cut off,

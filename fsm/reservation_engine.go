@@ -18,7 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/internal/mutant"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
 // reservationEngine keeps reservations: estimated costs that were set aside, and that a Settle corrects

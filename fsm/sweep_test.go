@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"fmt"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
 // The sweep cursor is part of the digest, so all releases must leave it at the same shard.

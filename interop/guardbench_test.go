@@ -12,9 +12,9 @@ import (
 	"github.com/platinummonkey/go-concurrency-limits/limiter"
 	"github.com/platinummonkey/go-concurrency-limits/strategy"
 	sdk "github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
-	"github.com/tkcoord/tkcoord/policy"
 	"golang.org/x/sync/semaphore"
 )
 

@@ -11,10 +11,10 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/debs"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
-	"github.com/tkcoord/tkcoord/strategy"
 	"pgregory.net/rapid"
 )
 

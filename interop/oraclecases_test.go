@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"pgregory.net/rapid"
 )
 

@@ -1,12 +1,12 @@
 package server
 
 import (
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/server/envoy"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/rpc"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // openEnvoy creates the server for the Envoy listener, if the node has one.

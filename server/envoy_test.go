@@ -7,7 +7,7 @@ import (
 	"testing/synctest"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/server/servertest"
 	"google.golang.org/grpc"
 )

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/preauth"
 	"github.com/tkcoord/tkcoord/server/rpc"

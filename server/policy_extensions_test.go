@@ -9,8 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/server/servertest"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 const windowsAndBlocks = `

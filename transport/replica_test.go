@@ -13,7 +13,7 @@ import (
 	"github.com/hashicorp/raft"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
 // A fullDisk takes a snapshot of at most room bytes.

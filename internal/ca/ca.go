@@ -20,7 +20,7 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 

@@ -4,8 +4,6 @@
 // fall into groups that take turns, because each group arrives while the batch of another one is in flight. If the next batch
 // waits until the callers that were just answered are back, the groups merge, and all of them pay the fixed cost together.
 // MySQL and PostgreSQL delay a group commit for the same reason, but by a fixed time.
-//
-// This package is not a stable API.
 package gather
 
 import "time"

@@ -11,8 +11,8 @@ import (
 	"runtime"
 	"time"
 
-	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"golang.org/x/sync/errgroup"
 )
 

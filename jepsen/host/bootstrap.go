@@ -7,9 +7,9 @@ import (
 	"os"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/policyproto"
 )
 
 // bootstrapRetryInterval is the pause between attempts to bootstrap the cluster. Nodes may take their

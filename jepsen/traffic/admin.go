@@ -7,11 +7,11 @@ import (
 	"sync"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/policyproto"
 	"github.com/tkcoord/tkcoord/jepsen/history"
-	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc"
 )
 

@@ -18,8 +18,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/memnet"
+	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/jepsen/raftlog"
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/transport"
 	"github.com/tkcoord/tkcoord/transport/store"

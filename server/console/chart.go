@@ -7,8 +7,8 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/server/monitor"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // totals sums requests.

@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // cutAfterMs is how long a region may be silent before its link is drawn as cut. A healthy region sends a

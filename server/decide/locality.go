@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // Locality counts the requests under the root's policies that a node of a region has received from its clients. Tests are not counted.

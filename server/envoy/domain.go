@@ -7,9 +7,9 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/server/envoy/descriptor"
-	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/structpb"

@@ -6,7 +6,7 @@ import (
 	"sync/atomic"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 	"google.golang.org/grpc/codes"

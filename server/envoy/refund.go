@@ -5,9 +5,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // A descriptor with is_negative_hits gives units back to its key, if its rule has Refunds. As in

@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/envoy/descriptor"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // With apply_on_stream_done, Envoy reports the cost of a request after the response, in a second

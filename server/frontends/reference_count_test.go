@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"time"
 
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // unlimited is the limit of a key that has none, as decisions report it.

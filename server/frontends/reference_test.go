@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // The reference is one central limiter without a network, a log, leases or caches. It states what a cluster

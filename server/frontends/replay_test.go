@@ -7,9 +7,9 @@ import (
 	"sort"
 	"strings"
 
-	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/replay"
-	"github.com/tkcoord/tkcoord/replay/trafficlog"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/replay"
+	"github.com/tkcoord/tkcoord/internal/replay/trafficlog"
 )
 
 // A recorded is a request or a settlement that a world has sent.

@@ -4,10 +4,10 @@ import (
 	"context"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/headers"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/jsonv1"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // setLimitHeaders adds the headers RateLimit* and Retry-After for a decision to the response of the operation that ctx

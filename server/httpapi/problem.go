@@ -12,8 +12,8 @@ import (
 
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/server/decide"
-	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 var (

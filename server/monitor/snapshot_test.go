@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")

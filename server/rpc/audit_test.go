@@ -10,9 +10,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/access"
 )
 
 func summarizeRecord(r *tkcoordv1.AuditRecord) string {

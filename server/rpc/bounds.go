@@ -5,8 +5,8 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // GetBounds reports the use of the state budget, from this node's replica, and of the bounds of this node.

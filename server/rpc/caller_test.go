@@ -4,7 +4,7 @@ import (
 	"context"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/access"
 	"google.golang.org/grpc/metadata"
 )
 

@@ -10,9 +10,9 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/server/decide"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // Under a strategy that refills, a denial often ends sooner than a cache could repeat it. The leader therefore keeps the

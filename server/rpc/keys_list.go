@@ -7,8 +7,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // ListKeys returns a page of keys from a scan of the leader's state.

@@ -8,10 +8,10 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/policyset"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // confineCounts returns an error, at the leader, if cmd would give units to a count that its caller may not change. Policies with the

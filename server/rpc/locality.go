@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"google.golang.org/grpc"
 )

@@ -6,8 +6,8 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // GetOccupancy returns how a concurrency limit is divided among its holders. The read is

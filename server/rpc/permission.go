@@ -5,10 +5,10 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/access"
 	"google.golang.org/grpc/health/grpc_health_v1"
 )
 

@@ -4,8 +4,8 @@ import (
 	"context"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // GetPolicyHistory returns one page of the versions of the policies. The read is linearizable.

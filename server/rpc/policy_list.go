@@ -5,8 +5,8 @@ import (
 	"context"
 	"strings"
 
-	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/policyproto"
 	"google.golang.org/protobuf/proto"
 )
 

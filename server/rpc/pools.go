@@ -8,12 +8,12 @@ import (
 	"sync"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/capacity"
+	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"google.golang.org/grpc/codes"
 )

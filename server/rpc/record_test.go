@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/server/monitor"
-	"github.com/tkcoord/tkcoord/strategy"
 	sdkmetric "go.opentelemetry.io/otel/sdk/metric"
 	"go.opentelemetry.io/otel/sdk/metric/metricdata"
 )

@@ -12,8 +12,8 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/code"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/docpage"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // userServices lists the services that users call. The others are for the SDK, nodes and regions. If

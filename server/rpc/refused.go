@@ -8,8 +8,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/access"
 )
 
 // maxRefusals bounds the number of entries in refusals. When it is reached, the least recently

@@ -6,11 +6,11 @@ import (
 
 	"google.golang.org/grpc/codes"
 
-	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // A region authenticates its own callers, but its parent believes nothing that the region says about them. A forwarded call gets the

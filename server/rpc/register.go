@@ -6,9 +6,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
+	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"

@@ -5,10 +5,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/access"
 )
 
 // Support staff cancel a reservation only if all of its estimates are under their policies, and each cancellation is audited once.

@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // GetShares returns how the budget of a fair share is divided among its tenants. The read is

@@ -6,9 +6,9 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"google.golang.org/grpc/status"
 )

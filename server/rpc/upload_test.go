@@ -3,8 +3,8 @@ package rpc
 import (
 	"testing"
 
-	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/access"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )

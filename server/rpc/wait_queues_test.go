@@ -5,7 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 func TestEdgesThatShareALeasedKeyArePostponedOnceInEachWindow(t *testing.T) {

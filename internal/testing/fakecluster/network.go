@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/internal/wire"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"

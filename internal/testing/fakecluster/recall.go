@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // maxParkTime bounds how long a call waits for recalls, as at a node.

@@ -21,100 +21,103 @@ const module = "github.com/tkcoord/tkcoord"
 const repositoryRoot = "../../.."
 
 // domain lists the packages that define limits and their arithmetic.
-const domain = "clock escrow strategy concurrency policy"
+const domain = "clock escrow internal/strategy concurrency internal/policy"
+
+// domainAndAPI adds the packages with the messages of the APIs, and those that convert them.
+const domainAndAPI = domain + " api internal/jsonv1 internal/policyproto internal/wire"
 
 // mayImport maps a directory to the project's packages that its non-test files may import, separated
 // by spaces. A key or a package stands for its whole directory tree, and the longest matching key
 // applies. A directory may always import the packages under its own key, and those in everywhere.
 var mayImport = map[string]string{
 	// The deterministic core.
-	"clock":       "",
-	"escrow":      "clock",
-	"forecast":    "clock escrow",
-	"strategy":    "clock escrow",
-	"concurrency": "clock escrow",
-	"policy":      domain + " internal/policyset internal/spelling internal/timezone",
-	"fsm":         domain + " api/policyproto internal/deadline internal/policyset",
+	"clock":             "",
+	"escrow":            "clock",
+	"internal/forecast": "clock escrow",
+	"internal/strategy": "clock escrow",
+	"concurrency":       "clock escrow",
+	"internal/policy":   domain + " internal/policyset internal/spelling internal/timezone",
+	"fsm":               domain + " internal/policyproto internal/deadline internal/policyset",
 
 	// The contract.
-	"api":             "",
-	"api/jsonv1":      "escrow policy strategy api/throttlekitv1 api/tkcoordv1",
-	"api/policyproto": domain + " api/tkcoordv1",
-	"api/wire":        domain + " api fsm internal/memory internal/timezone",
+	"api":                  "",
+	"internal/jsonv1":      "escrow internal/policy internal/strategy api/throttlekitv1 api/tkcoordv1",
+	"internal/policyproto": domain + " api/tkcoordv1",
+	"internal/wire":        domain + " api internal/policyproto fsm internal/memory internal/timezone",
 
 	// The SDK.
-	"edge": "clock escrow strategy forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
+	"edge": "clock escrow internal/strategy internal/forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
 		"edge/internal/middleware internal/deadline internal/edgehook internal/nodeaddr internal/pki internal/secretfile",
 	"edge/internal":            "clock concurrency api/tkcoordv1 edge internal/private server server/servertest",
 	"edge/internal/middleware": "edge",
 
 	// The Raft node.
-	"transport": "clock escrow policy access api/tkcoordv1 fsm transport " +
+	"transport": "clock escrow internal/policy internal/access api/tkcoordv1 fsm transport " +
 		"internal/capacity internal/gather internal/handshake internal/health internal/loglimit internal/memory internal/pki",
 	"transport/internal":   "internal/loglimit",
 	"transport/store":      "fsm transport/internal",
 	"transport/gossip":     "transport/internal internal/handshake internal/loglimit internal/preauth",
-	"transport/stream":     "access fsm transport/internal transport/store internal/handshake internal/pki internal/preauth",
+	"transport/stream":     "internal/access fsm transport/internal transport/store internal/handshake internal/pki internal/preauth",
 	"transport/membership": "transport/internal transport/gossip transport/stream internal/loglimit",
 
 	// The server and its command line.
-	"access":           "internal/policyset internal/secretfile",
-	"federation":       domain + " api forecast fsm transport internal/deadline",
-	"server/admission": "api/reason api/wire transport internal/bound internal/capacity internal/loglimit",
-	"server/console":   domain + " access api server/monitor server/rpc internal/health internal/memory internal/policytext",
-	"server/httpapi":   domain + " api edge fsm server/admission server/console server/decide server/rpc internal/preauth",
+	"internal/access":  "internal/policyset internal/secretfile",
+	"federation":       domainAndAPI + " internal/forecast fsm transport internal/deadline",
+	"server/admission": "api/reason internal/wire transport internal/bound internal/capacity internal/loglimit",
+	"server/console":   domainAndAPI + " internal/access server/monitor server/rpc internal/health internal/memory internal/policytext",
+	"server/httpapi":   domainAndAPI + " edge fsm server/admission server/console server/decide server/rpc internal/preauth",
 	"server/decide":    domain + " api/reason api/tkcoordv1 fsm transport server/admission",
-	"server/monitor":   "strategy",
+	"server/monitor":   "internal/strategy",
 	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private",
-	"server/rpc": domain +
-		" access api fsm transport server/admission server/decide server/monitor internal/policyset " +
+	"server/rpc": domainAndAPI +
+		" internal/access fsm transport server/admission server/decide server/monitor internal/policyset " +
 		"internal/capacity internal/gather internal/handshake internal/health internal/pki internal/preauth internal/rpclimit",
-	"server/envoy": domain + " access api/envoyv1 edge fsm server/admission server/decide " +
+	"server/envoy": domain + " internal/access api/envoyv1 edge fsm server/admission server/decide " +
 		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
 	"server": domain +
-		" access api/tkcoordv1 api/wire federation fsm transport server/admission server/envoy server/httpapi server/monitor " +
-		"server/rpc server/console server/tier internal/handshake internal/health internal/pki internal/preauth",
-	"replay":            domain + " edge/clientip fsm server/envoy/descriptor",
-	"server/servertest": domain + " api edge fsm server transport internal/memnet",
-	"cmd": domain + " access api edge federation fsm replay server transport internal/ca internal/faulthook " +
+		" internal/access api/tkcoordv1 internal/wire federation fsm transport server/admission server/envoy server/httpapi " +
+		"server/monitor server/rpc server/console server/tier internal/handshake internal/health internal/pki internal/preauth",
+	"internal/replay":   domain + " edge/clientip fsm server/envoy/descriptor",
+	"server/servertest": domainAndAPI + " edge fsm server transport internal/memnet",
+	"cmd": domainAndAPI + " internal/access edge federation fsm internal/replay server transport internal/ca internal/faulthook " +
 		"internal/health internal/memory internal/nodeaddr internal/pki internal/policyset internal/policytext internal/ports " +
 		"internal/secretfile internal/spelling internal/wan",
 
 	// Internal packages. Those that are not listed import nothing of the project.
 	"internal/capacity":                     "internal/loglimit",
-	"internal/ca":                           "access internal/pki",
-	"internal/edgehook":                     "clock escrow strategy api/tkcoordv1",
-	"internal/testing/fakecluster/fakenode": domain + " api fsm transport server/decide internal/testing/fakecluster",
+	"internal/ca":                           "internal/access internal/pki",
+	"internal/edgehook":                     "clock escrow internal/strategy api/tkcoordv1",
+	"internal/testing/fakecluster/fakenode": domainAndAPI + " fsm transport server/decide internal/testing/fakecluster",
 	"internal/faulthook":                    "clock",
 	"internal/handshake":                    "internal/pki",
 	"internal/health":                       "api/tkcoordv1 internal/memory",
 	"internal/pki":                          "internal/secretfile",
-	"internal/policytext":                   "policy",
+	"internal/policytext":                   "internal/policy",
 	"internal/preauth":                      "internal/deadline internal/handshake",
 	"internal/timezone":                     "escrow",
 	"internal/private":                      "api/tkcoordv1 clock edge internal/edgehook",
 
 	// Test helpers. See also TestProductImportsNoTestHelper.
 	"internal/testing":             "",
-	"internal/testing/catest":      "access internal/ca internal/pki",
-	"internal/testing/fakecluster": domain + " api fsm",
+	"internal/testing/catest":      "internal/access internal/ca internal/pki",
+	"internal/testing/fakecluster": domainAndAPI + " fsm",
 
 	// Programs that use the product from the outside.
 	"examples": "edge",
 	"interop":  "edge jepsen/history jepsen/host internal/testing/debs internal/ports internal/testing/testenv",
-	"jepsen":   domain + " access api edge federation fsm server transport internal",
+	"jepsen":   domainAndAPI + " internal/access edge federation fsm server transport internal",
 }
 
 // everywhere lists the leaf packages that every directory may import.
 var everywhere = []string{"internal/bound", "internal/mutant"}
 
 // corePackages must be deterministic: they use no clock, I/O, randomness or concurrency.
-var corePackages = strings.Fields(domain + " forecast fsm internal/bound internal/deadline")
+var corePackages = strings.Fields(domain + " internal/forecast fsm internal/bound internal/deadline")
 
 // floatPackages are the core packages that may use float64. The ThrottleKit contract defines the
 // strategies and the adaptive limit in IEEE doubles, with a fixed order of operations. Package policy
 // only stores such numbers, and the results of package forecast are not replicated.
-var floatPackages = []string{"forecast", "strategy", "concurrency", "policy"}
+var floatPackages = []string{"internal/forecast", "internal/strategy", "concurrency", "internal/policy"}
 
 // impureImports are forbidden in the core. The one exception is sync/atomic in package escrow, because
 // many goroutines of an edge spend from one lease.

@@ -13,7 +13,7 @@ import (
 )
 
 // replicated are the packages that replicas execute.
-var replicated = []string{"clock", "escrow", "strategy", "fsm", "api/policyproto"}
+var replicated = []string{"clock", "escrow", "internal/strategy", "fsm", "internal/policyproto"}
 
 // anyOrder marks a range over a map whose order cannot reach the state. It stands
 // in the line or in the one above, with the reason.

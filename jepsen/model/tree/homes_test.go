@@ -9,8 +9,8 @@ import (
 	"unsafe"
 
 	"github.com/tkcoord/tkcoord/internal/mutant"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 var homeWalks = flag.Int("home-walks", 30, "random runs of TestHomeWalks")

@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // This file has the operator who changes the key at the root, and the world's own account of what the key

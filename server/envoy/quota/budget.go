@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/server/envoy/descriptor"
 )
 

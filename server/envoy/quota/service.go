@@ -23,8 +23,8 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
+	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/private"
-	"github.com/tkcoord/tkcoord/policy"
 	"golang.org/x/time/rate"
 )
 

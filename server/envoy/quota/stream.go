@@ -16,7 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
 // A Conn is the RLQS stream of one Envoy. Both methods must return once the stream's context has

@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A world simulates three nodes and several Envoys that share one budget, on virtual time.

@@ -9,9 +9,9 @@ import (
 	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 func (n *testNode) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest) (*tkcoordv1.GetAuditResponse, error) {

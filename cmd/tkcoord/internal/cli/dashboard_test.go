@@ -11,9 +11,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/ca"
 )
 

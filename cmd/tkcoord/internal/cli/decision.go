@@ -8,11 +8,11 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/internal/jsonv1"
+	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/internal/wire"
 	"google.golang.org/grpc"
 )
 

@@ -15,13 +15,13 @@ import (
 	"github.com/hashicorp/memberlist"
 	"google.golang.org/grpc"
 
-	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/memory"
 	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/ports"
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/transport"
 )

@@ -12,9 +12,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/jsonv1"
 )
 
 var manyRecords = flag.Int("records", 0, "run TestManyKeyRecords with this number of key records")

@@ -4,7 +4,7 @@ import (
 	"fmt"
 
 	"github.com/spf13/cobra"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
 func newPolicyConvertCommand(a *cli) *cobra.Command {

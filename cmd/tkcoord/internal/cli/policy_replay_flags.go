@@ -12,9 +12,9 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/replay"
-	"github.com/tkcoord/tkcoord/replay/trafficlog"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/replay"
+	"github.com/tkcoord/tkcoord/internal/replay/trafficlog"
 )
 
 // replayHelp is the part of the help of tkcoord policy plan that describes replayFlags.

@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/replay/trafficlog"
+	"github.com/tkcoord/tkcoord/internal/replay/trafficlog"
 )
 
 func hourlyLimit(n int) string {

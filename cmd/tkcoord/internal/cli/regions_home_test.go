@@ -5,9 +5,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/jsonv1"
 )
 
 // wantSays checks the exit code of a command, and that its output contains the texts.

@@ -4,8 +4,8 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/internal/health"
+	"github.com/tkcoord/tkcoord/internal/jsonv1"
 )
 
 // A statusReport is the output of tkcoord status. It is the status of the node with the most recent

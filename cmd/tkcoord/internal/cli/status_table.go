@@ -9,8 +9,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/internal/health"
+	"github.com/tkcoord/tkcoord/internal/jsonv1"
 )
 
 // write prints the report as text, with the conditions first.

@@ -1,0 +1,89 @@
+package jsonv1
+
+import (
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/strategy"
+)
+
+// A Subject names one key of one policy.
+type Subject struct {
+	Policy string `json:"policy" minLength:"1" example:"api" doc:"The name of the policy."`
+	Key    string `json:"key" example:"ann" doc:"Whose usage is counted, such as a customer's ID. It may be any string."`
+}
+
+// A Decision is the answer for one key.
+type Decision struct {
+	Allowed      bool   `json:"allowed" doc:"Whether the request may proceed."`
+	Reason       string `json:"reason" example:"LIMIT" doc:"NONE, or why the request was refused, such as LIMIT, BLOCKED or UNAVAILABLE."`
+	Window       string `json:"window,omitempty" doc:"The further window of the policy that has denied the request, if one has."`
+	Limit        int64  `json:"limit" doc:"The key's limit, or the burst of a bucket."`
+	Remaining    int64  `json:"remaining" doc:"How many more requests with a cost of 1 would be allowed now."`
+	RetryAfterMs int64  `json:"retry_after_ms" doc:"How long a denied request must wait. It is 0 if waiting does not help."`
+	ResetAtMs    int64  `json:"reset_at_ms" doc:"When the key has its whole limit again, or 0 if that is unknown or never."`
+	ResetAfterMs int64  `json:"reset_after_ms" doc:"The time from now until reset_at_ms."`
+	DelayMs      int64  `json:"delay_ms,omitempty" doc:"With self_paced, how long an allowed request must wait before it proceeds."`
+	Shadow       bool   `json:"shadow,omitempty" doc:"True if only shadow mode allows the request. reason says why it would be denied."`
+	Unenforced   bool   `json:"unenforced,omitempty" doc:"True if the numbers describe a limit in shadow mode. Do not show them to users."`
+	Fallback     bool   `json:"fallback,omitempty" doc:"True if the region is cut off, and the numbers are those of the policy's fallback."`
+
+	RemainingIsEstimate bool `json:"remaining_is_estimate" doc:"False if remaining is exact. For a busy key, it may be too high."`
+}
+
+// A PartDecision is the answer for one part of a stack.
+type PartDecision struct {
+	Subject
+	Decision
+}
+
+// A CheckResponse is the answer to a check. For a stack, its decision is that of the binding part.
+type CheckResponse struct {
+	Decision
+	BindingPolicy string         `json:"binding_policy,omitempty" doc:"For a stack, the policy that denied it or has the least left."`
+	Parts         []PartDecision `json:"parts,omitempty" doc:"For a stack, the decision of each part, in the order of the request."`
+}
+
+// A ReserveResponse is the answer to a reservation.
+type ReserveResponse struct {
+	CheckResponse
+	ID          string `json:"id,omitempty" doc:"Names the reservation in its settlement, at any node. A denial has no id."`
+	ExpiresAtMs int64  `json:"expires_at_ms,omitempty" doc:"When the estimates are charged, unless the reservation has been settled."`
+}
+
+// A Settlement is the answer to a settlement.
+type Settlement struct {
+	Costs    []int64 `json:"costs" doc:"The cost that was charged for each part."`
+	Repeated bool    `json:"repeated" doc:"True if the reservation had been settled with the same costs, or canceled. Nothing has changed."`
+	Late     bool    `json:"late" doc:"True if the reservation had expired. Only estimates under fixed windows were corrected."`
+	Canceled bool    `json:"canceled,omitempty" doc:"True if an operator has canceled the reservation."`
+}
+
+// DecisionOf converts d at the time nowMs, in Unix ms.
+func DecisionOf(d strategy.Decision, nowMs int64) Decision {
+	out := Decision{
+		Allowed: d.Allowed, Reason: d.Reason.String(), Limit: d.Limit, Remaining: d.Remaining, RetryAfterMs: d.RetryAfter,
+		ResetAtMs: d.ResetAt, ResetAfterMs: max(0, d.ResetAt-nowMs), DelayMs: int64(d.Delay),
+		Shadow: d.Shadowed(), Unenforced: d.Unenforced, RemainingIsEstimate: d.RemainingIsEstimate, Window: d.Window, Fallback: d.Fallback,
+	}
+	if out.Allowed {
+		out.RetryAfterMs = 0
+	}
+	return out
+}
+
+// CheckResponseOf converts v at the time nowMs, in Unix ms. subjects has an element for each part
+// of the request. If v does not have as many parts, the result lists none.
+func CheckResponseOf(v strategy.StackDecision, subjects []Subject, nowMs int64) CheckResponse {
+	out := CheckResponse{Decision: DecisionOf(v.Decision(), nowMs)}
+	if len(subjects) > 1 && len(v.Parts) == len(subjects) {
+		out.BindingPolicy = subjects[v.Binding].Policy
+		for i, d := range v.Parts {
+			out.Parts = append(out.Parts, PartDecision{subjects[i], DecisionOf(d, nowMs)})
+		}
+	}
+	return out
+}
+
+// SettlementOf converts res.
+func SettlementOf(res *tkcoordv1.SettleResponse) Settlement {
+	return Settlement{Costs: res.Costs, Repeated: res.Repeated, Late: res.Late, Canceled: res.Canceled}
+}
