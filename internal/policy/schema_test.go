@@ -59,9 +59,9 @@ var topLevelKey = regexp.MustCompile(`(?:policies|domains|limiters|descriptors)"
 // native file that it is converted to.
 func TestSchemaAcceptsValidFiles(t *testing.T) {
 	validate, checked := newValidator(t), 0
-	err := filepath.WalkDir("..", func(path string, entry fs.DirEntry, err error) error {
+	err := filepath.WalkDir("../..", func(path string, entry fs.DirEntry, err error) error {
 		if err != nil || entry.IsDir() {
-			if err == nil && path != ".." && (strings.HasPrefix(entry.Name(), ".") || entry.Name() == "node_modules") {
+			if err == nil && path != "../.." && (strings.HasPrefix(entry.Name(), ".") || entry.Name() == "node_modules") {
 				return fs.SkipDir
 			}
 			return err
