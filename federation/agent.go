@@ -62,12 +62,13 @@ func Open(node *transport.Node, cfg Config) (*Agent, error) {
 	if len(cfg.Addresses) == 0 {
 		return nil, errors.New("parent: want at least one address")
 	}
-	peers, err := newPeers(cfg.Addresses, cfg.Options)
+	a := &Agent{cfg: cfg, node: node}
+	peers, err := newPeers(cfg.Addresses, cfg.Options, a.identity)
 	if err != nil {
 		return nil, fmt.Errorf("parent: %w", err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	a := &Agent{cfg: cfg, node: node, peers: peers, stopFollowing: cancel}
+	a.peers, a.stopFollowing = peers, cancel
 	a.following.Go(func() { a.followKeyChanges(ctx) })
 	a.following.Go(func() { a.keepPinging(ctx) })
 	node.UseAgent(a)

@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/deadline"
+	"github.com/tkcoord/tkcoord/internal/fairqueue"
 	"github.com/tkcoord/tkcoord/internal/forecast"
 )
 
@@ -54,7 +55,7 @@ type budget struct {
 
 	heapHandle deadline.Handle // the position in Leader.schedule
 	// queue is the queue in which the budget has waited for its review since dueAt, or nil.
-	queue *fairQueue[*budget]
+	queue *fairqueue.Queue[*budget]
 	place *list.Element
 	dueAt clock.Millis
 }
@@ -192,7 +193,7 @@ func (l *Leader) queueDueBudgets(now clock.Millis) {
 		if b.recalled || b.reportAt != 0 {
 			b.queue = &l.dueRecalled
 		}
-		b.place = b.queue.push(b.policy, b)
+		b.place = b.queue.Push(b.policy, b)
 	}
 }
 
@@ -200,10 +201,10 @@ func (l *Leader) queueDueBudgets(now clock.Millis) {
 // come first, and within each queue the policies take turns.
 func (l *Leader) takeDueBudgets() (due []*budget) {
 	bytes := 0
-	for _, queue := range []*fairQueue[*budget]{&l.dueRecalled, &l.due} {
-		for queue.size > 0 && len(due) < fsm.MaxLeaseRequests && bytes < maxRequestBytes {
-			policy, _ := queue.nextTurn(nil)
-			b := queue.pop(policy)
+	for _, queue := range []*fairqueue.Queue[*budget]{&l.dueRecalled, &l.due} {
+		for queue.Len() > 0 && len(due) < fsm.MaxLeaseRequests && bytes < maxRequestBytes {
+			policy, _ := queue.NextTurn(nil)
+			b := queue.Pop(policy)
 			b.queue, b.place = nil, nil
 			due, bytes = append(due, b), bytes+len(b.policy)+len(b.key)+leaseRequestBytes
 		}

@@ -51,20 +51,18 @@
 //	handover.go  how a key that has become quiet gives up its escrow for a home
 //	recall.go    answering the parent's recalls
 //	drain.go     giving up credits while the region is drained
-//	queue.go     the queue in which policies take turns
 //	share.go     reports on concurrency limits
 //	mirror.go    copying the root's policies
 //	local.go     reporting the names of the region's own policies
 //
 // An [Agent] runs a Leader inside a node:
 //
-//	agent.go           Agent: its lifetime and statistics
-//	forward.go         calls that are forwarded to the root, and their retries
-//	forward_stream.go  the stream that carries them
-//	ping.go            checking that the addresses belong to the parent
-//	keychanges.go      the parent's notices of changed keys
-//	leader_loop.go     the goroutines and gRPC calls of one term
-//	peers.go           the connections to the parent's nodes
+//	agent.go        Agent: its lifetime and statistics
+//	forward.go      calls that are forwarded to the root with package callstream, and their retries
+//	ping.go         checking that the addresses belong to the parent
+//	keychanges.go   the parent's notices of changed keys
+//	leader_loop.go  the goroutines and gRPC calls of one term
+//	peers.go        the connections to the parent's nodes
 //
 // docs/operators/regions.md is the guide for operators, and docs/decisions/regions.md gives the reasons for
 // the design.

@@ -15,10 +15,26 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/callstream"
+	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// Forward implements rpc.Parent. It sends a call to the parent, and retries at other nodes of the
+// maxSilence is for how long beyond a round trip a node of the parent may owe replies before calls go to another.
+const maxSilence = 500 * time.Millisecond
+
+// streamOptions returns the options of the streams on which a region forwards calls. A round trip is long, so
+// a request is sent without waiting for earlier replies.
+func streamOptions(identity func() *tkcoordv1.RegionIdentity) callstream.Options {
+	return callstream.Options{
+		MaxCalls: wire.MaxForwardedCalls, MaxBytes: 64 << 10,
+		MaxCallsInFlight: 1 << 14, // This lets one policy make 54,000 calls a second at a round trip of 150 ms.
+		MaxQueuedCalls:   1 << 16,
+		Complete:         func(req *tkcoordv1.ForwardRequest) { req.Identity = identity() },
+	}
+}
+
+// Forward implements route.Parent. It sends a call to the parent, and retries at other nodes of the
 // parent until ctx ends or the parent is declared unreachable. A call whose outcome is unknown is
 // retried only if it is repeatable.
 func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, repeatable, highPriority bool) (*tkcoordv1.Reply, error) {
@@ -26,7 +42,8 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 	if !highPriority { // A request for a lock may wait at the root by design.
 		defer a.backlog.remove(a.backlog.add())
 	}
-	batch, maySkipLog := c.Batch, c.MaySkipLog
+	batch := c.Batch // A stream may abbreviate the header.
+	deadline, _ := ctx.Deadline()
 	for last, pause := region.ErrParentUnreachable, retryPause; ; pause = min(2*pause, 8*retryPause) {
 		var parent region.ParentState
 		var mayDecide bool
@@ -37,7 +54,10 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 		if to, ready := a.peers.pick(); ready {
 			roundTrip := time.Duration(parent.RoundTrip()) * time.Millisecond
 			mayHaveRun := errors.Is(last, transport.ErrOutcomeUnknown)
-			attempt := &forwardedCall{policy: policy, call: c, batch: batch, maySkipLog: maySkipLog && !mayHaveRun, roundTrip: roundTrip}
+			if mayHaveRun {
+				c.MaySkipLog = false
+			}
+			attempt := &callstream.Call{Message: c, Policy: policy, Deadline: deadline, RoundTrip: roundTrip}
 			reply, err := a.forwardOnce(ctx, to, attempt, highPriority)
 			switch {
 			case mayHaveRun && (errors.Is(err, transport.ErrOverloaded) || codeOf(reply) == codes.ResourceExhausted):
@@ -50,6 +70,8 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 					return nil, last
 				}
 			}
+			c = proto.CloneOf(c) // The stream of the failed attempt may still be encoding the message.
+			c.Batch = batch
 		}
 		if ctx.Err() != nil || !sleep(ctx, pause) {
 			return nil, fmt.Errorf("%w: %w", last, ctx.Err())
@@ -58,20 +80,21 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 }
 
 // forwardOnce sends a call to one node of the parent, and returns the same errors as
-// callStream.send. If that node may be at fault, later calls go to another one.
-func (a *Agent) forwardOnce(ctx context.Context, to *peer, c *forwardedCall, highPriority bool) (*tkcoordv1.Reply, error) {
-	stream := to.streamFor(highPriority, a.identity)
-	if stream == nil {
-		return nil, errNotExecuted
+// callstream.Call.Await. If that node may be at fault, later calls go to another one.
+func (a *Agent) forwardOnce(ctx context.Context, to *peer, c *callstream.Call, highPriority bool) (reply *tkcoordv1.Reply, err error) {
+	stream, err := to.streamFor(highPriority)
+	if err != nil {
+		return nil, callstream.ErrNotExecuted
 	}
-	reply, err := stream.send(ctx, c)
-	if errors.Is(err, errRefused) {
+	err = stream.Send(c)
+	if err == nil {
+		reply, err = c.Await(ctx)
+	}
+	code := codeOf(reply)
+	isCutFromLeader := code == codes.Unavailable || code == codes.Unknown
+	isSilent := err != nil && stream.HasFailed(c.RoundTrip+maxSilence) // A caller's short deadline says nothing about the node.
+	if isCutFromLeader || isSilent || errors.Is(err, callstream.ErrRefused) {
 		a.peers.markFailed(to)
-		return nil, err
-	}
-	// A caller's short deadline says nothing about the node.
-	if code := codeOf(reply); code == codes.Unavailable || code == codes.Unknown || err != nil && stream.hasFailed(c.roundTrip) {
-		a.peers.markFailed(to) // The node may be partitioned from its leader.
 	}
 	return reply, err
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/deadline"
+	"github.com/tkcoord/tkcoord/internal/fairqueue"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
@@ -71,7 +72,7 @@ type Leader struct {
 	// Each budget is either in schedule, by the time of its next review, or waits for that review in due
 	// or, if the parent waits for its answer, in dueRecalled.
 	schedule         deadline.Heap[clock.Millis, *budget]
-	due, dueRecalled fairQueue[*budget]
+	due, dueRecalled fairqueue.Queue[*budget]
 	// recalls holds the parent's notices that are not in the log yet.
 	recalls []fsm.CreditReturn
 
@@ -200,7 +201,7 @@ func (l *Leader) earliestRequest(p *region.ParentState) clock.Millis {
 
 // nextDue returns when Next may have a request, after it has found none at now.
 func (l *Leader) nextDue(now clock.Millis, mayReport bool) clock.Millis {
-	if l.due.size+l.dueRecalled.size > 0 {
+	if l.due.Len()+l.dueRecalled.Len() > 0 {
 		return now
 	}
 	due := l.heartbeatAt
@@ -220,12 +221,12 @@ func (l *Leader) nextDue(now clock.Millis, mayReport bool) clock.Millis {
 
 func (l *Leader) publishBacklog() {
 	since := clock.MaxInstant
-	for _, queue := range []*fairQueue[*budget]{&l.due, &l.dueRecalled} {
-		queue.eachOldest(func(b *budget) { since = min(since, b.dueAt) })
+	for _, queue := range []*fairqueue.Queue[*budget]{&l.due, &l.dueRecalled} {
+		queue.EachOldest(func(b *budget) { since = min(since, b.dueAt) })
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.backlog, l.backlogSince = l.due.size+l.dueRecalled.size, since
+	l.backlog, l.backlogSince = l.due.Len()+l.dueRecalled.Len(), since
 }
 
 // Backlog describes the keys that wait for their turn to be included in a request.
@@ -380,7 +381,7 @@ func (l *Leader) startNewSession(generation uint64) error {
 	clear(l.budgets)
 	clear(l.budgetsOf)
 	l.schedule.Clear()
-	l.due, l.dueRecalled, l.recalls = fairQueue[*budget]{}, fairQueue[*budget]{}, nil
+	l.due, l.dueRecalled, l.recalls = fairqueue.Queue[*budget]{}, fairqueue.Queue[*budget]{}, nil
 	l.heartbeatAt, l.local = 0, localReporter{}
 	return l.log.Commit(fsm.ParentLost{Lost: fsm.LostSession, Incarnation: l.newIncarnation(), Generation: generation})
 }

@@ -8,11 +8,13 @@ import (
 	"sync"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/keepalive"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/callstream"
 )
 
 // A peer is one node of the parent.
@@ -23,50 +25,30 @@ type peer struct {
 	// checks carries the forwarded calls of normal priority, so that the region's exchanges do not
 	// wait behind them.
 	checks *grpc.ClientConn
-
-	mu sync.Mutex // guards streams
-	// streams holds the open stream of forwarded calls on each connection. It is nil after close.
-	streams map[*grpc.ClientConn]*callStream
-	running sync.WaitGroup
+	// streams has the stream of forwarded calls on each of the two connections.
+	streams *callstream.Pool[*grpc.ClientConn]
 }
 
-// streamFor returns the stream for forwarded calls of a priority, and opens one if necessary. It
-// returns nil if the peer is closed. The function who returns the region's identity.
-func (p *peer) streamFor(highPriority bool, who func() *tkcoordv1.RegionIdentity) *callStream {
-	conn := p.checks
+// streamFor returns the stream for calls of the given priority. It fails after close.
+func (p *peer) streamFor(highPriority bool) (*callstream.Stream, error) {
 	if highPriority {
-		conn = p.conn
+		return p.streams.Get(p.conn)
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	s := p.streams[conn]
-	if s == nil && p.streams != nil {
-		s = newCallStream(who)
-		p.streams[conn] = s
-		p.running.Go(func() {
-			err := s.run(tkcoordv1.NewRegionClient(conn))
-			p.mu.Lock()
-			delete(p.streams, conn)
-			p.mu.Unlock()
-			s.failPending(err)
-		})
-	}
-	return s
+	return p.streams.Get(p.checks)
 }
 
 // close closes the connections, which ends the streams.
 func (p *peer) close() error {
-	p.mu.Lock()
-	p.streams = nil
-	p.mu.Unlock()
-	defer p.running.Wait()
+	defer p.streams.Close()
 	return errors.Join(p.conn.Close(), p.checks.Close())
 }
 
 // peers holds a connection to each known node of the parent. All connections are kept open, because
 // opening one across a WAN takes longer than an election. It is safe for concurrent use.
 type peers struct {
-	options []grpc.DialOption
+	// identity returns the identity that the forwarded calls carry.
+	identity func() *tkcoordv1.RegionIdentity
+	options  []grpc.DialOption
 	// configured is the number of peers at the front of all that come from Config.Addresses. The
 	// others were learned from replies that named the parent's leader.
 	configured int
@@ -85,8 +67,9 @@ const (
 	maxPolicyBytes = 256 << 20
 )
 
-func newPeers(addresses []string, options []grpc.DialOption) (*peers, error) {
-	p := &peers{configured: len(addresses), next: rand.N(len(addresses)), options: append([]grpc.DialOption{
+func newPeers(addresses []string, options []grpc.DialOption, identity func() *tkcoordv1.RegionIdentity) (*peers, error) {
+	p := &peers{identity: identity, configured: len(addresses), next: rand.N(len(addresses))}
+	p.options = append([]grpc.DialOption{
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 3 * time.Second, PermitWithoutStream: true}),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{
@@ -99,7 +82,7 @@ func newPeers(addresses []string, options []grpc.DialOption) (*peers, error) {
 		grpc.WithStaticStreamWindowSize(4 << 20), grpc.WithStaticConnWindowSize(8 << 20),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxPolicyBytes)),
 		grpc.WithDisableRetry(), grpc.WithIdleTimeout(0), grpc.WithDisableServiceConfig(), grpc.WithNoProxy(),
-	}, options...)}
+	}, options...)
 	for _, a := range addresses {
 		if err := p.add(a); err != nil {
 			return nil, errors.Join(err, p.close())
@@ -121,7 +104,9 @@ func (p *peers) add(address string) error {
 	checks.Connect()
 	p.all = append(p.all, &peer{
 		RegionClient: tkcoordv1.NewRegionClient(conn), address: address, conn: conn, checks: checks,
-		streams: make(map[*grpc.ClientConn]*callStream),
+		streams: callstream.NewPool(func(conn *grpc.ClientConn) (callstream.Opener, callstream.Options, error) {
+			return tkcoordv1.NewRegionClient(conn).Forward, streamOptions(p.identity), nil
+		}),
 	})
 	return nil
 }

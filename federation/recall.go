@@ -41,7 +41,7 @@ func (l *Leader) HandleRecall(policy, key string, returnCredits bool) {
 	}
 	l.recalls = append(l.recalls, fsm.CreditReturn{Policy: policy, Key: key, Recall: kind})
 	if b.queue == &l.due {
-		b.queue.remove(policy, b.place)
+		b.queue.Remove(policy, b.place)
 		b.queue, b.place = nil, nil
 	}
 	l.scheduleBy(b, now)

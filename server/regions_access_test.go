@@ -68,7 +68,7 @@ func (r *rogueRegion) forward(c *tkcoordv1.Call, req proto.Message) string {
 	stream, err := r.client.Forward(r.Context())
 	r.must(stream, err)
 	calls := []*tkcoordv1.ForwardedCall{{Call: c, TimeoutMs: 10_000}}
-	r.must(nil, stream.Send(&tkcoordv1.RegionForwardRequest{Identity: r.identity, Calls: calls}))
+	r.must(nil, stream.Send(&tkcoordv1.ForwardRequest{Identity: r.identity, Calls: calls}))
 	res, err := stream.Recv()
 	r.must(res, err)
 	var s spb.Status

@@ -21,78 +21,6 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// RegionIdentity identifies the calling region and the parent that it means to call.
-type RegionIdentity struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name of the region.
-	Region string `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
-	// The ID and the generation of the region's own cluster.
-	ClusterId  string `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	Generation uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
-	// The ID of the parent's cluster. It is empty until the parent has responded for the first time.
-	ParentId      string `protobuf:"bytes,4,opt,name=parent_id,json=parentId,proto3" json:"parent_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RegionIdentity) Reset() {
-	*x = RegionIdentity{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[0]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RegionIdentity) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RegionIdentity) ProtoMessage() {}
-
-func (x *RegionIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[0]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RegionIdentity.ProtoReflect.Descriptor instead.
-func (*RegionIdentity) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{0}
-}
-
-func (x *RegionIdentity) GetRegion() string {
-	if x != nil {
-		return x.Region
-	}
-	return ""
-}
-
-func (x *RegionIdentity) GetClusterId() string {
-	if x != nil {
-		return x.ClusterId
-	}
-	return ""
-}
-
-func (x *RegionIdentity) GetGeneration() uint64 {
-	if x != nil {
-		return x.Generation
-	}
-	return 0
-}
-
-func (x *RegionIdentity) GetParentId() string {
-	if x != nil {
-		return x.ParentId
-	}
-	return ""
-}
-
 type RegionExchangeRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Identity *RegionIdentity        `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
@@ -120,7 +48,7 @@ type RegionExchangeRequest struct {
 
 func (x *RegionExchangeRequest) Reset() {
 	*x = RegionExchangeRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[1]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -132,7 +60,7 @@ func (x *RegionExchangeRequest) String() string {
 func (*RegionExchangeRequest) ProtoMessage() {}
 
 func (x *RegionExchangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[1]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -145,7 +73,7 @@ func (x *RegionExchangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionExchangeRequest.ProtoReflect.Descriptor instead.
 func (*RegionExchangeRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{1}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{0}
 }
 
 func (x *RegionExchangeRequest) GetIdentity() *RegionIdentity {
@@ -218,7 +146,7 @@ type LocalPolicies struct {
 
 func (x *LocalPolicies) Reset() {
 	*x = LocalPolicies{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -230,7 +158,7 @@ func (x *LocalPolicies) String() string {
 func (*LocalPolicies) ProtoMessage() {}
 
 func (x *LocalPolicies) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -243,7 +171,7 @@ func (x *LocalPolicies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocalPolicies.ProtoReflect.Descriptor instead.
 func (*LocalPolicies) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{2}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *LocalPolicies) GetPolicies() []*LocalPolicy {
@@ -272,7 +200,7 @@ type LocalPolicy struct {
 
 func (x *LocalPolicy) Reset() {
 	*x = LocalPolicy{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -284,7 +212,7 @@ func (x *LocalPolicy) String() string {
 func (*LocalPolicy) ProtoMessage() {}
 
 func (x *LocalPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -297,7 +225,7 @@ func (x *LocalPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocalPolicy.ProtoReflect.Descriptor instead.
 func (*LocalPolicy) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *LocalPolicy) GetRegion() string {
@@ -341,7 +269,7 @@ type RegionExchangeResponse struct {
 
 func (x *RegionExchangeResponse) Reset() {
 	*x = RegionExchangeResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -353,7 +281,7 @@ func (x *RegionExchangeResponse) String() string {
 func (*RegionExchangeResponse) ProtoMessage() {}
 
 func (x *RegionExchangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -366,7 +294,7 @@ func (x *RegionExchangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionExchangeResponse.ProtoReflect.Descriptor instead.
 func (*RegionExchangeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *RegionExchangeResponse) GetExchange() *ExchangeResponse {
@@ -447,7 +375,7 @@ type RootClock struct {
 
 func (x *RootClock) Reset() {
 	*x = RootClock{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -459,7 +387,7 @@ func (x *RootClock) String() string {
 func (*RootClock) ProtoMessage() {}
 
 func (x *RootClock) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -472,7 +400,7 @@ func (x *RootClock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RootClock.ProtoReflect.Descriptor instead.
 func (*RootClock) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RootClock) GetClusterId() string {
@@ -519,7 +447,7 @@ type RegionPoliciesRequest struct {
 
 func (x *RegionPoliciesRequest) Reset() {
 	*x = RegionPoliciesRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -531,7 +459,7 @@ func (x *RegionPoliciesRequest) String() string {
 func (*RegionPoliciesRequest) ProtoMessage() {}
 
 func (x *RegionPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -544,7 +472,7 @@ func (x *RegionPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*RegionPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *RegionPoliciesRequest) GetIdentity() *RegionIdentity {
@@ -567,7 +495,7 @@ type RegionPoliciesResponse struct {
 
 func (x *RegionPoliciesResponse) Reset() {
 	*x = RegionPoliciesResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -579,7 +507,7 @@ func (x *RegionPoliciesResponse) String() string {
 func (*RegionPoliciesResponse) ProtoMessage() {}
 
 func (x *RegionPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -592,7 +520,7 @@ func (x *RegionPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*RegionPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *RegionPoliciesResponse) GetClusterId() string {
@@ -632,7 +560,7 @@ type RegionPingRequest struct {
 
 func (x *RegionPingRequest) Reset() {
 	*x = RegionPingRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -644,7 +572,7 @@ func (x *RegionPingRequest) String() string {
 func (*RegionPingRequest) ProtoMessage() {}
 
 func (x *RegionPingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -657,7 +585,7 @@ func (x *RegionPingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPingRequest.ProtoReflect.Descriptor instead.
 func (*RegionPingRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RegionPingRequest) GetIdentity() *RegionIdentity {
@@ -677,7 +605,7 @@ type RegionPingResponse struct {
 
 func (x *RegionPingResponse) Reset() {
 	*x = RegionPingResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -689,7 +617,7 @@ func (x *RegionPingResponse) String() string {
 func (*RegionPingResponse) ProtoMessage() {}
 
 func (x *RegionPingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -702,7 +630,7 @@ func (x *RegionPingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionPingResponse.ProtoReflect.Descriptor instead.
 func (*RegionPingResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RegionPingResponse) GetLeaderAddress() string {
@@ -721,7 +649,7 @@ type RegionWatchRequest struct {
 
 func (x *RegionWatchRequest) Reset() {
 	*x = RegionWatchRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -733,7 +661,7 @@ func (x *RegionWatchRequest) String() string {
 func (*RegionWatchRequest) ProtoMessage() {}
 
 func (x *RegionWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -746,7 +674,7 @@ func (x *RegionWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionWatchRequest.ProtoReflect.Descriptor instead.
 func (*RegionWatchRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RegionWatchRequest) GetIdentity() *RegionIdentity {
@@ -765,7 +693,7 @@ type RegionWatchResponse struct {
 
 func (x *RegionWatchResponse) Reset() {
 	*x = RegionWatchResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -777,7 +705,7 @@ func (x *RegionWatchResponse) String() string {
 func (*RegionWatchResponse) ProtoMessage() {}
 
 func (x *RegionWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -790,7 +718,7 @@ func (x *RegionWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionWatchResponse.ProtoReflect.Descriptor instead.
 func (*RegionWatchResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RegionWatchResponse) GetUpdate() *WatchResponse {
@@ -798,247 +726,6 @@ func (x *RegionWatchResponse) GetUpdate() *WatchResponse {
 		return x.Update
 	}
 	return nil
-}
-
-// RegionForwardRequest is a batch of calls under one policy.
-type RegionForwardRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Identity *RegionIdentity        `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
-	// At most 256 calls.
-	Calls []*ForwardedCall `protobuf:"bytes,2,rep,name=calls,proto3" json:"calls,omitempty"`
-	// The policy of the calls, or the first policy of each. The policies of a region take turns in
-	// the parent's admission control.
-	Policy string `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
-	// The IDs of earlier calls of this stream whose callers have left. The calls still get replies.
-	Canceled      []uint64 `protobuf:"fixed64,4,rep,packed,name=canceled,proto3" json:"canceled,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RegionForwardRequest) Reset() {
-	*x = RegionForwardRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RegionForwardRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RegionForwardRequest) ProtoMessage() {}
-
-func (x *RegionForwardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RegionForwardRequest.ProtoReflect.Descriptor instead.
-func (*RegionForwardRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{12}
-}
-
-func (x *RegionForwardRequest) GetIdentity() *RegionIdentity {
-	if x != nil {
-		return x.Identity
-	}
-	return nil
-}
-
-func (x *RegionForwardRequest) GetCalls() []*ForwardedCall {
-	if x != nil {
-		return x.Calls
-	}
-	return nil
-}
-
-func (x *RegionForwardRequest) GetPolicy() string {
-	if x != nil {
-		return x.Policy
-	}
-	return ""
-}
-
-func (x *RegionForwardRequest) GetCanceled() []uint64 {
-	if x != nil {
-		return x.Canceled
-	}
-	return nil
-}
-
-type ForwardedCall struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// A random number that the reply echoes.
-	Id   uint64 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
-	Call *Call  `protobuf:"bytes,2,opt,name=call,proto3" json:"call,omitempty"`
-	// How long the parent may take to reply. It excludes the round trip.
-	TimeoutMs     int64 `protobuf:"varint,3,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ForwardedCall) Reset() {
-	*x = ForwardedCall{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ForwardedCall) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ForwardedCall) ProtoMessage() {}
-
-func (x *ForwardedCall) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ForwardedCall.ProtoReflect.Descriptor instead.
-func (*ForwardedCall) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{13}
-}
-
-func (x *ForwardedCall) GetId() uint64 {
-	if x != nil {
-		return x.Id
-	}
-	return 0
-}
-
-func (x *ForwardedCall) GetCall() *Call {
-	if x != nil {
-		return x.Call
-	}
-	return nil
-}
-
-func (x *ForwardedCall) GetTimeoutMs() int64 {
-	if x != nil {
-		return x.TimeoutMs
-	}
-	return 0
-}
-
-type RegionForwardResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Replies       []*ForwardedReply      `protobuf:"bytes,1,rep,name=replies,proto3" json:"replies,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RegionForwardResponse) Reset() {
-	*x = RegionForwardResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RegionForwardResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RegionForwardResponse) ProtoMessage() {}
-
-func (x *RegionForwardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RegionForwardResponse.ProtoReflect.Descriptor instead.
-func (*RegionForwardResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{14}
-}
-
-func (x *RegionForwardResponse) GetReplies() []*ForwardedReply {
-	if x != nil {
-		return x.Replies
-	}
-	return nil
-}
-
-type ForwardedReply struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	Id    uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
-	Reply *Reply                 `protobuf:"bytes,2,opt,name=reply,proto3" json:"reply,omitempty"`
-	// True if the node does not serve this region, and has not executed the call. The reply has the
-	// status that says why. Another node may serve the region.
-	Refused       bool `protobuf:"varint,3,opt,name=refused,proto3" json:"refused,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ForwardedReply) Reset() {
-	*x = ForwardedReply{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ForwardedReply) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ForwardedReply) ProtoMessage() {}
-
-func (x *ForwardedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ForwardedReply.ProtoReflect.Descriptor instead.
-func (*ForwardedReply) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{15}
-}
-
-func (x *ForwardedReply) GetId() uint64 {
-	if x != nil {
-		return x.Id
-	}
-	return 0
-}
-
-func (x *ForwardedReply) GetReply() *Reply {
-	if x != nil {
-		return x.Reply
-	}
-	return nil
-}
-
-func (x *ForwardedReply) GetRefused() bool {
-	if x != nil {
-		return x.Refused
-	}
-	return false
 }
 
 type RegionsGetRequest struct {
@@ -1052,7 +739,7 @@ type RegionsGetRequest struct {
 
 func (x *RegionsGetRequest) Reset() {
 	*x = RegionsGetRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1064,7 +751,7 @@ func (x *RegionsGetRequest) String() string {
 func (*RegionsGetRequest) ProtoMessage() {}
 
 func (x *RegionsGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1077,7 +764,7 @@ func (x *RegionsGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsGetRequest.ProtoReflect.Descriptor instead.
 func (*RegionsGetRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RegionsGetRequest) GetHoldings() bool {
@@ -1106,7 +793,7 @@ type RegionsGetResponse struct {
 
 func (x *RegionsGetResponse) Reset() {
 	*x = RegionsGetResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1118,7 +805,7 @@ func (x *RegionsGetResponse) String() string {
 func (*RegionsGetResponse) ProtoMessage() {}
 
 func (x *RegionsGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1131,7 +818,7 @@ func (x *RegionsGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsGetResponse.ProtoReflect.Descriptor instead.
 func (*RegionsGetResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RegionsGetResponse) GetCluster() string {
@@ -1205,7 +892,7 @@ type ParentStatus struct {
 
 func (x *ParentStatus) Reset() {
 	*x = ParentStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1217,7 +904,7 @@ func (x *ParentStatus) String() string {
 func (*ParentStatus) ProtoMessage() {}
 
 func (x *ParentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1230,7 +917,7 @@ func (x *ParentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParentStatus.ProtoReflect.Descriptor instead.
 func (*ParentStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ParentStatus) GetAddresses() []string {
@@ -1357,7 +1044,7 @@ type EscrowStatus struct {
 
 func (x *EscrowStatus) Reset() {
 	*x = EscrowStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1369,7 +1056,7 @@ func (x *EscrowStatus) String() string {
 func (*EscrowStatus) ProtoMessage() {}
 
 func (x *EscrowStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1382,7 +1069,7 @@ func (x *EscrowStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EscrowStatus.ProtoReflect.Descriptor instead.
 func (*EscrowStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *EscrowStatus) GetPolicy() string {
@@ -1478,7 +1165,7 @@ type RegionStatus struct {
 
 func (x *RegionStatus) Reset() {
 	*x = RegionStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1490,7 +1177,7 @@ func (x *RegionStatus) String() string {
 func (*RegionStatus) ProtoMessage() {}
 
 func (x *RegionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1503,7 +1190,7 @@ func (x *RegionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionStatus.ProtoReflect.Descriptor instead.
 func (*RegionStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RegionStatus) GetName() string {
@@ -1652,7 +1339,7 @@ type RegionClaim struct {
 
 func (x *RegionClaim) Reset() {
 	*x = RegionClaim{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1664,7 +1351,7 @@ func (x *RegionClaim) String() string {
 func (*RegionClaim) ProtoMessage() {}
 
 func (x *RegionClaim) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1677,7 +1364,7 @@ func (x *RegionClaim) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionClaim.ProtoReflect.Descriptor instead.
 func (*RegionClaim) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RegionClaim) GetGeneration() uint64 {
@@ -1713,7 +1400,7 @@ type RegionHolding struct {
 
 func (x *RegionHolding) Reset() {
 	*x = RegionHolding{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1725,7 +1412,7 @@ func (x *RegionHolding) String() string {
 func (*RegionHolding) ProtoMessage() {}
 
 func (x *RegionHolding) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1738,7 +1425,7 @@ func (x *RegionHolding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionHolding.ProtoReflect.Descriptor instead.
 func (*RegionHolding) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{22}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RegionHolding) GetPolicy() string {
@@ -1809,7 +1496,7 @@ type RegionsChangeRequest struct {
 
 func (x *RegionsChangeRequest) Reset() {
 	*x = RegionsChangeRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1821,7 +1508,7 @@ func (x *RegionsChangeRequest) String() string {
 func (*RegionsChangeRequest) ProtoMessage() {}
 
 func (x *RegionsChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1834,7 +1521,7 @@ func (x *RegionsChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsChangeRequest.ProtoReflect.Descriptor instead.
 func (*RegionsChangeRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{23}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RegionsChangeRequest) GetChange() string {
@@ -1903,7 +1590,7 @@ type RegionsChangeResponse struct {
 
 func (x *RegionsChangeResponse) Reset() {
 	*x = RegionsChangeResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1915,7 +1602,7 @@ func (x *RegionsChangeResponse) String() string {
 func (*RegionsChangeResponse) ProtoMessage() {}
 
 func (x *RegionsChangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1928,7 +1615,7 @@ func (x *RegionsChangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsChangeResponse.ProtoReflect.Descriptor instead.
 func (*RegionsChangeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{24}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RegionsChangeResponse) GetAccess() string {
@@ -1943,15 +1630,7 @@ var File_tkcoord_v1_region_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"\x17tkcoord/v1/region.proto\x12\n" +
-	"tkcoord.v1\x1a\x16tkcoord/v1/admin.proto\x1a\x15tkcoord/v1/edge.proto\x1a\x16tkcoord/v1/relay.proto\"\x84\x01\n" +
-	"\x0eRegionIdentity\x12\x16\n" +
-	"\x06region\x18\x01 \x01(\tR\x06region\x12\x1d\n" +
-	"\n" +
-	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12\x1e\n" +
-	"\n" +
-	"generation\x18\x03 \x01(\x04R\n" +
-	"generation\x12\x1b\n" +
-	"\tparent_id\x18\x04 \x01(\tR\bparentId\"\x92\x03\n" +
+	"tkcoord.v1\x1a\x16tkcoord/v1/admin.proto\x1a\x15tkcoord/v1/edge.proto\x1a\x16tkcoord/v1/relay.proto\"\x92\x03\n" +
 	"\x15RegionExchangeRequest\x126\n" +
 	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\x127\n" +
 	"\bexchange\x18\x02 \x01(\v2\x1b.tkcoord.v1.ExchangeRequestR\bexchange\x12\"\n" +
@@ -1999,23 +1678,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\x12RegionWatchRequest\x126\n" +
 	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\"H\n" +
 	"\x13RegionWatchResponse\x121\n" +
-	"\x06update\x18\x01 \x01(\v2\x19.tkcoord.v1.WatchResponseR\x06update\"\xb3\x01\n" +
-	"\x14RegionForwardRequest\x126\n" +
-	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\x12/\n" +
-	"\x05calls\x18\x02 \x03(\v2\x19.tkcoord.v1.ForwardedCallR\x05calls\x12\x16\n" +
-	"\x06policy\x18\x03 \x01(\tR\x06policy\x12\x1a\n" +
-	"\bcanceled\x18\x04 \x03(\x06R\bcanceled\"d\n" +
-	"\rForwardedCall\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x06R\x02id\x12$\n" +
-	"\x04call\x18\x02 \x01(\v2\x10.tkcoord.v1.CallR\x04call\x12\x1d\n" +
-	"\n" +
-	"timeout_ms\x18\x03 \x01(\x03R\ttimeoutMs\"M\n" +
-	"\x15RegionForwardResponse\x124\n" +
-	"\areplies\x18\x01 \x03(\v2\x1a.tkcoord.v1.ForwardedReplyR\areplies\"c\n" +
-	"\x0eForwardedReply\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x06R\x02id\x12'\n" +
-	"\x05reply\x18\x02 \x01(\v2\x11.tkcoord.v1.ReplyR\x05reply\x12\x18\n" +
-	"\arefused\x18\x03 \x01(\bR\arefused\"/\n" +
+	"\x06update\x18\x01 \x01(\v2\x19.tkcoord.v1.WatchResponseR\x06update\"/\n" +
 	"\x11RegionsGetRequest\x12\x1a\n" +
 	"\bholdings\x18\x01 \x01(\bR\bholdings\"\x86\x02\n" +
 	"\x12RegionsGetResponse\x12\x18\n" +
@@ -2099,13 +1762,13 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\x0fmay_change_keys\x18\a \x01(\bH\x00R\rmayChangeKeys\x88\x01\x01B\x12\n" +
 	"\x10_may_change_keys\"/\n" +
 	"\x15RegionsChangeResponse\x12\x16\n" +
-	"\x06access\x18\x01 \x01(\tR\x06access2\x95\x03\n" +
+	"\x06access\x18\x01 \x01(\tR\x06access2\x89\x03\n" +
 	"\x06Region\x12Q\n" +
 	"\bExchange\x12!.tkcoord.v1.RegionExchangeRequest\x1a\".tkcoord.v1.RegionExchangeResponse\x12Q\n" +
 	"\bPolicies\x12!.tkcoord.v1.RegionPoliciesRequest\x1a\".tkcoord.v1.RegionPoliciesResponse\x12E\n" +
 	"\x04Ping\x12\x1d.tkcoord.v1.RegionPingRequest\x1a\x1e.tkcoord.v1.RegionPingResponse\x12J\n" +
-	"\x05Watch\x12\x1e.tkcoord.v1.RegionWatchRequest\x1a\x1f.tkcoord.v1.RegionWatchResponse0\x01\x12R\n" +
-	"\aForward\x12 .tkcoord.v1.RegionForwardRequest\x1a!.tkcoord.v1.RegionForwardResponse(\x010\x012\x9e\x01\n" +
+	"\x05Watch\x12\x1e.tkcoord.v1.RegionWatchRequest\x1a\x1f.tkcoord.v1.RegionWatchResponse0\x01\x12F\n" +
+	"\aForward\x12\x1a.tkcoord.v1.ForwardRequest\x1a\x1b.tkcoord.v1.ForwardResponse(\x010\x012\x9e\x01\n" +
 	"\aRegions\x12D\n" +
 	"\x03Get\x12\x1d.tkcoord.v1.RegionsGetRequest\x1a\x1e.tkcoord.v1.RegionsGetResponse\x12M\n" +
 	"\x06Change\x12 .tkcoord.v1.RegionsChangeRequest\x1a!.tkcoord.v1.RegionsChangeResponseBL\n" +
@@ -2123,91 +1786,82 @@ func file_tkcoord_v1_region_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_region_proto_rawDescData
 }
 
-var file_tkcoord_v1_region_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_tkcoord_v1_region_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_tkcoord_v1_region_proto_goTypes = []any{
-	(*RegionIdentity)(nil),         // 0: tkcoord.v1.RegionIdentity
-	(*RegionExchangeRequest)(nil),  // 1: tkcoord.v1.RegionExchangeRequest
-	(*LocalPolicies)(nil),          // 2: tkcoord.v1.LocalPolicies
-	(*LocalPolicy)(nil),            // 3: tkcoord.v1.LocalPolicy
-	(*RegionExchangeResponse)(nil), // 4: tkcoord.v1.RegionExchangeResponse
-	(*RootClock)(nil),              // 5: tkcoord.v1.RootClock
-	(*RegionPoliciesRequest)(nil),  // 6: tkcoord.v1.RegionPoliciesRequest
-	(*RegionPoliciesResponse)(nil), // 7: tkcoord.v1.RegionPoliciesResponse
-	(*RegionPingRequest)(nil),      // 8: tkcoord.v1.RegionPingRequest
-	(*RegionPingResponse)(nil),     // 9: tkcoord.v1.RegionPingResponse
-	(*RegionWatchRequest)(nil),     // 10: tkcoord.v1.RegionWatchRequest
-	(*RegionWatchResponse)(nil),    // 11: tkcoord.v1.RegionWatchResponse
-	(*RegionForwardRequest)(nil),   // 12: tkcoord.v1.RegionForwardRequest
-	(*ForwardedCall)(nil),          // 13: tkcoord.v1.ForwardedCall
-	(*RegionForwardResponse)(nil),  // 14: tkcoord.v1.RegionForwardResponse
-	(*ForwardedReply)(nil),         // 15: tkcoord.v1.ForwardedReply
-	(*RegionsGetRequest)(nil),      // 16: tkcoord.v1.RegionsGetRequest
-	(*RegionsGetResponse)(nil),     // 17: tkcoord.v1.RegionsGetResponse
-	(*ParentStatus)(nil),           // 18: tkcoord.v1.ParentStatus
-	(*EscrowStatus)(nil),           // 19: tkcoord.v1.EscrowStatus
-	(*RegionStatus)(nil),           // 20: tkcoord.v1.RegionStatus
-	(*RegionClaim)(nil),            // 21: tkcoord.v1.RegionClaim
-	(*RegionHolding)(nil),          // 22: tkcoord.v1.RegionHolding
-	(*RegionsChangeRequest)(nil),   // 23: tkcoord.v1.RegionsChangeRequest
-	(*RegionsChangeResponse)(nil),  // 24: tkcoord.v1.RegionsChangeResponse
-	(*ExchangeRequest)(nil),        // 25: tkcoord.v1.ExchangeRequest
-	(*RecentRequests)(nil),         // 26: tkcoord.v1.RecentRequests
-	(*ExchangeResponse)(nil),       // 27: tkcoord.v1.ExchangeResponse
-	(*Policy)(nil),                 // 28: tkcoord.v1.Policy
-	(*RecoveryHold)(nil),           // 29: tkcoord.v1.RecoveryHold
-	(*WatchResponse)(nil),          // 30: tkcoord.v1.WatchResponse
-	(*Call)(nil),                   // 31: tkcoord.v1.Call
-	(*Reply)(nil),                  // 32: tkcoord.v1.Reply
+	(*RegionExchangeRequest)(nil),  // 0: tkcoord.v1.RegionExchangeRequest
+	(*LocalPolicies)(nil),          // 1: tkcoord.v1.LocalPolicies
+	(*LocalPolicy)(nil),            // 2: tkcoord.v1.LocalPolicy
+	(*RegionExchangeResponse)(nil), // 3: tkcoord.v1.RegionExchangeResponse
+	(*RootClock)(nil),              // 4: tkcoord.v1.RootClock
+	(*RegionPoliciesRequest)(nil),  // 5: tkcoord.v1.RegionPoliciesRequest
+	(*RegionPoliciesResponse)(nil), // 6: tkcoord.v1.RegionPoliciesResponse
+	(*RegionPingRequest)(nil),      // 7: tkcoord.v1.RegionPingRequest
+	(*RegionPingResponse)(nil),     // 8: tkcoord.v1.RegionPingResponse
+	(*RegionWatchRequest)(nil),     // 9: tkcoord.v1.RegionWatchRequest
+	(*RegionWatchResponse)(nil),    // 10: tkcoord.v1.RegionWatchResponse
+	(*RegionsGetRequest)(nil),      // 11: tkcoord.v1.RegionsGetRequest
+	(*RegionsGetResponse)(nil),     // 12: tkcoord.v1.RegionsGetResponse
+	(*ParentStatus)(nil),           // 13: tkcoord.v1.ParentStatus
+	(*EscrowStatus)(nil),           // 14: tkcoord.v1.EscrowStatus
+	(*RegionStatus)(nil),           // 15: tkcoord.v1.RegionStatus
+	(*RegionClaim)(nil),            // 16: tkcoord.v1.RegionClaim
+	(*RegionHolding)(nil),          // 17: tkcoord.v1.RegionHolding
+	(*RegionsChangeRequest)(nil),   // 18: tkcoord.v1.RegionsChangeRequest
+	(*RegionsChangeResponse)(nil),  // 19: tkcoord.v1.RegionsChangeResponse
+	(*RegionIdentity)(nil),         // 20: tkcoord.v1.RegionIdentity
+	(*ExchangeRequest)(nil),        // 21: tkcoord.v1.ExchangeRequest
+	(*RecentRequests)(nil),         // 22: tkcoord.v1.RecentRequests
+	(*ExchangeResponse)(nil),       // 23: tkcoord.v1.ExchangeResponse
+	(*Policy)(nil),                 // 24: tkcoord.v1.Policy
+	(*RecoveryHold)(nil),           // 25: tkcoord.v1.RecoveryHold
+	(*WatchResponse)(nil),          // 26: tkcoord.v1.WatchResponse
+	(*ForwardRequest)(nil),         // 27: tkcoord.v1.ForwardRequest
+	(*ForwardResponse)(nil),        // 28: tkcoord.v1.ForwardResponse
 }
 var file_tkcoord_v1_region_proto_depIdxs = []int32{
-	0,  // 0: tkcoord.v1.RegionExchangeRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	25, // 1: tkcoord.v1.RegionExchangeRequest.exchange:type_name -> tkcoord.v1.ExchangeRequest
-	2,  // 2: tkcoord.v1.RegionExchangeRequest.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	26, // 3: tkcoord.v1.RegionExchangeRequest.recent_requests:type_name -> tkcoord.v1.RecentRequests
-	3,  // 4: tkcoord.v1.LocalPolicies.policies:type_name -> tkcoord.v1.LocalPolicy
-	27, // 5: tkcoord.v1.RegionExchangeResponse.exchange:type_name -> tkcoord.v1.ExchangeResponse
-	5,  // 6: tkcoord.v1.RegionExchangeResponse.root:type_name -> tkcoord.v1.RootClock
-	0,  // 7: tkcoord.v1.RegionPoliciesRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	28, // 8: tkcoord.v1.RegionPoliciesResponse.policies:type_name -> tkcoord.v1.Policy
-	29, // 9: tkcoord.v1.RegionPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	0,  // 10: tkcoord.v1.RegionPingRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	0,  // 11: tkcoord.v1.RegionWatchRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	30, // 12: tkcoord.v1.RegionWatchResponse.update:type_name -> tkcoord.v1.WatchResponse
-	0,  // 13: tkcoord.v1.RegionForwardRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	13, // 14: tkcoord.v1.RegionForwardRequest.calls:type_name -> tkcoord.v1.ForwardedCall
-	31, // 15: tkcoord.v1.ForwardedCall.call:type_name -> tkcoord.v1.Call
-	15, // 16: tkcoord.v1.RegionForwardResponse.replies:type_name -> tkcoord.v1.ForwardedReply
-	32, // 17: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
-	18, // 18: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
-	20, // 19: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
-	20, // 20: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
-	20, // 21: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
-	19, // 22: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
-	2,  // 23: tkcoord.v1.ParentStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	26, // 24: tkcoord.v1.ParentStatus.recent_requests:type_name -> tkcoord.v1.RecentRequests
-	22, // 25: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
-	2,  // 26: tkcoord.v1.RegionStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	26, // 27: tkcoord.v1.RegionStatus.recent_requests:type_name -> tkcoord.v1.RecentRequests
-	21, // 28: tkcoord.v1.RegionStatus.claims:type_name -> tkcoord.v1.RegionClaim
-	1,  // 29: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
-	6,  // 30: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
-	8,  // 31: tkcoord.v1.Region.Ping:input_type -> tkcoord.v1.RegionPingRequest
-	10, // 32: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
-	12, // 33: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
-	16, // 34: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
-	23, // 35: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
-	4,  // 36: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
-	7,  // 37: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
-	9,  // 38: tkcoord.v1.Region.Ping:output_type -> tkcoord.v1.RegionPingResponse
-	11, // 39: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
-	14, // 40: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
-	17, // 41: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
-	24, // 42: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
-	36, // [36:43] is the sub-list for method output_type
-	29, // [29:36] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	20, // 0: tkcoord.v1.RegionExchangeRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	21, // 1: tkcoord.v1.RegionExchangeRequest.exchange:type_name -> tkcoord.v1.ExchangeRequest
+	1,  // 2: tkcoord.v1.RegionExchangeRequest.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	22, // 3: tkcoord.v1.RegionExchangeRequest.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	2,  // 4: tkcoord.v1.LocalPolicies.policies:type_name -> tkcoord.v1.LocalPolicy
+	23, // 5: tkcoord.v1.RegionExchangeResponse.exchange:type_name -> tkcoord.v1.ExchangeResponse
+	4,  // 6: tkcoord.v1.RegionExchangeResponse.root:type_name -> tkcoord.v1.RootClock
+	20, // 7: tkcoord.v1.RegionPoliciesRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	24, // 8: tkcoord.v1.RegionPoliciesResponse.policies:type_name -> tkcoord.v1.Policy
+	25, // 9: tkcoord.v1.RegionPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	20, // 10: tkcoord.v1.RegionPingRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	20, // 11: tkcoord.v1.RegionWatchRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	26, // 12: tkcoord.v1.RegionWatchResponse.update:type_name -> tkcoord.v1.WatchResponse
+	13, // 13: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
+	15, // 14: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
+	15, // 15: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
+	15, // 16: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
+	14, // 17: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
+	1,  // 18: tkcoord.v1.ParentStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	22, // 19: tkcoord.v1.ParentStatus.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	17, // 20: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
+	1,  // 21: tkcoord.v1.RegionStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	22, // 22: tkcoord.v1.RegionStatus.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	16, // 23: tkcoord.v1.RegionStatus.claims:type_name -> tkcoord.v1.RegionClaim
+	0,  // 24: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
+	5,  // 25: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
+	7,  // 26: tkcoord.v1.Region.Ping:input_type -> tkcoord.v1.RegionPingRequest
+	9,  // 27: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
+	27, // 28: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.ForwardRequest
+	11, // 29: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
+	18, // 30: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
+	3,  // 31: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
+	6,  // 32: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
+	8,  // 33: tkcoord.v1.Region.Ping:output_type -> tkcoord.v1.RegionPingResponse
+	10, // 34: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
+	28, // 35: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.ForwardResponse
+	12, // 36: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
+	19, // 37: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
+	31, // [31:38] is the sub-list for method output_type
+	24, // [24:31] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_region_proto_init() }
@@ -2218,14 +1872,14 @@ func file_tkcoord_v1_region_proto_init() {
 	file_tkcoord_v1_admin_proto_init()
 	file_tkcoord_v1_edge_proto_init()
 	file_tkcoord_v1_relay_proto_init()
-	file_tkcoord_v1_region_proto_msgTypes[23].OneofWrappers = []any{}
+	file_tkcoord_v1_region_proto_msgTypes[18].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_region_proto_rawDesc), len(file_tkcoord_v1_region_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   25,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -47,10 +47,9 @@ type RegionClient interface {
 	// recalled, so that it can send an exchange.
 	Watch(ctx context.Context, in *RegionWatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RegionWatchResponse], error)
 	// Forward executes calls that clients of the region have made under policies of the root. The
-	// calls are independent, and each gets its reply as soon as it is decided. If the stream ends
-	// with the status OK, the calls without a reply were not executed. The parent authorizes each call
-	// by the region's access, and writes its own audit record for each change to a key.
-	Forward(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[RegionForwardRequest, RegionForwardResponse], error)
+	// stream works like that of Relay.Run. The parent authorizes each call by the region's access, and
+	// writes its own audit record for each change to a key.
+	Forward(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ForwardRequest, ForwardResponse], error)
 }
 
 type regionClient struct {
@@ -110,18 +109,18 @@ func (c *regionClient) Watch(ctx context.Context, in *RegionWatchRequest, opts .
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Region_WatchClient = grpc.ServerStreamingClient[RegionWatchResponse]
 
-func (c *regionClient) Forward(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[RegionForwardRequest, RegionForwardResponse], error) {
+func (c *regionClient) Forward(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ForwardRequest, ForwardResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &Region_ServiceDesc.Streams[1], Region_Forward_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[RegionForwardRequest, RegionForwardResponse]{ClientStream: stream}
+	x := &grpc.GenericClientStream[ForwardRequest, ForwardResponse]{ClientStream: stream}
 	return x, nil
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Region_ForwardClient = grpc.BidiStreamingClient[RegionForwardRequest, RegionForwardResponse]
+type Region_ForwardClient = grpc.BidiStreamingClient[ForwardRequest, ForwardResponse]
 
 // RegionServer is the server API for Region service.
 // All implementations must embed UnimplementedRegionServer
@@ -144,10 +143,9 @@ type RegionServer interface {
 	// recalled, so that it can send an exchange.
 	Watch(*RegionWatchRequest, grpc.ServerStreamingServer[RegionWatchResponse]) error
 	// Forward executes calls that clients of the region have made under policies of the root. The
-	// calls are independent, and each gets its reply as soon as it is decided. If the stream ends
-	// with the status OK, the calls without a reply were not executed. The parent authorizes each call
-	// by the region's access, and writes its own audit record for each change to a key.
-	Forward(grpc.BidiStreamingServer[RegionForwardRequest, RegionForwardResponse]) error
+	// stream works like that of Relay.Run. The parent authorizes each call by the region's access, and
+	// writes its own audit record for each change to a key.
+	Forward(grpc.BidiStreamingServer[ForwardRequest, ForwardResponse]) error
 	mustEmbedUnimplementedRegionServer()
 }
 
@@ -170,7 +168,7 @@ func (UnimplementedRegionServer) Ping(context.Context, *RegionPingRequest) (*Reg
 func (UnimplementedRegionServer) Watch(*RegionWatchRequest, grpc.ServerStreamingServer[RegionWatchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
 }
-func (UnimplementedRegionServer) Forward(grpc.BidiStreamingServer[RegionForwardRequest, RegionForwardResponse]) error {
+func (UnimplementedRegionServer) Forward(grpc.BidiStreamingServer[ForwardRequest, ForwardResponse]) error {
 	return status.Error(codes.Unimplemented, "method Forward not implemented")
 }
 func (UnimplementedRegionServer) mustEmbedUnimplementedRegionServer() {}
@@ -260,11 +258,11 @@ func _Region_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 type Region_WatchServer = grpc.ServerStreamingServer[RegionWatchResponse]
 
 func _Region_Forward_Handler(srv interface{}, stream grpc.ServerStream) error {
-	return srv.(RegionServer).Forward(&grpc.GenericServerStream[RegionForwardRequest, RegionForwardResponse]{ServerStream: stream})
+	return srv.(RegionServer).Forward(&grpc.GenericServerStream[ForwardRequest, ForwardResponse]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Region_ForwardServer = grpc.BidiStreamingServer[RegionForwardRequest, RegionForwardResponse]
+type Region_ForwardServer = grpc.BidiStreamingServer[ForwardRequest, ForwardResponse]
 
 // Region_ServiceDesc is the grpc.ServiceDesc for Region service.
 // It's only intended for direct use with grpc.RegisterService,

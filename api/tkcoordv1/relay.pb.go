@@ -21,41 +21,41 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// RunRequest is a batch of independent calls.
-type RunRequest struct {
+// ForwardRequest is a batch of independent calls that a node forwards to its leader or to the parent
+// of its region.
+type ForwardRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of the batch within its stream.
-	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The longest time that any of the callers will wait. Calls that have not started by then are not
-	// executed.
-	TimeoutMs int64 `protobuf:"varint,3,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	// From 1 to 1024 calls. If there are none, the node ends the stream with the status OK.
-	Calls []*Call `protobuf:"bytes,4,rep,name=calls,proto3" json:"calls,omitempty"`
-	// The callers of the calls. A caller may be listed more than once.
-	Callers []*Caller `protobuf:"bytes,5,rep,name=callers,proto3" json:"callers,omitempty"`
-	// For each call, the position of its caller in callers, counted from 1. A value of 0, or a
-	// missing value, means the node that sends the batch.
-	CallerIndexes []uint32 `protobuf:"varint,6,rep,packed,name=caller_indexes,json=callerIndexes,proto3" json:"caller_indexes,omitempty"`
-	// True if the calls are renewals, releases or probes, which must not wait behind checks.
-	HighPriority  bool `protobuf:"varint,7,opt,name=high_priority,json=highPriority,proto3" json:"high_priority,omitempty"`
+	// At most 1024 calls for a leader, and at most 256 for a parent.
+	Calls []*ForwardedCall `protobuf:"bytes,1,rep,name=calls,proto3" json:"calls,omitempty"`
+	// The IDs of earlier calls of this stream whose callers have left. The calls still get replies.
+	Canceled []uint64 `protobuf:"fixed64,2,rep,packed,name=canceled,proto3" json:"canceled,omitempty"`
+	// For a leader, the callers of the calls. A caller may be listed more than once.
+	Callers []*Caller `protobuf:"bytes,3,rep,name=callers,proto3" json:"callers,omitempty"`
+	// For a leader, true if the calls are renewals, releases or probes, which must not wait behind checks.
+	HighPriority bool `protobuf:"varint,4,opt,name=high_priority,json=highPriority,proto3" json:"high_priority,omitempty"`
+	// For a parent, the region that sends the calls.
+	Identity *RegionIdentity `protobuf:"bytes,5,opt,name=identity,proto3" json:"identity,omitempty"`
+	// For a parent, the policy of the calls, or the first policy of each. The policies of a region take
+	// turns in the parent's admission control.
+	Policy        string `protobuf:"bytes,6,opt,name=policy,proto3" json:"policy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *RunRequest) Reset() {
-	*x = RunRequest{}
+func (x *ForwardRequest) Reset() {
+	*x = ForwardRequest{}
 	mi := &file_tkcoord_v1_relay_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *RunRequest) String() string {
+func (x *ForwardRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*RunRequest) ProtoMessage() {}
+func (*ForwardRequest) ProtoMessage() {}
 
-func (x *RunRequest) ProtoReflect() protoreflect.Message {
+func (x *ForwardRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_relay_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -67,51 +67,304 @@ func (x *RunRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use RunRequest.ProtoReflect.Descriptor instead.
-func (*RunRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use ForwardRequest.ProtoReflect.Descriptor instead.
+func (*ForwardRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{0}
 }
 
-func (x *RunRequest) GetId() uint64 {
-	if x != nil {
-		return x.Id
-	}
-	return 0
-}
-
-func (x *RunRequest) GetTimeoutMs() int64 {
-	if x != nil {
-		return x.TimeoutMs
-	}
-	return 0
-}
-
-func (x *RunRequest) GetCalls() []*Call {
+func (x *ForwardRequest) GetCalls() []*ForwardedCall {
 	if x != nil {
 		return x.Calls
 	}
 	return nil
 }
 
-func (x *RunRequest) GetCallers() []*Caller {
+func (x *ForwardRequest) GetCanceled() []uint64 {
+	if x != nil {
+		return x.Canceled
+	}
+	return nil
+}
+
+func (x *ForwardRequest) GetCallers() []*Caller {
 	if x != nil {
 		return x.Callers
 	}
 	return nil
 }
 
-func (x *RunRequest) GetCallerIndexes() []uint32 {
-	if x != nil {
-		return x.CallerIndexes
-	}
-	return nil
-}
-
-func (x *RunRequest) GetHighPriority() bool {
+func (x *ForwardRequest) GetHighPriority() bool {
 	if x != nil {
 		return x.HighPriority
 	}
 	return false
+}
+
+func (x *ForwardRequest) GetIdentity() *RegionIdentity {
+	if x != nil {
+		return x.Identity
+	}
+	return nil
+}
+
+func (x *ForwardRequest) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+// ForwardedCall is one call of a ForwardRequest.
+type ForwardedCall struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A random number that the reply echoes.
+	Id   uint64 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
+	Call *Call  `protobuf:"bytes,2,opt,name=call,proto3" json:"call,omitempty"`
+	// How long the receiver may take to reply. It excludes the round trip.
+	TimeoutMs int64 `protobuf:"varint,3,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	// The position of the caller in ForwardRequest.callers, counted from 1. With 0, the caller is the
+	// node that sends the call.
+	Caller        uint32 `protobuf:"varint,4,opt,name=caller,proto3" json:"caller,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardedCall) Reset() {
+	*x = ForwardedCall{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardedCall) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardedCall) ProtoMessage() {}
+
+func (x *ForwardedCall) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardedCall.ProtoReflect.Descriptor instead.
+func (*ForwardedCall) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ForwardedCall) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *ForwardedCall) GetCall() *Call {
+	if x != nil {
+		return x.Call
+	}
+	return nil
+}
+
+func (x *ForwardedCall) GetTimeoutMs() int64 {
+	if x != nil {
+		return x.TimeoutMs
+	}
+	return 0
+}
+
+func (x *ForwardedCall) GetCaller() uint32 {
+	if x != nil {
+		return x.Caller
+	}
+	return 0
+}
+
+// ForwardResponse has the replies that were ready at the same time.
+type ForwardResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Replies       []*ForwardedReply      `protobuf:"bytes,1,rep,name=replies,proto3" json:"replies,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardResponse) Reset() {
+	*x = ForwardResponse{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardResponse) ProtoMessage() {}
+
+func (x *ForwardResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardResponse.ProtoReflect.Descriptor instead.
+func (*ForwardResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ForwardResponse) GetReplies() []*ForwardedReply {
+	if x != nil {
+		return x.Replies
+	}
+	return nil
+}
+
+// ForwardedReply is the reply to one ForwardedCall.
+type ForwardedReply struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
+	Reply *Reply                 `protobuf:"bytes,2,opt,name=reply,proto3" json:"reply,omitempty"`
+	// True if the node does not serve the calling region, and has not executed the call. The reply has
+	// the status that says why. Another node may serve the region.
+	Refused       bool `protobuf:"varint,3,opt,name=refused,proto3" json:"refused,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardedReply) Reset() {
+	*x = ForwardedReply{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardedReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardedReply) ProtoMessage() {}
+
+func (x *ForwardedReply) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardedReply.ProtoReflect.Descriptor instead.
+func (*ForwardedReply) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ForwardedReply) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *ForwardedReply) GetReply() *Reply {
+	if x != nil {
+		return x.Reply
+	}
+	return nil
+}
+
+func (x *ForwardedReply) GetRefused() bool {
+	if x != nil {
+		return x.Refused
+	}
+	return false
+}
+
+// RegionIdentity identifies the calling region and the parent that it means to call.
+type RegionIdentity struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the region.
+	Region string `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
+	// The ID and the generation of the region's own cluster.
+	ClusterId  string `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	Generation uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
+	// The ID of the parent's cluster. It is empty until the parent has responded for the first time.
+	ParentId      string `protobuf:"bytes,4,opt,name=parent_id,json=parentId,proto3" json:"parent_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RegionIdentity) Reset() {
+	*x = RegionIdentity{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RegionIdentity) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RegionIdentity) ProtoMessage() {}
+
+func (x *RegionIdentity) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RegionIdentity.ProtoReflect.Descriptor instead.
+func (*RegionIdentity) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *RegionIdentity) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *RegionIdentity) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
+}
+
+func (x *RegionIdentity) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *RegionIdentity) GetParentId() string {
+	if x != nil {
+		return x.ParentId
+	}
+	return ""
 }
 
 // Caller identifies the person or program on whose behalf a node forwards a call. The receiver
@@ -138,7 +391,7 @@ type Caller struct {
 
 func (x *Caller) Reset() {
 	*x = Caller{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[1]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -150,7 +403,7 @@ func (x *Caller) String() string {
 func (*Caller) ProtoMessage() {}
 
 func (x *Caller) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[1]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -163,7 +416,7 @@ func (x *Caller) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Caller.ProtoReflect.Descriptor instead.
 func (*Caller) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{1}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Caller) GetName() string {
@@ -218,7 +471,7 @@ func (x *Caller) GetWallMs() int64 {
 // Call is a request to a public service.
 type Call struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of the called method, as listed in server/rpc/operation.go.
+	// The number of the called method, as listed in server/route/operation.go.
 	Operation uint32 `protobuf:"varint,1,opt,name=operation,proto3" json:"operation,omitempty"`
 	// The encoded request message. For every method that charges or tests a cost, it is a
 	// ChargeRequest, and the response is a ChargeResponse.
@@ -292,7 +545,7 @@ type Call struct {
 
 func (x *Call) Reset() {
 	*x = Call{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -304,7 +557,7 @@ func (x *Call) String() string {
 func (*Call) ProtoMessage() {}
 
 func (x *Call) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -317,7 +570,7 @@ func (x *Call) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Call.ProtoReflect.Descriptor instead.
 func (*Call) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{2}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Call) GetOperation() uint32 {
@@ -510,7 +763,7 @@ type HomeView struct {
 
 func (x *HomeView) Reset() {
 	*x = HomeView{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -522,7 +775,7 @@ func (x *HomeView) String() string {
 func (*HomeView) ProtoMessage() {}
 
 func (x *HomeView) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -535,7 +788,7 @@ func (x *HomeView) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeView.ProtoReflect.Descriptor instead.
 func (*HomeView) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *HomeView) GetPart() uint32 {
@@ -576,7 +829,7 @@ type PartLimits struct {
 
 func (x *PartLimits) Reset() {
 	*x = PartLimits{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -588,7 +841,7 @@ func (x *PartLimits) String() string {
 func (*PartLimits) ProtoMessage() {}
 
 func (x *PartLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -601,7 +854,7 @@ func (x *PartLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartLimits.ProtoReflect.Descriptor instead.
 func (*PartLimits) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PartLimits) GetRequested() int64 {
@@ -623,60 +876,6 @@ func (x *PartLimits) GetPattern() string {
 		return *x.Pattern
 	}
 	return ""
-}
-
-type RunResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The ID of the batch.
-	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// One reply for each call, in the same order.
-	Replies       []*Reply `protobuf:"bytes,3,rep,name=replies,proto3" json:"replies,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RunResponse) Reset() {
-	*x = RunResponse{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RunResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RunResponse) ProtoMessage() {}
-
-func (x *RunResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RunResponse.ProtoReflect.Descriptor instead.
-func (*RunResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *RunResponse) GetId() uint64 {
-	if x != nil {
-		return x.Id
-	}
-	return 0
-}
-
-func (x *RunResponse) GetReplies() []*Reply {
-	if x != nil {
-		return x.Replies
-	}
-	return nil
 }
 
 // Reply is the result of a Call.
@@ -702,7 +901,7 @@ type Reply struct {
 
 func (x *Reply) Reset() {
 	*x = Reply{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -714,7 +913,7 @@ func (x *Reply) String() string {
 func (*Reply) ProtoMessage() {}
 
 func (x *Reply) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -727,7 +926,7 @@ func (x *Reply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reply.ProtoReflect.Descriptor instead.
 func (*Reply) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Reply) GetResponse() []byte {
@@ -787,7 +986,7 @@ type Wait struct {
 
 func (x *Wait) Reset() {
 	*x = Wait{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -799,7 +998,7 @@ func (x *Wait) String() string {
 func (*Wait) ProtoMessage() {}
 
 func (x *Wait) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -812,7 +1011,7 @@ func (x *Wait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Wait.ProtoReflect.Descriptor instead.
 func (*Wait) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Wait) GetBudget() []byte {
@@ -862,7 +1061,7 @@ type Balance struct {
 
 func (x *Balance) Reset() {
 	*x = Balance{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -874,7 +1073,7 @@ func (x *Balance) String() string {
 func (*Balance) ProtoMessage() {}
 
 func (x *Balance) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -887,7 +1086,7 @@ func (x *Balance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Balance.ProtoReflect.Descriptor instead.
 func (*Balance) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Balance) GetNet() int64 {
@@ -918,7 +1117,7 @@ type ResolveReservationRequest struct {
 
 func (x *ResolveReservationRequest) Reset() {
 	*x = ResolveReservationRequest{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -930,7 +1129,7 @@ func (x *ResolveReservationRequest) String() string {
 func (*ResolveReservationRequest) ProtoMessage() {}
 
 func (x *ResolveReservationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -943,7 +1142,7 @@ func (x *ResolveReservationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveReservationRequest.ProtoReflect.Descriptor instead.
 func (*ResolveReservationRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ResolveReservationRequest) GetId() string {
@@ -969,7 +1168,7 @@ type ResolveReservationResponse struct {
 
 func (x *ResolveReservationResponse) Reset() {
 	*x = ResolveReservationResponse{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -981,7 +1180,7 @@ func (x *ResolveReservationResponse) String() string {
 func (*ResolveReservationResponse) ProtoMessage() {}
 
 func (x *ResolveReservationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -994,7 +1193,7 @@ func (x *ResolveReservationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveReservationResponse.ProtoReflect.Descriptor instead.
 func (*ResolveReservationResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{13}
 }
 
 // SignOutRequest is the request of a Call that ends a caller's sessions in the web console. No client
@@ -1009,7 +1208,7 @@ type SignOutRequest struct {
 
 func (x *SignOutRequest) Reset() {
 	*x = SignOutRequest{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1021,7 +1220,7 @@ func (x *SignOutRequest) String() string {
 func (*SignOutRequest) ProtoMessage() {}
 
 func (x *SignOutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1034,7 +1233,7 @@ func (x *SignOutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignOutRequest.ProtoReflect.Descriptor instead.
 func (*SignOutRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SignOutRequest) GetCaller() string {
@@ -1053,7 +1252,7 @@ type SignOutResponse struct {
 
 func (x *SignOutResponse) Reset() {
 	*x = SignOutResponse{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1065,7 +1264,7 @@ func (x *SignOutResponse) String() string {
 func (*SignOutResponse) ProtoMessage() {}
 
 func (x *SignOutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1078,7 +1277,7 @@ func (x *SignOutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignOutResponse.ProtoReflect.Descriptor instead.
 func (*SignOutResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{15}
 }
 
 var File_tkcoord_v1_relay_proto protoreflect.FileDescriptor
@@ -1086,16 +1285,34 @@ var File_tkcoord_v1_relay_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\n" +
 	"\x16tkcoord/v1/relay.proto\x12\n" +
-	"tkcoord.v1\x1a\x16tkcoord/v1/admin.proto\x1a\x17tkcoord/v1/decide.proto\"\xdd\x01\n" +
+	"tkcoord.v1\x1a\x16tkcoord/v1/admin.proto\x1a\x17tkcoord/v1/decide.proto\"\x80\x02\n" +
+	"\x0eForwardRequest\x12/\n" +
+	"\x05calls\x18\x01 \x03(\v2\x19.tkcoord.v1.ForwardedCallR\x05calls\x12\x1a\n" +
+	"\bcanceled\x18\x02 \x03(\x06R\bcanceled\x12,\n" +
+	"\acallers\x18\x03 \x03(\v2\x12.tkcoord.v1.CallerR\acallers\x12#\n" +
+	"\rhigh_priority\x18\x04 \x01(\bR\fhighPriority\x126\n" +
+	"\bidentity\x18\x05 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\x12\x16\n" +
+	"\x06policy\x18\x06 \x01(\tR\x06policy\"|\n" +
+	"\rForwardedCall\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x06R\x02id\x12$\n" +
+	"\x04call\x18\x02 \x01(\v2\x10.tkcoord.v1.CallR\x04call\x12\x1d\n" +
 	"\n" +
-	"RunRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
+	"timeout_ms\x18\x03 \x01(\x03R\ttimeoutMs\x12\x16\n" +
+	"\x06caller\x18\x04 \x01(\rR\x06caller\"G\n" +
+	"\x0fForwardResponse\x124\n" +
+	"\areplies\x18\x01 \x03(\v2\x1a.tkcoord.v1.ForwardedReplyR\areplies\"c\n" +
+	"\x0eForwardedReply\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x06R\x02id\x12'\n" +
+	"\x05reply\x18\x02 \x01(\v2\x11.tkcoord.v1.ReplyR\x05reply\x12\x18\n" +
+	"\arefused\x18\x03 \x01(\bR\arefused\"\x84\x01\n" +
+	"\x0eRegionIdentity\x12\x16\n" +
+	"\x06region\x18\x01 \x01(\tR\x06region\x12\x1d\n" +
 	"\n" +
-	"timeout_ms\x18\x03 \x01(\x03R\ttimeoutMs\x12&\n" +
-	"\x05calls\x18\x04 \x03(\v2\x10.tkcoord.v1.CallR\x05calls\x12,\n" +
-	"\acallers\x18\x05 \x03(\v2\x12.tkcoord.v1.CallerR\acallers\x12%\n" +
-	"\x0ecaller_indexes\x18\x06 \x03(\rR\rcallerIndexes\x12#\n" +
-	"\rhigh_priority\x18\a \x01(\bR\fhighPriority\"\xa5\x01\n" +
+	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x03 \x01(\x04R\n" +
+	"generation\x12\x1b\n" +
+	"\tparent_id\x18\x04 \x01(\tR\bparentId\"\xa5\x01\n" +
 	"\x06Caller\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x1a\n" +
@@ -1145,10 +1362,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\alowered\x18\x02 \x01(\x03R\alowered\x12\x1d\n" +
 	"\apattern\x18\x03 \x01(\tH\x00R\apattern\x88\x01\x01B\n" +
 	"\n" +
-	"\b_pattern\"J\n" +
-	"\vRunResponse\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +
-	"\areplies\x18\x03 \x03(\v2\x11.tkcoord.v1.ReplyR\areplies\"\xc3\x01\n" +
+	"\b_pattern\"\xc3\x01\n" +
 	"\x05Reply\x12\x1a\n" +
 	"\bresponse\x18\x01 \x01(\fR\bresponse\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\fR\x06status\x12\x14\n" +
@@ -1172,9 +1386,9 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x1aResolveReservationResponse\"(\n" +
 	"\x0eSignOutRequest\x12\x16\n" +
 	"\x06caller\x18\x01 \x01(\tR\x06caller\"\x11\n" +
-	"\x0fSignOutResponse2C\n" +
-	"\x05Relay\x12:\n" +
-	"\x03Run\x12\x16.tkcoord.v1.RunRequest\x1a\x17.tkcoord.v1.RunResponse(\x010\x01BL\n" +
+	"\x0fSignOutResponse2K\n" +
+	"\x05Relay\x12B\n" +
+	"\x03Run\x12\x1a.tkcoord.v1.ForwardRequest\x1a\x1b.tkcoord.v1.ForwardResponse(\x010\x01BL\n" +
 	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
@@ -1189,43 +1403,49 @@ func file_tkcoord_v1_relay_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_relay_proto_rawDescData
 }
 
-var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_tkcoord_v1_relay_proto_goTypes = []any{
-	(*RunRequest)(nil),                 // 0: tkcoord.v1.RunRequest
-	(*Caller)(nil),                     // 1: tkcoord.v1.Caller
-	(*Call)(nil),                       // 2: tkcoord.v1.Call
-	(*HomeView)(nil),                   // 3: tkcoord.v1.HomeView
-	(*PartLimits)(nil),                 // 4: tkcoord.v1.PartLimits
-	(*RunResponse)(nil),                // 5: tkcoord.v1.RunResponse
-	(*Reply)(nil),                      // 6: tkcoord.v1.Reply
-	(*Wait)(nil),                       // 7: tkcoord.v1.Wait
-	(*Balance)(nil),                    // 8: tkcoord.v1.Balance
-	(*ResolveReservationRequest)(nil),  // 9: tkcoord.v1.ResolveReservationRequest
-	(*ResolveReservationResponse)(nil), // 10: tkcoord.v1.ResolveReservationResponse
-	(*SignOutRequest)(nil),             // 11: tkcoord.v1.SignOutRequest
-	(*SignOutResponse)(nil),            // 12: tkcoord.v1.SignOutResponse
-	(*BatchHeader)(nil),                // 13: tkcoord.v1.BatchHeader
-	(*WaitQueue)(nil),                  // 14: tkcoord.v1.WaitQueue
-	(*AuditRecord)(nil),                // 15: tkcoord.v1.AuditRecord
+	(*ForwardRequest)(nil),             // 0: tkcoord.v1.ForwardRequest
+	(*ForwardedCall)(nil),              // 1: tkcoord.v1.ForwardedCall
+	(*ForwardResponse)(nil),            // 2: tkcoord.v1.ForwardResponse
+	(*ForwardedReply)(nil),             // 3: tkcoord.v1.ForwardedReply
+	(*RegionIdentity)(nil),             // 4: tkcoord.v1.RegionIdentity
+	(*Caller)(nil),                     // 5: tkcoord.v1.Caller
+	(*Call)(nil),                       // 6: tkcoord.v1.Call
+	(*HomeView)(nil),                   // 7: tkcoord.v1.HomeView
+	(*PartLimits)(nil),                 // 8: tkcoord.v1.PartLimits
+	(*Reply)(nil),                      // 9: tkcoord.v1.Reply
+	(*Wait)(nil),                       // 10: tkcoord.v1.Wait
+	(*Balance)(nil),                    // 11: tkcoord.v1.Balance
+	(*ResolveReservationRequest)(nil),  // 12: tkcoord.v1.ResolveReservationRequest
+	(*ResolveReservationResponse)(nil), // 13: tkcoord.v1.ResolveReservationResponse
+	(*SignOutRequest)(nil),             // 14: tkcoord.v1.SignOutRequest
+	(*SignOutResponse)(nil),            // 15: tkcoord.v1.SignOutResponse
+	(*BatchHeader)(nil),                // 16: tkcoord.v1.BatchHeader
+	(*WaitQueue)(nil),                  // 17: tkcoord.v1.WaitQueue
+	(*AuditRecord)(nil),                // 18: tkcoord.v1.AuditRecord
 }
 var file_tkcoord_v1_relay_proto_depIdxs = []int32{
-	2,  // 0: tkcoord.v1.RunRequest.calls:type_name -> tkcoord.v1.Call
-	1,  // 1: tkcoord.v1.RunRequest.callers:type_name -> tkcoord.v1.Caller
-	13, // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
-	14, // 3: tkcoord.v1.Call.wait_queue:type_name -> tkcoord.v1.WaitQueue
-	15, // 4: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
-	4,  // 5: tkcoord.v1.Call.limits:type_name -> tkcoord.v1.PartLimits
-	3,  // 6: tkcoord.v1.Call.at_home:type_name -> tkcoord.v1.HomeView
-	6,  // 7: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
-	7,  // 8: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
-	8,  // 9: tkcoord.v1.Reply.balances:type_name -> tkcoord.v1.Balance
-	0,  // 10: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
-	5,  // 11: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
-	11, // [11:12] is the sub-list for method output_type
-	10, // [10:11] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	1,  // 0: tkcoord.v1.ForwardRequest.calls:type_name -> tkcoord.v1.ForwardedCall
+	5,  // 1: tkcoord.v1.ForwardRequest.callers:type_name -> tkcoord.v1.Caller
+	4,  // 2: tkcoord.v1.ForwardRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	6,  // 3: tkcoord.v1.ForwardedCall.call:type_name -> tkcoord.v1.Call
+	3,  // 4: tkcoord.v1.ForwardResponse.replies:type_name -> tkcoord.v1.ForwardedReply
+	9,  // 5: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
+	16, // 6: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
+	17, // 7: tkcoord.v1.Call.wait_queue:type_name -> tkcoord.v1.WaitQueue
+	18, // 8: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
+	8,  // 9: tkcoord.v1.Call.limits:type_name -> tkcoord.v1.PartLimits
+	7,  // 10: tkcoord.v1.Call.at_home:type_name -> tkcoord.v1.HomeView
+	10, // 11: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
+	11, // 12: tkcoord.v1.Reply.balances:type_name -> tkcoord.v1.Balance
+	0,  // 13: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.ForwardRequest
+	2,  // 14: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.ForwardResponse
+	14, // [14:15] is the sub-list for method output_type
+	13, // [13:14] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_relay_proto_init() }
@@ -1235,14 +1455,14 @@ func file_tkcoord_v1_relay_proto_init() {
 	}
 	file_tkcoord_v1_admin_proto_init()
 	file_tkcoord_v1_decide_proto_init()
-	file_tkcoord_v1_relay_proto_msgTypes[4].OneofWrappers = []any{}
+	file_tkcoord_v1_relay_proto_msgTypes[8].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_relay_proto_rawDesc), len(file_tkcoord_v1_relay_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   13,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

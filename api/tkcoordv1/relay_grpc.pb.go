@@ -29,12 +29,11 @@ const (
 // Relay lets a node forward its clients' calls to the leader. Only the nodes of one cluster call
 // it.
 type RelayClient interface {
-	// Run executes batches of calls to the public services. Each batch gets one response when all of
-	// its calls have finished, and several batches can be in progress at the same time. A node that
-	// is not the leader refuses all calls with the reason NOT_LEADER, and does not forward them
-	// again. A node that shuts down ends the stream with the status OK after its last response, which
-	// means that it has not started any batch that has no response.
-	Run(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[RunRequest, RunResponse], error)
+	// Run executes calls to the public services. The calls are independent: each gets a reply of its
+	// own, in any order, and each can be canceled. A node that is not the leader refuses all calls with
+	// the reason NOT_LEADER, and does not forward them again. If the stream ends with the status OK,
+	// the calls without a reply were not executed.
+	Run(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ForwardRequest, ForwardResponse], error)
 }
 
 type relayClient struct {
@@ -45,18 +44,18 @@ func NewRelayClient(cc grpc.ClientConnInterface) RelayClient {
 	return &relayClient{cc}
 }
 
-func (c *relayClient) Run(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[RunRequest, RunResponse], error) {
+func (c *relayClient) Run(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ForwardRequest, ForwardResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &Relay_ServiceDesc.Streams[0], Relay_Run_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[RunRequest, RunResponse]{ClientStream: stream}
+	x := &grpc.GenericClientStream[ForwardRequest, ForwardResponse]{ClientStream: stream}
 	return x, nil
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Relay_RunClient = grpc.BidiStreamingClient[RunRequest, RunResponse]
+type Relay_RunClient = grpc.BidiStreamingClient[ForwardRequest, ForwardResponse]
 
 // RelayServer is the server API for Relay service.
 // All implementations must embed UnimplementedRelayServer
@@ -65,12 +64,11 @@ type Relay_RunClient = grpc.BidiStreamingClient[RunRequest, RunResponse]
 // Relay lets a node forward its clients' calls to the leader. Only the nodes of one cluster call
 // it.
 type RelayServer interface {
-	// Run executes batches of calls to the public services. Each batch gets one response when all of
-	// its calls have finished, and several batches can be in progress at the same time. A node that
-	// is not the leader refuses all calls with the reason NOT_LEADER, and does not forward them
-	// again. A node that shuts down ends the stream with the status OK after its last response, which
-	// means that it has not started any batch that has no response.
-	Run(grpc.BidiStreamingServer[RunRequest, RunResponse]) error
+	// Run executes calls to the public services. The calls are independent: each gets a reply of its
+	// own, in any order, and each can be canceled. A node that is not the leader refuses all calls with
+	// the reason NOT_LEADER, and does not forward them again. If the stream ends with the status OK,
+	// the calls without a reply were not executed.
+	Run(grpc.BidiStreamingServer[ForwardRequest, ForwardResponse]) error
 	mustEmbedUnimplementedRelayServer()
 }
 
@@ -81,7 +79,7 @@ type RelayServer interface {
 // pointer dereference when methods are called.
 type UnimplementedRelayServer struct{}
 
-func (UnimplementedRelayServer) Run(grpc.BidiStreamingServer[RunRequest, RunResponse]) error {
+func (UnimplementedRelayServer) Run(grpc.BidiStreamingServer[ForwardRequest, ForwardResponse]) error {
 	return status.Error(codes.Unimplemented, "method Run not implemented")
 }
 func (UnimplementedRelayServer) mustEmbedUnimplementedRelayServer() {}
@@ -106,11 +104,11 @@ func RegisterRelayServer(s grpc.ServiceRegistrar, srv RelayServer) {
 }
 
 func _Relay_Run_Handler(srv interface{}, stream grpc.ServerStream) error {
-	return srv.(RelayServer).Run(&grpc.GenericServerStream[RunRequest, RunResponse]{ServerStream: stream})
+	return srv.(RelayServer).Run(&grpc.GenericServerStream[ForwardRequest, ForwardResponse]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Relay_RunServer = grpc.BidiStreamingServer[RunRequest, RunResponse]
+type Relay_RunServer = grpc.BidiStreamingServer[ForwardRequest, ForwardResponse]
 
 // Relay_ServiceDesc is the grpc.ServiceDesc for Relay service.
 // It's only intended for direct use with grpc.RegisterService,

@@ -43,7 +43,7 @@ func TestEstimateFollowsRealSize(t *testing.T) {
 		{"messages", "lease_requests", &tkcoordv1.ExchangeRequest{}, empties(5)},
 		{"strings", "keys", &throttlekitv1.CheckManyRequest{}, empties(2)},
 		{"nested messages", "descriptors", &envoyv1.RateLimitRequest{}, nested(2, empties(1))},
-		{"packed numbers", "caller_indexes", &tkcoordv1.RunRequest{}, nested(6, make([]byte, 10*n))},
+		{"packed numbers", "unacknowledged", &tkcoordv1.BatchHeader{}, nested(5, make([]byte, 10*n))},
 		{"one large map", "bucket", &envoyv1.BucketId{}, entries},
 		{"many small maps", "bucket_quota_usages", &envoyv1.UsageReports{}, bytes.Repeat(nested(2, nested(1, nested(1, nil))), n)},
 		{"unknown fields", "", &tkcoordv1.ExchangeRequest{}, nested(1000, make([]byte, 50*n))},

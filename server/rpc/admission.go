@@ -47,7 +47,7 @@ func (s *Server) newGate() *admission.Gate {
 		Progress:    s.node.AppliedIndex,
 		CommitDelay: s.node.CommitDelay,
 		Backlogged: func(p admission.Priority) bool {
-			return s.node.Backlogged(p == admission.High) || s.relays.isBacklogged(p)
+			return s.node.Backlogged(p == admission.High) || s.relays[p].IsBacklogged()
 		},
 		Observe: observe,
 		Log:     s.cfg.Log,

@@ -67,8 +67,6 @@ type call struct {
 	noWait bool
 	// maySkipLog is true if the leader may deny the charge by a read, because no earlier attempt can have been admitted.
 	maySkipLog bool
-	// wire caches the result of toWire for retries. It is never modified once it is set.
-	wire *tkcoordv1.Call
 
 	// scope identifies the caller that the idempotency key belongs to; see callerScope.
 	scope []byte
@@ -197,9 +195,6 @@ func (c *call) policyNames(yield func(string) bool) {
 // toWire encodes the call for forwarding to another node. trace is the encoded span of the request,
 // or nil.
 func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
-	if c.wire != nil {
-		return c.wire, nil
-	}
 	w := &tkcoordv1.Call{
 		Operation: c.number, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest,
 		Scope: c.scope, Policies: c.policies, Owner: string(c.owner), Batch: c.batch, Position: c.position, WaitQueue: c.waitQueue,
@@ -223,7 +218,6 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.wire = w
 	return w, nil
 }
 

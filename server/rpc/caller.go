@@ -104,7 +104,7 @@ func withCallerHeader(ctx context.Context, node string, wall int64) context.Cont
 	if c == nil {
 		return ctx // The request is this node's own.
 	}
-	w := c.toWire()
+	w := c.ToProto()
 	w.Node, w.WallMs = node, wall
 	text, err := proto.Marshal(w)
 	if err != nil {
@@ -129,8 +129,8 @@ func callerFromHeader(ctx context.Context) *Caller {
 	return callerFromWire(&w)
 }
 
-// toWire converts the caller to the message that nodes send to each other.
-func (c *Caller) toWire() *tkcoordv1.Caller {
+// ToProto converts the caller to the message that nodes send to each other.
+func (c *Caller) ToProto() *tkcoordv1.Caller {
 	w := &tkcoordv1.Caller{Name: validUTF8(c.Name), Role: string(c.Role), Via: c.Via, Address: c.Address, Node: c.Node, WallMs: c.Wall}
 	for _, p := range c.Policies {
 		w.Policies = append(w.Policies, validUTF8(p))
@@ -150,11 +150,8 @@ func callerFromWire(w *tkcoordv1.Caller) *Caller {
 	}
 }
 
-// size returns the approximate encoded size of the caller in bytes, or 0 if c is nil.
-func (c *Caller) size() int {
-	if c == nil {
-		return 0
-	}
+// Size returns the approximate encoded size of the caller in bytes.
+func (c *Caller) Size() int {
 	n := len(c.Name) + len(c.Address)
 	for _, p := range c.Policies {
 		n += len(p) + 3

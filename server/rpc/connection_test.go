@@ -280,7 +280,7 @@ func TestStreamsEndWithTheirAuthorization(t *testing.T) {
 	monitor := must(throttlekitv1.NewMonitorClient(as("board")).Watch(ctx, &throttlekitv1.WatchRequest{}))
 	must(monitor.Header())
 	relay := must(tkcoordv1.NewRelayClient(as("oldnode")).Run(ctx))
-	if err := relay.Send(&tkcoordv1.RunRequest{Calls: []*tkcoordv1.Call{{}}}); err != nil {
+	if err := relay.Send(&tkcoordv1.ForwardRequest{Calls: []*tkcoordv1.ForwardedCall{{}}}); err != nil {
 		t.Fatal(err)
 	}
 	must(relay.Recv())

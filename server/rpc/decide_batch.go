@@ -18,6 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/callstream"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/decide"
@@ -77,7 +78,7 @@ func (s *Server) serveItems(ctx context.Context, req *tkcoordv1.DecideRequest, s
 	stream := ctx
 	if req.TimeoutMs > 0 {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, time.Duration(min(req.TimeoutMs, maxBatchTimeout.Milliseconds()))*time.Millisecond)
+		ctx, cancel = context.WithTimeout(ctx, time.Duration(min(req.TimeoutMs, callstream.MaxTimeout.Milliseconds()))*time.Millisecond)
 		defer cancel()
 	}
 	gated := s.gate.NewCall(ctx, callerIn(ctx).gateName(), admission.Normal)

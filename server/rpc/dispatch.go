@@ -16,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/callstream"
 	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/mutant"
@@ -149,8 +150,8 @@ func (d *dispatcher) dispatchUntilDecided(ctx context.Context, c *call) (err err
 			return err
 		}
 		outcomeUnknown = errors.Is(err, transport.ErrOutcomeUnknown)
-		if outcomeUnknown && c.maySkipLog {
-			c.maySkipLog, c.wire = false, nil
+		if outcomeUnknown {
+			c.maySkipLog = false
 		}
 	}
 }
@@ -203,7 +204,7 @@ func (d *dispatcher) dispatchAllOnce(ctx context.Context, calls []*call) {
 		return
 	}
 	// Queue all calls before waiting for the first one, so that the relay sends them together.
-	pending := make([]*pendingCall, len(calls))
+	pending := make([]*callstream.Call, len(calls))
 	for i, c := range calls {
 		c.err = errLeaderless
 		if ok && l.Address != "" {
@@ -227,7 +228,7 @@ func (d *dispatcher) forwardToLeader(ctx context.Context, address string, c *cal
 }
 
 // sendToLeader queues c in the relay to the leader at address. trace is the call's encoded span, or nil.
-func (d *dispatcher) sendToLeader(ctx context.Context, address string, c *call, trace []byte) (*pendingCall, error) {
+func (d *dispatcher) sendToLeader(ctx context.Context, address string, c *call, trace []byte) (*callstream.Call, error) {
 	if callerIn(ctx) == nil {
 		c.gateName = validUTF8(admission.CallerName(ctx))
 	}
@@ -246,12 +247,12 @@ func (d *dispatcher) sendToLeader(ctx context.Context, address string, c *call, 
 		return nil, fmt.Errorf("request of %d bytes, at most %d can be forwarded to the leader: %w",
 			len(w.Request), maxForwardedBytes, transport.ErrTooLarge)
 	}
-	return d.relays.pick(ctx, c, d.mayBeHeld(c)).send(ctx, address, w, c.isSingle())
+	return d.relays.send(ctx, relayKey{address, d.isSlow(ctx, c)}, c, w)
 }
 
 // awaitReply waits for the leader's reply to c, which sendToLeader has queued, and stores it in c.
-func (d *dispatcher) awaitReply(ctx context.Context, c *call, pending *pendingCall, leaderChanged <-chan struct{}) error {
-	r, err := pending.await(ctx, c.isRepeatable(), leaderChanged)
+func (d *dispatcher) awaitReply(ctx context.Context, c *call, pending *callstream.Call, leaderChanged <-chan struct{}) error {
+	r, err := awaitRelayed(ctx, pending, c.isRepeatable(), leaderChanged)
 	if err != nil {
 		return err
 	}

@@ -33,7 +33,7 @@ const (
 )
 
 // A floodTable has the keys that the leader has recently denied, which count as flooded. A follower keeps one too, because
-// the leader replies to a batch as a whole, so a request that it holds would delay the others in its batch.
+// a request that the leader holds would delay the others in its batch.
 // It is safe for concurrent use, and the zero value is empty.
 type floodTable [floodSlots]atomic.Pointer[flood]
 

@@ -46,13 +46,13 @@ type Forwarder struct {
 	closing sync.WaitGroup
 
 	mu     sync.Mutex // guards the fields below
-	conns  map[route]*grpc.ClientConn
+	conns  map[destination]*grpc.ClientConn
 	closed bool
 }
 
-// A route identifies a connection. Relayed calls of normal priority have a connection of their own,
+// A destination identifies a connection. Relayed calls of normal priority have a connection of their own,
 // so that no other request waits behind them in a socket.
-type route struct {
+type destination struct {
 	address  string
 	priority admission.Priority
 }
@@ -62,7 +62,7 @@ type route struct {
 func NewForwarder(
 	node *transport.Node, creds credentials.TransportCredentials, dial func(ctx context.Context, hostport string) (net.Conn, error),
 ) *Forwarder {
-	return &Forwarder{node: node, creds: creds, dial: dial, conns: make(map[route]*grpc.ClientConn)}
+	return &Forwarder{node: node, creds: creds, dial: dial, conns: make(map[destination]*grpc.ClientConn)}
 }
 
 // LeaderConn returns a connection to the leader, and the context in which to forward the request of
@@ -87,10 +87,10 @@ func (f *Forwarder) LeaderConn(ctx context.Context) (context.Context, *grpc.Clie
 // ConnTo returns the shared connection to the node at address, and creates the connection if
 // necessary.
 func (f *Forwarder) ConnTo(address string) (*grpc.ClientConn, error) {
-	return f.connFor(route{address, admission.High})
+	return f.connFor(destination{address, admission.High})
 }
 
-func (f *Forwarder) connFor(to route) (*grpc.ClientConn, error) {
+func (f *Forwarder) connFor(to destination) (*grpc.ClientConn, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.closed {
@@ -130,8 +130,8 @@ func (f *Forwarder) disconnect(address string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, p := range admission.Priorities {
-		if c, ok := f.conns[route{address, p}]; ok {
-			delete(f.conns, route{address, p})
+		if c, ok := f.conns[destination{address, p}]; ok {
+			delete(f.conns, destination{address, p})
 			// Close fails the calls at once, but may then wait for seconds to send a GOAWAY frame.
 			f.closing.Go(func() { _ = c.Close() }) // Close fails only if c is closed already.
 		}

@@ -193,7 +193,7 @@ func targetOf(req keyRequest) string {
 // adjustDespiteRecall completes a reset, a refund, a revocation or a restart that has waited in vain for a recall.
 // The key then gets back only the usage that the holders have reported.
 func (d *dispatcher) adjustDespiteRecall(ctx context.Context, c *call) error {
-	c.noWait, c.wire = true, nil
+	c.noWait = true
 	return d.dispatchUntilDecided(ctx, c)
 }
 

@@ -140,7 +140,6 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 	parent := d.parentState()
 	transit := d.transitTime(&parent)
 	atParent := *c
-	atParent.wire = nil
 	if h := c.batch; h != nil {
 		// The parent keeps its own record of the edge's sequence. It therefore recognizes a retry,
 		// whichever node of this region forwards it.

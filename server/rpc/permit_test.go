@@ -139,20 +139,3 @@ func TestFleetSecretOfSomeNodes(t *testing.T) {
 		})
 	}
 }
-
-// relayCalls sends calls to a node in one batch, as a follower does.
-func relayCalls(ctx context.Context, t *testing.T, to *testNode, calls ...*tkcoordv1.Call) []*tkcoordv1.Reply {
-	t.Helper()
-	s, err := tkcoordv1.NewRelayClient(to.conn).Run(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := s.Send(&tkcoordv1.RunRequest{Id: 1, TimeoutMs: 20_000, Calls: calls}); err != nil {
-		t.Fatal(err)
-	}
-	res, err := s.Recv()
-	if err != nil || len(res.Replies) != len(calls) {
-		t.Fatalf("%v, %v; want %d replies", res, err, len(calls))
-	}
-	return res.Replies
-}

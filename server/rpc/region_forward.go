@@ -2,201 +2,82 @@ package rpc
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"io"
 	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/internal/callstream"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/admission"
 )
 
-// A forwardStream is the parent's side of one Region.Forward stream.
-type forwardStream struct {
-	*Region
-	stream tkcoordv1.Region_ForwardServer
-	// sending holds a token while a response is being sent.
-	sending chan struct{}
-
-	mu sync.Mutex // guards the fields below
-	// cancels has the function that cancels each call in progress, by the call's ID.
-	cancels map[uint64]context.CancelFunc
-	// replies holds the replies for the next response.
-	replies []*tkcoordv1.ForwardedReply
-}
-
-// Forward executes the calls that a region cannot decide itself; see region.proto. Each call has a
-// goroutine of its own, so a call that waits for a recall or a lock delays no other.
+// Forward executes the calls that a region cannot decide itself; see region.proto.
 func (r *Region) Forward(stream tkcoordv1.Region_ForwardServer) error {
-	ctx := stream.Context()
-	s := &forwardStream{Region: r, stream: stream, sending: make(chan struct{}, 1), cancels: make(map[uint64]context.CancelFunc)}
-	requests, failed := make(chan *tkcoordv1.RegionForwardRequest), make(chan error, 1)
-	go func() { failed <- s.receiveRequests(requests) }() // The goroutine ends with the stream.
-	inProgress := semaphore.NewWeighted(maxStreamItems)
-	var serving sync.WaitGroup
-	defer serving.Wait()
-	for {
-		select {
-		case req := <-requests:
-			if err := inProgress.Acquire(ctx, int64(len(req.Calls))); err != nil {
-				return err
-			}
-			contexts := s.startCalls(ctx, req.Calls)
-			s.cancelCalls(req.Canceled)
-			serving.Go(func() {
-				defer inProgress.Release(int64(len(req.Calls)))
-				s.serveBatch(ctx, req, contexts)
-			})
-		case err := <-failed:
-			return err
-		case <-r.edges.drain:
-			return nil
-		case <-finishSoon(ctx):
-			return nil
-		case <-ctx.Done():
-			return ctx.Err()
-		}
-	}
+	return serveCalls(stream, r.edges.log, callstream.Receiver{MaxCalls: wire.MaxForwardedCalls, Execute: r.serveBatch, Drain: r.edges.drain})
 }
 
-// receiveRequests passes the requests of the stream to requests. It returns nil when the region has
-// closed its side of the stream.
-func (s *forwardStream) receiveRequests(requests chan<- *tkcoordv1.RegionForwardRequest) error {
-	for {
-		req, err := s.stream.Recv()
-		switch {
-		case errors.Is(err, io.EOF):
-			return nil
-		case err != nil:
-			return err
-		case len(req.Calls) > wire.MaxForwardedCalls:
-			want := fmt.Sprintf("at most %d", wire.MaxForwardedCalls)
-			return toStatus(&fsm.FieldError{Field: "calls", Value: fmt.Sprint(len(req.Calls), " of them"), Want: want}, "", s.edges.log)
-		}
-		select {
-		case requests <- req:
-		case <-s.stream.Context().Done():
-			return s.stream.Context().Err()
-		}
-	}
-}
-
-// A callContext is the context of one forwarded call.
-type callContext struct {
-	context.Context
-	cancel context.CancelFunc
-}
-
-// startCalls returns a context for each call, which ends at the call's timeout or with cancelCalls.
-func (s *forwardStream) startCalls(ctx context.Context, calls []*tkcoordv1.ForwardedCall) []callContext {
-	contexts := make([]callContext, len(calls))
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for i, w := range calls {
-		c := &contexts[i]
-		c.Context, c.cancel = context.WithTimeout(ctx, time.Duration(min(w.TimeoutMs, maxBatchTimeout.Milliseconds()))*time.Millisecond)
-		s.cancels[w.Id] = c.cancel
-	}
-	return contexts
-}
-
-func (s *forwardStream) cancelCalls(ids []uint64) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, id := range ids {
-		if cancel := s.cancels[id]; cancel != nil {
-			cancel()
-		}
-	}
-}
-
-// serveBatch executes the calls of one request, and returns when all replies are sent. The request
-// passes the gate as a whole.
-func (s *forwardStream) serveBatch(ctx context.Context, req *tkcoordv1.RegionForwardRequest, contexts []callContext) {
-	if len(req.Calls) == 0 {
-		return
-	}
-	defer func() {
-		for _, c := range contexts {
-			c.cancel()
-		}
-	}()
-	if err := s.authorizeJoined(ctx, req.Identity, false); err != nil {
-		s.failCalls(req.Calls, err, true)
+// serveBatch executes the calls of one request, which passes the gate as a whole. Each call has a
+// goroutine of its own, so a call that waits for a recall or a lock delays no other.
+func (r *Region) serveBatch(b *callstream.Batch) {
+	ctx := b.Context()
+	if err := r.authorizeJoined(ctx, b.Identity, false); err != nil {
+		answerAll(b, b.Refuse, err)
 		return
 	}
 	region := CallerOf(ctx)
-	region.Identity = access.Identity{Name: req.Identity.GetRegion(), Role: access.Region} // A cluster may authenticate nobody.
+	region.Identity = access.Identity{Name: b.Identity.GetRegion(), Role: access.Region} // A cluster may authenticate nobody.
 	region.Node, region.Wall = "", 0
-	expandHeaders(req.Calls)
-	priority, weight, timeout := admission.High, admission.CallWeight, time.Duration(0)
-	for i, w := range req.Calls {
-		deadline, _ := contexts[i].Deadline()
-		priority, timeout = min(priority, priorityOfForwarded(w.Call)), max(timeout, time.Until(deadline))
+	priority, weight := admission.High, admission.CallWeight
+	for _, w := range b.Calls {
+		priority = min(priority, priorityOfForwarded(w.Call))
 		weight += itemWeight + admission.Weigh(w.Call.GetRequest()) - admission.CallWeight
 	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	gated := s.edges.dispatcher.gate.NewCall(ctx, s.gateName(ctx, req.Policy), priority)
+	gated := r.edges.dispatcher.gate.NewCall(ctx, r.gateName(ctx, b.Policy), priority)
 	defer gated.Finish()
-	if err := gated.AdmitWeight(weight, proto.Size(req)); err != nil {
-		s.failCalls(req.Calls, err, false)
+	if err := gated.AdmitWeight(weight, proto.Size(b.ForwardRequest)); err != nil {
+		answerAll(b, b.Answer, err)
 		return
 	}
 	var undecided atomic.Int64
-	undecided.Store(int64(len(req.Calls)))
+	undecided.Store(int64(len(b.Calls)))
 	var serving sync.WaitGroup
-	for i, w := range req.Calls {
+	for i := range b.Calls {
 		serving.Go(func() {
-			var c call
-			c.decodeCall(w.Call)
-			c.maxPark, c.deadline = time.Duration(w.Call.GetMaxWaitNs()), deadlineAfter(time.Now(), w.Call.GetTimeLeftMs())
-			if c.err == nil {
-				c.err = s.serveForwarded(withCaller(gated.Within(contexts[i]), nil), &region, &c)
-			}
+			ctx, release := b.ContextOf(i)
+			defer release()
+			b.Answer(i, r.serveCall(gated.Within(ctx), &region, b.Calls[i].Call))
 			if undecided.Add(-1) == 0 {
 				admission.Yield(gated) // The region can delay sending for as long as it likes.
 			}
-			reply := &tkcoordv1.ForwardedReply{Id: w.Id, Reply: &tkcoordv1.Reply{}}
-			c.encodeReply(reply.Reply, nil, s.edges.log)
-			s.sendReplies(reply)
+			runtime.Gosched() // Let the other calls of the same log entry add their replies.
+			b.Flush()
 		})
 	}
 	serving.Wait()
 }
 
-// expandHeaders replaces each batch header without a sequence ID by a copy of the first header in calls
-// that has the same nonce. A region abbreviates repeated headers in that way.
-func expandHeaders(calls []*tkcoordv1.ForwardedCall) {
-	firsts := make(map[uint64]*tkcoordv1.BatchHeader)
-	for _, w := range calls {
-		h := w.Call.GetBatch()
-		switch first := firsts[h.GetNonce()]; {
-		case h == nil:
-		case first == nil:
-			firsts[h.Nonce] = h
-		case len(h.SequenceId) == 0 && len(first.Unacknowledged) <= fsm.MaxUnacknowledged:
-			h.SequenceId, h.Epochs, h.Number, h.Unacknowledged = first.SequenceId, first.Epochs, first.Number, first.Unacknowledged
-		}
+// answerAll uses answer to give all calls of a batch the status error err.
+func answerAll(b *callstream.Batch, answer func(int, *tkcoordv1.Reply), err error) {
+	reply := &tkcoordv1.Reply{Status: encodeStatus(status.Convert(err))}
+	for i := range b.Calls {
+		answer(i, reply)
 	}
 }
 
 // gateName returns the name under which a region's calls under a policy take turns in the gate. Each
 // policy has its own turn, so that a flood under one policy does not get the others shed.
-func (s *forwardStream) gateName(ctx context.Context, policy string) string {
+func (r *Region) gateName(ctx context.Context, policy string) string {
 	name := callerIn(ctx).gateName()
-	if s.edges.dispatcher.catalog.find(policy) == nil {
+	if r.edges.dispatcher.catalog.find(policy) == nil {
 		return name
 	}
 	return name + "/" + policy
@@ -210,34 +91,17 @@ func priorityOfForwarded(w *tkcoordv1.Call) admission.Priority {
 	return admission.Normal
 }
 
-// failCalls replies to calls that were not executed with the status error err.
-func (s *forwardStream) failCalls(calls []*tkcoordv1.ForwardedCall, err error, refused bool) {
-	reply := &tkcoordv1.Reply{Status: encodeStatus(status.Convert(err))}
-	replies := make([]*tkcoordv1.ForwardedReply, len(calls))
-	for i, w := range calls {
-		replies[i] = &tkcoordv1.ForwardedReply{Id: w.Id, Reply: reply, Refused: refused}
+// serveCall decodes and executes one call of a region, and returns its reply.
+func (r *Region) serveCall(ctx context.Context, region *Caller, w *tkcoordv1.Call) *tkcoordv1.Reply {
+	var c call
+	c.decodeCall(w)
+	c.maxPark, c.deadline = time.Duration(w.GetMaxWaitNs()), deadlineAfter(time.Now(), w.GetTimeLeftMs())
+	if c.err == nil {
+		c.err = r.serveForwarded(withCaller(ctx, nil), region, &c)
 	}
-	s.sendReplies(replies...)
-}
-
-// sendReplies returns when the replies are sent. Replies that are ready at the same time share a response.
-func (s *forwardStream) sendReplies(replies ...*tkcoordv1.ForwardedReply) {
-	s.mu.Lock()
-	for _, r := range replies {
-		delete(s.cancels, r.Id)
-	}
-	s.replies = append(s.replies, replies...)
-	s.mu.Unlock()
-	runtime.Gosched() // Let the other calls of the same log entry add their replies.
-	s.sending <- struct{}{}
-	defer func() { <-s.sending }()
-	s.mu.Lock()
-	res := &tkcoordv1.RegionForwardResponse{Replies: s.replies}
-	s.replies = nil
-	s.mu.Unlock()
-	if len(res.Replies) > 0 {
-		_ = s.stream.Send(res) // A failure ends the stream, and the region retries the calls that it can.
-	}
+	reply := new(tkcoordv1.Reply)
+	c.encodeReply(reply, nil, r.edges.log)
+	return reply
 }
 
 // serveForwarded executes a call that a region has forwarded. It first authorizes the call, and scopes its

@@ -37,7 +37,7 @@ func forwardAsRegion(t *testing.T, conn *grpc.ClientConn, region string, c *tkco
 	if err != nil {
 		return nil, err
 	}
-	_ = stream.Send(&tkcoordv1.RegionForwardRequest{ // Recv reports the error.
+	_ = stream.Send(&tkcoordv1.ForwardRequest{ // Recv reports the error.
 		Identity: &tkcoordv1.RegionIdentity{Region: region, ClusterId: region},
 		Calls:    []*tkcoordv1.ForwardedCall{{Id: 1, Call: c, TimeoutMs: 30_000}},
 	})

@@ -94,23 +94,12 @@ func TestDecodedSizeIsBounded(t *testing.T) {
 		t.Error("a header of 1 MiB was accepted")
 	}
 
-	relay, err := tkcoordv1.NewRelayClient(n.conn).Run(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
 	exchange := operationNumbers[typeName(&tkcoordv1.ExchangeRequest{})]
-	calls := []*tkcoordv1.Call{
-		{Operation: exchange, Request: emptyLeaseRequests(500_000)}, {Operation: exchange, Request: emptyLeaseRequests(1000)},
-	}
-	if err := relay.Send(&tkcoordv1.RunRequest{Id: 1, TimeoutMs: 30_000, Calls: calls}); err != nil {
-		t.Fatal(err)
-	}
-	res, err := relay.Recv()
-	if err != nil {
-		t.Fatal(err)
-	}
-	wantTooLarge("relayed exchange", decodeStatus(res.Replies[0].Status))
-	if err := decodeStatus(res.Replies[1].Status); !strings.Contains(err.Error(), "a batch ends after") {
+	replies := relayCalls(ctx, t, n,
+		&tkcoordv1.Call{Operation: exchange, Request: emptyLeaseRequests(500_000)},
+		&tkcoordv1.Call{Operation: exchange, Request: emptyLeaseRequests(1000)})
+	wantTooLarge("relayed exchange", decodeStatus(replies[0].Status))
+	if err := decodeStatus(replies[1].Status); !strings.Contains(err.Error(), "a batch ends after") {
 		t.Errorf("a call beyond the size of a batch: got %v, want that it is not decoded", err)
 	}
 }
@@ -132,10 +121,10 @@ func TestLargestRequestsAreWithinTheLimits(t *testing.T) {
 		return &tkcoordv1.ApplyPoliciesRequest{Put: slices.Repeat([]*tkcoordv1.Policy{p}, n)}
 	}
 	caller := &tkcoordv1.Caller{Policies: slices.Repeat([]string{"p"}, maxBatchBytes/maxBatchCalls/4)}
-	batch := &tkcoordv1.RunRequest{
-		Calls: append(slices.Repeat([]*tkcoordv1.Call{{Operation: 1}}, maxBatchCalls-1),
-			&tkcoordv1.Call{Request: make([]byte, maxForwardedBytes)}),
-		Callers: slices.Repeat([]*tkcoordv1.Caller{caller}, maxBatchCalls), CallerIndexes: make([]uint32, maxBatchCalls),
+	batch := &tkcoordv1.ForwardRequest{
+		Calls: append(slices.Repeat([]*tkcoordv1.ForwardedCall{{Call: &tkcoordv1.Call{Operation: 1}}}, maxBatchCalls-1),
+			&tkcoordv1.ForwardedCall{Call: &tkcoordv1.Call{Request: make([]byte, maxForwardedBytes)}}),
+		Callers: slices.Repeat([]*tkcoordv1.Caller{caller}, maxBatchCalls), Canceled: make([]uint64, maxBatchesInFlight*maxBatchCalls),
 	}
 	for method, requests := range map[string][]proto.Message{
 		tkcoordv1.Edge_Exchange_FullMethodName:   {exchange},

@@ -4,125 +4,125 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/callstream"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// A relay forwards the calls of one priority to other nodes. All calls to the same node share one relayStream. While
-// earlier batches are in flight, new calls accumulate into the next batch, so the cost per call
-// falls as the load rises. A relay is safe for concurrent use.
-type relay struct {
-	forwarder *Forwarder
-	priority  admission.Priority
-	maxGather time.Duration
-	log       interface{ Debug(string, ...any) }
+// These constants bound the stream on which a follower forwards calls to the leader.
+const (
+	// maxBatchesInFlight is how many batches may await their replies at once. With only one, a call
+	// that just misses a batch would wait for two log entries. With many, the batches would be
+	// small. The queue behind them needs no bound of its own, because the gate bounds the calls that can reach it.
+	maxBatchesInFlight = 2
+	// A batch is complete once it has maxBatchCalls calls, maxBatchKeys keys or maxBatchBytes bytes. Its last call may
+	// take it beyond the last two. The batch then still fits into MaxMessage, allowing for 250
+	// bytes of overhead per call.
+	maxBatchCalls = 1024
+	maxBatchKeys  = 4096
+	maxBatchBytes = 256 << 10
+	// maxForwardedBytes bounds the encoded request of a forwarded call. It is twice the maximum
+	// size of a log entry.
+	maxForwardedBytes = MaxMessage / 2
+)
 
-	mu sync.Mutex // guards the fields below
-	// streams is keyed by the address of the other node.
-	streams map[string]*relayStream
-	// ctx is the context of all streams. The method close cancels it.
-	ctx     context.Context
-	stop    context.CancelFunc
-	running sync.WaitGroup
-}
+// relays has the streams on which a node forwards calls to leaders, for each priority. It is safe for concurrent use.
+type relays [len(admission.Priorities)]*callstream.Pool[relayKey]
 
-// relays holds a node's relays. The leader replies to a batch as a whole, so calls that must not wait
-// for each other need different relays.
-type relays struct {
-	// slow is for the calls that the leader is likely to take longer over: large calls, the requests of flooded keys, and the
-	// calls of callers who are being shed. regular is for all others. Both are indexed by priority.
-	regular, slow [len(admission.Priorities)]*relay
+// A relayKey identifies one of the streams of a priority.
+type relayKey struct {
+	// address is that of the leader.
+	address string
+	// isSlow is true for the stream of the calls that the leader is likely to take longer over. They would otherwise
+	// keep the few batches in flight from the other calls.
+	isSlow bool
 }
 
 // newRelays returns the relays of a node. maxGather is transport.ProposerConfig.MaxGather.
-func newRelays(f *Forwarder, maxGather time.Duration, log interface{ Debug(string, ...any) }) *relays {
+func newRelays(f *Forwarder, maxGather time.Duration) *relays {
 	all := new(relays)
-	maxGather = maxGather * 2 / 3 // A batch must reach the leader while the leader still waits for it.
 	for _, p := range admission.Priorities {
-		all.regular[p], all.slow[p] = newRelay(f, p, maxGather, log), newRelay(f, p, maxGather, log)
+		opts := relayOptions(p, maxGather)
+		all[p] = callstream.NewPool(func(key relayKey) (callstream.Opener, callstream.Options, error) {
+			conn, err := f.connFor(destination{key.address, p})
+			if err != nil {
+				return nil, opts, err
+			}
+			return tkcoordv1.NewRelayClient(conn).Run, opts, nil
+		})
 	}
 	return all
+}
+
+func relayOptions(p admission.Priority, maxGather time.Duration) callstream.Options {
+	return callstream.Options{
+		MaxCalls: maxBatchCalls, MaxKeys: maxBatchKeys, MaxBytes: maxBatchBytes, MaxRequestsInFlight: maxBatchesInFlight,
+		MaxGather: maxGather * 2 / 3, // A batch must reach the leader while the leader still waits for it.
+		Complete:  func(req *tkcoordv1.ForwardRequest) { req.HighPriority = p == admission.High },
+	}
+}
+
+func (all *relays) close() {
+	for _, pool := range all {
+		pool.Close()
+	}
 }
 
 // largeCallKeys is the number of keys from which a call delays the other calls of its batch noticeably.
 const largeCallKeys = maxBatchKeys / 4
 
-// pick returns the relay for c, whose context is ctx. mayBeHeld is true if the leader may hold c as part of a flood.
-func (all *relays) pick(ctx context.Context, c *call, mayBeHeld bool) *relay {
-	if mayBeHeld || admission.IsExcess(ctx) || c.priority == admission.Normal && c.countKeys() >= largeCallKeys {
-		return all.slow[c.priority]
-	}
-	return all.regular[c.priority]
+// isSlow returns the value of relayKey.isSlow for c, whose context is ctx. It is true for large calls, for the
+// requests of flooded keys, and for the calls of callers who are being shed.
+func (d *dispatcher) isSlow(ctx context.Context, c *call) bool {
+	isLarge := c.priority == admission.Normal && c.countKeys() >= largeCallKeys
+	return isLarge || admission.IsExcess(ctx) || d.mayBeHeld(c)
 }
 
-func (all *relays) isBacklogged(p admission.Priority) bool {
-	return all.regular[p].isBacklogged() || all.slow[p].isBacklogged()
-}
-
-func (all *relays) close() {
-	for _, p := range admission.Priorities {
-		all.regular[p].close()
-		all.slow[p].close()
-	}
-}
-
-// newRelay returns a relay that opens its streams on demand.
-func newRelay(f *Forwarder, p admission.Priority, maxGather time.Duration, log interface{ Debug(string, ...any) }) *relay {
-	r := &relay{forwarder: f, priority: p, maxGather: maxGather, log: log, streams: make(map[string]*relayStream)}
-	r.ctx, r.stop = context.WithCancel(context.Background())
-	return r
-}
-
-// close ends all streams and waits for their goroutines. Calls in flight fail with an unknown
-// outcome.
-func (r *relay) close() {
-	r.mu.Lock()
-	r.stop()
-	r.mu.Unlock()
-	r.running.Wait()
-}
-
-// send queues c for the node at address, on behalf of the caller in ctx. After an error, the call has
-// no effect. isSingle is the result of call.isSingle.
-func (r *relay) send(ctx context.Context, address string, c *tkcoordv1.Call, isSingle bool) (*pendingCall, error) {
-	w := &pendingCall{call: c, isSingle: isSingle, caller: callerIn(ctx), done: make(chan relayResult, 1)}
-	var ok bool
-	w.deadline, ok = ctx.Deadline()
-	if !ok {
-		w.deadline = time.Now().Add(maxBatchTimeout)
-	}
-	stream, err := r.streamTo(address)
+// send queues w, the encoding of c, for the leader, on behalf of the caller in ctx. After an error, the call has no effect.
+func (all *relays) send(ctx context.Context, to relayKey, c *call, w *tkcoordv1.Call) (*callstream.Call, error) {
+	stream, err := all[c.priority].Get(to)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", transport.ErrNotLeader, err)
 	}
-	if !stream.enqueue(w) {
-		return nil, fmt.Errorf("%w: the stream to %s ended", transport.ErrNotLeader, address)
+	pending := &callstream.Call{Message: w, Keys: admission.Weigh(w.Request) - admission.CallWeight, MayWait: c.isSingle()}
+	if caller := callerIn(ctx); caller != nil {
+		pending.Caller = caller
 	}
-	return w, nil
+	deadline, ok := ctx.Deadline()
+	if !ok {
+		deadline = time.Now().Add(callstream.MaxTimeout)
+	}
+	pending.Deadline = deadline.Add(time.Millisecond) // The timeout is rounded down, and the leader must not give up before the caller.
+	if stream.Send(pending) != nil {
+		return nil, fmt.Errorf("%w: the stream to %s ended", transport.ErrNotLeader, to.address)
+	}
+	return pending, nil
 }
 
-// await waits for the reply to a call that relay.send has queued. If no reply arrives, the error says
+// awaitRelayed waits for the reply to a call that relays.send has queued. If no reply arrives, the error says
 // whether the call may have taken effect, as described at dispatcher.dispatch. When leaderChanged is
-// closed, await returns at once if the call has not been sent yet or is repeatable.
-func (w *pendingCall) await(ctx context.Context, repeatable bool, leaderChanged <-chan struct{}) (*tkcoordv1.Reply, error) {
+// closed, awaitRelayed returns at once if the call has not been sent yet or is repeatable.
+func awaitRelayed(ctx context.Context, c *callstream.Call, isRepeatable bool, leaderChanged <-chan struct{}) (*tkcoordv1.Reply, error) {
 	for {
 		select {
-		case p := <-w.done:
-			return p.reply, p.err
+		case <-c.Done():
+			return explainRelayFailure(c.Result())
 		case <-leaderChanged:
 			leaderChanged = nil
-			if w.claimed.CompareAndSwap(false, true) { // The call was not sent, and now never will be.
+			if c.Withdraw() {
 				return nil, fmt.Errorf("%w: leadership moved", transport.ErrNotLeader)
 			}
-			if repeatable {
+			if isRepeatable {
 				return nil, fmt.Errorf("%w: leadership moved", transport.ErrOutcomeUnknown)
 			}
 		case <-ctx.Done():
-			if w.claimed.CompareAndSwap(false, true) { // The call was not sent, and now never will be.
+			switch reply, err := c.Abandon(ctx.Err()); {
+			case err == nil:
+				return reply, nil
+			case errors.Is(err, callstream.ErrNotExecuted):
 				return nil, fmt.Errorf("%w: %w", transport.ErrNotProposed, context.Cause(ctx))
 			}
 			return nil, fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, context.Cause(ctx))
@@ -130,41 +130,13 @@ func (w *pendingCall) await(ctx context.Context, repeatable bool, leaderChanged 
 	}
 }
 
-// isBacklogged reports whether the last batch of any stream had no room for all queued calls.
-func (r *relay) isBacklogged() bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, stream := range r.streams {
-		if stream.overflowed.Load() {
-			return true
-		}
+// explainRelayFailure converts the error of a call whose stream has ended, and passes on any other result.
+func explainRelayFailure(reply *tkcoordv1.Reply, err error) (*tkcoordv1.Reply, error) {
+	if broken, ok := errors.AsType[*callstream.BrokenError](err); ok {
+		return nil, fmt.Errorf("%w: connection to the leader: %w", transport.ErrOutcomeUnknown, broken.Cause)
 	}
-	return false
-}
-
-// streamTo returns the stream to the node at address, and opens one if necessary.
-func (r *relay) streamTo(address string) (*relayStream, error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if stream := r.streams[address]; stream != nil {
-		return stream, nil
-	}
-	if r.ctx.Err() != nil {
-		return nil, errors.New("this node is shutting down")
-	}
-	conn, err := r.forwarder.connFor(route{address, r.priority})
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("%w: the leader closed the relay stream", transport.ErrNotLeader)
 	}
-	stream := newRelayStream(r.priority, r.maxGather)
-	r.streams[address] = stream
-	r.running.Go(func() {
-		err := stream.run(r.ctx, tkcoordv1.NewRelayClient(conn))
-		r.mu.Lock()
-		delete(r.streams, address)
-		r.mu.Unlock()
-		stream.failPending(err)
-		r.log.Debug("relay ended", "to", address, "err", err)
-	})
-	return stream, nil
+	return reply, nil
 }

@@ -10,16 +10,22 @@ import (
 // A follower relays the checks of all Envoys with its own permissions. The leader must still tell
 // them apart, or one Envoy's flood would get the others shed.
 func TestGroupByCaller(t *testing.T) {
-	req := &tkcoordv1.RunRequest{
-		Callers:       []*tkcoordv1.Caller{{Address: "client:1"}},
-		CallerIndexes: []uint32{0, 1, 0, 0, 0},
-		Calls:         []*tkcoordv1.Call{{GateName: "envoy-a"}, {}, {GateName: "envoy-b"}, {GateName: "envoy-a"}, {}},
+	under := func(name string) *tkcoordv1.ForwardedCall {
+		return &tkcoordv1.ForwardedCall{Call: &tkcoordv1.Call{GateName: name}}
+	}
+	req := &tkcoordv1.ForwardRequest{
+		Callers: []*tkcoordv1.Caller{{Address: "client:1"}},
+		Calls:   []*tkcoordv1.ForwardedCall{under("envoy-a"), {Caller: 1}, under("envoy-b"), under("envoy-a"), {}, {Caller: 2}},
 	}
 	var names []string
-	for _, g := range groupByCaller(req, make([]call, len(req.Calls))) {
+	var failed []int
+	for _, g := range groupByCaller(req, func(index int, _ error) { failed = append(failed, index) }) {
 		names = append(names, g.request.Caller)
 	}
 	if want := []string{"envoy-a", "client:1", "envoy-b", (*Caller)(nil).gateName()}; !slices.Equal(names, want) {
 		t.Errorf("the groups are %q, want %q", names, want)
+	}
+	if !slices.Equal(failed, []int{5}) {
+		t.Errorf("the calls %v have failed, want only the one with an unknown caller", failed)
 	}
 }

@@ -6,15 +6,16 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
-	"time"
 
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/callstream"
 	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -29,109 +30,75 @@ type Relay struct {
 	drain <-chan struct{}
 }
 
-const (
-	// maxConcurrentBatches bounds how many batches of one stream are executed concurrently. A
-	// well-behaved node sends at most maxBatchesInFlight.
-	maxConcurrentBatches = 16
-	// maxBatchTimeout caps the timeout that a batch asks for.
-	maxBatchTimeout = time.Minute
-)
+// maxConcurrentBatches bounds how many batches of one stream are executed concurrently. A
+// well-behaved node sends at most maxBatchesInFlight.
+const maxConcurrentBatches = 16
 
-// Run executes batches until the other node closes the stream, that node's credentials are about to
-// expire or have become invalid, or this node shuts down. Run then finishes the batches that it has
-// started and closes the stream without an error, which tells the other node that calls without a
-// reply were not executed.
+// Run executes calls until the other node closes the stream, that node's credentials are about to
+// expire or have become invalid, or this node shuts down; see relay.proto.
 func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
-	batches := make(chan *tkcoordv1.RunRequest)
-	go func() { // The goroutine ends with the stream.
-		defer close(batches)
-		for req, err := stream.Recv(); err == nil; req, err = stream.Recv() {
-			select {
-			case batches <- req:
-			case <-stream.Context().Done():
-			}
-		}
-	}()
-	var sending sync.Mutex
-	var serving errgroup.Group
-	serving.SetLimit(maxConcurrentBatches)
-	defer func() { _ = serving.Wait() }() // The goroutines return no errors.
-	for {
-		select {
-		case <-r.drain:
-			return nil
-		case <-finishSoon(stream.Context()):
-			return nil
-		case req := <-batches:
-			if len(req.GetCalls()) == 0 {
-				return nil // The stream has ended, or the other node has sent an invalid, empty batch.
-			}
-			serving.Go(func() error {
-				res := r.serveBatch(stream.Context(), req)
-				sending.Lock()
-				defer sending.Unlock()
-				if err := stream.Send(res); err != nil {
-					r.log.Debug("failed to send a relay response", "err", err)
-				}
-				return nil
-			})
-		}
-	}
+	return serveCalls(stream, r.log, callstream.Receiver{
+		MaxCalls: maxBatchCalls, MaxRequests: maxConcurrentBatches, Execute: r.serveBatch, Drain: r.drain,
+	})
 }
 
-// serveBatch admits, decodes, authorizes and executes the calls of one batch, and returns a reply for
-// each call. The calls of each caller pass the gate together, under that caller's name.
-func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkcoordv1.RunResponse {
-	ctx, cancel := context.WithTimeout(ctx, min(time.Duration(req.TimeoutMs)*time.Millisecond, maxBatchTimeout))
-	defer cancel()
-	all := make([]call, len(req.Calls))
+// serveCalls serves a stream of forwarded calls, which ends gracefully before its caller loses its authorization.
+func serveCalls(stream callstream.ServerStream, log *slog.Logger, r callstream.Receiver) error {
+	r.Finish = finishSoon(stream.Context())
+	err := callstream.Serve(stream, r)
+	if _, isInvalid := errors.AsType[*fsm.FieldError](err); isInvalid {
+		return toStatus(err, "", log)
+	}
+	return err
+}
+
+// serveBatch admits, decodes, authorizes and executes the calls of one batch. The calls of each caller pass
+// the gate together, under that caller's name. Those that must wait there delay no others.
+func (r *Relay) serveBatch(b *callstream.Batch) {
 	// The groups that need not wait are executed together, so that they share a log entry.
 	var admitted []*relayedGroup
 	var waiting sync.WaitGroup
-	for _, g := range groupByCaller(req, all) {
+	defer waiting.Wait()
+	for _, g := range groupByCaller(b.ForwardRequest, func(index int, err error) { r.fail(b, index, err) }) {
 		var err error
-		g.ticket, err = r.dispatcher.gate.Enqueue(ctx, g.request)
+		g.ticket, err = r.dispatcher.gate.Enqueue(b.Context(), g.request)
 		switch {
 		case err != nil:
-			g.refuse(err)
+			r.refuse(b, g, err)
 		case g.ticket.Queued():
-			waiting.Go(func() {
-				if err := g.ticket.Wait(ctx); err != nil {
-					g.refuse(err)
-					return
-				}
-				r.execute(ctx, g)
-			})
+			waiting.Go(func() { r.executeInTurn(b, g) })
 		default:
 			admitted = append(admitted, g)
 		}
 	}
-	r.execute(ctx, admitted...)
-	waiting.Wait()
-	res := &tkcoordv1.RunResponse{Id: req.Id, Replies: make([]*tkcoordv1.Reply, len(all))}
-	replies := make([]tkcoordv1.Reply, len(all)) // All replies share one allocation.
-	var buffer []byte                            // All encoded responses share this buffer.
-	for i := range all {
-		buffer = all[i].encodeReply(&replies[i], buffer, r.log)
-		res.Replies[i] = &replies[i]
-	}
-	return res
+	r.execute(b.Context(), b, admitted...)
+	b.Flush()
 }
 
-// execute decodes, authorizes and executes the calls of groups that have been admitted.
-func (r *Relay) execute(ctx context.Context, groups ...*relayedGroup) {
+// executeInTurn executes a group that waits in the gate, unless all of its calls are canceled or time out first.
+func (r *Relay) executeInTurn(b *callstream.Batch, g *relayedGroup) {
+	defer b.Flush()
+	ctx, release := b.ContextOf(g.indexes...)
+	defer release()
+	if err := g.ticket.Wait(ctx); err != nil {
+		r.refuse(b, g, err)
+		return
+	}
+	r.execute(ctx, b, g)
+}
+
+// execute decodes, authorizes, executes and answers the calls of groups that have been admitted.
+func (r *Relay) execute(ctx context.Context, b *callstream.Batch, groups ...*relayedGroup) {
 	var accepted []*call
+	var indexes []int // indexes has the index in b of each accepted call.
 	for _, g := range groups {
-		for _, m := range g.members {
-			c := m.call
-			c.decodeCall(m.wire)
-			if c.err == nil {
-				c.err = r.authorize(ctx, m.caller, c)
+		for n, i := range g.indexes {
+			c, err := r.accept(ctx, b, i, g.callers[n])
+			if err != nil {
+				r.fail(b, i, err)
+				continue
 			}
-			if c.err == nil {
-				r.dispatcher.confine(c, m.caller)
-				accepted = append(accepted, c)
-			}
+			accepted, indexes = append(accepted, c), append(indexes, i)
 		}
 	}
 	// NB: The linger time is 0, because a batch that waited for other commands would occupy one of
@@ -140,6 +107,50 @@ func (r *Relay) execute(ctx context.Context, groups ...*relayedGroup) {
 	for _, g := range groups {
 		g.ticket.Done()
 	}
+	replies := make([]tkcoordv1.Reply, len(accepted)) // All replies share one allocation.
+	var buffer []byte                                 // All encoded responses share this buffer.
+	for n, c := range accepted {
+		buffer = c.encodeReply(&replies[n], buffer, r.log)
+	}
+	for n, i := range indexes {
+		b.Answer(i, &replies[n])
+	}
+}
+
+// accept decodes and authorizes one call of a batch. caller is nil for the relaying node's own calls.
+func (r *Relay) accept(ctx context.Context, b *callstream.Batch, index int, caller *Caller) (*call, error) {
+	if b.IsCanceled(index) {
+		return nil, fmt.Errorf("%w: %w", transport.ErrNotProposed, context.Canceled)
+	}
+	c := new(call)
+	c.decodeCall(b.Calls[index].Call)
+	if c.err != nil {
+		return nil, c.err
+	}
+	if err := r.authorize(ctx, caller, c); err != nil {
+		return nil, err
+	}
+	r.dispatcher.confine(c, caller)
+	return c, nil
+}
+
+// refuse fails all calls of a group with an error of the gate.
+func (r *Relay) refuse(b *callstream.Batch, g *relayedGroup, err error) {
+	if errors.Is(err, admission.ErrOverloaded) {
+		err = admission.Status(err)
+	} else {
+		err = fmt.Errorf("%w: %w", transport.ErrNotProposed, err)
+	}
+	for _, i := range g.indexes {
+		r.fail(b, i, err)
+	}
+}
+
+// fail answers a call that has not been executed.
+func (r *Relay) fail(b *callstream.Batch, index int, err error) {
+	reply := new(tkcoordv1.Reply)
+	(&call{err: err}).encodeReply(reply, nil, r.log)
+	b.Answer(index, reply)
 }
 
 // encodeReply stores the result of c in reply. It appends the encoded response to buffer and

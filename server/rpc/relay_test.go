@@ -4,9 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"net"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/callstream"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
@@ -23,29 +24,30 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A fakeLeader serves Relay. It hands each batch to the test, which decides when to respond.
+// A fakeLeader serves Relay for the relays of one follower. It hands each batch to the test, which
+// decides when to respond.
 type fakeLeader struct {
 	tkcoordv1.UnimplementedRelayServer
 	batches chan *batch
 	hangUp  chan error // Sending on hangUp ends the stream with that error.
 	streams atomic.Int32
+
+	t       *testing.T
+	address string
+	relays  *relays
 }
 
 type batch struct {
-	*tkcoordv1.RunRequest
+	*tkcoordv1.ForwardRequest
 	stream tkcoordv1.Relay_RunServer
 }
 
 // respond replies to every call with the call's own request.
 func (b *batch) respond(t testing.TB) {
-	res := &tkcoordv1.RunResponse{Id: b.Id}
-	for _, c := range b.Calls {
-		res.Replies = append(res.Replies, &tkcoordv1.Reply{Response: c.Request})
+	res := new(tkcoordv1.ForwardResponse)
+	for _, w := range b.Calls {
+		res.Replies = append(res.Replies, &tkcoordv1.ForwardedReply{Id: w.Id, Reply: &tkcoordv1.Reply{Response: w.Call.Request}})
 	}
-	b.send(t, res)
-}
-
-func (b *batch) send(t testing.TB, res *tkcoordv1.RunResponse) {
 	if err := b.stream.Send(res); err != nil {
 		t.Errorf("answer: %v", err)
 	}
@@ -70,226 +72,175 @@ func (f *fakeLeader) Run(stream tkcoordv1.Relay_RunServer) error {
 	}
 }
 
-// relayTo starts a fake leader and a relay.
-func relayTo(t *testing.T) (f *fakeLeader, r *relay, address string) {
+func startFakeLeader(t *testing.T) *fakeLeader {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	f = &fakeLeader{batches: make(chan *batch, 1024), hangUp: make(chan error)}
+	forward := NewForwarder(nil, insecure.NewCredentials(), nil)
+	f := &fakeLeader{
+		batches: make(chan *batch, 1024), hangUp: make(chan error), t: t, address: l.Addr().String(), relays: newRelays(forward, 0),
+	}
 	s := grpc.NewServer(grpc.MaxRecvMsgSize(MaxMessage))
 	tkcoordv1.RegisterRelayServer(s, f)
 	go s.Serve(l)
-	forward := NewForwarder(nil, insecure.NewCredentials(), nil)
-	r = newRelay(forward, admission.Normal, 0, slog.New(slog.DiscardHandler))
 	t.Cleanup(func() {
-		r.close()
+		f.relays.close()
 		forward.Close()
 		s.Stop()
 	})
-	return f, r, l.Addr().String()
+	return f
+}
+
+// queue passes w to the follower's relay.
+func (f *fakeLeader) queue(w *tkcoordv1.Call) *callstream.Call {
+	f.t.Helper()
+	pending, err := f.relays.send(f.t.Context(), relayKey{address: f.address}, &call{operation: &operation{priority: admission.Normal}}, w)
+	if err != nil {
+		f.t.Fatal(err)
+	}
+	return pending
+}
+
+// A relayResult receives the error of awaitRelayed.
+type relayResult <-chan error
+
+// startCall queues a call, and waits for its reply in the background.
+func (f *fakeLeader) startCall(ctx context.Context, request string, isRepeatable bool, leaderChanged <-chan struct{}) relayResult {
+	pending, done := f.queue(&tkcoordv1.Call{Request: []byte(request)}), make(chan error, 1)
+	go func() {
+		_, err := awaitRelayed(ctx, pending, isRepeatable, leaderChanged)
+		done <- err
+	}()
+	return done
+}
+
+func (r relayResult) expect(t *testing.T, what string, want error) {
+	t.Helper()
+	if err := <-r; !errors.Is(err, want) {
+		t.Errorf("%s: %v, want %v", what, err, want)
+	}
+}
+
+// fill starts calls until the maximum number of batches is in flight. Further calls stay in the queue.
+func (f *fakeLeader) fill() (inFlight []*batch, results []relayResult) {
+	for range maxBatchesInFlight {
+		results = append(results, f.startCall(f.t.Context(), "k", false, nil))
+		inFlight = append(inFlight, <-f.batches)
+	}
+	return inFlight, results
 }
 
 func TestLargeCallsHaveTheirOwnRelay(t *testing.T) {
-	all := newRelays(nil, 0, nil)
-	defer all.close()
-	for keys, want := range map[int]*relay{fsm.MaxParts: all.regular[admission.Normal], maxBatchKeys: all.slow[admission.Normal]} {
+	t.Parallel() // The test mostly waits.
+	d := startNodes(t, 1, failoverPolicies, nil).nodes[0].limiter.dispatcher
+	for keys, want := range map[int]bool{fsm.MaxParts: false, maxBatchKeys: true} {
 		c := &call{operation: &operation{priority: admission.Normal}, charge: &fsm.Charge{Parts: make([]fsm.Part, keys)}}
-		if all.pick(t.Context(), c, false) != want {
+		if d.isSlow(t.Context(), c) != want {
 			t.Errorf("a call with %d keys takes the wrong relay", keys)
 		}
 	}
 }
 
-// startCall relays a call in the background, and returns the channel that receives its result.
-func (r *relay) startCall(ctx context.Context, address, request string, repeatable bool, leaderChanged <-chan struct{}) <-chan relayResult {
-	done := make(chan relayResult, 1)
-	go func() {
-		var reply *tkcoordv1.Reply
-		pending, err := r.send(ctx, address, &tkcoordv1.Call{Request: []byte(request)}, false)
-		if err == nil {
-			reply, err = pending.await(ctx, repeatable, leaderChanged)
+// When a stream ends, the calls that were not executed may be retried at another leader. The calls in
+// flight are among them only if the leader has closed the stream gracefully.
+func TestErrorsOfEndedRelay(t *testing.T) {
+	for end, want := range map[error]error{
+		nil: transport.ErrNotLeader, status.Error(codes.Unavailable, "crashed"): transport.ErrOutcomeUnknown,
+	} {
+		f := startFakeLeader(t)
+		_, sent := f.fill()
+		queued := f.startCall(t.Context(), "w", false, nil)
+		f.hangUp <- end
+		for _, result := range sent {
+			result.expect(t, "sent", want)
 		}
-		done <- relayResult{reply, err}
-	}()
-	return done
-}
-
-func (p relayResult) expect(t *testing.T, what string, err error) {
-	t.Helper()
-	if !errors.Is(p.err, err) {
-		t.Errorf("%s: %v, want %v", what, p.err, err)
-	}
-}
-
-// awaitQueued waits until n calls are queued.
-func (r *relay) awaitQueued(t *testing.T, address string, n int) {
-	t.Helper()
-	within(t, fmt.Sprintf("%d calls wait", n), func() bool {
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		l := r.streams[address]
-		if l == nil {
-			return false
-		}
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		return len(l.queue) == n
-	})
-}
-
-// fill starts calls until the maximum number of batches is in flight.
-func fill(t *testing.T, f *fakeLeader, r *relay, address string) (under []*batch, done []<-chan relayResult) {
-	t.Helper()
-	for range maxBatchesInFlight {
-		done = append(done, r.startCall(t.Context(), address, "k", false, nil))
-		under = append(under, <-f.batches)
-	}
-	return under, done
-}
-
-// Calls that arrive while batches are in flight are collected into the next batch, and every reply
-// reaches its own caller.
-func TestRelayBatchesCalls(t *testing.T) {
-	f, r, at := relayTo(t)
-	under, first := fill(t, f, r, at)
-	var later []<-chan relayResult
-	requests := []string{"", "a", "bb", "ccc"}
-	for _, k := range requests {
-		later = append(later, r.startCall(t.Context(), at, k, false, nil))
-	}
-	r.awaitQueued(t, at, len(requests))
-	for _, a := range under {
-		a.respond(t)
-	}
-	next := <-f.batches
-	if len(next.Calls) != len(requests) {
-		t.Fatalf("%d calls in the next batch, want %d", len(next.Calls), len(requests))
-	}
-	next.respond(t)
-	for _, d := range first {
-		(<-d).expect(t, "the first", nil)
-	}
-	for i, d := range later {
-		if p := <-d; p.err != nil || string(p.reply.Response) != requests[i] {
-			t.Errorf("request %q: %v, %v", requests[i], p.reply, p.err)
-		}
-	}
-}
-
-// When a stream breaks, the calls that were sent have an unknown outcome, and the queued calls are
-// known not to have been executed.
-func TestRelayBreaks(t *testing.T) {
-	f, r, at := relayTo(t)
-	_, sent := fill(t, f, r, at)
-	waits := r.startCall(t.Context(), at, "w", false, nil)
-	r.awaitQueued(t, at, 1)
-	f.hangUp <- status.Error(codes.Unavailable, "crashed")
-	for _, d := range sent {
-		(<-d).expect(t, "sent", transport.ErrOutcomeUnknown)
-	}
-	(<-waits).expect(t, "waiting", transport.ErrNotLeader)
-	again := r.startCall(t.Context(), at, "x", false, nil) // over a new stream
-	(<-f.batches).respond(t)
-	(<-again).expect(t, "after that", nil)
-}
-
-// A leader that shuts down replies to the calls that it has started and then closes the stream
-// gracefully. The other calls may be retried at another node.
-func TestRelayEndsGracefully(t *testing.T) {
-	f, r, at := relayTo(t)
-	under, sent := fill(t, f, r, at)
-	under[0].respond(t)
-	(<-sent[0]).expect(t, "answered", nil)
-	f.hangUp <- nil
-	for _, d := range sent[1:] {
-		(<-d).expect(t, "not answered", transport.ErrNotLeader)
+		queued.expect(t, "queued", transport.ErrNotLeader)
 	}
 }
 
 // A caller that gives up, or sees the leader change, learns whether its call may have been sent.
 // Withdrawn calls are not sent, and other calls are unaffected.
 func TestRelayWithdraws(t *testing.T) {
-	f, r, at := relayTo(t)
+	f := startFakeLeader(t)
 	leaderChanged := make(chan struct{})
 	short, cancel := context.WithCancel(t.Context())
-	ask := func(request string) (one, read, brief <-chan relayResult) {
-		return r.startCall(t.Context(), at, request, false, leaderChanged), r.startCall(t.Context(), at, request, true, leaderChanged),
-			r.startCall(short, at, request, false, nil)
+	ask := func(request string) (one, read, brief relayResult) {
+		return f.startCall(t.Context(), request, false, leaderChanged), f.startCall(t.Context(), request, true, leaderChanged),
+			f.startCall(short, request, false, nil)
 	}
-	under, _ := fill(t, f, r, at)
+	inFlight, _ := f.fill()
 	sent, sentRead, sentBrief := ask("sent")
-	r.awaitQueued(t, at, 3)
-	under[0].respond(t)
+	inFlight[0].respond(t)
 	last := <-f.batches
 	waiting, waitingRead, waitingBrief := ask("waiting")
-	other := r.startCall(t.Context(), at, "other", false, nil)
-	r.awaitQueued(t, at, 4)
+	other := f.startCall(t.Context(), "other", false, nil)
 	cancel()
-	(<-waitingBrief).expect(t, "gave up before it was sent", transport.ErrNotProposed)
-	(<-sentBrief).expect(t, "gave up after it was sent", transport.ErrOutcomeUnknown)
+	waitingBrief.expect(t, "gave up before it was sent", transport.ErrNotProposed)
+	sentBrief.expect(t, "gave up after it was sent", transport.ErrOutcomeUnknown)
+	if next := <-f.batches; len(next.Calls) > 0 || !slices.Equal(next.Canceled, []uint64{last.Calls[2].Id}) {
+		t.Errorf("%v was sent, want only the cancellation of the call that was sent", next)
+	}
 	close(leaderChanged)
-	(<-waiting).expect(t, "leadership moved before it was sent", transport.ErrNotLeader)
-	(<-waitingRead).expect(t, "leadership moved before a read was sent", transport.ErrNotLeader)
-	(<-sentRead).expect(t, "leadership moved after a read was sent", transport.ErrOutcomeUnknown)
+	waiting.expect(t, "leadership moved before it was sent", transport.ErrNotLeader)
+	waitingRead.expect(t, "leadership moved before a read was sent", transport.ErrNotLeader)
+	sentRead.expect(t, "leadership moved after a read was sent", transport.ErrOutcomeUnknown)
 	select {
-	case p := <-sent:
-		t.Errorf("a check that was sent has an answer when leadership moves: %v", p.err)
+	case err := <-sent:
+		t.Fatalf("a check that was sent has an answer when leadership moves: %v", err)
 	default:
 	}
 	last.respond(t)
-	(<-sent).expect(t, "an answer after leadership moved", nil)
+	sent.expect(t, "an answer after leadership moved", nil)
 	next := <-f.batches
-	if len(next.Calls) != 1 || string(next.Calls[0].Request) != "other" {
+	if len(next.Calls) != 1 || string(next.Calls[0].Call.Request) != "other" {
 		t.Errorf("%v was sent, want what nobody withdrew", next.Calls)
 	}
 	next.respond(t)
-	(<-other).expect(t, "another call", nil)
+	other.expect(t, "another call", nil)
 }
 
-// An empty batch ends the stream. A call with an unknown operation, which a node of a newer version
-// may send during an upgrade, is refused as not executed.
-func TestRelayInvalidRequests(t *testing.T) {
-	n := startNodes(t, 1, failoverPolicies, nil).nodes[0]
-	stream, err := tkcoordv1.NewRelayClient(n.conn).Run(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := stream.Send(&tkcoordv1.RunRequest{Id: 1, TimeoutMs: 1000}); err != nil {
-		t.Fatal(err)
-	}
-	if res, err := stream.Recv(); !errors.Is(err, io.EOF) {
-		t.Errorf("an empty batch gets %v, %v, want the end of the stream", res, err)
-	}
-	unknown := relayCalls(t.Context(), t, n, &tkcoordv1.Call{Operation: 99}, &tkcoordv1.Call{Operation: 1, Request: []byte("x")})
-	for i, want := range []error{transport.ErrNotLeader, nil} {
-		err := (&call{operation: operations[1]}).decodeReply(unknown[i])
-		if err == nil || want != nil && !errors.Is(err, want) {
-			t.Errorf("call %d that cannot be read: %v, want %v", i, err, want)
+// Batches are bounded by their number of calls and by their size. The largest possible batch fits within
+// the leader's message size limit, and neither a batch nor its response breaks the shared stream.
+func TestRelayBoundsBatches(t *testing.T) {
+	almostFull := slices.Repeat([]int{maxBatchBytes / maxBatchCalls}, maxBatchCalls-1)
+	for _, c := range []struct {
+		name string
+		// requests has the size of each request, and want has the number of calls in each batch.
+		requests, want []int
+	}{
+		{"few", []int{1, 1, 1}, []int{3}},
+		{"calls", slices.Repeat([]int{1}, maxBatchCalls+1), []int{maxBatchCalls, 1}},
+		{"bytes", slices.Repeat([]int{maxBatchBytes / 2}, 5), []int{2, 2, 1}},
+		{"larger than a batch", []int{maxForwardedBytes, maxForwardedBytes}, []int{1, 1}},
+		{"the last goes beyond", []int{maxBatchBytes - 1, maxForwardedBytes}, []int{2}},
+		{"the largest", append(almostFull, maxForwardedBytes), []int{maxBatchCalls}},
+	} {
+		f := startFakeLeader(t)
+		inFlight, _ := f.fill()
+		var calls []*callstream.Call
+		for _, size := range c.requests {
+			calls = append(calls, f.queue(&tkcoordv1.Call{
+				Operation: 9, Request: make([]byte, size),
+				IdempotencyKey: strings.Repeat("k", maxIdempotencyKey), Trace: make([]byte, encodedSpanLen), SecretHash: digestOf(""),
+			}))
 		}
-	}
-}
-
-// The largest possible batch fits within the leader's message size limit, and neither the batch nor
-// its response breaks the shared stream.
-func TestLargestBatch(t *testing.T) {
-	f, r, at := relayTo(t)
-	under, _ := fill(t, f, r, at)
-	small := r.startCall(t.Context(), at, strings.Repeat("k", maxBatchBytes-1), false, nil)
-	r.awaitQueued(t, at, 1)
-	large := r.startCall(t.Context(), at, strings.Repeat("k", maxForwardedBytes), false, nil)
-	r.awaitQueued(t, at, 2)
-	under[0].respond(t)
-	batch := <-f.batches
-	if len(batch.Calls) != 2 {
-		t.Errorf("%d calls, want both in one batch", len(batch.Calls))
-	}
-	batch.respond(t)
-	(<-small).expect(t, "the small one", nil)
-	(<-large).expect(t, "the large one", nil)
-	if n := f.streams.Load(); n != 1 {
-		t.Errorf("%d streams were opened", n)
+		inFlight[0].respond(t)
+		var sizes []int
+		for sent := 0; sent < len(calls); sent += sizes[len(sizes)-1] {
+			select {
+			case b := <-f.batches:
+				sizes = append(sizes, len(b.Calls))
+				b.respond(t)
+			case <-calls[sent].Done():
+				t.Fatalf("%s: the stream has ended after batches of %v calls", c.name, sizes)
+			}
+		}
+		_, err := calls[len(calls)-1].Await(t.Context())
+		if streams := f.streams.Load(); err != nil || streams != 1 || !slices.Equal(sizes, c.want) {
+			t.Errorf("%s: batches of %v calls on %d streams, %v; want %v", c.name, sizes, streams, err, c.want)
+		}
 	}
 }
 
@@ -351,42 +302,6 @@ func TestErrorsAreForwarded(t *testing.T) {
 		a, b := status.Convert(publicStatus(here, log)), status.Convert(publicStatus(there, log))
 		if b.Code() != c.code || b.Message() != a.Message() || fmt.Sprint(a.Details()) != fmt.Sprint(b.Details()) {
 			t.Errorf("clients there see %v %v, here %v %v", a, a.Details(), b, b.Details())
-		}
-	}
-}
-
-// Batches are bounded by their number of calls and by their size.
-func TestRelayStreamBoundsBatches(t *testing.T) {
-	for _, c := range []struct {
-		name        string
-		many, bytes int
-		// wantFirst is the number of calls in the first batch, and wantAll the number of batches.
-		wantFirst, wantAll int
-	}{
-		{"few", 3, 1, 3, 1},
-		{"calls", maxBatchCalls + 1, 1, maxBatchCalls, 2},
-		{"bytes", 5, maxBatchBytes / 2, 2, 3},
-		{"larger than a batch", 2, maxForwardedBytes, 1, 2},
-		{"the last goes beyond", 2, maxBatchBytes - 1, 2, 1},
-		{"the largest", maxBatchCalls - 1, maxBatchBytes / maxBatchCalls, maxBatchCalls - 1, 1},
-	} {
-		l := newRelayStream(admission.Normal, 0)
-		for range c.many {
-			l.enqueue(&pendingCall{call: &tkcoordv1.Call{
-				Operation: 9, Request: make([]byte, c.bytes),
-				IdempotencyKey: strings.Repeat("k", maxIdempotencyKey), Trace: make([]byte, encodedSpanLen), SecretHash: digestOf(""),
-			}})
-		}
-		var sizes []int // sizes holds the number of calls in each batch.
-		for all := 0; all < c.many; all += sizes[len(sizes)-1] {
-			batch := l.nextBatch(t.Context())
-			if size := proto.Size(batchRequest(1, batch)); size > MaxMessage {
-				t.Errorf("%s: a batch of %d bytes", c.name, size)
-			}
-			sizes = append(sizes, len(batch))
-		}
-		if sizes[0] != c.wantFirst || len(sizes) != c.wantAll {
-			t.Errorf("%s: batches of %v calls, want %d in the first of %d", c.name, sizes, c.wantFirst, c.wantAll)
 		}
 	}
 }

@@ -78,7 +78,7 @@ func (d *dispatcher) confine(c *call, caller *Caller) {
 	_, isRelease := c.req.(*throttlekitv1.ReleaseRequest)
 	_, isHeartbeat := c.req.(*throttlekitv1.HeartbeatRequest)
 	if isRelease || isHeartbeat || c.isKeyCall() {
-		c.policies = caller.toWire().Policies
+		c.policies = caller.ToProto().Policies
 	}
 }
 

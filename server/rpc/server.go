@@ -185,7 +185,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 		s.roles = cfg.Callers.Snapshot()
 	}
 	s.files = s.listFiles()
-	s.relays = newRelays(s.forwarder, s.node.MaxGather(), cfg.Log)
+	s.relays = newRelays(s.forwarder, s.node.MaxGather())
 	s.guard, s.gate = newGuard(node.Handshakes()), s.newGate()
 	s.unary = make(map[string]unaryHandler)
 	s.grpc.owner, s.grpc.gated = s, make(map[string]admission.Priority)

@@ -62,7 +62,7 @@ var mayImport = map[string]string{
 
 	// The server and its command line.
 	"internal/access":  "internal/policyset internal/secretfile",
-	"federation":       domainAndAPI + " internal/forecast fsm transport internal/deadline",
+	"federation":       domainAndAPI + " internal/forecast fsm transport internal/callstream internal/deadline internal/fairqueue",
 	"server/admission": "api/reason internal/wire transport internal/bound internal/capacity internal/loglimit",
 	"server/console":   domainAndAPI + " internal/access server/monitor server/rpc internal/health internal/memory internal/policytext",
 	"server/httpapi":   domainAndAPI + " edge fsm server/admission server/console server/decide server/rpc internal/preauth",
@@ -70,7 +70,7 @@ var mayImport = map[string]string{
 	"server/monitor":   "internal/strategy",
 	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private",
 	"server/rpc": domainAndAPI +
-		" internal/access fsm transport server/admission server/decide server/monitor internal/policyset " +
+		" internal/access fsm transport server/admission server/decide server/monitor internal/policyset internal/callstream " +
 		"internal/capacity internal/gather internal/handshake internal/health internal/pki internal/preauth internal/rpclimit",
 	"server/envoy": domain + " internal/access api/envoyv1 edge fsm server/admission server/decide " +
 		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
@@ -84,6 +84,7 @@ var mayImport = map[string]string{
 		"internal/secretfile internal/spelling internal/wan",
 
 	// Internal packages. Those that are not listed import nothing of the project.
+	"internal/callstream":                   "api/tkcoordv1 fsm transport internal/fairqueue internal/gather",
 	"internal/capacity":                     "internal/loglimit",
 	"internal/ca":                           "internal/access internal/pki",
 	"internal/edgehook":                     "clock escrow internal/strategy api/tkcoordv1",
