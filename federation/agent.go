@@ -113,7 +113,7 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// Describe implements rpc.Parent. It adds this node's view of the connection to s.
+// Describe implements route.Parent. It adds this node's view of the connection to s.
 func (a *Agent) Describe(s *tkcoordv1.ParentStatus) {
 	s.Addresses, s.RoundTripMs = a.cfg.Addresses, a.Stats().RoundTrip.Milliseconds()
 	s.RecentRequests = a.recentRequests.Load()
@@ -122,7 +122,7 @@ func (a *Agent) Describe(s *tkcoordv1.ParentStatus) {
 	}
 }
 
-// SetRecentRequests implements rpc.Parent.
+// SetRecentRequests implements route.Parent.
 func (a *Agent) SetRecentRequests(r *tkcoordv1.RecentRequests) { a.recentRequests.Store(r) }
 
 // RecentRequests returns the argument of the latest SetRecentRequests. The caller must not modify it.

@@ -23,7 +23,7 @@ func (a *Agent) Reach() transport.ParentReach {
 	return transport.ParentReach{}
 }
 
-// PingTime implements rpc.Parent.
+// PingTime implements route.Parent.
 func (a *Agent) PingTime() time.Duration { return time.Duration(a.pingTime.Load()) }
 
 // keepPinging checks the addresses of the parent until ctx ends. Only the leader makes exchanges, so

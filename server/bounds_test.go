@@ -11,8 +11,9 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // A caller that has used up its part of a bound must not get its strict checks admitted by the fail
@@ -36,12 +37,12 @@ policies:
 	}
 	for _, tt := range []struct {
 		flag    string
-		limits  rpc.Limits
+		limits  guard.Limits
 		exhaust func(*testing.T, *servertest.Cluster)
 	}{
-		{"--max-streams", rpc.Limits{Streams: 5}, watch},
-		{"--max-connections", rpc.Limits{Connections: 5}, watch},
-		{"--max-state-bytes", rpc.Limits{}, func(t *testing.T, c *servertest.Cluster) {
+		{"--max-streams", guard.Limits{Streams: 5}, watch},
+		{"--max-connections", guard.Limits{Connections: 5}, watch},
+		{"--max-state-bytes", guard.Limits{}, func(t *testing.T, c *servertest.Cluster) {
 			if _, err := c.Leader().Server().Node().Propose(t.Context(), fsm.SetBounds{MaxStateBytes: 1}); err != nil {
 				t.Fatal(err)
 			}
@@ -50,7 +51,7 @@ policies:
 		t.Run(tt.flag, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := servertest.NewCluster(t, policies, servertest.WithNodes(1), servertest.WithServerConfig(func(cfg *server.Config) {
-					cfg.Fail, cfg.Limits.RPC = rpc.FailOpen, tt.limits
+					cfg.Fail, cfg.Limits.RPC = service.FailOpen, tt.limits
 				}))
 				tt.exhaust(t, c)
 				cfg := c.EdgeConfig()

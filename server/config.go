@@ -8,7 +8,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/guard"
+	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -49,13 +50,13 @@ type Config struct {
 	TrustsRemoteCallers bool
 
 	// Files lists the reloaded files that no other field stands for, so that the node can report an invalid one.
-	Files []rpc.ReloadedFile
+	Files []service.ReloadedFile
 
 	// PolicyFile is the only source of the policies of a standalone node. It may be nil.
-	PolicyFile *rpc.PolicyFile
+	PolicyFile *service.PolicyFile
 
 	// Fail says how checks are answered while the cluster cannot decide them.
-	Fail rpc.FailMode
+	Fail service.FailMode
 	// Limits bounds what clients can keep open at this node.
 	Limits Limits
 	// MaxQueueDelay is how long the calls of one caller may wait for admission before the node sheds
@@ -78,7 +79,7 @@ type Config struct {
 
 // Limits are the bounds of one node that are divided among its callers.
 type Limits struct {
-	RPC rpc.Limits
+	RPC guard.Limits
 	// Quota applies only if the node serves Envoy.
 	Quota quota.Limits
 }
@@ -115,10 +116,10 @@ type OTLPConfig struct {
 func DefaultConfig() Config {
 	return Config{
 		Node:          transport.DefaultNodeConfig(),
-		Fail:          rpc.FailClosed,
+		Fail:          service.FailClosed,
 		Monitor:       true,
 		MaxQueueDelay: admission.DefaultMaxDelay,
-		Limits:        Limits{RPC: rpc.DefaultLimits(), Quota: quota.DefaultConfig().Limits},
+		Limits:        Limits{RPC: guard.DefaultLimits(), Quota: quota.DefaultConfig().Limits},
 		Envoy:         EnvoyConfig{DeliveryDelay: quota.DefaultConfig().DeliveryDelay},
 	}
 }

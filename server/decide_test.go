@@ -361,7 +361,7 @@ func TestStreamUsesTheCacheOfDenials(t *testing.T) {
 				}
 			}
 		})
-		if ok, hits := <-allowed, node.RPC().Decider().CachedDenials(); !ok || hits != 2 {
+		if ok, hits := <-allowed, node.Services().Decider().CachedDenials(); !ok || hits != 2 {
 			t.Errorf("the retry was allowed: %v, and %d denials came from the cache; want true and 2", ok, hits)
 		}
 	})

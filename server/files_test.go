@@ -22,8 +22,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/testing/catest"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 const (
@@ -41,7 +41,7 @@ type filesTest struct {
 }
 
 // newFilesTest starts the cluster, whose last node also has the given files.
-func newFilesTest(t *testing.T, filesOfLastNode ...rpc.ReloadedFile) *filesTest {
+func newFilesTest(t *testing.T, filesOfLastNode ...service.ReloadedFile) *filesTest {
 	f, quiet := &filesTest{T: t, authority: t.TempDir()}, slog.New(slog.DiscardHandler)
 	f.cluster = servertest.NewCluster(t, "", servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) {
 		i, dir := len(f.dirs), t.TempDir()
@@ -98,7 +98,7 @@ func (f *filesTest) nameOf(node int) string { return f.cluster.Nodes[node].Serve
 func (f *filesTest) wantConditions(node int, cause health.Cause, texts ...string) {
 	f.Helper()
 	n := f.cluster.Nodes[node]
-	got := slices.DeleteFunc(n.Server().RPC().Health(), func(c *health.Condition) bool { return health.Cause(c.Cause) != cause })
+	got := slices.DeleteFunc(n.Server().Services().Health(), func(c *health.Condition) bool { return health.Cause(c.Cause) != cause })
 	matches := func(c *health.Condition, text string) bool {
 		return strings.Contains(c.Summary, text) && !c.Warning && !strings.Contains(c.Summary, "secret-token")
 	}
@@ -140,7 +140,7 @@ func TestInvalidFileIsReported(t *testing.T) {
 					f.wantConditions(2, health.FileInvalid, tt.want)
 				}
 				for i, n := range f.cluster.Nodes {
-					err := n.Server().RPC().CheckSafeToStop(t.Context(), f.nameOf(2))
+					err := n.Server().Services().CheckSafeToStop(t.Context(), f.nameOf(2))
 					namesNode := err == nil || strings.Contains(err.Error(), f.nameOf(2)+" could not start again")
 					if (err == nil) != (text == valid) || !namesNode {
 						t.Errorf("with %q in %s, node %d says %v", text, tt.file, i, err)
@@ -246,9 +246,9 @@ func TestBlockedFilesOfAnotherNodeMakeAStopUnsafe(t *testing.T) {
 			time.Sleep(2100 * time.Millisecond) // a little more than secretfile waits for a read
 			return errors.New("a read is blocked")
 		}
-		f := newFilesTest(t, rpc.ReloadedFile{Flag: "first", Check: check}, rpc.ReloadedFile{Flag: "second", Check: check})
+		f := newFilesTest(t, service.ReloadedFile{Flag: "first", Check: check}, service.ReloadedFile{Flag: "second", Check: check})
 		isHung.Store(true)
-		err := f.cluster.Nodes[0].Server().RPC().CheckSafeToStop(t.Context(), f.nameOf(2))
+		err := f.cluster.Nodes[0].Server().Services().CheckSafeToStop(t.Context(), f.nameOf(2))
 		isHung.Store(false)
 		if err == nil || !strings.Contains(err.Error(), "a read is blocked") {
 			t.Errorf("got %v, want a refusal that names the blocked read", err)

@@ -28,8 +28,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/memnet"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
@@ -110,7 +110,7 @@ func wantAlwaysReady(t *testing.T, nodes ...*servertest.Node) {
 	t.Helper()
 	for range 200 {
 		for _, n := range nodes {
-			if report := n.Server().RPC().ServiceHealth(); !report.IsReady() {
+			if report := n.Server().Services().ServiceHealth(); !report.IsReady() {
 				t.Fatalf("%s is not ready: %s", n.Name, report.Explain())
 			}
 		}
@@ -156,7 +156,7 @@ func TestRegionWithoutRootStaysReady(t *testing.T) {
 		for range 3 {
 			wantAlwaysReady(t, region.Nodes...)
 		}
-		if report := region.Leader().Server().RPC().Health(); !report.Has(health.ParentUnreachable) {
+		if report := region.Leader().Server().Services().Health(); !report.Has(health.ParentUnreachable) {
 			t.Errorf("the region reports %v", report)
 		}
 	})
@@ -165,7 +165,7 @@ func TestRegionWithoutRootStaysReady(t *testing.T) {
 // A node without a leader says at once that it cannot decide, but still uses its credits and shadow mode.
 func TestUndecidedRequestIsNoDenial(t *testing.T) {
 	t.Parallel()
-	for _, mode := range []rpc.FailMode{rpc.FailClosed, rpc.FailOpen} {
+	for _, mode := range []service.FailMode{service.FailClosed, service.FailOpen} {
 		t.Run(string(mode), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3),
@@ -176,7 +176,7 @@ func TestUndecidedRequestIsNoDenial(t *testing.T) {
 					time.Sleep(100 * time.Millisecond)
 				}
 				n.Isolate()
-				undecided := map[rpc.FailMode]int{rpc.FailClosed: http.StatusServiceUnavailable, rpc.FailOpen: http.StatusOK}[mode]
+				undecided := map[service.FailMode]int{service.FailClosed: http.StatusServiceUnavailable, service.FailOpen: http.StatusOK}[mode]
 				patience := 4 * time.Second
 				want := func(path, body string, status int) {
 					t.Helper()
@@ -201,7 +201,7 @@ func TestUndecidedRequestIsNoDenial(t *testing.T) {
 				want("/v1/check", `{"policy": "trial", "key": "k"}`, http.StatusOK)
 				want("/v1/check", `{"policy": "leased", "key": "k"}`, http.StatusOK)
 				res, err := throttlekitv1.NewRateLimiterClient(n.Conn()).Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "daily"})
-				if err != nil || res.Decision.Allowed != (mode == rpc.FailOpen) {
+				if err != nil || res.Decision.Allowed != (mode == service.FailOpen) {
 					t.Errorf("throttlekit.v1 says %v, %v; want the decision of the fail mode", res, err)
 				}
 			})
@@ -390,7 +390,7 @@ func TestFullDisksAreNamedAsTheCause(t *testing.T) {
 			if err != nil || res.Status.Allowed || !strings.Contains(res.Status.Explanation, "too little disk space") {
 				t.Errorf("%s: the key has the status %v, %v", n.Name, res, err)
 			}
-			if report := n.Server().RPC().Health(); !report.Has(health.DisksFull) {
+			if report := n.Server().Services().Health(); !report.Has(health.DisksFull) {
 				t.Errorf("%s reports %v", n.Name, report)
 			}
 		}

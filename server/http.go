@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/preauth"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -28,7 +28,7 @@ import (
 //
 // Unless callers is nil, the metrics and the profiles need a token. Unknown paths and methods other than GET and HEAD get the
 // responses that the ThrottleKit contract specifies.
-func httpHandler(n *transport.Node, services *rpc.Server, metrics http.Handler, profiles bool, callers *access.Callers) http.Handler {
+func httpHandler(n *transport.Node, services *service.Services, metrics http.Handler, profiles bool, callers *access.Callers) http.Handler {
 	mux := http.NewServeMux()
 	if profiles {
 		mux.HandleFunc("GET /debug/pprof/", requireRole(callers, throttled(pprof.Index), access.Operator))

@@ -22,7 +22,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/server/monitor"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -186,21 +186,21 @@ func (m *metrics) labels(k1, v1, k2, v2 string) metric.MeasurementOption {
 func (s *Server) registerObservers(own, contract metric.Meter) error {
 	return errors.Join(
 		watchNode(own, s.node),
-		watchHealth(own, s.rpc.Health),
+		watchHealth(own, s.services.Health),
 		watchGuards(contract, s.node),
 		watchHub(own, s.hub),
-		watchAdmission(own, s.rpc),
+		watchAdmission(own, s.guard),
 		watchBounds(own, s.node),
-		watchDenialCache(own, s.rpc),
-		watchRegions(own, s.node, s.rpc),
-		watchParent(own, s.node, s.parent, s.rpc),
-		watchCertificates(own, s.cfg.Node.TLS, s.rpc.ExpiringCallers),
+		watchDenialCache(own, s.services),
+		watchRegions(own, s.node, s.services),
+		watchParent(own, s.node, s.parent, s.services),
+		watchCertificates(own, s.cfg.Node.TLS, s.guard.ExpiringCallers),
 		s.watchHandshakes(own),
 	)
 }
 
 // watchDenialCache registers the counter of the denials that the node repeats from its cache.
-func watchDenialCache(meter metric.Meter, s *rpc.Server) error {
+func watchDenialCache(meter metric.Meter, s *service.Services) error {
 	_, err := meter.Int64ObservableCounter("tkcoord.denials.cached",
 		metric.WithDescription("Checks and debits that this node denied from its cache of recent denials, without a log entry."),
 		metric.WithInt64Callback(func(_ context.Context, o metric.Int64Observer) error {

@@ -4,10 +4,11 @@ import (
 	"context"
 	"time"
 
-	"github.com/tkcoord/tkcoord/server/admission"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
+
+	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/guard"
 )
 
 func (m *metrics) observeQueued(p admission.Priority, waited time.Duration) {
@@ -16,7 +17,7 @@ func (m *metrics) observeQueued(p admission.Priority, waited time.Duration) {
 
 // watchAdmission registers the metrics of the admission gate. No label names a caller, because the
 // number of callers is not bounded.
-func watchAdmission(meter metric.Meter, s *rpc.Server) error {
+func watchAdmission(meter metric.Meter, s *guard.Guard) error {
 	r := registrar{meter: meter}
 	shed := r.counter("tkcoord.admission.shed", "", "Calls that this node refused with the reason OVERLOADED.")
 	waiting := r.gauge("tkcoord.admission.waiting", "", "Weight of the calls that are waiting for admission.")

@@ -60,7 +60,7 @@ policies:
 func TestMetricsPage(t *testing.T) {
 	t.Parallel()
 	node := newInstruments(noop.Meter{})
-	rec, err := rpc.NewRecorder(nil, node)
+	rec, err := monitor.NewRecorder(nil, node)
 	if err != nil || rec == nil {
 		t.Fatal(err)
 	}
@@ -86,7 +86,7 @@ func TestMetricsPage(t *testing.T) {
 		cfg.Node.OpenDisk = store.OpenFiles // a log in memory has no disk metrics
 	}))
 	generateTraffic(t, c, edges)
-	waitForAdmission(t, c.Nodes[0].Server().RPC().Gate())
+	waitForAdmission(t, c.Nodes[0].Server().Guard().Gate())
 	certifiedEdge(t, authority, edges)
 	ofRegion := labelsOfRegion(t, c.NewRegion("eu"))
 	seen, seenByEdges := labelsOf(t, c.Nodes[0].Server().Gatherer()), labelsOf(t, reg)

@@ -5,19 +5,20 @@ import (
 	"context"
 	"slices"
 
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/metric"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/wire"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/transport"
-	"go.opentelemetry.io/otel/attribute"
-	"go.opentelemetry.io/otel/metric"
 )
 
 // watchRegions registers the metrics that a parent cluster has for its regions.
-func watchRegions(meter metric.Meter, n *transport.Node, services *rpc.Server) error {
+func watchRegions(meter metric.Meter, n *transport.Node, services *service.Services) error {
 	r := registrar{meter: meter}
 	silence := r.gauge("tkcoord.region.silence", "ms", "Time since the region's last exchange, by region. Absent for removed regions.")
 	exchanges := r.counter("tkcoord.region.exchanges", "", "Exchanges that the region has made, by region.")
@@ -87,7 +88,7 @@ func observeOutlooks(o metric.Observer, requests metric.Int64Observable, n *tran
 
 // watchParent registers the metrics that a region has for the link to its parent. agent is nil if
 // the node was started without --parent.
-func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent, services *rpc.Server) error {
+func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent, services *service.Services) error {
 	r := registrar{meter: meter}
 	unreachable := r.gauge("tkcoord.parent.unreachable", "",
 		"1 while this region's parent is unreachable, has never responded, or has removed the region.")

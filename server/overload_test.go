@@ -23,8 +23,8 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/admission"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 const overloadPolicies = `version: 2
@@ -42,7 +42,7 @@ const slowSync = 50 * time.Millisecond
 func newSlowCluster(t *testing.T) *servertest.Cluster {
 	var slow atomic.Bool
 	c := servertest.NewCluster(t, overloadPolicies, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) {
-		cfg.Fail = rpc.FailOpen
+		cfg.Fail = service.FailOpen
 		cfg.Node.Delay = func(string) {
 			if slow.Load() {
 				time.Sleep(slowSync)
@@ -84,7 +84,7 @@ func TestLookupIsWeighedByItsPolicies(t *testing.T) {
 		}
 		node := followerOf(servertest.NewCluster(t, file, servertest.WithNodes(3), servertest.WithNodeRoundTrip(roundTrip)))
 		time.Sleep(time.Second)
-		client, gate := tkcoordv1.NewKeysClient(node.Conn()), node.Server().RPC().Gate()
+		client, gate := tkcoordv1.NewKeysClient(node.Conn()), node.Server().Guard().Gate()
 		var caller sync.WaitGroup
 		caller.Go(func() {
 			if _, err := client.LookUpKey(t.Context(), &tkcoordv1.LookUpKeyRequest{Key: "ann"}); err != nil {
@@ -109,7 +109,7 @@ func TestWaitingCallersAreNotWork(t *testing.T) {
 		inProgress := func(p admission.Priority) (weight int) {
 			for _, n := range c.Nodes {
 				if n.Server() != nil {
-					weight += n.Server().RPC().Gate().Stats(p).InProgress
+					weight += n.Server().Guard().Gate().Stats(p).InProgress
 				}
 			}
 			return weight
@@ -159,7 +159,7 @@ func TestWaitingCallersAreNotWork(t *testing.T) {
 func exhaustMemory(n *servertest.Node) (release func()) {
 	var releases []func()
 	for size := admission.DefaultMaxBytes; size > 0; {
-		charge, taken := n.Server().RPC().Gate().IncompleteAccount(strconv.Itoa(len(releases))), size
+		charge, taken := n.Server().Guard().Gate().IncompleteAccount(strconv.Itoa(len(releases))), size
 		if charge(taken) != nil {
 			size /= 2
 			continue
@@ -260,7 +260,7 @@ func TestEdgeThatDoesNotReadIsNotWork(t *testing.T) {
 		}()
 		time.Sleep(10 * time.Second)
 		synctest.Wait()
-		if got := node.Server().RPC().Gate().Stats(admission.Normal).InProgress; got != 0 {
+		if got := node.Server().Guard().Gate().Stats(admission.Normal).InProgress; got != 0 {
 			t.Errorf("batches whose responses are not read have the weight %d", got)
 		}
 		if sent.Load() == batches {

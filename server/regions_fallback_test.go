@@ -19,8 +19,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // Package frontends compares the decisions of fallbacks with a reference. The tests here cover when a fallback applies.
@@ -57,7 +57,7 @@ func withFallbacks(t *testing.T, nodes int, run func(t *testing.T, root *servert
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		root := servertest.NewCluster(t, fallbackPolicies)
-		failOpen := servertest.WithServerConfig(func(c *server.Config) { c.Fail = rpc.FailOpen })
+		failOpen := servertest.WithServerConfig(func(c *server.Config) { c.Fail = service.FailOpen })
 		run(t, root, newRegionClient(t, newFarRegion(root, "eu", servertest.WithNodes(nodes), failOpen)))
 	})
 }

@@ -206,7 +206,7 @@ func TestRecoveredRootNamesAwaitedRegions(t *testing.T) {
 		root.Restore(root.Backup())
 		for _, isAwaited := range []bool{true, false} {
 			time.Sleep(20 * time.Second)
-			report := root.Leader().Server().RPC().Health()
+			report := root.Leader().Server().Services().Health()
 			res, err := tkcoordv1.NewRegionsClient(root.Conn()).Get(t.Context(), &tkcoordv1.RegionsGetRequest{})
 			if err != nil || res.Regions[0].MayHoldLostKeys != isAwaited || report.Has(health.RegionAwaited) != isAwaited {
 				t.Errorf("got %v, %v and the conditions %v, want awaited = %v", res, err, report, isAwaited)

@@ -45,7 +45,7 @@ func TestLoneVoterDecidesAtOnce(t *testing.T) {
 					if took := time.Since(begin); got != wantAdmitted || took > 100*time.Millisecond {
 						c.Errorf("%d requests were admitted %v after the stop, want %d at once", got, took, wantAdmitted)
 					}
-					if state := c.cluster.Nodes[0].Server().RPC().NodeState(); state != "leader" {
+					if state := c.cluster.Nodes[0].Server().Services().NodeState(); state != "leader" {
 						c.Errorf("the node tells the client packages that it is %s", state)
 					}
 					if lag := time.Now().Add(downtime).Sub(c.cluster.Now()); lag.Abs() > time.Second {

@@ -7,15 +7,20 @@ import (
 	"net"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/tkcoord/tkcoord/federation"
-	"github.com/tkcoord/tkcoord/server/console"
+	"github.com/tkcoord/tkcoord/server/catalog"
 	"github.com/tkcoord/tkcoord/server/envoy"
+	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/httpapi"
+	"github.com/tkcoord/tkcoord/server/internal/tracing"
 	"github.com/tkcoord/tkcoord/server/monitor"
+	"github.com/tkcoord/tkcoord/server/route"
 	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/server/tier"
 	"github.com/tkcoord/tkcoord/transport"
-	"golang.org/x/sync/errgroup"
 )
 
 // These timeouts bound the steps of a graceful shutdown.
@@ -38,7 +43,12 @@ type Server struct {
 	node      *transport.Node
 	parent    *federation.Agent // parent is nil in a root cluster.
 	hub       *monitor.Hub
-	recorder  *rpc.Recorder
+	recorder  *monitor.Recorder
+	traces    *tracing.Tracer // traces is nil if tracing is off.
+	catalog   *catalog.Catalog
+	guard     *guard.Guard
+	router    *route.Router
+	services  *service.Services
 	rpc       *rpc.Server
 	tier      *tier.Tier
 	api       *httpapi.Server // api is nil without a listener for the HTTP API.
@@ -64,6 +74,8 @@ func Open(cfg Config) (*Server, error) {
 		s.openMetrics,
 		s.openNode,
 		s.openParent,
+		s.openMonitor,
+		s.openCore,
 		s.openRPC,
 		s.openTier,
 		s.openAPI,
@@ -129,77 +141,6 @@ func (s *Server) openParent() (err error) {
 	return err
 }
 
-func (s *Server) openRPC() (err error) {
-	s.hub = monitor.New(monitor.Config{
-		Now:        func() int64 { return int64(s.node.ClusterTime()) },
-		Configured: func() []string { return s.rpc.PolicyNames() },
-		Limit:      func(policy string) int64 { return s.rpc.PolicyLimit(policy) },
-	})
-	s.recorder, err = rpc.NewRecorder(s.hub, s.metrics.contractMeter())
-	if err != nil {
-		return err
-	}
-	cfg := rpc.Config{
-		Listener:         s.listeners.grpc,
-		TLS:              s.cfg.GRPCTLS,
-		AcceptsPlaintext: s.cfg.AcceptsPlaintext,
-		Callers:          s.cfg.Callers,
-		Lenient:          s.cfg.Lenient,
-		Files:            s.cfg.Files,
-		Listeners:        s.describeListeners(),
-		PolicyFile:       s.cfg.PolicyFile,
-		FleetSecrets:     s.cfg.FleetSecrets,
-		MonitorSecrets:   s.cfg.MonitorSecrets,
-		Fail:             s.cfg.Fail,
-		Monitor:          s.cfg.Monitor,
-		Hub:              s.hub,
-		Limits:           s.cfg.Limits.RPC,
-		MaxQueueDelay:    s.cfg.MaxQueueDelay,
-		Queued:           s.metrics.observeQueued,
-		Record:           s.recorder,
-		Observe:          s.metrics.observeCall,
-		Undecided:        s.metrics.observeUndecided,
-		Refused:          s.metrics.observeRefused,
-		KeyChanged:       s.metrics.observeKeyChange,
-		Traces:           s.telemetry.tracerProvider(),
-		Log:              s.log,
-
-		TrustsRemoteCallers: s.cfg.TrustsRemoteCallers,
-	}
-	if s.cfg.Network != nil {
-		cfg.Dial = s.cfg.Network.Dial
-	}
-	if s.cfg.Node.TLS != nil {
-		cfg.DenyList = s.cfg.Node.TLS.DenyList()
-	}
-	if s.parent != nil {
-		cfg.Parent = s.parent
-	}
-	s.rpc = rpc.NewServer(cfg, s.node)
-	return nil
-}
-
-func (s *Server) openAPI() error {
-	if s.listeners.api != nil {
-		s.api = httpapi.NewServer(httpapi.Config{
-			RPC: s.rpc, Clock: s.node.ClusterTime, Hosts: append([]string{s.cfg.AdvertiseHost}, s.cfg.API.Hosts...), Log: s.log,
-			Console: s.newConsole(),
-		})
-	}
-	return nil
-}
-
-func (s *Server) newConsole() *console.Console {
-	cfg := console.Config{RPC: s.rpc, Log: s.log, Node: func() console.Node {
-		_, hasLeader := s.node.Leader()
-		return console.Node{Name: s.node.ID(), Cluster: s.node.Cluster(), HasLeader: hasLeader, ClockMs: int64(s.node.ClusterTime())}
-	}}
-	if s.cfg.Callers != nil {
-		cfg.SessionSecret = s.cfg.Callers.NodeToken
-	}
-	return console.New(cfg)
-}
-
 // Run serves until ctx ends, and then shuts the node down gracefully and returns nil. It returns
 // earlier if Kill is called or a component fails. Run must be called at most once.
 func (s *Server) Run(ctx context.Context) error {
@@ -207,13 +148,13 @@ func (s *Server) Run(ctx context.Context) error {
 	running, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
 	g, running := errgroup.WithContext(running)
-	g.Go(func() error { return s.node.Run(running, s.rpc.Peers()) })
+	g.Go(func() error { return s.node.Run(running, s.router.Peers()) })
 	serving, drain := context.WithCancel(running)
 	defer drain()
 	drained := make(chan struct{})
 	g.Go(func() error {
 		defer close(drained)
-		return s.rpc.Run(serving, DrainTimeout)
+		return s.serveCalls(serving)
 	})
 	if s.cfg.Node.IsStandalone {
 		g.Go(func() error { return s.startStandalone(running) })
@@ -225,8 +166,8 @@ func (s *Server) Run(ctx context.Context) error {
 		g.Go(func() error { return s.envoy.Run(running, s.listeners.envoy) })
 	}
 	if s.listeners.http != nil {
-		metrics := newMetricsHandler(s.rpc.WriteMetrics, s.metrics.registry, s.log)
-		handler := httpHandler(s.node, s.rpc, metrics, s.cfg.Profiles, s.cfg.metricsCallers())
+		metrics := newMetricsHandler(s.services.WriteMetrics, s.metrics.registry, s.log)
+		handler := httpHandler(s.node, s.services, metrics, s.cfg.Profiles, s.cfg.metricsCallers())
 		g.Go(func() error { return serveHTTP(running, s.listeners.http, handler, s.node.Handshakes()) })
 	}
 	select {
@@ -335,8 +276,14 @@ func (s *Server) waitJoined(ctx context.Context) error {
 // Node returns the Raft node.
 func (s *Server) Node() *transport.Node { return s.node }
 
-// RPC returns the gRPC server.
-func (s *Server) RPC() *rpc.Server { return s.rpc }
+// Guard returns the guard of the node's front ends.
+func (s *Server) Guard() *guard.Guard { return s.guard }
+
+// Services returns the node's operations.
+func (s *Server) Services() *service.Services { return s.services }
+
+// Catalog returns the node's view of the policies.
+func (s *Server) Catalog() *catalog.Catalog { return s.catalog }
 
 // GRPCAddr returns the local address of the gRPC listener. Node().Addresses() returns the
 // advertised addresses.

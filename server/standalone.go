@@ -10,7 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/access"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -48,7 +48,7 @@ func (s *Server) startStandalone(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return nil //nolint:nilerr // The node was stopped during its start.
 	}
-	refusal, isRefusal := errors.AsType[*rpc.RefusedFileError](err)
+	refusal, isRefusal := errors.AsType[*service.RefusedFileError](err)
 	switch {
 	case isRefusal && hasHadPolicies:
 		s.logRefusal(refusal)
@@ -67,7 +67,7 @@ func (s *Server) ReloadPolicies(ctx context.Context) {
 	if s.cfg.PolicyFile == nil || s.WaitReady(ctx) != nil {
 		return
 	}
-	if refusal, ok := errors.AsType[*rpc.RefusedFileError](s.applyPolicyFile(ctx, "on SIGHUP")); ok && ctx.Err() == nil {
+	if refusal, ok := errors.AsType[*service.RefusedFileError](s.applyPolicyFile(ctx, "on SIGHUP")); ok && ctx.Err() == nil {
 		s.logRefusal(refusal)
 	}
 }
@@ -78,14 +78,14 @@ func (s *Server) applyPolicyFile(ctx context.Context, occasion string) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, policyFileTimeout)
 	defer cancel()
-	isChanged, err := s.rpc.ApplyPolicyFile(ctx, occasion)
+	isChanged, err := s.services.ApplyPolicyFile(ctx, occasion)
 	if err == nil {
 		s.log.Info("the policy file is in force", "file", s.cfg.PolicyFile.Path, "changed", isChanged)
 	}
 	return err
 }
 
-func (s *Server) logRefusal(refusal *rpc.RefusedFileError) {
+func (s *Server) logRefusal(refusal *service.RefusedFileError) {
 	s.log.Error("the policy file is refused, and the node keeps its earlier policies",
 		"file", s.cfg.PolicyFile.Path, "err", refusal.Err, "advice", refusal.Advice)
 }

@@ -106,7 +106,7 @@ func TestSurplusMessageIsNotAdmitted(t *testing.T) {
 		test := newStrangersTest(t, "tokens", 1)
 		test.sendAndPing(test.config.GRPCAddress, healthCheck(1, 0, emptyMessage+emptyMessage))
 		time.Sleep(time.Second)
-		if stats := test.cluster.Nodes[0].Server().RPC().Gate().Stats(admission.High); stats.InProgress > 0 {
+		if stats := test.cluster.Nodes[0].Server().Guard().Gate().Stats(admission.High); stats.InProgress > 0 {
 			t.Errorf("the gate has %+v", stats)
 		}
 	})

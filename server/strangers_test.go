@@ -288,7 +288,7 @@ func TestSlowBodies(t *testing.T) {
 			if refused := len(ended); refused == 0 || refused == calls || <-ended != codes.ResourceExhausted {
 				t.Fatalf("%s: %d of %d calls have ended, want those refused that exceed the memory", method, refused, calls)
 			}
-			if stats := node.Server().RPC().Gate().Stats(admission.Normal); stats.InProgress+stats.Waiting > 0 {
+			if stats := node.Server().Guard().Gate().Stats(admission.Normal); stats.InProgress+stats.Waiting > 0 {
 				t.Errorf("%s: the gate has %+v", method, stats)
 			}
 			test.check(node.Conn())

@@ -11,16 +11,16 @@ const nodeEdgePrefix = "node:"
 // forward to the leader if necessary.
 func (s *Server) openTier() (err error) {
 	cfg := tier.DefaultConfig()
-	cfg.WatchNotices = s.rpc.WatchNotices
+	cfg.WatchNotices = s.services.Edges.WatchNotices
 	cfg.Clock = s.node.ClusterTime
 	cfg.Edge.EdgeID = nodeEdgePrefix + s.node.ID()
-	cfg.Exchange = s.rpc.Exchange
+	cfg.Exchange = s.services.Edges.Exchange
 	cfg.Edge.Monotonic = s.cfg.Node.Clocks.Monotonic
 	cfg.Edge.Logger = s.log
 	s.tier, err = tier.New(cfg)
 	if err != nil {
 		return err
 	}
-	s.rpc.Decider().UseCredits(s.tier)
+	s.services.Decider().UseCredits(s.tier)
 	return nil
 }

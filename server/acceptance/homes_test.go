@@ -18,8 +18,8 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // rootRoundTrip is the round-trip time between a home region and the root.
@@ -215,7 +215,7 @@ func TestRemainingCountsDownWithIdempotencyKeys(t *testing.T) {
 // Until a home has noticed a cut, it forwards the requests beyond its half, and they time out.
 func TestFailingOpenAdmitsNothingBeyondTheHalf(t *testing.T) {
 	runOnNode(t, policyFile(homePolicies), func(t *testing.T, root *servertest.Cluster) {
-		failOpen := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Fail = rpc.FailOpen })
+		failOpen := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Fail = service.FailOpen })
 		region := root.NewRegion("eu", servertest.WithRoundTrip(rootRoundTrip), failOpen)
 		check := contractCheck.newClient(region, 0)
 		sleepUntilMultiple(time.Minute)

@@ -15,8 +15,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // noticeDelay is how long after a change of a key the edges may still act on what they knew before.
@@ -270,7 +270,7 @@ func TestKeyChangeWhileANodeIsDown(t *testing.T) {
 func TestFailOpenKeepsBlocks(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		failOpen := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Fail = rpc.FailOpen })
+		failOpen := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Fail = service.FailOpen })
 		c := servertest.NewCluster(t, keyPolicies, servertest.WithNodes(3), failOpen)
 		cfg := c.EdgeConfig()
 		cfg.Fail = edge.FailOpen

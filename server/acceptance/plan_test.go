@@ -15,6 +15,10 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
@@ -24,9 +28,6 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/servertest"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 var planPolicies = policyFile(map[string]string{
@@ -203,7 +204,7 @@ func TestNodesCarryRequestedLimits(t *testing.T) {
 				part := fsm.Part{Policy: "tiered", Key: strconv.Itoa(i), Cost: cost, Incurred: cost == 0}
 				part.Requested.Limit = limit
 				r := &decide.Request{Charge: fsm.Charge{Parts: []fsm.Part{part}}, Caller: decide.Caller{Method: envoyv1.ShouldRateLimit}}
-				res, err := n.Server().RPC().Decider().Decide(t.Context(), r)
+				res, err := n.Server().Services().Decider().Decide(t.Context(), r)
 				must(t, err)
 				return res.Decisions[0].Allowed
 			}

@@ -57,8 +57,16 @@ type localAddr struct {
 // LocalAddr implements net.Conn.
 func (c *Conn) LocalAddr() net.Addr { return localAddr{c.Conn.LocalAddr(), c} }
 
+type connKey struct{}
+
+// WithConn returns a child of ctx for a call that has arrived on c. A gRPC call needs none, because its peer names c.
+func WithConn(ctx context.Context, c *Conn) context.Context { return context.WithValue(ctx, connKey{}, c) }
+
 // connOf returns the connection of a call, or nil if the server does not use NewConn.
 func connOf(ctx context.Context) *Conn {
+	if c, ok := ctx.Value(connKey{}).(*Conn); ok {
+		return c
+	}
 	p, ok := peer.FromContext(ctx)
 	if !ok {
 		return nil

@@ -6,6 +6,9 @@ import "google.golang.org/protobuf/encoding/protowire"
 const (
 	// CallWeight is the weight of a call apart from its keys.
 	CallWeight = 16
+	// ItemWeight is the weight of one call in a batch, such as an item of Edge.Decide. It is a command of its own, so it
+	// costs more than a key of CheckMany, and less than a unary call.
+	ItemWeight = CallWeight / 2
 	// BytesPerWeight is the number of bytes that take as long to copy, hash and replicate as one key
 	// takes to check.
 	BytesPerWeight = 128

@@ -8,10 +8,11 @@ import (
 	"strconv"
 	"strings"
 
+	"google.golang.org/protobuf/types/known/fieldmaskpb"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/wire"
-	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/types/known/fieldmaskpb"
+	"github.com/tkcoord/tkcoord/server/guard"
 )
 
 // A change of a key takes three steps. The form on the key's page leads to a confirmation page, whose form has
@@ -88,7 +89,7 @@ func (v *visit) listPoliciesOf(c change) (names, skipped []string, _ *failure) {
 		return []string{c.Policy}, nil, nil
 	}
 	for req := (&tkcoordv1.ListPoliciesRequest{PageSize: wire.MaxKeyChanges}); len(names) <= wire.MaxKeyChanges; {
-		res, f := call[tkcoordv1.ListPoliciesResponse](v, tkcoordv1.Admin_ListPolicies_FullMethodName, req)
+		res, f := call(v, v.services.Admin.ListPolicies, req)
 		if len(res.GetPolicies()) == 0 {
 			if len(names) == 0 {
 				f = cmp.Or(f, noPolicyToChange)
@@ -114,8 +115,9 @@ func (v *visit) listPoliciesOf(c change) (names, skipped []string, _ *failure) {
 	return nil, nil, &failure{http.StatusUnprocessableEntity, "Too many policies", text}
 }
 
-// request returns the request that makes the change. policies is the result of listPoliciesOf.
-func (c change) request(policies []string, idempotencyKey string) proto.Message {
+// makeChange makes the change c. policies is the result of listPoliciesOf. The error is a status error.
+func (v *visit) makeChange(c change, policies []string, idempotencyKey string) (err error) {
+	ctx, keys := v.req.Context(), v.services.Keys
 	switch c.Kind {
 	case "block", "unblock":
 		req := &tkcoordv1.SetKeysRequest{Policy: policies[0], IdempotencyKey: idempotencyKey}
@@ -126,19 +128,23 @@ func (c change) request(policies []string, idempotencyKey string) proto.Message 
 			}
 			req.Changes = append(req.Changes, x)
 		}
-		return req
+		_, err = guard.Call(ctx, v.req, keys.SetKeys, req)
 	case "topup":
-		return &tkcoordv1.TopUpKeyRequest{
+		_, err = guard.Call(ctx, v.req, keys.TopUpKey, &tkcoordv1.TopUpKeyRequest{
 			Policy: c.Policy, Window: c.Window, Key: c.Key, Shortened: true, Amount: c.Amount, IdempotencyKey: idempotencyKey,
 			Reference: topUpReference(idempotencyKey),
-		}
+		})
 	case "reset":
-		return &tkcoordv1.ResetKeyRequest{Policy: c.Policy, Key: c.Key, Shortened: true, IdempotencyKey: idempotencyKey}
+		req := &tkcoordv1.ResetKeyRequest{Policy: c.Policy, Key: c.Key, Shortened: true, IdempotencyKey: idempotencyKey}
+		_, err = guard.Call(ctx, v.req, keys.ResetKey, req)
+	default:
+		req := &tkcoordv1.SetKeysRequest{Policy: c.Policy, IdempotencyKey: idempotencyKey, Changes: []*tkcoordv1.KeyChange{{
+			Key: c.Key, Shortened: true,
+			Record: &tkcoordv1.KeyRecord{Plan: c.Plan}, UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"plan"}},
+		}}}
+		_, err = guard.Call(ctx, v.req, keys.SetKeys, req)
 	}
-	return &tkcoordv1.SetKeysRequest{Policy: c.Policy, IdempotencyKey: idempotencyKey, Changes: []*tkcoordv1.KeyChange{{
-		Key: c.Key, Shortened: true,
-		Record: &tkcoordv1.KeyRecord{Plan: c.Plan}, UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"plan"}},
-	}}}
+	return err
 }
 
 // topUpReference returns the reference by which the top-up of a confirmation can be listed and revoked.
@@ -209,7 +215,7 @@ func submitChange(v *visit) {
 		return
 	}
 	// Unlike a read, a change that the role forbids is attempted, so that the audit log records it.
-	if _, err := v.req.Call(v.req.Context(), c.method, c.request(policies, confirmation)); err != nil {
+	if err := v.makeChange(c, policies, confirmation); err != nil {
 		f := failureOf(err)
 		if f.Status == http.StatusServiceUnavailable {
 			f.Title, f.Text = "The outcome is unknown", f.Text+" Reload this page to try again. The change is not made twice."

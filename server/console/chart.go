@@ -52,7 +52,7 @@ type bar struct {
 // readTraffic returns the traffic of a policy with its keys, or that of all policies if policy is empty.
 func (v *visit) readTraffic(policy string) *traffic {
 	req := &tkcoordv1.GetTrafficRequest{Query: &tkcoordv1.TrafficQuery{Policy: policy, Keys: policy != ""}}
-	res, f := call[tkcoordv1.GetTrafficResponse](v, tkcoordv1.Admin_GetTraffic_FullMethodName, req)
+	res, f := call(v, v.services.Admin.GetTraffic, req)
 	t := &traffic{GetTrafficResponse: res, Failure: f}
 	var byReason monitor.ReasonCounts
 	for _, interval := range res.GetTraffic().GetIntervals() {

@@ -10,7 +10,8 @@ import (
 	"net/url"
 	"time"
 
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/guard"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 //go:embed templates assets
@@ -32,8 +33,9 @@ const (
 
 // Config configures a Console. All fields but SessionSecret are required.
 type Config struct {
-	// RPC has the handlers.
-	RPC *rpc.Server
+	// Guard authorizes and admits the calls for a page, and Services executes them.
+	Guard    *guard.Guard
+	Services *service.Services
 	// Node describes the node at this moment.
 	Node func() Node
 	// SessionSecret returns a secret that all nodes share, so that each accepts the sessions of the others.
@@ -61,7 +63,7 @@ type Console struct {
 func New(cfg Config) *Console { return &Console{cfg: cfg, ownSecret: rand.Text()} }
 
 // A Handler serves a request that has arrived on conn.
-type Handler func(w http.ResponseWriter, r *http.Request, conn *rpc.HTTPConn)
+type Handler func(w http.ResponseWriter, r *http.Request, conn *guard.HTTPConn)
 
 // Routes returns the handlers by their patterns for an http.ServeMux. They use only the path / and the paths
 // below /console. The caller must protect them against DNS rebinding.
@@ -85,12 +87,12 @@ func (c *Console) Routes() map[string]Handler {
 	}
 	routes := make(map[string]Handler, len(actions))
 	for pattern, action := range actions {
-		routes[pattern] = func(w http.ResponseWriter, r *http.Request, conn *rpc.HTTPConn) { c.serve(w, r, conn, action) }
+		routes[pattern] = func(w http.ResponseWriter, r *http.Request, conn *guard.HTTPConn) { c.serve(w, r, conn, action) }
 	}
 	return routes
 }
 
-func (c *Console) serve(w http.ResponseWriter, r *http.Request, conn *rpc.HTTPConn, action func(*visit)) {
+func (c *Console) serve(w http.ResponseWriter, r *http.Request, conn *guard.HTTPConn, action func(*visit)) {
 	h := w.Header()
 	h.Set("Content-Security-Policy", contentSecurityPolicy)
 	h.Set("X-Frame-Options", "DENY")
@@ -105,7 +107,7 @@ func (c *Console) serve(w http.ResponseWriter, r *http.Request, conn *rpc.HTTPCo
 	defer cancel()
 	r = r.WithContext(ctx)
 	r.Body = http.MaxBytesReader(w, r.Body, maxFormBytes)
-	v := &visit{console: c, w: w, r: r, conn: conn, node: c.cfg.Node()}
+	v := &visit{console: c, services: c.cfg.Services, w: w, r: r, conn: conn, node: c.cfg.Node()}
 	if !isFromConsoleOrUser(r) {
 		v.showError(http.StatusForbidden, "Request refused", "This request came from another site, so nothing was shown or changed.")
 		return

@@ -28,7 +28,7 @@ type version struct {
 func showHistory(v *visit) {
 	page, before := historyPage{Policy: v.param("policy")}, v.numberParam("before", 64)
 	req := &tkcoordv1.GetPolicyHistoryRequest{Name: page.Policy, BeforeVersion: before, PageSize: maxRows}
-	res, f := callLeader[tkcoordv1.GetPolicyHistoryResponse](v, tkcoordv1.Admin_GetPolicyHistory_FullMethodName, req)
+	res, f := callLeader(v, v.services.Admin.GetPolicyHistory, req)
 	page.Failure = f
 	for _, x := range res.GetVersions() {
 		page.Versions = append(page.Versions, version{x, compare(x.Changes)})
@@ -90,7 +90,7 @@ func (v *visit) readAudit(before uint64) (all []*tkcoordv1.AuditRecord, _ *failu
 		if !v.node.HasLeader {
 			req.WaitMs = 1 // With a wait, the node reads its own replica.
 		}
-		return call[tkcoordv1.GetAuditResponse](v, tkcoordv1.Admin_GetAudit_FullMethodName, req)
+		return call(v, v.services.Admin.GetAudit, req)
 	}
 	end, f := read(math.MaxInt64)
 	if f != nil {

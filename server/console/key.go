@@ -51,7 +51,7 @@ type keyDetails struct {
 
 func (v *visit) readKey(name, key string) (*tkcoordv1.KeyStatus, *failure) {
 	req := &tkcoordv1.GetKeyRequest{Policy: name, Key: key, Shortened: true}
-	res, f := callLeader[tkcoordv1.GetKeyResponse](v, tkcoordv1.Keys_GetKey_FullMethodName, req)
+	res, f := callLeader(v, v.services.Keys.GetKey, req)
 	return res.GetStatus(), f
 }
 
@@ -63,7 +63,7 @@ func (v *visit) storedKey() string {
 // lookUpKey describes a key under one page of policies. Those that know the key come first.
 func (v *visit) lookUpKey(key, pageToken string) (*tkcoordv1.LookUpKeyResponse, *failure) {
 	req := &tkcoordv1.LookUpKeyRequest{Key: key, Shortened: true, PageToken: pageToken}
-	res, f := callLeader[tkcoordv1.LookUpKeyResponse](v, tkcoordv1.Keys_LookUpKey_FullMethodName, req)
+	res, f := callLeader(v, v.services.Keys.LookUpKey, req)
 	if f == nil {
 		known := slices.DeleteFunc(slices.Clone(res.Statuses), func(s *tkcoordv1.KeyStatus) bool { return !s.Known })
 		res.Statuses = append(known, slices.DeleteFunc(res.Statuses, (*tkcoordv1.KeyStatus).GetKnown)...)
@@ -81,7 +81,7 @@ func showCustomer(v *visit) {
 		Key: key, Page: v.param("page"), Done: v.successNotice(), CannotChange: v.checkRole(tkcoordv1.Keys_SetKeys_FullMethodName),
 	}
 	req := &tkcoordv1.ListDenialsRequest{Key: key, Shortened: true}
-	page.Denials = partOf(call[tkcoordv1.ListDenialsResponse](v, tkcoordv1.Keys_ListDenials_FullMethodName, req))
+	page.Denials = partOf(call(v, v.services.Keys.ListDenials, req))
 	page.Policies = partOf(v.lookUpKey(key, page.Page))
 	fr, code := frame{Title: cmp.Or(key, "The empty key"), Update: link("key", "key", key, "page", page.Page)}, http.StatusOK
 	fr.SkippedUpdates = (len(page.Policies.Value.GetStatuses()) + len(page.Policies.Value.GetUnread()) - 1) / policiesPerUpdate
@@ -177,7 +177,7 @@ func (v *visit) readDetails(d definition, key string, failed *failure) *keyDetai
 		req := &tkcoordv1.ListKeysRequest{
 			Policy: d.Name, Prefix: key, Selection: tkcoordv1.KeySelection_KEY_SELECTION_ALL, PageSize: maxRows,
 		}
-		res, _ := callLeader[tkcoordv1.ListKeysResponse](v, tkcoordv1.Keys_ListKeys_FullMethodName, req)
+		res, _ := callLeader(v, v.services.Keys.ListKeys, req)
 		p.Similar = res.GetKeys()
 	}
 	return p

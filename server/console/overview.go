@@ -29,7 +29,7 @@ type policyTotals struct {
 type notice struct{ Level, Title, Text string }
 
 func showOverview(v *visit) {
-	status, f := call[tkcoordv1.StatusResponse](v, tkcoordv1.Admin_Status_FullMethodName, &tkcoordv1.StatusRequest{})
+	status, f := call(v, v.services.Admin.Status, &tkcoordv1.StatusRequest{})
 	if f != nil {
 		if v.checkRole(tkcoordv1.Admin_Status_FullMethodName) != nil {
 			v.redirect(link("policies")) // Support staff start there.

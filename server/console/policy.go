@@ -51,7 +51,7 @@ func (v *visit) findPolicy(name string) (definition, *failure) {
 		return definition{}, notFound
 	}
 	req := &tkcoordv1.ListPoliciesRequest{Name: name}
-	res, f := call[tkcoordv1.ListPoliciesResponse](v, tkcoordv1.Admin_ListPolicies_FullMethodName, req)
+	res, f := call(v, v.services.Admin.ListPolicies, req)
 	if len(res.GetPolicies()) == 0 {
 		return definition{}, cmp.Or(f, notFound)
 	}
@@ -72,7 +72,7 @@ type policiesPage struct {
 func showPolicies(v *visit) {
 	search, offset := strings.TrimSpace(v.param("search")), int(v.numberParam("offset", 30))
 	req := &tkcoordv1.ListPoliciesRequest{Search: search, Offset: uint32(offset), PageSize: pageSize}
-	res, f := call[tkcoordv1.ListPoliciesResponse](v, tkcoordv1.Admin_ListPolicies_FullMethodName, req)
+	res, f := call(v, v.services.Admin.ListPolicies, req)
 	if f != nil {
 		v.showFailure(f)
 		return
@@ -173,7 +173,7 @@ func showPolicy(v *visit) {
 	}
 	if d.Kind == policy.FairShare {
 		req := &tkcoordv1.GetSharesRequest{Policy: d.Name, MaxResults: maxRows}
-		page.Shares = partOf(callLeader[tkcoordv1.GetSharesResponse](v, tkcoordv1.Admin_GetShares_FullMethodName, req))
+		page.Shares = partOf(callLeader(v, v.services.Admin.GetShares, req))
 	}
 	if d.Kind == policy.Concurrency && !d.Guard.PerKey {
 		page.Occupancy = v.readOccupancy(d.Name, "")
@@ -197,7 +197,7 @@ func (v *visit) readNearest(d definition) *nearestKeys {
 	if n.Plan != "" {
 		req.Plan = new(strings.TrimPrefix(n.Plan, noPlan))
 	}
-	n.part = partOf(callLeader[tkcoordv1.ListKeysResponse](v, tkcoordv1.Keys_ListKeys_FullMethodName, req))
+	n.part = partOf(callLeader(v, v.services.Keys.ListKeys, req))
 	if req.PageToken != "" {
 		n.First = link("policy", "name", d.Name, "plan", n.Plan)
 	}
@@ -210,7 +210,7 @@ func (v *visit) readNearest(d definition) *nearestKeys {
 // addCounters adds the counters and the recovery hold of the policy, if the caller may read them.
 func (p *policyPage) addCounters(v *visit) {
 	req := &tkcoordv1.GetPoliciesRequest{Names: []string{p.Name}, Stale: true}
-	res, _ := call[tkcoordv1.GetPoliciesResponse](v, tkcoordv1.Admin_GetPolicies_FullMethodName, req)
+	res, _ := call(v, v.services.Admin.GetPolicies, req)
 	for _, s := range res.GetPolicies() {
 		p.Counters = s.Counters
 	}
@@ -236,7 +236,7 @@ func (p *policyPage) addKeyLists() {
 
 func (v *visit) readOccupancy(name, key string) *part[*tkcoordv1.GetOccupancyResponse] {
 	req := &tkcoordv1.GetOccupancyRequest{Policy: name, Key: key, Shortened: true, MaxResults: maxRows}
-	return partOf(callLeader[tkcoordv1.GetOccupancyResponse](v, tkcoordv1.Admin_GetOccupancy_FullMethodName, req))
+	return partOf(callLeader(v, v.services.Admin.GetOccupancy, req))
 }
 
 // readLeases returns the largest leases of the regions under a policy, and of the edges for its busiest keys.

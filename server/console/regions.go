@@ -15,12 +15,11 @@ const cutAfterMs = 5000
 
 // readRegions returns the parent and the regions, with their holdings.
 func (v *visit) readRegions() (*tkcoordv1.RegionsGetResponse, *failure) {
-	const method = tkcoordv1.Regions_Get_FullMethodName
-	res, f := callLeader[tkcoordv1.RegionsGetResponse](v, method, &tkcoordv1.RegionsGetRequest{})
+	res, f := callLeader(v, v.services.Regions.Get, &tkcoordv1.RegionsGetRequest{})
 	if len(res.GetRegions()) == 0 { // Spare the leader the scan of all budgets.
 		return res, f
 	}
-	return callLeader[tkcoordv1.RegionsGetResponse](v, method, &tkcoordv1.RegionsGetRequest{Holdings: true})
+	return callLeader(v, v.services.Regions.Get, &tkcoordv1.RegionsGetRequest{Holdings: true})
 }
 
 type regionsPage struct {

@@ -11,18 +11,20 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/access"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/server/guard"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
 )
 
 // A browser presents a client certificate by itself, but not a token. The user therefore enters the token
 // once, and a cookie carries it. The cookie is encrypted and expires, because browsers also send it to the
 // other ports of the same host. The token is checked anew for each call. The cookie also has the
-// caller's rpc.Server.SessionEpoch, so that signing out makes all copies of it useless at all nodes.
+// caller's service.Services.SessionEpoch, so that signing out makes all copies of it useless at all nodes.
 
 const sessionLength = 12 * time.Hour
 
@@ -35,7 +37,7 @@ func signedIn(page func(*visit)) func(*visit) {
 		}
 		defer req.End()
 		caller := req.Caller()
-		if caller.Via == "" && caller.Role == access.None && !v.console.cfg.RPC.ServesAnonymous() {
+		if caller.Via == "" && caller.Role == access.None && !v.console.cfg.Guard.ServesAnonymous() {
 			v.showSignIn(v.r.URL.RequestURI(), "")
 			return
 		}
@@ -45,13 +47,13 @@ func signedIn(page func(*visit)) func(*visit) {
 }
 
 // identifyUser is like identify, with the token of the request's session if that has not ended.
-func (v *visit) identifyUser() *rpc.HTTPRequest {
+func (v *visit) identifyUser() *guard.HTTPRequest {
 	if s, ok := v.findSession(); ok {
 		req := v.identify("Bearer " + s.token)
 		if req == nil {
 			return nil
 		}
-		if caller := req.Caller(); caller.Via == rpc.ByToken && v.console.cfg.RPC.SessionEpoch(&caller) == s.epoch {
+		if caller := req.Caller(); caller.Via == incoming.ByToken && v.console.cfg.Services.SessionEpoch(&caller) == s.epoch {
 			v.hasSession = true
 			return req
 		}
@@ -62,7 +64,7 @@ func (v *visit) identifyUser() *rpc.HTTPRequest {
 
 // identify returns a request that names the caller, who need not have a role. If the caller is being shed or its
 // connection is no longer valid, identify answers and returns nil.
-func (v *visit) identify(authorization string) *rpc.HTTPRequest {
+func (v *visit) identify(authorization string) *guard.HTTPRequest {
 	req, err := v.begin(authorization, grpc_health_v1.Health_Check_FullMethodName) // Every caller may call this method.
 	if err != nil {
 		v.refuse(err)
@@ -70,8 +72,8 @@ func (v *visit) identify(authorization string) *rpc.HTTPRequest {
 	return req
 }
 
-func (v *visit) begin(authorization, method string) (*rpc.HTTPRequest, error) {
-	return v.console.cfg.RPC.BeginHTTP(v.r.Context(), v.conn, rpc.HTTPHeaders{Authorization: authorization}, method)
+func (v *visit) begin(authorization, method string) (*guard.HTTPRequest, error) {
+	return v.console.cfg.Guard.BeginHTTP(v.r.Context(), v.conn, guard.HTTPHeaders{Authorization: authorization}, method)
 }
 
 // showSignIn shows the form for a token. next is the page to show afterwards.
@@ -89,7 +91,7 @@ func signIn(v *visit) {
 	req, err := v.begin("Bearer "+token, tkcoordv1.Admin_ListPolicies_FullMethodName)
 	switch status.Code(err) {
 	case codes.OK:
-		s := session{token, v.console.cfg.RPC.SessionEpoch(new(req.Caller()))}
+		s := session{token, v.console.cfg.Services.SessionEpoch(new(req.Caller()))}
 		req.End()
 		v.setSession(v.console.sealSession(s, v.node.ClockMs), 0)
 		v.redirect(next)
@@ -112,7 +114,7 @@ func signOut(v *visit) {
 	caller := req.Caller()
 	req.End()
 	if v.hasSession {
-		if err := v.console.cfg.RPC.SignOut(v.r.Context(), &caller); err != nil {
+		if err := v.console.cfg.Services.SignOut(v.r.Context(), &caller); err != nil {
 			v.showError(http.StatusServiceUnavailable, "You are still signed in", failureOf(err).Text+" Reload this page to try again.")
 			return
 		}

@@ -3,15 +3,20 @@ package console
 import (
 	"bytes"
 	"cmp"
+	"context"
 	"html/template"
 	"net/http"
 	"strconv"
 	"sync"
 
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/server/guard"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
+	"github.com/tkcoord/tkcoord/server/internal/methods"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // templates returns the parsed templates. They are parsed for the first page, which keeps the start of a node cheap.
@@ -23,13 +28,14 @@ func parseTemplates() *template.Template {
 
 // A visit is one request of a browser.
 type visit struct {
-	console *Console
-	w       http.ResponseWriter
-	r       *http.Request
-	conn    *rpc.HTTPConn
-	node    Node
+	console  *Console
+	services *service.Services
+	w        http.ResponseWriter
+	r        *http.Request
+	conn     *guard.HTTPConn
+	node     Node
 	// req is nil until the caller has been accepted.
-	req *rpc.HTTPRequest
+	req *guard.HTTPRequest
 	// hasSession is true if the caller's token came from a cookie.
 	hasSession bool
 }
@@ -92,25 +98,25 @@ func (v *visit) checkRole(method string) *failure {
 	return &failure{http.StatusForbidden, "Not allowed", "This needs the role " + joinWithOr(names) + "."}
 }
 
-// call calls a gRPC method whose response has the type *R. It does not try a method that the caller's role
+// call passes req through the guard to handle. It does not try a method that the caller's role
 // forbids, because the audit log would record that for every update of a page.
-func call[R any](v *visit, method string, req proto.Message) (*R, *failure) {
-	if f := v.checkRole(method); f != nil {
-		return nil, f
+func call[Q, R proto.Message](v *visit, handle func(context.Context, Q) (R, error), req Q) (none R, _ *failure) {
+	if f := v.checkRole(methods.OfRequest(req)); f != nil {
+		return none, f
 	}
-	res, err := v.req.Call(v.req.Context(), method, req)
+	res, err := guard.Call(v.req.Context(), v.req, handle, req)
 	if err != nil {
-		return nil, failureOf(err)
+		return none, failureOf(err)
 	}
-	return res.(*R), nil
+	return res, nil
 }
 
 // callLeader is like call, for a method that needs the leader. It does not wait for an election.
-func callLeader[R any](v *visit, method string, req proto.Message) (*R, *failure) {
+func callLeader[Q, R proto.Message](v *visit, handle func(context.Context, Q) (R, error), req Q) (none R, _ *failure) {
 	if !v.node.HasLeader {
-		return nil, cmp.Or(v.checkRole(method), noLeader)
+		return none, cmp.Or(v.checkRole(methods.OfRequest(req)), noLeader)
 	}
-	return call[R](v, method, req)
+	return call(v, handle, req)
 }
 
 // A frame is what surrounds the content of every page.
@@ -127,7 +133,7 @@ type frame struct {
 
 	// The remaining fields are set by render. Caller is nil before the caller has been accepted.
 	Node       Node
-	Caller     *rpc.Caller
+	Caller     *incoming.Caller
 	HasSession bool
 	Content    template.HTML
 }

@@ -15,8 +15,8 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // The client of a front end implements those of the following interfaces that its API offers.
@@ -166,9 +166,9 @@ func newWorld(t *testing.T, policies []*policySpec, failsOpen bool) *world {
 		lastDenial: map[keyID]time.Time{}, requestedPlans: map[subject]bool{}, hadHome: map[keyID]bool{}, start: time.Now(),
 	}
 	w.onMismatch = func(m *mismatch) { w.fatalf("%v", m) }
-	nodeFail, edgeFail := rpc.FailClosed, edge.FailClosed
+	nodeFail, edgeFail := service.FailClosed, edge.FailClosed
 	if failsOpen {
-		nodeFail, edgeFail = rpc.FailOpen, edge.FailOpen
+		nodeFail, edgeFail = service.FailOpen, edge.FailOpen
 	}
 	failMode := servertest.WithServerConfig(func(c *server.Config) { c.Fail = nodeFail })
 	w.root = servertest.NewCluster(t, policyFile(policies, false), servertest.WithNodes(3), failMode)

@@ -12,13 +12,14 @@ import (
 
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/danielgtaylor/huma/v2/adapters/humago"
+
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge/clientip"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/guard"
 )
 
 // In forward authentication, a proxy asks whether to pass on a request. The proxy's configuration
@@ -143,15 +144,15 @@ const missingKey = "MISSING_KEY"
 // Origin and Sec-Fetch-Site describe the end user's request here, so they cannot identify a web page that
 // calls the node directly. X-Forwarded-For does: every proxy sends it, and a page could do so only after a
 // CORS preflight.
-func screenForwardAuth(r *http.Request) (rpc.HTTPHeaders, *Problem) {
+func screenForwardAuth(r *http.Request) (guard.HTTPHeaders, *Problem) {
 	if r.Header.Get("X-Forwarded-For") == "" {
-		return rpc.HTTPHeaders{}, newProblem(http.StatusBadRequest, "only a proxy may call this path, and it must set X-Forwarded-For")
+		return guard.HTTPHeaders{}, newProblem(http.StatusBadRequest, "only a proxy may call this path, and it must set X-Forwarded-For")
 	}
 	// Traefik cannot set a header for this request alone, but it sends the password of its URL.
 	if _, token, ok := r.BasicAuth(); ok {
-		return rpc.HTTPHeaders{Authorization: "Bearer " + token}, nil
+		return guard.HTTPHeaders{Authorization: "Bearer " + token}, nil
 	}
-	return rpc.HTTPHeaders{Authorization: r.Header.Get("Authorization")}, nil
+	return guard.HTTPHeaders{Authorization: r.Header.Get("Authorization")}, nil
 }
 
 type authInput struct {

@@ -33,7 +33,7 @@ func checkOrigin(r *http.Request) *Problem {
 // made to resolve to the node. The page then has the node's origin, and could read keys and set any header.
 // That matters only if the node serves callers without credentials.
 func (s *Server) checkHost(r *http.Request) *Problem {
-	if !s.cfg.RPC.ServesAnonymous() {
+	if !s.cfg.Guard.ServesAnonymous() {
 		return nil
 	}
 	host := hostOf(r)

@@ -95,7 +95,11 @@ func check(ctx context.Context, pacing Pacing, parts ...fsm.Part) (strategy.Stac
 	if len(parts) == 1 {
 		r.Parts[0].Alternative = false
 	}
-	res, err := requestIn(ctx).Charge(ctx, throttlekitv1.RateLimiter_Check_FullMethodName, r, !pacing.SelfPaced)
+	handle := servicesIn(ctx).DecideAndPace
+	if pacing.SelfPaced {
+		handle = servicesIn(ctx).Decide
+	}
+	res, err := requestIn(ctx).Charge(ctx, throttlekitv1.RateLimiter_Check_FullMethodName, handle, r)
 	if err != nil {
 		return strategy.StackDecision{}, err
 	}
@@ -121,7 +125,7 @@ func (s *Server) debit(ctx context.Context, in *change[DebitRequest]) (*response
 
 // decideOne has the cluster decide a charge with one part, as a call of method.
 func (s *Server) decideOne(ctx context.Context, method string, charge fsm.Charge) (*response[jsonv1.Decision], error) {
-	res, err := requestIn(ctx).Charge(ctx, method, &decide.Request{Charge: charge, Credits: decide.EarnedCredits}, false)
+	res, err := requestIn(ctx).Charge(ctx, method, s.cfg.Services.Decide, &decide.Request{Charge: charge, Credits: decide.EarnedCredits})
 	if err != nil {
 		return nil, err
 	}

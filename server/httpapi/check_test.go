@@ -11,8 +11,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge/headers"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 func TestDecisions(t *testing.T) {
@@ -250,5 +250,5 @@ func TestFailingOpenHidesNoMisspelledPlan(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		c.post("/v1/check", `{"policy": "api", "key": "ann", "plan": "pro"}`).want(200, "allowed=true", `reason="UNAVAILABLE"`)
 		c.post("/v1/check", `{"policy": "api", "key": "ann", "plan": "por"}`).want(422, `reason="UNKNOWN_PLAN"`)
-	}, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) { cfg.Fail = rpc.FailOpen }))
+	}, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) { cfg.Fail = service.FailOpen }))
 }

@@ -2,7 +2,7 @@
 // authentication of docs/operators/proxies.md. Its listener also serves the pages of package console.
 //
 // The package only translates. It converts JSON to the messages of the gRPC services, and passes
-// them to the handlers of package rpc through an [rpc.HTTPRequest]. TLS, roles, bounds, admission
+// them to the handlers of package rpc through an [guard.HTTPRequest]. TLS, roles, bounds, admission
 // control, metrics and traces are therefore those of gRPC. The library huma validates each request
 // against the Go type of its body, and generates the OpenAPI document from the same types.
 //

@@ -12,7 +12,8 @@ import (
 
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/danielgtaylor/huma/v2/adapters/humago"
-	"github.com/tkcoord/tkcoord/server/rpc"
+
+	"github.com/tkcoord/tkcoord/server/guard"
 )
 
 const (
@@ -29,7 +30,7 @@ func (s *Server) guard(ctx huma.Context, next func(huma.Context)) {
 	op := ctx.Operation().Metadata[operationKey].(*operation)
 	reportState := func() {
 		if !op.forwardAuth {
-			w.Header().Set(stateHeader, s.cfg.RPC.NodeState())
+			w.Header().Set(stateHeader, s.cfg.Services.NodeState())
 		}
 	}
 	reportState()
@@ -38,13 +39,13 @@ func (s *Server) guard(ctx huma.Context, next func(huma.Context)) {
 		p.write(w)
 		return
 	}
-	req, err := s.cfg.RPC.BeginHTTP(r.Context(), r.Context().Value(connKey{}).(*rpc.HTTPConn), headers, op.rpc)
+	req, err := s.cfg.Guard.BeginHTTP(r.Context(), r.Context().Value(connKey{}).(*guard.HTTPConn), headers, op.rpc)
 	if err != nil {
 		op.problemOf(err).write(w)
 		return
 	}
 	defer req.End()
-	g := &guarded{HTTPRequest: req, responseHeader: w.Header(), reportState: reportState}
+	g := &guarded{HTTPRequest: req, services: s.cfg.Services, responseHeader: w.Header(), reportState: reportState}
 	if r.Method == http.MethodPost {
 		if p := g.readBody(w, r, op); p != nil {
 			p.write(w)
@@ -56,17 +57,17 @@ func (s *Server) guard(ctx huma.Context, next func(huma.Context)) {
 
 // screen checks what can be checked without knowing the caller, and returns the headers that may reach the
 // gRPC handler.
-func (s *Server) screen(r *http.Request, op *operation, params []*huma.Param) (rpc.HTTPHeaders, *Problem) {
+func (s *Server) screen(r *http.Request, op *operation, params []*huma.Param) (guard.HTTPHeaders, *Problem) {
 	if p := s.checkHost(r); p != nil {
-		return rpc.HTTPHeaders{}, p
+		return guard.HTTPHeaders{}, p
 	}
 	if op.forwardAuth {
 		return screenForwardAuth(r)
 	}
 	if p := checkOrigin(r); p != nil {
-		return rpc.HTTPHeaders{}, p
+		return guard.HTTPHeaders{}, p
 	}
-	return rpc.HTTPHeaders{
+	return guard.HTTPHeaders{
 		Authorization: r.Header.Get("Authorization"), IdempotencyKeys: r.Header.Values("Idempotency-Key"),
 		Traceparent: r.Header.Get("Traceparent"),
 	}, checkQuery(r.URL.RawQuery, params)
@@ -136,7 +137,7 @@ func (g *guarded) readBody(w http.ResponseWriter, r *http.Request, op *operation
 // costs nothing, because it may be absent or false.
 type chargedReader struct {
 	body io.Reader
-	req  *rpc.HTTPRequest
+	req  *guard.HTTPRequest
 	// credit is the number of bytes that can still be read without a charge.
 	credit int
 	// refusal is the status error of a charge that has failed.

@@ -6,6 +6,7 @@ import (
 	"net/http"
 
 	"github.com/danielgtaylor/huma/v2"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 )
@@ -230,7 +231,7 @@ func addKeys(api huma.API) {
 	register(api, post("reset", reset, "Give a key its whole limit again"),
 		func(ctx context.Context, in *change[ResetKeyRequest]) (*response[jsonv1.KeyAdjusted], error) {
 			req := &tkcoordv1.ResetKeyRequest{Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan}
-			return adjusted(call[tkcoordv1.ResetKeyResponse](ctx, reset, req))
+			return adjusted(call(ctx, servicesIn(ctx).Keys.ResetKey, req))
 		})
 	register(api, post("topup", topUp, "Give a key more units in its current window"),
 		func(ctx context.Context, in *change[TopUpRequest]) (*response[jsonv1.KeyAdjusted], error) {
@@ -238,7 +239,7 @@ func addKeys(api huma.API) {
 				Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan, Amount: in.body.Amount,
 				Reference: in.body.Reference, Window: in.body.Window,
 			}
-			return adjusted(call[tkcoordv1.TopUpKeyResponse](ctx, topUp, req))
+			return adjusted(call(ctx, servicesIn(ctx).Keys.TopUpKey, req))
 		})
 	addTopUps(api, tag)
 	register(api, post("refund", refund, "Give units back to a key, at most as many as it has used"),
@@ -247,13 +248,13 @@ func addKeys(api huma.API) {
 				Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan, Amount: in.body.Amount,
 				Reference: in.body.Reference, ResetAtMs: in.body.ResetAtMs,
 			}
-			return adjusted(call[tkcoordv1.RefundKeyResponse](ctx, refund, req))
+			return adjusted(call(ctx, servicesIn(ctx).Keys.RefundKey, req))
 		})
 }
 
 func getKey(ctx context.Context, in *getKeyInput) (*response[jsonv1.KeyStatus], error) {
 	req := &tkcoordv1.GetKeyRequest{Policy: in.Policy, Key: in.Key, Shortened: in.Shortened, Plan: in.Plan}
-	res, err := call[tkcoordv1.GetKeyResponse](ctx, tkcoordv1.Keys_GetKey_FullMethodName, req)
+	res, err := call(ctx, servicesIn(ctx).Keys.GetKey, req)
 	if err != nil {
 		return nil, err
 	}
@@ -262,7 +263,7 @@ func getKey(ctx context.Context, in *getKeyInput) (*response[jsonv1.KeyStatus], 
 
 func lookUpKey(ctx context.Context, in *lookUpKeyInput) (*response[jsonv1.KeyLookup], error) {
 	req := &tkcoordv1.LookUpKeyRequest{Key: in.Key, Shortened: in.Shortened, PageToken: in.PageToken}
-	res, err := call[tkcoordv1.LookUpKeyResponse](ctx, tkcoordv1.Keys_LookUpKey_FullMethodName, req)
+	res, err := call(ctx, servicesIn(ctx).Keys.LookUpKey, req)
 	if err != nil {
 		return nil, err
 	}
@@ -276,7 +277,7 @@ func listKeys(ctx context.Context, in *listKeysInput) (*response[jsonv1.KeyPage]
 	if in.NoPlan || in.Plan != "" {
 		req.Plan = &in.Plan
 	}
-	res, err := call[tkcoordv1.ListKeysResponse](ctx, tkcoordv1.Keys_ListKeys_FullMethodName, req)
+	res, err := call(ctx, servicesIn(ctx).Keys.ListKeys, req)
 	if err != nil {
 		return nil, err
 	}
@@ -298,7 +299,7 @@ func setKeys(ctx context.Context, b *KeyBatch) (*response[jsonv1.KeysChanged], e
 		}
 	}
 	req := &tkcoordv1.SetKeysRequest{Policy: b.Policy, Changes: convertAll(b.Changes, KeyChange.toProto), ValidateOnly: b.DryRun}
-	res, err := call[tkcoordv1.SetKeysResponse](ctx, tkcoordv1.Keys_SetKeys_FullMethodName, req)
+	res, err := call(ctx, servicesIn(ctx).Keys.SetKeys, req)
 	if err != nil {
 		return nil, err
 	}

@@ -5,6 +5,7 @@ import (
 	"net/http"
 
 	"github.com/danielgtaylor/huma/v2"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 )
@@ -28,7 +29,7 @@ func addKeyDenials(api huma.API) {
 
 func listDenials(ctx context.Context, in *listDenialsInput) (*response[jsonv1.KeyDenials], error) {
 	req := &tkcoordv1.ListDenialsRequest{Key: in.Key, Shortened: in.Shortened}
-	res, err := call[tkcoordv1.ListDenialsResponse](ctx, tkcoordv1.Keys_ListDenials_FullMethodName, req)
+	res, err := call(ctx, servicesIn(ctx).Keys.ListDenials, req)
 	if err != nil {
 		return nil, err
 	}

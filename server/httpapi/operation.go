@@ -7,8 +7,11 @@ import (
 
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/danielgtaylor/huma/v2/adapters/humago"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/server/guard"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // These constants bound the body of a request, in bytes.
@@ -16,7 +19,7 @@ const (
 	// maxBody is enough for a stack of 64 parts with keys of 1,000 bytes.
 	maxBody = 128 << 10
 	// maxLargeBody applies to batches of keys and to policy files.
-	maxLargeBody = rpc.MaxMessage
+	maxLargeBody = wire.MaxMessage
 )
 
 // An operation is one method of one path.
@@ -118,7 +121,8 @@ func register[I, O any](api huma.API, op operation, handler func(context.Context
 
 // A guarded is a request that has passed Server.guard.
 type guarded struct {
-	*rpc.HTTPRequest
+	*guard.HTTPRequest
+	services       *service.Services
 	body           []byte
 	responseHeader http.Header
 	// reportState sets stateHeader in the response.
@@ -128,7 +132,7 @@ type guarded struct {
 // guardedKey is the context key of the *guarded.
 type guardedKey struct{}
 
-func requestIn(ctx context.Context) *rpc.HTTPRequest {
+func requestIn(ctx context.Context) *guard.HTTPRequest {
 	return ctx.Value(guardedKey{}).(*guarded).HTTPRequest
 }
 
@@ -138,14 +142,13 @@ func responseHeaderIn(ctx context.Context) http.Header {
 	return ctx.Value(guardedKey{}).(*guarded).responseHeader
 }
 
-// call passes req to the handler of a gRPC method, on behalf of the caller of the operation that
-// ctx belongs to. R is the type of the method's response.
-func call[R any](ctx context.Context, method string, req proto.Message) (*R, error) {
-	res, err := requestIn(ctx).Call(ctx, method, req)
-	if err != nil {
-		return nil, err
-	}
-	return res.(*R), nil
+func servicesIn(ctx context.Context) *service.Services {
+	return ctx.Value(guardedKey{}).(*guarded).services
+}
+
+// call passes req through the guard to handle, on behalf of the caller of the operation that ctx belongs to.
+func call[Q, R proto.Message](ctx context.Context, handle func(context.Context, Q) (R, error), req Q) (R, error) {
+	return guard.Call(ctx, requestIn(ctx), handle, req)
 }
 
 // convertAll converts each element of a list. The result is not nil, so it is encoded as an array.

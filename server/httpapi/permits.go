@@ -9,12 +9,13 @@ import (
 	"time"
 
 	"github.com/danielgtaylor/huma/v2"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 )
 
 const (
@@ -143,7 +144,7 @@ func (s *Server) awaitPermits(ctx context.Context, req *tkcoordv1.AcquireRequest
 	for {
 		waited := time.Since(begin).Milliseconds()
 		req.WaitMs = min(max(0, b.WaitMs-waited), req.TtlMs/2)
-		res, err := callForTicket[tkcoordv1.AcquireResponse](ctx, tkcoordv1.Edge_Acquire_FullMethodName, req, req.WaitMs)
+		res, err := callForTicket(ctx, servicesIn(ctx).Edges.Acquire, req, req.WaitMs)
 		switch {
 		case err != nil && s.draining.Err() != nil:
 			return Permit{}, true, status.Error(codes.Unavailable, "this node is shutting down: repeat the request at another node")
@@ -213,7 +214,7 @@ func renew(ctx context.Context, in *request[RenewRequest]) (*response[Permit], e
 	if in.body.TTLMs != 0 {
 		req.TtlMs = in.body.TTLMs
 	}
-	res, err := callForTicket[tkcoordv1.AcquireResponse](ctx, tkcoordv1.Edge_Acquire_FullMethodName, req, 0)
+	res, err := callForTicket(ctx, servicesIn(ctx).Edges.Acquire, req, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -238,16 +239,18 @@ func withdraw(ctx context.Context, in *request[WithdrawRequest]) (*response[Rele
 
 func releaseTicket(ctx context.Context, ticket []byte) error {
 	req := &tkcoordv1.ReleaseTicketRequest{Ticket: ticket}
-	_, err := callForTicket[tkcoordv1.ReleaseTicketResponse](ctx, tkcoordv1.Edge_ReleaseTicket_FullMethodName, req, 0)
+	_, err := callForTicket(ctx, servicesIn(ctx).Edges.ReleaseTicket, req, 0)
 	return err
 }
 
 // callForTicket is like call, but retries during an election. The node may delay each response by waitMs.
-func callForTicket[R any](ctx context.Context, method string, req proto.Message, waitMs int64) (*R, error) {
+func callForTicket[Q, R proto.Message](
+	ctx context.Context, handle func(context.Context, Q) (R, error), req Q, waitMs int64,
+) (none R, _ error) {
 	giveUp := time.Now().Add(leaderWait)
 	for {
 		attempt, cancel := context.WithTimeout(ctx, attemptTimeout+time.Duration(waitMs)*time.Millisecond)
-		res, err := call[R](attempt, method, req)
+		res, err := call(attempt, handle, req)
 		cancel()
 		if code := status.Code(err); code != codes.Unavailable && code != codes.Unknown || time.Now().After(giveUp) {
 			return res, err
@@ -255,7 +258,7 @@ func callForTicket[R any](ctx context.Context, method string, req proto.Message,
 		select {
 		case <-time.After(leaderRetry):
 		case <-ctx.Done():
-			return nil, err
+			return none, err
 		}
 	}
 }

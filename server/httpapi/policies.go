@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/danielgtaylor/huma/v2"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
@@ -76,7 +77,7 @@ func getPolicies(ctx context.Context, names ...string) (*tkcoordv1.GetPoliciesRe
 	ctx, cancel := context.WithTimeout(ctx, adminTimeout)
 	defer cancel()
 	req := &tkcoordv1.GetPoliciesRequest{Names: names}
-	res, err := call[tkcoordv1.GetPoliciesResponse](ctx, tkcoordv1.Admin_GetPolicies_FullMethodName, req)
+	res, err := call(ctx, servicesIn(ctx).Admin.GetPolicies, req)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -185,7 +186,7 @@ func (o *PlanOptions) apply(ctx context.Context, version uint64, changes []polic
 	if o.DryRun {
 		return dryRun(ctx, plan, req)
 	}
-	res, err := call[tkcoordv1.ApplyPoliciesResponse](ctx, tkcoordv1.Admin_ApplyPolicies_FullMethodName, req)
+	res, err := call(ctx, servicesIn(ctx).Admin.ApplyPolicies, req)
 	if err != nil {
 		return nil, err
 	}
@@ -196,7 +197,7 @@ func (o *PlanOptions) apply(ctx context.Context, version uint64, changes []polic
 // dryRun returns plan with the effects that the change would have.
 func dryRun(ctx context.Context, plan jsonv1.PolicyPlan, change *tkcoordv1.ApplyPoliciesRequest) (*planResponse, error) {
 	req := &tkcoordv1.PlanPoliciesRequest{Put: change.Put, Delete: change.Delete}
-	res, err := call[tkcoordv1.PlanPoliciesResponse](ctx, tkcoordv1.Admin_PlanPolicies_FullMethodName, req)
+	res, err := call(ctx, servicesIn(ctx).Admin.PlanPolicies, req)
 	if err != nil {
 		return nil, err
 	}

@@ -7,12 +7,13 @@ import (
 	"time"
 
 	"github.com/danielgtaylor/huma/v2"
+	"google.golang.org/grpc/status"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 	"github.com/tkcoord/tkcoord/server/decide"
-	"google.golang.org/grpc/status"
 )
 
 // A ReservedPart is the estimated cost of a request under one policy.
@@ -101,7 +102,7 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*resp
 			return part
 		}),
 	}}
-	res, err := requestIn(ctx).Charge(ctx, tkcoordv1.Charges_Charge_FullMethodName, r, false)
+	res, err := requestIn(ctx).Charge(ctx, tkcoordv1.Charges_Charge_FullMethodName, s.cfg.Services.Decide, r)
 	if err != nil {
 		return nil, err
 	}
@@ -146,7 +147,7 @@ func settle(ctx context.Context, in *settleInput) (*response[jsonv1.Settlement],
 	if in.body.Cost != nil {
 		req.Costs = []int64{*in.body.Cost}
 	}
-	res, err := call[tkcoordv1.SettleResponse](ctx, tkcoordv1.Charges_Settle_FullMethodName, req)
+	res, err := call(ctx, servicesIn(ctx).Settle, req)
 	if err != nil {
 		return nil, err
 	}
@@ -158,7 +159,7 @@ func listReservations(ctx context.Context, in *listReservationsInput) (*response
 	if in.hasKey {
 		req.Key = &in.Key
 	}
-	res, err := call[tkcoordv1.ListReservationsResponse](ctx, tkcoordv1.Keys_ListReservations_FullMethodName, req)
+	res, err := call(ctx, servicesIn(ctx).Keys.ListReservations, req)
 	if err != nil {
 		return nil, err
 	}
@@ -167,7 +168,7 @@ func listReservations(ctx context.Context, in *listReservationsInput) (*response
 
 func cancelReservation(ctx context.Context, in *request[CancelRequest]) (*response[jsonv1.Settlement], error) {
 	req := &tkcoordv1.CancelReservationRequest{Id: in.body.ID}
-	res, err := call[tkcoordv1.CancelReservationResponse](ctx, tkcoordv1.Keys_CancelReservation_FullMethodName, req)
+	res, err := call(ctx, servicesIn(ctx).Keys.CancelReservation, req)
 	if err != nil {
 		return nil, err
 	}

@@ -21,7 +21,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/preauth"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/console"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/guard"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // These limits keep slow and idle clients from holding resources.
@@ -37,8 +38,9 @@ const (
 
 // Config configures a Server. All fields but Hosts are required.
 type Config struct {
-	// RPC has the handlers.
-	RPC *rpc.Server
+	// Guard authorizes and admits the requests, and Services executes them.
+	Guard    *guard.Guard
+	Services *service.Services
 	// Clock returns the node's estimate of the cluster clock.
 	Clock func() clock.Millis
 	// Hosts lists further DNS names by which clients may address a node that does not authenticate them.
@@ -61,7 +63,7 @@ type Server struct {
 	connections sync.WaitGroup
 }
 
-// connKey is the context key of a request's *rpc.HTTPConn.
+// connKey is the context key of a request's *guard.HTTPConn.
 type connKey struct{}
 
 // NewServer returns a server. Call Run to start serving.
@@ -95,7 +97,7 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	defer s.connections.Wait()
 	defer closeAll()
 	defer context.AfterFunc(ctx, closeAll)()
-	if err := s.http.Serve(listener{l, s.cfg.RPC}); !errors.Is(err, http.ErrServerClosed) {
+	if err := s.http.Serve(listener{l, s.cfg.Guard}); !errors.Is(err, http.ErrServerClosed) {
 		return fmt.Errorf("serve the HTTP API on %s: %w", l.Addr(), err)
 	}
 	<-ctx.Done()
@@ -109,10 +111,10 @@ func (s *Server) Drain(ctx context.Context) {
 	_ = s.http.Shutdown(ctx) // Run closes the connections that remain.
 }
 
-// A listener hands its connections to the gRPC server, which secures and counts them.
+// A listener hands its connections to the guard, which secures and counts them.
 type listener struct {
 	net.Listener
-	rpc *rpc.Server
+	guard *guard.Guard
 }
 
 // Accept implements net.Listener.
@@ -121,7 +123,7 @@ func (l listener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return l.rpc.NewHTTPConn(raw), nil
+	return l.guard.NewHTTPConn(raw), nil
 }
 
 // ServeHTTP implements http.Handler, for the connections of Run.
@@ -129,11 +131,11 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h := w.Header()
 	h.Set("Cache-Control", "no-store")
 	h.Set("X-Content-Type-Options", "nosniff")
-	conn := r.Context().Value(connKey{}).(*rpc.HTTPConn)
+	conn := r.Context().Value(connKey{}).(*guard.HTTPConn)
 	if conn.Draining() {
 		h.Set("Connection", "close")
 	}
-	end, err := s.cfg.RPC.AcceptHTTP(r.Context(), conn, r.Header.Get("Authorization"))
+	end, err := s.cfg.Guard.AcceptHTTP(conn, r.Header.Get("Authorization"))
 	defer end()
 	if err != nil {
 		new(operation).problemOf(err).write(w)
@@ -195,7 +197,7 @@ func (s *Server) addConsole(mux *http.ServeMux) {
 				p.write(w)
 				return
 			}
-			serve(w, r, r.Context().Value(connKey{}).(*rpc.HTTPConn))
+			serve(w, r, r.Context().Value(connKey{}).(*guard.HTTPConn))
 		})
 	}
 }

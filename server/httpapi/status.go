@@ -5,6 +5,7 @@ import (
 	"net/http"
 
 	"github.com/danielgtaylor/huma/v2"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 )
@@ -17,7 +18,7 @@ func addStatus(api huma.API) {
 }
 
 func getStatus(ctx context.Context, _ *struct{}) (*response[jsonv1.Status], error) {
-	s, err := call[tkcoordv1.StatusResponse](ctx, tkcoordv1.Admin_Status_FullMethodName, &tkcoordv1.StatusRequest{})
+	s, err := call(ctx, servicesIn(ctx).Admin.Status, &tkcoordv1.StatusRequest{})
 	if err != nil {
 		return nil, err
 	}

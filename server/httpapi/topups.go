@@ -54,7 +54,7 @@ func listTopUps(ctx context.Context, in *listTopUpsInput) (*response[jsonv1.TopU
 	if in.hasKey {
 		req.Key = &in.Key
 	}
-	res, err := call[tkcoordv1.ListTopUpsResponse](ctx, tkcoordv1.Keys_ListTopUps_FullMethodName, req)
+	res, err := call(ctx, servicesIn(ctx).Keys.ListTopUps, req)
 	if err != nil {
 		return nil, err
 	}
@@ -63,7 +63,7 @@ func listTopUps(ctx context.Context, in *listTopUpsInput) (*response[jsonv1.TopU
 }
 
 func revokeTopUp(ctx context.Context, in *change[RevokeTopUpRequest]) (*response[jsonv1.KeyAdjusted], error) {
-	return adjusted(call[tkcoordv1.RevokeTopUpResponse](ctx, tkcoordv1.Keys_RevokeTopUp_FullMethodName, &tkcoordv1.RevokeTopUpRequest{
+	return adjusted(call(ctx, servicesIn(ctx).Keys.RevokeTopUp, &tkcoordv1.RevokeTopUpRequest{
 		Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan, Reference: in.body.Reference,
 	}))
 }

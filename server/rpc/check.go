@@ -9,7 +9,10 @@ import (
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/server/catalog"
 	"github.com/tkcoord/tkcoord/server/decide"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
+	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 )
 
 // This file converts the methods of throttlekit.v1.RateLimiter that charge or test a cost to a
@@ -21,13 +24,15 @@ func (r *RateLimiter) Check(ctx context.Context, req *throttlekitv1.CheckRequest
 	const method = throttlekitv1.RateLimiter_Check_FullMethodName
 	charge, err := wire.CheckCommand(req)
 	if err != nil {
-		return nil, publicStatus(err, r.dispatcher.log)
+		return nil, rpcerr.Public(err, r.log)
 	}
 	var res decide.Result
-	if len(req.Also) == 0 && req.Limit == 0 && (req.Cost > strategy.MaxCost || charge.Validate() != nil) {
+	usesOnlyContract := len(req.Also) == 0 && req.Limit == 0 // The contract has no rules for the fields that tkcoord has added.
+	isInvalid := req.Cost > strategy.MaxCost || charge.Validate() != nil
+	if usesOnlyContract && isInvalid {
 		res, err = r.answerInvalid(ctx, method, req.Policy, &charge, nil)
 	} else {
-		res, err = r.charges.serve(ctx, method, checkRequest(charge, req.IdempotencyKey), pacingOf(req.SelfPaced))
+		res, err = r.serveCharge(ctx, method, checkRequest(charge, req.IdempotencyKey), req.SelfPaced)
 	}
 	switch {
 	case err != nil:
@@ -44,11 +49,11 @@ func (r *RateLimiter) CheckMany(ctx context.Context, req *throttlekitv1.CheckMan
 	const method = throttlekitv1.RateLimiter_CheckMany_FullMethodName
 	var res decide.Result
 	charge, err := wire.CheckManyCommand(req)
-	if err != nil || len(req.Keys) == 0 || charge.Validate() != nil {
+	if isCharge := err == nil && len(req.Keys) > 0; !isCharge || charge.Validate() != nil {
 		charge.Operation = policy.Check
 		res, err = r.answerInvalid(ctx, method, req.Policy, &charge, err)
 	} else {
-		res, err = r.charges.serve(ctx, method, checkRequest(charge, req.IdempotencyKey), pacingOf(req.SelfPaced))
+		res, err = r.serveCharge(ctx, method, checkRequest(charge, req.IdempotencyKey), req.SelfPaced)
 	}
 	if err != nil {
 		return nil, err
@@ -94,7 +99,7 @@ func (r *RateLimiter) decideOne(ctx context.Context, method string, charge fsm.C
 			// The owner still answers the test. The node only subtracts what it has admitted and not yet reported.
 			req.Credits = decide.ConfiguredCredits
 		}
-		res, err = r.charges.serve(ctx, method, req, selfPaced)
+		res, err = r.serveCharge(ctx, method, req, true)
 	}
 	if err != nil {
 		return nil, err
@@ -108,27 +113,28 @@ func (r *RateLimiter) decideOne(ctx context.Context, method string, charge fsm.C
 // limit is denied. (The reference implementation treats such a cost as an error, and so allows the
 // check if its fail mode is open.)
 func (r *RateLimiter) answerInvalid(ctx context.Context, method, name string, charge *fsm.Charge, invalid error) (decide.Result, error) {
-	d, begin := r.dispatcher, time.Now()
+	begin := time.Now()
 	probe := fsm.Charge{Parts: []fsm.Part{{Policy: name, Cost: 1}}, Mode: fsm.ModeTest, Operation: charge.Operation}
-	if err := r.charges.authorize(callerIn(ctx), method, &probe); err != nil {
+	if err := r.guard.CheckCharge(incoming.FromContext(ctx).Caller, method, &probe); err != nil {
 		return decide.Result{}, err
 	}
-	d.catalog.refresh()
-	e := d.catalog.find(name)
+	r.catalog.Refresh()
+	e := r.catalog.Lookup(name)
 	if e == nil || !e.Serves(charge.Operation) { // Only the leader can be sure of that.
-		c := newChargeCall(&decide.Request{Charge: probe, Caller: decide.Caller{Method: method}})
-		if err := d.dispatchUntilDecided(ctx, c); err != nil {
-			return decide.Result{}, publicStatus(d.explainUnknownPolicy(err), d.log)
+		tested, err := r.router.Execute(ctx, &decide.Request{Charge: probe, Caller: decide.Caller{Method: method}})
+		if err != nil {
+			return decide.Result{}, rpcerr.Public(err, r.log)
 		}
-		e = &catalogEntry{Policy: policy.Policy{Name: name}, reportedLimit: c.charged.Decisions[0].Limit}
+		e = &catalog.Entry{Policy: policy.Policy{Name: name}, ReportedLimit: tested.Decisions[0].Limit}
 	}
-	if invalid == nil && len(charge.Parts) > 0 && charge.Parts[0].Cost <= strategy.MaxCost {
+	hasPossibleCost := len(charge.Parts) > 0 && charge.Parts[0].Cost <= strategy.MaxCost
+	if invalid == nil && hasPossibleCost {
 		invalid = charge.Validate()
 	}
 	if invalid != nil {
-		return decide.Result{}, publicStatus(invalid, d.log)
+		return decide.Result{}, rpcerr.Public(invalid, r.log)
 	}
-	denial := strategy.Decision{Reason: strategy.ReasonTooLarge, Limit: e.reportedLimit} // ResetAt is 0, as nothing was evaluated.
+	denial := strategy.Decision{Reason: strategy.ReasonTooLarge, Limit: e.ReportedLimit} // ResetAt is 0, as nothing was evaluated.
 	if e.Shadow {
 		denial.AdmitInShadow()
 	}

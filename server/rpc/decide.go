@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -11,8 +10,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/wire"
-	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/server/guard"
+	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 )
 
 const (
@@ -51,14 +50,14 @@ func (e *Edge) Decide(stream tkcoordv1.Edge_DecideServer) error {
 			}
 			serving.Go(func() {
 				defer inProgress.Release(weight)
-				e.server.serveItems(ctx, req, send)
+				e.serveItems(ctx, req, send)
 			})
 		case err := <-failed:
 			return err
 		case <-e.drain:
-			return toStatus(fmt.Errorf("%w: it is shutting down", errNotServing), leaderAddress(e.dispatcher.node), e.log)
-		case <-finishSoon(ctx):
-			return reconnectStatus("the credentials of this connection change: open the stream again")
+			return e.router.Status(fmt.Errorf("%w: it is shutting down", rpcerr.ErrNotServing))
+		case <-guard.FinishSoon(ctx):
+			return rpcerr.Reconnect("the credentials of this connection change: open the stream again")
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -82,34 +81,4 @@ func receiveBatches(stream tkcoordv1.Edge_DecideServer, requests chan<- *tkcoord
 			return stream.Context().Err()
 		}
 	}
-}
-
-// EndSequence removes the record of an edge's batches; see edge.proto.
-func (e *Edge) EndSequence(ctx context.Context, req *tkcoordv1.EndSequenceRequest) (*tkcoordv1.EndSequenceResponse, error) {
-	if err := e.dispatcher.checkClusterID(req.ClusterId); err != nil {
-		return nil, err
-	}
-	req.SequenceId = scopedSequence(callerScope(callerIn(ctx)), req.SequenceId)
-	return e.endSequence(ctx, req)
-}
-
-// endSequence ends a sequence, whose ID is already scoped, in this cluster and then in its parent.
-func (e *Edge) endSequence(ctx context.Context, req *tkcoordv1.EndSequenceRequest) (*tkcoordv1.EndSequenceResponse, error) {
-	if _, err := e.callLeader(ctx, "", req); err != nil {
-		return nil, err
-	}
-	atParent := &tkcoordv1.EndSequenceRequest{SequenceId: req.SequenceId, Epochs: wire.ParentEpochs(req.Epochs)}
-	if !e.dispatcher.inRegion() || len(atParent.Epochs) == 0 {
-		return &tkcoordv1.EndSequenceResponse{}, nil
-	}
-	res, err := forwardRequestToParent[*tkcoordv1.EndSequenceResponse](ctx, e.dispatcher, atParent)
-	return res, toStatus(err, "", e.log)
-}
-
-func endSequenceCommand(_ *dispatcher, req *tkcoordv1.EndSequenceRequest) (fsm.Command, error) {
-	return wire.EndSequenceCommand(req)
-}
-
-func endSequenceResponse(*dispatcher, *tkcoordv1.EndSequenceRequest, *transport.Applied) (*tkcoordv1.EndSequenceResponse, error) {
-	return &tkcoordv1.EndSequenceResponse{}, nil
 }

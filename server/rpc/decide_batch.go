@@ -22,12 +22,12 @@ import (
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/decide"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
+	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
+	"github.com/tkcoord/tkcoord/server/internal/tracing"
+	"github.com/tkcoord/tkcoord/server/route"
 	"github.com/tkcoord/tkcoord/transport"
 )
-
-// itemWeight is the weight of one item in the gate. An item is a command of its own, so it costs more
-// than a key of CheckMany, and less than a unary call.
-const itemWeight = admission.CallWeight / 2
 
 // weighBatch returns the weight and the size in bytes with which a valid request passes the gate. The
 // command of each item repeats the list of unacknowledged batches, so a request of 25 KB can put 8 MB
@@ -40,20 +40,20 @@ func weighBatch(req *tkcoordv1.DecideRequest) (weight, bytes int) {
 	repeated := listBytes * len(req.Items)
 	weight = admission.CallWeight + repeated/admission.BytesPerWeight
 	for _, item := range req.Items {
-		weight += itemWeight + len(item.GetCharge().GetParts()) - 1
+		weight += admission.ItemWeight + len(item.GetCharge().GetParts()) - 1
 	}
 	return weight, proto.Size(req) + repeated
 }
 
 // An itemBatch is one request of a Decide stream while the node serves it.
 type itemBatch struct {
-	server *Server
-	req    *tkcoordv1.DecideRequest
+	*backend
+	req *tkcoordv1.DecideRequest
 	// begin is when the node started on the request.
 	begin time.Time
 	// owner is the caller against whose part of the bounds the items count.
 	owner bound.Owner
-	// skipsCache is the result of wantsIndex for the stream.
+	// skipsCache is incoming.Call.WantsIndex for the stream.
 	skipsCache bool
 }
 
@@ -68,20 +68,20 @@ type batchItem struct {
 // cluster's log decides at the first attempt are proposed together, and their results make up the
 // first response. Each other item goes on like a unary call, and its result is sent when it is ready.
 // The request passes the gate as a whole. If it is shed, the stream stays open.
-func (s *Server) serveItems(ctx context.Context, req *tkcoordv1.DecideRequest, send func(*tkcoordv1.DecideResponse)) {
-	b := &itemBatch{server: s, req: req, begin: time.Now(), owner: ownerIn(ctx), skipsCache: wantsIndex(ctx)}
+func (e *Edge) serveItems(ctx context.Context, req *tkcoordv1.DecideRequest, send func(*tkcoordv1.DecideResponse)) {
+	b := &itemBatch{backend: e.backend, req: req, begin: time.Now(), owner: incoming.OwnerOf(ctx), skipsCache: incoming.FromContext(ctx).WantsIndex}
 	if err := b.validate(); err != nil {
 		send(b.refusal(err))
 		return
 	}
-	req.Header.SequenceId = scopedSequence(callerScope(callerIn(ctx)), req.Header.SequenceId)
+	req.Header.SequenceId = incoming.ScopeSequence(incoming.CallerScope(incoming.FromContext(ctx).Caller), req.Header.SequenceId)
 	stream := ctx
 	if req.TimeoutMs > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, time.Duration(min(req.TimeoutMs, callstream.MaxTimeout.Milliseconds()))*time.Millisecond)
 		defer cancel()
 	}
-	gated := s.gate.NewCall(ctx, callerIn(ctx).gateName(), admission.Normal)
+	gated := e.guard.Gate().NewCall(ctx, incoming.FromContext(ctx).Caller.GateName(), admission.Normal)
 	defer gated.Finish()
 	if err := gated.AdmitWeight(weighBatch(req)); err != nil {
 		send(b.refusal(err))
@@ -120,7 +120,7 @@ func (s *Server) serveItems(ctx context.Context, req *tkcoordv1.DecideRequest, s
 
 // validate returns an error if the request as a whole must be refused.
 func (b *itemBatch) validate() error {
-	if err := b.server.limiter.dispatcher.checkClusterID(b.req.ClusterId); err != nil {
+	if err := b.router.CheckClusterID(b.req.ClusterId); err != nil {
 		return err
 	}
 	next := uint32(0)
@@ -149,9 +149,9 @@ func (b *itemBatch) decideTogether(ctx context.Context) (done, slow []*batchItem
 		b.initItem(ctx, &items[i], b.req.Items[i])
 		all[i] = &items[i].Item
 	}
-	ctx, cancel, _ := withDispatchTimeout(ctx)
+	ctx, cancel, _ := route.WithTimeout(ctx)
 	defer cancel()
-	b.server.Decider().Attempt(ctx, b.begin, all)
+	b.services.Decider().Attempt(ctx, b.begin, all)
 	done = make([]*batchItem, 0, len(items))
 	for i := range items {
 		if x := &items[i]; x.IsPending {
@@ -173,10 +173,10 @@ func (b *itemBatch) initItem(ctx context.Context, x *batchItem, item *tkcoordv1.
 		x.Caller.Method = throttlekitv1.RateLimiter_Debit_FullMethodName
 	}
 	x.Once = decide.Once{Batch: b.req.Header, Position: item.Position, IsRetry: b.req.Retry}
-	x.MaxWait = min(max(time.Duration(item.WaitMs)*time.Millisecond, time.Nanosecond), maxParkTime)
-	x.SkipsCache, x.Deadline, x.WaitQueue = b.skipsCache, deadlineAfter(b.begin, item.TimeLeftMs), item.WaitQueue
-	if traces := b.server.traces; traces != nil {
-		x.span = traces.startItem(ctx, x.Caller.Method, item.Trace)
+	x.MaxWait = min(max(time.Duration(item.WaitMs)*time.Millisecond, time.Nanosecond), route.MaxParkTime)
+	x.SkipsCache, x.Deadline, x.WaitQueue = b.skipsCache, incoming.DeadlineAfter(b.begin, item.TimeLeftMs), item.WaitQueue
+	if traces := b.traces; traces != nil {
+		x.span = traces.StartItem(ctx, x.Caller.Method, item.Trace)
 	}
 	x.Context = x.withSpan(ctx)
 	switch {
@@ -184,7 +184,7 @@ func (b *itemBatch) initItem(ctx context.Context, x *batchItem, item *tkcoordv1.
 	case x.Mode != fsm.ModeAll || x.Reservation != nil:
 		x.Err = &fsm.FieldError{Field: "charge", Value: "a mode or a reservation", Want: "neither in a batch"}
 	default:
-		x.Err = b.server.authorizeCharge(callerIn(ctx), x.Caller.Method, &x.Charge)
+		x.Err = b.guard.CheckCharge(incoming.FromContext(ctx).Caller, x.Caller.Method, &x.Charge)
 	}
 }
 
@@ -207,9 +207,9 @@ func (b *itemBatch) decideAlone(ctx, stream context.Context, x *batchItem) {
 		defer context.AfterFunc(stream, cancel)()
 	}
 	earlier := x.Err
-	b.server.Decider().Complete(x.withSpan(ctx), b.begin, &x.Item)
+	b.services.Decider().Complete(x.withSpan(ctx), b.begin, &x.Item)
 	if errors.Is(earlier, transport.ErrOutcomeUnknown) {
-		x.Err = keepOutcomeUnknown(x.Err)
+		x.Err = rpcerr.KeepOutcomeUnknown(x.Err)
 	}
 }
 
@@ -222,45 +222,45 @@ func (b *itemBatch) response(ctx context.Context, items []*batchItem) *tkcoordv1
 		result := &results[i]
 		res.Results[i], result.Position = result, x.Once.Position
 		if x.Err != nil {
-			result.Status = encodeStatus(status.Convert(b.finishFailed(ctx, x, took)))
+			result.Status = rpcerr.Encode(status.Convert(b.finishFailed(ctx, x, took)))
 			continue
 		}
-		result.Index, result.Response = x.Result.Index, b.server.catalog.chargeResponse(&x.Charge, &x.Result)
+		result.Index, result.Response = x.Result.Index, b.chargeResponse(&x.Charge, &x.Result)
 		if d := result.Response.Decision; !d.Allowed || d.Shadow {
 			// The age is rounded up, so that the edge cannot take the denial for newer than a
 			// change of its key.
 			result.NoCache, result.CacheAgeMs = !x.MayBeRepeated(), uint32((x.Result.CacheAge+time.Millisecond-1)/time.Millisecond)
 		}
-		b.server.observeCall(x.Caller.Method, codes.OK, took)
-		endItem(x.span, nil)
+		b.guard.ObserveCall(x.Caller.Method, codes.OK, took)
+		tracing.EndSpan(x.span, nil)
 	}
 	return res
 }
 
 // finishFailed records an item that has failed after the time took, and returns its status error.
 func (b *itemBatch) finishFailed(ctx context.Context, x *batchItem, took time.Duration) error {
-	public := publicStatus(x.Err, b.server.cfg.Log)
-	endItem(x.span, public)
+	public := rpcerr.Public(x.Err, b.log)
+	tracing.EndSpan(x.span, public)
 	if reason.Of(public) == reason.SequenceEpoch { // This is a step of the protocol. The item is counted when it comes again.
 		return public
 	}
-	b.server.observeCall(x.Caller.Method, status.Code(public), took)
+	b.guard.ObserveCall(x.Caller.Method, status.Code(public), took)
 	if !x.IsDebit() && status.Code(public) == codes.Unavailable {
-		b.server.route.Diagnose(ctx, b.begin, 1, x.Err) // This counts the check as undecided. The edge applies its own fail mode.
+		b.router.Diagnose(ctx, b.begin, 1, x.Err) // This counts the check as undecided. The edge applies its own fail mode.
 	}
 	return public
 }
 
 // refusal returns the response that refuses the whole request with err.
 func (b *itemBatch) refusal(err error) *tkcoordv1.DecideResponse {
-	public := status.Convert(publicStatus(err, b.server.cfg.Log))
-	b.server.observeCall(tkcoordv1.Edge_Decide_FullMethodName, public.Code(), time.Since(b.begin))
+	public := status.Convert(rpcerr.Public(err, b.log))
+	b.guard.ObserveCall(tkcoordv1.Edge_Decide_FullMethodName, public.Code(), time.Since(b.begin))
 	res := b.emptyResponse()
-	res.Status = encodeStatus(public)
+	res.Status = rpcerr.Encode(public)
 	return res
 }
 
 func (b *itemBatch) emptyResponse() *tkcoordv1.DecideResponse {
 	h := b.req.Header
-	return &tkcoordv1.DecideResponse{Number: h.GetNumber(), Nonce: h.GetNonce(), ClusterId: b.server.node.Replica().Notice().ClusterID}
+	return &tkcoordv1.DecideResponse{Number: h.GetNumber(), Nonce: h.GetNonce(), ClusterId: b.node.Replica().Notice().ClusterID}
 }

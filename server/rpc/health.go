@@ -9,6 +9,9 @@ import (
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 )
 
 // A healthService serves grpc.health.v1.Health with the error messages of the ThrottleKit contract.
@@ -24,7 +27,7 @@ func (h *healthService) Check(ctx context.Context, req *grpc_health_v1.HealthChe
 	res, err := h.Server.Check(ctx, req)
 	// A service that the node no longer offers has the status SERVICE_UNKNOWN.
 	if status.Code(err) == codes.NotFound || res.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVICE_UNKNOWN {
-		return nil, status.Error(codes.NotFound, fmt.Sprintf("unknown service %s", quoted(req.Service)))
+		return nil, status.Error(codes.NotFound, fmt.Sprintf("unknown service %s", wire.Quote(req.Service)))
 	}
 	return res, err
 }
@@ -45,7 +48,7 @@ func (h *healthService) Watch(req *grpc_health_v1.HealthCheckRequest, stream grp
 	}()
 	err := h.Server.Watch(req, streamWithContext{stream, ctx})
 	if stream.Context().Err() == nil && ctx.Err() != nil {
-		return status.Error(codes.Unavailable, errNotServing.Error()+": it is shutting down")
+		return status.Error(codes.Unavailable, rpcerr.ErrNotServing.Error()+": it is shutting down")
 	}
 	return err
 }

@@ -5,40 +5,37 @@ import (
 	"fmt"
 	"slices"
 
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policyproto"
 	"github.com/tkcoord/tkcoord/internal/wire"
-	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
+	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
+	"github.com/tkcoord/tkcoord/server/route"
 )
 
 // Region serves tkcoord.v1.Region, which the regions of this cluster call on their parent.
 type Region struct {
 	tkcoordv1.UnimplementedRegionServer
-	edges     *Edge
-	fleetGate *secretGate
+	*backend
 }
 
 // authorize returns nil if the caller may act for the region that who names, and the request is
 // addressed to this cluster.
 func (r *Region) authorize(ctx context.Context, who *tkcoordv1.RegionIdentity) error {
-	d := r.edges.dispatcher
 	if who == nil {
-		return toStatus(&fsm.FieldError{Field: "identity", Value: "none", Want: "the region that calls"}, "", d.log)
+		return rpcerr.Status(&fsm.FieldError{Field: "identity", Value: "none", Want: "the region that calls"}, "", r.log)
 	}
-	if c := CallerOf(ctx); c.Via != "" && c.Name != who.GetRegion() {
-		return wire.Error(codes.PermissionDenied, fmt.Sprintf("%s may not act for region %s", c.Name, quoted(who.GetRegion())),
-			reason.Forbidden, nil)
+	if c := incoming.CallerOf(ctx); c.Via != "" && c.Name != who.GetRegion() {
+		return rpcerr.Forbidden(fmt.Sprintf("%s may not act for region %s", c.Name, wire.Quote(who.GetRegion())))
 	}
-	if d.inRegion() && d.parentState().Owner == "" {
+	if r.router.AwaitsJoining() {
 		// Until this cluster has joined its own parent, the caller would mistake it for the root.
-		return toStatus(fmt.Errorf("%w: it has not joined its own parent yet", errNotServing), "", d.log)
+		return rpcerr.Status(fmt.Errorf("%w: it has not joined its own parent yet", rpcerr.ErrNotServing), "", r.log)
 	}
-	return d.checkClusterID(who.GetParentId())
+	return r.router.CheckClusterID(who.GetParentId())
 }
 
 // authorizeJoined is like authorize, but also requires that the region has joined this cluster by
@@ -48,16 +45,19 @@ func (r *Region) authorizeJoined(ctx context.Context, who *tkcoordv1.RegionIdent
 		return err
 	}
 	known := false
-	r.edges.dispatcher.node.Replica().Query(func(m *fsm.Machine) {
+	r.node.Replica().Query(func(m *fsm.Machine) {
 		known = slices.ContainsFunc(m.Regions(), func(x fsm.RegionState) bool {
-			return x.Name == who.GetRegion() && x.ClusterID == who.GetClusterId() && x.Generation == who.GetGeneration() &&
-				(alsoRemoved || !x.Removed)
+			if x.Removed && !alsoRemoved {
+				return false
+			}
+			isSameCluster := x.ClusterID == who.GetClusterId() && x.Generation == who.GetGeneration()
+			return isSameCluster && x.Name == who.GetRegion()
 		})
 	})
 	if !known {
 		err := fmt.Errorf("%w: region %s has not joined this cluster, or was removed: see tkcoord region add",
-			fsm.ErrRegion, quoted(who.GetRegion()))
-		return toStatus(err, "", r.edges.log)
+			fsm.ErrRegion, wire.Quote(who.GetRegion()))
+		return rpcerr.Status(err, "", r.log)
 	}
 	return nil
 }
@@ -67,25 +67,14 @@ func (r *Region) Exchange(ctx context.Context, req *tkcoordv1.RegionExchangeRequ
 	if err := r.authorize(ctx, req.Identity); err != nil {
 		return nil, err
 	}
-	res, err := r.edges.callLeader(ctx, req.Identity.GetParentId(), req)
+	res, err := r.services.Edges.ExchangeWithRegion(ctx, req)
 	if err != nil {
 		return nil, err
 	}
-	if at := wireLeader(r.edges.dispatcher.node).GetAddress(); at != "" {
-		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.LeaderHeader, at)) // The header is only a hint.
+	if at := route.LeaderOf(r.node).GetAddress(); at != "" {
+		incoming.SetHeader(ctx, reason.LeaderHeader, at)
 	}
-	return res.(*tkcoordv1.RegionExchangeResponse), nil
-}
-
-func regionExchangeCommand(d *dispatcher, req *tkcoordv1.RegionExchangeRequest) (fsm.Command, error) {
-	return wire.RegionExchangeCommand(req, d.cluster())
-}
-
-func regionExchangeResponse(
-	d *dispatcher, req *tkcoordv1.RegionExchangeRequest, a *transport.Applied,
-) (*tkcoordv1.RegionExchangeResponse, error) {
-	d.localities.put(req.Identity.GetRegion(), req.RecentRequests)
-	return wire.RegionExchangeResponse(req, wireApplied(a), d.cluster()), nil
+	return res, nil
 }
 
 // Policies returns those policies of the root cluster that the calling region may use.
@@ -94,24 +83,7 @@ func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequ
 	if err := r.authorizeJoined(ctx, req.Identity, true); err != nil {
 		return nil, err
 	}
-	d := r.edges.dispatcher
-	d.catalog.refresh()
-	current, root := d.catalog.current.Load(), d.parentState().Owner == ""
-	res := &tkcoordv1.RegionPoliciesResponse{ClusterId: d.node.Replica().Notice().ClusterID, Version: current.version}
-	// NB: A change of the region's access changes the version too, so the access must not be read before the catalog.
-	isVisible := make(map[string]bool, len(current.all))
-	d.node.Replica().Query(func(m *fsm.Machine) {
-		for _, e := range current.all {
-			isVisible[e.Name] = (root || e.inherited) && m.IsVisibleTo(req.Identity.GetRegion(), e.Name)
-		}
-	})
-	for _, e := range current.all {
-		if isVisible[e.Name] {
-			res.Policies = append(res.Policies, policyproto.ToProto(e.Policy))
-		}
-	}
-	res.Holds = slices.DeleteFunc(currentHolds(d.node, nil), func(h *tkcoordv1.RecoveryHold) bool { return !isVisible[h.Policy] })
-	return res, nil
+	return r.services.PoliciesOfRegion(req.Identity.GetRegion()), nil
 }
 
 // Ping succeeds if this node serves the calling region, and names the leader.
@@ -119,11 +91,11 @@ func (r *Region) Ping(ctx context.Context, req *tkcoordv1.RegionPingRequest) (*t
 	if err := r.authorizeJoined(ctx, req.Identity, true); err != nil {
 		return nil, err
 	}
-	node := r.edges.dispatcher.node
+	node := r.node
 	if err := node.Serving(); err != nil {
-		return nil, toStatus(fmt.Errorf("%w: %w", errNotServing, err), "", r.edges.log)
+		return nil, rpcerr.Status(fmt.Errorf("%w: %w", rpcerr.ErrNotServing, err), "", r.log)
 	}
-	return &tkcoordv1.RegionPingResponse{LeaderAddress: wireLeader(node).GetAddress()}, nil
+	return &tkcoordv1.RegionPingResponse{LeaderAddress: route.LeaderOf(node).GetAddress()}, nil
 }
 
 // Watch streams the same updates to a region as Edge.Watch streams to an edge.
@@ -131,14 +103,14 @@ func (r *Region) Watch(req *tkcoordv1.RegionWatchRequest, stream grpc.ServerStre
 	if err := r.authorizeJoined(stream.Context(), req.Identity, true); err != nil {
 		return err
 	}
-	d := r.edges.dispatcher
 	mayUse := func(policy string) bool {
-		e := d.catalog.find(policy)
-		isInherited := e != nil && e.inherited
-		isVisible := isInherited || !d.inRegion() // The local policies of a region are not visible to its own regions.
-		return isVisible && d.accessOf(req.Identity.GetRegion()).Policies.Contains(policy)
+		e := r.catalog.Lookup(policy)
+		isInherited := e != nil && e.IsInherited
+		isVisible := isInherited || !r.router.InRegion() // The local policies of a region are not visible to its own regions.
+		return isVisible && r.guard.AccessOf(req.Identity.GetRegion()).Policies.Contains(policy)
 	}
-	return r.edges.watch(stream.Context(), fsm.RegionEdgeID(req.Identity.GetRegion()), mayUse, func(update *tkcoordv1.WatchResponse) error {
+	holder := fsm.RegionEdgeID(req.Identity.GetRegion())
+	return r.services.Edges.Watch(stream.Context(), holder, mayUse, func(update *tkcoordv1.WatchResponse) error {
 		return stream.Send(&tkcoordv1.RegionWatchResponse{Update: update})
 	})
 }

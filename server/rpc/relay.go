@@ -4,139 +4,149 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
+	"log/slog"
+	"sync"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/callstream"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/guard"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
+	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
+	"github.com/tkcoord/tkcoord/server/route"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// These constants bound the stream on which a follower forwards calls to the leader.
-const (
-	// maxBatchesInFlight is how many batches may await their replies at once. With only one, a call
-	// that just misses a batch would wait for two log entries. With many, the batches would be
-	// small. The queue behind them needs no bound of its own, because the gate bounds the calls that can reach it.
-	maxBatchesInFlight = 2
-	// A batch is complete once it has maxBatchCalls calls, maxBatchKeys keys or maxBatchBytes bytes. Its last call may
-	// take it beyond the last two. The batch then still fits into MaxMessage, allowing for 250
-	// bytes of overhead per call.
-	maxBatchCalls = 1024
-	maxBatchKeys  = 4096
-	maxBatchBytes = 256 << 10
-	// maxForwardedBytes bounds the encoded request of a forwarded call. It is twice the maximum
-	// size of a log entry.
-	maxForwardedBytes = MaxMessage / 2
-)
-
-// relays has the streams on which a node forwards calls to leaders, for each priority. It is safe for concurrent use.
-type relays [len(admission.Priorities)]*callstream.Pool[relayKey]
-
-// A relayKey identifies one of the streams of a priority.
-type relayKey struct {
-	// address is that of the leader.
-	address string
-	// isSlow is true for the stream of the calls that the leader is likely to take longer over. They would otherwise
-	// keep the few batches in flight from the other calls.
-	isSlow bool
+// Relay serves tkcoord.v1.Relay, through which followers forward calls to the leader.
+type Relay struct {
+	tkcoordv1.UnimplementedRelayServer
+	*backend
 }
 
-// newRelays returns the relays of a node. maxGather is transport.ProposerConfig.MaxGather.
-func newRelays(f *Forwarder, maxGather time.Duration) *relays {
-	all := new(relays)
-	for _, p := range admission.Priorities {
-		opts := relayOptions(p, maxGather)
-		all[p] = callstream.NewPool(func(key relayKey) (callstream.Opener, callstream.Options, error) {
-			conn, err := f.connFor(destination{key.address, p})
-			if err != nil {
-				return nil, opts, err
-			}
-			return tkcoordv1.NewRelayClient(conn).Run, opts, nil
-		})
-	}
-	return all
+// maxConcurrentBatches bounds how many batches of one stream are executed concurrently. A
+// well-behaved node sends at most route.MaxBatchesInFlight.
+const maxConcurrentBatches = 16
+
+// Run executes calls until the other node closes the stream, that node's credentials are about to
+// expire or have become invalid, or this node shuts down; see relay.proto.
+func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
+	return serveCalls(stream, r.log, callstream.Receiver{
+		MaxCalls: route.MaxBatchCalls, MaxRequests: maxConcurrentBatches, Execute: r.serveBatch, Drain: r.drain,
+	})
 }
 
-func relayOptions(p admission.Priority, maxGather time.Duration) callstream.Options {
-	return callstream.Options{
-		MaxCalls: maxBatchCalls, MaxKeys: maxBatchKeys, MaxBytes: maxBatchBytes, MaxRequestsInFlight: maxBatchesInFlight,
-		MaxGather: maxGather * 2 / 3, // A batch must reach the leader while the leader still waits for it.
-		Complete:  func(req *tkcoordv1.ForwardRequest) { req.HighPriority = p == admission.High },
+// serveCalls serves a stream of forwarded calls, which ends gracefully before its caller loses its authorization.
+func serveCalls(stream callstream.ServerStream, log *slog.Logger, r callstream.Receiver) error {
+	r.Finish = guard.FinishSoon(stream.Context())
+	err := callstream.Serve(stream, r)
+	if _, isInvalid := errors.AsType[*fsm.FieldError](err); isInvalid {
+		return rpcerr.Status(err, "", log)
 	}
+	return err
 }
 
-func (all *relays) close() {
-	for _, pool := range all {
-		pool.Close()
-	}
-}
-
-// largeCallKeys is the number of keys from which a call delays the other calls of its batch noticeably.
-const largeCallKeys = maxBatchKeys / 4
-
-// isSlow returns the value of relayKey.isSlow for c, whose context is ctx. It is true for large calls, for the
-// requests of flooded keys, and for the calls of callers who are being shed.
-func (d *dispatcher) isSlow(ctx context.Context, c *call) bool {
-	isLarge := c.priority == admission.Normal && c.countKeys() >= largeCallKeys
-	return isLarge || admission.IsExcess(ctx) || d.mayBeHeld(c)
-}
-
-// send queues w, the encoding of c, for the leader, on behalf of the caller in ctx. After an error, the call has no effect.
-func (all *relays) send(ctx context.Context, to relayKey, c *call, w *tkcoordv1.Call) (*callstream.Call, error) {
-	stream, err := all[c.priority].Get(to)
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w", transport.ErrNotLeader, err)
-	}
-	pending := &callstream.Call{Message: w, Keys: admission.Weigh(w.Request) - admission.CallWeight, MayWait: c.isSingle()}
-	if caller := callerIn(ctx); caller != nil {
-		pending.Caller = caller
-	}
-	deadline, ok := ctx.Deadline()
-	if !ok {
-		deadline = time.Now().Add(callstream.MaxTimeout)
-	}
-	pending.Deadline = deadline.Add(time.Millisecond) // The timeout is rounded down, and the leader must not give up before the caller.
-	if stream.Send(pending) != nil {
-		return nil, fmt.Errorf("%w: the stream to %s ended", transport.ErrNotLeader, to.address)
-	}
-	return pending, nil
-}
-
-// awaitRelayed waits for the reply to a call that relays.send has queued. If no reply arrives, the error says
-// whether the call may have taken effect, as described at dispatcher.dispatch. When leaderChanged is
-// closed, awaitRelayed returns at once if the call has not been sent yet or is repeatable.
-func awaitRelayed(ctx context.Context, c *callstream.Call, isRepeatable bool, leaderChanged <-chan struct{}) (*tkcoordv1.Reply, error) {
-	for {
-		select {
-		case <-c.Done():
-			return explainRelayFailure(c.Result())
-		case <-leaderChanged:
-			leaderChanged = nil
-			if c.Withdraw() {
-				return nil, fmt.Errorf("%w: leadership moved", transport.ErrNotLeader)
-			}
-			if isRepeatable {
-				return nil, fmt.Errorf("%w: leadership moved", transport.ErrOutcomeUnknown)
-			}
-		case <-ctx.Done():
-			switch reply, err := c.Abandon(ctx.Err()); {
-			case err == nil:
-				return reply, nil
-			case errors.Is(err, callstream.ErrNotExecuted):
-				return nil, fmt.Errorf("%w: %w", transport.ErrNotProposed, context.Cause(ctx))
-			}
-			return nil, fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, context.Cause(ctx))
+// serveBatch admits, decodes, authorizes and executes the calls of one batch. The calls of each caller pass
+// the gate together, under that caller's name. Those that must wait there delay no others.
+func (r *Relay) serveBatch(b *callstream.Batch) {
+	// The groups that need not wait are executed together, so that they share a log entry.
+	var admitted []*relayedGroup
+	var waiting sync.WaitGroup
+	defer waiting.Wait()
+	for _, g := range groupByCaller(b.ForwardRequest, func(index int, err error) { r.fail(b, index, err) }) {
+		var err error
+		g.ticket, err = r.guard.Gate().Enqueue(b.Context(), g.request)
+		switch {
+		case err != nil:
+			r.refuse(b, g, err)
+		case g.ticket.Queued():
+			waiting.Go(func() { r.executeInTurn(b, g) })
+		default:
+			admitted = append(admitted, g)
 		}
 	}
+	r.execute(b.Context(), b, admitted...)
+	b.Flush()
 }
 
-// explainRelayFailure converts the error of a call whose stream has ended, and passes on any other result.
-func explainRelayFailure(reply *tkcoordv1.Reply, err error) (*tkcoordv1.Reply, error) {
-	if broken, ok := errors.AsType[*callstream.BrokenError](err); ok {
-		return nil, fmt.Errorf("%w: connection to the leader: %w", transport.ErrOutcomeUnknown, broken.Cause)
+// executeInTurn executes a group that waits in the gate, unless all of its calls are canceled or time out first.
+func (r *Relay) executeInTurn(b *callstream.Batch, g *relayedGroup) {
+	defer b.Flush()
+	ctx, release := b.ContextOf(g.indexes...)
+	defer release()
+	if err := g.ticket.Wait(ctx); err != nil {
+		r.refuse(b, g, err)
+		return
 	}
+	r.execute(ctx, b, g)
+}
+
+// execute decodes, authorizes, executes and answers the calls of groups that have been admitted.
+func (r *Relay) execute(ctx context.Context, b *callstream.Batch, groups ...*relayedGroup) {
+	var accepted []*route.Call
+	var indexes []int // indexes has the index in b of each accepted call.
+	for _, g := range groups {
+		for n, i := range g.indexes {
+			c, err := r.accept(ctx, b, i, g.callers[n])
+			if err != nil {
+				r.fail(b, i, err)
+				continue
+			}
+			accepted, indexes = append(accepted, c), append(indexes, i)
+		}
+	}
+	r.router.ExecuteRelayed(ctx, accepted)
+	for _, g := range groups {
+		g.ticket.Done()
+	}
+	replies := make([]tkcoordv1.Reply, len(accepted)) // All replies share one allocation.
+	var buffer []byte                                 // All encoded responses share this buffer.
+	for n, c := range accepted {
+		if err := c.Err(); err != nil {
+			replies[n].Status = r.router.EncodeFailure(err)
+		} else {
+			buffer = r.router.EncodeReply(c, &replies[n], buffer)
+		}
+	}
+	for n, i := range indexes {
+		b.Answer(i, &replies[n])
+	}
+}
+
+// accept decodes and authorizes one call of a batch. caller is nil for the relaying node's own calls.
+func (r *Relay) accept(ctx context.Context, b *callstream.Batch, index int, caller *incoming.Caller) (*route.Call, error) {
+	if b.IsCanceled(index) {
+		return nil, fmt.Errorf("%w: %w", transport.ErrNotProposed, context.Canceled)
+	}
+	c, err := route.DecodeCall(b.Calls[index].Call)
 	if err != nil {
-		return nil, fmt.Errorf("%w: the leader closed the relay stream", transport.ErrNotLeader)
+		return nil, err
 	}
-	return reply, nil
+	if err := r.guard.AuthorizeRelayed(ctx, caller, describeForwarded(c)); err != nil {
+		return nil, err
+	}
+	r.router.Confine(c, caller)
+	return c, nil
+}
+
+// describeForwarded returns what the guard needs to know about a forwarded call.
+func describeForwarded(c *route.Call) guard.Forwarded {
+	return guard.Forwarded{Method: c.Method(), Request: c.Request.Value(), FleetDigest: c.FleetDigest()}
+}
+
+// refuse fails all calls of a group with an error of the gate.
+func (r *Relay) refuse(b *callstream.Batch, g *relayedGroup, err error) {
+	if errors.Is(err, admission.ErrOverloaded) {
+		err = admission.Status(err)
+	} else {
+		err = fmt.Errorf("%w: %w", transport.ErrNotProposed, err)
+	}
+	for _, i := range g.indexes {
+		r.fail(b, i, err)
+	}
+}
+
+// fail answers a call that has not been executed.
+func (r *Relay) fail(b *callstream.Batch, index int, err error) {
+	b.Answer(index, &tkcoordv1.Reply{Status: r.router.EncodeFailure(err)})
 }

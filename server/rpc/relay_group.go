@@ -7,6 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
+	"github.com/tkcoord/tkcoord/server/route"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -16,7 +18,7 @@ type relayedGroup struct {
 	ticket  *admission.Ticket
 	// indexes has the index of each call in the batch, and callers has its caller, which is nil for the relaying node's own calls.
 	indexes []int
-	callers []*Caller
+	callers []*incoming.Caller
 }
 
 // groupByCaller divides the calls of a batch among their callers. It calls fail for each call that violates the
@@ -27,9 +29,9 @@ func groupByCaller(req *tkcoordv1.ForwardRequest, fail func(index int, err error
 		priority = admission.High
 	}
 	// Index 0 stays nil and stands for the relaying node itself.
-	callers := make([]*Caller, 1+len(req.Callers))
+	callers := make([]*incoming.Caller, 1+len(req.Callers))
 	for i, w := range req.Callers {
-		callers[1+i] = callerFromWire(w)
+		callers[1+i] = incoming.CallerFromProto(w)
 	}
 	byName := make(map[string]*relayedGroup)
 	bytes := 0
@@ -39,7 +41,7 @@ func groupByCaller(req *tkcoordv1.ForwardRequest, fail func(index int, err error
 			continue
 		}
 		caller, encoded := callers[w.Caller], w.Call.GetRequest()
-		name := cmp.Or(w.Call.GetGateName(), caller.gateName())
+		name := cmp.Or(w.Call.GetGateName(), caller.GateName())
 		g := byName[name]
 		if g == nil {
 			g = &relayedGroup{request: admission.Request{Caller: name, Priority: priority, Weight: admission.CallWeight, Relayed: true}}
@@ -59,8 +61,8 @@ func groupByCaller(req *tkcoordv1.ForwardRequest, fail func(index int, err error
 // and this bounds their sum.
 func checkBatchBounds(req *tkcoordv1.ForwardRequest, w *tkcoordv1.ForwardedCall, bytes int) error {
 	switch {
-	case bytes >= maxBatchBytes:
-		return fmt.Errorf("calls: a batch ends after %d bytes of requests: %w", maxBatchBytes, transport.ErrTooLarge)
+	case bytes >= route.MaxBatchBytes:
+		return fmt.Errorf("calls: a batch ends after %d bytes of requests: %w", route.MaxBatchBytes, transport.ErrTooLarge)
 	case uint64(w.Caller) > uint64(len(req.Callers)):
 		return &fsm.FieldError{Field: "caller", Value: fmt.Sprint(w.Caller), Want: fmt.Sprintf("at most %d", len(req.Callers))}
 	}

@@ -5,14 +5,16 @@ import (
 	"io"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/access"
-	"github.com/tkcoord/tkcoord/internal/rpclimit"
-	"github.com/tkcoord/tkcoord/internal/wire"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
+	"github.com/tkcoord/tkcoord/server/internal/methods"
 )
 
 // uploadService serves tkcoord.v1.Upload. gRPC has one limit for the messages of all methods, and raising
@@ -27,7 +29,7 @@ type uploadService struct {
 
 func newUploadService(s *Server) uploadService {
 	u := uploadService{server: s, active: make(map[access.Role]chan struct{})}
-	for _, role := range anyRole {
+	for _, role := range methods.AnyRole {
 		u.active[role] = make(chan struct{}, 1)
 	}
 	return u
@@ -44,21 +46,21 @@ func (u uploadService) CallInChunks(stream uploadStream) error {
 	if !wire.CarriesPolicies(first.GetMethod()) {
 		return status.Errorf(codes.InvalidArgument, "method: got %.80q, want a method whose request has policies", first.GetMethod())
 	}
-	ctx, confined, err := u.server.authorize(stream.Context(), first.Method)
+	ctx, serve, err := u.server.grpc.AuthorizeUpload(stream.Context(), first.Method)
 	if err != nil {
 		return err
 	}
 	if err := wire.CheckUploadSize(int(first.Size)); err != nil {
 		return err
 	}
-	if CallerOf(ctx).Role == access.Reader { // An upload that waits keeps its first chunk.
-		release, err := occupy(ctx, u.server.pools.scans)
+	if incoming.CallerOf(ctx).Role == access.Reader { // An upload that waits keeps its first chunk.
+		release, err := incoming.Occupy(ctx, u.server.guard.Pools().Scans)
 		if err != nil {
 			return err
 		}
 		defer release()
 	}
-	active := u.active[CallerOf(ctx).Role]
+	active := u.active[incoming.CallerOf(ctx).Role]
 	select {
 	case active <- struct{}{}:
 		defer func() { <-active }()
@@ -70,7 +72,7 @@ func (u uploadService) CallInChunks(stream uploadStream) error {
 	if err != nil {
 		return err
 	}
-	res, err := u.server.unary[first.Method](ctx, confined, rpclimit.Encoded(encoded))
+	res, err := serve(encoded)
 	if err != nil {
 		return err
 	}

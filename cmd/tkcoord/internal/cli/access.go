@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // accessOptions are the settings of a node for authentication and authorization.
@@ -78,14 +78,14 @@ func (o *tokenOptions) open(log *slog.Logger) (token access.Token, err error) {
 }
 
 // listTokenFiles returns the files of the tokens, so that a running node can report an invalid one.
-func (o *accessOptions) listTokenFiles() (files []rpc.ReloadedFile) {
+func (o *accessOptions) listTokenFiles() (files []service.ReloadedFile) {
 	for _, t := range o.tokens() {
 		check := func() error {
 			_, err := access.OpenToken(t.caller, t.file, slog.New(slog.DiscardHandler))
 			return err
 		}
 		if t.file != "" {
-			files = append(files, rpc.ReloadedFile{Flag: t.setting() + "-file", Check: secretfile.NewChecker(t.file, check).Read})
+			files = append(files, service.ReloadedFile{Flag: t.setting() + "-file", Check: secretfile.NewChecker(t.file, check).Read})
 		}
 	}
 	return files

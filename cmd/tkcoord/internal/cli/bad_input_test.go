@@ -9,16 +9,17 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/server/rpc"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 const badInputPolicies = `version: 2
@@ -272,7 +273,7 @@ func TestBadExchanges(t *testing.T) {
 			codes.InvalidArgument, "", "lease_requests: command of"},
 		{"more than a message", &tkcoordv1.ExchangeRequest{
 			EdgeId: "x", Incarnation: 1, Seq: 1,
-			LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "api", Key: strings.Repeat("k", rpc.MaxMessage)}},
+			LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "api", Key: strings.Repeat("k", wire.MaxMessage)}},
 		},
 			codes.ResourceExhausted, "", "message larger than max"},
 	}

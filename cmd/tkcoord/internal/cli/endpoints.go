@@ -7,7 +7,8 @@ import (
 	"strings"
 
 	"github.com/spf13/pflag"
-	"github.com/tkcoord/tkcoord/server/rpc"
+
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // serviceOptions are the settings of the public ThrottleKit services.
@@ -24,7 +25,7 @@ const (
 )
 
 func defaultServiceOptions() serviceOptions {
-	return serviceOptions{fail: string(rpc.FailClosed), monitor: monitorOn}
+	return serviceOptions{fail: string(service.FailClosed), monitor: monitorOn}
 }
 
 // contractEnv maps settings to the environment variables that the ThrottleKit contract defines for
@@ -48,7 +49,7 @@ func (o *serviceOptions) register(f *pflag.FlagSet) {
 // validate reports every setting that is out of range.
 func (o *serviceOptions) validate() error {
 	var errs []error
-	if o.fail != string(rpc.FailClosed) && o.fail != string(rpc.FailOpen) {
+	if o.fail != string(service.FailClosed) && o.fail != string(service.FailOpen) {
 		errs = append(errs, fmt.Errorf("--fail: got %q, want closed or open", o.fail))
 	}
 	if o.monitor != monitorOn && o.monitor != monitorOff {
@@ -74,7 +75,7 @@ func isSendableSecret(secret string) bool {
 // logWarnings logs the risks of these settings. plaintext is true if the services have neither TLS
 // nor tokens, and exposed is true if other machines can reach them.
 func (o *serviceOptions) logWarnings(log *slog.Logger, plaintext, exposed bool) {
-	if o.fail == string(rpc.FailOpen) {
+	if o.fail == string(service.FailOpen) {
 		log.Warn("checks are allowed while the cluster cannot decide: limits are not enforced during an outage", "setting", "--fail open")
 	}
 	if !plaintext || !exposed {

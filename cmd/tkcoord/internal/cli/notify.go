@@ -44,7 +44,7 @@ func (m *serviceManager) followNode(ctx context.Context, s *server.Server, shutd
 	awaiting.Go(func() { started <- s.Node().AwaitStartup(ctx) })
 	ticker := time.NewTicker(statusInterval)
 	defer ticker.Stop()
-	status := func() string { return "STATUS=" + oneLine(cmp.Or(s.RPC().ServiceHealth().Explain(), "serving")) }
+	status := func() string { return "STATUS=" + oneLine(cmp.Or(s.Services().ServiceHealth().Explain(), "serving")) }
 	for sent := ""; ; {
 		select {
 		case <-ctx.Done():

@@ -11,12 +11,12 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // listSecretFiles returns the files that the node reloads, apart from those that server.Config has fields for. The same checks
 // decide whether a node starts, and whether a running node reports a file as invalid.
-func (o *serveOptions) listSecretFiles() (files []rpc.ReloadedFile) {
+func (o *serveOptions) listSecretFiles() (files []service.ReloadedFile) {
 	quiet := slog.New(slog.DiscardHandler)
 	add := func(flag, path string, open func(path string) (any, error)) {
 		check := func() error {
@@ -24,7 +24,7 @@ func (o *serveOptions) listSecretFiles() (files []rpc.ReloadedFile) {
 			return err
 		}
 		if path != "" {
-			files = append(files, rpc.ReloadedFile{Flag: flag, Check: secretfile.NewChecker(path, check).Read})
+			files = append(files, service.ReloadedFile{Flag: flag, Check: secretfile.NewChecker(path, check).Read})
 		}
 	}
 	add("gossip-key-file", o.access.gossipKeyFile, func(path string) (any, error) { return openGossipKeys("", path, quiet) })

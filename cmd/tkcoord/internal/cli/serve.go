@@ -24,7 +24,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/transport"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
@@ -543,7 +543,7 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		RaftAddress:   o.raft,
 		HTTPAddress:   o.http,
 		AdvertiseHost: o.advertise,
-		Fail:          rpc.FailMode(o.services.fail),
+		Fail:          service.FailMode(o.services.fail),
 		Monitor:       o.services.monitor != monitorOff,
 		Profiles:      o.profiles,
 		Limits:        o.bounds.Limits,

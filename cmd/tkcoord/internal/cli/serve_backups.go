@@ -66,7 +66,7 @@ func (o *backupOptions) run(ctx context.Context, s *server.Server, log *slog.Log
 	}
 	save := func() error {
 		err := o.save(ctx, s)
-		s.RPC().SetBackupError(err)
+		s.Services().SetBackupError(err)
 		return err
 	}
 	saveEvery(ctx, o.dir, o.every, save, func(err error, retryIn time.Duration) {
@@ -83,7 +83,7 @@ func (o *backupOptions) save(ctx context.Context, s *server.Server) error {
 		return err
 	}
 	defer snapshot.discard()
-	snapshot.head, snapshot.size, err = s.RPC().WriteSnapshot(ctx, snapshot.file)
+	snapshot.head, snapshot.size, err = s.Services().WriteSnapshot(ctx, snapshot.file)
 	if err != nil {
 		return err
 	}

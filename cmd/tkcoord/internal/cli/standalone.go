@@ -16,7 +16,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/transport"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
@@ -134,12 +134,12 @@ func (o *serveOptions) checkPolicyFile() error {
 }
 
 // newPolicyFile returns the value of server.Config.PolicyFile.
-func (o *serveOptions) newPolicyFile(log *slog.Logger) *rpc.PolicyFile {
+func (o *serveOptions) newPolicyFile(log *slog.Logger) *service.PolicyFile {
 	if o.standalone.policies == "" {
 		return nil
 	}
 	path, tokenFile := absolutePath(o.standalone.policies), o.access.operatorToken.file
-	return &rpc.PolicyFile{
+	return &service.PolicyFile{
 		Path: path,
 		Read: func(ctx context.Context) ([]policy.Policy, error) { return readPolicyFile(ctx, path, log) },
 		FormatCommand: func(forgotten []string) string {

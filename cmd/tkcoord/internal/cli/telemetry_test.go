@@ -115,7 +115,7 @@ func TestOTLP(t *testing.T) {
 	asked := -1
 	within(t, "a follower is ready and knows the policies", func() bool {
 		asked = slices.IndexFunc(nodes, func(n *realNode) bool {
-			return n.Node().CheckJoined() == nil && !n.leads() && len(n.RPC().PolicyNames()) == 2
+			return n.Node().CheckJoined() == nil && !n.leads() && len(n.Services().PolicyNames()) == 2
 		})
 		return asked >= 0
 	})

@@ -153,7 +153,7 @@ func (c *realCluster) awaitPolicy(policy string) {
 		within(c.t, m.id+" to have the policies", func() bool {
 			m.mu.Lock()
 			defer m.mu.Unlock()
-			return m.server.RPC().HasPolicy(policy)
+			return m.server.Catalog().Lookup(policy) != nil
 		})
 	}
 }

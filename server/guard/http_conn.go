@@ -1,0 +1,132 @@
+package guard
+
+import (
+	"crypto/tls"
+	"errors"
+	"io"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/tkcoord/tkcoord/internal/handshake"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
+)
+
+// httpWriteTimeout is how long the client of an HTTPConn may take to accept the data of one write.
+const httpWriteTimeout = 30 * time.Second
+
+// plaintextResponse answers a client that uses http:// where the node has TLS.
+const plaintextResponse = "HTTP/1.0 400 Bad Request\r\nContent-Type: application/problem+json\r\n\r\n" +
+	`{"type":"about:blank","title":"Bad Request","status":400,` +
+	`"detail":"this node needs https","reason":"INVALID"}` + "\n"
+
+// An HTTPConn is a client's HTTP/1.1 connection. It is secured, identified, counted and paced like a
+// connection of gRPC. The first Read performs the handshake, so that accepting a connection never blocks.
+type HTTPConn struct {
+	net.Conn // Conn is the connection below TLS.
+	// handshake returns the connection above TLS. It blocks only in the first call.
+	handshake func() (net.Conn, error)
+	paced     *admission.Conn
+	// info is set by the handshake.
+	info connInfo
+	// draining is true once the client should reconnect.
+	draining atomic.Bool
+}
+
+// NewHTTPConn wraps a connection that the listener of the HTTP API has accepted.
+func (g *Guard) NewHTTPConn(raw net.Conn) *HTTPConn {
+	guarded := g.strangers.Admit(handshake.API, raw)
+	paced := g.gate.NewConn(guarded)
+	c := &HTTPConn{Conn: paced, paced: paced}
+	paced.Drain = func() { c.draining.Store(true) }
+	c.handshake = sync.OnceValues(func() (net.Conn, error) {
+		conn, info, err := g.handshake(handshake.API, guarded, paced, g.secureHTTP,
+			func(conn net.Conn, _ *admission.Conn, _ *incoming.Caller) net.Conn { return conn })
+		c.info, _ = info.(connInfo)
+		return conn, err
+	})
+	return c
+}
+
+// secureHTTP performs the TLS handshake of an HTTPConn, if the node uses TLS. gRPC's credentials cannot do
+// that, because they insist on HTTP/2.
+func (g *Guard) secureHTTP(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	if g.cfg.TLS == nil {
+		return insecure.NewCredentials().ServerHandshake(raw)
+	}
+	if err := raw.SetWriteDeadline(time.Now().Add(httpWriteTimeout)); err != nil {
+		return nil, nil, err
+	}
+	conn := tls.Server(raw, g.cfg.TLS.ServerConfigWith(pki.ListenerOptions{IsCertificateOptional: g.hasUserTokens}))
+	err := conn.Handshake()
+	if plain, ok := errors.AsType[tls.RecordHeaderError](err); ok && plain.Conn != nil {
+		_, _ = io.WriteString(raw, plaintextResponse) // The connection ends anyway.
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	return conn, credentials.TLSInfo{State: conn.ConnectionState()}, nil
+}
+
+// Read implements net.Conn. The read deadline also applies to the handshake.
+func (c *HTTPConn) Read(p []byte) (int, error) {
+	conn, err := c.handshake()
+	if err != nil {
+		return 0, err
+	}
+	return conn.Read(p)
+}
+
+// Write implements net.Conn. Each write has its own deadline, so a response may begin after any wait.
+func (c *HTTPConn) Write(p []byte) (int, error) {
+	conn, err := c.handshake()
+	if err == nil {
+		err = conn.SetWriteDeadline(time.Now().Add(httpWriteTimeout))
+	}
+	if err != nil {
+		return 0, err
+	}
+	return conn.Write(p)
+}
+
+// Close implements net.Conn. It sends no TLS alert, which could block. HTTP/1.1 marks the end of each
+// response by itself.
+func (c *HTTPConn) Close() error {
+	err := c.Conn.Close() // This ends a handshake that is in progress.
+	if conn, failed := c.handshake(); failed == nil {
+		_ = conn.Close() // It only releases the connection's charge.
+	}
+	return err
+}
+
+// Draining reports whether the next response should close the connection, for example because the
+// client's certificate is about to expire. The handshake must be complete.
+func (c *HTTPConn) Draining() bool {
+	return c.draining.Load() || c.info.refusal != nil
+}
+
+// AcceptHTTP must precede all work for a request on conn, whatever its path. It delays the request of a client
+// without a role. The error is a status error. Call end when the request has ended, also after an error.
+func (g *Guard) AcceptHTTP(conn *HTTPConn, authorization string) (end func(), err error) {
+	guarded := conn.info.guarded
+	if guarded.IsAuthenticated() || g.authenticate(&arrival{conn: conn.info, authorization: authorization}) == nil {
+		return func() {}, nil
+	}
+	end = guarded.BeginRequest()
+	if guarded.WaitToServe() != nil {
+		return end, admission.Status(admission.ErrOverloaded)
+	}
+	return end, nil
+}
+
+// LacksRole reports whether the client has a certificate that gives it no role, and so may call nothing but the
+// public methods. AcceptHTTP must have been called.
+func (c *HTTPConn) LacksRole() bool {
+	return c.info.caller.Via == incoming.ByCertificate && c.info.isStranger()
+}

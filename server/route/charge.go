@@ -1,0 +1,241 @@
+package route
+
+import (
+	"crypto/rand"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/catalog"
+	"github.com/tkcoord/tkcoord/server/decide"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+// chargeOperations has the number by which nodes know the charges of each method for which methods.IsCharge is true. All
+// charges are executed alike. They differ only in who may make them, and in the scope of their idempotency keys.
+var chargeOperations = map[string]uint32{
+	throttlekitv1.RateLimiter_Check_FullMethodName:     1,
+	throttlekitv1.RateLimiter_Peek_FullMethodName:      2,
+	throttlekitv1.RateLimiter_Debit_FullMethodName:     4,
+	throttlekitv1.RateLimiter_CheckMany_FullMethodName: 9,
+	envoyv1.ShouldRateLimit:                            14,
+	tkcoordv1.Charges_Charge_FullMethodName:            21,
+}
+
+func init() {
+	for method, number := range chargeOperations {
+		register(number, method, decodeCharge)
+	}
+}
+
+// A ChargeCall is a Call whose request is a charge. It is encoded only if it must go to another node.
+type ChargeCall struct {
+	Call
+	charge *fsm.Charge
+	// storesDenial is decide.Once.StoresDenial, allowsSkippingLog is the result of decide.Request.MaySkipLog, and
+	// waitQueue is decide.Request.WaitQueue, which is never modified.
+	storesDenial, allowsSkippingLog bool
+	waitQueue                       *tkcoordv1.WaitQueue
+	// charged is the response, without the fields that Call has.
+	charged decide.Result
+}
+
+// newChargeCall returns the call for r, which shares the charge with r. It panics if the method of r is not in chargeOperations.
+func newChargeCall(r *decide.Request) *ChargeCall {
+	number, ok := chargeOperations[r.Caller.Method]
+	if !ok {
+		panic(fmt.Sprintf("route: the method %q of a charge is not in chargeOperations", r.Caller.Method))
+	}
+	c := &ChargeCall{charge: &r.Charge, storesDenial: r.Once.StoresDenial, allowsSkippingLog: r.MaySkipLog(), waitQueue: r.WaitQueue}
+	c.Call = Call{
+		Request: c, number: number, method: r.Caller.Method, priority: operations[number].priority,
+		scope: r.Caller.Scope, owner: r.Caller.Owner, idempotencyKey: r.Once.Key, batch: r.Once.Batch, position: r.Once.Position,
+		maxPark: r.MaxWait, deadline: r.Deadline,
+	}
+	if r.Reservation != nil {
+		c.reservationOwner = []byte(r.Reservation.Owner)
+	}
+	return c
+}
+
+// DecideRequest is the reverse of newChargeCall, for a call that a region has forwarded.
+func (c *ChargeCall) DecideRequest() *decide.Request {
+	r := &decide.Request{
+		Charge: *c.charge, Caller: decide.Caller{Method: c.method, Scope: c.scope, Owner: c.owner}, MaxWait: c.maxPark,
+		SkipsCache: !c.maySkipLog(), Deadline: c.deadline, WaitQueue: c.waitQueue,
+		Once: decide.Once{
+			Key: c.idempotencyKey, StoresDenial: c.storesDenial,
+			Batch: c.batch, Position: c.position, IsRetry: c.batch != nil && !c.maySkipLog(),
+		},
+	}
+	if r.Reservation != nil {
+		r.Reservation.Owner = string(c.reservationOwner)
+	}
+	return r
+}
+
+// maySkipLog reports whether the leader may deny the charge by a read, because no earlier attempt can have been admitted.
+func (c *ChargeCall) maySkipLog() bool { return c.allowsSkippingLog && !c.mayHaveRun }
+
+// result returns the result of a charge whose dispatch has returned err.
+func (c *ChargeCall) result(err error) (decide.Result, error) {
+	switch {
+	case err != nil:
+		return decide.Result{}, err
+	case len(c.charged.Decisions) != len(c.charge.Parts): // A caller has made the hashes of two requests collide.
+		return decide.Result{}, fsm.ErrOtherRequest
+	}
+	res := c.charged
+	res.Index, res.Clock, res.Wait = c.index, c.clock, c.wait
+	return res, nil
+}
+
+// SetResult stores the result of the charge.
+func (c *ChargeCall) SetResult(res decide.Result) {
+	c.charged, c.index, c.clock, c.wait = res, res.Index, res.Clock, res.Wait
+}
+
+// Value implements Request.
+func (c *ChargeCall) Value() any { return c.charge }
+
+func (c *ChargeCall) firstPolicy() string      { return c.charge.Parts[0].Policy }
+func (c *ChargeCall) countKeys() int           { return len(c.charge.Parts) }
+func (c *ChargeCall) isRead() bool             { return c.charge.Mode == fsm.ModeTest }
+func (c *ChargeCall) isConfinedByLeader() bool { return false }
+
+func (c *ChargeCall) isIdempotent() bool {
+	if c.Request.isRead() {
+		return true
+	}
+	return c.charge.Reservation == nil && !slices.ContainsFunc(c.charge.Parts, func(p fsm.Part) bool { return p.Cost > 0 })
+}
+
+// isSingle implements Request. The first item of a batch of the SDK counts as single, because the second one follows at
+// once and ends the wait.
+func (c *ChargeCall) isSingle() bool {
+	standsAlone := c.position == 0 && c.charge.Mode != fsm.ModeEach
+	return standsAlone && c.priority == admission.Normal
+}
+
+func (c *ChargeCall) isUselessAfterDeadline() bool {
+	return !slices.ContainsFunc(c.charge.Parts, func(p fsm.Part) bool { return p.Incurred && p.Cost > 0 })
+}
+
+func (c *ChargeCall) requirePolicies(policies *catalog.Snapshot) error {
+	for i := range c.charge.Parts {
+		name := c.charge.Parts[i].Policy
+		e := policies.ByName[name]
+		if e == nil || !c.isServedBy(e) {
+			return policies.PolicyError(name, policy.Check, c.describeAction())
+		}
+	}
+	return nil
+}
+
+// isServedBy reports whether a policy supports the charge. Every policy can describe a key.
+func (c *ChargeCall) isServedBy(e *catalog.Entry) bool {
+	return e.Serves(c.charge.Operation) || c.charge.IsKeyPeek()
+}
+
+// describeAction names what the caller has asked for, in the words of its API.
+func (c *ChargeCall) describeAction() string {
+	if c.charge.Reservation != nil {
+		return "reserve"
+	}
+	return contractName(c.method)
+}
+
+func (c *ChargeCall) buildCommand(*Router) (fsm.Command, error) {
+	cmd := c.charge
+	if cmd.Reservation != nil { // Each attempt gets a nonce of its own.
+		cmd = new(*cmd)
+		cmd.Reservation = new(*cmd.Reservation)
+		cmd.Reservation.Owner = string(c.reservationOwner)
+		_, _ = rand.Read(cmd.Reservation.Nonce[:]) // Read never fails.
+	}
+	return c.wrapCommand(cmd, c.storesDenial)
+}
+
+func (c *ChargeCall) storeApplied(_ *Router, a *transport.Applied) error {
+	c.charged = decide.ResultOf(&a.Result, c.index, c.clock)
+	return nil
+}
+
+func (c *ChargeCall) read(r *Router) error {
+	return r.readReplica(&c.Call, func(m *fsm.Machine) (err error) {
+		c.clock = max(c.clock, m.Now())
+		c.charged.Decisions, err = m.Test(c.charge, c.clock)
+		return err
+	})
+}
+
+func (c *ChargeCall) encodeRequest(w *tkcoordv1.Call) proto.Message {
+	w.StoresDenial, w.MaySkipLog, w.WaitQueue = c.storesDenial, c.maySkipLog(), c.waitQueue
+	w.Limits, w.AtHome = wire.LimitsToProto(c.charge.Parts), wire.HomeViewsToProto(c.charge.AtHome)
+	w.NoWait, w.CannotWaitForRoot = c.charge.NoWait, c.charge.CannotWaitForRoot
+	w.Tentative = c.charge.Reservation != nil && c.charge.Reservation.Tentative
+	return wire.ChargeToProto(c.charge)
+}
+
+// decodeCharge is the reverse of ChargeCall.encodeRequest.
+func decodeCharge(w *tkcoordv1.Call) (*Call, error) {
+	req := new(tkcoordv1.ChargeRequest)
+	if err := unmarshalRequest(w, req); err != nil {
+		return nil, err
+	}
+	charge, err := wire.ChargeFromProto(req)
+	if err != nil {
+		return nil, err
+	}
+	charge.NoWait, charge.CannotWaitForRoot, charge.AtHome = w.NoWait, w.CannotWaitForRoot, wire.HomeViewsFromProto(w.AtHome)
+	wire.SetLimits(charge.Parts, w.Limits)
+	if charge.Reservation != nil {
+		charge.Reservation.Tentative = w.Tentative
+	}
+	c := &ChargeCall{charge: &charge, storesDenial: w.StoresDenial, allowsSkippingLog: w.MaySkipLog, waitQueue: w.WaitQueue}
+	c.Request = c
+	return &c.Call, nil
+}
+
+func (c *ChargeCall) encodeResponse(w *tkcoordv1.Reply) (proto.Message, error) {
+	res, err := c.result(nil)
+	if err != nil {
+		return nil, err
+	}
+	w.Balances = wire.BalancesToProto(res.Balances)
+	return wire.ChargeResponse(c.charge, res.Decisions, res.Reservation), nil
+}
+
+func (c *ChargeCall) decodeResponse(w *tkcoordv1.Reply) (err error) {
+	res := new(tkcoordv1.ChargeResponse)
+	if err := unmarshalResponse(w, res); err != nil {
+		return err
+	}
+	c.charged = decide.Result{Balances: wire.BalancesFromProto(w.GetBalances())}
+	c.charged.Decisions, c.charged.Reservation, err = wire.ChargeResultFromProto(c.charge, res)
+	if err != nil {
+		return fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, err)
+	}
+	if n := len(c.charged.Balances); n > 0 && n != len(c.charge.Parts) {
+		return fmt.Errorf("%w: the reply has %d of %d balances", transport.ErrOutcomeUnknown, n, len(c.charge.Parts))
+	}
+	return nil
+}
+
+func (c *ChargeCall) adaptFromParent(transit time.Duration) {
+	for i := range c.charged.Decisions {
+		d := &c.charged.Decisions[i]
+		exact, contract := shortenRetryTime(d.RetryAfter, transit), shortenRetryTime(d.ContractRetryAfter(), transit)
+		d.RetryAfter, d.Contract.RetryAfter = exact, contract-exact
+	}
+	c.charged.Transit = transit
+}

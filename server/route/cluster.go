@@ -1,0 +1,67 @@
+package route
+
+import (
+	"context"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/server/decide"
+)
+
+// This file has the methods through which a decide.Decider sends charges on their way.
+
+// Execute implements decide.Cluster.
+func (r *Router) Execute(ctx context.Context, req *decide.Request) (decide.Result, error) {
+	c := newChargeCall(req)
+	r.markCannotWait(ctx, c)
+	return c.result(r.explainUnknownPolicy(r.dispatchUntilDecided(ctx, &c.Call)))
+}
+
+// ExecuteOnce implements decide.Cluster.
+func (r *Router) ExecuteOnce(ctx context.Context, items []*decide.Item) {
+	charges, calls := make([]*ChargeCall, len(items)), make([]*Call, len(items))
+	for i, x := range items {
+		c := newChargeCall(&x.Request)
+		c.trace = r.traces.EncodeSpan(x.Context)
+		r.markCannotWait(x.Context, c)
+		charges[i], calls[i] = c, &c.Call
+	}
+	r.dispatchAllOnce(ctx, calls)
+	for i, c := range charges {
+		items[i].Result, items[i].Err = c.result(c.err)
+	}
+}
+
+// markCannotWait sets Charge.CannotWaitForRoot for an attempt in this cluster's log.
+func (r *Router) markCannotWait(ctx context.Context, c *ChargeCall) {
+	c.charge.CannotWaitForRoot = r.InRegion() && c.cannotWait(ctx, r.transitTime(new(r.ParentState())))
+}
+
+// AwaitRecall implements decide.Cluster.
+func (r *Router) AwaitRecall(ctx context.Context, req *decide.Request, waiting decide.Result) (decide.Result, error) {
+	c := newChargeCall(req)
+	c.SetResult(waiting)
+	return c.result(r.awaitRecall(ctx, &c.Call))
+}
+
+// Forward implements decide.Cluster.
+func (r *Router) Forward(ctx context.Context, req *decide.Request) (decide.Result, error) {
+	c := newChargeCall(req)
+	return c.result(r.forwardToParent(ctx, &c.Call))
+}
+
+// SettleAtParent implements decide.Cluster.
+func (r *Router) SettleAtParent(ctx context.Context, req *decide.Request, id string, costs []int64) {
+	c := Settle.newCallFor(&newChargeCall(req).Call, &tkcoordv1.SettleRequest{Id: id, Costs: costs})
+	if err := c.forwardToParent(ctx, r); err != nil {
+		r.log.Debug("failed to cancel a reservation at the root", "err", err)
+	}
+}
+
+// ResolveReservation implements decide.Cluster.
+func (r *Router) ResolveReservation(ctx context.Context, id string, confirm bool) error {
+	c, err := resolveReservation.newCall(ctx, &tkcoordv1.ResolveReservationRequest{Id: id, Confirm: confirm})
+	if err != nil {
+		return err
+	}
+	return r.dispatchUntilDecided(ctx, &c.Call)
+}

@@ -1,0 +1,41 @@
+// Package route takes a call to the node that can execute it, and executes it there. That is the leader of the node's
+// cluster or, in a region, possibly the parent.
+//
+// A [Call] holds one typed request. A [ChargeCall] has an fsm.Charge, and comes from the decide.Decider, for which the
+// [Router] is the decide.Cluster. A [MessageCall] has the protobuf request of one [Operation], such as [Admit], and comes
+// from [Dispatch]. Both then take the same path:
+//
+//	Router.dispatchUntilDecided        waits for a leader and retries
+//	Router.dispatchOnce
+//	    |                  |
+//	    | on the leader    | on a follower
+//	    |                  Router.forwardToLeader    sends the call on a callstream.Stream
+//	    |                  Router.ExecuteRelayed     continues on the leader
+//	    v                  v
+//	Router.executeAsLeader             proposes the command, unless flood.go or wait_queues.go denies it
+//
+// Edges and regions retry on their own, so their requests start at dispatchOnce; see [TryLeader]. Administrative
+// requests are no Calls: [AtLeader] forwards them to the leader as ordinary gRPC requests.
+//
+// The package authorizes nobody. It learns the caller from the context, and only confines a call to the caller's
+// policies where the request does not name them, which needs the leader's state.
+//
+// # Outcomes
+//
+// A call that fails either had no effect or has an unknown outcome, and every step preserves that
+// distinction. A call with an unknown outcome is retried only if it cannot count twice, because it
+// is idempotent by nature, has an idempotency key, or is an item of a numbered batch.
+//
+// # Reading order
+//
+//  1. router.go has the configuration, and call.go defines a call.
+//  2. charge.go and message.go have the two kinds of requests. operation.go describes the operations, which slots.go,
+//     leases.go, reservations.go and keys_commands.go define.
+//  3. dispatch.go, park.go and execute.go contain the path above.
+//  4. relay.go forwards calls to the leader, parent.go to the parent, and encoding.go encodes them. forward.go and
+//     peers.go have the node's other connections and calls to the nodes of its cluster.
+//  5. keys.go waits until a change of keys is in force everywhere.
+//  6. outage.go and health.go find out whether the cluster can decide.
+//
+// This package is not a stable API.
+package route

@@ -1,0 +1,136 @@
+package service
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/catalog"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
+	"github.com/tkcoord/tkcoord/server/internal/methods"
+	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
+	"github.com/tkcoord/tkcoord/server/route"
+)
+
+// Keys serves tkcoord.v1.Keys. All of its calls but the lists are routed, like checks.
+type Keys struct {
+	tkcoordv1.UnimplementedKeysServer
+	catalog *catalog.Catalog
+	router  *route.Router
+	log     *slog.Logger
+	admin   *Admin
+	denials denialReader
+	gate    *admission.Gate
+}
+
+// GetKey describes a key, from the leader's state after a read barrier.
+func (k *Keys) GetKey(ctx context.Context, req *tkcoordv1.GetKeyRequest) (*tkcoordv1.GetKeyResponse, error) {
+	return route.Dispatch(ctx, k.router, route.GetKey, req)
+}
+
+// SetKeys changes the records of keys atomically.
+func (k *Keys) SetKeys(ctx context.Context, req *tkcoordv1.SetKeysRequest) (*tkcoordv1.SetKeysResponse, error) {
+	if !req.ValidateOnly {
+		return changeKeys(ctx, k, route.SetKeys, req)
+	}
+	res, err := route.Dispatch(ctx, k.router, route.SetKeys, req)
+	if err == nil {
+		addWarnings(req, res)
+	}
+	return res, err
+}
+
+// TopUpKey adds units to the current window of a key.
+func (k *Keys) TopUpKey(ctx context.Context, req *tkcoordv1.TopUpKeyRequest) (*tkcoordv1.TopUpKeyResponse, error) {
+	return changeKeys(ctx, k, route.TopUpKey, req)
+}
+
+// RevokeTopUp takes back a top-up by its reference.
+func (k *Keys) RevokeTopUp(ctx context.Context, req *tkcoordv1.RevokeTopUpRequest) (*tkcoordv1.RevokeTopUpResponse, error) {
+	return changeKeys(ctx, k, route.RevokeTopUp, req)
+}
+
+// ResetKey gives a key its whole limit again.
+func (k *Keys) ResetKey(ctx context.Context, req *tkcoordv1.ResetKeyRequest) (*tkcoordv1.ResetKeyResponse, error) {
+	return changeKeys(ctx, k, route.ResetKey, req)
+}
+
+// RefundKey gives used units back to a key.
+func (k *Keys) RefundKey(ctx context.Context, req *tkcoordv1.RefundKeyRequest) (*tkcoordv1.RefundKeyResponse, error) {
+	return changeKeys(ctx, k, route.RefundKey, req)
+}
+
+// classifyChange says how a call of method, which changes keys, is treated for the given caller. byApplication is true for a reset or a refund
+// that needs the policy's applicationRefunds. Such a change is not audited, because an application may make one for each login.
+// All front ends share this rule, and no field of a request affects it. For the calls of regions, see
+// route.Router.AdoptFromRegion.
+func classifyChange(method string, by incoming.Caller) (byApplication, isAudited bool) {
+	switch {
+	case !methods.Allows(method, access.Client):
+		return false, true
+	case by.Via == "":
+		// A caller without an identity may be an operator, who must not be refused, or an application, which would flood the log.
+		return false, false
+	}
+	byApplication = by.Role.IsApplication()
+	return byApplication, !byApplication
+}
+
+// changeKeys executes a request that changes keys. If the call is audited, the log entry that makes the
+// change also writes the audit record.
+func changeKeys[Q, R proto.Message](ctx context.Context, k *Keys, op *route.Operation[Q, R], req Q) (none R, _ error) {
+	change, err := describeKeyCall(req)
+	if err != nil {
+		return none, rpcerr.Status(err, "", k.log)
+	}
+	byApplication, isAudited := classifyChange(methods.OfRequest(req), incoming.CallerOf(ctx))
+	how := route.KeyChange{ByApplication: byApplication}
+	if isAudited {
+		how.Audit = new(k.admin.audit.newNote(ctx, change))
+	}
+	res, err := route.Change(ctx, k.router, op, req, how)
+	if err != nil {
+		return none, err
+	}
+	addWarnings(req, res)
+	return res, nil
+}
+
+// maxWarnings bounds the warnings of one response.
+const maxWarnings = 10
+
+// addWarnings sets the warnings in res, which is the response to req, a change to keys.
+func addWarnings(req, res proto.Message) {
+	var keys []route.KeyRequest
+	switch req := req.(type) {
+	case *tkcoordv1.SetKeysRequest:
+		keys = route.ChangedKeys(req)
+	case route.KeyRequest:
+		keys = []route.KeyRequest{req}
+	}
+	var warnings []string
+	for _, key := range keys {
+		text := wire.WarnOfAddressKey(key.GetKey())
+		if isNew := text != "" && !slices.Contains(warnings, text); isNew && len(warnings) < maxWarnings {
+			warnings = append(warnings, text)
+		}
+	}
+	switch res := res.(type) {
+	case *tkcoordv1.SetKeysResponse:
+		res.Warnings = warnings
+	case *tkcoordv1.TopUpKeyResponse:
+		res.Warnings = warnings
+	case *tkcoordv1.RevokeTopUpResponse:
+		res.Warnings = warnings
+	case *tkcoordv1.ResetKeyResponse:
+		res.Warnings = warnings
+	case *tkcoordv1.RefundKeyResponse:
+		res.Warnings = warnings
+	}
+}

@@ -1,0 +1,179 @@
+package service
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/server/route"
+)
+
+// This file describes the changes of keys for the audit log.
+
+// These are the values of Change.Action for the changes to keys.
+const (
+	changeKeySet     = "key set"
+	changeKeyUnset   = "key unset"
+	changeKeyBlock   = "key block"
+	changeKeyUnblock = "key unblock"
+	changeKeyTopUp   = "key topup"
+	changeKeyRevoke  = "key revoke"
+	changeKeyReset   = "key reset"
+	changeKeyRefund  = "key refund"
+)
+
+// targetOf returns the route.KeyTarget of a request, with the stored form of its key.
+func targetOf(req route.KeyRequest) string {
+	return route.KeyTarget(req.GetPolicy(), escrow.StoredKey(req.GetKey(), req.GetShortened()))
+}
+
+// describeKeyCall returns the Change for the request of a call that changes keys. It fails if the request is invalid.
+func describeKeyCall(req proto.Message) (Change, error) {
+	switch req := req.(type) {
+	case *tkcoordv1.SetKeysRequest:
+		cmd, err := wire.SetKeysCommand(req)
+		if err != nil {
+			return Change{}, err
+		}
+		return describeSetKeys(cmd, req.Policies()), nil
+	case *tkcoordv1.TopUpKeyRequest:
+		after := describeAmount(req.Amount, req.Reference) + formatUnlessZero(" window=%s", req.Window)
+		return Change{Action: changeKeyTopUp, Target: targetOf(req), After: after}, nil
+	case *tkcoordv1.RevokeTopUpRequest:
+		return Change{Action: changeKeyRevoke, Target: targetOf(req), After: fmt.Sprintf("reference=%q", req.Reference)}, nil
+	case *tkcoordv1.ResetKeyRequest:
+		return Change{Action: changeKeyReset, Target: targetOf(req)}, nil
+	case *tkcoordv1.RefundKeyRequest:
+		after := describeAmount(req.Amount, req.Reference) + formatUnlessZero(" reset_at_ms=%d", req.ResetAtMs)
+		return Change{Action: changeKeyRefund, Target: targetOf(req), After: after}, nil
+	case *tkcoordv1.CancelReservationRequest:
+		return Change{Action: changeReservationCancel, Target: req.Id}, nil
+	}
+	return Change{}, fmt.Errorf("%s changes no key", proto.MessageName(req))
+}
+
+func describeAmount(amount int64, reference string) string {
+	return fmt.Sprint("amount=", amount) + formatUnlessZero(" reference=%q", reference)
+}
+
+// describeSetKeys returns the Change for a command. For a batch it only counts the changes, which the
+// state machine copies into the audit record.
+func describeSetKeys(cmd *fsm.SetKeys, policies []string) Change {
+	change := Change{Action: changeKeySet, Target: strings.Join(policies, ",")}
+	for i := range cmd.Changes {
+		action := actionOf(&cmd.Changes[i])
+		if i > 0 && action != change.Action {
+			change.Action = changeKeySet
+			break
+		}
+		change.Action = action
+	}
+	if len(cmd.Changes) == 1 {
+		change.Target = route.KeyTarget(policies[0], cmd.Changes[0].Key)
+		if change.Action == changeKeySet || change.Action == changeKeyBlock || cmd.Changes[0].EventTime != 0 {
+			change.After = describeKeyChange(&cmd.Changes[0])
+		}
+		return change
+	}
+	change.After = fmt.Sprintf("%d changes", len(cmd.Changes))
+	return change
+}
+
+// actionOf returns the Change.Action of the CLI command that makes such a change.
+func actionOf(c *fsm.KeyChange) string {
+	switch {
+	case c.Fields == fsm.FieldBlock:
+		return changeKeyBlock
+	case c.Fields == fsm.FieldUnblock:
+		return changeKeyUnblock
+	case c.IsUnset():
+		return changeKeyUnset
+	}
+	return changeKeySet
+}
+
+// describeKeyChange lists the values that a change sets, and the fields that it clears.
+func describeKeyChange(c *fsm.KeyChange) string {
+	event := formatUnlessZero(" event_time=%s", describeEnd(c.EventTime, 0))
+	if c.IsUnset() {
+		return "unset" + event
+	}
+	r := &c.Record
+	var parts []string
+	add := func(field fsm.KeyFields, cleared string, values ...string) {
+		values = slices.DeleteFunc(values, func(v string) bool { return v == "" })
+		if text := cmp.Or(strings.Join(values, " "), cleared); c.Fields&field != 0 && text != "" {
+			parts = append(parts, text)
+		}
+	}
+	add(fsm.FieldPlan, "plan=none", formatUnlessZero("plan=%s", r.Plan))
+	add(fsm.FieldPlan|fsm.FieldPlanExpiry, "", formatUnlessZero("plan_expires=%s", describeEnd(r.PlanExpiresAt, 0)))
+	if r.PlanExpiresAt == 0 && c.ExpiresIn == 0 {
+		add(fsm.FieldPlanExpiry, "plan_expires=never")
+	}
+	if c.OnlyIfUnlimited {
+		add(fsm.FieldLimit, "unlimited=false")
+	} else {
+		add(fsm.FieldLimit, "limit=none", describeException("", r.Size, r.ExpiresAt)...)
+	}
+	add(fsm.FieldOtherWindows, "windows=none")
+	for _, w := range r.Windows {
+		add(fsm.FieldWindows, w.Window+".limit=none", describeException(w.Window+".", w.Size, w.ExpiresAt)...)
+	}
+	add(fsm.PlanAndExceptions|fsm.FieldPlanExpiry, "", formatUnlessZero("expires=%s", describeEnd(0, c.ExpiresIn)))
+	add(fsm.FieldRestart, "", "restart", formatUnlessZero("reference=%q", c.Reference))
+	add(fsm.FieldUnblock, "unblock")
+	add(fsm.FieldBlock, "", formatUnlessZero("blocked=%s", describeEnd(r.BlockedUntil, c.BlockFor)),
+		formatUnlessZero("block_note=%q", r.BlockNote))
+	add(fsm.FieldBillingDay, "billing_day=none", formatUnlessZero("billing_day=%d", r.BillingDay))
+	add(fsm.FieldNote, "note=none", formatUnlessZero("note=%q", r.Note))
+	return cmp.Or(strings.Join(parts, " "), "ignored") + event
+}
+
+// describeException lists the values of an exception, each with the given prefix.
+func describeException(prefix string, s policy.Size, expiresAt clock.Millis) (values []string) {
+	for _, v := range [...]string{
+		formatUnlessZero("unlimited=%t", s.Unlimited), formatUnlessZero("limit=%d", s.Limit), formatUnlessZero("burst=%d", s.Burst),
+		formatUnlessZero("weight=%g", float64(s.Weight)/float64(fair.One)), formatUnlessZero("expires=%s", describeEnd(expiresAt, 0)),
+	} {
+		if v != "" {
+			values = append(values, prefix+v)
+		}
+	}
+	return values
+}
+
+// formatUnlessZero formats v, but returns "" if v is zero.
+func formatUnlessZero[T comparable](format string, v T) string {
+	var zero T
+	if v == zero {
+		return ""
+	}
+	return fmt.Sprintf(format, v)
+}
+
+// describeEnd formats the end of a block or a limit, which is after the given duration if that is not 0,
+// and otherwise at the given time. It returns "" if both are 0.
+func describeEnd(at, after clock.Millis) string {
+	switch {
+	case after != 0:
+		return (time.Duration(min(after, math.MaxInt64/clock.Millis(time.Millisecond))) * time.Millisecond).String()
+	case at == fsm.Forever:
+		return "forever"
+	case at != 0:
+		return time.UnixMilli(int64(at)).UTC().Format(time.RFC3339)
+	}
+	return ""
+}
