@@ -65,11 +65,12 @@ func joinDecisions(a, b strategy.Decision) strategy.Decision {
 	d := strategy.Combine(strategy.All, []strategy.Decision{a, b}).Decision()
 	for _, x := range [...]*strategy.Decision{&a, &b} {
 		switch {
-		case x.Allowed || x.Reason != strategy.ReasonBlocked || d.Reason == strategy.ReasonBlocked:
+		case x.Allowed || !strategy.PropertiesOf(x.Reason).IsBlock:
+		case strategy.PropertiesOf(d.Reason).IsBlock:
 		case d.Reason.WaitingNeverHelps(d.RetryAfter != 0):
 			d = *x
 		default: // The retry must also wait for the other limit.
-			d.Reason, d.Contract, d.Window = strategy.ReasonBlocked, strategy.Deviation{}, ""
+			d.Reason, d.Contract, d.Window = x.Reason, strategy.Deviation{}, ""
 		}
 	}
 	if least := min(a.Remaining, b.Remaining); least < d.Remaining {

@@ -119,7 +119,8 @@ func (m *Machine) Forecast(name, key string, cost int64, requested policy.Reques
 // forecastLimit implements Forecast for one policy, without its windows.
 func (m *Machine) forecastLimit(p *policyState, k *resolvedKey, cost int64, now clock.Millis) strategy.Forecast {
 	d := m.peekLimit(p, k.key, k.requested, now)
-	if p.rate != nil && d.Reason != strategy.ReasonBlocked && (!d.Overflow || p.Overflow() != policy.Deny) {
+	isDeniedWhateverUsage := strategy.PropertiesOf(d.Reason).IsBlock || (d.Overflow && p.Overflow() == policy.Deny)
+	if p.rate != nil && !isDeniedWhateverUsage {
 		if k.held != nil {
 			return m.homes.forecast(p, k, cost, now)
 		}

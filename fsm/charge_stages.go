@@ -449,7 +449,7 @@ func (c *charging) completeDecisions() {
 			completeBalanceDecision(&x.Decision, c.now)
 		}
 		if x.isBlocked() {
-			markBlocked(&x.Decision, x.limit.blockedUntil, c.timeOf(x))
+			markBlocked(&x.Decision, x.limit.blockReason, x.limit.blockedUntil, c.timeOf(x))
 		}
 	}
 }
@@ -496,7 +496,7 @@ func (c *charging) beginBlocks() {
 		if until == 0 {
 			continue
 		}
-		markBlocked(&x.Decision, until, c.timeOf(x))
+		markBlocked(&x.Decision, strategy.ReasonBlocked, until, c.timeOf(x))
 		if p.hasUnspentLeases() { // Holders may have credits from before the policy said blockFor.
 			c.m.keyCounterOf(p).limitChanged(p, x.key, &c.m.plainKey(p, x.key).limit)
 		}

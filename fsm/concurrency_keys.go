@@ -35,7 +35,7 @@ func (e *concurrencyEngine) isBlocked(p *policyState, key string, c *sharedLimit
 	if p.inherited {
 		return c != nil && c.fromParent.blocked
 	}
-	return p.Guard.PerKey && e.m.keys.blockedUntil(p, []byte(key), now) != 0
+	return p.Guard.PerKey && e.m.keys.isBlocked(p, []byte(key), now)
 }
 
 // configOf returns the concurrency settings of a key, with the key's own limit as their bounds. c
@@ -134,7 +134,7 @@ func (e *concurrencyEngine) describe(p *policyState, k *resolvedKey, now clock.M
 		d.Allowed, d.Reason, d.RetryAfter = false, strategy.ReasonLimit, max(1, int64(p.guard.limiter.LastRTT()))
 	}
 	if s.BlockedUntil != 0 {
-		markBlocked(&s.Decision, s.BlockedUntil, now)
+		markBlocked(&s.Decision, k.limit.blockReason, s.BlockedUntil, now)
 	}
 }
 

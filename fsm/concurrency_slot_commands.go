@@ -199,8 +199,8 @@ func (e *concurrencyEngine) takeSlot(p *policyState, c admitView) Result {
 	a := &Admission{Decision: strategy.Decision{
 		Allowed: true, Limit: limit, Remaining: max(0, e.freePermits(p, key)-1), ResetAt: int64(e.m.now),
 	}}
-	if until := e.m.keys.blockedUntil(p, c.key, e.m.now); until != 0 {
-		markBlocked(&a.Decision, until, e.m.now)
+	if l := e.m.keys.limitOf(p, c.key, policy.Requested{}, e.m.now); l.blockedUntil != 0 {
+		markBlocked(&a.Decision, l.blockReason, l.blockedUntil, e.m.now)
 		a.Axis = AxisConcurrency
 		if p.Strategy != "" {
 			a.Axis = AxisRate

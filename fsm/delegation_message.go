@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // The messages about delegations travel in a region's exchanges. The root ignores them in an exchange that a later one has
@@ -167,7 +168,7 @@ func (s *keyState) resolveLimit(p *policyState, key []byte, requested policy.Req
 	}
 	l := p.limitWithRecord(key, cmp.Or(s.record, &KeyRecord{}), requested, now)
 	if p.BlockFor > 0 && now < s.penalty.until {
-		l.blockedUntil = max(l.blockedUntil, s.penalty.until)
+		l.addBlock(strategy.ReasonBlocked, s.penalty.until)
 	}
 	return l
 }

@@ -39,6 +39,8 @@ type keyLimit struct {
 	// billingDay is KeyRecord.BillingDay.
 	billingDay int
 	source     LimitSource
+	// blockReason is the reason with which a blocked key is denied. Its property IsBlock is true.
+	blockReason strategy.Reason
 	// ignoresPlans is true if the key's record determines the Size, whichever plan a request names.
 	ignoresPlans bool
 }
@@ -50,7 +52,7 @@ func (e *keyEngine) limitOf(p *policyState, key []byte, requested policy.Request
 		return p.limitWithoutRecord(key, requested)
 	}
 	l := p.limitWithRecord(key, new(e.stored(e.recordOwnerOf(p), key).unpack()), requested, now)
-	l.blockedUntil = max(l.blockedUntil, e.m.penalties.blockedUntil(p, key, now))
+	l.addBlock(strategy.ReasonBlocked, e.m.penalties.blockedUntil(p, key, now))
 	return l
 }
 
@@ -70,7 +72,7 @@ func (p *policyState) limitWithRecord(key []byte, r *KeyRecord, requested policy
 	}
 	l.applyException(p, r.Size, r.ExpiresAt, now)
 	if now < r.BlockedUntil {
-		l.blockedUntil = r.BlockedUntil
+		l.addBlock(strategy.ReasonBlocked, r.BlockedUntil)
 	}
 	return l
 }
@@ -116,17 +118,17 @@ func (l *keyLimit) credits(p *policyState) escrow.Credits {
 	return l.CreditsOr(p.Limit)
 }
 
-// blockedUntil returns the end of a key's block, or 0 if the key is not blocked at now. It may run
+// addBlock denies the key with the given reason before until, on the cluster clock, unless it has a block that lasts as long.
+func (l *keyLimit) addBlock(reason strategy.Reason, until clock.Millis) {
+	if until > l.blockedUntil {
+		l.blockedUntil, l.blockReason = until, reason
+	}
+}
+
+// isBlocked reports whether a key is blocked at now for a request that names no plan. It may run
 // concurrently with itself.
-func (e *keyEngine) blockedUntil(p *policyState, key []byte, now clock.Millis) clock.Millis {
-	if p.keyRecords == 0 && p.BlockFor == 0 {
-		return 0
-	}
-	until := e.m.penalties.blockedUntil(p, key, now)
-	if end := e.stored(p, key).unpack().BlockedUntil; now < end {
-		return max(until, end)
-	}
-	return until
+func (e *keyEngine) isBlocked(p *policyState, key []byte, now clock.Millis) bool {
+	return e.limitOf(p, key, policy.Requested{}, now).blockedUntil != 0
 }
 
 // blockedRetry is the retry time that the ThrottleKit contract reports for a denial without an end, in ms.
@@ -135,14 +137,14 @@ const blockedRetry = 60_000
 
 // markBlocked turns d, the decision that a key would get at now if it were not blocked, into the denial
 // for a block that ends at until. A retry must also wait for the key's limit.
-func markBlocked(d *strategy.Decision, until, now clock.Millis) {
+func markBlocked(d *strategy.Decision, reason strategy.Reason, until, now clock.Millis) {
 	if until == Forever {
-		*d = strategy.Decision{Reason: strategy.ReasonBlocked, Limit: d.Limit, ResetAt: int64(now) + blockedRetry, RetryAfter: blockedRetry}
+		*d = strategy.Decision{Reason: reason, Limit: d.Limit, ResetAt: int64(now) + blockedRetry, RetryAfter: blockedRetry}
 		d.CorrectRetryAfter(0)
 		return
 	}
 	retry := max(d.RetryAfter, int64(until-now))
-	*d = strategy.Decision{Reason: strategy.ReasonBlocked, Limit: d.Limit, ResetAt: int64(now) + retry, RetryAfter: retry}
+	*d = strategy.Decision{Reason: reason, Limit: d.Limit, ResetAt: int64(now) + retry, RetryAfter: retry}
 }
 
 // MatchPattern completes requested for a request under the named policy. key is the stored form or the IPv6 prefix of wholeKey,

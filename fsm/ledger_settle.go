@@ -152,7 +152,7 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 		a.need, a.want = 0, 0
 		defer refuseLease(a, resp, err)
 	}
-	if e.m.keys.blockedUntil(p, a.key, e.m.now) != 0 && !mutant.Active(mutant.LeaseIgnoresBlock) {
+	if e.m.keys.isBlocked(p, a.key, e.m.now) && !mutant.Active(mutant.LeaseIgnoresBlock) {
 		// The holder may report and return credits, but gets no more, and must stop spending.
 		a.need, a.want = 0, 0
 		defer func() { resp.TTL, resp.Left, resp.Remaining = 0, 0, 0 }()
