@@ -83,15 +83,15 @@ func (l *Limiter) cachePolicyError(err error, now clock.Nanos) {
 	}
 }
 
-// errorDecision returns the Decision for a request for key that failed with err, and counts it. The
-// fail policy decides if err wraps ErrUnavailable and the key is not known to be blocked. Otherwise the
-// request is denied, except in shadow mode.
-func (l *Limiter) errorDecision(key string, err error) Decision {
+// errorDecision returns the Decision for a request with the given key and plan that failed with err, and
+// counts it. The fail policy decides if err wraps ErrUnavailable and the key is not known to be blocked.
+// Otherwise the request is denied, except in shadow mode.
+func (l *Limiter) errorDecision(key, plan string, err error) Decision {
 	if !errors.Is(err, ErrUnavailable) {
 		return l.recordDenial(Decision{Unenforced: l.edge.shadowCovers(l.policy, err)})
 	}
 	k, now := l.keys.find(key), l.edge.now()
-	if block := k.findBlock(now); block != nil {
+	if block := k.findBlock(now, plan); block != nil {
 		return k.repeatDenial(block, now)
 	}
 	d := Decision{Source: FromFail, Reason: ReasonUnavailable, Unenforced: l.isInShadow(), RemainingIsEstimate: true}

@@ -69,6 +69,9 @@ func (d *Decision) waitingNeverHelps() bool {
 	return d.Reason.WaitingNeverHelps(d.RetryAfter != 0)
 }
 
+// properties returns the properties of the reason of d.
+func (d *Decision) properties() *strategy.ReasonProperties { return strategy.PropertiesOf(d.Reason) }
+
 // A Reason says why a request was refused. Its String method returns a name such as "LIMIT".
 type Reason = strategy.Reason
 

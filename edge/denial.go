@@ -33,15 +33,24 @@ type cachedDenial struct {
 	sentAt, receivedAt clock.Nanos
 }
 
+// appliesToPlan reports whether c may answer a request that names the given plan.
+func (c *cachedDenial) appliesToPlan(plan string) bool {
+	return c.plan == plan || c.properties().CachedForAllPlans
+}
+
+// hasSameWait reports whether a request for n units, which are at least c.cost, has the same time to wait as c.
+func (c *cachedDenial) hasSameWait(n int64) bool {
+	return n <= c.cost || (c.coversMore && n <= c.Limit)
+}
+
 // isCacheable reports whether the edge may repeat the denial d. It may not if the request could not
 // wait for a recall: such a denial has a retry time of at most escrow.RecallTimeout, but the
-// credits are usually returned much sooner. A denial with ReasonReserved can end at any time, by a
-// settlement of which the edge does not learn.
+// credits are usually returned much sooner.
 func isCacheable(d *Decision) bool {
-	if d.Reason == ReasonReserved {
+	if d.properties().HeldElsewhere && d.RetryAfter <= time.Duration(escrow.RecallTimeout)*time.Millisecond {
 		return false
 	}
-	return d.Reason != ReasonLeasedElsewhere || d.RetryAfter > time.Duration(escrow.RecallTimeout)*time.Millisecond
+	return !d.properties().NeverCached
 }
 
 // findDenial returns the cached denial that applies to a request for n units with the given plan at time
@@ -51,35 +60,42 @@ func (k *Key) findDenial(at clock.Nanos, n int64, plan string) *cachedDenial {
 		return nil
 	}
 	c := k.denial.Load()
-	if c == nil || n < c.cost && !mutant.Active(mutant.DenialAnyCost) {
+	if c == nil || !c.appliesToPlan(plan) {
+		return nil
+	}
+	if n < c.cost && !mutant.Active(mutant.DenialAnyCost) {
 		return nil
 	}
 	age := at - c.sentAt
 	isFresh := age < maxCacheAge && !c.onlyInOutage && !k.limiter.changedSince(k.name, c.sentAt)
+	isValid := isFresh || (c.properties().CachedInOutage && k.edge.unreachable.Load())
 	switch {
-	case c.Reason == ReasonBlocked && (isFresh || k.edge.unreachable.Load()):
-		return k.findBlock(at)
-	case c.Reason == ReasonBlocked, c.plan != plan:
+	case c.properties().IsBlock && isValid:
+		return k.findBlock(at, plan)
+	case c.properties().IsBlock:
 		return nil
-	case c.waitingNeverHelps() && isFresh, c.Reason == ReasonInsufficientBalance && k.edge.unreachable.Load():
+	case c.waitingNeverHelps() && isValid:
 		return c
-	case age >= clock.Nanos(c.RetryAfter), n > c.cost && (!c.coversMore || n > c.Limit):
+	case age >= clock.Nanos(c.RetryAfter), !c.hasSameWait(n):
 		return nil
-	case isFresh, c.Reason == ReasonLimit && k.edge.unreachable.Load(), mutant.Active(mutant.DenialKept):
-		// An outage does not lift a limit that is known to be used up, even under FailOpen.
+	case isValid, mutant.Active(mutant.DenialKept):
 		return c
 	}
 	return nil
 }
 
 // findBlock returns the cached denial, however old it is, if it says that the key is still blocked at time
-// at. Otherwise it returns nil. k may be nil.
-func (k *Key) findBlock(at clock.Nanos) *cachedDenial {
+// at for a request with the given plan. Otherwise it returns nil. k may be nil.
+func (k *Key) findBlock(at clock.Nanos, plan string) *cachedDenial {
 	if k == nil {
 		return nil
 	}
 	c := k.denial.Load()
-	if c == nil || c.Reason != ReasonBlocked || c.RetryAfter > 0 && at-c.sentAt >= clock.Nanos(c.RetryAfter) {
+	if c == nil || !c.properties().IsBlock {
+		return nil
+	}
+	hasEnded := c.RetryAfter > 0 && at-c.sentAt >= clock.Nanos(c.RetryAfter)
+	if hasEnded || !c.appliesToPlan(plan) {
 		return nil
 	}
 	return c
@@ -95,7 +111,7 @@ func (k *Key) repeatDenial(c *cachedDenial, at clock.Nanos) Decision {
 			d.Remaining = min(d.Remaining, local.Remaining)
 		}
 	}
-	if c.Reason != ReasonBlocked && k.repeated.Load() != c {
+	if !c.properties().IsBlock && k.repeated.Load() != c {
 		k.repeated.Store(c)
 	}
 	return k.refuse(d)

@@ -207,8 +207,8 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) Decision {
 		}
 	}
 	reason := k.requestMissedCredits(at, n)
-	if reason == ReasonUnavailable && (e.unreachable.Load() || k.parentUnreachable.Load()) {
-		return l.errorDecision(k.name, ErrUnavailable)
+	if isOutage := e.unreachable.Load() || k.parentUnreachable.Load(); isOutage && reason.Undecided() {
+		return l.errorDecision(k.name, "", ErrUnavailable)
 	}
 	return k.refuse(Decision{Reason: reason, Source: FromCredits, Unenforced: l.isInShadow(), RemainingIsEstimate: true})
 }
@@ -225,8 +225,8 @@ func (k *Key) requestMissedCredits(at clock.Nanos, n int64) Reason {
 			wanted = 1
 		}
 	}
-	if k.findBlock(at) != nil {
-		reason = ReasonBlocked
+	if block := k.findBlock(at, ""); block != nil {
+		reason = block.Reason
 	}
 	if wanted > 0 && int64(at) >= k.leaseAfter.Load() {
 		k.recordMiss(wanted)

@@ -141,11 +141,13 @@ func (m *Meter) decideDebit(ctx context.Context, callersKey, plan string, n int6
 	if s[0].wouldDeny() {
 		s[0].Cost = 1
 	}
-	// Under a leaky bucket, a caller with a later deadline might be admitted.
-	s.recordDecisions(earliestDecisionAt(res, at), !res.NoCache && s[0].Reason != ReasonTooLarge && !l.paces.Load())
+	// The cached denial will answer every debit. That would be wrong if only this cost is too large, and under a leaky bucket,
+	// where a caller with a later deadline might be admitted.
+	deniesAllDebits := s[0].Reason != ReasonTooLarge && !l.paces.Load()
+	s.recordDecisions(earliestDecisionAt(res, at), deniesAllDebits && !res.NoCache)
 	if !m.edge.awaitTurn(ctx, delayOf(res)) { // The tokens were counted, so they must not become pending.
 		err := cmp.Or(ctx.Err(), ErrClosed)
-		return l.errorDecision(key, err), fmt.Errorf("debit under policy %q: %w", abbreviate(l.policy), err)
+		return l.errorDecision(key, plan, err), fmt.Errorf("debit under policy %q: %w", abbreviate(l.policy), err)
 	}
 	return s[0].Decision, nil
 }
@@ -191,7 +193,7 @@ func (m *Meter) recordResult(key string, res *tkcoordv1.BatchResult) Decision {
 // debit was not sent. If the fail policy or shadow mode admits the tokens, they become pending.
 func (m *Meter) fail(callersKey, plan string, n int64, call *item, err error) (Decision, error) {
 	key := keyName(callersKey)
-	d := m.limiter.errorDecision(key, err)
+	d := m.limiter.errorDecision(key, plan, err)
 	unconfirmed := call != nil && m.edge.decider.retain(call, d.Allowed)
 	if d.Allowed && !errors.Is(err, ErrInvalid) && !errors.Is(err, ErrUnknownPlan) {
 		m.mu.Lock()

@@ -63,7 +63,10 @@ func (k *Key) includeLease(d *Decision, plan string, sentAt clock.Nanos) {
 	k.edge.mu.Lock()
 	defer k.edge.mu.Unlock()
 	lease := k.lease.Load()
-	if lease == nil || !k.leaseCountsIn(d, k.edge.now()) || d.wouldDeny() && d.Reason != ReasonLeasedElsewhere {
+	if lease == nil || !k.leaseCountsIn(d, k.edge.now()) {
+		return
+	}
+	if d.wouldDeny() && !d.properties().HeldElsewhere { // The credits of this edge cannot reverse the denial.
 		return
 	}
 	unreported := int64(lease.Used() - k.reportInFlight.In(lease.Window()).Used)

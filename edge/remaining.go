@@ -71,7 +71,7 @@ func (k *Key) applyLeaseReading(l *escrow.Lease, r reading, age clock.Nanos) {
 // a lease and d.Remaining is not exact, correctRemaining therefore lowers d.Remaining to the estimate.
 func (l *Limiter) correctRemaining(key string, d *Decision, sentAt clock.Nanos) {
 	k := l.keys.find(key)
-	hasCount := d.Reason != ReasonBlocked && !d.Reason.Undecided() && d.ResetAt.UnixMilli() > 0
+	hasCount := !d.properties().IsBlock && !d.Reason.Undecided() && d.ResetAt.UnixMilli() > 0
 	if k == nil || !hasCount {
 		return
 	}

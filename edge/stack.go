@@ -115,7 +115,7 @@ func (c *charge) isDenied() bool {
 
 // fail records that the part has failed with err.
 func (c *charge) fail(err error) {
-	c.Decision = c.Limiter.errorDecision(c.Key, err)
+	c.Decision = c.Limiter.errorDecision(c.Key, c.Plan, err)
 	c.err = fmt.Errorf("check %q under policy %q: %w", abbreviate(c.Key), abbreviate(c.Limiter.policy), err)
 }
 

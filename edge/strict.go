@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // A request that the edge cannot decide from its credits is a strict check: the cluster decides it.
@@ -142,7 +143,8 @@ func earliestDecisionAt(res *tkcoordv1.BatchResult, sentAt clock.Nanos) clock.Na
 func (l *Limiter) decodeDecision(res *tkcoordv1.ChargeResponse, i int, d *throttlekitv1.Decision) Decision {
 	window := l.windowMillis.Load()
 	if i < len(res.Policies) {
-		window = res.Policies[i].DescribedWindowMs(!d.GetAllowed() && Reason(d.GetReason()) == ReasonLimit, d.GetFallback(), d.GetWindow())
+		isOverLimit := !d.GetAllowed() && strategy.PropertiesOf(Reason(d.GetReason())).LimitReached
+		window = res.Policies[i].DescribedWindowMs(isOverLimit, d.GetFallback(), d.GetWindow())
 		storeIfChanged(&l.windowMillis, res.Policies[i].GetWindowMs())
 		storeIfChanged(&l.refillMillis, min(res.Policies[i].GetRefillMs(), int64(escrow.MaxPeriod)))
 		setFlag(&l.strict, !res.Policies[i].GetLeasable())
@@ -189,7 +191,8 @@ func (s stack) countDecisions(sentAt clock.Nanos, cache bool) {
 		switch c := &s[i]; {
 		case !c.Allowed || admitted && c.wouldDeny():
 			c.decidedAt = sentAt
-			if cache && isCacheable(&c.Decision) || c.Reason == ReasonBlocked {
+			// A block is kept even if denials may not be cached, so that the fail policy does not lift it.
+			if c.properties().IsBlock || (cache && isCacheable(&c.Decision)) {
 				s.cacheDenial(c, i == binding, !cache)
 			}
 			c.Decision = c.Limiter.recordDenial(c.Decision)
@@ -215,13 +218,13 @@ func (s stack) correctRemaining(sentAt clock.Nanos) {
 func (s stack) cacheDenial(c *charge, isBinding, onlyInOutage bool) {
 	e := c.Limiter.edge
 	denial := &cachedDenial{
-		Decision: c.Decision, cost: s.costOf(c), coversMore: c.Reason == ReasonLimit && c.Limiter.windowMillis.Load() > 0, plan: c.Plan,
-		onlyInOutage: onlyInOutage, sentAt: c.decidedAt, receivedAt: e.now(),
+		Decision: c.Decision, cost: s.costOf(c), coversMore: c.properties().LimitReached && c.Limiter.windowMillis.Load() > 0,
+		plan: c.Plan, onlyInOutage: onlyInOutage, sentAt: c.decidedAt, receivedAt: e.now(),
 	}
 	if isBinding {
 		denial.stack = s.fingerprint()
 	}
-	if c.Reason == ReasonBlocked {
+	if c.properties().IsBlock {
 		denial.cost = 1
 	}
 	e.addKey(c.Limiter, c.Key).denial.Store(denial)

@@ -169,13 +169,13 @@ type waitEstimate struct {
 func newWaitEstimate(d *Decision, paces bool, now clock.Nanos) waitEstimate {
 	retryAt := now + clock.Nanos(max(d.RetryAfter, time.Millisecond))
 	estimate := waitEstimate{retryAt: retryAt, passAt: retryAt, limit: d.Limit}
-	switch d.Reason {
-	case ReasonLimit:
+	switch {
+	case d.properties().LimitReached:
 		estimate.period = clock.Nanos(cmp.Or(d.Window, d.ResetAfter))
 		if paces { // The request's turn comes when the bucket is empty.
 			estimate.passAt = max(retryAt, now+clock.Nanos(d.ResetAfter))
 		}
-	case ReasonLeasedElsewhere: // The holder may return its credits at any time.
+	case d.properties().HeldElsewhere: // The holder may return its credits at any time.
 		estimate.retryAt, estimate.passAt = min(retryAt, now+maxCacheAge), now
 	}
 	return estimate

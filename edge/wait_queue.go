@@ -257,7 +257,7 @@ func (l *Limiter) recordWaitDenial(key string, d *Decision, earlier int) {
 	switch {
 	case d.Reason == ReasonReserved:
 		k.contendedUntil.Store(int64(now + clock.Nanos(d.ResetAfter) + clock.Nanos(l.period())*clock.NanosPerMilli))
-	case d.Reason == ReasonLimit && earlier > 0 && l.paces.Load():
+	case d.properties().LimitReached && earlier > 0 && l.paces.Load():
 		// Another caller has taken the waiter's turn. If each later waiter had to find that out again, a distant edge would
 		// need three round trips for each admission.
 		k.contendedUntil.Store(int64(now) + int64(maxWaitPause))

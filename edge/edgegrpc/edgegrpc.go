@@ -15,6 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge/headers"
 	"github.com/tkcoord/tkcoord/edge/internal/middleware"
 	"github.com/tkcoord/tkcoord/edge/tenant"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -221,20 +222,10 @@ func (o *Options) applyDecision(ctx context.Context, method string, setHeader fu
 
 // denialStatus returns the status error for a denied call. The message has the retry delay too.
 func denialStatus(d edge.Decision) error {
-	message := fmt.Sprintf("rate limit exceeded; retry after %dms", headers.RetryAfterMillis(d))
-	switch {
-	case d.Reason == edge.ReasonTooLarge:
-		message = "the cost of the call exceeds the rate limit; a retry does not help"
-	case d.Reason == edge.ReasonBlocked && d.RetryAfter == 0:
-		message = "the caller is blocked; a retry does not help"
-	case d.Reason == edge.ReasonBlocked:
-		message = fmt.Sprintf("the caller is blocked; retry after %dms", headers.RetryAfterMillis(d))
-	case d.Reason == edge.ReasonInsufficientBalance:
-		message = "the caller's balance does not cover the call; a retry does not help"
-	case d.Reason == edge.ReasonBelowPrice:
-		message = "the value of the call is below its price; a retry does not help"
-	case d.Reason.WaitingNeverHelps(d.RetryAfter != 0):
-		message = "the call is denied until an operator acts; a retry does not help"
+	cause := strategy.PropertiesOf(d.Reason).Message
+	message := fmt.Sprintf("%s; retry after %dms", cmp.Or(cause, "rate limit exceeded"), headers.RetryAfterMillis(d))
+	if d.Reason.WaitingNeverHelps(d.RetryAfter != 0) {
+		message = cmp.Or(cause, "the call is denied until an operator acts") + "; a retry does not help"
 	}
 	return refusalStatus(status.New(codes.ResourceExhausted, message), d)
 }
