@@ -54,7 +54,7 @@ func ExplainPendingHome(region string) string {
 // ExplainUndecidedKey changes the status of a key to say that the cluster does not decide its requests, for
 // the reason why. A block and shadow mode need no decision, so it leaves the status of such a key alone.
 func ExplainUndecidedKey(s *tkcoordv1.KeyStatus, why string) {
-	if s.Unenforced || strategy.Reason(s.Reason) == strategy.ReasonBlocked {
+	if s.Unenforced || strategy.PropertiesOf(strategy.Reason(s.Reason)).IsBlock {
 		return
 	}
 	const undecided = "Requests are not decided at present, and the fail mode applies to them: "
@@ -66,10 +66,15 @@ func ExplainUndecidedKey(s *tkcoordv1.KeyStatus, why string) {
 	s.Explanation = undecided + why + ". The key itself is within its limit."
 }
 
+// IsKeyBlocked reports whether the key of s is denied whatever its usage is, or would be without shadow mode.
+func IsKeyBlocked(s *tkcoordv1.KeyStatus) bool {
+	return s.Record.GetBlocked() || s.BlockedUntilMs != 0 || strategy.PropertiesOf(strategy.Reason(s.Reason)).IsBlock
+}
+
 // bindingWindow returns the status of the window that determines the decision in s, or nil if the policy's
 // own limit or a block of the whole key does.
 func bindingWindow(s *tkcoordv1.KeyStatus) (binding *tkcoordv1.KeyStatus) {
-	if s.Record.GetBlocked() || s.BlockedUntilMs != 0 {
+	if IsKeyBlocked(s) {
 		return nil
 	}
 	for _, w := range s.Windows {

@@ -1,8 +1,13 @@
 package wire
 
 import (
+	"strings"
 	"testing"
 	"time"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 func TestFormatWait(t *testing.T) {
@@ -14,6 +19,19 @@ func TestFormatWait(t *testing.T) {
 	} {
 		if got := formatWait(wait.Milliseconds()); got != want {
 			t.Errorf("formatWait(%v) = %q, want %q", wait, got, want)
+		}
+	}
+}
+
+// The explanation of a key has a sentence for each reason with which a policy denies. It only names an unknown reason.
+func TestEveryDenialIsExplained(t *testing.T) {
+	for r := strategy.ReasonNone + 1; r <= strategy.NumReasons; r++ {
+		if p := strategy.PropertiesOf(r); p.Undecided || p.PrecedesPolicy {
+			continue
+		}
+		text := explainDecision(&tkcoordv1.KeyStatus{Reason: throttlekitv1.Reason(r)}, false)
+		if isOnlyNamed := strings.Contains(text, "the reason "+r.String()); isOnlyNamed != (r == strategy.NumReasons) {
+			t.Errorf("%v is explained as %q: each known reason needs a case in explainDecision", r, text)
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package console
 
 import (
+	"cmp"
 	"fmt"
 	"html/template"
 	"math"
@@ -143,20 +144,8 @@ func joinWithOr(words []string) string {
 	return strings.Join(words[:last], ", ") + " or " + words[last]
 }
 
-var reasonTexts = map[strategy.Reason]string{
-	strategy.ReasonNone: "No reason reported", strategy.ReasonLimit: "Limit reached", strategy.ReasonTooLarge: "Cost above the limit",
-	strategy.ReasonTooManyKeys: "Too many keys", strategy.ReasonLeasedElsewhere: "Leased elsewhere",
-	strategy.ReasonFairShare: "Fair share used", strategy.ReasonRecovering: "Recovery hold",
-	strategy.ReasonUnavailable: "Cluster unavailable", strategy.ReasonOverloaded: "Cluster overloaded",
-	strategy.ReasonBlocked: "Key blocked", strategy.ReasonReserved: "Held by reservations",
-	strategy.ReasonInsufficientBalance: "Insufficient balance", strategy.ReasonBelowPrice: "Value below the price",
-}
-
 func describeReason(r strategy.Reason) string {
-	if text, ok := reasonTexts[r]; ok {
-		return text
-	}
-	return r.String()
+	return cmp.Or(strategy.PropertiesOf(r).Title, r.String())
 }
 
 // A meter is a horizontal bar with a solid part and a lighter part after it. The widths are percentages.

@@ -6,6 +6,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // The cluster keeps no history of single keys. The page of a key therefore carries an earlier sample of the key
@@ -55,7 +56,7 @@ type forecast struct {
 // forecastKey extrapolates the usage of a key under the limit p.
 func forecastKey(p *policy.Policy, s *tkcoordv1.KeyStatus, earlier sample) forecast {
 	switch {
-	case s.Unlimited || s.InFlight || s.Record.GetBlocked() || s.BlockedUntilMs > 0:
+	case s.Unlimited || s.InFlight || wire.IsKeyBlocked(s):
 		return forecast{}
 	case s.Remaining <= 0:
 		return forecast{Headline: "Used up", Detail: "Nothing remains at the moment.", RunsOut: true}

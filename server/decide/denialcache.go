@@ -62,8 +62,8 @@ func (q *request) isCacheable() bool {
 // countsTowardsBlock reports whether a home may have counted the refusal of q, with the given decisions, as an attempt under a policy
 // with blockFor. A cache would hide the repetitions of q from the home. q.isKnown must be true.
 func (q *request) countsTowardsBlock(decisions []strategy.Decision) bool {
-	isForHalf := func(x strategy.Decision) bool { return x.Reason == strategy.ReasonLeasedElsewhere && !x.Fallback }
-	isBlocked := func(x strategy.Decision) bool { return x.Reason == strategy.ReasonBlocked }
+	isForHalf := func(x strategy.Decision) bool { return strategy.PropertiesOf(x.Reason).HeldElsewhere && !x.Fallback }
+	isBlocked := func(x strategy.Decision) bool { return strategy.PropertiesOf(x.Reason).IsBlock }
 	return slices.ContainsFunc(decisions, isForHalf) && !slices.ContainsFunc(decisions, isBlocked) &&
 		q.some(func(i int) bool { return q.isDelegable(i) && q.policies[i].BlockFor > 0 })
 }
@@ -92,27 +92,36 @@ func (d *Decider) repeatDenial(q *request, key cacheKey) (Result, bool) {
 	return denial, ok
 }
 
+// isProvisional reports whether the next request like q may get another decision for the part with the index i than res has.
+func (q *request) isProvisional(res *Result, i int) bool {
+	reason := strategy.PropertiesOf(res.Decisions[i].Reason)
+	if reason.Undecided || reason.NeverCached {
+		return true
+	}
+	if q.Parts[i].Cost != 0 {
+		return false
+	}
+	hasLeases := len(res.Balances) > 0 && res.Balances[i].Leased > 0
+	if reason.HeldElsewhere || hasLeases {
+		return true // The denial has started a recall, and may be over in a moment.
+	}
+	// A part without a cost begins no block. If its denial were cached, it would also answer
+	// the next request with a cost, which must reach the log to begin that block.
+	return reason.LimitReached && q.policies[i].BlockFor > 0
+}
+
 // updateCache records the owner's result for q.
 func (d *Decider) updateCache(q *request, key cacheKey, res *Result) {
-	isProvisional := func(i int) bool {
-		x, isTest := &res.Decisions[i], q.Parts[i].Cost == 0
-		switch {
-		case x.Reason.Undecided(), x.Reason == strategy.ReasonReserved: // A settlement at any node can end the denial at once.
-			return true
-		case isTest && (x.Reason == strategy.ReasonLeasedElsewhere || len(res.Balances) > 0 && res.Balances[i].Leased > 0):
-			return true // The denial has started a recall, and may be over in a moment.
-		}
-		// A part without a cost begins no block. If its denial were cached, it would also answer
-		// the next request with a cost, which must reach the log to begin that block.
-		return isTest && x.Reason == strategy.ReasonLimit && q.policies[i].BlockFor > 0
-	}
 	// A request that shadow mode has allowed counts as a denial if it has charged nothing.
 	isCharged := q.admits(res.Decisions) && q.some(func(i int) bool { return !res.Decisions[i].WouldDeny() })
 	switch {
 	case q.Mode == fsm.ModeTest:
 	case isCharged || q.some(q.owesCost):
 		d.denials.forget(q.Parts)
-	case !key.sent.IsZero() && res.Wait == nil && !q.some(isProvisional) && !q.countsTowardsBlock(res.Decisions):
+	case key.sent.IsZero(): // The request is not cacheable.
+	case res.Wait != nil: // The recall for which the request could not wait may reverse the denial.
+	case q.some(func(i int) bool { return q.isProvisional(res, i) }), q.countsTowardsBlock(res.Decisions):
+	default:
 		d.denials.record(q, key, res, time.Now())
 	}
 }
@@ -213,10 +222,10 @@ func (c *denialCache) record(q *request, key cacheKey, res *Result, received tim
 // highestEquivalentCost returns the highest cost that a policy with windows denies with the same
 // reason and retry time as in d, which is its denial of cost.
 func highestEquivalentCost(d *strategy.Decision, cost int64) int64 {
-	switch d.Reason {
-	case strategy.ReasonLimit:
+	switch reason := strategy.PropertiesOf(d.Reason); {
+	case reason.LimitReached:
 		return max(cost, d.Limit)
-	case strategy.ReasonTooLarge, strategy.ReasonBlocked, strategy.ReasonInsufficientBalance:
+	case reason.ExceedsCapacity, reason.IsBlock:
 		return strategy.MaxCost
 	}
 	return cost

@@ -106,7 +106,7 @@ func (d *Decider) denyAtHome(q *request, err error) (Result, error) {
 	}
 	decisions := d.undecidedParts(q, NoAnswer)
 	for i, denial := range denials {
-		if err == nil || q.Mode == fsm.ModeEach || denial.Reason != strategy.ReasonLeasedElsewhere {
+		if err == nil || q.Mode == fsm.ModeEach || !strategy.PropertiesOf(denial.Reason).HeldElsewhere {
 			decisions[i] = denial
 		}
 	}

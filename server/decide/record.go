@@ -45,7 +45,7 @@ func explains(part *strategy.Decision, whole strategy.StackDecision) bool {
 func (d *Decider) recordPart(ctx context.Context, q *request, res *Result, i int, took time.Duration) {
 	part, p, decision := &q.Parts[i], q.policies[i].Policy, res.Decisions[i]
 	switch {
-	case res.IsUndecided && (decision.Reason.Undecided() || decision.Reason == strategy.ReasonBlocked):
+	case res.IsUndecided && (decision.Reason.Undecided() || strategy.PropertiesOf(decision.Reason).IsBlock):
 		d.recorder.Outcome(ctx, p, part.Key, decision)
 	case decision.Reason.Undecided() && !decision.Unenforced: // Another part has denied the request.
 	case q.IsDebit():

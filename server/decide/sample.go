@@ -91,7 +91,8 @@ func (d *Decider) sampleRequest(q *request, decisions []strategy.Decision) {
 			return true
 		}
 		x := &decisions[i]
-		return x.Allowed || x.Fallback || x.Reason == strategy.ReasonLeasedElsewhere || x.Reason.Undecided()
+		isDecidedByLimit := !x.Fallback && !x.Reason.Undecided() && !strategy.PropertiesOf(x.Reason).HeldElsewhere
+		return x.Allowed || !isDecidedByLimit
 	}
 	by := paidByCharge
 	if q.Reservation != nil {

@@ -142,7 +142,7 @@ func (d *Decider) keepBlocks(q *request, decisions []strategy.Decision) (err err
 			switch tested, failure := m.Test(&test, now); {
 			case errors.Is(failure, fsm.ErrUnknownPlan):
 				err = failure
-			case failure == nil && tested[0].Reason == strategy.ReasonBlocked && !tested[0].Allowed:
+			case failure == nil && !tested[0].Allowed && strategy.PropertiesOf(tested[0].Reason).IsBlock:
 				decisions[i] = tested[0]
 			}
 		}

@@ -81,8 +81,8 @@ func (r *rule) reportedLimit(key string, d *strategy.Decision) *envoyv1.Limit {
 		perPeriod, _ := fallback.LimitsOf(key, policy.Requested{Plan: r.Plan})
 		return wireLimit(r.Name, perPeriod, descriptor.Period(fallback.Policy))
 	}
-	// With these reasons, a limit of 0 is the key's own.
-	hasNoLimit := d.Limit == 0 && d.Reason != strategy.ReasonTooLarge && d.Reason != strategy.ReasonInsufficientBalance
+	// If the cost exceeds the key's capacity, a limit of 0 is the key's own.
+	hasNoLimit := d.Limit == 0 && !strategy.PropertiesOf(d.Reason).ExceedsCapacity
 	if r.Counter == nil || r.Counter.Kind == policy.FairShare || hasNoLimit { // A fair share's decisions have the tenant's share.
 		return r.limit
 	}

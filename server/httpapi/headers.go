@@ -21,7 +21,7 @@ func (s *Server) setLimitHeaders(ctx context.Context, policy string, decision st
 	if d.ResetAtMs != 0 {
 		resetAt = time.UnixMilli(d.ResetAtMs)
 	}
-	isOverLimit := !d.Allowed && decision.Reason == strategy.ReasonLimit
+	isOverLimit := !d.Allowed && strategy.PropertiesOf(decision.Reason).LimitReached
 	window := s.cfg.Services.TraitsOf(policy).DescribedWindowMs(isOverLimit, d.Fallback, d.Window)
 	fields := headers.Draft.Of(edge.Decision{
 		Allowed: d.Allowed, Unenforced: d.Unenforced, Limit: d.Limit, Remaining: d.Remaining, RemainingIsEstimate: d.RemainingIsEstimate,

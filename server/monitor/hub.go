@@ -110,7 +110,7 @@ func (h *Hub) RecordTraffic(t Traffic) {
 			continue
 		}
 		cause := DenialCause{Policy: t.Policy, Reason: strategy.Reason(reason)}
-		if cause.Reason != strategy.ReasonBlocked && !cause.Reason.Undecided() {
+		if !strategy.PropertiesOf(cause.Reason).IsBlock && !cause.Reason.Undecided() {
 			cause.Window = t.Window
 		}
 		h.deniedKeys.add(now, key, cause, n)

@@ -90,7 +90,7 @@ func (t *floodTable) noteDenials(call *Call, policies *catalog.Snapshot) {
 	}
 	for i := range c.charged.Decisions {
 		d, part := &c.charged.Decisions[i], &c.charge.Parts[i]
-		if d.Allowed || d.Reason != strategy.ReasonLimit {
+		if d.Allowed || !strategy.PropertiesOf(d.Reason).LimitReached {
 			continue
 		}
 		if p := policies.ByName[part.Policy]; p == nil || p.HasFixedWindows() {

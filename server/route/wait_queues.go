@@ -67,7 +67,7 @@ func (q *waitQueue) demandUntil(end clock.Millis) int64 {
 // postponeOnce turns x into a postponement if it is a denial by the limit, and the queue was not postponed in that window yet. Only
 // a postponement makes an edge stop leasing. An edge that takes all its units from leases would otherwise never get one.
 func (q *waitQueue) postponeOnce(x *strategy.Decision) {
-	if !x.Allowed && x.Reason == strategy.ReasonLimit && q.postponedIn != x.ResetAt {
+	if !x.Allowed && strategy.PropertiesOf(x.Reason).LimitReached && q.postponedIn != x.ResetAt {
 		x.Reason, x.RetryAfter = strategy.ReasonReserved, min(x.RetryAfter, int64(queueGrace/4))
 	}
 	if x.Reason == strategy.ReasonReserved {

@@ -159,8 +159,8 @@ func (r *Reader) parseJSON(line string, req *Request) error {
 	if needsMapping && (r.isJSONMessage(o) || o.isEnvoyConnection()) {
 		return errIgnored
 	}
-	if o.get("reason").Str == strategy.ReasonBelowPrice.String() {
-		return errIgnored // The SDK refused the request before any policy decided it.
+	if strategy.PropertiesOfName(o.get("reason").Str).PrecedesPolicy {
+		return errIgnored
 	}
 	at := o.get(timeMembers...)
 	if !at.Exists() {

@@ -56,10 +56,8 @@ func reasonText(name string) string {
 
 // retryText formats the retry time of a denial with the named reason.
 func retryText(reason string, ms int64) string {
-	for r := range strategy.Reason(strategy.NumReasons) {
-		if r.String() == reason && r.WaitingNeverHelps(ms != 0) {
-			return "never"
-		}
+	if strategy.PropertiesOfName(reason).WaitingNeverHelps(ms != 0) {
+		return "never"
 	}
 	return formatDuration(ms)
 }

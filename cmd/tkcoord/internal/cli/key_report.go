@@ -20,7 +20,7 @@ type keyText jsonv1.KeyStatus
 
 // remainingText formats the units that the key has left.
 func (r *keyText) remainingText() string {
-	if r.Unlimited && r.Reason != strategy.ReasonBlocked.String() {
+	if r.Unlimited && !strategy.PropertiesOfName(r.Reason).IsBlock {
 		return "unlimited"
 	}
 	return fmt.Sprint(r.Remaining)
