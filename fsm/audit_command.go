@@ -247,7 +247,9 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 		return err
 	case res.Settlement != nil && !res.Settlement.Repeated:
 	case a.changesKeys:
-		if res.First != nil || (res.Adjusted == nil || res.Adjusted.Repeated) && (res.KeysChanged == nil || res.KeysChanged.Count == 0) {
+		isAdjusted := res.Adjusted != nil && !res.Adjusted.Repeated
+		hasChanges := isAdjusted || (res.KeysChanged != nil && res.KeysChanged.Count != 0)
+		if res.First != nil || !hasChanges {
 			return nil
 		}
 		if set, isSet := withoutIdempotent(c.Command).(*SetKeys); isSet {

@@ -270,7 +270,8 @@ func (e *auditEngine) deriveClasses() (last uint64, classes [numAuditClasses]ret
 }
 
 func (e *auditEngine) checkRecord(key string, a *AuditRecord) error {
-	if key != string(numberKey(a.Number)) || a.Number == 0 || a.classSeq == 0 || a.classSeq > a.Number || a.Index > e.m.index {
+	hasValidNumbers := 0 < a.classSeq && a.classSeq <= a.Number
+	if key != string(numberKey(a.Number)) || !hasValidNumbers || a.Index > e.m.index {
 		return fmt.Errorf("audit record %d (number %d in its class, from entry %d at %d) is invalid or stored under the wrong key %x",
 			a.Number, a.classSeq, a.Index, a.At, key)
 	}
@@ -286,8 +287,8 @@ func (e *auditEngine) checkClasses() error {
 	for i, want := range classes {
 		have := e.classes[i]
 		sameQueue := func(a, b auditQueue) bool { return a.bytes == b.bytes && slices.Equal(a.numbers, b.numbers) }
-		if have.count != want.count || have.bytes != want.bytes || have.total != want.total || want.total < uint64(want.count) ||
-			!maps.EqualFunc(have.byCaller, want.byCaller, sameQueue) {
+		hasSameSums := have.count == want.count && have.bytes == want.bytes && have.total == want.total
+		if !hasSameSums || want.total < uint64(want.count) || !maps.EqualFunc(have.byCaller, want.byCaller, sameQueue) {
 			errs = append(errs, fmt.Errorf("class %d of the audit log is %+v, and its records make %+v", i, have, want))
 		}
 		total += want.total

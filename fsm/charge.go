@@ -189,7 +189,7 @@ func (c *Charge) validatePart(i int) error {
 		return checkKey(fmt.Sprintf("keys[%d]", i), p.Key)
 	case err != nil:
 		return err
-	case p.Cost < 0 || p.Cost > strategy.MaxCost || p.Cost == 0 && p.Estimate:
+	case p.Cost < 0 || p.Cost > strategy.MaxCost, p.Cost == 0 && p.Estimate:
 		return checkAmount(c.costField(), p.Cost)
 	case p.Limit < 0 || p.Limit > strategy.MaxCost:
 		return fieldError("limit", p.Limit, "0 to %d", int64(strategy.MaxCost))
@@ -247,12 +247,13 @@ func (t *chargeTerms) notePart(p *partTerms) {
 	t.hasCost = t.hasCost || p.cost > 0
 	t.hasAlternative = t.hasAlternative || p.isAlternative
 	t.hasIncurred = t.hasIncurred || p.isIncurred
-	t.hasIncurredCost = t.hasIncurredCost || p.isIncurred && p.cost > 0
+	t.hasIncurredCost = t.hasIncurredCost || (p.isIncurred && p.cost > 0)
 	t.hasEstimate = t.hasEstimate || p.isEstimate
 }
 
 // validate returns an error if the terms contradict each other, or the number of parts.
 func (t *chargeTerms) validate(parts int) error {
+	isAllOrNothing := t.mode == ModeAll && !t.hasAlternative && !t.hasIncurred
 	switch {
 	case t.mode > ModeTest:
 		return fieldError("mode", t.mode, "all, each or test")
@@ -264,7 +265,7 @@ func (t *chargeTerms) validate(parts int) error {
 		return fieldError("parts", "an alternative", "none if each part is decided by itself")
 	case t.hasEstimate && !t.isReservation():
 		return fieldError("parts", "an estimate", "none unless the request makes a reservation")
-	case t.isReservation() && (t.mode != ModeAll || t.hasAlternative || t.hasIncurred):
+	case t.isReservation() && !isAllOrNothing:
 		return fieldError("parts", "a reservation that may be charged in part", "one that is charged to all of its parts or to none")
 	}
 	return checkHomeViews(t.atHome, parts)

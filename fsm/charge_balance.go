@@ -54,8 +54,10 @@ func (p *policyState) checkBalanceAdjustment(kind AdjustKind, end, now clock.Mil
 // mayLowerBalances reports whether c keeps the counts of a prepaid balance, and may lower the limit of a key.
 func (c *plannedChange) mayLowerBalances() bool {
 	p, q := c.before, c.after
-	return p.IsBalance() && c.keepsKeys() && !c.forgetsUsage &&
-		(q.Limit < p.Limit || !maps.Equal(p.Plans, q.Plans) || !maps.Equal(p.Patterns, q.Patterns))
+	if !p.IsBalance() || !c.keepsKeys() || c.forgetsUsage {
+		return false
+	}
+	return q.Limit < p.Limit || !maps.Equal(p.Plans, q.Plans) || !maps.Equal(p.Patterns, q.Patterns)
 }
 
 // countLoweredBalances returns UsageEffect.LoweredBalances for a change that may lower balances.

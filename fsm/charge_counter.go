@@ -165,6 +165,12 @@ func (x *part) setNeed() {
 
 func (x *part) isBlocked() bool { return x.limit.blockedUntil != 0 }
 
+// isDeniedByCounter reports whether the part's counter has denied it, and neither a recovery hold nor a block denies it anyway.
+func (x *part) isDeniedByCounter() bool { return !x.Allowed && !x.isOnHold && !x.isBlocked() }
+
+// isRefusedByMaxKeys reports whether the policy has no room for the part's key, and denies such keys.
+func (x *part) isRefusedByMaxKeys() bool { return x.overflows && x.policy.Overflow() == policy.Deny }
+
 // heldCost returns how much of the part's cost its reservation may give back.
 func (x *part) heldCost() int64 {
 	if x.isTentative {
@@ -223,7 +229,9 @@ func (x *part) denyOnHold(now clock.Millis) {
 	limit = min(limit, cmp.Or(x.ownLimit, limit))
 	x.Decision = strategy.Decision{Reason: strategy.ReasonRecovering, Limit: limit, ResetAt: int64(end), RetryAfter: int64(end - now)}
 	x.balance = Balance{}
-	if x.need-x.ahead > limit && !x.isIncurred && !x.policy.IsBalance() {
+	// No cost is too large for a prepaid balance, which can be topped up, or if it was incurred, because then it counts anyway.
+	mayBeTooLarge := !x.isIncurred && !x.policy.IsBalance()
+	if mayBeTooLarge && x.need-x.ahead > limit {
 		x.MarkTooLarge()
 	}
 }
@@ -271,5 +279,6 @@ func allocFromSlab[T any](slab *[]T, n, minSlab int) []T {
 
 // crosses reports whether the part fits as long as one unit is left.
 func (x *part) crosses() bool {
-	return x.estimated == 0 && (x.isCrossing || x.policy.Overdraft && !x.isIncurred)
+	mayOverdraw := x.policy.Overdraft && !x.isIncurred
+	return x.estimated == 0 && (x.isCrossing || mayOverdraw)
 }

@@ -44,7 +44,8 @@ func (c *charging) joinWindows(countsRefusals bool) {
 		case owner.policy.isTrial(x.policy):
 			owner.Decision = joinTrialWindow(owner.Decision, x.Decision)
 		default:
-			if countsRefusals && x.cost > 0 && owner.Allowed && !x.Allowed {
+			isFirstDenial := owner.Allowed && !x.Allowed
+			if countsRefusals && x.cost > 0 && isFirstDenial {
 				owner.policy.Counters.refused++
 			}
 			if x.isIncurred && strategy.Combine(strategy.All, []strategy.Decision{owner.Decision, x.Decision}).Binding == 1 {
@@ -77,7 +78,9 @@ func joinDecisions(a, b strategy.Decision) strategy.Decision {
 		d.Remaining, d.Contract.Remaining = least, 0
 	}
 	// The limit with the estimate may have fewer units left than the other one.
-	d.RemainingIsEstimate = d.RemainingIsEstimate || d.Remaining > 0 && (a.RemainingIsEstimate || b.RemainingIsEstimate)
+	if hasEstimate := a.RemainingIsEstimate || b.RemainingIsEstimate; hasEstimate && d.Remaining > 0 {
+		d.RemainingIsEstimate = true
+	}
 	if !d.Allowed {
 		d.Delay = 0
 	}
@@ -89,7 +92,8 @@ func joinForecasts(a, b strategy.Forecast) strategy.Forecast {
 	if a.FullAt == 0 && a.SpendableNow <= b.SpendableNow {
 		return a
 	}
-	if b.SpendableNow < a.SpendableNow || b.SpendableNow == a.SpendableNow && b.NextReplenishAt > a.NextReplenishAt {
+	winsTie := b.SpendableNow == a.SpendableNow && b.NextReplenishAt > a.NextReplenishAt
+	if b.SpendableNow < a.SpendableNow || winsTie {
 		a, b = b, a
 	}
 	a.FullAt = max(a.FullAt, b.FullAt)

@@ -73,10 +73,13 @@ func (c *charging) recallForEach(res *Result) (wait *Wait) {
 		x := c.addPart(q)
 		x.ahead, x.aheadInBudget = ofKey[id], ofPolicy[p]-ofKey[id]
 		ofKey[id], ofPolicy[p] = min(ofKey[id]+q.cost, strategy.MaxCost), min(ofPolicy[p]+q.cost, strategy.MaxCost)
-		if !mayWait(*q) || wait != nil && wait.Policy == p.Name && p.Kind == policy.FairShare { // All tenants draw on one budget.
+		// All tenants of a fair share draw on one budget, so one recall serves them all.
+		isRecalled := wait != nil && wait.Policy == p.Name && p.Kind == policy.FairShare
+		if !mayWait(*q) || isRecalled {
 			continue
 		}
-		if w, d := c.recallForPart(); w != nil && wait == nil && (isAllInShadow || !q.isShadow) {
+		mayDelayCharge := isAllInShadow || !q.isShadow
+		if w, d := c.recallForPart(); w != nil && wait == nil && mayDelayCharge {
 			wait, denial = w, d
 		}
 	}

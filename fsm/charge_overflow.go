@@ -42,8 +42,11 @@ func (m *Machine) applyMaxKeys(parts []part) {
 			hasRoom = m.checkKeyCapacityAfter(x.policy, x.key, added) == nil
 		}
 		x.overflows = !hasRoom && !x.neverOverflows
-		x.fits = x.fits && (!x.overflows || !x.needsExactCount())
-		x.getsRecord = hasRoom && x.cost > 0 && (x.fits || x.isIncurred)
+		if x.overflows && x.needsExactCount() {
+			x.fits = false
+		}
+		mayBeCounted := x.cost > 0 && (x.fits || x.isIncurred)
+		x.getsRecord = hasRoom && mayBeCounted
 	}
 }
 
@@ -54,7 +57,8 @@ func countNewRecords(earlier []part, x *part) (n int) {
 	for i := range earlier {
 		y := &earlier[i]
 		isNew := y.getsRecord && !hasRecordOf(y, x)
-		for j := 0; isNew && j < i && (y.sharesCount || len(y.policy.members) > 1); j++ {
+		mayShareRecord := y.sharesCount || len(y.policy.members) > 1
+		for j := 0; isNew && mayShareRecord && j < i; j++ {
 			isNew = !earlier[j].getsRecord || !hasRecordOf(&earlier[j], y)
 		}
 		if isNew && y.policy.id == x.policy.id {
@@ -104,9 +108,16 @@ func (m *Machine) estimateOf(p *policyState, k *resolvedKey, now clock.Millis) s
 	if k.knowsSketched {
 		return k.sketched
 	}
+	// A prepaid balance never resets, so its key would lose for good what the sketch has overestimated.
+	if m.sketches.isEmpty() || p.IsBalance() {
+		return strategy.Summary{}
+	}
 	// The other policies of a pool may count the key in the sketch although it has a record under this one.
-	if m.sketches.isEmpty() || p.members == nil && now >= p.pooledUntil && m.keys.bypassesSketch(p, k.key, now) ||
-		m.delegations.isDelegated(p, k.key) || p.IsBalance() {
+	mayBePooled := p.members != nil || now < p.pooledUntil
+	if !mayBePooled && m.keys.bypassesSketch(p, k.key, now) {
+		return strategy.Summary{}
+	}
+	if m.delegations.isDelegated(p, k.key) { // A key is delegated only if the sketch has none of its usage.
 		return strategy.Summary{}
 	}
 	return m.sketches.estimate(p.sketchID(), k.key, p.rate, now)

@@ -5,7 +5,6 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/internal/mutant"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
@@ -13,11 +12,14 @@ import (
 
 // mayRecall reports whether a recall could make a tested part fit. An incurred cost cannot wait for that.
 func (c *charging) mayRecall(x *part) bool {
-	lacksOnlyRoom := !x.Allowed && !x.isOnHold && !x.isBlocked() && (!x.overflows || x.policy.Overflow() != policy.Deny)
+	lacksOnlyRoom := x.isDeniedByCounter() && !x.isRefusedByMaxKeys()
 	if !lacksOnlyRoom || x.owesCost() || x.held != nil {
 		return false
 	}
-	return x.returnWait != nil || x.policy.mayRecallLeases() && c.m.counterOf(x.policy).mayRecall(x, c.now)
+	if x.returnWait != nil {
+		return true
+	}
+	return x.policy.mayRecallLeases() && c.m.counterOf(x.policy).mayRecall(x, c.now)
 }
 
 // mayRecallLeases reports in constant time whether a recall may bring back credits of any key of the policy.
@@ -46,7 +48,10 @@ func (c *charging) recallLeases() (wait *Wait) {
 			x.assumeRecall()
 		}
 	}
-	if wait == nil || !c.canWait || c.isAdmitted && !c.isAllInShadow() {
+	if wait == nil || !c.canWait {
+		return nil
+	}
+	if c.isAdmitted && !c.isAllInShadow() {
 		return nil
 	}
 	return wait
@@ -58,8 +63,13 @@ func (c *charging) needsRoomFor(x *part) bool {
 	if x.isShadow || c.isAdmitted {
 		return x.isShadow && c.isAdmitted
 	}
+	if !x.isAlternative {
+		return true
+	}
 	for i := range c.parts {
-		if y := &c.parts[i]; x.isAlternative && y.isAlternative && y.owner == i && (y.passes || y.isShadow) {
+		y := &c.parts[i]
+		isRequestedAlternative := y.isAlternative && y.owner == i // The other parts are windows.
+		if isRequestedAlternative && (y.passes || y.isShadow) {
 			return false
 		}
 	}

@@ -162,11 +162,17 @@ func (c *charging) decideAll(res *Result) error {
 			c.report(res, i, c.parts[q.merged].Decision, c.parts[q.merged].balance)
 		}
 	}
-	if c.isReservation() && c.isAdmitted && res.Wait == nil && !c.needsRoot {
+	if c.isReservation() && c.isChargeable() && res.Wait == nil {
 		res.Reservation = c.m.reservations.store(&c.reservation, c.requested, c.parts)
 	}
 	return nil
 }
+
+// isChargeable reports whether the request is admitted, and needs no decision of the root before its parts are charged.
+func (c *charging) isChargeable() bool { return c.isAdmitted && !c.needsRoot }
+
+// fitsWithWindows reports whether x fits, and so do the part that owns x and all enforced windows of that part.
+func (c *charging) fitsWithWindows(x *part) bool { return x.fits && c.parts[x.owner].passes }
 
 // addPart appends a part for q to c.parts, and returns it.
 func (c *charging) addPart(q *requestedPart) *part {
@@ -263,7 +269,8 @@ func (x *part) hasKeyOf(y *part) bool { return x.policy == y.policy && bytes.Equ
 // competesInPoolWith reports whether two parts under different policies draw on the same count. Crossing parts do not
 // compete, because they cross the limit together.
 func (x *part) competesInPoolWith(y *part) bool {
-	return len(x.policy.members) > 1 && x.policy.id == y.policy.id && bytes.Equal(x.key, y.key) && !(x.crosses() && y.crosses())
+	isSameCount := len(x.policy.members) > 1 && x.policy.id == y.policy.id && bytes.Equal(x.key, y.key)
+	return isSameCount && !(x.crosses() && y.crosses())
 }
 
 // shareCountWith notes that y, which was not merged with x, draws on the same count.
@@ -393,7 +400,9 @@ func (c *charging) hasExceededLimit(x *part) bool {
 	switch p := x.policy; {
 	case x.exceedsAttempts:
 		return true
-	case x.Reason != strategy.ReasonLimit || x.cost == 0 || x.ownLimit > 0 || x.overflows || p.BlockFor == 0 && p.WindowOf == "":
+	case p.BlockFor == 0 && p.WindowOf == "": // Only beginBlocks needs the result. A window blocks keys by the blockFor of its policy.
+		return false
+	case x.Reason != strategy.ReasonLimit, x.cost == 0, x.ownLimit > 0, x.overflows:
 		return false
 	case x.isShadow && !p.Shadow: // The block would deny the requests for which the policy is enforced.
 		return false
@@ -410,13 +419,13 @@ func (c *charging) hasExceededLimit(x *part) bool {
 func (c *charging) countCosts() {
 	for i := range c.parts {
 		x := &c.parts[i]
-		isCharged := x.isIncurred || c.isAdmitted && !c.needsRoot && x.fits && c.parts[x.owner].passes
+		isCharged := x.isIncurred || (c.isChargeable() && c.fitsWithWindows(x))
 		switch {
 		case x.cost == 0:
 			continue
 		case isCharged:
 			c.m.countPart(x)
-		case !x.Allowed && !x.isOnHold && !x.isBlocked() && x.held == nil:
+		case x.isDeniedByCounter() && x.held == nil:
 			c.m.counterOf(x.policy).noteDenial(x)
 		}
 		if !x.fits {
@@ -439,7 +448,7 @@ func (c *charging) completeDecisions() {
 		} else if x.overflows {
 			x.markOverflow(c.now)
 		}
-		if x.overflows && x.policy.Overflow() == policy.Deny {
+		if x.isRefusedByMaxKeys() {
 			x.balance = Balance{}
 		}
 		if x.Reason == strategy.ReasonLimit && x.limit.expiresAt != 0 {
@@ -471,20 +480,36 @@ func (c *charging) shortenRetry(x *part) {
 	}
 }
 
-// beginBlocks blocks the keys that have exceeded their limits under a policy with blockFor. An alternative that does not
-// fit is blocked only if the whole request is denied, or would be without shadow mode.
+// earnsBlock reports whether a decided part under a policy with blockFor must begin a block.
+func (c *charging) earnsBlock(x *part) bool {
+	// A check whose cost is too large for one window begins no block, even if it exceeds another one. Neither does an incurred cost.
+	if !x.exceeded || x.isTooLarge {
+		return false
+	}
+	// A home that is cut off denies a key for its half before the key reaches its limit; see testAttempts.
+	isDeniedForHalf := x.held != nil && x.Reason == strategy.ReasonLeasedElsewhere
+	if x.Reason != strategy.ReasonLimit && !isDeniedForHalf {
+		return false
+	}
+	// An alternative that does not fit is blocked only if the whole request is denied, or would be without shadow mode.
+	if !c.isAdmitted {
+		return true
+	}
+	return x.isShadow && !c.admits(func(y *part) bool { return y.passes })
+}
+
+// beginBlocks blocks the keys that have exceeded their limits under a policy with blockFor.
 func (c *charging) beginBlocks() {
 	for i := range c.parts {
 		x := &c.parts[i]
 		p := x.policy
-		if p.BlockFor > 0 && x.isCounted && x.Allowed {
-			c.forgetBlock(x)
-		}
-		isForUsage := x.Reason == strategy.ReasonLimit || x.held != nil && x.Reason == strategy.ReasonLeasedElsewhere
-		if !x.exceeded || x.isTooLarge || p.BlockFor == 0 || !isForUsage {
+		if p.BlockFor == 0 {
 			continue
 		}
-		if c.isAdmitted && (!x.isShadow || c.admits(func(y *part) bool { return y.passes })) {
+		if x.isCounted && x.Allowed {
+			c.forgetBlock(x)
+		}
+		if !c.earnsBlock(x) {
 			continue
 		}
 		var until clock.Millis

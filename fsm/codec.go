@@ -117,7 +117,8 @@ func IsVoid(entry []byte, term uint64) bool {
 		return false
 	}
 	proposedTerm, n := binary.Uvarint(entry[1:])
-	return n > 0 && proposedTerm != 0 && proposedTerm != term && hasValidChecksum(entry)
+	namesTerm := n > 0 && proposedTerm != 0
+	return namesTerm && proposedTerm != term && hasValidChecksum(entry)
 }
 
 // hasValidChecksum reports whether the checksum at the end of an entry matches its contents.

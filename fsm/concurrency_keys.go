@@ -38,6 +38,9 @@ func (e *concurrencyEngine) isBlocked(p *policyState, key string, c *sharedLimit
 	return p.Guard.PerKey && e.m.keys.isBlocked(p, []byte(key), now)
 }
 
+// hasGuard reports whether p, which may be nil, has the guard with the given ID.
+func (p *policyState) hasGuard(id uint32) bool { return p != nil && p.guard != nil && p.guard.id == id }
+
 // configOf returns the concurrency settings of a key, with the key's own limit as their bounds. c
 // is the key's sharedLimit, or nil. configOf may run concurrently with itself.
 func (e *concurrencyEngine) configOf(p *policyState, key string, c *sharedLimit, now clock.Millis) concurrency.Config {

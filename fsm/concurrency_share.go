@@ -204,7 +204,7 @@ func (e *concurrencyEngine) dropRegionShares() {
 }
 
 func (e *concurrencyEngine) checkSharedLimit(_ string, c *sharedLimit) error {
-	if p := e.m.owner(c.guard); p == nil || p.guard == nil || p.guard.id != c.guard {
+	if p := e.m.owner(c.guard); !p.hasGuard(c.guard) {
 		return fmt.Errorf("shared limit %q: id %d is not that of a guard", c.key, c.guard)
 	}
 	if len(c.Members()) == 0 {

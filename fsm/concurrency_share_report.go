@@ -129,7 +129,8 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 	c = e.editSharedLimit(p, u.Key)
 	a := ShareResponse{Share: c.ShareOf(c.Member(h), ttl-clock.Resolution), Config: config}
 	a.Blocked = e.isBlocked(p, u.Key, c, e.m.now)
-	a.Full = !u.IsRegion && !a.Blocked && c.Member(h).Need() > a.Share.Share && e.checkFull(p, c)
+	edgeNeedsMore := !u.IsRegion && c.Member(h).Need() > a.Share.Share
+	a.Full = edgeNeedsMore && !a.Blocked && e.checkFull(p, c)
 	a.Contended = c.isContended(e.m.now)
 	// The reporting edge needs no push, because the response carries its share.
 	others := slices.DeleteFunc(e.m.outcome.Pushes[pushes:], func(s SharePush) bool { return s.Holder == h })
@@ -168,7 +169,8 @@ func (e *concurrencyEngine) checkFull(p *policyState, c *sharedLimit) bool {
 	if x := &c.fromParent; p.inherited {
 		// The region may get more from its parent: the capacity that the other holders do not use and,
 		// if their requests finish soon, an equal part of the limit.
-		if needed <= x.limit-x.others || now-c.contendedSince < contentionTime && c.Limit < x.limit/max(1, x.holders) {
+		mayGetEqualPart := now-c.contendedSince < contentionTime && c.Limit < x.limit/max(1, x.holders)
+		if needed <= x.limit-x.others || mayGetEqualPart {
 			return false
 		}
 	}

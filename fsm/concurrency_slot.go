@@ -227,7 +227,7 @@ func (e *concurrencyEngine) checkSlot(key string, s *heldSlot) error {
 	case s.guard == 0 || s.guard >= e.m.nextPolicy:
 		return fmt.Errorf("slot %x: id %d was never assigned", fence, s.guard)
 	}
-	if p := e.m.owner(s.guard); p == nil || p.guard == nil || p.guard.id != s.guard {
+	if p := e.m.owner(s.guard); !p.hasGuard(s.guard) {
 		return fmt.Errorf("slot %x: id %d is not that of a guard", fence, s.guard)
 	}
 	return nil

@@ -87,7 +87,7 @@ var ticketTable = tableSpec[ticket]{
 
 func (e *concurrencyEngine) checkTicket(_ string, t *ticket) error {
 	switch p := e.m.owner(t.guard); {
-	case p == nil || p.guard == nil || p.guard.id != t.guard:
+	case !p.hasGuard(t.guard):
 		return fmt.Errorf("ticket %x: id %d is not that of a guard", t.order, t.guard)
 	case t.order>>positionBits == 0 || t.order>>positionBits > e.m.index:
 		return fmt.Errorf("ticket %x was made by an entry to come, after %d", t.order, e.m.index)
@@ -187,7 +187,7 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 			e.endTicket(c.Ticket)
 		}
 		return Result{Err: err}
-	case t != nil && (t.guard != p.guard.id || t.key != c.Key || t.permits != c.N):
+	case t != nil && !t.isFor(p, &c):
 		return Result{Err: fmt.Errorf("ticket: %w", ErrOtherRequest)}
 	case (t == nil || t.token == 0) && e.isBlocked(p, c.Key, nil, e.m.now):
 		e.endTicket(c.Ticket)
@@ -212,6 +212,11 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 	e.extendTicket(c.Ticket, t, e.m.now+c.TTL)
 	e.serveQueue(p, c.Key)
 	return Result{ResultDetails: ResultDetails{Permit: e.describePermit(&c, p.guard.id)}}
+}
+
+// isFor reports whether c, a command under the policy p, asks for the same permits as the command that created t.
+func (t *ticket) isFor(p *policyState, c *Acquire) bool {
+	return t.guard == p.guard.id && t.key == c.Key && t.permits == c.N
 }
 
 // extendTicket makes a ticket last at least until the given time on the cluster clock.

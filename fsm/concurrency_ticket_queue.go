@@ -200,7 +200,7 @@ func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
 // no longer exists.
 func (e *concurrencyEngine) serveNext(guard uint32, key string) {
 	p := e.m.owner(guard)
-	if p == nil || p.guard == nil || p.guard.id != guard || p.guard.retired {
+	if !p.hasGuard(guard) || p.guard.retired {
 		return
 	}
 	if !p.Guard.PerKey {
@@ -276,7 +276,8 @@ func (e *concurrencyEngine) checkQueues() error {
 		}
 		for key, l := range g.byKey { // any order: every mismatch is reported
 			x := h.byKey[key]
-			if x == nil || x.held != l.held || x.wanted != l.wanted || !maps.Equal(x.holders, l.holders) ||
+			hasSameSums := x != nil && x.held == l.held && x.wanted == l.wanted
+			if !hasSameSums || !maps.Equal(x.holders, l.holders) ||
 				!slices.Equal(slices.Collect(x.waiters.all()), slices.Collect(l.waiters.all())) {
 				errs = append(errs, fmt.Errorf("the queue of %q is %+v, its tickets make %+v", key, x, l))
 			}

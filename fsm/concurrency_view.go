@@ -72,7 +72,7 @@ func (s *heldSlot) describe(fence uint64) TicketState {
 func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 	p := v.lookUpPolicy([]byte(name))
 	switch {
-	case p == nil || p.deleted:
+	case !p.isLive():
 		return Occupancy{}, unknownPolicy([]byte(name))
 	case p.Kind != policy.Concurrency:
 		return Occupancy{}, fieldError("policy", name, "one with concurrency; this one is %v", p.Kind)
@@ -95,7 +95,8 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 		}
 	}
 	for fence, s := range cow.All(v.concurrency.slots) {
-		if s.guard == p.guard.id && (!p.Guard.PerKey || !s.perKey || s.key == key) { // See heldSlots.
+		countsForKey := !p.Guard.PerKey || !s.perKey || s.key == key // See heldSlots.
+		if s.guard == p.guard.id && countsForKey {
 			o.SlotHolders = append(o.SlotHolders, s.describe(binary.BigEndian.Uint64([]byte(fence))))
 		}
 	}
@@ -187,8 +188,10 @@ func (m *Machine) TicketStatus(id TicketID) (exists, decided bool) {
 		return false, false
 	}
 	p := m.owner(t.guard)
-	if t.token != 0 || p.guard.retired || e.isBlocked(p, t.key, nil, m.now) ||
-		e.checkAcquire(p, &Acquire{Key: t.key, N: t.permits}) != nil {
+	if t.token != 0 || p.guard.retired {
+		return true, true
+	}
+	if e.isBlocked(p, t.key, nil, m.now) || e.checkAcquire(p, &Acquire{Key: t.key, N: t.permits}) != nil {
 		return true, true
 	}
 	// If edges have shares of the limit, their reports serve the queue.

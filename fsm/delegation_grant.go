@@ -175,7 +175,9 @@ func (ops delegator) noteAsk(x *homeExchange, d *delegation, a *AskedKey) (delay
 	if isNew {
 		d.noteSite(x.region.Name, now)
 	}
-	if isElsewhere && isNew || d.home == x.region.Name && now >= d.reportedAt+lostReplyAfter {
+	// A region asks for its own key if the reply that delegated the key was lost.
+	isReplyLost := d.home == x.region.Name && now >= d.reportedAt+lostReplyAfter
+	if isReplyLost || (isElsewhere && isNew) {
 		ops.m.delegations.recall(d, []byte(a.Key))
 	}
 	keptUntil := d.keptUntil
@@ -249,7 +251,8 @@ func (ops delegator) exportKey(p *policyState, a *AskedKey, ignoresLeases bool) 
 			return DelegatedKey{}, indefinitely
 		}
 		s.limits = append(s.limits, l)
-		if x.policy.rate != nil && !p.isTrial(x.policy) && !a.CannotWaitForRoot && l.ceiling >= needed {
+		isEnforcedRate := x.policy.rate != nil && !p.isTrial(x.policy)
+		if isEnforcedRate && !a.CannotWaitForRoot && l.ceiling >= needed {
 			delay = max(delay, l.exact.timeUntilFree(x, needed, m.now))
 		}
 	}
@@ -281,8 +284,12 @@ func (ops delegator) suitsHome(p *policyState, s *keyState) bool {
 // usage exactly.
 func (ops delegator) exportLimit(x *part) (l homeLimit, ok bool) {
 	m, p := ops.m, x.policy
-	isSketched := x.overflows || x.needsRecord && x.sketched.Expires() > int64(m.now)
-	if isSketched || x.hasLeases || m.now < p.ownHold().Until || m.reservations.mayCorrect(p, x.key) {
+	isSketched := x.overflows || (x.needsRecord && x.sketched.Expires() > int64(m.now))
+	isOnHold := m.now < p.ownHold().Until
+	if isSketched || isOnHold {
+		return l, false
+	}
+	if x.hasLeases || m.reservations.mayCorrect(p, x.key) { // A report or a settlement may still change the usage.
 		return l, false
 	}
 	l.policy, l.ceiling = p.Name, x.unitsAtOnce()

@@ -17,7 +17,10 @@ const waitersGrace clock.Millis = 500
 func (ops delegator) delegationOf(x *homeExchange, k *DelegatedKey) (tableKey string, d *delegation) {
 	tableKey = string(delegationKey(nil, k.Policy, k.Key))
 	d = cow.Edit(ops.m.delegations.table, []byte(tableKey))
-	if d == nil || d.home != x.region.Name || d.index != k.Index && !mutant.Active(mutant.EarlierReturn) {
+	if d == nil || d.home != x.region.Name {
+		return tableKey, nil
+	}
+	if d.index != k.Index && !mutant.Active(mutant.EarlierReturn) {
 		return tableKey, nil
 	}
 	return tableKey, d
@@ -157,7 +160,8 @@ func (ops delegator) writeOff(tableKey string, d *delegation) {
 	_, key := splitDelegationKey(tableKey)
 	for _, p := range ops.limitsThatCount(d) {
 		h, k := d.halfUnder(p), ops.resolveAtRoot(p, key, d.requested)
-		if h.ceiling == escrow.MaxCredits || m.regions.trustsReports(d.home, d.index) || mutant.Active(mutant.LostHalfFree) {
+		isUnlimited := h.ceiling == escrow.MaxCredits
+		if isUnlimited || m.regions.trustsReports(d.home, d.index) || mutant.Active(mutant.LostHalfFree) {
 			continue
 		}
 		h.advance(p, k.limit.billingDay, m.now)

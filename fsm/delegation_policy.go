@@ -30,7 +30,11 @@ type policyDelegation struct {
 
 // mayDelegate reports whether keys of the policy p, which may be nil, can be at a home.
 func (p *policyState) mayDelegate() bool {
-	return p != nil && p.isListed() && p.Delegates() && len(p.members) <= 1
+	if p == nil || !p.isListed() {
+		return false
+	}
+	isPooled := len(p.members) > 1
+	return p.Delegates() && !isPooled
 }
 
 // markCrowded records that the named policy has had no room for a delegation. While a policy is crowded, homes return its idle keys
@@ -65,7 +69,11 @@ func areWorthHalving(limits []escrow.Credits, cost escrow.Credits) bool {
 // hasHalves reports whether a half can bound the requests of the policy or window. If a policy becomes one for which that is
 // false, it forgets its usage and ignores its delegations.
 func (p *policyState) hasHalves() bool {
-	return !p.deleted && (p.hasLedgers || p.rate != nil && (p.Strategy != policy.LeakyBucket || mutant.Active(mutant.LeakyDelegated)))
+	if p.deleted {
+		return false
+	}
+	isLeaky := p.Strategy == policy.LeakyBucket && !mutant.Active(mutant.LeakyDelegated)
+	return p.hasLedgers || (p.rate != nil && !isLeaky)
 }
 
 // limitsOf returns the policy followed by its further windows. lookUp is state.lookUpPolicy or state.editPolicy.

@@ -128,11 +128,14 @@ func (e *delegationEngine) applyHalf(x *part, needsWholeKey, hasNothingLeftAtHom
 	h := d.halfUnder(e.m.countOwnerOf(x.policy))
 	fits, retry := h.test(x, x.unitsAtOnce(), now)
 	fits = fits && !needsWholeKey
-	// The home may have used more than half of a lower limit, and a reachable home can tell. It can also tell whether it has blocked
-	// the key. A home that only needs new halves has tested for a block before it forwarded the request. But the home forwards
-	// the request despite a block if the blocked part, such as an alternative, cannot deny the request by itself.
-	isInDoubt := x.unitsAtOnce() < h.ceiling || x.policy.BlockFor > 0 && (!d.renews(now) || hasNothingLeftAtHome)
-	if x.fits && (!fits || isInDoubt) {
+	// The home may have used more than half of a lower limit, and a reachable home can tell.
+	hasLowerLimit := x.unitsAtOnce() < h.ceiling
+	// The home can also tell whether it has blocked the key. A home that only needs new halves has tested for a block before it
+	// forwarded the request. But the home forwards the request despite a block if the blocked part, such as an alternative, cannot
+	// deny the request by itself.
+	mayBeBlocked := x.policy.BlockFor > 0 && (!d.renews(now) || hasNothingLeftAtHome)
+	needsHome := !fits || hasLowerLimit || mayBeBlocked
+	if x.fits && needsHome {
 		x.returnWait = e.awaitReturn(d, x.key)
 	}
 	e.recall(d, x.key)
@@ -149,7 +152,8 @@ func (e *delegationEngine) testHalf(x *part, now clock.Millis) {
 		return
 	}
 	x.hasLeases = true
-	if !x.fits || d.recalledAt == 0 || now < d.waitUntil {
+	isHomeSilent := d.recalledAt != 0 && now >= d.waitUntil
+	if !x.fits || !isHomeSilent {
 		return
 	}
 	scratch := delegation{halves: slices.Clone(d.halves)}

@@ -52,7 +52,8 @@ func (m *Machine) extendHoldsForHomes() {
 	var onHold []string
 	for name, p := range cow.Sorted(m.policies) {
 		owner := m.lookUpPolicy([]byte(p.delegatedName()))
-		if p.hasHalves() && !p.reopened && !m.recovery.Reopened && (p.homesAwaitedAt != 0 || owner != nil && owner.Delegates()) {
+		mayHaveHomes := p.homesAwaitedAt != 0 || (owner != nil && owner.Delegates())
+		if p.hasHalves() && mayHaveHomes && !m.hasEndedHoldOf(p) {
 			onHold = append(onHold, name)
 		}
 	}

@@ -83,9 +83,11 @@ func (ops delegator) review() {
 		d := cow.Edit(e.table, []byte(tableKey))
 		p := m.lookUpPolicy([]byte(d.policy))
 		switch {
-		case !d.isActive(), mutant.Active(mutant.DelegationDropped) && !m.isCurrentDelegation(p, d.version, len(d.halves)):
+		case !d.isActive(): // The key has no home, so its record only remembers which sites use it.
 			e.replace(tableKey, nil)
-		case m.regionNamed(d.home) == nil:
+		case mutant.Active(mutant.DelegationDropped) && !m.isCurrentDelegation(p, d.version, len(d.halves)):
+			e.replace(tableKey, nil)
+		case m.regionNamed(d.home) == nil: // The home was destroyed, and will never return the key.
 			ops.writeOff(tableKey, d)
 		default:
 			e.markRecalled(tableKey, d)
@@ -103,15 +105,21 @@ func (ops delegator) isDue(d *delegation) bool {
 		if m.isCrowded(p) {
 			memory = crowdedIdleAfter
 		}
-		return m.now >= d.lastUseAt+memory || exceedsMaxKeys || !p.mayDelegate() || m.regions.hasParent()
+		isStillDelegable := p.mayDelegate() && !m.regions.hasParent()
+		return m.now >= d.lastUseAt+memory || exceedsMaxKeys || !isStillDelegable
 	}
 	home := m.regionNamed(d.home)
-	if home == nil || d.recalledAt != 0 {
-		return home == nil
+	switch {
+	case home == nil: // The key must be written off.
+		return true
+	case d.recalledAt != 0: // The root already waits for the key.
+		return false
+	case exceedsMaxKeys, !home.mayBeHome(), !m.isCurrentDelegation(p, d.version, len(d.halves)):
+		return true
 	}
+	// A home does not decide the keys of its earlier sessions, and does not report a key whose delegation it has not received.
 	session, _ := m.sessions.lookUp(RegionEdgeID(d.home))
-	return !home.mayBeHome() || session.holder != d.session || m.now >= d.reportedAt+maxSilence || exceedsMaxKeys ||
-		!m.isCurrentDelegation(p, d.version, len(d.halves))
+	return session.holder != d.session || m.now >= d.reportedAt+maxSilence
 }
 
 // appendReview appends v as an optional field.

@@ -83,7 +83,8 @@ func (c *charging) applyHomeViews(decisions []strategy.Decision) {
 			if q.policy != viewed.policy || !bytes.Equal(q.key, viewed.key) {
 				continue
 			}
-			if c.mode != ModeTest && (q.isIncurred || (c.mode == ModeEach || c.isAdmitted) && !decisions[i].WouldDeny()) {
+			isAdmitted := (c.mode == ModeEach || c.isAdmitted) && !decisions[i].WouldDeny()
+			if c.mode != ModeTest && (q.isIncurred || isAdmitted) {
 				v.Remaining = max(0, v.Remaining-escrow.Credits(q.cost))
 			}
 			switch {

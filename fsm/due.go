@@ -30,6 +30,7 @@ func (m *Machine) NextSweep() clock.Millis {
 // HasBacklog reports whether the last entry has left work to later entries, because it had reached its bound.
 // Each further entry continues that work, even if it has no commands.
 func (m *Machine) HasBacklog() bool {
-	return min(m.NextExpiry(), m.idempotency.nextExpiry()) <= min(m.now, clock.MaxInstant-1) || m.mayBeReopening || m.hasDeferredEdits ||
-		m.review.urgentShards > 0
+	hasOverdueRecords := min(m.NextExpiry(), m.idempotency.nextExpiry()) <= min(m.now, clock.MaxInstant-1)
+	isScanning := m.mayBeReopening || m.review.urgentShards > 0
+	return hasOverdueRecords || isScanning || m.hasDeferredEdits
 }

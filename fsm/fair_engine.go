@@ -233,7 +233,8 @@ func (e *fairEngine) count(x *part) {
 		x.Remaining = max(0, x.Remaining-x.cost)
 		return
 	}
-	crossesLimit := x.Allowed && x.need-x.ahead < x.cost && !x.isBlocked() && !e.take(x, x.cost, true).Allowed
+	mayCrossLimit := x.Allowed && x.need-x.ahead < x.cost
+	crossesLimit := mayCrossLimit && !x.isBlocked() && !e.take(x, x.cost, true).Allowed
 	if !x.isBlocked() && !crossesLimit { // The allocator counts a cost that it refuses as a denial.
 		if r := e.take(x, x.cost, false); r.Allowed {
 			e.describeShare(x, r, e.m.now)
@@ -387,8 +388,10 @@ func (e *fairEngine) checkAllocators() error {
 	}
 	for key, b := range e.m.ledgers.all(&e.m.state) {
 		p := e.m.owner(b.policy)
-		if p == nil || p.deleted || p.Kind != policy.FairShare || b.maxLeaseTTL == 0 || e.m.now >= b.Window().End ||
-			p.windowIsStale(b, e.m.now) {
+		if !p.isLive() || p.Kind != policy.FairShare {
+			continue
+		}
+		if b.isRevoked() || e.m.now >= b.Window().End || p.windowIsStale(b, e.m.now) {
 			continue
 		}
 		if a := cow.Get(e.accounts, e.m.tableKey(p.statesID, []byte(key[4:]))); a == nil || a.Credits+a.Forgiven < b.Outstanding() {

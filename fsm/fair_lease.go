@@ -50,7 +50,9 @@ func (e *fairEngine) newTenantLease(p *policyState, tenant []byte, need escrow.C
 // findSupply makes the tenant active.
 func (e *fairEngine) findSupply(a *locatedRequest) (*budget, error) {
 	b, err := e.m.ledgers.findSupply(a)
-	a.supply.draining = a.supply.draining || a.supply.live && a.state.windowIsStale(b, e.m.now)
+	if a.supply.live && a.state.windowIsStale(b, e.m.now) {
+		a.supply.draining = true
+	}
 	if err == nil && a.supply.onHold && a.want > a.used+a.returned {
 		e.activateOnHold(a.state, e.m.plainKey(a.state, a.key))
 	}

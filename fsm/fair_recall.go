@@ -42,7 +42,7 @@ func (e *fairEngine) rebuildLeasing() {
 		return
 	}
 	for key, b := range e.m.ledgers.all(&e.m.state) {
-		if p := e.m.owner(b.policy); p != nil && p.Kind == policy.FairShare && b.Unspent() > 0 && b.maxLeaseTTL > 0 {
+		if p := e.m.owner(b.policy); p != nil && p.Kind == policy.FairShare && b.isLeasing() {
 			e.noteLeasing(p, []byte(key[4:]), b)
 		}
 	}
@@ -57,7 +57,7 @@ func (e *fairEngine) leasingBudget(p *policyState, tenant []byte) *budget {
 // leasingBudgetAt is like leasingBudget at now. It may run concurrently with itself.
 func (e *fairEngine) leasingBudgetAt(p *policyState, tenant []byte, now clock.Millis) *budget {
 	b := e.m.ledgers.budgetAt(p, tenant, now)
-	if b == nil || b.Unspent() == 0 || b.maxLeaseTTL == 0 || p.windowIsStale(b, now) {
+	if b == nil || !b.isLeasing() || p.windowIsStale(b, now) {
 		return nil
 	}
 	return b
@@ -113,7 +113,8 @@ func (p *policyState) scarceBelow() escrow.Credits { return max(escrow.FloorRequ
 // own tenant's share. A denied request is not charged, so a large request that exceeds that share
 // must not be able to cancel the leases of all other tenants.
 func (p *policyState) mayRecallOthers(cost, missing, remaining escrow.Credits) bool {
-	return missing > 0 && (cost <= remaining || cost-missing <= p.scarceBelow())
+	fitsShare, isScarce := cost <= remaining, cost-missing <= p.scarceBelow()
+	return missing > 0 && (fitsShare || isScarce)
 }
 
 // restOfShare returns how much of its share a tested part's tenant is not known to have used at now.
@@ -131,7 +132,8 @@ func (e *fairEngine) restOfShare(x *part, now clock.Millis) escrow.Credits {
 func (e *fairEngine) tenantsToRecall(x *part, now clock.Millis) (names []string) {
 	p, need := x.policy, escrow.Credits(x.need)
 	missing := e.missingCredits(p, need+escrow.Credits(x.aheadInBudget), now)
-	if need > p.Limit || x.Allowed && missing <= 0 || x.needsRecord || x.overflows {
+	fits, lacksAccount := x.Allowed && missing <= 0, x.needsRecord || x.overflows
+	if fits || lacksAccount || need > p.Limit {
 		return nil
 	}
 	var recallable escrow.Credits
@@ -182,7 +184,8 @@ func (e *fairEngine) recallEarly(p *policyState, cost escrow.Credits) {
 	}
 	left := -e.missingCredits(p, 0, e.m.now)
 	crossed := func(mark escrow.Credits) bool { return left <= mark && left+cost > mark }
-	if !crossed(p.scarceBelow()) && !crossed(escrow.FloorRequests) || !e.mayVisitTenants(p) {
+	hasBecomeScarce := crossed(p.scarceBelow()) || crossed(escrow.FloorRequests)
+	if !hasBecomeScarce || !e.mayVisitTenants(p) {
 		return
 	}
 	for _, name := range e.tenantsWithLeases(p) {

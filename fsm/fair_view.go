@@ -54,7 +54,7 @@ type TenantShare struct {
 func (v *View) TenantUsageOf(name string, maxTenants int) (*TenantUsage, error) {
 	p := v.lookUpPolicy([]byte(name))
 	switch {
-	case p == nil || p.deleted:
+	case !p.isLive():
 		return nil, unknownPolicy([]byte(name))
 	case p.Kind != policy.FairShare:
 		return nil, fmt.Errorf("policy: %q is of kind %v, without tenants: %w", name, p.Kind, ErrUnsupported)

@@ -65,8 +65,11 @@ type PolicyDefinition struct {
 	message policyMessage
 }
 
-// equal reports whether two definitions are the same.
+// equal reports whether two definitions, which may be nil, are the same.
 func (d *PolicyDefinition) equal(other *PolicyDefinition) bool {
+	if d == nil || other == nil {
+		return d == other
+	}
 	return d.Policy.Equal(other.Policy) && d.Inherited == other.Inherited && d.Local == other.Local && d.message == other.message
 }
 
@@ -126,7 +129,7 @@ func (e *historyEngine) addVersion(step uint64, before []ReplacedPolicy, inherit
 	e.m.policyVersion = v.Version
 	for _, r := range before {
 		after := e.definitionOf(r.Name)
-		if r.Before == nil && after == nil || r.Before != nil && after != nil && r.Before.equal(after) {
+		if r.Before.equal(after) {
 			continue
 		}
 		r.Deleted = after == nil

@@ -25,7 +25,9 @@ func (c *charging) testAttempts(x *part) {
 		c.m.homes.testLimit(&trial, &l, c.homeNow)
 	}
 	x.lacksOnlyHalf = trial.Allowed && !x.fits
-	mayBeginBlock := x.ownLimit == 0 && (!x.isShadow || owner.Shadow) && c.homeNow >= x.held.penalty.retryAt
+	// As in hasExceededLimit, a request that has lowered its own limit, or has put an enforced policy into shadow mode, blocks no key.
+	isDecidedAsPolicy := x.ownLimit == 0 && (!x.isShadow || owner.Shadow)
+	mayBeginBlock := isDecidedAsPolicy && c.homeNow >= x.held.penalty.retryAt
 	x.exceedsAttempts = mayBeginBlock && !trial.Allowed && trial.Reason == strategy.ReasonLimit
 	if x.exceedsAttempts && x.fits {
 		x.denyForOtherHalf(clock.Millis(trial.RetryAfter), 0)
@@ -35,12 +37,14 @@ func (c *charging) testAttempts(x *part) {
 // countRefusals adds the cost of each held part that was not counted to the attempts of its key, if the part would have been counted
 // without the halves.
 func (c *charging) countRefusals() {
-	if !slices.ContainsFunc(c.parts, func(x part) bool { return x.lacksOnlyHalf }) || c.needsRoot && c.isAdmitted {
+	awaitsRoot := c.needsRoot && c.isAdmitted
+	if awaitsRoot || !slices.ContainsFunc(c.parts, func(x part) bool { return x.lacksOnlyHalf }) {
 		return
 	}
 	wouldPass := func(owner *part) bool {
 		return !slices.ContainsFunc(c.parts, func(x part) bool {
-			return x.owner == owner.owner && !owner.policy.isTrial(x.policy) && !x.fits && !x.lacksOnlyHalf
+			isEnforcedLimit := x.owner == owner.owner && !owner.policy.isTrial(x.policy)
+			return isEnforcedLimit && !x.fits && !x.lacksOnlyHalf
 		})
 	}
 	if !c.admits(func(x *part) bool { return x.isShadow || wouldPass(x) }) {
@@ -50,7 +54,8 @@ func (c *charging) countRefusals() {
 		x := &c.parts[i]
 		owner := &c.parts[x.owner]
 		mayBlock := x.held != nil && owner.policy.BlockFor > 0 && !owner.policy.isTrial(x.policy)
-		if !mayBlock || x.isCounted || x.cost == 0 || !wouldPass(owner) {
+		isRefused := x.cost != 0 && !x.isCounted
+		if !mayBlock || !isRefused || !wouldPass(owner) {
 			continue
 		}
 		l := x.held.limitUnder(x.policy)

@@ -52,7 +52,7 @@ func (e *homeEngine) applyHalf(x *part, now clock.Millis) {
 	// The next charge drops the entries that have expired, and each of the others has at least one unit.
 	entries := min(l.exact.rate.Entries(), int(l.exact.inUse(p, &x.limit, now)))
 	// NB: A home must not merge entries to save room, because strategy.Halves.Merge needs its exact usage.
-	isFull := entries >= maxHistory/len(x.held.limits) || entries >= minHistory && !e.m.bounds.hasRoomForHistory(x.held.policy)
+	isFull := entries >= maxHistory/len(x.held.limits) || (entries >= minHistory && !e.m.bounds.hasRoomForHistory(x.held.policy))
 	// If the window is used up, then so is the root's half, and the root need not learn of more costs.
 	isExhausted := p.rate == nil && l.exact.units >= max(x.unitsAtOnce(), l.ceiling)+l.toppedUp
 	switch {
@@ -63,7 +63,8 @@ func (e *homeEngine) applyHalf(x *part, now clock.Millis) {
 	case x.fits:
 		x.denyForOtherHalf(retry, e.m.now-parent.LastReplyAt)
 	}
-	if !x.isTest && (x.unitsAtOnce() > l.ceiling || x.owesCost() && !fits && !isExhausted) {
+	hasHigherLimit, overdrawsHalf := x.unitsAtOnce() > l.ceiling, x.owesCost() && !fits && !isExhausted
+	if !x.isTest && (hasHigherLimit || overdrawsHalf) {
 		x.held.needsRenewal = true
 	}
 }
@@ -98,7 +99,10 @@ func (e *homeEngine) askForRenewal(x *part) {
 	if x.policy.rate != nil {
 		requests = minFreeRequests
 	}
-	if !x.isTest && e.m.wantResults && x.Remaining >= requests*max(1, x.cost) && !e.m.Parent().Unreachable {
+	if x.isTest || !e.m.wantResults {
+		return
+	}
+	if isWorthRenewal := x.Remaining >= requests*max(1, x.cost); isWorthRenewal && !e.m.Parent().Unreachable {
 		renewal := AskedKey{Policy: x.held.policy, Key: string(x.key), Replaces: x.held.index}
 		e.m.outcome.Demands = append(e.m.outcome.Demands, Demand{Ask: Ask{renewal}})
 	}

@@ -170,8 +170,10 @@ func (e *homeEngine) editUsable(p *policyState, key []byte) *heldKey {
 // isUsable reports whether the region may decide the requests of a key. p is the key's policy, or nil.
 func (e *homeEngine) isUsable(p *policyState, h *heldKey) bool {
 	isGivenUp := h.isReturning && !mutant.Active(mutant.ReturnUnlogged)
-	return !isGivenUp && h.incarnation == e.m.Parent().Incarnation &&
-		e.m.isCurrentDelegation(p, h.version, len(h.limits)) && p.inherited
+	if isGivenUp || h.incarnation != e.m.Parent().Incarnation {
+		return false
+	}
+	return e.m.isCurrentDelegation(p, h.version, len(h.limits)) && p.inherited
 }
 
 // isRenewing reports whether the region is returning a key, and expects to get it again.
@@ -183,7 +185,10 @@ func (e *homeEngine) isRenewing(p *policyState, key []byte) bool {
 // keepsFromEscrow reports whether a key is at home here, and is not busy enough to be served from an escrow instead.
 func (e *homeEngine) keepsFromEscrow(p *policyState, key []byte) bool {
 	h := e.find(p, key)
-	return h != nil && e.m.now >= h.busyUntil && (!h.isReturning || h.awaitedUntil != 0)
+	if h == nil || e.m.now < h.busyUntil {
+		return false
+	}
+	return !h.isReturning || h.awaitedUntil != 0
 }
 
 // replace stores h as the record with the given table key, or removes the record if h is nil.

@@ -113,7 +113,8 @@ func (e *homeEngine) install(k *DelegatedKey, hasPolicies bool) {
 	}
 	h = e.put(tableKey, k)
 	p := e.m.lookUpPolicy([]byte(k.Policy))
-	if !hasPolicies || !hasRoom || !e.isUsable(p, h) || !e.m.hasAllLimits(p, &h.keyState) {
+	matchesPolicy := hasPolicies && e.isUsable(p, h) && e.m.hasAllLimits(p, &h.keyState)
+	if !hasRoom || !matchesPolicy {
 		e.beginReturn(tableKey, h, !hasPolicies && hasRoom && p.mayDelegate())
 	}
 }
@@ -131,10 +132,15 @@ func (e *homeEngine) put(tableKey string, k *DelegatedKey) *heldKey {
 	return cow.Edit(e.table, []byte(tableKey))
 }
 
+// isIdle reports whether a key has been unused for so long that its home should give it up.
 func (e *homeEngine) isIdle(h *heldKey) bool {
-	if idle := e.m.now - h.usedAt; idle < crowdedIdleAfter || idle >= idleAfter {
-		return idle >= idleAfter
+	switch unused := e.m.now - h.usedAt; {
+	case unused >= idleAfter:
+		return true
+	case unused < crowdedIdleAfter:
+		return false
 	}
+	// The home gives the key up early if other keys of its policy need its room, or if the policy is gone.
 	p := e.m.lookUpPolicy([]byte(h.policy))
 	return p == nil || e.m.isCrowded(p)
 }
@@ -153,13 +159,15 @@ func (e *homeEngine) review() {
 	}
 }
 
+// shouldReturn reports whether the home should return a key although the root has not recalled it.
 func (e *homeEngine) shouldReturn(h *heldKey) bool {
 	if !e.isUsable(e.m.lookUpPolicy([]byte(h.policy)), h) {
 		return true
 	}
 	parent := e.m.Parent()
 	isReachable := !parent.Unreachable && e.m.now-parent.LastReplyAt < freshReply
-	return isReachable && (e.isIdle(h) || h.needsRenewal && e.m.now >= h.reportedAt+minReportDelay)
+	isRenewalDue := h.needsRenewal && e.m.now >= h.reportedAt+minReportDelay
+	return isReachable && (isRenewalDue || e.isIdle(h))
 }
 
 // shouldReport reports whether the root is due a report of a usable key.
@@ -168,8 +176,10 @@ func (e *homeEngine) shouldReport(h *heldKey) bool {
 	if h.mustReport || age < minReportDelay {
 		return false
 	}
-	return age >= maxReportDelay || e.m.owesPeriodReport(h) ||
-		h.hasNews && slices.ContainsFunc(e.m.lookUpPolicy([]byte(h.policy)).limitsOf(e.m.lookUpPolicy), (*policyState).hasLongWindow)
+	if age >= maxReportDelay || e.m.owesPeriodReport(h) {
+		return true
+	}
+	return h.hasNews && slices.ContainsFunc(e.m.lookUpPolicy([]byte(h.policy)).limitsOf(e.m.lookUpPolicy), (*policyState).hasLongWindow)
 }
 
 // hasLongWindow reports whether escrow.IsLong is true for the window of a limit, or for the time in which the limit refills.
@@ -224,7 +234,8 @@ func (e *homeEngine) collect(tableKeys map[string]struct{}, skip func(Delegation
 		name, key := splitDelegationKey(tableKey)
 		k := DelegatedKey{DelegationID{name, key, h.index}, h.keyState}
 		// A recovered root would end a delegation of an earlier session on its report, without taking its usage.
-		if skip(k.DelegationID) || !h.isReturning && h.incarnation != e.m.Parent().Incarnation {
+		isOutdatedReport := !h.isReturning && h.incarnation != e.m.Parent().Incarnation
+		if skip(k.DelegationID) || isOutdatedReport {
 			continue
 		}
 		encoded = appendAsk(appendDelegatedKey(encoded[:0], &k), new(k.renewal()))

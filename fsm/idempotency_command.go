@@ -174,7 +174,10 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 	e.current = IdempotencyKey(o.key)
 	reply, err := e.executeWrapped(o.command, res)
 	e.current = IdempotencyKey{}
-	if reply == nil || !o.storesDenial && isDenial != nil && isDenial(e.m, res) {
+	if reply == nil {
+		return err
+	}
+	if !o.storesDenial && isDenial != nil && isDenial(e.m, res) {
 		return err
 	}
 	e.storeResponse(o.key, &storedResponse{

@@ -59,7 +59,11 @@ func (m *Machine) CheckConsistency() error {
 		if c.keys != s.keys || c.capacity != s.capacity || c.outstanding != s.outstanding || c.used != s.used {
 			errs = append(errs, fmt.Errorf("policy %q counts %+v, the sums over its ledgers are %+v", name, c, *s))
 		}
-		if p.statesID != 0 && c.states != sums[p.statesID].states || p.statesID == 0 && c.states != 0 {
+		var states int64
+		if p.statesID != 0 {
+			states = sums[p.statesID].states
+		}
+		if c.states != states {
 			errs = append(errs, fmt.Errorf("policy %q counts %d states and has %+v", name, c.states, sums[p.statesID]))
 		}
 		if p.guard != nil && p.guard.records() != sums[p.guard.id].states {

@@ -141,7 +141,8 @@ func (e *ledgerEngine) count(x *part) {
 	}
 	b.count(e.sumsOf(p), &from, cost)
 	p.Counters.overshoot = max(p.Counters.overshoot, b.Used()-b.Peak())
-	if x.Allowed && b.NeedsEarlyRecall(b.Left()) || !x.Allowed && e.needsRecallAfterDenial(p, b, x.balance) {
+	switch {
+	case x.Allowed && b.NeedsEarlyRecall(b.Left()), !x.Allowed && e.needsRecallAfterDenial(p, b, x.balance):
 		e.recallReturns(p, x.key)
 	}
 }

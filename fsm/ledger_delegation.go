@@ -11,7 +11,7 @@ import (
 func (e *ledgerEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit) bool {
 	b := e.budgetOf(p, k.key)
 	from := e.supplyOf(p, k, b, e.m.now)
-	if from.draining || from.live && b.mayHaveFleetLeases() {
+	if from.draining || (from.live && b.mayHaveFleetLeases()) {
 		return false
 	}
 	u := e.usageOf(p, k, e.m.now)
@@ -28,7 +28,8 @@ func (e *ledgerEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit)
 func (e *ledgerEngine) adoptWindow(p *policyState, k *resolvedKey, w escrow.Window, isUsed bool) {
 	at := e.locate(p, k.key)
 	b := e.editBudgetAt(p, at, e.m.tableKey(p.id, k.key))
-	if b != nil && b.HasLeased() && !b.HasUnspent() && b.Window().Start < w.Start {
+	hadLeases := b != nil && b.HasLeased() && !b.HasUnspent()
+	if hadLeases && b.Window().Start < w.Start {
 		// A clock step may have extended the previous window for the leases that the key once had. The home has not followed.
 		b.Shorten(e.m.now)
 		cow.NoteExpiry(e.budgets, at, e.m.now)

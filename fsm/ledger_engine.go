@@ -210,7 +210,7 @@ func (e *ledgerEngine) all(s *state) iter.Seq2[string, *budget] {
 
 // checkWindows returns an error if the policy's limit or cadence is invalid.
 func (p *policyState) checkWindows() error {
-	if p.Limit < 0 || p.Limit == 0 && p.Kind == policy.FairShare {
+	if p.Limit < 0 || (p.Limit == 0 && p.Kind == policy.FairShare) {
 		return fmt.Errorf("limit %d is too low", p.Limit)
 	}
 	return p.Cadence.Validate()
@@ -288,7 +288,7 @@ func (e *ledgerEngine) setSupply(s *supply, p *policyState, l *keyLimit, b *budg
 		now >= (escrow.Handover{}).At(p.Cadence, l.billingDay, b.Window().Start).End:
 		s.Window = escrow.Handover{}.At(p.Cadence, l.billingDay, now)
 	default:
-		s.Window, s.live, s.draining = b.Window(), true, b.maxLeaseTTL == 0
+		s.Window, s.live, s.draining = b.Window(), true, b.isRevoked()
 	}
 	adjusted, debt := s.limit, escrow.Credits(0)
 	if s.live {

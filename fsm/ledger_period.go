@@ -14,7 +14,8 @@ import (
 // or nil. latestPeriod may run concurrently with itself.
 func (e *ledgerEngine) latestPeriod(p *policyState, key []byte, b *budget, now clock.Millis) storedPeriod {
 	stored := e.m.periods.find(p, key)
-	if b == nil || now < b.Window().End || !p.keepsPeriods() || b.maxLeaseTTL == 0 {
+	hasEnded := b != nil && now >= b.Window().End
+	if !hasEnded || !p.keepsPeriods() || b.isRevoked() {
 		return stored
 	}
 	u := PeriodUsage{Window: b.Window(), Used: b.adjustments().Counted(b.spent()), Unreported: b.Unspent(), Adjustments: b.adjustments()}

@@ -52,7 +52,7 @@ type Wait struct {
 func (m *Machine) RecallProgress(w *Wait) (available escrow.Credits, awaitsAnswers bool) {
 	p, key := m.lookUpPolicy([]byte(w.Policy)), []byte(w.Key)
 	switch {
-	case p == nil || p.deleted:
+	case !p.isLive():
 		return 0, false
 	case m.delegations.isReturning(p, key), m.homes.isRenewing(p, key):
 		return 0, true
@@ -192,7 +192,8 @@ func (m *Machine) recordAnswer(a *locatedRequest, l *escrow.Ledger) {
 	if a.newest {
 		l.RecordAnswer(a.holder, a.isIrrevocable, m.now)
 		l.RecordUnrecoverable(a.holder, a.unrecoverable, m.now)
-		if l.Recalling(m.now) == escrow.RecallReports && !l.AwaitsAnswers(m.now) && m.mayVisitHolders(a.state, l.Holders()) {
+		hasAllReports := l.Recalling(m.now) == escrow.RecallReports && !l.AwaitsAnswers(m.now)
+		if hasAllReports && m.mayVisitHolders(a.state, l.Holders()) {
 			l.ContinueRecall(m.now, m.sessions.isCurrent, m.notifier(a.state, a.key))
 		}
 		if a.leaves {

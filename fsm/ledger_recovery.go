@@ -21,7 +21,7 @@ func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Mill
 	// left is the longest remaining lifetime of a revoked window, in ms, by policy ID.
 	left := make(map[uint32]clock.Millis)
 	for _, b := range cow.Sorted(budgets) {
-		if b.maxLeaseTTL == 0 {
+		if b.isRevoked() {
 			left[b.policy] = max(left[b.policy], b.Window().End-before)
 		}
 	}

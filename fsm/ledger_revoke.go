@@ -59,7 +59,8 @@ func (e *ledgerEngine) revokeWindows(p *policyState) {
 // pendingRevocation returns the time of a revocation that was not applied to b, a budget of the policy or nil.
 // p is nil if b is an orphan.
 func (p *policyState) pendingRevocation(b *budget) (at clock.Millis, isPending bool) {
-	if p == nil || len(p.revocations) == 0 || b == nil || b.maxLeaseTTL == 0 {
+	hasRevocations := p != nil && len(p.revocations) > 0
+	if !hasRevocations || b == nil || b.isRevoked() {
 		return 0, false
 	}
 	for _, r := range p.revocations {
@@ -70,6 +71,12 @@ func (p *policyState) pendingRevocation(b *budget) (at clock.Millis, isPending b
 	}
 	return 0, false
 }
+
+// isRevoked reports whether the window of b is revoked, so that no more leases are granted or renewed in it.
+func (b *budget) isRevoked() bool { return b.maxLeaseTTL == 0 }
+
+// isLeasing reports whether holders have unspent credits of b, in a window that is not revoked.
+func (b *budget) isLeasing() bool { return b.Unspent() > 0 && !b.isRevoked() }
 
 // applyRevocation revokes the window of b, a budget of the policy or nil, if a revocation is pending.
 func (p *policyState) applyRevocation(b *budget) {

@@ -139,7 +139,7 @@ func (e *ledgerEngine) expectExchange(r *reader) bool {
 func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 	p := a.state
 	switch {
-	case p == nil || p.deleted:
+	case !p.isLive():
 		resp.Err = unknownPolicy(a.policy)
 		return
 	case !p.servesLeases:
@@ -272,7 +272,7 @@ func (e *ledgerEngine) countOverspent(a *locatedRequest, b *budget) {
 // accordingly. It does not look at a region's escrows.
 func (e *ledgerEngine) checkFinalReport(h escrow.HolderID, a *locatedRequest) {
 	p := a.state
-	if p == nil || p.deleted || !p.servesLeases {
+	if !p.isLive() || !p.servesLeases {
 		return
 	}
 	b := e.budgetOf(p, a.key)

@@ -126,7 +126,7 @@ func (s *state) listPoolsAfter(c Policies, inherited bool) map[poolKey][]string 
 	for i := range c.Put {
 		// A region may repeat a policy of the root, which then stays inherited.
 		p := s.lookUpPolicy([]byte(c.Put[i].Name))
-		staysInherited := p != nil && p.inherited && !p.deleted
+		staysInherited := p.isInherited()
 		if pool := poolOf(&c.Put[i]); pool != (poolKey{}) && !inherited && !staysInherited {
 			pools[pool] = append(pools[pool], c.Put[i].Name)
 		}
@@ -203,7 +203,8 @@ func (e *ledgerEngine) leavePools(c Policies, inherited bool) (changes []poolCha
 	before, after := e.m.listPools(), e.m.listPoolsAfter(c, inherited)
 	seen := make(map[poolKey]bool)
 	note := func(pool poolKey) {
-		if seen[pool] || !pool.isShared(before[pool]) && !pool.isShared(after[pool]) {
+		isShared := pool.isShared(before[pool]) || pool.isShared(after[pool])
+		if seen[pool] || !isShared {
 			return
 		}
 		seen[pool] = true
@@ -240,7 +241,8 @@ func (e *ledgerEngine) leavePool(pool poolKey, before, after []string) poolChang
 	for _, name := range before {
 		p := e.m.editPolicy([]byte(name))
 		_, stays := slices.BinarySearch(after, name)
-		if !stays && (len(after) > 0 || p != owner) {
+		keepsCount := len(after) == 0 && p == owner // The owner keeps the count of a pool that ends.
+		if !stays && !keepsCount {
 			p.id, p.revocations, p.leasableFrom = e.m.newID(name), nil, 0
 			p.notBefore = max(p.notBefore, e.m.now) // Holders tell windows apart by their start.
 		} else if !stays {
@@ -336,7 +338,7 @@ func (m *Machine) checkPool(p *policyState, members []string) error {
 		members = nil
 	}
 	switch {
-	case !slices.Equal(p.members, members) || len(members) > 0 && m.lookUpPolicy([]byte(members[0])).id != p.id:
+	case !slices.Equal(p.members, members), len(members) > 0 && m.lookUpPolicy([]byte(members[0])).id != p.id:
 		return fmt.Errorf("policy %q shares its count with %q, and its pool has %q", p.Name, p.members, members)
 	case owner == nil || owner.countOwner != "" || owner.id != p.id || owner.pool() != p.pool():
 		return fmt.Errorf("policy %q counts under %q, which does not own its count", p.Name, p.countOwner)

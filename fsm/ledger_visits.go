@@ -43,7 +43,7 @@ func (m *Machine) leased(p *policyState, l *escrow.Ledger, now clock.Millis) esc
 		return escrow.Leased{}
 	case m.mayVisitHolders(p, l.Holders()):
 		return l.Leased(now, m.sessions.isCurrent)
-	case !m.isApplying || l.Recalling(now) == escrow.RecallReturns && l.AwaitsAnswers(now):
+	case !m.isApplying, l.Recalling(now) == escrow.RecallReturns && l.AwaitsAnswers(now):
 		return escrow.Leased{Recallable: l.Unspent()}
 	}
 	return escrow.Leased{Delayed: l.Unspent()}

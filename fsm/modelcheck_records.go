@@ -319,7 +319,7 @@ func (s *SlotImage) exists() bool { return s.Exists }
 
 func (s *SlotImage) load(m *Machine, v *heldSlot) error {
 	*v = heldSlot{s.Nonce, s.Guard, s.AtAcquire, s.Start, s.End, "", s.PerKey, s.Key, s.Revoked}
-	if p := m.owner(s.Guard); p == nil || p.guard == nil || p.guard.id != s.Guard {
+	if p := m.owner(s.Guard); !p.hasGuard(s.Guard) {
 		return fmt.Errorf("id %d is not that of a guard", s.Guard)
 	}
 	m.concurrency.guardOf(v).inflight++

@@ -209,7 +209,8 @@ func (x *storedPeriod) addReport(a *locatedRequest) bool {
 	}
 	before := x.awaited[i].Allotment
 	after := escrow.Allotment{Granted: before.Granted, Returned: max(before.Returned, a.returned), Used: max(before.Used, a.used)}
-	if a.newest && !a.isRegion && !a.isIrrevocable { // Other holders pass credits on, and do not know yet how many were spent.
+	passesCreditsOn := a.isRegion || a.isIrrevocable // Such a holder does not know yet how many credits were spent.
+	if a.newest && !passesCreditsOn {
 		after.Returned = after.Granted - after.Used
 	}
 	x.Used = min(x.Used+after.Used-before.Used, escrow.MaxCredits)

@@ -185,7 +185,8 @@ func revokesWindows(before, after *policy.Policy) bool {
 // policyState.message. inherited is true if the policy comes from this region's parent.
 func (m *Machine) putPolicy(q policy.Policy, message policyMessage, inherited bool) bool {
 	p := m.editPolicy([]byte(q.Name))
-	restarts := p == nil || restartsWindows(&p.Policy, &q) || p.deleted
+	restarts := !p.isLive() || restartsWindows(&p.Policy, &q)
+	becomesInherited := p != nil && inherited && !p.inherited
 	switch {
 	case p == nil:
 		p = cow.Put(m.policies, []byte(q.Name), &policyState{
@@ -193,7 +194,7 @@ func (m *Machine) putPolicy(q policy.Policy, message policyMessage, inherited bo
 			id:        m.newID(q.Name),
 			notBefore: m.policyRemovedAt,
 		})
-	case p.Equal(q) && !p.deleted && (p.inherited || !inherited):
+	case p.Equal(q) && !p.deleted && !becomesInherited:
 		return false
 	case restarts:
 		p.notBefore, p.handover = m.now, escrow.Handover{}
@@ -230,8 +231,9 @@ func (m *Machine) checkRules(c Policies) error {
 		// A policy of kind policy.Domain, which holds the rules, serves no operation. A change to
 		// the rules therefore sets mayBreakRules too.
 		old := m.lookUpPolicy([]byte(p.Name))
-		mayBreakRules = mayBreakRules || !p.Serves(policy.Charge) || p.IsBalance() ||
-			old == nil || old.deleted || !maps.Equal(old.Plans, p.Plans)
+		mayBeUnsuitable := !p.Serves(policy.Charge) || p.IsBalance()
+		hasOtherPlans := !old.isLive() || !maps.Equal(old.Plans, p.Plans)
+		mayBreakRules = mayBreakRules || mayBeUnsuitable || hasOtherPlans
 		if p.Kind == policy.Domain {
 			domains = append(domains, p)
 		}
@@ -247,7 +249,7 @@ func (m *Machine) checkRules(c Policies) error {
 	for _, d := range domains {
 		for _, r := range d.Rules {
 			named, isChanged := changed[r.Policy]
-			if p := m.lookUpPolicy([]byte(r.Policy)); p != nil && !p.deleted && !isChanged && changed[d.Name] != nil {
+			if p := m.lookUpPolicy([]byte(r.Policy)); p.isLive() && !isChanged && changed[d.Name] != nil {
 				named = &p.Policy
 			}
 			if err := checkRule(&r, d.Name, named); err != nil {

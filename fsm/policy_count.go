@@ -20,7 +20,7 @@ func (m *Machine) checkPolicyCount(c Policies, inherited bool) error {
 		return nil
 	}
 	counts := func(p *policyState) bool {
-		return p != nil && !p.deleted && p.inherited == inherited && p.FallbackOf == ""
+		return p.isLive() && p.inherited == inherited && p.FallbackOf == ""
 	}
 	live, records := 0, m.policies.Len()
 	for _, p := range cow.Sorted(m.policies) {

@@ -19,6 +19,12 @@ import (
 // isListed reports whether p is a policy that an operator has applied and not deleted.
 func (p *policyState) isListed() bool { return !p.deleted && originOf(&p.Policy) == "" }
 
+// isLive reports whether p, which may be nil, is a policy that has not been deleted.
+func (p *policyState) isLive() bool { return p != nil && !p.deleted }
+
+// isInherited reports whether p, which may be nil, is a region's live copy of a policy of the root.
+func (p *policyState) isInherited() bool { return p.isLive() && p.inherited }
+
 // originOf returns the name of the policy from which p is derived, or "" if p is not derived.
 func originOf(p *policy.Policy) string { return cmp.Or(p.WindowOf, p.FallbackOf) }
 
@@ -33,7 +39,7 @@ func derivedPolicies(p *policy.Policy, inherited bool) []policy.Policy {
 
 // fallbackOf returns the policy that is derived from the fallback of p, or nil. p may be nil, and lookUp is as for windowsOf.
 func (p *policyState) fallbackOf(lookUp func(name []byte) *policyState) *policyState {
-	if p == nil || p.Fallback == nil || !p.inherited || p.deleted {
+	if !p.isInherited() || p.Fallback == nil {
 		return nil
 	}
 	return lookUp([]byte(p.Name + policy.FallbackSuffix))
@@ -51,7 +57,7 @@ func (p *policyState) prepareWindows() {
 func (p *policyState) windowsOf(lookUp func(name []byte) *policyState) (all []*policyState) {
 	for _, name := range p.windows {
 		// In a region, a policy of the root may have replaced the window of a local policy.
-		if w := lookUp(name); w != nil && !w.deleted && w.WindowOf == p.Name {
+		if w := lookUp(name); w.isLive() && w.WindowOf == p.Name {
 			all = append(all, w)
 		}
 	}
@@ -127,7 +133,7 @@ func (m *Machine) checkWindowNames(c Policies) error {
 	added := make(map[string]bool, len(c.Put))
 	for _, q := range m.withDerived(c, false).Put {
 		p := m.lookUpPolicy([]byte(q.Name))
-		taken := p != nil && !p.deleted && p.WindowOf != q.WindowOf && !changed[cmp.Or(p.WindowOf, p.Name)]
+		taken := p.isLive() && p.WindowOf != q.WindowOf && !changed[cmp.Or(p.WindowOf, p.Name)]
 		if taken || added[q.Name] {
 			return fieldError("put", q.Name, "another name: a policy and a window of another policy would both have this one")
 		}

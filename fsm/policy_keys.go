@@ -89,7 +89,8 @@ func (m *Machine) stateRuleOf(p *policy.Policy) *stateRule {
 // statesID if the policy needs one.
 func (m *Machine) updateKeyStates(p *policyState, before *policy.Policy) {
 	rule := m.stateRuleOf(&p.Policy)
-	if p.deleted || rule != m.stateRuleOf(before) || rule != nil && !rule.compatible(before, &p.Policy) {
+	switch {
+	case p.deleted, rule != m.stateRuleOf(before), rule != nil && !rule.compatible(before, &p.Policy):
 		m.dropStates(p)
 	}
 	if p.statesID == 0 && !p.deleted && rule != nil {
@@ -278,8 +279,8 @@ func (m *Machine) checkKeyCapacityAfter(p *policyState, key []byte, added int) e
 
 // hasRoomAfter reports whether checkKeyCapacityAfter would succeed. It may run concurrently with itself.
 func (m *Machine) hasRoomAfter(p *policyState, key []byte, added int) bool {
-	return m.countKeys(p)+int64(added) < int64(p.MaxKeys) && m.bounds.hasRoomForCounts(p, key, 1+added) ||
-		m.keys.guaranteesRoom(p, key, m.now)
+	hasRoom := m.countKeys(p)+int64(added) < int64(p.MaxKeys) && m.bounds.hasRoomForCounts(p, key, 1+added)
+	return hasRoom || m.keys.guaranteesRoom(p, key, m.now)
 }
 
 // countKeys returns the number of keys that count against the policy's maxKeys.

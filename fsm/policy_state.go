@@ -153,7 +153,8 @@ func (m *Machine) preparePolicy(p *policyState) error {
 		return fmt.Errorf("kind %d is unknown", p.Kind)
 	}
 	countsUsage := p.hasLedgers || m.stateRuleOf(&p.Policy) != nil
-	if !countsUsage && p.Kind != policy.Domain && (p.Kind != policy.Concurrency || p.Strategy != "") {
+	needsNoCounts := p.Kind == policy.Domain || (p.Kind == policy.Concurrency && p.Strategy == "")
+	if !countsUsage && !needsNoCounts {
 		return fmt.Errorf("a policy of kind %v needs a strategy with parameters, and has %q", p.Kind, p.Strategy)
 	}
 	if err := m.prepareEngines(p); err != nil {
@@ -363,18 +364,18 @@ func (m *Machine) checkPolicy(name string, p *policyState) error {
 			return fmt.Errorf("policy %q has id %d, which means %q", name, id, m.names[id])
 		}
 	}
-	hasStates, guarded := m.stateRuleOf(&p.Policy) != nil, p.Kind == policy.Concurrency
+	needsStates, needsGuard := !p.deleted && m.stateRuleOf(&p.Policy) != nil, !p.deleted && p.Kind == policy.Concurrency
+	hasGuard := p.guard != nil && !p.guard.retired
 	switch {
-	case p.heldAt > m.now || p.notBefore > m.now && m.recovery.At == 0:
+	case p.heldAt > m.now, p.notBefore > m.now && m.recovery.At == 0:
 		return fmt.Errorf("policy %q: windows may not begin before %d, and now is %d", name, p.notBefore, m.now)
-	case (p.statesID != 0) != (hasStates && !p.deleted) || (p.guard != nil && !p.guard.retired) != (guarded && !p.deleted):
+	case (p.statesID != 0) != needsStates, hasGuard != needsGuard:
 		return fmt.Errorf("policy %q of kind %v, deleted %v, has states %d and guard %+v", name, p.Kind, p.deleted, p.statesID, p.guard)
 	}
 	if g := p.guard; g != nil && g.retired && g.unused() {
 		return fmt.Errorf("policy %q keeps a guard without slots and tickets", name)
 	}
-	if g := p.guard; g != nil && !g.retired && (g.limiter.Estimate() < int64(p.Guard.MinLimit) ||
-		g.limiter.Estimate() > int64(p.Guard.MaxLimit)) {
+	if g := p.guard; hasGuard && (g.limiter.Estimate() < int64(p.Guard.MinLimit) || g.limiter.Estimate() > int64(p.Guard.MaxLimit)) {
 		return fmt.Errorf("policy %q: limit %d is outside [%d, %d]", name, g.limiter.Estimate(), p.Guard.MinLimit, p.Guard.MaxLimit)
 	}
 	if err := m.preparePolicy(&policyState{Policy: p.Policy}); err != nil {

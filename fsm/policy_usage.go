@@ -210,7 +210,8 @@ func (m *Machine) effectOf(c *plannedChange) (effect UsageEffect) {
 		keepsSketch := p.rate != nil && c.after != nil && c.after.Rate.Name == p.Rate.Name
 		effect.Sketch = m.sketches.bytes(p.sketchID()) > 0 && !keepsSketch
 		effect.DelegatedKeys = c.delegatedKeys
-		effect.NeedsConsent = (effect.Keys > 0 || effect.DelegatedKeys > 0 || effect.Sketch) && p.usageLifetime(m.now) >= minConsentPeriod
+		hasUsage := effect.Keys > 0 || effect.DelegatedKeys > 0 || effect.Sketch
+		effect.NeedsConsent = hasUsage && p.usageLifetime(m.now) >= minConsentPeriod
 	}
 	if c.mayLowerBalances() {
 		effect.LoweredBalances = m.countLoweredBalances(c)

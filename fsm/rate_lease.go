@@ -97,7 +97,8 @@ func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 
 	e.describeKey(p, k, x, resp)
 	resp.Window, resp.Granted = a.supply.Window, after.Granted
-	if free < 0 || x.MustReturn(a.holder, e.m.now) || k.limit.blockedUntil != 0 || !p.GrantsLeases() {
+	mayLease := k.limit.blockedUntil == 0 && p.GrantsLeases()
+	if !mayLease || free < 0 || x.MustReturn(a.holder, e.m.now) {
 		resp.TTL = 0
 	}
 	if x.Outstanding() == escrow.MaxCredits || after.Granted == escrow.MaxCredits {

@@ -80,7 +80,9 @@ func (terms leaseTerms) check(l *escrow.Ledger, now clock.Millis) error {
 		return fmt.Errorf("%d terms for %d holders", len(terms), l.Holders())
 	}
 	for i, t := range terms {
-		if !l.HasHolder(t.holder) || i > 0 && t.holder <= terms[i-1].holder || t.start > now || t.expiresAt <= t.start {
+		isInOrder := i == 0 || t.holder > terms[i-1].holder
+		hasValidTimes := t.start <= now && t.start < t.expiresAt
+		if !l.HasHolder(t.holder) || !isInOrder || !hasValidTimes {
 			return fmt.Errorf("term %+v at %d is empty, out of order, or has no account", t, now)
 		}
 	}
@@ -177,10 +179,12 @@ var pendingTable = tableSpec[pendingKey]{
 
 // check returns an error if the record is empty, or if its terms do not match its ledger at now.
 func (x *pendingKey) check(now clock.Millis) error {
-	if len(x.terms) == 0 && x.reserved == 0 || x.Window() != ledgerWindow {
+	hasTerms := len(x.terms) > 0
+	if isEmpty := !hasTerms && x.reserved == 0; isEmpty || x.Window() != ledgerWindow {
 		return fmt.Errorf("%d terms, %d holders and %d reserved units in window %v", len(x.terms), x.Holders(), x.reserved, x.Window())
 	}
-	if len(x.terms) == 0 != (x.expiryCheckAt == 0) || len(x.terms) > 0 && x.firstExpiry() < min(x.expiryCheckAt, clock.MaxInstant) {
+	isCheckedLate := hasTerms && x.firstExpiry() < min(x.expiryCheckAt, clock.MaxInstant)
+	if hasTerms != (x.expiryCheckAt != 0) || isCheckedLate {
 		return fmt.Errorf("the terms %+v are next examined at %d", x.terms, x.expiryCheckAt)
 	}
 	return errors.Join(x.Check(), x.terms.check(&x.Ledger, now))

@@ -38,8 +38,18 @@ const lostBalanceHorizon clock.Millis = 31 * 24 * 3_600_000
 // has none. A key is exempt while it has a current window that began before the hold and after
 // the recovery, because that window was opened in the current generation.
 func (p *policyState) isOnHold(b *budget, now clock.Millis) bool {
-	return now < p.notBefore && (b == nil || now >= b.Window().End || b.Window().Start >= p.heldAt || b.Window().Start == p.recoveredAt)
+	if now >= p.notBefore {
+		return false
+	}
+	if b == nil || now >= b.Window().End {
+		return true
+	}
+	start := b.Window().Start
+	return start >= p.heldAt || start == p.recoveredAt
 }
+
+// hasEndedHoldOf reports whether an operator has ended the recovery hold of p, or those of all policies.
+func (m *Machine) hasEndedHoldOf(p *policyState) bool { return p.reopened || m.recovery.Reopened }
 
 // withoutHold returns the policy as it would be at now if it were reopened, for finding the counts of its keys.
 func (p *policyState) withoutHold(now clock.Millis) *policyState {
@@ -94,7 +104,8 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	}
 	// An inherited policy needs no hold for its credits, because the root still counts those that
 	// it granted to the lost region.
-	if (p.hasLedgers || p.Kind == policy.FairShare) && !p.inherited && !p.reopened && !r.Reopened {
+	hasWindows := p.hasLedgers || p.Kind == policy.FairShare
+	if hasWindows && !p.inherited && !m.hasEndedHoldOf(p) {
 		until = p.latestWindowEnd(r.At)
 		if p.homesAwaitedAt != 0 {
 			until = max(until, p.latestWindowEnd(p.homesAwaitedAt), p.homesAwaitedAt+holdExtension)
@@ -118,7 +129,9 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 // cluster may have leased its units, when the last of those leases expires.
 func (m *Machine) setUsageAfterRecovery(p *policyState) {
 	p.usageAfterRecovery, p.exhaustedAt, p.recoveredAt = strategy.Summary{}, 0, m.recovery.At
-	if p.rate == nil || m.recovery.At == 0 || (p.reopened || m.recovery.Reopened) && !p.isRestoring {
+	// After a hold has ended, the keys that have not got their recovered states back yet still count as exhausted.
+	isOpen := m.hasEndedHoldOf(p) && !p.isRestoring
+	if p.rate == nil || m.recovery.At == 0 || isOpen {
 		return
 	}
 	p.exhaustedAt, p.shardKey = m.recovery.At, m.shardKey()
@@ -150,7 +163,7 @@ func (m *Machine) extendHolds(before, now clock.Millis) {
 // recoveryWindow returns the window in which the keys of a policy keep their usage after a recovery
 // at now. ok is false if p is nil, or if this cluster counts no ledgers for it.
 func (p *policyState) recoveryWindow(now clock.Millis) (w escrow.Window, ok bool) {
-	if p == nil || p.deleted || p.inherited || !p.hasLedgers {
+	if !p.isLive() || p.inherited || !p.hasLedgers {
 		return w, false
 	}
 	return escrow.Window{Start: now, End: p.latestWindowEnd(now)}, true

@@ -233,7 +233,7 @@ func (m *Machine) HoldAfterChange(q policy.Policy, now clock.Millis) (h Hold) {
 	}
 	for _, q := range append(q.WindowPolicies(), q) {
 		p, old := policyState{Policy: q}, m.lookUpPolicy([]byte(q.Name))
-		restarts := old == nil || old.deleted || restartsWindows(&old.Policy, &q)
+		restarts := !old.isLive() || restartsWindows(&old.Policy, &q)
 		p.reopened = isReopened(&m.state, &q)
 		if old != nil {
 			p.notBefore = old.notBefore

@@ -33,7 +33,10 @@ func (a RegionAccess) String() string {
 
 // mayUse reports whether the region may use p, which is a policy, one of its windows, or nil.
 func (a *RegionAccess) mayUse(p *policyState) bool {
-	return len(a.Policies) == 0 || p != nil && a.Policies.Contains(cmp.Or(p.WindowOf, p.Name))
+	if len(a.Policies) == 0 {
+		return true
+	}
+	return p != nil && a.Policies.Contains(cmp.Or(p.WindowOf, p.Name))
 }
 
 // AccessOf returns what the named region may do. ok is false if this cluster has no such region.

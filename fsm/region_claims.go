@@ -55,7 +55,8 @@ func (r *RegionState) switchGeneration(generation uint64) {
 // wasAcceptedBeforeRecovery reports whether an operator gave the name of r to the sender of x in a part of
 // this cluster's log that a recovery has lost.
 func (e *regionEngine) wasAcceptedBeforeRecovery(r *RegionState, x *RegionExchange) bool {
-	return r.LastSeen == 0 && x.OwnGeneration > r.Generation && x.AcceptedBy != 0 && x.AcceptedBy < e.m.recovery.Generation
+	isAcceptedByLostLog := x.AcceptedBy != 0 && x.AcceptedBy < e.m.recovery.Generation
+	return isAcceptedByLostLog && r.LastSeen == 0 && x.OwnGeneration > r.Generation
 }
 
 // refuseClaim records that another generation of the cluster of r has asked under its name, and returns

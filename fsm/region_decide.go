@@ -22,7 +22,10 @@ func (c *charging) decideInRegion(inherited int, res *Result) error {
 		return c.decideWithFallbacks(res)
 	}
 	isAllIncurred, isMixed := c.isAllIncurred(), inherited < len(c.requested)
-	if c.mode == ModeTest || !isAllIncurred && (c.hasIncurred || isMixed && (c.mode == ModeEach || c.hasAlternative)) {
+	mayBeChargedInPart := c.mode == ModeEach || c.hasAlternative
+	// Package decide divides such a request into groups of parts, and submits each group by itself.
+	needsSplit := c.hasIncurred || (isMixed && mayBeChargedInPart)
+	if c.mode == ModeTest || (needsSplit && !isAllIncurred) {
 		return c.forwardError()
 	}
 	held := 0
@@ -39,8 +42,7 @@ func (c *charging) decideInRegion(inherited int, res *Result) error {
 		return nil
 	case held > 0 && (held == inherited || c.areRemotePartsCovered()):
 		return c.decideAtHome(res)
-	case held > 0 && !c.hasAlternative && (c.m.Parent().Unreachable || c.hasBlockedHeldKey()):
-		// Neither the root nor a fail mode knows what the home does. Otherwise the root's denial is better, because it covers all parts.
+	case held > 0 && c.mustTestAtHome():
 		c.needsRoot = true
 		return c.decideAtHome(res)
 	}
@@ -58,6 +60,12 @@ func (c *charging) decideInRegion(inherited int, res *Result) error {
 		c.reportEscrowDemand()
 	}
 	return c.leaveToRoot(res)
+}
+
+// mustTestAtHome reports whether the home must test its keys although the request also needs the root. Neither the root nor a fail
+// mode knows what the home does. In the other cases the root's denial is better, because it covers all parts.
+func (c *charging) mustTestAtHome() bool {
+	return !c.hasAlternative && (c.m.Parent().Unreachable || c.hasBlockedHeldKey())
 }
 
 // isAllIncurred reports whether the costs of all parts were already spent.
@@ -136,15 +144,18 @@ func (c *charging) decideAtHome(res *Result) error {
 func (c *charging) decideRemotePart(res *Result, i int) {
 	e, q := &c.m.regions, &c.requested[i]
 	var d strategy.Decision
-	if !q.isIncurred && q.isServedFromEscrow() {
-		if waiting, forward, err := e.test([]escrowPart{q.inEscrow()}, false); waiting == nil && !forward && err == nil {
-			d = e.chargeCovered(q)
-		}
+	if c.isCoveredAlone(q) {
+		d = e.chargeCovered(q)
 	}
 	if c.usesHomes && !d.Allowed {
 		c.reportAsk(c.requested[i : i+1])
 	}
 	c.report(res, i, d, Balance{})
+}
+
+// isCoveredAlone reports whether the escrow of the remote part q can pay for q now, if q is decided by itself.
+func (c *charging) isCoveredAlone(q *requestedPart) bool {
+	return !q.isIncurred && q.isServedFromEscrow() && c.m.regions.covers([]escrowPart{q.inEscrow()})
 }
 
 // chargeEscrows pays for the remote parts, which the escrows must cover unless they are left out.
@@ -271,17 +282,22 @@ func (q *requestedPart) inEscrow() escrowPart {
 func (e *regionEngine) test(parts []escrowPart, allInShadow bool) (waiting *escrowPart, forward bool, _ error) {
 	for _, x := range sumCosts(parts) {
 		x.cost = max(1, x.cost)
+		mayWait := allInShadow || !x.isShadow // A part in shadow mode must not hold up the others.
 		switch o, err := e.offerOf(x.policy, x.key); {
 		case err == nil && x.cost <= o.Available:
-		case err == nil && (allInShadow || !x.isShadow) && e.canRecallFor(x.policy, &o, x.cost):
-			// A part in shadow mode must not hold up the others.
+		case err == nil && mayWait && e.canRecallFor(x.policy, &o, x.cost):
 			if waiting == nil {
 				waiting = &x
 			}
 		default:
 			forward = true
-			// A request that the root will deny is no reason to hold credits.
-			if err == nil && x.cost <= o.Remaining() || err != nil && x.cost <= x.policy.inheritedLimit(x.key, o.regionEscrow) {
+			var obtainable escrow.Credits
+			if err == nil {
+				obtainable = o.Remaining()
+			} else {
+				obtainable = x.policy.inheritedLimit(x.key, o.regionEscrow)
+			}
+			if x.cost <= obtainable { // A request that the root will deny is no reason to hold credits.
 				e.reportDemand(x.policy, x.key, Demand{Cost: x.cost, Forwarded: true})
 			}
 		}

@@ -146,8 +146,8 @@ func (e *regionEngine) applyRecovery() {
 // empty, as it is in a standalone cluster that no other cluster has tried to join.
 func (f *topology) appendTopology(b []byte, tag fieldTag) []byte {
 	p := &f.parent
-	if *p == (region.ParentState{}) && len(f.regions)+len(f.applicants)+len(f.destroyed) == 0 && f.steppedAt == 0 &&
-		f.membership == (membership{}) {
+	knowsRegions := len(f.regions)+len(f.applicants)+len(f.destroyed) > 0 || f.membership != (membership{})
+	if *p == (region.ParentState{}) && !knowsRegions && f.steppedAt == 0 {
 		return b
 	}
 	b = appendFlagField(b, tag, true)
@@ -226,7 +226,7 @@ func (e *regionEngine) checkPolicyChange(c Policies) error {
 	// q is nil for a deletion.
 	check := func(name string, q *policy.Policy) error {
 		p := e.m.lookUpPolicy([]byte(name))
-		if p == nil || p.deleted || !p.inherited || q != nil && p.Policy.Equal(*q) {
+		if !p.isInherited() || (q != nil && p.Policy.Equal(*q)) {
 			return nil
 		}
 		return fmt.Errorf("%w: policy %q belongs to the root, and this cluster is a region: change it there", ErrRegion, name)

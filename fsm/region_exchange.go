@@ -201,7 +201,8 @@ func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
 // If canGrant is false, it also removes all requests for more credits and for shares.
 func (e *regionEngine) restrictExchange(x *RegionExchange, access *RegionAccess, canGrant bool) {
 	hidden := func(name string) bool {
-		return e.parent.Owner != "" && !e.m.Inherits(name) || !access.mayUse(e.m.lookUpPolicy([]byte(name)))
+		isLocal := e.hasParent() && !e.m.Inherits(name)
+		return isLocal || !access.mayUse(e.m.lookUpPolicy([]byte(name)))
 	}
 	for i := range x.Leases {
 		a := &x.Leases[i]
@@ -213,7 +214,8 @@ func (e *regionEngine) restrictExchange(x *RegionExchange, access *RegionAccess,
 		}
 	}
 	for i := range x.ConcurrencyReports {
-		if u := &x.ConcurrencyReports[i]; hidden(u.Policy) || !canGrant && !u.Leave {
+		u := &x.ConcurrencyReports[i]
+		if isRefused := !canGrant && !u.Leave; isRefused || hidden(u.Policy) {
 			u.Policy = ""
 		}
 	}

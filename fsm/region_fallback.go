@@ -72,7 +72,7 @@ func (c *charging) decideWithFallbacks(res *Result) error {
 
 // arePartsIndependent reports whether a region decides each part of the charge by itself.
 func (c *charging) arePartsIndependent() bool {
-	return c.mode == ModeEach || c.mode == ModeAll && c.isAllIncurred()
+	return c.mode == ModeEach || (c.mode == ModeAll && c.isAllIncurred())
 }
 
 // escrowsMayPay reports whether payFromEscrows can admit the whole charge, at once or after a recall from the region's own holders.
@@ -109,7 +109,7 @@ func (c *charging) substituteIfUncovered(q *requestedPart) {
 	if !q.isRemote() || q.policy.Fallback == nil || !c.m.UsesFallbacks() {
 		return
 	}
-	isCovered := !q.isIncurred && q.isServedFromEscrow() && c.m.regions.covers([]escrowPart{q.inEscrow()})
+	isCovered := c.isCoveredAlone(q)
 	if !isCovered {
 		c.substituteFallback(q)
 	}
@@ -123,7 +123,7 @@ func (c *charging) substituteFallback(q *requestedPart) bool {
 		return false
 	case fallback.isOnHold(nil, c.now), c.m.HomeTime(c.now) < q.policy.rootHold.Until:
 		return false
-	case !q.suitsPolicy() || q.isEstimate && !fallback.takesEstimates(): // The root may accept the request, so it must not be refused.
+	case !q.suitsPolicy(), q.isEstimate && !fallback.takesEstimates(): // The root may accept the request, so it must not be refused.
 		return false
 	}
 	// A limit in the request is meant for the period of the policy.

@@ -38,7 +38,10 @@ type Demand struct {
 // unless the command's results are being built. Only the leader that proposed the entry acts on the
 // demand. A key that is at home here has no demand for an escrow, unless it is busy or a holder cannot do without credits.
 func (e *regionEngine) reportDemand(p *policyState, key []byte, d Demand) {
-	if !e.m.wantResults || !d.IsNeeded && e.m.homes.keepsFromEscrow(p, key) {
+	if !e.m.wantResults {
+		return
+	}
+	if !d.IsNeeded && e.m.homes.keepsFromEscrow(p, key) {
 		return
 	}
 	// The parent's grant would create an escrow, which the region could not refuse any more.
@@ -65,7 +68,10 @@ func (e *regionEngine) reportClaim(a *locatedRequest, granted escrow.Credits) {
 // needsCredits reports whether the holder asks for credits that it cannot do without, as it does for TryAllow, RLQS, a Fleet lease or
 // an explicit batch.
 func (a *locatedRequest) needsCredits() bool {
-	return a.need > 0 && !a.acceptsHome || a.isIrrevocable && a.want > 0
+	if a.isIrrevocable && a.want > 0 {
+		return true
+	}
+	return a.need > 0 && !a.acceptsHome
 }
 
 // An offer is a region.Offer together with the record of its escrow.
@@ -94,7 +100,8 @@ func (e *regionEngine) findSupply(a *locatedRequest) (*budget, error) {
 	o, err := e.offerOf(a.state, a.key)
 	// A holder of pending units may always report and return them. Otherwise they would all be
 	// charged.
-	if err != nil && (o.regionEscrow == nil || !o.IsPending() || !o.HasHolder(a.holder)) {
+	holdsPendingUnits := o.regionEscrow != nil && o.IsPending() && o.HasHolder(a.holder)
+	if err != nil && !holdsPendingUnits {
 		a.dropStale(false)
 		e.reportClaim(a, 0)
 		return nil, err

@@ -61,7 +61,9 @@ func (e *regionEngine) markLostKeys(delegated func(region string) int) (hasHomes
 	e.regions = slices.Clone(e.regions)
 	for i := range e.regions {
 		r := &e.regions[i]
-		r.MayHoldLostKeys = r.MayHoldLostKeys || !e.hasParent() && r.ClusterID != "" && (!r.Removed || delegated(r.Name) > 0)
+		if !e.hasParent() && r.ClusterID != "" { // Only the root delegates keys, and only to a region that has joined.
+			r.MayHoldLostKeys = r.MayHoldLostKeys || !r.Removed || delegated(r.Name) > 0
+		}
 		hasHomes = hasHomes || r.MayHoldLostKeys
 	}
 	return hasHomes
@@ -91,7 +93,7 @@ func (c *charging) mayUseHomes() bool {
 		if !q.suitsPolicy() {
 			return false
 		}
-		may = may || q.policy.inherited && q.policy.Delegates()
+		may = may || (q.policy.inherited && q.policy.Delegates())
 	}
 	return may && !c.isReservation() && c.m.MayBeHome()
 }
@@ -124,7 +126,9 @@ func (c *charging) hasBlockedHeldKey() bool {
 // deny a request, but an incurred cost must be counted somewhere.
 func (c *charging) useHeldKeys() bool {
 	for i := range c.parts {
-		if x := &c.parts[i]; x.exceedsHalf && (x.owesCost() || c.isAdmitted && x.fits && c.parts[x.owner].passes) {
+		x := &c.parts[i]
+		wouldBeCounted := x.owesCost() || (c.isAdmitted && c.fitsWithWindows(x))
+		if x.exceedsHalf && wouldBeCounted {
 			return false
 		}
 	}
@@ -211,7 +215,10 @@ func (m *Machine) MayReplaceEscrow(policyName, key string) bool {
 		return false
 	}
 	s := m.regions.findEscrow(escrowKey(nil, policyName, p.rate != nil, key))
-	return s == nil || !s.isNeeded() && m.leased(p, &s.Ledger, m.now).Recallable >= s.Unspent()
+	if s == nil {
+		return true
+	}
+	return !s.isNeeded() && m.leased(p, &s.Ledger, m.now).Recallable >= s.Unspent()
 }
 
 // reportAsk tells the leader which keys the region lacks to decide a request with the given parts, if it could get all of them.
@@ -223,7 +230,8 @@ func (c *charging) reportAsk(parts []requestedPart) {
 	var d Demand
 	for i := range parts {
 		switch q := &parts[i]; {
-		case !q.policy.inherited || e.m.homes.find(q.policy, q.key) != nil || len(parts) > 1 && e.hasEscrowFor(q):
+		case !q.policy.inherited, e.m.homes.find(q.policy, q.key) != nil:
+		case len(parts) > 1 && e.hasEscrowFor(q): // A home can decide a stack whose other parts the escrows cover.
 		case !q.policy.mayDelegate():
 			return
 		default:

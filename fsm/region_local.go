@@ -100,7 +100,9 @@ func (e *regionEngine) checkDeclaredLocal(c Policies) error {
 	}
 	for i := range c.Put {
 		q := &c.Put[i]
-		if p := e.m.lookUpPolicy([]byte(q.Name)); p == nil || p.deleted || !p.inherited && !p.Policy.Equal(*q) {
+		p := e.m.lookUpPolicy([]byte(q.Name))
+		changesOwnPolicy := p.isLive() && !p.inherited && !p.Policy.Equal(*q)
+		if !p.isLive() || changesOwnPolicy {
 			return fmt.Errorf("%w: this cluster is a region, so policy %q would count only the requests of this region, and each region "+
 				"would admit its whole limit: apply it at the root, or declare it local (--local) if that is meant", ErrRegion, q.Name)
 		}
@@ -130,7 +132,7 @@ func (e *regionEngine) updateUndeclaredAlarm() {
 	var names []string
 	if e.parent.Owner != "" {
 		for _, p := range cow.Sorted(e.m.policies) {
-			if !p.inherited && p.isListed() && !p.local {
+			if p.isUndeclared() {
 				names = append(names, p.Name)
 			}
 		}
@@ -144,6 +146,9 @@ func (e *regionEngine) updateUndeclaredAlarm() {
 			"declared local: apply it at the root, apply it here with --local, or delete it", names[0], andMore(len(names)-1))})
 }
 
+// isUndeclared reports whether p is one of this cluster's own policies, and was not declared local.
+func (p *policyState) isUndeclared() bool { return !p.inherited && p.isListed() && !p.local }
+
 // raiseReplacedAlarm raises AlarmPolicy at a parent if one of these regions has reported a local policy
 // with the name of a policy of the root.
 func (e *regionEngine) raiseReplacedAlarm(regions ...RegionState) {
@@ -151,7 +156,7 @@ func (e *regionEngine) raiseReplacedAlarm(regions ...RegionState) {
 	for _, r := range regions {
 		for _, l := range r.Local.Policies {
 			p := e.m.lookUpPolicy([]byte(l.Name))
-			isOfRoot := p != nil && !p.deleted && (p.inherited || e.parent.Owner == "")
+			isOfRoot := p.isLive() && (p.inherited || !e.hasParent())
 			if isOfRoot && r.Access.mayUse(p) {
 				replaced = append(replaced, LocalPolicy{cmp.Or(l.Region, r.Name), l.Name})
 			}

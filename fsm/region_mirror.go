@@ -135,7 +135,7 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 // name.
 func (m *Machine) Inherits(name string) bool {
 	p := m.lookUpPolicy([]byte(name))
-	return p != nil && p.inherited && !p.deleted
+	return p.isInherited()
 }
 
 // leaveParent turns this region into a cluster without a parent. It drops the region's escrows,

@@ -94,7 +94,8 @@ func (r *reader) rootClock() region.RootClock {
 // clock sample, it records the sample and then applies the grants and shares.
 func (e *regionEngine) applyReply(c *ParentReply) Result {
 	p := &e.parent
-	if c.Term != e.m.term || p.Incarnation == 0 || p.IsStale(c.To.Seq, &c.Root) && !mutant.Active(mutant.LateDelegation) {
+	isStale := p.IsStale(c.To.Seq, &c.Root) && !mutant.Active(mutant.LateDelegation)
+	if c.Term != e.m.term || p.Incarnation == 0 || isStale {
 		return Result{Err: fmt.Errorf("%w: the reply is to request %d of term %d", escrow.ErrUnexpectedResponse, c.To.Seq, c.Term)}
 	}
 	if p.Owner == "" && e.hasDependents() {

@@ -54,7 +54,7 @@ func (s *state) Position() Position {
 // Only a cluster that has run without a parent can have any.
 func (s *state) HasUndeclaredPolicies() bool {
 	for _, p := range cow.Sorted(s.policies) {
-		if !p.inherited && p.isListed() && !p.local {
+		if p.isUndeclared() {
 			return true
 		}
 	}

@@ -51,7 +51,8 @@ func (e *regionEngine) applyShare(x *ShareGrant) {
 	if c == nil || x.Generation < c.fromParent.applied {
 		return
 	}
-	keyChanged := p.Guard.PerKey && c.fromParent.applied != 0 && (x.Blocked != c.fromParent.blocked || x.Limit != c.fromParent.limit)
+	hasOtherTerms := x.Blocked != c.fromParent.blocked || x.Limit != c.fromParent.limit
+	keyChanged := p.Guard.PerKey && c.fromParent.applied != 0 && hasOtherTerms
 	c.fromParent = regionShare{x.Generation, x.Share.Share, x.Limit, x.Holders, x.Others, e.m.term, e.parent.SentAt, x.TTL, x.Blocked}
 	// NB: the shares of the edges are lowered in this same log entry. The parent may have reclaimed
 	// the region's share while the region was silent, and in that case no edge may have its old

@@ -86,7 +86,7 @@ func (v *View) Escrows(f func(EscrowState) bool) {
 
 func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	e := EscrowState{Policy: name, Key: key}
-	if p := st.lookUpPolicy([]byte(name)); p != nil && p.inherited && !p.deleted && p.servesLeases {
+	if p := st.lookUpPolicy([]byte(name)); p.isInherited() && p.servesLeases {
 		e.Limit, e.Cadence = p.inheritedLimit([]byte(key), s), p.Cadence
 		if p.rate != nil && s == nil {
 			e.Refill = region.Refill{RefillTime: refillTimeOf(p.defaultRate([]byte(key))), ReportWithin: escrow.MinReportDelay}

@@ -82,7 +82,7 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 		x.policy.Counters.countReservation(escrow.Credits(x.heldCost()))
 		for j := range requested {
 			q := &requested[j]
-			isHeld := q.isEstimate || c.Tentative && q.cost > 0
+			isHeld := q.isEstimate || (c.Tentative && q.cost > 0)
 			if isHeld && !q.isLeftOut && q.merged == x.owner {
 				r.holds = append(r.holds, hold{
 					part: j, policy: x.policy.Name, requested: x.requested, count: count, refundable: x.isPending || count.window != 0,

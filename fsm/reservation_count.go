@@ -68,8 +68,11 @@ func (e *reservationEngine) countOpen(p *policyState) int { return e.open[p.Name
 // markReserved may run concurrently with itself.
 func (e *reservationEngine) markReserved(x *part, now clock.Millis) {
 	p, key, needed, d := x.policy, x.key, x.need, &x.Decision
-	isUsedUp := d.Reason == strategy.ReasonLimit || d.Reason == strategy.ReasonFairShare
-	if len(e.reserved) == 0 || d.Reason != strategy.ReasonLeasedElsewhere && (!isUsedUp || p.rate != nil) || x.overflows {
+	if len(e.reserved) == 0 || x.overflows {
+		return
+	}
+	isWindowUsedUp := p.rate == nil && (d.Reason == strategy.ReasonLimit || d.Reason == strategy.ReasonFairShare)
+	if !isWindowUsedUp && d.Reason != strategy.ReasonLeasedElsewhere {
 		return
 	}
 	id := e.countOf(p, key, now)
@@ -96,7 +99,8 @@ func (e *reservationEngine) markReserved(x *part, now clock.Millis) {
 func (e *reservationEngine) mayCorrect(p *policyState, key []byte) bool {
 	id := e.countOf(p, key, e.m.now)
 	previous, hasPrevious := e.previousCountOf(p, key)
-	return e.reserved[id] != 0 || e.correctable[id] != 0 || hasPrevious && e.reserved[previous] != 0
+	isHeldInPrevious := hasPrevious && e.reserved[previous] != 0
+	return e.reserved[id] != 0 || e.correctable[id] != 0 || isHeldInPrevious
 }
 
 // previousCountOf returns the count that has become a key's previous period, if the key has one.
@@ -107,7 +111,7 @@ func (e *reservationEngine) previousCountOf(p *policyState, key []byte) (countID
 
 // isInPreviousPeriod reports whether the estimate of a hold counts in its key's previous period. p is the policy of the hold, or nil.
 func (e *reservationEngine) isInPreviousPeriod(p *policyState, h *hold) bool {
-	if p == nil || p.deleted || !h.refundable {
+	if !p.isLive() || !h.refundable {
 		return false
 	}
 	previous, hasPrevious := e.previousCountOf(p, []byte(h.count.key))
@@ -117,11 +121,11 @@ func (e *reservationEngine) isInPreviousPeriod(p *policyState, h *hold) bool {
 // hasCount reports whether the count of a hold still exists. It is gone once its window has ended or its policy has begun to count
 // anew. p is the policy of the hold, or nil. hasCount may run on a View.
 func (e *reservationEngine) hasCount(p *policyState, h *hold) bool {
-	if p == nil || p.deleted {
+	if !p.isLive() {
 		return false
 	}
 	current := e.countOf(p, []byte(h.count.key), e.m.now)
-	return current == h.count || current.window != 0 && mutant.Active(mutant.RefundInNextWindow)
+	return current == h.count || (current.window != 0 && mutant.Active(mutant.RefundInNextWindow))
 }
 
 // outlastsExpiry reports whether a late settlement could correct a hold now. Without windows it cannot, because the strategy may
@@ -168,7 +172,7 @@ func (e *reservationEngine) settleHolds(r *reservation, holds []hold, costs []in
 		h := &holds[i]
 		estimate, cost := escrow.Credits(r.estimates[h.part]), escrow.Credits(costs[h.part])
 		p := e.m.editPolicy([]byte(h.policy))
-		if p != nil && !p.deleted {
+		if p.isLive() {
 			p.Counters.countSettlement(estimate, cost, r.hasExpired)
 		}
 		var charged escrow.Credits

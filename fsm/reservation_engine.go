@@ -418,16 +418,17 @@ func (e *reservationEngine) checkDerived() error {
 		atB, numberB := b.Peek()
 		return a.Len() == b.Len() && atA == atB && numberA == numberB
 	}
-	if !maps.Equal(e.reserved, want.reserved) || !maps.Equal(e.open, want.open) || !maps.EqualFunc(e.ended, want.ended, haveSameFirst) ||
-		!maps.Equal(e.correctable, want.correctable) ||
-		e.deadlines.heap.Len() != want.deadlines.heap.Len() || e.nextExpiry() != want.nextExpiry() {
+	hasSameSums := maps.Equal(e.reserved, want.reserved) && maps.Equal(e.open, want.open) && maps.Equal(e.correctable, want.correctable)
+	hasSameDeadlines := e.deadlines.heap.Len() == want.deadlines.heap.Len() && e.nextExpiry() == want.nextExpiry()
+	if !hasSameSums || !hasSameDeadlines || !maps.EqualFunc(e.ended, want.ended, haveSameFirst) {
 		errs = append(errs, errors.New("the sums or deadlines of reservations do not match their records"))
 	}
 	held := make(map[countID]escrow.Credits)
 	for _, r := range cow.All(e.reservations) {
 		for _, h := range r.holds {
 			p := e.m.lookUpPolicy([]byte(h.policy))
-			if h.refundable && h.count.window == 0 && p != nil && string(sketchID(p.statesID)) == h.count.table {
+			isPending := h.refundable && h.count.window == 0
+			if isPending && p != nil && string(sketchID(p.statesID)) == h.count.table {
 				held[h.count] += escrow.Credits(r.estimates[h.part])
 			}
 		}

@@ -67,7 +67,8 @@ func (v *View) ListReservations(q ReservationQuery) (page []ReservationStatus, m
 		tables = append(tables, string(limit.sketchID()))
 	}
 	page = m.reservations.listAfter(after, q.PageSize+1, func(h *hold) bool {
-		return (q.Key == nil || *q.Key == h.count.key) && (h.policy == p.Name || slices.Contains(tables, h.count.table))
+		matchesKey := q.Key == nil || *q.Key == h.count.key
+		return matchesKey && (h.policy == p.Name || slices.Contains(tables, h.count.table))
 	})
 	return page[:min(len(page), q.PageSize)], len(page) > q.PageSize, nil
 }

@@ -158,7 +158,10 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 // guess, and one edge must not report usage in the name of another.
 func (e *sessionEngine) ownsSession(id []byte, claimed escrow.HolderID) bool {
 	s := cow.Get(e.edges, id)
-	return s != nil && claimed != 0 && (claimed == s.holder || claimed == s.previous)
+	if s == nil || claimed == 0 {
+		return false
+	}
+	return claimed == s.holder || claimed == s.previous
 }
 
 func (e *sessionEngine) newHolder() escrow.HolderID {

@@ -175,7 +175,8 @@ func (e *sketchEngine) levelFor(p *policyState, sketch []byte) int {
 	counts := e.sketches[string(sketch)]
 	free := e.m.bounds.bytesForSketches()/sketchPageBytes - e.reserved
 	level := min(max(minSketchLevel, bits.Len(uint(p.MaxKeys-1)/keysPerPage)), maxSketchLevel)
-	for level > 0 && (counts == nil || counts[level] == 0) && 1<<level > free/2 {
+	isInUse := func(level int) bool { return counts != nil && counts[level] != 0 }
+	for level > 0 && !isInUse(level) && 1<<level > free/2 {
 		level--
 	}
 	return level

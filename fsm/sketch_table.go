@@ -127,7 +127,10 @@ func (e *sketchEngine) recoverFrom(old *sketchEngine, before clock.Millis) {
 	for key, x := range cow.Sorted(old.pages) {
 		p := owners[key[:len(key)-pageAddressLen]]
 		w, hasWindows := p.recoveryWindow(e.m.now)
-		if p == nil || x.expiresAt <= e.m.now || !hasWindows && (p.rate == nil || e.m.now < before) {
+		if p == nil || x.expiresAt <= e.m.now {
+			continue
+		}
+		if hasValidInstants := p.rate != nil && e.m.now >= before; !hasWindows && !hasValidInstants {
 			continue
 		}
 		kept := *x

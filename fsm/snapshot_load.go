@@ -49,11 +49,13 @@ func (l *loader) advance(shard int, key []byte) bool {
 // load decodes and validates one record, and adds it to the machine. It fails if the record is
 // misplaced: the first record must be the only head, and the kinds must not decrease.
 func (l *loader) load(kind byte, body []byte) error {
-	if kind < l.kind || kind == recordHead && l.kind == recordHead || l.kind == 0 && kind != recordHead {
+	isSecondHead, lacksHead := kind == recordHead && l.kind == recordHead, l.kind == 0 && kind != recordHead
+	if kind < l.kind || isSecondHead || lacksHead {
 		return fmt.Errorf("a record of kind %d comes after one of kind %d", kind, l.kind)
 	}
 	l.kind = kind
-	if kind == recordSession && mutant.Active(mutant.DropSessions) || kind == recordKeyRecord && mutant.Active(mutant.KeysForgotten) {
+	switch {
+	case kind == recordSession && mutant.Active(mutant.DropSessions), kind == recordKeyRecord && mutant.Active(mutant.KeysForgotten):
 		return nil
 	}
 	r := &l.reader

@@ -85,8 +85,11 @@ func (m *Machine) sweep(effort int) {
 // canRemovePolicy reports whether p is deleted and no longer has any state that a new policy with
 // the same name would have to respect.
 func (m *Machine) canRemovePolicy(p *policyState) bool {
-	return p.deleted && p.Counters.keys == 0 && m.periods.count(p) == 0 && p.guard == nil &&
-		m.sketches.bytes(sketchID(p.id)) == 0 && p.keyRecords+p.references+m.penalties.count(p) == 0
+	if !p.deleted || p.guard != nil {
+		return false
+	}
+	hasUsage := p.Counters.keys != 0 || m.periods.count(p) != 0 || m.sketches.bytes(sketchID(p.id)) != 0
+	return !hasUsage && p.keyRecords+p.references+m.penalties.count(p) == 0
 }
 
 func (m *Machine) onPolicyRemoved(_ string, p *policyState) {

@@ -306,7 +306,8 @@ func (e *tableSpec[V]) copiedBytes(s *state) int { return cow.CopiedBytes(e.of(s
 
 func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int) {
 	t := e.of(&m.state)
-	if e.expiresAt == nil && e.isExpired == nil || shard >= e.shards || t.Len() == 0 {
+	neverExpires := e.expiresAt == nil && e.isExpired == nil
+	if neverExpires || shard >= e.shards || t.Len() == 0 {
 		return 0, end
 	}
 	due, before := clock.MaxInstant, t.Len()
