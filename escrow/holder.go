@@ -60,7 +60,7 @@ func (h *Holder) Apply(resp Holder) error {
 	case resp.Incarnation != h.Incarnation || resp.Seq != h.Seq:
 		return fmt.Errorf("%w: it responds to exchange %d of incarnation %016x, want %d of %016x",
 			ErrUnexpectedResponse, resp.Seq, resp.Incarnation, h.Seq, h.Incarnation)
-	case resp.Session == 0 || h.Session != 0 && resp.Session != h.Session:
+	case resp.Session == 0, h.Session != 0 && resp.Session != h.Session:
 		return fmt.Errorf("%w: it is for session %d, not %d", ErrUnexpectedResponse, resp.Session, h.Session)
 	}
 	h.Owner, h.Session, h.Generation = resp.Owner, resp.Session, resp.Generation

@@ -47,9 +47,13 @@ type LeaseResponse struct {
 // one, Granted must cover the reported totals.
 func (a *LeaseResponse) ValidFor(r Report) bool {
 	inRange := func(c Credits) bool { return c >= 0 && c <= MaxCredits }
-	return a.Window.Contains(a.Now) && a.Window.Start >= r.Window && a.TTL >= 0 && a.TTL <= a.Window.End-a.Now &&
-		inRange(a.Granted) && inRange(a.Limit) && inRange(a.Left) &&
-		(a.Window.Start != r.Window || a.Granted >= r.Used+r.Returned)
+	hasValidWindow := a.Window.Contains(a.Now) && a.Window.Start >= r.Window
+	if !hasValidWindow || a.TTL < 0 || a.TTL > a.Window.End-a.Now {
+		return false
+	}
+	hasValidCredits := inRange(a.Granted) && inRange(a.Limit) && inRange(a.Left)
+	coversReport := a.Window.Start != r.Window || a.Granted >= r.Used+r.Returned
+	return hasValidCredits && coversReport
 }
 
 // Renewable reports whether the window outlasts the TTL, so that the lease can be renewed.

@@ -371,8 +371,8 @@ func (l *Ledger) Load(h HolderID, a Allotment) error {
 	if h == 0 || l.find(h) != nil {
 		return fmt.Errorf("holder ID %d is duplicated or zero", h)
 	}
-	if a.Used < 0 || a.Returned < 0 || a.Returned > a.Granted || a.Granted-a.Returned > l.peak-l.outstanding ||
-		a.Used > maxUsed+MaxCredits-l.used {
+	isValid := a.Used >= 0 && a.Returned >= 0 && a.Returned <= a.Granted
+	if !isValid || a.Granted-a.Returned > l.peak-l.outstanding || a.Used > maxUsed+MaxCredits-l.used {
 		return fmt.Errorf("holder %d with %+v does not fit into %d of %d", h, a, l.peak-l.outstanding, l.peak)
 	}
 	l.findOrAdd(h).Allotment = a

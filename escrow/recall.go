@@ -96,7 +96,7 @@ func (l *Ledger) Leased(now Millis, hasSession func(HolderID) bool) (leased Leas
 	l.eachAccount(func(h HolderID, a *account) {
 		switch {
 		case a.Unspent() <= 0 || !hasSession(h):
-		case a.status == Responsive || a.status == Awaited && l.Recalling(now) != NoRecall:
+		case a.status == Responsive, a.status == Awaited && l.Recalling(now) != NoRecall:
 			leased.Recallable += a.Unspent()
 		default:
 			leased.Delayed += a.Unspent()
@@ -186,7 +186,8 @@ func (l *Ledger) StartRecall(kind RecallKind, now Millis, hasSession func(Holder
 		if a.status == Awaited && running == NoRecall {
 			l.setStatus(a, Silent)
 		}
-		if (a.status == Responsive || a.status == Awaited) && a.Unspent() > 0 && hasSession(h) {
+		mayAnswer := a.status == Responsive || a.status == Awaited
+		if mayAnswer && a.Unspent() > 0 && hasSession(h) {
 			l.setStatus(a, Awaited)
 			notify(h, kind)
 		}
@@ -257,8 +258,15 @@ func (l *Ledger) MustReturn(h HolderID, now Millis) bool {
 	if l.recall == nil {
 		return false
 	}
-	status, running := l.StatusOf(h), l.Recalling(now)
-	return status == Silent || status == Awaited && running != RecallReports || status == Responsive && running == RecallReturns
+	switch l.StatusOf(h) {
+	case Silent:
+		return true
+	case Awaited:
+		return l.Recalling(now) != RecallReports
+	case Responsive:
+		return l.Recalling(now) == RecallReturns
+	}
+	return false
 }
 
 // StatusOf returns the status of h, which is Responsive for an unknown holder.
@@ -282,7 +290,8 @@ func (l *Ledger) setStatus(a *account, status HolderStatus) {
 // LoadRecall restores the values of LatestRecall and LeaseCost from a snapshot. It must be called
 // before LoadStatus, and returns an error if a value is out of range.
 func (l *Ledger) LoadRecall(r Recall, leaseCost Credits) error {
-	if r.Kind > RecallReturns || r.Kind == NoRecall && r != (Recall{}) || leaseCost < 0 || leaseCost > math.MaxUint32 {
+	isInvalid := r.Kind > RecallReturns || (r.Kind == NoRecall && r != Recall{})
+	if isInvalid || leaseCost < 0 || leaseCost > math.MaxUint32 {
 		return fmt.Errorf("recall %+v or lease cost %d is out of range", r, leaseCost)
 	}
 	if r.Kind != NoRecall {
@@ -296,7 +305,8 @@ func (l *Ledger) LoadRecall(r Recall, leaseCost Credits) error {
 // cannot have that status.
 func (l *Ledger) LoadStatus(h HolderID, status HolderStatus) error {
 	a := l.find(h)
-	if a == nil || status > Irrevocable || l.recall == nil && (status == Awaited || status == Silent) {
+	lacksRecall := l.recall == nil && (status == Awaited || status == Silent)
+	if a == nil || status > Irrevocable || lacksRecall {
 		return fmt.Errorf("holder %d cannot have the status %d", h, status)
 	}
 	l.setStatus(a, status)

@@ -154,7 +154,8 @@ func (c *Claim) excuses(have Allotment) bool {
 // The state machine applies this rule, because only it knows the total demand at the time of the grant.
 func (l *Ledger) Target(h HolderID, c Claim, now Millis) Credits {
 	have, known := l.AllotmentOf(h)
-	if (l.Recalling(now) == RecallReturns || l.MustReturn(h, now) && !c.excuses(have)) && !mutant.Active(mutant.GrantInRecall) {
+	owesCredits := l.MustReturn(h, now) && !c.excuses(have)
+	if (l.Recalling(now) == RecallReturns || owesCredits) && !mutant.Active(mutant.GrantInRecall) {
 		return have.Granted
 	}
 	cost := min(max(1, c.TypicalCost), math.MaxUint32)
@@ -188,7 +189,8 @@ func (l *Ledger) Lease(h HolderID, c Claim, now Millis) Credits {
 	granted := have.Granted
 	if target := l.Target(h, c, now); target > granted && (known || l.Left() > 0) {
 		granted = l.Grant(h, target)
-		if granted > have.Granted && c.excuses(have) && l.StatusOf(h) == Silent {
+		isExcused := c.excuses(have) && l.StatusOf(h) == Silent
+		if granted > have.Granted && isExcused {
 			l.setStatus(l.find(h), Responsive)
 		}
 		if granted > max(have.Granted, c.Need) && !c.NoFloor {

@@ -54,7 +54,8 @@ func (s series) at(i int) Millis {
 func (s *series) extend(t Transition) bool {
 	n := s.lastIndex()
 	gap := t.At - s.at(n)
-	if n == 63 || s.offset != Millis(t.OffsetMinutes)*minute || gap != 52*week && gap != 53*week {
+	isYearLater := gap == 52*week || gap == 53*week
+	if n == 63 || s.offset != Millis(t.OffsetMinutes)*minute || !isYearLater {
 		return false
 	}
 	if gap == 52*week {

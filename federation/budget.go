@@ -252,7 +252,7 @@ func (l *Leader) idleCredits(m *fsm.Machine, due []*budget, now clock.Millis) (i
 		isHandedOver := b.offer != nil && b.isQuiet(now)
 		switch {
 		case !ok || v.ended:
-		case isHandedOver && v.Leased > 0 && !v.Recalled:
+		case isHandedOver && v.hasUnrecalledLeases():
 			idle.Returns = append(idle.Returns, fsm.CreditReturn{Policy: b.policy, Key: b.key, Recall: escrow.RecallReturns})
 		case min(v.Free, v.Holding.Unspent()) > 0 && (isHandedOver || v.isIdle()):
 			idle.Returns = append(idle.Returns, fsm.CreditReturn{Policy: b.policy, Key: b.key})
@@ -260,6 +260,9 @@ func (l *Leader) idleCredits(m *fsm.Machine, due []*budget, now clock.Millis) (i
 	}
 	return idle
 }
+
+// hasUnrecalledLeases reports whether the region's holders have unspent credits that the parent has not recalled.
+func (v *view) hasUnrecalledLeases() bool { return v.Leased > 0 && !v.Recalled }
 
 // addLeaseRequests reviews the due budgets. It adds a lease request to q for each budget that needs
 // one. Each of the others is scheduled for another review, or forgotten.
@@ -336,7 +339,7 @@ func (l *Leader) recordLeaseResponse(m *fsm.Machine, req *fsm.LeaseRequest, a *f
 		b.pausedUntil, b.lastReport = now+forgottenTermPause, escrow.Report{}
 	case v.ended:
 		b.pausedUntil = now + clock.Resolution
-	case !v.Current || v.Recalled || a.Granted < wanted && float64(v.Free) < 2*b.typicalCost:
+	case !v.Current || v.Recalled, a.Granted < wanted && float64(v.Free) < 2*b.typicalCost:
 		b.pausedUntil, b.capped = now+min(max(shortagePause, 2*l.avgRTT), v.timeLeft), 0
 	case a.Granted < wanted:
 		b.pausedUntil, b.capped = now+l.avgRTT, v.Free

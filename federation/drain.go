@@ -19,8 +19,9 @@ func (l *Leader) creditsToDrain(m *fsm.Machine, due []*budget, now clock.Millis)
 	for _, b := range due {
 		v, ok := l.viewOf(m, b, now)
 		switch {
-		case !ok || v.ended || v.Holding.Unspent() == 0 || v.claimed.shortfall > 0:
-		case now-b.lastClaimAt >= drainIdleAfter && v.Leased > 0 && !v.Recalled:
+		case !ok || v.ended || v.Holding.Unspent() == 0: // The region has nothing to give up.
+		case v.claimed.shortfall > 0: // A holder is asking for the credits.
+		case now-b.lastClaimAt >= drainIdleAfter && v.hasUnrecalledLeases():
 			drained.Returns = append(drained.Returns, fsm.CreditReturn{Policy: b.policy, Key: b.key, Recall: escrow.RecallReturns})
 		case v.Free > 0:
 			drained.Returns = append(drained.Returns, fsm.CreditReturn{Policy: b.policy, Key: b.key})

@@ -88,7 +88,8 @@ func (l *Leader) reviewHandover(m *fsm.Machine, v *view) {
 	v.meterRequests()
 	switch {
 	case v.offer == nil:
-		if !v.IsAtHome && v.isQuiet(v.now) && v.now-v.askedForHomeAt >= inquiryInterval && v.lastDemandAt > v.askedForHomeAt {
+		isInquiryDue := v.now-v.askedForHomeAt >= inquiryInterval && v.lastDemandAt > v.askedForHomeAt
+		if isInquiryDue && !v.IsAtHome && v.isQuiet(v.now) {
 			v.askedForHomeAt = v.now
 			l.inquire(m, v.budget, v.now)
 		}
@@ -128,7 +129,9 @@ func (l *Leader) acceptOffer(m *fsm.Machine, offer fsm.Ask, now clock.Millis) {
 	for i := range offer {
 		k := &offer[i]
 		k.IsInquiry = false
-		if b := l.budgets[limitID{k.Policy, k.Key}]; b == nil || b.offer != nil || !b.isQuiet(now) || !m.MayReplaceEscrow(k.Policy, k.Key) {
+		b := l.budgets[limitID{k.Policy, k.Key}]
+		isUnchanged := b != nil && b.offer == nil && b.isQuiet(now)
+		if !isUnchanged || !m.MayReplaceEscrow(k.Policy, k.Key) {
 			return
 		}
 	}
@@ -146,7 +149,8 @@ func (l *Leader) askIfReleased(v *view) {
 	if v.isReleased && !v.ended && v.HasUnreported(v.lastReport) {
 		v.reportAt = v.now
 	}
-	if v.isReleased && !l.usesEscrow(v.offer) && v.now-v.askedForHomeAt >= v.roundTrip+handoverPause {
+	isAskDue := v.now-v.askedForHomeAt >= v.roundTrip+handoverPause
+	if v.isReleased && isAskDue && !l.usesEscrow(v.offer) {
 		v.askedForHomeAt = v.now
 		l.homes.queueAsk(v.offer, v.now)
 	}

@@ -193,7 +193,8 @@ func (l *Leader) earliestRequest(p *region.ParentState) clock.Millis {
 	if len(l.inFlight) == 0 {
 		return l.notBefore
 	}
-	if p.Session == 0 || l.lastReplyAt == 0 || l.failingSince != 0 || len(l.inFlight) >= 2*requestsPerRoundTrip {
+	parentReplies := l.lastReplyAt != 0 && l.failingSince == 0
+	if p.Session == 0 || !parentReplies || len(l.inFlight) >= 2*requestsPerRoundTrip {
 		return l.log.Now() + maxHeartbeat
 	}
 	return max(l.notBefore, l.inFlight[len(l.inFlight)-1].SentAt+max(l.avgRTT/requestsPerRoundTrip, minRequestInterval))
@@ -330,10 +331,13 @@ func (l *Leader) HandleFailure(q *Request, cause error) error {
 	// A parent that refuses a region may have taken the region's delegated keys back, so the region must
 	// stop deciding them by starting a new session.
 	replaced := errors.Is(cause, fsm.ErrRegion) && q.Session != 0
-	if replaced || errors.Is(cause, fsm.ErrSession) || errors.Is(cause, fsm.ErrReplaced) || errors.Is(cause, ErrTotalsMismatch) {
+	hasSessionEnded := errors.Is(cause, fsm.ErrSession) || errors.Is(cause, fsm.ErrReplaced)
+	if replaced || hasSessionEnded || errors.Is(cause, ErrTotalsMismatch) {
 		return l.startNewSession(0)
 	}
-	if now-l.failingSince < unreachableAfter || p.Unreachable && !p.ParentCutOff || p.Owner == "" {
+	// With ParentCutOff, the region still believes that the parent replies, and must record that it no longer does.
+	isLossRecorded := p.Unreachable && !p.ParentCutOff
+	if now-l.failingSince < unreachableAfter || isLossRecorded || p.Owner == "" {
 		return nil
 	}
 	return l.log.Commit(fsm.ParentLost{Lost: fsm.LostContact})

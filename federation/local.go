@@ -22,7 +22,9 @@ type localReporter struct {
 
 // pending returns the report for the next request, or nil if the parent has the current one.
 func (r *localReporter) pending(m *fsm.Machine, now clock.Millis) *fsm.LocalReport {
-	if r.report == nil || r.version != m.PolicyVersion() || now-r.madeAt >= reportInterval && len(m.Regions()) > 0 {
+	// The report includes those of this region's own regions, which change without a new version of the policies.
+	mayBeOutdated := now-r.madeAt >= reportInterval && len(m.Regions()) > 0
+	if r.report == nil || r.version != m.PolicyVersion() || mayBeOutdated {
 		r.version, r.madeAt = m.PolicyVersion(), now
 		if current := m.LocalReport(); r.report == nil || !current.Equal(r.report) {
 			r.report, r.delivered = current, false

@@ -62,8 +62,9 @@ func (q *Request) ValidateReply(to escrow.Holder, r *fsm.Result) (*fsm.ParentRep
 		return nil, fmt.Errorf("%w: %w", escrow.ErrUnexpectedResponse, r.Err)
 	}
 	root := &r.ParentStatus.Root
-	if len(r.Leases) != len(q.Leases) || len(r.Shares) != len(q.ConcurrencyReports) ||
-		root.Latest != 0 && (root.Latest < root.RootStamp || root.SteppedAt > root.RootStamp || root.ID == "") {
+	answersAll := len(r.Leases) == len(q.Leases) && len(r.Shares) == len(q.ConcurrencyReports)
+	isValidSample := root.Latest >= root.RootStamp && root.SteppedAt <= root.RootStamp && root.ID != ""
+	if !answersAll || (root.Latest != 0 && !isValidSample) {
 		return nil, fmt.Errorf("%w: it has %d lease responses, %d shares and the clock %+v",
 			escrow.ErrUnexpectedResponse, len(r.Leases), len(r.Shares), *root)
 	}

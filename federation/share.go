@@ -115,9 +115,11 @@ func (l *Leader) concurrencyReport(m *fsm.Machine, c *sharedLimit, now clock.Mil
 		delete(l.sharedLimits, c.limitID) // If this report is lost, the share expires at the parent.
 		return u, true
 	}
-	parentWaits := u.Applied != c.lastReport.Applied || u.InUse < c.lastReport.InUse && c.lastReport.InUse > x.Share ||
-		u.UsesSlots != c.lastReport.UsesSlots
-	needsMore := u.Want > x.Share && (u.Want > c.lastReport.Want || !c.samples.IsEmpty()) || u.Need() > max(x.Share, c.lastReport.Need())
+	last := &c.lastReport
+	hasFreedExcess := last.InUse > x.Share && u.InUse < last.InUse
+	parentWaits := u.Applied != last.Applied || u.UsesSlots != last.UsesSlots || hasFreedExcess
+	wantsMore := u.Want > x.Share && (u.Want > last.Want || !c.samples.IsEmpty())
+	needsMore := wantsMore || u.Need() > max(x.Share, last.Need())
 	ok = now >= c.renewAt || parentWaits || needsMore
 	if ok {
 		every := max(x.Heartbeat, reportPause)

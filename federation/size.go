@@ -128,7 +128,7 @@ func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
 // key's limit. If prefersHome is true, it also drops the claims of holders that a home serves as well.
 func (b *budget) sumClaims(now clock.Millis, limit escrow.Credits, prefersHome bool) (sum claim) {
 	for h, c := range b.claims {
-		if now-c.at >= refreshInterval || prefersHome && !c.isNeeded {
+		if now-c.at >= refreshInterval || (prefersHome && !c.isNeeded) {
 			delete(b.claims, h)
 			continue
 		}
@@ -179,8 +179,11 @@ func (v *view) creditsToHold() escrow.Credits {
 func (v *view) totalsToRequest() (need, want escrow.Credits) {
 	hold := v.creditsToHold()
 	more, needed := hold-v.Free, v.claimed.need-v.Free
-	isPaused := v.now < v.pausedUntil && !v.isPendingDue()
-	if isPaused || needed <= 0 && (float64(more) < 2*max(1, v.typicalCost) || !v.isLow(hold) && !v.needsRefresh()) {
+	if isPaused := v.now < v.pausedUntil && !v.isPendingDue(); isPaused {
+		return 0, 0
+	}
+	isWorthRequest := float64(more) >= 2*max(1, v.typicalCost) && (v.isLow(hold) || v.needsRefresh())
+	if needed <= 0 && !isWorthRequest {
 		return 0, 0
 	}
 	have := v.Holding.Unspent()
@@ -212,10 +215,11 @@ func (v *view) isLow(hold escrow.Credits) bool {
 // made other progress towards answering a recall.
 func (v *view) hasReturnToReport() bool {
 	reported := v.lastReport.In(v.Window)
-	if v.ended || v.now < v.pausedUntil && v.lastReport == (escrow.Report{}) {
+	wasRefused := v.now < v.pausedUntil && v.lastReport == (escrow.Report{}) // See recordLeaseResponse.
+	if v.ended || wasRefused {
 		return false
 	}
-	return v.Returned != reported.Returned || v.Recalled && v.Used != reported.Used
+	return v.Returned != reported.Returned || (v.Recalled && v.Used != reported.Used)
 }
 
 // needsRefresh reports whether the region should send a lease request even if it wants no credits,
@@ -229,14 +233,19 @@ func (v *view) needsRefresh() bool {
 	case !v.Current && v.Holding.Unspent() > 0:
 		return true
 	}
-	return v.now-v.askedAt >= refreshInterval && (v.HasUnreported(v.lastReport) || v.lastDemandAt > v.askedAt && v.Holding.Unspent() > 0)
+	isInUse := v.lastDemandAt > v.askedAt && v.Holding.Unspent() > 0
+	return v.now-v.askedAt >= refreshInterval && (isInUse || v.HasUnreported(v.lastReport))
 }
 
 // canForget reports whether the leader may forget the budget: the key is not busy, and the parent
 // knows that the region has no unspent credits of it.
 func (v *view) canForget() bool {
-	settled := v.ended || v.Holding.Unspent() == 0 && !v.HasUnreported(v.lastReport)
-	return settled && v.offer == nil && v.creditsToHold() == 0 && (!v.isBusy() || v.ended) && v.now-v.trackedSince >= refreshInterval
+	if v.offer != nil || v.now-v.trackedSince < refreshInterval {
+		return false
+	}
+	isSettled := v.Holding.Unspent() == 0 && !v.HasUnreported(v.lastReport)
+	isOver := v.ended || (isSettled && !v.isBusy())
+	return isOver && v.creditsToHold() == 0
 }
 
 // nextReview returns when the budget should be reviewed again if it has no new demand.

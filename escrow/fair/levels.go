@@ -87,7 +87,7 @@ func (l *levels) below(credits, weight uint64) (s sums) {
 func less(a, b, c, d uint64) bool {
 	xh, xl := bits.Mul64(a, d)
 	yh, yl := bits.Mul64(c, b)
-	return xh < yh || xh == yh && xl < yl
+	return xh < yh || (xh == yh && xl < yl)
 }
 
 // clear removes all tenants. It keeps the allocated memory unless most of it was unused.

@@ -49,11 +49,14 @@ func (e *Escrow) Offer(in *Inputs) (Offer, error) {
 		e.Return()
 	}
 	latest, sampled := parent.Latest(in.Term, in.Now)
+	if !sampled { // Without a clock sample of this term, the region cannot tell whether the window has ended.
+		return Offer{}, parent.NoEscrowError()
+	}
 	o := Offer{RootNow: max(latest, w.Start), Available: e.Free(), escrow: e}
 
-	// The lease is valid with a clock sample of this term, unless the root's policies have changed
-	// since the grant: a change may have shortened the window.
-	if sampled && e.PolicyVersion == parent.Root.PolicyVersion {
+	// The lease is valid unless the root's policies have changed since the grant: a change may have
+	// shortened the window.
+	if e.PolicyVersion == parent.Root.PolicyVersion {
 		// NB: the lease is counted from RootStamp and not from Latest. After a step of its clock,
 		// the root extends a window only by the maximum lease TTL.
 		o.TTL = w.TTL(o.RootNow, parent.Root.RootStamp+e.LeaseLength-o.RootNow)
@@ -61,8 +64,9 @@ func (e *Escrow) Offer(in *Inputs) (Offer, error) {
 			return o, nil
 		}
 	}
-	// During a recall the holders must be able to report, and their leases are not renewed.
-	if sampled && e.IsRecalled() && !parent.Unreachable && w.TTL(o.RootNow, 1) > 0 {
+	// During a recall the holders must be able to report, and their leases are not renewed. A region that
+	// is cut off returns the error instead, from which its holders learn that their fail policy applies.
+	if isInWindow := w.TTL(o.RootNow, 1) > 0; isInWindow && e.IsRecalled() && !parent.Unreachable {
 		return o, nil
 	}
 	return Offer{}, parent.NoEscrowError()
