@@ -160,7 +160,8 @@ func (x Axes) applyLimits(ctx context.Context, r Request) (Admission, error) {
 			err = fmt.Errorf("%w: the policy %q sets perKey, but GuardKey is empty", ErrInvalid, g.policy)
 			return Admission{Binding: ConcurrencyAxis}, err
 		}
-		if err != nil || a.token == 0 || x.Rate == nil && x.Cost == nil {
+		hasOnlyGuard := x.Rate == nil && x.Cost == nil
+		if err != nil || a.token == 0 || hasOnlyGuard {
 			a.Decision = g.decision(r.GuardKey, a.Slot, err)
 		}
 		// In shadow mode, the guard returns the zero Slot and no error for a request that it would
@@ -218,16 +219,17 @@ const fullRetryAfter = 100 * time.Millisecond
 func (g *Guard) decision(key string, s Slot, err error) Decision {
 	d := Decision{Allowed: err == nil, Source: FromCredits, ResetAt: time.Now(), Unenforced: g.edge.isInShadow(g.policy)}
 	d.RemainingIsEstimate = true
+	isShadowed := err == nil && s.cell == nil // Shadow mode gives the zero Slot to a request that the guard would have rejected.
 	onHold, blocked := false, errors.Is(err, ErrBlocked)
 	if o := g.find(keyName(key)); o != nil {
 		f := o.lastShare.Load()
 		d.Limit, d.Remaining = f.Limit, max(0, f.Limit-f.Others-o.count().InUse())
-		onHold, blocked = f.Limit == 0 && f.Holders > 0, blocked || f.Blocked && err == nil && s.cell == nil
+		onHold, blocked = f.Limit == 0 && f.Holders > 0, blocked || (f.Blocked && isShadowed)
 	}
 	if err != nil {
 		d.Remaining, d.RetryAfter, d.Source = 0, fullRetryAfter, FromRefusal
 	}
-	switch refused := errors.Is(err, ErrFull) || err == nil && s.cell == nil; { // The zero Slot is from shadow mode.
+	switch refused := errors.Is(err, ErrFull) || isShadowed; {
 	case blocked:
 		d.Reason, d.RetryAfter = ReasonBlocked, 0
 	case refused && onHold:

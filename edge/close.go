@@ -126,7 +126,9 @@ func (e *Edge) stopLeases() int {
 			e.tally(k)
 		}
 		k.state.Store(stateHeld)
-		if k.outcomeUnknown || l != nil && (now < k.windowEndAt || k.owesFinalReport(now)) && !k.left {
+		needsReport := now < k.windowEndAt || k.owesFinalReport(now)
+		mustLeave := l != nil && !k.left && needsReport
+		if k.outcomeUnknown || mustLeave {
 			e.requeue(k)
 		} else if l == nil {
 			k.state.Store(stateClean)

@@ -148,7 +148,7 @@ func (d *decider) isBackingOff() bool {
 func (d *decider) retain(it *item, wanted bool) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if wanted && (it.maybeExecuted || it.inFlight || it.lateResult != nil) {
+	if wanted && (it.mayHaveEffect() || it.lateResult != nil) {
 		return true
 	}
 	it.finished = true
@@ -198,7 +198,7 @@ func (d *decider) enforceTimeouts(b *itemBatch, now clock.Nanos) clock.Nanos {
 		d.endStream(b.stream, errStreamTimeout, now)
 	}
 	earliestResult, patience, err := now, d.patience(), errWaitTimeout
-	if b.stream == nil && (now < d.pausedUntil || d.slowStart != nil) {
+	if isThrottled := now < d.pausedUntil || d.slowStart != nil; isThrottled && b.stream == nil {
 		earliestResult, patience, err = max(now, d.pausedUntil), d.backlogPatience(b), d.pauseErr
 	}
 	if b.waitingSince <= earliestResult-patience {

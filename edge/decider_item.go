@@ -119,10 +119,15 @@ func (it *item) finish(result *tkcoordv1.BatchResult, err error) {
 	it.wake(result, err)
 }
 
+// mayHaveEffect reports whether the cluster may have executed the item, or may still execute its current attempt.
+func (it *item) mayHaveEffect() bool { return it.maybeExecuted || it.inFlight }
+
 // giveUp fails the item's caller with err, if there is one. The item is sent again only if it outlives
 // its caller and the cluster may have executed it.
 func (it *item) giveUp(err error) {
-	it.finished = it.finished || !it.outlivesCaller || !it.maybeExecuted && !it.inFlight
+	if !it.outlivesCaller || !it.mayHaveEffect() {
+		it.finished = true
+	}
 	it.wake(nil, err)
 }
 

@@ -95,13 +95,14 @@ func (d *decider) applyResponse(s *decideStream, res *tkcoordv1.DecideResponse) 
 // findAttempt returns the batch to which a valid response belongs.
 func (d *decider) findAttempt(s *decideStream, res *tkcoordv1.DecideResponse) (*itemBatch, error) {
 	i, ok := slices.BinarySearchFunc(d.open, res.Number, func(b *itemBatch, n uint64) int { return cmp.Compare(b.header.Number, n) })
-	if !ok || d.open[i].stream != s || d.open[i].inFlight == 0 || d.open[i].header.Nonce != res.Nonce {
+	isInFlight := ok && d.open[i].stream == s && d.open[i].inFlight != 0
+	if !isInFlight || d.open[i].header.Nonce != res.Nonce {
 		return nil, fmt.Errorf("%w: batch %d is not in flight", escrow.ErrUnexpectedResponse, res.Number)
 	}
 	b := d.open[i]
 	for _, r := range res.Results {
 		switch {
-		case int(r.Position) >= len(b.items) || r.Response.GetDecision() == nil && len(r.Status) == 0:
+		case int(r.Position) >= len(b.items), r.Response.GetDecision() == nil && len(r.Status) == 0:
 			return nil, fmt.Errorf("%w: batch %d has no result at position %d", escrow.ErrUnexpectedResponse, res.Number, r.Position)
 		case r.Response != nil && b.clusterID != "" && res.ClusterId != b.clusterID:
 			return nil, &otherClusterError{res.ClusterId}
@@ -130,7 +131,8 @@ func (d *decider) applyResults(b *itemBatch, results []*tkcoordv1.BatchResult, n
 			f, decoded = decodeFailure(r.Status), r.Status
 		}
 		// If the caller has more time than the attempt, it is the attempt that has run out of time, for example in an election.
-		if f.why == reason.DeadlineTooShort && !it.maybeExecuted && it.deadline <= b.attemptedAt+clock.Nanos(d.edge.cfg.AttemptTimeout) {
+		isCallersDeadline := it.deadline <= b.attemptedAt+clock.Nanos(d.edge.cfg.AttemptTimeout)
+		if f.why == reason.DeadlineTooShort && isCallersDeadline && !it.maybeExecuted {
 			d.failItem(b, int(r.Position), &failure{err: fmt.Errorf("%w: %w", ErrDeadlineTooSoon, f.cause)}, now)
 			continue
 		}
@@ -152,7 +154,10 @@ func (d *decider) applyResults(b *itemBatch, results []*tkcoordv1.BatchResult, n
 func (d *decider) failAttempt(b *itemBatch, f *failure, now clock.Nanos) {
 	sent := b.inFlight > 0
 	for position, it := range b.items {
-		if it != nil && (it.inFlight || !sent && !it.finished) {
+		if it == nil {
+			continue
+		}
+		if isUnsent := !sent && !it.finished; it.inFlight || isUnsent {
 			d.failItem(b, position, f, now)
 		}
 	}
@@ -178,11 +183,12 @@ func (d *decider) failItem(b *itemBatch, position int, f *failure, now clock.Nan
 	it := b.items[position]
 	// A node that attaches a reason other than OutcomeUnknown has not executed the item.
 	b.withdraw(it, f.retryable && (f.why == "" || f.why == reason.OutcomeUnknown))
+	mayBeCounted := it.outlivesCaller && it.maybeExecuted
 	switch {
 	case b.header != nil && (f.why == reason.SequenceEpoch || f.why == reason.BatchReused):
 		d.updateSequence(b.header, f)
 		d.moveItem(b, position, f, now)
-	case f.why == reason.ParentUnreachable && it.outlivesCaller && it.maybeExecuted && now-it.firstSentAt < maxRetryAge:
+	case f.why == reason.ParentUnreachable && mayBeCounted && now-it.firstSentAt < maxRetryAge:
 		// The root may have counted the debit before the partition, and would count a new item again.
 		it.streak.reset()
 		it.giveUp(f.err)
@@ -225,7 +231,8 @@ func (d *decider) updateSequence(h *tkcoordv1.BatchHeader, f *failure) {
 	metadata := reason.Info(f.cause).GetMetadata()
 	epoch, epochErr := strconv.ParseUint(metadata[reason.EpochKey], 10, 64)
 	level, levelErr := strconv.ParseUint(metadata[reason.LevelKey], 10, 8)
-	if epochErr != nil || levelErr != nil || level >= maxEpochs || epochAt(h.Epochs, level) != epochAt(d.epochs, level) {
+	isValid := epochErr == nil && levelErr == nil && level < maxEpochs
+	if !isValid || epochAt(h.Epochs, level) != epochAt(d.epochs, level) {
 		return
 	}
 	epochs := make([]uint64, max(len(d.epochs), int(level)+1))
@@ -255,7 +262,7 @@ func (d *decider) moveItem(b *itemBatch, position int, f *failure, now clock.Nan
 	it.moves++
 	switch {
 	case it.finished:
-	case !it.waiting || it.moves > maxMoves || it.maybeExecuted && now-it.firstSentAt >= maxRetryAge:
+	case !it.waiting || it.moves > maxMoves, it.maybeExecuted && now-it.firstSentAt >= maxRetryAge:
 		it.finish(nil, fmt.Errorf("%w: %w", ErrUnavailable, f.cause))
 	default:
 		d.enqueue(it)

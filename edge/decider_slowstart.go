@@ -52,7 +52,8 @@ func (d *decider) growWindow(b *itemBatch, sentItems int) {
 
 // endSlowStartIfIdle ends a slow start whose callers have all given up, once its last pause is long past.
 func (d *decider) endSlowStartIfIdle(now clock.Nanos) {
-	if d.slowStart != nil && len(d.open) == 0 && len(d.unsent) == 0 && now > d.pausedUntil+d.patience() {
+	isIdle := len(d.open) == 0 && len(d.unsent) == 0
+	if d.slowStart != nil && isIdle && now > d.pausedUntil+d.patience() {
 		d.slowStart = nil
 	}
 }

@@ -239,7 +239,11 @@ func (e *Edge) scheduleDelegatorReview(k *Key, l *escrow.Lease, now clock.Nanos)
 // reviewDelegation handles a delegator's key whose review is due. It repeats a pending request, or returns
 // all credits of the lease l that have not been delegated. l may be nil.
 func (k *Key) reviewDelegation(l *escrow.Lease) {
-	if len(k.delegation.waiters) > 0 || l != nil && k.isAtRest() && l.Return(l.Left()) > 0 {
+	if len(k.delegation.waiters) > 0 {
+		k.queueReport()
+		return
+	}
+	if l != nil && k.isAtRest() && l.Return(l.Left()) > 0 {
 		k.queueReport()
 	}
 }

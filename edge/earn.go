@@ -125,7 +125,11 @@ func (l *Limiter) recordAdmission(c *charge, earns bool) {
 	}
 	k.refills = refillTime > 0
 	e.tally(k)
-	if k.refills && now >= k.earnings.endAt || !k.refills && end > k.earnings.end {
+	isNewWindow := end > k.earnings.end
+	if k.refills {
+		isNewWindow = now >= k.earnings.endAt
+	}
+	if isNewWindow {
 		// The scarcity of an earlier window must not delay a lease of this one.
 		k.leaseBackoff = 0
 		k.leaseAfter.Store(0)
@@ -151,12 +155,18 @@ const (
 	minBusyPeriod, maxBusyPeriod = 1000 * clock.NanosPerMilli, 16_000 * clock.NanosPerMilli
 )
 
+// mayRequestCredits reports whether the edge may request a lease for a request of n units under the limiter's policy.
+func (l *Limiter) mayRequestCredits(n int64) bool {
+	edgeLeases := !l.edge.cfg.NoLeases && l.edge.stopErr.Load() == nil
+	return edgeLeases && !l.strict.Load() && n <= int64(escrow.MaxCredits)
+}
+
 // recordShortDeadline records that a region has refused a request for n units of the named key, because the
 // request could not wait for the root. Such requests are not admitted, and so earn nothing. A busy key therefore
 // requests credits as it does for TryAllow.
 func (l *Limiter) recordShortDeadline(key string, n int64) {
 	e := l.edge
-	if e.cfg.NoLeases || l.strict.Load() || e.stopErr.Load() != nil || n > int64(escrow.MaxCredits) {
+	if !l.mayRequestCredits(n) {
 		return
 	}
 	k, now := e.addKey(l, key), e.now()

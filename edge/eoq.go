@@ -111,7 +111,7 @@ func (l *Limiter) applyPolicyBatch(w *tkcoordv1.Batch) {
 		ReturnIdle: time.Duration(min(max(0, w.ReturnIdleMs), maxReturnIdle.Milliseconds())) * time.Millisecond,
 		EOQ:        EOQ{w.OrderCost, w.StrandPenalty, w.Predicted}, fromPolicy: true,
 	}
-	if old != nil && *old == b || b.Validate() != nil {
+	if isUnchanged := old != nil && *old == b; isUnchanged || b.Validate() != nil {
 		// The settings are unchanged or invalid. A newer cluster version may send settings that
 		// this edge does not support.
 		return

@@ -119,7 +119,8 @@ func (e *Edge) probeStaleKeys(now clock.Nanos) {
 			if capacity <= 0 {
 				return false
 			}
-			if k.isAtRest() && k.windowEndAt <= now && !k.heapHandle.Queued() && int64(now) >= k.leaseAfter.Load() {
+			isStale := k.isAtRest() && k.windowEndAt <= now && !k.heapHandle.Queued()
+			if isStale && !k.isBackingOff(now) {
 				k.queueReport()
 				capacity--
 			}

@@ -26,7 +26,8 @@ type flushPlan struct {
 // must be held.
 func (e *Edge) canDelayFlush(now clock.Nanos) bool {
 	d := &e.flush
-	if e.forceExchange || e.closing || e.consecutiveFailures > 0 || len(e.pending) == 0 || len(e.pending) >= maxLeaseRequests {
+	isUrgent := e.forceExchange || e.closing || e.consecutiveFailures > 0
+	if isUrgent || len(e.pending) == 0 || len(e.pending) >= maxLeaseRequests {
 		return false
 	}
 	if d.keys == 0 || d.keys > len(e.pending) {
@@ -43,7 +44,10 @@ func (e *Edge) canDelayFlush(now clock.Nanos) bool {
 // expire during the delay, if credits are scarce, or if the window is short.
 func (e *Edge) flushDelay(k *Key, now clock.Nanos) clock.Nanos {
 	l := k.lease.Load()
-	if l == nil || now >= k.windowEndAt || k.safetyFactor <= 0 || k.windowLen < longWindow || k.limiter.batch.Load() != nil {
+	if l == nil || now >= k.windowEndAt || k.hasBatch() {
+		return 0
+	}
+	if isScarce := k.safetyFactor <= 0; isScarce || k.windowLen < longWindow {
 		return 0
 	}
 	k.noteActivity(now)

@@ -110,7 +110,7 @@ func (e *Edge) Guard(policy string, o GuardOptions) (*Guard, error) {
 	case o.MaxWaiting < 0 || o.MaxWait < 0 || o.LocalLimit < 0 || o.LocalLimit > share.MaxShare:
 		return nil, fmt.Errorf("MaxWaiting %d, MaxWait %v, LocalLimit %d: want none below 0, and LocalLimit below 2^32: %w",
 			o.MaxWaiting, o.MaxWait, o.LocalLimit, ErrInvalid)
-	case o.Mode > Permits || o.Mode == Permits && e.nodes == nil:
+	case o.Mode > Permits, o.Mode == Permits && e.nodes == nil:
 		return nil, fmt.Errorf("Mode: got %d, want Auto, Shares or, at an edge with connections, Permits: %w", o.Mode, ErrInvalid)
 	case e.nodes == nil:
 		o.Mode = Shares

@@ -301,7 +301,10 @@ func (o *guardKey) publish() {
 // the share is unchanged, and the share becomes usable again with the next response that renews it.
 func (o *guardKey) fence(now clock.Nanos) {
 	h, g := &o.holding, o.guard
-	if h.Deadline <= 0 || now < h.Deadline || o.localLimit() > 0 && o.problem == nil {
+	if h.Deadline <= 0 || now < h.Deadline {
+		return
+	}
+	if runsOnLocalLimit := o.localLimit() > 0 && o.problem == nil; runsOnLocalLimit {
 		return
 	}
 	h.Deadline = 0

@@ -99,6 +99,7 @@ func (o *guardKey) urgentAt(now clock.Nanos) clock.Nanos {
 	h, want, holders := o.loadHolding(), o.want(), o.lastShare.Load().Holders
 	need, last, inUse := o.need(want), &h.LastReport, h.Word.InUse()
 	paced := o.pacedUntil - (reportBurst-1)*o.reportInterval()
+	isLimiting := want > h.Word.Share() || want >= o.lastShare.Load().Limit
 	switch {
 	case o.problem != nil, o.parentUnreachable:
 		// An early report would fail again, so wait for the heartbeat.
@@ -121,7 +122,7 @@ func (o *guardKey) urgentAt(now clock.Nanos) clock.Nanos {
 	case o.full && need <= h.Word.Share() && last.Need() > h.Word.Share():
 		// Withdraw the unmet need, unless more calls are about to be rejected.
 		return max(paced, o.refusedAt+o.reportInterval())
-	case (want > h.Word.Share() || want >= o.lastShare.Load().Limit) && o.samples.fresh.Load():
+	case isLimiting && o.samples.fresh.Load():
 		return o.sentAt + clock.Nanos(holders)*sampleReportInterval
 	}
 	return never
@@ -197,8 +198,11 @@ func (o *guardKey) buildReport(holder *escrow.Holder, now clock.Nanos) (u *tkcoo
 func (o *guardKey) evictIfIdle(now clock.Nanos) {
 	w := o.count()
 	idle := now-o.usedAt >= idleHeartbeats*o.heartbeatInterval() && w.InUse()+o.peak.Load()+o.wanted+o.permits == 0 && o.tickets == 0
+	if o.endErr != nil || o.key == "" || !idle {
+		return
+	}
 	// A single compare-and-swap both confirms that no request is in flight and sets the share to 0.
-	if o.endErr == nil && o.key != "" && idle && o.word.CompareAndSwap(uint64(w), 0) {
+	if o.word.CompareAndSwap(uint64(w), 0) {
 		o.end(errKeyEvicted)
 		o.guard.forget(o)
 	}
@@ -253,7 +257,9 @@ func (o *guardKey) applyPush(s share.Share) {
 		if before := o.count().Share(); s.Holder != 0 && o.loadHolding().ApplyPush(s) {
 			o.full, o.blocked = o.full && s.Share <= before, s.Blocked
 			// A fixed limit is part of the settings, which only a response brings.
-			o.renew = o.renew || !o.config.Adaptive() && s.Limit != o.lastShare.Load().Limit
+			if !o.config.Adaptive() && s.Limit != o.lastShare.Load().Limit {
+				o.renew = true
+			}
 			o.publish()
 			o.lastShare.Store(&s)
 		}
@@ -309,6 +315,11 @@ func isValidShare(u *tkcoordv1.ConcurrencyReport, s *tkcoordv1.Share, session ui
 		return true
 	}
 	terms := configOf(s.GetTerms())
-	return terms.Validate() == nil && s.Session == session && s.Generation >= max(1, u.Applied) &&
-		s.Share >= 0 && s.Share <= concurrency.MaxMaxLimit && s.TtlMs > 0 && s.TtlMs <= int64(terms.ShareTTL())
+	if terms.Validate() != nil {
+		return false
+	}
+	answersReport := s.Session == session && s.Generation >= max(1, u.Applied)
+	hasValidSize := s.Share >= 0 && s.Share <= concurrency.MaxMaxLimit
+	hasValidTTL := s.TtlMs > 0 && s.TtlMs <= int64(terms.ShareTTL())
+	return answersReport && hasValidSize && hasValidTTL
 }

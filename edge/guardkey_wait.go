@@ -104,7 +104,8 @@ func (o *guardKey) timeoutError(c *guardWaiter) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	now := o.edge.now()
-	decided := o.repliedAt > c.since || o.full || o.permitModeSince != 0 || o.fillsLimit(c.n, now)
+	clusterHasAnswered := o.repliedAt > c.since || o.full || o.permitModeSince != 0
+	decided := clusterHasAnswered || o.fillsLimit(c.n, now)
 	if now >= o.holding.Deadline || o.isCutOff() || !decided {
 		return errWaitTimeout
 	}
@@ -125,8 +126,10 @@ func (o *guardKey) addWaiter(n int64) (*guardWaiter, error) {
 	usePermits := o.needsPermits(n, now)
 	// While the limit is full and the queue does not move, one waiter is enough to use a slot that
 	// becomes free.
-	stalled := o.full && now-o.servedAt > o.gracePeriod() && o.firstExcessWaiter() != nil && o.count().InUse()+n > o.count().Share()
-	if o.waiters.Len()+o.tickets-o.maxWaiting() >= maxShareWaiters || stalled && !usePermits {
+	isStalled := o.full && now-o.servedAt > o.gracePeriod()
+	isSuperfluous := isStalled && o.firstExcessWaiter() != nil && o.count().InUse()+n > o.count().Share()
+	isQueueFull := o.waiters.Len()+o.tickets-o.maxWaiting() >= maxShareWaiters
+	if isQueueFull || (isSuperfluous && !usePermits) {
 		o.refusedAt = now
 		return nil, o.rejectionError()
 	}
@@ -251,7 +254,10 @@ func (o *guardKey) serveWaiters(now clock.Nanos) {
 		if c.slot.cell != nil {
 			o.servedAt = now
 			o.finishWaiter(c, nil)
-		} else if w := o.count(); o.maxWaiting() > 0 || c.n == 1 || w.InUse() >= w.Share() {
+			continue
+		}
+		w := o.count()
+		if smallerMayFit := c.n != 1 && w.InUse() < w.Share(); o.maxWaiting() > 0 || !smallerMayFit {
 			return
 		}
 	}
@@ -263,10 +269,11 @@ func (o *guardKey) serveWaiters(now clock.Nanos) {
 func (o *guardKey) redirectWaiters(now clock.Nanos) {
 	f := o.lastShare.Load()
 	o.failWaiters(func(c *guardWaiter) error {
+		exceedsEqualShare := c.n > 1 && c.n*f.Holders > f.Limit
 		switch overdue := c.n > o.count().Share() && now-c.since > o.heartbeatInterval(); {
-		case o.needsPermits(c.n, now) || overdue && o.mayUsePermits(now):
+		case o.needsPermits(c.n, now), overdue && o.mayUsePermits(now):
 			return errUsePermits
-		case overdue && o.full && c.n > 1 && c.n*f.Holders > f.Limit:
+		case overdue && o.full && exceedsEqualShare:
 			return ErrFull
 		}
 		return nil
@@ -303,7 +310,8 @@ func (o *guardKey) finishWaiter(c *guardWaiter, err error) {
 func (o *guardKey) chooseMode(now clock.Nanos) {
 	f, mode := o.lastShare.Load(), o.guard.opts.Mode
 	limitTooSmall := f.Holders > 0 && f.Limit < 2*max(f.Holders, 2)
-	switch usePermits := mode == Permits || o.prefersQueue() && limitTooSmall && !o.usedTryAcquire; {
+	prefersPermits := o.prefersQueue() && limitTooSmall && !o.usedTryAcquire
+	switch usePermits := mode == Permits || prefersPermits; {
 	case !usePermits:
 		o.permitModeSince = 0
 	case o.permitModeSince == 0:
@@ -318,7 +326,8 @@ func (o *guardKey) prefersQueue() bool { return o.guard.opts.Mode == Auto && o.m
 // mayUsePermits reports whether callers can be redirected to permits: the guard's mode allows it,
 // the share has not expired, and the cluster is reachable.
 func (o *guardKey) mayUsePermits(now clock.Nanos) bool {
-	return (o.guard.opts.Mode == Permits || o.prefersQueue()) && now < o.holding.Deadline && !o.edge.unreachable.Load()
+	modeAllows := o.guard.opts.Mode == Permits || o.prefersQueue()
+	return modeAllows && now < o.holding.Deadline && !o.edge.unreachable.Load()
 }
 
 // needsPermits reports whether a call for n requests must use permits instead of the share. It is
@@ -327,7 +336,8 @@ func (o *guardKey) mayUsePermits(now clock.Nanos) bool {
 // of the limit would both get half, and neither could proceed.
 func (o *guardKey) needsPermits(n int64, now clock.Nanos) bool {
 	f := o.lastShare.Load()
-	return o.mayUsePermits(now) && (o.permitModeSince != 0 || n > o.count().Share() && n*f.Holders > f.Limit)
+	exceedsShares := n > o.count().Share() && n*f.Holders > f.Limit
+	return o.mayUsePermits(now) && (o.permitModeSince != 0 || exceedsShares)
 }
 
 // acquirePermits acquires permits from the cluster for waiter c, and returns a slot that holds
@@ -342,8 +352,9 @@ func (o *guardKey) acquirePermits(ctx context.Context, c *guardWaiter) (Slot, er
 	// cluster frees it only for a ticket that waits, so in that case even a caller with mayWait
 	// false waits, for up to Config.AttemptTimeout after the cluster has queued its ticket.
 	f := o.lastShare.Load()
-	mayFreeSoon := o.detached || o.releasing > 0 ||
-		f.Others+c.n <= f.Limit && (o.permitModeSince == 0 || e.now()-o.permitModeSince < 2*o.heartbeatInterval())
+	sharesMayRemain := o.permitModeSince == 0 || e.now()-o.permitModeSince < 2*o.heartbeatInterval()
+	mayBeInUnusedShares := sharesMayRemain && f.Others+c.n <= f.Limit
+	mayFreeSoon := o.detached || o.releasing > 0 || mayBeInUnusedShares
 	o.mu.Unlock()
 	if !c.mayWait && mayFreeSoon {
 		var cancel context.CancelCauseFunc

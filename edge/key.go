@@ -194,7 +194,7 @@ func (k *Key) afterSpend(l *escrow.Lease, at clock.Nanos, n int64, left escrow.C
 // for later calls.
 func (k *Key) handleMiss(at clock.Nanos, n int64) Decision {
 	e, l := k.edge, k.limiter
-	if e.stopErr.Load() != nil || e.cfg.NoLeases || l.err != nil || l.strict.Load() || n > int64(escrow.MaxCredits) {
+	if l.err != nil || !l.mayRequestCredits(n) {
 		return l.recordDenial(Decision{Unenforced: l.isInShadow()})
 	}
 	if k.state.Load() == stateEvicted {
@@ -228,7 +228,7 @@ func (k *Key) requestMissedCredits(at clock.Nanos, n int64) Reason {
 	if block := k.findBlock(at, ""); block != nil {
 		reason = block.Reason
 	}
-	if wanted > 0 && int64(at) >= k.leaseAfter.Load() {
+	if wanted > 0 && !k.isBackingOff(at) {
 		k.recordMiss(wanted)
 		k.enqueue()
 		k.edge.queue.flushNow()

@@ -361,7 +361,8 @@ func (n *nodePool) setWatch(address string, cancel context.CancelFunc) {
 func (n *nodePool) followLeader(leader string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if leader == n.leader || leader == n.avoided && time.Now().Before(n.avoidUntil) {
+	isAvoided := leader == n.avoided && time.Now().Before(n.avoidUntil)
+	if leader == n.leader || isAvoided {
 		return
 	}
 	n.log.Debug("following the leader", "node", leader)

@@ -46,7 +46,7 @@ func (k *Key) mergeReading(r reading, age clock.Nanos) {
 	case r.ceiling < old.ceiling:
 		accept = true
 	default:
-		accept = sincePrevious >= age || sincePrevious >= 0 && k.limiter.changedSince(k.name, old.sentAt)
+		accept = sincePrevious >= age || (sincePrevious >= 0 && k.limiter.changedSince(k.name, old.sentAt))
 	}
 	if accept {
 		*old = r
@@ -92,7 +92,7 @@ func (l *Limiter) correctRemaining(key string, d *Decision, sentAt clock.Nanos) 
 	reported := k.reportInFlight.In(lease.Window()).Used
 	overlaps := reported != k.acked.In(lease.Window()).Used || k.status.Load().receivedAt > sentAt
 	age := clock.Nanos(0)
-	if overlaps || k.readingsLag && d.RemainingIsEstimate {
+	if overlaps || (k.readingsLag && d.RemainingIsEstimate) {
 		age = unknownAge
 	}
 	r.ceiling += reported

@@ -108,7 +108,9 @@ func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
 	// so gatherKeys is sure to find the key for which it was set.
 	urgent := e.queue.urgent.Swap(false)
 	e.gatherKeys(now)
-	e.forceExchange = e.forceExchange || !e.closing && min(e.untilKeepAlive(now), e.untilDenialReport(now)) == 0
+	if !e.forceExchange && !e.closing {
+		e.forceExchange = min(e.untilKeepAlive(now), e.untilDenialReport(now)) == 0
+	}
 	reports := e.reports.hasDue()
 	if !urgent && !reports && e.canDelayFlush(now) {
 		return nil
@@ -151,7 +153,8 @@ func (e *Edge) addLeaseRequests(b *exchangeBatch, keys []*Key, now clock.Nanos) 
 	b.req.LeaseRequests, b.keys = slices.Grow(b.req.LeaseRequests, len(requests)), slices.Grow(b.keys, len(requests))
 	for i, k := range keys {
 		bytes := len(k.limiter.policy) + len(k.name) + itemOverhead
-		if len(b.keys) >= maxLeaseRequests || b.bytes+bytes > maxLeaseRequestBytes && len(b.keys) > 0 {
+		isTooLarge := len(b.keys) > 0 && b.bytes+bytes > maxLeaseRequestBytes // The first key always fits.
+		if len(b.keys) >= maxLeaseRequests || isTooLarge {
 			return append(rest, keys[i:]...)
 		}
 		b.bytes += bytes
@@ -189,12 +192,13 @@ func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, req *tkcoordv1.LeaseReq
 	} else {
 		q = e.leaseRequest(k, l, now)
 		req.ExpectedDemand, req.TypicalCost = int64(k.forecast.PerWindow(k.windowLen)), int64(k.typicalCost())
-		req.AcceptsHome = k.nonBlocking.Load() && !k.isTried.Load() && k.limiter.batch.Load() == nil
+		req.AcceptsHome = k.nonBlocking.Load() && !k.isTried.Load() && !k.hasBatch()
 		if k.windowLen == 0 {
 			req.ExpectedDemand = int64(k.earnings.current)
 		}
 	}
-	if q.Want == 0 && !k.mustReport && !k.needsRenewal(now) && !k.owesFinalReport(now) {
+	isRequested := q.Want != 0 || k.mustReport
+	if !isRequested && !k.needsRenewal(now) && !k.owesFinalReport(now) {
 		k.missed.CompareAndSwap(int64(k.missedInFlight), 0)
 		// Lower the marks, so that the key looks at its demand again when it has fewer credits.
 		e.setRefillMarks(k, k.currentCredits(now), k.lowWater.Load() >= 0)
@@ -232,7 +236,10 @@ func (e *Edge) leaseRequest(k *Key, l *escrow.Lease, now clock.Nanos) escrow.Lea
 // hasCurrentLease reports whether the key's lease appears to belong to the cluster's current window.
 func (k *Key) hasCurrentLease(now clock.Nanos) bool {
 	l := k.lease.Load()
-	return l != nil && now < k.windowEndAt && (k.renewable || !l.Expired(now))
+	if l == nil || now >= k.windowEndAt {
+		return false
+	}
+	return k.renewable || !l.Expired(now)
 }
 
 // currentCredits returns the unspent credits of the key that belong to the cluster's current window.
@@ -245,7 +252,8 @@ func (k *Key) currentCredits(now clock.Nanos) escrow.Credits {
 
 // needsRenewal reports whether the key is in use, and has credits that it can spend only after a renewal.
 func (k *Key) needsRenewal(now clock.Nanos) bool {
-	return k.currentCredits(now) > 0 && k.held(now) == 0 && !k.isIdle(now) && int64(now) >= k.leaseAfter.Load()
+	hasExpiredCredits := k.currentCredits(now) > 0 && k.held(now) == 0
+	return hasExpiredCredits && !k.isIdle(now) && !k.isBackingOff(now)
 }
 
 // windowLeft returns the estimated time until the key's window ends. If the window has already

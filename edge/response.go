@@ -95,11 +95,13 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 	k.renewable = res.Renewable()
 	e.scheduleRenewal(k, l, sent)
 
-	switch granted := res.Granted > before.Granted || res.Granted > 0 && res.Window.Start != before.Window.Start; {
+	// Only a region sets ClockMs.
+	isFromRegion, isNewWindow := wire.ClockMs != 0, res.Window.Start != before.Window.Start
+	switch granted := res.Granted > before.Granted || (isNewWindow && res.Granted > 0); {
 	case res.IsRecall():
 		k.renewAt = never
 		// Credits that a stack has on hold are put back or used in a moment, and need another report.
-		if l.Left() > 0 || l.Holding().HasUnreported(k.acked) || !e.isDelegator && l.Taken() > l.Used() {
+		if k.hasUnsettledCredits(l) || (!e.isDelegator && l.Taken() > l.Used()) {
 			e.reportNow(k)
 		}
 		l.Stop()
@@ -113,18 +115,21 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 	case granted:
 		k.leaseBackoff = 0
 		k.denial.Store(nil)
-	case k.wantsInFlight && k.hasLongWindow() && !k.nonBlocking.Load() && wire.ClockMs == 0:
-		// A region, which sets ClockMs, takes repeated requests as the demand for an escrow.
+	case !k.wantsInFlight:
+	case k.hasLongWindow() && !k.nonBlocking.Load() && !isFromRegion:
+		// A region takes repeated requests as the demand for an escrow.
 		e.backOffLeases(k, now, maxLongLeaseBackoff)
-	case k.wantsInFlight:
+	default:
 		e.backOffLeases(k, now, maxLeaseBackoff)
 	}
 	floor := escrow.FloorRequests * k.typicalCost()
-	ignoresFloor := batch != nil && !k.refills || k.nonBlocking.Load()
-	e.setRefillMarks(k, l.Left(), res.Left > 0 && ignoresFloor || k.estimateRemaining(l) > int64(floor))
+	ignoresFloor := k.nonBlocking.Load() || (batch != nil && !k.refills)
+	mayGetMore := (res.Left > 0 && ignoresFloor) || k.estimateRemaining(l) > int64(floor)
+	e.setRefillMarks(k, l.Left(), mayGetMore)
 	e.scheduleReview(k, l, now)
-	// Only a region sets ClockMs. The credits that it reports as left include those of its parent.
-	awaitsEscrow := wire.ClockMs != 0 && res.Left > 0 && res.TTL > 0 && k.delegation != nil && l.Left() < k.delegation.requested
+	// The credits that a region reports as left include those of its parent.
+	regionMayGetMore := isFromRegion && res.Left > 0 && res.TTL > 0
+	awaitsEscrow := regionMayGetMore && k.delegation != nil && l.Left() < k.delegation.requested
 	e.completeResponse(k, nil, awaitsEscrow, now)
 }
 

@@ -70,7 +70,18 @@ func (k *Key) isIdle(now clock.Nanos) bool {
 // prefetchesWhileIdle reports whether k requests credits of the next window even if it is idle. A key that
 // serves TryAllow does so if it was used in the window that ends.
 func (k *Key) prefetchesWhileIdle() bool {
-	return k.nonBlocking.Load() && k.limiter.batch.Load() == nil && !k.refills
+	return k.nonBlocking.Load() && !k.hasBatch() && !k.refills
+}
+
+// hasBatch reports whether the application or the policy has set the size of the key's leases.
+func (k *Key) hasBatch() bool { return k.limiter.batch.Load() != nil }
+
+// isBackingOff reports whether the key must not request credits at now, on the edge's clock.
+func (k *Key) isBackingOff(now clock.Nanos) bool { return int64(now) < k.leaseAfter.Load() }
+
+// hasUnsettledCredits reports whether the key's lease l has unspent credits, or totals that the cluster has not acknowledged.
+func (k *Key) hasUnsettledCredits(l *escrow.Lease) bool {
+	return l.Left() > 0 || l.Holding().HasUnreported(k.acked)
 }
 
 // idleSurplus returns how many credits of its lease l the key returns when it becomes idle. A key that
@@ -96,7 +107,7 @@ func (e *Edge) scheduleReview(k *Key, l *escrow.Lease, now clock.Nanos) {
 	due := never
 	if !k.isIdle(now) {
 		due = min(k.renewAt, k.windowEndAt, k.activeAt+k.idleAfter())
-	} else if l.Left() > 0 || l.Holding().HasUnreported(k.acked) || k.prefetchesWhileIdle() {
+	} else if k.hasUnsettledCredits(l) || k.prefetchesWhileIdle() {
 		// Requests do not update the schedule, so look again whether the key has been used.
 		due = min(k.windowEndAt, now+k.idleAfter())
 	}
@@ -128,7 +139,8 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 	switch idle := k.isIdle(now); {
 	case now >= k.windowEndAt:
 		// The key keeps its totals until the cluster confirms that the window is over.
-		if !idle && k.limiter.batch.Load() == nil || k.prefetchesWhileIdle() || k.owesFinalReport(now) {
+		prefetches := (!idle && !k.hasBatch()) || k.prefetchesWhileIdle()
+		if prefetches || k.owesFinalReport(now) {
 			k.enqueue()
 		}
 	case idle && k.idleSurplus(l) > 0:
@@ -150,7 +162,10 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 // credits. The cluster keeps the usage of such a window for billing.
 func (k *Key) owesFinalReport(now clock.Nanos) bool {
 	l := k.lease.Load()
-	if l == nil || now < k.windowEndAt || k.refills || k.status.Load().windowLen != 0 {
+	if l == nil || now < k.windowEndAt {
+		return false
+	}
+	if isCalendarWindow := !k.refills && k.status.Load().windowLen == 0; !isCalendarWindow {
 		return false
 	}
 	acked := k.acked.In(l.Window())

@@ -189,14 +189,15 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 		sent := e.now()
 		res, err := t.send(ctx, poll)
 		now := e.now()
-		t.mayExist = t.mayExist || err != nil && !isCutOff(err) || res.GetTtlMs() > 0
+		mayHaveArrived := err != nil && !isCutOff(err)
+		t.mayExist = t.mayExist || mayHaveArrived || res.GetTtlMs() > 0
 		switch {
 		case ctx.Err() != nil:
 			return nil, context.Cause(ctx)
 		case err != nil:
 			final, again := classifyError(err)
 			keepsPlace := poll > 0 && isCutOff(err) // The ticket is in the root's queue.
-			if !again && !keepsPlace || now-lastReplyAt >= clock.Nanos(timeout) {
+			if mayRetry := again || keepsPlace; !mayRetry || now-lastReplyAt >= clock.Nanos(timeout) {
 				return nil, final
 			}
 		default:

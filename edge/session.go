@@ -149,7 +149,8 @@ func (e *Edge) applyPolicyChange(names []string, refreshLeases bool) {
 		k.leaseAfter.Store(0)
 		l, state := k.lease.Load(), k.state.Load()
 		isInFlight := state == stateInFlight || state == stateRequeue // A notice can overtake a grant.
-		if refreshLeases && (l != nil && l.Left() > 0 || isInFlight) {
+		holdsCredits := l != nil && l.Left() > 0
+		if refreshLeases && (holdsCredits || isInFlight) {
 			e.reportNow(k)
 		}
 	})

@@ -86,4 +86,4 @@ func (k *Key) refuse(d Decision) Decision {
 
 // wouldDeny reports whether the limit that d describes has denied the request, or would have if it were
 // enforced.
-func (d *Decision) wouldDeny() bool { return !d.Allowed || d.Shadow && d.Unenforced }
+func (d *Decision) wouldDeny() bool { return !d.Allowed || (d.Shadow && d.Unenforced) }

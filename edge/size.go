@@ -58,19 +58,20 @@ func (e *Edge) updateForecast(k *Key, now clock.Nanos) {
 // no credits. Call updateForecast first.
 func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, want escrow.Credits) {
 	idle := k.isIdle(now)
-	if e.closing || idle && !k.prefetchesWhileIdle() || int64(now) < k.leaseAfter.Load() || k.limiter.strict.Load() {
+	if e.closing || k.limiter.strict.Load() {
 		return 0, 0
 	}
-	if k.isContended(now) {
+	if isUnused := idle && !k.prefetchesWhileIdle(); isUnused || k.isBackingOff(now) || k.isContended(now) {
 		return 0, 0
 	}
 	cost, missed := k.typicalCost(), escrow.Credits(k.missed.Load())
 	if b := e.batchFor(k, now); b != nil {
+		l := k.lease.Load()
+		refillsSlowly := k.refills && k.hasLongWindow()
 		switch size := max(escrow.Credits(b.Size), missed); {
 		case size < cost || int64(held) > max(b.LowWater, int64(max(cost, missed))-1):
 			return 0, 0
-		case k.refills && k.hasLongWindow() && k.lease.Load() != nil &&
-			k.estimateRemaining(k.lease.Load()) > int64(held+size+escrow.FloorRequests*cost):
+		case refillsSlowly && l != nil && k.estimateRemaining(l) > int64(held+size+escrow.FloorRequests*cost):
 			return held + size, held + size // A batch is exempt from the bound on unreported credits.
 		case k.refills && !k.nonBlocking.Load(): // The caps apply, so that a small burst stays strict.
 			return 0, held + max(size, escrow.MinLeaseRequests*cost)
@@ -98,7 +99,8 @@ func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, wa
 		return need, want
 	}
 	want = min(k.forecast.Stock(k.safetyFactor, k.windowLeft(now), e.horizon(k)), earned)
-	if want-held < escrow.MinLeaseRequests*cost || !k.pinned && int64(earned/cost) < e.requestsToEarnLease() {
+	mayHaveLease := k.pinned || int64(earned/cost) >= e.requestsToEarnLease() // A pinned key already has its place in the table.
+	if want-held < escrow.MinLeaseRequests*cost || !mayHaveLease {
 		return 0, 0
 	}
 	return 0, want

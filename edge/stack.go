@@ -110,7 +110,8 @@ type charge struct {
 // isDenied reports whether the part keeps the other parts from being charged. Config.Shadow does not change that,
 // but the shadow mode of the part's policy does.
 func (c *charge) isDenied() bool {
-	return !c.Allowed || c.Shadow && !c.Unenforced && c.Limiter.edge.cfg.Shadow
+	isAllowedByConfig := c.Shadow && !c.Unenforced && c.Limiter.edge.cfg.Shadow
+	return !c.Allowed || isAllowedByConfig
 }
 
 // fail records that the part has failed with err.
@@ -256,11 +257,15 @@ func (s stack) repeatDenials(at clock.Nanos) (denied bool) {
 		}
 		if denial != nil {
 			denied = true
-			sameRequest = sameRequest || len(s) > 1 && denial.stack == s.fingerprint()
+			sameRequest = sameRequest || (len(s) > 1 && denial.stack == s.fingerprint())
 		}
 		denials = append(denials, denial)
 	}
-	if !denied || !complete && !sameRequest && !s[0].Limiter.edge.unreachable.Load() {
+	if !denied {
+		return false
+	}
+	// In an outage the cluster cannot tell the wait either, and the fail policy must not lift a known denial.
+	if knowsWait := complete || sameRequest; !knowsWait && !s[0].Limiter.edge.unreachable.Load() {
 		return false
 	}
 	for i, denial := range denials {
@@ -354,7 +359,8 @@ func (s stack) result() (StackDecision, error) {
 func (s stack) decision(binding int) Decision {
 	d := s[binding].Decision
 	for i := range s {
-		if c := &s[i]; d.Allowed && d.Reason == ReasonNone && c.Shadow && !c.Reason.Undecided() {
+		isPlainAdmission := d.Allowed && d.Reason == ReasonNone
+		if c := &s[i]; isPlainAdmission && c.Shadow && !c.Reason.Undecided() {
 			d.Shadow, d.Reason = true, c.Reason
 		}
 	}

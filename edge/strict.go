@@ -181,15 +181,10 @@ func (s stack) recordDecisions(sentAt clock.Nanos, cache bool) {
 func (s stack) countDecisions(sentAt clock.Nanos, cache bool) {
 	binding := s.binding()
 	admitted := s[binding].Allowed
-	// A lease for one part is useless if another part needs the cluster anyway.
-	earns := admitted && !s[0].Limiter.edge.cfg.NoLeases
-	for i := range s {
-		c := &s[i]
-		earns = earns && c.describesLeasedLimit() && (c.wouldDeny() || c.Limiter.canLease(&c.Decision, c.Cost))
-	}
+	earns := admitted && s.mayEarnLeases()
 	for i := range s {
 		switch c := &s[i]; {
-		case !c.Allowed || admitted && c.wouldDeny():
+		case !c.Allowed, admitted && c.wouldDeny(): // A part in shadow mode counts as denied only if the request was admitted.
 			c.decidedAt = sentAt
 			// A block is kept even if denials may not be cached, so that the fail policy does not lift it.
 			if c.properties().IsBlock || (cache && isCacheable(&c.Decision)) {
@@ -200,6 +195,25 @@ func (s stack) countDecisions(sentAt clock.Nanos, cache bool) {
 			c.Limiter.recordAdmission(c, earns)
 		}
 	}
+}
+
+// mayEarnLeases reports whether an admission of the request counts towards the leases of its keys. A lease for one part is useless
+// if another part needs the cluster anyway.
+func (s stack) mayEarnLeases() bool {
+	if s[0].Limiter.edge.cfg.NoLeases {
+		return false
+	}
+	for i := range s {
+		c := &s[i]
+		if !c.describesLeasedLimit() {
+			return false
+		}
+		// The numbers of a part that only shadow mode has allowed do not keep the other parts from earning their leases.
+		if !c.wouldDeny() && !c.Limiter.canLease(&c.Decision, c.Cost) {
+			return false
+		}
+	}
+	return true
 }
 
 // describesLeasedLimit reports whether the decision of c is about the limit of the key's leases, unlike that of a plan or a fallback.

@@ -39,7 +39,7 @@ func (t *table) find(name string) *Key {
 	mask := uint64(len(slots) - 1)
 	for i := h; ; i++ {
 		k := slots[i&mask].Load()
-		if k == nil || k.hash == h && k.name == name {
+		if k == nil || (k.hash == h && k.name == name) {
 			return k
 		}
 	}

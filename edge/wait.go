@@ -67,7 +67,8 @@ func waitForAdmission(ctx context.Context, p Part, last *lastCheck) error {
 	}
 	callersKey := p.Key
 	p.Key, p.Cost = keyName(p.Key), max(p.Cost, 1)
-	if k := l.keys.find(p.Key); k != nil && p.Plan == "" && l.waits.count.Load() == 0 && k.spend(e.now(), p.Cost) {
+	maySpendAtOnce := p.Plan == "" && l.waits.count.Load() == 0 // The request must not overtake a waiter.
+	if k := l.keys.find(p.Key); k != nil && maySpendAtOnce && k.spend(e.now(), p.Cost) {
 		if last != nil {
 			last.Decision = k.localDecision(last.at)
 		}

@@ -115,7 +115,8 @@ func (all *waitQueues) leave(w *waiter, remaining int64) {
 	}
 	for place := q.waiters.Front(); q.timer == nil && starts > 0 && q.running < q.waiters.Len(); place = place.Next() {
 		next := place.Value.(*waiter)
-		if q.runningCost >= float64(remaining) || !next.running && q.runningCost+float64(next.cost) > float64(remaining) {
+		isTooCostly := !next.running && q.runningCost+float64(next.cost) > float64(remaining)
+		if q.runningCost >= float64(remaining) || isTooCostly {
 			break
 		}
 		if !next.running {

@@ -91,7 +91,8 @@ func (e *Edge) applyLeaseNotices(m *tkcoordv1.WatchResponse) {
 	if version := m.GetPolicyVersion(); version != e.watchedVersion {
 		// The first version on the stream is a change only if an exchange has shown a different
 		// one.
-		if e.watchedVersion != 0 || e.policyVersion != 0 && e.policyVersion != version {
+		differsFromExchange := e.policyVersion != 0 && e.policyVersion != version
+		if e.watchedVersion != 0 || differsFromExchange {
 			e.applyPolicyChange(m.GetChangedPolicies(), true)
 			e.queue.signal()
 		}
