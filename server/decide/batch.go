@@ -82,7 +82,10 @@ func (d *Decider) needsMore(ctx context.Context, x *Item) bool {
 		return x.Result.Wait != nil
 	}
 	goesOn := x.needsRetry() || d.continuesAtParent(x.q, x.Err)
-	return goesOn && ctx.Err() == nil || x.q.some(x.q.mayCause(x.Err))
+	if goesOn && ctx.Err() == nil {
+		return true
+	}
+	return x.q.some(x.q.mayCause(x.Err))
 }
 
 // needsRetry reports whether the item's first attempt has brought no answer from the log.
@@ -111,5 +114,6 @@ func (d *Decider) Complete(ctx context.Context, begin time.Time, x *Item) {
 // MayBeRepeated reports whether the item's caller may repeat its result from a cache of its own, if
 // that is a denial.
 func (x *Item) MayBeRepeated() bool {
-	return x.Err == nil && x.Result.Wait == nil && x.q.isCacheable() && !x.q.countsTowardsBlock(x.Result.Decisions)
+	isFinal := x.Err == nil && x.Result.Wait == nil
+	return isFinal && x.q.isCacheable() && !x.q.countsTowardsBlock(x.Result.Decisions)
 }

@@ -9,19 +9,34 @@ import (
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
-// mayUseCredits reports whether the node may pay for any part of q. It pays for no request that may
-// be repeated, because only the log recognizes a repetition.
+// mayUseCredits reports whether the node may pay for any part of q.
 func (d *Decider) mayUseCredits(q *request) bool {
-	return d.credits != nil && q.Credits != NoCredits && q.isKnown && q.Once == Once{} && q.Reservation == nil &&
-		(q.Credits == EarnedCredits || !q.some(q.isAlternative)) && q.some(q.isLeasable) && d.replica.IsServing()
+	if !d.appliesCreditsTo(q) || q.Reservation != nil {
+		return false
+	}
+	if q.Credits != EarnedCredits && q.some(q.isAlternative) { // See ConfiguredCredits.
+		return false
+	}
+	return q.some(q.isLeasable) && d.replica.IsServing()
 }
 
 // isLeasable reports whether the node may lease credits for the part with the index i. q.isKnown
 // must be true.
 func (q *request) isLeasable(i int) bool {
 	p := q.policies[i]
-	return q.Parts[i].Cost > 0 && !q.isIncurred(i) && !q.namesLimit(i) && p.GrantsLeases() &&
-		(p.Leasing.ByNodes || q.Credits == EarnedCredits && p.Kind == policy.Limit && !p.Overdraft)
+	isPlainCost := q.Parts[i].Cost > 0 && !q.isIncurred(i) && !q.namesLimit(i)
+	if !isPlainCost || !p.GrantsLeases() {
+		return false
+	}
+	mayEarnLease := q.Credits == EarnedCredits && p.Kind == policy.Limit && !p.Overdraft
+	return p.Leasing.ByNodes || mayEarnLease
+}
+
+// appliesCreditsTo reports whether the node's credits have any part in q. They have none in a request that may be repeated, because
+// only the log recognizes a repetition, and because the response must stay as the log has stored it.
+func (d *Decider) appliesCreditsTo(q *request) bool {
+	isPermitted := d.credits != nil && q.Credits != NoCredits
+	return isPermitted && q.isKnown && q.Once == Once{}
 }
 
 // leasedPart returns the part with the index i in the form that Credits takes.
@@ -32,7 +47,8 @@ func (q *request) leasedPart(i int) policy.Part {
 // spendCredits admits q if the node's credits cover all of its parts. Otherwise it spends nothing,
 // and returns nil.
 func (d *Decider) spendCredits(q *request) (decisions []strategy.Decision) {
-	if !d.mayUseCredits(q) || !q.every(q.isLeasable) || q.Mode == fsm.ModeTest && !q.TestsLocally {
+	needsOwner := q.Mode == fsm.ModeTest && !q.TestsLocally
+	if needsOwner || !d.mayUseCredits(q) || !q.every(q.isLeasable) {
 		return nil
 	}
 	parts := make([]policy.Part, len(q.Parts))
@@ -63,7 +79,8 @@ func (d *Decider) spendCreditsOfEnforced(q *request) (paid Result, groups []grou
 	// A shadow part that the node cannot lease could be invalid, which must be reported unless the
 	// front end has added it.
 	isSeparable := func(i int) bool { return !q.isAlternative(i) && (q.Parts[i].Shadow || q.isLeasable(i)) }
-	if q.Mode != fsm.ModeAll || !q.some(q.isInShadow) || !d.mayUseCredits(q) || !q.every(isSeparable) {
+	hasShadowInStack := q.Mode == fsm.ModeAll && q.some(q.isInShadow)
+	if !hasShadowInStack || !d.mayUseCredits(q) || !q.every(isSeparable) {
 		return Result{}, nil
 	}
 	enforced, groups := q.groupByShadow()
@@ -85,7 +102,8 @@ func (d *Decider) earnCredits(q *request, res *Result) {
 	earns := func(i int) bool {
 		return q.isLeasable(i) && !res.Decisions[i].WouldDeny() && !res.Decisions[i].Fallback
 	}
-	if q.Mode == fsm.ModeTest || !d.mayUseCredits(q) || !q.every(func(i int) bool { return earns(i) || q.isInShadow(i) }) {
+	earnsIfEnforced := func(i int) bool { return earns(i) || q.isInShadow(i) }
+	if q.Mode == fsm.ModeTest || !d.mayUseCredits(q) || !q.every(earnsIfEnforced) {
 		return
 	}
 	indexes, _ := q.partition(earns)
@@ -102,8 +120,10 @@ func (d *Decider) earnCredits(q *request, res *Result) {
 // recordShortDeadline counts q towards the leases of its keys if err says that q could not wait for the root.
 // The root admits no such request, so its keys would never earn a lease otherwise.
 func (d *Decider) recordShortDeadline(q *request, err error) {
-	if !errors.Is(err, ErrDeadlineTooShort) || q.Mode == fsm.ModeTest || !d.mayUseCredits(q) ||
-		!q.every(func(i int) bool { return q.isLeasable(i) || q.isInShadow(i) }) {
+	if !errors.Is(err, ErrDeadlineTooShort) || q.Mode == fsm.ModeTest {
+		return
+	}
+	if !d.mayUseCredits(q) || !q.every(func(i int) bool { return q.isLeasable(i) || q.isInShadow(i) }) {
 		return
 	}
 	for i := range q.Parts {
@@ -114,9 +134,9 @@ func (d *Decider) recordShortDeadline(q *request, err error) {
 }
 
 // correctRemaining lets the node's credits correct the owner's numbers in res, so that all estimates that the node reports
-// for a key agree. The response to a request that may be repeated must stay as the log has stored it.
+// for a key agree.
 func (d *Decider) correctRemaining(q *request, res *Result) {
-	if d.credits == nil || q.Credits == NoCredits || !q.isKnown || q.Once != (Once{}) {
+	if !d.appliesCreditsTo(q) {
 		return
 	}
 	age := time.Since(q.arrivedAt) + res.CacheAge

@@ -55,8 +55,7 @@ type cacheKey struct {
 // isCacheable reports whether q can be denied without any effect, and all of its policies allow
 // repeating the denial.
 func (q *request) isCacheable() bool {
-	return q.isKnown && q.Mode != fsm.ModeTest && q.Reservation == nil && !q.some(q.owesCost) &&
-		q.every(func(i int) bool { return q.policies[i].CachesDenials() })
+	return q.isKnown && q.isPlainCharge() && q.every(func(i int) bool { return q.policies[i].CachesDenials() })
 }
 
 // countsTowardsBlock reports whether a home may have counted the refusal of q, with the given decisions, as an attempt under a policy

@@ -36,12 +36,16 @@ func (d *Decider) awaitRecallOrRenewal(ctx context.Context, q *request, waiting 
 	q.NoWait = d.cluster.InRegion() && (!q.isKnown || q.some(q.isDelegable))
 	defer func() { q.NoWait = false }()
 	res, err := d.cluster.AwaitRecall(ctx, &q.Request, waiting)
-	isUnchanged := res.Wait == waiting.Wait // The request could not wait, and was not executed again.
-	if err == nil && (q.NoWait && isUnchanged || res.Wait != nil && q.some(q.owesCost)) {
+	if err != nil {
+		return res, err
+	}
+	hasNotWaited := q.NoWait && res.Wait == waiting.Wait // The request could not wait, and was not executed again.
+	isUncounted := res.Wait != nil && q.some(q.owesCost)
+	if hasNotWaited || isUncounted {
 		q.NoWait = true
 		return q.send(ctx, d.cluster.Execute)
 	}
-	return res, err
+	return res, nil
 }
 
 // isLeftToRoot reports whether x is the empty decision that a region's log gives to a part which it has not decided.
@@ -58,7 +62,9 @@ func (d *Decider) askRootForRest(ctx context.Context, q *request, res Result) (R
 	}
 	rest := group{name: "rest", parts: open}
 	atRoot := q.subset(rest)
-	atRoot.Once.StoresDenial = atRoot.Once.StoresDenial || q.Once.Key != "" && q.some(func(i int) bool { return res.Decisions[i].Allowed })
+	if q.Once.Key != "" && q.some(func(i int) bool { return res.Decisions[i].Allowed }) {
+		atRoot.Once.StoresDenial = true
+	}
 	answer, err := d.askRoot(ctx, atRoot)
 	if len(decided) == 0 {
 		return answer, err
@@ -80,7 +86,7 @@ func (d *Decider) forward(ctx context.Context, q *request) (Result, error) {
 
 // mayFailOpen reports whether this node, or the proxy that has sent q, may admit q if nobody decides it.
 func (d *Decider) mayFailOpen(q *request) bool {
-	return q.FailMode == DenyIfClosed || q.FailMode == UseFailMode && d.failsOpen
+	return q.FailMode == DenyIfClosed || (q.FailMode == UseFailMode && d.failsOpen)
 }
 
 // denyAtHome turns err, the failure to forward q, into denials for the keys that are at home here. Failing open would otherwise admit
@@ -90,7 +96,7 @@ func (d *Decider) mayFailOpen(q *request) bool {
 // Otherwise the error stands. A stack may then have been forwarded for its other parts, so it keeps only the denials of those keys
 // that exceed their whole limits.
 func (d *Decider) denyAtHome(q *request, err error) (Result, error) {
-	if !q.regionMayBeHome || q.Mode == fsm.ModeTest || q.Reservation != nil || q.some(q.owesCost) {
+	if !q.regionMayBeHome || !q.isPlainCharge() {
 		return Result{}, err
 	}
 	denials, now := make(map[int]strategy.Decision), d.replica.Now() // by the index of the part

@@ -31,7 +31,10 @@ func (d *Decider) askRootForIncurred(ctx context.Context, q *request) (Result, e
 // recheckIncurred sends one without costs. A part stays denied if a holder does not respond in
 // time, because that holder may have spent the credits.
 func (d *Decider) recheckIncurred(ctx context.Context, q *request, res *Result) {
-	if len(res.Balances) == 0 || !q.isKnown || !q.some(q.owesCost) || !q.every(q.isIncurred) {
+	if len(res.Balances) == 0 || !q.isKnown {
+		return
+	}
+	if !q.some(q.owesCost) || !q.every(q.isIncurred) {
 		return
 	}
 	waiting, _ := q.partition(func(i int) bool {
@@ -59,7 +62,8 @@ func (d *Decider) recheckIncurred(ctx context.Context, q *request, res *Result) 
 		}
 		// The cost may have taken exactly the last credit, or may be the one that crosses the
 		// limit.
-		if cost > 0 && (net == 0 || q.Parts[i].Crossing && net+cost > 0) {
+		crossesLimit := q.Parts[i].Crossing && net+cost > 0
+		if cost > 0 && (net == 0 || crossesLimit) {
 			decision.Allowed, decision.Reason, decision.RetryAfter = true, strategy.ReasonNone, 0
 		}
 		res.Decisions[i], res.Balances[i] = decision, after.Balances[n]

@@ -46,7 +46,10 @@ func (c *localityCounter) advance(now time.Time) {
 
 // countInRegion counts and samples q if it has a policy of the root. decisions and err are its outcome before any fail mode was applied.
 func (d *Decider) countInRegion(q *request, decisions []strategy.Decision, err error) {
-	if q.isDecidedByParent == nil || q.Mode == fsm.ModeTest || err != nil && !IsUndecided(err) {
+	if q.isDecidedByParent == nil || q.Mode == fsm.ModeTest {
+		return
+	}
+	if isRejected := err != nil && !IsUndecided(err); isRejected {
 		return
 	}
 	d.sampleRequest(q, decisions)

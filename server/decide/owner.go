@@ -42,7 +42,8 @@ func (d *Decider) askOwner(ctx context.Context, q *request) (Result, error) {
 // continuesAtParent reports whether q must be forwarded, after the region's log has failed it with err.
 func (d *Decider) continuesAtParent(q *request, err error) (continues bool) {
 	// A region further up may be cut off too, and still decide q as the home of its keys, or by its fallbacks.
-	mayBeDecidedAbove := q.some(q.isDelegable) && !q.regionMayBeHome || q.some(q.hasFallback)
+	mayHaveHomeAbove := q.some(q.isDelegable) && !q.regionMayBeHome
+	mayBeDecidedAbove := mayHaveHomeAbove || q.some(q.hasFallback)
 	if errors.Is(err, region.ErrParentUnreachable) && d.cluster.InRegion() && mayBeDecidedAbove {
 		d.replica.Query(func(m *fsm.Machine) { continues = m.ParentMayDecide(q.Parts[0].Policy) })
 	}
@@ -65,11 +66,13 @@ func (q *request) beginsInOwnLog() bool {
 		return true
 	case q.Mode == fsm.ModeTest || q.some(q.isIncurred):
 		return false
+	case q.Reservation != nil:
+		return false
 	case q.isMixed():
-		return q.Mode == fsm.ModeAll && !q.some(q.isAlternative) && q.Reservation == nil
+		return q.Mode == fsm.ModeAll && !q.some(q.isAlternative)
 	}
-	return q.Reservation == nil &&
-		(q.some(q.mayBeAtHome) || q.every(func(i int) bool { return !q.namesLimit(i) && q.policies[i].ServedFromEscrow(q.Operation) }))
+	isServedFromEscrow := func(i int) bool { return !q.namesLimit(i) && q.policies[i].ServedFromEscrow(q.Operation) }
+	return q.some(q.mayBeAtHome) || q.every(isServedFromEscrow)
 }
 
 // askLog has this cluster's log decide q, and waits for a recall that may reverse a denial.
@@ -82,7 +85,7 @@ func (d *Decider) askLog(ctx context.Context, q *request) (res Result, err error
 	if err == nil && res.Wait != nil {
 		res, err = d.awaitRecallOrRenewal(ctx, q, res)
 	}
-	if err == nil && res.Wait != nil && q.Mode == fsm.ModeEach && q.Once == (Once{}) {
+	if stillWaits := err == nil && res.Wait != nil; stillWaits && q.Mode == fsm.ModeEach && q.Once == (Once{}) {
 		return d.askLogForOtherKeys(ctx, q, res)
 	}
 	return res, err
@@ -110,7 +113,9 @@ func (d *Decider) askRoot(ctx context.Context, q *request) (Result, error) {
 	if err == nil && q.isDecidedByParent != nil {
 		q.isDecidedByParent.Store(true)
 	}
-	if errors.Is(err, ErrDeadlineTooShort) && !q.Once.mayRepeat() || IsUndecided(err) && d.mayFailOpen(q) {
+	// A request that was not sent for lack of time is known to be uncharged, unless an earlier attempt has charged it.
+	isUncharged := errors.Is(err, ErrDeadlineTooShort) && !q.Once.mayRepeat()
+	if isUncharged || (IsUndecided(err) && d.mayFailOpen(q)) {
 		return d.denyAtHome(q, err)
 	}
 	return res, err
@@ -161,7 +166,8 @@ func (d *Decider) askBothOwners(ctx context.Context, q *request) (Result, error)
 	}
 	// The region's log has already made the test, unless the request has alternatives. A retry must
 	// reach its stored result.
-	if q.Mode != fsm.ModeAll || !q.some(q.isAlternative) || q.every(q.isIncurred) || q.Once.mayRepeat() {
+	needsTest := q.Mode == fsm.ModeAll && q.some(q.isAlternative) && !q.every(q.isIncurred)
+	if !needsTest || q.Once.mayRepeat() {
 		return d.split(ctx, q, q.notAsked(), groups, d.askOwner)
 	}
 	test := *q

@@ -133,7 +133,8 @@ func (r *Rehearsal) rememberStack(parts []*tkcoordv1.PartSample, shares []float6
 		k.stackedWith = 0
 		least := math.Inf(1)
 		for j, other := range parts {
-			if j != i && !other.Alternative && other.Reason != 0 && shares[j] < least {
+			isNeeded := j != i && !other.Alternative
+			if isNeeded && other.Reason != 0 && shares[j] < least {
 				k.stackedWith, least = other.KeyHash, shares[j]
 			}
 		}

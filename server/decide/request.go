@@ -86,7 +86,7 @@ type Once struct {
 
 // mayRepeat reports whether an earlier attempt at the request may have been charged. Only the log
 // knows its result then.
-func (o *Once) mayRepeat() bool { return o.Key != "" && !o.IsOptional || o.IsRetry }
+func (o *Once) mayRepeat() bool { return o.IsRetry || (o.Key != "" && !o.IsOptional) }
 
 // A CreditUse says under which policies a node may pay for a request from credits that it has
 // leased.
@@ -220,7 +220,13 @@ func (q *request) hasFallback(i int) bool    { return q.isInherited(i) && q.poli
 func (q *request) mayUseFallback(i int) bool { return q.regionUsesFallbacks && q.hasFallback(i) }
 
 func (q *request) isInShadow(i int) bool {
-	return q.Parts[i].Shadow || q.policies[i].Policy != nil && q.policies[i].Shadow
+	return q.Parts[i].Shadow || (q.policies[i].Policy != nil && q.policies[i].Shadow)
+}
+
+// isPlainCharge reports whether q charges its costs only if it is admitted, and does nothing else: it is no test, makes no
+// reservation, and has no incurred cost.
+func (q *request) isPlainCharge() bool {
+	return q.Mode != fsm.ModeTest && q.Reservation == nil && !q.some(q.owesCost)
 }
 
 // namesLimit reports whether the part names a plan, a limit or the pattern of a whole key. Only the log of the

@@ -72,7 +72,8 @@ func (id MixedID) PartsOf(side int) (indexes []int) {
 
 // CheckCosts returns an error unless the number of costs in a settlement fits the reservation.
 func (id MixedID) CheckCosts(costs []int64) error {
-	if len(costs) == id.Len() || len(costs) == 1 && !strings.ContainsAny(id.layout, differingLetters) {
+	isOneForAll := len(costs) == 1 && !strings.ContainsAny(id.layout, differingLetters)
+	if len(costs) == id.Len() || isOneForAll {
 		return nil
 	}
 	return &fsm.FieldError{

@@ -39,17 +39,19 @@ func (d *Decider) split(
 	hasCharged := false
 	for _, g := range groups {
 		sub := q.subset(g)
-		if !sub.some(sub.isIncurred) && failure != nil {
+		mayBeSkipped := !sub.some(sub.isIncurred)
+		if mayBeSkipped && failure != nil {
 			res.merge(g, d.partialResult(sub, Result{}))
 			continue
 		}
-		if !sub.some(sub.isIncurred) && q.Mode == fsm.ModeAll && !q.admits(res.Decisions) {
+		if mayBeSkipped && q.Mode == fsm.ModeAll && !q.admits(res.Decisions) {
 			continue
 		}
 		decided, err := decideGroup(ctx, g, sub, decide)
-		hasCharged = hasCharged || err == nil && q.Mode != fsm.ModeTest
+		hasCharged = hasCharged || (err == nil && q.Mode != fsm.ModeTest)
 		res.merge(g, d.partialResult(sub, decided))
-		if !g.isOptional && (!IsUndecided(err) || !sub.isAdmittedByShadowMode()) {
+		isAdmittedUncharged := IsUndecided(err) && sub.isAdmittedByShadowMode()
+		if !g.isOptional && !isAdmittedUncharged {
 			failure = cmp.Or(failure, err)
 		}
 	}
@@ -148,7 +150,8 @@ func (r *Result) merge(g group, decided *Result) {
 // both have an alternative that is not incurred, unless Request.MixesAlternatives allows that.
 func (q *request) groupByOwner() ([]group, error) {
 	inherited, own := q.partition(q.isInherited)
-	if q.Mode == fsm.ModeAll && !q.MixesAlternatives && !q.every(q.isIncurred) && q.haveAlternatives(inherited, own) {
+	mustNotMix := q.Mode == fsm.ModeAll && !q.MixesAlternatives && !q.every(q.isIncurred)
+	if mustNotMix && q.haveAlternatives(inherited, own) {
 		value := fmt.Sprintf("%q of the root and %q of this region", q.Parts[inherited[0]].Policy, q.Parts[own[0]].Policy)
 		return nil, &fsm.FieldError{Field: "also", Value: value, Want: "policies of one cluster, since any_of is set"}
 	}
@@ -164,7 +167,8 @@ func (q *request) groupByOwner() ([]group, error) {
 // other parts would be denied needlessly. In a region, incurred parts of the root's policies also
 // take a way of their own.
 func (q *request) groupByIncurred() []group {
-	if !q.some(q.isIncurred) || !q.some(q.owesCost) && !q.some(q.isInherited) {
+	mayNeedGroups := q.some(q.isIncurred) && (q.some(q.owesCost) || q.some(q.isInherited))
+	if !mayNeedGroups {
 		return nil
 	}
 	if !q.isKnown || q.some(q.namesUnknownPlan) { // The log must refuse the request before any of it is charged.
@@ -182,9 +186,15 @@ func (q *request) groupByIncurred() []group {
 // part, or no enforced one.
 func (q *request) groupByIndependentShadow() []group {
 	isIndependent := func(i int) bool {
-		return q.Parts[i].Shadow && !q.isAlternative(i) && (q.owesCost(i) || q.isInherited(i))
+		if !q.Parts[i].Shadow || q.isAlternative(i) {
+			return false
+		}
+		return q.owesCost(i) || q.isInherited(i)
 	}
-	if !q.isKnown || q.Mode == fsm.ModeTest || q.Reservation != nil || !q.some(isIndependent) || q.every(q.isInShadow) {
+	if !q.isKnown || q.Mode == fsm.ModeTest || q.Reservation != nil {
+		return nil
+	}
+	if !q.some(isIndependent) || q.every(q.isInShadow) {
 		return nil
 	}
 	shadow, rest := q.partition(isIndependent)

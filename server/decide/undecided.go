@@ -61,7 +61,7 @@ func (d *Decider) answerUndecided(ctx context.Context, q *request, begin time.Ti
 		return Result{Decisions: d.undecidedParts(q, NoAnswer)}, nil
 	}
 	isDeniedAnyway := !q.admitsIf(func(i int) bool { return !q.failsClosed(i) || q.isIncurred(i) })
-	if q.FailMode == ReturnError || q.FailMode == DenyIfClosed && !isDeniedAnyway {
+	if q.FailMode == ReturnError || (q.FailMode == DenyIfClosed && !isDeniedAnyway) {
 		return Result{}, err
 	}
 	decisions := 1
@@ -154,7 +154,7 @@ func (d *Decider) keepBlocks(q *request, decisions []strategy.Decision) (err err
 // shadow mode may be the cause, it decides q without them. Otherwise it returns partial and err.
 func (d *Decider) decideWithoutShadow(ctx context.Context, q *request, partial Result, err error) (Result, error) {
 	leftOut, rest := q.partition(q.mayCause(err))
-	if len(leftOut) == 0 || len(rest) == 0 && IsUndecided(err) {
+	if len(leftOut) == 0 || (len(rest) == 0 && IsUndecided(err)) {
 		return partial, err
 	}
 	res, shadow := q.notAsked(), group{parts: leftOut}
@@ -173,8 +173,12 @@ func (q *request) mayCause(err error) func(i int) bool {
 	_, isInvalid := errors.AsType[*fsm.FieldError](err)
 	isInvalid = isInvalid || reason.Of(err) == reason.Invalid
 	isCutOff := errors.Is(err, region.ErrParentUnreachable)
-	canDoWithout := q.isKnown && q.Mode == fsm.ModeAll && q.Reservation == nil && !q.some(q.isIncurred)
+	isPlainStack := q.Mode == fsm.ModeAll && q.Reservation == nil && !q.some(q.isIncurred)
 	return func(i int) bool {
-		return canDoWithout && !q.isAlternative(i) && (isCutOff && q.isInherited(i) && q.isInShadow(i) || isInvalid && q.Parts[i].Shadow)
+		if !q.isKnown || !isPlainStack || q.isAlternative(i) {
+			return false
+		}
+		needsRoot := isCutOff && q.isInherited(i) && q.isInShadow(i)
+		return needsRoot || (isInvalid && q.Parts[i].Shadow)
 	}
 }
