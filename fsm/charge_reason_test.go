@@ -81,3 +81,11 @@ func TestReplyKeepsDecision(t *testing.T) {
 		}
 	}
 }
+
+// A penalty is state of its key. A rule that blocks all keys of some kind is not, so it must not make a misspelled key look known.
+func TestReasonWithoutStateLeavesKeyUnknown(t *testing.T) {
+	byRule, byPenalty := KeyStatus{BlockedUntil: Forever}, KeyStatus{BlockedUntil: 1000}
+	if byRule.IsKnown() || !byPenalty.IsKnown() {
+		t.Errorf("IsKnown = %t under a rule and %t under a penalty", byRule.IsKnown(), byPenalty.IsKnown())
+	}
+}

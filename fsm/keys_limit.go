@@ -131,6 +131,10 @@ func (e *keyEngine) isBlocked(p *policyState, key []byte, now clock.Millis) bool
 	return e.limitOf(p, key, policy.Requested{}, now).blockedUntil != 0
 }
 
+// hasTimedBlock reports whether the key has a block with an end, such as a penalty. Any other block comes from the key's record, or
+// from a rule of the policy that also applies to keys without any state.
+func (s *KeyStatus) hasTimedBlock() bool { return s.BlockedUntil != 0 && s.BlockedUntil != Forever }
+
 // blockedRetry is the retry time that the ThrottleKit contract reports for a denial without an end, in ms.
 // The contract has no way to say that waiting does not help.
 const blockedRetry = 60_000

@@ -89,7 +89,7 @@ type KeyStatus struct {
 
 // IsKnown reports whether the policy has any state of the key, in any of its windows. Otherwise s is the status of any new key.
 func (s *KeyStatus) IsKnown() bool {
-	return !s.Record.IsZero() || s.BlockedUntil != 0 || s.Home != KeyHome{} || s.isInUse() || s.Reserved != 0 || s.Waiting != 0 ||
+	return !s.Record.IsZero() || s.hasTimedBlock() || s.Home != KeyHome{} || s.isInUse() || s.Reserved != 0 || s.Waiting != 0 ||
 		s.Previous != PreviousPeriod{} || slices.ContainsFunc(s.Windows, func(w KeyStatus) bool { return w.IsKnown() })
 }
 
