@@ -26,6 +26,9 @@ const domain = "clock escrow internal/strategy concurrency internal/policy"
 // domainAndAPI adds the packages with the messages of the APIs, and those that convert them.
 const domainAndAPI = domain + " api internal/jsonv1 internal/policyproto internal/wire"
 
+// callBasics lists the packages that every step of a call may use. Of package decide, they all need the type Request.
+const callBasics = "fsm transport internal/access server/admission server/catalog server/decide server/internal"
+
 // mayImport maps a directory to the project's packages that its non-test files may import, separated
 // by spaces. A key or a package stands for its whole directory tree, and the longest matching key
 // applies. A directory may always import the packages under its own key, and those in everywhere.
@@ -60,23 +63,32 @@ var mayImport = map[string]string{
 	"transport/stream":     "internal/access fsm transport/internal transport/store internal/handshake internal/pki internal/preauth",
 	"transport/membership": "transport/internal transport/gossip transport/stream internal/loglimit",
 
-	// The server and its command line.
+	// The front ends. See also TestRequestPath.
+	"server/rpc": domainAndAPI + " " + callBasics + " server/guard server/service server/route server/monitor " +
+		"internal/callstream internal/pki internal/rpclimit",
+	"server/httpapi": domainAndAPI + " edge fsm server/admission server/console server/decide server/guard server/service internal/preauth",
+	"server/console": domainAndAPI + " internal/access server/guard server/service server/internal server/monitor " +
+		"internal/health internal/memory internal/policytext",
+	"server/envoy": domain + " internal/access api/envoyv1 edge fsm server/admission server/decide " +
+		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
+
+	// The steps that all front ends share.
+	"server/guard":   domainAndAPI + " " + callBasics + " internal/capacity internal/handshake internal/pki internal/preauth internal/rpclimit",
+	"server/service": domainAndAPI + " " + callBasics + " server/route server/monitor internal/capacity internal/health internal/pki",
+	"server/decide":  domain + " api/reason api/tkcoordv1 fsm transport server/admission",
+	"server/route": domainAndAPI + " " + callBasics +
+		" internal/callstream internal/capacity internal/health internal/pki internal/policyset internal/rpclimit",
+
+	// The rest of the server, and its command line.
 	"internal/access":  "internal/policyset internal/secretfile",
 	"federation":       domainAndAPI + " internal/forecast fsm transport internal/callstream internal/deadline internal/fairqueue",
 	"server/admission": "api/reason internal/wire transport internal/bound internal/capacity internal/loglimit",
-	"server/console":   domainAndAPI + " internal/access server/monitor server/rpc internal/health internal/memory internal/policytext",
-	"server/httpapi":   domainAndAPI + " edge fsm server/admission server/console server/decide server/rpc internal/preauth",
-	"server/decide":    domain + " api/reason api/tkcoordv1 fsm transport server/admission",
-	"server/monitor":   "internal/strategy",
+	"server/catalog":   domainAndAPI + " fsm transport server/decide internal/policyset",
+	"server/internal":  domainAndAPI + " fsm transport server/admission server/decide internal/access internal/capacity",
+	"server/monitor":   "internal/policy internal/strategy",
 	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private",
-	"server/rpc": domainAndAPI +
-		" internal/access fsm transport server/admission server/decide server/monitor internal/policyset internal/callstream " +
-		"internal/capacity internal/gather internal/handshake internal/health internal/pki internal/preauth internal/rpclimit",
-	"server/envoy": domain + " internal/access api/envoyv1 edge fsm server/admission server/decide " +
-		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
-	"server": domain +
-		" internal/access api/tkcoordv1 internal/wire federation fsm transport server/admission server/envoy server/httpapi " +
-		"server/monitor server/rpc server/console server/tier internal/handshake internal/health internal/pki internal/preauth",
+	"server": domain + " internal/access api/tkcoordv1 internal/wire federation fsm transport server " +
+		"internal/handshake internal/health internal/pki internal/preauth",
 	"internal/replay":   domain + " edge/clientip fsm server/envoy/descriptor",
 	"server/servertest": domainAndAPI + " edge fsm server transport internal/memnet",
 	"cmd": domainAndAPI + " internal/access edge federation fsm internal/replay server transport internal/ca internal/faulthook " +
@@ -198,6 +210,57 @@ func TestLayout(t *testing.T) {
 		}
 		if isCore {
 			checkDeterministic(t, file, slices.Contains(floatPackages, layer))
+		}
+	}
+}
+
+// requestPath lists the steps of a request in their order. The first step has the front ends.
+var requestPath = [][]string{
+	{"server/rpc", "server/httpapi", "server/console", "server/envoy"},
+	{"server/guard"}, {"server/service"}, {"server/decide"}, {"server/route"}, {"transport"}, {"fsm"},
+}
+
+// stepOf returns the index of the step in requestPath that has dir, and the package of that step. step is -1 if there is none.
+func stepOf(dir string) (step int, pkg string) {
+	for i, packages := range requestPath {
+		for _, pkg := range packages {
+			if inTree(dir, pkg) {
+				return i, pkg
+			}
+		}
+	}
+	return -1, ""
+}
+
+// TestRequestPath checks that a request never returns to a package, whatever mayImport allows. No step imports an earlier
+// one, and no front end imports another.
+func TestRequestPath(t *testing.T) {
+	exceptions := map[[2]string]bool{
+		{"server/httpapi", "server/console"}: true, // The console shares the listener of the HTTP API.
+		{"server/route", "server/decide"}:    true, // The router implements decide.Cluster, whose methods take the types of decide.
+	}
+	for _, file := range sourceFiles(t) {
+		step, pkg := stepOf(path.Dir(file.path))
+		if step < 0 || strings.HasSuffix(file.path, "_test.go") {
+			continue
+		}
+		for _, spec := range file.Imports {
+			name, _ := strconv.Unquote(spec.Path.Value)
+			importedStep, imported := stepOf(strings.TrimPrefix(name, module+"/"))
+			if importedStep < 0 || imported == pkg {
+				continue
+			}
+			if importedStep <= step && !exceptions[[2]string{pkg, imported}] {
+				t.Errorf("%s imports %s, which does not come later on the path of a request", file.path, imported)
+			}
+		}
+		if pkg != "server/route" {
+			continue
+		}
+		for node := range ast.Preorder(file.File) {
+			if selector, ok := node.(*ast.SelectorExpr); ok && types.ExprString(selector) == "decide.Decider" {
+				t.Errorf("%s uses a decide.Decider, which comes earlier on the path of a request", file.path)
+			}
 		}
 	}
 }
