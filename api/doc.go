@@ -8,5 +8,5 @@
 //   - envoyv1 has the parts of Envoy's rate limit and quota services that a node implements.
 //
 // Package reason lists the error reasons and the metadata keys that the services use. The services
-// are implemented in server/rpc.
+// are implemented in server/rpc and server/service.
 package api

@@ -15,7 +15,7 @@ import (
 const maxRegionPolicies = 256
 
 // A RegionAccess says what a region may do at its parent. The zero value allows what the role edge may do under all policies, and
-// lets the region be the home of keys. The state machine enforces it for exchanges, and package rpc for forwarded calls.
+// lets the region be the home of keys. The state machine enforces it for exchanges, and package guard for forwarded calls.
 type RegionAccess struct {
 	// Policies has the policies that the region may use. It is never modified.
 	Policies policyset.Set

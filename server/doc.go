@@ -16,23 +16,18 @@
 //
 // # Components
 //
-// An arrow points from a caller to the component that it calls.
+// A request passes these packages from left to right:
 //
-//	SDK, CLI, other nodes              Envoy
-//	         |                           |
-//	         v                           v
-//	        rpc <------> decide <----- envoy
-//	         |             |
-//	         |             +---> tier
-//	         +---> federation ---> parent cluster
-//	         |
-//	         +---> transport (Raft) ---> fsm
+//	rpc, httpapi, console, envoy ---> guard ---> service ---> decide ---> route ---> transport ---> fsm
+//	                                                            |           |
+//	                                                            v           v
+//	                                                           tier     federation ---> parent cluster
 //
-// Package rpc authorizes each request, and either proposes it as a command or forwards it to the
-// leader. Package envoy implements Envoy's rate limit and quota services. Both pass every charge to
-// package decide, which chooses where it is decided. Package tier holds the credits that the node
-// leases in the same way as an SDK client. Package monitor aggregates the decisions of the node for
-// the Monitor service and the metrics.
+// The first four are the front ends. Package guard authorizes and admits their calls, and package
+// service has the operations. Package decide chooses where a charge is decided, and package route takes
+// a call to the leader or the parent. Package tier holds the credits that the node leases in the same way
+// as an SDK client. Package monitor aggregates the decisions of the node for the Monitor service and
+// the metrics.
 //
 // # Testing
 //
@@ -44,13 +39,13 @@
 // # Reading order
 //
 //  1. config.go lists everything that a node can be configured with.
-//  2. server.go has the lifecycle, and shows how the components depend on each other.
+//  2. server.go has the lifecycle, and core.go shows how the components depend on each other.
 //  3. network.go opens the listeners and installs a replacement network.
 //  4. tier.go and envoy.go wire up the two components that spend leased credits.
 //  5. http.go serves the health probes and the metrics.
 //  6. metrics*.go define the instruments, and telemetry.go exports them by OTLP.
 //
-// To follow a request further, continue with the packages decide, rpc and transport.
+// To follow a request further, continue with the packages above, in their order.
 //
 // This package is not a stable API.
 package server

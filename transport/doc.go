@@ -10,7 +10,7 @@
 //	membership  adding, promoting and removing servers; leadership transfer
 //
 // The package does not use gRPC. A node sends its own requests to other nodes through the [Peers]
-// interface, which package server/rpc implements. Tests can replace the network, the disk and the
+// interface, which package server/route implements. Tests can replace the network, the disk and the
 // clocks through [NodeConfig], and so run whole clusters under testing/synctest.
 //
 // # The path of a command

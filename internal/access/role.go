@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/policyset"
 )
 
-// A Role determines which RPCs a caller may make. server/rpc/permission.go has the mapping.
+// A Role determines which RPCs a caller may make. Package server/internal/methods has the mapping.
 type Role string
 
 // These are the roles. None is the role of a caller that has not proved any other.

@@ -59,7 +59,7 @@ func TestMutants(t *testing.T) {
 func askedAbout(t *testing.T) map[string]bool {
 	t.Helper()
 	found := make(map[string]bool)
-	for _, dir := range []string{"clock", "fsm", "escrow", "transport", "edge", "server/tier", "server/rpc", "federation"} {
+	for _, dir := range []string{"clock", "fsm", "escrow", "transport", "edge", "server/tier", "server/route", "federation"} {
 		err := filepath.WalkDir(filepath.Join("../..", dir), func(path string, _ fs.DirEntry, err error) error {
 			if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
 				return err

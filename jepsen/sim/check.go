@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
-// This file models the path of a strict check, with the rules of package server/rpc for a check that
+// This file models the path of a strict check, with the rules of package server/route for a check that
 // waits for a recall, and the Watch stream that carries recall notices.
 
 const (

@@ -60,7 +60,9 @@ func (c *Conn) LocalAddr() net.Addr { return localAddr{c.Conn.LocalAddr(), c} }
 type connKey struct{}
 
 // WithConn returns a child of ctx for a call that has arrived on c. A gRPC call needs none, because its peer names c.
-func WithConn(ctx context.Context, c *Conn) context.Context { return context.WithValue(ctx, connKey{}, c) }
+func WithConn(ctx context.Context, c *Conn) context.Context {
+	return context.WithValue(ctx, connKey{}, c)
+}
 
 // connOf returns the connection of a call, or nil if the server does not use NewConn.
 func connOf(ctx context.Context) *Conn {

@@ -22,7 +22,7 @@
 // others. As soon as a stage finds that out, Decider.split sends groups of their parts along the same
 // path, and joins the results.
 //
-// The package reaches the node only through the interfaces in [Config]. Package rpc implements them
+// The package reaches the node only through the interfaces in [Config]. Package route implements them
 // with Raft, the relay to the leader and the link to the parent, and package tier implements
 // [Credits].
 //

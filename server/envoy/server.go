@@ -40,7 +40,7 @@ import (
 	"google.golang.org/grpc/tap"
 )
 
-// Config connects a Server to its node. Most of the functions are methods of rpc.Server. Only
+// Config connects a Server to its node. Most of the functions are methods of guard.Guard. Only
 // Credentials, Authorize, GuardStream and Owner may be nil.
 type Config struct {
 	// Credentials secures the listener. If it is nil, the listener uses plaintext.

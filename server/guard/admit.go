@@ -32,7 +32,8 @@ func newUnaryMethod(name string) unaryMethod {
 // receive reads the encoded request; see rpclimit.Receive. serve must call decode before it does anything else. decode waits for
 // admission, decodes the request, and checks the policies that the request names.
 func (g *Guard) admitUnary(
-	ctx context.Context, m *unaryMethod, confined bool, receive func(any) error, serve func(_ context.Context, decode func(any) error) error,
+	ctx context.Context, m *unaryMethod, confined bool, receive func(any) error,
+	serve func(_ context.Context, decode func(any) error) error,
 ) error {
 	var admitter rpclimit.Admitter
 	if m.isGated {

@@ -128,7 +128,8 @@ func (g *Guard) DrainReplaced(node, fingerprint string, askedAt time.Time) {
 	defer s.mu.Unlock()
 	for c := range s.all {
 		isOfNode := c.caller.Role == access.Node && c.caller.Name == node
-		if isOfNode && c.opened.Before(askedAt) && pki.Fingerprint(c.peer.Certificate()) != fingerprint {
+		mayBeOutdated := isOfNode && c.opened.Before(askedAt) // A later connection may have a still newer certificate.
+		if mayBeOutdated && pki.Fingerprint(c.peer.Certificate()) != fingerprint {
 			c.drain()
 		}
 	}

@@ -56,7 +56,9 @@ func (s *connectionSet) expiringCallers() (all []*tkcoordv1.ExpiringCaller) {
 	s.mu.Unlock()
 	for _, c := range open {
 		name, expiry := callerName{revocableName(c), c.caller.Role}, c.peer.Expiry()
-		if known, isKnown := earliest[name]; now.After(expiry.WarnAt) && (!isKnown || expiry.At.Before(known.At)) {
+		known, isKnown := earliest[name]
+		isEarliest := !isKnown || expiry.At.Before(known.At)
+		if isEarliest && now.After(expiry.WarnAt) {
 			earliest[name] = callerExpiry{Expiry: expiry, address: c.caller.Address}
 		}
 	}

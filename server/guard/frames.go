@@ -66,5 +66,7 @@ func (f framePiece) hasHeaders() bool { return f.kind == frameHeaders || f.kind 
 
 // endsStream reports whether the piece is the last that its sender sends on the stream.
 func (f framePiece) endsStream() bool {
-	return f.last && (f.kind == frameResetStream || f.kind <= frameHeaders && f.flags&flagEndStream != 0)
+	hasEndFlag := f.kind <= frameHeaders && f.flags&flagEndStream != 0 // Only DATA and HEADERS have that flag.
+	isFinalFrame := hasEndFlag || f.kind == frameResetStream
+	return isFinalFrame && f.last
 }

@@ -76,7 +76,9 @@ func (c *drainableConn) goAway() {
 // flushGoAway writes the GOAWAY frame if it is wanted and the connection is between two frames. The
 // caller must hold c.mu.
 func (c *drainableConn) flushGoAway() {
-	if c.wanted && !c.sent && c.mayFollow && c.written.isBetweenFrames() {
+	isDue := c.wanted && !c.sent
+	mayInsertFrame := c.mayFollow && c.written.isBetweenFrames()
+	if isDue && mayInsertFrame {
 		c.sent = true
 		_, _ = c.Conn.Write(gracefulGoAway) // If this write fails, gRPC's next read or write fails too.
 	}

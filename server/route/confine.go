@@ -46,8 +46,9 @@ func (r *Router) confineSlots(c *Call, leaseIDs []string) ([]string, error) {
 	return leaseIDs, nil
 }
 
-// confineCounts returns an error, at the leader, if an adjustment would give units to a count that its caller may not change. Policies with the
-// same counter share their counts, so the caller needs the permission of each of them. The state machine checks applicationRefunds.
+// confineCounts returns an error, at the leader, if an adjustment would give units to a count that its caller may not change.
+// Policies with the same counter share their counts, so the caller needs the permission of each of them. The state machine checks
+// applicationRefunds.
 func (r *Router) confineCounts(c *Call, adjustment *fsm.AdjustKey) error {
 	name := adjustment.Policy
 	var sharing []string

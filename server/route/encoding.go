@@ -49,7 +49,7 @@ func DecodeCall(w *tkcoordv1.Call) (*Call, error) {
 	c.owner, c.scope, c.reservationOwner = bound.Owner(w.Owner), w.Scope, w.ReservationOwner
 	c.policies, c.fleetDigest = w.Policies, w.SecretHash
 	c.maxPark = time.Duration(w.MaxWaitNs)
-	if w.TimeLeftMs > 0 {
+	if w.TimeLeftMs > 0 { // Only regions set it, and most calls thus need no reading of the clock.
 		c.deadline = incoming.DeadlineAfter(time.Now(), w.TimeLeftMs)
 	}
 	return c, nil

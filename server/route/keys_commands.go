@@ -19,7 +19,8 @@ import (
 var (
 	Forecast = define(3, throttlekitv1.RateLimiter_Forecast_FullMethodName,
 		&Operation[*throttlekitv1.ForecastRequest, *throttlekitv1.ForecastResponse]{needs: new(policy.Forecast), read: readForecast})
-	GetKey = define(16, tkcoordv1.Keys_GetKey_FullMethodName, &Operation[*tkcoordv1.GetKeyRequest, *tkcoordv1.GetKeyResponse]{read: readKey})
+	GetKey = define(16, tkcoordv1.Keys_GetKey_FullMethodName,
+		&Operation[*tkcoordv1.GetKeyRequest, *tkcoordv1.GetKeyResponse]{read: readKey})
 
 	SetKeys = define(17, tkcoordv1.Keys_SetKeys_FullMethodName, &Operation[*tkcoordv1.SetKeysRequest, *tkcoordv1.SetKeysResponse]{
 		toCommand: setKeysCommand, toResponse: setKeysResponse, awaitHomes: awaitHomesOfRecords,
@@ -36,7 +37,9 @@ var (
 		toCommand: refundCommand, toResponse: refundResponse,
 	})
 	RevokeTopUp = define(23, tkcoordv1.Keys_RevokeTopUp_FullMethodName,
-		&Operation[*tkcoordv1.RevokeTopUpRequest, *tkcoordv1.RevokeTopUpResponse]{toCommand: revokeTopUpCommand, toResponse: revokeTopUpResponse})
+		&Operation[*tkcoordv1.RevokeTopUpRequest, *tkcoordv1.RevokeTopUpResponse]{
+			toCommand: revokeTopUpCommand, toResponse: revokeTopUpResponse,
+		})
 )
 
 // A KeyRequest is a request about one key.
@@ -159,8 +162,9 @@ func ChangedKeys(req *tkcoordv1.SetKeysRequest) []KeyRequest {
 func (r *Router) adjustCommand(c *Call, req KeyRequest, cmd fsm.AdjustKey) (fsm.Command, error) {
 	cmd.Policy = req.GetPolicy()
 	r.node.Replica().Query(func(m *fsm.Machine) { cmd.Key, cmd.Requested = resolveKey(m, req) })
-	cmd.NoWait, cmd.Requested.Limit, cmd.ByApplication = c.KeyChange.noWait, c.KeyChange.envoyRefund.GetRequested(), c.KeyChange.ByApplication
-	cmd.AllWindows = c.KeyChange.envoyRefund != nil // An Envoy cannot name the window of its charge.
+	how := &c.KeyChange
+	cmd.NoWait, cmd.Requested.Limit, cmd.ByApplication = how.noWait, how.envoyRefund.GetRequested(), how.ByApplication
+	cmd.AllWindows = how.envoyRefund != nil // An Envoy cannot name the window of its charge.
 	return &cmd, r.confineCounts(c, &cmd)
 }
 

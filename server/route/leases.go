@@ -15,11 +15,12 @@ import (
 
 // These are the operations with which edges, regions and the clients of Fleet get and return credits and permits.
 var (
-	Reserve = define(8, throttlekitv1.Fleet_Reserve_FullMethodName, &Operation[*throttlekitv1.ReserveRequest, *throttlekitv1.ReserveResponse]{
-		needs: new(policy.FleetLease), toCommand: reserveCommand, toResponse: reserveResponse, isUselessAfterDeadline: true,
-		prepare:       func(c *Call, from *incoming.Call, _ *throttlekitv1.ReserveRequest) { c.fleetDigest = from.FleetDigest },
-		allowInShadow: reserveInShadow, adaptFromParent: shortenLeaseRetryTime,
-	})
+	Reserve = define(8, throttlekitv1.Fleet_Reserve_FullMethodName,
+		&Operation[*throttlekitv1.ReserveRequest, *throttlekitv1.ReserveResponse]{
+			needs: new(policy.FleetLease), toCommand: reserveCommand, toResponse: reserveResponse, isUselessAfterDeadline: true,
+			prepare:       func(c *Call, from *incoming.Call, _ *throttlekitv1.ReserveRequest) { c.fleetDigest = from.FleetDigest },
+			allowInShadow: reserveInShadow, adaptFromParent: shortenLeaseRetryTime,
+		})
 	Exchange = define(10, tkcoordv1.Edge_Exchange_FullMethodName, &Operation[*tkcoordv1.ExchangeRequest, *tkcoordv1.ExchangeResponse]{
 		toCommand: exchangeCommand, toResponse: exchangeResponse, prepare: setLinger, countKeys: countExchanged,
 	})

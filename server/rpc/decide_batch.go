@@ -69,19 +69,20 @@ type batchItem struct {
 // first response. Each other item goes on like a unary call, and its result is sent when it is ready.
 // The request passes the gate as a whole. If it is shed, the stream stays open.
 func (e *Edge) serveItems(ctx context.Context, req *tkcoordv1.DecideRequest, send func(*tkcoordv1.DecideResponse)) {
-	b := &itemBatch{backend: e.backend, req: req, begin: time.Now(), owner: incoming.OwnerOf(ctx), skipsCache: incoming.FromContext(ctx).WantsIndex}
+	from := incoming.FromContext(ctx)
+	b := &itemBatch{backend: e.backend, req: req, begin: time.Now(), owner: from.Caller.Owner(), skipsCache: from.WantsIndex}
 	if err := b.validate(); err != nil {
 		send(b.refusal(err))
 		return
 	}
-	req.Header.SequenceId = incoming.ScopeSequence(incoming.CallerScope(incoming.FromContext(ctx).Caller), req.Header.SequenceId)
+	req.Header.SequenceId = incoming.ScopeSequence(incoming.CallerScope(from.Caller), req.Header.SequenceId)
 	stream := ctx
 	if req.TimeoutMs > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, time.Duration(min(req.TimeoutMs, callstream.MaxTimeout.Milliseconds()))*time.Millisecond)
 		defer cancel()
 	}
-	gated := e.guard.Gate().NewCall(ctx, incoming.FromContext(ctx).Caller.GateName(), admission.Normal)
+	gated := e.guard.Gate().NewCall(ctx, from.Caller.GateName(), admission.Normal)
 	defer gated.Finish()
 	if err := gated.AdmitWeight(weighBatch(req)); err != nil {
 		send(b.refusal(err))

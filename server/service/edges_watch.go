@@ -28,7 +28,9 @@ func (e *Edges) WatchNotices(ctx context.Context, id string, deliver func(*tkcoo
 
 // Watch sends updates for a holder until ctx ends or the node shuts down. mayUse reports whether the
 // holder may learn the keys of a policy.
-func (e *Edges) Watch(ctx context.Context, holder string, mayUse func(policy string) bool, send func(*tkcoordv1.WatchResponse) error) error {
+func (e *Edges) Watch(
+	ctx context.Context, holder string, mayUse func(policy string) bool, send func(*tkcoordv1.WatchResponse) error,
+) error {
 	mailbox := e.node.Replica().OpenMailbox(holder)
 	defer mailbox.Close()
 	keys := newKeyNotifier(e.node.Replica().KeyChanges(), mayUse)

@@ -66,9 +66,9 @@ func (k *Keys) RefundKey(ctx context.Context, req *tkcoordv1.RefundKeyRequest) (
 	return changeKeys(ctx, k, route.RefundKey, req)
 }
 
-// classifyChange says how a call of method, which changes keys, is treated for the given caller. byApplication is true for a reset or a refund
-// that needs the policy's applicationRefunds. Such a change is not audited, because an application may make one for each login.
-// All front ends share this rule, and no field of a request affects it. For the calls of regions, see
+// classifyChange says how a call of method, which changes keys, is treated for the given caller. byApplication is true for a
+// reset or a refund that needs the policy's applicationRefunds. Such a change is not audited, because an application may make
+// one for each login. All front ends share this rule, and no field of a request affects it. For the calls of regions, see
 // route.Router.AdoptFromRegion.
 func classifyChange(method string, by incoming.Caller) (byApplication, isAudited bool) {
 	switch {

@@ -73,7 +73,8 @@ var mayImport = map[string]string{
 		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
 
 	// The steps that all front ends share.
-	"server/guard":   domainAndAPI + " " + callBasics + " internal/capacity internal/handshake internal/pki internal/preauth internal/rpclimit",
+	"server/guard": domainAndAPI + " " + callBasics +
+		" internal/capacity internal/handshake internal/pki internal/preauth internal/rpclimit",
 	"server/service": domainAndAPI + " " + callBasics + " server/route server/monitor internal/capacity internal/health internal/pki",
 	"server/decide":  domain + " api/reason api/tkcoordv1 fsm transport server/admission",
 	"server/route": domainAndAPI + " " + callBasics +
