@@ -7,7 +7,7 @@ import "github.com/tkcoord/tkcoord/server/tier"
 const nodeEdgePrefix = "node:"
 
 // openTier lets the node pay for RLS checks, and for checks under policies with a leasing block,
-// from credits that it leases itself. The tier calls the node's gRPC handlers directly, and they
+// from credits that it leases itself. The tier calls the node's services directly, and they
 // forward to the leader if necessary.
 func (s *Server) openTier() (err error) {
 	cfg := tier.DefaultConfig()

@@ -18,7 +18,7 @@ var (
 // authenticated. It follows the frames, because gRPC tells a server too little: gRPC answers malformed requests and
 // unknown methods by itself, and ends a call while its response still waits for flow control.
 //
-// gRPC gets the headers of one request at a time, and has passed them to Server.Tap before it reads again. A request
+// gRPC gets the headers of one request at a time, and has passed them to Guard.Tap before it reads again. A request
 // that has not authenticated the connection waits for its turn in that next Read. A request with a valid token therefore
 // waits only for earlier requests without one on the same connection.
 type guardedHTTP2Conn struct {

@@ -73,7 +73,8 @@ type Call struct {
 	wait *fsm.Wait
 }
 
-// A Request is the typed request of a Call, and receives its response. The path of a call uses it only through these methods.
+// A Request is the typed request of a Call, and receives its response. The path of a call uses it through these methods.
+// Only the leader's rules for floods and wait queues ask for a ChargeCall.
 type Request interface {
 	// Value returns the *fsm.Charge or the protobuf message.
 	Value() any

@@ -3,7 +3,7 @@
 //
 // A [Call] holds one typed request. A [ChargeCall] has an fsm.Charge, and comes from the decide.Decider, for which the
 // [Router] is the decide.Cluster. A [MessageCall] has the protobuf request of one [Operation], such as [Admit], and comes
-// from [Dispatch]. Both then take the same path:
+// from [Dispatch] or a function like it. Both then take the same path:
 //
 //	Router.dispatchUntilDecided        waits for a leader and retries
 //	Router.dispatchOnce
@@ -34,7 +34,7 @@
 //  3. dispatch.go, park.go and execute.go contain the path above.
 //  4. relay.go forwards calls to the leader, parent.go to the parent, and encoding.go encodes them. forward.go and
 //     peers.go have the node's other connections and calls to the nodes of its cluster.
-//  5. keys.go waits until a change of keys is in force everywhere.
+//  5. keys.go changes keys, and keys_await.go waits until a change is in force everywhere.
 //  6. outage.go and health.go find out whether the cluster can decide.
 //
 // This package is not a stable API.

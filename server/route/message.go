@@ -24,7 +24,7 @@ type MessageCall[Q, R proto.Message] struct {
 	Out R
 }
 
-// wrap returns a call of the node itself for req.
+// wrap returns a call for req that has no caller yet.
 func (op *Operation[Q, R]) wrap(req Q) *MessageCall[Q, R] {
 	c := &MessageCall[Q, R]{op: op, In: req}
 	c.Call = Call{Request: c, number: op.number, method: op.method, priority: methods.Priority(op.method)}

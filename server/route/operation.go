@@ -67,7 +67,7 @@ func define[Q, R proto.Message](number uint32, method string, op *Operation[Q, R
 type registeredOperation struct {
 	method   string
 	priority admission.Priority
-	// decode returns a call that has only its request.
+	// decode returns a call with the request and its options. DecodeCall sets the other fields.
 	decode func(*tkcoordv1.Call) (*Call, error)
 }
 

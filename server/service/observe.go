@@ -60,7 +60,7 @@ func (o *Observe) Denials(req *tkcoordv1.DenialsRequest, stream grpc.ServerStrea
 	if err := incoming.FromContext(ctx).KeysRefusal; err != nil {
 		return err
 	}
-	w := o.hub.Watch(req.Policy) // The calling node has counted the watcher against its Limits.MonitorStreams.
+	w := o.hub.Watch(req.Policy) // The calling node has counted the watcher against its guard.Limits.MonitorStreams.
 	defer w.Close()
 	if err := stream.SendHeader(nil); err != nil {
 		return err
