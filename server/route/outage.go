@@ -19,7 +19,7 @@ import (
 )
 
 // A request with a short deadline can time out on a healthy cluster, so its failure is no evidence
-// of an outage. If FailOpen applied to it, any client could switch its limit off. A node that fails
+// of an outage. If it could fail open, any client could switch its limit off. A node that fails
 // open therefore probes the leader with a timeout of its own, and admits such a request only while
 // the probes fail.
 
