@@ -59,6 +59,9 @@ func (s Style) Of(d edge.Decision, policy string) (fields []Field) {
 	return fields
 }
 
+// maxFields is the largest number of headers for one decision.
+const maxFields = 7
+
 // limitFields returns the headers that describe the limit. reset is a number of seconds, or "" if there is none.
 func (s Style) limitFields(d edge.Decision, policy, reset string) []Field {
 	limit, remaining := integer(d.Limit), integer(d.Remaining)
@@ -74,15 +77,19 @@ func (s Style) limitFields(d edge.Decision, policy, reset string) []Field {
 	} else if !d.Allowed && d.WindowName != "" {
 		policy += "@" + d.WindowName
 	}
-	name, window := quoted(policy), ""
+	name := quoted(policy)
+	fields := make([]Field, 2, maxFields)
+	fields[0].Name, fields[1].Name = "RateLimit", "RateLimit-Policy"
+	if reset == "" {
+		fields[0].Value = name + ";a=" + remaining + ";r=" + remaining
+	} else {
+		fields[0].Value = name + ";a=" + remaining + ";w=" + reset + ";r=" + remaining + ";t=" + reset
+	}
 	if seconds := int64(d.Window.Round(time.Second) / time.Second); seconds > 0 {
-		window = ";w=" + integer(seconds)
+		fields[1].Value = name + ";q=" + limit + ";w=" + integer(seconds)
+	} else {
+		fields[1].Value = name + ";q=" + limit
 	}
-	state := ";a=" + remaining + ";r=" + remaining
-	if reset != "" {
-		state = ";a=" + remaining + ";w=" + reset + ";r=" + remaining + ";t=" + reset
-	}
-	fields := []Field{{"RateLimit", name + state}, {"RateLimit-Policy", name + ";q=" + limit + window}}
 	if s == Structured {
 		return fields
 	}
@@ -116,6 +123,7 @@ func ceil(d, unit time.Duration) int64 {
 // escapes quotes and backslashes, so that a policy name cannot inject a header.
 func quoted(s string) string {
 	var b strings.Builder
+	b.Grow(len(s) + 2)
 	b.WriteByte('"')
 	for _, r := range s {
 		switch {
