@@ -11,7 +11,6 @@ import (
 	"unicode/utf8"
 
 	"github.com/danielgtaylor/huma/v2"
-	"github.com/danielgtaylor/huma/v2/adapters/humago"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge/clientip"
@@ -160,17 +159,9 @@ type authInput struct {
 	Rule   string `path:"rule" example:"ip,cost=2" doc:"ip, header=NAME or key=KEY, then any of cost, deny, plan, preflight, hops, ipv6."`
 	// ForwardedFor only documents the header, which may have several lines.
 	ForwardedFor string `header:"X-Forwarded-For" required:"true" minLength:"1" example:"192.0.2.1" doc:"Ends with the client's address."`
-
-	request *http.Request
 }
 
-// Resolve implements huma.Resolver.
-func (in *authInput) Resolve(ctx huma.Context) []error {
-	in.request, _ = humago.Unwrap(ctx)
-	return nil
-}
-
-func (s *Server) addForwardAuth(api huma.API) {
+func (s *Server) addForwardAuth(api *router) {
 	register(api, operation{
 		method: http.MethodGet, path: authPath, id: "forward-auth", tag: "Proxies", rpc: throttlekitv1.RateLimiter_Check_FullMethodName,
 		forwardAuth: true, summary: "Charge a request on behalf of nginx, Caddy, Traefik or Envoy",
@@ -194,7 +185,7 @@ func addForwardAuthMethods(mux *http.ServeMux) {
 	})
 }
 
-func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*huma.StreamResponse, error) {
+func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*authResponse, error) {
 	rule, err := parseAuthRule(in.Rule)
 	if err != nil {
 		return nil, err
@@ -202,12 +193,12 @@ func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*huma.StreamRe
 	if rule.preflight == in.Policy {
 		return nil, invalidf("rule: preflight must name another policy, or a client could send the address of another as its key")
 	}
-	part, ok := rule.partOf(in.request, in.Policy)
+	part, ok := rule.partOf(httpRequestIn(ctx), in.Policy)
 	if !ok {
-		return authResponse(http.StatusUnauthorized, http.Header{
+		return &authResponse{http.StatusUnauthorized, http.Header{
 			reasonHeader:       {missingKey},
 			"WWW-Authenticate": {"ApiKey header=" + strconv.Quote(url.PathEscape(rule.header))},
-		}), nil
+		}}, nil
 	}
 	v, err := check(ctx, Pacing{}, part)
 	if err != nil {
@@ -217,19 +208,21 @@ func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*huma.StreamRe
 	s.setLimitHeaders(ctx, part.Policy, v.Decision())
 	switch {
 	case !d.Allowed:
-		return authResponse(int(rule.deny), http.Header{reasonHeader: {d.Reason}}), nil
+		return &authResponse{int(rule.deny), http.Header{reasonHeader: {d.Reason}}}, nil
 	case d.Shadow:
-		return authResponse(http.StatusOK, http.Header{shadowHeader: {d.Reason}}), nil
+		return &authResponse{http.StatusOK, http.Header{shadowHeader: {d.Reason}}}, nil
 	}
-	return authResponse(http.StatusOK, nil), nil
+	return &authResponse{http.StatusOK, nil}, nil
 }
 
-// authResponse returns a response without a body. nginx does not read a body, but closes the
-// connection, so that each denial would cost a TLS handshake.
-func authResponse(status int, header http.Header) *huma.StreamResponse {
-	return &huma.StreamResponse{Body: func(ctx huma.Context) {
-		_, w := humago.Unwrap(ctx)
-		maps.Copy(w.Header(), header) // Set would change the customary capitalization.
-		w.WriteHeader(status)
-	}}
+// An authResponse has no body. nginx does not read a body, but closes the connection, so that each
+// denial would cost a TLS handshake.
+type authResponse struct {
+	status int
+	header http.Header
+}
+
+func (r *authResponse) write(w http.ResponseWriter) {
+	maps.Copy(w.Header(), r.header) // Set would change the customary capitalization.
+	w.WriteHeader(r.status)
 }

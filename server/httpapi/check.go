@@ -5,7 +5,6 @@ import (
 	"context"
 	"net/http"
 
-	"github.com/danielgtaylor/huma/v2"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -52,7 +51,7 @@ type DebitRequest struct {
 	Cost int64 `json:"cost" minimum:"1" maximum:"9007199254740991" example:"1500" doc:"The units that have been used."`
 }
 
-func (s *Server) addChecks(api huma.API) {
+func (s *Server) addChecks(api *router) {
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/check", id: "check", tag: "Decisions", rpc: throttlekitv1.RateLimiter_Check_FullMethodName,
 		summary: "Charge a cost to a key, or to a stack of limits",
@@ -82,7 +81,10 @@ func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*response
 		return nil, err
 	}
 	s.setLimitHeaders(ctx, parts[v.Binding].Policy, v.Decision())
-	subjects := convertAll(parts, func(p Part) jsonv1.Subject { return p.Subject })
+	var subjects []jsonv1.Subject
+	if len(b.Also) > 0 { // Only the response for a stack names the parts.
+		subjects = convertAll(parts, func(p Part) jsonv1.Subject { return p.Subject })
+	}
 	return &response[jsonv1.CheckResponse]{jsonv1.CheckResponseOf(v, subjects, int64(s.cfg.Clock()))}, nil
 }
 

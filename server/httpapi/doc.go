@@ -3,20 +3,22 @@
 //
 // The package only translates. It converts JSON to the messages of the gRPC services, and passes
 // them to the handlers of package rpc through an [guard.HTTPRequest]. TLS, roles, bounds, admission
-// control, metrics and traces are therefore those of gRPC. The library huma validates each request
-// against the Go type of its body, and generates the OpenAPI document from the same types.
+// control, metrics and traces are therefore those of gRPC. The library huma derives a schema from the Go
+// type of each input, validates values against it, and generates the OpenAPI document. It serves no
+// request itself.
 //
 // A request takes this path:
 //
 //	Server.ServeHTTP     routes the request
 //	Server.guard         refuses browsers, authorizes the caller, and then reads the body
-//	huma                 validates and decodes the body and the parameters
+//	operation.handle     validates and decodes the parameters and the body
 //	Server.check         or another operation; it calls the gRPC handler with call
 //
 // # Reading order
 //
 //  1. server.go has the listener and the routing, and operation.go declares operations.
-//  2. guard.go and browser.go decide which requests reach an operation, and json.go decodes them.
+//  2. guard.go and browser.go decide which requests reach an operation. params.go decodes their
+//     parameters, and json.go and bind.go their bodies, for which scan.go has a shortcut.
 //  3. problem.go converts errors, headers.go has the RateLimit headers, and document.go the OpenAPI document.
 //  4. check.go, reservations.go, permits.go, keys.go, policies.go, status.go, health.go and auth.go
 //     have the operations.

@@ -2,16 +2,13 @@ package httpapi
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"io"
 	"mime"
 	"net/http"
-	"net/url"
 	"os"
-
-	"github.com/danielgtaylor/huma/v2"
-	"github.com/danielgtaylor/huma/v2/adapters/humago"
 
 	"github.com/tkcoord/tkcoord/server/guard"
 )
@@ -23,41 +20,40 @@ const (
 	memoryPerByte = 8
 )
 
-// guard is the middleware of all operations. Nothing is read or decoded for a caller that may not use the
-// operation.
-func (s *Server) guard(ctx huma.Context, next func(huma.Context)) {
-	r, w := humago.Unwrap(ctx)
-	op := ctx.Operation().Metadata[operationKey].(*operation)
-	reportState := func() {
-		if !op.forwardAuth {
-			w.Header().Set(stateHeader, s.cfg.Services.NodeState())
-		}
-	}
-	reportState()
-	headers, p := s.screen(r, op, ctx.Operation().Parameters)
+// guard serves a request for op. Nothing is read or decoded for a caller that may not use the operation.
+func (s *Server) guard(w http.ResponseWriter, r *http.Request, op *operation) {
+	headers, p := s.screen(r, op)
 	if p != nil {
-		p.write(w)
+		s.respond(w, op, p)
 		return
 	}
 	req, err := s.cfg.Guard.BeginHTTP(r.Context(), r.Context().Value(connKey{}).(*guard.HTTPConn), headers, op.rpc)
 	if err != nil {
-		op.problemOf(err).write(w)
+		s.respond(w, op, op.problemOf(err))
 		return
 	}
 	defer req.End()
-	g := &guarded{HTTPRequest: req, services: s.cfg.Services, responseHeader: w.Header(), reportState: reportState}
+	g := &guarded{HTTPRequest: req, services: s.cfg.Services, request: r, responseHeader: w.Header()}
 	if r.Method == http.MethodPost {
 		if p := g.readBody(w, r, op); p != nil {
-			p.write(w)
+			s.respond(w, op, p)
 			return
 		}
 	}
-	next(huma.WithValue(huma.WithContext(ctx, req.Context()), guardedKey{}, g))
+	s.respond(w, op, op.handle(context.WithValue(req.Context(), guardedKey{}, g), g))
+}
+
+// respond sends the response of an operation, together with the node's present state.
+func (s *Server) respond(w http.ResponseWriter, op *operation, out output) {
+	if !op.forwardAuth {
+		w.Header()[stateHeader] = []string{s.cfg.Services.NodeState()}
+	}
+	out.write(w)
 }
 
 // screen checks what can be checked without knowing the caller, and returns the headers that may reach the
 // gRPC handler.
-func (s *Server) screen(r *http.Request, op *operation, params []*huma.Param) (guard.HTTPHeaders, *Problem) {
+func (s *Server) screen(r *http.Request, op *operation) (guard.HTTPHeaders, *Problem) {
 	if p := s.checkHost(r); p != nil {
 		return guard.HTTPHeaders{}, p
 	}
@@ -70,33 +66,7 @@ func (s *Server) screen(r *http.Request, op *operation, params []*huma.Param) (g
 	return guard.HTTPHeaders{
 		Authorization: r.Header.Get("Authorization"), IdempotencyKeys: r.Header.Values("Idempotency-Key"),
 		Traceparent: r.Header.Get("Traceparent"),
-	}, checkQuery(r.URL.RawQuery, params)
-}
-
-// repeatableParameter is the only query parameter that takes a list of values.
-const repeatableParameter = "forget_usage"
-
-// checkQuery refuses a query of which huma would ignore a part.
-func checkQuery(query string, params []*huma.Param) *Problem {
-	if query == "" {
-		return nil
-	}
-	values, err := url.ParseQuery(query)
-	if err != nil {
-		return newProblem(http.StatusBadRequest, "the query is malformed, so percent-encode its values: "+err.Error())
-	}
-	for name, all := range values {
-		if len(all) > 1 && name != repeatableParameter {
-			return newProblem(http.StatusBadRequest, fmt.Sprintf("the query has the parameter %.64q more than once", name))
-		}
-	}
-	for _, p := range params { // huma takes an empty parameter for an absent one, so ?dry_run would apply a change.
-		isFreeText := p.Schema.Type == huma.TypeString && p.Schema.Enum == nil || p.Name == repeatableParameter
-		if !isFreeText && values.Has(p.Name) && values.Get(p.Name) == "" {
-			return newProblem(http.StatusBadRequest, fmt.Sprintf("the query parameter %q needs a value", p.Name))
-		}
-	}
-	return nil
+	}, op.screenQuery(r.URL.RawQuery)
 }
 
 // readBody reads the body of r into g.body.
@@ -115,7 +85,7 @@ func (g *guarded) readBody(w http.ResponseWriter, r *http.Request, op *operation
 		return tooLarge()
 	}
 	charged := &chargedReader{body: http.MaxBytesReader(w, r.Body, limit), req: g.HTTPRequest, credit: unchargedBody}
-	body, err := io.ReadAll(charged)
+	body, err := readAll(charged, r.ContentLength)
 	_, exceeded := errors.AsType[*http.MaxBytesError](err)
 	switch {
 	case charged.refusal != nil:
@@ -131,6 +101,17 @@ func (g *guarded) readBody(w http.ResponseWriter, r *http.Request, op *operation
 	}
 	g.body = body
 	return nil
+}
+
+// readAll is io.ReadAll for a body with a declared length, which is -1 if it is unknown. A small body
+// gets a buffer of its own size, because that of io.ReadAll is ten times as large as a usual check.
+func readAll(r io.Reader, length int64) ([]byte, error) {
+	if length < 0 || length > unchargedBody {
+		return io.ReadAll(r)
+	}
+	body := make([]byte, length)
+	_, err := io.ReadFull(r, body)
+	return body, err
 }
 
 // A chargedReader charges a body to the memory of its caller while the body arrives. The declared length

@@ -29,8 +29,10 @@ func (s *Server) setLimitHeaders(ctx context.Context, policy string, decision st
 		ResetAt: resetAt, ResetAfter: duration(d.ResetAfterMs), RetryAfter: duration(d.RetryAfterMs),
 	}, policy)
 	header := responseHeaderIn(ctx)
-	for _, f := range fields {
-		header[f.Name] = []string{f.Value} // Set would change the customary capitalization.
+	values := make([]string, len(fields)) // One allocation serves all headers.
+	for i, f := range fields {
+		values[i] = f.Value
+		header[f.Name] = values[i : i+1 : i+1] // Set would change the customary capitalization.
 	}
 }
 

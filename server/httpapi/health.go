@@ -4,7 +4,6 @@ import (
 	"context"
 	"net/http"
 
-	"github.com/danielgtaylor/huma/v2"
 	"google.golang.org/grpc/health/grpc_health_v1"
 )
 
@@ -17,7 +16,7 @@ type Health struct {
 	State string `json:"state" enum:"leader,follower,draining,unavailable" doc:"Prefer nodes in this order. Only the last cannot decide."`
 }
 
-func (s *Server) addHealth(api huma.API) {
+func (s *Server) addHealth(api *router) {
 	register(api, operation{
 		method: http.MethodGet, path: "/v1/health", id: "get-health", tag: "Cluster", rpc: grpc_health_v1.Health_Check_FullMethodName,
 		summary: "Find out whether this node is ready, and whether it is the leader", description: "The node answers by itself, at once.",

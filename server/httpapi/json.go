@@ -21,34 +21,56 @@ const maxValues = 30_000
 type bodyDecoder struct {
 	registry huma.Registry
 	schema   *huma.Schema
+	fields   []scannedField
 }
 
 // newBodyDecoder adds the schema of a struct type to registry, and returns a decoder for that type.
 func newBodyDecoder(registry huma.Registry, t reflect.Type) *bodyDecoder {
-	return &bodyDecoder{registry, registry.Schema(t, true, "")}
+	ref := registry.Schema(t, true, "")
+	return &bodyDecoder{registry, ref, scannedFieldsOf(t, registry.SchemaFromRef(ref.Ref))}
 }
 
 // decode stores the body data in target, which must be the zero value of the decoder's type.
 func (d *bodyDecoder) decode(data []byte, target reflect.Value) *Problem {
+	if d.scan(data, target) {
+		return nil
+	}
+	target.SetZero()
+	return d.decodeAny(data, target)
+}
+
+// decodeAny is the general form of decode. It defines which bodies are valid, and reports all errors.
+func (d *bodyDecoder) decodeAny(data []byte, target reflect.Value) *Problem {
 	const location = "body"
 	value, err := parseStrictly(data)
 	if err != nil {
 		return problemWith(http.StatusBadRequest, Violation{location, err.Error()})
 	}
-	var result huma.ValidateResult
-	path := huma.NewPathBuffer(make([]byte, 0, 32), 0)
-	path.Push(location)
-	huma.Validate(d.registry, d.schema, path, huma.ModeWriteToServer, value, &result)
-	if len(result.Errors) > 0 {
-		return problemWith(http.StatusUnprocessableEntity, convertAll(result.Errors, func(err error) Violation {
-			detail, _ := errors.AsType[*huma.ErrorDetail](err) // Validate reports no other errors.
-			return violationOf(detail)
-		})...)
+	var checked validation
+	checked.path.Push(location)
+	huma.Validate(d.registry, d.schema, &checked.path, huma.ModeWriteToServer, value, &checked.result)
+	if violations := checked.violations(); len(violations) > 0 {
+		return problemWith(http.StatusUnprocessableEntity, violations...)
 	}
 	if v := bind(target, value); v != nil {
 		return problemWith(http.StatusUnprocessableEntity, *v.within(location))
 	}
 	return nil
+}
+
+// A validation is the state of huma.Validate.
+type validation struct {
+	path   huma.PathBuffer
+	result huma.ValidateResult
+}
+
+// violations returns the errors that the validation has found. Unlike those of huma, they have a
+// bounded size, and do not repeat the request's values.
+func (v *validation) violations() []Violation {
+	return convertAll(v.result.Errors, func(err error) Violation {
+		detail, _ := errors.AsType[*huma.ErrorDetail](err) // Validate reports no other errors.
+		return violationOf(detail)
+	})
 }
 
 // parseStrictly parses a JSON text, with numbers as json.Number. It refuses the texts that encoding/json would silently

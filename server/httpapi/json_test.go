@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"encoding/json"
+	"maps"
 	"net/http"
 	"reflect"
 	"slices"
@@ -11,7 +12,7 @@ import (
 )
 
 // FuzzDecodeBody checks, for the type of every body, that decoding never panics, and that a body that is accepted gets the
-// values that encoding/json would give it.
+// values that encoding/json would give it. A body that scan accepts must have the same result in the general decoder.
 func FuzzDecodeBody(f *testing.F) {
 	for _, text := range []string{
 		`{"policy": "p", "key": "k"}`,
@@ -20,6 +21,10 @@ func FuzzDecodeBody(f *testing.F) {
 		`{"policy": "p", "changes": [{"key": "k", "weight": 2.5, "billing_day": 31, "blocked": false, "note": ""}]}`,
 		`{"policy": "p", "key": "k", "limit": 5, "expires_at_ms": 0}`, `{"policy": "p", "key": "k", "amount": 1e2}`,
 		`{"costs": [0, 1]}`, `{"cost": 0}`, `{"costs": [null]}`, `{"id": "x"}`, `{"policy": "p", "key": "k", "also": [null]}`, `null`, `[]`,
+		`{"policy": "p", "key": "k", "key": "j"}`, `{"policy": "p", "Key": "k"}`, `{"policy": "", "key": "k"}`, `{"policy": "p", "key": 1}`,
+		`{"policy": "p", "key": "\ud800\u0041"}`, "{\"policy\": \"p\", \"key\": \"\xff\"}", "{\"policy\": \"p\", \"key\": \"\t\"}",
+		`{"policy": "p", "key": "k"} x`, `{"policy": "p", "key": "k",}`, `{"policy": "p", "key": "k", "cost": 01}`,
+		`{"policy": "p", "changes": [{"key": "k", "weight": 1e999}]}`, `{"policy": "p", "key": "k", "weight": 1e999}`,
 	} {
 		f.Add([]byte(text))
 	}
@@ -27,7 +32,7 @@ func FuzzDecodeBody(f *testing.F) {
 	registry := doc.Components.Schemas
 	var bodies []reflect.Type
 	for path, item := range doc.Paths {
-		if item.Post == nil || item.Post.Metadata[operationKey].(*operation).fileBody {
+		if item.Post == nil || item.Post.RequestBody.Content[yamlType] != nil {
 			continue
 		}
 		schema := item.Post.RequestBody.Content["application/json"].Schema
@@ -38,12 +43,14 @@ func FuzzDecodeBody(f *testing.F) {
 		}
 		f.Add(full)
 		checkNulls(f, registry, schema)
+		checkScan(f, registry, schema)
 		bodies = append(bodies, typ)
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
 		for _, typ := range bodies {
-			got, want := reflect.New(typ), reflect.New(typ)
-			if newBodyDecoder(registry, typ).decode(data, got.Elem()) != nil {
+			decoder, got, want := newBodyDecoder(registry, typ), reflect.New(typ), reflect.New(typ)
+			scanAndCompare(t, decoder, typ, data)
+			if decoder.decode(data, got.Elem()) != nil {
 				continue
 			}
 			if err := json.Unmarshal(data, want.Interface()); err != nil {
@@ -55,6 +62,42 @@ func FuzzDecodeBody(f *testing.F) {
 			}
 		}
 	})
+}
+
+// scanAndCompare reports whether scan accepts data. If it does, the general decoder must accept data with the same result.
+func scanAndCompare(t testing.TB, decoder *bodyDecoder, typ reflect.Type, data []byte) bool {
+	scanned, decoded := reflect.New(typ).Elem(), reflect.New(typ).Elem()
+	if !decoder.scan(data, scanned) {
+		return false
+	}
+	if p := decoder.decodeAny(data, decoded); p != nil || !reflect.DeepEqual(scanned.Interface(), decoded.Interface()) {
+		t.Fatalf("%q: scan returns %+v, but the general decoder returns %+v, %v", data, scanned, decoded, p)
+	}
+	return true
+}
+
+// checkScan checks that scan and the general decoder agree on flat bodies: those with the required fields and one more, and
+// those with all fields but one. It fails if a schema gets a rule about several fields, which scan would not apply.
+func checkScan(f *testing.F, registry huma.Registry, ref *huma.Schema) {
+	typ, schema := registry.TypeFromRef(ref.Ref), registry.SchemaFromRef(ref.Ref)
+	all := valueWithAllFields(registry, schema).(map[string]any)
+	maps.DeleteFunc(all, func(name string, _ any) bool {
+		return schema.Properties[name].Type == huma.TypeArray || schema.Properties[name].Type == huma.TypeObject
+	})
+	objects := []map[string]any{all}
+	for one := range all {
+		few, most := maps.Clone(all), maps.Clone(all)
+		maps.DeleteFunc(few, func(name string, _ any) bool { return name != one && !slices.Contains(schema.Required, name) })
+		delete(most, one)
+		objects = append(objects, few, most)
+	}
+	decoder := newBodyDecoder(registry, typ)
+	for _, object := range objects {
+		text, _ := json.Marshal(object)
+		if !scanAndCompare(f, decoder, typ, text) && decoder.decodeAny(text, reflect.New(typ).Elem()) == nil {
+			f.Fatalf("%v: scan leaves the plain body %s to the general decoder", typ, text)
+		}
+	}
 }
 
 // checkNulls checks that each optional field of a body may be null, unless it is an amount, and that each optional list may be empty.

@@ -4,8 +4,7 @@ import (
 	"context"
 	"errors"
 	"net/http"
-
-	"github.com/danielgtaylor/huma/v2"
+	"net/url"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
@@ -131,10 +130,12 @@ type getKeyInput struct {
 	Shortened bool   `query:"shortened" doc:"True if key is the shortened form of a long key, as lists show it."`
 }
 
-// Resolve implements huma.Resolver. huma's own check for a required parameter would refuse the empty key.
-func (*getKeyInput) Resolve(ctx huma.Context) []error {
-	if u := ctx.URL(); !u.Query().Has("key") {
-		return []error{&huma.ErrorDetail{Location: "query.key", Message: "required query parameter is missing"}}
+func (*getKeyInput) checkQuery(query url.Values) *Violation { return requireKey(query) }
+
+// requireKey requires the query parameter key. The tag "required" would also refuse the empty key.
+func requireKey(query url.Values) *Violation {
+	if !query.Has("key") {
+		return &Violation{"query.key", missingParameter("query")}
 	}
 	return nil
 }
@@ -145,8 +146,7 @@ type lookUpKeyInput struct {
 	PageToken string `query:"page_token" doc:"The next_page_token of the previous page."`
 }
 
-// Resolve implements huma.Resolver.
-func (*lookUpKeyInput) Resolve(ctx huma.Context) []error { return new(getKeyInput).Resolve(ctx) }
+func (*lookUpKeyInput) checkQuery(query url.Values) *Violation { return requireKey(query) }
 
 type listKeysInput struct {
 	Policy    string `query:"policy" required:"true" minLength:"1" example:"api" doc:"The name of the policy."`
@@ -158,10 +158,9 @@ type listKeysInput struct {
 	PageToken string `query:"page_token" doc:"The next_page_token of the previous page."`
 }
 
-// Resolve implements huma.Resolver.
-func (in *listKeysInput) Resolve(huma.Context) []error {
+func (in *listKeysInput) checkQuery(url.Values) *Violation {
 	if in.NoPlan && in.Plan != "" {
-		return []error{&huma.ErrorDetail{Location: "query.no_plan", Message: "expected either plan or no_plan"}}
+		return &Violation{"query.no_plan", "expected either plan or no_plan"}
 	}
 	return nil
 }
@@ -173,7 +172,7 @@ var keySelections = map[string]tkcoordv1.KeySelection{
 	"previous": tkcoordv1.KeySelection_KEY_SELECTION_PREVIOUS,
 }
 
-func addKeys(api huma.API) {
+func addKeys(api *router) {
 	const tag, set = "Keys", tkcoordv1.Keys_SetKeys_FullMethodName
 	register(api, operation{
 		method: http.MethodGet, path: "/v1/key", id: "get-key", tag: tag, rpc: tkcoordv1.Keys_GetKey_FullMethodName,

@@ -3,8 +3,7 @@ package httpapi
 import (
 	"context"
 	"net/http"
-
-	"github.com/danielgtaylor/huma/v2"
+	"net/url"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
@@ -15,10 +14,9 @@ type listDenialsInput struct {
 	Shortened bool   `query:"shortened" doc:"True if key is the shortened form of a long key, as lists show it."`
 }
 
-// Resolve implements huma.Resolver.
-func (*listDenialsInput) Resolve(ctx huma.Context) []error { return new(getKeyInput).Resolve(ctx) }
+func (*listDenialsInput) checkQuery(query url.Values) *Violation { return requireKey(query) }
 
-func addKeyDenials(api huma.API) {
+func addKeyDenials(api *router) {
 	const path = "/v1/key/denials"
 	register(api, operation{
 		method: http.MethodGet, path: path, id: "list-denials", tag: "Keys", rpc: tkcoordv1.Keys_ListDenials_FullMethodName,

@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"context"
+	"encoding/json"
 	"net/http"
 	"reflect"
 
@@ -34,13 +35,45 @@ type operation struct {
 	fileBody bool
 	// forwardAuth is true if the headers and the query come from the end user of a proxy.
 	forwardAuth bool
+
+	// register sets the fields below.
+	parameters []parameter
+	// handle decodes the input of a request, and calls the operation's handler. ctx carries g.
+	handle func(ctx context.Context, g *guarded) output
 }
 
-// operationKey is the key of the *operation in huma.Operation.Metadata.
-const operationKey = "operation"
+// An output is the result of an operation.
+type output interface {
+	// write sends the status and the body. It can fail only if the client has disconnected.
+	write(w http.ResponseWriter)
+}
+
+// An outputPointer is an output that points to an O, which is the type that huma describes.
+type outputPointer[O any] interface {
+	*O
+	output
+}
 
 // A response has a JSON body and the status 200.
 type response[T any] struct{ Body T }
+
+// These header values are shared by all responses, and must not be modified.
+var (
+	jsonType = []string{"application/json"}
+	noStore  = []string{"no-store"}
+	noSniff  = []string{"nosniff"}
+)
+
+func (r *response[T]) write(w http.ResponseWriter) {
+	w.Header()["Content-Type"] = jsonType
+	writeJSON(w, &r.Body)
+}
+
+func writeJSON(w http.ResponseWriter, body any) {
+	encoder := json.NewEncoder(w)
+	encoder.SetEscapeHTML(false)
+	_ = encoder.Encode(body) // The types of all bodies can be encoded, so only the write can fail.
+}
 
 // A request has a JSON body, and changes nothing or can be repeated without harm.
 type request[T any] struct{ body T }
@@ -60,10 +93,17 @@ type change[T any] struct {
 	request[T]
 }
 
-// newAPI returns an API without operations that adds its routes to mux. It has no documentation page, since
-// those of huma load scripts from other sites.
-func newAPI(mux *http.ServeMux) huma.API {
-	return humago.New(mux, huma.Config{
+// A router collects the operations of a server. huma describes each operation from its Go types,
+// but serves no request, because its runtime would make a check much slower.
+type router struct {
+	huma.API
+	server *Server
+	mux    *http.ServeMux
+}
+
+// newAPI returns a description without operations. Nothing serves the routes that huma adds to it.
+func newAPI() huma.API {
+	return humago.New(http.NewServeMux(), huma.Config{
 		OpenAPI: &huma.OpenAPI{
 			OpenAPI: "3.1.0",
 			Info: &huma.Info{
@@ -79,54 +119,57 @@ func newAPI(mux *http.ServeMux) huma.API {
 			}}},
 			Security: []map[string][]string{{}, {"token": {}}},
 		},
-		Formats:      map[string]huma.Format{"application/json": huma.DefaultJSONFormat, "json": huma.DefaultJSONFormat},
-		Transformers: []huma.Transformer{convertValidationError},
 	})
 }
 
 // register adds an operation. The errors of handler must be gRPC status errors or a *Problem.
-func register[I, O any](api huma.API, op operation, handler func(context.Context, *I) (*O, error)) {
+func register[I, O any, P outputPointer[O]](api *router, op operation, handler func(context.Context, *I) (P, error)) {
 	registry := api.OpenAPI().Components.Schemas
 	problem := registry.Schema(reflect.TypeFor[Problem](), true, "")
-	var decoder *bodyDecoder
-	if in, ok := any(new(I)).(jsonInput); ok {
-		decoder = newBodyDecoder(registry, in.target().Type())
-	}
-	huma.Register(api, huma.Operation{
+	description := huma.Operation{
 		Method: op.method, Path: op.path, OperationID: op.id, Tags: []string{op.tag}, Summary: op.summary, Description: op.description,
-		Metadata: map[string]any{operationKey: &op}, Extensions: map[string]any{"x-grpc-method": op.rpc},
+		DefaultStatus: http.StatusOK, Extensions: map[string]any{"x-grpc-method": op.rpc},
 		Responses: map[string]*huma.Response{"default": {
 			Description: "An error (RFC 9457).", Content: map[string]*huma.MediaType{problemType: {Schema: problem}},
 		}},
-		RejectUnknownQueryParameters: !op.forwardAuth,
-	}, func(ctx context.Context, in *I) (*O, error) {
-		if decoder != nil {
-			if p := decoder.decode(bodyIn(ctx), any(in).(jsonInput).target()); p != nil {
-				return nil, p
-			}
-		}
-		out, err := handler(ctx, in)
-		ctx.Value(guardedKey{}).(*guarded).reportState() // The state may have changed while the handler waited.
-		if err != nil {
-			return nil, op.problemOf(err)
-		}
-		return out, nil
-	})
-	if decoder != nil {
-		api.OpenAPI().Paths[op.path].Post.RequestBody = &huma.RequestBody{
+	}
+	huma.Register[I, O](api, description, nil)
+	item := api.OpenAPI().Paths[op.path]
+	described := map[string]*huma.Operation{http.MethodGet: item.Get, http.MethodPost: item.Post, http.MethodDelete: item.Delete}[op.method]
+	op.parameters = parametersOf(reflect.TypeFor[I](), described.Parameters)
+
+	var decoder *bodyDecoder
+	if in, ok := any(new(I)).(jsonInput); ok {
+		decoder = newBodyDecoder(registry, in.target().Type())
+		described.RequestBody = &huma.RequestBody{
 			Required: true, Content: map[string]*huma.MediaType{"application/json": {Schema: decoder.schema}},
 		}
 	}
+	op.handle = func(ctx context.Context, g *guarded) output {
+		in := new(I)
+		p := op.bindParameters(g.request, in)
+		if p == nil && decoder != nil {
+			p = decoder.decode(g.body, any(in).(jsonInput).target())
+		}
+		if p != nil {
+			return p
+		}
+		out, err := handler(ctx, in)
+		if err != nil {
+			return op.problemOf(err)
+		}
+		return out
+	}
+	api.mux.HandleFunc(op.method+" "+op.path, func(w http.ResponseWriter, r *http.Request) { api.server.guard(w, r, &op) })
 }
 
 // A guarded is a request that has passed Server.guard.
 type guarded struct {
 	*guard.HTTPRequest
 	services       *service.Services
+	request        *http.Request
 	body           []byte
 	responseHeader http.Header
-	// reportState sets stateHeader in the response.
-	reportState func()
 }
 
 // guardedKey is the context key of the *guarded.
@@ -134,6 +177,10 @@ type guardedKey struct{}
 
 func requestIn(ctx context.Context) *guard.HTTPRequest {
 	return ctx.Value(guardedKey{}).(*guarded).HTTPRequest
+}
+
+func httpRequestIn(ctx context.Context) *http.Request {
+	return ctx.Value(guardedKey{}).(*guarded).request
 }
 
 func bodyIn(ctx context.Context) []byte { return ctx.Value(guardedKey{}).(*guarded).body }

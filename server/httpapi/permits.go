@@ -8,7 +8,6 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/danielgtaylor/huma/v2"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -76,7 +75,7 @@ type Released struct {
 	Released bool `json:"released" doc:"Always true: the caller no longer holds the permits, whether or not they had expired."`
 }
 
-func (s *Server) addPermits(api huma.API) {
+func (s *Server) addPermits(api *router) {
 	const tag, acquire = "Permits and locks", tkcoordv1.Edge_Acquire_FullMethodName
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/permits/acquire", id: "acquire-permits", tag: tag, rpc: acquire,

@@ -51,7 +51,7 @@ type deletePolicyInput struct {
 	Name string `query:"name" required:"true" minLength:"1" doc:"The policy to delete."`
 }
 
-func addPolicies(api huma.API) {
+func addPolicies(api *router) {
 	const tag, path, apply = "Policies", "/v1/policies", tkcoordv1.Admin_ApplyPolicies_FullMethodName
 	register(api, operation{
 		method: http.MethodGet, path: path, id: "list-policies", tag: tag, rpc: tkcoordv1.Admin_GetPolicies_FullMethodName,

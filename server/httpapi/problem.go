@@ -72,21 +72,12 @@ func undecided(why strategy.Reason) *Problem {
 // Error implements error.
 func (p *Problem) Error() string { return p.Detail }
 
-// GetStatus implements huma.StatusError.
-func (p *Problem) GetStatus() int { return p.Status }
-
-// GetHeaders implements huma.HeadersError.
-func (p *Problem) GetHeaders() http.Header { return p.headers }
-
-// ContentType implements huma.ContentTypeFilter.
-func (*Problem) ContentType(string) string { return problemType }
-
-// write sends p as the response to a request that has not reached huma's handler.
+// write implements output.
 func (p *Problem) write(w http.ResponseWriter) {
 	maps.Copy(w.Header(), p.headers)
 	w.Header().Set("Content-Type", problemType)
 	w.WriteHeader(p.Status)
-	_ = huma.DefaultJSONFormat.Marshal(w, p) // The write fails only if the client has disconnected.
+	writeJSON(w, p)
 }
 
 // httpStatuses has the HTTP status of each gRPC code for which it is not 500. UNIMPLEMENTED means that the
@@ -128,19 +119,6 @@ func (op *operation) problemOf(err error) *Problem {
 		p.headers.Set("Retry-After", strconv.Itoa(1+int(reason.RetryDelay(err)/time.Second)))
 	}
 	return p
-}
-
-// convertValidationError is a huma.Transformer that converts huma's own errors. Unlike those, a Problem has a
-// reason and a bounded size, and does not repeat the request's values.
-func convertValidationError(_ huma.Context, _ string, v any) (any, error) {
-	e, ok := v.(*huma.ErrorModel)
-	if !ok {
-		return v, nil
-	}
-	if len(e.Errors) == 0 {
-		return newProblem(e.Status, e.Detail), nil
-	}
-	return problemWith(e.Status, convertAll(e.Errors, violationOf)...), nil
 }
 
 func violationOf(d *huma.ErrorDetail) Violation {

@@ -3,10 +3,10 @@ package httpapi
 import (
 	"context"
 	"net/http"
+	"net/url"
 	"strings"
 	"time"
 
-	"github.com/danielgtaylor/huma/v2"
 	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -52,10 +52,9 @@ type listReservationsInput struct {
 	hasKey bool
 }
 
-// Resolve implements huma.Resolver. It tells the empty key from an absent one.
-func (in *listReservationsInput) Resolve(ctx huma.Context) []error {
-	u := ctx.URL()
-	in.hasKey = u.Query().Has("key")
+// checkQuery tells the empty key from an absent one.
+func (in *listReservationsInput) checkQuery(query url.Values) *Violation {
+	in.hasKey = query.Has("key")
 	return nil
 }
 
@@ -64,7 +63,7 @@ type CancelRequest struct {
 	ID string `json:"id" minLength:"1" doc:"The id from the list of reservations."`
 }
 
-func (s *Server) addReservations(api huma.API) {
+func (s *Server) addReservations(api *router) {
 	const tag = "Reservations"
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/reservations", id: "reserve", tag: tag, rpc: tkcoordv1.Charges_Charge_FullMethodName,

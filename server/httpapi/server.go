@@ -129,8 +129,7 @@ func (l listener) Accept() (net.Conn, error) {
 // ServeHTTP implements http.Handler, for the connections of Run.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h := w.Header()
-	h.Set("Cache-Control", "no-store")
-	h.Set("X-Content-Type-Options", "nosniff")
+	h["Cache-Control"], h["X-Content-Type-Options"] = noStore, noSniff
 	conn := r.Context().Value(connKey{}).(*guard.HTTPConn)
 	if conn.Draining() {
 		h.Set("Connection", "close")
@@ -154,8 +153,7 @@ func notFound() *Problem {
 
 // addOperations declares all operations, and adds their routes to mux.
 func (s *Server) addOperations(mux *http.ServeMux) huma.API {
-	api := newAPI(mux)
-	api.UseMiddleware(s.guard)
+	api := &router{newAPI(), s, mux}
 	s.addChecks(api)
 	s.addReservations(api)
 	s.addPermits(api)

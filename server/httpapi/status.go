@@ -4,13 +4,11 @@ import (
 	"context"
 	"net/http"
 
-	"github.com/danielgtaylor/huma/v2"
-
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 )
 
-func addStatus(api huma.API) {
+func addStatus(api *router) {
 	register(api, operation{
 		method: http.MethodGet, path: "/v1/status", id: "get-status", tag: "Cluster", rpc: tkcoordv1.Admin_Status_FullMethodName,
 		summary: "Describe this node and its view of the cluster",

@@ -3,8 +3,7 @@ package httpapi
 import (
 	"context"
 	"net/http"
-
-	"github.com/danielgtaylor/huma/v2"
+	"net/url"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
@@ -28,15 +27,14 @@ type listTopUpsInput struct {
 	hasKey bool
 }
 
-// Resolve implements huma.Resolver. It tells the empty key from an absent one.
-func (in *listTopUpsInput) Resolve(ctx huma.Context) []error {
-	u := ctx.URL()
-	in.hasKey = u.Query().Has("key")
+// checkQuery tells the empty key from an absent one.
+func (in *listTopUpsInput) checkQuery(query url.Values) *Violation {
+	in.hasKey = query.Has("key")
 	return nil
 }
 
 // addTopUps registers the operations on the top-ups that have a reference.
-func addTopUps(api huma.API, tag string) {
+func addTopUps(api *router, tag string) {
 	register(api, operation{
 		method: http.MethodGet, path: "/v1/keys/topups", id: "list-topups", tag: tag, rpc: tkcoordv1.Keys_ListTopUps_FullMethodName,
 		summary: "List the top-ups that have a reference, in pages",
