@@ -12,7 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/health"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 const balancePolicies = `version: 2
@@ -31,7 +31,7 @@ func (t *keysAPITest) topUpCredits(key string, amount int64) {
 func TestBalanceInTheSDK(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
-		t := newKeysAPITest(outer, servertest.NewCluster(outer, balancePolicies))
+		t := newKeysAPITest(outer, testcluster.NewCluster(outer, balancePolicies))
 		e, ctx := t.cluster.NewEdge(), t.Context()
 		credits := e.Limiter("credits")
 		credits.TryAllow("ann", 1) // The cluster refuses the lease, which must not affect checks.
@@ -75,7 +75,7 @@ func TestBalanceInTheSDK(t *testing.T) {
 func TestBalanceStaysEmptyInAnOutage(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		cluster := servertest.NewCluster(t, "policies: {credits: {limit: 0, period: never}}")
+		cluster := testcluster.NewCluster(t, "policies: {credits: {limit: 0, period: never}}")
 		cfg := cluster.EdgeConfig()
 		cfg.Fail = edge.FailOpen
 		e, err := edge.Open(t.Context(), cfg)
@@ -102,7 +102,7 @@ func TestBalanceStaysEmptyInAnOutage(t *testing.T) {
 func TestBalanceInEnvoy(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
-		t := newKeysAPITest(outer, servertest.NewCluster(outer, balancePolicies))
+		t := newKeysAPITest(outer, testcluster.NewCluster(outer, balancePolicies))
 		t.topUpCredits("ann", 2)
 		conn, entries := t.cluster.EnvoyConn(), []*envoyv1.Entry{{Key: "user", Value: []byte("ann")}}
 		for i, left := range []uint32{1, 0, 0} {
@@ -121,7 +121,7 @@ func TestBalanceInEnvoy(t *testing.T) {
 func TestBalanceInARegion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
-		t := newKeysAPITest(outer, servertest.NewCluster(outer, "policies: {credits: {limit: 100, period: month}}"))
+		t := newKeysAPITest(outer, testcluster.NewCluster(outer, "policies: {credits: {limit: 100, period: month}}"))
 		eu := newCounter(outer, t.cluster.NewRegion("eu"))
 		spendSlowly := func(wantHome bool) {
 			t.Helper()
@@ -151,12 +151,12 @@ func TestBalanceInARegion(t *testing.T) {
 func TestBalanceIsHeldUntilItIsReopened(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
-		root := servertest.NewCluster(outer, balancePolicies)
+		root := testcluster.NewCluster(outer, balancePolicies)
 		eu := root.NewRegion("eu")
 		newKeysAPITest(outer, root).topUpCredits("ann", 5)
 		root.Restore(root.Backup())
 		time.Sleep(time.Minute)
-		for _, cluster := range []*servertest.Cluster{root, eu} {
+		for _, cluster := range []*testcluster.Cluster{root, eu} {
 			t := newKeysAPITest(outer, cluster)
 			res, err := tkcoordv1.NewAdminClient(cluster.Conn()).GetPolicies(t.Context(), &tkcoordv1.GetPoliciesRequest{})
 			if err != nil || len(res.Holds) != 1 ||

@@ -10,9 +10,9 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/guard"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/server/service"
 )
 
@@ -24,7 +24,7 @@ policies:
   api: {strategy: gcra, limit: 1000, period: 1s}
 `
 	// watch opens four streams, each on its own connection.
-	watch := func(t *testing.T, c *servertest.Cluster) {
+	watch := func(t *testing.T, c *testcluster.Cluster) {
 		for range 4 {
 			stream, err := tkcoordv1.NewEdgeClient(c.Conn()).Watch(t.Context(), &tkcoordv1.WatchRequest{EdgeId: "watcher"})
 			if err == nil {
@@ -38,11 +38,11 @@ policies:
 	for _, tt := range []struct {
 		flag    string
 		limits  guard.Limits
-		exhaust func(*testing.T, *servertest.Cluster)
+		exhaust func(*testing.T, *testcluster.Cluster)
 	}{
 		{"--max-streams", guard.Limits{Streams: 5}, watch},
 		{"--max-connections", guard.Limits{Connections: 5}, watch},
-		{"--max-state-bytes", guard.Limits{}, func(t *testing.T, c *servertest.Cluster) {
+		{"--max-state-bytes", guard.Limits{}, func(t *testing.T, c *testcluster.Cluster) {
 			if _, err := c.Leader().Server().Node().Propose(t.Context(), fsm.SetBounds{MaxStateBytes: 1}); err != nil {
 				t.Fatal(err)
 			}
@@ -50,7 +50,7 @@ policies:
 	} {
 		t.Run(tt.flag, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := servertest.NewCluster(t, policies, servertest.WithNodes(1), servertest.WithServerConfig(func(cfg *server.Config) {
+				c := testcluster.NewCluster(t, policies, testcluster.WithNodes(1), testcluster.WithServerConfig(func(cfg *server.Config) {
 					cfg.Fail, cfg.Limits.RPC = service.FailOpen, tt.limits
 				}))
 				tt.exhaust(t, c)

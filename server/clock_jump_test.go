@@ -14,8 +14,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -24,7 +24,7 @@ const tenDays = 240 * time.Hour
 // A clockTest is a cluster whose clocks the test moves.
 type clockTest struct {
 	*testing.T
-	cluster *servertest.Cluster
+	cluster *testcluster.Cluster
 	// wall and monotonic are added to the clocks of all nodes, in ns.
 	wall, monotonic atomic.Int64
 }
@@ -33,15 +33,15 @@ func runClockTest(t *testing.T, nodes int, f func(*clockTest)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := &clockTest{T: t}
-		c.cluster = servertest.NewCluster(t, "version: 2\npolicies:\n  daily: {limit: 3, period: day}\n",
-			servertest.WithNodes(nodes), c.clocks())
+		c.cluster = testcluster.NewCluster(t, "version: 2\npolicies:\n  daily: {limit: 3, period: day}\n",
+			testcluster.WithNodes(nodes), c.clocks())
 		time.Sleep(2 * time.Second)
 		f(c)
 	})
 }
 
-func (c *clockTest) clocks() servertest.Option {
-	return servertest.WithServerConfig(func(cfg *server.Config) {
+func (c *clockTest) clocks() testcluster.Option {
+	return testcluster.WithServerConfig(func(cfg *server.Config) {
 		system := cfg.Node.Clocks
 		cfg.Node.Clocks = transport.Clocks{
 			Wall:      func() clock.Millis { return system.Wall() + clock.Millis(c.wall.Load()/1e6) },

@@ -9,9 +9,9 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/decide"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 // decideAt has a node decide a charge as it would for an Envoy, once the node has the policies.
@@ -48,11 +48,11 @@ func TestConsumeInATreeOfClusters(t *testing.T) {
 }
 
 func testConsumeInATreeOfClusters(t *testing.T) {
-	root := servertest.NewCluster(t, `version: 2
+	root := testcluster.NewCluster(t, `version: 2
 policies:
   tokens: {strategy: fixedWindow, limit: 1000, period: 8760h}
   leased: {strategy: fixedWindow, limit: 1000, period: 8760h, leasing: {}, fleetLeases: true, failOpen: false}
-`, servertest.WithNodes(3))
+`, testcluster.WithNodes(3))
 	region := root.NewRegion("eu")
 	region.ApplyPolicies("version: 2\npolicies:\n  own: {strategy: fixedWindow, limit: 50, period: 8760h}")
 	eu := region.Nodes[0].Server()

@@ -15,8 +15,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
@@ -74,7 +74,7 @@ func (l meteredLog) StoreLogs(entries []*raft.Log) error {
 // A checker sends one strict check for the numbered caller, and reports whether it was allowed.
 type checker func(ctx context.Context, caller int, key string) (bool, error)
 
-func sdkChecker(cluster *servertest.Cluster) checker {
+func sdkChecker(cluster *testcluster.Cluster) checker {
 	limiter := cluster.NewEdge().Limiter("strict")
 	return func(ctx context.Context, _ int, key string) (bool, error) {
 		d, err := limiter.Check(ctx, key, 1)
@@ -83,7 +83,7 @@ func sdkChecker(cluster *servertest.Cluster) checker {
 }
 
 // unaryChecker spreads the callers over all nodes, beginning with a follower.
-func unaryChecker(cluster *servertest.Cluster) checker {
+func unaryChecker(cluster *testcluster.Cluster) checker {
 	var clients []throttlekitv1.RateLimiterClient
 	leader := slices.Index(cluster.Nodes, cluster.Leader())
 	for _, n := range slices.Concat(cluster.Nodes[leader+1:], cluster.Nodes[:leader+1]) {
@@ -104,7 +104,7 @@ func TestCostOfStrictChecks(t *testing.T) {
 	for _, tt := range []struct {
 		name    string
 		callers int
-		open    func(*servertest.Cluster) checker
+		open    func(*testcluster.Cluster) checker
 		bounds  costs
 	}{
 		{"one SDK caller", 1, sdkChecker, costs{entries: 1.1, syncs: 1.2, bytes: 100, allocations: 550}},
@@ -116,8 +116,8 @@ func TestCostOfStrictChecks(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var meter costMeter
 				const policies = "version: 2\npolicies:\n  strict: {strategy: gcra, limit: 1000, period: 24h, leasing: never}\n"
-				cluster := servertest.NewCluster(t, policies,
-					servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) { cfg.Node.OpenDisk = meter.openDisk }))
+				cluster := testcluster.NewCluster(t, policies,
+					testcluster.WithNodes(3), testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Node.OpenDisk = meter.openDisk }))
 				check := tt.open(cluster)
 				runRounds(t, 10, tt.callers, check) // creates the connections, keys and buffers
 				before := meter.read()

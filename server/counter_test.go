@@ -7,17 +7,17 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // A counter sends requests to one cluster, and counts those that are admitted.
 type counter struct {
 	*testing.T
-	*servertest.Cluster
+	*testcluster.Cluster
 	client throttlekitv1.RateLimiterClient
 }
 
-func newCounter(t *testing.T, c *servertest.Cluster) counter {
+func newCounter(t *testing.T, c *testcluster.Cluster) counter {
 	return counter{t, c, throttlekitv1.NewRateLimiterClient(c.Conn())}
 }
 

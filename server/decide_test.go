@@ -19,8 +19,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 // streamPolicies replenish nothing during a test, except for the leaky bucket.
@@ -85,8 +85,8 @@ func (s trappedStream) RecvMsg(m any) error {
 
 // onForward returns the option that calls f after each response to the calls that a region has forwarded.
 // An error of f loses the response and ends the stream.
-func onForward(f func() error) servertest.Option {
-	return servertest.WithServerConfig(func(cfg *server.Config) {
+func onForward(f func() error) testcluster.Option {
+	return testcluster.WithServerConfig(func(cfg *server.Config) {
 		cfg.Parent.Options = append(cfg.Parent.Options, grpc.WithChainStreamInterceptor(func(
 			ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
 		) (grpc.ClientStream, error) {
@@ -113,7 +113,7 @@ func (s observedStream) RecvMsg(m any) error {
 }
 
 // openPatientEdge returns a strict edge whose callers outwait any election.
-func openPatientEdge(t *testing.T, cluster *servertest.Cluster, opts ...grpc.DialOption) *edge.Edge {
+func openPatientEdge(t *testing.T, cluster *testcluster.Cluster, opts ...grpc.DialOption) *edge.Edge {
 	cfg := cluster.EdgeConfig()
 	cfg.UnavailableAfter, cfg.DialOptions = 25*time.Second, append(cfg.DialOptions, opts...)
 	return openStrictEdge(t, cfg)
@@ -132,7 +132,7 @@ func openStrictEdge(t *testing.T, cfg edge.Config) *edge.Edge {
 }
 
 // charged returns how much of a limit of 1000 the key "k" has used.
-func charged(t *testing.T, cluster *servertest.Cluster, policy string) int64 {
+func charged(t *testing.T, cluster *testcluster.Cluster, policy string) int64 {
 	t.Helper()
 	res, err := throttlekitv1.NewRateLimiterClient(cluster.Leader().Conn()).Peek(t.Context(),
 		&throttlekitv1.PeekRequest{Policy: policy, Key: "k"})
@@ -143,7 +143,7 @@ func charged(t *testing.T, cluster *servertest.Cluster, policy string) int64 {
 }
 
 // storedState returns the leader's number of sequences, and of responses under idempotency keys.
-func storedState(cluster *servertest.Cluster) (sequences, responses int) {
+func storedState(cluster *testcluster.Cluster) (sequences, responses int) {
 	cluster.Leader().Server().Node().Replica().Query(func(m *fsm.Machine) {
 		sequences, _ = m.Sequences()
 		responses = m.StoredResponses()
@@ -183,7 +183,7 @@ func streamLoad(t *testing.T, e *edge.Edge) (stop func() int64) {
 func TestStreamChargesOnceAcrossFailovers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		cluster, trap := servertest.NewCluster(t, streamPolicies, servertest.WithNodes(3)), newTrap()
+		cluster, trap := testcluster.NewCluster(t, streamPolicies, testcluster.WithNodes(3)), newTrap()
 		e := openPatientEdge(t, cluster, trap.onDecide())
 		stop := streamLoad(t, e)
 		for range 3 {
@@ -215,7 +215,7 @@ func TestStreamChargesOnceAcrossFailovers(t *testing.T) {
 func TestStreamOutlivesDrainingNodes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		cluster := servertest.NewCluster(t, streamPolicies, servertest.WithNodes(3))
+		cluster := testcluster.NewCluster(t, streamPolicies, testcluster.WithNodes(3))
 		stop := streamLoad(t, openStrictEdge(t, cluster.EdgeConfig()))
 		for range 3 {
 			time.Sleep(time.Second)
@@ -237,12 +237,12 @@ func TestStreamOutlivesDrainingNodes(t *testing.T) {
 func TestForwardedChecksAreChargedOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root, atRegion, atEdge := servertest.NewCluster(t, streamPolicies, servertest.WithNodes(3)), newTrap(), newTrap()
-		region := root.NewRegion("eu", servertest.WithNodes(3), onForward(atRegion.pass))
+		root, atRegion, atEdge := testcluster.NewCluster(t, streamPolicies, testcluster.WithNodes(3)), newTrap(), newTrap()
+		region := root.NewRegion("eu", testcluster.WithNodes(3), onForward(atRegion.pass))
 		e := openPatientEdge(t, region, atEdge.onDecide())
 		stop := streamLoad(t, e)
 		time.Sleep(time.Second)
-		for _, cluster := range []*servertest.Cluster{root, region} {
+		for _, cluster := range []*testcluster.Cluster{root, region} {
 			leader := cluster.Leader()
 			atRegion.spring(func() {})
 			atEdge.spring(leader.Kill)
@@ -270,7 +270,7 @@ func TestForwardedChecksAreChargedOnce(t *testing.T) {
 		if err := e.Close(); err != nil {
 			t.Error(err)
 		}
-		for _, cluster := range []*servertest.Cluster{root, region} {
+		for _, cluster := range []*testcluster.Cluster{root, region} {
 			if sequences, _ := storedState(cluster); sequences != 0 {
 				t.Error("a cluster keeps the sequence of a closed edge")
 			}
@@ -284,9 +284,9 @@ func TestSlowChecksHoldUpNoOthers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const roundTrip = 150 * time.Millisecond
-		root := servertest.NewCluster(t, streamPolicies)
+		root := testcluster.NewCluster(t, streamPolicies)
 		root.ApplyPolicies("version: 2\npolicies: {user: {strategy: slidingWindowLog, limit: 1000, period: 24h, leasing: never}}")
-		region := root.NewRegion("eu", servertest.WithRoundTrip(roundTrip))
+		region := root.NewRegion("eu", testcluster.WithRoundTrip(roundTrip))
 		region.ApplyPolicies("version: 2\npolicies: {local: {strategy: gcra, limit: 1000, period: 1s}}")
 		e := region.NewEdge()
 		check := func(policy string, least, most time.Duration) {
@@ -315,7 +315,7 @@ func TestSlowChecksHoldUpNoOthers(t *testing.T) {
 func TestOddRequestsSpoilNoBatch(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		cluster := servertest.NewCluster(t, streamPolicies)
+		cluster := testcluster.NewCluster(t, streamPolicies)
 		e, huge := cluster.NewEdge(), strings.Repeat("k", 3<<20)
 		var callers sync.WaitGroup
 		for _, c := range []struct {
@@ -350,7 +350,7 @@ func TestOddRequestsSpoilNoBatch(t *testing.T) {
 func TestStreamUsesTheCacheOfDenials(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		cluster, trap := servertest.NewCluster(t, streamPolicies), newTrap()
+		cluster, trap := testcluster.NewCluster(t, streamPolicies), newTrap()
 		node, e := cluster.Leader().Server(), openPatientEdge(t, cluster, trap.onDecide())
 		allowed := make(chan bool)
 		go func() { allowed <- e.Limiter("one").Allow(t.Context(), "k", 1) }()
@@ -370,9 +370,9 @@ func TestStreamUsesTheCacheOfDenials(t *testing.T) {
 // TestStreamIsCountedLikeUnaryCalls makes the same requests through the SDK and as unary calls.
 func TestStreamIsCountedLikeUnaryCalls(t *testing.T) {
 	t.Parallel()
-	observe := func(requests func(*testing.T, *servertest.Cluster)) (counts string) {
+	observe := func(requests func(*testing.T, *testcluster.Cluster)) (counts string) {
 		synctest.Test(t, func(t *testing.T) {
-			cluster := servertest.NewCluster(t, streamPolicies, servertest.WithServerConfig(func(c *server.Config) { c.Monitor = true }))
+			cluster := testcluster.NewCluster(t, streamPolicies, testcluster.WithServerConfig(func(c *server.Config) { c.Monitor = true }))
 			requests(t, cluster)
 			families, err := cluster.Leader().Server().Gatherer().Gather()
 			if err != nil {
@@ -396,7 +396,7 @@ func TestStreamIsCountedLikeUnaryCalls(t *testing.T) {
 		})
 		return counts
 	}
-	unary := observe(func(t *testing.T, cluster *servertest.Cluster) {
+	unary := observe(func(t *testing.T, cluster *testcluster.Cluster) {
 		c := throttlekitv1.NewRateLimiterClient(cluster.Conn())
 		for range 2 {
 			_, _ = c.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "one", Key: "k"})
@@ -407,7 +407,7 @@ func TestStreamIsCountedLikeUnaryCalls(t *testing.T) {
 		}
 		_, _ = c.Debit(t.Context(), &throttlekitv1.DebitRequest{Policy: "missing", Key: "k"})
 	})
-	streamed := observe(func(t *testing.T, cluster *servertest.Cluster) {
+	streamed := observe(func(t *testing.T, cluster *testcluster.Cluster) {
 		e := cluster.NewEdge()
 		for range 2 {
 			e.Limiter("one").Allow(t.Context(), "k", 1)

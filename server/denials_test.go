@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // limitsOfTen has a policy of each kind that goes through the log. Each allows 10 units at once.
@@ -71,14 +71,14 @@ func spendByDebit(ctx context.Context, c throttlekitv1.RateLimiterClient, policy
 // A denialTest is a cluster on virtual time, and a client of one of its followers.
 type denialTest struct {
 	*testing.T
-	cluster *servertest.Cluster
+	cluster *testcluster.Cluster
 	client  throttlekitv1.RateLimiterClient
 	spender spender
 }
 
-func runDenialTest(t *testing.T, spec string, spend spender, test func(*denialTest), opts ...servertest.Option) {
+func runDenialTest(t *testing.T, spec string, spend spender, test func(*denialTest), opts ...testcluster.Option) {
 	synctest.Test(t, func(t *testing.T) {
-		cluster := servertest.NewCluster(t, denialPolicies(spec), append(opts, servertest.WithNodes(3))...)
+		cluster := testcluster.NewCluster(t, denialPolicies(spec), append(opts, testcluster.WithNodes(3))...)
 		follower := cluster.Nodes[0]
 		if follower == cluster.Leader() {
 			follower = cluster.Nodes[1]

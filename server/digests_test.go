@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 func TestDigestsOfALargeStateAreRarer(t *testing.T) {
@@ -18,7 +18,7 @@ func TestDigestsOfALargeStateAreRarer(t *testing.T) {
 	}
 	policies := "version: 2\npolicies:\n  api: {limit: 1000, period: month, windows: {" + strings.Join(windows, ", ") + "}}\n"
 	synctest.Test(t, func(t *testing.T) {
-		node := servertest.NewCluster(t, policies, servertest.WithNodes(1)).Leader().Server().Node()
+		node := testcluster.NewCluster(t, policies, testcluster.WithNodes(1)).Leader().Server().Node()
 		propose := func(c fsm.Command) (index uint64) {
 			applied, err := node.Propose(t.Context(), c)
 			if err != nil || applied.Err != nil {

@@ -33,7 +33,7 @@
 //
 // The package reads no flags and installs no signal handlers. [Config.Network] replaces the
 // sockets, and the OpenDisk and Clocks fields of [Config.Node] replace the Raft stores and the
-// clocks. A node then also runs under [testing/synctest]. Package servertest builds a cluster in
+// clocks. A node then also runs under [testing/synctest]. Package testcluster builds a cluster in
 // this way.
 //
 // # Reading order

@@ -10,7 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 )
@@ -22,7 +22,7 @@ type gateway struct {
 	sent  int
 }
 
-func newGateway(t *testing.T, cluster *servertest.Cluster) *gateway {
+func newGateway(t *testing.T, cluster *testcluster.Cluster) *gateway {
 	g := &gateway{t: t}
 	for _, n := range cluster.Nodes {
 		g.conns = append(g.conns, n.EnvoyConn())
@@ -95,7 +95,7 @@ func TestEnvoyRulesShareCounts(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		general := dailyRules("user:10", "org:1000")
-		cluster := servertest.NewCluster(t, general, servertest.WithNodes(3))
+		cluster := testcluster.NewCluster(t, general, testcluster.WithNodes(3))
 		g := newGateway(t, cluster)
 		apply := func(file string) {
 			cluster.ApplyPolicies(file)
@@ -140,7 +140,7 @@ func (g *gateway) refund(entry string, n uint64) {
 func TestEnvoyRefunds(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		cluster := servertest.NewCluster(t, dailyRules("user:10", "user=ann:15", "org:1000"), servertest.WithNodes(3))
+		cluster := testcluster.NewCluster(t, dailyRules("user:10", "user=ann:15", "org:1000"), testcluster.WithNodes(3))
 		for i, g := range []*gateway{newGateway(t, cluster), newGateway(t, cluster.NewRegion("east"))} {
 			user := fmt.Sprint("user=", i)
 			g.exhaust(user, 0, "10 more of 10 per DAY, LIMIT")
@@ -186,7 +186,7 @@ domains:
 func TestEnvoyKeyRecords(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		cluster := servertest.NewCluster(t, dailyRules("user:10", "user=ann:12"), servertest.WithNodes(3))
+		cluster := testcluster.NewCluster(t, dailyRules("user:10", "user=ann:12"), testcluster.WithNodes(3))
 		g, keys, ctx := newGateway(t, cluster), cluster.NewEdge().Keys(), t.Context()
 		must := func(err error) {
 			t.Helper()
@@ -228,7 +228,7 @@ func TestEnvoyKeyRecords(t *testing.T) {
 func TestEnvoySeveralWindows(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		g := newGateway(t, servertest.NewCluster(t, `version: 2
+		g := newGateway(t, testcluster.NewCluster(t, `version: 2
 policies:
   api: {strategy: fixedWindow, limit: 5, period: 1d, windows: {minute: {strategy: gcra, limit: 3, period: 1m}}}
 domains: {d: {user: {policy: api}}}
@@ -244,7 +244,7 @@ func TestEnvoyQuotasFollowKeyRecords(t *testing.T) {
 	t.Parallel()
 	ann := strings.Repeat("ann", 50) // The key is long enough to be shortened.
 	synctest.Test(t, func(t *testing.T) {
-		cluster := servertest.NewCluster(t, "version: 2\npolicies: {api: {strategy: fixedWindow, limit: 100000, period: 1d}}")
+		cluster := testcluster.NewCluster(t, "version: 2\npolicies: {api: {strategy: fixedWindow, limit: 100000, period: 1d}}")
 		keys := cluster.NewEdge().Keys()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
@@ -286,7 +286,7 @@ func TestEnvoyQuotasFollowKeyRecords(t *testing.T) {
 func TestEnvoyPatterns(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		g := newGateway(t, servertest.NewCluster(t, `
+		g := newGateway(t, testcluster.NewCluster(t, `
 policies:
   fixed: {limit: 10, period: 1d, patterns: {"bad*": {limit: 0}}}
   smooth: {strategy: gcra, limit: 10, period: 1d, patterns: {"bad*": {limit: 0}}}

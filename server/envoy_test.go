@@ -8,14 +8,14 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"google.golang.org/grpc"
 )
 
 func TestEveryNodeReturnsLargeRules(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		cluster := servertest.NewCluster(t, "", servertest.WithNodes(3))
+		cluster := testcluster.NewCluster(t, "", testcluster.WithNodes(3))
 		for i := range 3 {
 			rule := &tkcoordv1.Rule{Entries: "a", Name: strings.Repeat("n", 1500<<10)}
 			domain := &tkcoordv1.Policy{

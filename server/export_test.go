@@ -7,7 +7,7 @@ import (
 	"go.opentelemetry.io/otel/metric"
 )
 
-// The tests of this package are external, because package servertest imports it.
+// The tests of this package are external, because package testcluster imports it.
 
 func (s *Server) Gatherer() prometheus.Gatherer { return s.metrics.registry }
 

@@ -21,8 +21,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/testing/catest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/server/service"
 )
 
@@ -34,7 +34,7 @@ const (
 // A filesTest is a cluster of three nodes with TLS, each of which has its own copies of its files.
 type filesTest struct {
 	*testing.T
-	cluster *servertest.Cluster
+	cluster *testcluster.Cluster
 	// authority is the directory of the certificate authority, and dirs and hosts have an element for each node.
 	authority   string
 	dirs, hosts []string
@@ -43,7 +43,7 @@ type filesTest struct {
 // newFilesTest starts the cluster, whose last node also has the given files.
 func newFilesTest(t *testing.T, filesOfLastNode ...service.ReloadedFile) *filesTest {
 	f, quiet := &filesTest{T: t, authority: t.TempDir()}, slog.New(slog.DiscardHandler)
-	f.cluster = servertest.NewCluster(t, "", servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) {
+	f.cluster = testcluster.NewCluster(t, "", testcluster.WithNodes(3), testcluster.WithServerConfig(func(cfg *server.Config) {
 		i, dir := len(f.dirs), t.TempDir()
 		host, _, _ := net.SplitHostPort(cfg.GRPCAddress)
 		f.dirs, f.hosts = append(f.dirs, dir), append(f.hosts, host)

@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // floodable has a policy for each way in which a request reaches the state machine. Each allows 10
@@ -27,7 +27,7 @@ var floodable = map[string]string{
 type admitter func(policy, key string) (bool, error)
 
 // admitters returns a client of c for each API.
-func admitters(t *testing.T, c *servertest.Cluster) map[string]admitter {
+func admitters(t *testing.T, c *testcluster.Cluster) map[string]admitter {
 	ctx, contract, cfg := t.Context(), throttlekitv1.NewRateLimiterClient(c.Conn()), c.EdgeConfig()
 	cfg.Fail = edge.FailOpen // The fail policy must not apply to a full policy.
 	e, err := edge.Open(ctx, cfg)
@@ -73,7 +73,7 @@ func startFloodable(t *testing.T, keys string) map[string]admitter {
 	for name, spec := range floodable {
 		file += fmt.Sprintf("  %s: {"+spec+"}\n", name, keys)
 	}
-	root := servertest.NewCluster(t, file)
+	root := testcluster.NewCluster(t, file)
 	all := admitters(t, root)
 	for api, admit := range admitters(t, root.NewRegion("eu")) {
 		all[api+" in a region"] = admit
@@ -137,7 +137,7 @@ func TestFullPolicyLeavesOtherDescriptorsDecided(t *testing.T) {
 		for onMaxKeys, want := range map[string]int{"sketch": 5, "deny": 1, "allow": 5} {
 			t.Run(name+"/"+onMaxKeys, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					c := servertest.NewCluster(t, fmt.Sprintf(`version: 2
+					c := testcluster.NewCluster(t, fmt.Sprintf(`version: 2
 policies:
   address: {`+spec+`}
   user: {strategy: gcra, limit: 5, period: 1h}

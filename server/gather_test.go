@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 // Callers at all nodes, which each send one check at a time, share their log entries. A lone caller and the batches of one SDK
@@ -40,7 +40,7 @@ type gatherResult struct {
 func measureGathering(t *testing.T, callers int, configure func(*server.Config)) (r gatherResult) {
 	const policies = "version: 2\npolicies:\n  p: {strategy: gcra, limit: 100000000, period: 1s, leasing: never}\n"
 	var slow atomic.Bool
-	c := servertest.NewCluster(t, policies, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) {
+	c := testcluster.NewCluster(t, policies, testcluster.WithNodes(3), testcluster.WithServerConfig(func(cfg *server.Config) {
 		cfg.Node.Delay = func(string) {
 			if slow.Load() {
 				time.Sleep(time.Millisecond)

@@ -21,8 +21,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/testing/catest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 var listenerPorts = map[string]string{"grpc": "7700", "raft": "7701", "gossip": "7702", "http": "7703", "envoy": "7704", "api": "7705"}
@@ -30,12 +30,12 @@ var listenerPorts = map[string]string{"grpc": "7700", "raft": "7701", "gossip": 
 // A handshakeTest is a node with all listeners.
 type handshakeTest struct {
 	*testing.T
-	cluster *servertest.Cluster
+	cluster *testcluster.Cluster
 }
 
 // newHandshakeTest starts a node. It uses TLS unless certs, the directory of its authority, is empty.
 func newHandshakeTest(t *testing.T, certs string) *handshakeTest {
-	cluster := servertest.NewCluster(t, "", servertest.WithServerConfig(func(cfg *server.Config) {
+	cluster := testcluster.NewCluster(t, "", testcluster.WithServerConfig(func(cfg *server.Config) {
 		host, _, _ := net.SplitHostPort(cfg.GRPCAddress)
 		cfg.HTTPAddress = net.JoinHostPort(host, listenerPorts["http"])
 		cfg.Node.Gossip.SecretKeys = func() [][]byte { return [][]byte{bytes.Repeat([]byte{1}, 16)} }
@@ -195,7 +195,7 @@ func TestWrongGossipKeyIsCounted(t *testing.T) {
 	for _, wrong := range [][][]byte{nil, {bytes.Repeat([]byte{2}, 16)}} {
 		synctest.Test(t, func(t *testing.T) {
 			var changed atomic.Bool
-			cluster := servertest.NewCluster(t, "", servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) {
+			cluster := testcluster.NewCluster(t, "", testcluster.WithNodes(3), testcluster.WithServerConfig(func(cfg *server.Config) {
 				id := cfg.Node.ID
 				cfg.Node.Gossip.SecretKeys = func() [][]byte {
 					if id == "n3" && changed.Load() {

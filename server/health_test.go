@@ -27,8 +27,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/memnet"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
@@ -44,14 +44,14 @@ domains: {shop: {daily: {policy: daily}}}
 // metricsPort is the port at which withProbes makes the nodes serve /readyz.
 const metricsPort = "7703"
 
-func withProbes() servertest.Option {
-	return servertest.WithServerConfig(func(cfg *server.Config) {
+func withProbes() testcluster.Option {
+	return testcluster.WithServerConfig(func(cfg *server.Config) {
 		cfg.HTTPAddress = strings.Replace(cfg.GRPCAddress, grpcPort, metricsPort, 1)
 	})
 }
 
 // askHTTP sends a request with a JSON body, or a GET if body is empty, and returns the response with its text.
-func askHTTP(t *testing.T, c *servertest.Cluster, url, body string) (*http.Response, string) {
+func askHTTP(t *testing.T, c *testcluster.Cluster, url, body string) (*http.Response, string) {
 	t.Helper()
 	method := map[bool]string{true: http.MethodGet, false: http.MethodPost}[body == ""]
 	req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))
@@ -73,7 +73,7 @@ func askHTTP(t *testing.T, c *servertest.Cluster, url, body string) (*http.Respo
 
 // isReady returns whether a node is ready, and the text of /readyz. It fails the test unless the gRPC
 // health service, the status and the metric behind the dashboard's "Ready nodes" say the same.
-func isReady(t *testing.T, c *servertest.Cluster, n *servertest.Node) (bool, string) {
+func isReady(t *testing.T, c *testcluster.Cluster, n *testcluster.Node) (bool, string) {
 	t.Helper()
 	res, text := askHTTP(t, c, strings.Replace(n.APIURL(), "7705", metricsPort, 1)+"/readyz", "")
 	ready := res.StatusCode == http.StatusOK
@@ -93,7 +93,7 @@ func isReady(t *testing.T, c *servertest.Cluster, n *servertest.Node) (bool, str
 }
 
 // metricOf returns the value of a node's gauge or counter that has no labels.
-func metricOf(t *testing.T, n *servertest.Node, name string) float64 {
+func metricOf(t *testing.T, n *testcluster.Node, name string) float64 {
 	t.Helper()
 	families, err := n.Server().Gatherer().Gather()
 	for _, f := range families {
@@ -106,7 +106,7 @@ func metricOf(t *testing.T, n *servertest.Node, name string) float64 {
 }
 
 // wantAlwaysReady checks for ten seconds that the nodes are ready.
-func wantAlwaysReady(t *testing.T, nodes ...*servertest.Node) {
+func wantAlwaysReady(t *testing.T, nodes ...*testcluster.Node) {
 	t.Helper()
 	for range 200 {
 		for _, n := range nodes {
@@ -120,15 +120,15 @@ func wantAlwaysReady(t *testing.T, nodes ...*servertest.Node) {
 
 func TestNodeThatIsCutOffIsNotReady(t *testing.T) {
 	t.Parallel()
-	roles := map[string]func(*servertest.Cluster) *servertest.Node{"leader": (*servertest.Cluster).Leader, "follower": followerOf}
+	roles := map[string]func(*testcluster.Cluster) *testcluster.Node{"leader": (*testcluster.Cluster).Leader, "follower": followerOf}
 	for role, pick := range roles {
 		t.Run(role, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3), withProbes())
+				c := testcluster.NewCluster(t, healthPolicies, testcluster.WithNodes(3), withProbes())
 				n := pick(c)
 				n.Isolate()
 				// The others may have to elect a leader, which must not make them unready.
-				wantAlwaysReady(t, slices.DeleteFunc(slices.Clone(c.Nodes), func(other *servertest.Node) bool { return other == n })...)
+				wantAlwaysReady(t, slices.DeleteFunc(slices.Clone(c.Nodes), func(other *testcluster.Node) bool { return other == n })...)
 				if ready, text := isReady(t, c, n); ready || !strings.Contains(text, "it has had no leader for") {
 					t.Errorf("after ten seconds, /readyz says %q", text)
 				}
@@ -149,8 +149,8 @@ func TestNodeThatIsCutOffIsNotReady(t *testing.T) {
 func TestRegionWithoutRootStaysReady(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(1))
-		region := root.NewRegion("eu", servertest.WithNodes(3))
+		root := testcluster.NewCluster(t, healthPolicies, testcluster.WithNodes(1))
+		region := root.NewRegion("eu", testcluster.WithNodes(3))
 		root.Partition()
 		askHTTP(t, region, region.Nodes[0].APIURL()+"/v1/check", `{"policy": "daily", "key": "k"}`)
 		for range 3 {
@@ -168,8 +168,8 @@ func TestUndecidedRequestIsNoDenial(t *testing.T) {
 	for _, mode := range []service.FailMode{service.FailClosed, service.FailOpen} {
 		t.Run(string(mode), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3),
-					servertest.WithServerConfig(func(cfg *server.Config) { cfg.Fail = mode }))
+				c := testcluster.NewCluster(t, healthPolicies, testcluster.WithNodes(3),
+					testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Fail = mode }))
 				n := followerOf(c)
 				for range 5 {
 					askHTTP(t, c, n.APIURL()+"/v1/check", `{"policy": "leased", "key": "k"}`)
@@ -213,7 +213,7 @@ func TestUndecidedRequestIsNoDenial(t *testing.T) {
 func TestErrorsOfNodeThatIsCutOff(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3))
+		c := testcluster.NewCluster(t, healthPolicies, testcluster.WithNodes(3))
 		leader := c.Leader()
 		leader.Isolate()
 		for _, want := range []string{`"reason":"OUTCOME_UNKNOWN"`, "has had no leader"} {
@@ -234,7 +234,7 @@ func TestErrorsOfNodeThatIsCutOff(t *testing.T) {
 func TestRequestsWaitForClockAfterOutage(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3))
+		c := testcluster.NewCluster(t, healthPolicies, testcluster.WithNodes(3))
 		c.Nodes[1].Kill() // It misses the next entries, so the first node will be the leader after the outage.
 		time.Sleep(10 * time.Second)
 		for range 3 {
@@ -283,11 +283,11 @@ func TestRequestsWaitForClockAfterOutage(t *testing.T) {
 	})
 }
 
-// grpcPort is the port to which the nodes of package servertest forward requests.
+// grpcPort is the port to which the nodes of package testcluster forward requests.
 const grpcPort = "7700"
 
 // hostOf restarts a node, and returns its place in the simulated network.
-func hostOf(n *servertest.Node) (host *memnet.Host) {
+func hostOf(n *testcluster.Node) (host *memnet.Host) {
 	n.Restart(func(cfg *server.Config) { host = cfg.Network.(*memnet.Host) })
 	return host
 }
@@ -296,7 +296,7 @@ func hostOf(n *servertest.Node) (host *memnet.Host) {
 func TestNodeThatCannotForwardIsNotReady(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3), withProbes())
+		c := testcluster.NewCluster(t, healthPolicies, testcluster.WithNodes(3), withProbes())
 		n := followerOf(c)
 		hostOf(n).BlockPort(grpcPort)
 		askHTTP(t, c, n.APIURL()+"/v1/check", `{"policy": "daily", "key": "k"}`)
@@ -317,7 +317,7 @@ func TestNodeThatCannotForwardIsNotReady(t *testing.T) {
 func TestOnlyAdjustmentsWaitLongForClock(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3))
+		c := testcluster.NewCluster(t, healthPolicies, testcluster.WithNodes(3))
 		var hosts []*memnet.Host
 		for _, n := range c.Nodes {
 			hosts = append(hosts, hostOf(n))
@@ -369,7 +369,7 @@ func TestFullDisksAreNamedAsTheCause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var free atomic.Int64
 		free.Store(1 << 40)
-		c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) {
+		c := testcluster.NewCluster(t, healthPolicies, testcluster.WithNodes(3), testcluster.WithServerConfig(func(cfg *server.Config) {
 			open := cfg.Node.OpenDisk
 			cfg.Node.OpenDisk = func(c store.Config) (store.Disk, error) {
 				disk, err := open(c)
@@ -401,7 +401,7 @@ func TestFullDisksAreNamedAsTheCause(t *testing.T) {
 func TestRestoreCountsAsBackup(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, healthPolicies)
+		c := testcluster.NewCluster(t, healthPolicies)
 		c.Restore(c.Backup())
 		res, err := tkcoordv1.NewAccessClient(c.Conn()).Diagnostics(t.Context(), &tkcoordv1.DiagnosticsRequest{})
 		if err != nil || res.LastBackupMs == 0 {
@@ -414,7 +414,7 @@ func TestRestoreCountsAsBackup(t *testing.T) {
 func TestIdleLeaderFinishesBacklog(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, "version: 2\npolicies:\n  p: {strategy: gcra, limit: 2, period: 1d}\n")
+		c := testcluster.NewCluster(t, "version: 2\npolicies:\n  p: {strategy: gcra, limit: 2, period: 1d}\n")
 		keys := make([]string, 4000)
 		check := func(round int) *throttlekitv1.CheckManyResponse {
 			for i := range keys {
@@ -447,7 +447,7 @@ func TestIdleLeaderFinishesBacklog(t *testing.T) {
 // balancedChecks returns a function for each protocol that makes a check and reports whether it was allowed. Like
 // the clients of a load balancer that passes TCP through, they keep their connection, and each new connection
 // leads to the node that pick returns.
-func balancedChecks(t *testing.T, c *servertest.Cluster, pick func() *servertest.Node) map[string]func() bool {
+func balancedChecks(t *testing.T, c *testcluster.Cluster, pick func() *testcluster.Node) map[string]func() bool {
 	time.Sleep(time.Second) // The Envoy listener opens shortly after the node is ready.
 	client := c.HTTPClient()
 	transport := client.Transport.(*http.Transport)
@@ -499,12 +499,12 @@ func TestClientsLeaveUnreadyNode(t *testing.T) {
 	for _, protocol := range []string{"HTTP", "gRPC", "Envoy"} {
 		t.Run(protocol, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				insecureEnvoy := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Envoy.Insecure = true })
-				c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3), insecureEnvoy)
-				var target atomic.Pointer[servertest.Node]
+				insecureEnvoy := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Envoy.Insecure = true })
+				c := testcluster.NewCluster(t, healthPolicies, testcluster.WithNodes(3), insecureEnvoy)
+				var target atomic.Pointer[testcluster.Node]
 				var connections atomic.Int64
 				target.Store(followerOf(c))
-				check := balancedChecks(t, c, func() *servertest.Node {
+				check := balancedChecks(t, c, func() *testcluster.Node {
 					connections.Add(1)
 					return target.Load()
 				})[protocol]
@@ -534,13 +534,13 @@ func TestClientsLeaveUnreadyNode(t *testing.T) {
 func TestShutdownDelay(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3), withProbes(),
-			servertest.WithServerConfig(func(cfg *server.Config) { cfg.ShutdownDelay = 3 * time.Second }))
+		c := testcluster.NewCluster(t, healthPolicies, testcluster.WithNodes(3), withProbes(),
+			testcluster.WithServerConfig(func(cfg *server.Config) { cfg.ShutdownDelay = 3 * time.Second }))
 		stopping, other := followerOf(c), c.Leader()
-		var target atomic.Pointer[servertest.Node]
+		var target atomic.Pointer[testcluster.Node]
 		var moved atomic.Int64
 		target.Store(stopping)
-		checks := balancedChecks(t, c, func() *servertest.Node {
+		checks := balancedChecks(t, c, func() *testcluster.Node {
 			n := target.Load()
 			if n == other {
 				moved.Add(1)
@@ -581,7 +581,7 @@ func TestShutdownDelay(t *testing.T) {
 func TestEntriesAppliedIgnoresSnapshots(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, healthPolicies)
+		c := testcluster.NewCluster(t, healthPolicies)
 		check := func(count int) {
 			for i := range count {
 				askHTTP(t, c, c.Nodes[0].APIURL()+"/v1/check", fmt.Sprintf(`{"policy": "daily", "key": "%d"}`, i))

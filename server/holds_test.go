@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // A recovery hold shows at the root and in a region. Reopening the policies at the root reaches the
@@ -23,8 +23,8 @@ policies:
   shared: {leasing: {}, fleetLeases: true, failOpen: false, strategy: fixedWindow, limit: 1000, period: 300d}
 `
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, policies, servertest.WithNodes(1))
-		region := root.NewRegion("eu", servertest.WithNodes(1))
+		root := testcluster.NewCluster(t, policies, testcluster.WithNodes(1))
+		region := root.NewRegion("eu", testcluster.WithNodes(1))
 		names, edges := []string{"quota", "gcra", "shared"}, map[string]*edge.Edge{"root": root.NewEdge(), "region": region.NewEdge()}
 		// expect checks whether a cost is allowed under each policy, at each edge, for a key of
 		// that edge.
@@ -40,7 +40,7 @@ policies:
 		}
 		expectHolds := func(want int64) {
 			t.Helper()
-			for _, c := range []*servertest.Cluster{root, region} {
+			for _, c := range []*testcluster.Cluster{root, region} {
 				s, err := tkcoordv1.NewAdminClient(c.Conn()).Status(t.Context(), &tkcoordv1.StatusRequest{})
 				if err != nil || s.HeldPolicies != want || want > 0 && s.Holds[0].Inherited != (c == region) {
 					t.Fatalf("the status has the holds %v, want %d: %v", s.GetHolds(), want, err)

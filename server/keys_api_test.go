@@ -27,8 +27,8 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 const keysAPIPolicies = `version: 2
@@ -40,15 +40,15 @@ policies:
 // A keysAPITest calls the Keys service of one node.
 type keysAPITest struct {
 	*testing.T
-	cluster *servertest.Cluster
+	cluster *testcluster.Cluster
 	keys    tkcoordv1.KeysClient
 	limiter throttlekitv1.RateLimiterClient
 }
 
 // newKeysAPITest connects to a follower of the cluster, or to its only node.
-func newKeysAPITest(t *testing.T, cluster *servertest.Cluster) *keysAPITest {
+func newKeysAPITest(t *testing.T, cluster *testcluster.Cluster) *keysAPITest {
 	leader := cluster.Leader()
-	i := slices.IndexFunc(cluster.Nodes, func(n *servertest.Node) bool { return n != leader })
+	i := slices.IndexFunc(cluster.Nodes, func(n *testcluster.Node) bool { return n != leader })
 	conn := cluster.Nodes[max(i, 0)].Conn()
 	return &keysAPITest{T: t, cluster: cluster, keys: tkcoordv1.NewKeysClient(conn), limiter: throttlekitv1.NewRateLimiterClient(conn)}
 }
@@ -62,7 +62,7 @@ func (t *keysAPITest) must(_ any, err error) {
 
 // withSupportTokens gives the callers helpdesk and script the role support, shop the role client and web the role edge.
 // Callers without a token may still do everything.
-func withSupportTokens(t *testing.T) servertest.Option {
+func withSupportTokens(t *testing.T) testcluster.Option {
 	file := filepath.Join(t.TempDir(), "callers.yaml")
 	err := os.WriteFile(file, []byte(`
 - {name: nodes, role: node, token: the-token-of-the-nodes}
@@ -75,7 +75,7 @@ func withSupportTokens(t *testing.T) servertest.Option {
 	if err != nil || openErr != nil {
 		t.Fatal(err, openErr)
 	}
-	return servertest.WithServerConfig(func(cfg *server.Config) { cfg.Callers, cfg.Lenient = callers, true })
+	return testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Callers, cfg.Lenient = callers, true })
 }
 
 // asSupport returns a context for the calls of a caller of withSupportTokens.
@@ -135,10 +135,10 @@ func limitChange(key string, limit int64) *tkcoordv1.KeyChange {
 func TestKeysAPIThroughFailures(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
-		snapshots := servertest.WithServerConfig(func(c *server.Config) {
+		snapshots := testcluster.WithServerConfig(func(c *server.Config) {
 			c.Node.SnapshotThreshold, c.Node.SnapshotInterval = 8, 100*time.Millisecond
 		})
-		cluster := servertest.NewCluster(outer, keysAPIPolicies, servertest.WithNodes(3), snapshots)
+		cluster := testcluster.NewCluster(outer, keysAPIPolicies, testcluster.WithNodes(3), snapshots)
 		t := newKeysAPITest(outer, cluster)
 		t.wantAdmitted("api", "ann", 10)
 		t.must(t.set(limitChange("ann", 15)))
@@ -195,7 +195,7 @@ func TestKeysAPIOnOneCluster(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				test(newKeysAPITest(t, servertest.NewCluster(t, keysAPIPolicies, servertest.WithNodes(3))))
+				test(newKeysAPITest(t, testcluster.NewCluster(t, keysAPIPolicies, testcluster.WithNodes(3))))
 			})
 		})
 	}
@@ -442,11 +442,11 @@ policies:
   paid: {limit: 3, period: 1h}
   login: {limit: 3, period: 1h, applicationRefunds: true}
 `
-		root := servertest.NewCluster(outer, policies)
+		root := testcluster.NewCluster(outer, policies)
 		region := root.NewRegion("eu", withSupportTokens(outer))
 		setAccess(outer, root, "eu", new(true))
-		for i, cluster := range []*servertest.Cluster{
-			servertest.NewCluster(outer, policies, servertest.WithNodes(3), withSupportTokens(outer)), region,
+		for i, cluster := range []*testcluster.Cluster{
+			testcluster.NewCluster(outer, policies, testcluster.WithNodes(3), withSupportTokens(outer)), region,
 		} {
 			t := newKeysAPITest(outer, cluster)
 			for _, tt := range []struct {
@@ -474,7 +474,7 @@ policies:
 func TestRepeatedDenialBeginsNoBlock(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		cluster := servertest.NewCluster(t, "policies: {api: {limit: 10, period: month, blockFor: 5s}}", servertest.WithNodes(3))
+		cluster := testcluster.NewCluster(t, "policies: {api: {limit: 10, period: month, blockFor: 5s}}", testcluster.WithNodes(3))
 		const limit, blocked = throttlekitv1.Reason_REASON_LIMIT, throttlekitv1.Reason_REASON_BLOCKED
 		for i, step := range []struct {
 			node  int
@@ -504,7 +504,7 @@ func TestEventUnderManyPolicies(t *testing.T) {
 			changes[i] = edge.KeyChange{Policy: fmt.Sprint("p", i), Key: "k", Record: edge.KeyRecord{Limit: 5}, EventTime: time.Now()}
 			file += fmt.Sprintf("  p%d: {limit: 1, period: 1h}\n", i)
 		}
-		keys := servertest.NewCluster(t, file, servertest.WithNodes(3)).NewEdge().Keys()
+		keys := testcluster.NewCluster(t, file, testcluster.WithNodes(3)).NewEdge().Keys()
 		late := edge.KeyChange{Key: "k", Remove: []edge.KeyPart{edge.PartException}, EventTime: changes[0].EventTime.Add(-time.Second)}
 		res, err := keys.Apply(t.Context(), "p0", append(changes, late)...)
 		if err != nil || res.Changed != count || len(res.Ignored) != 1 || res.Ignored[0].Index != count {

@@ -14,14 +14,14 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // A caller that changes more keys than the audit log holds displaces only its own records.
 func TestKeyChangesDoNotFlushTheAuditLog(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
-		t := newKeysAPITest(outer, servertest.NewCluster(outer, keysAPIPolicies, withSupportTokens(outer)))
+		t := newKeysAPITest(outer, testcluster.NewCluster(outer, keysAPIPolicies, withSupportTokens(outer)))
 		reset := &tkcoordv1.ResetKeyRequest{Policy: "login", Key: "ann"}
 		t.must(t.keys.ResetKey(t.asSupport("helpdesk"), reset))
 		admin := tkcoordv1.NewAdminClient(t.cluster.Conn())
@@ -66,7 +66,7 @@ func TestBatchIsLoggedInShortLines(t *testing.T) {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { file.Close() })
-		c := servertest.NewCluster(t, strangersPolicies, servertest.WithLogger(slog.New(slog.NewTextHandler(file, nil))))
+		c := testcluster.NewCluster(t, strangersPolicies, testcluster.WithLogger(slog.New(slog.NewTextHandler(file, nil))))
 		req := &tkcoordv1.SetKeysRequest{Policy: "api"}
 		for i := range fsm.MaxKeyChanges {
 			req.Changes = append(req.Changes, limitChange(fmt.Sprint("batched-", i), 5))

@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // A region forwards what a client may do, and sends the caller to the root for the rest.
@@ -18,7 +18,7 @@ func TestKeysAPIInARegion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
 		policies := strings.Replace(keysAPIPolicies, "login: {", "login: {applicationRefunds: true, ", 1)
-		root := newKeysAPITest(outer, servertest.NewCluster(outer, policies))
+		root := newKeysAPITest(outer, testcluster.NewCluster(outer, policies))
 		t := newKeysAPITest(outer, root.cluster.NewRegion("eu", withSupportTokens(outer)))
 		t.wantAdmitted("login", "ann", 3)
 		if s := t.get("login", "ann"); s.Allowed || s.Used != 3 {
@@ -48,7 +48,7 @@ func TestKeysAPIInARegion(t *testing.T) {
 func TestRetriesAtAHome(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
-		t := newKeysAPITest(outer, servertest.NewCluster(outer, "policies: {credits: {limit: 100, period: month}}"))
+		t := newKeysAPITest(outer, testcluster.NewCluster(outer, "policies: {credits: {limit: 100, period: month}}"))
 		eu := newCounter(outer, t.cluster.NewRegion("eu"))
 		t.wantAdmitted("credits", "bob", 100)
 		eu.want("credits", "ann", 3, 3)
@@ -76,7 +76,7 @@ func TestRetriesAtAHome(t *testing.T) {
 func TestRetriesAtALaterHome(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
-		t := newKeysAPITest(outer, servertest.NewCluster(outer, "policies: {credits: {limit: 100, period: month}}"))
+		t := newKeysAPITest(outer, testcluster.NewCluster(outer, "policies: {credits: {limit: 100, period: month}}"))
 		eu := newCounter(outer, t.cluster.NewRegion("eu"))
 		attempt := func(want bool) {
 			t.Helper()

@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // wantAdjustment returns a function that checks the results of a method of edge.Keys.
@@ -26,7 +26,7 @@ func wantAdjustment(t testing.TB, want edge.Adjustment) func(edge.Adjustment, er
 func TestTopUpReferencesThroughFailover(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
-		t := newKeysAPITest(outer, servertest.NewCluster(outer, keysAPIPolicies, servertest.WithNodes(3)))
+		t := newKeysAPITest(outer, testcluster.NewCluster(outer, keysAPIPolicies, testcluster.WithNodes(3)))
 		ctx, keys, payment := t.Context(), t.cluster.NewEdge().Keys(), edge.TopUpOptions{Reference: "pay-1"}
 		wantAdjustment(t, edge.Adjustment{Amount: 5})(keys.TopUpWith(ctx, "api", "ann", 5, payment))
 		t.must(keys.TopUpWith(ctx, "api", "bob", 2, payment))
@@ -73,7 +73,7 @@ func TestTopUpReferencesThroughFailover(t *testing.T) {
 func TestTopUpAndRefundWithLease(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
-		t := newKeysAPITest(outer, servertest.NewCluster(outer, keysAPIPolicies))
+		t := newKeysAPITest(outer, testcluster.NewCluster(outer, keysAPIPolicies))
 		ctx, keys, limiter := t.Context(), t.cluster.NewEdge().Keys(), t.cluster.NewEdge().Limiter("api")
 		t.must(keys.TopUpWith(ctx, "api", "ann", 5000, edge.TopUpOptions{Reference: "pay-1"}))
 		t.must(nil, limiter.SetBatch(edge.Batch{Size: 1000}))

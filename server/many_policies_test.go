@@ -14,8 +14,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/policyproto"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/internal/wire"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -64,10 +64,10 @@ func TestReplaceAllPolicies(t *testing.T) {
 		n = policy.MaxPolicies
 	}
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, manyPolicies(1, n), servertest.WithNodes(2))
+		root := testcluster.NewCluster(t, manyPolicies(1, n), testcluster.WithNodes(2))
 		region := root.NewRegion("eu")
 		leader := root.Leader()
-		follower := root.Nodes[slices.IndexFunc(root.Nodes, func(n *servertest.Node) bool { return n != leader })]
+		follower := root.Nodes[slices.IndexFunc(root.Nodes, func(n *testcluster.Node) bool { return n != leader })]
 		admin, inRegion := tkcoordv1.NewAdminClient(follower.Conn()), tkcoordv1.NewAdminClient(region.Conn())
 		first := policiesAt(t, admin, nil)
 		file, err := policy.Parse("second", []byte(manyPolicies(2, n)))
@@ -107,7 +107,7 @@ func TestReplaceAllPolicies(t *testing.T) {
 // An upload that is cancelled or cut short changes nothing, even if what has arrived is a valid request.
 func TestIncompleteUploadChangesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		conn := servertest.NewCluster(t, regionPolicies).Conn()
+		conn := testcluster.NewCluster(t, regionPolicies).Conn()
 		data, err := proto.Marshal(&tkcoordv1.ApplyPoliciesRequest{Delete: []string{"plain"}})
 		if err != nil {
 			t.Fatal(err)
@@ -150,7 +150,7 @@ func TestIncompleteUploadChangesNothing(t *testing.T) {
 // The new leader has the whole history, with its messages, and the policies of each version.
 func TestHistoryAfterFailover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, manyPolicies(1, 2), servertest.WithNodes(3))
+		c := testcluster.NewCluster(t, manyPolicies(1, 2), testcluster.WithNodes(3))
 		leader := c.Leader()
 		admin := tkcoordv1.NewAdminClient(leader.Conn())
 		first := policiesAt(t, admin, nil)

@@ -25,13 +25,13 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/testing/docpage"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/envoy"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/rpc"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
@@ -81,7 +81,7 @@ func TestMetricsPage(t *testing.T) {
 	}
 	defer forEnvoys.Drain()
 	authority := newAuthority(t)
-	c := servertest.NewCluster(t, observedPolicies, servertest.WithServerConfig(func(cfg *server.Config) {
+	c := testcluster.NewCluster(t, observedPolicies, testcluster.WithServerConfig(func(cfg *server.Config) {
 		cfg.Node.TLS = nodeTLS(t, authority, cfg.Node.ID, cfg.Node.Cluster)
 		cfg.Node.OpenDisk = store.OpenFiles // a log in memory has no disk metrics
 	}))
@@ -111,7 +111,7 @@ func TestMetricsPage(t *testing.T) {
 }
 
 // labelsOfRegion is like labelsOf for the only node of a region, once that node has an outlook.
-func labelsOfRegion(t *testing.T, region *servertest.Cluster) (all map[string]shown) {
+func labelsOfRegion(t *testing.T, region *testcluster.Cluster) (all map[string]shown) {
 	t.Helper()
 	limiter := throttlekitv1.NewRateLimiterClient(region.Conn())
 	for n, tick := 0, time.Tick(100*time.Millisecond); all["tkcoord_parent_outage_requests"].name == ""; n++ {
@@ -123,7 +123,7 @@ func labelsOfRegion(t *testing.T, region *servertest.Cluster) (all map[string]sh
 }
 
 // generateTraffic exercises a node and an edge, so that each of their metrics has a value.
-func generateTraffic(t *testing.T, c *servertest.Cluster, m metric.Meter) {
+func generateTraffic(t *testing.T, c *testcluster.Cluster, m metric.Meter) {
 	t.Helper()
 	conn := c.Conn()
 	limiter := throttlekitv1.NewRateLimiterClient(conn)

@@ -12,16 +12,16 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // One caller sends five times the capacity to a node. Another caller of the same node keeps its lock
 // and its slot, and its checks are decided. The flood never gets the fail mode's admission.
 func TestOverload(t *testing.T) {
-	for name, target := range map[string]func(*servertest.Cluster) *servertest.Node{
-		"leader":   (*servertest.Cluster).Leader,
+	for name, target := range map[string]func(*testcluster.Cluster) *testcluster.Node{
+		"leader":   (*testcluster.Cluster).Leader,
 		"follower": followerOf,
-		"region":   func(c *servertest.Cluster) *servertest.Node { return c.NewRegion("eu").Nodes[0] },
+		"region":   func(c *testcluster.Cluster) *testcluster.Node { return c.NewRegion("eu").Nodes[0] },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { testOverload(t, target(newSlowCluster(t)), name != "region") })
@@ -30,7 +30,7 @@ func TestOverload(t *testing.T) {
 }
 
 // testOverload floods a node. sharesFairly is false for a region, whose callers are one caller to its parent.
-func testOverload(t *testing.T, node *servertest.Node, sharesFairly bool) {
+func testOverload(t *testing.T, node *testcluster.Node, sharesFairly bool) {
 	const duration = 4 * time.Second
 	flooder, other := throttlekitv1.NewRateLimiterClient(node.Conn()), throttlekitv1.NewRateLimiterClient(node.Conn())
 	slot, err := other.Admit(t.Context(), &throttlekitv1.AdmitRequest{Policy: "pool"})

@@ -21,9 +21,9 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/admission"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/server/service"
 )
 
@@ -39,9 +39,9 @@ policies:
 const slowSync = 50 * time.Millisecond
 
 // newSlowCluster starts three nodes that fail open, and whose capacity is limited by their disks.
-func newSlowCluster(t *testing.T) *servertest.Cluster {
+func newSlowCluster(t *testing.T) *testcluster.Cluster {
 	var slow atomic.Bool
-	c := servertest.NewCluster(t, overloadPolicies, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) {
+	c := testcluster.NewCluster(t, overloadPolicies, testcluster.WithNodes(3), testcluster.WithServerConfig(func(cfg *server.Config) {
 		cfg.Fail = service.FailOpen
 		cfg.Node.Delay = func(string) {
 			if slow.Load() {
@@ -54,7 +54,7 @@ func newSlowCluster(t *testing.T) *servertest.Cluster {
 	return c
 }
 
-func followerOf(c *servertest.Cluster) *servertest.Node {
+func followerOf(c *testcluster.Cluster) *testcluster.Node {
 	if c.Leader() == c.Nodes[0] {
 		return c.Nodes[1]
 	}
@@ -82,7 +82,7 @@ func TestLookupIsWeighedByItsPolicies(t *testing.T) {
 		for i := range policies {
 			file += "  p" + strconv.Itoa(i) + ": {limit: 1, period: 1h}\n"
 		}
-		node := followerOf(servertest.NewCluster(t, file, servertest.WithNodes(3), servertest.WithNodeRoundTrip(roundTrip)))
+		node := followerOf(testcluster.NewCluster(t, file, testcluster.WithNodes(3), testcluster.WithNodeRoundTrip(roundTrip)))
 		time.Sleep(time.Second)
 		client, gate := tkcoordv1.NewKeysClient(node.Conn()), node.Server().Guard().Gate()
 		var caller sync.WaitGroup
@@ -105,7 +105,7 @@ func TestLookupIsWeighedByItsPolicies(t *testing.T) {
 // Callers who wait for a lock, or for an election, do not count as work in progress.
 func TestWaitingCallersAreNotWork(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, overloadPolicies, servertest.WithNodes(3))
+		c := testcluster.NewCluster(t, overloadPolicies, testcluster.WithNodes(3))
 		inProgress := func(p admission.Priority) (weight int) {
 			for _, n := range c.Nodes {
 				if n.Server() != nil {
@@ -156,7 +156,7 @@ func TestWaitingCallersAreNotWork(t *testing.T) {
 }
 
 // exhaustMemory takes all of a node's memory for requests, until the returned function is called.
-func exhaustMemory(n *servertest.Node) (release func()) {
+func exhaustMemory(n *testcluster.Node) (release func()) {
 	var releases []func()
 	for size := admission.DefaultMaxBytes; size > 0; {
 		charge, taken := n.Server().Guard().Gate().IncompleteAccount(strconv.Itoa(len(releases))), size
@@ -176,9 +176,9 @@ func exhaustMemory(n *servertest.Node) (release func()) {
 // Every way into a node leads through its gate. A shed call gets a retry delay, however it arrived.
 func TestOverloadAtEveryEntrance(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, overloadPolicies, servertest.WithNodes(3))
+		c := testcluster.NewCluster(t, overloadPolicies, testcluster.WithNodes(3))
 		check := &throttlekitv1.CheckRequest{Policy: "wide"}
-		checkAt := func(n *servertest.Node) func() error {
+		checkAt := func(n *testcluster.Node) func() error {
 			client := throttlekitv1.NewRateLimiterClient(n.Conn())
 			return func() error {
 				_, err := client.Check(t.Context(), check)
@@ -209,7 +209,7 @@ func TestOverloadAtEveryEntrance(t *testing.T) {
 			},
 		}
 		for name, call := range entrances {
-			full := []*servertest.Node{c.Leader()}
+			full := []*testcluster.Node{c.Leader()}
 			if name == "envoy" || name == "region" { // They may use any node.
 				full = c.Nodes
 			}
@@ -233,7 +233,7 @@ func TestOverloadAtEveryEntrance(t *testing.T) {
 // An edge that reads no responses holds no place in the gate, and the node stops reading its batches.
 func TestEdgeThatDoesNotReadIsNotWork(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		node := servertest.NewCluster(t, overloadPolicies).Leader()
+		node := testcluster.NewCluster(t, overloadPolicies).Leader()
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		stream, err := tkcoordv1.NewEdgeClient(node.Conn(grpc.WithStaticStreamWindowSize(64 << 10))).Decide(ctx)

@@ -13,7 +13,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // pacedPolicies lets a request of the policy "paced" pass every 200 ms.
@@ -26,7 +26,7 @@ domains: {shop: {paced: {policy: paced}}}
 
 // pacedCalls returns, for each way to make a request under the policy "paced", a function that reports
 // whether a request for a key is allowed. No such client knows the field delay_ms.
-func pacedCalls(t *testing.T, cluster *servertest.Cluster) map[string]func(context.Context, string) bool {
+func pacedCalls(t *testing.T, cluster *testcluster.Cluster) map[string]func(context.Context, string) bool {
 	client, envoy := throttlekitv1.NewRateLimiterClient(cluster.Conn()), cluster.EnvoyConn()
 	allowed := func(d *throttlekitv1.Decision, err error) bool {
 		if err != nil || d.DelayMs != 0 {
@@ -65,7 +65,7 @@ func TestNodePacesClients(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var clients sync.WaitGroup
-		for name, call := range pacedCalls(t, servertest.NewCluster(t, pacedPolicies)) {
+		for name, call := range pacedCalls(t, testcluster.NewCluster(t, pacedPolicies)) {
 			for _, timeout := range []time.Duration{100 * time.Millisecond, 10 * time.Second} {
 				clients.Go(func() {
 					passed := passingTimes(t.Context(), timeout, func(ctx context.Context) bool { return call(ctx, name+timeout.String()) })
@@ -107,7 +107,7 @@ func passingTimes(ctx context.Context, timeout time.Duration, call func(context.
 func TestHeldResponses(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		cluster := servertest.NewCluster(t, pacedPolicies)
+		cluster := testcluster.NewCluster(t, pacedPolicies)
 		client := throttlekitv1.NewRateLimiterClient(cluster.Conn())
 		check := func(timeout time.Duration, req *throttlekitv1.CheckRequest) (*throttlekitv1.Decision, time.Duration, codes.Code) {
 			ctx, cancel := context.WithTimeout(t.Context(), timeout)

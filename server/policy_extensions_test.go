@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/strategy"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 const windowsAndBlocks = `
@@ -26,7 +26,7 @@ domains: {shop: {api: {policy: api}, login: {policy: login}}}
 
 // entrancesOf returns one function for each way to make a request in a cluster. Each reports whether the
 // request was allowed.
-func entrancesOf(t *testing.T, c *servertest.Cluster) []func(policy, key string) bool {
+func entrancesOf(t *testing.T, c *testcluster.Cluster) []func(policy, key string) bool {
 	t.Helper()
 	client, envoy, e := throttlekitv1.NewRateLimiterClient(c.Conn()), c.EnvoyConn(), c.NewEdge()
 	return []func(policy, key string) bool{
@@ -61,7 +61,7 @@ func entrancesOf(t *testing.T, c *servertest.Cluster) []func(policy, key string)
 func TestWindowsAndBlocksHoldAtEveryEntrance(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, windowsAndBlocks)
+		root := testcluster.NewCluster(t, windowsAndBlocks)
 		region := root.NewRegion("eu")
 		entrances := append(entrancesOf(t, root), entrancesOf(t, region)...)
 		expect := func(policy string, requests, want int) {
@@ -127,7 +127,7 @@ func TestLoweredPatternReachesLeases(t *testing.T) {
 			return `{"policies": {"api": {"strategy": "fixedWindow", "limit": 10, "period": "1h",
 				"patterns": {"pro:*": {"limit": ` + n + `}}}}}`
 		}
-		c := servertest.NewCluster(t, withLimit("100000"))
+		c := testcluster.NewCluster(t, withLimit("100000"))
 		l := c.NewEdge().Limiter("api")
 		if err := l.SetBatch(edge.Batch{Size: 5000}); err != nil {
 			t.Fatal(err)

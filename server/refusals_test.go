@@ -8,11 +8,11 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // countByLabel returns the sum of a counter over all nodes, for each value of one of its labels.
-func countByLabel(t *testing.T, cluster *servertest.Cluster, counter, label string) map[string]int {
+func countByLabel(t *testing.T, cluster *testcluster.Cluster, counter, label string) map[string]int {
 	t.Helper()
 	sums := make(map[string]int)
 	for _, n := range cluster.Nodes {
@@ -72,7 +72,7 @@ func TestRefusalsAreCountedOnce(t *testing.T) {
 func TestFailModeHasAReason(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		cluster := servertest.NewCluster(t, denialPolicies(limitsOfTen["gcra"]), servertest.WithNodes(3))
+		cluster := testcluster.NewCluster(t, denialPolicies(limitsOfTen["gcra"]), testcluster.WithNodes(3))
 		cluster.Nodes[1].Kill()
 		cluster.Nodes[2].Kill()
 		cluster.Nodes = cluster.Nodes[:1]

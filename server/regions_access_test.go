@@ -16,7 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 const regionAccessPolicies = `version: 2
@@ -28,7 +28,7 @@ policies:
 `
 
 // setAccess runs region add at a parent, and waits for the region to copy its policies.
-func setAccess(t *testing.T, parent *servertest.Cluster, name string, mayChangeKeys *bool, policies ...string) {
+func setAccess(t *testing.T, parent *testcluster.Cluster, name string, mayChangeKeys *bool, policies ...string) {
 	t.Helper()
 	req := &tkcoordv1.RegionsChangeRequest{Change: "add", Region: name, Policies: policies, MayChangeKeys: mayChangeKeys}
 	if _, err := tkcoordv1.NewRegionsClient(parent.Leader().Conn()).Change(t.Context(), req); err != nil {
@@ -44,7 +44,7 @@ type rogueRegion struct {
 	identity     *tkcoordv1.RegionIdentity
 }
 
-func newRogueRegion(t *testing.T, root *servertest.Cluster, policies ...string) *rogueRegion {
+func newRogueRegion(t *testing.T, root *testcluster.Cluster, policies ...string) *rogueRegion {
 	r := &rogueRegion{keysAPITest: newKeysAPITest(t, root), identity: &tkcoordv1.RegionIdentity{Region: "eu", ClusterId: "eu"}}
 	r.client = tkcoordv1.NewRegionClient(followerOf(root).Conn())
 	setAccess(t, root, "eu", nil, policies...)
@@ -96,7 +96,7 @@ func chargeOf(policies ...string) *tkcoordv1.ChargeRequest {
 func TestRootBelievesNoClaimOfARegion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		r := newRogueRegion(t, servertest.NewCluster(t, regionAccessPolicies, servertest.WithNodes(3)), "shop*")
+		r := newRogueRegion(t, testcluster.NewCluster(t, regionAccessPolicies, testcluster.WithNodes(3)), "shop*")
 		r.wantAdmitted("shop", "k", 100)
 		r.wantAdmitted("shop-login", "k", 3)
 		slot, err := r.limiter.Admit(t.Context(), &throttlekitv1.AdmitRequest{Policy: "jobs"})
@@ -150,7 +150,7 @@ func TestRootBelievesNoClaimOfARegion(t *testing.T) {
 func TestExchangeOfAConfinedRegion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		r := newRogueRegion(t, servertest.NewCluster(t, regionAccessPolicies, servertest.WithNodes(3)), "shop*")
+		r := newRogueRegion(t, testcluster.NewCluster(t, regionAccessPolicies, testcluster.WithNodes(3)), "shop*")
 		ask := func(policy string) fsm.Ask { return fsm.Ask{{Policy: policy, Key: "home", Cost: 1}} }
 		res := r.exchange(&tkcoordv1.RegionExchangeRequest{
 			Exchange: &tkcoordv1.ExchangeRequest{
@@ -173,7 +173,7 @@ func TestExchangeOfAConfinedRegion(t *testing.T) {
 	})
 }
 
-func inheritedPolicies(c *servertest.Cluster) (names []string) {
+func inheritedPolicies(c *testcluster.Cluster) (names []string) {
 	c.Leader().Server().Node().Replica().Query(func(m *fsm.Machine) {
 		_, all := m.Policies()
 		for i := range all {
@@ -187,7 +187,7 @@ func inheritedPolicies(c *servertest.Cluster) (names []string) {
 func TestRegionLosesAndRegainsAPolicy(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, regionAccessPolicies+`
+		root := testcluster.NewCluster(t, regionAccessPolicies+`
   hr: {limit: 100, period: 1m}
   leased: {limit: 1000, period: day, leasing: {batch: 300}}
 `)
@@ -205,7 +205,7 @@ func TestRegionLosesAndRegainsAPolicy(t *testing.T) {
 		}
 
 		setAccess(t, root, "eu", nil, "shop*")
-		for _, region := range []*servertest.Cluster{eu, paris} {
+		for _, region := range []*testcluster.Cluster{eu, paris} {
 			if got := inheritedPolicies(region); !slices.Contains(got, "shop") || slices.Contains(got, "payroll") {
 				t.Errorf("a region has the policies %q", got)
 			}
@@ -239,7 +239,7 @@ func TestRegionLosesAndRegainsAPolicy(t *testing.T) {
 func TestStaffOfNestedRegions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, regionAccessPolicies)
+		root := testcluster.NewCluster(t, regionAccessPolicies)
 		eu := root.NewRegion("eu")
 		paris := newKeysAPITest(t, eu.NewRegion("paris", withSupportTokens(t)))
 		var audited []string
@@ -275,7 +275,7 @@ func TestStaffOfNestedRegions(t *testing.T) {
 func TestLoginsInARegionDisplaceNoRecords(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, regionAccessPolicies, servertest.WithNodes(3))
+		root := testcluster.NewCluster(t, regionAccessPolicies, testcluster.WithNodes(3))
 		r := newRogueRegion(t, root)
 		setAccess(t, root, "eu", new(true))
 		r.forward(&tkcoordv1.Call{Operation: opTopUp}, &tkcoordv1.TopUpKeyRequest{Policy: "shop", Key: "k", Amount: 1})

@@ -18,8 +18,8 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/server/service"
 )
 
@@ -44,30 +44,30 @@ const cutNoticeTime = 10 * time.Second
 // A regionClient sends charges to a region.
 type regionClient struct {
 	t *testing.T
-	*servertest.Cluster
+	*testcluster.Cluster
 	charges tkcoordv1.ChargesClient
 }
 
-func newRegionClient(t *testing.T, region *servertest.Cluster) regionClient {
+func newRegionClient(t *testing.T, region *testcluster.Cluster) regionClient {
 	return regionClient{t, region, tkcoordv1.NewChargesClient(region.Conn())}
 }
 
 // withFallbacks runs a test with a root that has fallbackPolicies, and its region eu, whose nodes fail open.
-func withFallbacks(t *testing.T, nodes int, run func(t *testing.T, root *servertest.Cluster, eu regionClient)) {
+func withFallbacks(t *testing.T, nodes int, run func(t *testing.T, root *testcluster.Cluster, eu regionClient)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, fallbackPolicies)
-		failOpen := servertest.WithServerConfig(func(c *server.Config) { c.Fail = service.FailOpen })
-		run(t, root, newRegionClient(t, newFarRegion(root, "eu", servertest.WithNodes(nodes), failOpen)))
+		root := testcluster.NewCluster(t, fallbackPolicies)
+		failOpen := testcluster.WithServerConfig(func(c *server.Config) { c.Fail = service.FailOpen })
+		run(t, root, newRegionClient(t, newFarRegion(root, "eu", testcluster.WithNodes(nodes), failOpen)))
 	})
 }
 
-func cutOff(root *servertest.Cluster) {
+func cutOff(root *testcluster.Cluster) {
 	root.Partition()
 	time.Sleep(cutNoticeTime)
 }
 
-func reconnect(root *servertest.Cluster) {
+func reconnect(root *testcluster.Cluster) {
 	root.Heal()
 	time.Sleep(3 * cutNoticeTime)
 }
@@ -126,7 +126,7 @@ func (c regionClient) want(n int, req *tkcoordv1.ChargeRequest, want string) (re
 }
 
 func TestFallbackAppliesOnlyDuringACut(t *testing.T) {
-	withFallbacks(t, 3, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 3, func(t *testing.T, root *testcluster.Cluster, eu regionClient) {
 		us := newRegionClient(t, newFarRegion(root, "us"))
 		eu.want(1, stackOf("api/healthy"), "ok")
 		hurried, cancel := context.WithTimeout(t.Context(), farRoundTrip/3)
@@ -156,7 +156,7 @@ func TestFallbackAppliesOnlyDuringACut(t *testing.T) {
 }
 
 func TestFallbackOutlastsElectionsSnapshotsAndFlapping(t *testing.T) {
-	withFallbacks(t, 3, func(_ *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 3, func(_ *testing.T, root *testcluster.Cluster, eu regionClient) {
 		cutOff(root)
 		repeatable := stackOf("org/k")
 		repeatable.IdempotencyKey = "once"
@@ -175,7 +175,7 @@ func TestFallbackOutlastsElectionsSnapshotsAndFlapping(t *testing.T) {
 }
 
 func TestKeyAtHomeUsesFallbackOnlyInReservations(t *testing.T) {
-	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 1, func(t *testing.T, root *testcluster.Cluster, eu regionClient) {
 		eu.want(2, stackOf("api/k"), "ok")
 		time.Sleep(time.Second)
 		cutOff(root)
@@ -203,7 +203,7 @@ func TestKeyAtHomeUsesFallbackOnlyInReservations(t *testing.T) {
 }
 
 func TestRequestWithoutFallbackStaysUndecided(t *testing.T) {
-	withFallbacks(t, 1, func(_ *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 1, func(_ *testing.T, root *testcluster.Cluster, eu regionClient) {
 		cutOff(root)
 		eu.want(10, stackOf("api/k", "strict/k"), reason.ParentUnreachable)
 		unknownPlan := stackOf("api/k")
@@ -215,7 +215,7 @@ func TestRequestWithoutFallbackStaysUndecided(t *testing.T) {
 }
 
 func TestShadowPolicyWithoutFallbackFailsNoRequest(t *testing.T) {
-	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 1, func(t *testing.T, root *testcluster.Cluster, eu regionClient) {
 		cutOff(root)
 		peek := stackOf("trial/k", "api/k")
 		peek.Mode = tkcoordv1.ChargeMode_CHARGE_MODE_TEST
@@ -236,7 +236,7 @@ func TestShadowPolicyWithoutFallbackFailsNoRequest(t *testing.T) {
 
 // The first attempt is lost on its way to the root. Its retries must be served, and be charged once.
 func TestRetryFromBeforeTheCutGetsFallback(t *testing.T) {
-	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 1, func(t *testing.T, root *testcluster.Cluster, eu regionClient) {
 		check, debit := stackOf("api/k"), stackOf("api/k")
 		check.IdempotencyKey, debit.IdempotencyKey, debit.Parts[0].Incurred = "check", "debit", true
 		root.Partition()
@@ -258,7 +258,7 @@ func TestRetryFromBeforeTheCutGetsFallback(t *testing.T) {
 }
 
 func TestReservationsOfFallbackAreListedInTheRegion(t *testing.T) {
-	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 1, func(t *testing.T, root *testcluster.Cluster, eu regionClient) {
 		cutOff(root)
 		id, keys := eu.want(1, reserveUnits("api/k", 5), "ok*").ReservationId, tkcoordv1.NewKeysClient(eu.Conn())
 		listed, err := keys.ListReservations(t.Context(), &tkcoordv1.ListReservationsRequest{Policy: "api"})
@@ -276,7 +276,7 @@ func TestReservationsOfFallbackAreListedInTheRegion(t *testing.T) {
 }
 
 func TestEscrowPaysBeforeFallback(t *testing.T) {
-	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 1, func(t *testing.T, root *testcluster.Cluster, eu regionClient) {
 		e := eu.NewEdge()
 		for escrowOf(eu.Cluster, "cap", "all").Free < 10 {
 			e.Limiter("cap").TryAllow("all", 1)
@@ -297,7 +297,7 @@ func TestEscrowPaysBeforeFallback(t *testing.T) {
 
 // The numbers of a fallback must not pass for those of the policy.
 func TestFrontEndsDescribeFallback(t *testing.T) {
-	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 1, func(t *testing.T, root *testcluster.Cluster, eu regionClient) {
 		cutOff(root)
 		limiter := eu.NewEdge().Limiter("api")
 		d, err := limiter.Check(t.Context(), "sdk", 1)
@@ -338,7 +338,7 @@ func TestFrontEndsDescribeFallback(t *testing.T) {
 }
 
 func TestFallbackKeepsKindAndBoundsOfPolicy(t *testing.T) {
-	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 1, func(t *testing.T, root *testcluster.Cluster, eu regionClient) {
 		cutOff(root)
 		admitted := map[string]int{}
 		for i := range 200 {
@@ -359,7 +359,7 @@ func TestFallbackKeepsKindAndBoundsOfPolicy(t *testing.T) {
 }
 
 func TestBlocksOfFallbackApplyOnlyDuringACut(t *testing.T) {
-	withFallbacks(t, 1, func(_ *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 1, func(_ *testing.T, root *testcluster.Cluster, eu regionClient) {
 		cutOff(root)
 		time.Sleep(time.Until(eu.Now().Truncate(10 * time.Second).Add(12 * time.Second)))
 		eu.want(2, stackOf("logins/k"), "ok*")
@@ -373,7 +373,7 @@ func TestBlocksOfFallbackApplyOnlyDuringACut(t *testing.T) {
 
 // The requests of a region and of those below it count under one fallback, unless the link between them fails too.
 func TestRegionBelowCutOffRegionForwardsToIt(t *testing.T) {
-	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 1, func(t *testing.T, root *testcluster.Cluster, eu regionClient) {
 		paris := newRegionClient(t, newFarRegion(eu.Cluster, "paris"))
 		cutOff(root)
 		for _, key := range []string{"org/k", "api/k"} {
@@ -401,7 +401,7 @@ func TestRegionBelowCutOffRegionForwardsToIt(t *testing.T) {
 func TestRemovedOrRefusedRegionHasNoFallback(t *testing.T) {
 	for name, change := range map[string]fsm.RegionChange{"removed": fsm.RemoveRegion, "destroyed": fsm.DestroyRegion} {
 		t.Run(name, func(t *testing.T) {
-			withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+			withFallbacks(t, 1, func(t *testing.T, root *testcluster.Cluster, eu regionClient) {
 				cutOff(root)
 				eu.want(1, stackOf("api/k"), "ok*")
 				applied, err := root.Leader().Server().Node().Propose(t.Context(), fsm.ChangeRegion{Action: change, Name: "eu"})
@@ -418,7 +418,7 @@ func TestRemovedOrRefusedRegionHasNoFallback(t *testing.T) {
 }
 
 func TestNoFallbackDuringRecoveryHold(t *testing.T) {
-	withFallbacks(t, 1, func(_ *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 1, func(_ *testing.T, root *testcluster.Cluster, eu regionClient) {
 		root.Restore(root.Backup())
 		time.Sleep(3 * cutNoticeTime)
 		eu.want(1, stackOf("api/k"), "RECOVERING")
@@ -428,7 +428,7 @@ func TestNoFallbackDuringRecoveryHold(t *testing.T) {
 }
 
 func TestFallbackFollowsPolicyChanges(t *testing.T) {
-	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 1, func(t *testing.T, root *testcluster.Cluster, eu regionClient) {
 		cutOff(root)
 		eu.want(5, stackOf("api/k"), "ok*")
 		reconnect(root)
@@ -448,9 +448,9 @@ policies:
 }
 
 func TestUselessOrSharedFallbackIsRefused(t *testing.T) {
-	withFallbacks(t, 1, func(t *testing.T, root *servertest.Cluster, eu regionClient) {
+	withFallbacks(t, 1, func(t *testing.T, root *testcluster.Cluster, eu regionClient) {
 		for _, c := range []struct {
-			at           *servertest.Cluster
+			at           *testcluster.Cluster
 			policy, want string
 		}{
 			{root, "more: {limit: 10, period: day, counter: api}", "either a fallback or other policies with this counter"},

@@ -13,14 +13,14 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/health"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // newHomeOfKey returns a root and its region, which is the home of the key "k" under the policy "plain". The key has used 5 units, of
 // which the root knows 2.
-func newHomeOfKey(t *testing.T) (root, eu *servertest.Cluster) {
-	root = servertest.NewCluster(t, operatedPolicies, servertest.WithNodes(3))
-	eu = newFarRegion(root, "eu", servertest.WithNodes(3))
+func newHomeOfKey(t *testing.T) (root, eu *testcluster.Cluster) {
+	root = testcluster.NewCluster(t, operatedPolicies, testcluster.WithNodes(3))
+	eu = newFarRegion(root, "eu", testcluster.WithNodes(3))
 	admitAt(t, eu.Nodes[0], "plain", 2)
 	time.Sleep(time.Second)
 	for _, n := range eu.Nodes {
@@ -49,7 +49,7 @@ func TestKeyStatusNamesHome(t *testing.T) {
 func TestListOfAllKeysHasDelegatedKeys(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, "version: 2\npolicies: {api: {limit: 100, period: 20s}}")
+		root := testcluster.NewCluster(t, "version: 2\npolicies: {api: {limit: 100, period: 20s}}")
 		admitAt(t, newFarRegion(root, "eu").Nodes[0], "api", 2)
 		keys := tkcoordv1.NewKeysClient(root.Conn())
 		req := &tkcoordv1.ListKeysRequest{Policy: "api", Selection: tkcoordv1.KeySelection_KEY_SELECTION_ALL}
@@ -155,7 +155,7 @@ func TestRegionStatusShowsLocalShare(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		root, eu := newHomeOfKey(t)
-		get := func(c *servertest.Cluster) *tkcoordv1.RegionsGetResponse {
+		get := func(c *testcluster.Cluster) *tkcoordv1.RegionsGetResponse {
 			res, err := tkcoordv1.NewRegionsClient(c.Conn()).Get(t.Context(), &tkcoordv1.RegionsGetRequest{})
 			if err != nil {
 				t.Fatal(err)
@@ -188,7 +188,7 @@ func TestRegionStatusShowsLocalShare(t *testing.T) {
 func TestPlanCountsUsageAtHomes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, "version: 2\npolicies: {api: {limit: 100, period: 1m}}")
+		root := testcluster.NewCluster(t, "version: 2\npolicies: {api: {limit: 100, period: 1m}}")
 		admitAt(t, newFarRegion(root, "eu").Nodes[0], "api", 2)
 		time.Sleep(time.Minute)
 		res, err := tkcoordv1.NewAdminClient(root.Conn()).PlanPolicies(t.Context(), &tkcoordv1.PlanPoliciesRequest{Delete: []string{"api"}})
@@ -219,7 +219,7 @@ func TestRecoveredRootNamesAwaitedRegions(t *testing.T) {
 func TestKeyUnderPoliciesOfRootAndRegion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, `version: 2
+		root := testcluster.NewCluster(t, `version: 2
 policies:
   api: {limit: 100, period: 1h, plans: {pro: {limit: 200}}, windows: {day: {limit: 500, period: 1d}}}
   unused: {limit: 100, period: 1h}`)

@@ -18,8 +18,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 const operatedPolicies = `
@@ -31,7 +31,7 @@ policies:
 `
 
 // admitAt sends n checks of the key "k" to a node, and returns how many were allowed.
-func admitAt(t *testing.T, node *servertest.Node, policy string, n int) (allowed int) {
+func admitAt(t *testing.T, node *testcluster.Node, policy string, n int) (allowed int) {
 	t.Helper()
 	client := throttlekitv1.NewRateLimiterClient(node.Conn())
 	for range n {
@@ -47,7 +47,7 @@ func admitAt(t *testing.T, node *servertest.Node, policy string, n int) (allowed
 }
 
 // remainingAt charges what is left of the key "k" at a node, and returns how much that was.
-func remainingAt(t *testing.T, node *servertest.Node, policy string) (left int64) {
+func remainingAt(t *testing.T, node *testcluster.Node, policy string) (left int64) {
 	t.Helper()
 	client := throttlekitv1.NewRateLimiterClient(node.Conn())
 	for cost := int64(512); cost > 0; {
@@ -61,7 +61,7 @@ func remainingAt(t *testing.T, node *servertest.Node, policy string) (left int64
 	return left
 }
 
-func wantHealthy(t *testing.T, node *servertest.Node, want bool) {
+func wantHealthy(t *testing.T, node *testcluster.Node, want bool) {
 	t.Helper()
 	res, err := grpc_health_v1.NewHealthClient(node.Conn()).Check(t.Context(), &grpc_health_v1.HealthCheckRequest{})
 	if got := res.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING; err != nil || got != want {
@@ -70,7 +70,7 @@ func wantHealthy(t *testing.T, node *servertest.Node, want bool) {
 }
 
 // wantMismatch checks what a node's status says about its --parent. An empty text means no mismatch.
-func wantMismatch(t *testing.T, node *servertest.Node, text string) {
+func wantMismatch(t *testing.T, node *testcluster.Node, text string) {
 	t.Helper()
 	res, err := tkcoordv1.NewAdminClient(node.Conn()).Status(t.Context(), &tkcoordv1.StatusRequest{})
 	got := health.Report(res.GetConditions()).Find(health.ParentMismatch).GetSummary()
@@ -86,9 +86,9 @@ func withParent(addresses ...string) func(*server.Config) {
 	}
 }
 
-func grpcAddress(n *servertest.Node) string { return n.Server().Node().Addresses().GRPC }
+func grpcAddress(n *testcluster.Node) string { return n.Server().Node().Addresses().GRPC }
 
-func changeRegion(t *testing.T, parent *servertest.Cluster, change, name string) {
+func changeRegion(t *testing.T, parent *testcluster.Cluster, change, name string) {
 	t.Helper()
 	req := &tkcoordv1.RegionsChangeRequest{Change: change, Region: name}
 	if _, err := tkcoordv1.NewRegionsClient(parent.Conn()).Change(t.Context(), req); err != nil {
@@ -100,8 +100,8 @@ func changeRegion(t *testing.T, parent *servertest.Cluster, change, name string)
 func TestRootMovesWithItsCounts(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, operatedPolicies, servertest.WithNodes(3))
-		region := root.NewRegion("eu", servertest.WithNodes(3))
+		root := testcluster.NewCluster(t, operatedPolicies, testcluster.WithNodes(3))
+		region := root.NewRegion("eu", testcluster.WithNodes(3))
 		e, old := region.NewEdge(), slices.Clone(root.Nodes)
 		ctx, stop := context.WithCancel(t.Context())
 		var load sync.WaitGroup
@@ -116,7 +116,7 @@ func TestRootMovesWithItsCounts(t *testing.T) {
 				time.Sleep(400 * time.Millisecond)
 			}
 		})
-		moved := []*servertest.Node{root.AddNode(), root.AddNode(), root.AddNode()}
+		moved := []*testcluster.Node{root.AddNode(), root.AddNode(), root.AddNode()}
 		if err := root.Leader().Server().Node().Transfer(t.Context(), moved[0].Name); err != nil {
 			t.Fatal(err)
 		}
@@ -147,7 +147,7 @@ func TestRootMovesWithItsCounts(t *testing.T) {
 func TestDrainedRegion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, operatedPolicies)
+		root := testcluster.NewCluster(t, operatedPolicies)
 		region := newFarRegion(root, "eu")
 		node, e := region.Nodes[0], region.NewEdge()
 		useEdge := func(n int) {
@@ -208,7 +208,7 @@ func TestDrainedRegion(t *testing.T) {
 func TestNewRegionIsNotReadyUntilItJoins(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, operatedPolicies)
+		root := testcluster.NewCluster(t, operatedPolicies)
 		region := root.NewRegion("eu")
 		node := region.Nodes[0]
 		node.Restart(withParent("198.18.9.9:7700"))
@@ -226,8 +226,8 @@ func TestNewRegionIsNotReadyUntilItJoins(t *testing.T) {
 func TestNodeOfARegionWithTheWrongParent(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, operatedPolicies)
-		region, other := root.NewRegion("eu", servertest.WithNodes(3)), root.NewRegion("us")
+		root := testcluster.NewCluster(t, operatedPolicies)
+		region, other := root.NewRegion("eu", testcluster.WithNodes(3)), root.NewRegion("us")
 		odd := region.Nodes[2]
 		for _, tc := range []struct {
 			parent []string
@@ -266,7 +266,7 @@ func TestNodeOfARegionWithTheWrongParent(t *testing.T) {
 func TestRootWithAParentByMistake(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, operatedPolicies)
+		root := testcluster.NewCluster(t, operatedPolicies)
 		region := root.NewRegion("eu")
 		root.Nodes[0].Restart(withParent(grpcAddress(region.Nodes[0])))
 		time.Sleep(5 * time.Second)
@@ -289,7 +289,7 @@ func TestRootWithAParentByMistake(t *testing.T) {
 func TestMiddleRegionChangesItsParent(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, operatedPolicies)
+		root := testcluster.NewCluster(t, operatedPolicies)
 		eu, us := root.NewRegion("eu"), root.NewRegion("us")
 		paris := eu.NewRegion("paris").Nodes[0]
 		before := admitAt(t, paris, "daily", 10)

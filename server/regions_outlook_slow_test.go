@@ -16,13 +16,13 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/internal/wire"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 // outlookClients sends the requests of TestOutlookMatchesCut.
 type outlookClients struct {
-	eu, us *servertest.Cluster
+	eu, us *testcluster.Cluster
 	http   *http.Client
 	edge   *edge.Edge
 }
@@ -42,7 +42,7 @@ type outlookRow struct {
 type outlookSender func(ctx context.Context, c *outlookClients, policy string, n int) bool
 
 // post sends a request to the node with the number n. KEY in the body stands for key.
-func (c *outlookClients) post(ctx context.Context, to *servertest.Cluster, n int, path, body, policy string, key int) bool {
+func (c *outlookClients) post(ctx context.Context, to *testcluster.Cluster, n int, path, body, policy string, key int) bool {
 	body = strings.NewReplacer("KEY", fmt.Sprint(key), "P", policy, "Q", policy+"-org").Replace(body)
 	req, _ := http.NewRequestWithContext(ctx, http.MethodPost, to.Nodes[n%len(to.Nodes)].APIURL()+"/v1/"+path, strings.NewReader(body))
 	req.Header.Set("Content-Type", "application/json")
@@ -158,8 +158,8 @@ func TestOutlookMatchesCut(t *testing.T) {
 				file += fmt.Sprintf("  %s-org: {%s}\n", r.name, r.second)
 			}
 		}
-		root := servertest.NewCluster(t, file)
-		c := &outlookClients{eu: newFarRegion(root, "eu", servertest.WithNodes(3)), us: newFarRegion(root, "us")}
+		root := testcluster.NewCluster(t, file)
+		c := &outlookClients{eu: newFarRegion(root, "eu", testcluster.WithNodes(3)), us: newFarRegion(root, "us")}
 		c.http, c.edge = c.eu.HTTPClient(), c.eu.NewEdge()
 		healthy, inCut := make([]float64, len(rows)), make([]float64, len(rows))
 		var traffic sync.WaitGroup

@@ -9,13 +9,13 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/internal/wire"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"google.golang.org/grpc"
 )
 
 // outlooksOf returns the outlooks that the first region of root has reported, by policy.
-func outlooksOf(t *testing.T, root *servertest.Cluster) map[string]*tkcoordv1.PolicyOutlook {
+func outlooksOf(t *testing.T, root *testcluster.Cluster) map[string]*tkcoordv1.PolicyOutlook {
 	t.Helper()
 	res, err := tkcoordv1.NewRegionsClient(root.Conn()).Get(t.Context(), &tkcoordv1.RegionsGetRequest{})
 	if err != nil {
@@ -32,7 +32,7 @@ func outlooksOf(t *testing.T, root *servertest.Cluster) map[string]*tkcoordv1.Po
 func TestOutlookOfOtherRequests(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, `
+		root := testcluster.NewCluster(t, `
 version: 2
 policies:
   slots: {concurrency: {limit: 5}}

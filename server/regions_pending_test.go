@@ -10,7 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // An admittedRequest has the times of the request and of the response since the test began.
@@ -41,7 +41,7 @@ func TestPendingUnitsInRegions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const burst = 2000
-		root := servertest.NewCluster(t, regionPolicies+"  hot: {strategy: gcra, limit: 1000, period: 1s, burst: 2000}\n")
+		root := testcluster.NewCluster(t, regionPolicies+"  hot: {strategy: gcra, limit: 1000, period: 1s, burst: 2000}\n")
 		us, eu := newFarRegion(root, "us"), newFarRegion(root, "eu")
 		edges := []*edge.Edge{newWarmEdge(t, us), newWarmEdge(t, us), newWarmEdge(t, eu), newWarmEdge(t, eu)}
 		var (

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // sendSteadily sends n requests for the key k of the policy p, 100 in a second. It counts those that were admitted, and those
@@ -49,10 +49,10 @@ func TestRegionLeasesAfterAnEdgeIsKilled(t *testing.T) {
 		for depth := 1; depth <= 2; depth++ {
 			t.Run(fmt.Sprint(name, "/depth=", depth), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					root := servertest.NewCluster(t, fmt.Sprintf("version: 2\npolicies: {p: {limit: %d, %s}}", limit, settings))
+					root := testcluster.NewCluster(t, fmt.Sprintf("version: 2\npolicies: {p: {limit: %d, %s}}", limit, settings))
 					region := root
 					for i := range depth {
-						region = region.NewRegion(fmt.Sprint("level", i), servertest.WithRoundTrip(roundTrip))
+						region = region.NewRegion(fmt.Sprint("level", i), testcluster.WithRoundTrip(roundTrip))
 					}
 					time.Sleep(time.Second)
 					killed, survivor, atRoot := region.NewEdge(), region.NewEdge(), root.NewEdge()

@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 var long = flag.Bool("long", false, "run TestWindowStartInARegion with 40,000 users, and TestReplaceAllPolicies with 10,000 policies")
@@ -37,14 +37,14 @@ policies:
   tokens: {limit: 1000, period: 1h, overdraft: true}
 `
 
-func newFarRegion(parent *servertest.Cluster, name string, opts ...servertest.Option) *servertest.Cluster {
-	region := parent.NewRegion(name, append(opts, servertest.WithRoundTrip(farRoundTrip))...)
+func newFarRegion(parent *testcluster.Cluster, name string, opts ...testcluster.Option) *testcluster.Cluster {
+	region := parent.NewRegion(name, append(opts, testcluster.WithRoundTrip(farRoundTrip))...)
 	time.Sleep(time.Second) // The region opens its streams.
 	return region
 }
 
 // newWarmEdge returns an edge that has learned the epochs of its sequence, which takes a round trip.
-func newWarmEdge(t *testing.T, region *servertest.Cluster) *edge.Edge {
+func newWarmEdge(t *testing.T, region *testcluster.Cluster) *edge.Edge {
 	t.Helper()
 	e := region.NewEdge()
 	// The key is new, so that it has no home and the root decides it.
@@ -69,7 +69,7 @@ func timedCheck(t *testing.T, e *edge.Edge, policy, key string, cost int64) (d e
 	return d, time.Since(start)
 }
 
-func escrowOf(region *servertest.Cluster, policy, key string) (e fsm.EscrowState) {
+func escrowOf(region *testcluster.Cluster, policy, key string) (e fsm.EscrowState) {
 	region.Leader().Server().Node().Replica().Query(func(m *fsm.Machine) { e = m.Escrow(policy, key) })
 	return e
 }
@@ -77,7 +77,7 @@ func escrowOf(region *servertest.Cluster, policy, key string) (e fsm.EscrowState
 func TestFirstRequestTakesOneRoundTrip(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		region := newFarRegion(servertest.NewCluster(t, regionPolicies), "eu", servertest.WithNodes(3))
+		region := newFarRegion(testcluster.NewCluster(t, regionPolicies), "eu", testcluster.WithNodes(3))
 		e := newWarmEdge(t, region)
 		for _, policy := range []string{"plain", "hourly", "fair", "tokens"} {
 			for remaining := int64(999); remaining > 996; remaining-- {
@@ -107,7 +107,7 @@ func TestWindowStartInARegion(t *testing.T) {
 		users = 40_000
 	}
 	synctest.Test(t, func(t *testing.T) {
-		region := newFarRegion(servertest.NewCluster(t, regionPolicies), "eu")
+		region := newFarRegion(testcluster.NewCluster(t, regionPolicies), "eu")
 		var edges [4]*edge.Edge
 		for i := range edges {
 			edges[i] = newWarmEdge(t, region)
@@ -146,7 +146,7 @@ func TestWindowStartInARegion(t *testing.T) {
 func TestFloodOfNewKeysInARegion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		region := newFarRegion(servertest.NewCluster(t, regionPolicies), "eu")
+		region := newFarRegion(testcluster.NewCluster(t, regionPolicies), "eu")
 		flooder, victim := newWarmEdge(t, region), newWarmEdge(t, region)
 		var callers sync.WaitGroup
 		for i := range 20 {
@@ -175,7 +175,7 @@ func TestBusyKeyIsDecidedInTheRegion(t *testing.T) {
 	for _, policy := range []string{"busy", "busy-plain"} {
 		t.Run(policy, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				region := newFarRegion(servertest.NewCluster(t, regionPolicies), "eu")
+				region := newFarRegion(testcluster.NewCluster(t, regionPolicies), "eu")
 				edges := []*edge.Edge{newWarmEdge(t, region), newWarmEdge(t, region), newWarmEdge(t, region)}
 				time.Sleep(time.Until(time.Now().Truncate(10 * time.Second).Add(15 * time.Second)))
 				var callers sync.WaitGroup
@@ -208,7 +208,7 @@ func TestBusyKeyIsDecidedInTheRegion(t *testing.T) {
 func TestUserMovesBetweenRegions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, regionPolicies)
+		root := testcluster.NewCluster(t, regionPolicies)
 		us, paris := newFarRegion(root, "us"), newFarRegion(newFarRegion(root, "eu"), "paris")
 		edges := []*edge.Edge{newWarmEdge(t, paris), newWarmEdge(t, us)}
 		for _, policy := range []string{"plain", "hourly", "fair", "tokens"} {
@@ -247,9 +247,9 @@ func TestUserMovesBetweenRegions(t *testing.T) {
 func TestRegionIsCutOff(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, regionPolicies)
+		root := testcluster.NewCluster(t, regionPolicies)
 		us, eu := newFarRegion(root, "us"), newFarRegion(root, "eu")
-		check := func(c *servertest.Cluster, timeout time.Duration, cost int64) (*throttlekitv1.Decision, time.Duration) {
+		check := func(c *testcluster.Cluster, timeout time.Duration, cost int64) (*throttlekitv1.Decision, time.Duration) {
 			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			defer cancel()
 			start := time.Now()
@@ -290,7 +290,7 @@ func TestRegionIsCutOff(t *testing.T) {
 func TestMixedStackInARegion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, regionPolicies)
+		root := testcluster.NewCluster(t, regionPolicies)
 		region := root.NewRegion("eu")
 		region.ApplyPolicies("version: 2\npolicies: {own: {strategy: fixedWindow, limit: 1000, period: 1h}}")
 		client := throttlekitv1.NewRateLimiterClient(region.Conn())

@@ -16,7 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 const reservationPolicies = `
@@ -36,7 +36,7 @@ type reserver struct {
 	keys tkcoordv1.KeysClient
 }
 
-func reserverAt(t *testing.T, n *servertest.Node) reserver {
+func reserverAt(t *testing.T, n *testcluster.Node) reserver {
 	conn := n.Conn()
 	return reserver{t, tkcoordv1.NewChargesClient(conn), tkcoordv1.NewKeysClient(conn)}
 }
@@ -102,7 +102,7 @@ func reserveConcurrently(at []reserver, parts ...*tkcoordv1.ChargePart) []string
 func TestReservations(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, reservationPolicies, servertest.WithNodes(3))
+		c := testcluster.NewCluster(t, reservationPolicies, testcluster.WithNodes(3))
 		var at []reserver
 		for _, n := range c.Nodes {
 			at = append(at, reserverAt(t, n))
@@ -178,7 +178,7 @@ func TestReservations(t *testing.T) {
 func TestReservationsInRegions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, reservationPolicies)
+		root := testcluster.NewCluster(t, reservationPolicies)
 		eu := newFarRegion(root, "eu")
 		paris := newFarRegion(eu, "paris")
 		paris.ApplyPolicies("version: 2\npolicies:\n  own: {strategy: fixedWindow, limit: 100, period: 24h}")
@@ -236,7 +236,7 @@ func TestReservationsInRegions(t *testing.T) {
 func TestDeniedReservationAcrossClusters(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, reservationPolicies)
+		root := testcluster.NewCluster(t, reservationPolicies)
 		eu := newFarRegion(root, "eu")
 		eu.ApplyPolicies(strings.ReplaceAll(reservationPolicies, "\n  ", "\n  own-"))
 		atRoot, at := reserverAt(t, root.Nodes[0]), reserverAt(t, eu.Nodes[0])
@@ -290,7 +290,7 @@ func (r reserver) wantCancellation(id, why string) {
 func TestReservationsAreReconciledAfterAFailover(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, reservationPolicies, servertest.WithNodes(3))
+		c := testcluster.NewCluster(t, reservationPolicies, testcluster.WithNodes(3))
 		leader, key := c.Leader(), strings.Repeat("long", 50)
 		at := reserverAt(t, c.Nodes[(slices.Index(c.Nodes, leader)+1)%3])
 		for _, key := range []string{key, "other", key} {

@@ -23,7 +23,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/edgehttp"
 	"github.com/tkcoord/tkcoord/internal/strategy"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // limitsOfSix has a policy for each strategy. Each allows 6 units at once.
@@ -148,7 +148,7 @@ func TestResponsesAreTrue(t *testing.T) {
 			fmt.Fprintf(&rules, "%s-envoy: {policy: %[1]s-envoy, prepaid: true}, ", name)
 		}
 		file := fmt.Sprintf("version: 2\npolicies:\n%sdomains: {shop: {%s}}\n", &limiters, &rules)
-		cluster := servertest.NewCluster(t, file, servertest.WithNodes(3))
+		cluster := testcluster.NewCluster(t, file, testcluster.WithNodes(3))
 		follower := cluster.Nodes[0]
 		if follower == cluster.Leader() {
 			follower = cluster.Nodes[1]
@@ -274,7 +274,7 @@ func (c *truthClient) checkRetry(cost int64) {
 func TestEnvoyGetsTheLongestWait(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		conn := servertest.NewCluster(t, `version: 2
+		conn := testcluster.NewCluster(t, `version: 2
 policies:
   short: {strategy: slidingWindowLog, limit: 1, period: 10s}
   long: {strategy: slidingWindowLog, limit: 1, period: 1h}

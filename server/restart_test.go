@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -22,10 +22,10 @@ const (
 )
 
 // waysToStop are a graceful shutdown and a crash.
-var waysToStop = map[string]func(*servertest.Node){"stop": (*servertest.Node).Stop, "kill": (*servertest.Node).Kill}
+var waysToStop = map[string]func(*testcluster.Node){"stop": (*testcluster.Node).Stop, "kill": (*testcluster.Node).Kill}
 
 // restartLoneVoter restarts the only node, and moves its wall clock while it is down.
-func (c *clockTest) restartLoneVoter(stop func(*servertest.Node), wallChange time.Duration) {
+func (c *clockTest) restartLoneVoter(stop func(*testcluster.Node), wallChange time.Duration) {
 	stop(c.cluster.Nodes[0])
 	c.wall.Add(int64(wallChange))
 	c.cluster.Nodes[0].Start()
@@ -92,7 +92,7 @@ func TestBrieflyWrongWallClockIsIgnored(t *testing.T) {
 
 func TestLoneVoterWithWrongWallClock(t *testing.T) {
 	runClockTest(t, 1, func(c *clockTest) {
-		kill := (*servertest.Node).Kill
+		kill := (*testcluster.Node).Kill
 		c.admitted(3)
 
 		// A clock that was set back opens no window again.
@@ -154,7 +154,7 @@ func TestLoneVoterKeepsLeasesWithAnyWallClock(t *testing.T) {
 				}
 				admitted := 1
 				isCutOff.Store(true) // The holder's exchanges fail, so the holder answers no recall.
-				c.restartLoneVoter((*servertest.Node).Kill, wallChange)
+				c.restartLoneVoter((*testcluster.Node).Kill, wallChange)
 
 				other := c.cluster.NewEdge().Limiter("leased")
 				for other.Allow(c.Context(), "ann", 100) {

@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // The holder is in a region and never releases its lock. It learns of the revocation although the root's leader fails,
@@ -20,9 +20,9 @@ func TestRevokePermits(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const ttl = 20 * time.Second
-		root := servertest.NewCluster(t, "version: 2\npolicies:\n  deploy: {concurrency: {limit: 1}}\n", servertest.WithNodes(3))
+		root := testcluster.NewCluster(t, "version: 2\npolicies:\n  deploy: {concurrency: {limit: 1}}\n", testcluster.WithNodes(3))
 		region := root.NewRegion("eu")
-		acquire := func(c *servertest.Cluster) *edge.Permit {
+		acquire := func(c *testcluster.Cluster) *edge.Permit {
 			s, err := c.NewEdge().Semaphore("deploy", edge.SemaphoreOptions{TTL: ttl})
 			if err != nil {
 				t.Fatal(err)
@@ -64,7 +64,7 @@ func TestRevokePermits(t *testing.T) {
 func TestUnnamedHolderIsShownAsItsCaller(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, "version: 2\npolicies:\n  deploy: {concurrency: {limit: 1}}\n")
+		c := testcluster.NewCluster(t, "version: 2\npolicies:\n  deploy: {concurrency: {limit: 1}}\n")
 		askHTTP(t, c, c.Nodes[0].APIURL()+"/v1/permits/acquire", `{"policy": "deploy"}`)
 		res, err := tkcoordv1.NewAdminClient(c.Conn()).GetOccupancy(t.Context(), &tkcoordv1.GetOccupancyRequest{Policy: "deploy"})
 		if err != nil || len(res.Queue) != 1 || res.Queue[0].Holder != "anonymous" {
@@ -77,7 +77,7 @@ func TestUnnamedHolderIsShownAsItsCaller(t *testing.T) {
 func TestRevokeSlot(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		conn := servertest.NewCluster(t, "version: 2\npolicies:\n  jobs: {concurrency: {limit: 1, perKey: true}}\n").Conn()
+		conn := testcluster.NewCluster(t, "version: 2\npolicies:\n  jobs: {concurrency: {limit: 1, perKey: true}}\n").Conn()
 		client, admin := throttlekitv1.NewRateLimiterClient(conn), tkcoordv1.NewAdminClient(conn)
 		var ids []string
 		for _, key := range []string{"ann", "bob"} {

@@ -12,7 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 )
@@ -20,7 +20,7 @@ import (
 // A shadowTest has a cluster whose policies can be put into shadow mode. The test runs on virtual time.
 type shadowTest struct {
 	*testing.T
-	cluster *servertest.Cluster
+	cluster *testcluster.Cluster
 	client  throttlekitv1.RateLimiterClient
 	edge    *edge.Edge
 	// limiters has the policies, with SHADOW in place of the value of each key shadow.
@@ -32,7 +32,7 @@ func runShadowTest(t *testing.T, limiters string, test func(*shadowTest)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := &shadowTest{T: t, limiters: limiters}
-		s.cluster = servertest.NewCluster(t, s.file(true))
+		s.cluster = testcluster.NewCluster(t, s.file(true))
 		s.client, s.edge = throttlekitv1.NewRateLimiterClient(s.cluster.Conn()), s.cluster.NewEdge()
 		test(s)
 	})
@@ -102,7 +102,7 @@ func (t *shadowTest) want(request shadowRequest, key string, n, wantDenied, want
 }
 
 // requestsIn returns a request under all of the policies for each API of a cluster that has stacks.
-func (t *shadowTest) requestsIn(c *servertest.Cluster, policies ...string) map[string]shadowRequest {
+func (t *shadowTest) requestsIn(c *testcluster.Cluster, policies ...string) map[string]shadowRequest {
 	client, envoy, e := throttlekitv1.NewRateLimiterClient(c.Conn()), c.EnvoyConn(), c.NewEdge()
 	partsOf := func(key string) (parts []edge.Part) {
 		for _, p := range policies {
@@ -370,7 +370,7 @@ func TestShadowDuringAnOutage(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := &shadowTest{T: t, limiters: shadowKinds}
-		s.cluster = servertest.NewCluster(t, s.file(true), servertest.WithNodes(3))
+		s.cluster = testcluster.NewCluster(t, s.file(true), testcluster.WithNodes(3))
 		s.client, s.edge = throttlekitv1.NewRateLimiterClient(s.cluster.Nodes[0].Conn()), s.cluster.NewEdge()
 		requests := s.otherRequests()
 		delete(requests, "fleet") // It connects to any node.

@@ -17,8 +17,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 // In each pair of policies, team A names the counter of team B.
@@ -34,7 +34,7 @@ domains:
     "login": {policy: a-login, refunds: true}
 `
 
-func withTeamTokens(t *testing.T) servertest.Option {
+func withTeamTokens(t *testing.T) testcluster.Option {
 	file := filepath.Join(t.TempDir(), "callers.yaml")
 	err := os.WriteFile(file, []byte(`
 - {name: nodes, role: node, token: the-token-of-the-nodes}
@@ -47,13 +47,13 @@ func withTeamTokens(t *testing.T) servertest.Option {
 	if err != nil || openErr != nil {
 		t.Fatal(err, openErr)
 	}
-	return servertest.WithServerConfig(func(cfg *server.Config) { cfg.Callers, cfg.Envoy.Insecure = callers, false })
+	return testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Callers, cfg.Envoy.Insecure = callers, false })
 }
 
 func TestSharedCounterNeedsEveryPermission(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, sharedCounterPolicies, servertest.WithNodes(3), withTeamTokens(t))
+		root := testcluster.NewCluster(t, sharedCounterPolicies, testcluster.WithNodes(3), withTeamTokens(t))
 		k, envoy := newKeysAPITest(t, root), followerOf(root).EnvoyConn()
 		time.Sleep(time.Second) // The Envoy listener opens shortly after the node is ready.
 		changes := map[string]func(ctx context.Context, name, key string) error{

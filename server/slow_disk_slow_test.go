@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // If every node is slow only while it leads, the transfers become rare.
@@ -35,7 +35,7 @@ func TestLeadershipDoesNotGoRound(t *testing.T) {
 func TestIdleSlowLeaderTransfers(t *testing.T) {
 	t.Parallel()
 	runWithSlowDisks(t, "five nodes", 5, func(t *testing.T, c *slowCluster) {
-		slow := []*servertest.Node{c.Leader(), c.followers()[0]}
+		slow := []*testcluster.Node{c.Leader(), c.followers()[0]}
 		c.setSync(150*time.Millisecond, slow...)
 		c.Leader().Server().Node().Tick()
 		time.Sleep(15 * time.Second)
@@ -160,7 +160,7 @@ func TestOnlySlowNodeIsSafeToStop(t *testing.T) {
 	})
 }
 
-func (c *slowCluster) setFree(bytes int64, nodes ...*servertest.Node) {
+func (c *slowCluster) setFree(bytes int64, nodes ...*testcluster.Node) {
 	for _, n := range nodes {
 		c.disks[n.Name].free.Store(bytes)
 	}

@@ -17,8 +17,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/health"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
@@ -28,7 +28,7 @@ var slowSyncs = []time.Duration{400 * time.Millisecond, 1500 * time.Millisecond,
 // A slowCluster is a cluster whose disks a test can slow down. As on a real disk, an append takes one sync, and any
 // other write takes two.
 type slowCluster struct {
-	*servertest.Cluster
+	*testcluster.Cluster
 	t     *testing.T
 	disks map[string]*slowDisk // by the node's name
 }
@@ -47,8 +47,8 @@ func runWithSlowDisks(t *testing.T, name string, nodes int, test func(*testing.T
 		t.Parallel()
 		synctest.Test(t, func(t *testing.T) {
 			c := &slowCluster{t: t, disks: map[string]*slowDisk{}}
-			c.Cluster = servertest.NewCluster(t, "version: 2\npolicies: {strict: {limit: 1000000, period: day, leasing: never}}",
-				servertest.WithNodes(nodes), servertest.WithServerConfig(c.installDisk))
+			c.Cluster = testcluster.NewCluster(t, "version: 2\npolicies: {strict: {limit: 1000000, period: day, leasing: never}}",
+				testcluster.WithNodes(nodes), testcluster.WithServerConfig(c.installDisk))
 			time.Sleep(2 * time.Second)
 			defer func() {
 				c.setSync(0, c.Nodes...)
@@ -82,22 +82,22 @@ func (c *slowCluster) installDisk(cfg *server.Config) {
 	}
 }
 
-func (c *slowCluster) setSync(d time.Duration, nodes ...*servertest.Node) {
+func (c *slowCluster) setSync(d time.Duration, nodes ...*testcluster.Node) {
 	for _, n := range nodes {
 		c.disks[n.Name].sync.Store(int64(d))
 	}
 }
 
-func (c *slowCluster) followers() []*servertest.Node {
+func (c *slowCluster) followers() []*testcluster.Node {
 	leader := c.Leader()
-	return slices.DeleteFunc(slices.Clone(c.Nodes), func(n *servertest.Node) bool { return n == leader })
+	return slices.DeleteFunc(slices.Clone(c.Nodes), func(n *testcluster.Node) bool { return n == leader })
 }
 
 func (c *slowCluster) term() uint64 { return c.Leader().Server().Node().Status().Term }
 
 // startLoad sends four checks a second to each of the nodes, until stop is called. stop returns when the last check was sent that
 // failed or took longer than 50 ms, counted from the call of startLoad.
-func (c *slowCluster) startLoad(nodes ...*servertest.Node) (stop func() time.Duration) {
+func (c *slowCluster) startLoad(nodes ...*testcluster.Node) (stop func() time.Duration) {
 	ctx, cancel := context.WithCancel(c.t.Context())
 	var callers sync.WaitGroup
 	begin, lastBad := time.Now(), make([]time.Duration, len(nodes))
@@ -124,7 +124,7 @@ func (c *slowCluster) startLoad(nodes ...*servertest.Node) (stop func() time.Dur
 
 // loadFor is like startLoad for all running nodes, and stops after d.
 func (c *slowCluster) loadFor(d time.Duration) time.Duration {
-	stop := c.startLoad(slices.DeleteFunc(slices.Clone(c.Nodes), func(n *servertest.Node) bool { return n.Server() == nil })...)
+	stop := c.startLoad(slices.DeleteFunc(slices.Clone(c.Nodes), func(n *testcluster.Node) bool { return n.Server() == nil })...)
 	time.Sleep(d)
 	return stop()
 }
@@ -137,7 +137,7 @@ func (c *slowCluster) transfer(to string) error {
 }
 
 // wantSlow checks that exactly the given nodes report a slow disk, and that the status of every node names them.
-func (c *slowCluster) wantSlow(when string, slow ...*servertest.Node) {
+func (c *slowCluster) wantSlow(when string, slow ...*testcluster.Node) {
 	c.t.Helper()
 	for _, n := range c.Nodes {
 		s, err := tkcoordv1.NewAdminClient(n.Conn()).Status(c.t.Context(), &tkcoordv1.StatusRequest{})
@@ -145,7 +145,7 @@ func (c *slowCluster) wantSlow(when string, slow ...*servertest.Node) {
 			c.t.Fatalf("%s: %s has the conditions %v, %v", when, n.Name, s.GetConditions(), err)
 		}
 		for _, m := range s.Members {
-			if m.SlowDisk != slices.ContainsFunc(slow, func(n *servertest.Node) bool { return n.Name == m.NodeId }) {
+			if m.SlowDisk != slices.ContainsFunc(slow, func(n *testcluster.Node) bool { return n.Name == m.NodeId }) {
 				c.t.Errorf("%s: %s describes the member %v", when, n.Name, m)
 			}
 		}

@@ -39,9 +39,9 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/preauth"
 	"github.com/tkcoord/tkcoord/internal/testing/catest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/admission"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 const strangersPolicies = "version: 2\npolicies: {api: {limit: 1000000, period: 1h}}"
@@ -79,7 +79,7 @@ func openCallers(t *testing.T) *access.Callers {
 // A strangersTest is a cluster whose first node has all listeners. Strangers and callers have the same address.
 type strangersTest struct {
 	*testing.T
-	cluster *servertest.Cluster
+	cluster *testcluster.Cluster
 	// config is that of the first node, and listeners has the addresses of its listeners.
 	config    server.Config
 	listeners []string
@@ -105,7 +105,7 @@ func newStrangersTest(t *testing.T, mode string, nodes int) *strangersTest {
 			test.config, test.listeners = *cfg, listeners
 		}
 	}
-	test.cluster = servertest.NewCluster(t, strangersPolicies, servertest.WithNodes(nodes), servertest.WithServerConfig(configure))
+	test.cluster = testcluster.NewCluster(t, strangersPolicies, testcluster.WithNodes(nodes), testcluster.WithServerConfig(configure))
 	time.Sleep(time.Second) // The Envoy listener opens shortly after the node is ready.
 	return test
 }
@@ -264,8 +264,8 @@ func TestCertificateWithoutRoleIsAStranger(t *testing.T) {
 func TestSlowBodies(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		small := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = 1 << 20 })
-		test := &strangersTest{T: t, cluster: servertest.NewCluster(t, strangersPolicies, small)}
+		small := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = 1 << 20 })
+		test := &strangersTest{T: t, cluster: testcluster.NewCluster(t, strangersPolicies, small)}
 		node := test.cluster.Nodes[0]
 		for method, conn := range map[string]*grpc.ClientConn{
 			throttlekitv1.RateLimiter_Check_FullMethodName: node.Conn(), envoyv1.ShouldRateLimit: node.EnvoyConn(),
@@ -305,8 +305,8 @@ func TestRequestsOfOpenStreamsTakeMemory(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const memory, size, calls = 4 << 20, 200 << 10, 40
-		small := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = memory })
-		test := &strangersTest{T: t, cluster: servertest.NewCluster(t, strangersPolicies, small)}
+		small := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = memory })
+		test := &strangersTest{T: t, cluster: testcluster.NewCluster(t, strangersPolicies, small)}
 		conn := test.cluster.Conn()
 		var refused atomic.Int64
 		for i := range calls {

@@ -7,7 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 const calendarPolicies = `
@@ -24,7 +24,7 @@ func TestTokenStacksAcrossMidnight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		midnight := time.Date(2000, 1, 1, 23, 0, 0, 0, time.UTC)
 		time.Sleep(time.Until(midnight) - 30*time.Second)
-		root := servertest.NewCluster(t, calendarPolicies)
+		root := testcluster.NewCluster(t, calendarPolicies)
 		region := root.NewRegion("eu")
 		edges := []*edge.Edge{root.NewEdge(), region.NewEdge()}
 		client := throttlekitv1.NewRateLimiterClient(region.Conn())

@@ -10,13 +10,13 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 func TestStalledUploadDoesNotBlockTheNext(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		uploads := tkcoordv1.NewUploadClient(servertest.NewCluster(t, healthPolicies).Conn())
+		uploads := tkcoordv1.NewUploadClient(testcluster.NewCluster(t, healthPolicies).Conn())
 		begin := func(first *tkcoordv1.CallInChunksRequest) tkcoordv1.Upload_CallInChunksClient {
 			stream, err := uploads.CallInChunks(t.Context())
 			if err != nil {

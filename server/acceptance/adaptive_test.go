@@ -12,8 +12,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 const adaptivePolicy = "version: 2\npolicies: {db: {concurrency: {limit: 512, adaptive: {}}}}"
@@ -68,7 +68,7 @@ func (b *backend) measure(d time.Duration) (slowdown, busy float64) {
 // A gate calls serve if the concurrency limit admits a request.
 type gate func(ctx context.Context, serve func())
 
-func guardGates(t *testing.T, c *servertest.Cluster, n int, opts edge.GuardOptions) (all []gate) {
+func guardGates(t *testing.T, c *testcluster.Cluster, n int, opts edge.GuardOptions) (all []gate) {
 	for range n {
 		guard, err := c.NewEdge().Guard("db", opts)
 		if err != nil {
@@ -84,7 +84,7 @@ func guardGates(t *testing.T, c *servertest.Cluster, n int, opts edge.GuardOptio
 	return all
 }
 
-func admitGate(c *servertest.Cluster) gate {
+func admitGate(c *testcluster.Cluster) gate {
 	stub := throttlekitv1.NewRateLimiterClient(c.Conn())
 	return func(ctx context.Context, serve func()) {
 		if res, _ := stub.Admit(ctx, &throttlekitv1.AdmitRequest{Policy: "db", Key: "k"}); res.GetDecision().GetAllowed() {
@@ -115,22 +115,24 @@ func overload(t *testing.T, b *backend, gates []gate) (stop func()) {
 // With default options, an adaptive limit keeps an overloaded backend busy and fast, however its
 // requests are admitted, and also when the backend's capacity changes or the leader fails.
 func TestAdaptiveLimitProtectsItsBackend(t *testing.T) {
-	ways := map[string]func(*testing.T, *servertest.Cluster) []gate{
-		"Admit": func(_ *testing.T, c *servertest.Cluster) []gate { return []gate{admitGate(c)} },
-		"guards that wait": func(t *testing.T, c *servertest.Cluster) []gate {
+	ways := map[string]func(*testing.T, *testcluster.Cluster) []gate{
+		"Admit": func(_ *testing.T, c *testcluster.Cluster) []gate { return []gate{admitGate(c)} },
+		"guards that wait": func(t *testing.T, c *testcluster.Cluster) []gate {
 			return guardGates(t, c, 20, edge.GuardOptions{MaxWaiting: 2, MaxWait: time.Second})
 		},
-		"a region": func(t *testing.T, c *servertest.Cluster) []gate {
-			region := c.NewRegion("eu", servertest.WithRoundTrip(80*time.Millisecond))
+		"a region": func(t *testing.T, c *testcluster.Cluster) []gate {
+			region := c.NewRegion("eu", testcluster.WithRoundTrip(80*time.Millisecond))
 			return append(guardGates(t, c, 2, edge.GuardOptions{}), guardGates(t, region, 8, edge.GuardOptions{})...)
 		},
 	}
 	for _, n := range []int{1, 20, 200} {
-		ways[fmt.Sprint(n, " edges")] = func(t *testing.T, c *servertest.Cluster) []gate { return guardGates(t, c, n, edge.GuardOptions{}) }
+		ways[fmt.Sprint(n, " edges")] = func(t *testing.T, c *testcluster.Cluster) []gate {
+			return guardGates(t, c, n, edge.GuardOptions{})
+		}
 	}
 	for name, newGates := range ways {
 		t.Run(name, func(t *testing.T) {
-			runOnCluster(t, adaptivePolicy, func(t *testing.T, c *servertest.Cluster) {
+			runOnCluster(t, adaptivePolicy, func(t *testing.T, c *testcluster.Cluster) {
 				b := &backend{workers: 20, service: 400 * time.Millisecond}
 				gates := newGates(t, c)
 				defer overload(t, b, gates)()

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // Requests that take turns among three nodes get exactly their limit through each API. This is the
@@ -16,7 +16,7 @@ func TestEveryAPIEnforcesALimit(t *testing.T) {
 		"checks": "strategy: fixedWindow, limit: 5, period: 24h",
 		"debits": "strategy: fixedWindow, limit: 5, period: 24h, overdraft: true",
 	})
-	runOnCluster(t, policies, func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, policies, func(t *testing.T, c *testcluster.Cluster) {
 		for i, a := range append(allAPIs, forwardAuth) {
 			policy, key := "checks", string(rune('a'+i))
 			if a.debits {

@@ -18,13 +18,13 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // runOnCluster runs test in parallel with other tests, on virtual time, with three nodes.
-func runOnCluster(t *testing.T, policies string, test func(*testing.T, *servertest.Cluster)) {
+func runOnCluster(t *testing.T, policies string, test func(*testing.T, *testcluster.Cluster)) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) { test(t, servertest.NewCluster(t, policies, servertest.WithNodes(3))) })
+	synctest.Test(t, func(t *testing.T) { test(t, testcluster.NewCluster(t, policies, testcluster.WithNodes(3))) })
 }
 
 // A client makes requests through one edge or at one node. The responses of every API are converted to
@@ -35,7 +35,7 @@ type client func(ctx context.Context, policy, key string, cost int64) (edge.Deci
 type api struct {
 	name string
 	// newClient returns the client with the given index, which is a new edge or a connection to a node.
-	newClient func(c *servertest.Cluster, index int) client
+	newClient func(c *testcluster.Cluster, index int) client
 	// atNodes is true if clients connect to nodes, so that three clients are as good as any number.
 	atNodes bool
 	// debits is true if the API needs a token budget.
@@ -53,9 +53,9 @@ const outerPolicy = "outer"
 const envoyDomain = "shop"
 
 var (
-	sdk = api{name: "SDK", newClient: func(c *servertest.Cluster, _ int) client { return limiterClient(c.NewEdge()) }}
+	sdk = api{name: "SDK", newClient: func(c *testcluster.Cluster, _ int) client { return limiterClient(c.NewEdge()) }}
 
-	sdkStack = api{name: "SDK stack", newClient: func(c *servertest.Cluster, _ int) client {
+	sdkStack = api{name: "SDK stack", newClient: func(c *testcluster.Cluster, _ int) client {
 		e := c.NewEdge()
 		return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
 			d, err := edge.CheckAll(ctx,
@@ -64,20 +64,20 @@ var (
 		}
 	}}
 
-	sdkMeter = api{name: "SDK meter", debits: true, newClient: func(c *servertest.Cluster, _ int) client {
+	sdkMeter = api{name: "SDK meter", debits: true, newClient: func(c *testcluster.Cluster, _ int) client {
 		e := c.NewEdge()
 		return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
 			return e.Meter(policy).Debit(ctx, key, cost)
 		}
 	}}
 
-	contractCheck = api{name: "Check", atNodes: true, newClient: func(c *servertest.Cluster, i int) client { return checkClient(c, i) }}
+	contractCheck = api{name: "Check", atNodes: true, newClient: func(c *testcluster.Cluster, i int) client { return checkClient(c, i) }}
 
-	contractStack = api{name: "Check stack", atNodes: true, newClient: func(c *servertest.Cluster, i int) client {
+	contractStack = api{name: "Check stack", atNodes: true, newClient: func(c *testcluster.Cluster, i int) client {
 		return checkClient(c, i, &throttlekitv1.Part{Policy: outerPolicy, Key: "all"})
 	}}
 
-	contractDebit = api{name: "Debit", atNodes: true, debits: true, newClient: func(c *servertest.Cluster, i int) client {
+	contractDebit = api{name: "Debit", atNodes: true, debits: true, newClient: func(c *testcluster.Cluster, i int) client {
 		stub := throttlekitv1.NewRateLimiterClient(c.Nodes[i].Conn())
 		return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
 			res, err := stub.Debit(ctx, &throttlekitv1.DebitRequest{Policy: policy, Key: key, Tokens: cost})
@@ -87,7 +87,7 @@ var (
 
 	envoyRLS = api{name: "RLS", atNodes: true, newClient: envoyClient}
 
-	httpCheck = api{name: "HTTP", atNodes: true, newClient: func(c *servertest.Cluster, i int) client {
+	httpCheck = api{name: "HTTP", atNodes: true, newClient: func(c *testcluster.Cluster, i int) client {
 		web, url := c.HTTPClient(), c.Nodes[i].APIURL()+"/v1/check"
 		return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
 			return postJSON(ctx, web, url, fmt.Sprintf(`{"policy": %q, "key": %q, "cost": %d}`, policy, key, cost))
@@ -96,7 +96,7 @@ var (
 
 	forwardAuth = api{name: "forward authentication", atNodes: true, newClient: proxyClient}
 
-	grpcCharge = api{name: "Charge", atNodes: true, newClient: func(c *servertest.Cluster, i int) client {
+	grpcCharge = api{name: "Charge", atNodes: true, newClient: func(c *testcluster.Cluster, i int) client {
 		return chargeClient(c, i, false)
 	}}
 
@@ -104,14 +104,14 @@ var (
 )
 
 // newClients returns n clients, or one for each node if the API is served by nodes.
-func (a api) newClients(c *servertest.Cluster, n int) []client {
+func (a api) newClients(c *testcluster.Cluster, n int) []client {
 	if a.atNodes {
 		n = len(c.Nodes)
 	}
-	var regions []*servertest.Cluster
+	var regions []*testcluster.Cluster
 	if a.inRegions {
 		for _, name := range []string{"us", "eu", "ap"} {
-			regions = append(regions, c.NewRegion(name, servertest.WithRoundTrip(150*time.Millisecond)))
+			regions = append(regions, c.NewRegion(name, testcluster.WithRoundTrip(150*time.Millisecond)))
 		}
 	}
 	clients := make([]client, n)
@@ -131,7 +131,7 @@ func limiterClient(e *edge.Edge) client {
 	}
 }
 
-func checkClient(c *servertest.Cluster, node int, also ...*throttlekitv1.Part) client {
+func checkClient(c *testcluster.Cluster, node int, also ...*throttlekitv1.Part) client {
 	stub := throttlekitv1.NewRateLimiterClient(c.Nodes[node].Conn())
 	return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
 		res, err := stub.Check(ctx, &throttlekitv1.CheckRequest{Policy: policy, Key: key, Cost: cost, Also: also})
@@ -146,7 +146,7 @@ func convertDecision(d *throttlekitv1.Decision) edge.Decision {
 	}
 }
 
-func chargeClient(c *servertest.Cluster, node int, strict bool) client {
+func chargeClient(c *testcluster.Cluster, node int, strict bool) client {
 	stub := tkcoordv1.NewChargesClient(c.Nodes[node].Conn())
 	return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
 		part := &tkcoordv1.ChargePart{Policy: policy, Key: key, Cost: cost}
@@ -183,7 +183,7 @@ func postJSON(ctx context.Context, web *http.Client, url, body string) (edge.Dec
 }
 
 // proxyClient asks a node as a reverse proxy does. Its decisions have no retry time.
-func proxyClient(c *servertest.Cluster, node int) client {
+func proxyClient(c *testcluster.Cluster, node int) client {
 	web := c.HTTPClient()
 	return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
 		url := fmt.Sprintf("%s/v1/auth/%s/key=%s,cost=%d", c.Nodes[node].APIURL(), policy, key, cost)
@@ -205,7 +205,7 @@ func proxyClient(c *servertest.Cluster, node int) client {
 	}
 }
 
-func envoyClient(c *servertest.Cluster, node int) client {
+func envoyClient(c *testcluster.Cluster, node int) client {
 	conn := c.Nodes[node].EnvoyConn()
 	return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
 		req := &envoyv1.RateLimitRequest{

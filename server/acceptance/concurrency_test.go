@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // A change of a key's concurrency limit reaches the guards and semaphores of the root and of a
@@ -23,7 +23,7 @@ policies:
 `
 	const soon = 300 * time.Millisecond
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, policies)
+		root := testcluster.NewCluster(t, policies)
 		keys, ctx := root.NewEdge().Keys(), t.Context()
 		must := func(err error) {
 			t.Helper()

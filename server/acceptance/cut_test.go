@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/testing/docpage"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // A configuration is a typical way to limit users, with the traffic of those users. Each user sends two requests a minute.
@@ -100,7 +100,7 @@ type site struct {
 	url string
 }
 
-func newSite(t *testing.T, region *servertest.Cluster) site {
+func newSite(t *testing.T, region *testcluster.Cluster) site {
 	web := region.HTTPClient()
 	web.Transport.(*http.Transport).MaxIdleConnsPerHost = 64
 	return site{t, web, region.Nodes[0].APIURL() + "/v1/"}
@@ -300,7 +300,7 @@ func TestConfigurationsInACut(t *testing.T) {
 	for name, spec := range specs {
 		file += fmt.Sprintf("  %s: {%s}\n", name, spec)
 	}
-	runOnNode(t, file, func(t *testing.T, root *servertest.Cluster) {
+	runOnNode(t, file, func(t *testing.T, root *testcluster.Cluster) {
 		region := newFarRegion(root, "eu")
 		near, far := newSite(t, region), newSite(t, newFarRegion(root, "us"))
 		var trials sync.WaitGroup

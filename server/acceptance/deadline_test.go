@@ -12,7 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // envoyTimeout is the default timeout of Envoy's rate limit filter.
@@ -27,10 +27,10 @@ func within(t *testing.T, timeout time.Duration) context.Context {
 
 func TestRootChargesNothingForCallersWhoCannotWait(t *testing.T) {
 	policies := policyFile(map[string]string{"api": "strategy: fixedWindow, limit: 10, period: 1h"})
-	runOnNode(t, policies, func(t *testing.T, root *servertest.Cluster) {
+	runOnNode(t, policies, func(t *testing.T, root *testcluster.Cluster) {
 		eu, atRoot := newFarRegion(root, "eu"), root.NewEdge().Limiter("api")
 		for _, site := range []struct {
-			region        *servertest.Cluster
+			region        *testcluster.Cluster
 			short, enough time.Duration
 		}{
 			{eu, envoyTimeout, 250 * time.Millisecond},
@@ -52,7 +52,7 @@ func TestRootChargesNothingForCallersWhoCannotWait(t *testing.T) {
 
 func TestShortDeadlineInARegion(t *testing.T) {
 	const policies = "version: 2\npolicies: {api: {strategy: fixedWindow, limit: 10, period: 1h}, slots: {concurrency: {limit: 1}}}"
-	runOnNode(t, policies, func(t *testing.T, root *servertest.Cluster) {
+	runOnNode(t, policies, func(t *testing.T, root *testcluster.Cluster) {
 		region := newFarRegion(root, "eu")
 		conn := region.Conn()
 		for _, incurred := range []bool{false, true} {
@@ -98,7 +98,7 @@ func TestBusyKeyWithShortDeadlinesBecomesLocal(t *testing.T) {
 		"fair":   "limit: 100000, period: 1m, fairShare: true",
 	} {
 		t.Run(name, func(t *testing.T) {
-			runOnNode(t, policyFile(map[string]string{"api": spec}), func(t *testing.T, root *servertest.Cluster) {
+			runOnNode(t, policyFile(map[string]string{"api": spec}), func(t *testing.T, root *testcluster.Cluster) {
 				region := newFarRegion(root, "eu")
 				for _, a := range []api{envoyRLS, sdk, sdkStack, sdkMeter} {
 					check := a.newClient(region, 0)
@@ -121,7 +121,7 @@ func TestBusyKeyWithShortDeadlinesBecomesLocal(t *testing.T) {
 
 // A proxy that fails open admits each request that gets an error, so a user must get none while the halves are renewed.
 func TestFloodWithShortDeadlinesGetsNoErrorsAtHome(t *testing.T) {
-	runInRegion(t, 1, func(t *testing.T, _, region *servertest.Cluster) {
+	runInRegion(t, 1, func(t *testing.T, _, region *testcluster.Cluster) {
 		for _, a := range []api{envoyRLS, sdk, grpcCharge} {
 			check := a.newClient(region, 0)
 			sleepUntilMultiple(time.Minute)
@@ -146,7 +146,7 @@ func TestFloodWithShortDeadlinesGetsNoErrorsAtHome(t *testing.T) {
 
 // The stack needs the root for its other part, but the home knows that the user has too little left.
 func TestHomeDeniesStackThatCannotWait(t *testing.T) {
-	runInRegion(t, 1, func(t *testing.T, _, region *servertest.Cluster) {
+	runInRegion(t, 1, func(t *testing.T, _, region *testcluster.Cluster) {
 		for _, a := range []api{sdkStack, contractStack} {
 			check := a.newClient(region, 0)
 			new(experience).use(t, []client{sdk.newClient(region, 0)}, "month", a.name, time.Second, 4*time.Second, 1)
@@ -160,7 +160,7 @@ func TestHomeDeniesStackThatCannotWait(t *testing.T) {
 // Keeping a key at the root is of no use to requests that cannot get there.
 func TestShortDeadlinesBringAKeyHomeAtOnce(t *testing.T) {
 	policies := policyFile(map[string]string{"api": "strategy: gcra, limit: 40, period: 24h"})
-	runOnNode(t, policies, func(t *testing.T, root *servertest.Cluster) {
+	runOnNode(t, policies, func(t *testing.T, root *testcluster.Cluster) {
 		eu, us := newFarRegion(root, "eu"), newFarRegion(root, "us")
 		for _, a := range []api{envoyRLS, sdk} {
 			inEU, inUS, atRoot := a.newClient(eu, 0), a.newClient(us, 0), a.newClient(root, 0)

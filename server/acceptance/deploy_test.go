@@ -10,7 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 const (
@@ -26,7 +26,7 @@ type fleet struct {
 }
 
 // newFleet starts n processes, which are spread over the given clusters.
-func newFleet(n int, clusters []*servertest.Cluster, newClient func(*edge.Edge) client) (f fleet) {
+func newFleet(n int, clusters []*testcluster.Cluster, newClient func(*edge.Edge) client) (f fleet) {
 	for i := range n {
 		e := clusters[i%len(clusters)].NewEdge()
 		f.edges, f.clients = append(f.edges, e), append(f.clients, newClient(e))
@@ -50,7 +50,7 @@ func countLocal(responses []response) (n int) {
 	return n
 }
 
-func keyStatus(t *testing.T, c *servertest.Cluster) edge.KeyStatus {
+func keyStatus(t *testing.T, c *testcluster.Cluster) edge.KeyStatus {
 	t.Helper()
 	s, err := c.NewEdge().Keys().Get(t.Context(), "p", "k")
 	if err != nil {
@@ -72,7 +72,7 @@ func wantLimitAfter(t *testing.T, responses []response, n int) {
 }
 
 // wantFullLimitAfterReset resets the key, and checks that all of its limit remains.
-func wantFullLimitAfterReset(t *testing.T, c *servertest.Cluster, limit int64) {
+func wantFullLimitAfterReset(t *testing.T, c *testcluster.Cluster, limit int64) {
 	t.Helper()
 	if err := c.NewEdge().Keys().Reset(t.Context(), "p", "k"); err != nil {
 		t.Fatal(err)
@@ -106,10 +106,10 @@ func TestDeployCostsOnePercent(t *testing.T) {
 		{"regions", monthlyQuota, 6, 2, 1, limiterClient},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			runOnCluster(t, policyFile(map[string]string{"p": tt.spec}), func(t *testing.T, c *servertest.Cluster) {
-				clusters := []*servertest.Cluster{c}
+			runOnCluster(t, policyFile(map[string]string{"p": tt.spec}), func(t *testing.T, c *testcluster.Cluster) {
+				clusters := []*testcluster.Cluster{c}
 				for _, name := range []string{"us", "eu"}[:tt.regions] {
-					clusters = append(clusters, c.NewRegion(name, servertest.WithRoundTrip(20*time.Millisecond)))
+					clusters = append(clusters, c.NewRegion(name, testcluster.WithRoundTrip(20*time.Millisecond)))
 				}
 				run := func(f fleet, n int) []response {
 					return send(t, f.clients, "p", roundRobin(n, tt.cost, time.Duration(n)*2*time.Millisecond)(nil))
@@ -143,7 +143,7 @@ func TestDeployCostsOnePercent(t *testing.T) {
 // its limit. The lost credits count as used once their leases have ended, and a reset gives them back.
 func TestKilledNodesCostOnePercent(t *testing.T) {
 	const limit = 10_000
-	runOnCluster(t, policyFile(map[string]string{"p": monthlyQuota}), func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, policyFile(map[string]string{"p": monthlyQuota}), func(t *testing.T, c *testcluster.Cluster) {
 		run := func(n int) []response {
 			return send(t, httpCheck.newClients(c, 3), "p", roundRobin(n, 1, time.Duration(n)*time.Millisecond)(nil))
 		}
@@ -174,8 +174,8 @@ func TestKilledNodesCostOnePercent(t *testing.T) {
 // The successors of killed edges admit everything but the lost credits at once. While those take up the 1 %, requests are
 // strict checks, which few lease requests accompany, and TryAllow still gets a credit at a time.
 func TestSuccessorsOfKilledEdges(t *testing.T) {
-	runOnCluster(t, policyFile(map[string]string{"p": monthlyQuota}), func(t *testing.T, c *servertest.Cluster) {
-		clusters, admitted := []*servertest.Cluster{c}, 0
+	runOnCluster(t, policyFile(map[string]string{"p": monthlyQuota}), func(t *testing.T, c *testcluster.Cluster) {
+		clusters, admitted := []*testcluster.Cluster{c}, 0
 		for range 3 {
 			f := newFleet(4, clusters, limiterClient)
 			admitted += countAdmitted(send(t, f.clients, "p", roundRobin(1000, 1, time.Second)(nil)))
@@ -219,8 +219,8 @@ func TestEdgesShareTheUnreportedCredits(t *testing.T) {
 	for name, newClient := range map[string]func(*edge.Edge) client{"Check": limiterClient, "TryAllow": tryAllow} {
 		t.Run(name, func(t *testing.T) {
 			runOnCluster(t, policyFile(map[string]string{"p": "strategy: fixedWindow, limit: 100000, period: 1h"}),
-				func(t *testing.T, c *servertest.Cluster) {
-					f := newFleet(edges, []*servertest.Cluster{c}, newClient)
+				func(t *testing.T, c *testcluster.Cluster) {
+					f := newFleet(edges, []*testcluster.Cluster{c}, newClient)
 					for n := 1; n <= edges; n++ {
 						send(t, f.clients[:n], "p", roundRobin(100*n, 1, time.Second)(nil))
 						if s := keyStatus(t, c); s.Leased > limit/100 {
@@ -244,7 +244,7 @@ func TestEdgesShareTheUnreportedCredits(t *testing.T) {
 // An edge is cut off for longer than its session, and a reset gives back its credits meanwhile. When the edge returns, it can
 // neither spend those credits nor return them.
 func TestEdgeReturnsAfterItsSession(t *testing.T) {
-	runOnCluster(t, policyFile(map[string]string{"p": monthlyQuota}), func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, policyFile(map[string]string{"p": monthlyQuota}), func(t *testing.T, c *testcluster.Cluster) {
 		clients := []client{limiterClient(c.NewEdge())}
 		send(t, clients, "p", roundRobin(1000, 1, time.Second)(nil))
 		if s := keyStatus(t, c); s.Leased == 0 {
@@ -266,7 +266,7 @@ func TestEdgeReturnsAfterItsSession(t *testing.T) {
 // An explicit batch is exempt from the bound. Without one, an edge does not ask for a lease that the bound rules out.
 func TestLeasesOfSmallLongLimits(t *testing.T) {
 	specs := map[string]string{"window": "limit: 399, period: month", "gcra": "strategy: gcra, limit: 399, period: 720h"}
-	runOnCluster(t, policyFile(specs), func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, policyFile(specs), func(t *testing.T, c *testcluster.Cluster) {
 		for policy := range specs {
 			plain, batched := c.NewEdge(), c.NewEdge()
 			send(t, []client{limiterClient(plain)}, policy, roundRobin(50, 1, time.Second)(nil))

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 const (
@@ -189,7 +189,7 @@ func TestFairSharesThroughEdges(t *testing.T) {
 	windows := ifLong(20, 2)
 	for _, s := range fairScenes() {
 		t.Run(s.name, func(t *testing.T) {
-			runOnCluster(t, s.policyFile(s.weights), func(t *testing.T, c *servertest.Cluster) {
+			runOnCluster(t, s.policyFile(s.weights), func(t *testing.T, c *testcluster.Cluster) {
 				clients, sums := make([][]client, len(fairPaths())), make([]map[string]int64, len(fairPaths()))
 				for i, path := range fairPaths() {
 					clients[i], sums[i] = path.api.newClients(c, path.count)[:path.count], map[string]int64{}

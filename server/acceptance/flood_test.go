@@ -15,23 +15,23 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // runWithSlowCommits is like runOnCluster for the policies in specs, but requests arrive while others are being committed.
-func runWithSlowCommits(t *testing.T, specs map[string]string, test func(*testing.T, *servertest.Cluster), opts ...servertest.Option) {
+func runWithSlowCommits(t *testing.T, specs map[string]string, test func(*testing.T, *testcluster.Cluster), opts ...testcluster.Option) {
 	t.Parallel()
-	opts = append(opts, servertest.WithNodes(3), servertest.WithNodeRoundTrip(2*time.Millisecond))
-	synctest.Test(t, func(t *testing.T) { test(t, servertest.NewCluster(t, policyFile(specs), opts...)) })
+	opts = append(opts, testcluster.WithNodes(3), testcluster.WithNodeRoundTrip(2*time.Millisecond))
+	synctest.Test(t, func(t *testing.T) { test(t, testcluster.NewCluster(t, policyFile(specs), opts...)) })
 }
 
 // raftLogs has the Raft log of each node, by the node's name.
 type raftLogs map[string]raft.LogStore
 
-// capture is an argument for servertest.WithServerConfig that adds the node's log to logs.
+// capture is an argument for testcluster.WithServerConfig that adds the node's log to logs.
 func (logs raftLogs) capture(cfg *server.Config) {
 	name, open := cfg.Node.ID, cfg.Node.OpenDisk
 	cfg.Node.OpenDisk = func(c store.Config) (store.Disk, error) {
@@ -42,7 +42,7 @@ func (logs raftLogs) capture(cfg *server.Config) {
 }
 
 // countCommands returns the number of commands of all kinds that the leader has applied after the given index.
-func (logs raftLogs) countCommands(t *testing.T, c *servertest.Cluster, after int) (n int) {
+func (logs raftLogs) countCommands(t *testing.T, c *testcluster.Cluster, after int) (n int) {
 	log := logs[c.Leader().Name]
 	for index := logEntries(c); index > after; index-- {
 		var entry raft.Log
@@ -62,7 +62,7 @@ func (logs raftLogs) countCommands(t *testing.T, c *servertest.Cluster, after in
 }
 
 // countedInLog returns what the cluster's log has counted under the policy p.
-func countedInLog(c *servertest.Cluster) (n fsm.Counters) {
+func countedInLog(c *testcluster.Cluster) (n fsm.Counters) {
 	c.Leader().Server().Node().Replica().Query(func(m *fsm.Machine) {
 		_, policies := m.Policies()
 		for i := range policies {
@@ -101,7 +101,7 @@ func TestFloodStaysOutOfTheLog(t *testing.T) {
 			period := max(100*time.Millisecond, 10*time.Second/time.Duration(tt.limit))
 			burst := int(time.Duration(tt.limit) * period / time.Second)
 			spec := fmt.Sprintf("strategy: %s, limit: %d, period: %dms", tt.strategy, burst, period.Milliseconds())
-			runWithSlowCommits(t, map[string]string{"p": spec}, func(t *testing.T, c *servertest.Cluster) {
+			runWithSlowCommits(t, map[string]string{"p": spec}, func(t *testing.T, c *testcluster.Cluster) {
 				clients := tt.newClients(c, 6)
 				send(t, clients, outerPolicy, roundRobin(len(clients), 1, time.Second)(nil)) // The clients connect.
 				entries := logEntries(c)
@@ -130,7 +130,7 @@ func TestFloodOfLeasedKey(t *testing.T) {
 	t.Parallel()
 	const limit = 1000 // limit is the rate per second, and also the burst.
 	specs := map[string]string{"p": fmt.Sprintf("strategy: gcra, limit: %d, period: 1s", limit)}
-	test := func(t *testing.T, c *servertest.Cluster, logs raftLogs, clients []client, flood int) {
+	test := func(t *testing.T, c *testcluster.Cluster, logs raftLogs, clients []client, flood int) {
 		random := testenv.Rand(0)
 		run := func(rate int) (admitted, commands int) {
 			first := logEntries(c)
@@ -158,8 +158,8 @@ func TestFloodOfLeasedKey(t *testing.T) {
 		for _, flood := range ifLong([]int{2000, 8000}, []int{2000}) {
 			t.Run(fmt.Sprintf("%s, %d a second", api.name, flood), func(t *testing.T) {
 				logs := make(raftLogs)
-				runWithSlowCommits(t, specs, func(t *testing.T, c *servertest.Cluster) { test(t, c, logs, api.newClients(c, 6), flood) },
-					servertest.WithServerConfig(logs.capture))
+				runWithSlowCommits(t, specs, func(t *testing.T, c *testcluster.Cluster) { test(t, c, logs, api.newClients(c, 6), flood) },
+					testcluster.WithServerConfig(logs.capture))
 			})
 		}
 	}
@@ -168,7 +168,7 @@ func TestFloodOfLeasedKey(t *testing.T) {
 // The log still decides the requests of a flooded key if only the log knows their result, or if their denial has an effect.
 func TestFloodedKeyStillNeedsTheLog(t *testing.T) {
 	specs := map[string]string{"p": "strategy: gcra, limit: 10, period: 1h", "login": "limit: 1, period: 1h, blockFor: 2h"}
-	runWithSlowCommits(t, specs, func(t *testing.T, c *servertest.Cluster) {
+	runWithSlowCommits(t, specs, func(t *testing.T, c *testcluster.Cluster) {
 		leader := c.Leader()
 		stub := throttlekitv1.NewRateLimiterClient(leader.Conn())
 		want := func(what string, reason edge.Reason, req *throttlekitv1.CheckRequest) {
@@ -199,8 +199,8 @@ func TestFloodedKeyStillNeedsTheLog(t *testing.T) {
 // what the log has charged (G3).
 func TestFloodWithLostResponses(t *testing.T) {
 	specs := map[string]string{"p": "strategy: gcra, limit: 200, period: 1s, burst: 2"}
-	runWithSlowCommits(t, specs, func(t *testing.T, c *servertest.Cluster) {
-		region := c.NewRegion("eu", servertest.WithRoundTrip(100*time.Millisecond))
+	runWithSlowCommits(t, specs, func(t *testing.T, c *testcluster.Cluster) {
+		region := c.NewRegion("eu", testcluster.WithRoundTrip(100*time.Millisecond))
 		clients := []client{limiterClient(c.NewEdge()), limiterClient(region.NewEdge()), limiterClient(region.NewEdge())}
 		send(t, clients, outerPolicy, roundRobin(len(clients), 1, time.Second)(nil))
 		responses := make(chan []response)
@@ -222,8 +222,8 @@ func TestFloodWithLostResponses(t *testing.T) {
 // During a flood, a check of another key at the same follower waits for about one entry besides its own.
 func TestFloodDoesNotDelayOtherKeys(t *testing.T) {
 	specs := map[string]string{"p": "strategy: gcra, limit: 100, period: 100ms"}
-	runWithSlowCommits(t, specs, func(t *testing.T, c *servertest.Cluster) {
-		follower := slices.IndexFunc(c.Nodes, func(n *servertest.Node) bool { return n != c.Leader() })
+	runWithSlowCommits(t, specs, func(t *testing.T, c *testcluster.Cluster) {
+		follower := slices.IndexFunc(c.Nodes, func(n *testcluster.Node) bool { return n != c.Leader() })
 		flooder, other := checkClient(c, follower), checkClient(c, follower)
 		meanLatency := func() time.Duration {
 			time.Sleep(100 * time.Millisecond)

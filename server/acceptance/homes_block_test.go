@@ -9,13 +9,14 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // The attempts come much faster than a cached denial expires.
 func TestCutOffHomeBlocksAnAttacker(t *testing.T) {
-	runOnNode(t, policyFile(map[string]string{"api": "limit: 40, period: 1m, blockFor: 1h"}), func(t *testing.T, root *servertest.Cluster) {
-		eu := root.NewRegion("eu", servertest.WithNodes(3), servertest.WithRoundTrip(rootRoundTrip))
+	policies := policyFile(map[string]string{"api": "limit: 40, period: 1m, blockFor: 1h"})
+	runOnNode(t, policies, func(t *testing.T, root *testcluster.Cluster) {
+		eu := root.NewRegion("eu", testcluster.WithNodes(3), testcluster.WithRoundTrip(rootRoundTrip))
 		apis := []api{sdk, sdkMeter, contractCheck, httpCheck, grpcCharge}
 		var users sync.WaitGroup
 		for i, a := range apis {

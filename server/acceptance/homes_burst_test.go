@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 var burstPolicies = policyFile(map[string]string{
@@ -62,7 +62,7 @@ func withEnvoyTimeout(t *testing.T, check client) []client {
 }
 
 func TestKeyGoesHomeAfterABurst(t *testing.T) {
-	runOnNode(t, burstPolicies, func(t *testing.T, root *servertest.Cluster) {
+	runOnNode(t, burstPolicies, func(t *testing.T, root *testcluster.Cluster) {
 		eu, keys := newFarRegion(root, "eu"), root.NewEdge().Keys()
 		customers := []*customer{
 			{t, "month", "sdk", sdk.newClients(eu, 2)},
@@ -103,7 +103,7 @@ func TestKeyGoesHomeAfterABurst(t *testing.T) {
 }
 
 func TestQuietKeyKeepsCreditsThatItNeeds(t *testing.T) {
-	runOnNode(t, burstPolicies, func(t *testing.T, root *servertest.Cluster) {
+	runOnNode(t, burstPolicies, func(t *testing.T, root *testcluster.Cluster) {
 		eu, us, keys := newFarRegion(root, "eu"), newFarRegion(root, "us"), root.NewEdge().Keys()
 		var all sync.WaitGroup
 		for _, policy := range []string{"month", "minute"} {
@@ -120,7 +120,7 @@ func TestQuietKeyKeepsCreditsThatItNeeds(t *testing.T) {
 				}
 			})
 		}
-		for _, region := range []*servertest.Cluster{eu, us} {
+		for _, region := range []*testcluster.Cluster{eu, us} {
 			c := customer{t, "leasing", "shared", contractCheck.newClients(region, 1)}
 			all.Go(func() {
 				c.send(4, 30*time.Second)

@@ -16,9 +16,9 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/server/service"
 )
 
@@ -36,11 +36,11 @@ var homePolicies = map[string]string{
 var homeAPIs = []api{sdk, contractCheck, httpCheck, forwardAuth, envoyRLS}
 
 // runInRegion runs test on virtual time, with a root and a distant region that has the given number of nodes.
-func runInRegion(t *testing.T, nodes int, test func(t *testing.T, root, region *servertest.Cluster)) {
+func runInRegion(t *testing.T, nodes int, test func(t *testing.T, root, region *testcluster.Cluster)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, policyFile(homePolicies))
-		region := root.NewRegion("eu", servertest.WithNodes(nodes), servertest.WithRoundTrip(rootRoundTrip))
+		root := testcluster.NewCluster(t, policyFile(homePolicies))
+		region := root.NewRegion("eu", testcluster.WithNodes(nodes), testcluster.WithRoundTrip(rootRoundTrip))
 		time.Sleep(time.Second) // The region opens its streams.
 		test(t, root, region)
 	})
@@ -88,7 +88,7 @@ func (e *experience) use(t *testing.T, clients []client, policy, key string, int
 }
 
 // useEveryAPI runs one user for each policy and each API, and returns the experience under each policy.
-func useEveryAPI(t *testing.T, region *servertest.Cluster, perMinute int, duration time.Duration) map[string]*experience {
+func useEveryAPI(t *testing.T, region *testcluster.Cluster, perMinute int, duration time.Duration) map[string]*experience {
 	var users sync.WaitGroup
 	all, random := make(map[string]*experience), testenv.Rand(1)
 	for _, a := range homeAPIs {
@@ -106,7 +106,7 @@ func useEveryAPI(t *testing.T, region *servertest.Cluster, perMinute int, durati
 }
 
 func TestSlowUsersAreDecidedAtHome(t *testing.T) {
-	runInRegion(t, ifLong(3, 1), func(t *testing.T, root, region *servertest.Cluster) {
+	runInRegion(t, ifLong(3, 1), func(t *testing.T, root, region *testcluster.Cluster) {
 		for policy, e := range useEveryAPI(t, region, 5, ifLong(time.Hour, 25*time.Minute)) {
 			t.Logf("%s: %.2f %% of %d requests have waited for the root", policy, e.waitedPercent(), e.sent)
 			if e.admitted != e.sent || e.waitedPercent() > 2 {
@@ -123,7 +123,7 @@ func TestSlowUsersAreDecidedAtHome(t *testing.T) {
 }
 
 func TestUsersNearTheirLimitAreMostlyDecidedAtHome(t *testing.T) {
-	runInRegion(t, 3, func(t *testing.T, _, region *servertest.Cluster) {
+	runInRegion(t, 3, func(t *testing.T, _, region *testcluster.Cluster) {
 		for policy, e := range useEveryAPI(t, region, 90, ifLong(20*time.Minute, 4*time.Minute)) {
 			t.Logf("%s: %.2f %% of %d requests have waited for the root", policy, e.waitedPercent(), e.sent)
 			if e.admitted != e.sent || e.waitedPercent() > 8 {
@@ -135,7 +135,7 @@ func TestUsersNearTheirLimitAreMostlyDecidedAtHome(t *testing.T) {
 
 // Random arrivals at 90 a minute reach the limit now and then. A sliding log is always close to it, so its halves are small.
 func TestUsersWithRandomArrivalsAreMostlyDecidedAtHome(t *testing.T) {
-	runInRegion(t, 1, func(t *testing.T, _, region *servertest.Cluster) {
+	runInRegion(t, 1, func(t *testing.T, _, region *testcluster.Cluster) {
 		var users sync.WaitGroup
 		all, clients := map[string]*experience{"window": {}, "gcra": {}, "log": {}}, contractCheck.newClients(region, 1)
 		for policy, e := range all {
@@ -155,7 +155,7 @@ func TestUsersWithRandomArrivalsAreMostlyDecidedAtHome(t *testing.T) {
 
 // Some requests of such a key are always on their way to the root when the key is delegated.
 func TestFrequentKeySettlesAtHome(t *testing.T) {
-	runInRegion(t, 3, func(t *testing.T, root, region *servertest.Cluster) {
+	runInRegion(t, 3, func(t *testing.T, root, region *testcluster.Cluster) {
 		for _, a := range homeAPIs {
 			var first, later, cutOff experience
 			clients, key := a.newClients(region, 3), fmt.Sprintf("user-%x", a.name)
@@ -178,7 +178,7 @@ func TestFrequentKeySettlesAtHome(t *testing.T) {
 
 // The request that exceeds the home's half is admitted from the root's, which does not know the home's usage.
 func TestRemainingCountsDownAtHome(t *testing.T) {
-	runInRegion(t, 3, func(t *testing.T, _, region *servertest.Cluster) {
+	runInRegion(t, 3, func(t *testing.T, _, region *testcluster.Cluster) {
 		for _, a := range homeAPIs {
 			clients := a.newClients(region, 3)
 			sleepUntilMultiple(time.Minute)
@@ -196,7 +196,7 @@ func TestRemainingCountsDownAtHome(t *testing.T) {
 
 // The root stores the response, so it must learn the home's usage before it decides.
 func TestRemainingCountsDownWithIdempotencyKeys(t *testing.T) {
-	runInRegion(t, 3, func(t *testing.T, _, region *servertest.Cluster) {
+	runInRegion(t, 3, func(t *testing.T, _, region *testcluster.Cluster) {
 		stub := tkcoordv1.NewChargesClient(region.Conn())
 		req := &tkcoordv1.ChargeRequest{Parts: []*tkcoordv1.ChargePart{{Policy: "window", Key: "k", Cost: 1}}}
 		sleepUntilMultiple(time.Minute)
@@ -214,9 +214,9 @@ func TestRemainingCountsDownWithIdempotencyKeys(t *testing.T) {
 
 // Until a home has noticed a cut, it forwards the requests beyond its half, and they time out.
 func TestFailingOpenAdmitsNothingBeyondTheHalf(t *testing.T) {
-	runOnNode(t, policyFile(homePolicies), func(t *testing.T, root *servertest.Cluster) {
-		failOpen := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Fail = service.FailOpen })
-		region := root.NewRegion("eu", servertest.WithRoundTrip(rootRoundTrip), failOpen)
+	runOnNode(t, policyFile(homePolicies), func(t *testing.T, root *testcluster.Cluster) {
+		failOpen := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Fail = service.FailOpen })
+		region := root.NewRegion("eu", testcluster.WithRoundTrip(rootRoundTrip), failOpen)
 		check := contractCheck.newClient(region, 0)
 		sleepUntilMultiple(time.Minute)
 		new(experience).use(t, []client{check}, "window", "k", time.Second, 2*time.Second, 1)
@@ -240,7 +240,7 @@ func TestFailingOpenAdmitsNothingBeyondTheHalf(t *testing.T) {
 }
 
 func TestDeeperRegionIsServedByItsParentWithoutTheRoot(t *testing.T) {
-	runInRegion(t, 1, func(t *testing.T, root, region *servertest.Cluster) {
+	runInRegion(t, 1, func(t *testing.T, root, region *testcluster.Cluster) {
 		city := region.NewRegion("paris")
 		useEveryAPI(t, city, 30, 10*time.Second)
 		root.Partition()
@@ -253,7 +253,7 @@ func TestDeeperRegionIsServedByItsParentWithoutTheRoot(t *testing.T) {
 }
 
 func TestKeyLeavesItsHomeForCredits(t *testing.T) {
-	runInRegion(t, 1, func(t *testing.T, _, region *servertest.Cluster) {
+	runInRegion(t, 1, func(t *testing.T, _, region *testcluster.Cluster) {
 		e := region.NewEdge()
 		for _, key := range []string{"tried", "busy"} {
 			new(experience).use(t, []client{limiterClient(e)}, "month", key, time.Second, 4*time.Second, 1)
@@ -273,7 +273,7 @@ func TestKeyLeavesItsHomeForCredits(t *testing.T) {
 
 // With Envoy's default timeout, no request can wait for the root. The last unit of the limit cannot be divided.
 func TestUserWithShortDeadlinesIsDecidedAtHome(t *testing.T) {
-	runInRegion(t, 1, func(t *testing.T, _, region *servertest.Cluster) {
+	runInRegion(t, 1, func(t *testing.T, _, region *testcluster.Cluster) {
 		for _, a := range []api{envoyRLS, sdk} {
 			check := a.newClient(region, 0)
 			sleepUntilMultiple(time.Minute)

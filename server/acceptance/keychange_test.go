@@ -14,8 +14,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/server/service"
 )
 
@@ -127,7 +127,7 @@ var keyPolicies = policyFile(map[string]string{
 // No time passes between a change and the next request at a node, so no cached denial has expired, and
 // the followers would not have heard of the change by themselves.
 func TestKeyChangeEndsCachedDenials(t *testing.T) {
-	runOnCluster(t, keyPolicies, func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, keyPolicies, func(t *testing.T, c *testcluster.Cluster) {
 		keys := c.NewEdge().Keys()
 		for _, a := range allAPIs {
 			clients, policy, delay := a.newClients(c, 3), "small", noticeDelay
@@ -174,7 +174,7 @@ var leasedKeySteps = []keyStep{
 }
 
 func TestKeyChangeReachesLeases(t *testing.T) {
-	runOnCluster(t, keyPolicies, func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, keyPolicies, func(t *testing.T, c *testcluster.Cluster) {
 		keys, edges, nodes := c.NewEdge().Keys(), sdk.newClients(c, 3), contractCheck.newClients(c, 3)
 		for _, step := range leasedKeySteps {
 			if spendUntilLeased(t, edges, "hot", step.name, 300) == 0 {
@@ -188,7 +188,7 @@ func TestKeyChangeReachesLeases(t *testing.T) {
 }
 
 func TestLeasedDecisionsShowTheKeysLimit(t *testing.T) {
-	runOnCluster(t, keyPolicies, func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, keyPolicies, func(t *testing.T, c *testcluster.Cluster) {
 		keys, edges := c.NewEdge().Keys(), sdk.newClients(c, 1)
 		for _, step := range []struct {
 			key              string
@@ -219,8 +219,8 @@ func TestKeyChangeReachesRegions(t *testing.T) {
 	const roundTrip = 40 * time.Millisecond
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, keyPolicies)
-		region := root.NewRegion("eu", servertest.WithNodes(3), servertest.WithRoundTrip(roundTrip))
+		root := testcluster.NewCluster(t, keyPolicies)
+		region := root.NewRegion("eu", testcluster.WithNodes(3), testcluster.WithRoundTrip(roundTrip))
 		allow := &tkcoordv1.RegionsChangeRequest{Change: "add", Region: "eu", MayChangeKeys: new(true)}
 		_, err := tkcoordv1.NewRegionsClient(root.Leader().Conn()).Change(t.Context(), allow)
 		must(t, err)
@@ -244,7 +244,7 @@ func TestKeyChangeReachesRegions(t *testing.T) {
 
 // A node that is down must not make every change wait for the end of its cached denials.
 func TestKeyChangeWhileANodeIsDown(t *testing.T) {
-	runOnCluster(t, keyPolicies, func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, keyPolicies, func(t *testing.T, c *testcluster.Cluster) {
 		var clients []client
 		killed := false
 		for i, n := range c.Nodes {
@@ -270,8 +270,8 @@ func TestKeyChangeWhileANodeIsDown(t *testing.T) {
 func TestFailOpenKeepsBlocks(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		failOpen := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Fail = service.FailOpen })
-		c := servertest.NewCluster(t, keyPolicies, servertest.WithNodes(3), failOpen)
+		failOpen := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Fail = service.FailOpen })
+		c := testcluster.NewCluster(t, keyPolicies, testcluster.WithNodes(3), failOpen)
 		cfg := c.EdgeConfig()
 		cfg.Fail = edge.FailOpen
 		e, err := edge.Open(t.Context(), cfg)
@@ -303,7 +303,7 @@ func TestFailOpenKeepsBlocks(t *testing.T) {
 func TestKeyNoticesAreBounded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, keyPolicies)
+		c := testcluster.NewCluster(t, keyPolicies)
 		stream, err := tkcoordv1.NewEdgeClient(c.Conn()).Watch(t.Context(), &tkcoordv1.WatchRequest{EdgeId: "watcher"})
 		must(t, err)
 		if m, err := stream.Recv(); !m.GetKeyNoticesMissed() {
@@ -328,7 +328,7 @@ func TestKeyNoticesAreBounded(t *testing.T) {
 }
 
 func TestMonitorShowsThePolicysLimitAndBlocks(t *testing.T) {
-	runOnNode(t, keyPolicies, func(t *testing.T, c *servertest.Cluster) {
+	runOnNode(t, keyPolicies, func(t *testing.T, c *testcluster.Cluster) {
 		e := c.NewEdge()
 		must(t, e.Keys().Set(t.Context(), "small", "ann", edge.KeyRecord{Limit: 500}))
 		must(t, block(t.Context(), e.Keys(), "small", "bob"))

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 // A scene is traffic that lies within one window of a limit.
@@ -195,7 +195,7 @@ func playScenes(t *testing.T, a api, scenes []scene, clientCounts []int) {
 	}
 	for seed := range testenv.Seeds(ifLong(2, 1)) {
 		t.Run(fmt.Sprint(a.name, ", seed ", seed), func(t *testing.T) {
-			runOnCluster(t, policyFile(specs), func(t *testing.T, c *servertest.Cluster) {
+			runOnCluster(t, policyFile(specs), func(t *testing.T, c *testcluster.Cluster) {
 				clients := a.newClients(c, clientCounts[len(clientCounts)-1])
 				if time.Now().Second() >= 10 {
 					sleepUntilMultiple(time.Minute)
@@ -271,7 +271,7 @@ func TestRemainingCountsDown(t *testing.T) {
 		"daily":   "limit: 100, period: day",
 		"monthly": "limit: 100, period: month",
 	}
-	runOnCluster(t, policyFile(specs), func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, policyFile(specs), func(t *testing.T, c *testcluster.Cluster) {
 		for _, a := range []api{sdk, contractCheck, envoyRLS} {
 			clients := a.newClients(c, 30)
 			for policy, days := range map[string]int{"daily": 1, "monthly": 31} {
@@ -303,7 +303,7 @@ func TestWindowBoundaries(t *testing.T) {
 		t.Run(a.name, func(t *testing.T) {
 			// A request near a boundary may be counted in either window, so the limit has some slack.
 			specs := map[string]string{"brief": a.spec(perWindow+10, time.Second)}
-			runOnCluster(t, policyFile(specs), func(t *testing.T, c *servertest.Cluster) {
+			runOnCluster(t, policyFile(specs), func(t *testing.T, c *testcluster.Cluster) {
 				requests := roundRobin(windows*perWindow, 1, time.Duration(windows)*time.Second)(nil)
 				for _, r := range send(t, a.newClients(c, 3), "brief", requests) {
 					if !r.Allowed {
@@ -323,7 +323,7 @@ func TestMoreVisitorsThanMaxKeys(t *testing.T) {
 		"brief":  "strategy: fixedWindow, limit: 3, period: 1h",
 		"smooth": "strategy: gcra, limit: 3, period: 1h",
 	}
-	runOnCluster(t, policyFile(specs), func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, policyFile(specs), func(t *testing.T, c *testcluster.Cluster) {
 		cfg := c.EdgeConfig()
 		cfg.MaxKeys = ifLong(cfg.MaxKeys, 64)
 		e, err := edge.Open(t.Context(), cfg)

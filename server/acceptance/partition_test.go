@@ -9,15 +9,15 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // farRoundTrip is the round-trip time between a distant region and its parent.
 const farRoundTrip = 150 * time.Millisecond
 
 // newFarRegion returns a distant region that has opened its streams, and has pinged its parent.
-func newFarRegion(parent *servertest.Cluster, name string) *servertest.Cluster {
-	region := parent.NewRegion(name, servertest.WithRoundTrip(farRoundTrip))
+func newFarRegion(parent *testcluster.Cluster, name string) *testcluster.Cluster {
+	region := parent.NewRegion(name, testcluster.WithRoundTrip(farRoundTrip))
 	time.Sleep(3 * time.Second)
 	return region
 }
@@ -40,7 +40,7 @@ func sendHome(t *testing.T, e *edge.Edge, key string) {
 
 // A region that is cut off refuses the keys that are not at home there, and serves the others meanwhile.
 func TestRefusalOfACutOffRegionIsFinal(t *testing.T) {
-	runOnNode(t, partitionPolicies, func(t *testing.T, root *servertest.Cluster) {
+	runOnNode(t, partitionPolicies, func(t *testing.T, root *testcluster.Cluster) {
 		ctx, e := t.Context(), newFarRegion(root, "eu").NewEdge()
 		l := e.Limiter("api")
 		sendHome(t, e, "other")
@@ -79,7 +79,7 @@ func TestRefusalOfACutOffRegionIsFinal(t *testing.T) {
 }
 
 func TestFlushSkipsTheKeysThatACutOffRegionRefuses(t *testing.T) {
-	runOnNode(t, partitionPolicies, func(t *testing.T, root *servertest.Cluster) {
+	runOnNode(t, partitionPolicies, func(t *testing.T, root *testcluster.Cluster) {
 		region := newFarRegion(root, "eu")
 		cfg := region.EdgeConfig()
 		cfg.Fail = edge.FailOpen
@@ -111,7 +111,7 @@ func TestFlushSkipsTheKeysThatACutOffRegionRefuses(t *testing.T) {
 
 // The partition begins while the root's response to a debit is on its way, and while a caller waits for a lock.
 func TestCutOffRegionKeepsWhatTheRootHasSeen(t *testing.T) {
-	runOnNode(t, partitionPolicies, func(t *testing.T, root *servertest.Cluster) {
+	runOnNode(t, partitionPolicies, func(t *testing.T, root *testcluster.Cluster) {
 		ctx, cfg := t.Context(), newFarRegion(root, "eu").EdgeConfig()
 		cfg.Fail, cfg.UnavailableAfter = edge.FailOpen, time.Minute
 		e, err := edge.Open(ctx, cfg)

@@ -12,18 +12,18 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // endOfJanuary is the end of the first month on virtual time.
 var endOfJanuary = time.Date(2000, 2, 1, 0, 0, 0, 0, time.UTC)
 
 // runBeforeEndOfMonth is like runOnCluster, and starts the cluster a minute before endOfJanuary.
-func runBeforeEndOfMonth(t *testing.T, spec string, test func(*testing.T, *servertest.Cluster)) {
+func runBeforeEndOfMonth(t *testing.T, spec string, test func(*testing.T, *testcluster.Cluster)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		time.Sleep(time.Until(endOfJanuary) - time.Minute)
-		test(t, servertest.NewCluster(t, policyFile(map[string]string{"month": spec}), servertest.WithNodes(3)))
+		test(t, testcluster.NewCluster(t, policyFile(map[string]string{"month": spec}), testcluster.WithNodes(3)))
 	})
 }
 
@@ -57,7 +57,7 @@ func expectBill(t *testing.T, keys *edge.Keys, want map[string]int64) {
 }
 
 func TestPreviousPeriodOfLeasedKeysIsExact(t *testing.T) {
-	runBeforeEndOfMonth(t, "limit: 10000000, period: month", func(t *testing.T, c *servertest.Cluster) {
+	runBeforeEndOfMonth(t, "limit: 10000000, period: month", func(t *testing.T, c *testcluster.Cluster) {
 		edges, nodes, keys := sdk.newClients(c, 4), envoyRLS.newClients(c, 3), c.NewEdge().Keys()
 		time.Sleep(time.Until(endOfJanuary) - 3*time.Second)
 		var users sync.WaitGroup
@@ -80,7 +80,7 @@ func TestPreviousPeriodOfLeasedKeysIsExact(t *testing.T) {
 
 // An edge with an explicit batch keeps its credits while it is idle, and asks for none of the next window.
 func TestIdleEdgeCompletesThePreviousPeriod(t *testing.T) {
-	runBeforeEndOfMonth(t, "limit: 10000000, period: month", func(t *testing.T, c *servertest.Cluster) {
+	runBeforeEndOfMonth(t, "limit: 10000000, period: month", func(t *testing.T, c *testcluster.Cluster) {
 		e := c.NewEdge()
 		must(t, e.Limiter("month").SetBatch(edge.Batch{Size: 100}))
 		admit(t, []client{limiterClient(e)}, "ann", 7, time.Second)
@@ -92,15 +92,15 @@ func TestIdleEdgeCompletesThePreviousPeriod(t *testing.T) {
 func TestPreviousPeriodOfDelegatedKeysIsExact(t *testing.T) {
 	for _, isCut := range []bool{false, true} {
 		t.Run(fmt.Sprint("cut=", isCut), func(t *testing.T) {
-			runBeforeEndOfMonth(t, "limit: 1000, period: month", func(t *testing.T, root *servertest.Cluster) {
+			runBeforeEndOfMonth(t, "limit: 1000, period: month", func(t *testing.T, root *testcluster.Cluster) {
 				testPreviousPeriodAtHome(t, root, isCut)
 			})
 		})
 	}
 }
 
-func testPreviousPeriodAtHome(t *testing.T, root *servertest.Cluster, isCut bool) {
-	region := root.NewRegion("eu", servertest.WithRoundTrip(rootRoundTrip))
+func testPreviousPeriodAtHome(t *testing.T, root *testcluster.Cluster, isCut bool) {
+	region := root.NewRegion("eu", testcluster.WithRoundTrip(rootRoundTrip))
 	home, abroad := contractCheck.newClients(region, 1), contractCheck.newClients(root, 3)
 	rootKeys, homeKeys := root.NewEdge().Keys(), region.NewEdge().Keys()
 	want := map[string]int64{"idle": 2, "stops": 20, "continues": 20, "travels": 20}
@@ -145,7 +145,7 @@ func subscribe(t *testing.T, keys *edge.Keys, key, plan, payment string) error {
 }
 
 func TestOnePaymentBuysOneQuota(t *testing.T) {
-	runBeforeEndOfMonth(t, subscriptionPolicy, func(t *testing.T, c *servertest.Cluster) {
+	runBeforeEndOfMonth(t, subscriptionPolicy, func(t *testing.T, c *testcluster.Cluster) {
 		keys, clients := c.NewEdge().Keys(), []client(nil)
 		for _, a := range homeAPIs {
 			clients = append(clients, a.newClients(c, 2)...)
@@ -168,8 +168,8 @@ func TestOnePaymentBuysOneQuota(t *testing.T) {
 }
 
 func TestRestartOfABusyKeyCountsEachRequestOnce(t *testing.T) {
-	runBeforeEndOfMonth(t, subscriptionPolicy, func(t *testing.T, c *servertest.Cluster) {
-		keys, region := c.NewEdge().Keys(), c.NewRegion("eu", servertest.WithRoundTrip(20*time.Millisecond))
+	runBeforeEndOfMonth(t, subscriptionPolicy, func(t *testing.T, c *testcluster.Cluster) {
+		keys, region := c.NewEdge().Keys(), c.NewRegion("eu", testcluster.WithRoundTrip(20*time.Millisecond))
 		must(t, keys.Set(t.Context(), "month", "ann", edge.KeyRecord{Plan: "large"}))
 		var users sync.WaitGroup
 		for _, edges := range [][]client{sdk.newClients(c, 2), sdk.newClients(region, 2)} {
@@ -190,8 +190,8 @@ func TestRestartOfABusyKeyCountsEachRequestOnce(t *testing.T) {
 }
 
 func TestRestartNeedsTheHome(t *testing.T) {
-	runBeforeEndOfMonth(t, subscriptionPolicy, func(t *testing.T, root *servertest.Cluster) {
-		region := root.NewRegion("eu", servertest.WithRoundTrip(rootRoundTrip))
+	runBeforeEndOfMonth(t, subscriptionPolicy, func(t *testing.T, root *testcluster.Cluster) {
+		region := root.NewRegion("eu", testcluster.WithRoundTrip(rootRoundTrip))
 		home, keys := contractCheck.newClients(region, 1), root.NewEdge().Keys()
 		admit(t, home, "ann", 20, 200*time.Millisecond)
 		region.Partition()

@@ -26,8 +26,8 @@ import (
 	"github.com/tkcoord/tkcoord/edge/edgegrpc"
 	"github.com/tkcoord/tkcoord/edge/edgehttp"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server/decide"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 var planPolicies = policyFile(map[string]string{
@@ -77,9 +77,9 @@ func planClients(e *edge.Edge, stub throttlekitv1.RateLimiterClient, plan string
 }
 
 func TestRequestsNamePlans(t *testing.T) {
-	runOnCluster(t, planPolicies, func(t *testing.T, root *servertest.Cluster) {
+	runOnCluster(t, planPolicies, func(t *testing.T, root *testcluster.Cluster) {
 		region := root.NewRegion("eu")
-		for place, c := range map[string]*servertest.Cluster{"root": root, "region": region} {
+		for place, c := range map[string]*testcluster.Cluster{"root": root, "region": region} {
 			node := c.Nodes[0]
 			if node == c.Leader() {
 				node = c.Nodes[len(c.Nodes)-1]
@@ -125,8 +125,8 @@ func TestRequestsNamePlans(t *testing.T) {
 }
 
 func TestPlansDoNotUseLeases(t *testing.T) {
-	runOnNode(t, planPolicies, func(t *testing.T, root *servertest.Cluster) {
-		for key, c := range map[string]*servertest.Cluster{"root": root, "region": root.NewRegion("eu")} {
+	runOnNode(t, planPolicies, func(t *testing.T, root *testcluster.Cluster) {
+		for key, c := range map[string]*testcluster.Cluster{"root": root, "region": root.NewRegion("eu")} {
 			e, stub := c.NewEdge(), throttlekitv1.NewRateLimiterClient(c.Conn())
 			spendUntilLeased(t, []client{limiterClient(e), checkClient(c, 0)}, "hot", key, 200)
 			for name, check := range planClients(e, stub, "trial", false) {
@@ -142,7 +142,7 @@ func TestPlansDoNotUseLeases(t *testing.T) {
 }
 
 func TestMiddlewareNamesPlansAndReportsBlocks(t *testing.T) {
-	runOnNode(t, planPolicies, func(t *testing.T, c *servertest.Cluster) {
+	runOnNode(t, planPolicies, func(t *testing.T, c *testcluster.Cluster) {
 		e := c.NewEdge()
 		httpOptions := edgehttp.DefaultAdmitOptions()
 		httpOptions.Key = func(*http.Request) string { return "ann" }
@@ -198,7 +198,7 @@ func TestMiddlewareNamesPlansAndReportsBlocks(t *testing.T) {
 
 // The limit in an Envoy descriptor travels from any node to the owner, and can raise the key's limit.
 func TestNodesCarryRequestedLimits(t *testing.T) {
-	runOnCluster(t, planPolicies, func(t *testing.T, root *servertest.Cluster) {
+	runOnCluster(t, planPolicies, func(t *testing.T, root *testcluster.Cluster) {
 		for i, n := range append(root.NewRegion("eu").Nodes, root.Nodes...) {
 			isAllowed := func(cost, limit int64) bool {
 				part := fsm.Part{Policy: "tiered", Key: strconv.Itoa(i), Cost: cost, Incurred: cost == 0}
@@ -231,9 +231,9 @@ func TestLimitOfZero(t *testing.T) {
 		"pattern":   `limit: 1000, leasing: {batch: 10}, patterns: {"*": {limit: 0}}` + plans,
 		"gcra":      `strategy: gcra, limit: 1000, leasing: {batch: 10}, patterns: {"*": {limit: 0}}` + plans,
 	}
-	runOnCluster(t, policyFile(specs), func(t *testing.T, root *servertest.Cluster) {
+	runOnCluster(t, policyFile(specs), func(t *testing.T, root *testcluster.Cluster) {
 		keys := root.NewEdge().Keys()
-		for place, c := range map[string]*servertest.Cluster{"root": root, "region": root.NewRegion("eu")} {
+		for place, c := range map[string]*testcluster.Cluster{"root": root, "region": root.NewRegion("eu")} {
 			var clients []client
 			for _, a := range allAPIs {
 				clients = append(clients, a.newClient(c, 0))
@@ -274,9 +274,9 @@ func TestPatternsOfLongKeys(t *testing.T) {
 		specs[fmt.Sprint("windows", i)] = fmt.Sprintf(
 			"limit: 999, period: 1d, windows: {w: {limit: 300, period: 2d}}, patterns: {%q: {windows: {w: {limit: 2}}}}", pattern)
 	}
-	runOnCluster(t, policyFile(specs), func(t *testing.T, root *servertest.Cluster) {
+	runOnCluster(t, policyFile(specs), func(t *testing.T, root *testcluster.Cluster) {
 		operations := root.NewEdge().Keys()
-		for place, c := range map[string]*servertest.Cluster{"root": root, "region": root.NewRegion("eu")} {
+		for place, c := range map[string]*testcluster.Cluster{"root": root, "region": root.NewRegion("eu")} {
 			var clients []client
 			for _, a := range allAPIs {
 				clients = append(clients, a.newClient(c, 0))
@@ -312,7 +312,7 @@ func TestPatternsOfLongKeys(t *testing.T) {
 
 // An end user who picks the shortened form of another key as a name can neither use nor reset the other key's count.
 func TestShortenedFormIsAnotherKey(t *testing.T) {
-	runOnCluster(t, policyFile(map[string]string{"login": "limit: 5, period: 1d"}), func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, policyFile(map[string]string{"login": "limit: 5, period: 1d"}), func(t *testing.T, c *testcluster.Cluster) {
 		var clients []client
 		for _, a := range allAPIs {
 			clients = append(clients, a.newClient(c, 0))
@@ -341,7 +341,7 @@ func TestShortenedFormIsAnotherKey(t *testing.T) {
 // The policy's limit of 0 does not keep a region from leasing the credits of a key that has a plan at the root.
 func TestRegionLeasesUnderALimitOfZero(t *testing.T) {
 	policies := policyFile(map[string]string{"p": "limit: 0, period: 1d, plans: {pro: {limit: 1000000}}"})
-	runOnNode(t, policies, func(t *testing.T, root *servertest.Cluster) {
+	runOnNode(t, policies, func(t *testing.T, root *testcluster.Cluster) {
 		must(t, root.NewEdge().Keys().Set(t.Context(), "p", "ann", edge.KeyRecord{Plan: "pro"}))
 		clients := []client{limiterClient(root.NewRegion("eu").NewEdge())}
 		spendUntilLeased(t, clients, "p", "ann", 2000) // The key first gets a home, and an escrow only once it is found to be busy.
@@ -353,7 +353,7 @@ func TestRegionLeasesUnderALimitOfZero(t *testing.T) {
 
 // A meter waits for its turn under a leaky bucket, as a limiter does.
 func TestMeterIsPaced(t *testing.T) {
-	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, c *servertest.Cluster) {
+	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, c *testcluster.Cluster) {
 		meter, begin := c.NewEdge().Meter("leaky"), time.Now()
 		for range 5 {
 			if d, err := meter.Debit(t.Context(), "k", 1); err != nil || !d.Allowed {

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 // Under a strategy without fixed windows, clients get exactly a burst that does not refill during the test,
@@ -34,7 +34,7 @@ func TestStrategiesThatRefill(t *testing.T) {
 		}
 		t.Run(tt.name+", "+tt.strategy, func(t *testing.T) {
 			runOnCluster(t, policyFile(map[string]string{"once": spec(1000 * time.Hour), "steady": spec(period)}),
-				func(t *testing.T, c *servertest.Cluster) {
+				func(t *testing.T, c *testcluster.Cluster) {
 					clients := tt.newClients(c, 3)
 					if err := tt.judge(burst, send(t, clients, "once", moving(burst*11/10, burst/5, time.Second)(nil))); err != nil {
 						t.Error(err)
@@ -62,7 +62,7 @@ func TestStrategiesThatRefill(t *testing.T) {
 	}
 }
 
-func logEntries(c *servertest.Cluster) int {
+func logEntries(c *testcluster.Cluster) int {
 	return int(c.Leader().Server().Node().Status().AppliedIndex)
 }
 

@@ -12,16 +12,16 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 // Nodes lease the busy keys of a default policy for every API but that of ThrottleKit, and still admit exactly the limit.
 func TestNodesLeaseBusyKeys(t *testing.T) {
 	t.Parallel()
 	const limit = 1500
-	strictCharge := api{name: "strict Charge", atNodes: true, newClient: func(c *servertest.Cluster, i int) client {
+	strictCharge := api{name: "strict Charge", atNodes: true, newClient: func(c *testcluster.Cluster, i int) client {
 		return chargeClient(c, i, true)
 	}}
 	for _, tt := range []struct {
@@ -39,7 +39,7 @@ func TestNodesLeaseBusyKeys(t *testing.T) {
 	} {
 		t.Run(tt.name+tt.spec, func(t *testing.T) {
 			policies := policyFile(map[string]string{"p": fmt.Sprintf("strategy: fixedWindow, limit: %d, period: 1m%s", limit, tt.spec)})
-			runOnCluster(t, policies, func(t *testing.T, c *servertest.Cluster) {
+			runOnCluster(t, policies, func(t *testing.T, c *testcluster.Cluster) {
 				clients := tt.newClients(c, 3)
 				sleepUntilMultiple(time.Minute)
 				before := c.Leader().Server().Node().AppliedIndex()
@@ -74,7 +74,7 @@ func TestOwnerKnowsWhenRemainingIsExact(t *testing.T) {
 		"gcra":   "strategy: gcra, limit: 100000, period: 10m",
 		"fair":   "limit: 100000, period: 10m, fairShare: true",
 	}
-	runOnCluster(t, policyFile(specs), func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, policyFile(specs), func(t *testing.T, c *testcluster.Cluster) {
 		owner := checkClient(c, 0)
 		sleepUntilMultiple(10 * time.Minute)
 		for name := range specs {
@@ -103,7 +103,7 @@ type holder struct {
 }
 
 // newHolder returns an edge of c if node is negative, and otherwise that node of c. Its peeks are for the key k of the policy p.
-func newHolder(c *servertest.Cluster, node int) holder {
+func newHolder(c *testcluster.Cluster, node int) holder {
 	if node < 0 {
 		e := c.NewEdge()
 		return holder{limiterClient(e), func(ctx context.Context) (edge.Decision, error) { return e.Limiter("p").Peek(ctx, "k") }}
@@ -122,8 +122,8 @@ func TestEstimatesOfOneHolderNeverRise(t *testing.T) {
 	policies := policyFile(map[string]string{"p": fmt.Sprintf("strategy: fixedWindow, limit: %d, period: 1m", limit)})
 	for seed := range testenv.Seeds(ifLong(8, 1)) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
-			runOnCluster(t, policies, func(t *testing.T, c *servertest.Cluster) {
-				region := c.NewRegion("eu", servertest.WithRoundTrip(80*time.Millisecond))
+			runOnCluster(t, policies, func(t *testing.T, c *testcluster.Cluster) {
+				region := c.NewRegion("eu", testcluster.WithRoundTrip(80*time.Millisecond))
 				holders := []holder{
 					newHolder(c, -1), newHolder(c, 1), newHolder(c, 2), newHolder(region, -1), newHolder(region, -1), newHolder(region, 0),
 				}
@@ -181,8 +181,8 @@ func (h holder) watchEstimates(ctx context.Context, r *rand.Rand, limit int64, e
 func TestEstimatesRiseAfterAdjustments(t *testing.T) {
 	const limit = 100_000
 	policies := policyFile(map[string]string{"p": fmt.Sprintf("strategy: fixedWindow, limit: %d, period: 10m", limit)})
-	runOnCluster(t, policies, func(t *testing.T, c *servertest.Cluster) {
-		region := c.NewRegion("eu", servertest.WithRoundTrip(80*time.Millisecond))
+	runOnCluster(t, policies, func(t *testing.T, c *testcluster.Cluster) {
+		region := c.NewRegion("eu", testcluster.WithRoundTrip(80*time.Millisecond))
 		holders, operator := []holder{newHolder(c, -1), newHolder(c, 1), newHolder(region, -1)}, c.NewEdge()
 		sleepUntilMultiple(10 * time.Minute)
 		left := int64(limit)
@@ -226,8 +226,8 @@ func TestLowerLimitReachesTheNodes(t *testing.T) {
 		return policyFile(map[string]string{"p": fmt.Sprintf("strategy: fixedWindow, limit: %d, period: 10m", limit)})
 	}
 	synctest.Test(t, func(t *testing.T) {
-		withoutEnvoy := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Envoy.Address = "" })
-		c := servertest.NewCluster(t, policies(1_000_000), servertest.WithNodes(3), withoutEnvoy)
+		withoutEnvoy := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Envoy.Address = "" })
+		c := testcluster.NewCluster(t, policies(1_000_000), testcluster.WithNodes(3), withoutEnvoy)
 		clients := httpCheck.newClients(c, 3)
 		sleepUntilMultiple(10 * time.Minute)
 		send(t, clients, "p", roundRobin(900, 1, 3*time.Second)(nil))

@@ -9,7 +9,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // One and two layers below the root, a request is admitted at its retry time, and denied shortly before.
@@ -19,7 +19,7 @@ func TestRetryTimeIsTrueInARegion(t *testing.T) {
 		"gcra":   "strategy: gcra, limit: 1, period: 3s",
 		"bucket": "strategy: tokenBucket, burst: 1, limit: 1, period: 3s",
 	}
-	runOnNode(t, policyFile(specs), func(t *testing.T, root *servertest.Cluster) {
+	runOnNode(t, policyFile(specs), func(t *testing.T, root *testcluster.Cluster) {
 		eu, keys := newFarRegion(root, "eu"), 0
 		verify := func(name, policy string, ask func(key string) (allowed bool, retry time.Duration)) {
 			for _, early := range []time.Duration{0, 10 * time.Millisecond} {
@@ -34,7 +34,7 @@ func TestRetryTimeIsTrueInARegion(t *testing.T) {
 				}
 			}
 		}
-		for _, region := range []*servertest.Cluster{eu, newFarRegion(eu, "paris")} {
+		for _, region := range []*testcluster.Cluster{eu, newFarRegion(eu, "paris")} {
 			for _, a := range []api{sdk, sdkStack, sdkMeter, contractCheck, envoyRLS, httpCheck, grpcCharge} {
 				check := a.newClient(region, 0)
 				for policy := range specs {
@@ -60,7 +60,7 @@ func TestRetryTimeIsTrueInARegion(t *testing.T) {
 
 // The shorter retry time must not shorten the time for which a region repeats the denial.
 func TestRegionRepeatsADenialUntilItsRetryTime(t *testing.T) {
-	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, root *servertest.Cluster) {
+	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, root *testcluster.Cluster) {
 		check := checkClient(newFarRegion(root, "eu"), 0)
 		_, _ = check(t.Context(), "gcra", "k", 1)
 		d, err := check(t.Context(), "gcra", "k", 1)

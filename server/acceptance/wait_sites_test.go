@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // Workers at the root and in two regions call Wait, work for 10 ms, and call it again.
@@ -37,9 +37,9 @@ func TestWaitSharesALimitAmongSites(t *testing.T) {
 		{"slow regions under gcra", "strategy: gcra, limit: 100, period: 2s", 1, 80, 950},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			runOnCluster(t, policyFile(map[string]string{"api": tt.spec}), func(t *testing.T, root *servertest.Cluster) {
-				us := root.NewRegion("us", servertest.WithRoundTrip(80*time.Millisecond))
-				sites := []*servertest.Cluster{root, us, newFarRegion(root, "ap")}
+			runOnCluster(t, policyFile(map[string]string{"api": tt.spec}), func(t *testing.T, root *testcluster.Cluster) {
+				us := root.NewRegion("us", testcluster.WithRoundTrip(80*time.Millisecond))
+				sites := []*testcluster.Cluster{root, us, newFarRegion(root, "ap")}
 				ctx, cancel := context.WithCancel(t.Context())
 				counts := make([]atomic.Int64, len(sites))
 				var workers sync.WaitGroup
@@ -75,7 +75,7 @@ func TestWaitSharesALimitAmongSites(t *testing.T) {
 // The units that are left for another edge's callers delay no Check, and delay Wait only briefly if those callers give up.
 func TestWaitOutlastsAnEdgeThatHasLeft(t *testing.T) {
 	policies := policyFile(map[string]string{"api": "strategy: fixedWindow, limit: 10, period: 10s"})
-	runOnNode(t, policies, func(t *testing.T, c *servertest.Cluster) {
+	runOnNode(t, policies, func(t *testing.T, c *testcluster.Cluster) {
 		leaving, l := c.NewEdge(), c.NewEdge().Limiter("api")
 		must(t, l.Wait(t.Context(), "k", 10))
 		left := startWaiters(t.Context(), leaving.Limiter("api"), "k", 5)
@@ -97,7 +97,7 @@ func TestWaitOutlastsAnEdgeThatHasLeft(t *testing.T) {
 // A denial for an open reservation has the reason RESERVED, like one for units that are kept for the waiters of another edge. The
 // edge stops leasing after either, and must resume once its callers no longer wait.
 func TestEdgeLeasesAgainAfterWaitingForAReservation(t *testing.T) {
-	runOnNode(t, policyFile(map[string]string{"api": "limit: 1000000, period: month"}), func(t *testing.T, c *servertest.Cluster) {
+	runOnNode(t, policyFile(map[string]string{"api": "limit: 1000000, period: month"}), func(t *testing.T, c *testcluster.Cluster) {
 		l := c.NewEdge().Limiter("api")
 		reservation, err := l.Reserve(t.Context(), "k", 1_000_000, edge.ReserveOptions{})
 		must(t, err)

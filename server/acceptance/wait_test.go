@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // Each of these policies admits 2 requests a second.
@@ -28,9 +28,9 @@ var waitSpecs = map[string]string{
 }
 
 // runOnNode runs test in parallel with other tests, on virtual time, with one node.
-func runOnNode(t *testing.T, policies string, test func(*testing.T, *servertest.Cluster)) {
+func runOnNode(t *testing.T, policies string, test func(*testing.T, *testcluster.Cluster)) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) { test(t, servertest.NewCluster(t, policies)) })
+	synctest.Test(t, func(t *testing.T) { test(t, testcluster.NewCluster(t, policies)) })
 }
 
 // A waitResult is the outcome of one call of Wait.
@@ -59,7 +59,7 @@ func startWaiters(ctx context.Context, l *edge.Limiter, key string, n int) (resu
 }
 
 func TestWaitServesCallersInOrder(t *testing.T) {
-	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, c *servertest.Cluster) {
+	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, c *testcluster.Cluster) {
 		const callers = 20
 		e := c.NewEdge()
 		for policy := range waitSpecs {
@@ -85,8 +85,8 @@ func TestWaitServesCallersInOrder(t *testing.T) {
 // Serving one caller for each round trip would admit only 20 in a window.
 func TestWaitDrainsALongQueue(t *testing.T) {
 	policies := policyFile(map[string]string{"api": "strategy: fixedWindow, limit: 100, period: 1s"})
-	runOnNode(t, policies, func(t *testing.T, c *servertest.Cluster) {
-		l := c.NewRegion("eu", servertest.WithRoundTrip(50*time.Millisecond)).NewEdge().Limiter("api")
+	runOnNode(t, policies, func(t *testing.T, c *testcluster.Cluster) {
+		l := c.NewRegion("eu", testcluster.WithRoundTrip(50*time.Millisecond)).NewEdge().Limiter("api")
 		sleepUntilMultiple(2 * time.Second)
 		all := startWaiters(t.Context(), l, "k", 300)()
 		for i, r := range all {
@@ -98,7 +98,7 @@ func TestWaitDrainsALongQueue(t *testing.T) {
 }
 
 func TestWaitFailsAtOnce(t *testing.T) {
-	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, c *servertest.Cluster) {
+	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, c *testcluster.Cluster) {
 		e := c.NewEdge()
 		for policy := range waitSpecs {
 			sleepUntilMultiple(time.Second)
@@ -139,7 +139,7 @@ func TestWaitFailsAtOnce(t *testing.T) {
 }
 
 func TestCanceledWaitChargesNothing(t *testing.T) {
-	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, c *servertest.Cluster) {
+	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, c *testcluster.Cluster) {
 		l := c.NewEdge().Limiter("leaky")
 		must(t, l.Wait(t.Context(), "k", 1))
 		ctx, cancel := context.WithCancel(t.Context())
@@ -157,7 +157,7 @@ func TestCanceledWaitChargesNothing(t *testing.T) {
 }
 
 func TestWaitNoticesChanges(t *testing.T) {
-	runOnNode(t, keyPolicies, func(t *testing.T, c *servertest.Cluster) {
+	runOnNode(t, keyPolicies, func(t *testing.T, c *testcluster.Cluster) {
 		e, keys := c.NewEdge(), c.NewEdge().Keys()
 		l := e.Limiter("small")
 		must(t, l.Wait(t.Context(), "k", 10))
@@ -185,7 +185,7 @@ func TestWaitNoticesChanges(t *testing.T) {
 }
 
 func TestWaitInAnOutage(t *testing.T) {
-	runOnCluster(t, policyFile(waitSpecs), func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, policyFile(waitSpecs), func(t *testing.T, c *testcluster.Cluster) {
 		l := c.NewEdge().Limiter("gcra")
 		results := startWaiters(t.Context(), l, "k", 4)
 		c.Leader().Kill()
@@ -205,7 +205,7 @@ func TestWaitInAnOutage(t *testing.T) {
 }
 
 func TestPeekTakesNothing(t *testing.T) {
-	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, c *servertest.Cluster) {
+	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, c *testcluster.Cluster) {
 		for _, e := range []*edge.Edge{c.NewEdge(), c.NewRegion("eu").NewEdge()} {
 			for policy := range waitSpecs {
 				sleepUntilMultiple(5 * time.Second)
@@ -228,7 +228,7 @@ func TestPeekTakesNothing(t *testing.T) {
 }
 
 func TestPeekOfLeasedKeysAndTokens(t *testing.T) {
-	runOnNode(t, keyPolicies, func(t *testing.T, c *servertest.Cluster) {
+	runOnNode(t, keyPolicies, func(t *testing.T, c *testcluster.Cluster) {
 		e := c.NewEdge()
 		spendUntilLeased(t, []client{limiterClient(e)}, "hot", "k", 300)
 		time.Sleep(100 * time.Millisecond) // A peek that overtakes a usage report misses that usage.
@@ -246,7 +246,7 @@ func TestPeekOfLeasedKeysAndTokens(t *testing.T) {
 // Callers of several edges that arrive, give up and cost different amounts together use the whole limit.
 func TestWaitUnderContention(t *testing.T) {
 	policies := policyFile(map[string]string{"api": "strategy: gcra, limit: 20, period: 1s, burst: 4"})
-	runOnNode(t, policies, func(t *testing.T, c *servertest.Cluster) {
+	runOnNode(t, policies, func(t *testing.T, c *testcluster.Cluster) {
 		limiters := []*edge.Limiter{c.NewEdge().Limiter("api"), c.NewEdge().Limiter("api")}
 		var admitted atomic.Int64
 		var callers sync.WaitGroup

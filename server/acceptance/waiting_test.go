@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 const waitingPolicies = `version: 2
@@ -30,7 +30,7 @@ func mustCheck(ctx context.Context, t *testing.T, l *edge.Limiter, key string) e
 // A check of the SDK waits for a silent holder beyond the timeout of its batch, but not beyond its caller's
 // deadline, and delays no other check.
 func TestCheckWaitsForASilentHolder(t *testing.T) {
-	runOnCluster(t, waitingPolicies, func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, waitingPolicies, func(t *testing.T, c *testcluster.Cluster) {
 		silent, l := c.NewEdge(), c.NewEdge().Limiter("api")
 		silent.Limiter("api").TryAllow("k", 10)
 		time.Sleep(time.Second)
@@ -58,7 +58,7 @@ func TestCheckWaitsForASilentHolder(t *testing.T) {
 
 // An edge that gets a denial from a node's cache repeats it only for the rest of that denial's second.
 func TestDenialIsCachedForOneSecondInAll(t *testing.T) {
-	runOnCluster(t, waitingPolicies, func(t *testing.T, c *servertest.Cluster) {
+	runOnCluster(t, waitingPolicies, func(t *testing.T, c *testcluster.Cluster) {
 		first, second := c.NewEdge().Limiter("api"), c.NewEdge().Limiter("api")
 		time.Sleep(time.Second) // Both edges find the leader.
 		for range 11 {

@@ -16,8 +16,8 @@ import (
 	"testing/synctest"
 
 	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 const policies = `version: 2
@@ -46,7 +46,7 @@ const callers = `
 // A browser sends the requests of one user to one node. It keeps cookies and follows redirects.
 type browser struct {
 	t       *testing.T
-	cluster *servertest.Cluster
+	cluster *testcluster.Cluster
 	http    *http.Client
 	url     string
 	// headers are set on each request, in the form "Name: value". An empty value removes the header.
@@ -64,13 +64,13 @@ func newTokenBrowser(t *testing.T, nodes int) browser {
 	if err := os.WriteFile(file, []byte(callers), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	tokens := servertest.WithServerConfig(func(cfg *server.Config) {
+	tokens := testcluster.WithServerConfig(func(cfg *server.Config) {
 		cfg.Callers = must(access.OpenCallers(file, slog.New(slog.DiscardHandler)))
 	})
-	return newBrowser(t, servertest.NewCluster(t, policies, servertest.WithNodes(nodes), tokens))
+	return newBrowser(t, testcluster.NewCluster(t, policies, testcluster.WithNodes(nodes), tokens))
 }
 
-func newBrowser(t *testing.T, cluster *servertest.Cluster) browser {
+func newBrowser(t *testing.T, cluster *testcluster.Cluster) browser {
 	b := browser{t: t, cluster: cluster, http: cluster.HTTPClient(), url: cluster.Leader().APIURL()}
 	b.http.Jar = must(cookiejar.New(nil))
 	return b

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 const (
@@ -77,7 +77,7 @@ func TestBusiestKeys(t *testing.T) {
 func TestBusiestKeysNeedAllNodes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		b := newBrowser(t, servertest.NewCluster(t, policies, servertest.WithNodes(3)))
+		b := newBrowser(t, testcluster.NewCluster(t, policies, testcluster.WithNodes(3)))
 		b.api(1, "/v1/check", checkAnn)
 		b.get("/console/policy?name=api").want(200, "Admitted 1", "do not reveal keys to each other", "!Busiest keys")
 	})
@@ -126,11 +126,11 @@ func TestNearestKeysByPlanAndPage(t *testing.T) {
 func TestEdgesAndRegions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, policies, servertest.WithNodes(1))
+		root := testcluster.NewCluster(t, policies, testcluster.WithNodes(1))
 		b := newBrowser(t, root)
 		b.get("/console/regions").want(200, "no regions and no parent")
-		region := root.NewRegion("eu", servertest.WithNodes(1))
-		for _, cluster := range []*servertest.Cluster{root, region} {
+		region := root.NewRegion("eu", testcluster.WithNodes(1))
+		for _, cluster := range []*testcluster.Cluster{root, region} {
 			limiter := cluster.NewEdge().Limiter("leased")
 			for range 5 {
 				must(limiter.Check(t.Context(), "ann", 1))
@@ -162,7 +162,7 @@ func TestEdgesAndRegions(t *testing.T) {
 func TestHomeRegion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, policies)
+		root := testcluster.NewCluster(t, policies)
 		region := root.NewRegion("eu")
 		atRoot, atHome, e := newBrowser(t, root), newBrowser(t, region), region.NewEdge()
 		must(e.Limiter("api").Check(t.Context(), "warm-up", 1)) // An edge sends its first request twice.
@@ -192,7 +192,7 @@ func TestManyPolicies(t *testing.T) {
 		for i := range 10_000 {
 			file = append(file, fmt.Sprintf("  p%04d: { strategy: gcra, limit: 5, period: 1m }", i))
 		}
-		b := newBrowser(t, servertest.NewCluster(t, strings.Join(file, "\n"), servertest.WithNodes(1)))
+		b := newBrowser(t, testcluster.NewCluster(t, strings.Join(file, "\n"), testcluster.WithNodes(1)))
 		first := b.get("/console/policies").want(200, "1 to 50 of 10,000", "p0049", "!p0050")
 		b.get(first.find(`href="([^"]*)" rel="next"`)).want(200, "51 to 100 of 10,000", "p0050", "!p0049")
 		b.get("/console/policies?search=P999").want(200, "1 to 10 of 10", "p9999")

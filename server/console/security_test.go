@@ -9,8 +9,8 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 func TestSessions(t *testing.T) {
@@ -117,8 +117,8 @@ func TestHostileNames(t *testing.T) {
 func TestPagesAreAdmitted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		small := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = 32 << 10 })
-		b := newBrowser(t, servertest.NewCluster(t, policies, small))
+		small := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = 32 << 10 })
+		b := newBrowser(t, testcluster.NewCluster(t, policies, small))
 		b.api(1, "/v1/check", checkAnn)
 		for _, path := range []string{"/console/nothing", "/", annsPage} {
 			if p := b.get(path); p.StatusCode != http.StatusTooManyRequests || strings.Contains(p.source, "<html") {

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // awaitCalm waits until the next operation will be decided at once: every client is connected, and no cluster clock is so
@@ -68,7 +68,7 @@ func (g *generator) loseQuorum() {
 	}
 	g.sleep(time.Second) // All nodes learn of the latest blocks.
 	survivor := pick(g.rnd, g.root.Nodes...)
-	lost := slices.DeleteFunc(slices.Clone(g.root.Nodes), func(n *servertest.Node) bool { return n == survivor })
+	lost := slices.DeleteFunc(slices.Clone(g.root.Nodes), func(n *testcluster.Node) bool { return n == survivor })
 	var (
 		vias     []*frontEnd
 		requests []request

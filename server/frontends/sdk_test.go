@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // An sdkClient uses package edge.
@@ -29,7 +29,7 @@ type sdkClient struct {
 	isSilent *atomic.Bool
 }
 
-func newSDKClient(t *testing.T, c *servertest.Cluster, fail edge.Fail) sdkClient {
+func newSDKClient(t *testing.T, c *testcluster.Cluster, fail edge.Fail) sdkClient {
 	client, cfg := sdkClient{losesResponse: new(atomic.Bool), isSilent: new(atomic.Bool)}, c.EdgeConfig()
 	cfg.Fail = fail
 	cfg.DialOptions = append(cfg.DialOptions,

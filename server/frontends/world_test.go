@@ -14,8 +14,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/server/service"
 )
 
@@ -93,7 +93,7 @@ type frontEnd struct {
 	api  api
 	site site
 	// node is nil for the SDK, which uses any node.
-	node   *servertest.Node
+	node   *testcluster.Node
 	client any
 }
 
@@ -135,8 +135,8 @@ type world struct {
 	t         *testing.T
 	policies  []*policySpec
 	failsOpen bool
-	root      *servertest.Cluster
-	clusters  map[site]*servertest.Cluster
+	root      *testcluster.Cluster
+	clusters  map[site]*testcluster.Cluster
 	frontEnds []*frontEnd
 	ref       *reference
 	// exceptions has the differences that do not fail the test.
@@ -170,9 +170,9 @@ func newWorld(t *testing.T, policies []*policySpec, failsOpen bool) *world {
 	if failsOpen {
 		nodeFail, edgeFail = service.FailOpen, edge.FailOpen
 	}
-	failMode := servertest.WithServerConfig(func(c *server.Config) { c.Fail = nodeFail })
-	w.root = servertest.NewCluster(t, policyFile(policies, false), servertest.WithNodes(3), failMode)
-	w.clusters = map[site]*servertest.Cluster{rootSite: w.root}
+	failMode := testcluster.WithServerConfig(func(c *server.Config) { c.Fail = nodeFail })
+	w.root = testcluster.NewCluster(t, policyFile(policies, false), testcluster.WithNodes(3), failMode)
+	w.clusters = map[site]*testcluster.Cluster{rootSite: w.root}
 	for _, s := range regionSites {
 		w.clusters[s] = w.root.NewRegion(string(s), failMode)
 		allow := fsm.ChangeRegion{Action: fsm.AddRegion, Name: string(s), MayChangeKeys: new(true)}
@@ -185,7 +185,7 @@ func newWorld(t *testing.T, policies []*policySpec, failsOpen bool) *world {
 	}
 	for _, s := range allSites {
 		c := w.clusters[s]
-		add := func(name api, n *servertest.Node, client any) {
+		add := func(name api, n *testcluster.Node, client any) {
 			w.frontEnds = append(w.frontEnds, &frontEnd{api: name, site: s, node: n, client: client})
 		}
 		for _, n := range c.Nodes {

@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/edge/clientip"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // wantRefusal checks that forward authentication has refused an end user's request, without a body.
@@ -131,7 +131,7 @@ policies:
       "2001:db8:0:3::": {limit: 0}
       "*::bad": {limit: 0}
 `)
-		for _, cluster := range []*servertest.Cluster{c.cluster.NewRegion("eu"), c.cluster} {
+		for _, cluster := range []*testcluster.Cluster{c.cluster.NewRegion("eu"), c.cluster} {
 			c.url = cluster.Leader().APIURL()
 			for _, address := range []string{"2001:db8:0:1::5", "2001:db8:0:3::", "2001:db8:0:4::bad"} {
 				c.with("X-Forwarded-For: "+address).get("/v1/auth/addresses/ip").wantRefusal(429, "TOO_LARGE")
@@ -143,7 +143,7 @@ policies:
 		}
 		c.with("X-Forwarded-For: 2001:db8:0:2:bbbb::1").get("/v1/auth/addresses/ip").wantRefusal(429, "LIMIT")
 		c.with("X-Forwarded-For: 2001:db8:0:2::7").get("/v1/auth/addresses/ip").want(200)
-	}, servertest.WithNodes(3))
+	}, testcluster.WithNodes(3))
 }
 
 func TestChangeOfAnAddressWarns(t *testing.T) {

@@ -10,8 +10,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge/headers"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/server/service"
 )
 
@@ -69,7 +69,7 @@ func TestDecisions(t *testing.T) {
 		c.post("/v1/check", `{"policy": "api", "key": "kim"}`).want(503, `reason="NOT_LEADER"`).wantHeader("Retry-After", "1")
 		c.post("/v1/peek", checkAnn).want(503).wantHeader("Retry-After", "1")
 		c.post("/v1/permits/acquire", `{"policy": "deploy"}`).want(503)
-	}, servertest.WithNodes(3))
+	}, testcluster.WithNodes(3))
 }
 
 func TestBadRequestsChangeNothing(t *testing.T) {
@@ -154,7 +154,7 @@ func TestPolicies(t *testing.T) {
 			concurrent.Go(func() { c.post("/v1/policies", strings.Replace(file, "'1'", name, 1)).want(200, "applied=true") })
 		}
 		concurrent.Wait()
-	}, servertest.WithNodes(3))
+	}, testcluster.WithNodes(3))
 }
 
 func TestOpenAPIDocument(t *testing.T) {
@@ -183,7 +183,7 @@ func TestPeekOfAnyKey(t *testing.T) {
 		if detail := refused.field("detail"); !strings.Contains(detail, "does not support reserve") {
 			t.Errorf("the error is %s, want one that names the reservation", detail)
 		}
-	}, servertest.WithNodes(3))
+	}, testcluster.WithNodes(3))
 }
 
 func TestDenialNamesItsWindow(t *testing.T) {
@@ -205,7 +205,7 @@ func TestDenialNamesItsWindow(t *testing.T) {
 				t.Errorf("the SDK has the headers %v, want the policy %s", fields, want)
 			}
 		}
-	}, servertest.WithNodes(3))
+	}, testcluster.WithNodes(3))
 }
 
 func TestNodeState(t *testing.T) {
@@ -224,7 +224,7 @@ func TestNodeState(t *testing.T) {
 		time.Sleep(3 * time.Second) // The node misses the leader's heartbeats.
 		c.post("/v1/check", checkAnn).want(503).wantHeader("Tkcoord-Node-State", "unavailable")
 		c.get("/v1/health").want(200, `state="unavailable"`)
-	}, servertest.WithNodes(3))
+	}, testcluster.WithNodes(3))
 }
 
 // A node that is about to stop asks its clients to leave, and has their requests decided until then.
@@ -237,7 +237,7 @@ func TestStoppingNodeIsDraining(t *testing.T) {
 		stopping.Go(node.Stop)
 		time.Sleep(time.Second)
 		c.post("/v1/check", checkAnn).want(200, "allowed=true").wantHeader("Tkcoord-Node-State", "draining")
-	}, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) { cfg.ShutdownDelay = 3 * time.Second }))
+	}, testcluster.WithNodes(3), testcluster.WithServerConfig(func(cfg *server.Config) { cfg.ShutdownDelay = 3 * time.Second }))
 }
 
 func TestFailingOpenHidesNoMisspelledPlan(t *testing.T) {
@@ -250,5 +250,5 @@ func TestFailingOpenHidesNoMisspelledPlan(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		c.post("/v1/check", `{"policy": "api", "key": "ann", "plan": "pro"}`).want(200, "allowed=true", `reason="UNAVAILABLE"`)
 		c.post("/v1/check", `{"policy": "api", "key": "ann", "plan": "por"}`).want(422, `reason="UNKNOWN_PLAN"`)
-	}, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) { cfg.Fail = service.FailOpen }))
+	}, testcluster.WithNodes(3), testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Fail = service.FailOpen }))
 }

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 const testPolicies = `version: 2
@@ -31,7 +31,7 @@ const checkAnn = `{"policy": "api", "key": "ann"}`
 // A client calls the API of one node.
 type client struct {
 	t       *testing.T
-	cluster *servertest.Cluster
+	cluster *testcluster.Cluster
 	http    *http.Client
 	ctx     context.Context
 	url     string
@@ -41,13 +41,13 @@ type client struct {
 
 // run calls test on virtual time, with a client of a new cluster. In a cluster of several nodes, the client
 // calls a follower.
-func run(t *testing.T, test func(c client), opts ...servertest.Option) {
+func run(t *testing.T, test func(c client), opts ...testcluster.Option) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) { test(newClient(t, opts...)) })
 }
 
-func newClient(t *testing.T, opts ...servertest.Option) client {
-	cluster := servertest.NewCluster(t, testPolicies, opts...)
+func newClient(t *testing.T, opts ...testcluster.Option) client {
+	cluster := testcluster.NewCluster(t, testPolicies, opts...)
 	c := client{t: t, cluster: cluster, http: cluster.HTTPClient(), ctx: t.Context(), url: cluster.Leader().APIURL()}
 	for _, n := range cluster.Nodes {
 		if n != cluster.Leader() {

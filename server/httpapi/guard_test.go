@@ -19,8 +19,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 // The requests are those that browsers send for forms, fetch, images and beacons.
@@ -50,7 +50,7 @@ func TestWebPagesChangeNothing(t *testing.T) {
 			c.with("Host: "+host).wantRemaining("ann", 10)
 		}
 		c.with("Sec-Fetch-Site: none").get("/v1/status").want(200)
-	}, servertest.WithServerConfig(func(cfg *server.Config) { cfg.API.Hosts = []string{"api.example"} }))
+	}, testcluster.WithServerConfig(func(cfg *server.Config) { cfg.API.Hosts = []string{"api.example"} }))
 }
 
 func TestTokens(t *testing.T) {
@@ -84,7 +84,7 @@ func TestTokens(t *testing.T) {
 		proxy.get("/v1/auth/api/key=ann").want(200).wantHeader("RateLimit-Remaining", "8")
 		proxy.get("/v1/auth/tokens/key=ann").want(403)
 		proxy.post("/v1/check", checkAnn).want(401) // A browser remembers a password, and sends it by itself.
-	}, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) {
+	}, testcluster.WithNodes(3), testcluster.WithServerConfig(func(cfg *server.Config) {
 		cfg.Callers = must(access.OpenCallers(file, slog.New(slog.DiscardHandler)))
 	}))
 }
@@ -105,7 +105,7 @@ func TestCredentialsOverTLS(t *testing.T) {
 			time.Sleep(2 * time.Second)
 		}
 		setCallers("- {name: nodes, role: node, token: token-of-the-nodes}")
-		plain := newClient(t, servertest.WithServerConfig(func(cfg *server.Config) {
+		plain := newClient(t, testcluster.WithServerConfig(func(cfg *server.Config) {
 			cfg.GRPCTLS, cfg.Callers = must(node.Open(log)), must(access.OpenCallers(callers, log))
 		}))
 		clientWith := func(certificates ...tls.Certificate) client {
@@ -175,7 +175,7 @@ func TestSlowClients(t *testing.T) {
 			t.Errorf("an incomplete body got %s after %v", res.Status, time.Since(begin))
 		}
 		c.post("/v1/check", checkAnn).want(200, "remaining=9")
-	}, servertest.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.Connections = 10 }))
+	}, testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.Connections = 10 }))
 }
 
 // A request that the admission gate has no memory for is shed.
@@ -206,5 +206,5 @@ func TestAdmissionControl(t *testing.T) {
 		if shed == 0 || shed == 30 {
 			t.Errorf("%d of 30 requests were shed, want those that exceed the node's memory", shed)
 		}
-	}, servertest.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = 128 << 10 }))
+	}, testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = 128 << 10 }))
 }

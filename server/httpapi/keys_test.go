@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 func TestKeys(t *testing.T) {
@@ -106,7 +106,7 @@ func TestKeys(t *testing.T) {
 			c.post("/v1/check", subject+`}`).want(200, "remaining=6")
 			c.get("/v1/key?"+url.Values{"policy": {policy}, "key": {key}}.Encode()).want(200, "limit=7", "used=1")
 		}
-	}, servertest.WithNodes(3))
+	}, testcluster.WithNodes(3))
 }
 
 // No absent, null or empty field selects the whole record.
@@ -162,7 +162,7 @@ func TestRefundOfFailedRequest(t *testing.T) {
 				}
 			}
 		}
-	}, servertest.WithNodes(3))
+	}, testcluster.WithNodes(3))
 }
 
 func TestKeyWithUnreachableHome(t *testing.T) {

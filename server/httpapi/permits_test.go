@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 const (
@@ -101,7 +101,7 @@ func TestLocks(t *testing.T) {
 		c.acquire(`{"policy": "deploy", "permits": 2}`).want(422)
 		c.acquire(`{"policy": "api"}`).want(422, `reason="UNSUPPORTED"`)
 		c.post("/v1/permits/release", `{"id": "AAAA"}`).want(422)
-	}, servertest.WithNodes(3))
+	}, testcluster.WithNodes(3))
 }
 
 // A node that shuts down finishes the requests in flight, and sends away those that wait for permits.

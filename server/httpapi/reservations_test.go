@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
 // settlePath returns the path that settles the reservation in r.
@@ -57,7 +57,7 @@ func TestReservations(t *testing.T) {
 		c.post(reserve, `{"policy": "api", "key": "bob", "cost": -1}`).want(422)
 		c.post(reserve, `{"policy": "deploy", "key": "bob"}`).want(422)
 		c.post(reserve, `{"policy": "none", "key": "bob"}`).want(404)
-	}, servertest.WithNodes(3))
+	}, testcluster.WithNodes(3))
 }
 
 func TestReservationWaitsForItsTurn(t *testing.T) {

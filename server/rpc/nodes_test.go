@@ -67,7 +67,7 @@ type WholeNode interface {
 // OpenWholeNode calls server.Open. It is set in whole_node_test.go, to avoid an import cycle.
 var OpenWholeNode func(transport.NodeConfig, Config) (WholeNode, error)
 
-// StartNodeWithoutQuorum starts a servertest cluster of three nodes, kills the leader and a follower, and
+// StartNodeWithoutQuorum starts a testcluster cluster of three nodes, kills the leader and a follower, and
 // returns the server of the remaining node. It is set in whole_node_test.go, like OpenWholeNode.
 var StartNodeWithoutQuorum func(t *testing.T, policies string) *Server
 

@@ -4,9 +4,9 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/rpc"
-	"github.com/tkcoord/tkcoord/server/servertest"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -18,7 +18,7 @@ func init() {
 }
 
 func startNodeWithoutQuorum(t *testing.T, policies string) *rpc.Server {
-	c := servertest.NewCluster(t, policies, servertest.WithNodes(3))
+	c := testcluster.NewCluster(t, policies, testcluster.WithNodes(3))
 	leader := slices.Index(c.Nodes, c.Leader())
 	c.Nodes[(leader+1)%3].Kill() // The follower goes first, so that no election can succeed.
 	c.Nodes[leader].Kill()

@@ -1,85 +1,54 @@
 package servertest
 
 import (
-	"context"
-	"errors"
-	"fmt"
 	"log/slog"
+	"net/http"
 	"slices"
 	"testing"
-	"testing/synctest"
 	"time"
 
-	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/memnet"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/transport"
-)
+	"google.golang.org/grpc"
 
-// waitTimeout bounds every wait for the cluster. It only ends a test that would otherwise hang.
-const waitTimeout = time.Minute
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
+)
 
 // A Cluster is a running tkcoord cluster that belongs to one test.
 type Cluster struct {
 	// Nodes lists the nodes of the cluster, including the stopped ones. It must not be modified.
 	Nodes []*Node
 
-	t       testing.TB
-	name    string
-	options options
-	network *network
-	parent  *Cluster // parent is nil unless the cluster is a region.
+	t     testing.TB
+	inner *testcluster.Cluster
 }
-
-// A network is shared by a root cluster, its regions and all their clients.
-type network struct {
-	*memnet.Network
-	client   *memnet.Host
-	clusters []*Cluster
-}
-
-// clientIP is the address of all clients. It is a loopback address because the nodes offer the
-// Fleet and Monitor services without a secret only to local callers.
-const clientIP = "127.0.0.1"
 
 // An Option configures a cluster.
-type Option func(*options)
-
-type options struct {
-	nodes                    int
-	roundTrip, nodeRoundTrip time.Duration
-	logger                   *slog.Logger
-	configure                []func(*server.Config)
-}
+type Option struct{ inner testcluster.Option }
 
 // WithNodes sets the number of nodes. The default is 1. A cluster needs 3 nodes to survive the
 // loss of one.
-func WithNodes(n int) Option {
-	return func(o *options) { o.nodes = n }
-}
+func WithNodes(n int) Option { return Option{testcluster.WithNodes(n)} }
 
 // WithRoundTrip sets the round-trip time between a region and its parent. The default is 0. It has no
 // effect on a root.
-func WithRoundTrip(d time.Duration) Option {
-	return func(o *options) { o.roundTrip = d }
-}
-
-// WithNodeRoundTrip sets the round-trip time between the nodes of the cluster, which is how long a
-// commit takes. The default is 0.
-func WithNodeRoundTrip(d time.Duration) Option {
-	return func(o *options) { o.nodeRoundTrip = d }
-}
+func WithRoundTrip(d time.Duration) Option { return Option{testcluster.WithRoundTrip(d)} }
 
 // WithLogger sets the logger of the nodes and of the SDK clients. By default they log nothing.
-func WithLogger(logger *slog.Logger) Option {
-	return func(o *options) { o.logger = logger }
+func WithLogger(logger *slog.Logger) Option { return Option{testcluster.WithLogger(logger)} }
+
+func unwrapOptions(opts []Option) (inner []testcluster.Option) {
+	for _, opt := range opts {
+		inner = append(inner, opt.inner)
+	}
+	return inner
 }
 
-// WithServerConfig calls configure on the configuration of each node before the node first starts.
-// Unlike the rest of this package, server.Config is not a stable API.
-func WithServerConfig(configure func(*server.Config)) Option {
-	return func(o *options) { o.configure = append(o.configure, configure) }
+func wrapCluster(t testing.TB, inner *testcluster.Cluster) *Cluster {
+	c := &Cluster{t: t, inner: inner}
+	for _, n := range inner.Nodes {
+		c.Nodes = append(c.Nodes, &Node{Name: n.Name, t: t, inner: n})
+	}
+	return c
 }
 
 // NewCluster starts a cluster and waits until all of its nodes serve. policies is the text of a
@@ -87,11 +56,7 @@ func WithServerConfig(configure func(*server.Config)) Option {
 // cluster is stopped when the test ends.
 func NewCluster(t testing.TB, policies string, opts ...Option) *Cluster {
 	t.Helper()
-	links := memnet.New(memnet.Config{})
-	c := &Cluster{t: t, name: "test", network: &network{Network: links, client: links.NewHost(clientIP)}}
-	t.Cleanup(awaitBackgroundTimers)
-	c.start(c.parse(policies), opts)
-	return c
+	return wrapCluster(t, testcluster.NewCluster(t, policies, unwrapOptions(opts)...))
 }
 
 // NewRegion starts a cluster that is a region of c, and waits until the region has received the
@@ -99,54 +64,7 @@ func NewCluster(t testing.TB, policies string, opts ...Option) *Cluster {
 // options of c.
 func (c *Cluster) NewRegion(name string, opts ...Option) *Cluster {
 	c.t.Helper()
-	c.propose("add region "+name, fsm.ChangeRegion{Action: fsm.AddRegion, Name: name})
-	region := &Cluster{t: c.t, name: name, network: c.network, parent: c}
-	region.start(nil, opts)
-	return region
-}
-
-// start creates the nodes and bootstraps the cluster.
-func (c *Cluster) start(policies []policy.Policy, opts []Option) {
-	c.t.Helper()
-	c.options = options{nodes: 1, logger: slog.New(slog.DiscardHandler)}
-	for _, opt := range opts {
-		opt(&c.options)
-	}
-	if c.options.nodes < 1 {
-		c.t.Fatalf("servertest: a cluster needs at least one node, got %d", c.options.nodes)
-	}
-	c.network.clusters = append(c.network.clusters, c)
-	for range c.options.nodes {
-		c.Nodes = append(c.Nodes, c.newNode())
-	}
-	// Cleanup functions run in reverse order, so the nodes stop before their directories are removed.
-	c.t.Cleanup(func() {
-		for _, n := range c.Nodes {
-			n.Kill()
-		}
-	})
-	for _, n := range c.Nodes {
-		n.start()
-	}
-
-	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
-	defer cancel()
-	bootstrap := transport.BootstrapConfig{Nodes: c.addresses(grpcPort), Settings: fsm.DefaultSettings(), Policies: policies}
-	if _, err := c.Nodes[0].server.Node().Bootstrap(ctx, bootstrap); err != nil {
-		c.t.Fatalf("servertest: bootstrap cluster %s: %v", c.name, err)
-	}
-	c.awaitPolicies()
-}
-
-// AddNode starts a new node, and waits until it has joined the cluster and is ready.
-func (c *Cluster) AddNode() *Node {
-	c.t.Helper()
-	n := c.newNode()
-	c.Nodes = append(c.Nodes, n)
-	c.t.Cleanup(n.Kill)
-	n.start()
-	c.await("wait for node "+n.Name, n.server.Node().CheckJoined)
-	return n
+	return wrapCluster(c.t, c.inner.NewRegion(name, unwrapOptions(opts)...))
 }
 
 // ApplyPolicies adds the policies in the text of a policy file, and replaces those that have the
@@ -155,174 +73,104 @@ func (c *Cluster) AddNode() *Node {
 // region are local to that region.
 func (c *Cluster) ApplyPolicies(policies string) {
 	c.t.Helper()
-	c.propose("apply policies", fsm.Policies{Put: c.parse(policies), Local: c.parent != nil})
-	c.awaitPolicies()
+	c.inner.ApplyPolicies(policies)
 }
 
 // Leader waits until a running node is the leader, and returns that node.
 func (c *Cluster) Leader() *Node {
 	c.t.Helper()
-	var leader *Node
-	c.await("elect a leader", func() error {
-		for _, n := range c.running() {
-			if n.server.Node().Status().Leading {
-				leader = n
-				return nil
-			}
-		}
-		return errors.New("no running node is the leader")
-	})
-	return leader
+	return c.Nodes[slices.Index(c.inner.Nodes, c.inner.Leader())]
 }
 
 // Now waits until a node is the leader, and returns the time on its cluster clock, which decides when
 // windows end. After an election, that clock can be a little behind time.Now.
 func (c *Cluster) Now() time.Time {
 	c.t.Helper()
-	return time.UnixMilli(int64(c.Leader().server.Node().ClusterTime()))
+	return c.inner.Now()
 }
 
 // Partition cuts the cluster off from its clients, its parent and its regions until Heal is
 // called. The nodes still reach each other. As in a real partition, requests time out instead of
 // being refused.
-func (c *Cluster) Partition() {
-	outside := []string{clientIP}
-	for _, other := range c.network.clusters {
-		if other == c {
-			continue
-		}
-		for _, n := range other.Nodes {
-			outside = append(outside, n.ip)
-		}
-	}
-	c.cutLinksTo(outside...)
-}
+func (c *Cluster) Partition() { c.inner.Partition() }
 
 // PartitionFromParent cuts a region off from its parent until Heal is called. The clients and the other
 // regions still reach both clusters.
 func (c *Cluster) PartitionFromParent() {
 	c.t.Helper()
-	if c.parent == nil {
-		c.t.Fatalf("servertest: cluster %s has no parent", c.name)
-	}
-	for _, n := range c.parent.Nodes {
-		c.cutLinksTo(n.ip)
-	}
-}
-
-// cutLinksTo drops all packets between the nodes of c and the given IP addresses.
-func (c *Cluster) cutLinksTo(outside ...string) {
-	for _, n := range c.Nodes {
-		for _, ip := range outside {
-			c.network.SetCut(n.ip, ip, true)
-			c.network.SetCut(ip, n.ip, true)
-		}
-	}
+	c.inner.PartitionFromParent()
 }
 
 // Heal ends all partitions, including those of the cluster's parent and regions. Clients can take
 // several seconds to reconnect.
-func (c *Cluster) Heal() { c.network.Heal() }
+func (c *Cluster) Heal() { c.inner.Heal() }
 
-func (c *Cluster) parse(policies string) []policy.Policy {
+// NewEdge returns an SDK client of the cluster with the default configuration. The client is closed
+// when the test ends. Each call returns an independent client, like a separate instance of a
+// service.
+func (c *Cluster) NewEdge() *edge.Edge {
 	c.t.Helper()
-	if policies == "" {
-		return nil
-	}
-	file, err := policy.Parse("policies", []byte(policies))
-	if err != nil {
-		c.t.Fatalf("servertest: %v", err)
-	}
-	for _, warning := range file.Warnings.List {
-		c.t.Logf("servertest: warning: %v", warning)
-	}
-	return file.Policies
+	return c.inner.NewEdge()
 }
 
-// propose commits a command through the leader.
-func (c *Cluster) propose(what string, cmd fsm.Command) {
+// EdgeConfig returns the SDK's default configuration with the addresses of the cluster, the dial
+// option that reaches them, and a new edge ID. To add dial options, append to DialOptions. The
+// caller must close the edge that it opens with this configuration.
+func (c *Cluster) EdgeConfig() edge.Config { return c.inner.EdgeConfig() }
+
+// Conn returns a new connection to the cluster's gRPC services, such as RateLimiter and Admin. The
+// connection uses any running node, and is closed when the test ends. It connects on first use.
+func (c *Cluster) Conn(opts ...grpc.DialOption) *grpc.ClientConn {
 	c.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
-	defer cancel()
-	applied, err := c.Leader().server.Node().Propose(ctx, cmd)
-	if err := errors.Join(err, applied.Err); err != nil {
-		c.t.Fatalf("servertest: %s: %v", what, err)
-	}
+	return c.inner.Conn(opts...)
 }
 
-// awaitPolicies waits until the running nodes of c and of its regions are ready and have the
-// current policies.
-func (c *Cluster) awaitPolicies() {
+// EnvoyConn returns a new connection to the cluster's implementation of Envoy's rate limit and
+// quota services. It waits until a node accepts the connection, which is closed when the test ends.
+func (c *Cluster) EnvoyConn(opts ...grpc.DialOption) *grpc.ClientConn {
 	c.t.Helper()
-	if c.parent != nil {
-		want := c.parent.Leader().policyVersion()
-		c.await("receive the policies of the parent", func() error {
-			if !slices.ContainsFunc(c.running(), func(n *Node) bool { return n.hasMirrored(want) }) {
-				return fmt.Errorf("no node has version %d", want)
-			}
-			return nil
-		})
-	}
-	want := c.Leader().policyVersion()
-	for _, n := range c.running() {
-		c.await("wait for node "+n.Name, func() error {
-			if got := n.policyVersion(); got < want {
-				return fmt.Errorf("its policies are at version %d, want %d", got, want)
-			}
-			return n.server.Node().CheckJoined()
-		})
-		n.server.Catalog().Policies() // Reading the policies refreshes the gRPC server's cache of them.
-	}
-	for _, region := range c.network.clusters {
-		if region.parent == c && len(region.running()) > 0 {
-			region.awaitPolicies()
-		}
-	}
+	return c.inner.EnvoyConn(opts...)
 }
 
-// await polls condition until it returns nil, and fails the test after waitTimeout.
-func (c *Cluster) await(what string, condition func() error) {
-	c.t.Helper()
-	deadline := time.Now().Add(waitTimeout)
-	for {
-		err := condition()
-		if err == nil {
-			return
-		}
-		if time.Now().After(deadline) {
-			c.t.Fatalf("servertest: cluster %s: %s: timed out after %v: %v", c.name, what, waitTimeout, err)
-		}
-		time.Sleep(time.Millisecond)
-	}
+// HTTPClient returns a new client that can reach the HTTP API of the nodes at their [Node.APIURL]. Its
+// connections are closed when the test ends.
+func (c *Cluster) HTTPClient() *http.Client { return c.inner.HTTPClient() }
+
+// A Node is one member of a Cluster. It keeps its data when it is stopped or killed.
+type Node struct {
+	// Name is the ID of the node: "n1", "n2" and so on.
+	Name string
+
+	t     testing.TB
+	inner *testcluster.Node
 }
 
-// running returns the nodes that have not been stopped or killed.
-func (c *Cluster) running() []*Node {
-	return slices.DeleteFunc(slices.Clone(c.Nodes), func(n *Node) bool { return n.server == nil })
+// Start starts a node that was stopped or killed, and does nothing if the node is running. If a
+// majority of the nodes is then running, Start waits until all of them are ready.
+func (n *Node) Start() {
+	n.t.Helper()
+	n.inner.Start()
 }
 
-// addresses returns the address of the given port on every node.
-func (c *Cluster) addresses(port string) []string {
-	var addresses []string
-	for _, n := range c.Nodes {
-		addresses = append(addresses, n.address(port))
-	}
-	return addresses
+// Stop shuts the node down gracefully, as SIGTERM does: the node transfers its leadership and
+// returns its unspent credits. Stop does nothing if the node is down.
+func (n *Node) Stop() {
+	n.t.Helper()
+	n.inner.Stop()
 }
 
-// awaitBackgroundTimers lets the goroutines finish that Raft and gossip leave waiting for a timeout
-// after their shutdown. A synctest bubble stops its clock when the test ends, and would report
-// them as deadlocked. On real time they finish by themselves.
-func awaitBackgroundTimers() {
-	if inBubble() {
-		time.Sleep(time.Minute)
-	}
+// Kill crashes the node: its connections are reset, and the credits that it holds are lost. Kill
+// does nothing if the node is down.
+func (n *Node) Kill() {
+	n.t.Helper()
+	n.inner.Kill()
 }
 
-// inBubble reports whether the caller runs in a synctest bubble. The standard library offers no
-// direct test, but synctest.Wait is documented to panic outside of a bubble.
-func inBubble() (inside bool) {
-	defer func() { inside = recover() == nil }()
-	synctest.Wait()
-	return true
+// Conn is like [Cluster.Conn], but the connection uses only this node.
+func (n *Node) Conn(opts ...grpc.DialOption) *grpc.ClientConn {
+	n.t.Helper()
+	return n.inner.Conn(opts...)
 }
+
+// APIURL returns the base URL of the node's HTTP API, which only [Cluster.HTTPClient] can reach.
+func (n *Node) APIURL() string { return n.inner.APIURL() }

@@ -38,6 +38,6 @@
 //
 // [Cluster.Partition] makes the cluster unreachable, which exercises the fail policy of a service.
 // With [WithNodes], [Node.Kill] crashes a single node, such as the one that [Cluster.Leader]
-// returns, and [Node.RestartFromSnapshot] makes one reload its state. [Cluster.NewRegion] adds a
-// regional cluster that can lose contact with its parent, through [Cluster.PartitionFromParent].
+// returns. [Cluster.NewRegion] adds a regional cluster that can lose contact with its parent,
+// through [Cluster.PartitionFromParent].
 package servertest

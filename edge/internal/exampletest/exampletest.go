@@ -1,4 +1,4 @@
-// Package exampletest lets the examples of the SDK use package servertest, which needs a testing.TB
+// Package exampletest lets the examples of the SDK use package testcluster, which needs a testing.TB
 // that an example does not have.
 package exampletest
 
@@ -12,13 +12,13 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 // A Cluster is a real single-node cluster that runs in this process, on real time.
 type Cluster struct {
-	*servertest.Cluster
+	*testcluster.Cluster
 	tb *exampleTB
 }
 
@@ -29,11 +29,11 @@ type Cluster struct {
 func NewCluster(policies string) *Cluster {
 	const day = 24 * 60 * 60 * 1000
 	sinceMidnight := time.Now().UnixMilli() % day
-	atMidnight := servertest.WithServerConfig(func(cfg *server.Config) {
+	atMidnight := testcluster.WithServerConfig(func(cfg *server.Config) {
 		cfg.Node.Clocks.Wall = func() clock.Millis { return clock.Millis(time.Now().UnixMilli() - sinceMidnight) }
 	})
 	tb := &exampleTB{}
-	return &Cluster{Cluster: servertest.NewCluster(tb, policies, atMidnight), tb: tb}
+	return &Cluster{Cluster: testcluster.NewCluster(tb, policies, atMidnight), tb: tb}
 }
 
 // EdgeConfig returns the configuration of an edge of the cluster. Its timeouts are long, so that the
@@ -61,7 +61,7 @@ func (c *Cluster) Close() {
 	}
 }
 
-// exampleTB implements the methods of testing.TB that package servertest calls. The others panic.
+// exampleTB implements the methods of testing.TB that package testcluster calls. The others panic.
 type exampleTB struct {
 	testing.TB
 	cleanups []func()

@@ -4,7 +4,7 @@
 //
 // The package exists for code that package server imports, and whose tests therefore cannot start a
 // real node, and for simulations that need their own clock. Other tests should use
-// server/servertest, which also covers authorization, forwarding and the node's own credits.
+// package testcluster, which also covers authorization, forwarding and the node's own credits.
 package fakecluster
 
 import (

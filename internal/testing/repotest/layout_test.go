@@ -51,7 +51,7 @@ var mayImport = map[string]string{
 	// The SDK.
 	"edge": "clock escrow internal/strategy internal/forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
 		"edge/internal/middleware internal/deadline internal/edgehook internal/nodeaddr internal/pki internal/secretfile",
-	"edge/internal":            "clock concurrency api/tkcoordv1 edge internal/private server server/servertest",
+	"edge/internal":            "clock concurrency api/tkcoordv1 edge internal/private server internal/testing/testcluster",
 	"edge/internal/middleware": "edge",
 
 	// The Raft node.
@@ -91,7 +91,7 @@ var mayImport = map[string]string{
 	"server": domain + " internal/access api/tkcoordv1 internal/wire federation fsm transport server " +
 		"internal/handshake internal/health internal/pki internal/preauth",
 	"internal/replay":   domain + " edge/clientip fsm server/envoy/descriptor",
-	"server/servertest": domainAndAPI + " edge fsm server transport internal/memnet",
+	"server/servertest": "edge internal/testing/testcluster",
 	"cmd": domainAndAPI + " internal/access edge federation fsm internal/replay server transport internal/ca internal/faulthook " +
 		"internal/health internal/memory internal/nodeaddr internal/pki internal/policyset internal/policytext internal/ports " +
 		"internal/secretfile internal/spelling internal/wan",
@@ -115,6 +115,7 @@ var mayImport = map[string]string{
 	"internal/testing":             "",
 	"internal/testing/catest":      "internal/access internal/ca internal/pki",
 	"internal/testing/fakecluster": domainAndAPI + " fsm",
+	"internal/testing/testcluster": domainAndAPI + " edge fsm server transport internal/memnet",
 
 	// Programs that use the product from the outside.
 	"examples": "edge",
@@ -270,9 +271,10 @@ func TestRequestPath(t *testing.T) {
 // packages in internal/testing, whatever mayImport allows.
 func TestProductImportsNoTestHelper(t *testing.T) {
 	const helpers = "internal/testing"
+	testTools := []string{helpers, "server/servertest", "edge/internal/exampletest", "jepsen", "interop"}
 	for _, file := range sourceFiles(t) {
-		if strings.HasSuffix(file.path, "_test.go") || inTree(file.path, helpers) || inTree(file.path, "jepsen") ||
-			inTree(file.path, "interop") {
+		isTestTool := slices.ContainsFunc(testTools, func(dir string) bool { return inTree(file.path, dir) })
+		if isTestTool || strings.HasSuffix(file.path, "_test.go") {
 			continue
 		}
 		for _, spec := range file.Imports {

@@ -1,4 +1,4 @@
-package servertest
+package testcluster
 
 import (
 	"testing"

@@ -1,4 +1,4 @@
-package servertest
+package testcluster
 
 import (
 	"context"
@@ -105,7 +105,6 @@ func (n *Node) Start() {
 }
 
 // Restart stops the node gracefully, calls configure on its configuration, and starts it as Start does.
-// Unlike the rest of this package, server.Config is not a stable API.
 func (n *Node) Restart(configure func(*server.Config)) {
 	n.cluster.t.Helper()
 	n.Stop()
@@ -202,8 +201,7 @@ func (n *Node) Isolate() {
 	}
 }
 
-// Server returns the node's server, or nil while the node is down. Unlike the rest of this package,
-// server.Server is not a stable API.
+// Server returns the node's server, or nil while the node is down.
 func (n *Node) Server() *server.Server { return n.server }
 
 func (n *Node) address(port string) string { return net.JoinHostPort(n.ip, port) }

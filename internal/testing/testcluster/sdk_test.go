@@ -1,4 +1,4 @@
-package servertest_test
+package testcluster_test
 
 import (
 	"errors"
@@ -14,8 +14,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/edgehttp"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 const guardPolicy = `
@@ -31,10 +31,10 @@ func TestGuardsAtHalfLoad(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				const limit, work, requests = 40, 500 * time.Millisecond, 500
-				root := servertest.NewCluster(t, guardPolicy)
+				root := testcluster.NewCluster(t, guardPolicy)
 				busy, quiet := root, root
 				if name == "two regions" {
-					far := servertest.WithRoundTrip(50 * time.Millisecond)
+					far := testcluster.WithRoundTrip(50 * time.Millisecond)
 					busy, quiet = root.NewRegion("eu", far), root.NewRegion("us", far)
 				}
 				var inFlight, refused atomic.Int64
@@ -107,7 +107,7 @@ func (b *logBuffer) String() string {
 func TestEdgeThatNeverReachedANode(t *testing.T) {
 	for _, fault := range []string{"refused", "silent"} {
 		synctest.Test(t, func(t *testing.T) {
-			c := servertest.NewCluster(t, guardPolicy)
+			c := testcluster.NewCluster(t, guardPolicy)
 			var log logBuffer
 			full, repair := c.EdgeConfig(), c.Heal
 			if fault == "refused" {
@@ -138,7 +138,7 @@ func TestEdgeThatNeverReachedANode(t *testing.T) {
 // One node that is down does not make a new edge report a failure.
 func TestOpenTriesEveryAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := servertest.NewCluster(t, guardPolicy, servertest.WithNodes(3))
+		c := testcluster.NewCluster(t, guardPolicy, testcluster.WithNodes(3))
 		cfg := c.EdgeConfig()
 		c.Nodes[0].Stop()
 		c.Leader()

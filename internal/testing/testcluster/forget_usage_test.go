@@ -1,6 +1,6 @@
 //go:build slow
 
-package servertest_test
+package testcluster_test
 
 import (
 	"slices"
@@ -10,7 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -24,7 +24,7 @@ func TestForgetUsageInRegions(t *testing.T) {
 		day   = "version: 2\npolicies: {api: {limit: 1000, period: day}}"
 	)
 	synctest.Test(t, func(t *testing.T) {
-		root := servertest.NewCluster(t, month, servertest.WithNodes(3))
+		root := testcluster.NewCluster(t, month, testcluster.WithNodes(3))
 		region := root.NewRegion("eu")
 		limiter := region.NewEdge().Limiter("api")
 		spend := func(n int) (allowed int) {
