@@ -23,7 +23,7 @@ func TestLinkedModules(t *testing.T) {
 		}
 	}
 
-	public := slices.DeleteFunc(goList(t, "./edge/..."), func(p string) bool { return strings.Contains(p, "/internal/") })
+	public := slices.DeleteFunc(goList(t, "./edge/..."), isInternal)
 	got := goList(t, append([]string{"-deps", "-f", "{{with .Module}}{{if not .Main}}{{.Path}}{{end}}{{end}}"}, public...)...)
 	slices.Sort(got)
 	got = slices.Compact(got)
