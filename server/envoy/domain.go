@@ -76,18 +76,22 @@ func (d *domain) newRule(r policy.Rule) rule {
 
 // reportedLimit returns the limit that a response reports with d, which is a decision for key.
 func (r *rule) reportedLimit(key string, d *strategy.Decision) *envoyv1.Limit {
-	if d.Fallback && r.Counter != nil && r.Counter.FallbackCounter != nil {
-		fallback := r.Counter.FallbackCounter
+	if r.Counter == nil {
+		return r.limit
+	}
+	if fallback := r.Counter.FallbackCounter; d.Fallback && fallback != nil {
 		perPeriod, _ := fallback.LimitsOf(key, policy.Requested{Plan: r.Plan})
 		return wireLimit(r.Name, perPeriod, descriptor.Period(fallback.Policy))
 	}
 	// If the cost exceeds the key's capacity, a limit of 0 is the key's own.
-	hasNoLimit := d.Limit == 0 && !strategy.PropertiesOf(d.Reason).ExceedsCapacity
-	if r.Counter == nil || r.Counter.Kind == policy.FairShare || hasNoLimit { // A fair share's decisions have the tenant's share.
+	isZeroOwnLimit := strategy.PropertiesOf(d.Reason).ExceedsCapacity
+	hasNoLimit := d.Limit == 0 && !isZeroOwnLimit
+	if hasNoLimit || r.Counter.Kind == policy.FairShare { // A fair share's decisions have the tenant's share.
 		return r.limit
 	}
 	n, rate := d.Limit, &r.Counter.Rate
-	if rate.HasBurst() || rate.Name == policy.LeakyBucket || r.Counter.MoreWindows != nil {
+	reportsBurst := rate.HasBurst() || rate.Name == policy.LeakyBucket
+	if reportsBurst || r.Counter.MoreWindows != nil {
 		// A decision says neither which window it describes, nor the rate that goes with its burst.
 		// So look for the window that has its limit. If there is none, the key has a record, whose
 		// burst is scaled with its limit.
@@ -122,7 +126,7 @@ func wireLimit(name string, n int64, period escrow.Millis) *envoyv1.Limit {
 	l := &envoyv1.Limit{Name: name, RequestsPerUnit: clamp32(n)}
 	var longest escrow.Millis
 	for i, u := range policy.Units {
-		if period > 0 && period%u.Period == 0 && u.Period > longest {
+		if divides := period > 0 && period%u.Period == 0; divides && u.Period > longest {
 			l.Unit, longest = envoyv1.Unit(i+1), u.Period
 		}
 	}

@@ -25,14 +25,16 @@ func buildMetadata(req *envoyv1.RateLimitRequest, items []item, binding *item) *
 		if it.rule == nil || it.rule.Unlimited {
 			continue
 		}
-		describes = describes || it.rule.QuotaMode || it.rule.metadata != nil
+		needsDescription := it.rule.QuotaMode || it.rule.metadata != nil
+		describes = describes || needsDescription
 		usesFallback = usesFallback || it.Fallback
 		if it.status.Code == envoyv1.Code_CODE_OK {
 			passed = mergeFields(passed, it.rule.metadata)
 		}
 	}
 	shadowed := shadowedItem(items, binding)
-	isPlainAdmission := binding == nil && shadowed == nil && !usesFallback
+	hasDenial := binding != nil || shadowed != nil
+	isPlainAdmission := !hasDenial && !usesFallback
 	if isPlainAdmission && !describes {
 		return nil
 	}
@@ -67,10 +69,17 @@ func shadowedItem(items []item, binding *item) *item {
 	hasQuotaLeft := false
 	for i := range items {
 		it := &items[i]
-		hasQuotaLeft = hasQuotaLeft || it.Rule != nil && it.Rule.QuotaMode && it.Allowed && !it.Shadowed()
+		if it.Rule != nil && it.Rule.QuotaMode {
+			hasRoom := it.Allowed && !it.Shadowed()
+			hasQuotaLeft = hasQuotaLeft || hasRoom
+		}
 	}
 	for i := range items {
-		if it := &items[i]; it.decided && it.Shadowed() && !(it.rule.QuotaMode && hasQuotaLeft) {
+		it := &items[i]
+		if !it.decided || !it.Shadowed() {
+			continue
+		}
+		if hasAlternative := it.rule.QuotaMode && hasQuotaLeft; !hasAlternative {
 			return it
 		}
 	}

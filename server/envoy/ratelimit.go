@@ -49,6 +49,12 @@ type item struct {
 // isOverLimit reports whether the item's limit denies the request, or would if it were enforced.
 func (it *item) isOverLimit() bool { return it.decided && it.WouldDeny() }
 
+// isEnforcedDenial reports whether the item's decision is a denial, under a rule that is enforced.
+func (it *item) isEnforcedDenial() bool { return !it.Allowed && it.IsEnforced() }
+
+// waitsLongerThan reports whether the item has a longer wait than other, which may be nil.
+func (it *item) waitsLongerThan(other *item) bool { return other == nil || it.Wait() > other.Wait() }
+
 // shouldRateLimit decides an RLS request. An error is a gRPC status, and means that no decision was
 // made.
 func (s *Server) shouldRateLimit(
@@ -80,7 +86,7 @@ func (s *Server) shouldRateLimit(
 	for i := range items {
 		it := &items[i]
 		res.Statuses[i] = it.buildStatus(now, binding)
-		if binding == nil && it.isOverLimit() && it.rule.Shadow {
+		if wouldHaveDenied := it.isOverLimit() && it.rule.Shadow; wouldHaveDenied && binding == nil {
 			s.counts.passed[inShadow].Add(1)
 		}
 	}
@@ -96,11 +102,11 @@ func bindingItem(items []item) (binding *item) {
 	hasQuotaLeft := false
 	for i := range items {
 		it := &items[i]
-		denies := it.decided && !it.Allowed && it.IsEnforced()
+		denies := it.decided && it.isEnforcedDenial()
 		switch {
 		case it.Rule == nil || it.Rule.Unlimited:
 		case !it.Rule.QuotaMode:
-			if denies && (binding == nil || it.Wait() > binding.Wait()) {
+			if denies && it.waitsLongerThan(binding) {
 				binding = it
 			}
 		case !denies:
@@ -109,7 +115,7 @@ func bindingItem(items []item) (binding *item) {
 			quota = it
 		}
 	}
-	if quota != nil && !hasQuotaLeft && (binding == nil || quota.Wait() > binding.Wait()) {
+	if quotasDeny := quota != nil && !hasQuotaLeft; quotasDeny && quota.waitsLongerThan(binding) {
 		return quota
 	}
 	return binding
@@ -210,7 +216,9 @@ func (s *Server) decide(ctx context.Context, items []item, matches []*descriptor
 	charge, isDenied := descriptor.ChargeOf(matches)
 	end, _ := ctx.Deadline()
 	for _, m := range matches {
-		if m.Part >= 0 && m.IsEnforced() && !charge.Parts[m.Part].Incurred { // A request whose turn would come too late is not charged.
+		// A request whose turn would come too late is not charged, but an incurred cost always is.
+		isRefusable := m.Part >= 0 && !charge.Parts[m.Part].Incurred
+		if isRefusable && m.IsEnforced() {
 			charge.MaxDelay = max(charge.MaxDelay, m.Rule.Counter.MaxDelayWithin(time.Until(end).Milliseconds()))
 		}
 	}
@@ -224,7 +232,9 @@ func (s *Server) decide(ctx context.Context, items []item, matches []*descriptor
 		}
 	}
 	switch {
-	case isDenied || bindingItem(items) != nil || !slices.ContainsFunc(charge.Parts, func(p fsm.Part) bool { return !p.Shadow }):
+	case isDenied || bindingItem(items) != nil: // A denial stands, whatever happened to the other parts.
+		return nil
+	case !slices.ContainsFunc(charge.Parts, func(p fsm.Part) bool { return !p.Shadow }): // No part could have denied the request.
 		return nil
 	case err != nil:
 		return err
@@ -247,9 +257,7 @@ func newRequest(charge fsm.Charge) *decide.Request {
 
 // setDecision stores the decision on the item's part or rule.
 func (it *item) setDecision(d strategy.Decision) {
-	// A part may not have been evaluated because another one was denied, or because nobody could
-	// decide it. A prepaid balance has no reset time, but an exact count.
-	it.decided = d.ResetAt != 0 || d.Allowed && !d.RemainingIsEstimate || d.WouldDeny() && !d.Reason.Undecided()
+	it.decided = wasEvaluated(&d)
 	switch {
 	case it.Rule.Shadow:
 		d.AdmitInShadow()
@@ -257,6 +265,17 @@ func (it *item) setDecision(d strategy.Decision) {
 		d.Allowed, d.Unenforced = !d.WouldDeny(), false
 	}
 	it.Decision = d
+}
+
+// wasEvaluated reports whether d describes the count of its part. A part may not have been evaluated
+// because another one was denied, or because nobody could decide it.
+func wasEvaluated(d *strategy.Decision) bool {
+	if d.ResetAt != 0 {
+		return true
+	}
+	hasExactCount := d.Allowed && !d.RemainingIsEstimate // A prepaid balance has no reset time, but an exact count.
+	isOwnDenial := d.WouldDeny() && !d.Reason.Undecided()
+	return hasExactCount || isOwnDenial
 }
 
 // awaitLeakyDelay waits for the longest delay that a leaky bucket assigned to any of the items. If
@@ -300,17 +319,20 @@ func (it *item) buildStatus(now clock.Millis, binding *item) *envoyv1.Status {
 	}
 	// Envoy makes its headers from current_limit, and clients must not slow down for a policy in shadow mode.
 	// A shadow rule under an enforced policy still reports its limit, as it does in envoyproxy/ratelimit.
-	if it.Allowed && it.Limit == int64(escrow.MaxCredits) || it.rule.Counter != nil && it.rule.Counter.Shadow {
+	isPolicyInShadow := it.rule.Counter != nil && it.rule.Counter.Shadow
+	isKeyUnlimited := it.Allowed && it.Limit == int64(escrow.MaxCredits)
+	if isPolicyInShadow || isKeyUnlimited {
 		st.LimitRemaining = math.MaxUint32
 		return st
 	}
 	st.CurrentLimit, st.LimitRemaining = it.rule.reportedLimit(it.Key, &it.Decision), clamp32(it.Remaining)
 	denial := it
-	if !it.Allowed && it.IsEnforced() {
+	if it.isEnforcedDenial() {
 		// Envoy takes its headers from any one of the statuses, so each needs the wait of the whole request.
 		st.Code, denial = envoyv1.Code_CODE_OVER_LIMIT, cmp.Or(binding, it)
 	}
-	if denial.isDeniedForever() || it.ResetAt == 0 && it.RetryAfter == 0 {
+	neverResets := it.ResetAt == 0 && it.RetryAfter == 0
+	if neverResets || denial.isDeniedForever() {
 		return st
 	}
 	ms := it.ResetAt - int64(now)

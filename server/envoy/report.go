@@ -60,7 +60,8 @@ func (s *Server) sendReport(ctx context.Context, c *fsm.Charge, send func(contex
 	return outlastCall(ctx, s, func(ctx context.Context) (decide.Result, error) {
 		res, err := send(ctx)
 		for i, p := range c.Parts {
-			if isReportedCost(p) && (len(res.Decisions) == 0 || res.Decisions[i].Reason.Undecided()) {
+			isUndecided := len(res.Decisions) == 0 || res.Decisions[i].Reason.Undecided()
+			if isUndecided && isReportedCost(p) {
 				s.counts.lostReports.Add(1)
 			}
 		}

@@ -24,7 +24,10 @@ type Match struct {
 }
 
 // IsEnforced reports whether the match's rule can deny the request.
-func (m *Match) IsEnforced() bool { return m.Rule != nil && !m.Rule.Unlimited && !m.Rule.Shadow }
+func (m *Match) IsEnforced() bool { return m.hasLimit() && !m.Rule.Shadow }
+
+// hasLimit reports whether the match has a rule that is not unlimited.
+func (m *Match) hasLimit() bool { return m.Rule != nil && !m.Rule.Unlimited }
 
 // ToPart returns the part that charges cost to the match's key, without the attributes that depend
 // on other matches. The rule must name a policy.
@@ -45,7 +48,12 @@ func Resolve(matches []*Match) {
 		}
 	}
 	for _, m := range matches {
-		if r := m.Rule; r != nil && !r.Unlimited && (slices.Contains(replaced, r.Name) || r.Shadow && r.Policy != "" && r.Counter == nil) {
+		if !m.hasLimit() {
+			continue
+		}
+		// A missing policy fails the request, which a rule in shadow mode must not do.
+		isBrokenShadow := m.Rule.Shadow && m.Rule.lacksCounter()
+		if isBrokenShadow || slices.Contains(replaced, m.Rule.Name) {
 			m.Rule = nil
 		}
 	}
@@ -53,14 +61,22 @@ func Resolve(matches []*Match) {
 	// that looks like any other. One explicit cost under an enforced rule means that the whole call
 	// may be such a report, so that its other costs may have been spent too. The cost of a prepaid
 	// rule never counts as reported.
-	isReport := slices.ContainsFunc(matches, func(m *Match) bool { return m.IsEnforced() && m.mayBeReported() && m.hasExplicitCost() })
+	isReport := slices.ContainsFunc(matches, func(m *Match) bool { return m.IsEnforced() && m.mayBeReported(false) })
 	for _, m := range matches {
-		m.IsReported = m.mayBeReported() && (isReport || m.hasExplicitCost())
+		m.IsReported = m.mayBeReported(isReport)
 	}
 }
 
-func (m *Match) mayBeReported() bool   { return m.Rule != nil && !m.Rule.Prepaid && m.Hits > 0 }
-func (m *Match) hasExplicitCost() bool { return m.Hits > 1 || m.HasOwnHits }
+// mayBeReported reports whether Hits may already have been spent. isReport is true if the whole call
+// may be a report.
+func (m *Match) mayBeReported(isReport bool) bool {
+	if m.Rule == nil || m.Rule.Prepaid {
+		return false
+	}
+	hasExplicitCost := m.Hits > 1 || m.HasOwnHits
+	looksLikeReport := isReport || hasExplicitCost
+	return m.Hits > 0 && looksLikeReport
+}
 
 // ChargeOf returns the charge that decides a request with the given resolved matches, and sets
 // their field Part. The charge may have no parts. Rules in quota mode become alternatives, and
@@ -74,9 +90,10 @@ func ChargeOf(matches []*Match) (c fsm.Charge, isDenied bool) {
 	quotas, hasPassingQuota, hasFailingQuota := 0, false, false
 	for _, m := range matches {
 		switch r := m.Rule; {
-		case r == nil || r.Unlimited:
+		case !m.hasLimit():
 		case !r.QuotaMode:
-			isDenied = isDenied || r.Deny != 0 && !r.Shadow
+			deniesAll := r.Deny != 0 && !r.Shadow
+			isDenied = isDenied || deniesAll
 		case r.Deny == 0:
 			quotas++
 		case r.Shadow:
@@ -85,7 +102,9 @@ func ChargeOf(matches []*Match) (c fsm.Charge, isDenied bool) {
 			hasFailingQuota = true
 		}
 	}
-	isDenied = isDenied || hasFailingQuota && !hasPassingQuota && quotas == 0
+	if mayPassQuota := hasPassingQuota || quotas > 0; hasFailingQuota && !mayPassQuota {
+		isDenied = true
+	}
 	c.Parts, c.Mode = make([]fsm.Part, 0, len(matches)), fsm.ModeEach
 	for _, m := range matches {
 		m.Part = -1
@@ -94,10 +113,11 @@ func ChargeOf(matches []*Match) (c fsm.Charge, isDenied bool) {
 		}
 		p := m.ToPart(m.Hits)
 		p.Incurred = m.IsReported || m.Hits == 0
+		isRefused := isDenied && !p.Incurred
 		switch {
-		case isDenied && !p.Incurred && !p.Shadow:
+		case isRefused && !p.Shadow:
 			continue
-		case isDenied && !p.Incurred:
+		case isRefused: // A part in shadow mode is still tested.
 			p.Cost, p.Incurred = 0, true
 		case m.Rule.QuotaMode && hasPassingQuota: // The part is charged if it fits, and denies nothing.
 			p.Shadow = true
@@ -125,7 +145,9 @@ func requestLowestLimits(matches []*Match, parts []fsm.Part) {
 		}
 		own := &parts[m.Part]
 		for _, other := range parts {
-			if own.Requested == other.Requested || own.Policy != other.Policy || own.Key != other.Key || own.Shadow != other.Shadow {
+			isSameCount := own.Policy == other.Policy && own.Key == other.Key
+			isComparable := isSameCount && own.Shadow == other.Shadow
+			if !isComparable || own.Requested == other.Requested {
 				continue
 			}
 			ownLimit, _ := m.Rule.Counter.LimitsOf(m.Key, own.Requested)

@@ -35,7 +35,7 @@ func (c *Counter) LimitsOf(key string, requested policy.Requested) (perPeriod, d
 	if named := cmp.Or(c.plans.Named(requested.Plan), c.patterns.MatchWhole(key)); named != nil && size.Limit == 0 {
 		size = named.Size
 	}
-	if size.Unlimited || size.ZeroLimit || c.HasFixedWindows() {
+	if hasNoRate := size.Unlimited || size.ZeroLimit; hasNoRate || c.HasFixedWindows() {
 		n := int64(size.CreditsOr(c.Limit))
 		return n, n
 	}
@@ -70,12 +70,17 @@ type Rule struct {
 // Bind returns r together with its policy.
 func (c Counters) Bind(r policy.Rule) Rule {
 	bound := Rule{Rule: r, Counter: c[r.Policy]}
-	bound.Shadow = r.Shadow || bound.Counter != nil && bound.Counter.Shadow
+	if bound.Counter != nil && bound.Counter.Shadow {
+		bound.Shadow = true
+	}
 	return bound
 }
 
 // HasEffect reports whether the rule says anything about the descriptors that match it.
 func (r *Rule) HasEffect() bool { return r.Policy != "" || r.Deny != 0 || r.Unlimited }
+
+// lacksCounter reports whether the rule names a policy that is missing or cannot count requests.
+func (r *Rule) lacksCounter() bool { return r.Policy != "" && r.Counter == nil }
 
 // RequestFor returns the size that a request must name to get the rule's limit for key. It is zero
 // if the policy gives the key that limit anyway, so that the request can be decided from leased

@@ -75,7 +75,10 @@ func NewTable(domain string, policies map[string]*policy.Policy) *Table {
 		s := &t.root
 		for i, e := range r.Descriptor {
 			s = s.next[e.Joined()]
-			if generated || !s.shared && (e.Value == "" || s.pieces != nil) {
+			// A value is part of the key if it can vary. A shared rule counts all its values together.
+			matchesMany := e.Value == "" || s.pieces != nil
+			countsEachValue := matchesMany && !s.shared
+			if generated || countsEachValue {
 				masks[group][i] = true
 			}
 		}
@@ -142,12 +145,14 @@ func (t *Table) find(d policy.Descriptor, share bool) (rule int, key string) {
 		if n.shared && share {
 			e.Value = strings.TrimPrefix(n.Joined(), e.Key+"_")
 		}
+		// Without sharing, the value of a shared rule varies, although inKey counts it as fixed.
+		isUnshared := n.shared && !share
 		switch {
 		case e.Key != n.Key:
 			// The keys differ if a wildcard covers part of the key, or if the joined "key_value"
 			// strings match but split at different underscores.
 			values = append(values, "%="+strconv.Itoa(i)+":"+policy.Descriptor{e}.String())
-		case t.inKey[s.rule][i] || n.shared && !share:
+		case t.inKey[s.rule][i] || isUnshared:
 			values = append(values, policy.Escape(e.Value, ","))
 		}
 	}
@@ -159,7 +164,10 @@ func (t *Table) find(d policy.Descriptor, share bool) (rule int, key string) {
 // have one for that period. Otherwise the policy is that of policy.OverrideName, which may not exist.
 func (t *Table) FindOverride(d policy.Descriptor, period escrow.Millis) (name, key string) {
 	if i, key := t.find(d, false); i >= 0 {
-		if p := t.policies[t.rules[i].Policy]; p != nil && p.Kind != policy.FairShare && Period(p) == period {
+		p := t.policies[t.rules[i].Policy]
+		// The limit of a fair share belongs to all tenants, so a request cannot replace it for one key.
+		acceptsLimit := p != nil && p.Kind != policy.FairShare
+		if acceptsLimit && Period(p) == period {
 			return p.Name, key
 		}
 	}

@@ -129,7 +129,10 @@ func (st *stream) assignBeforeDrain(ctx context.Context) error {
 		reconnectAt = max(reconnectAt, b.reportedAt+reportInterval+requestLead)
 	}
 	due := slices.DeleteFunc(all, func(b *bucket) bool {
-		return b.sendAt >= min(reconnectAt, b.windowEnd) || b.scarce && b.remaining(now) > 0
+		isSupplied := b.sendAt >= min(reconnectAt, b.windowEnd)
+		// A new assignment would lose the unspent tokens, which a scarce budget cannot afford.
+		holdsScarceTokens := b.scarce && b.remaining(now) > 0
+		return isSupplied || holdsScarceTokens
 	})
 	for some := range slices.Chunk(due, maxBucketsPerMessage) {
 		if err := st.requestAndAssign(ctx, some, st.now(), reconnectAt-now+time.Second); err != nil {
@@ -206,7 +209,8 @@ func (st *stream) applyGrant(s *step, now instant) {
 		}
 		return
 	}
-	if grant.Credits == 0 && grant.Left > 0 && b.requestedAt-st.grantLatency <= b.recallEnd {
+	isWithheld := grant.Credits == 0 && grant.Left > 0
+	if mayBeInRecall := b.requestedAt-st.grantLatency <= b.recallEnd; isWithheld && mayBeInRecall {
 		return // Nothing is granted during a recall. The bucket keeps its assignment, and asks again soon.
 	}
 	paid := min(b.debt, grant.Credits)
@@ -224,20 +228,27 @@ func (st *stream) applyGrant(s *step, now instant) {
 	}
 	// Send the tokens only if the current assignment is outdated, or if they are at least as many
 	// as the useful tokens that they would replace.
-	if useful := min(b.remaining(now), b.demand*(b.expires-now).Seconds()); tokens > 0 && ttl > 0 && (outdated ||
-		float64(tokens) >= useful) {
+	useful := min(b.remaining(now), b.demand*(b.expires-now).Seconds())
+	isWorthSending := outdated || float64(tokens) >= useful
+	if isUsable := tokens > 0 && ttl > 0; isUsable && isWorthSending {
 		s.tokens, s.ttl = tokens, ttl
 		return
 	}
 	grant.Handle.Return(tokens)
 	// Retry later, because other holders may return credits.
 	b.pausedUntil = now + min(max((b.windowEnd-now)/10, time.Second-2*requestLead), reportInterval)
-	// A denial allows an empty bucket's assignment to be settled.
-	empty := b.size > 0 && b.tokens == 0 && windowLength(b.resolved) >= minSettledWindow
-	// Also renew a denial about 2 s after it was sent, well before it expires.
-	if outdated || empty || b.size == 0 && b.expires-now < denyTTL-2*time.Second {
+	if outdated || b.needsDenial(now) {
 		s.ttl = denyTTL
 	}
+}
+
+// needsDenial reports whether a bucket that gets no new tokens should be sent a denial.
+func (b *bucket) needsDenial(now instant) bool {
+	if b.size == 0 { // A denial is renewed about 2 s after it was sent, well before it expires.
+		return b.expires-now < denyTTL-2*time.Second
+	}
+	// A denial allows an empty bucket's assignment to be settled.
+	return b.tokens == 0 && windowLength(b.resolved) >= minSettledWindow
 }
 
 // send adds the assignments of steps to res, sends res unless it is empty, and reschedules the

@@ -139,10 +139,13 @@ func (s *Service) outlook(b *bucket, now instant) outlook {
 	o.localDemand = max(g.demand, b.demand) * o.length.Seconds()
 	o.otherDemand, o.buckets = float64(max(grant.Others, g.prevOthers)), float64(g.buckets)*float64(max(1, grant.Holders, g.prevHolders))
 	isUnlimited := grant.Limit == int64(escrow.MaxCredits)
+	// The limit in a grant is out of date once the policy's limit has changed. A tenant's share is still
+	// used then, because the limit of a fair share is that of all tenants together.
+	prefersGrant := b.resolved.Limit == g.policyLimit || b.resolved.Kind == policy.FairShare
 	if isUnlimited {
 		// Assigned tokens count as used if the key gets a limit again, so they must follow the demand.
 		o.limit = max(o.limit, unlimitedHeadroom*(o.localDemand+o.otherDemand))
-	} else if grant.Limit > 0 && (b.resolved.Kind == policy.FairShare || b.resolved.Limit == g.policyLimit) {
+	} else if grant.Limit > 0 && prefersGrant {
 		o.limit = float64(grant.Limit) // This is the key's own limit, or the tenant's share.
 	}
 	switch ends := instant(grant.Ends); {

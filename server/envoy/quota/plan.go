@@ -162,7 +162,11 @@ type target struct {
 func (f *forecast) nextTarget(o *outlook, now instant, span time.Duration) target {
 	last := o.lastSendTime(now)
 	due := min(o.alignedSendTime(now+span), o.alignedSendTime(last-time.Second/2))
-	if aligned := o.alignedSendTime(now+2*requestLead) >= now-timerSlack; aligned && last-now < span+time.Second || due <= now {
+	// An assignment that is not aligned cannot be the last of its window, because its TTL has whole
+	// seconds and ends too early.
+	isAligned := o.alignedSendTime(now+2*requestLead) >= now-timerSlack
+	isLastOfWindow := isAligned && last-now < span+time.Second
+	if isLastOfWindow || due <= now {
 		due = last
 	}
 	burst := min(o.limit, max(minBurst, o.limit*burstTime.Seconds()/o.length.Seconds()))

@@ -179,15 +179,14 @@ func (st *stream) run(ctx context.Context, in *inbox) (err error) {
 
 // handleReports handles the usage reports in the inbox. It tells Envoy to abandon the buckets that
 // the node refuses to track. Otherwise Envoy would report them forever, in a message that grows
-// until the stream breaks. Unless its ID is too large, a refused bucket is abandoned only at its
-// second report, so that Envoy does not recreate it for every request.
+// until the stream breaks.
 func (st *stream) handleReports(in *inbox) error {
 	messages, bytes, ended := in.take()
 	defer st.reportPool.Release(st.owner, bytes)
 	var refused []*envoyv1.Action
 	for _, m := range messages {
 		for _, u := range m.GetBucketQuotaUsages() {
-			if !st.applyUsage(u, m.arrived) && len(u.BucketId.GetBucket()) > 0 && (u.TimeElapsed.GetSeconds() > 0 || tooLarge(u.BucketId)) {
+			if kept := st.applyUsage(u, m.arrived); !kept && shouldAbandon(u) {
 				refused = append(refused, &envoyv1.Action{BucketId: u.BucketId, AbandonAction: &envoyv1.Abandon{}})
 			}
 		}
@@ -198,6 +197,17 @@ func (st *stream) handleReports(in *inbox) error {
 		}
 	}
 	return ended
+}
+
+// shouldAbandon reports whether Envoy should now abandon a bucket that the node refuses to track.
+// Unless its ID is too large, the bucket is abandoned only at its second report, so that Envoy does
+// not recreate it for every request.
+func shouldAbandon(u *envoyv1.Usage) bool {
+	if len(u.BucketId.GetBucket()) == 0 { // An action cannot name a bucket without an ID.
+		return false
+	}
+	isFirstReport := u.TimeElapsed.GetSeconds() <= 0
+	return !isFirstReport || tooLarge(u.BucketId)
 }
 
 func tooLarge(id *envoyv1.BucketId) bool {
@@ -231,13 +241,15 @@ func (st *stream) applyUsage(u *envoyv1.Usage, now instant) (kept bool) {
 	} else if !b.inherited && b.resolved != nil {
 		b.debt = min(b.debt+uncovered, math.MaxUint32)
 	}
-	b.inherited = b.inherited && (len(b.live) == 0 || b.live[0].firstReportAt >= now)
+	if len(b.live) > 0 && b.live[0].firstReportAt < now { // An earlier report already followed this stream's assignment.
+		b.inherited = false
+	}
 	if b.resolved != nil && windowLength(b.resolved) >= minSettledWindow {
 		st.Counts.Settled.Add(b.settle())
 	}
 	// Envoy rounds elapsed down to whole seconds.
 	b.observe(allowed, denied, min(max(now-b.reportedAt, elapsed), elapsed+time.Second), now)
-	if b.createdAt == now && b.inherited && b.resolved != nil {
+	if wasJustInherited := b.inherited && b.createdAt == now; wasJustInherited && b.resolved != nil {
 		// Envoy may still have tokens from another stream, which should not be replaced by fewer
 		// tokens. Their number is a guess.
 		b.resetTokens(allowed*2/3, now, now, reportInterval)
@@ -261,7 +273,7 @@ func (st *stream) bucketOf(id *envoyv1.BucketId, elapsed time.Duration, now inst
 	}
 	name := entriesOf(id).String()
 	b := st.buckets[name]
-	if b != nil && elapsed == 0 && (b.inherited || now-b.createdAt > reportInterval) {
+	if b != nil && b.isRecreated(elapsed, now) {
 		// The bucket was abandoned while a usage report was in flight, and Envoy has now recreated
 		// it.
 		st.removeBucket(b)
@@ -294,6 +306,14 @@ func (st *stream) bucketOf(id *envoyv1.BucketId, elapsed time.Duration, now inst
 	return b
 }
 
+// isRecreated reports whether a usage report that covers elapsed is the first of a new bucket with
+// the ID of b. Envoy reports a new bucket at once, with no elapsed time. It rounds that time down to
+// seconds, so the second report of a young bucket can have none either.
+func (b *bucket) isRecreated(elapsed time.Duration, now instant) bool {
+	isYoung := !b.inherited && now-b.createdAt <= reportInterval
+	return elapsed == 0 && !isYoung
+}
+
 func (st *stream) removeBucket(b *bucket) {
 	st.schedule.Remove(&b.heapHandle)
 	delete(st.buckets, b.name)
@@ -309,7 +329,10 @@ func (st *stream) resolvePolicy(b *bucket) {
 		st.warnUnassigned(b.policy, err)
 		p = nil
 	}
-	same := p == b.resolved || p != nil && b.resolved != nil && p.Equal(*b.resolved)
+	same := p == b.resolved
+	if !same && p != nil {
+		same = b.resolved != nil && p.Equal(*b.resolved) // A new catalog has new pointers to unchanged policies.
+	}
 	b.resolved = p
 	if changes := b.shared.changes.Load(); changes != b.seenChanges {
 		same, b.seenChanges, b.recallEnd = false, changes, st.now()+time.Duration(escrow.RecallTimeout)*time.Millisecond
