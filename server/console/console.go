@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/url"
+	"slices"
 	"time"
 
 	"github.com/tkcoord/tkcoord/server/guard"
@@ -126,13 +127,16 @@ func isFromConsoleOrUser(r *http.Request) bool {
 	site := r.Header.Get("Sec-Fetch-Site")
 	if r.Method == http.MethodGet || r.Method == http.MethodHead {
 		isLink := r.Header.Get("Sec-Fetch-Mode") == "navigate" && r.Header.Get("Sec-Fetch-Dest") == "document"
-		return site == "" || site == "none" || site == "same-origin" || isLink
+		// The site is "none" if the user has entered the URL.
+		isFromOtherSite := !slices.Contains([]string{"", "none", "same-origin"}, site)
+		return !isFromOtherSite || isLink
 	}
 	if site != "" {
 		return site == "same-origin"
 	}
 	origin, err := url.Parse(r.Header.Get("Origin"))
-	return err == nil && origin.Host != "" && origin.Host == r.Host
+	hasHost := err == nil && origin.Host != "" // An absent origin must not match a request without a host.
+	return hasHost && origin.Host == r.Host
 }
 
 func serveAsset(v *visit) {

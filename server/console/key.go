@@ -118,8 +118,9 @@ func mostRelevantPolicy(found *tkcoordv1.LookUpKeyResponse) (name string) {
 
 // checkUnknown sets IsUnknown and Suggestion.
 func (p *customerPage) checkUnknown(v *visit) {
-	p.IsUnknown = mostRelevantPolicy(p.Policies.Value) == "" && len(p.Denials.Value.GetDenials()) == 0 &&
-		(p.Details == nil || !p.Details.Status.Value.GetKnown())
+	isListed := mostRelevantPolicy(p.Policies.Value) != "" || len(p.Denials.Value.GetDenials()) > 0
+	hasDetails := p.Details != nil && p.Details.Status.Value.GetKnown()
+	p.IsUnknown = !isListed && !hasDetails
 	if plain := strings.ToLower(strings.TrimSpace(p.Key)); p.IsUnknown && plain != p.Key {
 		if found, _ := v.lookUpKey(plain, p.Page); mostRelevantPolicy(found) != "" {
 			p.Suggestion = plain
@@ -141,7 +142,10 @@ func (p customerPage) Blocking() (names []string) {
 // unless the browser comes from a confirmation page, because anybody can write such a link.
 func (v *visit) successNotice() string {
 	from, err := url.Parse(v.r.Referer())
-	if err != nil || from.Host != v.r.Host || from.Path != "/console/change" {
+	if err != nil {
+		return ""
+	}
+	if isConfirmation := from.Host == v.r.Host && from.Path == "/console/change"; !isConfirmation {
 		return ""
 	}
 	return changeKinds[v.param("done")].done
@@ -173,7 +177,7 @@ func (v *visit) readDetails(d definition, key string, failed *failure) *keyDetai
 			p.TopUps = append(p.TopUps, w.Name)
 		}
 	}
-	if !s.Known && !d.Inherited && !v.isUpdate() { // The user may have entered only the beginning of a key.
+	if !s.Known && v.mayListKeys(d) { // The user may have entered only the beginning of a key.
 		req := &tkcoordv1.ListKeysRequest{
 			Policy: d.Name, Prefix: key, Selection: tkcoordv1.KeySelection_KEY_SELECTION_ALL, PageSize: maxRows,
 		}

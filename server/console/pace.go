@@ -31,8 +31,11 @@ func parseSample(text string) (s sample) {
 // precedes reports whether the difference between the sample and the key's status now is only usage.
 func (s sample) precedes(p *policy.Policy, now *tkcoordv1.KeyStatus) bool {
 	age := now.NowMs - s.atMs
-	wasReset := p.HasFixedWindows() && (s.resetAtMs != now.ResetAtMs || s.remaining < now.Remaining)
-	return age >= 0 && age <= maxSampleAge && !wasReset
+	isRecent := 0 <= age && age <= maxSampleAge
+	// Within one fixed window, usage can only lower what remains.
+	isRenewed := s.resetAtMs != now.ResetAtMs || s.remaining < now.Remaining
+	wasReset := p.HasFixedWindows() && isRenewed
+	return isRecent && !wasReset
 }
 
 // nextSample returns the sample for the next update of the page.
@@ -55,8 +58,9 @@ type forecast struct {
 
 // forecastKey extrapolates the usage of a key under the limit p.
 func forecastKey(p *policy.Policy, s *tkcoordv1.KeyStatus, earlier sample) forecast {
+	hasBudget := !s.Unlimited && !s.InFlight
 	switch {
-	case s.Unlimited || s.InFlight || wire.IsKeyBlocked(s):
+	case !hasBudget || wire.IsKeyBlocked(s):
 		return forecast{}
 	case s.Remaining <= 0:
 		return forecast{Headline: "Used up", Detail: "Nothing remains at the moment.", RunsOut: true}
@@ -66,8 +70,11 @@ func forecastKey(p *policy.Policy, s *tkcoordv1.KeyStatus, earlier sample) forec
 	hasWindows := p.HasFixedWindows() && !p.IsBalance()
 	var units, overMs int64
 	var basis string
+	hasSample := earlier.precedes(p, s) && s.NowMs-earlier.atMs >= minSampleAge
+	// A key that was idle since the sample keeps the average pace of its window.
+	prefersAverage := hasWindows && earlier.remaining <= s.Remaining
 	switch {
-	case earlier.precedes(p, s) && s.NowMs-earlier.atMs >= minSampleAge && (earlier.remaining > s.Remaining || !hasWindows):
+	case hasSample && !prefersAverage:
 		units, overMs = earlier.remaining-s.Remaining, s.NowMs-earlier.atMs
 		basis = "the pace of the last " + formatDuration(overMs)
 	case hasWindows:

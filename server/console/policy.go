@@ -178,7 +178,7 @@ func showPolicy(v *visit) {
 	if d.Kind == policy.Concurrency && !d.Guard.PerKey {
 		page.Occupancy = v.readOccupancy(d.Name, "")
 	}
-	if d.CountsKeys() && !d.Inherited && !v.isUpdate() { // The leader scans all keys for this list, so it is not live.
+	if d.CountsKeys() && v.mayListKeys(d) {
 		page.Nearest = v.readNearest(d)
 	}
 	fr := frame{Title: d.Name, Section: "policies", Update: v.r.URL.RequestURI()}

@@ -16,7 +16,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 )
@@ -36,8 +35,7 @@ func signedIn(page func(*visit)) func(*visit) {
 			return
 		}
 		defer req.End()
-		caller := req.Caller()
-		if caller.Via == "" && caller.Role == access.None && !v.console.cfg.Guard.ServesAnonymous() {
+		if isAnonymous := req.Caller().Via == ""; isAnonymous && !v.console.cfg.Guard.ServesAnonymous() {
 			v.showSignIn(v.r.URL.RequestURI(), "")
 			return
 		}
@@ -168,7 +166,10 @@ func (c *Console) openSession(value string, nowMs int64) (_ session, ok bool) {
 		return session{}, false
 	}
 	plain, err := c.sessionCipher().Open(nil, nil, sealed, nil)
-	if err != nil || len(plain) < 24 || int64(binary.BigEndian.Uint64(plain)) <= nowMs {
+	if err != nil || len(plain) < 24 {
+		return session{}, false
+	}
+	if expiresAtMs := int64(binary.BigEndian.Uint64(plain)); expiresAtMs <= nowMs {
 		return session{}, false
 	}
 	return session{string(plain[24:]), [2]uint64{binary.BigEndian.Uint64(plain[8:]), binary.BigEndian.Uint64(plain[16:])}}, true

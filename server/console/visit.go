@@ -54,6 +54,10 @@ func (v *visit) numberParam(name string, bits int) uint64 {
 // isUpdate reports whether the script of an open page has sent the request. It needs only the live parts.
 func (v *visit) isUpdate() bool { return v.r.Header.Get("Tkcoord-Update") != "" }
 
+// mayListKeys reports whether the page may show a list of the keys of d. Only the root lists the keys
+// of its policies. The leader scans all keys for a list, so updates of a page do not repeat it.
+func (v *visit) mayListKeys(d definition) bool { return !d.Inherited && !v.isUpdate() }
+
 func (v *visit) redirect(to string) { http.Redirect(v.w, v.r, to, http.StatusSeeOther) }
 
 // A failure explains why a page, or a part of one, cannot be shown.

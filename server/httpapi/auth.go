@@ -70,8 +70,10 @@ func parseAuthRule(text string) (authRule, error) {
 			valid = field == name
 		case "header":
 			rule.header = http.CanonicalHeaderKey(value)
-			// Authorization may hold the proxy's own token, and keys are not kept secret.
-			valid = value != "" && rule.header != "Authorization" && rule.header != "X-Forwarded-For"
+			// Authorization may hold the proxy's own token, and keys are not kept secret. The client
+			// writes the beginning of X-Forwarded-For, so it could choose a new key for each request.
+			isUnsuitable := rule.header == "Authorization" || rule.header == "X-Forwarded-For"
+			valid = value != "" && !isUnsuitable
 		case "key":
 			rule.key, valid = value, value != ""
 		case "preflight":
@@ -89,7 +91,9 @@ func parseAuthRule(text string) (authRule, error) {
 		case "plan":
 			rule.plan, valid = value, value != ""
 		}
-		if isSource := name == "ip" || name == "header" || name == "key"; !valid || seen[name] || isSource != (i == 0) {
+		// The source of the key comes first, and no field is repeated.
+		isInPlace := slices.Contains([]string{"ip", "header", "key"}, name) == (i == 0) && !seen[name]
+		if !valid || !isInPlace {
 			return rule, invalidf("rule: got %.64q, want ip, header=NAME or key=KEY, then any of cost=N, deny=STATUS and plan=NAME. "+
 				"preflight=POLICY may follow header, and hops=N and ipv6=BITS may follow ip or preflight. "+
 				"The header must not be Authorization or X-Forwarded-For", field)
@@ -109,8 +113,7 @@ func (rule *authRule) partOf(r *http.Request, policyName string) (part fsm.Part,
 		part.Key = strings.Clone(rule.key) // The node's statistics keep the key, and must not keep the whole URL.
 	case rule.header == "":
 		part.Key, part.WholeKey = rule.addressOf(r)
-	case len(values) == 0 && rule.preflight != "" && slices.Equal(r.Header.Values("X-Forwarded-Method"), []string{http.MethodOptions}):
-		// Any client can send the other headers of a preflight, so they would prove nothing.
+	case len(values) == 0 && rule.limitsAsPreflight(r):
 		part = fsm.Part{Policy: rule.preflight, Cost: 1}
 		part.Key, part.WholeKey = rule.addressOf(r)
 	case len(values) == 1 && utf8.ValidString(values[0]):
@@ -118,6 +121,12 @@ func (rule *authRule) partOf(r *http.Request, policyName string) (part fsm.Part,
 		part.Key = values[0]
 	}
 	return part, part.Key != ""
+}
+
+// limitsAsPreflight reports whether r is a CORS preflight for which the rule has a policy. Only the
+// method counts. Any client can send the other headers of a preflight, so they would prove nothing.
+func (rule *authRule) limitsAsPreflight(r *http.Request) bool {
+	return rule.preflight != "" && slices.Equal(r.Header.Values("X-Forwarded-Method"), []string{http.MethodOptions})
 }
 
 // addressOf returns the key of the client's address. If that is a prefix, wholeKey is the address, against which patterns are matched.

@@ -83,7 +83,8 @@ func bindMap(target reflect.Value, object map[string]any) *Violation {
 	for name, value := range object {
 		element := reflect.New(target.Type().Elem()).Elem()
 		v := bind(element, value)
-		if v == nil && element.IsZero() && hasNull(value) { // An empty object removes its entry, which a limit of NaN must not do.
+		// An empty object removes its entry, which a limit of NaN, encoded as null, must not do.
+		if isEmptiedByNull := element.IsZero() && hasNull(value); v == nil && isEmptiedByNull {
 			v = &Violation{Message: "expected a field that sets an exception, or {} to remove the entry"}
 		}
 		if v != nil {
@@ -105,15 +106,18 @@ func hasNull(value any) bool {
 	return false
 }
 
+// snakeCase has the characters of which the names of fields are made.
+const snakeCase = "abcdefghijklmnopqrstuvwxyz_"
+
 func bindObject(target reflect.Value, object map[string]any) *Violation {
 	for name := range object {
-		if strings.ContainsFunc(name, func(r rune) bool { return r != '_' && (r < 'a' || r > 'z') }) {
+		if strings.Trim(name, snakeCase) != "" {
 			return &Violation{Message: fmt.Sprintf("there is no field %.64q: names are in snake_case", name)}
 		}
 	}
 	for _, f := range fieldsOf(target.Type()) {
 		value, isPresent := object[f.name]
-		if isPresent && value == nil && !f.acceptsNull {
+		if isNull := isPresent && value == nil; isNull && !f.acceptsNull {
 			return &Violation{Location: "." + f.name, Message: "expected a value instead of null"}
 		}
 		if value == nil {

@@ -16,17 +16,26 @@ import (
 // checkOrigin refuses a request that a web page has caused. Browsers send Origin with every request
 // that can change something, and Sec-Fetch-Site with every request to loopback or over TLS. A page
 // can remove neither.
-//
-// The pages of the console never call the API, so a browser that reports the node's own origin is a
-// victim of DNS rebinding, unless that origin is one that no public DNS server can provide.
 func checkOrigin(r *http.Request) *Problem {
-	site, origin := r.Header.Get("Sec-Fetch-Site"), r.Header.Values("Origin")
-	ownOrigin := len(origin) == 0 ||
-		len(origin) == 1 && (origin[0] == "http://"+r.Host || origin[0] == "https://"+r.Host) && isPrivateHost(hostOf(r))
-	if ownOrigin && (site == "" || site == "none" || site == "same-origin") {
+	// The site is "none" if the user has entered the URL.
+	isFromOtherSite := !slices.Contains([]string{"", "none", "same-origin"}, r.Header.Get("Sec-Fetch-Site"))
+	if !isFromOtherSite && !hasForeignOrigin(r) {
 		return nil
 	}
 	return newProblem(http.StatusForbidden, "web pages may not call this API: call it from a server, without Origin and Sec-Fetch-Site")
+}
+
+// hasForeignOrigin reports whether r has an Origin that may belong to somebody else's page.
+//
+// The pages of the console never call the API, so a browser that reports the node's own origin is a
+// victim of DNS rebinding, unless that origin is one that no public DNS server can provide.
+func hasForeignOrigin(r *http.Request) bool {
+	origins := r.Header.Values("Origin")
+	if len(origins) != 1 {
+		return len(origins) > 1
+	}
+	isOwn := origins[0] == "http://"+r.Host || origins[0] == "https://"+r.Host
+	return !isOwn || !isPrivateHost(hostOf(r))
 }
 
 // checkHost refuses a request that may be the result of DNS rebinding, in which a page's own DNS name is

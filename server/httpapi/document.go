@@ -26,7 +26,8 @@ func (s *Server) newDocument() *huma.OpenAPI {
 			}
 		}
 		// A reason without an enumeration of its own is that of a decision, except in an error.
-		if reason := schema.Properties["reason"]; reason != nil && reason.Enum == nil && name != "Problem" {
+		reason := schema.Properties["reason"]
+		if lacksEnum := reason != nil && reason.Enum == nil; lacksEnum && name != "Problem" {
 			schema.Properties["reason"] = &huma.Schema{Ref: "#/components/schemas/Reason", Description: reason.Description}
 		}
 	}

@@ -151,7 +151,9 @@ func checkMediaType(r *http.Request, op *operation) *Problem {
 		return nil
 	}
 	media, _, _ := mime.ParseMediaType(header) // A malformed type is empty.
-	if media == "application/json" || media == "application/x-www-form-urlencoded" || op.fileBody && media == yamlType {
+	isJSON := media == "application/json" || media == "application/x-www-form-urlencoded"
+	isPolicyFile := op.fileBody && media == yamlType
+	if isJSON || isPolicyFile {
 		return nil
 	}
 	return newProblem(http.StatusUnsupportedMediaType, fmt.Sprintf("Content-Type: got %.64q, want application/json", header))

@@ -110,9 +110,10 @@ func countFields(data []byte) (fields, values int) {
 			inString = !inString
 		case inString && c == '\\':
 			i++
-		case !inString && c == ':':
+		case inString:
+		case c == ':':
 			fields++
-		case !inString && (c == ',' || c == '[' || c == '{'):
+		case c == ',', c == '[', c == '{':
 			values++
 		}
 	}

@@ -309,13 +309,16 @@ func setKeys(ctx context.Context, b *KeyBatch) (*response[jsonv1.KeysChanged], e
 func (c *KeyChange) checkUnset() error {
 	selectsParts := len(c.Only) > 0 || c.Window != ""
 	setsFields := len(c.ToChange().UpdateMask.Paths) > 0
-	switch {
-	case !c.Unset && c.Replace && !setsFields:
-		return errors.New(`replace needs a field of the record: to remove the whole record, use unset with "all": true`)
-	case !c.Unset && (c.All || len(c.Only) > 0):
-		return errors.New("the fields all and only need unset")
-	case !c.Unset:
+	if !c.Unset {
+		switch {
+		case c.Replace && !setsFields:
+			return errors.New(`replace needs a field of the record: to remove the whole record, use unset with "all": true`)
+		case c.All || len(c.Only) > 0:
+			return errors.New("the fields all and only need unset")
+		}
 		return nil
+	}
+	switch {
 	case c.Replace || setsFields:
 		return errors.New("unset excludes replace and the fields of the record")
 	case c.All && selectsParts:

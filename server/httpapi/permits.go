@@ -111,7 +111,8 @@ func (s *Server) acquire(ctx context.Context, in *change[AcquireRequest]) (*resp
 		req.TtlMs = min(req.TtlMs, sharedTicketTTL)
 	}
 	permit, queued, err := s.awaitPermits(ctx, req, b)
-	if idempotencyKey == "" && (queued || ctx.Err() != nil) {
+	isTicketUnused := queued || ctx.Err() != nil // A caller that has disconnected does not get its permits.
+	if isTicketUnused && idempotencyKey == "" {
 		// Nobody else knows the ticket. If the release fails, the ticket expires.
 		_ = releaseTicket(context.WithoutCancel(ctx), req.Ticket)
 	}
@@ -149,19 +150,23 @@ func (s *Server) awaitPermits(ctx context.Context, req *tkcoordv1.AcquireRequest
 			return Permit{}, true, status.Error(codes.Unavailable, "this node is shutting down: repeat the request at another node")
 		case err != nil:
 			// A request that exceeds the bound on waiters is refused after its ticket has joined the queue.
-			return Permit{}, queued || req.Wait && status.Code(err) == codes.ResourceExhausted, err
+			mayHaveJoined := req.Wait && status.Code(err) == codes.ResourceExhausted
+			return Permit{}, queued || mayHaveJoined, err
 		case res.Token != 0 && req.TtlMs < b.TTLMs:
 			req.Token, req.TtlMs = res.Token, b.TTLMs
 		case res.Token == 0 && refusalOf(req, res) == "EXPIRED":
 			return Permit{}, false, status.Error(codes.Unavailable, "the permits expired before they were handed over: repeat the request")
-		case res.Token != 0 || res.TtlMs == 0 || req.WaitMs == 0:
+		case !isWaiting(res) || req.WaitMs == 0:
 			permit, err := permitOf(req, res)
 			permit.WaitedMs = waited
-			return permit, res.Token == 0 && res.TtlMs > 0, err
+			return permit, isWaiting(res), err
 		}
 		queued = true
 	}
 }
+
+// isWaiting reports whether the ticket is in the queue: it exists, but has no permits.
+func isWaiting(res *tkcoordv1.AcquireResponse) bool { return res.Token == 0 && res.TtlMs > 0 }
 
 // permitOf converts the response to req. The ID of the permits is the request that renews them, so that no
 // node has to remember it.
@@ -197,7 +202,9 @@ func refusalOf(req *tkcoordv1.AcquireRequest, res *tkcoordv1.AcquireResponse) st
 func parsePermitID(id string) (*tkcoordv1.AcquireRequest, error) {
 	var r tkcoordv1.AcquireRequest
 	encoded, err := base64.RawURLEncoding.DecodeString(id)
-	if err != nil || proto.Unmarshal(encoded, &r) != nil || r.Token == 0 || len(r.Ticket) != ticketLen {
+	isDecoded := err == nil && proto.Unmarshal(encoded, &r) == nil
+	namesPermits := r.Token != 0 && len(r.Ticket) == ticketLen // Without a token, a renewal would acquire new permits.
+	if !isDecoded || !namesPermits {
 		return nil, invalidf("id: got %.32q, want the id from a response of /v1/permits/acquire", id)
 	}
 	return &tkcoordv1.AcquireRequest{
@@ -251,7 +258,9 @@ func callForTicket[Q, R proto.Message](
 		attempt, cancel := context.WithTimeout(ctx, attemptTimeout+time.Duration(waitMs)*time.Millisecond)
 		res, err := call(attempt, handle, req)
 		cancel()
-		if code := status.Code(err); code != codes.Unavailable && code != codes.Unknown || time.Now().After(giveUp) {
+		// A call for a ticket takes effect only once, so an unknown outcome may be retried too.
+		isRetryable := status.Code(err) == codes.Unavailable || status.Code(err) == codes.Unknown
+		if !isRetryable || time.Now().After(giveUp) {
 			return res, err
 		}
 		select {

@@ -124,7 +124,8 @@ func (in *applyPoliciesInput) applyOnce(ctx context.Context, wanted []policy.Pol
 		inherited[p.Policy.GetName()] = p.Inherited
 	}
 	changes := slices.DeleteFunc(policy.Plan(current, wanted, in.Prune), func(c policy.Change) bool {
-		return c.Kind == policy.Unchanged || c.Kind == policy.Delete && inherited[c.Name] // A region does not prune the root's policies.
+		prunesInherited := c.Kind == policy.Delete && inherited[c.Name] // A region does not prune the root's policies.
+		return c.Kind == policy.Unchanged || prunesInherited
 	})
 	return in.apply(ctx, res.Version, changes, in.Local)
 }

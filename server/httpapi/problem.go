@@ -101,7 +101,8 @@ func (op *operation) problemOf(err error) *Problem {
 	}
 	s := status.Convert(err)
 	p := newProblem(cmp.Or(httpStatuses[s.Code()], http.StatusInternalServerError), s.Message())
-	if s.Code() == codes.Canceled || s.Code() == codes.Unknown || s.Code() == codes.DeadlineExceeded {
+	switch s.Code() {
+	case codes.Canceled, codes.Unknown, codes.DeadlineExceeded: // The command may still be committed.
 		p.Reason = reason.OutcomeUnknown
 	}
 	p.Reason = cmp.Or(reason.Of(err), p.Reason)
