@@ -418,7 +418,8 @@ func watchGuards(contract metric.Meter, n *transport.Node) error {
 			guards = true
 			slots += p.Guard.Limit
 			held += p.Guard.InFlight
-			if low := int64(p.Guard.LowestRTT); p.Guard.Sampled && (!sampled || low < lowest) {
+			low := int64(p.Guard.LowestRTT)
+			if isLowest := !sampled || low < lowest; p.Guard.Sampled && isLowest {
 				sampled, lowest = true, low
 			}
 		}

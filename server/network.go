@@ -118,7 +118,8 @@ func (s *Server) describeListeners() (all []*tkcoordv1.Listener) {
 		}
 	}
 	cfg := &s.cfg
-	isEncrypted := cfg.GRPCTLS != nil && !cfg.AcceptsPlaintext || cfg.IsBehindProxy
+	requiresTLS := cfg.GRPCTLS != nil && !cfg.AcceptsPlaintext
+	isEncrypted := requiresTLS || cfg.IsBehindProxy
 	authenticates := cfg.GRPCTLS != nil || cfg.Callers != nil
 	add("grpc", s.listeners.grpc, isEncrypted, authenticates)
 	add("api", s.listeners.api, isEncrypted, authenticates)

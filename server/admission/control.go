@@ -189,14 +189,16 @@ func (g *Gate) publishState(now time.Time, shedding [len(Priorities)]bool) {
 	congested, busy := false, false
 	for _, p := range Priorities {
 		overloaded := shedding[p] || g.lanes[p].waiting > 0
-		if p == Normal && overloaded && g.lastStep > 0 {
+		// The queue clock stands still during an outage, when calls do not wait because of their number.
+		waitsForLoad := overloaded && g.lastStep > 0
+		if p == Normal && waitsForLoad {
 			g.overloadedUntil = now.Add(overloadMemory)
 		}
 		congested = congested || overloaded
-		busy = busy || overloaded || g.lanes[p].inProgress > minLimit
+		busy = busy || g.lanes[p].inProgress > minLimit
 	}
 	g.congested.Store(congested)
-	if busy {
+	if congested || busy {
 		g.lastBusy = now
 	}
 }
@@ -216,11 +218,12 @@ func (c *control) advanceQueueClock(s sample, elapsed time.Duration, late bool) 
 
 // adaptLimit lowers the limit if the node is saturated, and otherwise raises it while calls are waiting.
 func (l *lane) adaptLimit(now time.Time, saturated bool) {
+	isLimitReached := l.waiting > 0 && l.inProgress >= l.limit // Calls may also wait for a pulse, which a higher limit would not help.
 	switch {
 	case saturated:
 		l.limit = max(minLimit, min(l.limit, l.inProgress)*3/4)
 		l.heldUntil = now.Add(holdTime)
-	case l.waiting > 0 && l.inProgress >= l.limit && !now.Before(l.heldUntil):
+	case isLimitReached && !now.Before(l.heldUntil):
 		l.limit = min(maxLimit, l.limit+l.limit/2)
 	}
 }

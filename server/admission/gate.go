@@ -184,7 +184,10 @@ func (g *Gate) Enqueue(ctx context.Context, req Request) (*Ticket, error) {
 		g.markCongested()
 		t.decided, t.since = make(chan struct{}), g.queueClock
 		l.enqueue(t)
-		if req.Priority == Normal && !req.Relayed && f.waiting > l.limit {
+		// Pacing exists to protect the calls of high priority. A relayed call comes on the
+		// connection of another node, which also carries the calls of other callers.
+		mayPace := req.Priority == Normal && !req.Relayed
+		if mayPace && f.waiting > l.limit {
 			connOf(ctx).follow(f) // The caller may send no more headers, but only the rest of large requests.
 		}
 		return t, nil

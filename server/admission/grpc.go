@@ -150,5 +150,6 @@ func CallerName(ctx context.Context) string {
 // are likely to delay such a call, so it should not share a batch with the calls of other callers.
 func IsExcess(ctx context.Context) bool {
 	c, ok := ctx.Value(callKey{}).(*Call)
-	return ok && c.ticket != nil && c.ticket.excess
+	isAdmitted := ok && c.ticket != nil
+	return isAdmitted && c.ticket.excess
 }

@@ -84,7 +84,8 @@ func (l *lane) measureFlood() {
 // the queues do not show that, because the calls of a shed caller are refused on arrival. When a stall has let a bystander's
 // calls pile up, its queue is often the longest.
 func (l *lane) isBystander(f *flow) bool {
-	return !f.isShed() && f.inProgress+f.waiting <= minLimit && f.offered < l.flood/4
+	isLight := f.inProgress+f.waiting <= minLimit && f.offered < l.flood/4
+	return isLight && !f.isShed()
 }
 
 // admitsAtOnce reports whether a new call of f need not wait. A caller with only a few small calls may
@@ -93,7 +94,9 @@ func (l *lane) admitsAtOnce(f *flow, req *Request) bool {
 	switch {
 	case l.paced && f.isShed():
 		// A relayed call has already waited for a pulse of the node that received it.
-		return req.Relayed && l.pacer.admitCredit > -l.pacer.budget && l.inProgress < l.limit
+		// It may borrow from the next pulse, up to one budget.
+		hasRoom := l.pacer.admitCredit > -l.pacer.budget && l.inProgress < l.limit
+		return req.Relayed && hasRoom
 	case f.waiting > 0:
 		return false
 	case f.inProgress+req.Weight <= smallWeight && !f.isShed():
@@ -186,8 +189,10 @@ func (l *lane) admitNext(withExcess bool) bool {
 	if len(l.regular) > 0 {
 		f = l.regular[0]
 	}
-	if withExcess && len(l.excess) > 0 && (f == nil || l.excess[0].tag < f.tag) {
-		f = l.excess[0]
+	if withExcess && len(l.excess) > 0 {
+		if first := l.excess[0]; f == nil || first.tag < f.tag {
+			f = first
+		}
 	}
 	if f == nil || l.inProgress >= l.limit {
 		return false
@@ -245,7 +250,11 @@ func (l *lane) countShed(f *flow) {
 
 // forgetIfIdle deletes a flow if a new flow would be treated the same.
 func (l *lane) forgetIfIdle(f *flow) {
-	if f.inProgress == 0 && f.waiting == 0 && !f.isShed() && (f.tag <= l.tag || l.waiting == 0) {
+	hasCalls := f.inProgress != 0 || f.waiting != 0
+	// While others wait, a caller that has had more than its turn must not lose its tag by pausing.
+	isAhead := f.tag > l.tag && l.waiting != 0
+	hasHistory := f.isShed() || isAhead
+	if !hasCalls && !hasHistory {
 		delete(l.flows, f.caller)
 	}
 }

@@ -87,7 +87,10 @@ func (p *pacer) tick(now time.Time, elapsed, stalled, commitDelay time.Duration,
 		p.lastDelay = now
 	}
 	punctualFor := now.Sub(p.lastDelay)
-	if !shedding || punctualFor >= pacingMemory || !p.active && lateness <= maxLateness {
+	// Pacing starts only with a long stall, and ends after pacingMemory without a delay.
+	hasStalled := p.active || lateness > maxLateness
+	needsPacing := hasStalled && punctualFor < pacingMemory
+	if !shedding || !needsPacing {
 		p.active = false
 		p.rate *= keep
 		p.resumeReads()

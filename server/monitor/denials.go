@@ -41,7 +41,8 @@ type DenialGroup struct {
 
 // absorb adds other to g if they belong to one group, and reports whether they do.
 func (g *DenialGroup) absorb(other *DenialGroup) bool {
-	if other.FirstAt > g.LastAt+maxGroupGapMs || g.FirstAt > other.LastAt+maxGroupGapMs || g.DenialCause != other.DenialCause {
+	isFarApart := other.FirstAt > g.LastAt+maxGroupGapMs || g.FirstAt > other.LastAt+maxGroupGapMs
+	if isFarApart || g.DenialCause != other.DenialCause {
 		return false
 	}
 	g.FirstAt, g.LastAt, g.Count = min(g.FirstAt, other.FirstAt), max(g.LastAt, other.LastAt), saturatingAdd(g.Count, other.Count)
@@ -184,7 +185,7 @@ func (s *deniedKeys) chooseDonor(p *policyDenials) *policyDenials {
 		return p
 	}
 	for _, other := range s.byPolicy { // The keys exceed the sum of all shares, so the loop finds a donor.
-		if s.donor != nil && s.donor != p && len(s.donor.byKey) > share {
+		if isOtherPolicy := s.donor != nil && s.donor != p; isOtherPolicy && len(s.donor.byKey) > share {
 			break
 		}
 		s.donor = other

@@ -200,7 +200,8 @@ func (h *Hub) addRecorder(policy string) *policyRecorder {
 		return t
 	}
 	next := maps.Clone(old)
-	if w := windowOf(h.cfg.Now()); len(next) >= MaxPolicies && h.cfg.Configured != nil && w > h.sweptWindow {
+	w := windowOf(h.cfg.Now())
+	if maySweep := h.cfg.Configured != nil && w > h.sweptWindow; maySweep && len(next) >= MaxPolicies {
 		h.sweptWindow = w
 		names := h.cfg.Configured()
 		slices.Sort(names)

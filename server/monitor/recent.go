@@ -100,7 +100,9 @@ func (h *Hub) Recent(policy string, withKeys bool) *Recent {
 		return r
 	}
 	t := selected[policy]
-	r.Partial = (t == nil || t.mayLackRequests(now)) && !all.overflow.isIdle(now)
+	// Before the policy had a timeline, its requests may have been counted in the overflow.
+	lacksHistory := t == nil || t.mayLackRequests(now)
+	r.Partial = lacksHistory && !all.overflow.isIdle(now)
 	if t != nil {
 		t.addIntervalsTo(r, now)
 		if withKeys {
