@@ -11,12 +11,13 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policy"
-	"google.golang.org/grpc"
-	"google.golang.org/protobuf/proto"
 )
 
 // With default options, Acquire admits every request up to the limit, including the first, and

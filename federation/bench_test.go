@@ -6,12 +6,13 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
 	"github.com/tkcoord/tkcoord/internal/wire"
-	"google.golang.org/protobuf/proto"
 )
 
 // BenchmarkKeys makes a region request credits for 100,000 new keys of 16 bytes each. It reports

@@ -5,10 +5,11 @@ import (
 	"slices"
 	"testing"
 
+	"pgregory.net/rapid"
+
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
-	"pgregory.net/rapid"
 )
 
 func (j *journal) audits(after uint64) (all []AuditRecord, stats AuditLogStats) {

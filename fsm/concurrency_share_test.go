@@ -6,12 +6,13 @@ import (
 	"reflect"
 	"testing"
 
+	"pgregory.net/rapid"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
-	"pgregory.net/rapid"
 )
 
 // For any sequence of edge reports and policy changes, nothing is granted above the limit, a

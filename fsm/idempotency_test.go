@@ -6,11 +6,12 @@ import (
 	"slices"
 	"testing"
 
+	"pgregory.net/rapid"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
-	"pgregory.net/rapid"
 )
 
 // TestIdempotentExecutesOnce checks that a command has the same effect with and without an Idempotent around

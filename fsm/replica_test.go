@@ -11,12 +11,13 @@ import (
 	"sync"
 	"testing"
 
+	"pgregory.net/rapid"
+
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
-	"pgregory.net/rapid"
 )
 
 // drawLog generates a log of n entries with a few commands each, starting with a Bootstrap. It also

@@ -1,10 +1,10 @@
 package fsm
 
 import (
+	"fmt"
 	"strconv"
 	"testing"
 
-	"fmt"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 

@@ -11,11 +11,12 @@ import (
 	"github.com/platinummonkey/go-concurrency-limits/limit"
 	"github.com/platinummonkey/go-concurrency-limits/limiter"
 	"github.com/platinummonkey/go-concurrency-limits/strategy"
+	"golang.org/x/sync/semaphore"
+
 	sdk "github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
-	"golang.org/x/sync/semaphore"
 )
 
 // BenchmarkGuard compares guards with limiters that others wrote for one process. One iteration acquires and

@@ -10,12 +10,13 @@ import (
 	"testing"
 	"time"
 
+	"pgregory.net/rapid"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/debs"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
-	"pgregory.net/rapid"
 )
 
 // long also runs the tests that install third-party programs. .ci/nightly sets it.

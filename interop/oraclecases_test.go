@@ -4,9 +4,10 @@ import (
 	"slices"
 	"time"
 
+	"pgregory.net/rapid"
+
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/strategy"
-	"pgregory.net/rapid"
 )
 
 // An oracleCase is one set of parameters, for us and for a script.

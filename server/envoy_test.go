@@ -6,10 +6,11 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
-	"google.golang.org/grpc"
 )
 
 func TestEveryNodeReturnsLargeRules(t *testing.T) {

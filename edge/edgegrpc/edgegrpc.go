@@ -9,13 +9,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/edge/clientip"
-	"github.com/tkcoord/tkcoord/edge/headers"
-	"github.com/tkcoord/tkcoord/edge/internal/middleware"
-	"github.com/tkcoord/tkcoord/edge/tenant"
-	"github.com/tkcoord/tkcoord/internal/strategy"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -24,6 +17,14 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/protoadapt"
 	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/clientip"
+	"github.com/tkcoord/tkcoord/edge/headers"
+	"github.com/tkcoord/tkcoord/edge/internal/middleware"
+	"github.com/tkcoord/tkcoord/edge/tenant"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // A Limiter decides whether calls are admitted. *edge.Limiter implements it.

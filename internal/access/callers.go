@@ -13,9 +13,10 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"go.yaml.in/yaml/v3"
+
 	"github.com/tkcoord/tkcoord/internal/policyset"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
-	"go.yaml.in/yaml/v3"
 )
 
 // Callers assigns roles to callers that present a bearer token, or a certificate that names no

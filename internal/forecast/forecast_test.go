@@ -5,10 +5,11 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	"pgregory.net/rapid"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
-	"pgregory.net/rapid"
 )
 
 const second = 1000 * clock.NanosPerMilli

@@ -3,9 +3,10 @@ package jsonv1
 import (
 	"encoding/json"
 
+	"go.yaml.in/yaml/v3"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/policy"
-	"go.yaml.in/yaml/v3"
 )
 
 // A PolicyList has policies of the cluster.

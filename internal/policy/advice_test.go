@@ -8,9 +8,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"go.yaml.in/yaml/v3"
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testing/property"
 )
 
 // The tests in this file edit a native file exactly as its errors say, and check that the result is accepted.

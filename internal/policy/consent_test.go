@@ -6,8 +6,9 @@ import (
 	"testing"
 	"unicode/utf8"
 
-	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testing/property"
 )
 
 func TestConsentUncovered(t *testing.T) {

@@ -8,12 +8,13 @@ import (
 	"strings"
 	"testing"
 
+	"pgregory.net/rapid"
+
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"github.com/tkcoord/tkcoord/internal/timezone"
-	"pgregory.net/rapid"
 )
 
 // drawPolicy draws a valid policy. Every field except WindowOf, which no file sets, may be nonzero.

@@ -7,8 +7,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testing/property"
 )
 
 // apply applies changes to current, using only the information in the changes.

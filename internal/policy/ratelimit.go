@@ -9,9 +9,10 @@ import (
 	"slices"
 	"strings"
 
+	"go.yaml.in/yaml/v3"
+
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/strategy"
-	"go.yaml.in/yaml/v3"
 )
 
 // An envoyproxy/ratelimit configuration is translated into several policies: a Domain policy with

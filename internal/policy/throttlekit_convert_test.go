@@ -6,8 +6,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testing/property"
 )
 
 // A limiterDrawer draws the keys of one valid policy in a file of ThrottleKit.

@@ -6,8 +6,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/reason"
 	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/reason"
 )
 
 // TestMachineErrorsRoundTrip also fails if a row is hidden by an earlier row whose error it wraps.

@@ -3,12 +3,13 @@ package wire_test
 import (
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
-	"google.golang.org/protobuf/proto"
 )
 
 // TestBatchOnTheWire checks that a response has a Batch only if the policy prescribes adaptive batch sizes.

@@ -1,11 +1,12 @@
 package wire
 
 import (
+	"google.golang.org/grpc/codes"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/strategy"
-	"google.golang.org/grpc/codes"
 )
 
 // ReserveCommand converts a request of Fleet.Reserve. The key is the caller's domain or, if the

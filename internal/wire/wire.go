@@ -11,10 +11,11 @@ import (
 	"fmt"
 	"time"
 
+	"google.golang.org/grpc/codes"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"google.golang.org/grpc/codes"
 )
 
 // Applied is the result of a command together with the log entry that carried the command.

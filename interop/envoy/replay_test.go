@@ -13,13 +13,14 @@ import (
 	common "github.com/envoyproxy/go-control-plane/envoy/extensions/common/ratelimit/v3"
 	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
 	types "github.com/envoyproxy/go-control-plane/envoy/type/v3"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/jepsen/host"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
 // dial returns Envoy's own client of a server, once that is healthy.

@@ -5,13 +5,14 @@ import (
 	"testing"
 	"time"
 
+	"pgregory.net/rapid"
+
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"github.com/tkcoord/tkcoord/jepsen/history"
-	"pgregory.net/rapid"
 )
 
 // firstDenied finds an excess exactly if some span has one.

@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/anishathalye/porcupine"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policy"

@@ -11,9 +11,10 @@ import (
 	"runtime"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
-	"golang.org/x/sync/errgroup"
 )
 
 // A Case describes a policy, its edges and their traffic.

@@ -7,12 +7,13 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/policyproto"
 	"github.com/tkcoord/tkcoord/jepsen/history"
-	"google.golang.org/grpc"
 )
 
 // AdminLoad configures a client that changes policies and keys while they are in use.

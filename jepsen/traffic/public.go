@@ -10,6 +10,9 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -17,8 +20,6 @@ import (
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/jepsen/history"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 )
 
 // PublicLoad configures clients that call the public contract through all nodes. A call without an

@@ -4,9 +4,10 @@ import (
 	"maps"
 	"strings"
 
+	"google.golang.org/protobuf/types/known/structpb"
+
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/escrow"
-	"google.golang.org/protobuf/types/known/structpb"
 )
 
 // reasonKey is the field of the dynamic metadata that holds the name of a denial's reason.

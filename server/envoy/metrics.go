@@ -5,12 +5,13 @@ import (
 	"errors"
 	"sync/atomic"
 
-	"github.com/tkcoord/tkcoord/api/envoyv1"
-	"github.com/tkcoord/tkcoord/internal/strategy"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // These are the reasons why a descriptor is allowed without enforcing a limit. They index

@@ -17,16 +17,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/envoyv1"
-	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/access"
-	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/rpclimit"
-	"github.com/tkcoord/tkcoord/server/admission"
-	"github.com/tkcoord/tkcoord/server/decide"
-	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"go.opentelemetry.io/otel/metric"
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/time/rate"
@@ -38,6 +28,17 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/tap"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/rpclimit"
+	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/decide"
+	"github.com/tkcoord/tkcoord/server/envoy/quota"
 )
 
 // Config connects a Server to its node. Most of the functions are methods of guard.Guard. Only

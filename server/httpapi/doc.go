@@ -1,18 +1,18 @@
 // Package httpapi serves the HTTP API of a node, which docs/reference/http.md describes, and the forward
 // authentication of docs/operators/proxies.md. Its listener also serves the pages of package console.
 //
-// The package only translates. It converts JSON to the messages of the gRPC services, and passes
-// them to the handlers of package rpc through an [guard.HTTPRequest]. TLS, roles, bounds, admission
-// control, metrics and traces are therefore those of gRPC. The library huma derives a schema from the Go
-// type of each input, validates values against it, and generates the OpenAPI document. It serves no
-// request itself.
+// The package only translates. It converts JSON to charges and protobuf requests, and passes
+// them through a [guard.HTTPRequest] to package service. TLS, roles, bounds, admission control,
+// metrics and traces are therefore those of every front end. The library huma derives a schema from
+// the Go type of each input, validates values against it, and generates the OpenAPI document. It
+// serves no request itself.
 //
 // A request takes this path:
 //
 //	Server.ServeHTTP     routes the request
 //	Server.guard         refuses browsers, authorizes the caller, and then reads the body
 //	operation.handle     validates and decodes the parameters and the body
-//	Server.check         or another operation; it calls the gRPC handler with call
+//	Server.check         or another operation; it converts the request, and calls package service
 //
 // # Reading order
 //

@@ -52,7 +52,7 @@ func (s *Server) respond(w http.ResponseWriter, op *operation, out output) {
 }
 
 // screen checks what can be checked without knowing the caller, and returns the headers that may reach the
-// gRPC handler.
+// node's guard.
 func (s *Server) screen(r *http.Request, op *operation) (guard.HTTPHeaders, *Problem) {
 	if p := s.checkHost(r); p != nil {
 		return guard.HTTPHeaders{}, p

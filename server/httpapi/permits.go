@@ -25,7 +25,7 @@ const (
 	// have been told that it holds the permits. It must therefore expire soon.
 	sharedTicketTTL = 2000
 	// leaderWait is how long a call for a ticket is retried, every leaderRetry, while no leader
-	// accepts it. Edges do that themselves, so the gRPC handlers make only one attempt.
+	// accepts it. Edges do that themselves, so package service makes only one attempt.
 	leaderWait, leaderRetry = 3 * time.Second, 100 * time.Millisecond
 	// attemptTimeout bounds one attempt of such a call, apart from the wait that the call requests.
 	attemptTimeout = 4 * time.Second

@@ -11,11 +11,12 @@ import (
 	"time"
 
 	"github.com/danielgtaylor/huma/v2"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/server/decide"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 const problemType = "application/problem+json"

@@ -120,7 +120,7 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*resp
 	return &response[jsonv1.ReserveResponse]{out}, nil
 }
 
-// awaitTurn holds a response for the delay that a leaky bucket has imposed, as the gRPC handler of a check
+// awaitTurn holds a response for the delay that a leaky bucket has imposed, as service.Services.DecideAndPace
 // does. If the node shuts down first, the response keeps the rest of the delay for the caller.
 func (s *Server) awaitTurn(ctx context.Context, out *jsonv1.CheckResponse) error {
 	begin := time.Now()

@@ -9,6 +9,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"go.uber.org/goleak"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -18,7 +20,6 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster/fakenode"
 	"github.com/tkcoord/tkcoord/server/decide"
-	"go.uber.org/goleak"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

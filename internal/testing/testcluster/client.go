@@ -7,14 +7,15 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/internal/wire"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/resolver/manual"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // NewEdge returns an SDK client of the cluster with the default configuration. The client is closed

@@ -270,7 +270,7 @@ func (c *Cluster) awaitPolicies() {
 			}
 			return n.server.Node().CheckJoined()
 		})
-		n.server.Catalog().Policies() // Reading the policies refreshes the gRPC server's cache of them.
+		n.server.Catalog().Policies() // Reading the policies refreshes the node's catalog of them.
 	}
 	for _, region := range c.network.clusters {
 		if region.parent == c && len(region.running()) > 0 {

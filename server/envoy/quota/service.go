@@ -20,12 +20,13 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/private"
-	"golang.org/x/time/rate"
 )
 
 // Config configures a Service. Start from DefaultConfig.

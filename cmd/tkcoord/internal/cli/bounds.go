@@ -7,6 +7,8 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
@@ -14,7 +16,6 @@ import (
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 	"github.com/tkcoord/tkcoord/internal/memory"
 	"github.com/tkcoord/tkcoord/internal/wire"
-	"google.golang.org/grpc"
 )
 
 // stateBudgetFlag is the name of the flag for the state budget.

@@ -12,12 +12,13 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/headers"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 	"github.com/tkcoord/tkcoord/internal/wire"
-	"google.golang.org/grpc"
 )
 
 // maxRepeat is the largest value of --repeat. The command keeps all decisions in memory.

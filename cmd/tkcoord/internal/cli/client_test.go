@@ -17,14 +17,15 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/ca"
-	"github.com/tkcoord/tkcoord/internal/wire"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 func TestUnreachable(t *testing.T) {

@@ -7,6 +7,10 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -14,9 +18,6 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.StatusResponse, error) {

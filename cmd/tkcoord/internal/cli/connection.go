@@ -14,14 +14,15 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/health"
-	"github.com/tkcoord/tkcoord/internal/wire"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
+
+	"github.com/tkcoord/tkcoord/internal/health"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // maxResponseSize bounds the size of a response, in bytes. Ten thousand policies with long names

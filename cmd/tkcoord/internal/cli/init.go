@@ -10,12 +10,13 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/nodeaddr"
 	"github.com/tkcoord/tkcoord/internal/policyproto"
-	"google.golang.org/grpc"
 )
 
 // clusterOptions are the settings with which a cluster is bootstrapped.

@@ -7,10 +7,11 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
-	"google.golang.org/grpc"
 )
 
 func newMemberCommand(a *cli) *cobra.Command {

@@ -7,9 +7,10 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
-	"google.golang.org/grpc"
 )
 
 func newMemberTransferCommand(a *cli) *cobra.Command {

@@ -5,10 +5,11 @@ import (
 	"fmt"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/wire"
-	"google.golang.org/grpc"
 )
 
 func newPolicyCommand(a *cli) *cobra.Command {

@@ -7,10 +7,11 @@ import (
 	"slices"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/policyproto"
-	"google.golang.org/grpc"
 )
 
 func newPolicyApplyCommand(a *cli) *cobra.Command {

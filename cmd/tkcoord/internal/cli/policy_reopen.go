@@ -6,10 +6,11 @@ import (
 	"slices"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 	"github.com/tkcoord/tkcoord/internal/policy"
-	"google.golang.org/grpc"
 )
 
 func newPolicyReopenCommand(a *cli) *cobra.Command {

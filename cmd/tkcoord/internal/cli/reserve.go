@@ -8,12 +8,13 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 	"github.com/tkcoord/tkcoord/internal/wire"
-	"google.golang.org/grpc"
 )
 
 // reserveFlags are the flags of tkcoord reserve.

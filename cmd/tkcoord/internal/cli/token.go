@@ -5,9 +5,10 @@ import (
 	"log/slog"
 	"os"
 
+	"google.golang.org/grpc/credentials"
+
 	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
-	"google.golang.org/grpc/credentials"
 )
 
 // tokenVariable is the environment variable for the user's token. No flag takes the token itself,

@@ -12,13 +12,14 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/term"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/server/monitor"
-	"golang.org/x/term"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 )
 
 // topOptions are the flags of tkcoord top.
