@@ -28,27 +28,47 @@ func CheckConversion[Source, Result any](t testing.TB, newSource func() *Source,
 		return string(text)
 	}
 	dropped := make(map[string]bool)
-	for _, f := range listLeaves(reflect.TypeFor[Source](), nil) {
-		before, after := newSource(), newSource()
-		f.reach(reflect.ValueOf(before))
-		change(t, f.reach(reflect.ValueOf(after)))
+	ChangeEach(t, newSource, func(field string, before, after *Source) {
 		if encode(before) != encode(after) {
-			continue
+			return
 		}
-		path := f.path
+		path := field
 		for omitted[path] == "" && strings.Contains(path, ".") {
 			path = path[:strings.LastIndexByte(path, '.')]
 		}
 		dropped[path] = true
 		if omitted[path] == "" {
-			t.Errorf("the conversion drops the field %s of %T", f.path, (*Source)(nil))
+			t.Errorf("the conversion drops the field %s of %T", field, (*Source)(nil))
 		}
-	}
+	})
 	for _, path := range slices.Sorted(maps.Keys(omitted)) {
 		if !dropped[path] {
 			t.Errorf("the field %s is listed as omitted, but it is converted or does not exist", path)
 		}
 	}
+}
+
+// ChangeEach calls check once for each field that CheckConversion would change, with the path of the field and
+// two source values that differ only in that field.
+func ChangeEach[Source any](t testing.TB, newSource func() *Source, check func(path string, before, after *Source)) {
+	t.Helper()
+	for _, f := range listLeaves(reflect.TypeFor[Source](), nil) {
+		before, after := newSource(), newSource()
+		f.reach(reflect.ValueOf(before))
+		change(t, f.reach(reflect.ValueOf(after)))
+		check(f.path, before, after)
+	}
+}
+
+// Advise logs where a new field must be added, if the test has failed by its end.
+func Advise(t testing.TB, where string) {
+	t.Helper()
+	t.Cleanup(func() {
+		t.Helper()
+		if t.Failed() {
+			t.Logf("If the field is new, add it to %s. See the recipes in docs/architecture.md.", where)
+		}
+	})
 }
 
 // A leaf is a field that is changed as a whole.
