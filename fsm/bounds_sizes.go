@@ -168,9 +168,9 @@ func sizeOfFullRecord(r *KeyRecord) int {
 	if r == nil {
 		return 0
 	}
-	bytes := fullRecordBytes + len(r.Plan) + len(r.BlockNote) + len(r.Note)
-	for _, w := range r.Windows {
-		bytes += exceptionBytes + len(w.Window)
+	bytes := fullRecordBytes
+	for v := range recordValuesOf(AllKeyFields) {
+		bytes += v.size(r)
 	}
 	return bytes
 }

@@ -72,8 +72,8 @@
 //     ledger_visits.go and ledger_revoke.go. ledger_shared.go lets several policies share one count.
 //  5. charge.go defines the one command that decides a request directly, without a lease, and
 //     charge_stages.go decides it. charge_counter.go has the interface of the three engines that
-//     count. keys_limit.go says which limit a key has, and keys_view.go describes a key.
-//     idempotency_reply.go stores a decision for a repeated request.
+//     count. keys_record.go declares a key's record, keys_limit.go says which limit a key has, and
+//     keys_view.go describes a key. idempotency_reply.go stores a decision for a repeated request.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region
 //     engine, the delegation engine and the home engine last, because they build on the others.
 //  7. expiry.go, sweep.go, due.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go

@@ -33,38 +33,6 @@ type KeyChange struct {
 	OnlyIfUnlimited bool
 }
 
-// KeyFields is a set of fields of a KeyRecord.
-type KeyFields uint16
-
-const (
-	// FieldLimit stands for the exception: Size and ExpiresAt.
-	FieldLimit KeyFields = 1 << iota
-	// FieldPlan stands for Plan and PlanExpiresAt.
-	FieldPlan
-	// FieldBlock imposes or extends a block, with its BlockNote. It never lifts or shortens a block.
-	FieldBlock
-	FieldNote
-	FieldBillingDay
-	// FieldWindows stands for the windows that Record.Windows lists. An element without a size removes an exception.
-	FieldWindows
-	// FieldOtherWindows removes the exceptions of all other windows.
-	FieldOtherWindows
-	// FieldPlanExpiry changes PlanExpiresAt of the plan that the key has. An expiry is refused if the key also has an exception,
-	// which the caller may have meant.
-	FieldPlanExpiry
-	// FieldUnblock lifts the key's block and the block of policy.Policy.BlockFor, before FieldBlock applies.
-	FieldUnblock
-	// FieldRestart begins a new period now, and lifts the block of policy.Policy.BlockFor as a reset does; see keys_restart.go.
-	FieldRestart
-
-	knownKeyFields KeyFields = 1<<iota - 1
-
-	// PlanAndExceptions are the fields that the end of a subscription removes.
-	PlanAndExceptions = FieldPlan | FieldLimit | FieldWindows | FieldOtherWindows
-	// AllKeyFields replaces the whole record, except that it lifts no block.
-	AllKeyFields = PlanAndExceptions | FieldBlock | FieldNote | FieldBillingDay
-)
-
 // Blocks reports whether the change imposes a block.
 func (c *KeyChange) Blocks() bool {
 	return c.Fields&FieldBlock != 0 && (c.Record.BlockedUntil != 0 || c.BlockFor != 0)
@@ -164,14 +132,15 @@ func (r *KeyRecord) SetExpiry(at clock.Millis) {
 // applyTo returns the record r after the resolved change under the policy p. The result may have parts that have ended.
 func (c *KeyChange) applyTo(p *policyState, r KeyRecord) KeyRecord {
 	to := &c.Record
-	if c.Fields&FieldPlan != 0 {
-		r.Plan = to.Plan
+	replaced := c.Fields & (FieldPlan | FieldLimit | plainFields)
+	if c.OnlyIfUnlimited && !r.Size.Unlimited {
+		replaced &^= FieldLimit
 	}
-	if c.Fields&(FieldPlan|FieldPlanExpiry) != 0 {
+	for v := range recordValuesOf(replaced) {
+		v.copy(&r, to)
+	}
+	if c.Fields&FieldPlanExpiry != 0 {
 		r.PlanExpiresAt = to.PlanExpiresAt
-	}
-	if c.Fields&FieldLimit != 0 && (r.Size.Unlimited || !c.OnlyIfUnlimited) {
-		r.Size, r.ExpiresAt = to.Size, to.ExpiresAt
 	}
 	if c.Fields&(FieldWindows|FieldOtherWindows) != 0 {
 		r.Windows = c.mergeWindows(p, &r)
@@ -181,12 +150,6 @@ func (c *KeyChange) applyTo(p *policyState, r KeyRecord) KeyRecord {
 	}
 	if c.Fields&FieldBlock != 0 && to.BlockedUntil >= r.BlockedUntil {
 		r.BlockedUntil, r.BlockNote = to.BlockedUntil, cmp.Or(to.BlockNote, r.BlockNote)
-	}
-	if c.Fields&FieldNote != 0 {
-		r.Note = to.Note
-	}
-	if c.Fields&FieldBillingDay != 0 {
-		r.BillingDay = to.BillingDay
 	}
 	return r
 }

@@ -46,8 +46,10 @@ type storedKeyRecord struct {
 
 // packKeyRecord returns the stored form of r.
 func packKeyRecord(r KeyRecord) storedKeyRecord {
-	if plain := (storedKeyRecord{plan: r.Plan, limit: r.Size.Limit, billingDay: r.BillingDay}); plain.unpack().Equal(r) {
-		return plain
+	short, rest := storedKeyRecord{plan: r.Plan, limit: r.Size.Limit, billingDay: r.BillingDay}, r
+	rest.Plan, rest.Size.Limit, rest.BillingDay = "", 0, 0
+	if rest.IsZero() {
+		return short
 	}
 	return storedKeyRecord{full: new(r)}
 }
@@ -63,8 +65,16 @@ func (r *storedKeyRecord) unpack() KeyRecord {
 	return KeyRecord{Plan: r.plan, Size: policy.Size{Limit: r.limit}, BillingDay: r.billingDay}
 }
 
-// end returns KeyRecord.end.
-func (r *storedKeyRecord) end() clock.Millis { return new(r.unpack()).end() }
+// end returns KeyRecord.end. Charges call it, so it does not unpack the record, which would allocate.
+func (r *storedKeyRecord) end() clock.Millis {
+	switch {
+	case r.full != nil:
+		return r.full.end()
+	case r.plan == "" && r.limit == 0 && r.billingDay == 0:
+		return 0
+	}
+	return Forever // A record with an expiry is stored in full.
+}
 
 // keptUntil returns when both the record and its event times have ended.
 func (r *storedKeyRecord) keptUntil() clock.Millis {

@@ -22,16 +22,9 @@ const (
 	maxSimultaneousEvents = 16
 )
 
-const blockPart = FieldBlock | FieldUnblock
-
-// recordParts lists the independent parts of a record, apart from its windows, each with the fields that change it.
-var recordParts = [...]KeyFields{
-	FieldPlan | FieldPlanExpiry, FieldLimit, blockPart, FieldNote, FieldBillingDay, FieldRestart,
-}
-
 // A partEvent is the latest event that has set or removed one part of a record.
 type partEvent struct {
-	// part is an element of recordParts, or FieldWindows for the exception of the named window.
+	// part is a result of RecordPart.changedBy, or FieldWindows for the exception of the named window.
 	part KeyFields
 	// isOverridden is true if a change without an event time has followed. A repeat of the event is then ignored.
 	isOverridden bool
@@ -152,8 +145,9 @@ func (e *keyEvents) withChange(p *policyState, c *KeyChange, digest uint64, now 
 
 // forEachPart calls f for each part of the record that c changes.
 func (c *KeyChange) forEachPart(f func(part KeyFields, window string)) {
-	for _, part := range recordParts {
-		if c.Fields&part != 0 {
+	for i := range recordParts {
+		// The windows follow below, because each of them has its own events.
+		if part := recordParts[i].changedBy(); c.Fields&part != 0 && part&FieldWindows == 0 {
 			f(part, "")
 		}
 	}
@@ -205,7 +199,8 @@ func appendKeyEvents(b []byte, e *keyEvents) []byte {
 }
 
 func (r *reader) keyEvents() *keyEvents {
-	latest := readStructs(r, uint64(len(recordParts)+policy.MaxWindows), func(r *reader) partEvent {
+	const maxEvents = len(recordParts) - 1 + policy.MaxWindows // The part "windows" has one event for each window.
+	latest := readStructs(r, uint64(maxEvents), func(r *reader) partEvent {
 		return partEvent{r.keyFields(), r.bool(), r.policyName(), r.millis(), readList(r, maxSimultaneousEvents, (*reader).uvarint)}
 	})
 	return &keyEvents{latest, r.millis(), r.millis(), r.millis()}

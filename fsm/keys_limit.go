@@ -5,7 +5,6 @@ import (
 	"encoding/binary"
 	"fmt"
 	"strings"
-	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -218,9 +217,10 @@ func (p *policyState) checkPlan(name string) error {
 
 // validateRequested returns an error if a field of requested is out of range.
 func validateRequested(requested policy.Requested) error {
+	if err := validatePlanName("plan", requested.Plan); err != nil {
+		return err
+	}
 	switch {
-	case len(requested.Plan) > policy.MaxPlanNameLen || !utf8.ValidString(requested.Plan):
-		return fieldError("plan", abbreviate(requested.Plan), "the name of a plan, at most %d bytes", policy.MaxPlanNameLen)
 	case requested.Limit < 0 || requested.Limit > strategy.MaxCost:
 		return fieldError("limit", requested.Limit, "0 to %d", int64(strategy.MaxCost))
 	case requested.Plan != "" && requested.Limit != 0:

@@ -3,7 +3,6 @@ package fsm
 import (
 	"cmp"
 	"fmt"
-	"slices"
 	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -11,6 +10,9 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
+
+// This file declares a key's record, describes its parts and encodes it. It is the only file of the package that a new field
+// must change; see "Adding a field to key records" in docs/architecture.md.
 
 const (
 	// MaxKeyNoteLen bounds KeyRecord.Note and KeyRecord.BlockNote, in bytes.
@@ -51,118 +53,112 @@ type WindowException struct {
 	ExpiresAt clock.Millis
 }
 
-// hasEnded reports whether an end, which is 0 if there is none, has been reached at now.
-func hasEnded(end, now clock.Millis) bool { return end != 0 && now >= end }
+// KeyFields is a set of fields of a KeyRecord. The log has these values, so a new one must be the last.
+type KeyFields uint16
 
-// Equal reports whether two records have the same values.
-func (r KeyRecord) Equal(o KeyRecord) bool {
-	return r.hasOwnLimitOf(&o) && slices.Equal(r.Windows, o.Windows) && r.BlockNote == o.BlockNote && r.Note == o.Note &&
-		r.BillingDay == o.BillingDay
+const (
+	// FieldLimit stands for the exception: Size and ExpiresAt.
+	FieldLimit KeyFields = 1 << iota
+	// FieldPlan stands for Plan and PlanExpiresAt.
+	FieldPlan
+	// FieldBlock imposes or extends a block, with its BlockNote. It never lifts or shortens a block.
+	FieldBlock
+	FieldNote
+	FieldBillingDay
+	// FieldWindows stands for the windows that Record.Windows lists. An element without a size removes an exception.
+	FieldWindows
+	// FieldOtherWindows removes the exceptions of all other windows.
+	FieldOtherWindows
+	// FieldPlanExpiry changes PlanExpiresAt of the plan that the key has. An expiry is refused if the key also has an exception,
+	// which the caller may have meant.
+	FieldPlanExpiry
+	// FieldUnblock lifts the key's block and the block of policy.Policy.BlockFor, before FieldBlock applies.
+	FieldUnblock
+	// FieldRestart begins a new period now, and lifts the block of policy.Policy.BlockFor as a reset does; see keys_restart.go.
+	FieldRestart
+
+	knownKeyFields KeyFields = 1<<iota - 1
+
+	// PlanAndExceptions are the fields that the end of a subscription removes.
+	PlanAndExceptions = FieldPlan | FieldLimit | FieldWindows | FieldOtherWindows
+	// AllKeyFields replaces the whole record, except that it lifts no block.
+	AllKeyFields = knownKeyFields &^ (FieldPlanExpiry | FieldUnblock | FieldRestart)
+	// blockPart are the fields that change a block.
+	blockPart = FieldBlock | FieldUnblock
+)
+
+// recordParts describes the parts of a record, and has each field of KeyRecord once. It determines which records are equal and
+// valid, their size, what a change replaces, how events are ordered, the paths of update masks, and the text of the audit log.
+// Snapshots have the events of a change in this order, so a new part must be the last.
+var recordParts = [...]RecordPart{
+	{Name: "plan", Fields: FieldPlan, alsoChangedBy: FieldPlanExpiry, RemovedBy: "plan", values: []recordValue{
+		newRecordValue(func(r *KeyRecord) *string { return &r.Plan }, validatePlanName, "plan"),
+		newRecordValue(func(r *KeyRecord) *clock.Millis { return &r.PlanExpiresAt }, validateMillis, "plan_expires_at_ms"),
+	}},
+	{Name: "exception", Fields: FieldLimit, RemovedBy: "limit", values: []recordValue{
+		newRecordValue(func(r *KeyRecord) *policy.Size { return &r.Size }, validateSize, "unlimited", "limit", "burst", "weight"),
+		newRecordValue(func(r *KeyRecord) *clock.Millis { return &r.ExpiresAt }, validateMillis, "expires_at_ms"),
+	}},
+	{Name: "windows", Fields: FieldWindows | FieldOtherWindows, RemovedBy: "windows", values: []recordValue{windowsValue}},
+	{Name: "block", Fields: FieldBlock, alsoChangedBy: FieldUnblock, values: []recordValue{
+		newRecordValue(func(r *KeyRecord) *clock.Millis { return &r.BlockedUntil }, validateMillis, "blocked", "blocked_until_ms"),
+		newRecordValue(func(r *KeyRecord) *string { return &r.BlockNote }, validateNote, "block_note"),
+	}},
+	newPlainPart("note", FieldNote, newRecordValue(func(r *KeyRecord) *string { return &r.Note }, validateNote, "note")),
+	newPlainPart("billing_day", FieldBillingDay,
+		newRecordValue(func(r *KeyRecord) *int { return &r.BillingDay }, validateBillingDay, "billing_day")),
+	{Name: "restart", Fields: FieldRestart}, // A restart stores no value, but its events are ordered too.
 }
 
-// hasOwnLimitOf reports whether r has the plan, the exception and the block of o.
-func (r *KeyRecord) hasOwnLimitOf(o *KeyRecord) bool {
-	return r.Plan == o.Plan && r.PlanExpiresAt == o.PlanExpiresAt && r.Size == o.Size && r.ExpiresAt == o.ExpiresAt &&
-		r.BlockedUntil == o.BlockedUntil
+func validatePlanName(field, name string) error {
+	if len(name) > policy.MaxPlanNameLen || !utf8.ValidString(name) {
+		return fieldError(field, abbreviate(name), "the name of a plan, at most %d bytes", policy.MaxPlanNameLen)
+	}
+	return nil
 }
 
-// IsZero reports whether no field is set.
-func (r KeyRecord) IsZero() bool { return r.Equal(KeyRecord{}) }
-
-func (r *KeyRecord) hasOnlyNote() bool { return r.Equal(KeyRecord{Note: r.Note}) }
-
-// SetsException reports whether r has an exception for the policy's own limit or for a window.
-func (r *KeyRecord) SetsException() bool {
-	return r.Size != policy.Size{} || slices.ContainsFunc(r.Windows, func(w WindowException) bool { return w.Size != policy.Size{} })
+func validateBillingDay(field string, day int) error {
+	if day < 0 || day > escrow.MaxBillingDay {
+		return fieldError(field, day, "1 to %d", escrow.MaxBillingDay)
+	}
+	return nil
 }
 
-// At returns the record as it is at now, without the parts that have ended. If a plan or an exception has ended and
-// only the note is left, the whole record has ended, and At returns the zero KeyRecord.
-func (r KeyRecord) At(now clock.Millis) KeyRecord {
-	windows := len(r.Windows)
-	r.removeWindows(func(w WindowException) bool { return hasEnded(w.ExpiresAt, now) })
-	ended := len(r.Windows) < windows
-	if hasEnded(r.PlanExpiresAt, now) {
-		r.Plan, r.PlanExpiresAt, ended = "", 0, true
-	}
-	if hasEnded(r.ExpiresAt, now) {
-		r.Size, r.ExpiresAt, ended = policy.Size{}, 0, true
-	}
-	if hasEnded(r.BlockedUntil, now) {
-		r.BlockedUntil, r.BlockNote = 0, ""
-	}
-	if ended && r.hasOnlyNote() {
-		return KeyRecord{}
-	}
-	return r
-}
-
-// end returns the instant from which At returns the zero KeyRecord, or Forever.
-func (r *KeyRecord) end() (last clock.Millis) {
-	if r.Plan != "" {
-		last = cmp.Or(r.PlanExpiresAt, Forever)
-	}
-	if r.Size != (policy.Size{}) {
-		last = max(last, cmp.Or(r.ExpiresAt, Forever))
-	}
-	for i := range r.Windows {
-		last = max(last, cmp.Or(r.Windows[i].ExpiresAt, Forever))
-	}
-	if r.BillingDay != 0 || r.Note != "" && last == 0 {
-		return Forever
-	}
-	return max(last, r.BlockedUntil)
-}
-
-// exceptionIn returns the element of r.Windows for the named window, or the zero value.
-func (r *KeyRecord) exceptionIn(window string) WindowException {
-	for _, w := range r.Windows {
-		if w.Window == window {
-			return w
-		}
-	}
-	return WindowException{}
-}
-
-// removeWindows removes the matching elements of r.Windows, without modifying the shared slice.
-func (r *KeyRecord) removeWindows(matches func(WindowException) bool) {
-	if slices.ContainsFunc(r.Windows, matches) {
-		r.Windows = slices.DeleteFunc(slices.Clone(r.Windows), matches)
-	}
-}
-
-// validate returns an error for the first field that is out of range, whatever the policy is.
-func (r *KeyRecord) validate() error {
-	switch {
-	case len(r.Plan) > policy.MaxPlanNameLen || !utf8.ValidString(r.Plan):
-		return fieldError("plan", abbreviate(r.Plan), "the name of a plan, at most %d bytes", policy.MaxPlanNameLen)
-	case r.BillingDay < 0 || r.BillingDay > escrow.MaxBillingDay:
-		return fieldError("billing_day", r.BillingDay, "1 to %d", escrow.MaxBillingDay)
-	case len(r.Windows) > policy.MaxWindows:
-		return fieldError("windows", len(r.Windows), "at most %d windows", policy.MaxWindows)
-	}
-	for i, w := range r.Windows {
-		if w.Window == "" || len(w.Window) > policy.MaxNameLen || i > 0 && w.Window <= r.Windows[i-1].Window {
-			return fieldError("window", abbreviate(w.Window), "the name of a window, once and in order")
-		}
-		if err := validateException(w.Size, w.ExpiresAt); err != nil {
-			return fmt.Errorf("window %q: %w", w.Window, err)
-		}
-	}
-	return cmp.Or(validateException(r.Size, r.ExpiresAt), validateMillis("plan_expires_at_ms", r.PlanExpiresAt),
-		validateMillis("blocked_until_ms", r.BlockedUntil), validateNote("note", r.Note), validateNote("block_note", r.BlockNote))
-}
-
-func validateException(size policy.Size, expiresAt clock.Millis) error {
+// validateSize checks the size of an exception, which has several fields in the APIs.
+func validateSize(_ string, size policy.Size) error {
 	switch err := size.Validate(); {
 	case err != nil:
 		return fieldError("record", size, "a valid size: %v", err)
 	case size.ZeroLimit:
 		return fieldError("limit", 0, "at least 1; to deny all requests, block the key")
-	case size == policy.Size{} && expiresAt != 0:
+	}
+	return nil
+}
+
+// checkExpiryHasSize returns an error if an exception has an expiry and nothing else.
+func checkExpiryHasSize(size policy.Size, expiresAt clock.Millis) error {
+	if size == (policy.Size{}) && expiresAt != 0 {
 		return fieldError("expires_at_ms", expiresAt, "none without a limit, a burst, a weight or unlimited")
 	}
-	return validateMillis("expires_at_ms", expiresAt)
+	return nil
+}
+
+func validateWindows(windows []WindowException) error {
+	if len(windows) > policy.MaxWindows {
+		return fieldError("windows", len(windows), "at most %d windows", policy.MaxWindows)
+	}
+	previous := "" // It also excludes an empty name.
+	for _, w := range windows {
+		if w.Window <= previous || len(w.Window) > policy.MaxNameLen {
+			return fieldError("window", abbreviate(w.Window), "the name of a window, once and in order")
+		}
+		err := cmp.Or(validateSize("", w.Size), checkExpiryHasSize(w.Size, w.ExpiresAt), validateMillis("expires_at_ms", w.ExpiresAt))
+		if err != nil {
+			return fmt.Errorf("window %q: %w", w.Window, err)
+		}
+		previous = w.Window
+	}
+	return nil
 }
 
 func validateMillis(field string, t clock.Millis) error {

@@ -152,8 +152,11 @@ func (m *machine) bootstrap(policies []policy.Policy, records map[string][]fsm.K
 // window for which it was made, and its other parts still apply.
 func (m *machine) setSuitableParts(policyName string, c fsm.KeyChange) {
 	c.Record.BlockNote = ""
-	for _, c.Fields = range []fsm.KeyFields{fsm.FieldPlan, fsm.FieldLimit, fsm.FieldBlock, fsm.FieldBillingDay} {
-		m.setKeys(policyName, c)
+	for _, part := range fsm.RecordParts() {
+		if part.Fields&fsm.FieldWindows == 0 {
+			c.Fields = part.Fields
+			m.setKeys(policyName, c)
+		}
 	}
 	for _, w := range c.Record.Windows {
 		c.Fields, c.Record.Windows = fsm.FieldWindows, []fsm.WindowException{w}
