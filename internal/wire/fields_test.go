@@ -1,10 +1,15 @@
 package wire
 
 import (
+	"os"
 	"reflect"
+	"regexp"
 	"slices"
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
@@ -14,6 +19,61 @@ import (
 func TestDecisionDropsNoField(t *testing.T) {
 	fields.CheckConversion(t, func() *strategy.Decision { return new(strategy.Decision) }, DecisionToProto, map[string]string{
 		"Overflow": "it is only counted in a metric",
+	})
+}
+
+// The description of a record has exactly the fields of its message, so that an update mask can select each of them.
+func TestRecordPartsMatchTheMessage(t *testing.T) {
+	fields.Advise(t, "both the message KeyRecord in api/proto/tkcoord/v1/keys.proto and recordParts in fsm/keys_record.go")
+	var inMessage, inParts []string
+	descriptors := new(tkcoordv1.KeyRecord).ProtoReflect().Descriptor().Fields()
+	for i := range descriptors.Len() {
+		inMessage = append(inMessage, string(descriptors.Get(i).Name()))
+	}
+	for _, part := range fsm.RecordParts() {
+		inParts = append(inParts, part.Paths()...)
+	}
+	slices.Sort(inMessage)
+	slices.Sort(inParts)
+	if !slices.Equal(inMessage, inParts) {
+		t.Errorf("the message has the fields\n%q, and the parts have\n%q", inMessage, inParts)
+	}
+}
+
+// The documents of the APIs list the names that an IgnoredChange can have.
+func TestIgnoredPartsAreDocumented(t *testing.T) {
+	for _, file := range []string{"api/proto/tkcoord/v1/keys.proto", "internal/jsonv1/keys.go", "edge/keys_types.go"} {
+		text, err := os.ReadFile("../../" + file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		list := regexp.MustCompile(`"?plan"?, "?exception[^.]*\.NAME`).Find(text)
+		for _, name := range (^fsm.KeyFields(0)).PartNames() {
+			if !regexp.MustCompile(`\b` + name + `\b`).Match(list) {
+				t.Errorf("add %s to the list of parts in the description of IgnoredChange in %s", name, file)
+			}
+		}
+	}
+}
+
+func TestKeyRecordDropsNoField(t *testing.T) {
+	fields.Advise(t, "KeyRecordFromProto and keyRecordToProto in internal/wire/keys_change.go")
+	fields.ChangeEach(t, func() *tkcoordv1.KeyRecord { return new(tkcoordv1.KeyRecord) }, func(path string, _, w *tkcoordv1.KeyRecord) {
+		w.Blocked = w.Blocked || w.BlockedUntilMs != 0 // An end implies a block.
+		r, err := KeyRecordFromProto(w)
+		if got := keyRecordToProto(&r); err != nil || !proto.Equal(got, w) {
+			t.Errorf("the field %s: {%v} returns as {%v}, %v", path, w, got, err)
+		}
+	})
+}
+
+func TestAuditTextDropsNoField(t *testing.T) {
+	fields.Advise(t, "recordParts in fsm/keys_record.go, or else to DescribeKeyChange in internal/wire/keys_text.go")
+	newChange := func() *fsm.KeyChange { return &fsm.KeyChange{Fields: fsm.AllKeyFields | fsm.FieldRestart} }
+	const inTarget, neverSet = "the audit record has it as its target", "a record never has it"
+	fields.CheckConversion(t, newChange, DescribeKeyChange, map[string]string{
+		"Policy": inTarget, "Key": inTarget, "Record.Size.ZeroLimit": neverSet, "Record.Windows.Size.ZeroLimit": neverSet,
+		"AllowsEnded": "it does not affect the result of a change that is accepted",
 	})
 }
 

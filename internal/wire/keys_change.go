@@ -39,14 +39,18 @@ func SetKeysCommand(req *tkcoordv1.SetKeysRequest) (*fsm.SetKeys, error) {
 	return cmd, nil
 }
 
-// keyFields maps the paths of an update mask to the fields that they replace. The field of expires_at_ms depends on the
-// rest of the change; see assignExpiry.
-var keyFields = map[string]fsm.KeyFields{
-	"plan": fsm.FieldPlan, "plan_expires_at_ms": fsm.FieldPlanExpiry, "expires_at_ms": 0,
-	"unlimited": fsm.FieldLimit, "limit": fsm.FieldLimit, "burst": fsm.FieldLimit, "weight": fsm.FieldLimit,
-	"blocked": fsm.FieldBlock, "blocked_until_ms": fsm.FieldBlock, "block_note": fsm.FieldBlock, "note": fsm.FieldNote,
-	"billing_day": fsm.FieldBillingDay, "windows": fsm.FieldWindows | fsm.FieldOtherWindows, "*": fsm.AllKeyFields,
-}
+// keyFields maps the paths of an update mask to the fields that they replace.
+var keyFields = func() map[string]fsm.KeyFields {
+	fields := map[string]fsm.KeyFields{"*": fsm.AllKeyFields}
+	for _, part := range fsm.RecordParts() {
+		for _, path := range part.Paths() {
+			fields[path] = part.Fields
+		}
+	}
+	// An expiry alone does not replace its part. The field of expires_at_ms depends on the rest of the change; see assignExpiry.
+	fields["plan_expires_at_ms"], fields["expires_at_ms"] = fsm.FieldPlanExpiry, 0
+	return fields
+}()
 
 // readKeyChange sets the record and the fields of c.
 func readKeyChange(w *tkcoordv1.KeyChange, c *fsm.KeyChange) (err error) {
@@ -219,15 +223,6 @@ func keyRecordToProto(r *fsm.KeyRecord) *tkcoordv1.KeyRecord {
 	return w
 }
 
-// recordParts has the names of the parts of a record in an IgnoredChange.
-var recordParts = [...]struct {
-	fields fsm.KeyFields
-	name   string
-}{
-	{fsm.FieldPlan, "plan"}, {fsm.FieldLimit, "exception"}, {fsm.FieldBlock | fsm.FieldUnblock, "block"},
-	{fsm.FieldNote, "note"}, {fsm.FieldBillingDay, "billing_day"}, {fsm.FieldRestart, "restart"},
-}
-
 // SetKeysResponse converts the result of the command for req. The response has no status.
 func SetKeysResponse(req *tkcoordv1.SetKeysRequest, changed *fsm.KeysChanged) *tkcoordv1.SetKeysResponse {
 	res := &tkcoordv1.SetKeysResponse{Changed: int64(changed.Count)}
@@ -235,12 +230,7 @@ func SetKeysResponse(req *tkcoordv1.SetKeysRequest, changed *fsm.KeysChanged) *t
 		c := req.Changes[x.Index]
 		w := &tkcoordv1.IgnoredChange{
 			Index: int32(x.Index), Policy: req.PolicyOf(c), Key: escrow.StoredKey(c.Key, c.Shortened),
-			LatestEventTimeMs: int64(x.LatestEvent), Repeated: x.IsRepeat,
-		}
-		for _, part := range recordParts {
-			if x.Fields&part.fields != 0 {
-				w.Fields = append(w.Fields, part.name)
-			}
+			Fields: x.Fields.PartNames(), LatestEventTimeMs: int64(x.LatestEvent), Repeated: x.IsRepeat,
 		}
 		for _, window := range x.Windows {
 			w.Fields = append(w.Fields, tkcoordv1.WindowPath+window)

@@ -123,7 +123,7 @@ func selectAuditRecord(req *tkcoordv1.GetAuditRequest, r *fsm.AuditRecord) *tkco
 		isNamed := c.Policy == req.Action || route.KeyTarget(c.Policy, c.Key) == req.Action
 		if matchesAll || isNamed {
 			changes = append(changes, &tkcoordv1.AuditedKeyChange{
-				Policy: wire.ValidUTF8(c.Policy), Key: wire.ValidUTF8(c.Key), After: wire.ValidUTF8(describeKeyChange(&c)),
+				Policy: wire.ValidUTF8(c.Policy), Key: wire.ValidUTF8(c.Key), After: wire.ValidUTF8(wire.DescribeKeyChange(&c)),
 			})
 		}
 	}

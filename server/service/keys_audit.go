@@ -1,21 +1,14 @@
 package service
 
 import (
-	"cmp"
 	"fmt"
-	"math"
-	"slices"
 	"strings"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/route"
 )
@@ -83,7 +76,7 @@ func describeSetKeys(cmd *fsm.SetKeys, policies []string) Change {
 	if len(cmd.Changes) == 1 {
 		change.Target = route.KeyTarget(policies[0], cmd.Changes[0].Key)
 		if change.Action == changeKeySet || change.Action == changeKeyBlock || cmd.Changes[0].EventTime != 0 {
-			change.After = describeKeyChange(&cmd.Changes[0])
+			change.After = wire.DescribeKeyChange(&cmd.Changes[0])
 		}
 		return change
 	}
@@ -104,57 +97,6 @@ func actionOf(c *fsm.KeyChange) string {
 	return changeKeySet
 }
 
-// describeKeyChange lists the values that a change sets, and the fields that it clears.
-func describeKeyChange(c *fsm.KeyChange) string {
-	event := formatUnlessZero(" event_time=%s", describeEnd(c.EventTime, 0))
-	if c.IsUnset() {
-		return "unset" + event
-	}
-	r := &c.Record
-	var parts []string
-	add := func(field fsm.KeyFields, cleared string, values ...string) {
-		values = slices.DeleteFunc(values, func(v string) bool { return v == "" })
-		if text := cmp.Or(strings.Join(values, " "), cleared); c.Fields&field != 0 && text != "" {
-			parts = append(parts, text)
-		}
-	}
-	add(fsm.FieldPlan, "plan=none", formatUnlessZero("plan=%s", r.Plan))
-	add(fsm.FieldPlan|fsm.FieldPlanExpiry, "", formatUnlessZero("plan_expires=%s", describeEnd(r.PlanExpiresAt, 0)))
-	if r.PlanExpiresAt == 0 && c.ExpiresIn == 0 {
-		add(fsm.FieldPlanExpiry, "plan_expires=never")
-	}
-	if c.OnlyIfUnlimited {
-		add(fsm.FieldLimit, "unlimited=false")
-	} else {
-		add(fsm.FieldLimit, "limit=none", describeException("", r.Size, r.ExpiresAt)...)
-	}
-	add(fsm.FieldOtherWindows, "windows=none")
-	for _, w := range r.Windows {
-		add(fsm.FieldWindows, w.Window+".limit=none", describeException(w.Window+".", w.Size, w.ExpiresAt)...)
-	}
-	add(fsm.PlanAndExceptions|fsm.FieldPlanExpiry, "", formatUnlessZero("expires=%s", describeEnd(0, c.ExpiresIn)))
-	add(fsm.FieldRestart, "", "restart", formatUnlessZero("reference=%q", c.Reference))
-	add(fsm.FieldUnblock, "unblock")
-	add(fsm.FieldBlock, "", formatUnlessZero("blocked=%s", describeEnd(r.BlockedUntil, c.BlockFor)),
-		formatUnlessZero("block_note=%q", r.BlockNote))
-	add(fsm.FieldBillingDay, "billing_day=none", formatUnlessZero("billing_day=%d", r.BillingDay))
-	add(fsm.FieldNote, "note=none", formatUnlessZero("note=%q", r.Note))
-	return cmp.Or(strings.Join(parts, " "), "ignored") + event
-}
-
-// describeException lists the values of an exception, each with the given prefix.
-func describeException(prefix string, s policy.Size, expiresAt clock.Millis) (values []string) {
-	for _, v := range [...]string{
-		formatUnlessZero("unlimited=%t", s.Unlimited), formatUnlessZero("limit=%d", s.Limit), formatUnlessZero("burst=%d", s.Burst),
-		formatUnlessZero("weight=%g", float64(s.Weight)/float64(fair.One)), formatUnlessZero("expires=%s", describeEnd(expiresAt, 0)),
-	} {
-		if v != "" {
-			values = append(values, prefix+v)
-		}
-	}
-	return values
-}
-
 // formatUnlessZero formats v, but returns "" if v is zero.
 func formatUnlessZero[T comparable](format string, v T) string {
 	var zero T
@@ -162,18 +104,4 @@ func formatUnlessZero[T comparable](format string, v T) string {
 		return ""
 	}
 	return fmt.Sprintf(format, v)
-}
-
-// describeEnd formats the end of a block or a limit, which is after the given duration if that is not 0,
-// and otherwise at the given time. It returns "" if both are 0.
-func describeEnd(at, after clock.Millis) string {
-	switch {
-	case after != 0:
-		return (time.Duration(min(after, math.MaxInt64/clock.Millis(time.Millisecond))) * time.Millisecond).String()
-	case at == fsm.Forever:
-		return "forever"
-	case at != 0:
-		return time.UnixMilli(int64(at)).UTC().Format(time.RFC3339)
-	}
-	return ""
 }
