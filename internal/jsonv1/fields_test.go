@@ -4,7 +4,12 @@ import (
 	"encoding/json"
 	"os"
 	"path/filepath"
+	"reflect"
+	"slices"
+	"strings"
 	"testing"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/policy"
@@ -24,6 +29,27 @@ func TestConversionsDropNoField(t *testing.T) {
 	fields.CheckConversion(t, zero, SettlementOf, nil)
 	fields.CheckConversion(t, zero, KeyStatusOf, nil)
 	fields.CheckConversion(t, zero, PlanEffectsOf, map[string]string{"Version": "the plan has it as base_version"})
+}
+
+func TestKeyRecordDropsNoField(t *testing.T) {
+	fields.Advise(t, "KeyRecord, KeyRecordOf and KeyRecord.ToChange in internal/jsonv1/keys.go")
+	fields.ChangeEach(t, zero, func(path string, _, w *tkcoordv1.KeyRecord) {
+		if got := new(KeyRecordOf(w)).ToChange().Record; !proto.Equal(got, w) {
+			t.Errorf("the field %s: {%v} returns as {%v}", path, w, got)
+		}
+	})
+	// A field that is present and zero clears its part, so the mask must name it.
+	for field := range reflect.TypeFor[KeyRecord]().Fields() {
+		if field.Type.Kind() != reflect.Pointer {
+			continue
+		}
+		var r KeyRecord
+		reflect.ValueOf(&r).Elem().FieldByIndex(field.Index).Set(reflect.New(field.Type.Elem()))
+		name, _, _ := strings.Cut(field.Tag.Get("json"), ",")
+		if c := r.ToChange(); !slices.Equal(c.UpdateMask.Paths, []string{name}) || !c.UpdateMask.IsValid(c.Record) {
+			t.Errorf("the zero value of %s has the mask %q, want its name in both JSON and protobuf", name, c.UpdateMask.Paths)
+		}
+	}
 }
 
 func TestStatusDropsNoField(t *testing.T) {

@@ -11,7 +11,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
-// A KeyRecord has the settings of one key. In a change, a field that is absent keeps its value.
+// A KeyRecord has the settings of one key. In a change, a field that is absent keeps its value. The lines of
+// tkcoord key export have these fields too, in this order.
 type KeyRecord struct {
 	Plan            *string  `json:"plan,omitempty" doc:"One of the policy's plans. An empty name removes the plan."`
 	PlanExpiresAtMs *int64   `json:"plan_expires_at_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the plan ends."`
@@ -21,12 +22,13 @@ type KeyRecord struct {
 	Weight          *float64 `json:"weight,omitempty" minimum:"0.001" maximum:"100000" doc:"Only for a fair share."`
 	Blocked         *bool    `json:"blocked,omitempty" doc:"True if all requests are denied with the reason BLOCKED. False lifts no block."`
 	BlockedUntilMs  *int64   `json:"blocked_until_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the block ends."`
-	ExpiresAtMs     *int64   `json:"expires_at_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the exception ends."`
-	Note            *string  `json:"note,omitempty" doc:"Free text, such as the number of a support ticket."`
-	BillingDay      *int32   `json:"billing_day,omitempty" minimum:"1" maximum:"31" doc:"The day on which a monthly quota resets."`
 	BlockNote       *string  `json:"block_note,omitempty" doc:"Why the key is blocked. It ends with the block."`
+	ExpiresAtMs     *int64   `json:"expires_at_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the exception ends."`
 
 	Windows map[string]WindowException `json:"windows,omitempty" doc:"The exceptions for further windows, by name. {} removes one."`
+
+	BillingDay *int32  `json:"billing_day,omitempty" minimum:"1" maximum:"31" doc:"The day on which a monthly quota resets."`
+	Note       *string `json:"note,omitempty" doc:"Free text, such as the number of a support ticket."`
 }
 
 // A WindowException overrides the values of a key's plan in one further window.

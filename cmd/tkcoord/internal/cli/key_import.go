@@ -99,13 +99,9 @@ func newKeyImportCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "import POLICY [FILE]",
 		Short: "Set the records of many keys from JSON lines",
-		Long: `Read one JSON object from each line of FILE or of the standard input, and
-change the parts of its key's record that the line names. A line has the field
-key, and some of plan, plan_expires_at, unlimited, limit, burst, weight,
-expires_at, windows, blocked, blocked_until, block_note, billing_day, note and
-event_time. Times are in RFC 3339. A line with "unset": true removes the plan
-and the exceptions. No line lifts or shortens a block.
-
+		Long: wrapParagraph("Read one JSON object from each line of FILE or of the standard input, and change the parts of its key's "+
+			"record that the line names. A line has the field key, and some of "+strings.Join(lineFields(), ", ")+" and event_time. "+
+			`Times are in RFC 3339. A line with "unset": true removes the plan and the exceptions. No line lifts or shortens a block.`) + `
 The whole input is checked before anything changes. It is then applied in
 batches of up to 1,000 lines, each of them whole or not at all. If the import is
 interrupted, the command says how far it got, and it is safe to run it again.`,

@@ -6,60 +6,117 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"reflect"
 	"strings"
 	"time"
 	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 )
 
-// A keyLine is one line of an export or an import. Its times are in RFC 3339.
+// A keyLine is one line of an export or an import. It is encoded as a keyLineText.
 type keyLine struct {
 	Key *string `json:"key"`
 	// Shortened is true if Key is the shortened form of a long key.
 	Shortened bool `json:"shortened,omitempty"`
 
-	Plan          *string               `json:"plan,omitempty"`
-	PlanExpiresAt string                `json:"plan_expires_at,omitempty"`
-	Unlimited     *bool                 `json:"unlimited,omitempty"`
-	Limit         *int64                `json:"limit,omitempty"`
-	Burst         *int64                `json:"burst,omitempty"`
-	Weight        *float64              `json:"weight,omitempty"`
-	Blocked       *bool                 `json:"blocked,omitempty"`
-	BlockedUntil  string                `json:"blocked_until,omitempty"`
-	BlockNote     *string               `json:"block_note,omitempty"`
-	ExpiresAt     string                `json:"expires_at,omitempty"`
-	Windows       map[string]windowLine `json:"windows,omitempty"`
-	BillingDay    *int32                `json:"billing_day,omitempty"`
-	Note          *string               `json:"note,omitempty"`
+	jsonv1.KeyRecord
 
 	// An export has neither of these fields. EventTime is a string or a number, as for --event-time.
 	Unset     bool             `json:"unset,omitempty"`
 	EventTime *json.RawMessage `json:"event_time,omitempty"`
 }
 
-// A windowLine is the exception for one window in a keyLine.
-type windowLine struct {
-	Unlimited bool   `json:"unlimited,omitempty"`
-	Limit     *int64 `json:"limit,omitempty"`
-	Burst     *int64 `json:"burst,omitempty"`
-	ExpiresAt string `json:"expires_at,omitempty"`
+// keyLineText is the type of a keyLine whose times are in RFC 3339. It is derived, so that an export has every field of a record.
+var keyLineText = withTimesAsText(reflect.TypeFor[keyLine]())
+
+// timeSuffix ends the JSON name of each field of a record that has a time in Unix ms. The name in a line lacks the suffix.
+const timeSuffix = "_ms"
+
+// withTimesAsText returns a type like t, in which each field whose JSON name has the timeSuffix is a string.
+func withTimesAsText(t reflect.Type) reflect.Type {
+	if t.Kind() == reflect.Map {
+		return reflect.MapOf(t.Key(), withTimesAsText(t.Elem()))
+	}
+	if t.Kind() != reflect.Struct {
+		return t
+	}
+	var fields []reflect.StructField
+	for f := range t.Fields() {
+		f.Type = withTimesAsText(f.Type)
+		if name, isTime := strings.CutSuffix(jsonName(f.Tag), timeSuffix); isTime {
+			f.Type, f.Tag = reflect.TypeFor[string](), reflect.StructTag(`json:"`+name+`,omitempty"`)
+		}
+		fields = append(fields, f)
+	}
+	return reflect.StructOf(fields)
 }
 
-// newKeyLine returns the line of an export for the record of a stored key.
-func newKeyLine(key string, r jsonv1.KeyRecord) keyLine {
-	l := keyLine{
-		Key: &key, Shortened: escrow.IsShortened(key), Plan: r.Plan, PlanExpiresAt: formatMillis(valueOf(r.PlanExpiresAtMs)),
-		Unlimited: r.Unlimited, Limit: r.Limit, Burst: r.Burst, Weight: r.Weight, ExpiresAt: formatMillis(valueOf(r.ExpiresAtMs)),
-		Blocked: r.Blocked, BlockedUntil: formatMillis(valueOf(r.BlockedUntilMs)), BlockNote: r.BlockNote,
-		BillingDay: r.BillingDay, Note: r.Note, Windows: map[string]windowLine{},
+func jsonName(tag reflect.StructTag) string {
+	name, _, _ := strings.Cut(tag.Get("json"), ",")
+	return name
+}
+
+// copyLine copies between a value and one of the type that withTimesAsText has derived from it, in either direction. to must be
+// zero. Only the parsing of a time can fail.
+func copyLine(to, from reflect.Value) (err error) {
+	switch {
+	case to.Type() == from.Type():
+		to.Set(from)
+	case to.Kind() == reflect.String:
+		to.SetString(formatMillis(reflect.Indirect(from).Int()))
+	case from.Kind() == reflect.Map:
+		to.Set(reflect.MakeMap(to.Type()))
+		for entry := from.MapRange(); entry.Next(); {
+			element := reflect.New(to.Type().Elem()).Elem()
+			err = cmp.Or(err, copyLine(element, entry.Value()))
+			to.SetMapIndex(entry.Key(), element)
+		}
+	default:
+		for i := range from.NumField() {
+			err = cmp.Or(err, copyField(to, from, i))
+		}
 	}
-	for name, w := range r.Windows {
-		l.Windows[name] = windowLine{w.Unlimited, w.Limit, w.Burst, formatMillis(w.ExpiresAtMs)}
+	return err
+}
+
+// copyField is like copyLine for the field i of two structs.
+func copyField(to, from reflect.Value, i int) error {
+	target, source := to.Field(i), from.Field(i)
+	if source.IsZero() {
+		return nil
 	}
-	return l
+	isTimeAsText := source.Kind() == reflect.String && target.Kind() != reflect.String
+	if !isTimeAsText {
+		return copyLine(target, source)
+	}
+	at, err := parseLineTime(jsonName(from.Type().Field(i).Tag), source.String())
+	if target.Kind() == reflect.Pointer {
+		target.Set(reflect.ValueOf(&at))
+	} else {
+		target.SetInt(at)
+	}
+	return err
+}
+
+// newKeyLine returns the line of an export for the record of a stored key, as a pointer to a keyLineText.
+func newKeyLine(key string, r jsonv1.KeyRecord) any {
+	line := reflect.New(keyLineText)
+	_ = copyLine(line.Elem(), reflect.ValueOf(keyLine{Key: &key, Shortened: escrow.IsShortened(key), KeyRecord: r}))
+	return line.Interface()
+}
+
+// lineFields returns the names of the fields of a record in a line.
+func lineFields() (names []string) {
+	for _, part := range fsm.RecordParts() {
+		for _, path := range part.Paths() {
+			names = append(names, strings.TrimSuffix(path, timeSuffix))
+		}
+	}
+	return names
 }
 
 // parseKeyLine parses one line of an import. The nodes check the ranges of its values.
@@ -67,26 +124,29 @@ func parseKeyLine(text []byte) (*tkcoordv1.KeyChange, error) {
 	if !utf8.Valid(text) {
 		return nil, errors.New("want valid UTF-8")
 	}
-	var l keyLine
+	decoded := reflect.New(keyLineText)
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	decoder.DisallowUnknownFields()
-	err := decoder.Decode(&l)
+	err := decoder.Decode(decoded.Interface())
 	mistyped, isMistyped := errors.AsType[*json.UnmarshalTypeError](err)
 	switch {
 	case isMistyped && mistyped.Field != "":
-		return nil, fmt.Errorf("%s: got the %s, want a value of the type %v", mistyped.Field, mistyped.Value, mistyped.Type)
+		field := strings.TrimPrefix(mistyped.Field, "KeyRecord.")
+		return nil, fmt.Errorf("%s: got the %s, want a value of the type %v", field, mistyped.Value, mistyped.Type.Kind())
 	case isMistyped, err == nil && decoder.InputOffset() != int64(len(text)):
 		return nil, errors.New("want one JSON object")
 	case err != nil:
 		return nil, errors.New(strings.TrimPrefix(err.Error(), "json: "))
-	case l.Key == nil:
+	}
+	var l keyLine
+	err = copyLine(reflect.ValueOf(&l).Elem(), decoded.Elem())
+	if l.Key == nil {
 		return nil, errors.New("the field key is missing")
 	}
-	r, err := l.parseRecord()
 	if err != nil {
 		return nil, err
 	}
-	c := r.ToChange()
+	c := l.ToChange()
 	if hasFields := len(c.UpdateMask.Paths) > 0; hasFields == l.Unset {
 		return nil, errors.New(`want either fields of a record, such as limit or plan, or "unset": true`)
 	}
@@ -95,30 +155,6 @@ func parseKeyLine(text []byte) (*tkcoordv1.KeyChange, error) {
 		c.EventTimeMs, err = parseEventTime("event_time", strings.Trim(string(*l.EventTime), `"`))
 	}
 	return c, err
-}
-
-// parseRecord returns the fields of the record that the line has.
-func (l *keyLine) parseRecord() (r jsonv1.KeyRecord, err error) {
-	parseTime := func(field, text string) *int64 {
-		at, bad := parseLineTime(field, text)
-		err = cmp.Or(err, bad)
-		if at == 0 {
-			return nil
-		}
-		return &at
-	}
-	r = jsonv1.KeyRecord{
-		Plan: l.Plan, PlanExpiresAtMs: parseTime("plan_expires_at", l.PlanExpiresAt),
-		Unlimited: l.Unlimited, Limit: l.Limit, Burst: l.Burst, Weight: l.Weight, ExpiresAtMs: parseTime("expires_at", l.ExpiresAt),
-		Blocked: l.Blocked, BlockedUntilMs: parseTime("blocked_until", l.BlockedUntil), BlockNote: l.BlockNote,
-		BillingDay: l.BillingDay, Note: l.Note, Windows: map[string]jsonv1.WindowException{},
-	}
-	for name, w := range l.Windows {
-		r.Windows[name] = jsonv1.WindowException{
-			Unlimited: w.Unlimited, Limit: w.Limit, Burst: w.Burst, ExpiresAtMs: valueOf(parseTime("expires_at", w.ExpiresAt)),
-		}
-	}
-	return r, err
 }
 
 // parseLineTime converts a time of an import to Unix ms, and "" to 0.

@@ -7,12 +7,12 @@ import (
 	"maps"
 	"math"
 	"slices"
-	"strings"
 
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // A keyText formats the status of a key for the text output.
@@ -126,7 +126,9 @@ func (r *keyText) write(w io.Writer) error {
 	optional("because", valueOf(record.BlockNote), record.BlockNote != nil)
 	r.addPlanAndExceptions(&t, record)
 	optional("billed on", fmt.Sprintf("day %d of the month", valueOf(record.BillingDay)), record.BillingDay != nil)
-	optional("note", valueOf(record.Note), record.Note != nil)
+	for _, x := range wire.RecordTexts(record.ToChange().Record) {
+		t.row(x.Label, x.Text)
+	}
 	t.row("now", r.verdict())
 	if err := t.write(w); err != nil {
 		return err
@@ -137,8 +139,7 @@ func (r *keyText) write(w io.Writer) error {
 	if err := r.writeHolders(w); err != nil {
 		return err
 	}
-	text := wrapText("", oneLine(r.Explanation+r.commandsText()))
-	if _, err := io.WriteString(w, "\n"+strings.ReplaceAll(text, "\n    ", "\n")); err != nil {
+	if _, err := io.WriteString(w, "\n"+wrapParagraph(oneLine(r.Explanation+r.commandsText()))); err != nil {
 		return fmt.Errorf("write the output: %w", err)
 	}
 	return nil

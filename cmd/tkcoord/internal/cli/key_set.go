@@ -57,6 +57,13 @@ Separate several policies with commas. Write a comma within a name as '\,'.`,
   tkcoord key set api ann --unlimited --expires 72h --note "migration"`,
 		Args: wantArgs(2, -1, "POLICY and KEY"),
 	}
+	o.addFlags(cmd)
+	_ = cmd.RegisterFlagCompletionFunc("plan", a.completePlans)
+	return a.withKeyChange(cmd, func() (*tkcoordv1.KeyChange, error) { return o.change(cmd.Flags()) })
+}
+
+// addFlags declares the flags. One that sets a field of the record has the name of that field, with dashes.
+func (o *keySetOptions) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.StringVar(&o.plan, "plan", "", "`name` of one of the policy's plans")
 	f.BoolVar(&o.unlimited, "unlimited", false, "never deny the key for its usage")
@@ -70,8 +77,6 @@ Separate several policies with commas. Write a comma within a name as '\,'.`,
 	f.BoolVar(&o.restart, "restart", false, "begin a new monthly period now, and make today the billing day")
 	addNameFlag(cmd, "reference", &o.reference, "`name` of the restart, such as the ID of a payment")
 	f.StringVar(&o.note, "note", "", "`text` to keep in the record")
-	_ = cmd.RegisterFlagCompletionFunc("plan", a.completePlans)
-	return a.withKeyChange(cmd, func() (*tkcoordv1.KeyChange, error) { return o.change(f) })
 }
 
 // shellWord returns text as one argument for a POSIX shell, in quotes if it needs them.
@@ -89,7 +94,7 @@ func (o *keySetOptions) change(f *pflag.FlagSet) (*tkcoordv1.KeyChange, error) {
 	c := &tkcoordv1.KeyChange{Window: o.window, Restart: o.restart, Reference: o.reference, Record: r, UpdateMask: &fieldmaskpb.FieldMask{}}
 	given := func(flag string) bool {
 		if f.Changed(flag) {
-			c.UpdateMask.Paths = append(c.UpdateMask.Paths, recordFields[flag])
+			c.UpdateMask.Paths = append(c.UpdateMask.Paths, strings.ReplaceAll(flag, "-", "_"))
 		}
 		return f.Changed(flag)
 	}
@@ -122,7 +127,8 @@ func (o *keySetOptions) change(f *pflag.FlagSet) (*tkcoordv1.KeyChange, error) {
 	if given("note") {
 		errs = append(errs, validateNote(o.note))
 	}
-	if given("expires") {
+	if f.Changed("expires") {
+		c.UpdateMask.Paths = append(c.UpdateMask.Paths, "expires_at_ms")
 		errs = append(errs, parseExpiry(o.expires, f.Changed("event-time"), c))
 	}
 	if o.reference != "" && !o.restart {
@@ -132,12 +138,6 @@ func (o *keySetOptions) change(f *pflag.FlagSet) (*tkcoordv1.KeyChange, error) {
 		errs = append(errs, errors.New("nothing to set: use a flag such as --limit or --plan"))
 	}
 	return c, errors.Join(errs...)
-}
-
-// recordFields maps the flags of tkcoord key set to the fields of tkcoordv1.KeyRecord.
-var recordFields = map[string]string{
-	"plan": "plan", "unlimited": "unlimited", "limit": "limit", "burst": "burst", "weight": "weight", "billing-day": "billing_day",
-	"note": "note", "expires": "expires_at_ms",
 }
 
 func validateNote(note string) error {
@@ -175,15 +175,26 @@ func parseExpiry(text string, isEvent bool, c *tkcoordv1.KeyChange) error {
 	return fmt.Errorf("--expires: got %q, want a duration such as 72h or 30d, a future time such as 2040-01-31T00:00:00Z, or never", text)
 }
 
-// removableParts maps the values of --only to the paths of an update mask.
-var removableParts = map[string]string{
-	"plan": "plan", "exception": "limit", "limit": "limit", "windows": "windows", "billing-day": "billing_day", "note": "note",
+// removableParts returns a map from the values of --only to the paths of an update mask, and the values for the plain parts.
+func removableParts() (paths map[string]string, plain []string) {
+	paths = map[string]string{"limit": "limit"} // The HTTP API has this name for the exception.
+	for _, part := range fsm.RecordParts() {
+		name := strings.ReplaceAll(part.Name, "_", "-")
+		if part.RemovedBy != "" {
+			paths[name] = part.RemovedBy
+		}
+		if part.IsPlain() {
+			plain = append(plain, name)
+		}
+	}
+	return paths, plain
 }
 
 func newKeyUnsetCommand(a *cli) *cobra.Command {
 	var only []string
 	var window string
-	parts := slices.Sorted(maps.Keys(removableParts))
+	paths, plain := removableParts()
+	parts, last := slices.Sorted(maps.Keys(paths)), len(plain)-1
 	cmd := &cobra.Command{
 		Use:   "unset POLICY[,POLICY...] KEY...",
 		Short: "Remove the plans and the exceptions of keys",
@@ -191,9 +202,9 @@ func newKeyUnsetCommand(a *cli) *cobra.Command {
 their policy or pattern again. The keys keep their blocks, their billing days
 and their counts. A record that has nothing left but its note is removed.
 
-With --only, the command removes just the named parts: plan, exception (or
-limit), windows (the exceptions of all further windows), billing-day and note.
-Only 'tkcoord key unblock' lifts a block.`,
+` + wrapParagraph("With --only, the command removes just the named parts: plan, exception (or limit), "+
+			"windows (the exceptions of all further windows), "+strings.Join(plain[:last], ", ")+" and "+plain[last]+".") +
+			"Only 'tkcoord key unblock' lifts a block.",
 		Example: `  tkcoord key unset api,exports ann
   tkcoord key unset api ann --only exception,note
   tkcoord key unset api ann --window second`,
@@ -208,7 +219,7 @@ Only 'tkcoord key unblock' lifts a block.`,
 		}
 		mask := &fieldmaskpb.FieldMask{}
 		for _, part := range only {
-			mask.Paths = append(mask.Paths, removableParts[part])
+			mask.Paths = append(mask.Paths, paths[part])
 		}
 		if len(only) == 0 || slices.Contains(mask.Paths, "") {
 			return nil, fmt.Errorf("--only: got %q, want some of %s", strings.Join(only, ","), strings.Join(parts, ", "))

@@ -76,6 +76,9 @@ func wrapText(indent, text string) string {
 	return b.String() + line + "\n"
 }
 
+// wrapParagraph is like wrapText, but indents no line.
+func wrapParagraph(text string) string { return strings.ReplaceAll(wrapText("", text), "\n    ", "\n") }
+
 // print writes formatted text to stdout.
 func (a *cli) print(format string, args ...any) error {
 	if _, err := fmt.Fprintf(a.stdout, format, args...); err != nil {
