@@ -1,10 +1,16 @@
 package edge
 
 import (
+	"fmt"
+	"os"
+	"strings"
 	"testing"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/testing/fields"
 )
 
@@ -13,6 +19,28 @@ func TestKeyStatusDropsNoField(t *testing.T) {
 		"Window": "the names of windows are the keys of Windows",
 		"NowMs":  "the caller has a clock of its own",
 	})
+}
+
+func TestKeyRecordDropsNoField(t *testing.T) {
+	fields.Advise(t, "KeyRecord, keyRecordFromProto and KeyChange.toProto in edge/keys_types.go")
+	fields.ChangeEach(t, func() *tkcoordv1.KeyRecord { return new(tkcoordv1.KeyRecord) }, func(path string, _, w *tkcoordv1.KeyRecord) {
+		c := KeyChange{Record: keyRecordFromProto(w)}
+		if got := c.toProto().Record; !proto.Equal(got, w) {
+			t.Errorf("the field %s: {%v} returns as {%v}", path, w, got)
+		}
+	})
+}
+
+func TestEachRemovablePartHasAConstant(t *testing.T) {
+	source, err := os.ReadFile("keys_types.go")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, part := range fsm.RecordParts() {
+		if want := fmt.Sprintf("KeyPart = %q", part.RemovedBy); part.RemovedBy != "" && !strings.Contains(string(source), want) {
+			t.Errorf("add a constant of the form `PartName %s` to edge/keys_types.go", want)
+		}
+	}
 }
 
 func TestDecisionDropsNoField(t *testing.T) {

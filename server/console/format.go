@@ -16,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/memory"
 	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // maxTextRunes bounds a text that a caller may have chosen.
@@ -23,7 +24,7 @@ const maxTextRunes = 1000
 
 var functions = template.FuncMap{
 	"text": visible, "number": formatNumber, "duration": formatDuration, "time": formatTime, "percent": formatPercent,
-	"link": link, "policyLink": policyLink, "keyLink": keyLink,
+	"link": link, "policyLink": policyLink, "keyLink": keyLink, "recordTexts": wire.RecordTexts, "capitalize": capitalize,
 	"reason":  func(r throttlekitv1.Reason) string { return describeReason(strategy.Reason(r)) },
 	"summary": summarizeChange,
 	"meter":   newMeter,
@@ -128,11 +129,16 @@ func formatTime(unixMs int64) string {
 
 // sentence turns an error message into a sentence.
 func sentence(s string) string {
-	first, size := utf8.DecodeRuneInString(s)
-	if size == 0 {
+	if s == "" {
 		return ""
 	}
-	return string(unicode.ToUpper(first)) + strings.TrimSuffix(s[size:], ".") + "."
+	return capitalize(strings.TrimSuffix(s, ".") + ".")
+}
+
+// capitalize converts the first letter of s, which must not be empty, to upper case.
+func capitalize(s string) string {
+	first, size := utf8.DecodeRuneInString(s)
+	return string(unicode.ToUpper(first)) + s[size:]
 }
 
 // joinWithOr formats a list that is not empty: "a, b or c".

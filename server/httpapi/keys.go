@@ -6,7 +6,10 @@ import (
 	"net/http"
 	"net/url"
 
+	"github.com/danielgtaylor/huma/v2"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 )
 
@@ -37,8 +40,21 @@ type KeyWindow struct {
 
 // KeyParts selects the parts of a record to remove. An empty list selects nothing.
 type KeyParts struct {
-	Only []string `json:"only,omitempty" enum:"plan,limit,windows,billing_day,note" doc:"Unset only these parts."`
-	All  bool     `json:"all,omitempty" doc:"Unset the plan and all exceptions. It excludes only and window."`
+	Only removablePaths `json:"only,omitempty" doc:"Unset only these parts."`
+	All  bool           `json:"all,omitempty" doc:"Unset the plan and all exceptions. It excludes only and window."`
+}
+
+// removablePaths lists the paths of an update mask that each remove one part of a record.
+type removablePaths []string
+
+// TransformSchema implements huma.SchemaTransformer.
+func (removablePaths) TransformSchema(_ huma.Registry, s *huma.Schema) *huma.Schema {
+	for _, part := range fsm.RecordParts() {
+		if part.RemovedBy != "" {
+			s.Items.Enum = append(s.Items.Enum, part.RemovedBy)
+		}
+	}
+	return s
 }
 
 // An UnsetKeyRequest removes parts of the record of one key.
