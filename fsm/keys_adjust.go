@@ -85,9 +85,9 @@ func (c *AdjustKey) Validate() error {
 	switch {
 	case c.Kind < TopUp || c.Kind > RevokeTopUp:
 		err = fieldError("kind", c.Kind, "a top-up, a reset, a refund or a revocation")
-	case c.Window != "" && c.Kind != TopUp || len(c.Window) > policy.MaxNameLen:
+	case c.Window != "" && c.Kind != TopUp, len(c.Window) > policy.MaxNameLen:
 		err = fieldError("window", abbreviate(c.Window), "the name of a window, and only for a top-up")
-	case c.ResetAt != 0 && c.Kind != Refund || c.ResetAt < 0 || c.ResetAt > clock.MaxInstant:
+	case c.ResetAt != 0 && c.Kind != Refund, !isInstant(c.ResetAt):
 		err = fieldError("reset_at_ms", c.ResetAt, "the reset time of the refunded charge, in Unix ms")
 	case c.Kind == TopUp || c.Kind == Refund:
 		err = checkAmount("amount", c.Amount)
@@ -206,7 +206,12 @@ func (c *AdjustKey) changesTopUps() bool { return c.Kind == TopUp || c.Kind == R
 // needsReports reports whether the result of c depends on usage that holders have not reported, if they
 // have any. counted is the known usage that counts against the limit.
 func (c *AdjustKey) needsReports(counted escrow.Credits) bool {
-	return !c.NoWait && !mutant.Active(mutant.ResetNoRecall) && (c.Kind == Reset || c.Kind == Refund && escrow.Credits(c.Amount) > counted)
+	if c.NoWait || mutant.Active(mutant.ResetNoRecall) {
+		return false
+	}
+	// A refund within the known usage is given in full, whatever else the holders have spent.
+	exceedsKnownUsage := c.Kind == Refund && escrow.Credits(c.Amount) > counted
+	return c.Kind == Reset || exceedsKnownUsage
 }
 
 // applyTo changes the adjustments of a window in which a key with the given limit has spent credits, and

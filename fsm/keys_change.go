@@ -35,7 +35,24 @@ type KeyChange struct {
 
 // Blocks reports whether the change imposes a block.
 func (c *KeyChange) Blocks() bool {
-	return c.Fields&FieldBlock != 0 && (c.Record.BlockedUntil != 0 || c.BlockFor != 0)
+	hasEnd := c.Record.BlockedUntil != 0 || c.BlockFor != 0
+	return c.Fields&FieldBlock != 0 && hasEnd
+}
+
+// changesOnlyPlanExpiry reports whether the change moves the expiry of whichever plan the key has.
+func (c *KeyChange) changesOnlyPlanExpiry() bool {
+	return c.Fields&(FieldPlan|FieldPlanExpiry) == FieldPlanExpiry
+}
+
+// setsBillingDay reports whether the change gives the key a billing day, rather than removing one.
+func (c *KeyChange) setsBillingDay() bool {
+	return c.Fields&FieldBillingDay != 0 && c.Record.BillingDay != 0
+}
+
+// cancelsPlan reports whether the change removes the plan, and gives the key no exception in its place.
+func (c *KeyChange) cancelsPlan() bool {
+	removesPlan := c.Fields&FieldPlan != 0 && c.Record.Plan == ""
+	return removesPlan && !c.Record.SetsException()
 }
 
 // IsUnset reports whether the change removes the plan and all exceptions, and does nothing else.
@@ -51,7 +68,7 @@ func (c *KeyChange) validate() error {
 		return fieldError("reference", abbreviate(c.Reference), "none, unless the change restarts the key's period")
 	case c.Fields == FieldBlock && !c.Blocks():
 		return fieldError("blocked", false, "true; only unblock lifts a block")
-	case c.Fields&(FieldPlan|FieldPlanExpiry) == FieldPlanExpiry && c.EventTime != 0:
+	case c.changesOnlyPlanExpiry() && c.EventTime != 0:
 		// The event that sets the plan may still be on its way.
 		return fieldError("plan", "", "the name of the plan, because an event that changes its expiry must name it")
 	}
@@ -189,7 +206,7 @@ func (c *KeyChange) checkSuits(p *policyState) error {
 			return fieldError("record", w.Size, "a size that suits window %q of policy %q: %v", w.Window, p.Name, err)
 		}
 	}
-	if c.Fields&FieldBillingDay != 0 && r.BillingDay != 0 && !p.acceptsBillingDays() {
+	if c.setsBillingDay() && !p.acceptsBillingDays() {
 		return fieldError("billing_day", r.BillingDay, "none, unless policy %q has period: month and billingDays: true", p.Name)
 	}
 	if c.restarts() {
@@ -208,8 +225,12 @@ func (c *KeyChange) checkInstants(now clock.Millis) (err error) {
 	if IsInSeconds(c.EventTime, now) || c.EventTime > now+maxEventLead {
 		return fieldError("event_time_ms", c.EventTime, "a Unix time in milliseconds, not seconds, and at most a day after now, %d", now)
 	}
+	// An event may arrive after the end that it sets, and so may a line of an old export.
+	mustLast := !c.AllowsEnded && c.EventTime == 0
 	check := func(fields KeyFields, name string, end clock.Millis) {
-		if c.Fields&fields != 0 && (IsInSeconds(end, now) || hasEnded(end, now) && !c.AllowsEnded && c.EventTime == 0) {
+		endsTooEarly := mustLast && hasEnded(end, now)
+		isImplausible := endsTooEarly || IsInSeconds(end, now)
+		if c.Fields&fields != 0 && isImplausible {
 			err = fieldError(name, end, "a Unix time in milliseconds that is later than now, %d", now)
 		}
 	}

@@ -50,7 +50,9 @@ func (p *policyState) hasCounter() bool {
 // cluster. p is nil if no policy has the name.
 func checkCountsKeys(p *policyState, name string) error {
 	switch {
-	case p == nil || p.deleted || p.FallbackOf != "":
+	case p == nil || p.deleted:
+		return unknownPolicy([]byte(name))
+	case p.FallbackOf != "": // A region derives such a policy for itself, and no caller may name it.
 		return unknownPolicy([]byte(name))
 	case p.WindowOf != "":
 		const want = "the policy %q, which covers all of its windows; give %q as the window of a limit or a top-up"

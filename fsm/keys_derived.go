@@ -54,11 +54,11 @@ func (ops Keys) storeForAllWindows(p *policyState, key []byte, r storedKeyRecord
 // limitsToAdjust returns, for writing, those of the policy p and its windows that c applies to. The result is empty if c refunds a
 // charge whose windows have ended.
 func (ops Keys) limitsToAdjust(p *policyState, k *resolvedKey, c *AdjustKey) ([]*policyState, error) {
-	limits := p.limitsOf(ops.m.editPolicy)
+	limits, refundsBalance := p.limitsOf(ops.m.editPolicy), c.Kind == Refund && p.IsBalance()
 	switch {
 	case c.ResetAt != 0:
 		return ops.limitsOfCharge(limits, k, c.ResetAt)
-	case c.Kind == Refund && p.IsBalance() && !c.AllWindows:
+	case refundsBalance && !c.AllWindows:
 		// The balance reports a ResetAt of 0, so the other windows may have ended since the charge.
 		return limits[:1], nil
 	case !c.changesTopUps():

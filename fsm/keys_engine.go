@@ -70,11 +70,14 @@ func (r *storedKeyRecord) end() clock.Millis {
 	switch {
 	case r.full != nil:
 		return r.full.end()
-	case r.plan == "" && r.limit == 0 && r.billingDay == 0:
+	case r.plan == "" && r.limit == 0 && r.billingDay == 0: // Only the event times are left.
 		return 0
 	}
 	return Forever // A record with an expiry is stored in full.
 }
+
+// existsAt reports whether r, which may be nil, has a record that has not ended at now.
+func (r *storedKeyRecord) existsAt(now clock.Millis) bool { return r != nil && now < r.end() }
 
 // keptUntil returns when both the record and its event times have ended.
 func (r *storedKeyRecord) keptUntil() clock.Millis {
@@ -93,6 +96,14 @@ func (e *keyEngine) policyOf(r *storedKeyRecord) *policyState {
 		return p
 	}
 	return nil
+}
+
+// isRecordsID reports whether records and references may be stored under an ID. The ID may have no owner, because the sweep removes
+// the records of a deleted policy only later.
+func (e *keyEngine) isRecordsID(id uint32) bool {
+	p := e.m.owner(id)
+	isForCounts := p != nil && p.recordsID != id
+	return id < e.m.nextPolicy && !isForCounts
 }
 
 // keyRecordTable describes the table of key records.
@@ -117,7 +128,7 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 	},
 	verifiesAlone: true,
 	validate: func(m *Machine, key string, r *storedKeyRecord) error {
-		if p := m.owner(r.policy); p != nil && p.recordsID != r.policy || r.policy >= m.nextPolicy || r.keptUntil() == 0 {
+		if !m.keys.isRecordsID(r.policy) || r.keptUntil() == 0 {
 			return fmt.Errorf("key record %q is empty, or %d is not the ID of a policy", key[4:], r.policy)
 		}
 		return new(r.unpack()).validate()
@@ -168,14 +179,13 @@ func (e *keyEngine) eventsOf(p *policyState, key []byte, now clock.Millis) *keyE
 
 // hasRecord reports whether a key has a record at now. Such a key always has room for its count.
 func (e *keyEngine) hasRecord(p *policyState, key []byte, now clock.Millis) bool {
-	r := e.stored(p, key)
-	return r != nil && now < r.end()
+	return e.stored(p, key).existsAt(now)
 }
 
 // bypassesSketch reports whether the policy's sketch cannot hold any usage of a key at now.
 func (e *keyEngine) bypassesSketch(p *policyState, key []byte, now clock.Millis) bool {
 	r := e.stored(p, key)
-	return r != nil && r.sketchedUntil <= now && now < r.end()
+	return r.existsAt(now) && r.sketchedUntil <= now
 }
 
 // store replaces the record and the event times of a key with those of next. It removes them if they have ended.
@@ -183,7 +193,7 @@ func (e *keyEngine) store(p *policyState, key []byte, next storedKeyRecord) {
 	next.policy, next.version = e.m.ensureRecordsID(p), e.m.currentVersion()
 	old := e.stored(p, key)
 	switch {
-	case old != nil && e.m.now < old.end():
+	case old.existsAt(e.m.now):
 		next.sketchedUntil = old.sketchedUntil
 	case !e.m.sketches.isEmpty():
 		next.sketchedUntil = clock.Millis(e.m.sketches.estimate(p.sketchID(), key, p.rate, e.m.now).Expires())

@@ -70,12 +70,22 @@ func (c KeyChange) digest() uint64 {
 
 // isLaterThan reports whether the part of x, which may be nil, was changed after an event with the time t.
 func (x *partEvent) isLaterThan(t clock.Millis) bool {
-	return x != nil && t != 0 && (t < x.at || t == x.at && x.isOverridden)
+	if x == nil || t == 0 {
+		return false
+	}
+	if t == x.at {
+		return x.isOverridden
+	}
+	return t < x.at
 }
 
 // supersedes reports whether x, which may be nil, prevents a change with the event time t and the given digest.
 func (x *partEvent) supersedes(t clock.Millis, digest uint64) bool {
-	return x.isLaterThan(t) || x != nil && t == x.at && slices.Contains(x.digests, digest)
+	if x == nil {
+		return false
+	}
+	isRepeat := t == x.at && slices.Contains(x.digests, digest)
+	return isRepeat || x.isLaterThan(t)
 }
 
 // add updates x for a change with the event time t, which may be 0. It does not modify the shared slice.
@@ -97,8 +107,9 @@ func (e *keyEvents) findIgnored(c *KeyChange, digest uint64, r *KeyRecord) (igno
 		if !x.supersedes(c.EventTime, digest) {
 			return
 		}
-		if c.Fields&part == FieldBlock && c.EventTime > e.unblockedAt && c.Record.BlockedUntil > r.BlockedUntil {
-			return // A later block would not have shortened this one.
+		extendsBlock := c.Fields&part == FieldBlock && c.Record.BlockedUntil > r.BlockedUntil
+		if extendsBlock && c.EventTime > e.unblockedAt {
+			return // A later block would not have shortened this one, and no unblock has followed it.
 		}
 		ignored.LatestEvent = max(ignored.LatestEvent, x.at)
 		if part == FieldWindows {
@@ -107,8 +118,13 @@ func (e *keyEvents) findIgnored(c *KeyChange, digest uint64, r *KeyRecord) (igno
 			ignored.Fields |= c.Fields & part
 		}
 	})
+	if e == nil || c.EventTime == 0 {
+		return ignored
+	}
 	// A payment that arrives after its cancellation buys no quota. The plan may also have ended without an event time.
-	if c.restarts() && e != nil && c.EventTime != 0 && (c.EventTime < e.canceledAt || ignored.Fields&FieldPlan != 0 && r.Plan == "") {
+	hasPlanEnded := ignored.Fields&FieldPlan != 0 && r.Plan == ""
+	isCanceled := c.EventTime < e.canceledAt || hasPlanEnded
+	if c.restarts() && isCanceled {
 		ignored.Fields, ignored.LatestEvent = ignored.Fields|FieldRestart, max(ignored.LatestEvent, e.canceledAt)
 	}
 	return ignored
@@ -136,7 +152,7 @@ func (e *keyEvents) withChange(p *policyState, c *KeyChange, digest uint64, now 
 	if x := next.find(blockPart, ""); x != nil && c.Fields&FieldUnblock != 0 {
 		next.unblockedAt = max(next.unblockedAt, cmp.Or(c.EventTime, x.at))
 	}
-	if c.Fields&FieldPlan != 0 && c.Record.Plan == "" && !c.Record.SetsException() {
+	if c.cancelsPlan() {
 		next.canceledAt = max(next.canceledAt, c.EventTime)
 	}
 	next.latest = slices.DeleteFunc(next.latest, func(x partEvent) bool { return x.part == FieldWindows && p.windowNamed(x.window) == nil })

@@ -47,7 +47,8 @@ type keyLimit struct {
 // limitOf returns the limit of a key at now, on the cluster clock. It ignores a plan that the policy
 // does not have. It may run concurrently with itself.
 func (e *keyEngine) limitOf(p *policyState, key []byte, requested policy.Requested, now clock.Millis) keyLimit {
-	if p.keyRecords == 0 && p.WindowOf == "" && p.BlockFor == 0 {
+	mayHaveRecord := p.keyRecords != 0 || p.WindowOf != "" // The records for a window are counted in its policy.
+	if !mayHaveRecord && p.BlockFor == 0 {
 		return p.limitWithoutRecord(key, requested)
 	}
 	l := p.limitWithRecord(key, new(e.stored(e.recordOwnerOf(p), key).unpack()), requested, now)
@@ -78,9 +79,11 @@ func (p *policyState) limitWithRecord(key []byte, r *KeyRecord, requested policy
 
 // applyException overrides the values of l that an exception with the size s sets, unless it has ended at now.
 func (l *keyLimit) applyException(p *policyState, s policy.Size, expiresAt, now clock.Millis) {
-	isOnlyBurst := s == policy.Size{Burst: s.Burst}
+	isOnlyBurst, hasLimit := s == policy.Size{Burst: s.Burst}, !l.Unlimited && !l.ZeroLimit
 	switch {
-	case s == policy.Size{} || hasEnded(expiresAt, now), isOnlyBurst && (l.Unlimited || l.ZeroLimit):
+	case s == policy.Size{} || hasEnded(expiresAt, now):
+		return
+	case isOnlyBurst && !hasLimit: // A burst needs a limit, and must not bring back that of the policy.
 		return
 	case s.Unlimited:
 		l.Size = s
@@ -90,7 +93,12 @@ func (l *keyLimit) applyException(p *policyState, s policy.Size, expiresAt, now 
 	if !isOnlyBurst || l.source == FromPolicy {
 		l.source, l.name = FromRecord, ""
 	}
-	l.ignoresPlans = l.ignoresPlans || s.Unlimited || !isOnlyBurst && (s.Burst != 0 || !p.planRates.haveBursts)
+	// The plan of a request still matters if the exception leaves the limit or the burst to it.
+	leavesBurst := s.Burst == 0 && p.planRates.haveBursts
+	dependsOnPlan := isOnlyBurst || leavesBurst
+	if s.Unlimited || !dependsOnPlan {
+		l.ignoresPlans = true
+	}
 	if l.expiresAt == 0 || hasEnded(expiresAt, l.expiresAt) {
 		l.expiresAt = expiresAt
 	}
@@ -155,12 +163,11 @@ func markBlocked(d *strategy.Decision, reason strategy.Reason, until, now clock.
 // MatchPattern adds the key's pattern to requested, or fails with a FieldError if it has no whole key. It only reads.
 func (m *Machine) MatchPattern(policyName, key, wholeKey string, requested *policy.Requested) error {
 	p := m.lookUpPolicy([]byte(policyName))
-	if p == nil || requested.Plan != "" || requested.IsMatched {
+	needsPattern := requested.Plan == "" && !requested.IsMatched // A plan overrides all patterns.
+	if p == nil || !needsPattern {
 		return nil
 	}
-	isMatchedByKey := !p.patterns.NeedsWholeKey([]byte(key)) &&
-		(wholeKey == "" || escrow.IsShortened(key) || p.patterns.MatchWhole(wholeKey) == p.patterns.MatchWhole(key))
-	if isMatchedByKey {
+	if p.isMatchedByKey(key, wholeKey) {
 		return nil
 	}
 	if wholeKey == "" {
@@ -171,6 +178,17 @@ func (m *Machine) MatchPattern(policyName, key, wholeKey string, requested *poli
 		requested.Pattern = pattern.Name
 	}
 	return nil
+}
+
+// isMatchedByKey reports whether key selects the same pattern as wholeKey. The arguments are those of Machine.MatchPattern.
+func (p *policyState) isMatchedByKey(key, wholeKey string) bool {
+	switch {
+	case p.patterns.NeedsWholeKey([]byte(key)):
+		return false
+	case wholeKey == "" || escrow.IsShortened(key): // The key has all that the patterns can see of it.
+		return true
+	}
+	return p.patterns.MatchWhole(wholeKey) == p.patterns.MatchWhole(key) // They may differ for an IPv6 prefix.
 }
 
 // checkShortenedKey returns a FieldError if the policy's patterns cannot be matched against key, because it is shortened. Leases,
@@ -225,7 +243,7 @@ func validateRequested(requested policy.Requested) error {
 		return fieldError("limit", requested.Limit, "0 to %d", int64(strategy.MaxCost))
 	case requested.Plan != "" && requested.Limit != 0:
 		return fieldError("plan", requested.Plan, "either a plan or a limit, not both")
-	case len(requested.Pattern) > policy.MaxPatternLen || requested.Pattern != "" && !requested.IsMatched:
+	case len(requested.Pattern) > policy.MaxPatternLen, requested.Pattern != "" && !requested.IsMatched:
 		return fieldError("pattern", abbreviate(requested.Pattern), "the result of matching a key, at most %d bytes", policy.MaxPatternLen)
 	}
 	return nil

@@ -46,11 +46,12 @@ func (ops Keys) keysWithPrevious(p *policyState, matches func(key string) bool) 
 			return ops.previousOf(q, ops.m.plainKey(q, []byte(key)), ops.m.now) != PreviousPeriod{}
 		})
 	}
+	isListed := func(key string) bool { return matches(key) && hasPrevious(key) }
 	return func(yield func(string) bool) {
 		seen := make(map[string]bool)
 		for _, keys := range candidates {
 			for key := range keys {
-				if seen[key] || !matches(key) || !hasPrevious(key) {
+				if seen[key] || !isListed(key) {
 					continue
 				}
 				seen[key] = true

@@ -12,7 +12,8 @@ import (
 
 // keepsKeys reports whether the policy has keys both before and after the change.
 func (c *plannedChange) keepsKeys() bool {
-	return !c.before.deleted && c.after != nil && c.after.CountsKeys()
+	existsThroughout := !c.before.deleted && c.after != nil
+	return existsThroughout && c.after.CountsKeys()
 }
 
 // countPlanRecords sets planRecords in each change. It visits the key records once, and only if a change removes a plan.
@@ -60,7 +61,10 @@ func (m *Machine) planLimits(changes []plannedChange) {
 	}
 	for i := range changes {
 		c := &changes[i]
-		if !c.keepsKeys() || c.before.WindowOf != "" || c.after.Shadow {
+		if !c.keepsKeys() || c.before.WindowOf != "" {
+			continue
+		}
+		if c.after.Shadow { // Neither the policy nor its windows will deny a key.
 			continue
 		}
 		var after []plannedLimit
@@ -85,12 +89,16 @@ func (m *Machine) planLimit(c *plannedChange, q policy.Policy) (l plannedLimit, 
 	if c != nil && !c.before.deleted {
 		p := c.before
 		*l.policy = *p
+		// A rate that keeps its strategy keeps its state. The usage may only stop counting sooner.
+		usageSurvives := !c.forgetsUsage || p.rate != nil
 		switch {
 		case c.joins != nil && p.hasLedgers:
 			l.policy.id, l.keepsUsage = c.joins.id, true
-		case p.Strategy == q.Strategy && (!c.forgetsUsage || p.rate != nil):
+		case p.Strategy == q.Strategy && usageSurvives:
 			keepsSizes := maps.Equal(p.Plans, q.Plans) && maps.Equal(p.Patterns, q.Patterns)
-			l.keepsUsage, mayBeLower = true, p.Shadow || q.Limit < p.Limit || q.Rate != p.Rate || !keepsSizes
+			keepsOwnLimit := q.Limit >= p.Limit && q.Rate == p.Rate
+			keepsRoom := keepsOwnLimit && keepsSizes
+			l.keepsUsage, mayBeLower = true, p.Shadow || !keepsRoom // In shadow mode, all keys had room.
 		}
 	}
 	l.policy.Policy, l.policy.plans, l.policy.patterns = q, q.Plans.Table(), q.Patterns.Table()

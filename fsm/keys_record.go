@@ -161,8 +161,11 @@ func validateWindows(windows []WindowException) error {
 	return nil
 }
 
+// isInstant reports whether t is in the range of the cluster clock.
+func isInstant(t clock.Millis) bool { return 0 <= t && t <= clock.MaxInstant }
+
 func validateMillis(field string, t clock.Millis) error {
-	if t < 0 || t > clock.MaxInstant {
+	if !isInstant(t) {
 		return fieldError(field, t, "0 to %d", clock.MaxInstant)
 	}
 	return nil

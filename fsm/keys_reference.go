@@ -108,7 +108,7 @@ var referenceTable = tableSpec[storedReference]{
 	},
 	verifiesAlone: true,
 	validate: func(m *Machine, _ string, x *storedReference) error {
-		if p := m.owner(x.policy); p != nil && p.recordsID != x.policy || x.policy >= m.nextPolicy || x.name == "" {
+		if !m.keys.isRecordsID(x.policy) || x.name == "" {
 			return fmt.Errorf("a reference of key %q is empty, or %d is not the ID of a policy", x.key, x.policy)
 		}
 		return checkReference(x.name)
@@ -152,10 +152,14 @@ func (x *storedReference) isKeptBy(p *policyState) bool {
 
 // findReference returns a reference of the policy for reading, or nil if it is not remembered. It may run concurrently with itself.
 func (e *keyEngine) findReference(p *policyState, id referenceID) *storedReference {
-	if x := cow.Get(e.references, id.tableKey(p.recordsID)); x != nil && x.isKeptBy(p) && e.m.now < x.expiresAt {
-		return x
+	x := cow.Get(e.references, id.tableKey(p.recordsID))
+	if x == nil {
+		return nil
 	}
-	return nil
+	if !x.isKeptBy(p) || e.m.now >= x.expiresAt { // The sweep has not removed the reference yet.
+		return nil
+	}
+	return x
 }
 
 // bytes returns about how much room the reference needs.

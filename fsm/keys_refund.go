@@ -34,13 +34,20 @@ func (ops Keys) limitsOfCharge(limits []*policyState, k *resolvedKey, resetAt cl
 		exhausted := strategy.Exhausted(reporting[rate].resizedRate(ops.keyUnder(reporting[rate], k).limit.Size, nil), int64(now))
 		earliest = resetAt - 2*(min(clock.Millis(exhausted.Expires()), clock.MaxInstant)-now)
 	}
-	for _, p := range limits {
-		// If earliest is in the future, resetAt is the end of a window that was cut short.
-		isOpen := isOfRate && now < resetAt && (earliest <= now || len(reporting) == 1)
-		if p.rate == nil {
-			isOpen = p.IsBalance() || earliest <= now && ops.covers(p, ops.keyUnder(p, k), escrow.Window{Start: earliest, End: resetAt})
+	// If earliest is in the future, resetAt is the end of a window that was cut short. A rate that is the only limit has no such window.
+	hasBegun := earliest <= now
+	mayBeOfRate := hasBegun || len(reporting) == 1
+	stillCounts := func(p *policyState) bool {
+		switch {
+		case p.rate != nil:
+			return isOfRate && mayBeOfRate && now < resetAt
+		case p.IsBalance(): // Its only window never ends.
+			return true
 		}
-		if isOpen {
+		return hasBegun && ops.covers(p, ops.keyUnder(p, k), escrow.Window{Start: earliest, End: resetAt})
+	}
+	for _, p := range limits {
+		if stillCounts(p) {
 			open = append(open, p)
 		}
 	}
@@ -70,7 +77,8 @@ func mayHaveLeftLog(p *policyState, resetAt, now clock.Millis) bool {
 // checkNamesWindows returns an error that wraps ErrUnsupported unless resetAt, from a decision under the given limits of one
 // policy, says enough about the time of the charge. A limit without fixed windows can report any time, so it must be the shortest.
 func checkNamesWindows(limits []*policyState, resetAt, now clock.Millis) error {
-	if p := limits[0]; !p.hasCounter() || len(limits) == 1 && p.IsBalance() {
+	isOnlyBalance := len(limits) == 1 && limits[0].IsBalance()
+	if p := limits[0]; !p.hasCounter() || isOnlyBalance {
 		return fmt.Errorf("policy: %q has no window that ends, so a refund with reset_at_ms is %w", p.Name, ErrUnsupported)
 	}
 	if p := limits[0]; len(limits) == 1 && mayHaveLeftLog(p, resetAt, now) {

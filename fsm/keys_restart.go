@@ -17,9 +17,11 @@ import (
 func (p *policyState) checkRestartable() error {
 	const longestIgnored clock.Millis = 24 * 3600 * 1000
 	isLong := func(q policy.Policy) bool {
-		return q.Cadence.Kind.IsCalendar() && q.Cadence.Kind != escrow.CalendarDay || q.Cadence.Period > longestIgnored
+		isWeekOrLonger := q.Cadence.Kind.IsCalendar() && q.Cadence.Kind != escrow.CalendarDay
+		return isWeekOrLonger || q.Cadence.Period > longestIgnored
 	}
-	if !p.acceptsBillingDays() && (isLong(p.Policy) || slices.ContainsFunc(p.Windows, isLong)) {
+	hasLongWindow := isLong(p.Policy) || slices.ContainsFunc(p.Windows, isLong)
+	if hasLongWindow && !p.acceptsBillingDays() {
 		return restartError(p.Name)
 	}
 	return nil
@@ -53,9 +55,11 @@ func (ops Keys) repeatsRestart(u *recordUpdate, c *KeyChange) bool {
 	if !c.restarts() {
 		return false
 	}
-	latest := u.events.find(FieldRestart, "")
-	return latest != nil && latest.at == c.EventTime || slices.Contains(u.references, c.Reference) ||
-		ops.m.keys.findReference(u.policy, referenceID{restartReference, u.key, c.Reference}) != nil
+	if latest := u.events.find(FieldRestart, ""); latest != nil && latest.at == c.EventTime {
+		return true
+	}
+	isInSameCommand := slices.Contains(u.references, c.Reference) // Those references are not stored yet.
+	return isInSameCommand || ops.m.keys.findReference(u.policy, referenceID{restartReference, u.key, c.Reference}) != nil
 }
 
 // addRestart adds the restart of a resolved change to u. Unless the change or a later event has set the billing day, it makes
@@ -66,8 +70,8 @@ func (u *recordUpdate) addRestart(c *KeyChange, now clock.Millis) {
 		return
 	}
 	u.restarts = true
-	setsDay := c.Fields&FieldBillingDay != 0 && c.Record.BillingDay != 0
-	if !setsDay && (u.after.BillingDay == 0 || !u.events.find(FieldBillingDay, "").isLaterThan(c.EventTime)) {
+	hasNewerDay := u.after.BillingDay != 0 && u.events.find(FieldBillingDay, "").isLaterThan(c.EventTime)
+	if !c.setsBillingDay() && !hasNewerDay {
 		c.Fields, c.Record.BillingDay = c.Fields|FieldBillingDay, cadence.DayOfMonth(now)
 	}
 }

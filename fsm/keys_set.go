@@ -145,20 +145,31 @@ func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (Ignore
 		u.addRestart(&c, now)
 	}
 	r := c.applyTo(p, u.after)
-	changesOnlyExpiry := c.Fields&(FieldPlan|FieldPlanExpiry) == FieldPlanExpiry
-	if r.Plan == "" && r.PlanExpiresAt != 0 || changesOnlyExpiry && (r.Plan == "" || r.PlanExpiresAt != 0 && r.SetsException()) {
+	if !c.hasPlanForExpiry(&r) {
 		return ignored, fieldError("plan", "", "a plan for the expiry; to change the expiry of an exception, set the exception again")
 	}
 	u.after, u.unblocks = r.At(now), u.unblocks || c.Fields&FieldUnblock != 0
+	unsetsWholly := requested.IsUnset() && ignored.LatestEvent == 0
 	switch { // A record ends if only its note is left, as in KeyRecord.At, unless the note is newer than the change.
 	case u.events.find(FieldNote, "").isLaterThan(c.EventTime):
 		u.after.Note = r.Note
-	case requested.IsUnset() && ignored.LatestEvent == 0 && r.hasOnlyNote():
+	case unsetsWholly && r.hasOnlyNote():
 		u.after.Note = ""
 	}
 	c.Fields |= ignored.Fields // An ignored restart, cancellation or unblock still matters for the events that arrive after it.
 	u.events = u.events.withChange(p, &c, digest, now)
 	return ignored, nil
+}
+
+// hasPlanForExpiry reports whether the plan's expiry, if c changes it, clearly belongs to a plan. r is the record after c.
+func (c *KeyChange) hasPlanForExpiry(r *KeyRecord) bool {
+	switch {
+	case r.Plan == "":
+		return r.PlanExpiresAt == 0 && !c.changesOnlyPlanExpiry()
+	case c.changesOnlyPlanExpiry() && r.SetsException(): // The caller may have meant the expiry of the exception.
+		return r.PlanExpiresAt == 0
+	}
+	return true
 }
 
 // setKeys executes a SetKeys.
@@ -189,7 +200,9 @@ func (ops Keys) setKeys(c *SetKeys) Result {
 func (ops Keys) applyUpdate(u *recordUpdate) bool {
 	p, key := u.policy, []byte(u.key)
 	ops.applyRestart(u)
-	isChanged, liftsPenalty := !u.after.Equal(u.before) || u.restarts, (u.unblocks || u.restarts) && p.BlockFor > 0
+	isChanged := !u.after.Equal(u.before) || u.restarts
+	forgives := u.unblocks || u.restarts // A restart lifts a penalty as a reset does.
+	liftsPenalty := forgives && p.BlockFor > 0
 	if isChanged || liftsPenalty { // Only its home knows whether a delegated key has a penalty.
 		ops.m.delegations.recallForChange(p, key, liftsPenalty)
 	}

@@ -113,7 +113,8 @@ func (ops Keys) limitNamed(p *policyState, window string) *policyState {
 // restart has carried credits over.
 func (ops Keys) revocableOf(p *policyState, x *storedReference) escrow.Credits {
 	p = ops.limitNamed(p, x.window)
-	if p == nil || p.deleted || !p.hasLedgers {
+	exists := p != nil && !p.deleted
+	if !exists || !p.hasLedgers { // The limit was removed, or has changed to a strategy without top-ups.
 		return 0
 	}
 	if b := ops.m.ledgers.budgetOf(p, []byte(x.key)); b != nil && ops.m.now < b.Window().End {
@@ -149,6 +150,13 @@ type TopUpQuery struct {
 	PageSize int
 }
 
+// matches reports whether x has the key and the reference that q asks for.
+func (q *TopUpQuery) matches(x *storedReference) bool {
+	hasKey := q.Key == nil || x.key == *q.Key
+	hasReference := q.Reference == "" || x.name == q.Reference
+	return hasKey && hasReference
+}
+
 // ListTopUps returns the first top-ups that q selects as of View.Now, sorted by key and reference, and whether there are more.
 // It visits all references of the view, and fails as ListKeys does.
 func (v *View) ListTopUps(q TopUpQuery) (page []TopUpStatus, more bool, err error) {
@@ -170,7 +178,8 @@ func (v *View) ListTopUps(q TopUpQuery) (page []TopUpStatus, more bool, err erro
 	first := firstKeys{size: q.PageSize + 1}
 	for tableKey, x := range cow.All(m.keys.references) { // any order: first sorts them
 		owner, position := owners[tableKey[:prefixLen]], tableKey[prefixLen:]
-		if owner == "" || position <= q.After || q.Key != nil && x.key != *q.Key || q.Reference != "" && x.name != q.Reference {
+		isCandidate := owner != "" && position > q.After // It is a top-up of this count that no earlier page has listed.
+		if !isCandidate || !q.matches(x) {
 			continue
 		}
 		if found, _ := m.Keys().findReferenceOfCount(p, x.referenceID); found == owner {

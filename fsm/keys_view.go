@@ -89,8 +89,13 @@ type KeyStatus struct {
 
 // IsKnown reports whether the policy has any state of the key, in any of its windows. Otherwise s is the status of any new key.
 func (s *KeyStatus) IsKnown() bool {
-	return !s.Record.IsZero() || s.hasTimedBlock() || s.Home != KeyHome{} || s.isInUse() || s.Reserved != 0 || s.Waiting != 0 ||
-		s.Previous != PreviousPeriod{} || slices.ContainsFunc(s.Windows, func(w KeyStatus) bool { return w.IsKnown() })
+	switch {
+	case !s.Record.IsZero(), s.hasTimedBlock(), s.Home != KeyHome{}: // An operator, a penalty or a delegation has singled the key out.
+		return true
+	case s.isInUse(), s.Reserved != 0, s.Waiting != 0, s.Previous != PreviousPeriod{}: // The key has or had requests.
+		return true
+	}
+	return slices.ContainsFunc(s.Windows, func(w KeyStatus) bool { return w.IsKnown() })
 }
 
 // A KeyHolder is an edge or a region that holds a part of a key's limit.
@@ -294,8 +299,14 @@ func (v *View) ListKeys(q KeyQuery) (page []KeyStatus, more bool, err error) {
 func (ops Keys) selectKeys(p *policyState, q *KeyQuery) []rankedKey {
 	first, now := firstKeys{from: rankedKey{q.From, q.FromRank}, size: q.MaxKeys + 1}, ops.m.now
 	matches := func(key string) bool {
-		return strings.HasPrefix(key, q.Prefix) && (q.Selection == KeysNearestLimit || first.accepts(rankedKey{key: key})) &&
-			(q.Plan == nil || *q.Plan == ops.planOf(p, key))
+		if !strings.HasPrefix(key, q.Prefix) {
+			return false
+		}
+		// In the order of keys, a key that cannot be on the page is dropped before its state is read.
+		if q.Selection != KeysNearestLimit && !first.accepts(rankedKey{key: key}) {
+			return false
+		}
+		return q.Plan == nil || *q.Plan == ops.planOf(p, key)
 	}
 	if q.Selection == KeysWithPrevious {
 		for key := range ops.keysWithPrevious(p, matches) {
@@ -321,10 +332,13 @@ func (ops Keys) selectKeys(p *policyState, q *KeyQuery) []rankedKey {
 			}
 		}
 	}
+	isAdded := func(key string) bool { // The loops above have added such a key.
+		return q.Selection == AllKeys && (hasRecord(key) || ops.m.delegations.isDelegated(p, []byte(key)))
+	}
 	limits := p.limitsOf(ops.m.lookUpPolicy)
 	for i, limit := range limits {
 		for key := range ops.m.keyCounterOf(limit).keysInUse(limit) {
-			if !matches(key) || q.Selection == AllKeys && (hasRecord(key) || ops.m.delegations.isDelegated(p, []byte(key))) {
+			if !matches(key) || isAdded(key) {
 				continue
 			}
 			switch ranked, firstUsed := ops.rankKey(limits, key); {
@@ -400,7 +414,8 @@ type firstKeys struct {
 
 // accepts reports whether k may be among the first keys.
 func (f *firstKeys) accepts(k rankedKey) bool {
-	return (!f.full || compareRanks(k, f.keys[f.size-1]) < 0) && compareRanks(k, f.from) >= 0
+	followsLast := f.full && compareRanks(k, f.keys[f.size-1]) >= 0
+	return !followsLast && compareRanks(k, f.from) >= 0
 }
 
 func (f *firstKeys) add(k rankedKey) {
