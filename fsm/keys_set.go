@@ -118,9 +118,12 @@ type recordUpdate struct {
 	references []string
 }
 
+// changesRecord reports whether the record is different than before.
+func (u *recordUpdate) changesRecord() bool { return !u.after.hasValuesOf(&u.before, AllKeyFields) }
+
 // needsStore reports whether the record or its event times may have changed.
 func (u *recordUpdate) needsStore() bool {
-	return !u.after.Equal(u.before) || u.events != u.eventsBefore
+	return u.changesRecord() || u.events != u.eventsBefore
 }
 
 // pack returns the stored form of the update's result.
@@ -200,7 +203,7 @@ func (ops Keys) setKeys(c *SetKeys) Result {
 func (ops Keys) applyUpdate(u *recordUpdate) bool {
 	p, key := u.policy, []byte(u.key)
 	ops.applyRestart(u)
-	isChanged := !u.after.Equal(u.before) || u.restarts
+	isChanged := u.changesRecord() || u.restarts
 	forgives := u.unblocks || u.restarts // A restart lifts a penalty as a reset does.
 	liftsPenalty := forgives && p.BlockFor > 0
 	if isChanged || liftsPenalty { // Only its home knows whether a delegated key has a penalty.
