@@ -251,9 +251,13 @@ func (t *chargeTerms) notePart(p *partTerms) {
 	t.hasEstimate = t.hasEstimate || p.isEstimate
 }
 
+// isAllOrNothing reports whether the request is charged either to all of its parts or to none.
+func (t *chargeTerms) isAllOrNothing() bool {
+	return t.mode == ModeAll && !t.hasAlternative && !t.hasIncurred
+}
+
 // validate returns an error if the terms contradict each other, or the number of parts.
 func (t *chargeTerms) validate(parts int) error {
-	isAllOrNothing := t.mode == ModeAll && !t.hasAlternative && !t.hasIncurred
 	switch {
 	case t.mode > ModeTest:
 		return fieldError("mode", t.mode, "all, each or test")
@@ -265,7 +269,7 @@ func (t *chargeTerms) validate(parts int) error {
 		return fieldError("parts", "an alternative", "none if each part is decided by itself")
 	case t.hasEstimate && !t.isReservation():
 		return fieldError("parts", "an estimate", "none unless the request makes a reservation")
-	case t.isReservation() && !isAllOrNothing:
+	case t.isReservation() && !t.isAllOrNothing():
 		return fieldError("parts", "a reservation that may be charged in part", "one that is charged to all of its parts or to none")
 	}
 	return checkHomeViews(t.atHome, parts)

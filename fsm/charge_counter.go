@@ -279,6 +279,9 @@ func allocFromSlab[T any](slab *[]T, n, minSlab int) []T {
 
 // crosses reports whether the part fits as long as one unit is left.
 func (x *part) crosses() bool {
+	if x.estimated != 0 { // An estimate must fit in full; see Part.Estimate.
+		return false
+	}
 	mayOverdraw := x.policy.Overdraft && !x.isIncurred
-	return x.estimated == 0 && (x.isCrossing || mayOverdraw)
+	return x.isCrossing || mayOverdraw
 }

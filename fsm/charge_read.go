@@ -41,9 +41,10 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 	switch inherited, err := test.findPolicies(); {
 	case err != nil:
 		return nil, err
-	case inherited > 0 && test.substituteFallbacks():
+	case inherited == 0:
+	case test.substituteFallbacks():
 		decide = (*charging).decideWithFallbacks
-	case inherited > 0 && (!test.mayUseHomes() || test.findHeldKeys() < inherited):
+	case !test.mayUseHomes() || test.findHeldKeys() < inherited:
 		return nil, test.forwardError()
 	}
 	res := Result{Decisions: make([]strategy.Decision, len(c.Parts))}

@@ -69,7 +69,8 @@ func (c *charging) needsRoomFor(x *part) bool {
 	for i := range c.parts {
 		y := &c.parts[i]
 		isRequestedAlternative := y.isAlternative && y.owner == i // The other parts are windows.
-		if isRequestedAlternative && (y.passes || y.isShadow) {
+		isAllowed := y.passes || y.isShadow
+		if isRequestedAlternative && isAllowed {
 			return false
 		}
 	}

@@ -140,7 +140,8 @@ func (c *charging) lookUpPolicy(name []byte) *policyState {
 // checkPartLimit returns an error if limit, a Part.Limit, is set although the policy does not
 // support it.
 func (p *policyState) checkPartLimit(limit int64) error {
-	if limit > 0 && (!p.hasLedgers || p.Kind != policy.Limit) {
+	supportsLimit := p.hasLedgers && p.Kind == policy.Limit
+	if limit > 0 && !supportsLimit {
 		return fieldError("limit", limit, "none: policy %q is not a limit with fixed windows", p.Name)
 	}
 	return nil
@@ -162,7 +163,8 @@ func (c *charging) decideAll(res *Result) error {
 			c.report(res, i, c.parts[q.merged].Decision, c.parts[q.merged].balance)
 		}
 	}
-	if c.isReservation() && c.isChargeable() && res.Wait == nil {
+	isCharged := c.isChargeable() && res.Wait == nil
+	if c.isReservation() && isCharged {
 		res.Reservation = c.m.reservations.store(&c.reservation, c.requested, c.parts)
 	}
 	return nil
@@ -385,7 +387,8 @@ func (c *charging) explainDenials() {
 		if x.Allowed || x.isOnHold {
 			continue
 		}
-		if x.incurredAhead > 0 && x.Reason == strategy.ReasonTooLarge && x.need-x.incurredAhead <= x.Limit {
+		fitsLimitWithoutIncurred := x.incurredAhead > 0 && x.need-x.incurredAhead <= x.Limit
+		if x.Reason == strategy.ReasonTooLarge && fitsLimitWithoutIncurred {
 			// A retry will not repeat the incurred cost.
 			x.Reason, x.RetryAfter, x.Contract.RetryAfter = strategy.ReasonLimit, max(1, x.ResetAt-int64(c.timeOf(x))), 0
 		}
@@ -431,7 +434,8 @@ func (c *charging) countCosts() {
 		if !x.fits {
 			x.policy.Counters.refused++
 		}
-		if x.overflows && (x.isCounted || !x.fits) {
+		hasEffect := x.isCounted || !x.fits // Otherwise the part fits, but is not charged.
+		if x.overflows && hasEffect {
 			x.policy.Counters.countOverflow(x.fits)
 		}
 	}

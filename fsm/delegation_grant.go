@@ -44,7 +44,8 @@ type homeExchange struct {
 func (m *Machine) runRegionExchange(x *RegionExchange) Result {
 	name := x.EdgeID
 	res := m.regions.runExchange(x)
-	if res.Err == nil && !res.ParentStatus.Overtaken && !m.regions.hasParent() {
+	mayGrant := res.Err == nil && !res.ParentStatus.Overtaken
+	if mayGrant && !m.regions.hasParent() { // Only the root delegates keys.
 		if x.Session == 0 { // The region no longer uses the keys of its earlier session.
 			m.review.begin()
 		}
@@ -252,7 +253,9 @@ func (ops delegator) exportKey(p *policyState, a *AskedKey, ignoresLeases bool) 
 		}
 		s.limits = append(s.limits, l)
 		isEnforcedRate := x.policy.rate != nil && !p.isTrial(x.policy)
-		if isEnforcedRate && !a.CannotWaitForRoot && l.ceiling >= needed {
+		needsRoomNow := isEnforcedRate && !a.CannotWaitForRoot // See minFreeRequests.
+		// A lower ceiling will never have that room, and is left to suitsHome.
+		if needsRoomNow && l.ceiling >= needed {
 			delay = max(delay, l.exact.timeUntilFree(x, needed, m.now))
 		}
 	}

@@ -60,7 +60,8 @@ func (d *delegation) keepUntil(t clock.Millis) {
 
 // renews reports whether the root would delegate the key to its home again, if the key returned at now.
 func (d *delegation) renews(now clock.Millis) bool {
-	return d.lastSite == d.home && now >= max(d.keptUntil, d.sharedUntil, d.leasedUntil) && !d.isAwaited
+	isNeededAtRoot := d.isAwaited || now < max(d.keptUntil, d.sharedUntil, d.leasedUntil)
+	return d.lastSite == d.home && !isNeededAtRoot
 }
 
 // markRecalled recalls a delegation that is not recalled yet, in the next replies to its home.
@@ -139,7 +140,8 @@ func (e *delegationEngine) applyHalf(x *part, needsWholeKey, hasNothingLeftAtHom
 		x.returnWait = e.awaitReturn(d, x.key)
 	}
 	e.recall(d, x.key)
-	if x.fits && (!fits || x.returnWait != nil) {
+	needsOtherHalf := !fits || x.returnWait != nil
+	if x.fits && needsOtherHalf {
 		x.denyForOtherHalf(retry, now-d.recalledAt)
 	}
 }

@@ -84,7 +84,8 @@ func (c *charging) applyHomeViews(decisions []strategy.Decision) {
 				continue
 			}
 			isAdmitted := (c.mode == ModeEach || c.isAdmitted) && !decisions[i].WouldDeny()
-			if c.mode != ModeTest && (q.isIncurred || isAdmitted) {
+			wouldBeCounted := q.isIncurred || isAdmitted
+			if c.mode != ModeTest && wouldBeCounted {
 				v.Remaining = max(0, v.Remaining-escrow.Credits(q.cost))
 			}
 			switch {
@@ -104,7 +105,9 @@ func (c *charging) applyHomeViews(decisions []strategy.Decision) {
 // correct lowers the Remaining of the root's decision under the policy p to that of v, if the decision is only an estimate
 // and describes the same window.
 func (v HomeView) correct(d *strategy.Decision, p *policyState) {
-	isOtherWindow := p.HasFixedWindows() && len(p.Windows) == 0 && d.ResetAt != int64(v.ResetAt)
+	// ResetAt identifies a window only if the policy has just one, and that is fixed.
+	hasOneFixedWindow := p.HasFixedWindows() && len(p.Windows) == 0
+	isOtherWindow := hasOneFixedWindow && d.ResetAt != int64(v.ResetAt)
 	if d.RemainingIsEstimate && !isOtherWindow && int64(v.Remaining) < d.Remaining {
 		d.Remaining, d.Contract.Remaining, d.ResetAt = int64(v.Remaining), 0, max(d.ResetAt, int64(v.ResetAt))
 	}

@@ -15,7 +15,9 @@ import (
 // testAttempts is the stage of a charging that follows homeEngine.applyHalf, for a part that fits the exact usage of its key.
 // It sets x.lacksOnlyHalf, and denies the part if it must begin a block.
 func (c *charging) testAttempts(x *part) {
-	if x.isTest || x.cost == 0 || !c.m.Parent().Unreachable {
+	// While the root is reachable, the home forwards a part that exceeds its half.
+	isAttempt := !x.isTest && x.cost != 0
+	if !isAttempt || !c.m.Parent().Unreachable {
 		return
 	}
 	owner, l, trial := c.parts[x.owner].policy, x.limitAt(x.policy, c.homeNow), *x
@@ -28,7 +30,8 @@ func (c *charging) testAttempts(x *part) {
 	// As in hasExceededLimit, a request that has lowered its own limit, or has put an enforced policy into shadow mode, blocks no key.
 	isDecidedAsPolicy := x.ownLimit == 0 && (!x.isShadow || owner.Shadow)
 	mayBeginBlock := isDecidedAsPolicy && c.homeNow >= x.held.penalty.retryAt
-	x.exceedsAttempts = mayBeginBlock && !trial.Allowed && trial.Reason == strategy.ReasonLimit
+	isOverLimit := !trial.Allowed && trial.Reason == strategy.ReasonLimit
+	x.exceedsAttempts = mayBeginBlock && isOverLimit
 	if x.exceedsAttempts && x.fits {
 		x.denyForOtherHalf(clock.Millis(trial.RetryAfter), 0)
 	}
@@ -44,7 +47,8 @@ func (c *charging) countRefusals() {
 	wouldPass := func(owner *part) bool {
 		return !slices.ContainsFunc(c.parts, func(x part) bool {
 			isEnforcedLimit := x.owner == owner.owner && !owner.policy.isTrial(x.policy)
-			return isEnforcedLimit && !x.fits && !x.lacksOnlyHalf
+			fitsWithoutHalves := x.fits || x.lacksOnlyHalf
+			return isEnforcedLimit && !fitsWithoutHalves
 		})
 	}
 	if !c.admits(func(x *part) bool { return x.isShadow || wouldPass(x) }) {

@@ -63,8 +63,9 @@ func (e *homeEngine) applyHalf(x *part, now clock.Millis) {
 	case x.fits:
 		x.denyForOtherHalf(retry, e.m.now-parent.LastReplyAt)
 	}
-	hasHigherLimit, overdrawsHalf := x.unitsAtOnce() > l.ceiling, x.owesCost() && !fits && !isExhausted
-	if !x.isTest && (hasHigherLimit || overdrawsHalf) {
+	overdrawsHalf := x.owesCost() && !fits && !isExhausted
+	hasHigherLimit := !x.isTest && x.unitsAtOnce() > l.ceiling
+	if overdrawsHalf || hasHigherLimit {
 		x.held.needsRenewal = true
 	}
 }

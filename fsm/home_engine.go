@@ -149,10 +149,13 @@ func (e *homeEngine) find(p *policyState, key []byte) *heldKey {
 // findUsable is like find, but returns nil unless the region may decide the key. p may be a further window.
 func (e *homeEngine) findUsable(p *policyState, key []byte) *heldKey {
 	h := e.find(p, key)
-	if h != nil && p.WindowOf != "" && !p.deleted {
+	if h == nil {
+		return nil
+	}
+	if isLiveWindow := p.WindowOf != "" && !p.deleted; isLiveWindow {
 		p = e.m.lookUpPolicy([]byte(p.WindowOf))
 	}
-	if h == nil || !e.isUsable(p, h) {
+	if !e.isUsable(p, h) {
 		return nil
 	}
 	return h

@@ -115,7 +115,9 @@ func (e *homeEngine) install(k *DelegatedKey, hasPolicies bool) {
 	p := e.m.lookUpPolicy([]byte(k.Policy))
 	matchesPolicy := hasPolicies && e.isUsable(p, h) && e.m.hasAllLimits(p, &h.keyState)
 	if !hasRoom || !matchesPolicy {
-		e.beginReturn(tableKey, h, !hasPolicies && hasRoom && p.mayDelegate())
+		// A renewal can only help if the delegation has arrived before the root's newest policies.
+		lacksOnlyPolicies := hasRoom && !hasPolicies
+		e.beginReturn(tableKey, h, lacksOnlyPolicies && p.mayDelegate())
 	}
 }
 

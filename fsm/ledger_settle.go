@@ -276,7 +276,8 @@ func (e *ledgerEngine) checkFinalReport(h escrow.HolderID, a *locatedRequest) {
 		return
 	}
 	b := e.budgetOf(p, a.key)
-	if b == nil || b.Window().Start != a.window || e.m.now >= b.Window().End {
+	isForCurrentWindow := b != nil && b.Window().Start == a.window && e.m.now < b.Window().End
+	if !isForCurrentWindow {
 		return
 	}
 	if have, known := b.AllotmentOf(h); known && a.used > have.Granted-have.Returned {

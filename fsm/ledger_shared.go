@@ -126,8 +126,8 @@ func (s *state) listPoolsAfter(c Policies, inherited bool) map[poolKey][]string 
 	for i := range c.Put {
 		// A region may repeat a policy of the root, which then stays inherited.
 		p := s.lookUpPolicy([]byte(c.Put[i].Name))
-		staysInherited := p.isInherited()
-		if pool := poolOf(&c.Put[i]); pool != (poolKey{}) && !inherited && !staysInherited {
+		isOwn := !inherited && !p.isInherited()
+		if pool := poolOf(&c.Put[i]); pool != (poolKey{}) && isOwn {
 			pools[pool] = append(pools[pool], c.Put[i].Name)
 		}
 	}

@@ -42,7 +42,8 @@ func (e *ledgerEngine) findSupply(a *locatedRequest) (*budget, error) {
 	if mutant.Active(mutant.LeaseIgnoresLimit) {
 		e.setSupply(&a.supply, a.state, &keyLimit{}, b, e.m.now)
 	}
-	if b == nil && a.state.hasLedgers && !a.supply.onHold {
+	mayBeInSketch := b == nil && a.state.hasLedgers
+	if mayBeInSketch && !a.supply.onHold {
 		a.supply.subtractEstimate(e.m.estimateOf(a.state, &k, e.m.now))
 	}
 	if !isLeasable { // The holder gets no more credits, and must return those that it has.
@@ -97,8 +98,9 @@ func (e *ledgerEngine) settleRevoked(a *locatedRequest, b *budget, resp *LeaseRe
 	want := a.want
 	a.want = 0
 	granted := e.raiseGrant(a, b, a.supply.limit)
+	mayBeSpent := b.HasUnspent() || b.mayHaveFleetLeases()
 	// A window lasts at least 1 ms, so one that has just begun cannot end yet.
-	if b.HasUnspent() || b.mayHaveFleetLeases() || a.supply.Start >= e.m.now {
+	if mayBeSpent || a.supply.Start >= e.m.now {
 		e.respondWithGrant(a, b, granted, a.supply.End-e.m.now, resp)
 		return
 	}

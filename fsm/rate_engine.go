@@ -149,7 +149,8 @@ func (e *rateEngine) test(x *part, now clock.Millis) {
 
 // testPart sets the decision of a part whose key has the state s.
 func (r keyRate) testPart(x *part, s *strategy.State, now clock.Millis) {
-	if x.isContractPeek || r.unlimited || r.admitsNothing {
+	decidesAllCostsAlike := r.unlimited || r.admitsNothing
+	if x.isContractPeek || decidesAllCostsAlike {
 		x.Decision = r.peek(s, int64(now))
 	} else {
 		x.Decision = r.test(s, int64(now), x.need, x.maxDelay)

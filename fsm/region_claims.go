@@ -56,7 +56,8 @@ func (r *RegionState) switchGeneration(generation uint64) {
 // this cluster's log that a recovery has lost.
 func (e *regionEngine) wasAcceptedBeforeRecovery(r *RegionState, x *RegionExchange) bool {
 	isAcceptedByLostLog := x.AcceptedBy != 0 && x.AcceptedBy < e.m.recovery.Generation
-	return isAcceptedByLostLog && r.LastSeen == 0 && x.OwnGeneration > r.Generation
+	isSeenSinceRecovery, isNewerGeneration := r.LastSeen != 0, x.OwnGeneration > r.Generation
+	return isAcceptedByLostLog && !isSeenSinceRecovery && isNewerGeneration
 }
 
 // refuseClaim records that another generation of the cluster of r has asked under its name, and returns

@@ -36,8 +36,9 @@ func (c *charging) decideInRegion(inherited int, res *Result) error {
 			return nil
 		}
 	}
+	hasSeparateParts := c.mode == ModeEach && len(c.requested) > 1
 	switch {
-	case isAllIncurred, held > 0 && c.mode == ModeEach && len(c.requested) > 1:
+	case isAllIncurred, held > 0 && hasSeparateParts:
 		c.decideEach(res)
 		return nil
 	case held > 0 && (held == inherited || c.areRemotePartsCovered()):
@@ -65,7 +66,10 @@ func (c *charging) decideInRegion(inherited int, res *Result) error {
 // mustTestAtHome reports whether the home must test its keys although the request also needs the root. Neither the root nor a fail
 // mode knows what the home does. In the other cases the root's denial is better, because it covers all parts.
 func (c *charging) mustTestAtHome() bool {
-	return !c.hasAlternative && (c.m.Parent().Unreachable || c.hasBlockedHeldKey())
+	if c.hasAlternative { // An alternative at the root may admit what the home would deny.
+		return false
+	}
+	return c.m.Parent().Unreachable || c.hasBlockedHeldKey()
 }
 
 // isAllIncurred reports whether the costs of all parts were already spent.
@@ -107,7 +111,10 @@ func (c *charging) escrowParts() (parts []escrowPart) {
 
 // areRemotePartsCovered reports whether the escrows can pay for all remote parts now.
 func (c *charging) areRemotePartsCovered() bool {
-	return !c.hasAlternative && c.isServedFromEscrows() && c.m.regions.covers(c.escrowParts())
+	if c.hasAlternative { // decideAll skips the remote parts, so it cannot choose among alternatives.
+		return false
+	}
+	return c.isServedFromEscrows() && c.m.regions.covers(c.escrowParts())
 }
 
 // covers reports whether the escrows can pay for all of the parts now.

@@ -170,7 +170,8 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 // because the sender was never added, was declared destroyed, or is not the cluster that has joined
 // under that name. Most refusals are also recorded in the topology.
 func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
-	if x.ClusterID == e.m.clusterID || x.ClusterID == e.parent.Owner || x.ClusterID == e.parent.Root.ID {
+	isAncestor := x.ClusterID == e.parent.Owner || x.ClusterID == e.parent.Root.ID
+	if x.ClusterID == e.m.clusterID || isAncestor {
 		return RegionState{}, fmt.Errorf("%w: cluster %q would be a region of itself: remove its --parent flag", ErrRegion, x.EdgeID)
 	}
 	if err := e.refuseDestroyed(x); err != nil {

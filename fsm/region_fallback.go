@@ -24,7 +24,8 @@ func (s *state) UsesFallbacks() bool {
 	case mutant.Active(mutant.FallbackUnused):
 		return false
 	}
-	return e.parent.Unreachable && !e.parent.ParentCutOff && !e.isRefused
+	parentReplies := e.parent.ParentCutOff || e.isRefused
+	return e.parent.Unreachable && !parentReplies
 }
 
 // substituteFallbacks prepares a charge for decideWithFallbacks, and reports whether it has. It finds the keys that are at home, and
@@ -91,8 +92,8 @@ func (c *charging) escrowsMayPay() bool {
 // isCoveredInStack reports whether an escrow can pay for the remote part q, and for all other parts with its key, in a charge that
 // also has parts of this region.
 func (c *charging) isCoveredInStack(q *requestedPart) bool {
-	isPlainCharge := c.mode == ModeAll && !c.hasAlternative && !c.hasIncurred
-	if !isPlainCharge || c.isReservation() || !q.isServedFromEscrow() {
+	isPlainCharge := c.isAllOrNothing() && !c.isReservation()
+	if !isPlainCharge || !q.isServedFromEscrow() {
 		return false
 	}
 	ofPolicy := slices.DeleteFunc(c.escrowParts(), func(x escrowPart) bool { return x.policy != q.policy })

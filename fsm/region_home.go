@@ -62,7 +62,8 @@ func (e *regionEngine) markLostKeys(delegated func(region string) int) (hasHomes
 	for i := range e.regions {
 		r := &e.regions[i]
 		if !e.hasParent() && r.ClusterID != "" { // Only the root delegates keys, and only to a region that has joined.
-			r.MayHoldLostKeys = r.MayHoldLostKeys || !r.Removed || delegated(r.Name) > 0
+			mayHaveKeys := !r.Removed || delegated(r.Name) > 0
+			r.MayHoldLostKeys = r.MayHoldLostKeys || mayHaveKeys
 		}
 		hasHomes = hasHomes || r.MayHoldLostKeys
 	}
@@ -224,7 +225,8 @@ func (m *Machine) MayReplaceEscrow(policyName, key string) bool {
 // reportAsk tells the leader which keys the region lacks to decide a request with the given parts, if it could get all of them.
 func (c *charging) reportAsk(parts []requestedPart) {
 	e := &c.m.regions
-	if !e.m.wantResults || e.draining || e.parent.Unreachable {
+	mayGetKeys := !e.draining && !e.parent.Unreachable
+	if !e.m.wantResults || !mayGetKeys {
 		return
 	}
 	var d Demand

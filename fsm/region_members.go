@@ -160,7 +160,8 @@ func (ChangeRegion) kind() Kind { return KindChangeRegion }
 
 // Validate returns an error for the first field that is out of range.
 func (c ChangeRegion) Validate() error {
-	if err := checkRegionName(c.Name); err != nil && c.Action != LeaveParent && c.Action != BecomeRoot {
+	namesRegion := c.Action != LeaveParent && c.Action != BecomeRoot
+	if err := checkRegionName(c.Name); err != nil && namesRegion {
 		return err
 	}
 	return cmp.Or(checkRegionPolicies(c.Policies), validateByDecoding(c, (*reader).changeRegion))
@@ -207,7 +208,8 @@ func (e *regionEngine) changeRegion(c ChangeRegion) Result {
 		return Result{Err: fmt.Errorf("%w: this cluster has no region %q; tkcoord region status lists its regions", ErrRegion, c.Name)}
 	}
 	r := e.regions[i]
-	if c.TrustsReports && (c.Action == DestroyRegion || c.Action == ReplaceRegion) {
+	isClusterLost := c.Action == DestroyRegion || c.Action == ReplaceRegion
+	if isClusterLost && c.TrustsReports {
 		r.trustedUntil = e.m.index
 	}
 	e.m.review.begin() // The region may have to give up its delegated keys.

@@ -44,7 +44,7 @@ type regionShare struct {
 // The clock sample from the same reply must have been applied already.
 func (e *regionEngine) applyShare(x *ShareGrant) {
 	p := e.m.editPolicy([]byte(x.Policy))
-	if p == nil || !p.inherited || p.guard == nil {
+	if !p.isInheritedConcurrencyLimit() {
 		return
 	}
 	c := e.m.concurrency.editSharedLimit(p, x.Key)
@@ -63,6 +63,12 @@ func (e *regionEngine) applyShare(x *ShareGrant) {
 			c.Announce(t)
 		}
 	})
+}
+
+// isInheritedConcurrencyLimit reports whether p, which may be nil, is a region's copy of a
+// concurrency limit of the root.
+func (p *policyState) isInheritedConcurrencyLimit() bool {
+	return p != nil && p.inherited && p.guard != nil
 }
 
 // addTreeTotals changes a share for one of the region's edges so that its Limit, Holders and Others
@@ -102,7 +108,7 @@ type RegionShareState struct {
 // false if the region has inherited no such limit, or none of its edges has a share of it.
 func (m *Machine) RegionShare(name, key string) (x RegionShareState, ok bool) {
 	p := m.lookUpPolicy([]byte(name))
-	if p == nil || !p.inherited || p.guard == nil {
+	if !p.isInheritedConcurrencyLimit() {
 		return x, false
 	}
 	c := m.concurrency.findSharedLimit(p.guard, key)

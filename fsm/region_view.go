@@ -99,7 +99,8 @@ func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	e.Upstream, e.Spent, e.Leased, e.Free = s.Upstream, s.Used(), s.Unspent(), s.Free()
 	e.Expect, e.PreviousExpect = s.TotalExpected(), s.History().Demand
 	parent := &st.regions.parent
-	e.Current, e.LeaseLength = s.PolicyVersion == parent.Root.PolicyVersion && (!s.IsPending() || s.RaftTerm == parent.Term), s.LeaseLength
+	isPendingFromOtherTerm := s.IsPending() && s.RaftTerm != parent.Term
+	e.Current, e.LeaseLength = s.PolicyVersion == parent.Root.PolicyVersion && !isPendingFromOtherTerm, s.LeaseLength
 	e.Recalled, e.AwaitsAnswers, e.IsNeeded = s.IsRecalled(), s.AwaitsAnswers(st.now), s.isNeeded()
 	return e
 }
