@@ -345,7 +345,7 @@ func (l *Ledger) Check() error {
 	var out, used, expect Credits
 	var err error
 	l.Each(func(h HolderID, a Allotment) {
-		if a.Used < 0 || a.Returned < 0 || a.Returned > a.Granted {
+		if !a.isValid() {
 			err = errors.Join(err, fmt.Errorf("holder %d: want 0 <= used and 0 <= returned <= granted, have %+v", h, a))
 		}
 		out += a.Granted - a.Returned
@@ -365,14 +365,17 @@ func (l *Ledger) Check() error {
 	return err
 }
 
+// isValid reports whether a ledger may hold these totals.
+func (a Allotment) isValid() bool { return a.Used >= 0 && a.Returned >= 0 && a.Returned <= a.Granted }
+
 // Load restores a holder's allotment from a snapshot. It returns an error if the holder is already
 // present or an invariant would be violated.
 func (l *Ledger) Load(h HolderID, a Allotment) error {
 	if h == 0 || l.find(h) != nil {
 		return fmt.Errorf("holder ID %d is duplicated or zero", h)
 	}
-	isValid := a.Used >= 0 && a.Returned >= 0 && a.Returned <= a.Granted
-	if !isValid || a.Granted-a.Returned > l.peak-l.outstanding || a.Used > maxUsed+MaxCredits-l.used {
+	fits := a.Granted-a.Returned <= l.peak-l.outstanding && a.Used <= maxUsed+MaxCredits-l.used
+	if !a.isValid() || !fits {
 		return fmt.Errorf("holder %d with %+v does not fit into %d of %d", h, a, l.peak-l.outstanding, l.peak)
 	}
 	l.findOrAdd(h).Allotment = a

@@ -204,13 +204,15 @@ func (l *Ledger) StartRecall(kind RecallKind, now Millis, hasSession func(Holder
 // SilentSince returns the end of the first recall in the window that a holder did not answer, or 0
 // if there was none before now.
 func (l *Ledger) SilentSince(now Millis) Millis {
-	switch r := l.recall; {
-	case r == nil:
+	r := l.recall
+	if r == nil {
 		return 0
-	case r.SilentSince == 0 && r.awaited > 0 && now >= r.End:
+	}
+	hasTimedOut := r.awaited > 0 && now >= r.End
+	if hasTimedOut && r.SilentSince == 0 {
 		return r.End
 	}
-	return l.recall.SilentSince
+	return r.SilentSince
 }
 
 // RecordAnswer updates the status of h after Report has recorded the totals of its newest request.

@@ -187,7 +187,8 @@ func (l *Ledger) Target(h HolderID, c Claim, now Millis) Credits {
 func (l *Ledger) Lease(h HolderID, c Claim, now Millis) Credits {
 	have, known := l.AllotmentOf(h)
 	granted := have.Granted
-	if target := l.Target(h, c, now); target > granted && (known || l.Left() > 0) {
+	wouldOpenEmptyAccount := !known && l.Left() <= 0
+	if target := l.Target(h, c, now); target > granted && !wouldOpenEmptyAccount {
 		granted = l.Grant(h, target)
 		isExcused := c.excuses(have) && l.StatusOf(h) == Silent
 		if granted > have.Granted && isExcused {

@@ -55,7 +55,9 @@ func (s *series) extend(t Transition) bool {
 	n := s.lastIndex()
 	gap := t.At - s.at(n)
 	isYearLater := gap == 52*week || gap == 53*week
-	if n == 63 || s.offset != Millis(t.OffsetMinutes)*minute || !isYearLater {
+	isFull := n == 63 // s.gaps has 64 bits.
+	hasSameOffset := s.offset == Millis(t.OffsetMinutes)*minute
+	if isFull || !hasSameOffset || !isYearLater {
 		return false
 	}
 	if gap == 52*week {

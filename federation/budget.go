@@ -167,7 +167,8 @@ func (l *Leader) trackIfBusy(now clock.Millis, d *fsm.Demand) *budget {
 	}
 	earlier, busy := l.slow.count(now, d)
 	// A holder asks for no more than it has admitted, so a large request shows that the key is busy.
-	if !busy && d.Need == 0 && d.Shortfall/max(1, d.Cost) < busyRequests {
+	busy = busy || d.Shortfall/max(1, d.Cost) >= busyRequests
+	if !busy && d.Need == 0 {
 		return nil
 	}
 	if !l.hasRoomForBudget(d.Policy) {
@@ -238,14 +239,15 @@ func (l *Leader) estimateRootClock(m *fsm.Machine, now clock.Millis) clock.Milli
 // idleCredits returns the command that gives up the free credits of the keys that are idle, and all credits of those in a handover.
 // Nothing is returned while the parent does not reply, because then no cluster could use the credits.
 func (l *Leader) idleCredits(m *fsm.Machine, due []*budget, now clock.Millis) (idle fsm.ReturnCredits) {
-	if l.failingSince != 0 || l.lastReplyAt == 0 {
+	if !l.parentReplies() {
 		return idle
 	}
 	if m.Position().Draining {
 		return l.creditsToDrain(m, due, now)
 	}
 	for _, b := range due {
-		if now-b.lastDemandAt < horizon && !b.hasPendingUnits && b.offer == nil {
+		mayBeIdle := now-b.lastDemandAt >= horizon || b.hasPendingUnits // See view.isIdle.
+		if !mayBeIdle && b.offer == nil {
 			continue
 		}
 		v, ok := l.viewOf(m, b, now)
@@ -322,7 +324,10 @@ func (l *Leader) recordLeaseResponse(m *fsm.Machine, req *fsm.LeaseRequest, a *f
 		}
 		return
 	}
-	if a.ReportWithin == 0 && a.TTL > 0 && a.TTL < a.Window.End-m.Parent().Root.Latest-clock.Resolution {
+	// Heartbeats must renew a lease that ends before its window. The leases of pending units have
+	// requests of their own; see nextPendingRequest.
+	endsBeforeWindow := a.TTL > 0 && a.TTL < a.Window.End-m.Parent().Root.Latest-clock.Resolution
+	if isPending := a.ReportWithin != 0; endsBeforeWindow && !isPending {
 		l.heartbeat = max(min(l.heartbeat, a.TTL/3), minHeartbeat)
 	}
 	v, ok := l.viewOf(m, b, now)

@@ -179,7 +179,8 @@ func (l *Leader) Next() (q *Request, due clock.Millis, err error) {
 		l.addHomeRequest(m, q)
 	})
 	isEmpty := len(q.Leases)+len(q.ConcurrencyReports) == 0 && q.Local == nil && !l.homes.needsExchange(&q.Homes)
-	if isEmpty && (now < l.heartbeatAt || len(l.inFlight) > 0) {
+	needsHeartbeat := now >= l.heartbeatAt && len(l.inFlight) == 0 // A request in flight serves as one.
+	if isEmpty && !needsHeartbeat {
 		return nil, l.nextDue(now, mayReport), err
 	}
 	l.seq, q.RoundTrip, l.inFlight = q.Seq, l.avgRTT, append(l.inFlight, q)
@@ -193,12 +194,16 @@ func (l *Leader) earliestRequest(p *region.ParentState) clock.Millis {
 	if len(l.inFlight) == 0 {
 		return l.notBefore
 	}
-	parentReplies := l.lastReplyAt != 0 && l.failingSince == 0
-	if p.Session == 0 || !parentReplies || len(l.inFlight) >= 2*requestsPerRoundTrip {
+	mayOverlap := p.Session != 0 && l.parentReplies()
+	if !mayOverlap || len(l.inFlight) >= 2*requestsPerRoundTrip {
 		return l.log.Now() + maxHeartbeat
 	}
 	return max(l.notBefore, l.inFlight[len(l.inFlight)-1].SentAt+max(l.avgRTT/requestsPerRoundTrip, minRequestInterval))
 }
+
+// parentReplies reports whether the parent has replied in this term, and no request has failed
+// since its latest reply.
+func (l *Leader) parentReplies() bool { return l.lastReplyAt != 0 && l.failingSince == 0 }
 
 // nextDue returns when Next may have a request, after it has found none at now.
 func (l *Leader) nextDue(now clock.Millis, mayReport bool) clock.Millis {
@@ -337,7 +342,9 @@ func (l *Leader) HandleFailure(q *Request, cause error) error {
 	}
 	// With ParentCutOff, the region still believes that the parent replies, and must record that it no longer does.
 	isLossRecorded := p.Unreachable && !p.ParentCutOff
-	if now-l.failingSince < unreachableAfter || isLossRecorded || p.Owner == "" {
+	// A cluster that has not joined its parent has no contact to lose.
+	hasLostContact := p.Owner != "" && now-l.failingSince >= unreachableAfter
+	if !hasLostContact || isLossRecorded {
 		return nil
 	}
 	return l.log.Commit(fsm.ParentLost{Lost: fsm.LostContact})

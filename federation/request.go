@@ -64,12 +64,13 @@ func (q *Request) ValidateReply(to escrow.Holder, r *fsm.Result) (*fsm.ParentRep
 	root := &r.ParentStatus.Root
 	answersAll := len(r.Leases) == len(q.Leases) && len(r.Shares) == len(q.ConcurrencyReports)
 	isValidSample := root.Latest >= root.RootStamp && root.SteppedAt <= root.RootStamp && root.ID != ""
-	if !answersAll || (root.Latest != 0 && !isValidSample) {
+	hasSample := root.Latest != 0
+	if !answersAll || (hasSample && !isValidSample) {
 		return nil, fmt.Errorf("%w: it has %d lease responses, %d shares and the clock %+v",
 			escrow.ErrUnexpectedResponse, len(r.Leases), len(r.Shares), *root)
 	}
 	reply := &fsm.ParentReply{Term: q.Term, SentAt: q.SentAt, To: to, ParentStatus: *r.ParentStatus}
-	if root.Latest != 0 {
+	if hasSample {
 		if err := errors.Join(q.addGrants(reply, r.Leases), q.addShares(reply, r.Shares)); err != nil {
 			return nil, err
 		}

@@ -150,7 +150,8 @@ func (v *view) isIdle() bool {
 func (v *view) isBusy() bool {
 	requests := busyRequests * max(1, v.typicalCost)
 	hasDemand := 2*v.rate*float64(busyPeriod) >= requests || float64(v.claimed.shortfall) >= requests
-	return hasDemand && v.offer == nil && !v.IsAtHome
+	prefersHome := v.offer != nil || v.IsAtHome
+	return hasDemand && !prefersHome
 }
 
 // creditsToHold returns how many free credits the region should have.
@@ -225,16 +226,17 @@ func (v *view) hasReturnToReport() bool {
 // needsRefresh reports whether the region should send a lease request even if it wants no credits,
 // to renew its lease after a change of the policies, to report its usage, or to learn that of others.
 func (v *view) needsRefresh() bool {
-	switch {
+	switch hasLease := !v.ended && v.Granted != 0; {
 	case v.IsPending():
 		return v.isPendingDue()
-	case v.ended || v.Granted == 0 || v.now < v.pausedUntil:
+	case !hasLease || v.now < v.pausedUntil:
 		return false
 	case !v.Current && v.Holding.Unspent() > 0:
 		return true
 	}
 	isInUse := v.lastDemandAt > v.askedAt && v.Holding.Unspent() > 0
-	return v.now-v.askedAt >= refreshInterval && (isInUse || v.HasUnreported(v.lastReport))
+	mayHaveNews := isInUse || v.HasUnreported(v.lastReport)
+	return mayHaveNews && v.now-v.askedAt >= refreshInterval
 }
 
 // canForget reports whether the leader may forget the budget: the key is not busy, and the parent

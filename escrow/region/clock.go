@@ -105,7 +105,9 @@ func (p *ParentState) IsStale(seq uint64, root *RootClock) bool {
 	if seq <= p.Seq {
 		return true
 	}
-	return root.Latest != 0 && (root.RootStamp < p.Root.RootStamp || root.PolicyVersion < p.Root.PolicyVersion)
+	hasSample := root.Latest != 0
+	isOlder := root.RootStamp < p.Root.RootStamp || root.PolicyVersion < p.Root.PolicyVersion
+	return hasSample && isOlder
 }
 
 // ApplySample replaces the clock sample. The leader of term sent a request at sentAt, and applies
