@@ -195,7 +195,8 @@ func (x Axes) applyLimits(ctx context.Context, r Request) (Admission, error) {
 		}
 		return Admission{Decision: d, Binding: CostAxis}, err
 	}
-	if a.cell != nil && (s[0].Source != FromCredits || s[len(s)-1].Source != FromCredits) {
+	mayHaveWaited := s[0].Source != FromCredits || s[len(s)-1].Source != FromCredits
+	if a.cell != nil && mayHaveWaited {
 		// Do not count the wait for the cluster as latency of the guarded service.
 		a.cell.start = x.Guard.edge.now()
 	}

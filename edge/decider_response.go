@@ -100,11 +100,12 @@ func (d *decider) findAttempt(s *decideStream, res *tkcoordv1.DecideResponse) (*
 		return nil, fmt.Errorf("%w: batch %d is not in flight", escrow.ErrUnexpectedResponse, res.Number)
 	}
 	b := d.open[i]
+	isOtherCluster := b.clusterID != "" && res.ClusterId != b.clusterID
 	for _, r := range res.Results {
 		switch {
 		case int(r.Position) >= len(b.items), r.Response.GetDecision() == nil && len(r.Status) == 0:
 			return nil, fmt.Errorf("%w: batch %d has no result at position %d", escrow.ErrUnexpectedResponse, res.Number, r.Position)
-		case r.Response != nil && b.clusterID != "" && res.ClusterId != b.clusterID:
+		case r.Response != nil && isOtherCluster:
 			return nil, &otherClusterError{res.ClusterId}
 		}
 	}
@@ -182,13 +183,16 @@ func (d *decider) delayRetry(b *itemBatch, f *failure, now clock.Nanos) {
 func (d *decider) failItem(b *itemBatch, position int, f *failure, now clock.Nanos) {
 	it := b.items[position]
 	// A node that attaches a reason other than OutcomeUnknown has not executed the item.
-	b.withdraw(it, f.retryable && (f.why == "" || f.why == reason.OutcomeUnknown))
+	isOutcomeUnknown := f.why == "" || f.why == reason.OutcomeUnknown
+	b.withdraw(it, f.retryable && isOutcomeUnknown)
+	isHeaderRefused := f.why == reason.SequenceEpoch || f.why == reason.BatchReused
+	isTooOld := now-it.firstSentAt >= maxRetryAge
 	mayBeCounted := it.outlivesCaller && it.maybeExecuted
 	switch {
-	case b.header != nil && (f.why == reason.SequenceEpoch || f.why == reason.BatchReused):
+	case b.header != nil && isHeaderRefused:
 		d.updateSequence(b.header, f)
 		d.moveItem(b, position, f, now)
-	case f.why == reason.ParentUnreachable && mayBeCounted && now-it.firstSentAt < maxRetryAge:
+	case f.why == reason.ParentUnreachable && mayBeCounted && !isTooOld:
 		// The root may have counted the debit before the partition, and would count a new item again.
 		it.streak.reset()
 		it.giveUp(f.err)
@@ -198,7 +202,7 @@ func (d *decider) failItem(b *itemBatch, position int, f *failure, now clock.Nan
 		it.finish(nil, f.err)
 	default:
 		failingSince := min(it.since, it.streak.extend(b.attemptedAt, now))
-		if !it.waiting && now-it.firstSentAt >= maxRetryAge {
+		if !it.waiting && isTooOld {
 			it.finish(nil, f.err)
 		} else if d.edge.unreachable.Load() || now-failingSince >= clock.Nanos(d.edge.cfg.UnavailableAfter) {
 			it.giveUp(f.err)

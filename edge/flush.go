@@ -43,8 +43,8 @@ func (e *Edge) canDelayFlush(now clock.Nanos) bool {
 // has a Batch or no lease for the current window, if the key is in use and its credits may run out or
 // expire during the delay, if credits are scarce, or if the window is short.
 func (e *Edge) flushDelay(k *Key, now clock.Nanos) clock.Nanos {
-	l := k.lease.Load()
-	if l == nil || now >= k.windowEndAt || k.hasBatch() {
+	l := k.leaseInWindow(now)
+	if l == nil || k.hasBatch() {
 		return 0
 	}
 	if isScarce := k.safetyFactor <= 0; isScarce || k.windowLen < longWindow {

@@ -217,7 +217,9 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) Decision {
 // few at the time at. It returns the reason for which that request is refused.
 func (k *Key) requestMissedCredits(at clock.Nanos, n int64) Reason {
 	reason, wanted := ReasonUnavailable, n
-	if l, status := k.lease.Load(), k.status.Load(); l != nil && at < status.windowEndAt && k.localDecision(at).Remaining < n {
+	l, status := k.lease.Load(), k.status.Load()
+	knowsRemaining := l != nil && at < status.windowEndAt
+	if knowsRemaining && k.localDecision(at).Remaining < n {
 		// The request cannot be served, so it is not demand. The key only finds out from time to time
 		// whether the limit has been raised or has refilled.
 		reason, wanted = ReasonLimit, min(1, int64((at-status.receivedAt)/status.recheckAfter(n)))

@@ -85,8 +85,8 @@ func (e *Edge) applyKeyChange(policy, name string) {
 // the key's credits first, because the key may have been blocked, unless they serve TryAllow. e.mu must
 // be held.
 func (e *Edge) reviewLeaseNow(k *Key, now clock.Nanos) {
-	lease := k.lease.Load()
-	if lease == nil || now >= k.windowEndAt || e.closing {
+	lease := k.leaseInWindow(now)
+	if lease == nil || e.closing {
 		return
 	}
 	if !k.nonBlocking.Load() {

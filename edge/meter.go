@@ -115,7 +115,8 @@ func (m *Meter) decideDebit(ctx context.Context, callersKey, plan string, n int6
 		key = keyName(callersKey)
 		k = l.keys.find(key)
 	}
-	if k != nil && plan == "" && k.spend(at, n) {
+	mayUseCredits := k != nil && plan == "" // Credits count against the key's own limit.
+	if mayUseCredits && k.spend(at, n) {
 		return k.localDecision(at), nil
 	}
 	// An exhausted budget denies every debit, so its denial is cached for a cost of 1.
@@ -195,7 +196,8 @@ func (m *Meter) fail(callersKey, plan string, n int64, call *item, err error) (D
 	key := keyName(callersKey)
 	d := m.limiter.errorDecision(key, plan, err)
 	unconfirmed := call != nil && m.edge.decider.retain(call, d.Allowed)
-	if d.Allowed && !errors.Is(err, ErrInvalid) && !errors.Is(err, ErrUnknownPlan) {
+	canNeverBeCounted := errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownPlan)
+	if d.Allowed && !canNeverBeCounted {
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		k := m.key(key)

@@ -22,7 +22,7 @@ func (e *Edge) applyRecalls(m *tkcoordv1.WatchResponse) {
 	if m.GetRecallsMissed() {
 		// The responses to these reports say which keys are recalled.
 		e.eachKey(func(k *Key) {
-			if l := k.lease.Load(); l != nil && now < k.windowEndAt && k.hasUnsettledCredits(l) {
+			if l := k.leaseInWindow(now); l != nil && k.hasUnsettledCredits(l) {
 				e.reportNow(k)
 			}
 		})

@@ -45,8 +45,10 @@ func (k *Key) mergeReading(r reading, age clock.Nanos) {
 		accept = sincePrevious >= 0
 	case r.ceiling < old.ceiling:
 		accept = true
-	default:
-		accept = sincePrevious >= age || (sincePrevious >= 0 && k.limiter.changedSince(k.name, old.sentAt))
+	case sincePrevious >= age: // The numbers in r are newer than the basis.
+		accept = true
+	default: // A change of the key or its policy may have raised the ceiling.
+		accept = sincePrevious >= 0 && k.limiter.changedSince(k.name, old.sentAt)
 	}
 	if accept {
 		*old = r
@@ -92,7 +94,8 @@ func (l *Limiter) correctRemaining(key string, d *Decision, sentAt clock.Nanos) 
 	reported := k.reportInFlight.In(lease.Window()).Used
 	overlaps := reported != k.acked.In(lease.Window()).Used || k.status.Load().receivedAt > sentAt
 	age := clock.Nanos(0)
-	if overlaps || (k.readingsLag && d.RemainingIsEstimate) {
+	mayBeEstimateOfRegion := k.readingsLag && d.RemainingIsEstimate
+	if overlaps || mayBeEstimateOfRegion {
 		age = unknownAge
 	}
 	r.ceiling += reported

@@ -192,7 +192,10 @@ func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, req *tkcoordv1.LeaseReq
 	} else {
 		q = e.leaseRequest(k, l, now)
 		req.ExpectedDemand, req.TypicalCost = int64(k.forecast.PerWindow(k.windowLen)), int64(k.typicalCost())
-		req.AcceptsHome = k.nonBlocking.Load() && !k.isTried.Load() && !k.hasBatch()
+		// A home serves checks with short deadlines, but TryAllow and a Batch need credits.
+		// NB: nonBlocking is read first, because markTried sets it last.
+		hasShortDeadlines := k.nonBlocking.Load() && !k.isTried.Load()
+		req.AcceptsHome = hasShortDeadlines && !k.hasBatch()
 		if k.windowLen == 0 {
 			req.ExpectedDemand = int64(k.earnings.current)
 		}
@@ -208,6 +211,7 @@ func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, req *tkcoordv1.LeaseReq
 	k.mustReport, k.recalled = false, false
 	req.Policy, req.Key, req.WindowStartMs = k.limiter.policy, k.name, int64(q.Window)
 	req.Used, req.Returned, req.Need, req.Want = int64(q.Used), int64(q.Returned), int64(q.Need), int64(q.Want)
+	// After an unknown outcome, the cluster may have granted more credits than l has.
 	req.Leave = e.closing && !k.outcomeUnknown && q.Used+q.Returned == l.Totals().Granted
 	return true
 }
@@ -233,10 +237,18 @@ func (e *Edge) leaseRequest(k *Key, l *escrow.Lease, now clock.Nanos) escrow.Lea
 	return h.Request(need, want)
 }
 
+// leaseInWindow returns the key's lease, or nil if the key has none or its window has ended at now.
+func (k *Key) leaseInWindow(now clock.Nanos) *escrow.Lease {
+	if now >= k.windowEndAt {
+		return nil
+	}
+	return k.lease.Load()
+}
+
 // hasCurrentLease reports whether the key's lease appears to belong to the cluster's current window.
 func (k *Key) hasCurrentLease(now clock.Nanos) bool {
-	l := k.lease.Load()
-	if l == nil || now >= k.windowEndAt {
+	l := k.leaseInWindow(now)
+	if l == nil {
 		return false
 	}
 	return k.renewable || !l.Expired(now)

@@ -101,6 +101,7 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 	case res.IsRecall():
 		k.renewAt = never
 		// Credits that a stack has on hold are put back or used in a moment, and need another report.
+		// A delegator's credits are on hold for its Grants instead.
 		if k.hasUnsettledCredits(l) || (!e.isDelegator && l.Taken() > l.Used()) {
 			e.reportNow(k)
 		}

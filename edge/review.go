@@ -136,7 +136,9 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 	e.tally(k)
 	k.noteActivity(now)
 	reportDue := k.reportWithin > 0 && now >= e.nextReportAt(k)
-	switch idle := k.isIdle(now); {
+	idle := k.isIdle(now)
+	mayReport, isRenewalDue := idle || reportDue, !idle && now >= k.renewAt
+	switch {
 	case now >= k.windowEndAt:
 		// The key keeps its totals until the cluster confirms that the window is over.
 		prefetches := (!idle && !k.hasBatch()) || k.prefetchesWhileIdle()
@@ -145,7 +147,7 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 		}
 	case idle && k.idleSurplus(l) > 0:
 		e.returnSurplus(k, l, now)
-	case (idle || reportDue) && l.Holding().HasUnreported(k.acked), !idle && now >= k.renewAt && l.Left() > 0:
+	case mayReport && l.Holding().HasUnreported(k.acked), isRenewalDue && l.Left() > 0:
 		k.queueReport()
 	default:
 		if now >= k.renewAt {

@@ -86,7 +86,8 @@ func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, wa
 		if idle {
 			stock = min(stock, cost)
 		}
-		if missed == 0 && now >= k.windowEndAt && k.activeAt >= k.windowEndAt-k.windowLen {
+		wasUsedInEndedWindow := now >= k.windowEndAt && k.activeAt >= k.windowEndAt-k.windowLen
+		if missed == 0 && wasUsedInEndedWindow {
 			stock = max(stock, cost) // Otherwise a key with one request in each window would never admit any.
 		}
 		need, want = missed+min(stock, nonBlockingRequests*cost), missed+stock

@@ -56,7 +56,8 @@ func validateResponse(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeRes
 	}
 	for i, a := range res.LeaseResponses {
 		q := req.LeaseRequests[i]
-		if a.GetProblem() == nil && !q.Leave && !decodeLeaseResponse(new(escrow.LeaseResponse), a, res).ValidFor(reportOf(q)) {
+		describesLease := a.GetProblem() == nil && !q.Leave
+		if describesLease && !decodeLeaseResponse(new(escrow.LeaseResponse), a, res).ValidFor(reportOf(q)) {
 			return fmt.Errorf("%w: invalid lease response %v at cluster time %d", escrow.ErrUnexpectedResponse, a, res.ClockMs)
 		}
 	}
