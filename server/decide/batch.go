@@ -95,7 +95,8 @@ func (x *Item) needsRetry() bool {
 
 // HasHadNoEffect reports whether it is certain that Attempt has not charged a pending item.
 func (x *Item) HasHadNoEffect() bool {
-	return x.Err == nil || errors.Is(x.Err, fsm.ErrForward) || errors.Is(x.Err, region.ErrParentUnreachable)
+	needsRoot := errors.Is(x.Err, fsm.ErrForward) || errors.Is(x.Err, region.ErrParentUnreachable)
+	return x.Err == nil || needsRoot
 }
 
 // Complete takes a pending item through the rest of the stages of Decide, and stores its final

@@ -20,6 +20,12 @@ func (d *Decider) mayUseCredits(q *request) bool {
 	return q.some(q.isLeasable) && d.replica.IsServing()
 }
 
+// mayEarnCredits reports whether q may count towards the leases of its keys. A test does not,
+// because it would spend no credits.
+func (d *Decider) mayEarnCredits(q *request) bool {
+	return q.Mode != fsm.ModeTest && d.mayUseCredits(q)
+}
+
 // isLeasable reports whether the node may lease credits for the part with the index i. q.isKnown
 // must be true.
 func (q *request) isLeasable(i int) bool {
@@ -28,7 +34,8 @@ func (q *request) isLeasable(i int) bool {
 	if !isPlainCost || !p.GrantsLeases() {
 		return false
 	}
-	mayEarnLease := q.Credits == EarnedCredits && p.Kind == policy.Limit && !p.Overdraft
+	isPlainPolicy := p.Kind == policy.Limit && !p.Overdraft
+	mayEarnLease := q.Credits == EarnedCredits && isPlainPolicy
 	return p.Leasing.ByNodes || mayEarnLease
 }
 
@@ -99,11 +106,11 @@ func (d *Decider) spendCreditsOfEnforced(q *request) (paid Result, groups []grou
 // earnCredits counts an admission by the owner towards the leases of its keys. A lease is useless
 // if an enforced part of the request needs the owner anyway.
 func (d *Decider) earnCredits(q *request, res *Result) {
-	earns := func(i int) bool {
-		return q.isLeasable(i) && !res.Decisions[i].WouldDeny() && !res.Decisions[i].Fallback
-	}
+	// The owner never learns of a request that a fallback has admitted.
+	isAdmittedByOwner := func(i int) bool { return !res.Decisions[i].WouldDeny() && !res.Decisions[i].Fallback }
+	earns := func(i int) bool { return q.isLeasable(i) && isAdmittedByOwner(i) }
 	earnsIfEnforced := func(i int) bool { return earns(i) || q.isInShadow(i) }
-	if q.Mode == fsm.ModeTest || !d.mayUseCredits(q) || !q.every(earnsIfEnforced) {
+	if !d.mayEarnCredits(q) || !q.every(earnsIfEnforced) {
 		return
 	}
 	indexes, _ := q.partition(earns)
@@ -120,10 +127,10 @@ func (d *Decider) earnCredits(q *request, res *Result) {
 // recordShortDeadline counts q towards the leases of its keys if err says that q could not wait for the root.
 // The root admits no such request, so its keys would never earn a lease otherwise.
 func (d *Decider) recordShortDeadline(q *request, err error) {
-	if !errors.Is(err, ErrDeadlineTooShort) || q.Mode == fsm.ModeTest {
+	if !errors.Is(err, ErrDeadlineTooShort) || !d.mayEarnCredits(q) {
 		return
 	}
-	if !d.mayUseCredits(q) || !q.every(func(i int) bool { return q.isLeasable(i) || q.isInShadow(i) }) {
+	if !q.every(func(i int) bool { return q.isLeasable(i) || q.isInShadow(i) }) {
 		return
 	}
 	for i := range q.Parts {
@@ -141,10 +148,11 @@ func (d *Decider) correctRemaining(q *request, res *Result) {
 	}
 	age := time.Since(q.arrivedAt) + res.CacheAge
 	for i := range q.Parts {
-		if q.namesLimit(i) || !q.policies[i].GrantsLeases() || res.Decisions[i].Fallback {
+		x := &res.Decisions[i]
+		describesOtherLimit := q.namesLimit(i) || x.Fallback // Credits count against the key's own limit.
+		if describesOtherLimit || !q.policies[i].GrantsLeases() {
 			continue
 		}
-		x := &res.Decisions[i]
 		least := int64(0)
 		if q.Mode == fsm.ModeTest && !x.WouldDeny() { // The numbers must not contradict the owner's answer.
 			least = min(x.Remaining, q.Parts[i].Cost)

@@ -63,8 +63,8 @@ func (q *request) isCacheable() bool {
 func (q *request) countsTowardsBlock(decisions []strategy.Decision) bool {
 	isForHalf := func(x strategy.Decision) bool { return strategy.PropertiesOf(x.Reason).HeldElsewhere && !x.Fallback }
 	isBlocked := func(x strategy.Decision) bool { return strategy.PropertiesOf(x.Reason).IsBlock }
-	return slices.ContainsFunc(decisions, isForHalf) && !slices.ContainsFunc(decisions, isBlocked) &&
-		q.some(func(i int) bool { return q.isDelegable(i) && q.policies[i].BlockFor > 0 })
+	mayBeAttempt := slices.ContainsFunc(decisions, isForHalf) && !slices.ContainsFunc(decisions, isBlocked)
+	return mayBeAttempt && q.some(func(i int) bool { return q.isDelegable(i) && q.policies[i].BlockFor > 0 })
 }
 
 // cacheKeyOf returns the cacheKey of a request that is about to be sent.
@@ -270,7 +270,8 @@ func (q *request) hash(key cacheKey) (hash uint64, cost int64) {
 		if q.IsDebit() { // An exhausted limit denies every debit, however small.
 			part.Cost = 0
 		}
-		if p := q.policies[i]; len(q.Parts) == 1 && p.HasFixedWindows() && p.Kind != policy.FairShare {
+		waitsForWindowEnd := q.policies[i].HasFixedWindows() && q.policies[i].Kind != policy.FairShare
+		if len(q.Parts) == 1 && waitsForWindowEnd {
 			cost, part.Cost = part.Cost, 0
 		}
 		maphash.WriteComparable(&h, part)

@@ -86,7 +86,8 @@ func (d *Decider) forward(ctx context.Context, q *request) (Result, error) {
 
 // mayFailOpen reports whether this node, or the proxy that has sent q, may admit q if nobody decides it.
 func (d *Decider) mayFailOpen(q *request) bool {
-	return q.FailMode == DenyIfClosed || (q.FailMode == UseFailMode && d.failsOpen)
+	nodeFailsOpen, proxyMayFailOpen := q.FailMode == UseFailMode && d.failsOpen, q.FailMode == DenyIfClosed
+	return nodeFailsOpen || proxyMayFailOpen
 }
 
 // denyAtHome turns err, the failure to forward q, into denials for the keys that are at home here. Failing open would otherwise admit
@@ -111,8 +112,10 @@ func (d *Decider) denyAtHome(q *request, err error) (Result, error) {
 		err = nil
 	}
 	decisions := d.undecidedParts(q, NoAnswer)
+	mayBeForwardedForOthers := err != nil && q.Mode != fsm.ModeEach
 	for i, denial := range denials {
-		if err == nil || q.Mode == fsm.ModeEach || !strategy.PropertiesOf(denial.Reason).HeldElsewhere {
+		exceedsWholeLimit := !strategy.PropertiesOf(denial.Reason).HeldElsewhere
+		if exceedsWholeLimit || !mayBeForwardedForOthers {
 			decisions[i] = denial
 		}
 	}

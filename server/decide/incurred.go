@@ -40,7 +40,8 @@ func (d *Decider) recheckIncurred(ctx context.Context, q *request, res *Result) 
 	waiting, _ := q.partition(func(i int) bool {
 		// A key that was exhausted before this cost stays denied, whatever the holders return.
 		b := res.Balances[i]
-		return res.Decisions[i].WouldDeny() && b.Leased > 0 && int64(b.Net+b.Leased)+q.Parts[i].Cost > 0
+		recallMayHelp := b.Leased > 0 && int64(b.Net+b.Leased)+q.Parts[i].Cost > 0
+		return res.Decisions[i].WouldDeny() && recallMayHelp
 	})
 	if len(waiting) == 0 {
 		return
@@ -63,7 +64,8 @@ func (d *Decider) recheckIncurred(ctx context.Context, q *request, res *Result) 
 		// The cost may have taken exactly the last credit, or may be the one that crosses the
 		// limit.
 		crossesLimit := q.Parts[i].Crossing && net+cost > 0
-		if cost > 0 && (net == 0 || crossesLimit) {
+		tookLastCredit := net == 0 || crossesLimit
+		if cost > 0 && tookLastCredit {
 			decision.Allowed, decision.Reason, decision.RetryAfter = true, strategy.ReasonNone, 0
 		}
 		res.Decisions[i], res.Balances[i] = decision, after.Balances[n]

@@ -44,7 +44,8 @@ func (d *Decider) continuesAtParent(q *request, err error) (continues bool) {
 	// A region further up may be cut off too, and still decide q as the home of its keys, or by its fallbacks.
 	mayHaveHomeAbove := q.some(q.isDelegable) && !q.regionMayBeHome
 	mayBeDecidedAbove := mayHaveHomeAbove || q.some(q.hasFallback)
-	if errors.Is(err, region.ErrParentUnreachable) && d.cluster.InRegion() && mayBeDecidedAbove {
+	isCutOff := errors.Is(err, region.ErrParentUnreachable) && d.cluster.InRegion()
+	if isCutOff && mayBeDecidedAbove {
 		d.replica.Query(func(m *fsm.Machine) { continues = m.ParentMayDecide(q.Parts[0].Policy) })
 	}
 	return continues || errors.Is(err, fsm.ErrForward)
@@ -85,10 +86,13 @@ func (d *Decider) askLog(ctx context.Context, q *request) (res Result, err error
 	if err == nil && res.Wait != nil {
 		res, err = d.awaitRecallOrRenewal(ctx, q, res)
 	}
-	if stillWaits := err == nil && res.Wait != nil; stillWaits && q.Mode == fsm.ModeEach && q.Once == (Once{}) {
+	if err != nil || res.Wait == nil {
+		return res, err
+	}
+	if isDivisible := q.Mode == fsm.ModeEach && q.Once == (Once{}); isDivisible {
 		return d.askLogForOtherKeys(ctx, q, res)
 	}
-	return res, err
+	return res, nil
 }
 
 // askLogForOtherKeys completes a request in fsm.ModeEach that could not wait for the recall of one
@@ -165,7 +169,7 @@ func (d *Decider) askBothOwners(ctx context.Context, q *request) (Result, error)
 		return d.reserveAtBothOwners(ctx, q, groups)
 	}
 	// The region's log has already made the test, unless the request has alternatives. A retry must
-	// reach its stored result.
+	// reach its stored result, and incurred costs are counted whatever a test would say.
 	needsTest := q.Mode == fsm.ModeAll && q.some(q.isAlternative) && !q.every(q.isIncurred)
 	if !needsTest || q.Once.mayRepeat() {
 		return d.split(ctx, q, q.notAsked(), groups, d.askOwner)

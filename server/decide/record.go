@@ -35,7 +35,8 @@ func (d *Decider) record(ctx context.Context, q *request, res *Result, took time
 
 // explains reports whether the decision of a part has contributed to that of its whole request.
 func explains(part *strategy.Decision, whole strategy.StackDecision) bool {
-	if part.Shadowed() && !part.Reason.Undecided() && whole.Decision().Reason == strategy.ReasonNone {
+	wouldHaveDenied := part.Shadowed() && !part.Reason.Undecided()
+	if wouldHaveDenied && whole.Decision().Reason == strategy.ReasonNone {
 		return false // Another alternative has admitted the request, so enforcement would have changed nothing.
 	}
 	return part.Allowed == whole.Parts[whole.Binding].Allowed
@@ -44,8 +45,10 @@ func explains(part *strategy.Decision, whole strategy.StackDecision) bool {
 // recordPart records the decision of the part with the index i.
 func (d *Decider) recordPart(ctx context.Context, q *request, res *Result, i int, took time.Duration) {
 	part, p, decision := &q.Parts[i], q.policies[i].Policy, res.Decisions[i]
+	// A block in the answer of a fail mode comes from the node's replica; see keepBlocks.
+	isFromFailMode := res.IsUndecided && (decision.Reason.Undecided() || strategy.PropertiesOf(decision.Reason).IsBlock)
 	switch {
-	case res.IsUndecided && (decision.Reason.Undecided() || strategy.PropertiesOf(decision.Reason).IsBlock):
+	case isFromFailMode:
 		d.recorder.Outcome(ctx, p, part.Key, decision)
 	case decision.Reason.Undecided() && !decision.Unenforced: // Another part has denied the request.
 	case q.IsDebit():

@@ -133,8 +133,8 @@ func (r *Rehearsal) rememberStack(parts []*tkcoordv1.PartSample, shares []float6
 		k.stackedWith = 0
 		least := math.Inf(1)
 		for j, other := range parts {
-			isNeeded := j != i && !other.Alternative
-			if isNeeded && other.Reason != 0 && shares[j] < least {
+			mayFailStack := !other.Alternative && other.Reason != tkcoordv1.OutageReason_OUTAGE_REASON_UNSPECIFIED
+			if j != i && mayFailStack && shares[j] < least {
 				k.stackedWith, least = other.KeyHash, shares[j]
 			}
 		}
@@ -174,7 +174,9 @@ func (r *Rehearsal) noteKey(s *timedSample, part *tkcoordv1.PartSample) (k rehea
 		r.policies[part.Policy] = p
 	}
 	k, isRemembered := r.keys[part.KeyHash]
-	if !isRemembered && len(part.Halves) == 0 && s.first > p.firstAt+recentPeriod {
+	looksNew := !isRemembered && len(part.Halves) == 0
+	knowsRecentKeys := s.first > p.firstAt+recentPeriod // In the first samples, all keys look new.
+	if looksNew && knowsRecentKeys {
 		k.firstSeenAt, p.newKeyAt = s.first, s.first
 	}
 	k.seenAt, p.seenAt = s.last, s.last

@@ -86,7 +86,10 @@ type Once struct {
 
 // mayRepeat reports whether an earlier attempt at the request may have been charged. Only the log
 // knows its result then.
-func (o *Once) mayRepeat() bool { return o.IsRetry || (o.Key != "" && !o.IsOptional) }
+func (o *Once) mayRepeat() bool {
+	hasKeyOfClient := o.Key != "" && !o.IsOptional
+	return o.IsRetry || hasKeyOfClient
+}
 
 // A CreditUse says under which policies a node may pay for a request from credits that it has
 // leased.

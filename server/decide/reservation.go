@@ -54,7 +54,8 @@ func ParseMixedID(text string) (MixedID, bool) {
 		return MixedID{}, false
 	}
 	id := MixedID{IDs: [2]string{fields[0], fields[1]}, layout: fields[2]}
-	return id, id.IDs != [2]string{} && len(id.PartsOf(RootSide)) > 0 && len(id.PartsOf(RegionSide)) > 0
+	isMixed := len(id.PartsOf(RootSide)) > 0 && len(id.PartsOf(RegionSide)) > 0
+	return id, isMixed && id.IDs != [2]string{}
 }
 
 // Len returns the number of parts of both sides together.

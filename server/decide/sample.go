@@ -161,7 +161,7 @@ func (d *Decider) describePart(x *fsm.Part, by payer) *tkcoordv1.PartSample {
 	if p.IsInherited {
 		part.Policy = x.Policy
 	}
-	if !p.IsInherited || p.Shadow || x.Shadow {
+	if mayFailInCut := p.IsInherited && !p.Shadow && !x.Shadow; !mayFailInCut {
 		return part
 	}
 	var o fsm.Outlook
@@ -169,10 +169,10 @@ func (d *Decider) describePart(x *fsm.Part, by payer) *tkcoordv1.PartSample {
 		now := d.replica.Now()
 		d.replica.Query(func(m *fsm.Machine) { o = m.OutlookOf(x, by == paidByReservation, now) })
 	}
-	switch {
+	switch isLeased := by == paidByEdge || by == paidByLeaseOnly; {
 	case len(o.AtHome) > 0:
 		part.Reason = tkcoordv1.OutageReason_OUTAGE_REASON_NO_HOME // It applies to the cuts that begin before the key's first request.
-	case o.HasEscrow || by == paidByEdge || by == paidByLeaseOnly:
+	case o.HasEscrow || isLeased:
 		part.Reason = tkcoordv1.OutageReason_OUTAGE_REASON_ESCROW
 	case o.MayHaveHome:
 		part.Reason = tkcoordv1.OutageReason_OUTAGE_REASON_NO_HOME

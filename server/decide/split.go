@@ -37,6 +37,7 @@ func (d *Decider) split(
 ) (Result, error) {
 	var failure error
 	hasCharged := false
+	isDenied := func() bool { return q.Mode == fsm.ModeAll && !q.admits(res.Decisions) }
 	for _, g := range groups {
 		sub := q.subset(g)
 		mayBeSkipped := !sub.some(sub.isIncurred)
@@ -44,7 +45,7 @@ func (d *Decider) split(
 			res.merge(g, d.partialResult(sub, Result{}))
 			continue
 		}
-		if mayBeSkipped && q.Mode == fsm.ModeAll && !q.admits(res.Decisions) {
+		if mayBeSkipped && isDenied() {
 			continue
 		}
 		decided, err := decideGroup(ctx, g, sub, decide)
@@ -78,7 +79,8 @@ func decideGroup(ctx context.Context, g group, sub *request, decide func(context
 		ctx, cancel = context.WithTimeout(ctx, time.Until(end)*3/4)
 		defer cancel()
 	}
-	if sub.Mode == fsm.ModeAll && sub.every(sub.isIncurred) && !sub.some(sub.isAlternative) {
+	areIndependent := sub.every(sub.isIncurred) && !sub.some(sub.isAlternative)
+	if sub.Mode == fsm.ModeAll && areIndependent {
 		sub.separateParts()
 	}
 	return decide(ctx, sub)

@@ -61,7 +61,8 @@ func (d *Decider) answerUndecided(ctx context.Context, q *request, begin time.Ti
 		return Result{Decisions: d.undecidedParts(q, NoAnswer)}, nil
 	}
 	isDeniedAnyway := !q.admitsIf(func(i int) bool { return !q.failsClosed(i) || q.isIncurred(i) })
-	if q.FailMode == ReturnError || (q.FailMode == DenyIfClosed && !isDeniedAnyway) {
+	callerMayFailOpen := q.FailMode == DenyIfClosed && !isDeniedAnyway
+	if q.FailMode == ReturnError || callerMayFailOpen {
 		return Result{}, err
 	}
 	decisions := 1
@@ -142,7 +143,9 @@ func (d *Decider) keepBlocks(q *request, decisions []strategy.Decision) (err err
 			switch tested, failure := m.Test(&test, now); {
 			case errors.Is(failure, fsm.ErrUnknownPlan):
 				err = failure
-			case failure == nil && !tested[0].Allowed && strategy.PropertiesOf(tested[0].Reason).IsBlock:
+			case failure != nil:
+			case tested[0].Allowed: // Shadow mode admits even a blocked key.
+			case strategy.PropertiesOf(tested[0].Reason).IsBlock:
 				decisions[i] = tested[0]
 			}
 		}
@@ -154,7 +157,8 @@ func (d *Decider) keepBlocks(q *request, decisions []strategy.Decision) (err err
 // shadow mode may be the cause, it decides q without them. Otherwise it returns partial and err.
 func (d *Decider) decideWithoutShadow(ctx context.Context, q *request, partial Result, err error) (Result, error) {
 	leftOut, rest := q.partition(q.mayCause(err))
-	if len(leftOut) == 0 || (len(rest) == 0 && IsUndecided(err)) {
+	isAdmittedAnyway := len(rest) == 0 && IsUndecided(err) // See answerUndecided.
+	if len(leftOut) == 0 || isAdmittedAnyway {
 		return partial, err
 	}
 	res, shadow := q.notAsked(), group{parts: leftOut}
@@ -179,6 +183,7 @@ func (q *request) mayCause(err error) func(i int) bool {
 			return false
 		}
 		needsRoot := isCutOff && q.isInherited(i) && q.isInShadow(i)
-		return needsRoot || (isInvalid && q.Parts[i].Shadow)
+		mayBeIncompatible := isInvalid && q.Parts[i].Shadow
+		return needsRoot || mayBeIncompatible
 	}
 }
