@@ -19,7 +19,7 @@ func decideAt(t *testing.T, s *server.Server, mode fsm.Mode, parts ...fsm.Part) 
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	for slices.ContainsFunc(parts, func(p fsm.Part) bool { return !s.Catalog().Lookup(p.Policy) != nil }) && ctx.Err() == nil {
+	for slices.ContainsFunc(parts, func(p fsm.Part) bool { return s.Catalog().Lookup(p.Policy) == nil }) && ctx.Err() == nil {
 		time.Sleep(10 * time.Millisecond) // Virtual time passes only while the test waits.
 	}
 	res, err := s.Services().Decider().Decide(ctx, &decide.Request{

@@ -176,7 +176,9 @@ func TestUndecidedRequestIsNoDenial(t *testing.T) {
 					time.Sleep(100 * time.Millisecond)
 				}
 				n.Isolate()
-				undecided := map[service.FailMode]int{service.FailClosed: http.StatusServiceUnavailable, service.FailOpen: http.StatusOK}[mode]
+				undecided := map[service.FailMode]int{
+					service.FailClosed: http.StatusServiceUnavailable, service.FailOpen: http.StatusOK,
+				}[mode]
 				patience := 4 * time.Second
 				want := func(path, body string, status int) {
 					t.Helper()

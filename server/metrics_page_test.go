@@ -30,8 +30,8 @@ import (
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/envoy"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
+	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/monitor"
-	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
@@ -75,7 +75,7 @@ func TestMetricsPage(t *testing.T) {
 	edges := newInstruments(meters.Meter("edge"))
 	envoys, quotas := newInstruments(meters.Meter("envoy")), quota.DefaultConfig()
 	quotas.Edge.Addresses = []string{"127.0.0.1:1"}
-	forEnvoys, err := envoy.NewServer(envoy.Config{Tap: new(rpc.Server).Tap, Quota: quotas, Meter: envoys})
+	forEnvoys, err := envoy.NewServer(envoy.Config{Tap: new(guard.Guard).Tap, Quota: quotas, Meter: envoys})
 	if err != nil {
 		t.Fatal(err)
 	}

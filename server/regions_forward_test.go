@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 // An abbreviationTrap makes a region retry each call that it has sent with an abbreviated batch header.
@@ -75,8 +75,8 @@ func countEntries(m *sync.Map) (n int) {
 func TestRegionRetriesWithTheWholeBatchHeader(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root, trap := servertest.NewCluster(t, streamPolicies, servertest.WithNodes(3)), &abbreviationTrap{t: t}
-		e := openPatientEdge(t, root.NewRegion("eu", servertest.WithServerConfig(func(cfg *server.Config) {
+		root, trap := testcluster.NewCluster(t, streamPolicies, testcluster.WithNodes(3)), &abbreviationTrap{t: t}
+		e := openPatientEdge(t, root.NewRegion("eu", testcluster.WithServerConfig(func(cfg *server.Config) {
 			cfg.Parent.Options = append(cfg.Parent.Options, grpc.WithChainStreamInterceptor(trap.intercept))
 		})))
 		// The scheduler decides which checks share a batch and a request.

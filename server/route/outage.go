@@ -84,7 +84,7 @@ func (r *Router) isOverload(err error) bool {
 	if errors.Is(err, transport.ErrOverloaded) {
 		return true
 	}
-	return r.hasTimedOutAtLeader(err) && r.gate.Overloaded()
+	return r.gate.Overloaded() && r.hasTimedOutAtLeader(err)
 }
 
 // hasTimedOutAtLeader reports whether err is a timeout although a leader is known. Without a leader, any timeout is the cluster's fault.

@@ -1,4 +1,4 @@
-package rpc
+package rpc_test
 
 import (
 	"context"
@@ -14,21 +14,25 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/handshake"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/peer"
-	"google.golang.org/grpc/status"
-
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
 )
 
 // An edge can neither impersonate an edge with another certificate nor lease credits under a policy
@@ -43,12 +47,12 @@ func TestEdgeOfACertificate(t *testing.T) {
 }
 
 // startSecure is like startNodes, but gives each node a certificate for its name.
-func startSecure(t *testing.T, certs certificates, n int, policies string, setup func(*Config)) *testNodes {
+func startSecure(t *testing.T, certs certificates, n int, policies string, setup func(*server.Config)) *testNodes {
 	t.Helper()
 	i := 0
-	return startNodes(t, n, policies, func(c *Config) {
+	return startNodes(t, n, policies, func(c *server.Config) {
 		i++
-		c.TLS = certs.of(fmt.Sprintf("n%d", i), access.Node)
+		c.GRPCTLS = certs.of(fmt.Sprintf("n%d", i), access.Node)
 		if setup != nil {
 			setup(c)
 		}
@@ -104,57 +108,28 @@ func edgeOfACertificate(t *testing.T, certs certificates, n *testNode) {
 	}
 }
 
-func TestEdgeID(t *testing.T) {
-	id := func(via, name, id string) string {
-		return edgeID(&Caller{Identity: access.Identity{Name: name}, Via: via}, id)
-	}
-	if got := id("", "", "node:n1"); got != "node:n1" {
-		t.Errorf("a node's own edge is %q", got)
-	}
-	long := strings.Repeat("x", 128)
-	seen := map[string]bool{"node:n1": true}
-	for _, all := range [][2]string{
-		{"a", "b/c"}, {"a/b", "c"}, {"a%2Fb", "c"}, {"a", "node:n1"}, {"a", long}, {"b", long}, {"a", long[1:]},
-	} {
-		got := id(ByCertificate, all[0], all[1])
-		if seen[got] || len(got) > 128 {
-			t.Errorf("%q is %q, which is another's or too long", all, got)
-		}
-		seen[got] = true
-	}
-	for _, wrong := range []string{"", long + "x"} { // Invalid IDs are left for the state machine to reject.
-		if got := id(ByCertificate, "a", wrong); got != wrong {
-			t.Errorf("%q is %q", wrong, got)
-		}
-	}
-}
-
 // The caller header is trusted only if a node sends it.
 func TestOnlyNodesMayNameACaller(t *testing.T) {
 	certs := newCertificates(t)
-	ann := &Caller{Identity: access.Identity{Name: "ann", Role: access.Operator}, Via: ByCertificate, Address: "10.0.0.9:1"}
-	sent, _ := metadata.FromOutgoingContext(withCallerHeader(withCaller(t.Context(), ann), "n9", 0))
-	n := startNodes(t, 1, failoverPolicies, func(c *Config) { c.TLS = certs.of("n1", access.Node) }).nodes[0]
+	ann := &incoming.Caller{
+		Identity: access.Identity{Name: "ann", Role: access.Operator}, Via: incoming.ByCertificate, Address: "10.0.0.9:1",
+	}
+	sent, _ := metadata.FromOutgoingContext(incoming.ForwardContext(incoming.WithCaller(t.Context(), ann), "n9", 0))
+	n := startNodes(t, 1, failoverPolicies, func(c *server.Config) { c.GRPCTLS = certs.of("n1", access.Node) }).nodes[0]
 	for role, want := range map[access.Role]string{access.Node: "ann", access.Operator: "x1", access.Client: "x1", access.None: "x1"} {
 		serving, dialled := net.Pipe()
 		go func() {
 			_, _, _ = certs.of("x1", role).Credentials().ClientHandshake(t.Context(), "localhost", dialled)
 		}()
-		conn, info, err := n.Server.credentials(handshake.GRPC).ServerHandshake(serving)
+		conn, info, err := n.Guard().Credentials(handshake.GRPC).ServerHandshake(serving)
 		if err != nil {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { _, _ = dialled.Close(), conn.Close() })
 		ctx := peer.NewContext(metadata.NewIncomingContext(t.Context(), sent), &peer.Peer{Addr: &net.TCPAddr{}, AuthInfo: info})
-		if c, forwardedByNode, _ := n.identify(ctx); c.Name != want || forwardedByNode != (role == access.Node) {
-			t.Errorf("as %q it is %+v, forwardedByNode %v; want %s", role, c, forwardedByNode, want)
+		if id, err := n.Guard().Authorize(ctx, grpc_health_v1.Health_Check_FullMethodName, ""); err != nil || id.Name != want {
+			t.Errorf("as %q it is %+v, %v; want %s", role, id, err, want)
 		}
-	}
-	// A node without authentication does not trust the name in the header.
-	ctx := peer.NewContext(metadata.NewIncomingContext(t.Context(), sent), &peer.Peer{AuthInfo: peerAuthInfo{caller: &Caller{}}})
-	if c, _, _ := (&Server{}).identify(ctx); c.Name != "" || c.Role != access.None || c.Via != "" || c.Address != ann.Address ||
-		c.Node != "n9" {
-		t.Errorf("a node without authentication trusts %+v", c)
 	}
 }
 
@@ -166,7 +141,7 @@ func TestLeaderAuthorizesRelayedCalls(t *testing.T) {
 	certs := newCertificates(t)
 	warns := false
 	// Only the second node is lenient.
-	c := startSecure(t, certs, 2, contractPolicies, func(c *Config) { c.Lenient, warns = warns, true })
+	c := startSecure(t, certs, 2, contractPolicies, func(c *server.Config) { c.Lenient, warns = warns, true })
 	strict, lenient := c.nodes[0], c.nodes[1]
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -175,7 +150,10 @@ func TestLeaderAuthorizesRelayedCalls(t *testing.T) {
 		_ = lenient.node.Transfer(ctx, strict.cfg.ID)
 		return strict.node.Status().Leading
 	})
-	ann := &Caller{Identity: access.Identity{Name: "ann", Role: access.Operator}, Via: ByCertificate, Address: "10.0.0.9:1"}
+	ann := &incoming.Caller{
+		Identity: access.Identity{Name: "ann", Role: access.Operator}, Via: incoming.ByCertificate, Address: "10.0.0.9:1",
+	}
+	asAnn := metadata.AppendToOutgoingContext(ctx, incoming.CallerHeader, string(must(proto.Marshal(ann.ToProto()))))
 	for _, asked := range c.nodes {
 		shop := throttlekitv1.NewRateLimiterClient(asked.as(certs.of("shop", access.Client, "window")))
 		board := asked.as(certs.of("board", access.Reader))
@@ -191,7 +169,7 @@ func TestLeaderAuthorizesRelayedCalls(t *testing.T) {
 			"another policy":         check(shop, "global"),
 			"a check by a reader":    check(throttlekitv1.NewRateLimiterClient(board), "window"),
 			"a change by a reader":   apply(ctx, board),
-			"a change in ann's name": apply(withCallerHeader(withCaller(ctx, ann), "n2", 1), board),
+			"a change in ann's name": apply(asAnn, board),
 		} {
 			if status.Code(err) != codes.PermissionDenied {
 				t.Errorf("%s, asked of %s: %v", what, asked.cfg.ID, err)
@@ -208,7 +186,7 @@ func TestLeaderAuthorizesRelayedCalls(t *testing.T) {
 		seen := map[string]int{}
 		strict.node.Replica().Query(func(m *fsm.Machine) {
 			m.Audits(0, func(r *fsm.AuditRecord) bool {
-				if r.What == changePolicies && strings.HasPrefix(r.From, "127.0.0.1:") && r.Auth == ByCertificate {
+				if r.What == "policy apply" && strings.HasPrefix(r.From, "127.0.0.1:") && r.Auth == incoming.ByCertificate {
 					seen[fmt.Sprintf("%s %s at %s, denied %v", r.Who, r.Role, r.Node, r.Denied)]++
 				}
 				return true
@@ -220,7 +198,7 @@ func TestLeaderAuthorizesRelayedCalls(t *testing.T) {
 		})
 	})
 	refused := map[string]int64{}
-	for _, r := range strict.refusals.list() {
+	for _, r := range strict.Guard().Refusals() {
 		refused[r.Name+" "+path.Base(r.Method)] = r.Calls
 	}
 	if want := map[string]int64{"shop Check": 2, "board Check": 2, "board ApplyPolicies": 4}; !maps.Equal(refused, want) {
@@ -244,7 +222,7 @@ func TestTokens(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := startNodes(t, 2, contractPolicies, func(c *Config) { c.Callers = callers })
+	c := startNodes(t, 2, contractPolicies, func(c *server.Config) { c.Callers = callers })
 	follower := c.follower()
 	as := func(token string) *grpc.ClientConn {
 		options := []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}
@@ -285,9 +263,8 @@ func TestTokens(t *testing.T) {
 func TestOnlyWarns(t *testing.T) {
 	t.Parallel() // The test mostly waits.
 	certs := newCertificates(t)
-	counted := make(chan bool, 100)
-	n := startNodes(t, 1, failoverPolicies, func(c *Config) {
-		c.TLS, c.Lenient, c.Refused = certs.of("n1", access.Node), true, func(_ string, enforced bool) { counted <- enforced }
+	n := startNodes(t, 1, failoverPolicies, func(c *server.Config) {
+		c.GRPCTLS, c.Lenient, c.HTTPAddress = certs.of("n1", access.Node), true, "127.0.0.1:0"
 	}).nodes[0]
 	conn := n.as(certs.of("old", access.None))
 	for range 2 {
@@ -298,9 +275,8 @@ func TestOnlyWarns(t *testing.T) {
 	if err := callEmpty(t, conn, tkcoordv1.Node_Stats_FullMethodName); status.Code(err) != codes.PermissionDenied {
 		t.Errorf("a call between nodes: %v", err)
 	}
-	if got := []bool{<-counted, <-counted, <-counted}; !slices.Equal(got, []bool{false, false, true}) {
-		t.Errorf("refused: %v", got)
-	}
+	n.expectMetric("tkcoord_access_refused_total", `enforced="false"`, 2)
+	n.expectMetric("tkcoord_access_refused_total", `enforced="true"`, 1)
 	res, err := tkcoordv1.NewAccessClient(n.as(certs.of("ann", access.Reader))).Refused(t.Context(), &tkcoordv1.RefusedRequest{})
 	if err != nil {
 		t.Fatal(err)
@@ -312,17 +288,6 @@ func TestOnlyWarns(t *testing.T) {
 	if r := res.Refusals[i]; r.Name != "old" || r.Calls != 2 || !strings.Contains(r.Reason, "ApplyPolicies needs the role operator") ||
 		!strings.Contains(r.Reason, "tkcoord://test/") {
 		t.Errorf("%v", r)
-	}
-}
-
-// The number of recorded refusals is bounded.
-func TestRefusalsAreBounded(t *testing.T) {
-	r := &refusals{observe: func(string, bool) {}, log: slog.New(slog.DiscardHandler), all: map[refusedCaller]*tkcoordv1.Refusal{}}
-	for i := range maxRefusals + 10 {
-		r.record(&Caller{Identity: access.Identity{Name: strings.Repeat("x", i)}}, "m", "", true)
-	}
-	if n := len(r.list()); n != maxRefusals {
-		t.Errorf("%d are remembered", n)
 	}
 }
 
@@ -347,7 +312,7 @@ func TestTokensOverTLS(t *testing.T) {
 	}
 	nodeCert := certs.of("n1", access.Node)
 	for _, lenient := range []bool{false, true} {
-		configure := func(c *Config) { c.TLS, c.Callers, c.Lenient = nodeCert, callers, lenient }
+		configure := func(c *server.Config) { c.GRPCTLS, c.Callers, c.Lenient = nodeCert, callers, lenient }
 		follower := startNodes(t, 2, contractPolicies, configure).follower()
 		conn, err := grpc.NewClient("passthrough:///"+follower.cfg.GRPCAddress, grpc.WithTransportCredentials(creds))
 		if err != nil {

@@ -1,4 +1,4 @@
-package rpc
+package rpc_test
 
 import (
 	"context"
@@ -13,6 +13,9 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 func summarizeRecord(r *tkcoordv1.AuditRecord) string {
@@ -77,15 +80,16 @@ func TestAuditSurvivesALeader(t *testing.T) {
 	await(transfer+": begun", transfer+": done")
 
 	broken := errors.New("the disk is full")
-	run := withCaller(ctx, &Caller{Address: "here", Node: asked.cfg.ID, Wall: int64(noon)})
-	if err := asked.audit.Run(run, Change{Action: "snapshot save", Target: "a\x1bfile"},
+	run := incoming.WithCaller(ctx, &incoming.Caller{Address: "here", Node: asked.cfg.ID, Wall: int64(noon)})
+	if err := asked.Services().Auditor().Run(run, service.Change{Action: "snapshot save", Target: "a\x1bfile"},
 		func() error { return broken }); !errors.Is(err, broken) {
 		t.Errorf("got %v", err)
 	}
 	await("snapshot save a?file: begun", "snapshot save a?file: refused")
 
+	const deniedBurst = 10
 	for range 3 * deniedBurst {
-		asked.audit.recordDenied(run, tkcoordv1.Admin_RemoveMember_FullMethodName, "no")
+		asked.Services().Auditor().RecordDenied(run, tkcoordv1.Admin_RemoveMember_FullMethodName, "no")
 	}
 	within(t, "denied requests are in the log, a few", func() bool {
 		denied := 0
@@ -113,13 +117,13 @@ func TestRolesAreAudited(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	n := startNodes(t, 1, contractPolicies, func(c *Config) { c.Callers = callers }).nodes[0]
+	n := startNodes(t, 1, contractPolicies, func(c *server.Config) { c.Callers = callers }).nodes[0]
 	write("operator")
 	var found *fsm.AuditRecord
 	within(t, "there is a record", func() bool {
 		n.node.Replica().Query(func(m *fsm.Machine) {
 			m.Audits(0, func(r *fsm.AuditRecord) bool {
-				if r.What == changeRoles {
+				if r.What == "roles" {
 					found = new(*r) // Copy r, which belongs to the state machine.
 				}
 				return true

@@ -1,4 +1,4 @@
-package rpc
+package rpc_test
 
 import (
 	"context"
@@ -8,6 +8,10 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -15,9 +19,11 @@ import (
 	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/pki"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/guard"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
+	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 const boundPolicies = `version: 2
@@ -55,7 +61,7 @@ func ticketID(i int) []byte { return append(make([]byte, 15), byte(i)) }
 func TestStateBudgetIsDividedByCaller(t *testing.T) {
 	t.Parallel()
 	certs := newCertificates(t)
-	c := startSecure(t, certs, 3, boundPolicies, func(c *Config) { c.Fail = FailOpen })
+	c := startSecure(t, certs, 3, boundPolicies, func(c *server.Config) { c.Fail = service.FailOpen })
 	ctx, follower := t.Context(), c.follower()
 	// The budget is far smaller than the API accepts, so that a few calls exhaust it.
 	budget := 0
@@ -124,14 +130,14 @@ func TestStateBudgetIsDividedByCaller(t *testing.T) {
 		conn := follower.as(certs.of("eu", access.Region))
 		forward := func(who string, i int) error {
 			req := &tkcoordv1.AcquireRequest{EdgeId: "pod", Policy: "shop-db", Ticket: ticketID(i), N: 1, TtlMs: 30_000}
-			sent := must(newCall(withCaller(ctx, &Caller{Identity: access.Identity{Name: who}, Via: ByCertificate}), req))
+			sent := encodeCall(&incoming.Caller{Identity: access.Identity{Name: who}, Via: incoming.ByCertificate}, req)
 			var reply *tkcoordv1.Reply
 			within(t, "the follower knows the region", func() bool {
 				_ = callAsRegion(t, conn, "eu") // Forward reports the same errors.
-				reply, err = forwardAsRegion(t, conn, "eu", must(sent.toWire(nil)))
+				reply, err = forwardAsRegion(t, conn, "eu", sent)
 				return err == nil
 			})
-			return publicStatus(sent.decodeReply(reply), follower.cfg.Log)
+			return rpcerr.Public(errorIn(reply), follower.cfg.Log)
 		}
 		_, refusal := exhaust(forward)
 		c.expectReached(t, refusal, "shop through region eu", fsm.StateBound)
@@ -149,17 +155,17 @@ func TestNodeBoundsAreDividedByCaller(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
 		bound  bound.Name
-		limits Limits
+		limits guard.Limits
 		role   access.Role
 		// hold takes one unit until ctx ends. It returns earlier only with the error that refuses it.
 		hold func(ctx context.Context, conn *grpc.ClientConn, i int) error
 	}{
-		{"connections", Limits{Connections: 10}, access.Edge, holdWatch},
-		{"streams", Limits{Streams: 10}, access.Edge, holdWatch},
-		{"monitor_streams", Limits{MonitorStreams: 10}, access.Reader, func(ctx context.Context, conn *grpc.ClientConn, _ int) error {
+		{"connections", guard.Limits{Connections: 10}, access.Edge, holdWatch},
+		{"streams", guard.Limits{Streams: 10}, access.Edge, holdWatch},
+		{"monitor_streams", guard.Limits{MonitorStreams: 10}, access.Reader, func(ctx context.Context, conn *grpc.ClientConn, _ int) error {
 			return drainStream(throttlekitv1.NewMonitorClient(conn).Watch(ctx, &throttlekitv1.WatchRequest{}))
 		}},
-		{"waiters", Limits{Waiters: 10}, access.Edge, func(ctx context.Context, conn *grpc.ClientConn, i int) (err error) {
+		{"waiters", guard.Limits{Waiters: 10}, access.Edge, func(ctx context.Context, conn *grpc.ClientConn, i int) (err error) {
 			req := &tkcoordv1.AcquireRequest{
 				EdgeId: "pod", Policy: "lock", Ticket: ticketID(i), N: 1, TtlMs: 30_000, Wait: true, WaitMs: 15_000,
 			}
@@ -172,7 +178,7 @@ func TestNodeBoundsAreDividedByCaller(t *testing.T) {
 		t.Run(string(tt.bound), func(t *testing.T) {
 			t.Parallel()
 			certs := newCertificates(t)
-			c := startSecure(t, certs, 1, boundPolicies, func(c *Config) { c.Limits = tt.limits })
+			c := startSecure(t, certs, 1, boundPolicies, func(c *server.Config) { c.Limits.RPC = tt.limits })
 			n, owner := c.nodes[0], c.nodes[0].as(certs.of("owner", access.Edge))
 			_, err := tkcoordv1.NewEdgeClient(owner).Acquire(t.Context(),
 				&tkcoordv1.AcquireRequest{EdgeId: "pod", Policy: "lock", Ticket: ticketID(0), N: 1, TtlMs: 30_000})
@@ -222,7 +228,7 @@ func drainStream[T any](stream grpc.ServerStreamingClient[T], err error) error {
 // Without authentication all clients are one caller, whose streams must not keep out those of nodes.
 func TestAnonymousStreamsDoNotBlockTheRelay(t *testing.T) {
 	t.Parallel()
-	c := startNodes(t, 3, boundPolicies, func(c *Config) { c.Limits.Streams = 5 })
+	c := startNodes(t, 3, boundPolicies, func(c *server.Config) { c.Limits.RPC.Streams = 5 })
 	leader := c.leader()
 	for range 4 {
 		go holdWatch(t.Context(), leader.conn, 0)

@@ -1,7 +1,6 @@
-package rpc
+package rpc_test
 
 import (
-	"bytes"
 	"context"
 	"log/slog"
 	"net"
@@ -30,6 +29,11 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
+	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/catalog"
+	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -69,7 +73,8 @@ func writeFile(t *testing.T, path, text string) {
 type connectionTest struct {
 	*testing.T
 	certs  certificates
-	server *Server
+	node   *transport.Node
+	guard  *guard.Guard
 	client tkcoordv1.EdgeClient
 	watch  chan error // receives the end of an idle stream
 }
@@ -101,31 +106,36 @@ func (c *connectionTest) expectEnded(text string) {
 	if c.exchange() == nil {
 		c.Error("a call succeeded")
 	}
-	time.Sleep(closeGrace)
+	time.Sleep(time.Second) // Calls in flight get this long to finish.
 	synctest.Wait()
-	if open := c.server.connections.certificates(); len(open) > 0 {
+	if open := c.guard.Certificates(); len(open) > 0 {
 		c.Errorf("connections are still open: %v", open)
+	}
+}
+
+// guardConfig returns the configuration of a further guard of a node.
+func guardConfig(node *transport.Node) guard.Config {
+	return guard.Config{
+		Node: node, Catalog: catalog.New(node.Replica()), Log: slog.New(slog.DiscardHandler), IsReady: func() bool { return true },
+		IsBacklogged: func(admission.Priority) bool { return false }, Denied: func(context.Context, string, string) {},
 	}
 }
 
 // startConnectionTest connects a client whose certificate is valid for a minute. node only names the cluster.
 func startConnectionTest(t *testing.T, node *transport.Node) *connectionTest {
-	c := &connectionTest{T: t, certs: newCertificates(t), watch: make(chan error, 1)}
+	c := &connectionTest{T: t, node: node, certs: newCertificates(t), watch: make(chan error, 1)}
 	log := slog.New(slog.DiscardHandler)
 	files := must(ca.IssueNode(ca.Request{Dir: c.certs.dir, Cluster: "test", Name: "n1", Validity: time.Hour}))
 	authority := must(os.ReadFile(files.CA))
 	files.CA = filepath.Join(c.certs.dir, "server-ca.pem")
 	writeFile(t, files.CA, string(authority))
-	cfg := Config{TLS: must(files.Open(log)), Log: log}
+	cfg := guardConfig(node)
+	cfg.TLS = must(files.Open(log))
 	if err := cfg.TLS.UseDenyList(must(pki.OpenDenyList(filepath.Join(c.certs.dir, pki.DenyListFile), false, log))); err != nil {
 		t.Fatal(err)
 	}
-	c.server = NewServer(cfg, node)
-	c.server.grpc.Stop()
-	options := append(rpclimit.ServerOptions(MaxMessage), grpc.Creds(identifyingCredentials{
-		cfg.TLS.Credentials(), c.server, handshake.GRPC, false,
-	}))
-	server := guardedServer{grpc.NewServer(options...), c.server, c.server.grpc.gated}
+	c.guard = guard.New(cfg)
+	server := c.guard.NewGRPCServer(rpclimit.ServerOptions(wire.MaxMessage)...)
 	tkcoordv1.RegisterEdgeServer(server, slowEdge{})
 	listener := bufconn.Listen(1 << 16)
 	go func() { _ = server.Serve(listener) }()
@@ -159,12 +169,12 @@ func TestOpenConnections(t *testing.T) {
 			c.expectEnded("expired at")
 		},
 		"revoked": func(c *connectionTest) {
-			serial := c.server.connections.certificates()[0].Serial
+			serial := c.guard.Certificates()[0].Serial
 			writeFile(c.T, filepath.Join(c.certs.dir, pki.DenyListFile), "serial "+serial)
 			time.Sleep(2 * time.Second)
 			c.expectEnded("revoked")
 			isRevoked := func(e handshake.Entry) bool { return e.Name == "shop" && strings.Contains(e.Reason(), serial) }
-			if r := c.server.node.Handshakes().Entries(); !slices.ContainsFunc(r, isRevoked) { // The cases share the node.
+			if r := c.node.Handshakes().Entries(); !slices.ContainsFunc(r, isRevoked) { // The cases share the node.
 				c.Errorf("refusals: %v, want the revoked certificate", r)
 			}
 		},
@@ -199,49 +209,6 @@ func TestOpenConnections(t *testing.T) {
 	}
 }
 
-// recordingConn records what is written to it.
-type recordingConn struct {
-	net.Conn
-	written []byte
-}
-
-func (c *recordingConn) Write(p []byte) (int, error) {
-	c.written = append(c.written, p...)
-	return len(p), nil
-}
-
-// Whenever it is requested, GOAWAY is written once, between frames and outside a header block.
-func TestGoAwayIsWrittenBetweenFrames(t *testing.T) {
-	frame := func(kind, flags byte, size int) []byte {
-		return append([]byte{0, byte(size >> 8), byte(size), kind, flags, 0, 0, 0, 1}, bytes.Repeat([]byte{frameGoAway}, size)...)
-	}
-	const settings, data = 0x4, 0x0
-	groups := [][]byte{
-		frame(settings, 0, 6),
-		slices.Concat(frame(frameHeaders, 0, 5), frame(frameContinuation, 0, 0), frame(frameContinuation, flagEndHeaders, 3)),
-		frame(data, 0, 300),
-		frame(frameHeaders, flagEndHeaders, 4),
-	}
-	all := slices.Concat(groups...)
-	for requested := range all {
-		out := &recordingConn{}
-		c := &drainableConn{Conn: out}
-		for i := range all {
-			if i == requested {
-				c.goAway()
-			}
-			must(c.Write(all[i : i+1]))
-		}
-		at := len(groups[0])
-		for i := 1; at < requested; i++ {
-			at += len(groups[i])
-		}
-		if want := slices.Concat(all[:at], gracefulGoAway, all[at:]); !bytes.Equal(out.written, want) {
-			t.Fatalf("requested after %d bytes: GOAWAY is at %d, want only at %d", requested, bytes.Index(out.written, gracefulGoAway), at)
-		}
-	}
-}
-
 // Idle streams end when the token, the role, the policies or the secret that they depend on change.
 func TestStreamsEndWithTheirAuthorization(t *testing.T) {
 	t.Parallel() // The test mostly waits.
@@ -260,8 +227,8 @@ func TestStreamsEndWithTheirAuthorization(t *testing.T) {
 `)
 	var secret atomic.Value
 	secret.Store("old")
-	n := startNodes(t, 1, contractPolicies, func(c *Config) {
-		c.Callers = must(access.OpenCallers(path, c.Log))
+	n := startNodes(t, 1, contractPolicies, func(c *server.Config) {
+		c.Callers = must(access.OpenCallers(path, c.Node.Log))
 		c.MonitorSecrets = func() []string { return []string{secret.Load().(string)} }
 	}).nodes[0]
 	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), reason.MonitorSecretHeader, "old"), 30*time.Second)

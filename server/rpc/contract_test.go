@@ -1,4 +1,4 @@
-package rpc
+package rpc_test
 
 import (
 	"fmt"
@@ -7,8 +7,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 )
 
 // The names, numbers and types in the throttlekit.v1 protos are exactly those in

@@ -1,9 +1,10 @@
-package rpc
+package rpc_test
 
 import (
 	"bytes"
 	"context"
 	"log/slog"
+	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -14,6 +15,9 @@ import (
 	"testing"
 	"time"
 
+	"go.opentelemetry.io/otel/attribute"
+	sdktrace "go.opentelemetry.io/otel/sdk/trace"
+	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 	"go.opentelemetry.io/otel/trace"
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc"
@@ -25,11 +29,12 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
-	"github.com/tkcoord/tkcoord/internal/wire"
-	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/internal/tracing"
+	"github.com/tkcoord/tkcoord/server/route"
+	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
 const decidePolicies = `version: 2
@@ -137,30 +142,6 @@ func TestDecide(t *testing.T) {
 	})
 }
 
-// The gate sees the work that a batch causes, even if its request is much smaller than its commands.
-func TestWeighBatch(t *testing.T) {
-	req := new(batchSender).request(1 << 62)
-	for range fsm.MaxBatchItems {
-		req.Items = append(req.Items, checkItem("mine", "k", 1))
-	}
-	plain, _ := weighBatch(req)
-	req.Items[0] = checkItem("mine", "k", 1, &tkcoordv1.ChargePart{}, &tkcoordv1.ChargePart{})
-	if weight, _ := weighBatch(req); weight != plain+2 {
-		t.Errorf("with two more keys, the weight is %d, want %d", weight, plain+2)
-	}
-	for i := range uint64(fsm.MaxUnacknowledged) {
-		req.Header.Unacknowledged = append(req.Header.Unacknowledged, (i+1)<<50)
-	}
-	cmd, err := wire.SequencedCommand(req.Header, 0, &fsm.Charge{Parts: []fsm.Part{{Policy: "mine", Key: "k", Cost: 1}}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	want := len(fsm.Encode(cmd)) * len(req.Items) * 9 / 10
-	if weight, size := weighBatch(req); size < want || weight < want/admission.BytesPerWeight {
-		t.Errorf("commands of more than %d bytes have the weight %d and the size %d", want, weight, size)
-	}
-}
-
 // An error affects only its own item.
 func testItemErrors(t *testing.T, s *batchSender) {
 	reservation := checkItem("mine", "k", 1)
@@ -251,7 +232,7 @@ func TestDecideEndsWithItsToken(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	n := startNodes(t, 1, decidePolicies, func(c *Config) { c.Callers = callers }).leader()
+	n := startNodes(t, 1, decidePolicies, func(c *server.Config) { c.Callers = callers }).leader()
 	conn, err := grpc.NewClient("passthrough:///"+n.cfg.GRPCAddress, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithPerRPCCredentials(secretfile.FixedToken("shop-0123456789a")))
 	if err != nil {
@@ -270,10 +251,10 @@ func TestDecideEndsWithItsToken(t *testing.T) {
 	}
 }
 
-// openEdge returns an SDK client of n, which is closed with the test.
-func (n *testNode) openEdge() *edge.Edge {
-	t, cfg := n.of.t, edge.DefaultConfig()
-	cfg.Addresses, cfg.Logger = []string{n.cfg.GRPCAddress}, slog.New(slog.DiscardHandler)
+// openEdge returns an SDK client of the server at address, which is closed with the test.
+func openEdge(t testing.TB, address string) *edge.Edge {
+	cfg := edge.DefaultConfig()
+	cfg.Addresses, cfg.Logger = []string{address}, slog.New(slog.DiscardHandler)
 	cfg.AttemptTimeout, cfg.UnavailableAfter = time.Minute, time.Minute // The machine may be busy.
 	e, err := edge.Open(t.Context(), cfg)
 	if err != nil {
@@ -283,22 +264,34 @@ func (n *testNode) openEdge() *edge.Edge {
 	return e
 }
 
+// recordSpans returns a provider of tracers, and the recorder of their spans.
+func recordSpans() (trace.TracerProvider, *tracetest.SpanRecorder) {
+	made := tracetest.NewSpanRecorder()
+	return sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(made)), made
+}
+
 // Each check of the SDK gets a span in its own caller's trace, with the span of its proposal below it.
 func TestDecideIsTraced(t *testing.T) {
 	t.Parallel() // The test mostly waits.
-	tr, made := spans(t)
-	e := startNodes(t, 1, decidePolicies, func(c *Config) { c.Traces = tr.provider }).leader().openEdge()
+	provider, made := recordSpans()
+	cfg := newCore(t, startNodes(t, 1, decidePolicies, nil).leader().Server, func(c *route.Config) { c.Traces = tracing.New(provider) })
+	cfg.Listener = must(net.Listen("tcp", "127.0.0.1:0"))
+	var serving sync.WaitGroup
+	serving.Go(func() { _ = rpc.NewServer(cfg).Run(t.Context(), 0) }) // A failure shows as missing spans.
+	t.Cleanup(serving.Wait)
+	e := openEdge(t, cfg.Listener.Addr().String())
 	e.Limiter("mine").Allow(t.Context(), "k", 1) // The edge learns its epoch.
 	for range 2 {
-		ctx, caller := tr.tracer.Start(context.Background(), "caller")
+		ctx, caller := provider.Tracer("test").Start(context.Background(), "caller")
 		e.Limiter("mine").Allow(ctx, "k", 1)
-		child := func(parent trace.SpanContext, name, attribute string) trace.SpanContext {
+		child := func(parent trace.SpanContext, name, text string) trace.SpanContext {
+			hasText := func(a attribute.KeyValue) bool { return strings.HasPrefix(string(a.Key)+"="+a.Value.String(), text) }
 			for _, s := range made.Ended() {
-				if s.Parent().SpanID() == parent.SpanID() && s.Name() == name && strings.Contains(attributes(s.Attributes()), attribute) {
+				if s.Parent().SpanID() == parent.SpanID() && s.Name() == name && slices.ContainsFunc(s.Attributes(), hasText) {
 					return s.SpanContext()
 				}
 			}
-			t.Fatalf("no span %s with %s", name, attribute)
+			t.Fatalf("no span %s with %s", name, text)
 			return trace.SpanContext{}
 		}
 		check := child(caller.SpanContext(), "throttlekit.v1.RateLimiter/Check", "throttlekit.allowed=true")
@@ -312,7 +305,7 @@ func TestDecideIsTraced(t *testing.T) {
 // The allocations include those of the edge and of three nodes.
 func BenchmarkDecide(b *testing.B) {
 	leader := startNodes(b, 3, "version: 2\npolicies: {p: {strategy: gcra, limit: 1000000, period: 1s}}", nil).leader()
-	l, keys := leader.openEdge().Limiter("p"), make([]string, 10_000)
+	l, keys := openEdge(b, leader.cfg.GRPCAddress).Limiter("p"), make([]string, 10_000)
 	for i := range keys {
 		keys[i] = strconv.Itoa(i)
 	}

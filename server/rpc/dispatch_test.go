@@ -1,10 +1,10 @@
-package rpc
+package rpc_test
 
 import (
 	"context"
 	"crypto/rand"
 	"fmt"
-	"log/slog"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -12,15 +12,21 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/internal/policyproto"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/catalog"
 	"github.com/tkcoord/tkcoord/server/decide"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
+	"github.com/tkcoord/tkcoord/server/route"
+	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 const (
@@ -148,18 +154,24 @@ func TestFailMode(t *testing.T) {
 }
 
 func testFailMode(t *testing.T) {
-	alone := StartNodeWithoutQuorum(t, contractPolicies)
-	within(t, "no leader is known", func() bool { _, ok := alone.node.Leader(); return !ok })
-	d := &dispatcher{node: alone.node, relays: alone.relays, gate: alone.gate, catalog: alone.catalog, log: alone.cfg.Log}
+	c := testcluster.NewCluster(t, contractPolicies, testcluster.WithNodes(3))
+	leader := slices.Index(c.Nodes, c.Leader())
+	alone := c.Nodes[(leader+2)%3].Server()
+	outdated := newOutdatedCatalog(t, alone)
+	c.Nodes[(leader+1)%3].Kill() // The follower goes first, so that no election can succeed.
+	c.Nodes[leader].Kill()
+	within(t, "no leader is known", func() bool { _, ok := alone.Node().Leader(); return !ok })
 	limit := map[string]int64{"window": 5, "spaced": 3, "bucket": 4, "global": 20, "leased": 50}
 	var asking sync.WaitGroup // The calls run concurrently, because each one waits for its timeout.
 	var undecided atomic.Int64
-	for _, fail := range []FailMode{FailClosed, FailOpen} {
-		r := alone.newLimiter(d, fail, func(n int) { undecided.Add(int64(n)) })
+	for _, fail := range []service.FailMode{service.FailClosed, service.FailOpen} {
+		r, f := rpc.NewHandlers(newCore(t, alone, func(c *route.Config) {
+			c.FailsOpen, c.Undecided = fail == service.FailOpen, func(n int) { undecided.Add(int64(n)) }
+		}))
 		for policy, limit := range limit {
 			want := &throttlekitv1.Decision{Limit: limit, Reason: throttlekitv1.Reason_REASON_UNAVAILABLE, RemainingIsEstimate: true}
 			want.ExactRetryAfterMs = new(decide.UnavailableRetryDelay.Milliseconds())
-			if fail == FailOpen && policy != "global" { // A federated policy never fails open.
+			if fail == service.FailOpen && policy != "global" { // A federated policy never fails open.
 				want.Allowed, want.Remaining, want.ExactRetryAfterMs = true, limit, nil
 			}
 			// A federated policy denies until the end of its window, which the contract's fields
@@ -194,7 +206,7 @@ func testFailMode(t *testing.T) {
 		}
 		// A stack with a federated part is never allowed.
 		asking.Go(func() {
-			r := alone.newLimiter(d, fail, func(int) {})
+			r, _ := rpc.NewHandlers(newCore(t, alone, func(c *route.Config) { c.FailsOpen = fail == service.FailOpen }))
 			res, err := r.Check(shortContext(t), &throttlekitv1.CheckRequest{
 				Policy: "spaced", Also: []*throttlekitv1.Part{{Policy: "global"}},
 			})
@@ -206,7 +218,6 @@ func testFailMode(t *testing.T) {
 		if err != nil || res.Decision.Allowed {
 			t.Errorf("fail %s: a cost that no policy can have: %v, %v", fail, res, err)
 		}
-		f := &Fleet{dispatcher: d}
 		for name, call := range map[string]func(context.Context) (any, error){
 			"Check of a policy that is not here": func(ctx context.Context) (any, error) {
 				return r.Check(ctx, &throttlekitv1.CheckRequest{Policy: "none"})
@@ -251,48 +262,29 @@ func testFailMode(t *testing.T) {
 	}
 
 	// The fail mode also applies to a policy that the replica has, but the catalog does not have yet.
-	late := &catalog{replica: alone.node.Replica()}
-	late.current.Store(newCatalogSnapshot(0, nil))
-	r := alone.newLimiter(&dispatcher{node: d.node, relays: d.relays, gate: d.gate, catalog: late, log: d.log}, FailOpen, func(int) {})
-	if res, err := r.Check(shortContext(t), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil || !res.Decision.Allowed {
+	r, _ := rpc.NewHandlers(newCore(t, alone, func(c *route.Config) { c.Catalog, c.FailsOpen = outdated, true }))
+	if res, err := r.Check(shortContext(t), &throttlekitv1.CheckRequest{Policy: "late"}); err != nil || !res.Decision.Allowed {
 		t.Errorf("a policy that came a moment ago: %v, %v, want what the fail mode says", res, err)
 	}
 
-	r = alone.newLimiter(d, FailClosed, func(int) {})
+	r, _ = rpc.NewHandlers(newCore(t, alone, func(*route.Config) {}))
 	begin := time.Now()
 	if _, err := r.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil {
 		t.Error(err)
 	}
-	if took := time.Since(begin); took < defaultLeaderWait-50*time.Millisecond {
-		t.Errorf("a check without a deadline waited %v for a leader, want %v", took, defaultLeaderWait)
+	if took := time.Since(begin); took < route.DefaultLeaderWait-50*time.Millisecond {
+		t.Errorf("a check without a deadline waited %v for a leader, want %v", took, route.DefaultLeaderWait)
 	}
 }
 
-// newLimiter returns a RateLimiter of the node that has its own dispatcher and fail mode, and runs
-// no probes.
-func (s *Server) newLimiter(d *dispatcher, fail FailMode, countUndecided func(int)) *RateLimiter {
-	route := &chargeRoute{dispatcher: d, countUndecided: countUndecided}
-	return &RateLimiter{dispatcher: d, charges: &Charges{dispatcher: d, decider: route.newDecider(fail, nil), authorize: s.authorizeCharge}}
-}
-
-// newClientCall is like newCall, but also takes a check or a charge, as their handlers would.
-func newClientCall(ctx context.Context, req proto.Message) (*call, error) {
-	r := &decide.Request{Caller: decide.Caller{Scope: callerScope(callerIn(ctx)), Owner: ownerIn(ctx)}}
-	var err error
-	switch req := req.(type) {
-	case *throttlekitv1.CheckRequest:
-		r.Caller.Method, r.Once.Key = throttlekitv1.RateLimiter_Check_FullMethodName, req.IdempotencyKey
-		r.Charge, err = wire.CheckCommand(req)
-	case *tkcoordv1.ChargeRequest:
-		r.Caller.Method, r.Once.Key = tkcoordv1.Charges_Charge_FullMethodName, req.IdempotencyKey
-		r.Charge, err = wire.ChargeFromProto(req)
-	default:
-		return newCall(ctx, req)
-	}
-	if r.Reservation != nil {
-		r.Reservation.Owner = string(r.Caller.Scope)
-	}
-	return newChargeCall(r), err
+// newOutdatedCatalog adds the policy "late" to the cluster of s, and returns a catalog that does not have
+// it, although the replica of s does.
+func newOutdatedCatalog(t *testing.T, s *server.Server) *catalog.Catalog {
+	outdated := catalog.New(s.Node().Replica())
+	late := policyproto.ToProto(parseOne(t, "version: 2\npolicies: {late: {strategy: fixedWindow, limit: 5, period: 10s}}"))
+	must(s.Services().Admin.ApplyPolicies(t.Context(), &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{late}}))
+	within(t, "the replica has the policy", func() bool { return s.Catalog().Lookup("late") != nil })
+	return outdated
 }
 
 // shortContext returns a context with a timeout of two seconds.
@@ -369,34 +361,14 @@ func distinct(n int) (all []string) {
 	return all
 }
 
-// An error message lists only as many policies as clients accept, and gives the number of the rest.
-func TestListIsBounded(t *testing.T) {
-	var all []fsm.PolicyStatus
-	for i := range 200 {
-		p := policy.Policy{Name: fmt.Sprintf("policy-%04d", i), Strategy: policy.FixedWindow, Overdraft: true, Limit: 1}
-		all = append(all, fsm.PolicyStatus{Policy: p})
-	}
-	text := newCatalogSnapshot(1, all).checkNames()
-	if len(text) > maxListedBytes+100 || !strings.HasPrefix(text, `"policy-0000", "policy-0001", `) || !strings.HasSuffix(text, " more") {
-		t.Errorf("%d bytes: %.100s ... %s", len(text), text, text[len(text)-50:])
-	}
-	if text := newCatalogSnapshot(1, nil).checkNames(); text != "(none)" {
-		t.Errorf("of none: %s", text)
-	}
-}
-
 // A new policy can be used through a follower at once, even if the follower's catalog does not have
 // it yet. A policy that the leader does not have either is NOT_FOUND.
 func TestNewPolicyAtAFollower(t *testing.T) {
 	t.Parallel() // The test mostly waits.
 	c := startNodes(t, 3, contractPolicies, nil)
 	n := c.follower()
-	d := &dispatcher{
-		node: n.node, relays: n.relays, gate: n.gate, catalog: &catalog{replica: n.node.Replica()}, log: slog.New(slog.DiscardHandler),
-	}
-	d.catalog.current.Store(newCatalogSnapshot(0, nil)) // Start with an empty catalog.
-	r := n.newLimiter(d, FailClosed, func(int) {})
-	res, err := r.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "window", Key: "k"})
+	r, _ := rpc.NewHandlers(newCore(t, n.Server, func(c *route.Config) { c.Catalog = newOutdatedCatalog(t, n.Server) }))
+	res, err := r.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "late", Key: "k"})
 	if err != nil || !res.Decision.Allowed {
 		t.Errorf("check: %v, %v", res, err)
 	}

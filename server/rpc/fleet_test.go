@@ -1,12 +1,13 @@
-package rpc
+package rpc_test
 
 import (
 	"sync"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 )
 
 // A node that has just started knows no policies until it learns the commit index. Clients treat
@@ -19,7 +20,7 @@ func TestFleetAtANodeThatKnowsNothing(t *testing.T) {
 		n.crash()
 	}
 	n.start(nil) // The node runs alone, so there is no leader.
-	if n.HasPolicy("global") {
+	if n.Catalog().Lookup("global") != nil {
 		t.Fatal("the node knows the policies already: the test is about one that does not")
 	}
 	var asking sync.WaitGroup // The calls run concurrently, because each one waits for its timeout.

@@ -1,17 +1,20 @@
-package rpc
+package rpc_test
 
 import (
 	"context"
 	"slices"
+	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/policyproto"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/reflection/grpc_reflection_v1"
 	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/policyproto"
+	"github.com/tkcoord/tkcoord/server"
 )
 
 const withoutFederated = `version: 2
@@ -23,7 +26,7 @@ policies:
 // policy is federated; otherwise its calls are UNIMPLEMENTED.
 func TestHealth(t *testing.T) {
 	t.Parallel() // The test mostly waits.
-	n := startNodes(t, 1, withoutFederated, func(c *Config) { c.Monitor = false }).nodes[0]
+	n := startNodes(t, 1, withoutFederated, func(c *server.Config) { c.Monitor = false }).nodes[0]
 	h := grpc_health_v1.NewHealthClient(n.conn)
 	check := func(service string) (grpc_health_v1.HealthCheckResponse_ServingStatus, error) {
 		res, err := h.Check(t.Context(), &grpc_health_v1.HealthCheckRequest{Service: service})
@@ -124,14 +127,13 @@ func TestHealthWatchEndsWithTheNode(t *testing.T) {
 	if _, err := stream.Recv(); err != nil {
 		t.Fatal(err)
 	}
-	close(n.drain) // This is the first step of a shutdown.
+	n.Kill() // The gRPC server shuts down as it always does.
 	for err == nil {
 		_, err = stream.Recv()
 	}
-	if status.Code(err) != codes.Unavailable {
-		t.Errorf("the stream ended with %v, want Unavailable", err)
+	if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "it is shutting down") {
+		t.Errorf("the stream ended with %v, want Unavailable because of the shutdown", err)
 	}
-	n.drain = make(chan struct{}) // The real shutdown closes the channel again.
 }
 
 func TestReflection(t *testing.T) {

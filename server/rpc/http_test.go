@@ -1,38 +1,41 @@
-package rpc
+package rpc_test
 
 import (
-	"log/slog"
 	"net"
 	"slices"
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc/codes"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/server/guard"
+	"github.com/tkcoord/tkcoord/server/internal/tracing"
 )
 
 // A call over HTTP is counted and traced under the name of its gRPC method, in the trace of its caller.
 func TestHTTPCallIsObserved(t *testing.T) {
-	tr, made := spans(t)
+	provider, made := recordSpans()
+	n := startNodes(t, 1, failoverPolicies, nil).nodes[0]
 	var observed []string
-	s := NewServer(Config{
-		Log: slog.New(slog.DiscardHandler), Traces: tr.provider,
-		Observe: func(method string, code codes.Code, _ time.Duration) {
-			observed = append(observed, method+" "+code.String())
-		},
-	}, startNodes(t, 1, failoverPolicies, nil).nodes[0].node)
-	defer s.grpc.Stop()
+	cfg := guardConfig(n.node)
+	cfg.Traces = tracing.New(provider)
+	cfg.Observe = func(method string, code codes.Code, _ time.Duration) {
+		observed = append(observed, method+" "+code.String())
+	}
+	g := guard.New(cfg)
 	client, raw := net.Pipe()
 	defer client.Close()
-	conn := s.NewHTTPConn(raw)
+	conn := g.NewHTTPConn(raw)
 	defer conn.Close()
-	must(conn.handshake())
+	go func() { _, _ = client.Write([]byte("GET / HTTP/1.1\r\n")) }() // The write ends with the connection.
+	must(conn.Read(make([]byte, 1)))                                  // The first read performs the handshake.
 
 	const method, traceID = tkcoordv1.Admin_Status_FullMethodName, "4bf92f3577b34da6a3ce929d0e0e4736"
-	r := must(s.BeginHTTP(t.Context(), conn, HTTPHeaders{Traceparent: "00-" + traceID + "-00f067aa0ba902b7-01"}, method))
+	r := must(g.BeginHTTP(t.Context(), conn, guard.HTTPHeaders{Traceparent: "00-" + traceID + "-00f067aa0ba902b7-01"}, method))
 	defer r.End()
-	must(r.Call(r.Context(), method, &tkcoordv1.StatusRequest{}))
+	must(guard.Call(r.Context(), r, n.Services().Admin.Status, &tkcoordv1.StatusRequest{}))
 	if !slices.Equal(observed, []string{method + " OK"}) {
 		t.Errorf("observed %q", observed)
 	}

@@ -1,8 +1,7 @@
-package rpc
+package rpc_test
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -14,7 +13,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/transport"
 )
 
 // A call with an idempotency key takes effect once, and every repetition gets the same response,
@@ -86,17 +84,5 @@ func TestIdempotencyKeys(t *testing.T) {
 				}
 			}
 		})
-	}
-}
-
-// A retry that had no effect does not resolve the unknown outcome of an earlier attempt.
-func TestUnknownOutcomeSurvivesRetries(t *testing.T) {
-	for _, err := range []error{transport.ErrNotLeader, transport.ErrNotProposed, transport.ErrOverloaded, transport.ErrNoSpace} {
-		if got := keepOutcomeUnknown(fmt.Errorf("x: %w", err)); !errors.Is(got, transport.ErrOutcomeUnknown) {
-			t.Errorf("%v became %v", err, got)
-		}
-	}
-	if keepOutcomeUnknown(nil) != nil || errors.Is(keepOutcomeUnknown(errNotServing), transport.ErrOutcomeUnknown) {
-		t.Error("a definite result became an unknown outcome")
 	}
 }

@@ -1,13 +1,14 @@
-package rpc
+package rpc_test
 
 import (
 	"strconv"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 )
 
 // Every node sends the index of the deciding log entry to the clients that ask for it, and only to
@@ -38,18 +39,6 @@ func TestIndexHeaders(t *testing.T) {
 			t.Errorf("%s: the clock header is %v, want %d", n.cfg.ID, of.Get(reason.ClockHeader), noon)
 		}
 		last = decided
-	}
-}
-
-// BenchmarkIndexNotWanted measures the metadata lookup that a call pays if it does not ask for the
-// index.
-func BenchmarkIndexNotWanted(b *testing.B) {
-	md := metadata.Pairs(":authority", "127.0.0.1:7400", "content-type", "application/grpc", "user-agent", "grpc-go/1.80.0",
-		"grpc-accept-encoding", "gzip")
-	ctx := metadata.NewIncomingContext(b.Context(), md)
-	b.ReportAllocs()
-	for b.Loop() {
-		sendIndexHeaders(ctx, 7, 0)
 	}
 }
 

@@ -1,11 +1,12 @@
-package rpc
+package rpc_test
 
 import (
 	"testing"
 
+	"google.golang.org/grpc/codes"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/access"
-	"google.golang.org/grpc/codes"
 )
 
 func TestKeyNoticesStayWithinTheCallersPolicies(t *testing.T) {

@@ -1,17 +1,14 @@
-package rpc
+package rpc_test
 
 import (
 	"slices"
 	"strings"
 	"testing"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/access"
-	"github.com/tkcoord/tkcoord/server/admission"
 )
 
 // The role support is confined to its policies, and its resets are audited. Those of applications are not.
@@ -76,13 +73,5 @@ policies:
 	})
 	if want := []string{"helpdesk support key set api ann", "helpdesk support key reset api ann"}; !slices.Equal(audited, want) {
 		t.Errorf("the audit log has %q, want %q", audited, want)
-	}
-}
-
-func TestKeyCallsHaveNormalPriority(t *testing.T) {
-	for _, req := range []proto.Message{&tkcoordv1.SetKeysRequest{}, &tkcoordv1.TopUpKeyRequest{}, &tkcoordv1.ResetKeyRequest{}} {
-		if c, _ := newCall(t.Context(), req); c.priority != admission.Normal {
-			t.Errorf("%s overtakes checks, and competes with renewals", c.fullMethod)
-		}
 	}
 }

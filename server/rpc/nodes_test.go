@@ -1,12 +1,16 @@
-package rpc
+package rpc_test
 
 import (
 	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
+	"net"
+	"net/http"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -14,6 +18,7 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+	"go.opentelemetry.io/otel/metric/noop"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials/insecure"
@@ -24,6 +29,11 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/ports"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/monitor"
+	"github.com/tkcoord/tkcoord/server/route"
+	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -31,10 +41,10 @@ import (
 // for every window length that the tests use.
 const noon clock.Millis = 1_785_585_600_000
 
-// patientHeartbeat is the heartbeat timeout of the test nodes. It exceeds defaultCallTimeout, so that a
+// patientHeartbeat is the heartbeat timeout of the test nodes. It exceeds the default timeout of a call, so that a
 // stall of the process that calls survive does not change the leader either. The tests do not normally
 // wait for it, because a bootstrap, a transfer and the exit of the leader each start an election at once.
-const patientHeartbeat = defaultCallTimeout + time.Second
+const patientHeartbeat = 5 * time.Second
 
 // within polls cond until it is true. Its timeout is generous, for busy machines, and only ends a
 // test that would otherwise hang.
@@ -55,30 +65,50 @@ type testNodes struct {
 	said    logBuffer
 }
 
-// WholeNode is the part of server.Server that these tests use.
-type WholeNode interface {
-	Run(context.Context) error
-	Kill()
-	Close() error
-	Node() *transport.Node
-	RPC() *Server
-}
-
-// OpenWholeNode calls server.Open. It is set in whole_node_test.go, to avoid an import cycle.
-var OpenWholeNode func(transport.NodeConfig, Config) (WholeNode, error)
-
-// StartNodeWithoutQuorum starts a testcluster cluster of three nodes, kills the leader and a follower, and
-// returns the server of the remaining node. It is set in whole_node_test.go, like OpenWholeNode.
-var StartNodeWithoutQuorum func(t *testing.T, policies string) *Server
-
 // A testNode is one node of a testNodes cluster.
 type testNode struct {
 	of   *testNodes
 	cfg  transport.NodeConfig
 	node *transport.Node
-	*Server
-	conn *grpc.ClientConn
-	halt func()
+	*server.Server
+	network *breakableNetwork
+	conn    *grpc.ClientConn
+	halt    func()
+}
+
+// A breakableNetwork is the network of the operating system, for a node whose connections a test can break.
+type breakableNetwork struct {
+	// broken ends when the connections that the node has accepted, or will accept, are to be closed.
+	broken   context.Context
+	breakAll context.CancelFunc
+}
+
+func (b *breakableNetwork) Listen(address string) (net.Listener, error) {
+	l, err := net.Listen("tcp", address)
+	if err != nil {
+		return nil, err
+	}
+	return breakableListener{l, b.broken}, nil
+}
+
+// ListenGossip returns no transport, so that gossip opens its own.
+func (*breakableNetwork) ListenGossip(string) (none memberlist.Transport, _ error) { return none, nil }
+
+func (*breakableNetwork) Dial(ctx context.Context, address string) (net.Conn, error) {
+	return new(net.Dialer).DialContext(ctx, "tcp", address)
+}
+
+type breakableListener struct {
+	net.Listener
+	broken context.Context
+}
+
+func (l breakableListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err == nil {
+		context.AfterFunc(l.broken, func() { _ = conn.Close() }) // The node may have closed it already.
+	}
+	return conn, err
 }
 
 // logBuffer collects the logs of nodes.
@@ -109,7 +139,7 @@ func localTiming() *memberlist.Config {
 
 // startNodes starts n nodes with the policies in the text of a policy file, and waits until all are
 // ready. setup, if not nil, may change the Config of each node.
-func startNodes(t testing.TB, n int, policies string, setup func(*Config)) *testNodes {
+func startNodes(t testing.TB, n int, policies string, setup func(*server.Config)) *testNodes {
 	t.Helper()
 	f, err := policy.Parse("test", []byte(policies))
 	if err != nil {
@@ -158,37 +188,28 @@ func startNodes(t testing.TB, n int, policies string, setup func(*Config)) *test
 	within(t, "all nodes serve, with all policies", func() bool {
 		return !slices.ContainsFunc(c.nodes, func(n *testNode) bool {
 			return n.node.CheckJoined() != nil ||
-				slices.ContainsFunc(f.Policies, func(p policy.Policy) bool { return !n.HasPolicy(p.Name) })
+				slices.ContainsFunc(f.Policies, func(p policy.Policy) bool { return n.Catalog().Lookup(p.Name) == nil })
 		})
 	})
 	return c
 }
 
 // start opens the node and runs it.
-func (n *testNode) start(setup func(*Config)) {
+func (n *testNode) start(setup func(*server.Config)) {
 	t := n.of.t
 	t.Helper()
-	cfg := Config{Log: n.cfg.Log, Monitor: true}
+	n.network = new(breakableNetwork)
+	n.network.broken, n.network.breakAll = context.WithCancel(context.Background())
+	cfg := server.Config{Node: n.cfg, GRPCAddress: n.cfg.GRPCAddress, RaftAddress: n.cfg.RaftAddress, Network: n.network, Monitor: true}
 	if setup != nil {
 		setup(&cfg)
 	}
-	whole, err := OpenWholeNode(n.cfg, cfg)
+	whole, err := server.Open(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
-	n.node, n.Server = whole.Node(), whole.RPC()
-	n.Decider().UseCredits(nil) // These tests cover the path through the leader, so it decides all checks.
-	// The test's hooks replace those through which package server feeds its metrics.
-	if cfg.Refused != nil {
-		n.refusals.observe = cfg.Refused
-	}
-	if cfg.Observe != nil {
-		n.Server.cfg.Observe = cfg.Observe
-	}
-	if cfg.Traces != nil {
-		n.traces = newTracing(cfg.Traces)
-		n.limiter.dispatcher.traces = n.traces
-	}
+	n.node, n.Server = whole.Node(), whole
+	n.Services().Decider().UseCredits(nil) // These tests cover the path through the leader, so it decides all checks.
 	ended := make(chan error, 1)
 	go func() { ended <- whole.Run(context.Background()) }()
 	n.conn, err = grpc.NewClient("passthrough:///"+n.cfg.GRPCAddress, grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -211,7 +232,7 @@ func (n *testNode) start(setup func(*Config)) {
 
 // crash stops a node abruptly: its connections break, and it does not transfer leadership.
 func (n *testNode) crash() {
-	n.Server.grpc.Stop()
+	n.network.breakAll()
 	n.halt()
 }
 
@@ -270,6 +291,54 @@ func (n *testNode) fleetClient() throttlekitv1.FleetClient {
 	return throttlekitv1.NewFleetClient(n.conn)
 }
 func (n *testNode) adminClient() tkcoordv1.AdminClient { return tkcoordv1.NewAdminClient(n.conn) }
+
+// expectMetric checks the value of the series with the given name whose labels match a regular
+// expression. The node must have an HTTPAddress.
+func (n *testNode) expectMetric(name, labels string, want int) {
+	t := n.of.t
+	t.Helper()
+	req := must(http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+n.node.Addresses().HTTP+"/metrics", nil))
+	res, err := http.DefaultClient.Do(req)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer res.Body.Close()
+	series := regexp.MustCompile(`(?m)^` + name + `\{.*` + labels + `.*$`).Find(must(io.ReadAll(res.Body)))
+	if !bytes.HasSuffix(series, fmt.Appendf(nil, " %d", want)) {
+		t.Errorf("%s with %s: got %q, want %d", name, labels, series, want)
+	}
+}
+
+// newCore returns the configuration of a gRPC server on the node s that has a router and services of
+// its own. They do no background work, and so run no probes. setup may change the router's
+// configuration, from which the services take their catalog and their fail mode.
+func newCore(t *testing.T, s *server.Server, setup func(*route.Config)) rpc.Config {
+	gate, pools, log := s.Guard().Gate(), s.Guard().Pools(), slog.New(slog.DiscardHandler)
+	cfg := route.Config{
+		Node: s.Node(), Catalog: s.Catalog(), Gate: gate, Waiters: pools.Waiters, Log: log,
+		Undecided: func(int) {}, KeyChanged: func(string, bool) {},
+	}
+	setup(&cfg)
+	router, fail := route.New(cfg), service.FailClosed
+	t.Cleanup(func() { _ = router.Close() })
+	if cfg.FailsOpen {
+		fail = service.FailOpen
+	}
+	recorder := must(monitor.NewRecorder(nil, noop.Meter{}))
+	services := service.New(service.Config{
+		Node: cfg.Node, Catalog: cfg.Catalog, Router: router, Log: log, Gate: gate, Fail: fail, Recorder: recorder,
+		Waiters: pools.Waiters, Scans: pools.Scans, MonitorStreams: pools.MonitorStreams,
+	})
+	return rpc.Config{
+		Node: cfg.Node, Catalog: cfg.Catalog, Guard: s.Guard(), Services: services, Router: router, Log: log,
+		Recorder: recorder, Traces: cfg.Traces,
+	}
+}
+
+// ownCore returns the configuration of a gRPC server with the node's own guard and services. It has no router.
+func (n *testNode) ownCore() rpc.Config {
+	return rpc.Config{Node: n.node, Catalog: n.Catalog(), Guard: n.Guard(), Services: n.Services(), Log: n.cfg.Log}
+}
 
 // parseOne returns the only policy of a file.
 func parseOne(t testing.TB, file string) policy.Policy {

@@ -1,8 +1,10 @@
-package rpc
+package rpc_test
 
 import (
 	"context"
-	"fmt"
+	"net"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -10,10 +12,10 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/escrow/region"
-	"github.com/tkcoord/tkcoord/server/admission"
-	"github.com/tkcoord/tkcoord/server/decide"
-	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/route"
+	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // TestCallerCannotTriggerFailOpen: on a healthy cluster, a node that fails open never admits a check without a decision, however
@@ -23,7 +25,7 @@ func TestCallerCannotTriggerFailOpen(t *testing.T) {
 	c := startNodes(t, 3, contractPolicies, nil)
 	for _, n := range []*testNode{c.leader(), c.follower()} {
 		// This service runs no probes, which could time out on a slow machine.
-		r := n.newLimiter(n.limiter.dispatcher, FailOpen, func(int) {})
+		r, _ := rpc.NewHandlers(newCore(t, n.Server, func(c *route.Config) { c.FailsOpen = true }))
 		for timeout := time.Duration(0); timeout < 2*time.Millisecond; timeout += 100 * time.Microsecond {
 			for _, also := range [][]*throttlekitv1.Part{nil, {{Policy: "window"}}} {
 				ctx, cancel := context.WithTimeout(t.Context(), timeout)
@@ -37,7 +39,6 @@ func TestCallerCannotTriggerFailOpen(t *testing.T) {
 				}
 			}
 		}
-		within(t, "a probe reaches the leader", func() bool { return r.dispatcher.probeLeader(t.Context()) })
 		within(t, "an expired Debit is not UNAVAILABLE", func() bool {
 			ctx, cancel := context.WithTimeout(t.Context(), 0)
 			defer cancel()
@@ -47,46 +48,53 @@ func TestCallerCannotTriggerFailOpen(t *testing.T) {
 	}
 }
 
+// An outage ends when a probe reaches the leader, whether that is another node or the node itself.
+func TestProbesReachTheLeader(t *testing.T) {
+	t.Parallel()
+	c := startNodes(t, 2, contractPolicies, nil)
+	leader, n := c.leader(), c.follower()
+	var isLinked atomic.Bool
+	startRouter := func(mayDial func() bool) *route.Router {
+		r := newCore(t, n.Server, func(c *route.Config) {
+			c.FailsOpen = true
+			c.Dial = func(ctx context.Context, address string) (net.Conn, error) {
+				if !mayDial() {
+					return nil, net.ErrClosed
+				}
+				return n.network.Dial(ctx, address)
+			}
+		}).Router
+		var running sync.WaitGroup
+		running.Go(func() { r.Run(t.Context()) })
+		t.Cleanup(running.Wait)
+		return r
+	}
+	linked, unlinked := startRouter(isLinked.Load), startRouter(func() bool { return false })
+	hasOutage := func(r *route.Router) bool { return r.HealthFacts().UnreachedFor > 0 }
+	within(t, "the probes fail", func() bool { return hasOutage(linked) && hasOutage(unlinked) })
+	isLinked.Store(true)
+	within(t, "a probe reaches the other node", func() bool { return !hasOutage(linked) })
+	within(t, "a probe reaches the node itself", func() bool {
+		_ = leader.node.Transfer(t.Context(), n.cfg.ID) // This fails if n already leads. Other failures are retried.
+		return !hasOutage(unlinked)
+	})
+}
+
 // TestFailOpenWithShortDeadlines: a node detects an outage by itself, although no caller waits for long.
 func TestFailOpenWithShortDeadlines(t *testing.T) {
 	t.Parallel()
-	c := startNodes(t, 3, contractPolicies, func(cfg *Config) { cfg.Fail = FailOpen })
+	c := startNodes(t, 3, contractPolicies, func(cfg *server.Config) { cfg.Fail = service.FailOpen })
 	alone := c.follower()
 	for _, n := range c.nodes {
 		if n != alone {
 			n.crash()
 		}
 	}
+	limiter, _ := rpc.NewHandlers(alone.ownCore())
 	within(t, "a check with a short deadline is admitted", func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 		defer cancel()
-		res, err := alone.limiter.Check(ctx, &throttlekitv1.CheckRequest{Policy: "spaced"})
+		res, err := limiter.Check(ctx, &throttlekitv1.CheckRequest{Policy: "spaced"})
 		return err == nil && res.Decision.Allowed && res.Decision.ResetAt == 0
 	})
-}
-
-func TestIsOutage(t *testing.T) {
-	r := &chargeRoute{dispatcher: &dispatcher{gate: admission.NewGate(admission.Config{})}}
-	begin := time.Now()
-	timedOut := fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, context.DeadlineExceeded)
-	for _, tt := range []struct {
-		name     string
-		deadline time.Duration
-		err      error
-		want     bool
-	}{
-		{"short deadline", time.Second, timedOut, false},
-		{"long deadline", shortDeadline, timedOut, true},
-		{"shed by the leader", shortDeadline, keepOutcomeUnknown(transport.ErrOverloaded), false},
-		{"election", time.Second, errLeaderless, false},
-		{"the parent is unreachable", time.Millisecond, region.ErrParentUnreachable, true},
-		{"the parent is too far", time.Minute, decide.ErrDeadlineTooShort, false},
-		{"no time to ask the parent", time.Millisecond, fmt.Errorf("%w: %w", region.ErrParentUnreachable, context.DeadlineExceeded), false},
-	} {
-		ctx, cancel := context.WithDeadline(t.Context(), begin.Add(tt.deadline))
-		if got := r.isOutage(ctx, begin, tt.err); got != tt.want {
-			t.Errorf("%s: isOutage = %v, want %v", tt.name, got, tt.want)
-		}
-		cancel()
-	}
 }

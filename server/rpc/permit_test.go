@@ -1,8 +1,8 @@
-package rpc
+package rpc_test
 
 import (
 	"context"
-	"net"
+	"crypto/sha256"
 	"slices"
 	"strings"
 	"testing"
@@ -11,7 +11,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
@@ -21,6 +20,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/internal/methods"
 )
 
 // A node of another cluster has only the role of a region, even if the same authority issued both
@@ -28,9 +29,9 @@ import (
 func TestNodeOfAnotherCluster(t *testing.T) {
 	t.Parallel() // The test mostly waits.
 	certs := newCertificates(t)
-	n := startNodes(t, 1, failoverPolicies, func(c *Config) { c.TLS = certs.of("n1", access.Node) }).nodes[0]
+	n := startNodes(t, 1, failoverPolicies, func(c *server.Config) { c.GRPCTLS = certs.of("n1", access.Node) }).nodes[0]
 	conn := n.as(certs.issue(ca.IssueNode, ca.Request{Cluster: "other", Name: "n1"}))
-	for method := range permissions {
+	for method := range methods.All() {
 		if strings.HasPrefix(method, "/grpc.") || strings.HasPrefix(method, "/tkcoord.v1.Region/") || strings.HasPrefix(method, "/envoy.") {
 			continue
 		}
@@ -60,20 +61,17 @@ func callEmpty(t *testing.T, conn *grpc.ClientConn, method string) error {
 // carry the Fleet secret itself.
 func TestRelayWantsTheSecretOfFleet(t *testing.T) {
 	t.Parallel() // The test mostly waits.
-	n := startNodes(t, 1, contractPolicies, func(c *Config) { c.FleetSecrets = theSecret("f") }).nodes[0]
+	n := startNodes(t, 1, contractPolicies, func(c *server.Config) { c.FleetSecrets = theSecret("f") }).nodes[0]
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	encode := func(req proto.Message, shown []byte) *tkcoordv1.Call {
-		c, err := newClientCall(ctx, req)
-		if err != nil {
-			t.Fatal(err)
-		}
-		c.secretDigest = shown
-		w, err := c.toWire(nil)
-		if err != nil {
-			t.Fatal(err)
-		}
+		w := encodeCall(nil, req)
+		w.SecretHash = shown
 		return w
+	}
+	digestOf := func(secret string) []byte {
+		sum := sha256.Sum256([]byte(secret))
+		return sum[:]
 	}
 	reserve := &throttlekitv1.ReserveRequest{Policy: "global"}
 	// A secret in the stream's metadata does not authorize the calls on the stream.
@@ -84,32 +82,17 @@ func TestRelayWantsTheSecretOfFleet(t *testing.T) {
 	}
 	replies := relayCalls(metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, "f"), t, n, calls...)
 	var got []codes.Code
-	var all []proto.Message
-	for i, r := range replies {
-		var c call
-		c.decodeCall(calls[i])
-		got, all = append(got, status.Code(c.decodeReply(r))), append(all, c.res)
+	for _, r := range replies {
+		got = append(got, status.Code(errorIn(r)))
 	}
 	no := codes.Unauthenticated
 	if want := []codes.Code{codes.OK, no, no, codes.OK, no, codes.OK}; !slices.Equal(got, want) {
 		t.Fatalf("%v, want %v", got, want)
 	}
-	if first, last := all[0].(*tkcoordv1.ChargeResponse), all[5].(*tkcoordv1.ChargeResponse); first.Decision.Limit != 5 ||
-		last.Decision.Limit != 3 ||
-		all[3].(*throttlekitv1.ReserveResponse).Lease.Capacity != 1 {
-		t.Errorf("replies are in another order than their calls: %v", all)
-	}
-}
-
-// Without TLS, tokens and a Fleet secret, a relayed Reserve must come from this machine, just like
-// a direct one.
-func TestRemoteFleetLease(t *testing.T) {
-	s := &Server{fleetGate: secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: secretsOf(nil)}}
-	for ip, want := range map[string]codes.Code{"127.0.0.1": codes.OK, "10.0.0.9": codes.Unauthenticated} {
-		ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: &net.TCPAddr{IP: net.ParseIP(ip)}})
-		if err := s.authorizeRelayed(ctx, nil, &call{operation: operations[8]}); status.Code(err) != want {
-			t.Errorf("from %s: %v, want %v", ip, err, want)
-		}
+	first, last := responseIn[tkcoordv1.ChargeResponse](replies[0]), responseIn[tkcoordv1.ChargeResponse](replies[5])
+	lease := responseIn[throttlekitv1.ReserveResponse](replies[3]).Lease
+	if first.Decision.Limit != 5 || last.Decision.Limit != 3 || lease.Capacity != 1 {
+		t.Errorf("replies are in another order than their calls: %v", replies)
 	}
 }
 
@@ -117,7 +100,7 @@ func TestRemoteFleetLease(t *testing.T) {
 // secret is served by every node, whichever one is the leader.
 func TestFleetSecretOfSomeNodes(t *testing.T) {
 	secrets := []string{"f", ""}
-	c := startNodes(t, 2, contractPolicies, func(c *Config) { c.FleetSecrets, secrets = theSecret(secrets[0]), secrets[1:] })
+	c := startNodes(t, 2, contractPolicies, func(c *server.Config) { c.FleetSecrets, secrets = theSecret(secrets[0]), secrets[1:] })
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	for i, lead := range c.nodes {

@@ -1,4 +1,4 @@
-package rpc
+package rpc_test
 
 import (
 	"fmt"
@@ -9,11 +9,10 @@ import (
 	"testing"
 
 	"github.com/bufbuild/protocompile"
-	"google.golang.org/genproto/googleapis/rpc/code"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/docpage"
+	"github.com/tkcoord/tkcoord/server/internal/methods"
 )
 
 // userServices lists the services that users call. The others are for the SDK, nodes and regions. If
@@ -78,7 +77,7 @@ type typeSections map[protoreflect.FullName]string
 
 func (s typeSections) methodSection(m protoreflect.MethodDescriptor) string {
 	var roles []string
-	for _, role := range permissions[fmt.Sprintf("/%s/%s", m.Parent().FullName(), m.Name())] {
+	for _, role := range methods.Roles(fmt.Sprintf("/%s/%s", m.Parent().FullName(), m.Name())) {
 		roles = append(roles, "`"+string(role)+"`")
 	}
 	response := s.link(m.Output())
@@ -152,37 +151,4 @@ func (s typeSections) fieldType(f protoreflect.FieldDescriptor) string {
 		return fmt.Sprintf("%s, in the oneof `%s`", name, f.ContainingOneof().Name())
 	}
 	return name
-}
-
-// docs/reference/denials.md lists exactly the reasons of refusals and of errors, and has the code with
-// which errorTable sends each error.
-func TestReferenceReasons(t *testing.T) {
-	t.Parallel()
-	const page = "../../docs/reference/denials.md"
-	compare := func(heading string, want []string) map[string][]string {
-		rows := map[string][]string{}
-		for _, row := range docpage.Rows(t, page, heading) {
-			rows[row[0]] = row
-		}
-		slices.Sort(want)
-		if got := slices.Sorted(maps.Keys(rows)); !slices.Equal(got, want) {
-			t.Fatalf("%s has\n%v, want\n%v", heading, got, want)
-		}
-		return rows
-	}
-	var refusals, errorReasons []string
-	for r := strategy.ReasonNone + 1; r < strategy.NumReasons; r++ {
-		refusals = append(refusals, r.String())
-	}
-	compare("## Reasons", refusals)
-	constant := regexp.MustCompile(`(?m)^\t\w+ += "([A-Z_]+)"$`)
-	for _, m := range constant.FindAllStringSubmatch(docpage.Read(t, "../../api/reason/reason.go"), -1) {
-		errorReasons = append(errorReasons, m[1])
-	}
-	rows := compare("## Errors", errorReasons)
-	for _, e := range errorTable {
-		if want := code.Code(e.Code).String(); e.Reason != "" && !slices.Contains(strings.Split(rows[e.Reason][1], ", "), want) {
-			t.Errorf("%s: the page has the code %s, want %s", e.Reason, rows[e.Reason][1], want)
-		}
-	}
 }

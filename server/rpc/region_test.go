@@ -1,4 +1,4 @@
-package rpc
+package rpc_test
 
 import (
 	"context"
@@ -19,6 +19,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 )
 
 func callAsRegion(t *testing.T, conn *grpc.ClientConn, region string) error {
@@ -46,7 +48,7 @@ func forwardAsRegion(t *testing.T, conn *grpc.ClientConn, region string, c *tkco
 		return nil, err
 	}
 	if r := res.Replies[0]; r.Refused {
-		return nil, toStatus(decodeStatus(r.Reply.Status), "", nil)
+		return nil, rpcerr.Status(errorIn(r.Reply), "", nil)
 	}
 	return res.Replies[0].Reply, nil
 }
@@ -78,7 +80,7 @@ func expectRefusedAsRegion(t *testing.T, conn *grpc.ClientConn, region string) {
 func TestWhoIsARegion(t *testing.T) {
 	t.Parallel() // The test mostly waits.
 	certs := newCertificates(t)
-	n := startSecure(t, certs, 1, contractPolicies, func(c *Config) {
+	n := startSecure(t, certs, 1, contractPolicies, func(c *server.Config) {
 		c.Lenient, c.FleetSecrets = true, func() []string { return []string{"secret"} }
 	}).nodes[0]
 	us, operator := n.as(certs.of("us", access.Region)), n.as(certs.of("us", access.Operator))
@@ -93,11 +95,9 @@ func TestWhoIsARegion(t *testing.T) {
 	expectCode(t, "an operator with its name", callAsRegion(t, operator, "us"), codes.PermissionDenied)
 
 	forward := func(req proto.Message) error {
-		c, _ := newClientCall(t.Context(), req)
-		w, _ := c.toWire(nil)
-		reply, err := forwardAsRegion(t, us, "us", w)
+		reply, err := forwardAsRegion(t, us, "us", encodeCall(nil, req))
 		if err == nil {
-			err = toStatus(c.decodeReply(reply), "", n.cfg.Log)
+			err = rpcerr.Status(errorIn(reply), "", n.cfg.Log)
 		}
 		return err
 	}

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
 )
 
 // A follower relays the checks of all Envoys with its own permissions. The leader must still tell
@@ -22,7 +23,7 @@ func TestGroupByCaller(t *testing.T) {
 	for _, g := range groupByCaller(req, func(index int, _ error) { failed = append(failed, index) }) {
 		names = append(names, g.request.Caller)
 	}
-	if want := []string{"envoy-a", "client:1", "envoy-b", (*Caller)(nil).gateName()}; !slices.Equal(names, want) {
+	if want := []string{"envoy-a", "client:1", "envoy-b", (*incoming.Caller)(nil).GateName()}; !slices.Equal(names, want) {
 		t.Errorf("the groups are %q, want %q", names, want)
 	}
 	if !slices.Equal(failed, []int{5}) {

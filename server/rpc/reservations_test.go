@@ -1,4 +1,4 @@
-package rpc
+package rpc_test
 
 import (
 	"slices"
@@ -52,7 +52,7 @@ policies:
 	var audited []string
 	c.leader().node.Replica().Query(func(m *fsm.Machine) {
 		m.Audits(0, func(r *fsm.AuditRecord) bool {
-			if r.What == changeReservationCancel && !r.Denied {
+			if r.What == "key reservation cancel" && !r.Denied {
 				audited = append(audited, strings.Join([]string{r.Who, r.On, r.Before}, ": "))
 			}
 			return true

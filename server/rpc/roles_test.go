@@ -1,4 +1,4 @@
-package rpc
+package rpc_test
 
 import (
 	"os"
@@ -16,6 +16,9 @@ import (
 	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/internal/methods"
+	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
 // rolesInDocs parses the table in docs/operators/security.md, and returns the permitted roles by full gRPC
@@ -122,9 +125,9 @@ func (n *testNode) as(cert *pki.TLS) *grpc.ClientConn {
 func TestRolesOfEachCall(t *testing.T) {
 	t.Parallel() // The test mostly waits.
 	certs := newCertificates(t)
-	n := startNodes(t, 1, contractPolicies, func(c *Config) { c.TLS = certs.of("n1", access.Node) }).nodes[0]
+	n := startNodes(t, 1, contractPolicies, func(c *server.Config) { c.GRPCTLS = certs.of("n1", access.Node) }).nodes[0]
 	want := rolesInDocs(t)
-	for method := range permissions {
+	for method := range methods.All() {
 		if want[method] == nil {
 			t.Errorf("docs/operators/security.md does not have %s", method)
 		}
@@ -133,11 +136,11 @@ func TestRolesOfEachCall(t *testing.T) {
 	for _, r := range append([]access.Role{access.None}, access.Roles...) {
 		callers[r] = n.as(certs.of("some-"+string(r)+"1", r))
 	}
-	for service, info := range n.grpc.GetServiceInfo() {
+	for service, info := range rpc.ListServices(n.ownCore()) {
 		t.Run(service, func(t *testing.T) {
 			for _, m := range info.Methods {
 				method := "/" + service + "/" + m.Name
-				if permissions[method] == nil {
+				if methods.Roles(method) == nil {
 					t.Errorf("%s has no row in permissions", method)
 				}
 				for r, conn := range callers {

@@ -1,12 +1,10 @@
-package rpc
+package rpc_test
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -17,83 +15,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/server/guard"
 )
-
-func asCaller(ctx context.Context, name string) context.Context {
-	return withCaller(ctx, &Caller{Identity: access.Identity{Name: name}, Via: ByToken})
-}
-
-// scanFor runs a scan that needs the processor for the given virtual time, and returns how long it took.
-func scanFor(ctx context.Context, lane *scanLane, work time.Duration) (time.Duration, error) {
-	begin := time.Now()
-	scan := func(checkpoint func() error) error {
-		for range work / scanSlice {
-			time.Sleep(scanSlice)
-			if err := checkpoint(); err != nil {
-				return err
-			}
-		}
-		return nil
-	}
-	err := lane.withOpenScan(ctx, func() error { return lane.takeTurns(ctx, scan) })
-	return time.Since(begin), err
-}
-
-// One caller's many long scans take half of the processor from another caller's scan, and nothing from the plan of a
-// change, during which they are suspended. They end when their caller leaves.
-func TestScansShareTheProcessor(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const work, turn = 100 * scanSlice, scanSlice + scanPause
-		s := newScanner(nil, nil)
-		flood, leave := context.WithCancel(asCaller(t.Context(), "board"))
-		var flooding sync.WaitGroup
-		for range 16 {
-			flooding.Go(func() {
-				if _, err := scanFor(flood, s.reads, time.Hour); !errors.Is(err, context.Canceled) {
-					t.Errorf("a scan of the flood has returned %v", err)
-				}
-			})
-		}
-		time.Sleep(time.Second)
-		helpdesk := asCaller(t.Context(), "helpdesk")
-		if took, err := scanFor(helpdesk, s.reads, work); err != nil || took < 199*turn || took > 202*turn {
-			t.Errorf("another caller's scan of 100 slices took %v turns: %v", int(took/turn), err)
-		}
-		flooding.Go(func() {
-			if took, err := scanFor(helpdesk, s.reads, 2*scanSlice); err != nil || took < 100*turn {
-				t.Errorf("a read took %v turns while a change was planned for 100: %v", int(took/turn), err)
-			}
-		})
-		if took, err := scanFor(asCaller(t.Context(), "ops"), s.changes, work); err != nil || took != 100*turn {
-			t.Errorf("a plan of 100 slices took %v turns: %v", int(took/turn), err)
-		}
-		time.Sleep(time.Second)
-		left := time.Now()
-		leave()
-		flooding.Wait()
-		took := time.Since(left)
-		if took > turn || len(s.reads.callers) > 0 || !s.reads.open.TryAcquire(maxOpenScans) || !s.reads.turn.TryAcquire(1) {
-			t.Errorf("%v after the caller has left, the lane is %+v", took, s.reads)
-		}
-	})
-}
-
-func TestOpenScansAreBounded(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		lane, finish := newScanLane(nil), make(chan struct{})
-		opened := make(chan struct{}, 2*maxOpenScans)
-		for i := range cap(opened) {
-			go lane.withOpenScan(asCaller(t.Context(), fmt.Sprint(i)), func() error { opened <- struct{}{}; <-finish; return nil })
-		}
-		synctest.Wait()
-		atOnce := len(opened)
-		close(finish)
-		synctest.Wait()
-		if atOnce != maxOpenScans || len(opened) != cap(opened) {
-			t.Errorf("%d scans were open at once, and %d in all", atOnce, len(opened))
-		}
-	})
-}
 
 // While the leader's lane for reads is full, every method that scans waits there, and a caller can queue only its part
 // of Limits.Scans at a follower. An operator can plan and apply a change all the same.
@@ -105,6 +28,7 @@ policies:
   api: {strategy: fixedWindow, limit: 10, period: 1h}
   tenants: {limit: 100, period: 1h, fairShare: true}
   db: {concurrency: {limit: 4}}
+  filler: {strategy: fixedWindow, limit: 1000000, period: 1h}
 `, nil)
 	leader := c.leader()
 	ctx, leave := context.WithCancel(t.Context())
@@ -112,22 +36,23 @@ policies:
 	if applied, err := leader.node.Propose(ctx, fsm.ChangeRegion{Action: fsm.AddRegion, Name: "eu"}); err != nil || applied.Err != nil {
 		t.Fatal(err, applied.Err)
 	}
-	reads := leader.scans.reads
-	if err := reads.open.Acquire(ctx, maxOpenScans); err != nil {
-		t.Fatal(err)
+	var calls sync.WaitGroup
+	errorOf := func(_ any, err error) error { return err }
+	plan := &tkcoordv1.PlanPoliciesRequest{Delete: []string{"api"}}
+	useUpRoomForViews(t, leader, certs)
+	const maxOpenScans = 4
+	filling, emptyLane := context.WithCancel(t.Context())
+	defer emptyLane()
+	for i := range maxOpenScans { // These scans fill the lane, in which they wait for memory.
+		filler := tkcoordv1.NewAdminClient(leader.as(certs.of(fmt.Sprint("filler", i), access.Reader)))
+		go filler.PlanPolicies(filling, plan)
 	}
-	waiting := func() (n int) {
-		reads.mu.Lock()
-		defer reads.mu.Unlock()
-		for _, caller := range reads.callers {
-			n += caller.count
-		}
-		return n
+	within(t, "the lane is full", func() bool { return leader.used("scans") == maxOpenScans })
+	if err := leader.node.ReadBarrier(ctx); err != nil { // Each of those scans passes a read barrier before it enters the lane.
+		t.Fatal(err)
 	}
 	conn := leader.as(certs.of("board", access.Reader))
 	board, helpdesk := tkcoordv1.NewAdminClient(conn), tkcoordv1.NewKeysClient(leader.as(certs.of("helpdesk", access.Support)))
-	plan := &tkcoordv1.PlanPoliciesRequest{Delete: []string{"api"}}
-	errorOf := func(_ any, err error) error { return err }
 	scans := []func() error{
 		func() error { return errorOf(board.PlanPolicies(ctx, plan)) },
 		func() error { return errorOf(board.GetShares(ctx, &tkcoordv1.GetSharesRequest{Policy: "tenants"})) },
@@ -142,7 +67,6 @@ policies:
 			return errorOf(tkcoordv1.NewRegionsClient(conn).Get(ctx, &tkcoordv1.RegionsGetRequest{Holdings: true}))
 		},
 	}
-	var calls sync.WaitGroup
 	for i, scan := range scans {
 		calls.Go(func() {
 			if err := scan(); status.Code(err) != codes.Canceled {
@@ -150,11 +74,11 @@ policies:
 			}
 		})
 	}
-	within(t, "all scans wait", func() bool { return waiting() == len(scans) })
+	within(t, "all scans wait", func() bool { return leader.used("scans") == maxOpenScans+len(scans) })
 
 	follower := c.follower()
 	flood := tkcoordv1.NewAdminClient(follower.as(certs.of("flood", access.Reader)))
-	refused := make(chan error, DefaultLimits().Scans)
+	refused := make(chan error, guard.DefaultLimits().Scans)
 	for range cap(refused) {
 		calls.Go(func() { refused <- errorOf(flood.PlanPolicies(ctx, plan)) })
 	}
@@ -173,5 +97,24 @@ policies:
 	}
 	leave()
 	calls.Wait()
-	within(t, "the scans have ended", func() bool { return waiting() == 0 })
+	within(t, "the waiting scans have ended", func() bool { return leader.used("scans") == maxOpenScans })
+	emptyLane()
+	within(t, "all scans have ended", func() bool { return leader.used("scans") == 0 })
+}
+
+// useUpRoomForViews keeps views of the leader's state open until the test ends, and changes keys until
+// those views take so much memory that no read may open another one.
+func useUpRoomForViews(t *testing.T, leader *testNode, certs certificates) {
+	if applied, err := leader.node.Propose(t.Context(), fsm.SetBounds{MaxStateBytes: 1 << 20}); err != nil || applied.Err != nil {
+		t.Fatal(err, applied.Err)
+	}
+	replica, client := leader.node.Replica(), throttlekitv1.NewRateLimiterClient(leader.as(certs.of("shop", access.Client)))
+	req := &throttlekitv1.CheckManyRequest{Policy: "filler", Keys: distinct(200)}
+	within(t, "there is no room for a view", func() (isFull bool) {
+		view := replica.Freeze()
+		t.Cleanup(func() { replica.Release(view) })
+		must(client.CheckMany(t.Context(), req))
+		replica.Query(func(m *fsm.Machine) { isFull = !m.HasRoomForView() })
+		return isFull
+	})
 }

@@ -1,17 +1,19 @@
-package rpc
+package rpc_test
 
 import (
 	"errors"
 	"slices"
 	"testing"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/access"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/protobuf/proto"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
 )
 
 const scopePolicies = `version: 2
@@ -35,21 +37,12 @@ func TestCallersAreIsolated(t *testing.T) {
 		return throttlekitv1.NewRateLimiterClient(n.as(certs.of(name, access.Client, policies...)))
 	}
 	// forward sends a request of a region's client through a follower.
-	forward := func(t *testing.T, region string, client access.Identity, req proto.Message) (proto.Message, error) {
+	forward := func(t *testing.T, region string, client access.Identity, req proto.Message) (*tkcoordv1.Reply, error) {
 		t.Helper()
-		caller := &Caller{Identity: client, Via: ByCertificate}
-		sent, err := newClientCall(withCaller(ctx, caller), req)
-		if err != nil {
-			t.Fatal(err)
-		}
-		new(dispatcher).confine(sent, caller)
-		w, err := sent.toWire(nil)
-		if err != nil {
-			t.Fatal(err)
-		}
+		w := encodeCall(&incoming.Caller{Identity: client, Via: incoming.ByCertificate}, req)
 		conn := c.follower().as(certs.of(region, access.Region))
 		operator := tkcoordv1.NewRegionsClient(c.leader().as(certs.of("root", access.Operator)))
-		_, err = operator.Change(ctx, &tkcoordv1.RegionsChangeRequest{Change: "add", Region: region})
+		_, err := operator.Change(ctx, &tkcoordv1.RegionsChangeRequest{Change: "add", Region: region})
 		expectCode(t, "adding the region", err, codes.OK)
 		var reply *tkcoordv1.Reply
 		within(t, "the follower knows the region", func() bool {
@@ -57,8 +50,7 @@ func TestCallersAreIsolated(t *testing.T) {
 			reply, err = forwardAsRegion(t, conn, region, w)
 			return err == nil
 		})
-		err = sent.decodeReply(reply)
-		return sent.res, err
+		return reply, errorIn(reply)
 	}
 
 	t.Run("tickets", func(t *testing.T) {
@@ -148,7 +140,7 @@ func TestCallersAreIsolated(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		settle.Id = made.(*tkcoordv1.ChargeResponse).ReservationId
+		settle.Id = responseIn[tkcoordv1.ChargeResponse](made).ReservationId
 		for _, by := range [][2]string{{"eu", "bob"}, {"us", "ann"}, {"eu", "ann"}} {
 			_, err = forward(t, by[0], access.Identity{Name: by[1]}, settle)
 			if isOwner := by == [2]string{"eu", "ann"}; isOwner != (err == nil) || !isOwner && !errors.Is(err, fsm.ErrUnknownReservation) {
@@ -171,7 +163,7 @@ func TestCallersAreIsolated(t *testing.T) {
 		checkInRegion := func(region, name string, wantRemaining int64) {
 			t.Helper()
 			res, err := forward(t, region, access.Identity{Name: name}, request("orders"))
-			if err != nil || res.(*tkcoordv1.ChargeResponse).Decision.Remaining != wantRemaining {
+			if err != nil || responseIn[tkcoordv1.ChargeResponse](res).Decision.Remaining != wantRemaining {
 				t.Errorf("%s checks in %s: %v, %v; want %d remaining", name, region, res, err, wantRemaining)
 			}
 		}
@@ -189,17 +181,4 @@ func TestCallersAreIsolated(t *testing.T) {
 		check(c.leader(), "bob", "orders", 98)
 		check(c.follower(), "ann", "orders", 99)
 	})
-}
-
-// A certificate without a name keeps its scope when it is renewed, although its serial number changes.
-func TestScopeOfUnnamedCertificate(t *testing.T) {
-	scope := func(name string, policies ...string) []byte {
-		return callerScope(&Caller{Identity: access.Identity{Name: name, Role: access.Edge, Policies: policies}, Via: ByCertificate})
-	}
-	if !slices.Equal(scope("serial 7", "a"), scope("serial 8", "a")) {
-		t.Error("a renewal changes the scope")
-	}
-	if slices.Equal(scope("serial 7", "a"), scope("serial 8", "b")) {
-		t.Error("certificates for different policies share a scope")
-	}
 }

@@ -1,19 +1,21 @@
-package rpc
+package rpc_test
 
 import (
 	"testing"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/access"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/server"
 )
 
 // A reader may upload a request for a plan, but an upload does not let it change policies.
 func TestUploadNeedsTheRoleOfItsMethod(t *testing.T) {
 	t.Parallel()
 	certs := newCertificates(t)
-	c := startSecure(t, certs, 1, failoverPolicies, func(*Config) {})
+	c := startSecure(t, certs, 1, failoverPolicies, func(*server.Config) {})
 	reader := tkcoordv1.NewUploadClient(c.nodes[0].as(certs.of("ann", access.Reader)))
 	for method, want := range map[string]codes.Code{
 		tkcoordv1.Admin_PlanPolicies_FullMethodName:  codes.OK,

@@ -1,10 +1,11 @@
-package rpc
+package route
 
 import (
 	"log/slog"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -12,7 +13,7 @@ import (
 func TestNodeWithoutALinkSendsItsClientsElsewhere(t *testing.T) {
 	var applied transport.Applied
 	applied.ForwardToRoot = true
-	err := publicStatus(new(dispatcher).errorOf(&applied), slog.New(slog.DiscardHandler))
+	err := rpcerr.Public(new(Router).errorOf(&applied), slog.New(slog.DiscardHandler))
 	if got := reason.Of(err); got != reason.Forward {
 		t.Errorf("the reason is %q, want %q", got, reason.Forward)
 	}

@@ -1,4 +1,4 @@
-package rpc
+package service
 
 import (
 	"context"
@@ -13,18 +13,21 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/memnet"
-	"github.com/tkcoord/tkcoord/internal/strategy"
-	"github.com/tkcoord/tkcoord/server/monitor"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/memnet"
+	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
+	"github.com/tkcoord/tkcoord/server/monitor"
+	"github.com/tkcoord/tkcoord/server/route"
 )
 
 var denied = strategy.Decision{Limit: 10, ResetAt: 99, RetryAfter: 7}
@@ -56,24 +59,41 @@ func observe(t *testing.T, host *memnet.Host, name, secret string) observed {
 	t.Helper()
 	l := listenOn(t, host)
 	hub := monitor.New(monitor.Config{Now: func() int64 { return 60_500 }})
-	s := grpc.NewServer(grpc.WaitForHandlers(true))
-	tkcoordv1.RegisterObserveServer(s,
-		&Observe{node: name, hub: hub, drain: make(chan struct{}), authorize: func(ctx context.Context) error {
-			if got := metadata.ValueFromIncomingContext(ctx, reason.MonitorSecretHeader); !slices.Contains(got, secret) {
-				return status.Error(codes.Unauthenticated, "monitor: no secret")
-			}
-			return nil
-		}})
+	// The interceptors take the place of package guard.
+	authorize := func(ctx context.Context) context.Context {
+		call := new(incoming.Call)
+		if got := metadata.ValueFromIncomingContext(ctx, reason.MonitorSecretHeader); !slices.Contains(got, secret) {
+			call.KeysRefusal = status.Error(codes.Unauthenticated, "monitor: no secret")
+		}
+		return incoming.NewContext(ctx, call)
+	}
+	s := grpc.NewServer(grpc.WaitForHandlers(true),
+		grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+			return handle(authorize(ctx), req)
+		}),
+		grpc.StreamInterceptor(func(service any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+			return handle(service, authorizedStream{stream, authorize(stream.Context())})
+		}))
+	tkcoordv1.RegisterObserveServer(s, &Observe{node: name, hub: hub, drain: make(chan struct{})})
 	go func() { _ = s.Serve(l) }() // until Stop
 	t.Cleanup(s.Stop)
 	return observed{observedNode{name, l.Addr().String()}, hub}
 }
 
+// An authorizedStream is a stream whose context carries an incoming.Call.
+type authorizedStream struct {
+	grpc.ServerStream
+	ctx context.Context
+}
+
+func (s authorizedStream) Context() context.Context { return s.ctx }
+
 func newClusterObserver(t *testing.T, host *memnet.Host, list ...observedNode) *clusterObserver {
-	f := NewForwarder(nil, insecure.NewCredentials(), host.Dial)
+	f := route.NewForwarder(nil, insecure.NewCredentials(), host.Dial)
 	t.Cleanup(func() { _ = f.Close() })
 	return &clusterObserver{
-		list: func() []observedNode { return list }, forwarder: f, secrets: theSecret("s3cret"), log: slog.New(slog.DiscardHandler),
+		list: func() []observedNode { return list }, forwarder: f, log: slog.New(slog.DiscardHandler),
+		secrets: func() []string { return []string{"s3cret"} },
 	}
 }
 

@@ -1,14 +1,19 @@
-package rpc
+package monitor
 
 import (
 	"context"
+	"strings"
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
-	"github.com/tkcoord/tkcoord/server/monitor"
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/metric/noop"
 	sdkmetric "go.opentelemetry.io/otel/sdk/metric"
 	"go.opentelemetry.io/otel/sdk/metric/metricdata"
+	sdktrace "go.opentelemetry.io/otel/sdk/trace"
+	"go.opentelemetry.io/otel/sdk/trace/tracetest"
+
+	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // Every check is counted under its strategy and outcome. A strategy that the contract does not
@@ -23,13 +28,13 @@ func TestRecorder(t *testing.T) {
 	r.Decision(ctx, "p", strategy.GCRA, "secret-key", 1, strategy.Decision{Allowed: true, Remaining: 3}, 5*time.Millisecond)
 	r.Decision(ctx, "p", strategy.GCRA, "secret-key", 1, strategy.Decision{Remaining: 3}, 5*time.Millisecond)
 	r.Decision(ctx, "p", "unheard-of", "secret-key", 1, strategy.Decision{}, 0)
-	for _, l := range []monitor.Lane{monitor.Rate, monitor.Concurrency, monitor.Cost, monitor.Policy} {
-		r.Admission(ctx, monitor.Admission{Lane: l})
-		r.Admission(ctx, monitor.Admission{Lane: l, Decision: strategy.Decision{Allowed: true}})
+	for _, l := range []Lane{Rate, Concurrency, Cost, Policy} {
+		r.Admission(ctx, Admission{Lane: l})
+		r.Admission(ctx, Admission{Lane: l, Decision: strategy.Decision{Allowed: true}})
 	}
 	r = nil
 	r.Decision(ctx, "p", strategy.GCRA, "k", 1, strategy.Decision{}, 0)
-	r.Admission(ctx, monitor.Admission{})
+	r.Admission(ctx, Admission{})
 	var got metricdata.ResourceMetrics
 	if err := reader.Collect(ctx, &got); err != nil {
 		t.Fatal(err)
@@ -76,7 +81,7 @@ func TestRecorder(t *testing.T) {
 // Each iteration records one decision in the hub and the instruments.
 func BenchmarkRecord(b *testing.B) {
 	b.ReportAllocs()
-	hub := monitor.New(monitor.Config{Now: func() int64 { return time.Now().UnixMilli() }})
+	hub := New(Config{Now: func() int64 { return time.Now().UnixMilli() }})
 	r, err := NewRecorder(hub, sdkmetric.NewMeterProvider(sdkmetric.WithReader(sdkmetric.NewManualReader())).Meter("bench"))
 	if err != nil {
 		b.Fatal(err)
@@ -86,4 +91,50 @@ func BenchmarkRecord(b *testing.B) {
 	for b.Loop() {
 		r.Decision(ctx, "policy", strategy.GCRA, "customer-000001", 1, d, 80*time.Microsecond)
 	}
+}
+
+// A check's span has the attributes of the contract. The binding axis is present only if an axis
+// denied the request.
+func TestCheckSpan(t *testing.T) {
+	made := tracetest.NewSpanRecorder()
+	tracer := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(made)).Tracer("test")
+	rec, err := NewRecorder(nil, noop.NewMeterProvider().Meter("")) // no hub: spans do not need one
+	if err != nil {
+		t.Fatal(err)
+	}
+	denied := strategy.Decision{Limit: 10, RetryAfter: 7}
+	const numbers = " throttlekit.limit=10 throttlekit.remaining=0 throttlekit.retry_after_ms=7"
+	for _, c := range []struct {
+		a    *Admission // nil: a check
+		d    strategy.Decision
+		want string
+	}{
+		{nil, strategy.Decision{Allowed: true, Limit: 10, Remaining: 9},
+			"throttlekit.strategy=gcra throttlekit.allowed=true throttlekit.limit=10 throttlekit.remaining=9 throttlekit.retry_after_ms=0"},
+		{nil, denied, "throttlekit.strategy=gcra throttlekit.allowed=false" + numbers},
+		{&Admission{Lane: Concurrency}, denied,
+			"throttlekit.strategy=gcra throttlekit.allowed=false" + numbers + " throttlekit.binding_axis=concurrency"},
+		{&Admission{Lane: Policy}, denied, "throttlekit.strategy=gcra throttlekit.allowed=false" + numbers},
+	} {
+		ctx, span := tracer.Start(t.Context(), "call")
+		if c.a == nil {
+			rec.Decision(ctx, "p", "gcra", "secret-key", 1, c.d, time.Second)
+		} else {
+			c.a.Decision, c.a.Strategy, c.a.Key = c.d, "gcra", "secret-key"
+			rec.Admission(ctx, *c.a)
+		}
+		span.End()
+		all := made.Ended()
+		if got := attributes(all[len(all)-1].Attributes()); got != c.want {
+			t.Errorf("got  %s\nwant %s", got, c.want)
+		}
+	}
+}
+
+func attributes(all []attribute.KeyValue) string {
+	var text []string
+	for _, a := range all {
+		text = append(text, string(a.Key)+"="+a.Value.String())
+	}
+	return strings.Join(text, " ")
 }

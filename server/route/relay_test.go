@@ -1,7 +1,8 @@
-package rpc
+package route
 
 import (
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -11,17 +12,20 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/callstream"
-	"github.com/tkcoord/tkcoord/server/admission"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/callstream"
+	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/server/catalog"
+	"github.com/tkcoord/tkcoord/server/decide"
+	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 // A fakeLeader serves Relay for the relays of one follower. It hands each batch to the test, which
@@ -82,7 +86,7 @@ func startFakeLeader(t *testing.T) *fakeLeader {
 	f := &fakeLeader{
 		batches: make(chan *batch, 1024), hangUp: make(chan error), t: t, address: l.Addr().String(), relays: newRelays(forward, 0),
 	}
-	s := grpc.NewServer(grpc.MaxRecvMsgSize(MaxMessage))
+	s := grpc.NewServer(grpc.MaxRecvMsgSize(wire.MaxMessage))
 	tkcoordv1.RegisterRelayServer(s, f)
 	go s.Serve(l)
 	t.Cleanup(func() {
@@ -93,10 +97,18 @@ func startFakeLeader(t *testing.T) *fakeLeader {
 	return f
 }
 
+// newCheckCall returns the call of a check with the given number of keys.
+func newCheckCall(keys int) *ChargeCall {
+	return newChargeCall(&decide.Request{
+		Charge: *fsm.NewCheck("api", 1, slices.Repeat([]string{"k"}, keys)...),
+		Caller: decide.Caller{Method: throttlekitv1.RateLimiter_CheckMany_FullMethodName},
+	})
+}
+
 // queue passes w to the follower's relay.
 func (f *fakeLeader) queue(w *tkcoordv1.Call) *callstream.Call {
 	f.t.Helper()
-	pending, err := f.relays.send(f.t.Context(), relayKey{address: f.address}, &call{operation: &operation{priority: admission.Normal}}, w)
+	pending, err := f.relays.send(f.t.Context(), relayKey{address: f.address}, &newCheckCall(1).Call, w)
 	if err != nil {
 		f.t.Fatal(err)
 	}
@@ -125,7 +137,7 @@ func (r relayResult) expect(t *testing.T, what string, want error) {
 
 // fill starts calls until the maximum number of batches is in flight. Further calls stay in the queue.
 func (f *fakeLeader) fill() (inFlight []*batch, results []relayResult) {
-	for range maxBatchesInFlight {
+	for range MaxBatchesInFlight {
 		results = append(results, f.startCall(f.t.Context(), "k", false, nil))
 		inFlight = append(inFlight, <-f.batches)
 	}
@@ -133,11 +145,10 @@ func (f *fakeLeader) fill() (inFlight []*batch, results []relayResult) {
 }
 
 func TestLargeCallsHaveTheirOwnRelay(t *testing.T) {
-	t.Parallel() // The test mostly waits.
-	d := startNodes(t, 1, failoverPolicies, nil).nodes[0].limiter.dispatcher
 	for keys, want := range map[int]bool{fsm.MaxParts: false, maxBatchKeys: true} {
-		c := &call{operation: &operation{priority: admission.Normal}, charge: &fsm.Charge{Parts: make([]fsm.Part, keys)}}
-		if d.isSlow(t.Context(), c) != want {
+		c := newCheckCall(keys)
+		c.Request = struct{ *ChargeCall }{c} // The other type keeps the router from looking for floods, which needs a node.
+		if new(Router).isSlow(t.Context(), &c.Call) != want {
 			t.Errorf("a call with %d keys takes the wrong relay", keys)
 		}
 	}
@@ -204,18 +215,18 @@ func TestRelayWithdraws(t *testing.T) {
 // Batches are bounded by their number of calls and by their size. The largest possible batch fits within
 // the leader's message size limit, and neither a batch nor its response breaks the shared stream.
 func TestRelayBoundsBatches(t *testing.T) {
-	almostFull := slices.Repeat([]int{maxBatchBytes / maxBatchCalls}, maxBatchCalls-1)
+	almostFull := slices.Repeat([]int{MaxBatchBytes / MaxBatchCalls}, MaxBatchCalls-1)
 	for _, c := range []struct {
 		name string
 		// requests has the size of each request, and want has the number of calls in each batch.
 		requests, want []int
 	}{
 		{"few", []int{1, 1, 1}, []int{3}},
-		{"calls", slices.Repeat([]int{1}, maxBatchCalls+1), []int{maxBatchCalls, 1}},
-		{"bytes", slices.Repeat([]int{maxBatchBytes / 2}, 5), []int{2, 2, 1}},
+		{"calls", slices.Repeat([]int{1}, MaxBatchCalls+1), []int{MaxBatchCalls, 1}},
+		{"bytes", slices.Repeat([]int{MaxBatchBytes / 2}, 5), []int{2, 2, 1}},
 		{"larger than a batch", []int{maxForwardedBytes, maxForwardedBytes}, []int{1, 1}},
-		{"the last goes beyond", []int{maxBatchBytes - 1, maxForwardedBytes}, []int{2}},
-		{"the largest", append(almostFull, maxForwardedBytes), []int{maxBatchCalls}},
+		{"the last goes beyond", []int{MaxBatchBytes - 1, maxForwardedBytes}, []int{2}},
+		{"the largest", append(almostFull, maxForwardedBytes), []int{MaxBatchCalls}},
 	} {
 		f := startFakeLeader(t)
 		inFlight, _ := f.fill()
@@ -223,7 +234,8 @@ func TestRelayBoundsBatches(t *testing.T) {
 		for _, size := range c.requests {
 			calls = append(calls, f.queue(&tkcoordv1.Call{
 				Operation: 9, Request: make([]byte, size),
-				IdempotencyKey: strings.Repeat("k", maxIdempotencyKey), Trace: make([]byte, encodedSpanLen), SecretHash: digestOf(""),
+				// These fields have their maximum lengths.
+				IdempotencyKey: strings.Repeat("k", 64), Trace: make([]byte, 25), SecretHash: make([]byte, sha256.Size),
 			}))
 		}
 		inFlight[0].respond(t)
@@ -244,33 +256,12 @@ func TestRelayBoundsBatches(t *testing.T) {
 	}
 }
 
-// A follower forwards requests of up to maxForwardedBytes, and rejects larger ones.
-func TestLargestRequest(t *testing.T) {
-	t.Parallel() // The test mostly waits.
-	edge := tkcoordv1.NewEdgeClient(startNodes(t, 3, contractPolicies, nil).follower().conn)
-	for size, want := range map[int]codes.Code{maxForwardedBytes: codes.OK, maxForwardedBytes + 1: codes.InvalidArgument} {
-		req := &tkcoordv1.ExchangeRequest{
-			EdgeId: "e", Incarnation: 1, Seq: 1, LeaseRequests: make([]*tkcoordv1.LeaseRequest, fsm.MaxLeaseRequests),
-		}
-		for i := range req.LeaseRequests {
-			req.LeaseRequests[i] = &tkcoordv1.LeaseRequest{}
-		}
-		// The encoding adds 8 bytes.
-		req.Traffic = []*tkcoordv1.Traffic{{Key: strings.Repeat("k", size-proto.Size(req)-8)}}
-		if got := proto.Size(req); got != size {
-			t.Fatalf("the request has %d bytes, want %d", got, size)
-		}
-		within(t, fmt.Sprintf("%v for %d bytes", want, size), func() bool { // there may be no leader for a moment
-			res, err := edge.Exchange(t.Context(), req)
-			return status.Code(err) == want && (err != nil || len(res.LeaseResponses) == fsm.MaxLeaseRequests)
-		})
-	}
-}
-
 // An error keeps its meaning when it is relayed: whether the call was executed, the code, the
 // reason and the details are the same as for a direct client.
 func TestErrorsAreForwarded(t *testing.T) {
 	log := slog.New(slog.DiscardHandler)
+	replica := transport.NewReplica(log, transport.NewClusterClock(transport.DefaultNodeConfig().Clocks), 1, nil)
+	noPolicies := catalog.New(replica).Current()
 	for _, c := range []struct {
 		err error
 		// want is the error that errors.Is must find after relaying.
@@ -286,20 +277,19 @@ func TestErrorsAreForwarded(t *testing.T) {
 		{fsm.ErrSession, fsm.ErrSession, codes.Aborted},
 		{fsm.ErrExhausted, fsm.ErrExhausted, codes.ResourceExhausted},
 		{&fsm.FieldError{Field: "cost", Value: "-1", Want: "more"}, nil, codes.InvalidArgument},
-		{newCatalogSnapshot(1, nil).require(&call{operation: operations[3], req: &throttlekitv1.ForecastRequest{}}), nil, codes.NotFound},
+		{Forecast.wrap(&throttlekitv1.ForecastRequest{}).requirePolicies(noPolicies), nil, codes.NotFound},
 		{errors.New("a bug, \xff"), nil, codes.Internal},
 	} {
-		var wire tkcoordv1.Reply
-		(&call{err: c.err}).encodeReply(&wire, nil, log)
-		here, there := c.err, (&call{}).decodeReply(&wire)
+		reply := &tkcoordv1.Reply{Status: (&Router{log: log}).EncodeFailure(c.err)}
+		here, there := c.err, new(Call).decodeReply(reply)
 		if c.want != nil && !errors.Is(there, c.want) {
 			t.Errorf("%v became %v", here, there)
 		}
-		// callerStatus must recognise a timeout, or a client with a short deadline gets UNAVAILABLE and fails open.
+		// CallerStatus must recognise a timeout, or a client with a short deadline gets UNAVAILABLE and fails open.
 		if want := errors.Is(here, context.DeadlineExceeded); errors.Is(there, context.DeadlineExceeded) != want {
 			t.Errorf("%v is a timeout: %v at the node that failed, %v after the reply", here, want, !want)
 		}
-		a, b := status.Convert(publicStatus(here, log)), status.Convert(publicStatus(there, log))
+		a, b := status.Convert(rpcerr.Public(here, log)), status.Convert(rpcerr.Public(there, log))
 		if b.Code() != c.code || b.Message() != a.Message() || fmt.Sprint(a.Details()) != fmt.Sprint(b.Details()) {
 			t.Errorf("clients there see %v %v, here %v %v", a, a.Details(), b, b.Details())
 		}

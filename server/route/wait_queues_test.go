@@ -1,4 +1,4 @@
-package rpc
+package route
 
 import (
 	"testing"
@@ -21,10 +21,8 @@ func TestEdgesThatShareALeasedKeyArePostponedOnceInEachWindow(t *testing.T) {
 		{"a", 1000, strategy.ReasonReserved},
 		{"b", 2000, strategy.ReasonReserved},
 	} {
-		c := &call{
-			charge: fsm.NewCheck("api", 1, "k"), batch: &tkcoordv1.BatchHeader{SequenceId: []byte(step.edge)},
-			waitQueue: &tkcoordv1.WaitQueue{},
-		}
+		c := &ChargeCall{charge: fsm.NewCheck("api", 1, "k"), waitQueue: &tkcoordv1.WaitQueue{}}
+		c.batch = &tkcoordv1.BatchHeader{SequenceId: []byte(step.edge)}
 		d := strategy.Decision{Reason: strategy.ReasonLimit, Limit: 500, ResetAt: step.windowEnd, RetryAfter: step.windowEnd}
 		table.recordDecision(c, &d, true)
 		if d.Reason != step.want {

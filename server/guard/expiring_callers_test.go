@@ -1,4 +1,4 @@
-package rpc
+package guard
 
 import (
 	"crypto/tls"
@@ -9,17 +9,19 @@ import (
 
 	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/testing/catest"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
 )
 
 // A caller is reported even if its certificate was still young when it connected.
 func TestCertificateAgesDuringItsConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const validity = 100 * time.Hour
-		certs := certificates{t, t.TempDir()}
-		if err := ca.Create(certs.dir, validity); err != nil {
+		dir := t.TempDir()
+		if err := ca.Create(dir, validity); err != nil {
 			t.Fatal(err)
 		}
-		files, err := ca.IssueClient(ca.Request{Dir: certs.dir, Cluster: "test", Name: "shop", Role: access.Client, Validity: validity})
+		files, err := ca.IssueClient(ca.Request{Dir: dir, Cluster: "test", Name: "shop", Role: access.Client, Validity: validity})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -27,12 +29,16 @@ func TestCertificateAgesDuringItsConnection(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		peer, err := certs.of("n1", access.Node).NewPeer([]*x509.Certificate{pair.Leaf}, nil)
+		node, err := catest.Node(t, dir, "n1").Open(nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		peer, err := node.NewPeer([]*x509.Certificate{pair.Leaf}, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
 		open := connectionSet{
-			all: map[*connection]struct{}{{peer: peer, caller: new(Caller)}: {}}, expiring: map[callerName]callerExpiry{},
+			all: map[*connection]struct{}{{peer: peer, caller: new(incoming.Caller)}: {}}, expiring: map[callerName]callerExpiry{},
 		}
 		if got := open.expiringCallers(); len(got) != 0 {
 			t.Errorf("a new certificate is reported: %v", got)
