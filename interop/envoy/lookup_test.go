@@ -19,7 +19,7 @@ import (
 	"github.com/envoyproxy/ratelimit/src/settings"
 	"github.com/envoyproxy/ratelimit/src/stats"
 	"github.com/envoyproxy/ratelimit/src/utils"
-	"github.com/lyft/gostats"
+	gostats "github.com/lyft/gostats"
 
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/server/envoy/descriptor"
