@@ -29,42 +29,47 @@ type Network interface {
 type listeners struct {
 	grpc, http, raft, api, envoy net.Listener
 	gossip                       memberlist.Transport // gossip is set only with a Config.Network.
+	// opened has the slots of the listeners that are not nil.
+	opened []listenerSlot
+}
+
+// A listenerSlot describes one field of listeners.
+type listenerSlot struct {
+	listener *net.Listener
+	// name is that of the flag, and purpose completes "listen for" in an error.
+	name, purpose string
+	address       string
+	isEnabled     bool
+	// isFrontEnd is true if the listener serves the requests of clients through the guard.
+	isFrontEnd bool
+}
+
+// listSlots returns the one list from which the listeners are opened, held, described and closed.
+func (l *listeners) listSlots(cfg *Config) []listenerSlot {
+	return []listenerSlot{
+		{&l.grpc, "grpc", "gRPC", cfg.GRPCAddress, true, true},
+		{&l.api, "api", "the HTTP API", cfg.API.Address, cfg.API.Address != "", true},
+		{&l.envoy, "envoy", "Envoys", cfg.Envoy.Address, cfg.Envoy.Address != "", true},
+		{&l.http, "http", "HTTP", cfg.HTTPAddress, cfg.HTTPAddress != "", false},
+		{&l.raft, "raft", "raft", cfg.RaftAddress, !cfg.Node.IsStandalone, false},
+	}
 }
 
 // open opens the listeners that cfg asks for. The caller must call close even if open fails.
-func (l *listeners) open(cfg *Config) error {
+func (l *listeners) open(cfg *Config) (err error) {
 	listen := func(address string) (net.Listener, error) { return net.Listen("tcp", address) }
 	if cfg.Network != nil {
 		listen = cfg.Network.Listen
 	}
-	var err error
-	l.grpc, err = listen(cfg.GRPCAddress)
-	if err != nil {
-		return fmt.Errorf("listen for gRPC: %w", err)
-	}
-	if cfg.HTTPAddress != "" {
-		l.http, err = listen(cfg.HTTPAddress)
-		if err != nil {
-			return fmt.Errorf("listen for HTTP: %w", err)
+	for _, slot := range l.listSlots(cfg) {
+		if !slot.isEnabled {
+			continue
 		}
-	}
-	if !cfg.Node.IsStandalone {
-		l.raft, err = listen(cfg.RaftAddress)
+		*slot.listener, err = listen(slot.address)
 		if err != nil {
-			return fmt.Errorf("listen for raft: %w", err)
+			return fmt.Errorf("listen for %s: %w", slot.purpose, err)
 		}
-	}
-	if cfg.API.Address != "" {
-		l.api, err = listen(cfg.API.Address)
-		if err != nil {
-			return fmt.Errorf("listen for the HTTP API: %w", err)
-		}
-	}
-	if cfg.Envoy.Address != "" {
-		l.envoy, err = listen(cfg.Envoy.Address)
-		if err != nil {
-			return fmt.Errorf("listen for Envoys: %w", err)
-		}
+		l.opened = append(l.opened, slot)
 	}
 	if cfg.Network != nil && !cfg.Node.IsStandalone {
 		l.gossip, err = cfg.Network.ListenGossip(cfg.Node.Gossip.Bind)
@@ -78,11 +83,8 @@ func (l *listeners) open(cfg *Config) error {
 // close closes the listeners that their servers have not closed already.
 func (l *listeners) close() error {
 	var errs []error
-	for _, listener := range []net.Listener{l.grpc, l.http, l.raft, l.api, l.envoy} {
-		if listener == nil {
-			continue
-		}
-		if err := listener.Close(); !errors.Is(err, net.ErrClosed) {
+	for _, slot := range l.opened {
+		if err := (*slot.listener).Close(); !errors.Is(err, net.ErrClosed) {
 			errs = append(errs, err)
 		}
 	}
@@ -110,22 +112,21 @@ func (cfg *Config) useNetwork(gossip memberlist.Transport) {
 
 // describeListeners returns the value of DiagnosticsResponse.listeners.
 func (s *Server) describeListeners() (all []*tkcoordv1.Listener) {
-	add := func(name string, l net.Listener, isEncrypted, authenticates bool) {
-		if l != nil {
-			all = append(all, &tkcoordv1.Listener{
-				Name: name, Address: l.Addr().String(), Encrypted: isEncrypted, Authenticates: authenticates,
-			})
-		}
-	}
 	cfg := &s.cfg
 	requiresTLS := cfg.GRPCTLS != nil && !cfg.AcceptsPlaintext
-	isEncrypted := requiresTLS || cfg.IsBehindProxy
-	authenticates := cfg.GRPCTLS != nil || cfg.Callers != nil
-	add("grpc", s.listeners.grpc, isEncrypted, authenticates)
-	add("api", s.listeners.api, isEncrypted, authenticates)
-	add("envoy", s.listeners.envoy, isEncrypted && !cfg.Envoy.Insecure, authenticates && !cfg.Envoy.Insecure)
-	add("http", s.listeners.http, false, cfg.metricsCallers() != nil)
-	add("raft", s.listeners.raft, cfg.Node.TLS != nil, cfg.Node.TLS != nil || cfg.Node.Secrets != nil)
+	for _, slot := range s.listeners.opened {
+		d := &tkcoordv1.Listener{Name: slot.name, Address: (*slot.listener).Addr().String()}
+		isInsecure := slot.name == "envoy" && cfg.Envoy.Insecure
+		switch {
+		case slot.isFrontEnd && !isInsecure:
+			d.Encrypted, d.Authenticates = requiresTLS || cfg.IsBehindProxy, !s.guard.IsAuthDisabled()
+		case slot.name == "http":
+			d.Authenticates = cfg.metricsCallers() != nil
+		case slot.name == "raft":
+			d.Encrypted, d.Authenticates = cfg.Node.TLS != nil, cfg.Node.TLS != nil || cfg.Node.Secrets != nil
+		}
+		all = append(all, d)
+	}
 	if !cfg.Node.IsStandalone {
 		hasKey := len(s.node.GossipKeyFingerprints()) > 0
 		all = append(all, &tkcoordv1.Listener{Name: "gossip", Address: cfg.Node.Gossip.Bind, Encrypted: hasKey, Authenticates: hasKey})

@@ -104,9 +104,9 @@ func (cfg *Config) metricsCallers() *access.Callers {
 func (l *listeners) holdClients() (release func()) {
 	released := make(chan struct{})
 	release = sync.OnceFunc(func() { close(released) })
-	for _, listener := range []*net.Listener{&l.grpc, &l.api, &l.envoy} {
-		if *listener != nil {
-			*listener = heldListener{*listener, released, release}
+	for _, slot := range l.opened {
+		if slot.isFrontEnd {
+			*slot.listener = heldListener{*slot.listener, released, release}
 		}
 	}
 	return release
