@@ -61,6 +61,8 @@ type Caller struct {
 	Scope []byte
 	// Owner is the caller against whose part of the state budget the request counts.
 	Owner bound.Owner
+	// IsAuthorized is true if guard.Guard.AuthorizeCharge has accepted the request and set this Caller.
+	IsAuthorized bool
 }
 
 // Once says how the cluster recognizes a repetition of a request, so that the request is charged

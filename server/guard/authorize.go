@@ -167,7 +167,7 @@ func (g *Guard) AuthorizeCharge(ctx context.Context, method string, r *decide.Re
 	if err != nil {
 		return rpcerr.Public(err, g.cfg.Log)
 	}
-	r.Caller, r.SkipsCache = decide.Caller{Method: method, Owner: incoming.OwnerOf(ctx)}, call.WantsIndex
+	r.Caller, r.SkipsCache = decide.Caller{Method: method, Owner: incoming.OwnerOf(ctx), IsAuthorized: true}, call.WantsIndex
 	if r.Once.Key != "" {
 		r.Caller.Scope = incoming.CallerScope(call.Caller)
 	}

@@ -45,10 +45,16 @@ type HTTPRequest struct {
 	reserved int
 }
 
+// errNotAccepted is the error for a bug in a front end, whose clients without a role would not be throttled.
+var errNotAccepted = status.Error(codes.Internal, "the front end has not called Guard.AcceptHTTP")
+
 // BeginHTTP checks that the caller of a request on conn may call a method, and that the caller is not
-// being shed. It needs only the request's headers. The error is a status error. If there is none, the
-// caller must call End.
+// being shed. It needs only the request's headers, and must follow AcceptHTTP. The error is a status
+// error. If there is none, the caller must call End.
 func (g *Guard) BeginHTTP(ctx context.Context, conn *HTTPConn, h HTTPHeaders, method string) (*HTTPRequest, error) {
+	if !conn.isAccepted {
+		return nil, errNotAccepted
+	}
 	start := time.Now()
 	r := &HTTPRequest{guard: g, method: method, traceparent: h.Traceparent}
 	r.arrival = arrival{conn: conn.info, address: conn.RemoteAddr(), authorization: h.Authorization, idempotencyKeys: h.IdempotencyKeys}
@@ -76,7 +82,7 @@ func (g *Guard) screen(ctx context.Context, a *arrival, p admission.Priority) er
 	})
 }
 
-// Context returns a child of the context that BeginHTTP was given. Call and Charge need it or a child of it.
+// Context returns a child of the context that BeginHTTP was given, which carries the caller.
 func (r *HTTPRequest) Context() context.Context { return r.ctx }
 
 // Caller returns the caller of the request.
@@ -219,8 +225,11 @@ func (r *HTTPRequest) runCall(ctx context.Context, method string, serve func(ctx
 		g.ObserveCall(method, status.Code(err), time.Since(start))
 	}()
 	confined := r.confined
-	if r.hasCalled || method != r.method {
+	switch call := incoming.FromContext(r.ctx); {
+	case r.hasCalled || method != r.method:
 		ctx, confined, err = g.authorize(ctx, &r.arrival, method)
+	case incoming.FromContext(ctx) != call: // A context without the caller would have the permissions of the node itself.
+		ctx = incoming.NewContext(ctx, call)
 	}
 	r.hasCalled = true
 	if err != nil {

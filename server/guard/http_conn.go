@@ -9,8 +9,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/pki"
@@ -35,6 +37,8 @@ type HTTPConn struct {
 	paced     *admission.Conn
 	// info is set by the handshake.
 	info connInfo
+	// isAccepted is true once AcceptHTTP has been called. A connection has one request at a time.
+	isAccepted bool
 	// draining is true once the client should reconnect.
 	draining atomic.Bool
 }
@@ -114,6 +118,10 @@ func (c *HTTPConn) Draining() bool {
 // AcceptHTTP must precede all work for a request on conn, whatever its path. It delays the request of a client
 // without a role. The error is a status error. Call end when the request has ended, also after an error.
 func (g *Guard) AcceptHTTP(conn *HTTPConn, authorization string) (end func(), err error) {
+	if _, err := conn.handshake(); err != nil {
+		return func() {}, status.Errorf(codes.Unavailable, "handshake: %v", err)
+	}
+	conn.isAccepted = true
 	guarded := conn.info.guarded
 	if guarded.IsAuthenticated() || g.authenticate(&arrival{conn: conn.info, authorization: authorization}) == nil {
 		return func() {}, nil

@@ -2,6 +2,7 @@ package rpc_test
 
 import (
 	"net"
+	"path/filepath"
 	"slices"
 	"testing"
 	"time"
@@ -9,7 +10,11 @@ import (
 	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc/codes"
 
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/internal/tracing"
 )
@@ -29,8 +34,7 @@ func TestHTTPCallIsObserved(t *testing.T) {
 	defer client.Close()
 	conn := g.NewHTTPConn(raw)
 	defer conn.Close()
-	go func() { _, _ = client.Write([]byte("GET / HTTP/1.1\r\n")) }() // The write ends with the connection.
-	must(conn.Read(make([]byte, 1)))                                  // The first read performs the handshake.
+	defer must(g.AcceptHTTP(conn, ""))()
 
 	const method, traceID = tkcoordv1.Admin_Status_FullMethodName, "4bf92f3577b34da6a3ce929d0e0e4736"
 	r := must(g.BeginHTTP(t.Context(), conn, guard.HTTPHeaders{Traceparent: "00-" + traceID + "-00f067aa0ba902b7-01"}, method))
@@ -44,4 +48,38 @@ func TestHTTPCallIsObserved(t *testing.T) {
 		all[0].Parent().TraceID().String() != traceID {
 		t.Errorf("got the spans %+v, want one in the caller's trace", all)
 	}
+}
+
+// A front end that leaves out a step of the guard fails, or still gets the guard's checks.
+func TestFrontEndCannotBypassTheGuard(t *testing.T) {
+	n := startNodes(t, 1, failoverPolicies, nil).nodes[0]
+	path := filepath.Join(t.TempDir(), "callers.yaml")
+	writeFile(t, path, `
+- {name: nodes, role: node, token: nodes-0123456789abcdef}
+- {name: shop, role: client, token: shop-0123456789abcdef, policies: [narrow]}
+`)
+	cfg := guardConfig(n.node)
+	cfg.Callers = must(access.OpenCallers(path, cfg.Log))
+	g := guard.New(cfg)
+	client, raw := net.Pipe()
+	defer client.Close()
+	conn := g.NewHTTPConn(raw)
+	defer conn.Close()
+	const method = throttlekitv1.RateLimiter_Check_FullMethodName
+	headers := guard.HTTPHeaders{Authorization: "Bearer shop-0123456789abcdef"}
+	newCheck := func() *decide.Request { return &decide.Request{Charge: *fsm.NewCheck("wide", 1, "k")} }
+
+	_, err := g.BeginHTTP(t.Context(), conn, headers, method)
+	expectCode(t, "without AcceptHTTP", err, codes.Internal)
+
+	defer must(g.AcceptHTTP(conn, headers.Authorization))()
+	r := must(g.BeginHTTP(t.Context(), conn, headers, method))
+	defer r.End()
+	_, err = r.Charge(t.Context(), method, n.Services().Decide, newCheck())
+	expectCode(t, "a forbidden policy, with a context that lacks the caller", err, codes.PermissionDenied)
+
+	unguarded := newCheck()
+	unguarded.Caller.Method = method
+	_, err = n.Services().Decide(t.Context(), unguarded)
+	expectCode(t, "without the guard", err, codes.Internal)
 }

@@ -30,9 +30,15 @@ const (
 	FailOpen FailMode = "open"
 )
 
+// errUnauthorizedCharge is the error for a bug in a front end, whose clients could charge any policy.
+var errUnauthorizedCharge = status.Error(codes.Internal, "the front end has not passed the charge through the guard")
+
 // Decide decides a charge that package guard has authorized. The caller waits for the delays of leaky buckets itself. The error and
 // Result.Failure are status errors.
 func (s *Services) Decide(ctx context.Context, r *decide.Request) (decide.Result, error) {
+	if !r.Caller.IsAuthorized {
+		return decide.Result{}, errUnauthorizedCharge
+	}
 	begin := time.Now()
 	res, err := s.decider.Decide(ctx, r)
 	switch {

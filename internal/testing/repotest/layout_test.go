@@ -242,14 +242,22 @@ func TestRequestPath(t *testing.T) {
 		{"server/route", "server/decide"}:    true, // The router implements decide.Cluster, whose methods take the types of decide.
 	}
 	for _, file := range sourceFiles(t) {
-		step, pkg := stepOf(path.Dir(file.path))
-		if step < 0 || strings.HasSuffix(file.path, "_test.go") {
+		if strings.HasSuffix(file.path, "_test.go") {
 			continue
 		}
+		step, pkg := stepOf(path.Dir(file.path))
+		isBelowServer := strings.HasPrefix(path.Dir(file.path), "server/")
 		for _, spec := range file.Imports {
 			name, _ := strconv.Unquote(spec.Path.Value)
 			importedStep, imported := stepOf(strings.TrimPrefix(name, module+"/"))
 			if importedStep < 0 || imported == pkg {
+				continue
+			}
+			if step < 0 {
+				isSharedStep := imported == "server/guard" || imported == "server/service" || imported == "server/route"
+				if isBelowServer && isSharedStep {
+					t.Errorf("%s imports %s, so requestPath must list its package", file.path, imported)
+				}
 				continue
 			}
 			if importedStep <= step && !exceptions[[2]string{pkg, imported}] {
