@@ -324,7 +324,7 @@ func setKeys(ctx context.Context, b *KeyBatch) (*response[jsonv1.KeysChanged], e
 // checkUnset returns an error unless c either removes nothing, or says exactly what it removes.
 func (c *KeyChange) checkUnset() error {
 	selectsParts := len(c.Only) > 0 || c.Window != ""
-	setsFields := len(c.ToChange().UpdateMask.Paths) > 0
+	setsFields, setsDuration := len(c.ToChange().UpdateMask.Paths) > 0, c.BlockForMs != 0 || c.ExpiresInMs != 0
 	if !c.Unset {
 		switch {
 		case c.Replace && !setsFields:
@@ -335,7 +335,7 @@ func (c *KeyChange) checkUnset() error {
 		return nil
 	}
 	switch {
-	case c.Replace || setsFields:
+	case c.Replace, setsFields, setsDuration:
 		return errors.New("unset excludes replace and the fields of the record")
 	case c.All && selectsParts:
 		return errors.New("the field all excludes only and window")

@@ -109,6 +109,16 @@ func TestKeys(t *testing.T) {
 	}, testcluster.WithNodes(3))
 }
 
+// A change that removes parts must not also block its key or set an expiry.
+func TestUnsetExcludesDurations(t *testing.T) {
+	run(t, func(c client) {
+		for _, field := range []string{"block_for_ms", "expires_in_ms"} {
+			change := `{"policy": "double", "key": "ann", "unset": true, "only": ["note"], "` + field + `": 1000}`
+			c.post("/v1/keys/batch", `{"changes": [`+change+`]}`).want(422)
+		}
+	})
+}
+
 // No absent, null or empty field selects the whole record.
 func TestUnsetNeedsSelection(t *testing.T) {
 	run(t, func(c client) {
