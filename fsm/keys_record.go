@@ -63,7 +63,9 @@ const (
 	FieldPlan
 	// FieldBlock imposes or extends a block, with its BlockNote. It never lifts or shortens a block.
 	FieldBlock
+	// FieldNote stands for Note.
 	FieldNote
+	// FieldBillingDay stands for BillingDay.
 	FieldBillingDay
 	// FieldWindows stands for the windows that Record.Windows lists. An element without a size removes an exception.
 	FieldWindows

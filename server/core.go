@@ -41,7 +41,8 @@ func (s *Server) openCore() error {
 	s.services = service.New(service.Config{
 		Node: s.node, Catalog: s.catalog, Router: s.router, Parent: parent, Log: s.log,
 		Gate: s.guard.Gate(), Waiters: pools.Waiters, Scans: pools.Scans, MonitorStreams: pools.MonitorStreams, Fail: s.cfg.Fail,
-		TLS: s.cfg.GRPCTLS, Callers: s.cfg.Callers, DrainReplaced: s.guard.DrainReplaced, Files: s.cfg.Files, PolicyFile: s.cfg.PolicyFile,
+		TLS: s.cfg.GRPCTLS, Callers: s.cfg.Callers, IsAuthDisabled: s.guard.IsAuthDisabled(), DrainReplaced: s.guard.DrainReplaced,
+		Files: s.cfg.Files, PolicyFile: s.cfg.PolicyFile,
 		Hub: s.hub, Recorder: s.recorder, Monitor: s.cfg.Monitor, MonitorSecrets: s.cfg.MonitorSecrets,
 	})
 	return nil

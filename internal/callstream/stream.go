@@ -137,11 +137,11 @@ func (s *Stream) withdraw(c *Call) bool {
 	return true
 }
 
-// HasFailed reports whether the stream has ended, or the receiver has owed replies and been silent for longer than patience.
-func (s *Stream) HasFailed(patience time.Duration) bool {
+// HasFailed reports whether the stream has ended, or has unanswered calls and has received nothing for longer than timeout.
+func (s *Stream) HasFailed(timeout time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	isSilent := len(s.inFlight) > 0 && time.Since(s.silentSince) > patience
+	isSilent := len(s.inFlight) > 0 && time.Since(s.silentSince) > timeout
 	return s.hasEnded || isSilent
 }
 

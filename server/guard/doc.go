@@ -13,7 +13,8 @@
 //
 //  1. guard.go has the configuration, and arrival.go what a client presents with a call.
 //  2. identify.go, authorize.go and secret.go have the rules. The roles of each method are in package methods.
-//  3. grpc.go and stream.go apply them to a gRPC server, and http.go to a server that reads its own connections.
+//  3. grpc.go and stream.go apply them to a gRPC server, and http.go and http_conn.go to a server that reads its
+//     own connections. Both admit their calls with admit.go.
 //  4. forwarded.go has the rules for the calls that followers and regions forward.
 //  5. handshake.go, connection.go, preauth.go and pools.go manage connections. incomplete.go, preauth_http2.go,
 //     goaway.go and frames.go follow the frames of HTTP/2, because gRPC does not expose what they need.

@@ -26,7 +26,8 @@ type Config struct {
 	Catalog *catalog.Catalog
 	Log     *slog.Logger
 
-	// TLS secures the listeners and requires a certificate from every client. If it is nil, they use plaintext.
+	// TLS secures the listeners, and requires a certificate from every client unless Callers has tokens of users.
+	// If it is nil, the listeners use plaintext.
 	TLS *pki.TLS
 	// AcceptsPlaintext makes the listeners with TLS also serve clients that use no TLS and present a token.
 	AcceptsPlaintext bool

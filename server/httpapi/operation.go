@@ -87,7 +87,7 @@ type jsonInput interface {
 func (r *request[T]) target() reflect.Value { return reflect.ValueOf(&r.body).Elem() }
 
 // A change is a request that honors an idempotency key. Server.guard passes the header on,
-// so the field only documents the header.
+// so the field only documents and validates the header.
 type change[T any] struct {
 	IdempotencyKey string `header:"Idempotency-Key" pattern:"^[ -~]+$" minLength:"1" maxLength:"64" doc:"Retries with this key count once."`
 	request[T]

@@ -15,7 +15,7 @@
 //	Router.executeAsLeader             proposes the command, unless flood.go or wait_queues.go denies it
 //
 // Edges and regions retry on their own, so their requests start at dispatchOnce; see [TryLeader]. Administrative
-// requests are no Calls: [AtLeader] forwards them to the leader as ordinary gRPC requests.
+// requests are not Calls: [AtLeader] forwards them to the leader as ordinary gRPC requests.
 //
 // The package authorizes nobody. It learns the caller from the context, and only confines a call to the caller's
 // policies where the request does not name them, which needs the leader's state.
@@ -31,7 +31,8 @@
 //  1. router.go has the configuration, and call.go defines a call.
 //  2. charge.go and message.go have the two kinds of requests. operation.go describes the operations, which slots.go,
 //     leases.go, reservations.go and keys_commands.go define.
-//  3. dispatch.go, park.go and execute.go contain the path above.
+//  3. cluster.go and message_dispatch.go have the entry points. dispatch.go, park.go and execute.go contain the path
+//     above, and confine.go keeps a call within the policies of its caller.
 //  4. relay.go forwards calls to the leader, parent.go to the parent, and encoding.go encodes them. forward.go and
 //     peers.go have the node's other connections and calls to the nodes of its cluster.
 //  5. keys.go changes keys, and keys_await.go waits until a change is in force everywhere.

@@ -96,7 +96,7 @@ func (r *Router) propose(ctx context.Context, linger time.Duration, calls []*Cal
 }
 
 // errClockBehind is the error of an adjustment that could go into a window that has already ended. Like
-// every ErrNotLeader, it makes dispatch try again.
+// every ErrNotLeader, it makes dispatchUntilDecided try again.
 var errClockBehind = fmt.Errorf("%w: the cluster clock has not caught up after an outage yet", transport.ErrNotLeader)
 
 // awaitService returns nil if this node may execute calls as the leader. After an outage it first waits for

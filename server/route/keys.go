@@ -61,7 +61,7 @@ func keyChangeFromProto(w *tkcoordv1.Call) KeyChange {
 // ChangesKeys reports whether c is a call of the service Keys that is not a read.
 func (c *Call) ChangesKeys() bool { return c.isKeyCall() && !c.Request.isRead() }
 
-// Change is like Dispatch, but returns only when the change is in force at all nodes and homes that are in reach.
+// Change is like Dispatch, but returns only when the change is in force at all reachable nodes and homes.
 func Change[Q, R proto.Message](ctx context.Context, r *Router, op *Operation[Q, R], req Q, how KeyChange) (none R, _ error) {
 	begin := time.Now()
 	c, err := op.newCall(ctx, req)

@@ -17,7 +17,7 @@ import (
 // A node stops repeating the denials of a key when its replica applies a change of that key, and then
 // notifies its edges and regions. See docs/decisions/strict-checks.md.
 
-// awaitInForce returns once the change that c has made is in force at all nodes and homes that are in reach. It brings
+// awaitInForce returns once the change that c has made is in force at all reachable nodes and homes. It brings
 // the response up to date.
 func (c *MessageCall[Q, R]) awaitInForce(ctx context.Context, r *Router) {
 	if c.op.awaitHomes != nil && !r.InRegion() { // Only the root delegates keys, and it has waited for a region's call already.

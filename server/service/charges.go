@@ -17,7 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/server/route"
 )
 
-// A FailMode determines the response of Check and CheckMany when the cluster cannot decide, because
+// A FailMode determines the response to checks with decide.UseFailMode when the cluster cannot decide, because
 // the leader is unreachable or does not respond. A check that merely exceeded its own short
 // deadline, or that timed out under overload, is denied in both modes.
 type FailMode string

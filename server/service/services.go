@@ -37,11 +37,12 @@ type Config struct {
 	// Fail determines the response to checks that the cluster cannot decide. The zero value means FailClosed.
 	Fail FailMode
 
-	// TLS secures the gRPC listener, and Callers assigns roles. Either may be nil. If both are, every caller may make every call.
+	// TLS secures the gRPC listener, and Callers assigns roles. Either may be nil.
 	TLS     *pki.TLS
 	Callers *access.Callers
-	// DrainReplaced is guard.Guard.DrainReplaced.
-	DrainReplaced func(node, fingerprint string, askedAt time.Time)
+	// IsAuthDisabled and DrainReplaced stand for those methods of guard.Guard.
+	IsAuthDisabled bool
+	DrainReplaced  func(node, fingerprint string, askedAt time.Time)
 	// Files lists the reloaded files that no other field stands for. It may be empty.
 	Files []ReloadedFile
 	// PolicyFile is the only source of the policies, unless it is nil.
@@ -118,7 +119,7 @@ func New(cfg Config) *Services {
 	s.Observe = &Observe{node: node.ID(), hub: cfg.Hub, denials: denials, drain: s.drain}
 	s.Admin = &Admin{
 		node: node, catalog: cfg.Catalog, router: router, parent: cfg.Parent, audit: s.audit, scans: scans, waiters: cfg.Waiters,
-		saving: make(chan struct{}, 1), policyFile: cfg.PolicyFile, isAuthDisabled: cfg.TLS == nil && cfg.Callers == nil,
+		saving: make(chan struct{}, 1), policyFile: cfg.PolicyFile, isAuthDisabled: cfg.IsAuthDisabled,
 		deriveHealth: s.Health, checkSafeToStop: s.CheckSafeToStop, monitor: s.Monitor, hub: cfg.Hub, peers: peers,
 		log: cfg.Log, drain: s.drain,
 	}
@@ -160,7 +161,7 @@ func (s *Services) SessionEpoch(c *incoming.Caller) (epoch [2]uint64) {
 	return epoch
 }
 
-// SignOut changes the SessionEpoch of an authenticated caller, and waits until the nodes that are in reach know it. The error is a
+// SignOut changes the SessionEpoch of an authenticated caller, and waits until the reachable nodes know it. The error is a
 // status error.
 func (s *Services) SignOut(ctx context.Context, caller *incoming.Caller) error {
 	req := &tkcoordv1.SignOutRequest{Caller: string(caller.Owner())}

@@ -1,5 +1,5 @@
-// Package incoming describes the call that a node is serving: who has made it, and what the call has asked for outside its
-// request. Package guard fills that in from the headers of each protocol, so that no later step depends on a protocol.
+// Package incoming describes the call that a node is serving: who has made it, and the options in its
+// headers. Package guard fills that in from the headers of each protocol, so that no later step depends on a protocol.
 package incoming
 
 import (

@@ -53,7 +53,7 @@ var errorTable = slices.Concat(wire.ErrorTable{
 	{Err: membership.ErrQuorum, Code: codes.FailedPrecondition, Reason: reason.Quorum},
 })
 
-// ErrNotServing means that this node refuses requests: transport.Node.AwaitServing returns an error, the
+// ErrNotServing means that this node refuses requests: transport.Node.Serving returns an error, the
 // node is shutting down, or a region has called a cluster that has not joined its own parent yet.
 var ErrNotServing = errors.New("this node does not serve")
 
