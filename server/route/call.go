@@ -109,7 +109,8 @@ type Request interface {
 	encodeRequest(w *tkcoordv1.Call) proto.Message
 	encodeResponse(w *tkcoordv1.Reply) (proto.Message, error)
 	decodeResponse(w *tkcoordv1.Reply) error
-	// adaptFromParent adjusts the times and the IDs in the parent's response for this cluster. transit is the round-trip time to the parent.
+	// adaptFromParent adjusts the times and the IDs in the parent's response for this cluster.
+	// transit is the round-trip time to the parent.
 	adaptFromParent(transit time.Duration)
 }
 
