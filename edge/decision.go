@@ -48,7 +48,9 @@ type Decision struct {
 	Source Source
 	// RemainingIsEstimate is false if Remaining is exact, which it is if the cluster has made the decision while
 	// nobody held credits of the key. An estimate is too high by what others have admitted and this edge has not
-	// learned of yet. Once an edge has a lease of a fixed window, its estimates do not rise unless the key is adjusted.
+	// learned of yet. If the cluster decides a request while the edge reports its usage, the estimate can also lack that
+	// request until the edge's next report. Once an edge has a lease of a fixed window, its estimates do not rise unless the
+	// key is adjusted.
 	RemainingIsEstimate bool
 	// Shadow is true if the request is allowed only because of shadow mode: that of a policy, of one of its
 	// windows, or of the whole edge (Config.Shadow).

@@ -107,7 +107,7 @@ func TestMeterLeases(t *testing.T) {
 				if d.Source == FromCredits {
 					local++
 				}
-				time.Sleep(time.Millisecond)
+				b.settle() // Remaining is exact only if no exchange overlaps with a debit that the cluster decides.
 			}
 			admitted := int64(4000)
 			for b.take(two, "k", 7).Allowed {
