@@ -225,7 +225,8 @@ func (g *Guard) decision(key string, s Slot, err error) Decision {
 	if o := g.find(keyName(key)); o != nil {
 		f := o.lastShare.Load()
 		d.Limit, d.Remaining = f.Limit, max(0, f.Limit-f.Others-o.count().InUse())
-		onHold, blocked = f.Limit == 0 && f.Holders > 0, blocked || (f.Blocked && isShadowed)
+		onHold = f.Limit == 0 && f.Holders > 0
+		blocked = blocked || (f.Blocked && isShadowed)
 	}
 	if err != nil {
 		d.Remaining, d.RetryAfter, d.Source = 0, fullRetryAfter, FromRefusal

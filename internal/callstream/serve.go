@@ -163,7 +163,7 @@ type callGroup struct {
 	cancel context.CancelFunc
 }
 
-// dropCall takes note of a canceled call, and ends the context with the last one. g may be nil.
+// dropCall counts a canceled call, and ends the context with the last one. g may be nil.
 func (g *callGroup) dropCall() {
 	if g == nil {
 		return
