@@ -2728,6 +2728,10 @@ type Policy struct {
 	Overdraft bool `protobuf:"varint,28,opt,name=overdraft,proto3" json:"overdraft,omitempty"`
 	// The name of the count that the policy draws on. It is empty if that is the policy's own name.
 	Counter string `protobuf:"bytes,12,opt,name=counter,proto3" json:"counter,omitempty"`
+	// The name of the prepaid balance that pays for what the limit does not cover, or empty.
+	Then string `protobuf:"bytes,34,opt,name=then,proto3" json:"then,omitempty"`
+	// If true, nodes write a line to their journal for each change of a count.
+	Journal bool `protobuf:"varint,35,opt,name=journal,proto3" json:"journal,omitempty"`
 	// Set for the kind concurrency.
 	Guard *Guard `protobuf:"bytes,11,opt,name=guard,proto3" json:"guard,omitempty"`
 	// The rules of a domain, in order.
@@ -2860,6 +2864,20 @@ func (x *Policy) GetCounter() string {
 		return x.Counter
 	}
 	return ""
+}
+
+func (x *Policy) GetThen() string {
+	if x != nil {
+		return x.Then
+	}
+	return ""
+}
+
+func (x *Policy) GetJournal() bool {
+	if x != nil {
+		return x.Journal
+	}
+	return false
 }
 
 func (x *Policy) GetGuard() *Guard {
@@ -8300,7 +8318,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\x12\x1b\n" +
 	"\tin_region\x18\x04 \x01(\bR\binRegion\x12.\n" +
 	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\x12\x19\n" +
-	"\bmay_hold\x18L \x01(\bR\amayHold\"\xde\b\n" +
+	"\bmay_hold\x18L \x01(\bR\amayHold\"\x8c\t\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
 	"\vdescription\x18\x1b \x01(\tR\vdescription\x12\x12\n" +
@@ -8310,7 +8328,9 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\acadence\x18\x04 \x01(\v2\x13.tkcoord.v1.CadenceR\acadence\x12$\n" +
 	"\x04rate\x18\a \x01(\v2\x10.tkcoord.v1.RateR\x04rate\x12\x1c\n" +
 	"\toverdraft\x18\x1c \x01(\bR\toverdraft\x12\x18\n" +
-	"\acounter\x18\f \x01(\tR\acounter\x12'\n" +
+	"\acounter\x18\f \x01(\tR\acounter\x12\x12\n" +
+	"\x04then\x18\" \x01(\tR\x04then\x12\x18\n" +
+	"\ajournal\x18# \x01(\bR\ajournal\x12'\n" +
 	"\x05guard\x18\v \x01(\v2\x11.tkcoord.v1.GuardR\x05guard\x12&\n" +
 	"\x05rules\x18( \x03(\v2\x10.tkcoord.v1.RuleR\x05rules\x123\n" +
 	"\x05plans\x18\x17 \x03(\v2\x1d.tkcoord.v1.Policy.PlansEntryR\x05plans\x12<\n" +

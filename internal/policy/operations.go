@@ -79,8 +79,8 @@ func (p *Policy) whyNotLeased() string {
 	switch {
 	case p.Strategy == LeakyBucket:
 		return "a leakyBucket gives each request its own turn"
-	case p.IsBalance():
-		return "the policy is a prepaid balance"
+	case p.CountsAtOwner():
+		return "the policy has " + p.settingForExactCounts()
 	case p.Counter != "":
 		return "the policy's counter is not its own name"
 	case p.HasWindows():
@@ -101,7 +101,24 @@ func (p *Policy) Delegates() bool {
 		isLeaky = isLeaky || p.Windows[i].Strategy == LeakyBucket
 	}
 	return p.Kind == Limit && (!isLeaky || mutant.Active(mutant.LeakyDelegated)) &&
-		p.Counter == "" && !p.Leasing.Never && !p.IsBalance()
+		p.Counter == "" && !p.Leasing.Never && !p.CountsAtOwner()
+}
+
+// CountsAtOwner reports whether each charge under the policy is one command at its owner, so that its counts are exact at all times.
+// The keys of such a policy are never leased, delegated or counted in a sketch.
+func (p *Policy) CountsAtOwner() bool { return p.settingForExactCounts() != "" }
+
+// settingForExactCounts returns a setting because of which CountsAtOwner is true, as it is written in a file, or "".
+func (p *Policy) settingForExactCounts() string {
+	switch {
+	case p.Cadence.Kind == escrow.Never:
+		return "period: never"
+	case p.Then != "":
+		return "then"
+	case p.Journal:
+		return "journal"
+	}
+	return ""
 }
 
 // CountsInWindows reports whether the policy serves charges, and its own limit holds for fixed or calendar windows.

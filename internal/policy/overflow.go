@@ -42,9 +42,9 @@ func ParseOverflow(name string) (Overflow, error) {
 // Overflow returns how the policy really decides the requests of keys for which it has no room. That
 // is OnMaxKeys, except that two kinds of policy deny instead of using a sketch. Under a FairShare, a
 // tenant's share depends on which other tenants are active, and a sketch does not record that. A
-// prepaid balance never resets, so a key would lose for good what the sketch has overestimated.
+// policy that CountsAtOwner promises exact counts, which a sketch overestimates.
 func (p *Policy) Overflow() Overflow {
-	if (p.Kind == FairShare || p.IsBalance()) && p.OnMaxKeys == Sketch {
+	if (p.Kind == FairShare || p.CountsAtOwner()) && p.OnMaxKeys == Sketch {
 		return Deny
 	}
 	return p.OnMaxKeys

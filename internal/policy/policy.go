@@ -106,6 +106,10 @@ type Policy struct {
 	// with the same CounterName and the same windows share one count for each key, and each compares that
 	// count with its own Limit. Counter has at most MaxNameLen bytes, and requires the strategy FixedWindow.
 	Counter string
+	// Then names the prepaid balance that pays, under the same key, for what the limit does not cover. It is empty if there is none.
+	Then string
+	// Journal is true if nodes write a line to their journal for each change of a count.
+	Journal bool
 	Guard   concurrency.Config // set for the kind Concurrency
 	// Rules is set for a Domain. If two patterns match a request, the earlier rule wins.
 	Rules []Rule

@@ -100,6 +100,8 @@ func settings(p Policy) []setting {
 	w.flag("fairShare", p.Kind == FairShare)
 	w.wordIf(p.Kind == Concurrency, "concurrency", formatConcurrency(p.Guard))
 	w.wordIf(p.Counter != "", "counter", formatText(p.Counter))
+	w.wordIf(p.Then != "", "then", formatText(p.Then))
+	w.flag("journal", p.Journal)
 	w.wordIf(p.BlockFor > 0, "blockFor", formatDuration(p.BlockFor))
 	w.intOr("maxKeys", int64(p.MaxKeys), DefaultMaxKeys)
 	if p.OnMaxKeys == p.Overflow() { // Otherwise it is the default, which does not apply to this kind of policy.

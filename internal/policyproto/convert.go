@@ -31,7 +31,7 @@ func ToProto(p policy.Policy) *tkcoordv1.Policy {
 		Overdraft: p.Overdraft, Counter: p.Counter, Plans: sizesToProto(p.Plans), Patterns: sizesToProto(p.Patterns),
 		BlockForMs: int64(p.BlockFor), Shadow: p.Shadow, MaxKeys: int64(p.MaxKeys), NoDenialCache: p.NoDenialCache,
 		NeverFailsOpen: p.NeverFailsOpen, FleetLeases: p.FleetLeases,
-		ApplicationRefunds: p.ApplicationRefunds,
+		ApplicationRefunds: p.ApplicationRefunds, Then: p.Then, Journal: p.Journal,
 	}
 	if o := p.ThrottleKit; o != (policy.Origin{}) {
 		w.Throttlekit = &tkcoordv1.PolicyOrigin{Strategy: o.Strategy, Block: o.Block}
@@ -87,6 +87,8 @@ func FromProto(p *tkcoordv1.Policy, compile ZoneCompiler) (policy.Policy, error)
 		MaxKeys: int(p.GetMaxKeys()), NoDenialCache: p.GetNoDenialCache(), NeverFailsOpen: p.GetNeverFailsOpen(),
 		ApplicationRefunds: p.GetApplicationRefunds(),
 		FleetLeases:        p.GetFleetLeases(),
+		Then:               p.GetThen(),
+		Journal:            p.GetJournal(),
 		ThrottleKit:        policy.Origin{Strategy: p.GetThrottlekit().GetStrategy(), Block: p.GetThrottlekit().GetBlock()},
 	}
 	if q.Counter == q.Name { // A client may spell the default out, as in a policy file.
