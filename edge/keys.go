@@ -28,7 +28,7 @@ import (
 // [ErrUnknownPolicy], [ErrUnsupported], [ErrExhausted] or [ErrRefused], nothing has changed.
 //
 // A change of a key that is delegated to a region waits for that region. If the region does not answer,
-// Reset, Refund, RevokeTopUp and an Apply with a restart fail with [ErrRefused]. The other changes succeed, and
+// Reset, Refund and RevokeTopUp fail with [ErrRefused]. The other changes succeed, and
 // apply there when its link returns; [KeyHome.LacksChange] is true until then.
 type Keys struct {
 	cfg   *Config
@@ -168,7 +168,7 @@ func (k *Keys) Set(ctx context.Context, policy, key string, r KeyRecord) error {
 	return k.setKey(ctx, policy, (&KeyChange{Key: key, Record: r}).toProto())
 }
 
-// Unset removes the plan and the exceptions of a key. The key keeps its block, its billing day and its count.
+// Unset removes the plan and the exceptions of a key. The key keeps its block, its period and its count.
 func (k *Keys) Unset(ctx context.Context, policy, key string) error {
 	return k.setKey(ctx, policy, &tkcoordv1.KeyChange{Key: key, Unset: true})
 }
@@ -183,7 +183,7 @@ func (k *Keys) Apply(ctx context.Context, policy string, changes ...KeyChange) (
 	res, err := k.setKeys(ctx, policy, all...)
 	result := KeysChanged{Changed: int(res.GetChanged())}
 	for _, x := range res.GetIgnored() {
-		result.Ignored = append(result.Ignored, IgnoredChange{int(x.Index), x.Fields, timeOfMillis(x.LatestEventTimeMs), x.Repeated})
+		result.Ignored = append(result.Ignored, IgnoredChange{int(x.Index), x.Fields, timeOfMillis(x.LatestEventTimeMs)})
 	}
 	return result, err
 }

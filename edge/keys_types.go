@@ -11,7 +11,7 @@ import (
 )
 
 // A KeyRecord has the settings of one key. Its parts are independent: the plan, the exception (Unlimited,
-// Limit, Burst and Weight), the exception of each further window, the block, the billing day and the note.
+// Limit, Burst and Weight), the exception of each further window, the block, the period and the note.
 // An exception overrides only the values that it sets, and the plan or the policy supplies the others.
 type KeyRecord struct {
 	// Plan names one of the policy's plans. It ends at PlanExpiresAt, if that is not zero.
@@ -32,8 +32,10 @@ type KeyRecord struct {
 	ExpiresAt time.Time
 	// Note has up to 256 bytes without control characters, such as the number of a support ticket.
 	Note string
-	// BillingDay is the day of the month, from 1 to 31, on which a monthly quota resets.
-	BillingDay int
+	// PeriodStart and PeriodEnd are the current period of the key's subscription, as the payment provider reports it. Under a
+	// policy with billingPeriods, the period places the key's monthly windows, and a later start begins a new window without
+	// usage. A change sets both or neither.
+	PeriodStart, PeriodEnd time.Time
 	// Windows has the exceptions for the policy's further windows, by the name of the window. In a change, a
 	// zero element removes the exception of its window.
 	Windows map[string]WindowException
@@ -51,11 +53,11 @@ type KeyPart string
 
 // These are the values of KeyPart. PartWindows stands for the exceptions of all further windows.
 const (
-	PartPlan       KeyPart = "plan"
-	PartException  KeyPart = "limit"
-	PartWindows    KeyPart = "windows"
-	PartBillingDay KeyPart = "billing_day"
-	PartNote       KeyPart = "note"
+	PartPlan      KeyPart = "plan"
+	PartException KeyPart = "limit"
+	PartWindows   KeyPart = "windows"
+	PartPeriod    KeyPart = "period"
+	PartNote      KeyPart = "note"
 )
 
 // A KeyChange changes some parts of the record of one key, and leaves the others alone.
@@ -73,13 +75,6 @@ type KeyChange struct {
 	// EventTime, if it is not zero, is when the cause of the change happened, such as a billing system's event.
 	// The change is ignored for each part that a later event has set or removed.
 	EventTime time.Time
-	// Restart begins a new monthly period now, with the whole limit and the unspent top-ups. The billing day becomes
-	// today, unless Record sets it. The policy must allow billing days. A restart fails as [Keys.Reset] does if the
-	// key's home region does not answer.
-	Restart bool
-	// Reference names a restart with up to 255 bytes, such as the ID of a payment. A change with the Reference or
-	// the EventTime of an earlier restart of the key is ignored as a whole.
-	Reference string
 }
 
 // KeysChanged is the result of [Keys.Apply].
@@ -94,12 +89,10 @@ type KeysChanged struct {
 type IgnoredChange struct {
 	// Index is the position of the change among those of the call.
 	Index int
-	// Fields has some of "plan", "exception", "block", "note", "billing_day", "restart" and "windows.NAME".
+	// Fields has some of "plan", "exception", "block", "note", "period" and "windows.NAME".
 	Fields []string
 	// LatestEventTime is the time of the latest event that has set one of those fields.
 	LatestEventTime time.Time
-	// Repeated is true if the whole change was ignored because it repeats a restart. Fields is then empty.
-	Repeated bool
 }
 
 // A KeyQuery selects keys for [Keys.List].
@@ -230,8 +223,8 @@ func (c *KeyChange) toProto() *tkcoordv1.KeyChange {
 	record := &tkcoordv1.KeyRecord{
 		Plan: r.Plan, Unlimited: r.Unlimited, Limit: unlessZero(r.Limit), Burst: unlessZero(r.Burst), Weight: unlessZero(r.Weight),
 		Blocked: r.Blocked, BlockedUntilMs: unixMillis(r.BlockedUntil), ExpiresAtMs: unixMillis(r.ExpiresAt),
-		Note:            strings.ToValidUTF8(r.Note, "\uFFFD"),
-		BillingDay:      unlessZero(int32(max(-1, min(r.BillingDay, 1<<30)))), // The cluster rejects a day that is out of range.
+		Note:          strings.ToValidUTF8(r.Note, "\uFFFD"),
+		PeriodStartMs: unixMillis(r.PeriodStart), PeriodEndMs: unixMillis(r.PeriodEnd),
 		PlanExpiresAtMs: unixMillis(r.PlanExpiresAt), BlockNote: strings.ToValidUTF8(r.BlockNote, "\uFFFD"),
 	}
 	for name, w := range r.Windows {
@@ -245,7 +238,7 @@ func (c *KeyChange) toProto() *tkcoordv1.KeyChange {
 	}
 	return &tkcoordv1.KeyChange{
 		Policy: c.Policy, Key: c.Key, Record: record, UpdateMask: mask, Unset: c.Unset, Unblock: c.Unblock,
-		EventTimeMs: unixMillis(c.EventTime), Restart: c.Restart, Reference: c.Reference,
+		EventTimeMs: unixMillis(c.EventTime),
 	}
 }
 
@@ -255,7 +248,7 @@ func keyRecordFromProto(r *tkcoordv1.KeyRecord) KeyRecord {
 		Plan: r.GetPlan(), Unlimited: r.GetUnlimited(), Limit: r.GetLimit(), Burst: r.GetBurst(), Weight: r.GetWeight(),
 		Blocked: r.GetBlocked(), BlockedUntil: timeOfMillis(r.GetBlockedUntilMs()), BlockNote: r.GetBlockNote(),
 		PlanExpiresAt: timeOfMillis(r.GetPlanExpiresAtMs()), ExpiresAt: timeOfMillis(r.GetExpiresAtMs()),
-		Note: r.GetNote(), BillingDay: int(r.GetBillingDay()),
+		Note: r.GetNote(), PeriodStart: timeOfMillis(r.GetPeriodStartMs()), PeriodEnd: timeOfMillis(r.GetPeriodEndMs()),
 	}
 	if len(r.GetWindows()) > 0 {
 		record.Windows = make(map[string]WindowException, len(r.Windows))

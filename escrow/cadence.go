@@ -66,19 +66,14 @@ type Cadence struct {
 	// zone's clocks first show its date or a later one. That defines its start even if midnight is
 	// skipped or occurs twice.
 	Zone Zone
-	// BillingDays is true if each key of a CalendarMonth may have its own first day of the month; see
-	// Handover.At.
-	BillingDays bool
+	// BillingPeriods is true if each key of a CalendarMonth may have a BillingPeriod, whose windows replace those of the calendar.
+	BillingPeriods bool
 }
 
-// MaxBillingDay is the highest billing day. In a month that lacks a key's billing day, the key's window
-// starts on the last day.
-const MaxBillingDay = 31
-
 // Unit returns c without the fields that only move the boundaries of calendar windows: the offset, the zone
-// and the billing days. Counts stay valid across a change of a cadence that keeps its unit.
+// and the billing periods. Counts stay valid across a change of a cadence that keeps its unit.
 func (c Cadence) Unit() Cadence {
-	c.OffsetMinutes, c.Zone, c.BillingDays = 0, "", false
+	c.OffsetMinutes, c.Zone, c.BillingPeriods = 0, "", false
 	return c
 }
 
@@ -124,18 +119,15 @@ func (c Cadence) Validate() error {
 	default:
 		errs = append(errs, fmt.Errorf("unknown cadence kind %d", c.Kind))
 	}
-	if c.BillingDays && c.Kind != CalendarMonth {
-		errs = append(errs, fmt.Errorf("a %v cadence has no billing days", c.Kind))
+	if c.BillingPeriods && c.Kind != CalendarMonth {
+		errs = append(errs, fmt.Errorf("a %v cadence has no billing periods", c.Kind))
 	}
 	return errors.Join(errs...)
 }
 
 // At returns the window that contains t. c must be valid and t must be in [0, clock.MaxInstant].
 // All divisions round down, as in the ThrottleKit contract.
-func (c Cadence) At(t Millis) Window { return c.windowOf(1, t) }
-
-// windowOf is like At, but the windows of a CalendarMonth start on billingDay, from 1 to MaxBillingDay.
-func (c Cadence) windowOf(billingDay int, t Millis) Window {
+func (c Cadence) At(t Millis) Window {
 	if c.Kind == Fixed {
 		start := c.Anchor + floorDiv(t-c.Anchor, c.Period)*c.Period
 		return Window{start, start + c.Period}
@@ -152,26 +144,16 @@ func (c Cadence) windowOf(billingDay int, t Millis) Window {
 		next = first + 7
 	case CalendarMonth:
 		y, m := yearAndMonth(d)
-		month := 12*y + m - 1
-		if d < billingDate(month, billingDay) {
-			month--
-		}
-		first, next = billingDate(month, billingDay), billingDate(month+1, billingDay)
+		first, next = monthStart(12*y+m-1), monthStart(12*y+m)
 	case CalendarQuarter:
 		y, m := yearAndMonth(d)
 		month := 12*y + (m-1)/3*3
-		first, next = billingDate(month, 1), billingDate(month+3, 1)
+		first, next = monthStart(month), monthStart(month+3)
 	case CalendarYear:
 		y, _ := yearAndMonth(d)
 		first, next = firstOfMonth(y, 1), firstOfMonth(y+1, 1)
 	}
 	return Window{c.midnight(first), c.midnight(next)}
-}
-
-// DayOfMonth returns the day of the month, from 1 to 31, that contains t in the time zone of a calendar cadence.
-func (c Cadence) DayOfMonth(t Millis) int {
-	d := c.dayAt(t)
-	return int(d-firstOfMonth(yearAndMonth(d))) + 1
 }
 
 // dayAt returns the number of the calendar day that contains t, counted from 1970-01-01.
@@ -202,12 +184,8 @@ func (c Cadence) midnight(d Millis) Millis {
 	}
 }
 
-// billingDate returns the number of the day on which a billing day falls in a month, which is counted from
-// January of the year 0.
-func billingDate(month Millis, billingDay int) Millis {
-	first, next := firstOfMonth(month/12, month%12+1), firstOfMonth((month+1)/12, (month+1)%12+1)
-	return min(first+Millis(billingDay)-1, next-1)
-}
+// monthStart returns the number of the first day of a month, which is counted from January of the year 0.
+func monthStart(month Millis) Millis { return firstOfMonth(month/12, month%12+1) }
 
 // floorDiv is ⌊a/b⌋ for b > 0.
 func floorDiv(a, b Millis) Millis {

@@ -149,7 +149,7 @@ func TestCadenceTiles(t *testing.T) {
 func TestWindowAfter(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		c, now := anyCadence.Draw(t, "cadence"), instant.Draw(t, "instant")
-		w := Handover{}.WindowAfter(c, 0, 0, now)
+		w := Handover{}.WindowAfter(c, 0, now)
 		if aligned := c.At(now); w != (Window{max(aligned.Start, 0), aligned.End}) {
 			t.Fatalf("%+v.Following(0, %d) = %v, want the aligned %v", c, now, w, aligned)
 		}
@@ -163,7 +163,7 @@ func TestWindowAfter(t *testing.T) {
 				if now > clock.MaxInstant {
 					t.Skip("the end of time")
 				}
-				next := Handover{}.WindowAfter(c, 0, w.End, now)
+				next := Handover{}.WindowAfter(c, w.End, now)
 				if next.Start < w.End || next.Start <= w.Start || !next.Contains(now) {
 					t.Fatalf("%+v.Following(%d, %d) = %v after %v", c, w.End, now, next, w)
 				}

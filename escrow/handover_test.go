@@ -13,38 +13,17 @@ func date(year int, month time.Month, d int) Millis {
 	return Millis(time.Date(year, month, d, 0, 0, 0, 0, time.UTC).UnixMilli())
 }
 
-func TestBillingDays(t *testing.T) {
-	c := Cadence{Kind: CalendarMonth, BillingDays: true}
-	for _, tc := range []struct {
-		billingDay     int
-		at, start, end Millis
-	}{
-		{0, date(2027, 1, 20), date(2027, 1, 1), date(2027, 2, 1)},
-		{15, date(2027, 1, 15) - 1, date(2026, 12, 15), date(2027, 1, 15)},
-		{15, date(2027, 1, 15), date(2027, 1, 15), date(2027, 2, 15)},
-		{31, date(2027, 2, 27), date(2027, 1, 31), date(2027, 2, 28)},
-		{31, date(2027, 2, 28), date(2027, 2, 28), date(2027, 3, 31)},
-		{30, date(2028, 2, 28), date(2028, 1, 30), date(2028, 2, 29)},
-		{31, date(2027, 4, 30), date(2027, 4, 30), date(2027, 5, 31)},
-	} {
-		if got, want := (Handover{}).At(c, tc.billingDay, tc.at), (Window{tc.start, tc.end}); got != want {
-			t.Errorf("billing day %d at %d: got %v, want %v", tc.billingDay, tc.at, got, want)
-		}
-	}
-}
-
 // However often the offset changes, the current window keeps its end, the next one starts there, and no
 // window is much shorter or longer than its unit.
 func TestHandoverKeepsWindows(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		c := Cadence{Kind: rapid.SampledFrom([]Kind{CalendarDay, CalendarWeek, CalendarMonth}).Draw(t, "kind")}
-		c.BillingDays = c.Kind == CalendarMonth
 		lengths := map[Kind][2]Millis{
 			CalendarDay: {day / 2, 3 * day / 2}, CalendarWeek: {5 * day, 9 * day}, CalendarMonth: {26 * day, 33 * day},
 		}
-		billingDay, now := rapid.IntRange(0, MaxBillingDay).Draw(t, "billing day"), date(2027, 1, 10)
+		now := date(2027, 1, 10)
 		var h Handover
-		w := h.At(c, billingDay, now)
+		w := h.At(c, now)
 		for range 20 {
 			if rapid.Bool().Draw(t, "change") {
 				after := c
@@ -52,11 +31,11 @@ func TestHandoverKeepsWindows(t *testing.T) {
 				h, c = h.Change(c, after, now), after
 			}
 			now = Millis(rapid.Int64Range(int64(now), int64(w.End-1)).Draw(t, "now"))
-			if got := h.At(c, billingDay, now); got != w || h.LatestEnd(c, now) < w.End {
+			if got := h.At(c, now); got != w {
 				t.Fatalf("at %d the window is %v, want %v", now, got, w)
 			}
 			if rapid.Bool().Draw(t, "next") {
-				now, w = w.End, h.At(c, billingDay, w.End)
+				now, w = w.End, h.At(c, w.End)
 				if length := w.End - w.Start; w.Start != now || length < lengths[c.Kind][0] || length > lengths[c.Kind][1] {
 					t.Fatalf("the window after %d is %v", now, w)
 				}

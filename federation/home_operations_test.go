@@ -223,17 +223,6 @@ func TestHomeNeedsThePolicyOfItsDelegation(t *testing.T) {
 	root.want("returns and asks before the policy has arrived", []int{len(q.Homes.Returns), len(q.Homes.Asks)}, "[1 0]")
 }
 
-func TestNewBillingDayBeginsAfterTheHomesWindow(t *testing.T) {
-	root, eu := newHome(t, "api: {limit: 100, period: month, billingDays: true}")
-	eu.cutOff()
-	root.advance(32 * 24 * hour)
-	eu.admits(10)
-	end := eu.status().ResetAt
-	root.setKey(fsm.FieldBillingDay, fsm.KeyRecord{BillingDay: 15})
-	eu.heal()
-	root.want("the usage and its end", []any{root.status().Used, root.status().ResetAt}, []any{10, end})
-}
-
 func TestRegionThatLeavesReturnsItsKeys(t *testing.T) {
 	for _, action := range []fsm.RegionChange{fsm.DrainRegion, fsm.RemoveRegion} {
 		root, eu := newHome(t, daily)

@@ -225,20 +225,6 @@ func TestWindowInShadowModeKeepsNoKeyFromItsHome(t *testing.T) {
 	eu.want("admitted", eu.drain("api"), 49)
 }
 
-// The root learns only after a downgrade what the home has admitted under the higher limit.
-func TestDowngradeAtAHomeNeitherCreatesNorCostsTopUps(t *testing.T) {
-	root, eu := newHome(t, "api: {limit: 200, period: month, billingDays: true}")
-	root.must(root.adjust(fsm.TopUp, 300))
-	root.advance(1000)
-	eu.admits(98)
-	root.setKey(fsm.FieldLimit, fsm.KeyRecord{Size: policy.Size{Limit: 50}})
-	root.advance(1000)
-	eu.want("whether the key is at home", eu.Machine().IsHomeOf("api", "k"), true)
-	eu.admits(40)
-	root.setKey(fsm.FieldRestart, fsm.KeyRecord{})
-	root.want("the top-ups in the new period", root.status().ToppedUp, 260)
-}
-
 func TestReturnKeepsTheDebt(t *testing.T) {
 	for _, name := range dividedStrategies {
 		root, eu := newHome(t, "api: {strategy: "+name+", limit: 1000, period: 24h}")

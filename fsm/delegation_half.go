@@ -74,14 +74,14 @@ type half struct {
 }
 
 // advance moves the half to the window that contains now, and reports whether that is a new one.
-func (h *half) advance(p *policyState, billingDay int, now clock.Millis) bool {
+func (h *half) advance(p *policyState, now clock.Millis) bool {
 	switch {
 	case p.rate != nil || now < h.window.End:
 		return false
 	case now < h.secondEnd:
 		h.window = escrow.Window{Start: h.window.End, End: h.secondEnd}
 	default:
-		h.window = escrow.Handover{}.WindowAfter(p.Cadence, billingDay, h.window.End, now)
+		h.window = escrow.Handover{}.WindowAfter(p.Cadence, h.window.End, now)
 	}
 	h.doubled, h.toppedUp, h.ownTopUps = usage{}, 0, 0
 	return true
@@ -103,7 +103,7 @@ func (h *half) test(x *part, units escrow.Credits, now clock.Millis) (fits bool,
 	if mutant.Active(mutant.HalfCrossed) {
 		need = 2 * x.need
 	}
-	h.advance(p, x.limit.billingDay, now)
+	h.advance(p, now)
 	switch {
 	case units == escrow.MaxCredits && x.limit.Unlimited:
 		return true, 0

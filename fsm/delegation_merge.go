@@ -84,7 +84,7 @@ func (ops delegator) isHalfLow(d *delegation, k *DelegatedKey) bool {
 			return false
 		}
 		limit := k.resolveLimit(p, []byte(k.Key), k.requested, now)
-		l.advance(p, limit.billingDay, now)
+		l.advance(p, now)
 		units := min(l.ceiling, p.UnitsAtOnce(limit.Size))
 		free := units + l.toppedUp - l.exact.inUse(p, &limit, now)
 		freeAtHome := (units + l.toppedUp - l.doubled.inUse(p, &limit, now)) / 2
@@ -114,8 +114,8 @@ func (ops delegator) merge(d *delegation, k *DelegatedKey) {
 			continue
 		}
 		atHome, atRoot := k.resolveLimit(p, key, k.requested, m.now), ops.resolveAtRoot(p, k.Key, k.requested)
-		home.advance(p, atHome.billingDay, m.now)
-		root.advance(p, atRoot.limit.billingDay, m.now)
+		home.advance(p, m.now)
+		root.advance(p, m.now)
 		if mutant.Active(mutant.MergeForgetsRoot) {
 			root.charged = 0
 		}
@@ -164,7 +164,7 @@ func (ops delegator) writeOff(tableKey string, d *delegation) {
 		if isUnlimited || m.regions.trustsReports(d.home, d.index) || mutant.Active(mutant.LostHalfFree) {
 			continue
 		}
-		h.advance(p, k.limit.billingDay, m.now)
+		h.advance(p, m.now)
 		units := (h.ceiling + h.toppedUp + h.doubled.units) / 2
 		if p.rate != nil {
 			units = (h.ceiling + h.doubled.inUse(p, &k.limit, m.now) + 1) / 2
@@ -197,11 +197,5 @@ func (ops delegator) endDelegation(tableKey string, d *delegation) {
 		}
 		rest.lastUseAt = max(d.lastUseAt, m.now-quietPeriod) // The review must not remove the record at once.
 	}
-	limits, requested := ops.limitsThatCount(d), d.requested
 	m.delegations.replace(tableKey, rest)
-	for _, p := range limits { // A lower limit must be noted now, because the key may go to its home again without a charge here.
-		if b := m.ledgers.liveBudget(p, []byte(key)); b != nil && b.topUpUse() != nil {
-			m.ledgers.updateCapacity(p, ops.resolveAtRoot(p, key, requested), m.ledgers.editBudget(p, []byte(key)))
-		}
-	}
 }

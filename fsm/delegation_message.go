@@ -131,14 +131,14 @@ type homeLimit struct {
 }
 
 // advance moves the limit to the window that contains now.
-func (l *homeLimit) advance(p *policyState, billingDay int, now clock.Millis) {
+func (l *homeLimit) advance(p *policyState, now clock.Millis) {
 	ended := PeriodUsage{Window: l.window, Used: l.exact.units, Adjustments: escrow.Adjustments{ToppedUp: l.toppedUp, Forgiven: l.forgiven}}
-	if !l.half.advance(p, billingDay, now) {
+	if !l.half.advance(p, now) {
 		return
 	}
 	l.exact, l.attempts, l.forgiven = usage{}, nil, 0
 	if p.keepsPeriods() && !ended.isEmpty() {
-		l.previous = new(p.newPastPeriod(ended, billingDay, l.previous))
+		l.previous = new(p.newPastPeriod(ended, l.previous))
 		l.previous.keptUntil = min(max(l.previous.keptUntil, l.secondEnd), clock.MaxInstant)
 	}
 }

@@ -63,7 +63,7 @@ func (m *Machine) owesPeriodReport(h *heldKey) bool {
 			return false
 		}
 		now := m.HomeTime(m.now) - 2*periodReportGrace
-		l.half.advance(p, h.resolveLimit(p, nil, h.requested, now).billingDay, now)
+		l.half.advance(p, now)
 		dueFor, sinceReport := now-l.window.Start, m.now-h.reportedAt // The instants are on different clocks, so compare durations.
 		return dueFor >= 0 && dueFor < sinceReport
 	})

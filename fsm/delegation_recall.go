@@ -14,9 +14,9 @@ import (
 )
 
 // Whatever uses a delegated key at the root recalls it. A request is admitted from the root's half if it fits, and otherwise
-// waits for the return. Leases, reservations, resets, refunds, restarts and revocations of top-ups need the whole key.
+// waits for the return. Leases, reservations, resets, refunds and revocations of top-ups need the whole key.
 
-// ErrHomeUnreachable refuses a reset, a refund, a revocation or a restart for a key whose home has not returned it in time.
+// ErrHomeUnreachable refuses a reset, a refund or a revocation for a key whose home has not returned it in time.
 var ErrHomeUnreachable = errors.New("only the key's home region knows its usage, and that region does not answer")
 
 // quietPeriod is for how many ms no other site must have used a key before the root delegates it again.
@@ -237,7 +237,7 @@ func (e *delegationEngine) recallForChange(p *policyState, key []byte, liftsPena
 func (e *delegationEngine) topUpHalf(p *policyState, k *resolvedKey, n escrow.Credits) {
 	if d := e.edit(p, k.key); d.isActive() {
 		h := d.halfUnder(e.m.countOwnerOf(p))
-		h.advance(p, k.limit.billingDay, e.m.now)
+		h.advance(p, e.m.now)
 		h.ownTopUps = min(h.ownTopUps+n, escrow.MaxCredits)
 		e.recallForChange(p, k.key, false)
 	}

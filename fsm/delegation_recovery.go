@@ -82,7 +82,7 @@ func (ops delegator) mergeLostKey(k *DelegatedKey) {
 			continue
 		}
 		limit := k.resolveLimit(p, []byte(k.Key), k.requested, at)
-		home.advance(p, limit.billingDay, at)
+		home.advance(p, at)
 		ops.mergePrevious(p, []byte(k.Key), home, &windowCosts{})
 		ops.raiseUsage(p, ops.resolveAtRoot(p, k.Key, k.requested), home.exact.inUse(p, &limit, at))
 	}

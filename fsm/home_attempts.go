@@ -63,7 +63,7 @@ func (c *charging) countRefusals() {
 			continue
 		}
 		l := x.held.limitUnder(x.policy)
-		l.advance(x.policy, x.limit.billingDay, c.homeNow)
+		l.advance(x.policy, c.homeNow)
 		if l.attempts == nil {
 			l.attempts = new(l.exact.clone())
 		}

@@ -14,7 +14,7 @@ import (
 // strategy with the record, and is only for reading.
 func (k *resolvedKey) limitAt(p *policyState, now clock.Millis) homeLimit {
 	l := *k.held.limitUnder(p)
-	l.advance(p, k.limit.billingDay, now)
+	l.advance(p, now)
 	return l
 }
 
@@ -74,7 +74,7 @@ func (e *homeEngine) applyHalf(x *part, now clock.Millis) {
 func (e *homeEngine) count(x *part, now clock.Millis) {
 	p, h := x.policy, x.held
 	l := h.limitUnder(p)
-	l.advance(p, x.limit.billingDay, now)
+	l.advance(p, now)
 	if p.rate != nil {
 		p.rateOf(&x.limit, nil).addCost(x, &l.exact.rate, now)
 	} else {

@@ -24,9 +24,6 @@ type KeyChange struct {
 	// for each part that an event with a later time has set or removed, and if it is a repeat. A change without
 	// an event time always applies.
 	EventTime clock.Millis
-	// Reference is the caller's name for a change with FieldRestart, or "". Such a change is ignored as a whole if an earlier
-	// restart of the key had its Reference or its EventTime.
-	Reference string
 	// AllowsEnded permits an expiry or an end of a block that has passed, as in an old export. An EventTime implies it.
 	AllowsEnded bool
 	// OnlyIfUnlimited makes the change leave an exception alone unless that is unlimited.
@@ -44,17 +41,6 @@ func (c *KeyChange) changesOnlyPlanExpiry() bool {
 	return c.Fields&(FieldPlan|FieldPlanExpiry) == FieldPlanExpiry
 }
 
-// setsBillingDay reports whether the change gives the key a billing day, rather than removing one.
-func (c *KeyChange) setsBillingDay() bool {
-	return c.Fields&FieldBillingDay != 0 && c.Record.BillingDay != 0
-}
-
-// cancelsPlan reports whether the change removes the plan, and gives the key no exception in its place.
-func (c *KeyChange) cancelsPlan() bool {
-	removesPlan := c.Fields&FieldPlan != 0 && c.Record.Plan == ""
-	return removesPlan && !c.Record.SetsException()
-}
-
 // IsUnset reports whether the change removes the plan and all exceptions, and does nothing else.
 func (c *KeyChange) IsUnset() bool { return c.Fields == PlanAndExceptions && c.Record.IsZero() }
 
@@ -64,8 +50,6 @@ func (c *KeyChange) validate() error {
 		return fieldError("update_mask", c.Fields, "at least one field of the record to change")
 	case c.Record.BlockNote != "" && !c.Blocks():
 		return fieldError("block_note", abbreviate(c.Record.BlockNote), "none, unless the change blocks the key")
-	case c.Reference != "" && !c.restarts():
-		return fieldError("reference", abbreviate(c.Reference), "none, unless the change restarts the key's period")
 	case c.Fields == FieldBlock && !c.Blocks():
 		return fieldError("blocked", false, "true; only unblock lifts a block")
 	case c.changesOnlyPlanExpiry() && c.EventTime != 0:
@@ -73,7 +57,7 @@ func (c *KeyChange) validate() error {
 		return fieldError("plan", "", "the name of the plan, because an event that changes its expiry must name it")
 	}
 	return cmp.Or(checkKey("key", c.Key), validateMillis("block_for_ms", c.BlockFor), validateMillis("expires_in_ms", c.ExpiresIn),
-		validateMillis("event_time_ms", c.EventTime), checkReference(c.Reference), c.Record.validate())
+		validateMillis("event_time_ms", c.EventTime), c.Record.validate())
 }
 
 // These are the optional fields of a KeyChange.
@@ -82,14 +66,12 @@ const (
 	tagKeyChangeEventTime
 	tagKeyChangeAllowsEnded
 	tagKeyChangeOnlyIfUnlimited
-	tagKeyChangeReference
 )
 
 func appendKeyChange(b []byte, c *KeyChange) []byte {
 	b = appendNumbers(appendKeyRecord(appendNumbers(appendString(b, c.Key), int(c.Fields)), &c.Record), c.BlockFor, c.ExpiresIn)
 	b = appendNumberField(appendStringField(b, tagKeyChangePolicy, c.Policy), tagKeyChangeEventTime, c.EventTime)
-	b = appendFlagField(appendFlagField(b, tagKeyChangeAllowsEnded, c.AllowsEnded), tagKeyChangeOnlyIfUnlimited, c.OnlyIfUnlimited)
-	return appendStringField(b, tagKeyChangeReference, c.Reference)
+	return appendFlagField(appendFlagField(b, tagKeyChangeAllowsEnded, c.AllowsEnded), tagKeyChangeOnlyIfUnlimited, c.OnlyIfUnlimited)
 }
 
 func (r *reader) keyFields() KeyFields { return KeyFields(r.count(uint64(knownKeyFields))) }
@@ -100,7 +82,6 @@ func (r *reader) keyChange() KeyChange {
 		Policy:      string(r.bytesField(tagKeyChangePolicy, policy.MaxNameLen)),
 		EventTime:   clock.Millis(r.numberField(tagKeyChangeEventTime, uint64(clock.MaxInstant))),
 		AllowsEnded: r.hasField(tagKeyChangeAllowsEnded), OnlyIfUnlimited: r.hasField(tagKeyChangeOnlyIfUnlimited),
-		Reference: string(r.bytesField(tagKeyChangeReference, MaxReferenceLen)),
 	}
 }
 
@@ -205,12 +186,6 @@ func (c *KeyChange) checkSuits(p *policyState) error {
 		if err := window.CheckSize(w.Size); err != nil {
 			return fieldError("record", w.Size, "a size that suits window %q of policy %q: %v", w.Window, p.Name, err)
 		}
-	}
-	if c.setsBillingDay() && !p.acceptsBillingDays() {
-		return fieldError("billing_day", r.BillingDay, "none, unless policy %q has period: month and billingDays: true", p.Name)
-	}
-	if c.restarts() {
-		return p.checkRestartable()
 	}
 	return nil
 }

@@ -28,12 +28,11 @@ func newKeyEngine(m *Machine) keyEngine { return keyEngine{m: m} }
 
 // A storedKeyRecord is a KeyRecord in its table, with its event times. The record may have ended, or be empty.
 type storedKeyRecord struct {
-	// Most records have no more than a plan, a limit and a billing day, and take less memory in these fields. Any other
+	// Most records have no more than a plan and a limit, and take less memory in these fields. Any other
 	// record is in full, which is never modified.
-	plan       string
-	limit      int64
-	billingDay int
-	full       *KeyRecord
+	plan  string
+	limit int64
+	full  *KeyRecord
 
 	events *keyEvents
 	// sketchedUntil is when the usage ends that the policy's sketch estimated for the key when it got its
@@ -46,8 +45,8 @@ type storedKeyRecord struct {
 
 // packKeyRecord returns the stored form of r.
 func packKeyRecord(r KeyRecord) storedKeyRecord {
-	short, rest := storedKeyRecord{plan: r.Plan, limit: r.Size.Limit, billingDay: r.BillingDay}, r
-	rest.Plan, rest.Size.Limit, rest.BillingDay = "", 0, 0
+	short, rest := storedKeyRecord{plan: r.Plan, limit: r.Size.Limit}, r
+	rest.Plan, rest.Size.Limit = "", 0
 	if rest.IsZero() {
 		return short
 	}
@@ -62,7 +61,7 @@ func (r *storedKeyRecord) unpack() KeyRecord {
 	case r.full != nil:
 		return *r.full
 	}
-	return KeyRecord{Plan: r.plan, Size: policy.Size{Limit: r.limit}, BillingDay: r.billingDay}
+	return KeyRecord{Plan: r.plan, Size: policy.Size{Limit: r.limit}}
 }
 
 // end returns KeyRecord.end. Charges call it, so it does not unpack the record, which would allocate.
@@ -70,7 +69,7 @@ func (r *storedKeyRecord) end() clock.Millis {
 	switch {
 	case r.full != nil:
 		return r.full.end()
-	case r.plan == "" && r.limit == 0 && r.billingDay == 0: // Only the event times are left.
+	case r.plan == "" && r.limit == 0: // Only the event times are left.
 		return 0
 	}
 	return Forever // A record with an expiry is stored in full.

@@ -27,7 +27,7 @@ func TestSizedKeysSurviveSnapshots(t *testing.T) {
 		"strategy: slidingWindow, limit: 6, period: 1s" + sizes, "strategy: slidingWindow, limit: 6, period: 700ms, buckets: 3" + sizes,
 		"strategy: slidingWindowLog, limit: 6, period: 1s" + sizes, "concurrency: {limit: 2, perKey: true}" + sizes,
 		"limit: 500, period: 1s, fairShare: true" + weights, "limit: 20, period: 1s, fairShare: true" + weights,
-		"limit: 500, period: month, billingDays: true" + sizes, "limit: 20, period: month" + sizes,
+		"limit: 500, period: month, billingPeriods: true" + sizes, "limit: 20, period: month" + sizes,
 	} {
 		kinds = append(kinds, policiesOfFile(t, "  p: {"+spec+"}"))
 	}
@@ -70,7 +70,6 @@ func TestSizedKeysSurviveSnapshots(t *testing.T) {
 				Acquire{Policy: "p", Key: key, Ticket: TicketID{byte(step)}, N: min(n, 2), TTL: MinTicketTTL, Wait: true},
 				set(limitRecord(n)), set(KeyRecord{Plan: plan, PlanExpiresAt: now + 500}), set(KeyRecord{}),
 				set(KeyRecord{BlockedUntil: now + 700}), event, event,
-				&SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: FieldRestart, Reference: plan}}, NoWait: true},
 				&AdjustKey{Policy: "p", Key: key, Kind: TopUp, Amount: n, Reference: plan},
 				&AdjustKey{Policy: "p", Key: key, Kind: Reset, NoWait: true}, &AdjustKey{Policy: "p", Key: key, Kind: Refund, Amount: n},
 				&AdjustKey{Policy: "p", Key: key, Kind: RevokeTopUp, Reference: cmp.Or(plan, "a")}, Policies{Put: kinds[kind^(step&1)]},

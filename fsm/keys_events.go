@@ -41,8 +41,6 @@ type keyEvents struct {
 	keptUntil clock.Millis
 	// unblockedAt is the latest event time of the blocks that an unblock has lifted, or would have lifted if they had arrived.
 	unblockedAt clock.Millis
-	// canceledAt is the time of the latest event that has removed the plan, or would have if it had arrived in time.
-	canceledAt clock.Millis
 }
 
 // find returns the latest event of a part, or nil.
@@ -118,15 +116,6 @@ func (e *keyEvents) findIgnored(c *KeyChange, digest uint64, r *KeyRecord) (igno
 			ignored.Fields |= c.Fields & part
 		}
 	})
-	if e == nil || c.EventTime == 0 {
-		return ignored
-	}
-	// A payment that arrives after its cancellation buys no quota. The plan may also have ended without an event time.
-	hasPlanEnded := ignored.Fields&FieldPlan != 0 && r.Plan == ""
-	isCanceled := c.EventTime < e.canceledAt || hasPlanEnded
-	if c.restarts() && isCanceled {
-		ignored.Fields, ignored.LatestEvent = ignored.Fields|FieldRestart, max(ignored.LatestEvent, e.canceledAt)
-	}
 	return ignored
 }
 
@@ -137,7 +126,7 @@ func (e *keyEvents) withChange(p *policyState, c *KeyChange, digest uint64, now 
 	}
 	next := new(keyEvents)
 	if e != nil {
-		*next = keyEvents{slices.Clone(e.latest), e.keptUntil, e.unblockedAt, e.canceledAt}
+		*next = keyEvents{slices.Clone(e.latest), e.keptUntil, e.unblockedAt}
 	}
 	if c.EventTime != 0 {
 		next.keptUntil = min(now+EventRetention, Forever)
@@ -151,9 +140,6 @@ func (e *keyEvents) withChange(p *policyState, c *KeyChange, digest uint64, now 
 	})
 	if x := next.find(blockPart, ""); x != nil && c.Fields&FieldUnblock != 0 {
 		next.unblockedAt = max(next.unblockedAt, cmp.Or(c.EventTime, x.at))
-	}
-	if c.cancelsPlan() {
-		next.canceledAt = max(next.canceledAt, c.EventTime)
 	}
 	next.latest = slices.DeleteFunc(next.latest, func(x partEvent) bool { return x.part == FieldWindows && p.windowNamed(x.window) == nil })
 	return next
@@ -181,16 +167,11 @@ type IgnoredChange struct {
 	Windows []string
 	// LatestEvent is the latest event time among those parts.
 	LatestEvent clock.Millis
-	// IsRepeat is true if the whole change was ignored, because it repeats a restart. The other fields but Index are then zero.
-	IsRepeat bool
 }
 
 // removeFrom removes the ignored parts from c.
 func (x *IgnoredChange) removeFrom(c *KeyChange) {
 	c.Fields &^= x.Fields
-	if x.IsRepeat {
-		c.Fields = 0
-	}
 	if len(x.Windows) > 0 {
 		c.Fields &^= FieldOtherWindows
 		c.Record.removeWindows(func(w WindowException) bool { return slices.Contains(x.Windows, w.Window) })
@@ -198,20 +179,18 @@ func (x *IgnoredChange) removeFrom(c *KeyChange) {
 }
 
 func appendIgnoredChange(b []byte, x *IgnoredChange) []byte {
-	return appendBool(appendNumbers(appendStrings(appendNumbers(b, x.Index, int(x.Fields)), x.Windows), x.LatestEvent), x.IsRepeat)
+	return appendNumbers(appendStrings(appendNumbers(b, x.Index, int(x.Fields)), x.Windows), x.LatestEvent)
 }
 
 func (r *reader) ignoredChange() IgnoredChange {
-	return IgnoredChange{
-		int(r.count(MaxKeyChanges)), r.keyFields(), readList(r, policy.MaxWindows, (*reader).policyName), r.millis(), r.bool(),
-	}
+	return IgnoredChange{int(r.count(MaxKeyChanges)), r.keyFields(), readList(r, policy.MaxWindows, (*reader).policyName), r.millis()}
 }
 
 func appendKeyEvents(b []byte, e *keyEvents) []byte {
 	return appendNumbers(appendStructs(b, e.latest, func(b []byte, x *partEvent) []byte {
 		b = appendNumbers(appendString(appendBool(appendNumbers(b, int(x.part)), x.isOverridden), x.window), x.at)
 		return appendList(b, x.digests, func(b []byte, digest *uint64) []byte { return appendNumbers(b, *digest) })
-	}), e.keptUntil, e.unblockedAt, e.canceledAt)
+	}), e.keptUntil, e.unblockedAt)
 }
 
 func (r *reader) keyEvents() *keyEvents {
@@ -219,5 +198,5 @@ func (r *reader) keyEvents() *keyEvents {
 	latest := readStructs(r, uint64(maxEvents), func(r *reader) partEvent {
 		return partEvent{r.keyFields(), r.bool(), r.policyName(), r.millis(), readList(r, maxSimultaneousEvents, (*reader).uvarint)}
 	})
-	return &keyEvents{latest, r.millis(), r.millis(), r.millis()}
+	return &keyEvents{latest, r.millis(), r.millis()}
 }

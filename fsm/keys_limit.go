@@ -35,9 +35,7 @@ type keyLimit struct {
 	blockedUntil clock.Millis
 	// expiresAt is when the first of the record's plan and exceptions ends, or 0.
 	expiresAt clock.Millis
-	// billingDay is KeyRecord.BillingDay.
-	billingDay int
-	source     LimitSource
+	source    LimitSource
 	// blockReason is the reason with which a blocked key is denied. Its property IsBlock is true.
 	blockReason strategy.Reason
 	// ignoresPlans is true if the key's record determines the Size, whichever plan a request names.
@@ -63,7 +61,6 @@ func (p *policyState) limitWithRecord(key []byte, r *KeyRecord, requested policy
 	} else {
 		l = p.limitWithoutRecord(key, requested)
 	}
-	l.billingDay = r.BillingDay
 	if p.WindowOf != "" {
 		w := r.exceptionIn(p.windowName())
 		l.applyException(p, policy.Size{Unlimited: r.Size.Unlimited}, r.ExpiresAt, now)

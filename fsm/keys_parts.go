@@ -29,16 +29,16 @@ const plainFields = AllKeyFields &^ (PlanAndExceptions | FieldBlock)
 
 // newPlainPart describes a plain part, which has at least one value.
 func newPlainPart(name string, field KeyFields, values ...recordValue) RecordPart {
-	return RecordPart{Name: name, Fields: field, RemovedBy: values[0].paths[0], values: values}
+	return RecordPart{Name: name, Fields: field, RemovedBy: name, values: values}
 }
 
-// RecordParts returns the parts that have values, in the order in which they are shown. The note is the last, because it is free text.
+// RecordParts returns the parts of a record, in the order in which they are shown. The note is the last, because it is free text.
 func RecordParts() (parts []*RecordPart) {
 	var note *RecordPart
 	for i := range recordParts {
 		if part := &recordParts[i]; part.Fields == FieldNote {
 			note = part
-		} else if len(part.values) > 0 {
+		} else {
 			parts = append(parts, part)
 		}
 	}

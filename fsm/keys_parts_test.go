@@ -80,7 +80,7 @@ func TestLargestValidRecordIsDecoded(t *testing.T) {
 
 // Each plain part is stored, is ordered by its own events across a snapshot, and outlasts an unset.
 func TestPlainPartsAreIndependent(t *testing.T) {
-	j := newKeyJournal(t, "limit: 10, period: month, billingDays: true, plans: {pro: {limit: 20}}")
+	j := newKeyJournal(t, "limit: 10, period: month, billingPeriods: true, plans: {pro: {limit: 20}}")
 	for _, part := range RecordParts() {
 		fields.ChangeEach(t, newKeyRecord, func(key string, before, r *KeyRecord) {
 			if !part.IsPlain() || r.hasValuesOf(before, part.Fields) {

@@ -26,8 +26,8 @@ func (ops Keys) previousOf(p *policyState, k *resolvedKey, now clock.Millis) Pre
 	}
 	awaited := PreviousPeriod{past.PeriodUsage, true}
 	if past.isEmpty() { // The root may know nothing of the key's usage.
-		current := p.handover.At(p.Cadence, k.limit.billingDay, now)
-		awaited.Window = p.handover.At(p.Cadence, k.limit.billingDay, max(0, current.Start-1))
+		current := p.calendarWindow(now)
+		awaited.Window = p.calendarWindow(max(0, current.Start-1))
 	}
 	if ops.m.delegations.awaitsReport(p, k.key, awaited.End) {
 		return awaited

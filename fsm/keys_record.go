@@ -6,7 +6,6 @@ import (
 	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
@@ -40,9 +39,9 @@ type KeyRecord struct {
 	BlockNote    string
 	// Note is free text.
 	Note string
-	// BillingDay is the day of the month on which the key's monthly windows begin, from 1 to 31, or 0 for
-	// the policy's own windows.
-	BillingDay int
+	// PeriodStart and PeriodEnd are the current period of the key's subscription, which places its monthly windows under a policy
+	// with billing periods. Both are 0 if the key follows the calendar. The period stays in the record after its end.
+	PeriodStart, PeriodEnd clock.Millis
 }
 
 // A WindowException is like KeyRecord.Size and KeyRecord.ExpiresAt for one further window. It has no effect while the
@@ -65,8 +64,8 @@ const (
 	FieldBlock
 	// FieldNote stands for Note.
 	FieldNote
-	// FieldBillingDay stands for BillingDay.
-	FieldBillingDay
+	// FieldPeriod stands for PeriodStart and PeriodEnd.
+	FieldPeriod
 	// FieldWindows stands for the windows that Record.Windows lists. An element without a size removes an exception.
 	FieldWindows
 	// FieldOtherWindows removes the exceptions of all other windows.
@@ -76,15 +75,13 @@ const (
 	FieldPlanExpiry
 	// FieldUnblock lifts the key's block and the block of policy.Policy.BlockFor, before FieldBlock applies.
 	FieldUnblock
-	// FieldRestart begins a new period now, and lifts the block of policy.Policy.BlockFor as a reset does; see keys_restart.go.
-	FieldRestart
 
 	knownKeyFields KeyFields = 1<<iota - 1
 
 	// PlanAndExceptions are the fields that the end of a subscription removes.
 	PlanAndExceptions = FieldPlan | FieldLimit | FieldWindows | FieldOtherWindows
 	// AllKeyFields replaces the whole record, except that it lifts no block.
-	AllKeyFields = knownKeyFields &^ (FieldPlanExpiry | FieldUnblock | FieldRestart)
+	AllKeyFields = knownKeyFields &^ (FieldPlanExpiry | FieldUnblock)
 	// blockPart are the fields that change a block.
 	blockPart = FieldBlock | FieldUnblock
 )
@@ -107,21 +104,14 @@ var recordParts = [...]RecordPart{
 		newRecordValue(func(r *KeyRecord) *string { return &r.BlockNote }, validateNote, "block_note"),
 	}},
 	newPlainPart("note", FieldNote, newRecordValue(func(r *KeyRecord) *string { return &r.Note }, validateNote, "note")),
-	newPlainPart("billing_day", FieldBillingDay,
-		newRecordValue(func(r *KeyRecord) *int { return &r.BillingDay }, validateBillingDay, "billing_day")),
-	{Name: "restart", Fields: FieldRestart}, // A restart stores no value, but its events are ordered too.
+	newPlainPart("period", FieldPeriod,
+		newRecordValue(func(r *KeyRecord) *clock.Millis { return &r.PeriodStart }, validateMillis, "period_start_ms"),
+		newRecordValue(func(r *KeyRecord) *clock.Millis { return &r.PeriodEnd }, validateMillis, "period_end_ms")),
 }
 
 func validatePlanName(field, name string) error {
 	if len(name) > policy.MaxPlanNameLen || !utf8.ValidString(name) {
 		return fieldError(field, abbreviate(name), "the name of a plan, at most %d bytes", policy.MaxPlanNameLen)
-	}
-	return nil
-}
-
-func validateBillingDay(field string, day int) error {
-	if day < 0 || day > escrow.MaxBillingDay {
-		return fieldError(field, day, "1 to %d", escrow.MaxBillingDay)
 	}
 	return nil
 }
@@ -185,6 +175,8 @@ const (
 	tagRecordPlanExpiry fieldTag = iota + 1
 	tagRecordBlockNote
 	tagRecordWindows
+	tagRecordPeriodStart
+	tagRecordPeriodEnd
 )
 
 func appendExceptionSize(b []byte, s policy.Size) []byte {
@@ -199,20 +191,20 @@ func (r *reader) exceptionSize() policy.Size {
 
 func appendKeyRecord(b []byte, r *KeyRecord) []byte {
 	b = appendNumbers(appendString(appendExceptionSize(b, r.Size), r.Plan), r.ExpiresAt, r.BlockedUntil)
-	b = appendNumbers(appendString(b, r.Note), r.BillingDay)
+	b = appendString(b, r.Note)
 	b = appendStringField(appendNumberField(b, tagRecordPlanExpiry, r.PlanExpiresAt), tagRecordBlockNote, r.BlockNote)
 	if len(r.Windows) > 0 {
 		b = appendStructs(appendFlagField(b, tagRecordWindows, true), r.Windows, func(b []byte, w *WindowException) []byte {
 			return appendNumbers(appendExceptionSize(appendString(b, w.Window), w.Size), w.ExpiresAt)
 		})
 	}
-	return appendEndOfFields(b)
+	return appendEndOfFields(appendNumberField(appendNumberField(b, tagRecordPeriodStart, r.PeriodStart), tagRecordPeriodEnd, r.PeriodEnd))
 }
 
 func (r *reader) keyRecord() KeyRecord {
 	record := KeyRecord{
 		Size: r.exceptionSize(), Plan: r.string(policy.MaxPlanNameLen), ExpiresAt: r.millis(), BlockedUntil: r.millis(),
-		Note: r.string(MaxKeyNoteLen), BillingDay: int(r.count(escrow.MaxBillingDay)),
+		Note:          r.string(MaxKeyNoteLen),
 		PlanExpiresAt: clock.Millis(r.numberField(tagRecordPlanExpiry, uint64(clock.MaxInstant))),
 		BlockNote:     string(r.bytesField(tagRecordBlockNote, MaxKeyNoteLen)),
 	}
@@ -224,6 +216,8 @@ func (r *reader) keyRecord() KeyRecord {
 			r.fail("an optional field is empty")
 		}
 	}
+	record.PeriodStart = clock.Millis(r.numberField(tagRecordPeriodStart, uint64(clock.MaxInstant)))
+	record.PeriodEnd = clock.Millis(r.numberField(tagRecordPeriodEnd, uint64(clock.MaxInstant)))
 	r.endOfFields()
 	return record
 }

@@ -51,7 +51,7 @@ func TestExceptionLiesOnTopOfPlan(t *testing.T) {
 // A change replaces exactly the parts of a record that it names. A plan is replaced together with
 // its expiry, and so is an exception with all of its values.
 func TestChangeReplacesOnlyItsParts(t *testing.T) {
-	j := newKeyJournal(t, "limit: 100, period: month, billingDays: true, plans: {trial: {limit: 200}, pro: {limit: 300}}, "+
+	j := newKeyJournal(t, "limit: 100, period: month, billingPeriods: true, plans: {trial: {limit: 200}, pro: {limit: 300}}, "+
 		"windows: {day: {limit: 50, period: 1d}, second: {strategy: gcra, limit: 5, period: 1s}}")
 	type windows = []WindowException
 	soon, later, unlimited := j.now+1000, j.now+9000, policy.Size{Unlimited: true}
@@ -59,11 +59,11 @@ func TestChangeReplacesOnlyItsParts(t *testing.T) {
 	second := WindowException{"second", policy.Size{Limit: 6, Burst: 9}, soon + 2}
 	before := KeyRecord{
 		Plan: "trial", PlanExpiresAt: soon + 3, Size: policy.Size{Limit: 250}, ExpiresAt: soon + 4, Windows: windows{day, second},
-		BlockedUntil: soon, BlockNote: "fraud", Note: "old", BillingDay: 3,
+		BlockedUntil: soon, BlockNote: "fraud", Note: "old", PeriodStart: soon - dayMillis, PeriodEnd: soon,
 	}
 	// These records have a new value for every part, and a change must ignore most of them.
 	newSecond, briefSecond := WindowException{"second", policy.Size{Limit: 7}, 0}, WindowException{"second", policy.Size{Limit: 7}, later}
-	permanent := KeyRecord{Plan: "pro", Size: unlimited, Windows: windows{newSecond}, BlockedUntil: Forever, Note: "new", BillingDay: 4}
+	permanent := KeyRecord{Plan: "pro", Size: unlimited, Windows: windows{newSecond}, BlockedUntil: Forever, Note: "new"}
 	temporary := permanent
 	temporary.PlanExpiresAt, temporary.ExpiresAt, temporary.Windows, temporary.BlockedUntil = later, later, windows{briefSecond}, later
 	for _, tt := range []struct {
@@ -109,11 +109,11 @@ func TestChangeReplacesOnlyItsParts(t *testing.T) {
 
 		{"note", FieldNote, temporary, func(r *KeyRecord) { r.Note = "new" }},
 		{"no note", FieldNote, KeyRecord{}, func(r *KeyRecord) { r.Note = "" }},
-		{"billing day", FieldBillingDay, temporary, func(r *KeyRecord) { r.BillingDay = 4 }},
-		{"no billing day", FieldBillingDay, KeyRecord{}, func(r *KeyRecord) { r.BillingDay = 0 }},
+		{"period", FieldPeriod, KeyRecord{PeriodStart: soon - 1, PeriodEnd: soon + 1}, func(r *KeyRecord) { r.PeriodStart, r.PeriodEnd = soon-1, soon+1 }},
+		{"no period", FieldPeriod, KeyRecord{}, func(r *KeyRecord) { r.PeriodStart, r.PeriodEnd = 0, 0 }},
 
 		{"unset", PlanAndExceptions, KeyRecord{}, func(r *KeyRecord) {
-			*r = KeyRecord{BlockedUntil: soon, BlockNote: "fraud", Note: "old", BillingDay: 3}
+			*r = KeyRecord{BlockedUntil: soon, BlockNote: "fraud", Note: "old", PeriodStart: soon - dayMillis, PeriodEnd: soon}
 		}},
 		{"all fields", AllKeyFields, KeyRecord{}, func(r *KeyRecord) { *r = KeyRecord{BlockedUntil: soon, BlockNote: "fraud"} }},
 	} {

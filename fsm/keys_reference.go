@@ -34,7 +34,6 @@ type referenceKind uint8
 const (
 	topUpReference referenceKind = iota
 	refundReference
-	restartReference
 	numReferenceKinds
 )
 

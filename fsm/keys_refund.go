@@ -12,8 +12,7 @@ import (
 
 // A refund names the window of its charge by the ResetAt of the charge's decision. Under a policy with further windows, that is
 // the time of only one limit, and the decision does not say of which. The refund therefore finds the earliest time at which a
-// charge with that ResetAt can have been made, and goes only into the windows that had begun by then. Keys.covers makes an
-// exception for a restart.
+// charge with that ResetAt can have been made, and goes only into the windows that had begun by then.
 
 // limitsOfCharge returns those of the limits, a policy and its windows, under which a charge whose decision had resetAt
 // still counts. k is the key under the first limit. It fails with ErrUnsupported if the policy's decisions name no window.
@@ -44,7 +43,7 @@ func (ops Keys) limitsOfCharge(limits []*policyState, k *resolvedKey, resetAt cl
 		case p.IsBalance(): // Its only window never ends.
 			return true
 		}
-		return hasBegun && ops.covers(p, ops.keyUnder(p, k), escrow.Window{Start: earliest, End: resetAt})
+		return hasBegun && ops.currentWindow(p, ops.keyUnder(p, k)).Start <= earliest
 	}
 	for _, p := range limits {
 		if stillCounts(p) {
@@ -52,17 +51,6 @@ func (ops Keys) limitsOfCharge(limits []*policyState, k *resolvedKey, resetAt cl
 		}
 	}
 	return open, nil
-}
-
-// covers reports whether a charge that was made within the given interval counts in the key's current window under the limit p. If the
-// key was restarted within the interval, the charge is taken to have followed the restart. Without that assumption, a daily limit would
-// cost a subscriber all refunds of the first day.
-func (ops Keys) covers(p *policyState, k *resolvedKey, interval escrow.Window) bool {
-	start := ops.currentWindow(p, k).Start
-	if p.Cadence.BillingDays && start < interval.End {
-		start = min(start, p.handover.At(p.Cadence, k.limit.billingDay, start).Start)
-	}
-	return start <= interval.Start
 }
 
 // mayHaveLeftLog reports whether p is a sliding window log, and resetAt leaves open whether a charge is still in that log. The
@@ -105,7 +93,7 @@ func (ops Keys) startOfWindowEndingAt(p *policyState, k *resolvedKey, end clock.
 	if current.End == end {
 		return current.Start
 	}
-	if earlier := p.handover.At(p.Cadence, k.limit.billingDay, end-1); earlier.End == end && end <= current.Start {
+	if earlier := p.calendarWindow(end - 1); earlier.End == end && end <= current.Start {
 		return earlier.Start
 	}
 	return Forever
@@ -123,7 +111,7 @@ func (ops Keys) currentWindow(p *policyState, k *resolvedKey) escrow.Window {
 	}
 	from := ops.m.ledgers.supplyOf(p.withoutHold(now), k, ops.m.ledgers.budgetOf(p, k.key), now)
 	if from.live && from.Start == p.recoveredAt { // The ledger has the usage from before the recovery.
-		byCalendar := p.handover.At(p.Cadence, k.limit.billingDay, from.Start).Start
+		byCalendar := p.calendarWindow(from.Start).Start
 		from.Start = max(byCalendar, ops.m.ledgers.previousPeriod(p, k.key, now).nextStart)
 	}
 	return from.Window

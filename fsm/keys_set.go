@@ -17,8 +17,7 @@ const (
 )
 
 // SetKeys is the command that changes the records of keys under any policies, all of them or none. The keys
-// keep their counts, unless they are restarted. The leases of a key whose limit or block changes are recalled.
-// A restart waits for recalls as a reset does (see AdjustKey), and can also fail with ErrOnHold or ErrHomeUnreachable.
+// keep their counts, unless a new period begins. The leases of a key whose limit or block changes are recalled.
 //
 // It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy does not count keys,
 // ErrExhausted at the state budget, ErrForward in a region
@@ -28,13 +27,11 @@ type SetKeys struct {
 	Policy string
 	// Changes has 1 to MaxKeyChanges elements, which apply from the first to the last.
 	Changes []KeyChange
-	// NoWait is like AdjustKey.NoWait, for restarts.
-	NoWait bool
 }
 
 // KeysChanged is the response to a SetKeys.
 type KeysChanged struct {
-	// Count is the number of keys whose record is different than before, or whose period was restarted.
+	// Count is the number of keys whose record is different than before.
 	Count int
 	// Ignored has an element for each change that was ignored wholly or in part, in their order.
 	Ignored []IgnoredChange
@@ -74,13 +71,11 @@ func (c *SetKeys) ErrorAt(i int, err error) error {
 }
 
 func (c *SetKeys) append(b []byte) []byte {
-	return appendBool(appendStructs(appendString(b, c.Policy), c.Changes, appendKeyChange), c.NoWait)
+	return appendStructs(appendString(b, c.Policy), c.Changes, appendKeyChange)
 }
 
 func (r *reader) setKeys() *SetKeys {
-	return &SetKeys{
-		Policy: r.policyName(), Changes: readStructs(r, MaxKeyChanges, (*reader).keyChange), NoWait: string(r.perAttemptBytes(1)) == "\x01",
-	}
+	return &SetKeys{Policy: r.policyName(), Changes: readStructs(r, MaxKeyChanges, (*reader).keyChange)}
 }
 
 // withoutIgnored returns c without the parts of its changes that were ignored.
@@ -113,9 +108,6 @@ type recordUpdate struct {
 	eventsBefore, events *keyEvents
 	// unblocks is true if a change has FieldUnblock.
 	unblocks bool
-	// restarts is true if the key begins a new period. references lists the references of its restarts.
-	restarts   bool
-	references []string
 }
 
 // changesRecord reports whether the record is different than before.
@@ -137,15 +129,9 @@ func (u *recordUpdate) pack() storedKeyRecord {
 func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (IgnoredChange, error) {
 	p, c, digest := u.policy, requested.resolve(u.policy, now), requested.digest()
 	ignored := u.events.findIgnored(&c, digest, &u.after)
-	if c.Reference != "" {
-		u.references = append(u.references, c.Reference)
-	}
 	ignored.removeFrom(&c)
 	if err := cmp.Or(requested.checkInstants(now), c.checkSuits(p)); err != nil {
 		return ignored, err
-	}
-	if c.restarts() {
-		u.addRestart(&c, now)
 	}
 	r := c.applyTo(p, u.after)
 	if !c.hasPlanForExpiry(&r) {
@@ -159,7 +145,7 @@ func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (Ignore
 	case unsetsWholly && r.hasOnlyNote():
 		u.after.Note = ""
 	}
-	c.Fields |= ignored.Fields // An ignored restart, cancellation or unblock still matters for the events that arrive after it.
+	c.Fields |= ignored.Fields // An ignored unblock still matters for the events that arrive after it.
 	u.events = u.events.withChange(p, &c, digest, now)
 	return ignored, nil
 }
@@ -185,10 +171,6 @@ func (ops Keys) setKeys(c *SetKeys) Result {
 	if err != nil {
 		return Result{Err: err}
 	}
-	wait, err := ops.recallForRestarts(updates, c.NoWait)
-	if wait != nil || err != nil {
-		return Result{Wait: wait, Err: err}
-	}
 	changed := &KeysChanged{Ignored: ignored}
 	for _, u := range updates {
 		if ops.applyUpdate(u) {
@@ -202,10 +184,7 @@ func (ops Keys) setKeys(c *SetKeys) Result {
 // applyUpdate stores an update, and reports whether it has changed more than the key's event times.
 func (ops Keys) applyUpdate(u *recordUpdate) bool {
 	p, key := u.policy, []byte(u.key)
-	ops.applyRestart(u)
-	isChanged := u.changesRecord() || u.restarts
-	forgives := u.unblocks || u.restarts // A restart lifts a penalty as a reset does.
-	liftsPenalty := forgives && p.BlockFor > 0
+	isChanged, liftsPenalty := u.changesRecord(), u.unblocks && p.BlockFor > 0
 	if isChanged || liftsPenalty { // Only its home knows whether a delegated key has a penalty.
 		ops.m.delegations.recallForChange(p, key, liftsPenalty)
 	}
@@ -252,12 +231,7 @@ func (ops Keys) planUpdates(c *SetKeys, onlyReads bool) (all []*recordUpdate, ig
 			byKey[id] = &recordUpdate{policy: p, key: id.Key, before: r, after: r, eventsBefore: events, events: events}
 			all = append(all, byKey[id])
 		}
-		u := byKey[id]
-		if ops.repeatsRestart(u, &c.Changes[i]) {
-			ignored = append(ignored, IgnoredChange{Index: i, IsRepeat: true})
-			continue
-		}
-		x, err := u.addChange(&c.Changes[i], now)
+		x, err := byKey[id].addChange(&c.Changes[i], now)
 		if err != nil {
 			return nil, nil, c.ErrorAt(i, err)
 		}
@@ -266,10 +240,10 @@ func (ops Keys) planUpdates(c *SetKeys, onlyReads bool) (all []*recordUpdate, ig
 			ignored = append(ignored, x)
 		}
 	}
-	return all, ignored, ops.checkRestarts(c)
+	return all, ignored, nil
 }
 
-// checkRoomFor returns an error if there is no room for the records and references that the updates add.
+// checkRoomFor returns an error if there is no room for the records that the updates add.
 func (ops Keys) checkRoomFor(updates []*recordUpdate) error {
 	added := map[string]int{}
 	for _, u := range updates {
@@ -285,11 +259,8 @@ func (ops Keys) checkRoomFor(updates []*recordUpdate) error {
 
 // addedBytes returns by how much an update raises the claim of its policy. The result may be negative.
 func (ops Keys) addedBytes(u *recordUpdate) (bytes int) {
-	for _, name := range u.references {
-		bytes += referenceID{key: u.key, name: name}.bytes()
-	}
 	if !u.needsStore() {
-		return bytes
+		return 0
 	}
 	keyLen := policyIDLen + len(u.key)
 	keyAndCounts := tableKeyBytes(keyLen) + ops.m.bounds.bytesOfCounts(u.policy, keyLen)

@@ -34,9 +34,6 @@ func (ops Keys) adjustOnce(p *policyState, c *AdjustKey) Result {
 		limit := ops.limitNamed(p, c.Window)
 		b := ops.m.ledgers.budgetOf(limit, []byte(c.Key))
 		outcome.ledger, windowEnd = b.id(), b.Window().End
-		if limit.Cadence.BillingDays { // A restart may carry the credits over to another month.
-			windowEnd += referenceTTL
-		}
 	} else {
 		outcome.moved, outcome.windowEnded = res.Adjusted.Amount, res.Adjusted.WindowEnded
 		for _, limit := range p.limitsOf(ops.m.lookUpPolicy) {
@@ -90,9 +87,6 @@ func (ops Keys) revokeTopUp(p *policyState, c *AdjustKey) Result {
 		resolved := *c
 		resolved.Amount, resolved.Window = int64(n), x.window
 		res = ops.adjustCount(p, &resolved)
-		if res.Adjusted != nil {
-			ops.m.ledgers.editBudget(ops.limitNamed(p, x.window), []byte(x.key)).noteRevocation(x.ledger, res.Adjusted.Amount)
-		}
 	}
 	if res.Adjusted != nil {
 		outcome.moved, outcome.windowEnded, outcome.revokedAt = res.Adjusted.Amount, res.Adjusted.WindowEnded, max(1, ops.m.now)
@@ -109,16 +103,15 @@ func (ops Keys) limitNamed(p *policyState, window string) *policyState {
 	return ops.m.lookUpPolicy([]byte(p.Name + policy.WindowSeparator + window))
 }
 
-// revocableOf returns how many credits a revocation of the top-up x takes back. It returns 0 if the window of x has ended, and no
-// restart has carried credits over.
+// revocableOf returns how many credits a revocation of the top-up x takes back. It returns 0 if the window of x has ended.
 func (ops Keys) revocableOf(p *policyState, x *storedReference) escrow.Credits {
 	p = ops.limitNamed(p, x.window)
 	exists := p != nil && !p.deleted
 	if !exists || !p.hasLedgers { // The limit was removed, or has changed to a strategy without top-ups.
 		return 0
 	}
-	if b := ops.m.ledgers.budgetOf(p, []byte(x.key)); b != nil && ops.m.now < b.Window().End {
-		return min(x.amount, b.revocable(x.ledger))
+	if b := ops.m.ledgers.budgetOf(p, []byte(x.key)); b != nil && b.id() == x.ledger && ops.m.now < b.Window().End {
+		return x.amount
 	}
 	return 0
 }

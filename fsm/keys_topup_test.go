@@ -115,7 +115,7 @@ func TestLifetimeOfARevokedReference(t *testing.T) {
 // A reference is remembered for 35 days, and until the windows that its operation has changed have
 // ended. The tests begin 122 days before the end of the year.
 func TestReferenceLastsAsLongAsItsWindows(t *testing.T) {
-	const dayAndYear, billingDays = perDay + ", windows: {year: {limit: 5000, period: year}}", perMonth + ", " + subscriptionKeys
+	const dayAndYear = perDay + ", windows: {year: {limit: 5000, period: year}}"
 	topUpOfYear := paymentOf("r", 10)
 	topUpOfYear.Window = "year"
 	for _, tt := range []struct {
@@ -125,18 +125,13 @@ func TestReferenceLastsAsLongAsItsWindows(t *testing.T) {
 	}{
 		{"top-up beside a longer window", dayAndYear, paymentOf("r", 10), 35},
 		{"top-up of a further window", dayAndYear, topUpOfYear, 122},
-		{"top-up that a restart may carry over", billingDays, paymentOf("r", 10), 30 + 35},
 		{"refund with a longer window", dayAndYear, refundOf("r", 10, 0), 122},
 		{"refund with a shorter window", "limit: 5, period: year, windows: {day: {limit: 5, period: 1d}}", refundOf("r", 10, 0), 122},
 		{"refund under a rate", gcraPerDay, refundOf("r", 10, 0), 35},
-		{"restart", billingDays, payment("r", 0, "p"), 35},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			j := newChangeJournal(t, tt.definition)
-			isRepeat := func() bool {
-				res := j.must(tt.command)
-				return res.Adjusted != nil && res.Adjusted.Repeated || res.KeysChanged != nil && len(res.KeysChanged.Ignored) > 0
-			}
+			isRepeat := func() bool { return j.must(tt.command).Adjusted.Repeated }
 			j.must(tt.command)
 			j.pass(tt.days*dayMillis - 1)
 			if !isRepeat() {
@@ -334,7 +329,7 @@ func TestRefundNamesItsWindow(t *testing.T) {
 	}{
 		{perDay, 0, dayMillis - 1, [2]escrow.Credits{10}},
 		{perDay, 0, dayMillis, [2]escrow.Credits{}},
-		{perMonth + ", billingDays: true", 3 * dayMillis, dayMillis, [2]escrow.Credits{10}},
+		{perMonth + ", billingPeriods: true", 3 * dayMillis, dayMillis, [2]escrow.Credits{10}},
 		{fairPerDay, 0, oneHour, [2]escrow.Credits{10}},
 		{fairPerDay, 0, dayMillis, [2]escrow.Credits{}},
 		{gcraPerDay, 0, 1000, [2]escrow.Credits{10}},
@@ -417,4 +412,14 @@ func (s *generator) adjustment() Command {
 		c.ResetAt = pick(s, "reset at", 0, s.now-s.now%period+period, s.now, clock.MaxInstant)
 	}
 	return c
+}
+
+func TestRevocationRecallsLeases(t *testing.T) {
+	j := newCalendarJournal(t, DefaultSettings(), "")
+	j.setSize("p", "k", limitRecord(1_000_000).Size)
+	j.must(paymentOf("stolen", 500))
+	j.leaseFor("e", "p", 0, 0, 0, 30)
+	if len(j.apply(chargebackOf("stolen")).Recalls) == 0 {
+		t.Error("the holder keeps its lease")
+	}
 }

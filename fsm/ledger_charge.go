@@ -184,9 +184,6 @@ func (e *ledgerEngine) openBudget(x *part) (*budget, supply) {
 	if from.onHold { // An incurred cost counts in the key's own window, where it remains if an operator ends the hold.
 		from = e.supplyOf(p.withoutHold(e.m.now), &x.resolvedKey, b, e.m.now)
 	}
-	if from.live {
-		e.noteLimit(p, x.key, b, from.limit)
-	}
 	switch {
 	case b == nil && x.overflows:
 	case !from.live:

@@ -15,7 +15,7 @@ func (e *ledgerEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit)
 		return false
 	}
 	u := e.usageOf(p, k, e.m.now)
-	l.window, l.secondEnd = from.Window, p.nextWindow(k.limit.billingDay, from.End, from.End).End
+	l.window, l.secondEnd = from.Window, p.nextWindow(from.End, from.End).End
 	l.exact.units, l.toppedUp, l.forgiven = u.Used, u.ToppedUp, u.Forgiven
 	if x := e.previousPeriod(p, k.key, e.m.now); x != (pastPeriod{}) {
 		l.previous = &x
@@ -24,7 +24,7 @@ func (e *ledgerEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit)
 }
 
 // adoptWindow prepares the ledger of a delegated key for the usage that its home has counted in the current window w. If the key
-// has no ledger yet and isUsed is true, it opens one that ends with w, because a new billing day or time zone takes effect only then.
+// has no ledger yet and isUsed is true, it opens one that ends with w, because a new time zone takes effect only then.
 func (e *ledgerEngine) adoptWindow(p *policyState, k *resolvedKey, w escrow.Window, isUsed bool) {
 	at := e.locate(p, k.key)
 	b := e.editBudgetAt(p, at, e.m.tableKey(p.id, k.key))

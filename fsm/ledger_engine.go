@@ -68,7 +68,7 @@ func (e *ledgerEngine) recountHolders() {
 type budget struct {
 	// corrected is nil if the corrections are zero, as they are for most keys. Its target is never
 	// modified, so copies of the budget share it. Use the methods corrections and setCorrections.
-	corrected *storedCorrections
+	corrected *corrections
 	escrow.Ledger
 	policy uint32 // policyState.id
 	// maxLeaseTTL is the maximum TTL of a lease in this window, in ms. It is 0 once the window is
@@ -91,26 +91,20 @@ type corrections struct {
 	escrow.Adjustments
 }
 
-// storedCorrections are the fields that few budgets need.
-type storedCorrections struct {
-	corrections
-	topUps *topUpUse
-}
-
 func (b *budget) corrections() corrections {
 	if b.corrected == nil {
 		return corrections{}
 	}
-	return b.corrected.corrections
+	return *b.corrected
 }
 
 func (b *budget) setCorrections(c corrections) {
 	switch {
 	case c == b.corrections():
-	case c == corrections{} && b.topUpUse() == nil:
+	case c == corrections{}:
 		b.corrected = nil
 	default:
-		b.corrected = &storedCorrections{c, b.topUpUse()}
+		b.corrected = new(c)
 	}
 }
 
@@ -281,12 +275,9 @@ func (e *ledgerEngine) setSupply(s *supply, p *policyState, l *keyLimit, b *budg
 		s.Start, s.End, s.capacity, s.onHold = p.heldAt, p.notBefore, s.limit, true
 		return
 	case b == nil:
-		s.Window = p.nextWindow(l.billingDay, 0, now)
+		s.Window = p.nextWindow(0, now)
 	case now >= b.Window().End:
-		s.Window = p.nextWindow(l.billingDay, b.Window().End, now)
-	case mutant.Active(mutant.WindowMoved) && p.Cadence.Kind != escrow.Fixed &&
-		now >= (escrow.Handover{}).At(p.Cadence, l.billingDay, b.Window().Start).End:
-		s.Window = escrow.Handover{}.At(p.Cadence, l.billingDay, now)
+		s.Window = p.nextWindow(b.Window().End, now)
 	default:
 		s.Window, s.live, s.draining = b.Window(), true, b.isRevoked()
 	}
@@ -453,7 +444,6 @@ const (
 	tagBudgetForgiven
 	tagBudgetRebases
 	tagBudgetDebtHasFleetLeases
-	tagBudgetTopUpUse
 )
 
 func appendBudgetRecord(b []byte, key string, x *budget) []byte {
@@ -463,9 +453,6 @@ func appendBudgetRecord(b []byte, key string, x *budget) []byte {
 	b = appendNumberField(b, tagBudgetForgiven, x.adjustments().Forgiven)
 	b = appendNumberField(b, tagBudgetRebases, x.adjustments().Rebases)
 	b = appendFlagField(b, tagBudgetDebtHasFleetLeases, x.debtHasFleetLeases)
-	if u := x.topUpUse(); u != nil {
-		b = appendTopUpUse(appendFlagField(b, tagBudgetTopUpUse, true), u)
-	}
 	return b
 }
 
@@ -487,9 +474,6 @@ func (l *loader) budget(r *reader) ([]byte, *budget) {
 		Rebases: uint32(r.numberField(tagBudgetRebases, math.MaxUint32)),
 	}})
 	b.debtHasFleetLeases = r.hasField(tagBudgetDebtHasFleetLeases)
-	if r.hasField(tagBudgetTopUpUse) {
-		b.setTopUpUse(r.topUpUse())
-	}
 	return key, b
 }
 

@@ -177,9 +177,6 @@ func (e *ledgerEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, rese
 		b = e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
 	}
 	b.setCorrections(corrections{b.debt(), adjustments})
-	if p.keepsPeriods() {
-		b.noteAdjustment(from.limit, adjustments.Counted(spent))
-	}
 	b.rebase(e.sumsOf(p), &from, reserved)
 	if mutant.Active(mutant.ResetClears) && c.Kind == Reset {
 		e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
@@ -213,7 +210,6 @@ func (e *ledgerEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
 // updateCapacity sets the capacity of b, the budget of a key in the current window, to that of its supply.
 func (e *ledgerEngine) updateCapacity(p *policyState, k *resolvedKey, b *budget) {
 	if from := e.supplyOf(p, k, b, e.m.now); from.live {
-		e.noteLimit(p, k.key, b, from.limit)
 		e.sumsOf(p).remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
 		e.sumsOf(p).add(&b.Ledger)

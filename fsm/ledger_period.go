@@ -3,7 +3,6 @@ package fsm
 import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
 // A ledger whose calendar window has ended becomes its key's previous period when the key opens another window, when a report
@@ -22,8 +21,7 @@ func (e *ledgerEngine) latestPeriod(p *policyState, key []byte, b *budget, now c
 	if isStored := u.End <= stored.End && stored.End <= now; isStored || u.isEmpty() {
 		return stored
 	}
-	billingDay := e.m.keys.limitOf(p, key, policy.Requested{}, now).billingDay
-	x := storedPeriod{pastPeriod: p.newPastPeriod(u, billingDay, &stored.pastPeriod), ledgerStart: max(0, u.Start)}
+	x := storedPeriod{pastPeriod: p.newPastPeriod(u, &stored.pastPeriod), ledgerStart: max(0, u.Start)}
 	b.Each(func(h escrow.HolderID, a escrow.Allotment) {
 		if a.Unspent() > 0 {
 			x.awaited = append(x.awaited, awaitedHolder{h, a})

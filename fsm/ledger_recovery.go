@@ -50,9 +50,6 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 				version: e.m.currentVersion(), debtHasFleetLeases: b.debtHasFleetLeases,
 			})
 			p.Counters.add(&kept.Ledger)
-			if p.notBefore >= w.End { // The hold must outlast a window that a restart has extended; see distinctEnd.
-				p.notBefore = max(p.notBefore, kept.Window().End)
-			}
 		}
 	}
 }
@@ -61,11 +58,9 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 // was recovered.
 func (e *ledgerEngine) successorOf(old *ledgerEngine, key string, id ledgerID) ledgerID {
 	tableKey := newTableKey(id.count, key)
-	switch before, kept := cow.Get(old.budgets, tableKey), cow.Get(e.budgets, tableKey); {
-	case kept == nil || before.revocable(id) == 0:
+	before, kept := cow.Get(old.budgets, tableKey), cow.Get(e.budgets, tableKey)
+	if kept == nil || before == nil || before.id() != id {
 		return ledgerID{}
-	case before.id() == id:
-		return kept.id()
 	}
-	return id // A restart has carried the top-ups of that ledger over.
+	return kept.id()
 }

@@ -292,7 +292,6 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget, limit escrow.Cre
 	c, h, have, capacity := &a.state.Counters, a.holder, a.have, a.supply.capacity
 	c.capacity.addSigned(capacity - b.Capacity())
 	b.SetCapacity(capacity)
-	e.noteLimit(a.state, a.key, b, limit)
 	outstanding, used, holders := b.Outstanding(), b.Used(), b.Holders()
 	after := escrow.Allotment{Granted: have.Granted, Returned: max(have.Returned, a.returned), Used: max(have.Used, a.used)}
 	if after != have {

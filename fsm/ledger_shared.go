@@ -150,7 +150,7 @@ func (m *Machine) rebuildMembers() {
 }
 
 // checkPoolZones returns an error if, after the change, two policies would share a count although they have
-// different time zones or billing days. Each of them would open windows that end at its own midnight.
+// different time zones. Each of them would open windows that end at its own midnight.
 func (m *Machine) checkPoolZones(c Policies) error {
 	put := make(map[string]*policy.Policy)
 	for i := range c.Put {
@@ -177,7 +177,7 @@ func (m *Machine) checkPoolZones(c Policies) error {
 			other = &m.lookUpPolicy([]byte(members[j])).Policy
 		}
 		if other.Cadence != q.Cadence {
-			const want = "the time zone, zone rules and billingDays of policy %q, with which it shares the counter %q: change both together"
+			const want = "the time zone and zone rules of policy %q, with which it shares the counter %q: change both together"
 			return fieldError("put", q.Name, want, other.Name, q.CounterName())
 		}
 	}
@@ -258,7 +258,7 @@ func (e *ledgerEngine) leavePool(pool poolKey, before, after []string) poolChang
 
 // keepPooledCount notes that p keeps a count that it no longer shares.
 func (p *policyState) keepPooledCount(now clock.Millis) {
-	// The window of a key with a billing day may end in the next period.
+	// The window of a key may end in the next period.
 	p.members, p.pooledUntil = nil, min(p.Cadence.At(p.Cadence.At(now).End).End, clock.MaxInstant)
 }
 

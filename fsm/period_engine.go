@@ -49,7 +49,7 @@ func (u *PeriodUsage) isEmpty() bool { return *u == PeriodUsage{Window: u.Window
 // A pastPeriod is what a cluster remembers of the time before a key's current window. It travels with a delegated key.
 type pastPeriod struct {
 	PeriodUsage
-	// nextStart is the earliest start of the next period. It is later than End if a restart has ended an unused window.
+	// nextStart is the earliest start of the next period.
 	nextStart clock.Millis
 	// keptUntil is the end of the next period.
 	keptUntil clock.Millis
@@ -68,15 +68,15 @@ func (p *policyState) keepsPeriods() bool { return p.hasLedgers && p.Cadence.Kin
 
 // newPastPeriod returns the period for u, the usage in a ledger that has ended. before is the key's period before that, or nil.
 // A ledger may begin with the key's first request, so the period gets the start that the calendar gives it.
-func (p *policyState) newPastPeriod(u PeriodUsage, billingDay int, before *pastPeriod) pastPeriod {
+func (p *policyState) newPastPeriod(u PeriodUsage, before *pastPeriod) pastPeriod {
 	opened := max(0, u.Start)
-	u.Start = max(0, p.handover.At(p.Cadence, billingDay, opened).Start)
+	u.Start = max(0, p.calendarWindow(opened).Start)
 	if before != nil && before.nextStart <= opened {
 		u.Start = max(u.Start, before.nextStart)
 	}
 	u.Used, u.Forgiven = min(u.Used, escrow.MaxCredits), min(u.Forgiven, escrow.MaxCredits)
 	u.Unreported, u.Rebases = min(u.Unreported, escrow.MaxCredits), 0
-	return pastPeriod{u, u.End, min(p.handover.At(p.Cadence, billingDay, u.End).End, clock.MaxInstant)}
+	return pastPeriod{u, u.End, min(p.calendarWindow(u.End).End, clock.MaxInstant)}
 }
 
 // A storedPeriod is a pastPeriod in its table.

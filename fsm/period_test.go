@@ -93,19 +93,6 @@ func TestPreviousPeriodLastsUntilTheNextOneEnds(t *testing.T) {
 	})
 }
 
-func TestPreviousPeriodFollowsTheBillingDay(t *testing.T) {
-	j := newCalendarJournal(t, DefaultSettings(), "billingDays: true")
-	j.setBillingDay("k", 5)
-	j.use("k", 3)
-	j.now = in2027(2, 20, 0)
-	want := usedIn(in2027(1, 5, 0), in2027(2, 5, 0), 3)
-	j.expectPrevious("k", want)
-	j.setBillingDay("k", 15)
-	j.use("k", 1)
-	j.now = in2027(3, 14, 0)
-	j.expectPrevious("k", want)
-}
-
 func TestLateReportsCompleteThePreviousPeriod(t *testing.T) {
 	j := newCalendarJournal(t, DefaultSettings(), "")
 	j.setSize("p", "k", policy.Size{Limit: 1_000_000})

@@ -4,14 +4,12 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"strings"
 	"testing"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // in2027 returns the start of an hour of the year 2027, in UTC.
@@ -34,9 +32,6 @@ type calendarJournal struct {
 
 func forMonthlyKinds(t *testing.T, keys string, f func(*testing.T, calendarJournal)) {
 	for name, format := range monthlyKinds {
-		if name == "counter" && strings.Contains(keys, "billingDays") {
-			continue
-		}
 		t.Run(name, func(t *testing.T) {
 			j := calendarJournal{newJournal(t, DefaultSettings()), format}
 			j.now = in2027(1, 10, 0)
@@ -69,11 +64,6 @@ func (j *journal) reload() {
 func (j calendarJournal) put(keys string) {
 	j.t.Helper()
 	j.must(Policies{Put: policiesOfFile(j.t, fmt.Sprintf(j.format, keys))})
-}
-
-func (j calendarJournal) setBillingDay(key string, day int) {
-	j.t.Helper()
-	j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: FieldBillingDay, Record: KeyRecord{BillingDay: day}}}})
 }
 
 // expect charges 1 to a key at the given time, and checks what remains until when.
@@ -151,92 +141,5 @@ func TestZoneIsEncodedOnce(t *testing.T) {
 	}
 	if more := sizeOf("timezone: Africa/Casablanca") - sizeOf("timezone: '+00:00'"); more > 5000 {
 		t.Errorf("a zone adds %d bytes to 1,000 policies", more)
-	}
-}
-
-func TestBillingDayTakesEffectWhenTheWindowEnds(t *testing.T) {
-	forMonthlyKinds(t, "billingDays: true", func(t *testing.T, j calendarJournal) {
-		j.expect(j.now, "used", 9, in2027(2, 1, 0))
-		j.setBillingDay("used", 15)
-		j.setBillingDay("new", 31)
-		j.expect(j.now, "used", 8, in2027(2, 1, 0))
-		j.expect(j.now, "new", 9, in2027(1, 31, 0))
-		j.expect(in2027(1, 31, 0), "new", 9, in2027(2, 28, 0))
-		j.expect(in2027(2, 1, 0), "used", 9, in2027(2, 15, 0))
-		j.expect(j.now, "other", 9, in2027(3, 1, 0))
-		j.now = in2027(2, 20, 0)
-		j.must(Sweep{}) // The end of one key's window moves no other key's.
-		j.reload()
-		j.expect(j.now, "new", 8, in2027(2, 28, 0))
-		j.expect(j.now, "used", 9, in2027(3, 15, 0))
-
-		j.put("billingDays: true, timezone: '-01:00'")
-		j.expect(in2027(3, 15, 0), "used", 9, in2027(4, 15, 1))
-		j.put("timezone: '-01:00'")
-		j.expect(j.now, "used", 8, in2027(4, 15, 1))
-		j.expect(in2027(4, 15, 1), "used", 9, in2027(5, 1, 1))
-		c := &SetKeys{Policy: "p", Changes: []KeyChange{{Key: "k", Fields: AllKeyFields, Record: KeyRecord{BillingDay: 5}}}}
-		if err := j.apply(c).Results[0].Err; err == nil || !strings.Contains(err.Error(), "billingDays: true") {
-			t.Errorf("a billing day under a policy without billing days: %v", err)
-		}
-	})
-}
-
-// A holder that was told of a window without getting credits would ignore a window that starts earlier.
-func TestBillingDayNeverMovesAStartBack(t *testing.T) {
-	forMonthlyKinds(t, "billingDays: true", func(t *testing.T, j calendarJournal) {
-		first := j.leaseFor("e", "p", 0, 0, 0, 0)
-		j.setBillingDay("k", 20)
-		second := j.leaseFor("e", "p", first.Window.Start, 0, 0, 0)
-		j.put("timezone: '+00:00'")
-		if third := j.leaseFor("e", "p", second.Window.Start, 0, 0, 1); second.Window.End != in2027(1, 20, 0) || third.Granted != 1 {
-			t.Errorf("got %+v, and then %+v", second, third)
-		}
-	})
-}
-
-func TestRecoveryHoldsAllBillingDays(t *testing.T) {
-	for _, later := range []string{"billingDays: true", "billingDays: false"} {
-		forMonthlyKinds(t, "billingDays: true", func(t *testing.T, j calendarJournal) {
-			j.put(later)
-			j.must(Recover{Generation: 1 << 40, To: j.now})
-			j.now = in2027(2, 9, 23) // The lost cluster may have used up a window from January 10.
-			d := j.must(&Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 1}}}).Decisions[0]
-			if d.Reason != strategy.ReasonRecovering || d.ResetAt != int64(in2027(2, 10, 0)) {
-				t.Errorf("with %s: %+v", later, d)
-			}
-			j.expect(in2027(2, 10, 0), "k", 9, in2027(3, 1, 0))
-		})
-	}
-}
-
-func TestReopenedRecoveryKeepsBillingWindows(t *testing.T) {
-	forMonthlyKinds(t, "billingDays: true", func(_ *testing.T, j calendarJournal) {
-		j.setBillingDay("early", 15)
-		j.setBillingDay("late", 5)
-		j.expect(j.now, "early", 9, in2027(1, 15, 0))
-		j.expect(j.now, "late", 9, in2027(2, 5, 0))
-		j.must(Recover{Generation: 1 << 40, To: j.now, Reopen: true})
-		j.expect(in2027(1, 11, 0), "early", 8, in2027(1, 15, 0))
-		j.expect(in2027(1, 15, 0), "early", 9, in2027(2, 15, 0))
-		j.expect(in2027(2, 2, 0), "late", 8, in2027(2, 5, 0))
-	})
-}
-
-// A billing day that is set under a policy applies to its monthly window, also for a debit.
-func TestBillingDayOfAFurtherWindow(t *testing.T) {
-	j := calendarJournal{journal: newJournal(t, DefaultSettings(), policiesOfFile(t, `
-  p:
-    limit: 100
-    period: 1s
-    overdraft: true
-    windows:
-      month: {limit: 10, period: month, timezone: Asia/Tokyo, billingDays: true}`)...)}
-	j.now = in2027(1, 10, 0)
-	j.setBillingDay("k", 20)
-	j.reload()
-	j.expect(j.now, "k", 9, in2027(1, 19, 15))
-	if got := j.drainTokens("p", "k"); got != 9 {
-		t.Errorf("%d debits, want 9", got)
 	}
 }

@@ -17,7 +17,7 @@ import (
 //
 //   - A budget that counts in windows is held until the window that contains the recovery has
 //     ended, and until all leases have expired, which takes at most the policy's maximum lease TTL.
-//     If keys have billing days, that is the window of the day that ends last. In a region, the
+//     In a region, the
 //     budgets of the root get no recovery hold. The window of a prepaid balance never ends, so only an
 //     operator ends its hold; but see lostBalanceHorizon.
 //   - A concurrency limit is held for SlotTTL or, if it also serves permits and shares, for their
@@ -106,9 +106,9 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	// it granted to the lost region.
 	hasWindows := p.hasLedgers || p.Kind == policy.FairShare
 	if hasWindows && !p.inherited && !m.hasEndedHoldOf(p) {
-		until = p.latestWindowEnd(r.At)
+		until = p.calendarWindow(r.At).End
 		if p.homesAwaitedAt != 0 {
-			until = max(until, p.latestWindowEnd(p.homesAwaitedAt), p.homesAwaitedAt+holdExtension)
+			until = max(until, p.calendarWindow(p.homesAwaitedAt).End, p.homesAwaitedAt+holdExtension)
 		}
 		if p.servesLeases || p.Counter != "" { // Another policy of the pool may have been leased.
 			until = max(until, r.Began+maxTTL+clock.Resolution)
@@ -166,7 +166,7 @@ func (p *policyState) recoveryWindow(now clock.Millis) (w escrow.Window, ok bool
 	if !p.isLive() || p.inherited || !p.hasLedgers {
 		return w, false
 	}
-	return escrow.Window{Start: now, End: p.latestWindowEnd(now)}, true
+	return escrow.Window{Start: now, End: p.calendarWindow(now).End}, true
 }
 
 // Reopens returns when each policy starts to admit requests again after a recovery, sorted by

@@ -20,7 +20,7 @@ import (
 //	key POLICY/KEY [plan NAME] [at NOW]
 //	keys POLICY records|all|nearest MAX [prefix P] [from KEY]
 //
-//	CHANGE is SIZE, plan NAME, expires AT, block, block-for MS, unblock, note WORD, billing-day N, unset,
+//	CHANGE is SIZE, plan NAME, expires AT, block, block-for MS, unblock, note WORD, period START END, unset,
 //	window NAME [SIZE], under POLICY or event AT.
 //	SIZE is unlimited, or [limit N] [burst N] [weight THOUSANDTHS].
 //
@@ -97,8 +97,8 @@ func (p *words) keyChange() KeyChange {
 			c.Fields |= FieldUnblock
 		case "note":
 			c.Fields, c.Record.Note = c.Fields|FieldNote, p.next()
-		case "billing-day":
-			c.Fields, c.Record.BillingDay = c.Fields|FieldBillingDay, int(p.number())
+		case "period":
+			c.Fields, c.Record.PeriodStart, c.Record.PeriodEnd = c.Fields|FieldPeriod, clock.Millis(p.number()), clock.Millis(p.number())
 		case "unset":
 			c.Fields |= PlanAndExceptions
 		default:

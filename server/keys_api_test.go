@@ -215,7 +215,7 @@ func testBadKeyRequests(t *keysAPITest) {
 		"limit: got -1":                  limitChange("b", -1),
 		"limit: got 9223372036854775807": limitChange("b", math.MaxInt64),
 		"weight: got NaN":                {Key: "b", Record: &record{Weight: new(math.NaN())}},
-		"billing_day: got 32":            {Key: "b", Record: &record{BillingDay: new(int32(32))}},
+		"period_end_ms: got -1":          {Key: "b", Record: &record{PeriodEndMs: -1}},
 		"block_for_ms: got -1":           {Key: "b", BlockForMs: -1},
 		"expires_in_ms":                  {Key: "b", ExpiresInMs: math.MaxInt64},
 		"update_mask":                    {Key: "b", UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"limti"}}},
@@ -287,7 +287,7 @@ func testPartialKeyUpdates(t *keysAPITest) {
 	t.must(t.set(limitChange("a", 3), &tkcoordv1.KeyChange{Policy: "login", Key: "a", BlockForMs: 1000}))
 	t.wantAudited(`key set api ann limit=15 note="n"`, "key set api ann plan=pro", "key set api ann unlimited=false note=none",
 		"key set api ann limit=none", "key block api ann blocked=forever", "key set api ann plan=none",
-		"key set api ann plan=none unlimited=true windows=none billing_day=none note=none",
+		"key set api ann plan=none unlimited=true windows=none period=none note=none",
 		"key unblock api ann", "key unset api ann", "key set api 2 changes", "key set api,login 2 changes")
 
 	// No change can be hidden behind others.

@@ -3649,10 +3649,10 @@ type Cadence struct {
 	// The rules of timezone, in the opaque form in which the cluster stores and returns them. If they
 	// are absent from a request, or belong to another zone, the node uses its own time zone database.
 	CompiledTimezone []byte `protobuf:"bytes,7,opt,name=compiled_timezone,json=compiledTimezone,proto3" json:"compiled_timezone,omitempty"`
-	// For the kind month, whether each key may have a billing day of its own.
-	BillingDays   bool `protobuf:"varint,8,opt,name=billing_days,json=billingDays,proto3" json:"billing_days,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// For the kind month, whether each key may have a billing period of its own.
+	BillingPeriods bool `protobuf:"varint,8,opt,name=billing_periods,json=billingPeriods,proto3" json:"billing_periods,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Cadence) Reset() {
@@ -3734,9 +3734,9 @@ func (x *Cadence) GetCompiledTimezone() []byte {
 	return nil
 }
 
-func (x *Cadence) GetBillingDays() bool {
+func (x *Cadence) GetBillingPeriods() bool {
 	if x != nil {
-		return x.BillingDays
+		return x.BillingPeriods
 	}
 	return false
 }
@@ -8414,7 +8414,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	" \x01(\x03R\vheartbeatMs\x12\x1c\n" +
 	"\taggregate\x18\v \x01(\tR\taggregate\x12\x1d\n" +
 	"\n" +
-	"local_only\x18\f \x01(\bR\tlocalOnly\"\x89\x02\n" +
+	"local_only\x18\f \x01(\bR\tlocalOnly\"\x8f\x02\n" +
 	"\aCadence\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1b\n" +
 	"\tperiod_ms\x18\x02 \x01(\x03R\bperiodMs\x12\x1b\n" +
@@ -8423,8 +8423,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"week_start\x18\x05 \x01(\x05R\tweekStart\x12\x1a\n" +
 	"\btimezone\x18\x06 \x01(\tR\btimezone\x12+\n" +
-	"\x11compiled_timezone\x18\a \x01(\fR\x10compiledTimezone\x12!\n" +
-	"\fbilling_days\x18\b \x01(\bR\vbillingDays\"\xa6\x01\n" +
+	"\x11compiled_timezone\x18\a \x01(\fR\x10compiledTimezone\x12'\n" +
+	"\x0fbilling_periods\x18\b \x01(\bR\x0ebillingPeriods\"\xa6\x01\n" +
 	"\fPolicyStatus\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.tkcoord.v1.PolicyR\x06policy\x126\n" +
 	"\bcounters\x18\x02 \x01(\v2\x1a.tkcoord.v1.PolicyCountersR\bcounters\x12\x1c\n" +

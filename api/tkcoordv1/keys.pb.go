@@ -144,7 +144,7 @@ func (KeySelection) EnumDescriptor() ([]byte, []int) {
 }
 
 // KeyRecord has the settings of one key. Its parts are independent: the plan, the exception (unlimited,
-// limit, burst and weight), the exception of each further window, the block, the billing day and the
+// limit, burst and weight), the exception of each further window, the block, the period and the
 // note. An exception overrides only the values that it sets, and the plan supplies the others.
 type KeyRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -169,16 +169,19 @@ type KeyRecord struct {
 	// Up to 256 bytes without control characters, such as the number of a support ticket. When an expiry
 	// or unset leaves nothing but the note, the record is removed.
 	Note string `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`
-	// The day of the month, from 1 to 31, on which the key's monthly quota resets. The policy must
-	// allow billing days.
-	BillingDay *int32 `protobuf:"varint,10,opt,name=billing_day,json=billingDay,proto3,oneof" json:"billing_day,omitempty"`
 	// When the plan ends, or 0 for never.
 	PlanExpiresAtMs int64 `protobuf:"varint,11,opt,name=plan_expires_at_ms,json=planExpiresAtMs,proto3" json:"plan_expires_at_ms,omitempty"`
 	// Why the key is blocked, in the same form as note. It ends with the block.
 	BlockNote string `protobuf:"bytes,12,opt,name=block_note,json=blockNote,proto3" json:"block_note,omitempty"`
 	// The exceptions for the policy's further windows, by the name of the window. In a change, an empty
 	// element removes the exception of its window.
-	Windows       map[string]*WindowException `protobuf:"bytes,13,rep,name=windows,proto3" json:"windows,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Windows map[string]*WindowException `protobuf:"bytes,13,rep,name=windows,proto3" json:"windows,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The start of the current period of the key's subscription, as the payment provider reports it. Under
+	// a policy with billingPeriods, the period places the key's monthly windows, and a later start begins
+	// a new window without usage. A change sets the start and the end together.
+	PeriodStartMs int64 `protobuf:"varint,100,opt,name=period_start_ms,json=periodStartMs,proto3" json:"period_start_ms,omitempty"`
+	// The end of that period. Whole months follow it, until a change sets the next period.
+	PeriodEndMs   int64 `protobuf:"varint,101,opt,name=period_end_ms,json=periodEndMs,proto3" json:"period_end_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -276,13 +279,6 @@ func (x *KeyRecord) GetNote() string {
 	return ""
 }
 
-func (x *KeyRecord) GetBillingDay() int32 {
-	if x != nil && x.BillingDay != nil {
-		return *x.BillingDay
-	}
-	return 0
-}
-
 func (x *KeyRecord) GetPlanExpiresAtMs() int64 {
 	if x != nil {
 		return x.PlanExpiresAtMs
@@ -302,6 +298,20 @@ func (x *KeyRecord) GetWindows() map[string]*WindowException {
 		return x.Windows
 	}
 	return nil
+}
+
+func (x *KeyRecord) GetPeriodStartMs() int64 {
+	if x != nil {
+		return x.PeriodStartMs
+	}
+	return 0
+}
+
+func (x *KeyRecord) GetPeriodEndMs() int64 {
+	if x != nil {
+		return x.PeriodEndMs
+	}
+	return 0
 }
 
 // WindowException overrides the values of a key's plan in one further window of the policy.
@@ -385,8 +395,8 @@ type KeyChange struct {
 	// The new values.
 	Record *KeyRecord `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"`
 	// The fields of the record to replace. A listed field that is absent in record is cleared. Without
-	// a mask, the fields that are present in record are replaced. "windows.NAME" selects one window, and
-	// "*" selects all fields.
+	// a mask, the fields that are present in record are replaced. "windows.NAME" selects one window,
+	// "period" the start and the end of the period, and "*" all fields.
 	//
 	// A plan is replaced together with its expiry, and so is an exception with all of its values.
 	// Clearing only unlimited removes the exception only if that is unlimited. A block can be imposed or
@@ -398,7 +408,7 @@ type KeyChange struct {
 	// If positive, the exception that the change sets, or else the plan, ends this many milliseconds from
 	// event_time_ms, or else from now. It excludes record.expires_at_ms.
 	ExpiresInMs int64 `protobuf:"varint,5,opt,name=expires_in_ms,json=expiresInMs,proto3" json:"expires_in_ms,omitempty"`
-	// True to remove the plan and all exceptions. The block and the billing day stay. It excludes record
+	// True to remove the plan and all exceptions. The block and the period stay. It excludes record
 	// and update_mask.
 	Unset bool `protobuf:"varint,6,opt,name=unset,proto3" json:"unset,omitempty"`
 	// True if key is the shortened form of a long key, as lists and reports show it.
@@ -417,16 +427,7 @@ type KeyChange struct {
 	EventTimeMs int64 `protobuf:"varint,11,opt,name=event_time_ms,json=eventTimeMs,proto3" json:"event_time_ms,omitempty"`
 	// True to accept an expiry or an end of a block that has passed, as in an old export. An event time
 	// and the mask "*" imply it.
-	AllowEnded bool `protobuf:"varint,12,opt,name=allow_ended,json=allowEnded,proto3" json:"allow_ended,omitempty"`
-	// True to end the key's monthly period and to begin a new one now, with the whole limit and the
-	// unspent top-ups. The billing day becomes today, unless the change sets it. The policy must allow
-	// billing days. Beside such a policy, the request may restart the key under policies with windows of
-	// up to a day, whose counts stay. Like ResetKey, a restart lifts a block of blockFor, and fails with
-	// the reason HOME_UNREACHABLE if the key's home does not answer.
-	Restart bool `protobuf:"varint,13,opt,name=restart,proto3" json:"restart,omitempty"`
-	// The caller's name for a restart, such as the ID of a payment, of at most 255 bytes. A change with
-	// the reference or the event time of an earlier restart of the key is ignored as a whole.
-	Reference     string `protobuf:"bytes,14,opt,name=reference,proto3" json:"reference,omitempty"`
+	AllowEnded    bool `protobuf:"varint,12,opt,name=allow_ended,json=allowEnded,proto3" json:"allow_ended,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -545,20 +546,6 @@ func (x *KeyChange) GetAllowEnded() bool {
 	return false
 }
 
-func (x *KeyChange) GetRestart() bool {
-	if x != nil {
-		return x.Restart
-	}
-	return false
-}
-
-func (x *KeyChange) GetReference() string {
-	if x != nil {
-		return x.Reference
-	}
-	return ""
-}
-
 // IgnoredChange names the parts of a change that were ignored because of its event time.
 type IgnoredChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -568,14 +555,12 @@ type IgnoredChange struct {
 	Policy string `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
 	// The key, which is shortened if it is long.
 	Key string `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
-	// Some of plan, exception, block, note, billing_day, restart and windows.NAME.
+	// Some of plan, exception, block, note, period and windows.NAME.
 	Fields []string `protobuf:"bytes,4,rep,name=fields,proto3" json:"fields,omitempty"`
 	// The time of the latest event that has set one of those fields.
 	LatestEventTimeMs int64 `protobuf:"varint,5,opt,name=latest_event_time_ms,json=latestEventTimeMs,proto3" json:"latest_event_time_ms,omitempty"`
-	// True if the whole change was ignored because it repeats a restart. No fields are listed then.
-	Repeated      bool `protobuf:"varint,6,opt,name=repeated,proto3" json:"repeated,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *IgnoredChange) Reset() {
@@ -641,13 +626,6 @@ func (x *IgnoredChange) GetLatestEventTimeMs() int64 {
 		return x.LatestEventTimeMs
 	}
 	return 0
-}
-
-func (x *IgnoredChange) GetRepeated() bool {
-	if x != nil {
-		return x.Repeated
-	}
-	return false
 }
 
 // KeyStatus describes one key at one moment.
@@ -3370,7 +3348,7 @@ var File_tkcoord_v1_keys_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\n" +
 	"\x15tkcoord/v1/keys.proto\x12\n" +
-	"tkcoord.v1\x1a google/protobuf/field_mask.proto\x1a!throttlekit/v1/rate_limiter.proto\x1a\x17tkcoord/v1/charge.proto\"\xc4\x04\n" +
+	"tkcoord.v1\x1a google/protobuf/field_mask.proto\x1a!throttlekit/v1/rate_limiter.proto\x1a\x17tkcoord/v1/charge.proto\"\xda\x04\n" +
 	"\tKeyRecord\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\tR\x04plan\x12\x1c\n" +
 	"\tunlimited\x18\x02 \x01(\bR\tunlimited\x12\x19\n" +
@@ -3380,28 +3358,26 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\ablocked\x18\x06 \x01(\bR\ablocked\x12(\n" +
 	"\x10blocked_until_ms\x18\a \x01(\x03R\x0eblockedUntilMs\x12\"\n" +
 	"\rexpires_at_ms\x18\b \x01(\x03R\vexpiresAtMs\x12\x12\n" +
-	"\x04note\x18\t \x01(\tR\x04note\x12$\n" +
-	"\vbilling_day\x18\n" +
-	" \x01(\x05H\x03R\n" +
-	"billingDay\x88\x01\x01\x12+\n" +
+	"\x04note\x18\t \x01(\tR\x04note\x12+\n" +
 	"\x12plan_expires_at_ms\x18\v \x01(\x03R\x0fplanExpiresAtMs\x12\x1d\n" +
 	"\n" +
 	"block_note\x18\f \x01(\tR\tblockNote\x12<\n" +
-	"\awindows\x18\r \x03(\v2\".tkcoord.v1.KeyRecord.WindowsEntryR\awindows\x1aW\n" +
+	"\awindows\x18\r \x03(\v2\".tkcoord.v1.KeyRecord.WindowsEntryR\awindows\x12&\n" +
+	"\x0fperiod_start_ms\x18d \x01(\x03R\rperiodStartMs\x12\"\n" +
+	"\rperiod_end_ms\x18e \x01(\x03R\vperiodEndMs\x1aW\n" +
 	"\fWindowsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x121\n" +
 	"\x05value\x18\x02 \x01(\v2\x1b.tkcoord.v1.WindowExceptionR\x05value:\x028\x01B\b\n" +
 	"\x06_limitB\b\n" +
 	"\x06_burstB\t\n" +
-	"\a_weightB\x0e\n" +
-	"\f_billing_day\"\x9d\x01\n" +
+	"\a_weight\"\x9d\x01\n" +
 	"\x0fWindowException\x12\x1c\n" +
 	"\tunlimited\x18\x01 \x01(\bR\tunlimited\x12\x19\n" +
 	"\x05limit\x18\x02 \x01(\x03H\x00R\x05limit\x88\x01\x01\x12\x19\n" +
 	"\x05burst\x18\x03 \x01(\x03H\x01R\x05burst\x88\x01\x01\x12\"\n" +
 	"\rexpires_at_ms\x18\x04 \x01(\x03R\vexpiresAtMsB\b\n" +
 	"\x06_limitB\b\n" +
-	"\x06_burst\"\xca\x03\n" +
+	"\x06_burst\"\x92\x03\n" +
 	"\tKeyChange\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12-\n" +
 	"\x06record\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyRecordR\x06record\x12;\n" +
@@ -3418,16 +3394,13 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	" \x01(\bR\aunblock\x12\"\n" +
 	"\revent_time_ms\x18\v \x01(\x03R\veventTimeMs\x12\x1f\n" +
 	"\vallow_ended\x18\f \x01(\bR\n" +
-	"allowEnded\x12\x18\n" +
-	"\arestart\x18\r \x01(\bR\arestart\x12\x1c\n" +
-	"\treference\x18\x0e \x01(\tR\treference\"\xb4\x01\n" +
+	"allowEnded\"\x98\x01\n" +
 	"\rIgnoredChange\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x05R\x05index\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\tR\x03key\x12\x16\n" +
 	"\x06fields\x18\x04 \x03(\tR\x06fields\x12/\n" +
-	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\x12\x1a\n" +
-	"\brepeated\x18\x06 \x01(\bR\brepeated\"\xa8\b\n" +
+	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\xa8\b\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +

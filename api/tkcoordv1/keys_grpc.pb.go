@@ -46,9 +46,9 @@ const (
 // check, and responses have the shortened key.
 //
 // If a key is delegated to a region, that region answers GetKey itself, and a change returns once the
-// region has given the key back. If the region does not answer, ResetKey, RefundKey, RevokeTopUp and
-// a SetKeys with a restart fail with the reason HOME_UNREACHABLE. TopUpKey and any other SetKeys
-// succeed, and their responses say that the region lacks the change.
+// region has given the key back. If the region does not answer, ResetKey, RefundKey and RevokeTopUp
+// fail with the reason HOME_UNREACHABLE. TopUpKey and SetKeys succeed, and their responses say that
+// the region lacks the change.
 //
 // A caller with the role client or edge may call ResetKey and RefundKey only under a policy with
 // applicationRefunds, and otherwise gets PERMISSION_DENIED with the reason REFUND_NOT_ALLOWED. So does a
@@ -77,7 +77,7 @@ type KeysClient interface {
 	// sent to another region is known only there.
 	ListDenials(ctx context.Context, in *ListDenialsRequest, opts ...grpc.CallOption) (*ListDenialsResponse, error)
 	// SetKeys creates, changes or removes the records of keys under one or several policies, all of them
-	// or none. Only a restart changes what a key has used.
+	// or none. A key keeps what it has used, unless a new period begins.
 	SetKeys(ctx context.Context, in *SetKeysRequest, opts ...grpc.CallOption) (*SetKeysResponse, error)
 	// TopUpKey gives a key more units in its current window. A strategy without fixed windows does not
 	// support it.
@@ -245,9 +245,9 @@ func (c *keysClient) CancelReservation(ctx context.Context, in *CancelReservatio
 // check, and responses have the shortened key.
 //
 // If a key is delegated to a region, that region answers GetKey itself, and a change returns once the
-// region has given the key back. If the region does not answer, ResetKey, RefundKey, RevokeTopUp and
-// a SetKeys with a restart fail with the reason HOME_UNREACHABLE. TopUpKey and any other SetKeys
-// succeed, and their responses say that the region lacks the change.
+// region has given the key back. If the region does not answer, ResetKey, RefundKey and RevokeTopUp
+// fail with the reason HOME_UNREACHABLE. TopUpKey and SetKeys succeed, and their responses say that
+// the region lacks the change.
 //
 // A caller with the role client or edge may call ResetKey and RefundKey only under a policy with
 // applicationRefunds, and otherwise gets PERMISSION_DENIED with the reason REFUND_NOT_ALLOWED. So does a
@@ -276,7 +276,7 @@ type KeysServer interface {
 	// sent to another region is known only there.
 	ListDenials(context.Context, *ListDenialsRequest) (*ListDenialsResponse, error)
 	// SetKeys creates, changes or removes the records of keys under one or several policies, all of them
-	// or none. Only a restart changes what a key has used.
+	// or none. A key keeps what it has used, unless a new period begins.
 	SetKeys(context.Context, *SetKeysRequest) (*SetKeysResponse, error)
 	// TopUpKey gives a key more units in its current window. A strategy without fixed windows does not
 	// support it.

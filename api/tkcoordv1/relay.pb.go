@@ -517,7 +517,7 @@ type Call struct {
 	// For ResetKey and RefundKey, true if the caller has the role client or edge, so that the policy
 	// must allow the call. A parent sets it unless the region may change keys.
 	ByApplication bool `protobuf:"varint,27,opt,name=by_application,json=byApplication,proto3" json:"by_application,omitempty"`
-	// For a reset, a refund, a revocation or a restart, true if it must not wait for a recall.
+	// For a reset, a refund or a revocation, true if it must not wait for a recall.
 	// For a charge in a region, true if it must not wait for the renewal of a delegated key.
 	NoWait bool `protobuf:"varint,17,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"`
 	// For a charge, the limits that its parts name by a number. The list is empty, or has an element

@@ -27,8 +27,10 @@ type KeyRecord struct {
 
 	Windows map[string]WindowException `json:"windows,omitempty" doc:"The exceptions for further windows, by name. {} removes one."`
 
-	BillingDay *int32  `json:"billing_day,omitempty" minimum:"1" maximum:"31" doc:"The day on which a monthly quota resets."`
-	Note       *string `json:"note,omitempty" doc:"Free text, such as the number of a support ticket."`
+	PeriodStartMs *int64 `json:"period_start_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the billing period begins."`
+	PeriodEndMs   *int64 `json:"period_end_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When it ends. Set both together."`
+
+	Note *string `json:"note,omitempty" doc:"Free text, such as the number of a support ticket."`
 }
 
 // A WindowException overrides the values of a key's plan in one further window.
@@ -122,9 +124,8 @@ type KeysChanged struct {
 // An IgnoredChange names the parts of a change that were ignored because of its event time.
 type IgnoredChange struct {
 	Subject
-	Fields            []string `json:"fields,omitempty" doc:"Some of plan, exception, block, note, billing_day, restart and windows.NAME."`
+	Fields            []string `json:"fields,omitempty" doc:"Some of plan, exception, block, note, period and windows.NAME."`
 	LatestEventTimeMs int64    `json:"latest_event_time_ms" doc:"The time of the latest event that has set one of those fields."`
-	Repeated          bool     `json:"repeated,omitempty" doc:"True if the whole change was ignored, because it repeats a restart."`
 }
 
 // A KeyLookup describes a key under several policies.
@@ -178,8 +179,8 @@ func KeyRecordOf(r *tkcoordv1.KeyRecord) KeyRecord {
 	out := KeyRecord{
 		Plan: unlessZero(r.Plan), Unlimited: unlessZero(r.Unlimited), Limit: r.Limit, Burst: r.Burst, Weight: r.Weight,
 		Blocked: unlessZero(r.Blocked), BlockedUntilMs: unlessZero(r.BlockedUntilMs), ExpiresAtMs: unlessZero(r.ExpiresAtMs),
-		Note: unlessZero(r.Note), BillingDay: r.BillingDay, PlanExpiresAtMs: unlessZero(r.PlanExpiresAtMs),
-		BlockNote: unlessZero(r.BlockNote),
+		Note: unlessZero(r.Note), PlanExpiresAtMs: unlessZero(r.PlanExpiresAtMs),
+		BlockNote: unlessZero(r.BlockNote), PeriodStartMs: unlessZero(r.PeriodStartMs), PeriodEndMs: unlessZero(r.PeriodEndMs),
 	}
 	if len(r.Windows) > 0 {
 		out.Windows = make(map[string]WindowException, len(r.Windows))
@@ -197,9 +198,10 @@ func (r *KeyRecord) ToChange() *tkcoordv1.KeyChange {
 	record := &tkcoordv1.KeyRecord{
 		Plan: masked(&mask, "plan", r.Plan), PlanExpiresAtMs: masked(&mask, "plan_expires_at_ms", r.PlanExpiresAtMs),
 		Unlimited: masked(&mask, "unlimited", r.Unlimited), Limit: r.Limit, Burst: r.Burst, Weight: r.Weight,
-		ExpiresAtMs: masked(&mask, "expires_at_ms", r.ExpiresAtMs), Note: masked(&mask, "note", r.Note), BillingDay: r.BillingDay,
+		ExpiresAtMs: masked(&mask, "expires_at_ms", r.ExpiresAtMs), Note: masked(&mask, "note", r.Note),
 		Blocked: masked(&mask, "blocked", r.Blocked), BlockedUntilMs: masked(&mask, "blocked_until_ms", r.BlockedUntilMs),
-		BlockNote: masked(&mask, "block_note", r.BlockNote),
+		BlockNote:     masked(&mask, "block_note", r.BlockNote),
+		PeriodStartMs: masked(&mask, "period_start_ms", r.PeriodStartMs), PeriodEndMs: masked(&mask, "period_end_ms", r.PeriodEndMs),
 	}
 	for name, w := range r.Windows {
 		record.SetWindow(name, &tkcoordv1.WindowException{
@@ -224,7 +226,7 @@ func masked[T any](mask *[]string, name string, field *T) (value T) {
 func KeysChangedOf(res *tkcoordv1.SetKeysResponse) KeysChanged {
 	out := KeysChanged{Changed: res.Changed, Status: OptionalKeyStatus(res.Status), PendingHomes: res.PendingHomes, Warnings: res.Warnings}
 	for _, x := range res.Ignored {
-		out.Ignored = append(out.Ignored, IgnoredChange{Subject{Policy: x.Policy, Key: x.Key}, x.Fields, x.LatestEventTimeMs, x.Repeated})
+		out.Ignored = append(out.Ignored, IgnoredChange{Subject{Policy: x.Policy, Key: x.Key}, x.Fields, x.LatestEventTimeMs})
 	}
 	return out
 }

@@ -9,6 +9,4 @@ const (
 	// LeasedForgiven lets a reset or a refund of a token budget forgive tokens that holders can
 	// still return.
 	LeasedForgiven Name = "leased-forgiven"
-	// WindowMoved lets a new billing day or time zone end the current window early.
-	WindowMoved Name = "window-moved"
 )

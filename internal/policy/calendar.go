@@ -60,7 +60,7 @@ func (m section) readCadence() (c escrow.Cadence, what string) {
 	case escrow.CalendarWeek:
 		c.WeekStart = m.readWeekStart()
 	case escrow.CalendarMonth:
-		c.BillingDays = m.boolean("billingDays")
+		c.BillingPeriods = m.boolean("billingPeriods")
 	}
 	return c, "a fixedWindow with the period " + kind.String()
 }
@@ -132,11 +132,21 @@ func (w *writer) cadence(c escrow.Cadence) {
 	if c.Kind == escrow.CalendarWeek {
 		w.word("weekStartsOn", weekdays[c.WeekStart], weekdays[monday])
 	}
-	w.flag("billingDays", c.BillingDays)
+	w.flag("billingPeriods", c.BillingPeriods)
 }
 
 // followsCalendar reports whether the policy has a calendar period.
 func (p *Policy) followsCalendar() bool { return p.Cadence.Kind.IsCalendar() }
+
+// HasBillingPeriods reports whether the periods in the records of keys place the windows of the policy, or of one of its further windows.
+func (p *Policy) HasBillingPeriods() bool {
+	for i := range p.Windows {
+		if p.Windows[i].Cadence.BillingPeriods {
+			return true
+		}
+	}
+	return p.Cadence.BillingPeriods
+}
 
 // zoneText returns the value of the key timezone for c, or "" if c has the default.
 func zoneText(c escrow.Cadence) string {
@@ -155,9 +165,8 @@ const (
 		"and the next window is longer or shorter by the difference between the zones"
 	noteZoneRules = "this machine has other rules for the time zone than the one that applied the policy: " +
 		"they take effect when the current windows end"
-	noteBillingDays = "keys may have a billing day of their own, from the end of their current window; " +
-		"after a recovery the policy is held for up to a month"
-	noteNoBillingDays = "the keys' billing days are ignored from the end of their current windows"
+	noteBillingPeriods   = "the periods in the keys' records place their windows; after a recovery the policy is on hold until it is reopened"
+	noteNoBillingPeriods = "the periods in the keys' records are ignored from the end of their current windows"
 )
 
 // calendarEffects returns the notes for changing a cadence from o to n, which have the same unit.
@@ -169,10 +178,10 @@ func calendarEffects(o, n escrow.Cadence) (notes []string) {
 		notes = append(notes, noteZoneRules)
 	}
 	switch {
-	case n.BillingDays && !o.BillingDays:
-		notes = append(notes, noteBillingDays)
-	case o.BillingDays && !n.BillingDays:
-		notes = append(notes, noteNoBillingDays)
+	case n.BillingPeriods && !o.BillingPeriods:
+		notes = append(notes, noteBillingPeriods)
+	case o.BillingPeriods && !n.BillingPeriods:
+		notes = append(notes, noteNoBillingPeriods)
 	}
 	return notes
 }

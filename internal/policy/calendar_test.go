@@ -18,8 +18,8 @@ func TestCalendars(t *testing.T) {
 		{"period: day", escrow.Cadence{Kind: escrow.CalendarDay}, ""},
 		{"period: quarter", escrow.Cadence{Kind: escrow.CalendarQuarter}, ""},
 		{"period: year, timezone: UTC", escrow.Cadence{Kind: escrow.CalendarYear}, "UTC"},
-		{"period: month, timezone: Europe/Paris, billingDays: true, overdraft: true",
-			escrow.Cadence{Kind: escrow.CalendarMonth, BillingDays: true}, "Europe/Paris"},
+		{"period: month, timezone: Europe/Paris, billingPeriods: true, overdraft: true",
+			escrow.Cadence{Kind: escrow.CalendarMonth, BillingPeriods: true}, "Europe/Paris"},
 		{"period: week", escrow.Cadence{Kind: escrow.CalendarWeek, WeekStart: 1}, ""},
 		{"period: week, weekStartsOn: sunday, timezone: Etc/GMT+5", escrow.Cadence{Kind: escrow.CalendarWeek}, "Etc/GMT+5"},
 		{"period: week, weekStartsOn: wednesday", escrow.Cadence{Kind: escrow.CalendarWeek, WeekStart: 3}, ""},
@@ -54,13 +54,13 @@ func TestCalendarProblems(t *testing.T) {
 		{"period: week, weekStartsOn: 7", "from 0 to 6"},
 		{"period: week, weekStartsOn: weekend", "must be one of sunday, monday,"},
 		{"period: month, weekStartsOn: monday", "does not use it"},
-		{"period: day, billingDays: true", "does not use it"},
-		{"period: quarter, billingDays: true", "does not use it"},
+		{"period: day, billingPeriods: true", "does not use it"},
+		{"period: quarter, billingPeriods: true", "does not use it"},
 		{"period: 24h, timezone: UTC", "does not use it"},
 		{"period: rolling", "or day, week, month, quarter, year or never"},
 		{"period: day, strategy: gcra", "only the strategy fixedWindow follows the calendar"},
 		{"period: day, fairShare: true", "with a duration as its period"},
-		{"period: month, billingDays: true, counter: team", "excludes billingDays"},
+		{"period: month, billingPeriods: true, counter: team", "excludes billingPeriods"},
 	} {
 		checkRejected(t, nativeFile("limit: 5, "+tc.keys), tc.want)
 	}

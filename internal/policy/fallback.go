@@ -68,8 +68,8 @@ func (p *Policy) checkFallbackBlock(f *Policy) error {
 		return fmt.Errorf("needs a policy whose name has at most %d bytes", MaxNameLen-len(FallbackSuffix))
 	case f.IsBalance():
 		return errors.New("cannot be a prepaid balance, because nobody could top it up: give it a period, such as 1h")
-	case f.Cadence.BillingDays:
-		return errors.New("cannot have billingDays, because a region that is cut off does not know them: remove that key")
+	case f.Cadence.BillingPeriods:
+		return errors.New("cannot have billingPeriods, because a region that is cut off does not know them: remove that key")
 	case !f.Equal(bare):
 		return errors.New("has only a limit and blockFor: all other settings belong to the policy")
 	}

@@ -49,7 +49,7 @@ func TestInvalidFallbacks(t *testing.T) {
 		limit + "fallback: 3":                                                        "such as {limit: 30, period: 1m}",
 		limit + "fallback: {}":                                                       "fallback.limit: required",
 		limit + "fallback: {limit: 3, period: never}":                                "cannot be a prepaid balance",
-		limit + "fallback: {limit: 3, period: month, billingDays: true}":             "cannot have billingDays",
+		limit + "fallback: {limit: 3, period: month, billingPeriods: true}":          "cannot have billingPeriods",
 		limit + "fallback: {limit: 3, period: 1m, shadow: true}":                     "belongs to the policy",
 		limit + "fallback: {limit: 3, period: 1m, blockfor: 1m}":                     "did you mean blockFor",
 		limit + "fairShare: true, fallback: {strategy: gcra, limit: 3, period: 1m}":  "fairShare: needs the strategy fixedWindow",

@@ -63,7 +63,7 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 // drawUnleasedOptions draws the counter, the block time and the windows of a Limit. Each of them prevents leases.
 func drawUnleasedOptions(t *rapid.T, p *Policy) {
 	counter := rapid.OneOf(rapid.SampledFrom([]string{"", "team", "1e3", "007"}), anyName).Draw(t, "counter")
-	if counter != p.Name && p.HasFixedWindows() && !p.Cadence.BillingDays {
+	if counter != p.Name && p.HasFixedWindows() && !p.Cadence.BillingPeriods {
 		p.Counter = counter
 	}
 	p.BlockFor = rapid.SampledFrom([]escrow.Millis{0, 0, 1, 900_000, escrow.MaxPeriod}).Draw(t, "blockFor")
@@ -195,7 +195,7 @@ func drawCalendar(t *rapid.T) escrow.Cadence {
 	case escrow.CalendarWeek:
 		c.WeekStart = rapid.Int32Range(0, 6).Draw(t, "weekStart")
 	case escrow.CalendarMonth:
-		c.BillingDays = rapid.Bool().Draw(t, "billingDays")
+		c.BillingPeriods = rapid.Bool().Draw(t, "billingPeriods")
 	}
 	return c
 }

@@ -18,7 +18,7 @@ var (
 	fileKeys = []string{"version", "policies", "domains"}
 	// limitKeys lists the keys that describe the limit of a policy or a window.
 	limitKeys = []string{
-		"strategy", "limit", "period", "burst", "maxDelay", "buckets", "anchor", "timezone", "weekStartsOn", "billingDays",
+		"strategy", "limit", "period", "burst", "maxDelay", "buckets", "anchor", "timezone", "weekStartsOn", "billingPeriods",
 	}
 	policyKeys = slices.Concat(limitKeys, []string{
 		"description", "overdraft", "fairShare", "concurrency", "counter", "then", "journal", "plans", "patterns", "windows", "blockFor",

@@ -113,6 +113,8 @@ func (p *Policy) settingForExactCounts() string {
 	switch {
 	case p.Cadence.Kind == escrow.Never:
 		return "period: never"
+	case p.HasBillingPeriods():
+		return "billingPeriods"
 	case p.Then != "":
 		return "then"
 	case p.Journal:

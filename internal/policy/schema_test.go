@@ -127,7 +127,7 @@ func TestSchemaRejectsMistakes(t *testing.T) {
 		"limit: 5, period: 1m, buckets: 2",
 		"limit: 5, period: 1d, timezone: Europe/Paris",
 		"limit: 5, period: day, anchor: 1000",
-		"limit: 5, period: day, billingDays: true",
+		"limit: 5, period: day, billingPeriods: true",
 		"limit: 5, period: month, weekStartsOn: sunday",
 		"limit: 5, period: week, weekStartsOn: sun",
 		"limit: 5, period: day, fairShare: true",

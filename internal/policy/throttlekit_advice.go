@@ -334,7 +334,7 @@ const nativeKeyProblem = "`%s` needs tkcoord's own format: remove it, convert th
 // nativeOnlyKeys lists the keys that change how a native policy limits requests, and that ThrottleKit does not have at
 // the same place. ThrottleKit ignores unknown keys, but whoever writes one of these relies on it.
 var nativeOnlyKeys = []string{
-	"maxDelay", "timezone", "billingDays", "overdraft", "fairShare", "counter", "plans", "patterns", "windows", "blockFor", "shadow",
+	"maxDelay", "timezone", "billingPeriods", "overdraft", "fairShare", "counter", "plans", "patterns", "windows", "blockFor", "shadow",
 	"maxKeys", "onMaxKeys", "cacheDenials", "failOpen", "leasing", "fleetLeases", "perKey", "adaptive", "heartbeat",
 	"onOutage", "returnIdleAfter", "sizing", "orderCost", "strandPenalty", "policies", "domains",
 }

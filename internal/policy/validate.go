@@ -194,8 +194,8 @@ func (p *Policy) checkCounter(c *checker) {
 		c.refuse(key, "must have at most %d bytes of UTF-8", MaxNameLen)
 	case !p.HasFixedWindows():
 		c.refuse(key, "needs the strategy fixedWindow: remove it, or change the strategy")
-	case p.Cadence.BillingDays:
-		c.refuse(key, "excludes billingDays, because the policies that share a count could give one key different billing days: "+
+	case p.Cadence.BillingPeriods:
+		c.refuse(key, "excludes billingPeriods, because the policies that share a count could give one key different periods: "+
 			"remove one of the two")
 	}
 }

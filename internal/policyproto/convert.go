@@ -48,7 +48,7 @@ func ToProto(p policy.Policy) *tkcoordv1.Policy {
 	if c := p.Cadence; c != (escrow.Cadence{}) {
 		w.Cadence = &tkcoordv1.Cadence{
 			Kind: c.Kind.String(), PeriodMs: int64(c.Period), AnchorMs: int64(c.Anchor), OffsetMinutes: c.OffsetMinutes,
-			WeekStart: c.WeekStart, Timezone: c.Zone.Name(), CompiledTimezone: []byte(c.Zone), BillingDays: c.BillingDays,
+			WeekStart: c.WeekStart, Timezone: c.Zone.Name(), CompiledTimezone: []byte(c.Zone), BillingPeriods: c.BillingPeriods,
 		}
 	}
 	if r := p.Rate; r != (strategy.Params{}) {
@@ -227,7 +227,7 @@ func cadenceFromProto(c *tkcoordv1.Cadence, compile ZoneCompiler) (escrow.Cadenc
 	zone, err := zoneFromProto(c, compile)
 	return escrow.Cadence{
 		Kind: kind, Period: escrow.Millis(c.GetPeriodMs()), Anchor: escrow.Millis(c.GetAnchorMs()),
-		OffsetMinutes: c.GetOffsetMinutes(), WeekStart: c.GetWeekStart(), Zone: zone, BillingDays: c.GetBillingDays(),
+		OffsetMinutes: c.GetOffsetMinutes(), WeekStart: c.GetWeekStart(), Zone: zone, BillingPeriods: c.GetBillingPeriods(),
 	}, err
 }
 

@@ -69,7 +69,7 @@ func TestKeyRecordDropsNoField(t *testing.T) {
 
 func TestAuditTextDropsNoField(t *testing.T) {
 	fields.Advise(t, "recordParts in fsm/keys_record.go, or else to DescribeKeyChange in internal/wire/keys_text.go")
-	newChange := func() *fsm.KeyChange { return &fsm.KeyChange{Fields: fsm.AllKeyFields | fsm.FieldRestart} }
+	newChange := func() *fsm.KeyChange { return &fsm.KeyChange{Fields: fsm.AllKeyFields} }
 	const inTarget, neverSet = "the audit record has it as its target", "a record never has it"
 	fields.CheckConversion(t, newChange, DescribeKeyChange, map[string]string{
 		"Policy": inTarget, "Key": inTarget, "Record.Size.ZeroLimit": neverSet, "Record.Windows.Size.ZeroLimit": neverSet,

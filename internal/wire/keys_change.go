@@ -30,7 +30,6 @@ func SetKeysCommand(req *tkcoordv1.SetKeysRequest) (*fsm.SetKeys, error) {
 		cmd.Changes[i] = fsm.KeyChange{
 			Policy: w.GetPolicy(), Key: escrow.StoredKey(w.GetKey(), w.GetShortened()), BlockFor: clock.Millis(w.GetBlockForMs()),
 			ExpiresIn: clock.Millis(w.GetExpiresInMs()), EventTime: clock.Millis(w.GetEventTimeMs()), AllowsEnded: w.GetAllowEnded(),
-			Reference: w.GetReference(),
 		}
 		if err := readKeyChange(w, &cmd.Changes[i]); err != nil {
 			return nil, cmd.ErrorAt(i, err)
@@ -45,6 +44,9 @@ var keyFields = func() map[string]fsm.KeyFields {
 	for _, part := range fsm.RecordParts() {
 		for _, path := range part.Paths() {
 			fields[path] = part.Fields
+		}
+		if part.RemovedBy != "" {
+			fields[part.RemovedBy] = part.Fields
 		}
 	}
 	// An expiry alone does not replace its part. The field of expires_at_ms depends on the rest of the change; see assignExpiry.
@@ -82,9 +84,6 @@ func readKeyChange(w *tkcoordv1.KeyChange, c *fsm.KeyChange) (err error) {
 	}
 	if w.GetUnblock() {
 		c.Fields |= fsm.FieldUnblock
-	}
-	if w.GetRestart() {
-		c.Fields |= fsm.FieldRestart
 	}
 	if c.Fields == 0 {
 		return fieldError("record", "nothing to change", "a field such as limit or plan, or else unset or unblock")
@@ -180,13 +179,12 @@ func KeyRecordFromProto(w *tkcoordv1.KeyRecord) (r fsm.KeyRecord, _ error) {
 		return r, err
 	case w.Weight != nil && (math.IsNaN(weight) || weight < 1 || weight > float64(fair.MaxWeight)):
 		return r, fieldError("weight", *w.Weight, fmt.Sprintf("0.001 to %d", fair.MaxWeight/fair.One))
-	case w.BillingDay != nil && *w.BillingDay == 0:
-		return r, fieldError("billing_day", 0, "1 to 31")
 	}
 	r = fsm.KeyRecord{
 		Size: policy.Size{Limit: w.GetLimit(), Burst: w.GetBurst(), Weight: fair.Weight(weight), Unlimited: w.Unlimited},
 		Plan: w.Plan, PlanExpiresAt: clock.Millis(w.PlanExpiresAtMs), ExpiresAt: clock.Millis(w.ExpiresAtMs),
-		BlockedUntil: clock.Millis(w.BlockedUntilMs), BlockNote: w.BlockNote, Note: w.Note, BillingDay: int(w.GetBillingDay()),
+		BlockedUntil: clock.Millis(w.BlockedUntilMs), BlockNote: w.BlockNote, Note: w.Note,
+		PeriodStart: clock.Millis(w.PeriodStartMs), PeriodEnd: clock.Millis(w.PeriodEndMs),
 	}
 	if w.Blocked && r.BlockedUntil == 0 {
 		r.BlockedUntil = fsm.Forever
@@ -210,7 +208,7 @@ func keyRecordToProto(r *fsm.KeyRecord) *tkcoordv1.KeyRecord {
 	w := &tkcoordv1.KeyRecord{
 		Plan: r.Plan, Unlimited: r.Size.Unlimited, Limit: unlessZero(r.Size.Limit), Burst: unlessZero(r.Size.Burst),
 		Weight: unlessZero(weightToFloat(r.Size.Weight)), Blocked: r.BlockedUntil != 0, ExpiresAtMs: int64(r.ExpiresAt), Note: r.Note,
-		BillingDay: unlessZero(int32(r.BillingDay)), PlanExpiresAtMs: int64(r.PlanExpiresAt), BlockNote: r.BlockNote,
+		PeriodStartMs: int64(r.PeriodStart), PeriodEndMs: int64(r.PeriodEnd), PlanExpiresAtMs: int64(r.PlanExpiresAt), BlockNote: r.BlockNote,
 	}
 	if r.BlockedUntil != fsm.Forever {
 		w.BlockedUntilMs = int64(r.BlockedUntil)
@@ -230,7 +228,7 @@ func SetKeysResponse(req *tkcoordv1.SetKeysRequest, changed *fsm.KeysChanged) *t
 		c := req.Changes[x.Index]
 		w := &tkcoordv1.IgnoredChange{
 			Index: int32(x.Index), Policy: req.PolicyOf(c), Key: escrow.StoredKey(c.Key, c.Shortened),
-			Fields: x.Fields.PartNames(), LatestEventTimeMs: int64(x.LatestEvent), Repeated: x.IsRepeat,
+			Fields: x.Fields.PartNames(), LatestEventTimeMs: int64(x.LatestEvent),
 		}
 		for _, window := range x.Windows {
 			w.Fields = append(w.Fields, tkcoordv1.WindowPath+window)

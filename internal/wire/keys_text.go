@@ -66,7 +66,6 @@ func DescribeKeyChange(c *fsm.KeyChange) string {
 		add(fsm.FieldWindows, w.Window+".limit=none", describeException(w.Window+".", w.Size, w.ExpiresAt))
 	}
 	add(fsm.PlanAndExceptions|fsm.FieldPlanExpiry, "", describeValue("expires", durationOf(c.ExpiresIn)))
-	add(fsm.FieldRestart, "", "restart", describeValue("reference", c.Reference))
 	add(fsm.FieldUnblock, "unblock")
 	blocked := cmp.Or(describeValue("blocked", durationOf(c.BlockFor)), describeValue("blocked", r.BlockedUntil))
 	add(fsm.FieldBlock, "", blocked, describeValue("block_note", r.BlockNote))

@@ -5,7 +5,6 @@ package acceptance
 import (
 	"fmt"
 	"maps"
-	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -133,82 +132,4 @@ func testPreviousPeriodAtHome(t *testing.T, root *testcluster.Cluster, isCut boo
 			t.Errorf("%s at its home %+v: %+v, %v, want %d", key, s.Home, s.Previous, err, n)
 		}
 	}
-}
-
-const subscriptionPolicy = "limit: 100, period: month, billingDays: true, plans: {pro: {limit: 150}, large: {limit: 10000000}}"
-
-// subscribe restarts the period of a key with a plan.
-func subscribe(t *testing.T, keys *edge.Keys, key, plan, payment string) error {
-	change := edge.KeyChange{Key: key, Record: edge.KeyRecord{Plan: plan}, Restart: true, Reference: payment}
-	_, err := keys.Apply(t.Context(), "month", change)
-	return err
-}
-
-func TestOnePaymentBuysOneQuota(t *testing.T) {
-	runBeforeEndOfMonth(t, subscriptionPolicy, func(t *testing.T, c *testcluster.Cluster) {
-		keys, clients := c.NewEdge().Keys(), []client(nil)
-		for _, a := range homeAPIs {
-			clients = append(clients, a.newClients(c, 2)...)
-		}
-		drain(t, clients, "month", "ann")
-		must(t, subscribe(t, keys, "ann", "pro", "pay-1"))
-		time.Sleep(noticeDelay)
-		if n, _ := drain(t, clients, "month", "ann"); n != 150 {
-			t.Errorf("the payment has bought %d requests, want 150", n)
-		}
-		for _, n := range c.Nodes {
-			n.RestartFromSnapshot()
-		}
-		time.Sleep(2 * time.Minute)
-		must(t, subscribe(t, keys, "ann", "pro", "pay-1"))
-		if n, _ := drain(t, clients, "month", "ann"); n != 0 {
-			t.Errorf("%d more requests were admitted after the first of the month and a repeated payment", n)
-		}
-	})
-}
-
-func TestRestartOfABusyKeyCountsEachRequestOnce(t *testing.T) {
-	runBeforeEndOfMonth(t, subscriptionPolicy, func(t *testing.T, c *testcluster.Cluster) {
-		keys, region := c.NewEdge().Keys(), c.NewRegion("eu", testcluster.WithRoundTrip(20*time.Millisecond))
-		must(t, keys.Set(t.Context(), "month", "ann", edge.KeyRecord{Plan: "large"}))
-		var users sync.WaitGroup
-		for _, edges := range [][]client{sdk.newClients(c, 2), sdk.newClients(region, 2)} {
-			users.Go(func() { admit(t, edges, "ann", 3000, 2*time.Millisecond) })
-		}
-		time.Sleep(4 * time.Second)
-		if s, err := keys.Get(t.Context(), "month", "ann"); err != nil || len(s.Holders) != 3 {
-			t.Errorf("the test needs two edges and the region as holders: %+v, %v", s.Holders, err)
-		}
-		must(t, subscribe(t, keys, "ann", "large", "pay-1"))
-		users.Wait()
-		time.Sleep(3 * time.Minute)
-		s, err := keys.Get(t.Context(), "month", "ann")
-		if err != nil || s.Used == 0 || s.Previous.Used == 0 || s.Used+s.Previous.Used != 6000 || s.Previous.Unreported != 0 {
-			t.Errorf("6000 requests are counted as %d and %+v: %v", s.Used, s.Previous, err)
-		}
-	})
-}
-
-func TestRestartNeedsTheHome(t *testing.T) {
-	runBeforeEndOfMonth(t, subscriptionPolicy, func(t *testing.T, root *testcluster.Cluster) {
-		region := root.NewRegion("eu", testcluster.WithRoundTrip(rootRoundTrip))
-		home, keys := contractCheck.newClients(region, 1), root.NewEdge().Keys()
-		admit(t, home, "ann", 20, 200*time.Millisecond)
-		region.Partition()
-		if err := subscribe(t, keys, "ann", "pro", "pay-1"); err == nil || !strings.Contains(err.Error(), "home region") {
-			t.Errorf("the restart without the home has returned %v", err)
-		}
-		if s, err := keys.Get(t.Context(), "month", "ann"); err != nil || s.Plan != "" {
-			t.Errorf("the failed restart has set the plan %q: %v", s.Plan, err)
-		}
-		region.Heal()
-		time.Sleep(20 * time.Second)
-		admit(t, home, "ann", 10, 200*time.Millisecond)
-		must(t, subscribe(t, keys, "ann", "pro", "pay-1"))
-		admit(t, home, "ann", 50, 2*time.Second)
-		rest, _ := drain(t, home, "month", "ann")
-		if s, err := keys.Get(t.Context(), "month", "ann"); err != nil || s.Previous.Used != 30 || rest != 100 {
-			t.Errorf("the previous period is %+v, and %d requests were left: %v", s.Previous, rest, err)
-		}
-	})
 }

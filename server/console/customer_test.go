@@ -83,7 +83,7 @@ func TestBlockAndUnblock(t *testing.T) {
 func TestCustomerWithSubscription(t *testing.T) {
 	run(t, 1, func(b browser) {
 		b.cluster.ApplyPolicies(policies + `
-  exports: { limit: 10, period: month, billingDays: true }
+  exports: { limit: 10, period: month, billingPeriods: true }
   credits: { limit: 0, period: never }
   reports: { limit: 10, period: month, plans: { pro: { limit: 20 } }, windows: { daily: { limit: 7, period: day } } }
 `)

@@ -47,9 +47,9 @@ func (p *policySpec) withWindow(kind limitKind, limit int64) *policySpec {
 	return p
 }
 
-// withBillingDays allows restarts of the policy's last limit.
-func (p *policySpec) withBillingDays() *policySpec {
-	p.limits[len(p.limits)-1].billingDays = true
+// withBillingPeriods allows restarts of the policy's last limit.
+func (p *policySpec) withBillingPeriods() *policySpec {
+	p.limits[len(p.limits)-1].billingPeriods = true
 	return p
 }
 
@@ -85,8 +85,8 @@ func (w *world) reserveOne(s subject, estimate int64) *receipt {
 var directedCases = map[string]directedCase{
 	"a restart begins one period for each payment": {
 		[]*policySpec{
-			newPolicy("quota", monthlyQuota, 8).withBillingDays().withCachedDenials(),
-			newPolicy("rate", gcra, 100).withWindow(monthlyQuota, 8).withBillingDays(),
+			newPolicy("quota", monthlyQuota, 8).withBillingPeriods().withCachedDenials(),
+			newPolicy("rate", gcra, 100).withWindow(monthlyQuota, 8).withBillingPeriods(),
 		},
 		func(w *world, keys ...subject) {
 			for _, s := range keys {

@@ -39,8 +39,8 @@ type limitSpec struct {
 	burst  int64 // only for gcra and tokenBucket
 	// trial is true if only this further window is in shadow mode.
 	trial bool
-	// billingDays is true if a monthly quota allows restarts.
-	billingDays bool
+	// billingPeriods is true if a monthly quota allows restarts.
+	billingPeriods bool
 	// planLimit is the limit under proPlan, and patternLimit is that of the keys that begin with vipPrefix.
 	// 0 keeps the value of limit.
 	planLimit, patternLimit int64
@@ -254,7 +254,7 @@ func policyFile(policies []*policySpec, local bool) string {
 		case dailyQuota:
 			return fmt.Sprintf("limit: %d, period: day, timezone: %s", l.limit, zone)
 		case monthlyQuota:
-			return fmt.Sprintf("limit: %d, period: month, timezone: %s, billingDays: %t", l.limit, zone, l.billingDays)
+			return fmt.Sprintf("limit: %d, period: month, timezone: %s, billingPeriods: %t", l.limit, zone, l.billingPeriods)
 		case slidingWindow:
 			return fmt.Sprintf("strategy: slidingWindow, limit: %d, period: %dms, buckets: %d", l.limit, ms, slidingBuckets)
 		case gcra, tokenBucket:

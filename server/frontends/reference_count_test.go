@@ -31,7 +31,7 @@ type count struct {
 // advance starts a new window if the current one has ended. Everything ends with its window, including
 // top-ups, debts and reserved units.
 func (c *count) advance(now int64) {
-	if end, ok := c.spec.windowAt(now); ok && end != c.windowEnd && (!c.spec.billingDays || now >= c.windowEnd) {
+	if end, ok := c.spec.windowAt(now); ok && end != c.windowEnd && (!c.spec.billingPeriods || now >= c.windowEnd) {
 		c.openWindow(end)
 	}
 }

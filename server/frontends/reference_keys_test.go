@@ -216,7 +216,7 @@ func (c keyChange) String() string {
 func (r *reference) change(c keyChange) (amount int64) {
 	k := r.key(c.keyID)
 	for _, count := range k.counts {
-		if limit, _ := r.limitOf(c.subject, count.spec); c.restarts && count.spec.billingDays {
+		if limit, _ := r.limitOf(c.subject, count.spec); c.restarts && count.spec.billingPeriods {
 			count.restart(r.now(c.policy), limit)
 		}
 	}

@@ -213,7 +213,6 @@ func (c sdkClient) lookUp(ctx context.Context, key string) (map[string]fields, e
 // sdkChanges converts a change of a record that has no duration.
 func sdkChanges(x keyChange) []edge.KeyChange {
 	c := edge.KeyChange{Key: x.key, Unset: x.action == unsetAction, Unblock: x.action == unblockAction}
-	c.Restart, c.Reference = x.restarts, x.reference
 	c.Record = edge.KeyRecord{Plan: x.record.plan, Unlimited: x.record.limit == unlimited, Blocked: x.action == blockAction}
 	if x.window > 0 {
 		c.Record.Windows = map[string]edge.WindowException{x.windowName(): {Limit: x.record.limit}}

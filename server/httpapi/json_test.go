@@ -18,7 +18,7 @@ func FuzzDecodeBody(f *testing.F) {
 		`{"policy": "p", "key": "k"}`,
 		`{"policy": "p", "key": "\u00e9\"", "cost": 3, "plan": "pro", "any_of": true, "also": [{"policy": "q", "key": ""}]}`,
 		`{"policy": "p", "key": "k", "ttl_ms": 1000, "also": [{"policy": "q", "key": "k", "cost": 9007199254740991, "final": true}]}`,
-		`{"policy": "p", "changes": [{"key": "k", "weight": 2.5, "billing_day": 31, "blocked": false, "note": ""}]}`,
+		`{"policy": "p", "changes": [{"key": "k", "weight": 2.5, "period_end_ms": 31, "blocked": false, "note": ""}]}`,
 		`{"policy": "p", "key": "k", "limit": 5, "expires_at_ms": 0}`, `{"policy": "p", "key": "k", "amount": 1e2}`,
 		`{"costs": [0, 1]}`, `{"cost": 0}`, `{"costs": [null]}`, `{"id": "x"}`, `{"policy": "p", "key": "k", "also": [null]}`, `null`, `[]`,
 		`{"policy": "p", "key": "k", "key": "j"}`, `{"policy": "p", "Key": "k"}`, `{"policy": "", "key": "k"}`, `{"policy": "p", "key": 1}`,

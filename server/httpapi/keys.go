@@ -82,9 +82,6 @@ type KeySettings struct {
 	BlockForMs  int64 `json:"block_for_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Block the key for this long."`
 	ExpiresInMs int64 `json:"expires_in_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Lifetime of the exception or the plan."`
 	Replace     bool  `json:"replace,omitempty" doc:"Clear the fields of the record that are absent. A block stays."`
-
-	Restart   bool   `json:"restart,omitempty" doc:"Begin a new monthly period now. The policy must allow billing days."`
-	Reference string `json:"reference,omitempty" minLength:"1" doc:"Names a restart, as a payment's ID does. A repeat has no effect."`
 }
 
 // A SetKeyRequest changes the record of one key.
@@ -356,7 +353,6 @@ func (c KeyChange) toProto() *tkcoordv1.KeyChange {
 	out := c.ToChange()
 	out.Policy, out.Key, out.Shortened, out.Window = c.Policy, c.Key, c.Shortened, c.Window
 	out.BlockForMs, out.ExpiresInMs, out.EventTimeMs = c.BlockForMs, c.ExpiresInMs, c.EventTimeMs
-	out.Restart, out.Reference = c.Restart, c.Reference
 	out.Unset, out.Unblock = c.Unset && len(c.Only) == 0, c.Unblock
 	out.UpdateMask.Paths = append(out.UpdateMask.Paths, c.Only...)
 	if c.Replace {

@@ -31,7 +31,7 @@ type KeyChange struct {
 	// envoyRefund is nil unless the call is a refund for an Envoy, and has the limit in its descriptor, or 0. Only nodes
 	// can set it; see the field limits of tkcoordv1.Call.
 	envoyRefund *tkcoordv1.PartLimits
-	// noWait is true for a reset, a refund, a revocation or a restart that must not wait for a recall.
+	// noWait is true for a reset, a refund or a revocation that must not wait for a recall.
 	noWait bool
 }
 

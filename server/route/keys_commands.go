@@ -128,7 +128,6 @@ func setKeysCommand(r *Router, c *Call, req *tkcoordv1.SetKeysRequest) (fsm.Comm
 		return nil, err
 	}
 	if !req.ValidateOnly {
-		cmd.NoWait = c.KeyChange.noWait
 		return cmd, nil
 	}
 	r.node.Replica().Query(func(m *fsm.Machine) { err = m.Keys().CheckChanges(cmd) })

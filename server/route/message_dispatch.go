@@ -96,7 +96,7 @@ func (c *MessageCall[Q, R]) dispatchInCluster(ctx context.Context, r *Router) er
 		}
 	}
 	if c.wait != nil && c.isKeyCall() {
-		// A reset, a refund, a revocation or a restart has waited in vain. The key gets back only the usage that the holders have reported.
+		// A reset, a refund or a revocation has waited in vain. The key gets back only the usage that the holders have reported.
 		c.KeyChange.noWait = true
 		if err := r.dispatchUntilDecided(ctx, &c.Call); err != nil {
 			return err

@@ -48,7 +48,6 @@ share a budget, and are changed, deleted and made again.`,
 			{"recalls", "start from a world in which strict checks recall leases", real.Recalls},
 			{"floor", "start from a world of recalls with a limit above the floor", real.Floor},
 			{"keys", "start from a world of recalls in which an operator changes the key", real.Keys},
-			{"days", "start from a world in which the key's billing day changes", real.BillingDays},
 			{"buckets", "start from a world in which an operator changes a key of a strategy without windows", real.Buckets},
 			{"pending", "start from a world in which edges lease a strategy without windows", real.Pending},
 			{"reserved", "start from a world of reservations", real.Reservations},
@@ -110,7 +109,7 @@ var worldFlags = []worldFlag{
 
 // worldFlagNames lists the flags of a world, its presets first.
 func worldFlagNames() []string {
-	names := []string{"ci", "long", "adversary", "pools", "blocks", "recalls", "floor", "keys", "days", "buckets", "pending", "reserved"}
+	names := []string{"ci", "long", "adversary", "pools", "blocks", "recalls", "floor", "keys", "buckets", "pending", "reserved"}
 	for _, f := range worldFlags {
 		names = append(names, f.name)
 	}

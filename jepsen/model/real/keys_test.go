@@ -9,9 +9,8 @@ func keyWorlds() map[string]World {
 		w.Limit, w.KeyChanges, w.KeyActions = limit, changes, actions
 		return w
 	}
-	restored, days := small(1, 1, "block"), BillingDays()
+	restored := small(1, 1, "block")
 	restored.Faults = Faults{Duplicates: 1, Restores: 1, Any: 1}
-	days.KeyChanges, days.KeyActions = 1, []string{"day=2"}
 	tokens := small(1, 1, "limit=2", "topup=1", "block", "reset-now")
 	tokens.Traffic, tokens.Returns = []string{"blocks"}, 1
 	writtenOff := small(1, 1, "reset", "refund=1")
@@ -21,14 +20,13 @@ func keyWorlds() map[string]World {
 	replaced := small(2, 0, "reset")
 	replaced.Idle, replaced.Faults = 1000, Faults{Deaths: 1, Any: 1}
 	worlds := map[string]World{
-		"replaced":     replaced,
-		"written off":  writtenOff,
-		"raised":       small(1, 1, "limit=2", "topup=1"),
-		"lowered":      small(2, 1, "limit=1"),
-		"blocked":      restored,
-		"forgiven":     small(1, 2, "reset", "refund=2"),
-		"billing days": days,
-		"tokens":       tokens,
+		"replaced":    replaced,
+		"written off": writtenOff,
+		"raised":      small(1, 1, "limit=2", "topup=1"),
+		"lowered":     small(2, 1, "limit=1"),
+		"blocked":     restored,
+		"forgiven":    small(1, 2, "reset", "refund=2"),
+		"tokens":      tokens,
 	}
 	for _, name := range bucketStrategies {
 		w := Buckets()

@@ -89,13 +89,7 @@ func (r *leases) begin() {
 	}
 }
 
-func (r *leases) policy(limit int, length clock.Millis) policy.Policy {
-	p := window(limit, length)
-	if r.w.BillingDays {
-		p.Cadence = escrow.Cadence{Kind: escrow.CalendarMonth, BillingDays: true}
-	}
-	return p
-}
+func (*leases) policy(limit int, length clock.Millis) policy.Policy { return window(limit, length) }
 
 func (r *leases) changes(c change) bool {
 	p := &r.state.policy

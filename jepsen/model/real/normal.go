@@ -14,7 +14,7 @@ import (
 func (s *state) normalise() {
 	if p := &s.policy; p.exists {
 		p.forgotten = 0
-		if p.since <= s.now-s.now%p.length && !s.w.BillingDays {
+		if p.since <= s.now-s.now%p.length {
 			p.since = 0
 		}
 	}

@@ -16,19 +16,18 @@ import (
 var changeKeyKind = kind{"change key", "the operator says #"}
 
 // KeyActionSyntax lists the forms of the elements of World.KeyActions.
-const KeyActionSyntax = "limit=N, day=N, topup=N, refund=N, reset, reset-now, block, unblock, unset"
+const KeyActionSyntax = "limit=N, topup=N, refund=N, reset, reset-now, block, unblock, unset"
 
-// The verbs of World.KeyActions. The first four are followed by an equals sign and a number.
+// The verbs of World.KeyActions. The first three are followed by an equals sign and a number.
 const (
-	setLimit      = "limit"
-	setBillingDay = "day"
-	topUp         = "topup"
-	refund        = "refund"
-	reset         = "reset"
-	resetNow      = "reset-now" // a reset that cannot wait for a recall
-	block         = "block"
-	unblock       = "unblock"
-	unset         = "unset"
+	setLimit = "limit"
+	topUp    = "topup"
+	refund   = "refund"
+	reset    = "reset"
+	resetNow = "reset-now" // a reset that cannot wait for a recall
+	block    = "block"
+	unblock  = "unblock"
+	unset    = "unset"
 )
 
 // A keyAction is one element of World.KeyActions.
@@ -42,7 +41,7 @@ func parseKeyAction(text string) (keyAction, error) {
 	n, err := strconv.Atoi(number)
 	switch {
 	case !hasNumber && slices.Contains([]string{reset, resetNow, block, unblock, unset}, verb):
-	case err == nil && n >= 1 && n <= 200 && slices.Contains([]string{setLimit, setBillingDay, topUp, refund}, verb):
+	case err == nil && n >= 1 && n <= 200 && slices.Contains([]string{setLimit, topUp, refund}, verb):
 	default:
 		return keyAction{}, fmt.Errorf("key action %q: want one of %s", text, KeyActionSyntax)
 	}
@@ -65,8 +64,6 @@ func (a keyAction) command() fsm.Command {
 		return adjust
 	case setLimit:
 		change.Fields, change.Record.Size.Limit = fsm.FieldLimit, int64(a.amount)
-	case setBillingDay:
-		change.Fields, change.Record.BillingDay = fsm.FieldBillingDay, int(a.amount)
 	case block:
 		change.Fields, change.Record.BlockedUntil = fsm.FieldBlock, fsm.Forever
 	case unblock:
@@ -80,14 +77,12 @@ func (a keyAction) command() fsm.Command {
 // keySettings are the fields of a key's record that the operator changes. The zero value stands for no
 // record.
 type keySettings struct {
-	limit      escrow.Credits
-	billingDay int
-	blocked    bool
+	limit   escrow.Credits
+	blocked bool
 }
 
 func (k *keySettings) serialize(f *codec) {
 	num(f, &k.limit)
-	num(f, &k.billingDay)
 	f.bits(&k.blocked)
 }
 
@@ -96,8 +91,6 @@ func (k keySettings) after(a keyAction) keySettings {
 	switch a.verb {
 	case setLimit:
 		k.limit = a.amount
-	case setBillingDay:
-		k.billingDay = int(a.amount)
 	case block, unblock:
 		k.blocked = a.verb == block
 	case unset:
@@ -124,9 +117,6 @@ func (o *operator) describe(b *strings.Builder) {
 	if o.asked.limit != 0 {
 		fmt.Fprintf(b, " key's limit=%d", o.asked.limit)
 	}
-	if o.asked.billingDay != 0 {
-		fmt.Fprintf(b, " day=%d", o.asked.billingDay)
-	}
 	if o.asked.blocked {
 		b.WriteString(" blocked")
 	}
@@ -139,7 +129,7 @@ func (o *operator) show(img *fsm.Image) {
 	img.Keys = sized(img.Keys, 1)
 	k := &img.Keys[0]
 	*k = fsm.KeyImage{PolicyID: recordsID, Key: budgetKey, Exists: o.stored != keySettings{}}
-	k.Size.Limit, k.BillingDay = int64(o.stored.limit), o.stored.billingDay
+	k.Size.Limit = int64(o.stored.limit)
 	if o.stored.blocked {
 		k.BlockedUntil = fsm.Forever
 	}
@@ -147,7 +137,7 @@ func (o *operator) show(img *fsm.Image) {
 
 func (o *operator) take(img *fsm.Image) {
 	k := &img.Keys[0]
-	o.stored = keySettings{escrow.Credits(k.Size.Limit), k.BillingDay, k.BlockedUntil != 0}
+	o.stored = keySettings{escrow.Credits(k.Size.Limit), k.BlockedUntil != 0}
 }
 
 // keyLimit returns the key's limit, without adjustments, by the world's own account.

@@ -116,13 +116,6 @@ func Keys() World {
 	return w
 }
 
-// BillingDays returns a world in which the operator gives the key a billing day that begins after one tick.
-func BillingDays() World {
-	w := Keys()
-	w.BillingDays, w.MaxLeaseTTL, w.Limit, w.KeyActions = true, 5000, 1, []string{"day=2", "unset", "topup=1"}
-	return w
-}
-
 // Buckets returns a world in which an operator makes any three changes to a key of a gcra policy.
 func Buckets() World {
 	w := Keys()

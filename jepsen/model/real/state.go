@@ -102,9 +102,6 @@ func (w *World) begin(name string, fast func(process int) bool) *state {
 	s := w.New()
 	s.now, s.left, s.operator.changesLeft = w.base(), w.Faults, w.KeyChanges
 	s.policy = policyState{exists: true, limit: w.Limit, length: w.Length}
-	if w.BillingDays { // Otherwise the first window would begin before the world.
-		s.policy.since = s.now
-	}
 	for i := range w.Clients {
 		s.fast[i] = fast(i)
 	}

@@ -51,9 +51,6 @@ type World struct {
 	// execution. Each is one of KeyActions, such as "limit=3" or "reset".
 	KeyChanges int
 	KeyActions []string
-	// BillingDays gives the engine keys a monthly quota with billing days. The world then begins one second
-	// before the second day of a month.
-	BillingDays bool
 	// Strategy is that of the engines buckets and pending.
 	Strategy strategy.Name
 	// Exchanges and Reservations are how many lease requests and reservations one execution of the engine
@@ -157,7 +154,7 @@ func (w *World) Validate() error {
 		_, err := parseKeyAction(text)
 		errs = append(errs, err)
 	}
-	if (w.KeyChanges > 0 || w.BillingDays) && (w.Delete || len(w.Lengths) > 0) {
+	if w.KeyChanges > 0 && (w.Delete || len(w.Lengths) > 0) {
 		errs = append(errs, errors.New("key changes are not modelled together with deletions or other lengths"))
 	}
 	if slices.Contains(w.Traffic, bucketChanging.name) && !slices.Contains(bucketStrategies, w.Strategy) {
@@ -204,10 +201,6 @@ func (w *World) last() int { return w.ticks(clock.Millis(w.Windows) * w.Length) 
 
 // base is the cluster clock at the beginning, when a window starts.
 func (w *World) base() clock.Millis {
-	if w.BillingDays {
-		const secondOfJanuary2000 = 946_771_200_000
-		return secondOfJanuary2000 - 1000
-	}
 	return 100 * w.Length
 }
 

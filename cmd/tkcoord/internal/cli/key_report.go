@@ -125,7 +125,8 @@ func (r *keyText) write(w io.Writer) error {
 	optional("blocked", "until "+cmp.Or(formatMillis(valueOf(record.BlockedUntilMs)), "it is unblocked"), record.Blocked != nil)
 	optional("because", valueOf(record.BlockNote), record.BlockNote != nil)
 	r.addPlanAndExceptions(&t, record)
-	optional("billed on", fmt.Sprintf("day %d of the month", valueOf(record.BillingDay)), record.BillingDay != nil)
+	optional("period", "from "+formatSeconds(valueOf(record.PeriodStartMs))+" to "+formatSeconds(valueOf(record.PeriodEndMs)),
+		record.PeriodStartMs != nil || record.PeriodEndMs != nil)
 	for _, x := range wire.RecordTexts(record.ToChange().Record) {
 		t.row(x.Label, x.Text)
 	}

@@ -25,11 +25,10 @@ import (
 // keySetOptions are the flags of tkcoord key set.
 type keySetOptions struct {
 	plan, note, expires, window string
-	reference                   string
-	unlimited, restart          bool
+	periodStart, periodEnd      string
+	unlimited                   bool
 	limit, burst                int64
 	weight                      float64
-	billingDay                  int32
 }
 
 func newKeySetCommand(a *cli) *cobra.Command {
@@ -40,19 +39,20 @@ func newKeySetCommand(a *cli) *cobra.Command {
 		Long: `Create or change the records of keys, either all of them or none. A key keeps
 its count: if it has used 10 of 10 and is raised to 15, it gets 5 more.
 
-The plan, an exception, a block, the billing day and the note are independent,
+The plan, an exception, a block, the period and the note are independent,
 and each changes only if its flags are given. --unlimited, --limit, --burst and
 --weight together replace the exception, which overrides only those values of
 the plan. When the exception expires, the plan applies again.
 
---restart ends the key's monthly period and begins a new one now, so that one
-payment buys one quota. The policy needs billingDays: true. A command with the
---reference or the --event-time of an earlier restart changes nothing.
+--period-start and --period-end pass on the current period of a subscription,
+as the payment provider reports it. Under a policy with billingPeriods: true,
+the key's monthly windows follow that period, and a later start begins a new
+window without usage. Setting the same period again changes nothing.
 
 Separate several policies with commas. Write a comma within a name as '\,'.`,
 		Example: `  tkcoord key set api ann --limit 15
   tkcoord key set api,exports ann bob --plan pro --event-time 1767225600
-  tkcoord key set api ann --plan pro --restart --reference pay_4711
+  tkcoord key set api ann --period-start 1767225600 --period-end 1769904000
   tkcoord key set api ann --window second --limit 50
   tkcoord key set api ann --unlimited --expires 72h --note "migration"`,
 		Args: wantArgs(2, -1, "POLICY and KEY"),
@@ -70,12 +70,11 @@ func (o *keySetOptions) addFlags(cmd *cobra.Command) {
 	f.Int64Var(&o.limit, "limit", 0, "`units` that the key may use, instead of the limit of its plan or policy")
 	f.Int64Var(&o.burst, "burst", 0, "`units` that the key may use at once, under a strategy with a burst")
 	f.Float64Var(&o.weight, "weight", 0, "`weight` of the key under a fair share")
-	f.Int32Var(&o.billingDay, "billing-day", 0, "`day` of the month, 1 to 31, on which the key's monthly limit resets")
+	f.StringVar(&o.periodStart, "period-start", "", "`time` at which the billing period begins, in RFC 3339 or in Unix seconds or ms")
+	f.StringVar(&o.periodEnd, "period-end", "", "`time` at which the billing period ends")
 	f.StringVar(&o.expires, "expires", "",
 		"`when` the exception in this command ends, or else the plan: a duration such as 72h or 30d, a time in RFC 3339, or never")
 	addNameFlag(cmd, "window", &o.window, "`name` of the further window that gets the exception")
-	f.BoolVar(&o.restart, "restart", false, "begin a new monthly period now, and make today the billing day")
-	addNameFlag(cmd, "reference", &o.reference, "`name` of the restart, such as the ID of a payment")
 	f.StringVar(&o.note, "note", "", "`text` to keep in the record")
 }
 
@@ -91,7 +90,7 @@ func shellWord(text string) string {
 // change returns the change, without a key, that the flags in f ask for.
 func (o *keySetOptions) change(f *pflag.FlagSet) (*tkcoordv1.KeyChange, error) {
 	r := &tkcoordv1.KeyRecord{Plan: o.plan, Unlimited: o.unlimited, Note: o.note}
-	c := &tkcoordv1.KeyChange{Window: o.window, Restart: o.restart, Reference: o.reference, Record: r, UpdateMask: &fieldmaskpb.FieldMask{}}
+	c := &tkcoordv1.KeyChange{Window: o.window, Record: r, UpdateMask: &fieldmaskpb.FieldMask{}}
 	given := func(flag string) bool {
 		if f.Changed(flag) {
 			c.UpdateMask.Paths = append(c.UpdateMask.Paths, strings.ReplaceAll(flag, "-", "_"))
@@ -118,11 +117,9 @@ func (o *keySetOptions) change(f *pflag.FlagSet) (*tkcoordv1.KeyChange, error) {
 	if given("weight") {
 		r.Weight = &o.weight
 	}
-	if given("billing-day") {
-		r.BillingDay = &o.billingDay
-		if o.billingDay < 1 || o.billingDay > 31 {
-			errs = append(errs, fmt.Errorf("--billing-day: got %d, want 1 to 31", o.billingDay))
-		}
+	if f.Changed("period-start") || f.Changed("period-end") {
+		c.UpdateMask.Paths = append(c.UpdateMask.Paths, "period")
+		errs = append(errs, o.parsePeriod(r))
 	}
 	if given("note") {
 		errs = append(errs, validateNote(o.note))
@@ -131,13 +128,21 @@ func (o *keySetOptions) change(f *pflag.FlagSet) (*tkcoordv1.KeyChange, error) {
 		c.UpdateMask.Paths = append(c.UpdateMask.Paths, "expires_at_ms")
 		errs = append(errs, parseExpiry(o.expires, f.Changed("event-time"), c))
 	}
-	if o.reference != "" && !o.restart {
-		errs = append(errs, errors.New("--reference names a restart, so it needs --restart"))
-	}
-	if len(c.UpdateMask.Paths) == 0 && !o.restart {
+	if len(c.UpdateMask.Paths) == 0 {
 		errs = append(errs, errors.New("nothing to set: use a flag such as --limit or --plan"))
 	}
 	return c, errors.Join(errs...)
+}
+
+// parsePeriod stores the values of --period-start and --period-end in r.
+func (o *keySetOptions) parsePeriod(r *tkcoordv1.KeyRecord) error {
+	if o.periodStart == "" || o.periodEnd == "" {
+		return errors.New("a period needs both --period-start and --period-end; to remove it, use tkcoord key unset --only period")
+	}
+	var startErr, endErr error
+	r.PeriodStartMs, startErr = parseEventTime("--period-start", o.periodStart)
+	r.PeriodEndMs, endErr = parseEventTime("--period-end", o.periodEnd)
+	return errors.Join(startErr, endErr)
 }
 
 func validateNote(note string) error {
@@ -199,7 +204,7 @@ func newKeyUnsetCommand(a *cli) *cobra.Command {
 		Use:   "unset POLICY[,POLICY...] KEY...",
 		Short: "Remove the plans and the exceptions of keys",
 		Long: `Remove the plans and the exceptions of keys, so that the keys have the limit of
-their policy or pattern again. The keys keep their blocks, their billing days
+their policy or pattern again. The keys keep their blocks, their periods
 and their counts. A record that has nothing left but its note is removed.
 
 ` + wrapParagraph("With --only, the command removes just the named parts: plan, exception (or limit), "+
@@ -329,13 +334,9 @@ func (s *keySession) setKeys(keys []string, change *tkcoordv1.KeyChange) error {
 	}
 	summary := "changed " + pluralize(res.Changed, "record")
 	if change.Unset && change.Window == "" {
-		summary += "; blocks and billing days stay"
+		summary += "; blocks and periods stay"
 	}
 	for _, x := range report.Ignored {
-		if x.Repeated {
-			summary += "\n" + oneLine(fmt.Sprintf("ignored for %s %s: it repeats an earlier restart", x.Policy, x.Key))
-			continue
-		}
 		summary += "\n" + oneLine(fmt.Sprintf("ignored for %s %s: %s, last set at or after the event of %s",
 			x.Policy, x.Key, strings.Join(x.Fields, ", "), formatSeconds(x.LatestEventTimeMs)))
 	}

@@ -278,7 +278,7 @@ func commandRunner(t *testing.T, addr string) func(stdin, command, want string) 
 // A customer pays twice, and draws on prepaid credits in between.
 func TestCommandsOfSubscription(t *testing.T) {
 	t.Parallel()
-	c := startReal(t, 1, "version: 2\npolicies:\n  api: {limit: 10, period: month, billingDays: true}\n"+
+	c := startReal(t, 1, "version: 2\npolicies:\n  api: {limit: 10, period: month, billingPeriods: true}\n"+
 		"  credits: {limit: 0, period: never}\n")
 	run := commandRunner(t, c.members[0].addresses().GRPC)
 	run("", "key set api ann --restart --reference first", `remaining +10\n`)
@@ -297,7 +297,7 @@ func TestCommandsOfSubscription(t *testing.T) {
 // Billing and support staff change one customer, and neither undoes the other's changes.
 func TestPartsOfKeyRecord(t *testing.T) {
 	t.Parallel()
-	const spec = "{limit: 10, period: month, billingDays: true, plans: {pro: {limit: 100}}, windows: {day: {limit: 5, period: 1d}}}\n"
+	const spec = "{limit: 10, period: month, billingPeriods: true, plans: {pro: {limit: 100}}, windows: {day: {limit: 5, period: 1d}}}\n"
 	c := startReal(t, 1, "version: 2\npolicies:\n  api: "+spec+"  a,b: "+spec+"  copy: "+spec)
 	run := commandRunner(t, c.members[0].addresses().GRPC)
 	exactly := func(text string) string { return "^" + regexp.QuoteMeta(text) + "\n$" }

@@ -1,7 +1,7 @@
 version: 2
 policies:
   rate: {strategy: gcra, limit: 5, period: never}
-  calendar: {limit: 0, period: never, timezone: Europe/Paris, billingDays: true, anchor: 5}
+  calendar: {limit: 0, period: never, timezone: Europe/Paris, billingPeriods: true, anchor: 5}
   shares: {limit: 5, period: never, fairShare: true}
   slots: {limit: 5, period: never, concurrency: {limit: 2}}
   blocks: {limit: 0, period: never, blockFor: 1m}

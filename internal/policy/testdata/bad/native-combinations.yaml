@@ -21,7 +21,7 @@ policies:
     fleetLeases: true
     windows: { hour: { limit: 100, period: 1h } }
   leased-leaky: { strategy: leakyBucket, limit: 5, period: 1s, maxDelay: 1s, leasing: { batch: 5 } }
-  billed: { limit: 5, period: month, billingDays: true, counter: team }
+  billed: { limit: 5, period: month, billingPeriods: true, counter: team }
   refill: { strategy: tokenBucket, limit: 1, period: 1d, burst: 3661 }
   shares:
     limit: 5

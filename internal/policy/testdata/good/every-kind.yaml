@@ -10,7 +10,7 @@ policies:
     timezone: "+01:00"   # Berlin in winter
     maxKeys: 5000
     onMaxKeys: deny
-  billed:    { limit: 10, period: month, timezone: Europe/Paris, billingDays: true }
+  billed:    { limit: 10, period: month, timezone: Europe/Paris, billingPeriods: true }
   weekly:    { limit: 10, period: week }
   sundays:   { limit: 10, period: week, weekStartsOn: sunday, timezone: "-05:00" }
   daily:     { limit: 10, period: day, timezone: "+14:00" }
