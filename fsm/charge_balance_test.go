@@ -1,12 +1,17 @@
 package fsm
 
 import (
-	"slices"
 	"strings"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
+)
+
+const (
+	prepaid  = "limit: 0, period: never"
+	lifetime = "limit: 1000, period: never"
 )
 
 // TestBalancesAreLostOnlyWithConsent changes a balance of which nothing was spent yet.
@@ -14,6 +19,7 @@ func TestBalancesAreLostOnlyWithConsent(t *testing.T) {
 	const balance = "limit: 0, period: never"
 	for after, isLost := range map[string]bool{
 		deletion: true, perMonth: true, perSecond: true, gcraPerDay: true, balance + ", counter: other": true,
+		lifetime: true, balance + ", plans: {pro: {limit: 5}}": true, balance + ", patterns: {vip: {limit: 5}}": true,
 		balance + ", overdraft: true, maxKeys: 1":             false,
 		balance + ", shadow: true":                            false,
 		balance + ", windows: {day: {limit: 10, period: 1d}}": false,
@@ -62,31 +68,61 @@ func TestBalanceAddedAfterARecovery(t *testing.T) {
 	}
 }
 
-func TestBalancesAreLoweredOnlyWithConsent(t *testing.T) {
-	const before = `limit: 100, period: never, plans: {pro: {limit: 200}, max: {limit: 300}}, patterns: {"vip:*": {limit: 400}}`
-	j := newChangeJournal(t, before)
-	j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: "bob", Fields: FieldPlan, Record: KeyRecord{Plan: "pro"}}}})
-	for _, key := range []string{"ann", "bob", "vip:cem"} {
-		j.must(&AdjustKey{Policy: "p", Key: key, Kind: TopUp, Amount: 500})
+// The usage under a lifetime allowance does not become a debt of a balance, and the limit in a key's record does not become money.
+func TestAllowanceThatBecomesABalance(t *testing.T) {
+	j := newChangeJournal(t, lifetime)
+	j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: "k", Fields: FieldLimit, Record: KeyRecord{Size: policy.Size{Limit: 2000}}}}})
+	j.spend("k", 900)
+	j.pass(1)
+	if effects := j.plan(prepaid); len(effects) != 1 || !effects[0].NeedsConsent {
+		t.Errorf("the plan has the effects %+v, want one that needs consent", effects)
 	}
-	v := j.m.Freeze()
-	defer v.Release()
-	for _, tt := range []struct {
-		from, to string
-		keys     int
-	}{
-		{"100", "99", 1}, {"400", "399", 1}, {"vip", "other", 1},
-		{"200", "199", 3}, {"300", "299", 2}, // Requests may name a plan for the keys without a record.
-		{"100", "101", 0}, {"200", "201", 0}, {"400", "401", 0},
+	j.change(prepaid)
+	j.pass(1)
+	j.must(paymentOf("r", 500))
+	j.wantLeft("k", 500)
+}
+
+func TestAllowanceDoesNotShareTheCountOfABalance(t *testing.T) {
+	j := newChangeJournal(t, prepaid)
+	j.must(paymentOf("r", 500))
+	j.must(Policies{Put: policiesOfFile(t, "  trial: {"+lifetime+", counter: p}")})
+	j.must(NewCheck("trial", 900, "k"))
+	j.wantLeft("k", 500)
+}
+
+func TestBalanceRefusesLimits(t *testing.T) {
+	j := newChangeJournal(t, prepaid)
+	j.must(paymentOf("r", 500))
+	setSize := func(s policy.Size) Command {
+		return &SetKeys{Policy: "p", Changes: []KeyChange{{Key: "k", Fields: FieldLimit, Record: KeyRecord{Size: s}}}}
+	}
+	for _, c := range []Command{
+		setSize(policy.Size{Limit: 1000}), setSize(policy.Size{Unlimited: true}),
+		&Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 1, Limit: 5}}},
+		&Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 1, Requested: policy.Requested{Limit: 1000}}}},
+		&AdjustKey{Policy: "p", Key: "k", Kind: TopUp, Amount: 1, Requested: policy.Requested{Limit: 1000}},
 	} {
-		var want []UsageEffect
-		if tt.keys > 0 {
-			want = []UsageEffect{{Policy: "p", LoweredBalances: tt.keys, NeedsConsent: true}}
-		}
-		if _, got := v.PlanConsent(j.command(strings.Replace(before, tt.from, tt.to, 1))); !slices.Equal(got, want) {
-			t.Errorf("from %s to %s: got %+v, want %+v", tt.from, tt.to, got, want)
+		if err := j.apply(c).Results[0].Err; err == nil || !strings.Contains(err.Error(), "is a prepaid balance") {
+			t.Errorf("%+v: got %v, want a refusal", c, err)
 		}
 	}
+	j.wantLeft("k", 500)
+}
+
+func TestLifetimeAllowance(t *testing.T) {
+	for _, definition := range []string{lifetime, prepaid + ", plans: {pro: {limit: 5}}", prepaid + ", patterns: {vip: {limit: 5}}"} {
+		newChangeJournal(t, definition).wantAdjustError(paymentOf("r", 500), ErrUnsupported)
+	}
+	j := newChangeJournal(t, lifetime)
+	j.spend("k", 900)
+	for cost, want := range map[int64]strategy.Reason{101: strategy.ReasonInsufficientBalance, 1001: strategy.ReasonTooLarge} {
+		if d := j.must(NewCheck("p", cost, "k")).Decisions[0]; d.Reason != want || d.RetryAfter != 0 || d.ContractRetryAfter() != blockedRetry {
+			t.Errorf("a cost of %d: got %+v, want %v without a retry time", cost, d, want)
+		}
+	}
+	j.wantAdjusted(&AdjustKey{Policy: "p", Key: "k", Kind: Reset}, Adjusted{Amount: 900})
+	j.wantLeft("k", 1000)
 }
 
 // Envoy's call does not say whether its cost is spent, and a wrong guess would turn denied requests into debts.

@@ -71,7 +71,9 @@ func countNewRecords(earlier []part, x *part) (n int) {
 // sketchesOverflow reports whether the costs of keys that overflow are counted in the sketch. Under policy.Deny, only
 // incurred costs are counted at all. Under policy.Allow nothing is, because the sketch's estimates could deny other keys.
 // Under a prepaid balance nothing is either, because an estimate would become the debt of a new customer.
-func (p *policyState) sketchesOverflow() bool { return p.Overflow() != policy.Allow && !p.IsBalance() }
+func (p *policyState) sketchesOverflow() bool {
+	return p.Overflow() != policy.Allow && !p.NeverResets()
+}
 
 // needsExactCount reports whether the part is denied if its key overflows. A reservation is, whatever onMaxKeys says, because
 // nothing can be removed from a sketch.
@@ -83,7 +85,7 @@ func (x *part) needsExactCount() bool { return x.isReserved || x.policy.Overflow
 func (x *part) markOverflow(now clock.Millis) {
 	d := &x.Decision
 	d.Overflow = true
-	if x.policy.IsBalance() && !d.Allowed { // The key needs a top-up in any case, and that makes room for it.
+	if x.policy.NeverResets() && !d.Allowed { // The key needs a top-up in any case, and that makes room for it.
 		return
 	}
 	if d.Reason == strategy.ReasonLimit {
@@ -109,7 +111,7 @@ func (m *Machine) estimateOf(p *policyState, k *resolvedKey, now clock.Millis) s
 		return k.sketched
 	}
 	// A prepaid balance never resets, so its key would lose for good what the sketch has overestimated.
-	if m.sketches.isEmpty() || p.IsBalance() {
+	if m.sketches.isEmpty() || p.NeverResets() {
 		return strategy.Summary{}
 	}
 	// The other policies of a pool may count the key in the sketch although it has a record under this one.

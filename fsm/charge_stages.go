@@ -144,6 +144,9 @@ func (p *policyState) checkPartLimit(limit int64) error {
 	if limit > 0 && !supportsLimit {
 		return fieldError("limit", limit, "none: policy %q is not a limit with fixed windows", p.Name)
 	}
+	if limit > 0 {
+		return p.checkTakesLimit("limit", limit)
+	}
 	return nil
 }
 
@@ -458,7 +461,7 @@ func (c *charging) completeDecisions() {
 		if x.Reason == strategy.ReasonLimit && x.limit.expiresAt != 0 {
 			c.shortenRetry(x)
 		}
-		if x.policy.IsBalance() {
+		if x.policy.NeverResets() {
 			completeBalanceDecision(&x.Decision, c.now)
 		}
 		if x.isBlocked() {

@@ -174,6 +174,9 @@ func (c *KeyChange) checkSuits(p *policyState) error {
 		return err
 	}
 	if c.Fields&FieldLimit != 0 && r.Size != (policy.Size{}) {
+		if err := p.checkTakesLimit("record", r.Size); err != nil {
+			return err
+		}
 		if err := p.CheckSize(r.Size); err != nil {
 			return fieldError("record", r.Size, "a size that suits policy %q: %v", p.Name, err)
 		}

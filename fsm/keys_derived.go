@@ -54,7 +54,7 @@ func (ops Keys) storeForAllWindows(p *policyState, key []byte, r storedKeyRecord
 // limitsToAdjust returns, for writing, those of the policy p and its windows that c applies to. The result is empty if c refunds a
 // charge whose windows have ended.
 func (ops Keys) limitsToAdjust(p *policyState, k *resolvedKey, c *AdjustKey) ([]*policyState, error) {
-	limits, refundsBalance := p.limitsOf(ops.m.editPolicy), c.Kind == Refund && p.IsBalance()
+	limits, refundsBalance := p.limitsOf(ops.m.editPolicy), c.Kind == Refund && p.NeverResets()
 	switch {
 	case c.ResetAt != 0:
 		return ops.limitsOfCharge(limits, k, c.ResetAt)

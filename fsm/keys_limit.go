@@ -67,7 +67,9 @@ func (p *policyState) limitWithRecord(key []byte, r *KeyRecord, requested policy
 		l.applyException(p, w.Size, w.ExpiresAt, now)
 		return l
 	}
-	l.applyException(p, r.Size, r.ExpiresAt, now)
+	if !p.IsBalance() { // The record may be older than the balance.
+		l.applyException(p, r.Size, r.ExpiresAt, now)
+	}
 	if now < r.BlockedUntil {
 		l.addBlock(strategy.ReasonBlocked, r.BlockedUntil)
 	}
@@ -203,6 +205,9 @@ func (p *policyState) checkShortenedKey(key []byte) error {
 // that the policy cannot take.
 func (p *policyState) checkRequested(requested policy.Requested) error {
 	if requested.Limit > 0 {
+		if err := p.checkTakesLimit("limit", requested.Limit); err != nil {
+			return err
+		}
 		if err := p.CheckSize(policy.Size{Limit: requested.Limit}); err != nil {
 			return fieldError("limit", requested.Limit, "a limit that suits policy %q: %v", p.Name, err)
 		}

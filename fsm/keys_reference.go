@@ -24,8 +24,9 @@ const MaxReferenceLen = 255
 const (
 	// referenceTTL is for how many ms a reference is remembered at least.
 	referenceTTL clock.Millis = 35 * 24 * 60 * 60 * 1000
-	// balanceReferenceTTL replaces referenceTTL under a window that never ends, because chargebacks arrive months late.
-	balanceReferenceTTL clock.Millis = 180 * 24 * 60 * 60 * 1000
+	// balanceReferenceTTL, which is two years, replaces referenceTTL where an operation can change a balance. Chargebacks and
+	// replays of old events arrive months late.
+	balanceReferenceTTL clock.Millis = 731 * 24 * 60 * 60 * 1000
 )
 
 // A referenceKind is a kind of operation. Each kind has its own references. Snapshots store the numbers.
@@ -175,14 +176,16 @@ func (e *keyEngine) checkReferenceRoom(p *policyState, id referenceID) error {
 }
 
 // rememberReference stores a reference, or replaces its outcome. p must be writable. windowEnd is the end of the window that the
-// operation has changed, on the cluster clock, or 0. The reference is remembered until then, and for at least referenceTTL from now.
+// operation has changed, on the cluster clock, or 0. The reference is remembered until then, and for at least referenceTTL or
+// balanceReferenceTTL from now.
 func (e *keyEngine) rememberReference(p *policyState, id referenceID, outcome referenceOutcome, windowEnd clock.Millis) {
-	if windowEnd >= escrow.NoEnd {
-		windowEnd = e.m.after(balanceReferenceTTL)
+	ttl := referenceTTL
+	if p.NeverResets() || p.Then != "" {
+		ttl = balanceReferenceTTL
 	}
 	x := &storedReference{
 		referenceID: id, referenceOutcome: outcome, policy: e.m.ensureRecordsID(p), version: e.m.currentVersion(),
-		createdAt: e.m.now, expiresAt: max(windowEnd, e.m.after(referenceTTL)),
+		createdAt: e.m.now, expiresAt: max(hideNoEnd(windowEnd), e.m.after(ttl)),
 	}
 	if id.kind == refundReference {
 		x.caller = e.m.bounds.currentCaller()

@@ -40,7 +40,7 @@ func (ops Keys) limitsOfCharge(limits []*policyState, k *resolvedKey, resetAt cl
 		switch {
 		case p.rate != nil:
 			return isOfRate && mayBeOfRate && now < resetAt
-		case p.IsBalance(): // Its only window never ends.
+		case p.NeverResets(): // Its only window never ends.
 			return true
 		}
 		return hasBegun && ops.currentWindow(p, ops.keyUnder(p, k)).Start <= earliest
@@ -65,7 +65,7 @@ func mayHaveLeftLog(p *policyState, resetAt, now clock.Millis) bool {
 // checkNamesWindows returns an error that wraps ErrUnsupported unless resetAt, from a decision under the given limits of one
 // policy, says enough about the time of the charge. A limit without fixed windows can report any time, so it must be the shortest.
 func checkNamesWindows(limits []*policyState, resetAt, now clock.Millis) error {
-	isOnlyBalance := len(limits) == 1 && limits[0].IsBalance()
+	isOnlyBalance := len(limits) == 1 && limits[0].NeverResets()
 	if p := limits[0]; !p.hasCounter() || isOnlyBalance {
 		return fmt.Errorf("policy: %q has no window that ends, so a refund with reset_at_ms is %w", p.Name, ErrUnsupported)
 	}

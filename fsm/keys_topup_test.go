@@ -55,7 +55,7 @@ func TestReferenceTakesEffectOnce(t *testing.T) {
 }
 
 func TestReferenceLifetime(t *testing.T) {
-	for definition, days := range map[string]clock.Millis{perDay: 35, "limit: 5, period: year": 122, "limit: 0, period: never": 180} {
+	for definition, days := range map[string]clock.Millis{perDay: 35, "limit: 5, period: year": 122, "limit: 0, period: never": 731} {
 		j := newChangeJournal(t, definition)
 		j.must(paymentOf("r", 10))
 		j.must(refundOf("r", 10, 0))
@@ -93,8 +93,8 @@ func TestLifetimeOfARevokedReference(t *testing.T) {
 		{perDay, 10, 45},
 		{"limit: 5, period: year", 10, 122},
 		{"limit: 5, period: year", 100, 135},
-		{"limit: 0, period: never", 10, 180},
-		{"limit: 0, period: never", 170, 205},
+		{"limit: 0, period: never", 10, 741},
+		{"limit: 0, period: never", 730, 1461},
 	} {
 		t.Run(fmt.Sprintf("%+v", tt), func(t *testing.T) {
 			j := newChangeJournal(t, tt.definition)
@@ -191,8 +191,11 @@ func TestReferencesAtTheirBound(t *testing.T) {
 }
 
 func TestRevokedTopUpLeavesDebt(t *testing.T) {
-	for _, definition := range []string{perMonth, "limit: 1000, period: never", perMonth + ", counter: shared"} {
+	for _, definition := range []string{perMonth, prepaid, perMonth + ", counter: shared"} {
 		j := newChangeJournal(t, definition)
+		if definition == prepaid {
+			j.must(paymentOf("first", 1000))
+		}
 		j.must(paymentOf("stolen", 500))
 		j.spend("k", 1200)
 		j.wantAdjusted(chargebackOf("stolen"), Adjusted{Amount: 500})
@@ -223,7 +226,8 @@ func TestPoliciesWithOneCountShareReferences(t *testing.T) {
 }
 
 func TestRefundOfABalanceLeavesALaterDayAlone(t *testing.T) {
-	j := newChangeJournal(t, "limit: 40, period: never, windows: {day: {limit: 50, period: day}}")
+	j := newChangeJournal(t, prepaid+", windows: {day: {limit: 50, period: day}}")
+	j.must(paymentOf("first", 40))
 	charged := j.must(NewCheck("p", 40, "k")).Decisions[0]
 	j.pass(dayMillis)
 	j.must(paymentOf("more", 50))

@@ -23,7 +23,7 @@ func (p *policyState) nextWindow(prevEnd, now clock.Millis) escrow.Window {
 // recoveredWindow returns the window in which a key keeps its usage after a recovery. w is the
 // policy's recoveryWindow, and end is the end of the key's window before the recovery.
 func (p *policyState) recoveredWindow(w escrow.Window, end clock.Millis) escrow.Window {
-	if p.IsBalance() { // A revoked window must not become a balance.
+	if p.NeverResets() { // A revoked window must not become a balance.
 		w.End = min(w.End, end)
 	}
 	return w

@@ -172,7 +172,8 @@ func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 // restartsWindows reports whether a policy change starts a new sequence of windows from the time of
 // the change. A new time zone does not; see escrow.Handover.
 func restartsWindows(before, after *policy.Policy) bool {
-	return before.Cadence.Unit() != after.Cadence.Unit() || (before.Kind == policy.FairShare) != (after.Kind == policy.FairShare)
+	changesKind := (before.Kind == policy.FairShare) != (after.Kind == policy.FairShare) || before.IsBalance() != after.IsBalance()
+	return before.Cadence.Unit() != after.Cadence.Unit() || changesKind
 }
 
 // revokesWindows reports whether a policy change revokes the current windows, because it restarts
@@ -231,7 +232,7 @@ func (m *Machine) checkRules(c Policies) error {
 		// A policy of kind policy.Domain, which holds the rules, serves no operation. A change to
 		// the rules therefore sets mayBreakRules too.
 		old := m.lookUpPolicy([]byte(p.Name))
-		mayBeUnsuitable := !p.Serves(policy.Charge) || p.IsBalance()
+		mayBeUnsuitable := !p.Serves(policy.Charge) || p.NeverResets()
 		hasOtherPlans := !old.isLive() || !maps.Equal(old.Plans, p.Plans)
 		mayBreakRules = mayBreakRules || mayBeUnsuitable || hasOtherPlans
 		if p.Kind == policy.Domain {
@@ -268,9 +269,9 @@ func checkRule(r *policy.Rule, domain string, named *policy.Policy) error {
 		return fieldError("policy", r.Policy, "a limit or a fair share, because the rule %q of %q names this policy", r.Descriptor, domain)
 	case r.Plan != "" && !named.Plans.Has(r.Plan):
 		return fieldError("plan", r.Plan, "a plan of %q, because the rule %q of %q names it", r.Policy, r.Descriptor, domain)
-	case named.IsBalance() && !r.Prepaid && !r.Postpaid:
+	case named.NeverResets() && !r.Prepaid && !r.Postpaid:
 		const want = "`prepaid: true` in this rule of %q, or `postpaid: true` if Envoy reports its costs after the response, " +
-			"because %q is a prepaid balance"
+			"because a debt under %q lasts for good"
 		return fieldError("rule", r.Descriptor.String(), want, domain, r.Policy)
 	}
 	return nil

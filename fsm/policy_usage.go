@@ -36,15 +36,11 @@ type UsageEffect struct {
 	Sketch bool
 	// PlanRecords is the number of key records that name a plan which the change removes.
 	PlanRecords int
-	// LoweredBalances is the number of keys in use whose prepaid balance falls, because their limit does. That includes the limit of
-	// any plan that a request may name for the key.
-	LoweredBalances int
 	// DeniedKeys is the number of keys in use that have room for a request now, and would have none after the change.
 	// It covers all windows of the policy, and is 0 in their own effects. It leaves out the keys in the sketch,
 	// and assumes that no request names a plan.
 	DeniedKeys int
-	// NeedsConsent is true if the change forgets key records or their plans, or usage under a period of a minute or more, or if
-	// it lowers balances.
+	// NeedsConsent is true if the change forgets key records or their plans, or usage under a period of a minute or more.
 	NeedsConsent bool
 	// RecordsKeptUntil is the time, on the cluster clock, until which a policy that is added under the name
 	// of a deleted one gets its key records. It is 0 if the change drops the records at once.
@@ -60,8 +56,7 @@ func (v *View) PlanPolicies(c Policies) (version uint64, effects []UsageEffect) 
 	return v.planPolicies(c, true)
 }
 
-// PlanConsent is like PlanPolicies, but leaves UsageEffect.DeniedKeys 0. It therefore visits no keys if c only changes limits,
-// except those of a prepaid balance.
+// PlanConsent is like PlanPolicies, but leaves UsageEffect.DeniedKeys 0. It therefore visits no keys if c only changes limits.
 func (v *View) PlanConsent(c Policies) (version uint64, effects []UsageEffect) {
 	return v.planPolicies(c, false)
 }
@@ -165,7 +160,7 @@ func (p *policyState) losesUsage(after *policy.Policy) bool {
 
 // counts returns the policies whose keys must be visited to find the effect of the change.
 func (c *plannedChange) counts() (all []*policyState) {
-	if c.forgetsUsage || c.mayLowerBalances() {
+	if c.forgetsUsage {
 		all = append(all, c.before)
 	}
 	all = append(all, c.limitsBefore...)
@@ -212,10 +207,6 @@ func (m *Machine) effectOf(c *plannedChange) (effect UsageEffect) {
 		effect.DelegatedKeys = c.delegatedKeys
 		hasUsage := effect.Keys > 0 || effect.DelegatedKeys > 0 || effect.Sketch
 		effect.NeedsConsent = hasUsage && p.usageLifetime(m.now) >= minConsentPeriod
-	}
-	if c.mayLowerBalances() {
-		effect.LoweredBalances = m.countLoweredBalances(c)
-		effect.NeedsConsent = effect.LoweredBalances > 0
 	}
 	if len(c.limitsAfter) > 0 {
 		effect.DeniedKeys = m.countDeniedKeys(c)

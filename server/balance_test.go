@@ -134,8 +134,8 @@ func TestBalanceInARegion(t *testing.T) {
 			}
 		}
 		spendSlowly(true)
-		t.cluster.ApplyPolicies("policies: {credits: {limit: 50, period: never, failOpen: false}}")
-		t.topUpCredits("ann", 10)
+		t.cluster.ApplyPolicies("policies: {credits: {limit: 0, period: never, failOpen: false}}")
+		t.topUpCredits("ann", 60)
 		spendSlowly(false)
 		eu.want("credits", "ann", 70, 55)
 

@@ -3633,7 +3633,7 @@ func (x *Guard) GetLocalOnly() bool {
 // Cadence divides the cluster clock into consecutive windows.
 type Cadence struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One of fixed, day, week, month, quarter, year and never. The kind never is a prepaid balance.
+	// One of fixed, day, week, month, quarter, year and never.
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	// For the kind fixed, the length of a window.
 	PeriodMs int64 `protobuf:"varint,2,opt,name=period_ms,json=periodMs,proto3" json:"period_ms,omitempty"`
@@ -5190,11 +5190,8 @@ type UsageEffect struct {
 	// The number of delegated keys whose usage at their home regions no longer counts after the change.
 	// The fields keys, units and denied_keys cover only what the homes have reported.
 	DelegatedKeys int64 `protobuf:"varint,12,opt,name=delegated_keys,json=delegatedKeys,proto3" json:"delegated_keys,omitempty"`
-	// The number of keys in use whose prepaid balance falls, because their limit does. That includes the
-	// limit of any plan that a request may name for the key. It needs consent.
-	LoweredBalances int64 `protobuf:"varint,13,opt,name=lowered_balances,json=loweredBalances,proto3" json:"lowered_balances,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UsageEffect) Reset() {
@@ -5307,13 +5304,6 @@ func (x *UsageEffect) GetDeniedKeys() int64 {
 func (x *UsageEffect) GetDelegatedKeys() int64 {
 	if x != nil {
 		return x.DelegatedKeys
-	}
-	return 0
-}
-
-func (x *UsageEffect) GetLoweredBalances() int64 {
-	if x != nil {
-		return x.LoweredBalances
 	}
 	return 0
 }
@@ -8535,7 +8525,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x14PlanPoliciesResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x121\n" +
 	"\aeffects\x18\x02 \x03(\v2\x17.tkcoord.v1.UsageEffectR\aeffects\x12.\n" +
-	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\xc0\x03\n" +
+	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\x95\x03\n" +
 	"\vUsageEffect\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06window\x18\x02 \x01(\tR\x06window\x12\x12\n" +
@@ -8551,8 +8541,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	" \x01(\x03R\vplanRecords\x12\x1f\n" +
 	"\vdenied_keys\x18\v \x01(\x03R\n" +
 	"deniedKeys\x12%\n" +
-	"\x0edelegated_keys\x18\f \x01(\x03R\rdelegatedKeys\x12)\n" +
-	"\x10lowered_balances\x18\r \x01(\x03R\x0floweredBalances\"\x9c\x01\n" +
+	"\x0edelegated_keys\x18\f \x01(\x03R\rdelegatedKeys\"\x9c\x01\n" +
 	"\fRecoveryHold\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x19\n" +
 	"\buntil_ms\x18\x02 \x01(\x03R\auntilMs\x12!\n" +

@@ -4,7 +4,7 @@ policies:
   api: { strategy: gcra, limit: 3, period: 2400h, plans: { pro: { limit: 6 } } }
   login: { strategy: gcra, limit: 5, period: 2400h, applicationRefunds: true }
   trial: { strategy: gcra, limit: 1, period: 2400h, shadow: true }
-  tokens: { limit: 1000, period: never }
+  tokens: { limit: 1000, period: 87600h }
   quota: { limit: 5, period: 87600h, applicationRefunds: true }
   tried:
     limit: 5

@@ -85,7 +85,6 @@ type UsageEffect struct {
 	RecordsKeptUntil   int64  `json:"records_kept_until_ms,omitempty" doc:"Until when a deleted policy keeps its key records, in Unix ms."`
 	RestoredKeyRecords int64  `json:"restored_key_records,omitempty" doc:"The number of key records that apply again."`
 	PlanRecords        int64  `json:"plan_records,omitempty" doc:"The number of key records that name a plan which is removed."`
-	LoweredBalances    int64  `json:"lowered_balances,omitempty" doc:"The number of keys whose prepaid balance may fall with their limit."`
 	DeniedKeys         int64  `json:"denied_keys,omitempty" doc:"The number of keys that have room now, and would be denied at once."`
 }
 
@@ -109,7 +108,7 @@ func PlanEffectsOf(res *tkcoordv1.PlanPoliciesResponse) PlanEffects {
 			Policy: e.Policy, Window: e.Window, Keys: e.Keys, Units: e.Units, KeyRecords: e.KeyRecords, Sketch: e.Sketch,
 			DelegatedKeys: e.DelegatedKeys,
 			NeedsConsent:  e.NeedsConsent, RecordsKeptUntil: e.RecordsKeptUntilMs, RestoredKeyRecords: e.RestoredKeyRecords,
-			PlanRecords: e.PlanRecords, DeniedKeys: e.DeniedKeys, LoweredBalances: e.LoweredBalances,
+			PlanRecords: e.PlanRecords, DeniedKeys: e.DeniedKeys,
 		})
 	}
 	return out

@@ -2,16 +2,27 @@ package policy
 
 import "github.com/tkcoord/tkcoord/escrow"
 
-// IsBalance reports whether the policy is a prepaid balance: a limit with one window, which never ends. Top-ups fill the
-// balance of a key, and Limit is what a key may use beyond them.
-func (p *Policy) IsBalance() bool { return p.Cadence.Kind == escrow.Never }
+// NeverResets reports whether the policy has one window, which never ends. It is then a prepaid balance or a lifetime allowance.
+func (p *Policy) NeverResets() bool { return p.Cadence.Kind == escrow.Never }
+
+// IsBalance reports whether the policy is a prepaid balance, whose keys have their top-ups and no limits. Any other policy that
+// NeverResets is a lifetime allowance, whose keys have limits and no top-ups. If one count had both, the end of a limit would
+// turn the units that it has covered into a debt of the top-ups.
+func (p *Policy) IsBalance() bool {
+	return p.NeverResets() && p.Limit == 0 && len(p.Plans)+len(p.Patterns) == 0
+}
+
+// TakesTopUps reports whether the policy's own limit can be topped up.
+func (p *Policy) TakesTopUps() bool {
+	return p.CountsInWindows() && (p.IsBalance() || !p.NeverResets())
+}
 
 // problemOverflow explains why a balance has only one way to treat the keys beyond maxKeys.
 const problemOverflow = "must be deny under `period: never`, because a balance needs an exact count: remove it"
 
-// checkBalance reports the settings that contradict a prepaid balance. checkLeasing reports those that lease it.
+// checkBalance reports the settings that contradict `period: never`. checkLeasing reports those that lease it.
 func (p *Policy) checkBalance(c *checker) {
-	if !p.IsBalance() {
+	if !p.NeverResets() {
 		return
 	}
 	const excludes = "excludes `period: never`, because "
@@ -22,18 +33,22 @@ func (p *Policy) checkBalance(c *checker) {
 
 // These notes explain the changes of a prepaid balance.
 const (
-	noteBalancesLost  = "warning: the keys lose their prepaid balances and their debts, unless another policy shares the count"
-	noteBalancesLower = "warning: the balance of every key with the policy's limit falls by the difference, also if it was topped up"
+	noteBalancesLost = "warning: the keys lose their prepaid balances and their debts, unless another policy shares the count"
+	noteAllowance    = "a limit above 0, a plan or a pattern makes the policy a lifetime allowance, which has no top-ups: " +
+		"to give away units, add another policy whose `then` names this one"
+	noteBalance = "the policy becomes a prepaid balance: every key starts at 0, and the limits in key records no longer apply"
 )
 
 // effectsOnBalances returns the notes on what becomes of the balances under o. n is the policy after the change, and is zero
 // for a deletion.
 func effectsOnBalances(o, n *Policy) []string {
 	switch {
+	case o.IsBalance() && n.NeverResets() && !n.IsBalance():
+		return []string{noteBalancesLost, noteAllowance}
 	case o.IsBalance() && o.CountID() != n.CountID():
 		return []string{noteBalancesLost}
-	case o.IsBalance() && n.Limit < o.Limit:
-		return []string{noteBalancesLower}
+	case n.IsBalance() && o.NeverResets() && !o.IsBalance():
+		return []string{noteBalance}
 	}
 	return nil
 }

@@ -42,7 +42,7 @@ func (m section) readCadence() (c escrow.Cadence, what string) {
 		return c, ""
 	}
 	if e.node.value == escrow.Never.String() {
-		return escrow.Cadence{Kind: escrow.Never}, "a prepaid balance"
+		return escrow.Cadence{Kind: escrow.Never}, "a limit without a reset"
 	}
 	kind, isCalendar := calendarKindOf(&e.node)
 	if !isCalendar && !strings.ContainsAny(e.node.value, "0123456789") && durationsByName[e.node.value] == "" {

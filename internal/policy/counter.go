@@ -12,6 +12,8 @@ type CountID struct {
 	// Counter is the result of Policy.CounterName, and Unit that of Cadence.Unit.
 	Counter string
 	Unit    escrow.Cadence
+	// IsBalance keeps prepaid balances apart from lifetime allowances, which have the same Unit.
+	IsBalance bool
 }
 
 // CountID returns the identity of the policy's count. It is zero if the policy cannot share its count.
@@ -19,7 +21,7 @@ func (p *Policy) CountID() CountID {
 	if p.Kind != Limit || !p.HasFixedWindows() || cmp.Or(p.WindowOf, p.FallbackOf) != "" {
 		return CountID{}
 	}
-	return CountID{p.CounterName(), p.Cadence.Unit()}
+	return CountID{p.CounterName(), p.Cadence.Unit(), p.IsBalance()}
 }
 
 // countMembers lists the names of the policies that draw on each count.

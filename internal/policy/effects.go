@@ -91,7 +91,7 @@ func countingMethod(p *Policy) string {
 // the windows of a ledger, in the tenant shares of a fair.Allocator, or has pending units. Unlike
 // Serves(Lease), it is true for a concurrency limit with fixed windows.
 func isLeasable(p *Policy) bool {
-	return p.Counter == "" && !p.IsBalance() && (countingMethod(p) == inWindows || p.Serves(Lease))
+	return p.Counter == "" && !p.NeverResets() && (countingMethod(p) == inWindows || p.Serves(Lease))
 }
 
 // minLeasedLimit is the smallest limit or burst of which the cluster grants a lease; see
@@ -188,12 +188,12 @@ func effects(o, n Policy) []string {
 	if before == after && o.Counter != n.Counter {
 		notes = append(notes, fmt.Sprintf(noteCounter, n.CounterName(), o.CounterName()))
 	} else if before == after {
-		note(n.Limit > o.Limit, noteRaise)
+		note(n.Limit > o.Limit && !o.IsBalance(), noteRaise)
 		leased := isLeasable(&n)
 		note(n.Limit < o.Limit && leased, noteRecall+maxLeaseTTLText(&o))
-		note(n.Limit < o.Limit && !leased, noteLower)
+		note(n.Limit < o.Limit && !leased && !n.IsBalance(), noteLower)
 		restarts := n.Cadence.Unit() != o.Cadence.Unit()
-		note(restarts && after == inWindows && !o.IsBalance(), noteRevoke+maxLeaseTTLText(&o))
+		note(restarts && after == inWindows && !o.NeverResets(), noteRevoke+maxLeaseTTLText(&o))
 		note(restarts && after != inWindows, noteReset)
 		if !restarts {
 			notes = append(notes, calendarEffects(o.Cadence, n.Cadence)...)

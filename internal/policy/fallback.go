@@ -32,9 +32,9 @@ func (p *Policy) FallbackPolicy() (derived Policy, ok bool) {
 }
 
 // sizeInFallback returns the size in the fallback of a plan or a pattern that has the size s, and does not mention the fallback.
-// A limit of 0 keeps its keys out during a cut too, except under a prepaid balance, where it is the limit of paying customers.
+// A limit of 0 keeps its keys out during a cut too, except under Then, where such a key may have bought credits.
 func (p *Policy) sizeInFallback(s Size) Size {
-	return Size{Unlimited: s.Unlimited, Weight: s.Weight, ZeroLimit: s.ZeroLimit && !p.IsBalance()}
+	return Size{Unlimited: s.Unlimited, Weight: s.Weight, ZeroLimit: s.ZeroLimit && p.Then == ""}
 }
 
 // checkFallback reports a fallback that is invalid, or that the policy cannot have.
@@ -66,8 +66,8 @@ func (p *Policy) checkFallbackBlock(f *Policy) error {
 			"remove one of the two")
 	case len(p.Name)+len(FallbackSuffix) > MaxNameLen:
 		return fmt.Errorf("needs a policy whose name has at most %d bytes", MaxNameLen-len(FallbackSuffix))
-	case f.IsBalance():
-		return errors.New("cannot be a prepaid balance, because nobody could top it up: give it a period, such as 1h")
+	case f.NeverResets():
+		return errors.New("cannot have `period: never`, because every cut would use it up further: give it a period, such as 1h")
 	case f.Cadence.BillingPeriods:
 		return errors.New("cannot have billingPeriods, because a region that is cut off does not know them: remove that key")
 	case !f.Equal(bare):

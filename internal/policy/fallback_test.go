@@ -25,7 +25,7 @@ func TestFallbackPolicy(t *testing.T) {
 			"limit: 3, period: 1m, blockFor: 5m, plans: {pro: {}, top: {limit: 30}, free: {unlimited: true}}, patterns: {bot*: {limit: 0}}",
 		},
 		{
-			"limit: 5, period: never, plans: {paid: {limit: 0}}, fallback: {limit: 3, period: 1m}",
+			"limit: 5, period: month, then: credits, plans: {paid: {limit: 0}}, fallback: {limit: 3, period: 1m}",
 			"limit: 3, period: 1m, plans: {paid: {}}",
 		},
 	} {
@@ -48,7 +48,7 @@ func TestInvalidFallbacks(t *testing.T) {
 	for spec, want := range map[string]string{
 		limit + "fallback: 3":                                                        "such as {limit: 30, period: 1m}",
 		limit + "fallback: {}":                                                       "fallback.limit: required",
-		limit + "fallback: {limit: 3, period: never}":                                "cannot be a prepaid balance",
+		limit + "fallback: {limit: 3, period: never}":                                "cannot have `period: never`",
 		limit + "fallback: {limit: 3, period: month, billingPeriods: true}":          "cannot have billingPeriods",
 		limit + "fallback: {limit: 3, period: 1m, shadow: true}":                     "belongs to the policy",
 		limit + "fallback: {limit: 3, period: 1m, blockfor: 1m}":                     "did you mean blockFor",

@@ -135,7 +135,7 @@ func (m section) readOptions(p *Policy) {
 	if name, ok := m.choice("onMaxKeys", Sketch.String(), "got", overflowNames); ok {
 		p.OnMaxKeys = Overflow(slices.Index(overflowNames, name))
 	}
-	if e := m.find("onMaxKeys"); e != nil && p.IsBalance() && e.node.value == Sketch.String() {
+	if e := m.find("onMaxKeys"); e != nil && p.NeverResets() && e.node.value == Sketch.String() {
 		m.reject(e.line, m.at.to(e.key), problemOverflow)
 	}
 	p.NoDenialCache, p.NeverFailsOpen = m.isFalse("cacheDenials"), m.isFalse("failOpen")

@@ -54,7 +54,7 @@ func (p *Policy) Serves(op Operation) bool {
 	case Forecast: // What a tenant will get depends on the other tenants.
 		return p.Kind == Limit && !p.originRefuses(op)
 	case Lease:
-		return p.Serves(Charge) && p.Strategy != LeakyBucket && p.Counter == "" && !p.IsBalance()
+		return p.Serves(Charge) && p.Strategy != LeakyBucket && p.Counter == "" && !p.NeverResets()
 	case FleetLease:
 		return p.FleetLeases
 	case Admit:
@@ -111,7 +111,7 @@ func (p *Policy) CountsAtOwner() bool { return p.settingForExactCounts() != "" }
 // settingForExactCounts returns a setting because of which CountsAtOwner is true, as it is written in a file, or "".
 func (p *Policy) settingForExactCounts() string {
 	switch {
-	case p.Cadence.Kind == escrow.Never:
+	case p.NeverResets():
 		return "period: never"
 	case p.HasBillingPeriods():
 		return "billingPeriods"

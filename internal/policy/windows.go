@@ -86,8 +86,8 @@ func (p *Policy) checkWindow(w *Policy) error {
 		return fmt.Errorf("the names of a policy and its window may have %d bytes together", MaxNameLen-len(WindowSeparator))
 	case w.Strategy == LeakyBucket:
 		return errors.New("a window cannot delay requests: make leakyBucket the policy's own strategy")
-	case w.IsBalance():
-		return errors.New("a window cannot be a prepaid balance: make `period: never` the policy's own period")
+	case w.NeverResets():
+		return errors.New("a window must end: make `period: never` the policy's own period")
 	case !w.Equal(bare):
 		return errors.New("a window has only a limit and shadow: all other settings belong to the policy")
 	}

@@ -64,7 +64,9 @@ func Describe(p *policy.Policy) string {
 	case p.IsOverride():
 		b.WriteString("the limit per " + Window(p) + " that its request brings")
 	case p.IsBalance():
-		b.WriteString("prepaid balance that starts at " + Limit(p))
+		b.WriteString("prepaid balance")
+	case p.NeverResets():
+		b.WriteString("lifetime allowance of " + Limit(p))
 	case p.Rate.Name == policy.LeakyBucket:
 		fmt.Fprintf(&b, "leakyBucket %s per %s, with a wait of up to %s",
 			formatNumber(p.Rate.Limit), Window(p), policy.FormatPeriod(p.Rate.MaxDelay))

@@ -13,7 +13,7 @@ func PlanPoliciesResponse(version uint64, effects []fsm.UsageEffect) *tkcoordv1.
 			Policy: e.Policy, Window: e.Window, Keys: int64(e.Keys), Units: int64(e.Units), KeyRecords: int64(e.KeyRecords),
 			Sketch: e.Sketch, NeedsConsent: e.NeedsConsent, PlanRecords: int64(e.PlanRecords), DeniedKeys: int64(e.DeniedKeys),
 			RecordsKeptUntilMs: int64(e.RecordsKeptUntil), RestoredKeyRecords: int64(e.RestoredKeyRecords),
-			DelegatedKeys: int64(e.DelegatedKeys), LoweredBalances: int64(e.LoweredBalances),
+			DelegatedKeys: int64(e.DelegatedKeys),
 		})
 	}
 	return res

@@ -169,7 +169,7 @@ func (v *visit) readDetails(d definition, key string, failed *failure) *keyDetai
 	if p.CannotChange == nil && d.Inherited {
 		p.CannotChange = belongsToRoot
 	}
-	if d.CountsInWindows() && !s.Unlimited {
+	if d.TakesTopUps() && !s.Unlimited {
 		p.TopUps = []string{""}
 	}
 	for i := range d.Windows {

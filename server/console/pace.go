@@ -67,7 +67,7 @@ func forecastKey(p *policy.Policy, s *tkcoordv1.KeyStatus, earlier sample) forec
 	case s.Home.GetUsageAgeMs() > 0:
 		return forecast{Headline: "Unknown here", Detail: "The console of the key's home region shows its pace."}
 	}
-	hasWindows := p.HasFixedWindows() && !p.IsBalance()
+	hasWindows := p.HasFixedWindows() && !p.NeverResets()
 	var units, overMs int64
 	var basis string
 	hasSample := earlier.precedes(p, s) && s.NowMs-earlier.atMs >= minSampleAge
@@ -81,8 +81,8 @@ func forecastKey(p *policy.Policy, s *tkcoordv1.KeyStatus, earlier sample) forec
 		w := p.Cadence.At(clock.Millis(s.NowMs))
 		units, overMs = s.Used+s.Forgiven, max(1000, int64(w.End-w.Start)-(s.ResetAtMs-s.NowMs))
 		basis = "the average pace of this window"
-	case p.IsBalance():
-		return forecast{Headline: "Measuring…", Detail: "A prepaid balance has no window, so its pace needs two readings."}
+	case p.NeverResets():
+		return forecast{Headline: "Measuring…", Detail: "This limit has no window, so its pace needs two readings."}
 	default:
 		return forecast{Headline: "Measuring…", Detail: "This limit refills continuously, so its pace needs two readings."}
 	}

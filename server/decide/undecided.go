@@ -96,7 +96,7 @@ func (d *Decider) undecidedParts(q *request, cause Cause) []strategy.Decision {
 		switch {
 		case q.isInShadow(i):
 			x = UndecidedInShadow(p.ReportedLimit, why)
-		case q.failsClosed(i) && p.IsBalance():
+		case q.failsClosed(i) && p.NeverResets():
 			x.RetryAfter = retry.Milliseconds()
 		case q.failsClosed(i) && cause != Overload: // The ThrottleKit contract specifies a denial until the end of the window.
 			now := d.replica.Now()

@@ -13,7 +13,7 @@ import (
 )
 
 // fallbackKinds has the kinds that a fallback may have. An overdraft belongs to the policy.
-var fallbackKinds = slices.DeleteFunc(slices.Clone(allKinds), func(k limitKind) bool { return k == tokenBudget || k == prepaidBalance })
+var fallbackKinds = slices.DeleteFunc(slices.Clone(allKinds), func(k limitKind) bool { return k == tokenBudget || k == lifetimeAllowance })
 
 // stepsInCut is the number of operations during the cut of TestFallbacksAgree.
 const stepsInCut = 400

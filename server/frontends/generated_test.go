@@ -355,9 +355,6 @@ func (g *generator) drawChange() keyChange {
 	g.focus = x.subject
 	x.action = pick(g.rnd, setAction, setAction, unsetAction, unsetAction, blockAction, unblockAction, unblockAction,
 		topUpAction, topUpAction, refundAction, refundAction, resetAction, resetAction)
-	if x.action == resetAction && x.policy.isBalance() { // A balance cannot be reset.
-		x.action = topUpAction
-	}
 	switch x.action {
 	case setAction:
 		x.record = pick(g.rnd, record{plan: pick(g.rnd, x.policy.plans()...)}, record{limit: pick[int64](g.rnd, 2, 5, 16)})
@@ -374,7 +371,8 @@ func (g *generator) drawChange() keyChange {
 	case topUpAction:
 		x.amount, x.window = g.drawCost(), g.rnd.IntN(len(x.policy.limits))
 		l := x.policy.limits[x.window]
-		if limit, _ := g.ref.limitOf(x.subject, l); limit == unlimited || !l.hasFixedWindows() { // There is nothing to top up.
+		takesTopUps := l.hasFixedWindows() && l.kind != lifetimeAllowance
+		if limit, _ := g.ref.limitOf(x.subject, l); limit == unlimited || !takesTopUps {
 			x.action, x.window = refundAction, 0
 		}
 		return g.drawReference(x)
@@ -406,7 +404,7 @@ func (g *generator) drawReference(x keyChange) keyChange {
 		g.focus = x.subject
 		return x
 	}
-	if x.action == refundAction && len(x.policy.limits) == 1 && x.policy.limits[0].kind != prepaidBalance && oneIn(g.rnd, 2) {
+	if x.action == refundAction && len(x.policy.limits) == 1 && x.policy.limits[0].kind != lifetimeAllowance && oneIn(g.rnd, 2) {
 		x.resetAt, _ = x.policy.limits[0].windowAt(g.ref.now(x.policy) - pick[int64](g.rnd, 0, 5000, 100_000_000))
 	}
 	if !oneIn(g.rnd, 3) {

@@ -54,7 +54,7 @@ const (
 	anchoredQuota    limitKind = "anchored quota"
 	dailyQuota       limitKind = "daily quota"
 	monthlyQuota     limitKind = "monthly quota"
-	prepaidBalance   limitKind = "prepaid balance"
+	lifetimeAllowance   limitKind = "lifetime allowance"
 	tokenBudget      limitKind = "tokenBudget"
 	gcra             limitKind = "gcra"
 	tokenBucket      limitKind = "tokenBucket"
@@ -66,7 +66,7 @@ const (
 // allKinds ends with the two kinds that cannot be a further window.
 var allKinds = []limitKind{
 	fixedWindow, anchoredQuota, dailyQuota, monthlyQuota, tokenBudget,
-	gcra, tokenBucket, slidingWindow, slidingWindowLog, leakyBucket, prepaidBalance,
+	gcra, tokenBucket, slidingWindow, slidingWindowLog, leakyBucket, lifetimeAllowance,
 }
 
 // homeKinds has the kinds whose keys can have a home.
@@ -93,7 +93,7 @@ const (
 func (p *policySpec) hasOverdraft() bool { return p.overdraft || p.limits[0].kind == tokenBudget }
 func (p *policySpec) isLeaky() bool      { return p.limits[0].kind == leakyBucket }
 
-func (p *policySpec) isBalance() bool { return p.limits[0].kind == prepaidBalance }
+func (p *policySpec) neverResets() bool { return p.limits[0].kind == lifetimeAllowance }
 
 func (p *policySpec) hasOnlyFixedWindows() bool {
 	return !slices.ContainsFunc(p.limits, func(l *limitSpec) bool { return !l.hasFixedWindows() })
@@ -123,7 +123,7 @@ func (l *limitSpec) windowAt(now int64) (end int64, ok bool) {
 	switch l.kind {
 	case fixedWindow, tokenBudget:
 		return now - now%period + period, true
-	case prepaidBalance:
+	case lifetimeAllowance:
 		return forever, true
 	case anchoredQuota:
 		return now - (now-quotaAnchor)%period + period, true
@@ -164,7 +164,7 @@ func drawPolicies(rnd *rand.Rand, kinds []limitKind) []*policySpec {
 	var all []*policySpec
 	for i, kind := range kinds {
 		p := drawPolicy(rnd, fmt.Sprint("p", i), kind)
-		if kind != leakyBucket && kind != prepaidBalance && oneIn(rnd, 3) {
+		if kind != leakyBucket && kind != lifetimeAllowance && oneIn(rnd, 3) {
 			p.blockFor = pick(rnd, 3*time.Second, 20*time.Second)
 		}
 		all = append(all, p)
@@ -204,9 +204,6 @@ func drawLimit(rnd *rand.Rand, kind limitKind) *limitSpec {
 		planLimit: pick[int64](rnd, 0, 2, 16, 20, 20), patternLimit: pick[int64](rnd, 0, 2, 16),
 	}
 	l.burst = l.limit + pick[int64](rnd, 0, 0, -2, 3)
-	if kind == prepaidBalance && oneIn(rnd, 2) {
-		l.limit = 0
-	}
 	if kind == leakyBucket {
 		l.period = 2 * time.Second // Requests wait for their turn, so the queue is short.
 	}
@@ -249,7 +246,7 @@ func policyFile(policies []*policySpec, local bool) string {
 			return fmt.Sprintf("limit: %d, period: %dms", l.limit, ms)
 		case anchoredQuota:
 			return fmt.Sprintf("limit: %d, period: %dms, anchor: %d", l.limit, ms, quotaAnchor)
-		case prepaidBalance:
+		case lifetimeAllowance:
 			return fmt.Sprintf("limit: %d, period: never", l.limit)
 		case dailyQuota:
 			return fmt.Sprintf("limit: %d, period: day, timezone: %s", l.limit, zone)

@@ -104,10 +104,10 @@ func (c *count) test(now, limit, units int64) decision {
 		x := strategy.Pending{Reserved: c.reserved}.Test(c.strategy(limit), &c.state, now, units)
 		d.Allowed, d.Reason, d.Limit, d.RetryAfterMs, d.DelayMs = x.Allowed, reasonOf(x.Reason), x.Limit, x.RetryAfter, int64(x.Delay)
 	case units <= d.Remaining:
+	case units > d.Limit:
+		d.Allowed, d.Reason = false, reasonTooLarge
 	case c.windowEnd == forever && units > d.Limit+c.toppedUp-c.used:
 		d.Allowed, d.Reason = false, reasonBalance
-	case c.windowEnd != forever && units > d.Limit:
-		d.Allowed, d.Reason = false, reasonTooLarge
 	case units <= d.Limit+c.toppedUp-c.used: // The units would fit if the reservations were settled for nothing.
 		d.Allowed, d.Reason, d.RetryAfterMs = false, reasonReserved, min(c.windowEnd-now, strategy.MaxPendingRetry)
 	default:

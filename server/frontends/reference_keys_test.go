@@ -234,7 +234,7 @@ func (r *reference) change(c keyChange) (amount int64) {
 		fallthrough
 	case refundAction:
 		counts := k.counts
-		if c.policy.isBalance() && !c.byEnvoy {
+		if c.policy.neverResets() && c.action == refundAction && !c.byEnvoy {
 			counts = counts[:1]
 		}
 		for _, count := range counts {

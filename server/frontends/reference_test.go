@@ -319,6 +319,8 @@ func (r *reference) charge(t *trial, isIncurred bool) {
 func (d *decision) addDebt(c *count, before reason, now, limit, units int64) {
 	after := c.test(now, limit, units)
 	switch {
+	case before == reasonTooLarge && c.windowEnd == forever:
+		after.Reason = reasonBalance
 	case before == reasonTooLarge && c.spec.hasFixedWindows(): // The debt ends with the window.
 		after.Reason, after.RetryAfterMs = reasonLimit, c.windowEnd-now
 	case before != reasonLimit && (before != reasonReserved || c.spec.hasFixedWindows()):

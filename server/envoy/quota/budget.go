@@ -45,7 +45,7 @@ func checkAssignable(p *policy.Policy) error {
 	switch {
 	case p == nil:
 		return errors.New(`the "policy" entry of the bucket ID does not name an existing policy`)
-	case p.IsBalance():
+	case p.NeverResets():
 		return errors.New("the policy is a prepaid balance, which is never leased: use RLS")
 	case !p.HasFixedWindows() || !p.Serves(policy.Lease):
 		return errors.New("the policy has no credits to lease: use the strategy fixedWindow without a shared counter, or use RLS")

@@ -151,7 +151,12 @@ func (r *keyText) commandsText() (text string) {
 	switch r.Reason {
 	case strategy.ReasonBlocked.String():
 		return " See tkcoord key unblock."
-	case strategy.ReasonInsufficientBalance.String(), strategy.ReasonLeasedElsewhere.String():
+	case strategy.ReasonInsufficientBalance.String():
+		if r.Limit > 0 { // The policy is a lifetime allowance.
+			return " See tkcoord key set and tkcoord key reset."
+		}
+		return " See tkcoord key topup."
+	case strategy.ReasonLeasedElsewhere.String():
 		return " See tkcoord key topup."
 	case strategy.ReasonReserved.String():
 		return " See tkcoord key reservation."

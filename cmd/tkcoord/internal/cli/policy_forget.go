@@ -106,7 +106,6 @@ func usageNotes(e *jsonv1.UsageEffect) (notes []string) {
 	note(e.KeyRecords > 0 && keptUntil != "", records+", unless a policy of this name is added before "+keptUntil)
 	note(e.RestoredKeyRecords > 0, "restores "+pluralize(e.RestoredKeyRecords, "key record")+" of the deleted policy")
 	note(e.PlanRecords > 0, "forgets the plan of "+pluralize(e.PlanRecords, "key")+": their records name a plan that is removed")
-	note(e.LoweredBalances > 0, "lowers the prepaid balance of up to "+pluralize(e.LoweredBalances, "key"))
 	note(e.DeniedKeys > 0, "denies "+pluralize(e.DeniedKeys, "key")+" at once, whose usage has reached the new limit")
 	return notes
 }
@@ -128,13 +127,13 @@ func (p *plan) policiesNeedingConsent() (names []string) {
 
 // forgottenText sums up the effects that need --forget-usage, under the policies with the given sorted names.
 func (p *plan) forgottenText(names []string) string {
-	var keys, records, plans, delegated, balances int64
+	var keys, records, plans, delegated int64
 	var units uint64 // Each effect has less than 2^53 units.
 	var sketch bool
 	for _, e := range p.UsageEffects {
 		if _, isNamed := slices.BinarySearch(names, e.Policy); isNamed && e.NeedsConsent {
 			keys, records, sketch = keys+e.Keys, records+e.KeyRecords, sketch || e.Sketch
-			plans, delegated, balances = plans+e.PlanRecords, delegated+e.DelegatedKeys, balances+e.LoweredBalances
+			plans, delegated = plans+e.PlanRecords, delegated+e.DelegatedKeys
 			units = min(units+uint64(e.Units), 1<<63)
 		}
 	}
@@ -153,9 +152,6 @@ func (p *plan) forgottenText(names []string) string {
 	}
 	if plans > 0 {
 		parts = append(parts, "the plan of "+pluralize(plans, "key"))
-	}
-	if balances > 0 {
-		parts = append(parts, "a part of the prepaid balance of up to "+pluralize(balances, "key"))
 	}
 	return strings.Join(parts, " and ")
 }

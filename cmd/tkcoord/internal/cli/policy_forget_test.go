@@ -114,17 +114,6 @@ func TestPlanCountsDowngradedKeys(t *testing.T) {
 	c.on("check", "api", "ann").wants(t, exitNo, "")
 }
 
-func TestLoweringABalanceNeedsTheFlag(t *testing.T) {
-	t.Parallel()
-	const lowered = "api: {limit: 4, period: never}"
-	c := startReal(t, 1, "policies: {api: {limit: 10, period: never}}")
-	c.on("check", "api", "ann").wants(t, exitDone, "")
-	r := c.applyText(t, lowered, "--yes")
-	r.wants(t, exitFailed, `.*nothing was applied: the change forgets a part of the prepaid balance of up to 1 key .*\n`)
-	r.wantOutput(t, `lowers the prepaid balance of up to 1 key`)
-	c.applyText(t, lowered, "--forget-usage", "api", "--yes").wants(t, exitDone, "")
-}
-
 // An export has the shortened form of a long key, and marks it, so that an import finds the same key.
 func TestExportOfALongKey(t *testing.T) {
 	t.Parallel()

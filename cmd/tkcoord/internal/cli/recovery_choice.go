@@ -72,7 +72,7 @@ func newPlannedHold(h jsonv1.RecoveryHold, p *policy.Policy) plannedHold {
 		x.MaxExcess = int64(s.Limit())
 	}
 	switch {
-	case p.IsBalance():
+	case p.NeverResets():
 		x.excessText = "each balance again"
 	case len(p.Windows) > 0:
 		x.excessText = "each limit again"
