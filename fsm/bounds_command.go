@@ -15,7 +15,7 @@ type OnBehalf struct {
 }
 
 // OnBehalfOf returns the command that executes c for a caller. That is c itself if the caller is
-// anonymous, or if c creates no records that count against callers. A charge that a region has forwarded
+// anonymous, or if c has no use for its caller. A charge that a region has forwarded
 // always keeps its caller; see RegionOwner.
 func OnBehalfOf(caller bound.Owner, c Command) Command {
 	if caller == "" || !commands[c.kind()].usesCallerRoom {

@@ -430,7 +430,7 @@ func (c *charging) countCosts() {
 		case x.cost == 0:
 			continue
 		case isCharged:
-			c.m.countPart(x)
+			c.countInJournal(x)
 		case x.isDeniedByCounter() && x.held == nil:
 			c.m.counterOf(x.policy).noteDenial(x)
 		}

@@ -13,7 +13,7 @@ type commandSpec struct {
 	// allowsAudited is true if the command may be wrapped in an Audited.
 	allowsAudited bool
 	// usesCallerRoom is true if the command may create records that count against its caller's part of
-	// a bound. Only such a command may be wrapped in an OnBehalf.
+	// a bound, or if the journal names its caller. Only such a command may be wrapped in an OnBehalf.
 	usesCallerRoom bool
 	// countDecisions returns how many decisions the encoded command asks for, without advancing the
 	// reader. It is nil for commands that never have more than a few.

@@ -73,12 +73,9 @@ func (e *fairEngine) holdersOf(p *policyState, tenant []byte, now clock.Millis) 
 
 // adjust implements keyCounter.
 func (e *fairEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, reserved escrow.Credits) (escrow.Credits, *Wait, error) {
-	switch {
-	case c.Kind == TopUp:
+	if c.Kind == TopUp {
 		return 0, nil, fmt.Errorf("policy: the tenants of %q share one budget, so a top-up is %w: "+
 			"give the tenant a higher weight, refund its credits, or raise the policy's limit", p.Name, ErrUnsupported)
-	case p.isOnHold(nil, e.m.now):
-		return 0, nil, p.holdError()
 	}
 	amount, _, _ := e.creditsOf(p, k.key, e.m.now)
 	amount = max(0, amount-reserved) // Their settlement gives them back.

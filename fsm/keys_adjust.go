@@ -11,7 +11,7 @@ import (
 )
 
 // AdjustKey is the command that corrects the count of one key. Under a policy with fixed windows it
-// applies to the current window only; see escrow.Adjustments.
+// applies to the current window only; see escrow.Adjustments. It also works during a recovery hold.
 //
 // A reset or a refund also applies to each of the policy's further windows (policy.Windows), and a
 // reset lifts the block of policy.Policy.BlockFor. Under a prepaid balance, a refund needs ResetAt or AllWindows for the further
@@ -21,7 +21,7 @@ import (
 // without reporting it yet, the command recalls them, changes no count, and sets Result.Wait. So it does for a delegated key.
 //
 // It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy has no such count or for the reset
-// of a prepaid balance, ErrOnHold, ErrHomeUnreachable, ErrExhausted if there is no room for the key's count,
+// of a prepaid balance, ErrHomeUnreachable, ErrExhausted if there is no room for the key's count,
 // ErrForward in a region that has inherited the policy, or a FieldError.
 type AdjustKey struct {
 	Policy, Key string
@@ -190,6 +190,7 @@ func (ops Keys) adjustCount(p *policyState, c *AdjustKey) Result {
 	if wait != nil || err != nil {
 		return Result{Wait: wait, Err: err}
 	}
+	ops.m.journal.flush(adjustmentKinds[c.Kind], c.Reference)
 	if c.Kind == TopUp {
 		ops.m.delegations.topUpHalf(limits[0], ops.keyUnder(limits[0], k), amount)
 	}
@@ -233,6 +234,3 @@ func (c *AdjustKey) applyTo(a *escrow.Adjustments, limit, spent escrow.Credits) 
 	return 0, fieldError("amount", n, "at most %d, because a window holds at most %d units",
 		escrow.MaxCredits-a.Capacity(limit), escrow.MaxCredits)
 }
-
-// holdError returns the error for an AdjustKey during the policy's recovery hold.
-func (p *policyState) holdError() error { return fmt.Errorf("policy: %q: %w", p.Name, ErrOnHold) }

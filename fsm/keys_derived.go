@@ -78,11 +78,6 @@ func (ops Keys) limitsToAdjust(p *policyState, k *resolvedKey, c *AdjustKey) ([]
 // largest number of units that the key got under any of them. Nothing has changed if there is a wait or an error.
 func (ops Keys) adjustLimits(limits []*policyState, k *resolvedKey, c *AdjustKey) (amount escrow.Credits, _ *Wait, _ error) {
 	p, windows := limits[0], limits[1:]
-	for _, w := range windows {
-		if ops.m.isKeyOnHold(w, k.key, ops.m.now) {
-			return 0, nil, w.holdError()
-		}
-	}
 	amount, wait, err := ops.m.keyCounterOf(p).adjust(p, ops.keyUnder(p, k), c, ops.m.reservations.reservedUnits(p, k.key, ops.m.now))
 	if errors.Is(err, ErrUnsupported) && len(p.windows) > 0 {
 		err = fmt.Errorf("%w; to top up one of the policy's windows, name the window: %s", err, p.listWindows())

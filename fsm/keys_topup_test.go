@@ -265,14 +265,15 @@ func TestReferencesAfterRecovery(t *testing.T) {
 	j.must(Recover{Generation: j.m.NextGeneration(j.now), To: j.now})
 	j.pass(oneHour)
 	j.wantAdjusted(paymentOf("today", 500), Adjusted{Amount: 500, Repeated: true})
-	for _, c := range []*AdjustKey{paymentOf("held", 30), chargebackOf("today"), refundOf("job", 100, charged.ResetAt)} {
-		j.wantAdjustError(c, ErrOnHold)
-	}
-	j.must(Reopen{All: true})
 	j.wantAdjusted(paymentOf("held", 30), Adjusted{Amount: 30})
 	j.wantAdjusted(chargebackOf("yesterday"), Adjusted{WindowEnded: true})
 	j.wantAdjusted(chargebackOf("today"), Adjusted{Amount: 500})
 	j.wantAdjusted(refundOf("job", 100, charged.ResetAt), Adjusted{Amount: 100})
+	if d := j.must(NewCheck("p", 1, "k")).Decisions[0]; d.Allowed {
+		t.Errorf("the adjustments have ended the hold: %+v", d)
+	}
+	j.must(Reopen{All: true})
+	j.wantAdjusted(paymentOf("held", 30), Adjusted{Amount: 30, Repeated: true})
 	j.wantLeft("k", 1030)
 }
 

@@ -180,10 +180,7 @@ func (e *ledgerEngine) openBudget(x *part) (*budget, supply) {
 	p := x.policy
 	key := e.m.tableKey(p.id, x.key)
 	b := e.editBudgetAt(p, x.at, key)
-	from := e.supplyOf(p, &x.resolvedKey, b, e.m.now)
-	if from.onHold { // An incurred cost counts in the key's own window, where it remains if an operator ends the hold.
-		from = e.supplyOf(p.withoutHold(e.m.now), &x.resolvedKey, b, e.m.now)
-	}
+	from := e.supplyWithoutHold(p, &x.resolvedKey, b)
 	switch {
 	case b == nil && x.overflows:
 	case !from.live:

@@ -184,6 +184,7 @@ func (e *ledgerEngine) editBudget(p *policyState, key []byte) *budget {
 
 // editBudgetAt is like editBudget, for a budget whose table key and location are known.
 func (e *ledgerEngine) editBudgetAt(p *policyState, at cow.Location, tableKey []byte) *budget {
+	e.m.journal.watch(p, tableKey[policyIDLen:])
 	b := cow.EditAt(e.budgets, at, tableKey)
 	p.applyRevocation(b)
 	return b
@@ -247,6 +248,12 @@ func (e *ledgerEngine) supplyOf(p *policyState, k *resolvedKey, b *budget, now c
 		s.subtractEstimate(e.m.estimateOf(p, k, now))
 	}
 	return s
+}
+
+// supplyWithoutHold is like supplyOf at the time of the cluster clock, but ignores a recovery hold. Incurred costs and adjustments count
+// in that window, where they remain when the hold ends.
+func (e *ledgerEngine) supplyWithoutHold(p *policyState, k *resolvedKey, b *budget) supply {
+	return e.supplyOf(p.withoutHold(e.m.now), k, b, e.m.now)
 }
 
 // subtractEstimate lowers the capacity of a key without a budget by the sketch's estimate. If the

@@ -143,12 +143,9 @@ func (e *ledgerEngine) unspentCredits(p *policyState, key []byte, now clock.Mill
 func (e *ledgerEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, reserved escrow.Credits) (escrow.Credits, *Wait, error) {
 	at := e.locate(p, k.key)
 	b := e.editBudgetAt(p, at, e.m.tableKey(p.id, k.key))
-	from := e.supplyOf(p, k, b, e.m.now)
+	from := e.supplyWithoutHold(p, k, b)
 	if err := p.checkBalanceAdjustment(c.Kind, from.End, e.m.now); err != nil {
 		return 0, nil, err
-	}
-	if from.onHold {
-		return 0, nil, p.holdError()
 	}
 	adjustments, spent := escrow.Adjustments{}, from.prior
 	if from.live {
@@ -209,7 +206,7 @@ func (e *ledgerEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
 
 // updateCapacity sets the capacity of b, the budget of a key in the current window, to that of its supply.
 func (e *ledgerEngine) updateCapacity(p *policyState, k *resolvedKey, b *budget) {
-	if from := e.supplyOf(p, k, b, e.m.now); from.live {
+	if from := e.supplyWithoutHold(p, k, b); from.live {
 		e.sumsOf(p).remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
 		e.sumsOf(p).add(&b.Ledger)

@@ -46,6 +46,7 @@ func (e *ledgerEngine) previousWindowOf(p *policyState, key []byte) clock.Millis
 
 // correctPrevious adds n, which may be negative, to the usage in a key's previous period.
 func (e *ledgerEngine) correctPrevious(p *policyState, key []byte, n escrow.Credits) {
+	e.m.journal.watch(p, key)
 	x := e.latestPeriod(p, key, e.budgetOf(p, key), e.m.now)
 	x.Used = min(max(0, x.Used+n), escrow.MaxCredits)
 	e.m.periods.store(p, key, x)
@@ -79,6 +80,7 @@ func (e *ledgerEngine) recordLateReport(a *locatedRequest, b *budget) {
 
 // raisePrevious brings a key's previous period up to date with reported, the period that the key's home has counted.
 func (e *ledgerEngine) raisePrevious(p *policyState, key []byte, reported pastPeriod) {
+	e.m.journal.watch(p, key)
 	x := e.latestPeriod(p, key, e.budgetOf(p, key), e.m.now)
 	switch {
 	case reported.isEmpty() || reported.End < x.End:

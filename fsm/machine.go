@@ -68,6 +68,9 @@ type Machine struct {
 	// keyBuf is the buffer that Machine.tableKey returns.
 	keyBuf  []byte
 	scratch scratch
+	journal journalRecorder
+	// previousIndex is the index of the entry that was applied before this one.
+	previousIndex uint64
 }
 
 // state is the replicated state, together with the data that the engines derive from it. A View
@@ -84,6 +87,8 @@ type state struct {
 	secret    Secret
 	recovery  Recovery
 	settings  Settings
+	// recoveredGeneration and recoveredIndex are those of the state from which the latest recovery has started, or 0.
+	recoveredGeneration, recoveredIndex uint64
 	// nextHolder is the holder ID for the next new session.
 	nextHolder escrow.HolderID
 	// nextPolicy is the next ID that Machine.newID assigns to a policy; see policyState.ids.
@@ -195,6 +200,7 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	if err := m.checkClusterVersion(h, r); err != nil {
 		return Outcome{}, fmt.Errorf("%w: entry %d: %w", ErrHalt, index, err)
 	}
+	m.previousIndex = m.index
 	m.index, m.format, m.term, m.wantResults, m.newKeys = index, h.format, h.term, results, 0
 	m.isApplying = true
 	defer func() { m.isApplying = false }()
@@ -237,6 +243,7 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 		return Outcome{}, fmt.Errorf("%w: entry %d: %d bytes follow its last command", ErrHalt, index, left)
 	}
 	m.reviewDelegations()
+	m.journal.flush(JournalReport, "")
 	m.sweep(m.sweepEffort)
 	m.bounds.measure()
 	m.hasDeferredEdits = false
@@ -266,6 +273,7 @@ func (m *Machine) runNextCommand(res *Result) error {
 		m.outcome.Routine = false
 	}
 	err := c.run(m, &m.commands, res)
+	m.journal.flush(JournalReport, "")
 	res.Reached = m.bounds.endCommand()
 	return err
 }

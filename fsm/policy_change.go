@@ -104,6 +104,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	}
 	c = m.withDerived(c, inherited)
 	changed, before := len(m.outcome.ChangedPolicies), m.history.beforeChange(c)
+	addJournalLines := m.journal.watchPolicies(c)
 	pools := m.ledgers.leavePools(c, inherited)
 	for i := range c.Put {
 		q := &c.Put[i]
@@ -121,6 +122,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 		m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, name)
 	}
 	m.ledgers.joinPools(pools)
+	addJournalLines()
 	m.fair.dropUnusedAllocators()
 	if len(m.outcome.ChangedPolicies) > changed {
 		m.reconsiderExpiries()

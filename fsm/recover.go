@@ -171,6 +171,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 	// Skip the fencing tokens that the lost cluster may have issued after this state was taken.
 	m.token = max(m.token, uint64(before)*1000) + recoveryTokenGap
 	m.nextHolder = max(m.nextHolder, escrow.HolderID(m.index<<positionBits)) // see RecoveryEntry
+	m.recoveredGeneration, m.recoveredIndex = m.recovery.Generation, m.previousIndex
 	m.recovery = Recovery{Generation: c.Generation, At: c.To, Began: c.To}
 	if mutant.Active(mutant.HoldAged) {
 		m.recovery.At, m.recovery.Began = before, before

@@ -27,7 +27,7 @@ import (
 //
 // At a root, the holds count from when the last region has returned its keys; see delegation_recovery.go.
 //
-// A policy on hold denies requests with strategy.ReasonRecovering, and counts only incurred costs.
+// A policy on hold denies requests with strategy.ReasonRecovering, and counts only incurred costs and adjustments.
 // An operator can end the hold early; see recover_reopen.go.
 
 // lostBalanceHorizon is for how many ms after a recovery a prepaid balance that is added may be one that the lost cluster had,

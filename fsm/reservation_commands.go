@@ -96,11 +96,16 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 		r.deadline = min(e.m.now+tentativeTTL, clock.MaxInstant)
 	}
 	r.caller = e.m.bounds.currentCaller()
-	number := e.m.index<<positionBits | uint64(e.m.position)
+	number := e.nextNumber()
 	cow.Put(e.reservations, reservationKey(number), r)
 	e.schedule(number, r)
 	e.countHolds(r, 1)
 	return &Reservation{ID: e.idOf(number, c.Nonce), ExpiresAt: expiresAt}
+}
+
+// nextNumber returns the number of a reservation that the current command makes.
+func (e *reservationEngine) nextNumber() uint64 {
+	return e.m.index<<positionBits | uint64(e.m.position)
 }
 
 // Settle is the command that ends a reservation with the real costs of its request. A cost below
@@ -177,10 +182,10 @@ func (r *reader) settle() *Settle {
 	}
 }
 
-var settleCommand = newCommandSpec(KindSettle, (*reader).settle, asCommand, func(m *Machine, c *Settle) Result {
+var settleCommand = chargeCaller(newCommandSpec(KindSettle, (*reader).settle, asCommand, func(m *Machine, c *Settle) Result {
 	settlement, err := m.reservations.settle(c)
 	return Result{Err: err, ResultDetails: ResultDetails{Settlement: settlement}}
-})
+}))
 
 // settle executes a Settle.
 func (e *reservationEngine) settle(c *Settle) (*Settlement, error) {

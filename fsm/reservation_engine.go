@@ -349,7 +349,7 @@ func (e *reservationEngine) expire(number uint64, r *reservation) {
 		costs = make([]int64, len(costs))
 	}
 	e.countHolds(r, -1)
-	e.settleHolds(r, r.holds, costs, r.deadline)
+	e.settleInJournal(JournalExpire, number, r, costs, r.deadline)
 	r.state, r.hasExpired, r.holds = reservationExpired, true, slices.Clone(r.holds)
 	for i := range r.holds {
 		p := e.m.editPolicy([]byte(r.holds[i].policy))
@@ -364,7 +364,11 @@ func (e *reservationEngine) expire(number uint64, r *reservation) {
 // closeWith settles or cancels an open or expired reservation, with one real cost for each part.
 func (e *reservationEngine) closeWith(number uint64, r *reservation, state reservationState, costs []int64) *Settlement {
 	e.countHolds(r, -1)
-	e.settleHolds(r, r.holds, costs, e.m.now)
+	kind := JournalSettle
+	if state == reservationCanceled {
+		kind = JournalCancel
+	}
+	e.settleInJournal(kind, number, r, costs, e.m.now)
 	s := &Settlement{Late: r.hasExpired, Canceled: state == reservationCanceled, Costs: r.charged}
 	if !mutant.Active(mutant.RefundedTwice) {
 		r.state, r.estimates, r.holds = state, costs, nil

@@ -97,7 +97,7 @@ func (e *reservationEngine) confirm(number uint64, r *reservation) {
 // abandon gives back all parts of a tentative reservation, and removes its record and its stored response.
 func (e *reservationEngine) abandon(number uint64, r *reservation) {
 	e.countHolds(r, -1)
-	e.settleHolds(r, r.holds, make([]int64, len(r.estimates)), e.m.now)
+	e.settleInJournal(JournalCancel, number, r, make([]int64, len(r.estimates)), e.m.now)
 	e.m.idempotency.withdrawResponse(r.tentative.response, number)
 	e.deadlines.remove(number)
 	cow.Delete(e.reservations, reservationKey(number))

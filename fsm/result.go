@@ -19,8 +19,6 @@ var (
 	ErrUnknownPolicy = errors.New("unknown policy")
 	// ErrUnknownPlan means that a request or a key record names a plan that its policy does not have.
 	ErrUnknownPlan = errors.New("unknown plan")
-	// ErrOnHold means that a key's count cannot be adjusted, because its policy is on a recovery hold.
-	ErrOnHold = errors.New("the policy is on hold after a recovery, so the counts of its keys cannot be adjusted yet")
 	// ErrReferenceReused means that the reference of an AdjustKey was used with another amount or window.
 	ErrReferenceReused = errors.New("it was already used for another request")
 	// ErrUnknownReference means that an AdjustKey revokes a top-up that the cluster does not remember.
@@ -156,6 +154,8 @@ type Outcome struct {
 
 	// The remaining fields report events to subscribers.
 
+	// Journal has the entry's lines of the journal. It is nil unless Machine.EnableJournal was called.
+	Journal []JournalLine
 	// ChangedPolicies lists the names of the policies that were added, changed, declared local or
 	// deleted.
 	ChangedPolicies []string

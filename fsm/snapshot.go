@@ -132,6 +132,9 @@ const (
 	tagHeadReview          fieldTag = 2
 	tagHeadHoldsExtendedAt fieldTag = 3
 	tagHeadSignOuts        fieldTag = 4
+
+	tagHeadRecoveredGeneration fieldTag = 30
+	tagHeadRecoveredIndex      fieldTag = 31
 	// tagHeadUpgradeProbes exists only in nextFormat, and leaves the lower tags to real fields.
 	tagHeadUpgradeProbes fieldTag = 255
 )
@@ -155,5 +158,6 @@ func (s *state) appendHead(b []byte) []byte {
 	b = s.regions.appendTopology(b, tagHeadTopology)
 	b = appendNumberField(appendReview(b, tagHeadReview, &s.review), tagHeadHoldsExtendedAt, s.holdsExtendedAt)
 	b = appendSignOuts(b, tagHeadSignOuts, s.signOuts)
+	b = appendNumberField(appendNumberField(b, tagHeadRecoveredGeneration, s.recoveredGeneration), tagHeadRecoveredIndex, s.recoveredIndex)
 	return appendNumberField(b, tagHeadUpgradeProbes, s.upgradeProbes)
 }

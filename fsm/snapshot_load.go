@@ -137,6 +137,8 @@ func (m *Machine) loadHead(r *reader) {
 	m.review = r.review(tagHeadReview)
 	m.holdsExtendedAt = clock.Millis(r.numberField(tagHeadHoldsExtendedAt, uint64(clock.MaxInstant)))
 	m.signOuts = r.signOuts(tagHeadSignOuts)
+	m.recoveredGeneration = r.numberField(tagHeadRecoveredGeneration, MaxGeneration)
+	m.recoveredIndex = r.numberField(tagHeadRecoveredIndex, math.MaxUint64)
 	if r.format >= nextFormat {
 		m.upgradeProbes = r.numberField(tagHeadUpgradeProbes, math.MaxUint64)
 	}

@@ -31,8 +31,6 @@ const (
 	UnknownPlan = "UNKNOWN_PLAN"
 	// Unsupported means that the policy does not support the requested operation.
 	Unsupported = "UNSUPPORTED"
-	// OnHold means that a key's count cannot be changed while its policy is on hold after a recovery.
-	OnHold = "ON_HOLD"
 	// RefundNotAllowed means that the policy does not let applications reset or refund its keys.
 	RefundNotAllowed = "REFUND_NOT_ALLOWED"
 	// HomeUnreachable means that a reset, a refund, a revocation or a restart has failed, because the key's home region does not answer.

@@ -222,7 +222,7 @@ func effects(o, n Policy) []string {
 	note(n.MaxKeys < o.MaxKeys, noteFewerKeys)
 	note(n.OnMaxKeys != o.OnMaxKeys, overflowNotes[n.Overflow()])
 	notes = slices.Concat(effectsOnShadow(&o, &n), notes, effectsOnBalances(&o, &n), effectsOnSizes(&o, &n), effectsOnWindows(&o, &n))
-	notes = append(notes, effectsOnFallback(&o, &n)...)
+	notes = slices.Concat(notes, effectsOnFallback(&o, &n), effectsOnJournal(&o, &n))
 	note(len(notes) == 0 && n.ThrottleKit != o.ThrottleKit, noteOrigin)
 	note(len(notes) == 0 && n.Leasing != o.Leasing, noteLeasing)
 	note(len(notes) == 0 && n.Description != o.Description, noteDescription)

@@ -26,6 +26,7 @@ func (p *Policy) FallbackPolicy() (derived Policy, ok bool) {
 	derived.Name, derived.FallbackOf, derived.Kind = p.Name+FallbackSuffix, p.Name, p.Kind
 	derived.MaxKeys, derived.OnMaxKeys, derived.Leasing.Never = p.MaxKeys, p.OnMaxKeys, true
 	derived.Overdraft, derived.Shadow = p.Overdraft, p.Shadow
+	derived.Journal = p.IsJournaled() && derived.HasFixedWindows()
 	derived.Plans = completeSizes(derived.Plans, p.Plans, p.sizeInFallback)
 	derived.Patterns = completeSizes(derived.Patterns, p.Patterns, p.sizeInFallback)
 	return derived, true

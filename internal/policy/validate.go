@@ -77,6 +77,7 @@ func (p *Policy) check() (c checker) {
 	p.checkKind(&c)
 	p.checkBalance(&c)
 	p.checkCounter(&c)
+	p.checkJournal(&c)
 	p.checkLeasing(&c)
 	c.refuseFor(plansKey.name, plansKey.check(p))
 	c.refuseFor(patternsKey.name, cmp.Or(patternsKey.check(p), checkNetworks(p.Patterns)))

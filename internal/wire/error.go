@@ -46,7 +46,6 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrNotHeld, Code: codes.NotFound, Reason: reason.NotHeld},
 	{Err: fsm.ErrSettled, Code: codes.FailedPrecondition, Reason: reason.AlreadySettled},
 	{Err: fsm.ErrHomeUnreachable, Code: codes.FailedPrecondition, Reason: reason.HomeUnreachable},
-	{Err: fsm.ErrOnHold, Code: codes.FailedPrecondition, Reason: reason.OnHold},
 	{Err: fsm.ErrRefundNotAllowed, Code: codes.PermissionDenied, Reason: reason.RefundNotAllowed},
 	{Err: fsm.ErrUnsupported, Code: codes.Unimplemented, Reason: reason.Unsupported},
 	{Err: region.ErrParentUnreachable, Code: codes.Unavailable, Reason: reason.ParentUnreachable},

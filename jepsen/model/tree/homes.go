@@ -320,7 +320,7 @@ func (s *State) switchKeyLimit(int) {
 // adjustDelegated tops up or resets the key. If that must wait or fails, it may be tried again.
 func (s *State) adjustDelegated(kind fsm.AdjustKind, amount int64) {
 	r := s.operate(&fsm.AdjustKey{Policy: thePolicy, Key: theKey, Kind: kind, Amount: amount})
-	if r.Wait != nil || errors.Is(r.Err, fsm.ErrHomeUnreachable) || errors.Is(r.Err, fsm.ErrOnHold) {
+	if r.Wait != nil || errors.Is(r.Err, fsm.ErrHomeUnreachable) {
 		s.Left.Adjustments++
 		return
 	}

@@ -1,7 +1,6 @@
 package tree
 
 import (
-	"errors"
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/fsm"
@@ -120,9 +119,6 @@ func (s *State) adjust(kind fsm.AdjustKind, amount int64) {
 	r := s.commit(root, &fsm.AdjustKey{Policy: thePolicy, Key: theKey, Kind: kind, Amount: amount})
 	if r.Wait != nil {
 		s.Left.KeyChanges++
-		return
-	}
-	if errors.Is(r.Err, fsm.ErrOnHold) {
 		return
 	}
 	must(r.Err)
