@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/guard"
+	"github.com/tkcoord/tkcoord/server/journal"
 	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -54,6 +55,9 @@ type Config struct {
 
 	// PolicyFile is the only source of the policies of a standalone node. It may be nil.
 	PolicyFile *service.PolicyFile
+
+	// Journal says where the node writes its journal, if anywhere.
+	Journal journal.Config
 
 	// Fail says how checks are answered while the cluster cannot decide them.
 	Fail service.FailMode

@@ -196,6 +196,7 @@ func (s *Server) registerObservers(own, contract metric.Meter) error {
 		watchParent(own, s.node, s.parent, s.services),
 		watchCertificates(own, s.cfg.Node.TLS, s.guard.ExpiringCallers),
 		s.watchHandshakes(own),
+		watchJournal(own, s.journal),
 	)
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/httpapi"
 	"github.com/tkcoord/tkcoord/server/internal/tracing"
+	"github.com/tkcoord/tkcoord/server/journal"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/route"
 	"github.com/tkcoord/tkcoord/server/rpc"
@@ -40,6 +41,7 @@ type Server struct {
 	listeners listeners
 	telemetry *telemetry
 	metrics   *metrics
+	journal   *journal.Writer // journal is nil without Config.Journal.
 	node      *transport.Node
 	parent    *federation.Agent // parent is nil in a root cluster.
 	hub       *monitor.Hub
@@ -73,6 +75,7 @@ func Open(cfg Config) (*Server, error) {
 		s.listen,
 		s.openMetrics,
 		s.openNode,
+		s.startJournal,
 		s.openParent,
 		s.openMonitor,
 		s.openCore,
@@ -123,6 +126,10 @@ func (s *Server) openNode() error {
 	cfg.HTTPAddress = advertisedAddress(s.listeners.http, s.cfg.AdvertiseHost)
 	cfg.Observe = s.metrics.observeStore
 	cfg.Timed = s.telemetry.tracerProvider() != nil
+	if s.cfg.Journal.IsEnabled() {
+		s.journal = journal.New(s.cfg.Journal, cfg.ID, cfg.DataDir, s.log)
+		cfg.Journal = s.journal
+	}
 	node, err := transport.OpenNode(cfg)
 	if err != nil {
 		return err
@@ -227,6 +234,9 @@ func (s *Server) Close() error {
 	var errs []error
 	if s.node != nil {
 		errs = append(errs, s.node.Close())
+	}
+	if s.journal != nil {
+		s.journal.Close()
 	}
 	if s.parent != nil {
 		errs = append(errs, s.parent.Close())

@@ -93,6 +93,8 @@ type NodeConfig struct {
 	RaiseClusterVersionAfter time.Duration
 
 	Clocks Clocks
+	// Journal receives the lines of the journal. It may be nil.
+	Journal Journal
 	// Timed adds a Timing to the result of each command, for tracing.
 	Timed bool
 	// Observe is called after each write to the log or the stable store with the duration of the
@@ -232,6 +234,7 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 	n.clock = NewClusterClock(cfg.Clocks)
 	n.replica = NewReplica(n.log, n.clock, ownID, cfg.Fatal)
 	n.replica.timed = cfg.Timed
+	n.replica.useJournal(cfg.Journal)
 	if err := n.openRaft(); err != nil {
 		return n, err
 	}

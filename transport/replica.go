@@ -26,6 +26,7 @@ type Replica struct {
 	clock      *ClusterClock
 	proposerID uint64      // id that this process's Proposer writes into its entries
 	fatal      func(error) // called when the node must stop
+	journal    Journal     // nil if the node has none
 	timed      bool        // record when this process's entries are applied; set before the first Apply
 
 	mu          sync.RWMutex // Apply, Restore and Freeze write; queries read
@@ -149,6 +150,9 @@ func (r *Replica) Apply(l *raft.Log) any {
 		return err
 	}
 	r.announce(out)
+	if r.journal != nil {
+		r.journal.Append(r.machine.JournalPosition(), out.Now, out.Journal)
+	}
 	if !out.Routine {
 		r.lastChange.Store(l.Index)
 	}
@@ -360,6 +364,9 @@ func (r *Replica) Snapshot() (raft.FSMSnapshot, error) {
 	if err := r.Halted(); err != nil {
 		return nil, err
 	}
+	if r.journal != nil {
+		r.journal.Checkpoint()
+	}
 	return &snapshotWriter{view: r.Freeze(), log: r.log, replica: r}, nil
 }
 
@@ -377,6 +384,10 @@ func (r *Replica) Restore(in io.ReadCloser) (err error) {
 		r.lastRestoredAudit.Store(m.Audits(math.MaxUint64-1, nil).Last)
 	}
 	r.machine = m
+	if r.journal != nil {
+		m.EnableJournal()
+		r.journal.SkipTo(m)
+	}
 	r.clusterVersion.Store(uint32(m.ClusterVersion()))
 	r.initialized = m.ClusterID() != ""
 	r.clock.SetRates(m.Settings().Rates)

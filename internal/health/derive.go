@@ -62,6 +62,9 @@ type Facts struct {
 	PolicyFileProblem, PolicyFileAdvice string
 	// BackupProblem says why the node's latest scheduled backup has failed, or is empty.
 	BackupProblem string
+	// JournalProblem says why the node cannot write its journal. UnjournaledPolicy names a policy that needs a journal, if the node has
+	// none. Both may be empty.
+	JournalProblem, UnjournaledPolicy string
 	// DifferingFiles has, by the flag of a file, the nodes whose copies differ from this node's.
 	DifferingFiles map[string][]string
 

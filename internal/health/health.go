@@ -53,6 +53,8 @@ const (
 	FileDiffers         Cause = "file-differs"
 	PolicyFileRefused   Cause = "policy-file-refused"
 	BackupFailed        Cause = "backup-failed"
+	JournalMissing      Cause = "journal-missing"
+	JournalFailed       Cause = "journal-failed"
 )
 
 // These are the causes that only Combine finds, because they need the responses of several nodes.
@@ -115,6 +117,8 @@ var causes = map[Cause]traits{
 	FileDiffers:         {title: "A file differs between nodes"},
 	PolicyFileRefused:   {title: "The policy file was not applied"},
 	BackupFailed:        {title: "A backup has failed"},
+	JournalMissing:      {title: "A node has no journal"},
+	JournalFailed:       {title: "A node cannot write its journal"},
 }
 
 // NodeCauses returns the causes that Derive can report, in alphabetical order.

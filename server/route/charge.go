@@ -154,7 +154,7 @@ func (c *ChargeCall) describeAction() string {
 	return contractName(c.method)
 }
 
-func (c *ChargeCall) buildCommand(*Router) (fsm.Command, error) {
+func (c *ChargeCall) buildCommand(r *Router) (fsm.Command, error) {
 	cmd := c.charge
 	if cmd.Reservation != nil { // Each attempt gets a nonce of its own.
 		cmd = new(*cmd)
@@ -162,7 +162,21 @@ func (c *ChargeCall) buildCommand(*Router) (fsm.Command, error) {
 		cmd.Reservation.Owner = string(c.reservationOwner)
 		_, _ = rand.Read(cmd.Reservation.Nonce[:]) // Read never fails.
 	}
-	return c.wrapCommand(cmd, c.storesDenial)
+	wrapped, err := c.wrapCommand(cmd, c.storesDenial)
+	if _, isBare := wrapped.(*fsm.Charge); isBare && c.owner != "" && c.isJournaled(r.catalog.Current()) {
+		wrapped = &fsm.OnBehalf{Caller: c.owner, Command: wrapped} // The journal names the caller.
+	}
+	return wrapped, err
+}
+
+// isJournaled reports whether the charge may have lines in the journal.
+func (c *ChargeCall) isJournaled(policies *catalog.Snapshot) bool {
+	for i := range c.charge.Parts {
+		if e := policies.ByName[c.charge.Parts[i].Policy]; e != nil && (e.IsJournaled() || e.Then != "") {
+			return true
+		}
+	}
+	return false
 }
 
 func (c *ChargeCall) storeApplied(_ *Router, a *transport.Applied) error {

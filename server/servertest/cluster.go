@@ -36,6 +36,9 @@ func WithRoundTrip(d time.Duration) Option { return Option{testcluster.WithRound
 // WithLogger sets the logger of the nodes and of the SDK clients. By default they log nothing.
 func WithLogger(logger *slog.Logger) Option { return Option{testcluster.WithLogger(logger)} }
 
+// WithJournal gives each node a journal, which [Cluster.Journal] reads.
+func WithJournal() Option { return Option{testcluster.WithJournal()} }
+
 func unwrapOptions(opts []Option) (inner []testcluster.Option) {
 	for _, opt := range opts {
 		inner = append(inner, opt.inner)
@@ -87,6 +90,14 @@ func (c *Cluster) Leader() *Node {
 func (c *Cluster) Now() time.Time {
 	c.t.Helper()
 	return c.inner.Now()
+}
+
+// Journal waits until the running nodes have written the lines of all committed commands. It returns the
+// lines of all nodes, each of which is a JSON object, sorted and without repeats. The cluster must have a
+// leader, and the option [WithJournal].
+func (c *Cluster) Journal() []string {
+	c.t.Helper()
+	return c.inner.Journal()
 }
 
 // Partition cuts the cluster off from its clients, its parent and its regions until Heal is

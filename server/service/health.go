@@ -13,6 +13,7 @@ import (
 func (s *Services) Health() health.Report {
 	f := s.router.HealthFacts()
 	s.addFileFacts(&f)
+	s.addJournalFacts(&f)
 	f.ParentMismatch, f.MemoryBytes = s.node.ParentMismatch(), s.node.MemoryBytes()
 	holds, count := longestHolds(s.node)
 	f.Holds, f.UnlistedHolds = holds, count-int64(len(holds))
@@ -44,6 +45,23 @@ func (s *Services) Health() health.Report {
 		f.ParentJoinProblem = p.Problem
 	}
 	return health.Derive(&f)
+}
+
+// addJournalFacts adds what is wrong with the node's journal to f.
+func (s *Services) addJournalFacts(f *health.Facts) {
+	if s.cfg.Journal != nil {
+		if err := s.cfg.Journal.Status().Err; err != nil {
+			f.JournalProblem = wire.ValidUTF8(err.Error())
+		}
+		return
+	}
+	for _, e := range s.cfg.Catalog.Current().All {
+		isCountedHere := !e.IsInherited || e.Fallback != nil
+		if e.Journal && isCountedHere {
+			f.UnjournaledPolicy = e.Name
+			return
+		}
+	}
 }
 
 // ServiceHealth returns the conditions that decide whether the node is ready and deciding. It is much

@@ -17,6 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/server/catalog"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
+	"github.com/tkcoord/tkcoord/server/journal"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/route"
 	"github.com/tkcoord/tkcoord/transport"
@@ -47,6 +48,8 @@ type Config struct {
 	Files []ReloadedFile
 	// PolicyFile is the only source of the policies, unless it is nil.
 	PolicyFile *PolicyFile
+	// Journal is nil if the node has none.
+	Journal *journal.Writer
 
 	// Hub holds this node's monitoring data, and Recorder records every decision. Either may be nil.
 	Hub      *monitor.Hub

@@ -75,8 +75,9 @@ var mayImport = map[string]string{
 	// The steps that all front ends share.
 	"server/guard": domainAndAPI + " " + callBasics +
 		" internal/capacity internal/handshake internal/pki internal/preauth internal/rpclimit",
-	"server/service": domainAndAPI + " " + callBasics + " server/route server/monitor internal/capacity internal/health internal/pki",
-	"server/decide":  domain + " api/reason api/tkcoordv1 fsm transport server/admission",
+	"server/service": domainAndAPI + " " + callBasics +
+		" server/route server/journal server/monitor internal/capacity internal/health internal/pki",
+	"server/decide": domain + " api/reason api/tkcoordv1 fsm transport server/admission",
 	"server/route": domainAndAPI + " " + callBasics +
 		" internal/callstream internal/capacity internal/health internal/pki internal/policyset internal/rpclimit",
 
@@ -86,6 +87,7 @@ var mayImport = map[string]string{
 	"server/admission": "api/reason internal/wire transport internal/bound internal/capacity internal/loglimit",
 	"server/catalog":   domainAndAPI + " fsm transport server/decide internal/policyset",
 	"server/internal":  domainAndAPI + " fsm transport server/admission server/decide internal/access internal/capacity",
+	"server/journal":   "clock escrow fsm transport/store",
 	"server/monitor":   "internal/policy internal/strategy",
 	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private",
 	"server": domain + " internal/access api/tkcoordv1 internal/wire federation fsm transport server " +

@@ -30,6 +30,8 @@ type Cluster struct {
 	options options
 	network *network
 	parent  *Cluster // parent is nil unless the cluster is a region.
+	// journals has the path of the journal of each node that the cluster has had.
+	journals []string
 }
 
 // A network is shared by a root cluster, its regions and all their clients.
@@ -50,6 +52,7 @@ type options struct {
 	nodes                    int
 	roundTrip, nodeRoundTrip time.Duration
 	logger                   *slog.Logger
+	hasJournal               bool
 	configure                []func(*server.Config)
 }
 

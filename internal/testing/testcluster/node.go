@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"path/filepath"
 	"slices"
 	"time"
 
@@ -69,6 +70,10 @@ func (c *Cluster) newNode() *Node {
 	cfg.Node.Gossip.Join = c.addresses(gossipPort)
 	cfg.Node.Log = c.options.logger.With("cluster", c.name, "node", n.Name)
 	cfg.Node.Fatal = func(err error) { c.t.Errorf("servertest: node %s failed: %v", n.Name, err) }
+	if c.options.hasJournal {
+		cfg.Journal.Path = filepath.Join(c.t.TempDir(), "journal.jsonl")
+		c.journals = append(c.journals, cfg.Journal.Path)
+	}
 	if c.options.nodeRoundTrip > 0 {
 		for _, peer := range c.Nodes {
 			c.network.SetDistance(n.ip, peer.ip, c.options.nodeRoundTrip)

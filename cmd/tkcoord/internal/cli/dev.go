@@ -22,6 +22,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/policytext"
+	"github.com/tkcoord/tkcoord/server/journal"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -46,11 +47,14 @@ type devOptions struct {
 	untilEOF bool
 	policies []string
 	strict   bool
-	verbose  bool
-	services serviceOptions
-	regions  devRegionOptions
-	envoy    envoyOptions
-	demo     demoOptions
+	// journalPath is the value of --journal, from which dev derives journal.
+	journalPath string
+	journal     journal.Config
+	verbose     bool
+	services    serviceOptions
+	regions     devRegionOptions
+	envoy       envoyOptions
+	demo        demoOptions
 	// configureNode changes the settings of each node, unless it is nil. Only tests set it.
 	configureNode func(*transport.NodeConfig)
 }
@@ -68,8 +72,9 @@ mutual TLS with generated certificates. gRPC and the HTTP API are plaintext and
 need no token, so that tkcoord and curl work without further flags. They listen
 only on 127.0.0.1, unless --listen names another address.
 
-Four flags can also be set in the environment, for example in a container:
-TKCOORD_DEV_LISTEN, TKCOORD_DEV_NODES, TKCOORD_POLICIES and TKCOORD_API_HOSTS.
+Five flags can also be set in the environment, for example in a container:
+TKCOORD_DEV_LISTEN, TKCOORD_DEV_NODES, TKCOORD_POLICIES, TKCOORD_API_HOSTS and
+TKCOORD_JOURNAL. The journal has the lines of the first node of each cluster.
 
 With --demo, a fleet of edges sends traffic, and a live view shows what is
 admitted and denied. With --kill-leader, the leader is killed repeatedly, and
@@ -98,6 +103,7 @@ escrow of one busy key follows its demand.`,
 			if err := o.validate(); err != nil {
 				return usageError{err}
 			}
+			o.journal, a.stdout = configureJournal(o.journalPath, a.stdout, a.stderr)
 			if alias != "" {
 				fmt.Fprintln(a.stdout, alias)
 			}
@@ -121,6 +127,7 @@ func (o *devOptions) register(f *pflag.FlagSet) {
 	f.StringArrayVar(&o.policies, "policies", nil, "`file` or directory of policies instead of the samples; may be repeated")
 	o.registerContractFlags(f)
 	registerStrict(f, "strict-policies", &o.strict)
+	registerJournal(f, &o.journalPath)
 	f.BoolVar(&o.verbose, "verbose", false, "show the nodes' logs")
 	o.services.register(f)
 	o.regions.register(f)
@@ -131,7 +138,7 @@ func (o *devOptions) register(f *pflag.FlagSet) {
 // resolveDevFlags fills some of the flags that were not given from the environment. The other flags
 // ignore it, because variables such as TKCOORD_DATA are meant for tkcoord serve.
 func resolveDevFlags(flags *pflag.FlagSet) error {
-	names := []string{"listen", "nodes", "api-hosts", "fail", "monitor", "monitor-secret", "fleet-secret"}
+	names := []string{"listen", "nodes", "api-hosts", "journal", "fail", "monitor", "monitor-secret", "fleet-secret"}
 	if !flags.Changed("config") {
 		names = append(names, "policies")
 	}

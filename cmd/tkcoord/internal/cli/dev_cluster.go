@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"net/netip"
 	"os"
@@ -23,6 +24,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/journal"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -93,7 +95,10 @@ func startDevCluster(ctx context.Context, o *devOptions, place devPosition, dir 
 		if err != nil {
 			return nil, errors.Join(err, c.close())
 		}
-		m.cfg.Node.Gossip.Join = join
+		m.cfg.Node.Gossip.Join, m.cfg.Journal = join, o.journal
+		if i > 0 && o.journal.IsEnabled() { // The other nodes would only repeat the lines of the first.
+			m.cfg.Journal = journal.Config{Stream: io.Discard}
+		}
 		m.cfg.Node.Fatal = func(err error) { c.fail(fmt.Errorf("node %s: %w", id, err)) }
 		if err := c.start(m); err != nil {
 			return nil, errors.Join(err, c.close())

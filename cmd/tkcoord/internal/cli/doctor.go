@@ -85,6 +85,7 @@ const (
 	checkDisk         = "disk"
 	checkMemory       = "memory"
 	checkBackups      = "backups"
+	checkJournal      = "journal"
 	checkVersions     = "versions"
 	checkParents      = "parents"
 )

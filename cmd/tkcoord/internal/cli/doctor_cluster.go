@@ -132,6 +132,7 @@ var checksByCause = map[health.Cause]string{
 	health.MemoryLow: checkMemory, health.StateFull: checkMemory, health.StateNearlyFull: checkMemory,
 	health.CertificateMismatch: checkCertificates, health.FileInvalid: checkFiles, health.FileDiffers: checkFiles,
 	health.PolicyFileRefused: checkFiles, health.BackupFailed: checkBackups,
+	health.JournalMissing: checkJournal, health.JournalFailed: checkJournal,
 }
 
 // defaultAdvice has the advice of each check for a condition that has none of its own.

@@ -52,6 +52,7 @@ type serveOptions struct {
 	maxQueueDelay               time.Duration
 	shutdownDelay               time.Duration
 	otlp                        string
+	journal                     string
 	tuning                      transport.NodeConfig
 	contract                    contractAddress
 	// aliasNotice explains how --host and --port were interpreted. It is empty if neither was
@@ -125,6 +126,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	o.envoy.register(f, "see docs/operators/envoy.md")
 	f.StringVar(&o.gossipKey, "gossip-key", "", "") // see checkSecretFlags
 	_ = f.MarkHidden("gossip-key")                  // fails only for an undefined flag
+	registerJournal(f, &o.journal)
 	f.BoolVar(&o.profiles, "pprof", false, "serve profiles at /debug/pprof/ of the HTTP address")
 	f.StringVar(&o.otlp, "otlp-endpoint", "", "`URL` to which metrics and traces are sent by OTLP over gRPC, "+
 		"such as http://127.0.0.1:4317; the standard variables OTEL_EXPORTER_OTLP_ENDPOINT and so on work, too")
@@ -410,6 +412,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	if err != nil {
 		return err
 	}
+	c.Journal, stdout = configureJournal(o.journal, stdout, stderr)
 	c.OTLP, err = newOTLPConfig(o.otlp, os.Getenv)
 	if err != nil {
 		return err
