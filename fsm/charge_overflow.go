@@ -70,9 +70,9 @@ func countNewRecords(earlier []part, x *part) (n int) {
 
 // sketchesOverflow reports whether the costs of keys that overflow are counted in the sketch. Under policy.Deny, only
 // incurred costs are counted at all. Under policy.Allow nothing is, because the sketch's estimates could deny other keys.
-// Under a prepaid balance nothing is either, because an estimate would become the debt of a new customer.
+// Nor is anything under a policy that promises exact counts.
 func (p *policyState) sketchesOverflow() bool {
-	return p.Overflow() != policy.Allow && !p.NeverResets()
+	return p.Overflow() != policy.Allow && !p.CountsAtOwner()
 }
 
 // needsExactCount reports whether the part is denied if its key overflows. A reservation is, whatever onMaxKeys says, because

@@ -19,6 +19,7 @@ import (
 //  3. addWindows adds a part for each further window of a policy.
 //  4. Machine.testPart applies recovery holds, asks the counter whether the part has room, and applies blocks.
 //     If the key is delegated, applyHalf then tests the part against the half that this cluster may admit.
+//     awaitCredits holds back a part that may have to draw on a balance, until its key's count is exact.
 //  5. Machine.applyMaxKeys finds the keys for which there is no room.
 //  6. recallLeases recalls leased credits if they could change the outcome. The charge may then have to wait.
 //  7. explainDenials finds the denials that a settlement could reverse, and those that may begin a block.
@@ -366,6 +367,7 @@ func (c *charging) testPart(x *part) {
 	default:
 		c.m.delegations.applyHalf(x, c.isReservation() || c.grantsLease, c.hasNothingLeftAtHome(x))
 	}
+	c.awaitCredits(x)
 }
 
 // admits reports whether the request is admitted if the parts for which passes is true allow it.

@@ -16,7 +16,7 @@ import (
 // Whatever uses a delegated key at the root recalls it. A request is admitted from the root's half if it fits, and otherwise
 // waits for the return. Leases, reservations, resets, refunds and revocations of top-ups need the whole key.
 
-// ErrHomeUnreachable refuses a reset, a refund or a revocation for a key whose home has not returned it in time.
+// ErrHomeUnreachable refuses a reset, a refund, a revocation or a new period for a key whose home has not returned it in time.
 var ErrHomeUnreachable = errors.New("only the key's home region knows its usage, and that region does not answer")
 
 // quietPeriod is for how many ms no other site must have used a key before the root delegates it again.
@@ -176,16 +176,24 @@ func (e *delegationEngine) chargeHalf(x *part) {
 }
 
 // awaitReturns makes a charge with incurred costs wait if the root's half cannot decide one of them, and reports whether it has.
-// Nothing is counted then. Only the whole usage tells whether such a cost exceeds the limit, and whether it begins a block.
+// Nothing is counted then. Only the whole usage tells whether such a cost exceeds the limit, and whether it begins a block. The same
+// holds for what a balance must pay; see charging.awaitCredits.
 func (c *charging) awaitReturns(res *Result) bool {
-	if !c.hasIncurredCost || c.noWait || c.m.delegations.isEmpty() {
+	if !c.hasIncurredCost || c.noWait {
+		return false
+	}
+	mayWait := func(q requestedPart) bool {
+		awaitsLeases := q.policy.Then != "" && c.m.hasCreditsElsewhere(q.policy, q.key, c.now)
+		return q.isIncurred && (awaitsLeases || c.m.delegations.isDelegated(q.policy, q.key))
+	}
+	if !slices.ContainsFunc(c.requested, mayWait) {
 		return false
 	}
 	var denial strategy.Decision
 	ahead := make(map[keyOfPolicy]int64)
 	for i := range c.requested {
 		q := &c.requested[i]
-		if !q.isIncurred || !c.m.delegations.isDelegated(q.policy, q.key) {
+		if !mayWait(*q) {
 			continue
 		}
 		id := keyOfPolicy{q.policy, string(q.key)}

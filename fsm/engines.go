@@ -103,6 +103,7 @@ func (m *Machine) applyPolicyToEngines(p *policyState, before *policy.Policy) {
 	m.updateKeyStates(p, before)
 	m.updateKeyRecords(p)
 	m.outdateDelegations(p, before)
+	m.beginCountingAtOwner(p, before)
 	if p.deleted || revokesWindows(before, &p.Policy) {
 		m.sketches.drop(p.id)
 		m.ledgers.revokeWindows(p)

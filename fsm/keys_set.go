@@ -235,6 +235,9 @@ func (ops Keys) planUpdates(c *SetKeys, onlyReads bool) (all []*recordUpdate, ig
 		if err != nil {
 			return nil, nil, c.ErrorAt(i, err)
 		}
+		if err := ops.m.checkPeriodChange(byKey[id]); err != nil {
+			return nil, nil, err
+		}
 		if x.LatestEvent != 0 {
 			x.Index = i
 			ignored = append(ignored, x)

@@ -150,6 +150,20 @@ func (e *ledgerEngine) recallableNeed(x *part, now clock.Millis) escrow.Credits 
 // cost may have taken exactly the last credit, so the part waits even if the recall cannot leave one more.
 func (x *part) awaitsOwnCost() bool { return x.isIncurred && x.cost == 0 && !x.isTest }
 
+// awaitsLeases reports whether leased credits of a key may still come back, under a policy that has begun to count at the owner.
+// They are awaited for as long as those of a crashed edge, and while their region is cut off. The rest, such as tokens that an Envoy
+// has kept, counts as used. awaitsLeases may run concurrently with itself.
+func (e *ledgerEngine) awaitsLeases(p *policyState, key []byte, now clock.Millis) bool {
+	if !p.hasUnspentLeases() {
+		return false
+	}
+	b := e.budgetAt(p, key, now)
+	if b == nil || b.Unspent() == 0 {
+		return false
+	}
+	return now < p.leasesAwaitedUntil || e.m.sessions.hasUnspentInSilentRegion(&b.Ledger)
+}
+
 // liveBudget returns the budget of a key for reading, or nil if the key has none in the current
 // window.
 func (e *ledgerEngine) liveBudget(p *policyState, key []byte) *budget {

@@ -206,7 +206,7 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 // checkLeasable returns an error if holders get no new credits of a key.
 func (p *policyState) checkLeasable(key []byte) error {
 	if !p.GrantsLeases() {
-		return fmt.Errorf("policy: %q grants no leases: %w", p.Name, ErrUnsupported)
+		return fmt.Errorf("policy: %q grants no leases, because %s: %w", p.Name, p.WhyNotLeased(), ErrUnsupported)
 	}
 	return p.checkShortenedKey(key)
 }

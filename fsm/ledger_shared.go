@@ -184,6 +184,38 @@ func (m *Machine) checkPoolZones(c Policies) error {
 	return nil
 }
 
+// checkPoolExactness returns an error if, after the change, a count would be shared by a policy that draws on a balance, or by
+// policies of which only some write to the journal. The others would change the count without a draw or a line.
+func (m *Machine) checkPoolExactness(c Policies) error {
+	if !m.involvesCounters(c) {
+		return nil
+	}
+	put := make(map[string]*policy.Policy, len(c.Put))
+	for i := range c.Put {
+		put[c.Put[i].Name] = &c.Put[i]
+	}
+	after := func(name string) *policy.Policy {
+		if put[name] != nil {
+			return put[name]
+		}
+		return &m.lookUpPolicy([]byte(name)).Policy
+	}
+	pools := m.listPoolsAfter(c, false)
+	for i := range c.Put {
+		members := pools[poolOf(&c.Put[i])]
+		delete(pools, poolOf(&c.Put[i])) // Each pool is checked once.
+		for j := 1; j < len(members); j++ {
+			switch p, q := after(members[j-1]), after(members[j]); {
+			case p.Then != "" || q.Then != "":
+				return fieldError("put", p.Name, "no count in common with policy %q, because one of the two has then", q.Name)
+			case p.Journal != q.Journal:
+				return fieldError("put", p.Name, "the same value of journal as policy %q, with which it shares its count", q.Name)
+			}
+		}
+	}
+	return nil
+}
+
 // A poolChange is a pool that a change of policies concerns.
 type poolChange struct {
 	pool poolKey

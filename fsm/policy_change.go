@@ -136,7 +136,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 func (m *Machine) CheckPolicyChange(c Policies) error {
 	return cmp.Or(
 		m.checkPolicies(c, false), m.regions.checkPolicyChange(c), m.checkRules(c),
-		m.checkPoolZones(c), m.checkWindowNames(c), m.checkFallbacks(c),
+		m.checkPoolZones(c), m.checkPoolExactness(c), m.checkWindowNames(c), m.checkFallbacks(c),
 	)
 }
 

@@ -257,7 +257,7 @@ func (m *Machine) countKeyStates() (n int) {
 }
 
 // checkKeyCapacity returns an error that wraps ErrExhausted if one more key would exceed the
-// policy's maxKeys or its part of the state budget. A key that has a key record always has room.
+// policy's maxKeys or its part of the state budget. Some keys always have room; see isExemptFromMaxKeys.
 // checkKeyCapacity also counts the attempt in m.newKeys.
 func (m *Machine) checkKeyCapacity(p *policyState, key []byte) error {
 	m.newKeys++
@@ -267,7 +267,7 @@ func (m *Machine) checkKeyCapacity(p *policyState, key []byte) error {
 // checkKeyCapacityAfter is like checkKeyCapacity, but assumes that p first gets the given number of other keys. It does not
 // change m.newKeys.
 func (m *Machine) checkKeyCapacityAfter(p *policyState, key []byte, added int) error {
-	if m.keys.guaranteesRoom(p, key, m.now) {
+	if m.isExemptFromMaxKeys(p, key) {
 		return nil
 	}
 	keys := m.countKeys(p) + int64(added)
@@ -280,7 +280,24 @@ func (m *Machine) checkKeyCapacityAfter(p *policyState, key []byte, added int) e
 // hasRoomAfter reports whether checkKeyCapacityAfter would succeed. It may run concurrently with itself.
 func (m *Machine) hasRoomAfter(p *policyState, key []byte, added int) bool {
 	hasRoom := m.countKeys(p)+int64(added) < int64(p.MaxKeys) && m.bounds.hasRoomForCounts(p, key, 1+added)
-	return hasRoom || m.keys.guaranteesRoom(p, key, m.now)
+	return hasRoom || m.isExemptFromMaxKeys(p, key)
+}
+
+// isExemptFromMaxKeys reports whether a key always has room for its count under p, so that free keys cannot lock out one that pays.
+// That holds for a key with a record, and for one with top-ups in the balance that its policy is or draws on.
+func (m *Machine) isExemptFromMaxKeys(p *policyState, key []byte) bool {
+	if m.keys.guaranteesRoom(p, key, m.now) {
+		return true
+	}
+	balance := m.keys.recordOwnerOf(p)
+	if balance != nil && balance.Then != "" {
+		balance = m.lookUpPolicy([]byte(balance.Then))
+	}
+	if !balance.isLive() || !balance.IsBalance() {
+		return false
+	}
+	b := m.ledgers.budgetOf(balance, key)
+	return b != nil && b.adjustments().ToppedUp > 0
 }
 
 // countKeys returns the number of keys that count against the policy's maxKeys.

@@ -32,6 +32,9 @@ type policyState struct {
 	// pooledUntil is the time until which the policy's sketch may hold what other policies have counted in a pool that the
 	// policy has left, or 0.
 	pooledUntil clock.Millis
+	// leasesAwaitedUntil is the time, on the cluster clock, until which credits that were leased before the policy began to count at
+	// the owner may come back, or 0; see charge_transition.go.
+	leasesAwaitedUntil clock.Millis
 	// recordsID prefixes the table keys of the policy's key records and penalties. It is 0 until the policy
 	// gets its first.
 	recordsID uint32
@@ -263,6 +266,7 @@ const (
 	tagPolicyTopology fieldTag = iota + 1
 	tagPolicyPooledUntil
 	tagPolicyDelegation
+	tagPolicyLeasesAwaitedUntil
 )
 
 func appendPolicyState(b []byte, p *policyState) []byte {
@@ -280,7 +284,8 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 		b = appendHandover(b, &p.handover)
 	}
 	b = appendPolicyTopology(appendGuardState(b, p.guard), tagPolicyTopology, &p.policyTopology)
-	return appendPolicyDelegation(appendNumberField(b, tagPolicyPooledUntil, p.pooledUntil), tagPolicyDelegation, &p.policyDelegation)
+	b = appendPolicyDelegation(appendNumberField(b, tagPolicyPooledUntil, p.pooledUntil), tagPolicyDelegation, &p.policyDelegation)
+	return appendNumberField(b, tagPolicyLeasesAwaitedUntil, p.leasesAwaitedUntil)
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
@@ -317,6 +322,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	p.policyTopology = r.policyTopology(tagPolicyTopology)
 	p.pooledUntil = clock.Millis(r.numberField(tagPolicyPooledUntil, uint64(clock.MaxInstant)))
 	p.policyDelegation = r.policyDelegation(tagPolicyDelegation)
+	p.leasesAwaitedUntil = clock.Millis(r.numberField(tagPolicyLeasesAwaitedUntil, uint64(clock.MaxInstant)))
 	if r.err != nil {
 		return nil, nil
 	}

@@ -207,6 +207,16 @@ func (e *sessionEngine) unspentInRegions(l *escrow.Ledger) (sum escrow.Credits) 
 	return sum
 }
 
+// hasUnspentInSilentRegion reports whether a region that is cut off has unspent credits of l. It may run concurrently with itself.
+func (e *sessionEngine) hasUnspentInSilentRegion(l *escrow.Ledger) bool {
+	return slices.ContainsFunc(e.regions, func(h escrow.HolderID) bool {
+		a, _ := l.AllotmentOf(h)
+		name, _ := RegionOf(e.edgeIDOf(h))
+		r := e.m.regionNamed(name)
+		return a.Unspent() > 0 && r != nil && e.m.isSilent(r)
+	})
+}
+
 // forgetHolder records that the session of h has ended.
 func (e *sessionEngine) forgetHolder(h escrow.HolderID) {
 	delete(e.edgeIDs, h)

@@ -17,9 +17,6 @@ func (p *Policy) TakesTopUps() bool {
 	return p.CountsInWindows() && (p.IsBalance() || !p.NeverResets())
 }
 
-// problemOverflow explains why a balance has only one way to treat the keys beyond maxKeys.
-const problemOverflow = "must be deny under `period: never`, because a balance needs an exact count: remove it"
-
 // checkBalance reports the settings that contradict `period: never`. checkLeasing reports those that lease it.
 func (p *Policy) checkBalance(c *checker) {
 	if !p.NeverResets() {
@@ -28,7 +25,6 @@ func (p *Policy) checkBalance(c *checker) {
 	const excludes = "excludes `period: never`, because "
 	c.refuseIf(p.Kind == Concurrency, "concurrency", excludes+"a slot has no cost: write two policies")
 	c.refuseIf(p.BlockFor > 0, "blockFor", excludes+"a customer who has paid would stay blocked: remove it")
-	c.refuseIf(p.OnMaxKeys == Allow, "onMaxKeys", problemOverflow)
 }
 
 // These notes explain the changes of a prepaid balance.

@@ -91,7 +91,7 @@ func countingMethod(p *Policy) string {
 // the windows of a ledger, in the tenant shares of a fair.Allocator, or has pending units. Unlike
 // Serves(Lease), it is true for a concurrency limit with fixed windows.
 func isLeasable(p *Policy) bool {
-	return p.Counter == "" && !p.NeverResets() && (countingMethod(p) == inWindows || p.Serves(Lease))
+	return p.Counter == "" && !p.CountsAtOwner() && (countingMethod(p) == inWindows || p.Serves(Lease))
 }
 
 // minLeasedLimit is the smallest limit or burst of which the cluster grants a lease; see
@@ -111,7 +111,7 @@ func leasingNote(p *Policy) string {
 	case !p.Serves(Charge) || p.WindowOf != "":
 		return ""
 	case !p.GrantsLeases():
-		return noteStrict + p.whyNotLeased()
+		return noteStrict + p.WhyNotLeased()
 	case p.UnitsAtOnce(Size{}) >= minLeasedLimit || hasBatches:
 		return noteLease + maxLeaseTTLText(p)
 	case p.MostUnitsAtOnce() >= minLeasedLimit:
@@ -220,12 +220,37 @@ func effects(o, n Policy) []string {
 	note(n.BlockFor == 0 && o.BlockFor > 0, noteNoBlockFor)
 	note(n.MaxKeys > o.MaxKeys, noteMoreKeys)
 	note(n.MaxKeys < o.MaxKeys, noteFewerKeys)
-	note(n.OnMaxKeys != o.OnMaxKeys, overflowNotes[n.Overflow()])
+	note(n.OnMaxKeys != o.OnMaxKeys || sameKind && n.Overflow() != o.Overflow(), overflowNotes[n.Overflow()])
+	notes = append(notes, effectsOfCountingAtOwner(&o, &n)...)
 	notes = slices.Concat(effectsOnShadow(&o, &n), notes, effectsOnBalances(&o, &n), effectsOnSizes(&o, &n), effectsOnWindows(&o, &n))
 	notes = slices.Concat(notes, effectsOnFallback(&o, &n), effectsOnJournal(&o, &n))
 	note(len(notes) == 0 && n.ThrottleKit != o.ThrottleKit, noteOrigin)
 	note(len(notes) == 0 && n.Leasing != o.Leasing, noteLeasing)
 	note(len(notes) == 0 && n.Description != o.Description, noteDescription)
+	return notes
+}
+
+// These notes explain what happens when a policy begins to count at its owner; see fsm/charge_transition.go.
+const (
+	noteNeedsLeases = "warning: from now on, TryAllow fails and Envoy's quota service (RLQS) denies all requests"
+	noteAwaitsDraw  = "a key draws on the balance only when its leased credits are back, which normally takes a second; " +
+		"a crashed edge or an Envoy's tokens delay that by up to 20m, and a region that is cut off until it reconnects"
+	noteAwaitsPeriod = "the period of a key that has a home region can be set when that region has returned the key, " +
+		"which normally takes a second"
+	noteKeepsEstimates = "what the sketch has counted so far still counts, until its window ends"
+)
+
+// effectsOfCountingAtOwner returns the notes for a change from o to n after which the policy CountsAtOwner, and keeps its counts.
+func effectsOfCountingAtOwner(o, n *Policy) (notes []string) {
+	note := func(when bool, s string) {
+		if when && n.CountsAtOwner() && !o.CountsAtOwner() && o.Cadence.Unit() == n.Cadence.Unit() {
+			notes = append(notes, s)
+		}
+	}
+	note(o.GrantsLeases(), noteNeedsLeases)
+	note(n.Then != "" && (o.GrantsLeases() || o.Delegates()), noteAwaitsDraw)
+	note(n.HasBillingPeriods() && o.Delegates(), noteAwaitsPeriod)
+	note(o.Overflow() == Sketch, noteKeepsEstimates)
 	return notes
 }
 

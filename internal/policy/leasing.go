@@ -111,7 +111,7 @@ func (l Leasing) format() string {
 // checkLeasing checks Leasing and FleetLeases.
 func (p *Policy) checkLeasing(c *checker) {
 	const key = "leasing"
-	l, reason := p.Leasing, p.whyNotLeased()
+	l, reason := p.Leasing, p.WhyNotLeased()
 	if reason != "" && p.FleetLeases {
 		c.refuse("fleetLeases", "nothing can be leased, because %s: remove it", reason)
 	} else {

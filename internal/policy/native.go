@@ -85,6 +85,9 @@ func (m section) readPolicy(name string) Policy {
 	m.readKind(&p)
 	m.readOptions(&p)
 	m.readWindows(&p)
+	if e := m.find("onMaxKeys"); e != nil && p.CountsAtOwner() && e.node.value == Sketch.String() {
+		m.reject(e.line, m.at.to(e.key), "%s", p.overflowProblem())
+	}
 	m.readFallback(&p)
 	if m.problems.count() == problems { // Sizes cannot be checked against an invalid limit.
 		m.readPlansAndPatterns(&p)
@@ -134,9 +137,6 @@ func (m section) readOptions(p *Policy) {
 	p.MaxKeys = int(m.whole("maxKeys", 1, MaxMaxKeys, DefaultMaxKeys))
 	if name, ok := m.choice("onMaxKeys", Sketch.String(), "got", overflowNames); ok {
 		p.OnMaxKeys = Overflow(slices.Index(overflowNames, name))
-	}
-	if e := m.find("onMaxKeys"); e != nil && p.NeverResets() && e.node.value == Sketch.String() {
-		m.reject(e.line, m.at.to(e.key), problemOverflow)
 	}
 	p.NoDenialCache, p.NeverFailsOpen = m.isFalse("cacheDenials"), m.isFalse("failOpen")
 	p.Leasing, p.FleetLeases = m.readLeasing(), m.boolean("fleetLeases")

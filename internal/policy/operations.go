@@ -72,10 +72,10 @@ func (p *Policy) CachesDenials() bool { return p.Serves(Charge) && !p.NoDenialCa
 // GrantsLeases reports whether a holder can get new credits under the policy. The owner's log decides
 // every request under a policy with Windows or BlockFor, because no holder could charge the other windows
 // or start a block.
-func (p *Policy) GrantsLeases() bool { return p.Serves(Charge) && p.whyNotLeased() == "" }
+func (p *Policy) GrantsLeases() bool { return p.Serves(Charge) && p.WhyNotLeased() == "" }
 
-// whyNotLeased returns the reason why no credits are leased under a policy that serves charges, or "".
-func (p *Policy) whyNotLeased() string {
+// WhyNotLeased returns the reason why no credits are leased under a policy that serves charges, or "".
+func (p *Policy) WhyNotLeased() string {
 	switch {
 	case p.Strategy == LeakyBucket:
 		return "a leakyBucket gives each request its own turn"

@@ -12,7 +12,7 @@ type Overflow uint8
 
 const (
 	// Sketch counts such keys together in a count-min sketch, which may deny a request early but
-	// never admits too much. A FairShare and a prepaid balance cannot use a sketch, and treat Sketch like Deny.
+	// never admits too much. A FairShare and a policy that CountsAtOwner treat Sketch like Deny.
 	Sketch Overflow = iota
 	// Deny denies all requests of such keys.
 	Deny
@@ -48,4 +48,19 @@ func (p *Policy) Overflow() Overflow {
 		return Deny
 	}
 	return p.OnMaxKeys
+}
+
+// checkOverflow reports an OnMaxKeys that the policy cannot have. Only the parser can tell an explicit Sketch from the default.
+func (p *Policy) checkOverflow(c *checker) {
+	switch {
+	case !p.OnMaxKeys.known():
+		c.refuse("onMaxKeys", "%d is unknown", p.OnMaxKeys)
+	case p.OnMaxKeys == Allow && p.CountsAtOwner():
+		c.refuse("onMaxKeys", "%s", p.overflowProblem())
+	}
+}
+
+// overflowProblem explains why a policy that CountsAtOwner has only one way to treat the keys beyond maxKeys.
+func (p *Policy) overflowProblem() string {
+	return fmt.Sprintf("must be deny, because a policy with %s counts every key exactly: remove it", p.settingForExactCounts())
 }

@@ -9,6 +9,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
 )
 
@@ -235,6 +236,31 @@ func TestPlanWarnsOfALimitBelowOneUnit(t *testing.T) {
 		change := Plan(nil, mustParse(t, "policies: {p: {limit: 0.5, period: 1s, strategy: "+spec+"}}"), false)[0]
 		if strings.Contains(change.String(), "warning: admits nothing") != warns {
 			t.Errorf("%s: got\n%v", spec, change)
+		}
+	}
+}
+
+func TestPlanExplainsTheChangeToExactCounts(t *testing.T) {
+	quota := Policy{Name: "p", Strategy: FixedWindow, Limit: 1000, Cadence: escrow.Cadence{Kind: escrow.CalendarMonth}, MaxKeys: 10}
+	strict, paid, journaled := quota, quota, quota
+	strict.Leasing.Never, strict.OnMaxKeys = true, Deny
+	paid.Then, paid.Cadence.BillingPeriods = "credits", true
+	journaled.Journal = true
+	all := []string{noteNeedsLeases, noteAwaitsDraw, noteAwaitsPeriod, noteKeepsEstimates, overflowNotes[Deny]}
+	for _, c := range []struct {
+		before, after Policy
+		want          []string
+	}{
+		{quota, paid, all},
+		{quota, journaled, []string{noteNeedsLeases, noteKeepsEstimates, overflowNotes[Deny]}},
+		{strict, paid, []string{overflowNotes[Deny]}},
+		{journaled, paid, nil},
+	} {
+		got := effects(c.before, c.after)
+		for _, note := range all {
+			if slices.Contains(got, note) != slices.Contains(c.want, note) {
+				t.Errorf("from %+v to %+v: got the notes %q, which are wrong about %q", c.before, c.after, got, note)
+			}
 		}
 	}
 }

@@ -91,9 +91,7 @@ func (p *Policy) check() (c checker) {
 	if p.MaxKeys < 1 || p.MaxKeys > MaxMaxKeys {
 		c.refuse("maxKeys", "%d is outside [1, %d]", p.MaxKeys, MaxMaxKeys)
 	}
-	if !p.OnMaxKeys.known() {
-		c.refuse("onMaxKeys", "%d is unknown", p.OnMaxKeys)
-	}
+	p.checkOverflow(&c)
 	return c
 }
 

@@ -25,7 +25,7 @@ func (p *Policy) WindowPolicies() []Policy {
 	for i := range all {
 		w := &all[i]
 		w.Name, w.WindowOf = p.Name+WindowSeparator+w.Name, p.Name
-		w.MaxKeys, w.OnMaxKeys, w.Leasing.Never = p.MaxKeys, p.OnMaxKeys, true
+		w.MaxKeys, w.OnMaxKeys, w.Leasing.Never = p.MaxKeys, p.Overflow(), true
 		w.Overdraft, w.Shadow, w.ApplicationRefunds = p.Overdraft, w.Shadow || p.Shadow, p.ApplicationRefunds
 		w.Journal = p.IsJournaled() && w.HasFixedWindows()
 		w.Plans, w.Patterns = completeSizes(w.Plans, p.Plans, sizeInWindow), completeSizes(w.Patterns, p.Patterns, sizeInWindow)
