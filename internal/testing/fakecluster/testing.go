@@ -27,7 +27,7 @@ func Must(t TB, cfg Config) *Cluster {
 
 // FromFile returns a cluster with the policies in the text of a policy file, and a latency of one
 // millisecond. The test fails if the state machine ever rejects a lease request, for example
-// because a holder has overspent, unless the reason is an unknown policy.
+// because a holder has overspent, unless the policy is unknown or has stopped granting leases.
 func FromFile(t TB, file string) *Cluster {
 	t.Helper()
 	c := Must(t, Config{ID: "test"})
@@ -35,7 +35,7 @@ func FromFile(t TB, file string) *Cluster {
 	c.SetLatency(time.Millisecond)
 	c.Subscribe(func(_ []byte, out *fsm.Outcome) {
 		for _, a := range out.Results[0].Leases {
-			if a.Err != nil && !errors.Is(a.Err, fsm.ErrUnknownPolicy) {
+			if a.Err != nil && !errors.Is(a.Err, fsm.ErrUnknownPolicy) && !errors.Is(a.Err, fsm.ErrUnsupported) {
 				t.Error(a.Err)
 			}
 		}

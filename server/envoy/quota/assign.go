@@ -60,9 +60,11 @@ func (st *stream) wakeAt(b *bucket, at instant) { st.schedule.Set(&b.heapHandle,
 // closesAt returns when the bucket's tokens must be replaced by a denial. The denial ends the
 // tokens even if they reached Envoy late, and allows the unspent ones to be settled. The result is
 // never if the latest assignment had no tokens, and distantPast if the bucket's policy has become
-// unusable.
+// unusable. The denial of a refused bucket is renewed before it expires.
 func (b *bucket) closesAt() instant {
 	switch {
+	case b.isRefused:
+		return b.expires - denyTTL/2
 	case b.size == 0, b.isInShadow():
 		return never
 	case b.resolved == nil:

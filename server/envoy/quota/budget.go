@@ -2,6 +2,7 @@ package quota
 
 import (
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"sync/atomic"
@@ -45,16 +46,22 @@ func checkAssignable(p *policy.Policy) error {
 	switch {
 	case p == nil:
 		return errors.New(`the "policy" entry of the bucket ID does not name an existing policy`)
-	case p.NeverResets():
-		return errors.New("the policy is a prepaid balance, which is never leased: use RLS")
+	case isRefused(p):
+		return fmt.Errorf("all requests of the bucket are denied, because %s and is never leased: use RLS", p.WhyNotLeased())
 	case !p.HasFixedWindows() || !p.Serves(policy.Lease):
 		return errors.New("the policy has no credits to lease: use the strategy fixedWindow without a shared counter, or use RLS")
 	case !p.GrantsLeases():
-		return errors.New("the policy says leasing: never, or has windows or blockFor: use RLS")
+		return fmt.Errorf("nothing can be leased, because %s: use RLS", p.WhyNotLeased())
 	case windowLength(p) < 2*time.Second:
 		return errors.New("the policy's windows are shorter than 2 s: use RLS")
 	}
 	return nil
+}
+
+// isRefused reports whether the buckets of p, which may be nil, get a denial instead of no assignment. Envoy allows all requests of a
+// bucket without an assignment by default, and a policy that promises exact counts must not be bypassed like that.
+func isRefused(p *policy.Policy) bool {
+	return p != nil && p.Serves(policy.Charge) && p.CountsAtOwner() && !p.Shadow
 }
 
 // windowLength returns the length of p's windows. The result is approximate for calendar windows,

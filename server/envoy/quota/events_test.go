@@ -9,7 +9,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
 func between[N int | int64](t *testing.T, what string, got, least, most N) {
@@ -120,24 +119,25 @@ func TestUnassignablePolicies(t *testing.T) {
 	})
 }
 
-func TestBalanceIsNotAssigned(t *testing.T) {
-	const file = "policies: {p: {limit: 10000, period: never}}"
-	inWorld(t, 100, time.Second, func(t *testing.T, w *world) {
+// The Envoy allows the requests of a bucket without an assignment, which is its default.
+func TestPoliciesWithExactCountsAreDenied(t *testing.T) {
+	const file = "policies: {p: {limit: 100000, period: 1h, journal: true}, credits: {limit: 0, period: never}}"
+	inWorld(t, 100_000, time.Hour, func(t *testing.T, w *world) {
+		w.envoy(10, func(e *fakeEnvoy) { e.open, e.node = true, 0 })
+		between(t, "before the change", w.run(6*time.Second), 30, 90)
 		w.change(file)
-		entries := w.cluster.Index()
-		w.envoy(10, func(e *fakeEnvoy) { e.node = 0 })
-		w.run(6 * time.Second)
-		between(t, "entries", int(w.cluster.Index()-entries), 0, 0)
-		between(t, "messages", w.messages, 0, 0)
-		between(t, "unassigned", w.nodes[0].Counts.Unassigned.Load(), 2, 2)
+		settled := w.nodes[0].Counts.Settled.Load()
+		w.run(time.Second)
+		between(t, "after the change", w.run(40*time.Second), 0, 0)
+		between(t, "returned tokens", w.nodes[0].Counts.Settled.Load()-settled, 1, 100_000)
+		w.envoy(10, func(e *fakeEnvoy) { e.open, e.id = true, idOf("policy", "credits") })
+		w.run(time.Second)
+		between(t, "with a new bucket", w.run(time.Minute), 0, 0)
+		err := checkAssignable(w.policies()["p"])
+		if err == nil || !strings.Contains(err.Error(), "denied, because the policy has journal") {
+			t.Errorf("the log would say %v", err)
+		}
 	})
-	parsed, err := policy.Parse("test", []byte("version: 2\n"+file))
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := checkAssignable(&parsed.Policies[0]); err == nil || !strings.Contains(err.Error(), "prepaid balance") {
-		t.Errorf("the log would say %v", err)
-	}
 }
 
 // An idle bucket has enough tokens for a burst and wastes little of a daily quota. It is eventually

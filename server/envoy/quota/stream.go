@@ -64,6 +64,10 @@ type bucket struct {
 	budgetID
 	// resolved is the bucket's policy, or nil while checkAssignable rejects the policy.
 	resolved *policy.Policy
+	// isRefused is the result of the function isRefused for the bucket's policy.
+	isRefused bool
+	// settles is true if the bucket's unspent tokens are returned to the ledger. A refused bucket keeps its earlier value.
+	settles bool
 	// shared is the budget to which the bucket is charged.
 	shared *budget
 	// seenChanges is the value of shared.changes when the bucket was last marked as outdated.
@@ -244,7 +248,7 @@ func (st *stream) applyUsage(u *envoyv1.Usage, now instant) (kept bool) {
 	if len(b.live) > 0 && b.live[0].firstReportAt < now { // An earlier report already followed this stream's assignment.
 		b.inherited = false
 	}
-	if b.resolved != nil && windowLength(b.resolved) >= minSettledWindow {
+	if b.settles {
 		st.Counts.Settled.Add(b.settle())
 	}
 	// Envoy rounds elapsed down to whole seconds.
@@ -325,6 +329,8 @@ func (st *stream) removeBucket(b *bucket) {
 // schedules the immediate replacement of b's assignment.
 func (st *stream) resolvePolicy(b *bucket) {
 	p := st.seenCatalog.policies[b.policy]
+	wasRefused := b.isRefused
+	b.isRefused = isRefused(p)
 	if err := checkAssignable(p); err != nil {
 		st.warnUnassigned(b.policy, err)
 		p = nil
@@ -334,6 +340,11 @@ func (st *stream) resolvePolicy(b *bucket) {
 		same = b.resolved != nil && p.Equal(*b.resolved) // A new catalog has new pointers to unchanged policies.
 	}
 	b.resolved = p
+	if !b.isRefused {
+		b.settles = p != nil && windowLength(p) >= minSettledWindow
+	} else if !wasRefused { // The present assignment must be replaced at once.
+		same, b.expires = false, st.now()
+	}
 	if changes := b.shared.changes.Load(); changes != b.seenChanges {
 		same, b.seenChanges, b.recallEnd = false, changes, st.now()+time.Duration(escrow.RecallTimeout)*time.Millisecond
 	}
