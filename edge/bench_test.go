@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"golang.org/x/time/rate"
 )
 
@@ -73,7 +74,7 @@ func BenchmarkAllow(b *testing.B) {
 		l := stocked(b, addresses(1))
 		b.ReportAllocs()
 		for b.Loop() {
-			if !l.TryAllow("2001:db8:0:0::", 1) {
+			if ok, _ := l.TryAllow("2001:db8:0:0::", 1); !ok {
 				b.Fatal("denied")
 			}
 		}
@@ -262,7 +263,7 @@ func answerAll(b *exchangeBatch, now clock.Millis) *tkcoordv1.ExchangeResponse {
 func TestAllowDoesNotAllocate(t *testing.T) {
 	l := stocked(t, []string{"k"})
 	for verb, hit := range map[string]func() bool{
-		"Allow": func() bool { return l.Allow(t.Context(), "k", 1) }, "TryAllow": func() bool { return l.TryAllow("k", 1) },
+		"Allow": func() bool { return l.Allow(t.Context(), "k", 1) }, "TryAllow": func() bool { return testenv.Value(l.TryAllow("k", 1)) },
 	} {
 		if n := testing.AllocsPerRun(1000, func() { hit() }); n != 0 {
 			t.Errorf("a hit of %s allocates %v times", verb, n)

@@ -16,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 var errLost = status.Error(codes.Unavailable, "connection reset by peer")
@@ -170,11 +171,11 @@ func (b *bubble) earn(l *Limiter, key string, n int) {
 // spendLeased leases n credits of a key through TryAllow and spends them. It reports whether that worked.
 func (b *bubble) spendLeased(l *Limiter, key string, n int64) bool {
 	defer b.settle()
-	if l.TryAllow(key, n) {
+	if ok, _ := l.TryAllow(key, n); ok {
 		return true
 	}
 	b.settle()
-	return l.TryAllow(key, n)
+	return testenv.Value(l.TryAllow(key, n))
 }
 
 // check calls Limiter.Check, and fails the test on an error.

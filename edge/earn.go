@@ -1,6 +1,8 @@
 package edge
 
 import (
+	"fmt"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -155,10 +157,31 @@ const (
 	minBusyPeriod, maxBusyPeriod = 1000 * clock.NanosPerMilli, 16_000 * clock.NanosPerMilli
 )
 
-// mayRequestCredits reports whether the edge may request a lease for a request of n units under the limiter's policy.
-func (l *Limiter) mayRequestCredits(n int64) bool {
-	edgeLeases := !l.edge.cfg.NoLeases && l.edge.stopErr.Load() == nil
-	return edgeLeases && !l.strict.Load() && n <= int64(escrow.MaxCredits)
+// These errors say why a caller that cannot do without credits gets none.
+var (
+	errNeverLeased = fmt.Errorf("TryAllow needs credits, and the policy is never leased, so use Allow: %w", ErrUnsupported)
+	errNoLeases    = fmt.Errorf("TryAllow needs credits, and Config.NoLeases is set, so use Allow: %w", ErrUnsupported)
+	errCostTooHigh = fmt.Errorf("n is above %d: %w", escrow.MaxCredits, ErrInvalid)
+)
+
+// checkMayLease returns an error unless the edge may request a lease for a request of n units under the limiter's policy, at the
+// time at on the edge's clock.
+func (l *Limiter) checkMayLease(at clock.Nanos, n int64) error {
+	switch stopErr, cached := l.edge.stopErr.Load(), l.policyErr.Load(); {
+	case l.err != nil:
+		return l.err
+	case stopErr != nil:
+		return *stopErr
+	case l.edge.cfg.NoLeases:
+		return errNoLeases
+	case l.strict.Load():
+		return errNeverLeased
+	case cached != nil && at < cached.until:
+		return cached.err
+	case n > int64(escrow.MaxCredits):
+		return errCostTooHigh
+	}
+	return nil
 }
 
 // recordShortDeadline records that a region has refused a request for n units of the named key, because the
@@ -166,7 +189,7 @@ func (l *Limiter) mayRequestCredits(n int64) bool {
 // requests credits as it does for TryAllow.
 func (l *Limiter) recordShortDeadline(key string, n int64) {
 	e := l.edge
-	if !l.mayRequestCredits(n) {
+	if l.checkMayLease(e.now(), n) != nil {
 		return
 	}
 	k, now := e.addKey(l, key), e.now()

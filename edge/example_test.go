@@ -216,9 +216,14 @@ policies:
 	if err != nil {
 		log.Fatal(err)
 	}
-	fmt.Println("without credits:", all.TryAllow(1))
-	for !all.TryAllow(1) { // The denial made the edge request credits in the background.
+	ok, err := all.TryAllow(1)
+	fmt.Println("without credits:", ok)
+	for !ok && err == nil { // The denial made the edge request credits in the background.
 		time.Sleep(time.Millisecond)
+		ok, err = all.TryAllow(1)
+	}
+	if err != nil {
+		log.Fatal(err)
 	}
 	fmt.Println("the credits have arrived")
 	// Output:

@@ -5,6 +5,10 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // TestFailPolicy checks that the fail policy decides only if the key has no credits and the cluster
@@ -15,7 +19,7 @@ func TestFailPolicy(t *testing.T) {
 			inBubble(t, func(t *testing.T, b *bubble) {
 				e := b.edge(func(c *Config) { c.Fail = fail })
 				l := e.Limiter("p")
-				if l.TryAllow("fresh", 1) {
+				if ok, _ := l.TryAllow("fresh", 1); ok {
 					t.Error("no credits yet, and the cluster is reachable: TryAllow(fresh) = true")
 				}
 				b.spendLeased(l, "held", 1)
@@ -39,7 +43,7 @@ func TestFailPolicy(t *testing.T) {
 					time.Since(start) != 0 {
 					t.Errorf("while unreachable: %+v, %v after %v, want no waiting", d, err, time.Since(start))
 				}
-				if got := l.TryAllow("new", 1); got != (fail == FailOpen) {
+				if got := testenv.Value(l.TryAllow("new", 1)); got != (fail == FailOpen) {
 					t.Errorf("while unreachable: TryAllow = %v", got)
 				}
 				if d := b.check(l, "held", 1); !d.Allowed || d.Source != FromCredits {
@@ -48,7 +52,7 @@ func TestFailPolicy(t *testing.T) {
 				if d := b.check(l, "spent", 1); d.Allowed || d.Source != FromRefusal {
 					t.Errorf("while unreachable, a budget that is known to be spent: %+v", d)
 				}
-				if l.TryAllow("spent", 1) {
+				if ok, _ := l.TryAllow("spent", 1); ok {
 					t.Error("while unreachable, TryAllow of a budget that is known to be spent")
 				}
 				if !e.Stats().Unreachable {
@@ -93,7 +97,7 @@ func TestShadow(t *testing.T) {
 		if d := b.check(l, "k", 1); !d.Allowed || !d.Shadow || d.RetryAfter == 0 {
 			t.Errorf("over the limit: %+v", d)
 		}
-		if !l.TryAllow("k", 1) {
+		if ok, _ := l.TryAllow("k", 1); !ok {
 			t.Error("over the limit: Allow = false")
 		}
 		if d, err := e.Limiter("unknown").Check(t.Context(), "k", 1); !errors.Is(err, ErrUnknownPolicy) || !d.Allowed || !d.Shadow {
@@ -124,4 +128,30 @@ func TestCheckNoticesEndOfOutage(t *testing.T) {
 			t.Errorf("after the outage: %+v, unreachable: %v", d, e.Stats().Unreachable)
 		}
 	}, perWindow("p", 100, time.Hour))
+}
+
+func TestTryAllowFailsWithoutLeases(t *testing.T) {
+	journaled := policy.Policy{
+		Name: "p", Strategy: policy.FixedWindow, Limit: 1000, Cadence: escrow.Cadence{Kind: escrow.CalendarMonth}, MaxKeys: 10, Journal: true,
+	}
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e := b.edge(func(c *Config) { c.Fail = FailOpen })
+		expect := func(when string, l *Limiter, want error) {
+			t.Helper()
+			if ok, err := l.TryAllow("k", 1); ok || !errors.Is(err, want) {
+				t.Errorf("%s: TryAllow = %v, %v, want the error %v", when, ok, err, want)
+			}
+		}
+		expect("before the first response", e.Limiter("p"), nil)
+		expect("before the first response", e.Limiter("misspelt"), nil)
+		b.settle()
+		expect("under a journal", e.Limiter("p"), ErrUnsupported)
+		expect("under an unknown policy", e.Limiter("misspelt"), ErrUnknownPolicy)
+		expect("with NoLeases", b.edge(func(c *Config) { c.NoLeases = true }).Limiter("p"), ErrUnsupported)
+		b.SetFailure(errDown)
+		if !e.Limiter("p").Allow(t.Context(), "k", 1) {
+			t.Error("Allow does not fail open")
+		}
+		expect("in an outage", e.Limiter("p"), ErrUnsupported)
+	}, journaled)
 }

@@ -142,9 +142,12 @@ func (k *Key) Allow(ctx context.Context, n int64) bool {
 // cover it. It denies the first request for a key, some requests while the key's demand grows, and the
 // requests during one round trip at the start of each window. In a window of an hour or more, an edge
 // that gets no lease by the rules for Allow admits one request for each round trip. TryAllow denies
-// every request under a policy whose credits cannot be leased, such as a leaky bucket, with
-// Config.NoLeases, and for a key that finds no room within Config.MaxKeys.
-func (k *Key) TryAllow(n int64) bool {
+// every request for a key that finds no room within Config.MaxKeys.
+//
+// A denial for lack of credits is not an error. The error is [ErrUnsupported] with Config.NoLeases, and from the
+// cluster's first response on under a policy that is never leased, such as a leaky bucket or a policy with then,
+// journal or billingPeriods. The other errors, and the result that comes with an error, are those of [Key.Check].
+func (k *Key) TryAllow(n int64) (bool, error) {
 	n = max(n, 1)
 	if !k.isTried.Load() {
 		k.markTried()
@@ -154,13 +157,13 @@ func (k *Key) TryAllow(n int64) bool {
 		if k.edge.onDecision != nil {
 			k.emitCheck(at, n, k.localDecision(at))
 		}
-		return true
+		return true, nil
 	}
-	d := k.handleMiss(at, n)
+	d, err := k.handleMiss(at, n)
 	if k.edge.onDecision != nil {
-		k.emitCheck(at, n, d)
+		k.edge.emit(singleEvent(OpCheck, EventPart{Policy: k.limiter.policy, Key: k.name, Cost: n}, d, err), at, at)
 	}
-	return d.Allowed
+	return d.Allowed, err
 }
 
 // spend takes n credits from the key's lease at time at on the edge's clock. It returns false if the
@@ -192,25 +195,25 @@ func (k *Key) afterSpend(l *escrow.Lease, at clock.Nanos, n int64, left escrow.C
 
 // handleMiss decides a call of TryAllow for which the key has too few credits, and requests credits
 // for later calls.
-func (k *Key) handleMiss(at clock.Nanos, n int64) Decision {
+func (k *Key) handleMiss(at clock.Nanos, n int64) (Decision, error) {
 	e, l := k.edge, k.limiter
-	if l.err != nil || !l.mayRequestCredits(n) {
-		return l.recordDenial(Decision{Unenforced: l.isInShadow()})
+	if err := l.checkMayLease(at, n); err != nil {
+		return l.recordDenial(Decision{Unenforced: l.isInShadow()}), err
 	}
 	if k.state.Load() == stateEvicted {
 		if current := e.addKey(l, k.name); current.state.Load() != stateEvicted {
 			current.markTried()
 			if current.spend(at, n) {
-				return current.localDecision(at)
+				return current.localDecision(at), nil
 			}
 			return current.handleMiss(at, n)
 		}
 	}
 	reason := k.requestMissedCredits(at, n)
 	if isOutage := e.unreachable.Load() || k.parentUnreachable.Load(); isOutage && reason.Undecided() {
-		return l.errorDecision(k.name, "", ErrUnavailable)
+		return l.errorDecision(k.name, "", ErrUnavailable), ErrUnavailable
 	}
-	return k.refuse(Decision{Reason: reason, Source: FromCredits, Unenforced: l.isInShadow(), RemainingIsEstimate: true})
+	return k.refuse(Decision{Reason: reason, Source: FromCredits, Unenforced: l.isInShadow(), RemainingIsEstimate: true}), nil
 }
 
 // requestMissedCredits requests credits after a request for n units, which could not wait, has found too

@@ -79,7 +79,7 @@ func (l *Limiter) Allow(ctx context.Context, key string, n int64) bool {
 
 // TryAllow is like Allow but never waits, so it can deny a request that is within the limit, such as the
 // first request for a key. See [Key.TryAllow].
-func (l *Limiter) TryAllow(key string, n int64) bool { return l.key(key).TryAllow(n) }
+func (l *Limiter) TryAllow(key string, n int64) (bool, error) { return l.key(key).TryAllow(n) }
 
 // Check is like Allow but returns the full decision and any error. See [Key.Check].
 func (l *Limiter) Check(ctx context.Context, key string, n int64) (Decision, error) {

@@ -44,7 +44,7 @@ func newSpenders(b *bubble) *spenders {
 func (s *spenders) spend(n int, pause time.Duration) {
 	for range n {
 		for _, e := range s.edges {
-			if e.Limiter("p").TryAllow("k", 1) {
+			if ok, _ := e.Limiter("p").TryAllow("k", 1); ok {
 				s.admitted++
 			}
 		}

@@ -5,6 +5,8 @@ import (
 	"math/rand/v2"
 	"testing"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // TestTryAllowHoldsAhead checks that TryAllow finds credits from the start of a window if its key
@@ -52,7 +54,7 @@ func TestTryAllowHoldsAhead(t *testing.T) {
 			if w >= windows {
 				break
 			}
-			ok := s.TryAllow(1)
+			ok := testenv.Value(s.TryAllow(1))
 			if s.last >= w-1 && w > 1 { // used in this window or the one before
 				asked[s.name]++
 				total++

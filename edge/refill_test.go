@@ -106,7 +106,7 @@ func TestUnspentCreditsAreReturnedBeforeTheyAreCharged(t *testing.T) {
 		"close": func(_ *bubble, l *Limiter) int { _ = l.edge.Close(); return 0 },
 		"batch": func(b *bubble, l *Limiter) int { b.batched(l.edge, Batch{Size: 50}); return 0 },
 		"TryAllow": func(b *bubble, l *Limiter) int {
-			if !l.TryAllow("k", 1) {
+			if ok, _ := l.TryAllow("k", 1); !ok {
 				b.t.Error("TryAllow found no credits")
 			}
 			return 1
@@ -201,7 +201,7 @@ func TestTryAllowFollowsTheRefill(t *testing.T) {
 		inBubble(t, func(t *testing.T, b *bubble) {
 			l, admitted := b.edge().Limiter("p"), 0
 			for range tt.requests {
-				if l.TryAllow("k", 1) {
+				if ok, _ := l.TryAllow("k", 1); ok {
 					admitted++
 				}
 				time.Sleep(tt.interval)

@@ -30,7 +30,7 @@ func expectRejected(t *testing.T, e *Edge, want error, text string) {
 		t.Fatal(err)
 	}
 	for range 30 {
-		if e.Limiter("p").TryAllow("k", 1) {
+		if ok, _ := e.Limiter("p").TryAllow("k", 1); ok {
 			t.Fatal("TryAllow admitted a request")
 		}
 		if _, err := g.Acquire(t.Context(), 1); !errors.Is(err, want) || !strings.Contains(err.Error(), text) {
@@ -86,7 +86,7 @@ func TestMissingPermissionIsNoOutage(t *testing.T) {
 		}
 		b.SetFailure(forbidden)
 		time.Sleep(2 * maxBackoff)
-		if e.Limiter("p").TryAllow("k", 1) {
+		if ok, _ := e.Limiter("p").TryAllow("k", 1); ok {
 			t.Error("the edge still fails open after the cluster has rejected it again")
 		}
 	}, rejectionPolicies()...)

@@ -5,6 +5,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // TestIdleReturns checks that an unused key returns its credits between one and two IdleAfter after
@@ -55,7 +57,7 @@ func TestCloseReturns(t *testing.T) {
 				t.Errorf("after Close, %q: %+v, want %d out and used, and no account", key, s, used)
 			}
 		}
-		if l.TryAllow("a", 1) {
+		if ok, _ := l.TryAllow("a", 1); ok {
 			t.Error("Allow after Close")
 		}
 		if d, err := l.Check(t.Context(), "a", 1); !errors.Is(err, ErrClosed) || d.Allowed {
@@ -112,7 +114,7 @@ func TestAbandon(t *testing.T) {
 		b.SetFailure(errDown)
 		start := time.Now()
 		e.Abandon()
-		if err := e.Close(); err != nil || time.Since(start) != 0 || l.TryAllow("k", 1) {
+		if err := e.Close(); err != nil || time.Since(start) != 0 || testenv.Value(l.TryAllow("k", 1)) {
 			t.Errorf("Close after Abandon = %v after %v", err, time.Since(start))
 		}
 		if s := b.budget("p", "k"); held == 0 || int64(s.Outstanding) < held || e.Stats().Exchanges != before {

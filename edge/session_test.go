@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -105,7 +106,7 @@ func TestTwoProcessesWithOneName(t *testing.T) {
 		}
 		allowed := int64(0)
 		for range 100 {
-			if l.TryAllow("k2", 1) {
+			if ok, _ := l.TryAllow("k2", 1); ok {
 				allowed++
 			}
 		}
@@ -156,7 +157,7 @@ func TestCloseWhileReplaced(t *testing.T) {
 			if s := first.Stats(); s.Exchanges != before.Exchanges {
 				t.Errorf("%s: %d exchanges", tt.name, s.Exchanges-before.Exchanges)
 			}
-			if l.TryAllow("k", 1) || first.Err() != ErrClosed {
+			if testenv.Value(l.TryAllow("k", 1)) || first.Err() != ErrClosed {
 				t.Errorf("%s: admits after Close, or Err() = %v", tt.name, first.Err())
 			}
 		}, perWindow("p", 100, time.Hour))
@@ -214,7 +215,7 @@ func TestForeignErrorsEndNoSession(t *testing.T) {
 		})
 		admitted := 0
 		for range 600 {
-			if e.Limiter("p").TryAllow("k", 10) {
+			if ok, _ := e.Limiter("p").TryAllow("k", 10); ok {
 				admitted += 10
 			}
 			e.probeCluster()

@@ -286,7 +286,7 @@ func TestEdgesNeverExceedTheLimit(t *testing.T) {
 			"work": func(t *rapid.T) { // Make requests, and run the exchanges that they trigger.
 				s, key := w.pick("edge"), rapid.SampledFrom(simKeys).Draw(t, "key")
 				for range rapid.IntRange(1, 40).Draw(t, "times") {
-					if !s.Limiter(simPolicy).TryAllow(key, 1) {
+					if ok, _ := s.Limiter(simPolicy).TryAllow(key, 1); !ok {
 						w.send(s)
 						w.deliver(s, false)
 					}

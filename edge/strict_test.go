@@ -59,7 +59,7 @@ func TestEveryPolicyIsServed(t *testing.T) {
 		if !l.Allow(t.Context(), "k", 2) {
 			t.Error("denied after the time to wait")
 		}
-		if l.TryAllow("k", 1) {
+		if ok, _ := l.TryAllow("k", 1); ok {
 			t.Error("TryAllow admits without asking")
 		}
 		if s := policyStats(e, "p"); s.Spent != 12 || s.Denied != 12 {

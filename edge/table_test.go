@@ -146,7 +146,7 @@ func TestEvictedKey(t *testing.T) {
 		if d, err := k.Check(t.Context(), 1); err != nil || !d.Allowed {
 			t.Errorf("Check on the forgotten key: %+v, %v", d, err)
 		}
-		if k.TryAllow(1) {
+		if ok, _ := k.TryAllow(1); ok {
 			t.Error("Allow on the forgotten key, of a limit for 1 that is spent")
 		}
 	}, perWindow("p", 1, time.Hour))

@@ -51,7 +51,7 @@ func TestTrafficIsReportedOnce(t *testing.T) {
 		var wantAdmitted, wantDenied int64
 		for i := range 900 {
 			failing.Store(i%100 > 90)
-			if l.TryAllow([]string{"a", "b", "c"}[i%3], 1) {
+			if ok, _ := l.TryAllow([]string{"a", "b", "c"}[i%3], 1); ok {
 				wantAdmitted++
 			} else {
 				wantDenied++
@@ -65,7 +65,7 @@ func TestTrafficIsReportedOnce(t *testing.T) {
 		for range 3 { // Cause exchanges that can carry the traffic report.
 			time.Sleep(5 * time.Second)
 			for _, key := range []string{"a", "b", "c"} {
-				if l.TryAllow(key, 1) {
+				if ok, _ := l.TryAllow(key, 1); ok {
 					wantAdmitted++
 				} else {
 					wantDenied++

@@ -3,6 +3,8 @@ package edge
 import (
 	"testing"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // TestKeepsWhatItHolds checks that an edge can spend all its credits while the cluster is
@@ -29,11 +31,11 @@ func TestKeepsWhatItHolds(t *testing.T) {
 				held := k.lease.Load().Left()
 				time.Sleep(tt.quiet)
 				for i := range held {
-					if !l.TryAllow("k", 1) {
+					if ok, _ := l.TryAllow("k", 1); !ok {
 						t.Fatalf("denied with %d of %d credits left", held-i, held)
 					}
 				}
-				if held == 0 || l.TryAllow("k", 1) {
+				if held == 0 || testenv.Value(l.TryAllow("k", 1)) {
 					t.Errorf("%d held, and one more admitted", held)
 				}
 			}, perWindow("p", 1_000_000, 24*time.Hour))

@@ -22,7 +22,7 @@ func TestAllowKeepsGoing(t *testing.T) {
 			if i == 5000 {
 				denied, exchanges = 0, b.count("k")
 			}
-			if !l.TryAllow("k", 1) {
+			if ok, _ := l.TryAllow("k", 1); !ok {
 				denied++
 			}
 			time.Sleep(time.Millisecond)

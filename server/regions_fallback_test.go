@@ -288,7 +288,7 @@ func TestEscrowPaysBeforeFallback(t *testing.T) {
 		eu.want(1, strict, "ok ok*")
 		time.Sleep(15 * time.Minute) // The escrow expires.
 		eu.want(4, strict, "ok* ok*")
-		if e.Limiter("cap").TryAllow("all", 1) {
+		if ok, _ := e.Limiter("cap").TryAllow("all", 1); ok {
 			t.Error("TryAllow has got a unit from the fallback")
 		}
 		eu.want(1, stackOf("cap/all"), "ok*")

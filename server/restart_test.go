@@ -13,6 +13,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -149,7 +150,7 @@ func TestLoneVoterKeepsLeasesWithAnyWallClock(t *testing.T) {
 				if err := holder.SetBatch(edge.Batch{Size: batch}); err != nil {
 					c.Fatal(err)
 				}
-				for !holder.TryAllow("ann", 1) {
+				for !testenv.Value(holder.TryAllow("ann", 1)) {
 					time.Sleep(10 * time.Millisecond)
 				}
 				admitted := 1

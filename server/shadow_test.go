@@ -341,7 +341,7 @@ func TestShadowInOtherAPIs(t *testing.T) {
 		for range 5 {
 			t.must(t.edge.Limiter("paced").Wait(t.Context(), "k", 1))
 			t.must(t.edge.Limiter("api").Wait(t.Context(), "k", 1))
-			if !t.edge.Limiter("paced").TryAllow("k", 1) {
+			if ok, _ := t.edge.Limiter("paced").TryAllow("k", 1); !ok {
 				t.Error("TryAllow has denied a request")
 			}
 		}
@@ -361,7 +361,7 @@ func TestShadowInOtherAPIs(t *testing.T) {
 		for api, request := range requests {
 			t.want(request, api, 1, 1, 0)
 		}
-		if t.edge.Limiter("paced").TryAllow("k", 1) {
+		if ok, _ := t.edge.Limiter("paced").TryAllow("k", 1); ok {
 			t.Error("TryAllow is not enforced")
 		}
 	})

@@ -12,6 +12,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/decisionlog"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -101,10 +102,10 @@ func TestEveryCallIsRecorded(t *testing.T) {
 		}
 		busy, paced := e.Limiter("busy"), e.Limiter("paced")
 		busy.SetBatch(edge.Batch{Size: 100})
-		expect("check [{busy k  1 false}] false", busy.TryAllow("k", 0))
+		expect("check [{busy k  1 false}] false", testenv.Value(busy.TryAllow("k", 0)))
 		time.Sleep(time.Second)
 		const local = "check [{busy k  2 false}] true credits"
-		expect(local, busy.TryAllow("k", 2))
+		expect(local, testenv.Value(busy.TryAllow("k", 2)))
 		expect(local, busy.Allow(ctx, "k", 2))
 		expect(local, busy.Wait(ctx, "k", 2) == nil)
 		d, _ := busy.Check(ctx, "k", 2)

@@ -138,7 +138,7 @@ func startProbeEdge(ctx context.Context, nodes []string) (*probeEdge, error) {
 				w.admitted, w.denied, counting = 0, 0, true
 				close(warm)
 			}
-			if l.TryAllow("witness", 1) {
+			if ok, _ := l.TryAllow("witness", 1); ok {
 				w.admitted++
 			} else {
 				w.denied++

@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/traffic"
 )
@@ -56,7 +57,7 @@ func (k *client) hotTraffic(ctx context.Context, e *edge.Edge, w *history.Writer
 	for ctx.Err() == nil {
 		l, n := e.Limiter(k.c.swarm.policies[k.rnd.IntN(len(k.c.swarm.policies))].Name), 1+k.rnd.Int64N(3)
 		for range k.rnd.IntN(40) {
-			if waits && !traffic.Check(ctx, w, l, "k0", n, time.Second).Allowed || !waits && !l.TryAllow("k0", n) {
+			if waits && !traffic.Check(ctx, w, l, "k0", n, time.Second).Allowed || !waits && !testenv.Value(l.TryAllow("k0", n)) {
 				break
 			}
 		}

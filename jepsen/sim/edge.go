@@ -168,7 +168,7 @@ func (e *edge) userAccount() *account {
 // credits. The oracle learns of every admission through OnAdmit or from the log.
 func (e *edge) request(a *account, n int64) {
 	if e.w.rnd.IntN(2) == 0 {
-		e.sdk.Limiter(a.policy).TryAllow(a.key, n)
+		_, _ = e.sdk.Limiter(a.policy).TryAllow(a.key, n)
 	} else {
 		e.check(a, n)
 	}

@@ -204,7 +204,8 @@ func (r *program) request(ctx context.Context, l *edge.Limiter, key string, n in
 		Check(ctx, r.record, l, key, n, checkTime)
 		return
 	}
-	if began := r.record.Now(); !l.TryAllow(key, n) {
+	began := r.record.Now()
+	if ok, _ := l.TryAllow(key, n); !ok {
 		r.record.Deny(l.Policy(), key, history.NoCredits, n, began)
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 const (
@@ -192,7 +193,7 @@ func TestSuccessorsOfKilledEdges(t *testing.T) {
 		l, tried := slow.edges[0].Limiter("p"), 0
 		time.Sleep(10 * time.Second)
 		for range 100 {
-			if l.TryAllow("k", 1) {
+			if ok, _ := l.TryAllow("k", 1); ok {
 				tried++
 			}
 			time.Sleep(50 * time.Millisecond)
@@ -213,7 +214,7 @@ func TestEdgesShareTheUnreportedCredits(t *testing.T) {
 	const edges, limit = 20, 100_000
 	tryAllow := func(e *edge.Edge) client {
 		return func(_ context.Context, policy, key string, cost int64) (edge.Decision, error) {
-			return edge.Decision{Allowed: e.Limiter(policy).TryAllow(key, cost), Source: edge.FromCredits}, nil
+			return edge.Decision{Allowed: testenv.Value(e.Limiter(policy).TryAllow(key, cost)), Source: edge.FromCredits}, nil
 		}
 	}
 	for name, newClient := range map[string]func(*edge.Edge) client{"Check": limiterClient, "TryAllow": tryAllow} {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 var burstPolicies = policyFile(map[string]string{
@@ -110,7 +111,7 @@ func TestQuietKeyKeepsCreditsThatItNeeds(t *testing.T) {
 			tried := eu.NewEdge().Limiter(policy)
 			all.Go(func() {
 				c := customer{t, policy, "tried", []client{func(_ context.Context, _, key string, cost int64) (edge.Decision, error) {
-					return edge.Decision{Allowed: tried.TryAllow(key, cost)}, nil
+					return edge.Decision{Allowed: testenv.Value(tried.TryAllow(key, cost))}, nil
 				}}}
 				c.send(5, 10*time.Second)
 				// A key that is leased by the window misses a few requests when a window begins.

@@ -258,14 +258,14 @@ func TestKeyLeavesItsHomeForCredits(t *testing.T) {
 		for _, key := range []string{"tried", "busy"} {
 			new(experience).use(t, []client{limiterClient(e)}, "month", key, time.Second, 4*time.Second, 1)
 		}
-		for begin := time.Now(); !e.Limiter("month").TryAllow("tried", 1); time.Sleep(50 * time.Millisecond) {
+		for begin := time.Now(); !testenv.Value(e.Limiter("month").TryAllow("tried", 1)); time.Sleep(50 * time.Millisecond) {
 			if time.Since(begin) > 2*time.Second {
 				t.Fatal("TryAllow gets no credits of a key that was at home")
 			}
 		}
 		var busy experience
 		busy.use(t, []client{limiterClient(e)}, "month", "busy", 5*time.Millisecond, 12*time.Second, 1)
-		if isLeased := e.Limiter("month").TryAllow("busy", 1); !isLeased || busy.admitted != busy.sent {
+		if isLeased := testenv.Value(e.Limiter("month").TryAllow("busy", 1)); !isLeased || busy.admitted != busy.sent {
 			t.Errorf("a key with 200 requests a second: %+v, and whether the edge has credits is %t", &busy, isLeased)
 		}
 	})

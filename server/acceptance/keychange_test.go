@@ -293,7 +293,7 @@ func TestFailOpenKeepsBlocks(t *testing.T) {
 				}
 			}
 		}
-		if e.Limiter("small").TryAllow("blocked", 1) {
+		if ok, _ := e.Limiter("small").TryAllow("blocked", 1); ok {
 			t.Error("TryAllow admitted the blocked key")
 		}
 	})

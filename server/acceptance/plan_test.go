@@ -286,7 +286,7 @@ func TestPatternsOfLongKeys(t *testing.T) {
 				// TryAllow asks for a lease, which must not have the policy's own limit.
 				limiter, admitted := c.NewEdge().Limiter(policy), 0
 				for range 10 {
-					if limiter.TryAllow(key, 1) {
+					if ok, _ := limiter.TryAllow(key, 1); ok {
 						admitted++
 					}
 					time.Sleep(100 * time.Millisecond)

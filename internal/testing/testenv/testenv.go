@@ -98,3 +98,6 @@ func SkipMissing(t Test, tool string, reason any) {
 	}
 	t.Skipf("%s is not available: %v", tool, reason)
 }
+
+// Value returns v. It lets a test use a result in an expression if the error does not matter.
+func Value[T any](v T, _ error) T { return v }

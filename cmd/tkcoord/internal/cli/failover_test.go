@@ -259,7 +259,7 @@ func (r *stockedEdge) spend(ctx context.Context) {
 			return
 		case <-t.C:
 		}
-		if l.TryAllow("k", 1) {
+		if ok, _ := l.TryAllow("k", 1); ok {
 			r.admitted++
 		} else {
 			r.denied++

@@ -18,6 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policyproto"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/internal/wan"
 )
 
@@ -395,7 +396,7 @@ func cutOff(t *testing.T, eu, paris *realCluster) {
 	if d, err := open.Check(t.Context(), "new", 1); !errors.Is(err, edge.ErrUnavailable) || !d.Allowed {
 		t.Errorf("an edge that fails open: %+v, %v", d, err)
 	}
-	within(t, "TryAllow fails open too", func() bool { return open.TryAllow("new", 1) })
+	within(t, "TryAllow fails open too", func() bool { return testenv.Value(open.TryAllow("new", 1)) })
 	if err := serves(); err == nil || strings.Count(err.Error(), "cut off from its parent") != 2 {
 		t.Errorf("an edge that fails closed: %v", err)
 	}
