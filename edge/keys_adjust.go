@@ -21,8 +21,11 @@ type Adjustment struct {
 	Repeated bool
 	// Revoked is true if the call repeats a top-up that has been revoked.
 	Revoked bool
-	// WindowEnded is true if the window of the refunded charge or of the revoked top-up had ended. Amount is then 0.
+	// WindowEnded is true if the window of the refunded charge or of the revoked top-up had ended, so that the key can spend
+	// no more and no less than before.
 	WindowEnded bool
+	// CorrectedPeriodEnd is the [PreviousPeriod.End] of the ended period whose usage a refund has lowered, or zero.
+	CorrectedPeriodEnd time.Time
 }
 
 // TopUpOptions are the options of [Keys.TopUpWith].
@@ -39,8 +42,8 @@ type RefundOptions struct {
 	// Reference is like [TopUpOptions.Reference]. Refunds and top-ups do not share their references.
 	Reference string
 	// ResetAt is the [Decision.ResetAt] of the charge under this policy. The refund then goes into no window that began
-	// after the charge. The zero time, and the ResetAt of a decision that knows no window, select the current windows,
-	// or only the balance under a prepaid balance.
+	// after the charge, and corrects a period that has ended since. The zero time, and the ResetAt of a decision that knows
+	// no window, select the current windows, or only the balance under a prepaid balance.
 	ResetAt time.Time
 }
 
@@ -86,7 +89,10 @@ func (k *Keys) RefundWith(ctx context.Context, policy, key string, n int64, o Re
 	req.Key, req.Shortened = k.sentKey(key)
 	res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.RefundKey)
 	k.noteChange(policy, escrow.StoredKey(req.Key, req.Shortened))
-	return Adjustment{Amount: res.GetAmount(), Repeated: res.GetRepeated(), WindowEnded: res.GetWindowEnded()}, err
+	return Adjustment{
+		Amount: res.GetAmount(), Repeated: res.GetRepeated(), WindowEnded: res.GetWindowEnded(),
+		CorrectedPeriodEnd: timeOfMillis(res.GetCorrectedPeriodEndMs()),
+	}, err
 }
 
 // Refund gives back what a check of key with the cost n has charged, if the window of that charge has not ended. d is the

@@ -142,9 +142,12 @@ type KeyStatus struct {
 	// Pattern name the plan or the pattern that sets it, if one does.
 	Source, Plan, Pattern string
 
-	// Used is the number of units that count against the limit, and Leased the number that holders have
-	// leased and not reported as used. Remaining includes Leased.
+	// Used is the number of units that are known to have been admitted and count against the limit, and Leased the
+	// number that holders have leased and not reported as used. Remaining includes Leased.
 	Used, Leased, Remaining int64
+	// Assumed is the number of units that count against the limit too, because the cluster cannot know whether they were
+	// admitted, such as the credits of a process that has crashed. Neither Used nor Remaining includes it.
+	Assumed int64
 	// Reserved is the number of units that open reservations hold. Neither Used nor Remaining includes it.
 	// Only Keys.Get sets it.
 	Reserved int64
@@ -179,18 +182,24 @@ type KeyStatus struct {
 	Windows map[string]KeyStatus
 	// Home is zero unless the key is delegated to a region.
 	Home KeyHome
-	// Previous is zero unless the key was used in its previous calendar window.
-	Previous PreviousPeriod
+	// Previous is the latest calendar window that has ended, and BeforePrevious the window before that. Each is zero unless
+	// the key was used in it.
+	Previous, BeforePrevious PreviousPeriod
 }
 
 // A PreviousPeriod is what a key has used in a day, week, month, quarter or year that has ended. The cluster
-// keeps it until the key's next window ends.
+// keeps it until two more windows of the key have ended.
 type PreviousPeriod struct {
 	// Start and End bound the period. End identifies it among the periods of the key.
 	Start, End time.Time
-	// Used is the number of units that counted against the limit in the end, including those beyond it.
-	// Unreported is how many more units edges and regions may have admitted without reporting them.
-	Used, Unreported int64
+	// Used is the number of units that are known to have been admitted, including those beyond the limit.
+	Used int64
+	// Assumed is like [KeyStatus.Assumed], but includes the units that an operator has released.
+	Assumed int64
+	// Unreported is how many more units edges and regions may have admitted, and can still report.
+	Unreported int64
+	// Reserved is the sum of the estimates of the period's open reservations, whose settlements will raise Used.
+	Reserved int64
 	// ToppedUp is what top-ups have added, and Forgiven is what resets and refunds have given back.
 	ToppedUp, Forgiven int64
 	// AwaitsHome is true if the key's home has not reported since End, so that Used may still rise.
@@ -284,6 +293,17 @@ func timeOfMillis(ms int64) time.Time {
 	return time.UnixMilli(ms)
 }
 
+// periodFromProto converts p, which may be nil.
+func periodFromProto(p *tkcoordv1.PreviousPeriod) PreviousPeriod {
+	if p == nil {
+		return PreviousPeriod{}
+	}
+	return PreviousPeriod{
+		Start: timeOfMillis(p.StartMs), End: timeOfMillis(p.EndMs), Used: p.Used, Assumed: p.Assumed, Unreported: p.Unreported,
+		Reserved: p.Reserved, ToppedUp: p.ToppedUp, Forgiven: p.Forgiven, AwaitsHome: p.AwaitsHome,
+	}
+}
+
 // keyStatusFromProto converts s, which may be nil.
 func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 	if s == nil {
@@ -299,12 +319,7 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 		RetryAfter: time.Duration(min(s.RetryAfterMs, math.MaxInt64/int64(time.Millisecond))) * time.Millisecond,
 	}
 	status.BlockedUntil = timeOfMillis(s.BlockedUntilMs)
-	if p := s.Previous; p != nil {
-		status.Previous = PreviousPeriod{
-			Start: timeOfMillis(p.StartMs), End: timeOfMillis(p.EndMs), Used: p.Used, Unreported: p.Unreported,
-			ToppedUp: p.ToppedUp, Forgiven: p.Forgiven, AwaitsHome: p.AwaitsHome,
-		}
-	}
+	status.Assumed, status.Previous, status.BeforePrevious = s.Assumed, periodFromProto(s.Previous), periodFromProto(s.BeforePrevious)
 	if h := s.Home; h != nil {
 		status.Home = KeyHome{Region: h.Region, UsageAge: time.Duration(h.UsageAgeMs) * time.Millisecond, LacksChange: h.LacksChange}
 	}

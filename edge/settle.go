@@ -55,10 +55,15 @@ type Settlement struct {
 	Late bool
 	// Canceled is true if [Keys.CancelReservation] has ended the reservation.
 	Canceled bool
+	// CorrectedPeriodEnd is the [PreviousPeriod.End] of the ended period in which an estimate was corrected, or zero.
+	CorrectedPeriodEnd time.Time
 }
 
 func settlementFromProto(res *tkcoordv1.SettleResponse) Settlement {
-	return Settlement{Costs: res.GetCosts(), Repeated: res.GetRepeated(), Late: res.GetLate(), Canceled: res.GetCanceled()}
+	return Settlement{
+		Costs: res.GetCosts(), Repeated: res.GetRepeated(), Late: res.GetLate(), Canceled: res.GetCanceled(),
+		CorrectedPeriodEnd: timeOfMillis(res.GetCorrectedPeriodEndMs()),
+	}
 }
 
 // Settlement returns the cluster's response to [Reservation.Settle], whose Costs must not be modified. It is zero until there is one.

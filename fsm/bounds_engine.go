@@ -245,8 +245,8 @@ func (e *boundEngine) footprintOf(g *recordGroup) bytesByPurpose {
 	ofNewKeys := min(ofCounts, g.baseBytes)
 	footprint := bytesByPurpose{forNewKey: ofNewKeys, forKnownKey: ofCounts - ofNewKeys, forOperator: g.operatorBytes}
 	if g.keepsPeriods {
-		// Each budget becomes a previous period when its window ends, and then replaces the previous period that is stored now.
-		footprint[forNewKey] += max(0, g.budgets.records*periodBytes+tableKeyBytes(g.budgets.keyBytes)-g.periodBytes)
+		// Each budget becomes an ended period when its window ends, and then replaces the oldest period that is stored now.
+		footprint[forNewKey] += max(0, bytesOfPeriods(g.budgets.records, g.budgets.keyBytes)-g.periodBytes)
 	}
 	if g.keyRecords.records == 0 {
 		return footprint

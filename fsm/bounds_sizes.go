@@ -22,7 +22,7 @@ const (
 	escrowBytes      = 400
 	sharedLimitBytes = 384
 	penaltyBytes     = 88
-	periodBytes      = 168
+	periodBytes      = 104 + endedPeriodBytes
 	keyRecordBytes   = 112
 	referenceBytes   = 200
 	delegationBytes  = 256
@@ -36,6 +36,7 @@ const (
 	holderBytes, termBytes = 128, 32
 	shareHolderBytes       = 224
 	awaitedHolderBytes     = 40
+	endedPeriodBytes       = 112
 	// historyBytes and historyEntryBytes are for a sliding window, which always counts as having minHistory entries.
 	historyBytes, historyEntryBytes = 64, 32
 	minHistory                      = 8
@@ -70,6 +71,12 @@ const policyIDLen = 4
 // tableKeyBytes returns the memory for table keys with the given total length. A shard's buffer of keys has spare capacity.
 func tableKeyBytes(length int) int { return length * 3 / 2 }
 
+// bytesOfPeriods returns the room that the given number of budgets need for their ended periods. keyBytes is the total length of their
+// table keys. Other keys may be used in each window, so each kept period may need a record of its own.
+func bytesOfPeriods(budgets, keyBytes int) int {
+	return keptPeriods * (budgets*periodBytes + tableKeyBytes(keyBytes))
+}
+
 // bytesOfCount returns the room that one key needs under p, without further windows. keyLen is the length of its table key.
 func (p *policyState) bytesOfCount(keyLen int) int {
 	key := tableKeyBytes(keyLen)
@@ -77,7 +84,7 @@ func (p *policyState) bytesOfCount(keyLen int) int {
 	case p.inherited:
 		return escrowBytes + key
 	case p.keepsPeriods():
-		return budgetBytes + periodBytes + 2*key
+		return budgetBytes + key + bytesOfPeriods(1, keyLen)
 	case p.hasLedgers:
 		return budgetBytes + key
 	case p.Kind == policy.FairShare:
@@ -106,7 +113,7 @@ func baseSizeOf(kind byte, keyLen int) (bytes int, canGrow bool) {
 	case recordSharedLimit:
 		return sharedLimitBytes + shareHolderBytes + MaxEdgeIDLen + 2*key, true
 	case recordDelegation:
-		return delegationBytes + halfBytes + budgetBytes + periodBytes + 3*key, true
+		return delegationBytes + halfBytes + budgetBytes + 2*key + bytesOfPeriods(1, keyLen), true
 	case recordHeldKey:
 		return heldKeyBytes + halfBytes + key, true
 	}
@@ -147,7 +154,15 @@ func (c *sharedLimit) size(string) int {
 
 func (*penalty) size(string) int { return penaltyBytes }
 
-func (x *storedPeriod) size(string) int { return periodBytes + len(x.awaited)*awaitedHolderBytes }
+func (h *storedPeriods) size(string) int {
+	bytes := periodBytes - endedPeriodBytes
+	for _, x := range h.ended {
+		if x != nil {
+			bytes += endedPeriodBytes + len(x.awaited)*awaitedHolderBytes
+		}
+	}
+	return bytes
+}
 
 func (*sketchPage) size(string) int { return sketchPageBytes }
 
@@ -184,7 +199,8 @@ func (d *delegation) size(key string) int {
 	bytes := delegationBytes + len(d.policy) + len(d.lastSite) + len(d.home) + len(d.requested.Plan) + len(d.requested.Pattern)
 	for i := range d.halves {
 		h := &d.halves[i]
-		bytes += halfBytes + len(h.policy) + sizeOfHistory(&h.doubled.rate) + budgetBytes + periodBytes + 2*tableKeyBytes(len(key))
+		bytes += halfBytes + len(h.policy) + sizeOfHistory(&h.doubled.rate) + budgetBytes + tableKeyBytes(len(key))
+		bytes += bytesOfPeriods(1, len(key))
 	}
 	return bytes
 }

@@ -26,7 +26,7 @@ import (
 //	delegation_half.go     the rule that divides a limit
 //	delegation_message.go  the messages, and the state that travels with a key
 //	delegation_policy.go   which policies are delegated, and what a change of a policy does
-//	delegation_period.go   the usage in the previous calendar window
+//	delegation_period.go   the usage in ended calendar windows
 //	delegation_review.go   the scan that finds the records for which something is due
 //	delegation_view.go     the numbers that a home sends with a forwarded request
 //

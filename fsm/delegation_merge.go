@@ -125,7 +125,7 @@ func (ops delegator) merge(d *delegation, k *DelegatedKey) {
 			// The mean of the doubled counts is the sum of both sides, unless a change of the calendar has moved their windows apart.
 			both := min((home.doubled.units+root.doubled.units+1)/2, home.exact.units+root.charged)
 			both = max(both, home.exact.units)
-			ops.mergePrevious(p, key, home, &root.costs)
+			ops.mergePeriods(p, key, home, &root.costs)
 			m.ledgers.adoptWindow(p, atRoot, home.window, both > 0)
 			ops.raiseUsage(p, atRoot, both)
 		}

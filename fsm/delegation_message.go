@@ -126,8 +126,8 @@ type homeLimit struct {
 	attempts *usage
 	// forgiven is what resets and refunds had given back in the window before the delegation. It is only for display.
 	forgiven escrow.Credits
-	// previous is the key's usage in an earlier calendar window, or nil. It is never modified.
-	previous *pastPeriod
+	// periods has the key's usage in earlier calendar windows, or is nil. It is never modified.
+	periods *keyPeriods
 }
 
 // advance moves the limit to the window that contains now.
@@ -138,8 +138,8 @@ func (l *homeLimit) advance(p *policyState, now clock.Millis) {
 	}
 	l.exact, l.attempts, l.forgiven = usage{}, nil, 0
 	if p.keepsPeriods() && !ended.isEmpty() {
-		l.previous = new(p.newPastPeriod(ended, l.previous))
-		l.previous.keptUntil = min(max(l.previous.keptUntil, l.secondEnd), clock.MaxInstant)
+		l.periods = new(l.periods.with(endedPeriod{PeriodUsage: ended}, p.calendarWindow))
+		l.periods.setCurrentEnd(max(l.periods.currentEnd, l.secondEnd), p.calendarWindow)
 	}
 }
 
@@ -342,14 +342,14 @@ func (r *reader) delegatedKey() DelegatedKey { return DelegatedKey{r.delegationI
 // tagKeyStateRecord is the optional field of a keyState that has the key's record.
 const tagKeyStateRecord fieldTag = 1
 
-// tagLimitPrevious is the optional field of a homeLimit that has the previous period.
-const tagLimitPrevious fieldTag = 1
+// tagLimitPeriods is the optional field of a homeLimit that has the ended periods.
+const tagLimitPeriods fieldTag = 1
 
 func appendKeyState(b []byte, s *keyState) []byte {
 	b = appendStructs(b, s.limits, func(b []byte, l *homeLimit) []byte {
-		b = appendFlagField(appendNumbers(appendUsage(appendHalf(b, &l.half), &l.exact), l.forgiven), tagLimitPrevious, l.previous != nil)
-		if l.previous != nil {
-			b = appendPastPeriod(b, l.previous)
+		b = appendFlagField(appendNumbers(appendUsage(appendHalf(b, &l.half), &l.exact), l.forgiven), tagLimitPeriods, l.periods != nil)
+		if l.periods != nil {
+			b = appendKeyPeriods(b, l.periods)
 		}
 		return b
 	})
@@ -365,8 +365,8 @@ func (r *reader) keyState() keyState {
 	s := keyState{
 		limits: readStructs(r, 1+policy.MaxWindows, func(r *reader) homeLimit {
 			l := homeLimit{half: r.half(), exact: r.usage(), forgiven: r.credits()}
-			if r.hasField(tagLimitPrevious) {
-				l.previous = new(r.pastPeriod())
+			if r.hasField(tagLimitPeriods) {
+				l.periods = new(r.keyPeriods())
 			}
 			return l
 		}),

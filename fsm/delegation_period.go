@@ -7,15 +7,15 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A home keeps the previous period of each of its keys, and reports the key soon after a calendar window has ended. The root adds
+// A home keeps the ended periods of each of its keys, and reports the key soon after a calendar window has ended. The root adds
 // what it has admitted itself in that window.
 
 // periodReportGrace is for how many ms after the end of a window a report may still have been sent before that end. A home waits
 // for twice as long before it reports the window.
 const periodReportGrace clock.Millis = 10_000
 
-// windowCosts has the root's real costs for a delegated key in the two latest windows that had any, the later one first.
-type windowCosts [2]struct {
+// windowCosts has the root's real costs for a delegated key in the latest windows that had any, the latest one first.
+type windowCosts [1 + keptPeriods]struct {
 	end   clock.Millis
 	units escrow.Credits
 }
@@ -23,7 +23,7 @@ type windowCosts [2]struct {
 // add counts a cost in the window with the given end.
 func (c *windowCosts) add(end clock.Millis, cost escrow.Credits) {
 	if c[0].end != end {
-		*c = windowCosts{{end: end}, c[0]}
+		*c = windowCosts{{end: end}, c[0], c[1]}
 	}
 	c[0].units = min(c[0].units+cost, escrow.MaxCredits)
 }
@@ -39,20 +39,31 @@ func (c *windowCosts) in(end clock.Millis) escrow.Credits {
 }
 
 func appendWindowCosts(b []byte, c *windowCosts) []byte {
-	return appendNumbers(appendNumbers(b, c[0].end, c[1].end), c[0].units, c[1].units)
+	for _, w := range c {
+		b = appendNumbers(appendNumbers(b, w.end), w.units)
+	}
+	return b
 }
 
 func (r *reader) windowCosts() (c windowCosts) {
-	c[0].end, c[1].end, c[0].units, c[1].units = r.millis(), r.millis(), r.credits(), r.credits()
+	for i := range c {
+		c[i].end, c[i].units = r.millis(), r.credits()
+	}
 	return c
 }
 
-// mergePrevious sets the root's usage of a key in its previous period to the home's plus the root's own. home must have been advanced.
-func (ops delegator) mergePrevious(p *policyState, key []byte, home *homeLimit, own *windowCosts) {
-	if x := home.previous.at(ops.m.now); !x.isEmpty() {
-		x.Used = min(x.Used+own.in(x.End), escrow.MaxCredits)
-		ops.m.ledgers.raisePrevious(p, key, x)
+// mergePeriods sets the root's usage of a key in its ended periods to the home's plus the root's own. home must have been advanced.
+func (ops delegator) mergePeriods(p *policyState, key []byte, home *homeLimit, own *windowCosts) {
+	h := home.periods.at(ops.m.now)
+	if h.isEmpty() {
+		return
 	}
+	for i, x := range h.ended {
+		if x != nil {
+			h.edit(i).Used = min(x.Used+own.in(x.End), escrow.MaxCredits)
+		}
+	}
+	ops.m.ledgers.raisePeriods(p, key, h)
 }
 
 // owesPeriodReport reports whether a calendar window of a usable key has ended since the home's latest report.

@@ -83,7 +83,7 @@ func (ops delegator) mergeLostKey(k *DelegatedKey) {
 		}
 		limit := k.resolveLimit(p, []byte(k.Key), k.requested, at)
 		home.advance(p, at)
-		ops.mergePrevious(p, []byte(k.Key), home, &windowCosts{})
+		ops.mergePeriods(p, []byte(k.Key), home, &windowCosts{})
 		ops.raiseUsage(p, ops.resolveAtRoot(p, k.Key, k.requested), home.exact.inUse(p, &limit, at))
 	}
 }

@@ -32,7 +32,7 @@
 //	session_*       the session of each edge and region
 //	keys_*          the records of single keys, and their references      policy
 //	ledger_*        the credits that are leased or spent in each window   escrow
-//	period_*        what each key used in its previous calendar window
+//	period_*        what each key used in its last two calendar windows
 //	rate_*          the state of keys under GCRA, token buckets, etc.     strategy
 //	fair_*          each tenant's share of a common budget                escrow/fair
 //	sketch_*        the usage of keys for which a policy has no room      strategy

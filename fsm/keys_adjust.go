@@ -11,7 +11,8 @@ import (
 )
 
 // AdjustKey is the command that corrects the count of one key. Under a policy with fixed windows it
-// applies to the current window only; see escrow.Adjustments. It also works during a recovery hold.
+// applies to the current window; see escrow.Adjustments. Only a refund with ResetAt can correct a period that has ended. The command
+// also works during a recovery hold.
 //
 // A reset or a refund also applies to each of the policy's further windows (policy.Windows), and a
 // reset lifts the block of policy.Policy.BlockFor. Under a prepaid balance, a refund needs ResetAt or AllWindows for the further
@@ -73,6 +74,8 @@ type Adjusted struct {
 	Revoked bool
 	// WindowEnded is true if the windows of a refunded charge, or the window of a revoked top-up, had ended.
 	WindowEnded bool
+	// CorrectedPeriodEnd is the end of the latest ended period that a refund has lowered, or 0 if there is none.
+	CorrectedPeriodEnd clock.Millis
 }
 
 func (a Adjusted) asResult() Result { return Result{ResultDetails: ResultDetails{Adjusted: &a}} }
@@ -125,10 +128,10 @@ var adjustedReply = replyCodec{
 	matches: func(r *Result) bool { return r.Adjusted != nil },
 	append: func(b []byte, r *Result) []byte {
 		a := r.Adjusted
-		return appendBool(appendBool(appendBool(appendNumbers(b, a.Amount), a.Repeated), a.Revoked), a.WindowEnded)
+		return appendBool(appendBool(appendBool(appendNumbers(appendNumbers(b, a.Amount), a.CorrectedPeriodEnd), a.Repeated), a.Revoked), a.WindowEnded)
 	},
 	read: func(r *reader, res *Result) {
-		res.Adjusted = &Adjusted{Amount: r.credits(), Repeated: r.bool(), Revoked: r.bool(), WindowEnded: r.bool()}
+		res.Adjusted = &Adjusted{Amount: r.credits(), CorrectedPeriodEnd: r.millis(), Repeated: r.bool(), Revoked: r.bool(), WindowEnded: r.bool()}
 	},
 }
 
@@ -177,19 +180,23 @@ func (ops Keys) adjustCount(p *policyState, c *AdjustKey) Result {
 	if err != nil {
 		return Result{Err: err}
 	}
-	// If no window is open, the key's home matters only if it may have charged a window that the root has not opened yet.
-	if len(limits) > 0 || c.ResetAt > ops.m.now {
+	ended := ops.endedPeriodsOfCharge(p, k, c.ResetAt)
+	// If no window is open or kept, the key's home matters only if it may have charged a window that the root has not opened yet.
+	if len(limits)+len(ended) > 0 || c.ResetAt > ops.m.now {
 		if wait, err := ops.m.delegations.recallForAdjustment(p, c); wait != nil || err != nil {
 			return Result{Wait: wait, Err: err}
 		}
 	}
-	if len(limits) == 0 {
-		return Adjusted{WindowEnded: true}.asResult()
+	var amount escrow.Credits
+	if len(limits) > 0 {
+		var wait *Wait
+		amount, wait, err = ops.adjustLimits(limits, k, c)
+		if wait != nil || err != nil {
+			return Result{Wait: wait, Err: err}
+		}
 	}
-	amount, wait, err := ops.adjustLimits(limits, k, c)
-	if wait != nil || err != nil {
-		return Result{Wait: wait, Err: err}
-	}
+	res := Adjusted{Amount: amount, WindowEnded: len(limits) == 0}
+	ops.refundEndedPeriods(ended, c, &res)
 	ops.m.journal.flush(adjustmentKinds[c.Kind], c.Reference)
 	if c.Kind == TopUp {
 		ops.m.delegations.topUpHalf(limits[0], ops.keyUnder(limits[0], k), amount)
@@ -198,7 +205,7 @@ func (ops Keys) adjustCount(p *policyState, c *AdjustKey) Result {
 	if amount > 0 || unblocked {
 		ops.m.reportKeyChange(p, c.Key)
 	}
-	return Adjusted{Amount: amount}.asResult()
+	return res.asResult()
 }
 
 // changesTopUps reports whether c adds or revokes a top-up.

@@ -5,37 +5,44 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A PreviousPeriod describes a key in its previous calendar window. It is zero if the key was not used in that window.
+// A PreviousPeriod describes a key in a calendar window that has ended. It is zero if the key was not used in that window.
 type PreviousPeriod struct {
 	PeriodUsage
+	// Reserved is what the open reservations of the window hold. Used does not include it.
+	Reserved escrow.Credits
 	// AwaitsHome is true if the key's home has not reported since the window ended, so that Used may still rise.
 	AwaitsHome bool
 }
 
-// previousOf returns the previous period of a key at now, under a policy or one of its windows.
-func (ops Keys) previousOf(p *policyState, k *resolvedKey, now clock.Millis) PreviousPeriod {
+// endedPeriodsOf returns the previous period of a key at now and the period before that, under a policy or one of its windows.
+func (ops Keys) endedPeriodsOf(p *policyState, k *resolvedKey, now clock.Millis) (all [keptPeriods]PreviousPeriod) {
+	var h keyPeriods
 	if k.held != nil {
-		return PreviousPeriod{PeriodUsage: k.limitAt(p, now).previous.at(now).PeriodUsage}
+		h = k.limitAt(p, now).periods.at(now)
+	} else {
+		h = ops.m.ledgers.periodsOf(p, k.key, now)
 	}
-	past, home := ops.m.ledgers.previousPeriod(p, k.key, now), ops.m.delegations.homeOf(p, k.key)
-	known := PreviousPeriod{PeriodUsage: past.PeriodUsage}
-	if home.Region == "" || !p.keepsPeriods() {
-		return known
+	for i, x := range h.ended {
+		if x != nil {
+			all[i] = PreviousPeriod{PeriodUsage: x.PeriodUsage, Reserved: min(x.Used, ops.m.reservations.reservedIn(p, k.key, x))}
+			all[i].Used -= all[i].Reserved
+		}
 	}
-	awaited := PreviousPeriod{past.PeriodUsage, true}
-	if past.isEmpty() { // The root may know nothing of the key's usage.
-		current := p.calendarWindow(now)
-		awaited.Window = p.calendarWindow(max(0, current.Start-1))
+	if !p.keepsPeriods() || !ops.m.delegations.isDelegated(p, k.key) {
+		return all
 	}
-	if ops.m.delegations.awaitsReport(p, k.key, awaited.End) {
-		return awaited
+	for i, w := range ops.m.ledgers.endedWindowsOf(p, k.key, &h, now) { // The root may know nothing of the key's usage.
+		if ops.m.delegations.awaitsReport(p, k.key, w.End) {
+			all[i].Window, all[i].AwaitsHome = w, true
+		}
 	}
-	return known
+	return all
 }
 
-// keysWithPrevious yields, in any order, each key that matches and has a previous period under a policy or one of its windows.
+// keysWithPrevious yields, in any order, each key that matches and has an ended period under a policy or one of its windows.
 func (ops Keys) keysWithPrevious(p *policyState, matches func(key string) bool) iter.Seq[string] {
 	limits, candidates := p.limitsOf(ops.m.lookUpPolicy), []iter.Seq[string]{ops.m.delegations.keysOf(p)}
 	for _, q := range limits {
@@ -43,7 +50,7 @@ func (ops Keys) keysWithPrevious(p *policyState, matches func(key string) bool) 
 	}
 	hasPrevious := func(key string) bool {
 		return slices.ContainsFunc(limits, func(q *policyState) bool {
-			return ops.previousOf(q, ops.m.plainKey(q, []byte(key)), ops.m.now) != PreviousPeriod{}
+			return ops.endedPeriodsOf(q, ops.m.plainKey(q, []byte(key)), ops.m.now) != [keptPeriods]PreviousPeriod{}
 		})
 	}
 	isListed := func(key string) bool { return matches(key) && hasPrevious(key) }

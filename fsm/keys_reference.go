@@ -63,6 +63,8 @@ type referenceOutcome struct {
 	// moved and windowEnded are Adjusted.Amount and Adjusted.WindowEnded of a refund, or of the revocation of a top-up.
 	moved       escrow.Credits
 	windowEnded bool
+	// correctedEnd is Adjusted.CorrectedPeriodEnd of a refund.
+	correctedEnd clock.Millis
 	// ledger is the ledger that a top-up was added to, and revokedAt is when the top-up was revoked, or 0.
 	ledger    ledgerID
 	revokedAt clock.Millis
@@ -91,7 +93,7 @@ var referenceTable = tableSpec[storedReference]{
 		b = appendString(appendString(appendNumbers(b, int64(x.policy), int64(x.kind)), x.key), x.name)
 		b = appendNumbers(appendNumbers(b, x.version), x.createdAt, x.expiresAt)
 		b = appendBool(appendString(appendNumbers(b, x.amount, x.moved), x.window), x.windowEnded)
-		return appendCaller(appendNumbers(appendNumbers(b, int64(x.ledger.count)), x.ledger.start, x.revokedAt), x.caller)
+		return appendCaller(appendNumbers(appendNumbers(b, int64(x.ledger.count)), x.ledger.start, x.revokedAt, x.correctedEnd), x.caller)
 	},
 	read: func(_ *loader, r *reader) ([]byte, *storedReference) {
 		x := &storedReference{
@@ -100,7 +102,7 @@ var referenceTable = tableSpec[storedReference]{
 			version:     r.versionStamp(), createdAt: r.millis(), expiresAt: r.millis(),
 			referenceOutcome: referenceOutcome{
 				amount: r.credits(), moved: r.credits(), window: r.policyName(), windowEnded: r.bool(),
-				ledger: ledgerID{uint32(r.count(math.MaxUint32)), r.millis()}, revokedAt: r.millis(),
+				ledger: ledgerID{uint32(r.count(math.MaxUint32)), r.millis()}, revokedAt: r.millis(), correctedEnd: r.millis(),
 			},
 			caller: r.caller(),
 		}

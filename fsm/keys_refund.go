@@ -12,27 +12,18 @@ import (
 
 // A refund names the window of its charge by the ResetAt of the charge's decision. Under a policy with further windows, that is
 // the time of only one limit, and the decision does not say of which. The refund therefore finds the earliest time at which a
-// charge with that ResetAt can have been made, and goes only into the windows that had begun by then.
+// charge with that ResetAt can have been made, and goes only into the windows that had begun by then. If such a window has
+// become an ended period, the refund corrects that.
 
 // limitsOfCharge returns those of the limits, a policy and its windows, under which a charge whose decision had resetAt
 // still counts. k is the key under the first limit. It fails with ErrUnsupported if the policy's decisions name no window.
 func (ops Keys) limitsOfCharge(limits []*policyState, k *resolvedKey, resetAt clock.Millis) (open []*policyState, _ error) {
 	now := ops.m.now
-	reporting := slices.DeleteFunc(slices.Clone(limits), func(p *policyState) bool { return p != limits[0] && limits[0].isTrial(p) })
+	reporting := reportingLimits(limits)
 	if err := checkNamesWindows(reporting, resetAt, now); err != nil {
 		return nil, err
 	}
-	earliest := Forever
-	for _, p := range reporting {
-		earliest = min(earliest, ops.startOfWindowEndingAt(p, ops.keyUnder(p, k), resetAt))
-	}
-	rate := slices.IndexFunc(reporting, func(p *policyState) bool { return p.rate != nil })
-	isOfRate := earliest == Forever && rate >= 0
-	if isOfRate {
-		// A key in debt may need twice as long as an exhausted one to regain its limit.
-		exhausted := strategy.Exhausted(reporting[rate].resizedRate(ops.keyUnder(reporting[rate], k).limit.Size, nil), int64(now))
-		earliest = resetAt - 2*(min(clock.Millis(exhausted.Expires()), clock.MaxInstant)-now)
-	}
+	earliest, isOfRate := ops.earliestCharge(reporting, k, resetAt)
 	// If earliest is in the future, resetAt is the end of a window that was cut short. A rate that is the only limit has no such window.
 	hasBegun := earliest <= now
 	mayBeOfRate := hasBegun || len(reporting) == 1
@@ -51,6 +42,74 @@ func (ops Keys) limitsOfCharge(limits []*policyState, k *resolvedKey, resetAt cl
 		}
 	}
 	return open, nil
+}
+
+// reportingLimits returns those of the limits, a policy and its windows, whose reset time a decision may have.
+func reportingLimits(limits []*policyState) []*policyState {
+	return slices.DeleteFunc(slices.Clone(limits), func(p *policyState) bool { return p != limits[0] && limits[0].isTrial(p) })
+}
+
+// earliestCharge returns the earliest time at which a charge of k can have been made, or Forever, if its decision had the resetAt of one of
+// the reporting limits. isOfRate is true if that limit has no fixed windows.
+func (ops Keys) earliestCharge(reporting []*policyState, k *resolvedKey, resetAt clock.Millis) (earliest clock.Millis, isOfRate bool) {
+	earliest, now := Forever, ops.m.now
+	for _, p := range reporting {
+		earliest = min(earliest, ops.startOfWindowEndingAt(p, ops.keyUnder(p, k), resetAt))
+	}
+	rate := slices.IndexFunc(reporting, func(p *policyState) bool { return p.rate != nil })
+	if earliest != Forever || rate < 0 {
+		return earliest, false
+	}
+	// A key in debt may need twice as long as an exhausted one to regain its limit.
+	exhausted := strategy.Exhausted(reporting[rate].resizedRate(ops.keyUnder(reporting[rate], k).limit.Size, nil), int64(now))
+	return resetAt - 2*(min(clock.Millis(exhausted.Expires()), clock.MaxInstant)-now), true
+}
+
+// A chargedPeriod is an ended period of a key under one limit.
+type chargedPeriod struct {
+	limit *policyState
+	PreviousPeriod
+}
+
+// endedPeriodsOfCharge returns the ended periods, under the policy p and its windows, in which a charge of k counts whose decision had
+// resetAt. It returns none if resetAt is 0.
+func (ops Keys) endedPeriodsOfCharge(p *policyState, k *resolvedKey, resetAt clock.Millis) (all []chargedPeriod) {
+	if resetAt == 0 {
+		return nil
+	}
+	limits := p.limitsOf(ops.m.editPolicy)
+	earliest, _ := ops.earliestCharge(reportingLimits(limits), k, resetAt)
+	for _, q := range limits {
+		for _, x := range ops.endedPeriodsOf(q, ops.keyUnder(q, k), ops.m.now) {
+			if x.Start <= earliest && earliest < resetAt && resetAt <= x.End {
+				all = append(all, chargedPeriod{q, x})
+			}
+		}
+	}
+	return all
+}
+
+// refundEndedPeriods takes the units of the refund c off each of the periods, as far as they were used there, and adds that to res.
+func (ops Keys) refundEndedPeriods(periods []chargedPeriod, c *AdjustKey, res *Adjusted) {
+	for _, x := range periods {
+		if n := min(escrow.Credits(c.Amount), x.Used); n > 0 {
+			ops.m.ledgers.correctEndedPeriod(x.limit, []byte(c.Key), periodCorrection{end: x.End, units: -n, isRefund: true})
+			res.Amount, res.CorrectedPeriodEnd = max(res.Amount, n), max(res.CorrectedPeriodEnd, x.End)
+		}
+	}
+}
+
+// refundableUntil returns until when a repeat of the refund c could reach the same window of the limit p, or 0 without fixed windows.
+func (ops Keys) refundableUntil(p *policyState, c *AdjustKey) clock.Millis {
+	key := []byte(c.Key)
+	end := ops.currentWindow(p, ops.m.plainKey(p, key)).End
+	if c.ResetAt == 0 || !p.keepsPeriods() {
+		return end
+	}
+	for range keptPeriods {
+		end = min(ops.m.ledgers.scheduleOf(p, key)(end).End, clock.MaxInstant)
+	}
+	return end
 }
 
 // mayHaveLeftLog reports whether p is a sliding window log, and resetAt leaves open whether a charge is still in that log. The
@@ -93,6 +152,10 @@ func (ops Keys) startOfWindowEndingAt(p *policyState, k *resolvedKey, end clock.
 	if current.End == end {
 		return current.Start
 	}
+	h := ops.m.ledgers.periodsOf(p, k.key, ops.m.now)
+	if i := h.index(func(x *endedPeriod) bool { return x.End == end }); i >= 0 {
+		return h.ended[i].Start
+	}
 	if earlier := p.calendarWindow(end - 1); earlier.End == end && end <= current.Start {
 		return earlier.Start
 	}
@@ -112,7 +175,7 @@ func (ops Keys) currentWindow(p *policyState, k *resolvedKey) escrow.Window {
 	from := ops.m.ledgers.supplyOf(p.withoutHold(now), k, ops.m.ledgers.budgetOf(p, k.key), now)
 	if from.live && from.Start == p.recoveredAt { // The ledger has the usage from before the recovery.
 		byCalendar := p.calendarWindow(from.Start).Start
-		from.Start = max(byCalendar, ops.m.ledgers.previousPeriod(p, k.key, now).nextStart)
+		from.Start = max(byCalendar, new(ops.m.ledgers.periodsOf(p, k.key, now)).latestEnd())
 	}
 	return from.Window
 }

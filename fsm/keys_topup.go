@@ -35,9 +35,9 @@ func (ops Keys) adjustOnce(p *policyState, c *AdjustKey) Result {
 		b := ops.m.ledgers.budgetOf(limit, []byte(c.Key))
 		outcome.ledger, windowEnd = b.id(), b.Window().End
 	} else {
-		outcome.moved, outcome.windowEnded = res.Adjusted.Amount, res.Adjusted.WindowEnded
+		outcome.moved, outcome.windowEnded, outcome.correctedEnd = res.Adjusted.Amount, res.Adjusted.WindowEnded, res.Adjusted.CorrectedPeriodEnd
 		for _, limit := range p.limitsOf(ops.m.lookUpPolicy) {
-			windowEnd = max(windowEnd, ops.currentWindow(limit, ops.m.plainKey(limit, []byte(c.Key))).End)
+			windowEnd = max(windowEnd, ops.refundableUntil(limit, c))
 		}
 	}
 	ops.m.keys.rememberReference(p, id, outcome, windowEnd)
@@ -68,7 +68,7 @@ func (x *storedReference) repeat(c *AdjustKey) Result {
 	case c.Kind == TopUp:
 		return Adjusted{Amount: x.amount, Repeated: true, Revoked: x.revokedAt != 0}.asResult()
 	}
-	return Adjusted{Amount: x.moved, Repeated: true, WindowEnded: x.windowEnded}.asResult()
+	return Adjusted{Amount: x.moved, Repeated: true, WindowEnded: x.windowEnded, CorrectedPeriodEnd: x.correctedEnd}.asResult()
 }
 
 // revokeTopUp executes an AdjustKey of the kind RevokeTopUp under the policy p.

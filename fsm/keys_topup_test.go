@@ -361,7 +361,13 @@ func TestRefundNamesItsWindow(t *testing.T) {
 		j.must(NewCheck("p", 10, "k"))
 		before, _ := j.m.Keys().Describe("p", "k", refund.Requested, j.now)
 		amount := slices.Max(c.refunded[:])
-		j.wantAdjusted(refund, Adjusted{Amount: amount, WindowEnded: amount == 0})
+		want := Adjusted{Amount: amount, WindowEnded: amount == 0}
+		if amount == 0 && before.Previous.Used > 0 {
+			want.Amount, want.CorrectedPeriodEnd = 10, before.Previous.End
+		} else if c.definition == dayBinds && c.pause == dayMillis { // The month is open, and the day has ended.
+			want.CorrectedPeriodEnd = before.Previous.End
+		}
+		j.wantAdjusted(refund, want)
 		after, _ := j.m.Keys().Describe("p", "k", refund.Requested, j.now)
 		got := [2]escrow.Credits{before.Used - after.Used}
 		for i := range after.Windows {

@@ -30,6 +30,8 @@ type KeyUsage struct {
 	// Used is what counts against the limit. It excludes what was forgiven, and what holders have admitted
 	// but not reported yet.
 	Used escrow.Credits
+	// Assumed is the part of Used that nobody has reported as admitted; see ledger_assumed.go. In a KeyStatus, Used excludes it.
+	Assumed escrow.Credits
 	// Leased is what holders have leased and not reported as used.
 	Leased escrow.Credits
 	escrow.Adjustments
@@ -83,8 +85,8 @@ type KeyStatus struct {
 	Home KeyHome
 	// Rank is what View.ListKeys has sorted the key by. It is zero except in a list of KeysNearestLimit.
 	Rank KeyRank
-	// Previous is zero unless the key was used in its previous calendar window.
-	Previous PreviousPeriod
+	// Previous describes the key's latest calendar window that has ended, and BeforePrevious the window before that.
+	Previous, BeforePrevious PreviousPeriod
 }
 
 // IsKnown reports whether the policy has any state of the key, in any of its windows. Otherwise s is the status of any new key.
@@ -92,7 +94,9 @@ func (s *KeyStatus) IsKnown() bool {
 	switch {
 	case !s.Record.IsZero(), s.hasTimedBlock(), s.Home != KeyHome{}: // An operator, a penalty or a delegation has singled the key out.
 		return true
-	case s.isInUse(), s.Reserved != 0, s.Waiting != 0, s.Previous != PreviousPeriod{}: // The key has or had requests.
+	case s.isInUse(), s.Reserved != 0, s.Waiting != 0: // The key has requests.
+		return true
+	case s.Previous != PreviousPeriod{}, s.BeforePrevious != PreviousPeriod{}:
 		return true
 	}
 	return slices.ContainsFunc(s.Windows, func(w KeyStatus) bool { return w.IsKnown() })
@@ -171,8 +175,10 @@ func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 	s := KeyStatus{
 		Key: string(k.key), Source: k.limit.source, Unlimited: k.limit.Unlimited,
 		InShadow: p.Shadow, BlockedUntil: k.limit.blockedUntil,
-		Reserved: ops.m.reservations.reservedUnits(p, k.key, now), Decision: x.Decision, Previous: ops.previousOf(p, k, now),
+		Reserved: ops.m.reservations.reservedUnits(p, k.key, now), Decision: x.Decision,
 	}
+	ended := ops.endedPeriodsOf(p, k, now)
+	s.Previous, s.BeforePrevious = ended[0], ended[1]
 	if k.held != nil {
 		s.Record, s.KeyUsage = k.held.recordUnder(p).At(now), ops.m.homes.usageOf(p, k, now)
 		s.Home = KeyHome{IsHere: true, ReportedAt: now}
@@ -238,7 +244,7 @@ const (
 	// KeysNearestLimit selects the keys in use, sorted by the fraction of their limit that they have used,
 	// highest first. Under a policy with several windows, that is the highest fraction of any window.
 	KeysNearestLimit
-	// KeysWithPrevious selects the keys that have a PreviousPeriod in any window of the policy, sorted by key.
+	// KeysWithPrevious selects the keys that have an ended period in any window of the policy, sorted by key.
 	KeysWithPrevious
 )
 

@@ -17,8 +17,13 @@ func (e *ledgerEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit)
 	u := e.usageOf(p, k, e.m.now)
 	l.window, l.secondEnd = from.Window, p.nextWindow(from.End, from.End).End
 	l.exact.units, l.toppedUp, l.forgiven = u.Used, u.ToppedUp, u.Forgiven
-	if x := e.previousPeriod(p, k.key, e.m.now); x != (pastPeriod{}) {
-		l.previous = &x
+	if h := e.periodsOf(p, k.key, e.m.now); !h.isEmpty() {
+		for i, x := range h.ended {
+			if x != nil {
+				h.ended[i] = &endedPeriod{PeriodUsage: x.PeriodUsage} // Holders report only to the root.
+			}
+		}
+		l.periods = &h
 	}
 	return true
 }

@@ -5,90 +5,127 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A ledger whose calendar window has ended becomes its key's previous period when the key opens another window, when a report
-// about the ended window arrives, or when the sweep removes the ledger. Until then, readers derive the period from the ledger.
+// A ledger whose calendar window has ended becomes an ended period of its key when the key opens another window, when the period
+// is corrected, or when the sweep removes the ledger. Until then, readers derive the period from the ledger.
 // A revoked ledger becomes no period: a change of the policy has forgotten its usage, which may not even be that of a calendar window.
 
-// latestPeriod returns the latest period that a key has used before now, which may have expired, or zero. b is the key's budget,
-// or nil. latestPeriod may run concurrently with itself.
-func (e *ledgerEngine) latestPeriod(p *policyState, key []byte, b *budget, now clock.Millis) storedPeriod {
+// scheduleOf returns the schedule from which the ended periods of a key get their bounds and their retention. It may run concurrently
+// with itself.
+func (*ledgerEngine) scheduleOf(p *policyState, _ []byte) schedule { return p.calendarWindow }
+
+// periodsWith returns the ended periods of a key at now. b is the key's budget, or nil. periodsWith may run concurrently with itself.
+func (e *ledgerEngine) periodsWith(p *policyState, key []byte, b *budget, now clock.Millis) keyPeriods {
 	stored := e.m.periods.find(p, key)
 	hasEnded := b != nil && now >= b.Window().End
 	if !hasEnded || !p.keepsPeriods() || b.isRevoked() {
-		return stored
+		return stored.at(now)
 	}
-	u := PeriodUsage{Window: b.Window(), Used: b.adjustments().Counted(b.spent()), Unreported: b.Unspent(), Adjustments: b.adjustments()}
-	if isStored := u.End <= stored.End && stored.End <= now; isStored || u.isEmpty() {
-		return stored
+	x := endedPeriod{PeriodUsage: b.periodUsage()}
+	if end := stored.latestEnd(); (x.End <= end && end <= now) || x.isEmpty() { // The period is stored already, or need not be.
+		return stored.at(now)
 	}
-	x := storedPeriod{pastPeriod: p.newPastPeriod(u, &stored.pastPeriod), ledgerStart: max(0, u.Start)}
 	b.Each(func(h escrow.HolderID, a escrow.Allotment) {
 		if a.Unspent() > 0 {
 			x.awaited = append(x.awaited, awaitedHolder{h, a})
 		}
 	})
-	return x
+	return new(stored.with(x, e.scheduleOf(p, key))).at(now)
 }
 
-// previousPeriod returns the period before a key's window at now, or zero. It may run concurrently with itself.
-func (e *ledgerEngine) previousPeriod(p *policyState, key []byte, now clock.Millis) pastPeriod {
-	x := e.latestPeriod(p, key, e.budgetOf(p, key), now)
-	return x.at(now)
+// periodUsage returns the usage in the window of b.
+func (b *budget) periodUsage() PeriodUsage {
+	return PeriodUsage{Window: b.Window(), Used: b.adjustments().Counted(b.spent()), Unreported: b.Unspent(), Adjustments: b.adjustments()}
 }
 
-// previousWindowOf is like windowOf for the key's previous period.
-func (e *ledgerEngine) previousWindowOf(p *policyState, key []byte) clock.Millis {
-	if x := e.latestPeriod(p, key, e.budgetOf(p, key), e.m.now); e.m.now < x.keptUntil {
-		return x.ledgerStart + 1
+// periodsOf returns the ended periods of a key at now. It may run concurrently with itself.
+func (e *ledgerEngine) periodsOf(p *policyState, key []byte, now clock.Millis) keyPeriods {
+	return e.periodsWith(p, key, e.budgetOf(p, key), now)
+}
+
+// endedWindowsOf returns the windows of h, the ended periods of a key at now, including those in which the key was not used.
+func (e *ledgerEngine) endedWindowsOf(p *policyState, key []byte, h *keyPeriods, now clock.Millis) (all [keptPeriods]escrow.Window) {
+	windowAt := e.scheduleOf(p, key)
+	w := windowAt(now)
+	for i, x := range h.ended {
+		w = windowAt(max(0, w.Start-1))
+		if x != nil {
+			w = x.Window
+		}
+		all[i] = w
 	}
-	return 0
+	return all
 }
 
-// correctPrevious adds n, which may be negative, to the usage in a key's previous period.
-func (e *ledgerEngine) correctPrevious(p *policyState, key []byte, n escrow.Credits) {
-	e.m.journal.watch(p, key)
-	x := e.latestPeriod(p, key, e.budgetOf(p, key), e.m.now)
-	x.Used = min(max(0, x.Used+n), escrow.MaxCredits)
-	e.m.periods.store(p, key, x)
+// editPeriod calls change with the first ended period of a key for which matches is true, if there is one, and stores the result.
+func (e *ledgerEngine) editPeriod(p *policyState, key []byte, matches func(*endedPeriod) bool, change func(*endedPeriod)) {
+	h := e.periodsOf(p, key, e.m.now)
+	if i := h.index(matches); i >= 0 {
+		e.m.journal.watch(p, key)
+		change(h.edit(i))
+		e.m.periods.store(p, key, h)
+	}
+}
+
+// A periodCorrection is what a settlement or a refund does to a period that has ended.
+type periodCorrection struct {
+	// end is the end of the period.
+	end clock.Millis
+	// units is added to the usage. It is negative for units that are given back.
+	units escrow.Credits
+	// isRefund is true if the units that are given back count as forgiven.
+	isRefund bool
+}
+
+// correctEndedPeriod applies c to a period of a key. All late settlements and refunds pass through it.
+func (e *ledgerEngine) correctEndedPeriod(p *policyState, key []byte, c periodCorrection) {
+	e.editPeriod(p, key, func(x *endedPeriod) bool { return x.End == c.end }, func(x *endedPeriod) {
+		before := x.Used
+		x.Used = min(max(0, x.Used+c.units), escrow.MaxCredits)
+		if c.isRefund {
+			x.Forgiven = min(x.Forgiven+before-x.Used, escrow.MaxCredits)
+		}
+	})
 }
 
 // keepEnded stores the usage of a budget whose window has ended, before the budget is removed. p is nil for an orphan.
 func (e *ledgerEngine) keepEnded(p *policyState, tableKey string, b *budget) {
 	if p != nil && p.keepsPeriods() {
 		key := []byte(tableKey[4:])
-		e.m.periods.store(p, key, e.latestPeriod(p, key, p.withRevocation(b), e.m.now))
+		e.m.periods.store(p, key, e.periodsWith(p, key, p.withRevocation(b), e.m.now))
 	}
 }
 
-// keepPreviousUntil keeps a key's previous period until end, the end of the window that the key is about to open. b is the key's
-// ended budget, or nil.
+// keepPreviousUntil stores the ended periods of a key whose current window will last until end, which decides how long they are kept.
+// b is the key's budget, or nil.
 func (e *ledgerEngine) keepPreviousUntil(p *policyState, key []byte, b *budget, end clock.Millis) {
-	if x := e.latestPeriod(p, key, b, e.m.now); e.m.now < x.keptUntil {
-		x.keptUntil = min(end, clock.MaxInstant)
-		e.m.periods.store(p, key, x)
+	h := e.periodsWith(p, key, b, e.m.now)
+	if !h.isEmpty() {
+		h.setCurrentEnd(end, e.scheduleOf(p, key))
 	}
+	e.m.periods.store(p, key, h)
 }
 
-// recordLateReport adds the totals of a lease request for an ended window to the key's previous period. b is the key's budget, or nil.
-func (e *ledgerEngine) recordLateReport(a *locatedRequest, b *budget) {
-	x := e.latestPeriod(a.state, a.key, b, e.m.now)
-	isChanged := x.addReport(a)
-	if isChanged {
-		e.m.periods.store(a.state, a.key, x)
-	}
+// recordLateReport adds the totals of a lease request for an ended window to its period.
+func (e *ledgerEngine) recordLateReport(a *locatedRequest) {
+	isAwaited := func(x *endedPeriod) bool { return x.ledgerStart == a.window && len(x.awaited) > 0 }
+	e.editPeriod(a.state, a.key, isAwaited, func(x *endedPeriod) { x.addReport(a) })
 }
 
-// raisePrevious brings a key's previous period up to date with reported, the period that the key's home has counted.
-func (e *ledgerEngine) raisePrevious(p *policyState, key []byte, reported pastPeriod) {
+// raisePeriods brings the ended periods of a key up to date with those that the key's home has counted.
+func (e *ledgerEngine) raisePeriods(p *policyState, key []byte, reported keyPeriods) {
 	e.m.journal.watch(p, key)
-	x := e.latestPeriod(p, key, e.budgetOf(p, key), e.m.now)
-	switch {
-	case reported.isEmpty() || reported.End < x.End:
-		return
-	case reported.End == x.End:
-		x.Used = max(x.Used, reported.Used)
-	default:
-		x = storedPeriod{pastPeriod: reported}
+	h := e.periodsOf(p, key, e.m.now)
+	for i, x := range reported.ended {
+		if x == nil {
+			continue
+		}
+		if same := h.index(func(y *endedPeriod) bool { return y.End == x.End }); same >= 0 {
+			known := h.edit(same)
+			known.Used = max(known.Used, x.Used)
+		} else if h.ended[i] == nil || h.ended[i].End < x.End {
+			h.ended[i] = x
+			h.currentEnd, h.nextEnd = max(h.currentEnd, reported.currentEnd), max(h.nextEnd, reported.nextEnd)
+		}
 	}
-	e.m.periods.store(p, key, x)
+	e.m.periods.store(p, key, h)
 }

@@ -180,7 +180,7 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 		return
 	}
 	if a.window != w.Start && p.keepsPeriods() {
-		e.recordLateReport(a, b)
+		e.recordLateReport(a)
 	}
 	a.dropStale(a.window == w.Start)
 	if mutant.Active(mutant.GrantTwice) && a.repeated {

@@ -54,9 +54,18 @@ func (j calendarJournal) expectPrevious(key string, want PeriodUsage) {
 			j.t.Fatalf("%s in step %d: %#v, %v, want %#v", key, step, s.Previous.PeriodUsage, err, want)
 		}
 		listed := slices.DeleteFunc(j.listPrevious(), func(s KeyStatus) bool { return s.Key != key })
-		if len(listed) > 1 || (len(listed) == 0) != want.isEmpty() || len(listed) == 1 && listed[0].Previous != s.Previous {
+		hasPeriods := !want.isEmpty() || !s.BeforePrevious.isEmpty()
+		if len(listed) > 1 || (len(listed) == 1) != hasPeriods || len(listed) == 1 && listed[0].Previous != s.Previous {
 			j.t.Fatalf("%s in step %d is listed as %+v", key, step, listed)
 		}
+	}
+}
+
+// expectBeforePrevious checks the period before the previous one of a key.
+func (j calendarJournal) expectBeforePrevious(key string, want PeriodUsage) {
+	j.t.Helper()
+	if s, err := j.m.Keys().Describe("p", key, policy.Requested{}, j.now); err != nil || s.BeforePrevious.PeriodUsage != want {
+		j.t.Fatalf("%s: %#v, %v, want %#v", key, s.BeforePrevious.PeriodUsage, err, want)
 	}
 }
 
@@ -64,7 +73,7 @@ func usedIn(start, end clock.Millis, used escrow.Credits) PeriodUsage {
 	return PeriodUsage{Window: escrow.Window{Start: start, End: end}, Used: used}
 }
 
-func TestPreviousPeriodLastsUntilTheNextOneEnds(t *testing.T) {
+func TestKeysKeepTwoEndedPeriods(t *testing.T) {
 	forMonthlyKinds(t, "", func(t *testing.T, j calendarJournal) {
 		january, february, march := in2027(1, 1, 0), in2027(2, 1, 0), in2027(3, 1, 0)
 		j.use("idle", 3)
@@ -87,6 +96,13 @@ func TestPreviousPeriodLastsUntilTheNextOneEnds(t *testing.T) {
 		j.now = march
 		j.expectPrevious("active", usedIn(february, march, 2))
 		j.expectPrevious("idle", PeriodUsage{})
+		j.expectBeforePrevious("active", usedIn(january, february, 4))
+		j.expectBeforePrevious("idle", usedIn(january, february, 3))
+
+		j.now = in2027(4, 1, 0)
+		j.expectPrevious("active", PeriodUsage{})
+		j.expectBeforePrevious("active", usedIn(february, march, 2))
+		j.expectBeforePrevious("idle", PeriodUsage{})
 		if n := j.m.periods.table.Len(); n != 1 {
 			t.Errorf("%d periods are stored, want 1", n)
 		}
@@ -140,11 +156,93 @@ func TestSettlementCorrectsThePreviousPeriod(t *testing.T) {
 		j.reload()
 		settleOne(j.journal, low, 80)
 		settleOne(j.journal, low, 80)
+		if s, _ := j.m.Keys().Describe("p", "k", policy.Requested{}, j.now); s.Previous.Used != 83 || s.Previous.Reserved != 2 {
+			t.Errorf("with one open estimate of 2, the period is %+v", s.Previous)
+		}
 		j.now += ReservationRetention
-		settleOne(j.journal, expiring, 0)
-		j.expectPrevious("k", usedIn(january, february, 85))
+		for range 2 {
+			if s := settleOne(j.journal, expiring, 1).Settlement; !s.Late || s.Costs[0] != 1 || s.CorrectedPeriodEnd != february {
+				t.Errorf("the settlement after the expiry has returned %+v", s)
+			}
+			j.expectPrevious("k", usedIn(january, february, 84))
+		}
 		j.expect(j.now, "k", 8, in2027(3, 1, 0))
 	})
+}
+
+// A reservation that has expired before the end of its period must not get back what a refund has given back since.
+func TestCancellationCorrectsAnEndedPeriod(t *testing.T) {
+	j := newCalendarJournal(t, DefaultSettings(), "")
+	january, february := in2027(1, 1, 0), in2027(2, 1, 0)
+	j.now = february - ReservationRetention/2
+	j.use("k", 3)
+	id := reserveOne(j.journal, "p", "k", 6).Reservation.ID
+	j.now = february - 1
+	j.sweepAll()
+	j.now = february
+	j.must(&AdjustKey{Policy: "p", Key: "k", Kind: Refund, Amount: 2, ResetAt: february})
+	if s := j.must(&CancelReservation{ID: id}).Settlement; !s.Late || s.Costs[0] != 2 || s.CorrectedPeriodEnd != february {
+		t.Errorf("the cancellation has returned %+v", s)
+	}
+	want := usedIn(january, february, 3)
+	want.Forgiven = 2
+	j.expectPrevious("k", want)
+}
+
+func TestRefundCorrectsAnEndedPeriod(t *testing.T) {
+	j := newCalendarJournal(t, DefaultSettings(), "")
+	january, february, march := in2027(1, 1, 0), in2027(2, 1, 0), in2027(3, 1, 0)
+	j.use("k", 7)
+	j.now = february - 1
+	open := reserveOne(j.journal, "p", "k", 2)
+	j.now = february
+	j.use("k", 1)
+	refund := func(amount int64, reference string, want Adjusted) {
+		t.Helper()
+		got := j.must(&AdjustKey{Policy: "p", Key: "k", Kind: Refund, Amount: amount, ResetAt: february, Reference: reference}).Adjusted
+		if *got != want {
+			t.Errorf("the refund of %d has returned %+v, want %+v", amount, *got, want)
+		}
+	}
+	refund(3, "job", Adjusted{Amount: 3, WindowEnded: true, CorrectedPeriodEnd: february})
+	refund(9, "", Adjusted{Amount: 4, WindowEnded: true, CorrectedPeriodEnd: february}) // The estimate cannot be refunded.
+	settleOne(j.journal, open, 5)
+	want := usedIn(january, february, 5)
+	want.Forgiven = 7
+	j.expectPrevious("k", want)
+	j.expect(j.now, "k", 8, march)
+
+	j.now = in2027(4, 1, 0) - 1
+	refund(3, "job", Adjusted{Amount: 3, Repeated: true, WindowEnded: true, CorrectedPeriodEnd: february})
+	refund(1, "", Adjusted{Amount: 1, WindowEnded: true, CorrectedPeriodEnd: february})
+	j.now++
+	refund(1, "", Adjusted{WindowEnded: true})
+}
+
+func TestForgettingEndedPeriodsNeedsConsent(t *testing.T) {
+	const withWindow = "  p: {strategy: gcra, limit: 5, period: 1s, windows: {month: {limit: 10, period: month}}}"
+	for name, tt := range map[string]struct{ before, after string }{
+		"a deletion":       {"  p: {limit: 10, period: month}", ""},
+		"another period":   {"  p: {limit: 10, period: month}", "  p: {limit: 10, period: day}"},
+		"a removed window": {withWindow, "  p: {strategy: gcra, limit: 5, period: 1s}"},
+	} {
+		j := calendarJournal{journal: newJournal(t, DefaultSettings())}
+		j.now = in2027(1, 10, 0)
+		j.must(Policies{Put: policiesOfFile(t, tt.before)})
+		j.use("k", 3)
+		change := Policies{Delete: []string{"p"}}
+		if tt.after != "" {
+			change = Policies{Put: policiesOfFile(t, tt.after)}
+		}
+		for month, want := range []int{1, 1, 0} {
+			j.now = in2027(time.Month(month+2), 2, 0)
+			j.sweepAll()
+			_, effects := j.m.Freeze().PlanConsent(change)
+			if len(effects) != want || want == 1 && (effects[0].EndedPeriods != 1 || !effects[0].NeedsConsent) {
+				t.Errorf("%s in month %d has the effects %+v", name, month+2, effects)
+			}
+		}
+	}
 }
 
 func TestForgottenUsageBecomesNoPreviousPeriod(t *testing.T) {
@@ -202,9 +300,9 @@ func TestPreviousPeriodsTakeNoRoomFromTheNextPeriod(t *testing.T) {
 		}
 		return keys
 	}
-	first, second := fill(1), fill(2)
-	if periods := j.m.periods.table.Len(); first < 50 || second < first-1 || periods != first {
-		t.Errorf("the policy has room for %d keys in one month and %d in the next, and keeps %d periods", first, second, periods)
+	first, second, third := fill(1), fill(2), fill(3)
+	if periods := j.m.periods.table.Len(); first < 30 || min(second, third) < first-1 || periods != first+second {
+		t.Errorf("the policy has room for %d, %d and %d keys in three months, and keeps %d periods", first, second, third, periods)
 	}
 }
 

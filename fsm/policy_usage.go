@@ -30,6 +30,8 @@ type UsageEffect struct {
 	// DelegatedKeys is the number of keys whose usage at their homes no longer counts. Keys, Units and DeniedKeys cover only what the
 	// homes have reported.
 	DelegatedKeys int
+	// EndedPeriods is the number of keys whose ended periods are lost, or are no longer kept for as long.
+	EndedPeriods int
 	// KeyRecords is the number of key records and penalties that no longer apply.
 	KeyRecords int
 	// Sketch is true if the usage in the policy's sketch is forgotten too.
@@ -40,7 +42,7 @@ type UsageEffect struct {
 	// It covers all windows of the policy, and is 0 in their own effects. It leaves out the keys in the sketch,
 	// and assumes that no request names a plan.
 	DeniedKeys int
-	// NeedsConsent is true if the change forgets key records or their plans, or usage under a period of a minute or more.
+	// NeedsConsent is true if the change forgets key records, their plans, ended periods, or usage under a period of a minute or more.
 	NeedsConsent bool
 	// RecordsKeptUntil is the time, on the cluster clock, until which a policy that is added under the name
 	// of a deleted one gets its key records. It is 0 if the change drops the records at once.
@@ -180,6 +182,7 @@ func (m *Machine) listKeysInUse(changes []plannedChange, read []*policyState) {
 		keys[p.id], keys[p.statesID] = nil, nil
 	}
 	m.ledgers.collectKeys(keys)
+	m.periods.collectKeys(keys)
 	m.rates.collectKeys(keys)
 	m.fair.collectKeys(keys)
 	for i := range changes {
@@ -201,12 +204,15 @@ func (m *Machine) effectOf(c *plannedChange) (effect UsageEffect) {
 				effect.Keys++
 				effect.Units = min(effect.Units+units, escrow.MaxCredits)
 			}
+			if h := m.ledgers.periodsOf(p, []byte(key), m.now); !h.isEmpty() {
+				effect.EndedPeriods++
+			}
 		}
 		keepsSketch := p.rate != nil && c.after != nil && c.after.Rate.Name == p.Rate.Name
 		effect.Sketch = m.sketches.bytes(p.sketchID()) > 0 && !keepsSketch
 		effect.DelegatedKeys = c.delegatedKeys
 		hasUsage := effect.Keys > 0 || effect.DelegatedKeys > 0 || effect.Sketch
-		effect.NeedsConsent = hasUsage && p.usageLifetime(m.now) >= minConsentPeriod
+		effect.NeedsConsent = effect.EndedPeriods > 0 || (hasUsage && p.usageLifetime(m.now) >= minConsentPeriod)
 	}
 	if len(c.limitsAfter) > 0 {
 		effect.DeniedKeys = m.countDeniedKeys(c)

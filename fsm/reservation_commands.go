@@ -111,7 +111,7 @@ func (e *reservationEngine) nextNumber() uint64 {
 // Settle is the command that ends a reservation with the real costs of its request. A cost below
 // its estimate gives the difference back. A cost above it is charged in full, even beyond the
 // limit. Under a policy with windows, both apply only while the window of the reservation lasts, or is
-// its key's previous period.
+// an ended period that its key keeps.
 //
 // After the expiry, the first Settle corrects only the counts with windows, and does not give back what
 // resets and refunds may have given back since.
@@ -142,6 +142,8 @@ type Settlement struct {
 	// the real cost if the strategy has capped the debt. It includes the units that resets and refunds have forgiven. Under
 	// several windows, it is the largest amount in those that could be corrected. After a dry run, Costs has the real costs.
 	Costs []int64
+	// CorrectedPeriodEnd is the end of the latest ended period in which an estimate was replaced, or 0 if there is none.
+	CorrectedPeriodEnd clock.Millis
 }
 
 func (*Settle) kind() Kind { return KindSettle }
@@ -216,7 +218,9 @@ func (r *reservation) settledError(id string) error {
 
 // repeatSettlement returns the response to a command that finds r closed.
 func (r *reservation) repeatSettlement() *Settlement {
-	return &Settlement{Repeated: true, Late: r.hasExpired, Canceled: r.state == reservationCanceled, Costs: r.charged}
+	return &Settlement{
+		Repeated: true, Late: r.hasExpired, Canceled: r.state == reservationCanceled, Costs: r.charged, CorrectedPeriodEnd: r.correctedEnd,
+	}
 }
 
 // costsOfParts returns one real cost for each part, given Settle.Costs.

@@ -11,7 +11,7 @@ import (
 )
 
 // Under a policy with windows, an estimate is charged like any other cost. A settlement gives back the
-// difference or charges the excess, but only in the same window, which may have become the key's previous period. Under a strategy
+// difference or charges the excess, but only in the same window, which may have become an ended period of the key. Under a strategy
 // without fixed windows, the estimate is pending, and the real cost is charged at the settlement; see rate_pending.go.
 
 // A countID identifies the count of one key in one window.
@@ -97,25 +97,33 @@ func (e *reservationEngine) markReserved(x *part, now clock.Millis) {
 // mayCorrect reports whether a settlement may still change the count of a key. Only the root could apply it, so such a key
 // is not delegated.
 func (e *reservationEngine) mayCorrect(p *policyState, key []byte) bool {
-	id := e.countOf(p, key, e.m.now)
-	previous, hasPrevious := e.previousCountOf(p, key)
-	isHeldInPrevious := hasPrevious && e.reserved[previous] != 0
-	return e.reserved[id] != 0 || e.correctable[id] != 0 || isHeldInPrevious
+	isHeld := func(id countID) bool { return e.reserved[id] != 0 || e.correctable[id] != 0 }
+	h := e.m.ledgers.periodsOf(p, key, e.m.now)
+	return isHeld(e.countOf(p, key, e.m.now)) || h.index(func(x *endedPeriod) bool { return isHeld(countOfPeriod(p, key, x)) }) >= 0
 }
 
-// previousCountOf returns the count that has become a key's previous period, if the key has one.
-func (e *reservationEngine) previousCountOf(p *policyState, key []byte) (countID, bool) {
-	window := e.m.ledgers.previousWindowOf(p, key)
-	return countID{table: string(p.sketchID()), key: string(key), window: window}, window != 0
+// countOfPeriod returns the count that has become x, an ended period of a key.
+func countOfPeriod(p *policyState, key []byte, x *endedPeriod) countID {
+	return countID{table: string(p.sketchID()), key: string(key), window: x.windowID()}
 }
 
-// isInPreviousPeriod reports whether the estimate of a hold counts in its key's previous period. p is the policy of the hold, or nil.
-func (e *reservationEngine) isInPreviousPeriod(p *policyState, h *hold) bool {
+// reservedIn is like reservedUnits for x, an ended period of the key.
+func (e *reservationEngine) reservedIn(p *policyState, key []byte, x *endedPeriod) escrow.Credits {
+	return e.reserved[countOfPeriod(p, key, x)]
+}
+
+// endedPeriodOf returns the ended period in which the estimate of a hold counts, for reading, or nil. p is the policy of the hold, or
+// nil. endedPeriodOf may run on a View.
+func (e *reservationEngine) endedPeriodOf(p *policyState, h *hold) *endedPeriod {
 	if !p.isLive() || !h.refundable {
-		return false
+		return nil
 	}
-	previous, hasPrevious := e.previousCountOf(p, []byte(h.count.key))
-	return hasPrevious && previous == h.count
+	key := []byte(h.count.key)
+	periods := e.m.ledgers.periodsOf(p, key, e.m.now)
+	if i := periods.index(func(x *endedPeriod) bool { return countOfPeriod(p, key, x) == h.count }); i >= 0 {
+		return periods.ended[i]
+	}
+	return nil
 }
 
 // hasCount reports whether the count of a hold still exists. It is gone once its window has ended or its policy has begun to count
@@ -131,7 +139,7 @@ func (e *reservationEngine) hasCount(p *policyState, h *hold) bool {
 // outlastsExpiry reports whether a late settlement could correct a hold now. Without windows it cannot, because the strategy may
 // already have replenished the estimate, and would give it back twice.
 func (e *reservationEngine) outlastsExpiry(p *policyState, h *hold) bool {
-	return h.refundable && h.count.window != 0 && e.hasCount(p, h)
+	return h.refundable && h.count.window != 0 && (e.hasCount(p, h) || e.endedPeriodOf(p, h) != nil)
 }
 
 // keyOf returns the key of a hold under its policy p.
@@ -151,9 +159,17 @@ func (e *reservationEngine) usageOf(p *policyState, k *resolvedKey) KeyUsage {
 func (e *reservationEngine) markExpired(p *policyState, h *hold) {
 	h.refundable = e.outlastsExpiry(p, h)
 	if h.refundable {
-		u := e.usageOf(p, e.keyOf(p, h))
-		h.forgiven, h.rebases = min(u.Forgiven, escrow.MaxCredits), u.Rebases
+		a := e.adjustmentsOf(p, h)
+		h.forgiven, h.rebases = min(a.Forgiven, escrow.MaxCredits), a.Rebases
 	}
+}
+
+// adjustmentsOf returns the adjustments of the current window or the ended period in which the estimate of a hold counts.
+func (e *reservationEngine) adjustmentsOf(p *policyState, h *hold) escrow.Adjustments {
+	if x := e.endedPeriodOf(p, h); x != nil {
+		return x.Adjustments
+	}
+	return e.usageOf(p, e.keyOf(p, h)).Adjustments
 }
 
 // forgivenSinceExpiry returns the most that resets and refunds have given back of an expired hold, whose count has the adjustments a.
@@ -164,7 +180,8 @@ func (h *hold) forgivenSinceExpiry(a escrow.Adjustments) escrow.Credits {
 	return a.Forgiven - h.forgiven
 }
 
-// settleHolds replaces the estimates in some holds of r by the real costs of their parts, at the instant at, and updates r.charged.
+// settleHolds replaces the estimates in some holds of r by the real costs of their parts, at the instant at, and updates r.charged
+// and r.correctedEnd.
 func (e *reservationEngine) settleHolds(r *reservation, holds []hold, costs []int64, at clock.Millis) {
 	r.charged = slices.Clone(r.charged)
 	var isCorrected [MaxParts]bool
@@ -175,16 +192,24 @@ func (e *reservationEngine) settleHolds(r *reservation, holds []hold, costs []in
 		if p.isLive() {
 			p.Counters.countSettlement(estimate, cost, r.hasExpired)
 		}
-		var charged escrow.Credits
-		switch {
-		case !r.hasExpired && e.hasCount(p, h):
+		if r.hasExpired && !e.outlastsExpiry(p, h) {
+			continue
+		}
+		if r.hasExpired && cost < estimate {
+			// The expiry has made the estimate ordinary usage. A reset or a refund does not say whose units it gives back, so all that was
+			// forgiven since is taken to have been a part of this estimate.
+			cost = min(estimate, cost+h.forgivenSinceExpiry(e.adjustmentsOf(p, h)))
+		}
+		charged := cost
+		if e.hasCount(p, h) {
+			if r.hasExpired && cost < estimate { // Denials since the expiry have had the reason LIMIT, which nodes and edges repeat.
+				e.m.reportKeyChange(p, h.count.key)
+			}
 			charged = e.settleHold(p, h, estimate, cost, at)
-		case !r.hasExpired && e.isInPreviousPeriod(p, h):
-			charged = cost
-			e.m.ledgers.correctPrevious(p, []byte(h.count.key), cost-estimate)
-		case r.hasExpired && e.outlastsExpiry(p, h):
-			charged = e.settleExpiredHold(p, h, estimate, cost)
-		default:
+		} else if x := e.endedPeriodOf(p, h); x != nil {
+			e.m.ledgers.correctEndedPeriod(p, []byte(h.count.key), periodCorrection{end: x.End, units: cost - estimate})
+			r.correctedEnd = max(r.correctedEnd, x.End)
+		} else {
 			continue
 		}
 		if !isCorrected[h.part] || int64(charged) > r.charged[h.part] {
@@ -209,16 +234,4 @@ func (e *reservationEngine) settleHold(p *policyState, h *hold, estimate, cost e
 		return min(cost, estimate+max(0, e.usageOf(p, k).Used-before))
 	}
 	return estimate
-}
-
-// settleExpiredHold is like settleHold after the expiry, which has made the estimate ordinary usage. A reset or a refund does not
-// say whose units it gives back, so all that was forgiven since is taken to have been a part of this estimate.
-func (e *reservationEngine) settleExpiredHold(p *policyState, h *hold, estimate, cost escrow.Credits) (charged escrow.Credits) {
-	if cost < estimate {
-		cost = min(estimate, cost+h.forgivenSinceExpiry(e.usageOf(p, e.keyOf(p, h)).Adjustments))
-	}
-	if cost < estimate { // Denials since the expiry have had the reason LIMIT, which nodes and edges repeat.
-		e.m.reportKeyChange(p, h.count.key)
-	}
-	return e.settleHold(p, h, estimate, cost, e.m.now)
 }

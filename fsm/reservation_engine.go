@@ -78,6 +78,8 @@ type reservation struct {
 	final     uint64
 	// charged has what each part was charged; see Settlement.Costs. An estimate counts as charged until it is corrected.
 	charged []int64
+	// correctedEnd is Settlement.CorrectedPeriodEnd.
+	correctedEnd clock.Millis
 	// holds lists the counts in which the reservation has set units aside. It is nil once the
 	// reservation is settled or canceled. No slice is ever modified in place, so copies of the
 	// record share them.
@@ -145,7 +147,7 @@ var reservationTable = tableSpec[reservation]{
 		b = append(append(append(b, key...), r.nonce[:]...), byte(r.state))
 		b = appendCaller(appendString(appendNumbers(b, r.final, uint64(r.deadline)), r.owner), r.caller)
 		b = appendList(b, r.estimates, func(b []byte, n *int64) []byte { return appendNumbers(b, *n) })
-		b = appendTentative(appendBool(appendNumbers(b, r.charged...), r.hasExpired), r.tentative)
+		b = appendTentative(appendBool(appendNumbers(appendNumbers(b, r.charged...), r.correctedEnd), r.hasExpired), r.tentative)
 		return appendStructs(b, r.holds, func(b []byte, h *hold) []byte {
 			b = appendRequested(appendString(appendNumbers(b, h.part), h.policy), h.requested)
 			b = appendNumbers(appendString(appendString(b, h.count.table), h.count.key), h.count.window)
@@ -163,6 +165,7 @@ var reservationTable = tableSpec[reservation]{
 		for range x.estimates {
 			x.charged = append(x.charged, int64(r.credits()))
 		}
+		x.correctedEnd = r.millis()
 		x.hasExpired, x.tentative, x.isRetained = r.bool(), r.tentativeTerms(), x.state != reservationOpen
 		x.holds = readStructs(r, maxRecord, func(r *reader) hold {
 			return hold{
@@ -368,8 +371,9 @@ func (e *reservationEngine) closeWith(number uint64, r *reservation, state reser
 	if state == reservationCanceled {
 		kind = JournalCancel
 	}
+	r.correctedEnd = 0 // The expiry may have set it.
 	e.settleInJournal(kind, number, r, costs, e.m.now)
-	s := &Settlement{Late: r.hasExpired, Canceled: state == reservationCanceled, Costs: r.charged}
+	s := &Settlement{Late: r.hasExpired, Canceled: state == reservationCanceled, Costs: r.charged, CorrectedPeriodEnd: r.correctedEnd}
 	if !mutant.Active(mutant.RefundedTwice) {
 		r.state, r.estimates, r.holds = state, costs, nil
 	}

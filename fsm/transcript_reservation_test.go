@@ -49,7 +49,7 @@ func describeReservation(r *Result) []string {
 		_, rest, _ := strings.Cut(r.Reservation.ID, "-")
 		return []string{fmt.Sprintf("reservation %s until %d", strings.TrimSuffix(shownLease(rest), "/0"), r.Reservation.ExpiresAt)}
 	case r.Settlement != nil:
-		return []string{fmt.Sprintf("%+v", *r.Settlement)}
+		return []string{strings.Replace(fmt.Sprintf("%+v", *r.Settlement), " CorrectedPeriodEnd:0", "", 1)}
 	}
 	return nil
 }

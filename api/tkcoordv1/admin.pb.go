@@ -5190,6 +5190,8 @@ type UsageEffect struct {
 	// The number of delegated keys whose usage at their home regions no longer counts after the change.
 	// The fields keys, units and denied_keys cover only what the homes have reported.
 	DelegatedKeys int64 `protobuf:"varint,12,opt,name=delegated_keys,json=delegatedKeys,proto3" json:"delegated_keys,omitempty"`
+	// The number of keys whose ended periods are forgotten. It needs consent.
+	EndedPeriods  int64 `protobuf:"varint,120,opt,name=ended_periods,json=endedPeriods,proto3" json:"ended_periods,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5304,6 +5306,13 @@ func (x *UsageEffect) GetDeniedKeys() int64 {
 func (x *UsageEffect) GetDelegatedKeys() int64 {
 	if x != nil {
 		return x.DelegatedKeys
+	}
+	return 0
+}
+
+func (x *UsageEffect) GetEndedPeriods() int64 {
+	if x != nil {
+		return x.EndedPeriods
 	}
 	return 0
 }
@@ -8525,7 +8534,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x14PlanPoliciesResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x121\n" +
 	"\aeffects\x18\x02 \x03(\v2\x17.tkcoord.v1.UsageEffectR\aeffects\x12.\n" +
-	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\x95\x03\n" +
+	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\xba\x03\n" +
 	"\vUsageEffect\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06window\x18\x02 \x01(\tR\x06window\x12\x12\n" +
@@ -8541,7 +8550,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	" \x01(\x03R\vplanRecords\x12\x1f\n" +
 	"\vdenied_keys\x18\v \x01(\x03R\n" +
 	"deniedKeys\x12%\n" +
-	"\x0edelegated_keys\x18\f \x01(\x03R\rdelegatedKeys\"\x9c\x01\n" +
+	"\x0edelegated_keys\x18\f \x01(\x03R\rdelegatedKeys\x12#\n" +
+	"\rended_periods\x18x \x01(\x03R\fendedPeriods\"\x9c\x01\n" +
 	"\fRecoveryHold\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x19\n" +
 	"\buntil_ms\x18\x02 \x01(\x03R\auntilMs\x12!\n" +

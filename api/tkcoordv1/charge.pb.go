@@ -697,9 +697,12 @@ type SettleResponse struct {
 	// back. Under several windows, it is the largest amount in those that could be corrected.
 	Costs []int64 `protobuf:"varint,3,rep,packed,name=costs,proto3" json:"costs,omitempty"`
 	// True if Keys.CancelReservation has ended the reservation, or its side in one of two clusters.
-	Canceled      bool `protobuf:"varint,4,opt,name=canceled,proto3" json:"canceled,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Canceled bool `protobuf:"varint,4,opt,name=canceled,proto3" json:"canceled,omitempty"`
+	// If an estimate was made in a calendar period that has ended since, that period was corrected, and
+	// this is its end. Otherwise it is 0.
+	CorrectedPeriodEndMs int64 `protobuf:"varint,120,opt,name=corrected_period_end_ms,json=correctedPeriodEndMs,proto3" json:"corrected_period_end_ms,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *SettleResponse) Reset() {
@@ -760,6 +763,13 @@ func (x *SettleResponse) GetCanceled() bool {
 	return false
 }
 
+func (x *SettleResponse) GetCorrectedPeriodEndMs() int64 {
+	if x != nil {
+		return x.CorrectedPeriodEndMs
+	}
+	return 0
+}
+
 var File_tkcoord_v1_charge_proto protoreflect.FileDescriptor
 
 const file_tkcoord_v1_charge_proto_rawDesc = "" +
@@ -814,12 +824,13 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"5\n" +
 	"\rSettleRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
-	"\x05costs\x18\x02 \x03(\x03R\x05costs\"r\n" +
+	"\x05costs\x18\x02 \x03(\x03R\x05costs\"\xa9\x01\n" +
 	"\x0eSettleResponse\x12\x1a\n" +
 	"\brepeated\x18\x01 \x01(\bR\brepeated\x12\x12\n" +
 	"\x04late\x18\x02 \x01(\bR\x04late\x12\x14\n" +
 	"\x05costs\x18\x03 \x03(\x03R\x05costs\x12\x1a\n" +
-	"\bcanceled\x18\x04 \x01(\bR\bcanceled*U\n" +
+	"\bcanceled\x18\x04 \x01(\bR\bcanceled\x125\n" +
+	"\x17corrected_period_end_ms\x18x \x01(\x03R\x14correctedPeriodEndMs*U\n" +
 	"\n" +
 	"ChargeMode\x12\x1b\n" +
 	"\x17CHARGE_MODE_UNSPECIFIED\x10\x00\x12\x14\n" +

@@ -95,8 +95,8 @@ const (
 	// at the fraction at which the previous one ended, so a key whose usage changes between two pages can
 	// be missed or repeated.
 	KeySelection_KEY_SELECTION_NEAREST_LIMIT KeySelection = 2
-	// The keys that have a previous period in any window of the policy, sorted by key. The policy must
-	// have a calendar period.
+	// The keys that have previous or before_previous in any window of the policy, sorted by key. The
+	// policy must have a calendar period.
 	KeySelection_KEY_SELECTION_PREVIOUS KeySelection = 3
 )
 
@@ -648,9 +648,13 @@ type KeyStatus struct {
 	// The plan or the pattern that sets the limit, if one does.
 	Plan    string `protobuf:"bytes,9,opt,name=plan,proto3" json:"plan,omitempty"`
 	Pattern string `protobuf:"bytes,10,opt,name=pattern,proto3" json:"pattern,omitempty"`
-	// The units that count against the limit. Units that were reset or refunded are not included, and
-	// neither are those that holders have admitted but not reported yet.
+	// The units that are known to have been admitted, and count against the limit. Units that were reset
+	// or refunded are not included, and neither are those that holders have not reported yet.
 	Used int64 `protobuf:"varint,11,opt,name=used,proto3" json:"used,omitempty"`
+	// The units that count against the limit too, because the cluster cannot know whether they were
+	// admitted: the credits of crashed holders, Fleet leases, the half of a lost home, what a recovery
+	// presumes, and the estimate of a sketch. Neither used nor remaining includes them.
+	Assumed int64 `protobuf:"varint,120,opt,name=assumed,proto3" json:"assumed,omitempty"`
 	// The units that holders have leased and not reported as used.
 	Leased int64 `protobuf:"varint,12,opt,name=leased,proto3" json:"leased,omitempty"`
 	// The units that open reservations hold. Neither used nor remaining includes them.
@@ -698,10 +702,13 @@ type KeyStatus struct {
 	// True if the policy knows the key: it has a record, a block, usage, a top-up, a lease, a reservation,
 	// a home or a previous period. Otherwise the status is that of any new key.
 	Known bool `protobuf:"varint,28,opt,name=known,proto3" json:"known,omitempty"`
-	// The key's usage in its previous calendar window. It is absent if the key was not used then.
-	Previous      *PreviousPeriod `protobuf:"bytes,29,opt,name=previous,proto3" json:"previous,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The key's usage in its latest calendar window that has ended. It is absent if the key was not used
+	// then.
+	Previous *PreviousPeriod `protobuf:"bytes,29,opt,name=previous,proto3" json:"previous,omitempty"`
+	// The same for the window before that.
+	BeforePrevious *PreviousPeriod `protobuf:"bytes,121,opt,name=before_previous,json=beforePrevious,proto3" json:"before_previous,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *KeyStatus) Reset() {
@@ -807,6 +814,13 @@ func (x *KeyStatus) GetPattern() string {
 func (x *KeyStatus) GetUsed() int64 {
 	if x != nil {
 		return x.Used
+	}
+	return 0
+}
+
+func (x *KeyStatus) GetAssumed() int64 {
+	if x != nil {
+		return x.Assumed
 	}
 	return 0
 }
@@ -965,18 +979,30 @@ func (x *KeyStatus) GetPrevious() *PreviousPeriod {
 	return nil
 }
 
+func (x *KeyStatus) GetBeforePrevious() *PreviousPeriod {
+	if x != nil {
+		return x.BeforePrevious
+	}
+	return nil
+}
+
 // PreviousPeriod is what a key has used in a day, week, month, quarter or year that has ended. It is
-// kept until the key's next window ends.
+// kept until two more windows of the key have ended.
 type PreviousPeriod struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The start of the period.
 	StartMs int64 `protobuf:"varint,1,opt,name=start_ms,json=startMs,proto3" json:"start_ms,omitempty"`
 	// The end of the period, which identifies it among the periods of the key.
 	EndMs int64 `protobuf:"varint,2,opt,name=end_ms,json=endMs,proto3" json:"end_ms,omitempty"`
-	// The units that counted against the limit in the end, including those beyond it. Units that were
+	// The units that are known to have been admitted, including those beyond the limit. Units that were
 	// reset or refunded are not included.
 	Used int64 `protobuf:"varint,3,opt,name=used,proto3" json:"used,omitempty"`
-	// How many more units edges and regions may have admitted without reporting them.
+	// How many more units may have been admitted without anyone being left to report them, as in
+	// KeyStatus.assumed. It includes the assumed units that an operator has released.
+	Assumed int64 `protobuf:"varint,120,opt,name=assumed,proto3" json:"assumed,omitempty"`
+	// The estimates of the period's open reservations. Their settlements will raise used.
+	Reserved int64 `protobuf:"varint,121,opt,name=reserved,proto3" json:"reserved,omitempty"`
+	// How many more units edges and regions may have admitted, and can still report.
 	Unreported int64 `protobuf:"varint,4,opt,name=unreported,proto3" json:"unreported,omitempty"`
 	// The units that top-ups have added.
 	ToppedUp int64 `protobuf:"varint,5,opt,name=topped_up,json=toppedUp,proto3" json:"topped_up,omitempty"`
@@ -1035,6 +1061,20 @@ func (x *PreviousPeriod) GetEndMs() int64 {
 func (x *PreviousPeriod) GetUsed() int64 {
 	if x != nil {
 		return x.Used
+	}
+	return 0
+}
+
+func (x *PreviousPeriod) GetAssumed() int64 {
+	if x != nil {
+		return x.Assumed
+	}
+	return 0
+}
+
+func (x *PreviousPeriod) GetReserved() int64 {
+	if x != nil {
+		return x.Reserved
 	}
 	return 0
 }
@@ -3024,7 +3064,8 @@ type RefundKeyRequest struct {
 	// As in TopUpKeyRequest. Refunds and top-ups do not share their references.
 	Reference string `protobuf:"bytes,7,opt,name=reference,proto3" json:"reference,omitempty"`
 	// The reset time in the decision of the charge under this policy. The refund then goes into no
-	// window that began after the charge. With 0, it goes into the current windows.
+	// window that began after the charge, and corrects a period that has ended since. With 0, it goes
+	// into the current windows.
 	ResetAtMs     int64 `protobuf:"varint,8,opt,name=reset_at_ms,json=resetAtMs,proto3" json:"reset_at_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3270,8 +3311,11 @@ type RefundKeyResponse struct {
 	// True if an earlier call had the same reference. This call has then changed nothing, and repeats
 	// the result of that call with the present status.
 	Repeated bool `protobuf:"varint,3,opt,name=repeated,proto3" json:"repeated,omitempty"`
-	// True if nothing was given back because the window that reset_at_ms names had ended.
+	// True if the windows of the charge that reset_at_ms names had ended, so that the key has got no
+	// units to spend.
 	WindowEnded bool `protobuf:"varint,4,opt,name=window_ended,json=windowEnded,proto3" json:"window_ended,omitempty"`
+	// The end of the ended period whose usage the refund has lowered, or 0 if there is none.
+	CorrectedPeriodEndMs int64 `protobuf:"varint,120,opt,name=corrected_period_end_ms,json=correctedPeriodEndMs,proto3" json:"corrected_period_end_ms,omitempty"`
 	// As in SetKeysResponse.
 	Warnings      []string `protobuf:"bytes,5,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3334,6 +3378,13 @@ func (x *RefundKeyResponse) GetWindowEnded() bool {
 		return x.WindowEnded
 	}
 	return false
+}
+
+func (x *RefundKeyResponse) GetCorrectedPeriodEndMs() int64 {
+	if x != nil {
+		return x.CorrectedPeriodEndMs
+	}
+	return 0
 }
 
 func (x *RefundKeyResponse) GetWarnings() []string {
@@ -3400,7 +3451,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\tR\x03key\x12\x16\n" +
 	"\x06fields\x18\x04 \x03(\tR\x06fields\x12/\n" +
-	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\xa8\b\n" +
+	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\x87\t\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
@@ -3413,7 +3464,8 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x04plan\x18\t \x01(\tR\x04plan\x12\x18\n" +
 	"\apattern\x18\n" +
 	" \x01(\tR\apattern\x12\x12\n" +
-	"\x04used\x18\v \x01(\x03R\x04used\x12\x16\n" +
+	"\x04used\x18\v \x01(\x03R\x04used\x12\x18\n" +
+	"\aassumed\x18x \x01(\x03R\aassumed\x12\x16\n" +
 	"\x06leased\x18\f \x01(\x03R\x06leased\x12\x1a\n" +
 	"\breserved\x182 \x01(\x03R\breserved\x12\x1b\n" +
 	"\ttopped_up\x18\r \x01(\x03R\btoppedUp\x12\x1a\n" +
@@ -3437,11 +3489,14 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x04home\x18  \x01(\v2\x13.tkcoord.v1.KeyHomeR\x04home\x12\x16\n" +
 	"\x06window\x18\x1b \x01(\tR\x06window\x12\x14\n" +
 	"\x05known\x18\x1c \x01(\bR\x05known\x126\n" +
-	"\bprevious\x18\x1d \x01(\v2\x1a.tkcoord.v1.PreviousPeriodR\bprevious\"\xd0\x01\n" +
+	"\bprevious\x18\x1d \x01(\v2\x1a.tkcoord.v1.PreviousPeriodR\bprevious\x12C\n" +
+	"\x0fbefore_previous\x18y \x01(\v2\x1a.tkcoord.v1.PreviousPeriodR\x0ebeforePrevious\"\x86\x02\n" +
 	"\x0ePreviousPeriod\x12\x19\n" +
 	"\bstart_ms\x18\x01 \x01(\x03R\astartMs\x12\x15\n" +
 	"\x06end_ms\x18\x02 \x01(\x03R\x05endMs\x12\x12\n" +
-	"\x04used\x18\x03 \x01(\x03R\x04used\x12\x1e\n" +
+	"\x04used\x18\x03 \x01(\x03R\x04used\x12\x18\n" +
+	"\aassumed\x18x \x01(\x03R\aassumed\x12\x1a\n" +
+	"\breserved\x18y \x01(\x03R\breserved\x12\x1e\n" +
 	"\n" +
 	"unreported\x18\x04 \x01(\x03R\n" +
 	"unreported\x12\x1b\n" +
@@ -3612,12 +3667,13 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x10ResetKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
-	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xb5\x01\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xec\x01\n" +
 	"\x11RefundKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
 	"\brepeated\x18\x03 \x01(\bR\brepeated\x12!\n" +
-	"\fwindow_ended\x18\x04 \x01(\bR\vwindowEnded\x12\x1a\n" +
+	"\fwindow_ended\x18\x04 \x01(\bR\vwindowEnded\x125\n" +
+	"\x17corrected_period_end_ms\x18x \x01(\x03R\x14correctedPeriodEndMs\x12\x1a\n" +
 	"\bwarnings\x18\x05 \x03(\tR\bwarnings*\x91\x01\n" +
 	"\vLimitSource\x12\x1c\n" +
 	"\x18LIMIT_SOURCE_UNSPECIFIED\x10\x00\x12\x17\n" +
@@ -3716,54 +3772,55 @@ var file_tkcoord_v1_keys_proto_depIdxs = []int32{
 	6,  // 7: tkcoord.v1.KeyStatus.windows:type_name -> tkcoord.v1.KeyStatus
 	8,  // 8: tkcoord.v1.KeyStatus.home:type_name -> tkcoord.v1.KeyHome
 	7,  // 9: tkcoord.v1.KeyStatus.previous:type_name -> tkcoord.v1.PreviousPeriod
-	6,  // 10: tkcoord.v1.GetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 11: tkcoord.v1.LookUpKeyResponse.statuses:type_name -> tkcoord.v1.KeyStatus
-	14, // 12: tkcoord.v1.LookUpKeyResponse.unread:type_name -> tkcoord.v1.UnreadPolicy
-	1,  // 13: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
-	6,  // 14: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
-	19, // 15: tkcoord.v1.ListDenialsResponse.denials:type_name -> tkcoord.v1.DenialGroup
-	41, // 16: tkcoord.v1.DenialGroup.reason:type_name -> throttlekit.v1.Reason
-	22, // 17: tkcoord.v1.ListReservationsResponse.reservations:type_name -> tkcoord.v1.ReservationStatus
-	23, // 18: tkcoord.v1.ReservationStatus.estimates:type_name -> tkcoord.v1.ReservationEstimate
-	42, // 19: tkcoord.v1.CancelReservationResponse.settlement:type_name -> tkcoord.v1.SettleResponse
-	4,  // 20: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
-	6,  // 21: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
-	5,  // 22: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
-	6,  // 23: tkcoord.v1.RevokeTopUpResponse.status:type_name -> tkcoord.v1.KeyStatus
-	33, // 24: tkcoord.v1.ListTopUpsResponse.top_ups:type_name -> tkcoord.v1.TopUp
-	6,  // 25: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 26: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 27: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	3,  // 28: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
-	10, // 29: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
-	12, // 30: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
-	15, // 31: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
-	17, // 32: tkcoord.v1.Keys.ListDenials:input_type -> tkcoord.v1.ListDenialsRequest
-	26, // 33: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
-	28, // 34: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
-	31, // 35: tkcoord.v1.Keys.ListTopUps:input_type -> tkcoord.v1.ListTopUpsRequest
-	29, // 36: tkcoord.v1.Keys.RevokeTopUp:input_type -> tkcoord.v1.RevokeTopUpRequest
-	34, // 37: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
-	35, // 38: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
-	20, // 39: tkcoord.v1.Keys.ListReservations:input_type -> tkcoord.v1.ListReservationsRequest
-	24, // 40: tkcoord.v1.Keys.CancelReservation:input_type -> tkcoord.v1.CancelReservationRequest
-	11, // 41: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
-	13, // 42: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
-	16, // 43: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
-	18, // 44: tkcoord.v1.Keys.ListDenials:output_type -> tkcoord.v1.ListDenialsResponse
-	27, // 45: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
-	36, // 46: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
-	32, // 47: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
-	30, // 48: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
-	37, // 49: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
-	38, // 50: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
-	21, // 51: tkcoord.v1.Keys.ListReservations:output_type -> tkcoord.v1.ListReservationsResponse
-	25, // 52: tkcoord.v1.Keys.CancelReservation:output_type -> tkcoord.v1.CancelReservationResponse
-	41, // [41:53] is the sub-list for method output_type
-	29, // [29:41] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	7,  // 10: tkcoord.v1.KeyStatus.before_previous:type_name -> tkcoord.v1.PreviousPeriod
+	6,  // 11: tkcoord.v1.GetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 12: tkcoord.v1.LookUpKeyResponse.statuses:type_name -> tkcoord.v1.KeyStatus
+	14, // 13: tkcoord.v1.LookUpKeyResponse.unread:type_name -> tkcoord.v1.UnreadPolicy
+	1,  // 14: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
+	6,  // 15: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
+	19, // 16: tkcoord.v1.ListDenialsResponse.denials:type_name -> tkcoord.v1.DenialGroup
+	41, // 17: tkcoord.v1.DenialGroup.reason:type_name -> throttlekit.v1.Reason
+	22, // 18: tkcoord.v1.ListReservationsResponse.reservations:type_name -> tkcoord.v1.ReservationStatus
+	23, // 19: tkcoord.v1.ReservationStatus.estimates:type_name -> tkcoord.v1.ReservationEstimate
+	42, // 20: tkcoord.v1.CancelReservationResponse.settlement:type_name -> tkcoord.v1.SettleResponse
+	4,  // 21: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
+	6,  // 22: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
+	5,  // 23: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
+	6,  // 24: tkcoord.v1.RevokeTopUpResponse.status:type_name -> tkcoord.v1.KeyStatus
+	33, // 25: tkcoord.v1.ListTopUpsResponse.top_ups:type_name -> tkcoord.v1.TopUp
+	6,  // 26: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 27: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 28: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	3,  // 29: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
+	10, // 30: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
+	12, // 31: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
+	15, // 32: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
+	17, // 33: tkcoord.v1.Keys.ListDenials:input_type -> tkcoord.v1.ListDenialsRequest
+	26, // 34: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
+	28, // 35: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
+	31, // 36: tkcoord.v1.Keys.ListTopUps:input_type -> tkcoord.v1.ListTopUpsRequest
+	29, // 37: tkcoord.v1.Keys.RevokeTopUp:input_type -> tkcoord.v1.RevokeTopUpRequest
+	34, // 38: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
+	35, // 39: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
+	20, // 40: tkcoord.v1.Keys.ListReservations:input_type -> tkcoord.v1.ListReservationsRequest
+	24, // 41: tkcoord.v1.Keys.CancelReservation:input_type -> tkcoord.v1.CancelReservationRequest
+	11, // 42: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
+	13, // 43: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
+	16, // 44: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
+	18, // 45: tkcoord.v1.Keys.ListDenials:output_type -> tkcoord.v1.ListDenialsResponse
+	27, // 46: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
+	36, // 47: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
+	32, // 48: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
+	30, // 49: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
+	37, // 50: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
+	38, // 51: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
+	21, // 52: tkcoord.v1.Keys.ListReservations:output_type -> tkcoord.v1.ListReservationsResponse
+	25, // 53: tkcoord.v1.Keys.CancelReservation:output_type -> tkcoord.v1.CancelReservationResponse
+	42, // [42:54] is the sub-list for method output_type
+	30, // [30:42] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_keys_proto_init() }

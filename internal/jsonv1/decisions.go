@@ -55,6 +55,8 @@ type Settlement struct {
 	Repeated bool    `json:"repeated" doc:"True if the reservation had been settled with the same costs, or canceled. Nothing has changed."`
 	Late     bool    `json:"late" doc:"True if the reservation had expired. Only estimates under fixed windows were corrected."`
 	Canceled bool    `json:"canceled,omitempty" doc:"True if an operator has canceled the reservation."`
+
+	CorrectedPeriodEndMs int64 `json:"corrected_period_end_ms,omitempty" doc:"The end of the ended period that was corrected, if any."`
 }
 
 // DecisionOf converts d at the time nowMs, in Unix ms.
@@ -85,5 +87,7 @@ func CheckResponseOf(v strategy.StackDecision, subjects []Subject, nowMs int64) 
 
 // SettlementOf converts res.
 func SettlementOf(res *tkcoordv1.SettleResponse) Settlement {
-	return Settlement{Costs: res.Costs, Repeated: res.Repeated, Late: res.Late, Canceled: res.Canceled}
+	return Settlement{
+		Costs: res.Costs, Repeated: res.Repeated, Late: res.Late, Canceled: res.Canceled, CorrectedPeriodEndMs: res.CorrectedPeriodEndMs,
+	}
 }

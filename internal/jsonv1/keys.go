@@ -53,7 +53,8 @@ type KeyStatus struct {
 	Source         string      `json:"source" enum:"policy,pattern,request,record" doc:"Where the limit comes from."`
 	Plan           string      `json:"plan,omitempty" doc:"The plan that sets the limit."`
 	Pattern        string      `json:"pattern,omitempty" doc:"The pattern that sets the limit."`
-	Used           int64       `json:"used" doc:"The units that count against the limit, as far as their holders have reported them."`
+	Used           int64       `json:"used" doc:"The units that are known to have been admitted, and count against the limit."`
+	Assumed        int64       `json:"assumed" doc:"The units that count too, because they may have been admitted, as before a crash."`
 	Leased         int64       `json:"leased" doc:"The units that edges and regions have leased and not reported as used."`
 	Reserved       int64       `json:"reserved,omitempty" doc:"The units that open reservations hold. They are neither used nor remaining."`
 	Waiting        int64       `json:"waiting,omitempty" doc:"The requests that wait under a concurrency limit."`
@@ -76,15 +77,18 @@ type KeyStatus struct {
 	Home           *KeyHome    `json:"home,omitempty" doc:"Absent unless the key is delegated to a region."`
 	NowMs          int64       `json:"now_ms" doc:"The time of the description."`
 
-	Previous *PreviousPeriod `json:"previous,omitempty" doc:"Absent unless the key was used in its previous calendar window."`
+	Previous       *PreviousPeriod `json:"previous,omitempty" doc:"The latest calendar window that has ended, if the key was used in it."`
+	BeforePrevious *PreviousPeriod `json:"before_previous,omitempty" doc:"The window before that, if the key was used in it."`
 }
 
-// A PreviousPeriod is what a key has used in a calendar window that has ended. It is kept until the next one ends.
+// A PreviousPeriod is what a key has used in a calendar window that has ended. It is kept until two more have ended.
 type PreviousPeriod struct {
 	StartMs    int64 `json:"start_ms" doc:"The start of the period."`
 	EndMs      int64 `json:"end_ms" doc:"The end of the period, which identifies it among the periods of the key."`
-	Used       int64 `json:"used" doc:"The units that counted against the limit in the end, including those beyond it."`
-	Unreported int64 `json:"unreported" doc:"How many more units edges and regions may have admitted without reporting them."`
+	Used       int64 `json:"used" doc:"The units that are known to have been admitted, including those beyond the limit."`
+	Assumed    int64 `json:"assumed" doc:"How many more units may have been admitted, without anyone being left to report them."`
+	Reserved   int64 `json:"reserved,omitempty" doc:"The estimates of the period's open reservations. Their settlements will raise used."`
+	Unreported int64 `json:"unreported" doc:"How many more units edges and regions may have admitted, and can still report."`
 	ToppedUp   int64 `json:"topped_up" doc:"The units that top-ups have added."`
 	Forgiven   int64 `json:"forgiven" doc:"The units that resets and refunds have given back. used excludes them."`
 	AwaitsHome bool  `json:"awaits_home" doc:"True if the key's home has not reported since the period ended, so used may still rise."`
@@ -159,12 +163,7 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 	for _, h := range s.Holders {
 		out.Holders = append(out.Holders, KeyHolder{Name: h.Name, Region: h.Region, Used: h.Used, Leased: h.Leased})
 	}
-	if p := s.Previous; p != nil {
-		out.Previous = &PreviousPeriod{
-			StartMs: p.StartMs, EndMs: p.EndMs, Used: p.Used, Unreported: p.Unreported, ToppedUp: p.ToppedUp, Forgiven: p.Forgiven,
-			AwaitsHome: p.AwaitsHome,
-		}
-	}
+	out.Assumed, out.Previous, out.BeforePrevious = s.Assumed, periodOf(s.Previous), periodOf(s.BeforePrevious)
 	if h := s.Home; h != nil {
 		out.Home = &KeyHome{Region: h.Region, UsageAgeMs: h.UsageAgeMs, LacksChange: h.LacksChange}
 	}
@@ -172,6 +171,17 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 		out.Record = new(KeyRecordOf(s.Record))
 	}
 	return out
+}
+
+// periodOf converts p, which may be nil.
+func periodOf(p *tkcoordv1.PreviousPeriod) *PreviousPeriod {
+	if p == nil {
+		return nil
+	}
+	return &PreviousPeriod{
+		StartMs: p.StartMs, EndMs: p.EndMs, Used: p.Used, Assumed: p.Assumed, Unreported: p.Unreported, Reserved: p.Reserved,
+		ToppedUp: p.ToppedUp, Forgiven: p.Forgiven, AwaitsHome: p.AwaitsHome,
+	}
 }
 
 // KeyRecordOf converts r, which must not be nil.

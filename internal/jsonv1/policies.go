@@ -80,6 +80,7 @@ type UsageEffect struct {
 	Units              int64  `json:"units" doc:"The units that those keys have used, leased or reserved, plus their top-ups."`
 	KeyRecords         int64  `json:"key_records" doc:"The number of key records and blocks that no longer apply."`
 	DelegatedKeys      int64  `json:"delegated_keys,omitempty" doc:"The keys whose unreported usage at their home regions is forgotten."`
+	EndedPeriods       int64  `json:"ended_periods,omitempty" doc:"The number of keys whose ended periods are forgotten."`
 	Sketch             bool   `json:"sketch,omitempty" doc:"True if the usage of keys beyond maxKeys is forgotten."`
 	NeedsConsent       bool   `json:"needs_forget_usage" doc:"True if the change needs the policy's name in forget_usage."`
 	RecordsKeptUntil   int64  `json:"records_kept_until_ms,omitempty" doc:"Until when a deleted policy keeps its key records, in Unix ms."`
@@ -106,8 +107,8 @@ func PlanEffectsOf(res *tkcoordv1.PlanPoliciesResponse) PlanEffects {
 	for _, e := range res.Effects {
 		out.UsageEffects = append(out.UsageEffects, UsageEffect{
 			Policy: e.Policy, Window: e.Window, Keys: e.Keys, Units: e.Units, KeyRecords: e.KeyRecords, Sketch: e.Sketch,
-			DelegatedKeys: e.DelegatedKeys,
-			NeedsConsent:  e.NeedsConsent, RecordsKeptUntil: e.RecordsKeptUntilMs, RestoredKeyRecords: e.RestoredKeyRecords,
+			DelegatedKeys: e.DelegatedKeys, EndedPeriods: e.EndedPeriods,
+			NeedsConsent: e.NeedsConsent, RecordsKeptUntil: e.RecordsKeptUntilMs, RestoredKeyRecords: e.RestoredKeyRecords,
 			PlanRecords: e.PlanRecords, DeniedKeys: e.DeniedKeys,
 		})
 	}

@@ -10,9 +10,11 @@ type KeyAdjusted struct {
 	Amount      int64      `json:"amount" doc:"The units that were added, given back or revoked. A repeat has those of the first call."`
 	Repeated    bool       `json:"repeated,omitempty" doc:"True if an earlier call had the same reference, so nothing has changed."`
 	Revoked     bool       `json:"revoked,omitempty" doc:"True if the call repeats a top-up that has been revoked."`
-	WindowEnded bool       `json:"window_ended,omitempty" doc:"True if the window of the charge or the top-up had ended, so amount is 0."`
+	WindowEnded bool       `json:"window_ended,omitempty" doc:"True if the window of the charge or the top-up had ended."`
 	Status      *KeyStatus `json:"status,omitempty" doc:"The key just after the change."`
 	Warnings    []string   `json:"warnings,omitempty" doc:"Reasons why the change may not have the intended effect."`
+
+	CorrectedPeriodEndMs int64 `json:"corrected_period_end_ms,omitempty" doc:"The end of the ended period that a refund has lowered."`
 }
 
 // An AdjustmentResponse is the response of TopUpKey, RevokeTopUp, ResetKey or RefundKey.
@@ -31,7 +33,7 @@ func KeyAdjustedOf(res AdjustmentResponse) KeyAdjusted {
 	case *tkcoordv1.RevokeTopUpResponse:
 		out.Repeated, out.WindowEnded = res.Repeated, res.WindowEnded
 	case *tkcoordv1.RefundKeyResponse:
-		out.Repeated, out.WindowEnded = res.Repeated, res.WindowEnded
+		out.Repeated, out.WindowEnded, out.CorrectedPeriodEndMs = res.Repeated, res.WindowEnded, res.CorrectedPeriodEndMs
 	}
 	return out
 }

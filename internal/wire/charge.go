@@ -194,5 +194,7 @@ func SettleCommand(req *tkcoordv1.SettleRequest) (*fsm.Settle, error) {
 // SettleResponse converts the result of an [fsm.Settle].
 func SettleResponse(r *fsm.Result) *tkcoordv1.SettleResponse {
 	s := r.Settlement
-	return &tkcoordv1.SettleResponse{Repeated: s.Repeated, Late: s.Late, Canceled: s.Canceled, Costs: s.Costs}
+	return &tkcoordv1.SettleResponse{
+		Repeated: s.Repeated, Late: s.Late, Canceled: s.Canceled, Costs: s.Costs, CorrectedPeriodEndMs: int64(s.CorrectedPeriodEnd),
+	}
 }

@@ -42,7 +42,7 @@ func listedStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) 
 		Allowed: decision.Allowed, Reason: decision.Reason, RetryAfterMs: decision.TrueRetryAfterMs(), Unenforced: s.InShadow,
 		Policy: policyName, Key: strings.ToValidUTF8(s.Key, "\uFFFD"), Record: keyRecordToProto(&s.Record), Unlimited: s.Unlimited,
 		Weight: weightToFloat(s.Weight), Source: limitSources[s.Source], Plan: s.Plan, Pattern: s.Pattern,
-		Used: int64(s.Used), Leased: int64(s.Leased), ToppedUp: int64(s.ToppedUp),
+		Used: int64(s.Used), Assumed: int64(s.Assumed), Leased: int64(s.Leased), ToppedUp: int64(s.ToppedUp),
 		Forgiven: int64(s.Forgiven), Reserved: int64(s.Reserved),
 		ResetAtMs: int64(s.ResetAt), NowMs: int64(now), InFlight: s.InFlight, Waiting: s.Waiting, Window: s.Window, Known: s.IsKnown(),
 	}
@@ -55,12 +55,7 @@ func listedStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) 
 	case h.Region != "":
 		w.Home = &tkcoordv1.KeyHome{Region: h.Region, UsageAgeMs: int64(max(1, now-h.ReportedAt)), LacksChange: h.LacksChange}
 	}
-	if p := s.Previous; p != (fsm.PreviousPeriod{}) {
-		w.Previous = &tkcoordv1.PreviousPeriod{
-			StartMs: int64(p.Start), EndMs: int64(p.End), Used: int64(p.Used), Unreported: int64(p.Unreported),
-			ToppedUp: int64(p.ToppedUp), Forgiven: int64(p.Forgiven), AwaitsHome: p.AwaitsHome,
-		}
-	}
+	w.Previous, w.BeforePrevious = periodToProto(&s.Previous), periodToProto(&s.BeforePrevious)
 	if !s.Unlimited {
 		w.Limit, w.Burst, w.Remaining = int64(s.Limit), int64(s.Burst), int64(s.Remaining)
 	}
@@ -68,6 +63,17 @@ func listedStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) 
 		w.Windows = append(w.Windows, listedStatusToProto(policyName, &s.Windows[i], now))
 	}
 	return w
+}
+
+// periodToProto converts p, and returns nil if it is zero.
+func periodToProto(p *fsm.PreviousPeriod) *tkcoordv1.PreviousPeriod {
+	if *p == (fsm.PreviousPeriod{}) {
+		return nil
+	}
+	return &tkcoordv1.PreviousPeriod{
+		StartMs: int64(p.Start), EndMs: int64(p.End), Used: int64(p.Used), Assumed: int64(p.Assumed), Unreported: int64(p.Unreported),
+		Reserved: int64(p.Reserved), ToppedUp: int64(p.ToppedUp), Forgiven: int64(p.Forgiven), AwaitsHome: p.AwaitsHome,
+	}
 }
 
 // KeyStatusToProto converts the result of Keys.Describe for the time now.

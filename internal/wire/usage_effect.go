@@ -11,7 +11,8 @@ func PlanPoliciesResponse(version uint64, effects []fsm.UsageEffect) *tkcoordv1.
 	for _, e := range effects {
 		res.Effects = append(res.Effects, &tkcoordv1.UsageEffect{
 			Policy: e.Policy, Window: e.Window, Keys: int64(e.Keys), Units: int64(e.Units), KeyRecords: int64(e.KeyRecords),
-			Sketch: e.Sketch, NeedsConsent: e.NeedsConsent, PlanRecords: int64(e.PlanRecords), DeniedKeys: int64(e.DeniedKeys),
+			EndedPeriods: int64(e.EndedPeriods), Sketch: e.Sketch,
+			NeedsConsent: e.NeedsConsent, PlanRecords: int64(e.PlanRecords), DeniedKeys: int64(e.DeniedKeys),
 			RecordsKeptUntilMs: int64(e.RecordsKeptUntil), RestoredKeyRecords: int64(e.RestoredKeyRecords),
 			DelegatedKeys: int64(e.DelegatedKeys),
 		})

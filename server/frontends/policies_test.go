@@ -50,17 +50,17 @@ type limitSpec struct {
 type limitKind string
 
 const (
-	fixedWindow      limitKind = "fixedWindow"
-	anchoredQuota    limitKind = "anchored quota"
-	dailyQuota       limitKind = "daily quota"
-	monthlyQuota     limitKind = "monthly quota"
-	lifetimeAllowance   limitKind = "lifetime allowance"
-	tokenBudget      limitKind = "tokenBudget"
-	gcra             limitKind = "gcra"
-	tokenBucket      limitKind = "tokenBucket"
-	slidingWindow    limitKind = "slidingWindow"
-	slidingWindowLog limitKind = "slidingWindowLog"
-	leakyBucket      limitKind = "leakyBucket"
+	fixedWindow       limitKind = "fixedWindow"
+	anchoredQuota     limitKind = "anchored quota"
+	dailyQuota        limitKind = "daily quota"
+	monthlyQuota      limitKind = "monthly quota"
+	lifetimeAllowance limitKind = "lifetime allowance"
+	tokenBudget       limitKind = "tokenBudget"
+	gcra              limitKind = "gcra"
+	tokenBucket       limitKind = "tokenBucket"
+	slidingWindow     limitKind = "slidingWindow"
+	slidingWindowLog  limitKind = "slidingWindowLog"
+	leakyBucket       limitKind = "leakyBucket"
 )
 
 // allKinds ends with the two kinds that cannot be a further window.

@@ -20,9 +20,8 @@ type count struct {
 
 	// These fields describe the current window of a limit with fixed windows.
 	windowEnd, used, toppedUp, forgiven int64
-	// previous is what counted in the last calendar window. No test lasts long enough for it to be forgotten.
-	previous    periodUsage
-	previousEnd int64
+	// ended has the last two calendar windows, the later one first. No test lasts long enough for them to be forgotten.
+	ended [2]periodUsage
 
 	// state is the usage under a limit without fixed windows.
 	state strategy.State
@@ -38,19 +37,33 @@ func (c *count) advance(now int64) {
 
 // A periodUsage describes a calendar window that has ended. Its JSON form is that of the HTTP API.
 type periodUsage struct {
+	EndMs    int64 `json:"end_ms"`
 	Used     int64 `json:"used"`
+	Assumed  int64 `json:"assumed"`
+	Reserved int64 `json:"reserved"`
 	ToppedUp int64 `json:"topped_up"`
 	Forgiven int64 `json:"forgiven"`
 }
 
 // openWindow replaces the current window by an empty one with the given end.
 func (c *count) openWindow(end int64) {
-	next := count{spec: c.spec, windowEnd: end}
-	if c.spec.kind == dailyQuota || c.spec.kind == monthlyQuota {
-		next.previous = cmp.Or(periodUsage{c.used + c.reserved, c.toppedUp, c.forgiven}, c.previous)
-		next.previousEnd = c.windowEnd
+	next := count{spec: c.spec, windowEnd: end, ended: c.ended}
+	u := periodUsage{Used: c.used, Reserved: c.reserved, ToppedUp: c.toppedUp, Forgiven: c.forgiven}
+	if (c.spec.kind == dailyQuota || c.spec.kind == monthlyQuota) && u != (periodUsage{}) {
+		u.EndMs = c.windowEnd
+		next.ended = [2]periodUsage{u, c.ended[0]}
 	}
 	*c = next
+}
+
+// endedAt returns the ended period with the given end, or nil.
+func (c *count) endedAt(end int64) *periodUsage {
+	for i := range c.ended {
+		if end != 0 && c.ended[i].EndMs == end {
+			return &c.ended[i]
+		}
+	}
+	return nil
 }
 
 // restart opens a window that lasts until the same day of the next month, and has the unspent top-ups.

@@ -36,6 +36,8 @@ type settlement struct {
 	Repeated bool    `json:"repeated"`
 	Late     bool    `json:"late"`
 	Canceled bool    `json:"canceled"`
+
+	CorrectedPeriodEndMs int64 `json:"corrected_period_end_ms"`
 }
 
 // openReservation records the reservation for a request whose trials have been charged.
@@ -62,7 +64,7 @@ func (r *reference) settle(v *reservation, costs []int64) settlement {
 	if costs == nil {
 		costs = make([]int64, len(v.parts))
 	}
-	v.settlement.Costs = r.correct(v, costs)
+	v.settlement.Costs, v.settlement.CorrectedPeriodEndMs = r.correct(v, costs)
 	return *v.settlement
 }
 
@@ -75,20 +77,22 @@ func (r *reference) correctableHolds(v *reservation, i int) []hold {
 }
 
 // correct charges the given costs in place of the estimates, even beyond the limit, and returns what each part is charged.
-func (r *reference) correct(v *reservation, costs []int64) []int64 {
-	charged := make([]int64, len(costs))
+// correctedEnd is the end of the latest ended period that had an estimate.
+func (r *reference) correct(v *reservation, costs []int64) (charged []int64, correctedEnd int64) {
+	charged = make([]int64, len(costs))
 	for i, p := range v.parts {
-		holds, isInPrevious := r.correctableHolds(v, i), false
-		for _, h := range v.holds[i] {
-			if v.atExpiry == nil && p.estimate && h.windowEnd != 0 && h.windowEnd == h.count.previousEnd {
-				h.count.previous.Used += costs[i] - p.cost
-				isInPrevious = true
+		holds, ended := r.correctableHolds(v, i), v.endedHolds(i)
+		for _, h := range ended {
+			u, cost := h.count.endedAt(h.windowEnd), costs[i]
+			if v.atExpiry == nil {
+				u.Reserved -= p.cost
+			} else {
+				u.Used, cost = u.Used-p.cost, max(cost, min(p.cost, cost+u.Forgiven-h.forgiven))
 			}
+			u.Used, charged[i], correctedEnd = u.Used+cost, max(charged[i], cost), max(correctedEnd, u.EndMs)
 		}
 		switch {
-		case isInPrevious:
-			charged[i] = costs[i]
-		case len(holds) > 0 || len(v.holds[i]) == 0:
+		case len(holds)+len(ended) > 0 || len(v.holds[i]) == 0:
 		case v.atExpiry != nil:
 			charged[i] = v.atExpiry[i]
 		default:
@@ -106,7 +110,12 @@ func (r *reference) correct(v *reservation, costs []int64) []int64 {
 		}
 	}
 	r.open = slices.DeleteFunc(r.open, func(x *reservation) bool { return x == v })
-	return charged
+	return charged, correctedEnd
+}
+
+// endedHolds returns the holds of a part whose estimate counts in an ended period. correctableHolds must have been called.
+func (v *reservation) endedHolds(i int) []hold {
+	return slices.DeleteFunc(slices.Clone(v.holds[i]), func(h hold) bool { return !v.parts[i].estimate || h.count.endedAt(h.windowEnd) == nil })
 }
 
 // expire charges the estimates of a reservation that nobody has settled.
@@ -116,15 +125,18 @@ func (r *reference) expire(v *reservation) {
 		estimates = append(estimates, p.cost)
 		for j, h := range v.holds[i] {
 			v.holds[i][j].forgiven = h.count.forgiven
+			if u := h.count.endedAt(h.windowEnd); u != nil {
+				v.holds[i][j].forgiven = u.Forgiven
+			}
 		}
 	}
-	v.atExpiry = r.correct(v, estimates)
+	v.atExpiry, _ = r.correct(v, estimates)
 }
 
 // listedUnits returns the sum of the estimates that the list of a key's reservations shows for v.
 func (r *reference) listedUnits(v *reservation, id keyID) (units int64) {
 	for i, p := range v.parts {
-		isHeld := v.atExpiry == nil && p.estimate && len(v.holds[i]) > 0 || len(r.correctableHolds(v, i)) > 0
+		isHeld := v.atExpiry == nil && p.estimate && len(v.holds[i]) > 0 || len(r.correctableHolds(v, i))+len(v.endedHolds(i)) > 0
 		if v.settlement == nil && p.keyID == id && isHeld {
 			units += p.cost
 		}
@@ -323,6 +335,7 @@ type keyStatus struct {
 	Plan      string `json:"plan"`
 
 	Used           int64 `json:"used"`
+	Assumed        int64 `json:"assumed"`
 	Reserved       int64 `json:"reserved"`
 	Leased         int64 `json:"leased"`
 	Remaining      int64 `json:"remaining"`
@@ -330,8 +343,9 @@ type keyStatus struct {
 	Forgiven       int64 `json:"forgiven"`
 	BlockedUntilMs int64 `json:"blocked_until_ms"`
 
-	Previous periodUsage `json:"previous"`
-	Windows  []keyStatus `json:"windows"`
+	Previous       periodUsage `json:"previous"`
+	BeforePrevious periodUsage `json:"before_previous"`
+	Windows        []keyStatus `json:"windows"`
 }
 
 // status describes a key for the requests that name the subject's plan.
@@ -345,7 +359,7 @@ func (r *reference) status(s subject) keyStatus {
 			Key: s.key, Unenforced: s.policy.shadow || c.spec.trial, Unlimited: limit == unlimited, Source: source,
 			Plan: map[string]string{"record": k.record.plan, "request": s.plan}[source],
 			Used: c.usage(r.now(s.policy), limit), Reserved: c.reserved, ToppedUp: c.toppedUp, Forgiven: c.forgiven,
-			Previous: c.previous,
+			Previous: c.ended[0], BeforePrevious: c.ended[1],
 		}
 		if r.exceptionOf(s.keyID, c.spec) != 0 {
 			x.Plan = ""

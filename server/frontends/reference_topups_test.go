@@ -10,6 +10,8 @@ type adjustment struct {
 	Repeated    bool  `json:"repeated"`
 	Revoked     bool  `json:"revoked"`
 	WindowEnded bool  `json:"window_ended"`
+
+	CorrectedPeriodEndMs int64 `json:"corrected_period_end_ms"`
 }
 
 // addTo adds the fields of a to f, and returns f.
@@ -49,6 +51,10 @@ func (r *reference) changeOnce(c keyChange) (a adjustment) {
 		}
 	case c.resetAt != 0 && c.resetAt != k.counts[0].windowEnd:
 		a.WindowEnded = true
+		if u := k.counts[0].endedAt(c.resetAt); u != nil && u.Used > 0 {
+			a.Amount, a.CorrectedPeriodEndMs = min(c.amount, u.Used), u.EndMs
+			u.Used, u.Forgiven = u.Used-a.Amount, u.Forgiven+a.Amount
+		}
 	default:
 		a.Amount = r.change(c)
 	}

@@ -132,12 +132,17 @@ func (c sdkClient) charge(ctx context.Context, q request, _ string) (fields, err
 
 func (c sdkClient) settle(ctx context.Context, id string, costs []int64) (fields, error) {
 	s, err := c.edge.Settle(ctx, id, costs...)
-	return fieldsOf(settlement(s)).without("repeated"), err // The edge may have retried.
+	return settlementFields(s), err
 }
 
 func (c sdkClient) cancel(ctx context.Context, id string) (fields, error) {
 	s, err := c.edge.Keys().CancelReservation(ctx, id)
-	return fieldsOf(settlement(s)).without("repeated"), err
+	return settlementFields(s), err
+}
+
+func settlementFields(s edge.Settlement) fields {
+	converted := settlement{s.Costs, s.Repeated, s.Late, s.Canceled, max(0, s.CorrectedPeriodEnd.UnixMilli())}
+	return fieldsOf(converted).without("repeated") // The edge may have retried.
 }
 
 func (c sdkClient) listReservations(ctx context.Context, id keyID) (map[string]int64, error) {
@@ -162,6 +167,10 @@ func (c sdkClient) peek(ctx context.Context, s subject) (fields, error) {
 	return fieldsOf(sdkDecision(d)), err
 }
 
+func sdkPeriod(p edge.PreviousPeriod) periodUsage {
+	return periodUsage{max(0, p.End.UnixMilli()), p.Used, p.Assumed, p.Reserved, p.ToppedUp, p.Forgiven}
+}
+
 // sdkStatus converts s. It copies the fields by their names, so that a field that the SDK lacks is compared as zero.
 func sdkStatus(s edge.KeyStatus) (converted keyStatus) {
 	from, to := reflect.ValueOf(s), reflect.ValueOf(&converted).Elem()
@@ -171,7 +180,7 @@ func sdkStatus(s edge.KeyStatus) (converted keyStatus) {
 		}
 	}
 	converted.Reason, converted.RetryAfterMs = reasonOf(s.Reason), s.RetryAfter.Milliseconds()
-	converted.Previous = periodUsage{s.Previous.Used, s.Previous.ToppedUp, s.Previous.Forgiven}
+	converted.Previous, converted.BeforePrevious = sdkPeriod(s.Previous), sdkPeriod(s.BeforePrevious)
 	if !s.BlockedUntil.IsZero() {
 		converted.BlockedUntilMs = s.BlockedUntil.UnixMilli()
 	}
@@ -262,5 +271,5 @@ func (c sdkClient) change(ctx context.Context, x keyChange, _ string) (fields, e
 }
 
 func adjustmentFields(a edge.Adjustment, err error) (fields, error) {
-	return fieldsOf(adjustment(a)), err
+	return fieldsOf(adjustment{a.Amount, a.Repeated, a.Revoked, a.WindowEnded, max(0, a.CorrectedPeriodEnd.UnixMilli())}), err
 }

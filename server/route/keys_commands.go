@@ -217,5 +217,8 @@ func refundCommand(r *Router, c *Call, req *tkcoordv1.RefundKeyRequest) (fsm.Com
 
 func refundResponse(r *Router, req *tkcoordv1.RefundKeyRequest, a *transport.Applied) (*tkcoordv1.RefundKeyResponse, error) {
 	x, status := r.finishAdjustment("refund", req, a)
-	return &tkcoordv1.RefundKeyResponse{Amount: int64(x.Amount), Status: status, Repeated: x.Repeated, WindowEnded: x.WindowEnded}, nil
+	return &tkcoordv1.RefundKeyResponse{
+		Amount: int64(x.Amount), Status: status, Repeated: x.Repeated, WindowEnded: x.WindowEnded,
+		CorrectedPeriodEndMs: int64(x.CorrectedPeriodEnd),
+	}, nil
 }

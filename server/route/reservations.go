@@ -91,6 +91,7 @@ func settleMixed(ctx context.Context, r *Router, c *settleCall, id decide.MixedI
 		if settled := sub.Out; !sub.dryRun && len(settled.Costs) == len(indexes) {
 			res.Repeated, res.Late = res.Repeated && settled.Repeated, res.Late || settled.Late
 			res.Canceled = res.Canceled || settled.Canceled
+			res.CorrectedPeriodEndMs = max(res.CorrectedPeriodEndMs, settled.CorrectedPeriodEndMs)
 			for n, i := range indexes {
 				res.Costs[i] = settled.Costs[n]
 			}

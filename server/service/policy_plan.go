@@ -100,5 +100,8 @@ func (effects forgetsUsageError) describeLoss() string {
 		others = fmt.Sprintf(", and %d more policies or windows", len(effects)-1)
 	}
 	lost := fmt.Sprintf("keys: %d, units: %d, key records: %d", e.Keys, e.Units, e.KeyRecords+e.PlanRecords)
+	if e.EndedPeriods > 0 {
+		lost += fmt.Sprintf(", keys with ended periods: %d", e.EndedPeriods)
+	}
 	return fmt.Sprintf("%v: policy %q (%s)%s", fsm.ErrForgetsUsage, e.Policy, lost, others)
 }

@@ -262,7 +262,8 @@ func newKeyRefundCommand(a *cli) *cobra.Command {
 		Long: `Give units back to a key, for example those of requests that have failed. The
 key gets at most as many units as it has used in its current window.
 
-With --reset-at, the refund goes into no window that began after the charge.
+With --reset-at, the refund goes into no window that began after the charge,
+and corrects a period that has ended since.
 With --reference, a repeat has no effect for at least 35 days.`,
 		Example: `  tkcoord key refund api ann 2
   tkcoord key refund api ann 2 --reference job-7 --reset-at 2040-02-01T00:00:00Z`,
@@ -320,7 +321,9 @@ func (s *keySession) showAdjustment(verb string, res jsonv1.AdjustmentResponse) 
 	if report.Repeated {
 		summary = "no change: an earlier call with this reference " + summary
 	}
-	if report.WindowEnded {
+	if report.CorrectedPeriodEndMs != 0 {
+		summary += correctedPeriodText(report.CorrectedPeriodEndMs)
+	} else if report.WindowEnded {
 		summary += ", because the window had ended"
 	}
 	if report.Revoked {

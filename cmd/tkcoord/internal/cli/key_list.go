@@ -99,7 +99,7 @@ func (s *keySession) listAsTable(req *tkcoordv1.ListKeysRequest, limit int) erro
 	addRows := (*keyText).addCurrentRow
 	if req.Selection == tkcoordv1.KeySelection_KEY_SELECTION_PREVIOUS {
 		addRows = (*keyText).addPreviousRows
-		t.row("KEY", "WINDOW", "START", "END", "TOPPED UP", "USED")
+		t.row("KEY", "WINDOW", "START", "END", "TOPPED UP", "ASSUMED", "USED")
 	} else {
 		t.row("KEY", "LIMIT", "FROM", "USED", "REMAINING", "NOW", "NOTE")
 	}
@@ -123,11 +123,10 @@ func (r *keyText) addCurrentRow(t *table) {
 	t.row(r.Key, r.limitText(), from, r.usedText(), r.remainingText(), r.verdict(), valueOf(cmp.Or(record.BlockNote, record.Note)))
 }
 
-// addPreviousRows adds a row to a list for each window in which the key has a previous period.
+// addPreviousRows adds a row to a list for each ended period of the key.
 func (r *keyText) addPreviousRows(t *table) {
-	for _, s := range r.withPrevious() {
-		p := s.Previous
-		t.row(r.Key, cmp.Or(s.Window, "-"), formatSeconds(p.StartMs), formatSeconds(p.EndMs), p.ToppedUp, previousUsedText(p))
+	for _, p := range r.endedPeriods() {
+		t.row(r.Key, cmp.Or(p.window, "-"), formatSeconds(p.StartMs), formatSeconds(p.EndMs), p.ToppedUp, p.Assumed, p.usedText())
 	}
 }
 

@@ -34,21 +34,40 @@ func (r *keyText) usedText() string {
 	return fmt.Sprint(r.Used)
 }
 
-// withPrevious returns the statuses that have a previous period, among the key's own and those of its further windows.
-func (r *keyText) withPrevious() []jsonv1.KeyStatus {
-	all := append([]jsonv1.KeyStatus{jsonv1.KeyStatus(*r)}, r.Windows...)
-	return slices.DeleteFunc(all, func(s jsonv1.KeyStatus) bool { return s.Previous == nil })
+// An endedPeriod is a period of a key under the policy's own limit or the named further window.
+type endedPeriod struct {
+	*jsonv1.PreviousPeriod
+	label, window string
 }
 
-// previousUsedText formats the usage in a previous period, and says if it may be incomplete.
-func previousUsedText(p *jsonv1.PreviousPeriod) string {
+// endedPeriods returns the key's ended periods under all limits of its policy, the later one first.
+func (r *keyText) endedPeriods() (all []endedPeriod) {
+	for _, s := range append([]jsonv1.KeyStatus{jsonv1.KeyStatus(*r)}, r.Windows...) {
+		all = append(all, endedPeriod{s.Previous, "previous", s.Window}, endedPeriod{s.BeforePrevious, "earlier", s.Window})
+	}
+	return slices.DeleteFunc(all, func(p endedPeriod) bool { return p.PreviousPeriod == nil })
+}
+
+// usedText formats the usage in an ended period, and says if it may still rise.
+func (p endedPeriod) usedText() string {
 	switch {
 	case p.AwaitsHome:
 		return fmt.Sprintf("%d (its home has not reported yet)", p.Used)
 	case p.Unreported > 0:
 		return fmt.Sprintf("%d (and up to %d unreported)", p.Used, p.Unreported)
+	case p.Reserved > 0:
+		return fmt.Sprintf("%d (and %d reserved)", p.Used, p.Reserved)
 	}
 	return fmt.Sprint(p.Used)
+}
+
+// correctedPeriodText returns the end of a sentence about a settlement or a refund that has corrected the period with the given end,
+// or "" if that is 0.
+func correctedPeriodText(endMs int64) string {
+	if endMs == 0 {
+		return ""
+	}
+	return ", which corrects the period that ended at " + formatSeconds(endMs)
 }
 
 // limitText formats the key's limit.
@@ -111,13 +130,15 @@ func (r *keyText) write(w io.Writer) error {
 	optional("waiting", r.Waiting, r.Waiting != 0)
 	t.row("remaining", r.remainingText())
 	optional("resets", formatSeconds(r.ResetAtMs), r.ResetAtMs != 0)
-	for _, s := range r.withPrevious() {
-		p, where := s.Previous, ""
-		if s.Window != "" {
-			where = " in the window " + s.Window
+	for _, p := range r.endedPeriods() {
+		text := "used " + p.usedText()
+		if p.Assumed != 0 {
+			text += fmt.Sprintf(" and assumed %d", p.Assumed)
 		}
-		start, end := formatSeconds(p.StartMs), formatSeconds(p.EndMs)
-		t.row("previous", fmt.Sprintf("used %s%s, from %s to %s", previousUsedText(p), where, start, end))
+		if p.window != "" {
+			text += " in the window " + p.window
+		}
+		t.row(p.label, fmt.Sprintf("%s, from %s to %s", text, formatSeconds(p.StartMs), formatSeconds(p.EndMs)))
 	}
 	record := cmp.Or(r.Record, &jsonv1.KeyRecord{})
 	optional("blocked", "until "+formatSeconds(r.BlockedUntilMs)+", for exceeding the limit",

@@ -99,6 +99,7 @@ func usageNotes(e *jsonv1.UsageEffect) (notes []string) {
 	}
 	note(e.Keys > 0, fmt.Sprintf("forgets the usage of %s (%s) for good", pluralize(e.Keys, "key"), pluralize(e.Units, "unit")))
 	note(e.DelegatedKeys > 0, "forgets "+unreportedUsageText(e.DelegatedKeys)+" for good")
+	note(e.EndedPeriods > 0, "forgets the ended periods of "+pluralize(e.EndedPeriods, "key")+", which may not have been billed")
 	note(e.Sketch, "forgets the usage of the keys beyond maxKeys for good")
 	records := "forgets " + pluralize(e.KeyRecords, "key record") + " (plans, limits and blocks)"
 	keptUntil := formatSeconds(e.RecordsKeptUntil)
@@ -128,12 +129,14 @@ func (p *plan) policiesNeedingConsent() (names []string) {
 // forgottenText sums up the effects that need --forget-usage, under the policies with the given sorted names.
 func (p *plan) forgottenText(names []string) string {
 	var keys, records, plans, delegated int64
+	var ended int64
 	var units uint64 // Each effect has less than 2^53 units.
 	var sketch bool
 	for _, e := range p.UsageEffects {
 		if _, isNamed := slices.BinarySearch(names, e.Policy); isNamed && e.NeedsConsent {
 			keys, records, sketch = keys+e.Keys, records+e.KeyRecords, sketch || e.Sketch
 			plans, delegated = plans+e.PlanRecords, delegated+e.DelegatedKeys
+			ended += e.EndedPeriods
 			units = min(units+uint64(e.Units), 1<<63)
 		}
 	}
@@ -143,6 +146,9 @@ func (p *plan) forgottenText(names []string) string {
 	}
 	if delegated > 0 {
 		parts = append(parts, unreportedUsageText(delegated))
+	}
+	if ended > 0 {
+		parts = append(parts, "the ended periods of "+pluralize(ended, "key"))
 	}
 	if sketch {
 		parts = append(parts, "the usage of keys beyond maxKeys")

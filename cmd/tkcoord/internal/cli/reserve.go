@@ -189,6 +189,7 @@ func (a *cli) showSettlement(r jsonv1.Settlement) error {
 	if r.Late {
 		outcome += " after its expiry"
 	}
-	_, err := fmt.Fprintf(a.stdout, "%s: charged %s\n", outcome, strings.Trim(fmt.Sprint(r.Costs), "[]"))
+	_, err := fmt.Fprintf(a.stdout, "%s: charged %s%s\n", outcome, strings.Trim(fmt.Sprint(r.Costs), "[]"),
+		correctedPeriodText(r.CorrectedPeriodEndMs))
 	return err
 }
