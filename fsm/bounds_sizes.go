@@ -44,7 +44,7 @@ const (
 	slidingStateBytes = rateStateBytes + historyBytes + minHistory*historyEntryBytes
 	// fullRecordBytes is for a KeyRecord that is stored in full, and exceptionBytes is for each of its windows.
 	fullRecordBytes, exceptionBytes = 192, 80
-	eventsBytes, eventBytes         = 48, 80
+	eventsBytes, eventBytes         = 64, 80
 	// halfBytes is for each limit of a delegated key, at the root and at the home.
 	halfBytes = 288
 	// attemptsBytes is for each limit under which a home counts the attempts of a key.
@@ -171,7 +171,7 @@ func (r *storedKeyRecord) size(string) int {
 	if r.events == nil {
 		return bytes
 	}
-	bytes += eventsBytes
+	bytes += eventsBytes + 16*len(r.events.movedEnds)
 	for _, event := range r.events.latest {
 		bytes += eventBytes + len(event.window) + 8*len(event.digests)
 	}

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
@@ -463,7 +464,7 @@ func (c *charging) completeDecisions() {
 		if x.Reason == strategy.ReasonLimit && x.limit.expiresAt != 0 {
 			c.shortenRetry(x)
 		}
-		if x.policy.NeverResets() {
+		if x.policy.NeverResets() || x.policy.notBefore >= escrow.NoEnd { // Only an operator ends that hold.
 			completeBalanceDecision(&x.Decision, c.now)
 		}
 		if x.isBlocked() {

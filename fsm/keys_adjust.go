@@ -176,6 +176,10 @@ func (ops Keys) adjustCount(p *policyState, c *AdjustKey) Result {
 		return Result{Err: err}
 	}
 	k := new(ops.m.resolveKey(p, []byte(c.Key), c.Requested, ops.m.now))
+	if c.ResetAt != 0 {
+		c = new(*c)
+		c.ResetAt = ops.presentResetAt(p, k, c.ResetAt)
+	}
 	limits, err := ops.limitsToAdjust(p, k, c)
 	if err != nil {
 		return Result{Err: err}

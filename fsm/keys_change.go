@@ -218,5 +218,5 @@ func (c *KeyChange) checkInstants(now clock.Millis) (err error) {
 	for _, w := range c.Record.Windows {
 		check(FieldWindows, "expires_at_ms", w.ExpiresAt)
 	}
-	return err
+	return cmp.Or(err, c.checkPeriod(now))
 }

@@ -70,6 +70,7 @@ func TestSizedKeysSurviveSnapshots(t *testing.T) {
 				Acquire{Policy: "p", Key: key, Ticket: TicketID{byte(step)}, N: min(n, 2), TTL: MinTicketTTL, Wait: true},
 				set(limitRecord(n)), set(KeyRecord{Plan: plan, PlanExpiresAt: now + 500}), set(KeyRecord{}),
 				set(KeyRecord{BlockedUntil: now + 700}), event, event,
+				set(KeyRecord{PeriodStart: now - clock.Millis(step%3)*dayMillis, PeriodEnd: now + 600}),
 				&AdjustKey{Policy: "p", Key: key, Kind: TopUp, Amount: n, Reference: plan},
 				&AdjustKey{Policy: "p", Key: key, Kind: Reset, NoWait: true}, &AdjustKey{Policy: "p", Key: key, Kind: Refund, Amount: n},
 				&AdjustKey{Policy: "p", Key: key, Kind: RevokeTopUp, Reference: cmp.Or(plan, "a")}, Policies{Put: kinds[kind^(step&1)]},

@@ -41,6 +41,8 @@ type keyEvents struct {
 	keptUntil clock.Millis
 	// unblockedAt is the latest event time of the blocks that an unblock has lifted, or would have lifted if they had arrived.
 	unblockedAt clock.Millis
+	// movedEnds has the latest ends that changes of the period have taken from the key's windows, oldest first.
+	movedEnds []movedEnd
 }
 
 // find returns the latest event of a part, or nil.
@@ -54,7 +56,7 @@ func (e *keyEvents) find(part KeyFields, window string) *partEvent {
 }
 
 // digest identifies a change among those with the same event time. Different events often have the same time, because many
-// systems count whole seconds. They apply in the order of their arrival, and each of them only once.
+// systems count whole seconds. They apply in the order of their arrival, and each of them only once; but see hasEarlierPeriodThan.
 func (c KeyChange) digest() uint64 {
 	if c.EventTime == 0 {
 		return 0
@@ -102,7 +104,8 @@ func (x *partEvent) add(t clock.Millis, digest uint64) {
 func (e *keyEvents) findIgnored(c *KeyChange, digest uint64, r *KeyRecord) (ignored IgnoredChange) {
 	c.forEachPart(func(part KeyFields, window string) {
 		x := e.find(part, window)
-		if !x.supersedes(c.EventTime, digest) {
+		losesTie := part == FieldPeriod && x != nil && x.at == c.EventTime && c.Record.hasEarlierPeriodThan(r)
+		if !x.supersedes(c.EventTime, digest) && !losesTie {
 			return
 		}
 		extendsBlock := c.Fields&part == FieldBlock && c.Record.BlockedUntil > r.BlockedUntil
@@ -126,10 +129,10 @@ func (e *keyEvents) withChange(p *policyState, c *KeyChange, digest uint64, now 
 	}
 	next := new(keyEvents)
 	if e != nil {
-		*next = keyEvents{slices.Clone(e.latest), e.keptUntil, e.unblockedAt}
+		*next = keyEvents{slices.Clone(e.latest), e.keptUntil, e.unblockedAt, e.movedEnds}
 	}
 	if c.EventTime != 0 {
-		next.keptUntil = min(now+EventRetention, Forever)
+		next.keptUntil = max(next.keptUntil, min(now+EventRetention, Forever))
 	}
 	c.forEachPart(func(part KeyFields, window string) {
 		if x := next.find(part, window); x != nil {
@@ -187,10 +190,11 @@ func (r *reader) ignoredChange() IgnoredChange {
 }
 
 func appendKeyEvents(b []byte, e *keyEvents) []byte {
-	return appendNumbers(appendStructs(b, e.latest, func(b []byte, x *partEvent) []byte {
+	b = appendNumbers(appendStructs(b, e.latest, func(b []byte, x *partEvent) []byte {
 		b = appendNumbers(appendString(appendBool(appendNumbers(b, int(x.part)), x.isOverridden), x.window), x.at)
 		return appendList(b, x.digests, func(b []byte, digest *uint64) []byte { return appendNumbers(b, *digest) })
 	}), e.keptUntil, e.unblockedAt)
+	return appendStructs(b, e.movedEnds, func(b []byte, x *movedEnd) []byte { return appendNumbers(b, x.from, x.to) })
 }
 
 func (r *reader) keyEvents() *keyEvents {
@@ -198,5 +202,6 @@ func (r *reader) keyEvents() *keyEvents {
 	latest := readStructs(r, uint64(maxEvents), func(r *reader) partEvent {
 		return partEvent{r.keyFields(), r.bool(), r.policyName(), r.millis(), readList(r, maxSimultaneousEvents, (*reader).uvarint)}
 	})
-	return &keyEvents{latest, r.millis(), r.millis()}
+	readMovedEnd := func(r *reader) movedEnd { return movedEnd{r.millis(), r.millis()} }
+	return &keyEvents{latest, r.millis(), r.millis(), readStructs(r, maxMovedEnds, readMovedEnd)}
 }

@@ -35,7 +35,9 @@ type keyLimit struct {
 	blockedUntil clock.Millis
 	// expiresAt is when the first of the record's plan and exceptions ends, or 0.
 	expiresAt clock.Millis
-	source    LimitSource
+	// period is the billing period in the key's record, or zero.
+	period escrow.BillingPeriod
+	source LimitSource
 	// blockReason is the reason with which a blocked key is denied. Its property IsBlock is true.
 	blockReason strategy.Reason
 	// ignoresPlans is true if the key's record determines the Size, whichever plan a request names.
@@ -60,6 +62,9 @@ func (p *policyState) limitWithRecord(key []byte, r *KeyRecord, requested policy
 		l = keyLimit{Size: plan.Size, name: plan.Name, expiresAt: r.PlanExpiresAt, source: FromRecord, ignoresPlans: true}
 	} else {
 		l = p.limitWithoutRecord(key, requested)
+	}
+	if p.Cadence.BillingPeriods {
+		l.period = r.period()
 	}
 	if p.WindowOf != "" {
 		w := r.exceptionIn(p.windowName())

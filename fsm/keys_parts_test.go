@@ -86,6 +86,9 @@ func TestPlainPartsAreIndependent(t *testing.T) {
 			if !part.IsPlain() || r.hasValuesOf(before, part.Fields) {
 				return
 			}
+			if part.Fields == FieldPeriod { // A period needs both of its values.
+				r = &KeyRecord{PeriodStart: j.now, PeriodEnd: j.now + 1}
+			}
 			apply := func(c KeyChange) []IgnoredChange {
 				c.Key = key
 				return j.run(&SetKeys{Policy: "p", Changes: []KeyChange{c}}).KeysChanged.Ignored

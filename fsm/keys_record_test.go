@@ -59,7 +59,7 @@ func TestChangeReplacesOnlyItsParts(t *testing.T) {
 	second := WindowException{"second", policy.Size{Limit: 6, Burst: 9}, soon + 2}
 	before := KeyRecord{
 		Plan: "trial", PlanExpiresAt: soon + 3, Size: policy.Size{Limit: 250}, ExpiresAt: soon + 4, Windows: windows{day, second},
-		BlockedUntil: soon, BlockNote: "fraud", Note: "old", PeriodStart: soon - dayMillis, PeriodEnd: soon,
+		BlockedUntil: soon, BlockNote: "fraud", Note: "old", PeriodStart: soon - 1000, PeriodEnd: soon,
 	}
 	// These records have a new value for every part, and a change must ignore most of them.
 	newSecond, briefSecond := WindowException{"second", policy.Size{Limit: 7}, 0}, WindowException{"second", policy.Size{Limit: 7}, later}
@@ -113,7 +113,7 @@ func TestChangeReplacesOnlyItsParts(t *testing.T) {
 		{"no period", FieldPeriod, KeyRecord{}, func(r *KeyRecord) { r.PeriodStart, r.PeriodEnd = 0, 0 }},
 
 		{"unset", PlanAndExceptions, KeyRecord{}, func(r *KeyRecord) {
-			*r = KeyRecord{BlockedUntil: soon, BlockNote: "fraud", Note: "old", PeriodStart: soon - dayMillis, PeriodEnd: soon}
+			*r = KeyRecord{BlockedUntil: soon, BlockNote: "fraud", Note: "old", PeriodStart: soon - 1000, PeriodEnd: soon}
 		}},
 		{"all fields", AllKeyFields, KeyRecord{}, func(r *KeyRecord) { *r = KeyRecord{BlockedUntil: soon, BlockNote: "fraud"} }},
 	} {

@@ -34,7 +34,7 @@ func (ops Keys) limitsOfCharge(limits []*policyState, k *resolvedKey, resetAt cl
 		case p.NeverResets(): // Its only window never ends.
 			return true
 		}
-		return hasBegun && ops.currentWindow(p, ops.keyUnder(p, k)).Start <= earliest
+		return hasBegun && ops.covers(p, ops.keyUnder(p, k), escrow.Window{Start: earliest, End: resetAt})
 	}
 	for _, p := range limits {
 		if stillCounts(p) {
@@ -42,6 +42,28 @@ func (ops Keys) limitsOfCharge(limits []*policyState, k *resolvedKey, resetAt cl
 		}
 	}
 	return open, nil
+}
+
+// covers reports whether a charge that was made within the given interval counts in the key's current window under the limit p. A
+// billing window begins at any time of day. If it began on the first day of the interval, the charge is taken to have followed it.
+// Without that assumption, a daily limit would cost a subscriber all refunds of the first day.
+func (ops Keys) covers(p *policyState, k *resolvedKey, interval escrow.Window) bool {
+	start := ops.currentWindow(p, k).Start
+	if p.Cadence.BillingPeriods {
+		return start < min(interval.End, interval.Start+dayMillis)
+	}
+	return start <= interval.Start
+}
+
+// presentResetAt returns the ResetAt that a decision for the key k under the policy p would have now, if it had resetAt. The two
+// differ if a change of the key's period has moved the end of the decision's window.
+func (ops Keys) presentResetAt(p *policyState, k *resolvedKey, resetAt clock.Millis) clock.Millis {
+	moved := ops.m.keys.eventsOf(p, k.key, ops.m.now).presentEnd(resetAt)
+	namesWindow := func(q *policyState) bool { return ops.startOfWindowEndingAt(q, ops.keyUnder(q, k), resetAt) != Forever }
+	if moved == resetAt || slices.ContainsFunc(p.limitsOf(ops.m.lookUpPolicy), namesWindow) {
+		return resetAt
+	}
+	return moved
 }
 
 // reportingLimits returns those of the limits, a policy and its windows, whose reset time a decision may have.
@@ -156,7 +178,7 @@ func (ops Keys) startOfWindowEndingAt(p *policyState, k *resolvedKey, end clock.
 	if i := h.index(func(x *endedPeriod) bool { return x.End == end }); i >= 0 {
 		return h.ended[i].Start
 	}
-	if earlier := p.calendarWindow(end - 1); earlier.End == end && end <= current.Start {
+	if earlier := p.windowAt(k.limit.period, end-1); earlier.End == end && end <= current.Start {
 		return earlier.Start
 	}
 	return Forever
@@ -173,9 +195,10 @@ func (ops Keys) currentWindow(p *policyState, k *resolvedKey) escrow.Window {
 		return escrow.Window{}
 	}
 	from := ops.m.ledgers.supplyOf(p.withoutHold(now), k, ops.m.ledgers.budgetOf(p, k.key), now)
-	if from.live && from.Start == p.recoveredAt { // The ledger has the usage from before the recovery.
-		byCalendar := p.calendarWindow(from.Start).Start
-		from.Start = max(byCalendar, new(ops.m.ledgers.periodsOf(p, k.key, now)).latestEnd())
+	// A ledger starts after its window if it has the usage from before a recovery, or if the window of another key has ended since.
+	if from.live && (from.Start == p.recoveredAt || p.Cadence.BillingPeriods) {
+		scheduled := min(from.Start, p.windowAt(k.limit.period, from.Start).Start)
+		from.Start = max(scheduled, new(ops.m.ledgers.periodsOf(p, k.key, now)).latestEnd())
 	}
 	return from.Window
 }

@@ -128,6 +128,9 @@ func (u *recordUpdate) pack() storedKeyRecord {
 // addChange applies a valid change to u at now, and returns the parts that it has ignored. After an error, u is invalid.
 func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (IgnoredChange, error) {
 	p, c, digest := u.policy, requested.resolve(u.policy, now), requested.digest()
+	if c.setsPeriod() && !p.HasBillingPeriods() { // See checkPeriodPolicies.
+		c.Fields &^= FieldPeriod
+	}
 	ignored := u.events.findIgnored(&c, digest, &u.after)
 	ignored.removeFrom(&c)
 	if err := cmp.Or(requested.checkInstants(now), c.checkSuits(p)); err != nil {
@@ -190,8 +193,10 @@ func (ops Keys) applyUpdate(u *recordUpdate) bool {
 	}
 	unblocked := liftsPenalty && ops.m.penalties.liftBlock(p, key)
 	if u.needsStore() {
+		ops.moveEnds(u)
 		before := ops.m.keys.limitOf(p, key, policy.Requested{}, ops.m.now)
 		ops.storeForAllWindows(p, key, u.pack())
+		ops.keepEndedPeriods(u)
 		if !u.after.hasOwnLimitOf(&u.before) {
 			ops.m.keyCounterOf(p).limitChanged(p, key, &before)
 		}
@@ -243,7 +248,10 @@ func (ops Keys) planUpdates(c *SetKeys, onlyReads bool) (all []*recordUpdate, ig
 			ignored = append(ignored, x)
 		}
 	}
-	return all, ignored, nil
+	for _, u := range all {
+		ops.planMovedEnds(u)
+	}
+	return all, ignored, ops.checkPeriodPolicies(c)
 }
 
 // checkRoomFor returns an error if there is no room for the records that the updates add.

@@ -40,6 +40,9 @@ func (ops Keys) adjustOnce(p *policyState, c *AdjustKey) Result {
 			windowEnd = max(windowEnd, ops.refundableUntil(limit, c))
 		}
 	}
+	if p.HasBillingPeriods() { // A change of the key's period may extend its window.
+		windowEnd = max(windowEnd, ops.m.after(escrow.MaxBillingWindow))
+	}
 	ops.m.keys.rememberReference(p, id, outcome, windowEnd)
 	return res
 }

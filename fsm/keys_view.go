@@ -186,9 +186,7 @@ func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 		s.Record, s.KeyUsage, s.Home = ops.m.keys.recordOf(p, k.key, now), counter.usageOf(p, k, now), ops.m.delegations.homeOf(p, k.key)
 		ops.showRecovered(p, k, now, &s.KeyUsage)
 	}
-	if p.NeverResets() {
-		s.ResetAt = hideNoEnd(s.ResetAt)
-	}
+	s.ResetAt = hideNoEnd(s.ResetAt)
 	s.Record.removeWindows(func(w WindowException) bool { return p.windowNamed(w.Window) == nil })
 	if s.Source == FromPattern {
 		s.Pattern = k.limit.name

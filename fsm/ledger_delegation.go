@@ -15,7 +15,7 @@ func (e *ledgerEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit)
 		return false
 	}
 	u := e.usageOf(p, k, e.m.now)
-	l.window, l.secondEnd = from.Window, p.nextWindow(from.End, from.End).End
+	l.window, l.secondEnd = from.Window, p.nextWindow(k.limit.period, from.End, from.End).End
 	l.exact.units, l.toppedUp, l.forgiven = u.Used, u.ToppedUp, u.Forgiven
 	if h := e.periodsOf(p, k.key, e.m.now); !h.isEmpty() {
 		for i, x := range h.ended {

@@ -282,9 +282,9 @@ func (e *ledgerEngine) setSupply(s *supply, p *policyState, l *keyLimit, b *budg
 		s.Start, s.End, s.capacity, s.onHold = p.heldAt, p.notBefore, s.limit, true
 		return
 	case b == nil:
-		s.Window = p.nextWindow(0, now)
+		s.Window = p.nextWindow(l.period, 0, now)
 	case now >= b.Window().End:
-		s.Window = p.nextWindow(b.Window().End, now)
+		s.Window = p.nextWindow(l.period, b.Window().End, now)
 	default:
 		s.Window, s.live, s.draining = b.Window(), true, b.isRevoked()
 	}

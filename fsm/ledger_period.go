@@ -11,7 +11,13 @@ import (
 
 // scheduleOf returns the schedule from which the ended periods of a key get their bounds and their retention. It may run concurrently
 // with itself.
-func (*ledgerEngine) scheduleOf(p *policyState, _ []byte) schedule { return p.calendarWindow }
+func (e *ledgerEngine) scheduleOf(p *policyState, key []byte) schedule {
+	if !p.Cadence.BillingPeriods {
+		return p.calendarWindow
+	}
+	period := new(e.m.keys.stored(e.m.keys.recordOwnerOf(p), key).unpack()).period()
+	return func(t clock.Millis) escrow.Window { return p.windowAt(period, t) }
+}
 
 // periodsWith returns the ended periods of a key at now. b is the key's budget, or nil. periodsWith may run concurrently with itself.
 func (e *ledgerEngine) periodsWith(p *policyState, key []byte, b *budget, now clock.Millis) keyPeriods {

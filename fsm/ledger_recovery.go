@@ -45,7 +45,7 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 		if w, ok := p.recoveryWindow(e.m.now); ok {
 			limit := e.m.keys.limitOf(p, []byte(key[4:]), policy.Requested{}, e.m.now)
 			kept := cow.Put(e.budgets, []byte(key), &budget{
-				Ledger: b.CopySpent(p.recoveredWindow(w, b.Window().End), b.adjustments().Capacity(limit.credits(p))), policy: p.id,
+				Ledger: b.CopySpent(recoveredWindow(w, b.Window().End), b.adjustments().Capacity(limit.credits(p))), policy: p.id,
 				maxLeaseTTL: uint32(p.maxLeaseTTL(e.m.settings)), corrected: b.corrected,
 				version: e.m.currentVersion(), debtHasFleetLeases: b.debtHasFleetLeases,
 			})

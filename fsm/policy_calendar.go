@@ -6,24 +6,43 @@ import (
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
-// The windows of a ledger follow from the policy's cadence, and from earlier changes of its time zone. They are chosen only when a
-// key opens a window, and a change of the policy does not move the end of a window that is open.
+// The windows of a ledger follow from the policy's cadence, from earlier changes of its time zone, and from the key's billing period.
+// They are chosen when a key opens a window, and a change of the policy does not move the end of a window that is open.
 
 // calendarWindow returns the policy's own window that contains t.
 func (p *policyState) calendarWindow(t clock.Millis) escrow.Window {
 	return p.handover.At(p.Cadence, t)
 }
 
-// nextWindow returns the window that a key's ledger opens at now. prevEnd is the end of the ledger's
-// previous window, or 0 if the key has no ledger.
-func (p *policyState) nextWindow(prevEnd, now clock.Millis) escrow.Window {
-	return p.handover.WindowAfter(p.Cadence, max(prevEnd, p.notBefore), now)
+// windowAt returns the window that contains t for a key with the given billing period, which may be zero.
+func (p *policyState) windowAt(period escrow.BillingPeriod, t clock.Millis) escrow.Window {
+	if p.Cadence.BillingPeriods && period != (escrow.BillingPeriod{}) {
+		return period.At(t)
+	}
+	return p.calendarWindow(t)
+}
+
+// nextWindow returns the window that a key's ledger opens at now. prevEnd is the end of the ledger's previous window, or 0 if the key
+// has no ledger. The windows of one key never overlap, and a billing period that is about to begin begins now.
+func (p *policyState) nextWindow(period escrow.BillingPeriod, prevEnd, now clock.Millis) escrow.Window {
+	w := p.windowAt(period, min(now, clock.MaxInstant))
+	w.Start = max(min(w.Start, now), prevEnd, p.notBefore)
+	return w
+}
+
+// latestWindowEnd returns the time by which the windows of all keys that contain t have ended. Under billing periods, a recovered
+// cluster cannot know that time, and the result is escrow.NoEnd.
+func (p *policyState) latestWindowEnd(t clock.Millis) clock.Millis {
+	if p.Cadence.BillingPeriods {
+		return escrow.NoEnd
+	}
+	return p.calendarWindow(t).End
 }
 
 // recoveredWindow returns the window in which a key keeps its usage after a recovery. w is the
 // policy's recoveryWindow, and end is the end of the key's window before the recovery.
-func (p *policyState) recoveredWindow(w escrow.Window, end clock.Millis) escrow.Window {
-	if p.NeverResets() { // A revoked window must not become a balance.
+func recoveredWindow(w escrow.Window, end clock.Millis) escrow.Window {
+	if w.End >= escrow.NoEnd { // A billing window keeps its end, and a revoked window must not become a balance.
 		w.End = min(w.End, end)
 	}
 	return w
@@ -33,6 +52,16 @@ func (p *policyState) recoveredWindow(w escrow.Window, end clock.Millis) escrow.
 // the change.
 func (p *policyState) continueWindows(after *policy.Policy, now clock.Millis) {
 	p.handover = p.handover.Change(p.Cadence, after.Cadence, now)
+	p.notBefore = p.holdAfterChange(after, now)
+}
+
+// holdAfterChange returns notBefore after a change of the policy that does not restart its windows. A policy that gets billing periods
+// during its recovery hold may have had them in the lost cluster too.
+func (p *policyState) holdAfterChange(after *policy.Policy, now clock.Millis) clock.Millis {
+	if after.Cadence.BillingPeriods && now < p.notBefore {
+		return escrow.NoEnd
+	}
+	return p.notBefore
 }
 
 func appendHandover(b []byte, h *escrow.Handover) []byte {

@@ -19,7 +19,8 @@ import (
 //     ended, and until all leases have expired, which takes at most the policy's maximum lease TTL.
 //     In a region, the
 //     budgets of the root get no recovery hold. The window of a prepaid balance never ends, so only an
-//     operator ends its hold; but see lostBalanceHorizon.
+//     operator ends its hold; but see lostBalanceHorizon. The same holds under billing periods, where the lost cluster
+//     may have begun or extended the window of any key.
 //   - A concurrency limit is held for SlotTTL or, if it also serves permits and shares, for their
 //     maximum TTL.
 //   - Under a strategy without windows, every key counts as exhausted until all leases have expired, and
@@ -30,8 +31,8 @@ import (
 // A policy on hold denies requests with strategy.ReasonRecovering, and counts only incurred costs and adjustments.
 // An operator can end the hold early; see recover_reopen.go.
 
-// lostBalanceHorizon is for how many ms after a recovery a prepaid balance that is added may be one that the lost cluster had,
-// and is therefore put on hold. That is as long as for a monthly quota. A balance that is added later counts as new.
+// lostBalanceHorizon is for how many ms after a recovery a prepaid balance, or a policy with billing periods, that is added may be one
+// that the lost cluster had, and is therefore put on hold. That is as long as for a monthly quota. One that is added later counts as new.
 const lostBalanceHorizon clock.Millis = 31 * 24 * 3_600_000
 
 // isOnHold reports whether a recovery hold blocks a key at now. b is the key's budget, or nil if it
@@ -99,16 +100,17 @@ func (m *Machine) startHold(p *policyState, maxTTL clock.Millis) {
 // needs no new hold.
 func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	r, until := &m.recovery, clock.Millis(0)
-	if p.NeverResets() && m.now >= r.Began+lostBalanceHorizon {
+	needsOperator := p.NeverResets() || p.Cadence.BillingPeriods
+	if needsOperator && m.now >= r.Began+lostBalanceHorizon {
 		return 0
 	}
 	// An inherited policy needs no hold for its credits, because the root still counts those that
 	// it granted to the lost region.
 	hasWindows := p.hasLedgers || p.Kind == policy.FairShare
 	if hasWindows && !p.inherited && !m.hasEndedHoldOf(p) {
-		until = p.calendarWindow(r.At).End
+		until = p.latestWindowEnd(r.At)
 		if p.homesAwaitedAt != 0 {
-			until = max(until, p.calendarWindow(p.homesAwaitedAt).End, p.homesAwaitedAt+holdExtension)
+			until = max(until, p.latestWindowEnd(p.homesAwaitedAt), p.homesAwaitedAt+holdExtension)
 		}
 		if p.servesLeases || p.Counter != "" { // Another policy of the pool may have been leased.
 			until = max(until, r.Began+maxTTL+clock.Resolution)
@@ -166,7 +168,7 @@ func (p *policyState) recoveryWindow(now clock.Millis) (w escrow.Window, ok bool
 	if !p.isLive() || p.inherited || !p.hasLedgers {
 		return w, false
 	}
-	return escrow.Window{Start: now, End: p.calendarWindow(now).End}, true
+	return escrow.Window{Start: now, End: p.latestWindowEnd(now)}, true
 }
 
 // Reopens returns when each policy starts to admit requests again after a recovery, sorted by

@@ -236,7 +236,7 @@ func (m *Machine) HoldAfterChange(q policy.Policy, now clock.Millis) (h Hold) {
 		restarts := !old.isLive() || restartsWindows(&old.Policy, &q)
 		p.reopened = isReopened(&m.state, &q)
 		if old != nil {
-			p.notBefore = old.notBefore
+			p.notBefore = old.holdAfterChange(&q, max(now, m.now))
 		}
 		if m.preparePolicy(&p) != nil {
 			continue

@@ -11,8 +11,6 @@ import (
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
-const dayMillis clock.Millis = 86_400_000
-
 // slowPolicies allow 20 units, and give none back within the tests.
 var slowPolicies = map[string]string{
 	"quota":   "{limit: 20, period: month}",

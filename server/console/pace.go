@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/wire"
 )
@@ -79,6 +80,9 @@ func forecastKey(p *policy.Policy, s *tkcoordv1.KeyStatus, earlier sample) forec
 		basis = "the pace of the last " + formatDuration(overMs)
 	case hasWindows:
 		w := p.Cadence.At(clock.Millis(s.NowMs))
+		if r := s.Record; p.Cadence.BillingPeriods && r.GetPeriodEndMs() != 0 {
+			w = escrow.BillingPeriod{Start: clock.Millis(r.PeriodStartMs), End: clock.Millis(r.PeriodEndMs)}.At(clock.Millis(s.NowMs))
+		}
 		units, overMs = s.Used+s.Forgiven, max(1000, int64(w.End-w.Start)-(s.ResetAtMs-s.NowMs))
 		basis = "the average pace of this window"
 	case p.NeverResets():

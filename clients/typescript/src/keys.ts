@@ -51,7 +51,7 @@ export class Keys {
   }
 
   /**
-   * Removes a key's plan and exceptions, and keeps its block, billing day and count. With `only` or
+   * Removes a key's plan and exceptions, and keeps its block, period and count. With `only` or
    * `window`, it removes just those parts. If they are empty or undefined, it throws APIError and
    * removes nothing.
    */

@@ -63,7 +63,7 @@ class AsyncKeys:
     async def unset(
         self, policy: str, key: Key, **fields: Unpack[options.UnsetKeyOptions]
     ) -> models.KeysChanged:
-        """Removes a key's plan and exceptions, and keeps its block, billing day and count.
+        """Removes a key's plan and exceptions, and keeps its block, period and count.
 
         With only or window, it removes just those parts. If they are empty or None, it raises
         APIError and removes nothing.

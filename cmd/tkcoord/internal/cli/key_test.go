@@ -43,7 +43,8 @@ func TestKeyCommandLines(t *testing.T) {
 		"set p k":                         "nothing to set",
 		"set p k --expires -1h":           "--expires: got \"-1h\"",
 		"block p k --for 0s":              `--for: got "0s"`,
-		"unset p k --only limti":          "--only: got \"limti\", want some of billing-day,",
+		"set p k --period-start 5":        "needs both --period-start and --period-end",
+		"unset p k --only limti":          "--only: got \"limti\", want some of exception,",
 		"list p --plan pro --no-plan":     "want either --plan",
 		"unset p k --event-time noon":     `--event-time: got "noon"`,
 		"unset p k --window=":             "want a window that is not empty",
@@ -281,17 +282,23 @@ func TestCommandsOfSubscription(t *testing.T) {
 	c := startReal(t, 1, "version: 2\npolicies:\n  api: {limit: 10, period: month, billingPeriods: true}\n"+
 		"  credits: {limit: 0, period: never}\n")
 	run := commandRunner(t, c.members[0].addresses().GRPC)
-	run("", "key set api ann --restart --reference first", `remaining +10\n`)
+	setPeriod := func(start time.Time) string {
+		return fmt.Sprintf("key set api ann --period-start %d --period-end %s", start.Unix(), start.AddDate(0, 0, 20).Format(time.RFC3339))
+	}
+	first, second := setPeriod(time.Now().Add(-time.Hour)), setPeriod(time.Now())
+	run("", first, `remaining +10\n.*period +from 2.* to 2`)
 	run("", "check api ann --cost 7", `yes +10 +3 `)
-	run("", "key set api ann --restart --reference first", "it repeats an earlier restart")
+	run("", first, `changed 0 records.*remaining +3\n`)
 	run("", "key refund api ann 2 --reset-at 2020-02-01T00:00:00Z", "gave back 0 units")
 
 	run("", "key topup credits ann 5", `remaining +5\n`)
 	run("", "check api ann credits ann --cost 4", `\nNO `)
 	run("", "check api ann credits ann --cost 4 --any", `\nyes `)
 
-	run("", "key set api ann --restart --reference second", `remaining +10\n`)
+	run("", second, `remaining +10\n`)
 	run("", "key list api --previous", `\nann .* 7\n`)
+	run("", "key unset api ann --only period", "changed 1 record")
+	run("", strings.Replace(second, "api", "credits", 1), "billingPeriods: true")
 }
 
 // Billing and support staff change one customer, and neither undoes the other's changes.
@@ -303,7 +310,9 @@ func TestPartsOfKeyRecord(t *testing.T) {
 	exactly := func(text string) string { return "^" + regexp.QuoteMeta(text) + "\n$" }
 	run("", "key set api,nope ann --plan pro", `nope.*unknown policy`)
 	run("", "key get ann", `api +no .*None of these policies knows the key "ann"`)
-	run("", `key set api,a\,b ann --plan pro --expires 2091-01-01T00:00:00Z --billing-day 3 --event-time 1700000000`, "changed 2 records")
+	const period = `"period_start":"2023-11-14T22:13:20.000Z","period_end":"2023-12-14T22:13:20.000Z"`
+	run("", `key set api,a\,b ann --plan pro --expires 2091-01-01T00:00:00Z --period-start 1700000000 --period-end 1702592000000 `+
+		"--event-time 1700000000", "changed 2 records")
 	run("", "audit --action a,b", "a,b ann plan=pro")
 	run("", "key set api ann --limit 150 --expires 2090-01-01T00:00:00Z", `plan +pro, until 2091.*exception +limit 150, until 2090`)
 	run("", "key set api ann --window day --limit 7", `limit +150,.*limit 7 in the window day\n`)
@@ -315,12 +324,12 @@ func TestPartsOfKeyRecord(t *testing.T) {
 	run("", "key get ann", `a,b +yes +pro +100 .*api +yes +pro +150 .*BLOCKED.*copy +no `)
 
 	const line = `{"key":"ann","plan":"pro","plan_expires_at":"2091-01-01T00:00:00.000Z","limit":150,"blocked":true,"block_note":"fraud",` +
-		`"expires_at":"2090-01-01T00:00:00.000Z","windows":{"day":{"limit":7}},"billing_day":3,"note":"paid"}`
+		`"expires_at":"2090-01-01T00:00:00.000Z","windows":{"day":{"limit":7}},` + period + `,"note":"paid"}`
 	run(run("", "key export api", exactly(line)), "key import copy", "1 changed")
 	run("", "key export copy", exactly(line))
 	for _, fields := range []string{
 		`"blocked":false,"unlimited":false`, `"blocked":true,"blocked_until":"2020-01-01T00:00:00Z"`,
-		`"blocked_until":"2090-01-01T00:00:00Z"`, `"billing_day":3`, `"plan":"","event_time":1699999999999`,
+		`"blocked_until":"2090-01-01T00:00:00Z"`, period, `"plan":"","event_time":1699999999999`,
 	} {
 		run(`{"key":"ann",`+fields+"}", "key import api", "0 changed")
 	}
@@ -328,8 +337,8 @@ func TestPartsOfKeyRecord(t *testing.T) {
 	run("", "key set copy ann --expires never", `plan +pro\n.*limit 150, until 2090`)
 	run("", "key unset copy ann --only exception", `limit +100, from the plan pro`)
 	run("", "key set copy ann --plan pro --expires 2020-02-01T00:00:00Z --event-time 2020-01-01T00:00:00Z", `limit +10, from the policy`)
-	run("", "key unset api ann", "blocks and billing days stay")
-	run("", "key export api", exactly(`{"key":"ann","blocked":true,"block_note":"fraud","billing_day":3,"note":"paid"}`))
+	run("", "key unset api ann", "blocks and periods stay")
+	run("", "key export api", exactly(`{"key":"ann","blocked":true,"block_note":"fraud",`+period+`,"note":"paid"}`))
 }
 
 func TestCommandsForDenialByWindow(t *testing.T) {

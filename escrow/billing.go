@@ -1,0 +1,54 @@
+package escrow
+
+import "github.com/tkcoord/tkcoord/clock"
+
+// A BillingPeriod is the current period of a subscription, as its payment provider reports it. The zero value stands for none.
+// Otherwise, 0 < Start < End <= clock.MaxInstant.
+//
+// A period has one window for each of its months, rounded and at least one. They are counted from Start in UTC, and the last one
+// ends at End. Whole months follow End, so that a quota renews even if the provider's next event is late.
+type BillingPeriod struct{ Start, End Millis }
+
+const (
+	// averageMonth is a twelfth of a year of 365.25 days.
+	averageMonth Millis = 2_629_800_000
+	// MaxBillingWindow bounds the length of a window of a BillingPeriod, which is less than about one and a half months.
+	MaxBillingWindow = 50 * day
+)
+
+// At returns the window that contains t, or the first window if t is before the period. b must not be zero, and t must be in
+// [0, clock.MaxInstant].
+func (b BillingPeriod) At(t Millis) Window {
+	if t >= b.End {
+		n := wholeMonths(b.End, t)
+		return Window{addMonths(b.End, n), min(addMonths(b.End, n+1), max(clock.MaxInstant, t+1))}
+	}
+	last := max(1, (b.End-b.Start+averageMonth/2)/averageMonth) - 1
+	if n := wholeMonths(b.Start, max(t, b.Start)); n < last {
+		return Window{addMonths(b.Start, n), addMonths(b.Start, n+1)}
+	}
+	return Window{addMonths(b.Start, last), b.End}
+}
+
+// wholeMonths returns the highest n for which addMonths(from, n) is not after to.
+func wholeMonths(from, to Millis) Millis {
+	n := monthOf(to) - monthOf(from)
+	if addMonths(from, n) > to {
+		return n - 1
+	}
+	return n
+}
+
+// addMonths returns the same day of the month and time of day as t in UTC, n months later. If that month lacks the day, it uses
+// the month's last day.
+func addMonths(t, n Millis) Millis {
+	month := monthOf(t)
+	date := min(monthStart(month+n)+t/day-monthStart(month), monthStart(month+n+1)-1)
+	return date*day + t%day
+}
+
+// monthOf returns the month that contains t in UTC, counted from January of the year 0.
+func monthOf(t Millis) Millis {
+	year, month := yearAndMonth(t / day)
+	return 12*year + month - 1
+}

@@ -1,0 +1,173 @@
+package fsm
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/policy"
+)
+
+// Under a limit with billing periods, the period in a key's record places the key's windows; see escrow.BillingPeriod. A change of
+// the period either ends the key's open window now, or moves its end. It never changes the start of a ledger, by which reservations
+// and top-ups know their window. Such a limit has no leases and no homes, so nobody else relies on the end.
+
+const (
+	dayMillis clock.Millis = 24 * 3600 * 1000
+	// periodTolerance is by how many ms the start of a key's window may move forward without beginning a new one. Some providers end a
+	// period a second before the next one begins.
+	periodTolerance clock.Millis = 60_000
+	// maxPeriodLead is how many ms the start of a period may be ahead of the cluster clock, because the provider has another clock.
+	maxPeriodLead clock.Millis = 5 * 60_000
+	// maxPeriodLength bounds a period, so that an end in microseconds is refused.
+	maxPeriodLength = 100 * 366 * dayMillis
+	// maxMovedEnds is how many former ends of its windows a key remembers.
+	maxMovedEnds = 8
+)
+
+// period returns the billing period of the record, which may be zero.
+func (r *KeyRecord) period() escrow.BillingPeriod {
+	return escrow.BillingPeriod{Start: r.PeriodStart, End: r.PeriodEnd}
+}
+
+// setsPeriod reports whether the change gives the key a period, rather than removing one.
+func (c *KeyChange) setsPeriod() bool {
+	return c.Fields&FieldPeriod != 0 && c.Record.period() != escrow.BillingPeriod{}
+}
+
+// checkPeriod returns an error if the change sets a period that is incomplete, or implausible at now.
+func (c *KeyChange) checkPeriod(now clock.Millis) error {
+	switch start, end := c.Record.PeriodStart, c.Record.PeriodEnd; {
+	case !c.setsPeriod():
+	case start == 0:
+		return fieldError("period_start_ms", start, "the start of the period, together with its end")
+	case end == 0:
+		return fieldError("period_end_ms", end, "the end of the period, together with its start")
+	case IsInSeconds(start, now):
+		return fieldError("period_start_ms", start, "a Unix time in milliseconds, not seconds")
+	case start > now+maxPeriodLead:
+		return fieldError("period_start_ms", start, "the start of the current period, at most 5 minutes after now, %d; "+
+			"set a later period when it has begun", now)
+	case end <= start || end-start > maxPeriodLength:
+		return fieldError("period_end_ms", end, "a Unix time in milliseconds after period_start_ms, %d, and within 100 years of it", start)
+	}
+	return nil
+}
+
+// checkPeriodPolicies returns an error if c sets the period of a key under a monthly limit that would not follow it, or under no
+// policy that would. Other policies, such as rates, skip the period, so that a caller can send one change to all policies of a
+// customer. All policies of c must exist.
+func (ops Keys) checkPeriodPolicies(c *SetKeys) error {
+	policyOf := func(i int) *policyState { return ops.m.lookUpPolicy([]byte(c.PolicyOf(i))) }
+	isFollowed := make(map[string]bool)
+	for i := range c.Changes {
+		if x := &c.Changes[i]; x.setsPeriod() && policyOf(i).HasBillingPeriods() {
+			isFollowed[x.Key] = true
+		}
+	}
+	isMonthly := func(q policy.Policy) bool { return q.Cadence.Kind == escrow.CalendarMonth }
+	for i := range c.Changes {
+		x, p := &c.Changes[i], policyOf(i)
+		if !x.setsPeriod() || p.HasBillingPeriods() {
+			continue
+		}
+		if !isFollowed[x.Key] || isMonthly(p.Policy) || slices.ContainsFunc(p.Windows, isMonthly) {
+			const want = "no period, unless policy %q has period: month and billingPeriods: true"
+			return c.ErrorAt(i, fieldError("period_start_ms", x.Record.PeriodStart, want, p.Name))
+		}
+	}
+	return nil
+}
+
+// hasEarlierPeriodThan orders the periods of events with the same time. A subscription moves only to later periods, so their order
+// of arrival need not matter.
+func (r *KeyRecord) hasEarlierPeriodThan(o *KeyRecord) bool {
+	return cmp.Or(cmp.Compare(r.PeriodStart, o.PeriodStart), cmp.Compare(r.PeriodEnd, o.PeriodEnd)) < 0
+}
+
+// limitsWithNewPeriod returns those of the policy and its windows under which u changes the key's period.
+func (u *recordUpdate) limitsWithNewPeriod(lookUp func([]byte) *policyState) []*policyState {
+	if u.after.period() == u.before.period() {
+		return nil
+	}
+	return slices.DeleteFunc(u.policy.limitsOf(lookUp), func(p *policyState) bool { return !p.Cadence.BillingPeriods })
+}
+
+// planEnd returns how u moves the end of the key's open window under the limit p. ok is false if the key has no such window. It may
+// run concurrently with itself.
+func (ops Keys) planEnd(p *policyState, u *recordUpdate) (move movedEnd, ok bool) {
+	now, b := ops.m.now, ops.m.ledgers.liveBudget(p, []byte(u.key))
+	if b == nil || b.isRevoked() {
+		return move, false
+	}
+	// NB: The start of the ledger says nothing here, because it may be as late as the key's first request.
+	open, before, after := b.Window(), p.windowAt(u.before.period(), now), p.windowAt(u.after.period(), now)
+	// A window cannot be empty, so one that was opened in this millisecond ends with the next. A further change must not reopen it.
+	wasEndedJustNow := open == escrow.Window{Start: now, End: now + 1}
+	if after.Start > before.Start+periodTolerance || wasEndedJustNow {
+		return movedEnd{open.End, max(now, open.Start+1)}, true
+	}
+	return movedEnd{open.End, after.End}, true
+}
+
+// planMovedEnds makes u remember the ends that it takes from the key's open windows. It may run concurrently with itself.
+func (ops Keys) planMovedEnds(u *recordUpdate) {
+	for _, p := range u.limitsWithNewPeriod(ops.m.lookUpPolicy) {
+		if move, ok := ops.planEnd(p, u); ok && move.from != move.to {
+			u.events = u.events.withMovedEnd(move, ops.m.now)
+		}
+	}
+}
+
+// moveEnds ends or moves the key's open windows if u changes its period. The key must still have its earlier record, whose period says
+// when its ended windows began.
+func (ops Keys) moveEnds(u *recordUpdate) {
+	e, key := &ops.m.ledgers, []byte(u.key)
+	for _, p := range u.limitsWithNewPeriod(ops.m.editPolicy) {
+		if move, ok := ops.planEnd(p, u); ok {
+			b := e.editBudget(p, key)
+			b.Shorten(move.to)
+			b.ExtendWindow(move.to)
+			cow.NoteExpiry(e.budgets, e.locate(p, key), move.to)
+		}
+		ops.m.periods.store(p, key, e.periodsOf(p, key, ops.m.now))
+	}
+}
+
+// keepEndedPeriods makes the retention of the key's ended periods follow the period that u has stored.
+func (ops Keys) keepEndedPeriods(u *recordUpdate) {
+	e, key := &ops.m.ledgers, []byte(u.key)
+	for _, p := range u.limitsWithNewPeriod(ops.m.editPolicy) {
+		e.keepPreviousUntil(p, key, e.budgetOf(p, key), p.windowAt(u.after.period(), ops.m.now).End)
+	}
+}
+
+// A movedEnd says that a window of a key has had the end from, and now has the end to. A refund names the window of its charge by
+// the end that the window had at the time.
+type movedEnd struct{ from, to clock.Millis }
+
+// withMovedEnd returns e, which may be nil, after the end of a window has moved at now.
+func (e *keyEvents) withMovedEnd(move movedEnd, now clock.Millis) *keyEvents {
+	next := *cmp.Or(e, &keyEvents{})
+	ends := slices.DeleteFunc(slices.Clone(next.movedEnds), func(x movedEnd) bool { return x.from == move.from })
+	for i := range ends {
+		if ends[i].to == move.from {
+			ends[i].to = move.to
+		}
+	}
+	next.movedEnds = append(ends[max(0, len(ends)+1-maxMovedEnds):], move)
+	next.keptUntil = max(next.keptUntil, min(now+escrow.MaxBillingWindow, Forever))
+	return &next
+}
+
+// presentEnd returns the end of the window that has had the given end. e may be nil.
+func (e *keyEvents) presentEnd(end clock.Millis) clock.Millis {
+	for i := 0; e != nil && i < len(e.movedEnds); i++ {
+		if e.movedEnds[i].from == end {
+			return e.movedEnds[i].to
+		}
+	}
+	return end
+}
