@@ -236,7 +236,7 @@ export interface components {
             shortened?: boolean;
         };
         IgnoredChange: {
-            /** @description Some of plan, exception, block, note, billing_day, restart and windows.NAME. */
+            /** @description Some of plan, exception, block, note, period and windows.NAME. */
             fields?: string[];
             /**
              * @description Whose usage is counted, such as a customer's ID. It may be any string.
@@ -253,8 +253,6 @@ export interface components {
              * @example api
              */
             policy: string;
-            /** @description True if the whole change was ignored, because it repeats a restart. */
-            repeated?: boolean;
         };
         KeyAdjusted: {
             /**
@@ -287,11 +285,6 @@ export interface components {
         KeyChange: {
             /** @description Unset the plan and all exceptions. It excludes only and window. */
             all?: boolean;
-            /**
-             * Format: int32
-             * @description The day on which a monthly quota resets.
-             */
-            billingDay?: number;
             /** @description True if all requests are denied with the reason BLOCKED. False lifts no block. */
             blocked?: boolean;
             /**
@@ -340,7 +333,17 @@ export interface components {
             /** @description Free text, such as the number of a support ticket. */
             note?: string;
             /** @description Unset only these parts. */
-            only?: ("plan" | "limit" | "windows" | "billing_day" | "note")[];
+            only?: ("plan" | "limit" | "windows" | "period" | "note")[];
+            /**
+             * Format: int64
+             * @description When it ends. Set both together.
+             */
+            periodEndMs?: number;
+            /**
+             * Format: int64
+             * @description When the billing period begins.
+             */
+            periodStartMs?: number;
             /** @description One of the policy's plans. An empty name removes the plan. */
             plan?: string;
             /**
@@ -350,12 +353,8 @@ export interface components {
             planExpiresAtMs?: number;
             /** @description The name of the policy, if it is not that of the batch. */
             policy?: string;
-            /** @description Names a restart, as a payment's ID does. A repeat has no effect. */
-            reference?: string;
             /** @description Clear the fields of the record that are absent. A block stays. */
             replace?: boolean;
-            /** @description Begin a new monthly period now. The policy must allow billing days. */
-            restart?: boolean;
             /** @description True if key is the shortened form of a long key, as lists show it. */
             shortened?: boolean;
             /** @description Lift the key's block, also one that its policy has imposed. */
@@ -429,11 +428,6 @@ export interface components {
             nextPageToken?: string;
         };
         KeyRecord: {
-            /**
-             * Format: int32
-             * @description The day on which a monthly quota resets.
-             */
-            billingDay?: number;
             /** @description True if all requests are denied with the reason BLOCKED. False lifts no block. */
             blocked?: boolean;
             /**
@@ -461,6 +455,16 @@ export interface components {
             limit?: number;
             /** @description Free text, such as the number of a support ticket. */
             note?: string;
+            /**
+             * Format: int64
+             * @description When it ends. Set both together.
+             */
+            periodEndMs?: number;
+            /**
+             * Format: int64
+             * @description When the billing period begins.
+             */
+            periodStartMs?: number;
             /** @description One of the policy's plans. An empty name removes the plan. */
             plan?: string;
             /**
@@ -1066,11 +1070,6 @@ export interface components {
             shortened?: boolean;
         };
         SetKeyRequest: {
-            /**
-             * Format: int32
-             * @description The day on which a monthly quota resets.
-             */
-            billingDay?: number;
             /** @description True if all requests are denied with the reason BLOCKED. False lifts no block. */
             blocked?: boolean;
             /**
@@ -1118,6 +1117,16 @@ export interface components {
             limit?: number;
             /** @description Free text, such as the number of a support ticket. */
             note?: string;
+            /**
+             * Format: int64
+             * @description When it ends. Set both together.
+             */
+            periodEndMs?: number;
+            /**
+             * Format: int64
+             * @description When the billing period begins.
+             */
+            periodStartMs?: number;
             /** @description One of the policy's plans. An empty name removes the plan. */
             plan?: string;
             /**
@@ -1130,12 +1139,8 @@ export interface components {
              * @example api
              */
             policy: string;
-            /** @description Names a restart, as a payment's ID does. A repeat has no effect. */
-            reference?: string;
             /** @description Clear the fields of the record that are absent. A block stays. */
             replace?: boolean;
-            /** @description Begin a new monthly period now. The policy must allow billing days. */
-            restart?: boolean;
             /** @description True if key is the shortened form of a long key, as lists show it. */
             shortened?: boolean;
             /** @description True if the key is counted, but never denied for its usage. */
@@ -1274,7 +1279,7 @@ export interface components {
              */
             key: string;
             /** @description Unset only these parts. */
-            only?: ("plan" | "limit" | "windows" | "billing_day" | "note")[];
+            only?: ("plan" | "limit" | "windows" | "period" | "note")[];
             /**
              * @description The name of the policy.
              * @example api

@@ -15,9 +15,7 @@ class IgnoredChange:
     policy: str
     """The name of the policy."""
     fields: list[str] = field(default_factory=list)
-    """Some of plan, exception, block, note, billing_day, restart and windows.NAME."""
-    repeated: bool = False
-    """True if the whole change was ignored, because it repeats a restart."""
+    """Some of plan, exception, block, note, period and windows.NAME."""
 
 
 @dataclass(kw_only=True)
@@ -196,8 +194,6 @@ class KeyDenials:
 
 @dataclass(kw_only=True)
 class KeyRecord:
-    billing_day: int | None = None
-    """The day on which a monthly quota resets."""
     block_note: str | None = None
     """Why the key is blocked. It ends with the block."""
     blocked: bool = False
@@ -212,6 +208,10 @@ class KeyRecord:
     """Overrides the plan's limit."""
     note: str | None = None
     """Free text, such as the number of a support ticket."""
+    period_end_ms: int | None = None
+    """When it ends. Set both together."""
+    period_start_ms: int | None = None
+    """When the billing period begins."""
     plan: str | None = None
     """One of the policy's plans. An empty name removes the plan."""
     plan_expires_at_ms: int | None = None

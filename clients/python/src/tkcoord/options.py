@@ -118,8 +118,6 @@ class RevokeTopUpOptions(TypedDict):
 
 
 class SetKeyOptions(TypedDict):
-    billing_day: NotRequired[int]
-    """The day on which a monthly quota resets."""
     block_for_ms: NotRequired[int]
     """Block the key for this long."""
     block_note: NotRequired[str]
@@ -140,16 +138,16 @@ class SetKeyOptions(TypedDict):
     """Overrides the plan's limit."""
     note: NotRequired[str]
     """Free text, such as the number of a support ticket."""
+    period_end_ms: NotRequired[int]
+    """When it ends. Set both together."""
+    period_start_ms: NotRequired[int]
+    """When the billing period begins."""
     plan: NotRequired[str]
     """One of the policy's plans. An empty name removes the plan."""
     plan_expires_at_ms: NotRequired[int]
     """When the plan ends."""
-    reference: NotRequired[str]
-    """Names a restart, as a payment's ID does. A repeat has no effect."""
     replace: NotRequired[bool]
     """Clear the fields of the record that are absent. A block stays."""
-    restart: NotRequired[bool]
-    """Begin a new monthly period now. The policy must allow billing days."""
     shortened: NotRequired[bool]
     """True if key is the shortened form of a long key, as lists show it."""
     unlimited: NotRequired[bool]
@@ -198,7 +196,7 @@ class UnsetKeyOptions(TypedDict):
     """Unset the plan and all exceptions. It excludes only and window."""
     event_time_ms: NotRequired[int]
     """The event's time. Durations count from it. Later events prevail."""
-    only: NotRequired[list[Literal["plan", "limit", "windows", "billing_day", "note"]]]
+    only: NotRequired[list[Literal["plan", "limit", "windows", "period", "note"]]]
     """Unset only these parts."""
     shortened: NotRequired[bool]
     """True if key is the shortened form of a long key, as lists show it."""
@@ -209,8 +207,6 @@ class UnsetKeyOptions(TypedDict):
 class KeyChange(TypedDict):
     all: NotRequired[bool]
     """Unset the plan and all exceptions. It excludes only and window."""
-    billing_day: NotRequired[int]
-    """The day on which a monthly quota resets."""
     block_for_ms: NotRequired[int]
     """Block the key for this long."""
     block_note: NotRequired[str]
@@ -233,20 +229,20 @@ class KeyChange(TypedDict):
     """Overrides the plan's limit."""
     note: NotRequired[str]
     """Free text, such as the number of a support ticket."""
-    only: NotRequired[list[Literal["plan", "limit", "windows", "billing_day", "note"]]]
+    only: NotRequired[list[Literal["plan", "limit", "windows", "period", "note"]]]
     """Unset only these parts."""
+    period_end_ms: NotRequired[int]
+    """When it ends. Set both together."""
+    period_start_ms: NotRequired[int]
+    """When the billing period begins."""
     plan: NotRequired[str]
     """One of the policy's plans. An empty name removes the plan."""
     plan_expires_at_ms: NotRequired[int]
     """When the plan ends."""
     policy: NotRequired[str]
     """The name of the policy, if it is not that of the batch."""
-    reference: NotRequired[str]
-    """Names a restart, as a payment's ID does. A repeat has no effect."""
     replace: NotRequired[bool]
     """Clear the fields of the record that are absent. A block stays."""
-    restart: NotRequired[bool]
-    """Begin a new monthly period now. The policy must allow billing days."""
     shortened: NotRequired[bool]
     """True if key is the shortened form of a long key, as lists show it."""
     unblock: NotRequired[bool]
