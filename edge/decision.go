@@ -23,6 +23,9 @@ type Decision struct {
 	// Remaining is how many more units can be admitted. After a top-up, it can exceed Limit. In the decision
 	// of a guard, it is how many more requests can be in flight.
 	Remaining int64
+	// FromBalance is how much of the cost the prepaid balance has paid that the policy names with `then`. For a whole stack, it
+	// is the sum over the parts. Remaining includes what that balance has left.
+	FromBalance int64
 	// Held is the number of unspent credits that this edge holds.
 	Held int64
 	// ResetAt is the end of the window on the cluster clock (the root's, for a budget that is

@@ -16,6 +16,8 @@ import (
 type Adjustment struct {
 	// Amount is the number of units that were added, given back or taken back.
 	Amount int64
+	// ToBalance is how many units of a refund went to the prepaid balance that had paid for them, under a policy with `then`.
+	ToBalance int64
 	// Repeated is true if an earlier call had the same reference. This call has then changed nothing, and Amount and
 	// WindowEnded are those of the earlier call.
 	Repeated bool
@@ -90,7 +92,7 @@ func (k *Keys) RefundWith(ctx context.Context, policy, key string, n int64, o Re
 	res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.RefundKey)
 	k.noteChange(policy, escrow.StoredKey(req.Key, req.Shortened))
 	return Adjustment{
-		Amount: res.GetAmount(), Repeated: res.GetRepeated(), WindowEnded: res.GetWindowEnded(),
+		Amount: res.GetAmount(), ToBalance: res.GetToBalance(), Repeated: res.GetRepeated(), WindowEnded: res.GetWindowEnded(),
 		CorrectedPeriodEnd: timeOfMillis(res.GetCorrectedPeriodEndMs()),
 	}, err
 }

@@ -151,6 +151,12 @@ type KeyStatus struct {
 	// Reserved is the number of units that open reservations hold. Neither Used nor Remaining includes it.
 	// Only Keys.Get sets it.
 	Reserved int64
+	// Then names the prepaid balance that pays for what the limit does not cover, or is "". Balance is what the key has there, and is
+	// negative if the key is in debt. Remaining includes as much of it as can be spent.
+	Then    string
+	Balance int64
+	// Drawn is what the balance has paid in the current window, less what it has got back. Used does not include it.
+	Drawn int64
 	// InFlight is true under a concurrency limit, where Used is the number of requests in flight.
 	InFlight bool
 	// Waiting is the number of requests that wait under a concurrency limit.
@@ -196,6 +202,8 @@ type PreviousPeriod struct {
 	Used int64
 	// Assumed is like [KeyStatus.Assumed], but includes the units that an operator has released.
 	Assumed int64
+	// Drawn is like [KeyStatus.Drawn]. Used does not include it.
+	Drawn int64
 	// Unreported is how many more units edges and regions may have admitted, and can still report.
 	Unreported int64
 	// Reserved is the sum of the estimates of the period's open reservations, whose settlements will raise Used.
@@ -300,7 +308,7 @@ func periodFromProto(p *tkcoordv1.PreviousPeriod) PreviousPeriod {
 	}
 	return PreviousPeriod{
 		Start: timeOfMillis(p.StartMs), End: timeOfMillis(p.EndMs), Used: p.Used, Assumed: p.Assumed, Unreported: p.Unreported,
-		Reserved: p.Reserved, ToppedUp: p.ToppedUp, Forgiven: p.Forgiven, AwaitsHome: p.AwaitsHome,
+		Drawn: p.Drawn, Reserved: p.Reserved, ToppedUp: p.ToppedUp, Forgiven: p.Forgiven, AwaitsHome: p.AwaitsHome,
 	}
 }
 
@@ -315,6 +323,7 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 		Unenforced: s.Unenforced, InFlight: s.InFlight, OmittedHolders: s.OmittedHolders,
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")),
 		Used:   s.Used, Leased: s.Leased, Remaining: s.Remaining, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Waiting: s.Waiting,
+		Then: s.Then, Balance: s.Balance, Drawn: s.Drawn,
 		Reserved: s.Reserved, ResetAt: timeOfMillis(s.ResetAtMs), Allowed: s.Allowed, Reason: Reason(s.Reason), Explanation: s.Explanation,
 		RetryAfter: time.Duration(min(s.RetryAfterMs, math.MaxInt64/int64(time.Millisecond))) * time.Millisecond,
 	}

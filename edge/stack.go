@@ -358,6 +358,10 @@ func (s stack) result() (StackDecision, error) {
 // would have denied the request.
 func (s stack) decision(binding int) Decision {
 	d := s[binding].Decision
+	d.FromBalance = 0
+	for i := range s {
+		d.FromBalance += s[i].FromBalance
+	}
 	for i := range s {
 		isPlainAdmission := d.Allowed && d.Reason == ReasonNone
 		if c := &s[i]; isPlainAdmission && c.Shadow && !c.Reason.Undecided() {

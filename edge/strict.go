@@ -161,7 +161,7 @@ func (l *Limiter) decodeDecision(res *tkcoordv1.ChargeResponse, i int, d *thrott
 		Allowed: d.GetAllowed(), Reason: Reason(d.GetReason()), Limit: d.GetLimit(), Remaining: d.TrueRemaining(),
 		ResetAt: timeOfMillis(d.GetResetAt()), ResetAfter: duration(d.GetResetAt() - now), RetryAfter: duration(d.TrueRetryAfterMs()),
 		Window: duration(window), WindowName: d.GetWindow(), Source: FromExchange, Shadow: d.GetShadow(), Unenforced: d.GetUnenforced(),
-		RemainingIsEstimate: d.GetRemainingIsEstimate(), Fallback: d.GetFallback(),
+		RemainingIsEstimate: d.GetRemainingIsEstimate(), Fallback: d.GetFallback(), FromBalance: d.GetFromBalance(),
 	}
 }
 

@@ -124,11 +124,17 @@ type part struct {
 	hasLeases bool
 	// isPending is true if the estimate was counted as pending units.
 	isPending bool
+	// drawn is how much of the counted cost the key's balance pays. paysAfterDraw is true if the limit pays although its window has
+	// drawn before, as it does after an upgrade.
+	drawn         escrow.Credits
+	paysAfterDraw bool
 
 	// The stages set these fields.
 
 	// isOnHold is true if a recovery hold denies the part, and overflows if there is no room for its record.
 	isOnHold, overflows bool
+	// payer is the balance that pays for what the limit does not cover, or nil.
+	payer *policyState
 	// getsRecord is true if counting the part may create the key's record.
 	getsRecord bool
 	// fits is true if the part has room, and neither a hold, a block nor onMaxKeys denies it.
@@ -154,13 +160,15 @@ type part struct {
 	isCounted  bool
 }
 
-// setNeed sets x.need. A part needs its whole cost, unless it is crossing.
-func (x *part) setNeed() {
-	own := max(1, x.cost)
+// setNeed sets x.need.
+func (x *part) setNeed() { x.need = min(x.ahead+x.ownNeed(), strategy.MaxCost) }
+
+// ownNeed returns how many units the part itself needs. That is its whole cost, unless it is crossing.
+func (x *part) ownNeed() int64 {
 	if x.crosses() {
-		own = 1
+		return 1
 	}
-	x.need = min(x.ahead+own, strategy.MaxCost)
+	return max(1, x.cost)
 }
 
 func (x *part) isBlocked() bool { return x.limit.blockedUntil != 0 }
@@ -186,6 +194,7 @@ func (x *part) owesCost() bool { return x.isIncurred && x.cost > 0 && !x.isTest 
 func (m *Machine) testPart(x *part, now clock.Millis) {
 	p := x.policy
 	x.setNeed()
+	m.findPayer(x, now)
 	if x.held != nil {
 		m.homes.test(x, now)
 		x.fits = x.Allowed && !x.isBlocked()
@@ -230,7 +239,7 @@ func (x *part) denyOnHold(now clock.Millis) {
 	x.Decision = strategy.Decision{Reason: strategy.ReasonRecovering, Limit: limit, ResetAt: int64(end), RetryAfter: int64(end - now)}
 	x.balance = Balance{}
 	// No cost is too large for a prepaid balance, which can be topped up, or if it was incurred, because then it counts anyway.
-	mayBeTooLarge := !x.isIncurred && !x.policy.IsBalance()
+	mayBeTooLarge := !x.isIncurred && !x.policy.IsBalance() && x.policy.Then == ""
 	if mayBeTooLarge && x.need-x.ahead > limit {
 		x.MarkTooLarge()
 	}
@@ -245,6 +254,7 @@ func (m *Machine) countPart(x *part) {
 		m.homes.count(x, m.HomeTime(m.now))
 	} else {
 		m.counterOf(x.policy).count(x)
+		m.drawOnBalance(x)
 	}
 	if x.delegation != nil {
 		m.delegations.chargeHalf(x)

@@ -27,8 +27,8 @@ func (p *policyState) mayRecallLeases() bool {
 	return p.hasUnspentLeases() && !mutant.Active(mutant.LeasedIsUsed) && !mutant.Active(mutant.NoRecall)
 }
 
-// assumeRecall makes a recallable part fit without a recall. The part must not be counted.
-func (x *part) assumeRecall() {
+// overruleDenial makes a part fit that its counter has denied. A part that needs a recall must not be counted.
+func (x *part) overruleDenial() {
 	x.fits, x.Allowed, x.Reason, x.RetryAfter, x.Contract.RetryAfter = true, true, strategy.ReasonNone, 0, 0
 }
 
@@ -45,7 +45,7 @@ func (c *charging) recallLeases() (wait *Wait) {
 			wait = cmp.Or(wait, x.returnWait, c.m.counterOf(x.policy).recall(x))
 		case x.Reason == strategy.ReasonLeasedElsewhere && x.Remaining >= x.need:
 			// The request is denied in any case, so the other parts must determine the reason and the retry time.
-			x.assumeRecall()
+			x.overruleDenial()
 		}
 	}
 	if wait == nil || !c.canWait {

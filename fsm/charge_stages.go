@@ -21,13 +21,14 @@ import (
 //  4. Machine.testPart applies recovery holds, asks the counter whether the part has room, and applies blocks.
 //     If the key is delegated, applyHalf then tests the part against the half that this cluster may admit.
 //     awaitCredits holds back a part that may have to draw on a balance, until its key's count is exact.
+//     testBalances lets a balance cover what the limit of a part does not.
 //  5. Machine.applyMaxKeys finds the keys for which there is no room.
 //  6. recallLeases recalls leased credits if they could change the outcome. The charge may then have to wait.
 //  7. explainDenials finds the denials that a settlement could reverse, and those that may begin a block.
 //  8. countCosts counts the costs. At a home that is cut off, countRefusals counts the refused ones towards a block.
 //  9. completeDecisions and joinWindows make one decision for each part.
 //  10. beginBlocks applies blockFor.
-//  11. markFallbacks marks the decisions of the fallbacks that a cut-off region has substituted.
+//  11. markDraws notes what balances have paid. markFallbacks marks the decisions of a cut-off region's fallbacks.
 //  12. report applies shadow mode.
 //
 // All parts are tested before any is counted. Parts that draw on the same credits are merged or tested on top of each
@@ -121,6 +122,9 @@ func (c *charging) findPolicies() (inherited int, _ error) {
 				return 0, p.unsupportedError(policy.Charge)
 			}
 		}
+		if q.isAlternative && p.Then != "" {
+			return 0, fieldError("any_of", true, "false, because policy %q has then, and would spend credits although another part fits", p.Name)
+		}
 		q.policy, q.isShadow = p, q.isShadow || p.Shadow
 		if p.inherited {
 			inherited++
@@ -165,7 +169,7 @@ func (c *charging) decideAll(res *Result) error {
 	res.Wait = c.decideParts()
 	for i := range c.requested {
 		if q := &c.requested[i]; !q.isRemote() {
-			c.report(res, i, c.parts[q.merged].Decision, c.parts[q.merged].balance)
+			c.report(res, i, c.decisionOf(i), c.parts[q.merged].balance)
 		}
 	}
 	isCharged := c.isChargeable() && res.Wait == nil
@@ -329,6 +333,7 @@ func (c *charging) decideParts() *Wait {
 	if wait == nil && !isTest {
 		c.beginBlocks()
 	}
+	c.markDraws()
 	c.markFallbacks()
 	return wait
 }
@@ -338,12 +343,13 @@ func (c *charging) testParts() {
 	for i := range c.parts {
 		c.testPart(&c.parts[i])
 	}
+	c.testBalances()
 	c.m.applyMaxKeys(c.parts)
 	for i := range c.parts {
 		x := &c.parts[i]
 		x.isRecallable = !x.fits && c.mayRecall(x)
 		if x.isRecallable && x.isTest {
-			x.assumeRecall()
+			x.overruleDenial()
 		}
 		x.passes, x.mayPass = x.fits, x.fits || x.isRecallable
 		if owner := &c.parts[x.owner]; !owner.policy.isTrial(x.policy) {
@@ -447,8 +453,8 @@ func (c *charging) countCosts() {
 	}
 }
 
-// completeDecisions adds to the decision of each counter what the counter does not know: a recovery hold, onMaxKeys, the end of a
-// temporary limit, that a prepaid balance has no end, and the key's block.
+// completeDecisions adds to the decision of each counter what the counter does not know: a recovery hold, onMaxKeys, the key's
+// balance, the end of a temporary limit, that a window has no end, and the key's block.
 func (c *charging) completeDecisions() {
 	for i := range c.parts {
 		x := &c.parts[i]
@@ -461,6 +467,7 @@ func (c *charging) completeDecisions() {
 		if x.isRefusedByMaxKeys() {
 			x.balance = Balance{}
 		}
+		c.addBalance(x)
 		if x.Reason == strategy.ReasonLimit && x.limit.expiresAt != 0 {
 			c.shortenRetry(x)
 		}

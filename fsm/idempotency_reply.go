@@ -69,6 +69,7 @@ const (
 	tagDecisionRemainingIsEstimate
 	tagDecisionWindow
 	tagDecisionFallback
+	tagDecisionFromBalance
 )
 
 func appendReply(b []byte, f FirstExecution, r *Result) []byte {
@@ -96,6 +97,7 @@ func appendDecision(b []byte, d *strategy.Decision) []byte {
 	b = appendFlagField(b, tagDecisionRemainingIsEstimate, d.RemainingIsEstimate)
 	b = appendStringField(b, tagDecisionWindow, d.Window)
 	b = appendFlagField(b, tagDecisionFallback, d.Fallback)
+	b = appendNumberField(b, tagDecisionFromBalance, d.FromBalance)
 	return appendEndOfFields(b)
 }
 
@@ -137,6 +139,7 @@ func (r *reader) decision() (d strategy.Decision) {
 	d.RemainingIsEstimate = r.hasField(tagDecisionRemainingIsEstimate)
 	d.Window = string(r.bytesField(tagDecisionWindow, policy.MaxNameLen))
 	d.Fallback = r.hasField(tagDecisionFallback)
+	d.FromBalance = int64(r.numberField(tagDecisionFromBalance, math.MaxUint64))
 	r.endOfFields()
 	return d
 }

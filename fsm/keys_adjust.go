@@ -68,6 +68,8 @@ type Adjusted struct {
 	// Amount is the number of units that the key got, or lost by a RevokeTopUp. Under a policy with several windows, it is the
 	// largest number in any of them.
 	Amount escrow.Credits
+	// ToBalance is how many of the units of a refund have gone to the balance that had paid for them; see policy.Policy.Then.
+	ToBalance escrow.Credits
 	// Repeated is true if the command has changed nothing, and repeats the result of an earlier one with its reference.
 	Repeated bool
 	// Revoked is true if the command repeats a top-up that has been revoked.
@@ -128,10 +130,14 @@ var adjustedReply = replyCodec{
 	matches: func(r *Result) bool { return r.Adjusted != nil },
 	append: func(b []byte, r *Result) []byte {
 		a := r.Adjusted
-		return appendBool(appendBool(appendBool(appendNumbers(appendNumbers(b, a.Amount), a.CorrectedPeriodEnd), a.Repeated), a.Revoked), a.WindowEnded)
+		b = appendNumbers(appendNumbers(b, a.Amount, a.ToBalance), a.CorrectedPeriodEnd)
+		return appendBool(appendBool(appendBool(b, a.Repeated), a.Revoked), a.WindowEnded)
 	},
 	read: func(r *reader, res *Result) {
-		res.Adjusted = &Adjusted{Amount: r.credits(), CorrectedPeriodEnd: r.millis(), Repeated: r.bool(), Revoked: r.bool(), WindowEnded: r.bool()}
+		res.Adjusted = &Adjusted{
+			Amount: r.credits(), ToBalance: r.credits(), CorrectedPeriodEnd: r.millis(),
+			Repeated: r.bool(), Revoked: r.bool(), WindowEnded: r.bool(),
+		}
 	},
 }
 
@@ -191,22 +197,21 @@ func (ops Keys) adjustCount(p *policyState, c *AdjustKey) Result {
 			return Result{Wait: wait, Err: err}
 		}
 	}
-	var amount escrow.Credits
+	res := Adjusted{WindowEnded: true}
 	if len(limits) > 0 {
 		var wait *Wait
-		amount, wait, err = ops.adjustLimits(limits, k, c)
+		res, wait, err = ops.adjustLimits(limits, k, c)
 		if wait != nil || err != nil {
 			return Result{Wait: wait, Err: err}
 		}
 	}
-	res := Adjusted{Amount: amount, WindowEnded: len(limits) == 0}
 	ops.refundEndedPeriods(ended, c, &res)
 	ops.m.journal.flush(adjustmentKinds[c.Kind], c.Reference)
 	if c.Kind == TopUp {
-		ops.m.delegations.topUpHalf(limits[0], ops.keyUnder(limits[0], k), amount)
+		ops.m.delegations.topUpHalf(limits[0], ops.keyUnder(limits[0], k), res.Amount)
 	}
 	unblocked := c.Kind == Reset && ops.m.penalties.liftBlock(p, []byte(c.Key))
-	if amount > 0 || unblocked {
+	if res.Amount > 0 || unblocked {
 		ops.m.reportKeyChange(p, c.Key)
 	}
 	return res.asResult()

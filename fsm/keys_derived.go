@@ -6,7 +6,6 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
@@ -28,11 +27,14 @@ func (e *keyEngine) guaranteesRoom(p *policyState, key []byte, now clock.Millis)
 }
 
 // reportKeyChange adds a key to Outcome.ChangedKeys, under the policy that its requests name, and under the
-// other policies that share its count.
+// other policies that share its count or draw on it.
 func (m *Machine) reportKeyChange(p *policyState, key string) {
 	m.outcome.ChangedKeys = append(m.outcome.ChangedKeys, ChangedKey{cmp.Or(p.WindowOf, p.Name), key})
 	for other := range m.otherMembers(p) {
 		m.outcome.ChangedKeys = append(m.outcome.ChangedKeys, ChangedKey{other.Name, key})
+	}
+	for _, name := range p.drawers {
+		m.outcome.ChangedKeys = append(m.outcome.ChangedKeys, ChangedKey{name, key})
 	}
 }
 
@@ -74,23 +76,32 @@ func (ops Keys) limitsToAdjust(p *policyState, k *resolvedKey, c *AdjustKey) ([]
 	return nil, p.unknownWindow(c.Window)
 }
 
-// adjustLimits executes c under each of the limits, which limitsToAdjust has returned for the key k. amount is the
-// largest number of units that the key got under any of them. Nothing has changed if there is a wait or an error.
-func (ops Keys) adjustLimits(limits []*policyState, k *resolvedKey, c *AdjustKey) (amount escrow.Credits, _ *Wait, _ error) {
+// adjustLimits executes c under each of the limits, which limitsToAdjust has returned for the key k. Nothing has changed if there is
+// a wait or an error.
+func (ops Keys) adjustLimits(limits []*policyState, k *resolvedKey, c *AdjustKey) (Adjusted, *Wait, error) {
 	p, windows := limits[0], limits[1:]
-	amount, wait, err := ops.m.keyCounterOf(p).adjust(p, ops.keyUnder(p, k), c, ops.m.reservations.reservedUnits(p, k.key, ops.m.now))
+	res, wait, err := ops.adjustLimit(p, ops.keyUnder(p, k), c)
 	if errors.Is(err, ErrUnsupported) && len(p.windows) > 0 {
 		err = fmt.Errorf("%w; to top up one of the policy's windows, name the window: %s", err, p.listWindows())
 	}
 	if wait != nil || err != nil {
-		return 0, wait, err
+		return Adjusted{}, wait, err
 	}
 	for _, w := range windows {
 		// The only possible error is that the window has no room for the key. The key's usage then stays in the
 		// window's sketch, from which nothing can be removed.
-		reserved := ops.m.reservations.reservedUnits(w, k.key, ops.m.now)
-		n, _, _ := ops.m.keyCounterOf(w).adjust(w, ops.keyUnder(w, k), c, reserved)
-		amount = max(amount, n)
+		inWindow, _, _ := ops.adjustLimit(w, ops.keyUnder(w, k), c)
+		res.Amount = max(res.Amount, inWindow.Amount)
 	}
-	return amount, nil, nil
+	return res, nil, nil
+}
+
+// adjustLimit executes c under one limit.
+func (ops Keys) adjustLimit(p *policyState, k *resolvedKey, c *AdjustKey) (Adjusted, *Wait, error) {
+	reserved := ops.m.reservations.reservedUnits(p, k.key, ops.m.now)
+	if ops.m.ledgers.drawsOf(p, k.key, ops.m.now).returnable > 0 {
+		return ops.m.ledgers.adjustWithDraws(p, k, c, reserved)
+	}
+	amount, wait, err := ops.m.keyCounterOf(p).adjust(p, k, c, reserved)
+	return Adjusted{Amount: amount}, wait, err
 }

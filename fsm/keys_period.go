@@ -13,8 +13,21 @@ type PreviousPeriod struct {
 	PeriodUsage
 	// Reserved is what the open reservations of the window hold. Used does not include it.
 	Reserved escrow.Credits
+	// Drawn is like KeyStatus.Drawn, and returnable is how much of it refunds can give back.
+	Drawn, returnable escrow.Credits
 	// AwaitsHome is true if the key's home has not reported since the window ended, so that Used may still rise.
 	AwaitsHome bool
+}
+
+// describe returns the status of x, whose open estimates have the sum reserved.
+func (x *endedPeriod) describe(reserved escrow.Credits) PreviousPeriod {
+	d := x.draws()
+	inBalance := min(reserved, d.returnable)
+	inLimit := min(reserved-inBalance, x.Used)
+	s := PreviousPeriod{PeriodUsage: x.PeriodUsage, Reserved: inLimit + inBalance}
+	s.Used, s.Forgiven = x.Used-inLimit, x.Forgiven+d.refunded
+	s.Drawn, s.returnable = d.drawn-inBalance, d.returnable-inBalance
+	return s
 }
 
 // endedPeriodsOf returns the previous period of a key at now and the period before that, under a policy or one of its windows.
@@ -27,8 +40,7 @@ func (ops Keys) endedPeriodsOf(p *policyState, k *resolvedKey, now clock.Millis)
 	}
 	for i, x := range h.ended {
 		if x != nil {
-			all[i] = PreviousPeriod{PeriodUsage: x.PeriodUsage, Reserved: min(x.Used, ops.m.reservations.reservedIn(p, k.key, x))}
-			all[i].Used -= all[i].Reserved
+			all[i] = x.describe(ops.m.reservations.reservedIn(p, k.key, x))
 		}
 	}
 	if !p.keepsPeriods() || !ops.m.delegations.isDelegated(p, k.key) {

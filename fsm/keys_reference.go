@@ -60,9 +60,9 @@ type referenceOutcome struct {
 	// amount is the requested number of units, and window is the name of the requested further window, or "".
 	amount escrow.Credits
 	window string
-	// moved and windowEnded are Adjusted.Amount and Adjusted.WindowEnded of a refund, or of the revocation of a top-up.
-	moved       escrow.Credits
-	windowEnded bool
+	// moved, toBalance and windowEnded are the Adjusted of a refund, or of the revocation of a top-up.
+	moved, toBalance escrow.Credits
+	windowEnded      bool
 	// correctedEnd is Adjusted.CorrectedPeriodEnd of a refund.
 	correctedEnd clock.Millis
 	// ledger is the ledger that a top-up was added to, and revokedAt is when the top-up was revoked, or 0.
@@ -92,7 +92,7 @@ var referenceTable = tableSpec[storedReference]{
 	append: func(b []byte, _ string, x *storedReference) []byte {
 		b = appendString(appendString(appendNumbers(b, int64(x.policy), int64(x.kind)), x.key), x.name)
 		b = appendNumbers(appendNumbers(b, x.version), x.createdAt, x.expiresAt)
-		b = appendBool(appendString(appendNumbers(b, x.amount, x.moved), x.window), x.windowEnded)
+		b = appendBool(appendString(appendNumbers(b, x.amount, x.moved, x.toBalance), x.window), x.windowEnded)
 		return appendCaller(appendNumbers(appendNumbers(b, int64(x.ledger.count)), x.ledger.start, x.revokedAt, x.correctedEnd), x.caller)
 	},
 	read: func(_ *loader, r *reader) ([]byte, *storedReference) {
@@ -101,7 +101,7 @@ var referenceTable = tableSpec[storedReference]{
 			referenceID: referenceID{referenceKind(r.count(uint64(numReferenceKinds - 1))), string(r.key()), r.string(MaxReferenceLen)},
 			version:     r.versionStamp(), createdAt: r.millis(), expiresAt: r.millis(),
 			referenceOutcome: referenceOutcome{
-				amount: r.credits(), moved: r.credits(), window: r.policyName(), windowEnded: r.bool(),
+				amount: r.credits(), moved: r.credits(), toBalance: r.credits(), window: r.policyName(), windowEnded: r.bool(),
 				ledger: ledgerID{uint32(r.count(math.MaxUint32)), r.millis()}, revokedAt: r.millis(), correctedEnd: r.millis(),
 			},
 			caller: r.caller(),
@@ -182,7 +182,7 @@ func (e *keyEngine) checkReferenceRoom(p *policyState, id referenceID) error {
 // balanceReferenceTTL from now.
 func (e *keyEngine) rememberReference(p *policyState, id referenceID, outcome referenceOutcome, windowEnd clock.Millis) {
 	ttl := referenceTTL
-	if p.NeverResets() || p.Then != "" {
+	if p.KeepsDebts() {
 		ttl = balanceReferenceTTL
 	}
 	x := &storedReference{

@@ -114,10 +114,13 @@ func (ops Keys) endedPeriodsOfCharge(p *policyState, k *resolvedKey, resetAt clo
 // refundEndedPeriods takes the units of the refund c off each of the periods, as far as they were used there, and adds that to res.
 func (ops Keys) refundEndedPeriods(periods []chargedPeriod, c *AdjustKey, res *Adjusted) {
 	for _, x := range periods {
-		if n := min(escrow.Credits(c.Amount), x.Used); n > 0 {
-			ops.m.ledgers.correctEndedPeriod(x.limit, []byte(c.Key), periodCorrection{end: x.End, units: -n, isRefund: true})
-			res.Amount, res.CorrectedPeriodEnd = max(res.Amount, n), max(res.CorrectedPeriodEnd, x.End)
+		n := min(escrow.Credits(c.Amount), x.Used+x.returnable)
+		if n == 0 {
+			continue
 		}
+		_, returned := ops.m.ledgers.correctEndedPeriod(x.limit, []byte(c.Key), periodCorrection{end: x.End, units: -n, isRefund: true})
+		res.Amount, res.CorrectedPeriodEnd = max(res.Amount, n), max(res.CorrectedPeriodEnd, x.End)
+		res.ToBalance += returned
 	}
 }
 

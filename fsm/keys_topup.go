@@ -35,7 +35,8 @@ func (ops Keys) adjustOnce(p *policyState, c *AdjustKey) Result {
 		b := ops.m.ledgers.budgetOf(limit, []byte(c.Key))
 		outcome.ledger, windowEnd = b.id(), b.Window().End
 	} else {
-		outcome.moved, outcome.windowEnded, outcome.correctedEnd = res.Adjusted.Amount, res.Adjusted.WindowEnded, res.Adjusted.CorrectedPeriodEnd
+		outcome.moved, outcome.toBalance = res.Adjusted.Amount, res.Adjusted.ToBalance
+		outcome.windowEnded, outcome.correctedEnd = res.Adjusted.WindowEnded, res.Adjusted.CorrectedPeriodEnd
 		for _, limit := range p.limitsOf(ops.m.lookUpPolicy) {
 			windowEnd = max(windowEnd, ops.refundableUntil(limit, c))
 		}
@@ -71,7 +72,9 @@ func (x *storedReference) repeat(c *AdjustKey) Result {
 	case c.Kind == TopUp:
 		return Adjusted{Amount: x.amount, Repeated: true, Revoked: x.revokedAt != 0}.asResult()
 	}
-	return Adjusted{Amount: x.moved, Repeated: true, WindowEnded: x.windowEnded, CorrectedPeriodEnd: x.correctedEnd}.asResult()
+	return Adjusted{
+		Amount: x.moved, ToBalance: x.toBalance, Repeated: true, WindowEnded: x.windowEnded, CorrectedPeriodEnd: x.correctedEnd,
+	}.asResult()
 }
 
 // revokeTopUp executes an AdjustKey of the kind RevokeTopUp under the policy p.

@@ -45,11 +45,13 @@ type KeyUsage struct {
 	// ResetAt is when the key has its whole limit again, on the cluster clock, or 0 if that does not depend
 	// on time.
 	ResetAt clock.Millis
+	// draws is what a balance has paid for the window. Used does not include it.
+	draws draws
 }
 
 // isInUse reports whether the key has a count, a lease or an adjustment.
 func (u *KeyUsage) isInUse() bool {
-	return u.Used != 0 || u.Leased != 0 || u.Adjustments != escrow.Adjustments{}
+	return u.Used != 0 || u.Leased != 0 || u.draws != draws{} || u.Adjustments != escrow.Adjustments{}
 }
 
 // A KeyStatus describes one key at one instant.
@@ -73,6 +75,12 @@ type KeyStatus struct {
 
 	// Reserved is what open reservations hold. Used does not include it.
 	Reserved escrow.Credits
+	// Then names the balance that pays for what the limit does not cover, or is "". Balance is what the key has there, and is negative
+	// if the key is in debt. Remaining includes as much of it as can be spent.
+	Then    string
+	Balance escrow.Credits
+	// Drawn is what a balance has paid for the window, without open estimates. Used does not include it.
+	Drawn escrow.Credits
 	// Decision is what a request with a cost of 1 would get.
 	Decision strategy.Decision
 	// HasOverdraft is true if a request is allowed even if it costs more than remains; see Part.Crossing.
@@ -195,8 +203,9 @@ func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 	}
 	counter.describe(p, k, now, &s)
 	p.applyShadow(&s.Decision)
+	reservedInLimit := ops.describeBalance(x, now, &s)
 	if p.rate == nil {
-		s.Used = max(0, s.Used-s.Reserved)
+		s.Used = max(0, s.Used-reservedInLimit)
 	}
 	if s.BlockedUntil != 0 {
 		s.Remaining = 0
@@ -227,7 +236,7 @@ func compareHolders(a, b KeyHolder) int {
 func (ops Keys) showRecovered(p *policyState, k *resolvedKey, now clock.Millis, u *KeyUsage) {
 	if now < p.notBefore {
 		recovered := ops.m.keyCounterOf(p).usageOf(p.withoutHold(now), k, now)
-		u.Used, u.Adjustments = recovered.Used, recovered.Adjustments
+		u.Used, u.Adjustments, u.draws = recovered.Used, recovered.Adjustments, recovered.draws
 	}
 }
 

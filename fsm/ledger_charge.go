@@ -128,7 +128,16 @@ func (s *supply) balance(b *budget, ownLimit escrow.Credits) Balance {
 	return balance
 }
 
-// count implements counter. The part of the cost for which no credits are left becomes debt.
+// roomOf returns how many units the limit of a key has left at now, also during a recovery hold. It may run concurrently with itself.
+func (e *ledgerEngine) roomOf(p *policyState, k *resolvedKey, now clock.Millis) escrow.Credits {
+	b := e.budgetOf(p, k.key)
+	if p.isOnHold(b, now) {
+		p = p.withoutHold(now)
+	}
+	return new(e.supplyOf(p, k, b, now)).left(b)
+}
+
+// count implements counter. The part of the cost for which no credits are left is drawn on the key's balance, or becomes debt.
 func (e *ledgerEngine) count(x *part) {
 	p, cost := x.policy, escrow.Credits(x.cost)
 	b, from := e.openBudget(x)
@@ -139,7 +148,8 @@ func (e *ledgerEngine) count(x *part) {
 		}
 		return
 	}
-	b.count(e.sumsOf(p), &from, cost)
+	e.splitCost(x, b, &from)
+	b.count(e.sumsOf(p), &from, cost-x.drawn)
 	p.Counters.overshoot = max(p.Counters.overshoot, b.Used()-b.Peak())
 	switch {
 	case x.Allowed && b.NeedsEarlyRecall(b.Left()), !x.Allowed && e.needsRecallAfterDenial(p, b, x.balance):

@@ -68,7 +68,7 @@ func (e *ledgerEngine) recountHolders() {
 type budget struct {
 	// corrected is nil if the corrections are zero, as they are for most keys. Its target is never
 	// modified, so copies of the budget share it. Use the methods corrections and setCorrections.
-	corrected *corrections
+	corrected *storedCorrections
 	escrow.Ledger
 	policy uint32 // policyState.id
 	// maxLeaseTTL is the maximum TTL of a lease in this window, in ms. It is 0 once the window is
@@ -91,20 +91,28 @@ type corrections struct {
 	escrow.Adjustments
 }
 
+// storedCorrections are the fields that few budgets need.
+type storedCorrections struct {
+	corrections
+	draws *draws // may be nil
+}
+
 func (b *budget) corrections() corrections {
 	if b.corrected == nil {
 		return corrections{}
 	}
-	return *b.corrected
+	return b.corrected.corrections
 }
 
 func (b *budget) setCorrections(c corrections) {
 	switch {
 	case c == b.corrections():
+	case b.draws() != draws{}:
+		b.corrected = &storedCorrections{c, b.corrected.draws}
 	case c == corrections{}:
 		b.corrected = nil
 	default:
-		b.corrected = new(c)
+		b.corrected = &storedCorrections{corrections: c}
 	}
 }
 
@@ -451,6 +459,7 @@ const (
 	tagBudgetForgiven
 	tagBudgetRebases
 	tagBudgetDebtHasFleetLeases
+	tagBudgetDraws fieldTag = 20
 )
 
 func appendBudgetRecord(b []byte, key string, x *budget) []byte {
@@ -460,7 +469,7 @@ func appendBudgetRecord(b []byte, key string, x *budget) []byte {
 	b = appendNumberField(b, tagBudgetForgiven, x.adjustments().Forgiven)
 	b = appendNumberField(b, tagBudgetRebases, x.adjustments().Rebases)
 	b = appendFlagField(b, tagBudgetDebtHasFleetLeases, x.debtHasFleetLeases)
-	return b
+	return appendDraws(b, tagBudgetDraws, x.draws())
 }
 
 // budget decodes a budget's record in a snapshot, and returns its table key and its value.
@@ -481,6 +490,7 @@ func (l *loader) budget(r *reader) ([]byte, *budget) {
 		Rebases: uint32(r.numberField(tagBudgetRebases, math.MaxUint32)),
 	}})
 	b.debtHasFleetLeases = r.hasField(tagBudgetDebtHasFleetLeases)
+	b.setDraws(r.draws(tagBudgetDraws))
 	return key, b
 }
 

@@ -100,6 +100,7 @@ func (e *ledgerEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis)
 	u := KeyUsage{Limit: from.limit, Used: from.prior, Remaining: from.remaining(b), ResetAt: from.End}
 	if from.live {
 		u.Used, u.Leased, u.Adjustments = b.adjustments().Counted(b.spent()), b.Unspent(), b.adjustments()
+		u.draws = b.draws()
 	}
 	return u
 }
@@ -239,14 +240,17 @@ func (e *ledgerEngine) windowOf(p *policyState, key []byte, now clock.Millis) cl
 	return 0
 }
 
-// giveBack implements windowCounter.
+// giveBack implements windowCounter. The units go to the key's balance first, as far as the window has drawn on it.
 func (e *ledgerEngine) giveBack(p *policyState, k *resolvedKey, n escrow.Credits) {
 	b := e.editBudget(p, k.key)
-	debt := b.debt()
-	b.uncount(e.sumsOf(p), b.stillCounted(n))
+	debt, d := b.debt(), b.draws()
+	credits := d.take(n, false)
+	b.setDraws(d)
+	b.uncount(e.sumsOf(p), b.stillCounted(n-credits))
 	if b.debt() != debt {
 		e.updateCapacity(p, k, b)
 	}
+	e.returnCredits(&d, k.key, credits)
 }
 
 // collectKeys appends the keys that have a budget to the lists of their policies.

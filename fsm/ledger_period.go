@@ -26,8 +26,10 @@ func (e *ledgerEngine) periodsWith(p *policyState, key []byte, b *budget, now cl
 	if !hasEnded || !p.keepsPeriods() || b.isRevoked() {
 		return stored.at(now)
 	}
-	x := endedPeriod{PeriodUsage: b.periodUsage()}
-	if end := stored.latestEnd(); (x.End <= end && end <= now) || x.isEmpty() { // The period is stored already, or need not be.
+	x := endedPeriod{PeriodUsage: b.periodUsage(), allowance: b.allowance()}
+	x.setDraws(b.draws())
+	isUnused := x.isEmpty() && x.fromBalance == nil
+	if end := stored.latestEnd(); (x.End <= end && end <= now) || isUnused { // The period is stored already, or need not be.
 		return stored.at(now)
 	}
 	b.Each(func(h escrow.HolderID, a escrow.Allotment) {
@@ -80,17 +82,29 @@ type periodCorrection struct {
 	units escrow.Credits
 	// isRefund is true if the units that are given back count as forgiven.
 	isRefund bool
+	// payer is the balance that pays for the added units that the period's limit does not cover, or nil. reserved is the sum of the
+	// period's open estimates.
+	payer    *policyState
+	reserved escrow.Credits
 }
 
-// correctEndedPeriod applies c to a period of a key. All late settlements and refunds pass through it.
-func (e *ledgerEngine) correctEndedPeriod(p *policyState, key []byte, c periodCorrection) {
+// correctEndedPeriod applies c to a period of a key. All late settlements and refunds pass through it. The caller must count drawn under
+// c.payer. returned is what a balance has got back.
+func (e *ledgerEngine) correctEndedPeriod(p *policyState, key []byte, c periodCorrection) (drawn, returned escrow.Credits) {
+	var d draws
 	e.editPeriod(p, key, func(x *endedPeriod) bool { return x.End == c.end }, func(x *endedPeriod) {
+		drawn = e.splitCorrection(x, key, c)
 		before := x.Used
-		x.Used = min(max(0, x.Used+c.units), escrow.MaxCredits)
+		x.Used, d = min(max(0, x.Used+c.units-drawn), escrow.MaxCredits), x.draws()
 		if c.isRefund {
 			x.Forgiven = min(x.Forgiven+before-x.Used, escrow.MaxCredits)
 		}
 	})
+	if drawn >= 0 {
+		return drawn, 0
+	}
+	e.reportReturn(&d, key)
+	return 0, e.returnCredits(&d, key, -drawn)
 }
 
 // keepEnded stores the usage of a budget whose window has ended, before the budget is removed. p is nil for an orphan.

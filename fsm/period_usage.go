@@ -36,6 +36,23 @@ type endedPeriod struct {
 	ledgerStart clock.Millis
 	// awaited has the holders that have not reported since the window ended. It is never modified in place.
 	awaited []awaitedHolder
+	// allowance is the key's limit at the end of the period, with its top-ups. A balance pays for late costs beyond it.
+	allowance escrow.Credits
+	// fromBalance is nil if the window has drawn nothing. Its target is never modified.
+	fromBalance *draws
+}
+
+func (x *endedPeriod) draws() draws {
+	if x.fromBalance == nil {
+		return draws{}
+	}
+	return *x.fromBalance
+}
+
+func (x *endedPeriod) setDraws(d draws) {
+	if d != x.draws() {
+		x.fromBalance = new(d)
+	}
 }
 
 // An awaitedHolder is the account of a holder that may have spent credits without reporting them.
@@ -154,10 +171,14 @@ func (r *reader) keyPeriods() keyPeriods {
 	return h
 }
 
+// tagPeriodDraws is the optional field that has endedPeriod.fromBalance.
+const tagPeriodDraws fieldTag = 1
+
 func appendEndedPeriod(b []byte, x *endedPeriod) []byte {
 	b = appendNumbers(b, x.Start, x.End, x.ledgerStart)
 	b = appendNumbers(appendNumbers(b, x.Used, x.Assumed, x.Unreported, x.ToppedUp, x.Forgiven), x.Rebases)
-	return appendEndOfFields(appendStructs(b, x.awaited, appendAwaitedHolder))
+	b = appendNumbers(appendStructs(b, x.awaited, appendAwaitedHolder), x.allowance)
+	return appendEndOfFields(appendDraws(b, tagPeriodDraws, x.draws()))
 }
 
 func (r *reader) endedPeriod() *endedPeriod {
@@ -165,6 +186,8 @@ func (r *reader) endedPeriod() *endedPeriod {
 	x.Start, x.End, x.ledgerStart = r.millis(), r.millis(), r.millis()
 	x.Used, x.Assumed, x.Unreported, x.ToppedUp, x.Forgiven = r.credits(), r.credits(), r.credits(), r.credits(), r.credits()
 	x.Rebases, x.awaited = uint32(r.count(math.MaxUint32)), readStructs(r, math.MaxInt32, (*reader).awaitedHolder)
+	x.allowance = r.credits()
+	x.setDraws(r.draws(tagPeriodDraws))
 	r.endOfFields()
 	return x
 }

@@ -122,6 +122,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 		m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, name)
 	}
 	m.ledgers.joinPools(pools)
+	m.rebuildDrawers()
 	addJournalLines()
 	m.fair.dropUnusedAllocators()
 	if len(m.outcome.ChangedPolicies) > changed {
@@ -136,7 +137,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 func (m *Machine) CheckPolicyChange(c Policies) error {
 	return cmp.Or(
 		m.checkPolicies(c, false), m.regions.checkPolicyChange(c), m.checkRules(c),
-		m.checkPoolZones(c), m.checkPoolExactness(c), m.checkWindowNames(c), m.checkFallbacks(c),
+		m.checkPoolZones(c), m.checkPoolExactness(c), m.checkWindowNames(c), m.checkFallbacks(c), m.checkBalances(c),
 	)
 }
 
@@ -234,7 +235,7 @@ func (m *Machine) checkRules(c Policies) error {
 		// A policy of kind policy.Domain, which holds the rules, serves no operation. A change to
 		// the rules therefore sets mayBreakRules too.
 		old := m.lookUpPolicy([]byte(p.Name))
-		mayBeUnsuitable := !p.Serves(policy.Charge) || p.NeverResets()
+		mayBeUnsuitable := !p.Serves(policy.Charge) || p.KeepsDebts()
 		hasOtherPlans := !old.isLive() || !maps.Equal(old.Plans, p.Plans)
 		mayBreakRules = mayBreakRules || mayBeUnsuitable || hasOtherPlans
 		if p.Kind == policy.Domain {
@@ -271,7 +272,10 @@ func checkRule(r *policy.Rule, domain string, named *policy.Policy) error {
 		return fieldError("policy", r.Policy, "a limit or a fair share, because the rule %q of %q names this policy", r.Descriptor, domain)
 	case r.Plan != "" && !named.Plans.Has(r.Plan):
 		return fieldError("plan", r.Plan, "a plan of %q, because the rule %q of %q names it", r.Policy, r.Descriptor, domain)
-	case named.NeverResets() && !r.Prepaid && !r.Postpaid:
+	case named.Then != "" && r.QuotaMode:
+		const want = "no quotaMode in this rule of %q, because %q has then, and would spend credits although another rule has room"
+		return fieldError("rule", r.Descriptor.String(), want, domain, r.Policy)
+	case named.KeepsDebts() && !r.Prepaid && !r.Postpaid:
 		const want = "`prepaid: true` in this rule of %q, or `postpaid: true` if Envoy reports its costs after the response, " +
 			"because a debt under %q lasts for good"
 		return fieldError("rule", r.Descriptor.String(), want, domain, r.Policy)

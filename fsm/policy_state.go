@@ -114,6 +114,9 @@ type policyState struct {
 	// members lists the sorted names of the policies of the policy's pool, including its own, or is nil if
 	// the pool is not shared. It is never modified in place.
 	members []string
+	// drawers lists the sorted names of this cluster's policies that draw on the policy's count; see policy.Policy.Then. It is never
+	// modified in place.
+	drawers []string
 	// keyRecords is the number of valid key records. The key engine derives it from its table.
 	keyRecords int
 	// references counts the valid references in the same way.
@@ -137,6 +140,7 @@ var policyTable = tableSpec[policyState]{
 		ignoredByIdle: true, survivesRecovery: true,
 		rebuild: func(m *Machine) {
 			m.rebuildMembers()
+			m.rebuildDrawers()
 			m.mayBeReopening = m.recovery.At != 0
 		},
 		check: func(m *Machine) error { return errors.Join(m.checkPools(), m.checkMessages()) },

@@ -241,7 +241,7 @@ func (m *Machine) forgettableUnits(p *policyState, key []byte) escrow.Credits {
 	if p.rate != nil { // The other counters include reserved units in the usage.
 		u.Used = m.rates.withoutAssumedUsage(p, key, u.Used) + escrow.Credits(m.rates.pendingOf(p, key).units().Reserved)
 	}
-	return min(max(0, u.Used+u.Leased)+u.ToppedUp, escrow.MaxCredits)
+	return min(max(0, u.Used+u.Leased)+u.ToppedUp+u.draws.drawn, escrow.MaxCredits)
 }
 
 // usageLifetime returns for how many ms usage that is admitted at now can count. The policy must have a limit

@@ -50,13 +50,33 @@ func (e *reservationEngine) countOf(p *policyState, key []byte, now clock.Millis
 	return id
 }
 
-// reservedUnits returns how many units of a key's count at now belong to open reservations. It may run
-// concurrently with itself.
+// reservedUnits returns how many units of a key's count at now belong to open reservations. Under a balance, that includes
+// what other policies have drawn for their estimates. reservedUnits may run concurrently with itself.
 func (e *reservationEngine) reservedUnits(p *policyState, key []byte, now clock.Millis) escrow.Credits {
 	if len(e.reserved) == 0 {
 		return 0
 	}
-	return e.reserved[e.countOf(p, key, now)]
+	return e.reserved[e.countOf(p, key, now)] + e.reservedCredits(p, key, now)
+}
+
+// reservedCredits returns how many credits of a key under the balance p were drawn for open estimates, so that settlements may
+// give them back. It may run concurrently with itself.
+func (e *reservationEngine) reservedCredits(p *policyState, key []byte, now clock.Millis) (n escrow.Credits) {
+	add := func(d draws, reserved escrow.Credits) {
+		if d.from.count == p.id {
+			n = min(n+min(d.returnable, reserved), escrow.MaxCredits)
+		}
+	}
+	for _, name := range p.drawers {
+		drawer := e.m.lookUpPolicy([]byte(name))
+		add(e.m.ledgers.drawsOf(drawer, key, now), e.reserved[e.countOf(drawer, key, now)])
+		for _, x := range e.m.ledgers.periodsOf(drawer, key, now).ended {
+			if x != nil {
+				add(x.draws(), e.reservedIn(drawer, key, x))
+			}
+		}
+	}
+	return n
 }
 
 // countOpen returns the number of open reservations that have an estimate under a policy.
@@ -68,18 +88,17 @@ func (e *reservationEngine) countOpen(p *policyState) int { return e.open[p.Name
 // markReserved may run concurrently with itself.
 func (e *reservationEngine) markReserved(x *part, now clock.Millis) {
 	p, key, needed, d := x.policy, x.key, x.need, &x.Decision
-	if len(e.reserved) == 0 || x.overflows {
+	if len(e.reserved) == 0 || x.overflows || x.mayUseBalance() { // charging.testDraw covers the last case.
 		return
 	}
 	isWindowUsedUp := p.rate == nil && (d.Reason == strategy.ReasonLimit || d.Reason == strategy.ReasonFairShare)
 	if !isWindowUsedUp && d.Reason != strategy.ReasonLeasedElsewhere {
 		return
 	}
-	id := e.countOf(p, key, now)
+	reserved := int64(e.reservedUnits(p, key, now))
 	if p.Kind == policy.FairShare { // What a tenant may use depends on all other tenants.
-		id = countID{table: id.table, window: e.m.fair.currentWindow(p, now), allKeys: true}
+		reserved = int64(e.reserved[countID{table: string(p.sketchID()), window: e.m.fair.currentWindow(p, now), allKeys: true}])
 	}
-	reserved := int64(e.reserved[id])
 	if reserved == 0 || needed > d.Remaining+reserved {
 		return
 	}
@@ -89,9 +108,12 @@ func (e *reservationEngine) markReserved(x *part, now clock.Millis) {
 			return
 		}
 	}
-	d.Reason = strategy.ReasonReserved
-	d.CorrectRetryAfter(min(d.RetryAfter, strategy.MaxPendingRetry))
-	d.Contract.RetryAfter = 0
+	x.denyAsReserved()
+}
+
+// denyAsReserved changes the denial of a part to one that a settlement may reverse.
+func (x *part) denyAsReserved() {
+	x.Reason, x.RetryAfter, x.Contract.RetryAfter = strategy.ReasonReserved, min(x.Wait(), strategy.MaxPendingRetry), 0
 }
 
 // mayCorrect reports whether a settlement may still change the count of a key. Only the root could apply it, so such a key
@@ -164,12 +186,15 @@ func (e *reservationEngine) markExpired(p *policyState, h *hold) {
 	}
 }
 
-// adjustmentsOf returns the adjustments of the current window or the ended period in which the estimate of a hold counts.
+// adjustmentsOf returns the adjustments of the current window or the ended period in which the estimate of a hold counts. They include
+// the refunds that went to a balance.
 func (e *reservationEngine) adjustmentsOf(p *policyState, h *hold) escrow.Adjustments {
 	if x := e.endedPeriodOf(p, h); x != nil {
-		return x.Adjustments
+		return x.describe(0).Adjustments
 	}
-	return e.usageOf(p, e.keyOf(p, h)).Adjustments
+	u := e.usageOf(p, e.keyOf(p, h))
+	u.Forgiven += u.draws.refunded
+	return u.Adjustments
 }
 
 // forgivenSinceExpiry returns the most that resets and refunds have given back of an expired hold, whose count has the adjustments a.
@@ -204,10 +229,11 @@ func (e *reservationEngine) settleHolds(r *reservation, holds []hold, costs []in
 		if e.hasCount(p, h) {
 			if r.hasExpired && cost < estimate { // Denials since the expiry have had the reason LIMIT, which nodes and edges repeat.
 				e.m.reportKeyChange(p, h.count.key)
+				e.m.ledgers.reportReturn(new(e.m.ledgers.drawsOf(p, []byte(h.count.key), e.m.now)), []byte(h.count.key))
 			}
 			charged = e.settleHold(p, h, estimate, cost, at)
 		} else if x := e.endedPeriodOf(p, h); x != nil {
-			e.m.ledgers.correctEndedPeriod(p, []byte(h.count.key), periodCorrection{end: x.End, units: cost - estimate})
+			e.settleInEndedPeriod(p, []byte(h.count.key), x, cost-estimate)
 			r.correctedEnd = max(r.correctedEnd, x.End)
 		} else {
 			continue
@@ -216,6 +242,14 @@ func (e *reservationEngine) settleHolds(r *reservation, holds []hold, costs []in
 			r.charged[h.part], isCorrected[h.part] = int64(charged), true
 		}
 	}
+}
+
+// settleInEndedPeriod adds units, which may be negative, to x, an ended period of a key. As before the end, the key's balance pays for
+// what the period's limit does not cover.
+func (e *reservationEngine) settleInEndedPeriod(p *policyState, key []byte, x *endedPeriod, units escrow.Credits) {
+	c := periodCorrection{end: x.End, units: units, payer: e.m.balanceToDrawOn(p, key, e.m.now), reserved: e.reservedIn(p, key, x)}
+	drawn, _ := e.m.ledgers.correctEndedPeriod(p, key, c)
+	e.m.countDraw(p, key, drawn)
 }
 
 // settleHold replaces the estimate of a hold, whose count must exist, by the real cost at the instant at. It returns how many
@@ -229,9 +263,10 @@ func (e *reservationEngine) settleHold(p *policyState, h *hold, estimate, cost e
 		e.m.keyCounterOf(p).(windowCounter).giveBack(p, k, estimate-cost)
 		return cost
 	case cost > estimate && !p.inherited && p.Serves(policy.Charge):
-		before := e.usageOf(p, k).Used // The counter may cap the debt.
+		before := e.usageOf(p, k) // The counter may cap the debt.
 		e.m.countIncurred(p, k, cost-estimate)
-		return min(cost, estimate+max(0, e.usageOf(p, k).Used-before))
+		after := e.usageOf(p, k)
+		return min(cost, estimate+max(0, after.Used-before.Used)+after.draws.drawn-before.draws.drawn)
 	}
 	return estimate
 }

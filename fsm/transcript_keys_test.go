@@ -117,6 +117,8 @@ func describeKeyResult(r *Result) []string {
 			lines = append(lines, fmt.Sprintf("ignored %+v", x))
 		}
 		return lines
+	case r.Adjusted != nil && r.Adjusted.ToBalance != 0:
+		return []string{fmt.Sprintf("the key gets %d, and %d of them in its balance", r.Adjusted.Amount, r.Adjusted.ToBalance)}
 	case r.Adjusted != nil:
 		return []string{fmt.Sprintf("the key gets %d", r.Adjusted.Amount)}
 	}
@@ -176,6 +178,8 @@ func describeKey(s *KeyStatus) string {
 		{"weight", escrow.Credits(s.Weight)},
 		{"leased", s.Leased},
 		{"reserved", s.Reserved},
+		{"drawn", s.Drawn},
+		{"balance", s.Balance},
 		{"topped up", s.ToppedUp},
 		{"forgiven", s.Forgiven},
 		{"plan expires at", escrow.Credits(s.Record.PlanExpiresAt)},

@@ -46,6 +46,8 @@ func (p *words) policy() policy.Policy {
 			if counter := p.next(); counter != q.Name {
 				q.Counter = counter
 			}
+		case "then":
+			q.Then = p.next()
 		case "per-key":
 			q.Guard.PerKey = true
 		case "fair":
@@ -234,6 +236,9 @@ func describeDecision(d strategy.Decision) string {
 	s += fmt.Sprintf(", %d of %d left, reset %d", d.ContractRemaining(), d.Limit, d.ResetAt)
 	if d.ContractRetryAfter() != 0 {
 		s += fmt.Sprintf(", retry after %d", d.ContractRetryAfter())
+	}
+	if d.FromBalance != 0 {
+		s += fmt.Sprintf(", %d from the balance", d.FromBalance)
 	}
 	if d.Overflow {
 		s += ", beyond maxKeys"

@@ -663,7 +663,15 @@ type KeyStatus struct {
 	ToppedUp int64 `protobuf:"varint,13,opt,name=topped_up,json=toppedUp,proto3" json:"topped_up,omitempty"`
 	// The units that resets and refunds have given back in the current window.
 	Forgiven int64 `protobuf:"varint,14,opt,name=forgiven,proto3" json:"forgiven,omitempty"`
-	// The units that are left, including the leased ones. It is 0 for a blocked or an unlimited key.
+	// The prepaid balance that pays for what the limit does not cover, if the policy names one.
+	Then string `protobuf:"bytes,110,opt,name=then,proto3" json:"then,omitempty"`
+	// What the key has in that balance. It is negative if the key is in debt.
+	Balance int64 `protobuf:"varint,111,opt,name=balance,proto3" json:"balance,omitempty"`
+	// The units that the balance has paid in the current window, less those that it has got back. The
+	// field used does not include them.
+	Drawn int64 `protobuf:"varint,112,opt,name=drawn,proto3" json:"drawn,omitempty"`
+	// The units that are left, including the leased ones and the balance. It is 0 for a blocked or an
+	// unlimited key.
 	Remaining int64 `protobuf:"varint,15,opt,name=remaining,proto3" json:"remaining,omitempty"`
 	// When the key has its whole limit again, or 0 if that does not depend on time.
 	ResetAtMs int64 `protobuf:"varint,16,opt,name=reset_at_ms,json=resetAtMs,proto3" json:"reset_at_ms,omitempty"`
@@ -853,6 +861,27 @@ func (x *KeyStatus) GetForgiven() int64 {
 	return 0
 }
 
+func (x *KeyStatus) GetThen() string {
+	if x != nil {
+		return x.Then
+	}
+	return ""
+}
+
+func (x *KeyStatus) GetBalance() int64 {
+	if x != nil {
+		return x.Balance
+	}
+	return 0
+}
+
+func (x *KeyStatus) GetDrawn() int64 {
+	if x != nil {
+		return x.Drawn
+	}
+	return 0
+}
+
 func (x *KeyStatus) GetRemaining() int64 {
 	if x != nil {
 		return x.Remaining
@@ -1000,6 +1029,8 @@ type PreviousPeriod struct {
 	// How many more units may have been admitted without anyone being left to report them, as in
 	// KeyStatus.assumed. It includes the assumed units that an operator has released.
 	Assumed int64 `protobuf:"varint,120,opt,name=assumed,proto3" json:"assumed,omitempty"`
+	// The units that a prepaid balance has paid, as in KeyStatus.drawn. They are not part of used.
+	Drawn int64 `protobuf:"varint,110,opt,name=drawn,proto3" json:"drawn,omitempty"`
 	// The estimates of the period's open reservations. Their settlements will raise used.
 	Reserved int64 `protobuf:"varint,121,opt,name=reserved,proto3" json:"reserved,omitempty"`
 	// How many more units edges and regions may have admitted, and can still report.
@@ -1068,6 +1099,13 @@ func (x *PreviousPeriod) GetUsed() int64 {
 func (x *PreviousPeriod) GetAssumed() int64 {
 	if x != nil {
 		return x.Assumed
+	}
+	return 0
+}
+
+func (x *PreviousPeriod) GetDrawn() int64 {
+	if x != nil {
+		return x.Drawn
 	}
 	return 0
 }
@@ -3306,6 +3344,8 @@ type RefundKeyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of units that were given back.
 	Amount int64 `protobuf:"varint,1,opt,name=amount,proto3" json:"amount,omitempty"`
+	// How many of them went to the prepaid balance that had paid for them, under a policy with `then`.
+	ToBalance int64 `protobuf:"varint,110,opt,name=to_balance,json=toBalance,proto3" json:"to_balance,omitempty"`
 	// The key just after the change.
 	Status *KeyStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
 	// True if an earlier call had the same reference. This call has then changed nothing, and repeats
@@ -3355,6 +3395,13 @@ func (*RefundKeyResponse) Descriptor() ([]byte, []int) {
 func (x *RefundKeyResponse) GetAmount() int64 {
 	if x != nil {
 		return x.Amount
+	}
+	return 0
+}
+
+func (x *RefundKeyResponse) GetToBalance() int64 {
+	if x != nil {
+		return x.ToBalance
 	}
 	return 0
 }
@@ -3451,7 +3498,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\tR\x03key\x12\x16\n" +
 	"\x06fields\x18\x04 \x03(\tR\x06fields\x12/\n" +
-	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\x87\t\n" +
+	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\xcb\t\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
@@ -3469,7 +3516,10 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06leased\x18\f \x01(\x03R\x06leased\x12\x1a\n" +
 	"\breserved\x182 \x01(\x03R\breserved\x12\x1b\n" +
 	"\ttopped_up\x18\r \x01(\x03R\btoppedUp\x12\x1a\n" +
-	"\bforgiven\x18\x0e \x01(\x03R\bforgiven\x12\x1c\n" +
+	"\bforgiven\x18\x0e \x01(\x03R\bforgiven\x12\x12\n" +
+	"\x04then\x18n \x01(\tR\x04then\x12\x18\n" +
+	"\abalance\x18o \x01(\x03R\abalance\x12\x14\n" +
+	"\x05drawn\x18p \x01(\x03R\x05drawn\x12\x1c\n" +
 	"\tremaining\x18\x0f \x01(\x03R\tremaining\x12\x1e\n" +
 	"\vreset_at_ms\x18\x10 \x01(\x03R\tresetAtMs\x12\x18\n" +
 	"\aallowed\x18\x11 \x01(\bR\aallowed\x12.\n" +
@@ -3490,12 +3540,13 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06window\x18\x1b \x01(\tR\x06window\x12\x14\n" +
 	"\x05known\x18\x1c \x01(\bR\x05known\x126\n" +
 	"\bprevious\x18\x1d \x01(\v2\x1a.tkcoord.v1.PreviousPeriodR\bprevious\x12C\n" +
-	"\x0fbefore_previous\x18y \x01(\v2\x1a.tkcoord.v1.PreviousPeriodR\x0ebeforePrevious\"\x86\x02\n" +
+	"\x0fbefore_previous\x18y \x01(\v2\x1a.tkcoord.v1.PreviousPeriodR\x0ebeforePrevious\"\x9c\x02\n" +
 	"\x0ePreviousPeriod\x12\x19\n" +
 	"\bstart_ms\x18\x01 \x01(\x03R\astartMs\x12\x15\n" +
 	"\x06end_ms\x18\x02 \x01(\x03R\x05endMs\x12\x12\n" +
 	"\x04used\x18\x03 \x01(\x03R\x04used\x12\x18\n" +
-	"\aassumed\x18x \x01(\x03R\aassumed\x12\x1a\n" +
+	"\aassumed\x18x \x01(\x03R\aassumed\x12\x14\n" +
+	"\x05drawn\x18n \x01(\x03R\x05drawn\x12\x1a\n" +
 	"\breserved\x18y \x01(\x03R\breserved\x12\x1e\n" +
 	"\n" +
 	"unreported\x18\x04 \x01(\x03R\n" +
@@ -3667,9 +3718,11 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x10ResetKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
-	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xec\x01\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\x8b\x02\n" +
 	"\x11RefundKeyResponse\x12\x16\n" +
-	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
+	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12\x1d\n" +
+	"\n" +
+	"to_balance\x18n \x01(\x03R\ttoBalance\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
 	"\brepeated\x18\x03 \x01(\bR\brepeated\x12!\n" +
 	"\fwindow_ended\x18\x04 \x01(\bR\vwindowEnded\x125\n" +

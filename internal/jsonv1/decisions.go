@@ -21,6 +21,7 @@ type Decision struct {
 	RetryAfterMs int64  `json:"retry_after_ms" doc:"How long a denied request must wait. It is 0 if waiting does not help."`
 	ResetAtMs    int64  `json:"reset_at_ms" doc:"When the key has its whole limit again, or 0 if that is unknown or never."`
 	ResetAfterMs int64  `json:"reset_after_ms" doc:"The time from now until reset_at_ms."`
+	FromBalance  int64  `json:"from_balance,omitempty" doc:"How much of the cost the policy's balance has paid. A stack has the sum."`
 	DelayMs      int64  `json:"delay_ms,omitempty" doc:"With self_paced, how long an allowed request must wait before it proceeds."`
 	Shadow       bool   `json:"shadow,omitempty" doc:"True if only shadow mode allows the request. reason says why it would be denied."`
 	Unenforced   bool   `json:"unenforced,omitempty" doc:"True if the numbers describe a limit in shadow mode. Do not show them to users."`
@@ -63,7 +64,7 @@ type Settlement struct {
 func DecisionOf(d strategy.Decision, nowMs int64) Decision {
 	out := Decision{
 		Allowed: d.Allowed, Reason: d.Reason.String(), Limit: d.Limit, Remaining: d.Remaining, RetryAfterMs: d.RetryAfter,
-		ResetAtMs: d.ResetAt, ResetAfterMs: max(0, d.ResetAt-nowMs), DelayMs: int64(d.Delay),
+		ResetAtMs: d.ResetAt, ResetAfterMs: max(0, d.ResetAt-nowMs), DelayMs: int64(d.Delay), FromBalance: d.FromBalance,
 		Shadow: d.Shadowed(), Unenforced: d.Unenforced, RemainingIsEstimate: d.RemainingIsEstimate, Window: d.Window, Fallback: d.Fallback,
 	}
 	if out.Allowed {

@@ -61,7 +61,10 @@ type KeyStatus struct {
 	InFlight       bool        `json:"in_flight,omitempty" doc:"True under a concurrency limit: used counts requests in flight."`
 	ToppedUp       int64       `json:"topped_up" doc:"The units that top-ups have added to the current window."`
 	Forgiven       int64       `json:"forgiven" doc:"The units that resets and refunds have given back in the current window."`
-	Remaining      int64       `json:"remaining" doc:"The units that are left, including leased ones. It is 0 if blocked or unlimited."`
+	Then           string      `json:"then,omitempty" doc:"The prepaid balance that pays for what the limit does not cover."`
+	Balance        int64       `json:"balance,omitempty" doc:"What the key has in that balance. It is negative if the key is in debt."`
+	Drawn          int64       `json:"drawn,omitempty" doc:"The units that the balance has paid in the current window. used excludes them."`
+	Remaining      int64       `json:"remaining" doc:"The units left, including leased ones and the balance. 0 if blocked or unlimited."`
 	ResetAtMs      int64       `json:"reset_at_ms" doc:"When the key has its whole limit again, or 0 if that does not depend on time."`
 	Allowed        bool        `json:"allowed" doc:"Whether a request with a cost of 1 would be allowed now."`
 	Reason         string      `json:"reason" doc:"NONE, or why the request would be denied."`
@@ -87,6 +90,7 @@ type PreviousPeriod struct {
 	EndMs      int64 `json:"end_ms" doc:"The end of the period, which identifies it among the periods of the key."`
 	Used       int64 `json:"used" doc:"The units that are known to have been admitted, including those beyond the limit."`
 	Assumed    int64 `json:"assumed" doc:"How many more units may have been admitted, without anyone being left to report them."`
+	Drawn      int64 `json:"drawn,omitempty" doc:"The units that the policy's balance has paid. used excludes them."`
 	Reserved   int64 `json:"reserved,omitempty" doc:"The estimates of the period's open reservations. Their settlements will raise used."`
 	Unreported int64 `json:"unreported" doc:"How many more units edges and regions may have admitted, and can still report."`
 	ToppedUp   int64 `json:"topped_up" doc:"The units that top-ups have added."`
@@ -153,6 +157,7 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 		Limit: s.Limit, Unlimited: s.Unlimited, Burst: s.Burst, Weight: s.Weight,
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")), Plan: s.Plan, Pattern: s.Pattern,
 		Used: s.Used, Leased: s.Leased, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Remaining: s.Remaining, ResetAtMs: s.ResetAtMs,
+		Then: s.Then, Balance: s.Balance, Drawn: s.Drawn,
 		Allowed: s.Allowed, Reason: strategy.Reason(s.Reason).String(), RetryAfterMs: s.RetryAfterMs, Explanation: s.Explanation,
 		OmittedHolders: s.OmittedHolders, Reserved: s.Reserved, BlockedUntilMs: s.BlockedUntilMs, NowMs: s.NowMs,
 		Waiting: s.Waiting, InFlight: s.InFlight, Unenforced: s.Unenforced, Window: s.Window, Known: s.Known,
@@ -180,7 +185,7 @@ func periodOf(p *tkcoordv1.PreviousPeriod) *PreviousPeriod {
 	}
 	return &PreviousPeriod{
 		StartMs: p.StartMs, EndMs: p.EndMs, Used: p.Used, Assumed: p.Assumed, Unreported: p.Unreported, Reserved: p.Reserved,
-		ToppedUp: p.ToppedUp, Forgiven: p.Forgiven, AwaitsHome: p.AwaitsHome,
+		Drawn: p.Drawn, ToppedUp: p.ToppedUp, Forgiven: p.Forgiven, AwaitsHome: p.AwaitsHome,
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 // KeyAdjusted is the answer to a change of a count.
 type KeyAdjusted struct {
 	Amount      int64      `json:"amount" doc:"The units that were added, given back or revoked. A repeat has those of the first call."`
+	ToBalance   int64      `json:"to_balance,omitempty" doc:"How many units of a refund went to the balance that had paid for them."`
 	Repeated    bool       `json:"repeated,omitempty" doc:"True if an earlier call had the same reference, so nothing has changed."`
 	Revoked     bool       `json:"revoked,omitempty" doc:"True if the call repeats a top-up that has been revoked."`
 	WindowEnded bool       `json:"window_ended,omitempty" doc:"True if the window of the charge or the top-up had ended."`
@@ -34,6 +35,7 @@ func KeyAdjustedOf(res AdjustmentResponse) KeyAdjusted {
 		out.Repeated, out.WindowEnded = res.Repeated, res.WindowEnded
 	case *tkcoordv1.RefundKeyResponse:
 		out.Repeated, out.WindowEnded, out.CorrectedPeriodEndMs = res.Repeated, res.WindowEnded, res.CorrectedPeriodEndMs
+		out.ToBalance = res.ToBalance
 	}
 	return out
 }

@@ -223,7 +223,7 @@ func effects(o, n Policy) []string {
 	note(n.OnMaxKeys != o.OnMaxKeys || sameKind && n.Overflow() != o.Overflow(), overflowNotes[n.Overflow()])
 	notes = append(notes, effectsOfCountingAtOwner(&o, &n)...)
 	notes = slices.Concat(effectsOnShadow(&o, &n), notes, effectsOnBalances(&o, &n), effectsOnSizes(&o, &n), effectsOnWindows(&o, &n))
-	notes = slices.Concat(notes, effectsOnFallback(&o, &n), effectsOnJournal(&o, &n))
+	notes = slices.Concat(notes, effectsOnThen(&o, &n), effectsOnFallback(&o, &n), effectsOnJournal(&o, &n))
 	note(len(notes) == 0 && n.ThrottleKit != o.ThrottleKit, noteOrigin)
 	note(len(notes) == 0 && n.Leasing != o.Leasing, noteLeasing)
 	note(len(notes) == 0 && n.Description != o.Description, noteDescription)

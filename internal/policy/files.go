@@ -35,6 +35,9 @@ func ParseAll(sources []Source, strict bool) (File, error) {
 		problems.merge(&t.problems)
 		all.Warnings.merge(&t.warnings)
 	}
+	if len(problems.List) == 0 {
+		checkBalances(all.Policies, first, &problems)
+	}
 	if len(problems.List) > 0 {
 		return File{}, &problems
 	}
@@ -62,6 +65,23 @@ func (t *fileParser) rejectRedefined(policies []Policy, first map[string]*filePa
 		case !derived || t.lines[domain] == 0 || other.lines[domain] == 0:
 			t.reject(t.lines[p.Name], nil, "policy %q is already defined at %s:%d: define each policy in one file",
 				p.Name, other.file, other.lines[p.Name])
+		}
+	}
+}
+
+// checkBalances adds a problem for each policy whose balance is among the policies, and cannot pay for it. A balance that is
+// missing may be in the cluster. files has the file that defines each policy.
+func checkBalances(policies []Policy, files map[string]*fileParser, problems *Problems) {
+	for i := range policies {
+		p := &policies[i]
+		if files[p.Then] == nil {
+			continue
+		}
+		balance := &policies[slices.IndexFunc(policies, func(q Policy) bool { return q.Name == p.Then })]
+		if err := p.CheckBalance(balance); err != nil {
+			t := &fileParser{file: files[p.Name].file}
+			t.reject(files[p.Name].lines[p.Name], nil, "policy %q: then: %v", p.Name, err)
+			problems.merge(&t.problems)
 		}
 	}
 }

@@ -76,6 +76,7 @@ func (p *Policy) check() (c checker) {
 	p.checkLimit(&c)
 	p.checkKind(&c)
 	p.checkBalance(&c)
+	p.checkThen(&c)
 	p.checkCounter(&c)
 	p.checkJournal(&c)
 	p.checkLeasing(&c)

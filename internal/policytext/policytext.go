@@ -75,6 +75,9 @@ func Describe(p *policy.Policy) string {
 	case p.Strategy != "":
 		fmt.Fprintf(&b, "%s %s per %s", p.Strategy, Limit(p), Window(p))
 	}
+	if p.Then != "" {
+		b.WriteString(", then " + p.Then)
+	}
 	if p.Overdraft {
 		b.WriteString(", with overdraft")
 	}

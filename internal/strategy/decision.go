@@ -45,6 +45,8 @@ type Decision struct {
 	// after which the same request is admitted, if nothing else uses the key. It is 0 if the request
 	// was allowed, and if waiting does not help; see Reason.WaitingNeverHelps.
 	RetryAfter int64
+	// FromBalance is how much of the cost a prepaid balance has paid in place of the policy's limit. Only the state machine sets it.
+	FromBalance int64
 	// Contract says how the numbers of the ThrottleKit contract differ from the true numbers above.
 	Contract Deviation
 	// Window names the further window of a policy that a denial describes. It is empty for the policy's own

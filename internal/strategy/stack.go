@@ -73,7 +73,7 @@ func CombineMixed(parts []Decision, isAlternative func(i int) bool) StackDecisio
 }
 
 // Decision returns the decision for the whole request: that of the binding part, with the longest
-// Delay of any part, and with ShadowReason if it has no reason of its own.
+// Delay of any part, the sum of their FromBalance, and with ShadowReason if it has no reason of its own.
 func (v StackDecision) Decision() Decision {
 	d := v.Parts[v.Binding]
 	// The trial window of the binding alternative is no reason if another alternative has admitted the request.
@@ -81,8 +81,9 @@ func (v StackDecision) Decision() Decision {
 	if d.Reason == ReasonNone || isUnneeded {
 		d.Reason = v.ShadowReason
 	}
+	d.FromBalance = 0
 	for i := range v.Parts {
-		d.Delay = max(d.Delay, v.Parts[i].Delay)
+		d.Delay, d.FromBalance = max(d.Delay, v.Parts[i].Delay), d.FromBalance+v.Parts[i].FromBalance
 	}
 	return d
 }

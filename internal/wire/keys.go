@@ -43,7 +43,7 @@ func listedStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) 
 		Policy: policyName, Key: strings.ToValidUTF8(s.Key, "\uFFFD"), Record: keyRecordToProto(&s.Record), Unlimited: s.Unlimited,
 		Weight: weightToFloat(s.Weight), Source: limitSources[s.Source], Plan: s.Plan, Pattern: s.Pattern,
 		Used: int64(s.Used), Assumed: int64(s.Assumed), Leased: int64(s.Leased), ToppedUp: int64(s.ToppedUp),
-		Forgiven: int64(s.Forgiven), Reserved: int64(s.Reserved),
+		Forgiven: int64(s.Forgiven), Reserved: int64(s.Reserved), Then: s.Then, Balance: int64(s.Balance), Drawn: int64(s.Drawn),
 		ResetAtMs: int64(s.ResetAt), NowMs: int64(now), InFlight: s.InFlight, Waiting: s.Waiting, Window: s.Window, Known: s.IsKnown(),
 	}
 	if s.BlockedUntil != fsm.Forever {
@@ -72,7 +72,7 @@ func periodToProto(p *fsm.PreviousPeriod) *tkcoordv1.PreviousPeriod {
 	}
 	return &tkcoordv1.PreviousPeriod{
 		StartMs: int64(p.Start), EndMs: int64(p.End), Used: int64(p.Used), Assumed: int64(p.Assumed), Unreported: int64(p.Unreported),
-		Reserved: int64(p.Reserved), ToppedUp: int64(p.ToppedUp), Forgiven: int64(p.Forgiven), AwaitsHome: p.AwaitsHome,
+		Drawn: int64(p.Drawn), Reserved: int64(p.Reserved), ToppedUp: int64(p.ToppedUp), Forgiven: int64(p.Forgiven), AwaitsHome: p.AwaitsHome,
 	}
 }
 

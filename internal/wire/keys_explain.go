@@ -22,9 +22,14 @@ func explainKey(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 		for _, x := range append(enforced.Windows, enforced) {
 			x.Allowed, x.Unenforced = x.Reason == 0, false
 		}
+		if s.Then != "" {
+			enforced.Then = ""
+			return "The policy is in shadow mode, so it denies nothing and draws nothing from the balance. If its limit alone were enforced: " +
+				explainKey(enforced, hasOverdraft)
+		}
 		return "The policy is in shadow mode, and denies nothing. If it were enforced: " + explainKey(enforced, hasOverdraft)
 	}
-	sentences := []string{explainDecision(s, hasOverdraft)}
+	sentences := []string{cmp.Or(explainBalance(s), explainDecision(s, hasOverdraft))}
 	if w := bindingWindow(s); w != nil {
 		sentences = []string{"The window " + w.Window + " decides.", explainDecision(w, hasOverdraft)}
 	}
@@ -86,6 +91,35 @@ func bindingWindow(s *tkcoordv1.KeyStatus) (binding *tkcoordv1.KeyStatus) {
 		}
 	}
 	return binding
+}
+
+// explainBalance replaces explainDecision if the decision depends on the balance that the policy names, and otherwise returns "".
+func explainBalance(s *tkcoordv1.KeyStatus) string {
+	if s.Then == "" || s.Unlimited {
+		return ""
+	}
+	capacity := s.Limit + s.ToppedUp
+	balance := fmt.Sprintf("the balance %s has %d", s.Then, s.Balance)
+	switch {
+	case s.Balance < 0:
+		balance = fmt.Sprintf("the balance %s is overdrawn by %d", s.Then, -s.Balance)
+	case s.Remaining < s.Balance:
+		balance += ", which cannot be spent while the key is blocked or on hold there"
+	}
+	reason := strategy.Reason(s.Reason)
+	switch {
+	case s.Allowed:
+		return fmt.Sprintf("Requests are allowed: %d units remain. The key has used %d of its allowance of %d, and %s.",
+			s.Remaining, s.Used, capacity, balance)
+	case !strategy.PropertiesOf(reason).LimitReached && !strategy.PropertiesOf(reason).ExceedsCapacity:
+		return ""
+	}
+	text := fmt.Sprintf("Requests are denied, because the key has used %d of its allowance of %d, which comes from %s, and %s.",
+		s.Used, capacity, describeSource(s), balance)
+	if s.RetryAfterMs > 0 {
+		text += " The next request is allowed in " + formatWait(s.RetryAfterMs) + "."
+	}
+	return text + " To allow requests now, top up the balance, or raise the key's limit."
 }
 
 func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {

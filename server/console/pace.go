@@ -83,7 +83,7 @@ func forecastKey(p *policy.Policy, s *tkcoordv1.KeyStatus, earlier sample) forec
 		if r := s.Record; p.Cadence.BillingPeriods && r.GetPeriodEndMs() != 0 {
 			w = escrow.BillingPeriod{Start: clock.Millis(r.PeriodStartMs), End: clock.Millis(r.PeriodEndMs)}.At(clock.Millis(s.NowMs))
 		}
-		units, overMs = s.Used+s.Forgiven, max(1000, int64(w.End-w.Start)-(s.ResetAtMs-s.NowMs))
+		units, overMs = s.Used+s.Drawn+s.Forgiven, max(1000, int64(w.End-w.Start)-(s.ResetAtMs-s.NowMs))
 		basis = "the average pace of this window"
 	case p.NeverResets():
 		return forecast{Headline: "Measuring…", Detail: "This limit has no window, so its pace needs two readings."}

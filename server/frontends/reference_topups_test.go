@@ -7,6 +7,7 @@ import (
 // An adjustment is the result of an operation on a key's count. Its JSON form is that of the HTTP API.
 type adjustment struct {
 	Amount      int64 `json:"amount"`
+	ToBalance   int64 `json:"to_balance"`
 	Repeated    bool  `json:"repeated"`
 	Revoked     bool  `json:"revoked"`
 	WindowEnded bool  `json:"window_ended"`

@@ -271,5 +271,5 @@ func (c sdkClient) change(ctx context.Context, x keyChange, _ string) (fields, e
 }
 
 func adjustmentFields(a edge.Adjustment, err error) (fields, error) {
-	return fieldsOf(adjustment{a.Amount, a.Repeated, a.Revoked, a.WindowEnded, max(0, a.CorrectedPeriodEnd.UnixMilli())}), err
+	return fieldsOf(adjustment{a.Amount, a.ToBalance, a.Repeated, a.Revoked, a.WindowEnded, max(0, a.CorrectedPeriodEnd.UnixMilli())}), err
 }

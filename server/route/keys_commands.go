@@ -219,6 +219,6 @@ func refundResponse(r *Router, req *tkcoordv1.RefundKeyRequest, a *transport.App
 	x, status := r.finishAdjustment("refund", req, a)
 	return &tkcoordv1.RefundKeyResponse{
 		Amount: int64(x.Amount), Status: status, Repeated: x.Repeated, WindowEnded: x.WindowEnded,
-		CorrectedPeriodEndMs: int64(x.CorrectedPeriodEnd),
+		ToBalance: int64(x.ToBalance), CorrectedPeriodEndMs: int64(x.CorrectedPeriodEnd),
 	}, nil
 }

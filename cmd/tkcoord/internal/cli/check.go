@@ -285,7 +285,7 @@ func edgeDecision(d edge.Decision) jsonv1.Decision {
 	one := jsonv1.Decision{
 		Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAfterMs: d.ResetAfter.Milliseconds(),
 		RetryAfterMs: headers.RetryAfterMillis(d), Reason: d.Reason.String(), Shadow: d.Shadow, Unenforced: d.Unenforced,
-		RemainingIsEstimate: d.RemainingIsEstimate, Window: d.WindowName, Fallback: d.Fallback,
+		RemainingIsEstimate: d.RemainingIsEstimate, Window: d.WindowName, Fallback: d.Fallback, FromBalance: d.FromBalance,
 	}
 	if !d.ResetAt.IsZero() {
 		one.ResetAtMs = d.ResetAt.UnixMilli()

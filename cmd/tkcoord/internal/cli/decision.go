@@ -87,10 +87,13 @@ func (d *decisionReport) row() []any {
 	return []any{d.verdict(), limit, remaining, formatSeconds(d.ResetAtMs), resetsIn, retry, reasonText(d.Reason), source}
 }
 
-// verdict says in one word whether the request was allowed.
+// verdict says whether the request was allowed, and what a balance has paid for it.
 func (d *decisionReport) verdict() string {
 	if d.Shadow {
 		return "shadow"
+	}
+	if d.FromBalance > 0 {
+		return fmt.Sprintf("%s (%d from the balance)", yesNo(d.Allowed), d.FromBalance)
 	}
 	return yesNo(d.Allowed)
 }

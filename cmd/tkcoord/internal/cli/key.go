@@ -318,6 +318,9 @@ func (s *keySession) showAdjustment(verb string, res jsonv1.AdjustmentResponse) 
 		return writeJSON(s.stdout, report)
 	}
 	summary := verb + " " + pluralize(report.Amount, "unit")
+	if report.ToBalance > 0 {
+		summary += fmt.Sprintf(", %d of them to the balance", report.ToBalance)
+	}
 	if report.Repeated {
 		summary = "no change: an earlier call with this reference " + summary
 	}

@@ -50,15 +50,19 @@ func (r *keyText) endedPeriods() (all []endedPeriod) {
 
 // usedText formats the usage in an ended period, and says if it may still rise.
 func (p endedPeriod) usedText() string {
+	used := fmt.Sprint(p.Used)
+	if p.Drawn > 0 {
+		used += fmt.Sprintf(" + %d from the balance", p.Drawn)
+	}
 	switch {
 	case p.AwaitsHome:
-		return fmt.Sprintf("%d (its home has not reported yet)", p.Used)
+		return used + " (its home has not reported yet)"
 	case p.Unreported > 0:
-		return fmt.Sprintf("%d (and up to %d unreported)", p.Used, p.Unreported)
+		return fmt.Sprintf("%s (and up to %d unreported)", used, p.Unreported)
 	case p.Reserved > 0:
-		return fmt.Sprintf("%d (and %d reserved)", p.Used, p.Reserved)
+		return fmt.Sprintf("%s (and %d reserved)", used, p.Reserved)
 	}
-	return fmt.Sprint(p.Used)
+	return used
 }
 
 // correctedPeriodText returns the end of a sentence about a settlement or a refund that has corrected the period with the given end,
@@ -124,10 +128,12 @@ func (r *keyText) write(w io.Writer) error {
 	optional("topped up", r.ToppedUp, r.ToppedUp != 0)
 	optional("home", valueOf(r.Home).Region, r.Home != nil)
 	t.row("used", r.usedText())
+	optional("drawn", fmt.Sprintf("%d more, which the balance has paid", r.Drawn), r.Drawn != 0)
 	optional("forgiven", fmt.Sprintf("%d more, by resets and refunds", r.Forgiven), r.Forgiven != 0)
 	optional("leased", r.Leased, r.Leased != 0)
 	optional("reserved", r.Reserved, r.Reserved != 0)
 	optional("waiting", r.Waiting, r.Waiting != 0)
+	optional("balance", fmt.Sprintf("%d in %s", r.Balance, r.Then), r.Then != "")
 	t.row("remaining", r.remainingText())
 	optional("resets", formatSeconds(r.ResetAtMs), r.ResetAtMs != 0)
 	for _, p := range r.endedPeriods() {
@@ -169,6 +175,10 @@ func (r *keyText) write(w io.Writer) error {
 
 // commandsText returns the sentences that follow the explanation of a denial and name the commands for its advice, or "".
 func (r *keyText) commandsText() (text string) {
+	isUsedUp := r.Reason == strategy.ReasonLimit.String() || r.Reason == strategy.ReasonInsufficientBalance.String()
+	if r.Then != "" && isUsedUp {
+		return " See tkcoord key topup and tkcoord key set."
+	}
 	switch r.Reason {
 	case strategy.ReasonBlocked.String():
 		return " See tkcoord key unblock."
