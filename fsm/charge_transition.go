@@ -48,12 +48,12 @@ func (c *charging) awaitCredits(x *part) {
 	x.denyWhileWaiting(c.now)
 }
 
-// checkPeriodChange returns an error that wraps ErrHomeUnreachable if an update changes the billing period of a key that is still at
-// its home. The home counts in calendar windows, so its usage could not be assigned to the windows of the period.
+// checkPeriodChange returns an error that wraps ErrHomeUnreachable if an update changes the billing period of a key that still has
+// credits elsewhere. Homes and holders count in calendar windows, so their usage could not be assigned to the windows of the period.
 func (m *Machine) checkPeriodChange(u *recordUpdate) error {
-	if u.after.hasValuesOf(&u.before, FieldPeriod) || !m.delegations.isDelegated(u.policy, []byte(u.key)) {
+	if len(u.limitsWithNewPeriod(m.lookUpPolicy)) == 0 || !m.hasCreditsElsewhere(u.policy, []byte(u.key), m.now) {
 		return nil
 	}
-	return fmt.Errorf("key %q has not returned since its policy got billingPeriods: %w; nothing has changed, so try again",
-		abbreviate(u.key), ErrHomeUnreachable)
+	const text = "key %q still has leases or a home from before its policy got billingPeriods; nothing has changed, so try again"
+	return fmt.Errorf(text+"%.0w", abbreviate(u.key), ErrHomeUnreachable) // The text of that error speaks only of homes.
 }

@@ -6,7 +6,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
@@ -95,6 +94,12 @@ func (u *recordUpdate) limitsWithNewPeriod(lookUp func([]byte) *policyState) []*
 	return slices.DeleteFunc(u.policy.limitsOf(lookUp), func(p *policyState) bool { return !p.Cadence.BillingPeriods })
 }
 
+// beginsWindow reports whether u begins a new window under the limit p at now. It compares the schedules of the two records, because
+// the start of a ledger may be as late as the key's first request.
+func (u *recordUpdate) beginsWindow(p *policyState, now clock.Millis) bool {
+	return p.windowAt(u.after.period(), now).Start > p.windowAt(u.before.period(), now).Start+periodTolerance
+}
+
 // planEnd returns how u moves the end of the key's open window under the limit p. ok is false if the key has no such window. It may
 // run concurrently with itself.
 func (ops Keys) planEnd(p *policyState, u *recordUpdate) (move movedEnd, ok bool) {
@@ -102,14 +107,13 @@ func (ops Keys) planEnd(p *policyState, u *recordUpdate) (move movedEnd, ok bool
 	if b == nil || b.isRevoked() {
 		return move, false
 	}
-	// NB: The start of the ledger says nothing here, because it may be as late as the key's first request.
-	open, before, after := b.Window(), p.windowAt(u.before.period(), now), p.windowAt(u.after.period(), now)
 	// A window cannot be empty, so one that was opened in this millisecond ends with the next. A further change must not reopen it.
+	open := b.Window()
 	wasEndedJustNow := open == escrow.Window{Start: now, End: now + 1}
-	if after.Start > before.Start+periodTolerance || wasEndedJustNow {
+	if u.beginsWindow(p, now) || wasEndedJustNow {
 		return movedEnd{open.End, max(now, open.Start+1)}, true
 	}
-	return movedEnd{open.End, after.End}, true
+	return movedEnd{open.End, p.windowAt(u.after.period(), now).End}, true
 }
 
 // planMovedEnds makes u remember the ends that it takes from the key's open windows. It may run concurrently with itself.
@@ -127,20 +131,21 @@ func (ops Keys) moveEnds(u *recordUpdate) {
 	e, key := &ops.m.ledgers, []byte(u.key)
 	for _, p := range u.limitsWithNewPeriod(ops.m.editPolicy) {
 		if move, ok := ops.planEnd(p, u); ok {
-			b := e.editBudget(p, key)
-			b.Shorten(move.to)
-			b.ExtendWindow(move.to)
-			cow.NoteExpiry(e.budgets, e.locate(p, key), move.to)
+			e.moveEnd(p, key, move.to)
 		}
 		ops.m.periods.store(p, key, e.periodsOf(p, key, ops.m.now))
 	}
 }
 
-// keepEndedPeriods makes the retention of the key's ended periods follow the period that u has stored.
-func (ops Keys) keepEndedPeriods(u *recordUpdate) {
+// followPeriod completes moveEnds once u is stored. The key's ended periods are kept for as long as its new windows require, and a new
+// window gets no usage from the sketch that the policy may once have had.
+func (ops Keys) followPeriod(u *recordUpdate) {
 	e, key := &ops.m.ledgers, []byte(u.key)
 	for _, p := range u.limitsWithNewPeriod(ops.m.editPolicy) {
 		e.keepPreviousUntil(p, key, e.budgetOf(p, key), p.windowAt(u.after.period(), ops.m.now).End)
+		if u.beginsWindow(p, ops.m.now) {
+			ops.m.keys.leaveSketch(u.policy, key)
+		}
 	}
 }
 

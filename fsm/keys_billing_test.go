@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -339,4 +340,42 @@ func TestSettingExtendsAHold(t *testing.T) {
 	if holds := j.m.Holds(in2027(6, 1, 0)); len(holds) != 1 || holds[0].Hold != planned {
 		t.Errorf("the holds are %+v, and the plan has said %+v", holds, planned)
 	}
+}
+
+func TestNewPeriodWaitsForEarlierLeases(t *testing.T) {
+	j := newCalendarJournal(t, DefaultSettings(), "leasing: {}")
+	window := j.leaseFor("e", "p", 0, 0, 0, 5).Window.Start
+	j.put(subscriptionKeys)
+	paid := subscription(j.now, in2027(2, 10, 0), j.now, "p")
+	if err := j.apply(paid).Results[0].Err; !errors.Is(err, ErrHomeUnreachable) {
+		t.Errorf("while the key has a lease: %v", err)
+	}
+	j.leaseFor("e", "p", window, 3, 2, 0)
+	j.must(paid)
+	j.expect(j.now, "k", 99, in2027(2, 10, 0))
+	j.expectPrevious("k", usedIn(in2027(1, 1, 0), j.now, 3))
+}
+
+func TestNewWindowHasNoSketchedUsage(t *testing.T) {
+	for start, remaining := range map[clock.Millis]int64{in2027(1, 10, 0): 99, in2027(1, 1, 0): 92} {
+		j := newCalendarJournal(t, DefaultSettings(), "maxKeys: 1")
+		j.use("first", 1)
+		j.must(NewCheck("p", 7, "k"))
+		j.put(subscriptionKeys + ", maxKeys: 1")
+		j.setPeriod(start, in2027(2, 5, 0))
+		j.expect(j.now, "k", remaining, in2027(2, 5, 0))
+	}
+}
+
+func TestCreditsReturnFromAWindowThatWasEndedEarly(t *testing.T) {
+	j := calendarJournal{newJournal(t, DefaultSettings()), monthlyKinds["quota"] + "\n  credits: {limit: 0, period: never}"}
+	j.now = in2027(1, 10, 0)
+	j.put(subscriptionKeys + ", then: credits")
+	j.must(&AdjustKey{Policy: "credits", Key: "k", Kind: TopUp, Amount: 500})
+	resetAt := j.must(NewCheck("p", 30, "k")).Decisions[0].ResetAt
+	reserved := j.must(estimated(60_000, Part{Policy: "p", Key: "k", Cost: 410})).Reservation.ID
+	j.setPeriod(j.now, in2027(2, 10, 0))
+	j.must(&Settle{ID: reserved, Costs: []int64{0}})
+	j.must(refundOf("", 15, resetAt))
+	j.expect(j.now, "k", 99+495, in2027(2, 10, 0))
 }

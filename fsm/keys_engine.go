@@ -187,6 +187,13 @@ func (e *keyEngine) bypassesSketch(p *policyState, key []byte, now clock.Millis)
 	return r.existsAt(now) && r.sketchedUntil <= now
 }
 
+// leaveSketch makes bypassesSketch true for a key, if it has a record.
+func (e *keyEngine) leaveSketch(p *policyState, key []byte) {
+	if e.stored(p, key) != nil {
+		cow.Edit(e.records, e.m.tableKey(p.recordsID, key)).sketchedUntil = 0
+	}
+}
+
 // store replaces the record and the event times of a key with those of next. It removes them if they have ended.
 func (e *keyEngine) store(p *policyState, key []byte, next storedKeyRecord) {
 	next.policy, next.version = e.m.ensureRecordsID(p), e.m.currentVersion()

@@ -196,7 +196,7 @@ func (ops Keys) applyUpdate(u *recordUpdate) bool {
 		ops.moveEnds(u)
 		before := ops.m.keys.limitOf(p, key, policy.Requested{}, ops.m.now)
 		ops.storeForAllWindows(p, key, u.pack())
-		ops.keepEndedPeriods(u)
+		ops.followPeriod(u)
 		if !u.after.hasOwnLimitOf(&u.before) {
 			ops.m.keyCounterOf(p).limitChanged(p, key, &before)
 		}

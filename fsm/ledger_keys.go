@@ -205,6 +205,14 @@ func (e *ledgerEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
 	}
 }
 
+// moveEnd moves the end of a key's open window. The key must have no leases, and end must be after the start of its ledger.
+func (e *ledgerEngine) moveEnd(p *policyState, key []byte, end clock.Millis) {
+	b := e.editBudget(p, key)
+	b.Shorten(end)
+	b.ExtendWindow(end)
+	cow.NoteExpiry(e.budgets, e.locate(p, key), end)
+}
+
 // updateCapacity sets the capacity of b, the budget of a key in the current window, to that of its supply.
 func (e *ledgerEngine) updateCapacity(p *policyState, k *resolvedKey, b *budget) {
 	if from := e.supplyWithoutHold(p, k, b); from.live {
