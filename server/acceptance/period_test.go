@@ -5,6 +5,7 @@ package acceptance
 import (
 	"fmt"
 	"maps"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -132,4 +133,66 @@ func testPreviousPeriodAtHome(t *testing.T, root *testcluster.Cluster, isCut boo
 			t.Errorf("%s at its home %+v: %+v, %v, want %d", key, s.Home, s.Previous, err, n)
 		}
 	}
+}
+
+const subscriptionPolicy = "limit: 100, period: month, billingPeriods: true, plans: {pro: {limit: 150}}"
+
+// subscribe passes on the event with which a key gets a plan for 30 days from start.
+func subscribe(t *testing.T, keys *edge.Keys, key, plan string, start time.Time) error {
+	record := edge.KeyRecord{Plan: plan, PeriodStart: start, PeriodEnd: start.AddDate(0, 0, 30)}
+	_, err := keys.Apply(t.Context(), "month", edge.KeyChange{Key: key, Record: record, EventTime: start})
+	return err
+}
+
+func TestOnePaymentBuysOneQuota(t *testing.T) {
+	runBeforeEndOfMonth(t, subscriptionPolicy, func(t *testing.T, c *testcluster.Cluster) {
+		keys, clients := c.NewEdge().Keys(), []client(nil)
+		for _, a := range homeAPIs {
+			clients = append(clients, a.newClients(c, 2)...)
+		}
+		drain(t, clients, "month", "ann")
+		paidAt := time.Now()
+		must(t, subscribe(t, keys, "ann", "pro", paidAt))
+		time.Sleep(noticeDelay)
+		if n, _ := drain(t, clients, "month", "ann"); n != 150 {
+			t.Errorf("the payment has bought %d requests, want 150", n)
+		}
+		for _, n := range c.Nodes {
+			n.RestartFromSnapshot()
+		}
+		time.Sleep(2 * time.Minute)
+		must(t, subscribe(t, keys, "ann", "pro", paidAt))
+		if n, _ := drain(t, clients, "month", "ann"); n != 0 {
+			t.Errorf("%d more requests were admitted after the first of the month and a repeated event", n)
+		}
+	})
+}
+
+// The first period arrives while the key still has leases from before the policy had billing periods.
+func TestNewPeriodOfABusyKeyCountsEachRequestOnce(t *testing.T) {
+	const leased = "limit: 10000000, period: month, leasing: {}"
+	runBeforeEndOfMonth(t, leased, func(t *testing.T, c *testcluster.Cluster) {
+		keys, region := c.NewEdge().Keys(), c.NewRegion("eu", testcluster.WithRoundTrip(20*time.Millisecond))
+		var users sync.WaitGroup
+		for _, edges := range [][]client{sdk.newClients(c, 2), sdk.newClients(region, 2)} {
+			users.Go(func() { admit(t, edges, "ann", 1000, 10*time.Millisecond) })
+		}
+		time.Sleep(4 * time.Second)
+		if s, err := keys.Get(t.Context(), "month", "ann"); err != nil || len(s.Holders) != 3 {
+			t.Errorf("the test needs two edges and the region as holders: %+v, %v", s.Holders, err)
+		}
+		c.ApplyPolicies(policyFile(map[string]string{"month": "limit: 10000000, period: month, billingPeriods: true, plans: {pro: {}}"}))
+		paidAt := time.Now()
+		if err := subscribe(t, keys, "ann", "pro", paidAt); err == nil || !strings.Contains(err.Error(), "still has leases") {
+			t.Errorf("a period before the leases are back: %v", err)
+		}
+		time.Sleep(2 * time.Second)
+		must(t, subscribe(t, keys, "ann", "pro", paidAt))
+		users.Wait()
+		time.Sleep(3 * time.Minute)
+		s, err := keys.Get(t.Context(), "month", "ann")
+		if err != nil || s.Used == 0 || s.Previous.Used == 0 || s.Used+s.Previous.Used != 2000 || s.Previous.Unreported != 0 {
+			t.Errorf("2000 requests are counted as %d and %+v: %v", s.Used, s.Previous, err)
+		}
+	})
 }

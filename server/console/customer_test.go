@@ -105,6 +105,6 @@ func TestCustomerWithSubscription(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 		const change = `{"policy": "exports", "key": "ann", "period_start_ms": %d, "period_end_ms": %d}`
 		b.api(1, "/v1/keys/set", fmt.Sprintf(change, time.Now().UnixMilli(), time.Now().AddDate(0, 0, 7).UnixMilli()))
-		ops.get(customerAnn+"&policy=exports").want(200, "Usage 0 of 10", "Last period 4 used", "Billing period 2000-01-01")
+		ops.get(customerAnn+"&policy=exports").want(200, "Usage 0 of 10", "Last period 4 used", "Billing period 1 Jan 2000")
 	})
 }

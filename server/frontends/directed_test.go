@@ -47,7 +47,7 @@ func (p *policySpec) withWindow(kind limitKind, limit int64) *policySpec {
 	return p
 }
 
-// withBillingPeriods allows restarts of the policy's last limit.
+// withBillingPeriods makes the policy's last limit follow the periods of keys.
 func (p *policySpec) withBillingPeriods() *policySpec {
 	p.limits[len(p.limits)-1].billingPeriods = true
 	return p
@@ -82,27 +82,53 @@ func (w *world) reserveOne(s subject, estimate int64) *receipt {
 	return r
 }
 
+// passBillingPeriods sends two periods of a key, each of them again through another API, and then with an earlier end. The window
+// that is open at each change has charges, a reservation and a top-up, which are corrected afterwards.
+func passBillingPeriods(w *world, s subject) {
+	var start int64
+	last := len(s.policy.limits) - 1
+	for i, via := range []api{httpAPI, sdkAPI, httpAPI, sdkAPI, httpAPI, sdkAPI} {
+		w.sleep(41 * time.Second)
+		gift := keyChange{action: topUpAction, subject: s, amount: 3, window: last, reference: fmt.Sprint("gift ", i)}
+		w.change(w.through(via), gift)
+		reserved := w.reserveOne(s, 2)
+		for _, by := range []api{envoyAPI, contractAPI, sdkAPI} {
+			w.charge(w.through(by), check(3, s))
+		}
+		resetAt := w.ref.key(s.keyID).counts[last].windowEnd
+
+		w.sleep(time.Second)
+		if i%3 == 0 {
+			start = time.Now().UnixMilli() - 500
+		}
+		period := span{start, start + []time.Duration{time.Hour, time.Hour, 3 * time.Minute}[i%3].Milliseconds()}
+		w.change(w.through(via), keyChange{action: setAction, subject: s, record: record{plan: proPlan}, period: period})
+		w.viewEverywhere(s)
+		if reserved != nil {
+			w.settle(w.through(httpAPI), reserved, []int64{1})
+		}
+		w.change(w.through(via), keyChange{action: revokeAction, subject: s, reference: gift.reference})
+		if last == 0 {
+			w.change(w.through(via), keyChange{action: refundAction, subject: s, amount: 2, resetAt: resetAt})
+		}
+		w.viewList(w.at(via), s.policy, keysWithPrevious, keyNames)
+	}
+	w.change(w.through(sdkAPI), keyChange{action: unsetAction, subject: s})
+	w.viewEverywhere(s)
+	w.sleep(2 * time.Minute) // The period ends, and a whole month follows it.
+	w.viewEverywhere(s)
+}
+
 var directedCases = map[string]directedCase{
-	"a restart begins one period for each payment": {
+	"a billing period begins one window, and moves its end": {
 		[]*policySpec{
 			newPolicy("quota", monthlyQuota, 8).withBillingPeriods().withCachedDenials(),
 			newPolicy("rate", gcra, 100).withWindow(monthlyQuota, 8).withBillingPeriods(),
 		},
 		func(w *world, keys ...subject) {
 			for _, s := range keys {
-				w.change(w.through(httpAPI), keyChange{action: topUpAction, subject: s, amount: 5, window: len(s.policy.limits) - 1})
-				for i, via := range []api{httpAPI, sdkAPI, sdkAPI, httpAPI} { // Each payment is repeated through the other API.
-					w.charge(w.through(envoyAPI), check(5, s))
-					w.charge(w.through(contractAPI), check(5, s))
-					w.sleep(10 * time.Second)
-					payment := keyChange{action: setAction, subject: s, record: record{plan: proPlan}, restarts: true}
-					payment.reference = fmt.Sprint("payment ", i/2)
-					w.change(w.through(via), payment)
-					w.viewEverywhere(s)
-					w.viewList(w.at(via), s.policy, keysWithPrevious, keyNames)
-				}
+				passBillingPeriods(w, s)
 			}
-			w.viewEverywhere(keys[0]) // The calendar month has ended since its last restart.
 		},
 	},
 	"Envoy charges a token budget together with the other descriptors": {

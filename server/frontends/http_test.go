@@ -210,8 +210,8 @@ func (c httpClient) change(ctx context.Context, x keyChange, idempotencyKey stri
 	if x.window > 0 {
 		body["window"] = x.windowName()
 	}
-	if x.restarts {
-		body["restart"] = true
+	if x.period != (span{}) {
+		body["period_start_ms"], body["period_end_ms"] = x.period.start, x.period.end
 	}
 	if x.eventTime != 0 {
 		body["event_time_ms"] = x.eventTime

@@ -39,7 +39,7 @@ type limitSpec struct {
 	burst  int64 // only for gcra and tokenBucket
 	// trial is true if only this further window is in shadow mode.
 	trial bool
-	// billingPeriods is true if a monthly quota allows restarts.
+	// billingPeriods is true if a monthly quota follows the periods in the records of keys.
 	billingPeriods bool
 	// planLimit is the limit under proPlan, and patternLimit is that of the keys that begin with vipPrefix.
 	// 0 keeps the value of limit.

@@ -2,7 +2,6 @@ package frontends
 
 import (
 	"cmp"
-	"time"
 
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
@@ -22,6 +21,9 @@ type count struct {
 	windowEnd, used, toppedUp, forgiven int64
 	// ended has the last two calendar windows, the later one first. No test lasts long enough for them to be forgotten.
 	ended [2]periodUsage
+	// period is the key's billing period, or zero. movedEnds maps the former ends of windows to their present ones.
+	period    span
+	movedEnds map[int64]int64
 
 	// state is the usage under a limit without fixed windows.
 	state strategy.State
@@ -30,7 +32,11 @@ type count struct {
 // advance starts a new window if the current one has ended. Everything ends with its window, including
 // top-ups, debts and reserved units.
 func (c *count) advance(now int64) {
-	if end, ok := c.spec.windowAt(now); ok && end != c.windowEnd && (!c.spec.billingPeriods || now >= c.windowEnd) {
+	end, ok := c.spec.windowAt(now)
+	if c.spec.billingPeriods {
+		end = c.billingWindowAt(now).end
+	}
+	if ok && end != c.windowEnd {
 		c.openWindow(end)
 	}
 }
@@ -47,7 +53,7 @@ type periodUsage struct {
 
 // openWindow replaces the current window by an empty one with the given end.
 func (c *count) openWindow(end int64) {
-	next := count{spec: c.spec, windowEnd: end, ended: c.ended}
+	next := count{spec: c.spec, windowEnd: end, ended: c.ended, period: c.period, movedEnds: c.movedEnds}
 	u := periodUsage{Used: c.used, Reserved: c.reserved, ToppedUp: c.toppedUp, Forgiven: c.forgiven}
 	if (c.spec.kind == dailyQuota || c.spec.kind == monthlyQuota) && u != (periodUsage{}) {
 		u.EndMs = c.windowEnd
@@ -64,16 +70,6 @@ func (c *count) endedAt(end int64) *periodUsage {
 		}
 	}
 	return nil
-}
-
-// restart opens a window that lasts until the same day of the next month, and has the unspent top-ups.
-func (c *count) restart(now, limit int64) {
-	unspent, zone := min(c.toppedUp, c.remaining(now, limit)), time.FixedZone("", int(calendarOffset.Seconds()))
-	year, month, day := time.UnixMilli(now).In(zone).Date()
-	c.toppedUp -= unspent
-	end := time.Date(year, month+1, day, 0, 0, 0, 0, zone).UnixMilli()
-	c.openWindow(max(end, c.windowEnd+1)) // No two windows have the same end.
-	c.toppedUp = unspent
 }
 
 // strategy returns the arithmetic of a limit without fixed windows. An unlimited key is counted at the rate of

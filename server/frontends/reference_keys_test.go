@@ -200,8 +200,8 @@ type keyChange struct {
 	eventTime int64
 	// also is a second policy under which the same call changes the record, or nil.
 	also *policySpec
-	// restarts is true if a set begins a new period. It then has a reference, and no event time.
-	restarts bool
+	// period is the billing period that a set passes on together with its plan, or zero. Such a change has no event time.
+	period span
 	// byEnvoy is true for a refund by negative hits.
 	byEnvoy bool
 }
@@ -227,10 +227,8 @@ func (c keyChange) String() string {
 // key got, which is the largest amount in any of the policy's limits.
 func (r *reference) change(c keyChange) (amount int64) {
 	k := r.key(c.keyID)
-	for _, count := range k.counts {
-		if limit, _ := r.limitOf(c.subject, count.spec); c.restarts && count.spec.billingPeriods {
-			count.restart(r.now(c.policy), limit)
-		}
+	if c.period != (span{}) {
+		r.setPeriod(c.keyID, c.period)
 	}
 	switch c.action {
 	case setAction, unsetAction, blockAction, unblockAction:
@@ -400,7 +398,8 @@ func (r *reference) isListed(id keyID, which selection) bool {
 	if which == keysWithPrevious {
 		return slices.ContainsFunc(append(s.Windows, s), func(s keyStatus) bool { return s.Previous != periodUsage{} })
 	}
-	hasRecord := r.key(id).record != record{}
+	hasPeriod := slices.ContainsFunc(r.key(id).counts, func(c *count) bool { return c.period != span{} })
+	hasRecord := r.key(id).record != record{} || hasPeriod
 	isInUse := slices.ContainsFunc(append(s.Windows, s), func(s keyStatus) bool { return s.Used+s.Reserved+s.ToppedUp+s.Forgiven > 0 })
 	return hasRecord && which != keysInUse || isInUse && which != keysWithRecords
 }

@@ -1,6 +1,7 @@
 package frontends
 
 import (
+	"cmp"
 	"maps"
 )
 
@@ -40,9 +41,10 @@ func (c keyChange) windowName() string { return c.policy.limits[c.window].window
 // one limit. No test lasts long enough for a reference to be forgotten.
 func (r *reference) changeOnce(c keyChange) (a adjustment) {
 	k, id := r.key(c.keyID), referenceID{c.action, c.reference}
+	c.resetAt = cmp.Or(k.counts[0].movedEnds[c.resetAt], c.resetAt)
 	switch first, topUp := k.references[id], k.references[referenceID{topUpAction, c.reference}]; {
 	case first != nil:
-		first.Repeated = !c.restarts // The response to a restart has no such field.
+		first.Repeated = true
 		return first.adjustment
 	case c.action == revokeAction:
 		topUp.Revoked, a.WindowEnded = true, topUp.windowEnd != topUp.count.windowEnd

@@ -228,6 +228,9 @@ func sdkChanges(x keyChange) []edge.KeyChange {
 	} else if !c.Record.Unlimited {
 		c.Record.Limit = x.record.limit
 	}
+	if x.period != (span{}) {
+		c.Record.PeriodStart, c.Record.PeriodEnd = time.UnixMilli(x.period.start), time.UnixMilli(x.period.end)
+	}
 	if x.eventTime != 0 {
 		c.EventTime = time.UnixMilli(x.eventTime)
 	}
@@ -243,7 +246,7 @@ func (sdkClient) offers(keyChange) bool { return true }
 
 func (c sdkClient) change(ctx context.Context, x keyChange, _ string) (fields, error) {
 	keys, name := c.edge.Keys().WithPlan(x.plan), x.policy.name
-	if x.eventTime != 0 || x.also != nil || x.restarts {
+	if x.eventTime != 0 || x.also != nil {
 		_, err := keys.Apply(ctx, name, sdkChanges(x)...)
 		return fields{}, err
 	}

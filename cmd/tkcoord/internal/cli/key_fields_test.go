@@ -50,6 +50,7 @@ func TestKeySetHasAFlagForEachField(t *testing.T) {
 	setOtherwise := map[string]string{
 		"plan_expires_at_ms": "--expires", "expires_at_ms": "--expires", "windows": "--window",
 		"blocked": "key block", "blocked_until_ms": "key block --for", "block_note": "key block --note",
+		"period_start_ms": "--period-start with --period-end", "period_end_ms": "--period-end with --period-start",
 	}
 	for _, part := range fsm.RecordParts() {
 		for _, path := range slices.DeleteFunc(part.Paths(), func(path string) bool { return setOtherwise[path] != "" }) {
