@@ -1,0 +1,43 @@
+// Subscriptions receives the events of the payment provider Stripe, and keeps each customer's plan, period and credits in step with them.
+// docs/developers/subscriptions.md explains it.
+package main
+
+import (
+	"context"
+	"log"
+	"net/http"
+	"os"
+	"os/signal"
+	"syscall"
+	"time"
+
+	"github.com/tkcoord/tkcoord/edge"
+)
+
+func main() {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	stripe := &stripeAccount{
+		client: http.DefaultClient, apiURL: "https://api.stripe.com",
+		apiKey: os.Getenv("STRIPE_API_KEY"), signingSecret: os.Getenv("STRIPE_WEBHOOK_SECRET"),
+	}
+	if stripe.apiKey == "" || stripe.signingSecret == "" {
+		log.Fatal("set STRIPE_API_KEY and STRIPE_WEBHOOK_SECRET")
+	}
+	cfg, err := edge.ConfigFromEnv() // the nodes in TKCOORD_ADDR, or else tkcoord dev
+	if err != nil {
+		log.Fatal(err)
+	}
+	keys, err := edge.OpenKeys(cfg)
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer keys.Close()
+
+	mux := http.NewServeMux() // gRPC registers debug pages with the default one.
+	mux.Handle("POST /stripe", &handler{keys: keys, stripe: stripe})
+	server := &http.Server{Addr: "127.0.0.1:8080", Handler: mux, ReadTimeout: 10 * time.Second}
+	context.AfterFunc(ctx, func() { server.Close() }) // Stripe delivers an interrupted event again.
+	log.Println("serving at http://" + server.Addr)
+	log.Println(server.ListenAndServe())
+}
