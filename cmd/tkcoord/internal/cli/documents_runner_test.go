@@ -128,12 +128,13 @@ esac
 // not use up a fixed window that is shorter than a day, because that window could end at any time.
 func avoidMidnight() {
 	const day, clusterClockLag = 24 * time.Hour, 2 * time.Second
+	const margin = time.Minute + clusterClockLag // A billing period that begins in the first minute of a month continues that month.
 	longestPage := 2 * time.Minute
 	if *long {
 		longestPage = 5 * time.Minute
 	}
 	now := time.Now()
-	if nextDay := now.Add(-clusterClockLag).Truncate(day).Add(day + clusterClockLag); nextDay.Sub(now) < longestPage {
+	if nextDay := now.Add(-margin).Truncate(day).Add(day + margin); nextDay.Sub(now) < longestPage+margin {
 		time.Sleep(nextDay.Sub(now))
 	}
 }
