@@ -32,8 +32,9 @@ type Adjustment struct {
 
 // TopUpOptions are the options of [Keys.TopUpWith].
 type TopUpOptions struct {
-	// Reference names the top-up, for example by the ID of a payment, in up to 255 bytes. For at least 35 days, another
-	// top-up of the key with this reference has no effect, or fails with [ErrReferenceReused] if its amount or window differs.
+	// Reference names the top-up, for example by the ID of a payment, in up to 255 bytes. For at least 35 days, or two years under a
+	// prepaid balance, another top-up of the key with this reference has no effect, or fails with
+	// [ErrReferenceReused] if its amount or window differs.
 	Reference string
 	// Window is the name of the further window to top up, or "" for the policy's own limit.
 	Window string

@@ -123,7 +123,8 @@ func (c *charging) findPolicies() (inherited int, _ error) {
 			}
 		}
 		if q.isAlternative && p.Then != "" {
-			return 0, fieldError("any_of", true, "false, because policy %q has then, and would spend credits although another part fits", p.Name)
+			const want = "false, because policy %q has then, and would spend credits although another part fits"
+			return 0, fieldError("any_of", true, want, p.Name)
 		}
 		q.policy, q.isShadow = p, q.isShadow || p.Shadow
 		if p.inherited {

@@ -61,11 +61,11 @@ func (f funds) spendable() escrow.Credits {
 	return max(0, f.left)
 }
 
-// mayUseBalance reports whether the balance can help to admit a tested part. Only a used-up limit draws, so it cannot if the part
-// is denied whatever its key has used, or has asked for a lower limit.
+// mayUseBalance reports whether the decision of a tested part depends on its balance. Only a used-up limit draws, so it does not if
+// the part is on hold, or has asked for a lower limit. Under a block, the balance decides whether a retry must also wait for the limit.
 func (x *part) mayUseBalance() bool {
 	hasLowerLimit := x.ownLimit > 0 && x.ownLimit < int64(x.limit.credits(x.policy))
-	return x.payer != nil && !hasLowerLimit && !x.isOnHold && !x.isBlocked()
+	return x.payer != nil && !hasLowerLimit && !x.isOnHold
 }
 
 // A balanceClaim is what the parts that were tested so far take from the balance of one key.
@@ -139,6 +139,7 @@ func (c *charging) testDraw(x *part, taken int64) (drawn int64) {
 	spendable := max(0, int64(f.spendable())-taken)
 	if need <= room+spendable {
 		x.overruleDenial()
+		x.fits = !x.isBlocked()
 		return drawn
 	}
 	if x.Reason == strategy.ReasonTooLarge && need <= x.Limit+spendable { // The next window and the balance cover the cost.
@@ -163,7 +164,7 @@ func (c *charging) maySettlementsCover(x *part, f funds, need, taken int64) bool
 	reserved := c.m.reservations.reservedUnits(x.policy, x.key, c.now)
 	f.left += c.m.reservations.reservedUnits(x.payer, x.key, c.now)
 	u := c.m.ledgers.usageOf(x.policy, &x.resolvedKey, c.now)
-	room := u.Limit + u.ToppedUp - u.Used + max(0, reserved-u.draws.returnable)
+	room := u.Limit + u.ToppedUp - u.Used - u.Leased + max(0, reserved-u.draws.returnable)
 	return need <= int64(max(0, room))+max(0, int64(f.spendable())-taken)
 }
 

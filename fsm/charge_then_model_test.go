@@ -232,7 +232,8 @@ func (m *creditsModel) check() {
 			paid, reservedCredits = paid+w.paid, reservedCredits+inBalance
 			if age := len(m.windows[name]) - 1 - i; age < len(shown) {
 				want := [4]int64{max(0, w.own-w.reserved+inBalance), w.paid - inBalance, w.reserved, w.forgiven}
-				m.want(fmt.Sprintf("used, drawn, reserved and forgiven in window %d of %s", i, name), fmt.Sprint(shown[age]), fmt.Sprint(want))
+				what := fmt.Sprintf("used, drawn, reserved and forgiven in window %d of %s", i, name)
+				m.want(what, fmt.Sprint(shown[age]), fmt.Sprint(want))
 			}
 		}
 	}
@@ -246,7 +247,9 @@ func (m *creditsModel) step() {
 	name := rapid.SampledFrom([]string{"a", "a", "b"}).Draw(m.t, "policy")
 	names := rapid.SampledFrom([][]string{{"a"}, {"a"}, {"b"}, {"a", "b"}}).Draw(m.t, "stack")
 	n := rapid.SampledFrom([]int64{130, 60, 10, 30, 100}).Draw(m.t, "units")
-	operations := []string{"top up", "check", "reserve", "settle", "refund", "debit", "limit", "end", "reserve", "settle", "wait", "reset", "restore"}
+	operations := []string{
+		"top up", "check", "reserve", "settle", "refund", "debit", "limit", "end", "reserve", "settle", "wait", "reset", "restore",
+	}
 	switch rapid.SampledFrom(operations).Draw(m.t, "operation") {
 	case "check":
 		m.charge(names, n, 0)

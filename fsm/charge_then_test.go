@@ -89,29 +89,30 @@ func (j changeJournal) recover() {
 }
 
 func TestOnlyAUsedUpLimitDraws(t *testing.T) {
+	const inShadow, withWindow = allowance + ", shadow: true", allowance + ", windows: {day: {limit: 120, period: day}}"
+	blockIn := func(name string) func(changeJournal) {
+		return func(j changeJournal) { j.block(name, KeyRecord{BlockedUntil: Forever}) }
+	}
+	holdBalance := func(j changeJournal) { j.recover(); j.must(Reopen{Policies: []string{"p"}}) }
+	removeLimit := func(j changeJournal) { j.setLimit(policy.Size{Unlimited: true}) }
 	for name, tt := range map[string]struct {
 		definition string
 		prepare    func(changeJournal)
 		part       Part
 		reason     strategy.Reason
 	}{
-		"a hold":  {allowance, changeJournal.recover, Part{Cost: 130}, strategy.ReasonRecovering},
-		"a block": {allowance, func(j changeJournal) { j.block("p", KeyRecord{BlockedUntil: Forever}) }, Part{Cost: 130}, strategy.ReasonBlocked},
-		"a block of the balance": {
-			allowance, func(j changeJournal) { j.block("credits", KeyRecord{BlockedUntil: Forever}) }, Part{Cost: 130},
-			strategy.ReasonInsufficientBalance,
-		},
-		"a hold of the balance": {
-			allowance, func(j changeJournal) { j.recover(); j.must(Reopen{Policies: []string{"p"}}) }, Part{Cost: 130}, strategy.ReasonRecovering,
-		},
-		"a lower limit":                {definition: allowance, part: Part{Cost: 30, Limit: 20}, reason: strategy.ReasonTooLarge},
-		"a shadow policy":              {definition: allowance + ", shadow: true", part: Part{Cost: 130}, reason: strategy.ReasonTooLarge},
-		"a shadow part":                {definition: allowance, part: Part{Cost: 130, Shadow: true}, reason: strategy.ReasonTooLarge},
-		"a further window":             {allowance + ", windows: {day: {limit: 120, period: day}}", nil, Part{Cost: 130}, strategy.ReasonTooLarge},
-		"an unlimited key":             {allowance, func(j changeJournal) { j.setLimit(policy.Size{Unlimited: true}) }, Part{Cost: 130}, 0},
-		"incurred in a hold":           {allowance, changeJournal.recover, Part{Cost: 100, Incurred: true}, strategy.ReasonRecovering},
-		"incurred in shadow":           {allowance + ", shadow: true", nil, Part{Cost: 130, Incurred: true}, strategy.ReasonLimit},
-		"incurred under a lower limit": {allowance, nil, Part{Cost: 100, Limit: 20, Incurred: true}, strategy.ReasonLimit},
+		"a hold":                 {allowance, changeJournal.recover, Part{Cost: 130}, strategy.ReasonRecovering},
+		"a hold of the balance":  {allowance, holdBalance, Part{Cost: 130}, strategy.ReasonRecovering},
+		"a block":                {allowance, blockIn("p"), Part{Cost: 130}, strategy.ReasonBlocked},
+		"a block of the balance": {allowance, blockIn("credits"), Part{Cost: 130}, strategy.ReasonInsufficientBalance},
+		"a lower limit":          {allowance, nil, Part{Cost: 30, Limit: 20}, strategy.ReasonTooLarge},
+		"a shadow policy":        {inShadow, nil, Part{Cost: 130}, strategy.ReasonTooLarge},
+		"a shadow part":          {allowance, nil, Part{Cost: 130, Shadow: true}, strategy.ReasonTooLarge},
+		"a further window":       {withWindow, nil, Part{Cost: 130}, strategy.ReasonTooLarge},
+		"an unlimited key":       {allowance, removeLimit, Part{Cost: strategy.MaxCost}, strategy.ReasonNone},
+		"incurred in a hold":     {allowance, changeJournal.recover, Part{Cost: 100, Incurred: true}, strategy.ReasonRecovering},
+		"incurred in shadow":     {inShadow, nil, Part{Cost: 130, Incurred: true}, strategy.ReasonLimit},
+		"incurred, lower limit":  {allowance, nil, Part{Cost: 100, Limit: 20, Incurred: true}, strategy.ReasonLimit},
 	} {
 		t.Run(name, func(t *testing.T) {
 			j := newThenJournal(t, tt.definition, 500)
@@ -123,6 +124,14 @@ func TestOnlyAUsedUpLimitDraws(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestLackOfRoomDoesNotDraw(t *testing.T) {
+	j := newThenJournal(t, allowance+", maxKeys: 1", 0)
+	j.must(NewCheck("p", 1, "first"))
+	j.must(&AdjustKey{Policy: "credits", Key: "k", Kind: TopUp, Amount: 500})
+	j.wantReason(strategy.ReasonNone, Part{Cost: 60}) // A key that has bought credits always has room for its allowance.
+	j.wantSplit(60, 0, 500)
 }
 
 func TestExcessInShadowModeDoesNotDraw(t *testing.T) {
@@ -141,6 +150,11 @@ func TestDenialOfAnAllowanceAndItsBalance(t *testing.T) {
 			t.Errorf("a cost of %d: got %+v, want 30 left and a retry after %d ms", cost, d, retry)
 		}
 	}
+	j.block("p", KeyRecord{BlockedUntil: j.now + 2000})
+	if d := j.wantReason(strategy.ReasonBlocked, Part{Cost: 30}); d.RetryAfter != 2000 {
+		t.Errorf("got %+v, want a retry when the key is unblocked", d)
+	}
+	j.now += 2000
 	j.block("credits", KeyRecord{BlockedUntil: j.now + 5000})
 	if d := j.wantReason(strategy.ReasonLimit, Part{Cost: 30}); d.RetryAfter != 5000 || d.Remaining != 0 {
 		t.Errorf("got %+v, want a retry when the balance is unblocked", d)
@@ -272,7 +286,8 @@ func TestCreditsReturnOnlyToTheCountThatPaid(t *testing.T) {
 			j.pass(1)
 			tt.change(j)
 			j.must(refundOf("", 30, 0))
-			if credits, others := j.statusOf("credits").Remaining, j.statusOf("other").Remaining; credits != tt.credits || others != tt.others {
+			credits, others := j.statusOf("credits").Remaining, j.statusOf("other").Remaining
+			if credits != tt.credits || others != tt.others {
 				t.Errorf("the balances have %d and %d, want %d and %d", credits, others, tt.credits, tt.others)
 			}
 		})

@@ -434,3 +434,21 @@ func TestRevocationRecallsLeases(t *testing.T) {
 		t.Error("the holder keeps its lease")
 	}
 }
+
+// No reference is evicted to make room, because its repeat would be paid out again.
+func TestBalanceWithoutRoomForReferences(t *testing.T) {
+	settings := DefaultSettings()
+	settings.MaxStateBytes = 64 << 10
+	j, paid := changeJournal{newJournal(t, settings)}, int64(0)
+	j.change(prepaid)
+	for j.apply(paymentOf(fmt.Sprint("r", paid), 10)).Results[0].Err == nil {
+		paid++
+	}
+	j.pass(700 * dayMillis)
+	j.wantAdjustError(paymentOf("new", 10), ErrExhausted)
+	j.wantAdjusted(paymentOf("r0", 10), Adjusted{Amount: 10, Repeated: true})
+	j.wantAdjusted(chargebackOf("r1"), Adjusted{Amount: 10})
+	j.wantLeft("k", 10*(paid-1))
+	j.pass(31 * dayMillis)
+	j.wantAdjusted(paymentOf("new", 10), Adjusted{Amount: 10})
+}

@@ -95,7 +95,7 @@ func (e *reservationEngine) markReserved(x *part, now clock.Millis) {
 	if !isWindowUsedUp && d.Reason != strategy.ReasonLeasedElsewhere {
 		return
 	}
-	reserved := int64(e.reservedUnits(p, key, now))
+	reserved := int64(max(0, e.reservedUnits(p, key, now)-e.m.ledgers.drawsOf(p, key, now).returnable))
 	if p.Kind == policy.FairShare { // What a tenant may use depends on all other tenants.
 		reserved = int64(e.reserved[countID{table: string(p.sketchID()), window: e.m.fair.currentWindow(p, now), allKeys: true}])
 	}

@@ -10,8 +10,11 @@ import (
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/health"
+	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
@@ -171,5 +174,83 @@ func TestBalanceIsHeldUntilItIsReopened(t *testing.T) {
 		admin := tkcoordv1.NewAdminClient(root.Conn())
 		t.must(admin.ReopenPolicies(t.Context(), &tkcoordv1.ReopenPoliciesRequest{Names: []string{"credits"}}))
 		t.wantAdmitted("credits", "ann", 5)
+	})
+}
+
+const paidPlanPolicies = `version: 2
+policies:
+  tokens: {limit: 100, period: day, then: credits, applicationRefunds: true}
+  images: {limit: 10, period: day, then: credits}
+  credits: {limit: 0, period: never}
+`
+
+// The edges of the root and of a region repeat a denial for a second, unless the key's balance changes.
+func TestChangeOfABalanceEndsCachedDenials(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(outer *testing.T) {
+		t := newKeysAPITest(outer, testcluster.NewCluster(outer, paidPlanPolicies, testcluster.WithNodes(3)))
+		ctx, shop := t.Context(), t.cluster.NewEdge()
+		for key, e := range map[string]*edge.Edge{"ann": t.cluster.NewEdge(), "bob": t.cluster.NewRegion("eu").NewEdge()} {
+			images := e.Limiter("images")
+			t.topUpCredits(key, 5)
+			t.must(shop.Limiter("tokens").Check(ctx, key, 105))
+			t.must(images.Check(ctx, key, 10))
+			for _, change := range []func(){
+				func() { t.topUpCredits(key, 5) },
+				func() { t.must(shop.Keys().Refund(ctx, "tokens", key, 5)) },
+			} {
+				time.Sleep(2 * time.Second)
+				images.Allow(ctx, key, 5)
+				if d, err := images.Check(ctx, key, 5); err != nil || d.Source != edge.FromRefusal {
+					t.Fatalf("%s: got %+v, %v; want a cached denial", key, d, err)
+				}
+				change()
+				time.Sleep(100 * time.Millisecond)
+				if d, err := images.Check(ctx, key, 5); err != nil || !d.Allowed || d.FromBalance != 5 {
+					t.Errorf("%s: got %+v, %v; want 5 units from the balance", key, d, err)
+				}
+			}
+		}
+	})
+}
+
+func TestLateCorrectionsReachTheBalance(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(outer *testing.T) {
+		t := newKeysAPITest(outer, testcluster.NewCluster(outer, paidPlanPolicies))
+		ctx, e := t.Context(), t.cluster.NewEdge()
+		t.topUpCredits("ann", 500)
+		charged, err := e.Limiter("tokens").Check(ctx, "ann", 130)
+		t.must(nil, err)
+		const want = "used 100 of its allowance of 100, and the balance credits has 470"
+		if text := t.get("tokens", "ann").Explanation; !strings.Contains(text, want) {
+			t.Errorf("the explanation is %q", text)
+		}
+		t.must(t.cluster.Leader().Server().Node().Propose(ctx, fsm.Step{To: clock.Millis(charged.ResetAt.UnixMilli())}))
+		a, err := e.Keys().RefundWith(ctx, "tokens", "ann", 10, edge.RefundOptions{ResetAt: charged.ResetAt})
+		if err != nil || a.ToBalance != 10 {
+			t.Errorf("got %+v, %v; want 10 units to the balance", a, err)
+		}
+		s, err := e.Keys().Get(ctx, "tokens", "ann")
+		if err != nil || s.Previous.Used != 100 || s.Previous.Drawn != 20 || s.Remaining != 580 {
+			t.Errorf("got %+v, %v; want 20 units drawn in the previous period", s, err)
+		}
+	})
+}
+
+// One command charges an allowance and its balance, so the two must belong to one cluster.
+func TestLocalAllowanceNeedsALocalBalance(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		eu := testcluster.NewCluster(t, paidPlanPolicies).NewRegion("eu")
+		f, _ := policy.Parse("local", []byte("policies: {videos: {limit: 5, period: day, then: credits}}"))
+		applied, err := eu.Leader().Server().Node().Propose(t.Context(), fsm.Policies{Put: f.Policies, Local: true})
+		if err != nil || applied.Err == nil || !strings.Contains(applied.Err.Error(), "a local balance") {
+			t.Errorf("got %+v, %v; want a refusal", applied, err)
+		}
+		eu.ApplyPolicies("policies: {videos: {limit: 5, period: day, then: coins}, coins: {limit: 0, period: never}}")
+		local := newKeysAPITest(t, eu)
+		local.must(local.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "coins", Key: "ann", Amount: 3}))
+		local.wantAdmitted("videos", "ann", 8)
 	})
 }

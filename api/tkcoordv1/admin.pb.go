@@ -3156,7 +3156,7 @@ type Rule struct {
 	// If true, a descriptor with negative hits gives units back to its key.
 	Refunds bool `protobuf:"varint,14,opt,name=refunds,proto3" json:"refunds,omitempty"`
 	// If true, costs are reported after the response, and are charged even beyond the limit. That is the
-	// default, but a rule that names a prepaid balance must have either prepaid or postpaid.
+	// default, but a rule must have prepaid or postpaid if its policy has `period: never` or `then`.
 	Postpaid      bool `protobuf:"varint,15,opt,name=postpaid,proto3" json:"postpaid,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

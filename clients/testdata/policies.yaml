@@ -5,6 +5,8 @@ policies:
   login: { strategy: gcra, limit: 5, period: 2400h, applicationRefunds: true }
   trial: { strategy: gcra, limit: 1, period: 2400h, shadow: true }
   tokens: { limit: 1000, period: 87600h }
+  included: { limit: 10, period: never, then: credits }
+  credits: { limit: 0, period: never }
   quota: { limit: 5, period: 87600h, applicationRefunds: true }
   tried:
     limit: 5

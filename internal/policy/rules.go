@@ -42,8 +42,8 @@ type Rule struct {
 	Shared bool
 	// Prepaid means that costs are requested in advance, so a denied request is not charged.
 	Prepaid bool
-	// Postpaid states the default: an explicit cost has been spent, and is charged even if the request is denied. A rule that names
-	// a prepaid balance must have Prepaid or Postpaid, because the wrong one of them loses money for good.
+	// Postpaid states the default: an explicit cost has been spent, and is charged even if the request is denied. A rule whose
+	// policy KeepsDebts must have Prepaid or Postpaid, because the wrong one of them loses money for good.
 	Postpaid bool
 	// Refunds makes a descriptor with negative hits give units back to its key.
 	Refunds bool

@@ -72,7 +72,8 @@ func periodToProto(p *fsm.PreviousPeriod) *tkcoordv1.PreviousPeriod {
 	}
 	return &tkcoordv1.PreviousPeriod{
 		StartMs: int64(p.Start), EndMs: int64(p.End), Used: int64(p.Used), Assumed: int64(p.Assumed), Unreported: int64(p.Unreported),
-		Drawn: int64(p.Drawn), Reserved: int64(p.Reserved), ToppedUp: int64(p.ToppedUp), Forgiven: int64(p.Forgiven), AwaitsHome: p.AwaitsHome,
+		Drawn: int64(p.Drawn), Reserved: int64(p.Reserved), ToppedUp: int64(p.ToppedUp), Forgiven: int64(p.Forgiven),
+		AwaitsHome: p.AwaitsHome,
 	}
 }
 

@@ -24,8 +24,8 @@ func explainKey(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 		}
 		if s.Then != "" {
 			enforced.Then = ""
-			return "The policy is in shadow mode, so it denies nothing and draws nothing from the balance. If its limit alone were enforced: " +
-				explainKey(enforced, hasOverdraft)
+			return "The policy is in shadow mode, so it denies nothing and draws nothing from the balance. " +
+				"If its limit alone were enforced: " + explainKey(enforced, hasOverdraft)
 		}
 		return "The policy is in shadow mode, and denies nothing. If it were enforced: " + explainKey(enforced, hasOverdraft)
 	}

@@ -20,7 +20,7 @@ type valueMap = map[string]*structpb.Value
 // the result of bindingItem.
 func buildMetadata(req *envoyv1.RateLimitRequest, items []item, binding *item) *structpb.Struct {
 	var passed valueMap
-	describes, usesFallback := false, false
+	describes, usesFallback, fromBalance := false, false, int64(0)
 	for i := range items {
 		it := &items[i]
 		if it.rule == nil || it.rule.Unlimited {
@@ -28,20 +28,23 @@ func buildMetadata(req *envoyv1.RateLimitRequest, items []item, binding *item) *
 		}
 		needsDescription := it.rule.QuotaMode || it.rule.metadata != nil
 		describes = describes || needsDescription
-		usesFallback = usesFallback || it.Fallback
+		usesFallback, fromBalance = usesFallback || it.Fallback, fromBalance+it.FromBalance
 		if it.status.Code == envoyv1.Code_CODE_OK {
 			passed = mergeFields(passed, it.rule.metadata)
 		}
 	}
 	shadowed := shadowedItem(items, binding)
 	hasDenial := binding != nil || shadowed != nil
-	isPlainAdmission := !hasDenial && !usesFallback
+	isPlainAdmission := !hasDenial && !usesFallback && fromBalance == 0
 	if isPlainAdmission && !describes {
 		return nil
 	}
 	fields := valueMap{}
 	if usesFallback {
 		fields["fallback"] = structpb.NewBoolValue(true)
+	}
+	if fromBalance > 0 {
+		fields["from_balance"] = structpb.NewNumberValue(float64(fromBalance))
 	}
 	if describes {
 		describeRequest(fields, req)

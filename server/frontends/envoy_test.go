@@ -31,6 +31,7 @@ func (c envoyClient) send(ctx context.Context, descriptors ...*envoyv1.Descripto
 	}
 	metadata := res.DynamicMetadata.GetFields()
 	f := fields{"allowed": res.OverallCode == envoyv1.Code_CODE_OK, "shadow": metadata["shadow"] != nil}
+	f["from_balance"] = int64(metadata["from_balance"].GetNumberValue())
 	if len(descriptors) > 1 {
 		return f, nil
 	}

@@ -31,10 +31,12 @@ func TestFallbacksAgree(t *testing.T) {
 
 func runCut(t *testing.T, seed uint64) {
 	rnd := rand.New(rand.NewPCG(seed, 0))
-	policies := drawPolicies(rnd, allKinds)
+	policies := append(drawPolicies(rnd, allKinds), drawPaidPlans(rnd)...)
 	for i, p := range policies {
 		p.cacheDenials = false // The retry time of a cached denial is older than that of the reference.
-		if !p.local {
+		if p.isBalance() { // The journal needs fixed windows.
+			p.addFallback(rnd, fixedWindow)
+		} else if !p.local {
 			p.addFallback(rnd, fallbackKinds[(seed+uint64(i))%uint64(len(fallbackKinds))])
 		}
 	}

@@ -35,6 +35,9 @@ func (w *world) awaitCalm() {
 func (g *generator) restartFromSnapshots() {
 	for _, p := range g.scope.policies {
 		s := subject{keyID{p, pick(g.rnd, keyNames...)}, pick(g.rnd, append(p.plans(), proPlan)...)}
+		if p.isBalance() {
+			s.plan = ""
+		}
 		g.sendChange(keyChange{action: unsetAction, subject: subject{keyID: s.keyID}}) // A record would override the plan.
 		g.sendChange(keyChange{action: unblockAction, subject: subject{keyID: s.keyID}})
 		g.sendRequest(request{mode: reserve, parts: []part{{subject: s, cost: 1, estimate: !p.isLeaky()}}, ttl: time.Hour})

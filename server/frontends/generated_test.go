@@ -146,7 +146,7 @@ func (g *generator) drawSubject() subject {
 	s := subject{keyID: keyID{pick(g.rnd, g.scope.policies...), pick(g.rnd, g.scope.keys...)}}
 	if u := g.scope.user; u != nil && !u.changesPlans {
 		s.plan = u.plan
-	} else if oneIn(g.rnd, 3) {
+	} else if !s.policy.isBalance() && oneIn(g.rnd, 3) {
 		s.plan = pick(g.rnd, append(s.policy.plans(), proPlan)...)
 	}
 	return s
@@ -176,6 +176,9 @@ func (g *generator) drawRequest() request {
 		}
 		p.estimate = q.mode == reserve && !p.policy.isLeaky() && !oneIn(g.rnd, 4)
 		q.parts = append(q.parts, p)
+	}
+	if q.mode == anyOf && q.has(func(p *policySpec) bool { return p.then != nil }) {
+		q.mode = allOf
 	}
 	if first := &q.parts[0]; q.mode == allOf && n == 1 {
 		first.crossing = oneIn(g.rnd, 4) || first.policy.hasOverdraft() && oneIn(g.rnd, 2)
@@ -355,6 +358,10 @@ func (g *generator) drawChange() keyChange {
 	g.focus = x.subject
 	x.action = pick(g.rnd, setAction, setAction, unsetAction, unsetAction, blockAction, unblockAction, unblockAction,
 		topUpAction, topUpAction, refundAction, refundAction, resetAction, resetAction)
+	// A balance has neither limits nor resets, and the reference does not know which units a refund under it gives back.
+	if x.policy.isBalance() && x.action != blockAction && x.action != unblockAction {
+		x.action = topUpAction
+	}
 	switch x.action {
 	case setAction:
 		x.record = pick(g.rnd, record{plan: pick(g.rnd, x.policy.plans()...)}, record{limit: pick[int64](g.rnd, 2, 5, 16)})
@@ -371,6 +378,9 @@ func (g *generator) drawChange() keyChange {
 	case topUpAction:
 		x.amount, x.window = g.drawCost(), g.rnd.IntN(len(x.policy.limits))
 		l := x.policy.limits[x.window]
+		if x.policy.isBalance() {
+			x.amount *= 3
+		}
 		takesTopUps := l.hasFixedWindows() && l.kind != lifetimeAllowance
 		if limit, _ := g.ref.limitOf(x.subject, l); limit == unlimited || !takesTopUps {
 			x.action, x.window = refundAction, 0

@@ -294,6 +294,7 @@ var (
 	consoleVerdict  = regexp.MustCompile(`<strong>(Denied|Allowed)`)
 	consoleUsed     = regexp.MustCompile(`(?:<p class="figure">|after spending )(\d+)(?: <small>(?:of|used,)|</small>)`)
 	consoleReserved = regexp.MustCompile(`<dt>Reserved</dt><dd>(\d+)<`)
+	consoleDrawn    = regexp.MustCompile(`<dt>Paid by the balance</dt><dd>(\d+)<`)
 	consoleLeased   = regexp.MustCompile(`<dt>Leased</dt><dd>(\d+)<`)
 	consoleLeft     = regexp.MustCompile(`<dt>Remaining</dt><dd>(\d+)<`)
 	consoleNearest  = regexp.MustCompile(`(?s)<h2>Keys nearest to their limit</h2>.*?</section>`)
@@ -322,7 +323,7 @@ func (c consoleClient) get(ctx context.Context, s subject) (fields, error) {
 	}
 	return fields{
 		"allowed": verdict[1] == "Allowed", "used": numberIn(page, consoleUsed), "remaining": numberIn(page, consoleLeft),
-		"reserved": numberIn(page, consoleReserved), "leased": numberIn(page, consoleLeased),
+		"reserved": numberIn(page, consoleReserved), "leased": numberIn(page, consoleLeased), "drawn": numberIn(page, consoleDrawn),
 	}, nil
 }
 

@@ -23,6 +23,8 @@ type policySpec struct {
 	cacheDenials bool
 	// overdraft gives an overdraft to a policy of any kind. One of the kind tokenBudget has it in any case.
 	overdraft bool
+	// then is nil, or the balance that pays for what the policy's own limit does not cover.
+	then *policySpec
 	// fallback is nil, or the local policy by which the reference decides while the root is cut off. That policy has isFallback set.
 	fallback   *policySpec
 	isFallback bool
@@ -55,6 +57,7 @@ const (
 	dailyQuota        limitKind = "daily quota"
 	monthlyQuota      limitKind = "monthly quota"
 	lifetimeAllowance limitKind = "lifetime allowance"
+	prepaidBalance    limitKind = "prepaid balance"
 	tokenBudget       limitKind = "tokenBudget"
 	gcra              limitKind = "gcra"
 	tokenBucket       limitKind = "tokenBucket"
@@ -72,7 +75,7 @@ var allKinds = []limitKind{
 // homeKinds has the kinds whose keys can have a home.
 var homeKinds = allKinds[:len(allKinds)-2]
 
-// Every policy has the plan proPlan and a pattern for vipPrefix. The policies that are never leased
+// Every policy but a balance has the plan proPlan and a pattern for vipPrefix. The policies that are never leased
 // also have unlimitedPlan.
 const (
 	proPlan       = "pro"
@@ -93,7 +96,10 @@ const (
 func (p *policySpec) hasOverdraft() bool { return p.overdraft || p.limits[0].kind == tokenBudget }
 func (p *policySpec) isLeaky() bool      { return p.limits[0].kind == leakyBucket }
 
-func (p *policySpec) neverResets() bool { return p.limits[0].kind == lifetimeAllowance }
+func (p *policySpec) isBalance() bool { return p.limits[0].kind == prepaidBalance }
+func (p *policySpec) neverResets() bool {
+	return p.isBalance() || p.limits[0].kind == lifetimeAllowance
+}
 
 func (p *policySpec) hasOnlyFixedWindows() bool {
 	return !slices.ContainsFunc(p.limits, func(l *limitSpec) bool { return !l.hasFixedWindows() })
@@ -109,6 +115,9 @@ func (p *policySpec) hasTrialWindow() bool {
 
 // plans returns the names of the policy's plans.
 func (p *policySpec) plans() []string {
+	if p.isBalance() {
+		return nil
+	}
 	if p.neverLeased {
 		return []string{proPlan, unlimitedPlan}
 	}
@@ -123,7 +132,7 @@ func (l *limitSpec) windowAt(now int64) (end int64, ok bool) {
 	switch l.kind {
 	case fixedWindow, tokenBudget:
 		return now - now%period + period, true
-	case lifetimeAllowance:
+	case lifetimeAllowance, prepaidBalance:
 		return forever, true
 	case anchoredQuota:
 		return now - (now-quotaAnchor)%period + period, true
@@ -246,7 +255,7 @@ func policyFile(policies []*policySpec, local bool) string {
 			return fmt.Sprintf("limit: %d, period: %dms", l.limit, ms)
 		case anchoredQuota:
 			return fmt.Sprintf("limit: %d, period: %dms, anchor: %d", l.limit, ms, quotaAnchor)
-		case lifetimeAllowance:
+		case lifetimeAllowance, prepaidBalance:
 			return fmt.Sprintf("limit: %d, period: never", l.limit)
 		case dailyQuota:
 			return fmt.Sprintf("limit: %d, period: day, timezone: %s", l.limit, zone)
@@ -304,7 +313,12 @@ func policyFile(policies []*policySpec, local bool) string {
 			keys = append(keys, "fallback: {"+describeLimit(f.limits[0])+"}")
 		}
 		pattern := describeSize(p, func(l *limitSpec) int64 { return l.patternLimit })
-		keys = append(keys, fmt.Sprintf("\n    plans: {%s}, patterns: {%q: %s}", plans, vipPrefix+"*", pattern))
+		if !p.isBalance() {
+			keys = append(keys, fmt.Sprintf("\n    plans: {%s}, patterns: {%q: %s}", plans, vipPrefix+"*", pattern))
+		}
+		if p.then != nil {
+			keys = append(keys, "then: "+p.then.name)
+		}
 		var windows []string
 		for _, w := range p.limits[1:] {
 			windows = append(windows, fmt.Sprintf("%s: {%s, shadow: %t}", w.window, describeLimit(w), w.trial))
@@ -320,7 +334,9 @@ func policyFile(policies []*policySpec, local bool) string {
 				target += ", plan: " + plan
 			}
 			fmt.Fprintf(&rules, "      %s: {%s, prepaid: true}\n", ruleName(p.name, plan, prepaidRule), target)
-			fmt.Fprintf(&rules, "      %s: {%s, prepaid: true, quotaMode: true}\n", ruleName(p.name, plan, alternativeRule), target)
+			if p.then == nil {
+				fmt.Fprintf(&rules, "      %s: {%s, prepaid: true, quotaMode: true}\n", ruleName(p.name, plan, alternativeRule), target)
+			}
 			fmt.Fprintf(&rules, "      %s: {%s, postpaid: true, refunds: true}\n", ruleName(p.name, plan, reportedRule), target)
 		}
 	}

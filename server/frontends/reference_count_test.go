@@ -19,6 +19,12 @@ type count struct {
 
 	// These fields describe the current window of a limit with fixed windows.
 	windowEnd, used, toppedUp, forgiven int64
+	// paid is how many of the used and reserved units a balance has paid, of which it can get back returnable.
+	paid, returnable int64
+	// These fields belong to a balance. lent is how many of the reserved units are estimates under other policies, and exists is true
+	// from the key's first top-up or debt on.
+	lent   int64
+	exists bool
 	// ended has the last two calendar windows, the later one first. No test lasts long enough for them to be forgotten.
 	ended [2]periodUsage
 	// period is the key's billing period, or zero. movedEnds maps the former ends of windows to their present ones.
@@ -91,7 +97,7 @@ func (c *count) remaining(now, limit int64) int64 {
 	case limit == unlimited:
 		return unlimited
 	case c.spec.hasFixedWindows():
-		return max(0, cmp.Or(limit, c.spec.limit)+c.toppedUp-c.used-c.reserved)
+		return max(0, c.left(limit))
 	}
 	return max(0, c.strategy(limit).Peek(&c.state, now).Remaining-c.reserved)
 }
@@ -113,7 +119,7 @@ func (c *count) test(now, limit, units int64) decision {
 		x := strategy.Pending{Reserved: c.reserved}.Test(c.strategy(limit), &c.state, now, units)
 		d.Allowed, d.Reason, d.Limit, d.RetryAfterMs, d.DelayMs = x.Allowed, reasonOf(x.Reason), x.Limit, x.RetryAfter, int64(x.Delay)
 	case units <= d.Remaining:
-	case units > d.Limit:
+	case units > d.Limit && c.spec.kind != prepaidBalance:
 		d.Allowed, d.Reason = false, reasonTooLarge
 	case c.windowEnd == forever && units > d.Limit+c.toppedUp-c.used:
 		d.Allowed, d.Reason = false, reasonBalance
@@ -131,7 +137,7 @@ func (c *count) add(now, limit, units int64) (counted int64) {
 	switch {
 	case units == 0:
 	case c.spec.hasFixedWindows():
-		c.used += units
+		c.used, c.exists = c.used+units, true
 	case limit == unlimited:
 		strategy.CountUnlimited(c.strategy(limit), &c.state, now, float64(units))
 	default:

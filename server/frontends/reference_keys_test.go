@@ -107,6 +107,7 @@ func (r *reference) correct(v *reservation, costs []int64) (charged []int64, cor
 			}
 			limit, _ := r.limitOf(p.subject, h.count.spec)
 			charged[i] = max(charged[i], h.count.add(r.now(p.policy), limit, cost))
+			r.split(p.subject, h.count, cost-p.cost, 0)
 		}
 	}
 	r.open = slices.DeleteFunc(r.open, func(x *reservation) bool { return x == v })
@@ -161,7 +162,7 @@ func (r *reference) recover() {
 				limit = 0
 			}
 			c.add(r.rootTime, limit, c.reserved)
-			c.reserved = 0
+			c.reserved, c.lent = 0, 0
 		}
 	}
 	r.onHold = true
@@ -224,8 +225,8 @@ func (c keyChange) String() string {
 }
 
 // change executes an operation on a key. For a top-up, a refund or a reset it returns the number of units that the
-// key got, which is the largest amount in any of the policy's limits.
-func (r *reference) change(c keyChange) (amount int64) {
+// key got, which is the largest amount in any of the policy's limits, and how many of them went to its balance.
+func (r *reference) change(c keyChange) (amount, toBalance int64) {
 	k := r.key(c.keyID)
 	if c.period != (span{}) {
 		r.setPeriod(c.keyID, c.period)
@@ -238,7 +239,8 @@ func (r *reference) change(c keyChange) (amount int64) {
 		}
 	case topUpAction:
 		k.counts[c.window].toppedUp += c.amount
-		return c.amount
+		k.counts[c.window].exists = true
+		return c.amount, 0
 	case resetAction:
 		k.penaltyEnd, k.penaltyRetry, c.amount = 0, 0, unlimited
 		fallthrough
@@ -247,12 +249,16 @@ func (r *reference) change(c keyChange) (amount int64) {
 		if c.policy.neverResets() && c.action == refundAction && !c.byEnvoy {
 			counts = counts[:1]
 		}
+		if c.policy.then != nil {
+			amount, toBalance = r.refundWithBalance(c, counts[0])
+			counts = counts[1:]
+		}
 		for _, count := range counts {
 			limit, _ := r.limitOf(c.subject, count.spec)
 			amount = max(amount, count.refund(r.now(c.policy), limit, c.amount))
 		}
 	}
-	return amount
+	return amount, toBalance
 }
 
 // acceptsEvent reports whether a change applies to a part of the record.
@@ -335,6 +341,8 @@ type keyStatus struct {
 	Used           int64 `json:"used"`
 	Assumed        int64 `json:"assumed"`
 	Reserved       int64 `json:"reserved"`
+	Drawn          int64 `json:"drawn"`
+	Balance        int64 `json:"balance"`
 	Leased         int64 `json:"leased"`
 	Remaining      int64 `json:"remaining"`
 	ToppedUp       int64 `json:"topped_up"`
@@ -358,6 +366,9 @@ func (r *reference) status(s subject) keyStatus {
 			Plan: map[string]string{"record": k.record.plan, "request": s.plan}[source],
 			Used: c.usage(r.now(s.policy), limit), Reserved: c.reserved, ToppedUp: c.toppedUp, Forgiven: c.forgiven,
 			Previous: c.ended[0], BeforePrevious: c.ended[1],
+		}
+		if i == 0 && s.policy.then != nil {
+			x.Used, x.Drawn, x.Balance = x.Used-c.drawn(), c.drawn(), r.key(keyID{s.policy.then, s.key}).counts[0].left(0)
 		}
 		if r.exceptionOf(s.keyID, c.spec) != 0 {
 			x.Plan = ""
@@ -400,6 +411,8 @@ func (r *reference) isListed(id keyID, which selection) bool {
 	}
 	hasPeriod := slices.ContainsFunc(r.key(id).counts, func(c *count) bool { return c.period != span{} })
 	hasRecord := r.key(id).record != record{} || hasPeriod
-	isInUse := slices.ContainsFunc(append(s.Windows, s), func(s keyStatus) bool { return s.Used+s.Reserved+s.ToppedUp+s.Forgiven > 0 })
+	isInUse := slices.ContainsFunc(append(s.Windows, s), func(s keyStatus) bool {
+		return s.Used+s.Drawn+s.Reserved+s.ToppedUp+s.Forgiven > 0
+	})
 	return hasRecord && which != keysInUse || isInUse && which != keysWithRecords
 }

@@ -156,6 +156,7 @@ type decision struct {
 	Remaining    int64  `json:"remaining"`
 	RetryAfterMs int64  `json:"retry_after_ms"`
 	DelayMs      int64  `json:"delay_ms"`
+	FromBalance  int64  `json:"from_balance"`
 	// Shadow is true if only shadow mode allows the request. Unenforced is true if the numbers describe a limit in
 	// shadow mode.
 	Shadow     bool `json:"shadow"`
@@ -205,6 +206,9 @@ func (r *reference) key(id keyID) *keyState {
 	for _, c := range k.counts {
 		c.advance(r.now(id.policy))
 	}
+	if id.policy.isBalance() {
+		r.updateLent(id, k.counts[0])
+	}
 	if k.record.blockedUntil <= r.now(id.policy) {
 		k.record.blockedUntil = 0
 	}
@@ -222,7 +226,7 @@ func (r *reference) limitOf(s subject, l *limitSpec) (limit int64, source string
 		return plans[record.plan], "record"
 	case s.plan != "":
 		return plans[s.plan], "request"
-	case strings.HasPrefix(s.key, vipPrefix):
+	case strings.HasPrefix(s.key, vipPrefix) && !s.policy.isBalance():
 		return l.patternLimit, "pattern"
 	}
 	return 0, "policy"
@@ -250,8 +254,11 @@ func (r *reference) blockedUntil(id keyID) int64 {
 type trial struct {
 	subject
 	cost, estimate int64
-	// needed is how many units must be left.
-	needed int64
+	// needed is how many units must be left, which is 1 if isCrossing is true.
+	needed     int64
+	isCrossing bool
+	// fromBalance is how much of the cost a balance has paid.
+	fromBalance int64
 	// byLimit has the decision of each of the policy's limits, without regard to shadow mode.
 	byLimit []decision
 	// fits is true if the key is not blocked, and all limits have room that are not trial windows.
@@ -266,7 +273,7 @@ type trial struct {
 func (r *reference) test(s subject, cost, estimate int64, isCrossing bool) *trial {
 	t := &trial{subject: s, cost: cost, estimate: estimate, needed: cost, fits: true}
 	if isCrossing && estimate == 0 {
-		t.needed = 1
+		t.needed, t.isCrossing = 1, true
 	}
 	for _, c := range r.key(s.keyID).counts {
 		limit, _ := r.limitOf(s, c.spec)
@@ -279,6 +286,7 @@ func (r *reference) test(s subject, cost, estimate int64, isCrossing bool) *tria
 		}
 		t.byLimit, t.fits = append(t.byLimit, d), t.fits && (d.Allowed || c.spec.trial)
 	}
+	r.testBalances([]*trial{t})
 	return t
 }
 
@@ -305,12 +313,18 @@ func (r *reference) charge(t *trial, isIncurred bool) {
 		before := c.test(r.now(t.policy), limit, t.needed).Reason
 		c.add(r.now(t.policy), limit, t.cost-t.estimate)
 		c.reserved += t.estimate
+		t.fromBalance += r.split(t.subject, c, t.cost, t.estimate)
 		t.charged = append(t.charged, c)
 		if t.byLimit[i].Reason != reasonBlocked { // A blocked key has nothing left.
 			t.byLimit[i].Remaining = c.remaining(r.now(t.policy), limit)
 		}
-		if !t.byLimit[i].Allowed {
-			t.byLimit[i].addDebt(c, before, r.now(t.policy), limit, t.needed)
+		switch d := &t.byLimit[i]; {
+		case i == 0 && r.balanceOf(t.subject) != nil && d.Reason != reasonBlocked:
+			if d.Reason == reasonBalance && c.windowEnd != forever { // The next window has no debt.
+				d.Reason, d.RetryAfterMs = reasonLimit, c.windowEnd-r.now(t.policy)
+			}
+		case !d.Allowed:
+			d.addDebt(c, before, r.now(t.policy), limit, t.needed)
 		}
 	}
 }
@@ -360,12 +374,14 @@ func (t *trial) join() decision {
 // conclude returns the final decision for t. If mayBlock is true and the key has exceeded its limit, the policy's
 // blockFor begins a block.
 func (r *reference) conclude(t *trial, mayBlock bool) decision {
+	r.updateRemaining(t)
 	d, k, now := t.join(), r.key(t.keyID), r.now(t.policy)
 	if mayBlock && !t.beginsNoBlock && t.policy.blockFor > 0 && !d.Allowed && d.Reason == reasonLimit && now >= k.penaltyRetry {
 		k.penaltyEnd = now + t.policy.blockFor.Milliseconds()
 		d = d.blocked(now, k.penaltyEnd)
 		k.penaltyRetry = now + d.RetryAfterMs
 	}
+	d.FromBalance = t.fromBalance
 	if t.policy.shadow {
 		return d.inShadow()
 	}
@@ -402,7 +418,9 @@ func combine(m mode, all []decision) decision {
 	if binding.Shadow && !needsShadow { // Another alternative has admitted the request without shadow mode.
 		binding.Shadow, binding.Reason = false, ""
 	}
+	binding.FromBalance = 0
 	for _, d := range all {
+		binding.FromBalance += d.FromBalance
 		if needsShadow && d.Shadow && !binding.Shadow {
 			binding.Shadow, binding.Reason = true, d.Reason
 		}
@@ -442,12 +460,18 @@ func (r *reference) decide(q request) (decision, *reservation) {
 		} else {
 			t.cancelDelay()
 		}
+	}
+	for _, t := range trials {
 		// An alternative that does not fit is not blocked, unless the whole request is denied or would be.
 		byKey[t.keyID] = r.conclude(t, !admitted || t.policy.shadow && !admittedIfEnforced)
 	}
-	var parts []decision
-	for _, p := range q.parts {
-		parts = append(parts, byKey[p.keyID])
+	parts := make([]decision, len(q.parts))
+	for i, p := range slices.Backward(q.parts) { // The balance has paid for the last parts of a key.
+		rest := byKey[p.keyID]
+		parts[i] = rest
+		parts[i].FromBalance = min(rest.FromBalance, p.cost)
+		rest.FromBalance -= parts[i].FromBalance
+		byKey[p.keyID] = rest
 	}
 	d := combine(q.mode, parts)
 	if len(parts) > 1 {
@@ -481,6 +505,7 @@ func (r *reference) testTogether(parts []part) (trials []*trial) {
 		}
 		trials = append(trials, r.test(first.subject, cost, estimate, first.crossing || first.policy.hasOverdraft()))
 	}
+	r.testBalances(trials)
 	return trials
 }
 

@@ -59,7 +59,7 @@ func (r *reference) changeOnce(c keyChange) (a adjustment) {
 			u.Used, u.Forgiven = u.Used-a.Amount, u.Forgiven+a.Amount
 		}
 	default:
-		a.Amount = r.change(c)
+		a.Amount, a.ToBalance = r.change(c)
 	}
 	if k.references == nil {
 		k.references = make(map[referenceID]*referenced)

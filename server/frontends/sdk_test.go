@@ -83,7 +83,7 @@ func sdkDecision(d edge.Decision, parts ...edge.Decision) decision {
 	converted := decision{
 		Allowed: d.Allowed, Reason: reasonOf(d.Reason), Limit: d.Limit, Remaining: d.Remaining,
 		RetryAfterMs: d.RetryAfter.Milliseconds(), Shadow: d.Shadow, Unenforced: d.Unenforced, IsEstimate: d.RemainingIsEstimate,
-		Fallback: d.Fallback,
+		Fallback: d.Fallback, FromBalance: d.FromBalance,
 	}
 	if len(parts) > 1 {
 		for _, p := range parts {

@@ -55,6 +55,10 @@ test("keys", async () => {
   assert((await keys.topUp("tokens", key, 50, { reference: "pay-1" })).repeated);
   assert.equal((await keys.topUps("tokens")).topUps[0]?.amount, 50);
   assert.equal((await keys.revokeTopUp("tokens", key, "pay-1")).amount, 50);
+  await keys.topUp("credits", key, 50);
+  assert.equal((await client.check("included", key, { cost: 13 })).fromBalance, 3);
+  assert.equal((await keys.refund("included", key, 1)).toBalance, 1);
+  assert.equal((await keys.get("included", key)).drawn, 2);
   const windows = { short_term: { limit: 9, expiresAtMs: Date.now() + 3_600_000 } };
   await keys.batch([{ policy: "windows", key, windows }]);
   const status = (await keys.lookUp(key)).statuses.find(({ policy }) => policy === "windows");

@@ -301,6 +301,20 @@ func TestCommandsOfSubscription(t *testing.T) {
 	run("", strings.Replace(second, "api", "credits", 1), "billingPeriods: true")
 }
 
+func TestCommandsOfAllowanceAndBalance(t *testing.T) {
+	t.Parallel()
+	c := startReal(t, 1, "policies: {api: {limit: 1000, period: never, then: credits}, credits: {limit: 0, period: never}}")
+	run := commandRunner(t, c.members[0].addresses().GRPC)
+	run("", "key topup api ann 50", "lifetime allowance")
+	run("", "key set credits ann --limit 50", "prepaid balance")
+	run("", "key topup credits ann 50", `remaining +50\n`)
+	run("", "check api ann --cost 1030", `yes \(30 from the balance\) +1000 +20 `)
+	run("", "key refund api ann 10", `gave back 10 units, 10 of them to the balance.*drawn +20 .*balance +30 in credits\nremaining +30\n`)
+	run("", "check api ann --cost 30", `yes `)
+	run("", "key get api ann", `INSUFFICIENT_BALANCE.*top\sup\sthe\sbalance.*key\stopup`)
+	run("", "policy delete credits --yes --forget-usage credits", `there would be no policy "credits"`)
+}
+
 // Billing and support staff change one customer, and neither undoes the other's changes.
 func TestPartsOfKeyRecord(t *testing.T) {
 	t.Parallel()

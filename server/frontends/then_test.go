@@ -1,0 +1,44 @@
+package frontends
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
+)
+
+// Every front end must spend an allowance first, and then the balance that two allowances share.
+func TestAllowancesAndBalancesAgree(t *testing.T) {
+	for seed := range testenv.Seeds(quickScenarios) {
+		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) { runPaidPlans(t, seed) })
+		})
+	}
+}
+
+func runPaidPlans(t *testing.T, seed uint64) {
+	rnd := rand.New(rand.NewPCG(seed, 0))
+	policies := drawPaidPlans(rnd)
+	g := &generator{rnd: rnd, scope: scope{policies: policies, keys: keyNames, sites: allSites}}
+	g.world = newWorld(t, policies, false)
+	g.sleep(time.Until(g.start.Add(-calendarOffset + time.Second))) // No window ends from now on.
+	for _, fault := range []func(){g.restartFromSnapshots, g.recoverRoot, func() {}} {
+		g.runSteps(3 * stepsPerPhase)
+		g.faultEndsAt = time.Now().Add(15 * time.Second)
+		fault()
+		g.viewAllKeys()
+	}
+	g.checkReplay()
+}
+
+// drawPaidPlans returns a balance, and two allowances that draw on it.
+func drawPaidPlans(rnd *rand.Rand) []*policySpec {
+	balance := &policySpec{name: "credits", limits: []*limitSpec{{kind: prepaidBalance}}, cacheDenials: oneIn(rnd, 2)}
+	first, second := drawPolicy(rnd, "tokens", monthlyQuota), drawPolicy(rnd, "images", pick(rnd, dailyQuota, lifetimeAllowance))
+	first.shadow, first.cacheDenials, first.then, second.then = false, true, balance, balance
+	return []*policySpec{balance, first, second}
+}
