@@ -184,6 +184,11 @@ func (s *generator) policy(name string) policy.Policy {
 	if s.noSketches && p.OnMaxKeys == policy.Sketch || p.IsBalance() {
 		p.OnMaxKeys = policy.Deny
 	}
+	journaled := p
+	journaled.Journal, journaled.OnMaxKeys = true, policy.Deny
+	if s.queues && journaled.Validate() == nil && s.one("journal", 2) == 1 {
+		return journaled
+	}
 	return p
 }
 

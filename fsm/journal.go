@@ -14,9 +14,9 @@ import (
 // machine on which EnableJournal was called derives the lines while it applies an entry, and all such replicas derive the same ones.
 //
 // A line is the difference between two readings of a key's totals. The ledger engine calls journalRecorder.watch whenever it is about
-// to change a key's counts. An operation calls journalRecorder.flush when it is complete, and Apply does so after each command. The
-// lines therefore add up to the state, whatever the operation has done. The sweep watches nothing, because replicas sweep in different
-// orders.
+// to change a key's counts. An operation names its cause with journalRecorder.begin, and calls journalRecorder.flush when it is
+// complete, as Apply does after each command. The lines therefore add up to the state, whatever the operation has done. The sweep
+// watches nothing, because replicas sweep in different orders.
 
 // A JournalKind says what has caused a line of the journal. Readers of the journal rely on its values.
 type JournalKind string
@@ -59,6 +59,8 @@ type JournalLine struct {
 	Key    string
 	// Amount is by how much ToppedUp minus Used has changed, so it is negative for a charge.
 	Amount escrow.Credits
+	// FromBalance is by how much Drawn has changed.
+	FromBalance escrow.Credits
 	// WindowTotals are the totals after the change.
 	WindowTotals
 }
@@ -70,6 +72,8 @@ type JournalCause struct {
 	Caller bound.Owner
 	// Reference is AdjustKey.Reference, and Reservation is the ID of a reservation. Both may be empty.
 	Reference, Reservation string
+	// DrawnBy names the policy for which a balance has paid, or has got credits back. It is empty in all other lines.
+	DrawnBy string
 }
 
 // WindowTotals are the totals of one key in one window, which may have ended.
@@ -77,7 +81,8 @@ type WindowTotals struct {
 	// Window is the start of the window's ledger, which tells the windows of a key apart and never changes. WindowEnd may move, and is
 	// escrow.NoEnd if the window never ends. Both are on the cluster clock.
 	Window, WindowEnd clock.Millis
-	Used, ToppedUp    escrow.Credits
+	// Used is what the limit has paid, and Drawn is what a balance has paid. Both include the estimates of open reservations.
+	Used, Drawn, ToppedUp escrow.Credits
 }
 
 // A JournalPosition identifies a log entry among those of all clusters.
@@ -105,6 +110,8 @@ func (m *Machine) RecoveredFrom() JournalPosition {
 // A journalRecorder derives the lines of the journal. The zero value derives none.
 type journalRecorder struct {
 	m *Machine
+	// cause describes the current operation, or is zero. Its DrawnBy is the operation's own policy.
+	cause JournalCause
 	// watched lists the keys that the current operation may have changed, and indexes has the index of each.
 	watched []watchedKey
 	indexes map[watchedID]int
@@ -156,30 +163,32 @@ func (j *journalRecorder) watchWindow(p *policyState, key []byte, heldWindow clo
 // writesJournal reports whether this cluster has lines for the counts of p, which may be nil.
 func (p *policyState) writesJournal() bool { return p.isLive() && !p.inherited && p.IsJournaled() }
 
-// hasWatched reports whether a call of flush could add a line.
-func (j *journalRecorder) hasWatched() bool { return len(j.watched) > 0 }
-
-// flush adds a line of the given kind for each window whose totals have changed since its key was watched.
-func (j *journalRecorder) flush(kind JournalKind, reference string) {
-	if j.hasWatched() {
-		j.addLines(JournalCause{Kind: kind, Caller: j.m.bounds.currentCaller(), Reference: reference})
-	}
+// begin completes the current operation, and starts one with the given cause.
+func (j *journalRecorder) begin(cause JournalCause) {
+	j.flush()
+	j.cause = cause
 }
 
-// addLines is like flush, for any cause.
-func (j *journalRecorder) addLines(cause JournalCause) {
+// flush completes the current operation. It adds a line for each window whose totals have changed since its key was watched.
+func (j *journalRecorder) flush() {
 	for i := range j.watched {
 		w := &j.watched[i]
 		delete(j.indexes, w.watchedID)
 		if p := j.m.lookUpPolicy([]byte(w.policy)); p.writesJournal() && p.id == w.count {
-			j.addLinesOfKey(cause, p, w)
+			j.addLinesOfKey(p, w)
 		}
 	}
-	j.watched, j.totals = j.watched[:0], j.totals[:0]
+	if j.isEnabled() {
+		j.cause, j.watched, j.totals = JournalCause{}, j.watched[:0], j.totals[:0]
+	}
 }
 
-// addLinesOfKey implements addLines for one key, whose policy is p.
-func (j *journalRecorder) addLinesOfKey(cause JournalCause, p *policyState, w *watchedKey) {
+// addLinesOfKey implements flush for one key, whose policy is p.
+func (j *journalRecorder) addLinesOfKey(p *policyState, w *watchedKey) {
+	cause := cmp.Or(j.cause, JournalCause{Kind: JournalReport, Caller: j.m.bounds.currentCaller()})
+	if !p.IsBalance() || cause.DrawnBy == p.Name {
+		cause.DrawnBy = ""
+	}
 	var buf [4]WindowTotals
 	for _, after := range j.m.ledgers.appendTotals(buf[:0], p, []byte(w.key)) {
 		var before WindowTotals
@@ -192,7 +201,8 @@ func (j *journalRecorder) addLinesOfKey(cause JournalCause, p *policyState, w *w
 		}
 		j.m.outcome.Journal = append(j.m.outcome.Journal, JournalLine{
 			JournalCause: cause, Policy: p.Name, Counter: p.Counter, HasKey: true, Key: w.key,
-			Amount: (after.ToppedUp - before.ToppedUp) - (after.Used - before.Used), WindowTotals: after,
+			Amount: (after.ToppedUp - before.ToppedUp) - (after.Used - before.Used), FromBalance: after.Drawn - before.Drawn,
+			WindowTotals: after,
 		})
 	}
 }
@@ -209,7 +219,7 @@ func (j *journalRecorder) watchPolicies(c Policies) (addLines func()) {
 	if !j.isEnabled() {
 		return func() {}
 	}
-	j.flush(JournalReport, "")
+	j.flush()
 	var names []string
 	for i := range c.Put {
 		names = append(names, c.Put[i].Name)

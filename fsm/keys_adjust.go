@@ -153,6 +153,8 @@ func (ops Keys) adjustKey(c *AdjustKey) Result {
 	if c.isByStaff() {
 		ops.m.bounds.beginOperatorChange()
 	}
+	caller := ops.m.bounds.currentCaller()
+	ops.m.journal.begin(JournalCause{Kind: adjustmentKinds[c.Kind], Caller: caller, Reference: c.Reference, DrawnBy: p.Name})
 	switch {
 	case c.Kind == RevokeTopUp:
 		return ops.revokeTopUp(p, c)
@@ -206,7 +208,6 @@ func (ops Keys) adjustCount(p *policyState, c *AdjustKey) Result {
 		}
 	}
 	ops.refundEndedPeriods(ended, c, &res)
-	ops.m.journal.flush(adjustmentKinds[c.Kind], c.Reference)
 	if c.Kind == TopUp {
 		ops.m.delegations.topUpHalf(limits[0], ops.keyUnder(limits[0], k), res.Amount)
 	}

@@ -9,13 +9,13 @@ func (e *ledgerEngine) appendTotals(all []WindowTotals, p *policyState, key []by
 		h := e.periodsWith(p, key, b, e.m.now)
 		for _, x := range slices.Backward(h.ended[:]) {
 			if x != nil {
-				all = append(all, WindowTotals{Window: x.ledgerStart, WindowEnd: x.End, Used: x.Used, ToppedUp: x.ToppedUp})
+				all = append(all, WindowTotals{Window: x.ledgerStart, WindowEnd: x.End, Used: x.Used, Drawn: x.draws().drawn, ToppedUp: x.ToppedUp})
 			}
 		}
 	}
 	if b == nil || e.m.now >= b.Window().End {
 		return all
 	}
-	a := b.adjustments()
-	return append(all, WindowTotals{Window: b.id().start, WindowEnd: b.Window().End, Used: a.Counted(b.spent()), ToppedUp: a.ToppedUp})
+	u := b.periodUsage()
+	return append(all, WindowTotals{Window: b.id().start, WindowEnd: u.End, Used: u.Used, Drawn: b.draws().drawn, ToppedUp: u.ToppedUp})
 }

@@ -208,7 +208,7 @@ func (m *Machine) checkPoolExactness(c Policies) error {
 			switch p, q := after(members[j-1]), after(members[j]); {
 			case p.Then != "" || q.Then != "":
 				return fieldError("put", p.Name, "no count in common with policy %q, because one of the two has then", q.Name)
-			case p.Journal != q.Journal:
+			case p.IsJournaled() != q.IsJournaled():
 				return fieldError("put", p.Name, "the same value of journal as policy %q, with which it shares its count", q.Name)
 			}
 		}

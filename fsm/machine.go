@@ -243,7 +243,7 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 		return Outcome{}, fmt.Errorf("%w: entry %d: %d bytes follow its last command", ErrHalt, index, left)
 	}
 	m.reviewDelegations()
-	m.journal.flush(JournalReport, "")
+	m.journal.flush()
 	m.sweep(m.sweepEffort)
 	m.bounds.measure()
 	m.hasDeferredEdits = false
@@ -273,7 +273,7 @@ func (m *Machine) runNextCommand(res *Result) error {
 		m.outcome.Routine = false
 	}
 	err := c.run(m, &m.commands, res)
-	m.journal.flush(JournalReport, "")
+	m.journal.flush()
 	res.Reached = m.bounds.endCommand()
 	return err
 }

@@ -44,7 +44,7 @@ func (j *journal) apply(cmds ...Command) Outcome {
 		b.Add(c)
 	}
 	j.index++
-	out, err := j.m.Apply(j.index, b.Finish(j.now, 1), true)
+	out, err := applyAndAudit(j.m, j.index, b.Finish(j.now, 1))
 	if err != nil {
 		j.t.Fatal(err)
 	}

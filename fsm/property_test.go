@@ -54,7 +54,7 @@ func one(t *rapid.T, m *Machine, stamp clock.Millis, c Command) Result {
 	if c != nil {
 		b.Add(c)
 	}
-	out, err := m.Apply(m.Index()+1, b.Finish(stamp, 1), true)
+	out, err := applyAndAudit(m, m.Index()+1, b.Finish(stamp, 1))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -32,7 +32,7 @@ func drawLog(t *rapid.T, n int, settings Settings) (log [][]byte, m *Machine) {
 			b.Add(OnBehalfOf(pick(s, "caller", "", "shop", bound.Named("eu").Member("shop")), c))
 		}
 		log = append(log, b.Finish(s.stamp(), 7))
-		out, err := m.Apply(uint64(2*len(log)), log[len(log)-1], true)
+		out, err := applyAndAudit(m, uint64(2*len(log)), log[len(log)-1])
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -60,14 +60,17 @@ func drawLog(t *rapid.T, n int, settings Settings) (log [][]byte, m *Machine) {
 	return log, m
 }
 
-// replay applies the entries log[from:to].
-func replay(t testing.TB, m *Machine, log [][]byte, from, to int, results bool) {
+// replay applies the entries log[from:to], and returns the journal of each.
+func replay(t testing.TB, m *Machine, log [][]byte, from, to int, results bool) (journals [][]JournalLine) {
 	t.Helper()
 	for i := from; i < to; i++ {
-		if _, err := m.Apply(uint64(2*(i+1)), log[i], results); err != nil {
+		out, err := m.Apply(uint64(2*(i+1)), log[i], results)
+		if err != nil {
 			t.Fatal(err)
 		}
+		journals = append(journals, out.Journal)
 	}
+	return journals
 }
 
 // bytesOf returns the snapshot of a view.
@@ -81,7 +84,7 @@ func bytesOf(t testing.TB, v *View) []byte {
 }
 
 // TestReplicasAreByteEqual checks that equal logs produce identical snapshots, with and without
-// results, and after a restore at any point.
+// results or a journal, and after a restore at any point. They must also produce identical journals.
 func TestReplicasAreByteEqual(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		log, m := drawLog(rt, 25, drawSettings(rt))
@@ -107,7 +110,12 @@ func TestReplicasAreByteEqual(t *testing.T) {
 		if got, want := restored.StateUsage(), half.StateUsage(); !reflect.DeepEqual(got, want) {
 			rt.Fatalf("after %d entries the restored machine counts %+v, and the original one %+v", cut, got, want)
 		}
-		replay(t, restored, log, cut, len(log), false)
+		half.EnableJournal()
+		restored.EnableJournal()
+		got, lines := replay(t, restored, log, cut, len(log), false), replay(t, half, log, cut, len(log), true)
+		if !reflect.DeepEqual(got, lines) {
+			rt.Fatalf("a follower that was restored after %d entries has the journal %+v, and the leader %+v", cut, got, lines)
+		}
 		if !bytes.Equal(bytesOf(t, restored.Freeze()), want) {
 			rt.Fatalf("a replica restored after %d of %d entries differs at the end", cut, len(log))
 		}

@@ -214,6 +214,7 @@ func (e *reservationEngine) settleHolds(r *reservation, holds []hold, costs []in
 		h := &holds[i]
 		estimate, cost := escrow.Credits(r.estimates[h.part]), escrow.Credits(costs[h.part])
 		p := e.m.editPolicy([]byte(h.policy))
+		e.beginHoldInJournal(p, h)
 		if p.isLive() {
 			p.Counters.countSettlement(estimate, cost, r.hasExpired)
 		}

@@ -92,7 +92,15 @@ func newExtremeStory(t *rapid.T, id string) *extremeGenerator {
 }
 
 func (s *extremeGenerator) run(commands ...Command) Outcome {
-	return apply(s.t, s.m, s.now, commands...)
+	var b Batch
+	for _, c := range commands {
+		b.Add(c)
+	}
+	out, err := applyAndAudit(s.m, s.m.Index()+1, b.Finish(s.now, 1))
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	return out
 }
 
 func (s *extremeGenerator) mustRestore() {

@@ -42,13 +42,17 @@ type Line struct {
 
 // A Change is the part of a Line that describes one key in one window; see fsm.JournalLine.
 type Change struct {
-	Key string `json:"key"`
+	Key       string `json:"key"`
+	Shortened bool   `json:"shortened,omitempty"`
 	// Window and WindowEndMs are 0 if the window never ends.
-	Window      int64 `json:"window,omitempty"`
-	WindowEndMs int64 `json:"window_end_ms,omitempty"`
-	Amount      int64 `json:"amount"`
-	Used        int64 `json:"used"`
-	ToppedUp    int64 `json:"topped_up"`
+	Window      int64  `json:"window,omitempty"`
+	WindowEndMs int64  `json:"window_end_ms,omitempty"`
+	Amount      int64  `json:"amount"`
+	Used        int64  `json:"used"`
+	ToppedUp    int64  `json:"topped_up"`
+	FromBalance int64  `json:"from_balance,omitempty"`
+	Drawn       int64  `json:"drawn,omitempty"`
+	DrawnBy     string `json:"drawn_by,omitempty"`
 }
 
 // lastInEntry is higher than the number of the lines of any entry.
@@ -72,7 +76,10 @@ func convertLine(id string, now clock.Millis, l *fsm.JournalLine) Line {
 	if !l.HasKey {
 		return line
 	}
-	line.Change = &Change{Key: l.Key, Amount: int64(l.Amount), Used: int64(l.Used), ToppedUp: int64(l.ToppedUp)}
+	line.Change = &Change{
+		Key: l.Key, Shortened: escrow.IsShortened(l.Key), Amount: int64(l.Amount), Used: int64(l.Used), ToppedUp: int64(l.ToppedUp),
+		FromBalance: int64(l.FromBalance), Drawn: int64(l.Drawn), DrawnBy: l.DrawnBy,
+	}
 	if l.WindowEnd != escrow.NoEnd {
 		line.Window, line.WindowEndMs = int64(l.Window), int64(l.WindowEnd)
 	}
@@ -81,7 +88,7 @@ func convertLine(id string, now clock.Millis, l *fsm.JournalLine) Line {
 
 // sizeOf returns about how many bytes of memory the lines of an entry take.
 func sizeOf(lines []fsm.JournalLine) int {
-	const lineBytes = 200
+	const lineBytes = 224
 	size := cap(lines) * lineBytes
 	for i := range lines {
 		l := &lines[i]

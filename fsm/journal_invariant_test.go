@@ -1,0 +1,105 @@
+package fsm
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+)
+
+// A journaledWindow identifies one window of one key.
+type journaledWindow struct {
+	watchedID
+	window int64
+}
+
+// maxAuditedRecords bounds the states in which applyAndAudit checks the journal, because it reads all records.
+const maxAuditedRecords = 100
+
+// applyAndAudit is like Machine.Apply, but also fails unless the entry's lines of the journal explain how each journaled count has
+// changed. The helpers of this package's tests call it, so a command that changes a count without a line fails in any of them.
+func applyAndAudit(m *Machine, index uint64, entry []byte) (Outcome, error) {
+	if m.policies.Len()+m.ledgers.budgets.Len()+m.periods.table.Len() > maxAuditedRecords {
+		return m.Apply(index, entry, true)
+	}
+	m.EnableJournal()
+	generation, books, counts := m.Generation(), readJournaledWindows(m), readJournaledCounts(m)
+	out, err := m.Apply(index, entry, true)
+	if err != nil || m.Generation() != generation {
+		return out, err
+	}
+	if err := auditJournal(m, books, counts, out.Journal); err != nil {
+		return out, fmt.Errorf("entry %d has the journal %+v: %w", index, out.Journal, err)
+	}
+	return out, nil
+}
+
+// readJournaledCounts returns the ID of the count of each journaled policy.
+func readJournaledCounts(m *Machine) map[string]uint32 {
+	counts := make(map[string]uint32)
+	for name, p := range cow.All(m.policies) {
+		if p.writesJournal() {
+			counts[name] = p.id
+		}
+	}
+	return counts
+}
+
+// readJournaledWindows returns the totals of all keys under journaled policies.
+func readJournaledWindows(m *Machine) map[journaledWindow]WindowTotals {
+	all := make(map[journaledWindow]WindowTotals)
+	for name := range readJournaledCounts(m) {
+		p := m.lookUpPolicy([]byte(name))
+		for _, key := range slices.AppendSeq(slices.Collect(m.ledgers.keysInUse(p)), m.periods.keysOf(p)) {
+			for _, t := range m.ledgers.appendTotals(nil, p, []byte(key)) {
+				all[journaledWindow{watchedID{p.id, key}, int64(t.Window)}] = t
+			}
+		}
+	}
+	return all
+}
+
+// auditJournal adds the lines of an entry to books, which has the totals from before the entry, and compares the result with m.
+// earlier is the result of readJournaledCounts before the entry.
+func auditJournal(m *Machine, books map[journaledWindow]WindowTotals, earlier map[string]uint32, lines []JournalLine) error {
+	counts := readJournaledCounts(m)
+	restarted := make(map[uint32]bool) // A line about all keys says that the totals of a count may start anew.
+	marked := make(map[string]bool)
+	for _, l := range lines {
+		if !l.HasKey {
+			restarted[earlier[l.Policy]], restarted[counts[l.Policy]], marked[l.Policy] = true, true, true
+		}
+	}
+	for _, name := range slices.AppendSeq(slices.Collect(maps.Keys(counts)), maps.Keys(earlier)) {
+		if counts[name] != earlier[name] && !marked[name] {
+			return fmt.Errorf("policy %q has the count %d instead of %d, and no line says so", name, counts[name], earlier[name])
+		}
+	}
+	for _, l := range lines {
+		id := journaledWindow{watchedID{counts[l.Policy], l.Key}, int64(l.Window)}
+		if restarted[id.count] {
+			continue
+		}
+		if b := books[id]; b.ToppedUp-b.Used+l.Amount != l.ToppedUp-l.Used || b.Drawn+l.FromBalance != l.Drawn {
+			return fmt.Errorf("the line %+v does not follow from %+v", l, b)
+		}
+		books[id] = l.WindowTotals
+	}
+	state := readJournaledWindows(m)
+	for id, got := range state {
+		want := books[id]
+		want.Window, want.WindowEnd = got.Window, got.WindowEnd
+		if got != want && !restarted[id.count] {
+			return fmt.Errorf("%+v has the totals %+v, and the lines give %+v", id, got, want)
+		}
+	}
+	for id, t := range books {
+		_, exists := state[id]
+		isUsed := t.Used+t.Drawn+t.ToppedUp != 0
+		if isLost := !exists && isUsed && t.WindowEnd > m.now; isLost && !restarted[id.count] {
+			return fmt.Errorf("%+v had the totals %+v, which are gone without a line", id, t)
+		}
+	}
+	return nil
+}
