@@ -307,6 +307,18 @@ tests:
       - eval_time: 2m
         alertname: TkcoordFileDiffers
         exp_alerts: [{exp_labels: {severity: warning, job: prod, instance: n1}, exp_annotations: {summary: "A file of n1 differs from that of another node, so a revoked credential may still be accepted: see tkcoord doctor", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordfilediffers'}}]
+  - name: TkcoordJournalIncomplete
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="journal-failed", stops_service="false"}', values: '1 1 0 1x10'}
+      - {series: 'tkcoord_journal_gaps_total{job="prod", instance="n2", reason="overflow"}', values: '0 0 0 1x10'}
+    alert_rule_test:
+      - {eval_time: 1m30s, alertname: TkcoordJournalIncomplete, exp_alerts: []}
+      - eval_time: 2m
+        alertname: TkcoordJournalIncomplete
+        exp_alerts:
+          - {exp_labels: {severity: warning, job: prod, instance: n1}, exp_annotations: {summary: "The journal of n1 lacks lines, or is not being written: see tkcoord doctor", runbook_url: "https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordjournalincomplete"}}
+          - {exp_labels: {severity: warning, job: prod, instance: n2}, exp_annotations: {summary: "The journal of n2 lacks lines, or is not being written: see tkcoord doctor", runbook_url: "https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordjournalincomplete"}}
   - name: TkcoordRecoveryHold
     interval: 15s
     input_series: # a short hold, then a long one, which an operator ends

@@ -41,6 +41,7 @@ policies:
   trial: {strategy: gcra, limit: 1, period: 1h, shadow: true}
   tenants: {limit: 100, period: 1m, fairShare: true}
   jobs: {concurrency: {limit: 4}}
+  credits: {limit: 0, period: never}
 `
 
 // A real Prometheus scrapes a cluster whose nodes are restarted one by one. No alert may fire.
@@ -132,10 +133,11 @@ func TestWatched(t *testing.T) {
 	for round := range 4 { // the last one stays dead
 		if dead != nil {
 			dead.args = append(dead.args, "--parent", "127.0.0.1:1") // superfluous, because the cluster is a root
+			dead.args = append(dead.args, "--journal", "/dev/full")
 			dead.start()
 			c.waitReady(t)
 			if round == 1 {
-				w.expect("TkcoordParentMismatch")
+				w.expect("TkcoordParentMismatch", "TkcoordJournalIncomplete")
 			}
 		}
 		dead = c.named(t, admin.leader(t))

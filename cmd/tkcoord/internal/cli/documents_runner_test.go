@@ -196,6 +196,9 @@ func (r *reader) execute(b *block) error {
 	for _, name := range b.needs {
 		r.provide(name)
 	}
+	if _, err := exec.LookPath("jq"); err != nil && strings.Contains(b.text, "jq -") {
+		testenv.SkipMissing(r.t, "jq", err)
+	}
 	if b.tab == "TypeScript" {
 		if err := r.linkNodeModules(b); err != nil {
 			return err

@@ -80,7 +80,7 @@ func TestSystemdEnvironment(t *testing.T) {
 		t.Fatal(err)
 	}
 	settings := strings.NewReplacer("/etc/tkcoord/node", dir+"/node-a", "/etc/tkcoord", dir, "/var/lib/tkcoord", dir+"/data",
-		"192.0.2.1", "127.0.0.1", "192.0.2.", "127.0.0.", "#TKCOORD_", "TKCOORD_").Replace(string(text))
+		"/var/log/tkcoord", dir, "192.0.2.1", "127.0.0.1", "192.0.2.", "127.0.0.", "#TKCOORD_", "TKCOORD_").Replace(string(text))
 	testenv.RequireLocal(t, "deploy/systemd/tkcoord.env", settings)
 	// The addresses are given as flags, since tests share this machine.
 	c := &child{t: t, name: "a", args: []string{"--api=127.0.0.1:0"}}
@@ -100,6 +100,9 @@ func TestSystemdEnvironment(t *testing.T) {
 	}
 	if _, err := os.Stat(dir + "/data"); err != nil {
 		t.Error("the data directory is another:", err)
+	}
+	if _, err := os.Stat(dir + "/journal.jsonl"); err != nil {
+		t.Error("the journal is elsewhere:", err)
 	}
 	// The node knows the caller's name, although the role may not read the status.
 	tkcoord(t, "status", "--addr", c.at["grpc"], "--tls-ca", dir+"/ca.pem", "--token-file", fileOf(t, "token", shopToken)).

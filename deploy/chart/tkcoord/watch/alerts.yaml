@@ -195,6 +195,15 @@ groups:
         annotations:
           summary: "A file of {{ $labels.instance }} differs from that of another node, so a revoked credential may still be accepted: see tkcoord doctor"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordfilediffers
+      - alert: TkcoordJournalIncomplete
+        expr: >-
+          max by (job, instance) (tkcoord_health_condition{cause=~"journal-missing|journal-failed"}) > 0
+          or max by (job, instance) (increase(tkcoord_journal_gaps_total[10m])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The journal of {{ $labels.instance }} lacks lines, or is not being written: see tkcoord doctor"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordjournalincomplete
       - alert: TkcoordRecoveryHold
         # The second line covers a short hold that begins again and again, because a region is missing.
         # The third covers prepaid balances, whose holds do not end by themselves.
