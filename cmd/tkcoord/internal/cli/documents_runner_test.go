@@ -99,11 +99,15 @@ while [ $# -gt 1 ]; do cp "$1" "$home/${to#*:}" || exit; shift; done
 	} {
 		r.write("bin/"+name, "#!/bin/sh\n"+text, 0o755)
 	}
-	examples, err := filepath.Glob("../../../../examples/*/main.go")
+	r.replace("https://api.stripe.com", "http://127.0.0.1:1") // No page sends an event that makes the example call its provider.
+	examples, err := filepath.Glob("../../../../examples/*/*.go")
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, path := range examples {
+		if strings.HasSuffix(path, "_test.go") {
+			continue
+		}
 		text, err := os.ReadFile(path)
 		if err != nil {
 			t.Fatal(err)
