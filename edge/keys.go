@@ -129,15 +129,28 @@ func (k *Keys) LookUp(ctx context.Context, key string) (statuses []KeyStatus, un
 }
 
 // List iterates over the keys of a policy that q selects, and fetches them in pages. An error ends the
-// iteration. The statuses have no Holders and no Explanation.
+// iteration. The statuses have no Holders and no Explanation. A list of [KeysWithPrevious] whose usage may be too low
+// ends with an [*IncompleteError].
 func (k *Keys) List(ctx context.Context, policy string, q KeyQuery) iter.Seq2[KeyStatus, error] {
-	return iteratePages(keyStatusFromProto, func(token string) ([]*tkcoordv1.KeyStatus, string, error) {
-		req := &tkcoordv1.ListKeysRequest{
-			Policy: policy, Prefix: q.Prefix, Plan: q.Plan, Selection: tkcoordv1.KeySelection(q.Select), PageToken: token,
+	return func(yield func(KeyStatus, error) bool) {
+		var incomplete []*tkcoordv1.Incomplete
+		fetch := func(token string) ([]*tkcoordv1.KeyStatus, string, error) {
+			req := &tkcoordv1.ListKeysRequest{
+				Policy: policy, Prefix: q.Prefix, Plan: q.Plan, Selection: tkcoordv1.KeySelection(q.Select), PageToken: token,
+			}
+			res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.ListKeys)
+			incomplete = tkcoordv1.MergeIncomplete(incomplete, res.GetIncomplete())
+			return res.GetKeys(), res.GetNextPageToken(), err
 		}
-		res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.ListKeys)
-		return res.GetKeys(), res.GetNextPageToken(), err
-	})
+		for s, err := range iteratePages(keyStatusFromProto, fetch) {
+			if !yield(s, err) || err != nil {
+				return
+			}
+		}
+		if q.Select == KeysWithPrevious && len(incomplete) > 0 {
+			yield(KeyStatus{}, newIncompleteError(incomplete))
+		}
+	}
 }
 
 // iteratePages yields the converted elements of all pages of a list, until fetch fails or returns no token for a next page.

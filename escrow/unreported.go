@@ -73,13 +73,13 @@ func (l *Ledger) NextWriteOff(hasSession func(HolderID) bool) Millis {
 	return next
 }
 
-// WriteOff counts as used the unspent credits of each holder whose session and lease have both ended
-// at now, and removes its account. If the end of such a lease is unknown, WriteOff sets it to the latest
-// possible time.
+// WriteOff counts as spent the unspent credits of each holder whose session and lease have both ended
+// at now. It passes the totals that the holder had to removed, and removes its account.
+// If the end of such a lease is unknown, WriteOff sets it to the latest possible time.
 //
 // NB: The end of the session alone is not enough. A replaced process may still spend its credits, and a
 // reset would then let the key spend them a second time.
-func (l *Ledger) WriteOff(now Millis, hasSession func(HolderID) bool) {
+func (l *Ledger) WriteOff(now Millis, hasSession func(HolderID) bool, removed func(HolderID, Allotment)) {
 	var ended []HolderID
 	l.eachAccount(func(h HolderID, a *account) {
 		switch {
@@ -87,6 +87,7 @@ func (l *Ledger) WriteOff(now Millis, hasSession func(HolderID) bool) {
 		case a.leaseEnd.get() == 0:
 			a.leaseEnd.set(now + MaxLease + clock.Resolution)
 		case a.leaseEnd.get() <= now || mutant.Active(mutant.EarlyWriteOff):
+			removed(h, a.Allotment)
 			l.used += a.Unspent()
 			a.Used += a.Unspent()
 			ended = append(ended, h)

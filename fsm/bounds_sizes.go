@@ -35,7 +35,8 @@ const (
 	// holderBytes is for each holder of a ledger but the first, and termBytes is for each leaseTerm.
 	holderBytes, termBytes = 128, 32
 	shareHolderBytes       = 224
-	awaitedHolderBytes     = 40
+	awaitedHolderBytes     = 48
+	assumptionBytes        = 96
 	endedPeriodBytes       = 112
 	// historyBytes and historyEntryBytes are for a sliding window, which always counts as having minHistory entries.
 	historyBytes, historyEntryBytes = 64, 32
@@ -102,7 +103,7 @@ func (p *policyState) bytesOfCount(keyLen int) int {
 func baseSizeOf(kind byte, keyLen int) (bytes int, canGrow bool) {
 	key := tableKeyBytes(keyLen)
 	switch kind {
-	case recordPenalty, recordPendingKey:
+	case recordPenalty, recordPendingKey, recordAssumedRate:
 		return 0, true
 	case recordBudget:
 		return budgetBytes + key, true
@@ -133,7 +134,13 @@ func sizeOfHistory(s *strategy.State) int {
 
 // size leaves out the budget's corrections and its recall, because nobody can be refused for them. They add at most a third
 // to the budget's memory.
-func (b *budget) size(string) int { return budgetBytes + sizeOfHolders(&b.Ledger) }
+func (b *budget) size(string) int {
+	bytes := budgetBytes + sizeOfHolders(&b.Ledger)
+	if a := b.assumed(); a != nil {
+		bytes += assumptionBytes + (len(a.writtenOff)+len(a.regions))*awaitedHolderBytes
+	}
+	return bytes
+}
 
 func (c *rateState) size(string) int { return rateStateBytes + sizeOfHistory(&c.State) }
 

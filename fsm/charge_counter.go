@@ -261,6 +261,9 @@ func (m *Machine) countPart(x *part) {
 	}
 	x.policy.Counters.addWithoutHolder(escrow.Credits(x.cost), 0)
 	x.isCounted = true
+	if x.overflows {
+		m.noteGap(x.policy, GapTooManyKeys, m.now)
+	}
 }
 
 // countIncurred counts a cost that was already spent under one limit, without a decision. The cost must be above 0.

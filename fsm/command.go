@@ -48,8 +48,9 @@ const (
 
 	KindSweep Kind = 60
 
-	KindSetKeys   Kind = 70
-	KindAdjustKey Kind = 71
+	KindSetKeys        Kind = 70
+	KindAdjustKey      Kind = 71
+	KindReleaseAssumed Kind = 72
 
 	KindSettle             Kind = 81
 	KindCancelReservation  Kind = 82

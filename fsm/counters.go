@@ -19,6 +19,8 @@ type Counters struct {
 	// region's escrows.
 	LiveKeys                                int64
 	LiveCapacity, LiveOutstanding, LiveUsed escrow.Credits
+	// LiveAssumed is the sum of the assumed units of those ledgers, which LiveUsed does not include.
+	LiveAssumed escrow.Credits
 	// GrantedTotal, ReturnedTotal and Used are cumulative over all windows. A cost that is charged
 	// directly, without a lease, is added to both GrantedTotal and Used.
 	GrantedTotal, ReturnedTotal, Used escrow.Credits
@@ -51,6 +53,7 @@ type Counters struct {
 type counters struct {
 	keys                        int64
 	capacity, outstanding, used sum128
+	assumed                     assumedSums
 	// granted, returned and usedTotal are cumulative, and saturate at math.MaxInt64.
 	granted, returned, usedTotal    escrow.Credits
 	refused, refusedForOthers       int64
@@ -60,6 +63,12 @@ type counters struct {
 	// excess and expiredReservations are Counters.Excess and Counters.ExpiredReservations.
 	excess              escrow.Credits
 	expiredReservations int64
+}
+
+// assumedSums are sums over the assumptions of a policy's budgets. keys counts those that have units.
+type assumedSums struct {
+	units, inLedgers sum128
+	keys             int64
 }
 
 // add adds a ledger to the sums.
@@ -82,6 +91,7 @@ func (c *counters) remove(l *escrow.Ledger) {
 // setSums copies the number of ledgers, and the sums over them, from other.
 func (c *counters) setSums(other *counters) {
 	c.keys, c.capacity, c.outstanding, c.used = other.keys, other.capacity, other.outstanding, other.used
+	c.assumed = other.assumed
 }
 
 // addAllotmentChange adds the change in one holder's totals to the cumulative counters.
@@ -130,7 +140,7 @@ func saturatingAdd(a, b escrow.Credits) escrow.Credits { return a + min(b, math.
 func (c *counters) export() Counters {
 	return Counters{
 		LiveKeys: c.keys + c.states, LiveCapacity: c.capacity.credits(), LiveOutstanding: c.outstanding.credits(),
-		LiveUsed:     c.used.credits(),
+		LiveUsed: max(0, c.used.credits()-c.assumed.inLedgers.credits()), LiveAssumed: c.assumed.units.credits(),
 		GrantedTotal: c.granted, ReturnedTotal: c.returned, Used: c.usedTotal,
 		Refused: c.refused, RefusedForOthers: c.refusedForOthers, WorstOvershoot: c.overshoot,
 		OverflowAllowed: c.overflowAllowed, OverflowDenied: c.overflowDenied,
@@ -163,6 +173,21 @@ func (r *reader) counters() counters {
 		overflowAllowed: int64(total()), overflowDenied: int64(total()), excess: total(), expiredReservations: int64(total()),
 		overshoot: escrow.Credits(r.varint()),
 	}
+}
+
+// appendAssumedSums appends s as an optional field.
+func appendAssumedSums(b []byte, tag fieldTag, s *assumedSums) []byte {
+	if *s == (assumedSums{}) {
+		return b
+	}
+	return appendNumbers(appendFlagField(b, tag, true), s.units.hi, s.units.lo, s.inLedgers.hi, s.inLedgers.lo, uint64(s.keys))
+}
+
+func (r *reader) assumedSums(tag fieldTag) assumedSums {
+	if !r.hasField(tag) {
+		return assumedSums{}
+	}
+	return assumedSums{sum128{r.uvarint(), r.uvarint()}, sum128{r.uvarint(), r.uvarint()}, int64(r.count(math.MaxInt64))}
 }
 
 // A sum128 is a 128-bit sum of credits. An int64 is not enough, because the limits of about a

@@ -71,6 +71,8 @@ type half struct {
 	// toppedUp is the sum of the window's top-ups before the delegation, which both sides share. ownTopUps is the sum of the
 	// later ones. The home does not know of those, so the root may spend them in full.
 	toppedUp, ownTopUps escrow.Credits
+	// assumed is how many units of the usage at the delegation were assumed. Only the root knows what has become of them since.
+	assumed escrow.Credits
 }
 
 // advance moves the half to the window that contains now, and reports whether that is a new one.
@@ -83,7 +85,7 @@ func (h *half) advance(p *policyState, now clock.Millis) bool {
 	default:
 		h.window = escrow.Handover{}.WindowAfter(p.Cadence, h.window.End, now)
 	}
-	h.doubled, h.toppedUp, h.ownTopUps = usage{}, 0, 0
+	h.doubled, h.toppedUp, h.ownTopUps, h.assumed = usage{}, 0, 0, 0
 	return true
 }
 
@@ -148,9 +150,12 @@ func (r *reader) usage() (u usage) {
 	return u
 }
 
+// tagHalfAssumed is the optional field of a half that has half.assumed.
+const tagHalfAssumed fieldTag = 1
+
 func appendHalf(b []byte, h *half) []byte {
 	b = appendUsage(appendNumbers(appendString(b, h.policy), h.ceiling, h.toppedUp, h.ownTopUps), &h.doubled)
-	return appendEndOfFields(appendNumbers(b, max(0, h.window.Start), h.window.End, h.secondEnd))
+	return appendEndOfFields(appendNumberField(appendNumbers(b, max(0, h.window.Start), h.window.End, h.secondEnd), tagHalfAssumed, h.assumed))
 }
 
 func (r *reader) half() half {
@@ -159,6 +164,7 @@ func (r *reader) half() half {
 		policy: r.policyName(), ceiling: r.credits(), toppedUp: r.credits(), ownTopUps: r.credits(), doubled: r.usage(),
 		window: escrow.Window{Start: r.millis(), End: end()}, secondEnd: end(),
 	}
+	h.assumed = escrow.Credits(r.numberField(tagHalfAssumed, uint64(escrow.MaxCredits)))
 	r.endOfFields()
 	return h
 }

@@ -127,7 +127,7 @@ func (ops delegator) merge(d *delegation, k *DelegatedKey) {
 			both = max(both, home.exact.units)
 			ops.mergePeriods(p, key, home, &root.costs)
 			m.ledgers.adoptWindow(p, atRoot, home.window, both > 0)
-			ops.raiseUsage(p, atRoot, both)
+			ops.raiseUsage(p, atRoot, both-home.assumed)
 		}
 		if p.BlockFor > 0 && !d.liftsPenalty {
 			m.penalties.mergeBlock(p, key, k.penalty, root.charged > 0)
@@ -143,14 +143,31 @@ func (ops delegator) resolveAtRoot(p *policyState, key string, requested policy.
 	return new(ops.m.resolveKey(p, []byte(key), requested, ops.m.now))
 }
 
-// raiseUsage counts as many units as the key lacks to have the given number in use.
-func (ops delegator) raiseUsage(p *policyState, k *resolvedKey, units escrow.Credits) {
+// raiseUsage counts as many units as the key lacks to have the given number in use, apart from the assumed units of its ledger. It
+// returns how many it has counted.
+func (ops delegator) raiseUsage(p *policyState, k *resolvedKey, units escrow.Credits) escrow.Credits {
 	m := ops.m
 	if p.rate != nil && m.now < p.exhaustedAtFor(k.key) {
 		m.rates.raiseRecovered(p, k, units)
-	} else if used := m.counterOf(p).usageOf(p.withoutHold(m.now), k, m.now).Used; units > used {
-		m.countIncurred(p, k, min(units-used, escrow.MaxCredits))
+		return 0
 	}
+	u := m.counterOf(p).usageOf(p.withoutHold(m.now), k, m.now)
+	missing := min(max(0, units-(u.Used-u.Assumed)), escrow.MaxCredits)
+	if missing > 0 {
+		m.countIncurred(p, k, missing)
+	}
+	return missing
+}
+
+// assumeUsage is like raiseUsage, but counts the missing units as assumed.
+func (ops delegator) assumeUsage(p *policyState, k *resolvedKey, units escrow.Credits) {
+	usedTotal := p.Counters.usedTotal
+	if n := ops.raiseUsage(p, k, units); p.rate != nil {
+		ops.m.rates.assume(p, k, n, ops.m.now)
+	} else {
+		ops.m.ledgers.assumeCounted(p, k.key, n)
+	}
+	p.Counters.usedTotal = usedTotal
 }
 
 // writeOff ends a delegation whose home has lost the key. Unless the operator has chosen to go on from the home's latest report,
@@ -160,12 +177,13 @@ func (ops delegator) writeOff(tableKey string, d *delegation) {
 	_, key := splitDelegationKey(tableKey)
 	for _, p := range ops.limitsThatCount(d) {
 		h, k := d.halfUnder(p), ops.resolveAtRoot(p, key, d.requested)
+		m.noteGap(p, GapLostRegion, d.reportedAt)
 		isUnlimited := h.ceiling == escrow.MaxCredits
 		if isUnlimited || m.regions.trustsReports(d.home, d.index) || mutant.Active(mutant.LostHalfFree) {
 			continue
 		}
 		h.advance(p, m.now)
-		units := (h.ceiling + h.toppedUp + h.doubled.units) / 2
+		units := (h.ceiling+h.toppedUp+h.doubled.units)/2 - h.assumed
 		if p.rate != nil {
 			units = (h.ceiling + h.doubled.inUse(p, &k.limit, m.now) + 1) / 2
 			if p.UnitsAtOnce(k.limit.Size) < h.ceiling { // A limit that was lowered would cap the usage.
@@ -174,7 +192,8 @@ func (ops delegator) writeOff(tableKey string, d *delegation) {
 		} else {
 			m.ledgers.adoptWindow(p, k, h.window, true)
 		}
-		ops.raiseUsage(p, k, units)
+		ops.assumeUsage(p, k, units)
+		ops.assumeInEndedPeriods(p, k.key, d, h)
 	}
 	ops.endDelegation(tableKey, d)
 }

@@ -132,7 +132,8 @@ type homeLimit struct {
 
 // advance moves the limit to the window that contains now.
 func (l *homeLimit) advance(p *policyState, now clock.Millis) {
-	ended := PeriodUsage{Window: l.window, Used: l.exact.units, Adjustments: escrow.Adjustments{ToppedUp: l.toppedUp, Forgiven: l.forgiven}}
+	ended := PeriodUsage{Window: l.window, Used: max(0, l.exact.units-l.assumed), Assumed: l.assumed}
+	ended.ToppedUp, ended.Forgiven = l.toppedUp, l.forgiven
 	if !l.half.advance(p, now) {
 		return
 	}

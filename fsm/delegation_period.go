@@ -84,5 +84,27 @@ func (m *Machine) owesPeriodReport(h *heldKey) bool {
 // concurrently with itself.
 func (e *delegationEngine) awaitsReport(p *policyState, key []byte, end clock.Millis) bool {
 	d := e.find(p, key)
-	return d.isActive() && d.delegatedAt < end && d.reportedAt < end+periodReportGrace
+	return d.isActive() && d.awaitsReport(end)
+}
+
+func (d *delegation) awaitsReport(end clock.Millis) bool {
+	return d.delegatedAt < end && d.reportedAt < end+periodReportGrace
+}
+
+// assumeInEndedPeriods assumes that the lost home of a key has spent its half of each ended period that it has not reported. h is the
+// root's half in the key's delegation d.
+func (ops delegator) assumeInEndedPeriods(p *policyState, key []byte, d *delegation, h *rootHalf) {
+	if !p.keepsPeriods() {
+		return
+	}
+	periods := ops.m.ledgers.periodsOf(p, key, ops.m.now)
+	for i, w := range ops.m.ledgers.endedWindowsOf(p, key, &periods, ops.m.now) {
+		free := h.ceiling
+		if x := periods.ended[i]; x != nil { // The root's own costs were paid from the other half.
+			free += x.ToppedUp - (x.Used - h.costs.in(w.End))
+		}
+		if d.awaitsReport(w.End) && free > 1 {
+			ops.m.ledgers.assumeInPeriod(p, key, i, w, free/2)
+		}
+	}
 }

@@ -84,6 +84,6 @@ func (ops delegator) mergeLostKey(k *DelegatedKey) {
 		limit := k.resolveLimit(p, []byte(k.Key), k.requested, at)
 		home.advance(p, at)
 		ops.mergePeriods(p, []byte(k.Key), home, &windowCosts{})
-		ops.raiseUsage(p, ops.resolveAtRoot(p, k.Key, k.requested), home.exact.inUse(p, &limit, at))
+		ops.raiseUsage(p, ops.resolveAtRoot(p, k.Key, k.requested), home.exact.inUse(p, &limit, at)-home.assumed)
 	}
 }

@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"slices"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
@@ -116,10 +118,23 @@ func (ops delegator) isDue(d *delegation) bool {
 		return false
 	case exceedsMaxKeys, !home.mayBeHome(), !m.isCurrentDelegation(p, d.version, len(d.halves)):
 		return true
+	case ops.lacksRelease(d):
+		return true
 	}
 	// A home does not decide the keys of its earlier sessions, and does not report a key whose delegation it has not received.
 	session, _ := m.sessions.lookUp(RegionEdgeID(d.home))
 	return session.holder != d.session || m.now >= d.reportedAt+maxSilence
+}
+
+// lacksRelease reports whether the halves of a delegation still count assumed units that an operator has released.
+func (ops delegator) lacksRelease(d *delegation) bool {
+	return slices.ContainsFunc(d.halves, func(h rootHalf) bool {
+		if h.assumed == 0 {
+			return false
+		}
+		p := ops.m.lookUpPolicy([]byte(h.policy))
+		return p != nil && d.version < p.releasedBefore
+	})
 }
 
 // appendReview appends v as an optional field.

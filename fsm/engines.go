@@ -66,7 +66,8 @@ var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &rateTable, &slotTable, &responseTable, &auditTable,
 	&accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
 	&sketchTable, &keyRecordTable, &penaltyTable, &pendingTable, &reservationTable,
-	&historyTable, &recoveredRateTable, &delegationTable, &heldKeyTable, &referenceTable, &periodTable,
+	&historyTable, &recoveredRateTable, &assumedRateTable,
+	&delegationTable, &heldKeyTable, &referenceTable, &periodTable,
 }
 
 // commandList lists all commands.
@@ -78,7 +79,7 @@ var commandList = slices.Concat(
 	[]commandSpec{idempotentCommand},
 	[]commandSpec{sequencedCommand, endSequenceCommand},
 	[]commandSpec{auditedCommand},
-	[]commandSpec{setKeysCommand, adjustKeyCommand},
+	[]commandSpec{setKeysCommand, adjustKeyCommand, releaseAssumedCommand},
 	[]commandSpec{settleCommand, cancelReservationCommand, resolveReservationCommand},
 	regionCommands,
 	[]commandSpec{returnKeysCommand},

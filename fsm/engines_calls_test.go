@@ -36,7 +36,7 @@ var allowedCalls = map[string][]string{
 	},
 	"regionEngine": {
 		"concurrencyEngine", "fairEngine", "rateEngine", "ledgerEngine", "keyEngine", "penaltyEngine", "sketchEngine", "sessionEngine",
-		"historyEngine", "homeEngine", "delegationEngine", "boundEngine",
+		"historyEngine", "periodEngine", "homeEngine", "delegationEngine", "boundEngine",
 	},
 	"homeEngine": {"ledgerEngine", "boundEngine"},
 	// The counters read key records for leases, and to know which keys always have room. The ledger engine keeps all leases.

@@ -100,6 +100,17 @@ func TestEveryEntryDoesBoundedWork(t *testing.T) {
 				t.Errorf("the destroyed region still has %d keys", n)
 			}
 		})
+		t.Run("root with the assumed usage of a lost home that is "+name, func(t *testing.T) {
+			root, home := start(t), start(t)
+			const spec = "strategy: gcra, limit: 1000, period: 1h, windows: {day: {limit: 1000, period: day}}"
+			delegate(root.journal, home.journal, root.workPolicy("window", spec), fullTable)
+			root.now += livenessTimeout
+			root.run(ChangeRegion{Action: DestroyRegion, Name: "eu"})
+			root.finishBacklog()
+			root.now += pause
+			root.run(ReleaseAssumed{Policy: "window"})
+			root.finishBacklog()
+		})
 		t.Run("root with previous periods that are "+name, func(t *testing.T) {
 			j := start(t)
 			j.run(j.workPolicy("daily", "limit: 1000, period: day"))

@@ -49,6 +49,9 @@ func (e *fairEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis) K
 		u.Limit = a.Share
 	}
 	u.Used, u.Forgiven, u.Leased = e.creditsOf(p, k.key, now)
+	if b := e.m.ledgers.budgetOf(p, k.key); b != nil && now < b.Window().End && !p.windowIsStale(b, now) {
+		u.Assumed = min(u.Used, b.assumedUnits())
+	}
 	u.Remaining = max(u.Leased, u.Limit-u.Used)
 	return u
 }
@@ -96,6 +99,8 @@ func (e *fairEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, reserv
 		x.ForgiveDebt(&a.Account)
 	}
 	x.Forgive(&a.Account, amount)
+	left, _, _ := e.creditsOf(p, k.key, e.m.now)
+	e.m.ledgers.limitAssumedOf(p, k.key, max(0, left-reserved))
 	e.updateExpiry(p, at, a, x)
 	return amount, nil, nil
 }

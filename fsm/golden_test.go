@@ -103,6 +103,7 @@ func TestEncodings(t *testing.T) {
 		},
 		Mirror{Policies{Put: []policy.Policy{pol}}, 2, []HeldPolicy{{Policy: "p", Hold: Hold{9000, true}}}},
 		Reopen{Policies: []string{"p"}},
+		ReleaseAssumed{Policy: "p"},
 		&ParentReply{
 			Term: 3, SentAt: 1200, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 6},
 			ParentStatus: ParentStatus{Root: root, PolicyVersion: 2},

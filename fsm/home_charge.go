@@ -128,7 +128,7 @@ func (*homeEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis) Key
 	from := l.supply(p, &k.limit)
 	return KeyUsage{
 		Limit: from.limit, Used: l.exact.units, Adjustments: escrow.Adjustments{ToppedUp: l.toppedUp, Forgiven: l.forgiven},
-		Remaining: from.remaining(nil), ResetAt: from.End,
+		Assumed: min(l.assumed, l.exact.units), Remaining: from.remaining(nil), ResetAt: from.End,
 	}
 }
 

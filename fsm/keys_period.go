@@ -40,7 +40,9 @@ func (ops Keys) endedPeriodsOf(p *policyState, k *resolvedKey, now clock.Millis)
 	}
 	for i, x := range h.ended {
 		if x != nil {
-			all[i] = x.describe(ops.m.reservations.reservedIn(p, k.key, x))
+			shown := *x
+			shown.PeriodUsage = ops.m.ledgers.usageInPeriod(x)
+			all[i] = shown.describe(ops.m.reservations.reservedIn(p, k.key, x))
 		}
 	}
 	if !p.keepsPeriods() || !ops.m.delegations.isDelegated(p, k.key) {

@@ -51,7 +51,7 @@ type KeyUsage struct {
 
 // isInUse reports whether the key has a count, a lease or an adjustment.
 func (u *KeyUsage) isInUse() bool {
-	return u.Used != 0 || u.Leased != 0 || u.draws != draws{} || u.Adjustments != escrow.Adjustments{}
+	return u.Used+u.Assumed != 0 || u.Leased != 0 || u.draws != draws{} || u.Adjustments != escrow.Adjustments{}
 }
 
 // A KeyStatus describes one key at one instant.
@@ -204,6 +204,7 @@ func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 	counter.describe(p, k, now, &s)
 	p.applyShadow(&s.Decision)
 	reservedInLimit := ops.describeBalance(x, now, &s)
+	s.Used -= s.Assumed
 	if p.rate == nil {
 		s.Used = max(0, s.Used-reservedInLimit)
 	}
@@ -236,7 +237,7 @@ func compareHolders(a, b KeyHolder) int {
 func (ops Keys) showRecovered(p *policyState, k *resolvedKey, now clock.Millis, u *KeyUsage) {
 	if now < p.notBefore {
 		recovered := ops.m.keyCounterOf(p).usageOf(p.withoutHold(now), k, now)
-		u.Used, u.Adjustments, u.draws = recovered.Used, recovered.Adjustments, recovered.draws
+		u.Used, u.Assumed, u.Adjustments, u.draws = recovered.Used, recovered.Assumed, recovered.Adjustments, recovered.draws
 	}
 }
 

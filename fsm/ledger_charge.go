@@ -75,6 +75,9 @@ func (m *Machine) grantFleetLease(v amountView) Result {
 	if x.overflows {
 		p.Counters.countOverflow(x.fits)
 	}
+	if x.overflows && x.fits {
+		m.noteGap(p, GapTooManyKeys, m.now)
+	}
 	return Result{Wait: x.returnWait, ResultDetails: ResultDetails{FleetGrant: m.ledgers.grantUntracked(x, escrow.Credits(v.n))}}
 }
 
@@ -92,6 +95,7 @@ func (e *ledgerEngine) grantUntracked(x *part, wants escrow.Credits) *FleetGrant
 	switch {
 	case b != nil:
 		e.sumsOf(p).outstanding.add(b.GrantUntracked(granted))
+		e.assume(p, b, granted, 0)
 	case p.sketchesOverflow():
 		e.addToSketch(p, x.key, &from, granted).leased = true
 	}

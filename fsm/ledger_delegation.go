@@ -16,11 +16,11 @@ func (e *ledgerEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit)
 	}
 	u := e.usageOf(p, k, e.m.now)
 	l.window, l.secondEnd = from.Window, p.nextWindow(k.limit.period, from.End, from.End).End
-	l.exact.units, l.toppedUp, l.forgiven = u.Used, u.ToppedUp, u.Forgiven
+	l.exact.units, l.assumed, l.toppedUp, l.forgiven = u.Used, min(u.Assumed, escrow.MaxCredits), u.ToppedUp, u.Forgiven
 	if h := e.periodsOf(p, k.key, e.m.now); !h.isEmpty() {
 		for i, x := range h.ended {
 			if x != nil {
-				h.ended[i] = &endedPeriod{PeriodUsage: x.PeriodUsage} // Holders report only to the root.
+				h.ended[i] = &endedPeriod{PeriodUsage: e.usageInPeriod(x)} // Holders report only to the root.
 			}
 		}
 		l.periods = &h

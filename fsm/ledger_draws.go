@@ -32,7 +32,7 @@ func (b *budget) draws() draws {
 
 func (b *budget) setDraws(d draws) {
 	if d != b.draws() {
-		b.corrected = &storedCorrections{b.corrections(), new(d)}
+		b.store(storedCorrections{b.corrections(), new(d), b.assumed()})
 	}
 }
 

@@ -63,8 +63,8 @@ func (e *ledgerEngine) recountHolders() {
 	}
 }
 
-// A budget is the ledger of one key of a policy. A stored budget may lack a revocation, so get it through
-// budgetOf or editBudget; see ledger_revoke.go.
+// A budget is the ledger of one key of a policy. A stored budget may lack a revocation or a release, so get it through
+// budgetOf or editBudget; see policyState.applyMarks.
 type budget struct {
 	// corrected is nil if the corrections are zero, as they are for most keys. Its target is never
 	// modified, so copies of the budget share it. Use the methods corrections and setCorrections.
@@ -94,7 +94,25 @@ type corrections struct {
 // storedCorrections are the fields that few budgets need.
 type storedCorrections struct {
 	corrections
-	draws *draws // may be nil
+	draws   *draws      // may be nil
+	assumed *assumption // nil if no units of the window were assumed
+}
+
+func (b *budget) stored() storedCorrections {
+	if b.corrected == nil {
+		return storedCorrections{}
+	}
+	return *b.corrected
+}
+
+func (b *budget) store(s storedCorrections) {
+	switch {
+	case s == b.stored():
+	case s == storedCorrections{}:
+		b.corrected = nil
+	default:
+		b.corrected = new(s)
+	}
 }
 
 func (b *budget) corrections() corrections {
@@ -105,15 +123,9 @@ func (b *budget) corrections() corrections {
 }
 
 func (b *budget) setCorrections(c corrections) {
-	switch {
-	case c == b.corrections():
-	case b.draws() != draws{}:
-		b.corrected = &storedCorrections{c, b.corrected.draws}
-	case c == corrections{}:
-		b.corrected = nil
-	default:
-		b.corrected = &storedCorrections{corrections: c}
-	}
+	s := b.stored()
+	s.corrections = c
+	b.store(s)
 }
 
 func (b *budget) debt() escrow.Credits { return b.corrections().debt }
@@ -138,7 +150,7 @@ var budgetTable = tableSpec[budget]{
 			return b.Window().End
 		}
 		if p := m.owner(b.policy); p != nil {
-			return p.withRevocation(b).Window().End
+			return p.withMarks(b).Window().End
 		}
 		return 0 // The budget is an orphan; see ledgerEngine.releaseCount.
 	},
@@ -152,7 +164,11 @@ var budgetTable = tableSpec[budget]{
 		}
 	},
 	image: images[budget](func(img *Image) []BudgetImage { return img.Budgets }),
-	hooks: hooks{keyed: true, expiresWithPolicy: true, rebuild: func(m *Machine) { m.ledgers.recountHolders() }},
+	hooks: hooks{
+		keyed: true, expiresWithPolicy: true,
+		rebuild: func(m *Machine) { m.ledgers.recountHolders() },
+		check:   func(m *Machine) error { return m.ledgers.checkAssumedSums() },
+	},
 }
 
 // preparePolicy returns an error if a policy that needs ledgers has an invalid limit or cadence, or
@@ -181,7 +197,7 @@ func (e *ledgerEngine) prefetch() { cow.Prefetch(e.budgets) }
 // budgetOf returns the budget of a key for reading, or nil. Its window may have ended. budgetOf may run
 // concurrently with itself.
 func (e *ledgerEngine) budgetOf(p *policyState, key []byte) *budget {
-	return p.withRevocation(cow.Get(e.budgets, appendTableKey(make([]byte, 0, 128), p.id, key)))
+	return p.withMarks(cow.Get(e.budgets, appendTableKey(make([]byte, 0, 128), p.id, key)))
 }
 
 // editBudget is like budgetOf, for writing.
@@ -194,7 +210,7 @@ func (e *ledgerEngine) editBudget(p *policyState, key []byte) *budget {
 func (e *ledgerEngine) editBudgetAt(p *policyState, at cow.Location, tableKey []byte) *budget {
 	e.m.journal.watch(p, tableKey[policyIDLen:])
 	b := cow.EditAt(e.budgets, at, tableKey)
-	p.applyRevocation(b)
+	p.applyMarks(b)
 	return b
 }
 
@@ -204,7 +220,7 @@ func (e *ledgerEngine) all(s *state) iter.Seq2[string, *budget] {
 	return func(yield func(string, *budget) bool) {
 		names := s.policyNames()
 		for key, b := range cow.Sorted(e.budgets) {
-			if p := s.lookUpPolicy([]byte(names[b.policy])); p != nil && !yield(key, p.withRevocation(b)) {
+			if p := s.lookUpPolicy([]byte(names[b.policy])); p != nil && !yield(key, p.withMarks(b)) {
 				return
 			}
 		}
@@ -357,9 +373,11 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 	} else {
 		e.sumsOf(p).remove(&b.Ledger)
 		e.countHolders(b, -b.Holders())
+		e.sumsOf(p).countAssumption(b.assumed(), -1)
 		b.Ledger, b.corrected = b.Next(s.Window, s.capacity), nil
 	}
 	b.setCorrections(corrections{debt: s.prior})
+	e.assume(p, b, s.prior, 0)
 	b.maxLeaseTTL, b.version = uint32(p.maxLeaseTTL(e.m.settings)), e.m.currentVersion()
 	b.debtHasFleetLeases = s.prior > 0 && e.m.sketches.mayHaveFleetLeases(p.sketchID(), key[4:])
 	e.sumsOf(p).add(&b.Ledger)
@@ -409,8 +427,9 @@ func (e *ledgerEngine) forgetBudget(tableKey string, b *budget) {
 	}
 	p := e.m.editPolicy([]byte(e.m.names[b.policy]))
 	e.sumsOf(p).remove(&b.Ledger)
+	e.sumsOf(p).countAssumption(p.withMarks(b).assumed(), -1)
 	e.keepEnded(p, tableKey, b)
-	if end := p.withRevocation(b).Window().End; end > p.notBefore {
+	if end := p.withMarks(b).Window().End; end > p.notBefore {
 		p.notBefore = end
 		for _, name := range p.members {
 			e.m.editPolicy([]byte(name)).notBefore = end
@@ -459,7 +478,8 @@ const (
 	tagBudgetForgiven
 	tagBudgetRebases
 	tagBudgetDebtHasFleetLeases
-	tagBudgetDraws fieldTag = 20
+	tagBudgetDraws   fieldTag = 20
+	tagBudgetAssumed fieldTag = 30
 )
 
 func appendBudgetRecord(b []byte, key string, x *budget) []byte {
@@ -469,7 +489,11 @@ func appendBudgetRecord(b []byte, key string, x *budget) []byte {
 	b = appendNumberField(b, tagBudgetForgiven, x.adjustments().Forgiven)
 	b = appendNumberField(b, tagBudgetRebases, x.adjustments().Rebases)
 	b = appendFlagField(b, tagBudgetDebtHasFleetLeases, x.debtHasFleetLeases)
-	return appendDraws(b, tagBudgetDraws, x.draws())
+	b = appendDraws(b, tagBudgetDraws, x.draws())
+	if a := x.assumed(); a != nil {
+		b = appendAssumption(appendFlagField(b, tagBudgetAssumed, true), a)
+	}
+	return b
 }
 
 // budget decodes a budget's record in a snapshot, and returns its table key and its value.
@@ -491,6 +515,9 @@ func (l *loader) budget(r *reader) ([]byte, *budget) {
 	}})
 	b.debtHasFleetLeases = r.hasField(tagBudgetDebtHasFleetLeases)
 	b.setDraws(r.draws(tagBudgetDraws))
+	if r.hasField(tagBudgetAssumed) {
+		b.storeAssumption(r.assumption())
+	}
 	return key, b
 }
 

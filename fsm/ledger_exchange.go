@@ -50,6 +50,8 @@ type LeaseRequest struct {
 	Irrevocable bool
 	// Unrecoverable is the value for escrow.Claim.Unrecoverable, in that window. Only regions set it.
 	Unrecoverable escrow.Credits
+	// Assumed is the part of Used that a region has written off. Only regions set it.
+	Assumed escrow.Credits
 	// AcceptsHome is true if the holder has a Need only because its requests cannot wait for the root.
 	AcceptsHome bool
 }
@@ -102,6 +104,8 @@ func (a *LeaseRequest) Validate() error {
 		return fieldError("typical_cost", a.TypicalCost, "0 to %d", escrow.MaxCredits)
 	case creditsOutOfRange(a.Unrecoverable):
 		return fieldError("unrecoverable", a.Unrecoverable, "0 to %d", escrow.MaxCredits)
+	case a.Assumed < 0 || a.Assumed > a.Used:
+		return fieldError("assumed", a.Assumed, "0 to used (%d)", a.Used)
 	case a.Leave && a.Want > 0:
 		return fieldError("want", a.Want, "0 if leave is set")
 	case a.Window == 0 && (a.Used != 0 || a.Returned != 0):
@@ -147,6 +151,7 @@ const (
 	tagLeaseIrrevocable
 	tagLeaseUnrecoverable
 	tagLeaseAcceptsHome
+	tagLeaseAssumed
 )
 
 func (x *Exchange) append(b []byte) []byte {
@@ -180,7 +185,7 @@ func appendLeaseRequest(b []byte, a *LeaseRequest) []byte {
 	b = binary.AppendUvarint(b, uint64(a.TypicalCost))
 	b = appendFlagField(appendFlagField(b, tagLeaseLeave, a.Leave), tagLeaseIrrevocable, a.Irrevocable)
 	b = appendNumberField(b, tagLeaseUnrecoverable, a.Unrecoverable)
-	return appendEndOfFields(appendFlagField(b, tagLeaseAcceptsHome, a.AcceptsHome))
+	return appendEndOfFields(appendNumberField(appendFlagField(b, tagLeaseAcceptsHome, a.AcceptsHome), tagLeaseAssumed, a.Assumed))
 }
 
 // An exchangeView is the decoded header of an Exchange. edgeID points into the entry, and leases is
@@ -203,15 +208,15 @@ func (r *reader) exchangeHead() exchangeView {
 
 // A leaseRequestView is a decoded LeaseRequest whose policy and key point into the entry.
 type leaseRequestView struct {
-	policy, key           []byte
-	window                clock.Millis
-	used, returned        escrow.Credits
-	need, want            escrow.Credits
-	expect                escrow.Credits
-	typicalCost           escrow.Credits
-	unrecoverable         escrow.Credits
-	leaves, isIrrevocable bool
-	acceptsHome           bool
+	policy, key            []byte
+	window                 clock.Millis
+	used, returned         escrow.Credits
+	need, want             escrow.Credits
+	expect                 escrow.Credits
+	typicalCost            escrow.Credits
+	unrecoverable, assumed escrow.Credits
+	leaves, isIrrevocable  bool
+	acceptsHome            bool
 }
 
 // leaseRequest decodes a LeaseRequest into a. Lease requests make up most of the log, so the common
@@ -231,6 +236,7 @@ func (r *reader) leaseRequestSlow(a *leaseRequestView) {
 	a.leaves, a.isIrrevocable = r.hasField(tagLeaseLeave), r.hasField(tagLeaseIrrevocable)
 	a.unrecoverable = escrow.Credits(r.numberField(tagLeaseUnrecoverable, uint64(escrow.MaxCredits)))
 	a.acceptsHome = r.hasField(tagLeaseAcceptsHome)
+	a.assumed = escrow.Credits(r.numberField(tagLeaseAssumed, uint64(escrow.MaxCredits)))
 	r.endOfFields()
 }
 
@@ -269,7 +275,8 @@ func (a *leaseRequestView) readFast(b []byte) int {
 	a.policy, a.key, a.window = b[1:key], b[key+1:numbers], clock.Millis(n[0])
 	a.used, a.returned = escrow.Credits(n[1]), escrow.Credits(n[2])
 	a.need, a.want, a.expect = escrow.Credits(n[3]), escrow.Credits(n[4]), escrow.Credits(n[5])
-	a.typicalCost, a.unrecoverable, a.leaves, a.isIrrevocable, a.acceptsHome = escrow.Credits(n[6]), 0, false, false, false
+	a.typicalCost, a.unrecoverable, a.assumed = escrow.Credits(n[6]), 0, 0
+	a.leaves, a.isIrrevocable, a.acceptsHome = false, false, false
 	return at + 1
 }
 
@@ -285,7 +292,7 @@ func (r *reader) decodeExchange() *Exchange {
 		x.Leases = append(x.Leases, LeaseRequest{
 			Policy: string(a.policy), Key: string(a.key), Window: a.window, Used: a.used, Returned: a.returned,
 			Need: a.need, Want: a.want, Expect: a.expect, TypicalCost: a.typicalCost, Leave: a.leaves, Irrevocable: a.isIrrevocable,
-			Unrecoverable: a.unrecoverable, AcceptsHome: a.acceptsHome,
+			Unrecoverable: a.unrecoverable, AcceptsHome: a.acceptsHome, Assumed: a.assumed,
 		})
 	}
 	x.ConcurrencyReports = r.concurrencyReports(tagExchangeReports)

@@ -97,10 +97,10 @@ func (b *budget) rebase(sums *counters, from *supply, reserved escrow.Credits) {
 func (e *ledgerEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis) KeyUsage {
 	b := e.budgetOf(p, k.key)
 	from := e.supplyOf(p, k, b, now)
-	u := KeyUsage{Limit: from.limit, Used: from.prior, Remaining: from.remaining(b), ResetAt: from.End}
+	u := KeyUsage{Limit: from.limit, Used: from.prior, Assumed: from.prior, Remaining: from.remaining(b), ResetAt: from.End}
 	if from.live {
-		u.Used, u.Leased, u.Adjustments = b.adjustments().Counted(b.spent()), b.Unspent(), b.adjustments()
-		u.draws = b.draws()
+		u.Used, u.Leased, u.Adjustments = b.adjustments().Counted(b.spent()), b.Unspent(), b.shownAdjustments()
+		u.Assumed, u.draws = b.assumedUnits(), b.draws()
 	}
 	return u
 }
@@ -175,6 +175,7 @@ func (e *ledgerEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, rese
 		b = e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
 	}
 	b.setCorrections(corrections{b.debt(), adjustments})
+	e.limitAssumed(p, b, adjustments.Counted(spent))
 	b.rebase(e.sumsOf(p), &from, reserved)
 	if mutant.Active(mutant.ResetClears) && c.Kind == Reset {
 		e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
@@ -211,6 +212,13 @@ func (e *ledgerEngine) moveEnd(p *policyState, key []byte, end clock.Millis) {
 	b.Shorten(end)
 	b.ExtendWindow(end)
 	cow.NoteExpiry(e.budgets, e.locate(p, key), end)
+}
+
+// limitAssumedOf is like limitAssumed, for the budget of a tenant whose account has been adjusted.
+func (e *ledgerEngine) limitAssumedOf(p *policyState, key []byte, counted escrow.Credits) {
+	if e.liveBudget(p, key) != nil {
+		e.limitAssumed(p, e.editBudget(p, key), counted)
+	}
 }
 
 // updateCapacity sets the capacity of b, the budget of a key in the current window, to that of its supply.

@@ -32,17 +32,31 @@ func (e *ledgerEngine) periodsWith(p *policyState, key []byte, b *budget, now cl
 	if end := stored.latestEnd(); (x.End <= end && end <= now) || isUnused { // The period is stored already, or need not be.
 		return stored.at(now)
 	}
+	assumed := b.assumption()
 	b.Each(func(h escrow.HolderID, a escrow.Allotment) {
 		if a.Unspent() > 0 {
-			x.awaited = append(x.awaited, awaitedHolder{h, a})
+			x.awaited = append(x.awaited, awaitedHolder{h, a, assumed.regions.totalOf(h)})
 		}
 	})
+	for _, h := range assumed.writtenOff { // They can still report, like any other holder.
+		if n := h.Unspent(); n > 0 && n <= x.Assumed {
+			x.Assumed, x.Unreported, x.awaited = x.Assumed-n, x.Unreported+n, append(x.awaited, h)
+		}
+	}
 	return new(stored.with(x, e.scheduleOf(p, key))).at(now)
 }
 
 // periodUsage returns the usage in the window of b.
 func (b *budget) periodUsage() PeriodUsage {
-	return PeriodUsage{Window: b.Window(), Used: b.adjustments().Counted(b.spent()), Unreported: b.Unspent(), Adjustments: b.adjustments()}
+	return PeriodUsage{
+		Window: b.Window(), Used: b.adjustments().Counted(b.spent()) - b.assumedUnits(),
+		Assumed: b.assumedUnits() + b.assumption().released, Unreported: b.Unspent(), Adjustments: b.shownAdjustments(),
+	}
+}
+
+// usageInPeriod returns the usage that a status shows for x. It may run concurrently with itself.
+func (e *ledgerEngine) usageInPeriod(x *endedPeriod) PeriodUsage {
+	return x.shownUsage(e.m.sessions.isCurrent)
 }
 
 // periodsOf returns the ended periods of a key at now. It may run concurrently with itself.
@@ -111,7 +125,7 @@ func (e *ledgerEngine) correctEndedPeriod(p *policyState, key []byte, c periodCo
 func (e *ledgerEngine) keepEnded(p *policyState, tableKey string, b *budget) {
 	if p != nil && p.keepsPeriods() {
 		key := []byte(tableKey[4:])
-		e.m.periods.store(p, key, e.periodsWith(p, key, p.withRevocation(b), e.m.now))
+		e.m.periods.store(p, key, e.periodsWith(p, key, p.withMarks(b), e.m.now))
 	}
 }
 
@@ -147,5 +161,18 @@ func (e *ledgerEngine) raisePeriods(p *policyState, key []byte, reported keyPeri
 			h.currentEnd, h.nextEnd = max(h.currentEnd, reported.currentEnd), max(h.nextEnd, reported.nextEnd)
 		}
 	}
+	e.m.periods.store(p, key, h)
+}
+
+// assumeInPeriod adds assumed units to the ended period of a key at position i, whose window is w.
+func (e *ledgerEngine) assumeInPeriod(p *policyState, key []byte, i int, w escrow.Window, n escrow.Credits) {
+	h, windowAt := e.periodsOf(p, key, e.m.now), e.scheduleOf(p, key)
+	if h.ended[i] == nil {
+		h.ended[i] = &endedPeriod{PeriodUsage: PeriodUsage{Window: w}, ledgerStart: max(0, w.Start)}
+		h.ended[i].Start = h.ended[i].ledgerStart
+		h.setCurrentEnd(max(h.currentEnd, windowAt(e.m.now).End), windowAt)
+	}
+	x := h.edit(i)
+	x.Assumed = min(x.Assumed+n, escrow.MaxCredits)
 	e.m.periods.store(p, key, h)
 }

@@ -33,7 +33,7 @@ func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Mill
 }
 
 // keepBudgets carries over the usage that the state before the recovery had recorded for windows
-// that have not ended, with their Fleet leases, debt and adjustments. Leased credits count as used,
+// that have not ended, with their Fleet leases, debt and adjustments. Leased credits count as assumed,
 // because their holders can no longer report or return them. An ended window becomes its key's previous period.
 func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 	for key, b := range cow.Sorted(before) {
@@ -43,6 +43,7 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 		}
 		p := e.m.editPolicy([]byte(e.m.names[b.policy]))
 		if w, ok := p.recoveryWindow(e.m.now); ok {
+			b = p.withMarks(b)
 			limit := e.m.keys.limitOf(p, []byte(key[4:]), policy.Requested{}, e.m.now)
 			kept := cow.Put(e.budgets, []byte(key), &budget{
 				Ledger: b.CopySpent(recoveredWindow(w, b.Window().End), b.adjustments().Capacity(limit.credits(p))), policy: p.id,
@@ -50,6 +51,10 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 				version: e.m.currentVersion(), debtHasFleetLeases: b.debtHasFleetLeases,
 			})
 			p.Counters.add(&kept.Ledger)
+			if a, leased := b.assumption(), b.Unspent(); b.assumed() != nil || leased > 0 {
+				kept.storeAssumption(nil) // The sums do not have it yet.
+				e.setAssumption(p, kept, assumption{units: a.units, released: a.released, inLedger: a.inLedger}.add(leased, leased))
+			}
 		}
 	}
 }

@@ -91,14 +91,20 @@ func (p *policyState) applyRevocation(b *budget) {
 	b.maxLeaseTTL = 0
 }
 
-// withRevocation is like applyRevocation, but leaves b unchanged and returns a budget for reading.
-func (p *policyState) withRevocation(b *budget) *budget {
-	if _, isPending := p.pendingRevocation(b); !isPending {
+// applyMarks brings b, a budget of the policy or nil, up to date with the commands that have only marked the policy.
+func (p *policyState) applyMarks(b *budget) {
+	p.applyRevocation(b)
+	p.applyRelease(b)
+}
+
+// withMarks is like applyMarks, but leaves b unchanged and returns a budget for reading.
+func (p *policyState) withMarks(b *budget) *budget {
+	if _, isPending := p.pendingRevocation(b); !isPending && !p.lacksRelease(b) {
 		return b
 	}
-	revoked := *b
-	p.applyRevocation(&revoked)
-	return &revoked
+	marked := *b
+	p.applyMarks(&marked)
+	return &marked
 }
 
 // applyAllRevocations applies the pending revocations to all budgets. It must precede a clock step and a

@@ -40,16 +40,26 @@ func (e *ledgerEngine) runLeaseRequests(x *exchangeView, r *reader, res *Result)
 		case err == nil:
 			e.locateRequests(requests)
 			e.settleRequests(c, requests, res.Leases[min(done, len(res.Leases)):])
-		case !errors.Is(err, ErrGeneration) && e.m.sessions.ownsSession(x.edgeID, x.session):
-			// The exchange is refused, but its totals may show that the holder overspent.
+		case !errors.Is(err, ErrGeneration) && x.session != 0:
 			e.locateRequests(requests)
-			for i := range requests {
-				e.checkFinalReport(x.session, &requests[i])
-			}
+			e.recordRefusedReports(x, requests)
 		}
 		done += len(requests)
 	}
 	return nil
+}
+
+// recordRefusedReports uses the totals in the lease requests of an exchange whose session was refused. They may show that the holder
+// overspent, or what has become of its written-off credits.
+func (e *ledgerEngine) recordRefusedReports(x *exchangeView, requests []locatedRequest) {
+	for i := range requests {
+		if e.m.sessions.ownsSession(x.edgeID, x.session) {
+			e.checkFinalReport(x.session, &requests[i])
+		}
+		if !e.m.sessions.isCurrent(x.session) {
+			e.settleWrittenOff(x.session, &requests[i])
+		}
+	}
 }
 
 // settleRequests processes lease requests from the first to the last, and stores the response to
@@ -232,7 +242,8 @@ func (a *locatedRequest) dropStale(current bool) {
 		// The totals belong to an earlier window. Keep only the request for credits beyond those
 		// that were used or returned.
 		gone := a.used + a.returned
-		a.used, a.returned, a.unrecoverable, a.need, a.want = 0, 0, 0, max(0, a.need-gone), max(0, a.want-gone)
+		a.used, a.returned, a.unrecoverable, a.assumed = 0, 0, 0, 0
+		a.need, a.want = max(0, a.need-gone), max(0, a.want-gone)
 	}
 }
 
@@ -308,6 +319,9 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget, limit escrow.Cre
 	e.countHolders(b, b.Holders()-holders)
 	c.outstanding.addSigned(b.Outstanding() - outstanding)
 	c.used.addSigned(b.Used() - used)
+	if a.assumed > 0 {
+		after.Used -= e.assumeReported(a, b)
+	}
 	c.addAllotmentChange(have, after)
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
 	return after.Granted

@@ -346,7 +346,7 @@ func (e *ledgerEngine) joinCount(p, from *policyState) {
 		e.releaseCount(p)
 		e.m.sketches.dropAll(p.id)
 	}
-	p.id, p.revocations, p.leasableFrom = from.id, from.revocations, from.leasableFrom
+	p.id, p.revocations, p.leasableFrom, p.releasedBefore = from.id, from.revocations, from.leasableFrom, from.releasedBefore
 	p.notBefore, p.heldAt, p.reopened, p.handover = from.notBefore, from.heldAt, from.reopened, from.handover
 	if p.Cadence != from.Cadence {
 		p.handover = from.handover.Change(from.Cadence, p.Cadence, e.m.now)

@@ -6,7 +6,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
-// The unreported credits of a holder count as used once its session and its lease have ended; see
+// The unreported credits of a holder count as assumed once its session and its lease have ended; see
 // escrow.Ledger.WriteOff. A session does not know its leases, and may have very many. The sweep therefore finds
 // them, in the budgets and in a region's escrows. Until it has, the credits count as leased. Pending units need
 // none of this, because they are charged when their term expires.
@@ -21,16 +21,21 @@ func (e *ledgerEngine) nextWriteOff(b *budget) clock.Millis {
 
 // writeOff calls escrow.Ledger.WriteOff for a budget, and updates the sums of its policy.
 func (e *ledgerEngine) writeOff(b *budget) {
-	holders, sums := b.Holders(), new(counters) // An orphan is in no sums.
+	var p *policyState
 	if !e.m.isOrphaned(b.policy) {
-		p := e.m.editPolicy([]byte(e.m.names[b.policy]))
-		p.applyRevocation(b)
-		sums = e.sumsOf(p)
+		p = e.m.editPolicy([]byte(e.m.names[b.policy]))
+		p.applyMarks(b)
 	}
+	var removed []awaitedHolder
 	used := b.Used()
-	b.WriteOff(e.m.now, e.m.sessions.isCurrent)
-	sums.used.add(b.Used() - used)
-	e.countHolders(b, b.Holders()-holders)
+	b.WriteOff(e.m.now, e.m.sessions.isCurrent, func(h escrow.HolderID, a escrow.Allotment) {
+		removed = append(removed, awaitedHolder{id: h, Allotment: a})
+	})
+	e.countHolders(b, -len(removed))
+	if p != nil && len(removed) > 0 { // An orphan is in no sums.
+		e.sumsOf(p).used.add(b.Used() - used)
+		e.assumeWrittenOff(p, b, removed)
+	}
 }
 
 // noticeEndedSessions makes the sweep look at all budgets again if a session has ended. It must be called before the sweep

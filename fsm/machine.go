@@ -109,6 +109,8 @@ type state struct {
 	token uint64
 	// signOuts lists the latest SignOut of each caller, oldest first. Views share the slice, so it is never modified.
 	signOuts []signOut
+	// gaps says when all policies may have missed usage; see policy_gaps.go.
+	gaps usageGaps
 	// upgradeProbes counts the executed UpgradeProbe commands.
 	upgradeProbes uint64
 	alarms        []RaisedAlarm

@@ -203,7 +203,7 @@ func (img *BudgetImage) save(m *Machine, b *budget) error {
 		return nil
 	}
 	img.Exists, img.Adopted = true, b.version < m.owner(b.policy).leasableFrom
-	img.fill(m.names[b.policy], m.owner(b.policy).withRevocation(b))
+	img.fill(m.names[b.policy], m.owner(b.policy).withMarks(b))
 	return b.Check()
 }
 

@@ -19,7 +19,7 @@ type PeriodUsage struct {
 	escrow.Window
 	// Used is what is known to have been admitted, including costs beyond the limit. It excludes what was forgiven.
 	Used escrow.Credits
-	// Assumed is how many more units may have been admitted by holders and homes that were lost, and so never reported them.
+	// Assumed is how many more units may have been admitted, without anyone being left to report them. It includes released units.
 	Assumed escrow.Credits
 	// Unreported is how many more units holders may have admitted from their leases, and can still report.
 	Unreported escrow.Credits
@@ -59,6 +59,23 @@ func (x *endedPeriod) setDraws(d draws) {
 type awaitedHolder struct {
 	id escrow.HolderID
 	escrow.Allotment
+	// assumed is the holder's latest LeaseRequest.Assumed.
+	assumed escrow.Credits
+}
+
+// reportedCredits divides the credits that a lease request has newly accounted for.
+type reportedCredits struct{ used, assumed, returned escrow.Credits }
+
+// addReport raises the totals of h to those of its lease request a, unless they are impossible.
+func (h *awaitedHolder) addReport(a *locatedRequest) (news reportedCredits) {
+	if max(a.used, h.Used)+max(a.returned, h.Returned) > h.Granted {
+		return news
+	}
+	spent := max(0, a.used-h.Used)
+	news.assumed = min(max(0, a.assumed-h.assumed), spent)
+	news.used, news.returned = spent-news.assumed, max(0, a.returned-h.Returned)
+	h.Used, h.assumed, h.Returned = h.Used+spent, h.assumed+news.assumed, h.Returned+news.returned
+	return news
 }
 
 // windowID returns what windowCounter.windowOf has returned while the period lasted.
@@ -193,29 +210,41 @@ func (r *reader) endedPeriod() *endedPeriod {
 }
 
 func appendAwaitedHolder(b []byte, h *awaitedHolder) []byte {
-	return appendNumbers(appendNumbers(b, h.id), h.Granted, h.Returned, h.Used)
+	return appendNumbers(appendNumbers(b, h.id), h.Granted, h.Returned, h.Used, h.assumed)
 }
 
 func (r *reader) awaitedHolder() awaitedHolder {
-	return awaitedHolder{escrow.HolderID(r.uvarint()), escrow.Allotment{Granted: r.credits(), Returned: r.credits(), Used: r.credits()}}
+	id := escrow.HolderID(r.uvarint())
+	return awaitedHolder{id, escrow.Allotment{Granted: r.credits(), Returned: r.credits(), Used: r.credits()}, r.credits()}
 }
 
 // addReport adds the totals of a lease request for the period's window, if its holder is awaited and they are possible.
 func (x *endedPeriod) addReport(a *locatedRequest) {
 	i := slices.IndexFunc(x.awaited, func(h awaitedHolder) bool { return h.id == a.holder })
-	if i < 0 || a.checkTotals(x.awaited[i].Allotment, x.Window, false) != nil {
+	if i < 0 {
 		return
 	}
-	before := x.awaited[i].Allotment
-	after := escrow.Allotment{Granted: before.Granted, Returned: max(before.Returned, a.returned), Used: max(before.Used, a.used)}
+	h := x.awaited[i]
+	news := h.addReport(a)
 	passesCreditsOn := a.isRegion || a.isIrrevocable // Such a holder does not know yet how many credits were spent.
-	if a.newest && !passesCreditsOn {
-		after.Returned = after.Granted - after.Used
+	if a.newest && !passesCreditsOn && h.Used == a.used {
+		h.Returned = h.Granted - h.Used
 	}
-	x.Used = min(x.Used+after.Used-before.Used, escrow.MaxCredits)
-	x.Unreported = max(0, x.Unreported-before.Unspent()+after.Unspent())
+	x.Used, x.Assumed = min(x.Used+news.used, escrow.MaxCredits), min(x.Assumed+news.assumed, escrow.MaxCredits)
+	x.Unreported = max(0, x.Unreported-x.awaited[i].Unspent()+h.Unspent())
 	x.awaited = slices.Concat(x.awaited[:i], x.awaited[i+1:])
-	if after.Unspent() > 0 {
-		x.awaited = append(x.awaited, awaitedHolder{a.holder, after})
+	if h.Unspent() > 0 {
+		x.awaited = append(x.awaited, h)
 	}
+}
+
+// shownUsage returns the usage of the period, in which the unreported credits of holders without a session count as assumed.
+func (x *endedPeriod) shownUsage(hasSession func(escrow.HolderID) bool) PeriodUsage {
+	u := x.PeriodUsage
+	for _, h := range x.awaited {
+		if !hasSession(h.id) {
+			u.Assumed, u.Unreported = min(u.Assumed+h.Unspent(), escrow.MaxCredits), max(0, u.Unreported-h.Unspent())
+		}
+	}
+	return u
 }

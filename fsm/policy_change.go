@@ -105,6 +105,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	c = m.withDerived(c, inherited)
 	changed, before := len(m.outcome.ChangedPolicies), m.history.beforeChange(c)
 	addJournalLines := m.journal.watchPolicies(c)
+	m.noteForgottenUsage(c)
 	pools := m.ledgers.leavePools(c, inherited)
 	for i := range c.Put {
 		q := &c.Put[i]

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -67,6 +68,10 @@ type policyState struct {
 	// revocations lists the most recent revocations of the policy's windows, oldest first. It is never modified
 	// in place.
 	revocations []revocation
+	// releasedBefore is higher than the versions of the assumptions that a ReleaseAssumed has released, and not higher than later ones.
+	releasedBefore versionStamp
+	// gaps says when the policy may have missed usage; see policy_gaps.go.
+	gaps usageGaps
 	// deleted is true if the policy was deleted. Its record stays until its budgets and other state
 	// are gone; see Machine.canRemovePolicy.
 	deleted bool
@@ -273,6 +278,13 @@ const (
 	tagPolicyLeasesAwaitedUntil
 )
 
+// These are the optional fields of a policy's record that concern assumed and missing usage.
+const (
+	tagPolicyAssumed fieldTag = iota + 30
+	tagPolicyReleasedBefore
+	tagPolicyGaps
+)
+
 func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendPolicy(appendString(b, derivedNameOf(&p.Policy)), p.storedMessage())
 	b = binary.AppendUvarint(b, uint64(p.id))
@@ -289,7 +301,9 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	}
 	b = appendPolicyTopology(appendGuardState(b, p.guard), tagPolicyTopology, &p.policyTopology)
 	b = appendPolicyDelegation(appendNumberField(b, tagPolicyPooledUntil, p.pooledUntil), tagPolicyDelegation, &p.policyDelegation)
-	return appendNumberField(b, tagPolicyLeasesAwaitedUntil, p.leasesAwaitedUntil)
+	b = appendNumberField(b, tagPolicyLeasesAwaitedUntil, p.leasesAwaitedUntil)
+	b = appendNumberField(appendAssumedSums(b, tagPolicyAssumed, &p.Counters.assumed), tagPolicyReleasedBefore, p.releasedBefore)
+	return appendGaps(b, tagPolicyGaps, p.gaps)
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
@@ -327,6 +341,8 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	p.pooledUntil = clock.Millis(r.numberField(tagPolicyPooledUntil, uint64(clock.MaxInstant)))
 	p.policyDelegation = r.policyDelegation(tagPolicyDelegation)
 	p.leasesAwaitedUntil = clock.Millis(r.numberField(tagPolicyLeasesAwaitedUntil, uint64(clock.MaxInstant)))
+	p.Counters.assumed = r.assumedSums(tagPolicyAssumed)
+	p.releasedBefore, p.gaps = versionStamp(r.numberField(tagPolicyReleasedBefore, math.MaxUint32)), r.gaps(tagPolicyGaps)
 	if r.err != nil {
 		return nil, nil
 	}

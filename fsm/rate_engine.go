@@ -21,6 +21,8 @@ type rateEngine struct {
 	pending *cow.Table[pendingKey] // likewise
 	// recovered holds the states from before a recovery, with the same keys; see rate_recovery.go.
 	recovered *cow.Table[rateState]
+	// assumed has the assumed part of some states; see rate_assumed.go.
+	assumed *cow.Table[rateState]
 
 	// expiries orders the table keys of the keys that have terms by pendingKey.expiryCheckAt.
 	expiries expiryQueue[string]
@@ -209,6 +211,9 @@ func (e *rateEngine) countNewKey(x *part, r keyRate) {
 	var usage strategy.Summary
 	e.initial, usage = e.stateOfNewKey(p, &x.resolvedKey, r, e.m.now)
 	isEstimated := now < e.initial.Expires()
+	if isEstimated && x.getsRecord && p.exhaustedAtFor(x.key) == 0 {
+		e.assume(p, &x.resolvedKey, escrow.Credits(strategy.RoundUp(strategy.Used(r.counter, &e.initial, now))), e.m.now)
+	}
 	r.addCost(x, &e.initial, e.m.now)
 	p.explainDenial(&x.Decision, nil, isEstimated, e.m.now)
 	switch {

@@ -52,9 +52,6 @@ func (e *rateEngine) keysInUse(p *policyState) iter.Seq[string] {
 	}
 }
 
-// describe implements keyCounter.
-func (*rateEngine) describe(*policyState, *resolvedKey, clock.Millis, *KeyStatus) {}
-
 // holdersOf implements keyCounter.
 func (e *rateEngine) holdersOf(p *policyState, key []byte, _ clock.Millis) []KeyHolder {
 	if x := e.pendingOf(p, key); x != nil {
@@ -87,6 +84,8 @@ func (e *rateEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, _ escr
 	units := math.Inf(1)
 	if c.Kind == Refund {
 		units = strategy.Cost(c.Amount)
+	} else {
+		e.forgetAssumed(p, k.key)
 	}
 	given := strategy.Refund(r.counter, &s.State, now, units)
 	cow.NoteExpiry(e.states, k.at, s.removableAt())

@@ -404,7 +404,7 @@ func (e *rateEngine) expireLeasesOf(tableKey string, until clock.Millis) (terms 
 	slices.SortStableFunc(expired, func(a, b leaseTerm) int { return cmp.Compare(a.expiresAt, b.expiresAt) })
 	for _, t := range expired {
 		if unspent := x.Drop(t.holder).Unspent(); !mutant.Active(mutant.ExpiredLeaseFree) {
-			e.chargeSettled(p, k, unspent, t.expiresAt)
+			e.assume(p, k, e.chargeSettled(p, k, unspent, t.expiresAt), t.expiresAt)
 		}
 	}
 	if len(x.terms) > 0 {

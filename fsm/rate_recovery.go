@@ -65,7 +65,7 @@ func (e *rateEngine) storeState(p *policyState, tableKey string, c rateState) {
 }
 
 // recoverFrom carries the usage of keys across a recovery. old is the engine, and before is the
-// cluster clock, in the state that is being recovered. Pending units count as used.
+// cluster clock, in the state that is being recovered. Reserved units count as used, and leased ones as assumed.
 func (e *rateEngine) recoverFrom(old *rateEngine, before clock.Millis) {
 	now := e.m.now
 	keep := func(key string, c rateState) {
@@ -76,6 +76,7 @@ func (e *rateEngine) recoverFrom(old *rateEngine, before clock.Millis) {
 		by := e.rateOfState(p, key).counter
 		if u := cow.Get(old.pending, []byte(key)).units(); u.Leased+u.Reserved > 0 {
 			by.Consume(&c.State, int64(before), strategy.Cost(u.Leased+u.Reserved))
+			e.assume(p, e.m.plainKey(p, []byte(key[4:])), escrow.Credits(u.Leased), min(before, now))
 		}
 		if now < before { // The instants in the state would block the key until the clock has caught up.
 			used := strategy.RoundUp(strategy.Used(by, &c.State, int64(before)))

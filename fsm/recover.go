@@ -167,7 +167,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 	m.ledgers.applyAllRevocations()
 	m.beginAwaitingHomes(c.To)
 	old, before := m.engines, m.now
-	m.now, m.policyRemovedAt = c.To, 0
+	m.now, m.policyRemovedAt, m.gaps = c.To, 0, m.gaps.with(GapRecovery, before, c.To)
 	// Skip the fencing tokens that the lost cluster may have issued after this state was taken.
 	m.token = max(m.token, uint64(before)*1000) + recoveryTokenGap
 	m.nextHolder = max(m.nextHolder, escrow.HolderID(m.index<<positionBits)) // see RecoveryEntry

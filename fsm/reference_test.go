@@ -52,6 +52,8 @@ type refLedger struct {
 	leaseEnds      map[escrow.HolderID]clock.Millis
 	// writtenOff is what the holders had been granted and had not returned when they were written off.
 	writtenOff escrow.Credits
+	// lost has the accounts of those holders.
+	lost map[escrow.HolderID]*escrow.Allotment
 }
 
 func newReference(s Settings) *reference {
@@ -107,7 +109,11 @@ func (r *reference) apply(m *Machine, stamp clock.Millis, c Command) (Result, er
 	case Policies:
 		return r.change(m, c), nil
 	case *Exchange:
-		return r.exchange(m, c)
+		res, err := r.exchange(m, c)
+		if res.Err != nil {
+			r.settleWrittenOff(c)
+		}
+		return res, err
 	}
 	return Result{}, nil
 }
@@ -127,11 +133,29 @@ func (r *reference) followWriteOffs(m *Machine) error {
 				return fmt.Errorf("holder %d with %+v and a lease until %d is written off at %d", h, *a, l.leaseEnds[h], m.now)
 			}
 			l.writtenOff += a.Granted - a.Returned
+			if l.lost == nil {
+				l.lost = map[escrow.HolderID]*escrow.Allotment{}
+			}
+			l.lost[h] = a
 			delete(l.holders, h)
 			delete(l.expect, h)
 		}
 	}
 	return nil
+}
+
+// settleWrittenOff frees the credits that a written-off holder returns in x, an exchange that was refused.
+func (r *reference) settleWrittenOff(x *Exchange) {
+	for _, q := range x.Leases {
+		l := r.ledgers[q.Policy+"/"+q.Key]
+		if l == nil || r.policies[q.Policy].deleted || l.window.Start != q.Window || r.now >= l.window.End {
+			continue
+		}
+		if a := l.lost[x.Session]; a != nil && max(a.Used, q.Used)+max(a.Returned, q.Returned) <= a.Granted {
+			l.writtenOff -= max(0, q.Returned-a.Returned)
+			a.Used, a.Returned = max(a.Used, q.Used), max(a.Returned, q.Returned)
+		}
+	}
 }
 
 func (r *reference) step(to clock.Millis) {

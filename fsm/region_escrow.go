@@ -28,6 +28,10 @@ type regionEscrow struct {
 	termsLastUntil clock.Millis
 	// neededBy is the latest holder that has said that it cannot do without credits, or 0.
 	neededBy escrow.HolderID
+	// assumed is the value for LeaseRequest.Assumed: the credits of the window that this region has written off, and those that its own
+	// regions have reported, which are in assumedBy. Both are zero for pending units.
+	assumed   escrow.Credits
+	assumedBy regionAssumptions
 	// sums points to the totals of the escrow's policy, which include this escrow. Call
 	// removeFromSums before changing the escrow, and addToSums afterwards.
 	sums *escrowSums
@@ -43,6 +47,8 @@ type escrowSums struct {
 	// whether spent or not; those that it has spent or leased; and those that are known to be
 	// spent.
 	held, outstanding, used sum128
+	// assumed is the part of used that was written off.
+	assumed sum128
 }
 
 var escrowTable = tableSpec[regionEscrow]{
@@ -133,7 +139,9 @@ func (e *regionEngine) nextWriteOff(s *regionEscrow) clock.Millis {
 // writeOff calls escrow.Ledger.WriteOff for an escrow. The region's next report tells its parent.
 func (e *regionEngine) writeOff(s *regionEscrow) {
 	s.removeFromSums()
-	s.WriteOff(e.m.now, e.m.sessions.isCurrent)
+	s.WriteOff(e.m.now, e.m.sessions.isCurrent, func(h escrow.HolderID, a escrow.Allotment) {
+		s.assumed, s.assumedBy = s.assumed+a.Unspent(), s.assumedBy.with(h, 0)
+	})
 	s.addToSums()
 }
 
@@ -195,8 +203,11 @@ func (e *regionEngine) applyGrant(g *region.Grant) {
 		s = e.newEscrow(p)
 	}
 	s.removeFromSums()
-	in := e.regionInputs(p)
+	in, start := e.regionInputs(p), s.Window().Start
 	s.ApplyGrant(&in, g)
+	if s.Window().Start != start {
+		s.assumed, s.assumedBy = 0, nil
+	}
 	if s.Holders() == 0 { // A new term at the parent ends the terms of the region's holders.
 		s.terms = nil
 	}
@@ -266,6 +277,7 @@ func (s *regionEscrow) addToSums() {
 	s.sums.held.add(s.Held())
 	s.sums.outstanding.add(s.Outstanding())
 	s.sums.used.add(s.Used())
+	s.sums.assumed.add(s.assumed)
 }
 
 func (s *regionEscrow) removeFromSums() {
@@ -273,6 +285,7 @@ func (s *regionEscrow) removeFromSums() {
 	s.sums.held.sub(s.Held())
 	s.sums.outstanding.sub(s.Outstanding())
 	s.sums.used.sub(s.Used())
+	s.sums.assumed.sub(s.assumed)
 }
 
 // checkSums returns an error unless the totals of each policy match its escrows.
@@ -282,7 +295,7 @@ func (e *regionEngine) checkSums() error {
 		if want[s.sums] == nil {
 			want[s.sums] = &escrowSums{policy: s.sums.policy}
 		}
-		(&regionEscrow{Escrow: s.Escrow, sums: want[s.sums]}).addToSums()
+		(&regionEscrow{Escrow: s.Escrow, assumed: s.assumed, sums: want[s.sums]}).addToSums()
 	}
 	for have, sums := range want { // any order: it affects only which error is reported
 		if *have != *sums || e.sums[have.policy] != have {
@@ -336,6 +349,9 @@ func (r *reader) grant() region.Grant {
 	return g
 }
 
+// tagEscrowAssumed is the optional field of an escrow's record that has its assumed credits.
+const tagEscrowAssumed fieldTag = 1
+
 func appendEscrow(b []byte, key string, s *regionEscrow) []byte {
 	b = appendString(b, key)
 	b = appendBudget(b, &budget{Ledger: s.Ledger, maxLeaseTTL: uint32(s.LeaseLength)})
@@ -344,6 +360,9 @@ func appendEscrow(b []byte, key string, s *regionEscrow) []byte {
 	b = appendNumbers(appendUpstream(b, &s.Upstream), uint64(s.neededBy))
 	if s.IsPending() {
 		b = appendLeaseTerms(appendNumbers(b, s.RaftTerm, uint64(s.SentAt)), s.terms)
+	}
+	if s.assumed > 0 {
+		b = appendRegionAssumptions(appendNumberField(b, tagEscrowAssumed, s.assumed), s.assumedBy)
 	}
 	return b
 }
@@ -365,6 +384,10 @@ func (l *loader) regionEscrow(r *reader) ([]byte, *regionEscrow) {
 	s.neededBy = escrow.HolderID(r.uvarint())
 	if s.IsPending() {
 		s.RaftTerm, s.SentAt, s.terms = r.uvarint(), r.millis(), r.leaseTerms(&s.Ledger)
+	}
+	s.assumed = escrow.Credits(r.numberField(tagEscrowAssumed, uint64(escrow.MaxCredits)))
+	if s.assumed > 0 {
+		s.assumedBy = r.regionAssumptions()
 	}
 	s.addToSums()
 	return key, s

@@ -144,6 +144,7 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	}
 	session, _ := e.m.sessions.lookUp(x.EdgeID)
 	status.Overtaken, status.UnreportedDivisor = session.seq > x.Seq, e.m.sessions.unreportedDivisor(e.parent.UnreportedDivisor)
+	e.m.noteSilence(&r)
 	r.LastSeen, r.RoundTrip = e.m.now, x.RoundTrip
 	r.Exchanges++
 	if status.Draining {

@@ -259,6 +259,7 @@ func (e *regionEngine) destroyRegion(i int, r RegionState) Result {
 	if r.LastSeen != 0 && e.m.now-r.LastSeen < livenessTimeout {
 		return Result{Err: r.stillRunningError(e.m.now)}
 	}
+	e.m.noteSilence(&r)
 	e.m.extendHoldsForHomes() // The region may have decided lost keys until now.
 	e.regions = slices.Delete(slices.Clone(e.regions), i, i+1)
 	e.m.sessions.end(RegionEdgeID(r.Name))

@@ -20,6 +20,8 @@ type EscrowState struct {
 	// Spent, Leased and Free divide the credits that the region holds: those that are known to be spent,
 	// those that the region's holders have not reported as used, and the rest.
 	Spent, Leased, Free escrow.Credits
+	// Assumed is the part of Spent that was written off.
+	Assumed escrow.Credits
 	// Expect is the demand per window that the holders of the current window have forecast.
 	// PreviousExpect is the same sum for the previous window.
 	Expect, PreviousExpect escrow.Credits
@@ -53,6 +55,7 @@ func (e *EscrowState) Report() LeaseRequest {
 	}
 	return LeaseRequest{
 		Policy: e.Policy, Key: e.Key, Window: e.Window.Start, Used: e.Used, Returned: e.Returned, Unrecoverable: e.Unrecoverable(),
+		Assumed: min(e.Assumed, e.Used),
 	}
 }
 
@@ -95,7 +98,7 @@ func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	if s == nil {
 		return e
 	}
-	e.Holding = s.Holding()
+	e.Holding, e.Assumed = s.Holding(), s.assumed
 	e.Upstream, e.Spent, e.Leased, e.Free = s.Upstream, s.Used(), s.Unspent(), s.Free()
 	e.Expect, e.PreviousExpect = s.TotalExpected(), s.History().Demand
 	parent := &st.regions.parent
@@ -113,6 +116,8 @@ func (e *regionEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	c.LiveKeys, c.LiveCapacity, c.LiveOutstanding, c.LiveUsed = 0, 0, 0, 0
 	if x := e.sums[p.Name]; x != nil {
 		c.LiveKeys, c.LiveCapacity, c.LiveOutstanding, c.LiveUsed = x.keys, x.held.credits(), x.outstanding.credits(), x.used.credits()
+		c.LiveAssumed = x.assumed.credits()
+		c.LiveUsed -= c.LiveAssumed
 	}
 }
 

@@ -195,6 +195,7 @@ type ResultDetails struct {
 	Permit       *Permit          // for Acquire
 	Consumed     *Consumed        // for a Charge with an incurred part
 	Reservation  *Reservation     // for an admitted Charge with Charge.Reservation
+	Released     *Released        // for ReleaseAssumed
 	Settlement   *Settlement      // for Settle and CancelReservation
 	KeysChanged  *KeysChanged     // for SetKeys
 	Adjusted     *Adjusted        // for AdjustKey

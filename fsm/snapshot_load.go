@@ -139,6 +139,7 @@ func (m *Machine) loadHead(r *reader) {
 	m.signOuts = r.signOuts(tagHeadSignOuts)
 	m.recoveredGeneration = r.numberField(tagHeadRecoveredGeneration, MaxGeneration)
 	m.recoveredIndex = r.numberField(tagHeadRecoveredIndex, math.MaxUint64)
+	m.gaps = r.gaps(tagHeadGaps)
 	if r.format >= nextFormat {
 		m.upgradeProbes = r.numberField(tagHeadUpgradeProbes, math.MaxUint64)
 	}

@@ -88,6 +88,9 @@ func (m *Machine) canRemovePolicy(p *policyState) bool {
 	if !p.deleted || p.guard != nil {
 		return false
 	}
+	if len(p.gaps) > 0 && m.now < p.recordsKeptUntil { // If the deletion is rolled back, the lists must still show what it has forgotten.
+		return false
+	}
 	hasUsage := p.Counters.keys != 0 || m.periods.count(p) != 0 || m.sketches.bytes(sketchID(p.id)) != 0
 	return !hasUsage && p.keyRecords+p.references+m.penalties.count(p) == 0
 }

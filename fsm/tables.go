@@ -36,6 +36,7 @@ const (
 
 	recordPolicyVersion = 42
 	recordRecoveredRate = 46
+	recordAssumedRate   = 47
 
 	recordDelegation = 50
 	recordHeldKey    = 51

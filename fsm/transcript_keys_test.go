@@ -176,6 +176,7 @@ func describeKey(s *KeyStatus) string {
 	}{
 		{"burst", s.Burst},
 		{"weight", escrow.Credits(s.Weight)},
+		{"assumed", s.Assumed},
 		{"leased", s.Leased},
 		{"reserved", s.Reserved},
 		{"drawn", s.Drawn},

@@ -101,12 +101,17 @@ func (v *View) readOnlyMachine() *Machine {
 // from readOnlyMachine. The tenants of other fair shares may not be read afterwards.
 func (m *Machine) indexForStatus(policies ...*policyState) {
 	m.tables = tables[:]
-	if slices.ContainsFunc(policies, (*policyState).hasUnspentLeases) {
+	if slices.ContainsFunc(policies, (*policyState).hasUnspentLeases) || slices.ContainsFunc(policies, m.mayHavePeriods) {
 		m.sessions.rebuildEdgeIDs()
 	}
 	m.reservations.rebuild()
 	m.sketches.recountPages()
 	m.fair.indexView(policies)
+}
+
+// mayHavePeriods reports whether the policy p or one of its further windows keeps ended periods.
+func (m *Machine) mayHavePeriods(p *policyState) bool {
+	return slices.ContainsFunc(p.limitsOf(m.lookUpPolicy), (*policyState).keepsPeriods)
 }
 
 // AdvanceClock makes the view describe its records as of now, on the cluster clock, if that is later

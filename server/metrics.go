@@ -330,6 +330,8 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	outstanding := r.gauge("tkcoord.policy.outstanding", "{credit}",
 		"Credits granted minus credits returned in the current windows. This is an upper bound on the admitted cost.")
 	used := r.gauge("tkcoord.policy.used", "{credit}", "Credits reported as spent in the current windows.")
+	assumed := r.gauge("tkcoord.policy.assumed", "{credit}",
+		"Credits that count in the current windows although nobody has reported them as spent, such as those of crashed holders.")
 	granted := r.counter("tkcoord.policy.granted", "{credit}", "Total credits granted.")
 	returned := r.counter("tkcoord.policy.returned", "{credit}", "Total credits returned.")
 	spent := r.counter("tkcoord.policy.spent", "{credit}", "Total credits reported as spent.")
@@ -370,7 +372,7 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 				continue
 			}
 			observePolicy(o, p, limit, keys, maxKeys, capacity, outstanding, used, granted, returned, spent, refused, over,
-				overflowAllowed, overflowDenied, sketchSize, openReservations, expiredReservations, excess)
+				overflowAllowed, overflowDenied, sketchSize, openReservations, expiredReservations, excess, assumed)
 			by := metric.WithAttributes(attribute.String("policy", p.Name))
 			if p.Kind == policy.FairShare {
 				o.ObserveInt64(heldBack, int64(p.HeldBack), by)
@@ -388,7 +390,7 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 		if len(all) > maxPolicySeries {
 			rest.Name = "other"
 			observePolicy(o, rest, limit, keys, maxKeys, capacity, outstanding, used, granted, returned, spent, refused, over,
-				overflowAllowed, overflowDenied, sketchSize, openReservations, expiredReservations, excess)
+				overflowAllowed, overflowDenied, sketchSize, openReservations, expiredReservations, excess, assumed)
 		}
 		return nil
 	}, r.all...)
@@ -482,6 +484,7 @@ func observePolicy(o metric.Observer, p fsm.PolicyStatus, to ...metric.Int64Obse
 		int64(p.Limit), c.LiveKeys, int64(p.MaxKeys), int64(c.LiveCapacity), int64(c.LiveOutstanding), int64(c.LiveUsed),
 		int64(c.GrantedTotal), int64(c.ReturnedTotal), int64(c.Used), c.Refused, int64(c.WorstOvershoot),
 		c.OverflowAllowed, c.OverflowDenied, p.SketchBytes, int64(p.OpenReservations), c.ExpiredReservations, int64(c.Excess),
+		int64(c.LiveAssumed),
 	} {
 		o.ObserveInt64(to[i], v, at)
 	}
@@ -496,6 +499,7 @@ func addPolicyStatus(a, b fsm.PolicyStatus) fsm.PolicyStatus {
 	x.LiveCapacity += y.LiveCapacity
 	x.LiveOutstanding += y.LiveOutstanding
 	x.LiveUsed += y.LiveUsed
+	x.LiveAssumed += y.LiveAssumed
 	x.GrantedTotal += y.GrantedTotal
 	x.ReturnedTotal += y.ReturnedTotal
 	x.Used += y.Used

@@ -3824,7 +3824,9 @@ type PolicyCounters struct {
 	// The credits that were granted and not returned.
 	LiveOutstanding int64 `protobuf:"varint,3,opt,name=live_outstanding,json=liveOutstanding,proto3" json:"live_outstanding,omitempty"`
 	// The credits that were reported as spent.
-	LiveUsed      int64 `protobuf:"varint,4,opt,name=live_used,json=liveUsed,proto3" json:"live_used,omitempty"`
+	LiveUsed int64 `protobuf:"varint,4,opt,name=live_used,json=liveUsed,proto3" json:"live_used,omitempty"`
+	// The sum of KeyStatus.assumed over those windows. live_used does not include it.
+	LiveAssumed   int64 `protobuf:"varint,120,opt,name=live_assumed,json=liveAssumed,proto3" json:"live_assumed,omitempty"`
 	GrantedTotal  int64 `protobuf:"varint,5,opt,name=granted_total,json=grantedTotal,proto3" json:"granted_total,omitempty"`
 	ReturnedTotal int64 `protobuf:"varint,6,opt,name=returned_total,json=returnedTotal,proto3" json:"returned_total,omitempty"`
 	UsedTotal     int64 `protobuf:"varint,7,opt,name=used_total,json=usedTotal,proto3" json:"used_total,omitempty"`
@@ -3891,6 +3893,13 @@ func (x *PolicyCounters) GetLiveOutstanding() int64 {
 func (x *PolicyCounters) GetLiveUsed() int64 {
 	if x != nil {
 		return x.LiveUsed
+	}
+	return 0
+}
+
+func (x *PolicyCounters) GetLiveAssumed() int64 {
+	if x != nil {
+		return x.LiveAssumed
 	}
 	return 0
 }
@@ -8428,12 +8437,13 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x06policy\x18\x01 \x01(\v2\x12.tkcoord.v1.PolicyR\x06policy\x126\n" +
 	"\bcounters\x18\x02 \x01(\v2\x1a.tkcoord.v1.PolicyCountersR\bcounters\x12\x1c\n" +
 	"\tinherited\x18\x03 \x01(\bR\tinherited\x12\x14\n" +
-	"\x05local\x18\x04 \x01(\bR\x05local\"\xd3\x02\n" +
+	"\x05local\x18\x04 \x01(\bR\x05local\"\xf6\x02\n" +
 	"\x0ePolicyCounters\x12\x1b\n" +
 	"\tlive_keys\x18\x01 \x01(\x03R\bliveKeys\x12#\n" +
 	"\rlive_capacity\x18\x02 \x01(\x03R\fliveCapacity\x12)\n" +
 	"\x10live_outstanding\x18\x03 \x01(\x03R\x0fliveOutstanding\x12\x1b\n" +
-	"\tlive_used\x18\x04 \x01(\x03R\bliveUsed\x12#\n" +
+	"\tlive_used\x18\x04 \x01(\x03R\bliveUsed\x12!\n" +
+	"\flive_assumed\x18x \x01(\x03R\vliveAssumed\x12#\n" +
 	"\rgranted_total\x18\x05 \x01(\x03R\fgrantedTotal\x12%\n" +
 	"\x0ereturned_total\x18\x06 \x01(\x03R\rreturnedTotal\x12\x1d\n" +
 	"\n" +

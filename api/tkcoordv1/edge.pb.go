@@ -1357,7 +1357,9 @@ type LeaseRequest struct {
 	Unrecoverable int64 `protobuf:"varint,12,opt,name=unrecoverable,proto3" json:"unrecoverable,omitempty"`
 	// True if the holder needs the credits only because its requests cannot wait for the root. A region
 	// that is the key's home serves such requests too, so it need not keep an escrow for the holder.
-	AcceptsHome   bool `protobuf:"varint,13,opt,name=accepts_home,json=acceptsHome,proto3" json:"accepts_home,omitempty"`
+	AcceptsHome bool `protobuf:"varint,13,opt,name=accepts_home,json=acceptsHome,proto3" json:"accepts_home,omitempty"`
+	// Set only by a region: the part of used that it has written off, because its holders have crashed.
+	Assumed       int64 `protobuf:"varint,120,opt,name=assumed,proto3" json:"assumed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1481,6 +1483,13 @@ func (x *LeaseRequest) GetAcceptsHome() bool {
 		return x.AcceptsHome
 	}
 	return false
+}
+
+func (x *LeaseRequest) GetAssumed() int64 {
+	if x != nil {
+		return x.Assumed
+	}
+	return 0
 }
 
 type ExchangeResponse struct {
@@ -2587,7 +2596,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\badmitted\x18\x03 \x01(\x03R\badmitted\x12(\n" +
 	"\x10denied_by_reason\x18\x05 \x03(\x03R\x0edeniedByReason\x12,\n" +
 	"\x12shadowed_by_reason\x18F \x03(\x03R\x10shadowedByReason\x12\x16\n" +
-	"\x06window\x18\x06 \x01(\tR\x06window\"\x85\x03\n" +
+	"\x06window\x18\x06 \x01(\tR\x06window\"\x9f\x03\n" +
 	"\fLeaseRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12&\n" +
@@ -2602,7 +2611,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	" \x01(\bR\x05leave\x12 \n" +
 	"\virrevocable\x18\v \x01(\bR\virrevocable\x12$\n" +
 	"\runrecoverable\x18\f \x01(\x03R\runrecoverable\x12!\n" +
-	"\faccepts_home\x18\r \x01(\bR\vacceptsHome\"\x80\x04\n" +
+	"\faccepts_home\x18\r \x01(\bR\vacceptsHome\x12\x18\n" +
+	"\aassumed\x18x \x01(\x03R\aassumed\"\x80\x04\n" +
 	"\x10ExchangeResponse\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12B\n" +
 	"\x0flease_responses\x18\x02 \x03(\v2\x19.tkcoord.v1.LeaseResponseR\x0eleaseResponses\x12\x19\n" +

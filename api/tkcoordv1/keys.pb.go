@@ -143,6 +143,82 @@ func (KeySelection) EnumDescriptor() ([]byte, []int) {
 	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{1}
 }
 
+// IncompleteReason says why usage may be missing.
+type IncompleteReason int32
+
+const (
+	IncompleteReason_INCOMPLETE_REASON_UNSPECIFIED IncompleteReason = 0
+	// Keys beyond maxKeys or the state budget were admitted, and counted in a sketch or not at all.
+	IncompleteReason_INCOMPLETE_REASON_TOO_MANY_KEYS IncompleteReason = 1
+	// A change of the policy has forgotten usage.
+	IncompleteReason_INCOMPLETE_REASON_FORGOTTEN IncompleteReason = 2
+	// The cluster was recovered or restored.
+	IncompleteReason_INCOMPLETE_REASON_RECOVERY IncompleteReason = 3
+	// A home region was lost.
+	IncompleteReason_INCOMPLETE_REASON_LOST_REGION IncompleteReason = 4
+	// A region was cut off, and may have admitted requests under the policy's fallback.
+	IncompleteReason_INCOMPLETE_REASON_FALLBACK IncompleteReason = 5
+	// Ended periods of the page have assumed units.
+	IncompleteReason_INCOMPLETE_REASON_ASSUMED IncompleteReason = 6
+	// Ended periods of the page have unreported units, or await their homes.
+	IncompleteReason_INCOMPLETE_REASON_UNREPORTED IncompleteReason = 7
+	// Ended periods of the page have open reservations.
+	IncompleteReason_INCOMPLETE_REASON_RESERVED IncompleteReason = 8
+)
+
+// Enum value maps for IncompleteReason.
+var (
+	IncompleteReason_name = map[int32]string{
+		0: "INCOMPLETE_REASON_UNSPECIFIED",
+		1: "INCOMPLETE_REASON_TOO_MANY_KEYS",
+		2: "INCOMPLETE_REASON_FORGOTTEN",
+		3: "INCOMPLETE_REASON_RECOVERY",
+		4: "INCOMPLETE_REASON_LOST_REGION",
+		5: "INCOMPLETE_REASON_FALLBACK",
+		6: "INCOMPLETE_REASON_ASSUMED",
+		7: "INCOMPLETE_REASON_UNREPORTED",
+		8: "INCOMPLETE_REASON_RESERVED",
+	}
+	IncompleteReason_value = map[string]int32{
+		"INCOMPLETE_REASON_UNSPECIFIED":   0,
+		"INCOMPLETE_REASON_TOO_MANY_KEYS": 1,
+		"INCOMPLETE_REASON_FORGOTTEN":     2,
+		"INCOMPLETE_REASON_RECOVERY":      3,
+		"INCOMPLETE_REASON_LOST_REGION":   4,
+		"INCOMPLETE_REASON_FALLBACK":      5,
+		"INCOMPLETE_REASON_ASSUMED":       6,
+		"INCOMPLETE_REASON_UNREPORTED":    7,
+		"INCOMPLETE_REASON_RESERVED":      8,
+	}
+)
+
+func (x IncompleteReason) Enum() *IncompleteReason {
+	p := new(IncompleteReason)
+	*p = x
+	return p
+}
+
+func (x IncompleteReason) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (IncompleteReason) Descriptor() protoreflect.EnumDescriptor {
+	return file_tkcoord_v1_keys_proto_enumTypes[2].Descriptor()
+}
+
+func (IncompleteReason) Type() protoreflect.EnumType {
+	return &file_tkcoord_v1_keys_proto_enumTypes[2]
+}
+
+func (x IncompleteReason) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use IncompleteReason.Descriptor instead.
+func (IncompleteReason) EnumDescriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{2}
+}
+
 // KeyRecord has the settings of one key. Its parts are independent: the plan, the exception (unlimited,
 // limit, burst and weight), the exception of each further window, the block, the period and the
 // note. An exception overrides only the values that it sets, and the plan supplies the others.
@@ -1686,6 +1762,10 @@ type ListKeysResponse struct {
 	Keys  []*KeyStatus           `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
 	// It is empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Why the listed usage under a calendar period may be too low. It covers the ended periods with
+	// KEY_SELECTION_PREVIOUS, and otherwise the current windows. A list is complete only if this is empty
+	// on each of its pages.
+	Incomplete    []*Incomplete `protobuf:"bytes,120,rep,name=incomplete,proto3" json:"incomplete,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1734,6 +1814,221 @@ func (x *ListKeysResponse) GetNextPageToken() string {
 	return ""
 }
 
+func (x *ListKeysResponse) GetIncomplete() []*Incomplete {
+	if x != nil {
+		return x.Incomplete
+	}
+	return nil
+}
+
+// Incomplete is one reason why the usage in a list of keys may be too low.
+type Incomplete struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The cause.
+	Reason IncompleteReason `protobuf:"varint,1,opt,name=reason,proto3,enum=tkcoord.v1.IncompleteReason" json:"reason,omitempty"`
+	// The same in English sentences. Its wording may change.
+	Message string `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
+	// From when usage may be missing, if the reason concerns all keys. Otherwise it is 0.
+	StartMs int64 `protobuf:"varint,3,opt,name=start_ms,json=startMs,proto3" json:"start_ms,omitempty"`
+	// Until when usage may be missing, or 0.
+	EndMs int64 `protobuf:"varint,4,opt,name=end_ms,json=endMs,proto3" json:"end_ms,omitempty"`
+	// How many keys of this page the reason concerns, or 0 if it concerns all keys.
+	Keys          int64 `protobuf:"varint,5,opt,name=keys,proto3" json:"keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Incomplete) Reset() {
+	*x = Incomplete{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Incomplete) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Incomplete) ProtoMessage() {}
+
+func (x *Incomplete) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Incomplete.ProtoReflect.Descriptor instead.
+func (*Incomplete) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *Incomplete) GetReason() IncompleteReason {
+	if x != nil {
+		return x.Reason
+	}
+	return IncompleteReason_INCOMPLETE_REASON_UNSPECIFIED
+}
+
+func (x *Incomplete) GetMessage() string {
+	if x != nil {
+		return x.Message
+	}
+	return ""
+}
+
+func (x *Incomplete) GetStartMs() int64 {
+	if x != nil {
+		return x.StartMs
+	}
+	return 0
+}
+
+func (x *Incomplete) GetEndMs() int64 {
+	if x != nil {
+		return x.EndMs
+	}
+	return 0
+}
+
+func (x *Incomplete) GetKeys() int64 {
+	if x != nil {
+		return x.Keys
+	}
+	return 0
+}
+
+type ReleaseAssumedRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// True to find out what would be released, without releasing it.
+	ValidateOnly  bool `protobuf:"varint,2,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReleaseAssumedRequest) Reset() {
+	*x = ReleaseAssumedRequest{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReleaseAssumedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReleaseAssumedRequest) ProtoMessage() {}
+
+func (x *ReleaseAssumedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReleaseAssumedRequest.ProtoReflect.Descriptor instead.
+func (*ReleaseAssumedRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *ReleaseAssumedRequest) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *ReleaseAssumedRequest) GetValidateOnly() bool {
+	if x != nil {
+		return x.ValidateOnly
+	}
+	return false
+}
+
+type ReleaseAssumedResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of keys that get units back. Under several windows, it is the largest in any of them.
+	Keys int64 `protobuf:"varint,1,opt,name=keys,proto3" json:"keys,omitempty"`
+	// The sum of those units, which may be admitted a second time.
+	Units int64 `protobuf:"varint,2,opt,name=units,proto3" json:"units,omitempty"`
+	// True if the keys beyond maxKeys get back their estimates too. The other fields do not include them.
+	Sketch bool `protobuf:"varint,3,opt,name=sketch,proto3" json:"sketch,omitempty"`
+	// What the release risks, in English sentences. It is empty if there is nothing to release.
+	Risk          string `protobuf:"bytes,4,opt,name=risk,proto3" json:"risk,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReleaseAssumedResponse) Reset() {
+	*x = ReleaseAssumedResponse{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReleaseAssumedResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReleaseAssumedResponse) ProtoMessage() {}
+
+func (x *ReleaseAssumedResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReleaseAssumedResponse.ProtoReflect.Descriptor instead.
+func (*ReleaseAssumedResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *ReleaseAssumedResponse) GetKeys() int64 {
+	if x != nil {
+		return x.Keys
+	}
+	return 0
+}
+
+func (x *ReleaseAssumedResponse) GetUnits() int64 {
+	if x != nil {
+		return x.Units
+	}
+	return 0
+}
+
+func (x *ReleaseAssumedResponse) GetSketch() bool {
+	if x != nil {
+		return x.Sketch
+	}
+	return false
+}
+
+func (x *ReleaseAssumedResponse) GetRisk() string {
+	if x != nil {
+		return x.Risk
+	}
+	return ""
+}
+
 type ListDenialsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key, such as a customer's ID.
@@ -1746,7 +2041,7 @@ type ListDenialsRequest struct {
 
 func (x *ListDenialsRequest) Reset() {
 	*x = ListDenialsRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1758,7 +2053,7 @@ func (x *ListDenialsRequest) String() string {
 func (*ListDenialsRequest) ProtoMessage() {}
 
 func (x *ListDenialsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1771,7 +2066,7 @@ func (x *ListDenialsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDenialsRequest.ProtoReflect.Descriptor instead.
 func (*ListDenialsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListDenialsRequest) GetKey() string {
@@ -1802,7 +2097,7 @@ type ListDenialsResponse struct {
 
 func (x *ListDenialsResponse) Reset() {
 	*x = ListDenialsResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1814,7 +2109,7 @@ func (x *ListDenialsResponse) String() string {
 func (*ListDenialsResponse) ProtoMessage() {}
 
 func (x *ListDenialsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1827,7 +2122,7 @@ func (x *ListDenialsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDenialsResponse.ProtoReflect.Descriptor instead.
 func (*ListDenialsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListDenialsResponse) GetDenials() []*DenialGroup {
@@ -1874,7 +2169,7 @@ type DenialGroup struct {
 
 func (x *DenialGroup) Reset() {
 	*x = DenialGroup{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1886,7 +2181,7 @@ func (x *DenialGroup) String() string {
 func (*DenialGroup) ProtoMessage() {}
 
 func (x *DenialGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1899,7 +2194,7 @@ func (x *DenialGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DenialGroup.ProtoReflect.Descriptor instead.
 func (*DenialGroup) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DenialGroup) GetPolicy() string {
@@ -1962,7 +2257,7 @@ type ListReservationsRequest struct {
 
 func (x *ListReservationsRequest) Reset() {
 	*x = ListReservationsRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1974,7 +2269,7 @@ func (x *ListReservationsRequest) String() string {
 func (*ListReservationsRequest) ProtoMessage() {}
 
 func (x *ListReservationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1987,7 +2282,7 @@ func (x *ListReservationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListReservationsRequest.ProtoReflect.Descriptor instead.
 func (*ListReservationsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListReservationsRequest) GetPolicy() string {
@@ -2036,7 +2331,7 @@ type ListReservationsResponse struct {
 
 func (x *ListReservationsResponse) Reset() {
 	*x = ListReservationsResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2048,7 +2343,7 @@ func (x *ListReservationsResponse) String() string {
 func (*ListReservationsResponse) ProtoMessage() {}
 
 func (x *ListReservationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2061,7 +2356,7 @@ func (x *ListReservationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListReservationsResponse.ProtoReflect.Descriptor instead.
 func (*ListReservationsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListReservationsResponse) GetReservations() []*ReservationStatus {
@@ -2097,7 +2392,7 @@ type ReservationStatus struct {
 
 func (x *ReservationStatus) Reset() {
 	*x = ReservationStatus{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2109,7 +2404,7 @@ func (x *ReservationStatus) String() string {
 func (*ReservationStatus) ProtoMessage() {}
 
 func (x *ReservationStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2122,7 +2417,7 @@ func (x *ReservationStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReservationStatus.ProtoReflect.Descriptor instead.
 func (*ReservationStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ReservationStatus) GetId() string {
@@ -2175,7 +2470,7 @@ type ReservationEstimate struct {
 
 func (x *ReservationEstimate) Reset() {
 	*x = ReservationEstimate{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2187,7 +2482,7 @@ func (x *ReservationEstimate) String() string {
 func (*ReservationEstimate) ProtoMessage() {}
 
 func (x *ReservationEstimate) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2200,7 +2495,7 @@ func (x *ReservationEstimate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReservationEstimate.ProtoReflect.Descriptor instead.
 func (*ReservationEstimate) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ReservationEstimate) GetPolicy() string {
@@ -2235,7 +2530,7 @@ type CancelReservationRequest struct {
 
 func (x *CancelReservationRequest) Reset() {
 	*x = CancelReservationRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2247,7 +2542,7 @@ func (x *CancelReservationRequest) String() string {
 func (*CancelReservationRequest) ProtoMessage() {}
 
 func (x *CancelReservationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2260,7 +2555,7 @@ func (x *CancelReservationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelReservationRequest.ProtoReflect.Descriptor instead.
 func (*CancelReservationRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{22}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *CancelReservationRequest) GetId() string {
@@ -2280,7 +2575,7 @@ type CancelReservationResponse struct {
 
 func (x *CancelReservationResponse) Reset() {
 	*x = CancelReservationResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2292,7 +2587,7 @@ func (x *CancelReservationResponse) String() string {
 func (*CancelReservationResponse) ProtoMessage() {}
 
 func (x *CancelReservationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2305,7 +2600,7 @@ func (x *CancelReservationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelReservationResponse.ProtoReflect.Descriptor instead.
 func (*CancelReservationResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{23}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *CancelReservationResponse) GetSettlement() *SettleResponse {
@@ -2331,7 +2626,7 @@ type SetKeysRequest struct {
 
 func (x *SetKeysRequest) Reset() {
 	*x = SetKeysRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2343,7 +2638,7 @@ func (x *SetKeysRequest) String() string {
 func (*SetKeysRequest) ProtoMessage() {}
 
 func (x *SetKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2356,7 +2651,7 @@ func (x *SetKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeysRequest.ProtoReflect.Descriptor instead.
 func (*SetKeysRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{24}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SetKeysRequest) GetPolicy() string {
@@ -2406,7 +2701,7 @@ type SetKeysResponse struct {
 
 func (x *SetKeysResponse) Reset() {
 	*x = SetKeysResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2418,7 +2713,7 @@ func (x *SetKeysResponse) String() string {
 func (*SetKeysResponse) ProtoMessage() {}
 
 func (x *SetKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2431,7 +2726,7 @@ func (x *SetKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeysResponse.ProtoReflect.Descriptor instead.
 func (*SetKeysResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{25}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SetKeysResponse) GetChanged() int64 {
@@ -2495,7 +2790,7 @@ type TopUpKeyRequest struct {
 
 func (x *TopUpKeyRequest) Reset() {
 	*x = TopUpKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2507,7 +2802,7 @@ func (x *TopUpKeyRequest) String() string {
 func (*TopUpKeyRequest) ProtoMessage() {}
 
 func (x *TopUpKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2520,7 +2815,7 @@ func (x *TopUpKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUpKeyRequest.ProtoReflect.Descriptor instead.
 func (*TopUpKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{26}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *TopUpKeyRequest) GetPolicy() string {
@@ -2599,7 +2894,7 @@ type RevokeTopUpRequest struct {
 
 func (x *RevokeTopUpRequest) Reset() {
 	*x = RevokeTopUpRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2611,7 +2906,7 @@ func (x *RevokeTopUpRequest) String() string {
 func (*RevokeTopUpRequest) ProtoMessage() {}
 
 func (x *RevokeTopUpRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2624,7 +2919,7 @@ func (x *RevokeTopUpRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTopUpRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTopUpRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{27}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RevokeTopUpRequest) GetPolicy() string {
@@ -2688,7 +2983,7 @@ type RevokeTopUpResponse struct {
 
 func (x *RevokeTopUpResponse) Reset() {
 	*x = RevokeTopUpResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2700,7 +2995,7 @@ func (x *RevokeTopUpResponse) String() string {
 func (*RevokeTopUpResponse) ProtoMessage() {}
 
 func (x *RevokeTopUpResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2713,7 +3008,7 @@ func (x *RevokeTopUpResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTopUpResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTopUpResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{28}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RevokeTopUpResponse) GetAmount() int64 {
@@ -2771,7 +3066,7 @@ type ListTopUpsRequest struct {
 
 func (x *ListTopUpsRequest) Reset() {
 	*x = ListTopUpsRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2783,7 +3078,7 @@ func (x *ListTopUpsRequest) String() string {
 func (*ListTopUpsRequest) ProtoMessage() {}
 
 func (x *ListTopUpsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2796,7 +3091,7 @@ func (x *ListTopUpsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopUpsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopUpsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{29}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListTopUpsRequest) GetPolicy() string {
@@ -2853,7 +3148,7 @@ type ListTopUpsResponse struct {
 
 func (x *ListTopUpsResponse) Reset() {
 	*x = ListTopUpsResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2865,7 +3160,7 @@ func (x *ListTopUpsResponse) String() string {
 func (*ListTopUpsResponse) ProtoMessage() {}
 
 func (x *ListTopUpsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2878,7 +3173,7 @@ func (x *ListTopUpsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopUpsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopUpsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{30}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListTopUpsResponse) GetTopUps() []*TopUp {
@@ -2920,7 +3215,7 @@ type TopUp struct {
 
 func (x *TopUp) Reset() {
 	*x = TopUp{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[31]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2932,7 +3227,7 @@ func (x *TopUp) String() string {
 func (*TopUp) ProtoMessage() {}
 
 func (x *TopUp) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[31]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2945,7 +3240,7 @@ func (x *TopUp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUp.ProtoReflect.Descriptor instead.
 func (*TopUp) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{31}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TopUp) GetKey() string {
@@ -3022,7 +3317,7 @@ type ResetKeyRequest struct {
 
 func (x *ResetKeyRequest) Reset() {
 	*x = ResetKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[32]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3034,7 +3329,7 @@ func (x *ResetKeyRequest) String() string {
 func (*ResetKeyRequest) ProtoMessage() {}
 
 func (x *ResetKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[32]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3047,7 +3342,7 @@ func (x *ResetKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetKeyRequest.ProtoReflect.Descriptor instead.
 func (*ResetKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{32}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ResetKeyRequest) GetPolicy() string {
@@ -3111,7 +3406,7 @@ type RefundKeyRequest struct {
 
 func (x *RefundKeyRequest) Reset() {
 	*x = RefundKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[33]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3123,7 +3418,7 @@ func (x *RefundKeyRequest) String() string {
 func (*RefundKeyRequest) ProtoMessage() {}
 
 func (x *RefundKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[33]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3136,7 +3431,7 @@ func (x *RefundKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundKeyRequest.ProtoReflect.Descriptor instead.
 func (*RefundKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{33}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RefundKeyRequest) GetPolicy() string {
@@ -3214,7 +3509,7 @@ type TopUpKeyResponse struct {
 
 func (x *TopUpKeyResponse) Reset() {
 	*x = TopUpKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[34]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3226,7 +3521,7 @@ func (x *TopUpKeyResponse) String() string {
 func (*TopUpKeyResponse) ProtoMessage() {}
 
 func (x *TopUpKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[34]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3239,7 +3534,7 @@ func (x *TopUpKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUpKeyResponse.ProtoReflect.Descriptor instead.
 func (*TopUpKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{34}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *TopUpKeyResponse) GetAmount() int64 {
@@ -3291,7 +3586,7 @@ type ResetKeyResponse struct {
 
 func (x *ResetKeyResponse) Reset() {
 	*x = ResetKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[35]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3303,7 +3598,7 @@ func (x *ResetKeyResponse) String() string {
 func (*ResetKeyResponse) ProtoMessage() {}
 
 func (x *ResetKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[35]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3316,7 +3611,7 @@ func (x *ResetKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetKeyResponse.ProtoReflect.Descriptor instead.
 func (*ResetKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{35}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ResetKeyResponse) GetAmount() int64 {
@@ -3364,7 +3659,7 @@ type RefundKeyResponse struct {
 
 func (x *RefundKeyResponse) Reset() {
 	*x = RefundKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[36]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3376,7 +3671,7 @@ func (x *RefundKeyResponse) String() string {
 func (*RefundKeyResponse) ProtoMessage() {}
 
 func (x *RefundKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[36]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3389,7 +3684,7 @@ func (x *RefundKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundKeyResponse.ProtoReflect.Descriptor instead.
 func (*RefundKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{36}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RefundKeyResponse) GetAmount() int64 {
@@ -3594,10 +3889,28 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\n" +
 	"omit_usage\x18\x06 \x01(\bR\tomitUsage\x12\x17\n" +
 	"\x04plan\x18\a \x01(\tH\x00R\x04plan\x88\x01\x01B\a\n" +
-	"\x05_plan\"e\n" +
+	"\x05_plan\"\x9d\x01\n" +
 	"\x10ListKeysResponse\x12)\n" +
 	"\x04keys\x18\x01 \x03(\v2\x15.tkcoord.v1.KeyStatusR\x04keys\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"D\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x126\n" +
+	"\n" +
+	"incomplete\x18x \x03(\v2\x16.tkcoord.v1.IncompleteR\n" +
+	"incomplete\"\xa2\x01\n" +
+	"\n" +
+	"Incomplete\x124\n" +
+	"\x06reason\x18\x01 \x01(\x0e2\x1c.tkcoord.v1.IncompleteReasonR\x06reason\x12\x18\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\x12\x19\n" +
+	"\bstart_ms\x18\x03 \x01(\x03R\astartMs\x12\x15\n" +
+	"\x06end_ms\x18\x04 \x01(\x03R\x05endMs\x12\x12\n" +
+	"\x04keys\x18\x05 \x01(\x03R\x04keys\"T\n" +
+	"\x15ReleaseAssumedRequest\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12#\n" +
+	"\rvalidate_only\x18\x02 \x01(\bR\fvalidateOnly\"n\n" +
+	"\x16ReleaseAssumedResponse\x12\x12\n" +
+	"\x04keys\x18\x01 \x01(\x03R\x04keys\x12\x14\n" +
+	"\x05units\x18\x02 \x01(\x03R\x05units\x12\x16\n" +
+	"\x06sketch\x18\x03 \x01(\bR\x06sketch\x12\x12\n" +
+	"\x04risk\x18\x04 \x01(\tR\x04risk\"D\n" +
 	"\x12ListDenialsRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1c\n" +
 	"\tshortened\x18\x02 \x01(\bR\tshortened\"\x99\x01\n" +
@@ -3738,7 +4051,17 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x19KEY_SELECTION_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11KEY_SELECTION_ALL\x10\x01\x12\x1f\n" +
 	"\x1bKEY_SELECTION_NEAREST_LIMIT\x10\x02\x12\x1a\n" +
-	"\x16KEY_SELECTION_PREVIOUS\x10\x032\xa2\a\n" +
+	"\x16KEY_SELECTION_PREVIOUS\x10\x03*\xbf\x02\n" +
+	"\x10IncompleteReason\x12!\n" +
+	"\x1dINCOMPLETE_REASON_UNSPECIFIED\x10\x00\x12#\n" +
+	"\x1fINCOMPLETE_REASON_TOO_MANY_KEYS\x10\x01\x12\x1f\n" +
+	"\x1bINCOMPLETE_REASON_FORGOTTEN\x10\x02\x12\x1e\n" +
+	"\x1aINCOMPLETE_REASON_RECOVERY\x10\x03\x12!\n" +
+	"\x1dINCOMPLETE_REASON_LOST_REGION\x10\x04\x12\x1e\n" +
+	"\x1aINCOMPLETE_REASON_FALLBACK\x10\x05\x12\x1d\n" +
+	"\x19INCOMPLETE_REASON_ASSUMED\x10\x06\x12 \n" +
+	"\x1cINCOMPLETE_REASON_UNREPORTED\x10\a\x12\x1e\n" +
+	"\x1aINCOMPLETE_REASON_RESERVED\x10\b2\xfb\a\n" +
 	"\x04Keys\x12?\n" +
 	"\x06GetKey\x12\x19.tkcoord.v1.GetKeyRequest\x1a\x1a.tkcoord.v1.GetKeyResponse\x12H\n" +
 	"\tLookUpKey\x12\x1c.tkcoord.v1.LookUpKeyRequest\x1a\x1d.tkcoord.v1.LookUpKeyResponse\x12E\n" +
@@ -3750,7 +4073,8 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"ListTopUps\x12\x1d.tkcoord.v1.ListTopUpsRequest\x1a\x1e.tkcoord.v1.ListTopUpsResponse\x12N\n" +
 	"\vRevokeTopUp\x12\x1e.tkcoord.v1.RevokeTopUpRequest\x1a\x1f.tkcoord.v1.RevokeTopUpResponse\x12E\n" +
 	"\bResetKey\x12\x1b.tkcoord.v1.ResetKeyRequest\x1a\x1c.tkcoord.v1.ResetKeyResponse\x12H\n" +
-	"\tRefundKey\x12\x1c.tkcoord.v1.RefundKeyRequest\x1a\x1d.tkcoord.v1.RefundKeyResponse\x12]\n" +
+	"\tRefundKey\x12\x1c.tkcoord.v1.RefundKeyRequest\x1a\x1d.tkcoord.v1.RefundKeyResponse\x12W\n" +
+	"\x0eReleaseAssumed\x12!.tkcoord.v1.ReleaseAssumedRequest\x1a\".tkcoord.v1.ReleaseAssumedResponse\x12]\n" +
 	"\x10ListReservations\x12#.tkcoord.v1.ListReservationsRequest\x1a$.tkcoord.v1.ListReservationsResponse\x12`\n" +
 	"\x11CancelReservation\x12$.tkcoord.v1.CancelReservationRequest\x1a%.tkcoord.v1.CancelReservationResponseBL\n" +
 	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
@@ -3767,113 +4091,121 @@ func file_tkcoord_v1_keys_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_keys_proto_rawDescData
 }
 
-var file_tkcoord_v1_keys_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_tkcoord_v1_keys_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_tkcoord_v1_keys_proto_goTypes = []any{
 	(LimitSource)(0),                  // 0: tkcoord.v1.LimitSource
 	(KeySelection)(0),                 // 1: tkcoord.v1.KeySelection
-	(*KeyRecord)(nil),                 // 2: tkcoord.v1.KeyRecord
-	(*WindowException)(nil),           // 3: tkcoord.v1.WindowException
-	(*KeyChange)(nil),                 // 4: tkcoord.v1.KeyChange
-	(*IgnoredChange)(nil),             // 5: tkcoord.v1.IgnoredChange
-	(*KeyStatus)(nil),                 // 6: tkcoord.v1.KeyStatus
-	(*PreviousPeriod)(nil),            // 7: tkcoord.v1.PreviousPeriod
-	(*KeyHome)(nil),                   // 8: tkcoord.v1.KeyHome
-	(*KeyHolder)(nil),                 // 9: tkcoord.v1.KeyHolder
-	(*GetKeyRequest)(nil),             // 10: tkcoord.v1.GetKeyRequest
-	(*GetKeyResponse)(nil),            // 11: tkcoord.v1.GetKeyResponse
-	(*LookUpKeyRequest)(nil),          // 12: tkcoord.v1.LookUpKeyRequest
-	(*LookUpKeyResponse)(nil),         // 13: tkcoord.v1.LookUpKeyResponse
-	(*UnreadPolicy)(nil),              // 14: tkcoord.v1.UnreadPolicy
-	(*ListKeysRequest)(nil),           // 15: tkcoord.v1.ListKeysRequest
-	(*ListKeysResponse)(nil),          // 16: tkcoord.v1.ListKeysResponse
-	(*ListDenialsRequest)(nil),        // 17: tkcoord.v1.ListDenialsRequest
-	(*ListDenialsResponse)(nil),       // 18: tkcoord.v1.ListDenialsResponse
-	(*DenialGroup)(nil),               // 19: tkcoord.v1.DenialGroup
-	(*ListReservationsRequest)(nil),   // 20: tkcoord.v1.ListReservationsRequest
-	(*ListReservationsResponse)(nil),  // 21: tkcoord.v1.ListReservationsResponse
-	(*ReservationStatus)(nil),         // 22: tkcoord.v1.ReservationStatus
-	(*ReservationEstimate)(nil),       // 23: tkcoord.v1.ReservationEstimate
-	(*CancelReservationRequest)(nil),  // 24: tkcoord.v1.CancelReservationRequest
-	(*CancelReservationResponse)(nil), // 25: tkcoord.v1.CancelReservationResponse
-	(*SetKeysRequest)(nil),            // 26: tkcoord.v1.SetKeysRequest
-	(*SetKeysResponse)(nil),           // 27: tkcoord.v1.SetKeysResponse
-	(*TopUpKeyRequest)(nil),           // 28: tkcoord.v1.TopUpKeyRequest
-	(*RevokeTopUpRequest)(nil),        // 29: tkcoord.v1.RevokeTopUpRequest
-	(*RevokeTopUpResponse)(nil),       // 30: tkcoord.v1.RevokeTopUpResponse
-	(*ListTopUpsRequest)(nil),         // 31: tkcoord.v1.ListTopUpsRequest
-	(*ListTopUpsResponse)(nil),        // 32: tkcoord.v1.ListTopUpsResponse
-	(*TopUp)(nil),                     // 33: tkcoord.v1.TopUp
-	(*ResetKeyRequest)(nil),           // 34: tkcoord.v1.ResetKeyRequest
-	(*RefundKeyRequest)(nil),          // 35: tkcoord.v1.RefundKeyRequest
-	(*TopUpKeyResponse)(nil),          // 36: tkcoord.v1.TopUpKeyResponse
-	(*ResetKeyResponse)(nil),          // 37: tkcoord.v1.ResetKeyResponse
-	(*RefundKeyResponse)(nil),         // 38: tkcoord.v1.RefundKeyResponse
-	nil,                               // 39: tkcoord.v1.KeyRecord.WindowsEntry
-	(*fieldmaskpb.FieldMask)(nil),     // 40: google.protobuf.FieldMask
-	(throttlekitv1.Reason)(0),         // 41: throttlekit.v1.Reason
-	(*SettleResponse)(nil),            // 42: tkcoord.v1.SettleResponse
+	(IncompleteReason)(0),             // 2: tkcoord.v1.IncompleteReason
+	(*KeyRecord)(nil),                 // 3: tkcoord.v1.KeyRecord
+	(*WindowException)(nil),           // 4: tkcoord.v1.WindowException
+	(*KeyChange)(nil),                 // 5: tkcoord.v1.KeyChange
+	(*IgnoredChange)(nil),             // 6: tkcoord.v1.IgnoredChange
+	(*KeyStatus)(nil),                 // 7: tkcoord.v1.KeyStatus
+	(*PreviousPeriod)(nil),            // 8: tkcoord.v1.PreviousPeriod
+	(*KeyHome)(nil),                   // 9: tkcoord.v1.KeyHome
+	(*KeyHolder)(nil),                 // 10: tkcoord.v1.KeyHolder
+	(*GetKeyRequest)(nil),             // 11: tkcoord.v1.GetKeyRequest
+	(*GetKeyResponse)(nil),            // 12: tkcoord.v1.GetKeyResponse
+	(*LookUpKeyRequest)(nil),          // 13: tkcoord.v1.LookUpKeyRequest
+	(*LookUpKeyResponse)(nil),         // 14: tkcoord.v1.LookUpKeyResponse
+	(*UnreadPolicy)(nil),              // 15: tkcoord.v1.UnreadPolicy
+	(*ListKeysRequest)(nil),           // 16: tkcoord.v1.ListKeysRequest
+	(*ListKeysResponse)(nil),          // 17: tkcoord.v1.ListKeysResponse
+	(*Incomplete)(nil),                // 18: tkcoord.v1.Incomplete
+	(*ReleaseAssumedRequest)(nil),     // 19: tkcoord.v1.ReleaseAssumedRequest
+	(*ReleaseAssumedResponse)(nil),    // 20: tkcoord.v1.ReleaseAssumedResponse
+	(*ListDenialsRequest)(nil),        // 21: tkcoord.v1.ListDenialsRequest
+	(*ListDenialsResponse)(nil),       // 22: tkcoord.v1.ListDenialsResponse
+	(*DenialGroup)(nil),               // 23: tkcoord.v1.DenialGroup
+	(*ListReservationsRequest)(nil),   // 24: tkcoord.v1.ListReservationsRequest
+	(*ListReservationsResponse)(nil),  // 25: tkcoord.v1.ListReservationsResponse
+	(*ReservationStatus)(nil),         // 26: tkcoord.v1.ReservationStatus
+	(*ReservationEstimate)(nil),       // 27: tkcoord.v1.ReservationEstimate
+	(*CancelReservationRequest)(nil),  // 28: tkcoord.v1.CancelReservationRequest
+	(*CancelReservationResponse)(nil), // 29: tkcoord.v1.CancelReservationResponse
+	(*SetKeysRequest)(nil),            // 30: tkcoord.v1.SetKeysRequest
+	(*SetKeysResponse)(nil),           // 31: tkcoord.v1.SetKeysResponse
+	(*TopUpKeyRequest)(nil),           // 32: tkcoord.v1.TopUpKeyRequest
+	(*RevokeTopUpRequest)(nil),        // 33: tkcoord.v1.RevokeTopUpRequest
+	(*RevokeTopUpResponse)(nil),       // 34: tkcoord.v1.RevokeTopUpResponse
+	(*ListTopUpsRequest)(nil),         // 35: tkcoord.v1.ListTopUpsRequest
+	(*ListTopUpsResponse)(nil),        // 36: tkcoord.v1.ListTopUpsResponse
+	(*TopUp)(nil),                     // 37: tkcoord.v1.TopUp
+	(*ResetKeyRequest)(nil),           // 38: tkcoord.v1.ResetKeyRequest
+	(*RefundKeyRequest)(nil),          // 39: tkcoord.v1.RefundKeyRequest
+	(*TopUpKeyResponse)(nil),          // 40: tkcoord.v1.TopUpKeyResponse
+	(*ResetKeyResponse)(nil),          // 41: tkcoord.v1.ResetKeyResponse
+	(*RefundKeyResponse)(nil),         // 42: tkcoord.v1.RefundKeyResponse
+	nil,                               // 43: tkcoord.v1.KeyRecord.WindowsEntry
+	(*fieldmaskpb.FieldMask)(nil),     // 44: google.protobuf.FieldMask
+	(throttlekitv1.Reason)(0),         // 45: throttlekit.v1.Reason
+	(*SettleResponse)(nil),            // 46: tkcoord.v1.SettleResponse
 }
 var file_tkcoord_v1_keys_proto_depIdxs = []int32{
-	39, // 0: tkcoord.v1.KeyRecord.windows:type_name -> tkcoord.v1.KeyRecord.WindowsEntry
-	2,  // 1: tkcoord.v1.KeyChange.record:type_name -> tkcoord.v1.KeyRecord
-	40, // 2: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
-	2,  // 3: tkcoord.v1.KeyStatus.record:type_name -> tkcoord.v1.KeyRecord
+	43, // 0: tkcoord.v1.KeyRecord.windows:type_name -> tkcoord.v1.KeyRecord.WindowsEntry
+	3,  // 1: tkcoord.v1.KeyChange.record:type_name -> tkcoord.v1.KeyRecord
+	44, // 2: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
+	3,  // 3: tkcoord.v1.KeyStatus.record:type_name -> tkcoord.v1.KeyRecord
 	0,  // 4: tkcoord.v1.KeyStatus.source:type_name -> tkcoord.v1.LimitSource
-	41, // 5: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
-	9,  // 6: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
-	6,  // 7: tkcoord.v1.KeyStatus.windows:type_name -> tkcoord.v1.KeyStatus
-	8,  // 8: tkcoord.v1.KeyStatus.home:type_name -> tkcoord.v1.KeyHome
-	7,  // 9: tkcoord.v1.KeyStatus.previous:type_name -> tkcoord.v1.PreviousPeriod
-	7,  // 10: tkcoord.v1.KeyStatus.before_previous:type_name -> tkcoord.v1.PreviousPeriod
-	6,  // 11: tkcoord.v1.GetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 12: tkcoord.v1.LookUpKeyResponse.statuses:type_name -> tkcoord.v1.KeyStatus
-	14, // 13: tkcoord.v1.LookUpKeyResponse.unread:type_name -> tkcoord.v1.UnreadPolicy
+	45, // 5: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
+	10, // 6: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
+	7,  // 7: tkcoord.v1.KeyStatus.windows:type_name -> tkcoord.v1.KeyStatus
+	9,  // 8: tkcoord.v1.KeyStatus.home:type_name -> tkcoord.v1.KeyHome
+	8,  // 9: tkcoord.v1.KeyStatus.previous:type_name -> tkcoord.v1.PreviousPeriod
+	8,  // 10: tkcoord.v1.KeyStatus.before_previous:type_name -> tkcoord.v1.PreviousPeriod
+	7,  // 11: tkcoord.v1.GetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	7,  // 12: tkcoord.v1.LookUpKeyResponse.statuses:type_name -> tkcoord.v1.KeyStatus
+	15, // 13: tkcoord.v1.LookUpKeyResponse.unread:type_name -> tkcoord.v1.UnreadPolicy
 	1,  // 14: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
-	6,  // 15: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
-	19, // 16: tkcoord.v1.ListDenialsResponse.denials:type_name -> tkcoord.v1.DenialGroup
-	41, // 17: tkcoord.v1.DenialGroup.reason:type_name -> throttlekit.v1.Reason
-	22, // 18: tkcoord.v1.ListReservationsResponse.reservations:type_name -> tkcoord.v1.ReservationStatus
-	23, // 19: tkcoord.v1.ReservationStatus.estimates:type_name -> tkcoord.v1.ReservationEstimate
-	42, // 20: tkcoord.v1.CancelReservationResponse.settlement:type_name -> tkcoord.v1.SettleResponse
-	4,  // 21: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
-	6,  // 22: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
-	5,  // 23: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
-	6,  // 24: tkcoord.v1.RevokeTopUpResponse.status:type_name -> tkcoord.v1.KeyStatus
-	33, // 25: tkcoord.v1.ListTopUpsResponse.top_ups:type_name -> tkcoord.v1.TopUp
-	6,  // 26: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 27: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 28: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	3,  // 29: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
-	10, // 30: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
-	12, // 31: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
-	15, // 32: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
-	17, // 33: tkcoord.v1.Keys.ListDenials:input_type -> tkcoord.v1.ListDenialsRequest
-	26, // 34: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
-	28, // 35: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
-	31, // 36: tkcoord.v1.Keys.ListTopUps:input_type -> tkcoord.v1.ListTopUpsRequest
-	29, // 37: tkcoord.v1.Keys.RevokeTopUp:input_type -> tkcoord.v1.RevokeTopUpRequest
-	34, // 38: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
-	35, // 39: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
-	20, // 40: tkcoord.v1.Keys.ListReservations:input_type -> tkcoord.v1.ListReservationsRequest
-	24, // 41: tkcoord.v1.Keys.CancelReservation:input_type -> tkcoord.v1.CancelReservationRequest
-	11, // 42: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
-	13, // 43: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
-	16, // 44: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
-	18, // 45: tkcoord.v1.Keys.ListDenials:output_type -> tkcoord.v1.ListDenialsResponse
-	27, // 46: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
-	36, // 47: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
-	32, // 48: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
-	30, // 49: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
-	37, // 50: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
-	38, // 51: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
-	21, // 52: tkcoord.v1.Keys.ListReservations:output_type -> tkcoord.v1.ListReservationsResponse
-	25, // 53: tkcoord.v1.Keys.CancelReservation:output_type -> tkcoord.v1.CancelReservationResponse
-	42, // [42:54] is the sub-list for method output_type
-	30, // [30:42] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	7,  // 15: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
+	18, // 16: tkcoord.v1.ListKeysResponse.incomplete:type_name -> tkcoord.v1.Incomplete
+	2,  // 17: tkcoord.v1.Incomplete.reason:type_name -> tkcoord.v1.IncompleteReason
+	23, // 18: tkcoord.v1.ListDenialsResponse.denials:type_name -> tkcoord.v1.DenialGroup
+	45, // 19: tkcoord.v1.DenialGroup.reason:type_name -> throttlekit.v1.Reason
+	26, // 20: tkcoord.v1.ListReservationsResponse.reservations:type_name -> tkcoord.v1.ReservationStatus
+	27, // 21: tkcoord.v1.ReservationStatus.estimates:type_name -> tkcoord.v1.ReservationEstimate
+	46, // 22: tkcoord.v1.CancelReservationResponse.settlement:type_name -> tkcoord.v1.SettleResponse
+	5,  // 23: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
+	7,  // 24: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 25: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
+	7,  // 26: tkcoord.v1.RevokeTopUpResponse.status:type_name -> tkcoord.v1.KeyStatus
+	37, // 27: tkcoord.v1.ListTopUpsResponse.top_ups:type_name -> tkcoord.v1.TopUp
+	7,  // 28: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	7,  // 29: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	7,  // 30: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	4,  // 31: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
+	11, // 32: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
+	13, // 33: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
+	16, // 34: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
+	21, // 35: tkcoord.v1.Keys.ListDenials:input_type -> tkcoord.v1.ListDenialsRequest
+	30, // 36: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
+	32, // 37: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
+	35, // 38: tkcoord.v1.Keys.ListTopUps:input_type -> tkcoord.v1.ListTopUpsRequest
+	33, // 39: tkcoord.v1.Keys.RevokeTopUp:input_type -> tkcoord.v1.RevokeTopUpRequest
+	38, // 40: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
+	39, // 41: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
+	19, // 42: tkcoord.v1.Keys.ReleaseAssumed:input_type -> tkcoord.v1.ReleaseAssumedRequest
+	24, // 43: tkcoord.v1.Keys.ListReservations:input_type -> tkcoord.v1.ListReservationsRequest
+	28, // 44: tkcoord.v1.Keys.CancelReservation:input_type -> tkcoord.v1.CancelReservationRequest
+	12, // 45: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
+	14, // 46: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
+	17, // 47: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
+	22, // 48: tkcoord.v1.Keys.ListDenials:output_type -> tkcoord.v1.ListDenialsResponse
+	31, // 49: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
+	40, // 50: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
+	36, // 51: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
+	34, // 52: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
+	41, // 53: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
+	42, // 54: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
+	20, // 55: tkcoord.v1.Keys.ReleaseAssumed:output_type -> tkcoord.v1.ReleaseAssumedResponse
+	25, // 56: tkcoord.v1.Keys.ListReservations:output_type -> tkcoord.v1.ListReservationsResponse
+	29, // 57: tkcoord.v1.Keys.CancelReservation:output_type -> tkcoord.v1.CancelReservationResponse
+	45, // [45:58] is the sub-list for method output_type
+	32, // [32:45] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_keys_proto_init() }
@@ -3885,15 +4217,15 @@ func file_tkcoord_v1_keys_proto_init() {
 	file_tkcoord_v1_keys_proto_msgTypes[0].OneofWrappers = []any{}
 	file_tkcoord_v1_keys_proto_msgTypes[1].OneofWrappers = []any{}
 	file_tkcoord_v1_keys_proto_msgTypes[13].OneofWrappers = []any{}
-	file_tkcoord_v1_keys_proto_msgTypes[18].OneofWrappers = []any{}
-	file_tkcoord_v1_keys_proto_msgTypes[29].OneofWrappers = []any{}
+	file_tkcoord_v1_keys_proto_msgTypes[21].OneofWrappers = []any{}
+	file_tkcoord_v1_keys_proto_msgTypes[32].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_keys_proto_rawDesc), len(file_tkcoord_v1_keys_proto_rawDesc)),
-			NumEnums:      2,
-			NumMessages:   38,
+			NumEnums:      3,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

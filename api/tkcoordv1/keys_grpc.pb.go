@@ -29,6 +29,7 @@ const (
 	Keys_RevokeTopUp_FullMethodName       = "/tkcoord.v1.Keys/RevokeTopUp"
 	Keys_ResetKey_FullMethodName          = "/tkcoord.v1.Keys/ResetKey"
 	Keys_RefundKey_FullMethodName         = "/tkcoord.v1.Keys/RefundKey"
+	Keys_ReleaseAssumed_FullMethodName    = "/tkcoord.v1.Keys/ReleaseAssumed"
 	Keys_ListReservations_FullMethodName  = "/tkcoord.v1.Keys/ListReservations"
 	Keys_CancelReservation_FullMethodName = "/tkcoord.v1.Keys/CancelReservation"
 )
@@ -94,6 +95,12 @@ type KeysClient interface {
 	ResetKey(ctx context.Context, in *ResetKeyRequest, opts ...grpc.CallOption) (*ResetKeyResponse, error)
 	// RefundKey gives units back to a key, at most as many as the key has used.
 	RefundKey(ctx context.Context, in *RefundKeyRequest, opts ...grpc.CallOption) (*RefundKeyResponse, error)
+	// ReleaseAssumed gives all keys of a policy back their assumed units in the current windows, also in
+	// the policy's further windows and under the policies that share its count. Units that were in fact
+	// admitted can then be admitted a second time. Ended periods do not change. The call is safe to
+	// repeat, and needs no idempotency key. It fails with UNIMPLEMENTED if the keys have no fixed windows
+	// of their own, as under GCRA or a fair share.
+	ReleaseAssumed(ctx context.Context, in *ReleaseAssumedRequest, opts ...grpc.CallOption) (*ReleaseAssumedResponse, error)
 	// ListReservations returns one page of the reservations that have an estimate under a policy,
 	// oldest first. It lists the open ones, and the expired ones that a settlement can still correct.
 	ListReservations(ctx context.Context, in *ListReservationsRequest, opts ...grpc.CallOption) (*ListReservationsResponse, error)
@@ -212,6 +219,16 @@ func (c *keysClient) RefundKey(ctx context.Context, in *RefundKeyRequest, opts .
 	return out, nil
 }
 
+func (c *keysClient) ReleaseAssumed(ctx context.Context, in *ReleaseAssumedRequest, opts ...grpc.CallOption) (*ReleaseAssumedResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReleaseAssumedResponse)
+	err := c.cc.Invoke(ctx, Keys_ReleaseAssumed_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *keysClient) ListReservations(ctx context.Context, in *ListReservationsRequest, opts ...grpc.CallOption) (*ListReservationsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListReservationsResponse)
@@ -293,6 +310,12 @@ type KeysServer interface {
 	ResetKey(context.Context, *ResetKeyRequest) (*ResetKeyResponse, error)
 	// RefundKey gives units back to a key, at most as many as the key has used.
 	RefundKey(context.Context, *RefundKeyRequest) (*RefundKeyResponse, error)
+	// ReleaseAssumed gives all keys of a policy back their assumed units in the current windows, also in
+	// the policy's further windows and under the policies that share its count. Units that were in fact
+	// admitted can then be admitted a second time. Ended periods do not change. The call is safe to
+	// repeat, and needs no idempotency key. It fails with UNIMPLEMENTED if the keys have no fixed windows
+	// of their own, as under GCRA or a fair share.
+	ReleaseAssumed(context.Context, *ReleaseAssumedRequest) (*ReleaseAssumedResponse, error)
 	// ListReservations returns one page of the reservations that have an estimate under a policy,
 	// oldest first. It lists the open ones, and the expired ones that a settlement can still correct.
 	ListReservations(context.Context, *ListReservationsRequest) (*ListReservationsResponse, error)
@@ -340,6 +363,9 @@ func (UnimplementedKeysServer) ResetKey(context.Context, *ResetKeyRequest) (*Res
 }
 func (UnimplementedKeysServer) RefundKey(context.Context, *RefundKeyRequest) (*RefundKeyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RefundKey not implemented")
+}
+func (UnimplementedKeysServer) ReleaseAssumed(context.Context, *ReleaseAssumedRequest) (*ReleaseAssumedResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReleaseAssumed not implemented")
 }
 func (UnimplementedKeysServer) ListReservations(context.Context, *ListReservationsRequest) (*ListReservationsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListReservations not implemented")
@@ -548,6 +574,24 @@ func _Keys_RefundKey_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Keys_ReleaseAssumed_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReleaseAssumedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).ReleaseAssumed(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_ReleaseAssumed_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).ReleaseAssumed(ctx, req.(*ReleaseAssumedRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Keys_ListReservations_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListReservationsRequest)
 	if err := dec(in); err != nil {
@@ -630,6 +674,10 @@ var Keys_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RefundKey",
 			Handler:    _Keys_RefundKey_Handler,
+		},
+		{
+			MethodName: "ReleaseAssumed",
+			Handler:    _Keys_ReleaseAssumed_Handler,
 		},
 		{
 			MethodName: "ListReservations",

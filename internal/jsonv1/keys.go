@@ -115,8 +115,9 @@ type KeyHolder struct {
 
 // A KeyPage is one page of a listing.
 type KeyPage struct {
-	Keys          []KeyStatus `json:"keys" doc:"The keys of this page."`
-	NextPageToken string      `json:"next_page_token,omitempty" doc:"Absent on the last page."`
+	Keys          []KeyStatus  `json:"keys" doc:"The keys of this page."`
+	Incomplete    []Incomplete `json:"incomplete" doc:"Why the usage may be too low. The list is complete if this is empty on all pages."`
+	NextPageToken string       `json:"next_page_token,omitempty" doc:"Absent on the last page."`
 }
 
 // KeysChanged is the answer to a change of records.

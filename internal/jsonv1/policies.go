@@ -40,6 +40,7 @@ type PolicyCounters struct {
 	LiveCapacity    int64 `json:"live_capacity" doc:"The sum of the limits of the tracked windows."`
 	LiveOutstanding int64 `json:"live_outstanding" doc:"The credits of those windows that were granted and not returned."`
 	LiveUsed        int64 `json:"live_used" doc:"The credits of those windows that were reported as spent."`
+	LiveAssumed     int64 `json:"live_assumed,omitempty" doc:"The assumed units of those windows, which live_used does not include."`
 	GrantedTotal    int64 `json:"granted_total" doc:"The credits that were granted since the policy was created."`
 	ReturnedTotal   int64 `json:"returned_total" doc:"The credits that were returned since then."`
 	UsedTotal       int64 `json:"used_total" doc:"The credits that were reported as spent since then."`
@@ -142,7 +143,8 @@ func PolicyListOf(res *tkcoordv1.GetPoliciesResponse, policies []policy.Policy) 
 			Name: name, Definition: definitions[name], Inherited: p.Inherited, Local: p.Local,
 			Counters: PolicyCounters{
 				LiveKeys: c.GetLiveKeys(), LiveCapacity: c.GetLiveCapacity(), LiveOutstanding: c.GetLiveOutstanding(),
-				LiveUsed: c.GetLiveUsed(), GrantedTotal: c.GetGrantedTotal(), ReturnedTotal: c.GetReturnedTotal(),
+				LiveUsed: c.GetLiveUsed(), LiveAssumed: c.GetLiveAssumed(),
+				GrantedTotal: c.GetGrantedTotal(), ReturnedTotal: c.GetReturnedTotal(),
 				UsedTotal: c.GetUsedTotal(), RefusedTotal: c.GetRefusedTotal(), WorstOvershoot: c.GetWorstOvershoot(),
 			},
 		})

@@ -38,6 +38,10 @@ func explainKey(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 			sentences = append(sentences, "The window "+w.Window+" would deny them if it were not in shadow mode.")
 		}
 	}
+	if n := cmp.Or(bindingWindow(s), s).Assumed; n > 0 {
+		sentences = append(sentences, fmt.Sprintf("%d assumed units count against the limit too, because the cluster cannot know "+
+			"whether they were admitted.", n))
+	}
 	if plan := s.Record.GetPlan(); plan != "" && s.Source != tkcoordv1.LimitSource_LIMIT_SOURCE_RECORD {
 		sentences = append(sentences, fmt.Sprintf("The key's record names the plan %s, which the policy no longer has.", plan))
 	}
@@ -163,7 +167,7 @@ func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 			return fmt.Sprintf(denied+"the key has used %d units of its lifetime allowance of %d, which comes from %s. "+
 				"To allow requests, raise the key's limit, or reset its count.", s.Used, s.Limit, describeSource(s))
 		}
-		if debt := s.Used - capacity; debt > 0 {
+		if debt := s.Used + s.Assumed - capacity; debt > 0 {
 			return fmt.Sprintf(denied+"the key's prepaid balance is overdrawn by %d. A top-up pays that first.", debt)
 		}
 		return denied + "the key's prepaid balance is empty. To allow requests, top the key up."

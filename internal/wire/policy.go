@@ -22,7 +22,7 @@ func policyStatusToProto(p *fsm.PolicyStatus) *tkcoordv1.PolicyStatus {
 		Policy: policyproto.ToProto(p.Policy), Inherited: p.Inherited, Local: p.Local,
 		Counters: &tkcoordv1.PolicyCounters{
 			LiveKeys: c.LiveKeys, LiveCapacity: int64(c.LiveCapacity), LiveOutstanding: int64(c.LiveOutstanding),
-			LiveUsed:     int64(c.LiveUsed),
+			LiveUsed: int64(c.LiveUsed), LiveAssumed: int64(c.LiveAssumed),
 			GrantedTotal: int64(c.GrantedTotal), ReturnedTotal: int64(c.ReturnedTotal), UsedTotal: int64(c.Used),
 			RefusedTotal: c.Refused, WorstOvershoot: int64(c.WorstOvershoot),
 		},

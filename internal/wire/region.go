@@ -26,7 +26,7 @@ func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.Regi
 		w.LeaseRequests = append(w.LeaseRequests, &tkcoordv1.LeaseRequest{
 			Policy: a.Policy, Key: a.Key, WindowStartMs: int64(a.Window), Used: int64(a.Used), Returned: int64(a.Returned),
 			Need: int64(a.Need), Want: int64(a.Want), ExpectedDemand: int64(a.Expect), TypicalCost: int64(a.TypicalCost),
-			Unrecoverable: int64(a.Unrecoverable),
+			Unrecoverable: int64(a.Unrecoverable), Assumed: int64(a.Assumed),
 		})
 	}
 	for _, u := range x.ConcurrencyReports {

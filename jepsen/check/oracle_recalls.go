@@ -132,6 +132,22 @@ func (b *oracle) followWriteOffs(m *fsm.Machine) {
 	}
 }
 
+// followLateReports enters the credits that a written-off holder has returned in x, an exchange that was refused. The machine may have
+// forgotten the holder, so the oracle follows it only for the keys that it has reported as changed, and only as far as x returns credits.
+func (b *oracle) followLateReports(x *fsm.Exchange, changed []fsm.ChangedKey) {
+	for _, q := range x.Leases {
+		w := b.open[history.Budget{Policy: q.Policy, Key: q.Key}]
+		if w == nil || w.Start != q.Window || !w.left[x.Session] || !slices.Contains(changed, fsm.ChangedKey{Policy: q.Policy, Key: q.Key}) {
+			continue
+		}
+		a := w.Holders[x.Session]
+		a.Used, a.Returned = max(a.Used, q.Used), max(a.Returned, q.Returned)
+		if a.Unspent() >= 0 {
+			w.Holders[x.Session] = a
+		}
+	}
+}
+
 // recordNotices enters the notices of an entry whose commands have been applied, and checks that no
 // command of the entry waits for holders that were never told.
 func (b *oracle) recordNotices(recalls []fsm.Recall, now clock.Millis, at Problem) {

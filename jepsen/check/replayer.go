@@ -28,6 +28,8 @@ type replayer struct {
 	// which they were served.
 	pendingPeeks map[uint64][]*history.Op
 	seqs         map[escrow.HolderID]uint64 // highest number of an exchange, by holder
+	// changedKeys is fsm.Outcome.ChangedKeys of the entry that is being replayed.
+	changedKeys []fsm.ChangedKey
 }
 
 // Replay applies a log to the state machine and to the oracle. It also recomputes the responses to
@@ -121,7 +123,7 @@ func (n *replayer) applyEntry(e *raftlog.Entry) bool {
 		return false
 	}
 	s := Step{Index: e.Index, Term: e.Term, At: at.At, Wall: clock.Millis(e.Wall / int64(time.Millisecond)), Now: max(before, parts.Stamp)}
-	n.now = s.Now
+	n.now, n.changedKeys = s.Now, out.ChangedKeys
 	// The holds of a recovered root grow until its regions have returned their keys.
 	if out.Stepped || len(out.ChangedPolicies) > 0 || len(n.machine.Regions()) > 0 {
 		n.oracle.recordHolds(n.machine)
@@ -182,6 +184,8 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 		c.EdgeID = shortEdgeID(c.EdgeID)
 		if res.Err == nil {
 			n.applyExchange(&effect{index: at.Index, at: at.At, now: n.now, cmd: c, result: res})
+		} else {
+			n.oracle.followLateReports(c, n.changedKeys)
 		}
 	case *fsm.RegionExchange:
 		c.EdgeID = regionEdge + c.EdgeID

@@ -78,13 +78,13 @@ func wantFullLimitAfterReset(t *testing.T, c *testcluster.Cluster, limit int64) 
 	if err := c.NewEdge().Keys().Reset(t.Context(), "p", "k"); err != nil {
 		t.Fatal(err)
 	}
-	if s := keyStatus(t, c); s.Used != 0 || s.Remaining != limit {
+	if s := keyStatus(t, c); s.Used+s.Assumed != 0 || s.Remaining != limit {
 		t.Errorf("after a reset: %+v", s)
 	}
 }
 
 // All processes of a service are killed in the middle of a customer's batch. The customer loses at most 1 % of its limit.
-// Once the sessions have ended, the lost credits count as used, and a reset gives them back.
+// Once the sessions have ended, the lost credits count as assumed, and a reset gives them back.
 func TestDeployCostsOnePercent(t *testing.T) {
 	t.Parallel()
 	const requests = 10_000 // in one limit
@@ -128,6 +128,9 @@ func TestDeployCostsOnePercent(t *testing.T) {
 				if lost := requests - len(batch) - left; s.Leased != 0 || lost <= 0 || lost > requests/100 {
 					t.Fatalf("%d requests are lost: %+v", lost, s)
 				}
+				if admitted := int64(len(batch)) * tt.cost; s.Used > admitted || s.Assumed == 0 {
+					t.Errorf("%d admitted units are shown as %+v", admitted, s)
+				}
 				next := newFleet(tt.edges, clusters, tt.newClient)
 				rest := run(next, left+20)
 				wantLimitAfter(t, rest, left)
@@ -141,7 +144,7 @@ func TestDeployCostsOnePercent(t *testing.T) {
 }
 
 // Nodes lease a busy key for their HTTP clients, and are killed and restarted one after the other. The customer loses at most 1 % of
-// its limit. The lost credits count as used once their leases have ended, and a reset gives them back.
+// its limit. The lost credits are assumed once their leases have ended, and a reset gives them back.
 func TestKilledNodesCostOnePercent(t *testing.T) {
 	const limit = 10_000
 	runOnCluster(t, policyFile(map[string]string{"p": monthlyQuota}), func(t *testing.T, c *testcluster.Cluster) {

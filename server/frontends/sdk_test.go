@@ -202,6 +202,9 @@ func (c sdkClient) list(ctx context.Context, p *policySpec, which selection, pla
 	}
 	byKey := map[string]fields{}
 	for s, err := range c.edge.Keys().List(ctx, p.name, edge.KeyQuery{Select: selections[which], Plan: plan}) {
+		if _, followsLastKey := errors.AsType[*edge.IncompleteError](err); followsLastKey {
+			break
+		}
 		if err != nil {
 			return nil, err
 		}

@@ -254,6 +254,7 @@ func addKeys(api *router) {
 			return adjusted(call(ctx, servicesIn(ctx).Keys.TopUpKey, req))
 		})
 	addTopUps(api, tag)
+	addRelease(api, tag)
 	register(api, post("refund", refund, "Give units back to a key, at most as many as it has used"),
 		func(ctx context.Context, in *change[RefundRequest]) (*response[jsonv1.KeyAdjusted], error) {
 			req := &tkcoordv1.RefundKeyRequest{
@@ -293,7 +294,9 @@ func listKeys(ctx context.Context, in *listKeysInput) (*response[jsonv1.KeyPage]
 	if err != nil {
 		return nil, err
 	}
-	return &response[jsonv1.KeyPage]{jsonv1.KeyPage{Keys: convertAll(res.Keys, jsonv1.KeyStatusOf), NextPageToken: res.NextPageToken}}, nil
+	return &response[jsonv1.KeyPage]{jsonv1.KeyPage{
+		Keys: convertAll(res.Keys, jsonv1.KeyStatusOf), Incomplete: jsonv1.IncompleteOf(res.Incomplete), NextPageToken: res.NextPageToken,
+	}}, nil
 }
 
 func setKey(ctx context.Context, policy string, c KeyChange) (*response[jsonv1.KeysChanged], error) {

@@ -191,3 +191,19 @@ func TestKeyWithUnreachableHome(t *testing.T) {
 		c.post("/v1/keys/block", ann+`}`).want(200, `pending_homes=["eu"]`, "status.home.lacks_change=true")
 	})
 }
+
+func TestAssumedUsageIsListedAndReleased(t *testing.T) {
+	run(t, func(c client) {
+		c.post("/v1/policies", "version: 2\npolicies: {small: {limit: 10, period: day, maxKeys: 1}}").want(200)
+		time.Sleep(time.Second)
+		c.post("/v1/check", `{"policy": "small", "key": "ann"}`).want(200)
+		c.post("/v1/check", `{"policy": "small", "key": "bob", "cost": 4}`).want(200)
+		c.get("/v1/key?policy=small&key=bob").want(200, "used=0", "assumed=4", "remaining=6")
+		c.post("/v1/keys/release", `{"policy": "small", "dry_run": true}`).want(200, "sketch=true")
+		c.get("/v1/key?policy=small&key=bob").want(200, "assumed=4")
+		c.post("/v1/keys/release", `{"policy": "small"}`).want(200, "sketch=true")
+		c.get("/v1/key?policy=small&key=bob").want(200, "assumed=0", "remaining=10")
+		c.post("/v1/keys/release", `{"policy": "unknown"}`).want(404)
+		c.get("/v1/keys?policy=small&select=all").want(200, "keys.0.key=ann", "incomplete.0.reason=too_many_keys")
+	})
+}

@@ -1,6 +1,7 @@
 package rpc_test
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -73,5 +74,30 @@ policies:
 	})
 	if want := []string{"helpdesk support key set api ann", "helpdesk support key reset api ann"}; !slices.Equal(audited, want) {
 		t.Errorf("the audit log has %q, want %q", audited, want)
+	}
+}
+
+func TestOnlyOperatorsOfAllSharingPoliciesRelease(t *testing.T) {
+	t.Parallel()
+	certs := newCertificates(t)
+	n := startSecure(t, certs, 1, `version: 2
+policies:
+  api: {limit: 10, period: 1h}
+  other: {limit: 10, period: 1h, counter: api}
+`, nil).leader()
+	for i, tt := range []struct {
+		role     access.Role
+		policies []string
+		want     string
+	}{
+		{access.Support, nil, reason.Forbidden},
+		{access.Operator, []string{"api"}, reason.Forbidden},
+		{access.Operator, []string{"api", "other"}, ""},
+	} {
+		keys := tkcoordv1.NewKeysClient(n.as(certs.of(fmt.Sprint("caller", i), tt.role, tt.policies...)))
+		_, err := keys.ReleaseAssumed(t.Context(), &tkcoordv1.ReleaseAssumedRequest{Policy: "api"})
+		if reason.Of(err) != tt.want || (err == nil) != (tt.want == "") {
+			t.Errorf("%+v: %v", tt, err)
+		}
 	}
 }

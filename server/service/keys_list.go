@@ -23,7 +23,9 @@ func (k *Keys) ListKeys(ctx context.Context, req *tkcoordv1.ListKeysRequest) (*t
 		if err != nil {
 			return nil, err
 		}
-		return wire.ListKeysResponse(req, page, more, view.Now()), nil
+		res := wire.ListKeysResponse(req, page, more, view.Now())
+		wire.AddIncomplete(res, req, view.ListGaps(query))
+		return res, nil
 	})
 }
 

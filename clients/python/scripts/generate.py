@@ -17,6 +17,7 @@ DOCUMENT = json.loads(TEXT.replace('"x-extensible-enum"', '"enum"'))
 SCHEMAS = DOCUMENT["components"]["schemas"]
 
 RESPONSES = [
+    "AssumedReleased",
     "CheckResponse",
     "KeyAdjusted",
     "KeyDenials",

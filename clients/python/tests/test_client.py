@@ -77,6 +77,8 @@ def test_keys(client: Client) -> None:
     assert client.check("included", key, 13).from_balance == 3
     assert keys.refund("included", key, 1).to_balance == 1
     assert (keys.get("included", key).drawn, keys.get("included", key).balance) == (2, 48)
+    assert keys.release_assumed("tokens", dry_run=True).units == 0
+    assert keys.list("tokens").incomplete == []
     keys.batch([{"policy": "windows", "key": key, "windows": {"short_term": {"limit": 9}}}])
     record = next(s.record for s in keys.look_up(key).statuses if s.policy == "windows")
     assert record

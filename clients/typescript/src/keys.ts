@@ -106,6 +106,11 @@ export class Keys {
     );
   }
 
+  /** Gives all keys of a policy back their assumed units, which may be admitted again. */
+  releaseAssumed(policy: string, options?: Options<api.ReleaseAssumedRequest>) {
+    return this.#call<api.AssumedReleased>("POST", "/v1/keys/release", { policy }, options);
+  }
+
   async #call<Body>(
     method: Request["method"],
     path: string,

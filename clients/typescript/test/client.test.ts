@@ -59,6 +59,8 @@ test("keys", async () => {
   assert.equal((await client.check("included", key, { cost: 13 })).fromBalance, 3);
   assert.equal((await keys.refund("included", key, 1)).toBalance, 1);
   assert.equal((await keys.get("included", key)).drawn, 2);
+  assert.equal((await keys.releaseAssumed("tokens", { dryRun: true })).units, 0);
+  assert.deepEqual((await keys.list("tokens")).incomplete, []);
   const windows = { short_term: { limit: 9, expiresAtMs: Date.now() + 3_600_000 } };
   await keys.batch([{ policy: "windows", key, windows }]);
   const status = (await keys.lookUp(key)).statuses.find(({ policy }) => policy === "windows");

@@ -69,6 +69,8 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Keys_RevokeTopUp_FullMethodName: supportRoles,
 	tkcoordv1.Keys_ListDenials_FullMethodName: {access.Reader, access.Support, access.Operator},
 
+	tkcoordv1.Keys_ReleaseAssumed_FullMethodName: operatorRoles,
+
 	tkcoordv1.Keys_ListReservations_FullMethodName:  supportRoles,
 	tkcoordv1.Keys_CancelReservation_FullMethodName: supportRoles, // The leader checks the policies.
 

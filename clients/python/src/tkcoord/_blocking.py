@@ -55,6 +55,7 @@ class Keys:
     refund = _blocking(AsyncKeys.refund)
     top_up = _blocking(AsyncKeys.top_up)
     revoke_top_up = _blocking(AsyncKeys.revoke_top_up)
+    release_assumed = _blocking(AsyncKeys.release_assumed)
 
 
 class Client:

@@ -132,6 +132,14 @@ class AsyncKeys:
             **fields,
         )
 
+    async def release_assumed(
+        self, policy: str, **fields: Unpack[options.ReleaseAssumedOptions]
+    ) -> models.AssumedReleased:
+        """Gives all keys of a policy back their assumed units, which may be admitted again."""
+        return await self._change(
+            models.AssumedReleased, "/v1/keys/release", policy=policy, **fields
+        )
+
     async def _read(self, model: type[T], path: str, /, **fields: Any) -> T:
         return await self._call(model, Request(path, fields, method="GET"))
 

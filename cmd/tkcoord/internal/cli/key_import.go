@@ -344,7 +344,7 @@ func (s *keySession) export(w io.Writer, prefix string) (records int64, err erro
 	encoder := json.NewEncoder(out)
 	encoder.SetEscapeHTML(false)
 	req := &tkcoordv1.ListKeysRequest{Policy: s.policy, Prefix: prefix, OmitUsage: true}
-	err = s.eachPage(req, 0, func(page []*tkcoordv1.KeyStatus) error {
+	_, err = s.eachPage(req, 0, func(page []*tkcoordv1.KeyStatus) error {
 		for _, k := range page {
 			if k.Record == nil { // It has only exceptions for windows that the policy no longer has.
 				continue

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"math"
 
@@ -19,7 +20,7 @@ const defaultNearest = 20
 
 func newKeyListCommand(a *cli) *cobra.Command {
 	var prefix, plan string
-	var all, nearest, previous, noPlan bool
+	var all, nearest, previous, noPlan, allowIncomplete bool
 	var limit int
 	cmd := &cobra.Command{
 		Use:   "list POLICY",
@@ -29,8 +30,11 @@ list also has the keys that are in use and have no record. With --nearest, it
 has the keys that have used the largest fraction of their limit, highest first.
 --plan and --no-plan narrow each of these lists by the plan in a key's record.
 
-With --previous, the list has what each key has used in its previous day, week,
-month, quarter or year. A billing job reads that list with --output json.
+With --previous, the list has what each key has used in its last two days,
+weeks, months, quarters or years. A billing job reads it with --output json. If
+that usage may be too low, as after a crash or a recovery, the command prints
+the whole list and the reasons, and then fails unless --allow-incomplete is
+given. Other lists only warn. The JSON document has the reasons in "incomplete".
 
 For a key that is delegated to a region, USED names that home and says how old
 the figure is. --all includes these keys, even if no usage is known yet.
@@ -47,7 +51,8 @@ The keys are fetched in pages, which do not delay the cluster's other work.`,
 	cmd.Flags().BoolVar(&noPlan, "no-plan", false, "list only the keys that have no plan")
 	cmd.Flags().BoolVar(&all, "all", false, "also list the keys in use that have no record")
 	cmd.Flags().BoolVar(&nearest, "nearest", false, "list the keys that are nearest to their limit")
-	cmd.Flags().BoolVar(&previous, "previous", false, "list the usage of the keys in their previous calendar period")
+	cmd.Flags().BoolVar(&previous, "previous", false, "list the usage of the keys in their last two calendar periods")
+	cmd.Flags().BoolVar(&allowIncomplete, "allow-incomplete", false, "with --previous, succeed even if the usage may be too low")
 	cmd.Flags().IntVar(&limit, "limit", 0,
 		fmt.Sprintf("list at most this `number` of keys (default all, or %d with --nearest)", defaultNearest))
 	return a.withKeySession(cmd, false, func(s *keySession, _ []string) error {
@@ -62,6 +67,8 @@ The keys are fetched in pages, which do not delay the cluster's other work.`,
 			return usagef("want either --plan with the name of a plan, or --no-plan")
 		case previous && nearest:
 			return usagef("want either --previous or --nearest")
+		case allowIncomplete && !previous:
+			return usagef("--allow-incomplete needs --previous")
 		case previous:
 			req.Selection = tkcoordv1.KeySelection_KEY_SELECTION_PREVIOUS
 		case nearest:
@@ -69,32 +76,55 @@ The keys are fetched in pages, which do not delay the cluster's other work.`,
 		case all:
 			req.Selection = tkcoordv1.KeySelection_KEY_SELECTION_ALL
 		}
+		list := s.listAsTable
 		if a.opts.output == formatJSON {
-			return s.listAsJSON(req, limit)
+			list = s.listAsJSON
 		}
-		return s.listAsTable(req, limit)
+		incomplete, err := list(req, limit)
+		if err != nil {
+			return err
+		}
+		return s.reportIncomplete(incomplete, previous && !allowIncomplete)
 	})
 }
 
+// reportIncomplete warns of each reason why a list is incomplete. If there is one and mustBeComplete is true, it returns an error.
+func (s *keySession) reportIncomplete(reasons []*tkcoordv1.Incomplete, mustBeComplete bool) error {
+	for _, x := range reasons {
+		label := x.Reason.Name()
+		if x.Keys > 0 {
+			label += ", " + pluralize(x.Keys, "key")
+		}
+		fmt.Fprint(s.stderr, wrapText("", fmt.Sprintf("warning: the list is incomplete (%s): %s", label, oneLine(x.Message))))
+	}
+	if len(reasons) == 0 || !mustBeComplete {
+		return nil
+	}
+	return hint(errors.New("the listed usage may be too low"), "add --allow-incomplete to accept that")
+}
+
 // eachPage calls f for each page of the keys that req selects, up to limit keys if limit is not 0. The
-// first page may be empty.
-func (s *keySession) eachPage(req *tkcoordv1.ListKeysRequest, limit int, f func([]*tkcoordv1.KeyStatus) error) error {
+// first page may be empty. It returns why the pages are incomplete.
+func (s *keySession) eachPage(
+	req *tkcoordv1.ListKeysRequest, limit int, f func([]*tkcoordv1.KeyStatus) error,
+) (incomplete []*tkcoordv1.Incomplete, _ error) {
 	for left := cmp.Or(limit, math.MaxInt); left > 0; {
 		req.PageSize = int32(min(left, fsm.MaxListedKeys))
 		res, err := callKeysPatiently(s, retrySafe, req, tkcoordv1.KeysClient.ListKeys)
 		if err != nil {
-			return err
+			return nil, err
 		}
+		incomplete = tkcoordv1.MergeIncomplete(incomplete, res.Incomplete)
 		if err := f(res.Keys); err != nil || res.NextPageToken == "" {
-			return err
+			return incomplete, err
 		}
 		req.PageToken, left = res.NextPageToken, left-len(res.Keys)
 	}
-	return nil
+	return incomplete, nil
 }
 
 // listAsTable prints each page as it arrives, so that a long list needs little memory.
-func (s *keySession) listAsTable(req *tkcoordv1.ListKeysRequest, limit int) error {
+func (s *keySession) listAsTable(req *tkcoordv1.ListKeysRequest, limit int) ([]*tkcoordv1.Incomplete, error) {
 	var t table
 	addRows := (*keyText).addCurrentRow
 	if req.Selection == tkcoordv1.KeySelection_KEY_SELECTION_PREVIOUS {
@@ -131,11 +161,11 @@ func (r *keyText) addPreviousRows(t *table) {
 }
 
 // listAsJSON prints one JSON document, page by page, with each key on a line.
-func (s *keySession) listAsJSON(req *tkcoordv1.ListKeysRequest, limit int) error {
+func (s *keySession) listAsJSON(req *tkcoordv1.ListKeysRequest, limit int) ([]*tkcoordv1.Incomplete, error) {
 	const opening = "{\n  \"keys\": ["
 	out := bufio.NewWriter(s.stdout) // Flush reports its errors.
 	before := opening
-	err := s.eachPage(req, limit, func(page []*tkcoordv1.KeyStatus) error {
+	incomplete, err := s.eachPage(req, limit, func(page []*tkcoordv1.KeyStatus) error {
 		for _, status := range page {
 			line, err := json.Marshal(jsonv1.KeyStatusOf(status))
 			if err != nil {
@@ -146,13 +176,18 @@ func (s *keySession) listAsJSON(req *tkcoordv1.ListKeysRequest, limit int) error
 		}
 		return flushOutput(out)
 	})
-	switch {
-	case err != nil:
-		return err
-	case before == opening:
-		return s.print("%s]\n}\n", opening)
+	if err != nil {
+		return nil, err
 	}
-	return s.print("\n  ]\n}\n")
+	reasons, err := json.Marshal(jsonv1.IncompleteOf(incomplete))
+	if err != nil {
+		return nil, err
+	}
+	end := "\n  ]"
+	if before == opening {
+		end = opening + "]"
+	}
+	return incomplete, s.print("%s,\n  \"incomplete\": %s\n}\n", end, reasons)
 }
 
 func flushOutput(w *bufio.Writer) error {

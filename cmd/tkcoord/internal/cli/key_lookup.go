@@ -40,7 +40,7 @@ func (s *keySession) showLookup(key string, report jsonv1.KeyLookup) error {
 		t.row(r.Policy, known, cmp.Or(valueOf(valueOf(r.Record).Plan), "-"), r.limitText(), r.usedText(), r.remainingText(), r.verdict())
 		for j := range r.Windows {
 			w := (*keyText)(&r.Windows[j])
-			t.row("  window "+w.Window, "", "", w.limitText(), w.Used, w.remainingText(), w.verdict())
+			t.row("  window "+w.Window, "", "", w.limitText(), w.countedText(), w.remainingText(), w.verdict())
 		}
 	}
 	if err := t.write(s.stdout); err != nil || isKnown {

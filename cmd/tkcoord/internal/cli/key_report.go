@@ -26,12 +26,23 @@ func (r *keyText) remainingText() string {
 	return fmt.Sprint(r.Remaining)
 }
 
-// usedText formats the key's usage, with its age if the key's home may have admitted more since.
+// usedText formats the key's usage, with its assumed units, and with its age if the key's home may have admitted more since.
 func (r *keyText) usedText() string {
+	text := r.countedText()
 	if h := valueOf(r.Home); h.UsageAgeMs > 0 {
-		return fmt.Sprintf("%d (%s, %s ago)", r.Used, h.Region, formatDuration((h.UsageAgeMs+999)/1000*1000))
+		text += fmt.Sprintf(" (%s, %s ago)", h.Region, formatDuration((h.UsageAgeMs+999)/1000*1000))
 	}
-	return fmt.Sprint(r.Used)
+	return text
+}
+
+// countedText formats the key's usage with its assumed units.
+func (r *keyText) countedText() string { return usedAndAssumedText(r.Used, r.Assumed) }
+
+func usedAndAssumedText(used, assumed int64) string {
+	if assumed == 0 {
+		return fmt.Sprint(used)
+	}
+	return fmt.Sprintf("%d + %d assumed", used, assumed)
 }
 
 // An endedPeriod is a period of a key under the policy's own limit or the named further window.
@@ -127,7 +138,10 @@ func (r *keyText) write(w io.Writer) error {
 	optional("burst", r.Burst, r.Burst != 0)
 	optional("topped up", r.ToppedUp, r.ToppedUp != 0)
 	optional("home", valueOf(r.Home).Region, r.Home != nil)
-	t.row("used", r.usedText())
+	known := *r
+	known.Assumed = 0
+	t.row("used", known.usedText())
+	optional("assumed", fmt.Sprintf("%d more, which may or may not have been admitted", r.Assumed), r.Assumed != 0)
 	optional("drawn", fmt.Sprintf("%d more, which the balance has paid", r.Drawn), r.Drawn != 0)
 	optional("forgiven", fmt.Sprintf("%d more, by resets and refunds", r.Forgiven), r.Forgiven != 0)
 	optional("leased", r.Leased, r.Leased != 0)
@@ -198,6 +212,9 @@ func (r *keyText) commandsText() (text string) {
 			return " See tkcoord key set."
 		}
 		text = " See tkcoord key set and tkcoord key reset."
+		if r.Assumed > 0 {
+			text = " See tkcoord key set, tkcoord key reset and tkcoord policy release."
+		}
 	default:
 		return ""
 	}
@@ -248,7 +265,7 @@ func (r *keyText) writeWindows(w io.Writer) error {
 	t.row("WINDOW", "LIMIT", "USED", "REMAINING", "RESETS", "NOW")
 	for i := range r.Windows {
 		x := (*keyText)(&r.Windows[i])
-		t.row(x.Window, x.limitText(), x.Used, x.remainingText(), formatSeconds(x.ResetAtMs), x.verdict())
+		t.row(x.Window, x.limitText(), x.countedText(), x.remainingText(), formatSeconds(x.ResetAtMs), x.verdict())
 	}
 	return t.write(w)
 }

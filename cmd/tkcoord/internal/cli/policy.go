@@ -25,6 +25,7 @@ func newPolicyCommand(a *cli) *cobra.Command {
 		newPolicyShadowCommand(a),
 		newPolicyEnforceCommand(a),
 		newPolicyReopenCommand(a),
+		newPolicyReleaseCommand(a),
 		newPolicyRevokeCommand(a),
 		newPolicyMatchCommand(a),
 		newPolicyConvertCommand(a),

@@ -131,7 +131,7 @@ func countersTable(res *tkcoordv1.GetPoliciesResponse, all []policy.Policy) *tab
 	for i, p := range all {
 		c := res.Policies[i].GetCounters()
 		t.row(shadowLabel(p.Name, p.Shadow), policytext.Limit(&p), policytext.Window(&p),
-			c.GetLiveKeys(), c.GetLiveOutstanding(), c.GetLiveUsed(),
+			c.GetLiveKeys(), c.GetLiveOutstanding(), usedAndAssumedText(c.GetLiveUsed(), c.GetLiveAssumed()),
 			c.GetUsedTotal(), c.GetRefusedTotal(), c.GetWorstOvershoot())
 	}
 	return &t

@@ -124,7 +124,7 @@ func (a *cli) planAgainstFiles(ctx context.Context, flags planFlags, old []strin
 // readRecords returns the changes that recreate the key records of s.policy. With a secret, they are
 // for the pseudonyms of the keys.
 func (s *keySession) readRecords() (records []fsm.KeyChange, _ error) {
-	err := s.eachPage(&tkcoordv1.ListKeysRequest{Policy: s.policy, OmitUsage: true}, 0, func(page []*tkcoordv1.KeyStatus) error {
+	_, err := s.eachPage(&tkcoordv1.ListKeysRequest{Policy: s.policy, OmitUsage: true}, 0, func(page []*tkcoordv1.KeyStatus) error {
 		for _, status := range page {
 			record, err := wire.KeyRecordFromProto(status.Record)
 			if err != nil {

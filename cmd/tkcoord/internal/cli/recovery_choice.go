@@ -53,7 +53,10 @@ serving for more than ten minutes, you must choose, at a prompt or with
            reopen' can end that hold later.
   service  All policies serve at once, from the usage in the recovered state.
            What a key used after that state is forgotten, so it may exceed its
-           limit once, by at most the limit.`
+           limit once, by at most the limit.
+
+Credits that were leased in the recovered state count against the limits as
+assumed, and never as used. 'tkcoord policy release' gives them back.`
 
 // A plannedHold is the recovery hold of a policy, with the cost of ending it.
 type plannedHold struct {

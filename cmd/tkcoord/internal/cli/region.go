@@ -45,7 +45,7 @@ keys as the role support may, and decides itself who of its callers is staff.
 
 To change these permissions, run the command again. Those for which you give no
 flag stay as they are, also for the replacement of a destroyed region. A region
-that loses a policy starts a new session: its unreported credits count as used.
+that loses a policy starts a new session: its unreported credits become assumed.
 
 The command also readmits a region that was removed, or that was declared
 destroyed and has since returned.`,

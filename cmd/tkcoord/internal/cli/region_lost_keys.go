@@ -11,7 +11,9 @@ const lostKeysHelp = `Only the lost cluster knew the latest usage of the keys th
 it. --choose says how they continue:
 
   safety   Each key counts as if the region had spent its whole half, until its
-           window ends or it has refilled. This is the default.
+           window ends or it has refilled. That half is shown as assumed, and
+           never as used. 'tkcoord policy release' gives it back later. This is
+           the default.
   service  Each key continues from the region's latest report, and may exceed
            its limit once, by at most half of the limit.`
 
@@ -34,8 +36,9 @@ func lostKeysText(r *tkcoordv1.RegionStatus, trustsReports bool) string {
 	case r.MayHoldLostKeys:
 		return wrapText("", "Region "+r.Name+" may be the home of keys that were delegated before the recovery. "+risk)
 	}
-	effect := "Each counts as if the region had spent its whole half, until its window ends or it has refilled; " +
-		"--choose service continues from the latest reports instead. "
+	effect := "Each counts as if the region had spent its whole half, until its window ends or it has refilled. " +
+		"That half is shown as assumed, and never as used. tkcoord policy release gives it back later, and " +
+		"--choose service continues from the latest reports at once. "
 	if trustsReports {
 		effect = "Each continues from the latest report, and may exceed its limit once, by at most half. "
 	}

@@ -1,0 +1,201 @@
+//go:build slow
+
+package acceptance
+
+import (
+	"errors"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
+)
+
+const leasedQuota = "limit: 1000000, period: month, leasing: {}"
+
+// runLateInMonth is like runBeforeEndOfMonth, and starts the cluster the given time before endOfJanuary.
+func runLateInMonth(t *testing.T, before time.Duration, spec string, test func(*testing.T, *testcluster.Cluster)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		time.Sleep(time.Until(endOfJanuary) - before)
+		test(t, testcluster.NewCluster(t, policyFile(map[string]string{"month": spec}), testcluster.WithNodes(3)))
+	})
+}
+
+func statusOfAnn(t *testing.T, keys *edge.Keys) edge.KeyStatus {
+	t.Helper()
+	s, err := keys.Get(t.Context(), "month", "ann")
+	must(t, err)
+	return s
+}
+
+// expectHonestBill checks that the only listed key has not used more in January than the clients have counted, that it can have used as
+// much, and that the list is incomplete for exactly the given reasons.
+func expectHonestBill(t *testing.T, keys *edge.Keys, admitted int64, wantReasons ...string) (p edge.PreviousPeriod) {
+	t.Helper()
+	var reasons []string
+	for s, err := range keys.List(t.Context(), "month", edge.KeyQuery{Select: edge.KeysWithPrevious}) {
+		if incomplete, ok := errors.AsType[*edge.IncompleteError](err); ok {
+			for _, x := range incomplete.Reasons {
+				reasons = append(reasons, x.Reason)
+			}
+			break
+		}
+		must(t, err)
+		p = s.Previous
+	}
+	if !p.End.Equal(endOfJanuary) || p.Used > admitted || admitted > p.Used+p.Assumed+p.Unreported || !slices.Equal(reasons, wantReasons) {
+		t.Errorf("%d admitted requests are billed as %+v, with the reasons %q, want %q", admitted, p, reasons, wantReasons)
+	}
+	return p
+}
+
+func destroyRegion(t *testing.T, root, region *testcluster.Cluster, trustsReports bool) {
+	t.Helper()
+	for _, n := range region.Nodes {
+		n.Kill()
+	}
+	time.Sleep(15 * time.Second)
+	cmd := fsm.ChangeRegion{Action: fsm.DestroyRegion, Name: "eu", TrustsReports: trustsReports}
+	applied, err := root.Leader().Server().Node().Propose(t.Context(), cmd)
+	must(t, errors.Join(err, applied.Err))
+	time.Sleep(5 * time.Second)
+}
+
+func TestCreditsOfCrashedHoldersAreAssumed(t *testing.T) {
+	const admitted = 3000
+	crashEdges := func(t *testing.T, c *testcluster.Cluster) {
+		f := newFleet(3, []*testcluster.Cluster{c}, limiterClient)
+		admit(t, f.clients, "ann", admitted, time.Millisecond)
+		f.kill()
+	}
+	for name, crash := range map[string]func(*testing.T, *testcluster.Cluster){
+		"SDK processes": crashEdges,
+		"SDK processes in a region": func(t *testing.T, c *testcluster.Cluster) {
+			crashEdges(t, c.NewRegion("eu", testcluster.WithRoundTrip(20*time.Millisecond)))
+		},
+		"a node": func(t *testing.T, c *testcluster.Cluster) {
+			admit(t, httpCheck.newClients(c, 3), "ann", admitted, time.Millisecond)
+			c.Nodes[1].Kill()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runLateInMonth(t, 25*time.Minute, leasedQuota, func(t *testing.T, c *testcluster.Cluster) {
+				crash(t, c)
+				time.Sleep(untilSessionsEnd + time.Minute)
+				keys := c.NewEdge().Keys()
+				s := statusOfAnn(t, keys)
+				if s.Used > admitted || s.Used+s.Assumed <= admitted || s.Leased != 0 || s.Remaining != s.Limit-s.Used-s.Assumed {
+					t.Fatalf("%d admitted requests are shown as %+v", admitted, s)
+				}
+				released, err := keys.ReleaseAssumed(t.Context(), "month", edge.ReleaseOptions{})
+				after := statusOfAnn(t, keys)
+				if err != nil || released.Keys != 1 || released.Units != s.Assumed || after.Remaining != s.Limit-s.Used {
+					t.Errorf("the release has returned %+v, %v, and has left %+v", released, err, after)
+				}
+				time.Sleep(time.Until(endOfJanuary) + 2*time.Minute) // A home has then reported.
+				expectHonestBill(t, keys, admitted, "assumed")
+			})
+		})
+	}
+}
+
+// The edge reports what it has spent. It learns only from the response that its session has ended, so its other credits stay assumed.
+func TestEdgeThatReturnsTurnsAssumedIntoUsed(t *testing.T) {
+	runLateInMonth(t, 25*time.Minute, leasedQuota, func(t *testing.T, c *testcluster.Cluster) {
+		admit(t, sdk.newClients(c, 1), "ann", 1000, time.Millisecond)
+		c.Partition()
+		time.Sleep(untilSessionsEnd)
+		var assumed int64
+		c.Leader().Server().Node().Replica().Query(func(m *fsm.Machine) {
+			_, all := m.Policies()
+			assumed = int64(all[0].Counters.LiveAssumed)
+		})
+		c.Heal()
+		time.Sleep(time.Until(endOfJanuary) + time.Second)
+		if p := expectHonestBill(t, c.NewEdge().Keys(), 1000, "assumed"); p.Used != 1000 || p.Assumed >= assumed {
+			t.Errorf("the bill is %+v, after %d units were assumed", p, assumed)
+		}
+	})
+}
+
+// The key gets a new home after its first one was lost. Neither that home nor its reports may turn the lost half into usage.
+func TestHalfOfALostHomeIsAssumed(t *testing.T) {
+	runLateInMonth(t, 12*time.Minute, "limit: 1000, period: month", func(t *testing.T, root *testcluster.Cluster) {
+		lost, other := root.NewRegion("eu", testcluster.WithRoundTrip(rootRoundTrip)), root.NewRegion("us")
+		keys, atOther, otherKeys := root.NewEdge().Keys(), contractCheck.newClients(other, 1), other.NewEdge().Keys()
+		admit(t, contractCheck.newClients(lost, 1), "ann", 20, 200*time.Millisecond)
+		time.Sleep(2 * time.Minute)
+		destroyRegion(t, root, lost, false)
+		s := statusOfAnn(t, keys)
+		if s.Used != 20 || s.Assumed < 470 || s.Assumed > 490 {
+			t.Fatalf("after the loss of its home, the key is %+v", s)
+		}
+		expect := func(used, assumed int64) {
+			t.Helper()
+			time.Sleep(90 * time.Second)
+			for _, k := range []*edge.Keys{keys, otherKeys} {
+				if s := statusOfAnn(t, k); s.Used != used || s.Assumed != assumed || s.Remaining != 1000-used-assumed || s.Home.Region != "us" {
+					t.Fatalf("got %+v, want %d used and %d assumed, at the new home", s, used, assumed)
+				}
+			}
+		}
+		admit(t, atOther, "ann", 40, 2*time.Second)
+		expect(60, s.Assumed)
+		_, err := keys.ReleaseAssumed(t.Context(), "month", edge.ReleaseOptions{})
+		must(t, err)
+		admit(t, atOther, "ann", 10, time.Second)
+		expect(70, 0)
+		time.Sleep(time.Until(endOfJanuary) + 2*time.Minute)
+		if p := expectHonestBill(t, keys, 70, "lost_region", "assumed"); p.Used != 70 {
+			t.Errorf("the bill is %+v", p)
+		}
+	})
+}
+
+func TestRegionThatDiesBeforeTheEndOfAMonth(t *testing.T) {
+	for name, trustsReports := range map[string]bool{"safety": false, "service": true} {
+		t.Run(name, func(t *testing.T) {
+			runLateInMonth(t, 3*time.Minute, "limit: 1000, period: month", func(t *testing.T, root *testcluster.Cluster) {
+				region, keys := root.NewRegion("eu", testcluster.WithRoundTrip(rootRoundTrip)), root.NewEdge().Keys()
+				home := contractCheck.newClients(region, 1)
+				admit(t, home, "ann", 20, 200*time.Millisecond)
+				time.Sleep(90 * time.Second)
+				region.PartitionFromParent()
+				admit(t, home, "ann", 400, 10*time.Millisecond)
+				time.Sleep(time.Until(endOfJanuary) + time.Minute)
+				expectHonestBill(t, keys, 20, "unreported")
+
+				destroyRegion(t, root, region, trustsReports)
+				wantAssumed := int64(500)
+				if trustsReports {
+					wantAssumed = 0
+					expectHonestBill(t, keys, 20, "lost_region")
+				} else {
+					expectHonestBill(t, keys, 420, "lost_region", "assumed")
+				}
+				if s := statusOfAnn(t, keys); s.Used != 0 || s.Assumed != wantAssumed || s.Previous.Used != 20 {
+					t.Errorf("in the new month, the key is %+v", s)
+				}
+			})
+		})
+	}
+}
+
+func TestBillNamesAdmissionsOfAFallback(t *testing.T) {
+	const spec = "limit: 1000, period: month, leasing: never, fallback: {limit: 10, period: 1m}"
+	runLateInMonth(t, 3*time.Minute, spec, func(t *testing.T, root *testcluster.Cluster) {
+		region := root.NewRegion("eu")
+		clients := contractCheck.newClients(region, 1)
+		admit(t, clients, "ann", 5, 0)
+		region.PartitionFromParent()
+		time.Sleep(time.Minute)
+		admit(t, clients, "ann", 3, 0)
+		region.Heal()
+		time.Sleep(time.Until(endOfJanuary) + time.Second)
+		expectHonestBill(t, root.NewEdge().Keys(), 5, "fallback")
+	})
+}
