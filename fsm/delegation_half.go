@@ -155,7 +155,8 @@ const tagHalfAssumed fieldTag = 1
 
 func appendHalf(b []byte, h *half) []byte {
 	b = appendUsage(appendNumbers(appendString(b, h.policy), h.ceiling, h.toppedUp, h.ownTopUps), &h.doubled)
-	return appendEndOfFields(appendNumberField(appendNumbers(b, max(0, h.window.Start), h.window.End, h.secondEnd), tagHalfAssumed, h.assumed))
+	b = appendNumbers(b, max(0, h.window.Start), h.window.End, h.secondEnd)
+	return appendEndOfFields(appendNumberField(b, tagHalfAssumed, h.assumed))
 }
 
 func (r *reader) half() half {

@@ -270,5 +270,7 @@ func appendRegionAssumptions(b []byte, all regionAssumptions) []byte {
 }
 
 func (r *reader) regionAssumptions() regionAssumptions {
-	return readStructs(r, math.MaxInt32, func(r *reader) regionAssumption { return regionAssumption{escrow.HolderID(r.uvarint()), r.credits()} })
+	return readStructs(r, math.MaxInt32, func(r *reader) regionAssumption {
+		return regionAssumption{escrow.HolderID(r.uvarint()), r.credits()}
+	})
 }

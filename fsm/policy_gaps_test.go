@@ -42,7 +42,8 @@ func TestListsShowTheirGaps(t *testing.T) {
 			func(j calendarJournal) { j.must(NewCheck("p", 1, "other")) }, []GapReason{GapTooManyKeys},
 		},
 		"a key that is denied for lack of room": {
-			"  p: {limit: 10, period: month, maxKeys: 1, onMaxKeys: deny}", func(j calendarJournal) { j.must(NewCheck("p", 1, "other")) }, nil,
+			"  p: {limit: 10, period: month, maxKeys: 1, onMaxKeys: deny}",
+			func(j calendarJournal) { j.must(NewCheck("p", 1, "other")) }, nil,
 		},
 		"a deletion that is rolled back": {quota, func(j calendarJournal) {
 			j.must(Policies{Delete: []string{"p"}})

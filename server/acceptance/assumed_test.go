@@ -138,7 +138,8 @@ func TestHalfOfALostHomeIsAssumed(t *testing.T) {
 			t.Helper()
 			time.Sleep(90 * time.Second)
 			for _, k := range []*edge.Keys{keys, otherKeys} {
-				if s := statusOfAnn(t, k); s.Used != used || s.Assumed != assumed || s.Remaining != 1000-used-assumed || s.Home.Region != "us" {
+				s := statusOfAnn(t, k)
+				if s.Used != used || s.Assumed != assumed || s.Remaining != 1000-used-assumed || s.Home.Region != "us" {
 					t.Fatalf("got %+v, want %d used and %d assumed, at the new home", s, used, assumed)
 				}
 			}

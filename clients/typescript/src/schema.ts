@@ -30,6 +30,22 @@ export interface components {
              */
             waitMs?: number;
         };
+        AssumedReleased: {
+            /**
+             * Format: int64
+             * @description The number of keys that get units back. Under several windows, it is the largest in any of them.
+             */
+            keys: number;
+            /** @description What the release risks, in English sentences. Absent if there is nothing to release. */
+            risk?: string;
+            /** @description True if the keys beyond maxKeys get back their estimates too. They are not counted here. */
+            sketch?: boolean;
+            /**
+             * Format: int64
+             * @description The sum of those units, which may be admitted a second time.
+             */
+            units: number;
+        };
         BlockKeyRequest: {
             /**
              * Format: int64
@@ -104,6 +120,11 @@ export interface components {
             fallback?: boolean;
             /**
              * Format: int64
+             * @description How much of the cost the policy's balance has paid. A stack has the sum.
+             */
+            fromBalance?: number;
+            /**
+             * Format: int64
              * @description The key's limit, or the burst of a bucket.
              */
             limit: number;
@@ -170,6 +191,11 @@ export interface components {
             delayMs?: number;
             /** @description True if the region is cut off, and the numbers are those of the policy's fallback. */
             fallback?: boolean;
+            /**
+             * Format: int64
+             * @description How much of the cost the policy's balance has paid. A stack has the sum.
+             */
+            fromBalance?: number;
             /**
              * Format: int64
              * @description The key's limit, or the burst of a bucket.
@@ -254,21 +280,55 @@ export interface components {
              */
             policy: string;
         };
+        Incomplete: {
+            /**
+             * Format: int64
+             * @description Until when usage may be missing, if the reason concerns all keys.
+             */
+            endMs?: number;
+            /**
+             * Format: int64
+             * @description How many of the listed keys the reason concerns, if it does not concern all.
+             */
+            keys?: number;
+            /** @description The same in English sentences. Its wording may change. */
+            message: string;
+            /**
+             * @description The cause.
+             * @enum {string}
+             */
+            reason: "too_many_keys" | "forgotten" | "recovery" | "lost_region" | "fallback" | "assumed" | "unreported" | "reserved";
+            /**
+             * Format: int64
+             * @description From when usage may be missing, if the reason concerns all keys.
+             */
+            startMs?: number;
+        };
         KeyAdjusted: {
             /**
              * Format: int64
              * @description The units that were added, given back or revoked. A repeat has those of the first call.
              */
             amount: number;
+            /**
+             * Format: int64
+             * @description The end of the ended period that a refund has lowered.
+             */
+            correctedPeriodEndMs?: number;
             /** @description True if an earlier call had the same reference, so nothing has changed. */
             repeated?: boolean;
             /** @description True if the call repeats a top-up that has been revoked. */
             revoked?: boolean;
             /** @description The key just after the change. */
             status?: components["schemas"]["KeyStatus"];
+            /**
+             * Format: int64
+             * @description How many units of a refund went to the balance that had paid for them.
+             */
+            toBalance?: number;
             /** @description Reasons why the change may not have the intended effect. */
             warnings?: string[];
-            /** @description True if the window of the charge or the top-up had ended, so amount is 0. */
+            /** @description True if the window of the charge or the top-up had ended. */
             windowEnded?: boolean;
         };
         KeyBatch: {
@@ -422,6 +482,8 @@ export interface components {
             unread?: components["schemas"]["UnreadPolicy"][];
         };
         KeyPage: {
+            /** @description Why the usage may be too low. The list is complete if this is empty on all pages. */
+            incomplete: components["schemas"]["Incomplete"][];
             /** @description The keys of this page. */
             keys: components["schemas"]["KeyStatus"][];
             /** @description Absent on the last page. */
@@ -523,6 +585,18 @@ export interface components {
             allowed: boolean;
             /**
              * Format: int64
+             * @description The units that count too, because they may have been admitted, as before a crash.
+             */
+            assumed: number;
+            /**
+             * Format: int64
+             * @description What the key has in that balance. It is negative if the key is in debt.
+             */
+            balance?: number;
+            /** @description The window before that, if the key was used in it. */
+            beforePrevious?: components["schemas"]["PreviousPeriod"];
+            /**
+             * Format: int64
              * @description When the key's block ends, if it has an end.
              */
             blockedUntilMs?: number;
@@ -531,6 +605,11 @@ export interface components {
              * @description The burst in force, if the strategy has one.
              */
             burst?: number;
+            /**
+             * Format: int64
+             * @description The units that the balance has paid in the current window. used excludes them.
+             */
+            drawn?: number;
             /** @description The same answer in English sentences. Its wording may change. */
             explanation?: string;
             /**
@@ -580,7 +659,7 @@ export interface components {
              * @example api
              */
             policy: string;
-            /** @description Absent unless the key was used in its previous calendar window. */
+            /** @description The latest calendar window that has ended, if the key was used in it. */
             previous?: components["schemas"]["PreviousPeriod"];
             /** @description NONE, or why the request would be denied. */
             reason: components["schemas"]["Reason"];
@@ -588,7 +667,7 @@ export interface components {
             record?: components["schemas"]["KeyRecord"];
             /**
              * Format: int64
-             * @description The units that are left, including leased ones. It is 0 if blocked or unlimited.
+             * @description The units left, including leased ones and the balance. 0 if blocked or unlimited.
              */
             remaining: number;
             /**
@@ -613,6 +692,8 @@ export interface components {
              * @enum {string}
              */
             source: "policy" | "pattern" | "request" | "record";
+            /** @description The prepaid balance that pays for what the limit does not cover. */
+            then?: string;
             /**
              * Format: int64
              * @description The units that top-ups have added to the current window.
@@ -624,7 +705,7 @@ export interface components {
             unlimited: boolean;
             /**
              * Format: int64
-             * @description The units that count against the limit, as far as their holders have reported them.
+             * @description The units that are known to have been admitted, and count against the limit.
              */
             used: number;
             /**
@@ -720,6 +801,11 @@ export interface components {
             /** @description True if the region is cut off, and the numbers are those of the policy's fallback. */
             fallback?: boolean;
             /**
+             * Format: int64
+             * @description How much of the cost the policy's balance has paid. A stack has the sum.
+             */
+            fromBalance?: number;
+            /**
              * @description Whose usage is counted, such as a customer's ID. It may be any string.
              * @example ann
              */
@@ -813,8 +899,18 @@ export interface components {
             policy: string;
         };
         PreviousPeriod: {
+            /**
+             * Format: int64
+             * @description How many more units may have been admitted, without anyone being left to report them.
+             */
+            assumed: number;
             /** @description True if the key's home has not reported since the period ended, so used may still rise. */
             awaitsHome: boolean;
+            /**
+             * Format: int64
+             * @description The units that the policy's balance has paid. used excludes them.
+             */
+            drawn?: number;
             /**
              * Format: int64
              * @description The end of the period, which identifies it among the periods of the key.
@@ -827,6 +923,11 @@ export interface components {
             forgiven: number;
             /**
              * Format: int64
+             * @description The estimates of the period's open reservations. Their settlements will raise used.
+             */
+            reserved?: number;
+            /**
+             * Format: int64
              * @description The start of the period.
              */
             startMs: number;
@@ -837,12 +938,12 @@ export interface components {
             toppedUp: number;
             /**
              * Format: int64
-             * @description How many more units edges and regions may have admitted without reporting them.
+             * @description How many more units edges and regions may have admitted, and can still report.
              */
             unreported: number;
             /**
              * Format: int64
-             * @description The units that counted against the limit in the end, including those beyond it.
+             * @description The units that are known to have been admitted, including those beyond the limit.
              */
             used: number;
         };
@@ -899,6 +1000,15 @@ export interface components {
             resetAtMs?: number;
             /** @description True if key is the shortened form of a long key, as lists show it. */
             shortened?: boolean;
+        };
+        ReleaseAssumedRequest: {
+            /** @description True to find out what would be released, without releasing it. */
+            dryRun?: boolean;
+            /**
+             * @description The name of the policy.
+             * @example api
+             */
+            policy: string;
         };
         Released: {
             /** @description Always true: the caller no longer holds the permits, whether or not they had expired. */
@@ -992,6 +1102,11 @@ export interface components {
             expiresAtMs?: number;
             /** @description True if the region is cut off, and the numbers are those of the policy's fallback. */
             fallback?: boolean;
+            /**
+             * Format: int64
+             * @description How much of the cost the policy's balance has paid. A stack has the sum.
+             */
+            fromBalance?: number;
             /** @description Names the reservation in its settlement, at any node. A denial has no id. */
             id?: string;
             /**
@@ -1160,6 +1275,11 @@ export interface components {
         Settlement: {
             /** @description True if an operator has canceled the reservation. */
             canceled?: boolean;
+            /**
+             * Format: int64
+             * @description The end of the ended period that was corrected, if any.
+             */
+            correctedPeriodEndMs?: number;
             /** @description The cost that was charged for each part. */
             costs: number[];
             /** @description True if the reservation had expired. Only estimates under fixed windows were corrected. */
@@ -1335,6 +1455,7 @@ export interface components {
     pathItems: never;
 }
 export type AcquireRequest = components['schemas']['AcquireRequest'];
+export type AssumedReleased = components['schemas']['AssumedReleased'];
 export type BlockKeyRequest = components['schemas']['BlockKeyRequest'];
 export type CancelRequest = components['schemas']['CancelRequest'];
 export type CheckRequest = components['schemas']['CheckRequest'];
@@ -1344,6 +1465,7 @@ export type Decision = components['schemas']['Decision'];
 export type DenialGroup = components['schemas']['DenialGroup'];
 export type GetKeyQuery = components['schemas']['GetKeyQuery'];
 export type IgnoredChange = components['schemas']['IgnoredChange'];
+export type Incomplete = components['schemas']['Incomplete'];
 export type KeyAdjusted = components['schemas']['KeyAdjusted'];
 export type KeyBatch = components['schemas']['KeyBatch'];
 export type KeyChange = components['schemas']['KeyChange'];
@@ -1368,6 +1490,7 @@ export type PreviousPeriod = components['schemas']['PreviousPeriod'];
 export type Problem = components['schemas']['Problem'];
 export type Reason = components['schemas']['Reason'];
 export type RefundRequest = components['schemas']['RefundRequest'];
+export type ReleaseAssumedRequest = components['schemas']['ReleaseAssumedRequest'];
 export type Released = components['schemas']['Released'];
 export type ReleaseRequest = components['schemas']['ReleaseRequest'];
 export type RenewRequest = components['schemas']['RenewRequest'];

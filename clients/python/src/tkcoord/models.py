@@ -7,6 +7,18 @@ from typing import Literal, TypeAlias
 
 
 @dataclass(kw_only=True)
+class AssumedReleased:
+    keys: int
+    """The number of keys that get units back. Under several windows, it is the largest in any of them."""
+    units: int
+    """The sum of those units, which may be admitted a second time."""
+    risk: str | None = None
+    """What the release risks, in English sentences. Absent if there is nothing to release."""
+    sketch: bool = False
+    """True if the keys beyond maxKeys get back their estimates too. They are not counted here."""
+
+
+@dataclass(kw_only=True)
 class IgnoredChange:
     key: str
     """Whose usage is counted, such as a customer's ID. It may be any string."""
@@ -16,6 +28,29 @@ class IgnoredChange:
     """The name of the policy."""
     fields: list[str] = field(default_factory=list)
     """Some of plan, exception, block, note, period and windows.NAME."""
+
+
+@dataclass(kw_only=True)
+class Incomplete:
+    message: str
+    """The same in English sentences. Its wording may change."""
+    reason: Literal[
+        "too_many_keys",
+        "forgotten",
+        "recovery",
+        "lost_region",
+        "fallback",
+        "assumed",
+        "unreported",
+        "reserved",
+    ]
+    """The cause."""
+    end_ms: int | None = None
+    """Until when usage may be missing, if the reason concerns all keys."""
+    keys: int | None = None
+    """How many of the listed keys the reason concerns, if it does not concern all."""
+    start_ms: int | None = None
+    """From when usage may be missing, if the reason concerns all keys."""
 
 
 @dataclass(kw_only=True)
@@ -62,6 +97,8 @@ class Permit:
 
 @dataclass(kw_only=True)
 class PreviousPeriod:
+    assumed: int
+    """How many more units may have been admitted, without anyone being left to report them."""
     awaits_home: bool
     """True if the key's home has not reported since the period ended, so used may still rise."""
     end_ms: int
@@ -73,9 +110,13 @@ class PreviousPeriod:
     topped_up: int
     """The units that top-ups have added."""
     unreported: int
-    """How many more units edges and regions may have admitted without reporting them."""
+    """How many more units edges and regions may have admitted, and can still report."""
     used: int
-    """The units that counted against the limit in the end, including those beyond it."""
+    """The units that are known to have been admitted, including those beyond the limit."""
+    drawn: int | None = None
+    """The units that the policy's balance has paid. used excludes them."""
+    reserved: int | None = None
+    """The estimates of the period's open reservations. Their settlements will raise used."""
 
 
 Reason: TypeAlias = Literal[
@@ -106,6 +147,8 @@ class Settlement:
     """True if the reservation had been settled with the same costs, or canceled. Nothing has changed."""
     canceled: bool = False
     """True if an operator has canceled the reservation."""
+    corrected_period_end_ms: int | None = None
+    """The end of the ended period that was corrected, if any."""
 
 
 @dataclass(kw_only=True)
@@ -228,6 +271,8 @@ class KeyRecord:
 class KeyStatus:
     allowed: bool
     """Whether a request with a cost of 1 would be allowed now."""
+    assumed: int
+    """The units that count too, because they may have been admitted, as before a crash."""
     forgiven: int
     """The units that resets and refunds have given back in the current window."""
     key: str
@@ -245,7 +290,7 @@ class KeyStatus:
     reason: Reason
     """NONE, or why the request would be denied."""
     remaining: int
-    """The units that are left, including leased ones. It is 0 if blocked or unlimited."""
+    """The units left, including leased ones and the balance. 0 if blocked or unlimited."""
     reset_at_ms: int
     """When the key has its whole limit again, or 0 if that does not depend on time."""
     retry_after_ms: int
@@ -257,11 +302,17 @@ class KeyStatus:
     unlimited: bool
     """True if the key is never denied for its usage."""
     used: int
-    """The units that count against the limit, as far as their holders have reported them."""
+    """The units that are known to have been admitted, and count against the limit."""
+    balance: int | None = None
+    """What the key has in that balance. It is negative if the key is in debt."""
+    before_previous: PreviousPeriod | None = None
+    """The window before that, if the key was used in it."""
     blocked_until_ms: int | None = None
     """When the key's block ends, if it has an end."""
     burst: int | None = None
     """The burst in force, if the strategy has one."""
+    drawn: int | None = None
+    """The units that the balance has paid in the current window. used excludes them."""
     explanation: str | None = None
     """The same answer in English sentences. Its wording may change."""
     holders: list[KeyHolder] = field(default_factory=list)
@@ -277,13 +328,15 @@ class KeyStatus:
     plan: str | None = None
     """The plan that sets the limit."""
     previous: PreviousPeriod | None = None
-    """Absent unless the key was used in its previous calendar window."""
+    """The latest calendar window that has ended, if the key was used in it."""
     record: KeyRecord | None = None
     """Absent if the key has no record."""
     reserved: int | None = None
     """The units that open reservations hold. They are neither used nor remaining."""
     shortened: bool = False
     """True if key is the shortened form of a long key."""
+    then: str | None = None
+    """The prepaid balance that pays for what the limit does not cover."""
     unenforced: bool = False
     """True if the limit is in shadow mode, so that it denies nothing."""
     waiting: int | None = None
@@ -336,6 +389,8 @@ class PartDecision:
     """With self_paced, how long an allowed request must wait before it proceeds."""
     fallback: bool = False
     """True if the region is cut off, and the numbers are those of the policy's fallback."""
+    from_balance: int | None = None
+    """How much of the cost the policy's balance has paid. A stack has the sum."""
     shadow: bool = False
     """True if only shadow mode allows the request. reason says why it would be denied."""
     unenforced: bool = False
@@ -384,6 +439,8 @@ class CheckResponse:
     """With self_paced, how long an allowed request must wait before it proceeds."""
     fallback: bool = False
     """True if the region is cut off, and the numbers are those of the policy's fallback."""
+    from_balance: int | None = None
+    """How much of the cost the policy's balance has paid. A stack has the sum."""
     parts: list[PartDecision] = field(default_factory=list)
     """For a stack, the decision of each part, in the order of the request."""
     shadow: bool = False
@@ -398,16 +455,20 @@ class CheckResponse:
 class KeyAdjusted:
     amount: int
     """The units that were added, given back or revoked. A repeat has those of the first call."""
+    corrected_period_end_ms: int | None = None
+    """The end of the ended period that a refund has lowered."""
     repeated: bool = False
     """True if an earlier call had the same reference, so nothing has changed."""
     revoked: bool = False
     """True if the call repeats a top-up that has been revoked."""
     status: KeyStatus | None = None
     """The key just after the change."""
+    to_balance: int | None = None
+    """How many units of a refund went to the balance that had paid for them."""
     warnings: list[str] = field(default_factory=list)
     """Reasons why the change may not have the intended effect."""
     window_ended: bool = False
-    """True if the window of the charge or the top-up had ended, so amount is 0."""
+    """True if the window of the charge or the top-up had ended."""
 
 
 @dataclass(kw_only=True)
@@ -422,6 +483,8 @@ class KeyLookup:
 
 @dataclass(kw_only=True)
 class KeyPage:
+    incomplete: list[Incomplete]
+    """Why the usage may be too low. The list is complete if this is empty on all pages."""
     keys: list[KeyStatus]
     """The keys of this page."""
     next_page_token: str | None = None

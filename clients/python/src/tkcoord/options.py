@@ -103,6 +103,11 @@ class RefundKeyOptions(TypedDict):
     """True if key is the shortened form of a long key, as lists show it."""
 
 
+class ReleaseAssumedOptions(TypedDict):
+    dry_run: NotRequired[bool]
+    """True to find out what would be released, without releasing it."""
+
+
 class ResetKeyOptions(TypedDict):
     plan: NotRequired[str]
     """One of the policy's plans. It sets the key's limit, unless the key's record does."""

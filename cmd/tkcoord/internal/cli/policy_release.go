@@ -67,5 +67,6 @@ func releasedText(verb string, res *tkcoordv1.ReleaseAssumedResponse) string {
 	if res.Risk == "" {
 		return "nothing to release: no key has assumed usage\n"
 	}
-	return fmt.Sprintf("%s %s of %s\n", verb, pluralize(res.Units, "assumed unit"), pluralize(res.Keys, "key")) + wrapText("", oneLine(res.Risk))
+	summary := fmt.Sprintf("%s %s of %s\n", verb, pluralize(res.Units, "assumed unit"), pluralize(res.Keys, "key"))
+	return summary + wrapText("", oneLine(res.Risk))
 }
