@@ -41,6 +41,17 @@ func (j calendarJournal) setPeriod(start, end clock.Millis) {
 	j.reload()
 }
 
+// endWindowOfOtherKey ends a window now, and lets a day pass. All ledgers that are opened afterwards start no earlier than that end.
+func (j calendarJournal) endWindowOfOtherKey() {
+	j.t.Helper()
+	other := subscription(j.now, j.now+30*dayMillis, 0, "p")
+	other.Changes[0].Key = "other"
+	j.use("other", 1)
+	j.must(other)
+	j.now += dayMillis
+	j.sweepAll()
+}
+
 func (j calendarJournal) status(key string) KeyStatus {
 	j.t.Helper()
 	s, err := j.m.Keys().Describe("p", key, policy.Requested{}, j.now)
@@ -83,12 +94,7 @@ func TestWindowKeepsItsUsageUnlessItBeginsLater(t *testing.T) {
 		j := newFreeUser(t, "")
 		j.setPeriod(start, end)
 		j.now = in2027(1, 20, 0)
-		other := subscription(j.now, end, 0, "p")
-		other.Changes[0].Key = "other"
-		j.use("other", 1)
-		j.must(other)
-		j.now += dayMillis
-		j.sweepAll() // The ledger of "k" now starts after that of the other key has ended.
+		j.endWindowOfOtherKey()
 		j.use("k", 7)
 		j.now++
 		j.setPeriod(c.start, c.end)
@@ -107,8 +113,16 @@ func TestEndedPeriodsKeepTheBoundsThatTheyHad(t *testing.T) {
 	j.now = in2027(2, 20, 0)
 	j.setPeriod(in2027(2, 15, 0), in2027(3, 25, 0))
 	j.expectPrevious("k", first)
-	j.now = in2027(3, 24, 0)
+	j.now = in2027(3, 20, 0)
 	j.expectPrevious("k", first)
+
+	j.endWindowOfOtherKey()
+	j.use("k", 5)
+	j.now++
+	j.setPeriod(j.now, j.now+dayMillis)
+	if got, want := j.status("k").Previous.PeriodUsage, usedIn(in2027(2, 15, 0), j.now, 5); got != want {
+		t.Errorf("the period that was ended early is %#v, want %#v", got, want)
+	}
 }
 
 func TestPeriodsThatHavePassedOrAreAboutToBegin(t *testing.T) {
@@ -299,6 +313,18 @@ func TestRefundOnTheFirstDayReachesTheNewWindow(t *testing.T) {
 				t.Errorf("%s, recovered: %t: the new window has used %d units, want 2", window, recovers, used)
 			}
 		}
+	}
+}
+
+// The decision reports the week. It ends together with the calendar month that the subscription has replaced.
+func TestRefundThatNamesAFurtherWindow(t *testing.T) {
+	j := newFreeUser(t, ", windows: {week: {limit: 6, period: week}}")
+	j.setPeriod(j.now, in2027(2, 10, 12))
+	j.now = in2027(1, 28, 0)
+	j.endWindowOfOtherKey()
+	j.must(refundOf("", 3, j.must(NewCheck("p", 5, "k")).Decisions[0].ResetAt))
+	if s := j.status("k"); s.Used != 2 || s.Previous.Used != 4 {
+		t.Errorf("the key has used %d units, and %d before, want 2 and 4", s.Used, s.Previous.Used)
 	}
 }
 
