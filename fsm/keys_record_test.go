@@ -109,7 +109,9 @@ func TestChangeReplacesOnlyItsParts(t *testing.T) {
 
 		{"note", FieldNote, temporary, func(r *KeyRecord) { r.Note = "new" }},
 		{"no note", FieldNote, KeyRecord{}, func(r *KeyRecord) { r.Note = "" }},
-		{"period", FieldPeriod, KeyRecord{PeriodStart: soon - 1, PeriodEnd: soon + 1}, func(r *KeyRecord) { r.PeriodStart, r.PeriodEnd = soon-1, soon+1 }},
+		{"period", FieldPeriod, KeyRecord{PeriodStart: soon, PeriodEnd: later}, func(r *KeyRecord) {
+			r.PeriodStart, r.PeriodEnd = soon, later
+		}},
 		{"no period", FieldPeriod, KeyRecord{}, func(r *KeyRecord) { r.PeriodStart, r.PeriodEnd = 0, 0 }},
 
 		{"unset", PlanAndExceptions, KeyRecord{}, func(r *KeyRecord) {

@@ -240,7 +240,7 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 	held := r.gauge("tkcoord.recovery.held_policies", "",
 		"Policies that are on hold after a recovery. A region includes those of the root.")
 	holdLeft := r.gauge("tkcoord.recovery.hold_remaining", "s",
-		"Time until the last recovery hold ends by itself, or 0 if none does. The hold of a prepaid balance does not.")
+		"Time until the last recovery hold ends by itself, or 0 if none does. Some last until a policy is reopened.")
 	if r.err != nil {
 		return r.err
 	}

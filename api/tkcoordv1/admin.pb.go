@@ -5332,8 +5332,8 @@ type RecoveryHold struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the policy.
 	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// When the hold ends by itself, on the cluster clock, in Unix milliseconds. It is 0 for a prepaid
-	// balance, which is held until an operator reopens it.
+	// When the hold ends by itself, on the cluster clock, in Unix milliseconds. It is 0 if the policy
+	// is held until an operator reopens it.
 	UntilMs int64 `protobuf:"varint,2,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
 	// The time from the response to until_ms, or 0 if until_ms is 0.
 	RemainingMs int64 `protobuf:"varint,3,opt,name=remaining_ms,json=remainingMs,proto3" json:"remaining_ms,omitempty"`

@@ -27,7 +27,7 @@ func OfAwaitedRegion(name string) *Condition {
 // DescribeHoldEffect says what a hold does to requests, and until when.
 func DescribeHoldEffect(h *tkcoordv1.RecoveryHold) string {
 	if h.UntilMs == 0 {
-		return "it is a prepaid balance, and denies requests until " + FormatHoldEnd(0)
+		return "it denies requests until " + FormatHoldEnd(0)
 	}
 	until := fmt.Sprintf("until %s (%s)", FormatHoldEnd(h.UntilMs), FormatHoldLength(h.RemainingMs))
 	if h.Refills {

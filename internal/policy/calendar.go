@@ -165,7 +165,7 @@ const (
 		"and the next window is longer or shorter by the difference between the zones"
 	noteZoneRules = "this machine has other rules for the time zone than the one that applied the policy: " +
 		"they take effect when the current windows end"
-	noteBillingPeriods = "each key follows the period in its record from the end of its current window, or from when that period changes; " +
+	noteBillingPeriods = "each key follows the period in its record once its current window ends or that period changes; " +
 		"after a recovery the policy is on hold until it is reopened"
 	noteNoBillingPeriods = "the periods in the keys' records are ignored from the end of their current windows"
 )

@@ -208,7 +208,8 @@ func keyRecordToProto(r *fsm.KeyRecord) *tkcoordv1.KeyRecord {
 	w := &tkcoordv1.KeyRecord{
 		Plan: r.Plan, Unlimited: r.Size.Unlimited, Limit: unlessZero(r.Size.Limit), Burst: unlessZero(r.Size.Burst),
 		Weight: unlessZero(weightToFloat(r.Size.Weight)), Blocked: r.BlockedUntil != 0, ExpiresAtMs: int64(r.ExpiresAt), Note: r.Note,
-		PeriodStartMs: int64(r.PeriodStart), PeriodEndMs: int64(r.PeriodEnd), PlanExpiresAtMs: int64(r.PlanExpiresAt), BlockNote: r.BlockNote,
+		PeriodStartMs: int64(r.PeriodStart), PeriodEndMs: int64(r.PeriodEnd),
+		PlanExpiresAtMs: int64(r.PlanExpiresAt), BlockNote: r.BlockNote,
 	}
 	if r.BlockedUntil != fsm.Forever {
 		w.BlockedUntilMs = int64(r.BlockedUntil)

@@ -206,7 +206,7 @@ groups:
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordjournalincomplete
       - alert: TkcoordRecoveryHold
         # The second line covers a short hold that begins again and again, because a region is missing.
-        # The third covers prepaid balances, whose holds do not end by themselves.
+        # The third covers the holds that do not end by themselves.
         expr: >-
           max by (job) (tkcoord_recovery_hold_remaining_seconds) > 600
           or (max by (job) (tkcoord_recovery_hold_remaining_seconds) > 0 and on (job) tkcoord_health_condition{cause="region-awaited"} > 0)
