@@ -97,7 +97,8 @@ func (m *Machine) planLimit(c *plannedChange, q policy.Policy) (l plannedLimit, 
 		case p.Strategy == q.Strategy && usageSurvives:
 			keepsSizes := maps.Equal(p.Plans, q.Plans) && maps.Equal(p.Patterns, q.Patterns)
 			keepsOwnLimit := q.Limit >= p.Limit && q.Rate == p.Rate
-			keepsRoom := keepsOwnLimit && keepsSizes
+			keepsBalance := p.Then == "" || q.Then == p.Then
+			keepsRoom := keepsOwnLimit && keepsSizes && keepsBalance
 			l.keepsUsage, mayBeLower = true, p.Shadow || !keepsRoom // In shadow mode, all keys had room.
 		}
 	}
@@ -111,7 +112,10 @@ func (m *Machine) planLimit(c *plannedChange, q policy.Policy) (l plannedLimit, 
 // countDeniedKeys returns UsageEffect.DeniedKeys for a change whose keys are listed.
 func (m *Machine) countDeniedKeys(c *plannedChange) (denied int) {
 	var key []byte
-	hasUsage := func(p *policyState) bool { return m.keyCounterOf(p).usageOf(p, m.plainKey(p, key), m.now).Used > 0 }
+	hasUsage := func(p *policyState) bool {
+		u := m.keyCounterOf(p).usageOf(p, m.plainKey(p, key), m.now)
+		return u.Used+u.draws.drawn > 0
+	}
 	denies := func(p *policyState) bool { return !p.Shadow && !m.peekLimit(p, key, policy.Requested{}, m.now).Allowed }
 	willDeny := func(l plannedLimit) bool {
 		if l.keepsUsage {

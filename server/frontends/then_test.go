@@ -26,6 +26,7 @@ func runPaidPlans(t *testing.T, seed uint64) {
 	g := &generator{rnd: rnd, scope: scope{policies: policies, keys: keyNames, sites: allSites}}
 	g.world = newWorld(t, policies, false)
 	g.sleep(time.Until(g.start.Add(-calendarOffset + time.Second))) // No window ends from now on.
+	g.focus = g.drawSubject()
 	for _, fault := range []func(){g.restartFromSnapshots, g.recoverRoot, func() {}} {
 		g.runSteps(3 * stepsPerPhase)
 		g.faultEndsAt = time.Now().Add(15 * time.Second)
