@@ -290,7 +290,9 @@ func (y *year) checkJournal(t *testing.T, c *servertest.Cluster) {
 			sums[line.Policy+" "+line.Kind] += line.Amount
 		}
 	}
-	want := map[string]int64{"tokens charge": -y.fromQuota, "credits charge": -y.fromCredits, "credits topup": 25000, "credits revoke": -12000}
+	want := map[string]int64{
+		"tokens charge": -y.fromQuota, "credits charge": -y.fromCredits, "credits topup": 25000, "credits revoke": -12000,
+	}
 	if !maps.Equal(sums, want) {
 		t.Errorf("the journal adds up to %v, want %v", sums, want)
 	}
