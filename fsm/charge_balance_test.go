@@ -117,7 +117,8 @@ func TestLifetimeAllowance(t *testing.T) {
 	j := newChangeJournal(t, lifetime)
 	j.spend("k", 900)
 	for cost, want := range map[int64]strategy.Reason{101: strategy.ReasonInsufficientBalance, 1001: strategy.ReasonTooLarge} {
-		if d := j.must(NewCheck("p", cost, "k")).Decisions[0]; d.Reason != want || d.RetryAfter != 0 || d.ContractRetryAfter() != blockedRetry {
+		d := j.must(NewCheck("p", cost, "k")).Decisions[0]
+		if d.Reason != want || d.RetryAfter != 0 || d.ContractRetryAfter() != blockedRetry {
 			t.Errorf("a cost of %d: got %+v, want %v without a retry time", cost, d, want)
 		}
 	}

@@ -116,7 +116,9 @@ func (r *reference) correct(v *reservation, costs []int64) (charged []int64, cor
 
 // endedHolds returns the holds of a part whose estimate counts in an ended period. correctableHolds must have been called.
 func (v *reservation) endedHolds(i int) []hold {
-	return slices.DeleteFunc(slices.Clone(v.holds[i]), func(h hold) bool { return !v.parts[i].estimate || h.count.endedAt(h.windowEnd) == nil })
+	return slices.DeleteFunc(slices.Clone(v.holds[i]), func(h hold) bool {
+		return !v.parts[i].estimate || h.count.endedAt(h.windowEnd) == nil
+	})
 }
 
 // expire charges the estimates of a reservation that nobody has settled.
