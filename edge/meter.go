@@ -85,7 +85,8 @@ func (m *Meter) SetBatch(b Batch) error {
 //
 // An error means that the cluster made no decision. If the error is [ErrUnavailable],
 // Decision.Allowed follows [Config.Fail]. With every other error, including that of ctx,
-// Decision.Allowed is false except in shadow mode.
+// Decision.Allowed is false except in shadow mode. The error is [ErrNotCounted] if the policy has no room
+// for the key, and its onMaxKeys would admit the debit without counting it.
 //
 // A debit is counted once, even if the edge has to send it several times. If no response arrives
 // and the fail policy admits the tokens, the edge goes on retrying the debit in the background.
@@ -127,10 +128,11 @@ func (m *Meter) decideDebit(ctx context.Context, callersKey, plan string, n int6
 		return m.fail(callersKey, plan, n, nil, err)
 	}
 	// The cluster must count the pending tokens first, because they may use the budget up.
-	if err := m.flush(ctx, key); err != nil {
+	if err := m.flush(ctx, key); err != nil && !errors.Is(err, ErrNotCounted) {
 		return m.fail(callersKey, plan, n, nil, err)
 	}
-	call := m.submitDebit(ctx, callersKey, plan, n, stack{{Part: Part{Limiter: l}}}.maxDelay(ctx))
+	part := &tkcoordv1.ChargePart{Plan: plan, Cost: n, Crossing: true}
+	call := m.submitDebit(ctx, callersKey, part, stack{{Part: Part{Limiter: l}}}.maxDelay(ctx))
 	res, err := m.edge.decider.wait(ctx, call)
 	if errors.Is(err, ErrDeadlineTooSoon) && plan == "" {
 		l.recordShortDeadline(key, n)
@@ -166,11 +168,11 @@ func (m *Meter) validateDebit(n int64) error {
 	return m.edge.knownError()
 }
 
-// submitDebit submits a call that debits n tokens. maxDelay is a result of stack.maxDelay.
-func (m *Meter) submitDebit(ctx context.Context, callersKey, plan string, n, maxDelay int64) *item {
+// submitDebit completes part with the policy and the key, and submits a call for it. maxDelay is a result of stack.maxDelay.
+func (m *Meter) submitDebit(ctx context.Context, callersKey string, part *tkcoordv1.ChargePart, maxDelay int64) *item {
 	call := &item{streak: &m.limiter.failures, outlivesCaller: true}
 	call.charge.MaxDelayMs = maxDelay
-	part := &tkcoordv1.ChargePart{Policy: m.limiter.policy, Cost: n, Plan: plan, Crossing: true}
+	part.Policy = m.limiter.policy
 	part.Key, part.Shortened = sentKey(callersKey)
 	call.charge.Parts = []*tkcoordv1.ChargePart{part}
 	m.edge.decider.submit(ctx, call)
@@ -261,8 +263,8 @@ func (m *Meter) Remaining(key string) (left int64, known bool) {
 }
 
 // Flush reports the tokens that the fail policy or shadow mode admitted after an error, so that the
-// cluster counts them. If the cluster denies them because the budget is used up, that is not an
-// error: they stay pending, and a later debit or Flush sends them again.
+// cluster counts them, even beyond the budget. After an error, the tokens that were not counted stay
+// pending, and a later debit or Flush sends them again.
 func (m *Meter) Flush(ctx context.Context) error {
 	m.mu.Lock()
 	names := slices.Collect(maps.Keys(m.keys))
@@ -271,7 +273,7 @@ func (m *Meter) Flush(ctx context.Context) error {
 	for _, name := range names {
 		if err := m.flush(ctx, name); err != nil {
 			failure = fmt.Errorf("flush %q under policy %q: %w", abbreviate(name), m.limiter.policy, err)
-			if !isCutOff(err) { // A region that is cut off may still count the tokens of other keys.
+			if !isCutOff(err) && !errors.Is(err, ErrNotCounted) { // Otherwise the tokens of other keys may still be counted.
 				break
 			}
 		}
@@ -279,9 +281,17 @@ func (m *Meter) Flush(ctx context.Context) error {
 	return failure
 }
 
-// flush sends the pending tokens of one key to the cluster, if it has any. If another caller is doing so,
-// flush waits for that caller.
+// flush sends the pending tokens of one key to the cluster, if it has any. Those of a repeated debit that the cluster denies, or
+// whose plan is gone, are still pending after the first round, and are then sent as an incurred cost.
 func (m *Meter) flush(ctx context.Context, name string) error {
+	if err := m.sendPending(ctx, name); err != nil {
+		return err
+	}
+	return m.sendPending(ctx, name)
+}
+
+// sendPending is one round of flush. If another caller is sending the tokens of the key, it waits for that caller.
+func (m *Meter) sendPending(ctx context.Context, name string) error {
 	m.mu.Lock()
 	k := m.keys[name]
 	if k == nil || k.pending == 0 {
@@ -307,7 +317,8 @@ func (m *Meter) flush(ctx context.Context, name string) error {
 	}
 	if unsent > 0 {
 		// The tokens have been used, so a region must forward them even if the caller cannot wait.
-		calls = append(calls, m.submitDebit(hiddenDeadline{ctx}, callersKey, plan, unsent, 0))
+		part := &tkcoordv1.ChargePart{Plan: plan, Cost: unsent, Incurred: true}
+		calls = append(calls, m.submitDebit(hiddenDeadline{ctx}, callersKey, part, 0))
 	}
 	var counted int64
 	var failure error
@@ -321,8 +332,8 @@ func (m *Meter) flush(ctx context.Context, name string) error {
 			}
 			return !m.edge.decider.retain(call, true)
 		}
-		if m.recordResult(name, res).Allowed {
-			counted += call.charge.Parts[0].Cost
+		if part := call.charge.Parts[0]; m.recordResult(name, res).Allowed || part.Incurred {
+			counted += part.Cost
 		}
 		return true
 	})

@@ -303,6 +303,34 @@ func TestMeterCountsWhatTheFailPolicyPassed(t *testing.T) {
 	}, metering("p", 10, time.Hour))
 }
 
+// The tokens that the fail policy has admitted are counted although the budget is used up by then, or else Flush says so.
+func TestFlushCountsTokensOrFails(t *testing.T) {
+	p := metering("p", 10, time.Hour)
+	p.MaxKeys, p.OnMaxKeys = 1, policy.Deny
+	inBubble(t, func(t *testing.T, b *bubble) {
+		m := b.meter(0, func(c *Config) { c.Fail = FailOpen })
+		b.take(m, "k", 1)
+		b.SetFailure(errDown)
+		for _, key := range []string{"k", "k", "without room"} {
+			if d, err := m.Debit(t.Context(), key, 4); !errors.Is(err, ErrUnavailable) || !d.Allowed {
+				t.Errorf("%+v, %v", d, err)
+			}
+		}
+		b.SetFailure(nil)
+		b.take(b.meter(0), "k", 9)
+		time.Sleep(time.Minute)
+		for range 2 {
+			if err := m.Flush(t.Context()); !errors.Is(err, ErrNotCounted) || m.keys["k"].pending != 0 {
+				t.Errorf("Flush: %v, with %d pending tokens of the key that has room", err, m.keys["k"].pending)
+			}
+		}
+		if d := b.take(m, "without room", 1); d.Reason != ReasonTooManyKeys {
+			t.Errorf("a later debit of the key without room: %+v", d)
+		}
+		m.edge.Abandon() // Close would report the tokens again.
+	}, p)
+}
+
 // TestMeterRemembersAnUnknownOutcome: once an attempt may have been counted, the debit keeps its place in its batch, even if
 // all later attempts certainly had no effect.
 func TestMeterRemembersAnUnknownOutcome(t *testing.T) {

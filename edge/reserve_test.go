@@ -207,7 +207,7 @@ func TestReservationsInOutages(t *testing.T) {
 		}
 		r, err = failOpen.Reserve(ctx, "bob", 1, none)
 		t.wantError(err, edge.ErrUnavailable)
-		if !r.Allowed || r.ID != "" || r.Settle(ctx, 9) != nil {
+		if !r.Allowed || r.ID != "" || !errors.Is(r.Settle(ctx, 9), edge.ErrNotCounted) || r.Settle(ctx) != nil {
 			t.Errorf("failing open: got %+v", r.Decision)
 		}
 		t.cluster.Heal()

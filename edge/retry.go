@@ -107,6 +107,8 @@ func classifyError(err error) (final error, again bool) {
 		return fmt.Errorf("%w: %w", ErrUnknownReference, err), false
 	case reason.Of(err) == reason.ReferenceReused:
 		return fmt.Errorf("%w: %w", ErrReferenceReused, err), false
+	case reason.Of(err) == reason.NotCounted:
+		return fmt.Errorf("%w: %w", ErrNotCounted, err), false
 	case reason.Of(err) == reason.AlreadySettled:
 		return fmt.Errorf("%w: %w", ErrSettled, err), false
 	}

@@ -82,7 +82,8 @@ func (r *Reservation) Report(costs ...int64) {
 }
 
 // Settle ends the reservation with the real costs of its request, like [Edge.Settle], and returns the same
-// errors. It works even if ctx has ended. It does nothing if ID is empty.
+// errors. It works even if ctx has ended. If ID is empty, it counts nothing, and returns [ErrNotCounted]
+// once if the fail policy has admitted a request with a real cost.
 //
 // Without costs, Settle is meant to be deferred. It does nothing if the reservation has been settled.
 // Otherwise it uses the costs of the latest Report, or of a Settle that got no response. If there are none,
@@ -133,12 +134,21 @@ func (r *Reservation) settle(ctx context.Context, costs []int64, isReal bool) (e
 	case err == nil:
 		if !r.ended && isReal {
 			r.observe(costs)
+			err = r.checkCounted(costs)
 		}
 		r.ended, r.settlement = true, s
 	case isReal:
 		r.reported = slices.Clone(costs)
 	}
 	return err
+}
+
+// checkCounted returns an error if the real costs are lost, because the fail policy has admitted the request without a reservation.
+func (r *Reservation) checkCounted(costs []int64) error {
+	if r.Source != FromFail || r.Shadow || slices.Max(costs) <= 0 {
+		return nil
+	}
+	return fmt.Errorf("settle a request that the fail policy has admitted: %w", ErrNotCounted)
 }
 
 // observe passes the real cost of the first part that is not final to the estimator, if there is one.
@@ -158,7 +168,7 @@ func (r *Reservation) observe(costs []int64) {
 // Settle uses only the values of ctx, so it works after a client has disconnected. It retries for
 // up to Config.UnavailableAfter, and may be repeated with the same costs. After [ErrUnavailable] or
 // [ErrClosed] the reservation may or may not be settled. After [ErrInvalid],
-// [ErrUnknownReservation] or [ErrSettled], nothing has changed. Neither Config.Fail
+// [ErrUnknownReservation], [ErrSettled] or [ErrNotCounted], nothing has changed. Neither Config.Fail
 // nor Config.Shadow applies.
 func (e *Edge) Settle(ctx context.Context, id string, costs ...int64) (Settlement, error) {
 	if !printable(id) {

@@ -16,7 +16,7 @@ import (
 //
 // Its Result has one decision for each part; see Join. If the Result has an error or a Wait, nothing was charged.
 // The errors are ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported, ErrExhausted at the caller's part of
-// the state budget, and a FieldError. Under the policies of the root, a region admits the charge from its
+// the state budget, ErrNotCounted, and a FieldError. Under the policies of the root, a region admits the charge from its
 // delegated keys and escrows, or leaves it to the root, with Result.ForwardToRoot or ErrForward; see region_decide.go.
 type Charge struct {
 	// Parts has 1 to MaxParts elements, or 0 to MaxCheckKeys in ModeEach. That many always fit into a log entry if they
@@ -89,7 +89,7 @@ type Part struct {
 	// charged. ModeEach has no alternatives.
 	Alternative bool
 	// Incurred is true if the cost was already spent. It is counted even if the request is denied, and even beyond the
-	// limit, unless a recovery hold or onMaxKeys forbids it. The part is allowed if the cost fitted. The debt may be
+	// limit, or else the command fails; see charge_incurred.go. The part is allowed if the cost fitted. The debt may be
 	// capped: for example, a window of a fair share counts at most twice its limit.
 	//
 	// A Charge with an incurred cost above 0 never waits for leases, although it starts recalls. Its caller can wait
@@ -104,6 +104,8 @@ type Part struct {
 	Crossing bool
 	// Shadow decides the part as if its policy were in shadow mode, except that it begins no block; see charge_shadow.go.
 	Shadow bool
+	// BestEffort drops an incurred cost that cannot be counted, instead of failing the command; see Balance.IsDropped.
+	BestEffort bool
 }
 
 // ReservationTerms describe the reservation that a Charge makes. A reservation that nobody settles is charged in
@@ -131,7 +133,11 @@ type Consumed struct {
 // leased, and is negative if the key is in debt. Leased is the number of credits that holders have leased and not
 // yet reported as used or returned; it excludes Fleet leases. Both are 0 for a fair share and a strategy without a
 // ledger, during a recovery hold, for a key that onMaxKeys denies, and for a part that a region leaves to the root.
-type Balance struct{ Net, Leased escrow.Credits }
+type Balance struct {
+	Net, Leased escrow.Credits
+	// IsDropped is true if the cost was not counted under one of the policy's windows, because there is no room for the key.
+	IsDropped bool
+}
 
 // NewCheck returns the charge for a check, which decides the same cost for each of the keys by itself.
 func NewCheck(policyName string, cost int64, keys ...string) *Charge {
@@ -281,13 +287,14 @@ type partTerms struct {
 	ownLimit  int64 // Part.Limit
 	requested policy.Requested
 
-	isAlternative, isIncurred, isEstimate, isCrossing, isShadow bool
+	isAlternative, isIncurred, isEstimate, isCrossing, isShadow, isBestEffort bool
 }
 
 func (p *Part) terms() partTerms {
 	return partTerms{
 		cost: p.Cost, ownLimit: p.Limit, requested: p.Requested,
 		isAlternative: p.Alternative, isIncurred: p.Incurred, isEstimate: p.Estimate, isCrossing: p.Crossing, isShadow: p.Shadow,
+		isBestEffort: p.BestEffort,
 	}
 }
 
@@ -301,6 +308,8 @@ type requestedPart struct {
 	merged int
 	// held is the key's record if this region decides the part as the key's home; see charging.findHeldKeys.
 	held *heldKey
+	// mustBeCounted is set by charging.checkCountable.
+	mustBeCounted bool
 	// isLeftOut is true for a remote part in shadow mode that nobody decides; see charging.substituteFallbacks.
 	isLeftOut bool
 }
@@ -310,5 +319,6 @@ func (q *requestedPart) toPart() Part {
 	return Part{
 		Policy: string(q.policyName), Key: string(q.key), Cost: q.cost, Limit: q.ownLimit, Requested: q.requested,
 		Alternative: q.isAlternative, Incurred: q.isIncurred, Estimate: q.isEstimate, Crossing: q.isCrossing, Shadow: q.isShadow,
+		BestEffort: q.isBestEffort,
 	}
 }

@@ -152,7 +152,7 @@ func TestBalanceUsesNoSketch(t *testing.T) {
 	const balance = "limit: 0, period: never, maxKeys: 1"
 	for _, before := range []string{balance, perMonth + ", maxKeys: 1, fleetLeases: true"} {
 		j := newChangeJournal(t, before)
-		j.must(incurred([]Part{{Policy: "p", Key: "ann", Cost: 10}, {Policy: "p", Key: "bob", Cost: 100}}))
+		j.must(incurred([]Part{{Policy: "p", Key: "ann", Cost: 10}, {Policy: "p", Key: "bob", Cost: 100, BestEffort: true}}))
 		j.apply(&FleetLease{Policy: "p", Key: "bob", Wants: 10}) // The quota's sketch now outlasts the change.
 		if isEmpty := j.m.sketches.isEmpty(); isEmpty != (before == balance) {
 			t.Errorf("%s: the sketch is empty: %v", before, isEmpty)

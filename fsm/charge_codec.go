@@ -43,6 +43,7 @@ const (
 	tagPartShadow
 	tagPartIsMatched
 	tagPartPattern
+	tagPartBestEffort
 )
 
 var chargeCommand = chargeCaller(allowIdempotent(commandSpec{
@@ -122,6 +123,7 @@ func appendRun(b []byte, run []Part) []byte {
 	b = appendFlagField(b, tagPartShadow, p.Shadow)
 	b = appendFlagField(b, tagPartIsMatched, p.Requested.IsMatched)
 	b = appendStringField(b, tagPartPattern, p.Requested.Pattern)
+	b = appendFlagField(b, tagPartBestEffort, p.BestEffort)
 	b = appendNumbers(appendEndOfFields(b), len(run))
 	for i := range run {
 		b = appendString(b, run[i].Key)
@@ -188,6 +190,7 @@ func (r *reader) runHead(q *requestedPart) {
 	q.isShadow = r.hasField(tagPartShadow)
 	q.requested.IsMatched = r.hasField(tagPartIsMatched)
 	q.requested.Pattern = string(r.bytesField(tagPartPattern, policy.MaxPatternLen))
+	q.isBestEffort = r.hasField(tagPartBestEffort)
 	r.endOfFields()
 	if q.isEstimate && q.cost == 0 {
 		r.fail("an estimate is 0")
@@ -246,7 +249,7 @@ var consumedReply = replyCodec{
 	append: func(b []byte, r *Result) []byte {
 		b = decisionsReply.append(b, r)
 		for _, x := range r.Consumed.Balances {
-			b = binary.AppendVarint(binary.AppendVarint(b, int64(x.Net)), int64(x.Leased))
+			b = appendBool(binary.AppendVarint(binary.AppendVarint(b, int64(x.Net)), int64(x.Leased)), x.IsDropped)
 		}
 		return b
 	},
@@ -254,7 +257,7 @@ var consumedReply = replyCodec{
 		decisionsReply.read(r, res)
 		res.Consumed = &Consumed{Balances: make([]Balance, len(res.Decisions))}
 		for i := range res.Consumed.Balances {
-			res.Consumed.Balances[i] = Balance{Net: escrow.Credits(r.varint()), Leased: escrow.Credits(r.varint())}
+			res.Consumed.Balances[i] = Balance{Net: escrow.Credits(r.varint()), Leased: escrow.Credits(r.varint()), IsDropped: r.bool()}
 		}
 	},
 }

@@ -23,6 +23,8 @@ type counter interface {
 	expect(at cow.Location)
 	prefetch()
 
+	// hasRecord reports whether a key already counts against maxKeys.
+	hasRecord(p *policyState, key []byte) bool
 	// test sets x.Decision to whether x.need units fit at now, with the Remaining from before the charge. It also sets
 	// x.needsRecord, x.hasLeases, and x.balance if the part is incurred. If x.isTest is true, test changes nothing, and may
 	// run concurrently with itself.
@@ -105,6 +107,8 @@ type part struct {
 	owner int
 
 	isAlternative, isIncurred, isCrossing bool
+	// mustBeCounted is true if the part must get a record unless a sketch can count it; see charge_incurred.go.
+	mustBeCounted bool
 	// isReserved is true if the part belongs to a reservation, and isTentative is ReservationTerms.Tentative.
 	isReserved, isTentative bool
 	// isShadow is true if the part or its policy is in shadow mode.
@@ -268,7 +272,7 @@ func (m *Machine) countPart(x *part) {
 
 // countIncurred counts a cost that was already spent under one limit, without a decision. The cost must be above 0.
 func (m *Machine) countIncurred(p *policyState, k *resolvedKey, cost escrow.Credits) {
-	parts := []part{{policy: p, resolvedKey: *k, cost: int64(cost), isIncurred: true}}
+	parts := []part{{policy: p, resolvedKey: *k, cost: int64(cost), isIncurred: true, mustBeCounted: true}}
 	m.testPart(&parts[0], m.now)
 	m.applyMaxKeys(parts)
 	m.countPart(&parts[0])

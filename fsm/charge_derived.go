@@ -18,6 +18,7 @@ func (c *charging) addWindows() {
 			x := c.parts[i]
 			x.policy, x.resolvedKey, x.isShadow = w, c.m.resolveForWindow(w, &x.resolvedKey, c.timeOf(&x)), x.isShadow || w.Shadow
 			x.ownLimit, x.maxDelay = 0, 0
+			x.mustBeCounted = x.mustBeCounted && !c.parts[i].policy.isTrial(w)
 			c.parts = append(c.parts, x)
 		}
 	}
@@ -48,9 +49,11 @@ func (c *charging) joinWindows(countsRefusals bool) {
 			if countsRefusals && x.cost > 0 && isFirstDenial {
 				owner.policy.Counters.refused++
 			}
+			isDropped := owner.balance.IsDropped || x.balance.IsDropped
 			if x.isIncurred && strategy.Combine(strategy.All, []strategy.Decision{owner.Decision, x.Decision}).Binding == 1 {
 				owner.balance = x.balance
 			}
+			owner.balance.IsDropped = isDropped
 			if !x.Allowed && !x.isBlocked() {
 				x.Window = x.policy.windowName()
 			}

@@ -11,12 +11,20 @@ import (
 
 // decideEach decides each requested part as a request of its own. A region gives the zero decision to each part that it
 // leaves to the root.
-func (c *charging) decideEach(res *Result) {
+func (c *charging) decideEach(res *Result) error {
+	for i := range c.requested {
+		if q := &c.requested[i]; q.isIncurred { // No escrow pays for such a part, so the earlier parts do not matter.
+			c.substituteIfUncovered(q)
+		}
+	}
+	if err := c.checkCountable(); err != nil {
+		return err
+	}
 	if c.canWait && c.hasCost && len(c.requested) > 1 {
 		// A later part could not wait after an earlier one was charged, so all recalls must come first.
 		res.Wait = c.recallForEach(res)
 		if res.Wait != nil {
-			return
+			return nil
 		}
 		c.canWait = false
 	}
@@ -39,6 +47,7 @@ func (c *charging) decideEach(res *Result) {
 		}
 		c.report(res, i, c.parts[0].Decision, c.parts[0].balance)
 	}
+	return nil
 }
 
 // prefetchRecords prefetches the records of those parts that have the policy of the first one.

@@ -2,14 +2,17 @@ package fsm
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 
 	"pgregory.net/rapid"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
@@ -59,7 +62,7 @@ func TestConsumeKeepsTheStateValid(outer *testing.T) {
 			key := rapid.SampledFrom([]string{"k", "l"}).Draw(t, "key")
 			cost := rapid.SampledFrom([]int64{0, 1, 5, 21, strategy.MaxCost}).Draw(t, "cost")
 			c := &Idempotent{Key: IdempotencyKey{i}, Command: incurred([]Part{
-				{Policy: name, Key: key, Cost: cost}, {Policy: name, Key: key, Cost: 0},
+				{Policy: name, Key: key, Cost: cost, BestEffort: true}, {Policy: name, Key: key, Cost: 0},
 			})}
 			res := j.apply(c, c, NewCheck(name, 1, key)).Results
 			first, again := outcomesOf(res[0]), outcomesOf(res[1])
@@ -85,18 +88,6 @@ func TestConsumeKeepsTheStateValid(outer *testing.T) {
 			t.Fatalf("after a restore the key is %+v, want %+v", got, want)
 		}
 	})
-}
-
-func TestConsumeChargesOtherPartsIfOneHasNoRoom(t *testing.T) {
-	few := fixed("few", 5, 1000)
-	few.MaxKeys, few.OnMaxKeys = 1, policy.Deny
-	j := newJournal(t, DefaultSettings(), few, fixed("other", 5, 1000))
-	got := outcomesOf(j.apply(incurred([]Part{
-		{Policy: "few", Key: "a", Cost: 1}, {Policy: "few", Key: "b", Cost: 1}, {Policy: "other", Key: "b", Cost: 2},
-	})).Results[0])
-	if !got[0].Allowed || got[1].Allowed || !got[1].Overflow || got[2].Remaining != 3 {
-		t.Errorf("Consume = %+v, want the first and the last part charged", got)
-	}
 }
 
 // A cost that a tenant has spent counts against all tenants now, and against that tenant
@@ -168,23 +159,136 @@ func outcomesOf(r Result) (all []incurredOutcome) {
 	return all
 }
 
-// A key without a record owes its incurred costs once it gets one, although its policy denies such keys.
-func TestIncurredCostCountsWithoutRoom(t *testing.T) {
-	for _, kind := range []string{"quota", "tokens", "gcra", "bucket", "sliding", "log"} {
-		t.Run(kind, func(t *testing.T) {
-			j := newHoldJournal(t, strings.Replace(slowPolicies[kind], "{", "{maxKeys: 1, onMaxKeys: deny, ", 1))
-			j.spend(&j.p, "first", 1)
-			d := j.must(incurred([]Part{{Policy: "p", Key: "k", Cost: 8}})).Decisions[0]
-			if d.Allowed || d.Reason != strategy.ReasonTooManyKeys {
-				t.Errorf("the decision is %+v, want a denial with TOO_MANY_KEYS", d)
+// newFullJournal returns a cluster whose policy p has the given keys, and room for one more key. The policy "other" has a limit of 10.
+func newFullJournal(t *testing.T, keys string) changeJournal {
+	j := newChangeJournal(t, keys+", maxKeys: 2")
+	j.must(Policies{Put: policiesOfFile(t, "  other: {limit: 10, period: month}")})
+	j.must(incurred([]Part{{Policy: "p", Key: "first", Cost: 1}}))
+	return j
+}
+
+// expectRemaining checks what remains of a key's limit.
+func (j *journal) expectRemaining(policy, key string, want int64) {
+	j.t.Helper()
+	if d := j.must(NewCheck(policy, 0, key)).Decisions[0]; d.Remaining != want {
+		j.t.Errorf("%s/%s: %+v, want %d remaining", policy, key, d, want)
+	}
+}
+
+var policiesWithoutSketch = []string{
+	perMonth + ", onMaxKeys: deny", perMonth + ", onMaxKeys: allow", perMonth + ", journal: true",
+	perMonth + ", onMaxKeys: deny, shadow: true", "limit: 1000, period: never",
+	"limit: 1000, period: 1h, fairShare: true", "limit: 1000, period: 1h, fairShare: true, onMaxKeys: allow",
+	"strategy: gcra, limit: 1000, period: 1h, onMaxKeys: deny", "strategy: slidingWindowLog, limit: 1000, period: 1h, onMaxKeys: allow",
+}
+
+// The policy has room for the first of two new keys. Nothing is counted, not even in a sketch, and a retry succeeds later.
+func TestCostWithoutRoomFailsItsCharge(t *testing.T) {
+	for _, keys := range policiesWithoutSketch {
+		for _, mode := range []Mode{ModeEach, ModeAll} {
+			j := newFullJournal(t, keys)
+			c := incurred([]Part{{Policy: "p", Key: "a", Cost: 1}, {Policy: "p", Key: "b", Cost: 8}, {Policy: "other", Key: "k", Cost: 2}})
+			c.Mode = mode
+			if mode == ModeAll && strings.Contains(keys, "fairShare") { // A stack has only one tenant.
+				j.must(incurred(c.Parts[:1]))
+				c.Parts = c.Parts[1:]
 			}
-			j.p.MaxKeys = 2
-			j.must(Policies{Put: []policy.Policy{j.p}})
-			j.reload()
-			if d := j.spend(&j.p, "k", 1); !d.Allowed || d.Remaining != 11 {
-				t.Errorf("the next decision is %+v, want 11 units remaining", d)
+			remaining := int64(8)
+			if strings.Contains(keys, "shadow") { // Beside an enforced part, it could not fail the charge.
+				c.Parts, remaining = c.Parts[:2], 10
 			}
-		})
+			once := &Idempotent{Key: IdempotencyKey{1}, Command: c}
+			if res := j.apply(once).Results[0]; !errors.Is(res.Err, ErrNotCounted) || !j.m.sketches.isEmpty() {
+				t.Errorf("%s, mode %d: %+v", keys, mode, res)
+			}
+			j.expectRemaining("other", "k", 10)
+			j.change(keys + ", maxKeys: 3")
+			j.must(once)
+			j.must(once)
+			j.expectRemaining("other", "k", remaining)
+			if !strings.Contains(keys, "fairShare") {
+				j.expectRemaining("p", "b", 992)
+			}
+		}
+	}
+}
+
+func TestCostWithoutRoomMayBeDropped(t *testing.T) {
+	for _, dropped := range []Part{{BestEffort: true}, {Shadow: true}} {
+		for _, keys := range policiesWithoutSketch {
+			j := newFullJournal(t, keys)
+			j.must(incurred([]Part{{Policy: "p", Key: "second", Cost: 1}}))
+			dropped.Policy, dropped.Key, dropped.Cost = "p", "k", 8
+			once := &Idempotent{Key: IdempotencyKey{1}, Command: incurred([]Part{dropped, {Policy: "other", Key: "k", Cost: 2}})}
+			for range 2 {
+				if got := outcomesOf(j.must(once)); !got[0].IsDropped || got[1].IsDropped || got[1].Remaining != 8 {
+					t.Errorf("%s: %+v, want only the second part counted", keys, got)
+				}
+			}
+		}
+	}
+}
+
+// The key has its count under the policy's own limit, and other keys have filled the further window since.
+func TestCostNeedsRoomInEveryEnforcedWindow(t *testing.T) {
+	for shadow, want := range map[string]error{"false": ErrNotCounted, "true": nil} {
+		j := newChangeJournal(t, perMonth+", journal: true, maxKeys: 1, windows: {s: {limit: 9, period: 1s, shadow: "+shadow+"}}")
+		j.must(NewCheck("p", 1, "k"))
+		j.pass(2000)
+		j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: "pays", Fields: FieldNote, Record: KeyRecord{Note: "pays"}}}})
+		j.must(incurred([]Part{{Policy: "p", Key: "pays", Cost: 1}}))
+		if err := j.apply(incurred([]Part{{Policy: "p", Key: "k", Cost: 1}})).Results[0].Err; !errors.Is(err, want) {
+			t.Errorf("shadow: %s: got %v, want %v", shadow, err, want)
+		}
+	}
+}
+
+func TestCostBeyondTheStateBudget(t *testing.T) {
+	j := newChangeJournal(t, perMonth+", journal: true")
+	j.must(SetBounds{1 << 20})
+	for i := 0; ; i++ {
+		parts := make([]Part, 100)
+		for n := range parts {
+			parts[n] = Part{Policy: "p", Key: fmt.Sprint(i, "/", n), Cost: 1}
+		}
+		res := j.apply(incurred(parts)).Results[0]
+		if errors.Is(res.Err, ErrNotCounted) {
+			break
+		}
+		if res.Err != nil || slices.ContainsFunc(res.Decisions, func(d strategy.Decision) bool { return d.Remaining != 999 }) {
+			t.Fatalf("round %d: %+v", i, res)
+		}
+	}
+}
+
+func TestDrawBeyondMaxCredits(t *testing.T) {
+	j := newChangeJournal(t, perMonth)
+	j.must(paidPlan(t, "then: credits"))
+	j.must(&AdjustKey{Policy: "credits", Key: "k", Kind: TopUp, Amount: 5})
+	report := incurred([]Part{{Policy: "p", Key: "k", Cost: strategy.MaxCost/2 + 2000}})
+	j.must(report)
+	if err := j.apply(report).Results[0].Err; !errors.Is(err, ErrNotCounted) {
+		t.Errorf("the second half of the largest debt: %v", err)
+	}
+}
+
+func TestCostBeyondMaxCredits(t *testing.T) {
+	j := newChangeJournal(t, perMonth)
+	id := j.must(estimated(oneHour, Part{Policy: "p", Key: "k", Cost: 10})).Reservation.ID
+	report := func(cost escrow.Credits) Command { return incurred([]Part{{Policy: "p", Key: "k", Cost: int64(cost)}}) }
+	for i, step := range []struct {
+		Command
+		want error
+	}{
+		{report(escrow.MaxCredits - 15), nil},
+		{report(6), ErrNotCounted},
+		{&Settle{ID: id, Costs: []int64{16}}, ErrNotCounted},
+		{&Settle{ID: id, Costs: []int64{15}}, nil},
+		{report(1), ErrNotCounted},
+	} {
+		if err := j.apply(step.Command).Results[0].Err; !errors.Is(err, step.want) {
+			t.Errorf("step %d: got %v, want %v", i, err, step.want)
+		}
 	}
 }
 

@@ -41,6 +41,7 @@ func (m *Machine) applyMaxKeys(parts []part) {
 			m.newKeys++
 			hasRoom = m.checkKeyCapacityAfter(x.policy, x.key, added) == nil
 		}
+		hasRoom = hasRoom || x.needsOwnRecord()
 		x.overflows = !hasRoom && !x.neverOverflows
 		if x.overflows && x.needsExactCount() {
 			x.fits = false
@@ -68,11 +69,14 @@ func countNewRecords(earlier []part, x *part) (n int) {
 	return n
 }
 
-// sketchesOverflow reports whether the costs of keys that overflow are counted in the sketch. Under policy.Deny, only
-// incurred costs are counted at all. Under policy.Allow nothing is, because the sketch's estimates could deny other keys.
-// Nor is anything under a policy that promises exact counts.
-func (p *policyState) sketchesOverflow() bool {
-	return p.Overflow() != policy.Allow && !p.CountsAtOwner()
+// sketchesOverflow reports whether the costs of keys that overflow are counted in the sketch.
+func (p *policyState) sketchesOverflow() bool { return p.Overflow() == policy.Sketch }
+
+// needsOwnRecord reports whether the part's cost must be counted, and only a record of its key can do that. An unlimited key has no
+// usage to report under a strategy without fixed windows.
+func (x *part) needsOwnRecord() bool {
+	isUnlimitedRate := x.policy.rate != nil && x.limit.Unlimited
+	return x.mustBeCounted && !x.policy.sketchesOverflow() && !isUnlimitedRate
 }
 
 // needsExactCount reports whether the part is denied if its key overflows. A reservation is, whatever onMaxKeys says, because

@@ -16,6 +16,7 @@ import (
 // this order, and each rule is applied in one of them:
 //
 //  1. findPolicies looks up the policies. If they belong to the root, decideInRegion finds out which parts the region can decide.
+//     checkCountable fails the charge if a cost that was already spent cannot be counted.
 //  2. mergeParts merges the parts that have the same count, and resolves the limit of each key.
 //  3. addWindows adds a part for each further window of a policy.
 //  4. Machine.testPart applies recovery holds, asks the counter whether the part has room, and applies blocks.
@@ -56,6 +57,8 @@ type charging struct {
 	exceedsHalf bool
 	// grantsLease is true if the charging only tests the key of a Fleet lease.
 	grantsLease bool
+	// isWhollyInShadow is true if all requested parts are in shadow mode.
+	isWhollyInShadow bool
 	// isAdmitted is true if the parts admit the request.
 	isAdmitted bool
 }
@@ -79,7 +82,7 @@ func (c *charging) dropParts() {
 func (c *charging) execute(res *Result) {
 	inherited, err := c.findPolicies()
 	if err == nil {
-		c.canWait = !c.hasIncurredCost
+		c.canWait, c.isWhollyInShadow = !c.hasIncurredCost, areInShadow(c.requested)
 		if c.m.wantResults {
 			c.allocResult(res)
 		}
@@ -88,7 +91,7 @@ func (c *charging) execute(res *Result) {
 			err = c.decideInRegion(inherited, res)
 		case c.awaitReturns(res):
 		case c.mode == ModeEach:
-			c.decideEach(res)
+			err = c.decideEach(res)
 		default:
 			err = c.decideAll(res)
 		}
@@ -159,6 +162,9 @@ func (p *policyState) checkPartLimit(limit int64) error {
 
 // decideAll decides the requested parts together, in ModeAll or ModeTest. It skips those that are remote.
 func (c *charging) decideAll(res *Result) error {
+	if err := c.checkCountable(); err != nil {
+		return err
+	}
 	if err := c.mergeParts(); err != nil {
 		return err
 	}
@@ -200,6 +206,7 @@ func (c *charging) addPart(q *requestedPart) *part {
 	x.isAlternative, x.isIncurred, x.isCrossing, x.isShadow = q.isAlternative, q.isIncurred, q.isCrossing, q.isShadow
 	x.isTest, x.isContractPeek = c.mode == ModeTest, c.mode == ModeTest && c.operation == policy.Peek
 	x.isReserved, x.isTentative = c.isReservation(), c.reservation.Tentative
+	x.mustBeCounted = q.mustBeCounted
 	return x
 }
 
@@ -268,6 +275,7 @@ func (c *charging) mergeLastPart(q *requestedPart, last *part) error {
 		}
 		x.ownLimit = min(cmp.Or(x.ownLimit, last.ownLimit), cmp.Or(last.ownLimit, x.ownLimit)) // 0 means none.
 		x.cost, x.estimated, x.isCrossing = x.cost+last.cost, x.estimated+last.estimated, x.isCrossing && last.isCrossing
+		x.mustBeCounted = x.mustBeCounted || last.mustBeCounted
 		*last = part{}
 		q.merged, c.parts = i, c.parts[:len(c.parts)-1]
 		return checkAmount("sum of the costs of one key", max(1, x.cost))
@@ -469,6 +477,7 @@ func (c *charging) completeDecisions() {
 			x.balance = Balance{}
 		}
 		c.addBalance(x)
+		x.balance.IsDropped = x.owesCost() && x.overflows && !x.policy.sketchesOverflow()
 		if x.Reason == strategy.ReasonLimit && x.limit.expiresAt != 0 {
 			c.shortenRetry(x)
 		}

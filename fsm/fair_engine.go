@@ -173,6 +173,9 @@ func (p *policyState) windowStart(number int64) clock.Millis {
 	return min(clock.MaxInstant, clock.Millis(number-1)*p.Cadence.Period)
 }
 
+// hasRecord implements counter.
+func (e *fairEngine) hasRecord(p *policyState, key []byte) bool { return e.accountOf(p, key) != nil }
+
 // test implements counter. Outside ModeTest, it creates the tenant's account and makes the tenant active in the window,
 // unless the tenant is blocked.
 func (e *fairEngine) test(x *part, now clock.Millis) {

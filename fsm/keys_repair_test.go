@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"errors"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/escrow"
@@ -41,16 +42,23 @@ func forEachWrongCost(t *testing.T, test func(t *testing.T, j keyJournal, overch
 				if r.Reservation == nil {
 					t.Fatalf("the reservation was denied: %+v", j.describe("ann"))
 				}
-				j.run(&Settle{ID: r.Reservation.ID, Costs: []int64{strategy.MaxCost}})
+				err := j.apply(&Settle{ID: r.Reservation.ID, Costs: []int64{strategy.MaxCost}}).Results[0].Err
+				if errors.Is(err, ErrNotCounted) { // The key has usage already.
+					j.run(&Settle{ID: r.Reservation.ID, Costs: []int64{1}})
+					j.incur("ann", strategy.MaxCost)
+				} else if err != nil {
+					t.Fatal(err)
+				}
 			})
 		})
 	}
 }
 
-// incur charges a cost that was already spent, and reports whether it was within the limit.
+// incur charges a cost that was already spent, and reports whether it was within the limit. Like a cost that Envoy reports, it may
+// take the usage beyond escrow.MaxCredits.
 func (j keyJournal) incur(key string, cost int64) bool {
 	j.t.Helper()
-	return j.run(incurred([]Part{{Policy: "p", Key: key, Cost: cost}})).Decisions[0].Allowed
+	return j.run(incurred([]Part{{Policy: "p", Key: key, Cost: cost, BestEffort: true}})).Decisions[0].Allowed
 }
 
 // checkAndRestart checks the invariants of the machine, and replaces it with one that is restored from its snapshot.

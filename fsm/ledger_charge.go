@@ -110,6 +110,9 @@ func (e *ledgerEngine) test(x *part, now clock.Millis) {
 	x.needsRecord = b == nil
 }
 
+// hasRecord implements counter.
+func (e *ledgerEngine) hasRecord(p *policyState, key []byte) bool { return e.budgetOf(p, key) != nil }
+
 // testSupply tests a part against the supply of its key. b is the key's budget, or nil.
 func (e *ledgerEngine) testSupply(x *part, b *budget, from supply, now clock.Millis) {
 	x.hasLeases = from.unspent(b) > 0

@@ -136,6 +136,11 @@ func (e *rateEngine) expect(at cow.Location) { cow.Expect(e.states, at) }
 // prefetch implements counter.
 func (e *rateEngine) prefetch() { cow.Prefetch(e.states) }
 
+// hasRecord implements counter.
+func (e *rateEngine) hasRecord(p *policyState, key []byte) bool {
+	return cow.Get(e.states, e.m.tableKey(p.statesID, key)) != nil || e.pendingOf(p, key) != nil
+}
+
 // test implements counter. A part that charges nothing ignores leased units, because a recall would probably make room.
 func (e *rateEngine) test(x *part, now clock.Millis) {
 	p, r := x.policy, e.rateOfPart(x)

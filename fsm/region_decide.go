@@ -39,8 +39,7 @@ func (c *charging) decideInRegion(inherited int, res *Result) error {
 	hasSeparateParts := c.mode == ModeEach && len(c.requested) > 1
 	switch {
 	case isAllIncurred, held > 0 && hasSeparateParts:
-		c.decideEach(res)
-		return nil
+		return c.decideEach(res)
 	case held > 0 && (held == inherited || c.areRemotePartsCovered()):
 		return c.decideAtHome(res)
 	case held > 0 && c.mustTestAtHome():

@@ -65,8 +65,7 @@ func (c *charging) substituteFallbacks() bool {
 // decideWithFallbacks decides a charge that substituteFallbacks has prepared.
 func (c *charging) decideWithFallbacks(res *Result) error {
 	if c.arePartsIndependent() {
-		c.decideEach(res)
-		return nil
+		return c.decideEach(res)
 	}
 	return c.decideAtHome(res)
 }

@@ -119,7 +119,7 @@ func (e *reservationEngine) nextNumber() uint64 {
 // A repeat with the same costs changes nothing, and neither does a Settle after the reservation was
 // canceled; see Result.Settlement. The command is refused with ErrUnknownReservation, with
 // ErrSettled if the reservation was settled with other costs, with ErrForward in a region that has
-// not made the reservation, or with a FieldError if the costs do not match the parts.
+// not made the reservation, with ErrNotCounted, or with a FieldError if the costs do not match the parts.
 type Settle struct {
 	ID string
 	// Costs has one element for each part of the Charge, in [0, strategy.MaxCost]. A single
@@ -205,7 +205,11 @@ func (e *reservationEngine) settle(c *Settle) (*Settlement, error) {
 		return r.repeatSettlement(), nil
 	case err != nil:
 		return nil, err
-	case c.DryRun:
+	}
+	if err := e.checkExcess(r, costs); err != nil {
+		return nil, err
+	}
+	if c.DryRun {
 		return &Settlement{Costs: costs}, nil
 	}
 	return e.closeWith(number, r, reservationSettled, costs), nil

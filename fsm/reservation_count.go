@@ -205,6 +205,21 @@ func (h *hold) forgivenSinceExpiry(a escrow.Adjustments) escrow.Credits {
 	return a.Forgiven - h.forgiven
 }
 
+// checkExcess returns an error that wraps ErrNotCounted if a count of r has no room for the excess of a real cost.
+func (e *reservationEngine) checkExcess(r *reservation, costs []int64) error {
+	for i := range r.holds {
+		h := &r.holds[i]
+		p, excess := e.m.lookUpPolicy([]byte(h.policy)), escrow.Credits(costs[h.part]-r.estimates[h.part])
+		if excess <= 0 || !e.hasCount(p, h) {
+			continue
+		}
+		if err := e.m.checkSaturation(p, e.keyOf(p, h), excess); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // settleHolds replaces the estimates in some holds of r by the real costs of their parts, at the instant at, and updates r.charged
 // and r.correctedEnd.
 func (e *reservationEngine) settleHolds(r *reservation, holds []hold, costs []int64, at clock.Millis) {

@@ -3,6 +3,7 @@ package fsm
 import (
 	"bytes"
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -280,6 +281,12 @@ func TestOnMaxKeys(t *testing.T) {
 		for _, p.OnMaxKeys = range []policy.Overflow{policy.Deny, policy.Allow} {
 			j, allow := newJournal(t, DefaultSettings(), p), p.OnMaxKeys == policy.Allow
 			j.spend(&p, "first", 1)
+			if allow && p.Overdraft { // A debit must not be admitted without being counted.
+				if err := j.apply(spend(&p, "second", 1)).Results[0].Err; !errors.Is(err, ErrNotCounted) {
+					t.Errorf("a debit of a new key: %v", err)
+				}
+				continue
+			}
 			for range 3 {
 				d := j.spend(&p, "second", floodedLimit)
 				if d.Allowed != allow || !d.Overflow || d.Limit != floodedLimit || d.ResetAt == 0 || (d.RetryAfter == 0) != allow {
@@ -366,13 +373,13 @@ func TestSketchFollowsPolicyChanges(t *testing.T) {
 		j.spend(&p, "second", floodedLimit)
 		p.OnMaxKeys = policy.Allow
 		j.apply(Policies{Put: []policy.Policy{p}})
-		if d := j.spend(&p, "second", 1); d.Allowed {
+		if d := j.apply(NewCheck(p.Name, 1, "second")).Results[0].Decisions[0]; d.Allowed {
 			t.Errorf("after a change of onMaxKeys: %+v", d)
 		}
 		j.apply(Policies{Delete: []string{"p"}})
 		j.now++
 		j.apply(Policies{Put: []policy.Policy{p}})
-		if d := j.spend(&p, "second", 1); !d.Allowed {
+		if d := j.apply(NewCheck(p.Name, 1, "second")).Results[0].Decisions[0]; !d.Allowed {
 			t.Errorf("after the policy was deleted and created again: %+v", d)
 		}
 		if err := j.m.Check(); err != nil {

@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
@@ -96,7 +97,8 @@ func countAdmitted(t *testing.T, admit admitter, policy, key string, n int) (adm
 	return admitted
 }
 
-// A full policy decides the requests of newcomers through every API, and none of them fails.
+// A full policy decides the requests of newcomers through every API, and none of them fails but a debit that would be admitted
+// without being counted.
 func TestFullPolicyDecidesNewcomers(t *testing.T) {
 	for onMaxKeys, want := range map[string]int{"sketch": 10, "deny": 0, "allow": 15} {
 		t.Run(onMaxKeys, func(t *testing.T) {
@@ -105,6 +107,12 @@ func TestFullPolicyDecidesNewcomers(t *testing.T) {
 				for policy := range floodable {
 					countAdmitted(t, clients["contract"], policy, "first", 1)
 					for api, admit := range clients {
+						if policy == "tokens" && onMaxKeys == "allow" {
+							if ok, err := admit(policy, api); ok || reason.Of(err) != reason.NotCounted {
+								t.Errorf("a debit through %s: %v, %v, want the error NOT_COUNTED", api, ok, err)
+							}
+							continue
+						}
 						if got := countAdmitted(t, admit, policy, api, 15); got != want {
 							t.Errorf("policy %s, %s: %d of 15 requests were admitted, want %d", policy, api, got, want)
 						}

@@ -35,6 +35,8 @@ const (
 	RefundNotAllowed = "REFUND_NOT_ALLOWED"
 	// HomeUnreachable means that a reset, a refund, a revocation or a restart has failed, because the key's home region does not answer.
 	HomeUnreachable = "HOME_UNREACHABLE"
+	// NotCounted means that a cost which was already incurred cannot be counted, for example because the policy has no room for the key.
+	NotCounted = "NOT_COUNTED"
 	// Exhausted means that a table of the cluster is full, such as the keys of a policy.
 	Exhausted = "EXHAUSTED"
 	// IdempotencyKeyReused means that the idempotency key was already used for a different request.

@@ -55,6 +55,8 @@ const (
 //     has an idempotency key that was used for a different request.
 //   - RESOURCE_EXHAUSTED: the cluster cannot store more slots, or more responses for idempotency
 //     keys. A policy that has reached its maximum number of keys still decides.
+//   - FAILED_PRECONDITION: a debit would be admitted without being counted, because its key is
+//     beyond the policy's maximum number of keys.
 //   - UNAVAILABLE: no leader responded. Check and CheckMany do not fail in this case, but respond
 //     according to the node's fail mode.
 type RateLimiterClient interface {
@@ -194,6 +196,8 @@ func (c *rateLimiterClient) Heartbeat(ctx context.Context, in *HeartbeatRequest,
 //     has an idempotency key that was used for a different request.
 //   - RESOURCE_EXHAUSTED: the cluster cannot store more slots, or more responses for idempotency
 //     keys. A policy that has reached its maximum number of keys still decides.
+//   - FAILED_PRECONDITION: a debit would be admitted without being counted, because its key is
+//     beyond the policy's maximum number of keys.
 //   - UNAVAILABLE: no leader responded. Check and CheckMany do not fail in this case, but respond
 //     according to the node's fail mode.
 type RateLimiterServer interface {

@@ -274,7 +274,10 @@ type ChargePart struct {
 	// True if the part is decided as if its policy were in shadow mode.
 	Shadow bool `protobuf:"varint,10,opt,name=shadow,proto3" json:"shadow,omitempty"`
 	// True if key is the shortened form of a long key, as lists and reports show it.
-	Shortened     bool `protobuf:"varint,11,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	Shortened bool `protobuf:"varint,11,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	// True if an incurred cost that cannot be counted is dropped, instead of failing the request. Nodes
+	// set it for the costs that Envoy reports.
+	BestEffort    bool `protobuf:"varint,140,opt,name=best_effort,json=bestEffort,proto3" json:"best_effort,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -382,6 +385,13 @@ func (x *ChargePart) GetShadow() bool {
 func (x *ChargePart) GetShortened() bool {
 	if x != nil {
 		return x.Shortened
+	}
+	return false
+}
+
+func (x *ChargePart) GetBestEffort() bool {
+	if x != nil {
+		return x.BestEffort
 	}
 	return false
 }
@@ -551,8 +561,10 @@ type PolicyTraits struct {
 	WindowMsByName map[string]int64 `protobuf:"bytes,5,rep,name=window_ms_by_name,json=windowMsByName,proto3" json:"window_ms_by_name,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// The value of window_ms for the policy's fallback.
 	FallbackWindowMs int64 `protobuf:"varint,6,opt,name=fallback_window_ms,json=fallbackWindowMs,proto3" json:"fallback_window_ms,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// True if an edge should lease a key only while that key has about 50 requests a second at the edge.
+	LeasesOnlyBusyKeys bool `protobuf:"varint,7,opt,name=leases_only_busy_keys,json=leasesOnlyBusyKeys,proto3" json:"leases_only_busy_keys,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *PolicyTraits) Reset() {
@@ -625,6 +637,13 @@ func (x *PolicyTraits) GetFallbackWindowMs() int64 {
 		return x.FallbackWindowMs
 	}
 	return 0
+}
+
+func (x *PolicyTraits) GetLeasesOnlyBusyKeys() bool {
+	if x != nil {
+		return x.LeasesOnlyBusyKeys
+	}
+	return false
 }
 
 type SettleRequest struct {
@@ -786,7 +805,7 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\x0fidempotency_key\x18\x06 \x01(\tR\x0eidempotencyKey\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\a \x01(\tR\tclusterId\x12\x16\n" +
-	"\x06strict\x18\b \x01(\bR\x06strict\"\xab\x02\n" +
+	"\x06strict\x18\b \x01(\bR\x06strict\"\xcd\x02\n" +
 	"\n" +
 	"ChargePart\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
@@ -801,7 +820,9 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\bcrossing\x18\t \x01(\bR\bcrossing\x12\x16\n" +
 	"\x06shadow\x18\n" +
 	" \x01(\bR\x06shadow\x12\x1c\n" +
-	"\tshortened\x18\v \x01(\bR\tshortened\")\n" +
+	"\tshortened\x18\v \x01(\bR\tshortened\x12 \n" +
+	"\vbest_effort\x18\x8c\x01 \x01(\bR\n" +
+	"bestEffort\")\n" +
 	"\x10ReservationTerms\x12\x15\n" +
 	"\x06ttl_ms\x18\x01 \x01(\x03R\x05ttlMs\"\xb5\x02\n" +
 	"\x0eChargeResponse\x124\n" +
@@ -811,14 +832,15 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\x0ereservation_id\x18\x04 \x01(\tR\rreservationId\x12\"\n" +
 	"\rexpires_at_ms\x18\x05 \x01(\x03R\vexpiresAtMs\x12\x19\n" +
 	"\bclock_ms\x18\x06 \x01(\x03R\aclockMs\x124\n" +
-	"\bpolicies\x18\a \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\"\xc4\x02\n" +
+	"\bpolicies\x18\a \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\"\xf7\x02\n" +
 	"\fPolicyTraits\x12\x1a\n" +
 	"\bleasable\x18\x01 \x01(\bR\bleasable\x12\x1b\n" +
 	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\x12\x14\n" +
 	"\x05paces\x18\x03 \x01(\bR\x05paces\x12\x1b\n" +
 	"\trefill_ms\x18\x04 \x01(\x03R\brefillMs\x12W\n" +
 	"\x11window_ms_by_name\x18\x05 \x03(\v2,.tkcoord.v1.PolicyTraits.WindowMsByNameEntryR\x0ewindowMsByName\x12,\n" +
-	"\x12fallback_window_ms\x18\x06 \x01(\x03R\x10fallbackWindowMs\x1aA\n" +
+	"\x12fallback_window_ms\x18\x06 \x01(\x03R\x10fallbackWindowMs\x121\n" +
+	"\x15leases_only_busy_keys\x18\a \x01(\bR\x12leasesOnlyBusyKeys\x1aA\n" +
 	"\x13WindowMsByNameEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"5\n" +

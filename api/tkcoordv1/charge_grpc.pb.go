@@ -53,6 +53,7 @@ type ChargesClient interface {
 	//     in a part that is an estimate. A reservation with policies of the root also cannot have a
 	//     leaky bucket of the region.
 	//   - RESOURCE_EXHAUSTED: the caller has too many open reservations or stored responses.
+	//   - FAILED_PRECONDITION: with the reason NOT_COUNTED, an incurred cost cannot be counted.
 	//
 	// The exception is a request that is decided in several steps, because it mixes incurred parts with
 	// others, or policies of a region with those of the root. If a later step is refused, the earlier
@@ -130,6 +131,7 @@ type ChargesServer interface {
 	//     in a part that is an estimate. A reservation with policies of the root also cannot have a
 	//     leaky bucket of the region.
 	//   - RESOURCE_EXHAUSTED: the caller has too many open reservations or stored responses.
+	//   - FAILED_PRECONDITION: with the reason NOT_COUNTED, an incurred cost cannot be counted.
 	//
 	// The exception is a request that is decided in several steps, because it mixes incurred parts with
 	// others, or policies of a region with those of the root. If a later step is refused, the earlier

@@ -1055,6 +1055,7 @@ type Balance struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Net           int64                  `protobuf:"varint,1,opt,name=net,proto3" json:"net,omitempty"`
 	Leased        int64                  `protobuf:"varint,2,opt,name=leased,proto3" json:"leased,omitempty"`
+	IsDropped     bool                   `protobuf:"varint,3,opt,name=is_dropped,json=isDropped,proto3" json:"is_dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1101,6 +1102,13 @@ func (x *Balance) GetLeased() int64 {
 		return x.Leased
 	}
 	return 0
+}
+
+func (x *Balance) GetIsDropped() bool {
+	if x != nil {
+		return x.IsDropped
+	}
+	return false
 }
 
 // ResolveReservationRequest is the request of a Call that ends the tentative state of a region's side
@@ -1376,10 +1384,12 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03key\x18\x03 \x01(\fR\x03key\x12\x12\n" +
 	"\x04cost\x18\x04 \x01(\x03R\x04cost\x12\x1f\n" +
 	"\vdeadline_ms\x18\x05 \x01(\x03R\n" +
-	"deadlineMs\"3\n" +
+	"deadlineMs\"R\n" +
 	"\aBalance\x12\x10\n" +
 	"\x03net\x18\x01 \x01(\x03R\x03net\x12\x16\n" +
-	"\x06leased\x18\x02 \x01(\x03R\x06leased\"E\n" +
+	"\x06leased\x18\x02 \x01(\x03R\x06leased\x12\x1d\n" +
+	"\n" +
+	"is_dropped\x18\x03 \x01(\bR\tisDropped\"E\n" +
 	"\x19ResolveReservationRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aconfirm\x18\x02 \x01(\bR\aconfirm\"\x1c\n" +

@@ -58,7 +58,7 @@ func ChargeFromProto(req *tkcoordv1.ChargeRequest) (fsm.Charge, error) {
 		c.Parts[i] = fsm.Part{
 			Policy: name, Key: p.GetKey(), Cost: p.GetCost(), Requested: policy.Requested{Plan: plan},
 			Alternative: p.GetAlternative(), Incurred: p.GetIncurred(), Estimate: p.GetEstimate(), Crossing: p.GetCrossing(),
-			Shadow: p.GetShadow(),
+			Shadow: p.GetShadow(), BestEffort: p.GetBestEffort(),
 		}
 		if !p.GetShortened() {
 			c.Parts[i].ShortenKey()
@@ -80,7 +80,7 @@ func ChargeToProto(c *fsm.Charge) *tkcoordv1.ChargeRequest {
 	slab := make([]tkcoordv1.ChargePart, len(c.Parts)) // One allocation serves all messages.
 	for i := range c.Parts {
 		p, w := &c.Parts[i], &slab[i]
-		w.Key, w.Shortened, w.Cost = p.Key, escrow.IsShortened(p.Key), p.Cost
+		w.Key, w.Shortened, w.Cost, w.BestEffort = p.Key, escrow.IsShortened(p.Key), p.Cost, p.BestEffort
 		w.Alternative, w.Incurred, w.Estimate, w.Crossing, w.Shadow = p.Alternative, p.Incurred, p.Estimate, p.Crossing, p.Shadow
 		w.SamePolicy = i > 0 && p.Policy == c.Parts[i-1].Policy && p.Requested.Plan == c.Parts[i-1].Requested.Plan
 		if !w.SamePolicy {
@@ -171,7 +171,7 @@ func ChargeResultFromProto(c *fsm.Charge, res *tkcoordv1.ChargeResponse) ([]stra
 // BalancesToProto returns the value of Reply.balances.
 func BalancesToProto(balances []fsm.Balance) (all []*tkcoordv1.Balance) {
 	for _, b := range balances {
-		all = append(all, &tkcoordv1.Balance{Net: int64(b.Net), Leased: int64(b.Leased)})
+		all = append(all, &tkcoordv1.Balance{Net: int64(b.Net), Leased: int64(b.Leased), IsDropped: b.IsDropped})
 	}
 	return all
 }
@@ -179,7 +179,7 @@ func BalancesToProto(balances []fsm.Balance) (all []*tkcoordv1.Balance) {
 // BalancesFromProto is the reverse of BalancesToProto.
 func BalancesFromProto(balances []*tkcoordv1.Balance) (all []fsm.Balance) {
 	for _, b := range balances {
-		all = append(all, fsm.Balance{Net: escrow.Credits(b.GetNet()), Leased: escrow.Credits(b.GetLeased())})
+		all = append(all, fsm.Balance{Net: escrow.Credits(b.GetNet()), Leased: escrow.Credits(b.GetLeased()), IsDropped: b.GetIsDropped()})
 	}
 	return all
 }

@@ -201,6 +201,7 @@ func TestSteps(t *testing.T) {
 		once            Once
 		ownErr, rootErr error
 		want            string
+		failMode        FailMode
 	}{
 		{name: "the region's own policy", request: "own", want: "log own: admitted"},
 		{name: "a policy that only the root serves", request: "root", want: "root root: admitted"},
@@ -253,9 +254,14 @@ func TestSteps(t *testing.T) {
 			want: "log own once k, log own: error",
 		},
 		{
-			name: "a denial outlasts a failure", request: "root! own/full!", rootErr: region.ErrParentUnreachable,
+			name: "a denial outlasts a failure", request: "root! own/full!", rootErr: region.ErrParentUnreachable, failMode: DenyIfClosed,
 			want: "log own, root root: denied",
 		},
+		{
+			name: "a denial does not hide an uncounted cost", request: "root! own/full!", rootErr: region.ErrParentUnreachable,
+			want: "log own, root root: error",
+		},
+		{name: "nor does shadow mode", request: "shadow!", ownErr: transport.ErrNotLeader, want: "log shadow: error"},
 		{
 			name: "an incurred cost beside an unknown policy", request: "own! missing", ownErr: fsm.ErrUnknownPolicy,
 			want: "log own missing: error",
@@ -273,7 +279,7 @@ func TestSteps(t *testing.T) {
 		s, d := newScript(false)
 		s.ownErr, s.rootErr = tt.ownErr, tt.rootErr
 		r := parse(tt.request)
-		r.Once = tt.once
+		r.Once, r.FailMode = tt.once, tt.failMode
 		outcome := verdict(t, d, r)
 		if got := strings.Join(s.steps, ", ") + ": " + outcome; got != tt.want {
 			t.Errorf("%s:\ngot  %s\nwant %s", tt.name, got, tt.want)

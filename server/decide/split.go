@@ -68,6 +68,9 @@ func afterPartialCharge(err error) error {
 	if IsUndecided(err) || errors.Is(err, transport.ErrOverloaded) {
 		return fmt.Errorf("%w: some parts were charged, and the others have failed: %w", transport.ErrOutcomeUnknown, err)
 	}
+	if errors.Is(err, fsm.ErrNotCounted) {
+		return fmt.Errorf("%w; other parts were counted, so repeat the request only with the same idempotency key", err)
+	}
 	return err
 }
 

@@ -42,12 +42,14 @@ func UndecidedInShadow(limit int64, why strategy.Reason) strategy.Decision {
 
 // answerUndecided answers a request that has arrived at begin and has failed with err, or returns
 // an error. Shadow mode admits a request that needs no enforced limit, and Request.FailMode applies
-// to all others. Neither hides a misspelled policy, and neither answers a test.
+// to all others. Neither hides a misspelled policy, and neither answers a test or an incurred cost.
 //
 // partial has the decisions of the parts that were decided before the failure, if there are any. A
 // denial among them stands, and in fsm.ModeEach the FailMode applies only to the other parts.
 func (d *Decider) answerUndecided(ctx context.Context, q *request, begin time.Time, partial Result, err error) (Result, error) {
-	if !q.isKnown || q.Mode == fsm.ModeTest {
+	// The caller must learn that a cost may be uncounted, so that it can repeat the request.
+	hidesCost := q.FailMode == ReturnError && q.some(q.owesCost)
+	if !q.isKnown || q.Mode == fsm.ModeTest || hidesCost {
 		return Result{}, err
 	}
 	isDecided := func(i int) bool { return len(partial.Decisions) > 0 && !partial.Decisions[i].Reason.Undecided() }

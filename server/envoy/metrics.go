@@ -94,7 +94,7 @@ func (s *Server) instrument(m metric.Meter) (err error) {
 			"unknown_domain": &c.passed[unknownDomain], "no_rule": &c.passed[noRule], "negative_hits": &c.passed[negativeHits],
 			"shadow": &c.passed[inShadow],
 		})
-	counter("rls_lost_reports", "Descriptors whose reported cost or refund could not be confirmed.", "", series{"": &c.lostReports})
+	counter("rls_lost_reports", "Descriptors whose reported cost or refund may not have been counted.", "", series{"": &c.lostReports})
 	counter("refused", "RLS calls and RLQS streams that were refused because the Envoy lacks a role or a permission.",
 		"", series{"": &c.refused})
 	gauge("streams", "Open RLQS streams at this node.", &q.Streams)

@@ -61,8 +61,13 @@ func (s *Server) sendReport(ctx context.Context, c *fsm.Charge, send func(contex
 		res, err := send(ctx)
 		for i, p := range c.Parts {
 			isUndecided := len(res.Decisions) == 0 || res.Decisions[i].Reason.Undecided()
-			if isUndecided && isReportedCost(p) {
+			isDropped := len(res.Balances) > 0 && res.Balances[i].IsDropped
+			if (isUndecided || isDropped) && isReportedCost(p) {
 				s.counts.lostReports.Add(1)
+				s.lostReportLog.Do(func() {
+					s.cfg.Log.Warn("a cost that Envoy has reported may not be counted",
+						"policy", p.Policy, "cost", p.Cost, "beyond_max_keys", isDropped, "err", err)
+				})
 			}
 		}
 		return res, err

@@ -236,6 +236,22 @@ func TestReportOutlivesAnElection(t *testing.T) {
 	})
 }
 
+func TestReportWithoutRoomIsCountedAsLost(t *testing.T) {
+	for _, onMaxKeys := range []string{"deny", "allow"} {
+		synctest.Test(t, func(t *testing.T) {
+			file := "version: 2\npolicies:\n  users: {limit: 1000, period: day, maxKeys: 1, onMaxKeys: " + onMaxKeys + "}\n" +
+				"  orgs: {limit: 5000, period: day}\ndomains: {d: {user: {policy: users}, org: {policy: orgs}}}\n"
+			b := &balancer{nodes: []*testNode{startNode(t, fakecluster.FromFile(t, file), "a")}}
+			b.allows("user=ann +100 org=o +100")
+			b.allows("user=bob +100 org=o +100")
+			b.play("org=o +0 → OK 4800/5000")
+			if got := b.next().counts.lostReports.Load(); got != 1 {
+				t.Errorf("%s: %d reports are counted as lost, want 1", onMaxKeys, got)
+			}
+		})
+	}
+}
+
 // Under every kind of policy, a limit of 1,000 tokens an hour serves two requests of 600.
 // Rates then pay off the debt before they serve the next request.
 func TestReportedCostsUnderEveryPolicy(t *testing.T) {

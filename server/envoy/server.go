@@ -108,6 +108,8 @@ type Server struct {
 	// undecidedLog and unknownDomainLog throttle the warnings about failed calls and unknown
 	// domains.
 	undecidedLog, unknownDomainLog rate.Sometimes
+	// lostReportLog throttles the warning about reported costs that are not counted.
+	lostReportLog rate.Sometimes
 
 	// reports runs the goroutines that commit reported costs to the Raft log.
 	reports errgroup.Group
@@ -131,6 +133,7 @@ func NewServer(cfg Config) (*Server, error) {
 	}
 	s := &Server{cfg: cfg, health: health.NewServer(), quotas: quotas}
 	s.undecidedLog.Interval, s.unknownDomainLog.Interval = 10*time.Second, time.Minute
+	s.lostReportLog.Interval = 10 * time.Second
 	s.reports.SetLimit(maxPendingReports)
 	s.reporting, s.stopReporting = context.WithCancel(context.Background())
 	s.grpc = grpc.NewServer(append(rpclimit.ServerOptions(maxMessage),

@@ -120,6 +120,7 @@ func passBillingPeriods(w *world, s subject) {
 }
 
 var directedCases = map[string]directedCase{
+	"a cost that cannot be counted is an error": uncountedCosts,
 	"a billing period begins one window, and moves its end": {
 		[]*policySpec{
 			newPolicy("quota", monthlyQuota, 8).withBillingPeriods().withCachedDenials(),

@@ -21,6 +21,8 @@ type policySpec struct {
 	local        bool
 	neverLeased  bool
 	cacheDenials bool
+	// onMaxKeys is "" unless the policy has room for only one key.
+	onMaxKeys string
 	// overdraft gives an overdraft to a policy of any kind. One of the kind tokenBudget has it in any case.
 	overdraft bool
 	// then is nil, or the balance that pays for what the policy's own limit does not cover.
@@ -303,6 +305,9 @@ func policyFile(policies []*policySpec, local bool) string {
 		}
 		if p.neverLeased {
 			keys, plans = append(keys, "leasing: never"), plans+", "+unlimitedPlan+": {unlimited: true}"
+		}
+		if p.onMaxKeys != "" {
+			keys = append(keys, "maxKeys: 1, onMaxKeys: "+p.onMaxKeys)
 		}
 		if p.blockFor > 0 {
 			keys = append(keys, fmt.Sprintf("blockFor: %dms", p.blockFor.Milliseconds()))

@@ -65,7 +65,7 @@ func (s *Server) addChecks(api *router) {
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/debit", id: "debit", tag: "Decisions", rpc: tkcoordv1.Charges_Charge_FullMethodName,
 		summary:     "Report a cost that has already been incurred",
-		description: "The cost is always counted, even beyond the limit. The response is allowed if the cost fitted.",
+		description: "The cost is counted even beyond the limit, or the call fails. The response is allowed if the cost fitted.",
 	}, s.debit)
 }
 

@@ -49,6 +49,23 @@ def test_debits_wait_in_bounded_memory(
             cut_off.debit("tokens", "ann", 7)
         assert outage.value.is_retried == is_retried == ("do not repeat" in str(outage.value))
     assert "cannot count a debit of 7 under tokens" in caplog.text
+    with pytest.raises(tkcoord.UnavailableError):  # Nobody would ever count this cost.
+        cut_off.debit("tokens", "ann", 1, on_outage="allow")
+
+
+def test_cost_that_cannot_be_counted_is_an_error(client: Client) -> None:
+    client.debit("tokens", "ann", 2**53 - 1)
+    with pytest.raises(tkcoord.APIError) as refusal:
+        client.debit("tokens", "ann", 1, on_outage="allow")
+    assert refusal.value.reason == "NOT_COUNTED"
+
+
+def test_cost_without_a_reservation_is_logged(
+    cut_off: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    with cut_off.reserve("tokens", "ann", 5, on_outage="allow") as reservation:
+        reservation.cost = 3
+    assert "the reservation of tokens is not counted" in caplog.text
 
 
 def test_unanswered_reservation_is_given_back(

@@ -14,7 +14,7 @@ import { type HoldOptions, responseOf, runHolding, trackOpening } from "./hold.j
 import { Keys } from "./keys.js";
 import type { Response } from "./node.js";
 import { type OpenPermit, openPermit, type Permit, type PermitOptions } from "./permit.js";
-import { randomUUID, warn } from "./runtime.js";
+import { randomUUID, warn, warnOnce } from "./runtime.js";
 import type * as api from "./schema.js";
 import { type ClientOptions, resolveSettings, type Settings } from "./settings.js";
 import { now, sleep, waitFor } from "./waiting.js";
@@ -125,6 +125,9 @@ export class Client {
   /**
    * Counts a cost that was already incurred, even beyond the limit. It is allowed if it fitted. If
    * an outage or the signal ends the call, the debit is retried in the background for up to 60 s.
+   * The option onOutage applies only if it is retried.
+   *
+   * @throws APIError with the reason NOT_COUNTED if the cluster cannot count the cost.
    */
   async debit(
     policy: string,
@@ -145,7 +148,7 @@ export class Client {
     try {
       return decisionOf(policy, await deliver(this.#settings, "debit", request));
     } catch (error) {
-      if (!allows || !(error instanceof UnavailableError)) throw error;
+      if (!allows || !(error instanceof UnavailableError && error.isRetried)) throw error;
       return decideInOutage(error, onOutage, fields);
     }
   }
@@ -297,7 +300,10 @@ export class Client {
   }
 
   /** Settles a reservation whose work has been done. Only an invalid cost is thrown. */
-  async #endReservation({ id }: Reservation, cost: Cost): Promise<void> {
+  async #endReservation({ id, reason }: Reservation, cost: Cost): Promise<void> {
+    if (!id && cost && (reason === "UNAVAILABLE" || reason === "OVERLOADED")) {
+      warnOnce("the costs of the reservations that onOutage has allowed are not counted");
+    }
     try {
       if (id) await this.settle(id, cost);
     } catch (error) {

@@ -135,7 +135,14 @@ test("a debit is not retried 30 s after an attempt that may have arrived", async
     throw new UnavailableError("the response was lost");
   });
   await assert.rejects(client.debit("tokens", "ann", 1), { isRetried: false });
+  await assert.rejects(client.debit("tokens", "ann", 1, { onOutage: "allow" }), /was lost/);
   await assert.rejects(client.settle("id", 1), { isRetried: true });
+});
+
+test("a cost that cannot be counted is an error", async () => {
+  await client.debit("tokens", "ann", Number.MAX_SAFE_INTEGER);
+  const debit = client.debit("tokens", "ann", 1, { onOutage: "allow" });
+  await assert.rejects(debit, { name: "APIError", reason: "NOT_COUNTED" });
 });
 
 test("a cancelled debit or settlement takes effect", async () => {

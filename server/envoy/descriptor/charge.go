@@ -113,6 +113,7 @@ func ChargeOf(matches []*Match) (c fsm.Charge, isDenied bool) {
 		}
 		p := m.ToPart(m.Hits)
 		p.Incurred = m.IsReported || m.Hits == 0
+		p.BestEffort = m.IsReported // Envoy never repeats a report, so one cost must not fail the others.
 		isRefused := isDenied && !p.Incurred
 		switch {
 		case isRefused && !p.Shadow:

@@ -147,7 +147,9 @@ class AsyncClient:
 
         After an outage or a cancellation, the debit is retried in the background for up to a
         minute. In an outage, the call raises UnavailableError, whose is_retried says so. With
-        on_outage="allow", it returns an allowed decision with the error's reason instead.
+        on_outage="allow", it returns an allowed decision with the error's reason instead, but only
+        if the debit is retried. A cost that the cluster cannot count raises APIError with the
+        reason NOT_COUNTED.
         """
         validate_on_outage(on_outage, allows_local_limit=False)
         request = Request(
@@ -160,6 +162,8 @@ class AsyncClient:
         try:
             response = await cluster.deliver(request, self._io, action, _DEBIT_TIMEOUT)
         except UnavailableError as error:
+            if not error.is_retried:
+                raise
             return _decide_in_outage(Decision, request, on_outage, error)
         return _decode_decision(Decision, request, response)
 

@@ -81,6 +81,10 @@ class ReservationHold(Hold[Reservation]):
         reservation = self._reservation
         reservation._is_settled = True
         if not reservation.id:
+            if reservation.cost and reservation.reason in ("UNAVAILABLE", "OVERLOADED"):
+                self._cluster.warn(
+                    "the cost of %s is not counted, because an outage admitted it", self.description
+                )
             return
         cost = self._estimates if reservation.cost is None else reservation.cost
         try:

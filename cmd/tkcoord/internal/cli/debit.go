@@ -17,12 +17,11 @@ func newDebitCommand(a *cli) *cobra.Command {
 		GroupID: groupPolicies,
 		Short:   "Report a cost that has already been incurred",
 		Long: `Report a cost that has already been incurred, such as the tokens of a finished
-response. The cost is always counted, even beyond the limit. Every policy with a
-limit accepts debits, unless it limits concurrency.
+response. The cost is counted even beyond the limit, or the command fails. Every
+policy with a limit accepts debits, unless it limits concurrency.
 
 Under gcra, tokenBucket and leakyBucket, a debt blocks its key for at most one
-hour or one period, whichever is longer. The cluster keeps no count for a key
-beyond maxKeys under onMaxKeys: allow, or under a fair share.
+hour or one period, whichever is longer.
 
 The exit code is 0 if the cost fitted into the limit, and 3 if it did not. Do
 not repeat the command after exit code 3, because the cost would count twice.`,

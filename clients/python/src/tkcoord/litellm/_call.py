@@ -58,6 +58,7 @@ class Call:
         self._bounds: dict[Model, Bound] = {}
         self._reservation_id: str | None = None
         self._reserved = 0
+        self._has_failed_open = False
 
     async def admit(self, models: Sequence[Model]) -> None:
         """Counts the request, and reserves enough for an attempt with any of the models.
@@ -97,8 +98,11 @@ class Call:
     async def settle(self, tokens: int | None) -> None:
         """Settles the open reservation, if there is one. None charges it in full."""
         reservation_id, cost = self._reservation_id, self._reserved if tokens is None else tokens
-        self._reservation_id, self._reserved = None, 0
+        has_failed_open = self._has_failed_open
+        self._reservation_id, self._reserved, self._has_failed_open = None, 0, False
         if reservation_id is None:
+            if has_failed_open and cost:
+                log.warning("%d tokens of %s are not counted: no reservation", cost, self._user)
             return
         try:
             await asyncio.shield(self._client.settle(reservation_id, cost))
@@ -143,4 +147,5 @@ class Call:
             if not self._settings.fail_open:
                 raise
             log.warning("admitting a call without a reservation: %s", error)
+            self._has_failed_open = True
         self._reserved = tokens
