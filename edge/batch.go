@@ -10,8 +10,9 @@ import (
 
 // A Batch makes a limiter request credits in batches of a fixed or learned size, as nodes do under a
 // policy with leasing.batch. A key requests its first batch after its first request, however small the
-// budget is. The cluster recalls a batch like any other lease. Without a Batch, a key must earn its
-// leases, and sizes them from a forecast of its demand.
+// budget is and however slow the key is, so a crash can cost any customer a batch. The cluster recalls a
+// batch like any other lease. Without a Batch, a key must earn its leases, and sizes them from a forecast
+// of its demand.
 //
 // Under a strategy without fixed windows, such as gcra, a key gets a batch only while more than 128 of its
 // typical requests are left, and an idle key returns its credits after at most 1.25 s, whatever ReturnIdle

@@ -31,6 +31,8 @@ type Limiter struct {
 	policyErr atomic.Pointer[cachedError]
 	// strict is true if the policy's credits are known not to be leasable.
 	strict atomic.Bool
+	// leasesOnlyBusyKeys is true if the policy has a calendar period and no leasing block, or may have become such a policy.
+	leasesOnlyBusyKeys atomic.Bool
 	// paces is true if the policy is known to be a leaky bucket.
 	paces atomic.Bool
 

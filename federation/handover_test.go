@@ -45,7 +45,7 @@ func (c *cluster) send(charge *fsm.Charge, perSecond, duration clock.Millis) (fo
 
 func TestQuietKeyGoesHome(t *testing.T) {
 	for _, policies := range []string{
-		quota, "api: {limit: 1000000, period: month, overdraft: true}",
+		quota, "api: {limit: 1000000, period: month, overdraft: true, leasing: {}}",
 		"api: {limit: 60000, period: 1m, leasing: {}}", "api: {limit: 10000, period: 2s, leasing: {}}",
 	} {
 		for _, perSecond := range []clock.Millis{1, 20} {
@@ -58,6 +58,13 @@ func TestQuietKeyGoesHome(t *testing.T) {
 			})
 		}
 	}
+}
+
+// Without a leasing block, the key loses its escrow within seconds, so it must not wait a minute for its home.
+func TestSlowQuotaGoesHomeSooner(t *testing.T) {
+	root, eu := newEscrowed(t, "api: {limit: 1000000, period: month, overdraft: true}")
+	eu.send(check("api", 1, "k"), 20, 25_000)
+	root.want("the home after 25 s", root.status().Home.Region, "eu")
 }
 
 func TestHandoverLosesNoUnitAndForwardsNoRequest(t *testing.T) {

@@ -13,8 +13,8 @@ import (
 const calendarPolicies = `
 version: 2
 policies:
-  calls: {limit: 5000, period: day, timezone: Europe/Paris}
-  tokens: {limit: 3000, period: day, overdraft: true, timezone: Europe/Paris}
+  calls: {limit: 5000, period: day, timezone: Europe/Paris, leasing: {}}
+  tokens: {limit: 3000, period: day, overdraft: true, timezone: Europe/Paris, leasing: {}}
 `
 
 // Edges at the root and in a region share a quota and a token budget in stacks. They get exactly the budget

@@ -112,6 +112,8 @@ func leasingNote(p *Policy) string {
 		return ""
 	case !p.GrantsLeases():
 		return noteStrict + p.WhyNotLeased()
+	case p.UnitsAtOnce(Size{}) >= minLeasedLimit && p.LeasesOnlyBusyKeys():
+		return fmt.Sprintf("from %d requests a second, %s%s", escrow.BusyRate, noteLease, maxLeaseTTLText(p))
 	case p.UnitsAtOnce(Size{}) >= minLeasedLimit || hasBatches:
 		return noteLease + maxLeaseTTLText(p)
 	case p.MostUnitsAtOnce() >= minLeasedLimit:

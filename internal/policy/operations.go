@@ -74,6 +74,9 @@ func (p *Policy) CachesDenials() bool { return p.Serves(Charge) && !p.NoDenialCa
 // or start a block.
 func (p *Policy) GrantsLeases() bool { return p.Serves(Charge) && p.WhyNotLeased() == "" }
 
+// LeasesOnlyBusyKeys reports whether a holder that can do without credits leases a key only while an escrow.Pace finds it busy.
+func (p *Policy) LeasesOnlyBusyKeys() bool { return p.Cadence.Kind.IsCalendar() && !p.Leasing.ByNodes }
+
 // WhyNotLeased returns the reason why no credits are leased under a policy that serves charges, or "".
 func (p *Policy) WhyNotLeased() string {
 	switch {

@@ -11,6 +11,7 @@ import (
 // PolicyTraits describes p to an edge.
 func PolicyTraits(p *policy.Policy) *tkcoordv1.PolicyTraits {
 	t := &tkcoordv1.PolicyTraits{Leasable: p.GrantsLeases(), Paces: p.Rate.Name == policy.LeakyBucket}
+	t.LeasesOnlyBusyKeys = p.LeasesOnlyBusyKeys()
 	if f := p.Fallback; f != nil {
 		t.Paces, t.FallbackWindowMs = t.Paces || f.Strategy == policy.LeakyBucket, int64(f.FixedWindowLength())
 	}

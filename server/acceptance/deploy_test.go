@@ -15,7 +15,8 @@ import (
 )
 
 const (
-	monthlyQuota = "limit: 10000, period: month"
+	// monthlyQuota has a leasing block, so that its key is leased at any rate.
+	monthlyQuota = "limit: 10000, period: month, leasing: {}"
 	// untilSessionsEnd is longer than a cluster with default settings keeps the session of a silent edge.
 	untilSessionsEnd = 21 * time.Minute
 )
@@ -88,11 +89,6 @@ func wantFullLimitAfterReset(t *testing.T, c *testcluster.Cluster, limit int64) 
 func TestDeployCostsOnePercent(t *testing.T) {
 	t.Parallel()
 	const requests = 10_000 // in one limit
-	meter := func(e *edge.Edge) client {
-		return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
-			return e.Meter(policy).Debit(ctx, key, cost)
-		}
-	}
 	for _, tt := range []struct {
 		name, spec     string
 		edges, regions int
@@ -101,7 +97,7 @@ func TestDeployCostsOnePercent(t *testing.T) {
 	}{
 		{"monthly quota", monthlyQuota, 10, 0, 1, limiterClient},
 		{"one edge", "strategy: fixedWindow, limit: 10000, period: 1h", 1, 0, 1, limiterClient},
-		{"token budget", "limit: 5000000, period: 24h, overdraft: true", 5, 0, 500, meter},
+		{"token budget", "limit: 5000000, period: 24h, overdraft: true", 5, 0, 500, meterClient},
 		{"fair share", "limit: 10000, period: 1h, fairShare: true", 5, 0, 1, limiterClient},
 		{"sliding window", "strategy: slidingWindow, limit: 10000, period: 720h", 5, 0, 1, limiterClient},
 		{"regions", monthlyQuota, 6, 2, 1, limiterClient},
@@ -269,7 +265,7 @@ func TestEdgeReturnsAfterItsSession(t *testing.T) {
 
 // An explicit batch is exempt from the bound. Without one, an edge does not ask for a lease that the bound rules out.
 func TestLeasesOfSmallLongLimits(t *testing.T) {
-	specs := map[string]string{"window": "limit: 399, period: month", "gcra": "strategy: gcra, limit: 399, period: 720h"}
+	specs := map[string]string{"window": "limit: 399, period: month, leasing: {}", "gcra": "strategy: gcra, limit: 399, period: 720h"}
 	runOnCluster(t, policyFile(specs), func(t *testing.T, c *testcluster.Cluster) {
 		for policy := range specs {
 			plain, batched := c.NewEdge(), c.NewEdge()

@@ -67,7 +67,7 @@ func TestKeyGoesHomeAfterABurst(t *testing.T) {
 		eu, keys := newFarRegion(root, "eu"), root.NewEdge().Keys()
 		customers := []*customer{
 			{t, "month", "sdk", sdk.newClients(eu, 2)},
-			{t, "month", "stack", sdkStack.newClients(eu, 1)},
+			{t, "minute", "stack", sdkStack.newClients(eu, 1)},
 			{t, "month", "hasty", withEnvoyTimeout(t, envoyRLS.newClient(eu, 0))},
 			{t, "minute", "http", httpCheck.newClients(eu, 1)},
 			{t, "second", "sdk", sdk.newClients(eu, 1)},
@@ -100,6 +100,19 @@ func TestKeyGoesHomeAfterABurst(t *testing.T) {
 				t.Errorf("%s/%s without the root: %+v, want all admitted", c.policy, c.key, e)
 			}
 		})
+	})
+}
+
+// A slow quota is not leased, so the root decides its stack until the other key has become quiet, and both can go home.
+func TestStackWithAQuotaGoesHomeAfterABurst(t *testing.T) {
+	runOnNode(t, burstPolicies, func(t *testing.T, root *testcluster.Cluster) {
+		c := &customer{t, "month", "stack", sdkStack.newClients(newFarRegion(root, "eu"), 1)}
+		c.burst(root.NewEdge().Keys())
+		before := c.send(5, 70*time.Second)
+		root.Partition()
+		if e := c.send(2, 90*time.Second); e.admitted != e.sent || before.admitted != before.sent {
+			t.Errorf("with the root %+v, and without it %+v, want all admitted", before, e)
+		}
 	})
 }
 

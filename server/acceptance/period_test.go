@@ -57,7 +57,7 @@ func expectBill(t *testing.T, keys *edge.Keys, want map[string]int64) {
 }
 
 func TestPreviousPeriodOfLeasedKeysIsExact(t *testing.T) {
-	runBeforeEndOfMonth(t, "limit: 10000000, period: month", func(t *testing.T, c *testcluster.Cluster) {
+	runBeforeEndOfMonth(t, "limit: 10000000, period: month, leasing: {}", func(t *testing.T, c *testcluster.Cluster) {
 		edges, nodes, keys := sdk.newClients(c, 4), envoyRLS.newClients(c, 3), c.NewEdge().Keys()
 		time.Sleep(time.Until(endOfJanuary) - 3*time.Second)
 		var users sync.WaitGroup
