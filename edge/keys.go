@@ -181,7 +181,7 @@ func (k *Keys) Set(ctx context.Context, policy, key string, r KeyRecord) error {
 	return k.setKey(ctx, policy, (&KeyChange{Key: key, Record: r}).toProto())
 }
 
-// Unset removes the plan and the exceptions of a key. The key keeps its block, its period and its count.
+// Unset removes the plan and the exceptions of a key. The key keeps its block, its billing period and its count.
 func (k *Keys) Unset(ctx context.Context, policy, key string) error {
 	return k.setKey(ctx, policy, &tkcoordv1.KeyChange{Key: key, Unset: true})
 }

@@ -11,7 +11,7 @@ import (
 )
 
 // A KeyRecord has the settings of one key. Its parts are independent: the plan, the exception (Unlimited,
-// Limit, Burst and Weight), the exception of each further window, the block, the period and the note.
+// Limit, Burst and Weight), the exception of each further window, the block, the billing period and the note.
 // An exception overrides only the values that it sets, and the plan or the policy supplies the others.
 type KeyRecord struct {
 	// Plan names one of the policy's plans. It ends at PlanExpiresAt, if that is not zero.
@@ -206,7 +206,7 @@ type PreviousPeriod struct {
 	Drawn int64
 	// Unreported is how many more units edges and regions may have admitted, and can still report.
 	Unreported int64
-	// Reserved is the sum of the estimates of the period's open reservations, whose settlements will raise Used.
+	// Reserved is the sum of the estimates of the period's open reservations, whose settlements will raise Used or Drawn.
 	Reserved int64
 	// ToppedUp is what top-ups have added, and Forgiven is what resets and refunds have given back.
 	ToppedUp, Forgiven int64

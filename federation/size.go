@@ -147,7 +147,7 @@ func (v *view) isIdle() bool {
 	return v.now-v.lastDemandAt >= horizon || v.isTooSlow()
 }
 
-// isTooSlow reports whether the key's policy leases only busy keys, and the key is none. The region's holders apply that rule
+// isTooSlow reports whether the key's policy leases only busy keys, and the key is not busy. The region's holders apply that rule
 // themselves, so the region keeps an escrow for as long as one of them has or requests credits.
 func (v *view) isTooSlow() bool {
 	servesHolders := v.Leased > 0 || nanos(v.now-v.lastClaimAt) < escrow.PaceInterval

@@ -80,7 +80,7 @@ func attributeToCaller(c bound.Owner) attribution { return attribution{part: par
 
 // A recordGroup has the sums over the records with one groupID.
 type recordGroup struct {
-	// bytes is the size of all records, and periodBytes is that of the previous periods among them.
+	// bytes is the size of all records, and periodBytes is that of the ended periods among them.
 	bytes, periodBytes int
 	// operatorBytes is the size of the records for the purpose forOperator. baseBytes is the most of the other records that counts for
 	// the purpose forNewKey; see baseSizeOf.

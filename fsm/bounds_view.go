@@ -10,7 +10,7 @@ import (
 // StateUsage describes the use of the state budget. All numbers are bytes, by the estimates that all replicas share.
 type StateUsage struct {
 	// Budget is Settings.MaxStateBytes. Used includes the room that is set aside for the counts of keys with a record, and for
-	// previous periods.
+	// ended periods.
 	Budget, Used int
 	// PolicyShare is what each policy may take for new keys, whatever the others have.
 	PolicyShare int

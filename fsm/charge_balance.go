@@ -12,8 +12,9 @@ import (
 // debt lasts, and so does its recovery hold, until a Reopen. The engines compute with that end like with any other, and it is
 // removed from a decision only when the decision is complete.
 
-// completeBalanceDecision removes the times that refer to escrow.NoEnd from d, a decision at now under such a policy. A
-// denial that ends sooner, such as one that a settlement may reverse, keeps its reason and its retry time.
+// completeBalanceDecision removes the times that refer to escrow.NoEnd from d, a decision at now whose window or
+// recovery hold has no end. A denial that ends sooner, such as one that a settlement may reverse, keeps its reason and its
+// retry time.
 func completeBalanceDecision(d *strategy.Decision, now clock.Millis) {
 	d.ResetAt = int64(hideNoEnd(clock.Millis(d.ResetAt)))
 	if d.Allowed || d.ContractRetryAfter() < int64(escrow.NoEnd-now) {

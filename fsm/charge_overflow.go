@@ -89,7 +89,7 @@ func (x *part) needsExactCount() bool { return x.isReserved || x.policy.Overflow
 func (x *part) markOverflow(now clock.Millis) {
 	d := &x.Decision
 	d.Overflow = true
-	if x.policy.NeverResets() && !d.Allowed { // The key needs a top-up in any case, and that makes room for it.
+	if x.policy.NeverResets() && !d.Allowed { // The key needs a top-up or a limit of its own in any case, and either makes room for it.
 		return
 	}
 	if d.Reason == strategy.ReasonLimit {

@@ -13,7 +13,7 @@ import (
 // back, the key is decided as it was before the change, which keeps its limit. Only what depends on the key's exact count has to
 // wait: a draw on the balance, and a new billing period. The estimates in the policy's sketch count until their windows end.
 
-// beginCountingAtOwner notes a change of the policy p, which was before until now.
+// beginCountingAtOwner sets p.leasesAwaitedUntil if p counts at its owner, and its earlier definition, before, did not.
 func (m *Machine) beginCountingAtOwner(p *policyState, before *policy.Policy) {
 	if p.CountsAtOwner() && !before.CountsAtOwner() && p.hasUnspentLeases() {
 		p.leasesAwaitedUntil = m.after(m.settings.SessionIdle)

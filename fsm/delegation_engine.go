@@ -99,7 +99,7 @@ type rootHalf struct {
 	half
 	// charged is the sum of the root's real costs since the delegation, at most escrow.MaxCredits.
 	charged escrow.Credits
-	// costs is zero unless the limit keeps previous periods.
+	// costs is zero unless the limit keeps ended periods.
 	costs   windowCosts
 	version versionStamp
 }

@@ -79,7 +79,7 @@
 //  7. expiry.go, sweep.go, due.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go
 //     work on the whole state.
 //
-// journal.go derives the lines of the journal, which is no state.
+// journal.go derives the lines of the journal, which is not part of the state.
 //
 // The files modelcheck_*.go serve only the model checker, and nextformat*.go only the upgrade tests.
 // The transcripts in testdata show commands with their results, and are a good way to see an engine

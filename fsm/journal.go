@@ -10,8 +10,9 @@ import (
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
-// The journal has a line for each change of a count under a policy for which policy.Policy.IsJournaled is true. It is no state: a
-// machine on which EnableJournal was called derives the lines while it applies an entry, and all such replicas derive the same ones.
+// The journal has a line for each change of a count under a policy for which policy.Policy.IsJournaled is true. It is not
+// part of the state: a machine on which EnableJournal was called derives the lines while it applies an entry, and all such replicas
+// derive the same lines.
 //
 // A line is the difference between two readings of a key's totals. The ledger engine calls journalRecorder.watch whenever it is about
 // to change a key's counts. An operation names its cause with journalRecorder.begin, and calls journalRecorder.flush when it is

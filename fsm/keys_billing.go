@@ -22,7 +22,7 @@ const (
 	maxPeriodLead clock.Millis = 5 * 60_000
 	// maxPeriodLength bounds a period, so that an end in microseconds is refused.
 	maxPeriodLength = 100 * 366 * dayMillis
-	// maxMovedEnds is how many former ends of its windows a key remembers.
+	// maxMovedEnds is how many former ends of its windows a key remembers; see movedEnd.
 	maxMovedEnds = 8
 )
 

@@ -151,7 +151,8 @@ func (e *ledgerEngine) assumeWrittenOff(p *policyState, b *budget, holders []awa
 	e.setAssumption(p, b, a)
 }
 
-// limitAssumed follows a reset or a refund, after which counted units of b are left. Those take the known units first.
+// limitAssumed lowers the assumed units of b to at most counted, the number of units that still count after a reset or a refund. A
+// refund thus gives back the known units before the assumed ones.
 func (e *ledgerEngine) limitAssumed(p *policyState, b *budget, counted escrow.Credits) {
 	if a := b.assumption(); a.units > counted {
 		// A late report could no longer tell which of its units still count.

@@ -34,7 +34,7 @@ func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Mill
 
 // keepBudgets carries over the usage that the state before the recovery had recorded for windows
 // that have not ended, with their Fleet leases, debt and adjustments. Leased credits count as assumed,
-// because their holders can no longer report or return them. An ended window becomes its key's previous period.
+// because their holders can no longer report or return them. An ended window becomes an ended period of its key.
 func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 	for key, b := range cow.Sorted(before) {
 		if b.Window().End <= e.m.now {

@@ -10,7 +10,7 @@ import (
 )
 
 // Some usage leaves no trace in any key, so a list of keys could look complete although it is not. The policies with calendar periods,
-// and the cluster for all of them, therefore remember when they may have missed usage.
+// and the cluster for all of them, therefore remember when they may have missed usage. These gaps are unrelated to those of a journal.
 
 // A GapReason says why usage may be missing. Snapshots store the numbers.
 type GapReason uint8

@@ -42,7 +42,7 @@ func (e *rateEngine) assume(p *policyState, k *resolvedKey, units escrow.Credits
 	}
 }
 
-// forgetAssumed follows the reset of a key.
+// forgetAssumed removes the assumed units of a key that is being reset.
 func (e *rateEngine) forgetAssumed(p *policyState, key []byte) {
 	cow.Delete(e.assumed, newTableKey(p.statesID, key))
 }

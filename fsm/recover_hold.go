@@ -17,10 +17,9 @@ import (
 //
 //   - A budget that counts in windows is held until the window that contains the recovery has
 //     ended, and until all leases have expired, which takes at most the policy's maximum lease TTL.
-//     In a region, the
-//     budgets of the root get no recovery hold. The window of a prepaid balance never ends, so only an
-//     operator ends its hold; but see lostBalanceHorizon. The same holds under billing periods, where the lost cluster
-//     may have begun or extended the window of any key.
+//     In a region, the budgets of the root get no recovery hold. The window of a prepaid balance never ends,
+//     so only an operator ends its hold; but see lostBalanceHorizon. The same is true under billing periods,
+//     where the lost cluster may have begun or extended the window of any key.
 //   - A concurrency limit is held for SlotTTL or, if it also serves permits and shares, for their
 //     maximum TTL.
 //   - Under a strategy without windows, every key counts as exhausted until all leases have expired, and

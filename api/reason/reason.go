@@ -33,7 +33,8 @@ const (
 	Unsupported = "UNSUPPORTED"
 	// RefundNotAllowed means that the policy does not let applications reset or refund its keys.
 	RefundNotAllowed = "REFUND_NOT_ALLOWED"
-	// HomeUnreachable means that a reset, a refund, a revocation or a restart has failed, because the key's home region does not answer.
+	// HomeUnreachable means that a reset, a refund or a revocation has failed, because the key's home region does not answer. A change
+	// of a key's billing period fails with it while the key has leases or a home from before its policy got billingPeriods.
 	HomeUnreachable = "HOME_UNREACHABLE"
 	// NotCounted means that a cost which was already incurred cannot be counted, for example because the policy has no room for the key.
 	NotCounted = "NOT_COUNTED"

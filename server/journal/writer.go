@@ -129,7 +129,7 @@ func New(cfg Config, node, dataDir string, log *slog.Logger) *Writer {
 	if cfg.Path == "" {
 		w.out.use(cfg.Stream)
 	}
-	// Without a readable checkpoint, the Writer takes no line for written.
+	// Without a readable checkpoint, the Writer assumes that no line has been written.
 	if text, err := os.ReadFile(w.checkpointPath); err == nil && json.Unmarshal(text, &w.saved) == nil {
 		w.passed = w.saved
 	}
