@@ -31,8 +31,8 @@ func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		err = h.followSubscription(ctx, e)
 	case "payment_intent.succeeded":
 		err = h.addCredits(ctx, e)
-	case "charge.dispute.funds_withdrawn", "charge.dispute.funds_reinstated":
-		err = h.followDispute(ctx, e)
+	case "charge.refunded", "charge.dispute.funds_withdrawn", "charge.dispute.funds_reinstated":
+		err = h.followReversal(ctx, e)
 	}
 	if err != nil { // Every call is safe to repeat, so Stripe may deliver the event again.
 		log.Printf("event %s: %v", e.ID, err)
@@ -81,18 +81,22 @@ func (h *handler) addCredits(ctx context.Context, e event) error {
 	return h.topUp(ctx, p, p.ID)
 }
 
-// followDispute takes back the credits of a disputed payment, or returns them if the dispute is won.
-func (h *handler) followDispute(ctx context.Context, e event) error {
-	var d dispute
-	if err := json.Unmarshal(e.Data.Object, &d); err != nil || d.PaymentID == "" {
+// followReversal takes back the credits of a payment that is refunded in full or disputed. It
+// returns them if the dispute is won.
+func (h *handler) followReversal(ctx context.Context, e event) error {
+	var r reversal
+	if err := json.Unmarshal(e.Data.Object, &r); err != nil || r.PaymentID == "" {
 		return err
 	}
-	p, err := h.stripe.fetchPayment(ctx, d.PaymentID)
+	if e.Type == "charge.refunded" && !r.IsRefundedInFull {
+		return nil
+	}
+	p, err := h.stripe.fetchPayment(ctx, r.PaymentID)
 	if err != nil || p.Metadata.Credits == 0 {
 		return err
 	}
 	if e.Type == "charge.dispute.funds_reinstated" {
-		return h.topUp(ctx, p, d.ID)
+		return h.topUp(ctx, p, r.ID)
 	}
 	// The payment's own event may still be on its way. After this top-up, it has no effect.
 	if err := h.topUp(ctx, p, p.ID); err != nil {

@@ -58,9 +58,11 @@ type payment struct {
 	} `json:"metadata"`
 }
 
-type dispute struct {
-	ID        string `json:"id"`
-	PaymentID string `json:"payment_intent"`
+// A reversal is a dispute or a refunded charge.
+type reversal struct {
+	ID               string `json:"id"`
+	PaymentID        string `json:"payment_intent"`
+	IsRefundedInFull bool   `json:"refunded"`
 }
 
 // A stripeAccount verifies the events of one account at Stripe, and reads its payments.

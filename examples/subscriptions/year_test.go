@@ -62,12 +62,16 @@ func eventsOfTheYear() (events []providerEvent, api paymentsAPI) {
 	dispute := func(at time.Time, kind, paymentID string) providerEvent {
 		return providerEvent{at, "charge.dispute." + kind, object{"id": "dp_" + paymentID, "payment_intent": paymentID}}
 	}
+	refund := func(at time.Time, paymentID string, isFull bool) providerEvent {
+		return providerEvent{at, "charge.refunded", object{"id": "ch_" + paymentID, "payment_intent": paymentID, "refunded": isFull}}
+	}
 	cancellation := update(subscriptionEnd.Add(-day), "active", "team", 12)
 	cancellation.object["cancel_at_period_end"] = true
 
 	events = []providerEvent{
 		subscriptionEvent(date(1, 10), "created", "trialing", "pro", date(1, 10), date(1, 24)),
-		pay(date(1, 17), "pi_trial", 4000),
+		pay(date(1, 17), "pi_trial", 4000), refund(date(1, 18), "pi_trial", false),
+		pay(date(3, 1), "pi_mistake", 500), refund(date(3, 2), "pi_mistake", true),
 		update(date(4, 9), "active", "pro", 3), // The customer has a new card.
 		update(date(4, 10), "active", "team", 3),
 		pay(date(6, 5), "pi_stolen", 3000), dispute(date(6, 6), "funds_withdrawn", "pi_stolen"),
@@ -291,7 +295,7 @@ func (y *year) checkJournal(t *testing.T, c *servertest.Cluster) {
 		}
 	}
 	want := map[string]int64{
-		"tokens charge": -y.fromQuota, "credits charge": -y.fromCredits, "credits topup": 25000, "credits revoke": -12000,
+		"tokens charge": -y.fromQuota, "credits charge": -y.fromCredits, "credits topup": 25500, "credits revoke": -12500,
 	}
 	if !maps.Equal(sums, want) {
 		t.Errorf("the journal adds up to %v, want %v", sums, want)
