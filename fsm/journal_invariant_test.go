@@ -67,7 +67,7 @@ func auditJournal(m *Machine, books map[journaledWindow]WindowTotals, earlier ma
 	restarted := make(map[uint32]bool) // A line about all keys says that the totals of a count may start anew.
 	marked := make(map[string]bool)
 	for _, l := range lines {
-		if !l.HasKey {
+		if !l.HasKey && l.Kind != JournalRelease {
 			restarted[earlier[l.Policy]], restarted[counts[l.Policy]], marked[l.Policy] = true, true, true
 		}
 	}
@@ -78,7 +78,7 @@ func auditJournal(m *Machine, books map[journaledWindow]WindowTotals, earlier ma
 	}
 	for _, l := range lines {
 		id := journaledWindow{watchedID{counts[l.Policy], l.Key}, int64(l.Window)}
-		if restarted[id.count] {
+		if restarted[id.count] || !l.HasKey {
 			continue
 		}
 		if b := books[id]; b.ToppedUp-b.Used+l.Amount != l.ToppedUp-l.Used || b.Drawn+l.FromBalance != l.Drawn {

@@ -137,7 +137,8 @@ func TestJournalOfPolicyChanges(t *testing.T) {
 	j := newJournalReader(t, "p: {limit: 100, period: month}")
 	j.wantLines(NewCheck("p", 10, "k"))
 	j.wantLines(j.put("p: {limit: 100, period: month, journal: true}"), "enable p")
-	j.wantLines(j.put("p: {limit: 200, period: month, journal: true}, q: {limit: 50, period: month, journal: true, counter: p}"), "enable q")
+	j.wantLines(j.put("p: {limit: 200, period: month, journal: true}, q: {limit: 50, period: month, journal: true, counter: p}"),
+		"enable q")
 	j.wantLines(NewCheck("q", 1, "k"), "charge q -1 used 11 of 0")
 	if j.wantLines(j.put("q: {limit: 50, period: month, counter: p}")).Results[0].Err == nil {
 		t.Error("a count has a journal under only one of its policies")
@@ -155,6 +156,18 @@ func TestJournalOfEarlierLeases(t *testing.T) {
 	j.must(j.put("p: {limit: 1000000, period: month, journal: true}"))
 	report := LeaseRequest{Policy: "p", Key: "k", Window: lease.Window.Start, Used: 20, Returned: 10}
 	j.wantLines(&Exchange{EdgeID: "e", Incarnation: 1, Seq: j.index + 1, Leases: []LeaseRequest{report}}, "report p -20 used 20 of 0")
+}
+
+func TestJournalLeavesAssumedUnitsOut(t *testing.T) {
+	c := newAssumingJournal(t, "  p: {"+largeQuota+"}")
+	lost, j := c.leaseAndCrash("a"), journalReader{c.journal}
+	j.must(j.put("p: {limit: 1000000, period: month, journal: true}"))
+	c.awaitWriteOffs()
+	j.wantLines(NewCheck("p", 1, "k"), "charge p -1 used 11 of 0")
+	j.wantLines(ReleaseAssumed{"p"}, "release p")
+	j.wantLines(ReleaseAssumed{"p"})
+	_ = c.report(lost, 40, 60)
+	j.wantLines(NewCheck("p", 1, "k"), "charge p -1 used 42 of 0")
 }
 
 func TestBalanceIsRepairedDuringAHold(t *testing.T) {

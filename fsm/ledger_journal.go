@@ -9,7 +9,9 @@ func (e *ledgerEngine) appendTotals(all []WindowTotals, p *policyState, key []by
 		h := e.periodsWith(p, key, b, e.m.now)
 		for _, x := range slices.Backward(h.ended[:]) {
 			if x != nil {
-				all = append(all, WindowTotals{Window: x.ledgerStart, WindowEnd: x.End, Used: x.Used, Drawn: x.draws().drawn, ToppedUp: x.ToppedUp})
+				all = append(all, WindowTotals{
+					Window: x.ledgerStart, WindowEnd: x.End, Used: x.Used, Drawn: x.draws().drawn, ToppedUp: x.ToppedUp,
+				})
 			}
 		}
 	}

@@ -82,6 +82,9 @@ func (m *Machine) releaseAssumed(c ReleaseAssumed) Result {
 	}
 	for _, limit := range limitsWithLedgers(m.lookUpPolicy([]byte(c.Policy)), m.lookUpPolicy) {
 		m.sketches.dropAll(limit.id)
+		if m.journal.isEnabled() && limit.writesJournal() {
+			m.journal.addPolicyLine(JournalRelease, &limit.Policy)
+		}
 		for _, name := range m.PoliciesWithCountOf(limit.Name) {
 			p := m.editPolicy([]byte(name))
 			p.releasedBefore, p.Counters.assumed = m.nextVersion(), assumedSums{inLedgers: p.Counters.assumed.inLedgers}

@@ -84,7 +84,7 @@ func TestMetricsPage(t *testing.T) {
 	c := testcluster.NewCluster(t, observedPolicies, testcluster.WithServerConfig(func(cfg *server.Config) {
 		cfg.Node.TLS = nodeTLS(t, authority, cfg.Node.ID, cfg.Node.Cluster)
 		cfg.Node.OpenDisk = store.OpenFiles // a log in memory has no disk metrics
-	}))
+	}), testcluster.WithJournal())
 	generateTraffic(t, c, edges)
 	waitForAdmission(t, c.Nodes[0].Server().Guard().Gate())
 	certifiedEdge(t, authority, edges)
