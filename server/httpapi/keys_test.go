@@ -204,6 +204,6 @@ func TestAssumedUsageIsListedAndReleased(t *testing.T) {
 		c.post("/v1/keys/release", `{"policy": "small"}`).want(200, "sketch=true")
 		c.get("/v1/key?policy=small&key=bob").want(200, "assumed=0", "remaining=10")
 		c.post("/v1/keys/release", `{"policy": "unknown"}`).want(404)
-		c.get("/v1/keys?policy=small&select=all").want(200, "keys.0.key=ann", "incomplete.0.reason=too_many_keys")
+		c.get("/v1/keys?policy=small&select=all").want(200, `keys.0.key="ann"`, `incomplete.0.reason="too_many_keys"`)
 	})
 }
