@@ -34,7 +34,8 @@ func TestOperations(t *testing.T) {
 		all := file.Services().Get(0).Methods()
 		for i := range all.Len() {
 			m := all.Get(i)
-			if m.IsStreamingServer() || strings.HasPrefix(string(m.Name()), "List") || m.Name() == "LookUpKey" { // It calls GetKey.
+			usesAtLeader := strings.HasPrefix(string(m.Name()), "List") || m.Name() == "ReleaseAssumed"
+			if m.IsStreamingServer() || usesAtLeader || m.Name() == "LookUpKey" { // It calls GetKey.
 				continue
 			}
 			found++
