@@ -94,8 +94,8 @@ func TestCommandsShowHomes(t *testing.T) {
 			root.on("key", "get", "api", name, "-o", "json").json(t, &s)
 			return s.Home == nil
 		})
-		if isHalfSpent := s.Used >= 500_000; isHalfSpent != (flags == nil) {
-			t.Errorf("with the flags %q, the key has used %d", flags, s.Used)
+		if isHalfSpent := s.Used+s.Assumed >= 500_000; isHalfSpent != (flags == nil) || s.Used > 1000 {
+			t.Errorf("with the flags %q, the key has used %d, and %d are assumed", flags, s.Used, s.Assumed)
 		}
 	}
 }
