@@ -18,6 +18,9 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
+// repairProgram is the path of the program that docs/operators/journal.md runs.
+const repairProgram = "../../../../examples/repair/repair.py"
+
 // A reader executes one page of the documentation, in a clone of this repository with Go and
 // tkcoord on the PATH. Only the page's addresses are replaced (see the field replacer), so that
 // parallel tests do not collide. A fake ssh reaches the page's machines, and a fake systemctl stops
@@ -104,7 +107,7 @@ while [ $# -gt 1 ]; do cp "$1" "$home/${to#*:}" || exit; shift; done
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, path := range examples {
+	for _, path := range append(examples, repairProgram) {
 		if strings.HasSuffix(path, "_test.go") {
 			continue
 		}
@@ -200,8 +203,10 @@ func (r *reader) execute(b *block) error {
 	for _, name := range b.needs {
 		r.provide(name)
 	}
-	if _, err := exec.LookPath("jq"); err != nil && strings.Contains(b.text, "jq -") {
-		testenv.SkipMissing(r.t, "jq", err)
+	for _, tool := range []string{"jq", "python3"} {
+		if _, err := exec.LookPath(tool); err != nil && strings.Contains(b.text, tool+" ") {
+			testenv.SkipMissing(r.t, tool, err)
+		}
 	}
 	if b.tab == "TypeScript" {
 		if err := r.linkNodeModules(b); err != nil {
