@@ -19,7 +19,9 @@ func newProductionReader(t *testing.T) *reader {
 	r := newReader(t)
 	r.mustExecute(slices.DeleteFunc(clusterBlocks(t), func(b block) bool { return b.notRun != "" })...)
 	r.mustExecute(shellBlock(`head -c 24 /dev/urandom | base64 > shop.token
+head -c 24 /dev/urandom | base64 > billing.token
 echo "- {name: shop, role: edge, token: '$(cat shop.token)'}" >> callers.yaml
+echo "- {name: billing, role: support, token: '$(cat billing.token)'}" >> callers.yaml
 for ip in 192.0.2.1 192.0.2.2 192.0.2.3; do scp callers.yaml $ip:/etc/tkcoord/; done`))
 	for node := 1; node <= 3; node++ {
 		check := shellBlock(fmt.Sprintf(`curl -sf --cacert tls/ca.pem -H "Authorization: Bearer $(cat shop.token)" `+
@@ -99,7 +101,16 @@ var productionRuns = map[string]struct {
 	"fenced": {"", false, "TKCOORD_TLS_DIR= tkcoord lock deploy -- go run ./examples/fenced state.db v2", "deployed v2"},
 
 	"quickstart": {"docs/developers/quickstart.md", false, "go run ./examples/quickstart", "allowed, remaining: 0\ndenied: LIMIT"},
+
+	"subscriptions": {"docs/developers/subscriptions.md", true, sendPayment, `..."topped_up": 500...`},
 }
+
+// sendPayment sends a signed event to examples/subscriptions, and shows the customer's balance.
+const sendPayment = `now=$(date +%s) event='{"type": "payment_intent.succeeded",
+	"data": {"object": {"id": "pi_1", "customer": "acme", "metadata": {"credits": "500"}}}}'
+signature=$(printf %s "$now.$event" | openssl dgst -sha256 -hmac whsec_test | sed 's/.* //')
+curl -sf -H "Stripe-Signature: t=$now,v1=$signature" -d "$event" http://127.0.0.1:8080/stripe
+tkcoord key get credits acme -o json | grep topped_up`
 
 // Each Go program of examples/ runs unchanged against the cluster of the production tutorial, with a token.
 func TestExamplesInProduction(t *testing.T) {
@@ -118,7 +129,6 @@ func TestExamplesInProduction(t *testing.T) {
 		shellBlock("go run ./examples/prices  # The operator's certificate is not used: exit code 1"),
 		outputBlock("... TKCOORD_TLS_DIR is only for ..."),
 	)
-	const credentials = "TKCOORD_TLS_CA=tls/ca.pem TKCOORD_TOKEN_FILE=shop.token "
 	for _, path := range paths {
 		name := filepath.Base(filepath.Dir(path))
 		run, ok := productionRuns[name]
@@ -130,8 +140,13 @@ func TestExamplesInProduction(t *testing.T) {
 			policies := blocks[slices.IndexFunc(blocks, func(b block) bool { return b.saved != "" })]
 			r.mustExecute(policies, shellBlock("tkcoord policy apply --yes -f "+policies.saved))
 		}
+		credentials := "TKCOORD_TLS_CA=tls/ca.pem TKCOORD_TOKEN_FILE=shop.token "
+		if name == "subscriptions" {
+			credentials = "TKCOORD_TLS_CA=tls/ca.pem TKCOORD_TOKEN_FILE=billing.token STRIPE_API_KEY=sk_test STRIPE_WEBHOOK_SECRET=whsec_test "
+		}
 		command, want := shellBlock(credentials+run.command), outputBlock(run.output)
 		if run.isServer {
+			command = shellBlock(run.command)
 			server := shellBlock(credentials + "go run ./examples/" + name)
 			server.answers, want.stops = "127.0.0.1:8080", server.text
 			r.mustExecute(server)
