@@ -77,6 +77,9 @@ func TestRegionLeasesAfterAnEdgeIsKilled(t *testing.T) {
 					send(killed, 300)
 					killed.Abandon()
 					recall()
+					if name == "month" {
+						send(survivor, 300) // The key has to become busy again at this edge.
+					}
 					send(survivor, 200) // Each region and the edge pause after a refused lease request.
 					if waited := send(survivor, 100); waited > 20 {
 						t.Errorf("%d of 100 requests waited for the root", waited)
