@@ -243,26 +243,33 @@ func (w *Writer) Checkpoint() {
 	w.signal()
 }
 
-// addGap queues a line that names the entries after one position and up to another as missing. It extends a gap at the end of the queue
-// instead, so that gaps take bounded memory. w.mu must be held.
+// addGap queues a line that names the entries after one position and up to another as missing. It extends a gap with the same reason at
+// the end of the queue instead, so that gaps take bounded memory. w.mu must be held.
 func (w *Writer) addGap(reason GapReason, after, upTo fsm.JournalPosition) {
 	if after.ClusterID != upTo.ClusterID {
 		after = fsm.JournalPosition{ClusterID: upTo.ClusterID}
 	}
 	after.Index++
 	from, to := formatID(after, 0), formatID(upTo, lastInEntry)
-	gap := &Line{Kind: KindGap, Node: w.node, Reason: reason, From: from}
-	if last := len(w.queue) - 1; last >= 0 && w.queue[last].isGap() {
-		gap = w.queue[last].own
-	} else {
+	gap := w.findTrailingGap(reason)
+	if gap == nil {
+		gap = &Line{Kind: KindGap, Node: w.node, Reason: reason, From: from}
 		w.status.Gaps[reason]++
 		w.enqueue(item{own: gap})
 	}
 	gap.From, gap.To = min(gap.From, from), max(gap.To, to)
-	gap.ID, gap.TimeMs = gap.To+"-"+w.node, int64(w.now)
+	gap.ID, gap.TimeMs = gap.To+"-"+w.node+"-"+string(reason), int64(w.now)
 }
 
-func (x *item) isGap() bool { return x.own != nil && x.own.Kind == KindGap }
+// findTrailingGap returns a queued gap with the given reason that no line of the state machine follows, or nil. w.mu must be held.
+func (w *Writer) findTrailingGap(reason GapReason) *Line {
+	for i := len(w.queue) - 1; i >= 0 && w.queue[i].own != nil; i-- {
+		if w.queue[i].own.Reason == reason {
+			return w.queue[i].own
+		}
+	}
+	return nil
+}
 
 // enqueue adds an item to the queue. w.mu must be held.
 func (w *Writer) enqueue(x item) {

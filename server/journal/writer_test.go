@@ -175,6 +175,22 @@ func TestFullDiskLosesOnlyWhatOverflows(t *testing.T) {
 	})
 }
 
+func TestEachReasonOfAGapIsNamed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := new(disk)
+		w := startWriter(t, Config{Stream: d, QueueBytes: 1}, t.TempDir())
+		defer w.Close()
+		appendCharges(w, 1, 3)
+		w.SkipTo(machineAt(t, 7))
+		appendCharges(w, 8, 9)
+		d.enlarge()
+		wantLines(t, d.String(), "1 overflow:2-9 snapshot:4-7")
+		if gaps := w.Status().Gaps; gaps[GapOverflow] != 1 || gaps[GapSnapshot] != 1 {
+			t.Errorf("the gaps are counted as %v", gaps)
+		}
+	})
+}
+
 func TestBlockedPipeBlocksNoCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		pipe, dir := make(blockedPipe), t.TempDir()
