@@ -272,7 +272,13 @@ func (m *Machine) countPart(x *part) {
 
 // countIncurred counts a cost that was already spent under one limit, without a decision. The cost must be above 0.
 func (m *Machine) countIncurred(p *policyState, k *resolvedKey, cost escrow.Credits) {
-	parts := []part{{policy: p, resolvedKey: *k, cost: int64(cost), isIncurred: true, mustBeCounted: true}}
+	m.countIncurredPart(part{policy: p, resolvedKey: *k, cost: int64(cost)})
+}
+
+// countIncurredPart is like countIncurred for the policy, the key and the cost of x. In shadow mode, it draws on no balance.
+func (m *Machine) countIncurredPart(x part) {
+	x.isIncurred, x.mustBeCounted = true, true
+	parts := []part{x}
 	m.testPart(&parts[0], m.now)
 	m.applyMaxKeys(parts)
 	m.countPart(&parts[0])

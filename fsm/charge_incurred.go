@@ -80,11 +80,16 @@ func (m *Machine) checkSaturation(p *policyState, k *resolvedKey, cost escrow.Cr
 			used = max(b.adjustments().Counted(b.spent()), b.debt())
 		}
 	}
+	return m.checkSaturationAbove(used, p, k.key, cost)
+}
+
+// checkSaturationAbove is like checkSaturation for a window in which the key has the given usage.
+func (m *Machine) checkSaturationAbove(used escrow.Credits, p *policyState, key []byte, cost escrow.Credits) error {
 	if used+cost > escrow.MaxCredits {
 		return fmt.Errorf("%w: the usage of the key under policy %q would exceed %d", ErrNotCounted, p.Name, escrow.MaxCredits)
 	}
-	if balance := m.balanceToDrawOn(p, k.key, m.now); balance != nil {
-		return m.checkSaturation(balance, &resolvedKey{key: k.key}, cost)
+	if balance := m.balanceToDrawOn(p, key, m.now); balance != nil {
+		return m.checkSaturation(balance, &resolvedKey{key: key}, cost)
 	}
 	return nil
 }

@@ -171,7 +171,8 @@ func (c *charging) maySettlementsCover(x *part, f funds, need, taken int64) bool
 // drawOnBalance counts what the balance pays for a part that has just been counted.
 func (m *Machine) drawOnBalance(x *part) {
 	if x.paysAfterDraw { // A refund of this part must not turn its units into credits.
-		m.ledgers.limitReturnable(x.policy, x.key, m.reservations.reservedUnits(x.policy, x.key, m.now)+x.drawn)
+		unsettled := m.reservations.unsettledIn(m.reservations.countOf(x.policy, x.key, m.now))
+		m.ledgers.limitReturnable(x.policy, x.key, unsettled+x.drawn)
 	}
 	m.countDraw(x.policy, x.key, x.drawn)
 }

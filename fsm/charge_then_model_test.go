@@ -58,6 +58,16 @@ func (m *creditsModel) current(name string) *allowanceWindow {
 	return m.windows[name][len(m.windows[name])-1]
 }
 
+// unsettled returns the sum of the estimates in w that can still be settled, whether or not they have expired.
+func (m *creditsModel) unsettled(w *allowanceWindow) (sum int64) {
+	for _, r := range m.reservations {
+		if slices.Contains(r.windows, w) {
+			sum += r.estimate
+		}
+	}
+	return sum
+}
+
 // pay counts a cost in a window, and returns how much of it the balance has paid.
 func (m *creditsModel) pay(w *allowanceWindow, cost int64) int64 {
 	own := min(cost, w.room())
@@ -65,7 +75,7 @@ func (m *creditsModel) pay(w *allowanceWindow, cost int64) int64 {
 		own = cost
 	}
 	if own > 0 {
-		w.returnable = min(w.returnable, w.reserved)
+		w.returnable = min(w.returnable, m.unsettled(w))
 	}
 	w.own += own
 	m.draw(w, cost-own)

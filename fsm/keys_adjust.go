@@ -21,8 +21,8 @@ import (
 // A reset or a refund must know what the key has used. If holders have credits that they may have spent
 // without reporting it yet, the command recalls them, changes no count, and sets Result.Wait. So it does for a delegated key.
 //
-// It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy has no such count or for the reset
-// of a prepaid balance, ErrHomeUnreachable, ErrExhausted if there is no room for the key's count,
+// It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy has no such count, for the reset
+// of a prepaid balance or for an ambiguous ResetAt, ErrHomeUnreachable, ErrExhausted if there is no room for the key's count,
 // ErrForward in a region that has inherited the policy, or a FieldError.
 type AdjustKey struct {
 	Policy, Key string
@@ -184,20 +184,20 @@ func (ops Keys) adjustCount(p *policyState, c *AdjustKey) Result {
 		return Result{Err: err}
 	}
 	k := new(ops.m.resolveKey(p, []byte(c.Key), c.Requested, ops.m.now))
-	if c.ResetAt != 0 {
-		c = new(*c)
-		c.ResetAt = ops.presentResetAt(p, k, c.ResetAt)
-	}
-	limits, err := ops.limitsToAdjust(p, k, c)
+	windows, err := ops.windowsToAdjust(p, k, c)
 	if err != nil {
 		return Result{Err: err}
 	}
-	ended := ops.endedPeriodsOfCharge(p, k, c.ResetAt)
+	limits, ended := windows.open, windows.ended
 	// If no window is open or kept, the key's home matters only if it may have charged a window that the root has not opened yet.
 	if len(limits)+len(ended) > 0 || c.ResetAt > ops.m.now {
 		if wait, err := ops.m.delegations.recallForAdjustment(p, c); wait != nil || err != nil {
 			return Result{Wait: wait, Err: err}
 		}
+	}
+	if windows.isUnknown {
+		const want = "the reset time of the charge's decision, or the end of a period in the key's status; no window of the key has that end"
+		return Result{Err: fieldError("reset_at_ms", c.ResetAt, want)}
 	}
 	res := Adjusted{WindowEnded: true}
 	if len(limits) > 0 {

@@ -150,29 +150,28 @@ func (ops Keys) followPeriod(u *recordUpdate) {
 }
 
 // A movedEnd says that a window of a key has had the end from, and now has the end to. A refund names the window of its charge by
-// the end that the window had at the time.
+// the end that the window had at the time. Several windows of a key may have had the same end.
 type movedEnd struct{ from, to clock.Millis }
 
 // withMovedEnd returns e, which may be nil, after the end of a window has moved at now.
 func (e *keyEvents) withMovedEnd(move movedEnd, now clock.Millis) *keyEvents {
 	next := *cmp.Or(e, &keyEvents{})
-	ends := slices.DeleteFunc(slices.Clone(next.movedEnds), func(x movedEnd) bool { return x.from == move.from })
+	ends := slices.Clone(next.movedEnds)
 	for i := range ends {
 		if ends[i].to == move.from {
 			ends[i].to = move.to
 		}
 	}
+	ends = slices.DeleteFunc(ends, func(x movedEnd) bool { return x == move || x.from == x.to })
 	next.movedEnds = append(ends[max(0, len(ends)+1-maxMovedEnds):], move)
 	next.keptUntil = max(next.keptUntil, min(now+escrow.MaxBillingWindow, Forever))
 	return &next
 }
 
-// presentEnd returns the end of the window that has had the given end. e may be nil.
-func (e *keyEvents) presentEnd(end clock.Millis) clock.Millis {
-	for i := 0; e != nil && i < len(e.movedEnds); i++ {
-		if e.movedEnds[i].from == end {
-			return e.movedEnds[i].to
-		}
+// movedEndsOf returns the moved ends of a key's windows under the limit p, for reading.
+func (ops Keys) movedEndsOf(p *policyState, key []byte) []movedEnd {
+	if e := ops.m.keys.eventsOf(ops.m.keys.recordOwnerOf(p), key, ops.m.now); e != nil && p.Cadence.Kind == escrow.CalendarMonth {
+		return e.movedEnds
 	}
-	return end
+	return nil
 }

@@ -302,15 +302,16 @@ func TestRefundOnTheFirstDayReachesTheNewWindow(t *testing.T) {
 			earlier := j.must(NewCheck("p", 1, "k")).Decisions[0].ResetAt
 			j.now += dayMillis + 1000
 			j.setPeriod(j.now, j.now+30*dayMillis)
-			later := j.must(NewCheck("p", 5, "k")).Decisions[0].ResetAt
+			later := j.must(NewCheck("p", 6, "k")).Decisions[0].ResetAt
 			if recovers {
 				j.must(Recover{Generation: 1 << 40, To: j.now + 1})
 				j.must(Reopen{All: true})
 			}
 			j.must(refundOf("", 1, earlier))
-			j.must(refundOf("", 3, later))
-			if used := j.status("k").Used; used != 2 {
-				t.Errorf("%s, recovered: %t: the new window has used %d units, want 2", window, recovers, used)
+			before := j.status("k").Used
+			j.must(refundOf("", 6, later)) // The window before has had only 5 units.
+			if used := j.status("k").Used; before != 6 || used != 0 {
+				t.Errorf("%s, recovered: %t: the new window has used %d units and then %d, want 6 and 0", window, recovers, before, used)
 			}
 		}
 	}
@@ -322,9 +323,13 @@ func TestRefundThatNamesAFurtherWindow(t *testing.T) {
 	j.setPeriod(j.now, in2027(2, 10, 12))
 	j.now = in2027(1, 28, 0)
 	j.endWindowOfOtherKey()
-	j.must(refundOf("", 3, j.must(NewCheck("p", 5, "k")).Decisions[0].ResetAt))
-	if s := j.status("k"); s.Used != 2 || s.Previous.Used != 4 {
-		t.Errorf("the key has used %d units, and %d before, want 2 and 4", s.Used, s.Previous.Used)
+	resetAt := j.must(NewCheck("p", 6, "k")).Decisions[0].ResetAt
+	if err := j.apply(refundOf("", 4, resetAt)).Results[0].Err; !errors.Is(err, ErrUnsupported) {
+		t.Errorf("a refund that fits both windows: %v", err)
+	}
+	j.must(refundOf("", 5, resetAt))
+	if s := j.status("k"); s.Used != 1 || s.Previous.Used != 4 {
+		t.Errorf("the key has used %d units, and %d before, want 1 and 4", s.Used, s.Previous.Used)
 	}
 }
 

@@ -53,13 +53,19 @@ func (ops Keys) storeForAllWindows(p *policyState, key []byte, r storedKeyRecord
 	}
 }
 
-// limitsToAdjust returns, for writing, those of the policy p and its windows that c applies to. The result is empty if c refunds a
-// charge whose windows have ended.
-func (ops Keys) limitsToAdjust(p *policyState, k *resolvedKey, c *AdjustKey) ([]*policyState, error) {
+// windowsToAdjust returns the windows that c applies to, under the policy p and its further windows.
+func (ops Keys) windowsToAdjust(p *policyState, k *resolvedKey, c *AdjustKey) (adjustedWindows, error) {
+	if c.ResetAt != 0 {
+		return ops.windowsOfCharge(p, k, c)
+	}
+	open, err := ops.limitsToAdjust(p, c)
+	return adjustedWindows{open: open}, err
+}
+
+// limitsToAdjust returns, for writing, those of the policy p and its windows that c applies to. c must have no ResetAt.
+func (ops Keys) limitsToAdjust(p *policyState, c *AdjustKey) ([]*policyState, error) {
 	limits, refundsBalance := p.limitsOf(ops.m.editPolicy), c.Kind == Refund && p.NeverResets()
 	switch {
-	case c.ResetAt != 0:
-		return ops.limitsOfCharge(limits, k, c.ResetAt)
 	case refundsBalance && !c.AllWindows:
 		// The balance reports a ResetAt of 0, so the other windows may have ended since the charge.
 		return limits[:1], nil
@@ -76,8 +82,8 @@ func (ops Keys) limitsToAdjust(p *policyState, k *resolvedKey, c *AdjustKey) ([]
 	return nil, p.unknownWindow(c.Window)
 }
 
-// adjustLimits executes c under each of the limits, which limitsToAdjust has returned for the key k. Nothing has changed if there is
-// a wait or an error.
+// adjustLimits executes c under each of the limits, which windowsToAdjust has returned for the key k. Nothing has changed if there
+// is a wait or an error.
 func (ops Keys) adjustLimits(limits []*policyState, k *resolvedKey, c *AdjustKey) (Adjusted, *Wait, error) {
 	p, windows := limits[0], limits[1:]
 	res, wait, err := ops.adjustLimit(p, ops.keyUnder(p, k), c)

@@ -10,81 +10,22 @@ import (
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
-// A refund names the window of its charge by the ResetAt of the charge's decision. Under a policy with further windows, that is
-// the time of only one limit, and the decision does not say of which. The refund therefore finds the earliest time at which a
-// charge with that ResetAt can have been made, and goes only into the windows that had begun by then. If such a window has
-// become an ended period, the refund corrects that.
+// A refund names the window of its charge by the ResetAt of the charge's decision. That does not always identify a window. Under a
+// policy with further windows, it is the time of only one limit, and the decision does not say of which. Under billing periods, several
+// windows may have had the same end. The refund therefore finds all times at which the charge can have been made. An ordinary limit
+// gets the refund only if one of its windows contains all those times. A limit for which isPaid is true must not miss a refund, so the
+// refund is refused if more than one of its windows can have the charge.
 
-// limitsOfCharge returns those of the limits, a policy and its windows, under which a charge whose decision had resetAt
-// still counts. k is the key under the first limit. It fails with ErrUnsupported if the policy's decisions name no window.
-func (ops Keys) limitsOfCharge(limits []*policyState, k *resolvedKey, resetAt clock.Millis) (open []*policyState, _ error) {
-	now := ops.m.now
-	reporting := reportingLimits(limits)
-	if err := checkNamesWindows(reporting, resetAt, now); err != nil {
-		return nil, err
-	}
-	earliest, isOfRate := ops.earliestCharge(reporting, k, resetAt)
-	// If earliest is in the future, resetAt is the end of a window that was cut short. A rate that is the only limit has no such window.
-	hasBegun := earliest <= now
-	mayBeOfRate := hasBegun || len(reporting) == 1
-	stillCounts := func(p *policyState) bool {
-		switch {
-		case p.rate != nil:
-			return isOfRate && mayBeOfRate && now < resetAt
-		case p.NeverResets(): // Its only window never ends.
-			return true
-		}
-		return hasBegun && ops.covers(p, ops.keyUnder(p, k), escrow.Window{Start: earliest, End: resetAt})
-	}
-	for _, p := range limits {
-		if stillCounts(p) {
-			open = append(open, p)
-		}
-	}
-	return open, nil
-}
+// isPaid reports whether customers pay for the windows of the limit p, so that a correction must reach the right window or fail.
+func (p *policyState) isPaid() bool { return p.Then != "" || p.Cadence.BillingPeriods }
 
-// covers reports whether a charge that was made within the given interval counts in the key's current window under the limit p. A
-// billing window begins at any time of day. If it began on the first day of the interval, the charge is taken to have followed it.
-// Without that assumption, a daily limit would cost a subscriber all refunds of the first day.
-func (ops Keys) covers(p *policyState, k *resolvedKey, interval escrow.Window) bool {
-	start := ops.currentWindow(p, k).Start
-	if p.Cadence.BillingPeriods {
-		return start < min(interval.End, interval.Start+dayMillis)
-	}
-	return start <= interval.Start
-}
-
-// presentResetAt returns the ResetAt that a decision for the key k under the policy p would have now, if it had resetAt. The two
-// differ if a change of the key's period has moved the end of the decision's window.
-func (ops Keys) presentResetAt(p *policyState, k *resolvedKey, resetAt clock.Millis) clock.Millis {
-	moved := ops.m.keys.eventsOf(p, k.key, ops.m.now).presentEnd(resetAt)
-	namesWindow := func(q *policyState) bool { return ops.startOfWindowEndingAt(q, ops.keyUnder(q, k), resetAt) != Forever }
-	if moved == resetAt || slices.ContainsFunc(p.limitsOf(ops.m.lookUpPolicy), namesWindow) {
-		return resetAt
-	}
-	return moved
-}
-
-// reportingLimits returns those of the limits, a policy and its windows, whose reset time a decision may have.
-func reportingLimits(limits []*policyState) []*policyState {
-	return slices.DeleteFunc(slices.Clone(limits), func(p *policyState) bool { return p != limits[0] && limits[0].isTrial(p) })
-}
-
-// earliestCharge returns the earliest time at which a charge of k can have been made, or Forever, if its decision had the resetAt of one of
-// the reporting limits. isOfRate is true if that limit has no fixed windows.
-func (ops Keys) earliestCharge(reporting []*policyState, k *resolvedKey, resetAt clock.Millis) (earliest clock.Millis, isOfRate bool) {
-	earliest, now := Forever, ops.m.now
-	for _, p := range reporting {
-		earliest = min(earliest, ops.startOfWindowEndingAt(p, ops.keyUnder(p, k), resetAt))
-	}
-	rate := slices.IndexFunc(reporting, func(p *policyState) bool { return p.rate != nil })
-	if earliest != Forever || rate < 0 {
-		return earliest, false
-	}
-	// A key in debt may need twice as long as an exhausted one to regain its limit.
-	exhausted := strategy.Exhausted(reporting[rate].resizedRate(ops.keyUnder(reporting[rate], k).limit.Size, nil), int64(now))
-	return resetAt - 2*(min(clock.Millis(exhausted.Expires()), clock.MaxInstant)-now), true
+// adjustedWindows has the windows of a key that an AdjustKey changes.
+type adjustedWindows struct {
+	// open has, for writing, the limits whose current window changes.
+	open  []*policyState
+	ended []chargedPeriod
+	// isUnknown is true if no window has had the ResetAt of a refund.
+	isUnknown bool
 }
 
 // A chargedPeriod is an ended period of a key under one limit.
@@ -93,19 +34,168 @@ type chargedPeriod struct {
 	PreviousPeriod
 }
 
-// endedPeriodsOfCharge returns the ended periods, under the policy p and its windows, in which a charge of k counts whose decision had
-// resetAt. It returns none if resetAt is 0.
-func (ops Keys) endedPeriodsOfCharge(p *policyState, k *resolvedKey, resetAt clock.Millis) (all []chargedPeriod) {
-	if resetAt == 0 {
-		return nil
+// chargeTimes has the intervals in one of which a charge was made.
+type chargeTimes []escrow.Window
+
+func (t chargeTimes) overlap(w escrow.Window) bool {
+	return slices.ContainsFunc(t, func(x escrow.Window) bool { return x.Start < w.End && w.Start < x.End })
+}
+
+// bounds returns the shortest interval that contains all of t, which must not be empty.
+func (t chargeTimes) bounds() escrow.Window {
+	all := t[0]
+	for _, x := range t {
+		all = escrow.Window{Start: min(all.Start, x.Start), End: max(all.End, x.End)}
 	}
-	limits := p.limitsOf(ops.m.editPolicy)
-	earliest, _ := ops.earliestCharge(reportingLimits(limits), k, resetAt)
+	return all
+}
+
+// windowsOfCharge returns the windows, under the policy p and its further windows, in which the charge counts that c refunds. k is the
+// key under p. It fails with ErrUnsupported if c.ResetAt does not say enough about the time of the charge.
+func (ops Keys) windowsOfCharge(p *policyState, k *resolvedKey, c *AdjustKey) (found adjustedWindows, _ error) {
+	limits, now := p.limitsOf(ops.m.editPolicy), ops.m.now
+	reporting := reportingLimits(limits)
+	if err := checkNamesWindows(reporting, c.ResetAt, now); err != nil {
+		return found, err
+	}
+	times, isOfRate := ops.timesOfCharge(reporting, k, c.ResetAt)
+	if len(times) == 0 {
+		return adjustedWindows{isUnknown: true}, nil
+	}
 	for _, q := range limits {
-		for _, x := range ops.endedPeriodsOf(q, ops.keyUnder(q, k), ops.m.now) {
-			if x.Start <= earliest && earliest < resetAt && resetAt <= x.End {
-				all = append(all, chargedPeriod{q, x})
+		switch key := ops.keyUnder(q, k); {
+		case q.rate != nil:
+			if isOfRate && now < c.ResetAt {
+				found.open = append(found.open, q)
 			}
+		case q.NeverResets(): // Its only window never ends.
+			found.open = append(found.open, q)
+		case q.isPaid():
+			if err := ops.addPaidWindow(&found, q, key, times, escrow.Credits(c.Amount)); err != nil {
+				return found, err
+			}
+		default:
+			ops.addWindowAround(&found, q, key, times.bounds())
+		}
+	}
+	return found, nil
+}
+
+// addWindowAround adds to found the window of a key under the limit p that contains the interval, if there is one.
+func (ops Keys) addWindowAround(found *adjustedWindows, p *policyState, k *resolvedKey, interval escrow.Window) {
+	if ops.currentWindow(p, k).Start <= interval.Start {
+		found.open = append(found.open, p)
+	}
+	for _, x := range ops.endedPeriodsOf(p, k, ops.m.now) {
+		if x.Start <= interval.Start && interval.End <= x.End {
+			found.ended = append(found.ended, chargedPeriod{p, x})
+		}
+	}
+}
+
+// addPaidWindow adds to found the window of a key under the limit p that has a charge of at least amount units, which was made at
+// one of the times. It adds none if that window is no longer kept, and fails with ErrUnsupported if several windows can have the charge.
+func (ops Keys) addPaidWindow(found *adjustedWindows, p *policyState, k *resolvedKey, times chargeTimes, amount escrow.Credits) error {
+	u, ended := ops.m.reservations.usageOf(p, k), ops.endedPeriodsOf(p, k, ops.m.now)
+	current := PreviousPeriod{Drawn: u.draws.drawn}
+	current.Window, current.Used, current.Forgiven = ops.currentWindow(p, k), u.Used+u.Leased, u.Forgiven+u.draws.refunded
+	candidates := slices.DeleteFunc(append(ended[:], current), func(x PreviousPeriod) bool { return !times.overlap(x.Window) })
+	for _, least := range [...]escrow.Credits{1, amount} {
+		large := slices.DeleteFunc(slices.Clone(candidates), func(x PreviousPeriod) bool { return x.everCounted() < least })
+		if len(large) > 0 {
+			candidates = large
+		}
+	}
+	mayBeForgotten := times.bounds().Start < ops.keptSince(p, k.key)
+	switch {
+	case len(candidates) == 0:
+	case len(candidates) > 1 || mayBeForgotten:
+		return fmt.Errorf("reset_at_ms: the charge may be in more than one window of %q, so this refund is %w: omit reset_at_ms to "+
+			"refund into the current window, or pass the end of an ended period from the key's status", p.Name, ErrUnsupported)
+	case candidates[0] == current:
+		found.open = append(found.open, p)
+	default:
+		found.ended = append(found.ended, chargedPeriod{p, candidates[0]})
+	}
+	return nil
+}
+
+// everCounted returns how many units may have been charged in the period, including those that were forgiven.
+func (x *PreviousPeriod) everCounted() escrow.Credits {
+	return x.Used + x.Assumed + x.Unreported + x.Reserved + x.Drawn + x.Forgiven
+}
+
+// keptSince returns the time before which a key may have had usage under the limit p in windows that it no longer keeps.
+func (ops Keys) keptSince(p *policyState, key []byte) (since clock.Millis) {
+	now := ops.m.now
+	h := ops.m.ledgers.periodsOf(p, key, now)
+	if !p.Cadence.BillingPeriods || h.ended[keptPeriods-1] != nil {
+		return ops.m.ledgers.endedWindowsOf(p, key, &h, now)[keptPeriods-1].Start
+	}
+	for _, move := range ops.movedEndsOf(p, key) { // The schedule does not know the windows before the key's present period.
+		if move.to <= now && h.index(func(x *endedPeriod) bool { return x.End == move.to }) < 0 {
+			since = max(since, move.to)
+		}
+	}
+	return since
+}
+
+// reportingLimits returns those of the limits, a policy and its windows, whose reset time a decision may have.
+func reportingLimits(limits []*policyState) []*policyState {
+	return slices.DeleteFunc(slices.Clone(limits), func(p *policyState) bool { return p != limits[0] && limits[0].isTrial(p) })
+}
+
+// timesOfCharge returns when a charge of k can have been made, if its decision had the resetAt of one of the reporting limits. The
+// result is empty if no decision can have had it. isOfRate is true if that limit has no fixed windows.
+func (ops Keys) timesOfCharge(reporting []*policyState, k *resolvedKey, resetAt clock.Millis) (times chargeTimes, isOfRate bool) {
+	for _, p := range reporting {
+		times = append(times, ops.windowsThatHadEnd(p, ops.keyUnder(p, k), resetAt)...)
+	}
+	rate := slices.IndexFunc(reporting, func(p *policyState) bool { return p.rate != nil })
+	if len(times) > 0 {
+		return times, false
+	}
+	if rate >= 0 {
+		// A key in debt may need twice as long as an exhausted one to regain its limit.
+		p, now := reporting[rate], ops.m.now
+		exhausted := strategy.Exhausted(p.resizedRate(ops.keyUnder(p, k).limit.Size, nil), int64(now))
+		earliest := resetAt - 2*(min(clock.Millis(exhausted.Expires()), clock.MaxInstant)-now)
+		if earliest <= now || len(reporting) == 1 {
+			return chargeTimes{{Start: earliest, End: resetAt}}, true
+		}
+	}
+	for _, p := range reporting {
+		times = append(times, ops.windowsEndingInSecond(p, ops.keyUnder(p, k), resetAt)...)
+	}
+	return times, false
+}
+
+// windowsThatHadEnd returns the windows of a key under the limit p that have the given end, or had it before a change of the key's
+// period. It returns only the last millisecond of a window whose start is no longer known.
+func (ops Keys) windowsThatHadEnd(p *policyState, k *resolvedKey, end clock.Millis) (all []escrow.Window) {
+	if start := ops.startOfWindowEndingAt(p, k, end); start != Forever {
+		all = append(all, escrow.Window{Start: start, End: end})
+	}
+	for _, move := range ops.movedEndsOf(p, k.key) {
+		if move.from == end {
+			all = append(all, escrow.Window{Start: min(ops.startOfWindowEndingAt(p, k, move.to), move.to-1), End: move.to})
+		}
+	}
+	return all
+}
+
+// windowsEndingInSecond is like windowsThatHadEnd for the ends that a status shows as second. The CLI and the console omit milliseconds.
+func (ops Keys) windowsEndingInSecond(p *policyState, k *resolvedKey, second clock.Millis) (all []escrow.Window) {
+	ends := []clock.Millis{ops.currentWindow(p, k).End}
+	for _, x := range ops.endedPeriodsOf(p, k, ops.m.now) {
+		ends = append(ends, x.End)
+	}
+	for _, move := range ops.movedEndsOf(p, k.key) {
+		ends = append(ends, move.from)
+	}
+	for _, end := range ends {
+		if end-end%1000 == second {
+			all = append(all, ops.windowsThatHadEnd(p, k, end)...)
 		}
 	}
 	return all
@@ -118,8 +208,8 @@ func (ops Keys) refundEndedPeriods(periods []chargedPeriod, c *AdjustKey, res *A
 		if n == 0 {
 			continue
 		}
-		_, returned := ops.m.ledgers.correctEndedPeriod(x.limit, []byte(c.Key), periodCorrection{end: x.End, units: -n, isRefund: true})
-		res.Amount, res.CorrectedPeriodEnd = max(res.Amount, n), max(res.CorrectedPeriodEnd, x.End)
+		drawn, returned := ops.m.ledgers.correctEndedPeriod(x.limit, []byte(c.Key), periodCorrection{end: x.End, units: -n, isRefund: true})
+		res.Amount, res.CorrectedPeriodEnd = max(res.Amount, n+drawn+returned), max(res.CorrectedPeriodEnd, x.End)
 		res.ToBalance += returned
 	}
 }
@@ -199,7 +289,7 @@ func (ops Keys) currentWindow(p *policyState, k *resolvedKey) escrow.Window {
 	}
 	from := ops.m.ledgers.supplyOf(p.withoutHold(now), k, ops.m.ledgers.budgetOf(p, k.key), now)
 	// A ledger starts after its window if it has the usage from before a recovery, or if the window of another key has ended since.
-	if from.live && (from.Start == p.recoveredAt || p.Cadence.BillingPeriods) {
+	if p.Cadence.BillingPeriods || (from.live && from.Start == p.recoveredAt) {
 		scheduled := min(from.Start, p.windowAt(k.limit.period, from.Start).Start)
 		from.Start = max(scheduled, new(ops.m.ledgers.periodsOf(p, k.key, now)).latestEnd())
 	}

@@ -385,7 +385,7 @@ func TestRefundOfWindowThatWasCutShort(t *testing.T) {
 	j.pass(oneHour)
 	j.change(perWeek)
 	j.spend("k", 1000)
-	j.wantAdjusted(refundOf("", 10, charged.ResetAt), Adjusted{WindowEnded: true})
+	j.wantUnknownWindow(charged.ResetAt)
 }
 
 func TestRefundWithWindowThatCannotBeNamed(t *testing.T) {

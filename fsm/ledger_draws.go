@@ -115,7 +115,7 @@ func (e *ledgerEngine) splitCorrection(x *endedPeriod, key []byte, c periodCorre
 		credits = e.draw(&d, c.payer, key, c.units-room)
 	}
 	if credits < c.units { // The limit pays again; see Machine.drawOnBalance.
-		d.returnable = min(d.returnable, c.reserved+credits)
+		d.returnable = min(d.returnable, c.unsettled+credits)
 	}
 	x.setDraws(d)
 	return credits

@@ -96,14 +96,14 @@ type periodCorrection struct {
 	units escrow.Credits
 	// isRefund is true if the units that are given back count as forgiven.
 	isRefund bool
-	// payer is the balance that pays for the added units that the period's limit does not cover, or nil. reserved is the sum of the
-	// period's open estimates.
-	payer    *policyState
-	reserved escrow.Credits
+	// payer is the balance that pays for the added units that the period's limit does not cover, or nil. unsettled is the sum of the
+	// period's estimates that settlements can still correct.
+	payer     *policyState
+	unsettled escrow.Credits
 }
 
 // correctEndedPeriod applies c to a period of a key. All late settlements and refunds pass through it. The caller must count drawn under
-// c.payer. returned is what a balance has got back.
+// c.payer. drawn is negative if the period has given up credits, and returned is how many of them a balance has got back.
 func (e *ledgerEngine) correctEndedPeriod(p *policyState, key []byte, c periodCorrection) (drawn, returned escrow.Credits) {
 	var d draws
 	e.editPeriod(p, key, func(x *endedPeriod) bool { return x.End == c.end }, func(x *endedPeriod) {
@@ -118,7 +118,7 @@ func (e *ledgerEngine) correctEndedPeriod(p *policyState, key []byte, c periodCo
 		return drawn, 0
 	}
 	e.reportReturn(&d, key)
-	return 0, e.returnCredits(&d, key, -drawn)
+	return drawn, e.returnCredits(&d, key, -drawn)
 }
 
 // keepEnded stores the usage of a budget whose window has ended, before the budget is removed. p is nil for an orphan.

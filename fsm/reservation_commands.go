@@ -86,6 +86,7 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 			if isHeld && !q.isLeftOut && q.merged == x.owner {
 				r.holds = append(r.holds, hold{
 					part: j, policy: x.policy.Name, requested: x.requested, count: count, refundable: x.isPending || count.window != 0,
+					isPaid: x.policy.isPaid(), isShadow: x.isShadow,
 				})
 			}
 		}
@@ -206,7 +207,7 @@ func (e *reservationEngine) settle(c *Settle) (*Settlement, error) {
 	case err != nil:
 		return nil, err
 	}
-	if err := e.checkExcess(r, costs); err != nil {
+	if err := e.checkCosts(r, costs); err != nil {
 		return nil, err
 	}
 	if c.DryRun {
@@ -288,5 +289,9 @@ func (e *reservationEngine) cancel(id string) (*Settlement, error) {
 	case r.state == reservationCanceled:
 		return r.repeatSettlement(), nil
 	}
-	return e.closeWith(number, r, reservationCanceled, make([]int64, len(r.estimates))), nil
+	costs := make([]int64, len(r.estimates))
+	if err := e.checkCosts(r, costs); err != nil {
+		return nil, err
+	}
+	return e.closeWith(number, r, reservationCanceled, costs), nil
 }

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"fmt"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -119,9 +120,14 @@ func (x *part) denyAsReserved() {
 // mayCorrect reports whether a settlement may still change the count of a key. Only the root could apply it, so such a key
 // is not delegated.
 func (e *reservationEngine) mayCorrect(p *policyState, key []byte) bool {
-	isHeld := func(id countID) bool { return e.reserved[id] != 0 || e.correctable[id] != 0 }
+	isHeld := func(id countID) bool { return e.unsettledIn(id) != 0 }
 	h := e.m.ledgers.periodsOf(p, key, e.m.now)
 	return isHeld(e.countOf(p, key, e.m.now)) || h.index(func(x *endedPeriod) bool { return isHeld(countOfPeriod(p, key, x)) }) >= 0
+}
+
+// unsettledIn returns the sum of the estimates in a count that settlements can still correct, including those that have expired.
+func (e *reservationEngine) unsettledIn(id countID) escrow.Credits {
+	return e.reserved[id] + e.correctable[id]
 }
 
 // countOfPeriod returns the count that has become x, an ended period of a key.
@@ -205,17 +211,33 @@ func (h *hold) forgivenSinceExpiry(a escrow.Adjustments) escrow.Credits {
 	return a.Forgiven - h.forgiven
 }
 
-// checkExcess returns an error that wraps ErrNotCounted if a count of r has no room for the excess of a real cost.
-func (e *reservationEngine) checkExcess(r *reservation, costs []int64) error {
+// checkCosts returns an error that wraps ErrNotCounted if a count of r has no room for the excess of a real cost, or if a real cost
+// would change a window that customers pay for, and that is gone.
+func (e *reservationEngine) checkCosts(r *reservation, costs []int64) error {
 	for i := range r.holds {
 		h := &r.holds[i]
-		p, excess := e.m.lookUpPolicy([]byte(h.policy)), escrow.Credits(costs[h.part]-r.estimates[h.part])
-		if excess <= 0 || !e.hasCount(p, h) {
-			continue
-		}
-		if err := e.m.checkSaturation(p, e.keyOf(p, h), excess); err != nil {
+		if err := e.checkDifference(h, r.estimates[h.part], costs[h.part]); err != nil {
 			return err
 		}
+	}
+	return nil
+}
+
+// checkDifference is like checkCosts for one hold.
+func (e *reservationEngine) checkDifference(h *hold, estimate, cost int64) error {
+	p, excess := e.m.lookUpPolicy([]byte(h.policy)), escrow.Credits(cost-estimate)
+	switch isOpen := e.hasCount(p, h); {
+	case excess == 0, isOpen && excess < 0:
+		return nil
+	case isOpen:
+		return e.m.checkSaturation(p, e.keyOf(p, h), excess)
+	}
+	switch x := e.endedPeriodOf(p, h); {
+	case x == nil && h.isPaid && !h.isShadow:
+		return fmt.Errorf("%w: a change of policy %q or of the key's period has removed the window of the reservation: settle that "+
+			"part with its estimate, %d, and correct the difference with a debit or a top-up", ErrNotCounted, h.policy, estimate)
+	case x != nil && excess > 0:
+		return e.m.checkSaturationAbove(x.Used, p, []byte(h.count.key), excess)
 	}
 	return nil
 }
@@ -249,7 +271,7 @@ func (e *reservationEngine) settleHolds(r *reservation, holds []hold, costs []in
 			}
 			charged = e.settleHold(p, h, estimate, cost, at)
 		} else if x := e.endedPeriodOf(p, h); x != nil {
-			e.settleInEndedPeriod(p, []byte(h.count.key), x, cost-estimate)
+			e.settleInEndedPeriod(p, h, x, cost-estimate)
 			r.correctedEnd = max(r.correctedEnd, x.End)
 		} else {
 			continue
@@ -260,10 +282,13 @@ func (e *reservationEngine) settleHolds(r *reservation, holds []hold, costs []in
 	}
 }
 
-// settleInEndedPeriod adds units, which may be negative, to x, an ended period of a key. As before the end, the key's balance pays for
-// what the period's limit does not cover.
-func (e *reservationEngine) settleInEndedPeriod(p *policyState, key []byte, x *endedPeriod, units escrow.Credits) {
-	c := periodCorrection{end: x.End, units: units, payer: e.m.balanceToDrawOn(p, key, e.m.now), reserved: e.reservedIn(p, key, x)}
+// settleInEndedPeriod adds units, which may be negative, to x, the ended period of a hold. As before the end, the key's balance pays
+// for what the period's limit does not cover.
+func (e *reservationEngine) settleInEndedPeriod(p *policyState, h *hold, x *endedPeriod, units escrow.Credits) {
+	key, c := []byte(h.count.key), periodCorrection{end: x.End, units: units, unsettled: e.unsettledIn(h.count)}
+	if !h.isShadow {
+		c.payer = e.m.balanceToDrawOn(p, key, e.m.now)
+	}
 	drawn, _ := e.m.ledgers.correctEndedPeriod(p, key, c)
 	e.m.countDraw(p, key, drawn)
 }
@@ -280,7 +305,7 @@ func (e *reservationEngine) settleHold(p *policyState, h *hold, estimate, cost e
 		return cost
 	case cost > estimate && !p.inherited && p.Serves(policy.Charge):
 		before := e.usageOf(p, k) // The counter may cap the debt.
-		e.m.countIncurred(p, k, cost-estimate)
+		e.m.countIncurredPart(part{policy: p, resolvedKey: *k, cost: int64(cost - estimate), isShadow: h.isShadow})
 		after := e.usageOf(p, k)
 		return min(cost, estimate+max(0, after.Used-before.Used)+after.draws.drawn-before.draws.drawn)
 	}

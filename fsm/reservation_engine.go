@@ -37,8 +37,8 @@ type reservationEngine struct {
 	deadlines expiryQueue[uint64]
 	// reserved is the sum of the estimates that open reservations hold in each count.
 	reserved map[countID]escrow.Credits
-	// correctable is the number of refundable holds that expired reservations have in each count.
-	correctable map[countID]int
+	// correctable is the same sum for the refundable holds of expired reservations.
+	correctable map[countID]escrow.Credits
 	// open counts the open reservations that have an estimate under each policy.
 	open map[string]int
 	// ended holds the numbers of each caller's ended reservations, in the same order. No heap is empty.
@@ -48,7 +48,7 @@ type reservationEngine struct {
 func newReservationEngine(m *Machine) reservationEngine {
 	return reservationEngine{
 		m: m, deadlines: newExpiryQueue(cmp.Compare[uint64]), reserved: make(map[countID]escrow.Credits), open: make(map[string]int),
-		ended: make(map[bound.Owner]*deadline.Heap[clock.Millis, uint64]), correctable: make(map[countID]int),
+		ended: make(map[bound.Owner]*deadline.Heap[clock.Millis, uint64]), correctable: make(map[countID]escrow.Credits),
 	}
 }
 
@@ -110,6 +110,8 @@ type hold struct {
 	// refundable is false if the units are charged for good. That is so if they have saturated the pending units of an unlimited
 	// key, and after the expiry unless they count in a window.
 	refundable bool
+	// isPaid is what policyState.isPaid returned at the reservation. isShadow is true if the part was in shadow mode.
+	isPaid, isShadow bool
 	// forgiven and rebases are those of the count's escrow.Adjustments at the expiry, and 0 before it.
 	forgiven escrow.Credits
 	rebases  uint32
@@ -151,7 +153,8 @@ var reservationTable = tableSpec[reservation]{
 		return appendStructs(b, r.holds, func(b []byte, h *hold) []byte {
 			b = appendRequested(appendString(appendNumbers(b, h.part), h.policy), h.requested)
 			b = appendNumbers(appendString(appendString(b, h.count.table), h.count.key), h.count.window)
-			return appendNumbers(appendBool(b, h.refundable), uint64(h.forgiven), uint64(h.rebases))
+			b = appendBool(appendBool(appendBool(b, h.refundable), h.isPaid), h.isShadow)
+			return appendNumbers(b, uint64(h.forgiven), uint64(h.rebases))
 		})
 	},
 	read: func(_ *loader, r *reader) ([]byte, *reservation) {
@@ -171,7 +174,7 @@ var reservationTable = tableSpec[reservation]{
 			return hold{
 				part: int(r.count(MaxParts)), policy: r.policyName(), requested: r.requested(),
 				count:      countID{table: r.string(maxRecord), key: string(r.key()), window: r.millis()},
-				refundable: r.bool(), forgiven: r.credits(), rebases: uint32(r.count(math.MaxUint32)),
+				refundable: r.bool(), isPaid: r.bool(), isShadow: r.bool(), forgiven: r.credits(), rebases: uint32(r.count(math.MaxUint32)),
 			}
 		})
 		return key, x
@@ -242,7 +245,7 @@ func (e *reservationEngine) countHolds(r *reservation, sign int) {
 			addToSum(e.reserved, h.count, units)
 			addToSum(e.reserved, h.count.ofAllKeys(), units)
 		default:
-			addToSum(e.correctable, h.count, sign)
+			addToSum(e.correctable, h.count, units)
 		}
 	}
 }

@@ -416,6 +416,9 @@ func (g *generator) drawReference(x keyChange) keyChange {
 	}
 	if x.action == refundAction && len(x.policy.limits) == 1 && x.policy.limits[0].kind != lifetimeAllowance && oneIn(g.rnd, 2) {
 		x.resetAt, _ = x.policy.limits[0].windowAt(g.ref.now(x.policy) - pick[int64](g.rnd, 0, 5000, 100_000_000))
+		if x.policy.limits[0].billingPeriods { // The end of a calendar month may be that of no window of the key, which is refused.
+			x.resetAt = g.ref.key(x.keyID).counts[0].windowEnd
+		}
 	}
 	if !oneIn(g.rnd, 3) {
 		x.reference = fmt.Sprint("event-", g.rnd.Uint64())
