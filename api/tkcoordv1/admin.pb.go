@@ -5055,7 +5055,9 @@ type PlanPoliciesRequest struct {
 	// The policies to add or replace.
 	Put []*Policy `protobuf:"bytes,1,rep,name=put,proto3" json:"put,omitempty"`
 	// The names of the policies to delete.
-	Delete        []string `protobuf:"bytes,2,rep,name=delete,proto3" json:"delete,omitempty"`
+	Delete []string `protobuf:"bytes,2,rep,name=delete,proto3" json:"delete,omitempty"`
+	// True if the change will declare the policies in put local.
+	Local         bool `protobuf:"varint,3,opt,name=local,proto3" json:"local,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5102,6 +5104,13 @@ func (x *PlanPoliciesRequest) GetDelete() []string {
 		return x.Delete
 	}
 	return nil
+}
+
+func (x *PlanPoliciesRequest) GetLocal() bool {
+	if x != nil {
+		return x.Local
+	}
+	return false
 }
 
 type PlanPoliciesResponse struct {
@@ -8537,10 +8546,11 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"rollbackTo\x88\x01\x01B\x0e\n" +
 	"\f_rollback_to\"1\n" +
 	"\x15ApplyPoliciesResponse\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\x04R\aversion\"S\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\"i\n" +
 	"\x13PlanPoliciesRequest\x12$\n" +
 	"\x03put\x18\x01 \x03(\v2\x12.tkcoord.v1.PolicyR\x03put\x12\x16\n" +
-	"\x06delete\x18\x02 \x03(\tR\x06delete\"\x93\x01\n" +
+	"\x06delete\x18\x02 \x03(\tR\x06delete\x12\x14\n" +
+	"\x05local\x18\x03 \x01(\bR\x05local\"\x93\x01\n" +
 	"\x14PlanPoliciesResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x121\n" +
 	"\aeffects\x18\x02 \x03(\v2\x17.tkcoord.v1.UsageEffectR\aeffects\x12.\n" +

@@ -472,7 +472,7 @@ type KeyChange struct {
 	Record *KeyRecord `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"`
 	// The fields of the record to replace. A listed field that is absent in record is cleared. Without
 	// a mask, the fields that are present in record are replaced. "windows.NAME" selects one window,
-	// "period" the start and the end of the period, and "*" all fields.
+	// "period" the start and the end of the period, and "*" all fields except an absent period.
 	//
 	// A plan is replaced together with its expiry, and so is an exception with all of its values.
 	// Clearing only unlimited removes the exception only if that is unlimited. A block can be imposed or
@@ -1107,7 +1107,7 @@ type PreviousPeriod struct {
 	Assumed int64 `protobuf:"varint,120,opt,name=assumed,proto3" json:"assumed,omitempty"`
 	// The units that a prepaid balance has paid, as in KeyStatus.drawn. They are not part of used.
 	Drawn int64 `protobuf:"varint,110,opt,name=drawn,proto3" json:"drawn,omitempty"`
-	// The estimates of the period's open reservations. Their settlements will raise used.
+	// The estimates of the period's open reservations. Their settlements will raise used or drawn.
 	Reserved int64 `protobuf:"varint,121,opt,name=reserved,proto3" json:"reserved,omitempty"`
 	// How many more units edges and regions may have admitted, and can still report.
 	Unreported int64 `protobuf:"varint,4,opt,name=unreported,proto3" json:"unreported,omitempty"`
@@ -3646,8 +3646,8 @@ type RefundKeyResponse struct {
 	// True if an earlier call had the same reference. This call has then changed nothing, and repeats
 	// the result of that call with the present status.
 	Repeated bool `protobuf:"varint,3,opt,name=repeated,proto3" json:"repeated,omitempty"`
-	// True if the windows of the charge that reset_at_ms names had ended, so that the key has got no
-	// units to spend.
+	// True if the windows of the charge that reset_at_ms names had ended, so that the current windows
+	// are unchanged. The refund may still have corrected an ended period, and returned credits to a balance.
 	WindowEnded bool `protobuf:"varint,4,opt,name=window_ended,json=windowEnded,proto3" json:"window_ended,omitempty"`
 	// The end of the ended period whose usage the refund has lowered, or 0 if there is none.
 	CorrectedPeriodEndMs int64 `protobuf:"varint,120,opt,name=corrected_period_end_ms,json=correctedPeriodEndMs,proto3" json:"corrected_period_end_ms,omitempty"`

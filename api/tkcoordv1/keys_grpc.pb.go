@@ -78,7 +78,7 @@ type KeysClient interface {
 	// sent to another region is known only there.
 	ListDenials(ctx context.Context, in *ListDenialsRequest, opts ...grpc.CallOption) (*ListDenialsResponse, error)
 	// SetKeys creates, changes or removes the records of keys under one or several policies, all of them
-	// or none. A key keeps what it has used, unless a new period begins.
+	// or none. A key keeps what it has used, unless a new billing period begins.
 	SetKeys(ctx context.Context, in *SetKeysRequest, opts ...grpc.CallOption) (*SetKeysResponse, error)
 	// TopUpKey gives a key more units in its current window. A strategy without fixed windows does not
 	// support it.
@@ -293,7 +293,7 @@ type KeysServer interface {
 	// sent to another region is known only there.
 	ListDenials(context.Context, *ListDenialsRequest) (*ListDenialsResponse, error)
 	// SetKeys creates, changes or removes the records of keys under one or several policies, all of them
-	// or none. A key keeps what it has used, unless a new period begins.
+	// or none. A key keeps what it has used, unless a new billing period begins.
 	SetKeys(context.Context, *SetKeysRequest) (*SetKeysResponse, error)
 	// TopUpKey gives a key more units in its current window. A strategy without fixed windows does not
 	// support it.

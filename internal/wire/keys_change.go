@@ -102,6 +102,9 @@ func selectFields(paths []string, c *fsm.KeyChange) error {
 		} else if !isKnown {
 			return fieldError("update_mask", fmt.Sprintf("%.64q", path), `the name of a field of the record, or "*"`)
 		}
+		if path == "*" && r.PeriodStart == 0 && r.PeriodEnd == 0 {
+			fields &^= fsm.FieldPeriod // The removal of a period may give a new quota, so a caller must name it.
+		}
 		c.Fields |= fields
 		if path != "unlimited" {
 			besideUnlimited |= fields

@@ -81,7 +81,7 @@ type KeySettings struct {
 	KeyWindow
 	BlockForMs  int64 `json:"block_for_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Block the key for this long."`
 	ExpiresInMs int64 `json:"expires_in_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Lifetime of the exception or the plan."`
-	Replace     bool  `json:"replace,omitempty" doc:"Clear the fields of the record that are absent. A block stays."`
+	Replace     bool  `json:"replace,omitempty" doc:"Clear the fields of the record that are absent. A block and a period stay."`
 }
 
 // A SetKeyRequest changes the record of one key.

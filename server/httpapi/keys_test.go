@@ -207,3 +207,36 @@ func TestAssumedUsageIsListedAndReleased(t *testing.T) {
 		c.get("/v1/keys?policy=small&select=all").want(200, `keys.0.key="ann"`, `incomplete.0.reason="too_many_keys"`)
 	})
 }
+
+const subscriptionPolicies = `version: 2
+policies:
+  paid: {limit: 100, period: month, billingPeriods: true, then: credits}
+  credits: {limit: 0, period: never}
+`
+
+func TestReplaceKeepsThePeriod(t *testing.T) {
+	run(t, func(c client) {
+		c.post("/v1/policies", subscriptionPolicies).want(200)
+		start := time.Now().Add(-10 * 24 * time.Hour).UnixMilli()
+		for _, end := range []int64{start + 2_000_000_000, start + 2_100_000_000} {
+			const change = `{"policy": "paid", "key": "ann", "replace": true, %s}`
+			c.post("/v1/keys/set", fmt.Sprintf(change, fmt.Sprintf(`"period_start_ms": %d, "period_end_ms": %d`, start, end))).want(200)
+			c.post("/v1/keys/set", fmt.Sprintf(change, `"note": "n"`)).want(200, fmt.Sprint("status.record.period_end_ms=", end))
+		}
+	})
+}
+
+func TestDryRunRefusesWhatApplyRefuses(t *testing.T) {
+	run(t, func(c client) {
+		c.post("/v1/policies", subscriptionPolicies).want(200)
+		for _, query := range []string{"dry_run=true", "dry_run=false"} {
+			for _, line := range []string{
+				"x: {limit: 1, period: month, then: Credits}", "x: {limit: 1, period: month, then: api}", "credits: {limit: 5, period: never}",
+				"x: {limit: 1, period: month, billingPeriods: true, counter: paid}",
+			} {
+				c.post("/v1/policies?"+query, "version: 2\npolicies:\n  "+line).want(422)
+			}
+			c.do("DELETE", "/v1/policies?name=credits&"+query, "").want(422)
+		}
+	})
+}

@@ -197,7 +197,7 @@ func (o *PlanOptions) apply(ctx context.Context, version uint64, changes []polic
 
 // dryRun returns plan with the effects that the change would have.
 func dryRun(ctx context.Context, plan jsonv1.PolicyPlan, change *tkcoordv1.ApplyPoliciesRequest) (*planResponse, error) {
-	req := &tkcoordv1.PlanPoliciesRequest{Put: change.Put, Delete: change.Delete}
+	req := &tkcoordv1.PlanPoliciesRequest{Put: change.Put, Delete: change.Delete, Local: change.Local}
 	res, err := call(ctx, servicesIn(ctx).Admin.PlanPolicies, req)
 	if err != nil {
 		return nil, err

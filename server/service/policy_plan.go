@@ -15,7 +15,7 @@ import (
 )
 
 // PlanPolicies reports the usage that a change of policies would forget, the key records that it would
-// forget or restore, and the keys that it would deny at once.
+// forget or restore, and the keys that it would deny at once. It fails if the change is invalid.
 func (a *Admin) PlanPolicies(ctx context.Context, req *tkcoordv1.PlanPoliciesRequest) (*tkcoordv1.PlanPoliciesResponse, error) {
 	// The CLI plans each change before it applies it. Without authentication, every caller may apply.
 	lane := a.scans.reads
@@ -26,11 +26,15 @@ func (a *Admin) PlanPolicies(ctx context.Context, req *tkcoordv1.PlanPoliciesReq
 }
 
 func (a *Admin) planPolicies(view *fsm.View, req *tkcoordv1.PlanPoliciesRequest) (*tkcoordv1.PlanPoliciesResponse, error) {
-	cmd, err := wire.ApplyPoliciesCommand(&tkcoordv1.ApplyPoliciesRequest{Put: req.Put, Delete: req.Delete})
+	cmd, err := wire.ApplyPoliciesCommand(&tkcoordv1.ApplyPoliciesRequest{Put: req.Put, Delete: req.Delete, Local: req.Local})
 	if err != nil {
 		return nil, err
 	}
 	if err := cmd.Validate(); err != nil {
+		return nil, err
+	}
+	a.node.Replica().Query(func(m *fsm.Machine) { err = m.CheckPolicyChange(cmd) })
+	if err != nil {
 		return nil, err
 	}
 	res := wire.PlanPoliciesResponse(view.PlanPolicies(cmd))

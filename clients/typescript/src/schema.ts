@@ -413,7 +413,7 @@ export interface components {
             planExpiresAtMs?: number;
             /** @description The name of the policy, if it is not that of the batch. */
             policy?: string;
-            /** @description Clear the fields of the record that are absent. A block stays. */
+            /** @description Clear the fields of the record that are absent. A block and a period stay. */
             replace?: boolean;
             /** @description True if key is the shortened form of a long key, as lists show it. */
             shortened?: boolean;
@@ -1254,7 +1254,7 @@ export interface components {
              * @example api
              */
             policy: string;
-            /** @description Clear the fields of the record that are absent. A block stays. */
+            /** @description Clear the fields of the record that are absent. A block and a period stay. */
             replace?: boolean;
             /** @description True if key is the shortened form of a long key, as lists show it. */
             shortened?: boolean;

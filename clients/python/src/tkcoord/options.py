@@ -152,7 +152,7 @@ class SetKeyOptions(TypedDict):
     plan_expires_at_ms: NotRequired[int]
     """When the plan ends."""
     replace: NotRequired[bool]
-    """Clear the fields of the record that are absent. A block stays."""
+    """Clear the fields of the record that are absent. A block and a period stay."""
     shortened: NotRequired[bool]
     """True if key is the shortened form of a long key, as lists show it."""
     unlimited: NotRequired[bool]
@@ -247,7 +247,7 @@ class KeyChange(TypedDict):
     policy: NotRequired[str]
     """The name of the policy, if it is not that of the batch."""
     replace: NotRequired[bool]
-    """Clear the fields of the record that are absent. A block stays."""
+    """Clear the fields of the record that are absent. A block and a period stay."""
     shortened: NotRequired[bool]
     """True if key is the shortened form of a long key, as lists show it."""
     unblock: NotRequired[bool]

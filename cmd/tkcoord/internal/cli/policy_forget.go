@@ -68,13 +68,19 @@ func (p *plan) addUsageEffects(ctx context.Context, c *client) error {
 	if !p.hasChanges() {
 		return nil
 	}
+	// plan.checkRegions deals with the policies that a region has inherited, and with --local.
 	change := p.request()
+	req := &tkcoordv1.PlanPoliciesRequest{
+		Put:    slices.DeleteFunc(change.Put, func(q *tkcoordv1.Policy) bool { return p.current[q.GetName()].GetInherited() }),
+		Delete: slices.DeleteFunc(change.Delete, func(name string) bool { return p.current[name].GetInherited() }),
+		Local:  true,
+	}
 	res, err := scanCluster(ctx, c, retrySafe,
 		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.PlanPoliciesResponse, error) {
-			return tkcoordv1.NewAdminClient(conn).PlanPolicies(ctx, &tkcoordv1.PlanPoliciesRequest{Put: change.Put, Delete: change.Delete})
+			return tkcoordv1.NewAdminClient(conn).PlanPolicies(ctx, req)
 		})
 	if err != nil {
-		return fmt.Errorf("find out what the change forgets: %w", err)
+		return fmt.Errorf("plan the change: %w", err)
 	}
 	p.PlanEffects = jsonv1.PlanEffectsOf(res)
 	notes := make(map[string][]string)
@@ -84,6 +90,11 @@ func (p *plan) addUsageEffects(ctx context.Context, c *client) error {
 	for i := range p.Changes {
 		change := &p.Changes[i]
 		change.Notes = append(change.Notes, notes[change.Name]...)
+		forgetsDraws := func(e jsonv1.UsageEffect) bool { return e.Policy == change.Name && e.Window == "" && e.Keys > 0 }
+		if change.Old.Then != "" && slices.ContainsFunc(p.UsageEffects, forgetsDraws) {
+			change.Notes = append(change.Notes, fmt.Sprintf("what the keys have drawn from %q stays spent, even for open reservations, "+
+				"which can then be settled only with their estimates", change.Old.Then))
+		}
 	}
 	return nil
 }

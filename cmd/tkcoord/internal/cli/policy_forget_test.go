@@ -130,3 +130,10 @@ func TestExportOfALongKey(t *testing.T) {
 	c.on("key", "import", "api", file).wants(t, exitDone, "")
 	c.on("check", "api", long).wants(t, exitNo, "")
 }
+
+func TestPlanWarnsOfDrawnCredits(t *testing.T) {
+	t.Parallel()
+	c := startReal(t, 1, "version: 2\npolicies: {trial: {limit: 10, period: never, then: credits}, credits: {limit: 0, period: never}}")
+	c.on("check", "trial", "ann").wants(t, exitDone, "")
+	c.on("policy", "delete", "trial", "--yes").wantOutput(t, `drawn from "credits" stays spent`)
+}
