@@ -132,7 +132,8 @@ func TestCheckNoticesEndOfOutage(t *testing.T) {
 
 func TestTryAllowFailsWithoutLeases(t *testing.T) {
 	journaled := policy.Policy{
-		Name: "p", Strategy: policy.FixedWindow, Limit: 1000, Cadence: escrow.Cadence{Kind: escrow.CalendarMonth}, MaxKeys: 10, Journal: true,
+		Name: "p", Strategy: policy.FixedWindow, Limit: 1000, Cadence: escrow.Cadence{Kind: escrow.CalendarMonth},
+		MaxKeys: 10, Journal: true,
 	}
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge(func(c *Config) { c.Fail = FailOpen })

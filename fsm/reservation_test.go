@@ -215,7 +215,7 @@ func TestReservationsStayWithinMaxKeys(t *testing.T) {
 func TestLateSettlements(t *testing.T) {
 	reset := &AdjustKey{Policy: "p", Key: "k", Kind: Reset}
 	refund := &AdjustKey{Policy: "p", Key: "k", Kind: Refund, Amount: 800}
-	huge := &Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: strategy.MaxCost, Incurred: true}}}
+	huge := &Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: strategy.MaxCost - 900, Incurred: true}}}
 	for _, tt := range []struct {
 		name, definition    string
 		between             []Command
