@@ -199,7 +199,7 @@ func (j *journalRecorder) addLinesOfKey(p *policyState, w *watchedKey) {
 			before = w.before[i]
 		}
 		before.Window, before.WindowEnd = after.Window, after.WindowEnd
-		if before == after && w.heldWindow != after.Window+1 {
+		if before == after && w.heldWindow != ledgerWindowID(after.Window) {
 			continue
 		}
 		j.m.outcome.Journal = append(j.m.outcome.Journal, JournalLine{

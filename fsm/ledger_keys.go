@@ -248,10 +248,13 @@ func (e *ledgerEngine) recallForAdjustment(p *policyState, key []byte) *Wait {
 	return p.newWait(key, escrow.MaxCredits, min(e.recallReturns(p, key), end), true)
 }
 
-// windowOf implements windowCounter. A ledger's window is identified by its start, which may be 0.
+// ledgerWindowID returns the ID of the window whose ledger has the given start. A start may be 0, but an ID is positive.
+func ledgerWindowID(start clock.Millis) clock.Millis { return max(0, start) + 1 }
+
+// windowOf implements windowCounter.
 func (e *ledgerEngine) windowOf(p *policyState, key []byte, now clock.Millis) clock.Millis {
 	if b := e.budgetOf(p, key); b != nil && now < b.Window().End {
-		return max(1, b.Window().Start+1)
+		return ledgerWindowID(b.Window().Start)
 	}
 	return 0
 }

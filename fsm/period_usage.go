@@ -79,7 +79,7 @@ func (h *awaitedHolder) addReport(a *locatedRequest) (news reportedCredits) {
 }
 
 // windowID returns what windowCounter.windowOf has returned while the period lasted.
-func (x *endedPeriod) windowID() clock.Millis { return x.ledgerStart + 1 }
+func (x *endedPeriod) windowID() clock.Millis { return ledgerWindowID(x.ledgerStart) }
 
 // A schedule returns the window of a key that contains the given instant.
 type schedule func(clock.Millis) escrow.Window
