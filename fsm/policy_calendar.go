@@ -30,11 +30,11 @@ func (p *policyState) nextWindow(period escrow.BillingPeriod, prevEnd, now clock
 	return w
 }
 
-// latestWindowEnd returns the time by which the windows of all keys that contain t have ended. Under billing periods, a recovered
-// cluster cannot know that time, and the result is escrow.NoEnd.
+// latestWindowEnd returns the time by which the windows of all keys that contain t have ended. If a recovered cluster cannot know
+// that time, the result is at least escrow.NoEnd.
 func (p *policyState) latestWindowEnd(t clock.Millis) clock.Millis {
-	if p.Cadence.BillingPeriods {
-		return escrow.NoEnd
+	if p.HoldNeedsOperator() {
+		return max(escrow.NoEnd, t+1)
 	}
 	return p.calendarWindow(t).End
 }
@@ -58,7 +58,7 @@ func (p *policyState) continueWindows(after *policy.Policy, now clock.Millis) {
 // holdAfterChange returns notBefore after a change of the policy that does not restart its windows. A policy that gets billing periods
 // during its recovery hold may have had them in the lost cluster too.
 func (p *policyState) holdAfterChange(after *policy.Policy, now clock.Millis) clock.Millis {
-	if after.Cadence.BillingPeriods && now < p.notBefore {
+	if after.HoldNeedsOperator() && !p.HoldNeedsOperator() && now < p.notBefore {
 		return escrow.NoEnd
 	}
 	return p.notBefore

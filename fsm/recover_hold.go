@@ -99,8 +99,7 @@ func (m *Machine) startHold(p *policyState, maxTTL clock.Millis) {
 // needs no new hold.
 func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	r, until := &m.recovery, clock.Millis(0)
-	needsOperator := p.NeverResets() || p.Cadence.BillingPeriods
-	if needsOperator && m.now >= r.Began+lostBalanceHorizon {
+	if p.HoldNeedsOperator() && m.now >= r.Began+lostBalanceHorizon {
 		return 0
 	}
 	// An inherited policy needs no hold for its credits, because the root still counts those that

@@ -138,6 +138,10 @@ func (w *writer) cadence(c escrow.Cadence) {
 // followsCalendar reports whether the policy has a calendar period.
 func (p *Policy) followsCalendar() bool { return p.Cadence.Kind.IsCalendar() }
 
+// HoldNeedsOperator reports whether only an operator ends the recovery hold of the policy's own limit. A recovered cluster cannot
+// know when the windows of the lost cluster end under billing periods, and a window that never resets has no end.
+func (p *Policy) HoldNeedsOperator() bool { return p.NeverResets() || p.Cadence.BillingPeriods }
+
 // HasBillingPeriods reports whether the periods in the records of keys place the windows of the policy, or of one of its further windows.
 func (p *Policy) HasBillingPeriods() bool {
 	for i := range p.Windows {

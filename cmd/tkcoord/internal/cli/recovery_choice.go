@@ -205,8 +205,8 @@ func (r *recoveryPlan) outcomeText() string {
 		return ""
 	}
 	if r.holds[0].UntilMs == 0 {
-		return wrapText("", "Policies with period: never or billingPeriods stay on hold until you run tkcoord policy reopen, "+
-			"which also ends other holds earlier.")
+		return wrapText("", fmt.Sprintf("A hold without an end, such as that of %s, lasts until you run tkcoord policy reopen, "+
+			"which also ends other holds earlier.", r.holds[0].Policy))
 	}
 	return wrapText("", fmt.Sprintf("The longest hold lasts until %s. tkcoord policy reopen ends holds earlier.",
 		formatSeconds(r.holds[0].UntilMs+999)))
