@@ -30,6 +30,15 @@ func (b BillingPeriod) At(t Millis) Window {
 	return Window{addMonths(b.Start, last), b.End}
 }
 
+// WindowOfKey returns the window that contains t for a key with the given billing period, under the cadence c and its handover h.
+// The period and h may be zero. t must be in [0, clock.MaxInstant].
+func WindowOfKey(c Cadence, h Handover, period BillingPeriod, t Millis) Window {
+	if c.BillingPeriods && period != (BillingPeriod{}) {
+		return period.At(t)
+	}
+	return h.At(c, t)
+}
+
 // wholeMonths returns the highest n for which addMonths(from, n) is not after to.
 func wholeMonths(from, to Millis) Millis {
 	n := monthOf(to) - monthOf(from)

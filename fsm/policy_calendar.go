@@ -16,10 +16,7 @@ func (p *policyState) calendarWindow(t clock.Millis) escrow.Window {
 
 // windowAt returns the window that contains t for a key with the given billing period, which may be zero.
 func (p *policyState) windowAt(period escrow.BillingPeriod, t clock.Millis) escrow.Window {
-	if p.Cadence.BillingPeriods && period != (escrow.BillingPeriod{}) {
-		return period.At(t)
-	}
-	return p.calendarWindow(t)
+	return escrow.WindowOfKey(p.Cadence, p.handover, period, t)
 }
 
 // nextWindow returns the window that a key's ledger opens at now. prevEnd is the end of the ledger's previous window, or 0 if the key

@@ -79,10 +79,7 @@ func forecastKey(p *policy.Policy, s *tkcoordv1.KeyStatus, earlier sample) forec
 		units, overMs = earlier.remaining-s.Remaining, s.NowMs-earlier.atMs
 		basis = "the pace of the last " + formatDuration(overMs)
 	case hasWindows:
-		w := p.Cadence.At(clock.Millis(s.NowMs))
-		if r := s.Record; p.Cadence.BillingPeriods && r.GetPeriodEndMs() != 0 {
-			w = escrow.BillingPeriod{Start: clock.Millis(r.PeriodStartMs), End: clock.Millis(r.PeriodEndMs)}.At(clock.Millis(s.NowMs))
-		}
+		w := windowAt(p, s.Record, s.NowMs)
 		units, overMs = s.Used+s.Drawn+s.Forgiven, max(1000, int64(w.End-w.Start)-(s.ResetAtMs-s.NowMs))
 		basis = "the average pace of this window"
 	case p.NeverResets():
@@ -101,6 +98,12 @@ func forecastKey(p *policy.Policy, s *tkcoordv1.KeyStatus, earlier sample) forec
 	left := int64(min(leftMs, 1e13)) // The bound of three centuries prevents an overflow.
 	detail += " That is on " + formatTime(s.NowMs+left) + "."
 	return forecast{Headline: "Runs out in " + formatDuration(left), Detail: detail, RunsOut: true}
+}
+
+// windowAt returns the window that contains nowMs under the limit p, for a key with the record r, which may be nil.
+func windowAt(p *policy.Policy, r *tkcoordv1.KeyRecord, nowMs int64) escrow.Window {
+	period := escrow.BillingPeriod{Start: clock.Millis(r.GetPeriodStartMs()), End: clock.Millis(r.GetPeriodEndMs())}
+	return escrow.WindowOfKey(p.Cadence, escrow.Handover{}, period, clock.Millis(nowMs))
 }
 
 // formatPace formats units per ms in the shortest period that has a whole unit.
