@@ -18,7 +18,8 @@ import (
 // balanceToDrawOn returns, for reading, the balance that pays at now for what the limit of a key under p does not cover, or nil.
 // It may run concurrently with itself.
 func (m *Machine) balanceToDrawOn(p *policyState, key []byte, now clock.Millis) *policyState {
-	if p.Then == "" || p.Shadow || p.inherited || m.hasCreditsElsewhere(p, key, now) {
+	drawsHere := p.Then != "" && !p.Shadow && !p.inherited
+	if !drawsHere || m.hasCreditsElsewhere(p, key, now) {
 		return nil
 	}
 	// In a region, a policy of the root may have replaced the balance of a local policy.

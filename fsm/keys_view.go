@@ -51,7 +51,8 @@ type KeyUsage struct {
 
 // isInUse reports whether the key has a count, a lease or an adjustment.
 func (u *KeyUsage) isInUse() bool {
-	return u.Used+u.Assumed != 0 || u.Leased != 0 || u.draws != draws{} || u.Adjustments != escrow.Adjustments{}
+	hasCount := u.Used+u.Assumed != 0 || u.draws != draws{}
+	return hasCount || u.Leased != 0 || u.Adjustments != escrow.Adjustments{}
 }
 
 // A KeyStatus describes one key at one instant.

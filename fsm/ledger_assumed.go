@@ -169,7 +169,7 @@ func (e *ledgerEngine) limitAssumed(p *policyState, b *budget, counted escrow.Cr
 // anything about those.
 func (e *ledgerEngine) settleWrittenOff(holder escrow.HolderID, a *locatedRequest) {
 	p := a.state
-	if !p.isLive() || !p.hasLedgers || p.inherited {
+	if !p.ownsLedgers() {
 		return
 	}
 	a.caller = caller{holder: holder}

@@ -248,6 +248,9 @@ func (e *ledgerEngine) recallForAdjustment(p *policyState, key []byte) *Wait {
 	return p.newWait(key, escrow.MaxCredits, min(e.recallReturns(p, key), end), true)
 }
 
+// ownsLedgers reports whether p, which may be nil, is a live policy whose ledgers this cluster counts.
+func (p *policyState) ownsLedgers() bool { return p.isLive() && p.hasLedgers && !p.inherited }
+
 // ledgerWindowID returns the ID of the window whose ledger has the given start. A start may be 0, but an ID is positive.
 func ledgerWindowID(start clock.Millis) clock.Millis { return max(0, start) + 1 }
 

@@ -163,7 +163,7 @@ func (m *Machine) extendHolds(before, now clock.Millis) {
 // recoveryWindow returns the window in which the keys of a policy keep their usage after a recovery
 // at now. ok is false if p is nil, or if this cluster counts no ledgers for it.
 func (p *policyState) recoveryWindow(now clock.Millis) (w escrow.Window, ok bool) {
-	if !p.isLive() || p.inherited || !p.hasLedgers {
+	if !p.ownsLedgers() {
 		return w, false
 	}
 	return escrow.Window{Start: now, End: p.latestWindowEnd(now)}, true

@@ -244,8 +244,12 @@ const (
 
 // effectsOfCountingAtOwner returns the notes for a change from o to n after which the policy CountsAtOwner, and keeps its counts.
 func effectsOfCountingAtOwner(o, n *Policy) (notes []string) {
+	begins, keepsCounts := n.CountsAtOwner() && !o.CountsAtOwner(), o.Cadence.Unit() == n.Cadence.Unit()
+	if !begins || !keepsCounts {
+		return nil
+	}
 	note := func(when bool, s string) {
-		if when && n.CountsAtOwner() && !o.CountsAtOwner() && o.Cadence.Unit() == n.Cadence.Unit() {
+		if when {
 			notes = append(notes, s)
 		}
 	}

@@ -54,7 +54,8 @@ func (p *Policy) Serves(op Operation) bool {
 	case Forecast: // What a tenant will get depends on the other tenants.
 		return p.Kind == Limit && !p.originRefuses(op)
 	case Lease:
-		return p.Serves(Charge) && p.Strategy != LeakyBucket && p.Counter == "" && !p.NeverResets()
+		countsUnits := p.Serves(Charge) && p.Strategy != LeakyBucket // A leaky bucket assigns turns instead.
+		return countsUnits && p.Counter == "" && !p.NeverResets()
 	case FleetLease:
 		return p.FleetLeases
 	case Admit:
@@ -103,8 +104,9 @@ func (p *Policy) Delegates() bool {
 	for i := range p.Windows {
 		isLeaky = isLeaky || p.Windows[i].Strategy == LeakyBucket
 	}
-	return p.Kind == Limit && (!isLeaky || mutant.Active(mutant.LeakyDelegated)) &&
-		p.Counter == "" && !p.Leasing.Never && !p.CountsAtOwner()
+	isDivisible := p.Kind == Limit && (!isLeaky || mutant.Active(mutant.LeakyDelegated))
+	staysAtRoot := p.Counter != "" || p.Leasing.Never || p.CountsAtOwner()
+	return isDivisible && !staysAtRoot
 }
 
 // CountsAtOwner reports whether each charge under the policy is one command at its owner, so that its counts are exact at all times.
