@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"errors"
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -48,12 +49,15 @@ func (c *charging) awaitCredits(x *part) {
 	x.denyWhileWaiting(c.now)
 }
 
-// checkPeriodChange returns an error that wraps ErrHomeUnreachable if an update changes the billing period of a key that still has
+// ErrLeasedElsewhere refuses a change of a key's billing period until the key's leases and its home have come back.
+var ErrLeasedElsewhere = errors.New("the key still has leases or a home from before its policy got billingPeriods")
+
+// checkPeriodChange returns an error that wraps ErrLeasedElsewhere if an update changes the billing period of a key that still has
 // credits elsewhere. Homes and holders count in calendar windows, so their usage could not be assigned to the windows of the period.
 func (m *Machine) checkPeriodChange(u *recordUpdate) error {
 	if len(u.limitsWithNewPeriod(m.lookUpPolicy)) == 0 || !m.hasCreditsElsewhere(u.policy, []byte(u.key), m.now) {
 		return nil
 	}
-	const text = "key %q still has leases or a home from before its policy got billingPeriods; nothing has changed, so try again"
-	return fmt.Errorf(text+"%.0w", abbreviate(u.key), ErrHomeUnreachable) // The text of that error speaks only of homes.
+	return fmt.Errorf("policy %q, key %q: %w; nothing has changed, so try again in a few seconds",
+		u.policy.Name, abbreviate(u.key), ErrLeasedElsewhere)
 }

@@ -74,7 +74,7 @@ func TestKeyAtHomeIsAwaited(t *testing.T) {
 	set := func(key string, fields KeyFields, r KeyRecord) error {
 		return root.apply(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: fields, Record: r}}}).Results[0].Err
 	}
-	if err := set(key, FieldPeriod, period); !errors.Is(err, ErrHomeUnreachable) {
+	if err := set(key, FieldPeriod, period); !errors.Is(err, ErrLeasedElsewhere) {
 		t.Errorf("a period for a key at its home: %v", err)
 	}
 	if err := errors.Join(set("other", FieldPeriod, period), set(key, FieldBlock, KeyRecord{BlockedUntil: Forever})); err != nil {

@@ -16,7 +16,7 @@ import (
 // Whatever uses a delegated key at the root recalls it. A request is admitted from the root's half if it fits, and otherwise
 // waits for the return. Leases, reservations, resets, refunds and revocations of top-ups need the whole key.
 
-// ErrHomeUnreachable refuses a reset, a refund, a revocation or a new period for a key whose home has not returned it in time.
+// ErrHomeUnreachable refuses a reset, a refund or a revocation for a key whose home has not returned it in time.
 var ErrHomeUnreachable = errors.New("only the key's home region knows its usage, and that region does not answer")
 
 // quietPeriod is for how many ms no other site must have used a key before the root delegates it again.

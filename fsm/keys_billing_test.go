@@ -378,7 +378,7 @@ func TestNewPeriodWaitsForEarlierLeases(t *testing.T) {
 	window := j.leaseFor("e", "p", 0, 0, 0, 5).Window.Start
 	j.put(subscriptionKeys)
 	paid := subscription(j.now, in2027(2, 10, 0), j.now, "p")
-	if err := j.apply(paid).Results[0].Err; !errors.Is(err, ErrHomeUnreachable) {
+	if err := j.apply(paid).Results[0].Err; !errors.Is(err, ErrLeasedElsewhere) {
 		t.Errorf("while the key has a lease: %v", err)
 	}
 	j.leaseFor("e", "p", window, 3, 2, 0)

@@ -33,9 +33,11 @@ const (
 	Unsupported = "UNSUPPORTED"
 	// RefundNotAllowed means that the policy does not let applications reset or refund its keys.
 	RefundNotAllowed = "REFUND_NOT_ALLOWED"
-	// HomeUnreachable means that a reset, a refund or a revocation has failed, because the key's home region does not answer. A change
-	// of a key's billing period fails with it while the key has leases or a home from before its policy got billingPeriods.
+	// HomeUnreachable means that a reset, a refund or a revocation has failed, because the key's home region does not answer.
 	HomeUnreachable = "HOME_UNREACHABLE"
+	// LeasedElsewhere means that a key's billing period cannot change yet, because the key still has leases or a home from before its
+	// policy got billingPeriods. Nothing has changed, and the same request succeeds once those have come back.
+	LeasedElsewhere = "LEASED_ELSEWHERE"
 	// NotCounted means that a cost which was already incurred cannot be counted, for example because the policy has no room for the key.
 	NotCounted = "NOT_COUNTED"
 	// Exhausted means that a table of the cluster is full, such as the keys of a policy.

@@ -47,6 +47,7 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrSettled, Code: codes.FailedPrecondition, Reason: reason.AlreadySettled},
 	{Err: fsm.ErrNotCounted, Code: codes.FailedPrecondition, Reason: reason.NotCounted},
 	{Err: fsm.ErrHomeUnreachable, Code: codes.FailedPrecondition, Reason: reason.HomeUnreachable},
+	{Err: fsm.ErrLeasedElsewhere, Code: codes.FailedPrecondition, Reason: reason.LeasedElsewhere},
 	{Err: fsm.ErrRefundNotAllowed, Code: codes.PermissionDenied, Reason: reason.RefundNotAllowed},
 	{Err: fsm.ErrUnsupported, Code: codes.Unimplemented, Reason: reason.Unsupported},
 	{Err: region.ErrParentUnreachable, Code: codes.Unavailable, Reason: reason.ParentUnreachable},
