@@ -151,6 +151,8 @@ type KeyStatus struct {
 	// Reserved is the number of units that open reservations hold. Neither Used nor Remaining includes it.
 	// Only Keys.Get sets it.
 	Reserved int64
+	// Prepaid is true if the policy is a prepaid balance, whose keys have top-ups and no limits.
+	Prepaid bool
 	// Then names the prepaid balance that pays for what the limit does not cover, or is "". Balance is what the key has there, and is
 	// negative if the key is in debt. Remaining includes as much of it as can be spent.
 	Then    string
@@ -323,7 +325,7 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 		Unenforced: s.Unenforced, InFlight: s.InFlight, OmittedHolders: s.OmittedHolders,
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")),
 		Used:   s.Used, Leased: s.Leased, Remaining: s.Remaining, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Waiting: s.Waiting,
-		Then: s.Then, Balance: s.Balance, Drawn: s.Drawn,
+		Prepaid: s.Prepaid, Then: s.Then, Balance: s.Balance, Drawn: s.Drawn,
 		Reserved: s.Reserved, ResetAt: timeOfMillis(s.ResetAtMs), Allowed: s.Allowed, Reason: Reason(s.Reason), Explanation: s.Explanation,
 		RetryAfter: time.Duration(min(s.RetryAfterMs, math.MaxInt64/int64(time.Millisecond))) * time.Millisecond,
 	}

@@ -76,6 +76,8 @@ type KeyStatus struct {
 
 	// Reserved is what open reservations hold. Used does not include it.
 	Reserved escrow.Credits
+	// Prepaid is true if the policy is a prepaid balance; see policy.Policy.IsBalance.
+	Prepaid bool
 	// Then names the balance that pays for what the limit does not cover, or is "". Balance is what the key has there, and is negative
 	// if the key is in debt. Remaining includes as much of it as can be spent.
 	Then    string
@@ -183,7 +185,7 @@ func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 	p, k, counter := x.policy, &x.resolvedKey, ops.m.keyCounterOf(x.policy)
 	s := KeyStatus{
 		Key: string(k.key), Source: k.limit.source, Unlimited: k.limit.Unlimited,
-		InShadow: p.Shadow, BlockedUntil: k.limit.blockedUntil,
+		InShadow: p.Shadow, Prepaid: p.IsBalance(), BlockedUntil: k.limit.blockedUntil,
 		Reserved: ops.m.reservations.reservedUnits(p, k.key, now), Decision: x.Decision,
 	}
 	ended := ops.endedPeriodsOf(p, k, now)

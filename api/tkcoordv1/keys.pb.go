@@ -739,6 +739,9 @@ type KeyStatus struct {
 	ToppedUp int64 `protobuf:"varint,13,opt,name=topped_up,json=toppedUp,proto3" json:"topped_up,omitempty"`
 	// The units that resets and refunds have given back in the current window.
 	Forgiven int64 `protobuf:"varint,14,opt,name=forgiven,proto3" json:"forgiven,omitempty"`
+	// True if the policy is a prepaid balance, whose keys have top-ups and no limits. A lifetime
+	// allowance is not one, even for a key whose limit is 0.
+	Prepaid bool `protobuf:"varint,113,opt,name=prepaid,proto3" json:"prepaid,omitempty"`
 	// The prepaid balance that pays for what the limit does not cover, if the policy names one.
 	Then string `protobuf:"bytes,110,opt,name=then,proto3" json:"then,omitempty"`
 	// What the key has in that balance. It is negative if the key is in debt.
@@ -935,6 +938,13 @@ func (x *KeyStatus) GetForgiven() int64 {
 		return x.Forgiven
 	}
 	return 0
+}
+
+func (x *KeyStatus) GetPrepaid() bool {
+	if x != nil {
+		return x.Prepaid
+	}
+	return false
 }
 
 func (x *KeyStatus) GetThen() string {
@@ -3793,7 +3803,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\tR\x03key\x12\x16\n" +
 	"\x06fields\x18\x04 \x03(\tR\x06fields\x12/\n" +
-	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\xcb\t\n" +
+	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\xe5\t\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
@@ -3811,7 +3821,8 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06leased\x18\f \x01(\x03R\x06leased\x12\x1a\n" +
 	"\breserved\x182 \x01(\x03R\breserved\x12\x1b\n" +
 	"\ttopped_up\x18\r \x01(\x03R\btoppedUp\x12\x1a\n" +
-	"\bforgiven\x18\x0e \x01(\x03R\bforgiven\x12\x12\n" +
+	"\bforgiven\x18\x0e \x01(\x03R\bforgiven\x12\x18\n" +
+	"\aprepaid\x18q \x01(\bR\aprepaid\x12\x12\n" +
 	"\x04then\x18n \x01(\tR\x04then\x12\x18\n" +
 	"\abalance\x18o \x01(\x03R\abalance\x12\x14\n" +
 	"\x05drawn\x18p \x01(\x03R\x05drawn\x12\x1c\n" +

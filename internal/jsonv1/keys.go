@@ -61,6 +61,7 @@ type KeyStatus struct {
 	InFlight       bool        `json:"in_flight,omitempty" doc:"True under a concurrency limit: used counts requests in flight."`
 	ToppedUp       int64       `json:"topped_up" doc:"The units that top-ups have added to the current window."`
 	Forgiven       int64       `json:"forgiven" doc:"The units that resets and refunds have given back in the current window."`
+	Prepaid        bool        `json:"prepaid,omitempty" doc:"True if the policy is a prepaid balance."`
 	Then           string      `json:"then,omitempty" doc:"The prepaid balance that pays for what the limit does not cover."`
 	Balance        int64       `json:"balance,omitempty" doc:"What the key has in that balance. It is negative if the key is in debt."`
 	Drawn          int64       `json:"drawn,omitempty" doc:"The units that the balance has paid in the current window. used excludes them."`
@@ -158,7 +159,7 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 		Limit: s.Limit, Unlimited: s.Unlimited, Burst: s.Burst, Weight: s.Weight,
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")), Plan: s.Plan, Pattern: s.Pattern,
 		Used: s.Used, Leased: s.Leased, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Remaining: s.Remaining, ResetAtMs: s.ResetAtMs,
-		Then: s.Then, Balance: s.Balance, Drawn: s.Drawn,
+		Prepaid: s.Prepaid, Then: s.Then, Balance: s.Balance, Drawn: s.Drawn,
 		Allowed: s.Allowed, Reason: strategy.Reason(s.Reason).String(), RetryAfterMs: s.RetryAfterMs, Explanation: s.Explanation,
 		OmittedHolders: s.OmittedHolders, Reserved: s.Reserved, BlockedUntilMs: s.BlockedUntilMs, NowMs: s.NowMs,
 		Waiting: s.Waiting, InFlight: s.InFlight, Unenforced: s.Unenforced, Window: s.Window, Known: s.Known,

@@ -163,7 +163,7 @@ func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 		return denied + fmt.Sprintf("the key's limit of %d, which comes from %s, has no room for one unit. ", s.Limit, describeSource(s)) +
 			"Give the key a plan or a limit of its own."
 	case strategy.ReasonInsufficientBalance:
-		if s.Limit > 0 {
+		if !s.Prepaid {
 			return fmt.Sprintf(denied+"the key has used %d units of its lifetime allowance of %d, which comes from %s. "+
 				"To allow requests, raise the key's limit, or reset its count.", s.Used, s.Limit, describeSource(s))
 		}

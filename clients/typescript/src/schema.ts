@@ -659,6 +659,8 @@ export interface components {
              * @example api
              */
             policy: string;
+            /** @description True if the policy is a prepaid balance. */
+            prepaid?: boolean;
             /** @description The latest calendar window that has ended, if the key was used in it. */
             previous?: components["schemas"]["PreviousPeriod"];
             /** @description NONE, or why the request would be denied. */

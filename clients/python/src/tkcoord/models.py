@@ -327,6 +327,8 @@ class KeyStatus:
     """The pattern that sets the limit."""
     plan: str | None = None
     """The plan that sets the limit."""
+    prepaid: bool = False
+    """True if the policy is a prepaid balance."""
     previous: PreviousPeriod | None = None
     """The latest calendar window that has ended, if the key was used in it."""
     record: KeyRecord | None = None

@@ -197,7 +197,7 @@ func (r *keyText) commandsText() (text string) {
 	case strategy.ReasonBlocked.String():
 		return " See tkcoord key unblock."
 	case strategy.ReasonInsufficientBalance.String():
-		if r.Limit > 0 { // The policy is a lifetime allowance.
+		if !r.Prepaid { // The policy is a lifetime allowance.
 			return " See tkcoord key set and tkcoord key reset."
 		}
 		return " See tkcoord key topup."

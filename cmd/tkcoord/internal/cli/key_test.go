@@ -315,6 +315,19 @@ func TestCommandsOfAllowanceAndBalance(t *testing.T) {
 	run("", "policy delete credits --yes --forget-usage credits", `there would be no policy "credits"`)
 }
 
+// A key with a limit of 0 is told to top up only under a prepaid balance.
+func TestAdviceForKeyWithoutUnits(t *testing.T) {
+	t.Parallel()
+	c := startReal(t, 1, "policies: {trial: {limit: 0, period: never, plans: {pro: {limit: 5}}}, credits: {limit: 0, period: never}}")
+	run := commandRunner(t, c.members[0].addresses().GRPC)
+	run("", "key get credits ann", `balance\sis\sempty.*key\stopup`)
+	run("", "key get trial ann", `Give\sthe\skey\sa\splan.*key\sset`)
+	run("", "key set trial ann --plan pro", `remaining +5\n`)
+	run("", "check trial ann --cost 5", `yes `)
+	run("", "key get trial ann", `lifetime\sallowance\sof\s5.*key\sset`)
+	run("", "key unset trial ann", `Give\sthe\skey\sa\splan.*key\sset`)
+}
+
 // Billing and support staff change one customer, and neither undoes the other's changes.
 func TestPartsOfKeyRecord(t *testing.T) {
 	t.Parallel()
