@@ -155,7 +155,7 @@ var policyTable = tableSpec[policyState]{
 // preparePolicy computes the fields of p that are derived from p.Policy. It fails only if the
 // policy is invalid.
 func (m *Machine) preparePolicy(p *policyState) error {
-	p.hasLedgers = p.HasFixedWindows() && p.Kind != policy.FairShare
+	p.hasLedgers = p.HasLedgers()
 	p.servesLeases, p.learnedLeasing = p.Serves(policy.Lease), nil
 	p.plans, p.patterns = p.Plans.Table(), p.Patterns.Table()
 	if p.Leasing.Sizing != policy.FixedSizes {

@@ -19,7 +19,8 @@ func (p *Policy) IsBalance() bool {
 
 // TakesTopUps reports whether the policy's own limit can be topped up.
 func (p *Policy) TakesTopUps() bool {
-	return p.CountsInWindows() && (p.IsBalance() || !p.NeverResets())
+	isLifetimeAllowance := p.NeverResets() && !p.IsBalance()
+	return p.HasLedgers() && p.Serves(Charge) && !isLifetimeAllowance
 }
 
 // checkBalance reports the settings that contradict `period: never`. checkLeasing reports those that lease it.

@@ -131,6 +131,9 @@ func (p *Policy) settingForExactCounts() string {
 // CountsInWindows reports whether the policy serves charges, and its own limit holds for fixed or calendar windows.
 func (p *Policy) CountsInWindows() bool { return p.HasFixedWindows() && p.Serves(Charge) }
 
+// HasLedgers reports whether each key has fixed windows of its own under the policy's own limit. Tenants of a fair share have none.
+func (p *Policy) HasLedgers() bool { return p.HasFixedWindows() && p.Kind != FairShare }
+
 // FixedWindowLength returns the length of the windows in which the policy's credits are counted. It is 0
 // for calendar windows, whose length varies, for a prepaid balance, and for a strategy without fixed windows.
 func (p *Policy) FixedWindowLength() clock.Millis {
