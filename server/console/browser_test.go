@@ -56,10 +56,10 @@ type browser struct {
 // run calls test on virtual time, with a browser for a new cluster that uses tokens.
 func run(t *testing.T, nodes int, test func(b browser)) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) { test(newTokenBrowser(t, nodes)) })
+	synctest.Test(t, func(t *testing.T) { test(newTokenBrowser(t, policies, nodes)) })
 }
 
-func newTokenBrowser(t *testing.T, nodes int) browser {
+func newTokenBrowser(t *testing.T, policies string, nodes int) browser {
 	file := filepath.Join(t.TempDir(), "callers.yaml")
 	if err := os.WriteFile(file, []byte(callers), 0o600); err != nil {
 		t.Fatal(err)

@@ -15,14 +15,14 @@ import (
 	"github.com/tkcoord/tkcoord/server/guard"
 )
 
-// A change of a key takes three steps. The form on the key's page leads to a confirmation page, whose form has
-// an idempotency key. Submitting that form makes the change, and redirects to the key's page.
+// A change takes three steps. The form on the page of a key or a policy leads to a confirmation page, whose form has
+// an idempotency key. Submitting that form makes the change, and redirects to the first page.
 
 // confirmationMs is how long a confirmation page is valid. The cluster remembers an idempotency key for a
 // minute, so it recognizes every repeated submission that is accepted, including the time for the call.
 const confirmationMs = 50_000
 
-// A changeKind is one of the ways to change a key.
+// A changeKind is one of the ways to change a key, or all keys of a policy.
 type changeKind struct {
 	method string
 	// button labels the confirmation, and done reports the success.
@@ -31,6 +31,8 @@ type changeKind struct {
 
 var changeKinds = map[string]changeKind{
 	"plan":    {tkcoordv1.Keys_SetKeys_FullMethodName, "Change plan", "The plan was changed."},
+	"period":  {tkcoordv1.Keys_SetKeys_FullMethodName, "Change period", "The billing period was changed."},
+	"release": {tkcoordv1.Keys_ReleaseAssumed_FullMethodName, "Release", "The assumed usage was released."},
 	"topup":   {tkcoordv1.Keys_TopUpKey_FullMethodName, "Top up", "The key was topped up."},
 	"reset":   {tkcoordv1.Keys_ResetKey_FullMethodName, "Reset usage", "The usage was reset."},
 	"block":   {tkcoordv1.Keys_SetKeys_FullMethodName, "Block", "The key was blocked."},
@@ -42,10 +44,10 @@ var belongsToRoot = &failure{http.StatusConflict, "Not possible", "Change the ke
 var noPolicyToChange = &failure{http.StatusConflict, "Not possible",
 	"Each of your policies belongs to the root. " + belongsToRoot.Text}
 
-// A change is a change of a key that the user has asked for.
+// A change is a change that the user has asked for.
 type change struct {
 	changeKind
-	// Policy is empty to block or unblock the key under all policies.
+	// Policy is empty to block or unblock the key under all policies. A release has no Key.
 	Kind, Policy, Key string
 	// Plan is empty for the policy's own limit.
 	Plan string
@@ -55,6 +57,8 @@ type change struct {
 	// ForMs is the duration of a block, or 0 if it has no end. Note is its reason.
 	ForMs int64
 	Note  string
+	// StartMs and EndMs are a billing period, in Unix ms. Both are 0 to remove the key's period.
+	StartMs, EndMs int64
 }
 
 func (v *visit) parseChange() (change, *failure) {
@@ -68,6 +72,8 @@ func (v *visit) parseChange() (change, *failure) {
 		return c, &failure{http.StatusUnprocessableEntity, "Invalid duration", "The duration must be a whole number of milliseconds."}
 	case c.Kind == "topup" && c.Amount == 0:
 		return c, &failure{http.StatusUnprocessableEntity, "Invalid amount", "The amount must be a whole number of at least 1."}
+	case c.Kind == "period":
+		return v.parsePeriod(c)
 	}
 	return c, nil
 }
@@ -76,7 +82,15 @@ func (v *visit) parseChange() (change, *failure) {
 // its line breaks in a form.
 func (c change) URL() string {
 	return link("change", "kind", c.Kind, "policy", c.Policy, "key", c.Key, "plan", c.Plan, "amount", c.Amount,
-		"window", c.Window, "for", c.ForMs, "note", c.Note)
+		"window", c.Window, "for", c.ForMs, "note", c.Note, "start", formatTimeInput(c.StartMs), "end", formatTimeInput(c.EndMs))
+}
+
+// Origin returns the address of the page that offers c. done is the kind of a change that the page confirms, or "".
+func (c change) Origin(done string) string {
+	if c.Kind == "release" {
+		return link("policy", "name", c.Policy, "done", done)
+	}
+	return link("key", "policy", c.Policy, "key", c.Key, "done", done)
 }
 
 // ChangesBlock reports whether c blocks or unblocks its key.
@@ -137,14 +151,24 @@ func (v *visit) makeChange(c change, policies []string, idempotencyKey string) (
 	case "reset":
 		req := &tkcoordv1.ResetKeyRequest{Policy: c.Policy, Key: c.Key, Shortened: true, IdempotencyKey: idempotencyKey}
 		_, err = guard.Call(ctx, v.req, keys.ResetKey, req)
+	case "release": // A repeat finds nothing to release, so it needs no idempotency key.
+		_, err = guard.Call(ctx, v.req, keys.ReleaseAssumed, &tkcoordv1.ReleaseAssumedRequest{Policy: c.Policy})
 	default:
-		req := &tkcoordv1.SetKeysRequest{Policy: c.Policy, IdempotencyKey: idempotencyKey, Changes: []*tkcoordv1.KeyChange{{
-			Key: c.Key, Shortened: true,
-			Record: &tkcoordv1.KeyRecord{Plan: c.Plan}, UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"plan"}},
-		}}}
+		req := c.recordRequest()
+		req.IdempotencyKey = idempotencyKey
 		_, err = guard.Call(ctx, v.req, keys.SetKeys, req)
 	}
 	return err
+}
+
+// recordRequest returns the request for a change of the plan or the period. The kind of c names that part of the record.
+func (c change) recordRequest() *tkcoordv1.SetKeysRequest {
+	record := &tkcoordv1.KeyRecord{Plan: c.Plan}
+	if c.Kind == "period" {
+		record = &tkcoordv1.KeyRecord{PeriodStartMs: c.StartMs, PeriodEndMs: c.EndMs}
+	}
+	x := &tkcoordv1.KeyChange{Key: c.Key, Shortened: true, Record: record, UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{c.Kind}}}
+	return &tkcoordv1.SetKeysRequest{Policy: c.Policy, Changes: []*tkcoordv1.KeyChange{x}}
 }
 
 // topUpReference returns the reference by which the top-up of a confirmation can be listed and revoked.
@@ -154,8 +178,11 @@ type changePage struct {
 	change
 	Button            string
 	Policies, Skipped []string
-	// Status is that of the policy or window that the change names. It is nil for a change under all policies.
+	// Status is that of the policy or window that the change names. It is nil for a release, and for a change under all policies.
 	Status *tkcoordv1.KeyStatus
+	// Release and Period are the effects of the changes of those kinds, and otherwise nil.
+	Release *tkcoordv1.ReleaseAssumedResponse
+	Period  *periodEffect
 	// Confirmation is the idempotency key. It begins with the time of the page and a dot.
 	Confirmation string
 	// Expired is true if the user has submitted an earlier page too late.
@@ -179,18 +206,27 @@ func showChange(v *visit) {
 	}
 	page.Policies, page.Skipped, f = v.listPoliciesOf(c)
 	if f == nil && c.Policy != "" {
-		page.Status, f = v.readKey(c.Policy, c.Key)
+		f = page.addFigures(v)
 	}
 	if f != nil {
 		v.showFailure(f)
 		return
 	}
-	for _, w := range page.Status.GetWindows() {
-		if w.Window == c.Window {
-			page.Status = w
-		}
-	}
 	v.render(http.StatusOK, "change", frame{Title: c.button}, page)
+}
+
+// addFigures adds what the user must know to confirm a change under one policy.
+func (p *changePage) addFigures(v *visit) (f *failure) {
+	if p.Kind == "release" {
+		p.Release, f = callLeader(v, v.services.Keys.ReleaseAssumed, &tkcoordv1.ReleaseAssumedRequest{Policy: p.Policy, ValidateOnly: true})
+		return f
+	}
+	s, f := v.readKey(p.Policy, p.Key)
+	if f == nil && p.Kind == "period" {
+		p.Period, p.Window, f = v.planPeriod(p.change, s)
+	}
+	p.Status = statusOfWindow(s, p.Window)
+	return f
 }
 
 func submitChange(v *visit) {
@@ -223,5 +259,5 @@ func submitChange(v *visit) {
 		v.showFailure(f)
 		return
 	}
-	v.redirect(link("key", "policy", c.Policy, "key", c.Key, "done", c.Kind))
+	v.redirect(c.Origin(c.Kind))
 }

@@ -19,7 +19,7 @@ func TestChromium(t *testing.T) {
 	if !*long {
 		t.Skip("it needs Chromium; run it with -long")
 	}
-	b := newTokenBrowser(t, 1)
+	b := newTokenBrowser(t, policies, 1)
 	proxy := httputil.NewSingleHostReverseProxy(must(url.Parse(b.url)))
 	proxy.Transport = b.http.Transport
 	console := httptest.NewServer(proxy)

@@ -13,6 +13,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/memory"
 	"github.com/tkcoord/tkcoord/internal/strategy"
@@ -29,6 +30,8 @@ var functions = template.FuncMap{
 	"summary": summarizeChange,
 	"meter":   newMeter,
 	"bytes":   memory.Format,
+	"input":   formatTimeInput,
+	"instant": func(t clock.Millis) string { return formatTime(int64(t)) },
 	"add":     func(a, b int64) int64 { return a + b },
 	"sub":     func(a, b int64) int64 { return a - b },
 	"weight":  func(thousandths uint32) float64 { return float64(thousandths) / 1000 },

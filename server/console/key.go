@@ -37,8 +37,8 @@ type keyDetails struct {
 	Status    *part[*tkcoordv1.KeyStatus]
 	Forecast  forecast
 	Occupancy *part[*tkcoordv1.GetOccupancyResponse]
-	// Similar has other keys that begin with the key. It is nil if there are none.
-	Similar []*tkcoordv1.KeyStatus
+	// Similar has other keys that begin with the key. It may be nil.
+	Similar *tkcoordv1.ListKeysResponse
 
 	Plans []plan
 	// TopUps has the names of the further windows that can be topped up, and "" if the policy's own limit can.
@@ -53,6 +53,16 @@ func (v *visit) readKey(name, key string) (*tkcoordv1.KeyStatus, *failure) {
 	req := &tkcoordv1.GetKeyRequest{Policy: name, Key: key, Shortened: true}
 	res, f := callLeader(v, v.services.Keys.GetKey, req)
 	return res.GetStatus(), f
+}
+
+// statusOfWindow returns the part of s for the named further window, or s itself if it has no such window.
+func statusOfWindow(s *tkcoordv1.KeyStatus, name string) *tkcoordv1.KeyStatus {
+	for _, w := range s.GetWindows() {
+		if w.Window == name {
+			return w
+		}
+	}
+	return s
 }
 
 // storedKey returns the parameter "key" in the form that the cluster stores. Links have that form, and a search has a whole key.
@@ -173,7 +183,7 @@ func (v *visit) readDetails(d definition, key string, failed *failure) *keyDetai
 		p.TopUps = []string{""}
 	}
 	for i := range d.Windows {
-		if w := &d.Windows[i]; w.CountsInWindows() {
+		if w := &d.Windows[i]; w.TakesTopUps() && !statusOfWindow(s, w.Name).Unlimited {
 			p.TopUps = append(p.TopUps, w.Name)
 		}
 	}
@@ -181,8 +191,7 @@ func (v *visit) readDetails(d definition, key string, failed *failure) *keyDetai
 		req := &tkcoordv1.ListKeysRequest{
 			Policy: d.Name, Prefix: key, Selection: tkcoordv1.KeySelection_KEY_SELECTION_ALL, PageSize: maxRows,
 		}
-		res, _ := callLeader(v, v.services.Keys.ListKeys, req)
-		p.Similar = res.GetKeys()
+		p.Similar, _ = callLeader(v, v.services.Keys.ListKeys, req)
 	}
 	return p
 }

@@ -39,6 +39,12 @@ func definitionOf(s *tkcoordv1.PolicyStatus) (definition, *failure) {
 // Summary describes the limit in a few words.
 func (d definition) Summary() string { return policytext.Describe(d.Policy) }
 
+// CanBeReleased reports whether this cluster can release the assumed usage of the policy.
+func (d definition) CanBeReleased() bool {
+	hasLedgers := d.HasLedgers() || slices.ContainsFunc(d.Windows, func(w policy.Policy) bool { return w.HasLedgers() })
+	return hasLedgers && d.CountsKeys() && !d.Inherited
+}
+
 // File returns the lines of the policy in a policy file.
 func (d definition) File() []string {
 	return strings.Split(strings.TrimSpace(string(policy.Format([]policy.Policy{*d.Policy}))), "\n")
@@ -113,6 +119,11 @@ func partOf[T any](value T, f *failure) *part[T] { return &part[T]{value, f} }
 // In a policyPage, the parts that do not apply to the policy are nil.
 type policyPage struct {
 	definition
+	// Done confirms the change that has led to the page.
+	Done string
+	// CannotRelease is nil if the caller's role may release assumed usage.
+	CannotRelease *failure
+
 	Notices  []notice
 	Traffic  *traffic
 	Counters *tkcoordv1.PolicyCounters
@@ -165,7 +176,8 @@ func showPolicy(v *visit) {
 		v.showFailure(f)
 		return
 	}
-	page := policyPage{definition: d, Traffic: v.readTraffic(d.Name)}
+	page := policyPage{definition: d, Traffic: v.readTraffic(d.Name), Done: v.successNotice()}
+	page.CannotRelease = v.checkRole(tkcoordv1.Keys_ReleaseAssumed_FullMethodName)
 	page.addCounters(v)
 	page.addKeyLists()
 	if d.GrantsLeases() {
