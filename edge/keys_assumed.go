@@ -14,8 +14,8 @@ type IncompleteError struct{ Reasons []Incomplete }
 
 // Incomplete is one reason why the usage in a list of keys may be too low.
 type Incomplete struct {
-	// Reason is "too_many_keys", "forgotten", "recovery", "lost_region" or "fallback" if usage of any key may be missing between
-	// Start and End. It is "assumed", "unreported" or "reserved" if that many Keys have a [PreviousPeriod] that says so.
+	// Reason is "too_many_keys", "forgotten", "recovery", "lost_region", "fallback" or "shadow" if usage of any key may be missing
+	// between Start and End. It is "assumed", "unreported" or "reserved" if that many Keys have a [PreviousPeriod] that says so.
 	Reason     string
 	Start, End time.Time
 	Keys       int64

@@ -148,6 +148,8 @@ type KeyStatus struct {
 	// Assumed is the number of units that count against the limit too, because the cluster cannot know whether they were
 	// admitted, such as the credits of a process that has crashed. Neither Used nor Remaining includes it.
 	Assumed int64
+	// Released is the number of assumed units that [Keys.ReleaseAssumed] has given back. They may still have been admitted.
+	Released int64
 	// Reserved is the number of units that open reservations hold. Neither Used nor Remaining includes it.
 	// Only Keys.Get sets it.
 	Reserved int64
@@ -330,7 +332,8 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 		RetryAfter: time.Duration(min(s.RetryAfterMs, math.MaxInt64/int64(time.Millisecond))) * time.Millisecond,
 	}
 	status.BlockedUntil = timeOfMillis(s.BlockedUntilMs)
-	status.Assumed, status.Previous, status.BeforePrevious = s.Assumed, periodFromProto(s.Previous), periodFromProto(s.BeforePrevious)
+	status.Assumed, status.Released = s.Assumed, s.Released
+	status.Previous, status.BeforePrevious = periodFromProto(s.Previous), periodFromProto(s.BeforePrevious)
 	if h := s.Home; h != nil {
 		status.Home = KeyHome{Region: h.Region, UsageAge: time.Duration(h.UsageAgeMs) * time.Millisecond, LacksChange: h.LacksChange}
 	}

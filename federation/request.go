@@ -35,6 +35,7 @@ func NewRequest(name string, m *fsm.Machine, term, after uint64, now clock.Milli
 	p, position := m.Parent(), m.Position()
 	return &Request{Parent: p.Owner, Term: term, SentAt: now, mirroredVersion: p.MirroredVersion, RegionExchange: fsm.RegionExchange{
 		ClusterID: m.ClusterID(), OwnGeneration: m.Generation(), AcceptedBy: position.AcceptedBy, Draining: position.Draining,
+		FallbackUse: m.LatestFallbackUse(),
 		Exchange: fsm.Exchange{
 			EdgeID:      name,
 			Incarnation: p.Incarnation,

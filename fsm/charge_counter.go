@@ -268,6 +268,9 @@ func (m *Machine) countPart(x *part) {
 	if x.overflows {
 		m.noteGap(x.policy, GapTooManyKeys, m.now)
 	}
+	if x.policy.FallbackOf != "" {
+		m.noteFallbackUse()
+	}
 }
 
 // countIncurred counts a cost that was already spent under one limit, without a decision. The cost must be above 0.

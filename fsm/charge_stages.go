@@ -452,6 +452,9 @@ func (c *charging) countCosts() {
 		case x.isDeniedByCounter() && x.held == nil:
 			c.m.counterOf(x.policy).noteDenial(x)
 		}
+		if x.isShadow && c.isChargeable() && !isCharged {
+			c.m.noteGap(x.policy, GapShadow, c.m.now)
+		}
 		if !x.fits {
 			x.policy.Counters.refused++
 		}

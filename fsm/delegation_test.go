@@ -13,7 +13,8 @@ import (
 func exchangeHomes(root, home *journal, q HomeRequest) HomeReply {
 	p := home.m.Parent()
 	x := Exchange{EdgeID: "eu", Incarnation: p.Incarnation, Session: p.Session, Seq: p.Seq + 1}
-	res := root.apply(&RegionExchange{Exchange: x, ClusterID: "eu", OwnGeneration: 1, Homes: q}).Results[0]
+	c := &RegionExchange{Exchange: x, ClusterID: "eu", OwnGeneration: 1, Homes: q, FallbackUse: home.m.LatestFallbackUse()}
+	res := root.apply(c).Results[0]
 	if res.Err != nil {
 		root.t.Fatal(res.Err)
 	}

@@ -122,7 +122,7 @@ func TestEncodings(t *testing.T) {
 		ChangeRegion{Action: AddRegion, Name: "e", Authority: "pem", Generation: 2, TrustsReports: true},
 		&RegionExchange{*exchange, "d", 1, 2, true, 80, local, HomeRequest{
 			Returns: []DelegatedKey{delegated}, Asks: []Ask{delegated.renewal()}, HoldsEarlierKeys: true,
-		}},
+		}, escrow.Window{Start: 3, End: 4}},
 		&ParentReply{ParentStatus: ParentStatus{Homes: HomeReply{
 			Ended: []DelegationID{delegated.DelegationID}, Delegations: []DelegatedKey{delegated}, Crowded: []string{"p"},
 		}}},

@@ -126,23 +126,26 @@ func (ops Keys) planMovedEnds(u *recordUpdate) {
 }
 
 // moveEnds ends or moves the key's open windows if u changes its period. The key must still have its earlier record, whose period says
-// when its ended windows began.
-func (ops Keys) moveEnds(u *recordUpdate) {
+// when its ended windows began. moveEnds returns the ended periods that the key had under each of the limits with a new period.
+func (ops Keys) moveEnds(u *recordUpdate) (former []keyPeriods) {
 	e, key := &ops.m.ledgers, []byte(u.key)
 	for _, p := range u.limitsWithNewPeriod(ops.m.editPolicy) {
+		former = append(former, e.periodsOf(p, key, ops.m.now))
 		if move, ok := ops.planEnd(p, u); ok {
 			e.moveEnd(p, key, move.to)
 		}
 		ops.m.periods.store(p, key, e.periodsOf(p, key, ops.m.now))
 	}
+	return former
 }
 
 // followPeriod completes moveEnds once u is stored. The key's ended periods are kept for as long as its new windows require, and a new
-// window gets no usage from the sketch that the policy may once have had.
-func (ops Keys) followPeriod(u *recordUpdate) {
+// window gets no usage from the sketch that the policy may once have had. former is the result of moveEnds.
+func (ops Keys) followPeriod(u *recordUpdate, former []keyPeriods) {
 	e, key := &ops.m.ledgers, []byte(u.key)
-	for _, p := range u.limitsWithNewPeriod(ops.m.editPolicy) {
+	for i, p := range u.limitsWithNewPeriod(ops.m.editPolicy) {
 		e.keepPreviousUntil(p, key, e.budgetOf(p, key), p.windowAt(u.after.period(), ops.m.now).End)
+		ops.m.noteDisplacedPeriods(p, key, former[i])
 		if u.beginsWindow(p, ops.m.now) {
 			ops.m.keys.leaveSketch(u.policy, key)
 		}

@@ -193,10 +193,10 @@ func (ops Keys) applyUpdate(u *recordUpdate) bool {
 	}
 	unblocked := liftsPenalty && ops.m.penalties.liftBlock(p, key)
 	if u.needsStore() {
-		ops.moveEnds(u)
+		formerPeriods := ops.moveEnds(u)
 		before := ops.m.keys.limitOf(p, key, policy.Requested{}, ops.m.now)
 		ops.storeForAllWindows(p, key, u.pack())
-		ops.followPeriod(u)
+		ops.followPeriod(u, formerPeriods)
 		if !u.after.hasOwnLimitOf(&u.before) {
 			ops.m.keyCounterOf(p).limitChanged(p, key, &before)
 		}

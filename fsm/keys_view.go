@@ -32,6 +32,8 @@ type KeyUsage struct {
 	Used escrow.Credits
 	// Assumed is the part of Used that nobody has reported as admitted; see ledger_assumed.go. In a KeyStatus, Used excludes it.
 	Assumed escrow.Credits
+	// Released is how many assumed units a ReleaseAssumed has given back. Used does not include them.
+	Released escrow.Credits
 	// Leased is what holders have leased and not reported as used.
 	Leased escrow.Credits
 	escrow.Adjustments
@@ -51,7 +53,7 @@ type KeyUsage struct {
 
 // isInUse reports whether the key has a count, a lease or an adjustment.
 func (u *KeyUsage) isInUse() bool {
-	hasCount := u.Used+u.Assumed != 0 || u.draws != draws{}
+	hasCount := u.Used+u.Assumed+u.Released != 0 || u.draws != draws{}
 	return hasCount || u.Leased != 0 || u.Adjustments != escrow.Adjustments{}
 }
 
@@ -241,6 +243,7 @@ func (ops Keys) showRecovered(p *policyState, k *resolvedKey, now clock.Millis, 
 	if now < p.notBefore {
 		recovered := ops.m.keyCounterOf(p).usageOf(p.withoutHold(now), k, now)
 		u.Used, u.Assumed, u.Adjustments, u.draws = recovered.Used, recovered.Assumed, recovered.Adjustments, recovered.draws
+		u.Released = recovered.Released
 	}
 }
 

@@ -126,6 +126,9 @@ func TestReleaseGivesBackOnlyWhatWasAssumedBefore(t *testing.T) {
 	j.expectRelease("q", Released{Keys: 1, Units: 90})
 	j.expectFigures(10, 0, 0)
 	j.expectRelease("p", Released{})
+	if s := j.status("k"); s.Released != 90 {
+		t.Errorf("the status is %+v, want 90 released units", s.KeyUsage)
+	}
 
 	j.leaseAndCrash("b")
 	j.awaitWriteOffs()
@@ -215,8 +218,10 @@ func TestAssumedUnitsWithoutFixedWindows(t *testing.T) {
 				t.Errorf("%s %s: %+v, want %d used and %d assumed", name, when, s.KeyUsage, used, assumed)
 			}
 		}
+		j.must(SetBounds{MaxStateBytes: 1}) // A full state budget must not turn assumed units into used ones.
 		j.now += 2 * escrow.MaxPendingLease
 		j.use("k", 5)
+		j.must(SetBounds{MaxStateBytes: DefaultSettings().MaxStateBytes})
 		expect("after the expiry of a lease", 15, 90)
 		if err := j.apply(ReleaseAssumed{"p"}).Results[0].Err; !errors.Is(err, ErrUnsupported) {
 			t.Errorf("%s: the release has returned %v", name, err)

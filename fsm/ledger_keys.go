@@ -100,7 +100,7 @@ func (e *ledgerEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis)
 	u := KeyUsage{Limit: from.limit, Used: from.prior, Assumed: from.prior, Remaining: from.remaining(b), ResetAt: from.End}
 	if from.live {
 		u.Used, u.Leased, u.Adjustments = b.adjustments().Counted(b.spent()), b.Unspent(), b.shownAdjustments()
-		u.Assumed, u.draws = b.assumedUnits(), b.draws()
+		u.Assumed, u.Released, u.draws = b.assumedUnits(), b.assumption().released, b.draws()
 	}
 	return u
 }

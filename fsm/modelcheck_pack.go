@@ -28,10 +28,11 @@ var packedTables = [...]anyTable{
 }
 
 // Pack returns the state of m. It first resets the fields of m that have no effect on grants, so
-// that equivalent states compare equal: the log index, the sweep position, most statistics, the
-// history of demand, and the times at which holders were last seen and their leases end.
+// that equivalent states compare equal: the log index, the sweep position, most statistics, the gaps
+// in the usage, the history of demand, and the times at which holders were last seen and their leases end.
 func (m *Machine) Pack() Packed {
 	m.index, m.sweepCursor = maxIndex, 0 // No record may have a higher index than the machine.
+	m.gaps = nil
 	m.sessions.resetForPack()
 	for _, p := range cow.Sorted(m.policies) {
 		c := &p.Counters

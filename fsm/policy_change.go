@@ -217,6 +217,7 @@ func (m *Machine) putPolicy(q policy.Policy, message policyMessage, inherited bo
 		// have leased credits under any cadence, so use the cluster-wide maximum lease TTL.
 		m.startHold(p, m.settings.MaxLeaseTTL)
 	}
+	m.noteUncountedModes(p, &before)
 	m.applyPolicyToEngines(p, &before)
 	return true
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
 // Some usage leaves no trace in any key, so a list of keys could look complete although it is not. The policies with calendar periods,
@@ -18,7 +19,7 @@ type GapReason uint8
 const (
 	// GapTooManyKeys means that keys without room were admitted, and were counted only in a sketch or not at all.
 	GapTooManyKeys GapReason = iota + 1
-	// GapForgotten means that a change of the policy has forgotten usage.
+	// GapForgotten means that a change of the policy, or of a key's billing period, has forgotten usage.
 	GapForgotten
 	// GapRecovery means that the cluster was recovered from a state that may lack usage.
 	GapRecovery
@@ -26,6 +27,8 @@ const (
 	GapLostRegion
 	// GapFallback means that a region was cut off, and may have admitted requests under the policy's fallback.
 	GapFallback
+	// GapShadow means that shadow mode may have admitted requests beyond the limit, which are not counted.
+	GapShadow
 	numGapReasons
 )
 
@@ -43,6 +46,8 @@ const (
 	maxGaps = 8
 	// minGapDistance is the time in ms within which two gaps with the same reason are one.
 	minGapDistance clock.Millis = 60_000
+	// minPeriodRetention is the time in ms after the end of a period within which a daily export has read it.
+	minPeriodRetention = 2 * dayMillis
 )
 
 // with returns the gaps with another one, which lasts from the instant from up to and including the instant to.
@@ -109,9 +114,10 @@ func (m *Machine) noteForgottenUsage(c Policies) {
 		// A deleted policy keeps its ended periods for as long as it keeps its gaps.
 		losesPeriods := change.after != nil && m.periods.count(p) > 0
 		becomesCalendar := change.after != nil && change.after.Cadence.Kind.IsCalendar()
+		losesUsage, isExported := hasCounts || losesPeriods, p.keepsPeriods() || becomesCalendar
 		from := m.now
 		switch {
-		case !hasCounts && !losesPeriods, !p.keepsPeriods() && !becomesCalendar:
+		case !losesUsage || !isExported:
 			continue
 		case p.keepsPeriods() && losesPeriods:
 			from = p.earliestStart(keptPeriods, m.now)
@@ -120,6 +126,40 @@ func (m *Machine) noteForgottenUsage(c Policies) {
 		}
 		m.editPolicy([]byte(p.Name)).gaps = p.gaps.with(GapForgotten, from, m.now)
 	}
+}
+
+// noteDisplacedPeriods records a gap for each of a key's given periods that a change of its billing period has removed, or will remove,
+// within minPeriodRetention of its end. p must be writable.
+func (m *Machine) noteDisplacedPeriods(p *policyState, key []byte, h keyPeriods) {
+	for _, x := range h.ended {
+		if x == nil || x.End+minPeriodRetention <= m.now {
+			continue
+		}
+		later := m.ledgers.periodsOf(p, key, x.End+minPeriodRetention)
+		if later.index(func(y *endedPeriod) bool { return y.End == x.End }) < 0 {
+			p.gaps = p.gaps.with(GapForgotten, x.Start, x.End-1)
+		}
+	}
+}
+
+// noteUncountedModes records when the policy or window p begins or ceases to admit requests that it does not count. It must be called
+// after p has replaced before. Edges and regions apply shadow mode too, so the owner cannot tell whether it has admitted anything.
+func (m *Machine) noteUncountedModes(p *policyState, before *policy.Policy) {
+	if before.Fallback != nil && p.Fallback == nil {
+		p.fallbackRemovedAt = m.now
+	}
+	switch isInShadow := p.Shadow && p.keepsPeriods(); {
+	case isInShadow && p.shadowSince == 0:
+		p.shadowSince = max(1, m.now)
+	case !isInShadow && p.shadowSince != 0:
+		p.gaps, p.shadowSince = p.gaps.with(GapShadow, p.shadowSince, m.now), 0
+	}
+}
+
+// mayHaveHadFallback reports whether a region that was cut off at the given time may have had a fallback for the policy. A cut just before
+// the fallback's removal shows only when the region has noticed the cut.
+func (p *policyState) mayHaveHadFallback(at clock.Millis) bool {
+	return p.Fallback != nil || (p.fallbackRemovedAt != 0 && at < p.fallbackRemovedAt+livenessTimeout)
 }
 
 // earliestStart returns a time before which no key's window has begun that lies the given number of windows before its window at now.
@@ -154,8 +194,10 @@ func (v *View) ListGaps(q KeyQuery) []Gap {
 			}
 		}
 		for _, g := range v.gapsOf(p) {
-			isHarmless := g.Reason == GapFallback && owner.Fallback == nil
-			if g.Start < shown.End && shown.Start < g.End && !isHarmless {
+			isHarmless := g.Reason == GapFallback && !owner.mayHaveHadFallback(g.Start)
+			// A recovery also loses the settlements and refunds that have corrected the periods before it.
+			reachesBack := g.Start < shown.End || g.Reason == GapRecovery
+			if reachesBack && shown.Start < g.End && !isHarmless {
 				listed = listed.with(g.Reason, g.Start, g.End-1)
 			}
 		}
@@ -165,14 +207,9 @@ func (v *View) ListGaps(q KeyQuery) []Gap {
 
 // gapsOf returns all gaps of the count of a policy or window, including those that have not ended, in any order.
 func (s *state) gapsOf(p *policyState) []Gap {
-	all := slices.Concat(s.gaps, p.gaps)
+	all := slices.Concat(s.gapsOfCluster(), p.ownGaps(s.now))
 	for other := range s.otherMembers(p) {
-		all = append(all, other.gaps...)
-	}
-	for _, r := range s.Regions() {
-		if r.LastSeen != 0 && s.isSilent(&r) {
-			all = append(all, Gap{GapFallback, escrow.Window{Start: r.LastSeen, End: s.now + 1}})
-		}
+		all = append(all, other.ownGaps(s.now)...)
 	}
 	if s.awaitsHomes() && p.homesAwaitedAt != 0 { // The homes of the lost root may still decide its keys.
 		all = append(all, Gap{GapRecovery, escrow.Window{Start: min(s.recovery.At, s.now), End: s.now + 1}})
@@ -180,7 +217,54 @@ func (s *state) gapsOf(p *policyState) []Gap {
 	return all
 }
 
-// noteSilence must be called when a region makes contact or is given up. If the region has been silent, it may have used fallbacks.
+// ownGaps returns the gaps of the policy or window itself at now, including one that has not ended.
+func (p *policyState) ownGaps(now clock.Millis) usageGaps {
+	if p.shadowSince != 0 && p.isLive() {
+		return p.gaps.with(GapShadow, p.shadowSince, now)
+	}
+	return p.gaps
+}
+
+// gapsOfCluster returns the gaps that concern all policies, including those that have not ended, in any order.
+func (s *state) gapsOfCluster() []Gap {
+	all := slices.Clone(s.gaps)
+	for _, r := range s.Regions() {
+		if r.LastSeen != 0 && s.isSilent(&r) {
+			all = append(all, Gap{GapFallback, escrow.Window{Start: r.LastSeen, End: s.now + 1}})
+		}
+	}
+	return all
+}
+
+// LatestFallbackUse returns the value for RegionExchange.FallbackUse.
+func (m *Machine) LatestFallbackUse() (latest escrow.Window) {
+	for _, g := range m.gapsOfCluster() {
+		if g.Reason == GapFallback && g.End > latest.End {
+			latest = g.Window
+		}
+	}
+	return latest
+}
+
+// noteFallbackUse records that a fallback of this region has admitted a request now, on the root's clock if the region knows that.
+func (m *Machine) noteFallbackUse() {
+	at := m.now
+	if m.Parent().LastReplyAt != 0 {
+		at = m.HomeTime(m.now)
+	}
+	m.gaps = m.gaps.with(GapFallback, at, at)
+}
+
+// noteReportedFallbackUse records a RegionExchange.FallbackUse. A short cut shows in no other way, and neither does one that loses only
+// the replies, or one further down the tree.
+func (m *Machine) noteReportedFallbackUse(w escrow.Window) {
+	if w.End != 0 {
+		m.gaps = m.gaps.with(GapFallback, min(w.Start, m.now), min(w.End-1, m.now))
+	}
+}
+
+// noteSilence must be called when a region makes contact or is given up. If the region has been silent, it may have used fallbacks,
+// and may have lost its own record of that.
 func (m *Machine) noteSilence(r *RegionState) {
 	if r.LastSeen != 0 && m.isSilent(r) {
 		m.gaps = m.gaps.with(GapFallback, r.LastSeen, m.now)

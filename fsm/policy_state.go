@@ -72,6 +72,9 @@ type policyState struct {
 	releasedBefore versionStamp
 	// gaps says when the policy may have missed usage; see policy_gaps.go.
 	gaps usageGaps
+	// shadowSince is when shadow mode began under a calendar period, and fallbackRemovedAt is when the policy last lost its fallback.
+	// Each is 0 if it does not apply.
+	shadowSince, fallbackRemovedAt clock.Millis
 	// deleted is true if the policy was deleted. Its record stays until its budgets and other state
 	// are gone; see Machine.canRemovePolicy.
 	deleted bool
@@ -283,6 +286,8 @@ const (
 	tagPolicyAssumed fieldTag = iota + 30
 	tagPolicyReleasedBefore
 	tagPolicyGaps
+	tagPolicyShadowSince
+	tagPolicyFallbackRemovedAt
 )
 
 func appendPolicyState(b []byte, p *policyState) []byte {
@@ -303,7 +308,8 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendPolicyDelegation(appendNumberField(b, tagPolicyPooledUntil, p.pooledUntil), tagPolicyDelegation, &p.policyDelegation)
 	b = appendNumberField(b, tagPolicyLeasesAwaitedUntil, p.leasesAwaitedUntil)
 	b = appendNumberField(appendAssumedSums(b, tagPolicyAssumed, &p.Counters.assumed), tagPolicyReleasedBefore, p.releasedBefore)
-	return appendGaps(b, tagPolicyGaps, p.gaps)
+	b = appendNumberField(appendGaps(b, tagPolicyGaps, p.gaps), tagPolicyShadowSince, p.shadowSince)
+	return appendNumberField(b, tagPolicyFallbackRemovedAt, p.fallbackRemovedAt)
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
@@ -343,6 +349,8 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	p.leasesAwaitedUntil = clock.Millis(r.numberField(tagPolicyLeasesAwaitedUntil, uint64(clock.MaxInstant)))
 	p.Counters.assumed = r.assumedSums(tagPolicyAssumed)
 	p.releasedBefore, p.gaps = versionStamp(r.numberField(tagPolicyReleasedBefore, math.MaxUint32)), r.gaps(tagPolicyGaps)
+	p.shadowSince = clock.Millis(r.numberField(tagPolicyShadowSince, uint64(clock.MaxInstant)))
+	p.fallbackRemovedAt = clock.Millis(r.numberField(tagPolicyFallbackRemovedAt, uint64(clock.MaxInstant)))
 	if r.err != nil {
 		return nil, nil
 	}

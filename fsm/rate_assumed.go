@@ -23,8 +23,8 @@ var assumedRateTable = tableSpec[rateState]{
 	hooks:            hooks{ignoredByIdle: true, rarelyExpires: true, expiresWithPolicy: true},
 }
 
-// assume notes that the given number of units, which were charged to a key at the instant at, are assumed. It does nothing if the state
-// budget has no room for that.
+// assume notes that the given number of units, which were charged to a key at the instant at, are assumed. The state budget cannot refuse
+// the record. It takes the place of a lease or a delegation, or comes with a new key and takes the room of the next one.
 func (e *rateEngine) assume(p *policyState, k *resolvedKey, units escrow.Credits, at clock.Millis) {
 	if units == 0 {
 		return
@@ -32,8 +32,6 @@ func (e *rateEngine) assume(p *policyState, k *resolvedKey, units escrow.Credits
 	tableKey, c := newTableKey(p.statesID, k.key), rateState{policy: p.statesID}
 	if kept := cow.Get(e.assumed, tableKey); kept != nil {
 		c.State = kept.Clone()
-	} else if e.m.bounds.roomOfPolicy(p.nameInStateBudget(), forKnownKey) < p.bytesOfCount(len(tableKey)) {
-		return
 	}
 	addUnits(e.rateForRead(p, k).counter, &c.State, at, int64(units))
 	if c.removableAt() > e.m.now {

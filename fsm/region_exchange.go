@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 )
 
@@ -42,6 +43,9 @@ type RegionExchange struct {
 	Local *LocalReport
 	// Homes concerns the keys of which the region is, or wants to be, the home. Only the root reads it.
 	Homes HomeRequest
+	// FallbackUse is the latest span of the root's clock in which the region, or one below it, may have admitted requests under a
+	// fallback. It is zero if there is none.
+	FallbackUse escrow.Window
 }
 
 // ParentStatus is the part of a parent's reply to a region that is not a response to a lease
@@ -81,6 +85,8 @@ func (x *RegionExchange) Validate() error {
 const (
 	tagRegionExchangeLocal fieldTag = iota + 1
 	tagRegionExchangeHomes
+	tagRegionExchangeFallbackStart
+	tagRegionExchangeFallbackEnd
 )
 
 func (x *RegionExchange) append(b []byte) []byte {
@@ -91,7 +97,9 @@ func (x *RegionExchange) append(b []byte) []byte {
 	if x.Local != nil {
 		b = appendLocalReport(b, x.Local)
 	}
-	return append(appendFlagField(b, tagRegionExchangeHomes, !x.Homes.IsEmpty()), x.Homes.Encode()...)
+	b = append(appendFlagField(b, tagRegionExchangeHomes, !x.Homes.IsEmpty()), x.Homes.Encode()...)
+	b = appendNumberField(b, tagRegionExchangeFallbackStart, x.FallbackUse.Start)
+	return appendNumberField(b, tagRegionExchangeFallbackEnd, x.FallbackUse.End)
 }
 
 func (r *reader) regionExchange() *RegionExchange {
@@ -111,6 +119,8 @@ func (r *reader) regionExchange() *RegionExchange {
 	if r.hasField(tagRegionExchangeHomes) {
 		x.Homes = r.homeRequest()
 	}
+	x.FallbackUse.Start = clock.Millis(r.numberField(tagRegionExchangeFallbackStart, uint64(clock.MaxInstant)))
+	x.FallbackUse.End = clock.Millis(r.numberField(tagRegionExchangeFallbackEnd, uint64(clock.MaxInstant)))
 	r.failOn(checkRegionName(x.EdgeID))
 	return x
 }
@@ -145,6 +155,7 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	session, _ := e.m.sessions.lookUp(x.EdgeID)
 	status.Overtaken, status.UnreportedDivisor = session.seq > x.Seq, e.m.sessions.unreportedDivisor(e.parent.UnreportedDivisor)
 	e.m.noteSilence(&r)
+	e.m.noteReportedFallbackUse(x.FallbackUse)
 	r.LastSeen, r.RoundTrip = e.m.now, x.RoundTrip
 	r.Exchanges++
 	if status.Draining {

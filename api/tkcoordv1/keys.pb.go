@@ -150,7 +150,7 @@ const (
 	IncompleteReason_INCOMPLETE_REASON_UNSPECIFIED IncompleteReason = 0
 	// Keys beyond maxKeys or the state budget were admitted, and counted in a sketch or not at all.
 	IncompleteReason_INCOMPLETE_REASON_TOO_MANY_KEYS IncompleteReason = 1
-	// A change of the policy has forgotten usage.
+	// A change of the policy, or of a key's billing period, has forgotten usage.
 	IncompleteReason_INCOMPLETE_REASON_FORGOTTEN IncompleteReason = 2
 	// The cluster was recovered or restored.
 	IncompleteReason_INCOMPLETE_REASON_RECOVERY IncompleteReason = 3
@@ -158,12 +158,14 @@ const (
 	IncompleteReason_INCOMPLETE_REASON_LOST_REGION IncompleteReason = 4
 	// A region was cut off, and may have admitted requests under the policy's fallback.
 	IncompleteReason_INCOMPLETE_REASON_FALLBACK IncompleteReason = 5
-	// Ended periods of the page have assumed units.
+	// Keys of the page have assumed or released units.
 	IncompleteReason_INCOMPLETE_REASON_ASSUMED IncompleteReason = 6
 	// Ended periods of the page have unreported units, or await their homes.
 	IncompleteReason_INCOMPLETE_REASON_UNREPORTED IncompleteReason = 7
 	// Ended periods of the page have open reservations.
 	IncompleteReason_INCOMPLETE_REASON_RESERVED IncompleteReason = 8
+	// Shadow mode may have admitted requests beyond the limit, which are not counted.
+	IncompleteReason_INCOMPLETE_REASON_SHADOW IncompleteReason = 9
 )
 
 // Enum value maps for IncompleteReason.
@@ -178,6 +180,7 @@ var (
 		6: "INCOMPLETE_REASON_ASSUMED",
 		7: "INCOMPLETE_REASON_UNREPORTED",
 		8: "INCOMPLETE_REASON_RESERVED",
+		9: "INCOMPLETE_REASON_SHADOW",
 	}
 	IncompleteReason_value = map[string]int32{
 		"INCOMPLETE_REASON_UNSPECIFIED":   0,
@@ -189,6 +192,7 @@ var (
 		"INCOMPLETE_REASON_ASSUMED":       6,
 		"INCOMPLETE_REASON_UNREPORTED":    7,
 		"INCOMPLETE_REASON_RESERVED":      8,
+		"INCOMPLETE_REASON_SHADOW":        9,
 	}
 )
 
@@ -731,6 +735,8 @@ type KeyStatus struct {
 	// admitted: the credits of crashed holders, Fleet leases, the half of a lost home, what a recovery
 	// presumes, and the estimate of a sketch. Neither used nor remaining includes them.
 	Assumed int64 `protobuf:"varint,120,opt,name=assumed,proto3" json:"assumed,omitempty"`
+	// The assumed units that an operator has released. They no longer count, but may have been admitted.
+	Released int64 `protobuf:"varint,122,opt,name=released,proto3" json:"released,omitempty"`
 	// The units that holders have leased and not reported as used.
 	Leased int64 `protobuf:"varint,12,opt,name=leased,proto3" json:"leased,omitempty"`
 	// The units that open reservations hold. Neither used nor remaining includes them.
@@ -908,6 +914,13 @@ func (x *KeyStatus) GetUsed() int64 {
 func (x *KeyStatus) GetAssumed() int64 {
 	if x != nil {
 		return x.Assumed
+	}
+	return 0
+}
+
+func (x *KeyStatus) GetReleased() int64 {
+	if x != nil {
+		return x.Released
 	}
 	return 0
 }
@@ -1772,7 +1785,7 @@ type ListKeysResponse struct {
 	Keys  []*KeyStatus           `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
 	// It is empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Why the listed usage under a calendar period may be too low. It covers the ended periods with
+	// Why the listed usage may be too low. It covers the ended periods with
 	// KEY_SELECTION_PREVIOUS, and otherwise the current windows. A list is complete only if this is empty
 	// on each of its pages.
 	Incomplete    []*Incomplete `protobuf:"bytes,120,rep,name=incomplete,proto3" json:"incomplete,omitempty"`
@@ -3803,7 +3816,8 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\tR\x03key\x12\x16\n" +
 	"\x06fields\x18\x04 \x03(\tR\x06fields\x12/\n" +
-	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\xe5\t\n" +
+	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\x81\n" +
+	"\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
@@ -3817,7 +3831,8 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\apattern\x18\n" +
 	" \x01(\tR\apattern\x12\x12\n" +
 	"\x04used\x18\v \x01(\x03R\x04used\x12\x18\n" +
-	"\aassumed\x18x \x01(\x03R\aassumed\x12\x16\n" +
+	"\aassumed\x18x \x01(\x03R\aassumed\x12\x1a\n" +
+	"\breleased\x18z \x01(\x03R\breleased\x12\x16\n" +
 	"\x06leased\x18\f \x01(\x03R\x06leased\x12\x1a\n" +
 	"\breserved\x182 \x01(\x03R\breserved\x12\x1b\n" +
 	"\ttopped_up\x18\r \x01(\x03R\btoppedUp\x12\x1a\n" +
@@ -4062,7 +4077,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x19KEY_SELECTION_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11KEY_SELECTION_ALL\x10\x01\x12\x1f\n" +
 	"\x1bKEY_SELECTION_NEAREST_LIMIT\x10\x02\x12\x1a\n" +
-	"\x16KEY_SELECTION_PREVIOUS\x10\x03*\xbf\x02\n" +
+	"\x16KEY_SELECTION_PREVIOUS\x10\x03*\xdd\x02\n" +
 	"\x10IncompleteReason\x12!\n" +
 	"\x1dINCOMPLETE_REASON_UNSPECIFIED\x10\x00\x12#\n" +
 	"\x1fINCOMPLETE_REASON_TOO_MANY_KEYS\x10\x01\x12\x1f\n" +
@@ -4072,7 +4087,8 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x1aINCOMPLETE_REASON_FALLBACK\x10\x05\x12\x1d\n" +
 	"\x19INCOMPLETE_REASON_ASSUMED\x10\x06\x12 \n" +
 	"\x1cINCOMPLETE_REASON_UNREPORTED\x10\a\x12\x1e\n" +
-	"\x1aINCOMPLETE_REASON_RESERVED\x10\b2\xfb\a\n" +
+	"\x1aINCOMPLETE_REASON_RESERVED\x10\b\x12\x1c\n" +
+	"\x18INCOMPLETE_REASON_SHADOW\x10\t2\xfb\a\n" +
 	"\x04Keys\x12?\n" +
 	"\x06GetKey\x12\x19.tkcoord.v1.GetKeyRequest\x1a\x1a.tkcoord.v1.GetKeyResponse\x12H\n" +
 	"\tLookUpKey\x12\x1c.tkcoord.v1.LookUpKeyRequest\x1a\x1d.tkcoord.v1.LookUpKeyResponse\x12E\n" +

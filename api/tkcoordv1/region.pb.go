@@ -38,6 +38,10 @@ type RegionExchangeRequest struct {
 	Delegations []byte `protobuf:"bytes,6,opt,name=delegations,proto3" json:"delegations,omitempty"`
 	// It is used only for display, and is absent if an earlier exchange has carried the same counts.
 	RecentRequests *RecentRequests `protobuf:"bytes,7,opt,name=recent_requests,json=recentRequests,proto3" json:"recent_requests,omitempty"`
+	// The latest span in which the region, or one below it, may have admitted requests under a
+	// fallback, in Unix ms on the root's clock. Both are 0 if there is none.
+	FallbackStartMs int64 `protobuf:"varint,8,opt,name=fallback_start_ms,json=fallbackStartMs,proto3" json:"fallback_start_ms,omitempty"`
+	FallbackEndMs   int64 `protobuf:"varint,9,opt,name=fallback_end_ms,json=fallbackEndMs,proto3" json:"fallback_end_ms,omitempty"`
 	// True if the region has learned that it is being drained.
 	Draining bool `protobuf:"varint,90,opt,name=draining,proto3" json:"draining,omitempty"`
 	// The generation of the parent that last accepted this generation of the region, or 0 if none has.
@@ -116,6 +120,20 @@ func (x *RegionExchangeRequest) GetRecentRequests() *RecentRequests {
 		return x.RecentRequests
 	}
 	return nil
+}
+
+func (x *RegionExchangeRequest) GetFallbackStartMs() int64 {
+	if x != nil {
+		return x.FallbackStartMs
+	}
+	return 0
+}
+
+func (x *RegionExchangeRequest) GetFallbackEndMs() int64 {
+	if x != nil {
+		return x.FallbackEndMs
+	}
+	return 0
 }
 
 func (x *RegionExchangeRequest) GetDraining() bool {
@@ -1630,14 +1648,16 @@ var File_tkcoord_v1_region_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"\x17tkcoord/v1/region.proto\x12\n" +
-	"tkcoord.v1\x1a\x16tkcoord/v1/admin.proto\x1a\x15tkcoord/v1/edge.proto\x1a\x16tkcoord/v1/relay.proto\"\x92\x03\n" +
+	"tkcoord.v1\x1a\x16tkcoord/v1/admin.proto\x1a\x15tkcoord/v1/edge.proto\x1a\x16tkcoord/v1/relay.proto\"\xe6\x03\n" +
 	"\x15RegionExchangeRequest\x126\n" +
 	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\x127\n" +
 	"\bexchange\x18\x02 \x01(\v2\x1b.tkcoord.v1.ExchangeRequestR\bexchange\x12\"\n" +
 	"\rround_trip_ms\x18\x04 \x01(\x03R\vroundTripMs\x12@\n" +
 	"\x0elocal_policies\x18\x05 \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12 \n" +
 	"\vdelegations\x18\x06 \x01(\fR\vdelegations\x12C\n" +
-	"\x0frecent_requests\x18\a \x01(\v2\x1a.tkcoord.v1.RecentRequestsR\x0erecentRequests\x12\x1a\n" +
+	"\x0frecent_requests\x18\a \x01(\v2\x1a.tkcoord.v1.RecentRequestsR\x0erecentRequests\x12*\n" +
+	"\x11fallback_start_ms\x18\b \x01(\x03R\x0ffallbackStartMs\x12&\n" +
+	"\x0ffallback_end_ms\x18\t \x01(\x03R\rfallbackEndMs\x12\x1a\n" +
 	"\bdraining\x18Z \x01(\bR\bdraining\x12\x1f\n" +
 	"\vaccepted_by\x18[ \x01(\x04R\n" +
 	"acceptedBy\"^\n" +

@@ -4,7 +4,8 @@ import "github.com/tkcoord/tkcoord/api/tkcoordv1"
 
 // Incomplete is one reason why the usage in a list of keys may be too low.
 type Incomplete struct {
-	Reason  string `json:"reason" enum:"too_many_keys,forgotten,recovery,lost_region,fallback,assumed,unreported,reserved" doc:"The cause."`
+	Reason string `json:"reason" enum:"too_many_keys,forgotten,recovery,lost_region,fallback,shadow,assumed,unreported,reserved" doc:"Why."`
+
 	Message string `json:"message" doc:"The same in English sentences. Its wording may change."`
 	StartMs int64  `json:"start_ms,omitempty" doc:"From when usage may be missing, if the reason concerns all keys."`
 	EndMs   int64  `json:"end_ms,omitempty" doc:"Until when usage may be missing, if the reason concerns all keys."`

@@ -55,6 +55,7 @@ type KeyStatus struct {
 	Pattern        string      `json:"pattern,omitempty" doc:"The pattern that sets the limit."`
 	Used           int64       `json:"used" doc:"The units that are known to have been admitted, and count against the limit."`
 	Assumed        int64       `json:"assumed" doc:"The units that count too, because they may have been admitted, as before a crash."`
+	Released       int64       `json:"released,omitempty" doc:"The assumed units that an operator has released. They no longer count."`
 	Leased         int64       `json:"leased" doc:"The units that edges and regions have leased and not reported as used."`
 	Reserved       int64       `json:"reserved,omitempty" doc:"The units that open reservations hold. They are neither used nor remaining."`
 	Waiting        int64       `json:"waiting,omitempty" doc:"The requests that wait under a concurrency limit."`
@@ -170,7 +171,8 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 	for _, h := range s.Holders {
 		out.Holders = append(out.Holders, KeyHolder{Name: h.Name, Region: h.Region, Used: h.Used, Leased: h.Leased})
 	}
-	out.Assumed, out.Previous, out.BeforePrevious = s.Assumed, periodOf(s.Previous), periodOf(s.BeforePrevious)
+	out.Assumed, out.Released = s.Assumed, s.Released
+	out.Previous, out.BeforePrevious = periodOf(s.Previous), periodOf(s.BeforePrevious)
 	if h := s.Home; h != nil {
 		out.Home = &KeyHome{Region: h.Region, UsageAgeMs: h.UsageAgeMs, LacksChange: h.LacksChange}
 	}

@@ -2,6 +2,7 @@ package wire
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -19,7 +20,8 @@ var gapReasons = map[fsm.GapReason]struct {
 		"Between %s and %s, keys beyond maxKeys or the state budget were admitted. The list lacks that usage, and may lack those keys.",
 	},
 	fsm.GapForgotten: {
-		tkcoordv1.IncompleteReason_INCOMPLETE_REASON_FORGOTTEN, "A change of the policy has forgotten usage from between %s and %s.",
+		tkcoordv1.IncompleteReason_INCOMPLETE_REASON_FORGOTTEN,
+		"A change of the policy, or of a key's billing period, has forgotten usage from between %s and %s.",
 	},
 	fsm.GapRecovery: {
 		tkcoordv1.IncompleteReason_INCOMPLETE_REASON_RECOVERY,
@@ -33,25 +35,40 @@ var gapReasons = map[fsm.GapReason]struct {
 		tkcoordv1.IncompleteReason_INCOMPLETE_REASON_FALLBACK,
 		"A region was cut off between %s and %s. What the policy's fallback admitted there is not counted.",
 	},
+	fsm.GapShadow: {
+		tkcoordv1.IncompleteReason_INCOMPLETE_REASON_SHADOW,
+		"Shadow mode applied between %s and %s. What it admitted beyond the limit is not counted.",
+	},
 }
 
-// periodDoubts lists the reasons for which the usage in one ended period may be too low, each with a sentence.
-var periodDoubts = []struct {
-	reason  tkcoordv1.IncompleteReason
-	applies func(*tkcoordv1.PreviousPeriod) bool
+// A doubt is a reason for which the usage of one key may be too low.
+type doubt struct {
+	reason tkcoordv1.IncompleteReason
+	// applies is called with the key's status under its policy, and under each further window.
+	applies func(*tkcoordv1.KeyStatus) bool
 	message string
-}{
+}
+
+// currentDoubts concern the current windows.
+var currentDoubts = []doubt{{
+	tkcoordv1.IncompleteReason_INCOMPLETE_REASON_ASSUMED, func(s *tkcoordv1.KeyStatus) bool { return s.Assumed > 0 || s.Released > 0 },
+	"Some keys may have used more than is known, by at most their assumed and released units.",
+}}
+
+// periodDoubts concern the ended periods.
+var periodDoubts = []doubt{
 	{
-		tkcoordv1.IncompleteReason_INCOMPLETE_REASON_ASSUMED, func(p *tkcoordv1.PreviousPeriod) bool { return p.Assumed > 0 },
+		tkcoordv1.IncompleteReason_INCOMPLETE_REASON_ASSUMED, inAnyPeriod(func(p *tkcoordv1.PreviousPeriod) bool { return p.Assumed > 0 }),
 		"Some keys may have used more than is known, by at most their assumed units. Nobody is left to report those.",
 	},
 	{
 		tkcoordv1.IncompleteReason_INCOMPLETE_REASON_UNREPORTED,
-		func(p *tkcoordv1.PreviousPeriod) bool { return p.Unreported > 0 || p.AwaitsHome },
+		inAnyPeriod(func(p *tkcoordv1.PreviousPeriod) bool { return p.Unreported > 0 || p.AwaitsHome }),
 		"Edges or regions have not reported the final usage of some keys yet. Read the list again later.",
 	},
 	{
-		tkcoordv1.IncompleteReason_INCOMPLETE_REASON_RESERVED, func(p *tkcoordv1.PreviousPeriod) bool { return p.Reserved > 0 },
+		tkcoordv1.IncompleteReason_INCOMPLETE_REASON_RESERVED,
+		inAnyPeriod(func(p *tkcoordv1.PreviousPeriod) bool { return p.Reserved > 0 }),
 		"Some keys have reservations that are not settled yet. Read the list again later.",
 	},
 }
@@ -67,13 +84,14 @@ func AddIncomplete(res *tkcoordv1.ListKeysResponse, req *tkcoordv1.ListKeysReque
 		x.Message = fmt.Sprintf(gapReasons[g.Reason].format, format(x.StartMs), format(x.EndMs))
 		res.Incomplete = append(res.Incomplete, x)
 	}
-	if req.Selection != tkcoordv1.KeySelection_KEY_SELECTION_PREVIOUS {
-		return
+	doubts := currentDoubts
+	if req.Selection == tkcoordv1.KeySelection_KEY_SELECTION_PREVIOUS {
+		doubts = periodDoubts
 	}
-	for _, doubt := range periodDoubts {
-		x := &tkcoordv1.Incomplete{Reason: doubt.reason, Message: doubt.message}
+	for _, d := range doubts {
+		x := &tkcoordv1.Incomplete{Reason: d.reason, Message: d.message}
 		for _, s := range res.Keys {
-			if hasPeriod(s, doubt.applies) {
+			if d.applies(s) || slices.ContainsFunc(s.Windows, d.applies) {
 				x.Keys++
 			}
 		}
@@ -83,16 +101,16 @@ func AddIncomplete(res *tkcoordv1.ListKeysResponse, req *tkcoordv1.ListKeysReque
 	}
 }
 
-// hasPeriod reports whether a key has an ended period, in any window of its policy, for which matches is true.
-func hasPeriod(s *tkcoordv1.KeyStatus, matches func(*tkcoordv1.PreviousPeriod) bool) bool {
-	for _, w := range append([]*tkcoordv1.KeyStatus{s}, s.Windows...) {
-		for _, p := range [...]*tkcoordv1.PreviousPeriod{w.Previous, w.BeforePrevious} {
+// inAnyPeriod returns a function that reports whether a status has an ended period for which matches is true.
+func inAnyPeriod(matches func(*tkcoordv1.PreviousPeriod) bool) func(*tkcoordv1.KeyStatus) bool {
+	return func(s *tkcoordv1.KeyStatus) bool {
+		for _, p := range [...]*tkcoordv1.PreviousPeriod{s.Previous, s.BeforePrevious} {
 			if p != nil && matches(p) {
 				return true
 			}
 		}
+		return false
 	}
-	return false
 }
 
 // ReleaseAssumedResponse converts the result of an fsm.ReleaseAssumed, or of its plan.

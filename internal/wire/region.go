@@ -38,6 +38,7 @@ func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.Regi
 	req := &tkcoordv1.RegionExchangeRequest{
 		Identity: &tkcoordv1.RegionIdentity{Region: x.EdgeID, ClusterId: x.ClusterID, Generation: x.OwnGeneration, ParentId: parent},
 		Exchange: w, RoundTripMs: int64(x.RoundTrip), Draining: x.Draining, AcceptedBy: x.AcceptedBy, Delegations: x.Homes.Encode(),
+		FallbackStartMs: int64(x.FallbackUse.Start), FallbackEndMs: int64(x.FallbackUse.End),
 	}
 	req.LocalPolicies = LocalReportToProto(x.Local)
 	return req
@@ -61,6 +62,7 @@ func RegionExchangeCommand(req *tkcoordv1.RegionExchangeRequest, c Cluster) (*fs
 		RoundTrip:     clock.Millis(req.RoundTripMs),
 		AcceptedBy:    req.AcceptedBy,
 		Draining:      req.Draining,
+		FallbackUse:   escrow.Window{Start: clock.Millis(req.FallbackStartMs), End: clock.Millis(req.FallbackEndMs)},
 	}
 	cmd.Homes, err = fsm.DecodeHomeRequest(req.Delegations)
 	if err != nil {

@@ -193,7 +193,7 @@ func TestBillNamesAdmissionsOfAFallback(t *testing.T) {
 		clients := contractCheck.newClients(region, 1)
 		admit(t, clients, "ann", 5, 0)
 		region.PartitionFromParent()
-		time.Sleep(time.Minute)
+		time.Sleep(7 * time.Second) // The root does not yet regard the region as silent.
 		admit(t, clients, "ann", 3, 0)
 		region.Heal()
 		time.Sleep(time.Until(endOfJanuary) + time.Second)

@@ -294,10 +294,10 @@ export interface components {
             /** @description The same in English sentences. Its wording may change. */
             message: string;
             /**
-             * @description The cause.
+             * @description Why.
              * @enum {string}
              */
-            reason: "too_many_keys" | "forgotten" | "recovery" | "lost_region" | "fallback" | "assumed" | "unreported" | "reserved";
+            reason: "too_many_keys" | "forgotten" | "recovery" | "lost_region" | "fallback" | "shadow" | "assumed" | "unreported" | "reserved";
             /**
              * Format: int64
              * @description From when usage may be missing, if the reason concerns all keys.
@@ -667,6 +667,11 @@ export interface components {
             reason: components["schemas"]["Reason"];
             /** @description Absent if the key has no record. */
             record?: components["schemas"]["KeyRecord"];
+            /**
+             * Format: int64
+             * @description The assumed units that an operator has released. They no longer count.
+             */
+            released?: number;
             /**
              * Format: int64
              * @description The units left, including leased ones and the balance. 0 if blocked or unlimited.

@@ -40,11 +40,12 @@ class Incomplete:
         "recovery",
         "lost_region",
         "fallback",
+        "shadow",
         "assumed",
         "unreported",
         "reserved",
     ]
-    """The cause."""
+    """Why."""
     end_ms: int | None = None
     """Until when usage may be missing, if the reason concerns all keys."""
     keys: int | None = None
@@ -333,6 +334,8 @@ class KeyStatus:
     """The latest calendar window that has ended, if the key was used in it."""
     record: KeyRecord | None = None
     """Absent if the key has no record."""
+    released: int | None = None
+    """The assumed units that an operator has released. They no longer count."""
     reserved: int | None = None
     """The units that open reservations hold. They are neither used nor remaining."""
     shortened: bool = False

@@ -142,6 +142,7 @@ func (r *keyText) write(w io.Writer) error {
 	known.Assumed = 0
 	t.row("used", known.usedText())
 	optional("assumed", fmt.Sprintf("%d more, which may or may not have been admitted", r.Assumed), r.Assumed != 0)
+	optional("released", fmt.Sprintf("%d more, which no longer count, but may have been admitted", r.Released), r.Released != 0)
 	optional("drawn", fmt.Sprintf("%d more, which the balance has paid", r.Drawn), r.Drawn != 0)
 	optional("forgiven", fmt.Sprintf("%d more, by resets and refunds", r.Forgiven), r.Forgiven != 0)
 	optional("leased", r.Leased, r.Leased != 0)

@@ -30,6 +30,12 @@ func TestPolicyRelease(t *testing.T) {
 	if released.Units != 4 || !released.Sketch || status.Used != 1 || status.Assumed != 0 || status.Remaining != 19 {
 		t.Errorf("the release has returned %+v, and has left %+v", released, status)
 	}
+	wantSays(t, c.on("key", "get", "api", "bob"), exitDone, "4 more, which no longer count")
+	var page jsonv1.KeyPage
+	c.on("key", "list", "api", "-o", "json").json(t, &page)
+	if len(page.Incomplete) != 1 || page.Incomplete[0].Reason != "assumed" || page.Keys[0].Released != 4 {
+		t.Errorf("after the release, the list is %+v", page)
+	}
 	wantSays(t, c.on("policy", "release", "api"), exitDone, "nothing to release")
 	wantSays(t, c.on("audit"), exitDone, "policy release")
 }
