@@ -34,7 +34,7 @@ func runCut(t *testing.T, seed uint64) {
 	policies := append(drawPolicies(rnd, allKinds), drawPaidPlans(rnd)...)
 	for i, p := range policies {
 		p.cacheDenials = false // The retry time of a cached denial is older than that of the reference.
-		if p.isBalance() { // The journal needs fixed windows, and a balance has no patterns.
+		if p.isBalance() {     // The journal needs fixed windows, and a balance has no patterns.
 			p.addFallback(rnd, fixedWindow)
 			p.fallback.limits[0].patternLimit = 0
 		} else if !p.local {

@@ -393,6 +393,10 @@ func (g *generator) drawChange() keyChange {
 		return x
 	}
 	x.plan = ""
+	if x.record.plan != "" && x.policy.limits[len(x.policy.limits)-1].billingPeriods {
+		x.period = g.drawPeriod(x.policy)
+		return x
+	}
 	if x.duration == 0 && oneIn(g.rnd, 2) {
 		x.eventTime = 900_000_000_000 + 2*g.rnd.Int64N(4)
 	}
@@ -401,6 +405,13 @@ func (g *generator) drawChange() keyChange {
 		x.also = other
 	}
 	return x
+}
+
+// drawPeriod returns a billing period that may begin a new window or only move its end, and that outlasts the scenario.
+func (g *generator) drawPeriod(p *policySpec) span {
+	now := g.ref.now(p)
+	age, rest := pick(g.rnd, time.Second, 100*time.Second, 300*time.Second), pick(g.rnd, time.Hour, 24*time.Hour)
+	return span{now - age.Milliseconds(), now + rest.Milliseconds()}
 }
 
 // drawReference may give a top-up or a refund a reference or a window, or replace it by the repeat or the revocation of an earlier one.
@@ -416,8 +427,8 @@ func (g *generator) drawReference(x keyChange) keyChange {
 	}
 	if x.action == refundAction && len(x.policy.limits) == 1 && x.policy.limits[0].kind != lifetimeAllowance && oneIn(g.rnd, 2) {
 		x.resetAt, _ = x.policy.limits[0].windowAt(g.ref.now(x.policy) - pick[int64](g.rnd, 0, 5000, 100_000_000))
-		if x.policy.limits[0].billingPeriods { // The end of a calendar month may be that of no window of the key, which is refused.
-			x.resetAt = g.ref.key(x.keyID).counts[0].windowEnd
+		if c := g.ref.key(x.keyID).counts[0]; c.spec.billingPeriods { // A time that ends no window of the key is refused.
+			x.resetAt = cmp.Or(pick(g.rnd, 0, c.ended[0].EndMs), c.windowEnd)
 		}
 	}
 	if !oneIn(g.rnd, 3) {

@@ -49,7 +49,7 @@ func (r *reference) openReservation(q request, trials []*trial) *reservation {
 			v.holds[i] = append(v.holds[i], hold{count: c, windowEnd: c.windowEnd})
 		}
 	}
-	r.open = append(r.open, v)
+	r.open, r.reservations = append(r.open, v), append(r.reservations, v)
 	return v
 }
 

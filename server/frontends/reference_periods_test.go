@@ -44,7 +44,7 @@ func (r *reference) moveEnd(k *keyState, c *count, to int64) {
 			h.windowEnd = to
 		}
 	}
-	for _, v := range r.open {
+	for _, v := range r.reservations {
 		for _, holds := range v.holds {
 			for i := range holds {
 				follow(&holds[i])

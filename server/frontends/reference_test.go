@@ -18,6 +18,8 @@ type reference struct {
 	rootTime, regionTime int64
 	keys                 map[keyID]*keyState
 	open                 []*reservation
+	// reservations also has those that have ended.
+	reservations []*reservation
 	// onHold is true from a recovery of the cluster until its policies are reopened.
 	onHold bool
 }
