@@ -142,7 +142,7 @@ func TestExamplesInProduction(t *testing.T) {
 		}
 		credentials := "TKCOORD_TLS_CA=tls/ca.pem TKCOORD_TOKEN_FILE=shop.token "
 		if name == "subscriptions" {
-			credentials = "TKCOORD_TLS_CA=tls/ca.pem TKCOORD_TOKEN_FILE=billing.token STRIPE_API_KEY=sk_test STRIPE_WEBHOOK_SECRET=whsec_test "
+			credentials += "TKCOORD_TOKEN_FILE=billing.token STRIPE_API_KEY=sk_test STRIPE_WEBHOOK_SECRET=whsec_test "
 		}
 		command, want := shellBlock(credentials+run.command), outputBlock(run.output)
 		if run.isServer {
