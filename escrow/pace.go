@@ -32,7 +32,9 @@ type Pace struct {
 func (p *Pace) Add(now clock.Nanos, n int64) {
 	p.requests += n
 	elapsed := now - p.since
-	reaches := func(rate int64, span clock.Nanos) bool { return p.requests*1000 >= rate*int64(span/clock.NanosPerMilli) }
+	reaches := func(rate int64, span clock.Nanos) bool {
+		return p.requests*1000 >= rate*int64(span/clock.NanosPerMilli)
+	}
 	switch {
 	case p.isBusy:
 		if elapsed >= PaceInterval {

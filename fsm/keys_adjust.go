@@ -196,7 +196,8 @@ func (ops Keys) adjustCount(p *policyState, c *AdjustKey) Result {
 		}
 	}
 	if windows.isUnknown {
-		const want = "the reset time of the charge's decision, or the end of a period in the key's status; no window of the key has that end"
+		const want = "the reset time of the charge's decision, or the end of a period in the key's status; " +
+			"no window of the key has that end"
 		return Result{Err: fieldError("reset_at_ms", c.ResetAt, want)}
 	}
 	res := Adjusted{WindowEnded: true}

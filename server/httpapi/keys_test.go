@@ -231,7 +231,8 @@ func TestDryRunRefusesWhatApplyRefuses(t *testing.T) {
 		c.post("/v1/policies", subscriptionPolicies).want(200)
 		for _, query := range []string{"dry_run=true", "dry_run=false"} {
 			for _, line := range []string{
-				"x: {limit: 1, period: month, then: Credits}", "x: {limit: 1, period: month, then: api}", "credits: {limit: 5, period: never}",
+				"x: {limit: 1, period: month, then: Credits}", "x: {limit: 1, period: month, then: api}",
+				"credits: {limit: 5, period: never}",
 				"x: {limit: 1, period: month, billingPeriods: true, counter: paid}",
 			} {
 				c.post("/v1/policies?"+query, "version: 2\npolicies:\n  "+line).want(422)

@@ -88,7 +88,7 @@ esac
 		"go": fmt.Sprintf(`case "$1 $2" in
 "run ./cmd/tkcoord") shift 2; exec tkcoord "$@" ;;
 "install ./cmd/tkcoord") exit ;;
-"run ./examples/"*) %[2]q -C %[3]q build -ldflags=-s -buildvcs=false -o %[1]q/bin/example %[1]q/"$2"/main.go
+"run ./examples/"*) %[2]q -C %[3]q build -ldflags=-s -buildvcs=false -o %[1]q/bin/example %[1]q/"$2"/*.go
 	shift 2; exec %[1]q/bin/example "$@" ;;
 esac
 exec %[2]q -C %[3]q "$@"
