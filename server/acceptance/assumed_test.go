@@ -103,11 +103,18 @@ func TestCreditsOfCrashedHoldersAreAssumed(t *testing.T) {
 	}
 }
 
-// The edge reports what it has spent. It learns only from the response that its session has ended, so its other credits stay assumed.
+// The edge runs low on credits during the partition, so it keeps trying to report what it has spent. It learns only from the response
+// that its session has ended, so its last credit stays assumed.
 func TestEdgeThatReturnsTurnsAssumedIntoUsed(t *testing.T) {
 	runLateInMonth(t, 25*time.Minute, leasedQuota, func(t *testing.T, c *testcluster.Cluster) {
-		admit(t, sdk.newClients(c, 1), "ann", 1000, time.Millisecond)
+		e, admitted := c.NewEdge(), int64(1000)
+		admit(t, []client{limiterClient(e)}, "ann", int(admitted), time.Millisecond)
 		c.Partition()
+		for held := int64(2); held > 1; admitted++ {
+			d, err := e.Limiter("month").Check(t.Context(), "ann", 1)
+			must(t, err)
+			held = d.Held
+		}
 		time.Sleep(untilSessionsEnd)
 		var assumed int64
 		c.Leader().Server().Node().Replica().Query(func(m *fsm.Machine) {
@@ -116,7 +123,7 @@ func TestEdgeThatReturnsTurnsAssumedIntoUsed(t *testing.T) {
 		})
 		c.Heal()
 		time.Sleep(time.Until(endOfJanuary) + time.Second)
-		if p := expectHonestBill(t, c.NewEdge().Keys(), 1000, "assumed"); p.Used != 1000 || p.Assumed >= assumed {
+		if p := expectHonestBill(t, c.NewEdge().Keys(), admitted, "assumed"); p.Used != admitted || p.Assumed >= assumed {
 			t.Errorf("the bill is %+v, after %d units were assumed", p, assumed)
 		}
 	})
