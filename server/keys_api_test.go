@@ -287,7 +287,7 @@ func testPartialKeyUpdates(t *keysAPITest) {
 	t.must(t.set(limitChange("a", 3), &tkcoordv1.KeyChange{Policy: "login", Key: "a", BlockForMs: 1000}))
 	t.wantAudited(`key set api ann limit=15 note="n"`, "key set api ann plan=pro", "key set api ann unlimited=false note=none",
 		"key set api ann limit=none", "key block api ann blocked=forever", "key set api ann plan=none",
-		"key set api ann plan=none unlimited=true windows=none period=none note=none",
+		"key set api ann plan=none unlimited=true windows=none note=none",
 		"key unblock api ann", "key unset api ann", "key set api 2 changes", "key set api,login 2 changes")
 
 	// No change can be hidden behind others.

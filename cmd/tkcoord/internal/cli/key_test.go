@@ -289,7 +289,7 @@ func TestCommandsOfSubscription(t *testing.T) {
 	run("", first, `remaining +10\n.*period +from 2.* to 2`)
 	run("", "check api ann --cost 7", `yes +10 +3 `)
 	run("", first, `changed 0 records.*remaining +3\n`)
-	run("", "key refund api ann 2 --reset-at 2020-02-01T00:00:00Z", "gave back 0 units")
+	run("", "key refund api ann 2 --reset-at 2020-02-01T00:00:00Z", "no window of the key has that end")
 
 	run("", "key topup credits ann 5", `remaining +5\n`)
 	run("", "check api ann credits ann --cost 4", `\nNO `)
