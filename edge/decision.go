@@ -35,6 +35,9 @@ type Decision struct {
 	// limit again, which a local decision estimates. A guard sets ResetAt to the current local time.
 	ResetAt    time.Time
 	ResetAfter time.Duration
+	// ChargedAt is when the cost was counted, on the same clock as ResetAt; see [RefundOptions]. A local decision estimates it. It is
+	// zero if there is nothing to refund: if the cost was not counted, or only by the fail policy or a fallback.
+	ChargedAt time.Time
 	// RetryAfter is how long the client should wait before it retries a denied request. With
 	// ReasonLimit it is the shortest wait after which the request is admitted, unless other requests use
 	// the key. It is 0 if waiting does not help: with ReasonTooLarge, ReasonInsufficientBalance and
@@ -162,6 +165,13 @@ type keyStatus struct {
 	// windowLen is the length of the policy's window, or 0 for calendar windows. A strategy without fixed
 	// windows has a refillTime instead.
 	windowLen, refillTime clock.Millis
+}
+
+// clusterTime estimates the cluster clock at the time at on the edge's clock. The result is too early by the response's transit time,
+// but not before the response was made, so it lies in the window of the credits that can be spent then.
+func (s *keyStatus) clusterTime(at clock.Nanos) clock.Millis {
+	untilEnd := s.windowEndAt - max(at, s.receivedAt)
+	return s.end - clock.Millis((untilEnd+clock.NanosPerMilli-1)/clock.NanosPerMilli)
 }
 
 // internStatus returns a pointer to a copy of status. It reuses the limiter's previous keyStatus if

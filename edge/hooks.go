@@ -42,7 +42,9 @@ func (hooks) SetPeriod(l *Limiter, window, refillTime clock.Millis, leasesOnlyBu
 
 func (hooks) Preview(p Part) (Decision, bool) {
 	if k, at := p.Limiter.keys.find(p.Key), p.Limiter.edge.now(); k != nil && int64(k.held(at)) >= p.Cost {
-		return k.localDecision(at), true
+		d := k.localDecision(at)
+		d.ChargedAt = time.Time{}
+		return d, true
 	}
 	return Decision{}, false
 }

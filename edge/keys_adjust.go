@@ -44,10 +44,10 @@ type TopUpOptions struct {
 type RefundOptions struct {
 	// Reference is like [TopUpOptions.Reference]. Refunds and top-ups do not share their references.
 	Reference string
-	// ResetAt is the [Decision.ResetAt] of the charge under this policy. The refund then goes into no window that began
-	// after the charge, and corrects a period that has ended since. The zero time, and the ResetAt of a decision that knows
-	// no window, select the current windows, or only the balance under a prepaid balance.
-	ResetAt time.Time
+	// ChargedAt is the [Decision.ChargedAt] of the charge under this policy. The refund then goes into the windows that contain this
+	// time, and corrects a period that has ended since. The zero time selects the current windows. A time in the future fails with
+	// [ErrInvalid].
+	ChargedAt time.Time
 }
 
 // TopUp gives a key n more units in its current window. n must be at least 1. A strategy without fixed
@@ -79,7 +79,7 @@ func (k *Keys) RevokeTopUp(ctx context.Context, policy, key, reference string) (
 }
 
 // Refund gives n units back to a key in its current window, but no more than the key has used. It returns the number of units
-// that it has given back. n must be at least 1. To refund one charge, use [Keys.RefundWith] and name the charge's window.
+// that it has given back. n must be at least 1. To refund one charge, use [Keys.RefundWith] and name the charge's time.
 func (k *Keys) Refund(ctx context.Context, policy, key string, n int64) (int64, error) {
 	a, err := k.RefundWith(ctx, policy, key, n, RefundOptions{})
 	return a.Amount, err
@@ -88,7 +88,7 @@ func (k *Keys) Refund(ctx context.Context, policy, key string, n int64) (int64, 
 // RefundWith is like [Keys.Refund], with options.
 func (k *Keys) RefundWith(ctx context.Context, policy, key string, n int64, o RefundOptions) (Adjustment, error) {
 	req := &tkcoordv1.RefundKeyRequest{Policy: policy, Amount: n, Plan: k.plan, IdempotencyKey: rand.Text(), Reference: o.Reference}
-	req.ResetAtMs = unixMillis(o.ResetAt)
+	req.ChargedAtMs = unixMillis(o.ChargedAt)
 	req.Key, req.Shortened = k.sentKey(key)
 	res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.RefundKey)
 	k.noteChange(policy, escrow.StoredKey(req.Key, req.Shortened))
@@ -98,9 +98,8 @@ func (k *Keys) RefundWith(ctx context.Context, policy, key string, n int64, o Re
 	}, err
 }
 
-// Refund gives back what a check of key with the cost n has charged, if the window of that charge has not ended. d is the
-// check's decision. Refund does nothing if the check has charged nothing: if d is a denial, or an admission by the fail policy, by
-// a fallback, or by the shadow mode of the whole policy. It logs and returns the errors of [Keys.RefundWith], so the policy needs
+// Refund gives back what a check of key with the cost n has charged, in the windows of that charge. d is the check's decision.
+// Refund does nothing if [Decision.ChargedAt] is zero. It logs and returns the errors of [Keys.RefundWith], so the policy needs
 // applicationRefunds.
 func (l *Limiter) Refund(ctx context.Context, key string, n int64, d Decision) error {
 	return l.WithPlan("").Refund(ctx, key, n, d)

@@ -53,16 +53,11 @@ func (p PlanLimiter) Peek(ctx context.Context, key string) (Decision, error) {
 
 // Refund is like [Limiter.Refund].
 func (p PlanLimiter) Refund(ctx context.Context, key string, n int64, d Decision) error {
-	// If only a window in shadow mode would have denied the request, the other windows have been charged. Config.Shadow admits
-	// requests that the cluster has denied, and their decisions look the same.
-	isDeniedByCluster := d.Shadow && p.limiter.edge.cfg.Shadow
-	if d.wouldDeny() || isDeniedByCluster || d.Reason.Undecided() {
+	if d.ChargedAt.IsZero() {
 		return nil
 	}
-	if d.Fallback { // The root would give back units that it has never charged.
-		return nil
-	}
-	_, err := p.limiter.edge.Keys().WithPlan(p.plan).RefundWith(ctx, p.limiter.policy, key, max(1, n), RefundOptions{ResetAt: d.ResetAt})
+	charge := RefundOptions{ChargedAt: d.ChargedAt}
+	_, err := p.limiter.edge.Keys().WithPlan(p.plan).RefundWith(ctx, p.limiter.policy, key, max(1, n), charge)
 	if err != nil {
 		p.limiter.edge.cfg.Logger.Warn("cannot refund a request", "policy", p.limiter.policy, "err", err)
 	}

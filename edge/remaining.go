@@ -137,6 +137,7 @@ func (k *Key) localDecision(at clock.Nanos) (d Decision) {
 		}
 		d.Limit, d.Remaining, d.Held = int64(status.limit), max(0, ceiling-int64(used)), int64(l.Left())
 		end, resetAfter := status.end, status.windowEndAt-at
+		d.ChargedAt = time.UnixMilli(int64(status.clusterTime(at)))
 		if refill := status.timeToRefill(d.Limit - d.Remaining); refill > max(0, resetAfter) { // Credits were spent since the response.
 			end, resetAfter = end+clock.Millis((refill-resetAfter)/clock.NanosPerMilli), refill
 		}

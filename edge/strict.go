@@ -163,6 +163,7 @@ func (l *Limiter) decodeDecision(res *tkcoordv1.ChargeResponse, i int, d *thrott
 		ResetAt: timeOfMillis(d.GetResetAt()), ResetAfter: duration(d.GetResetAt() - now), RetryAfter: duration(d.TrueRetryAfterMs()),
 		Window: duration(window), WindowName: d.GetWindow(), Source: FromExchange, Shadow: d.GetShadow(), Unenforced: d.GetUnenforced(),
 		RemainingIsEstimate: d.GetRemainingIsEstimate(), Fallback: d.GetFallback(), FromBalance: d.GetFromBalance(),
+		ChargedAt: timeOfMillis(d.GetChargedAtMs()),
 	}
 }
 

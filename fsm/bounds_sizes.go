@@ -178,7 +178,7 @@ func (r *storedKeyRecord) size(string) int {
 	if r.events == nil {
 		return bytes
 	}
-	bytes += eventsBytes + 16*len(r.events.movedEnds)
+	bytes += eventsBytes
 	for _, event := range r.events.latest {
 		bytes += eventBytes + len(event.window) + 8*len(event.digests)
 	}

@@ -29,7 +29,8 @@ import (
 //  8. countCosts counts the costs. At a home that is cut off, countRefusals counts the refused ones towards a block.
 //  9. completeDecisions and joinWindows make one decision for each part.
 //  10. beginBlocks applies blockFor.
-//  11. markDraws notes what balances have paid. markFallbacks marks the decisions of a cut-off region's fallbacks.
+//  11. markCharges notes when the costs were counted, and markDraws what balances have paid. markFallbacks marks the decisions of a
+//     cut-off region's fallbacks.
 //  12. report applies shadow mode.
 //
 // All parts are tested before any is counted. Parts that draw on the same credits are merged or tested on top of each
@@ -342,6 +343,7 @@ func (c *charging) decideParts() *Wait {
 	if wait == nil && !isTest {
 		c.beginBlocks()
 	}
+	c.markCharges()
 	c.markDraws()
 	c.markFallbacks()
 	return wait

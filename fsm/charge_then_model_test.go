@@ -178,7 +178,7 @@ func (m *creditsModel) settle(i int, cost int64) {
 // refund refunds units of the window that has ended the given number of windows ago.
 func (m *creditsModel) refund(name string, n int64, age int) {
 	w := m.windows[name][max(0, len(m.windows[name])-1-age)]
-	got := m.apply(&AdjustKey{Policy: name, Key: "k", Kind: Refund, Amount: n, ResetAt: w.end}).Adjusted
+	got := m.apply(&AdjustKey{Policy: name, Key: "k", Kind: Refund, Amount: n, ChargedAt: min(w.end-1, m.j.now)}).Adjusted
 	n = max(0, min(n, w.own+w.returnable-w.reserved))
 	w.forgiven += n
 	m.want("refunded", int64(got.Amount), n)

@@ -70,6 +70,7 @@ const (
 	tagDecisionWindow
 	tagDecisionFallback
 	tagDecisionFromBalance
+	tagDecisionChargedAt
 )
 
 func appendReply(b []byte, f FirstExecution, r *Result) []byte {
@@ -98,6 +99,7 @@ func appendDecision(b []byte, d *strategy.Decision) []byte {
 	b = appendStringField(b, tagDecisionWindow, d.Window)
 	b = appendFlagField(b, tagDecisionFallback, d.Fallback)
 	b = appendNumberField(b, tagDecisionFromBalance, d.FromBalance)
+	b = appendNumberField(b, tagDecisionChargedAt, d.ChargedAt)
 	return appendEndOfFields(b)
 }
 
@@ -140,6 +142,7 @@ func (r *reader) decision() (d strategy.Decision) {
 	d.Window = string(r.bytesField(tagDecisionWindow, policy.MaxNameLen))
 	d.Fallback = r.hasField(tagDecisionFallback)
 	d.FromBalance = int64(r.numberField(tagDecisionFromBalance, math.MaxUint64))
+	d.ChargedAt = int64(r.numberField(tagDecisionChargedAt, math.MaxUint64))
 	r.endOfFields()
 	return d
 }

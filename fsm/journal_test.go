@@ -114,7 +114,7 @@ func TestJournalOfDraws(t *testing.T) {
 	j.wantLines(&Settle{ID: id, Costs: []int64{0, 23}}, "settle p +0 used 10 of 0 -20 drawn 5", "settle c +20 used 15 of 100 by p",
 		"settle c -3 used 18 of 100 by q")
 	j.now = first.WindowEnd
-	j.wantLines(refundOf("job", 7, int64(first.WindowEnd)), "refund p +2 used 8 of 0 -5 drawn 0 job", "refund c +5 used 13 of 100 by p job")
+	j.wantLines(refundOf("job", 7, int64(first.WindowEnd-1)), "refund p +2 used 8 of 0 -5 drawn 0 job", "refund c +5 used 13 of 100 by p job")
 }
 
 func TestJournalIdentifiesAWindowWhoseEndMoves(t *testing.T) {
@@ -127,7 +127,7 @@ func TestJournalIdentifiesAWindowWhoseEndMoves(t *testing.T) {
 	moved := j.wantLines(NewCheck("p", 1, "k"), "charge p -1 used 5 of 0").Journal[0]
 	j.wantLines(subscription(j.now, in2027(2, 11, 0), 0, "p"))
 	next := j.wantLines(NewCheck("p", 2, "k"), "charge p -2 used 2 of 0").Journal[0]
-	late := j.wantLines(refundOf("job", 3, int64(first.WindowEnd)), "refund p +3 used 2 of 0 job").Journal[0]
+	late := j.wantLines(refundOf("job", 3, int64(start)), "refund p +3 used 2 of 0 job").Journal[0]
 	if moved.Window != first.Window || late.Window != first.Window || next.Window <= first.Window || moved.WindowEnd != in2027(2, 15, 0) {
 		t.Errorf("got the windows %+v, %+v, %+v and %+v", first, moved, next, late)
 	}
@@ -181,7 +181,7 @@ func TestBalanceIsRepairedDuringAHold(t *testing.T) {
 		t.Errorf("the state at %+v was recovered from %+v, want %+v", j.m.JournalPosition(), got, lost)
 	}
 	j.wantLines(chargebackOf("pay-1"), "revoke p -1000 used 400 of 0 pay-1")
-	j.wantLines(refundOf("job", 100, 0), "refund p +100 used 300 of 0 job")
+	j.wantLines(refundOf("job", 100, 0), "refund p +100 used 300 of 0 job", "refund p@day +100 used 300 of 0 job")
 	j.wantLines(paymentOf("pay-2", 700), "topup p +700 used 300 of 700 pay-2")
 	j.wantLines(&AdjustKey{Policy: "p", Key: "new", Kind: TopUp, Amount: 50}, "topup p +50 used 0 of 50")
 	j.wantLines(NewCheck("p", 1, "k", "new"))

@@ -11,18 +11,17 @@ import (
 )
 
 // AdjustKey is the command that corrects the count of one key. Under a policy with fixed windows it
-// applies to the current window; see escrow.Adjustments. Only a refund with ResetAt can correct a period that has ended. The command
+// applies to the current window; see escrow.Adjustments. Only a refund with ChargedAt can correct a period that has ended. The command
 // also works during a recovery hold.
 //
 // A reset or a refund also applies to each of the policy's further windows (policy.Windows), and a
-// reset lifts the block of policy.Policy.BlockFor. Under a prepaid balance, a refund needs ResetAt or AllWindows for the further
-// windows.
+// reset lifts the block of policy.Policy.BlockFor.
 //
 // A reset or a refund must know what the key has used. If holders have credits that they may have spent
 // without reporting it yet, the command recalls them, changes no count, and sets Result.Wait. So it does for a delegated key.
 //
-// It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy has no such count, for the reset
-// of a prepaid balance or for an ambiguous ResetAt, ErrHomeUnreachable, ErrExhausted if there is no room for the key's count,
+// It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy has no such count or for the reset
+// of a prepaid balance, ErrHomeUnreachable, ErrExhausted if there is no room for the key's count,
 // ErrForward in a region that has inherited the policy, or a FieldError.
 type AdjustKey struct {
 	Policy, Key string
@@ -34,10 +33,10 @@ type AdjustKey struct {
 	// Reference is the caller's name for a TopUp or a Refund, or "". While it is remembered, a repeat changes nothing, or is
 	// refused with ErrReferenceReused if its Amount or Window differs. See keys_reference.go.
 	Reference string
-	// ResetAt is the ResetAt of the decision whose charge a Refund gives back, or 0 for the current windows. See keys_refund.go.
-	ResetAt clock.Millis
-	// AllWindows makes a Refund without a ResetAt apply to the further windows of a prepaid balance too.
-	AllWindows bool
+	// ChargedAt is the time of the charge that a Refund gives back, or 0 for the current windows. See keys_refund.go.
+	ChargedAt clock.Millis
+	// ByEnvoy is true for a Refund by the negative hits of an Envoy.
+	ByEnvoy bool
 	// Requested is what the key's requests ask for, so that the command knows their limit.
 	Requested policy.Requested
 	// ByApplication is true if an application asks for the change. The command is then refused with ErrRefundNotAllowed,
@@ -92,8 +91,8 @@ func (c *AdjustKey) Validate() error {
 		err = fieldError("kind", c.Kind, "a top-up, a reset, a refund or a revocation")
 	case c.Window != "" && c.Kind != TopUp, len(c.Window) > policy.MaxNameLen:
 		err = fieldError("window", abbreviate(c.Window), "the name of a window, and only for a top-up")
-	case c.ResetAt != 0 && c.Kind != Refund, !isInstant(c.ResetAt):
-		err = fieldError("reset_at_ms", c.ResetAt, "the reset time of the refunded charge, in Unix ms")
+	case c.ChargedAt != 0 && c.Kind != Refund, !isInstant(c.ChargedAt):
+		err = fieldError("charged_at_ms", c.ChargedAt, "the time of the refunded charge, in Unix ms")
 	case c.Kind == TopUp || c.Kind == Refund:
 		err = checkAmount("amount", c.Amount)
 	case c.Amount != 0:
@@ -106,19 +105,19 @@ func (c *AdjustKey) Validate() error {
 	return cmp.Or(checkPolicyName(c.Policy), checkKey("key", c.Key), validateRequested(c.Requested), checkReference(c.Reference), err)
 }
 
-// isByStaff reports whether c needs the role support or operator. Only the refund of an Envoy has AllWindows.
-func (c *AdjustKey) isByStaff() bool { return !c.ByApplication && !c.AllWindows }
+// isByStaff reports whether c needs the role support or operator.
+func (c *AdjustKey) isByStaff() bool { return !c.ByApplication && !c.ByEnvoy }
 
 func (c *AdjustKey) append(b []byte) []byte {
 	b = append(appendAmount(b, c.Policy, c.Key, c.Amount), byte(c.Kind))
-	b = appendBool(appendNumbers(appendString(appendString(b, c.Window), c.Reference), c.ResetAt), c.AllWindows)
+	b = appendBool(appendNumbers(appendString(appendString(b, c.Window), c.Reference), c.ChargedAt), c.ByEnvoy)
 	return appendBool(appendBool(appendRequested(b, c.Requested), c.ByApplication), c.NoWait)
 }
 
 func (r *reader) adjustKey() *AdjustKey {
 	return &AdjustKey{
 		Policy: r.policyName(), Key: string(r.key()), Amount: int64(r.credits()), Kind: AdjustKind(r.u8()),
-		Window: r.policyName(), Reference: r.string(MaxReferenceLen), ResetAt: r.millis(), AllWindows: r.bool(),
+		Window: r.policyName(), Reference: r.string(MaxReferenceLen), ChargedAt: r.millis(), ByEnvoy: r.bool(),
 		Requested: r.requested(), ByApplication: r.bool(), NoWait: string(r.perAttemptBytes(1)) == "\x01",
 	}
 }
@@ -189,16 +188,10 @@ func (ops Keys) adjustCount(p *policyState, c *AdjustKey) Result {
 		return Result{Err: err}
 	}
 	limits, ended := windows.open, windows.ended
-	// If no window is open or kept, the key's home matters only if it may have charged a window that the root has not opened yet.
-	if len(limits)+len(ended) > 0 || c.ResetAt > ops.m.now {
+	if len(limits)+len(ended) > 0 {
 		if wait, err := ops.m.delegations.recallForAdjustment(p, c); wait != nil || err != nil {
 			return Result{Wait: wait, Err: err}
 		}
-	}
-	if windows.isUnknown {
-		const want = "the reset time of the charge's decision, or the end of a period in the key's status; " +
-			"no window of the key has that end"
-		return Result{Err: fieldError("reset_at_ms", c.ResetAt, want)}
 	}
 	res := Adjusted{WindowEnded: true}
 	if len(limits) > 0 {

@@ -22,8 +22,6 @@ const (
 	maxPeriodLead clock.Millis = 5 * 60_000
 	// maxPeriodLength bounds a period, so that an end in microseconds is refused.
 	maxPeriodLength = 100 * 366 * dayMillis
-	// maxMovedEnds is how many former ends of its windows a key remembers; see movedEnd.
-	maxMovedEnds = 8
 )
 
 // period returns the billing period of the record, which may be zero.
@@ -100,29 +98,19 @@ func (u *recordUpdate) beginsWindow(p *policyState, now clock.Millis) bool {
 	return p.windowAt(u.after.period(), now).Start > p.windowAt(u.before.period(), now).Start+periodTolerance
 }
 
-// planEnd returns how u moves the end of the key's open window under the limit p. ok is false if the key has no such window. It may
-// run concurrently with itself.
-func (ops Keys) planEnd(p *policyState, u *recordUpdate) (move movedEnd, ok bool) {
+// movedEnd returns the end that u gives to the key's open window under the limit p. ok is false if the key has no such window.
+func (ops Keys) movedEnd(p *policyState, u *recordUpdate) (end clock.Millis, ok bool) {
 	now, b := ops.m.now, ops.m.ledgers.liveBudget(p, []byte(u.key))
 	if b == nil || b.isRevoked() {
-		return move, false
+		return 0, false
 	}
 	// A window cannot be empty, so one that was opened in this millisecond ends with the next. A further change must not reopen it.
 	open := b.Window()
 	wasEndedJustNow := open == escrow.Window{Start: now, End: now + 1}
 	if u.beginsWindow(p, now) || wasEndedJustNow {
-		return movedEnd{open.End, max(now, open.Start+1)}, true
+		return max(now, open.Start+1), true
 	}
-	return movedEnd{open.End, p.windowAt(u.after.period(), now).End}, true
-}
-
-// planMovedEnds makes u remember the ends that it takes from the key's open windows. It may run concurrently with itself.
-func (ops Keys) planMovedEnds(u *recordUpdate) {
-	for _, p := range u.limitsWithNewPeriod(ops.m.lookUpPolicy) {
-		if move, ok := ops.planEnd(p, u); ok && move.from != move.to {
-			u.events = u.events.withMovedEnd(move, ops.m.now)
-		}
-	}
+	return p.windowAt(u.after.period(), now).End, true
 }
 
 // moveEnds ends or moves the key's open windows if u changes its period. The key must still have its earlier record, whose period says
@@ -131,8 +119,8 @@ func (ops Keys) moveEnds(u *recordUpdate) (former []keyPeriods) {
 	e, key := &ops.m.ledgers, []byte(u.key)
 	for _, p := range u.limitsWithNewPeriod(ops.m.editPolicy) {
 		former = append(former, e.periodsOf(p, key, ops.m.now))
-		if move, ok := ops.planEnd(p, u); ok {
-			e.moveEnd(p, key, move.to)
+		if end, ok := ops.movedEnd(p, u); ok {
+			e.moveEnd(p, key, end)
 		}
 		ops.m.periods.store(p, key, e.periodsOf(p, key, ops.m.now))
 	}
@@ -150,31 +138,4 @@ func (ops Keys) followPeriod(u *recordUpdate, former []keyPeriods) {
 			ops.m.keys.leaveSketch(u.policy, key)
 		}
 	}
-}
-
-// A movedEnd says that a window of a key has had the end from, and now has the end to. A refund names the window of its charge by
-// the end that the window had at the time. Several windows of a key may have had the same end.
-type movedEnd struct{ from, to clock.Millis }
-
-// withMovedEnd returns e, which may be nil, after the end of a window has moved at now.
-func (e *keyEvents) withMovedEnd(move movedEnd, now clock.Millis) *keyEvents {
-	next := *cmp.Or(e, &keyEvents{})
-	ends := slices.Clone(next.movedEnds)
-	for i := range ends {
-		if ends[i].to == move.from {
-			ends[i].to = move.to
-		}
-	}
-	ends = slices.DeleteFunc(ends, func(x movedEnd) bool { return x == move || x.from == x.to })
-	next.movedEnds = append(ends[max(0, len(ends)+1-maxMovedEnds):], move)
-	next.keptUntil = max(next.keptUntil, min(now+escrow.MaxBillingWindow, Forever))
-	return &next
-}
-
-// movedEndsOf returns the moved ends of a key's windows under the limit p, for reading.
-func (ops Keys) movedEndsOf(p *policyState, key []byte) []movedEnd {
-	if e := ops.m.keys.eventsOf(ops.m.keys.recordOwnerOf(p), key, ops.m.now); e != nil && p.Cadence.Kind == escrow.CalendarMonth {
-		return e.movedEnds
-	}
-	return nil
 }

@@ -275,7 +275,7 @@ func TestReservationsAndTopUpsFollowTheirWindow(t *testing.T) {
 func TestRefundFindsItsWindowAfterTheEndHasMoved(t *testing.T) {
 	for _, further := range []string{"", ", windows: {burst: {strategy: gcra, limit: 1000, period: 1s}}"} {
 		j := newFreeUser(t, further)
-		charge := func() int64 { return j.must(NewCheck("p", 5, "k")).Decisions[0].ResetAt }
+		charge := func() int64 { return j.must(NewCheck("p", 5, "k")).Decisions[0].ChargedAt }
 		start, free := j.now, charge()
 		var paid []int64
 		for _, days := range []clock.Millis{30, 20, 35} {
@@ -284,8 +284,8 @@ func TestRefundFindsItsWindowAfterTheEndHasMoved(t *testing.T) {
 			paid = append(paid, charge())
 		}
 		j.must(refundOf("", 5, free))
-		for i, resetAt := range paid {
-			j.must(refundOf("", 2, resetAt))
+		for i, chargedAt := range paid {
+			j.must(refundOf("", 2, chargedAt))
 			if got, want := j.status("k").Used, escrow.Credits(13-2*i); got != want {
 				t.Errorf("with %q, %d units are used after refund %d, want %d", further, got, i, want)
 			}
@@ -299,17 +299,17 @@ func TestRefundOnTheFirstDayReachesTheNewWindow(t *testing.T) {
 		for _, recovers := range []bool{false, true} {
 			j := newFreeUser(t, ", windows: {short: {limit: 6, "+window+"}}")
 			j.setSize("p", "k", policy.Size{Limit: 100})
-			earlier := j.must(NewCheck("p", 1, "k")).Decisions[0].ResetAt
+			earlier := j.must(NewCheck("p", 1, "k")).Decisions[0].ChargedAt
 			j.now += dayMillis + 1000
 			j.setPeriod(j.now, j.now+30*dayMillis)
-			later := j.must(NewCheck("p", 6, "k")).Decisions[0].ResetAt
+			later := j.must(NewCheck("p", 6, "k")).Decisions[0].ChargedAt
 			if recovers {
 				j.must(Recover{Generation: 1 << 40, To: j.now + 1})
 				j.must(Reopen{All: true})
 			}
 			j.must(refundOf("", 1, earlier))
 			before := j.status("k").Used
-			j.must(refundOf("", 6, later)) // The window before has had only 5 units.
+			j.must(refundOf("", 6, later))
 			if used := j.status("k").Used; before != 6 || used != 0 {
 				t.Errorf("%s, recovered: %t: the new window has used %d units and then %d, want 6 and 0", window, recovers, before, used)
 			}
@@ -318,16 +318,14 @@ func TestRefundOnTheFirstDayReachesTheNewWindow(t *testing.T) {
 }
 
 // The decision reports the week. It ends together with the calendar month that the subscription has replaced.
-func TestRefundThatNamesAFurtherWindow(t *testing.T) {
+func TestRefundWhileAFurtherWindowBinds(t *testing.T) {
 	j := newFreeUser(t, ", windows: {week: {limit: 6, period: week}}")
 	j.setPeriod(j.now, in2027(2, 10, 12))
 	j.now = in2027(1, 28, 0)
 	j.endWindowOfOtherKey()
-	resetAt := j.must(NewCheck("p", 6, "k")).Decisions[0].ResetAt
-	if err := j.apply(refundOf("", 4, resetAt)).Results[0].Err; !errors.Is(err, ErrUnsupported) {
-		t.Errorf("a refund that fits both windows: %v", err)
-	}
-	j.must(refundOf("", 5, resetAt))
+	chargedAt := j.must(NewCheck("p", 6, "k")).Decisions[0].ChargedAt
+	j.must(refundOf("", 4, chargedAt))
+	j.must(refundOf("", 1, chargedAt))
 	if s := j.status("k"); s.Used != 1 || s.Previous.Used != 4 {
 		t.Errorf("the key has used %d units, and %d before, want 1 and 4", s.Used, s.Previous.Used)
 	}
@@ -403,10 +401,10 @@ func TestCreditsReturnFromAWindowThatWasEndedEarly(t *testing.T) {
 	j.now = in2027(1, 10, 0)
 	j.put(subscriptionKeys + ", then: credits")
 	j.must(&AdjustKey{Policy: "credits", Key: "k", Kind: TopUp, Amount: 500})
-	resetAt := j.must(NewCheck("p", 30, "k")).Decisions[0].ResetAt
+	chargedAt := j.must(NewCheck("p", 30, "k")).Decisions[0].ChargedAt
 	reserved := j.must(estimated(60_000, Part{Policy: "p", Key: "k", Cost: 410})).Reservation.ID
 	j.setPeriod(j.now, in2027(2, 10, 0))
 	j.must(&Settle{ID: reserved, Costs: []int64{0}})
-	j.must(refundOf("", 15, resetAt))
+	j.must(refundOf("", 15, chargedAt))
 	j.expect(j.now, "k", 99+495, in2027(2, 10, 0))
 }

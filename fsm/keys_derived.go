@@ -55,20 +55,17 @@ func (ops Keys) storeForAllWindows(p *policyState, key []byte, r storedKeyRecord
 
 // windowsToAdjust returns the windows that c applies to, under the policy p and its further windows.
 func (ops Keys) windowsToAdjust(p *policyState, k *resolvedKey, c *AdjustKey) (adjustedWindows, error) {
-	if c.ResetAt != 0 {
-		return ops.windowsOfCharge(p, k, c)
+	if c.ChargedAt != 0 {
+		return ops.windowsOfCharge(p, k, c.ChargedAt)
 	}
 	open, err := ops.limitsToAdjust(p, c)
 	return adjustedWindows{open: open}, err
 }
 
-// limitsToAdjust returns, for writing, those of the policy p and its windows that c applies to. c must have no ResetAt.
+// limitsToAdjust returns, for writing, those of the policy p and its windows that c applies to. c must have no ChargedAt.
 func (ops Keys) limitsToAdjust(p *policyState, c *AdjustKey) ([]*policyState, error) {
-	limits, refundsBalance := p.limitsOf(ops.m.editPolicy), c.Kind == Refund && p.NeverResets()
+	limits := p.limitsOf(ops.m.editPolicy)
 	switch {
-	case refundsBalance && !c.AllWindows:
-		// The balance reports a ResetAt of 0, so the other windows may have ended since the charge.
-		return limits[:1], nil
 	case !c.changesTopUps():
 		return limits, nil
 	case c.Window == "":

@@ -41,8 +41,6 @@ type keyEvents struct {
 	keptUntil clock.Millis
 	// unblockedAt is the latest event time of the blocks that an unblock has lifted, or would have lifted if they had arrived.
 	unblockedAt clock.Millis
-	// movedEnds has the latest ends that changes of the period have taken from the key's windows, oldest first.
-	movedEnds []movedEnd
 }
 
 // find returns the latest event of a part, or nil.
@@ -129,7 +127,7 @@ func (e *keyEvents) withChange(p *policyState, c *KeyChange, digest uint64, now 
 	}
 	next := new(keyEvents)
 	if e != nil {
-		*next = keyEvents{slices.Clone(e.latest), e.keptUntil, e.unblockedAt, e.movedEnds}
+		*next = keyEvents{slices.Clone(e.latest), e.keptUntil, e.unblockedAt}
 	}
 	if c.EventTime != 0 {
 		next.keptUntil = max(next.keptUntil, min(now+EventRetention, Forever))
@@ -190,11 +188,10 @@ func (r *reader) ignoredChange() IgnoredChange {
 }
 
 func appendKeyEvents(b []byte, e *keyEvents) []byte {
-	b = appendNumbers(appendStructs(b, e.latest, func(b []byte, x *partEvent) []byte {
+	return appendNumbers(appendStructs(b, e.latest, func(b []byte, x *partEvent) []byte {
 		b = appendNumbers(appendString(appendBool(appendNumbers(b, int(x.part)), x.isOverridden), x.window), x.at)
 		return appendList(b, x.digests, func(b []byte, digest *uint64) []byte { return appendNumbers(b, *digest) })
 	}), e.keptUntil, e.unblockedAt)
-	return appendStructs(b, e.movedEnds, func(b []byte, x *movedEnd) []byte { return appendNumbers(b, x.from, x.to) })
 }
 
 func (r *reader) keyEvents() *keyEvents {
@@ -202,6 +199,5 @@ func (r *reader) keyEvents() *keyEvents {
 	latest := readStructs(r, uint64(maxEvents), func(r *reader) partEvent {
 		return partEvent{r.keyFields(), r.bool(), r.policyName(), r.millis(), readList(r, maxSimultaneousEvents, (*reader).uvarint)}
 	})
-	readMovedEnd := func(r *reader) movedEnd { return movedEnd{r.millis(), r.millis()} }
-	return &keyEvents{latest, r.millis(), r.millis(), readStructs(r, maxMovedEnds, readMovedEnd)}
+	return &keyEvents{latest, r.millis(), r.millis()}
 }

@@ -27,66 +27,78 @@ func (j changeJournal) beginPeriod(end clock.Millis) {
 	j.reload()
 }
 
-func (j changeJournal) wantUnknownWindow(resetAt int64) {
-	j.t.Helper()
-	if err := j.apply(refundOf("", 10, resetAt)).Results[0].Err; !strings.Contains(fmt.Sprint(err), "no window of the key") {
-		j.t.Errorf("a refund with the reset time %d: %v", resetAt, err)
-	}
-}
-
 func TestRefundAcrossARenewal(t *testing.T) {
 	for _, window := range []string{"period: day", "period: 2s", "strategy: gcra, period: 1m"} {
 		j := newSubscriber(t, ", windows: {short: {limit: 500, "+window+"}}", 1000)
-		end, resetAt := j.now+1000, j.charge(Part{Cost: 300}).Decision().ResetAt
+		end, before := j.now+1000, j.charge(Part{Cost: 300}).Decision().ChargedAt
 		j.now = end
-		j.charge(Part{Cost: 100})
-		j.wantAdjustError(refundOf("", 100, resetAt), ErrUnsupported)
-		j.wantAdjusted(refundOf("", 250, resetAt), Adjusted{Amount: 250, ToBalance: 200, CorrectedPeriodEnd: end})
-		if got := j.must(refundOf("", 50, int64(end))).Adjusted; got.Amount != 50 || j.statusOf("p").Previous.Used != 0 {
-			t.Errorf("%s: the refund that names the period has returned %+v", window, got)
-		}
-		j.wantSplit(100, 0, 1000)
+		after := j.charge(Part{Cost: 100}).Decision().ChargedAt
+		j.wantAdjusted(refundOf("", 50, before), Adjusted{Amount: 50, ToBalance: 50, CorrectedPeriodEnd: end})
+		j.wantAdjusted(refundOf("", 50, after), Adjusted{Amount: 50})
+		j.wantSplit(50, 0, 850)
 	}
 }
 
 func TestRefundAmongWindowsWithTheSameEnd(t *testing.T) {
 	j := newSubscriber(t, "", 20*dayMillis)
-	resetAt := j.charge(Part{Cost: 300}).Decision().ResetAt
-	j.beginPeriod(clock.Millis(resetAt))
+	end, chargedAt := j.now+20*dayMillis, j.charge(Part{Cost: 300}).Decision().ChargedAt
+	j.beginPeriod(end)
 	first := j.now
-	j.wantAdjustError(refundOf("", 1, resetAt), ErrUnsupported)
-	j.beginPeriod(clock.Millis(resetAt))
-	j.wantAdjusted(refundOf("", 250, resetAt), Adjusted{Amount: 250, ToBalance: 200, WindowEnded: true, CorrectedPeriodEnd: first})
+	j.wantAdjusted(refundOf("", 1, chargedAt), Adjusted{Amount: 1, ToBalance: 1, WindowEnded: true, CorrectedPeriodEnd: first})
+	j.beginPeriod(end)
+	j.wantAdjusted(refundOf("", 250, chargedAt), Adjusted{Amount: 250, ToBalance: 199, WindowEnded: true, CorrectedPeriodEnd: first})
 
-	j.beginPeriod(clock.Millis(resetAt)) // The window of the charge is no longer kept.
+	j.beginPeriod(end) // The window of the charge is no longer kept.
 	j.charge(Part{Cost: 60})
-	j.wantAdjustError(refundOf("", 50, resetAt), ErrUnsupported)
+	j.wantAdjusted(refundOf("", 40, chargedAt), Adjusted{WindowEnded: true})
 	j.wantSplit(61, 0, 1000)
+}
+
+func TestRefundOfChargesInTheMillisecondOfAChange(t *testing.T) {
+	j := newSubscriber(t, "", 20*dayMillis)
+	j.charge(Part{Cost: 10})
+	j.now += oneHour
+	before := j.charge(Part{Cost: 10}).Decision().ChargedAt
+	j.must(subscription(j.now, j.now+30*dayMillis, 0, "p"))
+	after := j.charge(Part{Cost: 10}).Decision().ChargedAt
+	j.wantAdjusted(refundOf("", 3, before), Adjusted{Amount: 3, WindowEnded: true, CorrectedPeriodEnd: j.now})
+	j.wantAdjusted(refundOf("", 4, after), Adjusted{Amount: 4})
+}
+
+func TestRefundOfADailyAllowanceUnderAMonthlyCap(t *testing.T) {
+	j := newThenJournal(t, "limit: 100, period: day, then: credits, windows: {cap: {limit: 400, period: month}}", 1000)
+	j.now = in2027(1, 10, 12)
+	j.charge(Part{Cost: 150})
+	j.now += dayMillis
+	chargedAt := j.charge(Part{Cost: 150}).Decision().ChargedAt
+	j.wantAdjusted(refundOf("", 70, chargedAt), Adjusted{Amount: 70, ToBalance: 50})
+	j.wantSplit(80, 0, 950)
+}
+
+func TestRefundOfAFutureCharge(t *testing.T) {
+	for definition, lead := range map[string]clock.Millis{"limit: 100, period: 10s": 10_000, gcraPerDay: maxChargeLead + 1} {
+		j := newChangeJournal(t, definition)
+		j.spend("k", 10)
+		if err := j.apply(refundOf("", 10, int64(j.now+lead))).Results[0].Err; !strings.Contains(fmt.Sprint(err), "charged_at_ms") {
+			t.Errorf("%s: %v", definition, err)
+		}
+		j.wantAdjusted(refundOf("", 10, int64(j.now+1)), Adjusted{Amount: 10})
+	}
 }
 
 // The decision reports the week, which began in the month before.
 func TestRefundOfCreditsUnderALongerWindow(t *testing.T) {
 	j := newThenJournal(t, allowance+", windows: {week: {limit: 400, period: week}}", 1000)
 	j.now = in2027(4, 1, 12)
-	j.wantAdjusted(refundOf("", 300, j.charge(Part{Cost: 300}).Decision().ResetAt), Adjusted{Amount: 300, ToBalance: 200})
-}
-
-func TestRefundNeedsTheEndOfAWindow(t *testing.T) {
-	j := newSubscriber(t, "", 1234)
-	end := j.charge(Part{Cost: 50}).Decision().ResetAt
-	j.now += oneHour
-	for _, resetAt := range []int64{end - 1, end + 1, end + int64(400*dayMillis)} {
-		j.wantUnknownWindow(resetAt)
-	}
-	j.wantAdjusted(refundOf("", 10, end-234), Adjusted{Amount: 10, WindowEnded: true, CorrectedPeriodEnd: clock.Millis(end)})
+	j.wantAdjusted(refundOf("", 300, j.charge(Part{Cost: 300}).Decision().ChargedAt), Adjusted{Amount: 300, ToBalance: 200})
 }
 
 func TestLateRefundReportsOnlyWhatWasGivenBack(t *testing.T) {
 	j := newSubscriber(t, "", 1000)
-	end := j.charge(Part{Cost: 130}).Decision().ResetAt
+	end, chargedAt := j.now+1000, j.charge(Part{Cost: 130}).Decision().ChargedAt
 	j.must(&AdjustKey{Policy: "credits", Key: "k", Kind: Refund, Amount: 20})
 	j.now += oneHour
-	j.wantAdjusted(refundOf("", 40, end), Adjusted{Amount: 20, ToBalance: 10, WindowEnded: true, CorrectedPeriodEnd: clock.Millis(end)})
+	j.wantAdjusted(refundOf("", 40, chargedAt), Adjusted{Amount: 20, ToBalance: 10, WindowEnded: true, CorrectedPeriodEnd: end})
 }
 
 func TestExpiredEstimateKeepsItsCredits(t *testing.T) {

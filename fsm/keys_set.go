@@ -248,9 +248,6 @@ func (ops Keys) planUpdates(c *SetKeys, onlyReads bool) (all []*recordUpdate, ig
 			ignored = append(ignored, x)
 		}
 	}
-	for _, u := range all {
-		ops.planMovedEnds(u)
-	}
 	return all, ignored, ops.checkPeriodPolicies(c)
 }
 

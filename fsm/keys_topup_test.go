@@ -19,8 +19,8 @@ func chargebackOf(reference string) *AdjustKey {
 	return &AdjustKey{Policy: "p", Key: "k", Kind: RevokeTopUp, Reference: reference}
 }
 
-func refundOf(reference string, n, resetAt int64) *AdjustKey {
-	return &AdjustKey{Policy: "p", Key: "k", Kind: Refund, Amount: n, Reference: reference, ResetAt: clock.Millis(resetAt)}
+func refundOf(reference string, n, chargedAt int64) *AdjustKey {
+	return &AdjustKey{Policy: "p", Key: "k", Kind: Refund, Amount: n, Reference: reference, ChargedAt: clock.Millis(chargedAt)}
 }
 
 func (j changeJournal) wantAdjusted(c *AdjustKey, want Adjusted) {
@@ -232,7 +232,7 @@ func TestRefundOfABalanceLeavesALaterDayAlone(t *testing.T) {
 	j.pass(dayMillis)
 	j.must(paymentOf("more", 50))
 	j.spend("k", 50)
-	j.wantAdjusted(refundOf("", 40, charged.ResetAt), Adjusted{Amount: 40})
+	j.wantAdjusted(refundOf("", 40, charged.ChargedAt), Adjusted{Amount: 40, CorrectedPeriodEnd: j.now})
 	j.wantLeft("k", 0)
 	j.pass(dayMillis)
 	j.wantLeft("k", 40)
@@ -268,7 +268,7 @@ func TestReferencesAfterRecovery(t *testing.T) {
 	j.wantAdjusted(paymentOf("held", 30), Adjusted{Amount: 30})
 	j.wantAdjusted(chargebackOf("yesterday"), Adjusted{WindowEnded: true})
 	j.wantAdjusted(chargebackOf("today"), Adjusted{Amount: 500})
-	j.wantAdjusted(refundOf("job", 100, charged.ResetAt), Adjusted{Amount: 100})
+	j.wantAdjusted(refundOf("job", 100, charged.ChargedAt), Adjusted{Amount: 100})
 	if d := j.must(NewCheck("p", 1, "k")).Decisions[0]; d.Allowed {
 		t.Errorf("the adjustments have ended the hold: %+v", d)
 	}
@@ -338,14 +338,17 @@ func TestRefundNamesItsWindow(t *testing.T) {
 		{fairPerDay, 0, oneHour, [2]escrow.Credits{10}},
 		{fairPerDay, 0, dayMillis, [2]escrow.Credits{}},
 		{gcraPerDay, 0, 1000, [2]escrow.Credits{10}},
-		{gcraPerDay, 0, oneHour, [2]escrow.Credits{}},
+		{gcraPerDay, 0, dayMillis - 1, [2]escrow.Credits{10}},
+		{gcraPerDay, 0, dayMillis, [2]escrow.Credits{}},
+		{gcraPerDay + ", windows: {short: {limit: 10, period: 1m}}", 0, oneHour, [2]escrow.Credits{10, 0}},
 		{sliding, 0, oneHour, [2]escrow.Credits{10}},
 		{sliding, 0, 2 * dayMillis, [2]escrow.Credits{}},
 		{logPerDay, 0, dayMillis - 1, [2]escrow.Credits{10}},
-		{logPerDay, 0, 3 * dayMillis, [2]escrow.Credits{}},
+		{logPerDay, 0, dayMillis, [2]escrow.Credits{}},
 		{dayBinds, dayMillis, oneHour, [2]escrow.Credits{10, 10}},
 		{dayBinds, dayMillis, dayMillis, [2]escrow.Credits{0, 10}},
 		{dayBinds, month - 1, 1, [2]escrow.Credits{}},
+		{monthBinds, dayMillis, oneHour, [2]escrow.Credits{10, 10}},
 		{monthBinds, dayMillis, dayMillis, [2]escrow.Credits{0, 10}},
 		{monthBinds, 0, month - 1, [2]escrow.Credits{0, 10}}, // The last day ends with the month.
 		{weekBinds, month - 1, 1, [2]escrow.Credits{10, 0}},
@@ -356,16 +359,16 @@ func TestRefundNamesItsWindow(t *testing.T) {
 	} {
 		j := newChangeJournal(t, c.definition)
 		j.now += c.at
-		refund := refundOf("", 10, j.must(NewCheck("p", 10, "k")).Decisions[0].ResetAt)
+		refund := refundOf("", 10, j.must(NewCheck("p", 10, "k")).Decisions[0].ChargedAt)
 		j.now += c.pause
 		j.must(NewCheck("p", 10, "k"))
 		before, _ := j.m.Keys().Describe("p", "k", refund.Requested, j.now)
 		amount := slices.Max(c.refunded[:])
 		want := Adjusted{Amount: amount, WindowEnded: amount == 0}
-		if amount == 0 && before.Previous.Used > 0 {
-			want.Amount, want.CorrectedPeriodEnd = 10, before.Previous.End
-		} else if c.definition == dayBinds && c.pause == dayMillis { // The month is open, and the day has ended.
-			want.CorrectedPeriodEnd = before.Previous.End
+		for _, s := range append(before.Windows, before) {
+			if s.Previous.Start <= refund.ChargedAt && refund.ChargedAt < s.Previous.End {
+				want.Amount, want.CorrectedPeriodEnd = 10, s.Previous.End
+			}
 		}
 		j.wantAdjusted(refund, want)
 		after, _ := j.m.Keys().Describe("p", "k", refund.Requested, j.now)
@@ -385,26 +388,22 @@ func TestRefundOfWindowThatWasCutShort(t *testing.T) {
 	j.pass(oneHour)
 	j.change(perWeek)
 	j.spend("k", 1000)
-	j.wantUnknownWindow(charged.ResetAt)
+	j.wantAdjusted(refundOf("", 10, charged.ChargedAt), Adjusted{WindowEnded: true})
 }
 
-func TestRefundWithWindowThatCannotBeNamed(t *testing.T) {
-	for _, definition := range []string{
-		"limit: 10, period: never", "concurrency: {limit: 1, perKey: true}", gcraPerDay + ", windows: {short: {limit: 10, period: 1m}}",
-	} {
-		j := newChangeJournal(t, definition)
-		j.wantAdjustError(refundOf("", 1, int64(j.now+1)), ErrUnsupported)
-	}
+func TestRefundOfPermits(t *testing.T) {
+	j := newChangeJournal(t, "concurrency: {limit: 1, perKey: true}")
+	j.wantAdjustError(refundOf("", 1, int64(j.now)), ErrUnsupported)
 }
 
-// Two charges under a log have the same reset time. After that time, only the second one still counts.
 func TestRefundAfterOldestEntryOfLog(t *testing.T) {
 	j := newChangeJournal(t, logPerDay)
-	j.must(NewCheck("p", 10, "k"))
+	first := j.must(NewCheck("p", 10, "k")).Decisions[0]
 	j.now += oneHour
-	charged := j.must(NewCheck("p", 10, "k")).Decisions[0]
-	j.now = clock.Millis(charged.ResetAt)
-	j.wantAdjustError(refundOf("", 10, charged.ResetAt), ErrUnsupported)
+	second := j.must(NewCheck("p", 10, "k")).Decisions[0]
+	j.now = clock.Millis(second.ResetAt)
+	j.wantAdjusted(refundOf("", 10, first.ChargedAt), Adjusted{WindowEnded: true})
+	j.wantAdjusted(refundOf("", 10, second.ChargedAt), Adjusted{Amount: 10})
 }
 
 // adjustment generates an AdjustKey with few references, so that they repeat, conflict and reach their bound.
@@ -420,7 +419,7 @@ func (s *generator) adjustment() Command {
 		c.Reference = pick(s, "reference", "a", "a", "b")
 	}
 	if period := pick(s, "period", generatorPeriods...); c.Kind == Refund {
-		c.ResetAt = pick(s, "reset at", 0, s.now-s.now%period+period, s.now, clock.MaxInstant)
+		c.ChargedAt = pick(s, "charged at", 0, max(0, s.now-period), s.now, clock.MaxInstant)
 	}
 	return c
 }

@@ -180,7 +180,7 @@ func TestCancellationCorrectsAnEndedPeriod(t *testing.T) {
 	j.now = february - 1
 	j.sweepAll()
 	j.now = february
-	j.must(&AdjustKey{Policy: "p", Key: "k", Kind: Refund, Amount: 2, ResetAt: february})
+	j.must(&AdjustKey{Policy: "p", Key: "k", Kind: Refund, Amount: 2, ChargedAt: february - 1})
 	if s := j.must(&CancelReservation{ID: id}).Settlement; !s.Late || s.Costs[0] != 2 || s.CorrectedPeriodEnd != february {
 		t.Errorf("the cancellation has returned %+v", s)
 	}
@@ -199,7 +199,7 @@ func TestRefundCorrectsAnEndedPeriod(t *testing.T) {
 	j.use("k", 1)
 	refund := func(amount int64, reference string, want Adjusted) {
 		t.Helper()
-		got := j.must(&AdjustKey{Policy: "p", Key: "k", Kind: Refund, Amount: amount, ResetAt: february, Reference: reference}).Adjusted
+		got := j.must(&AdjustKey{Policy: "p", Key: "k", Kind: Refund, Amount: amount, ChargedAt: february - 1, Reference: reference}).Adjusted
 		if *got != want {
 			t.Errorf("the refund of %d has returned %+v, want %+v", amount, *got, want)
 		}

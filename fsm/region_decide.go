@@ -370,6 +370,9 @@ func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.
 	o.removeFromSums()
 	d.Allowed = o.Spend(cost)
 	o.addToSums()
+	if cost > 0 {
+		d.ChargedAt = int64(min(max(o.Window().Start, o.RootNow), o.Window().End-1))
+	}
 	p.Counters.addWithoutHolder(cost, 0)
 	e.reportDemand(p, key, Demand{Cost: cost})
 	d.Remaining = int64(o.Remaining())

@@ -70,7 +70,11 @@ func TestChecksAreTheStrategy(outer *testing.T) {
 				r := one(t, m, now, c)
 				for i, part := range c.Parts {
 					k := part.Key
-					if want := reference.Check(states[k], int64(now), float64(part.Cost)); r.Decisions[i] != want {
+					want := reference.Check(states[k], int64(now), float64(part.Cost))
+					if want.Allowed {
+						want.ChargedAt = int64(now)
+					}
+					if r.Decisions[i] != want {
 						t.Fatalf("%+v at %d: %q got %+v, want %+v", c, now, k, r.Decisions[i], want)
 					}
 				}
@@ -245,7 +249,7 @@ func TestMeters(outer *testing.T) {
 			if d.served < int64(p.Limit) {
 				d.served += n
 				d.largest = max(d.largest, n)
-				want.Allowed, want.Remaining = true, max(0, int64(p.Limit)-d.served)
+				want.Allowed, want.Remaining, want.ChargedAt = true, max(0, int64(p.Limit)-d.served), now
 			} else {
 				want.Reason, want.RetryAfter = strategy.ReasonLimit, want.ResetAt-now
 			}

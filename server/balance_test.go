@@ -227,7 +227,7 @@ func TestLateCorrectionsReachTheBalance(t *testing.T) {
 			t.Errorf("the explanation is %q", text)
 		}
 		t.must(t.cluster.Leader().Server().Node().Propose(ctx, fsm.Step{To: clock.Millis(charged.ResetAt.UnixMilli())}))
-		a, err := e.Keys().RefundWith(ctx, "tokens", "ann", 10, edge.RefundOptions{ResetAt: charged.ResetAt})
+		a, err := e.Keys().RefundWith(ctx, "tokens", "ann", 10, edge.RefundOptions{ChargedAt: charged.ChargedAt})
 		if err != nil || a.ToBalance != 10 {
 			t.Errorf("got %+v, %v; want 10 units to the balance", a, err)
 		}

@@ -92,7 +92,7 @@ func TestTopUpAndRefundWithLease(t *testing.T) {
 		if admitted != 10 {
 			t.Errorf("the edge has admitted %d requests, want 10", admitted)
 		}
-		wantAdjustment(t, edge.Adjustment{Amount: 1})(keys.RefundWith(ctx, "api", "ann", 1, edge.RefundOptions{ResetAt: d.ResetAt}))
+		wantAdjustment(t, edge.Adjustment{Amount: 1})(keys.RefundWith(ctx, "api", "ann", 1, edge.RefundOptions{ChargedAt: d.ChargedAt}))
 	})
 }
 
@@ -111,7 +111,7 @@ func TestTopUpAndRefundWithHome(t *testing.T) {
 		}
 		eu.Partition()
 		wantAdjustment(t, edge.Adjustment{Amount: 9000, Repeated: true})(keys.TopUpWith(ctx, "plain", "k", 9000, payment))
-		yesterday := edge.RefundOptions{ResetAt: d.ResetAt.Add(-24 * time.Hour)}
+		yesterday := edge.RefundOptions{ChargedAt: d.ChargedAt.Add(-24 * time.Hour)}
 		wantAdjustment(t, edge.Adjustment{WindowEnded: true})(keys.RefundWith(ctx, "plain", "k", 1, yesterday))
 		if _, err := keys.RevokeTopUp(ctx, "plain", "k", "pay-1"); reason.Of(err) != reason.HomeUnreachable {
 			t.Errorf("a revocation without the home: %v", err)
@@ -119,7 +119,7 @@ func TestTopUpAndRefundWithHome(t *testing.T) {
 		eu.Heal()
 		time.Sleep(15 * time.Second)
 		wantAdjustment(t, edge.Adjustment{Amount: 9000})(keys.RevokeTopUp(ctx, "plain", "k", "pay-1"))
-		today := edge.RefundOptions{ResetAt: d.ResetAt}
+		today := edge.RefundOptions{ChargedAt: d.ChargedAt}
 		wantAdjustment(t, edge.Adjustment{Amount: 1})(atHome.Keys().RefundWith(ctx, "plain", "k", 1, today))
 		if got := admitAt(t, eu.Nodes[0], "plain", 10); got != 3 {
 			t.Errorf("%d more requests are admitted, want 3", got)

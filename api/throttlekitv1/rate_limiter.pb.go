@@ -163,7 +163,10 @@ type Decision struct {
 	Fallback bool `protobuf:"varint,114,opt,name=fallback,proto3" json:"fallback,omitempty"`
 	// How much of the cost the prepaid balance has paid that the policy names with `then`. For a whole
 	// stack, it is the sum over the parts. The field remaining includes what that balance has left.
-	FromBalance   int64 `protobuf:"varint,115,opt,name=from_balance,json=fromBalance,proto3" json:"from_balance,omitempty"`
+	FromBalance int64 `protobuf:"varint,115,opt,name=from_balance,json=fromBalance,proto3" json:"from_balance,omitempty"`
+	// When the cost was counted, in Unix ms on the cluster clock. A refund names the charge by it. It is 0
+	// if there is nothing to refund: if the cost was not counted, or only by a fallback.
+	ChargedAtMs   int64 `protobuf:"varint,116,opt,name=charged_at_ms,json=chargedAtMs,proto3" json:"charged_at_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -299,6 +302,13 @@ func (x *Decision) GetFallback() bool {
 func (x *Decision) GetFromBalance() int64 {
 	if x != nil {
 		return x.FromBalance
+	}
+	return 0
+}
+
+func (x *Decision) GetChargedAtMs() int64 {
+	if x != nil {
+		return x.ChargedAtMs
 	}
 	return 0
 }
@@ -1528,7 +1538,7 @@ var File_throttlekit_v1_rate_limiter_proto protoreflect.FileDescriptor
 
 const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\n" +
-	"!throttlekit/v1/rate_limiter.proto\x12\x0ethrottlekit.v1\"\xbe\x04\n" +
+	"!throttlekit/v1/rate_limiter.proto\x12\x0ethrottlekit.v1\"\xe2\x04\n" +
 	"\bDecision\x12\x18\n" +
 	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x03R\x05limit\x12\x1c\n" +
@@ -1546,7 +1556,8 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\x15remaining_is_estimate\x18p \x01(\bR\x13remainingIsEstimate\x12\x16\n" +
 	"\x06window\x18q \x01(\tR\x06window\x12\x1a\n" +
 	"\bfallback\x18r \x01(\bR\bfallback\x12!\n" +
-	"\ffrom_balance\x18s \x01(\x03R\vfromBalanceB\x17\n" +
+	"\ffrom_balance\x18s \x01(\x03R\vfromBalance\x12\"\n" +
+	"\rcharged_at_ms\x18t \x01(\x03R\vchargedAtMsB\x17\n" +
 	"\x15_exact_retry_after_msB\x12\n" +
 	"\x10_exact_remainingJ\x04\b\x06\x10\x10\"\xa1\x02\n" +
 	"\fCheckRequest\x12\x16\n" +

@@ -3419,10 +3419,10 @@ type RefundKeyRequest struct {
 	Shortened bool `protobuf:"varint,6,opt,name=shortened,proto3" json:"shortened,omitempty"`
 	// As in TopUpKeyRequest. Refunds and top-ups do not share their references.
 	Reference string `protobuf:"bytes,7,opt,name=reference,proto3" json:"reference,omitempty"`
-	// The reset time in the decision of the charge under this policy. The refund then goes into no
-	// window that began after the charge, and corrects a period that has ended since. With 0, it goes
-	// into the current windows.
-	ResetAtMs     int64 `protobuf:"varint,8,opt,name=reset_at_ms,json=resetAtMs,proto3" json:"reset_at_ms,omitempty"`
+	// The time of the charge in Unix ms, as in its decision under this policy. The refund then goes into
+	// the windows that contain this time, and corrects a period that has ended since. With 0, it goes
+	// into the current windows. A time in the future is refused.
+	ChargedAtMs   int64 `protobuf:"varint,8,opt,name=charged_at_ms,json=chargedAtMs,proto3" json:"charged_at_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3506,9 +3506,9 @@ func (x *RefundKeyRequest) GetReference() string {
 	return ""
 }
 
-func (x *RefundKeyRequest) GetResetAtMs() int64 {
+func (x *RefundKeyRequest) GetChargedAtMs() int64 {
 	if x != nil {
-		return x.ResetAtMs
+		return x.ChargedAtMs
 	}
 	return 0
 }
@@ -3669,7 +3669,7 @@ type RefundKeyResponse struct {
 	// True if an earlier call had the same reference. This call has then changed nothing, and repeats
 	// the result of that call with the present status.
 	Repeated bool `protobuf:"varint,3,opt,name=repeated,proto3" json:"repeated,omitempty"`
-	// True if the windows of the charge that reset_at_ms names had ended, so that the current windows
+	// True if the windows of the charge at charged_at_ms had ended, so that the current windows
 	// are unchanged. The refund may still have corrected an ended period, and returned credits to a balance.
 	WindowEnded bool `protobuf:"varint,4,opt,name=window_ended,json=windowEnded,proto3" json:"window_ended,omitempty"`
 	// The end of the ended period whose usage the refund has lowered, or 0 if there is none.
@@ -4038,7 +4038,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
 	"\x04plan\x18\x03 \x01(\tR\x04plan\x12'\n" +
 	"\x0fidempotency_key\x18\x04 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
-	"\tshortened\x18\x05 \x01(\bR\tshortened\"\xed\x01\n" +
+	"\tshortened\x18\x05 \x01(\bR\tshortened\"\xf1\x01\n" +
 	"\x10RefundKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
@@ -4046,8 +4046,8 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x04plan\x18\x04 \x01(\tR\x04plan\x12'\n" +
 	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
 	"\tshortened\x18\x06 \x01(\bR\tshortened\x12\x1c\n" +
-	"\treference\x18\a \x01(\tR\treference\x12\x1e\n" +
-	"\vreset_at_ms\x18\b \x01(\x03R\tresetAtMs\"\xab\x01\n" +
+	"\treference\x18\a \x01(\tR\treference\x12\"\n" +
+	"\rcharged_at_ms\x18\b \x01(\x03R\vchargedAtMs\"\xab\x01\n" +
 	"\x10TopUpKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +

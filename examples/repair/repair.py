@@ -171,7 +171,7 @@ def repeat_adjustment(cluster, line, is_current, journaled):
             cluster.adjust("refund", allowance, amount=line["amount"], reference=reference)
     elif kind == "refund":
         amount = line["amount"] - line.get("from_balance", 0)
-        window = {} if is_current else {"reset_at_ms": line["window_end_ms"]}
+        window = {} if is_current else {"charged_at_ms": line["window"]}
         cluster.adjust(kind, line, amount=amount, reference=reference, **window)
     elif kind == "topup" and is_current:
         cluster.adjust(kind, line, amount=line["amount"], reference=reference)

@@ -47,6 +47,9 @@ type Decision struct {
 	RetryAfter int64
 	// FromBalance is how much of the cost a prepaid balance has paid in place of the policy's limit. Only the state machine sets it.
 	FromBalance int64
+	// ChargedAt is when the cost was counted, in Unix ms. A refund names the charge by it. It is 0 if there is nothing to refund: if
+	// the cost was not counted, or only by a fallback. A Strategy never sets it.
+	ChargedAt int64
 	// Contract says how the numbers of the ThrottleKit contract differ from the true numbers above.
 	Contract Deviation
 	// Window names the further window of a policy that a denial describes. It is empty for the policy's own

@@ -133,7 +133,7 @@ func fillDecision(w *throttlekitv1.Decision, d *strategy.Decision) {
 	w.Allowed, w.Reason, w.Limit, w.ResetAt, w.DelayMs = d.Allowed, throttlekitv1.Reason(d.Reason), d.Limit, d.ResetAt, int64(d.Delay)
 	w.Remaining, w.RetryAfterMs = d.ContractRemaining(), d.ContractRetryAfter()
 	w.Shadow, w.Unenforced, w.RemainingIsEstimate, w.Window = d.Shadowed(), d.Unenforced, d.RemainingIsEstimate, d.Window
-	w.Fallback, w.FromBalance = d.Fallback, d.FromBalance
+	w.Fallback, w.FromBalance, w.ChargedAtMs = d.Fallback, d.FromBalance, d.ChargedAt
 	if d.Unenforced { // The contract's clients expect no retry time in an admission.
 		w.RetryAfterMs = 0
 	}
@@ -152,6 +152,7 @@ func DecisionFromProto(d *throttlekitv1.Decision) strategy.Decision {
 		Allowed: d.GetAllowed(), Reason: strategy.Reason(d.GetReason()), Limit: d.GetLimit(), ResetAt: d.GetResetAt(),
 		Remaining: d.TrueRemaining(), RetryAfter: d.TrueRetryAfterMs(), Delay: int32(d.GetDelayMs()), Unenforced: d.GetUnenforced(),
 		RemainingIsEstimate: d.GetRemainingIsEstimate(), Window: d.GetWindow(), Fallback: d.GetFallback(), FromBalance: d.GetFromBalance(),
+		ChargedAt: d.GetChargedAtMs(),
 	}
 	v.Contract = strategy.Deviation{Remaining: d.GetRemaining() - v.Remaining, RetryAfter: d.GetRetryAfterMs() - v.RetryAfter}
 	return v

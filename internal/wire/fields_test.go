@@ -91,6 +91,7 @@ func TestKeyStatusDropsNoField(t *testing.T) {
 		"Decision.Overflow":             "it is only counted in a metric",
 		"Decision.Delay":                "a status does not take a turn in a leaky bucket",
 		"Decision.Unenforced":           ownField,
+		"Decision.ChargedAt":            "a status charges nothing",
 		"Decision.FromBalance":          "a status charges nothing",
 		"Decision.Fallback":             "only charges use a fallback",
 		"Decision.RemainingIsEstimate":  "a status has the leased credits instead",

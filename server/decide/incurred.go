@@ -68,6 +68,7 @@ func (d *Decider) recheckIncurred(ctx context.Context, q *request, res *Result) 
 		if cost > 0 && tookLastCredit {
 			decision.Allowed, decision.Reason, decision.RetryAfter = true, strategy.ReasonNone, 0
 		}
+		decision.ChargedAt = res.Decisions[i].ChargedAt
 		res.Decisions[i], res.Balances[i] = decision, after.Balances[n]
 	}
 }

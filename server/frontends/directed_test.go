@@ -95,7 +95,7 @@ func passBillingPeriods(w *world, s subject) {
 		for _, by := range []api{envoyAPI, contractAPI, sdkAPI} {
 			w.charge(w.through(by), check(3, s))
 		}
-		resetAt := w.ref.key(s.keyID).counts[last].windowEnd
+		chargedAt := w.ref.now(s.policy)
 
 		w.sleep(time.Second)
 		if i%3 == 0 {
@@ -109,7 +109,7 @@ func passBillingPeriods(w *world, s subject) {
 		}
 		w.change(w.through(via), keyChange{action: revokeAction, subject: s, reference: gift.reference})
 		if last == 0 {
-			w.change(w.through(via), keyChange{action: refundAction, subject: s, amount: 2, resetAt: resetAt})
+			w.change(w.through(via), keyChange{action: refundAction, subject: s, amount: 2, chargedAt: chargedAt})
 		}
 		w.viewList(w.at(via), s.policy, keysWithPrevious, keyNames)
 	}

@@ -73,7 +73,7 @@ func (c envoyClient) peek(ctx context.Context, s subject) (fields, error) {
 }
 
 func (envoyClient) offers(x keyChange) bool {
-	return x.action == refundAction && !x.policy.local && x.reference == "" && x.resetAt == 0
+	return x.action == refundAction && !x.policy.local && x.reference == "" && x.chargedAt == 0
 }
 
 // change implements changer with negative hits.

@@ -425,10 +425,11 @@ func (g *generator) drawReference(x keyChange) keyChange {
 		g.focus = x.subject
 		return x
 	}
-	if x.action == refundAction && len(x.policy.limits) == 1 && x.policy.limits[0].kind != lifetimeAllowance && oneIn(g.rnd, 2) {
-		x.resetAt, _ = x.policy.limits[0].windowAt(g.ref.now(x.policy) - pick[int64](g.rnd, 0, 5000, 100_000_000))
-		if c := g.ref.key(x.keyID).counts[0]; c.spec.billingPeriods { // A time that ends no window of the key is refused.
-			x.resetAt = cmp.Or(pick(g.rnd, 0, c.ended[0].EndMs), c.windowEnd)
+	hasOneWindow := len(x.policy.limits) == 1 && x.policy.limits[0].hasFixedWindows()
+	if x.action == refundAction && hasOneWindow && oneIn(g.rnd, 2) {
+		x.chargedAt = g.ref.now(x.policy) - pick[int64](g.rnd, 0, 5000, 100_000_000)
+		if c := g.ref.key(x.keyID).counts[0]; c.spec.billingPeriods {
+			x.chargedAt = pick(g.rnd, g.ref.now(x.policy), max(0, c.ended[0].EndMs-1))
 		}
 	}
 	if !oneIn(g.rnd, 3) {

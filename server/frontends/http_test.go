@@ -240,8 +240,8 @@ func (c httpClient) change(ctx context.Context, x keyChange, idempotencyKey stri
 	if x.reference != "" {
 		body["reference"] = x.reference
 	}
-	if x.resetAt != 0 {
-		body["reset_at_ms"] = x.resetAt
+	if x.chargedAt != 0 {
+		body["charged_at_ms"] = x.chargedAt
 	}
 	var res struct {
 		adjustment

@@ -214,7 +214,6 @@ func (w *world) viewReservation(via *frontEnd, r *receipt, id keyID) {
 func (w *world) change(c call, x keyChange) fields {
 	w.t.Helper()
 	w.catchUp()
-	_, x.byEnvoy = c.via.client.(envoyClient)
 	adjusted := w.ref.changeOnce(x)
 	o := w.observeKey(c.via, string(x.action), x.subject)
 	if adjusted.Repeated || adjusted.WindowEnded { // The root answers without recalling the key, even for a caller at its home.

@@ -27,9 +27,8 @@ type count struct {
 	exists bool
 	// ended has the last two calendar windows, the later one first. No test lasts long enough for them to be forgotten.
 	ended [2]periodUsage
-	// period is the key's billing period, or zero. movedEnds maps the former ends of windows to their present ones.
-	period    span
-	movedEnds map[int64]int64
+	// period is the key's billing period, or zero.
+	period span
 
 	// state is the usage under a limit without fixed windows.
 	state strategy.State
@@ -59,13 +58,28 @@ type periodUsage struct {
 
 // openWindow replaces the current window by an empty one with the given end.
 func (c *count) openWindow(end int64) {
-	next := count{spec: c.spec, windowEnd: end, ended: c.ended, period: c.period, movedEnds: c.movedEnds}
+	next := count{spec: c.spec, windowEnd: end, ended: c.ended, period: c.period}
 	u := periodUsage{Used: c.used, Reserved: c.reserved, ToppedUp: c.toppedUp, Forgiven: c.forgiven}
 	if (c.spec.kind == dailyQuota || c.spec.kind == monthlyQuota) && u != (periodUsage{}) {
 		u.EndMs = c.windowEnd
 		next.ended = [2]periodUsage{u, c.ended[0]}
 	}
 	*c = next
+}
+
+// endOfWindowAt returns the end of the window that contains the time at. Under billing periods, the key must have been used at that time.
+func (c *count) endOfWindowAt(at int64) int64 {
+	if !c.spec.billingPeriods {
+		end, _ := c.spec.windowAt(at)
+		return end
+	}
+	end := c.windowEnd
+	for _, u := range c.ended {
+		if at < u.EndMs {
+			end = u.EndMs
+		}
+	}
+	return end
 }
 
 // endedAt returns the ended period with the given end, or nil.

@@ -196,17 +196,15 @@ type keyChange struct {
 	amount int64
 	// window is the index of the limit that a top-up or record.limit applies to, and otherwise 0.
 	window int
-	// reference names a top-up or a refund, or is "". resetAt is the end of the window that a refund names, or 0.
+	// reference names a top-up or a refund, or is "". chargedAt is the time of the charge that a refund names, or 0.
 	reference string
-	resetAt   int64
+	chargedAt int64
 	// eventTime is the time of the event behind a change of the record, in Unix ms, or 0. It is always even.
 	eventTime int64
 	// also is a second policy under which the same call changes the record, or nil.
 	also *policySpec
 	// period is the billing period that a set passes on together with its plan, or zero. Such a change has no event time.
 	period span
-	// byEnvoy is true for a refund by negative hits.
-	byEnvoy bool
 }
 
 func (c keyChange) String() string {
@@ -221,7 +219,7 @@ func (c keyChange) String() string {
 	case blockAction:
 		return fmt.Sprintf("block %v for %v", c.subject, c.duration)
 	case topUpAction, refundAction, revokeAction:
-		return fmt.Sprintf("%s %v in %q by %d as %q until %d", c.action, c.subject, c.windowName(), c.amount, c.reference, c.resetAt)
+		return fmt.Sprintf("%s %v in %q by %d as %q for %d", c.action, c.subject, c.windowName(), c.amount, c.reference, c.chargedAt)
 	}
 	return fmt.Sprintf("%s %v", c.action, c.subject)
 }
@@ -248,9 +246,6 @@ func (r *reference) change(c keyChange) (amount, toBalance int64) {
 		fallthrough
 	case refundAction:
 		counts := k.counts
-		if c.policy.neverResets() && c.action == refundAction && !c.byEnvoy {
-			counts = counts[:1]
-		}
 		if c.policy.then != nil {
 			amount, toBalance = r.refundWithBalance(c, counts[0])
 			counts = counts[1:]

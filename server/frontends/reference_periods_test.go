@@ -54,12 +54,5 @@ func (r *reference) moveEnd(k *keyState, c *count, to int64) {
 	for _, x := range k.references {
 		follow(&x.hold)
 	}
-	moved := map[int64]int64{c.windowEnd: to}
-	for former, present := range c.movedEnds {
-		if present == c.windowEnd {
-			present = to
-		}
-		moved[former] = present
-	}
-	c.movedEnds, c.windowEnd = moved, to
+	c.windowEnd = to
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -159,6 +160,8 @@ type decision struct {
 	RetryAfterMs int64  `json:"retry_after_ms"`
 	DelayMs      int64  `json:"delay_ms"`
 	FromBalance  int64  `json:"from_balance"`
+	// IsCharged is true if the decision has a time of its charge.
+	IsCharged isPositive `json:"charged_at_ms"`
 	// Shadow is true if only shadow mode allows the request. Unenforced is true if the numbers describe a limit in
 	// shadow mode.
 	Shadow     bool `json:"shadow"`
@@ -169,6 +172,15 @@ type decision struct {
 	Window string `json:"window"`
 	// Parts has the decision of each part, if the request has several.
 	Parts []decision `json:"parts"`
+}
+
+// An isPositive is a number of which only the sign is compared.
+type isPositive bool
+
+func (p *isPositive) UnmarshalJSON(text []byte) error {
+	n, err := strconv.ParseInt(string(text), 10, 64)
+	*p = n > 0
+	return err
 }
 
 // wouldDeny reports whether the limit that d describes denies the request, or would if it were enforced.
@@ -383,7 +395,7 @@ func (r *reference) conclude(t *trial, mayBlock bool) decision {
 		d = d.blocked(now, k.penaltyEnd)
 		k.penaltyRetry = now + d.RetryAfterMs
 	}
-	d.FromBalance = t.fromBalance
+	d.FromBalance, d.IsCharged = t.fromBalance, len(t.charged) > 0 && t.cost > 0
 	if t.policy.shadow {
 		return d.inShadow()
 	}

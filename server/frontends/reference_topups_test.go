@@ -1,9 +1,6 @@
 package frontends
 
-import (
-	"cmp"
-	"maps"
-)
+import "maps"
 
 // An adjustment is the result of an operation on a key's count. Its JSON form is that of the HTTP API.
 type adjustment struct {
@@ -37,11 +34,11 @@ type referenced struct {
 // windowName returns the name of the further window that the operation names, or "".
 func (c keyChange) windowName() string { return c.policy.limits[c.window].window }
 
-// changeOnce is like change, but knows references and the windows of refunds. A refund may name a window only under a policy with
+// changeOnce is like change, but knows references and the windows of refunds. A refund may name a charge only under a policy with
 // one limit. No test lasts long enough for a reference to be forgotten.
 func (r *reference) changeOnce(c keyChange) (a adjustment) {
 	k, id := r.key(c.keyID), referenceID{c.action, c.reference}
-	c.resetAt = cmp.Or(k.counts[0].movedEnds[c.resetAt], c.resetAt)
+	end := k.counts[0].endOfWindowAt(c.chargedAt)
 	switch first, topUp := k.references[id], k.references[referenceID{topUpAction, c.reference}]; {
 	case first != nil:
 		first.Repeated = true
@@ -52,9 +49,9 @@ func (r *reference) changeOnce(c keyChange) (a adjustment) {
 			a.Amount = topUp.Amount
 			topUp.count.toppedUp -= a.Amount
 		}
-	case c.resetAt != 0 && c.resetAt != k.counts[0].windowEnd:
+	case c.chargedAt != 0 && end != k.counts[0].windowEnd:
 		a.WindowEnded = true
-		if u := k.counts[0].endedAt(c.resetAt); u != nil && u.Used > 0 {
+		if u := k.counts[0].endedAt(end); u != nil && u.Used > 0 {
 			a.Amount, a.CorrectedPeriodEndMs = min(c.amount, u.Used), u.EndMs
 			u.Used, u.Forgiven = u.Used-a.Amount, u.Forgiven+a.Amount
 		}

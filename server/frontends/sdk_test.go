@@ -83,7 +83,7 @@ func sdkDecision(d edge.Decision, parts ...edge.Decision) decision {
 	converted := decision{
 		Allowed: d.Allowed, Reason: reasonOf(d.Reason), Limit: d.Limit, Remaining: d.Remaining,
 		RetryAfterMs: d.RetryAfter.Milliseconds(), Shadow: d.Shadow, Unenforced: d.Unenforced, IsEstimate: d.RemainingIsEstimate,
-		Fallback: d.Fallback, FromBalance: d.FromBalance,
+		Fallback: d.Fallback, FromBalance: d.FromBalance, IsCharged: isPositive(!d.ChargedAt.IsZero()),
 	}
 	if len(parts) > 1 {
 		for _, p := range parts {
@@ -270,7 +270,7 @@ func (c sdkClient) change(ctx context.Context, x keyChange, _ string) (fields, e
 	case resetAction:
 		return fields{}, keys.Reset(ctx, name, x.key)
 	case refundAction:
-		options := edge.RefundOptions{Reference: x.reference, ResetAt: time.UnixMilli(x.resetAt)}
+		options := edge.RefundOptions{Reference: x.reference, ChargedAt: time.UnixMilli(x.chargedAt)}
 		return adjustmentFields(keys.RefundWith(ctx, name, x.key, x.amount, options))
 	}
 	return nil, fmt.Errorf("unknown action %q", x.action)

@@ -133,7 +133,7 @@ type TopUpRequest struct {
 // A RefundRequest gives units back to one key.
 type RefundRequest struct {
 	AmountRequest
-	ResetAtMs int64 `json:"reset_at_ms,omitempty" minimum:"0" doc:"From the charge's decision. An ended window gets no refund."`
+	ChargedAtMs int64 `json:"charged_at_ms,omitempty" minimum:"0" doc:"From the charge's decision. It selects the windows to refund."`
 }
 
 type getKeyInput struct {
@@ -259,7 +259,7 @@ func addKeys(api *router) {
 		func(ctx context.Context, in *change[RefundRequest]) (*response[jsonv1.KeyAdjusted], error) {
 			req := &tkcoordv1.RefundKeyRequest{
 				Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan, Amount: in.body.Amount,
-				Reference: in.body.Reference, ResetAtMs: in.body.ResetAtMs,
+				Reference: in.body.Reference, ChargedAtMs: in.body.ChargedAtMs,
 			}
 			return adjusted(call(ctx, servicesIn(ctx).Keys.RefundKey, req))
 		})

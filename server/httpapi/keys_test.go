@@ -29,8 +29,8 @@ func TestKeys(t *testing.T) {
 		ann("topup", `, "amount": 2, "reference": ""`).want(422)
 		ann("revoke", `, "reference": "other"`).want(404, `reason="UNKNOWN_REFERENCE"`)
 		ann("revoke", `, "reference": "pay"`).want(200, "amount=2")
-		ann("refund", `, "amount": 4, "reset_at_ms": 1800000000`).want(422)
-		ann("refund", `, "amount": 4, "reset_at_ms": 900000000000`).want(200, "amount=0", "window_ended=true")
+		ann("refund", `, "amount": 4, "charged_at_ms": 1800000000`).want(422)
+		ann("refund", `, "amount": 4, "charged_at_ms": 900000000000`).want(200, "amount=0", "window_ended=true")
 		c.get("/v1/keys/topups?policy=api").want(200, `top_ups.0.reference="pay"`)
 		c.get("/v1/keys/topups?policy=api&key=").want(200, "top_ups=[]")
 		c.get("/v1/keys/topups?policy=api&page_token=x").want(422)
@@ -167,7 +167,7 @@ func TestRefundOfFailedRequest(t *testing.T) {
 				}
 				for prefix, also := range map[string]string{"": ``, "parts.0.": `{"policy": "tokens", "key": "` + name + `"}`} {
 					charged := c.post("/v1/check", `{`+part+`, "cost": 2, "self_paced": true, "also": [`+also+`]}`).want(200)
-					c.post("/v1/keys/refund", `{`+part+`, "amount": 2, "reset_at_ms": `+charged.field(prefix+"reset_at_ms")+`}`).
+					c.post("/v1/keys/refund", `{`+part+`, "amount": 2, "charged_at_ms": `+charged.field(prefix+"charged_at_ms")+`}`).
 						want(200, "amount=2")
 				}
 			}

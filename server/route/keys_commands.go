@@ -163,7 +163,7 @@ func (r *Router) adjustCommand(c *Call, req KeyRequest, cmd fsm.AdjustKey) (fsm.
 	r.node.Replica().Query(func(m *fsm.Machine) { cmd.Key, cmd.Requested = resolveKey(m, req) })
 	how := &c.KeyChange
 	cmd.NoWait, cmd.Requested.Limit, cmd.ByApplication = how.noWait, how.envoyRefund.GetRequested(), how.ByApplication
-	cmd.AllWindows = how.envoyRefund != nil // An Envoy cannot name the window of its charge.
+	cmd.ByEnvoy = how.envoyRefund != nil
 	return &cmd, r.confineCounts(c, &cmd)
 }
 
@@ -207,11 +207,11 @@ func resetResponse(r *Router, req *tkcoordv1.ResetKeyRequest, a *transport.Appli
 }
 
 func refundCommand(r *Router, c *Call, req *tkcoordv1.RefundKeyRequest) (fsm.Command, error) {
-	// A time in seconds, as in a rate limit header, would name a window of 1970, and the refund would be lost without an error.
-	if fsm.IsInSeconds(clock.Millis(req.ResetAtMs), r.node.ClusterTime()) {
-		return nil, &fsm.FieldError{Field: "reset_at_ms", Value: fmt.Sprint(req.ResetAtMs), Want: "a Unix time in milliseconds"}
+	// A time in seconds would name a window of 1970, and the refund would be lost without an error.
+	if fsm.IsInSeconds(clock.Millis(req.ChargedAtMs), r.node.ClusterTime()) {
+		return nil, &fsm.FieldError{Field: "charged_at_ms", Value: fmt.Sprint(req.ChargedAtMs), Want: "a Unix time in milliseconds"}
 	}
-	cmd := fsm.AdjustKey{Kind: fsm.Refund, Amount: req.Amount, Reference: req.Reference, ResetAt: clock.Millis(req.ResetAtMs)}
+	cmd := fsm.AdjustKey{Kind: fsm.Refund, Amount: req.Amount, Reference: req.Reference, ChargedAt: clock.Millis(req.ChargedAtMs)}
 	return r.adjustCommand(c, req, cmd)
 }
 

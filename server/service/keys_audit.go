@@ -49,7 +49,7 @@ func describeKeyCall(req proto.Message) (Change, error) {
 	case *tkcoordv1.ResetKeyRequest:
 		return Change{Action: changeKeyReset, Target: targetOf(req)}, nil
 	case *tkcoordv1.RefundKeyRequest:
-		after := describeAmount(req.Amount, req.Reference) + formatUnlessZero(" reset_at_ms=%d", req.ResetAtMs)
+		after := describeAmount(req.Amount, req.Reference) + formatUnlessZero(" charged_at_ms=%d", req.ChargedAtMs)
 		return Change{Action: changeKeyRefund, Target: targetOf(req), After: after}, nil
 	case *tkcoordv1.CancelReservationRequest:
 		return Change{Action: changeReservationCancel, Target: req.Id}, nil

@@ -46,6 +46,7 @@ func canEarnLease(p policy.Part, d *strategy.Decision) bool {
 func fromEdge(d *edge.Decision) strategy.Decision {
 	return strategy.Decision{
 		Allowed: true, Limit: d.Limit, Remaining: d.Remaining, RemainingIsEstimate: d.RemainingIsEstimate, ResetAt: d.ResetAt.UnixMilli(),
+		ChargedAt: max(0, d.ChargedAt.UnixMilli()), // The zero time is before 1970.
 	}
 }
 

@@ -42,7 +42,7 @@ interface Hit {
   /** True if the request is a CORS preflight that the option skip has not exempted. */
   isPreflight?: boolean;
   /** What a refund needs, if the cluster has charged the request. */
-  charge?: { plan?: string; resetAtMs?: number };
+  charge?: { plan?: string; chargedAtMs: number };
 }
 
 /** The middleware's default for windowMs. */
@@ -85,8 +85,7 @@ class TkcoordStore implements upstream.Store {
       hit.limit = Math.min(ownLimit, decision.limit);
       return { totalHits: hit.limit + 1, resetTime: dateIn(decision.retryAfterMs) };
     }
-    if (decision.reason === "NONE" && !decision.fallback)
-      hit.charge = { plan, resetAtMs: decision.resetAtMs || undefined };
+    if (decision.chargedAtMs) hit.charge = { plan, chargedAtMs: decision.chargedAtMs };
     // After a top-up, more than the limit may remain.
     const limit = Math.max(decision.limit, decision.remaining + 1);
     hit.limit = decision.unenforced ? limit : Math.min(ownLimit, limit);

@@ -105,21 +105,12 @@ function keepCharge(error: unknown): undefined {
   warn(`refundIf has failed, so the charge stays: ${error}`);
 }
 
-/** Reports whether an admitted request counts, unlike one that an outage has let pass. */
-function wasCharged(outcome: Pick<Decision, "reason" | "unenforced" | "fallback">): boolean {
-  const { reason, unenforced, fallback } = outcome;
-  if (reason === "UNAVAILABLE" || reason === "OVERLOADED" || fallback) return false;
-  // If only one window is in shadow mode, the policy's other windows have counted the request.
-  return reason === "NONE" || !unenforced;
-}
-
 function refundParts(client: Client, parts: Part[], decision: Decision): Promise<unknown> {
   const refunds = parts.map(async ({ policy, key, cost, plan }, i) => {
-    const outcome = decision.parts?.[i] ?? decision;
-    if (!wasCharged(outcome)) return;
-    const { resetAtMs } = outcome;
+    const { chargedAtMs } = decision.parts?.[i] ?? decision;
+    if (!chargedAtMs) return;
     try {
-      await client.keys.refund(policy, key, cost ?? 1, { plan, resetAtMs: resetAtMs || undefined });
+      await client.keys.refund(policy, key, cost ?? 1, { plan, chargedAtMs });
     } catch (error) {
       const isForbidden = error instanceof APIError && error.reason === "REFUND_NOT_ALLOWED";
       const remedy = isForbidden ? "; refundIf needs applicationRefunds: true" : "";

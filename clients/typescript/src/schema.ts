@@ -113,6 +113,11 @@ export interface components {
             bindingPolicy?: string;
             /**
              * Format: int64
+             * @description When the cost was counted, for a refund. Absent if there is nothing to refund.
+             */
+            chargedAtMs?: number;
+            /**
+             * Format: int64
              * @description With self_paced, how long an allowed request must wait before it proceeds.
              */
             delayMs?: number;
@@ -184,6 +189,11 @@ export interface components {
         Decision: {
             /** @description Whether the request may proceed. */
             allowed: boolean;
+            /**
+             * Format: int64
+             * @description When the cost was counted, for a refund. Absent if there is nothing to refund.
+             */
+            chargedAtMs?: number;
             /**
              * Format: int64
              * @description With self_paced, how long an allowed request must wait before it proceeds.
@@ -802,6 +812,11 @@ export interface components {
             allowed: boolean;
             /**
              * Format: int64
+             * @description When the cost was counted, for a refund. Absent if there is nothing to refund.
+             */
+            chargedAtMs?: number;
+            /**
+             * Format: int64
              * @description With self_paced, how long an allowed request must wait before it proceeds.
              */
             delayMs?: number;
@@ -987,6 +1002,11 @@ export interface components {
              */
             amount: number;
             /**
+             * Format: int64
+             * @description From the charge's decision. It selects the windows to refund.
+             */
+            chargedAtMs?: number;
+            /**
              * @description Whose usage is counted, such as a customer's ID. It may be any string.
              * @example ann
              */
@@ -1000,11 +1020,6 @@ export interface components {
             policy: string;
             /** @description Up to 255 bytes, such as a payment's ID. A repeat has no effect. */
             reference?: string;
-            /**
-             * Format: int64
-             * @description From the charge's decision. An ended window gets no refund.
-             */
-            resetAtMs?: number;
             /** @description True if key is the shortened form of a long key, as lists show it. */
             shortened?: boolean;
         };
@@ -1097,6 +1112,11 @@ export interface components {
             allowed: boolean;
             /** @description For a stack, the policy that denied it or has the least left. */
             bindingPolicy?: string;
+            /**
+             * Format: int64
+             * @description When the cost was counted, for a refund. Absent if there is nothing to refund.
+             */
+            chargedAtMs?: number;
             /**
              * Format: int64
              * @description With self_paced, how long an allowed request must wait before it proceeds.

@@ -147,26 +147,18 @@ class Rule:
             return
         outcomes: Sequence[Any] = decision.parts or [decision]
         for part, outcome in zip(parts, outcomes, strict=False):
-            cost = part.get("cost", 1)
-            if not _was_charged(outcome) or not cost:
+            cost, charged_at = part.get("cost", 1), outcome.charged_at_ms
+            if not charged_at or not cost:
                 continue
-            window: dict[str, Any] = {"plan": part.get("plan"), "reset_at_ms": outcome.reset_at_ms}
+            charge: dict[str, Any] = {"plan": part.get("plan"), "charged_at_ms": charged_at}
             try:
-                await self._clients[io].keys.refund(part["policy"], part["key"], cost, **window)
+                await self._clients[io].keys.refund(part["policy"], part["key"], cost, **charge)
             except Error as error:
                 is_forbidden = isinstance(error, APIError) and error.reason == "REFUND_NOT_ALLOWED"
                 remedy = "; refund_if needs applicationRefunds: true" if is_forbidden else ""
                 log.error(
                     "tkcoord: cannot refund under %s: %s%s", part["policy"], describe(error), remedy
                 )
-
-
-def _was_charged(outcome: Any) -> bool:
-    """Reports whether an admitted request counts, unlike one that an outage has let pass."""
-    if outcome.reason in ("UNAVAILABLE", "OVERLOADED") or outcome.fallback:
-        return False
-    # If only one window is in shadow mode, the policy's other windows have counted the request.
-    return outcome.reason == "NONE" or not outcome.unenforced
 
 
 def _evaluate(name: str, source: Any, argument: object) -> Any:

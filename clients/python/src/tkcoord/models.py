@@ -390,6 +390,8 @@ class PartDecision:
     """When the key has its whole limit again, or 0 if that is unknown or never."""
     retry_after_ms: int
     """How long a denied request must wait. It is 0 if waiting does not help."""
+    charged_at_ms: int | None = None
+    """When the cost was counted, for a refund. Absent if there is nothing to refund."""
     delay_ms: int | None = None
     """With self_paced, how long an allowed request must wait before it proceeds."""
     fallback: bool = False
@@ -440,6 +442,8 @@ class CheckResponse:
     """How long a denied request must wait. It is 0 if waiting does not help."""
     binding_policy: str | None = None
     """For a stack, the policy that denied it or has the least left."""
+    charged_at_ms: int | None = None
+    """When the cost was counted, for a refund. Absent if there is nothing to refund."""
     delay_ms: int | None = None
     """With self_paced, how long an allowed request must wait before it proceeds."""
     fallback: bool = False

@@ -93,12 +93,12 @@ class BlockKeyOptions(TypedDict):
 
 
 class RefundKeyOptions(TypedDict):
+    charged_at_ms: NotRequired[int]
+    """From the charge's decision. It selects the windows to refund."""
     plan: NotRequired[str]
     """One of the policy's plans. It sets the key's limit, unless the key's record does."""
     reference: NotRequired[str]
     """Up to 255 bytes, such as a payment's ID. A repeat has no effect."""
-    reset_at_ms: NotRequired[int]
-    """From the charge's decision. An ended window gets no refund."""
     shortened: NotRequired[bool]
     """True if key is the shortened form of a long key, as lists show it."""
 

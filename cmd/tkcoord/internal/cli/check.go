@@ -290,6 +290,9 @@ func edgeDecision(d edge.Decision) jsonv1.Decision {
 	if !d.ResetAt.IsZero() {
 		one.ResetAtMs = d.ResetAt.UnixMilli()
 	}
+	if !d.ChargedAt.IsZero() {
+		one.ChargedAtMs = d.ChargedAt.UnixMilli()
+	}
 	return one
 }
 

@@ -262,20 +262,20 @@ func newKeyRefundCommand(a *cli) *cobra.Command {
 		Long: `Give units back to a key, for example those of requests that have failed. The
 key gets at most as many units as it has used in its current window.
 
-With --reset-at, the refund goes into no window that began after the charge,
+With --charged-at, the refund goes into the windows that contain that time,
 and corrects a period that has ended since.
 With --reference, a repeat has no effect for at least 35 days.`,
 		Example: `  tkcoord key refund api ann 2
-  tkcoord key refund api ann 2 --reference job-7 --reset-at 2040-02-01T00:00:00Z`,
+  tkcoord key refund api ann 2 --reference job-7 --charged-at 2026-01-31T14:05:00Z`,
 	}
 	var reference string
-	var resetAt int64
+	var chargedAt int64
 	addNameFlag(cmd, "reference", &reference, "your `ID` for this refund, such as that of a failed job")
-	addResetAtFlag(cmd, &resetAt)
+	addChargedAtFlag(cmd, &chargedAt)
 	return a.withAmount(cmd, func(s *keySession, key, plan string, amount int64) error {
 		req := &tkcoordv1.RefundKeyRequest{
 			Policy: s.policy, Key: key, Shortened: s.shortened, Amount: amount, Plan: plan, IdempotencyKey: rand.Text(),
-			Reference: reference, ResetAtMs: resetAt,
+			Reference: reference, ChargedAtMs: chargedAt,
 		}
 		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.RefundKey)
 		if err != nil {

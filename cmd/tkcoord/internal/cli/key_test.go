@@ -35,7 +35,7 @@ func TestKeyCommandLines(t *testing.T) {
 		"topup p k 0":                     "AMOUNT: got 0, want",
 		"topup p k 99999999999999999999":  "AMOUNT: got 99999999999999999999, want",
 		"topup p k 1 --reference=":        "want a reference that is not empty",
-		"refund p k 1 --reset-at soon":    "want Unix milliseconds",
+		"refund p k 1 --charged-at soon":  "want Unix milliseconds",
 		"revoke p k":                      "--reference is required",
 		"topup p k":                       "want POLICY, KEY and AMOUNT",
 		"set p k --limit 0":               "to deny all requests, use tkcoord key block",
@@ -289,7 +289,7 @@ func TestCommandsOfSubscription(t *testing.T) {
 	run("", first, `remaining +10\n.*period +from 2.* to 2`)
 	run("", "check api ann --cost 7", `yes +10 +3 `)
 	run("", first, `changed 0 records.*remaining +3\n`)
-	run("", "key refund api ann 2 --reset-at 2020-02-01T00:00:00Z", "no window of the key has that end")
+	run("", "key refund api ann 2 --charged-at 2100-02-01T00:00:00Z", "which is not after now")
 
 	run("", "key topup credits ann 5", `remaining +5\n`)
 	run("", "check api ann credits ann --cost 4", `\nNO `)

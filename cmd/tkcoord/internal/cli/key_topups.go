@@ -25,16 +25,16 @@ func addNameFlag(cmd *cobra.Command, flag string, value *string, usage string) {
 	})
 }
 
-// addResetAtFlag defines --reset-at, whose value it stores in Unix ms.
-func addResetAtFlag(cmd *cobra.Command, resetAt *int64) {
-	const usage = "the reset_at_ms of the charge's decision, or that `time` in RFC 3339; nothing is refunded if its window has ended"
-	cmd.Flags().Func("reset-at", usage, func(text string) (err error) {
-		*resetAt, err = strconv.ParseInt(text, 10, 64)
+// addChargedAtFlag defines --charged-at, whose value it stores in Unix ms.
+func addChargedAtFlag(cmd *cobra.Command, chargedAt *int64) {
+	const usage = "the `time` of the charge in RFC 3339, or the charged_at_ms of its decision"
+	cmd.Flags().Func("charged-at", usage, func(text string) (err error) {
+		*chargedAt, err = strconv.ParseInt(text, 10, 64)
 		if err != nil {
-			*resetAt, err = parseLineTime("--reset-at", text)
+			*chargedAt, err = parseLineTime("--charged-at", text)
 		}
-		if err != nil || text == "" || *resetAt < 0 {
-			return errors.New("want Unix milliseconds, or a time such as 2040-01-31T00:00:00Z")
+		if err != nil || text == "" || *chargedAt < 0 {
+			return errors.New("want Unix milliseconds, or a time such as 2026-01-31T14:05:00Z")
 		}
 		return nil
 	})
