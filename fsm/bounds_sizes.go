@@ -17,7 +17,7 @@ import (
 const (
 	budgetBytes      = 248
 	rateStateBytes   = 104
-	accountBytes     = 208
+	accountBytes     = 224
 	pendingKeyBytes  = 384 + rateStateBytes // The key gets a rate state when its units are charged.
 	escrowBytes      = 400
 	sharedLimitBytes = 384
@@ -33,7 +33,7 @@ const (
 // These are the sizes of the parts of those records.
 const (
 	// holderBytes is for each holder of a ledger but the first, and termBytes is for each leaseTerm.
-	holderBytes, termBytes = 128, 32
+	holderBytes, termBytes = 128, 40
 	shareHolderBytes       = 224
 	awaitedHolderBytes     = 48
 	assumptionBytes        = 96

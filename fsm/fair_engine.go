@@ -49,6 +49,9 @@ type account struct {
 	// expiresAt is the time, on the cluster clock, from which the account no longer affects any
 	// decision, and may be removed. It is computed from the other fields.
 	expiresAt clock.Millis
+	// recovered is how many of the credits of the window recoveredIn were leased or written off at a recovery, and are therefore assumed.
+	recovered   escrow.Credits
+	recoveredIn int64
 }
 
 // accountTable describes the table of the tenants' accounts under fair shares.
@@ -60,6 +63,7 @@ var accountTable = keyStateTable(tableSpec[account]{
 		for _, n := range [...]int64{
 			a.Window, int64(a.Weight), int64(a.Credits), int64(a.Share), int64(a.Debt),
 			int64(a.NextDebt), int64(a.Refused), int64(a.Exhausted), int64(a.Expect), int64(a.Edges), int64(a.Forgiven),
+			int64(a.recovered), a.recoveredIn,
 		} {
 			b = binary.AppendUvarint(b, uint64(n))
 		}
@@ -73,7 +77,7 @@ var accountTable = keyStateTable(tableSpec[account]{
 			Refused: uint32(r.count(math.MaxUint32)), Exhausted: uint32(r.count(math.MaxUint32)),
 			Demand:   fair.Demand{Expect: escrow.Credits(r.count(uint64(fair.MaxExpected))), Edges: int32(r.count(math.MaxInt32))},
 			Forgiven: r.credits(),
-		}}
+		}, recovered: r.credits(), recoveredIn: int64(r.millis())}
 	},
 	validate:    func(m *Machine, key string, a *account) error { return m.fair.checkAccount(key, a) },
 	owner:       func(a *account) uint32 { return a.policy },

@@ -46,12 +46,13 @@ func (e *fairEngine) creditsOf(p *policyState, tenant []byte, now clock.Millis) 
 func (e *fairEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis) KeyUsage {
 	u := KeyUsage{Limit: p.Limit, Weight: k.limit.weight(), ResetAt: p.Cadence.At(now).End}
 	if a := e.accountOf(p, k.key); a != nil && a.Window == p.windowNumber(u.ResetAt) {
-		u.Limit = a.Share
+		u.Limit, u.Assumed = a.Share, a.assumedByRecovery()
 	}
 	u.Used, u.Forgiven, u.Leased = e.creditsOf(p, k.key, now)
 	if b := e.m.ledgers.budgetOf(p, k.key); b != nil && now < b.Window().End && !p.windowIsStale(b, now) {
-		u.Assumed = min(u.Used, b.assumedUnits())
+		u.Assumed += b.assumedUnits()
 	}
+	u.Assumed = min(u.Assumed, u.Used)
 	u.Remaining = max(u.Leased, u.Limit-u.Used)
 	return u
 }
@@ -100,7 +101,9 @@ func (e *fairEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, reserv
 	}
 	x.Forgive(&a.Account, amount)
 	left, _, _ := e.creditsOf(p, k.key, e.m.now)
-	e.m.ledgers.limitAssumedOf(p, k.key, max(0, left-reserved))
+	left = max(0, left-reserved)
+	a.recovered = min(a.assumedByRecovery(), left)
+	e.m.ledgers.limitAssumedOf(p, k.key, left-a.recovered)
 	e.updateExpiry(p, at, a, x)
 	return amount, nil, nil
 }

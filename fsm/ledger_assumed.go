@@ -59,11 +59,17 @@ func (all regionAssumptions) with(h escrow.HolderID, total escrow.Credits) regio
 // withReport returns all after the lease request a, and how many of the credits that a newly reports as used are only assumed.
 func (all regionAssumptions) withReport(a *locatedRequest) (_ regionAssumptions, assumed escrow.Credits) {
 	before := all.totalOf(a.holder)
-	assumed = min(a.assumed-before, a.used-a.have.Used)
-	if assumed <= 0 {
+	assumed = a.newlyAssumed(before)
+	if assumed == 0 {
 		return all, 0
 	}
 	return all.with(a.holder, before+assumed), assumed
+}
+
+// newlyAssumed returns how many of the credits that a newly reports as used are only assumed. before is the sum of the earlier results
+// for the same holder and window.
+func (a *locatedRequest) newlyAssumed(before escrow.Credits) escrow.Credits {
+	return max(0, min(a.assumed-before, a.used-a.have.Used))
 }
 
 // assumed returns the budget's assumption for reading, or nil.

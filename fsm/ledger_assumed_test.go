@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -185,6 +186,31 @@ func TestRecoveryAssumesLeasedCredits(t *testing.T) {
 	j.expectFigures(20, 90, 0)
 	j.expectRelease("p", Released{Keys: 1, Units: 90})
 	j.expectFigures(20, 0, 0)
+}
+
+func TestRecoveryAssumesLeasedCreditsOfATenant(t *testing.T) {
+	j := newAssumingJournal(t, "  p: {"+strings.Replace(fairPerDay, "1000", "1000000", 1)+"}")
+	expect := func(when string, used, assumed escrow.Credits) {
+		t.Helper()
+		j.reload()
+		if s, _ := j.m.Keys().Describe("p", "k", policy.Requested{}, j.now); s.Used != used || s.Assumed != assumed {
+			t.Errorf("%s: %+v, want %d used and %d assumed", when, s.KeyUsage, used, assumed)
+		}
+	}
+	j.leaseAndCrash("written off")
+	j.awaitWriteOffs()
+	j.leaseAndCrash("leased")
+	for _, generation := range []uint64{1 << 40, 2 << 40} {
+		j.must(Recover{Generation: generation, To: j.now})
+		j.must(Reopen{All: true})
+		expect("after a recovery", 20, 180)
+	}
+	j.must(refundOf("", 50, 0))
+	j.use("k", 5)
+	expect("after a refund", 5, 150)
+	j.now += dayMillis
+	j.use("k", 7)
+	expect("in the next window", 7, 0)
 }
 
 func TestEstimateOfASketchIsAssumed(t *testing.T) {

@@ -135,7 +135,8 @@ func (e *rateEngine) recordReport(a *locatedRequest, k *resolvedKey, x *pendingK
 	if mutant.Active(mutant.ReportBackdated) {
 		at = a.supply.Start
 	}
-	e.chargeSettled(a.state, k, after.Used-a.have.Used, at)
+	counted := e.chargeSettled(a.state, k, after.Used-a.have.Used, at)
+	e.assume(a.state, k, min(counted, x.terms.recordAssumed(a)), at)
 	return after
 }
 
@@ -169,7 +170,7 @@ func (e *rateEngine) updateTerm(a *locatedRequest, x *pendingKey, ttl clock.Mill
 		taken, _ := x.WithoutHolder() // The usage of a holder that has left is in the rate state.
 		x.Untake(taken)
 	case hasAccount && !hasTerm:
-		x.terms = slices.Insert(x.terms, i, leaseTerm{a.holder, e.m.now, expiresAt})
+		x.terms = slices.Insert(x.terms, i, leaseTerm{holder: a.holder, start: e.m.now, expiresAt: expiresAt})
 		if len(x.terms) == 1 {
 			e.scheduleExpiry(string(e.m.tableKey(x.policy, a.key)), x)
 		}

@@ -47,10 +47,23 @@ type leaseTerm struct {
 	start clock.Millis
 	// expiresAt is when the holder's unspent credits are charged, and the term ends.
 	expiresAt clock.Millis
+	// assumed is the latest LeaseRequest.Assumed of a holder that is a region.
+	assumed escrow.Credits
 }
 
 // leaseTerms holds one term for each holder of a ledger, sorted by holder.
 type leaseTerms []leaseTerm
+
+// recordAssumed notes the lease request a in the term of its holder, and returns the result of a.newlyAssumed.
+func (terms leaseTerms) recordAssumed(a *locatedRequest) escrow.Credits {
+	i, found := terms.find(a.holder)
+	if !found {
+		return 0
+	}
+	n := a.newlyAssumed(terms[i].assumed)
+	terms[i].assumed += n
+	return n
+}
 
 // find returns the index of the holder's term, or the index at which to insert one.
 func (terms leaseTerms) find(h escrow.HolderID) (i int, found bool) {
@@ -91,14 +104,14 @@ func (terms leaseTerms) check(l *escrow.Ledger, now clock.Millis) error {
 
 func appendLeaseTerms(b []byte, terms leaseTerms) []byte {
 	return appendStructs(b, terms, func(b []byte, t *leaseTerm) []byte {
-		return appendNumbers(appendNumbers(b, t.holder), t.start, t.expiresAt)
+		return appendNumbers(appendNumbers(appendNumbers(b, t.holder), t.start, t.expiresAt), t.assumed)
 	})
 }
 
 // leaseTerms reads the terms of the holders of l.
 func (r *reader) leaseTerms(l *escrow.Ledger) leaseTerms {
 	return readStructs(r, uint64(l.Holders()), func(r *reader) leaseTerm {
-		return leaseTerm{escrow.HolderID(r.uvarint()), r.millis(), r.millis()}
+		return leaseTerm{escrow.HolderID(r.uvarint()), r.millis(), r.millis(), r.credits()}
 	})
 }
 

@@ -191,7 +191,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 	m.ledgers.recoverFrom(&old.ledgers, before)
 	m.keys.recoverReferences(func(key string, id ledgerID) ledgerID { return m.ledgers.successorOf(&old.ledgers, key, id) })
 	m.rates.recoverFrom(&old.rates, before)
-	m.fair.recoverFrom(&old.fair, before)
+	m.fair.recoverFrom(&old, before)
 	m.sketches.recoverFrom(&old.sketches, before)
 	if c.Reopen {
 		m.reopen(Reopen{All: true}, math.MaxInt)

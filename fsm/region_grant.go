@@ -179,7 +179,9 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 	o.removeFromSums()
 	defer o.addToSums()
 	mustReport(&o.Ledger, a)
-	if by, n := o.assumedBy.withReport(a); n > 0 && !o.IsPending() {
+	if o.IsPending() {
+		o.assumed += o.terms.recordAssumed(a)
+	} else if by, n := o.assumedBy.withReport(a); n > 0 {
 		o.assumed, o.assumedBy = o.assumed+n, by
 	}
 	after, _ := o.AllotmentOf(h)

@@ -27,7 +27,7 @@ func (s *regionEscrow) expireTerms(now clock.Millis) {
 	s.termsLastUntil = clock.MaxInstant
 	s.terms = slices.DeleteFunc(s.terms, func(t leaseTerm) bool {
 		if t.expiresAt <= now {
-			s.ChargeExpired(t.holder)
+			s.assumed += s.ChargeExpired(t.holder)
 			return true
 		}
 		s.termsLastUntil = min(s.termsLastUntil, t.expiresAt)
@@ -53,7 +53,7 @@ func (s *regionEscrow) updateTerm(h escrow.HolderID, now, ttl clock.Millis) {
 	case hasTerm && !hasAccount:
 		s.terms = bound.Shrink(slices.Delete(s.terms, i, i+1))
 	case hasAccount && !hasTerm:
-		s.terms = slices.Insert(s.terms, i, leaseTerm{h, now, expiresAt})
+		s.terms = slices.Insert(s.terms, i, leaseTerm{holder: h, start: now, expiresAt: expiresAt})
 		s.termsLastUntil = min(s.termsLastUntil, expiresAt)
 	case hasTerm:
 		s.terms[i].expiresAt = max(s.terms[i].expiresAt, expiresAt)

@@ -4,6 +4,7 @@ package acceptance
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -98,6 +99,27 @@ func TestCreditsOfCrashedHoldersAreAssumed(t *testing.T) {
 				}
 				time.Sleep(time.Until(endOfJanuary) + 2*time.Minute) // A home has then reported.
 				expectHonestBill(t, keys, admitted, "assumed")
+			})
+		})
+	}
+}
+
+func TestExpiredLeasesOfARateAreAssumedThroughRegions(t *testing.T) {
+	const admitted = 3000
+	for _, depth := range []int{1, 2} {
+		t.Run(fmt.Sprint("depth ", depth), func(t *testing.T) {
+			runLateInMonth(t, time.Hour, "strategy: slidingWindow, limit: 1000000, period: 24h", func(t *testing.T, root *testcluster.Cluster) {
+				region := root
+				for i := range depth {
+					region = region.NewRegion(fmt.Sprint("region-", i))
+				}
+				f := newFleet(3, []*testcluster.Cluster{region}, limiterClient)
+				admit(t, f.clients, "ann", admitted, time.Millisecond)
+				f.kill()
+				time.Sleep(time.Minute)
+				if s := statusOfAnn(t, root.NewEdge().Keys()); s.Used > admitted || s.Used+s.Assumed <= admitted || s.Leased != 0 {
+					t.Errorf("%d admitted requests are shown as %+v", admitted, s)
+				}
 			})
 		})
 	}
