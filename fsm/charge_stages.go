@@ -1,9 +1,7 @@
 package fsm
 
 import (
-	"bytes"
 	"cmp"
-	"fmt"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -227,97 +225,6 @@ func (t *partTerms) estimatedCost() int64 {
 	return 0
 }
 
-// mergeParts sets c.parts to the requested parts of this cluster. It merges those that have the same count and the same
-// precedence. If they differ in precedence, each is tested on top of those that precede it.
-func (c *charging) mergeParts() error {
-	for i := range c.requested {
-		q := &c.requested[i]
-		if q.isRemote() {
-			continue
-		}
-		q.merged = len(c.parts)
-		if err := c.mergeLastPart(q, c.addPart(q)); err != nil {
-			return err
-		}
-	}
-	for i := range c.parts {
-		for j := range c.parts {
-			switch x, y := &c.parts[i], &c.parts[j]; {
-			case i == j:
-			case x.hasKeyOf(y):
-				x.shareCountWith(y)
-			case !x.competesInPoolWith(y):
-			case x.isAlternative && y.isAlternative:
-				return fieldError("parts", fmt.Sprintf("two alternatives for one key of counter %q", x.policy.CounterName()), "at most one")
-			case x.precedence() != y.precedence() || j < i:
-				x.shareCountWith(y)
-			}
-		}
-	}
-	return nil
-}
-
-// mergeLastPart merges last, the part that was just added for q, into an earlier one if it can.
-func (c *charging) mergeLastPart(q *requestedPart, last *part) error {
-	for i := range len(c.parts) - 1 {
-		x := &c.parts[i]
-		if x.policy == last.policy && x.policy.Kind == policy.FairShare && !x.hasKeyOf(last) {
-			// Two tenants cannot be tested independently, because what one may use depends on what the other was charged.
-			return fieldError("parts", fmt.Sprintf("two tenants of policy %q", q.policyName), "one for a request")
-		}
-		if !x.hasKeyOf(last) || x.precedence() != last.precedence() {
-			continue
-		}
-		if x.requested.Plan != last.requested.Plan || (x.requested.Limit == 0) != (last.requested.Limit == 0) {
-			return fieldError("parts", fmt.Sprintf("two plans for one key of policy %q", q.policyName), "the same plan in both parts")
-		}
-		if last.requested.Limit < x.requested.Limit {
-			x.resolvedKey = last.resolvedKey
-		}
-		x.ownLimit = min(cmp.Or(x.ownLimit, last.ownLimit), cmp.Or(last.ownLimit, x.ownLimit)) // 0 means none.
-		x.cost, x.estimated, x.isCrossing = x.cost+last.cost, x.estimated+last.estimated, x.isCrossing && last.isCrossing
-		x.mustBeCounted = x.mustBeCounted || last.mustBeCounted
-		*last = part{}
-		q.merged, c.parts = i, c.parts[:len(c.parts)-1]
-		return checkAmount("sum of the costs of one key", max(1, x.cost))
-	}
-	return nil
-}
-
-// hasKeyOf reports whether two parts have the same policy and key.
-func (x *part) hasKeyOf(y *part) bool { return x.policy == y.policy && bytes.Equal(x.key, y.key) }
-
-// competesInPoolWith reports whether two parts under different policies draw on the same count. Crossing parts do not
-// compete, because they cross the limit together.
-func (x *part) competesInPoolWith(y *part) bool {
-	isSameCount := len(x.policy.members) > 1 && x.policy.id == y.policy.id && bytes.Equal(x.key, y.key)
-	return isSameCount && !(x.crosses() && y.crosses())
-}
-
-// shareCountWith notes that y, which was not merged with x, draws on the same count.
-func (x *part) shareCountWith(y *part) {
-	x.sharesCount = true
-	if y.precedence() < x.precedence() {
-		return
-	}
-	x.ahead = min(x.ahead+y.cost, strategy.MaxCost)
-	if y.isIncurred {
-		x.incurredAhead = min(x.incurredAhead+y.cost, strategy.MaxCost)
-	}
-}
-
-// precedence ranks the parts of one count. An incurred cost is counted in any case, a part in shadow mode must not
-// take the room of an enforced one, and an alternative must not take that of a part which the request needs.
-func (x *part) precedence() (rank int) {
-	for _, takesPrecedence := range [...]bool{x.isIncurred, !x.isShadow, !x.isAlternative} {
-		rank *= 2
-		if takesPrecedence {
-			rank++
-		}
-	}
-	return rank
-}
-
 // decideParts runs the stages from addWindows to markFallbacks on c.parts. It returns the wait of the request, if any.
 func (c *charging) decideParts() *Wait {
 	c.addWindows()
@@ -420,26 +327,6 @@ func (c *charging) explainDenials() {
 	}
 }
 
-// hasExceededLimit reports whether a part is denied because of what its key has used. That is not so if the request has
-// lowered its own limit or delay, or if the usage is a sketch's estimate.
-func (c *charging) hasExceededLimit(x *part) bool {
-	switch p := x.policy; {
-	case x.exceedsAttempts:
-		return true
-	case p.BlockFor == 0 && p.WindowOf == "": // Only beginBlocks needs the result. A window blocks keys by the blockFor of its policy.
-		return false
-	case x.Reason != strategy.ReasonLimit, x.cost == 0, x.ownLimit > 0, x.overflows:
-		return false
-	case x.isShadow && !p.Shadow: // The block would deny the requests for which the policy is enforced.
-		return false
-	case p.hasLedgers:
-		return x.held != nil || c.m.ledgers.budgetAt(p, x.key, c.now) != nil
-	}
-	// A leaky bucket sets Remaining to 0 in every denial, but ContractRemaining still is the room in the policy's queue.
-	// If there is room, the request's own MaxDelay has caused the denial.
-	return x.policy.Rate.Name != policy.LeakyBucket || x.ContractRemaining() == 0
-}
-
 // countCosts counts the incurred costs and, if the request is admitted, those of the parts that fit. It also keeps the
 // policies' statistics.
 func (c *charging) countCosts() {
@@ -509,63 +396,6 @@ func (c *charging) shortenRetry(x *part) {
 		} else {
 			end = c.m.resolveKey(x.policy, x.key, x.requested, end).limit.expiresAt
 		}
-	}
-}
-
-// earnsBlock reports whether a decided part under a policy with blockFor must begin a block.
-func (c *charging) earnsBlock(x *part) bool {
-	// A check whose cost is too large for one window begins no block, even if it exceeds another one. Neither does an incurred cost.
-	if !x.exceeded || x.isTooLarge {
-		return false
-	}
-	// A home that is cut off denies a key for its half before the key reaches its limit; see testAttempts.
-	isDeniedForHalf := x.held != nil && x.Reason == strategy.ReasonLeasedElsewhere
-	if x.Reason != strategy.ReasonLimit && !isDeniedForHalf {
-		return false
-	}
-	// An alternative that does not fit is blocked only if the whole request is denied, or would be without shadow mode.
-	if !c.isAdmitted {
-		return true
-	}
-	return x.isShadow && !c.admits(func(y *part) bool { return y.passes })
-}
-
-// beginBlocks blocks the keys that have exceeded their limits under a policy with blockFor.
-func (c *charging) beginBlocks() {
-	for i := range c.parts {
-		x := &c.parts[i]
-		p := x.policy
-		if p.BlockFor == 0 {
-			continue
-		}
-		if x.isCounted && x.Allowed {
-			c.forgetBlock(x)
-		}
-		if !c.earnsBlock(x) {
-			continue
-		}
-		var until clock.Millis
-		if x.held != nil {
-			until = x.held.blockKey(p, clock.Millis(x.RetryAfter), c.homeNow)
-		} else {
-			until = c.m.penalties.blockKey(p, x.key, clock.Millis(x.RetryAfter))
-		}
-		if until == 0 {
-			continue
-		}
-		markBlocked(&x.Decision, strategy.ReasonBlocked, until, c.timeOf(x))
-		if p.hasUnspentLeases() { // Holders may have credits from before the policy said blockFor.
-			c.m.keyCounterOf(p).limitChanged(p, x.key, &c.m.plainKey(p, x.key).limit)
-		}
-	}
-}
-
-// forgetBlock removes what is left of the ended block of a key that has been admitted; see block.retryAt.
-func (c *charging) forgetBlock(x *part) {
-	if x.held != nil {
-		x.held.penalty.retryAt = x.held.penalty.until
-	} else {
-		c.m.penalties.liftBlock(x.policy, x.key)
 	}
 }
 
