@@ -165,15 +165,18 @@ func (c *charging) maySettlementsCover(x *part, f funds, need, taken int64) bool
 	reserved := c.m.reservations.reservedUnits(x.policy, x.key, c.now)
 	f.left += c.m.reservations.reservedUnits(x.payer, x.key, c.now)
 	u := c.m.ledgers.usageOf(x.policy, &x.resolvedKey, c.now)
-	room := u.Limit + u.ToppedUp - u.Used - u.Leased + max(0, reserved-u.draws.returnable)
+	_, reservedInLimit := u.draws.splitReserved(reserved)
+	room := u.Limit + u.ToppedUp - u.Used - u.Leased + reservedInLimit
 	return need <= int64(max(0, room))+max(0, int64(f.spendable())-taken)
 }
 
 // drawOnBalance counts what the balance pays for a part that has just been counted.
 func (m *Machine) drawOnBalance(x *part) {
-	if x.paysAfterDraw { // A refund of this part must not turn its units into credits.
-		unsettled := m.reservations.unsettledIn(m.reservations.countOf(x.policy, x.key, m.now))
-		m.ledgers.limitReturnable(x.policy, x.key, unsettled+x.drawn)
+	if x.paysAfterDraw {
+		b := m.ledgers.editBudget(x.policy, x.key)
+		d := b.draws()
+		d.notePaymentByLimit(x.drawn, m.reservations.unsettledIn(m.reservations.countOf(x.policy, x.key, m.now)))
+		b.setDraws(d)
 	}
 	m.countDraw(x.policy, x.key, x.drawn)
 }
@@ -225,8 +228,8 @@ func (c *charging) decisionOf(i int) strategy.Decision {
 
 // describeBalance adds the balance of a tested part to s, the status of its key at now. It also takes the open estimates out of what
 // the window has drawn, and returns how many of them the limit has paid.
-func (ops Keys) describeBalance(x *part, now clock.Millis, s *KeyStatus) (reservedInLimit escrow.Credits) {
-	reservedInBalance := min(s.Reserved, s.draws.returnable)
+func (ops Keys) describeBalance(x *part, now clock.Millis, s *KeyStatus) escrow.Credits {
+	reservedInBalance, reservedInLimit := s.draws.splitReserved(s.Reserved)
 	s.Drawn, s.Forgiven = s.draws.drawn-reservedInBalance, s.Forgiven+s.draws.refunded
 	s.Then = x.policy.Then
 	if s.Then != "" {
@@ -236,5 +239,5 @@ func (ops Keys) describeBalance(x *part, now clock.Millis, s *KeyStatus) (reserv
 			s.Remaining = min(s.Remaining+f.spendable(), escrow.MaxCredits)
 		}
 	}
-	return s.Reserved - reservedInBalance
+	return reservedInLimit
 }

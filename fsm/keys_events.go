@@ -102,7 +102,8 @@ func (x *partEvent) add(t clock.Millis, digest uint64) {
 func (e *keyEvents) findIgnored(c *KeyChange, digest uint64, r *KeyRecord) (ignored IgnoredChange) {
 	c.forEachPart(func(part KeyFields, window string) {
 		x := e.find(part, window)
-		losesTie := part == FieldPeriod && x != nil && x.at == c.EventTime && c.Record.hasEarlierPeriodThan(r)
+		isTie := x != nil && x.at == c.EventTime
+		losesTie := isTie && part == FieldPeriod && c.Record.hasEarlierPeriodThan(r)
 		if !x.supersedes(c.EventTime, digest) && !losesTie {
 			return
 		}

@@ -22,8 +22,8 @@ type PreviousPeriod struct {
 // describe returns the status of x, whose open estimates have the sum reserved.
 func (x *endedPeriod) describe(reserved escrow.Credits) PreviousPeriod {
 	d := x.draws()
-	inBalance := min(reserved, d.returnable)
-	inLimit := min(reserved-inBalance, x.Used)
+	inBalance, inLimit := d.splitReserved(reserved)
+	inLimit = min(inLimit, x.Used)
 	s := PreviousPeriod{PeriodUsage: x.PeriodUsage, Reserved: inLimit + inBalance}
 	s.Used, s.Forgiven = x.Used-inLimit, x.Forgiven+d.refunded
 	s.Drawn, s.returnable = d.drawn-inBalance, d.returnable-inBalance

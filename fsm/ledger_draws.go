@@ -36,6 +36,20 @@ func (b *budget) setDraws(d draws) {
 	}
 }
 
+// splitReserved divides the open estimates of the window, whose sum is reserved, into those that the balance has paid and those that
+// the limit has paid. They count as the balance's first, because a settlement gives back to the balance first.
+func (d draws) splitReserved(reserved escrow.Credits) (inBalance, inLimit escrow.Credits) {
+	inBalance = min(reserved, d.returnable)
+	return inBalance, reserved - inBalance
+}
+
+// notePaymentByLimit must be called when the window pays from its own limit again, for a cost of which the balance has paid drawn.
+// unsettled is the sum of the estimates that settlements can still correct. Only those and that cost stay returnable, because
+// a refund of the limit's units would otherwise turn them into credits.
+func (d *draws) notePaymentByLimit(drawn, unsettled escrow.Credits) {
+	d.returnable = min(d.returnable, unsettled+drawn)
+}
+
 // take removes the credits that the balance gets of n units that are given back, and returns their number.
 func (d *draws) take(n escrow.Credits, isRefund bool) escrow.Credits {
 	n = min(n, d.returnable)
@@ -114,19 +128,11 @@ func (e *ledgerEngine) splitCorrection(x *endedPeriod, key []byte, c periodCorre
 		room := max(0, x.allowance-x.Used-x.Assumed-x.Unreported)
 		credits = e.draw(&d, c.payer, key, c.units-room)
 	}
-	if credits < c.units { // The limit pays again; see Machine.drawOnBalance.
-		d.returnable = min(d.returnable, c.unsettled+credits)
+	if credits < c.units {
+		d.notePaymentByLimit(credits, c.unsettled)
 	}
 	x.setDraws(d)
 	return credits
-}
-
-// limitReturnable lowers the returnable credits of a key's current window to at most n.
-func (e *ledgerEngine) limitReturnable(p *policyState, key []byte, n escrow.Credits) {
-	b := e.editBudget(p, key)
-	d := b.draws()
-	d.returnable = min(d.returnable, n)
-	b.setDraws(d)
 }
 
 // returnCredits gives n credits that draws.take has removed from d back to their balance. It returns how many the balance has got,
@@ -171,8 +177,8 @@ func (e *ledgerEngine) adjustWithDraws(p *policyState, k *resolvedKey, c *Adjust
 		credits = d.take(min(escrow.Credits(c.Amount), final), true)
 		rest.Amount -= int64(credits)
 	}
-	// The settlements of the reserved units go to the balance first, too.
-	own, wait, err := e.adjust(p, k, &rest, max(0, reserved-d.returnable))
+	_, reservedInLimit := d.splitReserved(reserved)
+	own, wait, err := e.adjust(p, k, &rest, reservedInLimit)
 	if wait != nil || err != nil || credits == 0 {
 		return Adjusted{Amount: own}, wait, err
 	}

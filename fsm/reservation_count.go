@@ -65,7 +65,8 @@ func (e *reservationEngine) reservedUnits(p *policyState, key []byte, now clock.
 func (e *reservationEngine) reservedCredits(p *policyState, key []byte, now clock.Millis) (n escrow.Credits) {
 	add := func(d draws, reserved escrow.Credits) {
 		if d.from.count == p.id {
-			n = min(n+min(d.returnable, reserved), escrow.MaxCredits)
+			inBalance, _ := d.splitReserved(reserved)
+			n = min(n+inBalance, escrow.MaxCredits)
 		}
 	}
 	for _, name := range p.drawers {
@@ -96,7 +97,8 @@ func (e *reservationEngine) markReserved(x *part, now clock.Millis) {
 	if !isWindowUsedUp && d.Reason != strategy.ReasonLeasedElsewhere {
 		return
 	}
-	reserved := int64(max(0, e.reservedUnits(p, key, now)-e.m.ledgers.drawsOf(p, key, now).returnable))
+	_, inLimit := e.m.ledgers.drawsOf(p, key, now).splitReserved(e.reservedUnits(p, key, now))
+	reserved := int64(inLimit)
 	if p.Kind == policy.FairShare { // What a tenant may use depends on all other tenants.
 		reserved = int64(e.reserved[countID{table: string(p.sketchID()), window: e.m.fair.currentWindow(p, now), allKeys: true}])
 	}
@@ -167,7 +169,10 @@ func (e *reservationEngine) hasCount(p *policyState, h *hold) bool {
 // outlastsExpiry reports whether a late settlement could correct a hold now. Without windows it cannot, because the strategy may
 // already have replenished the estimate, and would give it back twice.
 func (e *reservationEngine) outlastsExpiry(p *policyState, h *hold) bool {
-	return h.refundable && h.count.window != 0 && (e.hasCount(p, h) || e.endedPeriodOf(p, h) != nil)
+	if !h.refundable || h.count.window == 0 {
+		return false
+	}
+	return e.hasCount(p, h) || e.endedPeriodOf(p, h) != nil
 }
 
 // keyOf returns the key of a hold under its policy p.

@@ -91,7 +91,10 @@ func countingMethod(p *Policy) string {
 // the windows of a ledger, in the tenant shares of a fair.Allocator, or has pending units. Unlike
 // Serves(Lease), it is true for a concurrency limit with fixed windows.
 func isLeasable(p *Policy) bool {
-	return p.Counter == "" && !p.CountsAtOwner() && (countingMethod(p) == inWindows || p.Serves(Lease))
+	if p.Counter != "" || p.CountsAtOwner() {
+		return false
+	}
+	return countingMethod(p) == inWindows || p.Serves(Lease)
 }
 
 // minLeasedLimit is the smallest limit or burst of which the cluster grants a lease; see

@@ -137,8 +137,9 @@ func (b *oracle) followWriteOffs(m *fsm.Machine) {
 func (b *oracle) followLateReports(x *fsm.Exchange, changed []fsm.ChangedKey) {
 	for _, q := range x.Leases {
 		w := b.open[history.Budget{Policy: q.Policy, Key: q.Key}]
+		isForOpenWindow := w != nil && w.Start == q.Window
 		isChanged := slices.Contains(changed, fsm.ChangedKey{Policy: q.Policy, Key: q.Key})
-		if w == nil || w.Start != q.Window || !w.left[x.Session] || !isChanged {
+		if !isForOpenWindow || !w.left[x.Session] || !isChanged {
 			continue
 		}
 		a := w.Holders[x.Session]
