@@ -22,11 +22,14 @@ func TestCheckAnswers(t *testing.T) {
 		}
 		want := Decision{
 			Allowed: true, Limit: 100, Remaining: 99, ResetAt: start.Truncate(time.Minute).Add(time.Minute),
-			ResetAfter: d.ResetAfter, Window: time.Minute, Source: FromExchange,
+			ResetAfter: d.ResetAfter, ChargedAt: d.ChargedAt, Window: time.Minute, Source: FromExchange,
 		}
 		d.ResetAt = d.ResetAt.In(want.ResetAt.Location())
 		if d != want {
 			t.Errorf("first check:\n %+v, want\n %+v", d, want)
+		}
+		if d.ChargedAt.Before(start) || d.ChargedAt.After(time.Now()) {
+			t.Errorf("ChargedAt = %v, want a time during the check, which began at %v", d.ChargedAt, start)
 		}
 		if left := time.Until(want.ResetAt) - d.ResetAfter; left < -b.rtt || left > b.rtt {
 			t.Errorf("ResetAfter = %v, the window ends in %v", d.ResetAfter, time.Until(want.ResetAt))

@@ -61,7 +61,8 @@ var (
 	// that has reached maxKeys still decides requests, as its onMaxKeys says.
 	ErrExhausted = errors.New("a capacity limit of the cluster is reached")
 	// ErrNotCounted means that a cost which was already incurred is not counted: the policy has no room for the key, the key's
-	// usage would exceed 2^53-1, or the fail policy has admitted the reservation. In the first two cases, the call may be repeated.
+	// usage would exceed 2^53-1, the paid window of a reservation is no longer kept, or the fail policy has admitted the reservation.
+	// In the first two cases, the call may be repeated.
 	ErrNotCounted = errors.New("the cost was not counted")
 	// ErrUnsupported means that the policy does not support the operation, for example Check on a concurrency
 	// policy, or Acquire on a rate limit.

@@ -33,7 +33,7 @@ type Adjustment struct {
 // TopUpOptions are the options of [Keys.TopUpWith].
 type TopUpOptions struct {
 	// Reference names the top-up, for example by the ID of a payment, in up to 255 bytes. For at least 35 days, or two years under a
-	// prepaid balance, another top-up of the key with this reference has no effect, or fails with
+	// prepaid balance or `then`, another top-up of the key with this reference has no effect, or fails with
 	// [ErrReferenceReused] if its amount or window differs.
 	Reference string
 	// Window is the name of the further window to top up, or "" for the policy's own limit.
@@ -45,8 +45,8 @@ type RefundOptions struct {
 	// Reference is like [TopUpOptions.Reference]. Refunds and top-ups do not share their references.
 	Reference string
 	// ChargedAt is the [Decision.ChargedAt] of the charge under this policy. The refund then goes into the windows that contain this
-	// time, and corrects a period that has ended since. The zero time selects the current windows. A time in the future fails with
-	// [ErrInvalid].
+	// time, and corrects a period that has ended since. The zero time selects the current windows. A time after the current window, or
+	// more than a minute ahead, fails with [ErrInvalid].
 	ChargedAt time.Time
 }
 

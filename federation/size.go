@@ -154,7 +154,7 @@ func (v *view) isTooSlow() bool {
 	return v.mustBeBusy && !v.pace.IsBusy() && !servesHolders
 }
 
-// isBusy reports whether the key has enough demand for an escrow, unless it isTooSlow.
+// isBusy reports whether the key has enough demand for an escrow. A key that isTooSlow gets none even then.
 func (v *view) isBusy() bool {
 	requests := busyRequests * max(1, v.typicalCost)
 	hasDemand := 2*v.rate*float64(busyPeriod) >= requests || float64(v.claimed.shortfall) >= requests

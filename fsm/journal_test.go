@@ -114,7 +114,8 @@ func TestJournalOfDraws(t *testing.T) {
 	j.wantLines(&Settle{ID: id, Costs: []int64{0, 23}}, "settle p +0 used 10 of 0 -20 drawn 5", "settle c +20 used 15 of 100 by p",
 		"settle c -3 used 18 of 100 by q")
 	j.now = first.WindowEnd
-	j.wantLines(refundOf("job", 7, int64(first.WindowEnd-1)), "refund p +2 used 8 of 0 -5 drawn 0 job", "refund c +5 used 13 of 100 by p job")
+	refund := refundOf("job", 7, int64(first.WindowEnd-1))
+	j.wantLines(refund, "refund p +2 used 8 of 0 -5 drawn 0 job", "refund c +5 used 13 of 100 by p job")
 }
 
 func TestJournalIdentifiesAWindowWhoseEndMoves(t *testing.T) {

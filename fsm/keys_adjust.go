@@ -35,7 +35,7 @@ type AdjustKey struct {
 	Reference string
 	// ChargedAt is the time of the charge that a Refund gives back, or 0 for the current windows. See keys_refund.go.
 	ChargedAt clock.Millis
-	// ByEnvoy is true for a Refund by the negative hits of an Envoy.
+	// ByEnvoy is true for a Refund by the negative hits of an Envoy; see Keys.guessTimeOfCharge.
 	ByEnvoy bool
 	// Requested is what the key's requests ask for, so that the command knows their limit.
 	Requested policy.Requested
@@ -192,6 +192,9 @@ func (ops Keys) adjustCount(p *policyState, c *AdjustKey) Result {
 		if wait, err := ops.m.delegations.recallForAdjustment(p, c); wait != nil || err != nil {
 			return Result{Wait: wait, Err: err}
 		}
+	}
+	if wait := ops.awaitLateReports(ended, c); wait != nil {
+		return Result{Wait: wait}
 	}
 	res := Adjusted{WindowEnded: true}
 	if len(limits) > 0 {

@@ -24,6 +24,9 @@ const (
 	maxPeriodLength = 100 * 366 * dayMillis
 )
 
+// isPaid reports whether customers pay for the windows of the limit p, so that a correction must reach the right window or fail.
+func (p *policyState) isPaid() bool { return p.Then != "" || p.Cadence.BillingPeriods }
+
 // period returns the billing period of the record, which may be zero.
 func (r *KeyRecord) period() escrow.BillingPeriod {
 	return escrow.BillingPeriod{Start: r.PeriodStart, End: r.PeriodEnd}

@@ -55,8 +55,8 @@ func (ops Keys) storeForAllWindows(p *policyState, key []byte, r storedKeyRecord
 
 // windowsToAdjust returns the windows that c applies to, under the policy p and its further windows.
 func (ops Keys) windowsToAdjust(p *policyState, k *resolvedKey, c *AdjustKey) (adjustedWindows, error) {
-	if c.ChargedAt != 0 {
-		return ops.windowsOfCharge(p, k, c.ChargedAt)
+	if chargedAt := cmp.Or(c.ChargedAt, ops.guessTimeOfCharge(p, k, c)); chargedAt != 0 {
+		return ops.windowsOfCharge(p, k, chargedAt)
 	}
 	open, err := ops.limitsToAdjust(p, c)
 	return adjustedWindows{open: open}, err

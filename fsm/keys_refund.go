@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"slices"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/policy"
@@ -12,9 +14,6 @@ import (
 
 // maxChargeLead is by how many ms the time of a charge may be ahead of the cluster clock, which a region only estimates.
 const maxChargeLead clock.Millis = 60_000
-
-// isPaid reports whether customers pay for the windows of the limit p, so that a correction must reach the right window or fail.
-func (p *policyState) isPaid() bool { return p.Then != "" || p.Cadence.BillingPeriods }
 
 // adjustedWindows has the windows of a key that an AdjustKey changes.
 type adjustedWindows struct {
@@ -36,6 +35,7 @@ func (c *charging) markCharges() {
 		switch {
 		case !x.isCounted || x.owner != i:
 		case x.policy.FallbackOf != "": // The root never learns of the cost, so it has nothing to give back.
+		case x.overflows: // Nothing can be taken out of a sketch.
 		case x.policy.HasBillingPeriods():
 			x.ChargedAt = int64(c.timeInBillingPeriod(i))
 		default:
@@ -60,42 +60,86 @@ func (c *charging) timeInBillingPeriod(owner int) clock.Millis {
 }
 
 // windowsOfCharge returns the windows, under the policy p and its further windows, in which a charge of the key k at chargedAt counts.
-// It fails with a FieldError if that time has not come yet.
+// It fails with a FieldError if that time has not come yet, or if the charge is lost and may yet be repaired.
 func (ops Keys) windowsOfCharge(p *policyState, k *resolvedKey, chargedAt clock.Millis) (found adjustedWindows, _ error) {
 	now := ops.m.now
-	errFuture := fieldError("charged_at_ms", chargedAt, "the charged_at_ms of the charge's decision, which is not after now, %d", now)
-	if chargedAt > now+maxChargeLead {
-		return found, errFuture
-	}
+	isFuture := chargedAt > now+maxChargeLead
 	for _, q := range p.limitsOf(ops.m.editPolicy) {
 		key := ops.keyUnder(q, k)
-		switch current := ops.currentWindow(q, key); {
-		case q.rate != nil:
-			exhausted := strategy.Exhausted(q.resizedRate(key.limit.Size, nil), int64(chargedAt))
-			if int64(now) < exhausted.Expires() {
-				found.open = append(found.open, q)
-			}
-		case !q.hasCounter() || q.NeverResets(): // The limit has no window that ends.
+		open := ops.refundableTimes(q, key, chargedAt)
+		isFuture = isFuture || chargedAt >= open.End
+		if chargedAt >= max(open.Start, q.countingSince) {
 			found.open = append(found.open, q)
-		case chargedAt >= current.End:
-			return adjustedWindows{}, errFuture
-		case chargedAt >= current.Start:
-			found.open = append(found.open, q)
-		default:
-			for _, x := range ops.endedPeriodsOf(q, key, now) {
-				if x.Start <= chargedAt && chargedAt < x.End {
-					found.ended = append(found.ended, chargedPeriod{q, x})
-				}
+			continue
+		}
+		for _, x := range ops.endedPeriodsOf(q, key, now) {
+			if x.Start <= chargedAt && chargedAt < x.End {
+				found.ended = append(found.ended, chargedPeriod{q, x})
 			}
 		}
 	}
+	if isFuture {
+		return found, fieldError("charged_at_ms", chargedAt, "the charged_at_ms of the charge's decision, which is not after now, %d", now)
+	}
+	if len(found.open) > 0 && ops.m.awaitsRepair(p, chargedAt) {
+		return found, fieldError("charged_at_ms", chargedAt, "a charge that the cluster still has; a recovery has lost the charges of that "+
+			"time, so repeat this refund when policy %q has been repaired and reopened", p.Name)
+	}
 	return found, nil
+}
+
+// refundableTimes returns an interval that contains chargedAt exactly if a charge of that time counts in the key's current window under
+// the limit p. Without fixed windows, a charge counts for as long as the strategy needs to give back a whole limit.
+func (ops Keys) refundableTimes(p *policyState, k *resolvedKey, chargedAt clock.Millis) escrow.Window {
+	switch now := ops.m.now; {
+	case p.rate != nil:
+		lifetime := clock.Millis(strategy.Exhausted(p.resizedRate(k.limit.Size, nil), int64(chargedAt)).Expires()) - chargedAt
+		return escrow.Window{Start: now - lifetime + 1, End: Forever}
+	case !p.hasCounter() || p.NeverResets():
+		return escrow.Window{End: Forever}
+	}
+	return ops.currentWindow(p, k)
+}
+
+// awaitsRepair reports whether a recovery has lost the charges of the given time, and the policy p is still on hold. A refund would
+// then take other units, and use up its reference.
+func (m *Machine) awaitsRepair(p *policyState, chargedAt clock.Millis) bool {
+	isLost := func(g Gap) bool { return g.Reason == GapRecovery && g.Start < chargedAt && chargedAt < g.End }
+	return p.isOnHold(nil, m.now) && slices.ContainsFunc(m.gaps, isLost)
+}
+
+// guessTimeOfCharge returns the time of the charge that an Envoy refunds with c, or 0 for the current windows. An Envoy cannot name that
+// time. If a paid period has just ended, and the refund fits only that period, the customer must not lose it.
+func (ops Keys) guessTimeOfCharge(p *policyState, k *resolvedKey, c *AdjustKey) clock.Millis {
+	if !c.ByEnvoy || !p.isPaid() {
+		return 0
+	}
+	amount, current, previous := escrow.Credits(c.Amount), ops.m.reservations.usageOf(p, k), ops.endedPeriodsOf(p, k, ops.m.now)[0]
+	fitsOnlyPrevious := current.Used+current.draws.returnable < amount && amount <= previous.refundable()
+	if fitsOnlyPrevious && ops.m.now < previous.End+ReservationRetention {
+		return previous.End - 1
+	}
+	return 0
+}
+
+// refundable returns how many units refunds can take off the period.
+func (x *PreviousPeriod) refundable() escrow.Credits { return x.Used + x.returnable }
+
+// awaitLateReports returns a wait if the refund c depends on what holders have yet to report for one of the periods. Their leases have
+// ended, so they report without a recall.
+func (ops Keys) awaitLateReports(periods []chargedPeriod, c *AdjustKey) *Wait {
+	for _, x := range periods {
+		if x.Unreported > 0 && c.needsReports(x.refundable()) {
+			return x.limit.newWait([]byte(c.Key), escrow.MaxCredits, ops.m.now+escrow.RecallTimeout, false)
+		}
+	}
+	return nil
 }
 
 // refundEndedPeriods takes the units of the refund c off each of the periods, as far as they were used there, and adds that to res.
 func (ops Keys) refundEndedPeriods(periods []chargedPeriod, c *AdjustKey, res *Adjusted) {
 	for _, x := range periods {
-		n := min(escrow.Credits(c.Amount), x.Used+x.returnable)
+		n := min(escrow.Credits(c.Amount), x.refundable())
 		if n == 0 {
 			continue
 		}

@@ -86,6 +86,92 @@ func TestRefundOfAFutureCharge(t *testing.T) {
 	}
 }
 
+func TestRefundOfAForgottenChargeTakesNothing(t *testing.T) {
+	const month, lifetime = "limit: 100, period: month, " + subscriptionKeys, "limit: 100, period: never"
+	for name, tt := range map[string]struct{ before, after string }{
+		"billing periods": {perWeek, month},
+		"lifetime":        {perWeek, lifetime},
+		"fair share":      {perDay, fairPerDay},
+		"rate":            {perDay, gcraPerDay},
+	} {
+		j := newChangeJournal(t, tt.before)
+		chargedAt := j.charge(Part{Cost: 10}).Decision().ChargedAt
+		j.pass(1000)
+		j.change(tt.after)
+		j.pass(oneHour)
+		j.charge(Part{Cost: 50})
+		j.reload()
+		if got := j.must(refundOf("", 10, chargedAt)).Adjusted; *got != (Adjusted{WindowEnded: true}) {
+			t.Errorf("%s: %+v", name, got)
+		}
+	}
+}
+
+func TestRefundSkipsAWindowThatWasAddedLater(t *testing.T) {
+	j := newChangeJournal(t, perDay)
+	chargedAt := j.charge(Part{Cost: 10}).Decision().ChargedAt
+	j.pass(1000)
+	j.change(perDay + ", windows: {month: {limit: 5000, period: month}}")
+	j.charge(Part{Cost: 50})
+	j.must(refundOf("", 10, chargedAt))
+	if s := j.statusOf("p"); s.Used != 50 || s.Windows[0].Used != 50 {
+		t.Errorf("the key has used %d units, and %d in the new window, want 50 and 50", s.Used, s.Windows[0].Used)
+	}
+}
+
+func TestRefundOfALostChargeAwaitsTheRepair(t *testing.T) {
+	j := newSubscriber(t, "", dayMillis)
+	j.charge(Part{Cost: 50})
+	lost := refundOf("job", 30, int64(j.now+1000))
+	j.must(Recover{Generation: 1 << 40, To: j.now + oneHour})
+	j.now += oneHour
+	if err := j.apply(lost).Results[0].Err; !strings.Contains(fmt.Sprint(err), "a recovery has lost") {
+		t.Errorf("during the hold: %v", err)
+	}
+	j.must(Reopen{All: true})
+	j.wantAdjusted(lost, Adjusted{Amount: 30})
+}
+
+func TestRefundWaitsForTheReportsOfAnEndedPeriod(t *testing.T) {
+	j := newAssumingJournal(t, "  p: {"+largeQuota+"}")
+	j.now = in2027(2, 1, 0) - 1000
+	e, chargedAt := j.leaseAndCrash("a"), int64(j.now)
+	j.now += 1000
+	if res := j.must(refundOf("job", 60, chargedAt)); res.Wait == nil {
+		t.Fatalf("the refund has returned %+v", res.Adjusted)
+	}
+	if err := j.report(e, 70, 0); err != nil {
+		t.Fatal(err)
+	}
+	if got := j.must(refundOf("job", 60, chargedAt)).Adjusted; got == nil || got.Amount != 60 {
+		t.Errorf("after the report, the refund has returned %+v", got)
+	}
+}
+
+func TestRefundOfAnEnvoyJustAfterAPeriod(t *testing.T) {
+	j := newSubscriber(t, "", 1000)
+	j.charge(Part{Cost: 150})
+	j.now += 1000
+	end := j.now
+	j.charge(Part{Cost: 15})
+	byEnvoy := func(n int64) *AdjustKey {
+		return &AdjustKey{Policy: "p", Key: "k", Kind: Refund, Amount: n, ByEnvoy: true}
+	}
+	j.wantAdjusted(byEnvoy(10), Adjusted{Amount: 10})
+	j.wantAdjusted(byEnvoy(40), Adjusted{Amount: 40, ToBalance: 40, WindowEnded: true, CorrectedPeriodEnd: end})
+	j.now += ReservationRetention
+	j.wantAdjusted(byEnvoy(40), Adjusted{Amount: 5})
+}
+
+func TestKeyWithoutRoomHasNothingToRefund(t *testing.T) {
+	for _, mode := range []string{"sketch", "allow"} {
+		j := newChangeJournal(t, perDay+", maxKeys: 1, onMaxKeys: "+mode)
+		if all := j.must(NewCheck("p", 1, "first", "second")).Decisions; all[0].ChargedAt == 0 || !all[1].Allowed || all[1].ChargedAt != 0 {
+			t.Errorf("%s: %+v", mode, all)
+		}
+	}
+}
+
 // The decision reports the week, which began in the month before.
 func TestRefundOfCreditsUnderALongerWindow(t *testing.T) {
 	j := newThenJournal(t, allowance+", windows: {week: {limit: 400, period: week}}", 1000)

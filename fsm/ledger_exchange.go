@@ -50,7 +50,7 @@ type LeaseRequest struct {
 	Irrevocable bool
 	// Unrecoverable is the value for escrow.Claim.Unrecoverable, in that window. Only regions set it.
 	Unrecoverable escrow.Credits
-	// Assumed is the part of Used that a region has written off. Only regions set it.
+	// Assumed is the part of Used that a region has written off, or whose leases have expired there. Only regions set it.
 	Assumed escrow.Credits
 	// AcceptsHome is true if the holder has a Need only because its requests cannot wait for the root.
 	AcceptsHome bool

@@ -199,7 +199,7 @@ func TestRefundCorrectsAnEndedPeriod(t *testing.T) {
 	j.use("k", 1)
 	refund := func(amount int64, reference string, want Adjusted) {
 		t.Helper()
-		got := j.must(&AdjustKey{Policy: "p", Key: "k", Kind: Refund, Amount: amount, ChargedAt: february - 1, Reference: reference}).Adjusted
+		got := j.must(refundOf(reference, amount, int64(february-1))).Adjusted
 		if *got != want {
 			t.Errorf("the refund of %d has returned %+v, want %+v", amount, *got, want)
 		}

@@ -195,9 +195,10 @@ func (m *Machine) putPolicy(q policy.Policy, message policyMessage, inherited bo
 	switch {
 	case p == nil:
 		p = cow.Put(m.policies, []byte(q.Name), &policyState{
-			Policy:    policy.Policy{Name: q.Name},
-			id:        m.newID(q.Name),
-			notBefore: m.policyRemovedAt,
+			Policy:        policy.Policy{Name: q.Name},
+			id:            m.newID(q.Name),
+			notBefore:     m.policyRemovedAt,
+			countingSince: m.now,
 		})
 	case p.Equal(q) && !p.deleted && !becomesInherited:
 		return false

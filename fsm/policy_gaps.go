@@ -103,13 +103,14 @@ func (m *Machine) noteGap(p *policyState, reason GapReason, from clock.Millis) {
 	}
 }
 
-// noteForgottenUsage records the gaps that c will cause. c must include its windows.
+// noteForgottenUsage records which policies c makes forget their usage, and the gaps that this causes. c must include its windows.
 func (m *Machine) noteForgottenUsage(c Policies) {
 	for _, change := range m.listChanges(c) {
 		if !change.forgetsUsage {
 			continue
 		}
-		p := change.before
+		p := m.editPolicy([]byte(change.before.Name))
+		p.countingSince = m.now
 		hasCounts := m.countKeys(p) > 0 || m.sketches.bytes(p.sketchID()) > 0 || m.bounds.delegationsOf(p.delegatedName()) > 0
 		// A deleted policy keeps its ended periods for as long as it keeps its gaps.
 		losesPeriods := change.after != nil && m.periods.count(p) > 0
@@ -124,7 +125,7 @@ func (m *Machine) noteForgottenUsage(c Policies) {
 		case p.keepsPeriods():
 			from = p.earliestStart(0, m.now)
 		}
-		m.editPolicy([]byte(p.Name)).gaps = p.gaps.with(GapForgotten, from, m.now)
+		p.gaps = p.gaps.with(GapForgotten, from, m.now)
 	}
 }
 

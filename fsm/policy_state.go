@@ -49,6 +49,9 @@ type policyState struct {
 	// may have had a window until then), the last change of its count's owner, and the end of a recovery hold. A recovery first resets it
 	// to the new cluster clock.
 	notBefore clock.Millis
+	// countingSince is when the policy was created, or when a change last made it forget its usage. Earlier charges are in no
+	// open window.
+	countingSince clock.Millis
 	// heldAt is when the policy's most recent recovery hold began, on the cluster clock. A recovery
 	// sets it even if the policy needs no hold. While the cluster clock is earlier than notBefore,
 	// only windows that began before heldAt may grant credits; see isOnHold.
@@ -288,6 +291,7 @@ const (
 	tagPolicyGaps
 	tagPolicyShadowSince
 	tagPolicyFallbackRemovedAt
+	tagPolicyCountingSince
 )
 
 func appendPolicyState(b []byte, p *policyState) []byte {
@@ -309,7 +313,7 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendNumberField(b, tagPolicyLeasesAwaitedUntil, p.leasesAwaitedUntil)
 	b = appendNumberField(appendAssumedSums(b, tagPolicyAssumed, &p.Counters.assumed), tagPolicyReleasedBefore, p.releasedBefore)
 	b = appendNumberField(appendGaps(b, tagPolicyGaps, p.gaps), tagPolicyShadowSince, p.shadowSince)
-	return appendNumberField(b, tagPolicyFallbackRemovedAt, p.fallbackRemovedAt)
+	return appendNumberField(appendNumberField(b, tagPolicyFallbackRemovedAt, p.fallbackRemovedAt), tagPolicyCountingSince, p.countingSince)
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
@@ -351,6 +355,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	p.releasedBefore, p.gaps = versionStamp(r.numberField(tagPolicyReleasedBefore, math.MaxUint32)), r.gaps(tagPolicyGaps)
 	p.shadowSince = clock.Millis(r.numberField(tagPolicyShadowSince, uint64(clock.MaxInstant)))
 	p.fallbackRemovedAt = clock.Millis(r.numberField(tagPolicyFallbackRemovedAt, uint64(clock.MaxInstant)))
+	p.countingSince = clock.Millis(r.numberField(tagPolicyCountingSince, uint64(clock.MaxInstant)))
 	if r.err != nil {
 		return nil, nil
 	}

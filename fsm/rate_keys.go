@@ -87,8 +87,11 @@ func (e *rateEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, _ escr
 	} else {
 		e.forgetAssumed(p, k.key)
 	}
-	given := strategy.Refund(r.counter, &s.State, now, units)
+	given := strategy.RefundCharge(r.counter, &s.State, now, int64(c.ChargedAt), units)
 	cow.NoteExpiry(e.states, k.at, s.removableAt())
+	if given == 0 {
+		return 0, nil, nil
+	}
 	return max(1, escrow.Credits(strategy.RoundUp(given))), nil, nil
 }
 

@@ -68,6 +68,7 @@ func (m *Machine) resetAfterRecovery(p *policyState) {
 	p.Counters.states = 0
 	m.concurrency.resetGuard(p)
 	p.notBefore, p.heldAt, p.reopened = m.now, m.now, false
+	p.countingSince = min(p.countingSince, m.now) // The clock may have gone back.
 	p.isRestoring, p.restoredShards = false, 0
 	m.startHold(p, p.maxSpendTime(m.settings))
 	m.setUsageAfterRecovery(p)

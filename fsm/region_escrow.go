@@ -28,8 +28,8 @@ type regionEscrow struct {
 	termsLastUntil clock.Millis
 	// neededBy is the latest holder that has said that it cannot do without credits, or 0.
 	neededBy escrow.HolderID
-	// assumed is the value for LeaseRequest.Assumed: the credits of the window that this region has written off, and those that its own
-	// regions have reported, which are in assumedBy or, for pending units, in their terms.
+	// assumed is the value for LeaseRequest.Assumed: the credits of the window that this region has written off or whose leases have
+	// expired, and those that its own regions have reported, which are in assumedBy or, for pending units, in their terms.
 	assumed   escrow.Credits
 	assumedBy regionAssumptions
 	// sums points to the totals of the escrow's policy, which include this escrow. Call

@@ -11,7 +11,7 @@ import (
 )
 
 // A region leases pending units to its holders as the root does: each holder has a term of its own,
-// on the region's clock, and the credits of a term that expires count as used. The region reports
+// on the region's clock, and the credits of a term that expires count as assumed. The region reports
 // those credits to its parent like any others, and only the root charges them to the strategy.
 // escrow/region/pending.go has the rules for the region's own lease.
 

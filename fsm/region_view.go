@@ -20,7 +20,7 @@ type EscrowState struct {
 	// Spent, Leased and Free divide the credits that the region holds: those that are known to be spent,
 	// those that the region's holders have not reported as used, and the rest.
 	Spent, Leased, Free escrow.Credits
-	// Assumed is the part of Spent that was written off.
+	// Assumed is the part of Spent that was written off, or whose leases have expired.
 	Assumed escrow.Credits
 	// Expect is the demand per window that the holders of the current window have forecast.
 	// PreviousExpect is the same sum for the previous window.

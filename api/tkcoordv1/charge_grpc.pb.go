@@ -61,15 +61,15 @@ type ChargesClient interface {
 	Charge(ctx context.Context, in *ChargeRequest, opts ...grpc.CallOption) (*ChargeResponse, error)
 	// Settle ends a reservation with the real costs. A cost below its estimate gives the difference
 	// back, and a cost above it is charged in full, even beyond the limit. Under a policy with fixed
-	// windows, both apply only while the window of the reservation lasts, or is the previous
-	// calendar period of its key. While that window lasts, they also apply after the
-	// reservation has expired, but only under fixed windows. Settle may be repeated with the same
-	// costs. It fails with these codes, and has then changed nothing:
+	// windows, both apply only while the window of the reservation lasts, or is one of its key's
+	// last two calendar periods. They then also apply for ten minutes after the reservation has
+	// expired. Settle may be repeated with the same costs. It fails with these codes, and has then changed nothing:
 	//
 	//   - INVALID_ARGUMENT: a cost is negative, or the costs do not match the parts.
 	//   - NOT_FOUND, with the reason UNKNOWN_RESERVATION: the id is unknown, belongs to another caller, or
 	//     names a reservation that ended more than 10 minutes ago.
 	//   - FAILED_PRECONDITION, with the reason ALREADY_SETTLED: it was settled with other costs.
+	//   - The reason NOT_COUNTED: a count would exceed 2^53-1, or a paid window is no longer kept.
 	Settle(ctx context.Context, in *SettleRequest, opts ...grpc.CallOption) (*SettleResponse, error)
 }
 
@@ -139,15 +139,15 @@ type ChargesServer interface {
 	Charge(context.Context, *ChargeRequest) (*ChargeResponse, error)
 	// Settle ends a reservation with the real costs. A cost below its estimate gives the difference
 	// back, and a cost above it is charged in full, even beyond the limit. Under a policy with fixed
-	// windows, both apply only while the window of the reservation lasts, or is the previous
-	// calendar period of its key. While that window lasts, they also apply after the
-	// reservation has expired, but only under fixed windows. Settle may be repeated with the same
-	// costs. It fails with these codes, and has then changed nothing:
+	// windows, both apply only while the window of the reservation lasts, or is one of its key's
+	// last two calendar periods. They then also apply for ten minutes after the reservation has
+	// expired. Settle may be repeated with the same costs. It fails with these codes, and has then changed nothing:
 	//
 	//   - INVALID_ARGUMENT: a cost is negative, or the costs do not match the parts.
 	//   - NOT_FOUND, with the reason UNKNOWN_RESERVATION: the id is unknown, belongs to another caller, or
 	//     names a reservation that ended more than 10 minutes ago.
 	//   - FAILED_PRECONDITION, with the reason ALREADY_SETTLED: it was settled with other costs.
+	//   - The reason NOT_COUNTED: a count would exceed 2^53-1, or a paid window is no longer kept.
 	Settle(context.Context, *SettleRequest) (*SettleResponse, error)
 	mustEmbedUnimplementedChargesServer()
 }

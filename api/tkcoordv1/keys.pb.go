@@ -732,7 +732,7 @@ type KeyStatus struct {
 	// or refunded are not included, and neither are those that holders have not reported yet.
 	Used int64 `protobuf:"varint,11,opt,name=used,proto3" json:"used,omitempty"`
 	// The units that count against the limit too, because the cluster cannot know whether they were
-	// admitted: the credits of crashed holders, Fleet leases, the half of a lost home, what a recovery
+	// admitted: the credits of crashed holders and expired leases, Fleet leases, the half of a lost home, what a recovery
 	// presumes, and the estimate of a sketch. Neither used nor remaining includes them.
 	Assumed int64 `protobuf:"varint,120,opt,name=assumed,proto3" json:"assumed,omitempty"`
 	// The assumed units that an operator has released. They no longer count, but may have been admitted.
@@ -3421,7 +3421,7 @@ type RefundKeyRequest struct {
 	Reference string `protobuf:"bytes,7,opt,name=reference,proto3" json:"reference,omitempty"`
 	// The time of the charge in Unix ms, as in its decision under this policy. The refund then goes into
 	// the windows that contain this time, and corrects a period that has ended since. With 0, it goes
-	// into the current windows. A time in the future is refused.
+	// into the current windows. A time after the current window, or more than a minute ahead, is refused.
 	ChargedAtMs   int64 `protobuf:"varint,8,opt,name=charged_at_ms,json=chargedAtMs,proto3" json:"charged_at_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

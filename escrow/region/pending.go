@@ -81,7 +81,7 @@ func (e *Escrow) offerPending(in *Inputs) (Offer, error) {
 }
 
 // ChargeExpired removes the account of a holder whose lease of pending units has expired. Its
-// unspent credits count as used from now on, because the holder may have spent them. ChargeExpired returns their number.
+// unspent credits count as spent from now on, because the holder may have spent them. ChargeExpired returns their number.
 func (e *Escrow) ChargeExpired(h escrow.HolderID) (unspent escrow.Credits) {
 	totals := e.Drop(h)
 	e.Take(totals.Granted - totals.Returned)

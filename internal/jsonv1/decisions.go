@@ -22,7 +22,7 @@ type Decision struct {
 	ResetAtMs    int64  `json:"reset_at_ms" doc:"When the key has its whole limit again, or 0 if that is unknown or never."`
 	ResetAfterMs int64  `json:"reset_after_ms" doc:"The time from now until reset_at_ms."`
 	FromBalance  int64  `json:"from_balance,omitempty" doc:"How much of the cost the policy's balance has paid. A stack has the sum."`
-	ChargedAtMs  int64  `json:"charged_at_ms,omitempty" doc:"When the cost was counted, for a refund. Absent if there is nothing to refund."`
+	ChargedAtMs  int64  `json:"charged_at_ms,omitempty" doc:"When the cost was counted, for a refund. Absent if nothing can be refunded."`
 	DelayMs      int64  `json:"delay_ms,omitempty" doc:"With self_paced, how long an allowed request must wait before it proceeds."`
 	Shadow       bool   `json:"shadow,omitempty" doc:"True if only shadow mode allows the request. reason says why it would be denied."`
 	Unenforced   bool   `json:"unenforced,omitempty" doc:"True if the numbers describe a limit in shadow mode. Do not show them to users."`

@@ -148,61 +148,6 @@ func CountUnlimited(by Strategy, s *State, now int64, cost float64) {
 	s.setUnits(paced, min(units+cost, maxUnitsInUse), now)
 }
 
-// Refund removes the newest charges from s, up to the given number of units, and returns by how
-// many units Used has fallen. s is cold afterwards if no units are left in use.
-func Refund(by Strategy, s *State, now int64, units float64) float64 {
-	now = clampInstant(now)
-	used := Used(by, s, now)
-	if units >= used {
-		*s = State{}
-		return used
-	}
-	switch by := by.(type) {
-	case pacedStrategy:
-		s.setUnits(by, used-units, now)
-	case *ring:
-		by.refund(s, now, units)
-	case *windowLog:
-		s.history.refund(uint64(units))
-	}
-	return units
-}
-
-// refund removes fewer units than are in use from the newest buckets of s.
-func (r *ring) refund(s *State, now int64, units float64) {
-	r.adoptBuckets(s)
-	v, buckets := r.read(s, now), s.history.items()
-	for units > 0 && len(buckets) > 0 {
-		newest := &buckets[len(buckets)-1]
-		n, weight := math.Float64frombits(newest.n), 1.0
-		if float64(newest.at) <= v.c-r.s {
-			weight = v.weight // The bucket is leaving the window.
-		}
-		if left := n - units/weight; left > 0 {
-			newest.n = math.Float64bits(left)
-			break
-		}
-		units, buckets = units-float64(n*weight), buckets[:len(buckets)-1]
-	}
-	if len(buckets) == 0 {
-		*s = State{}
-		return
-	}
-	s.history = &history{}
-	for _, b := range buckets {
-		s.history.put(float64(b.at), math.Float64frombits(b.n))
-	}
-}
-
-// refund removes units from the newest entries of a log, which must have more units than that.
-func (p *history) refund(units uint64) {
-	items := p.items()
-	keep := items[len(items)-1].n - p.droppedTotal - units
-	last := search(items, func(e item) bool { return e.n-p.droppedTotal >= keep })
-	items[last].n = p.droppedTotal + keep
-	p.all = p.all[:p.head+last+1]
-}
-
 // A Scale lets one key share the cells of a sketch with keys of other limits. All cells of a sketch
 // give units back at the rate of the policy's strategy, so each unit of a slower key is stored as
 // several units. Sliding windows need no Scale.

@@ -132,6 +132,41 @@ func TestRefundRemovesTheNewestCharges(t *testing.T) {
 	}
 }
 
+func TestRefundChargeLeavesLaterChargesAlone(t *testing.T) {
+	for _, p := range tenPerMinute[:6] {
+		by, s, without := must(t, p), State{}, State{}
+		if _, isPaced := by.(pacedStrategy); isPaced {
+			continue
+		}
+		for i, cost := range []float64{2, 3, 4} {
+			at := resizeStart + int64(i)*20_000
+			by.Check(&s, at, cost)
+			if i != 1 {
+				by.Check(&without, at, cost)
+			}
+		}
+		const now = resizeStart + 50_000
+		if got := RefundCharge(by, &s, now, resizeStart+20_000, 3); got != 3 {
+			t.Errorf("%s: refunded %v, want 3", p.Name, got)
+		}
+		s, _, err := Decode(s.Append(nil))
+		if err != nil {
+			t.Fatalf("%s: %v", p.Name, err)
+		}
+		for later := int64(0); later < 80_000; later += 5000 {
+			if got, want := Used(by, &s, now+later), Used(by, &without, now+later); math.Abs(got-want) > 1e-3 {
+				t.Errorf("%s: %v units are in use after %d ms, want %v", p.Name, got, later, want)
+			}
+		}
+		if got := RefundCharge(by, &s, now, resizeStart+20_000, MaxCost); got != 4 || Used(by, &s, now) != 2 {
+			t.Errorf("%s: a refund of everything since the second charge gave back %v", p.Name, got)
+		}
+		if got := RefundCharge(by, &s, now, resizeStart, MaxCost); got != 2 || s.Expires() != 0 {
+			t.Errorf("%s: a refund of everything gave back %v", p.Name, got)
+		}
+	}
+}
+
 func TestUnlimitedKeysAreCounted(t *testing.T) {
 	for _, p := range tenPerMinute[:6] {
 		by, s := must(t, p), State{}

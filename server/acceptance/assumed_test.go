@@ -105,10 +105,10 @@ func TestCreditsOfCrashedHoldersAreAssumed(t *testing.T) {
 }
 
 func TestExpiredLeasesOfARateAreAssumedThroughRegions(t *testing.T) {
-	const admitted = 3000
+	const admitted, spec = 3000, "strategy: slidingWindow, limit: 1000000, period: 24h"
 	for _, depth := range []int{1, 2} {
 		t.Run(fmt.Sprint("depth ", depth), func(t *testing.T) {
-			runLateInMonth(t, time.Hour, "strategy: slidingWindow, limit: 1000000, period: 24h", func(t *testing.T, root *testcluster.Cluster) {
+			runLateInMonth(t, time.Hour, spec, func(t *testing.T, root *testcluster.Cluster) {
 				region := root
 				for i := range depth {
 					region = region.NewRegion(fmt.Sprint("region-", i))

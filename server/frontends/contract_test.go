@@ -21,7 +21,8 @@ func contractDecision(d *throttlekitv1.Decision, parts ...*throttlekitv1.Decisio
 	converted := decision{
 		Allowed: d.GetAllowed(), Reason: reasonOf(strategy.Reason(d.GetReason())), Limit: d.GetLimit(), Remaining: d.TrueRemaining(),
 		RetryAfterMs: d.TrueRetryAfterMs(), DelayMs: d.GetDelayMs(), Shadow: d.GetShadow(), Unenforced: d.GetUnenforced(),
-		IsEstimate: d.GetRemainingIsEstimate(), Fallback: d.GetFallback(), FromBalance: d.GetFromBalance(), IsCharged: d.GetChargedAtMs() > 0,
+		IsEstimate: d.GetRemainingIsEstimate(), Fallback: d.GetFallback(), FromBalance: d.GetFromBalance(),
+		IsCharged: d.GetChargedAtMs() > 0,
 	}
 	for _, p := range parts {
 		converted.Parts = append(converted.Parts, contractDecision(p))

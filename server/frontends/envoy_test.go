@@ -73,7 +73,9 @@ func (c envoyClient) peek(ctx context.Context, s subject) (fields, error) {
 }
 
 func (envoyClient) offers(x keyChange) bool {
-	return x.action == refundAction && !x.policy.local && x.reference == "" && x.chargedAt == 0
+	isPlainRefund := x.action == refundAction && x.reference == "" && x.chargedAt == 0
+	// The reference corrects ended periods only under a policy with one limit.
+	return isPlainRefund && !x.policy.local && (len(x.policy.limits) == 1 || !x.policy.isPaid())
 }
 
 // change implements changer with negative hits.

@@ -133,6 +133,9 @@ func (g *generator) peekInCut(s subject) {
 func (w *world) specifiedInCut(q request, d decision) fields {
 	mark := func(d *decision, p *policySpec) {
 		d.Fallback = p.isFallback
+		if p.isFallback {
+			d.IsCharged = false
+		}
 		if p.isFallback && d.wouldDeny() {
 			d.Reason = reasonLeasedElsewhere
 		}
@@ -143,7 +146,7 @@ func (w *world) specifiedInCut(q request, d decision) fields {
 	}
 	f := w.specified(q, d).without("retry_after_ms")
 	if len(q.parts) > 1 {
-		for _, path := range []string{"reason", "limit", "remaining", "fallback"} {
+		for _, path := range []string{"reason", "limit", "remaining", "fallback", "charged_at_ms"} {
 			delete(f, path)
 		}
 	}

@@ -426,8 +426,13 @@ func (g *generator) drawReference(x keyChange) keyChange {
 		return x
 	}
 	hasOneWindow := len(x.policy.limits) == 1 && x.policy.limits[0].hasFixedWindows()
-	if x.action == refundAction && hasOneWindow && oneIn(g.rnd, 2) {
-		x.chargedAt = g.ref.now(x.policy) - pick[int64](g.rnd, 0, 5000, 100_000_000)
+	mayNameCharge := x.action == refundAction && hasOneWindow && !g.ref.onHold // A hold refuses the refunds of lost charges.
+	if mayNameCharge && oneIn(g.rnd, 2) {
+		const year = 366 * 24 * 3600 * 1000
+		x.chargedAt = g.ref.now(x.policy) - pick[int64](g.rnd, 0, 3000, year)
+		if x.policy.neverResets() {
+			x.chargedAt = g.ref.now(x.policy)
+		}
 		if c := g.ref.key(x.keyID).counts[0]; c.spec.billingPeriods {
 			x.chargedAt = pick(g.rnd, g.ref.now(x.policy), max(0, c.ended[0].EndMs-1))
 		}

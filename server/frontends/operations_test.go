@@ -214,7 +214,11 @@ func (w *world) viewReservation(via *frontEnd, r *receipt, id keyID) {
 func (w *world) change(c call, x keyChange) fields {
 	w.t.Helper()
 	w.catchUp()
-	adjusted := w.ref.changeOnce(x)
+	meant := x
+	if _, byEnvoy := c.via.client.(envoyClient); byEnvoy {
+		meant.chargedAt = w.ref.guessTimeOfCharge(x)
+	}
+	adjusted := w.ref.changeOnce(meant)
 	o := w.observeKey(c.via, string(x.action), x.subject)
 	if adjusted.Repeated || adjusted.WindowEnded { // The root answers without recalling the key, even for a caller at its home.
 		o.lacksHomeUsage = w.homeOf(x.keyID) != ""

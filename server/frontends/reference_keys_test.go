@@ -165,6 +165,10 @@ func (r *reference) recover() {
 			}
 			c.add(r.rootTime, limit, c.reserved)
 			c.reserved, c.lent = 0, 0
+			for i := range c.ended {
+				u := &c.ended[i]
+				u.Used, u.Reserved = u.Used+u.Reserved, 0
+			}
 		}
 	}
 	r.onHold = true

@@ -34,6 +34,21 @@ type referenced struct {
 // windowName returns the name of the further window that the operation names, or "".
 func (c keyChange) windowName() string { return c.policy.limits[c.window].window }
 
+// isPaid reports whether customers pay for the windows of the policy's own limit.
+func (p *policySpec) isPaid() bool { return p.then != nil || p.limits[0].billingPeriods }
+
+// guessTimeOfCharge returns the time of the charge that an Envoy refunds with c, or 0 for the current window.
+func (r *reference) guessTimeOfCharge(c keyChange) int64 {
+	const tenMinutes = 600_000
+	count := r.key(c.keyID).counts[0]
+	previous := count.ended[0]
+	fitsOnlyPrevious := count.used < c.amount && c.amount <= previous.Used
+	if c.policy.isPaid() && fitsOnlyPrevious && r.now(c.policy) < previous.EndMs+tenMinutes {
+		return previous.EndMs - 1
+	}
+	return 0
+}
+
 // changeOnce is like change, but knows references and the windows of refunds. A refund may name a charge only under a policy with
 // one limit. No test lasts long enough for a reference to be forgotten.
 func (r *reference) changeOnce(c keyChange) (a adjustment) {

@@ -202,7 +202,7 @@ func addKeys(api *router) {
 	}
 	register(api, operation{
 		method: http.MethodGet, path: "/v1/keys", id: "list-keys", tag: tag, rpc: tkcoordv1.Keys_ListKeys_FullMethodName,
-		summary: "List the keys with records, all keys, those nearest to their limit, or those used in their previous period",
+		summary: "List the keys with records, all keys, those nearest to their limit, or those used in their last two periods",
 	}, listKeys)
 	addKeyDenials(api)
 

@@ -92,6 +92,7 @@ var additions = []string{
 	"message Decision: 113 window string",
 	"message Decision: 114 fallback bool",
 	"message Decision: 115 from_balance int64",
+	"message Decision: 116 charged_at_ms int64",
 	"message Lease: 100 shadow_capacity int64",
 	"message DenialEvent: 100 reason Reason",
 	"message CheckRequest: 104 self_paced bool",

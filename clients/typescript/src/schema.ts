@@ -113,7 +113,7 @@ export interface components {
             bindingPolicy?: string;
             /**
              * Format: int64
-             * @description When the cost was counted, for a refund. Absent if there is nothing to refund.
+             * @description When the cost was counted, for a refund. Absent if nothing can be refunded.
              */
             chargedAtMs?: number;
             /**
@@ -191,7 +191,7 @@ export interface components {
             allowed: boolean;
             /**
              * Format: int64
-             * @description When the cost was counted, for a refund. Absent if there is nothing to refund.
+             * @description When the cost was counted, for a refund. Absent if nothing can be refunded.
              */
             chargedAtMs?: number;
             /**
@@ -812,7 +812,7 @@ export interface components {
             allowed: boolean;
             /**
              * Format: int64
-             * @description When the cost was counted, for a refund. Absent if there is nothing to refund.
+             * @description When the cost was counted, for a refund. Absent if nothing can be refunded.
              */
             chargedAtMs?: number;
             /**
@@ -1114,7 +1114,7 @@ export interface components {
             bindingPolicy?: string;
             /**
              * Format: int64
-             * @description When the cost was counted, for a refund. Absent if there is nothing to refund.
+             * @description When the cost was counted, for a refund. Absent if nothing can be refunded.
              */
             chargedAtMs?: number;
             /**

@@ -391,7 +391,7 @@ class PartDecision:
     retry_after_ms: int
     """How long a denied request must wait. It is 0 if waiting does not help."""
     charged_at_ms: int | None = None
-    """When the cost was counted, for a refund. Absent if there is nothing to refund."""
+    """When the cost was counted, for a refund. Absent if nothing can be refunded."""
     delay_ms: int | None = None
     """With self_paced, how long an allowed request must wait before it proceeds."""
     fallback: bool = False
@@ -443,7 +443,7 @@ class CheckResponse:
     binding_policy: str | None = None
     """For a stack, the policy that denied it or has the least left."""
     charged_at_ms: int | None = None
-    """When the cost was counted, for a refund. Absent if there is nothing to refund."""
+    """When the cost was counted, for a refund. Absent if nothing can be refunded."""
     delay_ms: int | None = None
     """With self_paced, how long an allowed request must wait before it proceeds."""
     fallback: bool = False

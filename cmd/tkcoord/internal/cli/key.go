@@ -260,13 +260,13 @@ func newKeyRefundCommand(a *cli) *cobra.Command {
 		Use:   "refund POLICY KEY AMOUNT",
 		Short: "Give used units back to a key",
 		Long: `Give units back to a key, for example those of requests that have failed. The
-key gets at most as many units as it has used in its current window.
+key gets at most as many units as it has used in the refunded window.
 
 With --charged-at, the refund goes into the windows that contain that time,
 and corrects a period that has ended since.
 With --reference, a repeat has no effect for at least 35 days.`,
 		Example: `  tkcoord key refund api ann 2
-  tkcoord key refund api ann 2 --reference job-7 --charged-at 2026-01-31T14:05:00Z`,
+  tkcoord key refund api ann 2 --reference j7 --charged-at 2026-01-31T14:05:00Z`,
 	}
 	var reference string
 	var chargedAt int64
