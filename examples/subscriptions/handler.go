@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log"
 	"net/http"
@@ -95,14 +96,23 @@ func (h *handler) followReversal(ctx context.Context, e event) error {
 	if err != nil || p.Metadata.Credits == 0 {
 		return err
 	}
-	if e.Type == "charge.dispute.funds_reinstated" {
-		return h.topUp(ctx, p, r.ID)
+	wonDispute := p.ID + "-won"
+	switch e.Type {
+	case "charge.dispute.funds_reinstated":
+		return h.topUp(ctx, p, wonDispute)
+	case "charge.refunded":
+		return errors.Join(h.revoke(ctx, p, p.ID), h.revoke(ctx, p, wonDispute))
 	}
-	// The payment's own event may still be on its way. After this top-up, it has no effect.
-	if err := h.topUp(ctx, p, p.ID); err != nil {
+	return h.revoke(ctx, p, p.ID)
+}
+
+// revoke takes back the top-up with a reference. The event that adds it may still be on its way,
+// and has no effect after the top-up here.
+func (h *handler) revoke(ctx context.Context, p payment, reference string) error {
+	if err := h.topUp(ctx, p, reference); err != nil {
 		return err
 	}
-	_, err = h.keys.RevokeTopUp(ctx, "credits", p.Customer, p.ID)
+	_, err := h.keys.RevokeTopUp(ctx, "credits", p.Customer, reference)
 	return err
 }
 

@@ -79,6 +79,8 @@ func eventsOfTheYear() (events []providerEvent, api paymentsAPI) {
 		pay(date(9, 1), "pi_invoice", 0), dispute(date(9, 2), "funds_withdrawn", "pi_invoice"),
 		pay(date(10, 3), "pi_won", 9000), dispute(date(10, 4), "funds_withdrawn", "pi_won"),
 		dispute(date(10, 5), "funds_reinstated", "pi_won"),
+		pay(date(11, 3), "pi_goodwill", 700), dispute(date(11, 4), "funds_withdrawn", "pi_goodwill"),
+		dispute(date(11, 5), "funds_reinstated", "pi_goodwill"), refund(date(11, 6), "pi_goodwill", true),
 		cancellation, subscriptionEvent(subscriptionEnd, "deleted", "canceled", "team", date(12, 24), subscriptionEnd),
 	}
 	for month := time.January; month <= time.December; month++ {
