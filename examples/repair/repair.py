@@ -77,16 +77,49 @@ def read_lines(directory, after):
 
 
 def scan(directory):
+    return (line for _, line in scan_files(directory))
+
+
+def scan_files(directory):
     for path in sorted(Path(directory).rglob("*")):
         if not path.is_file():
             continue
         with (gzip.open if path.suffix == ".gz" else open)(path, "rb") as file:
             for number, text in enumerate(file, 1):
                 try:
-                    yield json.loads(text)
+                    yield path, json.loads(text)
                 except ValueError as error:
                     if text.endswith(b"\n"):  # Otherwise a crash has cut off the last line.
                         raise Problem(f"{path}:{number} is no line of a journal") from error
+
+
+def check_files(directory, restored_to, recovery_id):
+    """Returns a text for each sign that the files lack lines of the lost cluster."""
+    generation = restored_to.rsplit("-", 2)[0]
+    spans, gaps = {}, defaultdict(list)  # by file
+    for path, line in scan_files(directory):
+        if line["kind"] == "gap" and restored_to < line["to"] < recovery_id:
+            gaps[path].append(line)
+        elif line["kind"] != "gap" and line["id"] < recovery_id:
+            first, last = spans.get(path, (line["id"], line["id"]))
+            spans[path] = min(first, line["id"]), max(last, line["id"])
+    if not any(last >= generation for _, last in spans.values()):
+        return [f"{directory} has no line of the lost nodes: add their files"]
+
+    def is_covered(gap):
+        return any(
+            first <= gap["to"]
+            and gap["from"] <= last
+            and not any(x["from"] <= gap["to"] and gap["from"] <= x["to"] for x in gaps[path])
+            for path, (first, last) in spans.items()
+        )
+
+    return [
+        f"{gap['node']} lacks the lines from {gap['from']} to {gap['to']}: add another node's files"
+        for of_file in list(gaps.values())
+        for gap in of_file
+        if not is_covered(gap)
+    ]
 
 
 def cluster_of(line_id):
@@ -243,6 +276,13 @@ def repair(cluster, directory):
         if current:
             correct_usage(cluster, current[-1], compute_totals(current, restored_generation))
             check_lines(current, restored_generation)
+        for line in of_key:
+            is_lost_draw = line["id"] < recovery["id"] and "drawn_by" in line and line["amount"] < 0
+            if is_lost_draw and line["drawn_by"] not in journaled:
+                raise Problem(
+                    f"the balance is repaired, but {line['drawn_by']} lacks journal: true, so it "
+                    "has lost this key's usage, and its refunds cannot return the credits"
+                )
 
     # All top-ups precede the debits, because an allowance draws only on a balance that exists.
     for step in (check_policy, repeat_top_ups, repeat_refunds, correct):
@@ -253,7 +293,7 @@ def repair(cluster, directory):
                 problems.append(f"policy {name[0]}, key {json.dumps(name[1])}: {problem}")
                 names.remove(name)
     print(f"{len(names)} counts match the journal, and {len(problems)} do not")
-    return problems
+    return problems + check_files(directory, recovery["restored_to"], recovery["id"])
 
 
 if __name__ == "__main__":

@@ -135,6 +135,16 @@ func TestRepairFromTheJournal(t *testing.T) {
 	n.restore("journal.2")
 	wantRepaired()
 
+	lost := n.journals
+	n.journals = t.TempDir()
+	if err := os.Link(filepath.Join(lost, "journal"), filepath.Join(n.journals, "journal")); err != nil {
+		t.Fatal(err)
+	}
+	if out, err := n.repair(); err == nil || !strings.Contains(out, "no line of the lost nodes") {
+		t.Errorf("with only the new node's file, the repair said %s: %v", out, err)
+	}
+	n.journals = lost
+
 	n.operate("policy", "reopen", "--all", "--yes").wants(t, exitDone, "(?s).*")
 	for policy, key := range map[string]string{"tokens": "refunded", "plain": "plain"} {
 		if _, repeated := n.change("keys/refund", policy, key, refund); !repeated {
