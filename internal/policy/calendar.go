@@ -61,6 +61,10 @@ func (m section) readCadence() (c escrow.Cadence, what string) {
 		c.WeekStart = m.readWeekStart()
 	case escrow.CalendarMonth:
 		c.BillingPeriods = m.boolean("billingPeriods")
+	case escrow.CalendarQuarter, escrow.CalendarYear:
+		if m.boolean("billingPeriods") {
+			m.reject(e.line, m.at.to(e.key), "got %v: must be month with billingPeriods, which divides a longer subscription into months", &e.node)
+		}
 	}
 	return c, "a fixedWindow with the period " + kind.String()
 }

@@ -55,7 +55,7 @@ func TestCalendarProblems(t *testing.T) {
 		{"period: week, weekStartsOn: weekend", "must be one of sunday, monday,"},
 		{"period: month, weekStartsOn: monday", "does not use it"},
 		{"period: day, billingPeriods: true", "does not use it"},
-		{"period: quarter, billingPeriods: true", "does not use it"},
+		{"period: week, billingPeriods: true", "does not use it"},
 		{"period: 24h, timezone: UTC", "does not use it"},
 		{"period: rolling", "or day, week, month, quarter, year or never"},
 		{"period: day, strategy: gcra", "only the strategy fixedWindow follows the calendar"},

@@ -51,6 +51,10 @@ func (v *visit) planPeriod(c change, s *tkcoordv1.KeyStatus) (_ *periodEffect, w
 	if f != nil {
 		return nil, "", f
 	}
+	if c.StartMs > s.NowMs {
+		const text = "The period has not begun yet. Go back, and enter the current period, in UTC."
+		return nil, "", &failure{http.StatusUnprocessableEntity, "Invalid period", text}
+	}
 	req := c.recordRequest()
 	req.ValidateOnly = true
 	if _, f := callLeader(v, v.services.Keys.SetKeys, req); f != nil {

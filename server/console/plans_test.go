@@ -58,7 +58,7 @@ func TestSupportChangesAPeriod(t *testing.T) {
 		} {
 			key.submit("period", bad).want(422, "Enter a start and a later end")
 		}
-		key.submit("period", period("2000-01-02T00:00", "2000-02-02T00:00")).want(422, "set a later period when it has begun")
+		key.submit("period", period("2000-01-02T00:00", "2000-02-02T00:00")).want(422, "The period has not begun yet")
 		support.get("/console/change?kind=period&policy=hourly&key=ann").want(422)
 		support.get(customerAnn+"&policy=hourly").want(200, "!Change period")
 
@@ -136,7 +136,7 @@ func TestAllowanceLeadsToItsBalance(t *testing.T) {
 		allowance := support.get(annsPage).want(200, "Denied", "Then the balance 0 in hourly")
 		allowance.submit("topup", url.Values{"amount": {"5"}}).want(200, "This adds no prepaid credits")
 		allowance.submit("reset", nil).want(200, "returns no prepaid credits")
-		balance := support.get(allowance.find(`href="([^"#]*)#details">Top up the balance`))
+		balance := support.get(allowance.find(`href="([^"#]*)#details"><span>Top up the balance`))
 		balance.submit("topup", url.Values{"amount": {"5"}}).confirm().want(200, "Prepaid balance 5")
 		b.api(1, "/v1/check", checkAnn)
 		support.get(annsPage).want(200, "Then the balance 4 in hourly", "Paid by the balance 1")

@@ -64,9 +64,10 @@ func (s *keySession) showReleased(verb string, res *tkcoordv1.ReleaseAssumedResp
 
 // releasedText describes a release and its risk.
 func releasedText(verb string, res *tkcoordv1.ReleaseAssumedResponse) string {
+	const later = "The credits of a crashed holder stay leased until its session has ended, and can be released only then."
 	if res.Risk == "" {
-		return "nothing to release: no key has assumed usage\n"
+		return "nothing to release: no key has assumed usage\n" + wrapText("", later)
 	}
 	summary := fmt.Sprintf("%s %s of %s\n", verb, pluralize(res.Units, "assumed unit"), pluralize(res.Keys, "key"))
-	return summary + wrapText("", oneLine(res.Risk))
+	return summary + wrapText("", oneLine(res.Risk)+" "+later)
 }
