@@ -82,8 +82,9 @@ func (ops Keys) windowsOfCharge(p *policyState, k *resolvedKey, chargedAt clock.
 		return found, fieldError("charged_at_ms", chargedAt, "the charged_at_ms of the charge's decision, which is not after now, %d", now)
 	}
 	if len(found.open) > 0 && ops.m.awaitsRepair(p, chargedAt) {
-		return found, fieldError("charged_at_ms", chargedAt, "a charge that the cluster still has; a recovery has lost the charges of that "+
-			"time, so repeat this refund when policy %q has been repaired and reopened", p.Name)
+		const want = "a charge that the cluster still has; a recovery has lost the charges of that time, so repeat this refund when " +
+			"policy %q has been repaired and reopened"
+		return found, fieldError("charged_at_ms", chargedAt, want, p.Name)
 	}
 	return found, nil
 }

@@ -107,6 +107,18 @@ func TestRefundOfAForgottenChargeTakesNothing(t *testing.T) {
 	}
 }
 
+func TestRefundUnderALogKeepsLaterCharges(t *testing.T) {
+	j := newChangeJournal(t, logPerDay)
+	first := j.charge(Part{Cost: 10}).Decision().ChargedAt
+	j.now += oneHour
+	j.charge(Part{Cost: 30})
+	j.wantAdjusted(refundOf("", 10, first), Adjusted{Amount: 10})
+	j.now = clock.Millis(first) + dayMillis
+	if used := j.statusOf("p").Used; used != 30 {
+		t.Errorf("%d units count a day after the refunded charge, want 30", used)
+	}
+}
+
 func TestRefundSkipsAWindowThatWasAddedLater(t *testing.T) {
 	j := newChangeJournal(t, perDay)
 	chargedAt := j.charge(Part{Cost: 10}).Decision().ChargedAt

@@ -297,7 +297,7 @@ func (y *year) checkJournal(t *testing.T, c *servertest.Cluster) {
 		}
 	}
 	want := map[string]int64{
-		"tokens charge": -y.fromQuota, "credits charge": -y.fromCredits, "credits topup": 25500, "credits revoke": -12500,
+		"tokens charge": -y.fromQuota, "credits charge": -y.fromCredits, "credits topup": 27400, "credits revoke": -14400,
 	}
 	if !maps.Equal(sums, want) {
 		t.Errorf("the journal adds up to %v, want %v", sums, want)

@@ -63,7 +63,8 @@ func (m section) readCadence() (c escrow.Cadence, what string) {
 		c.BillingPeriods = m.boolean("billingPeriods")
 	case escrow.CalendarQuarter, escrow.CalendarYear:
 		if m.boolean("billingPeriods") {
-			m.reject(e.line, m.at.to(e.key), "got %v: must be month with billingPeriods, which divides a longer subscription into months", &e.node)
+			const problem = "got %v: must be month with billingPeriods, which divides a longer subscription into months"
+			m.reject(e.line, m.at.to(e.key), problem, &e.node)
 		}
 	}
 	return c, "a fixedWindow with the period " + kind.String()
