@@ -175,12 +175,23 @@ func TestWatched(t *testing.T) {
 	replaceFile(t, denyList, fileOf(t, "edge", denied[0]+"\n"))
 	last.start()
 	w.expect("TkcoordRecoveryHold", "TkcoordEdgeDisconnected")
+	breakPolicyFile(t, w)
+	w.expect("TkcoordPolicyFileRefused")
 	for _, a := range readAlerts(t) {
 		if !slices.Contains(w.fired(), a.Alert) {
 			t.Errorf("no fault makes %s fire", a.Alert)
 		}
 	}
 	w.checkPanels()
+}
+
+// breakPolicyFile starts a standalone node, which Prometheus scrapes in place of the region, and puts a typo into its policy file.
+func breakPolicyFile(t *testing.T, w *watcher) {
+	t.Helper()
+	n := newStandalone(t, "policies: {api: {limit: 1, period: 1m}}")
+	n.startReady()
+	n.reload("policies: {api: {limt: 1, period: 1m}}", "limt")
+	replaceFile(t, filepath.Join(w.dir, "region.json"), fileOf(t, "targets", `[{"targets": ["`+n.at["http"]+`"]}]`))
 }
 
 // sendPlaintext keeps sending plaintext to listeners with TLS, until the returned function is called.
