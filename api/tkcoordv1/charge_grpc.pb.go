@@ -63,7 +63,8 @@ type ChargesClient interface {
 	// back, and a cost above it is charged in full, even beyond the limit. Under a policy with fixed
 	// windows, both apply only while the window of the reservation lasts, or is one of its key's
 	// last two calendar periods. They then also apply for ten minutes after the reservation has
-	// expired. Settle may be repeated with the same costs. It fails with these codes, and has then changed nothing:
+	// expired. Settle may be repeated with the same costs. It fails with these codes, and has then
+	// changed nothing:
 	//
 	//   - INVALID_ARGUMENT: a cost is negative, or the costs do not match the parts.
 	//   - NOT_FOUND, with the reason UNKNOWN_RESERVATION: the id is unknown, belongs to another caller, or
@@ -141,7 +142,8 @@ type ChargesServer interface {
 	// back, and a cost above it is charged in full, even beyond the limit. Under a policy with fixed
 	// windows, both apply only while the window of the reservation lasts, or is one of its key's
 	// last two calendar periods. They then also apply for ten minutes after the reservation has
-	// expired. Settle may be repeated with the same costs. It fails with these codes, and has then changed nothing:
+	// expired. Settle may be repeated with the same costs. It fails with these codes, and has then
+	// changed nothing:
 	//
 	//   - INVALID_ARGUMENT: a cost is negative, or the costs do not match the parts.
 	//   - NOT_FOUND, with the reason UNKNOWN_RESERVATION: the id is unknown, belongs to another caller, or

@@ -1358,7 +1358,8 @@ type LeaseRequest struct {
 	// True if the holder needs the credits only because its requests cannot wait for the root. A region
 	// that is the key's home serves such requests too, so it need not keep an escrow for the holder.
 	AcceptsHome bool `protobuf:"varint,13,opt,name=accepts_home,json=acceptsHome,proto3" json:"accepts_home,omitempty"`
-	// Set only by a region: the part of used that its holders have never reported, because they have crashed.
+	// Set only by a region: the part of used that its holders have never reported, because they
+	// have crashed.
 	Assumed       int64 `protobuf:"varint,120,opt,name=assumed,proto3" json:"assumed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -732,8 +732,8 @@ type KeyStatus struct {
 	// or refunded are not included, and neither are those that holders have not reported yet.
 	Used int64 `protobuf:"varint,11,opt,name=used,proto3" json:"used,omitempty"`
 	// The units that count against the limit too, because the cluster cannot know whether they were
-	// admitted: the credits of crashed holders and expired leases, Fleet leases, the half of a lost home, what a recovery
-	// presumes, and the estimate of a sketch. Neither used nor remaining includes them.
+	// admitted: the credits of crashed holders and expired leases, Fleet leases, the half of a lost
+	// home, what a recovery presumes, and the estimate of a sketch. Neither used nor remaining includes them.
 	Assumed int64 `protobuf:"varint,120,opt,name=assumed,proto3" json:"assumed,omitempty"`
 	// The assumed units that an operator has released. They no longer count, but may have been admitted.
 	Released int64 `protobuf:"varint,122,opt,name=released,proto3" json:"released,omitempty"`

@@ -295,7 +295,7 @@ def test_no_refund_of_what_a_fallback_has_charged(
     check = tkcoord.AsyncClient.check
 
     async def check_by_fallback(*args: Any, **options: Any) -> tkcoord.Decision:
-        return dataclasses.replace(await check(*args, **options), fallback=True)
+        return dataclasses.replace(await check(*args, **options), fallback=True, charged_at_ms=None)
 
     monkeypatch.setattr(tkcoord.AsyncClient, "check", check_by_fallback)
     get = serve_asgi(lambda: 500, "quota", key="ann", refund_if=lambda status: status >= 500)

@@ -75,7 +75,7 @@ test("failed and broken requests are refunded", async (t) => {
 test("no middleware refunds what a fallback has charged", async (t) => {
   const { check } = Client.prototype;
   async function checkByFallback(this: Client, ...args: Parameters<Client["check"]>) {
-    return { ...(await check.apply(this, args)), fallback: true };
+    return { ...(await check.apply(this, args)), fallback: true, chargedAtMs: undefined };
   }
   t.mock.method(Client.prototype, "check", checkByFallback);
   const refund = t.mock.method(Object.getPrototypeOf(client.keys), "refund");
