@@ -188,7 +188,7 @@ func TestWatched(t *testing.T) {
 // breakPolicyFile starts a standalone node, which Prometheus scrapes in place of the region, and puts a typo into its policy file.
 func breakPolicyFile(t *testing.T, w *watcher) {
 	t.Helper()
-	n := newStandalone(t, "policies: {api: {limit: 1, period: 1m}}")
+	n := newStandalone(t, "policies: {api: {limit: 1, period: 1m}}", "--insecure") // Prometheus has no token.
 	n.startReady()
 	n.reload("policies: {api: {limt: 1, period: 1m}}", "limt")
 	replaceFile(t, filepath.Join(w.dir, "region.json"), fileOf(t, "targets", `[{"targets": ["`+n.at["http"]+`"]}]`))
