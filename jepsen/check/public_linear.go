@@ -73,6 +73,7 @@ func strictModel(s strategy.Strategy, first strictState) porcupine.Model {
 		Init: func() any { return first },
 		Step: func(state, in, out any) (bool, any) {
 			from, op, d := state.(strictState), in.(strictOp), out.(strategy.Decision)
+			d.ChargedAt = 0 // A strategy does not set it; replyMatches compares it with the log.
 			at := int64(max(op.now, from.now))
 			if !from.charged {
 				from.State = from.assumed.State(s, at)
