@@ -194,7 +194,10 @@ for (const stallMs of [1500, 3000]) {
     checks.push(cold.check("tokens", "ann"));
     Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, stallMs);
     await Promise.all(checks);
-    assert.equal((await warm.keys.get("tokens", "ann")).used, checks.length);
+    // The node has paid some checks from its lease, which count as used once it has reported them.
+    const readUsed = async () => (await warm.keys.get("tokens", "ann")).used;
+    for (let i = 0; i < 300 && (await readUsed()) < checks.length; i++) await setTimeout(100);
+    assert.equal(await readUsed(), checks.length);
   });
 }
 
