@@ -171,6 +171,9 @@ func startNodes(t testing.TB, n int, policies string, setup func(*server.Config)
 		node.start(setup)
 	}
 	bootstrap := transport.BootstrapConfig{Settings: fsm.DefaultSettings(), Policies: f.Policies}
+	// If advanceClock ran while the leader sampled the wall clocks, the leader could slow its clock down, and never reach the next
+	// time.
+	bootstrap.Settings.Rates.Slew = 0
 	for _, n := range c.nodes {
 		bootstrap.Nodes = append(bootstrap.Nodes, n.cfg.GRPCAddress)
 	}
