@@ -35,11 +35,23 @@ func TestRecallOracle(t *testing.T) {
 	recall := func(b *oracle) {
 		deny(b, 200, 3, elsewhere, wait, fsm.Recall{Policy: "p", Key: "k", EdgeID: "certificate/a", Return: true})
 	}
+	// grantAfterRegion answers a recall as a region that has 8 unspent credits, of which it cannot recover some.
+	grantAfterRegion := func(unrecoverable escrow.Credits) func(*oracle) {
+		return func(b *oracle) {
+			recall(b)
+			e := &effect{now: 300, cmd: &fsm.Exchange{EdgeID: "a"}, result: fsm.Result{Session: 1}}
+			request := fsm.LeaseRequest{Policy: "p", Key: "k", Unrecoverable: unrecoverable}
+			b.applyExchange(e, &request, &fsm.LeaseResponse{Window: escrow.Window{End: 10_000}, Granted: 8, Limit: 10}, false)
+			lease(b, 400, 2, 0, 0, 2)
+		}
+	}
 	for _, tt := range []struct {
 		name string
 		play func(*oracle)
 		want string // part of the problem, or "" for none
 	}{
+		{"a region can recover nothing", grantAfterRegion(8), ""},
+		{"a region can still recover a credit", grantAfterRegion(7), "while the credits of a are recalled"},
 		{"the holder has used its credits", func(b *oracle) { recall(b); lease(b, 300, 1, 8, 0, 8); deny(b, 310, 3, limit, nil) }, ""},
 		{"the holder is silent", func(b *oracle) { recall(b); deny(b, 1200, 3, elsewhere, nil) }, ""},
 		{"the holder's session has ended", func(b *oracle) { clear(b.recalls.sessions); deny(b, 200, 3, elsewhere, nil) }, ""},

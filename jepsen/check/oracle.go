@@ -143,6 +143,7 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 	before := w.Holders[h]
 	after := escrow.Allotment{Granted: ans.Granted, Returned: max(before.Returned, returned), Used: max(before.Used, used)}
 	b.applyAnswer(w, e, escrow.Allotment{Granted: before.Granted, Returned: after.Returned, Used: after.Used}, after.Granted, at)
+	w.noteUnrecoverable(e, after, a.Unrecoverable)
 	out, shared := w.Outstanding(), b.isShared(w, e.now)
 	if shared {
 		out = b.sharedOutstanding(&p, e.now)

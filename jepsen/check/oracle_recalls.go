@@ -198,6 +198,13 @@ func (b *oracle) applyAnswer(w *Window, e *effect, reported escrow.Allotment, gr
 	}
 }
 
+// noteUnrecoverable ends the wait for a region whose unspent credits, by its totals, are all kept by its own holders.
+func (w *Window) noteUnrecoverable(e *effect, totals escrow.Allotment, unrecoverable escrow.Credits) {
+	if n := w.owed[e.result.Session]; n != nil && !e.overtaken && totals.Unspent() <= unrecoverable {
+		n.due = min(n.due, e.now)
+	}
+}
+
 // unspent divides the credits of a window that may be unspent. stuck counts those that no recall can
 // bring back in time: of Fleet clients, of ended sessions, and of holders that let a deadline pass.
 func (b *oracle) unspent(w *Window, now clock.Millis) (all, stuck escrow.Credits) {
