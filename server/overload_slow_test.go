@@ -56,8 +56,7 @@ func testOverload(t *testing.T, node *testcluster.Node, sharesFairly bool) {
 		})
 	})
 	callers.Go(func() {
-		// The interval is no multiple of slowSync, so a renewal does not race with the end of an entry at the same virtual instant.
-		repeat(t.Context(), 253*time.Millisecond, duration, func(ctx context.Context) {
+		repeat(t.Context(), 250*time.Millisecond, duration, func(ctx context.Context) {
 			begin := time.Now()
 			res, err := other.Heartbeat(ctx, &throttlekitv1.HeartbeatRequest{LeaseIds: []string{slot.LeaseId}})
 			// A renewal waits for at most the entry in flight and its own.
