@@ -35,6 +35,7 @@ func TestClientFailures(t *testing.T) {
 		{"late grant", testLateGrant},
 		{"overload", testOverload},
 		{"responses without a decision", testUndecided},
+		{"one response without a decision", testUndecidedOnce},
 		{"flood", testFlood},
 		{"renewed token", testRenewedToken},
 		{"renewed certificate", testRenewedCertificate},

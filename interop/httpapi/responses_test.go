@@ -213,10 +213,28 @@ func testFlood(t *testing.T, c *cluster) {
 	}
 }
 
+// failedOpen is the format of a node's admission without a decision. Its argument is true in shadow mode.
+const failedOpen = `{"allowed":true,"reason":"UNAVAILABLE","limit":0,"remaining":0,"remaining_is_estimate":true,` +
+	`"retry_after_ms":0,"reset_at_ms":0,"reset_after_ms":0,"shadow":%t}`
+
+// The only usable node fails open at the end of an election, and decides the next attempt.
+func testUndecidedOnce(t *testing.T, c *cluster) {
+	var attempted sync.Map
+	fronts := c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
+		if _, isRetry := attempted.Swap(peekBody(r), true); isRetry || isProbe(r) {
+			forward.ServeHTTP(w, r)
+			return
+		}
+		fmt.Fprintf(w, failedOpen, false)
+	})
+	c.startApplications(t, fronts[:1]).each(func(a application) {
+		a.want(t, "check?key=ann", http.StatusOK)
+		a.wantChange(t, c, "ann", -1)
+	})
+}
+
 // The application's choice replaces a node's fail mode, except in shadow mode, and does not apply to a bound.
 func testUndecided(t *testing.T, c *cluster) {
-	const failedOpen = `{"allowed":true,"reason":"UNAVAILABLE","limit":0,"remaining":0,"remaining_is_estimate":true,` +
-		`"retry_after_ms":0,"reset_at_ms":0,"reset_after_ms":0,"shadow":%t}`
 	c.startApplications(t, c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
 		switch body := peekBody(r); {
 		case isProbe(r):

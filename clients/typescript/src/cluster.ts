@@ -56,6 +56,7 @@ class Retries {
   readonly #failedAt: Node[] = [];
   readonly #measureStalls?: () => number;
   #overloads = 0;
+  #hasAskedAgain = false;
 
   constructor(
     public attemptTimeoutMs: number,
@@ -105,6 +106,11 @@ class Retries {
     // now, the call waits for one.
     const hasOther = usable.length === 0 || usable.some((other) => this.attemptsAt(other) === 0);
     if ([200, 401, 429].includes(status) && hasOther) return 0;
+    // An election may have ended just after the node gave up, so one more attempt follows.
+    if (status === 200 && body.reason && !this.#hasAskedAgain) {
+      this.#hasAskedAgain = true;
+      return this.#backoff();
+    }
     if (status === 200 && body.reason) throw new UnavailableError(message, "UNAVAILABLE", details);
     // A user can cause this, so onOutage must not admit the request.
     if (status === 429) throw new RefusalError(message, String(body.reason), details);

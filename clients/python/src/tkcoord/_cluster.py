@@ -58,6 +58,7 @@ class _Call:
         self._nodes, self._request, self._attempt_timeout = nodes, request, attempt_timeout
         self._failures: dict[Node, int] = {}
         self._overloads = 0
+        self._has_asked_again = False
 
     async def run(self, io: IO) -> Response:
         """Sends the request until a node decides it. It raises RefusalError or APIError."""
@@ -166,6 +167,10 @@ class _Call:
         has_other_node = not usable or any(other not in self._failures for other in usable)
         if status in (200, 401, 429) and has_other_node:
             return 0
+        # An election may have ended just after the node gave up, so one more attempt follows.
+        if status == 200 and reason and not self._has_asked_again:
+            self._has_asked_again = True
+            return pause
         if status == 200 and reason:
             raise _annotate(UnavailableError("no node could decide the request"), details)
         if status == 429:  # A user can cause this, so on_outage must not admit the request.
