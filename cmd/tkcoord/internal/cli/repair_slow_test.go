@@ -3,12 +3,14 @@
 package cli
 
 import (
+	"bytes"
 	"encoding/json"
 	"fmt"
 	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -90,6 +92,39 @@ func (n *repairTest) repair() (string, error) {
 	return string(out), err
 }
 
+// wantProblem fails the test unless the repair fails, and says the text.
+func (n *repairTest) wantProblem(text string) {
+	n.t.Helper()
+	if out, err := n.repair(); err == nil || !strings.Contains(out, text) {
+		n.t.Errorf("the repair said %s: %v\nwant the problem %q", out, err, text)
+	}
+}
+
+// replaceLastLineByGap edits a file as if its node had dropped the last line. It returns the previous content.
+func (n *repairTest) replaceLastLineByGap(name string) []byte {
+	n.t.Helper()
+	complete, err := os.ReadFile(filepath.Join(n.journals, name))
+	if err != nil {
+		n.t.Fatal(err)
+	}
+	lines := slices.Collect(bytes.Lines(complete))
+	var last struct{ ID string }
+	if err := json.Unmarshal(lines[len(lines)-1], &last); err != nil {
+		n.t.Fatal(err)
+	}
+	const gap = `{"id": "%[1]s-n1-sync", "kind": "gap", "node": "n1", "reason": "sync", "from": %[1]q, "to": %[1]q}` + "\n"
+	lines[len(lines)-1] = fmt.Appendf(nil, gap, last.ID)
+	n.writeJournal(name, bytes.Join(lines, nil))
+	return complete
+}
+
+func (n *repairTest) writeJournal(name string, content []byte) {
+	n.t.Helper()
+	if err := os.WriteFile(filepath.Join(n.journals, name), content, 0o600); err != nil {
+		n.t.Fatal(err)
+	}
+}
+
 func TestRepairFromTheJournal(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("python3"); err != nil {
@@ -140,10 +175,13 @@ func TestRepairFromTheJournal(t *testing.T) {
 	if err := os.Link(filepath.Join(lost, "journal"), filepath.Join(n.journals, "journal")); err != nil {
 		t.Fatal(err)
 	}
-	if out, err := n.repair(); err == nil || !strings.Contains(out, "no line of the lost nodes") {
-		t.Errorf("with only the new node's file, the repair said %s: %v", out, err)
-	}
+	n.wantProblem("no line of the lost nodes")
 	n.journals = lost
+
+	complete := n.replaceLastLineByGap("journal.1")
+	n.wantProblem("n1 lacks the lines")
+	n.writeJournal("another-node", complete)
+	wantRepaired()
 
 	n.operate("policy", "reopen", "--all", "--yes").wants(t, exitDone, "(?s).*")
 	for policy, key := range map[string]string{"tokens": "refunded", "plain": "plain"} {
@@ -151,7 +189,9 @@ func TestRepairFromTheJournal(t *testing.T) {
 			t.Errorf("a refund under %s was given twice", policy)
 		}
 	}
-	if out, err := n.repair(); err == nil || !strings.Contains(out, "not on hold") {
-		t.Errorf("after the reopening, the repair said %s: %v", out, err)
-	}
+	n.wantProblem("not on hold")
+
+	n.change("check", "plain", "plain", `"cost": 10`)
+	n.restore("journal.3")
+	n.wantProblem("plain lacks journal: true")
 }
