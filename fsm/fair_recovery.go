@@ -52,7 +52,7 @@ func (a *account) unconfirmedCredits(p *policyState, b *budget) escrow.Credits {
 	return min(n, a.Credits)
 }
 
-// assumedByRecovery returns how many credits of the account's window recoveries have assumed.
+// assumedByRecovery returns how many of the credits that the account has used in its window were only assumed by a recovery.
 func (a *account) assumedByRecovery() escrow.Credits {
 	if a.recoveredIn != a.Window {
 		return 0
