@@ -24,14 +24,20 @@ func TestOverload(t *testing.T) {
 		"region":   func(c *testcluster.Cluster) *testcluster.Node { return c.NewRegion("eu").Nodes[0] },
 	} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { testOverload(t, target(newSlowCluster(t)), name != "region") })
+			synctest.Test(t, func(t *testing.T) { testOverload(t, target(newSlowCluster(t)), name == "region") })
 		})
 	}
 }
 
-// testOverload floods a node. sharesFairly is false for a region, whose callers are one caller to its parent.
-func testOverload(t *testing.T, node *testcluster.Node, sharesFairly bool) {
+// testOverload floods a node of the root or of a region.
+func testOverload(t *testing.T, node *testcluster.Node, inRegion bool) {
 	const duration = 4 * time.Second
+	// A renewal waits for at most the entry in flight and its own. A region may send it to a follower, where the region's exchanges
+	// can occupy both batches in flight for one more entry.
+	maxRenewal := 5 * slowSync
+	if inRegion {
+		maxRenewal += 2 * slowSync
+	}
 	flooder, other := throttlekitv1.NewRateLimiterClient(node.Conn()), throttlekitv1.NewRateLimiterClient(node.Conn())
 	slot, err := other.Admit(t.Context(), &throttlekitv1.AdmitRequest{Policy: "pool"})
 	if err != nil {
@@ -59,13 +65,12 @@ func testOverload(t *testing.T, node *testcluster.Node, sharesFairly bool) {
 		repeat(t.Context(), 250*time.Millisecond, duration, func(ctx context.Context) {
 			begin := time.Now()
 			res, err := other.Heartbeat(ctx, &throttlekitv1.HeartbeatRequest{LeaseIds: []string{slot.LeaseId}})
-			// A renewal waits for at most the entry in flight and its own.
-			if took := time.Since(begin); len(res.GetLiveIds()) != 1 || took > 5*slowSync {
+			if took := time.Since(begin); len(res.GetLiveIds()) != 1 || took > maxRenewal {
 				t.Errorf("a heartbeat took %v and returned %v, %v", took, res, err)
 			}
 		})
 	})
-	if sharesFairly {
+	if !inRegion { // The callers of a region are one caller to its parent.
 		time.Sleep(duration / 2)
 		repeat(t.Context(), 250*time.Millisecond, duration/2, func(ctx context.Context) {
 			// The check waits for the calls that were admitted before it, whose number depends on the
