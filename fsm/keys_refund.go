@@ -99,14 +99,23 @@ func (ops Keys) refundableTimes(p *policyState, k *resolvedKey, chargedAt clock.
 	case !p.hasCounter() || p.NeverResets():
 		return escrow.Window{End: Forever}
 	}
-	return ops.currentWindow(p, k)
+	w := ops.currentWindow(p, k)
+	// A renewal that a recovery has lost is repeated late, and the repair counts the lost charges since its start in its period.
+	if p.Cadence.BillingPeriods && ops.m.hasLostCharges(chargedAt) {
+		w.Start = min(w.Start, p.windowAt(k.limit.period, ops.m.now).Start)
+	}
+	return w
 }
 
 // awaitsRepair reports whether a recovery has lost the charges of the given time, and the policy p is still on hold. A refund would
 // then take other units, and use up its reference.
 func (m *Machine) awaitsRepair(p *policyState, chargedAt clock.Millis) bool {
-	isLost := func(g Gap) bool { return g.Reason == GapRecovery && g.Start < chargedAt && chargedAt < g.End }
-	return p.isOnHold(nil, m.now) && slices.ContainsFunc(m.gaps, isLost)
+	return p.isOnHold(nil, m.now) && m.hasLostCharges(chargedAt)
+}
+
+// hasLostCharges reports whether a recovery has lost the charges of the given time.
+func (m *Machine) hasLostCharges(at clock.Millis) bool {
+	return slices.ContainsFunc(m.gaps, func(g Gap) bool { return g.Reason == GapRecovery && g.Start < at && at < g.End })
 }
 
 // guessTimeOfCharge returns the time of the charge that an Envoy refunds with c, or 0 for the current windows. An Envoy cannot name that

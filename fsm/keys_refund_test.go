@@ -119,6 +119,23 @@ func TestRefundUnderALogKeepsLaterCharges(t *testing.T) {
 	}
 }
 
+func TestRefundUnderASlidingWindowAwaitsTheReportOfItsCharge(t *testing.T) {
+	for _, name := range []string{"slidingWindow", "slidingWindowLog"} {
+		j := newKeyJournal(t, "strategy: "+name+", limit: 1000, period: 1m")
+		j.run(&Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 30}}})
+		j.now += 20_000
+		start := j.leaseFor("e", "p", 0, 0, 0, 100).Window.Start
+		refund := refundOf("job", 2, int64(j.now))
+		if res := j.run(refund); res.Wait == nil {
+			t.Fatalf("%s: the refund has returned %+v", name, res.Adjusted)
+		}
+		j.leaseFor("e", "p", start, 2, 98, 0)
+		if got := j.run(refund).Adjusted; got == nil || got.Amount != 2 || j.describe("k").Used != 30 {
+			t.Errorf("%s: after the report, the refund has returned %+v, and the status is %+v", name, got, j.describe("k"))
+		}
+	}
+}
+
 func TestRefundSkipsAWindowThatWasAddedLater(t *testing.T) {
 	j := newChangeJournal(t, perDay)
 	chargedAt := j.charge(Part{Cost: 10}).Decision().ChargedAt
@@ -142,6 +159,19 @@ func TestRefundOfALostChargeAwaitsTheRepair(t *testing.T) {
 	}
 	j.must(Reopen{All: true})
 	j.wantAdjusted(lost, Adjusted{Amount: 30})
+}
+
+// A recovery loses a renewal and a later charge. The operator repeats the renewal, and the repair counts the charge in its period.
+func TestRefundOfALostChargeFollowsALostRenewal(t *testing.T) {
+	j := newSubscriber(t, "", dayMillis)
+	j.charge(Part{Cost: 50})
+	renewedAt := j.now + 2*periodTolerance
+	j.must(Recover{Generation: 1 << 40, To: j.now + oneHour})
+	j.now += oneHour + 1000
+	j.must(subscription(renewedAt, renewedAt+30*dayMillis, 0, "p"))
+	j.must(Reopen{All: true})
+	j.charge(Part{Cost: 30})
+	j.wantAdjusted(refundOf("job", 30, int64(renewedAt+1000)), Adjusted{Amount: 30})
 }
 
 func TestRefundWaitsForTheReportsOfAnEndedPeriod(t *testing.T) {

@@ -69,7 +69,11 @@ func (e *rateEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, _ escr
 	r, now := e.rateFor(p, k), int64(e.m.now)
 	before, _ := e.stateOf(p, k, r, e.m.now)
 	used := strategy.Used(r.counter, &before, now)
-	if c.needsReports(escrow.Credits(strategy.RoundUp(used))) {
+	refundable := used
+	if c.ChargedAt != 0 { // Under a sliding window, the usage from before the charge cannot stand in for an unreported charge.
+		refundable = strategy.RefundCharge(r.counter, new(before.Clone()), now, int64(c.ChargedAt), strategy.Cost(c.Amount))
+	}
+	if c.needsReports(escrow.Credits(strategy.RoundUp(refundable))) {
 		if wait := e.recallLeases(p, k.key); wait != nil {
 			return 0, wait, nil
 		}
