@@ -185,7 +185,12 @@ func regionService(x *Case, p *problems) {
 				again[what] = at
 			}
 		}
-		for _, u := range append(r.allAdmissions(), x.clusters[0].allAdmissions()...) { // The root decides forwarded calls.
+		forwarded := x.clusters[0].allAdmissions() // The root decides forwarded calls.
+		if x.Need.MayTimeOut {
+			undecided := findUndecidedPolicies(x.clusters[0], r, x.Phases.Healed)
+			forwarded = slices.DeleteFunc(forwarded, func(u admission) bool { return undecided[u.Policy] })
+		}
+		for _, u := range append(r.allAdmissions(), forwarded...) {
 			if r.has(u.client) && x.Replayed.Policies[u.Policy].Cadence.Period <= 1000 { // a longer window may be spent
 				did("admissions of "+u.Policy, u.at)
 			}
@@ -212,6 +217,20 @@ func regionService(x *Case, p *problems) {
 		}
 		p.stat(r.Name, "back after %v: %s", last.Sub(x.Phases.Healed).Round(time.Millisecond), strings.Join(sortedKeys(before), ", "))
 	}
+}
+
+// findUndecidedPolicies returns the policies under which the clients of a region have made public calls since the given time, and
+// have received no decision of the root.
+func findUndecidedPolicies(root, region *Case, since history.Time) map[string]bool {
+	undecided := make(map[string]bool)
+	for _, o := range root.ops {
+		if o.Kind != history.KindPublic || !region.has(o.Client) || o.At < since {
+			continue
+		}
+		soFar, isKnown := undecided[o.Public.Policy]
+		undecided[o.Public.Policy] = (soFar || !isKnown) && o.Outcome != history.OK
+	}
+	return undecided
 }
 
 // withRegions makes a checker do nothing in a run of one cluster.

@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/raftlog"
 )
 
@@ -59,5 +60,29 @@ func TestRegionVerdicts(t *testing.T) {
 				t.Errorf("%v fail, want %q:\n%s", names, tt.want, text)
 			}
 		})
+	}
+}
+
+// One decision, even a denial, shows that a region's calls under a policy have had enough time.
+func TestFindUndecidedPolicies(t *testing.T) {
+	const healed = 10
+	root := new(Case)
+	for _, c := range []struct {
+		client, policy string
+		at             history.Time
+		outcome        history.Outcome
+	}{
+		{"us-e1", "slow", healed - 1, history.OK},
+		{"us-e1", "slow", healed, history.Info},
+		{"eu-e1", "slow", healed, history.OK},
+		{"us-e1", "decided", healed, history.OK},
+		{"us-e1", "decided", healed + 1, history.Info},
+	} {
+		call := history.Call{Kind: history.KindPublic, At: c.at, Public: &history.Public{Policy: c.policy}}
+		root.ops = append(root.ops, &history.Op{Client: c.client, Call: call, Outcome: c.outcome})
+	}
+	got := findUndecidedPolicies(root, &Case{Meta: Meta{Name: "us"}}, healed)
+	if !got["slow"] || got["decided"] || got["unused"] {
+		t.Errorf("got %v, want only the policy slow", got)
 	}
 }

@@ -202,7 +202,7 @@ func (s Scenario) needs(w traffic.Workload) check.Requirements {
 		}
 		n.Admissions, n.Denials, n.WarmRate = tenth(n.Admissions), tenth(n.Denials), n.WarmRate/10
 		n.FirstReply, n.CatchUp, n.SlowFloor = time.Hour, time.Hour, time.Hour
-		n.PromptAnswers, n.Served = false, min(n.Served, 0.7)
+		n.PromptAnswers, n.MayTimeOut, n.Served = false, true, min(n.Served, 0.7)
 	}
 	if s.SharesMachine {
 		n.Recalls = 0
