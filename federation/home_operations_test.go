@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
@@ -288,6 +289,28 @@ func TestRecoveredRootWaitsForItsHomes(t *testing.T) {
 			root.advance(3 * hour)
 			root.want("whether keys get homes again", us.settle(check("api", 1, "other")), true)
 		})
+	}
+}
+
+// The clock of a recovered root may be behind, so that its home has already used a window that has not begun at the root.
+func TestHoldCoversTheWindowOfAHomeThatIsAhead(t *testing.T) {
+	for _, lag := range []clock.Millis{50_000, hour} { // The root does not wait for a lost clock that was wrong.
+		root := newRoot(t, "api: {strategy: fixedWindow, limit: 100, period: 1m}")
+		eu := root.region("eu")
+		backup := root.Snapshot()
+		root.advance(2 * hour)
+		eu.want("whether the key is at home", eu.settle(check("api", 1, "k")), true)
+		eu.cutOff()
+		root.nextWindow(minute)
+		eu.admits(10)
+		root.ahead -= lag
+		root.restore(backup)
+		eu.heal()
+		root.advance(lag % minute)
+		root.want("admitted in the home's last window", root.drain("api"), 0)
+		root.want("keys at the former home", eu.Machine().HomeKeys(), 0)
+		root.nextWindow(minute)
+		root.want("admitted in the next window", root.drain("api"), 100)
 	}
 }
 

@@ -66,6 +66,7 @@ func (ops delegator) answer(region *RegionState, session escrow.HolderID, q *Hom
 			acknowledge(&x.reply.Ended, k)
 		}
 	}
+	hasReturnedAll := !q.HoldsEarlierKeys && len(x.reply.Ended) == len(q.Returns)
 	for i := range q.Reports {
 		if k := &q.Reports[i]; ops.acceptReport(x, k) {
 			acknowledge(&x.reply.Reported, k)
@@ -73,7 +74,7 @@ func (ops delegator) answer(region *RegionState, session escrow.HolderID, q *Hom
 			acknowledge(&x.reply.Ended, k)
 		}
 	}
-	if region.MayHoldLostKeys && !q.HoldsEarlierKeys {
+	if region.MayHoldLostKeys && hasReturnedAll {
 		ops.m.extendHoldsForHomes()
 		ops.m.regions.clearLostKeys(region.Name)
 	}

@@ -38,6 +38,10 @@ func (ops delegator) acceptReturn(x *homeExchange, k *DelegatedKey) bool {
 	case d == nil:
 		isLostKey := x.region.MayHoldLostKeys && k.generation != ops.m.recovery.Generation
 		if isLostKey && x.region.Access.mayUse(ops.m.lookUpPolicy([]byte(k.Policy))) {
+			// The holds must reach the home's last charge. A much later charge is from a wrong clock, which the recovery has set back.
+			if ops.isAhead(k) && k.chargedAt <= ops.m.now+maxChargeLead {
+				return false
+			}
 			ops.mergeLostKey(k)
 		}
 	case len(k.limits) == 0 && d.session != x.session && !mutant.Active(mutant.LostHomeTrusted):
