@@ -294,7 +294,7 @@ func TestRecoveredRootWaitsForItsHomes(t *testing.T) {
 
 // The clock of a recovered root may be behind, so that its home has already used a window that has not begun at the root.
 func TestHoldCoversTheWindowOfAHomeThatIsAhead(t *testing.T) {
-	for _, lag := range []clock.Millis{50_000, hour} { // The root does not wait for a lost clock that was wrong.
+	for _, lag := range []clock.Millis{50_000, hour} { // The root waits for a lag of up to a minute, but not for an hour.
 		root := newRoot(t, "api: {strategy: fixedWindow, limit: 100, period: 1m}")
 		eu := root.region("eu")
 		backup := root.Snapshot()

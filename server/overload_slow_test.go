@@ -32,8 +32,9 @@ func TestOverload(t *testing.T) {
 // testOverload floods a node of the root or of a region.
 func testOverload(t *testing.T, node *testcluster.Node, inRegion bool) {
 	const duration = 4 * time.Second
-	// A renewal waits for at most the entry in flight and its own. A region may send it to a follower, where the region's exchanges
-	// can occupy both batches in flight for one more entry.
+	// A renewal waits for at most two log entries: the entry in flight, and the entry that contains the renewal. A region may send
+	// the renewal to a follower of its parent. The renewal then waits for a third entry if the region's exchanges occupy both of
+	// the batches that the follower may have in flight.
 	maxRenewal := 5 * slowSync
 	if inRegion {
 		maxRenewal += 2 * slowSync

@@ -213,7 +213,7 @@ func testFlood(t *testing.T, c *cluster) {
 	}
 }
 
-// failedOpen is the format of a node's admission without a decision. Its argument is true in shadow mode.
+// failedOpen is the format string for the response of a node that fails open. Its argument is the value of the field shadow.
 const failedOpen = `{"allowed":true,"reason":"UNAVAILABLE","limit":0,"remaining":0,"remaining_is_estimate":true,` +
 	`"retry_after_ms":0,"reset_at_ms":0,"reset_after_ms":0,"shadow":%t}`
 

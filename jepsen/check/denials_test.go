@@ -35,7 +35,8 @@ func TestRecallOracle(t *testing.T) {
 	recall := func(b *oracle) {
 		deny(b, 200, 3, elsewhere, wait, fsm.Recall{Policy: "p", Key: "k", EdgeID: "certificate/a", Return: true})
 	}
-	// grantAfterRegion answers a recall as a region that has 8 unspent credits, of which it cannot recover some.
+	// grantAfterRegion grants a lease after a region has answered a recall with 8 unspent credits, of which the given
+	// number are unrecoverable.
 	grantAfterRegion := func(unrecoverable escrow.Credits) func(*oracle) {
 		return func(b *oracle) {
 			recall(b)

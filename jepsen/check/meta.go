@@ -100,7 +100,7 @@ type Requirements struct {
 	// PromptAnswers requires that holders answer every recall in time until the first fault.
 	PromptAnswers bool `json:"prompt_answers,omitempty"`
 	// MayTimeOut accepts that all calls which a region forwards under one policy after the faults run out of time, as they can on a
-	// slow machine. The region must still have some forwarded call decided.
+	// slow machine. The root must still decide at least one forwarded call of the region.
 	MayTimeOut bool `json:"may_time_out,omitempty"`
 	// Of calls of the public contract:
 	Public       int           `json:"public,omitempty"`        // decided

@@ -92,7 +92,7 @@ func (n *repairTest) repair() (string, error) {
 	return string(out), err
 }
 
-// wantProblem fails the test unless the repair fails, and says the text.
+// wantProblem fails the test unless the repair program fails and its output contains the text.
 func (n *repairTest) wantProblem(text string) {
 	n.t.Helper()
 	if out, err := n.repair(); err == nil || !strings.Contains(out, text) {
