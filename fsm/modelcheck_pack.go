@@ -63,6 +63,7 @@ func (m *Machine) Unpack(p Packed) error {
 	for _, t := range packedTables {
 		t.removeAll(&m.state)
 	}
+	assumedRateTable.removeAll(&m.state) // Pack leaves these records out, because they have no effect on grants.
 	m.regions.clearForUnpack()
 	m.history.clear()
 	clear(m.names)
