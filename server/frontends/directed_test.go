@@ -121,6 +121,8 @@ func passBillingPeriods(w *world, s subject) {
 
 var directedCases = map[string]directedCase{
 	"a cost that cannot be counted is an error": uncountedCosts,
+	"assumed usage is shown and released":       assumedUsage,
+	"the journal and the export add up":         journaledUsage,
 	"a billing period begins one window, and moves its end": {
 		[]*policySpec{
 			newPolicy("quota", monthlyQuota, 8).withBillingPeriods().withCachedDenials(),

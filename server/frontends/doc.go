@@ -23,5 +23,6 @@
 //   - homes_test.go has the users who stay in a home region, travel, or use two regions at once.
 //   - fallbacks_test.go has the requests in a region that is cut off, and decides by fallbacks.
 //   - denials_test.go compares the lists of recent denials.
-//   - directed_test.go has small cases that are written out, and uncounted_test.go one for keys beyond maxKeys.
+//   - directed_test.go has small cases that are written out. uncounted_test.go has one for keys beyond maxKeys,
+//     and bills_test.go those for assumed usage, the journal and the export.
 package frontends

@@ -203,6 +203,22 @@ func (c httpClient) list(ctx context.Context, p *policySpec, which selection, pl
 	}
 }
 
+func (c httpClient) release(ctx context.Context, p *policySpec) (fields, error) {
+	var res struct{ Units int64 }
+	err := c.call(ctx, "/v1/keys/release", object{"policy": p.name}, "", &res)
+	return fields{"units": res.Units}, err
+}
+
+func (c httpClient) explainExport(ctx context.Context, p *policySpec) (fields, error) {
+	var res struct{ Incomplete []struct{ Reason string } }
+	err := c.call(ctx, "/v1/keys?select=previous&policy="+p.name, nil, "", &res)
+	var reasons []string
+	for _, x := range res.Incomplete {
+		reasons = append(reasons, x.Reason)
+	}
+	return fields{"incomplete": strings.Join(reasons, " ")}, err
+}
+
 func (httpClient) offers(keyChange) bool { return true }
 
 func (c httpClient) change(ctx context.Context, x keyChange, idempotencyKey string) (fields, error) {
@@ -294,9 +310,12 @@ var (
 	consoleVerdict  = regexp.MustCompile(`<strong>(Denied|Allowed)`)
 	consoleUsed     = regexp.MustCompile(`(?:<p class="figure">|after spending )(\d+)(?: <small>(?:of|used,)|</small>)`)
 	consoleReserved = regexp.MustCompile(`<dt>Reserved</dt><dd>(\d+)<`)
+	consoleAssumed  = regexp.MustCompile(`<dt>Assumed</dt><dd>(\d+)<`)
+	consoleReleased = regexp.MustCompile(`<dt>Released</dt><dd>(\d+)<`)
 	consoleDrawn    = regexp.MustCompile(`<dt>Paid by the balance</dt><dd>(\d+)<`)
 	consoleLeased   = regexp.MustCompile(`<dt>Leased</dt><dd>(\d+)<`)
 	consoleLeft     = regexp.MustCompile(`<dt>Remaining</dt><dd>(\d+)<`)
+	consolePeriod   = regexp.MustCompile(`(?s)<dt>From</dt>.*?</dl>`)
 	consoleNearest  = regexp.MustCompile(`(?s)<h2>Keys nearest to their limit</h2>.*?</section>`)
 	consoleRow      = regexp.MustCompile(`(?s)<tr><td><a href="[^"]*key=(\w+).*?<td class="n">(\d+)[ <]`)
 )
@@ -321,9 +340,11 @@ func (c consoleClient) get(ctx context.Context, s subject) (fields, error) {
 	if verdict == nil {
 		return nil, fmt.Errorf("the page does not say whether the key is allowed: %s", page)
 	}
+	page = consolePeriod.ReplaceAllString(page, "") // The card of an ended period repeats some labels of the current one.
 	return fields{
 		"allowed": verdict[1] == "Allowed", "used": numberIn(page, consoleUsed), "remaining": numberIn(page, consoleLeft),
 		"reserved": numberIn(page, consoleReserved), "leased": numberIn(page, consoleLeased), "drawn": numberIn(page, consoleDrawn),
+		"assumed": numberIn(page, consoleAssumed), "released": numberIn(page, consoleReleased),
 	}, nil
 }
 

@@ -21,6 +21,8 @@ type policySpec struct {
 	local        bool
 	neverLeased  bool
 	cacheDenials bool
+	fleetLeases  bool
+	journal      bool
 	// onMaxKeys is "" unless the policy has room for only one key.
 	onMaxKeys string
 	// overdraft gives an overdraft to a policy of any kind. One of the kind tokenBudget has it in any case.
@@ -305,6 +307,12 @@ func policyFile(policies []*policySpec, local bool) string {
 		}
 		if p.neverLeased {
 			keys, plans = append(keys, "leasing: never"), plans+", "+unlimitedPlan+": {unlimited: true}"
+		}
+		if p.fleetLeases {
+			keys = append(keys, "fleetLeases: true")
+		}
+		if p.journal {
+			keys = append(keys, "journal: true")
 		}
 		if p.onMaxKeys != "" {
 			keys = append(keys, "maxKeys: 1, onMaxKeys: "+p.onMaxKeys)

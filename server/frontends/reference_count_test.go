@@ -19,6 +19,8 @@ type count struct {
 
 	// These fields describe the current window of a limit with fixed windows.
 	windowEnd, used, toppedUp, forgiven int64
+	// assumed is how many of the used units nobody has reported, and released is how many such units no longer count.
+	assumed, released int64
 	// paid is how many of the used and reserved units a balance has paid, of which it can get back returnable.
 	paid, returnable int64
 	// These fields belong to a balance. lent is how many of the reserved units are estimates under other policies, and exists is true
@@ -51,6 +53,7 @@ type periodUsage struct {
 	EndMs    int64 `json:"end_ms"`
 	Used     int64 `json:"used"`
 	Assumed  int64 `json:"assumed"`
+	Drawn    int64 `json:"drawn"`
 	Reserved int64 `json:"reserved"`
 	ToppedUp int64 `json:"topped_up"`
 	Forgiven int64 `json:"forgiven"`
@@ -59,7 +62,10 @@ type periodUsage struct {
 // openWindow replaces the current window by an empty one with the given end.
 func (c *count) openWindow(end int64) {
 	next := count{spec: c.spec, windowEnd: end, ended: c.ended, period: c.period}
-	u := periodUsage{Used: c.used, Reserved: c.reserved, ToppedUp: c.toppedUp, Forgiven: c.forgiven}
+	u := periodUsage{
+		Used: c.used - c.assumed - c.drawn(), Assumed: c.assumed + c.released, Drawn: c.drawn(),
+		Reserved: c.reserved, ToppedUp: c.toppedUp, Forgiven: c.forgiven,
+	}
 	if (c.spec.kind == dailyQuota || c.spec.kind == monthlyQuota) && u != (periodUsage{}) {
 		u.EndMs = c.windowEnd
 		next.ended = [2]periodUsage{u, c.ended[0]}

@@ -341,6 +341,7 @@ type keyStatus struct {
 
 	Used           int64 `json:"used"`
 	Assumed        int64 `json:"assumed"`
+	Released       int64 `json:"released"`
 	Reserved       int64 `json:"reserved"`
 	Drawn          int64 `json:"drawn"`
 	Balance        int64 `json:"balance"`
@@ -365,7 +366,8 @@ func (r *reference) status(s subject) keyStatus {
 		x := keyStatus{
 			Key: s.key, Unenforced: s.policy.shadow || c.spec.trial, Unlimited: limit == unlimited, Source: source,
 			Plan: map[string]string{"record": k.record.plan, "request": s.plan}[source],
-			Used: c.usage(r.now(s.policy), limit), Reserved: c.reserved, ToppedUp: c.toppedUp, Forgiven: c.forgiven,
+			Used: c.usage(r.now(s.policy), limit) - c.assumed, Assumed: c.assumed, Released: c.released,
+			Reserved: c.reserved, ToppedUp: c.toppedUp, Forgiven: c.forgiven,
 			Previous: c.ended[0], BeforePrevious: c.ended[1],
 		}
 		if i == 0 && s.policy.then != nil {

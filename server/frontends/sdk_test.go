@@ -168,7 +168,7 @@ func (c sdkClient) peek(ctx context.Context, s subject) (fields, error) {
 }
 
 func sdkPeriod(p edge.PreviousPeriod) periodUsage {
-	return periodUsage{max(0, p.End.UnixMilli()), p.Used, p.Assumed, p.Reserved, p.ToppedUp, p.Forgiven}
+	return periodUsage{max(0, p.End.UnixMilli()), p.Used, p.Assumed, p.Drawn, p.Reserved, p.ToppedUp, p.Forgiven}
 }
 
 // sdkStatus converts s. It copies the fields by their names, so that a field that the SDK lacks is compared as zero.
@@ -211,6 +211,25 @@ func (c sdkClient) list(ctx context.Context, p *policySpec, which selection, pla
 		byKey[s.Key] = fieldsOf(sdkStatus(s))
 	}
 	return byKey, nil
+}
+
+func (c sdkClient) release(ctx context.Context, p *policySpec) (fields, error) {
+	released, err := c.edge.Keys().ReleaseAssumed(ctx, p.name, edge.ReleaseOptions{})
+	return fields{"units": released.Units}, err
+}
+
+func (c sdkClient) explainExport(ctx context.Context, p *policySpec) (fields, error) {
+	var reasons []string
+	for _, err := range c.edge.Keys().List(ctx, p.name, edge.KeyQuery{Select: edge.KeysWithPrevious}) {
+		if incomplete, ok := errors.AsType[*edge.IncompleteError](err); ok {
+			for _, x := range incomplete.Reasons {
+				reasons = append(reasons, x.Reason)
+			}
+		} else if err != nil {
+			return nil, err
+		}
+	}
+	return fields{"incomplete": strings.Join(reasons, " ")}, nil
 }
 
 func (c sdkClient) lookUp(ctx context.Context, key string) (map[string]fields, error) {

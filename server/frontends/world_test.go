@@ -171,7 +171,11 @@ func newWorld(t *testing.T, policies []*policySpec, failsOpen bool) *world {
 		nodeFail, edgeFail = service.FailOpen, edge.FailOpen
 	}
 	failMode := testcluster.WithServerConfig(func(c *server.Config) { c.Fail = nodeFail })
-	w.root = testcluster.NewCluster(t, policyFile(policies, false), testcluster.WithNodes(3), failMode)
+	rootOptions := []testcluster.Option{testcluster.WithNodes(3), failMode}
+	if slices.ContainsFunc(policies, func(p *policySpec) bool { return p.journal }) {
+		rootOptions = append(rootOptions, testcluster.WithJournal())
+	}
+	w.root = testcluster.NewCluster(t, policyFile(policies, false), rootOptions...)
 	w.clusters = map[site]*testcluster.Cluster{rootSite: w.root}
 	for _, s := range regionSites {
 		w.clusters[s] = w.root.NewRegion(string(s), failMode)
@@ -277,7 +281,7 @@ type mismatch struct {
 // An observation describes the operation that had a result.
 type observation struct {
 	via *frontEnd
-	// operation is "charge", "burst", "outage", "settle", "retry", "peek", "get", "list", or an action.
+	// operation is "charge", "burst", "outage", "settle", "retry", "peek", "get", "list", "release", "export", or an action.
 	operation string
 	// Either request or subject is set.
 	request request
