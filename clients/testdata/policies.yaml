@@ -6,6 +6,7 @@ policies:
   trial: { strategy: gcra, limit: 1, period: 2400h, shadow: true }
   tokens: { limit: 1000, period: 87600h }
   included: { limit: 10, period: never, then: credits }
+  subscribed: { limit: 10, period: month, billingPeriods: true }
   credits: { limit: 0, period: never }
   quota: { limit: 5, period: 87600h, applicationRefunds: true }
   tried:

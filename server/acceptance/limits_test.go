@@ -319,7 +319,7 @@ func TestWindowBoundaries(t *testing.T) {
 // every policy.
 func TestMoreVisitorsThanMaxKeys(t *testing.T) {
 	specs := map[string]string{
-		"daily":  "limit: 1000, period: day",
+		"daily":  "limit: 1000, period: day, leasing: {}",
 		"brief":  "strategy: fixedWindow, limit: 3, period: 1h",
 		"smooth": "strategy: gcra, limit: 3, period: 1h",
 	}

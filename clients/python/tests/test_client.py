@@ -77,6 +77,9 @@ def test_keys(client: Client) -> None:
     assert client.check("included", key, 13).from_balance == 3
     assert keys.refund("included", key, 1).to_balance == 1
     assert (keys.get("included", key).drawn, keys.get("included", key).balance) == (2, 48)
+    now = int(time.time() * 1000)
+    keys.set("subscribed", key, period_start_ms=now - 1000, period_end_ms=now + 86_400_000)
+    assert keys.get("subscribed", key).reset_at_ms == now + 86_400_000
     assert keys.release_assumed("tokens", dry_run=True).units == 0
     assert keys.list("tokens").incomplete == []
     keys.batch([{"policy": "windows", "key": key, "windows": {"short_term": {"limit": 9}}}])

@@ -59,6 +59,9 @@ test("keys", async () => {
   assert.equal((await client.check("included", key, { cost: 13 })).fromBalance, 3);
   assert.equal((await keys.refund("included", key, 1)).toBalance, 1);
   assert.equal((await keys.get("included", key)).drawn, 2);
+  const period = { periodStartMs: Date.now() - 1000, periodEndMs: Date.now() + 86_400_000 };
+  await keys.set("subscribed", key, period);
+  assert.equal((await keys.get("subscribed", key)).resetAtMs, period.periodEndMs);
   assert.equal((await keys.releaseAssumed("tokens", { dryRun: true })).units, 0);
   assert.deepEqual((await keys.list("tokens")).incomplete, []);
   const windows = { short_term: { limit: 9, expiresAtMs: Date.now() + 3_600_000 } };

@@ -84,6 +84,16 @@ func TestPoliciesChange(t *testing.T) {
 	})
 }
 
+// An Envoy cannot do without credits, so it gets them far below the rate from which other holders lease a calendar quota.
+func TestSlowBucketUnderACalendarQuota(t *testing.T) {
+	inWorld(t, 100_000, 24*time.Hour, func(t *testing.T, w *world) {
+		w.change("policies:\n  p: { limit: 100000, period: day }\n")
+		w.envoy(5)
+		w.run(12 * time.Second)
+		between(t, "at 5 requests a second", w.run(2*time.Minute), 500, 700)
+	})
+}
+
 func TestKeyChanges(t *testing.T) {
 	inWorld(t, 100_000, time.Minute, func(t *testing.T, w *world) {
 		key := budgetOf(w.envoy(100).id).key

@@ -121,6 +121,7 @@ public class Calls {
     want(50L, keys.revokeTopup(revoke, null).getAmount());
     var refund = new RefundRequest().policy("units").key(key).amount(3L);
     want(3L, keys.refundKey(refund, null).getAmount());
+    want(0L, keys.releaseAssumed(new ReleaseAssumedRequest().policy("units")).getUnits());
     var reset = keys.resetKey(new ResetKeyRequest().policy("api").key(key), null);
     want(0L, reset.getStatus().getUsed());
   }
