@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"fmt"
 	"reflect"
 	"regexp"
 	"strings"
@@ -118,6 +119,29 @@ func TestSettingsRefused(t *testing.T) {
 		t.Setenv("TKCOORD_TICK", "soon")
 		t.Setenv("TKCOORD_BATCH_WAIT", "many")
 		tkcoord(t, "serve").wants(t, exitUsage, `tkcoord: serve: .*TKCOORD_BATCH_WAIT="many": .*TKCOORD_TICK="soon": .*\n`)
+	})
+}
+
+// The test finds the listeners by the help of their flags, so that it covers a new one. It opens none of them.
+func TestEveryListenerIsConfiguredAndProtected(t *testing.T) {
+	const address = "192.0.2.1:7799"
+	newServeCommand(&cli{}).Flags().VisitAll(func(f *pflag.Flag) {
+		if !strings.HasPrefix(f.Usage, "`address`") {
+			return
+		}
+		o, flags := defaultServeOptions(), pflag.NewFlagSet("serve", pflag.ContinueOnError)
+		o.register(flags)
+		if err := flags.Parse([]string{"--data", t.TempDir(), "--" + f.Name, address}); err != nil {
+			t.Fatal(err)
+		}
+		refusal := fmt.Sprintf("--%s: %q is reachable from other machines", f.Name, address)
+		needsProtection := f.Name != "http" // That listener serves only metrics and probes.
+		if err := o.validate(); needsProtection && !strings.Contains(fmt.Sprint(err), refusal) {
+			t.Errorf("--%s can be exposed without TLS: add it to listListeners; got %v", f.Name, err)
+		}
+		if c, err := o.serverConfig(textLog(t.Output())); err != nil || !strings.Contains(fmt.Sprintf("%+v", c), address) {
+			t.Errorf("--%s has no effect: copy it in serverConfig; got %v", f.Name, err)
+		}
 	})
 }
 
