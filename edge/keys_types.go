@@ -237,6 +237,9 @@ type KeyHolder struct {
 	// Used is the number of units that the holder has reported as used, and Leased the number that it
 	// may still hold.
 	Used, Leased int64
+	// Assumed is the number of units that a region has leased to holders that never reported them. Used
+	// does not include them.
+	Assumed int64
 }
 
 func (c *KeyChange) toProto() *tkcoordv1.KeyChange {
@@ -344,7 +347,8 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 		status.Windows[w.Window] = keyStatusFromProto(w)
 	}
 	for _, h := range s.Holders {
-		status.Holders = append(status.Holders, KeyHolder{Name: h.Name, Region: h.Region, Used: h.Used, Leased: h.Leased})
+		holder := KeyHolder{Name: h.Name, Region: h.Region, Used: h.Used, Assumed: h.Assumed, Leased: h.Leased}
+		status.Holders = append(status.Holders, holder)
 	}
 	return status
 }

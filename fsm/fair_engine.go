@@ -33,12 +33,24 @@ type fairEngine struct {
 	// leasing holds the tenants with leases of each policy, by policyState.statesID. It is derived too.
 	leasing map[uint32]leasingTenants
 
+	// recovered has the sums of account.recovered. It is derived too.
+	recovered map[policyWindow]escrow.Credits
+
 	// request is scratch memory. A local variable would escape to the heap on each check.
 	request fair.Request
 }
 
+// A policyWindow identifies one window of a fair share, by policyState.statesID and the result of windowNumber.
+type policyWindow struct {
+	policy uint32
+	number int64
+}
+
 func newFairEngine(m *Machine) fairEngine {
-	return fairEngine{m: m, allocators: make(map[uint32]*fair.Allocator), leasing: make(map[uint32]leasingTenants)}
+	return fairEngine{
+		m: m, allocators: make(map[uint32]*fair.Allocator), leasing: make(map[uint32]leasingTenants),
+		recovered: make(map[policyWindow]escrow.Credits),
+	}
 }
 
 // An account records one tenant's use of the budget of a fair share.
@@ -155,6 +167,7 @@ func (e *fairEngine) allocatorForRead(p *policyState) *fair.Allocator {
 // accounts table.
 func (e *fairEngine) rebuildAllocators() {
 	clear(e.allocators)
+	clear(e.recovered)
 	if e.accounts.Len() == 0 {
 		return
 	}
@@ -162,6 +175,7 @@ func (e *fairEngine) rebuildAllocators() {
 		if p := e.m.owner(a.policy); p != nil {
 			x := e.allocatorOf(p)
 			x.Load(&a.Account)
+			e.countRecovered(a, 1)
 			a.expiresAt = p.windowStart(x.ExpiryWindow(&a.Account))
 		}
 	})

@@ -102,7 +102,9 @@ func (e *fairEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, reserv
 	x.Forgive(&a.Account, amount)
 	left, _, _ := e.creditsOf(p, k.key, e.m.now)
 	left = max(0, left-reserved)
+	e.countRecovered(a, -1)
 	a.recovered = min(a.assumedByRecovery(), left)
+	e.countRecovered(a, 1)
 	e.m.ledgers.limitAssumedOf(p, k.key, left-a.recovered)
 	e.updateExpiry(p, at, a, x)
 	return amount, nil, nil

@@ -60,6 +60,13 @@ func (a *account) assumedByRecovery() escrow.Credits {
 	return a.recovered
 }
 
+// countRecovered adds what a recovery has assumed of the account to the sum of its window if sign is 1, and subtracts it if sign is -1.
+func (e *fairEngine) countRecovered(a *account, sign escrow.Credits) {
+	if n := a.assumedByRecovery(); n > 0 {
+		e.recovered[policyWindow{a.policy, a.Window}] += sign * n
+	}
+}
+
 // activateOnHold makes a tenant active in the current window when a recovery hold denies its request,
 // as any other denial does. The tenant's share is then held back when the hold ends. activateOnHold
 // does nothing if the tenant is blocked, or if there is no room for its account.

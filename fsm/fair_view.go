@@ -16,9 +16,9 @@ type TenantUsage struct {
 	Policy string
 	Window escrow.Window
 	Limit  escrow.Credits
-	// Used is the number of credits that tenants have spent, plus those that edges hold unspent for
-	// them.
-	Used escrow.Credits
+	// Granted is the number of credits that count against the limit: those that are used, assumed,
+	// reserved or leased.
+	Granted escrow.Credits
 	// HeldBack is the number of credits that are set aside for expected tenants.
 	HeldBack escrow.Credits
 	// Tenants is the number of tenants that have made a request in the window.
@@ -44,6 +44,8 @@ type TenantShare struct {
 	// that the tenant's weight guarantees it, given the current set of tenants. For an expected
 	// tenant, Account.Window is an earlier window, and Credits, Refused and Exhausted are 0.
 	fair.Account
+	// Used and Assumed are those of the tenant's KeyStatus. Account.Credits includes both.
+	Used, Assumed escrow.Credits
 	// Expected is true if the tenant has made no request in the window yet.
 	Expected bool
 }
@@ -61,10 +63,18 @@ func (v *View) TenantUsageOf(name string, maxTenants int) (*TenantUsage, error) 
 	}
 	s := v.newTenantUsage(p)
 	v.collectTenants(map[uint32]*TenantUsage{p.statesID: s}, maxTenants)
+	m := v.readOnlyMachine()
+	m.indexForStatus(p)
+	for i := range s.List {
+		tenant := &s.List[i]
+		status := m.Keys().statusOf(p, []byte(tenant.Tenant), policy.Requested{}, v.now)
+		tenant.Used, tenant.Assumed = status.Used, status.Assumed
+	}
 	return s, nil
 }
 
 // AllTenantUsage returns the result of TenantUsageOf for every fair share, sorted by policy name.
+// It leaves TenantShare.Used and TenantShare.Assumed zero, because they need an index of all tenants.
 func (v *View) AllTenantUsage(maxTenants int) []*TenantUsage {
 	byID, all := map[uint32]*TenantUsage{}, []*TenantUsage(nil)
 	for _, p := range cow.Sorted(v.policies) {
@@ -110,7 +120,7 @@ func (v *View) collectTenants(byID map[uint32]*TenantUsage, maxTenants int) {
 	}
 	for _, s := range byID { // any order: the entries are independent
 		s.List = topTenants(s.List, maxTenants)
-		s.HeldBack = max(0, min(s.Limit-s.Used, s.sum.HeldBack(&fair.Request{
+		s.HeldBack = max(0, min(s.Limit-s.Granted, s.sum.HeldBack(&fair.Request{
 			Elapsed: v.now - s.Window.Start,
 			Length:  s.Window.End - s.Window.Start,
 			Limit:   s.Limit,
@@ -118,7 +128,7 @@ func (v *View) collectTenants(byID map[uint32]*TenantUsage, maxTenants int) {
 	}
 }
 
-// add includes a tenant in the totals Tenants and Used, or in Expected, and appends it to List. It
+// add includes a tenant in the totals Tenants and Granted, or in Expected, and appends it to List. It
 // trims List from time to time, so that the memory used does not grow with the number of tenants.
 func (s *TenantUsage) add(tenant string, a fair.Account, maxTenants int) {
 	x := TenantShare{Tenant: tenant, Account: a, Expected: a.Window != s.windowNumber}
@@ -128,7 +138,7 @@ func (s *TenantUsage) add(tenant string, a fair.Account, maxTenants int) {
 		x.Credits, x.Refused, x.Exhausted, x.Debt = 0, 0, 0, a.NextDebt
 	} else {
 		s.Tenants++
-		s.Used += x.Credits
+		s.Granted += x.Credits
 	}
 	s.List = append(s.List, x)
 	if len(s.List) >= 2*maxTenants+1000 {
@@ -149,11 +159,13 @@ func topTenants(list []TenantShare, maxTenants int) []TenantShare {
 // budget.
 func (e *fairEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	c := &s.Counters
-	unspent := c.LiveOutstanding - c.LiveUsed // leased to edges and not yet reported as used
+	unreported := c.LiveOutstanding - c.LiveUsed // These credits are leased, or were written off.
 	c.LiveKeys, c.LiveCapacity, c.LiveOutstanding = p.Counters.states, 0, 0
 	if x := e.allocators[p.statesID]; x != nil {
 		q := p.fairRequest(fair.One, 1, e.m.now)
 		c.LiveCapacity, c.LiveOutstanding, s.HeldBack = p.Limit, x.Granted(q.Window), x.HeldBack(&q)
+		recovered := e.recovered[policyWindow{p.statesID, q.Window}]
+		c.LiveAssumed, unreported = c.LiveAssumed+recovered, unreported+recovered
 	}
-	c.LiveUsed = max(0, c.LiveOutstanding-unspent)
+	c.LiveUsed = max(0, c.LiveOutstanding-unreported)
 }

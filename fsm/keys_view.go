@@ -122,6 +122,8 @@ type KeyHolder struct {
 	IsRegion bool
 	// Used is what the holder has reported as used, and Leased is what it may still have.
 	Used, Leased escrow.Credits
+	// Assumed is what a region has reported in LeaseRequest.Assumed. Used does not include it.
+	Assumed escrow.Credits
 }
 
 // newKeyHolder returns the KeyHolder for the session with the given edge ID.

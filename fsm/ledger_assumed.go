@@ -66,6 +66,15 @@ func (all regionAssumptions) withReport(a *locatedRequest) (_ regionAssumptions,
 	return all.with(a.holder, before+assumed), assumed
 }
 
+// An assumedByHolder returns how many credits a holder of one ledger has reported as assumed. Only regions report any.
+type assumedByHolder func(escrow.HolderID) escrow.Credits
+
+// splitUsed divides a.Used, of the holder h, into the credits that are known to have been admitted and those that are assumed.
+func (assumedBy assumedByHolder) splitUsed(h escrow.HolderID, a escrow.Allotment) (used, assumed escrow.Credits) {
+	assumed = min(assumedBy(h), a.Used)
+	return a.Used - assumed, assumed
+}
+
 // newlyAssumed returns how many of the credits that a newly reports as used are only assumed. before is the sum of the earlier results
 // for the same holder and window.
 func (a *locatedRequest) newlyAssumed(before escrow.Credits) escrow.Credits {

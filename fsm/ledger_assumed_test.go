@@ -190,16 +190,29 @@ func TestRecoveryAssumesLeasedCredits(t *testing.T) {
 
 func TestRecoveryAssumesLeasedCreditsOfATenant(t *testing.T) {
 	j := newAssumingJournal(t, "  p: {"+strings.Replace(fairPerDay, "1000", "1000000", 1)+"}")
-	expect := func(when string, used, assumed escrow.Credits) {
+	expectViews := func(when string, used, assumed escrow.Credits) {
 		t.Helper()
-		j.reload()
 		if s, _ := j.m.Keys().Describe("p", "k", policy.Requested{}, j.now); s.Used != used || s.Assumed != assumed {
 			t.Errorf("%s: %+v, want %d used and %d assumed", when, s.KeyUsage, used, assumed)
 		}
+		tenants, err := j.m.Freeze().TenantUsageOf("p", 1)
+		if err != nil || tenants.List[0].Used != used || tenants.List[0].Assumed != assumed {
+			t.Errorf("%s: the tenants are %+v, %v, want %d used and %d assumed", when, tenants, err, used, assumed)
+		}
+		if _, all := j.m.Policies(); all[0].Counters.LiveUsed != used || all[0].Counters.LiveAssumed != assumed {
+			t.Errorf("%s: the sums are %+v, want %d used and %d assumed", when, all[0].Counters, used, assumed)
+		}
+	}
+	expect := func(when string, used, assumed escrow.Credits) {
+		t.Helper()
+		expectViews(when, used, assumed)
+		j.reload()
+		expectViews(when+" and a snapshot", used, assumed)
 	}
 	j.leaseAndCrash("written off")
 	j.awaitWriteOffs()
 	j.leaseAndCrash("leased")
+	expect("after a write-off", 20, 90)
 	for _, generation := range []uint64{1 << 40, 2 << 40} {
 		j.must(Recover{Generation: generation, To: j.now})
 		j.must(Reopen{All: true})

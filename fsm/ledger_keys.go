@@ -116,16 +116,19 @@ func (*ledgerEngine) describe(p *policyState, _ *resolvedKey, _ clock.Millis, s 
 // holdersOf implements keyCounter. It lists those that have used or leased credits in the window that contains now.
 func (e *ledgerEngine) holdersOf(p *policyState, key []byte, now clock.Millis) []KeyHolder {
 	if b := e.budgetOf(p, key); b != nil && now < b.Window().End {
-		return e.describeHolders(&b.Ledger)
+		return e.describeHolders(&b.Ledger, b.assumption().regions.totalOf)
 	}
 	return nil
 }
 
 // describeHolders returns the holders that have used or leased credits of a ledger.
-func (e *ledgerEngine) describeHolders(l *escrow.Ledger) (all []KeyHolder) {
+func (e *ledgerEngine) describeHolders(l *escrow.Ledger, assumedBy assumedByHolder) (all []KeyHolder) {
 	l.Each(func(h escrow.HolderID, a escrow.Allotment) {
 		if a.Used > 0 || a.Unspent() > 0 {
-			all = append(all, newKeyHolder(e.m.sessions.edgeIDOf(h), a.Used, max(0, a.Unspent())))
+			used, assumed := assumedBy.splitUsed(h, a)
+			holder := newKeyHolder(e.m.sessions.edgeIDOf(h), used, max(0, a.Unspent()))
+			holder.Assumed = assumed
+			all = append(all, holder)
 		}
 	})
 	return all

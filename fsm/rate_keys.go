@@ -55,7 +55,7 @@ func (e *rateEngine) keysInUse(p *policyState) iter.Seq[string] {
 // holdersOf implements keyCounter.
 func (e *rateEngine) holdersOf(p *policyState, key []byte, _ clock.Millis) []KeyHolder {
 	if x := e.pendingOf(p, key); x != nil {
-		return e.m.ledgers.describeHolders(&x.Ledger)
+		return e.m.ledgers.describeHolders(&x.Ledger, x.terms.assumedBy)
 	}
 	return nil
 }

@@ -54,6 +54,14 @@ type leaseTerm struct {
 // leaseTerms holds one term for each holder of a ledger, sorted by holder.
 type leaseTerms []leaseTerm
 
+// assumedBy is the assumedByHolder of the ledger to which the terms belong.
+func (terms leaseTerms) assumedBy(h escrow.HolderID) escrow.Credits {
+	if i, found := terms.find(h); found {
+		return terms[i].assumed
+	}
+	return 0
+}
+
 // recordAssumed notes the lease request a in the term of its holder, and returns the result of a.newlyAssumed.
 func (terms leaseTerms) recordAssumed(a *locatedRequest) escrow.Credits {
 	i, found := terms.find(a.holder)

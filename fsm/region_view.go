@@ -134,7 +134,9 @@ type RegionHolding struct {
 	// all keys. For a concurrency limit, Held is how many requests the region may have in flight,
 	// and Used is how many of them it wants.
 	Held, Used escrow.Credits
-	// Unspent is Held less Used. For a concurrency limit it is Held.
+	// Assumed is the sum of what the region has reported in LeaseRequest.Assumed. Used does not include it.
+	Assumed escrow.Credits
+	// Unspent is Held less Used and Assumed. For a concurrency limit it is Held.
 	Unspent escrow.Credits
 }
 
@@ -158,37 +160,41 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 		}
 		return &all[i]
 	}
-	add := func(policy string, h escrow.HolderID, held, used, unspent escrow.Credits) {
+	add := func(h escrow.HolderID, ofKey RegionHolding) {
 		if region := holders[h]; region != "" {
-			x := of(region, policy)
-			x.Keys, x.Held, x.Used = x.Keys+1, saturatingAdd(x.Held, held), saturatingAdd(x.Used, used)
-			x.Unspent = saturatingAdd(x.Unspent, unspent)
+			x := of(region, ofKey.Policy)
+			x.Keys, x.Held, x.Used = x.Keys+1, saturatingAdd(x.Held, ofKey.Held), saturatingAdd(x.Used, ofKey.Used)
+			x.Assumed, x.Unspent = saturatingAdd(x.Assumed, ofKey.Assumed), saturatingAdd(x.Unspent, ofKey.Unspent)
 		}
 	}
-	ledger := func(policy string, b *escrow.Ledger, now clock.Millis) {
+	ledger := func(policy string, b *escrow.Ledger, assumedBy assumedByHolder, now clock.Millis) {
 		if now < b.Window().End {
-			b.Each(func(h escrow.HolderID, a escrow.Allotment) { add(policy, h, a.Granted-a.Returned, a.Used, a.Unspent()) })
+			b.Each(func(h escrow.HolderID, a escrow.Allotment) {
+				used, assumed := assumedBy.splitUsed(h, a)
+				add(h, RegionHolding{Policy: policy, Held: a.Granted - a.Returned, Used: used, Assumed: assumed, Unspent: a.Unspent()})
+			})
 		}
 	}
 	for _, b := range v.ledgers.all(&v.state) {
-		ledger(names[b.policy], &b.Ledger, v.now)
+		ledger(names[b.policy], &b.Ledger, b.assumption().regions.totalOf, v.now)
 	}
 	for key, s := range cow.Sorted(v.regions.escrows) {
 		name, _ := splitEscrowKey(key)
 		if s.IsPending() {
-			ledger(name, &s.Ledger, 0) // The window is on the parent's clock, and ends only with a later grant.
+			ledger(name, &s.Ledger, s.terms.assumedBy, 0) // The window is on the parent's clock, and ends only with a later grant.
 		} else {
-			ledger(name, &s.Ledger, v.regions.parent.Earliest(v.now))
+			ledger(name, &s.Ledger, s.assumedBy.totalOf, v.regions.parent.Earliest(v.now))
 		}
 	}
 	for _, x := range v.rates.allPending() {
 		if name, isOwned := names[x.policy]; isOwned {
-			ledger(name, &x.Ledger, v.now)
+			ledger(name, &x.Ledger, x.terms.assumedBy, v.now)
 		}
 	}
 	for _, c := range v.concurrency.allSharedLimits() {
 		for _, x := range c.Members() {
-			add(names[c.guard], x.Holder, escrow.Credits(x.Hold()), escrow.Credits(min(x.Want, x.Hold())), escrow.Credits(x.Hold()))
+			held := escrow.Credits(x.Hold())
+			add(x.Holder, RegionHolding{Policy: names[c.guard], Held: held, Used: min(escrow.Credits(x.Want), held), Unspent: held})
 		}
 	}
 	slices.SortFunc(all, func(a, b RegionHolding) int {

@@ -49,7 +49,7 @@ const (
 	Reason_REASON_BLOCKED Reason = 9
 	// Open reservations hold the rest of the limit. They may be settled for less, so retry soon.
 	Reason_REASON_RESERVED Reason = 10
-	// The key's prepaid balance does not cover the cost. A top-up helps, and waiting does not.
+	// The key's prepaid balance or lifetime allowance does not cover the cost. Waiting does not help.
 	Reason_REASON_INSUFFICIENT_BALANCE Reason = 11
 	// The request's value is below its bid price. Only the Go SDK denies for this reason.
 	Reason_REASON_BELOW_PRICE Reason = 12

@@ -4604,7 +4604,8 @@ type GetSharesResponse struct {
 	WindowStartMs int64                  `protobuf:"varint,2,opt,name=window_start_ms,json=windowStartMs,proto3" json:"window_start_ms,omitempty"`
 	WindowEndMs   int64                  `protobuf:"varint,3,opt,name=window_end_ms,json=windowEndMs,proto3" json:"window_end_ms,omitempty"`
 	Limit         int64                  `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
-	Used          int64                  `protobuf:"varint,5,opt,name=used,proto3" json:"used,omitempty"`
+	// The sum of TenantShare.granted over all tenants.
+	Granted int64 `protobuf:"varint,5,opt,name=granted,proto3" json:"granted,omitempty"`
 	// The credits that are held back for expected tenants.
 	HeldBack int64 `protobuf:"varint,6,opt,name=held_back,json=heldBack,proto3" json:"held_back,omitempty"`
 	// The number of tenants that have made a request in this window.
@@ -4675,9 +4676,9 @@ func (x *GetSharesResponse) GetLimit() int64 {
 	return 0
 }
 
-func (x *GetSharesResponse) GetUsed() int64 {
+func (x *GetSharesResponse) GetGranted() int64 {
 	if x != nil {
-		return x.Used
+		return x.Granted
 	}
 	return 0
 }
@@ -4718,8 +4719,13 @@ type TenantShare struct {
 	Weight uint32 `protobuf:"varint,2,opt,name=weight,proto3" json:"weight,omitempty"`
 	// The tenant's share of the limit according to its weight.
 	Guaranteed int64 `protobuf:"varint,3,opt,name=guaranteed,proto3" json:"guaranteed,omitempty"`
-	// The tenant's usage. Usage beyond guaranteed is borrowed from other tenants.
-	Used int64 `protobuf:"varint,4,opt,name=used,proto3" json:"used,omitempty"`
+	// The tenant's used, assumed, reserved and leased credits. Those beyond guaranteed are borrowed
+	// from other tenants.
+	Granted int64 `protobuf:"varint,4,opt,name=granted,proto3" json:"granted,omitempty"`
+	// The tenant's KeyStatus.used.
+	Used int64 `protobuf:"varint,9,opt,name=used,proto3" json:"used,omitempty"`
+	// The tenant's KeyStatus.assumed.
+	Assumed int64 `protobuf:"varint,10,opt,name=assumed,proto3" json:"assumed,omitempty"`
 	// The tenant's debt from earlier windows, which counts as usage in this window.
 	Debt int64 `protobuf:"varint,5,opt,name=debt,proto3" json:"debt,omitempty"`
 	// The number of the tenant's requests that were denied.
@@ -4784,9 +4790,23 @@ func (x *TenantShare) GetGuaranteed() int64 {
 	return 0
 }
 
+func (x *TenantShare) GetGranted() int64 {
+	if x != nil {
+		return x.Granted
+	}
+	return 0
+}
+
 func (x *TenantShare) GetUsed() int64 {
 	if x != nil {
 		return x.Used
+	}
+	return 0
+}
+
+func (x *TenantShare) GetAssumed() int64 {
+	if x != nil {
+		return x.Assumed
 	}
 	return 0
 }
@@ -8510,24 +8530,27 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x10GetSharesRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x1f\n" +
 	"\vmax_results\x18\x02 \x01(\x05R\n" +
-	"maxResults\"\xa8\x02\n" +
+	"maxResults\"\xae\x02\n" +
 	"\x11GetSharesResponse\x12\x19\n" +
 	"\bclock_ms\x18\x01 \x01(\x03R\aclockMs\x12&\n" +
 	"\x0fwindow_start_ms\x18\x02 \x01(\x03R\rwindowStartMs\x12\"\n" +
 	"\rwindow_end_ms\x18\x03 \x01(\x03R\vwindowEndMs\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\x03R\x05limit\x12\x12\n" +
-	"\x04used\x18\x05 \x01(\x03R\x04used\x12\x1b\n" +
+	"\x05limit\x18\x04 \x01(\x03R\x05limit\x12\x18\n" +
+	"\agranted\x18\x05 \x01(\x03R\agranted\x12\x1b\n" +
 	"\theld_back\x18\x06 \x01(\x03R\bheldBack\x12\x18\n" +
 	"\atenants\x18\a \x01(\x03R\atenants\x12\x1a\n" +
 	"\bexpected\x18\b \x01(\x03R\bexpected\x12/\n" +
-	"\x06shares\x18\t \x03(\v2\x17.tkcoord.v1.TenantShareR\x06shares\"\xe8\x01\n" +
+	"\x06shares\x18\t \x03(\v2\x17.tkcoord.v1.TenantShareR\x06shares\"\x9c\x02\n" +
 	"\vTenantShare\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\rR\x06weight\x12\x1e\n" +
 	"\n" +
 	"guaranteed\x18\x03 \x01(\x03R\n" +
-	"guaranteed\x12\x12\n" +
-	"\x04used\x18\x04 \x01(\x03R\x04used\x12\x12\n" +
+	"guaranteed\x12\x18\n" +
+	"\agranted\x18\x04 \x01(\x03R\agranted\x12\x12\n" +
+	"\x04used\x18\t \x01(\x03R\x04used\x12\x18\n" +
+	"\aassumed\x18\n" +
+	" \x01(\x03R\aassumed\x12\x12\n" +
 	"\x04debt\x18\x05 \x01(\x03R\x04debt\x12\x18\n" +
 	"\arefused\x18\x06 \x01(\x03R\arefused\x12+\n" +
 	"\x11refused_exhausted\x18\a \x01(\x03R\x10refusedExhausted\x12\x1a\n" +

@@ -1319,7 +1319,9 @@ type KeyHolder struct {
 	// The units that the holder has reported as used, and those that it may still hold.
 	Used int64 `protobuf:"varint,3,opt,name=used,proto3" json:"used,omitempty"`
 	// See used.
-	Leased        int64 `protobuf:"varint,4,opt,name=leased,proto3" json:"leased,omitempty"`
+	Leased int64 `protobuf:"varint,4,opt,name=leased,proto3" json:"leased,omitempty"`
+	// The units that a region has leased to holders that never reported them. used excludes them.
+	Assumed       int64 `protobuf:"varint,5,opt,name=assumed,proto3" json:"assumed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1378,6 +1380,13 @@ func (x *KeyHolder) GetUsed() int64 {
 func (x *KeyHolder) GetLeased() int64 {
 	if x != nil {
 		return x.Leased
+	}
+	return 0
+}
+
+func (x *KeyHolder) GetAssumed() int64 {
+	if x != nil {
+		return x.Assumed
 	}
 	return 0
 }
@@ -3880,12 +3889,13 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12 \n" +
 	"\fusage_age_ms\x18\x02 \x01(\x03R\n" +
 	"usageAgeMs\x12!\n" +
-	"\flacks_change\x18\x03 \x01(\bR\vlacksChange\"c\n" +
+	"\flacks_change\x18\x03 \x01(\bR\vlacksChange\"}\n" +
 	"\tKeyHolder\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\bR\x06region\x12\x12\n" +
 	"\x04used\x18\x03 \x01(\x03R\x04used\x12\x16\n" +
-	"\x06leased\x18\x04 \x01(\x03R\x06leased\"k\n" +
+	"\x06leased\x18\x04 \x01(\x03R\x06leased\x12\x18\n" +
+	"\aassumed\x18\x05 \x01(\x03R\aassumed\"k\n" +
 	"\rGetKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +

@@ -1409,8 +1409,10 @@ type RegionHolding struct {
 	Held   int64  `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`
 	// The credits that the region last reported as spent.
 	Used int64 `protobuf:"varint,4,opt,name=used,proto3" json:"used,omitempty"`
-	// The held credits that the region has not reported as spent. For a concurrency limit, it is the
-	// region's share.
+	// The credits that the region has leased to holders that never reported them. used excludes them.
+	Assumed int64 `protobuf:"varint,5,opt,name=assumed,proto3" json:"assumed,omitempty"`
+	// The held credits that are neither used nor assumed. For a concurrency limit, it is the region's
+	// share.
 	Unspent       int64 `protobuf:"varint,90,opt,name=unspent,proto3" json:"unspent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1470,6 +1472,13 @@ func (x *RegionHolding) GetHeld() int64 {
 func (x *RegionHolding) GetUsed() int64 {
 	if x != nil {
 		return x.Used
+	}
+	return 0
+}
+
+func (x *RegionHolding) GetAssumed() int64 {
+	if x != nil {
+		return x.Assumed
 	}
 	return 0
 }
@@ -1762,12 +1771,13 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x01 \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
-	"\tsilent_ms\x18\x02 \x01(\x03R\bsilentMs\"}\n" +
+	"\tsilent_ms\x18\x02 \x01(\x03R\bsilentMs\"\x97\x01\n" +
 	"\rRegionHolding\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x12\n" +
 	"\x04keys\x18\x02 \x01(\x03R\x04keys\x12\x12\n" +
 	"\x04held\x18\x03 \x01(\x03R\x04held\x12\x12\n" +
 	"\x04used\x18\x04 \x01(\x03R\x04used\x12\x18\n" +
+	"\aassumed\x18\x05 \x01(\x03R\aassumed\x12\x18\n" +
 	"\aunspent\x18Z \x01(\x03R\aunspent\"\xb3\x02\n" +
 	"\x14RegionsChangeRequest\x12\x16\n" +
 	"\x06change\x18\x01 \x01(\tR\x06change\x12\x16\n" +

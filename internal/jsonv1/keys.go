@@ -109,10 +109,11 @@ type KeyHome struct {
 
 // A KeyHolder is an edge or a region that has leased units of a key.
 type KeyHolder struct {
-	Name   string `json:"name" doc:"The ID of the edge or the name of the region. It is empty if the session has ended."`
-	Region bool   `json:"region" doc:"True if the holder is a region."`
-	Used   int64  `json:"used" doc:"The units that the holder has reported as used."`
-	Leased int64  `json:"leased" doc:"The units that the holder may still hold."`
+	Name    string `json:"name" doc:"The ID of the edge or the name of the region. It is empty if the session has ended."`
+	Region  bool   `json:"region" doc:"True if the holder is a region."`
+	Used    int64  `json:"used" doc:"The units that the holder has reported as used."`
+	Assumed int64  `json:"assumed,omitempty" doc:"The units that a region has leased to holders that never reported them."`
+	Leased  int64  `json:"leased" doc:"The units that the holder may still hold."`
 }
 
 // A KeyPage is one page of a listing.
@@ -169,7 +170,7 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 		out.Windows = append(out.Windows, KeyStatusOf(w))
 	}
 	for _, h := range s.Holders {
-		out.Holders = append(out.Holders, KeyHolder{Name: h.Name, Region: h.Region, Used: h.Used, Leased: h.Leased})
+		out.Holders = append(out.Holders, KeyHolder{Name: h.Name, Region: h.Region, Used: h.Used, Assumed: h.Assumed, Leased: h.Leased})
 	}
 	out.Assumed, out.Released = s.Assumed, s.Released
 	out.Previous, out.BeforePrevious = periodOf(s.Previous), periodOf(s.BeforePrevious)

@@ -28,12 +28,14 @@ func GetSharesResponse(v *fsm.View, req *tkcoordv1.GetSharesRequest) (*tkcoordv1
 	}
 	res := &tkcoordv1.GetSharesResponse{
 		ClockMs: int64(v.Now()), WindowStartMs: int64(s.Window.Start), WindowEndMs: int64(s.Window.End),
-		Limit: int64(s.Limit), Used: int64(s.Used), HeldBack: int64(s.HeldBack), Tenants: int64(s.Tenants), Expected: int64(s.Expected),
+		Limit: int64(s.Limit), Granted: int64(s.Granted), HeldBack: int64(s.HeldBack),
+		Tenants: int64(s.Tenants), Expected: int64(s.Expected),
 	}
 	for i := range s.List {
 		x := &s.List[i]
 		res.Shares = append(res.Shares, &tkcoordv1.TenantShare{
-			Tenant: x.Tenant, Weight: uint32(x.Weight), Guaranteed: int64(x.Share), Used: int64(x.Credits), Debt: int64(x.Debt),
+			Tenant: x.Tenant, Weight: uint32(x.Weight), Guaranteed: int64(x.Share), Granted: int64(x.Credits),
+			Used: int64(x.Used), Assumed: int64(x.Assumed), Debt: int64(x.Debt),
 			Refused: int64(x.Refused), RefusedExhausted: int64(x.Exhausted), Expected: x.Expected,
 		})
 	}
@@ -126,7 +128,7 @@ func EscrowStatusToProto(x *fsm.PolicyStatus, mayBeHome bool) *tkcoordv1.EscrowS
 // RegionHoldingToProto converts what a region holds under one policy.
 func RegionHoldingToProto(h fsm.RegionHolding) *tkcoordv1.RegionHolding {
 	return &tkcoordv1.RegionHolding{
-		Policy: h.Policy, Keys: h.Keys, Held: int64(h.Held), Used: int64(h.Used), Unspent: int64(h.Unspent),
+		Policy: h.Policy, Keys: h.Keys, Held: int64(h.Held), Used: int64(h.Used), Assumed: int64(h.Assumed), Unspent: int64(h.Unspent),
 	}
 }
 

@@ -97,7 +97,9 @@ func NameOwnRegion(s *tkcoordv1.KeyStatus, name string) {
 // addDetails adds the holders and the explanation of s to w, its converted form.
 func addDetails(w *tkcoordv1.KeyStatus, s *fsm.KeyStatus) {
 	for _, h := range s.Holders {
-		w.Holders = append(w.Holders, &tkcoordv1.KeyHolder{Name: h.Name, Region: h.IsRegion, Used: int64(h.Used), Leased: int64(h.Leased)})
+		w.Holders = append(w.Holders, &tkcoordv1.KeyHolder{
+			Name: h.Name, Region: h.IsRegion, Used: int64(h.Used), Assumed: int64(h.Assumed), Leased: int64(h.Leased),
+		})
 	}
 	for i := range s.Windows {
 		addDetails(w.Windows[i], &s.Windows[i])

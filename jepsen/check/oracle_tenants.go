@@ -45,7 +45,7 @@ func (b *oracle) loadTenantUsage(m *fsm.Machine) {
 	clear(b.tenantUsage)
 	for _, usage := range m.Freeze().AllTenantUsage(0) {
 		p := b.policy[usage.Policy]
-		b.tenantUsage[p.Name] = tenantUsage{end: p.Cadence.At(m.Now()).End, units: usage.Used - b.sharedOutstanding(&p, m.Now())}
+		b.tenantUsage[p.Name] = tenantUsage{end: p.Cadence.At(m.Now()).End, units: usage.Granted - b.sharedOutstanding(&p, m.Now())}
 	}
 }
 

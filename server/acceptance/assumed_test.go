@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
@@ -119,6 +120,46 @@ func TestExpiredLeasesOfARateAreAssumedThroughRegions(t *testing.T) {
 				time.Sleep(time.Minute)
 				if s := statusOfAnn(t, root.NewEdge().Keys()); s.Used > admitted || s.Used+s.Assumed <= admitted || s.Leased != 0 {
 					t.Errorf("%d admitted requests are shown as %+v", admitted, s)
+				}
+			})
+		})
+	}
+}
+
+// One edge crashes while another keeps the key busy, so that each region on the way to the root remains a holder.
+func TestHoldingsOfRegionsShowAssumedUnitsSeparately(t *testing.T) {
+	for name, tt := range map[string]struct {
+		spec         string
+		untilAssumed time.Duration
+	}{
+		"quota": {leasedQuota, untilSessionsEnd + time.Minute},
+		"rate":  {"strategy: slidingWindow, limit: 1000000, period: 24h", time.Minute},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runLateInMonth(t, time.Hour, tt.spec, func(t *testing.T, root *testcluster.Cluster) {
+				const beforeCrash, interval = 3000, 500 * time.Millisecond
+				parent := root.NewRegion("eu")
+				region := parent.NewRegion("paris")
+				f, survivor := newFleet(1, []*testcluster.Cluster{region}, limiterClient), region.NewEdge()
+				must(t, survivor.Limiter("month").SetBatch(edge.Batch{Size: 50}))
+				admit(t, f.clients, "ann", beforeCrash, time.Millisecond)
+				f.kill()
+				afterCrash := int(tt.untilAssumed / interval)
+				admit(t, []client{limiterClient(survivor)}, "ann", afterCrash, interval)
+
+				s, admitted := statusOfAnn(t, root.NewEdge().Keys()), int64(beforeCrash+afterCrash)
+				if len(s.Holders) != 1 || s.Assumed == 0 {
+					t.Fatalf("the test needs assumed units, and the region as the only holder: %+v", s)
+				}
+				if h := s.Holders[0]; h.Used > s.Used || h.Assumed != s.Assumed {
+					t.Errorf("the key has %d used and %d assumed units, and its holder is %+v", s.Used, s.Assumed, h)
+				}
+				for _, c := range []*testcluster.Cluster{root, parent} {
+					res, err := tkcoordv1.NewRegionsClient(c.Leader().Conn()).Get(t.Context(), &tkcoordv1.RegionsGetRequest{Holdings: true})
+					must(t, err)
+					if h := res.Regions[0].Holdings[0]; h.Used > admitted || h.Assumed != s.Assumed {
+						t.Errorf("%s has admitted %d units and assumed %d, and holds %v", res.Regions[0].Name, admitted, s.Assumed, h)
+					}
 				}
 			})
 		})

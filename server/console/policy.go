@@ -165,9 +165,9 @@ type keyList struct {
 
 // A lease is what one edge holds of one key, or one region of all keys.
 type lease struct {
-	Holder, Key  string
-	Region       bool
-	Leased, Used int64
+	Holder, Key           string
+	Region                bool
+	Leased, Used, Assumed int64
 }
 
 func showPolicy(v *visit) {
@@ -260,7 +260,7 @@ func (v *visit) readLeases(d definition, t *traffic) (all []lease, _ *failure) {
 	for _, r := range regions.Regions {
 		for _, h := range r.Holdings {
 			if h.Policy == d.Name {
-				all = append(all, lease{Holder: r.Name, Region: true, Leased: h.Unspent, Used: h.Used})
+				all = append(all, lease{Holder: r.Name, Region: true, Leased: h.Unspent, Used: h.Used, Assumed: h.Assumed})
 			}
 		}
 	}

@@ -134,7 +134,8 @@ type Stat struct {
 
 // TenantUsage describes how the tenants of a fair share divide its budget in the current
 // window. The fields heldBack and expected, and a tenant's fields other than its name, weight and
-// usage, are extensions of the ThrottleKit contract.
+// usage, are extensions of the ThrottleKit contract. In that contract, all credits that have left the
+// pool are used, so the usage here includes leased, reserved and assumed credits.
 type TenantUsage struct {
 	WindowStart int64 `json:"windowStart"`
 	Limit       int64 `json:"limit"`

@@ -144,8 +144,9 @@ func fairStats(view *fsm.View) (all []monitor.Stat) {
 	shares := view.AllTenantUsage(maxStatTenants)
 	for _, s := range shares[:min(len(shares), maxStatPolicies)] {
 		v := monitor.TenantUsage{
-			WindowStart: int64(s.Window.Start), Limit: int64(s.Limit), EffectiveLimit: int64(s.Limit), Pool: int64(max(0, s.Limit-s.Used)),
-			TotalUsed: int64(s.Used), HeldBack: int64(s.HeldBack), Expected: int64(s.Expected), ActiveTenants: int64(s.Tenants),
+			WindowStart: int64(s.Window.Start), Limit: int64(s.Limit), EffectiveLimit: int64(s.Limit),
+			Pool: int64(max(0, s.Limit-s.Granted)), TotalUsed: int64(s.Granted),
+			HeldBack: int64(s.HeldBack), Expected: int64(s.Expected), ActiveTenants: int64(s.Tenants),
 			Tenants: []monitor.TenantShare{},
 		}
 		for i := range s.List {

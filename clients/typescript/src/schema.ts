@@ -459,6 +459,11 @@ export interface components {
         KeyHolder: {
             /**
              * Format: int64
+             * @description The units that a region has leased to holders that never reported them.
+             */
+            assumed?: number;
+            /**
+             * Format: int64
              * @description The units that the holder may still hold.
              */
             leased: number;

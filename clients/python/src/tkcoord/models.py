@@ -64,6 +64,8 @@ class KeyHolder:
     """True if the holder is a region."""
     used: int
     """The units that the holder has reported as used."""
+    assumed: int | None = None
+    """The units that a region has leased to holders that never reported them."""
 
 
 @dataclass(kw_only=True)

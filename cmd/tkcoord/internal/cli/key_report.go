@@ -282,7 +282,7 @@ func (r *keyText) writeHolders(w io.Writer) error {
 		if h.Region {
 			kind = "region"
 		}
-		t.row(cmp.Or(h.Name, "(its session has ended)"), kind, h.Used, h.Leased)
+		t.row(cmp.Or(h.Name, "(its session has ended)"), kind, usedAndAssumedText(h.Used, h.Assumed), h.Leased)
 	}
 	if r.OmittedHolders > 0 {
 		t.row(fmt.Sprintf("and %d more", r.OmittedHolders))

@@ -121,7 +121,7 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 	c.check(0, "tenants", "fay")
 	for i := range 3 { // every node reports the leader's state
 		res, err := c.admin(i).GetShares(t.Context(), &tkcoordv1.GetSharesRequest{Policy: "tenants"})
-		if err != nil || res.Used != 1 || len(res.Shares) != 1 || res.Shares[0].Tenant != "fay" || res.Shares[0].Guaranteed != 10 {
+		if err != nil || res.Granted != 1 || len(res.Shares) != 1 || res.Shares[0].Tenant != "fay" || res.Shares[0].Guaranteed != 10 {
 			t.Errorf("shares %v, %v", res, err)
 		}
 	}

@@ -30,7 +30,9 @@ limit with perKey; 'tkcoord key get' shows one key of any policy.
 The tenants of a fair share have these columns, for the current window:
 
   GUARANTEED  the tenant's share of the budget, according to its weight
-  BORROWED    what it used beyond that, from shares that others did not need
+  GRANTED     its used, assumed, reserved and leased credits
+  USED        the credits that are known to have been admitted
+  BORROWED    what it was granted beyond its share, which others did not need
   DEBT        what it was granted beyond its share in earlier windows; this
               counts as usage in the current window
   REFUSED     the number of its requests that were denied

@@ -23,21 +23,21 @@ func fetchTenantUsage(ctx context.Context, c *client, req *tkcoordv1.GetSharesRe
 
 func tenantUsageText(res *tkcoordv1.GetSharesResponse) string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "used %d of %d, held back %d, %s left of %s\n", res.Used, res.Limit, res.HeldBack,
+	fmt.Fprintf(&b, "granted %d of %d, held back %d, %s left of %s\n", res.Granted, res.Limit, res.HeldBack,
 		formatDuration(res.WindowEndMs-res.ClockMs), formatDuration(res.WindowEndMs-res.WindowStartMs))
 	fmt.Fprintf(&b, "%s, and %d expected\n", pluralize(res.Tenants, "tenant"), res.Expected)
 	if len(res.Shares) == 0 {
 		return b.String()
 	}
 	var t table
-	t.row("TENANT", "WEIGHT", "GUARANTEED", "USED", "BORROWED", "DEBT", "REFUSED", "FOR OTHERS", "STATE")
+	t.row("TENANT", "WEIGHT", "GUARANTEED", "GRANTED", "USED", "BORROWED", "DEBT", "REFUSED", "FOR OTHERS", "STATE")
 	for _, s := range res.Shares {
 		state := "active"
 		if s.Expected {
 			state = "expected"
 		}
-		t.row(shortKey(s.Tenant), fmt.Sprint(float64(s.Weight)/1000), s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed),
-			s.Debt, s.Refused, s.Refused-s.RefusedExhausted, state)
+		t.row(shortKey(s.Tenant), fmt.Sprint(float64(s.Weight)/1000), s.Guaranteed, s.Granted, usedAndAssumedText(s.Used, s.Assumed),
+			max(0, s.Granted-s.Guaranteed), s.Debt, s.Refused, s.Refused-s.RefusedExhausted, state)
 	}
 	b.WriteByte('\n')
 	_ = t.write(&b) // a Builder does not fail
@@ -51,7 +51,7 @@ type tenantUsageReport struct {
 	WindowStart int64          `json:"window_start_ms"`
 	WindowEnd   int64          `json:"window_end_ms"`
 	Limit       int64          `json:"limit"`
-	Used        int64          `json:"used"`
+	Granted     int64          `json:"granted"`
 	HeldBack    int64          `json:"held_back"`
 	Tenants     int64          `json:"tenants"`
 	Expected    int64          `json:"expected"`
@@ -62,7 +62,9 @@ type tenantReport struct {
 	Tenant        string  `json:"tenant"`
 	Weight        float64 `json:"weight"`
 	Guaranteed    int64   `json:"guaranteed"`
+	Granted       int64   `json:"granted"`
 	Used          int64   `json:"used"`
+	Assumed       int64   `json:"assumed"`
 	Borrowed      int64   `json:"borrowed"`
 	Debt          int64   `json:"debt"`
 	Refused       int64   `json:"refused"`
@@ -73,12 +75,12 @@ type tenantReport struct {
 func newTenantUsageReport(policy string, res *tkcoordv1.GetSharesResponse) tenantUsageReport {
 	r := tenantUsageReport{
 		Policy: policy, ClockMs: res.ClockMs, WindowStart: res.WindowStartMs, WindowEnd: res.WindowEndMs, Limit: res.Limit,
-		Used: res.Used, HeldBack: res.HeldBack, Tenants: res.Tenants, Expected: res.Expected, Shares: []tenantReport{},
+		Granted: res.Granted, HeldBack: res.HeldBack, Tenants: res.Tenants, Expected: res.Expected, Shares: []tenantReport{},
 	}
 	for _, s := range res.Shares {
 		r.Shares = append(r.Shares, tenantReport{
-			s.Tenant, float64(s.Weight) / 1000, s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed), s.Debt, s.Refused,
-			s.Refused - s.RefusedExhausted, s.Expected,
+			s.Tenant, float64(s.Weight) / 1000, s.Guaranteed, s.Granted, s.Used, s.Assumed, max(0, s.Granted-s.Guaranteed),
+			s.Debt, s.Refused, s.Refused - s.RefusedExhausted, s.Expected,
 		})
 	}
 	return r

@@ -104,7 +104,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 			r.Exchanges, r.Refused)
 		for _, h := range r.Holdings {
 			rows++
-			holdings.row(r.Name, shortName(h.Policy), h.Keys, h.Held, h.Used)
+			holdings.row(r.Name, shortName(h.Policy), h.Keys, h.Held, usedAndAssumedText(h.Used, h.Assumed))
 		}
 	}
 	write(&regions, len(res.Regions))
@@ -416,10 +416,11 @@ type claimReport struct {
 }
 
 type holdingReport struct {
-	Policy string `json:"policy"`
-	Keys   int64  `json:"keys"`
-	Held   int64  `json:"held"`
-	Used   int64  `json:"used"`
+	Policy  string `json:"policy"`
+	Keys    int64  `json:"keys"`
+	Held    int64  `json:"held"`
+	Used    int64  `json:"used"`
+	Assumed int64  `json:"assumed,omitempty"`
 }
 
 func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
@@ -448,7 +449,7 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 			x.Claims = append(x.Claims, claimReport{c.Generation, c.SilentMs})
 		}
 		for _, h := range r.Holdings {
-			x.Holdings = append(x.Holdings, holdingReport{h.Policy, h.Keys, h.Held, h.Used})
+			x.Holdings = append(x.Holdings, holdingReport{h.Policy, h.Keys, h.Held, h.Used, h.Assumed})
 		}
 		all.Regions = append(all.Regions, x)
 	}
