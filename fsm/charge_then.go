@@ -147,14 +147,15 @@ func (c *charging) testDraw(x *part, taken int64) (drawn int64) {
 		x.Reason, x.RetryAfter, x.Contract = strategy.ReasonLimit, x.ResetAt-int64(c.now), strategy.Deviation{}
 	}
 	switch untilUnblocked := int64(f.blockedUntil - c.now); {
-	case need > room+int64(f.left)-taken:
-		if c.maySettlementsCover(x, f, need+x.ahead, taken) {
-			x.denyAsReserved()
-		}
+	case need > room+int64(f.left)-taken: // The balance is too small, so the end of its hold or its block does not help.
 	case f.isOnHold:
 		x.Reason = strategy.ReasonRecovering
+		return drawn
 	case f.blockedUntil != Forever && untilUnblocked < x.Wait():
 		x.Reason, x.RetryAfter, x.Contract = strategy.ReasonLimit, untilUnblocked, strategy.Deviation{}
+	}
+	if c.maySettlementsCover(x, f, need+x.ahead, taken) {
+		x.denyAsReserved()
 	}
 	return drawn
 }

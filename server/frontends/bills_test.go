@@ -39,7 +39,7 @@ var assumedUsage = directedCase{
 
 // journaledUsage spends an allowance and then credits through every front end, and compares the journal and the export with that.
 var journaledUsage = directedCase{
-	newJournaledPlan(),
+	newPaidPlan(),
 	func(w *world, keys ...subject) {
 		allowance, balance := keys[0], keys[1]
 		w.change(w.through(httpAPI), keyChange{action: topUpAction, subject: balance, amount: 100, reference: "payment"})
@@ -69,13 +69,6 @@ var journaledUsage = directedCase{
 func (p *policySpec) withFleetLeases() *policySpec {
 	p.fleetLeases = true
 	return p
-}
-
-// newJournaledPlan returns a monthly allowance with a journal, and the balance on which it draws.
-func newJournaledPlan() []*policySpec {
-	allowance, balance := newPolicy("allowance", monthlyQuota, 8), newPolicy("credits", prepaidBalance, 0)
-	allowance.then, allowance.journal = balance, true
-	return []*policySpec{allowance, balance}
 }
 
 // takeFleetLease leases units of s, which must fit, from the Fleet service.

@@ -123,6 +123,8 @@ var directedCases = map[string]directedCase{
 	"a cost that cannot be counted is an error": uncountedCosts,
 	"assumed usage is shown and released":       assumedUsage,
 	"the journal and the export add up":         journaledUsage,
+	"a blocked balance hides no reservation":    reservedBesideBlockedBalance,
+	"a late settlement returns its credits":     lateSettlementAfterAGift,
 	"a billing period begins one window, and moves its end": {
 		[]*policySpec{
 			newPolicy("quota", monthlyQuota, 8).withBillingPeriods().withCachedDenials(),

@@ -23,6 +23,8 @@ type count struct {
 	assumed, released int64
 	// paid is how many of the used and reserved units a balance has paid, of which it can get back returnable.
 	paid, returnable int64
+	// expired is the sum of the estimates of expired reservations that a late settlement can still correct.
+	expired int64
 	// These fields belong to a balance. lent is how many of the reserved units are estimates under other policies, and exists is true
 	// from the key's first top-up or debt on.
 	lent   int64

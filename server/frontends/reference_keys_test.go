@@ -103,6 +103,7 @@ func (r *reference) correct(v *reservation, costs []int64) (charged []int64, cor
 			if v.atExpiry == nil {
 				h.count.reserved -= p.cost
 			} else { // What was forgiven since the expiry is not given back again.
+				h.count.expired -= p.cost
 				h.count.used, cost = h.count.used-p.cost, max(cost, min(p.cost, cost+h.count.forgiven-h.forgiven))
 			}
 			limit, _ := r.limitOf(p.subject, h.count.spec)
@@ -134,6 +135,11 @@ func (r *reference) expire(v *reservation) {
 		}
 	}
 	v.atExpiry, _ = r.correct(v, estimates)
+	for i, p := range v.parts {
+		for _, h := range r.correctableHolds(v, i) {
+			h.count.expired += p.cost
+		}
+	}
 }
 
 // listedUnits returns the sum of the estimates that the list of a key's reservations shows for v.
@@ -159,6 +165,7 @@ func (r *reference) recover() {
 		k := r.key(id)
 		k.penaltyEnd, k.penaltyRetry = 0, 0
 		for _, c := range k.counts {
+			c.expired = 0
 			limit, _ := r.limitOf(subject{keyID: id}, c.spec) // The plans of the reservations are lost with them.
 			if limit == unlimited {
 				limit = 0

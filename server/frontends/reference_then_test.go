@@ -63,7 +63,7 @@ func (r *reference) split(s subject, c *count, units, estimate int64) (credits i
 		credits = max(0, units-max(0, c.left(limit)+units))
 	}
 	if credits < units { // The limit has paid.
-		c.returnable = min(c.returnable, c.reserved-estimate)
+		c.returnable = min(c.returnable, c.reserved-estimate+c.expired)
 	}
 	c.paid, c.returnable = c.paid+credits, c.returnable+credits
 	r.key(keyID{s.policy.then, s.key}).counts[0].used += credits

@@ -56,3 +56,39 @@ func drawSubscriptions(rnd *rand.Rand) []*policySpec {
 	quota.shadow, rate.limits[1].window = false, "w1"
 	return []*policySpec{quota.withBillingPeriods(), rate.withBillingPeriods()}
 }
+
+// newPaidPlan returns a monthly allowance of 8 with a journal, and the balance on which it draws.
+func newPaidPlan() []*policySpec {
+	allowance, balance := newPolicy("allowance", monthlyQuota, 8), newPolicy("credits", prepaidBalance, 0)
+	allowance.then, allowance.journal = balance, true
+	return []*policySpec{allowance, balance}
+}
+
+// reservedBesideBlockedBalance reserves a whole allowance while the balance is blocked. The next request must not be told to wait
+// for the next month, because a settlement can make room for it.
+var reservedBesideBlockedBalance = directedCase{
+	newPaidPlan(),
+	func(w *world, keys ...subject) {
+		allowance, balance := keys[0], keys[1]
+		w.change(w.through(httpAPI), keyChange{action: topUpAction, subject: balance, amount: 3, reference: "payment"})
+		w.change(w.through(httpAPI), keyChange{action: blockAction, subject: balance})
+		w.reserveOne(allowance, 8)
+		w.charge(w.through(httpAPI), check(1, allowance))
+	},
+}
+
+// lateSettlementAfterAGift lets the limit pay again between the expiry of an estimate that has drawn credits and its settlement.
+var lateSettlementAfterAGift = directedCase{
+	newPaidPlan(),
+	func(w *world, keys ...subject) {
+		allowance, balance, via := keys[0], keys[1], w.through(httpAPI)
+		w.change(via, keyChange{action: topUpAction, subject: balance, amount: 3, reference: "payment"})
+		q := request{mode: reserve, parts: []part{{subject: allowance, cost: 10, estimate: true}}, ttl: time.Second}
+		_, reserved := w.charge(via, q)
+		w.sleep(2 * time.Second)
+		w.change(via, keyChange{action: topUpAction, subject: allowance, amount: 5, reference: "gift"})
+		w.charge(via, check(1, allowance))
+		w.settle(via, reserved, []int64{8})
+		w.viewEverywhere(allowance)
+	},
+}
