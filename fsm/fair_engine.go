@@ -33,7 +33,7 @@ type fairEngine struct {
 	// leasing holds the tenants with leases of each policy, by policyState.statesID. It is derived too.
 	leasing map[uint32]leasingTenants
 
-	// recovered has the sums of account.recovered. It is derived too.
+	// recovered has the sum of account.recovered for each policy and window. It is derived too.
 	recovered map[policyWindow]escrow.Credits
 
 	// request is scratch memory. A local variable would escape to the heap on each check.

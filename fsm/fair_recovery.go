@@ -34,6 +34,7 @@ func (e *fairEngine) recoverFrom(old *engines, before clock.Millis) {
 		case a.Window >= last-1:
 			// usageOf reports Share as the tenant's limit, and a named tenant has none before its first request.
 			kept.Account = fair.Account{Window: current, Weight: a.Weight, Share: cmp.Or(a.Share, p.Limit)}
+			kept.recovered = 0
 		default:
 			continue
 		}

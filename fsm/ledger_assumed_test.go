@@ -226,6 +226,20 @@ func TestRecoveryAssumesLeasedCreditsOfATenant(t *testing.T) {
 	expect("in the next window", 7, 0)
 }
 
+// The second recovery takes the clock back to the window of the first one, but continues a later window, in which the tenant was idle.
+func TestRecoveryAssumesNothingOfAnIdleTenant(t *testing.T) {
+	j := newAssumingJournal(t, "  p: {"+strings.Replace(fairPerDay, "1000", "1000000", 1)+"}")
+	j.leaseAndCrash("leased")
+	first := j.now
+	j.must(Recover{Generation: 1 << 40, To: first})
+	j.now += dayMillis
+	j.must(Reopen{All: true})
+	j.must(Recover{Generation: 2 << 40, To: first})
+	if _, all := j.m.Policies(); all[0].Counters.LiveAssumed != 0 {
+		t.Errorf("the sums are %+v, want no assumed units", all[0].Counters)
+	}
+}
+
 func TestEstimateOfASketchIsAssumed(t *testing.T) {
 	j := newAssumingJournal(t, "  p: {limit: 1000, period: month, maxKeys: 1, onMaxKeys: sketch}")
 	j.use("first", 1)
