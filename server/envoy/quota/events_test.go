@@ -84,7 +84,7 @@ func TestPoliciesChange(t *testing.T) {
 	})
 }
 
-// An Envoy cannot do without credits, so it gets them far below the rate from which other holders lease a calendar quota.
+// Other holders lease a calendar quota only from about 50 requests a second. An Envoy cannot do without credits, and is exempt.
 func TestSlowBucketUnderACalendarQuota(t *testing.T) {
 	inWorld(t, 100_000, 24*time.Hour, func(t *testing.T, w *world) {
 		w.change("policies:\n  p: { limit: 100000, period: day }\n")
