@@ -65,6 +65,10 @@ func wantGone(t *testing.T, pids []int) {
 	}
 }
 
+// runsUnderNohup is true if the processes that the tests start may ignore SIGHUP. It is read before any test runs. Once a test has
+// handled that signal, signal.Ignored reports false, even though the signal is ignored again afterwards.
+var runsUnderNohup = signal.Ignored(syscall.SIGHUP)
+
 func TestLockEndsProcessTreeBeforeRelease(t *testing.T) {
 	t.Parallel()
 	needPrograms(t, "setsid")
@@ -86,7 +90,7 @@ func TestLockEndsProcessTreeBeforeRelease(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			if tt.signal == syscall.SIGHUP && signal.Ignored(tt.signal) {
+			if tt.signal == syscall.SIGHUP && runsUnderNohup {
 				t.Skip("the test runs under nohup")
 			}
 			mode := "wait"
@@ -158,8 +162,8 @@ func TestLockWaiterLeavesQueueOnSignal(t *testing.T) {
 	holder := startLock(t, c, "deploy", "--ttl", "30s", "--", "sh", "-c", "echo started; exec sleep 600")
 	holder.says(t, "started")
 	for _, s := range []syscall.Signal{syscall.SIGHUP, syscall.SIGQUIT, syscall.SIGTERM} {
-		if signal.Ignored(s) {
-			continue // The test runs under nohup.
+		if s == syscall.SIGHUP && runsUnderNohup {
+			continue
 		}
 		waiter := startLock(t, c, "deploy", "--ttl", "30s", "--", "true")
 		waiter.says(t, "waiting for")
