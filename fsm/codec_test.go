@@ -165,6 +165,8 @@ func drawCommand() *rapid.Generator[Command] {
 			}
 		case KindReleaseTicket:
 			return ReleaseTicket{TicketID{rapid.Byte().Draw(t, "ticket")}}
+		case KindRenewTickets:
+			return &RenewTickets{[]TicketRenewal{{TicketID{rapid.Byte().Draw(t, "ticket")}, MinTicketTTL}, {TTL: MaxTicketTTL}}}
 		case KindRevoke:
 			return Revoke{Policy: text.Draw(t, "policy"), Token: rapid.Uint64().Draw(t, "token")}
 		case KindHeartbeat:
@@ -201,8 +203,9 @@ func drawCommand() *rapid.Generator[Command] {
 		return Digest{}
 	}
 	return rapid.Custom(func(t *rapid.T) Command {
-		if rapid.IntRange(0, 9).Draw(t, "sequenced") == 9 {
-			return command(t, KindSequenced, KindEndSequence)
+		if rapid.IntRange(0, 9).Draw(t, "later kind") == 9 {
+			kind := rapid.SampledFrom([]Kind{KindRenewTickets, KindSequenced, KindEndSequence}).Draw(t, "which")
+			return command(t, kind, kind)
 		}
 		return command(t, KindBootstrap, KindRevoke)
 	})

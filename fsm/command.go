@@ -58,6 +58,8 @@ const (
 
 	KindReopen Kind = 105
 
+	KindRenewTickets Kind = 110
+
 	KindUpgradeProbe Kind = 255 // only for upgrade tests
 )
 

@@ -170,7 +170,7 @@ func (*concurrencyEngine) adjust(p *policyState, _ *resolvedKey, _ *AdjustKey, _
 // longer be served, and sends every holder of a share its new share.
 func (e *concurrencyEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
 	if _, waiting := e.queues.forKey(p.guard.id, string(key)).waiting(); waiting > 0 {
-		e.m.outcome.TicketServed = true // See Machine.TicketStatus.
+		e.m.outcome.WakesAllTickets = true
 	}
 	e.serveQueue(p, string(key))
 	if c := e.editSharedLimit(p, string(key)); c != nil {

@@ -203,7 +203,7 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 			return Result{Err: err}
 		}
 		t = cow.Put(e.tickets, c.Ticket[:], &ticket{
-			guard: p.guard.id, key: c.Key, permits: c.N, order: e.m.index<<positionBits | uint64(e.m.position), holder: c.Holder,
+			guard: p.guard.id, key: c.Key, permits: c.N, order: e.orderOfNewTicket(), holder: c.Holder,
 			caller: e.m.bounds.currentCaller(),
 		})
 		p.guard.tickets++
@@ -212,6 +212,11 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 	e.extendTicket(c.Ticket, t, e.m.now+c.TTL)
 	e.serveQueue(p, c.Key)
 	return Result{ResultDetails: ResultDetails{Permit: e.describePermit(&c, p.guard.id)}}
+}
+
+// orderOfNewTicket returns ticket.order for a ticket that the current command creates.
+func (e *concurrencyEngine) orderOfNewTicket() uint64 {
+	return e.m.index<<positionBits | uint64(e.m.position)
 }
 
 // isFor reports whether c, a command under the policy p, asks for the same permits as the command that created t.

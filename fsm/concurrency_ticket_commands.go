@@ -68,12 +68,16 @@ func (c ReleaseTicket) append(b []byte) []byte { return append(b, c.Ticket[:]...
 
 func (r *reader) acquire() Acquire {
 	c := Acquire{Policy: r.string(policy.MaxNameLen), Key: r.string(MaxKeyLen), N: r.permits(), Ticket: r.nonce(), Token: r.uvarint()}
-	c.TTL = clock.Millis(r.count(uint64(MaxTicketTTL)))
-	if c.TTL < MinTicketTTL {
+	c.TTL, c.Wait, c.Holder = r.ticketTTL(), r.bool(), r.string(MaxEdgeIDLen)
+	return c
+}
+
+func (r *reader) ticketTTL() clock.Millis {
+	ttl := clock.Millis(r.count(uint64(MaxTicketTTL)))
+	if ttl < MinTicketTTL {
 		r.fail("the TTL of a ticket is too short")
 	}
-	c.Wait, c.Holder = r.bool(), r.string(MaxEdgeIDLen)
-	return c
+	return ttl
 }
 
 func (r *reader) releaseTicket() ReleaseTicket { return ReleaseTicket{Ticket: r.nonce()} }

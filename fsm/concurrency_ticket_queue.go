@@ -178,7 +178,7 @@ func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
 			return
 		}
 		if taken > 0 && e.waitersLeft <= 0 {
-			e.m.outcome.TicketServed = true // See Machine.TicketStatus.
+			e.m.outcome.ServedTickets = append(e.m.outcome.ServedTickets, next.id) // See Machine.TicketStatus.
 			return
 		}
 		e.waitersLeft--
@@ -190,7 +190,9 @@ func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
 		e.queues.remove(next.id, t)
 		t.token = e.nextToken()
 		e.queues.add(next.id, t)
-		e.m.outcome.TicketServed = true
+		if t.order != e.orderOfNewTicket() { // The client of a new ticket gets its token in the command's result.
+			e.m.outcome.ServedTickets = append(e.m.outcome.ServedTickets, next.id)
+		}
 	}
 	e.editSharedLimit(p, key) // As a side effect, this offers the remaining free capacity to edges.
 }
@@ -214,7 +216,7 @@ func (e *concurrencyEngine) serveNext(guard uint32, key string) {
 // Acquire, which then serves its queue or fails.
 func (e *concurrencyEngine) wakeWaiters(p *policyState) {
 	if e.queues.byGuard[p.guard.id] != nil {
-		e.m.outcome.TicketServed = true
+		e.m.outcome.WakesAllTickets = true
 		e.serveNext(p.guard.id, "")
 	}
 }

@@ -190,8 +190,8 @@ func TestSlotsAndPermitsShareTheLimit(t *testing.T) {
 		t.Errorf("a permit was granted beyond the limit, or its holder is not named: %+v", p)
 	}
 	out := j.apply(&Release{LeaseID: slot.LeaseID})
-	if p := j.acquire("p", 2, 5000); p.Token == 0 || !out.TicketServed {
-		t.Errorf("after the slot was released, the waiting ticket has %+v, served: %v", p, out.TicketServed)
+	if p := j.acquire("p", 2, 5000); p.Token == 0 || len(out.ServedTickets) != 1 || out.WakesAllTickets {
+		t.Errorf("after the slot was released, the waiting ticket has %+v, served: %v", p, out.ServedTickets)
 	}
 	j.apply(ReleaseTicket{TicketID{1}})
 	j.acquire("p", 3, 5000)
@@ -241,7 +241,7 @@ func TestTicketsFollowTheirPolicy(t *testing.T) {
 	held := j.acquire("p", 1, 5000)
 	j.acquire("p", 2, 5000)
 	j.acquire("p", 3, 5000)
-	if out := j.apply(Policies{Put: []policy.Policy{lockPolicy("p", 2, false)}}); !out.TicketServed {
+	if out := j.apply(Policies{Put: []policy.Policy{lockPolicy("p", 2, false)}}); !out.WakesAllTickets {
 		t.Error("there is a permit more, and nobody was served")
 	}
 	if a, b := j.acquire("p", 2, 5000), j.acquire("p", 3, 5000); a.Token == 0 || b.Token != 0 {

@@ -75,7 +75,7 @@ var commandList = slices.Concat(
 	machineCommands,
 	[]commandSpec{chargeCommand}, // the engine depends on the named policy
 	[]commandSpec{exchangeCommand, fleetLeaseCommand},
-	[]commandSpec{admitCommand, releaseCommand, heartbeatCommand, acquireCommand, releaseTicketCommand, revokeCommand},
+	[]commandSpec{admitCommand, releaseCommand, heartbeatCommand, acquireCommand, releaseTicketCommand, renewTicketsCommand, revokeCommand},
 	[]commandSpec{idempotentCommand},
 	[]commandSpec{sequencedCommand, endSequenceCommand},
 	[]commandSpec{auditedCommand},

@@ -300,6 +300,7 @@ func (j workJournal) runRootCommands() {
 	permit := j.run(Acquire{Policy: "locks", Key: "new", Ticket: TicketID{0: 2}, N: 1, TTL: MinTicketTTL}).Permit
 	j.run(Revoke{Policy: "locks", Token: permit.Token})
 	j.run(Acquire{Policy: "queue", Ticket: TicketID{0: 1}, N: 1, TTL: MinTicketTTL, Wait: true})
+	j.run(&RenewTickets{[]TicketRenewal{{TicketID{0: 1}, MinTicketTTL}}})
 	j.run(ReleaseTicket{TicketID{0: 1}})
 	j.run(&Settle{ID: j.run(estimated(1000, Part{Policy: "gcra", Key: "0", Cost: 1})).Reservation.ID, Costs: []int64{2}})
 	tentative := estimated(1000, Part{Policy: "gcra", Key: "0", Cost: 1})

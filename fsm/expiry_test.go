@@ -181,7 +181,7 @@ func TestEveryWaiterIsServedAfterALimitGrows(t *testing.T) {
 		for id := range byte(30) {
 			acquire(id)
 		}
-		if out := j.apply(Policies{Put: []policy.Policy{lockPolicy("p", 30, perKey)}}); !out.TicketServed {
+		if out := j.apply(Policies{Put: []policy.Policy{lockPolicy("p", 30, perKey)}}); !out.WakesAllTickets {
 			t.Errorf("perKey %v: the change does not wake the waiters", perKey)
 		}
 		for id := range byte(30) {

@@ -152,6 +152,10 @@ func (s *generator) request() Command {
 		if t := cow.Get(s.m.concurrency.tickets, id[:]); t != nil && t.token != 0 && s.one("revoke", 2) == 1 {
 			return Revoke{Policy: s.m.names[t.guard], Token: t.token}
 		}
+		switch s.one("instead", 5) {
+		case 3:
+			return &RenewTickets{[]TicketRenewal{{id, 5000}, {TicketID{byte(s.one("ticket", 9))}, MinTicketTTL}}}
+		}
 		return ReleaseTicket{id}
 	}
 }

@@ -48,6 +48,7 @@ func TestEncodings(t *testing.T) {
 			Position: 200, Command: NewDebit("p", "k", 2),
 		},
 		EndSequence{SequenceID{3}},
+		&RenewTickets{[]TicketRenewal{{TicketID{2}, 2000}, {TicketID{15: 3}, MaxTicketTTL}}},
 		&Exchange{
 			EdgeID: "e", Incarnation: 1, Seq: 2, ConcurrencyReports: []ConcurrencyReport{
 				{

@@ -172,9 +172,10 @@ type Outcome struct {
 	AlarmsChanged bool
 	// Audited is true if the entry added an audit record.
 	Audited bool
-	// TicketServed is true if a queued ticket received its permits, or if the next Acquire of one may end its wait
-	// otherwise; see Machine.TicketStatus.
-	TicketServed bool
+	// ServedTickets lists the waiting tickets that have received their permits, or will with their next Acquire.
+	ServedTickets []TicketID
+	// WakesAllTickets is true if a change of a policy or a key may have ended the wait of any ticket; see Machine.TicketStatus.
+	WakesAllTickets bool
 	// Pushes lists the concurrency shares that changed, oldest first.
 	Pushes []SharePush
 	// Recalls lists the notices that holders should receive.
@@ -189,18 +190,19 @@ type Outcome struct {
 // ResultDetails holds the parts of a Result that are specific to one kind of command. Each field is
 // zero for all other commands.
 type ResultDetails struct {
-	FleetGrant   *FleetGrant      // for FleetLease
-	Admission    *Admission       // for Admit
-	Beat         *HeartbeatResult // for Heartbeat
-	Permit       *Permit          // for Acquire
-	Consumed     *Consumed        // for a Charge with an incurred part
-	Reservation  *Reservation     // for an admitted Charge with Charge.Reservation
-	Released     *Released        // for ReleaseAssumed
-	Settlement   *Settlement      // for Settle and CancelReservation
-	KeysChanged  *KeysChanged     // for SetKeys
-	Adjusted     *Adjusted        // for AdjustKey
-	Audit        uint64           // for Audited: the sequence number of its audit record, or 0 if it wrote none
-	ParentStatus *ParentStatus    // for RegionExchange
+	FleetGrant     *FleetGrant      // for FleetLease
+	Admission      *Admission       // for Admit
+	Beat           *HeartbeatResult // for Heartbeat
+	Permit         *Permit          // for Acquire
+	TicketsRenewed *TicketsRenewed  // for RenewTickets
+	Consumed       *Consumed        // for a Charge with an incurred part
+	Reservation    *Reservation     // for an admitted Charge with Charge.Reservation
+	Released       *Released        // for ReleaseAssumed
+	Settlement     *Settlement      // for Settle and CancelReservation
+	KeysChanged    *KeysChanged     // for SetKeys
+	Adjusted       *Adjusted        // for AdjustKey
+	Audit          uint64           // for Audited: the sequence number of its audit record, or 0 if it wrote none
+	ParentStatus   *ParentStatus    // for RegionExchange
 	// ForwardToRoot is true if a region did not decide a Charge, because its escrows do not cover it,
 	// or because it has parts of both clusters. The root must decide it.
 	ForwardToRoot bool

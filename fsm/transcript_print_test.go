@@ -71,7 +71,7 @@ func describeOutcome(stamp clock.Millis, cmds []Command, out Outcome) []string {
 	if out.DigestDue {
 		news = append(news, "a digest is due")
 	}
-	if out.TicketServed {
+	if len(out.ServedTickets) > 0 || out.WakesAllTickets {
 		news = append(news, "the waiting clients are woken")
 	}
 	if out.AlarmsChanged {

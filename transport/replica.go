@@ -35,7 +35,6 @@ type Replica struct {
 	changed     chan struct{} // closed and replaced when policies, alarms, digests or audit records change
 	// changes lists the last keptChanges policy changes, newest last.
 	changes        []policyChange
-	ticketServed   chan struct{} // closed and replaced when a ticket gets its permits
 	digests        []StateDigest // newest last
 	runningDigests int           // the number of digests that are being computed
 	times          [keptTimes]applyTimes
@@ -60,6 +59,7 @@ type Replica struct {
 
 	// waiters holds the queues of the requests that wait for recalls at this node. mu guards it.
 	waiters    map[fsm.BudgetID][]*Waiter
+	tickets    ticketWatchers
 	mailboxes  mailboxes
 	keyChanges KeyChangeLog
 	// expediteCommit makes the followers learn at once that an entry is committed, if this node is the
@@ -106,15 +106,14 @@ const (
 // the replica builds results only for entries with that id.
 func NewReplica(log *slog.Logger, c *ClusterClock, ownID uint64, fatal func(error)) *Replica {
 	r := &Replica{
-		log:          log,
-		clock:        c,
-		proposerID:   ownID,
-		fatal:        fatal,
-		machine:      fsm.New(),
-		changed:      make(chan struct{}),
-		ticketServed: make(chan struct{}),
-		pausing:      make(chan struct{}, 1),
-		closing:      make(chan struct{}),
+		log:        log,
+		clock:      c,
+		proposerID: ownID,
+		fatal:      fatal,
+		machine:    fsm.New(),
+		changed:    make(chan struct{}),
+		pausing:    make(chan struct{}, 1),
+		closing:    make(chan struct{}),
 	}
 	r.waiters = make(map[fsm.BudgetID][]*Waiter)
 	r.notifyChanged()
@@ -198,11 +197,14 @@ func (r *Replica) announce(out fsm.Outcome) {
 		r.wakeWaiters(budget)
 	}
 	// A holder may get its notices from a follower, and a request may wait at one.
-	if len(out.ChangedKeys)+len(out.Recalls)+len(out.Wakeups) > 0 && r.expediteCommit != nil {
+	if len(out.ChangedKeys)+len(out.Recalls)+len(out.Wakeups)+len(out.ServedTickets) > 0 && r.expediteCommit != nil {
 		r.expediteCommit(r.machine.Index())
 	}
-	if out.TicketServed {
-		r.notifyTicketServed()
+	for _, id := range out.ServedTickets {
+		r.tickets.wakeTicket(id)
+	}
+	if out.WakesAllTickets {
+		r.tickets.wakeAll()
 	}
 	if initialized || len(out.ChangedPolicies) > 0 || out.AlarmsChanged || out.Audited {
 		r.notifyChanged()
@@ -222,19 +224,6 @@ func (r *Replica) notifyChanged() {
 	})
 	close(r.changed)
 	r.changed = make(chan struct{})
-}
-
-func (r *Replica) notifyTicketServed() {
-	close(r.ticketServed)
-	r.ticketServed = make(chan struct{})
-}
-
-// TicketServed returns a channel that is closed when a ticket gets its permits after this call, or when a
-// snapshot is restored.
-func (r *Replica) TicketServed() <-chan struct{} {
-	r.mu.RLock()
-	defer r.mu.RUnlock()
-	return r.ticketServed
 }
 
 // startDigest hashes the current state in the background, while later entries are applied. r.mu
@@ -393,7 +382,7 @@ func (r *Replica) Restore(in io.ReadCloser) (err error) {
 	r.clock.SetRates(m.Settings().Rates)
 	r.changes = nil
 	r.notifyChanged()
-	r.notifyTicketServed()
+	r.tickets.wakeAll()
 	r.mailboxes.noteMissedRecalls()
 	r.keyChanges.AddLoss()
 	r.mu.Unlock()

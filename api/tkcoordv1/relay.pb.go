@@ -1288,6 +1288,153 @@ func (*SignOutResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{15}
 }
 
+// RenewTicketsRequest is the request of a Call that renews the tickets that wait for permits at one
+// node. No client or region can send it.
+type RenewTicketsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 1,024 tickets.
+	Tickets       []*TicketRenewal `protobuf:"bytes,1,rep,name=tickets,proto3" json:"tickets,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RenewTicketsRequest) Reset() {
+	*x = RenewTicketsRequest{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RenewTicketsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RenewTicketsRequest) ProtoMessage() {}
+
+func (x *RenewTicketsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RenewTicketsRequest.ProtoReflect.Descriptor instead.
+func (*RenewTicketsRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *RenewTicketsRequest) GetTickets() []*TicketRenewal {
+	if x != nil {
+		return x.Tickets
+	}
+	return nil
+}
+
+// TicketRenewal has the fields of the AcquireRequest that it replaces.
+type TicketRenewal struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ticket, which is already scoped to its caller.
+	Ticket        []byte `protobuf:"bytes,1,opt,name=ticket,proto3" json:"ticket,omitempty"`
+	TtlMs         int64  `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TicketRenewal) Reset() {
+	*x = TicketRenewal{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TicketRenewal) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TicketRenewal) ProtoMessage() {}
+
+func (x *TicketRenewal) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TicketRenewal.ProtoReflect.Descriptor instead.
+func (*TicketRenewal) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *TicketRenewal) GetTicket() []byte {
+	if x != nil {
+		return x.Ticket
+	}
+	return nil
+}
+
+func (x *TicketRenewal) GetTtlMs() int64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+// RenewTicketsResponse is the response to a RenewTicketsRequest.
+type RenewTicketsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// For each ticket, whether it was renewed and still waits.
+	Waiting       []bool `protobuf:"varint,1,rep,packed,name=waiting,proto3" json:"waiting,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RenewTicketsResponse) Reset() {
+	*x = RenewTicketsResponse{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RenewTicketsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RenewTicketsResponse) ProtoMessage() {}
+
+func (x *RenewTicketsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RenewTicketsResponse.ProtoReflect.Descriptor instead.
+func (*RenewTicketsResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *RenewTicketsResponse) GetWaiting() []bool {
+	if x != nil {
+		return x.Waiting
+	}
+	return nil
+}
+
 var File_tkcoord_v1_relay_proto protoreflect.FileDescriptor
 
 const file_tkcoord_v1_relay_proto_rawDesc = "" +
@@ -1396,7 +1543,14 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x1aResolveReservationResponse\"(\n" +
 	"\x0eSignOutRequest\x12\x16\n" +
 	"\x06caller\x18\x01 \x01(\tR\x06caller\"\x11\n" +
-	"\x0fSignOutResponse2K\n" +
+	"\x0fSignOutResponse\"J\n" +
+	"\x13RenewTicketsRequest\x123\n" +
+	"\atickets\x18\x01 \x03(\v2\x19.tkcoord.v1.TicketRenewalR\atickets\">\n" +
+	"\rTicketRenewal\x12\x16\n" +
+	"\x06ticket\x18\x01 \x01(\fR\x06ticket\x12\x15\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x03R\x05ttlMs\"0\n" +
+	"\x14RenewTicketsResponse\x12\x18\n" +
+	"\awaiting\x18\x01 \x03(\bR\awaiting2K\n" +
 	"\x05Relay\x12B\n" +
 	"\x03Run\x12\x1a.tkcoord.v1.ForwardRequest\x1a\x1b.tkcoord.v1.ForwardResponse(\x010\x01BL\n" +
 	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
@@ -1413,7 +1567,7 @@ func file_tkcoord_v1_relay_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_relay_proto_rawDescData
 }
 
-var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_tkcoord_v1_relay_proto_goTypes = []any{
 	(*ForwardRequest)(nil),             // 0: tkcoord.v1.ForwardRequest
 	(*ForwardedCall)(nil),              // 1: tkcoord.v1.ForwardedCall
@@ -1431,9 +1585,12 @@ var file_tkcoord_v1_relay_proto_goTypes = []any{
 	(*ResolveReservationResponse)(nil), // 13: tkcoord.v1.ResolveReservationResponse
 	(*SignOutRequest)(nil),             // 14: tkcoord.v1.SignOutRequest
 	(*SignOutResponse)(nil),            // 15: tkcoord.v1.SignOutResponse
-	(*BatchHeader)(nil),                // 16: tkcoord.v1.BatchHeader
-	(*WaitQueue)(nil),                  // 17: tkcoord.v1.WaitQueue
-	(*AuditRecord)(nil),                // 18: tkcoord.v1.AuditRecord
+	(*RenewTicketsRequest)(nil),        // 16: tkcoord.v1.RenewTicketsRequest
+	(*TicketRenewal)(nil),              // 17: tkcoord.v1.TicketRenewal
+	(*RenewTicketsResponse)(nil),       // 18: tkcoord.v1.RenewTicketsResponse
+	(*BatchHeader)(nil),                // 19: tkcoord.v1.BatchHeader
+	(*WaitQueue)(nil),                  // 20: tkcoord.v1.WaitQueue
+	(*AuditRecord)(nil),                // 21: tkcoord.v1.AuditRecord
 }
 var file_tkcoord_v1_relay_proto_depIdxs = []int32{
 	1,  // 0: tkcoord.v1.ForwardRequest.calls:type_name -> tkcoord.v1.ForwardedCall
@@ -1442,20 +1599,21 @@ var file_tkcoord_v1_relay_proto_depIdxs = []int32{
 	6,  // 3: tkcoord.v1.ForwardedCall.call:type_name -> tkcoord.v1.Call
 	3,  // 4: tkcoord.v1.ForwardResponse.replies:type_name -> tkcoord.v1.ForwardedReply
 	9,  // 5: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
-	16, // 6: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
-	17, // 7: tkcoord.v1.Call.wait_queue:type_name -> tkcoord.v1.WaitQueue
-	18, // 8: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
+	19, // 6: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
+	20, // 7: tkcoord.v1.Call.wait_queue:type_name -> tkcoord.v1.WaitQueue
+	21, // 8: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
 	8,  // 9: tkcoord.v1.Call.limits:type_name -> tkcoord.v1.PartLimits
 	7,  // 10: tkcoord.v1.Call.at_home:type_name -> tkcoord.v1.HomeView
 	10, // 11: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
 	11, // 12: tkcoord.v1.Reply.balances:type_name -> tkcoord.v1.Balance
-	0,  // 13: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.ForwardRequest
-	2,  // 14: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.ForwardResponse
-	14, // [14:15] is the sub-list for method output_type
-	13, // [13:14] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	17, // 13: tkcoord.v1.RenewTicketsRequest.tickets:type_name -> tkcoord.v1.TicketRenewal
+	0,  // 14: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.ForwardRequest
+	2,  // 15: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.ForwardResponse
+	15, // [15:16] is the sub-list for method output_type
+	14, // [14:15] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_relay_proto_init() }
@@ -1472,7 +1630,7 @@ func file_tkcoord_v1_relay_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_relay_proto_rawDesc), len(file_tkcoord_v1_relay_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -36,6 +36,19 @@ func ReleaseTicketCommand(req *tkcoordv1.ReleaseTicketRequest, c Cluster) (fsm.R
 	return fsm.ReleaseTicket{Ticket: id}, err
 }
 
+// RenewTicketsCommand converts and validates a node's renewal of its waiting tickets in cluster c.
+func RenewTicketsCommand(req *tkcoordv1.RenewTicketsRequest, c Cluster) (*fsm.RenewTickets, error) {
+	cmd := &fsm.RenewTickets{Tickets: make([]fsm.TicketRenewal, len(req.Tickets))}
+	for i, x := range req.Tickets {
+		id, err := ticketFromProto(c, "", x.GetTicket())
+		if err != nil {
+			return nil, err
+		}
+		cmd.Tickets[i] = fsm.TicketRenewal{Ticket: id, TTL: clock.Millis(x.GetTtlMs())}
+	}
+	return cmd, cmd.Validate()
+}
+
 func ticketFromProto(c Cluster, clusterID string, ticket []byte) (id fsm.TicketID, err error) {
 	if err := c.CheckID(clusterID); err != nil {
 		return id, err

@@ -235,7 +235,7 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 	case fsm.ChangeRegion: // the harness only adds regions, which changes no budget
 	case fsm.RaiseClusterVersion, fsm.Sweep: // change no budget
 	case fsm.SetBounds: // changes no budget
-	case fsm.Acquire, fsm.ReleaseTicket: // judged by what holders say, see publicSlots
+	case fsm.Acquire, fsm.ReleaseTicket, *fsm.RenewTickets: // judged by what holders say, see publicSlots
 	case *fsm.Idempotent:
 		before := len(n.Public)
 		if res.First == nil { // else it was done before

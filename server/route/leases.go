@@ -31,6 +31,11 @@ var (
 		&Operation[*tkcoordv1.ReleaseTicketRequest, *tkcoordv1.ReleaseTicketResponse]{
 			toCommand: releaseTicketCommand, toResponse: releaseTicketResponse,
 		})
+	// RenewTickets is a node's own call, so it has a method that only nodes may call.
+	RenewTickets = define(28, tkcoordv1.Relay_Run_FullMethodName,
+		&Operation[*tkcoordv1.RenewTicketsRequest, *tkcoordv1.RenewTicketsResponse]{
+			toCommand: renewTicketsCommand, toResponse: renewTicketsResponse,
+		})
 	RegionExchange = define(13, tkcoordv1.Region_Exchange_FullMethodName,
 		&Operation[*tkcoordv1.RegionExchangeRequest, *tkcoordv1.RegionExchangeResponse]{
 			toCommand: regionExchangeCommand, toResponse: regionExchangeResponse,
@@ -101,6 +106,26 @@ func acquireCommand(r *Router, _ *Call, req *tkcoordv1.AcquireRequest) (fsm.Comm
 
 func acquireResponse(r *Router, req *tkcoordv1.AcquireRequest, a *transport.Applied) (*tkcoordv1.AcquireResponse, error) {
 	return wire.AcquireResponse(req, &a.Result, r.cluster()), nil
+}
+
+// DescribeWaiting is fsm.Machine.DescribeWaiting on this node's replica. It returns nil for an invalid request.
+func (r *Router) DescribeWaiting(req *tkcoordv1.AcquireRequest) *tkcoordv1.AcquireResponse {
+	var res fsm.Result
+	if cmd, err := wire.AcquireCommand(req, r.cluster()); err == nil {
+		r.node.Replica().Query(func(m *fsm.Machine) { res.Permit = m.DescribeWaiting(&cmd) })
+	}
+	if res.Permit == nil {
+		return nil
+	}
+	return wire.AcquireResponse(req, &res, r.cluster())
+}
+
+func renewTicketsCommand(r *Router, _ *Call, req *tkcoordv1.RenewTicketsRequest) (fsm.Command, error) {
+	return wire.RenewTicketsCommand(req, r.cluster())
+}
+
+func renewTicketsResponse(_ *Router, _ *tkcoordv1.RenewTicketsRequest, a *transport.Applied) (*tkcoordv1.RenewTicketsResponse, error) {
+	return &tkcoordv1.RenewTicketsResponse{Waiting: a.TicketsRenewed.IsWaiting}, nil
 }
 
 func releaseTicketCommand(r *Router, _ *Call, req *tkcoordv1.ReleaseTicketRequest) (fsm.Command, error) {

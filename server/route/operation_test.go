@@ -47,10 +47,12 @@ func TestOperations(t *testing.T) {
 			}
 		}
 	}
-	found += 4
-	got := []uint32{RegionExchange.number, chargeOperations[envoyv1.ShouldRateLimit], resolveReservation.number, SignOut.number}
-	if want := []uint32{13, 14, 25, 26}; !slices.Equal(got, want) {
-		t.Errorf("a region's exchange, an Envoy's charge, a resolution and signing out have the numbers %d, want %d", got, want)
+	found += 5
+	got := []uint32{
+		RegionExchange.number, chargeOperations[envoyv1.ShouldRateLimit], resolveReservation.number, SignOut.number, RenewTickets.number,
+	}
+	if want := []uint32{13, 14, 25, 26, 28}; !slices.Equal(got, want) {
+		t.Errorf("the other operations have the numbers %d, want %d", got, want)
 	}
 	if found != len(operations) {
 		t.Errorf("%d methods for %d operations", found, len(operations))

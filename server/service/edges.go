@@ -34,6 +34,8 @@ type Edges struct {
 	hub     *monitor.Hub
 	// waiters bounds the calls of Acquire that wait for their turn.
 	waiters *capacity.Pool
+	// renewals has the waiting tickets that runRenewals renews next.
+	renewals chan *ticketRenewal
 	// drain is closed when the node begins to shut down.
 	drain <-chan struct{}
 }

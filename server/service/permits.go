@@ -17,8 +17,8 @@ import (
 // Acquire requests permits; see edge.proto. The log decides at once whether the ticket gets its
 // permits or is queued. If the ticket is queued, this node delays the response until its own
 // replica shows that the ticket has the permits, or until the requested wait, but at most half the
-// ticket's TTL, has passed. Waiting therefore costs no log entries, and the queue survives a change
-// of leader. In a region, a request for a policy of the root is forwarded to the parent.
+// ticket's TTL, has passed. The client then repeats its request; see renewIfWaiting. The queue survives a
+// change of leader. In a region, a request for a policy of the root is forwarded to the parent.
 func (e *Edges) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
 	caller := incoming.CallerOf(ctx)
 	// Unlike the edge ID, the key is not scoped to the caller. As in an exchange, all callers share
@@ -29,7 +29,11 @@ func (e *Edges) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tk
 	if belongsToRoot := p != nil && p.IsInherited; belongsToRoot && e.parent != nil {
 		return e.acquireAtRoot(ctx, req)
 	}
-	res, err := callLeader(ctx, e, req.ClusterId, route.Acquire, req)
+	waitFrom := time.Now()
+	res, err := e.renewIfWaiting(ctx, req)
+	if res == nil && err == nil {
+		res, err = callLeader(ctx, e, req.ClusterId, route.Acquire, req)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -41,7 +45,11 @@ func (e *Edges) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tk
 		}
 		defer release()
 		admission.Leave(ctx)
-		res.RetryNow = e.awaitTurn(ctx, fsm.TicketID(req.Ticket), time.Duration(min(req.WaitMs, res.TtlMs/2))*time.Millisecond)
+		// The next renewal may be delayed by renewalInterval, and must still leave the ticket half its TTL to outlast an election.
+		waitMs := min(req.WaitMs, res.TtlMs/2-renewalInterval.Milliseconds())
+		ctx, cancel := context.WithDeadline(ctx, waitFrom.Add(time.Duration(waitMs)*time.Millisecond))
+		defer cancel()
+		res.RetryNow = e.awaitTurn(ctx, fsm.TicketID(req.Ticket), nil)
 	}
 	return res, nil
 }
@@ -66,23 +74,22 @@ func (e *Edges) acquireAtRoot(ctx context.Context, req *tkcoordv1.AcquireRequest
 	return res, nil
 }
 
-// awaitTurn waits up to timeout for a ticket to get its permits or to be denied because of a change
+// awaitTurn waits for a ticket to get its permits or to be denied because of a change
 // to its key, and reports whether that has happened. An unknown ticket counts as queued, because
-// this node's replica may be behind.
-func (e *Edges) awaitTurn(ctx context.Context, id fsm.TicketID, timeout time.Duration) bool {
-	end := time.NewTimer(timeout)
-	defer end.Stop()
+// this node's replica may be behind. awaitTurn gives up when ctx ends or end, which may be nil, is closed.
+func (e *Edges) awaitTurn(ctx context.Context, id fsm.TicketID, end <-chan struct{}) bool {
+	// NB: Watch the ticket before reading it, so that no change is missed.
+	changed, stop := e.node.Replica().WatchTicket(id)
+	defer stop()
 	for {
-		// NB: Take the channel before reading the ticket, so that no change is missed.
-		served := e.node.Replica().TicketServed()
 		var decided bool
 		e.node.Replica().Query(func(m *fsm.Machine) { _, decided = m.TicketStatus(id) })
 		if decided {
 			return true
 		}
 		select {
-		case <-served:
-		case <-end.C:
+		case <-changed:
+		case <-end:
 			return false
 		case <-ctx.Done():
 			return false

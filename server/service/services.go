@@ -130,7 +130,7 @@ func New(cfg Config) *Services {
 	s.Regions = &Regions{admin: s.Admin, localities: &s.localities}
 	s.Edges = &Edges{
 		node: node, catalog: cfg.Catalog, router: router, parent: cfg.Parent, decider: s.decider, hub: cfg.Hub, waiters: cfg.Waiters,
-		drain: s.drain,
+		drain: s.drain, renewals: make(chan *ticketRenewal, fsm.MaxRenewedTickets),
 	}
 	return s
 }
@@ -140,6 +140,7 @@ func (s *Services) Run(ctx context.Context) {
 	var tasks sync.WaitGroup
 	tasks.Go(func() { s.reportLocality(ctx) })
 	tasks.Go(func() { s.compareWithPeers(ctx) })
+	tasks.Go(func() { s.Edges.runRenewals(ctx) })
 	tasks.Go(func() { logHolds(ctx, s.node, s.cfg.Log) })
 	tasks.Go(func() { s.audit.logRecords(ctx) })
 	tasks.Go(func() { s.audit.watchRoles(ctx, s.cfg.Callers, s.roles) })
