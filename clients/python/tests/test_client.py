@@ -19,6 +19,28 @@ from tkcoord.models import Permit
 from tkcoord.testing import Node
 
 
+def test_long_queue_waits_in_the_process(async_client: AsyncClient) -> None:
+    async def run_job(wait: float, key: str = "ann") -> None:
+        async with async_client.permit("exports", key, wait=wait):
+            pass
+
+    async def count_waiting() -> int:
+        return (await async_client.keys.get("exports", "ann")).waiting or 0
+
+    async def run_all() -> None:
+        async with asyncio.timeout(120), async_client.permit("exports", "ann"):
+            jobs = asyncio.gather(*(run_job(120) for _ in range(150)))
+            while await count_waiting() < 128:
+                pass
+            await run_job(120, "bob")
+            with pytest.raises(tkcoord.DeniedError, match="LIMIT"):
+                await run_job(0.2)
+            assert await count_waiting() <= 128
+        await jobs
+
+    asyncio.run(run_all())
+
+
 def test_checks_and_stacks(client: Client) -> None:
     assert client.check("api", 7, 2).headers["RateLimit-Remaining"] == "1"
     denial = client.check("tokens", 7, 10, also=[{"policy": "api", "key": "7", "cost": 2}])

@@ -7,6 +7,20 @@ import { awaitKey, client, node } from "./setup.js";
 
 const oneRequest = { also: [{ policy: "api", key: "ann", final: true }] };
 
+test("a long queue waits in the process", async () => {
+  const runJob = (waitMs: number, key = "ann") =>
+    client.withPermit("exports", key, () => {}, { waitMs });
+  const holder = await client.openPermit("exports", "ann");
+  const jobs = Promise.all(Array.from({ length: 150 }, () => runJob(120_000)));
+  await awaitKey("exports", ({ waiting = 0 }) => waiting >= 128);
+  await runJob(120_000, "bob");
+  await assert.rejects(runJob(200), /LIMIT/);
+  const { waiting } = await client.keys.get("exports", "ann");
+  await holder.release();
+  await jobs;
+  assert.equal(waiting, 128);
+});
+
 test("checks and stacks", async () => {
   assert.equal((await client.check("api", 7, { cost: 2 })).headers["RateLimit-Remaining"], "1");
   const denial = await client.check("tokens", 7, { also: [{ policy: "api", key: 7, cost: 2 }] });

@@ -10,6 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from typing import TypeVar
+from weakref import WeakValueDictionary
 
 from tkcoord._background import Timer, Workers, log, now
 from tkcoord._blocking_io import BLOCKING_IO
@@ -37,6 +38,9 @@ E = TypeVar("E", bound=Error)
 _LASTING_REASONS = ("PARENT_UNREACHABLE", "NO_SPACE")
 # A call keeps its slot while it pauses before a retry, so overload slows down all calls.
 _MAX_CALLS = 128
+# The most callers that wait at the cluster for the permits of one key. Each needs a connection, and
+# a process without free file descriptors could neither renew nor release its permits.
+_MAX_PERMIT_WAITERS = 128
 # A connection that a network has dropped shows only as silence. This bounds the time to notice it.
 _MAX_FIRST_ATTEMPT = 2.5
 # The least time between probes while no node is known to be the leader.
@@ -230,6 +234,7 @@ class Cluster:
         self._retries = Workers(_RETRY_THREADS)
         # A blocking call from an event loop must not wait for the slots of that loop's tasks.
         self._slots = defaultdict[IO, Slots](functools.partial(Slots, _MAX_CALLS))
+        self._waiter_slots = WeakValueDictionary[tuple[IO, str, str], Slots]()
         self._warned_at: dict[str, float] = {}
 
     async def call(self, request: Request, io: IO) -> Response:
@@ -249,6 +254,20 @@ class Cluster:
         except UnavailableError as error:
             self.warn("%s", describe(error))
             raise
+
+    async def call_for_permit(self, request: Request, io: IO) -> Response:
+        """Like call, but waits in this process while many others wait for the same key.
+
+        If the whole wait passes that way, the request is sent without one, and gets its denial.
+        """
+        name = (io, request.fields["policy"], request.fields["key"])
+        slots = self._waiter_slots.setdefault(name, Slots(_MAX_PERMIT_WAITERS))
+        request.set_timeout(self._timeout)
+        try:
+            await slots.take(request, io, request.wait_until)
+            return await self.call(request, io)
+        finally:
+            slots.give_back(request)
 
     def call_in_background(self, request: Request) -> Response:
         """Like call, for a thread of the background. The request must have its deadline."""

@@ -183,7 +183,7 @@ class PermitHold(Hold[Permit]):
     async def _request_grant(self, request: Request, io: IO) -> models.Permit:
         """Returns a refusal, or a grant that has not expired on its way."""
         for _ in range(_MAX_LATE_GRANTS):
-            grant = self._lease.update(await self._lease.cluster.call(request, io))
+            grant = self._lease.update(await self._lease.cluster.call_for_permit(request, io))
             if self._lease.is_held() or not grant.acquired:
                 return grant
         raise UnavailableError("each permit had expired when it arrived")

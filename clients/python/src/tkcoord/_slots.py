@@ -1,6 +1,7 @@
 """The bound on the calls that are in progress."""
 
 import contextlib
+import math
 from collections import deque
 
 from tkcoord._background import now
@@ -27,19 +28,20 @@ class Slots:
         self.give_back(request)
         return False
 
-    async def take(self, request: Request, io: IO) -> bool:
-        """Waits for a slot. It returns False if none was free by the request's deadline."""
+    async def take(self, request: Request, io: IO, until: float = math.inf) -> bool:
+        """Waits for a slot. It returns False at the request's deadline, or at until if earlier."""
         if not self._waiters:
             self._free_leaked_slots()
         enqueue = self._waiters.append
-        while now() < request.deadline:
+        until = min(until, request.deadline)
+        while now() < until:
             signal = io.create_signal()
             enqueue(signal)
             enqueue = self._waiters.appendleft  # A caller whose slot was taken keeps its place.
             try:
                 if self.try_take(request):
                     return True
-                await signal.wait(request.deadline - now())
+                await signal.wait(until - now())
                 if self.try_take(request):
                     return True
             finally:
