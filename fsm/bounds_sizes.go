@@ -22,6 +22,7 @@ const (
 	escrowBytes      = 400
 	sharedLimitBytes = 384
 	penaltyBytes     = 88
+	pauseBytes       = 72
 	periodBytes      = 104 + endedPeriodBytes
 	keyRecordBytes   = 112
 	referenceBytes   = 200
@@ -103,7 +104,7 @@ func (p *policyState) bytesOfCount(keyLen int) int {
 func baseSizeOf(kind byte, keyLen int) (bytes int, canGrow bool) {
 	key := tableKeyBytes(keyLen)
 	switch kind {
-	case recordPenalty, recordPendingKey, recordAssumedRate:
+	case recordPenalty, recordPause, recordPendingKey, recordAssumedRate:
 		return 0, true
 	case recordBudget:
 		return budgetBytes + key, true

@@ -167,6 +167,8 @@ func drawCommand() *rapid.Generator[Command] {
 			return ReleaseTicket{TicketID{rapid.Byte().Draw(t, "ticket")}}
 		case KindRenewTickets:
 			return &RenewTickets{[]TicketRenewal{{TicketID{rapid.Byte().Draw(t, "ticket")}, MinTicketTTL}, {TTL: MaxTicketTTL}}}
+		case KindPauseKey:
+			return &PauseKey{Policy: name.Draw(t, "policy"), Key: text.Draw(t, "key"), Duration: millis.Draw(t, "duration") % MaxPause}
 		case KindRevoke:
 			return Revoke{Policy: text.Draw(t, "policy"), Token: rapid.Uint64().Draw(t, "token")}
 		case KindHeartbeat:
@@ -204,7 +206,7 @@ func drawCommand() *rapid.Generator[Command] {
 	}
 	return rapid.Custom(func(t *rapid.T) Command {
 		if rapid.IntRange(0, 9).Draw(t, "later kind") == 9 {
-			kind := rapid.SampledFrom([]Kind{KindRenewTickets, KindSequenced, KindEndSequence}).Draw(t, "which")
+			kind := rapid.SampledFrom([]Kind{KindRenewTickets, KindSequenced, KindEndSequence, KindPauseKey}).Draw(t, "which")
 			return command(t, kind, kind)
 		}
 		return command(t, KindBootstrap, KindRevoke)

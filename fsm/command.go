@@ -51,6 +51,7 @@ const (
 	KindSetKeys        Kind = 70
 	KindAdjustKey      Kind = 71
 	KindReleaseAssumed Kind = 72
+	KindPauseKey       Kind = 73
 
 	KindSettle             Kind = 81
 	KindCancelReservation  Kind = 82

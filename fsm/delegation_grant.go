@@ -244,6 +244,7 @@ func (ops delegator) exportKey(p *policyState, a *AskedKey, ignoresLeases bool) 
 	test := m.newKeyTest(p, key, a.Requested, m.now)
 	test.addWindows()
 	test.testParts()
+	delay = max(0, m.keys.pausedUntil(p, key, m.now)-m.now) // A delegation does not carry a pause.
 	needed := minFreeRequests * escrow.Credits(max(1, a.Cost))
 	for i := range test.parts {
 		x := &test.parts[i]

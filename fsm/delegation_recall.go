@@ -233,7 +233,7 @@ func (e *delegationEngine) recallForLease(p *policyState, key []byte, site strin
 	return d.isActive()
 }
 
-// recallForChange recalls a key whose record an operator has changed, so that its home gets the new one.
+// recallForChange recalls a key that was paused or whose record has changed, so that its home does not go on without the change.
 func (e *delegationEngine) recallForChange(p *policyState, key []byte, liftsPenalty bool) {
 	if d := e.edit(p, key); d.isActive() {
 		d.isChanged, d.liftsPenalty = true, d.liftsPenalty || liftsPenalty

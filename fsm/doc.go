@@ -30,7 +30,7 @@
 //
 //	Files           What the engine keeps                                 Its rules
 //	session_*       the session of each edge and region
-//	keys_*          the records of single keys, and their references      policy
+//	keys_*          the records, references and pauses of single keys     policy
 //	ledger_*        the credits that are leased or spent in each window   escrow
 //	period_*        what each key used in its last two calendar windows
 //	rate_*          the state of keys under GCRA, token buckets, etc.     strategy

@@ -67,7 +67,7 @@ var tables = [...]anyTable{
 	&accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
 	&sketchTable, &keyRecordTable, &penaltyTable, &pendingTable, &reservationTable,
 	&historyTable, &recoveredRateTable, &assumedRateTable,
-	&delegationTable, &heldKeyTable, &referenceTable, &periodTable,
+	&delegationTable, &heldKeyTable, &referenceTable, &pauseTable, &periodTable,
 }
 
 // commandList lists all commands.
@@ -79,7 +79,7 @@ var commandList = slices.Concat(
 	[]commandSpec{idempotentCommand},
 	[]commandSpec{sequencedCommand, endSequenceCommand},
 	[]commandSpec{auditedCommand},
-	[]commandSpec{setKeysCommand, adjustKeyCommand, releaseAssumedCommand},
+	[]commandSpec{setKeysCommand, adjustKeyCommand, pauseKeyCommand, releaseAssumedCommand},
 	[]commandSpec{settleCommand, cancelReservationCommand, resolveReservationCommand},
 	regionCommands,
 	[]commandSpec{returnKeysCommand},

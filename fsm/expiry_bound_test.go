@@ -263,6 +263,9 @@ func (j workJournal) fillRoot() {
 		return Acquire{Policy: "queue", Ticket: id, N: 1, TTL: MinTicketTTL, Wait: true}
 	})
 	j.fill(func(_ string, id [16]byte) Command { return ReleaseTicket{id} })
+	j.fill(func(key string, _ [16]byte) Command {
+		return &PauseKey{Policy: "gcra", Key: "paused" + key, Duration: 1000}
+	})
 	j.fill(func(key string, id [16]byte) Command {
 		return &Idempotent{Key: id, Command: NewCheck("window", 1, key)}
 	})
@@ -301,6 +304,7 @@ func (j workJournal) runRootCommands() {
 	j.run(Revoke{Policy: "locks", Token: permit.Token})
 	j.run(Acquire{Policy: "queue", Ticket: TicketID{0: 1}, N: 1, TTL: MinTicketTTL, Wait: true})
 	j.run(&RenewTickets{[]TicketRenewal{{TicketID{0: 1}, MinTicketTTL}}})
+	j.run(&PauseKey{Policy: "locks", Key: "0", Duration: 1})
 	j.run(ReleaseTicket{TicketID{0: 1}})
 	j.run(&Settle{ID: j.run(estimated(1000, Part{Policy: "gcra", Key: "0", Cost: 1})).Reservation.ID, Costs: []int64{2}})
 	tentative := estimated(1000, Part{Policy: "gcra", Key: "0", Cost: 1})

@@ -3,6 +3,7 @@ package fsm
 import (
 	"fmt"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
@@ -155,6 +156,8 @@ func (s *generator) request() Command {
 		switch s.one("instead", 5) {
 		case 3:
 			return &RenewTickets{[]TicketRenewal{{id, 5000}, {TicketID{byte(s.one("ticket", 9))}, MinTicketTTL}}}
+		case 4:
+			return &PauseKey{Policy: name, Key: "k0", Duration: pick[clock.Millis](s, "pause", 0, 50, 5000)}
 		}
 		return ReleaseTicket{id}
 	}

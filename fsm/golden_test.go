@@ -49,6 +49,7 @@ func TestEncodings(t *testing.T) {
 		},
 		EndSequence{SequenceID{3}},
 		&RenewTickets{[]TicketRenewal{{TicketID{2}, 2000}, {TicketID{15: 3}, MaxTicketTTL}}},
+		&PauseKey{Policy: "p", Key: "k", Duration: MaxPause, Requested: policy.Requested{Plan: "pro"}},
 		&Exchange{
 			EdgeID: "e", Incarnation: 1, Seq: 2, ConcurrencyReports: []ConcurrencyReport{
 				{

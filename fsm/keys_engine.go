@@ -14,7 +14,7 @@ import (
 // It counts nothing itself: a key has one count under a policy, in the engine that the policy selects,
 // whatever its limit is. That engine asks for the limit at each decision; see keyEngine.limitOf.
 //
-// The engine also keeps the references of operations on keys; see keys_reference.go.
+// The engine also keeps the references of operations on keys, and pauses; see keys_reference.go and keys_pause.go.
 //
 // Only the root has the records of a policy that regions inherit.
 type keyEngine struct {
@@ -22,6 +22,7 @@ type keyEngine struct {
 
 	records    *cow.Table[storedKeyRecord] // by policy ID and key
 	references *cow.Table[storedReference] // by referenceID.tableKey
+	pauses     *cow.Table[storedPause]     // by policy ID and key
 }
 
 func newKeyEngine(m *Machine) keyEngine { return keyEngine{m: m} }
@@ -216,12 +217,12 @@ func (e *keyEngine) store(p *policyState, key []byte, next storedKeyRecord) {
 	e.count(&next, 1)
 }
 
-// dropAll drops all records and references of a policy in constant time. The sweep removes them later.
+// dropAll drops all records, references and pauses of a policy in constant time. The sweep removes them later.
 func (e *keyEngine) dropAll(p *policyState) {
-	if p.keyRecords == 0 && p.references == 0 {
+	if p.keyRecords == 0 && p.references == 0 && p.pauses == 0 {
 		return
 	}
-	p.keyRecords, p.references, p.recordsFrom = 0, 0, e.m.nextVersion()
+	p.keyRecords, p.references, p.pauses, p.recordsFrom = 0, 0, 0, e.m.nextVersion()
 }
 
 // count updates the derived state after a record was added, for which n is 1, or removed, for which n is -1.

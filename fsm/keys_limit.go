@@ -48,15 +48,17 @@ type keyLimit struct {
 // does not have. It may run concurrently with itself.
 func (e *keyEngine) limitOf(p *policyState, key []byte, requested policy.Requested, now clock.Millis) keyLimit {
 	mayHaveRecord := p.keyRecords != 0 || p.WindowOf != "" // The records for a window are counted in its policy.
-	if !mayHaveRecord && p.BlockFor == 0 {
+	if !mayHaveRecord && p.BlockFor == 0 && p.pauses == 0 {
 		return p.limitWithoutRecord(key, requested)
 	}
 	l := p.limitWithRecord(key, new(e.stored(e.recordOwnerOf(p), key).unpack()), requested, now)
 	l.addBlock(strategy.ReasonBlocked, e.m.penalties.blockedUntil(p, key, now))
+	l.addBlock(strategy.ReasonBlocked, e.pausedUntilUnder(&l, p, key, now))
 	return l
 }
 
-// limitWithRecord returns the limit at now, under the policy or window p, of a key with the record r. It ignores penalties.
+// limitWithRecord returns the limit at now, under the policy or window p, of a key with the record r. It ignores penalties
+// and pauses.
 func (p *policyState) limitWithRecord(key []byte, r *KeyRecord, requested policy.Requested, now clock.Millis) (l keyLimit) {
 	if plan := p.plans.Named(r.Plan); plan != nil && !hasEnded(r.PlanExpiresAt, now) {
 		l = keyLimit{Size: plan.Size, name: plan.Name, expiresAt: r.PlanExpiresAt, source: FromRecord, ignoresPlans: true}

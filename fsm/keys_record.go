@@ -73,7 +73,7 @@ const (
 	// FieldPlanExpiry changes PlanExpiresAt of the plan that the key has. An expiry is refused if the key also has an exception,
 	// which the caller may have meant.
 	FieldPlanExpiry
-	// FieldUnblock lifts the key's block and the block of policy.Policy.BlockFor, before FieldBlock applies.
+	// FieldUnblock lifts the key's block, its pause and the block of policy.Policy.BlockFor, before FieldBlock applies.
 	FieldUnblock
 
 	knownKeyFields KeyFields = 1<<iota - 1

@@ -37,8 +37,8 @@ type KeysChanged struct {
 	Ignored []IgnoredChange
 }
 
-// A ChangedKey names a key whose record or count was changed by a SetKeys or an AdjustKey. Cached
-// denials and limits of that key are out of date.
+// A ChangedKey names a key whose record or count was changed by a SetKeys or an AdjustKey, or that was paused.
+// Cached denials and limits of that key are out of date.
 type ChangedKey struct{ Policy, Key string }
 
 func (*SetKeys) kind() Kind { return KindSetKeys }
@@ -192,6 +192,10 @@ func (ops Keys) applyUpdate(u *recordUpdate) bool {
 		ops.m.delegations.recallForChange(p, key, liftsPenalty)
 	}
 	unblocked := liftsPenalty && ops.m.penalties.liftBlock(p, key)
+	if u.unblocks && ops.m.keys.pausedUntil(p, key, ops.m.now) != 0 {
+		ops.setPause(p, key, 0)
+		unblocked = true
+	}
 	if u.needsStore() {
 		formerPeriods := ops.moveEnds(u)
 		before := ops.m.keys.limitOf(p, key, policy.Requested{}, ops.m.now)

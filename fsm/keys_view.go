@@ -70,6 +70,8 @@ type KeyStatus struct {
 	InShadow bool
 	// BlockedUntil is the end of the key's block, Forever, or 0 if the key is not blocked.
 	BlockedUntil clock.Millis
+	// PausedUntil is the end of the key's pause, or 0. BlockedUntil includes the pause.
+	PausedUntil clock.Millis
 	KeyUsage
 	// Windows describes the key under each further window of the policy (policy.Windows), and Window is the
 	// name of that window in each element. Decision covers all windows. The other fields do not.
@@ -191,6 +193,7 @@ func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 		Key: string(k.key), Source: k.limit.source, Unlimited: k.limit.Unlimited,
 		InShadow: p.Shadow, Prepaid: p.IsBalance(), BlockedUntil: k.limit.blockedUntil,
 		Reserved: ops.m.reservations.reservedUnits(p, k.key, now), Decision: x.Decision,
+		PausedUntil: ops.m.keys.pausedUntilUnder(&k.limit, p, k.key, now),
 	}
 	ended := ops.endedPeriodsOf(p, k, now)
 	s.Previous, s.BeforePrevious = ended[0], ended[1]

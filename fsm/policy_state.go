@@ -130,8 +130,8 @@ type policyState struct {
 	drawers []string
 	// keyRecords is the number of valid key records. The key engine derives it from its table.
 	keyRecords int
-	// references counts the valid references in the same way.
-	references int
+	// references and pauses count the valid references and pauses in the same way.
+	references, pauses int
 	// pendingKeys is the number of keys that have pending units. The rate engine derives it from its table.
 	pendingKeys int
 	// statelessKeys, which is derived too, is how many of the pendingKeys have no rate state. They count against maxKeys,

@@ -159,7 +159,7 @@ type Outcome struct {
 	// ChangedPolicies lists the names of the policies that were added, changed, declared local or
 	// deleted.
 	ChangedPolicies []string
-	// ChangedKeys lists the keys whose record or count was changed by a SetKeys or an AdjustKey.
+	// ChangedKeys lists the keys whose record or count was changed by a SetKeys or an AdjustKey, or that were paused.
 	ChangedKeys []ChangedKey
 	// Stepped is true after a clock step or a recovery.
 	Stepped bool
@@ -201,6 +201,7 @@ type ResultDetails struct {
 	Settlement     *Settlement      // for Settle and CancelReservation
 	KeysChanged    *KeysChanged     // for SetKeys
 	Adjusted       *Adjusted        // for AdjustKey
+	PausedUntil    clock.Millis     // for PauseKey: the end of the key's pause, or 0
 	Audit          uint64           // for Audited: the sequence number of its audit record, or 0 if it wrote none
 	ParentStatus   *ParentStatus    // for RegionExchange
 	// ForwardToRoot is true if a region did not decide a Charge, because its escrows do not cover it,

@@ -92,7 +92,7 @@ func (m *Machine) canRemovePolicy(p *policyState) bool {
 		return false
 	}
 	hasUsage := p.Counters.keys != 0 || m.periods.count(p) != 0 || m.sketches.bytes(sketchID(p.id)) != 0
-	return !hasUsage && p.keyRecords+p.references+m.penalties.count(p) == 0
+	return !hasUsage && p.keyRecords+p.references+p.pauses+m.penalties.count(p) == 0
 }
 
 func (m *Machine) onPolicyRemoved(_ string, p *policyState) {

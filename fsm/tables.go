@@ -42,6 +42,7 @@ const (
 	recordHeldKey    = 51
 
 	recordReference = 55
+	recordPause     = 56
 	recordPeriod    = 60
 
 	numRecordKinds = 61 // one more than the highest kind

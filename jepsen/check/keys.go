@@ -122,6 +122,14 @@ func (b *oracle) applySetKeys(c *fsm.SetKeys, now clock.Millis, at Problem) {
 	}
 }
 
+// applyPause enters a pause that the state machine has not refused. No workload has unlimited keys, so it is an ordinary block.
+func (b *oracle) applyPause(c *fsm.PauseKey, now clock.Millis) {
+	budget := history.Budget{Policy: c.Policy, Key: c.Key}
+	r := b.keys.records[budget]
+	r.blockedUntil = max(r.blockedUntil, now+c.Duration)
+	b.keys.records[budget] = r
+}
+
 // applyAdjustKey enters a top-up, a reset or a refund that the state machine has not refused.
 func (b *oracle) applyAdjustKey(c *fsm.AdjustKey, res *fsm.Result, now clock.Millis, at Problem) {
 	budget := history.Budget{Policy: c.Policy, Key: c.Key}

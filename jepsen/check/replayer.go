@@ -212,6 +212,10 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 		if res.Err == nil {
 			n.oracle.applySetKeys(c, n.now, at)
 		}
+	case *fsm.PauseKey:
+		if res.Err == nil {
+			n.oracle.applyPause(c, n.now)
+		}
 	case *fsm.AdjustKey:
 		if res.Err == nil {
 			n.oracle.applyAdjustKey(c, &res, n.now, at)
