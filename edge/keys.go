@@ -214,7 +214,7 @@ func (k *Keys) Block(ctx context.Context, policy, key string, d time.Duration) e
 	return k.setKey(ctx, policy, &tkcoordv1.KeyChange{Key: key, Record: &tkcoordv1.KeyRecord{Blocked: true}, BlockForMs: ms})
 }
 
-// Unblock lifts the block in a key's record, and a block that the policy has imposed with blockFor.
+// Unblock lifts the block in a key's record, a pause, and a block that the policy has imposed with blockFor.
 func (k *Keys) Unblock(ctx context.Context, policy, key string) error {
 	return k.setKey(ctx, policy, &tkcoordv1.KeyChange{Key: key, Unblock: true})
 }

@@ -163,7 +163,7 @@ type KeyStatus struct {
 	Drawn int64
 	// InFlight is true under a concurrency limit, where Used is the number of requests in flight.
 	InFlight bool
-	// Waiting is the number of requests that wait under a concurrency limit.
+	// Waiting is the number of requests that wait for the key.
 	Waiting int64
 	// ToppedUp is what top-ups have added to the current window, and Forgiven is what resets and refunds
 	// have given back.
@@ -184,8 +184,10 @@ type KeyStatus struct {
 	Explanation string
 
 	// BlockedUntil is when the key's block ends, or zero if the key is not blocked or the block has no end.
-	// Unlike Record.BlockedUntil, it includes a block that the policy has imposed with blockFor.
+	// Unlike Record.BlockedUntil, it includes a pause, and a block that the policy has imposed with blockFor.
 	BlockedUntil time.Time
+	// PausedUntil is when the key's pause ends, or zero if the key is not paused.
+	PausedUntil time.Time
 	// Windows has the key's status in each further window of the policy, by the name of the
 	// window. Allowed, Reason, RetryAfter and Explanation cover all windows, and the other fields
 	// only the policy's own limit.
@@ -334,7 +336,7 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 		Reserved: s.Reserved, ResetAt: timeOfMillis(s.ResetAtMs), Allowed: s.Allowed, Reason: Reason(s.Reason), Explanation: s.Explanation,
 		RetryAfter: time.Duration(min(s.RetryAfterMs, math.MaxInt64/int64(time.Millisecond))) * time.Millisecond,
 	}
-	status.BlockedUntil = timeOfMillis(s.BlockedUntilMs)
+	status.BlockedUntil, status.PausedUntil = timeOfMillis(s.BlockedUntilMs), timeOfMillis(s.PausedUntilMs)
 	status.Assumed, status.Released = s.Assumed, s.Released
 	status.Previous, status.BeforePrevious = periodFromProto(s.Previous), periodFromProto(s.BeforePrevious)
 	if h := s.Home; h != nil {

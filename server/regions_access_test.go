@@ -83,7 +83,7 @@ func (r *rogueRegion) forward(c *tkcoordv1.Call, req proto.Message) string {
 const (
 	opCheck, opAdmit, opRelease, opAcquire, opGetKey, opSetKeys, opTopUp = 1, 5, 6, 11, 16, 17, 18
 	opReset, opRefund, opRevoke, opCancel, opResolve, opSignOut          = 19, 20, 23, 24, 25, 26
-	opRenewTickets                                                       = 28
+	opPause, opRenewTickets                                              = 27, 28
 )
 
 func chargeOf(policies ...string) *tkcoordv1.ChargeRequest {
@@ -130,6 +130,7 @@ func TestRootBelievesNoClaimOfARegion(t *testing.T) {
 			{&tkcoordv1.Call{Operation: opResolve}, &tkcoordv1.ResolveReservationRequest{}, reason.Region},
 			{&tkcoordv1.Call{Operation: opSignOut}, &tkcoordv1.SignOutRequest{Caller: "ann"}, reason.Region},
 			{&tkcoordv1.Call{Operation: opRenewTickets}, &tkcoordv1.RenewTicketsRequest{}, reason.Region},
+			{&tkcoordv1.Call{Operation: opPause}, &tkcoordv1.PauseKeyRequest{Policy: "payroll", Key: "k"}, reason.Forbidden},
 		} {
 			if got := r.forward(tt.call, tt.req); got != tt.want {
 				t.Errorf("call %d, %T: got the reason %q, want %s", i, tt.req, got, tt.want)

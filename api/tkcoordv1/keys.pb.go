@@ -781,12 +781,14 @@ type KeyStatus struct {
 	// limit. The elements have no record.
 	Windows []*KeyStatus `protobuf:"bytes,25,rep,name=windows,proto3" json:"windows,omitempty"`
 	// When the key's block ends, or 0 if the key is not blocked or its block has no end. Unlike the
-	// field of the record, it includes a block that the policy has imposed with blockFor.
+	// field of the record, it includes a pause, and a block that the policy has imposed with blockFor.
 	BlockedUntilMs int64 `protobuf:"varint,26,opt,name=blocked_until_ms,json=blockedUntilMs,proto3" json:"blocked_until_ms,omitempty"`
+	// When the key's pause ends, or 0 if the key is not paused.
+	PausedUntilMs int64 `protobuf:"varint,33,opt,name=paused_until_ms,json=pausedUntilMs,proto3" json:"paused_until_ms,omitempty"`
 	// True if the policy limits the key's concurrency. used is then the number of requests in flight,
 	// and leased is the idle part of the shares of edges and regions.
 	InFlight bool `protobuf:"varint,30,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
-	// The number of requests and permits that wait under a concurrency limit.
+	// The number of requests that wait for the key. A request for several permits counts once for each.
 	Waiting int64 `protobuf:"varint,31,opt,name=waiting,proto3" json:"waiting,omitempty"`
 	// The key's home. It is absent unless the key is delegated to a region.
 	Home *KeyHome `protobuf:"bytes,32,opt,name=home,proto3" json:"home,omitempty"`
@@ -1061,6 +1063,13 @@ func (x *KeyStatus) GetWindows() []*KeyStatus {
 func (x *KeyStatus) GetBlockedUntilMs() int64 {
 	if x != nil {
 		return x.BlockedUntilMs
+	}
+	return 0
+}
+
+func (x *KeyStatus) GetPausedUntilMs() int64 {
+	if x != nil {
+		return x.PausedUntilMs
 	}
 	return 0
 }
@@ -3768,6 +3777,152 @@ func (x *RefundKeyResponse) GetWarnings() []string {
 	return nil
 }
 
+type PauseKeyRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The key, such as the name of a partner.
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The length of the pause, from 1 to 3,600,000. If it is present, retry_after must be empty.
+	DurationMs *int64 `protobuf:"varint,3,opt,name=duration_ms,json=durationMs,proto3,oneof" json:"duration_ms,omitempty"`
+	// The value of a Retry-After header: a number of seconds, which may have a fraction, or an HTTP
+	// date. It is capped at an hour, and 0 or a past date pauses nothing. Without duration_ms, an empty
+	// value pauses the key for one second.
+	RetryAfter string `protobuf:"bytes,4,opt,name=retry_after,json=retryAfter,proto3" json:"retry_after,omitempty"`
+	// As in GetKeyRequest.
+	Plan string `protobuf:"bytes,5,opt,name=plan,proto3" json:"plan,omitempty"`
+	// True if key is the shortened form of a long key, as lists and reports show it.
+	Shortened     bool `protobuf:"varint,6,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PauseKeyRequest) Reset() {
+	*x = PauseKeyRequest{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PauseKeyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PauseKeyRequest) ProtoMessage() {}
+
+func (x *PauseKeyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PauseKeyRequest.ProtoReflect.Descriptor instead.
+func (*PauseKeyRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *PauseKeyRequest) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *PauseKeyRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *PauseKeyRequest) GetDurationMs() int64 {
+	if x != nil && x.DurationMs != nil {
+		return *x.DurationMs
+	}
+	return 0
+}
+
+func (x *PauseKeyRequest) GetRetryAfter() string {
+	if x != nil {
+		return x.RetryAfter
+	}
+	return ""
+}
+
+func (x *PauseKeyRequest) GetPlan() string {
+	if x != nil {
+		return x.Plan
+	}
+	return ""
+}
+
+func (x *PauseKeyRequest) GetShortened() bool {
+	if x != nil {
+		return x.Shortened
+	}
+	return false
+}
+
+type PauseKeyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// When the key's pause ends, or 0 if the key is not paused.
+	PausedUntilMs int64 `protobuf:"varint,1,opt,name=paused_until_ms,json=pausedUntilMs,proto3" json:"paused_until_ms,omitempty"`
+	// As in SetKeysResponse.
+	PendingHomes  []string `protobuf:"bytes,2,rep,name=pending_homes,json=pendingHomes,proto3" json:"pending_homes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PauseKeyResponse) Reset() {
+	*x = PauseKeyResponse{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PauseKeyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PauseKeyResponse) ProtoMessage() {}
+
+func (x *PauseKeyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PauseKeyResponse.ProtoReflect.Descriptor instead.
+func (*PauseKeyResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *PauseKeyResponse) GetPausedUntilMs() int64 {
+	if x != nil {
+		return x.PausedUntilMs
+	}
+	return 0
+}
+
+func (x *PauseKeyResponse) GetPendingHomes() []string {
+	if x != nil {
+		return x.PendingHomes
+	}
+	return nil
+}
+
 var File_tkcoord_v1_keys_proto protoreflect.FileDescriptor
 
 const file_tkcoord_v1_keys_proto_rawDesc = "" +
@@ -3825,7 +3980,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\tR\x03key\x12\x16\n" +
 	"\x06fields\x18\x04 \x03(\tR\x06fields\x12/\n" +
-	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\x81\n" +
+	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\xa9\n" +
 	"\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
@@ -3863,7 +4018,8 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x0fomitted_holders\x18\x16 \x01(\x03R\x0eomittedHolders\x12\x15\n" +
 	"\x06now_ms\x18\x17 \x01(\x03R\x05nowMs\x12/\n" +
 	"\awindows\x18\x19 \x03(\v2\x15.tkcoord.v1.KeyStatusR\awindows\x12(\n" +
-	"\x10blocked_until_ms\x18\x1a \x01(\x03R\x0eblockedUntilMs\x12\x1b\n" +
+	"\x10blocked_until_ms\x18\x1a \x01(\x03R\x0eblockedUntilMs\x12&\n" +
+	"\x0fpaused_until_ms\x18! \x01(\x03R\rpausedUntilMs\x12\x1b\n" +
 	"\tin_flight\x18\x1e \x01(\bR\binFlight\x12\x18\n" +
 	"\awaiting\x18\x1f \x01(\x03R\awaiting\x12'\n" +
 	"\x04home\x18  \x01(\v2\x13.tkcoord.v1.KeyHomeR\x04home\x12\x16\n" +
@@ -4076,7 +4232,20 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\brepeated\x18\x03 \x01(\bR\brepeated\x12!\n" +
 	"\fwindow_ended\x18\x04 \x01(\bR\vwindowEnded\x125\n" +
 	"\x17corrected_period_end_ms\x18x \x01(\x03R\x14correctedPeriodEndMs\x12\x1a\n" +
-	"\bwarnings\x18\x05 \x03(\tR\bwarnings*\x91\x01\n" +
+	"\bwarnings\x18\x05 \x03(\tR\bwarnings\"\xc4\x01\n" +
+	"\x0fPauseKeyRequest\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12$\n" +
+	"\vduration_ms\x18\x03 \x01(\x03H\x00R\n" +
+	"durationMs\x88\x01\x01\x12\x1f\n" +
+	"\vretry_after\x18\x04 \x01(\tR\n" +
+	"retryAfter\x12\x12\n" +
+	"\x04plan\x18\x05 \x01(\tR\x04plan\x12\x1c\n" +
+	"\tshortened\x18\x06 \x01(\bR\tshortenedB\x0e\n" +
+	"\f_duration_ms\"_\n" +
+	"\x10PauseKeyResponse\x12&\n" +
+	"\x0fpaused_until_ms\x18\x01 \x01(\x03R\rpausedUntilMs\x12#\n" +
+	"\rpending_homes\x18\x02 \x03(\tR\fpendingHomes*\x91\x01\n" +
 	"\vLimitSource\x12\x1c\n" +
 	"\x18LIMIT_SOURCE_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13LIMIT_SOURCE_POLICY\x10\x01\x12\x18\n" +
@@ -4098,7 +4267,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x19INCOMPLETE_REASON_ASSUMED\x10\x06\x12 \n" +
 	"\x1cINCOMPLETE_REASON_UNREPORTED\x10\a\x12\x1e\n" +
 	"\x1aINCOMPLETE_REASON_RESERVED\x10\b\x12\x1c\n" +
-	"\x18INCOMPLETE_REASON_SHADOW\x10\t2\xfb\a\n" +
+	"\x18INCOMPLETE_REASON_SHADOW\x10\t2\xc2\b\n" +
 	"\x04Keys\x12?\n" +
 	"\x06GetKey\x12\x19.tkcoord.v1.GetKeyRequest\x1a\x1a.tkcoord.v1.GetKeyResponse\x12H\n" +
 	"\tLookUpKey\x12\x1c.tkcoord.v1.LookUpKeyRequest\x1a\x1d.tkcoord.v1.LookUpKeyResponse\x12E\n" +
@@ -4110,7 +4279,8 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"ListTopUps\x12\x1d.tkcoord.v1.ListTopUpsRequest\x1a\x1e.tkcoord.v1.ListTopUpsResponse\x12N\n" +
 	"\vRevokeTopUp\x12\x1e.tkcoord.v1.RevokeTopUpRequest\x1a\x1f.tkcoord.v1.RevokeTopUpResponse\x12E\n" +
 	"\bResetKey\x12\x1b.tkcoord.v1.ResetKeyRequest\x1a\x1c.tkcoord.v1.ResetKeyResponse\x12H\n" +
-	"\tRefundKey\x12\x1c.tkcoord.v1.RefundKeyRequest\x1a\x1d.tkcoord.v1.RefundKeyResponse\x12W\n" +
+	"\tRefundKey\x12\x1c.tkcoord.v1.RefundKeyRequest\x1a\x1d.tkcoord.v1.RefundKeyResponse\x12E\n" +
+	"\bPauseKey\x12\x1b.tkcoord.v1.PauseKeyRequest\x1a\x1c.tkcoord.v1.PauseKeyResponse\x12W\n" +
 	"\x0eReleaseAssumed\x12!.tkcoord.v1.ReleaseAssumedRequest\x1a\".tkcoord.v1.ReleaseAssumedResponse\x12]\n" +
 	"\x10ListReservations\x12#.tkcoord.v1.ListReservationsRequest\x1a$.tkcoord.v1.ListReservationsResponse\x12`\n" +
 	"\x11CancelReservation\x12$.tkcoord.v1.CancelReservationRequest\x1a%.tkcoord.v1.CancelReservationResponseBL\n" +
@@ -4129,7 +4299,7 @@ func file_tkcoord_v1_keys_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_keys_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_tkcoord_v1_keys_proto_goTypes = []any{
 	(LimitSource)(0),                  // 0: tkcoord.v1.LimitSource
 	(KeySelection)(0),                 // 1: tkcoord.v1.KeySelection
@@ -4174,18 +4344,20 @@ var file_tkcoord_v1_keys_proto_goTypes = []any{
 	(*TopUpKeyResponse)(nil),          // 40: tkcoord.v1.TopUpKeyResponse
 	(*ResetKeyResponse)(nil),          // 41: tkcoord.v1.ResetKeyResponse
 	(*RefundKeyResponse)(nil),         // 42: tkcoord.v1.RefundKeyResponse
-	nil,                               // 43: tkcoord.v1.KeyRecord.WindowsEntry
-	(*fieldmaskpb.FieldMask)(nil),     // 44: google.protobuf.FieldMask
-	(throttlekitv1.Reason)(0),         // 45: throttlekit.v1.Reason
-	(*SettleResponse)(nil),            // 46: tkcoord.v1.SettleResponse
+	(*PauseKeyRequest)(nil),           // 43: tkcoord.v1.PauseKeyRequest
+	(*PauseKeyResponse)(nil),          // 44: tkcoord.v1.PauseKeyResponse
+	nil,                               // 45: tkcoord.v1.KeyRecord.WindowsEntry
+	(*fieldmaskpb.FieldMask)(nil),     // 46: google.protobuf.FieldMask
+	(throttlekitv1.Reason)(0),         // 47: throttlekit.v1.Reason
+	(*SettleResponse)(nil),            // 48: tkcoord.v1.SettleResponse
 }
 var file_tkcoord_v1_keys_proto_depIdxs = []int32{
-	43, // 0: tkcoord.v1.KeyRecord.windows:type_name -> tkcoord.v1.KeyRecord.WindowsEntry
+	45, // 0: tkcoord.v1.KeyRecord.windows:type_name -> tkcoord.v1.KeyRecord.WindowsEntry
 	3,  // 1: tkcoord.v1.KeyChange.record:type_name -> tkcoord.v1.KeyRecord
-	44, // 2: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
+	46, // 2: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
 	3,  // 3: tkcoord.v1.KeyStatus.record:type_name -> tkcoord.v1.KeyRecord
 	0,  // 4: tkcoord.v1.KeyStatus.source:type_name -> tkcoord.v1.LimitSource
-	45, // 5: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
+	47, // 5: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
 	10, // 6: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
 	7,  // 7: tkcoord.v1.KeyStatus.windows:type_name -> tkcoord.v1.KeyStatus
 	9,  // 8: tkcoord.v1.KeyStatus.home:type_name -> tkcoord.v1.KeyHome
@@ -4199,10 +4371,10 @@ var file_tkcoord_v1_keys_proto_depIdxs = []int32{
 	18, // 16: tkcoord.v1.ListKeysResponse.incomplete:type_name -> tkcoord.v1.Incomplete
 	2,  // 17: tkcoord.v1.Incomplete.reason:type_name -> tkcoord.v1.IncompleteReason
 	23, // 18: tkcoord.v1.ListDenialsResponse.denials:type_name -> tkcoord.v1.DenialGroup
-	45, // 19: tkcoord.v1.DenialGroup.reason:type_name -> throttlekit.v1.Reason
+	47, // 19: tkcoord.v1.DenialGroup.reason:type_name -> throttlekit.v1.Reason
 	26, // 20: tkcoord.v1.ListReservationsResponse.reservations:type_name -> tkcoord.v1.ReservationStatus
 	27, // 21: tkcoord.v1.ReservationStatus.estimates:type_name -> tkcoord.v1.ReservationEstimate
-	46, // 22: tkcoord.v1.CancelReservationResponse.settlement:type_name -> tkcoord.v1.SettleResponse
+	48, // 22: tkcoord.v1.CancelReservationResponse.settlement:type_name -> tkcoord.v1.SettleResponse
 	5,  // 23: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
 	7,  // 24: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
 	6,  // 25: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
@@ -4222,24 +4394,26 @@ var file_tkcoord_v1_keys_proto_depIdxs = []int32{
 	33, // 39: tkcoord.v1.Keys.RevokeTopUp:input_type -> tkcoord.v1.RevokeTopUpRequest
 	38, // 40: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
 	39, // 41: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
-	19, // 42: tkcoord.v1.Keys.ReleaseAssumed:input_type -> tkcoord.v1.ReleaseAssumedRequest
-	24, // 43: tkcoord.v1.Keys.ListReservations:input_type -> tkcoord.v1.ListReservationsRequest
-	28, // 44: tkcoord.v1.Keys.CancelReservation:input_type -> tkcoord.v1.CancelReservationRequest
-	12, // 45: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
-	14, // 46: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
-	17, // 47: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
-	22, // 48: tkcoord.v1.Keys.ListDenials:output_type -> tkcoord.v1.ListDenialsResponse
-	31, // 49: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
-	40, // 50: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
-	36, // 51: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
-	34, // 52: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
-	41, // 53: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
-	42, // 54: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
-	20, // 55: tkcoord.v1.Keys.ReleaseAssumed:output_type -> tkcoord.v1.ReleaseAssumedResponse
-	25, // 56: tkcoord.v1.Keys.ListReservations:output_type -> tkcoord.v1.ListReservationsResponse
-	29, // 57: tkcoord.v1.Keys.CancelReservation:output_type -> tkcoord.v1.CancelReservationResponse
-	45, // [45:58] is the sub-list for method output_type
-	32, // [32:45] is the sub-list for method input_type
+	43, // 42: tkcoord.v1.Keys.PauseKey:input_type -> tkcoord.v1.PauseKeyRequest
+	19, // 43: tkcoord.v1.Keys.ReleaseAssumed:input_type -> tkcoord.v1.ReleaseAssumedRequest
+	24, // 44: tkcoord.v1.Keys.ListReservations:input_type -> tkcoord.v1.ListReservationsRequest
+	28, // 45: tkcoord.v1.Keys.CancelReservation:input_type -> tkcoord.v1.CancelReservationRequest
+	12, // 46: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
+	14, // 47: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
+	17, // 48: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
+	22, // 49: tkcoord.v1.Keys.ListDenials:output_type -> tkcoord.v1.ListDenialsResponse
+	31, // 50: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
+	40, // 51: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
+	36, // 52: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
+	34, // 53: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
+	41, // 54: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
+	42, // 55: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
+	44, // 56: tkcoord.v1.Keys.PauseKey:output_type -> tkcoord.v1.PauseKeyResponse
+	20, // 57: tkcoord.v1.Keys.ReleaseAssumed:output_type -> tkcoord.v1.ReleaseAssumedResponse
+	25, // 58: tkcoord.v1.Keys.ListReservations:output_type -> tkcoord.v1.ListReservationsResponse
+	29, // 59: tkcoord.v1.Keys.CancelReservation:output_type -> tkcoord.v1.CancelReservationResponse
+	46, // [46:60] is the sub-list for method output_type
+	32, // [32:46] is the sub-list for method input_type
 	32, // [32:32] is the sub-list for extension type_name
 	32, // [32:32] is the sub-list for extension extendee
 	0,  // [0:32] is the sub-list for field type_name
@@ -4256,13 +4430,14 @@ func file_tkcoord_v1_keys_proto_init() {
 	file_tkcoord_v1_keys_proto_msgTypes[13].OneofWrappers = []any{}
 	file_tkcoord_v1_keys_proto_msgTypes[21].OneofWrappers = []any{}
 	file_tkcoord_v1_keys_proto_msgTypes[32].OneofWrappers = []any{}
+	file_tkcoord_v1_keys_proto_msgTypes[40].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_keys_proto_rawDesc), len(file_tkcoord_v1_keys_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   41,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -29,6 +29,7 @@ const (
 	Keys_RevokeTopUp_FullMethodName       = "/tkcoord.v1.Keys/RevokeTopUp"
 	Keys_ResetKey_FullMethodName          = "/tkcoord.v1.Keys/ResetKey"
 	Keys_RefundKey_FullMethodName         = "/tkcoord.v1.Keys/RefundKey"
+	Keys_PauseKey_FullMethodName          = "/tkcoord.v1.Keys/PauseKey"
 	Keys_ReleaseAssumed_FullMethodName    = "/tkcoord.v1.Keys/ReleaseAssumed"
 	Keys_ListReservations_FullMethodName  = "/tkcoord.v1.Keys/ListReservations"
 	Keys_CancelReservation_FullMethodName = "/tkcoord.v1.Keys/CancelReservation"
@@ -41,15 +42,15 @@ const (
 // Keys reads and changes the limit and the count of single keys. docs/developers/keys.md describes its use.
 //
 // Every node serves every method. For a policy of the root, a node of a region forwards GetKey,
-// LookUpKey, ResetKey and RefundKey to the root, and answers ListDenials itself. SetKeys, TopUpKey and
-// RevokeTopUp need a region that may change keys, and otherwise fail with the reason REGION, as the
-// other methods always do. A key of more than 80 bytes is shortened with a hash, exactly as in a
-// check, and responses have the shortened key.
+// LookUpKey, PauseKey, ResetKey and RefundKey to the root, and answers ListDenials itself. SetKeys,
+// TopUpKey and RevokeTopUp need a region that may change keys, and otherwise fail with the reason
+// REGION, as the other methods always do. A key of more than 80 bytes is shortened with a hash,
+// exactly as in a check, and responses have the shortened key.
 //
 // If a key is delegated to a region, that region answers GetKey itself, and a change returns once the
 // region has given the key back. If the region does not answer, ResetKey, RefundKey and RevokeTopUp
-// fail with the reason HOME_UNREACHABLE. TopUpKey and SetKeys succeed, and their responses say that
-// the region lacks the change.
+// fail with the reason HOME_UNREACHABLE. PauseKey, TopUpKey and SetKeys succeed, and their responses
+// say that the region lacks the change.
 //
 // A caller with the role client or edge may call ResetKey and RefundKey only under a policy with
 // applicationRefunds, and otherwise gets PERMISSION_DENIED with the reason REFUND_NOT_ALLOWED. So does a
@@ -59,10 +60,10 @@ const (
 // A request that fails with one of these codes has changed nothing: INVALID_ARGUMENT for a value that
 // is out of range or an unknown plan, NOT_FOUND for an unknown policy, UNIMPLEMENTED for an operation
 // that the policy's strategy does not support, and RESOURCE_EXHAUSTED if there is no room for more
-// records or references. Every change but CancelReservation accepts an idempotency key of up to 64
-// printable ASCII characters, in its request or in the metadata idempotency-key. For one minute, a
-// repeated request with the same key has no further effect. All times are in Unix milliseconds on
-// the cluster clock.
+// records or references. Every change but CancelReservation and PauseKey accepts an idempotency key
+// of up to 64 printable ASCII characters, in its request or in the metadata idempotency-key. For one
+// minute, a repeated request with the same key has no further effect. All times are in Unix
+// milliseconds on the cluster clock.
 type KeysClient interface {
 	// GetKey describes a key: its limit, its usage, and whether a request would be allowed now. It
 	// charges nothing, and also works for a key that has never been used.
@@ -95,6 +96,12 @@ type KeysClient interface {
 	ResetKey(ctx context.Context, in *ResetKeyRequest, opts ...grpc.CallOption) (*ResetKeyResponse, error)
 	// RefundKey gives units back to a key, at most as many as the key has used.
 	RefundKey(ctx context.Context, in *RefundKeyRequest, opts ...grpc.CallOption) (*RefundKeyResponse, error)
+	// PauseKey denies a key's requests with the reason BLOCKED for up to an hour, as after a partner's
+	// 429. Pauses do not add up and are never shortened, so the call is safe to retry. An unblock ends a
+	// pause. A pause is not part of the key's record, and is not audited. The call fails with
+	// INVALID_ARGUMENT for an unlimited key, and with RESOURCE_EXHAUSTED if the policy already has
+	// maxKeys paused keys or no room in the state budget.
+	PauseKey(ctx context.Context, in *PauseKeyRequest, opts ...grpc.CallOption) (*PauseKeyResponse, error)
 	// ReleaseAssumed gives all keys of a policy back their assumed units in the current windows, also in
 	// the policy's further windows and under the policies that share its count. Units that were in fact
 	// admitted can then be admitted a second time. Ended periods do not change. The call is safe to
@@ -219,6 +226,16 @@ func (c *keysClient) RefundKey(ctx context.Context, in *RefundKeyRequest, opts .
 	return out, nil
 }
 
+func (c *keysClient) PauseKey(ctx context.Context, in *PauseKeyRequest, opts ...grpc.CallOption) (*PauseKeyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PauseKeyResponse)
+	err := c.cc.Invoke(ctx, Keys_PauseKey_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *keysClient) ReleaseAssumed(ctx context.Context, in *ReleaseAssumedRequest, opts ...grpc.CallOption) (*ReleaseAssumedResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReleaseAssumedResponse)
@@ -256,15 +273,15 @@ func (c *keysClient) CancelReservation(ctx context.Context, in *CancelReservatio
 // Keys reads and changes the limit and the count of single keys. docs/developers/keys.md describes its use.
 //
 // Every node serves every method. For a policy of the root, a node of a region forwards GetKey,
-// LookUpKey, ResetKey and RefundKey to the root, and answers ListDenials itself. SetKeys, TopUpKey and
-// RevokeTopUp need a region that may change keys, and otherwise fail with the reason REGION, as the
-// other methods always do. A key of more than 80 bytes is shortened with a hash, exactly as in a
-// check, and responses have the shortened key.
+// LookUpKey, PauseKey, ResetKey and RefundKey to the root, and answers ListDenials itself. SetKeys,
+// TopUpKey and RevokeTopUp need a region that may change keys, and otherwise fail with the reason
+// REGION, as the other methods always do. A key of more than 80 bytes is shortened with a hash,
+// exactly as in a check, and responses have the shortened key.
 //
 // If a key is delegated to a region, that region answers GetKey itself, and a change returns once the
 // region has given the key back. If the region does not answer, ResetKey, RefundKey and RevokeTopUp
-// fail with the reason HOME_UNREACHABLE. TopUpKey and SetKeys succeed, and their responses say that
-// the region lacks the change.
+// fail with the reason HOME_UNREACHABLE. PauseKey, TopUpKey and SetKeys succeed, and their responses
+// say that the region lacks the change.
 //
 // A caller with the role client or edge may call ResetKey and RefundKey only under a policy with
 // applicationRefunds, and otherwise gets PERMISSION_DENIED with the reason REFUND_NOT_ALLOWED. So does a
@@ -274,10 +291,10 @@ func (c *keysClient) CancelReservation(ctx context.Context, in *CancelReservatio
 // A request that fails with one of these codes has changed nothing: INVALID_ARGUMENT for a value that
 // is out of range or an unknown plan, NOT_FOUND for an unknown policy, UNIMPLEMENTED for an operation
 // that the policy's strategy does not support, and RESOURCE_EXHAUSTED if there is no room for more
-// records or references. Every change but CancelReservation accepts an idempotency key of up to 64
-// printable ASCII characters, in its request or in the metadata idempotency-key. For one minute, a
-// repeated request with the same key has no further effect. All times are in Unix milliseconds on
-// the cluster clock.
+// records or references. Every change but CancelReservation and PauseKey accepts an idempotency key
+// of up to 64 printable ASCII characters, in its request or in the metadata idempotency-key. For one
+// minute, a repeated request with the same key has no further effect. All times are in Unix
+// milliseconds on the cluster clock.
 type KeysServer interface {
 	// GetKey describes a key: its limit, its usage, and whether a request would be allowed now. It
 	// charges nothing, and also works for a key that has never been used.
@@ -310,6 +327,12 @@ type KeysServer interface {
 	ResetKey(context.Context, *ResetKeyRequest) (*ResetKeyResponse, error)
 	// RefundKey gives units back to a key, at most as many as the key has used.
 	RefundKey(context.Context, *RefundKeyRequest) (*RefundKeyResponse, error)
+	// PauseKey denies a key's requests with the reason BLOCKED for up to an hour, as after a partner's
+	// 429. Pauses do not add up and are never shortened, so the call is safe to retry. An unblock ends a
+	// pause. A pause is not part of the key's record, and is not audited. The call fails with
+	// INVALID_ARGUMENT for an unlimited key, and with RESOURCE_EXHAUSTED if the policy already has
+	// maxKeys paused keys or no room in the state budget.
+	PauseKey(context.Context, *PauseKeyRequest) (*PauseKeyResponse, error)
 	// ReleaseAssumed gives all keys of a policy back their assumed units in the current windows, also in
 	// the policy's further windows and under the policies that share its count. Units that were in fact
 	// admitted can then be admitted a second time. Ended periods do not change. The call is safe to
@@ -363,6 +386,9 @@ func (UnimplementedKeysServer) ResetKey(context.Context, *ResetKeyRequest) (*Res
 }
 func (UnimplementedKeysServer) RefundKey(context.Context, *RefundKeyRequest) (*RefundKeyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RefundKey not implemented")
+}
+func (UnimplementedKeysServer) PauseKey(context.Context, *PauseKeyRequest) (*PauseKeyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PauseKey not implemented")
 }
 func (UnimplementedKeysServer) ReleaseAssumed(context.Context, *ReleaseAssumedRequest) (*ReleaseAssumedResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReleaseAssumed not implemented")
@@ -574,6 +600,24 @@ func _Keys_RefundKey_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Keys_PauseKey_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PauseKeyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).PauseKey(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_PauseKey_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).PauseKey(ctx, req.(*PauseKeyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Keys_ReleaseAssumed_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReleaseAssumedRequest)
 	if err := dec(in); err != nil {
@@ -674,6 +718,10 @@ var Keys_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RefundKey",
 			Handler:    _Keys_RefundKey_Handler,
+		},
+		{
+			MethodName: "PauseKey",
+			Handler:    _Keys_PauseKey_Handler,
 		},
 		{
 			MethodName: "ReleaseAssumed",

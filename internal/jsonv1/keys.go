@@ -58,7 +58,7 @@ type KeyStatus struct {
 	Released       int64       `json:"released,omitempty" doc:"The assumed units that an operator has released. They no longer count."`
 	Leased         int64       `json:"leased" doc:"The units that edges and regions have leased and not reported as used."`
 	Reserved       int64       `json:"reserved,omitempty" doc:"The units that open reservations hold. They are neither used nor remaining."`
-	Waiting        int64       `json:"waiting,omitempty" doc:"The requests that wait under a concurrency limit."`
+	Waiting        int64       `json:"waiting,omitempty" doc:"The requests that wait for the key."`
 	InFlight       bool        `json:"in_flight,omitempty" doc:"True under a concurrency limit: used counts requests in flight."`
 	ToppedUp       int64       `json:"topped_up" doc:"The units that top-ups have added to the current window."`
 	Forgiven       int64       `json:"forgiven" doc:"The units that resets and refunds have given back in the current window."`
@@ -75,7 +75,8 @@ type KeyStatus struct {
 	Explanation    string      `json:"explanation,omitempty" doc:"The same answer in English sentences. Its wording may change."`
 	Holders        []KeyHolder `json:"holders,omitempty" doc:"At most 100 of the edges and regions that have leased units."`
 	OmittedHolders int64       `json:"omitted_holders,omitempty" doc:"The number of holders that are not listed."`
-	BlockedUntilMs int64       `json:"blocked_until_ms,omitempty" doc:"When the key's block ends, if it has an end."`
+	BlockedUntilMs int64       `json:"blocked_until_ms,omitempty" doc:"When the key's block or pause ends, if it has an end."`
+	PausedUntilMs  int64       `json:"paused_until_ms,omitempty" doc:"When the key's pause ends, if it is paused."`
 	Windows        []KeyStatus `json:"windows,omitempty" doc:"The key in each further window of the policy."`
 	Window         string      `json:"window,omitempty" doc:"The name of the window, in an element of windows."`
 	Known          bool        `json:"known" doc:"False if the policy has no record, usage or other state of the key."`
@@ -165,6 +166,7 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 		Allowed: s.Allowed, Reason: strategy.Reason(s.Reason).String(), RetryAfterMs: s.RetryAfterMs, Explanation: s.Explanation,
 		OmittedHolders: s.OmittedHolders, Reserved: s.Reserved, BlockedUntilMs: s.BlockedUntilMs, NowMs: s.NowMs,
 		Waiting: s.Waiting, InFlight: s.InFlight, Unenforced: s.Unenforced, Window: s.Window, Known: s.Known,
+		PausedUntilMs: s.PausedUntilMs,
 	}
 	for _, w := range s.Windows {
 		out.Windows = append(out.Windows, KeyStatusOf(w))
@@ -278,4 +280,15 @@ func unlessZero[T comparable](v T) *T {
 		return nil
 	}
 	return &v
+}
+
+// KeyPaused is the result of a pause.
+type KeyPaused struct {
+	PausedUntilMs int64    `json:"paused_until_ms" doc:"When the key's pause ends, or 0 if the key is not paused."`
+	PendingHomes  []string `json:"pending_homes,omitempty" doc:"The home region where the pause applies only when its link returns."`
+}
+
+// KeyPausedOf converts the response of PauseKey.
+func KeyPausedOf(res *tkcoordv1.PauseKeyResponse) KeyPaused {
+	return KeyPaused{PausedUntilMs: res.PausedUntilMs, PendingHomes: res.PendingHomes}
 }

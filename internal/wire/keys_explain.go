@@ -172,7 +172,7 @@ func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 		}
 		return denied + "the key's prepaid balance is empty. To allow requests, top the key up."
 	case strategy.ReasonBlocked:
-		return denied + explainBlock(s.Record, retry)
+		return denied + explainBlock(s, retry)
 	case strategy.ReasonLeasedElsewhere:
 		return denied + "the rest of the limit is leased to holders that have not returned it. Look for an edge or a region that has " +
 			"crashed or is cut off, or top the key up."
@@ -193,8 +193,13 @@ func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 	}
 }
 
-// explainBlock completes the sentence that explains a denial with the reason BLOCKED. r may be nil.
-func explainBlock(r *tkcoordv1.KeyRecord, retry string) string {
+// explainBlock completes the sentence that explains a denial with the reason BLOCKED.
+func explainBlock(s *tkcoordv1.KeyStatus, retry string) string {
+	if s.PausedUntilMs != 0 && s.PausedUntilMs == s.BlockedUntilMs {
+		return "the key is paused, as applications request when a partner tells them to slow down." + retry +
+			" To allow requests sooner, unblock the key."
+	}
+	r := s.Record
 	if !r.GetBlocked() {
 		return "the policy has blocked the key after it exceeded its limit." + retry + " A reset ends the block."
 	}

@@ -106,7 +106,7 @@ type KeyChange struct {
 	KeyEvent
 	KeyParts
 	Unset   bool `json:"unset,omitempty" doc:"Remove what all, only or window selects. It excludes the fields of the record."`
-	Unblock bool `json:"unblock,omitempty" doc:"Lift the key's block, also one that its policy has imposed."`
+	Unblock bool `json:"unblock,omitempty" doc:"Lift the key's pause and block, also one that its policy has imposed."`
 }
 
 // A KeyBatch changes the records of many keys.
@@ -226,7 +226,7 @@ func addKeys(api *router) {
 			block := KeySettings{KeyRecord: jsonv1.KeyRecord{Blocked: new(true), BlockNote: in.body.Note}, BlockForMs: in.body.ForMs}
 			return setKey(ctx, in.body.Policy, in.body.change(block))
 		})
-	register(api, post("unblock", set, "Lift a key's block, also one that its policy has imposed"),
+	register(api, post("unblock", set, "Lift a key's pause and block, also one that its policy has imposed"),
 		func(ctx context.Context, in *change[KeyRequest]) (*response[jsonv1.KeysChanged], error) {
 			c := in.body.change(KeySettings{})
 			c.Unblock = true
@@ -253,6 +253,7 @@ func addKeys(api *router) {
 			}
 			return adjusted(call(ctx, servicesIn(ctx).Keys.TopUpKey, req))
 		})
+	addPause(api, tag)
 	addTopUps(api, tag)
 	addRelease(api, tag)
 	register(api, post("refund", refund, "Give units back to a key, at most as many as it has used"),

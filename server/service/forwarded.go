@@ -47,10 +47,10 @@ func (s *Services) ServeForwarded(ctx context.Context, region *incoming.Caller, 
 	return err
 }
 
-// noteForwardedChange returns this cluster's own audit note for a call of a region, or nil if the call changes no keys. It takes only
-// the name of the caller from the note that the region has sent.
+// noteForwardedChange returns this cluster's own audit note for a call of a region, or nil if the call changes no keys or is a
+// pause. It takes only the name of the caller from the note that the region has sent.
 func (s *Services) noteForwardedChange(region *incoming.Caller, c *route.Call) (note *fsm.AuditNote, _ error) {
-	if !c.ChangesKeys() {
+	if !c.ChangesKeys() || c.Method() == tkcoordv1.Keys_PauseKey_FullMethodName {
 		return note, nil
 	}
 	change, err := describeKeyCall(c.Request.Value().(proto.Message))

@@ -66,6 +66,11 @@ func (k *Keys) RefundKey(ctx context.Context, req *tkcoordv1.RefundKeyRequest) (
 	return changeKeys(ctx, k, route.RefundKey, req)
 }
 
+// PauseKey denies the requests of a key for a while. Like a charge, it is not audited, whoever the caller is.
+func (k *Keys) PauseKey(ctx context.Context, req *tkcoordv1.PauseKeyRequest) (*tkcoordv1.PauseKeyResponse, error) {
+	return route.Change(ctx, k.router, route.PauseKey, req, route.KeyChange{})
+}
+
 // classifyChange says how a call of method, which changes keys, is treated for the given caller. byApplication is true for a
 // reset or a refund that needs the policy's applicationRefunds. Such a change is not audited, because an application may make
 // one for each login. All front ends share this rule, and no field of a request affects it. For the calls of regions, see

@@ -61,6 +61,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Keys_LookUpKey_FullMethodName: append(slices.Clone(peekRoles), access.Support),
 	tkcoordv1.Keys_ResetKey_FullMethodName:  append(slices.Clone(clientRoles), access.Support),
 	tkcoordv1.Keys_RefundKey_FullMethodName: append(slices.Clone(clientRoles), access.Support),
+	tkcoordv1.Keys_PauseKey_FullMethodName:  append(slices.Clone(clientRoles), access.Support),
 	tkcoordv1.Keys_ListKeys_FullMethodName:  supportRoles,
 	tkcoordv1.Keys_SetKeys_FullMethodName:   supportRoles,
 	tkcoordv1.Keys_TopUpKey_FullMethodName:  supportRoles,

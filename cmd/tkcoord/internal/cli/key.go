@@ -25,7 +25,8 @@ func newKeyCommand(a *cli) *cobra.Command {
 	cmd := newGroupCommand("key", "Show and change the limit and the count of single keys",
 		newKeyGetCommand(a), newKeyDenialsCommand(a), newKeyListCommand(a), newKeySetCommand(a), newKeyUnsetCommand(a),
 		newKeyBlockCommand(a), newKeyUnblockCommand(a), newKeyResetCommand(a), newKeyTopUpCommand(a), newKeyTopUpsCommand(a),
-		newKeyRevokeCommand(a), newKeyRefundCommand(a), newKeyImportCommand(a), newKeyExportCommand(a), newReservationCommand(a))
+		newKeyRevokeCommand(a), newKeyRefundCommand(a), newKeyImportCommand(a), newKeyExportCommand(a), newReservationCommand(a),
+		newKeyPauseCommand(a))
 	cmd.GroupID = groupPolicies
 	cmd.Long = `Show and change single keys, such as the key of one customer. A key has one
 count under a policy. Its record can give it a plan or a limit of its own, or
@@ -33,7 +34,7 @@ block it, and the key keeps its count when its limit changes.
 
 Each change is written to the audit log, together with its key. Resets and
 refunds are written only for a caller with the role support or operator, and
-for a region.`
+for a region. Pauses are never written.`
 	cmd.Example = `  tkcoord key get api ann
   tkcoord key set api ann --limit 15
   tkcoord key topup api ann 3

@@ -161,9 +161,10 @@ func (r *keyText) write(w io.Writer) error {
 		}
 		t.row(p.label, fmt.Sprintf("%s, from %s to %s", text, formatSeconds(p.StartMs), formatSeconds(p.EndMs)))
 	}
+	optional("paused", "until "+formatSeconds(r.PausedUntilMs), r.PausedUntilMs != 0)
 	record := cmp.Or(r.Record, &jsonv1.KeyRecord{})
 	optional("blocked", "until "+formatSeconds(r.BlockedUntilMs)+", for exceeding the limit",
-		r.BlockedUntilMs != 0 && record.Blocked == nil)
+		r.BlockedUntilMs > r.PausedUntilMs && record.Blocked == nil)
 	optional("blocked", "until "+cmp.Or(formatMillis(valueOf(record.BlockedUntilMs)), "it is unblocked"), record.Blocked != nil)
 	optional("because", valueOf(record.BlockNote), record.BlockNote != nil)
 	r.addPlanAndExceptions(&t, record)

@@ -262,8 +262,8 @@ func newKeyUnblockCommand(a *cli) *cobra.Command {
 		Use:   "unblock POLICY[,POLICY...] KEY...",
 		Short: "Lift the blocks of keys",
 		Long: `Lift the blocks that 'tkcoord key block' has imposed, and those that a policy
-with blockFor has imposed because a key exceeded its limit. The keys keep their
-counts; 'tkcoord key reset' clears a count.`,
+with blockFor has imposed because a key exceeded its limit. Pauses end too.
+The keys keep their counts; 'tkcoord key reset' clears a count.`,
 		Example: `  tkcoord key unblock api mallory`,
 		Args:    wantArgs(2, -1, "POLICY and KEY"),
 	}

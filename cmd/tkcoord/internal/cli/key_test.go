@@ -36,6 +36,7 @@ func TestKeyCommandLines(t *testing.T) {
 		"topup p k 99999999999999999999":  "AMOUNT: got 99999999999999999999, want",
 		"topup p k 1 --reference=":        "want a reference that is not empty",
 		"refund p k 1 --charged-at soon":  "want Unix milliseconds",
+		"pause p k 2h":                    "want a duration from 1ms to 1h",
 		"revoke p k":                      "--reference is required",
 		"topup p k":                       "want POLICY, KEY and AMOUNT",
 		"set p k --limit 0":               "to deny all requests, use tkcoord key block",

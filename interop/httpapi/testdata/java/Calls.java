@@ -124,6 +124,8 @@ public class Calls {
     want(0L, keys.releaseAssumed(new ReleaseAssumedRequest().policy("units")).getUnits());
     var reset = keys.resetKey(new ResetKeyRequest().policy("api").key(key), null);
     want(0L, reset.getStatus().getUsed());
+    var pause = new PauseKeyRequest().policy("api").key(key).retryAfter("0");
+    want(0L, keys.pauseKey(pause).getPausedUntilMs());
   }
 
   void callPolicies() throws ApiException {
