@@ -23,6 +23,7 @@ RESPONSES = [
     "KeyDenials",
     "KeyLookup",
     "KeyPage",
+    "KeyPaused",
     "KeysChanged",
     "Permit",
     "Problem",
@@ -56,7 +57,7 @@ def build_options() -> dict[str, Any]:
     for name in REQUEST_PARTS:  # The client converts a key to a string.
         schemas[name]["properties"]["key"]["type"] = ["string", "integer"]
     for path, methods in DOCUMENT["paths"].items():
-        if not path.startswith("/v1/key"):
+        if not path.startswith("/v1/key") or path == "/v1/keys/pause":  # The client has pause().
             continue
         for operation in methods.values():
             name = operation["operationId"].replace("topup", "top-up").title().replace("-", "")

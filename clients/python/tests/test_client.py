@@ -19,6 +19,17 @@ from tkcoord.models import Permit
 from tkcoord.testing import Node
 
 
+def test_pause(client: Client, async_client: AsyncClient) -> None:
+    assert client.pause("api", 7, 0).paused_until_ms == 0
+    assert client.pause("api", 7, None).paused_until_ms > 0
+    end = asyncio.run(async_client.pause("api", 7, 600.5)).paused_until_ms
+    assert client.pause("api", 7, "30").paused_until_ms == end
+    assert client.keys.get("api", 7).paused_until_ms == end
+    assert client.check("api", 7).reason == "BLOCKED"
+    with pytest.raises(tkcoord.APIError, match="retry_after"):
+        client.pause("api", 7, "soon")
+
+
 def test_long_queue_waits_in_the_process(async_client: AsyncClient) -> None:
     async def run_job(wait: float, key: str = "ann") -> None:
         async with async_client.permit("exports", key, wait=wait):

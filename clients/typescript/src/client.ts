@@ -226,6 +226,25 @@ export class Client {
   }
 
   /**
+   * Stops the key's requests from all callers, as after a partner's 429. A pause lasts at most an
+   * hour, and pauses do not add up.
+   *
+   * @param retryAfter The value of a Retry-After header, or a number of seconds. Without a value,
+   * the pause lasts one second.
+   */
+  async pause(
+    policy: string,
+    key: Key,
+    retryAfter: string | number | null | undefined,
+    options: CallOptions = {},
+  ): Promise<api.KeyPaused> {
+    requireObject(options);
+    const fields = { policy, key, retryAfter: String(retryAfter ?? "") };
+    const request = { path: "/v1/keys/pause", fields, signal: options.signal };
+    return (await call<api.KeyPaused>(this.#settings, request)).body;
+  }
+
+  /**
    * Holds a permit of a concurrency limit while work runs, and releases it afterwards. Work must
    * stop when the permit's signal is aborted.
    *

@@ -427,7 +427,7 @@ export interface components {
             replace?: boolean;
             /** @description True if key is the shortened form of a long key, as lists show it. */
             shortened?: boolean;
-            /** @description Lift the key's block, also one that its policy has imposed. */
+            /** @description Lift the key's pause and block, also one that its policy has imposed. */
             unblock?: boolean;
             /** @description True if the key is counted, but never denied for its usage. */
             unlimited?: boolean;
@@ -503,6 +503,15 @@ export interface components {
             keys: components["schemas"]["KeyStatus"][];
             /** @description Absent on the last page. */
             nextPageToken?: string;
+        };
+        KeyPaused: {
+            /**
+             * Format: int64
+             * @description When the key's pause ends, or 0 if the key is not paused.
+             */
+            pausedUntilMs: number;
+            /** @description The home region where the pause applies only when its link returns. */
+            pendingHomes?: string[];
         };
         KeyRecord: {
             /** @description True if all requests are denied with the reason BLOCKED. False lifts no block. */
@@ -612,7 +621,7 @@ export interface components {
             beforePrevious?: components["schemas"]["PreviousPeriod"];
             /**
              * Format: int64
-             * @description When the key's block ends, if it has an end.
+             * @description When the key's block or pause ends, if it has an end.
              */
             blockedUntilMs?: number;
             /**
@@ -667,6 +676,11 @@ export interface components {
             omittedHolders?: number;
             /** @description The pattern that sets the limit. */
             pattern?: string;
+            /**
+             * Format: int64
+             * @description When the key's pause ends, if it is paused.
+             */
+            pausedUntilMs?: number;
             /** @description The plan that sets the limit. */
             plan?: string;
             /**
@@ -732,7 +746,7 @@ export interface components {
             used: number;
             /**
              * Format: int64
-             * @description The requests that wait under a concurrency limit.
+             * @description The requests that wait for the key.
              */
             waiting?: number;
             /**
@@ -877,6 +891,29 @@ export interface components {
             unenforced?: boolean;
             /** @description The further window of the policy that has denied the request, if one has. */
             window?: string;
+        };
+        PauseKeyRequest: {
+            /**
+             * Format: int64
+             * @description The length of the pause. It excludes retry_after.
+             */
+            durationMs?: number;
+            /**
+             * @description Whose usage is counted, such as a customer's ID. It may be any string.
+             * @example ann
+             */
+            key: string;
+            /** @description One of the policy's plans. It sets the key's limit, unless the key's record does. */
+            plan?: string;
+            /**
+             * @description The name of the policy.
+             * @example api
+             */
+            policy: string;
+            /** @description The value of a Retry-After header: seconds or an HTTP date. The cap is an hour. */
+            retryAfter?: string;
+            /** @description True if key is the shortened form of a long key, as lists show it. */
+            shortened?: boolean;
         };
         Permit: {
             /** @description True if the caller holds the permits. After false from a renewal, others may hold them. */
@@ -1506,6 +1543,7 @@ export type KeyHolder = components['schemas']['KeyHolder'];
 export type KeyHome = components['schemas']['KeyHome'];
 export type KeyLookup = components['schemas']['KeyLookup'];
 export type KeyPage = components['schemas']['KeyPage'];
+export type KeyPaused = components['schemas']['KeyPaused'];
 export type KeyRecord = components['schemas']['KeyRecord'];
 export type KeyRequest = components['schemas']['KeyRequest'];
 export type KeysChanged = components['schemas']['KeysChanged'];
@@ -1516,6 +1554,7 @@ export type ListTopupsQuery = components['schemas']['ListTopupsQuery'];
 export type LookUpKeyQuery = components['schemas']['LookUpKeyQuery'];
 export type Part = components['schemas']['Part'];
 export type PartDecision = components['schemas']['PartDecision'];
+export type PauseKeyRequest = components['schemas']['PauseKeyRequest'];
 export type Permit = components['schemas']['Permit'];
 export type PlannedSubject = components['schemas']['PlannedSubject'];
 export type PreviousPeriod = components['schemas']['PreviousPeriod'];

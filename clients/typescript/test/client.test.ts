@@ -7,6 +7,16 @@ import { awaitKey, client, node } from "./setup.js";
 
 const oneRequest = { also: [{ policy: "api", key: "ann", final: true }] };
 
+test("pause", async () => {
+  assert.equal((await client.pause("api", 7, 0)).pausedUntilMs, 0);
+  assert((await client.pause("api", 7, null)).pausedUntilMs > 0);
+  const end = (await client.pause("api", 7, 600.5)).pausedUntilMs;
+  assert.equal((await client.pause("api", 7, "30")).pausedUntilMs, end);
+  assert.equal((await client.keys.get("api", 7)).pausedUntilMs, end);
+  assert.equal((await client.check("api", 7)).reason, "BLOCKED");
+  await assert.rejects(client.pause("api", 7, "soon"), /retry_after/);
+});
+
 test("a long queue waits in the process", async () => {
   const runJob = (waitMs: number, key = "ann") =>
     client.withPermit("exports", key, () => {}, { waitMs });

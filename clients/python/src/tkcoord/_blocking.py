@@ -78,4 +78,5 @@ class Client:
     reserve = _blocking_hold(AsyncClient.reserve)
     open_reservation = _blocking(AsyncClient.open_reservation)
     settle = _blocking(AsyncClient.settle)
+    pause = _blocking(AsyncClient.pause)
     permit = _blocking_hold(AsyncClient.permit)

@@ -22,7 +22,7 @@ from tkcoord._permit import Permit, PermitHold
 from tkcoord._request import Request, Response
 from tkcoord._reservation import ReservationHold, give_back, give_back_unanswered, settle
 from tkcoord._settings import MAX_TIMEOUT, ClientOptions, resolve_settings
-from tkcoord.models import Settlement
+from tkcoord.models import KeyPaused, Settlement
 from tkcoord.options import Part, ReservedPart
 
 D = TypeVar("D", bound=Decision)
@@ -232,6 +232,17 @@ class AsyncClient:
         the background for a minute.
         """
         return await settle(find_cluster(self._settings), self._io, reservation_id, cost)
+
+    async def pause(self, policy: str, key: Key, retry_after: str | float | None) -> KeyPaused:
+        """Stops the key's requests from all callers, as after a partner's 429.
+
+        retry_after is the value of a Retry-After header, or a number of seconds. With None, the
+        pause lasts one second. It lasts at most an hour, and pauses do not add up.
+        """
+        header = None if retry_after is None else str(retry_after)
+        request = Request("/v1/keys/pause", {"policy": policy, "key": key, "retry_after": header})
+        response = await find_cluster(self._settings).call(request, self._io)
+        return decode(KeyPaused, response.body)
 
     def permit(
         self,

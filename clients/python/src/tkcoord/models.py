@@ -79,6 +79,14 @@ class KeyHome:
 
 
 @dataclass(kw_only=True)
+class KeyPaused:
+    paused_until_ms: int
+    """When the key's pause ends, or 0 if the key is not paused."""
+    pending_homes: list[str] = field(default_factory=list)
+    """The home region where the pause applies only when its link returns."""
+
+
+@dataclass(kw_only=True)
 class Permit:
     acquired: bool
     """True if the caller holds the permits. After false from a renewal, others may hold them."""
@@ -311,7 +319,7 @@ class KeyStatus:
     before_previous: PreviousPeriod | None = None
     """The window before that, if the key was used in it."""
     blocked_until_ms: int | None = None
-    """When the key's block ends, if it has an end."""
+    """When the key's block or pause ends, if it has an end."""
     burst: int | None = None
     """The burst in force, if the strategy has one."""
     drawn: int | None = None
@@ -328,6 +336,8 @@ class KeyStatus:
     """The number of holders that are not listed."""
     pattern: str | None = None
     """The pattern that sets the limit."""
+    paused_until_ms: int | None = None
+    """When the key's pause ends, if it is paused."""
     plan: str | None = None
     """The plan that sets the limit."""
     prepaid: bool = False
@@ -347,7 +357,7 @@ class KeyStatus:
     unenforced: bool = False
     """True if the limit is in shadow mode, so that it denies nothing."""
     waiting: int | None = None
-    """The requests that wait under a concurrency limit."""
+    """The requests that wait for the key."""
     weight: float | None = None
     """The weight in force, under a fair share."""
     window: str | None = None

@@ -251,7 +251,7 @@ class KeyChange(TypedDict):
     shortened: NotRequired[bool]
     """True if key is the shortened form of a long key, as lists show it."""
     unblock: NotRequired[bool]
-    """Lift the key's block, also one that its policy has imposed."""
+    """Lift the key's pause and block, also one that its policy has imposed."""
     unlimited: NotRequired[bool]
     """True if the key is counted, but never denied for its usage."""
     unset: NotRequired[bool]
