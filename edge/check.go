@@ -12,8 +12,8 @@ import (
 // credits or has a cached denial. Otherwise it sends the request to the cluster as a strict check, and
 // waits until ctx ends, but for at most Config.UnavailableAfter plus Config.AttemptTimeout. That wait
 // includes the time in which the cluster recalls credits from other edges. Under a leaky bucket
-// policy, Check also waits for the request's turn, and denies the request if its turn would come
-// after the deadline of ctx.
+// policy, Check also waits for the request's turn, as [Limiter.Wait] does, and denies the request if its
+// turn does not come within the policy's maxDelay and before the deadline of ctx.
 //
 // A denial is not an error. An error means that the cluster made no decision. If the error is
 // [ErrUnavailable], Decision.Allowed follows [Config.Fail]. With every other error, including that
@@ -84,9 +84,9 @@ func (l *Limiter) cachePolicyError(err error, now clock.Nanos) {
 }
 
 // errorDecision returns the Decision for a request with the given key and plan that failed with err, and
-// counts it. The fail policy decides if err wraps ErrUnavailable and the key is not known to be blocked.
-// Otherwise the request is denied, except in shadow mode.
-func (l *Limiter) errorDecision(key, plan string, err error) Decision {
+// counts it. The fail policy decides if err wraps ErrUnavailable and the key is not known to be blocked, but
+// admits the request only if mayFailOpen is true. Otherwise the request is denied, except in shadow mode.
+func (l *Limiter) errorDecision(key, plan string, mayFailOpen bool, err error) Decision {
 	if !errors.Is(err, ErrUnavailable) {
 		return l.recordDenial(Decision{Unenforced: l.edge.shadowCovers(l.policy, err)})
 	}
@@ -98,7 +98,7 @@ func (l *Limiter) errorDecision(key, plan string, err error) Decision {
 	if errors.Is(err, ErrOverloaded) {
 		d.Reason = ReasonOverloaded
 	}
-	if l.edge.cfg.Fail == FailOpen {
+	if mayFailOpen && l.edge.cfg.Fail == FailOpen {
 		l.failedOpen.Add(1)
 		d.Allowed = true
 		return d

@@ -15,8 +15,6 @@ import (
 // must not change after decider.submit. decider.mu guards the others.
 type item struct {
 	charge tkcoordv1.ChargeRequest
-	// waitQueue is nil unless the caller is Wait.
-	waitQueue *tkcoordv1.WaitQueue
 	// streak is shared by the items of one policy.
 	streak *failureStreak
 	// outlivesCaller keeps the item in its batch after a failed wait, until decider.retain.
@@ -231,7 +229,7 @@ func (b *itemBatch) takeItems(patience, now clock.Nanos) []*tkcoordv1.BatchItem 
 			continue
 		}
 		w := &slab[position]
-		w.Position, w.Trace, w.Charge, w.WaitQueue = uint32(position), it.trace, &it.charge, it.waitQueue
+		w.Position, w.Trace, w.Charge = uint32(position), it.trace, &it.charge
 		w.WaitMs = uint32(it.recallWait(patience, now) / clock.NanosPerMilli)
 		if it.deadline != never && !it.maybeExecuted { // The result of an earlier attempt is needed in any case.
 			w.TimeLeftMs = uint32(min(max(0, it.deadline-now), maxRetryAge)/clock.NanosPerMilli + 1)

@@ -97,8 +97,8 @@ package edge
 //     refill.go has the differences for strategies without fixed windows.
 //  4. Failures: nodes.go finds the leader, session.go and recovery.go start a new session, and
 //     close.go shuts the edge down.
-//  5. Features on top of the loop: meter.go, guard.go with guardkey.go, semaphore.go, and wait.go
-//     with wait_queue.go. keys.go, peek.go, reserve.go and settle.go need only the connections.
+//  5. Features on top of the loop: meter.go, guard.go with guardkey.go, and semaphore.go.
+//     keys.go, peek.go, wait.go, reserve.go and settle.go need only the connections.
 //  6. The stream of strict checks and debits: decider.go decides when to send a batch of the items in
 //     decider_item.go, decider_stream.go sends it, and decider_response.go applies the results.
 //  7. Features that only the server and the simulators use: hooks.go, delegator.go and steps.go.

@@ -56,8 +56,8 @@ var (
 	// malformed. [Edge.Guard] also returns it for a guard that exists with other options.
 	ErrInvalid = errors.New("out of range")
 	// ErrExhausted means that the cluster has reached a bound on the size of its state, such as the
-	// number of keys of a concurrency limit, of holders of a share, of semaphore tickets, or of
-	// open reservations. It does not mean that a rate limit was reached. A rate limit or a meter
+	// number of keys of a concurrency limit, of holders of a share, of semaphore tickets, of
+	// waiting requests, or of open reservations. It does not mean that a rate limit was reached. A rate limit or a meter
 	// that has reached maxKeys still decides requests, as its onMaxKeys says.
 	ErrExhausted = errors.New("a capacity limit of the cluster is reached")
 	// ErrNotCounted means that a cost which was already incurred is not counted: the policy has no room for the key, the key's
@@ -89,7 +89,7 @@ var (
 	ErrSettled = errors.New("the reservation is already settled")
 )
 
-// These errors end a call of [Limiter.Wait] whose request was denied. The request was not charged.
+// These errors end a call of [Limiter.Wait] whose request was denied.
 var (
 	// ErrNeverAllowed means that waiting does not help: the cost exceeds the key's limit, burst or prepaid
 	// balance, or the key's block or recovery hold has no end.

@@ -11,7 +11,7 @@ import (
 // An Event describes one decision of an edge to [Config.OnDecision]. The receiver may keep it.
 type Event struct {
 	// Time is when the request was made, on the edge's estimate of the cluster clock. For
-	// [Limiter.Wait], it is when the request was last checked.
+	// [Limiter.Wait], it is when the wait ended.
 	Time time.Time
 	// Duration is how long the call took, including any time that it waited.
 	Duration  time.Duration

@@ -11,12 +11,12 @@ import (
 	"github.com/tkcoord/tkcoord/edge/internal/exampletest"
 )
 
-// A provider allows 50 calls a second. Wait spaces the calls of all processes accordingly.
+// A provider allows 50 calls a second. Wait spaces the calls of all processes accordingly, with a margin.
 func ExampleLimiter_Wait() {
 	cluster := exampletest.NewCluster(`
 version: 2
 policies:
-  geocoder: {strategy: gcra, limit: 50, period: 1s, burst: 1}
+  geocoder: {strategy: leakyBucket, limit: 50, period: 1200ms, maxDelay: 30s}
 `)
 	defer cluster.Close()
 	ctx := context.Background()

@@ -48,6 +48,6 @@ func TestDecisionDropsNoField(t *testing.T) {
 		return new(Limiter).decodeDecision(&tkcoordv1.ChargeResponse{ClockMs: 1}, 0, d)
 	}
 	fields.CheckConversion(t, func() *throttlekitv1.Decision { return new(throttlekitv1.Decision) }, decode, map[string]string{
-		"DelayMs": "the SDK waits for the delay before it returns the decision",
+		"DelayMs": "the node holds the response for the delay",
 	})
 }

@@ -61,9 +61,8 @@ type coldState struct {
 	denial atomic.Pointer[cachedDenial]
 	// leaseAfter is the time, on the edge's clock, before which the key requests no credits.
 	leaseAfter atomic.Int64
-	// contendedUntil is the time until which the key counts as contended, after callers of Wait have had to leave
-	// units to others. waitDeniedAt is when Wait was last denied. Both are on the edge's clock; see isContended.
-	contendedUntil, waitDeniedAt atomic.Int64
+	// contendedUntil is the time, on the edge's clock, until which isContended is true.
+	contendedUntil atomic.Int64
 	// missed is the cost of the largest call of TryAllow that found too few credits, and that no lease
 	// response has covered yet. It is 0 if there is none.
 	missed atomic.Int64
@@ -217,7 +216,7 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) (Decision, error) {
 	}
 	reason := k.requestMissedCredits(at, n)
 	if isOutage := e.unreachable.Load() || k.parentUnreachable.Load(); isOutage && reason.Undecided() {
-		return l.errorDecision(k.name, "", ErrUnavailable), ErrUnavailable
+		return l.errorDecision(k.name, "", true, ErrUnavailable), ErrUnavailable
 	}
 	return k.refuse(Decision{Reason: reason, Source: FromCredits, Unenforced: l.isInShadow(), RemainingIsEstimate: true}), nil
 }

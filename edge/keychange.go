@@ -62,7 +62,6 @@ func (e *Edge) findLimiter(policy string) *Limiter {
 // because an import causes many such notices.
 func (l *Limiter) noteAllKeysChanged() {
 	l.allChangedAt.Store(int64(l.edge.now()))
-	l.waits.retryAll()
 }
 
 // applyKeyChange records that the named key has changed. If the key has a lease, the edge asks the
@@ -78,7 +77,6 @@ func (e *Edge) applyKeyChange(policy, name string) {
 		k.leaseAfter.Store(0)
 		e.reviewLeaseNow(k, now)
 	}
-	l.waits.retryKey(name)
 }
 
 // reviewLeaseNow makes k report its totals at once if it has a lease of the current window. It gives up

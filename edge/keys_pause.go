@@ -9,8 +9,7 @@ import (
 )
 
 // Pause is like [Keys.Pause], but takes the value of the Retry-After header in a partner's response: a number of seconds or an HTTP
-// date, which is capped at an hour. An empty value pauses the key for one second, and 0 or a past date pauses nothing. Any other
-// value fails with [ErrInvalid].
+// date, which is capped at an hour. An empty or malformed value pauses the key for one second, and 0 or a past date pauses nothing.
 func (l *Limiter) Pause(ctx context.Context, key string, retryAfter string) error {
 	return l.edge.Keys().sendPause(ctx, key, &tkcoordv1.PauseKeyRequest{Policy: l.policy, RetryAfter: validName(retryAfter)})
 }

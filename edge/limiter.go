@@ -33,14 +33,10 @@ type Limiter struct {
 	strict atomic.Bool
 	// leasesOnlyBusyKeys is true if the policy has a calendar period and no leasing block, or may have become such a policy.
 	leasesOnlyBusyKeys atomic.Bool
-	// paces is true if the policy is known to be a leaky bucket.
-	paces atomic.Bool
 
 	// allChangedAt is when the edge last learned that any key of the policy may have changed, on the
 	// edge's clock, or 0.
 	allChangedAt atomic.Int64
-	// waits has the callers of Wait.
-	waits waitQueues
 
 	// failures records since when the strict checks and debits under this policy have all been failing.
 	failures failureStreak

@@ -132,7 +132,7 @@ func (m *Meter) decideDebit(ctx context.Context, callersKey, plan string, n int6
 		return m.fail(callersKey, plan, n, nil, err)
 	}
 	part := &tkcoordv1.ChargePart{Plan: plan, Cost: n, Crossing: true}
-	call := m.submitDebit(ctx, callersKey, part, stack{{Part: Part{Limiter: l}}}.maxDelay(ctx))
+	call := m.submitDebit(ctx, callersKey, part)
 	res, err := m.edge.decider.wait(ctx, call)
 	if errors.Is(err, ErrDeadlineTooSoon) && plan == "" {
 		l.recordShortDeadline(key, n)
@@ -140,18 +140,18 @@ func (m *Meter) decideDebit(ctx context.Context, callersKey, plan string, n int6
 	if err != nil {
 		return m.fail(callersKey, plan, n, call, err)
 	}
-	s := stack{{Part: Part{Limiter: l, Key: key, Cost: n, Plan: plan}, Decision: m.recordResult(key, res)}}
+	s := stack{{Part: Part{Limiter: l, Key: key, Cost: n, Plan: plan}}}
+	res, err = s.awaitTurn(ctx, &call.charge, res)
+	if err != nil {
+		return l.errorDecision(key, plan, false, err), fmt.Errorf("debit under policy %q: %w", abbreviate(l.policy), err)
+	}
+	s[0].Decision = m.recordResult(key, res)
 	if s[0].wouldDeny() {
 		s[0].Cost = 1
 	}
-	// The cached denial will answer every debit. That would be wrong if only this cost is too large, and under a leaky bucket,
-	// where a caller with a later deadline might be admitted.
-	deniesAllDebits := s[0].Reason != ReasonTooLarge && !l.paces.Load()
+	// The cached denial will answer every debit. That would be wrong if only this cost is too large.
+	deniesAllDebits := s[0].Reason != ReasonTooLarge
 	s.recordDecisions(earliestDecisionAt(res, at), deniesAllDebits && !res.NoCache)
-	if !m.edge.awaitTurn(ctx, delayOf(res)) { // The tokens were counted, so they must not become pending.
-		err := cmp.Or(ctx.Err(), ErrClosed)
-		return l.errorDecision(key, plan, err), fmt.Errorf("debit under policy %q: %w", abbreviate(l.policy), err)
-	}
 	return s[0].Decision, nil
 }
 
@@ -168,10 +168,10 @@ func (m *Meter) validateDebit(n int64) error {
 	return m.edge.knownError()
 }
 
-// submitDebit completes part with the policy and the key, and submits a call for it. maxDelay is a result of stack.maxDelay.
-func (m *Meter) submitDebit(ctx context.Context, callersKey string, part *tkcoordv1.ChargePart, maxDelay int64) *item {
+// submitDebit completes part with the policy and the key, and submits a call for it.
+func (m *Meter) submitDebit(ctx context.Context, callersKey string, part *tkcoordv1.ChargePart) *item {
 	call := &item{streak: &m.limiter.failures, outlivesCaller: true}
-	call.charge.MaxDelayMs = maxDelay
+	call.charge.WaitMs = m.edge.defaultWaitMillis()
 	part.Policy = m.limiter.policy
 	part.Key, part.Shortened = sentKey(callersKey)
 	call.charge.Parts = []*tkcoordv1.ChargePart{part}
@@ -196,7 +196,7 @@ func (m *Meter) recordResult(key string, res *tkcoordv1.BatchResult) Decision {
 // debit was not sent. If the fail policy or shadow mode admits the tokens, they become pending.
 func (m *Meter) fail(callersKey, plan string, n int64, call *item, err error) (Decision, error) {
 	key := keyName(callersKey)
-	d := m.limiter.errorDecision(key, plan, err)
+	d := m.limiter.errorDecision(key, plan, true, err)
 	unconfirmed := call != nil && m.edge.decider.retain(call, d.Allowed)
 	canNeverBeCounted := errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownPlan)
 	if d.Allowed && !canNeverBeCounted {
@@ -318,7 +318,7 @@ func (m *Meter) sendPending(ctx context.Context, name string) error {
 	if unsent > 0 {
 		// The tokens have been used, so a region must forward them even if the caller cannot wait.
 		part := &tkcoordv1.ChargePart{Plan: plan, Cost: unsent, Incurred: true}
-		calls = append(calls, m.submitDebit(hiddenDeadline{ctx}, callersKey, part, 0))
+		calls = append(calls, m.submitDebit(hiddenDeadline{ctx}, callersKey, part))
 	}
 	var counted int64
 	var failure error

@@ -68,6 +68,8 @@ type nodePool struct {
 	cancelWatch context.CancelFunc
 	conns       map[connKey]*grpc.ClientConn
 	closed      bool
+	// polls counts the calls of callPolling by connKey.number.
+	polls map[int]int
 }
 
 // A connKey identifies a connection of a nodePool.
@@ -76,6 +78,8 @@ type connKey struct {
 	// forDecide is true for the connection that carries only the Decide stream. An overloaded node
 	// reads that connection slowly or closes it, which must not delay the edge's renewals.
 	forDecide bool
+	// number is 0, or counts the connections of callPolling from 1.
+	number int
 }
 
 func newNodePool(cfg Config) (*nodePool, error) {
@@ -129,7 +133,7 @@ func newNodePool(cfg Config) (*nodePool, error) {
 	return &nodePool{
 		options: append(options, cfg.DialOptions...), log: cfg.Logger, files: files,
 		addresses: slices.Clone(cfg.Addresses), next: rand.N(len(cfg.Addresses)),
-		skipUntil: make([]time.Time, len(cfg.Addresses)), conns: make(map[connKey]*grpc.ClientConn),
+		skipUntil: make([]time.Time, len(cfg.Addresses)), conns: make(map[connKey]*grpc.ClientConn), polls: make(map[int]int),
 	}, nil
 }
 
@@ -158,7 +162,12 @@ func (n *nodePool) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest)
 // acquire sends an Acquire RPC to one node. If the node is unavailable, the next RPC uses another
 // node.
 func (n *nodePool) acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
-	return callNode(ctx, n, req, tkcoordv1.EdgeClient.Acquire)
+	if req.WaitMs == 0 {
+		return callNode(ctx, n, req, tkcoordv1.EdgeClient.Acquire)
+	}
+	return callPolling(ctx, n, func(conn *grpc.ClientConn) (*tkcoordv1.AcquireResponse, error) {
+		return tkcoordv1.NewEdgeClient(conn).Acquire(ctx, req)
+	})
 }
 
 // releaseTicket sends a ReleaseTicket RPC to one node.
@@ -180,11 +189,41 @@ func callService[C, Q, R any](
 	ctx context.Context, n *nodePool, req Q, newClient func(grpc.ClientConnInterface) C,
 	call func(C, context.Context, Q, ...grpc.CallOption) (R, error),
 ) (R, error) {
-	address, conn, err := n.pick()
-	if err != nil {
-		return *new(R), err
+	return callOnConn(ctx, n, 0, func(conn *grpc.ClientConn) (R, error) { return call(newClient(conn), ctx, req) })
+}
+
+// maxPollsPerConn is half the number of concurrent calls that a node accepts on one connection.
+const maxPollsPerConn = 2048
+
+// callPolling is callOnConn for a call that the node may hold. Such calls have connections of their own, so that any number of
+// them leave room for renewals.
+func callPolling[R any](ctx context.Context, n *nodePool, call func(*grpc.ClientConn) (R, error)) (R, error) {
+	n.mu.Lock()
+	number := 1
+	for n.polls[number] >= maxPollsPerConn {
+		number++
 	}
-	res, err := call(newClient(conn), ctx, req)
+	n.polls[number]++
+	n.mu.Unlock()
+	defer func() {
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		n.polls[number]--
+	}()
+	return callOnConn(ctx, n, number, call)
+}
+
+// callOnConn calls call with the connection to the next node that has the given connKey.number. If the node is
+// unavailable, the next RPC uses another node.
+func callOnConn[R any](ctx context.Context, n *nodePool, number int, call func(*grpc.ClientConn) (R, error)) (none R, _ error) {
+	n.mu.Lock()
+	address := n.addressLocked()
+	conn, err := n.connect(connKey{address: address, number: number})
+	n.mu.Unlock()
+	if err != nil {
+		return none, err
+	}
+	res, err := call(conn)
 	if isNodeFailure(ctx, err) {
 		n.recordFailure(address, err)
 	}

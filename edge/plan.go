@@ -43,7 +43,7 @@ func (p PlanLimiter) Check(ctx context.Context, key string, n int64) (Decision, 
 
 // Wait is like [Limiter.Wait].
 func (p PlanLimiter) Wait(ctx context.Context, key string, n int64) error {
-	return wait(ctx, Part{Limiter: p.limiter, Key: key, Cost: n, Plan: p.plan})
+	return WaitAll(ctx, Part{Limiter: p.limiter, Key: key, Cost: n, Plan: p.plan})
 }
 
 // Peek is like [Limiter.Peek].

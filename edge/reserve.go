@@ -3,14 +3,12 @@ package edge
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"fmt"
 	"slices"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge/reservation"
-	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // MaxReservationTTL is the largest value of ReserveOptions.TTL.
@@ -21,6 +19,9 @@ type ReserveOptions struct {
 	// TTL is how long the reservation stays open, at most MaxReservationTTL. If it is not settled by then,
 	// its estimates are charged, and a late settlement corrects them only under fixed windows. 0 selects 10 minutes.
 	TTL time.Duration
+	// MaxWait is how long the request may wait for its turn if it does not fit, as in [Limiter.Wait]. The deadline of the
+	// context bounds it too. The TTL begins at the turn. With 0, the request waits only under a leaky bucket.
+	MaxWait time.Duration
 	// Estimator, if it is not nil, chooses the estimate of all parts that are not final, and learns
 	// from the real cost of the first of them. The cost that the caller passes is then a
 	// prediction, or 0 for none, and must be the same in all those parts.
@@ -30,8 +31,11 @@ type ReserveOptions struct {
 	Estimator *reservation.Estimator
 }
 
-// Validate returns an error that wraps [ErrInvalid] if TTL is out of range.
+// Validate returns an error that wraps [ErrInvalid] if TTL or MaxWait is out of range.
 func (o ReserveOptions) Validate() error {
+	if o.MaxWait < 0 {
+		return fmt.Errorf("MaxWait: got %v, want at least 0: %w", o.MaxWait, ErrInvalid)
+	}
 	if o.TTL < 0 || o.TTL > MaxReservationTTL {
 		return fmt.Errorf("TTL: got %v, want 0 to %v: %w", o.TTL, MaxReservationTTL, ErrInvalid)
 	}
@@ -94,7 +98,7 @@ func ReserveAll(ctx context.Context, o ReserveOptions, parts ...Part) (*Reservat
 		r.parts, r.Estimates = append(r.parts, s[i].Part), append(r.Estimates, s[i].Cost)
 	}
 	if valid {
-		r.reserveAtCluster(ctx, s, o.TTL)
+		r.reserveAtCluster(ctx, s, o)
 	}
 	r.StackDecision, err = s.result()
 	if r.edge.onDecision != nil {
@@ -127,24 +131,23 @@ func (r *Reservation) chooseEstimate(s stack) error {
 }
 
 // reserveAtCluster requests the reservation for s, and records each part's decision in s.
-func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, ttl time.Duration) {
+func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, o ReserveOptions) {
 	e, sentAt := r.edge, r.edge.now()
 	req := &tkcoordv1.ChargeRequest{
-		Parts: s.toProto(), Reservation: &tkcoordv1.ReservationTerms{TtlMs: (ttl + time.Millisecond - 1).Milliseconds()},
-		IdempotencyKey: rand.Text(), MaxDelayMs: s.maxDelay(ctx),
+		Parts: s.toProto(), Reservation: &tkcoordv1.ReservationTerms{TtlMs: (o.TTL + time.Millisecond - 1).Milliseconds()},
+		WaitMs: e.defaultWaitMillis(),
+	}
+	if o.MaxWait > 0 && !e.cfg.Shadow {
+		req.WaitMs = waitMillis(ctx, o.MaxWait)
+		s.markWaiting()
 	}
 	for i := range s {
 		req.Parts[i].Estimate = !s[i].Final
 	}
-	res, err := r.sendReserve(ctx, req)
+	res, err := e.sendWaiting(ctx, s, req, nil)
 	decisions := res.PartDecisions()
 	if err == nil && len(decisions) != len(s) {
 		err = fmt.Errorf("the node decided %d of %d parts: %w", len(decisions), len(s), ErrUnsupported)
-	}
-	delay := time.Duration(min(res.GetDecision().GetDelayMs(), int64(escrow.MaxPeriod))) * time.Millisecond
-	if err == nil && !e.awaitTurn(ctx, delay) {
-		go r.release(ctx, res.ReservationId)
-		err = cmp.Or(ctx.Err(), ErrClosed)
 	}
 	if err != nil {
 		for i := range s {
@@ -171,45 +174,4 @@ func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, ttl time.Du
 		}
 	}
 	s.correctRemaining(sentAt)
-}
-
-// sendReserve sends req, and waits for the response until ctx ends. The call outlasts ctx, because the
-// cluster may already have made the reservation, and only the response has the ID that can release it.
-func (r *Reservation) sendReserve(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkcoordv1.ChargeResponse, error) {
-	if err := cmp.Or(ctx.Err(), r.edge.knownError()); err != nil {
-		return nil, err
-	}
-	type result struct {
-		res *tkcoordv1.ChargeResponse
-		err error
-	}
-	done := make(chan result)
-	go func() {
-		res, err := callCharges(ctx, r.edge, req, tkcoordv1.ChargesClient.Charge)
-		select {
-		case done <- result{res, err}:
-		case <-ctx.Done():
-			r.release(ctx, res.GetReservationId())
-		}
-	}()
-	select {
-	case got := <-done:
-		return got.res, got.err
-	case <-ctx.Done():
-		return nil, ctx.Err()
-	}
-}
-
-// release gives back the estimates of a reservation whose request will not run. id may be empty.
-func (r *Reservation) release(ctx context.Context, id string) {
-	if id == "" {
-		return
-	}
-	costs := make([]int64, len(r.parts))
-	for i, p := range r.parts {
-		if p.Final {
-			costs[i] = p.Cost
-		}
-	}
-	_, _ = r.edge.Settle(ctx, id, costs...) // After a failure, the reservation expires.
 }

@@ -175,7 +175,10 @@ func (e *Edge) Settle(ctx context.Context, id string, costs ...int64) (Settlemen
 		return Settlement{}, fmt.Errorf("settle %q: %w", abbreviate(id), ErrUnknownReservation)
 	}
 	start := e.now()
-	res, err := callCharges(ctx, e, &tkcoordv1.SettleRequest{Id: id, Costs: costs}, tkcoordv1.ChargesClient.Settle)
+	settle := func(ctx context.Context, charges tkcoordv1.ChargesClient) (*tkcoordv1.SettleResponse, error) {
+		return charges.Settle(ctx, &tkcoordv1.SettleRequest{Id: id, Costs: costs})
+	}
+	res, err := callCharges(context.WithoutCancel(ctx), e, settle)
 	if err != nil {
 		return Settlement{}, fmt.Errorf("settle %q: %w", abbreviate(id), err)
 	}
@@ -185,16 +188,13 @@ func (e *Edge) Settle(ctx context.Context, id string, costs ...int64) (Settlemen
 	return settlementFromProto(res), nil
 }
 
-// callCharges sends req with the RPC method call, and retries it at other nodes. It ignores the end
-// of ctx, and fails with ErrClosed once the edge has closed its connections.
-func callCharges[Q, R any](
-	ctx context.Context, e *Edge, req Q, call func(tkcoordv1.ChargesClient, context.Context, Q, ...grpc.CallOption) (R, error),
-) (none R, _ error) {
+// callCharges calls send for one node, and retries it at other nodes. It fails with ErrClosed once the edge has closed its connections.
+func callCharges[R any](ctx context.Context, e *Edge, send func(context.Context, tkcoordv1.ChargesClient) (R, error)) (none R, _ error) {
 	if e.nodes == nil {
-		return none, fmt.Errorf("an edge without connections has no reservations: %w", ErrRefused)
+		return none, fmt.Errorf("an edge without connections can neither reserve nor wait: %w", ErrRefused)
 	}
-	return retryCall(context.WithoutCancel(ctx), &e.cfg, e.cfg.AttemptTimeout, func(ctx context.Context) (R, error) {
-		return callService(ctx, e.nodes, req, tkcoordv1.NewChargesClient, call)
+	return retryCall(ctx, &e.cfg, e.cfg.AttemptTimeout, func(ctx context.Context) (R, error) {
+		return callOnConn(ctx, e.nodes, 0, func(conn *grpc.ClientConn) (R, error) { return send(ctx, tkcoordv1.NewChargesClient(conn)) })
 	})
 }
 

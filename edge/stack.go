@@ -58,7 +58,7 @@ type StackDecision struct {
 // and the part is within its limit.
 //
 // A request that is not admitted may still be charged if the cluster's response is lost, or if ctx
-// ends while the request is queued in a leaky bucket. That never causes too many requests to be
+// ends just before its turn in a leaky bucket. That never causes too many requests to be
 // admitted.
 func CheckAll(ctx context.Context, parts ...Part) (StackDecision, error) {
 	s, err := newStack(make(stack, 0, 4), parts)
@@ -99,12 +99,8 @@ type charge struct {
 	lease *escrow.Lease
 	// decidedAt is the earliest time, on the edge's clock, at which the cluster can have made the decision.
 	decidedAt clock.Nanos
-	// maxDelay, if it is not 0, is the longest delay in ms with which a leaky bucket may admit the request,
-	// and delayed is true if the request had to wait for its turn. Only Wait uses them.
-	maxDelay int64
-	delayed  bool
-	// waiter is nil unless the request is that of Wait.
-	waiter *waiter
+	// waits is true if the request waits for its turn. It then neither fails open nor earns a lease.
+	waits bool
 }
 
 // isDenied reports whether the part keeps the other parts from being charged. Config.Shadow does not change that,
@@ -116,7 +112,7 @@ func (c *charge) isDenied() bool {
 
 // fail records that the part has failed with err.
 func (c *charge) fail(err error) {
-	c.Decision = c.Limiter.errorDecision(c.Key, c.Plan, err)
+	c.Decision = c.Limiter.errorDecision(c.Key, c.Plan, !c.waits, err)
 	c.err = fmt.Errorf("check %q under policy %q: %w", abbreviate(c.Key), abbreviate(c.Limiter.policy), err)
 }
 
@@ -132,7 +128,7 @@ func (s stack) decide(ctx context.Context) {
 	e.emit(s.event(OpCheck), start, start)
 }
 
-// attempt is like decide, but does not report the decision, which may not be the request's last one.
+// attempt is like decide, but does not report the decision.
 func (s stack) attempt(ctx context.Context) {
 	if e := s[0].Limiter.edge; !s.decideLocally(e) {
 		s.checkAtCluster(ctx, e)

@@ -13,7 +13,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // stacked calls CheckAll, and fails the test unless the result has the given Allowed and Binding.
@@ -193,26 +192,6 @@ func TestStackWithoutAnswer(t *testing.T) {
 			}
 		}, perWindow("p", 100, time.Hour))
 	}
-}
-
-func TestLeakyBucketWaits(t *testing.T) {
-	rate := strategy.Params{Name: strategy.Leaky, Limit: 1, Period: 1000, MaxDelay: 5000}
-	inBubble(t, func(t *testing.T, b *bubble) {
-		l, begin := b.edge().Limiter("p"), time.Now()
-		for i := range 3 {
-			if ok := l.Allow(t.Context(), "k", 1); !ok || int(time.Since(begin).Seconds()) != i {
-				t.Errorf("request %d: %v after %v", i, ok, time.Since(begin))
-			}
-		}
-		short, cancel := context.WithTimeout(t.Context(), time.Second/2)
-		defer cancel()
-		if l.Allow(short, "k", 1) {
-			t.Error("admitted before its turn")
-		}
-		if ok := l.Allow(t.Context(), "k", 1); !ok || int(time.Since(begin).Seconds()) != 3 {
-			t.Errorf("the next request: %v after %v, want the turn that the denied one did not take", ok, time.Since(begin))
-		}
-	}, policy.Policy{Name: "p", Strategy: rate.Name, Rate: rate, MaxKeys: 1})
 }
 
 // One iteration is one request under three limits, served from leased credits.

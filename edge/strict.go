@@ -1,11 +1,9 @@
 package edge
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"math/bits"
 	"slices"
 	"time"
 
@@ -29,70 +27,13 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
 	}
 	call, sentAt := new(item), e.now()
 	call.charge.Parts = s.toProto()
-	call.charge.MaxDelayMs, call.streak = cmp.Or(s[0].maxDelay, s.maxDelay(ctx)), &s[0].Limiter.failures
-	if w := s[0].waiter; w != nil {
-		call.waitQueue = w.queue.describe()
-	}
+	call.charge.WaitMs, call.streak = e.defaultWaitMillis(), &s[0].Limiter.failures
 	e.decider.submit(ctx, call)
 	res, err := e.decider.wait(ctx, call)
-	if err == nil && call.charge.MaxDelayMs > 0 && slices.ContainsFunc(res.Response.Policies, (*tkcoordv1.PolicyTraits).GetPaces) {
-		res.NoCache = true // A caller with a later deadline might be admitted.
+	if err == nil {
+		res, err = s.awaitTurn(ctx, &call.charge, res)
 	}
 	s.applyResult(res, err, sentAt)
-	delay := delayOf(res)
-	s[0].delayed = delay > 0
-	if !e.awaitTurn(ctx, delay) {
-		// The request was charged, but has stopped waiting for its turn in a leaky bucket.
-		s[min(longestDelay(res.Response.Parts), len(s)-1)].fail(cmp.Or(ctx.Err(), ErrClosed))
-	}
-}
-
-// delayOf returns how long the request with the result res, which may be nil, must wait for its turn in a leaky bucket.
-func delayOf(res *tkcoordv1.BatchResult) time.Duration {
-	return time.Duration(min(res.GetResponse().GetDecision().GetDelayMs(), int64(escrow.MaxPeriod))) * time.Millisecond
-}
-
-// maxDelay returns the longest delay, in ms, with which a leaky bucket may admit the request, or 0
-// for any. A request whose turn would come after its deadline is then denied without being charged.
-// The result has only three significant bits, so that the node can repeat a denial for callers with
-// the same timeout.
-func (s stack) maxDelay(ctx context.Context) int64 {
-	deadline, ok := ctx.Deadline()
-	paces := false
-	for i := range s {
-		paces = paces || s[i].Limiter.paces.Load()
-	}
-	if !ok || !paces {
-		return 0
-	}
-	ms := max(1, time.Until(deadline).Milliseconds()*7/8)
-	dropped := max(0, bits.Len64(uint64(ms))-3)
-	return ms >> dropped << dropped
-}
-
-// longestDelay returns the index of the part with the longest delay, or 0 if there are no parts.
-func longestDelay(parts []*throttlekitv1.Decision) (longest int) {
-	for i, p := range parts {
-		if p.GetDelayMs() > parts[longest].GetDelayMs() {
-			longest = i
-		}
-	}
-	return longest
-}
-
-// awaitTurn sleeps for the delay that a leaky bucket imposed on a request. It returns false if ctx
-// ends or the edge shuts down first. In shadow mode it does not sleep.
-func (e *Edge) awaitTurn(ctx context.Context, delay time.Duration) bool {
-	if delay <= 0 || e.cfg.Shadow {
-		return true
-	}
-	select {
-	case <-time.After(delay):
-		return true
-	case <-ctx.Done():
-	case <-e.halted:
-	}
-	return false
 }
 
 // toProto returns the parts of the stack as those of a charge.
@@ -149,7 +90,6 @@ func (l *Limiter) decodeDecision(res *tkcoordv1.ChargeResponse, i int, d *thrott
 		storeIfChanged(&l.refillMillis, min(res.Policies[i].GetRefillMs(), int64(escrow.MaxPeriod)))
 		setFlag(&l.strict, !res.Policies[i].GetLeasable())
 		setFlag(&l.leasesOnlyBusyKeys, res.Policies[i].GetLeasesOnlyBusyKeys())
-		setFlag(&l.paces, res.Policies[i].GetPaces())
 	}
 	now := res.ClockMs
 	if now == 0 {
@@ -202,7 +142,7 @@ func (s stack) countDecisions(sentAt clock.Nanos, cache bool) {
 // mayEarnLeases reports whether an admission of the request counts towards the leases of its keys. A lease for one part is useless
 // if another part needs the cluster anyway.
 func (s stack) mayEarnLeases() bool {
-	if s[0].Limiter.edge.cfg.NoLeases {
+	if s[0].Limiter.edge.cfg.NoLeases || s[0].waits {
 		return false
 	}
 	for i := range s {

@@ -6,192 +6,188 @@ import (
 	"fmt"
 	"time"
 
+	"google.golang.org/grpc"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/waiting"
 )
 
 // Wait blocks until a request for n units (1 if n <= 0) of the named key is admitted, charges the
 // request, and returns nil. It is meant for callers of another party's rate-limited API, and works under
-// every policy that [Limiter.Check] serves. Under a leaky bucket it returns at the request's turn.
+// every policy that [Limiter.Check] serves.
 //
-// The callers that wait for one key at this edge are served in order of arrival. Only the first of them
-// asks the cluster, at the retry time of its denial, or earlier if the key is topped up, reset or
-// unblocked, or its limit is raised. Callers that the limit covers together may proceed in any order.
-// Allow and Check do not queue, and never leave units to waiting callers. The edges that wait for one
-// key get about equal parts of its limit, however far they are from the cluster that owns it.
+// The request waits in a queue at the cluster, together with those of all other processes and APIs, and
+// is charged only at its turn. Requests are served in order of arrival. Wait never spends leased credits, so
+// each call takes at least one round trip. If the edge learns of a turn too late, for example after a failover,
+// that turn is lost and the request waits again, unless its policy is a paid one.
 //
-// Wait fails without waiting any longer:
+// Wait fails:
 //
 //   - with [ErrNeverAllowed] if n exceeds the key's limit or prepaid balance, or the key is blocked without an end;
-//   - with [ErrDeadlineTooSoon] once the retry time and the callers ahead show that the request cannot
-//     be admitted before the deadline of ctx;
+//   - with [ErrDeadlineTooSoon] at once if the retry time is after the deadline of ctx, and otherwise shortly before that deadline;
 //   - with the error of ctx when ctx ends, and with [ErrClosed] when the edge is closed;
+//   - with [ErrExhausted] if too many requests wait at the cluster;
 //   - with the errors of [Key.Check]. Wait outlasts a failover. After a longer outage it returns
-//     [ErrUnavailable], or nil if [Config.Fail] admits the request.
+//     [ErrUnavailable] whatever [Config.Fail] is, because failing open would release all callers at once.
 //
-// A call that fails charges nothing, unless it ends while its request is at the cluster, or after a
-// leaky bucket has admitted the request and before its turn. To keep the second case rare, Wait
-// joins the queue of a leaky bucket only 50 ms before its turn. It joins earlier only if a caller at this
-// edge has recently lost a turn to another one. In shadow mode, Wait does not wait for the limit.
+// A call that fails charges nothing, unless it ends within about 50 ms of its turn. In shadow mode, Wait
+// does not wait for the limit.
 func (l *Limiter) Wait(ctx context.Context, key string, n int64) error {
-	return wait(ctx, Part{Limiter: l, Key: key, Cost: n})
+	return WaitAll(ctx, Part{Limiter: l, Key: key, Cost: n})
 }
 
-// wait implements Wait for the request p.
-func wait(ctx context.Context, p Part) error {
-	e := p.Limiter.edge
-	if e.onDecision == nil {
-		return waitForAdmission(ctx, p, nil)
-	}
-	start := e.now()
-	last := lastCheck{at: start}
-	err := waitForAdmission(ctx, p, &last)
-	last.Allowed = err == nil
-	part := EventPart{Policy: p.Limiter.policy, Key: keyName(p.Key), Plan: p.Plan, Cost: p.Cost}
-	e.emit(singleEvent(OpCheck, part, last.Decision, err), start, last.at)
-	return err
-}
-
-// A lastCheck is the latest decision on a waiting request, with its time on the edge's clock.
-type lastCheck struct {
-	Decision
-	at clock.Nanos
-}
-
-// waitForAdmission blocks until the request p is admitted or fails. It stores each decision in last,
-// unless last is nil.
-func waitForAdmission(ctx context.Context, p Part, last *lastCheck) error {
-	l, e := p.Limiter, p.Limiter.edge
-	if err := ctx.Err(); err != nil {
+// WaitAll is like [Limiter.Wait] for a request under 1 to MaxParts limiters of the same Edge. It charges all parts at the
+// same instant. In a region, it fails with [ErrInvalid] if it has policies of both the region and the root.
+func WaitAll(ctx context.Context, parts ...Part) error {
+	s, err := newStack(nil, parts)
+	if err := cmp.Or(err, ctx.Err()); err != nil {
 		return err
 	}
-	callersKey := p.Key
-	p.Key, p.Cost = keyName(p.Key), max(p.Cost, 1)
-	maySpendAtOnce := p.Plan == "" && l.waits.count.Load() == 0 // The request must not overtake a waiter.
-	if k := l.keys.find(p.Key); k != nil && maySpendAtOnce && k.spend(e.now(), p.Cost) {
-		if last != nil {
-			last.Decision = k.localDecision(last.at)
-		}
-		return nil
+	if e := s[0].Limiter.edge; e.cfg.Shadow {
+		s.decide(ctx)
+	} else {
+		s.waitAtCluster(ctx, e)
 	}
-	w := &waiter{callersKey: callersKey, cost: min(p.Cost, int64(escrow.MaxCredits)+1), deadline: never, turn: make(chan error, 1)}
-	if deadline, ok := ctx.Deadline(); ok {
-		w.deadline = e.now() + clock.Nanos(min(time.Until(deadline), maxDuration))
-	}
-	l.waits.join(w, p, e)
-	remaining, err := w.await(ctx, p, last)
-	l.waits.leave(w, remaining)
-	return err
-}
-
-// await checks the request p at each turn of w, until the request is admitted or fails. It returns how
-// many units further waiters can expect to be admitted at once.
-func (w *waiter) await(ctx context.Context, p Part, last *lastCheck) (remaining int64, err error) {
-	l, e := p.Limiter, p.Limiter.edge
-	for denials := 0; ; denials++ {
-		select {
-		case err = <-w.turn:
-		case <-ctx.Done():
-			return 0, ctx.Err()
-		case <-e.halted:
-			err = ErrClosed
-		}
-		if err != nil {
-			return 0, waitError(p, err)
-		}
-		at := e.now()
-		s := stack{{Part: p, maxDelay: w.maxDelay(denials >= 2 || l.isContended(p.Key, at), at), waiter: w}}
-		s[0].Key = w.callersKey
-		s.attempt(ctx)
-		c := &s[0]
-		if last != nil {
-			*last = lastCheck{c.Decision, at}
-		}
-		switch {
-		case c.Allowed && c.delayed: // The other places in a leaky bucket are in the future.
-			return 0, nil
-		case c.Allowed:
-			return c.Remaining, nil
-		case c.err != nil:
-			return 0, cmp.Or(ctx.Err(), c.err)
-		case c.Source == FromExchange && l.changedSince(p.Key, c.decidedAt):
-			l.waits.pause(w, waitEstimate{retryAt: e.now() + staleRetryDelay})
-			continue
-		case c.waitingNeverHelps():
-			return 0, waitError(p, fmt.Errorf("%w: %d units are denied with the reason %v", ErrNeverAllowed, p.Cost, c.Reason))
-		}
-		l.recordWaitDenial(p.Key, &c.Decision, denials)
-		estimate := newWaitEstimate(&c.Decision, l.paces.Load(), e.now())
-		if err := estimate.checkDeadline(w, 0, e.now()); err != nil {
-			return 0, waitError(p, err)
-		}
-		l.waits.pause(w, estimate)
-		if !e.unreachable.Load() && l.changedSince(p.Key, c.decidedAt) {
-			l.waits.retryKey(p.Key) // The notice has arrived while the waiter was still running.
-		}
-	}
-}
-
-func waitError(p Part, err error) error {
-	return fmt.Errorf("wait for %q under policy %q: %w", abbreviate(p.Key), abbreviate(p.Limiter.policy), err)
-}
-
-const (
-	// staleRetryDelay is the pause after a denial that may be older than the latest change of its key.
-	staleRetryDelay = 10 * clock.NanosPerMilli
-	// shortTurnDelay is how many ms before its turn a waiter takes its place in a leaky bucket. Taking the
-	// place late keeps a caller who gives up from wasting a turn.
-	shortTurnDelay = 50
-)
-
-// maxDelay returns the longest delay, in ms, with which a leaky bucket may admit the waiter at now. If other
-// callers compete for the turns, the waiter accepts any turn before its deadline, so that it cannot starve.
-func (w *waiter) maxDelay(isContended bool, now clock.Nanos) int64 {
-	ms := max(1, int64((w.deadline-now)/clock.NanosPerMilli)*7/8)
-	if !isContended {
-		return min(ms, shortTurnDelay)
-	}
-	return min(ms, int64(escrow.MaxPeriod))
-}
-
-// A waitEstimate is what the denial of a queue's first waiter says about the future. Its instants are on
-// the edge's clock.
-type waitEstimate struct {
-	// retryAt is when to check the request again, and passAt is the earliest time at which it can proceed.
-	retryAt, passAt clock.Nanos
-	// limit is the key's limit, or 0 if it is unknown. After passAt, at most limit units are admitted in
-	// each period. period is 0 if it is unknown.
-	limit  int64
-	period clock.Nanos
-}
-
-// newWaitEstimate returns the estimate for the denial d, which has arrived at now. paces is true under a
-// leaky bucket.
-func newWaitEstimate(d *Decision, paces bool, now clock.Nanos) waitEstimate {
-	retryAt := now + clock.Nanos(max(d.RetryAfter, time.Millisecond))
-	estimate := waitEstimate{retryAt: retryAt, passAt: retryAt, limit: d.Limit}
+	c := &s[s.binding()]
 	switch {
-	case d.properties().LimitReached:
-		estimate.period = clock.Nanos(cmp.Or(d.Window, d.ResetAfter))
-		if paces { // The request's turn comes when the bucket is empty.
-			estimate.passAt = max(retryAt, now+clock.Nanos(d.ResetAfter))
-		}
-	case d.properties().HeldElsewhere: // The holder may return its credits at any time.
-		estimate.retryAt, estimate.passAt = min(retryAt, now+maxCacheAge), now
+	case c.Allowed:
+		return nil
+	case c.err != nil:
+		return cmp.Or(ctx.Err(), c.err)
+	case c.waitingNeverHelps():
+		err = ErrNeverAllowed
+	default:
+		err = ErrDeadlineTooSoon
 	}
-	return estimate
+	return fmt.Errorf("wait for %q under policy %q: %w: %d units are denied with the reason %v",
+		abbreviate(c.Key), abbreviate(c.Limiter.policy), err, c.Cost, c.Reason)
 }
 
-// checkDeadline returns an error if w cannot proceed before its deadline, given that the waiters ahead of
-// it need ahead units.
-func (x *waitEstimate) checkDeadline(w *waiter, ahead float64, now clock.Nanos) error {
-	passAt := x.passAt
-	if x.limit > 0 && x.period > 0 && ahead > 0 {
-		periods := min((ahead+float64(w.cost)-1)/float64(x.limit), float64(maxDuration)/float64(x.period))
-		passAt += clock.Nanos(periods) * x.period
+// waitAtCluster is like decide for a request that waits for as long as ctx allows.
+func (s stack) waitAtCluster(ctx context.Context, e *Edge) {
+	start := e.now()
+	s.markWaiting()
+	if s.lookUpKeys(e) {
+		req := &tkcoordv1.ChargeRequest{Parts: s.toProto(), WaitMs: waitMillis(ctx, maxDuration)}
+		res, err := e.sendWaiting(ctx, s, req, nil)
+		s.applyResult(&tkcoordv1.BatchResult{Response: res, NoCache: true}, err, start)
 	}
-	if passAt < w.deadline {
-		return nil
+	if e.onDecision != nil {
+		e.emit(s.event(OpCheck), start, e.now())
 	}
-	return fmt.Errorf("%w: the request must wait for at least %v", ErrDeadlineTooSoon, time.Duration(passAt-now).Round(time.Millisecond))
+}
+
+// awaitTurn takes res, the result of the strict check req. If a leaky bucket has queued the request, awaitTurn waits for its
+// final result.
+func (s stack) awaitTurn(ctx context.Context, req *tkcoordv1.ChargeRequest, res *tkcoordv1.BatchResult) (*tkcoordv1.BatchResult, error) {
+	if !res.GetResponse().GetWait().GetQueued() {
+		return res, nil
+	}
+	s.markWaiting()
+	final, err := s[0].Limiter.edge.sendWaiting(ctx, s, req, res.Response)
+	return &tkcoordv1.BatchResult{Response: final, NoCache: true}, err
+}
+
+func (s stack) markWaiting() {
+	for i := range s {
+		s[i].waits = true
+	}
+}
+
+// defaultWaitMillis returns ChargeRequest.wait_ms for a request whose caller has not asked to wait.
+func (e *Edge) defaultWaitMillis() *int64 {
+	if e.cfg.Shadow {
+		return new(int64)
+	}
+	return nil
+}
+
+// maxResponseTime bounds the part of a caller's time that is left for the response at the end of a wait.
+const maxResponseTime = 100 * time.Millisecond
+
+// waitMillis returns ChargeRequest.wait_ms for a request that may wait for the time most, within the deadline of ctx.
+func waitMillis(ctx context.Context, most time.Duration) *int64 {
+	if deadline, ok := ctx.Deadline(); ok {
+		left := time.Until(deadline)
+		most = min(most, left-min(left/8, maxResponseTime))
+	}
+	return new(max(1, min(most, maxDuration).Milliseconds()))
+}
+
+// sendWaiting returns the final response to req, the request for s, or fails as soon as ctx ends. first is nil, or the
+// response to a strict check that has queued req. A reservation that is made although ctx has ended is given back.
+func (e *Edge) sendWaiting(
+	ctx context.Context, s stack, req *tkcoordv1.ChargeRequest, first *tkcoordv1.ChargeResponse,
+) (*tkcoordv1.ChargeResponse, error) {
+	if err := cmp.Or(ctx.Err(), e.knownError()); err != nil {
+		return nil, err
+	}
+	type result struct {
+		res *tkcoordv1.ChargeResponse
+		err error
+	}
+	client, done := e.newWaitingClient(ctx, s, req), make(chan result)
+	go func() { // The goroutine ends at most two calls after ctx.
+		var got result
+		if first == nil {
+			got.res, got.err = client.Charge(ctx, req)
+		} else {
+			got.res, got.err = client.Resume(ctx, req, first)
+		}
+		select {
+		case done <- got:
+		case <-ctx.Done():
+			if id := got.res.GetReservationId(); id != "" {
+				client.Release(id)
+			}
+		}
+	}()
+	select {
+	case got := <-done:
+		if client.HasQueued {
+			s.markWaiting()
+		}
+		return got.res, got.err
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// newWaitingClient returns the client for req, the request for s. It does not keep s.
+func (e *Edge) newWaitingClient(ctx context.Context, s stack, req *tkcoordv1.ChargeRequest) *waiting.Client {
+	parts := make([]Part, len(s))
+	for i := range s {
+		parts[i] = s[i].Part
+	}
+	return &waiting.Client{
+		Clock: &e.nodeClock,
+		Call: func(ctx context.Context, attempt waiting.Attempt) (*tkcoordv1.ChargeResponse, error) {
+			if req.Reservation != nil { // Only the response has the ID that can release a reservation.
+				ctx = context.WithoutCancel(ctx)
+			}
+			return callCharges(ctx, e, attempt)
+		},
+		Poll: func(ctx context.Context, attempt waiting.Attempt) (*tkcoordv1.ChargeResponse, error) {
+			for _, p := range parts {
+				e.addKey(p.Limiter, p.Key).contendedUntil.Store(int64(e.now()) + int64(2*tkcoordv1.MaxPoll))
+			}
+			ctx, cancel := attemptContext(ctx, tkcoordv1.MaxPoll+e.cfg.AttemptTimeout)
+			defer cancel()
+			res, err := callPolling(ctx, e.nodes, func(conn *grpc.ClientConn) (*tkcoordv1.ChargeResponse, error) {
+				return attempt(ctx, tkcoordv1.NewChargesClient(conn))
+			})
+			if err != nil {
+				return nil, newFailure(err).err
+			}
+			return res, nil
+		},
+		Release: func(id string) { _, _ = e.Settle(ctx, id, req.FinalCosts()...) }, // After a failure, the reservation expires.
+	}
+}
+
+// isContended reports whether a caller at this edge has recently waited for the key. The key then requests no credits, because
+// the cluster grants leases regardless of its queues.
+func (k *Key) isContended(now clock.Nanos) bool {
+	return int64(now) < k.contendedUntil.Load() && !k.nonBlocking.Load()
 }

@@ -22,9 +22,6 @@ const (
 	// ReportInterval is the minimum time from the end of one recall of a budget to the next recall
 	// of reports, in ms. It bounds the load that requests can cause without being charged.
 	ReportInterval Millis = 200
-	// MaxWaitPause is the longest time, in ms, for which an edge with waiting callers sends no request. It
-	// bounds their delay after a change that has no notice, such as the expiry of a key's record.
-	MaxWaitPause Millis = 30_000
 )
 
 // A RecallKind says what a recall asks of the holders.

@@ -39,7 +39,7 @@ func streamOptions(identity func() *tkcoordv1.RegionIdentity) callstream.Options
 // retried only if it is repeatable.
 func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, repeatable, highPriority bool) (*tkcoordv1.Reply, error) {
 	a.forwarded.Add(1)
-	if !highPriority { // A request for a lock may wait at the root by design.
+	if !highPriority && !isPoll(c) { // A request for a lock or a turn may wait at the root by design.
 		defer a.backlog.remove(a.backlog.add())
 	}
 	batch := c.Batch // A stream may abbreviate the header.
@@ -82,7 +82,7 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 // forwardOnce sends a call to one node of the parent, and returns the same errors as
 // callstream.Call.Await. If that node may be at fault, later calls go to another one.
 func (a *Agent) forwardOnce(ctx context.Context, to *peer, c *callstream.Call, highPriority bool) (reply *tkcoordv1.Reply, err error) {
-	stream, err := to.streamFor(highPriority)
+	stream, err := to.streams.Get(streamKey{highPriority, isPoll(c.Message)})
 	if err != nil {
 		return nil, callstream.ErrNotExecuted
 	}
@@ -92,12 +92,19 @@ func (a *Agent) forwardOnce(ctx context.Context, to *peer, c *callstream.Call, h
 	}
 	code := codeOf(reply)
 	isCutFromLeader := code == codes.Unavailable || code == codes.Unknown
-	isSilent := err != nil && stream.HasFailed(c.RoundTrip+maxSilence) // A caller's short deadline says nothing about the node.
+	patience := c.RoundTrip + maxSilence
+	if isPoll(c.Message) {
+		patience += tkcoordv1.MaxPoll
+	}
+	isSilent := err != nil && stream.HasFailed(patience) // A caller's short deadline says nothing about the node.
 	if isCutFromLeader || isSilent || errors.Is(err, callstream.ErrRefused) {
 		a.peers.markFailed(to)
 	}
 	return reply, err
 }
+
+// isPoll reports whether the parent may hold c until its turn.
+func isPoll(c *tkcoordv1.Call) bool { return c.Queueing.GetPollNs() > 0 }
 
 // codeOf returns the status code of a reply, which may be nil.
 func codeOf(reply *tkcoordv1.Reply) codes.Code {

@@ -25,16 +25,16 @@ type peer struct {
 	// checks carries the forwarded calls of normal priority, so that the region's exchanges do not
 	// wait behind them.
 	checks *grpc.ClientConn
-	// streams has the stream of forwarded calls on each of the two connections.
-	streams *callstream.Pool[*grpc.ClientConn]
+	// streams has the streams of forwarded calls on the two connections.
+	streams *callstream.Pool[streamKey]
 }
 
-// streamFor returns the stream for calls of the given priority. It fails after close.
-func (p *peer) streamFor(highPriority bool) (*callstream.Stream, error) {
-	if highPriority {
-		return p.streams.Get(p.conn)
-	}
-	return p.streams.Get(p.checks)
+// A streamKey identifies one of the streams to a peer.
+type streamKey struct {
+	highPriority bool
+	// isForWaiters is true for the stream of the calls that the parent may hold until their turns. They must neither take
+	// the places of other calls, nor make their stream look silent.
+	isForWaiters bool
 }
 
 // close closes the connections, which ends the streams.
@@ -104,8 +104,15 @@ func (p *peers) add(address string) error {
 	checks.Connect()
 	p.all = append(p.all, &peer{
 		RegionClient: tkcoordv1.NewRegionClient(conn), address: address, conn: conn, checks: checks,
-		streams: callstream.NewPool(func(conn *grpc.ClientConn) (callstream.Opener, callstream.Options, error) {
-			return tkcoordv1.NewRegionClient(conn).Forward, streamOptions(p.identity), nil
+		streams: callstream.NewPool(func(key streamKey) (callstream.Opener, callstream.Options, error) {
+			opts := streamOptions(p.identity)
+			if key.isForWaiters { // The node's bound on waiters applies instead.
+				opts.MaxCallsInFlight = 0
+			}
+			if key.highPriority {
+				return tkcoordv1.NewRegionClient(conn).Forward, opts, nil
+			}
+			return tkcoordv1.NewRegionClient(checks).Forward, opts, nil
 		}),
 	})
 	return nil

@@ -27,7 +27,7 @@ type Charge struct {
 	// the zero value, policy.Charge, which each policy with a limit serves.
 	Operation policy.Operation
 	// MaxDelay is in [0, strategy.MaxQueue]. If it is not 0, a leaky bucket denies a part that would have to wait
-	// for more than this many ms.
+	// for more than this many ms. Only throttlekit.v1 sets it. The other APIs use Lead.
 	MaxDelay int64
 	// Reservation is not nil if an admitted charge must become a reservation, which Result.Reservation then names
 	// for a Settle. It needs ModeAll, and allows neither alternatives nor incurred parts.
@@ -42,6 +42,11 @@ type Charge struct {
 	CannotWaitForRoot bool
 	// AtHome tells the root what the region that forwards the charge knows as the home of its keys; see Machine.ViewsAtHome.
 	AtHome []HomeView
+	// Lead is in [0, strategy.MaxQueue]. If it is not 0, a leaky bucket denies a part whose turn is more than this many ms away. It
+	// does not apply to incurred parts and to parts in shadow mode, because they never wait in the leader's queue.
+	Lead int64
+	// BeginsNoBlock exempts a denial from policy.Policy.BlockFor, because the request has asked to wait for its turn.
+	BeginsNoBlock bool
 }
 
 // A Mode says how the parts of a Charge belong together.
@@ -181,7 +186,7 @@ func (c *Charge) Validate() error {
 	case len(r.Owner) > bound.MaxOwnerLen:
 		return fieldError("owner", abbreviate(r.Owner), "at most %d bytes", bound.MaxOwnerLen)
 	}
-	return cmp.Or(terms.validate(len(c.Parts)), checkMaxDelay(c.MaxDelay), c.checkSize())
+	return cmp.Or(terms.validate(len(c.Parts)), checkMaxDelay(c.MaxDelay), checkMaxDelay(c.Lead), c.checkSize())
 }
 
 // validatePart reports the first field of the part with index i that is out of range.
@@ -234,12 +239,14 @@ type chargeTerms struct {
 type attemptTerms struct {
 	noWait, cannotWaitForRoot bool
 	atHome                    []HomeView
+	lead                      int64
+	beginsNoBlock             bool
 }
 
 // terms returns the terms of c, without the summary of its parts.
 func (c *Charge) terms() chargeTerms {
 	t := chargeTerms{mode: c.Mode, operation: c.Operation, maxDelay: c.MaxDelay}
-	t.attemptTerms = attemptTerms{c.NoWait, c.CannotWaitForRoot, c.AtHome}
+	t.attemptTerms = attemptTerms{c.NoWait, c.CannotWaitForRoot, c.AtHome, c.Lead, c.BeginsNoBlock}
 	if c.Reservation != nil {
 		t.reservation = *c.Reservation
 	}
@@ -312,6 +319,8 @@ type requestedPart struct {
 	mustBeCounted bool
 	// isLeftOut is true for a remote part in shadow mode that nobody decides; see charging.substituteFallbacks.
 	isLeftOut bool
+	// queued is the part's element of the argument of Machine.TestBehind.
+	queued int64
 }
 
 // toPart is the inverse of Part.terms.

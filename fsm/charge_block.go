@@ -24,7 +24,7 @@ func (c *charging) hasExceededLimit(x *part) bool {
 		return x.held != nil || c.m.ledgers.budgetAt(p, x.key, c.now) != nil
 	}
 	// A leaky bucket sets Remaining to 0 in every denial, but ContractRemaining still is the room in the policy's queue.
-	// If there is room, the request's own MaxDelay has caused the denial.
+	// If there is room, the request's own MaxDelay or Lead has caused the denial.
 	return x.policy.Rate.Name != policy.LeakyBucket || x.ContractRemaining() == 0
 }
 
@@ -32,6 +32,9 @@ func (c *charging) hasExceededLimit(x *part) bool {
 func (c *charging) earnsBlock(x *part) bool {
 	// A check whose cost is too large for one window begins no block, even if it exceeds another one. Neither does an incurred cost.
 	if !x.exceeded || x.isTooLarge {
+		return false
+	}
+	if c.beginsNoBlock {
 		return false
 	}
 	// A home that is cut off denies a key for its half before the key reaches its limit; see testAttempts.

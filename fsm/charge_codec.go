@@ -29,6 +29,8 @@ const (
 	tagChargeNoWait
 	tagChargeCannotWaitForRoot
 	tagChargeAtHome
+	tagChargeLead
+	tagChargeBeginsNoBlock
 )
 
 // The optional fields of a run of parts.
@@ -107,7 +109,7 @@ func (c *Charge) append(b []byte) []byte {
 	if len(c.AtHome) > 0 {
 		b = appendList(appendFlagField(b, tagChargeAtHome, true), c.AtHome, appendHomeView)
 	}
-	return b
+	return appendFlagField(appendNumberField(b, tagChargeLead, c.Lead), tagChargeBeginsNoBlock, c.BeginsNoBlock)
 }
 
 func appendRun(b []byte, run []Part) []byte {
@@ -174,6 +176,7 @@ func (r *reader) attemptTerms() attemptTerms {
 			r.fail("the list of a home's views is present but empty")
 		}
 	}
+	t.lead, t.beginsNoBlock = int64(r.numberField(tagChargeLead, strategy.MaxQueue)), r.hasField(tagChargeBeginsNoBlock)
 	return t
 }
 
@@ -202,6 +205,7 @@ func (r *reader) decodeCharge() Command {
 	t := r.charge(func(q *requestedPart) { c.Parts = append(c.Parts, q.toPart()) })
 	c.Mode, c.Operation, c.MaxDelay = t.mode, t.operation, t.maxDelay
 	c.NoWait, c.CannotWaitForRoot, c.AtHome = t.noWait, t.cannotWaitForRoot, t.atHome
+	c.Lead, c.BeginsNoBlock = t.lead, t.beginsNoBlock
 	if t.isReservation() {
 		c.Reservation = &t.reservation
 	}

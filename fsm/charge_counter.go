@@ -102,7 +102,10 @@ type part struct {
 	// aheadInBudget is the cost of the earlier parts of other tenants, under a fair share in ModeEach.
 	aheadInBudget int64
 	ownLimit      int64 // Part.Limit
-	maxDelay      int64 // Charge.MaxDelay
+	maxDelay      int64 // Charge.MaxDelay or Charge.Lead
+	// queued is the cost of the requests that precede this one in Machine.TestBehind. It becomes a part of ahead, except under
+	// a leaky bucket, where earlier requests postpone the turn instead of raising the need.
+	queued int64
 	// owner is the index of the part whose policy has this part as a window, and otherwise the part's own index.
 	owner int
 

@@ -15,6 +15,12 @@ import (
 //
 // Test and Forecast may be called concurrently with each other, but not with Apply.
 func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error) {
+	return m.TestBehind(c, nil, now)
+}
+
+// TestBehind is like Test, as if other requests had just been charged. queued is nil, or has their cost for the key of each part,
+// in [0, strategy.MaxCost]. If a part lacks room because of them, its reason and its retry time are only approximate.
+func (m *Machine) TestBehind(c *Charge, queued []int64, now clock.Millis) ([]strategy.Decision, error) {
 	if err := c.Validate(); err != nil {
 		return nil, err
 	}
@@ -29,10 +35,13 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 		}
 	}
 	test := charging{m: m, now: max(now, m.now), chargeTerms: chargeTerms{mode: ModeTest, operation: c.Operation, maxDelay: c.MaxDelay}}
-	test.atHome = c.AtHome
+	test.atHome, test.lead = c.AtHome, c.Lead
 	for i := range c.Parts {
 		p := &c.Parts[i]
 		test.requested = append(test.requested, requestedPart{policyName: []byte(p.Policy), key: []byte(p.Key), partTerms: p.terms()})
+	}
+	for i, cost := range queued {
+		test.requested[i].queued = cost
 	}
 	if err := test.validate(len(c.Parts)); err != nil {
 		return nil, err
@@ -53,6 +62,23 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 	}
 	test.applyHomeViews(res.Decisions)
 	return res.Decisions, nil
+}
+
+// TestBucket returns the decision of only the leaky bucket of a part, for one unit behind requests with the cost queued.
+// lead is Charge.Lead. ok is false if this cluster enforces no such bucket. TestBucket only reads.
+func (m *Machine) TestBucket(part *Part, queued, lead int64, now clock.Millis) (_ strategy.Decision, ok bool) {
+	p := m.lookUpPolicy([]byte(part.Policy))
+	if p != nil && p.inherited {
+		p = m.lookUpPolicy([]byte(part.Policy + policy.FallbackSuffix))
+	}
+	isBucket := p.isLive() && p.Strategy == policy.LeakyBucket
+	if !isBucket || p.Shadow || part.Shadow {
+		return strategy.Decision{}, false
+	}
+	c := m.newKeyTest(p, []byte(part.Key), part.Requested, max(now, m.now))
+	c.parts[0].queued, c.parts[0].maxDelay = queued, lead
+	c.testParts()
+	return c.parts[0].Decision, true
 }
 
 // IsKeyPeek reports whether c only tests one unit of one key. Machine.Test then has the decision of the key's status, so the

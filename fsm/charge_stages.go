@@ -205,7 +205,10 @@ func (c *charging) addPart(q *requestedPart) *part {
 	x.isAlternative, x.isIncurred, x.isCrossing, x.isShadow = q.isAlternative, q.isIncurred, q.isCrossing, q.isShadow
 	x.isTest, x.isContractPeek = c.mode == ModeTest, c.mode == ModeTest && c.operation == policy.Peek
 	x.isReserved, x.isTentative = c.isReservation(), c.reservation.Tentative
-	x.mustBeCounted = q.mustBeCounted
+	x.mustBeCounted, x.queued = q.mustBeCounted, q.queued
+	if mayWait := !q.isShadow && !q.isIncurred; mayWait && c.lead > 0 {
+		x.maxDelay = c.lead
+	}
 	return x
 }
 
@@ -259,7 +262,11 @@ func (c *charging) decideParts() *Wait {
 // testParts finds out which parts fit, and whether they admit the request.
 func (c *charging) testParts() {
 	for i := range c.parts {
-		c.testPart(&c.parts[i])
+		x := &c.parts[i]
+		if x.queued > 0 && x.policy.Strategy != policy.LeakyBucket {
+			x.ahead = min(x.ahead+x.queued, strategy.MaxCost)
+		}
+		c.testPart(x)
 	}
 	c.testBalances()
 	c.m.applyMaxKeys(c.parts)

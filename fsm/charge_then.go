@@ -131,7 +131,9 @@ func (c *charging) testDraw(x *part, taken int64) (drawn int64) {
 	if x.Allowed {
 		return 0
 	}
-	room := max(0, int64(c.m.ledgers.roomOf(x.policy, &x.resolvedKey, c.now))-x.ahead)
+	wholeRoom := max(0, int64(c.m.ledgers.roomOf(x.policy, &x.resolvedKey, c.now)))
+	room := max(0, wholeRoom-x.ahead)
+	taken += max(0, x.queued-wholeRoom)
 	drawn = max(0, x.cost-room)
 	if !x.mayUseBalance() {
 		return drawn

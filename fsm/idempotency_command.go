@@ -188,6 +188,11 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 	return nil
 }
 
+// HasResponse reports whether an Idempotent with the given key would get a stored response. It only reads.
+func (m *Machine) HasResponse(key IdempotencyKey) bool {
+	return cow.Get(m.idempotency.responses, key[:]) != nil
+}
+
 // spec returns the description of the wrapped command, which must not have been read yet.
 func (o *wrappedView) spec() *commandSpec {
 	body := o.command.buf

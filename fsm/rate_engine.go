@@ -169,6 +169,9 @@ func (r keyRate) testPart(x *part, s *strategy.State, now clock.Millis) {
 func (e *rateEngine) stateForTest(x *part, r keyRate, now clock.Millis) (*strategy.State, *rateState) {
 	if x.isTest {
 		s, c := e.stateOf(x.policy, &x.resolvedKey, r, now)
+		if x.queued > 0 && x.policy.Strategy == policy.LeakyBucket { // Its state points to nothing, so this changes only the copy.
+			r.counter.Consume(&s, int64(now), strategy.Cost(x.queued))
+		}
 		return &s, c
 	}
 	if c := cow.Get(e.states, e.m.tableKey(x.policy.statesID, x.key)); c != nil {

@@ -66,7 +66,8 @@ func (s *Server) newRouter(parent route.Parent) *route.Router {
 	cfg := route.Config{
 		Node: s.node, Catalog: s.catalog, Gate: s.guard.Gate(), Waiters: s.guard.Pools().Waiters, Parent: parent,
 		TLS: s.cfg.GRPCTLS, Callers: s.cfg.Callers, Lenient: s.cfg.Lenient, FailsOpen: s.cfg.Fail == service.FailOpen,
-		Undecided: s.metrics.observeUndecided, KeyChanged: s.metrics.observeKeyChange, Traces: s.traces, Log: s.log,
+		Undecided: s.metrics.observeUndecided, KeyChanged: s.metrics.observeKeyChange, Waited: s.metrics.observeWait,
+		Traces: s.traces, Log: s.log,
 	}
 	if s.cfg.Network != nil {
 		cfg.Dial = s.cfg.Network.Dial

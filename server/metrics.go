@@ -38,6 +38,7 @@ type metrics struct {
 	store     metric.Float64Histogram
 	calls     metric.Float64Histogram
 	queued    metric.Float64Histogram
+	waits     metric.Float64Histogram
 	undecided metric.Int64Counter
 	refused   metric.Int64Counter
 	keys      metric.Int64Counter
@@ -120,6 +121,13 @@ func (m *metrics) createInstruments(meter metric.Meter) (err error) {
 	if err != nil {
 		return err
 	}
+	m.waits, err = meter.Float64Histogram("tkcoord.wait",
+		metric.WithUnit("s"), metric.WithDescription("Time that a request waited for its turn under a rate or a quota, until it was "+
+			"admitted, denied or abandoned. The leader counts it. Requests that did not wait are not counted."),
+		metric.WithExplicitBucketBoundaries(.05, .25, 1, 2.5, 10, 30, 60, 300, 1800))
+	if err != nil {
+		return err
+	}
 	m.undecided, err = meter.Int64Counter("tkcoord.undecided",
 		metric.WithDescription("Checks that the cluster could not decide, so that the fail mode applied. "+
 			"Each key of a batch counts as one check."))
@@ -155,6 +163,10 @@ func (m *metrics) observeRefused(_ string, enforced bool) {
 
 func (m *metrics) observeKeyChange(action string, audited bool) {
 	m.keys.Add(context.Background(), 1, m.labels("action", action, "audited", strconv.FormatBool(audited)))
+}
+
+func (m *metrics) observeWait(policy, outcome string, took time.Duration) {
+	m.waits.Record(context.Background(), took.Seconds(), m.labels("policy", policy, "outcome", outcome))
 }
 
 func (m *metrics) observeStore(op string, took time.Duration) {

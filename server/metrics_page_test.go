@@ -146,6 +146,18 @@ func generateTraffic(t *testing.T, c *testcluster.Cluster, m metric.Meter) {
 			}
 		}()
 	}
+	// This request joins the queue of the exhausted key, and is then withdrawn.
+	waiting := &tkcoordv1.ChargeRequest{Parts: []*tkcoordv1.ChargePart{{Policy: "api", Key: "k", Cost: 1}}, PollMs: new(int64)}
+	for range 5 { // On a busy machine, its place may expire first.
+		for _, wait := range []time.Duration{1000 * time.Hour, 0} {
+			waiting.WaitMs = new(wait.Milliseconds())
+			res, err := tkcoordv1.NewChargesClient(conn).Charge(t.Context(), waiting)
+			if err != nil {
+				t.Fatal(err)
+			}
+			waiting.ArrivalUs = res.Wait.GetArrivalUs()
+		}
+	}
 	saveSnapshot(t, tkcoordv1.NewAdminClient(conn))
 	cfg := c.EdgeConfig()
 	cfg.Meter = m

@@ -247,7 +247,11 @@ func (c *truthClient) checkRemaining(cost int64) {
 }
 
 func (c *truthClient) checkRetry(cost int64) {
-	defer c.burst(6, cost)()
+	awaitBurst := sync.OnceValue(c.burst(6, cost))
+	defer awaitBurst()
+	if strings.HasPrefix(c.key, "leaky+") {
+		awaitBurst() // Waiting requests take the other part's units only at their turns, like those of another client.
+	}
 	time.Sleep(2 * time.Millisecond) // The burst has been decided.
 	begin := time.Now()
 	r := c.request(cost)

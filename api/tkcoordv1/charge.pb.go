@@ -141,9 +141,10 @@ type ChargeRequest struct {
 	Mode  ChargeMode    `protobuf:"varint,2,opt,name=mode,proto3,enum=tkcoord.v1.ChargeMode" json:"mode,omitempty"`
 	// Clients leave this field unset.
 	Operation ChargeOperation `protobuf:"varint,3,opt,name=operation,proto3,enum=tkcoord.v1.ChargeOperation" json:"operation,omitempty"`
-	// If positive, a leaky bucket denies the request if it would have to wait longer than this. The
-	// node never holds the response, so the caller must wait for Decision.delay_ms.
-	MaxDelayMs int64 `protobuf:"varint,4,opt,name=max_delay_ms,json=maxDelayMs,proto3" json:"max_delay_ms,omitempty"`
+	// For how long the request may wait for its turn if it does not fit. It is charged only at its turn.
+	// The default is the maxDelay of a leaky bucket, and 0 under all other strategies. A positive value
+	// needs CHARGE_MODE_UNSPECIFIED, policies of one cluster, and parts that are not incurred.
+	WaitMs *int64 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3,oneof" json:"wait_ms,omitempty"`
 	// Makes an admitted request a reservation. It is required if a part is an estimate, and needs
 	// CHARGE_MODE_UNSPECIFIED and parts that are neither alternatives nor incurred.
 	Reservation *ReservationTerms `protobuf:"bytes,5,opt,name=reservation,proto3" json:"reservation,omitempty"`
@@ -154,7 +155,15 @@ type ChargeRequest struct {
 	// If it is not empty, a node of any other cluster refuses the request.
 	ClusterId string `protobuf:"bytes,7,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// If true, the cluster decides the request even if the node has leased credits for its keys.
-	Strict        bool `protobuf:"varint,8,opt,name=strict,proto3" json:"strict,omitempty"`
+	Strict bool `protobuf:"varint,8,opt,name=strict,proto3" json:"strict,omitempty"`
+	// For how long the node may hold this call, up to the default of 10,000. If the request is still
+	// waiting then, the response has WaitStatus.queued. A request with neither wait_ms nor poll_ms ends
+	// with its first call.
+	PollMs *int64 `protobuf:"varint,9,opt,name=poll_ms,json=pollMs,proto3,oneof" json:"poll_ms,omitempty"`
+	// WaitStatus.arrival_us from an earlier call for the same request, which keeps its place. Together
+	// with a wait_ms of 0, it withdraws the request: the response is then a denial, unless the request
+	// has already been admitted under its idempotency key.
+	ArrivalUs     int64 `protobuf:"varint,10,opt,name=arrival_us,json=arrivalUs,proto3" json:"arrival_us,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -210,9 +219,9 @@ func (x *ChargeRequest) GetOperation() ChargeOperation {
 	return ChargeOperation_CHARGE_OPERATION_UNSPECIFIED
 }
 
-func (x *ChargeRequest) GetMaxDelayMs() int64 {
-	if x != nil {
-		return x.MaxDelayMs
+func (x *ChargeRequest) GetWaitMs() int64 {
+	if x != nil && x.WaitMs != nil {
+		return *x.WaitMs
 	}
 	return 0
 }
@@ -243,6 +252,114 @@ func (x *ChargeRequest) GetStrict() bool {
 		return x.Strict
 	}
 	return false
+}
+
+func (x *ChargeRequest) GetPollMs() int64 {
+	if x != nil && x.PollMs != nil {
+		return *x.PollMs
+	}
+	return 0
+}
+
+func (x *ChargeRequest) GetArrivalUs() int64 {
+	if x != nil {
+		return x.ArrivalUs
+	}
+	return 0
+}
+
+// WaitStatus describes a request that has been allowed to wait. Its instants are on the wall clock of
+// the responding node.
+type WaitStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// True if the request is still waiting, although its decision is a denial. To keep waiting, repeat
+	// the call at once, with the same idempotency key and with the next two fields.
+	Queued bool `protobuf:"varint,1,opt,name=queued,proto3" json:"queued,omitempty"`
+	// The stamp by which the request is ordered among the waiting requests of its keys.
+	ArrivalUs int64 `protobuf:"varint,2,opt,name=arrival_us,json=arrivalUs,proto3" json:"arrival_us,omitempty"`
+	// If queued is true, for how long the request may still wait.
+	WaitMs int64 `protobuf:"varint,3,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	// When the node received the call, and when it responded. A client can estimate the node's clock
+	// from them.
+	ReceivedAtMs  int64 `protobuf:"varint,4,opt,name=received_at_ms,json=receivedAtMs,proto3" json:"received_at_ms,omitempty"`
+	RespondedAtMs int64 `protobuf:"varint,5,opt,name=responded_at_ms,json=respondedAtMs,proto3" json:"responded_at_ms,omitempty"`
+	// If it is not 0, when the turn of an admitted request ends. A caller that proceeds later may come
+	// too close to the next callers. It should wait again, with arrival_us and a new idempotency key.
+	ProceedByMs   int64 `protobuf:"varint,6,opt,name=proceed_by_ms,json=proceedByMs,proto3" json:"proceed_by_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WaitStatus) Reset() {
+	*x = WaitStatus{}
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WaitStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WaitStatus) ProtoMessage() {}
+
+func (x *WaitStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WaitStatus.ProtoReflect.Descriptor instead.
+func (*WaitStatus) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *WaitStatus) GetQueued() bool {
+	if x != nil {
+		return x.Queued
+	}
+	return false
+}
+
+func (x *WaitStatus) GetArrivalUs() int64 {
+	if x != nil {
+		return x.ArrivalUs
+	}
+	return 0
+}
+
+func (x *WaitStatus) GetWaitMs() int64 {
+	if x != nil {
+		return x.WaitMs
+	}
+	return 0
+}
+
+func (x *WaitStatus) GetReceivedAtMs() int64 {
+	if x != nil {
+		return x.ReceivedAtMs
+	}
+	return 0
+}
+
+func (x *WaitStatus) GetRespondedAtMs() int64 {
+	if x != nil {
+		return x.RespondedAtMs
+	}
+	return 0
+}
+
+func (x *WaitStatus) GetProceedByMs() int64 {
+	if x != nil {
+		return x.ProceedByMs
+	}
+	return 0
 }
 
 // ChargePart is the cost of a request under one policy.
@@ -284,7 +401,7 @@ type ChargePart struct {
 
 func (x *ChargePart) Reset() {
 	*x = ChargePart{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[1]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -296,7 +413,7 @@ func (x *ChargePart) String() string {
 func (*ChargePart) ProtoMessage() {}
 
 func (x *ChargePart) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[1]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -309,7 +426,7 @@ func (x *ChargePart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChargePart.ProtoReflect.Descriptor instead.
 func (*ChargePart) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{1}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *ChargePart) GetPolicy() string {
@@ -407,7 +524,7 @@ type ReservationTerms struct {
 
 func (x *ReservationTerms) Reset() {
 	*x = ReservationTerms{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -419,7 +536,7 @@ func (x *ReservationTerms) String() string {
 func (*ReservationTerms) ProtoMessage() {}
 
 func (x *ReservationTerms) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -432,7 +549,7 @@ func (x *ReservationTerms) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReservationTerms.ProtoReflect.Descriptor instead.
 func (*ReservationTerms) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{2}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ReservationTerms) GetTtlMs() int64 {
@@ -444,8 +561,7 @@ func (x *ReservationTerms) GetTtlMs() int64 {
 
 type ChargeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The decision of the binding part, with the longest delay of all parts. It is absent with
-	// CHARGE_MODE_EACH.
+	// The decision of the binding part. It is absent with CHARGE_MODE_EACH.
 	Decision *throttlekitv1.Decision `protobuf:"bytes,1,opt,name=decision,proto3" json:"decision,omitempty"`
 	// One decision for each part. The list is empty if the field decision describes the only part.
 	Parts []*throttlekitv1.Decision `protobuf:"bytes,2,rep,name=parts,proto3" json:"parts,omitempty"`
@@ -460,14 +576,16 @@ type ChargeResponse struct {
 	ClockMs int64 `protobuf:"varint,6,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	// The policy of each part, if the node knows all of them. The list is empty with
 	// CHARGE_MODE_EACH.
-	Policies      []*PolicyTraits `protobuf:"bytes,7,rep,name=policies,proto3" json:"policies,omitempty"`
+	Policies []*PolicyTraits `protobuf:"bytes,7,rep,name=policies,proto3" json:"policies,omitempty"`
+	// Present if the request was allowed to wait.
+	Wait          *WaitStatus `protobuf:"bytes,8,opt,name=wait,proto3" json:"wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ChargeResponse) Reset() {
 	*x = ChargeResponse{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -479,7 +597,7 @@ func (x *ChargeResponse) String() string {
 func (*ChargeResponse) ProtoMessage() {}
 
 func (x *ChargeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -492,7 +610,7 @@ func (x *ChargeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChargeResponse.ProtoReflect.Descriptor instead.
 func (*ChargeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ChargeResponse) GetDecision() *throttlekitv1.Decision {
@@ -544,6 +662,13 @@ func (x *ChargeResponse) GetPolicies() []*PolicyTraits {
 	return nil
 }
 
+func (x *ChargeResponse) GetWait() *WaitStatus {
+	if x != nil {
+		return x.Wait
+	}
+	return nil
+}
+
 // PolicyTraits describes a policy to an edge that has no lease under it.
 type PolicyTraits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -551,8 +676,6 @@ type PolicyTraits struct {
 	Leasable bool `protobuf:"varint,1,opt,name=leasable,proto3" json:"leasable,omitempty"`
 	// The length of the policy's fixed window. It is 0 for calendar windows and other strategies.
 	WindowMs int64 `protobuf:"varint,2,opt,name=window_ms,json=windowMs,proto3" json:"window_ms,omitempty"`
-	// True if the policy or its fallback is a leaky bucket, to which ChargeRequest.max_delay_ms applies.
-	Paces bool `protobuf:"varint,3,opt,name=paces,proto3" json:"paces,omitempty"`
 	// The time in which the policy's strategy gives back a whole limit, if it has no fixed windows,
 	// and otherwise 0. A key with a limit of its own may differ; see LeaseResponse.window_ms.
 	RefillMs int64 `protobuf:"varint,4,opt,name=refill_ms,json=refillMs,proto3" json:"refill_ms,omitempty"`
@@ -569,7 +692,7 @@ type PolicyTraits struct {
 
 func (x *PolicyTraits) Reset() {
 	*x = PolicyTraits{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -581,7 +704,7 @@ func (x *PolicyTraits) String() string {
 func (*PolicyTraits) ProtoMessage() {}
 
 func (x *PolicyTraits) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -594,7 +717,7 @@ func (x *PolicyTraits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyTraits.ProtoReflect.Descriptor instead.
 func (*PolicyTraits) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *PolicyTraits) GetLeasable() bool {
@@ -609,13 +732,6 @@ func (x *PolicyTraits) GetWindowMs() int64 {
 		return x.WindowMs
 	}
 	return 0
-}
-
-func (x *PolicyTraits) GetPaces() bool {
-	if x != nil {
-		return x.Paces
-	}
-	return false
 }
 
 func (x *PolicyTraits) GetRefillMs() int64 {
@@ -660,7 +776,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -672,7 +788,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -685,7 +801,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SettleRequest) GetId() string {
@@ -726,7 +842,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -738,7 +854,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -751,7 +867,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SettleResponse) GetRepeated() bool {
@@ -794,18 +910,34 @@ var File_tkcoord_v1_charge_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\n" +
 	"\x17tkcoord/v1/charge.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xe6\x02\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xb7\x03\n" +
 	"\rChargeRequest\x12,\n" +
 	"\x05parts\x18\x01 \x03(\v2\x16.tkcoord.v1.ChargePartR\x05parts\x12*\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x16.tkcoord.v1.ChargeModeR\x04mode\x129\n" +
-	"\toperation\x18\x03 \x01(\x0e2\x1b.tkcoord.v1.ChargeOperationR\toperation\x12 \n" +
-	"\fmax_delay_ms\x18\x04 \x01(\x03R\n" +
-	"maxDelayMs\x12>\n" +
+	"\toperation\x18\x03 \x01(\x0e2\x1b.tkcoord.v1.ChargeOperationR\toperation\x12\x1c\n" +
+	"\await_ms\x18\x04 \x01(\x03H\x00R\x06waitMs\x88\x01\x01\x12>\n" +
 	"\vreservation\x18\x05 \x01(\v2\x1c.tkcoord.v1.ReservationTermsR\vreservation\x12'\n" +
 	"\x0fidempotency_key\x18\x06 \x01(\tR\x0eidempotencyKey\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\a \x01(\tR\tclusterId\x12\x16\n" +
-	"\x06strict\x18\b \x01(\bR\x06strict\"\xcd\x02\n" +
+	"\x06strict\x18\b \x01(\bR\x06strict\x12\x1c\n" +
+	"\apoll_ms\x18\t \x01(\x03H\x01R\x06pollMs\x88\x01\x01\x12\x1d\n" +
+	"\n" +
+	"arrival_us\x18\n" +
+	" \x01(\x03R\tarrivalUsB\n" +
+	"\n" +
+	"\b_wait_msB\n" +
+	"\n" +
+	"\b_poll_ms\"\xce\x01\n" +
+	"\n" +
+	"WaitStatus\x12\x16\n" +
+	"\x06queued\x18\x01 \x01(\bR\x06queued\x12\x1d\n" +
+	"\n" +
+	"arrival_us\x18\x02 \x01(\x03R\tarrivalUs\x12\x17\n" +
+	"\await_ms\x18\x03 \x01(\x03R\x06waitMs\x12$\n" +
+	"\x0ereceived_at_ms\x18\x04 \x01(\x03R\freceivedAtMs\x12&\n" +
+	"\x0fresponded_at_ms\x18\x05 \x01(\x03R\rrespondedAtMs\x12\"\n" +
+	"\rproceed_by_ms\x18\x06 \x01(\x03R\vproceedByMs\"\xcd\x02\n" +
 	"\n" +
 	"ChargePart\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
@@ -824,7 +956,7 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\vbest_effort\x18\x8c\x01 \x01(\bR\n" +
 	"bestEffort\")\n" +
 	"\x10ReservationTerms\x12\x15\n" +
-	"\x06ttl_ms\x18\x01 \x01(\x03R\x05ttlMs\"\xb5\x02\n" +
+	"\x06ttl_ms\x18\x01 \x01(\x03R\x05ttlMs\"\xe1\x02\n" +
 	"\x0eChargeResponse\x124\n" +
 	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12.\n" +
 	"\x05parts\x18\x02 \x03(\v2\x18.throttlekit.v1.DecisionR\x05parts\x12!\n" +
@@ -832,11 +964,11 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\x0ereservation_id\x18\x04 \x01(\tR\rreservationId\x12\"\n" +
 	"\rexpires_at_ms\x18\x05 \x01(\x03R\vexpiresAtMs\x12\x19\n" +
 	"\bclock_ms\x18\x06 \x01(\x03R\aclockMs\x124\n" +
-	"\bpolicies\x18\a \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\"\xf7\x02\n" +
+	"\bpolicies\x18\a \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\x12*\n" +
+	"\x04wait\x18\b \x01(\v2\x16.tkcoord.v1.WaitStatusR\x04wait\"\xe1\x02\n" +
 	"\fPolicyTraits\x12\x1a\n" +
 	"\bleasable\x18\x01 \x01(\bR\bleasable\x12\x1b\n" +
-	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\x12\x14\n" +
-	"\x05paces\x18\x03 \x01(\bR\x05paces\x12\x1b\n" +
+	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\x12\x1b\n" +
 	"\trefill_ms\x18\x04 \x01(\x03R\brefillMs\x12W\n" +
 	"\x11window_ms_by_name\x18\x05 \x03(\v2,.tkcoord.v1.PolicyTraits.WindowMsByNameEntryR\x0ewindowMsByName\x12,\n" +
 	"\x12fallback_window_ms\x18\x06 \x01(\x03R\x10fallbackWindowMs\x121\n" +
@@ -881,38 +1013,40 @@ func file_tkcoord_v1_charge_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_charge_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tkcoord_v1_charge_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_tkcoord_v1_charge_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_tkcoord_v1_charge_proto_goTypes = []any{
 	(ChargeMode)(0),                // 0: tkcoord.v1.ChargeMode
 	(ChargeOperation)(0),           // 1: tkcoord.v1.ChargeOperation
 	(*ChargeRequest)(nil),          // 2: tkcoord.v1.ChargeRequest
-	(*ChargePart)(nil),             // 3: tkcoord.v1.ChargePart
-	(*ReservationTerms)(nil),       // 4: tkcoord.v1.ReservationTerms
-	(*ChargeResponse)(nil),         // 5: tkcoord.v1.ChargeResponse
-	(*PolicyTraits)(nil),           // 6: tkcoord.v1.PolicyTraits
-	(*SettleRequest)(nil),          // 7: tkcoord.v1.SettleRequest
-	(*SettleResponse)(nil),         // 8: tkcoord.v1.SettleResponse
-	nil,                            // 9: tkcoord.v1.PolicyTraits.WindowMsByNameEntry
-	(*throttlekitv1.Decision)(nil), // 10: throttlekit.v1.Decision
+	(*WaitStatus)(nil),             // 3: tkcoord.v1.WaitStatus
+	(*ChargePart)(nil),             // 4: tkcoord.v1.ChargePart
+	(*ReservationTerms)(nil),       // 5: tkcoord.v1.ReservationTerms
+	(*ChargeResponse)(nil),         // 6: tkcoord.v1.ChargeResponse
+	(*PolicyTraits)(nil),           // 7: tkcoord.v1.PolicyTraits
+	(*SettleRequest)(nil),          // 8: tkcoord.v1.SettleRequest
+	(*SettleResponse)(nil),         // 9: tkcoord.v1.SettleResponse
+	nil,                            // 10: tkcoord.v1.PolicyTraits.WindowMsByNameEntry
+	(*throttlekitv1.Decision)(nil), // 11: throttlekit.v1.Decision
 }
 var file_tkcoord_v1_charge_proto_depIdxs = []int32{
-	3,  // 0: tkcoord.v1.ChargeRequest.parts:type_name -> tkcoord.v1.ChargePart
+	4,  // 0: tkcoord.v1.ChargeRequest.parts:type_name -> tkcoord.v1.ChargePart
 	0,  // 1: tkcoord.v1.ChargeRequest.mode:type_name -> tkcoord.v1.ChargeMode
 	1,  // 2: tkcoord.v1.ChargeRequest.operation:type_name -> tkcoord.v1.ChargeOperation
-	4,  // 3: tkcoord.v1.ChargeRequest.reservation:type_name -> tkcoord.v1.ReservationTerms
-	10, // 4: tkcoord.v1.ChargeResponse.decision:type_name -> throttlekit.v1.Decision
-	10, // 5: tkcoord.v1.ChargeResponse.parts:type_name -> throttlekit.v1.Decision
-	6,  // 6: tkcoord.v1.ChargeResponse.policies:type_name -> tkcoord.v1.PolicyTraits
-	9,  // 7: tkcoord.v1.PolicyTraits.window_ms_by_name:type_name -> tkcoord.v1.PolicyTraits.WindowMsByNameEntry
-	2,  // 8: tkcoord.v1.Charges.Charge:input_type -> tkcoord.v1.ChargeRequest
-	7,  // 9: tkcoord.v1.Charges.Settle:input_type -> tkcoord.v1.SettleRequest
-	5,  // 10: tkcoord.v1.Charges.Charge:output_type -> tkcoord.v1.ChargeResponse
-	8,  // 11: tkcoord.v1.Charges.Settle:output_type -> tkcoord.v1.SettleResponse
-	10, // [10:12] is the sub-list for method output_type
-	8,  // [8:10] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	5,  // 3: tkcoord.v1.ChargeRequest.reservation:type_name -> tkcoord.v1.ReservationTerms
+	11, // 4: tkcoord.v1.ChargeResponse.decision:type_name -> throttlekit.v1.Decision
+	11, // 5: tkcoord.v1.ChargeResponse.parts:type_name -> throttlekit.v1.Decision
+	7,  // 6: tkcoord.v1.ChargeResponse.policies:type_name -> tkcoord.v1.PolicyTraits
+	3,  // 7: tkcoord.v1.ChargeResponse.wait:type_name -> tkcoord.v1.WaitStatus
+	10, // 8: tkcoord.v1.PolicyTraits.window_ms_by_name:type_name -> tkcoord.v1.PolicyTraits.WindowMsByNameEntry
+	2,  // 9: tkcoord.v1.Charges.Charge:input_type -> tkcoord.v1.ChargeRequest
+	8,  // 10: tkcoord.v1.Charges.Settle:input_type -> tkcoord.v1.SettleRequest
+	6,  // 11: tkcoord.v1.Charges.Charge:output_type -> tkcoord.v1.ChargeResponse
+	9,  // 12: tkcoord.v1.Charges.Settle:output_type -> tkcoord.v1.SettleResponse
+	11, // [11:13] is the sub-list for method output_type
+	9,  // [9:11] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_charge_proto_init() }
@@ -920,13 +1054,14 @@ func file_tkcoord_v1_charge_proto_init() {
 	if File_tkcoord_v1_charge_proto != nil {
 		return
 	}
+	file_tkcoord_v1_charge_proto_msgTypes[0].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_charge_proto_rawDesc), len(file_tkcoord_v1_charge_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   8,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -52,7 +52,7 @@ type ChargesClient interface {
 	//   - UNIMPLEMENTED: a policy limits concurrency, does not serve the operation, or is a leaky bucket
 	//     in a part that is an estimate. A reservation with policies of the root also cannot have a
 	//     leaky bucket of the region.
-	//   - RESOURCE_EXHAUSTED: the caller has too many open reservations or stored responses.
+	//   - RESOURCE_EXHAUSTED: the caller has too many open reservations, stored responses or waiting requests.
 	//   - FAILED_PRECONDITION: with the reason NOT_COUNTED, an incurred cost cannot be counted.
 	//
 	// The exception is a request that is decided in several steps, because it mixes incurred parts with
@@ -131,7 +131,7 @@ type ChargesServer interface {
 	//   - UNIMPLEMENTED: a policy limits concurrency, does not serve the operation, or is a leaky bucket
 	//     in a part that is an estimate. A reservation with policies of the root also cannot have a
 	//     leaky bucket of the region.
-	//   - RESOURCE_EXHAUSTED: the caller has too many open reservations or stored responses.
+	//   - RESOURCE_EXHAUSTED: the caller has too many open reservations, stored responses or waiting requests.
 	//   - FAILED_PRECONDITION: with the reason NOT_COUNTED, an incurred cost cannot be counted.
 	//
 	// The exception is a request that is decided in several steps, because it mixes incurred parts with

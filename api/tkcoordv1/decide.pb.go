@@ -206,7 +206,8 @@ type BatchItem struct {
 	// The position of the item in its batch, from 0 to 1023. A retried item keeps its position.
 	Position uint32 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"`
 	// The charge, which must have CHARGE_MODE_UNSPECIFIED and no reservation. Its fields
-	// idempotency_key and cluster_id are ignored.
+	// idempotency_key and cluster_id are ignored, and poll_ms counts as 0. A request that must wait
+	// continues with Charges.Charge.
 	Charge *ChargeRequest `protobuf:"bytes,2,opt,name=charge,proto3" json:"charge,omitempty"`
 	// If the caller is in a trace, the trace ID, span ID and flags of its W3C trace context, 25 bytes
 	// in all.
@@ -216,9 +217,7 @@ type BatchItem struct {
 	WaitMs uint32 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	// The time until the deadline of the item's caller, rounded up, or 0 if there is none. A region does
 	// not forward an item whose result would arrive later, and fails it with the reason DEADLINE_TOO_SHORT.
-	TimeLeftMs uint32 `protobuf:"varint,5,opt,name=time_left_ms,json=timeLeftMs,proto3" json:"time_left_ms,omitempty"`
-	// Set if the item has one part, and its caller repeats it until it is admitted.
-	WaitQueue     *WaitQueue `protobuf:"bytes,6,opt,name=wait_queue,json=waitQueue,proto3" json:"wait_queue,omitempty"`
+	TimeLeftMs    uint32 `protobuf:"varint,5,opt,name=time_left_ms,json=timeLeftMs,proto3" json:"time_left_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -288,70 +287,6 @@ func (x *BatchItem) GetTimeLeftMs() uint32 {
 	return 0
 }
 
-func (x *BatchItem) GetWaitQueue() *WaitQueue {
-	if x != nil {
-		return x.WaitQueue
-	}
-	return nil
-}
-
-// WaitQueue describes the callers that wait for one key at one edge. The key's owner shares the limit
-// among such queues: it denies an item with the reason RESERVED if the free units are needed by queues
-// that have had fewer.
-type WaitQueue struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The total cost of the callers, including that of the item.
-	Cost int64 `protobuf:"varint,1,opt,name=cost,proto3" json:"cost,omitempty"`
-	// The round-trip time from the edge to the receiver. Each region adds that to its parent.
-	RoundTripMs   uint32 `protobuf:"varint,2,opt,name=round_trip_ms,json=roundTripMs,proto3" json:"round_trip_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *WaitQueue) Reset() {
-	*x = WaitQueue{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[3]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *WaitQueue) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*WaitQueue) ProtoMessage() {}
-
-func (x *WaitQueue) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[3]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use WaitQueue.ProtoReflect.Descriptor instead.
-func (*WaitQueue) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{3}
-}
-
-func (x *WaitQueue) GetCost() int64 {
-	if x != nil {
-		return x.Cost
-	}
-	return 0
-}
-
-func (x *WaitQueue) GetRoundTripMs() uint32 {
-	if x != nil {
-		return x.RoundTripMs
-	}
-	return 0
-}
-
 // DecideResponse has results for one DecideRequest. The first response to a request has the results
 // of all items that the cluster's log could decide at once, even if there are none. Items that take
 // longer, for example because they wait for a recall or a region forwards them to its parent,
@@ -373,7 +308,7 @@ type DecideResponse struct {
 
 func (x *DecideResponse) Reset() {
 	*x = DecideResponse{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -385,7 +320,7 @@ func (x *DecideResponse) String() string {
 func (*DecideResponse) ProtoMessage() {}
 
 func (x *DecideResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -398,7 +333,7 @@ func (x *DecideResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecideResponse.ProtoReflect.Descriptor instead.
 func (*DecideResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *DecideResponse) GetNumber() uint64 {
@@ -459,7 +394,7 @@ type BatchResult struct {
 
 func (x *BatchResult) Reset() {
 	*x = BatchResult{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -471,7 +406,7 @@ func (x *BatchResult) String() string {
 func (*BatchResult) ProtoMessage() {}
 
 func (x *BatchResult) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -484,7 +419,7 @@ func (x *BatchResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchResult.ProtoReflect.Descriptor instead.
 func (*BatchResult) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *BatchResult) GetPosition() uint32 {
@@ -543,7 +478,7 @@ type EndSequenceRequest struct {
 
 func (x *EndSequenceRequest) Reset() {
 	*x = EndSequenceRequest{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -555,7 +490,7 @@ func (x *EndSequenceRequest) String() string {
 func (*EndSequenceRequest) ProtoMessage() {}
 
 func (x *EndSequenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -568,7 +503,7 @@ func (x *EndSequenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSequenceRequest.ProtoReflect.Descriptor instead.
 func (*EndSequenceRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *EndSequenceRequest) GetSequenceId() []byte {
@@ -600,7 +535,7 @@ type EndSequenceResponse struct {
 
 func (x *EndSequenceResponse) Reset() {
 	*x = EndSequenceResponse{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -612,7 +547,7 @@ func (x *EndSequenceResponse) String() string {
 func (*EndSequenceResponse) ProtoMessage() {}
 
 func (x *EndSequenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -625,7 +560,7 @@ func (x *EndSequenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSequenceResponse.ProtoReflect.Descriptor instead.
 func (*EndSequenceResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{6}
 }
 
 var File_tkcoord_v1_decide_proto protoreflect.FileDescriptor
@@ -648,19 +583,14 @@ const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\x06epochs\x18\x02 \x03(\x04R\x06epochs\x12\x16\n" +
 	"\x06number\x18\x03 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05nonce\x18\x04 \x01(\x06R\x05nonce\x12&\n" +
-	"\x0eunacknowledged\x18\x05 \x03(\x04R\x0eunacknowledged\"\xe1\x01\n" +
+	"\x0eunacknowledged\x18\x05 \x03(\x04R\x0eunacknowledged\"\xab\x01\n" +
 	"\tBatchItem\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x121\n" +
 	"\x06charge\x18\x02 \x01(\v2\x19.tkcoord.v1.ChargeRequestR\x06charge\x12\x14\n" +
 	"\x05trace\x18\x03 \x01(\fR\x05trace\x12\x17\n" +
 	"\await_ms\x18\x04 \x01(\rR\x06waitMs\x12 \n" +
 	"\ftime_left_ms\x18\x05 \x01(\rR\n" +
-	"timeLeftMs\x124\n" +
-	"\n" +
-	"wait_queue\x18\x06 \x01(\v2\x15.tkcoord.v1.WaitQueueR\twaitQueue\"C\n" +
-	"\tWaitQueue\x12\x12\n" +
-	"\x04cost\x18\x01 \x01(\x03R\x04cost\x12\"\n" +
-	"\rround_trip_ms\x18\x02 \x01(\rR\vroundTripMs\"\xa8\x01\n" +
+	"timeLeftMs\"\xa8\x01\n" +
 	"\x0eDecideResponse\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x06R\x05nonce\x12\x1d\n" +
@@ -697,31 +627,29 @@ func file_tkcoord_v1_decide_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_decide_proto_rawDescData
 }
 
-var file_tkcoord_v1_decide_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_tkcoord_v1_decide_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_tkcoord_v1_decide_proto_goTypes = []any{
 	(*DecideRequest)(nil),       // 0: tkcoord.v1.DecideRequest
 	(*BatchHeader)(nil),         // 1: tkcoord.v1.BatchHeader
 	(*BatchItem)(nil),           // 2: tkcoord.v1.BatchItem
-	(*WaitQueue)(nil),           // 3: tkcoord.v1.WaitQueue
-	(*DecideResponse)(nil),      // 4: tkcoord.v1.DecideResponse
-	(*BatchResult)(nil),         // 5: tkcoord.v1.BatchResult
-	(*EndSequenceRequest)(nil),  // 6: tkcoord.v1.EndSequenceRequest
-	(*EndSequenceResponse)(nil), // 7: tkcoord.v1.EndSequenceResponse
-	(*ChargeRequest)(nil),       // 8: tkcoord.v1.ChargeRequest
-	(*ChargeResponse)(nil),      // 9: tkcoord.v1.ChargeResponse
+	(*DecideResponse)(nil),      // 3: tkcoord.v1.DecideResponse
+	(*BatchResult)(nil),         // 4: tkcoord.v1.BatchResult
+	(*EndSequenceRequest)(nil),  // 5: tkcoord.v1.EndSequenceRequest
+	(*EndSequenceResponse)(nil), // 6: tkcoord.v1.EndSequenceResponse
+	(*ChargeRequest)(nil),       // 7: tkcoord.v1.ChargeRequest
+	(*ChargeResponse)(nil),      // 8: tkcoord.v1.ChargeResponse
 }
 var file_tkcoord_v1_decide_proto_depIdxs = []int32{
 	1, // 0: tkcoord.v1.DecideRequest.header:type_name -> tkcoord.v1.BatchHeader
 	2, // 1: tkcoord.v1.DecideRequest.items:type_name -> tkcoord.v1.BatchItem
-	8, // 2: tkcoord.v1.BatchItem.charge:type_name -> tkcoord.v1.ChargeRequest
-	3, // 3: tkcoord.v1.BatchItem.wait_queue:type_name -> tkcoord.v1.WaitQueue
-	5, // 4: tkcoord.v1.DecideResponse.results:type_name -> tkcoord.v1.BatchResult
-	9, // 5: tkcoord.v1.BatchResult.response:type_name -> tkcoord.v1.ChargeResponse
-	6, // [6:6] is the sub-list for method output_type
-	6, // [6:6] is the sub-list for method input_type
-	6, // [6:6] is the sub-list for extension type_name
-	6, // [6:6] is the sub-list for extension extendee
-	0, // [0:6] is the sub-list for field type_name
+	7, // 2: tkcoord.v1.BatchItem.charge:type_name -> tkcoord.v1.ChargeRequest
+	4, // 3: tkcoord.v1.DecideResponse.results:type_name -> tkcoord.v1.BatchResult
+	8, // 4: tkcoord.v1.BatchResult.response:type_name -> tkcoord.v1.ChargeResponse
+	5, // [5:5] is the sub-list for method output_type
+	5, // [5:5] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	5, // [5:5] is the sub-list for extension extendee
+	0, // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_decide_proto_init() }
@@ -736,7 +664,7 @@ func file_tkcoord_v1_decide_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_decide_proto_rawDesc), len(file_tkcoord_v1_decide_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

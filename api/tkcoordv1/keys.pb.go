@@ -3787,7 +3787,7 @@ type PauseKeyRequest struct {
 	DurationMs *int64 `protobuf:"varint,3,opt,name=duration_ms,json=durationMs,proto3,oneof" json:"duration_ms,omitempty"`
 	// The value of a Retry-After header: a number of seconds, which may have a fraction, or an HTTP
 	// date. It is capped at an hour, and 0 or a past date pauses nothing. Without duration_ms, an empty
-	// value pauses the key for one second.
+	// or malformed value pauses the key for one second.
 	RetryAfter string `protobuf:"bytes,4,opt,name=retry_after,json=retryAfter,proto3" json:"retry_after,omitempty"`
 	// As in GetKeyRequest.
 	Plan string `protobuf:"bytes,5,opt,name=plan,proto3" json:"plan,omitempty"`

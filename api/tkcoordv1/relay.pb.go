@@ -506,8 +506,11 @@ type Call struct {
 	MaxWaitNs int64 `protobuf:"varint,11,opt,name=max_wait_ns,json=maxWaitNs,proto3" json:"max_wait_ns,omitempty"`
 	// For a call that a region forwards, BatchItem.time_left_ms without the round trips so far.
 	TimeLeftMs uint32 `protobuf:"varint,12,opt,name=time_left_ms,json=timeLeftMs,proto3" json:"time_left_ms,omitempty"`
-	// For an item of Edge.Decide, BatchItem.wait_queue.
-	WaitQueue *WaitQueue `protobuf:"bytes,13,opt,name=wait_queue,json=waitQueue,proto3" json:"wait_queue,omitempty"`
+	// Present for a charge that may wait for its turn.
+	Queueing *Queueing `protobuf:"bytes,13,opt,name=queueing,proto3" json:"queueing,omitempty"`
+	// For a charge, the fields MaxDelay and Lead of fsm.Charge.
+	MaxDelayMs int64 `protobuf:"varint,29,opt,name=max_delay_ms,json=maxDelayMs,proto3" json:"max_delay_ms,omitempty"`
+	LeadMs     int64 `protobuf:"varint,30,opt,name=lead_ms,json=leadMs,proto3" json:"lead_ms,omitempty"`
 	// The caller against whose part of the state budget the call counts. It is empty if the caller
 	// is not authenticated. A parent counts the call against the forwarding region as well.
 	Owner string `protobuf:"bytes,15,opt,name=owner,proto3" json:"owner,omitempty"`
@@ -664,11 +667,25 @@ func (x *Call) GetTimeLeftMs() uint32 {
 	return 0
 }
 
-func (x *Call) GetWaitQueue() *WaitQueue {
+func (x *Call) GetQueueing() *Queueing {
 	if x != nil {
-		return x.WaitQueue
+		return x.Queueing
 	}
 	return nil
+}
+
+func (x *Call) GetMaxDelayMs() int64 {
+	if x != nil {
+		return x.MaxDelayMs
+	}
+	return 0
+}
+
+func (x *Call) GetLeadMs() int64 {
+	if x != nil {
+		return x.LeadMs
+	}
+	return 0
 }
 
 func (x *Call) GetOwner() string {
@@ -748,6 +765,84 @@ func (x *Call) GetTentative() bool {
 	return false
 }
 
+// Queueing says how a charge waits for its turn. Its fields are those of decide.Queueing, with the
+// instants as the time from when the call was sent.
+type Queueing struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	WaitNs        int64                  `protobuf:"varint,1,opt,name=wait_ns,json=waitNs,proto3" json:"wait_ns,omitempty"`
+	PollNs        int64                  `protobuf:"varint,2,opt,name=poll_ns,json=pollNs,proto3" json:"poll_ns,omitempty"`
+	ArrivalUs     int64                  `protobuf:"varint,3,opt,name=arrival_us,json=arrivalUs,proto3" json:"arrival_us,omitempty"`
+	IsDefault     bool                   `protobuf:"varint,4,opt,name=is_default,json=isDefault,proto3" json:"is_default,omitempty"`
+	Withdraws     bool                   `protobuf:"varint,5,opt,name=withdraws,proto3" json:"withdraws,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Queueing) Reset() {
+	*x = Queueing{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Queueing) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Queueing) ProtoMessage() {}
+
+func (x *Queueing) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Queueing.ProtoReflect.Descriptor instead.
+func (*Queueing) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *Queueing) GetWaitNs() int64 {
+	if x != nil {
+		return x.WaitNs
+	}
+	return 0
+}
+
+func (x *Queueing) GetPollNs() int64 {
+	if x != nil {
+		return x.PollNs
+	}
+	return 0
+}
+
+func (x *Queueing) GetArrivalUs() int64 {
+	if x != nil {
+		return x.ArrivalUs
+	}
+	return 0
+}
+
+func (x *Queueing) GetIsDefault() bool {
+	if x != nil {
+		return x.IsDefault
+	}
+	return false
+}
+
+func (x *Queueing) GetWithdraws() bool {
+	if x != nil {
+		return x.Withdraws
+	}
+	return false
+}
+
 // HomeView has the numbers of a key at its home region, before the request that the home forwards.
 type HomeView struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -763,7 +858,7 @@ type HomeView struct {
 
 func (x *HomeView) Reset() {
 	*x = HomeView{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -775,7 +870,7 @@ func (x *HomeView) String() string {
 func (*HomeView) ProtoMessage() {}
 
 func (x *HomeView) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -788,7 +883,7 @@ func (x *HomeView) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeView.ProtoReflect.Descriptor instead.
 func (*HomeView) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *HomeView) GetPart() uint32 {
@@ -829,7 +924,7 @@ type PartLimits struct {
 
 func (x *PartLimits) Reset() {
 	*x = PartLimits{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -841,7 +936,7 @@ func (x *PartLimits) String() string {
 func (*PartLimits) ProtoMessage() {}
 
 func (x *PartLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -854,7 +949,7 @@ func (x *PartLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartLimits.ProtoReflect.Descriptor instead.
 func (*PartLimits) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PartLimits) GetRequested() int64 {
@@ -894,14 +989,18 @@ type Reply struct {
 	// and the relaying node may send it again.
 	Wait *Wait `protobuf:"bytes,5,opt,name=wait,proto3" json:"wait,omitempty"`
 	// For a charge with an incurred part, one element for each part.
-	Balances      []*Balance `protobuf:"bytes,6,rep,name=balances,proto3" json:"balances,omitempty"`
+	Balances []*Balance `protobuf:"bytes,6,rep,name=balances,proto3" json:"balances,omitempty"`
+	// For a charge, the fields of decide.Turn. age_ns is the time from DecidedAt until the reply.
+	Queued        bool  `protobuf:"varint,7,opt,name=queued,proto3" json:"queued,omitempty"`
+	ArrivalUs     int64 `protobuf:"varint,8,opt,name=arrival_us,json=arrivalUs,proto3" json:"arrival_us,omitempty"`
+	AgeNs         int64 `protobuf:"varint,9,opt,name=age_ns,json=ageNs,proto3" json:"age_ns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Reply) Reset() {
 	*x = Reply{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -913,7 +1012,7 @@ func (x *Reply) String() string {
 func (*Reply) ProtoMessage() {}
 
 func (x *Reply) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -926,7 +1025,7 @@ func (x *Reply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reply.ProtoReflect.Descriptor instead.
 func (*Reply) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Reply) GetResponse() []byte {
@@ -971,6 +1070,27 @@ func (x *Reply) GetBalances() []*Balance {
 	return nil
 }
 
+func (x *Reply) GetQueued() bool {
+	if x != nil {
+		return x.Queued
+	}
+	return false
+}
+
+func (x *Reply) GetArrivalUs() int64 {
+	if x != nil {
+		return x.ArrivalUs
+	}
+	return 0
+}
+
+func (x *Reply) GetAgeNs() int64 {
+	if x != nil {
+		return x.AgeNs
+	}
+	return 0
+}
+
 // Wait describes the recall for which a call can wait. Its fields are those of fsm.Wait.
 type Wait struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -986,7 +1106,7 @@ type Wait struct {
 
 func (x *Wait) Reset() {
 	*x = Wait{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -998,7 +1118,7 @@ func (x *Wait) String() string {
 func (*Wait) ProtoMessage() {}
 
 func (x *Wait) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1011,7 +1131,7 @@ func (x *Wait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Wait.ProtoReflect.Descriptor instead.
 func (*Wait) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Wait) GetBudget() []byte {
@@ -1062,7 +1182,7 @@ type Balance struct {
 
 func (x *Balance) Reset() {
 	*x = Balance{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1074,7 +1194,7 @@ func (x *Balance) String() string {
 func (*Balance) ProtoMessage() {}
 
 func (x *Balance) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1087,7 +1207,7 @@ func (x *Balance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Balance.ProtoReflect.Descriptor instead.
 func (*Balance) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Balance) GetNet() int64 {
@@ -1125,7 +1245,7 @@ type ResolveReservationRequest struct {
 
 func (x *ResolveReservationRequest) Reset() {
 	*x = ResolveReservationRequest{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1137,7 +1257,7 @@ func (x *ResolveReservationRequest) String() string {
 func (*ResolveReservationRequest) ProtoMessage() {}
 
 func (x *ResolveReservationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1150,7 +1270,7 @@ func (x *ResolveReservationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveReservationRequest.ProtoReflect.Descriptor instead.
 func (*ResolveReservationRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ResolveReservationRequest) GetId() string {
@@ -1176,7 +1296,7 @@ type ResolveReservationResponse struct {
 
 func (x *ResolveReservationResponse) Reset() {
 	*x = ResolveReservationResponse{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1188,7 +1308,7 @@ func (x *ResolveReservationResponse) String() string {
 func (*ResolveReservationResponse) ProtoMessage() {}
 
 func (x *ResolveReservationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1201,7 +1321,7 @@ func (x *ResolveReservationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveReservationResponse.ProtoReflect.Descriptor instead.
 func (*ResolveReservationResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{14}
 }
 
 // SignOutRequest is the request of a Call that ends a caller's sessions in the web console. No client
@@ -1216,7 +1336,7 @@ type SignOutRequest struct {
 
 func (x *SignOutRequest) Reset() {
 	*x = SignOutRequest{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1228,7 +1348,7 @@ func (x *SignOutRequest) String() string {
 func (*SignOutRequest) ProtoMessage() {}
 
 func (x *SignOutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1241,7 +1361,7 @@ func (x *SignOutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignOutRequest.ProtoReflect.Descriptor instead.
 func (*SignOutRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SignOutRequest) GetCaller() string {
@@ -1260,7 +1380,7 @@ type SignOutResponse struct {
 
 func (x *SignOutResponse) Reset() {
 	*x = SignOutResponse{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1272,7 +1392,7 @@ func (x *SignOutResponse) String() string {
 func (*SignOutResponse) ProtoMessage() {}
 
 func (x *SignOutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1285,7 +1405,7 @@ func (x *SignOutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignOutResponse.ProtoReflect.Descriptor instead.
 func (*SignOutResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{16}
 }
 
 // RenewTicketsRequest is the request of a Call that renews the tickets that wait for permits at one
@@ -1300,7 +1420,7 @@ type RenewTicketsRequest struct {
 
 func (x *RenewTicketsRequest) Reset() {
 	*x = RenewTicketsRequest{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1312,7 +1432,7 @@ func (x *RenewTicketsRequest) String() string {
 func (*RenewTicketsRequest) ProtoMessage() {}
 
 func (x *RenewTicketsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1325,7 +1445,7 @@ func (x *RenewTicketsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewTicketsRequest.ProtoReflect.Descriptor instead.
 func (*RenewTicketsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RenewTicketsRequest) GetTickets() []*TicketRenewal {
@@ -1347,7 +1467,7 @@ type TicketRenewal struct {
 
 func (x *TicketRenewal) Reset() {
 	*x = TicketRenewal{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1359,7 +1479,7 @@ func (x *TicketRenewal) String() string {
 func (*TicketRenewal) ProtoMessage() {}
 
 func (x *TicketRenewal) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1372,7 +1492,7 @@ func (x *TicketRenewal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TicketRenewal.ProtoReflect.Descriptor instead.
 func (*TicketRenewal) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *TicketRenewal) GetTicket() []byte {
@@ -1400,7 +1520,7 @@ type RenewTicketsResponse struct {
 
 func (x *RenewTicketsResponse) Reset() {
 	*x = RenewTicketsResponse{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1412,7 +1532,7 @@ func (x *RenewTicketsResponse) String() string {
 func (*RenewTicketsResponse) ProtoMessage() {}
 
 func (x *RenewTicketsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1425,7 +1545,7 @@ func (x *RenewTicketsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewTicketsResponse.ProtoReflect.Descriptor instead.
 func (*RenewTicketsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RenewTicketsResponse) GetWaiting() []bool {
@@ -1475,7 +1595,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xf0\x06\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xa7\a\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -1492,9 +1612,11 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	" \x01(\tR\bgateName\x12\x1e\n" +
 	"\vmax_wait_ns\x18\v \x01(\x03R\tmaxWaitNs\x12 \n" +
 	"\ftime_left_ms\x18\f \x01(\rR\n" +
-	"timeLeftMs\x124\n" +
-	"\n" +
-	"wait_queue\x18\r \x01(\v2\x15.tkcoord.v1.WaitQueueR\twaitQueue\x12\x14\n" +
+	"timeLeftMs\x120\n" +
+	"\bqueueing\x18\r \x01(\v2\x14.tkcoord.v1.QueueingR\bqueueing\x12 \n" +
+	"\fmax_delay_ms\x18\x1d \x01(\x03R\n" +
+	"maxDelayMs\x12\x17\n" +
+	"\alead_ms\x18\x1e \x01(\x03R\x06leadMs\x12\x14\n" +
 	"\x05owner\x18\x0f \x01(\tR\x05owner\x12-\n" +
 	"\x05audit\x18\x10 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x05audit\x12%\n" +
 	"\x0eby_application\x18\x1b \x01(\bR\rbyApplication\x12\x17\n" +
@@ -1506,7 +1628,15 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"maySkipLog\x12/\n" +
 	"\x14cannot_wait_for_root\x18\x18 \x01(\bR\x11cannotWaitForRoot\x12-\n" +
 	"\aat_home\x18\x19 \x03(\v2\x14.tkcoord.v1.HomeViewR\x06atHome\x12\x1c\n" +
-	"\ttentative\x18\x1a \x01(\bR\ttentative\"\\\n" +
+	"\ttentative\x18\x1a \x01(\bR\ttentative\"\x98\x01\n" +
+	"\bQueueing\x12\x17\n" +
+	"\await_ns\x18\x01 \x01(\x03R\x06waitNs\x12\x17\n" +
+	"\apoll_ns\x18\x02 \x01(\x03R\x06pollNs\x12\x1d\n" +
+	"\n" +
+	"arrival_us\x18\x03 \x01(\x03R\tarrivalUs\x12\x1d\n" +
+	"\n" +
+	"is_default\x18\x04 \x01(\bR\tisDefault\x12\x1c\n" +
+	"\twithdraws\x18\x05 \x01(\bR\twithdraws\"\\\n" +
 	"\bHomeView\x12\x12\n" +
 	"\x04part\x18\x01 \x01(\rR\x04part\x12\x1c\n" +
 	"\tremaining\x18\x02 \x01(\x03R\tremaining\x12\x1e\n" +
@@ -1517,14 +1647,18 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\alowered\x18\x02 \x01(\x03R\alowered\x12\x1d\n" +
 	"\apattern\x18\x03 \x01(\tH\x00R\apattern\x88\x01\x01B\n" +
 	"\n" +
-	"\b_pattern\"\xc3\x01\n" +
+	"\b_pattern\"\x91\x02\n" +
 	"\x05Reply\x12\x1a\n" +
 	"\bresponse\x18\x01 \x01(\fR\bresponse\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\fR\x06status\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x04R\x05index\x12\x19\n" +
 	"\bclock_ms\x18\x04 \x01(\x03R\aclockMs\x12$\n" +
 	"\x04wait\x18\x05 \x01(\v2\x10.tkcoord.v1.WaitR\x04wait\x12/\n" +
-	"\bbalances\x18\x06 \x03(\v2\x13.tkcoord.v1.BalanceR\bbalances\"}\n" +
+	"\bbalances\x18\x06 \x03(\v2\x13.tkcoord.v1.BalanceR\bbalances\x12\x16\n" +
+	"\x06queued\x18\a \x01(\bR\x06queued\x12\x1d\n" +
+	"\n" +
+	"arrival_us\x18\b \x01(\x03R\tarrivalUs\x12\x15\n" +
+	"\x06age_ns\x18\t \x01(\x03R\x05ageNs\"}\n" +
 	"\x04Wait\x12\x16\n" +
 	"\x06budget\x18\x01 \x01(\fR\x06budget\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
@@ -1550,9 +1684,10 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x06ticket\x18\x01 \x01(\fR\x06ticket\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x03R\x05ttlMs\"0\n" +
 	"\x14RenewTicketsResponse\x12\x18\n" +
-	"\awaiting\x18\x01 \x03(\bR\awaiting2K\n" +
+	"\awaiting\x18\x01 \x03(\bR\awaiting2\x90\x01\n" +
 	"\x05Relay\x12B\n" +
-	"\x03Run\x12\x1a.tkcoord.v1.ForwardRequest\x1a\x1b.tkcoord.v1.ForwardResponse(\x010\x01BL\n" +
+	"\x03Run\x12\x1a.tkcoord.v1.ForwardRequest\x1a\x1b.tkcoord.v1.ForwardResponse(\x010\x01\x12C\n" +
+	"\x04Wait\x12\x1a.tkcoord.v1.ForwardRequest\x1a\x1b.tkcoord.v1.ForwardResponse(\x010\x01BL\n" +
 	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
@@ -1567,7 +1702,7 @@ func file_tkcoord_v1_relay_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_relay_proto_rawDescData
 }
 
-var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_tkcoord_v1_relay_proto_goTypes = []any{
 	(*ForwardRequest)(nil),             // 0: tkcoord.v1.ForwardRequest
 	(*ForwardedCall)(nil),              // 1: tkcoord.v1.ForwardedCall
@@ -1576,20 +1711,20 @@ var file_tkcoord_v1_relay_proto_goTypes = []any{
 	(*RegionIdentity)(nil),             // 4: tkcoord.v1.RegionIdentity
 	(*Caller)(nil),                     // 5: tkcoord.v1.Caller
 	(*Call)(nil),                       // 6: tkcoord.v1.Call
-	(*HomeView)(nil),                   // 7: tkcoord.v1.HomeView
-	(*PartLimits)(nil),                 // 8: tkcoord.v1.PartLimits
-	(*Reply)(nil),                      // 9: tkcoord.v1.Reply
-	(*Wait)(nil),                       // 10: tkcoord.v1.Wait
-	(*Balance)(nil),                    // 11: tkcoord.v1.Balance
-	(*ResolveReservationRequest)(nil),  // 12: tkcoord.v1.ResolveReservationRequest
-	(*ResolveReservationResponse)(nil), // 13: tkcoord.v1.ResolveReservationResponse
-	(*SignOutRequest)(nil),             // 14: tkcoord.v1.SignOutRequest
-	(*SignOutResponse)(nil),            // 15: tkcoord.v1.SignOutResponse
-	(*RenewTicketsRequest)(nil),        // 16: tkcoord.v1.RenewTicketsRequest
-	(*TicketRenewal)(nil),              // 17: tkcoord.v1.TicketRenewal
-	(*RenewTicketsResponse)(nil),       // 18: tkcoord.v1.RenewTicketsResponse
-	(*BatchHeader)(nil),                // 19: tkcoord.v1.BatchHeader
-	(*WaitQueue)(nil),                  // 20: tkcoord.v1.WaitQueue
+	(*Queueing)(nil),                   // 7: tkcoord.v1.Queueing
+	(*HomeView)(nil),                   // 8: tkcoord.v1.HomeView
+	(*PartLimits)(nil),                 // 9: tkcoord.v1.PartLimits
+	(*Reply)(nil),                      // 10: tkcoord.v1.Reply
+	(*Wait)(nil),                       // 11: tkcoord.v1.Wait
+	(*Balance)(nil),                    // 12: tkcoord.v1.Balance
+	(*ResolveReservationRequest)(nil),  // 13: tkcoord.v1.ResolveReservationRequest
+	(*ResolveReservationResponse)(nil), // 14: tkcoord.v1.ResolveReservationResponse
+	(*SignOutRequest)(nil),             // 15: tkcoord.v1.SignOutRequest
+	(*SignOutResponse)(nil),            // 16: tkcoord.v1.SignOutResponse
+	(*RenewTicketsRequest)(nil),        // 17: tkcoord.v1.RenewTicketsRequest
+	(*TicketRenewal)(nil),              // 18: tkcoord.v1.TicketRenewal
+	(*RenewTicketsResponse)(nil),       // 19: tkcoord.v1.RenewTicketsResponse
+	(*BatchHeader)(nil),                // 20: tkcoord.v1.BatchHeader
 	(*AuditRecord)(nil),                // 21: tkcoord.v1.AuditRecord
 }
 var file_tkcoord_v1_relay_proto_depIdxs = []int32{
@@ -1598,19 +1733,21 @@ var file_tkcoord_v1_relay_proto_depIdxs = []int32{
 	4,  // 2: tkcoord.v1.ForwardRequest.identity:type_name -> tkcoord.v1.RegionIdentity
 	6,  // 3: tkcoord.v1.ForwardedCall.call:type_name -> tkcoord.v1.Call
 	3,  // 4: tkcoord.v1.ForwardResponse.replies:type_name -> tkcoord.v1.ForwardedReply
-	9,  // 5: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
-	19, // 6: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
-	20, // 7: tkcoord.v1.Call.wait_queue:type_name -> tkcoord.v1.WaitQueue
+	10, // 5: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
+	20, // 6: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
+	7,  // 7: tkcoord.v1.Call.queueing:type_name -> tkcoord.v1.Queueing
 	21, // 8: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
-	8,  // 9: tkcoord.v1.Call.limits:type_name -> tkcoord.v1.PartLimits
-	7,  // 10: tkcoord.v1.Call.at_home:type_name -> tkcoord.v1.HomeView
-	10, // 11: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
-	11, // 12: tkcoord.v1.Reply.balances:type_name -> tkcoord.v1.Balance
-	17, // 13: tkcoord.v1.RenewTicketsRequest.tickets:type_name -> tkcoord.v1.TicketRenewal
+	9,  // 9: tkcoord.v1.Call.limits:type_name -> tkcoord.v1.PartLimits
+	8,  // 10: tkcoord.v1.Call.at_home:type_name -> tkcoord.v1.HomeView
+	11, // 11: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
+	12, // 12: tkcoord.v1.Reply.balances:type_name -> tkcoord.v1.Balance
+	18, // 13: tkcoord.v1.RenewTicketsRequest.tickets:type_name -> tkcoord.v1.TicketRenewal
 	0,  // 14: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.ForwardRequest
-	2,  // 15: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.ForwardResponse
-	15, // [15:16] is the sub-list for method output_type
-	14, // [14:15] is the sub-list for method input_type
+	0,  // 15: tkcoord.v1.Relay.Wait:input_type -> tkcoord.v1.ForwardRequest
+	2,  // 16: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.ForwardResponse
+	2,  // 17: tkcoord.v1.Relay.Wait:output_type -> tkcoord.v1.ForwardResponse
+	16, // [16:18] is the sub-list for method output_type
+	14, // [14:16] is the sub-list for method input_type
 	14, // [14:14] is the sub-list for extension type_name
 	14, // [14:14] is the sub-list for extension extendee
 	0,  // [0:14] is the sub-list for field type_name
@@ -1623,14 +1760,14 @@ func file_tkcoord_v1_relay_proto_init() {
 	}
 	file_tkcoord_v1_admin_proto_init()
 	file_tkcoord_v1_decide_proto_init()
-	file_tkcoord_v1_relay_proto_msgTypes[8].OneofWrappers = []any{}
+	file_tkcoord_v1_relay_proto_msgTypes[9].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_relay_proto_rawDesc), len(file_tkcoord_v1_relay_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,7 +19,8 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Relay_Run_FullMethodName = "/tkcoord.v1.Relay/Run"
+	Relay_Run_FullMethodName  = "/tkcoord.v1.Relay/Run"
+	Relay_Wait_FullMethodName = "/tkcoord.v1.Relay/Wait"
 )
 
 // RelayClient is the client API for Relay service.
@@ -34,6 +35,9 @@ type RelayClient interface {
 	// the reason NOT_LEADER, and does not forward them again. If the stream ends with the status OK,
 	// the calls without a reply were not executed.
 	Run(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ForwardRequest, ForwardResponse], error)
+	// Wait is like Run for charges that stand in the leader's queues. The leader holds each call until
+	// its turn, for at most Queueing.poll_ns.
+	Wait(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ForwardRequest, ForwardResponse], error)
 }
 
 type relayClient struct {
@@ -57,6 +61,19 @@ func (c *relayClient) Run(ctx context.Context, opts ...grpc.CallOption) (grpc.Bi
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Relay_RunClient = grpc.BidiStreamingClient[ForwardRequest, ForwardResponse]
 
+func (c *relayClient) Wait(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ForwardRequest, ForwardResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Relay_ServiceDesc.Streams[1], Relay_Wait_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ForwardRequest, ForwardResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Relay_WaitClient = grpc.BidiStreamingClient[ForwardRequest, ForwardResponse]
+
 // RelayServer is the server API for Relay service.
 // All implementations must embed UnimplementedRelayServer
 // for forward compatibility.
@@ -69,6 +86,9 @@ type RelayServer interface {
 	// the reason NOT_LEADER, and does not forward them again. If the stream ends with the status OK,
 	// the calls without a reply were not executed.
 	Run(grpc.BidiStreamingServer[ForwardRequest, ForwardResponse]) error
+	// Wait is like Run for charges that stand in the leader's queues. The leader holds each call until
+	// its turn, for at most Queueing.poll_ns.
+	Wait(grpc.BidiStreamingServer[ForwardRequest, ForwardResponse]) error
 	mustEmbedUnimplementedRelayServer()
 }
 
@@ -81,6 +101,9 @@ type UnimplementedRelayServer struct{}
 
 func (UnimplementedRelayServer) Run(grpc.BidiStreamingServer[ForwardRequest, ForwardResponse]) error {
 	return status.Error(codes.Unimplemented, "method Run not implemented")
+}
+func (UnimplementedRelayServer) Wait(grpc.BidiStreamingServer[ForwardRequest, ForwardResponse]) error {
+	return status.Error(codes.Unimplemented, "method Wait not implemented")
 }
 func (UnimplementedRelayServer) mustEmbedUnimplementedRelayServer() {}
 func (UnimplementedRelayServer) testEmbeddedByValue()               {}
@@ -110,6 +133,13 @@ func _Relay_Run_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Relay_RunServer = grpc.BidiStreamingServer[ForwardRequest, ForwardResponse]
 
+func _Relay_Wait_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(RelayServer).Wait(&grpc.GenericServerStream[ForwardRequest, ForwardResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Relay_WaitServer = grpc.BidiStreamingServer[ForwardRequest, ForwardResponse]
+
 // Relay_ServiceDesc is the grpc.ServiceDesc for Relay service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -121,6 +151,12 @@ var Relay_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "Run",
 			Handler:       _Relay_Run_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
+		},
+		{
+			StreamName:    "Wait",
+			Handler:       _Relay_Wait_Handler,
 			ServerStreams: true,
 			ClientStreams: true,
 		},

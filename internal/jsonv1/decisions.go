@@ -23,7 +23,6 @@ type Decision struct {
 	ResetAfterMs int64  `json:"reset_after_ms" doc:"The time from now until reset_at_ms."`
 	FromBalance  int64  `json:"from_balance,omitempty" doc:"How much of the cost the policy's balance has paid. A stack has the sum."`
 	ChargedAtMs  int64  `json:"charged_at_ms,omitempty" doc:"When the cost was counted, for a refund. Absent if nothing can be refunded."`
-	DelayMs      int64  `json:"delay_ms,omitempty" doc:"With self_paced, how long an allowed request must wait before it proceeds."`
 	Shadow       bool   `json:"shadow,omitempty" doc:"True if only shadow mode allows the request. reason says why it would be denied."`
 	Unenforced   bool   `json:"unenforced,omitempty" doc:"True if the numbers describe a limit in shadow mode. Do not show them to users."`
 	Fallback     bool   `json:"fallback,omitempty" doc:"True if the region is cut off, and the numbers are those of the policy's fallback."`
@@ -42,6 +41,28 @@ type CheckResponse struct {
 	Decision
 	BindingPolicy string         `json:"binding_policy,omitempty" doc:"For a stack, the policy that denied it or has the least left."`
 	Parts         []PartDecision `json:"parts,omitempty" doc:"For a stack, the decision of each part, in the order of the request."`
+	Wait          *WaitStatus    `json:"wait,omitempty" doc:"Present if the request was allowed to wait for its turn."`
+}
+
+// A WaitStatus describes a request that has been allowed to wait. Its instants are on the wall clock of the responding node.
+type WaitStatus struct {
+	Queued        bool  `json:"queued" doc:"True if the request still waits. Repeat the call at once, with arrival_us and wait_ms."`
+	ArrivalUs     int64 `json:"arrival_us" doc:"The stamp by which the request is ordered among the waiting requests of its keys."`
+	WaitMs        int64 `json:"wait_ms" doc:"If queued is true, for how long the request may still wait."`
+	ReceivedAtMs  int64 `json:"received_at_ms" doc:"When the node received the call."`
+	RespondedAtMs int64 `json:"responded_at_ms" doc:"When the node responded."`
+	ProceedByMs   int64 `json:"proceed_by_ms,omitempty" doc:"When the turn of an allowed request ends. A later caller should wait again."`
+}
+
+// WaitStatusOf converts s, and returns nil for nil.
+func WaitStatusOf(s *tkcoordv1.WaitStatus) *WaitStatus {
+	if s == nil {
+		return nil
+	}
+	return &WaitStatus{
+		Queued: s.Queued, ArrivalUs: s.ArrivalUs, WaitMs: s.WaitMs,
+		ReceivedAtMs: s.ReceivedAtMs, RespondedAtMs: s.RespondedAtMs, ProceedByMs: s.ProceedByMs,
+	}
 }
 
 // A ReserveResponse is the answer to a reservation.
@@ -65,7 +86,7 @@ type Settlement struct {
 func DecisionOf(d strategy.Decision, nowMs int64) Decision {
 	out := Decision{
 		Allowed: d.Allowed, Reason: d.Reason.String(), Limit: d.Limit, Remaining: d.Remaining, RetryAfterMs: d.RetryAfter,
-		ResetAtMs: d.ResetAt, ResetAfterMs: max(0, d.ResetAt-nowMs), DelayMs: int64(d.Delay), FromBalance: d.FromBalance,
+		ResetAtMs: d.ResetAt, ResetAfterMs: max(0, d.ResetAt-nowMs), FromBalance: d.FromBalance,
 		Shadow: d.Shadowed(), Unenforced: d.Unenforced, RemainingIsEstimate: d.RemainingIsEstimate, Window: d.Window, Fallback: d.Fallback,
 		ChargedAtMs: d.ChargedAt,
 	}

@@ -22,6 +22,7 @@ func zero[T any]() *T { return new(T) }
 
 func TestConversionsDropNoField(t *testing.T) {
 	fields.CheckConversion(t, zero, func(d *strategy.Decision) any { return DecisionOf(*d, 0) }, map[string]string{
+		"Delay":               "the node holds the response until the delay has passed",
 		"Overflow":            "it is only counted in a metric",
 		"Contract.Remaining":  "JSON has only the true values",
 		"Contract.RetryAfter": "JSON has only the true values",

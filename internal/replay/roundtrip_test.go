@@ -107,7 +107,7 @@ func TestEveryCallIsRecorded(t *testing.T) {
 		const local = "check [{busy k  2 false}] true credits"
 		expect(local, testenv.Value(busy.TryAllow("k", 2)))
 		expect(local, busy.Allow(ctx, "k", 2))
-		expect(local, busy.Wait(ctx, "k", 2) == nil)
+		expect("check [{busy k  2 false}] true exchange", busy.Wait(ctx, "k", 2) == nil)
 		d, _ := busy.Check(ctx, "k", 2)
 		expect(local, d.Allowed)
 		a, _ := edge.Axes{Cost: busy}.Admit(ctx, edge.Request{Key: "k", Cost: 2})

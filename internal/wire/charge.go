@@ -43,10 +43,7 @@ func ChargeFromProto(req *tkcoordv1.ChargeRequest) (fsm.Charge, error) {
 	case len(req.GetParts()) == 0:
 		return fsm.Charge{}, &fsm.FieldError{Field: "parts", Value: "0 of them", Want: "at least 1"}
 	}
-	c := fsm.Charge{
-		Parts: make([]fsm.Part, len(req.Parts)), Mode: chargeModes[req.Mode], Operation: chargeOperations[req.Operation],
-		MaxDelay: MaxDelay(req.MaxDelayMs),
-	}
+	c := fsm.Charge{Parts: make([]fsm.Part, len(req.Parts)), Mode: chargeModes[req.Mode], Operation: chargeOperations[req.Operation]}
 	if req.Reservation != nil {
 		c.Reservation = &fsm.ReservationTerms{TTL: cmp.Or(clock.Millis(req.Reservation.TtlMs), DefaultReservationTTL)}
 	}
@@ -72,7 +69,7 @@ func ChargeFromProto(req *tkcoordv1.ChargeRequest) (fsm.Charge, error) {
 func ChargeToProto(c *fsm.Charge) *tkcoordv1.ChargeRequest {
 	req := &tkcoordv1.ChargeRequest{
 		Parts: make([]*tkcoordv1.ChargePart, len(c.Parts)), Mode: tkcoordv1.ChargeMode(slices.Index(chargeModes, c.Mode)),
-		Operation: tkcoordv1.ChargeOperation(slices.Index(chargeOperations, c.Operation)), MaxDelayMs: c.MaxDelay,
+		Operation: tkcoordv1.ChargeOperation(slices.Index(chargeOperations, c.Operation)),
 	}
 	if c.Reservation != nil {
 		req.Reservation = &tkcoordv1.ReservationTerms{TtlMs: int64(c.Reservation.TTL)}

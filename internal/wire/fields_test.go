@@ -119,7 +119,7 @@ func TestChargeSurvivesForwarding(t *testing.T) {
 		return got.Parts
 	}, map[string]string{"WholeKey": "the node that has received the request replaces it by Requested.Pattern"})
 	for _, c := range []fsm.Charge{
-		{Mode: fsm.ModeEach, Operation: policy.Check, MaxDelay: 5},
+		{Mode: fsm.ModeEach, Operation: policy.Check},
 		{Mode: fsm.ModeTest, Operation: policy.Peek},
 		{Operation: policy.Debit, Reservation: &fsm.ReservationTerms{TTL: 7}},
 	} {

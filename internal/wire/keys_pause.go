@@ -24,7 +24,7 @@ var decimalSeconds = regexp.MustCompile(`^\d+(\.\d+)?(e[+-]?\d+)?$`)
 func PauseDuration(req *tkcoordv1.PauseKeyRequest, now time.Time) (clock.Millis, error) {
 	switch ms := clock.Millis(req.GetDurationMs()); {
 	case req.DurationMs == nil:
-		return parseRetryAfter(strings.TrimSpace(req.RetryAfter), now)
+		return parseRetryAfter(strings.TrimSpace(req.RetryAfter), now), nil
 	case req.RetryAfter != "":
 		return 0, fieldError("duration_ms", ms, "either that or retry_after")
 	case ms < 1 || ms > fsm.MaxPause:
@@ -35,18 +35,17 @@ func PauseDuration(req *tkcoordv1.PauseKeyRequest, now time.Time) (clock.Millis,
 }
 
 // parseRetryAfter converts the value of a Retry-After header (RFC 9110, section 10.2.3) to at most fsm.MaxPause ms, rounding up.
-func parseRetryAfter(value string, now time.Time) (clock.Millis, error) {
+// The partner chooses the value, and has asked for a pause in any case, so a malformed value counts as a missing one.
+func parseRetryAfter(value string, now time.Time) clock.Millis {
 	var seconds float64
+	first, _, _ := strings.Cut(value, ",") // HTTP libraries join the values of a repeated header.
 	switch date, err := http.ParseTime(value); {
-	case value == "":
-		return defaultPause, nil
 	case err == nil:
 		seconds = max(0, date.Sub(now).Seconds())
-	case decimalSeconds.MatchString(value):
-		seconds, _ = strconv.ParseFloat(value, 64) // A number that is out of range becomes +Inf.
+	case decimalSeconds.MatchString(first):
+		seconds, _ = strconv.ParseFloat(first, 64) // A number that is out of range becomes +Inf.
 	default:
-		const want = "a number of seconds or an HTTP date, as in a Retry-After header"
-		return 0, &fsm.FieldError{Field: "retry_after", Value: Quote(value), Want: want}
+		return defaultPause
 	}
-	return clock.Millis(min(math.Ceil(seconds*1000), float64(fsm.MaxPause))), nil
+	return clock.Millis(min(math.Ceil(seconds*1000), float64(fsm.MaxPause)))
 }

@@ -20,7 +20,7 @@ func TestPauseDuration(t *testing.T) {
 	for header, want := range map[string]clock.Millis{
 		"": 1000, "0": 0, " 30 ": 30_000, "1.5": 1500, "1e-05": 1, "86400": fsm.MaxPause, "1e999": fsm.MaxPause,
 		"Tue, 01 Sep 2026 00:02:00 GMT": 120_000, "Mon, 31 Aug 2026 00:00:00 GMT": 0, "Fri, 31 Dec 9999 00:00:00 GMT": fsm.MaxPause,
-		"-1": invalid, "NaN": invalid, "inf": invalid, "5s": invalid, "0x10": invalid,
+		"30, 30": 30_000, "-1": 1000, "NaN": 1000, "inf": 1000, "5s": 1000, "0x10": 1000,
 	} {
 		check(&tkcoordv1.PauseKeyRequest{RetryAfter: header}, want)
 	}

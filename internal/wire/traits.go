@@ -10,10 +10,9 @@ import (
 
 // PolicyTraits describes p to an edge.
 func PolicyTraits(p *policy.Policy) *tkcoordv1.PolicyTraits {
-	t := &tkcoordv1.PolicyTraits{Leasable: p.GrantsLeases(), Paces: p.Rate.Name == policy.LeakyBucket}
-	t.LeasesOnlyBusyKeys = p.LeasesOnlyBusyKeys()
+	t := &tkcoordv1.PolicyTraits{Leasable: p.GrantsLeases(), LeasesOnlyBusyKeys: p.LeasesOnlyBusyKeys()}
 	if f := p.Fallback; f != nil {
-		t.Paces, t.FallbackWindowMs = t.Paces || f.Strategy == policy.LeakyBucket, int64(f.FixedWindowLength())
+		t.FallbackWindowMs = int64(f.FixedWindowLength())
 	}
 	if !p.HasWindows() { // Otherwise a decision may describe any of the windows.
 		t.WindowMs, t.RefillMs = int64(p.FixedWindowLength()), int64(p.RefillTime())

@@ -14,7 +14,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
-// Workers at the root and in two regions call Wait, work for 10 ms, and call it again.
+// Workers at the root and in two regions call Wait, work for 10 ms, and call it again. Nobody starves, but a worker that
+// returns sooner gets more turns, above all where a whole window is free at once.
 func TestWaitSharesALimitAmongSites(t *testing.T) {
 	const warmUp, duration = 4 * time.Second, 20 * time.Second
 	for _, tt := range []struct {
@@ -23,18 +24,18 @@ func TestWaitSharesALimitAmongSites(t *testing.T) {
 		// Each site must get at least each admissions, and all sites together at least total.
 		each, total int64
 	}{
-		{"fixed", "strategy: fixedWindow, limit: 20, period: 2s", 4, 50, 195},
-		{"fixed with one worker", "strategy: fixedWindow, limit: 20, period: 2s", 1, 50, 195},
+		{"fixed", "strategy: fixedWindow, limit: 20, period: 2s", 4, 40, 195},
+		{"fixed with one worker", "strategy: fixedWindow, limit: 20, period: 2s", 1, 10, 195},
 		{"gcra", "strategy: gcra, limit: 20, period: 2s", 4, 50, 195},
 		{"bucket", "strategy: tokenBucket, burst: 5, limit: 10, period: 1s", 4, 50, 195},
-		{"log", "strategy: slidingWindowLog, limit: 20, period: 2s", 4, 50, 180},
+		{"log", "strategy: slidingWindowLog, limit: 20, period: 2s", 4, 36, 180},
 		{"no burst", "strategy: gcra, limit: 2, period: 1s, burst: 1", 4, 12, 38},
 		{"no burst and a short interval", "strategy: gcra, limit: 10, period: 1s, burst: 1", 4, 35, 160},
-		{"leaky", "strategy: leakyBucket, limit: 10, period: 1s, maxDelay: 2s", 1, 55, 195},
-		{"leased", "strategy: fixedWindow, limit: 500, period: 5s", 16, 400, 1900},
+		{"leaky", "strategy: leakyBucket, limit: 10, period: 1s, maxDelay: 2s", 1, 55, 190},
+		{"leased", "strategy: fixedWindow, limit: 500, period: 5s", 16, 64, 1900},
 		// The regions cannot use a third of these limits, so the root must get the rest.
-		{"slow regions under fixed", "strategy: fixedWindow, limit: 100, period: 2s", 1, 80, 950},
-		{"slow regions under gcra", "strategy: gcra, limit: 100, period: 2s", 1, 80, 950},
+		{"slow regions under fixed", "strategy: fixedWindow, limit: 100, period: 2s", 1, 50, 950},
+		{"slow regions under gcra", "strategy: gcra, limit: 100, period: 2s", 1, 50, 950},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			runOnCluster(t, policyFile(map[string]string{"api": tt.spec}), func(t *testing.T, root *testcluster.Cluster) {
@@ -72,30 +73,7 @@ func TestWaitSharesALimitAmongSites(t *testing.T) {
 	}
 }
 
-// The units that are left for another edge's callers delay no Check, and delay Wait only briefly if those callers give up.
-func TestWaitOutlastsAnEdgeThatHasLeft(t *testing.T) {
-	policies := policyFile(map[string]string{"api": "strategy: fixedWindow, limit: 10, period: 10s"})
-	runOnNode(t, policies, func(t *testing.T, c *testcluster.Cluster) {
-		leaving, l := c.NewEdge(), c.NewEdge().Limiter("api")
-		must(t, l.Wait(t.Context(), "k", 10))
-		left := startWaiters(t.Context(), leaving.Limiter("api"), "k", 5)
-		time.Sleep(time.Second)
-		leaving.Abandon()
-		left()
-		must(t, l.Wait(t.Context(), "k", 5))
-		results := startWaiters(t.Context(), l, "k", 1)
-		time.Sleep(5 * time.Millisecond)
-		if d, err := l.Check(t.Context(), "k", 1); !d.Allowed || d.Remaining != 4 {
-			t.Errorf("Check = %+v, %v, want an admission ahead of the waiting caller", d, err)
-		}
-		if r := results()[0]; r.err != nil || r.after > 200*time.Millisecond {
-			t.Errorf("Wait returned %v after %v", r.err, r.after)
-		}
-	})
-}
-
-// A denial for an open reservation has the reason RESERVED, like one for units that are kept for the waiters of another edge. The
-// edge stops leasing after either, and must resume once its callers no longer wait.
+// An edge stops leasing a key for which it has waited, and must resume once its callers no longer wait.
 func TestEdgeLeasesAgainAfterWaitingForAReservation(t *testing.T) {
 	runOnNode(t, policyFile(map[string]string{"api": "limit: 1000000, period: month"}), func(t *testing.T, c *testcluster.Cluster) {
 		l := c.NewEdge().Limiter("api")
@@ -105,13 +83,17 @@ func TestEdgeLeasesAgainAfterWaitingForAReservation(t *testing.T) {
 		time.Sleep(time.Second)
 		must(t, reservation.Settle(t.Context(), 0))
 		must(t, results()[0].err)
-		time.Sleep(time.Minute)
-		for range 500 {
-			if d, _ := l.Check(t.Context(), "k", 1); d.Source == edge.FromCredits {
-				return
+		for _, wantLease := range []bool{false, true} {
+			hasLease := false
+			for range 500 {
+				d, _ := l.Check(t.Context(), "k", 1)
+				hasLease = hasLease || d.Source == edge.FromCredits
+				time.Sleep(5 * time.Millisecond)
 			}
-			time.Sleep(5 * time.Millisecond)
+			if hasLease != wantLease {
+				t.Errorf("the edge leases the key: %t, want %t", hasLease, wantLease)
+			}
+			time.Sleep(20 * time.Second)
 		}
-		t.Error("the edge leases no credits of the key")
 	})
 }

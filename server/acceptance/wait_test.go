@@ -5,6 +5,7 @@ package acceptance
 import (
 	"context"
 	"errors"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -122,7 +123,7 @@ func TestWaitFailsAtOnce(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 1800*time.Millisecond)
 			for i, r := range startWaiters(ctx, e.Limiter(policy), "queue", 8)() {
 				isLate := i >= 4
-				if errors.Is(r.err, edge.ErrDeadlineTooSoon) != isLate || isLate && policy != "leaky" && r.after > 0 {
+				if errors.Is(r.err, edge.ErrDeadlineTooSoon) != isLate || r.after >= 1800*time.Millisecond {
 					t.Errorf("%s: caller %d returned %v after %v", policy, i, r.err, r.after)
 				}
 			}
@@ -152,6 +153,24 @@ func TestCanceledWaitChargesNothing(t *testing.T) {
 		}
 		if r := patient()[0]; r.err != nil || r.after > 510*time.Millisecond {
 			t.Errorf("the next caller returned %v after %v, want the next turn", r.err, r.after)
+		}
+	})
+}
+
+func TestLeakyBucketWaits(t *testing.T) {
+	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, c *testcluster.Cluster) {
+		for _, a := range []api{sdk, sdkStack, sdkMeter, envoyRLS, httpCheck, grpcCharge, forwardAuth} {
+			check, begin, key := a.newClient(c, 0), time.Now(), strings.ReplaceAll(a.name, " ", "")
+			for i, timeout := range []time.Duration{time.Second, time.Second, 200 * time.Millisecond, time.Second} {
+				ctx, cancel := context.WithTimeout(t.Context(), timeout)
+				d, err := check(ctx, "leaky", key, 1)
+				cancel()
+				// The last request gets the turn for which the third could not wait.
+				turn := time.Duration(min(i, 2)) * 500 * time.Millisecond
+				if d.Allowed != (i != 2) || d.Allowed && time.Since(begin).Round(10*time.Millisecond) != turn {
+					t.Errorf("%s: request %d got %+v, %v after %v", a.name, i, d, err, time.Since(begin))
+				}
+			}
 		}
 	})
 }

@@ -26,6 +26,8 @@ type Item struct {
 	key cacheKey
 	// wasSent is true if the outcome is that of an attempt in this cluster's log.
 	wasSent bool
+	// awaitsDelay is true if the item is admitted, and is pending only until its turn in a leaky bucket.
+	awaitsDelay bool
 }
 
 // Attempt gives each item that has no error yet the outcome that the cache of denials or one
@@ -37,10 +39,13 @@ func (d *Decider) Attempt(ctx context.Context, begin time.Time, items []*Item) {
 		if x.Err == nil {
 			x.q, x.Err = d.accept(&x.Request)
 		}
+		if x.Err == nil {
+			x.Err = x.q.planWait(ctx, begin)
+		}
 		if x.Err != nil {
 			continue
 		}
-		x.Parts = x.q.Parts // They have the patterns of long keys, which Cluster.ExecuteOnce needs.
+		x.Request = x.q.Request // Cluster.ExecuteOnce needs the patterns of long keys, and the terms of the wait.
 		if !x.q.beginsInOwnLog() || x.q.some(x.q.isIncurred) {
 			x.IsPending = true
 			continue
@@ -63,7 +68,7 @@ func (d *Decider) Attempt(ctx context.Context, begin time.Time, items []*Item) {
 	}
 	took := time.Since(begin)
 	for _, x := range items {
-		if x.q != nil && !x.IsPending {
+		if isDecided := !x.IsPending && !x.Result.Turn.IsQueued; isDecided && x.q != nil {
 			d.countInRegion(x.q, x.Result.Decisions, x.Err)
 		}
 		if x.Err != nil || x.IsPending {
@@ -73,6 +78,11 @@ func (d *Decider) Attempt(ctx context.Context, begin time.Time, items []*Item) {
 			d.resolve(x.q)
 		}
 		d.record(x.Context, x.q, &x.Result, took)
+		x.awaitsDelay = x.q.longestDelay(&x.Result) > 0
+		x.IsPending = x.awaitsDelay
+		if !x.awaitsDelay {
+			x.Err = x.q.finishWait(ctx, &x.Result)
+		}
 	}
 }
 
@@ -96,12 +106,16 @@ func (x *Item) needsRetry() bool {
 // HasHadNoEffect reports whether it is certain that Attempt has not charged a pending item.
 func (x *Item) HasHadNoEffect() bool {
 	needsRoot := errors.Is(x.Err, fsm.ErrForward) || errors.Is(x.Err, region.ErrParentUnreachable)
-	return x.Err == nil || needsRoot
+	return (x.Err == nil && !x.awaitsDelay) || needsRoot
 }
 
 // Complete takes a pending item through the rest of the stages of Decide, and stores its final
 // outcome in it.
 func (d *Decider) Complete(ctx context.Context, begin time.Time, x *Item) {
+	if x.awaitsDelay {
+		x.Err, x.IsPending = x.q.finishWait(ctx, &x.Result), false
+		return
+	}
 	if !x.HasHadNoEffect() || x.Result.Wait != nil {
 		x.q.Once.IsRetry = true
 	}
@@ -116,5 +130,8 @@ func (d *Decider) Complete(ctx context.Context, begin time.Time, x *Item) {
 // that is a denial.
 func (x *Item) MayBeRepeated() bool {
 	isFinal := x.Err == nil && x.Result.Wait == nil
+	if isFinal && (x.q.Lead > 0 || x.q.Queueing != nil) { // A caller with a later deadline might be admitted.
+		return false
+	}
 	return isFinal && x.q.isCacheable() && !x.q.countsTowardsBlock(x.Result.Decisions)
 }

@@ -73,6 +73,9 @@ type Cluster interface {
 	// AwaitRecall takes a result of r that has a Wait, and executes r again whenever the recall has
 	// made progress. If r runs out of time, its result keeps its Wait.
 	AwaitRecall(ctx context.Context, r *Request, waiting Result) (Result, error)
+	// AwaitTurn is like Execute for a request whose latest result had Turn.IsQueued, but first waits for its turn until
+	// Queueing.PollEnd. It may return earlier with a result that is still queued.
+	AwaitTurn(ctx context.Context, r *Request) (Result, error)
 
 	// InRegion reports whether the cluster has a parent. The next three methods are called only if
 	// it has.

@@ -43,11 +43,15 @@ func (d *Decider) CachedDenials() int64 { return d.denials.hits.Load() }
 // Decide decides r, which must have at least one part, and records the result. It does not modify
 // r. An error is that of fsm.Charge.Validate, or one of those that [Cluster] describes.
 func (d *Decider) Decide(ctx context.Context, r *Request) (Result, error) {
+	begin := time.Now()
 	q, err := d.accept(r)
+	if err == nil {
+		err = q.planWait(ctx, begin)
+	}
 	if err != nil {
 		return Result{}, err
 	}
-	return d.complete(ctx, q, time.Now())
+	return d.complete(ctx, q, begin)
 }
 
 // DecideForRegion decides a request that a child region has forwarded. The region's node has
@@ -57,6 +61,10 @@ func (d *Decider) DecideForRegion(ctx context.Context, r *Request) (Result, erro
 	q, err := d.accept(r)
 	if err != nil {
 		return Result{}, err
+	}
+	if w := q.Queueing; w != nil {
+		now := time.Now()
+		w.PollEnd = now.Add(min(w.PollEnd.Sub(now), timeForCall(ctx, now)))
 	}
 	return d.askOwner(ctx, q)
 }
@@ -100,7 +108,9 @@ func (d *Decider) complete(ctx context.Context, q *request, begin time.Time) (Re
 	if !q.isKnown { // The policies may have arrived in the meantime.
 		d.resolve(q)
 	}
-	d.countInRegion(q, res.Decisions, err)
+	if !res.Turn.IsQueued {
+		d.countInRegion(q, res.Decisions, err)
+	}
 	if err != nil {
 		res, err = d.answerUndecided(ctx, q, begin, res, err)
 	}
@@ -108,6 +118,9 @@ func (d *Decider) complete(ctx context.Context, q *request, begin time.Time) (Re
 		return Result{}, err
 	}
 	d.record(ctx, q, &res, time.Since(begin))
+	if err := q.finishWait(ctx, &res); err != nil {
+		return Result{}, err
+	}
 	return res, nil
 }
 

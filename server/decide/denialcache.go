@@ -69,7 +69,7 @@ func (q *request) countsTowardsBlock(decisions []strategy.Decision) bool {
 
 // cacheKeyOf returns the cacheKey of a request that is about to be sent.
 func (d *Decider) cacheKeyOf(q *request) (key cacheKey) {
-	if !q.MaySkipLog() || !q.isCacheable() || q.WaitQueue != nil {
+	if !q.MaySkipLog() || !q.isCacheable() || q.asksToWait() {
 		return cacheKey{}
 	}
 	for i := range q.Parts {
@@ -85,10 +85,11 @@ func (d *Decider) repeatDenial(q *request, key cacheKey) (Result, bool) {
 		return Result{}, false
 	}
 	denial, ok := d.denials.lookup(q, key)
-	if ok {
-		d.correctRemaining(q, &denial)
+	if !ok || q.mayOutwait(denial.Decisions) {
+		return Result{}, false
 	}
-	return denial, ok
+	d.correctRemaining(q, &denial)
+	return denial, true
 }
 
 // isProvisional reports whether the next request like q may get another decision for the part with the index i than res has.
@@ -119,6 +120,7 @@ func (d *Decider) updateCache(q *request, key cacheKey, res *Result) {
 		d.denials.forget(q.Parts)
 	case key.sent.IsZero(): // The request is not cacheable.
 	case res.Wait != nil: // The recall for which the request could not wait may reverse the denial.
+	case q.Queueing != nil && q.Queueing.Arrival != 0, q.mayOutwait(res.Decisions): // The denial may come from a queue.
 	case q.some(func(i int) bool { return q.isProvisional(res, i) }), q.countsTowardsBlock(res.Decisions):
 	default:
 		d.denials.record(q, key, res, time.Now())
@@ -265,7 +267,7 @@ func hashPartKey(p *fsm.Part) uint64 {
 func (q *request) hash(key cacheKey) (hash uint64, cost int64) {
 	var h maphash.Hash
 	h.SetSeed(denialSeed)
-	maphash.WriteComparable(&h, [3]uint64{q.policyVersion, key.keyVersion, uint64(q.MaxDelay)})
+	maphash.WriteComparable(&h, [4]uint64{q.policyVersion, key.keyVersion, uint64(q.MaxDelay), uint64(q.Lead)})
 	for i, part := range q.Parts {
 		if q.IsDebit() { // An exhausted limit denies every debit, however small.
 			part.Cost = 0

@@ -10,7 +10,7 @@
 //	spendCredits       the node's leased credits cover all parts
 //	denialCache        the owner has denied the same request within the last second
 //	askOwner           chooses the cluster: this one or, in a region, the root
-//	  askLog           proposes the charge in this cluster, and waits for a recall if one may help
+//	  askLog           proposes the charge in this cluster, and waits for a recall or the request's turn
 //	  askRoot          forwards the charge to the parent
 //	answerUndecided    nobody has decided, so shadow mode or the fail mode answers
 //
@@ -39,7 +39,7 @@
 //     rehearsal.go predicts from the samples of all nodes which of them a cut-off region would serve.
 //  3. credits.go and denialcache.go answer at the node.
 //  4. owner.go asks the clusters, and home.go has the steps for keys that are at home in a region.
-//     incurred.go has the steps that only incurred costs take.
+//     incurred.go has the steps that only incurred costs take, and wait.go those of a request that waits for its turn.
 //  5. split.go divides a request, and reservation.go joins the reservations of two clusters.
 //  6. undecided.go answers when nobody can decide.
 //  7. batch.go lets the items of one of the SDK's batches share their first attempt.

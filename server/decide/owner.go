@@ -76,7 +76,7 @@ func (q *request) beginsInOwnLog() bool {
 	return q.some(q.mayBeAtHome) || q.every(isServedFromEscrow)
 }
 
-// askLog has this cluster's log decide q, and waits for a recall that may reverse a denial.
+// askLog has this cluster's log decide q, and waits for a recall that may reverse a denial, and for the request's turn.
 func (d *Decider) askLog(ctx context.Context, q *request) (res Result, err error) {
 	if first := q.firstAttempt; first != nil {
 		res, err, q.firstAttempt = first.Result, first.Err, nil
@@ -85,6 +85,9 @@ func (d *Decider) askLog(ctx context.Context, q *request) (res Result, err error
 	}
 	if err == nil && res.Wait != nil {
 		res, err = d.awaitRecallOrRenewal(ctx, q, res)
+	}
+	if err == nil && res.Turn.IsQueued {
+		return q.awaitTurn(ctx, res, d.pollLeader)
 	}
 	if err != nil || res.Wait == nil {
 		return res, err
@@ -113,7 +116,7 @@ func (d *Decider) askRoot(ctx context.Context, q *request) (Result, error) {
 	if res, err := d.retryWithFallbacks(ctx, q); !errors.Is(err, fsm.ErrForward) {
 		return res, err
 	}
-	res, err := d.forward(ctx, q)
+	res, err := d.forwardAndWait(ctx, q)
 	if err == nil && q.isDecidedByParent != nil {
 		q.isDecidedByParent.Store(true)
 	}
@@ -161,6 +164,7 @@ func (q *request) send(ctx context.Context, to func(context.Context, *Request) (
 // then the region's own. If a concurrent request uses up one of the latter in between, the request
 // is denied although the root's parts stay charged. No limit is exceeded. A reservation takes another way.
 func (d *Decider) askBothOwners(ctx context.Context, q *request) (Result, error) {
+	q.Queueing = nil // planWait could not refuse the wait if this node did not know the policies yet.
 	groups, err := q.groupByOwner()
 	if err != nil {
 		return Result{}, err

@@ -12,6 +12,8 @@ import (
 func (d *Decider) record(ctx context.Context, q *request, res *Result, took time.Duration) {
 	switch {
 	case q.Mode == fsm.ModeTest || !q.isKnown: // A policy may just have been deleted.
+	case res.Turn.IsQueued: // A later call will decide the request.
+	case q.Queueing != nil && q.Queueing.Withdraws:
 	case q.Mode == fsm.ModeEach:
 		for i := range q.Parts {
 			d.recordPart(ctx, q, res, i, took/time.Duration(len(q.Parts)))

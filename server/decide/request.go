@@ -35,9 +35,13 @@ type Request struct {
 	MaxWait time.Duration
 	// Deadline, unless it is zero, is when the caller stops waiting although the request's context goes on.
 	Deadline time.Time
-	// WaitQueue is not nil if the caller repeats the request until it is admitted. The owner's leader must
-	// see each such request, so no node answers it from its cache.
-	WaitQueue *tkcoordv1.WaitQueue
+	// Waiting says how the client wants to wait for its turn. The node that receives the request from the client derives
+	// Queueing from it, which is nil if the request does not wait.
+	Waiting  WaitOptions
+	Queueing *Queueing
+	// ChargesInAdvance is true for the requests of throttlekit.v1. They never wait in a queue. A leaky bucket charges them on
+	// arrival, and the Delay of their decisions says when they may proceed.
+	ChargesInAdvance bool
 	// MixesAlternatives is true if the alternatives may belong to both a region and the root. Such
 	// a request cannot be repeated with the same Once.Key, and is otherwise refused.
 	MixesAlternatives bool
@@ -135,6 +139,10 @@ type Result struct {
 	// Wait is not nil if the request was denied although a recall that is still running may bring
 	// the credits.
 	Wait *fsm.Wait
+	// Turn is what the leader has said about the request's turn. WaitStatus is the report for a client whose request was allowed to
+	// wait, and is otherwise nil.
+	Turn       Turn
+	WaitStatus *tkcoordv1.WaitStatus
 
 	// Index is the index of the log entry that has decided the request or, for a test, of the last
 	// entry before the read. It is 0 if no single entry has. Clock is the time of the decision on

@@ -106,6 +106,9 @@ func (q *request) subset(g group) *request {
 	for n, i := range g.parts {
 		sub.Parts[n], sub.policies[n] = q.Parts[i], q.policies[i]
 	}
+	if g.isOptional || sub.every(sub.isIncurred) {
+		sub.Queueing = nil
+	}
 	switch h := q.Once.Batch; {
 	case h != nil:
 		sub.Once = Once{Key: fmt.Sprintf("%x/%d/%x/%d/%s", h.SequenceId, h.Number, h.Nonce, q.Once.Position, g.name), StoresDenial: true}
@@ -149,6 +152,9 @@ func (r *Result) merge(g group, decided *Result) {
 		}
 	}
 	r.Wait, r.Clock = cmp.Or(r.Wait, decided.Wait), cmp.Or(decided.Clock, r.Clock)
+	if !decided.Turn.DecidedAt.IsZero() {
+		r.Turn = decided.Turn
+	}
 }
 
 // groupByOwner returns the root's parts of a mixed request, followed by the region's. It fails if

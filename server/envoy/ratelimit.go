@@ -211,18 +211,10 @@ func checkPolicies(matches []*descriptor.Match) error {
 var errUndecided = errors.New("the cluster that owns a policy cannot be reached")
 
 // decide sends the request's one charge, and stores its decisions in the items. If the request is
-// admitted, decide then waits for its turn in a leaky bucket. An error means that the request is
+// admitted, decide then calls awaitLeakyDelay. An error means that the request is
 // neither admitted nor denied.
 func (s *Server) decide(ctx context.Context, items []item, matches []*descriptor.Match) error {
 	charge, isDenied := descriptor.ChargeOf(matches)
-	end, _ := ctx.Deadline()
-	for _, m := range matches {
-		// A request whose turn would come too late is not charged, but an incurred cost always is.
-		isRefusable := m.Part >= 0 && !charge.Parts[m.Part].Incurred
-		if isRefusable && m.IsEnforced() {
-			charge.MaxDelay = max(charge.MaxDelay, m.Rule.Counter.MaxDelayWithin(time.Until(end).Milliseconds()))
-		}
-	}
 	decisions, err := s.submit(ctx, charge)
 	for i := range items {
 		switch it := &items[i]; {
@@ -279,8 +271,8 @@ func wasEvaluated(d *strategy.Decision) bool {
 	return hasExactCount || isOwnDenial
 }
 
-// awaitLeakyDelay waits for the longest delay that a leaky bucket assigned to any of the items. If
-// the delay would outlast the call, or if ctx ends first, it marks that item as denied.
+// awaitLeakyDelay waits for the longest delay that a leaky bucket assigned to an incurred cost, which cannot wait in a queue
+// before it is charged. If the delay would outlast the call, or if ctx ends first, it marks that item as denied.
 func (s *Server) awaitLeakyDelay(ctx context.Context, items []item) {
 	last := &items[0]
 	for i := range items {

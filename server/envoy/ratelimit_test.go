@@ -561,7 +561,7 @@ func TestLeakyBucketDelayIsNotWork(t *testing.T) {
 			t.Fatal(err)
 		}
 		var delayed sync.WaitGroup
-		delayed.Go(func() { _, _ = n.shouldRateLimit(call, request("a"), &access.Identity{}) })
+		delayed.Go(func() { _, _ = n.shouldRateLimit(call, request("a +1"), &access.Identity{}) })
 		time.Sleep(500 * time.Millisecond)
 		if got := n.cfg.Gate.Stats(admission.Normal).InProgress; got != 0 {
 			t.Errorf("a call that a leaky bucket delays has the weight %d", got)

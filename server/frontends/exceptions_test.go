@@ -20,6 +20,10 @@ type exception struct {
 // documentedDifferences lists where front ends differ on purpose.
 var documentedDifferences = []*exception{
 	{
+		// Only throttlekit.v1 charges a leaky bucket in advance; see waiting_test.go.
+		name: "docs/reference/policies.md#leakybucket", excuses: (*mismatch).followsFromWaiting, avoids: (*world).mayDifferByWaiting,
+	},
+	{
 		// A repeated denial has the reason and the numbers of the original one. It does not reach the log, so it cannot begin
 		// a block under another part of its stack, or one that an admission has made possible since. The reference cannot
 		// know whether a node repeats a denial, and so whether that block begins; see TestRepeatedDenialBeginsNoBlock.

@@ -102,14 +102,16 @@ func (g *generator) chargeInCut(q request) *receipt {
 		q.parts[i].estimate = p.estimate
 	}
 	g.catchUp()
-	via := g.drawFrontEnd(func(f *frontEnd) bool { return g.isInScope(f) && g.canSend(f, q) })
+	via := g.drawFrontEnd(func(f *frontEnd) bool {
+		return g.isInScope(f) && g.canSend(f, q) && !g.mayDifferByWaiting(f, substituted)
+	})
 	if via == nil {
 		return nil
 	}
 	want, reserved := g.ref.decide(substituted)
 	g.logf("%v through %v: allowed %t %s", q, via, want.Allowed, want.Reason)
 	got, errs := g.chargeAtOnce([]*frontEnd{via}, []request{q}, callTimeout)
-	g.compare(observation{via: via, operation: "charge", request: q}, got[0], errs[0], g.specifiedInCut(substituted, want))
+	g.compare(observation{via: via, operation: "charge", request: substituted}, got[0], errs[0], g.specifiedInCut(substituted, want))
 	return g.newReceipt(via, reserved, got[0])
 }
 

@@ -299,7 +299,7 @@ func (g *generator) sendBurst() {
 	var vias []*frontEnd
 	for range 4 + g.rnd.IntN(12) {
 		via := g.drawFrontEnd(func(f *frontEnd) bool {
-			return g.isInScope(f) && g.canSend(f, q) &&
+			return g.isInScope(f) && g.canSend(f, q) && !waitsByDefault(f, q) &&
 				!g.isAvoided(func(e *exception) bool { return e.avoidsInBursts != nil && e.avoidsInBursts(g.world, q) })
 		})
 		if via == nil {

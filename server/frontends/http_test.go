@@ -105,7 +105,6 @@ func (c httpClient) charge(ctx context.Context, q request, idempotencyKey string
 	if also != nil {
 		body["also"], body["any_of"] = also, q.mode == anyOf
 	}
-	body["self_paced"] = true
 	switch {
 	case q.mode == reserve:
 		path, body["ttl_ms"] = "/v1/reservations", q.ttl.Milliseconds()
@@ -116,11 +115,13 @@ func (c httpClient) charge(ctx context.Context, q request, idempotencyKey string
 		decision
 		ID string `json:"id"`
 	}
+	start := time.Now()
 	err := c.call(ctx, path, body, idempotencyKey, &res)
+	f := fieldsOf(res.decision).without("delay_ms")
 	if q.mode == incurred { // A debit has only one part, which the response does not list.
-		return fieldsOf(res.decision).without("parts"), err
+		return f.without("parts"), err
 	}
-	return fieldsOf(res.decision).with(idField, res.ID), err
+	return f.with(idField, res.ID).with("delay_ms", time.Since(start).Milliseconds()), err
 }
 
 func (c httpClient) settle(ctx context.Context, id string, costs []int64) (fields, error) {

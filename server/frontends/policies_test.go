@@ -211,6 +211,9 @@ func drawPolicy(rnd *rand.Rand, name string, kind limitKind) *policySpec {
 	return p
 }
 
+// leakyPeriod is the period of all leaky buckets, and exceeds their maxDelay. It is short because requests wait for their turn.
+const leakyPeriod = 2 * time.Second
+
 func drawLimit(rnd *rand.Rand, kind limitKind) *limitSpec {
 	l := &limitSpec{
 		kind: kind, limit: pick[int64](rnd, 4, 5, 8, 10), period: pick(rnd, 10*time.Second, 40*time.Second, 200*time.Second),
@@ -218,7 +221,7 @@ func drawLimit(rnd *rand.Rand, kind limitKind) *limitSpec {
 	}
 	l.burst = l.limit + pick[int64](rnd, 0, 0, -2, 3)
 	if kind == leakyBucket {
-		l.period = 2 * time.Second // Requests wait for their turn, so the queue is short.
+		l.period = leakyPeriod
 	}
 	return l
 }

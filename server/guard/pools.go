@@ -28,7 +28,7 @@ type Limits struct {
 	// MonitorStreams bounds the streams of Monitor.Watch, each of which adds work to every denial and
 	// opens a stream to every other node.
 	MonitorStreams int
-	// Waiters bounds the calls whose response is being delayed until a ticket is served, leased
+	// Waiters bounds the calls whose response is being delayed until their turn comes, a ticket is served, leased
 	// credits are recalled, or an audit record is written.
 	Waiters int
 	// Scans bounds the calls that scan the state or wait to do so, such as plans and lists of keys. The plans of

@@ -75,7 +75,8 @@ func (g *Guard) watchStream(stream *guardedStream, method string) (err error) {
 		}
 	}
 	switch method {
-	case tkcoordv1.Relay_Run_FullMethodName, tkcoordv1.Edge_Decide_FullMethodName, tkcoordv1.Region_Forward_FullMethodName:
+	case tkcoordv1.Relay_Run_FullMethodName, tkcoordv1.Relay_Wait_FullMethodName,
+		tkcoordv1.Edge_Decide_FullMethodName, tkcoordv1.Region_Forward_FullMethodName:
 		// The batches in progress were authorized when they arrived, so let them finish.
 		finish()
 		select {

@@ -209,7 +209,7 @@ func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*authResponse,
 			"WWW-Authenticate": {"ApiKey header=" + strconv.Quote(url.PathEscape(rule.header))},
 		}}, nil
 	}
-	v, err := check(ctx, Pacing{}, part)
+	v, _, err := check(ctx, Waiting{}, part)
 	if err != nil {
 		return nil, err
 	}

@@ -31,13 +31,18 @@ type CheckRequest struct {
 	Part
 	Also  []Part `json:"also,omitempty" maxItems:"63" doc:"Further limits on the same request. All parts are charged, or none."`
 	AnyOf bool   `json:"any_of,omitempty" doc:"Allow the request if any part has enough units, and charge each part that has."`
-	Pacing
+	Waiting
 }
 
-// Pacing says how a request waits for its turn under a leaky bucket.
-type Pacing struct {
-	SelfPaced  bool  `json:"self_paced,omitempty" doc:"Under a leaky bucket, respond at once; the caller waits for delay_ms."`
-	MaxDelayMs int64 `json:"max_delay_ms,omitempty" minimum:"1" maximum:"3600000" doc:"Under a leaky bucket, the longest acceptable wait."`
+// Waiting says how a request waits for its turn.
+type Waiting struct {
+	WaitMs    *int64 `json:"wait_ms,omitempty" minimum:"0" doc:"The longest wait for a turn. The default is 0, or the policy's maxDelay."`
+	PollMs    *int64 `json:"poll_ms,omitempty" minimum:"0" maximum:"10000" doc:"After how long to respond if the request still waits."`
+	ArrivalUs int64  `json:"arrival_us,omitempty" minimum:"0" doc:"From the previous response's field wait, to keep the request's place."`
+}
+
+func (w Waiting) toOptions() decide.WaitOptions {
+	return decide.WaitOptions{WaitMs: w.WaitMs, PollMs: w.PollMs, Arrival: w.ArrivalUs}
 }
 
 // toPart returns the part that charges cost to the subject.
@@ -72,7 +77,7 @@ func (s *Server) addChecks(api *router) {
 func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*response[jsonv1.CheckResponse], error) {
 	b := &in.body
 	parts := append([]Part{b.Part}, b.Also...)
-	v, err := check(ctx, b.Pacing, convertAll(parts, func(p Part) fsm.Part {
+	v, wait, err := check(ctx, b.Waiting, convertAll(parts, func(p Part) fsm.Part {
 		part := p.toPart(p.Cost)
 		part.Alternative = b.AnyOf
 		return part
@@ -85,34 +90,32 @@ func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*response
 	if len(b.Also) > 0 { // Only the response for a stack names the parts.
 		subjects = convertAll(parts, func(p Part) jsonv1.Subject { return p.Subject })
 	}
-	return &response[jsonv1.CheckResponse]{jsonv1.CheckResponseOf(v, subjects, int64(s.cfg.Clock()))}, nil
+	out := jsonv1.CheckResponseOf(v, subjects, int64(s.cfg.Clock()))
+	out.Wait = wait
+	return &response[jsonv1.CheckResponse]{out}, nil
 }
 
 // check decides a check, which may be paid from the node's credits. If the node's fail mode has
 // answered it, the result has only one part. A check that is neither decided nor admitted fails.
-func check(ctx context.Context, pacing Pacing, parts ...fsm.Part) (strategy.StackDecision, error) {
+func check(ctx context.Context, waiting Waiting, parts ...fsm.Part) (strategy.StackDecision, *jsonv1.WaitStatus, error) {
 	r := &decide.Request{
-		Charge: fsm.Charge{Parts: parts, MaxDelay: pacing.MaxDelayMs}, Credits: decide.EarnedCredits, FailMode: decide.UseFailMode,
+		Charge: fsm.Charge{Parts: parts}, Waiting: waiting.toOptions(), Credits: decide.EarnedCredits, FailMode: decide.UseFailMode,
 	}
 	if len(parts) == 1 {
 		r.Parts[0].Alternative = false
 	}
-	handle := servicesIn(ctx).DecideAndPace
-	if pacing.SelfPaced {
-		handle = servicesIn(ctx).Decide
-	}
-	res, err := requestIn(ctx).Charge(ctx, throttlekitv1.RateLimiter_Check_FullMethodName, handle, r)
+	res, err := requestIn(ctx).Charge(ctx, throttlekitv1.RateLimiter_Check_FullMethodName, servicesIn(ctx).Decide, r)
 	if err != nil {
-		return strategy.StackDecision{}, err
+		return strategy.StackDecision{}, nil, err
 	}
 	v := r.Join(res.Decisions)
 	if d := v.Decision(); !d.Allowed && d.Reason.Undecided() {
-		return strategy.StackDecision{}, cmp.Or(res.Failure, error(undecided(d.Reason)))
+		return strategy.StackDecision{}, nil, cmp.Or(res.Failure, error(undecided(d.Reason)))
 	}
 	if res.IsUndecided {
 		v = strategy.StackDecision{Parts: []strategy.Decision{v.Decision()}}
 	}
-	return v, nil
+	return v, jsonv1.WaitStatusOf(res.WaitStatus), nil
 }
 
 func (s *Server) peek(ctx context.Context, in *request[PlannedSubject]) (*response[jsonv1.Decision], error) {

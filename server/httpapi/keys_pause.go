@@ -20,7 +20,8 @@ func addPause(api *router, tag string) {
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/keys/pause", id: "pause-key", tag: tag, rpc: tkcoordv1.Keys_PauseKey_FullMethodName,
 		summary: "Deny all requests of a key for a while, as after a partner's 429",
-		description: "Without duration_ms and retry_after, the pause lasts one second. A retry_after of 0 or in the past pauses nothing. " +
+		description: "Without duration_ms and a well-formed retry_after, the pause lasts one second. " +
+			"A retry_after of 0 or in the past pauses nothing. " +
 			"Pauses do not add up and are never shortened, so the call is safe to retry.",
 	}, pauseKey)
 }

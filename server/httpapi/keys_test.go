@@ -153,7 +153,7 @@ func TestRefundOfFailedRequest(t *testing.T) {
 		for i, definition := range []string{
 			"period: 1h", "period: month", "period: never", "period: 1h, overdraft: true",
 			"period: 1h, windows: {day: {limit: 900000, period: 24h}}",
-			"strategy: gcra, period: 2400h", "strategy: tokenBucket, period: 2400h", "strategy: leakyBucket, period: 2400h, maxDelay: 1h",
+			"strategy: gcra, period: 2400h", "strategy: tokenBucket, period: 2400h", "strategy: leakyBucket, period: 24h, maxDelay: 1h",
 			"strategy: slidingWindow, period: 1h", "strategy: slidingWindowLog, period: 1h",
 		} {
 			name := fmt.Sprint("p", i)
@@ -163,10 +163,10 @@ func TestRefundOfFailedRequest(t *testing.T) {
 			for key, requests := range map[string]int{"quiet": 1, "busy": 30} {
 				part := fmt.Sprintf(`"policy": %q, "key": %q, "plan": "pro"`, name, key)
 				for range requests {
-					c.post("/v1/check", `{`+part+`, "self_paced": true}`).want(200, "allowed=true")
+					c.post("/v1/check", `{`+part+`}`).want(200, "allowed=true")
 				}
 				for prefix, also := range map[string]string{"": ``, "parts.0.": `{"policy": "tokens", "key": "` + name + `"}`} {
-					charged := c.post("/v1/check", `{`+part+`, "cost": 2, "self_paced": true, "also": [`+also+`]}`).want(200)
+					charged := c.post("/v1/check", `{`+part+`, "cost": 2, "also": [`+also+`]}`).want(200)
 					c.post("/v1/keys/refund", `{`+part+`, "amount": 2, "charged_at_ms": `+charged.field(prefix+"charged_at_ms")+`}`).
 						want(200, "amount=2")
 				}

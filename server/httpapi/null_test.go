@@ -6,7 +6,7 @@ import "testing"
 func TestNullAndEmptyFields(t *testing.T) {
 	run(t, func(c client) {
 		const ann = `{"policy": "api", "key": "ann", `
-		c.post("/v1/check", ann+`"plan": null, "also": null, "any_of": null, "max_delay_ms": null}`).want(200, "remaining=9")
+		c.post("/v1/check", ann+`"plan": null, "also": null, "any_of": null, "wait_ms": null}`).want(200, "remaining=9")
 		c.post("/v1/check", ann+`"also": [], "any_of": true}`).want(200, "remaining=8")
 		c.post("/v1/keys/set", ann+`"limit": 30, "note": "T-1", "plan": null, "expires_in_ms": null, "windows": {}}`).want(200)
 		c.post("/v1/keys/set", ann+`"limit": null, "note": null, "plan": "pro", "windows": null}`).

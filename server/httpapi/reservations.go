@@ -5,9 +5,6 @@ import (
 	"net/http"
 	"net/url"
 	"strings"
-	"time"
-
-	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
@@ -28,7 +25,7 @@ type ReserveRequest struct {
 	Also  []ReservedPart `json:"also,omitempty" maxItems:"63" doc:"Further limits on the same request. All parts are reserved, or none."`
 	TTLMs int64          `json:"ttl_ms,omitempty" minimum:"1" maximum:"3600000" default:"600000" doc:"When the estimates are charged."`
 	AnyOf bool           `json:"any_of,omitempty" doc:"It must be false, because a reservation needs all of its parts."`
-	Pacing
+	Waiting
 }
 
 // A SettleRequest has the real costs of a reservation, in exactly one of its fields.
@@ -93,8 +90,8 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*resp
 		return nil, invalidf("any_of: got true, but a reservation needs all of its parts")
 	}
 	parts := append([]ReservedPart{b.ReservedPart}, b.Also...)
-	r := &decide.Request{Charge: fsm.Charge{
-		MaxDelay: b.MaxDelayMs, Reservation: &fsm.ReservationTerms{TTL: clock.Millis(b.TTLMs)},
+	r := &decide.Request{Waiting: b.toOptions(), Charge: fsm.Charge{
+		Reservation: &fsm.ReservationTerms{TTL: clock.Millis(b.TTLMs)},
 		Parts: convertAll(parts, func(p ReservedPart) fsm.Part {
 			part := p.toPart(p.Cost)
 			part.Estimate = !p.Final
@@ -112,30 +109,8 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*resp
 	if made := res.Reservation; made != nil {
 		out.ID, out.ExpiresAtMs = made.ID, int64(made.ExpiresAt)
 	}
-	if out.DelayMs > 0 && !b.SelfPaced {
-		if err := s.awaitTurn(ctx, &out.CheckResponse); err != nil {
-			return nil, err
-		}
-	}
+	out.Wait = jsonv1.WaitStatusOf(res.WaitStatus)
 	return &response[jsonv1.ReserveResponse]{out}, nil
-}
-
-// awaitTurn holds a response for the delay that a leaky bucket has imposed, as service.Services.DecideAndPace
-// does. If the node shuts down first, the response keeps the rest of the delay for the caller.
-func (s *Server) awaitTurn(ctx context.Context, out *jsonv1.CheckResponse) error {
-	begin := time.Now()
-	select {
-	case <-time.After(duration(out.DelayMs)):
-	case <-s.draining.Done():
-	case <-ctx.Done():
-		return status.FromContextError(ctx.Err()).Err()
-	}
-	waited := time.Since(begin).Milliseconds()
-	out.DelayMs = max(0, out.DelayMs-waited)
-	for i := range out.Parts {
-		out.Parts[i].DelayMs = max(0, out.Parts[i].DelayMs-waited)
-	}
-	return nil
 }
 
 func settle(ctx context.Context, in *settleInput) (*response[jsonv1.Settlement], error) {

@@ -1,6 +1,7 @@
 package httpapi_test
 
 import (
+	"fmt"
 	"strconv"
 	"strings"
 	"testing"
@@ -64,9 +65,9 @@ func TestReservationWaitsForItsTurn(t *testing.T) {
 	run(t, func(c client) {
 		c.cluster.ApplyPolicies("version: 2\npolicies:\n  paced: {strategy: leakyBucket, limit: 1, period: 1s, maxDelay: 5s}\n")
 		const paced = `{"policy": "paced", "key": "k", "final": true`
-		for i, rest := range []string{`}`, `}`, `, "self_paced": true}`} {
+		for i, rest := range []string{`}`, `}`, `, "wait_ms": 0}`} {
 			begin := time.Now()
-			c.post("/v1/reservations", paced+rest).want(200, "allowed=true")
+			c.post("/v1/reservations", paced+rest).want(200, fmt.Sprint("allowed=", i < 2))
 			if waited := time.Since(begin); (waited > 900*time.Millisecond) != (i == 1) {
 				c.t.Errorf("request %d waited for %v", i, waited)
 			}

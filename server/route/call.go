@@ -52,6 +52,8 @@ type Call struct {
 	mayHaveRun bool
 	// dryRun is fsm.Settle.DryRun.
 	dryRun bool
+	// freedKeys has the keys to which a settlement may give units back. The leader wakes their queues when it has been applied.
+	freedKeys []transport.KeyChange
 
 	// linger is how long the call may wait at the leader to share a log entry with other commands.
 	linger time.Duration
@@ -153,8 +155,12 @@ func (c *Call) makeIdempotent(cmd fsm.Command, storesDenial bool) fsm.Command {
 	if c.idempotencyKey == "" || mutant.Active(mutant.KeyIgnored) {
 		return cmd
 	}
-	key := incoming.Hash(c.method, string(c.scope), c.Request.firstPolicy(), c.idempotencyKey)
-	return &fsm.Idempotent{Key: key, Command: cmd, StoresDenial: storesDenial}
+	return &fsm.Idempotent{Key: c.scopedKey(), Command: cmd, StoresDenial: storesDenial}
+}
+
+// scopedKey returns the hash under which the log knows the call's idempotency key.
+func (c *Call) scopedKey() fsm.IdempotencyKey {
+	return incoming.Hash(c.method, string(c.scope), c.Request.firstPolicy(), c.idempotencyKey)
 }
 
 // cannotWait reports whether c is useless if it takes the given time, because its caller will have left.

@@ -41,10 +41,13 @@ func init() {
 type ChargeCall struct {
 	Call
 	charge *fsm.Charge
-	// storesDenial is decide.Once.StoresDenial, allowsSkippingLog is the result of decide.Request.MaySkipLog, and
-	// waitQueue is decide.Request.WaitQueue, which is never modified.
+	// storesDenial is decide.Once.StoresDenial, and allowsSkippingLog is the result of decide.Request.MaySkipLog.
 	storesDenial, allowsSkippingLog bool
-	waitQueue                       *tkcoordv1.WaitQueue
+	// queueing is a copy of decide.Request.Queueing, or nil. hasTurn is true if the leader's queue has passed the call to the log.
+	queueing *decide.Queueing
+	hasTurn  bool
+	// isNewArrival is true if this leader has stamped the request during this call.
+	isNewArrival bool
 	// charged is the response, without the fields that Call has.
 	charged decide.Result
 }
@@ -55,11 +58,14 @@ func newChargeCall(r *decide.Request) *ChargeCall {
 	if !ok {
 		panic(fmt.Sprintf("route: the method %q of a charge is not in chargeOperations", r.Caller.Method))
 	}
-	c := &ChargeCall{charge: &r.Charge, storesDenial: r.Once.StoresDenial, allowsSkippingLog: r.MaySkipLog(), waitQueue: r.WaitQueue}
+	c := &ChargeCall{charge: &r.Charge, storesDenial: r.Once.StoresDenial, allowsSkippingLog: r.MaySkipLog()}
 	c.Call = Call{
 		Request: c, number: number, method: r.Caller.Method, priority: operations[number].priority,
 		scope: r.Caller.Scope, owner: r.Caller.Owner, idempotencyKey: r.Once.Key, batch: r.Once.Batch, position: r.Once.Position,
 		maxPark: r.MaxWait, deadline: r.Deadline,
+	}
+	if r.Queueing != nil {
+		c.queueing = new(*r.Queueing)
 	}
 	if r.Reservation != nil {
 		c.reservationOwner = []byte(r.Reservation.Owner)
@@ -71,7 +77,7 @@ func newChargeCall(r *decide.Request) *ChargeCall {
 func (c *ChargeCall) DecideRequest() *decide.Request {
 	r := &decide.Request{
 		Charge: *c.charge, Caller: decide.Caller{Method: c.method, Scope: c.scope, Owner: c.owner}, MaxWait: c.maxPark,
-		SkipsCache: !c.maySkipLog(), Deadline: c.deadline, WaitQueue: c.waitQueue,
+		SkipsCache: !c.maySkipLog(), Deadline: c.deadline, Queueing: c.queueing,
 		Once: decide.Once{
 			Key: c.idempotencyKey, StoresDenial: c.storesDenial,
 			Batch: c.batch, Position: c.position, IsRetry: c.batch != nil && !c.maySkipLog(),
@@ -102,7 +108,18 @@ func (c *ChargeCall) result(err error) (decide.Result, error) {
 // SetResult stores the result of the charge.
 func (c *ChargeCall) SetResult(res decide.Result) {
 	c.charged, c.index, c.clock, c.wait = res, res.Index, res.Clock, res.Wait
+	c.keepArrival()
 }
+
+// keepArrival makes further attempts keep the place that the response has given to the charge.
+func (c *ChargeCall) keepArrival() {
+	if c.queueing != nil && c.charged.Turn.Arrival != 0 {
+		c.queueing.Arrival = c.charged.Turn.Arrival
+	}
+}
+
+// isTimed reports whether the response needs decide.Turn.DecidedAt.
+func (c *ChargeCall) isTimed() bool { return c.queueing != nil || c.charge.Lead > 0 }
 
 // Value implements Request.
 func (c *ChargeCall) Value() any { return c.charge }
@@ -123,6 +140,9 @@ func (c *ChargeCall) isIdempotent() bool {
 // once and ends the wait.
 func (c *ChargeCall) isSingle() bool {
 	standsAlone := c.position == 0 && c.charge.Mode != fsm.ModeEach
+	if c.hasTurn { // The caller has waited already.
+		return false
+	}
 	return standsAlone && c.priority == admission.Normal
 }
 
@@ -179,8 +199,11 @@ func (c *ChargeCall) isJournaled(policies *catalog.Snapshot) bool {
 	return false
 }
 
-func (c *ChargeCall) storeApplied(_ *Router, a *transport.Applied) error {
+func (c *ChargeCall) storeApplied(r *Router, a *transport.Applied) error {
 	c.charged = decide.ResultOf(&a.Result, c.index, c.clock)
+	if c.isTimed() {
+		c.charged.Turn.DecidedAt = time.Now().Add(-time.Duration(r.node.ClusterTime()-c.clock) * time.Millisecond)
+	}
 	return nil
 }
 
@@ -193,7 +216,8 @@ func (c *ChargeCall) read(r *Router) error {
 }
 
 func (c *ChargeCall) encodeRequest(w *tkcoordv1.Call) proto.Message {
-	w.StoresDenial, w.MaySkipLog, w.WaitQueue = c.storesDenial, c.maySkipLog(), c.waitQueue
+	w.StoresDenial, w.MaySkipLog, w.Queueing = c.storesDenial, c.maySkipLog(), queueingToProto(c.queueing)
+	w.MaxDelayMs, w.LeadMs = c.charge.MaxDelay, c.charge.Lead
 	w.Limits, w.AtHome = wire.LimitsToProto(c.charge.Parts), wire.HomeViewsToProto(c.charge.AtHome)
 	w.NoWait, w.CannotWaitForRoot = c.charge.NoWait, c.charge.CannotWaitForRoot
 	w.Tentative = c.charge.Reservation != nil && c.charge.Reservation.Tentative
@@ -211,11 +235,13 @@ func decodeCharge(w *tkcoordv1.Call) (*Call, error) {
 		return nil, err
 	}
 	charge.NoWait, charge.CannotWaitForRoot, charge.AtHome = w.NoWait, w.CannotWaitForRoot, wire.HomeViewsFromProto(w.AtHome)
+	charge.MaxDelay, charge.Lead, charge.BeginsNoBlock = w.MaxDelayMs, w.LeadMs, w.Queueing != nil && !w.Queueing.IsDefault
 	wire.SetLimits(charge.Parts, w.Limits)
 	if charge.Reservation != nil {
 		charge.Reservation.Tentative = w.Tentative
 	}
-	c := &ChargeCall{charge: &charge, storesDenial: w.StoresDenial, allowsSkippingLog: w.MaySkipLog, waitQueue: w.WaitQueue}
+	c := &ChargeCall{charge: &charge, storesDenial: w.StoresDenial, allowsSkippingLog: w.MaySkipLog}
+	c.queueing = queueingFromProto(w.Queueing)
 	c.Request = c
 	return &c.Call, nil
 }
@@ -225,7 +251,10 @@ func (c *ChargeCall) encodeResponse(w *tkcoordv1.Reply) (proto.Message, error) {
 	if err != nil {
 		return nil, err
 	}
-	w.Balances = wire.BalancesToProto(res.Balances)
+	w.Balances, w.Queued, w.ArrivalUs = wire.BalancesToProto(res.Balances), res.Turn.IsQueued, res.Turn.Arrival
+	if !res.Turn.DecidedAt.IsZero() {
+		w.AgeNs = int64(time.Since(res.Turn.DecidedAt))
+	}
 	return wire.ChargeResponse(c.charge, res.Decisions, res.Reservation), nil
 }
 
@@ -235,6 +264,10 @@ func (c *ChargeCall) decodeResponse(w *tkcoordv1.Reply) (err error) {
 		return err
 	}
 	c.charged = decide.Result{Balances: wire.BalancesFromProto(w.GetBalances())}
+	if c.isTimed() {
+		c.charged.Turn = decide.Turn{IsQueued: w.Queued, Arrival: w.ArrivalUs, DecidedAt: time.Now().Add(-time.Duration(w.AgeNs))}
+		c.keepArrival()
+	}
 	c.charged.Decisions, c.charged.Reservation, err = wire.ChargeResultFromProto(c.charge, res)
 	if err != nil {
 		return fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, err)

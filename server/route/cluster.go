@@ -2,6 +2,7 @@ package route
 
 import (
 	"context"
+	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/decide"
@@ -13,6 +14,12 @@ import (
 func (r *Router) Execute(ctx context.Context, req *decide.Request) (decide.Result, error) {
 	c := newChargeCall(req)
 	r.markCannotWait(ctx, c)
+	if _, hasDeadline := ctx.Deadline(); hasDeadline && c.queueing != nil {
+		// The deadline leaves time for waiting in a queue, which must not be spent on waiting for a leader.
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, defaultCallTimeout)
+		defer cancel()
+	}
 	return c.result(r.explainUnknownPolicy(r.dispatchUntilDecided(ctx, &c.Call)))
 }
 
@@ -46,6 +53,9 @@ func (r *Router) AwaitRecall(ctx context.Context, req *decide.Request, waiting d
 // Forward implements decide.Cluster.
 func (r *Router) Forward(ctx context.Context, req *decide.Request) (decide.Result, error) {
 	c := newChargeCall(req)
+	if c.queueing != nil && time.Now().Before(c.queueing.PollEnd) {
+		return c.result(r.pollOtherNode(ctx, c, func(ctx context.Context) error { return r.forwardToParent(ctx, &c.Call) }))
+	}
 	return c.result(r.forwardToParent(ctx, &c.Call))
 }
 

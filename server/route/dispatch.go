@@ -141,7 +141,7 @@ func (r *Router) sendToLeader(ctx context.Context, address string, c *Call, trac
 		return nil, fmt.Errorf("request of %d bytes, at most %d can be forwarded to the leader: %w",
 			len(w.Request), maxForwardedBytes, transport.ErrTooLarge)
 	}
-	return r.relays.send(ctx, relayKey{address, r.isSlow(ctx, c)}, c, w)
+	return r.relays.send(ctx, relayKey{address: address, isSlow: r.isSlow(ctx, c)}, c, w)
 }
 
 // awaitReply waits for the leader's reply to c, which sendToLeader has queued, and stores it in c.

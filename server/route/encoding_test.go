@@ -4,11 +4,14 @@ import (
 	"reflect"
 	"slices"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/internal/methods"
 )
 
@@ -16,6 +19,7 @@ import (
 var localFields = []string{
 	"linger", "mayHaveRun", // These apply only at the node that has received the call.
 	"maxPark", "deadline", // Router.forwardToParent adds these, less the time on the link.
+	"hasTurn", "freedKeys", // These apply only at the leader.
 	"err", "index", "clock", "wait", "charged", // These are results.
 }
 
@@ -32,7 +36,10 @@ func listUnsetFields(v reflect.Value) (names []string) {
 // newFullCall returns a call of an operation in which all fields are set that nodes forward for it.
 func newFullCall(t *testing.T, number uint32) *Call {
 	check := newCheckCall(1)
-	check.storesDenial, check.allowsSkippingLog, check.waitQueue = true, true, &tkcoordv1.WaitQueue{Cost: 2}
+	check.storesDenial, check.allowsSkippingLog, check.charge.MaxDelay, check.charge.Lead = true, true, 6, 7
+	check.queueing = &decide.Queueing{
+		Deadline: time.Now().Add(time.Minute), PollEnd: time.Now().Add(time.Second), Arrival: 8, IsDefault: true, Withdraws: true,
+	}
 	c, op := &check.Call, operations[number]
 	if !methods.IsCharge(op.method) {
 		var err error
@@ -55,7 +62,9 @@ func newFullCall(t *testing.T, number uint32) *Call {
 
 // Every field of a call reaches the node to which the call is forwarded. A new field must be added to
 // newFullCall or to localFields.
-func TestCallsAreForwardedCompletely(t *testing.T) {
+func TestCallsAreForwardedCompletely(t *testing.T) { synctest.Test(t, testCallsAreForwardedCompletely) }
+
+func testCallsAreForwardedCompletely(t *testing.T) {
 	message, charge := newFullCall(t, Settle.number), newFullCall(t, 1).Request.(*ChargeCall)
 	for _, full := range []any{message, &message.KeyChange, charge} {
 		if unset := listUnsetFields(reflect.ValueOf(full).Elem()); len(unset) > 0 {

@@ -92,6 +92,9 @@ func (r *Router) propose(ctx context.Context, linger time.Duration, calls []*Cal
 			c.index, c.clock = a.First.Index, a.First.Now
 		}
 		c.err = c.Request.storeApplied(r, a)
+		if len(c.freedKeys) > 0 {
+			r.queues.wakeChanged(c.freedKeys, false)
+		}
 	}
 }
 

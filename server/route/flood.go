@@ -230,8 +230,8 @@ func (s *screening) finish() {
 // result in each call, and reuses the slice.
 func (r *Router) executeWrites(ctx context.Context, linger time.Duration, policies *catalog.Snapshot, writes []*Call) {
 	arrivedAt := r.node.ClusterTime()
-	writes, waiting := r.screenWaiting(writes, arrivedAt)
-	defer r.recordWaiting(waiting)
+	writes, waiting := r.queues.divertWaiting(writes)
+	defer r.queues.recordResults(waiting)
 	for holds, now := 0, arrivedAt; ; holds, now = holds+1, r.node.ClusterTime() {
 		s := r.screen(writes, policies, now, holds)
 		var barrier chan error

@@ -108,8 +108,8 @@ func (r *Router) forwardToParent(ctx context.Context, c *Call) error {
 			Unacknowledged: h.Unacknowledged,
 		}
 	}
-	if q := w.WaitQueue; q != nil {
-		w.WaitQueue = &tkcoordv1.WaitQueue{Cost: q.Cost, RoundTripMs: q.RoundTripMs + uint32(transit.Milliseconds())}
+	if q := w.Queueing; q != nil {
+		q.WaitNs, q.PollNs = q.WaitNs-int64(transit), q.PollNs-int64(transit)
 	}
 	if c.maxPark > 0 { // A denial after the wait must still reach the caller in time.
 		w.MaxWaitNs = int64(max(c.maxPark-time.Duration(parent.RoundTrip())*time.Millisecond, time.Nanosecond))

@@ -41,6 +41,8 @@ type relayKey struct {
 	// isSlow is true for the stream of the calls that the leader is likely to take longer over. They would otherwise
 	// keep the few batches in flight from the other calls.
 	isSlow bool
+	// isForWaiters is true for the stream of the calls that the leader holds until their turns; see Relay.Wait.
+	isForWaiters bool
 }
 
 // newRelays returns the relays of a node. maxGather is transport.ProposerConfig.MaxGather.
@@ -52,6 +54,11 @@ func newRelays(f *Forwarder, maxGather time.Duration) *relays {
 			conn, err := f.connFor(destination{key.address, p})
 			if err != nil {
 				return nil, opts, err
+			}
+			if key.isForWaiters {
+				unbounded := opts
+				unbounded.MaxRequestsInFlight, unbounded.MaxGather = 0, 0
+				return tkcoordv1.NewRelayClient(conn).Wait, unbounded, nil
 			}
 			return tkcoordv1.NewRelayClient(conn).Run, opts, nil
 		})

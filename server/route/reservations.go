@@ -33,12 +33,13 @@ var (
 		})
 )
 
-func settleCommand(_ *Router, c *Call, req *tkcoordv1.SettleRequest) (fsm.Command, error) {
+func settleCommand(r *Router, c *Call, req *tkcoordv1.SettleRequest) (fsm.Command, error) {
 	cmd, err := wire.SettleCommand(req)
 	if err != nil {
 		return nil, err
 	}
 	cmd.Owner, cmd.DryRun = string(c.reservationOwner), c.dryRun
+	c.freedKeys = r.queues.findReservedKeys(req.Id)
 	return cmd, nil
 }
 

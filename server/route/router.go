@@ -32,7 +32,7 @@ type Config struct {
 	Catalog *catalog.Catalog
 	// Gate is the node's admission gate, whose state says whether the node is overloaded.
 	Gate *admission.Gate
-	// Waiters bounds the calls that are parked during recalls.
+	// Waiters bounds the calls that are parked during recalls, and those that wait for their turns.
 	Waiters *capacity.Pool
 	// Parent is the link to this cluster's parent. It is nil in a root cluster.
 	Parent Parent
@@ -54,6 +54,9 @@ type Config struct {
 	// KeyChanged is called at the leader, for metrics, with each call that has changed keys. action is set,
 	// topup, revoke, reset or refund, and audited is true if the call has left an audit record.
 	KeyChanged func(action string, audited bool)
+	// Waited is called at the leader, for metrics, with each request that leaves a queue. policy is that of its last queue, and
+	// outcome is admitted, denied or abandoned.
+	Waited func(policy, outcome string, took time.Duration)
 	// Traces is nil if tracing is off.
 	Traces *tracing.Tracer
 	Log    *slog.Logger
@@ -81,8 +84,11 @@ type Router struct {
 	observer ExchangeObserver
 	// floods has the keys that this node has recently seen denied.
 	floods floodTable
-	// waitQueues has the edges whose callers wait for keys that this node has denied as the leader.
-	waitQueues waitQueueTable
+	// queues has the requests that wait for their turns while this node is the leader.
+	queues *queueTable
+	// draining ends when Drain is called.
+	draining context.Context
+	drain    context.CancelFunc
 
 	// health is the latest result of DeriveHealth, or nil before the first one.
 	health atomic.Pointer[health.Report]
@@ -103,12 +109,15 @@ func New(cfg Config) *Router {
 	if cfg.TLS == nil && cfg.Callers != nil {
 		f.token = nodeToken{cfg.Callers}
 	}
-	return &Router{
+	r := &Router{
 		node: cfg.Node, catalog: cfg.Catalog, gate: cfg.Gate, waiters: cfg.Waiters, parent: cfg.Parent,
 		lenient: cfg.Lenient, failsOpen: cfg.FailsOpen, countUndecided: cfg.Undecided, countKeyChange: cfg.KeyChanged,
 		traces: cfg.Traces, log: cfg.Log,
 		forwarder: f, relays: newRelays(f, cfg.Node.MaxGather()), callFailed: make(chan struct{}, 1),
 	}
+	r.queues = newQueueTable(r, cfg.Waited)
+	r.draining, r.drain = context.WithCancel(context.Background())
+	return r
 }
 
 // An ExchangeObserver learns of the exchanges that this node has executed as the leader, for monitoring. Each exchange
@@ -121,13 +130,17 @@ type ExchangeObserver interface {
 // UseObserver sets the router's observer. It must not be called concurrently with any other method.
 func (r *Router) UseObserver(o ExchangeObserver) { r.observer = o }
 
-// Run keeps the router's knowledge of the node's health and of its leader up to date, until ctx ends.
+// Run keeps the router's knowledge of the node's health and of its leader up to date, and serves its queues, until ctx ends.
 func (r *Router) Run(ctx context.Context) {
 	var watching sync.WaitGroup
 	watching.Go(func() { r.watchLeader(ctx, r.failsOpen) })
+	watching.Go(func() { r.queues.serve(ctx) })
 	r.watchHealth(ctx)
 	watching.Wait()
 }
+
+// Drain ends the calls that wait for their turns, now and in the future, so that their clients continue at other nodes.
+func (r *Router) Drain() { r.drain() }
 
 // Close closes the connections to other nodes. Calls in flight fail with an unknown outcome.
 func (r *Router) Close() error {

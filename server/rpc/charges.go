@@ -25,11 +25,14 @@ func (s *Charges) Charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tk
 	if err != nil {
 		return nil, rpcerr.Public(err, s.log)
 	}
-	r := &decide.Request{Charge: charge, Once: decide.Once{Key: req.IdempotencyKey}}
+	r := &decide.Request{Charge: charge, Once: decide.Once{Key: req.IdempotencyKey}, Waiting: waitOptionsOf(req)}
 	if !req.Strict {
 		r.Credits = decide.EarnedCredits
 	}
-	res, err := s.serveCharge(ctx, tkcoordv1.Charges_Charge_FullMethodName, r, true)
+	if err := s.guard.AuthorizeCharge(ctx, tkcoordv1.Charges_Charge_FullMethodName, r); err != nil {
+		return nil, err
+	}
+	res, err := s.services.Decide(ctx, r)
 	if err != nil {
 		return nil, err
 	}
@@ -41,22 +44,17 @@ func (s *Charges) Settle(ctx context.Context, req *tkcoordv1.SettleRequest) (*tk
 	return s.services.Settle(ctx, req)
 }
 
-// serveCharge authorizes and decides r, which is the request of a client's call of method. Unless isSelfPaced is true, the
-// response waits for the delay of a leaky bucket. The error is a status error.
-func (b *backend) serveCharge(ctx context.Context, method string, r *decide.Request, isSelfPaced bool) (decide.Result, error) {
-	if err := b.guard.AuthorizeCharge(ctx, method, r); err != nil {
-		return decide.Result{}, err
-	}
-	if isSelfPaced {
-		return b.services.Decide(ctx, r)
-	}
-	return b.services.DecideAndPace(ctx, r)
+func waitOptionsOf(req *tkcoordv1.ChargeRequest) decide.WaitOptions {
+	return decide.WaitOptions{WaitMs: req.WaitMs, PollMs: req.PollMs, Arrival: req.ArrivalUs}
 }
 
 // chargeResponse returns the response for a client whose charge has the result res.
 func (b *backend) chargeResponse(charge *fsm.Charge, res *decide.Result) *tkcoordv1.ChargeResponse {
+	for i := range res.Decisions { // Only an incurred cost can still have a delay, and its work is already done.
+		res.Decisions[i].Delay = 0
+	}
 	response := wire.ChargeResponse(charge, res.Decisions, res.Reservation)
-	response.ClockMs = int64(res.Clock)
+	response.ClockMs, response.Wait = int64(res.Clock), res.WaitStatus
 	if charge.Mode != fsm.ModeEach {
 		response.Policies = wire.TraitsOfParts(charge.Parts, b.catalog.TraitsOf)
 	}

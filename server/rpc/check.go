@@ -61,6 +61,19 @@ func (r *RateLimiter) CheckMany(ctx context.Context, req *throttlekitv1.CheckMan
 	return &throttlekitv1.CheckManyResponse{Decisions: wire.DecisionsToProto(res.Decisions)}, nil
 }
 
+// serveCharge authorizes and decides req, which is the request of a client's call of method. Unless isSelfPaced is true, the
+// response waits for the delay of a leaky bucket. The error is a status error.
+func (r *RateLimiter) serveCharge(ctx context.Context, method string, req *decide.Request, isSelfPaced bool) (decide.Result, error) {
+	if err := r.guard.AuthorizeCharge(ctx, method, req); err != nil {
+		return decide.Result{}, err
+	}
+	req.ChargesInAdvance = true
+	if isSelfPaced {
+		return r.services.Decide(ctx, req)
+	}
+	return r.services.DecideAndPace(ctx, req)
+}
+
 // checkRequest returns the request for a check, which may be paid from the node's credits, and to
 // which the node's fail mode applies.
 func checkRequest(charge fsm.Charge, idempotencyKey string) *decide.Request {

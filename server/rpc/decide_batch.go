@@ -164,6 +164,9 @@ func (b *itemBatch) decideTogether(ctx context.Context) (done, slow []*batchItem
 	return done, slow
 }
 
+// noPoll is the decide.WaitOptions.PollMs of all items. An item that waited in a queue would keep its batch unacknowledged.
+var noPoll int64
+
 // initItem makes x the request for an item, and starts its span. It sets x.Err if the item is not
 // one that a batch may have, or if the caller may not use its policies.
 func (b *itemBatch) initItem(ctx context.Context, x *batchItem, item *tkcoordv1.BatchItem) {
@@ -175,7 +178,9 @@ func (b *itemBatch) initItem(ctx context.Context, x *batchItem, item *tkcoordv1.
 	}
 	x.Once = decide.Once{Batch: b.req.Header, Position: item.Position, IsRetry: b.req.Retry}
 	x.MaxWait = min(max(time.Duration(item.WaitMs)*time.Millisecond, time.Nanosecond), route.MaxParkTime)
-	x.SkipsCache, x.Deadline, x.WaitQueue = b.skipsCache, incoming.DeadlineAfter(b.begin, item.TimeLeftMs), item.WaitQueue
+	x.SkipsCache, x.Deadline = b.skipsCache, incoming.DeadlineAfter(b.begin, item.TimeLeftMs)
+	x.Waiting = waitOptionsOf(item.Charge)
+	x.Waiting.PollMs = &noPoll
 	if traces := b.traces; traces != nil {
 		x.span = traces.StartItem(ctx, x.Caller.Method, item.Trace)
 	}

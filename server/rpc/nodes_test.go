@@ -319,7 +319,7 @@ func newCore(t *testing.T, s *server.Server, setup func(*route.Config)) rpc.Conf
 	gate, pools, log := s.Guard().Gate(), s.Guard().Pools(), slog.New(slog.DiscardHandler)
 	cfg := route.Config{
 		Node: s.Node(), Catalog: s.Catalog(), Gate: gate, Waiters: pools.Waiters, Log: log,
-		Undecided: func(int) {}, KeyChanged: func(string, bool) {},
+		Undecided: func(int) {}, KeyChanged: func(string, bool) {}, Waited: func(string, string, time.Duration) {},
 	}
 	setup(&cfg)
 	router, fail := route.New(cfg), service.FailClosed

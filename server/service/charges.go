@@ -33,8 +33,7 @@ const (
 // errUnauthorizedCharge is the error for a bug in a front end, whose clients could charge any policy.
 var errUnauthorizedCharge = status.Error(codes.Internal, "the front end has not passed the charge through the guard")
 
-// Decide decides a charge that package guard has authorized. The caller waits for the delays of leaky buckets itself. The error and
-// Result.Failure are status errors.
+// Decide decides a charge that package guard has authorized. The error and Result.Failure are status errors.
 func (s *Services) Decide(ctx context.Context, r *decide.Request) (decide.Result, error) {
 	if !r.Caller.IsAuthorized {
 		return decide.Result{}, errUnauthorizedCharge
@@ -54,7 +53,7 @@ func (s *Services) Decide(ctx context.Context, r *decide.Request) (decide.Result
 }
 
 // DecideAndPace is like Decide, but returns only after the delay with which a leaky bucket has admitted the request. It is for
-// the clients that would otherwise proceed at once, such as those that were written for the ThrottleKit contract.
+// the requests with decide.Request.ChargesInAdvance whose clients would otherwise proceed at once.
 func (s *Services) DecideAndPace(ctx context.Context, r *decide.Request) (decide.Result, error) {
 	s.boundDelay(ctx, r)
 	res, err := s.Decide(ctx, r)

@@ -146,6 +146,7 @@ func (s *Services) Run(ctx context.Context) {
 	tasks.Go(func() { s.audit.watchRoles(ctx, s.cfg.Callers, s.roles) })
 	<-ctx.Done()
 	close(s.drain)
+	s.router.Drain()
 	tasks.Wait()
 }
 

@@ -50,7 +50,7 @@ var mayImport = map[string]string{
 
 	// The SDK.
 	"edge": "clock escrow internal/strategy internal/forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
-		"edge/internal/middleware internal/deadline internal/edgehook internal/nodeaddr internal/pki internal/secretfile",
+		"edge/internal/middleware internal/deadline internal/edgehook internal/nodeaddr internal/pki internal/secretfile internal/waiting",
 	"edge/internal":            "clock concurrency api/tkcoordv1 edge internal/private server internal/testing/testcluster",
 	"edge/internal/middleware": "edge",
 
@@ -96,7 +96,7 @@ var mayImport = map[string]string{
 	"server/servertest": "edge internal/testing/testcluster",
 	"cmd": domainAndAPI + " internal/access edge federation fsm internal/replay server transport internal/ca internal/faulthook " +
 		"internal/health internal/memory internal/nodeaddr internal/pki internal/policyset internal/policytext internal/ports " +
-		"internal/secretfile internal/spelling internal/wan",
+		"internal/secretfile internal/spelling internal/waiting internal/wan",
 
 	// Internal packages. Those that are not listed import nothing of the project.
 	"internal/callstream":                   "api/tkcoordv1 fsm transport internal/fairqueue internal/gather",
@@ -104,6 +104,7 @@ var mayImport = map[string]string{
 	"internal/ca":                           "internal/access internal/pki",
 	"internal/edgehook":                     "clock escrow internal/strategy api/tkcoordv1",
 	"internal/testing/fakecluster/fakenode": domainAndAPI + " fsm transport server/decide internal/testing/fakecluster",
+	"internal/waiting":                      "api/reason api/tkcoordv1",
 	"internal/faulthook":                    "clock",
 	"internal/handshake":                    "internal/pki",
 	"internal/health":                       "api/tkcoordv1 internal/memory",

@@ -59,14 +59,12 @@ var countingReasons = []string{"ReasonLimit", "ReasonTooLarge", "ReasonLeasedEls
 
 // aboutOneReason maps the other functions that may compare with single reasons to why they do.
 var aboutOneReason = map[string]string{
-	"commandsText":     "It names other commands for each reason.",
-	"explainDecision":  "It has another text for each reason.",
-	"decideDebit":      "Only TOO_LARGE depends on the cost of a debit.",
-	"postponeOnce":     "It reads the reason RESERVED, which the wait queues give to a postponed request.",
-	"recordWaitDenial": "It recognizes a postponement by the reason RESERVED.",
-	"testForDenial":    "It lists the two denials that a leader gives without the log. The log decides all others.",
-	"recordCall":       "The result \"unavailable\" of the metric is named after its reason.",
-	"watchHub":         "The series of LIMIT exists before the first denial, so that a query finds it.",
+	"commandsText":    "It names other commands for each reason.",
+	"explainDecision": "It has another text for each reason.",
+	"decideDebit":     "Only TOO_LARGE depends on the cost of a debit.",
+	"testForDenial":   "It lists the two denials that a leader gives without the log. The log decides all others.",
+	"recordCall":      "The result \"unavailable\" of the metric is named after its reason.",
+	"watchHub":        "The series of LIMIT exists before the first denial, so that a query finds it.",
 }
 
 // TestReasonsAreNotCompared keeps comparisons with single reasons out of the product. Such a comparison silently treats a new

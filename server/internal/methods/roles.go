@@ -127,6 +127,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Node_PrepareBootstrap_FullMethodName: nodeRoles,
 	tkcoordv1.Node_StageBootstrap_FullMethodName:   nodeRoles,
 	tkcoordv1.Node_AppendAudit_FullMethodName:      nodeRoles,
+	tkcoordv1.Relay_Wait_FullMethodName:            nodeRoles,
 	tkcoordv1.Relay_Run_FullMethodName:             nodeRoles,
 	tkcoordv1.Observe_Report_FullMethodName:        nodeRoles,
 	tkcoordv1.Observe_Denials_FullMethodName:       nodeRoles,

@@ -29,7 +29,7 @@ func (o *nodeBoundOptions) list() []nodeBound {
 		{"connections", &o.RPC.Connections, 48 << 10, "maximum number of connections of clients"},
 		{"streams", &o.RPC.Streams, 16 << 10, "maximum number of open streams of clients"},
 		{"monitor_streams", &o.RPC.MonitorStreams, 0, "maximum number of streams that watch denials"},
-		{"waiters", &o.RPC.Waiters, 16 << 10, "maximum number of calls that wait for a permit, a recall or an audit record"},
+		{"waiters", &o.RPC.Waiters, 16 << 10, "maximum number of calls that wait for a turn, a permit, a recall or an audit record"},
 		{"scans", &o.RPC.Scans, 0, "maximum number of plans, lists of keys and other scans that run or wait"},
 		{"request_bytes", &o.RPC.RequestBytes, 1, "maximum memory for the calls that are arriving, waiting or in progress"},
 		{"quota_streams", &o.Quota.Streams, 32 << 10, "maximum number of Envoy's RLQS streams"},

@@ -39,6 +39,9 @@ BY names the policy that denied the request, or else the one with the least
 capacity left. A policy with overdraft allows the request if any of its limit is
 left, and counts the whole cost.
 
+With --wait, a request that does not fit waits for its turn, in order of
+arrival, and is charged only then. --timeout does not include that time.
+
 With --local, the command acts as an edge of the SDK: the cluster decides the
 first requests, and the command then leases credits if the key is busy and its
 policy allows that. Unspent credits are returned when the command exits.
@@ -49,6 +52,7 @@ setting.`,
 		Example: `  tkcoord check api user-17
   tkcoord check api user-17 -n 5 --repeat 30
   tkcoord check api user-17 --plan pro
+  tkcoord check api user-17 --wait 30s
   tkcoord check user ann team red tokens acme -n 1,1,500
   tkcoord check api user-17 --local --repeat 1000
   tkcoord check api user-17 >/dev/null && echo allowed`,
@@ -63,6 +67,13 @@ setting.`,
 			if anyOf && local {
 				return usagef("--any: cannot be combined with --local, because only the cluster can decide such a request")
 			}
+			waitMs, err := parseWaitFlag(cmd)
+			if err != nil {
+				return err
+			}
+			if waitMs != nil && local {
+				return usagef("--wait: cannot be combined with --local, because requests wait at the cluster")
+			}
 			if repeat < 1 || repeat > maxRepeat {
 				return usagef("--repeat: got %d, want 1 to %d", repeat, maxRepeat)
 			}
@@ -74,7 +85,7 @@ setting.`,
 			if local {
 				return a.checkLocal(cmd.Context(), c, r, repeat)
 			}
-			return a.showChecks(r, r.checkAtCluster(cmd.Context(), c, repeat))
+			return a.showChecks(r, r.checkAtCluster(cmd.Context(), c, repeat, waitMs))
 		},
 	}
 	cmd.Flags().Int64SliceVarP(&costs, "cost", "n", costs, "`units` that a request costs, or a list with one cost per policy")
@@ -82,6 +93,7 @@ setting.`,
 	cmd.Flags().BoolVar(&anyOf, "any", false, "allow the request if at least one of the policies allows it")
 	cmd.Flags().IntVar(&repeat, "repeat", repeat, "number of requests to send, one after the other")
 	cmd.Flags().BoolVar(&local, "local", false, "decide as an edge does, from leased credits where possible")
+	addWaitFlag(cmd)
 	return cmd
 }
 
@@ -141,8 +153,8 @@ func parseParts(args []string, costs []int64, plans []string) ([]partReport, err
 
 // checkAtCluster sends repeat checks to the cluster, one after the other, and adds the decisions to
 // r. It stops at the first error.
-func (r *checkReport) checkAtCluster(ctx context.Context, c *client, repeat int) error {
-	req := &tkcoordv1.ChargeRequest{}
+func (r *checkReport) checkAtCluster(ctx context.Context, c *client, repeat int, waitMs *int64) error {
+	req := &tkcoordv1.ChargeRequest{WaitMs: waitMs}
 	for _, p := range append([]partReport{{r.Policy, r.Key, r.N, r.Plan}}, r.Also...) {
 		req.Parts = append(req.Parts, &tkcoordv1.ChargePart{
 			Policy: p.Policy, Key: p.Key, Cost: p.N, Plan: p.Plan, Alternative: r.Any && len(r.Also) > 0,
@@ -301,16 +313,9 @@ func (r *checkReport) write(w io.Writer, format string) error {
 		return writeJSON(w, r)
 	}
 	var t table
-	delayed := slices.ContainsFunc(r.Decisions, func(d decisionReport) bool { return d.DelayMs > 0 })
-	row := func(cells []any, wait, bound string) {
-		if delayed || bound != "" {
-			cells = slices.Concat(cells[:3], cells[4:]) // drop the RESET column to make space
-		}
-		if delayed {
-			cells = append(cells, wait)
-		}
+	row := func(cells []any, bound string) {
 		if bound != "" {
-			cells = append(cells, bound)
+			cells = slices.Concat(cells[:3], cells[4:], []any{bound}) // drop the RESET column to make space
 		}
 		t.row(cells...)
 	}
@@ -320,9 +325,9 @@ func (r *checkReport) write(w io.Writer, format string) error {
 			head, bound = "BOUND BY", d.boundBy.Policy+" "+d.boundBy.Key
 		}
 		if i == 0 {
-			row(decisionHeader, "WAIT", head)
+			row(decisionHeader, head)
 		}
-		row(d.row(), formatDuration(d.DelayMs), bound)
+		row(d.row(), bound)
 	}
 	return t.write(w)
 }

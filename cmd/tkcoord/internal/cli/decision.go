@@ -3,7 +3,6 @@ package cli
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"strings"
@@ -14,7 +13,6 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 	"github.com/tkcoord/tkcoord/internal/strategy"
-	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // This file has the code that check, debit and reserve share. They call the service Charges, as an
@@ -113,19 +111,6 @@ func (a *cli) showDecision(d decisionReport) error {
 		return errNo
 	}
 	return err
-}
-
-// charge has the cluster decide a request. It sets the request's idempotency key, so that retries
-// are charged only once. A request that the cluster could not decide is an error.
-func (c *client) charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkcoordv1.ChargeResponse, error) {
-	req.IdempotencyKey = rand.Text()
-	res, err := callCharges(ctx, c, func(ctx context.Context, charges tkcoordv1.ChargesClient) (*tkcoordv1.ChargeResponse, error) {
-		return charges.Charge(ctx, req)
-	})
-	if err != nil {
-		return nil, err
-	}
-	return res, checkDecided(wire.DecisionFromProto(res.Decision))
 }
 
 // callCharges is callAcrossRestart for an RPC of the service Charges, which the cluster deduplicates.

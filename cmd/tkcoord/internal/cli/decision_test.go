@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
@@ -156,6 +157,28 @@ func TestTry(t *testing.T) {
 		c.on("settle", id, "x").wants(t, exitUsage, `tkcoord: settle: COST: got "x", .*\n`)
 		c.on("reserve", "tokens", "r", "--ttl", "2h").wants(t, exitUsage, `tkcoord: reserve: --ttl: .*\n`)
 		c.on("reserve", "tokens", "r", "--final", "api").wants(t, exitUsage, `tkcoord: reserve: --final: .*\n`)
+	})
+	t.Run("pause and wait", func(t *testing.T) {
+		c.on("key", "pause", "api", "paused", "10m").wants(t, exitDone, "")
+		c.on("check", "api", "paused", "--wait", "5m").wants(t, exitNo, "")
+		c.on("check", "api", "paused", "--wait", "-1s").wants(t, exitUsage, `tkcoord: check: --wait: .*\n`)
+		results := make(chan result, 2)
+		for _, command := range []string{"check", "reserve"} {
+			go func() { results <- c.on(command, "api", "paused", "--wait", "1h") }()
+		}
+		for deadline := time.Now().Add(time.Minute); ; time.Sleep(10 * time.Millisecond) {
+			report := strings.Join(strings.Fields(c.on("key", "get", "api", "paused").stdout), " ")
+			if strings.Contains(report, "paused until") && strings.Contains(report, "waiting 2") {
+				break
+			}
+			if time.Now().After(deadline) {
+				t.Fatalf("key get does not show the pause and both requests: %s", report)
+			}
+		}
+		c.on("key", "unblock", "api", "paused")
+		for range 2 {
+			(<-results).wants(t, exitDone, "")
+		}
 	})
 	t.Run("debit", func(t *testing.T) {
 		for policy, limit := range map[string]int64{"api": 3, "bucket": 4, "global": 10, "tokens": 100} {

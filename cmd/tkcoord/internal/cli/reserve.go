@@ -47,6 +47,9 @@ The exit code is 0 if the request was allowed, and 3 if it was denied.`,
 		ValidArgsFunction: a.completePolicies(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req, err := f.request(args)
+			if err == nil {
+				req.WaitMs, err = parseWaitFlag(cmd)
+			}
 			if err != nil {
 				return err
 			}
@@ -67,6 +70,7 @@ The exit code is 0 if the request was allowed, and 3 if it was denied.`,
 	cmd.Flags().StringSliceVar(&f.final, "final", nil, "`policies` whose cost is known, and is charged at once")
 	cmd.Flags().DurationVar(&f.ttl, "ttl", f.ttl, "time after which an unsettled reservation is charged in full")
 	cmd.Flags().BoolVarP(&f.quiet, "quiet", "q", false, "print only the ID")
+	addWaitFlag(cmd)
 	return cmd
 }
 

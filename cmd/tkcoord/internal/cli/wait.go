@@ -1,0 +1,66 @@
+package cli
+
+import (
+	"context"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/waiting"
+	"github.com/tkcoord/tkcoord/internal/wire"
+)
+
+// addWaitFlag adds --wait to a command that charges a request.
+func addWaitFlag(cmd *cobra.Command) {
+	cmd.Flags().Duration("wait", 0, "how long a request that does not fit may wait for its turn (default: a leaky bucket's maxDelay)")
+}
+
+// parseWaitFlag returns ChargeRequest.wait_ms for the flag of addWaitFlag.
+func parseWaitFlag(cmd *cobra.Command) (waitMs *int64, _ error) {
+	wait, err := cmd.Flags().GetDuration("wait")
+	if wait < 0 {
+		return nil, usagef("--wait: got %v, want at least 0s", wait)
+	}
+	if cmd.Flags().Changed("wait") {
+		waitMs = new(wait.Milliseconds())
+	}
+	return waitMs, err
+}
+
+// releaseTimeout bounds the call that gives back an unused reservation.
+const releaseTimeout = time.Second
+
+// charge has the cluster decide a request, and waits for its turn if it may. Retries are charged only once. A
+// request that the cluster could not decide is an error.
+func (c *client) charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkcoordv1.ChargeResponse, error) {
+	client := waiting.Client{
+		Clock: new(waiting.NodeClock),
+		Call: func(ctx context.Context, attempt waiting.Attempt) (*tkcoordv1.ChargeResponse, error) {
+			return callCharges(ctx, c, attempt)
+		},
+		Poll: func(ctx context.Context, attempt waiting.Attempt) (*tkcoordv1.ChargeResponse, error) {
+			return callClusterWithin(ctx, c, c.timeout+tkcoordv1.MaxPoll, 0, retryDeduplicated,
+				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ChargeResponse, error) {
+					return attempt(ctx, tkcoordv1.NewChargesClient(conn))
+				})
+		},
+		Release: func(id string) {
+			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
+			defer cancel()
+			// After a failure, the reservation expires.
+			_, _ = callCharges(ctx, c, func(ctx context.Context, charges tkcoordv1.ChargesClient) (*tkcoordv1.SettleResponse, error) {
+				return charges.Settle(ctx, &tkcoordv1.SettleRequest{Id: id, Costs: req.FinalCosts()})
+			})
+		},
+	}
+	res, err := client.Charge(ctx, req)
+	switch {
+	case err == nil:
+		return res, checkDecided(wire.DecisionFromProto(res.Decision))
+	case client.HasQueued && ctx.Err() != nil:
+		return nil, errInterrupted
+	}
+	return nil, err
+}

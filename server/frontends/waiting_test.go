@@ -1,0 +1,55 @@
+package frontends
+
+import "slices"
+
+// The reference charges a leaky bucket on arrival, as throttlekit.v1 does. The other front ends let the request wait, and charge it
+// at its turn. Both ways must have the same outcome if the bucket is the request's only limit, or if the request has nothing to wait for.
+// Package acceptance covers the other waits.
+
+// leadMs is how long before its turn a waiting request is charged.
+const leadMs = 50
+
+// waitsByDefault reports whether a front end lets q wait in a queue.
+func waitsByDefault(via *frontEnd, q request) bool {
+	return via.api != contractAPI && q.mode != incurred && q.has(func(p *policySpec) bool { return p.isLeaky() && !p.shadow })
+}
+
+// isAloneInBucket reports whether a leaky bucket is the only limit of q, and its denial has no effect.
+func (q request) isAloneInBucket() bool {
+	p := q.parts[0].policy
+	return len(q.parts) == 1 && len(p.limits) == 1 && p.blockFor == 0 && q.mode != reserve
+}
+
+// mayDifferByWaiting reports whether q may be decided or charged otherwise at its turn than on its arrival.
+func (w *world) mayDifferByWaiting(via *frontEnd, q request) bool {
+	if !waitsByDefault(via, q) {
+		return false
+	}
+	for _, t := range w.ref.testTogether(q.parts) {
+		bucket := t.byLimit[0]
+		if t.policy.isLeaky() && (bucket.DelayMs > leadMs || bucket.Reason == reasonLimit || bucket.Reason == reasonBlocked) {
+			isAtDeadline := float64(bucket.DelayMs) > t.policy.limits[0].params().MaxDelay-5
+			if !q.isAloneInBucket() || isAtDeadline {
+				return true
+			}
+			if bucket.Reason != reasonBlocked {
+				continue
+			}
+		}
+		if slices.ContainsFunc(t.byLimit, func(d decision) bool { return !d.Allowed && d.wait() <= leakyPeriod.Milliseconds() }) {
+			return true
+		}
+	}
+	return false
+}
+
+// followsFromWaiting reports whether a mismatch is a number that refers to the request's turn, instead of to its arrival.
+func (m *mismatch) followsFromWaiting() bool {
+	if !waitsByDefault(m.via, m.request) || !m.request.isAloneInBucket() {
+		return false
+	}
+	got, _ := m.got.(int64)
+	want, _ := m.want.(int64)
+	delay, _ := m.wantFields["delay_ms"].(int64)
+	return delay > leadMs && lastName(m.path) == "remaining" && got > want
+}

@@ -1,0 +1,168 @@
+package route
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/decide"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
+	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+// A charge that may wait reaches the leader in two kinds of calls. An ordinary call decides it or gives it a place in a queue,
+// and returns at once. A poll, which this file implements, is held at the leader until the turn of that place.
+
+// errDraining ends a poll that has had no effect.
+var errDraining = fmt.Errorf("%w: this node is shutting down", transport.ErrNotLeader)
+
+// AwaitTurn implements decide.Cluster.
+func (r *Router) AwaitTurn(ctx context.Context, req *decide.Request) (decide.Result, error) {
+	c := newChargeCall(req)
+	err := r.pollLeader(ctx, c)
+	hasEnded := ctx.Err() != nil || r.draining.Err() != nil
+	if hasEnded || !canRetry(&c.Call, err) {
+		return c.result(err)
+	}
+	// The leader has changed, or is about to. An ordinary call finds the next one, and joins its queue.
+	waitBeforeRetry(ctx, err, r.node.LeaderChanged(), c.queueing.PollEnd)
+	res, failure := r.Execute(ctx, req)
+	if errors.Is(err, transport.ErrOutcomeUnknown) {
+		failure = rpcerr.KeepOutcomeUnknown(failure)
+	}
+	return res, failure
+}
+
+// pollLeader is like dispatchOnce for a poll.
+func (r *Router) pollLeader(ctx context.Context, c *ChargeCall) error {
+	leaderChanged := r.node.LeaderChanged()
+	address, isFollower := r.forwarder.OtherLeader()
+	if !isFollower {
+		admission.Leave(ctx) // The request's place counts against the bound on waiters.
+		ctx, cancel := context.WithDeadline(ctx, c.queueing.PollEnd.Add(defaultCallTimeout))
+		defer cancel()
+		return r.HoldAsLeader(ctx, &c.Call)
+	}
+	return r.pollOtherNode(ctx, c, func(ctx context.Context) error {
+		w, err := c.encode(r.traces.EncodeSpan(ctx))
+		if err != nil {
+			return err
+		}
+		pending, err := r.relays.send(ctx, relayKey{address: address, isForWaiters: true}, &c.Call, w)
+		if err != nil {
+			return err
+		}
+		err = r.awaitReply(ctx, &c.Call, pending, leaderChanged)
+		if err != nil { // After a change of the leader, the former one may still hold the call.
+			_, _ = pending.Abandon(context.Canceled)
+		}
+		return err
+	})
+}
+
+// pollOtherNode calls send, which forwards c to a node that may hold it. Meanwhile, c counts against this node's bound on waiters.
+func (r *Router) pollOtherNode(ctx context.Context, c *ChargeCall, send func(context.Context) error) error {
+	switch release, err := incoming.Occupy(ctx, r.waiters); {
+	case err == nil:
+		defer release()
+		admission.Leave(ctx)
+	case c.queueing.IsDefault: // The call must not fail, so the gate's bound on memory takes over.
+		admission.Yield(ctx)
+	default:
+		return err
+	}
+	ctx, cancel := context.WithDeadline(ctx, c.queueing.PollEnd.Add(defaultCallTimeout))
+	defer cancel()
+	defer context.AfterFunc(r.draining, cancel)()
+	return send(ctx)
+}
+
+// HoldAsLeader executes a poll on this node, which is expected to be the leader, and stores the response in call. If the poll
+// ends before the request's turn, or the request has no place, the call is executed like an ordinary one. The errors are
+// those of dispatchUntilDecided.
+func (r *Router) HoldAsLeader(ctx context.Context, call *Call) error {
+	c, isCharge := call.Request.(*ChargeCall)
+	if !isCharge || c.queueing == nil {
+		return rpcerr.Forbidden("only a charge that waits can be held")
+	}
+	leaderChanged := r.node.LeaderChanged()
+	if err := r.awaitService(ctx); err != nil {
+		return err
+	}
+	if p := r.queues.beginPoll(c); p != nil {
+		select {
+		case <-p.done:
+		case <-time.After(min(time.Until(c.queueing.PollEnd), tkcoordv1.MaxPoll)):
+		case <-leaderChanged:
+		case <-ctx.Done():
+		case <-r.draining.Done():
+		}
+		if hasHadTurn := r.queues.endPoll(p, ctx.Err() != nil); hasHadTurn {
+			return p.copyOutcome(ctx, c)
+		}
+	}
+	switch {
+	case ctx.Err() != nil:
+		return fmt.Errorf("%w: %w", transport.ErrNotProposed, context.Cause(ctx))
+	case r.draining.Err() != nil:
+		return errDraining
+	}
+	r.executeAsLeader(ctx, 0, call)
+	return call.err
+}
+
+// A poll is a call that the leader holds for a waiter.
+type poll struct {
+	waiter *waiter
+	// call is a copy of the held call, which may end while the copy is in the log. queueTable.mu guards call.hasTurn.
+	call *ChargeCall
+	// done is closed when call has had its turn, and has its outcome.
+	done chan struct{}
+}
+
+// copyOutcome waits for the outcome of a poll that has had its turn, and stores the response in c.
+func (p *poll) copyOutcome(ctx context.Context, c *ChargeCall) error {
+	select {
+	case <-p.done:
+		res, err := p.call.result(p.call.err)
+		c.SetResult(res)
+		return err
+	case <-ctx.Done():
+		return fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, context.Cause(ctx))
+	}
+}
+
+// cloneForQueue returns a copy of a waiting call that stays valid after the call has ended, and that only the log may decide.
+func (c *ChargeCall) cloneForQueue() *ChargeCall {
+	clone := &ChargeCall{Call: c.Call, charge: new(*c.charge), queueing: new(*c.queueing)}
+	clone.Request = clone
+	return clone
+}
+
+// queueingToProto returns the value of Call.queueing. w may be nil.
+func queueingToProto(w *decide.Queueing) *tkcoordv1.Queueing {
+	if w == nil {
+		return nil
+	}
+	now := time.Now()
+	return &tkcoordv1.Queueing{
+		WaitNs: int64(w.Deadline.Sub(now)), PollNs: int64(w.PollEnd.Sub(now)), ArrivalUs: w.Arrival,
+		IsDefault: w.IsDefault, Withdraws: w.Withdraws,
+	}
+}
+
+// queueingFromProto is the reverse of queueingToProto.
+func queueingFromProto(w *tkcoordv1.Queueing) *decide.Queueing {
+	if w == nil {
+		return nil
+	}
+	now := time.Now()
+	return &decide.Queueing{
+		Deadline: now.Add(time.Duration(w.WaitNs)), PollEnd: now.Add(time.Duration(w.PollNs)), Arrival: w.ArrivalUs,
+		IsDefault: w.IsDefault, Withdraws: w.Withdraws,
+	}
+}
