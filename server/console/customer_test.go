@@ -81,6 +81,19 @@ func TestBlockAndUnblock(t *testing.T) {
 	})
 }
 
+func TestPausedCustomer(t *testing.T) {
+	run(t, 3, func(b browser) {
+		b.api(1, "/v1/keys/pause", `{"policy": "api", "key": "ann", "duration_ms": 5000}`)
+		b.api(2, "/v1/check", `{"policy": "api", "key": "ann", "wait_ms": 9000, "poll_ms": 0}`)
+		for _, n := range b.cluster.Nodes {
+			b.url = n.APIURL()
+			b.as("reader").get(customerAnn+"&policy=api").want(200, "Paused until", "Waiting 2")
+		}
+		time.Sleep(6 * time.Second)
+		b.as("reader").get(customerAnn+"&policy=api").want(200, "!Paused until", "!Waiting")
+	})
+}
+
 func TestCustomerWithSubscription(t *testing.T) {
 	run(t, 1, func(b browser) {
 		b.cluster.ApplyPolicies(policies + `
