@@ -4,8 +4,12 @@ Usage: failure_apps.py blocking|async PORT
 """
 
 import asyncio
+import contextlib
+import http.client
+import math
 import sys
 import time
+from urllib.parse import urlsplit
 
 import uvicorn
 from fastapi import FastAPI
@@ -17,6 +21,31 @@ from tkcoord.fastapi import rate_limit
 blocking_app, async_app = FastAPI(), FastAPI()
 client, async_client = tkcoord.Client(), tkcoord.AsyncClient()
 local_limit = tkcoord.LocalLimit(3, period=3600)
+
+
+def call_partner(url: str, sent_at: float) -> str | None:
+    """Returns the header Retry-After, which the partner sends only with the status 429."""
+    target = urlsplit(url)
+    with contextlib.closing(http.client.HTTPConnection(target.netloc)) as connection:
+        connection.request("GET", f"{target.path}?sent={int(sent_at * 1000)}")
+        return connection.getresponse().getheader("Retry-After")
+
+
+@blocking_app.get("/partner")
+def work_blocking(url: str, wait_ms: int) -> None:
+    with contextlib.suppress(tkcoord.DeniedError):
+        client.wait("partner", "our-account", max_wait=wait_ms / 1000)
+        if retry_after := call_partner(url, time.time()):
+            client.pause("partner", "our-account", retry_after)
+
+
+@async_app.get("/partner")
+async def work_async(url: str, wait_ms: int) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(wait_ms / 1000):
+            await async_client.wait("partner", "our-account", max_wait=math.inf)
+        if retry_after := await asyncio.to_thread(call_partner, url, time.time()):
+            await async_client.pause("partner", "our-account", retry_after)
 
 
 @blocking_app.get("/{operation}")

@@ -26,8 +26,7 @@ def test_pause(client: Client, async_client: AsyncClient) -> None:
     assert client.pause("api", 7, "30").paused_until_ms == end
     assert client.keys.get("api", 7).paused_until_ms == end
     assert client.check("api", 7).reason == "BLOCKED"
-    with pytest.raises(tkcoord.APIError, match="retry_after"):
-        client.pause("api", 7, "soon")
+    assert client.pause("api", 8, "soon").paused_until_ms > 0
 
 
 def test_long_queue_waits_in_the_process(async_client: AsyncClient) -> None:
@@ -40,13 +39,13 @@ def test_long_queue_waits_in_the_process(async_client: AsyncClient) -> None:
 
     async def run_all() -> None:
         async with asyncio.timeout(120), async_client.permit("exports", "ann"):
-            jobs = asyncio.gather(*(run_job(120) for _ in range(150)))
-            while await count_waiting() < 128:
+            jobs = asyncio.gather(*(run_job(120) for _ in range(280)))
+            while await count_waiting() < 256:
                 pass
             await run_job(120, "bob")
             with pytest.raises(tkcoord.DeniedError, match="LIMIT"):
                 await run_job(0.2)
-            assert await count_waiting() <= 128
+            assert await count_waiting() <= 256
         await jobs
 
     asyncio.run(run_all())

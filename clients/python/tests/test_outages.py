@@ -103,8 +103,8 @@ def test_local_limit(cut_off: Client) -> None:
         cut_off.reserve("tokens", "ann", 5, on_outage=LocalLimit(4, period=60)),
     ):
         pass
-    # A wait outlasts the local window.
-    assert all(cut_off.wait("api", "eve", max_wait=20, on_outage=LocalLimit(1, 0.2)) for _ in "abc")
+    with pytest.raises(ValueError, match="max_wait takes no on_outage"):
+        cut_off.check("api", "eve", max_wait=20, on_outage=LocalLimit(1, 0.2))
 
 
 def test_local_limit_applies_only_in_an_outage(client: Client) -> None:

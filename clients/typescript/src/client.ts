@@ -17,22 +17,25 @@ import { type OpenPermit, openPermit, type Permit, type PermitOptions } from "./
 import { randomUUID, warn, warnOnce } from "./runtime.js";
 import type * as api from "./schema.js";
 import { type ClientOptions, resolveSettings, type Settings } from "./settings.js";
-import { now, sleep, waitFor } from "./waiting.js";
-
-/** The largest maxDelayMs that the HTTP API accepts. */
-const MAX_DELAY_MS = 3_600_000;
+import { Admission } from "./turn.js";
+import { now, waitFor } from "./waiting.js";
 
 /** The fields of a request that the client sets. */
-type OwnFields = "policy" | "key" | "selfPaced";
+type OwnFields = "policy" | "key" | "waitMs" | "pollMs" | "arrivalUs";
 
 export interface CheckOptions extends Omit<api.CheckRequest, OwnFields>, CallOptions {
-  /** The default is "refuse". */
+  /** The default is "refuse". It does not apply to a request that waits for its turn. */
   onOutage?: OnOutage;
+  /**
+   * How long a request that does not fit may wait for its turn, as in wait. The default is the
+   * maxDelay of a leaky bucket, and 0 under all other strategies.
+   */
+  maxWaitMs?: number;
   /** Makes retries count once, at the price of a Raft entry. True picks a random key. */
   idempotencyKey?: string | boolean;
 }
 
-export interface WaitOptions extends Omit<CheckOptions, "maxDelayMs"> {
+export interface WaitOptions extends Omit<CheckOptions, "onOutage"> {
   /** The longest wait. It may be Infinity. */
   maxWaitMs: number;
 }
@@ -46,10 +49,7 @@ export interface DebitOptions extends Pick<api.DebitRequest, "plan">, CallOption
 
 export interface ReserveOptions
   extends Omit<api.ReserveRequest, OwnFields | "cost" | "anyOf">,
-    CallOptions {
-  /** The default is "refuse". */
-  onOutage?: OnOutage;
-}
+    Pick<CheckOptions, "onOutage" | "maxWaitMs" | "signal"> {}
 
 /**
  * Either the real cost of every part of a reservation that is not final, or one for each part. A
@@ -83,32 +83,22 @@ export class Client {
    */
   async check(policy: string, key: Key, options: CheckOptions = {}): Promise<Decision> {
     requireObject(options);
-    const decision = await this.#admit("/v1/check", policy, key, options);
-    if (decision.delayMs) await awaitTurn(decision, options.signal);
-    return decision;
+    return this.#admit("/v1/check", policy, key, options);
   }
 
   /**
-   * Repeats a check at its retry times until it is allowed. Callers form no queue.
+   * Waits for the request's turn in a queue at the cluster, and charges it then. Callers are served
+   * in order of arrival, and one whose signal is aborted costs nothing. If this process learns of
+   * its turn too late, the turn is lost and the request waits again, unless it has an
+   * idempotencyKey of the caller, or its policy is a paid one.
    *
-   * @throws DeniedError as soon as it is known that maxWaitMs is not enough.
+   * @throws DeniedError after maxWaitMs, or at once if the retry time alone is too long.
    */
   async wait(policy: string, key: Key, options: WaitOptions): Promise<Decision> {
     if (typeof options?.maxWaitMs !== "number") throw new TypeError("wait needs maxWaitMs");
-    const { maxWaitMs, ...rest } = options;
-    const deadline = now() + maxWaitMs;
-    for (;;) {
-      const maxDelayMs = Math.max(1, Math.min(MAX_DELAY_MS, Math.ceil(deadline - now())));
-      const decision = await this.check(policy, key, { ...rest, maxDelayMs });
-      const pause = decision.retryAfterMs;
-      if (decision.allowed || pause === 0 || now() + pause > deadline) {
-        throwIfDenied(decision);
-        return decision;
-      }
-      // The jitter keeps the same caller from always coming first.
-      const jitter = (Math.random() * Math.min(pause, 1000)) / 10;
-      await sleep(Math.min(pause + jitter, deadline - now()), options.signal);
-    }
+    const decision = await this.check(policy, key, options);
+    throwIfDenied(decision);
+    return decision;
   }
 
   /** Returns the decision for a cost of 1, and charges nothing. */
@@ -202,16 +192,14 @@ export class Client {
       throw new TypeError("a reservation takes no idempotencyKey: each call has its own cost");
     }
     const opening = trackOpening(
-      this.#admit("/v1/reservations", policy, key, { ...rest, cost, idempotencyKey: true }),
+      this.#admit("/v1/reservations", policy, key, { ...options, cost, idempotencyKey: true }),
     );
     try {
       await waitFor(opening, Number.POSITIVE_INFINITY, signal);
-      const reservation = await opening;
-      await awaitTurn(reservation, signal);
-      return reservation;
+      return await opening;
     } catch (error) {
       // If the signal has ended the call, its reservation is given back when it arrives.
-      opening.then((unused) => this.#endReservation(unused, 0)).catch(() => {});
+      opening.then((unused) => this.#giveBack(unused, { ...rest, cost })).catch(() => {});
       throw error;
     }
   }
@@ -284,38 +272,46 @@ export class Client {
 
   /** Decides a check or a reservation. */
   async #admit(path: string, policy: string, key: Key, options: CheckOptions): Promise<Decision> {
-    const { onOutage, idempotencyKey, signal, ...rest } = options;
+    const { onOutage = "refuse", idempotencyKey, maxWaitMs, signal, ...rest } = options;
     validateOnOutage(onOutage);
+    if (maxWaitMs && onOutage !== "refuse") {
+      throw new TypeError("maxWaitMs takes no onOutage, which would release all waiters at once");
+    }
+    const isReservation = path === "/v1/reservations";
     let firstSentAt: number | undefined;
-    const request: Request = {
+    const first: Request = {
       path,
-      fields: Object.assign(rest, { policy, key, selfPaced: true }),
-      idempotencyKey: idempotencyKey === true ? randomUUID() : idempotencyKey || undefined,
-      signal,
+      fields: Object.assign(rest, { policy, key }),
+      // Only the response has the ID that can give a reservation back.
+      signal: isReservation ? undefined : signal,
       onSent(sentAt) {
         firstSentAt ??= sentAt;
       },
     };
+    const admission = new Admission(first, idempotencyKey, maxWaitMs);
+    const giveBack = (unused: unknown) => this.#giveBack(unused as Reservation, rest);
     try {
-      return decisionOf(policy, await call<api.CheckResponse>(this.#settings, request));
+      return decisionOf(policy, await admission.run(this.#settings, signal, giveBack));
     } catch (error) {
-      if (!(error instanceof UnavailableError)) throw error;
-      const isRefused = (onOutage ?? "refuse") === "refuse" && error.reason === "UNAVAILABLE";
-      if (path === "/v1/reservations" && isRefused && firstSentAt !== undefined) {
-        this.#giveBackUnanswered(request, firstSentAt);
+      // A reservation whose response was lost would be charged at its TTL.
+      if (admission.hasWaited && isReservation && !(error instanceof APIError)) {
+        findReservation(this.#settings, admission.createWithdrawal(), now(), giveBack);
+      }
+      if (admission.hasWaited || !(error instanceof UnavailableError)) throw error;
+      const isRefused = onOutage === "refuse" && error.reason === "UNAVAILABLE";
+      // The retry may be the first attempt that arrives, and must not charge a final part then.
+      const mayRetry = isReservation && !partsOf(rest).some((part) => part.final);
+      if (mayRetry && isRefused && firstSentAt !== undefined) {
+        findReservation(this.#settings, first, firstSentAt, giveBack);
       }
       return decideInOutage(error, onOutage, { policy, key, cost: rest.cost ?? 1 });
     }
   }
 
-  /** Gives back a reservation whose response was lost, which would be charged at its TTL. */
-  #giveBackUnanswered(request: Request, sentAt: number): void {
-    // The retry may be the first attempt that arrives, and must not charge a final part then.
-    const fields = request.fields as ReserveOptions;
-    if ([fields, ...(fields.also ?? [])].some((part) => part.final)) return;
-    findReservation(this.#settings, request, sentAt, (reservation) => {
-      this.#endReservation(reservation as Reservation, 0).catch(() => {});
-    });
+  /** Settles the estimates of a reservation whose work will not run with 0, in the background. */
+  #giveBack(unused: Reservation, request: Parts): void {
+    const costs = partsOf(request).map((part) => (part.final ? (part.cost ?? 1) : 0));
+    if (unused.id) this.#endReservation(unused, costs).catch(() => {});
   }
 
   /** Settles a reservation whose work has been done. Only an invalid cost is thrown. */
@@ -331,6 +327,13 @@ export class Client {
       if (isInvalidArgument(error)) throw error;
     }
   }
+}
+
+/** The fields of a reservation that describe the costs of its parts. */
+type Parts = Pick<api.ReserveRequest, "cost" | "final" | "also">;
+
+function partsOf(request: Parts): Parts[] {
+  return [request, ...(request.also ?? [])];
 }
 
 function decisionOf(policy: string, { body, headers }: Response<api.CheckResponse>): Decision {
@@ -354,8 +357,4 @@ function settlementOf(id: string, cost: Cost): Request {
     path,
     fields: Array.isArray(cost) ? { costs: cost.map(Math.ceil) } : { cost: Math.ceil(cost) },
   };
-}
-
-async function awaitTurn({ allowed, delayMs }: Decision, signal?: AbortSignal): Promise<void> {
-  if (allowed && delayMs) await sleep(delayMs, signal);
 }

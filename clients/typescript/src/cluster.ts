@@ -47,6 +47,8 @@ export interface Request extends CallOptions {
   timeoutMs?: number;
   /** Until when the node may keep the request in a queue. The timeout begins then. */
   waitUntil?: number;
+  /** When a check or a reservation stops waiting for its turn. */
+  givesUpAt?: number;
   /** Called after each attempt that may have arrived. Until then, the request has no effect. */
   onSent?: (sentAt: number) => void;
 }
@@ -146,13 +148,20 @@ function remainingWait({ waitUntil = LONG_AGO }: Request): number {
   return Math.max(0, Math.ceil(waitUntil - now()));
 }
 
+/** Returns the fields that say how long a request may still wait, if it may. */
+function describeWait(request: Request): object | undefined {
+  const heldMs = remainingWait(request);
+  if (request.givesUpAt === undefined) return heldMs ? { wait_ms: heldMs } : undefined;
+  return { wait_ms: Math.max(1, Math.floor(request.givesUpAt - now())), poll_ms: heldMs };
+}
+
 /** Returns the HTTP request for one attempt. The argument fields is the result of serialize. */
 function messageOf(request: Request, fields: string, { headers }: Credentials): Message {
   const { path, method = "POST", idempotencyKey } = request;
   if (method === "GET") return { method, path: `${path}?${fields}`, headers };
   if (idempotencyKey) headers = { ...headers, "Idempotency-Key": idempotencyKey };
-  const waitMs = remainingWait(request);
-  const body = waitMs ? JSON.stringify({ ...JSON.parse(fields), wait_ms: waitMs }) : fields;
+  const times = describeWait(request);
+  const body = times ? JSON.stringify({ ...JSON.parse(fields), ...times }) : fields;
   return { method, path, headers, body };
 }
 

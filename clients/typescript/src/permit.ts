@@ -8,20 +8,13 @@ import type { Response } from "./node.js";
 import { randomUUID, warn } from "./runtime.js";
 import type * as api from "./schema.js";
 import type { Settings } from "./settings.js";
-import { now, Slots, sleep } from "./waiting.js";
+import { withWaiterSlot } from "./waiter-slots.js";
+import { now, sleep } from "./waiting.js";
 
 /** The time before a renewal that has failed is tried again. */
 const RETRY_PAUSE_MS = 250;
 /** After this many grants that had expired when they arrived, the cluster counts as unavailable. */
 const MAX_LATE_GRANTS = 3;
-/**
- * The most callers that wait at the cluster for the permits of one key. Each needs a connection,
- * and a process without free file descriptors could neither renew nor release its permits.
- */
-const MAX_WAITERS = 128;
-
-/** The slots of those callers, for each cluster, policy and key that has any. */
-const queues = new Map<string, { slots: Slots; callers: number }>();
 
 /** The options of a request for a permit. The signal ends the wait for the permit. */
 export interface PermitOptions extends Omit<api.AcquireRequest, "policy" | "key">, CallOptions {
@@ -141,31 +134,6 @@ async function acquire(settings: Settings, request: Request): Promise<Response<a
   throw new UnavailableError("each permit had expired when it arrived");
 }
 
-/**
- * Like acquire, but waits in this process while many others wait for the same key. If the whole
- * wait passes that way, the request is sent without one, and gets its denial.
- */
-async function acquireInTurn(settings: Settings, request: Request): Promise<Response<api.Permit>> {
-  const { waitUntil = 0, signal } = request;
-  const { policy, key } = request.fields as api.AcquireRequest;
-  const name = JSON.stringify([settings.urls, policy, String(key)]);
-  const queue = queues.get(name) ?? { slots: new Slots(MAX_WAITERS), callers: 0 };
-  queues.set(name, queue);
-  queue.callers++;
-  let hasSlot = queue.slots.tryTake();
-  try {
-    while (!hasSlot && now() < waitUntil) {
-      await queue.slots.wait(waitUntil - now(), signal);
-      hasSlot = queue.slots.tryTake();
-    }
-    return await acquire(settings, request);
-  } finally {
-    if (hasSlot) queue.slots.free();
-    queue.callers--;
-    if (queue.callers === 0) queues.delete(name);
-  }
-}
-
 /** Implements Client.openPermit. */
 export async function openPermit(
   settings: Settings,
@@ -181,7 +149,7 @@ export async function openPermit(
   };
   let grant: Response<api.Permit>;
   try {
-    grant = await acquireInTurn(settings, {
+    const request: Request = {
       path: "/v1/permits/acquire",
       fields: { ...rest, policy, key },
       idempotencyKey,
@@ -190,7 +158,8 @@ export async function openPermit(
       onSent: () => {
         mayHaveTicket = true;
       },
-    });
+    };
+    grant = await withWaiterSlot(settings, request, () => acquire(settings, request));
   } catch (error) {
     if (allows && error instanceof UnavailableError) {
       // If the cluster has granted the permit after all, that counts until the work ends.

@@ -83,6 +83,11 @@ export interface components {
             anyOf?: boolean;
             /**
              * Format: int64
+             * @description From the previous response's field wait, to keep the request's place.
+             */
+            arrivalUs?: number;
+            /**
+             * Format: int64
              * @description The units to charge. The default is 1.
              */
             cost?: number;
@@ -91,11 +96,6 @@ export interface components {
              * @example ann
              */
             key: string;
-            /**
-             * Format: int64
-             * @description Under a leaky bucket, the longest acceptable wait.
-             */
-            maxDelayMs?: number;
             /** @description One of the policy's plans. It sets the key's limit, unless the key's record does. */
             plan?: string;
             /**
@@ -103,8 +103,16 @@ export interface components {
              * @example api
              */
             policy: string;
-            /** @description Under a leaky bucket, respond at once; the caller waits for delay_ms. */
-            selfPaced?: boolean;
+            /**
+             * Format: int64
+             * @description After how long to respond if the request still waits.
+             */
+            pollMs?: number;
+            /**
+             * Format: int64
+             * @description The longest wait for a turn. The default is 0, or the policy's maxDelay.
+             */
+            waitMs?: number;
         };
         CheckResponse: {
             /** @description Whether the request may proceed. */
@@ -116,11 +124,6 @@ export interface components {
              * @description When the cost was counted, for a refund. Absent if nothing can be refunded.
              */
             chargedAtMs?: number;
-            /**
-             * Format: int64
-             * @description With self_paced, how long an allowed request must wait before it proceeds.
-             */
-            delayMs?: number;
             /** @description True if the region is cut off, and the numbers are those of the policy's fallback. */
             fallback?: boolean;
             /**
@@ -163,6 +166,8 @@ export interface components {
             shadow?: boolean;
             /** @description True if the numbers describe a limit in shadow mode. Do not show them to users. */
             unenforced?: boolean;
+            /** @description Present if the request was allowed to wait for its turn. */
+            wait?: components["schemas"]["WaitStatus"];
             /** @description The further window of the policy that has denied the request, if one has. */
             window?: string;
         };
@@ -194,11 +199,6 @@ export interface components {
              * @description When the cost was counted, for a refund. Absent if nothing can be refunded.
              */
             chargedAtMs?: number;
-            /**
-             * Format: int64
-             * @description With self_paced, how long an allowed request must wait before it proceeds.
-             */
-            delayMs?: number;
             /** @description True if the region is cut off, and the numbers are those of the policy's fallback. */
             fallback?: boolean;
             /**
@@ -834,11 +834,6 @@ export interface components {
              * @description When the cost was counted, for a refund. Absent if nothing can be refunded.
              */
             chargedAtMs?: number;
-            /**
-             * Format: int64
-             * @description With self_paced, how long an allowed request must wait before it proceeds.
-             */
-            delayMs?: number;
             /** @description True if the region is cut off, and the numbers are those of the policy's fallback. */
             fallback?: boolean;
             /**
@@ -1119,6 +1114,11 @@ export interface components {
             anyOf?: boolean;
             /**
              * Format: int64
+             * @description From the previous response's field wait, to keep the request's place.
+             */
+            arrivalUs?: number;
+            /**
+             * Format: int64
              * @description The units to charge. The default is 1.
              */
             cost?: number;
@@ -1129,11 +1129,6 @@ export interface components {
              * @example ann
              */
             key: string;
-            /**
-             * Format: int64
-             * @description Under a leaky bucket, the longest acceptable wait.
-             */
-            maxDelayMs?: number;
             /** @description One of the policy's plans. It sets the key's limit, unless the key's record does. */
             plan?: string;
             /**
@@ -1141,13 +1136,21 @@ export interface components {
              * @example api
              */
             policy: string;
-            /** @description Under a leaky bucket, respond at once; the caller waits for delay_ms. */
-            selfPaced?: boolean;
+            /**
+             * Format: int64
+             * @description After how long to respond if the request still waits.
+             */
+            pollMs?: number;
             /**
              * Format: int64
              * @description When the estimates are charged. The default is 600000.
              */
             ttlMs?: number;
+            /**
+             * Format: int64
+             * @description The longest wait for a turn. The default is 0, or the policy's maxDelay.
+             */
+            waitMs?: number;
         };
         ReserveResponse: {
             /** @description Whether the request may proceed. */
@@ -1159,11 +1162,6 @@ export interface components {
              * @description When the cost was counted, for a refund. Absent if nothing can be refunded.
              */
             chargedAtMs?: number;
-            /**
-             * Format: int64
-             * @description With self_paced, how long an allowed request must wait before it proceeds.
-             */
-            delayMs?: number;
             /**
              * Format: int64
              * @description When the estimates are charged, unless the reservation has been settled.
@@ -1213,6 +1211,8 @@ export interface components {
             shadow?: boolean;
             /** @description True if the numbers describe a limit in shadow mode. Do not show them to users. */
             unenforced?: boolean;
+            /** @description Present if the request was allowed to wait for its turn. */
+            wait?: components["schemas"]["WaitStatus"];
             /** @description The further window of the policy that has denied the request, if one has. */
             window?: string;
         };
@@ -1488,6 +1488,35 @@ export interface components {
             /** @description What is wrong with the value. */
             message: string;
         };
+        WaitStatus: {
+            /**
+             * Format: int64
+             * @description The stamp by which the request is ordered among the waiting requests of its keys.
+             */
+            arrivalUs: number;
+            /**
+             * Format: int64
+             * @description When the turn of an allowed request ends. A later caller should wait again.
+             */
+            proceedByMs?: number;
+            /** @description True if the request still waits. Repeat the call at once, with arrival_us and wait_ms. */
+            queued: boolean;
+            /**
+             * Format: int64
+             * @description When the node received the call.
+             */
+            receivedAtMs: number;
+            /**
+             * Format: int64
+             * @description When the node responded.
+             */
+            respondedAtMs: number;
+            /**
+             * Format: int64
+             * @description If queued is true, for how long the request may still wait.
+             */
+            waitMs: number;
+        };
         WindowException: {
             /**
              * Format: int64
@@ -1580,6 +1609,7 @@ export type TopUpRequest = components['schemas']['TopUpRequest'];
 export type UnreadPolicy = components['schemas']['UnreadPolicy'];
 export type UnsetKeyRequest = components['schemas']['UnsetKeyRequest'];
 export type Violation = components['schemas']['Violation'];
+export type WaitStatus = components['schemas']['WaitStatus'];
 export type WindowException = components['schemas']['WindowException'];
 export type WithdrawRequest = components['schemas']['WithdrawRequest'];
 export type $defs = Record<string, never>;

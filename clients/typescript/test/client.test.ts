@@ -14,21 +14,21 @@ test("pause", async () => {
   assert.equal((await client.pause("api", 7, "30")).pausedUntilMs, end);
   assert.equal((await client.keys.get("api", 7)).pausedUntilMs, end);
   assert.equal((await client.check("api", 7)).reason, "BLOCKED");
-  await assert.rejects(client.pause("api", 7, "soon"), /retry_after/);
+  assert((await client.pause("api", 8, "soon")).pausedUntilMs > 0);
 });
 
 test("a long queue waits in the process", async () => {
   const runJob = (waitMs: number, key = "ann") =>
     client.withPermit("exports", key, () => {}, { waitMs });
   const holder = await client.openPermit("exports", "ann");
-  const jobs = Promise.all(Array.from({ length: 150 }, () => runJob(120_000)));
-  await awaitKey("exports", ({ waiting = 0 }) => waiting >= 128);
+  const jobs = Promise.all(Array.from({ length: 280 }, () => runJob(120_000)));
+  await awaitKey("exports", ({ waiting = 0 }) => waiting >= 256);
   await runJob(120_000, "bob");
   await assert.rejects(runJob(200), /LIMIT/);
   const { waiting } = await client.keys.get("exports", "ann");
   await holder.release();
   await jobs;
-  assert.equal(waiting, 128);
+  assert.equal(waiting, 256);
 });
 
 test("checks and stacks", async () => {

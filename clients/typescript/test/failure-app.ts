@@ -9,7 +9,20 @@ const client = new Client();
 const key = (req: Request) => String(req.query.key);
 const hold = (req: Request) => setTimeout(Number(req.query.hold_ms ?? 0));
 
+async function callPartner(req: Request): Promise<void> {
+  const signal = AbortSignal.timeout(Number(req.query.wait_ms));
+  try {
+    await client.wait("partner", "our-account", { maxWaitMs: Infinity, signal });
+  } catch (error) {
+    if (error === signal.reason) return;
+    throw error;
+  }
+  const { status, headers } = await fetch(`${req.query.url}?sent=${Date.now()}`);
+  if (status === 429) await client.pause("partner", "our-account", headers.get("Retry-After"));
+}
+
 const operations: Record<string, (req: Request) => Promise<unknown>> = {
+  partner: callPartner,
   debit: (req) => client.debit("units", key(req), 1),
   topup: (req) => client.keys.topUp("units", key(req), 1),
   reserve: (req) =>

@@ -238,8 +238,7 @@ test("a local limit counts for each policy, period and key", async () => {
   assert((await check("login", 7, 3)).allowed);
   await assert.rejects(check("api", 7, -5), TypeError);
   const brief = { onOutage: { limit: 1, periodMs: 200 }, maxWaitMs: Infinity };
-  for (let i = 0; i < 2; i++) await client.wait("api", 7, brief);
-  await assert.rejects(client.wait("api", 7, { ...brief, cost: 2 }), /LIMIT/);
+  await assert.rejects(client.wait("api", 7, brief), /maxWaitMs takes no onOutage/);
   // @ts-expect-error
   await assert.rejects(client.openPermit("exports", 7, { onOutage: onOutage() }), /no local limit/);
   // @ts-expect-error

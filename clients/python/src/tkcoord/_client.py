@@ -2,14 +2,12 @@
 
 import copy
 import math
-import random
 import time
 import uuid
 from collections.abc import Sequence
 from typing import Any, Literal, Self, TypedDict, TypeVar, Unpack
 
 from tkcoord._async_io import ASYNC_IO
-from tkcoord._background import now
 from tkcoord._cluster import find_cluster, local_counts
 from tkcoord._decision import Decision, Reservation
 from tkcoord._encoding import Key, decode, to_ms
@@ -20,8 +18,9 @@ from tkcoord._keys import AsyncKeys
 from tkcoord._local_limit import LocalLimit, OnOutage, validate_on_outage
 from tkcoord._permit import Permit, PermitHold
 from tkcoord._request import Request, Response
-from tkcoord._reservation import ReservationHold, give_back, give_back_unanswered, settle
+from tkcoord._reservation import ReservationHold, give_back_unanswered, settle
 from tkcoord._settings import MAX_TIMEOUT, ClientOptions, resolve_settings
+from tkcoord._turn import Admission
 from tkcoord.models import KeyPaused, Settlement
 from tkcoord.options import Part, ReservedPart
 
@@ -29,12 +28,10 @@ D = TypeVar("D", bound=Decision)
 
 # How many seconds a debit is retried in the background.
 _DEBIT_TIMEOUT = 60.0
-# The largest max_delay that the HTTP API accepts.
-_MAX_DELAY = 3600.0
 
 
-class CheckOptions(TypedDict, total=False):
-    """The options of check() and wait()."""
+class WaitOptions(TypedDict, total=False):
+    """The options of wait()."""
 
     plan: str | None
     """One of the policy's plans. A plan that is stored with the key takes precedence."""
@@ -42,10 +39,15 @@ class CheckOptions(TypedDict, total=False):
     """Further limits on the same request. All parts are charged, or none."""
     any_of: bool
     """Allow the request if any part has enough units, and charge each part that has."""
-    on_outage: OnOutage
-    """The default is "refuse"."""
     idempotency_key: str | bool
     """Makes retries count once, at the price of a Raft entry. True picks a random key."""
+
+
+class CheckOptions(WaitOptions, total=False):
+    """The options of check()."""
+
+    on_outage: OnOutage
+    """The default is "refuse". It does not apply to a request that waits for its turn."""
 
 
 class ReserveOptions(TypedDict, total=False):
@@ -59,8 +61,8 @@ class ReserveOptions(TypedDict, total=False):
     """Whether the first part's cost is the real cost, which is charged at once."""
     ttl: float
     """The seconds until an unsettled estimate is charged, up to 3,600. The default is 600."""
-    max_delay: float
-    """Under a leaky bucket, the most seconds to wait for the request's turn."""
+    max_wait: float
+    """The most seconds to wait for the request's turn, as in wait(). The ttl begins then."""
     on_outage: OnOutage
     """The default is "refuse"."""
 
@@ -86,19 +88,16 @@ class AsyncClient:
         key: Key,
         cost: int = 1,
         *,
-        max_delay: float | None = None,
+        max_wait: float | None = None,
         **options: Unpack[CheckOptions],
     ) -> Decision:
         """Charges cost units to a key if they fit. A denial is a result, and charges nothing.
 
-        Under a leaky bucket, the call returns when it is the request's turn. The request is denied
-        if that would take more than max_delay seconds.
+        With max_wait, a request that does not fit first waits for its turn, as in wait(). The
+        default is the maxDelay of a leaky bucket, and 0 under all other strategies.
         """
-        fields = {"policy": policy, "key": key, "cost": cost, "max_delay": max_delay, **options}
-        on_outage, request = _prepare_admission("/v1/check", fields)
-        decision = await self._admit(Decision, request, on_outage)
-        await self._await_turn(decision)
-        return decision
+        fields = {"policy": policy, "key": key, "cost": cost, "max_wait": max_wait, **options}
+        return await self._admit(Decision, *_prepare_admission("/v1/check", fields))
 
     async def wait(
         self,
@@ -107,29 +106,27 @@ class AsyncClient:
         cost: int = 1,
         *,
         max_wait: float,
-        **options: Unpack[CheckOptions],
+        **options: Unpack[WaitOptions],
     ) -> Decision:
-        """Repeats a check at its retry times until it is allowed. Callers form no queue.
+        """Waits for the request's turn in a queue at the cluster, and charges it then.
+
+        Callers are served in order of arrival, and one that is cancelled costs nothing. If this
+        process learns of its turn too late, the turn is lost and the request waits again, unless
+        it has an idempotency_key of the caller, or its policy is a paid one.
 
         Raises:
             DeniedError: The request cannot be allowed within max_wait seconds, which may be
-                math.inf. It is raised as soon as that is known.
+                math.inf. It is raised at once if the retry time alone is too long.
         """
-        deadline = now() + max_wait
-        while True:
-            max_delay = min(_MAX_DELAY, deadline - now())
-            decision = await self.check(policy, key, cost, max_delay=max_delay, **options)
-            pause, remaining = decision.retry_after_ms / 1000, deadline - now()
-            if decision.allowed or not 0 < pause <= remaining:
-                decision.raise_for_denial()
-                return decision
-            # The jitter keeps the same caller from always coming first.
-            await self._io.sleep(min(remaining, pause + random.uniform(0, min(pause, 1) / 10)))
+        decision = await self.check(policy, key, cost, max_wait=max_wait, **options)
+        decision.raise_for_denial()
+        return decision
 
     async def peek(self, policy: str, key: Key, *, plan: str | None = None) -> Decision:
         """Returns the decision for a cost of 1, and charges nothing."""
         request = Request("/v1/peek", {"policy": policy, "key": key, "plan": plan})
-        return await self._admit(Decision, request, "refuse")
+        response = await find_cluster(self._settings).call(request, self._io)
+        return _decode_decision(Decision, request, response)
 
     async def debit(
         self,
@@ -203,26 +200,14 @@ class AsyncClient:
         fields: dict[str, Any] = {"policy": policy, "key": key, "cost": cost, **options}
         fields["ttl_ms"] = to_ms(fields.pop("ttl", None))
         fields["idempotency_key"] = True
-        on_outage, request = _prepare_admission("/v1/reservations", fields)
-        reservation = None
+        admission, on_outage = _prepare_admission("/v1/reservations", fields)
         try:
-            reservation = await self._admit(Reservation, request, on_outage)
-            await self._await_turn(reservation)
-        except Error as error:
-            # A reservation whose response was lost would be charged at its TTL. A retry may be the
-            # first attempt that arrives, so it is made only if it cannot charge a final part.
-            may_be_open = isinstance(error, UnavailableError) and error.reason == "UNAVAILABLE"
-            parts = [request.fields, *request.fields.get("also", ())]
-            if may_be_open and not any(part.get("final") for part in parts):
+            return await self._admit(Reservation, admission, on_outage)
+        except BaseException as error:
+            # A reservation whose response was lost would be charged at its TTL.
+            if request := _find_unanswered(admission, error):
                 give_back_unanswered(find_cluster(self._settings), request)
             raise
-        except BaseException:  # The caller was cancelled or interrupted.
-            if reservation is None:
-                give_back_unanswered(find_cluster(self._settings), request)
-            else:
-                give_back(find_cluster(self._settings), reservation.id)
-            raise
-        return reservation
 
     async def settle(self, reservation_id: str, cost: int | Sequence[int]) -> Settlement:
         """Ends a reservation. It is safe to repeat.
@@ -292,30 +277,36 @@ class AsyncClient:
         client._io, client.keys = io, AsyncKeys(self._settings, io)
         return client
 
-    async def _admit(self, model: type[D], request: Request, on_outage: OnOutage) -> D:
+    async def _admit(self, model: type[D], admission: Admission, on_outage: OnOutage) -> D:
         try:
-            response = await find_cluster(self._settings).call(request, self._io)
+            response = await admission.run(find_cluster(self._settings), self._io)
         except UnavailableError as error:
-            return _decide_in_outage(model, request, on_outage, error)
-        return _decode_decision(model, request, response)
-
-    async def _await_turn(self, decision: Decision) -> None:
-        if decision.allowed and decision.delay_ms:
-            await self._io.sleep(decision.delay_ms / 1000)
+            if admission.has_waited:
+                raise
+            return _decide_in_outage(model, admission.request, on_outage, error)
+        return _decode_decision(model, admission.request, response)
 
 
-def _prepare_admission(path: str, fields: dict[str, Any]) -> tuple[OnOutage, Request]:
-    """Returns the request for a check or a reservation. It takes the client's options out."""
-    on_outage = fields.pop("on_outage", "refuse")
+def _prepare_admission(path: str, fields: dict[str, Any]) -> tuple[Admission, OnOutage]:
+    """Returns the admission for a check or a reservation. It takes the client's options out."""
+    on_outage, max_wait = fields.pop("on_outage", "refuse"), fields.pop("max_wait", None)
     validate_on_outage(on_outage)
+    if max_wait and on_outage != "refuse":
+        raise ValueError("max_wait takes no on_outage, which would release all waiters at once")
     idempotency_key = fields.pop("idempotency_key", None)
-    if idempotency_key is True:
-        idempotency_key = uuid.uuid4().hex
-    if (max_delay_ms := to_ms(fields.pop("max_delay", None))) is not None:
-        fields["max_delay_ms"] = max(1, max_delay_ms)
-    fields["self_paced"] = True
-    request = Request(path, fields, idempotency_key=idempotency_key, repeatable_for=MAX_TIMEOUT)
-    return on_outage, request
+    return Admission(path, fields, idempotency_key, max_wait), on_outage
+
+
+def _find_unanswered(admission: Admission, error: BaseException) -> Request | None:
+    """Returns the call that gets the ID of a reservation which may be open in spite of error."""
+    is_cancelled = not isinstance(error, Error)
+    is_lost = isinstance(error, UnavailableError) and error.reason == "UNAVAILABLE"
+    if admission.has_waited:
+        return admission.create_withdrawal() if is_cancelled or is_lost else None
+    # In an outage, a retry may be the first attempt that arrives, and must not charge a final part.
+    fields = admission.request.fields
+    has_final_part = any(part.get("final") for part in [fields, *fields.get("also", ())])
+    return admission.request if is_cancelled or (is_lost and not has_final_part) else None
 
 
 def _decode_decision(model: type[D], request: Request, response: Response) -> D:

@@ -26,6 +26,7 @@ from tkcoord._exchange import (
     run_blocking,
 )
 from tkcoord._local_limit import LocalCounts
+from tkcoord._node_clock import NodeClock
 from tkcoord._nodes import Nodes
 from tkcoord._request import Request, Response, create_api_error, parse_reply
 from tkcoord._settings import Settings
@@ -38,9 +39,9 @@ E = TypeVar("E", bound=Error)
 _LASTING_REASONS = ("PARENT_UNREACHABLE", "NO_SPACE")
 # A call keeps its slot while it pauses before a retry, so overload slows down all calls.
 _MAX_CALLS = 128
-# The most callers that wait at the cluster for the permits of one key. Each needs a connection, and
-# a process without free file descriptors could neither renew nor release its permits.
-_MAX_PERMIT_WAITERS = 128
+# The most callers that wait at the cluster for the turns or the permits of one key. Each needs a
+# connection, and a process without free file descriptors could neither work nor renew its permits.
+_MAX_WAITERS = 256
 # A connection that a network has dropped shows only as silence. This bounds the time to notice it.
 _MAX_FIRST_ATTEMPT = 2.5
 # The least time between probes while no node is known to be the leader.
@@ -227,14 +228,14 @@ class Cluster:
     """
 
     def __init__(self, settings: Settings) -> None:
-        self.nodes = Nodes(settings)
+        self.nodes, self.node_clock = Nodes(settings), NodeClock()
         self.timer, self.renewals = Timer(), Workers(_RENEWAL_THREADS)
         self.undelivered: set[Request] = set()
         self._timeout = settings.timeout
         self._retries = Workers(_RETRY_THREADS)
         # A blocking call from an event loop must not wait for the slots of that loop's tasks.
         self._slots = defaultdict[IO, Slots](functools.partial(Slots, _MAX_CALLS))
-        self._waiter_slots = WeakValueDictionary[tuple[IO, str, str], Slots]()
+        self._waiter_slots = WeakValueDictionary[tuple[IO, str], Slots]()
         self._warned_at: dict[str, float] = {}
 
     async def call(self, request: Request, io: IO) -> Response:
@@ -255,13 +256,18 @@ class Cluster:
             self.warn("%s", describe(error))
             raise
 
+    def find_waiter_slots(self, request: Request, io: IO) -> Slots:
+        """Returns the slots of the callers that wait for the same keys as a request."""
+        parts = [request.fields, *request.fields.get("also", ())]
+        name = str([(part["policy"], part.get("key")) for part in parts])
+        return self._waiter_slots.setdefault((io, name), Slots(_MAX_WAITERS))
+
     async def call_for_permit(self, request: Request, io: IO) -> Response:
         """Like call, but waits in this process while many others wait for the same key.
 
         If the whole wait passes that way, the request is sent without one, and gets its denial.
         """
-        name = (io, request.fields["policy"], request.fields["key"])
-        slots = self._waiter_slots.setdefault(name, Slots(_MAX_PERMIT_WAITERS))
+        slots = self.find_waiter_slots(request, io)
         request.set_timeout(self._timeout)
         try:
             await slots.take(request, io, request.wait_until)

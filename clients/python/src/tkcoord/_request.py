@@ -26,6 +26,7 @@ class Request:
 
     Attributes:
         wait_until: Until when the node may keep the request in a queue. The timeout begins then.
+        gives_up_at: When a check or a reservation stops waiting for its turn, or None.
         repeatable_for: For how many seconds after the first attempt a retry still counts once.
         deadline: When the call gives up. The cluster sets it.
         first_sent_at: When the first attempt began, after which the request may have taken effect.
@@ -40,11 +41,12 @@ class Request:
         method: str = "POST",
         idempotency_key: str | None = None,
         wait_until: float = -math.inf,
+        gives_up_at: float | None = None,
         repeatable_for: float = math.inf,
     ) -> None:
         self.method, self.target, self.fields = method, path, encode(fields)
         self.wait_until, self.repeatable_for = wait_until, repeatable_for
-        self.deadline = math.inf
+        self.gives_up_at, self.deadline = gives_up_at, math.inf
         self.first_sent_at: float | None = None
         self.is_background = False
         self.headers: dict[str, str] = {}
@@ -90,6 +92,10 @@ class Request:
         if self.first_sent_at is None:
             self.first_sent_at = instant
             self.deadline = min(self.deadline, instant + self.repeatable_for)
+        if self.gives_up_at is not None:
+            wait_ms = max(1, int((self.gives_up_at - instant) * 1000))
+            poll_ms = int(max(0, self.wait_until - instant) * 1000)
+            return json.dumps({**self.fields, "wait_ms": wait_ms, "poll_ms": poll_ms}).encode()
         if self.wait_until > instant:
             return json.dumps({**self.fields, "wait_ms": to_ms(self.wait_until - instant)}).encode()
         return self._body

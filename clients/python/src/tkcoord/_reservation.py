@@ -1,7 +1,7 @@
 """The settlement of reservations."""
 
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
 
@@ -39,10 +39,12 @@ async def settle(
     return decode(Settlement, response.body)
 
 
-def give_back(cluster: Cluster, reservation_id: str | None) -> None:
-    """Settles a reservation with a cost of 0, in the background."""
+def give_back(cluster: Cluster, reservation_id: str | None, fields: Mapping[str, Any]) -> None:
+    """Settles the estimates of the request with the given fields with 0, in the background."""
     if reservation_id:
-        settlement = _create_settlement(reservation_id, 0)
+        parts = [fields, *(fields.get("also") or ())]
+        costs = [part.get("cost", 1) if part.get("final") else 0 for part in parts]
+        settlement = _create_settlement(reservation_id, costs)
         cluster.deliver_later(settlement, _GIVE_BACK, _SETTLEMENT_TIMEOUT)
 
 
@@ -50,7 +52,7 @@ def give_back_unanswered(cluster: Cluster, opening: Request) -> None:
     """Like give_back, if the caller has left before the response. A retry gets the same ID."""
 
     def give_back_opened(response: Response) -> None:
-        give_back(cluster, response.body.get("id"))
+        give_back(cluster, response.body.get("id"), opening.fields)
 
     if opening.first_sent_at is not None:
         cluster.deliver_later(opening, _GIVE_BACK, _SETTLEMENT_TIMEOUT, give_back_opened)

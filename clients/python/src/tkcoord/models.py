@@ -221,6 +221,22 @@ class Violation:
 
 
 @dataclass(kw_only=True)
+class WaitStatus:
+    arrival_us: int
+    """The stamp by which the request is ordered among the waiting requests of its keys."""
+    queued: bool
+    """True if the request still waits. Repeat the call at once, with arrival_us and wait_ms."""
+    received_at_ms: int
+    """When the node received the call."""
+    responded_at_ms: int
+    """When the node responded."""
+    wait_ms: int
+    """If queued is true, for how long the request may still wait."""
+    proceed_by_ms: int | None = None
+    """When the turn of an allowed request ends. A later caller should wait again."""
+
+
+@dataclass(kw_only=True)
 class DenialGroup:
     count: int
     """The number of requests."""
@@ -404,8 +420,6 @@ class PartDecision:
     """How long a denied request must wait. It is 0 if waiting does not help."""
     charged_at_ms: int | None = None
     """When the cost was counted, for a refund. Absent if nothing can be refunded."""
-    delay_ms: int | None = None
-    """With self_paced, how long an allowed request must wait before it proceeds."""
     fallback: bool = False
     """True if the region is cut off, and the numbers are those of the policy's fallback."""
     from_balance: int | None = None
@@ -456,8 +470,6 @@ class CheckResponse:
     """For a stack, the policy that denied it or has the least left."""
     charged_at_ms: int | None = None
     """When the cost was counted, for a refund. Absent if nothing can be refunded."""
-    delay_ms: int | None = None
-    """With self_paced, how long an allowed request must wait before it proceeds."""
     fallback: bool = False
     """True if the region is cut off, and the numbers are those of the policy's fallback."""
     from_balance: int | None = None
@@ -468,6 +480,8 @@ class CheckResponse:
     """True if only shadow mode allows the request. reason says why it would be denied."""
     unenforced: bool = False
     """True if the numbers describe a limit in shadow mode. Do not show them to users."""
+    wait: WaitStatus | None = None
+    """Present if the request was allowed to wait for its turn."""
     window: str | None = None
     """The further window of the policy that has denied the request, if one has."""
 

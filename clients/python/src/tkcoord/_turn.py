@@ -1,0 +1,103 @@
+"""Waiting for a turn. The Go SDK and the TypeScript package follow the same rules."""
+
+import math
+import uuid
+from typing import Any
+
+from tkcoord._background import now
+from tkcoord._cluster import Cluster
+from tkcoord._exchange import IO
+from tkcoord._request import Request, Response
+from tkcoord._reservation import give_back
+from tkcoord._settings import MAX_TIMEOUT
+
+# For how many seconds a node holds a call at most.
+_MAX_POLL = 10.0
+# This many seconds stand for a wait without an end.
+_ENDLESS = 1e9
+# By how many seconds a request's second turn may be late. That doubles with each further turn, so
+# that a process which is always slow does not use up the limit without proceeding.
+_FIRST_GRACE = 0.025
+
+
+class Admission:
+    """A check or a reservation, with all the calls that its wait takes.
+
+    Attributes:
+        request: The latest call.
+        has_waited: Whether the request has had a place in a queue. It must not fail open then.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        fields: dict[str, Any],
+        idempotency_key: str | bool | None,
+        max_wait: float | None,
+    ) -> None:
+        if max_wait is not None and not max_wait >= 0:
+            raise ValueError(f"got max_wait={max_wait!r}, want at least 0 seconds")
+        self._path, self._fields = path, {**fields, "poll_ms": 0}
+        self._gives_up_at = now() + min(max_wait, _ENDLESS) if max_wait else None
+        if max_wait == 0:
+            self._fields["wait_ms"] = 0
+        self._key = idempotency_key if isinstance(idempotency_key, str) else None
+        # The caller's own key promises that the request is charged only once.
+        self._drops_late_turns = bool(max_wait) and not self._key
+        if idempotency_key is True or self._drops_late_turns:
+            self._key = uuid.uuid4().hex
+        self.has_waited, self._grace = False, 0.0
+        self.request = self._create_request()
+
+    async def run(self, cluster: Cluster, io: IO) -> Response:
+        """Returns the final response. It raises RefusalError or APIError."""
+        first = self.request
+        response = await cluster.call(first, io)
+        if not self._must_wait(cluster, response):
+            return response
+        # The request has its stamp, so it keeps its order even if it has to wait for a slot.
+        slots = cluster.find_waiter_slots(first, io)
+        first.deadline = gives_up_at = self._gives_up_at or 0
+        try:
+            await slots.take(first, io)
+            while True:
+                self.request = self._create_request(min(gives_up_at, now() + _MAX_POLL))
+                response = await cluster.call(self.request, io)
+                if not self._must_wait(cluster, response):
+                    return response
+        finally:
+            slots.give_back(first)
+
+    def _must_wait(self, cluster: Cluster, response: Response) -> bool:
+        """Reports whether the request needs another call after a response, and prepares that."""
+        status = response.body.get("wait")
+        if not status:
+            return False
+        node_time = cluster.node_clock.observe(status, response.sent_at)
+        is_late = node_time > status.get("proceed_by_ms", math.inf) / 1000 + self._grace
+        if is_late and self._drops_late_turns:
+            give_back(cluster, response.body.get("id"), self._fields)
+            self._key, self._grace = None, max(_FIRST_GRACE, 2 * self._grace)
+        elif not status["queued"]:
+            return False
+        self.has_waited, self._key = True, self._key or uuid.uuid4().hex
+        self._fields["arrival_us"] = status["arrival_us"]
+        self._gives_up_at = self._gives_up_at or now() + status["wait_ms"] / 1000
+        return True
+
+    def create_withdrawal(self) -> Request:
+        """Returns a call that charges nothing, and gets the response to a turn that has come."""
+        self._fields["wait_ms"], self._gives_up_at = 0, None
+        withdrawal = self._create_request()
+        withdrawal.first_sent_at = now()
+        return withdrawal
+
+    def _create_request(self, wait_until: float = -math.inf) -> Request:
+        return Request(
+            self._path,
+            self._fields,
+            idempotency_key=self._key,
+            wait_until=wait_until,
+            gives_up_at=self._gives_up_at,
+            repeatable_for=MAX_TIMEOUT,
+        )

@@ -1,0 +1,117 @@
+// Waiting for a turn. The Go SDK and the Python package follow the same rules.
+
+import { type Cluster, clusterOf, type Request } from "./cluster.js";
+import type { Response } from "./node.js";
+import { randomUUID } from "./runtime.js";
+import type { ReserveResponse, WaitStatus } from "./schema.js";
+import type { Settings } from "./settings.js";
+import { withWaiterSlot } from "./waiter-slots.js";
+import { now } from "./waiting.js";
+
+/** For how long a node holds a call at most, less a margin for rounding. */
+const MAX_POLL_MS = 9999;
+/** This stands for a wait without an end. */
+const ENDLESS_MS = 1e12;
+/**
+ * By how much a request's second turn may be late. That doubles with each further turn, so that a
+ * process which is always slow does not use up the limit without proceeding.
+ */
+const FIRST_GRACE_MS = 25;
+/** An estimate runs this fast, so that it does not get ahead of a node whose clock is slower. */
+const CLOCK_RATE = 1 - 200e-6;
+/** How long a request is assumed to have taken at most, if there is no earlier estimate. */
+const MAX_SEND_MS = 500;
+
+const nodeClocks = new WeakMap<Cluster, { estimate: number; observedAt: number }>();
+
+/**
+ * Takes note of a response, and returns the node's Unix time. The estimate follows the fastest of
+ * the recent responses, so that a constant distance makes none late.
+ */
+function observeNodeClock(cluster: Cluster, status: WaitStatus, sentAt: number): number {
+  const last = nodeClocks.get(cluster);
+  const observedAt = now();
+  const atMost = status.receivedAtMs + 1 + observedAt - sentAt;
+  let estimate = last && last.estimate + (observedAt - last.observedAt) * CLOCK_RATE;
+  // The last estimate may be that of another node.
+  if (estimate === undefined || estimate > atMost) estimate = atMost - MAX_SEND_MS;
+  estimate = Math.max(estimate, status.respondedAtMs);
+  nodeClocks.set(cluster, { estimate, observedAt });
+  return estimate;
+}
+
+/** A check or a reservation, with all the calls that its wait takes. */
+export class Admission {
+  /** The next call. */
+  private readonly request: Request;
+  /** Whether the request has had a place in a queue. It must not fail open then. */
+  hasWaited = false;
+  readonly #dropsLateTurns: boolean;
+  #graceMs = 0;
+
+  constructor(first: Request, idempotencyKey?: string | boolean, maxWaitMs?: number) {
+    if (maxWaitMs !== undefined && !(typeof maxWaitMs === "number" && maxWaitMs >= 0)) {
+      throw new TypeError(`got the maxWaitMs ${maxWaitMs}, want a number that is at least 0`);
+    }
+    this.request = first;
+    Object.assign(first.fields, maxWaitMs === 0 ? { pollMs: 0, waitMs: 0 } : { pollMs: 0 });
+    if (maxWaitMs) first.givesUpAt = now() + Math.min(maxWaitMs, ENDLESS_MS);
+    if (typeof idempotencyKey === "string") first.idempotencyKey = idempotencyKey;
+    // The caller's own key promises that the request is charged only once.
+    this.#dropsLateTurns = Boolean(maxWaitMs) && !first.idempotencyKey;
+    if (idempotencyKey === true || this.#dropsLateTurns) first.idempotencyKey = randomUUID();
+  }
+
+  /**
+   * Returns the final response. The signal ends the wait in the queue. Each turn that has come too
+   * late is passed to onLate.
+   */
+  async run(
+    settings: Settings,
+    signal: AbortSignal | undefined,
+    onLate: (unused: ReserveResponse) => void,
+  ): Promise<Response<ReserveResponse>> {
+    const cluster = clusterOf(settings);
+    let response = await cluster.call<ReserveResponse>(this.request);
+    if (!this.#mustWait(cluster, response, onLate)) return response;
+    this.request.signal = signal;
+    // The request has its stamp, so it keeps its order even if it has to wait for a slot.
+    return withWaiterSlot(settings, this.request, async () => {
+      do {
+        this.request.waitUntil = Math.min(this.request.givesUpAt ?? 0, now() + MAX_POLL_MS);
+        response = await cluster.call<ReserveResponse>(this.request);
+      } while (this.#mustWait(cluster, response, onLate));
+      return response;
+    });
+  }
+
+  /** Reports whether the request needs another call after a response, and prepares that. */
+  #mustWait(
+    cluster: Cluster,
+    { body, sentAt }: Response<ReserveResponse>,
+    onLate: (unused: ReserveResponse) => void,
+  ): boolean {
+    const { request } = this;
+    if (!body.wait) return false;
+    const { queued, arrivalUs, waitMs, proceedByMs = Infinity } = body.wait;
+    const isLate = observeNodeClock(cluster, body.wait, sentAt) > proceedByMs + this.#graceMs;
+    if (isLate && this.#dropsLateTurns) {
+      onLate(body);
+      request.idempotencyKey = undefined;
+      this.#graceMs = Math.max(FIRST_GRACE_MS, 2 * this.#graceMs);
+    } else if (!queued) {
+      return false;
+    }
+    this.hasWaited = true;
+    request.fields = { ...request.fields, arrivalUs };
+    request.idempotencyKey ||= randomUUID();
+    request.givesUpAt ??= now() + waitMs;
+    return true;
+  }
+
+  /** Returns a call that charges nothing, and gets the response to a turn that has come. */
+  createWithdrawal(): Request {
+    const { path, fields, idempotencyKey } = this.request;
+    return { path, fields: { ...fields, waitMs: 0 }, idempotencyKey };
+  }
+}
