@@ -93,7 +93,7 @@ func (r *reader) terminate(p program) {
 	isExample := strings.Contains(p.text, "go run ./examples/")
 	isCommand := strings.Contains(p.text, "tkcoord ") && !isExample
 	signal := syscall.SIGTERM
-	if isCommand {
+	if isCommand || strings.Contains(p.text, "/celery ") { // Celery can hang if its pool's processes get a SIGTERM too.
 		signal = syscall.SIGINT
 	}
 	if len(p.ended) == 0 {
