@@ -36,6 +36,7 @@ func TestClientFailures(t *testing.T) {
 		{"overload", testOverload},
 		{"responses without a decision", testUndecided},
 		{"one response without a decision", testUndecidedOnce},
+		{"partner", testPartner},
 		{"flood", testFlood},
 		{"renewed token", testRenewedToken},
 		{"renewed certificate", testRenewedCertificate},
