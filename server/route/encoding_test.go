@@ -19,7 +19,7 @@ import (
 var localFields = []string{
 	"linger", "mayHaveRun", // These apply only at the node that has received the call.
 	"maxPark", "deadline", // Router.forwardToParent adds these, less the time on the link.
-	"hasTurn", "freedKeys", // These apply only at the leader.
+	"hasTurn", "isNewArrival", "freedKeys", // These apply only at the leader.
 	"err", "index", "clock", "wait", "charged", // These are results.
 }
 
