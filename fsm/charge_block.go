@@ -2,14 +2,13 @@ package fsm
 
 import (
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // This file has the stages of a charging that apply policy.Policy.BlockFor.
 
 // hasExceededLimit reports whether a part is denied because of what its key has used. That is not so if the request has
-// lowered its own limit or delay, or if the usage is a sketch's estimate.
+// lowered its own limit, or if the usage is a sketch's estimate.
 func (c *charging) hasExceededLimit(x *part) bool {
 	switch p := x.policy; {
 	case x.exceedsAttempts:
@@ -23,9 +22,7 @@ func (c *charging) hasExceededLimit(x *part) bool {
 	case p.hasLedgers:
 		return x.held != nil || c.m.ledgers.budgetAt(p, x.key, c.now) != nil
 	}
-	// A leaky bucket sets Remaining to 0 in every denial, but ContractRemaining still is the room in the policy's queue.
-	// If there is room, the request's own MaxDelay or Lead has caused the denial.
-	return x.policy.Rate.Name != policy.LeakyBucket || x.ContractRemaining() == 0
+	return true
 }
 
 // earnsBlock reports whether a decided part under a policy with blockFor must begin a block.

@@ -39,7 +39,6 @@ func TestWhichDenialsBeginABlock(t *testing.T) {
 	const (
 		window  = "limit: 10, period: 1d"
 		rate    = "strategy: gcra, limit: 10, period: 1h"
-		leaky   = "strategy: leakyBucket, limit: 10, period: 1h, maxDelay: 3590s"
 		further = "limit: 100, period: 1d, windows: {minute: {strategy: gcra, limit: 10, period: 1m}}"
 		limit   = strategy.ReasonLimit
 		blocked = strategy.ReasonBlocked
@@ -66,9 +65,6 @@ func TestWhichDenialsBeginABlock(t *testing.T) {
 		{"further window beside an own limit", further, use(10), Part{Cost: 1, Limit: 50}, 0, blocked},
 		{"limit that replaces the policy's", window, use(5), Part{Cost: 1, Requested: policy.Requested{Limit: 5}}, 0, blocked},
 
-		{"own delay", leaky, use(9), Part{Cost: 1}, 1000, limit},
-		{"full queue", leaky, use(10), Part{Cost: 1}, 0, blocked},
-		{"full queue and an own delay", leaky, use(10), Part{Cost: 1}, 1000, blocked},
 		{"own delay without a queue", rate, use(8), Part{Cost: 3}, 1000, blocked},
 
 		{"no cost under a window", window, use(10), Part{}, 0, limit},

@@ -66,7 +66,9 @@ func drawUnleasedOptions(t *rapid.T, p *Policy) {
 	if counter != p.Name && p.HasFixedWindows() && !p.Cadence.BillingPeriods {
 		p.Counter = counter
 	}
-	p.BlockFor = rapid.SampledFrom([]escrow.Millis{0, 0, 1, 900_000, escrow.MaxPeriod}).Draw(t, "blockFor")
+	if p.Strategy != LeakyBucket {
+		p.BlockFor = rapid.SampledFrom([]escrow.Millis{0, 0, 1, 900_000, escrow.MaxPeriod}).Draw(t, "blockFor")
+	}
 	for _, name := range rapid.SliceOfNDistinct(rapid.SampledFrom([]string{"second", "1", "null"}), 0, 2, rapid.ID).Draw(t, "windows") {
 		w := Policy{Name: name, Shadow: rapid.Bool().Draw(t, "shadow")}
 		drawStrategy(t, &w)

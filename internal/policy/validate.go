@@ -86,14 +86,23 @@ func (p *Policy) check() (c checker) {
 	p.checkFallback(&c)
 	c.refuseIf(p.ApplicationRefunds && p.Strategy == "", "applicationRefunds", "needs a limit and a period: remove it")
 	c.refuseFor("throttlekit", p.ThrottleKit.validate())
-	if p.BlockFor < 0 || p.BlockFor > escrow.MaxPeriod {
-		c.refuse("blockFor", "%d ms is outside [0, %d]", p.BlockFor, escrow.MaxPeriod)
-	}
+	p.checkBlockFor(&c)
 	if p.MaxKeys < 1 || p.MaxKeys > MaxMaxKeys {
 		c.refuse("maxKeys", "%d is outside [1, %d]", p.MaxKeys, MaxMaxKeys)
 	}
 	p.checkOverflow(&c)
 	return c
+}
+
+// checkBlockFor checks the length of the policy's blocks, and that a request can begin one.
+func (p *Policy) checkBlockFor(c *checker) {
+	switch {
+	case p.BlockFor < 0 || p.BlockFor > escrow.MaxPeriod:
+		c.refuse("blockFor", "%d ms is outside [0, %d]", p.BlockFor, escrow.MaxPeriod)
+	case p.BlockFor > 0 && p.Strategy == LeakyBucket:
+		c.refuse("blockFor", "does not apply to a leakyBucket, whose requests wait instead of exceeding the limit: "+
+			"move it to a second policy, and check both")
+	}
 }
 
 // checkLimit checks the strategy and its parameters.

@@ -17,7 +17,7 @@ func waitsByDefault(via *frontEnd, q request) bool {
 // isAloneInBucket reports whether a leaky bucket is the only limit of q, and its denial has no effect.
 func (q request) isAloneInBucket() bool {
 	p := q.parts[0].policy
-	return len(q.parts) == 1 && len(p.limits) == 1 && p.blockFor == 0 && q.mode != reserve
+	return len(q.parts) == 1 && len(p.limits) == 1 && q.mode != reserve
 }
 
 // mayDifferByWaiting reports whether q may be decided or charged otherwise at its turn than on its arrival.

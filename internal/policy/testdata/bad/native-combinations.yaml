@@ -29,3 +29,8 @@ policies:
     fairShare: true
     blockFor: 1m
     leasing: {}
+  blocking-leaky: { strategy: leakyBucket, limit: 5, period: 1s, maxDelay: 1s, blockFor: 1m }
+  blocking-fallback:
+    limit: 5
+    period: 1s
+    fallback: { strategy: leakyBucket, limit: 5, period: 1s, maxDelay: 1s, blockFor: 1m }
