@@ -53,7 +53,7 @@ func (c *Client) Charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkc
 		res, err = w.pollWhileQueued(ctx, res, err)
 		proceedBy := res.GetWait().GetProceedByMs()
 		hasShortTurn := req.GetWaitMs() > 0 && proceedBy != 0
-		if !hasShortTurn || !c.Clock.isAfter(time.UnixMilli(proceedBy).Add(grace)) {
+		if !hasShortTurn || !w.nodeClock.advanceTo(time.Now()).After(time.UnixMilli(proceedBy).Add(grace)) {
 			return res, err
 		}
 		w.release(res)
@@ -74,6 +74,8 @@ type wait struct {
 	req *tkcoordv1.ChargeRequest
 	// deadline is zero until the request has one of its own, or has learned that of its policy.
 	deadline time.Time
+	// nodeClock is the reading for the latest response.
+	nodeClock reading
 }
 
 func (c *Client) newWait(req *tkcoordv1.ChargeRequest) *wait {
@@ -92,7 +94,7 @@ func (w *wait) attempt(poll time.Duration) Attempt {
 		}
 		res, err := charges.Charge(ctx, req)
 		if res.GetWait() != nil {
-			w.Clock.observe(res.Wait, sentAt)
+			w.nodeClock = w.Clock.observe(res.Wait, sentAt)
 		}
 		return res, err
 	}

@@ -405,7 +405,7 @@ func TestLateTurnIsNotUsed(t *testing.T) {
 			ctx context.Context, method string, req, res any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 		) error {
 			err := invoke(ctx, method, req, res, conn, opts...)
-			time.Sleep(100 * time.Millisecond) // A constant distance makes no turn late.
+			time.Sleep(100 * time.Millisecond) // A constant latency makes no turn late.
 			if charged, ok := res.(*tkcoordv1.ChargeResponse); ok && charged.GetDecision().GetAllowed() {
 				time.Sleep(time.Duration(lag.Swap(0)))
 			}
@@ -427,6 +427,39 @@ func TestLateTurnIsNotUsed(t *testing.T) {
 			lag.Store(int64(step.lag))
 			if err := edge.WaitAll(t.Context(), step.parts...); err != nil || time.Since(begin).Round(50*time.Millisecond) != step.want {
 				t.Errorf("step %d: got %v after %v, want %v", i, err, time.Since(begin), step.want)
+			}
+		}
+	})
+}
+
+// The client has no earlier response, or only an old one, with which it could compare the late one.
+func TestLateTurnIsNotUsedByANewOrIdleClient(t *testing.T) {
+	runOnNode(t, policyFile(map[string]string{"leaky": waitSpecs["leaky"]}), func(t *testing.T, c *testcluster.Cluster) {
+		var lag, admissions atomic.Int64
+		delay := func(
+			ctx context.Context, method string, req, res any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+		) error {
+			err := invoke(ctx, method, req, res, conn, opts...)
+			if charged, ok := res.(*tkcoordv1.ChargeResponse); ok && charged.GetDecision().GetAllowed() {
+				admissions.Add(1)
+				time.Sleep(time.Duration(lag.Swap(0)))
+			}
+			return err
+		}
+		e := openEdge(t, c, func(cfg *edge.Config) { cfg.DialOptions = append(cfg.DialOptions, grpc.WithUnaryInterceptor(delay)) })
+		for i, step := range []struct {
+			idle, lag time.Duration
+			want      int64
+		}{
+			{0, 150 * time.Millisecond, 2},
+			{10 * time.Minute, 150 * time.Millisecond, 2},
+			{2 * time.Minute, 50 * time.Millisecond, 1},
+		} {
+			time.Sleep(step.idle)
+			lag.Store(int64(step.lag))
+			must(t, e.Limiter("leaky").Wait(t.Context(), "k", 1))
+			if got := admissions.Swap(0); got != step.want {
+				t.Errorf("step %d: the request has had %d turns, want %d", i, got, step.want)
 			}
 		}
 	})

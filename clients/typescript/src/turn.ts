@@ -19,25 +19,40 @@ const ENDLESS_MS = 1e12;
 const FIRST_GRACE_MS = 25;
 /** An estimate runs this fast, so that it does not get ahead of a node whose clock is slower. */
 const CLOCK_RATE = 1 - 200e-6;
+/** For how long an estimate is used without a response. It has lost 12 ms by then. */
+const MAX_ESTIMATE_AGE_MS = 60_000;
 /** How long a request is assumed to have taken at most, if there is no earlier estimate. */
 const MAX_SEND_MS = 500;
 
-const nodeClocks = new WeakMap<Cluster, { estimate: number; observedAt: number }>();
+/** An estimate of the nodes' Unix time. Its other instants are results of now. */
+interface NodeClock {
+  estimate: number;
+  observedAt: number;
+  /** When the estimate last began anew from a single response. */
+  startedAt: number;
+}
+
+const nodeClocks = new WeakMap<Cluster, NodeClock>();
 
 /**
  * Takes note of a response, and returns the node's Unix time. The estimate follows the fastest of
- * the recent responses, so that a constant distance makes none late.
+ * the recent responses, so that a constant network latency makes no response late.
  */
 function observeNodeClock(cluster: Cluster, status: WaitStatus, sentAt: number): number {
-  const last = nodeClocks.get(cluster);
   const observedAt = now();
+  const last = nodeClocks.get(cluster) ?? { estimate: Infinity, observedAt, startedAt: observedAt };
   const atMost = status.receivedAtMs + 1 + observedAt - sentAt;
-  let estimate = last && last.estimate + (observedAt - last.observedAt) * CLOCK_RATE;
-  // The last estimate may be that of another node.
-  if (estimate === undefined || estimate > atMost) estimate = atMost - MAX_SEND_MS;
+  let estimate = last.estimate + (observedAt - last.observedAt) * CLOCK_RATE;
+  let { startedAt } = last;
+  // An estimate that is too late is missing, or may be that of another node.
+  if (estimate > atMost || observedAt - last.observedAt > MAX_ESTIMATE_AGE_MS) {
+    estimate = atMost - MAX_SEND_MS;
+    startedAt = observedAt;
+  }
   estimate = Math.max(estimate, status.respondedAtMs);
-  nodeClocks.set(cluster, { estimate, observedAt });
-  return estimate;
+  nodeClocks.set(cluster, { estimate, observedAt, startedAt });
+  // One stall may have delayed all responses so far, which only the wall clock can show.
+  return sentAt < startedAt ? Math.max(estimate, Math.min(Date.now(), atMost)) : estimate;
 }
 
 /** A check or a reservation, with all the calls that its wait takes. */
