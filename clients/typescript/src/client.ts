@@ -7,7 +7,7 @@ import {
   throwIfDenied,
   validateOnOutage,
 } from "./decision.js";
-import { deliver, findReservation } from "./delivery.js";
+import { deliver, findReservation, withdraw } from "./delivery.js";
 import { type Key, requireObject } from "./encoding.js";
 import { APIError, UnavailableError } from "./errors.js";
 import { type HoldOptions, responseOf, runHolding, trackOpening } from "./hold.js";
@@ -18,7 +18,7 @@ import { randomUUID, warn, warnOnce } from "./runtime.js";
 import type * as api from "./schema.js";
 import { type ClientOptions, resolveSettings, type Settings } from "./settings.js";
 import { Admission } from "./turn.js";
-import { now, waitFor } from "./waiting.js";
+import { waitFor } from "./waiting.js";
 
 /** The fields of a request that the client sets. */
 type OwnFields = "policy" | "key" | "waitMs" | "pollMs" | "arrivalUs";
@@ -88,9 +88,10 @@ export class Client {
 
   /**
    * Waits for the request's turn in a queue at the cluster, and charges it then. Callers are served
-   * in order of arrival, and one whose signal is aborted costs nothing. If this process learns of
-   * its turn too late, the turn is lost and the request waits again, unless it has an
-   * idempotencyKey of the caller, or its policy is a paid one.
+   * in order of arrival, and one whose signal is aborted before its turn costs nothing. If this
+   * process learns of its turn too late, the turn is lost and the request waits again. That is a
+   * second charge, so it happens neither with an idempotencyKey of the caller, nor under a balance
+   * or a policy with then, billingPeriods or a journal.
    *
    * @throws DeniedError after maxWaitMs, or at once if the retry time alone is too long.
    */
@@ -293,9 +294,11 @@ export class Client {
     try {
       return decisionOf(policy, await admission.run(this.#settings, signal, giveBack));
     } catch (error) {
-      // A reservation whose response was lost would be charged at its TTL.
-      if (admission.hasWaited && isReservation && !(error instanceof APIError)) {
-        findReservation(this.#settings, admission.createWithdrawal(), now(), giveBack);
+      // A reservation whose response was lost would be charged at its TTL. A proxy may keep the
+      // call of a caller who has left open, and that request would be charged at its turn.
+      const mayStillBeCharged = isReservation ? !(error instanceof APIError) : signal?.aborted;
+      if (admission.hasWaited && mayStillBeCharged) {
+        withdraw(this.#settings, admission.createWithdrawal(), giveBack);
       }
       if (admission.hasWaited || !(error instanceof UnavailableError)) throw error;
       const isRefused = onOutage === "refuse" && error.reason === "UNAVAILABLE";

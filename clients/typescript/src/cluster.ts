@@ -279,26 +279,26 @@ export class Cluster {
 
   /**
    * Looks for a usable node, and reports whether a call has to fail because of an outage. A caller
-   * that waits for a permit fails only if the nodes refuse connections.
+   * that waits in a queue fails only if the nodes refuse connections.
    */
-  #probeForOutage(waitsForPermit: boolean): boolean {
+  #probeForOutage(waitsInQueue: boolean): boolean {
     this.#noteStates();
     // The outage may have ended while the client was idle, so no call fails before new probes end.
     const wasIdle = now() - this.#probedAt > LEADER_PROBE_INTERVAL_MS;
     if (wasIdle) this.#staleUntil = now() + this.#patienceMs;
     this.#startProbes(OUTAGE_PROBE_INTERVAL_MS);
     if (now() < this.#staleUntil) return false;
-    return this.#noteOutage(waitsForPermit);
+    return this.#noteOutage(waitsInQueue);
   }
 
   /**
    * Records whether all nodes have refused connections for long, and reports whether that or a
    * whole timeout without a usable node ends a call.
    */
-  #noteOutage(waitsForPermit: boolean): boolean {
+  #noteOutage(waitsInQueue: boolean): boolean {
     this.#isRefused ||= this.#nodes.every((node) => now() - node.refusesSince >= MAX_REFUSAL_MS);
     const hasTimedOut = now() - this.#unusableSince >= this.settings.timeoutMs;
-    return this.#isRefused || (hasTimedOut && !waitsForPermit);
+    return this.#isRefused || (hasTimedOut && !waitsInQueue);
   }
 
   /** Sends a request once. It tells a slow decision from a failed node by probing the node. */

@@ -16,6 +16,8 @@ const SCHEDULES = {
   release: { totalMs: 300_000, afterSentMs: 300_000, keepsProcess: false },
   // The retry of a reservation only finds out its ID, so that it can be given back.
   reservation: { totalMs: 30_000, afterSentMs: 30_000, keepsProcess: false },
+  // The withdrawal of a waiting request finds out that ID too, if the request has had its turn.
+  withdrawal: { totalMs: 30_000, afterSentMs: 30_000, keepsProcess: false },
 };
 const MAX_PENDING = 10_000;
 /** After an outage, the backlog must leave most of the client's slots to the users' requests. */
@@ -58,7 +60,8 @@ class Backlog {
       const pauseMs = (isOverload ? OVERLOAD_PAUSE_MS : RETRY_PAUSE_MS) * (1 + Math.random() / 2);
       return waitFor(undefined, pauseMs, undefined, keepsProcess);
     };
-    await pauseAfter(firstError);
+    // A withdrawal has had no attempt yet, and must arrive before the request's turn.
+    if (delivery.kind !== "withdrawal") await pauseAfter(firstError);
     while (now() < delivery.deadline) {
       if (this.cluster.isClosed) return;
       if (!this.#slots.tryTake()) {
@@ -106,6 +109,17 @@ export function findReservation(
 ): void {
   const deadline = sentAt + SCHEDULES.reservation.afterSentMs;
   const delivery: Delivery = { kind: "reservation", request, deadline, onResponse };
+  void backlogOf(clusterOf(settings)).add(delivery, undefined);
+}
+
+/** Sends the call that gives up the place of a waiting request, in the background. */
+export function withdraw(
+  settings: Settings,
+  request: Request,
+  onResponse: (body: unknown) => void,
+): void {
+  const deadline = now() + SCHEDULES.withdrawal.totalMs;
+  const delivery: Delivery = { kind: "withdrawal", request, deadline, onResponse };
   void backlogOf(clusterOf(settings)).add(delivery, undefined);
 }
 

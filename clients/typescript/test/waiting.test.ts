@@ -1,7 +1,9 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
-import { client } from "./setup.js";
+import type { api } from "tkcoord";
+import { Cluster, type Request } from "../dist/cluster.js";
+import { client, eventually } from "./setup.js";
 
 /** Returns when the given number of requests wait for the key ann. */
 async function awaitWaiting(policy: string, count: number): Promise<void> {
@@ -37,4 +39,35 @@ test("a late turn is not used", async () => {
   // The turn comes while the event loop is blocked.
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1800);
   await waiting;
+});
+
+test("a new process does not use a late turn", async (t) => {
+  const { call } = Cluster.prototype;
+  let isFirst = true;
+  let resumedAt = 0;
+  t.mock.method(Cluster.prototype, "call", async function (this: Cluster, request: Request) {
+    const response = await call.call(this, request);
+    if (isFirst) {
+      isFirst = false;
+      await setTimeout(250);
+      resumedAt = Date.now();
+    }
+    return response;
+  });
+  const { wait } = await client.wait("paced", "ann", { maxWaitMs: Infinity });
+  assert(Number(wait?.proceedByMs) > resumedAt);
+});
+
+// The end of the connection is not enough, because a proxy may keep the call open.
+test("a cancelled wait is withdrawn", async (t) => {
+  await client.pause("paced", "ann", 600);
+  const calls = t.mock.method(Cluster.prototype, "call").mock;
+  const controller = new AbortController();
+  const waiting = client.wait("paced", "ann", { maxWaitMs: Infinity, signal: controller.signal });
+  await eventually(() => calls.callCount() === 2);
+  controller.abort();
+  await assert.rejects(waiting, /AbortError/);
+  await eventually(() => calls.callCount() === 3);
+  const withdrawn = (await calls.calls[2]?.result)?.body as api.CheckResponse;
+  assert.deepEqual([withdrawn.allowed, withdrawn.wait?.queued], [false, false]);
 });

@@ -11,7 +11,7 @@ from tkcoord._async_io import ASYNC_IO
 from tkcoord._cluster import find_cluster, local_counts
 from tkcoord._decision import Decision, Reservation
 from tkcoord._encoding import Key, decode, to_ms
-from tkcoord._errors import Error, UnavailableError
+from tkcoord._errors import APIError, Error, UnavailableError
 from tkcoord._exchange import IO
 from tkcoord._hold import AsyncBlock
 from tkcoord._keys import AsyncKeys
@@ -97,7 +97,14 @@ class AsyncClient:
         default is the maxDelay of a leaky bucket, and 0 under all other strategies.
         """
         fields = {"policy": policy, "key": key, "cost": cost, "max_wait": max_wait, **options}
-        return await self._admit(Decision, *_prepare_admission("/v1/check", fields))
+        admission, on_outage = _prepare_admission("/v1/check", fields)
+        try:
+            return await self._admit(Decision, admission, on_outage)
+        except BaseException as error:
+            # A proxy may keep the call of a caller who has left open until the request's turn.
+            if admission.has_waited and not isinstance(error, Error):
+                admission.withdraw(find_cluster(self._settings))
+            raise
 
     async def wait(
         self,
@@ -110,9 +117,10 @@ class AsyncClient:
     ) -> Decision:
         """Waits for the request's turn in a queue at the cluster, and charges it then.
 
-        Callers are served in order of arrival, and one that is cancelled costs nothing. If this
-        process learns of its turn too late, the turn is lost and the request waits again, unless
-        it has an idempotency_key of the caller, or its policy is a paid one.
+        Callers are served in order of arrival, and one that is cancelled before its turn costs
+        nothing. If this process learns of its turn too late, the turn is lost and the request
+        waits again. That is a second charge, so it happens neither with an idempotency_key of the
+        caller, nor under a balance or a policy with then, billingPeriods or a journal.
 
         Raises:
             DeniedError: The request cannot be allowed within max_wait seconds, which may be
@@ -299,10 +307,10 @@ def _prepare_admission(path: str, fields: dict[str, Any]) -> tuple[Admission, On
 
 def _find_unanswered(admission: Admission, error: BaseException) -> Request | None:
     """Returns the call that gets the ID of a reservation which may be open in spite of error."""
+    if admission.has_waited:
+        return None if isinstance(error, APIError) else admission.create_withdrawal()
     is_cancelled = not isinstance(error, Error)
     is_lost = isinstance(error, UnavailableError) and error.reason == "UNAVAILABLE"
-    if admission.has_waited:
-        return admission.create_withdrawal() if is_cancelled or is_lost else None
     # In an outage, a retry may be the first attempt that arrives, and must not charge a final part.
     fields = admission.request.fields
     has_final_part = any(part.get("final") for part in [fields, *fields.get("also", ())])

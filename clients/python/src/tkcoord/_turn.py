@@ -85,6 +85,10 @@ class Admission:
         self._gives_up_at = self._gives_up_at or now() + status["wait_ms"] / 1000
         return True
 
+    def withdraw(self, cluster: Cluster) -> None:
+        """Gives up the place of a check that has waited, in the background."""
+        cluster.deliver_later(self.create_withdrawal(), "withdraw a waiting request", _MAX_POLL)
+
     def create_withdrawal(self) -> Request:
         """Returns a call that charges nothing, and gets the response to a turn that has come."""
         self._fields["wait_ms"], self._gives_up_at = 0, None
