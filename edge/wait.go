@@ -20,7 +20,8 @@ import (
 // The request waits in a queue at the cluster, together with those of all other processes and APIs, and
 // is charged only at its turn. Requests are served in order of arrival. Wait never spends leased credits, so
 // each call takes at least one round trip. If the edge learns of a turn too late, for example after a failover,
-// that turn is lost and the request waits again, unless its policy is a paid one.
+// that turn is lost and the request waits again. That is a second charge, so it does not happen under a
+// balance, or under a policy with then, billingPeriods or a journal.
 //
 // Wait fails:
 //

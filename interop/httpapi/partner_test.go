@@ -78,6 +78,10 @@ func (p *partner) hasSeen(calls, pauses int) bool {
 func (p *partner) judge(t *testing.T) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if len(p.calls) == 0 {
+		t.Error("the partner has had no call")
+		return
+	}
 	slices.SortFunc(p.calls, time.Time.Compare)
 	t.Logf("%d calls in %v: %v", len(p.calls), p.calls[len(p.calls)-1].Sub(p.calls[0]), p.byClient)
 	for i, at := range p.calls {
