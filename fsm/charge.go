@@ -45,8 +45,9 @@ type Charge struct {
 	// Lead is in [0, strategy.MaxQueue]. If it is not 0, a leaky bucket denies a part whose turn is more than this many ms away. It
 	// does not apply to incurred parts and to parts in shadow mode, because they never wait in the leader's queue.
 	Lead int64
-	// BeginsNoBlock exempts a denial from policy.Policy.BlockFor, because the request has asked to wait for its turn.
-	BeginsNoBlock bool
+	// AsksToWait is true if the request has asked to wait for its turn. Its denial begins no block under policy.Policy.BlockFor. Its
+	// keys stay at the root for a while, because a home would not know of the root's queue.
+	AsksToWait bool
 }
 
 // A Mode says how the parts of a Charge belong together.
@@ -240,13 +241,13 @@ type attemptTerms struct {
 	noWait, cannotWaitForRoot bool
 	atHome                    []HomeView
 	lead                      int64
-	beginsNoBlock             bool
+	asksToWait                bool
 }
 
 // terms returns the terms of c, without the summary of its parts.
 func (c *Charge) terms() chargeTerms {
 	t := chargeTerms{mode: c.Mode, operation: c.Operation, maxDelay: c.MaxDelay}
-	t.attemptTerms = attemptTerms{c.NoWait, c.CannotWaitForRoot, c.AtHome, c.Lead, c.BeginsNoBlock}
+	t.attemptTerms = attemptTerms{c.NoWait, c.CannotWaitForRoot, c.AtHome, c.Lead, c.AsksToWait}
 	if c.Reservation != nil {
 		t.reservation = *c.Reservation
 	}

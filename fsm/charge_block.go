@@ -31,7 +31,7 @@ func (c *charging) earnsBlock(x *part) bool {
 	if !x.exceeded || x.isTooLarge {
 		return false
 	}
-	if c.beginsNoBlock {
+	if c.asksToWait {
 		return false
 	}
 	// A home that is cut off denies a key for its half before the key reaches its limit; see testAttempts.

@@ -30,7 +30,7 @@ const (
 	tagChargeCannotWaitForRoot
 	tagChargeAtHome
 	tagChargeLead
-	tagChargeBeginsNoBlock
+	tagChargeAsksToWait
 )
 
 // The optional fields of a run of parts.
@@ -109,7 +109,7 @@ func (c *Charge) append(b []byte) []byte {
 	if len(c.AtHome) > 0 {
 		b = appendList(appendFlagField(b, tagChargeAtHome, true), c.AtHome, appendHomeView)
 	}
-	return appendFlagField(appendNumberField(b, tagChargeLead, c.Lead), tagChargeBeginsNoBlock, c.BeginsNoBlock)
+	return appendFlagField(appendNumberField(b, tagChargeLead, c.Lead), tagChargeAsksToWait, c.AsksToWait)
 }
 
 func appendRun(b []byte, run []Part) []byte {
@@ -176,7 +176,7 @@ func (r *reader) attemptTerms() attemptTerms {
 			r.fail("the list of a home's views is present but empty")
 		}
 	}
-	t.lead, t.beginsNoBlock = int64(r.numberField(tagChargeLead, strategy.MaxQueue)), r.hasField(tagChargeBeginsNoBlock)
+	t.lead, t.asksToWait = int64(r.numberField(tagChargeLead, strategy.MaxQueue)), r.hasField(tagChargeAsksToWait)
 	return t
 }
 
@@ -205,7 +205,7 @@ func (r *reader) decodeCharge() Command {
 	t := r.charge(func(q *requestedPart) { c.Parts = append(c.Parts, q.toPart()) })
 	c.Mode, c.Operation, c.MaxDelay = t.mode, t.operation, t.maxDelay
 	c.NoWait, c.CannotWaitForRoot, c.AtHome = t.noWait, t.cannotWaitForRoot, t.atHome
-	c.Lead, c.BeginsNoBlock = t.lead, t.beginsNoBlock
+	c.Lead, c.AsksToWait = t.lead, t.asksToWait
 	if t.isReservation() {
 		c.Reservation = &t.reservation
 	}

@@ -81,6 +81,12 @@ func (m *Machine) TestBucket(part *Part, queued, lead int64, now clock.Millis) (
 	return c.parts[0].Decision, true
 }
 
+// IsUnlimited reports whether the key of a part has no limit for that part at now. It only reads.
+func (m *Machine) IsUnlimited(part *Part, now clock.Millis) bool {
+	p := m.lookUpPolicy([]byte(part.Policy))
+	return p.isLive() && m.keys.limitOf(p, []byte(part.Key), part.Requested, max(now, m.now)).Unlimited
+}
+
 // IsKeyPeek reports whether c only tests one unit of one key. Machine.Test then has the decision of the key's status, so the
 // policy may also be a concurrency limit that counts keys, which no charge can name.
 func (c *Charge) IsKeyPeek() bool {

@@ -297,6 +297,9 @@ func (c *charging) testPart(x *part) {
 	case x.isTest:
 		c.m.delegations.testHalf(x, c.now)
 	default:
+		if c.asksToWait {
+			c.m.delegations.keepAtRoot(x)
+		}
 		c.m.delegations.applyHalf(x, c.isReservation() || c.grantsLease, c.hasNothingLeftAtHome(x))
 	}
 	c.awaitCredits(x)

@@ -110,6 +110,13 @@ func (e *delegationEngine) isReturning(p *policyState, key []byte) bool {
 	return d.isActive() && d.recalledAt != 0
 }
 
+// keepAtRoot prevents the next delegation of a part's key for a while, if the key is delegated or has recently been.
+func (e *delegationEngine) keepAtRoot(x *part) {
+	if d := e.edit(x.policy, x.key); d != nil {
+		d.keepUntil(e.m.now + quietPeriod)
+	}
+}
+
 // applyHalf is the stage of a charging that follows Machine.testPart at the root. If the part's key is delegated, it denies the
 // part unless that fits the root's half, and recalls the key. needsWholeKey is true if no half may pay for the part.
 // hasNothingLeftAtHome is true if the key's home has forwarded the request and reports no remaining units.

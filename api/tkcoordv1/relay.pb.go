@@ -991,9 +991,13 @@ type Reply struct {
 	// For a charge with an incurred part, one element for each part.
 	Balances []*Balance `protobuf:"bytes,6,rep,name=balances,proto3" json:"balances,omitempty"`
 	// For a charge, the fields of decide.Turn. age_ns is the time from DecidedAt until the reply.
-	Queued        bool  `protobuf:"varint,7,opt,name=queued,proto3" json:"queued,omitempty"`
-	ArrivalUs     int64 `protobuf:"varint,8,opt,name=arrival_us,json=arrivalUs,proto3" json:"arrival_us,omitempty"`
-	AgeNs         int64 `protobuf:"varint,9,opt,name=age_ns,json=ageNs,proto3" json:"age_ns,omitempty"`
+	Queued    bool  `protobuf:"varint,7,opt,name=queued,proto3" json:"queued,omitempty"`
+	ArrivalUs int64 `protobuf:"varint,8,opt,name=arrival_us,json=arrivalUs,proto3" json:"arrival_us,omitempty"`
+	AgeNs     int64 `protobuf:"varint,9,opt,name=age_ns,json=ageNs,proto3" json:"age_ns,omitempty"`
+	// Together with age_ns, for how long the replying node has had the call, and the time of the
+	// reply in Unix microseconds on that node's wall clock.
+	HeldNs        int64 `protobuf:"varint,10,opt,name=held_ns,json=heldNs,proto3" json:"held_ns,omitempty"`
+	RepliedAtUs   int64 `protobuf:"varint,11,opt,name=replied_at_us,json=repliedAtUs,proto3" json:"replied_at_us,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1087,6 +1091,20 @@ func (x *Reply) GetArrivalUs() int64 {
 func (x *Reply) GetAgeNs() int64 {
 	if x != nil {
 		return x.AgeNs
+	}
+	return 0
+}
+
+func (x *Reply) GetHeldNs() int64 {
+	if x != nil {
+		return x.HeldNs
+	}
+	return 0
+}
+
+func (x *Reply) GetRepliedAtUs() int64 {
+	if x != nil {
+		return x.RepliedAtUs
 	}
 	return 0
 }
@@ -1647,7 +1665,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\alowered\x18\x02 \x01(\x03R\alowered\x12\x1d\n" +
 	"\apattern\x18\x03 \x01(\tH\x00R\apattern\x88\x01\x01B\n" +
 	"\n" +
-	"\b_pattern\"\x91\x02\n" +
+	"\b_pattern\"\xce\x02\n" +
 	"\x05Reply\x12\x1a\n" +
 	"\bresponse\x18\x01 \x01(\fR\bresponse\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\fR\x06status\x12\x14\n" +
@@ -1658,7 +1676,10 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x06queued\x18\a \x01(\bR\x06queued\x12\x1d\n" +
 	"\n" +
 	"arrival_us\x18\b \x01(\x03R\tarrivalUs\x12\x15\n" +
-	"\x06age_ns\x18\t \x01(\x03R\x05ageNs\"}\n" +
+	"\x06age_ns\x18\t \x01(\x03R\x05ageNs\x12\x17\n" +
+	"\aheld_ns\x18\n" +
+	" \x01(\x03R\x06heldNs\x12\"\n" +
+	"\rreplied_at_us\x18\v \x01(\x03R\vrepliedAtUs\"}\n" +
 	"\x04Wait\x12\x16\n" +
 	"\x06budget\x18\x01 \x01(\fR\x06budget\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +

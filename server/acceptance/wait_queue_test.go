@@ -21,6 +21,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
+	"github.com/tkcoord/tkcoord/internal/waiting"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server"
 )
@@ -632,7 +633,7 @@ func TestTopUpWakesOnlyTheWaitersThatItCovers(t *testing.T) {
 	}, testcluster.WithServerConfig(logs.capture))
 }
 
-// The user's key may get a home in the region, and the shared key an escrow.
+// Without the wait, the user's key would get a home in the region, and the shared key an escrow.
 func TestStacksWaitInARegion(t *testing.T) {
 	policies := policyFile(map[string]string{"user": "limit: 40, period: 10s", "shared": "limit: 1000000, period: 1h, leasing: {}"})
 	runOnNode(t, policies, func(t *testing.T, root *testcluster.Cluster) {
@@ -648,6 +649,136 @@ func TestStacksWaitInARegion(t *testing.T) {
 		time.Sleep(29 * time.Second)
 		if entries := logEntries(c) - index; admitted.Load() != 120 || entries > 600 {
 			t.Errorf("%d stacks were admitted in three windows, with %d log entries", admitted.Load(), entries)
+		}
+	})
+}
+
+// The replies to several turns arrive together after a link has stalled. The workers are at a region's node or at a follower.
+func TestTurnsThatALinkHasDelayedAreNotUsed(t *testing.T) {
+	const recipe = "strategy: leakyBucket, limit: 5, period: 1200ms, maxDelay: 30s"
+	for _, site := range []string{"region", "follower"} {
+		t.Run(site, func(t *testing.T) {
+			runOnCluster(t, policyFile(map[string]string{"api": recipe}), func(t *testing.T, root *testcluster.Cluster) {
+				c := root
+				node := c.Nodes[slices.IndexFunc(c.Nodes, func(n *testcluster.Node) bool { return n != c.Leader() })]
+				cut := node.Isolate
+				if site == "region" {
+					c = root.NewRegion("eu", testcluster.WithNodes(1), testcluster.WithRoundTrip(200*time.Millisecond))
+					node, cut = c.Nodes[0], c.PartitionFromParent
+				}
+				time.Sleep(5 * time.Second)
+				calls, clock, charges := make(chan time.Time, 1000), new(waiting.NodeClock), tkcoordv1.NewChargesClient(node.Conn())
+				call := func(ctx context.Context, attempt waiting.Attempt) (*tkcoordv1.ChargeResponse, error) {
+					return attempt(ctx, charges)
+				}
+				parts := []*tkcoordv1.ChargePart{{Policy: "api", Key: "k", Cost: 1}}
+				req := &tkcoordv1.ChargeRequest{Parts: parts, WaitMs: new(int64(60_000))}
+				admitted, stop := startWorkers(t, 15, func(ctx context.Context, _ int) error {
+					_, err := (&waiting.Client{Call: call, Poll: call, Clock: clock}).Charge(ctx, req)
+					if err == nil {
+						calls <- time.Now()
+					}
+					return err
+				})
+				time.Sleep(12 * time.Second)
+				if n := admitted.Load(); n < 49 {
+					t.Errorf("without a stall, only %d of 50 turns were used", n)
+				}
+				for _, stall := range []time.Duration{300 * time.Millisecond, 500 * time.Millisecond, 800 * time.Millisecond} {
+					cut()
+					time.Sleep(stall)
+					c.Heal()
+					time.Sleep(5 * time.Second)
+				}
+				stop()
+				close(calls)
+				var times []time.Time
+				for at := range calls {
+					times = append(times, at)
+					if len(times) > 5 && at.Sub(times[len(times)-6]) < time.Second {
+						t.Errorf("call %d is the last of 6 within %v", len(times), at.Sub(times[len(times)-6]))
+					}
+				}
+			})
+		})
+	}
+}
+
+// The key is at home in the region when its requests begin to wait.
+func TestWaitersOfAKeyWithAHomeShareOneQueue(t *testing.T) {
+	runOnNode(t, policyFile(map[string]string{"api": "limit: 40, period: 10s"}), func(t *testing.T, root *testcluster.Cluster) {
+		region := root.NewRegion("eu", testcluster.WithRoundTrip(80*time.Millisecond))
+		e, atRoot := region.NewEdge(), root.NewEdge()
+		l := e.Limiter("api")
+		moveHome(t, e)
+		sleepUntilMultiple(10 * time.Second)
+		admitted, stop := startWorkers(t, 6, waitingFor(l))
+		defer stop()
+		for range 4 {
+			time.Sleep(5 * time.Second)
+			for _, asked := range []*edge.Edge{e, atRoot} {
+				if s, err := asked.Keys().Get(t.Context(), "api", "k"); s.Waiting != 6 {
+					t.Errorf("got %d waiters, %v; want 6", s.Waiting, err)
+				}
+			}
+			before, begin := admitted.Load(), time.Now()
+			must(t, l.Wait(t.Context(), "k", 30))
+			if others := admitted.Load() - before; others > 6 || time.Since(begin) > 6*time.Second {
+				t.Errorf("a large request was served after %v and %d others, of which 6 were earlier", time.Since(begin), others)
+			}
+		}
+	})
+}
+
+// moveHome makes the edge's region the home of the key "k" of the policy "api".
+func moveHome(t *testing.T, e *edge.Edge) {
+	for range 4 {
+		_, err := e.Limiter("api").Check(t.Context(), "k", 1)
+		must(t, err)
+		time.Sleep(time.Second)
+	}
+	if s, err := e.Keys().Get(t.Context(), "api", "k"); s.Home.Region == "" {
+		t.Fatalf("the key has no home: %+v, %v", s, err)
+	}
+}
+
+func TestWaitersAreServedByAHomeThatIsCutOff(t *testing.T) {
+	runOnNode(t, policyFile(map[string]string{"api": "limit: 40, period: 10s"}), func(t *testing.T, root *testcluster.Cluster) {
+		region := root.NewRegion("eu", testcluster.WithRoundTrip(80*time.Millisecond))
+		e := region.NewEdge()
+		moveHome(t, e)
+		region.PartitionFromParent()
+		time.Sleep(20 * time.Second)
+		must(t, e.Limiter("api").Wait(t.Context(), "k", 1))
+	})
+}
+
+// The region has an escrow, whose recall arrives only after the pause has begun.
+func TestNoWaitSucceedsInARegionAfterAPause(t *testing.T) {
+	policies := policyFile(map[string]string{"api": "limit: 1000000, period: 1h, leasing: {}"})
+	runOnNode(t, policies, func(t *testing.T, root *testcluster.Cluster) {
+		l := root.NewRegion("eu", testcluster.WithRoundTrip(200*time.Millisecond)).NewEdge().Limiter("api")
+		for range 500 {
+			_, err := l.Check(t.Context(), "k", 1)
+			must(t, err)
+			time.Sleep(5 * time.Millisecond)
+		}
+		must(t, root.NewEdge().Limiter("api").Pause(t.Context(), "k", "5"))
+		if r := startWaiters(t.Context(), l, "k", 1)()[0]; r.err != nil || r.after.Round(time.Second) != 5*time.Second {
+			t.Errorf("a caller returned %v after %v, want the end of the pause", r.err, r.after)
+		}
+	})
+}
+
+func TestUnlimitedRequestWaitsBehindNobody(t *testing.T) {
+	policies := policyFile(map[string]string{"api": "limit: 1, period: 1m, plans: {top: {unlimited: true}}"})
+	runOnNode(t, policies, func(t *testing.T, c *testcluster.Cluster) {
+		l := c.NewEdge().Limiter("api")
+		must(t, l.Pause(t.Context(), "k", "30"))
+		defer startWaiters(t.Context(), l, "k", 1)()
+		const body = `{"policy": "api", "key": "k", "plan": "top", "wait_ms": 2000}`
+		if d, err := postJSON(t.Context(), c.HTTPClient(), c.Nodes[0].APIURL()+"/v1/check", body); !d.Allowed {
+			t.Errorf("got %+v, %v", d, err)
 		}
 	})
 }

@@ -137,7 +137,7 @@ func (q *request) planWait(ctx context.Context, now time.Time) error {
 	}
 	q.arrivedAt, q.Credits = now, NoCredits
 	if !isDefault { // Failing open would release all waiting requests at once.
-		q.FailMode, q.BeginsNoBlock = ReturnError, true
+		q.FailMode, q.AsksToWait = ReturnError, true
 	}
 	return nil
 }

@@ -1,6 +1,7 @@
 package route
 
 import (
+	"cmp"
 	"crypto/rand"
 	"fmt"
 	"slices"
@@ -48,6 +49,10 @@ type ChargeCall struct {
 	hasTurn  bool
 	// isNewArrival is true if this leader has stamped the request during this call.
 	isNewArrival bool
+	// These fields are set only if isTimed is true. receivedAt is when this node got the call from another one, sentAt is when
+	// it last forwarded the call, and reply describes the reply to that.
+	receivedAt, sentAt time.Time
+	reply              replyTiming
 	// charged is the response, without the fields that Call has.
 	charged decide.Result
 }
@@ -218,6 +223,9 @@ func (c *ChargeCall) read(r *Router) error {
 func (c *ChargeCall) encodeRequest(w *tkcoordv1.Call) proto.Message {
 	w.StoresDenial, w.MaySkipLog, w.Queueing = c.storesDenial, c.maySkipLog(), queueingToProto(c.queueing)
 	w.MaxDelayMs, w.LeadMs = c.charge.MaxDelay, c.charge.Lead
+	if c.isTimed() {
+		c.sentAt = time.Now()
+	}
 	w.Limits, w.AtHome = wire.LimitsToProto(c.charge.Parts), wire.HomeViewsToProto(c.charge.AtHome)
 	w.NoWait, w.CannotWaitForRoot = c.charge.NoWait, c.charge.CannotWaitForRoot
 	w.Tentative = c.charge.Reservation != nil && c.charge.Reservation.Tentative
@@ -235,13 +243,16 @@ func decodeCharge(w *tkcoordv1.Call) (*Call, error) {
 		return nil, err
 	}
 	charge.NoWait, charge.CannotWaitForRoot, charge.AtHome = w.NoWait, w.CannotWaitForRoot, wire.HomeViewsFromProto(w.AtHome)
-	charge.MaxDelay, charge.Lead, charge.BeginsNoBlock = w.MaxDelayMs, w.LeadMs, w.Queueing != nil && !w.Queueing.IsDefault
+	charge.MaxDelay, charge.Lead, charge.AsksToWait = w.MaxDelayMs, w.LeadMs, w.Queueing != nil && !w.Queueing.IsDefault
 	wire.SetLimits(charge.Parts, w.Limits)
 	if charge.Reservation != nil {
 		charge.Reservation.Tentative = w.Tentative
 	}
 	c := &ChargeCall{charge: &charge, storesDenial: w.StoresDenial, allowsSkippingLog: w.MaySkipLog}
 	c.queueing = queueingFromProto(w.Queueing)
+	if c.isTimed() {
+		c.receivedAt = time.Now()
+	}
 	c.Request = c
 	return &c.Call, nil
 }
@@ -252,8 +263,10 @@ func (c *ChargeCall) encodeResponse(w *tkcoordv1.Reply) (proto.Message, error) {
 		return nil, err
 	}
 	w.Balances, w.Queued, w.ArrivalUs = wire.BalancesToProto(res.Balances), res.Turn.IsQueued, res.Turn.Arrival
-	if !res.Turn.DecidedAt.IsZero() {
-		w.AgeNs = int64(time.Since(res.Turn.DecidedAt))
+	if c.isTimed() {
+		now := time.Now()
+		decidedAt := cmp.Or(res.Turn.DecidedAt, now) // A cache may have answered.
+		w.AgeNs, w.HeldNs, w.RepliedAtUs = int64(now.Sub(decidedAt)), int64(now.Sub(c.receivedAt)), now.UnixMicro()
 	}
 	return wire.ChargeResponse(c.charge, res.Decisions, res.Reservation), nil
 }
@@ -265,7 +278,8 @@ func (c *ChargeCall) decodeResponse(w *tkcoordv1.Reply) (err error) {
 	}
 	c.charged = decide.Result{Balances: wire.BalancesFromProto(w.GetBalances())}
 	if c.isTimed() {
-		c.charged.Turn = decide.Turn{IsQueued: w.Queued, Arrival: w.ArrivalUs, DecidedAt: time.Now().Add(-time.Duration(w.AgeNs))}
+		c.reply = measureReply(w, c.sentAt)
+		c.charged.Turn = decide.Turn{IsQueued: w.Queued, Arrival: w.ArrivalUs, DecidedAt: c.reply.decidedAt(0)}
 		c.keepArrival()
 	}
 	c.charged.Decisions, c.charged.Reservation, err = wire.ChargeResultFromProto(c.charge, res)
@@ -285,4 +299,7 @@ func (c *ChargeCall) adaptFromParent(transit time.Duration) {
 		d.RetryAfter, d.Contract.RetryAfter = exact, contract-exact
 	}
 	c.charged.Transit = transit
+	if c.isTimed() {
+		c.charged.Turn.DecidedAt = c.reply.decidedAt(transit)
+	}
 }

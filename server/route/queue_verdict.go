@@ -14,6 +14,8 @@ type verdict struct {
 	decisions []strategy.Decision
 	binding   int
 	err       error
+	// isUnlimited says for each part whether its key has no limit for it. Such a part waits behind nobody.
+	isUnlimited []bool
 	// isStored is true if the log has a response for the request's idempotency key.
 	isStored bool
 	// clock is the time of the test on the cluster clock.
@@ -22,10 +24,13 @@ type verdict struct {
 
 // testWaiting tests c against this node's replica. queued is the argument of fsm.Machine.TestBehind.
 func (r *Router) testWaiting(c *ChargeCall, queued []int64) *verdict {
-	v := &verdict{clock: r.node.ClusterTime()}
+	v := &verdict{clock: r.node.ClusterTime(), isUnlimited: make([]bool, len(c.charge.Parts))}
 	r.node.Replica().Query(func(m *fsm.Machine) {
 		v.isStored = c.idempotencyKey != "" && m.HasResponse(c.scopedKey())
 		v.decisions, v.err = m.TestBehind(c.charge, queued, v.clock)
+		for i := range v.isUnlimited {
+			v.isUnlimited[i] = m.IsUnlimited(&c.charge.Parts[i], v.clock)
+		}
 	})
 	if v.err == nil {
 		v.binding = c.charge.Join(v.decisions).Binding
@@ -46,13 +51,15 @@ func (v *verdict) findHeldUp(parts []fsm.Part, isQueued func(i int) bool) int {
 	fits := v != nil && v.fits()
 	queuedAlternative, hasFreeAlternative := -1, false
 	for i := range parts {
+		isLimited := v == nil || !v.isUnlimited[i]
+		isBehind := isLimited && isQueued(i)
 		switch {
 		case !fits || !parts[i].Alternative:
-			if isQueued(i) {
+			if isBehind {
 				return i
 			}
 		case !v.decisions[i].Allowed:
-		case isQueued(i):
+		case isBehind:
 			queuedAlternative = i
 		default:
 			hasFreeAlternative = true
