@@ -55,6 +55,9 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 			drawFallback(t, &p)
 		}
 		drawSizes(t, &p)
+		if p.OnMaxKeys == Allow && p.CountsAtOwner() {
+			p.OnMaxKeys = Deny
+		}
 		p.ApplicationRefunds = p.Strategy != "" && rapid.Bool().Draw(t, "applicationRefunds")
 		return p
 	})

@@ -1,6 +1,9 @@
 package frontends
 
-import "slices"
+import (
+	"math"
+	"slices"
+)
 
 // The reference charges a leaky bucket on arrival, as throttlekit.v1 does. The other front ends let the request wait, and charge it
 // at its turn. Both ways must have the same outcome if the bucket is the request's only limit, or if the request has nothing to wait for.
@@ -43,13 +46,23 @@ func (w *world) mayDifferByWaiting(via *frontEnd, q request) bool {
 	return false
 }
 
-// followsFromWaiting reports whether a mismatch is a number that refers to the request's turn, instead of to its arrival.
+// followsFromWaiting reports whether a mismatch is a number that refers to the request's turn, instead of to its arrival, or the
+// retry time of a stack, which is shorter by the time that the retry may wait.
 func (m *mismatch) followsFromWaiting() bool {
-	if !waitsByDefault(m.via, m.request) || !m.request.isAloneInBucket() {
+	if !waitsByDefault(m.via, m.request) {
 		return false
 	}
 	got, _ := m.got.(int64)
 	want, _ := m.want.(int64)
+	if !m.request.isAloneInBucket() {
+		return lastName(m.path) == "retry_after_ms" && m.request.has(func(p *policySpec) bool {
+			if !p.isLeaky() {
+				return false
+			}
+			defaultWait := p.limits[0].params().MaxDelay - leadMs
+			return math.Abs(float64(want-got)-defaultWait) <= 2
+		})
+	}
 	delay, _ := m.wantFields["delay_ms"].(int64)
 	return delay > leadMs && lastName(m.path) == "remaining" && got > want
 }

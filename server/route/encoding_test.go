@@ -85,6 +85,9 @@ func testCallsAreForwardedCompletely(t *testing.T) {
 		if req, ok := got.Request.Value().(proto.Message); ok {
 			proto.Size(req) // A message caches its size, as the one that was sent has done.
 		}
+		if c, isCharge := got.Request.(*ChargeCall); isCharge {
+			c.receivedAt, sent.Request.(*ChargeCall).sentAt = time.Time{}, time.Time{}
+		}
 		if !reflect.DeepEqual(got, sent) {
 			t.Errorf("%s: got %+v, want %+v", sent.method, got.Request, sent.Request)
 		}
