@@ -21,7 +21,7 @@ import (
 // is charged only at its turn. Requests are served in order of arrival. Wait never spends leased credits, so
 // each call takes at least one round trip. If the edge learns of a turn too late, for example after a failover,
 // that turn is lost and the request waits again. That is a second charge, so it does not happen under a
-// balance, or under a policy with then, billingPeriods or a journal.
+// balance, or under a policy with the setting "then", "billingPeriods" or "journal".
 //
 // Wait fails:
 //

@@ -45,8 +45,9 @@ type Charge struct {
 	// Lead is in [0, strategy.MaxQueue]. If it is not 0, a leaky bucket denies a part whose turn is more than this many ms away. It
 	// does not apply to incurred parts and to parts in shadow mode, because they never wait in the leader's queue.
 	Lead int64
-	// AsksToWait is true if the request has asked to wait for its turn. Its denial begins no block under policy.Policy.BlockFor. Its
-	// keys stay at the root for a while, because a home would not know of the root's queue.
+	// AsksToWait is true if the request has asked to wait for its turn. A denial of such a request begins no block under
+	// policy.Policy.BlockFor, and a home leaves it to the root. If the request recalls a key, the root keeps that key for a minute,
+	// because a home would not know of the root's queue.
 	AsksToWait bool
 }
 

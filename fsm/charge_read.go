@@ -81,7 +81,7 @@ func (m *Machine) TestBucket(part *Part, queued, lead int64, now clock.Millis) (
 	return c.parts[0].Decision, true
 }
 
-// IsUnlimited reports whether the key of a part has no limit for that part at now. It only reads.
+// IsUnlimited reports whether a part's key is unlimited at now, by its record or by the plan that the part names. It only reads.
 func (m *Machine) IsUnlimited(part *Part, now clock.Millis) bool {
 	p := m.lookUpPolicy([]byte(part.Policy))
 	return p.isLive() && m.keys.limitOf(p, []byte(part.Key), part.Requested, max(now, m.now)).Unlimited

@@ -124,10 +124,13 @@ func (c *charging) hasBlockedHeldKey() bool {
 }
 
 // useHeldKeys reports whether the home may decide the tested parts, and if so records that their keys are in use. It may always
-// deny a request, but an incurred cost must be counted somewhere.
+// deny a request that will not wait, but an incurred cost must be counted somewhere.
 func (c *charging) useHeldKeys() bool {
 	for i := range c.parts {
 		x := &c.parts[i]
+		if x.held != nil && c.mustWaitAtRoot() {
+			return false
+		}
 		wouldBeCounted := x.owesCost() || (c.isAdmitted && c.fitsWithWindows(x))
 		if x.exceedsHalf && wouldBeCounted {
 			return false
@@ -139,6 +142,16 @@ func (c *charging) useHeldKeys() bool {
 		}
 	}
 	return true
+}
+
+// mustWaitAtRoot reports whether a home must leave the tested charge to the root instead of denying it. The request would otherwise
+// wait in a second queue for its key, and overtake the requests that wait at the root, or be overtaken by them.
+func (c *charging) mustWaitAtRoot() bool {
+	if !c.asksToWait || c.isAdmitted {
+		return false
+	}
+	canAskRoot := !c.cannotWaitForRoot && !c.m.Parent().Unreachable
+	return canAskRoot && !c.hasBlockedHeldKey() // Only the home knows its block.
 }
 
 // awaitRenewal makes the charge wait if one of its keys is about to be delegated to this region again, and reports whether it has.

@@ -994,8 +994,8 @@ type Reply struct {
 	Queued    bool  `protobuf:"varint,7,opt,name=queued,proto3" json:"queued,omitempty"`
 	ArrivalUs int64 `protobuf:"varint,8,opt,name=arrival_us,json=arrivalUs,proto3" json:"arrival_us,omitempty"`
 	AgeNs     int64 `protobuf:"varint,9,opt,name=age_ns,json=ageNs,proto3" json:"age_ns,omitempty"`
-	// Together with age_ns, for how long the replying node has had the call, and the time of the
-	// reply in Unix microseconds on that node's wall clock.
+	// These are set whenever age_ns is. held_ns is for how long the replying node has had the call,
+	// and replied_at_us is the time of the reply, in Unix microseconds on that node's wall clock.
 	HeldNs        int64 `protobuf:"varint,10,opt,name=held_ns,json=heldNs,proto3" json:"held_ns,omitempty"`
 	RepliedAtUs   int64 `protobuf:"varint,11,opt,name=replied_at_us,json=repliedAtUs,proto3" json:"replied_at_us,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -101,7 +101,7 @@ func (p *Policy) checkBlockFor(c *checker) {
 		c.refuse("blockFor", "%d ms is outside [0, %d]", p.BlockFor, escrow.MaxPeriod)
 	case p.BlockFor > 0 && p.Strategy == LeakyBucket:
 		c.refuse("blockFor", "does not apply to a leakyBucket, whose requests wait instead of exceeding the limit: "+
-			"move it to a second policy, and check both")
+			"remove it, or choose another strategy")
 	}
 }
 

@@ -50,7 +50,9 @@ func (c *NodeClock) observe(s *tkcoordv1.WaitStatus, sentAt time.Time) reading {
 	}
 	nodeTime = clampTime(nodeTime, earliest, latest)
 	c.estimate = reading{nodeTime, now}
-	if sentAt.Before(c.startedAt) { // One stall may have delayed all responses so far, which only the wall clock can show.
+	if sentAt.Before(c.startedAt) {
+		// This request was sent before the estimate began, so one stall may have delayed both
+		// its response and the one on which the estimate rests. Only the wall clock shows that.
 		nodeTime = clampTime(now.Round(0), nodeTime, latest)
 	}
 	return reading{nodeTime, now}

@@ -633,7 +633,7 @@ func TestTopUpWakesOnlyTheWaitersThatItCovers(t *testing.T) {
 	}, testcluster.WithServerConfig(logs.capture))
 }
 
-// Without the wait, the user's key would get a home in the region, and the shared key an escrow.
+// The user's key may get a home in the region, and the shared key an escrow.
 func TestStacksWaitInARegion(t *testing.T) {
 	policies := policyFile(map[string]string{"user": "limit: 40, period: 10s", "shared": "limit: 1000000, period: 1h, leasing: {}"})
 	runOnNode(t, policies, func(t *testing.T, root *testcluster.Cluster) {
@@ -748,24 +748,29 @@ func TestWaitersAreServedByAHomeThatIsCutOff(t *testing.T) {
 		e := region.NewEdge()
 		moveHome(t, e)
 		region.PartitionFromParent()
+		must(t, e.Limiter("api").Wait(t.Context(), "k", 1)) // The region has not noticed the cut yet.
 		time.Sleep(20 * time.Second)
 		must(t, e.Limiter("api").Wait(t.Context(), "k", 1))
 	})
 }
 
-// The region has an escrow, whose recall arrives only after the pause has begun.
-func TestNoWaitSucceedsInARegionAfterAPause(t *testing.T) {
-	policies := policyFile(map[string]string{"api": "limit: 1000000, period: 1h, leasing: {}"})
-	runOnNode(t, policies, func(t *testing.T, root *testcluster.Cluster) {
-		l := root.NewRegion("eu", testcluster.WithRoundTrip(200*time.Millisecond)).NewEdge().Limiter("api")
-		for range 500 {
-			_, err := l.Check(t.Context(), "k", 1)
+// Checks that do not wait have used the key up at its home.
+func TestHomeLeavesWaitersToTheRoot(t *testing.T) {
+	runOnNode(t, policyFile(map[string]string{"api": "limit: 40, period: 1m"}), func(t *testing.T, root *testcluster.Cluster) {
+		e := root.NewRegion("eu", testcluster.WithRoundTrip(80*time.Millisecond)).NewEdge()
+		sleepUntilMultiple(time.Minute)
+		for range 40 {
+			_, err := e.Limiter("api").Check(t.Context(), "k", 1)
 			must(t, err)
-			time.Sleep(5 * time.Millisecond)
+			time.Sleep(500 * time.Millisecond)
 		}
-		must(t, root.NewEdge().Limiter("api").Pause(t.Context(), "k", "5"))
-		if r := startWaiters(t.Context(), l, "k", 1)()[0]; r.err != nil || r.after.Round(time.Second) != 5*time.Second {
-			t.Errorf("a caller returned %v after %v, want the end of the pause", r.err, r.after)
+		moveHome(t, e)
+		defer startWaiters(t.Context(), e.Limiter("api"), "k", 3)()
+		time.Sleep(3 * time.Second)
+		for _, asked := range []*edge.Edge{e, root.NewEdge()} {
+			if s, err := asked.Keys().Get(t.Context(), "api", "k"); s.Waiting != 3 {
+				t.Errorf("got %d waiters, %v; want 3", s.Waiting, err)
+			}
 		}
 	})
 }

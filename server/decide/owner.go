@@ -71,8 +71,6 @@ func (q *request) beginsInOwnLog() bool {
 		return false
 	case q.isMixed():
 		return q.Mode == fsm.ModeAll && !q.some(q.isAlternative)
-	case q.asksToWait() && !q.regionIsCutOff: // A home or an escrow would serve the request ahead of those in the root's queue.
-		return false
 	}
 	isServedFromEscrow := func(i int) bool { return !q.namesLimit(i) && q.policies[i].ServedFromEscrow(q.Operation) }
 	return q.some(q.mayBeAtHome) || q.every(isServedFromEscrow)

@@ -185,9 +185,6 @@ type request struct {
 	regionMayBeHome bool
 	// regionUsesFallbacks is true if a policy has a fallback, and this cluster is a region that was cut off when the request arrived.
 	regionUsesFallbacks bool
-	// regionIsCutOff is true if the request may wait for its turn, has a policy of the root, and has arrived while this cluster
-	// could not reach the root.
-	regionIsCutOff bool
 	// isDecidedByParent is set when the parent has answered the request or one of its subsets, which share it. It is nil unless the
 	// request was known to have a policy of the root when it arrived.
 	isDecidedByParent *atomic.Bool
@@ -212,9 +209,6 @@ func (d *Decider) resolve(q *request) {
 	}
 	if q.isKnown && q.some(q.hasFallback) {
 		d.replica.Query(func(m *fsm.Machine) { q.regionUsesFallbacks = m.UsesFallbacks() })
-	}
-	if mayWait := q.Waiting.WaitMs != nil || q.Queueing != nil; mayWait && q.some(q.isInherited) {
-		d.replica.Query(func(m *fsm.Machine) { q.regionIsCutOff = m.Parent().Unreachable })
 	}
 }
 

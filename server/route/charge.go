@@ -50,7 +50,7 @@ type ChargeCall struct {
 	// isNewArrival is true if this leader has stamped the request during this call.
 	isNewArrival bool
 	// These fields are set only if isTimed is true. receivedAt is when this node got the call from another one, sentAt is when
-	// it last forwarded the call, and reply describes the reply to that.
+	// it last forwarded the call, and reply is the timing of the reply that it then got.
 	receivedAt, sentAt time.Time
 	reply              replyTiming
 	// charged is the response, without the fields that Call has.

@@ -9,6 +9,9 @@ import (
 // A turn is good only for a short time, so a node that has forwarded a charge must know when the charge was decided. If a link or this
 // node stalls, several replies arrive together, and their callers must not all proceed at once.
 
+// maxClockLag is by how much the wall clock of this node may be behind that of the replying node, and still be compared with it.
+const maxClockLag = 25 * time.Millisecond
+
 // replyTiming says how old the decision in the reply to a forwarded charge was when that reply arrived.
 type replyTiming struct {
 	// arrivedAt is when the reply arrived, and age is the time from the decision until the reply was sent.
@@ -29,12 +32,13 @@ func measureReply(w *tkcoordv1.Reply, sentAt time.Time) replyTiming {
 	}
 }
 
-// decidedAt returns the value of decide.Turn.DecidedAt. transit is the usual round-trip time of the link. It delays all turns alike,
-// so only the time by which the reply has taken longer than usual makes the decision older.
+// decidedAt returns the value of decide.Turn.DecidedAt. transit is the usual round-trip time to the parent, or 0 within a cluster.
+// That time delays all turns alike, so it does not make the decision older.
 func (t *replyTiming) decidedAt(transit time.Duration) time.Time {
 	delay := t.onLink - transit
-	// The wall clocks can only show that it was the call that was delayed. If they disagree, the whole delay counts.
-	if mayAgree := t.byWallClocks >= 0; mayAgree {
+	// A delay of the call does not make the decision older, but only the wall clocks can tell it from a delay of the reply.
+	// If they show that the reply has arrived well before it was sent, they are useless, and the whole delay counts.
+	if t.byWallClocks >= -maxClockLag {
 		delay = min(delay, t.byWallClocks-transit/2)
 	}
 	return t.arrivedAt.Add(-t.age - max(0, delay))

@@ -14,7 +14,7 @@ type verdict struct {
 	decisions []strategy.Decision
 	binding   int
 	err       error
-	// isUnlimited says for each part whether its key has no limit for it. Such a part waits behind nobody.
+	// isUnlimited has the result of fsm.Machine.IsUnlimited for each part. Such a part waits behind nobody.
 	isUnlimited []bool
 	// isStored is true if the log has a response for the request's idempotency key.
 	isStored bool

@@ -91,7 +91,7 @@ export class Client {
    * in order of arrival, and one whose signal is aborted before its turn costs nothing. If this
    * process learns of its turn too late, the turn is lost and the request waits again. That is a
    * second charge, so it happens neither with an idempotencyKey of the caller, nor under a balance
-   * or a policy with then, billingPeriods or a journal.
+   * or a policy with `then`, `billingPeriods` or a journal.
    *
    * @throws DeniedError after maxWaitMs, or at once if the retry time alone is too long.
    */

@@ -16,7 +16,7 @@ const SCHEDULES = {
   release: { totalMs: 300_000, afterSentMs: 300_000, keepsProcess: false },
   // The retry of a reservation only finds out its ID, so that it can be given back.
   reservation: { totalMs: 30_000, afterSentMs: 30_000, keepsProcess: false },
-  // The withdrawal of a waiting request finds out that ID too, if the request has had its turn.
+  // A withdrawal gives up a place in a queue, or gets the response to a turn that has come.
   withdrawal: { totalMs: 30_000, afterSentMs: 30_000, keepsProcess: false },
 };
 const MAX_PENDING = 10_000;

@@ -44,14 +44,15 @@ function observeNodeClock(cluster: Cluster, status: WaitStatus, sentAt: number):
   const atMost = status.receivedAtMs + 1 + observedAt - sentAt;
   let estimate = last.estimate + (observedAt - last.observedAt) * CLOCK_RATE;
   let { startedAt } = last;
-  // An estimate that is too late is missing, or may be that of another node.
+  // An estimate beyond atMost is the initial infinity, or may be that of another node.
   if (estimate > atMost || observedAt - last.observedAt > MAX_ESTIMATE_AGE_MS) {
     estimate = atMost - MAX_SEND_MS;
     startedAt = observedAt;
   }
   estimate = Math.max(estimate, status.respondedAtMs);
   nodeClocks.set(cluster, { estimate, observedAt, startedAt });
-  // One stall may have delayed all responses so far, which only the wall clock can show.
+  // This request was sent before the estimate began, so one stall may have delayed both
+  // its response and the one on which the estimate rests. Only the wall clock shows that.
   return sentAt < startedAt ? Math.max(estimate, Math.min(Date.now(), atMost)) : estimate;
 }
 

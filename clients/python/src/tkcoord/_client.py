@@ -120,7 +120,7 @@ class AsyncClient:
         Callers are served in order of arrival, and one that is cancelled before its turn costs
         nothing. If this process learns of its turn too late, the turn is lost and the request
         waits again. That is a second charge, so it happens neither with an idempotency_key of the
-        caller, nor under a balance or a policy with then, billingPeriods or a journal.
+        caller, nor under a balance or a policy with `then`, `billingPeriods` or a journal.
 
         Raises:
             DeniedError: The request cannot be allowed within max_wait seconds, which may be

@@ -27,12 +27,13 @@ class NodeClock:
         (estimate, observed_at, started_at), instant = self._latest, now()
         estimate += (instant - observed_at) * _RATE
         at_most = (status["received_at_ms"] + 1) / 1000 + instant - sent_at
-        # An estimate that is too late is missing, or may be that of another node.
+        # An estimate beyond at_most is the initial infinity, or may be that of another node.
         if estimate > at_most or instant - observed_at > _MAX_AGE:
             estimate, started_at = at_most - _MAX_SEND_TIME, instant
         estimate = max(estimate, status["responded_at_ms"] / 1000)
         self._latest = (estimate, instant, started_at)
         if sent_at < started_at:
-            # One stall may have delayed all responses so far, which only the wall clock can show.
+            # This request was sent before the estimate began, so one stall may have delayed both
+            # its response and the one on which the estimate rests. Only the wall clock shows that.
             return max(estimate, min(time.time(), at_most))
         return estimate

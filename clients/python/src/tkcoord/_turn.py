@@ -87,7 +87,7 @@ class Admission:
 
     def withdraw(self, cluster: Cluster) -> None:
         """Gives up the place of a check that has waited, in the background."""
-        cluster.deliver_later(self.create_withdrawal(), "withdraw a waiting request", _MAX_POLL)
+        cluster.deliver_later(self.create_withdrawal(), "withdraw a waiting request", MAX_TIMEOUT)
 
     def create_withdrawal(self) -> Request:
         """Returns a call that charges nothing, and gets the response to a turn that has come."""
