@@ -60,7 +60,9 @@ func (p *Permit) Release() {
 		t.inUse.Store(false)
 		t.cancel(ErrReleased)
 		<-p.renewDone
-		t.release()
+		if t.reservationID == "" { // A settlement releases the permits of a reservation.
+			t.release()
+		}
 		t.s.edge.tickets.remove(t)
 	})
 }
@@ -69,18 +71,23 @@ func (p *Permit) Release() {
 // grants nothing, or the grant has already expired. sent is when the request was sent, on the
 // edge's clock.
 func (t *ticket) newPermit(res *tkcoordv1.AcquireResponse, sent clock.Nanos) *Permit {
-	e := t.s.edge
-	until := t.deadline(res, sent)
-	if res.Token == 0 || e.now() >= until {
+	if res.Token == 0 || t.s.edge.now() >= t.deadline(res, sent) {
 		return nil
 	}
+	return t.startRenewing(res, sent)
+}
+
+// startRenewing implements newPermit for a grant that is valid.
+func (t *ticket) startRenewing(res *tkcoordv1.AcquireResponse, sent clock.Nanos) *Permit {
 	t.req.Token = res.Token
 	p := &Permit{ticket: t, token: res.Token, renewDone: make(chan struct{})}
-	p.until.Store(int64(until))
+	p.until.Store(int64(t.deadline(res, sent)))
 	t.inUse.Store(true)
 	go p.renewLoop(sent)
 	return p
 }
+
+var errRevoked = fmt.Errorf("%w: an operator has revoked them", ErrLost)
 
 // renewLoop renews the permits every quarter of the TTL until they are lost or released. sent is
 // when the request that obtained them was sent, on the edge's clock.
@@ -107,7 +114,7 @@ func (p *Permit) renewLoop(sent clock.Nanos) {
 		res, err := p.ticket.send(ctx, 0)
 		cancel()
 		if res.GetRevoked() {
-			p.ticket.cancel(fmt.Errorf("%w: an operator has revoked them", ErrLost))
+			p.ticket.cancel(errRevoked)
 			return
 		}
 		if permitsLost(res, err) {

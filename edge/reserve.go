@@ -68,6 +68,9 @@ func (p PlanMeter) Reserve(ctx context.Context, key string, n int64, o ReserveOp
 // estimate, no limit is exceeded. An estimate must fit in full even under a policy with an overdraft. A
 // part under a leaky bucket must be final.
 //
+// A part from [Semaphore.Part] takes permits. The edge renews them until the settlement, even after the reservation has
+// expired. Stop the work when [Reservation.Context] is canceled.
+//
 // The result is never nil, and its Allowed says whether the request may proceed. Call [Reservation.Settle]
 // when the request has ended. ReserveAll is safe for concurrent use.
 //
@@ -78,8 +81,8 @@ func (p PlanMeter) Reserve(ctx context.Context, key string, n int64, o ReserveOp
 // arrives. If no response arrives, the cluster may have made a reservation, which it charges when
 // the TTL ends.
 //
-// A request that only [FailOpen] or Config.Shadow allows has no reservation. Its ID is empty, and neither
-// its estimate nor its real cost is charged. The same holds for each part that its policy allows only because it
+// A request that only [FailOpen] or Config.Shadow allows has no reservation. Its ID is empty, it has no
+// permits, and neither its estimate nor its real cost is charged. The same holds for each part that its policy allows only because it
 // is in shadow mode, although the request usually has an ID then.
 func ReserveAll(ctx context.Context, o ReserveOptions, parts ...Part) (*Reservation, error) {
 	r := &Reservation{estimator: o.Estimator}
@@ -134,8 +137,8 @@ func (r *Reservation) chooseEstimate(s stack) error {
 func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, o ReserveOptions) {
 	e, sentAt := r.edge, r.edge.now()
 	req := &tkcoordv1.ChargeRequest{
-		Parts: s.toProto(), Reservation: &tkcoordv1.ReservationTerms{TtlMs: (o.TTL + time.Millisecond - 1).Milliseconds()},
-		WaitMs: e.defaultWaitMillis(),
+		Parts: s.toProto(), WaitMs: e.defaultWaitMillis(),
+		Reservation: &tkcoordv1.ReservationTerms{TtlMs: (o.TTL + time.Millisecond - 1).Milliseconds(), PermitTtlMs: s.permitTTL().Milliseconds()},
 	}
 	if o.MaxWait > 0 && !e.cfg.Shadow {
 		req.WaitMs = waitMillis(ctx, o.MaxWait)
@@ -148,6 +151,12 @@ func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, o ReserveOp
 	decisions := res.PartDecisions()
 	if err == nil && len(decisions) != len(s) {
 		err = fmt.Errorf("the node decided %d of %d parts: %w", len(decisions), len(s), ErrUnsupported)
+	}
+	if err == nil && res.PermitTtlMs > 0 {
+		err = r.keepPermits(ctx, res, s.permitTTL(), sentAt)
+		if err != nil {
+			go func() { _, _ = e.Settle(ctx, res.ReservationId, req.FinalCosts()...) }() // After a failure, the reservation expires.
+		}
 	}
 	if err != nil {
 		for i := range s {

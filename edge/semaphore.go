@@ -119,9 +119,11 @@ func (s *Semaphore) acquire(ctx context.Context, key string, n int64, wait bool)
 }
 
 // A ticket represents one call of Acquire at the cluster: first its place in the queue, and then
-// the permits that it holds.
+// the permits that it holds. It may also stand for all permits of a reservation.
 type ticket struct {
 	s *Semaphore
+	// reservationID is "" unless the permits belong to a reservation.
+	reservationID string
 
 	// ctx becomes the context of the permit. Edge.Close cancels it, even if the ticket is still
 	// waiting.
@@ -237,6 +239,9 @@ func (t *ticket) send(ctx context.Context, wait time.Duration) (*tkcoordv1.Acqui
 	t.req.WaitMs = wait.Milliseconds()
 	ctx, cancel := attemptContext(ctx, t.s.edge.cfg.AttemptTimeout+wait)
 	defer cancel()
+	if t.reservationID != "" {
+		return t.renewReservation(ctx)
+	}
 	res, err := t.s.edge.nodes.acquire(ctx, t.req)
 	switch {
 	case err != nil:

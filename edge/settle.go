@@ -32,6 +32,11 @@ type Reservation struct {
 	// estimator is nil unless it has chosen estimate.
 	estimator *reservation.Estimator
 	estimate  reservation.Estimate
+	// permit stands for the reservation's permits, work is the result of Context, and stopWork cancels it. All three are nil if the
+	// reservation has no permits.
+	permit   *Permit
+	work     context.Context
+	stopWork context.CancelCauseFunc
 
 	// mu guards the remaining fields. It is not held during calls to the cluster.
 	mu sync.Mutex
@@ -113,6 +118,11 @@ func (r *Reservation) settle(ctx context.Context, costs []int64, isReal bool) (e
 	if !r.Allowed {
 		return nil
 	}
+	if r.permit != nil { // A renewal must not take the release for a loss. Close waits for the settlement.
+		r.permit.ticket.cancel(ErrReleased)
+		r.stopWork(ErrReleased)
+		defer r.permit.Release()
+	}
 	var s Settlement
 	if r.ID != "" {
 		s, err = r.edge.Settle(ctx, r.ID, costs...)
@@ -164,11 +174,12 @@ func (r *Reservation) observe(costs []int64) {
 // its original cost. A single cost stands for all parts that are not final, if their estimates are
 // equal. A cost below its estimate gives the difference back. A cost above it is charged in full,
 // even beyond the limit. For 10 minutes after the expiry, both still apply under fixed windows.
+// The reservation's permits are released, and the costs of their parts are ignored.
 //
 // Settle uses only the values of ctx, so it works after a client has disconnected. It retries for
 // up to Config.UnavailableAfter, and may be repeated with the same costs. After [ErrUnavailable] or
 // [ErrClosed] the reservation may or may not be settled. After [ErrInvalid],
-// [ErrUnknownReservation], [ErrSettled] or [ErrNotCounted], nothing has changed. Neither Config.Fail
+// [ErrUnknownReservation], [ErrSettled] or [ErrNotCounted], no count has changed. Neither Config.Fail
 // nor Config.Shadow applies.
 func (e *Edge) Settle(ctx context.Context, id string, costs ...int64) (Settlement, error) {
 	if !printable(id) {
@@ -201,8 +212,14 @@ func callCharges[R any](ctx context.Context, e *Edge, send func(context.Context,
 // reservationKey is the context key of a *Reservation.
 type reservationKey struct{}
 
-// WithReservation returns a context that carries r for [ReportCost]. The middleware calls it.
+// WithReservation returns a context that carries r for [ReportCost]. It is also canceled when [Reservation.Context] is, with the
+// same cause. The middleware calls WithReservation.
 func WithReservation(ctx context.Context, r *Reservation) context.Context {
+	if r.work != nil {
+		var cancel context.CancelCauseFunc
+		ctx, cancel = context.WithCancelCause(ctx)
+		context.AfterFunc(r.work, func() { cancel(context.Cause(r.work)) })
+	}
 	return context.WithValue(ctx, reservationKey{}, r)
 }
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"hash/maphash"
+	"time"
 	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -24,6 +25,8 @@ type Part struct {
 	// Final tells [ReserveAll] that Cost is the real cost, such as 1 under a limit on requests, so that it
 	// is charged at once. Other functions ignore it.
 	Final bool
+	// permitTTL is 0 unless the part comes from [Semaphore.Part].
+	permitTTL time.Duration
 }
 
 // MaxParts is the maximum number of parts in one call of [CheckAll].

@@ -63,6 +63,8 @@ const (
 	reservationBytes = 352
 	// reservedPartBytes is for each part of a reservation's charge, and holdBytes is for each hold.
 	reservedPartBytes, holdBytes = 16, 288
+	// holdRuleBytes is for each Envoy rule of an open reservation.
+	holdRuleBytes = 48
 	// decisionBytes is the room that a decision needs before its response is stored. It is also for each unit of sequence.weight.
 	decisionBytes = 64
 )
@@ -239,6 +241,9 @@ func (t *tombstone) size(string) int { return tombstoneBytes + len(t.caller) }
 
 func (r *reservation) size(string) int {
 	bytes := reservationBytes + len(r.estimates)*reservedPartBytes + len(r.owner) + len(r.caller)
+	for _, rule := range r.rules {
+		bytes += holdRuleBytes + len(rule.policy)
+	}
 	for i := range r.holds {
 		h := &r.holds[i]
 		bytes += sizeOfHold(h.policy, h.requested, len(h.count.key), h.count.window == 0)

@@ -30,7 +30,8 @@ type Charge struct {
 	// for more than this many ms. Only throttlekit.v1 sets it. The other APIs use Lead.
 	MaxDelay int64
 	// Reservation is not nil if an admitted charge must become a reservation, which Result.Reservation then names
-	// for a Settle. It needs ModeAll, and allows neither alternatives nor incurred parts.
+	// for a Settle. It needs ModeAll, and allows neither alternatives nor incurred parts. Only a reservation may have parts
+	// under concurrency limits, whose costs are numbers of permits; see reservation_permits.go.
 	Reservation *ReservationTerms
 
 	// The remaining fields may differ between the attempts at one request. An Idempotent ignores them when it compares requests.
@@ -113,6 +114,8 @@ type Part struct {
 	Shadow bool
 	// BestEffort drops an incurred cost that cannot be counted, instead of failing the command; see Balance.IsDropped.
 	BestEffort bool
+	// HoldRule is policy.Rule.IDIn of the Envoy rule with a hold that has made the part, and otherwise 0; see Machine.ExpiringRules.
+	HoldRule uint32
 }
 
 // ReservationTerms describe the reservation that a Charge makes. A reservation that nobody settles is charged in
@@ -120,6 +123,9 @@ type Part struct {
 type ReservationTerms struct {
 	// TTL is in how many ms the reservation expires, from 1 to MaxReservationTTL.
 	TTL clock.Millis
+	// PermitTTL is for how many ms the permits last unless they are renewed, from MinTicketTTL to MaxReservationTTL, or 0 for
+	// DefaultPermitTTL. They last no longer than MaxTicketTTL, or than the longest hold of the rules that name their policy.
+	PermitTTL clock.Millis
 	// Owner names the only caller that may settle the reservation. It has at most bound.MaxOwnerLen
 	// bytes, and may be "".
 	Owner string
@@ -187,6 +193,10 @@ func (c *Charge) Validate() error {
 		return fieldError("ttl_ms", r.TTL, "1 to %d", MaxReservationTTL)
 	case len(r.Owner) > bound.MaxOwnerLen:
 		return fieldError("owner", abbreviate(r.Owner), "at most %d bytes", bound.MaxOwnerLen)
+	default:
+		if err := checkPermitTTL("permit_ttl_ms", r.PermitTTL, MaxReservationTTL); err != nil {
+			return err
+		}
 	}
 	return cmp.Or(terms.validate(len(c.Parts)), checkMaxDelay(c.MaxDelay), checkMaxDelay(c.Lead), c.checkSize())
 }
@@ -295,6 +305,7 @@ type partTerms struct {
 	cost      int64
 	ownLimit  int64 // Part.Limit
 	requested policy.Requested
+	holdRule  uint32
 
 	isAlternative, isIncurred, isEstimate, isCrossing, isShadow, isBestEffort bool
 }
@@ -303,7 +314,7 @@ func (p *Part) terms() partTerms {
 	return partTerms{
 		cost: p.Cost, ownLimit: p.Limit, requested: p.Requested,
 		isAlternative: p.Alternative, isIncurred: p.Incurred, isEstimate: p.Estimate, isCrossing: p.Crossing, isShadow: p.Shadow,
-		isBestEffort: p.BestEffort,
+		isBestEffort: p.BestEffort, holdRule: p.HoldRule,
 	}
 }
 
@@ -330,6 +341,6 @@ func (q *requestedPart) toPart() Part {
 	return Part{
 		Policy: string(q.policyName), Key: string(q.key), Cost: q.cost, Limit: q.ownLimit, Requested: q.requested,
 		Alternative: q.isAlternative, Incurred: q.isIncurred, Estimate: q.isEstimate, Crossing: q.isCrossing, Shadow: q.isShadow,
-		BestEffort: q.isBestEffort,
+		BestEffort: q.isBestEffort, HoldRule: q.holdRule,
 	}
 }

@@ -46,6 +46,7 @@ const (
 	tagPartIsMatched
 	tagPartPattern
 	tagPartBestEffort
+	tagPartHoldRule
 )
 
 var chargeCommand = chargeCaller(allowIdempotent(commandSpec{
@@ -72,7 +73,7 @@ func runLength(parts []Part) int {
 func (c *Charge) checkSize() error {
 	const (
 		maxBytes    = MaxEntryBytes - 4096 // leaves room for the other fields, and for the commands that wrap this one
-		bytesPerRun = 56                   // bounds the numbers, tags and lengths of a run
+		bytesPerRun = 62                   // bounds the numbers, tags and lengths of a run
 	)
 	size := 0
 	for rest := c.Parts; len(rest) > 0; rest = rest[runLength(rest):] {
@@ -102,7 +103,7 @@ func (c *Charge) append(b []byte) []byte {
 	b = appendNumberField(b, tagChargeMaxDelay, c.MaxDelay)
 	if x := c.Reservation; x != nil {
 		b = appendFlagField(b, tagChargeReservation, true)
-		b = append(appendBool(appendString(appendNumbers(b, x.TTL), x.Owner), x.Tentative), x.Nonce[:]...)
+		b = append(appendBool(appendString(appendNumbers(b, x.TTL, x.PermitTTL), x.Owner), x.Tentative), x.Nonce[:]...)
 	}
 	b = appendFlagField(b, tagChargeNoWait, c.NoWait)
 	b = appendFlagField(b, tagChargeCannotWaitForRoot, c.CannotWaitForRoot)
@@ -126,6 +127,7 @@ func appendRun(b []byte, run []Part) []byte {
 	b = appendFlagField(b, tagPartIsMatched, p.Requested.IsMatched)
 	b = appendStringField(b, tagPartPattern, p.Requested.Pattern)
 	b = appendFlagField(b, tagPartBestEffort, p.BestEffort)
+	b = appendNumberField(b, tagPartHoldRule, p.HoldRule)
 	b = appendNumbers(appendEndOfFields(b), len(run))
 	for i := range run {
 		b = appendString(b, run[i].Key)
@@ -151,6 +153,7 @@ func (r *reader) charge(each func(*requestedPart)) (t chargeTerms) {
 	perAttemptFrom := len(r.buf)
 	if r.hasField(tagChargeReservation) {
 		t.reservation.TTL = clock.Millis(r.count(uint64(MaxReservationTTL)))
+		t.reservation.PermitTTL = r.permitTTL(MaxReservationTTL)
 		t.reservation.Owner, t.reservation.Tentative = r.string(bound.MaxOwnerLen), r.bool()
 		perAttemptFrom = len(r.buf)
 		copy(t.reservation.Nonce[:], r.fixed(len(t.reservation.Nonce)))
@@ -194,6 +197,7 @@ func (r *reader) runHead(q *requestedPart) {
 	q.requested.IsMatched = r.hasField(tagPartIsMatched)
 	q.requested.Pattern = string(r.bytesField(tagPartPattern, policy.MaxPatternLen))
 	q.isBestEffort = r.hasField(tagPartBestEffort)
+	q.holdRule = uint32(r.numberField(tagPartHoldRule, math.MaxUint32))
 	r.endOfFields()
 	if q.isEstimate && q.cost == 0 {
 		r.fail("an estimate is 0")

@@ -11,8 +11,9 @@ import (
 )
 
 // A counter is the engine that counts the keys of a policy: the ledger engine for fixed windows, the rate engine for the
-// other strategies, and the fair engine for fair shares. A counter only counts. It gets the key's limit with the part,
-// and denies the part only for lack of room. Windows, holds, blocks, onMaxKeys and shadow mode are stages of a charging.
+// other strategies, the fair engine for fair shares, and the concurrency engine for the permits of reservations. A counter only counts.
+// It gets the key's limit with the part, and denies the part only for lack of room. Windows, holds, blocks, onMaxKeys and shadow mode
+// are stages of a charging.
 type counter interface {
 	keyCounter
 
@@ -50,6 +51,8 @@ func (m *Machine) counterOf(p *policyState) counter {
 		return &m.ledgers
 	case p.Kind == policy.FairShare:
 		return &m.fair
+	case p.takesPermits():
+		return &m.concurrency
 	}
 	return &m.rates
 }
@@ -188,7 +191,7 @@ func (x *part) isRefusedByMaxKeys() bool { return x.overflows && x.policy.Overfl
 
 // heldCost returns how much of the part's cost its reservation may give back.
 func (x *part) heldCost() int64 {
-	if x.isTentative {
+	if x.isTentative && !x.policy.takesPermits() {
 		return x.cost
 	}
 	return x.estimated
@@ -217,7 +220,7 @@ func (m *Machine) testPart(x *part, now clock.Millis) {
 		}
 		return
 	}
-	if p.Kind != policy.FairShare && !m.sketches.isEmpty() {
+	if mayBeSketched := p.Kind != policy.FairShare && !p.takesPermits(); mayBeSketched && !m.sketches.isEmpty() {
 		// NB: The count must start from the same estimate as the test. Counting an earlier part may raise
 		// cells that this key shares, which adds nothing to this key's own usage.
 		x.sketched = m.estimateOf(p, &x.resolvedKey, now)
@@ -241,8 +244,7 @@ func (m *Machine) isKeyOnHold(p *policyState, key []byte, now clock.Millis) bool
 
 // denyOnHold sets the decision of a part during a recovery hold.
 func (x *part) denyOnHold(now clock.Millis) {
-	limit, end := int64(x.limit.credits(x.policy)), x.policy.notBefore
-	limit = min(limit, cmp.Or(x.ownLimit, limit))
+	limit, end := x.limitOnHold(), x.policy.notBefore
 	x.Decision = strategy.Decision{Reason: strategy.ReasonRecovering, Limit: limit, ResetAt: int64(end), RetryAfter: int64(end - now)}
 	x.balance = Balance{}
 	// No cost is too large for a prepaid balance, which can be topped up, or if it was incurred, because then it counts anyway.
@@ -250,6 +252,15 @@ func (x *part) denyOnHold(now clock.Millis) {
 	if mayBeTooLarge && x.need-x.ahead > limit {
 		x.MarkTooLarge()
 	}
+}
+
+// limitOnHold returns the limit that a part reports during a recovery hold.
+func (x *part) limitOnHold() int64 {
+	if x.policy.takesPermits() {
+		return int64(x.limit.CreditsOr(escrow.Credits(x.policy.Guard.MaxLimit)))
+	}
+	limit := int64(x.limit.credits(x.policy))
+	return min(limit, cmp.Or(x.ownLimit, limit))
 }
 
 // countPart counts the cost of a tested part, which must be above 0.
@@ -266,7 +277,9 @@ func (m *Machine) countPart(x *part) {
 	if x.delegation != nil {
 		m.delegations.chargeHalf(x)
 	}
-	x.policy.Counters.addWithoutHolder(escrow.Credits(x.cost), 0)
+	if !x.policy.takesPermits() {
+		x.policy.Counters.addWithoutHolder(escrow.Credits(x.cost), 0)
+	}
 	x.isCounted = true
 	if x.overflows {
 		m.noteGap(x.policy, GapTooManyKeys, m.now)

@@ -9,7 +9,7 @@ import (
 )
 
 // Test decides a charge in ModeTest, whatever its Mode is, and returns the decision of each part. It evaluates the keys at
-// now, in Unix ms, or at the time of the cluster clock if that is later. It ignores Charge.Reservation.
+// now, in Unix ms, or at the time of the cluster clock if that is later. It makes no reservation, and takes its permits to be free.
 // It fails as the command does, and with ErrForward if this region has inherited one of the policies,
 // is not the home of its key, and uses no fallback for it.
 //
@@ -35,7 +35,7 @@ func (m *Machine) TestBehind(c *Charge, queued []int64, now clock.Millis) ([]str
 		}
 	}
 	test := charging{m: m, now: max(now, m.now), chargeTerms: chargeTerms{mode: ModeTest, operation: c.Operation, maxDelay: c.MaxDelay}}
-	test.atHome, test.lead = c.AtHome, c.Lead
+	test.atHome, test.lead, test.testsReservation = c.AtHome, c.Lead, c.Reservation != nil
 	for i := range c.Parts {
 		p := &c.Parts[i]
 		test.requested = append(test.requested, requestedPart{policyName: []byte(p.Policy), key: []byte(p.Key), partTerms: p.terms()})

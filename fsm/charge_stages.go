@@ -54,6 +54,8 @@ type charging struct {
 	usesHomes bool
 	// exceedsHalf is true if the request needs more of a key than its home may admit. Nothing is decided or charged then.
 	exceedsHalf bool
+	// testsReservation is true if the charging is in ModeTest, and tests a charge that would make a reservation.
+	testsReservation bool
 	// grantsLease is true if the charging only tests the key of a Fleet lease.
 	grantsLease bool
 	// isWhollyInShadow is true if all requested parts are in shadow mode.
@@ -117,11 +119,13 @@ func (c *charging) findPolicies() (inherited int, _ error) {
 		q := &c.requested[i]
 		if p == nil || p.Name != string(q.policyName) {
 			p = c.lookUpPolicy(q.policyName)
-			if err := checkServes(p, q.policyName, c.operation); err != nil {
+			if err := c.checkServes(p, q.policyName); err != nil {
 				return 0, err
 			}
-			if !p.Serves(policy.Charge) {
-				return 0, p.unsupportedError(policy.Charge)
+		}
+		if p.takesPermits() {
+			if err := q.preparePermits(p); err != nil {
+				return 0, err
 			}
 		}
 		if q.isAlternative && p.Then != "" {
@@ -136,6 +140,19 @@ func (c *charging) findPolicies() (inherited int, _ error) {
 		}
 	}
 	return inherited, nil
+}
+
+// checkServes returns an error unless a part of the charge may name p, the policy with the given name, which may be nil.
+func (c *charging) checkServes(p *policyState, name []byte) error {
+	switch {
+	case p == nil || !p.isListed():
+		return unknownPolicy(name)
+	case p.ServesPart(c.operation, c.isReservation() || c.testsReservation):
+		return nil
+	case p.Serves(c.operation):
+		return p.unsupportedError(policy.Charge)
+	}
+	return p.unsupportedError(c.operation)
 }
 
 // lookUpPolicy returns the named policy or nil. Unless the charge is a test, the caller may modify it.
@@ -168,7 +185,7 @@ func (c *charging) decideAll(res *Result) error {
 		return err
 	}
 	if c.isReservation() {
-		if err := c.m.reservations.checkParts(c.requested, c.parts); err != nil {
+		if err := c.m.reservations.checkParts(&c.reservation, c.requested, c.parts); err != nil {
 			return err
 		}
 	}

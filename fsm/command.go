@@ -56,6 +56,7 @@ const (
 	KindSettle             Kind = 81
 	KindCancelReservation  Kind = 82
 	KindResolveReservation Kind = 83
+	KindRenewPermits       Kind = 84
 
 	KindReopen Kind = 105
 

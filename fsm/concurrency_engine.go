@@ -16,7 +16,7 @@ import (
 //
 //   - A slot is the right to have one request in flight (concurrency_slot*.go).
 //   - A ticket waits in a queue for the permits of a semaphore, and then holds them under a fencing
-//     token (concurrency_ticket*.go).
+//     token (concurrency_ticket*.go). A reservation takes tickets without waiting (concurrency_reserved.go).
 //   - A share is a part of the limit that an edge or a region manages by itself
 //     (concurrency_share*.go). Package concurrency/share has the rules.
 type concurrencyEngine struct {

@@ -43,7 +43,7 @@ func (e *concurrencyEngine) revoke(c Revoke) error {
 	ticketKey, slotKey, err := e.findHolder(c.Policy, c.Token)
 	switch {
 	case ticketKey != nil:
-		cow.Edit(e.tickets, ticketKey).revoked = true
+		e.revokeTicket(TicketID(ticketKey))
 	case slotKey != nil:
 		cow.Edit(e.slots, slotKey).revoked = true
 	}

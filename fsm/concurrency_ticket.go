@@ -16,8 +16,8 @@ type TicketID [16]byte
 
 // These constants bound the lifetime of tickets.
 const (
-	// MinTicketTTL and MaxTicketTTL are the bounds of Acquire.TTL, in ms. After a recovery, no
-	// permits are granted for at least MaxTicketTTL, so that all lost tickets have expired.
+	// MinTicketTTL and MaxTicketTTL are the bounds of Acquire.TTL, in ms. Only the tickets of Envoy's holds last longer; see
+	// policyState.maxPermitTTL.
 	MinTicketTTL clock.Millis = 1000
 	MaxTicketTTL clock.Millis = 30_000
 )
@@ -65,7 +65,7 @@ var ticketTable = tableSpec[ticket]{
 	read: func(_ *loader, r *reader) ([]byte, *ticket) {
 		return r.fixed(len(TicketID{})), &ticket{
 			guard: r.id(), key: r.string(MaxKeyLen), permits: r.permits(), order: r.uvarint(), token: r.uvarint(),
-			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + MaxTicketTTL))), holder: r.string(MaxEdgeIDLen), caller: r.caller(),
+			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + MaxReservationTTL))), holder: r.string(MaxEdgeIDLen), caller: r.caller(),
 			revoked: r.hasField(tagTicketRevoked),
 		}
 	},
@@ -95,7 +95,7 @@ func (e *concurrencyEngine) checkTicket(_ string, t *ticket) error {
 		return fmt.Errorf("ticket %x has the token %d, the newest is %d", t.order, t.token, e.m.token)
 	case t.revoked && t.token == 0:
 		return fmt.Errorf("ticket %x is revoked although it holds no permits", t.order)
-	case t.expiresAt > e.m.now+MaxTicketTTL:
+	case t.expiresAt > e.m.now+MaxReservationTTL:
 		return fmt.Errorf("ticket %x until %d lasts too long at %d", t.order, t.expiresAt, e.m.now)
 	}
 	return nil

@@ -40,7 +40,7 @@ type Counters struct {
 	WorstOvershoot escrow.Credits
 	// Excess is the sum of the amounts by which settled costs have exceeded their estimates.
 	Excess escrow.Credits
-	// ExpiredReservations counts the reservations that were charged in full because nobody settled them.
+	// ExpiredReservations counts the reservations that nobody has settled in time. Under a concurrency limit, it counts only Envoy's.
 	ExpiredReservations int64
 }
 

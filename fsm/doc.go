@@ -38,7 +38,7 @@
 //	sketch_*        the usage of keys for which a policy has no room      strategy
 //	penalty_*       the blocks of keys that have exceeded their limits
 //	concurrency_*   slots, semaphore permits and the shares of edges      concurrency, concurrency/share
-//	reservation_*   estimated costs that wait for their settlement
+//	reservation_*   estimates and permits that await their settlement
 //	idempotency_*   responses to requests with an idempotency key
 //	sequence_*      responses to the unacknowledged batches of each edge
 //	audit_*         the audit log
@@ -71,7 +71,7 @@
 //     session), ledger_settle.go and ledger_source.go (the grant), ledger_recall.go,
 //     ledger_visits.go and ledger_revoke.go. ledger_shared.go lets several policies share one count.
 //  5. charge.go defines the one command that decides a request directly, without a lease, and
-//     charge_stages.go decides it. charge_counter.go has the interface of the three engines that
+//     charge_stages.go decides it. charge_counter.go has the interface of the engines that
 //     count. keys_record.go declares a key's record, keys_limit.go says which limit a key has, and
 //     keys_view.go describes a key. idempotency_reply.go stores a decision for a repeated request.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region

@@ -80,7 +80,7 @@ var commandList = slices.Concat(
 	[]commandSpec{sequencedCommand, endSequenceCommand},
 	[]commandSpec{auditedCommand},
 	[]commandSpec{setKeysCommand, adjustKeyCommand, pauseKeyCommand, releaseAssumedCommand},
-	[]commandSpec{settleCommand, cancelReservationCommand, resolveReservationCommand},
+	[]commandSpec{settleCommand, cancelReservationCommand, resolveReservationCommand, renewPermitsCommand},
 	regionCommands,
 	[]commandSpec{returnKeysCommand},
 	[]commandSpec{onBehalfCommand, setBoundsCommand},

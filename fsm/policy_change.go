@@ -124,6 +124,9 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	}
 	m.ledgers.joinPools(pools)
 	m.rebuildDrawers()
+	for _, p := range m.rebuildLongestHolds() { // The lost cluster of a recent recovery may have had the rule too.
+		m.startHold(p, 0)
+	}
 	addJournalLines()
 	m.fair.dropUnusedAllocators()
 	if len(m.outcome.ChangedPolicies) > changed {
@@ -238,7 +241,7 @@ func (m *Machine) checkRules(c Policies) error {
 		// A policy of kind policy.Domain, which holds the rules, serves no operation. A change to
 		// the rules therefore sets mayBreakRules too.
 		old := m.lookUpPolicy([]byte(p.Name))
-		mayBeUnsuitable := !p.Serves(policy.Charge) || p.KeepsDebts()
+		mayBeUnsuitable := !p.Serves(policy.Charge) || p.KeepsDebts() || p.Strategy == policy.LeakyBucket
 		hasOtherPlans := !old.isLive() || !maps.Equal(old.Plans, p.Plans)
 		mayBreakRules = mayBreakRules || mayBeUnsuitable || hasOtherPlans
 		if p.Kind == policy.Domain {
@@ -262,6 +265,12 @@ func (m *Machine) checkRules(c Policies) error {
 			if err := checkRule(&r, d.Name, named); err != nil {
 				return err
 			}
+			if isLocalRuleOfRoot := m.Inherits(r.Policy) && !m.Inherits(d.Name); isLocalRuleOfRoot && r.Hold > MaxTicketTTL &&
+				named != nil && named.Serves(policy.Acquire) {
+				const want = "a hold of at most 30s in the local domain %q, or a domain of the root: after a recovery, the root waits " +
+					"only for the permits of its own rules"
+				return fieldError("rule", r.Descriptor.String(), want, d.Name)
+			}
 		}
 	}
 	return nil
@@ -271,16 +280,35 @@ func (m *Machine) checkRules(c Policies) error {
 func checkRule(r *policy.Rule, domain string, named *policy.Policy) error {
 	switch {
 	case named == nil:
+	case named.Serves(policy.Acquire):
+		return checkPermitRule(r, domain)
 	case !named.Serves(policy.Charge):
-		return fieldError("policy", r.Policy, "a limit or a fair share, because the rule %q of %q names this policy", r.Descriptor, domain)
+		const want = "a limit, a fair share, or a concurrency limit without a strategy, because the rule %q of %q names this policy"
+		return fieldError("policy", r.Policy, want, r.Descriptor, domain)
+	case r.Hold != 0 && named.Strategy == policy.LeakyBucket:
+		const want = "no hold in this rule of %q, because the leaky bucket %q cannot take a turn back"
+		return fieldError("rule", r.Descriptor.String(), want, domain, r.Policy)
 	case r.Plan != "" && !named.Plans.Has(r.Plan):
 		return fieldError("plan", r.Plan, "a plan of %q, because the rule %q of %q names it", r.Policy, r.Descriptor, domain)
 	case named.Then != "" && r.QuotaMode:
 		const want = "no quotaMode in this rule of %q, because %q has then, and would spend credits although another rule has room"
 		return fieldError("rule", r.Descriptor.String(), want, domain, r.Policy)
-	case named.KeepsDebts() && !r.Prepaid && !r.Postpaid:
+	case named.KeepsDebts() && !r.IsPrepaid() && !r.Postpaid:
 		const want = "`prepaid: true` in this rule of %q, or `postpaid: true` if Envoy reports its costs after the response, " +
 			"because a debt under %q lasts for good"
+		return fieldError("rule", r.Descriptor.String(), want, domain, r.Policy)
+	}
+	return nil
+}
+
+// checkPermitRule is checkRule for a rule that names a concurrency limit.
+func checkPermitRule(r *policy.Rule, domain string) error {
+	switch {
+	case r.Hold == 0:
+		const want = "a hold in this rule of %q, such as `hold: 5m`, because %q is a concurrency limit"
+		return fieldError("rule", r.Descriptor.String(), want, domain, r.Policy)
+	case r.Plan != "" || r.Limit != 0 || r.Refunds:
+		const want = "none of plan, limit and refunds in this rule of %q, because %q is a concurrency limit"
 		return fieldError("rule", r.Descriptor.String(), want, domain, r.Policy)
 	}
 	return nil

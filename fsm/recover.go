@@ -196,6 +196,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 	if c.Reopen {
 		m.reopen(Reopen{All: true}, math.MaxInt)
 	}
+	m.concurrency.recoverFrom(&old.concurrency, before)
 	if c.AuditNote != (AuditNote{}) {
 		a := AuditRecord{AuditNote: c.AuditNote}
 		m.audit.addRecord(&a)

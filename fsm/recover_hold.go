@@ -21,7 +21,7 @@ import (
 //     so only an operator ends its hold; but see lostBalanceHorizon. The same is true under billing periods,
 //     where the lost cluster may have begun or extended the window of any key.
 //   - A concurrency limit is held for SlotTTL or, if it also serves permits and shares, for their
-//     maximum TTL.
+//     maximum TTL. Envoy's permits last for the hold of their rule; see policyState.maxPermitTTL.
 //   - Under a strategy without windows, every key counts as exhausted until all leases have expired, and
 //     refills from then on; see setUsageAfterRecovery.
 //
@@ -118,12 +118,40 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	if p.Kind == policy.Concurrency {
 		maxTTL := SlotTTL
 		if p.Serves(policy.Acquire) {
-			maxTTL = max(MaxTicketTTL, concurrency.MaxShareTTL)
+			maxTTL = max(p.maxPermitTTL(), concurrency.MaxShareTTL)
 		}
 		until = max(until, r.Began+maxTTL+clock.Resolution)
 	}
 	return until
 }
+
+// rebuildLongestHolds recomputes policyState.longestHold, and returns the policies for which it has grown.
+func (m *Machine) rebuildLongestHolds() (grown []*policyState) {
+	byPolicy := make(map[string]clock.Millis)
+	for _, d := range cow.All(m.policies) { // any order: only the maximum is kept
+		for i := 0; i < len(d.Rules) && !d.deleted; i++ {
+			if r := &d.Rules[i]; r.Hold > byPolicy[r.Policy] {
+				byPolicy[r.Policy] = r.Hold
+			}
+		}
+	}
+	longestHoldOf := func(p *policyState) clock.Millis {
+		if p.inherited || !p.takesPermits() { // The root keeps the tickets of its policies.
+			return 0
+		}
+		return byPolicy[p.Name]
+	}
+	cow.EditIf(m.policies, func(p *policyState) bool { return p.longestHold != longestHoldOf(p) }, func(p *policyState) {
+		if longestHoldOf(p) > p.longestHold {
+			grown = append(grown, p)
+		}
+		p.longestHold = longestHoldOf(p)
+	})
+	return grown
+}
+
+// maxPermitTTL returns how long a new ticket under the policy may last, in ms. A recovery hold lasts as long.
+func (p *policyState) maxPermitTTL() clock.Millis { return max(MaxTicketTTL, p.longestHold) }
 
 // setUsageAfterRecovery sets the least usage of keys that have no rate state. In a recovered
 // cluster, that is the usage of a key that was exhausted at the time of the recovery or, if the lost
@@ -155,7 +183,11 @@ func (m *Machine) extendHolds(before, now clock.Millis) {
 	incurred := m.rates.takeIncurred(before)
 	m.recovery.Began += now - before
 	cow.EditAll(m.policies, func(p *policyState) {
-		p.notBefore = clock.Stretch(p.notBefore, before, now, max(SlotTTL, MaxTicketTTL, m.settings.MaxLeaseTTL))
+		maxTTL := max(SlotTTL, MaxTicketTTL, m.settings.MaxLeaseTTL)
+		if p.takesPermits() {
+			maxTTL = max(maxTTL, MaxReservationTTL+clock.Resolution)
+		}
+		p.notBefore = clock.Stretch(p.notBefore, before, now, maxTTL)
 		m.setUsageAfterRecovery(p)
 	})
 	m.rates.chargeIncurred(incurred)

@@ -13,7 +13,7 @@ import (
 
 // Reopen is the command that ends the recovery holds of policies. Their keys continue from the
 // usage that the recovered state had. Usage that only the lost cluster knew is forgotten, so each
-// key may exceed its limit once, by at most that limit. The short hold of slots and permits stays,
+// key may exceed its limit once, by at most that limit. The hold of slots and permits stays,
 // because locks depend on it. A reopened policy gets no new hold when it changes. The command is
 // safe to repeat. If there are many rate states, the holds of their keys end in the course of the next
 // entries.

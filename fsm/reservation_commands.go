@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"bytes"
 	"cmp"
 	"fmt"
 	"slices"
@@ -18,27 +17,40 @@ import (
 type Reservation struct {
 	ID        string       // at most MaxLeaseIDLen bytes
 	ExpiresAt clock.Millis // on the cluster clock
+	// PermitTTL is 0 unless the reservation holds permits. Their holder may rely on them for this many ms on its own clock, counted from
+	// before it first sent the request. The margin for clock drift has been subtracted.
+	PermitTTL clock.Millis
+	// PermitsInShadow is true if all of those permits belong to parts in shadow mode, so that their loss must not stop the work.
+	PermitsInShadow bool
 }
 
 // reservationReply encodes the Result of a Charge that has made a reservation: its decisions, followed by the reservation.
 var reservationReply = replyCodec{
 	matches: func(r *Result) bool { return r.Reservation != nil },
 	append: func(b []byte, r *Result) []byte {
-		return appendNumbers(appendString(decisionsReply.append(b, r), r.Reservation.ID), r.Reservation.ExpiresAt)
+		x := r.Reservation
+		return appendBool(appendNumbers(appendString(decisionsReply.append(b, r), x.ID), x.ExpiresAt, x.PermitTTL), x.PermitsInShadow)
 	},
 	read: func(r *reader, res *Result) {
 		decisionsReply.read(r, res)
-		res.Reservation = &Reservation{ID: string(r.leaseID()), ExpiresAt: r.millis()}
+		res.Reservation = &Reservation{ID: string(r.leaseID()), ExpiresAt: r.millis(), PermitTTL: r.millis(), PermitsInShadow: r.bool()}
 	},
 }
 
 // checkParts returns an error if the requested parts of a charge, which were merged into parts, cannot be reserved.
-func (e *reservationEngine) checkParts(requested []requestedPart, parts []part) error {
+func (e *reservationEngine) checkParts(terms *ReservationTerms, requested []requestedPart, parts []part) error {
+	bytes := reservationBytes + len(requested)*reservedPartBytes
 	for i := range parts {
 		x := &parts[i]
 		p := x.policy
+		if p.takesPermits() {
+			if err := terms.checkPermitPart(p); err != nil {
+				return err
+			}
+			bytes += ticketBytes + len(x.key) + MaxLeaseIDLen
+		}
 		// Such parts would be tested independently, and could exceed the pool together.
-		sharesPool := func(y part) bool { return y.policy != p && y.policy.id == p.id && bytes.Equal(y.key, x.key) }
+		sharesPool := func(y part) bool { return y.policy != p && y.policy.id == p.id && slices.Equal(y.key, x.key) }
 		if slices.ContainsFunc(parts[:i], sharesPool) {
 			return fieldError("parts", fmt.Sprintf("two policies with the pool of %q", p.Name), "one policy of each pool for a key")
 		}
@@ -50,9 +62,12 @@ func (e *reservationEngine) checkParts(requested []requestedPart, parts []part) 
 				"with policies of the root is %w: check it separately", p.Name, ErrUnsupported)
 		}
 	}
-	bytes := reservationBytes + len(requested)*reservedPartBytes
 	for i := range requested {
-		if q, x := &requested[i], &parts[requested[i].merged]; !q.policy.inherited && x.heldCost() > 0 {
+		q, x := &requested[i], &parts[requested[i].merged]
+		if q.holdRule != 0 {
+			bytes += holdRuleBytes + len(q.policy.Name)
+		}
+		if !q.policy.inherited && x.heldCost() > 0 {
 			bytes += (1 + len(q.policy.windows)) * sizeOfHold(q.policy.Name, x.requested, len(x.key), q.policy.rate != nil)
 		}
 	}
@@ -68,6 +83,12 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 		r.estimates[i] = q.cost
 		if !q.isEstimate {
 			r.final |= 1 << i
+		}
+		if q.policy.takesPermits() {
+			r.permits |= 1 << i
+		}
+		if rule := (holdRule{q.policy.Name, q.holdRule}); rule.id != 0 && !slices.Contains(r.rules, rule) {
+			r.rules = append(r.rules, rule)
 		}
 		if !q.isLeftOut && parts[q.merged].isCounted {
 			r.charged[i] = q.cost
@@ -101,7 +122,9 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 	cow.Put(e.reservations, reservationKey(number), r)
 	e.schedule(number, r)
 	e.countHolds(r, 1)
-	return &Reservation{ID: e.idOf(number, c.Nonce), ExpiresAt: expiresAt}
+	made := &Reservation{ID: e.idOf(number, c.Nonce), ExpiresAt: expiresAt}
+	e.grantPermits(c, parts, made)
+	return made
 }
 
 // nextNumber returns the number of a reservation that the current command makes.
@@ -117,7 +140,9 @@ func (e *reservationEngine) nextNumber() uint64 {
 // After the expiry, the first Settle corrects only the counts with windows, and does not give back what
 // resets and refunds may have given back since.
 //
-// A repeat with the same costs changes nothing, and neither does a Settle after the reservation was
+// A Settle of the owner says that the work has ended, so it releases the reservation's permits even if it is refused or a dry run.
+//
+// Apart from that, a repeat with the same costs changes nothing, and neither does a Settle after the reservation was
 // canceled; see Result.Settlement. The command is refused with ErrUnknownReservation, with
 // ErrSettled if the reservation was settled with other costs, with ErrForward in a region that has
 // not made the reservation, with ErrNotCounted, or with a FieldError if the costs do not match the parts.
@@ -125,11 +150,11 @@ type Settle struct {
 	ID string
 	// Costs has one element for each part of the Charge, in [0, strategy.MaxCost]. A single
 	// element stands for all parts that are not final, if their estimates are equal. Otherwise that
-	// of a final part must be its original cost.
+	// of a final part must be its original cost, and that of a part with permits is ignored.
 	Costs []int64
 	// Owner must equal ReservationTerms.Owner.
 	Owner string
-	// DryRun is true if the command must fail as it usually would, but change nothing.
+	// DryRun is true if the command must fail as it usually would, but change no count.
 	DryRun bool
 }
 
@@ -192,6 +217,7 @@ var settleCommand = chargeCaller(newCommandSpec(KindSettle, (*reader).settle, as
 
 // settle executes a Settle.
 func (e *reservationEngine) settle(c *Settle) (*Settlement, error) {
+	e.releasePermits(c.ID, c.Owner)
 	number, r, err := e.findConfirmed(c.ID)
 	if err := cmp.Or(c.Validate(), err); err != nil {
 		return nil, err
@@ -233,11 +259,14 @@ func (r *reservation) costsOfParts(given []int64) ([]int64, error) {
 	costs := slices.Clone(r.estimates)
 	if len(given) == len(costs) && len(given) > 1 {
 		for i := range costs {
-			if r.isFinal(i) && given[i] != costs[i] {
+			switch {
+			case !r.isFinal(i):
+				costs[i] = given[i]
+			case given[i] != costs[i] && !r.hasPermits(i):
 				return nil, fieldError(fmt.Sprintf("costs[%d]", i), given[i], "%d, because the part is final", costs[i])
 			}
 		}
-		return given, nil
+		return costs, nil
 	}
 	if len(given) != 1 {
 		return nil, fieldError("costs", fmt.Sprintf("%d of them", len(given)), "one for each of the %d parts", len(costs))
@@ -258,7 +287,8 @@ func (r *reservation) costsOfParts(given []int64) ([]int64, error) {
 }
 
 // CancelReservation is the command with which an operator settles all estimates of any caller's reservation for 0. Final parts stay
-// charged. It has the Result and the errors of a Settle, and a repeat changes nothing.
+// charged. The permits are only revoked, because their holder may still be working. The command has the Result and the errors of a
+// Settle, and a repeat changes nothing.
 type CancelReservation struct{ ID string }
 
 func (*CancelReservation) kind() Kind { return KindCancelReservation }
@@ -293,5 +323,6 @@ func (e *reservationEngine) cancel(id string) (*Settlement, error) {
 	if err := e.checkCosts(r, costs); err != nil {
 		return nil, err
 	}
+	e.revokePermits(id, r.owner)
 	return e.closeWith(number, r, reservationCanceled, costs), nil
 }

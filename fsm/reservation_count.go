@@ -90,7 +90,7 @@ func (e *reservationEngine) countOpen(p *policyState) int { return e.open[p.Name
 // markReserved may run concurrently with itself.
 func (e *reservationEngine) markReserved(x *part, now clock.Millis) {
 	p, key, needed, d := x.policy, x.key, x.need, &x.Decision
-	if len(e.reserved) == 0 || x.overflows || x.mayUseBalance() { // charging.testDraw covers the last case.
+	if len(e.reserved) == 0 || p.takesPermits() || x.overflows || x.mayUseBalance() { // charging.testDraw covers the last case.
 		return
 	}
 	isWindowUsedUp := p.rate == nil && (d.Reason == strategy.ReasonLimit || d.Reason == strategy.ReasonFairShare)

@@ -76,6 +76,10 @@ type reservation struct {
 	// charged at once. Both stay after a settlement, and estimates then holds the settled costs.
 	estimates []int64
 	final     uint64
+	// permits has one bit for each part under a concurrency limit. Those parts are final too.
+	permits uint64
+	// rules lists the distinct values of Part.HoldRule. It is nil once the reservation has ended.
+	rules []holdRule
 	// charged has what each part was charged; see Settlement.Costs. An estimate counts as charged until it is corrected.
 	charged []int64
 	// correctedEnd is Settlement.CorrectedPeriodEnd.
@@ -128,6 +132,9 @@ func (r *reservation) isClosed() bool {
 // isFinal reports whether the part with index i has no estimate.
 func (r *reservation) isFinal(i int) bool { return r.final&(1<<i) != 0 }
 
+// hasPermits reports whether the part with index i is under a concurrency limit.
+func (r *reservation) hasPermits(i int) bool { return r.permits&(1<<i) != 0 }
+
 // attribution implements tableSpec.attribution.
 func (r *reservation) attribution() attribution {
 	if r.isRetained {
@@ -150,6 +157,7 @@ var reservationTable = tableSpec[reservation]{
 		b = appendCaller(appendString(appendNumbers(b, r.final, uint64(r.deadline)), r.owner), r.caller)
 		b = appendList(b, r.estimates, func(b []byte, n *int64) []byte { return appendNumbers(b, *n) })
 		b = appendTentative(appendBool(appendNumbers(appendNumbers(b, r.charged...), r.correctedEnd), r.hasExpired), r.tentative)
+		b = appendStructs(appendNumbers(b, r.permits), r.rules, appendHoldRule)
 		return appendStructs(b, r.holds, func(b []byte, h *hold) []byte {
 			b = appendRequested(appendString(appendNumbers(b, h.part), h.policy), h.requested)
 			b = appendNumbers(appendString(appendString(b, h.count.table), h.count.key), h.count.window)
@@ -170,6 +178,7 @@ var reservationTable = tableSpec[reservation]{
 		}
 		x.correctedEnd = r.millis()
 		x.hasExpired, x.tentative, x.isRetained = r.bool(), r.tentativeTerms(), x.state != reservationOpen
+		x.permits, x.rules = r.uvarint(), readStructs(r, MaxParts, (*reader).holdRule)
 		x.holds = readStructs(r, maxRecord, func(r *reader) hold {
 			return hold{
 				part: int(r.count(MaxParts)), policy: r.policyName(), requested: r.requested(),
@@ -286,24 +295,32 @@ func (e *reservationEngine) idOf(number uint64, nonce [16]byte) string {
 	return clusterTag(e.m.clusterID) + "-" + leaseID(number, nonce)
 }
 
-// lookUp returns the number and the record, for reading, of the reservation with the given ID. It fails with
-// ErrForward if this cluster is a region and the ID belongs to another cluster, and otherwise with
-// ErrUnknownReservation.
-func (e *reservationEngine) lookUp(id string) (uint64, *reservation, error) {
+// parseOwnID returns the number and the nonce in the ID of one of this cluster's reservations. It fails with ErrForward if this
+// cluster is a region and the ID belongs to another cluster, and otherwise with ErrUnknownReservation.
+func (e *reservationEngine) parseOwnID(id string) (number uint64, nonce [16]byte, _ error) {
 	number, nonce, ok := parseReservationID(id)
-	isForeign := !strings.HasPrefix(id, clusterTag(e.m.clusterID))
-	switch r := cow.Get(e.reservations, reservationKey(number)); {
+	switch isForeign := !strings.HasPrefix(id, clusterTag(e.m.clusterID)); {
 	case !ok:
-		return 0, nil, unknownReservation(id, malformedID)
+		return 0, nonce, unknownReservation(id, malformedID)
 	case isForeign && e.m.regions.hasParent():
-		return 0, nil, fmt.Errorf("id: %w", ErrForward)
+		return 0, nonce, fmt.Errorf("id: %w", ErrForward)
 	case isForeign:
-		return 0, nil, unknownReservation(id, "it belongs to another cluster")
-	case r == nil || r.nonce != nonce:
-		return 0, nil, unknownReservation(id, notRemembered)
-	default:
-		return number, r, nil
+		return 0, nonce, unknownReservation(id, "it belongs to another cluster")
 	}
+	return number, nonce, nil
+}
+
+// lookUp returns the number and the record, for reading, of the reservation with the given ID. It has the errors of parseOwnID.
+func (e *reservationEngine) lookUp(id string) (uint64, *reservation, error) {
+	number, nonce, err := e.parseOwnID(id)
+	if err != nil {
+		return 0, nil, err
+	}
+	r := cow.Get(e.reservations, reservationKey(number))
+	if r == nil || r.nonce != nonce {
+		return 0, nil, unknownReservation(id, notRemembered)
+	}
+	return number, r, nil
 }
 
 // find is like lookUp, but returns the record for writing. It expires a reservation that is overdue.
@@ -364,6 +381,10 @@ func (e *reservationEngine) expire(number uint64, r *reservation) {
 			p.Counters.expiredReservations++
 		}
 	}
+	e.recordOutcome(r)
+	if mutant.Active(mutant.ExpiryFreesPermits) {
+		e.releasePermits(e.idOf(number, r.nonce), r.owner)
+	}
 	e.retain(number, r, r.deadline)
 }
 
@@ -374,6 +395,7 @@ func (e *reservationEngine) closeWith(number uint64, r *reservation, state reser
 	if state == reservationCanceled {
 		kind = JournalCancel
 	}
+	e.recordOutcome(r)
 	r.correctedEnd = 0 // The expiry may have set it.
 	e.settleInJournal(kind, number, r, costs, e.m.now)
 	s := &Settlement{Late: r.hasExpired, Canceled: state == reservationCanceled, Costs: r.charged, CorrectedPeriodEnd: r.correctedEnd}

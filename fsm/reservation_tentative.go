@@ -98,6 +98,7 @@ func (e *reservationEngine) confirm(number uint64, r *reservation) {
 func (e *reservationEngine) abandon(number uint64, r *reservation) {
 	e.countHolds(r, -1)
 	e.settleInJournal(JournalCancel, number, r, make([]int64, len(r.estimates)), e.m.now)
+	e.releasePermits(e.idOf(number, r.nonce), r.owner)
 	e.m.idempotency.withdrawResponse(r.tentative.response, number)
 	e.deadlines.remove(number)
 	cow.Delete(e.reservations, reservationKey(number))

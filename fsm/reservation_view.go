@@ -124,8 +124,8 @@ func (r *reservation) selectEstimates(selects func(*hold) bool) (all []Estimate)
 	return all
 }
 
-// EstimatesOf returns the parts that a CancelReservation with the given ID can change. There are none once the reservation is settled or
-// canceled. It fails with ErrUnknownReservation, or with ErrForward in a region that has not made the reservation.
+// EstimatesOf returns the parts that a CancelReservation with the given ID can change, including its permits. It has no estimates
+// once it is settled or canceled. EstimatesOf fails with ErrUnknownReservation, or with ErrForward in a region that has not made the reservation.
 func (m *Machine) EstimatesOf(id string) ([]Estimate, error) {
 	_, r, err := m.reservations.lookUp(id)
 	if err != nil {
@@ -134,6 +134,9 @@ func (m *Machine) EstimatesOf(id string) ([]Estimate, error) {
 	estimates := r.selectEstimates(func(*hold) bool { return true })
 	for i := range estimates { // Permissions name the policy, and not its fallback.
 		estimates[i].Policy = strings.TrimSuffix(estimates[i].Policy, policy.FallbackSuffix)
+	}
+	for _, t := range m.reservations.ticketsOf(id, r.owner) {
+		estimates = append(estimates, Estimate{m.names[t.guard], t.key, t.permits})
 	}
 	return estimates, nil
 }

@@ -195,6 +195,7 @@ type ResultDetails struct {
 	Beat           *HeartbeatResult // for Heartbeat
 	Permit         *Permit          // for Acquire
 	TicketsRenewed *TicketsRenewed  // for RenewTickets
+	PermitsRenewed *PermitsRenewed  // for RenewPermits
 	Consumed       *Consumed        // for a Charge with an incurred part
 	Reservation    *Reservation     // for an admitted Charge with Charge.Reservation
 	Released       *Released        // for ReleaseAssumed

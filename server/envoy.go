@@ -44,6 +44,7 @@ func (s *Server) openEnvoy() (err error) {
 		Clock:       s.node.ClusterTime,
 		Decider:     s.services.Decider(),
 		Refund:      s.router.Refund,
+		Settle:      s.router.SettleForEnvoy,
 		Quota:       quotas,
 		Meter:       s.metrics.meter(),
 		Log:         s.log,

@@ -617,7 +617,9 @@ type DiagnosticsResponse struct {
 	// those that have connected within the last day and have not shown a newer certificate since.
 	ExpiringCallers []*ExpiringCaller `protobuf:"bytes,10,rep,name=expiring_callers,json=expiringCallers,proto3" json:"expiring_callers,omitempty"`
 	// All ports on which the node listens.
-	Listeners     []*Listener `protobuf:"bytes,11,rep,name=listeners,proto3" json:"listeners,omitempty"`
+	Listeners []*Listener `protobuf:"bytes,11,rep,name=listeners,proto3" json:"listeners,omitempty"`
+	// The Envoy rules under this cluster's own policies whose latest holds have mostly expired, at most 100.
+	ExpiringRules []*ExpiringRule `protobuf:"bytes,12,rep,name=expiring_rules,json=expiringRules,proto3" json:"expiring_rules,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -722,6 +724,92 @@ func (x *DiagnosticsResponse) GetListeners() []*Listener {
 	return nil
 }
 
+func (x *DiagnosticsResponse) GetExpiringRules() []*ExpiringRule {
+	if x != nil {
+		return x.ExpiringRules
+	}
+	return nil
+}
+
+// An ExpiringRule is an Envoy rule whose holds expire instead of being settled.
+type ExpiringRule struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The domain, the descriptor and the policy of the rule.
+	Domain  string `protobuf:"bytes,1,opt,name=domain,proto3" json:"domain,omitempty"`
+	Entries string `protobuf:"bytes,2,opt,name=entries,proto3" json:"entries,omitempty"`
+	Policy  string `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
+	// How many of the rule's latest holds have expired, and how many were considered.
+	Expired       int64 `protobuf:"varint,4,opt,name=expired,proto3" json:"expired,omitempty"`
+	Ended         int64 `protobuf:"varint,5,opt,name=ended,proto3" json:"ended,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExpiringRule) Reset() {
+	*x = ExpiringRule{}
+	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExpiringRule) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExpiringRule) ProtoMessage() {}
+
+func (x *ExpiringRule) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExpiringRule.ProtoReflect.Descriptor instead.
+func (*ExpiringRule) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ExpiringRule) GetDomain() string {
+	if x != nil {
+		return x.Domain
+	}
+	return ""
+}
+
+func (x *ExpiringRule) GetEntries() string {
+	if x != nil {
+		return x.Entries
+	}
+	return ""
+}
+
+func (x *ExpiringRule) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *ExpiringRule) GetExpired() int64 {
+	if x != nil {
+		return x.Expired
+	}
+	return 0
+}
+
+func (x *ExpiringRule) GetEnded() int64 {
+	if x != nil {
+		return x.Ended
+	}
+	return 0
+}
+
 // A Listener is a port on which a node listens.
 type Listener struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -739,7 +827,7 @@ type Listener struct {
 
 func (x *Listener) Reset() {
 	*x = Listener{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -751,7 +839,7 @@ func (x *Listener) String() string {
 func (*Listener) ProtoMessage() {}
 
 func (x *Listener) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -764,7 +852,7 @@ func (x *Listener) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Listener.ProtoReflect.Descriptor instead.
 func (*Listener) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Listener) GetName() string {
@@ -812,7 +900,7 @@ type ExpiringCaller struct {
 
 func (x *ExpiringCaller) Reset() {
 	*x = ExpiringCaller{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -824,7 +912,7 @@ func (x *ExpiringCaller) String() string {
 func (*ExpiringCaller) ProtoMessage() {}
 
 func (x *ExpiringCaller) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -837,7 +925,7 @@ func (x *ExpiringCaller) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpiringCaller.ProtoReflect.Descriptor instead.
 func (*ExpiringCaller) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ExpiringCaller) GetName() string {
@@ -889,7 +977,7 @@ type CertificateExpiry struct {
 
 func (x *CertificateExpiry) Reset() {
 	*x = CertificateExpiry{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -901,7 +989,7 @@ func (x *CertificateExpiry) String() string {
 func (*CertificateExpiry) ProtoMessage() {}
 
 func (x *CertificateExpiry) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -914,7 +1002,7 @@ func (x *CertificateExpiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificateExpiry.ProtoReflect.Descriptor instead.
 func (*CertificateExpiry) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CertificateExpiry) GetCertificate() string {
@@ -986,7 +1074,7 @@ const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"\vconnections\x18\x06 \x01(\x03R\vconnections\x12\x18\n" +
 	"\aaddress\x18\a \x01(\tR\aaddress\x12\x16\n" +
 	"\x06issuer\x18\b \x01(\tR\x06issuer\"\x14\n" +
-	"\x12DiagnosticsRequest\"\xe8\x03\n" +
+	"\x12DiagnosticsRequest\"\xa9\x04\n" +
 	"\x13DiagnosticsResponse\x12A\n" +
 	"\fcertificates\x18\x01 \x03(\v2\x1d.tkcoord.v1.CertificateExpiryR\fcertificates\x12\x1f\n" +
 	"\vexposed_key\x18\x02 \x01(\tR\n" +
@@ -1000,7 +1088,14 @@ const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"\x0elast_backup_ms\x18\t \x01(\x03R\flastBackupMs\x12E\n" +
 	"\x10expiring_callers\x18\n" +
 	" \x03(\v2\x1a.tkcoord.v1.ExpiringCallerR\x0fexpiringCallers\x122\n" +
-	"\tlisteners\x18\v \x03(\v2\x14.tkcoord.v1.ListenerR\tlisteners\"|\n" +
+	"\tlisteners\x18\v \x03(\v2\x14.tkcoord.v1.ListenerR\tlisteners\x12?\n" +
+	"\x0eexpiring_rules\x18\f \x03(\v2\x18.tkcoord.v1.ExpiringRuleR\rexpiringRules\"\x88\x01\n" +
+	"\fExpiringRule\x12\x16\n" +
+	"\x06domain\x18\x01 \x01(\tR\x06domain\x12\x18\n" +
+	"\aentries\x18\x02 \x01(\tR\aentries\x12\x16\n" +
+	"\x06policy\x18\x03 \x01(\tR\x06policy\x12\x18\n" +
+	"\aexpired\x18\x04 \x01(\x03R\aexpired\x12\x14\n" +
+	"\x05ended\x18\x05 \x01(\x03R\x05ended\"|\n" +
 	"\bListener\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1c\n" +
@@ -1036,7 +1131,7 @@ func file_tkcoord_v1_access_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_access_proto_rawDescData
 }
 
-var file_tkcoord_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_tkcoord_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_tkcoord_v1_access_proto_goTypes = []any{
 	(*RefusedRequest)(nil),       // 0: tkcoord.v1.RefusedRequest
 	(*RefusedResponse)(nil),      // 1: tkcoord.v1.RefusedResponse
@@ -1047,28 +1142,30 @@ var file_tkcoord_v1_access_proto_goTypes = []any{
 	(*ConnectedCertificate)(nil), // 6: tkcoord.v1.ConnectedCertificate
 	(*DiagnosticsRequest)(nil),   // 7: tkcoord.v1.DiagnosticsRequest
 	(*DiagnosticsResponse)(nil),  // 8: tkcoord.v1.DiagnosticsResponse
-	(*Listener)(nil),             // 9: tkcoord.v1.Listener
-	(*ExpiringCaller)(nil),       // 10: tkcoord.v1.ExpiringCaller
-	(*CertificateExpiry)(nil),    // 11: tkcoord.v1.CertificateExpiry
+	(*ExpiringRule)(nil),         // 9: tkcoord.v1.ExpiringRule
+	(*Listener)(nil),             // 10: tkcoord.v1.Listener
+	(*ExpiringCaller)(nil),       // 11: tkcoord.v1.ExpiringCaller
+	(*CertificateExpiry)(nil),    // 12: tkcoord.v1.CertificateExpiry
 }
 var file_tkcoord_v1_access_proto_depIdxs = []int32{
 	3,  // 0: tkcoord.v1.RefusedResponse.refusals:type_name -> tkcoord.v1.Refusal
 	2,  // 1: tkcoord.v1.RefusedResponse.handshakes:type_name -> tkcoord.v1.FailedHandshake
 	6,  // 2: tkcoord.v1.CertificatesResponse.certificates:type_name -> tkcoord.v1.ConnectedCertificate
-	11, // 3: tkcoord.v1.DiagnosticsResponse.certificates:type_name -> tkcoord.v1.CertificateExpiry
-	10, // 4: tkcoord.v1.DiagnosticsResponse.expiring_callers:type_name -> tkcoord.v1.ExpiringCaller
-	9,  // 5: tkcoord.v1.DiagnosticsResponse.listeners:type_name -> tkcoord.v1.Listener
-	0,  // 6: tkcoord.v1.Access.Refused:input_type -> tkcoord.v1.RefusedRequest
-	4,  // 7: tkcoord.v1.Access.Certificates:input_type -> tkcoord.v1.CertificatesRequest
-	7,  // 8: tkcoord.v1.Access.Diagnostics:input_type -> tkcoord.v1.DiagnosticsRequest
-	1,  // 9: tkcoord.v1.Access.Refused:output_type -> tkcoord.v1.RefusedResponse
-	5,  // 10: tkcoord.v1.Access.Certificates:output_type -> tkcoord.v1.CertificatesResponse
-	8,  // 11: tkcoord.v1.Access.Diagnostics:output_type -> tkcoord.v1.DiagnosticsResponse
-	9,  // [9:12] is the sub-list for method output_type
-	6,  // [6:9] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	12, // 3: tkcoord.v1.DiagnosticsResponse.certificates:type_name -> tkcoord.v1.CertificateExpiry
+	11, // 4: tkcoord.v1.DiagnosticsResponse.expiring_callers:type_name -> tkcoord.v1.ExpiringCaller
+	10, // 5: tkcoord.v1.DiagnosticsResponse.listeners:type_name -> tkcoord.v1.Listener
+	9,  // 6: tkcoord.v1.DiagnosticsResponse.expiring_rules:type_name -> tkcoord.v1.ExpiringRule
+	0,  // 7: tkcoord.v1.Access.Refused:input_type -> tkcoord.v1.RefusedRequest
+	4,  // 8: tkcoord.v1.Access.Certificates:input_type -> tkcoord.v1.CertificatesRequest
+	7,  // 9: tkcoord.v1.Access.Diagnostics:input_type -> tkcoord.v1.DiagnosticsRequest
+	1,  // 10: tkcoord.v1.Access.Refused:output_type -> tkcoord.v1.RefusedResponse
+	5,  // 11: tkcoord.v1.Access.Certificates:output_type -> tkcoord.v1.CertificatesResponse
+	8,  // 12: tkcoord.v1.Access.Diagnostics:output_type -> tkcoord.v1.DiagnosticsResponse
+	10, // [10:13] is the sub-list for method output_type
+	7,  // [7:10] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_access_proto_init() }
@@ -1082,7 +1179,7 @@ func file_tkcoord_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_access_proto_rawDesc), len(file_tkcoord_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -3157,7 +3157,10 @@ type Rule struct {
 	Refunds bool `protobuf:"varint,14,opt,name=refunds,proto3" json:"refunds,omitempty"`
 	// If true, costs are reported after the response, and are charged even beyond the limit. That is the
 	// default, but a rule must have prepaid or postpaid if its policy has `period: never` or `then`.
-	Postpaid      bool `protobuf:"varint,15,opt,name=postpaid,proto3" json:"postpaid,omitempty"`
+	Postpaid bool `protobuf:"varint,15,opt,name=postpaid,proto3" json:"postpaid,omitempty"`
+	// If it is not 0, the request reserves its cost, or takes permits, until Envoy's second call or for
+	// this long. It is from 1,000 to 3,600,000.
+	HoldMs        int64 `protobuf:"varint,16,opt,name=hold_ms,json=holdMs,proto3" json:"hold_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3295,6 +3298,13 @@ func (x *Rule) GetPostpaid() bool {
 		return x.Postpaid
 	}
 	return false
+}
+
+func (x *Rule) GetHoldMs() int64 {
+	if x != nil {
+		return x.HoldMs
+	}
+	return 0
 }
 
 // Rate holds the parameters of a strategy without fixed windows.
@@ -8400,7 +8410,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05limit\x18\x02 \x01(\x03H\x00R\x05limit\x88\x01\x01\x12\x14\n" +
 	"\x05burst\x18\x03 \x01(\x03R\x05burst\x12\x16\n" +
 	"\x06weight\x18\x04 \x01(\rR\x06weightB\b\n" +
-	"\x06_limit\"\x84\x03\n" +
+	"\x06_limit\"\x9d\x03\n" +
 	"\x04Rule\x12\x18\n" +
 	"\aentries\x18\x01 \x01(\tR\aentries\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x17\n" +
@@ -8418,7 +8428,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"quota_mode\x18\f \x01(\bR\tquotaMode\x12\x1a\n" +
 	"\bmetadata\x18\r \x01(\tR\bmetadata\x12\x18\n" +
 	"\arefunds\x18\x0e \x01(\bR\arefunds\x12\x1a\n" +
-	"\bpostpaid\x18\x0f \x01(\bR\bpostpaid\"\x8b\x01\n" +
+	"\bpostpaid\x18\x0f \x01(\bR\bpostpaid\x12\x17\n" +
+	"\ahold_ms\x18\x10 \x01(\x03R\x06holdMs\"\x8b\x01\n" +
 	"\x04Rate\x12\x14\n" +
 	"\x05limit\x18\x01 \x01(\x01R\x05limit\x12\x1b\n" +
 	"\tperiod_ms\x18\x02 \x01(\x01R\bperiodMs\x12\x14\n" +

@@ -367,7 +367,7 @@ type ChargePart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the policy.
 	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// The key, such as a customer's ID.
+	// The key, such as a customer's ID. A concurrency limit ignores it unless it has perKey.
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The units that the request costs. A cost of 0 asks whether one unit is left, and charges
 	// nothing.
@@ -517,7 +517,9 @@ func (x *ChargePart) GetBestEffort() bool {
 type ReservationTerms struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In how many milliseconds the reservation expires, at most 3,600,000. 0 selects 10 minutes.
-	TtlMs         int64 `protobuf:"varint,1,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	TtlMs int64 `protobuf:"varint,1,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// How long its permits last unless they are renewed, from 1,000 to 30,000. 0 selects 10 seconds.
+	PermitTtlMs   int64 `protobuf:"varint,2,opt,name=permit_ttl_ms,json=permitTtlMs,proto3" json:"permit_ttl_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -559,6 +561,13 @@ func (x *ReservationTerms) GetTtlMs() int64 {
 	return 0
 }
 
+func (x *ReservationTerms) GetPermitTtlMs() int64 {
+	if x != nil {
+		return x.PermitTtlMs
+	}
+	return 0
+}
+
 type ChargeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The decision of the binding part. It is absent with CHARGE_MODE_EACH.
@@ -578,9 +587,14 @@ type ChargeResponse struct {
 	// CHARGE_MODE_EACH.
 	Policies []*PolicyTraits `protobuf:"bytes,7,rep,name=policies,proto3" json:"policies,omitempty"`
 	// Present if the request was allowed to wait.
-	Wait          *WaitStatus `protobuf:"bytes,8,opt,name=wait,proto3" json:"wait,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Wait *WaitStatus `protobuf:"bytes,8,opt,name=wait,proto3" json:"wait,omitempty"`
+	// If it is not 0, the reservation holds permits. They are safe to use for this many milliseconds after
+	// the caller first sent the request. A caller that has waited for long should renew them at once.
+	PermitTtlMs int64 `protobuf:"varint,9,opt,name=permit_ttl_ms,json=permitTtlMs,proto3" json:"permit_ttl_ms,omitempty"`
+	// True if all of those permits belong to parts in shadow mode, so that their loss must not stop the work.
+	PermitsInShadow bool `protobuf:"varint,10,opt,name=permits_in_shadow,json=permitsInShadow,proto3" json:"permits_in_shadow,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ChargeResponse) Reset() {
@@ -667,6 +681,20 @@ func (x *ChargeResponse) GetWait() *WaitStatus {
 		return x.Wait
 	}
 	return nil
+}
+
+func (x *ChargeResponse) GetPermitTtlMs() int64 {
+	if x != nil {
+		return x.PermitTtlMs
+	}
+	return 0
+}
+
+func (x *ChargeResponse) GetPermitsInShadow() bool {
+	if x != nil {
+		return x.PermitsInShadow
+	}
+	return false
 }
 
 // PolicyTraits describes a policy to an edge that has no lease under it.
@@ -768,7 +796,8 @@ type SettleRequest struct {
 	// made the reservation can settle it.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The real cost of each part, which may be 0. A single element stands for all estimates, if they
-	// are equal. Otherwise the element of a part that is not an estimate must be its original cost.
+	// are equal. Otherwise the element of a part that is not an estimate must be its original cost,
+	// except under a concurrency limit, where it is ignored.
 	Costs         []int64 `protobuf:"varint,2,rep,packed,name=costs,proto3" json:"costs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -818,6 +847,115 @@ func (x *SettleRequest) GetCosts() []int64 {
 	return nil
 }
 
+type RenewPermitsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// ChargeResponse.reservation_id. Only the caller that made the reservation can renew its permits.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// Like ReservationTerms.permit_ttl_ms. A renewal never shortens the permits.
+	TtlMs         int64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RenewPermitsRequest) Reset() {
+	*x = RenewPermitsRequest{}
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RenewPermitsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RenewPermitsRequest) ProtoMessage() {}
+
+func (x *RenewPermitsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RenewPermitsRequest.ProtoReflect.Descriptor instead.
+func (*RenewPermitsRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *RenewPermitsRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *RenewPermitsRequest) GetTtlMs() int64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+type RenewPermitsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The permits are safe to use for this many milliseconds after the caller sent this request. If it is
+	// 0, they are lost, and the work must stop.
+	TtlMs int64 `protobuf:"varint,1,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// True if they are lost because an operator has revoked them, or has canceled the reservation.
+	Revoked       bool `protobuf:"varint,2,opt,name=revoked,proto3" json:"revoked,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RenewPermitsResponse) Reset() {
+	*x = RenewPermitsResponse{}
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RenewPermitsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RenewPermitsResponse) ProtoMessage() {}
+
+func (x *RenewPermitsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RenewPermitsResponse.ProtoReflect.Descriptor instead.
+func (*RenewPermitsResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *RenewPermitsResponse) GetTtlMs() int64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+func (x *RenewPermitsResponse) GetRevoked() bool {
+	if x != nil {
+		return x.Revoked
+	}
+	return false
+}
+
 type SettleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// True if the reservation had already been settled with the same costs, or had been canceled.
@@ -842,7 +980,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -854,7 +992,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_charge_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_charge_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -867,7 +1005,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SettleResponse) GetRepeated() bool {
@@ -954,9 +1092,10 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	" \x01(\bR\x06shadow\x12\x1c\n" +
 	"\tshortened\x18\v \x01(\bR\tshortened\x12 \n" +
 	"\vbest_effort\x18\x8c\x01 \x01(\bR\n" +
-	"bestEffort\")\n" +
+	"bestEffort\"M\n" +
 	"\x10ReservationTerms\x12\x15\n" +
-	"\x06ttl_ms\x18\x01 \x01(\x03R\x05ttlMs\"\xe1\x02\n" +
+	"\x06ttl_ms\x18\x01 \x01(\x03R\x05ttlMs\x12\"\n" +
+	"\rpermit_ttl_ms\x18\x02 \x01(\x03R\vpermitTtlMs\"\xb1\x03\n" +
 	"\x0eChargeResponse\x124\n" +
 	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12.\n" +
 	"\x05parts\x18\x02 \x03(\v2\x18.throttlekit.v1.DecisionR\x05parts\x12!\n" +
@@ -965,7 +1104,10 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\rexpires_at_ms\x18\x05 \x01(\x03R\vexpiresAtMs\x12\x19\n" +
 	"\bclock_ms\x18\x06 \x01(\x03R\aclockMs\x124\n" +
 	"\bpolicies\x18\a \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\x12*\n" +
-	"\x04wait\x18\b \x01(\v2\x16.tkcoord.v1.WaitStatusR\x04wait\"\xe1\x02\n" +
+	"\x04wait\x18\b \x01(\v2\x16.tkcoord.v1.WaitStatusR\x04wait\x12\"\n" +
+	"\rpermit_ttl_ms\x18\t \x01(\x03R\vpermitTtlMs\x12*\n" +
+	"\x11permits_in_shadow\x18\n" +
+	" \x01(\bR\x0fpermitsInShadow\"\xe1\x02\n" +
 	"\fPolicyTraits\x12\x1a\n" +
 	"\bleasable\x18\x01 \x01(\bR\bleasable\x12\x1b\n" +
 	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\x12\x1b\n" +
@@ -978,7 +1120,13 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"5\n" +
 	"\rSettleRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
-	"\x05costs\x18\x02 \x03(\x03R\x05costs\"\xa9\x01\n" +
+	"\x05costs\x18\x02 \x03(\x03R\x05costs\"<\n" +
+	"\x13RenewPermitsRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x15\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x03R\x05ttlMs\"G\n" +
+	"\x14RenewPermitsResponse\x12\x15\n" +
+	"\x06ttl_ms\x18\x01 \x01(\x03R\x05ttlMs\x12\x18\n" +
+	"\arevoked\x18\x02 \x01(\bR\arevoked\"\xa9\x01\n" +
 	"\x0eSettleResponse\x12\x1a\n" +
 	"\brepeated\x18\x01 \x01(\bR\brepeated\x12\x12\n" +
 	"\x04late\x18\x02 \x01(\bR\x04late\x12\x14\n" +
@@ -994,10 +1142,11 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\x1cCHARGE_OPERATION_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16CHARGE_OPERATION_CHECK\x10\x01\x12\x1a\n" +
 	"\x16CHARGE_OPERATION_DEBIT\x10\x02\x12\x19\n" +
-	"\x15CHARGE_OPERATION_PEEK\x10\x032\x8b\x01\n" +
+	"\x15CHARGE_OPERATION_PEEK\x10\x032\xde\x01\n" +
 	"\aCharges\x12?\n" +
 	"\x06Charge\x12\x19.tkcoord.v1.ChargeRequest\x1a\x1a.tkcoord.v1.ChargeResponse\x12?\n" +
-	"\x06Settle\x12\x19.tkcoord.v1.SettleRequest\x1a\x1a.tkcoord.v1.SettleResponseBL\n" +
+	"\x06Settle\x12\x19.tkcoord.v1.SettleRequest\x1a\x1a.tkcoord.v1.SettleResponse\x12Q\n" +
+	"\fRenewPermits\x12\x1f.tkcoord.v1.RenewPermitsRequest\x1a .tkcoord.v1.RenewPermitsResponseBL\n" +
 	"\x14io.github.tkcoord.v1P\x01Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
@@ -1013,7 +1162,7 @@ func file_tkcoord_v1_charge_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_charge_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tkcoord_v1_charge_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_tkcoord_v1_charge_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_tkcoord_v1_charge_proto_goTypes = []any{
 	(ChargeMode)(0),                // 0: tkcoord.v1.ChargeMode
 	(ChargeOperation)(0),           // 1: tkcoord.v1.ChargeOperation
@@ -1024,26 +1173,30 @@ var file_tkcoord_v1_charge_proto_goTypes = []any{
 	(*ChargeResponse)(nil),         // 6: tkcoord.v1.ChargeResponse
 	(*PolicyTraits)(nil),           // 7: tkcoord.v1.PolicyTraits
 	(*SettleRequest)(nil),          // 8: tkcoord.v1.SettleRequest
-	(*SettleResponse)(nil),         // 9: tkcoord.v1.SettleResponse
-	nil,                            // 10: tkcoord.v1.PolicyTraits.WindowMsByNameEntry
-	(*throttlekitv1.Decision)(nil), // 11: throttlekit.v1.Decision
+	(*RenewPermitsRequest)(nil),    // 9: tkcoord.v1.RenewPermitsRequest
+	(*RenewPermitsResponse)(nil),   // 10: tkcoord.v1.RenewPermitsResponse
+	(*SettleResponse)(nil),         // 11: tkcoord.v1.SettleResponse
+	nil,                            // 12: tkcoord.v1.PolicyTraits.WindowMsByNameEntry
+	(*throttlekitv1.Decision)(nil), // 13: throttlekit.v1.Decision
 }
 var file_tkcoord_v1_charge_proto_depIdxs = []int32{
 	4,  // 0: tkcoord.v1.ChargeRequest.parts:type_name -> tkcoord.v1.ChargePart
 	0,  // 1: tkcoord.v1.ChargeRequest.mode:type_name -> tkcoord.v1.ChargeMode
 	1,  // 2: tkcoord.v1.ChargeRequest.operation:type_name -> tkcoord.v1.ChargeOperation
 	5,  // 3: tkcoord.v1.ChargeRequest.reservation:type_name -> tkcoord.v1.ReservationTerms
-	11, // 4: tkcoord.v1.ChargeResponse.decision:type_name -> throttlekit.v1.Decision
-	11, // 5: tkcoord.v1.ChargeResponse.parts:type_name -> throttlekit.v1.Decision
+	13, // 4: tkcoord.v1.ChargeResponse.decision:type_name -> throttlekit.v1.Decision
+	13, // 5: tkcoord.v1.ChargeResponse.parts:type_name -> throttlekit.v1.Decision
 	7,  // 6: tkcoord.v1.ChargeResponse.policies:type_name -> tkcoord.v1.PolicyTraits
 	3,  // 7: tkcoord.v1.ChargeResponse.wait:type_name -> tkcoord.v1.WaitStatus
-	10, // 8: tkcoord.v1.PolicyTraits.window_ms_by_name:type_name -> tkcoord.v1.PolicyTraits.WindowMsByNameEntry
+	12, // 8: tkcoord.v1.PolicyTraits.window_ms_by_name:type_name -> tkcoord.v1.PolicyTraits.WindowMsByNameEntry
 	2,  // 9: tkcoord.v1.Charges.Charge:input_type -> tkcoord.v1.ChargeRequest
 	8,  // 10: tkcoord.v1.Charges.Settle:input_type -> tkcoord.v1.SettleRequest
-	6,  // 11: tkcoord.v1.Charges.Charge:output_type -> tkcoord.v1.ChargeResponse
-	9,  // 12: tkcoord.v1.Charges.Settle:output_type -> tkcoord.v1.SettleResponse
-	11, // [11:13] is the sub-list for method output_type
-	9,  // [9:11] is the sub-list for method input_type
+	9,  // 11: tkcoord.v1.Charges.RenewPermits:input_type -> tkcoord.v1.RenewPermitsRequest
+	6,  // 12: tkcoord.v1.Charges.Charge:output_type -> tkcoord.v1.ChargeResponse
+	11, // 13: tkcoord.v1.Charges.Settle:output_type -> tkcoord.v1.SettleResponse
+	10, // 14: tkcoord.v1.Charges.RenewPermits:output_type -> tkcoord.v1.RenewPermitsResponse
+	12, // [12:15] is the sub-list for method output_type
+	9,  // [9:12] is the sub-list for method input_type
 	9,  // [9:9] is the sub-list for extension type_name
 	9,  // [9:9] is the sub-list for extension extendee
 	0,  // [0:9] is the sub-list for field type_name
@@ -1061,7 +1214,7 @@ func file_tkcoord_v1_charge_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_charge_proto_rawDesc), len(file_tkcoord_v1_charge_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   9,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,8 +19,9 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Charges_Charge_FullMethodName = "/tkcoord.v1.Charges/Charge"
-	Charges_Settle_FullMethodName = "/tkcoord.v1.Charges/Settle"
+	Charges_Charge_FullMethodName       = "/tkcoord.v1.Charges/Charge"
+	Charges_Settle_FullMethodName       = "/tkcoord.v1.Charges/Settle"
+	Charges_RenewPermits_FullMethodName = "/tkcoord.v1.Charges/RenewPermits"
 )
 
 // ChargesClient is the client API for Charges service.
@@ -34,11 +35,15 @@ const (
 // real cost. If no real cost exceeds its estimate, no limit is exceeded. A reservation that nobody
 // settles is charged in full when it expires.
 //
-// Every node serves both methods, and a reservation can be settled at another node than the one
+// A part of a reservation may name a concurrency limit that has no strategy. Its cost is then a number
+// of permits, which the reservation takes together with its other parts, and never waits for. The
+// caller renews the permits with RenewPermits, and Settle releases them.
+//
+// Every node serves all methods, and a reservation can be settled at another node than the one
 // that made it. A node of a region forwards requests for policies of the root. A key of more than
 // 80 bytes is shortened with a hash. Times are Unix milliseconds on the cluster clock.
 //
-// If the cluster cannot decide, both methods fail with UNAVAILABLE whatever the node's fail mode
+// If the cluster cannot decide, the methods fail with UNAVAILABLE whatever the node's fail mode
 // is. The caller then decides whether to proceed. Charge does not fail in this way if the request
 // needs only parts in shadow mode, and leaves out such a part if it cannot be combined with the others.
 type ChargesClient interface {
@@ -49,9 +54,9 @@ type ChargesClient interface {
 	//   - INVALID_ARGUMENT: a value is out of range, a plan is unknown, or two policies of a reservation
 	//     share a pool.
 	//   - NOT_FOUND: there is no such policy.
-	//   - UNIMPLEMENTED: a policy limits concurrency, does not serve the operation, or is a leaky bucket
-	//     in a part that is an estimate. A reservation with policies of the root also cannot have a
-	//     leaky bucket of the region.
+	//   - UNIMPLEMENTED: a policy does not serve the operation, limits concurrency in a request that is
+	//     no reservation, or is a leaky bucket in a part that is an estimate. A reservation with policies
+	//     of the root also cannot have a leaky bucket of the region.
 	//   - RESOURCE_EXHAUSTED: the caller has too many open reservations, stored responses or waiting requests.
 	//   - FAILED_PRECONDITION: with the reason NOT_COUNTED, an incurred cost cannot be counted.
 	//
@@ -64,7 +69,7 @@ type ChargesClient interface {
 	// windows, both apply only while the window of the reservation lasts, or is one of its key's
 	// last two calendar periods. They then also apply for ten minutes after the reservation has
 	// expired. Settle may be repeated with the same costs. It fails with these codes, and has then
-	// changed nothing:
+	// changed no count, although it may have released the permits:
 	//
 	//   - INVALID_ARGUMENT: a cost is negative, or the costs do not match the parts.
 	//   - NOT_FOUND, with the reason UNKNOWN_RESERVATION: the id is unknown, belongs to another caller, or
@@ -72,6 +77,10 @@ type ChargesClient interface {
 	//   - FAILED_PRECONDITION, with the reason ALREADY_SETTLED: it was settled with other costs.
 	//   - The reason NOT_COUNTED: a count would exceed 2^53-1, or a paid window is no longer kept.
 	Settle(ctx context.Context, in *SettleRequest, opts ...grpc.CallOption) (*SettleResponse, error)
+	// RenewPermits extends the permits of a reservation, also after the reservation itself has expired.
+	// It never restores permits that have expired, and is safe to retry. It fails with INVALID_ARGUMENT if
+	// ttl_ms is out of range, and with NOT_FOUND if the id is malformed or belongs to another cluster.
+	RenewPermits(ctx context.Context, in *RenewPermitsRequest, opts ...grpc.CallOption) (*RenewPermitsResponse, error)
 }
 
 type chargesClient struct {
@@ -102,6 +111,16 @@ func (c *chargesClient) Settle(ctx context.Context, in *SettleRequest, opts ...g
 	return out, nil
 }
 
+func (c *chargesClient) RenewPermits(ctx context.Context, in *RenewPermitsRequest, opts ...grpc.CallOption) (*RenewPermitsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RenewPermitsResponse)
+	err := c.cc.Invoke(ctx, Charges_RenewPermits_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ChargesServer is the server API for Charges service.
 // All implementations must embed UnimplementedChargesServer
 // for forward compatibility.
@@ -113,11 +132,15 @@ func (c *chargesClient) Settle(ctx context.Context, in *SettleRequest, opts ...g
 // real cost. If no real cost exceeds its estimate, no limit is exceeded. A reservation that nobody
 // settles is charged in full when it expires.
 //
-// Every node serves both methods, and a reservation can be settled at another node than the one
+// A part of a reservation may name a concurrency limit that has no strategy. Its cost is then a number
+// of permits, which the reservation takes together with its other parts, and never waits for. The
+// caller renews the permits with RenewPermits, and Settle releases them.
+//
+// Every node serves all methods, and a reservation can be settled at another node than the one
 // that made it. A node of a region forwards requests for policies of the root. A key of more than
 // 80 bytes is shortened with a hash. Times are Unix milliseconds on the cluster clock.
 //
-// If the cluster cannot decide, both methods fail with UNAVAILABLE whatever the node's fail mode
+// If the cluster cannot decide, the methods fail with UNAVAILABLE whatever the node's fail mode
 // is. The caller then decides whether to proceed. Charge does not fail in this way if the request
 // needs only parts in shadow mode, and leaves out such a part if it cannot be combined with the others.
 type ChargesServer interface {
@@ -128,9 +151,9 @@ type ChargesServer interface {
 	//   - INVALID_ARGUMENT: a value is out of range, a plan is unknown, or two policies of a reservation
 	//     share a pool.
 	//   - NOT_FOUND: there is no such policy.
-	//   - UNIMPLEMENTED: a policy limits concurrency, does not serve the operation, or is a leaky bucket
-	//     in a part that is an estimate. A reservation with policies of the root also cannot have a
-	//     leaky bucket of the region.
+	//   - UNIMPLEMENTED: a policy does not serve the operation, limits concurrency in a request that is
+	//     no reservation, or is a leaky bucket in a part that is an estimate. A reservation with policies
+	//     of the root also cannot have a leaky bucket of the region.
 	//   - RESOURCE_EXHAUSTED: the caller has too many open reservations, stored responses or waiting requests.
 	//   - FAILED_PRECONDITION: with the reason NOT_COUNTED, an incurred cost cannot be counted.
 	//
@@ -143,7 +166,7 @@ type ChargesServer interface {
 	// windows, both apply only while the window of the reservation lasts, or is one of its key's
 	// last two calendar periods. They then also apply for ten minutes after the reservation has
 	// expired. Settle may be repeated with the same costs. It fails with these codes, and has then
-	// changed nothing:
+	// changed no count, although it may have released the permits:
 	//
 	//   - INVALID_ARGUMENT: a cost is negative, or the costs do not match the parts.
 	//   - NOT_FOUND, with the reason UNKNOWN_RESERVATION: the id is unknown, belongs to another caller, or
@@ -151,6 +174,10 @@ type ChargesServer interface {
 	//   - FAILED_PRECONDITION, with the reason ALREADY_SETTLED: it was settled with other costs.
 	//   - The reason NOT_COUNTED: a count would exceed 2^53-1, or a paid window is no longer kept.
 	Settle(context.Context, *SettleRequest) (*SettleResponse, error)
+	// RenewPermits extends the permits of a reservation, also after the reservation itself has expired.
+	// It never restores permits that have expired, and is safe to retry. It fails with INVALID_ARGUMENT if
+	// ttl_ms is out of range, and with NOT_FOUND if the id is malformed or belongs to another cluster.
+	RenewPermits(context.Context, *RenewPermitsRequest) (*RenewPermitsResponse, error)
 	mustEmbedUnimplementedChargesServer()
 }
 
@@ -166,6 +193,9 @@ func (UnimplementedChargesServer) Charge(context.Context, *ChargeRequest) (*Char
 }
 func (UnimplementedChargesServer) Settle(context.Context, *SettleRequest) (*SettleResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Settle not implemented")
+}
+func (UnimplementedChargesServer) RenewPermits(context.Context, *RenewPermitsRequest) (*RenewPermitsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RenewPermits not implemented")
 }
 func (UnimplementedChargesServer) mustEmbedUnimplementedChargesServer() {}
 func (UnimplementedChargesServer) testEmbeddedByValue()                 {}
@@ -224,6 +254,24 @@ func _Charges_Settle_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Charges_RenewPermits_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RenewPermitsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ChargesServer).RenewPermits(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Charges_RenewPermits_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ChargesServer).RenewPermits(ctx, req.(*RenewPermitsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Charges_ServiceDesc is the grpc.ServiceDesc for Charges service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -238,6 +286,10 @@ var Charges_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Settle",
 			Handler:    _Charges_Settle_Handler,
+		},
+		{
+			MethodName: "RenewPermits",
+			Handler:    _Charges_RenewPermits_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -917,7 +917,9 @@ type PartLimits struct {
 	Lowered int64 `protobuf:"varint,2,opt,name=lowered,proto3" json:"lowered,omitempty"`
 	// If it is present, the sender has matched the part's whole key against the policy's patterns. It is
 	// the pattern that has won, or empty if none matches.
-	Pattern       *string `protobuf:"bytes,3,opt,name=pattern,proto3,oneof" json:"pattern,omitempty"`
+	Pattern *string `protobuf:"bytes,3,opt,name=pattern,proto3,oneof" json:"pattern,omitempty"`
+	// If it is not 0, it identifies the Envoy rule with a hold that has made the part.
+	HoldRule      uint32 `protobuf:"varint,4,opt,name=hold_rule,json=holdRule,proto3" json:"hold_rule,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -971,6 +973,13 @@ func (x *PartLimits) GetPattern() string {
 		return *x.Pattern
 	}
 	return ""
+}
+
+func (x *PartLimits) GetHoldRule() uint32 {
+	if x != nil {
+		return x.HoldRule
+	}
+	return 0
 }
 
 // Reply is the result of a Call.
@@ -1658,12 +1667,13 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\bHomeView\x12\x12\n" +
 	"\x04part\x18\x01 \x01(\rR\x04part\x12\x1c\n" +
 	"\tremaining\x18\x02 \x01(\x03R\tremaining\x12\x1e\n" +
-	"\vreset_at_ms\x18\x03 \x01(\x03R\tresetAtMs\"o\n" +
+	"\vreset_at_ms\x18\x03 \x01(\x03R\tresetAtMs\"\x8c\x01\n" +
 	"\n" +
 	"PartLimits\x12\x1c\n" +
 	"\trequested\x18\x01 \x01(\x03R\trequested\x12\x18\n" +
 	"\alowered\x18\x02 \x01(\x03R\alowered\x12\x1d\n" +
-	"\apattern\x18\x03 \x01(\tH\x00R\apattern\x88\x01\x01B\n" +
+	"\apattern\x18\x03 \x01(\tH\x00R\apattern\x88\x01\x01\x12\x1b\n" +
+	"\thold_rule\x18\x04 \x01(\rR\bholdRuleB\n" +
 	"\n" +
 	"\b_pattern\"\xce\x02\n" +
 	"\x05Reply\x12\x1a\n" +

@@ -286,6 +286,9 @@ func drawRule(t *rapid.T) Rule {
 	case "unlimited":
 		r.Unlimited = true
 	}
+	if mayHold := r.Policy != "" && !r.Postpaid && !r.QuotaMode; mayHold && rapid.IntRange(0, 7).Draw(t, "holds") == 7 {
+		r.Hold = escrow.Millis(rapid.Int64Range(int64(MinHold), int64(MaxHold)).Draw(t, "hold"))
+	}
 	return r
 }
 

@@ -66,6 +66,14 @@ func (p *Policy) Serves(op Operation) bool {
 	return false
 }
 
+// ServesPart reports whether a part of a charge for op may name the policy. A reservation may also take permits.
+func (p *Policy) ServesPart(op Operation, isReservation bool) bool {
+	if p.Serves(Acquire) {
+		return isReservation && op == Charge
+	}
+	return p.Serves(op) && p.Serves(Charge)
+}
+
 // CachesDenials reports whether nodes and edges may answer a request by repeating a recent denial,
 // instead of sending the request through the Raft log.
 func (p *Policy) CachesDenials() bool { return p.Serves(Charge) && !p.NoDenialCache }

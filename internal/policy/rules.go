@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"reflect"
 	"slices"
 	"strings"
@@ -17,6 +18,15 @@ const (
 	MaxRuleBytes       = 4 << 20 // the texts of all rules together
 	maxDescriptorBytes = 4 << 10
 )
+
+// These constants bound Rule.Hold, in ms. They are the shortest TTL of permits, and the longest of a reservation.
+const (
+	MinHold escrow.Millis = 1000
+	MaxHold escrow.Millis = 3_600_000
+)
+
+// HoldKey is the key of the descriptor in which Envoy's second call returns the hold that its first call has got.
+const HoldKey = "tkcoord.hold"
 
 // A Rule says how requests that match a descriptor are limited. At most one of Policy, Deny and
 // Unlimited is set. If none is, matching requests are not limited, even if a less specific rule
@@ -45,6 +55,9 @@ type Rule struct {
 	// Postpaid states the default: an explicit cost has been spent, and is charged even if the request is denied. A rule whose
 	// policy KeepsDebts must have Prepaid or Postpaid, because the wrong one of them loses money for good.
 	Postpaid bool
+	// Hold, if it is not 0, makes the request a reservation with this TTL, which is in [MinHold, MaxHold]. The descriptor's cost is an
+	// estimate, or a number of permits under a concurrency limit, and Envoy's second call settles the reservation.
+	Hold escrow.Millis
 	// Refunds makes a descriptor with negative hits give units back to its key.
 	Refunds bool
 	// QuotaMode makes the rule one of several alternatives: the rules in this mode deny a request
@@ -56,6 +69,14 @@ type Rule struct {
 	Name string
 	// Replaces lists the names of rules that do not apply to a request that matches this rule.
 	Replaces []string
+}
+
+// IsPrepaid reports whether the rule's costs are requested in advance.
+func (r *Rule) IsPrepaid() bool { return r.Prepaid || r.Hold != 0 }
+
+// IDIn returns a number that identifies the rule of the named Domain policy in statistics. It is never 0.
+func (r *Rule) IDIn(domain string) uint32 {
+	return max(1, crc32.ChecksumIEEE([]byte(domain+r.Descriptor.String())))
 }
 
 // Equal reports whether two rules are the same.
@@ -73,11 +94,16 @@ const ruleOverhead = 11
 // checkRules returns an error for the first invalid rule of a domain, or if the rules are too large.
 func checkRules(rules []Rule) error {
 	seen, length := map[string]bool{}, 0
+	hasHold, hasQuotaMode := false, false
 	for _, r := range rules {
+		hasHold, hasQuotaMode = hasHold || r.Hold != 0, hasQuotaMode || r.QuotaMode
 		if err := r.check(seen); err != nil {
 			return fmt.Errorf("rule %q: %w", clip(r.Descriptor.String()), err)
 		}
 		length += ruleOverhead + len(r.Descriptor.String()+r.Policy+r.Plan+r.Metadata+r.Name+strings.Join(r.Replaces, ","))
+	}
+	if hasHold && hasQuotaMode {
+		return errors.New("a domain cannot have both hold and quotaMode, because a hold needs all rules of its request")
 	}
 	if length > MaxRuleBytes {
 		return fmt.Errorf("the rules take %d bytes: at most %d are allowed in one domain", length, MaxRuleBytes)
@@ -116,6 +142,12 @@ func (r *Rule) check(seen map[string]bool) error {
 		return fmt.Errorf("the limit %d is outside [1, %d]", r.Limit, escrow.MaxCredits)
 	case r.Prepaid && r.Postpaid:
 		return errors.New("a rule has at most one of prepaid and postpaid")
+	case r.Hold != 0 && (r.Hold < MinHold || r.Hold > MaxHold):
+		return fmt.Errorf("the hold of %d ms is outside [%d, %d]", r.Hold, MinHold, MaxHold)
+	case r.Hold != 0 && (r.Policy == "" || r.Postpaid):
+		return errors.New("a rule with hold needs a policy, and cannot be postpaid")
+	case r.Descriptor[0].Key == HoldKey:
+		return errors.New("the descriptor " + HoldKey + " needs no rule")
 	case r.Metadata != "" && !isJSONObject(r.Metadata):
 		return errors.New("the metadata is not a JSON object")
 	case r.Shared && !r.Descriptor[len(r.Descriptor)-1].IsPattern():

@@ -45,7 +45,9 @@ func ChargeFromProto(req *tkcoordv1.ChargeRequest) (fsm.Charge, error) {
 	}
 	c := fsm.Charge{Parts: make([]fsm.Part, len(req.Parts)), Mode: chargeModes[req.Mode], Operation: chargeOperations[req.Operation]}
 	if req.Reservation != nil {
-		c.Reservation = &fsm.ReservationTerms{TTL: cmp.Or(clock.Millis(req.Reservation.TtlMs), DefaultReservationTTL)}
+		c.Reservation = &fsm.ReservationTerms{
+			TTL: cmp.Or(clock.Millis(req.Reservation.TtlMs), DefaultReservationTTL), PermitTTL: clock.Millis(req.Reservation.PermitTtlMs),
+		}
 	}
 	name, plan := "", ""
 	for i, p := range req.Parts {
@@ -72,7 +74,7 @@ func ChargeToProto(c *fsm.Charge) *tkcoordv1.ChargeRequest {
 		Operation: tkcoordv1.ChargeOperation(slices.Index(chargeOperations, c.Operation)),
 	}
 	if c.Reservation != nil {
-		req.Reservation = &tkcoordv1.ReservationTerms{TtlMs: int64(c.Reservation.TTL)}
+		req.Reservation = &tkcoordv1.ReservationTerms{TtlMs: int64(c.Reservation.TTL), PermitTtlMs: int64(c.Reservation.PermitTTL)}
 	}
 	slab := make([]tkcoordv1.ChargePart, len(c.Parts)) // One allocation serves all messages.
 	for i := range c.Parts {
@@ -90,12 +92,15 @@ func ChargeToProto(c *fsm.Charge) *tkcoordv1.ChargeRequest {
 
 // LimitsToProto returns the value of Call.limits for the parts of a charge.
 func LimitsToProto(parts []fsm.Part) []*tkcoordv1.PartLimits {
-	if !slices.ContainsFunc(parts, func(p fsm.Part) bool { return p.Limit != 0 || p.Requested.Limit != 0 || p.Requested.IsMatched }) {
+	needsLimits := func(p fsm.Part) bool {
+		return p.Limit != 0 || p.Requested.Limit != 0 || p.Requested.IsMatched || p.HoldRule != 0
+	}
+	if !slices.ContainsFunc(parts, needsLimits) {
 		return nil
 	}
 	limits := make([]*tkcoordv1.PartLimits, len(parts))
 	for i := range parts {
-		limits[i] = &tkcoordv1.PartLimits{Requested: parts[i].Requested.Limit, Lowered: parts[i].Limit}
+		limits[i] = &tkcoordv1.PartLimits{Requested: parts[i].Requested.Limit, Lowered: parts[i].Limit, HoldRule: parts[i].HoldRule}
 		if parts[i].Requested.IsMatched {
 			limits[i].Pattern = new(parts[i].Requested.Pattern)
 		}
@@ -124,7 +129,7 @@ func HomeViewsFromProto(messages []*tkcoordv1.HomeView) (views []fsm.HomeView) {
 // SetLimits is the reverse of LimitsToProto: it stores limits, which may be empty, in parts.
 func SetLimits(parts []fsm.Part, limits []*tkcoordv1.PartLimits) {
 	for i := range min(len(parts), len(limits)) {
-		parts[i].Requested.Limit, parts[i].Limit = limits[i].GetRequested(), limits[i].GetLowered()
+		parts[i].Requested.Limit, parts[i].Limit, parts[i].HoldRule = limits[i].GetRequested(), limits[i].GetLowered(), limits[i].GetHoldRule()
 		parts[i].Requested.IsMatched, parts[i].Requested.Pattern = limits[i] != nil && limits[i].Pattern != nil, limits[i].GetPattern()
 	}
 }
@@ -144,6 +149,7 @@ func ChargeResponse(c *fsm.Charge, decisions []strategy.Decision, reservation *f
 	}
 	if reservation != nil {
 		res.ReservationId, res.ExpiresAtMs = reservation.ID, int64(reservation.ExpiresAt)
+		res.PermitTtlMs, res.PermitsInShadow = int64(reservation.PermitTTL), reservation.PermitsInShadow
 	}
 	return res
 }
@@ -162,7 +168,10 @@ func ChargeResultFromProto(c *fsm.Charge, res *tkcoordv1.ChargeResponse) ([]stra
 	if res.GetReservationId() == "" {
 		return decisions, nil, nil
 	}
-	return decisions, &fsm.Reservation{ID: res.ReservationId, ExpiresAt: clock.Millis(res.ExpiresAtMs)}, nil
+	return decisions, &fsm.Reservation{
+		ID: res.ReservationId, ExpiresAt: clock.Millis(res.ExpiresAtMs),
+		PermitTTL: clock.Millis(res.PermitTtlMs), PermitsInShadow: res.PermitsInShadow,
+	}, nil
 }
 
 // BalancesToProto returns the value of Reply.balances.
@@ -194,4 +203,15 @@ func SettleResponse(r *fsm.Result) *tkcoordv1.SettleResponse {
 	return &tkcoordv1.SettleResponse{
 		Repeated: s.Repeated, Late: s.Late, Canceled: s.Canceled, Costs: s.Costs, CorrectedPeriodEndMs: int64(s.CorrectedPeriodEnd),
 	}
+}
+
+// RenewPermitsCommand converts a request of Charges.RenewPermits and validates it. The caller must set the command's Owner.
+func RenewPermitsCommand(req *tkcoordv1.RenewPermitsRequest) (*fsm.RenewPermits, error) {
+	cmd := &fsm.RenewPermits{ID: req.Id, TTL: clock.Millis(req.TtlMs)}
+	return cmd, cmd.Validate()
+}
+
+// RenewPermitsResponse converts the result of an [fsm.RenewPermits].
+func RenewPermitsResponse(r *fsm.Result) *tkcoordv1.RenewPermitsResponse {
+	return &tkcoordv1.RenewPermitsResponse{TtlMs: int64(r.PermitsRenewed.TTL), Revoked: r.PermitsRenewed.Revoked}
 }

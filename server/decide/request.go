@@ -156,7 +156,7 @@ type Result struct {
 	CacheAge time.Duration
 	// IsUndecided is true if nobody has decided the request, and Request.FailMode has answered it.
 	IsUndecided bool
-	// Failure is the error for which Request.FailMode has answered, or nil. It says whether the request may have been charged.
+	// Failure is the error for which Request.FailMode or shadow mode has answered, or nil. It says whether the request may have been charged.
 	Failure error
 }
 
@@ -217,7 +217,7 @@ func (d *Decider) findPolicies(q *request) {
 	q.policyVersion, q.isKnown = d.catalog.Version(), true
 	for i := range q.Parts {
 		q.policies[i] = d.catalog.Find(q.Parts[i].Policy)
-		q.isKnown = q.isKnown && q.policies[i].Policy != nil && q.policies[i].Serves(q.Operation)
+		q.isKnown = q.isKnown && q.policies[i].Policy != nil && q.policies[i].ServesPart(q.Operation, q.Reservation != nil)
 	}
 }
 
@@ -227,6 +227,7 @@ func (q *request) isInherited(i int) bool   { return q.policies[i].IsInherited }
 func (q *request) isOwn(i int) bool         { return q.policies[i].Policy != nil && !q.policies[i].IsInherited }
 func (q *request) isAlternative(i int) bool { return q.Parts[i].Alternative }
 func (q *request) isIncurred(i int) bool    { return q.Parts[i].Incurred && q.Mode != fsm.ModeTest }
+func (q *request) takesPermits(i int) bool  { return q.isKnown && q.policies[i].Serves(policy.Acquire) }
 func (q *request) owesCost(i int) bool      { return q.isIncurred(i) && q.Parts[i].Cost > 0 }
 
 func (q *request) hasFallback(i int) bool    { return q.isInherited(i) && q.policies[i].Fallback != nil }

@@ -27,17 +27,20 @@ type MixedID struct {
 	// IDs is indexed by side. An ID is empty if only shadow mode has admitted its side, which then
 	// has nothing to settle.
 	IDs [2]string
-	// layout has one letter for each part of the request, from estimateLetters, differingLetters or
-	// finalLetters.
+	// layout has one letter for each part of the request, from estimateLetters, differingLetters,
+	// finalLetters or permitLetters.
 	layout string
 }
 
 // These letters, by side, describe a part in MixedID.layout. differingLetters replace
-// estimateLetters for an estimate that differs from the request's first one.
+// estimateLetters for an estimate that differs from the request's first one, and permitLetters replace
+// finalLetters for a part under a concurrency limit if its side has taken permits.
 const (
 	estimateLetters  = "ab"
 	differingLetters = "cd"
 	finalLetters     = "AB"
+	permitLetters    = "PQ"
+	allLetters       = estimateLetters + differingLetters + finalLetters + permitLetters
 )
 
 // mixedIDSeparator occurs in no other ID, and needs no escaping in a URL.
@@ -50,7 +53,7 @@ func (id MixedID) String() string {
 // ParseMixedID is the inverse of MixedID.String. It reports false for any other text.
 func ParseMixedID(text string) (MixedID, bool) {
 	fields := strings.SplitN(text, mixedIDSeparator, 3)
-	if len(fields) != 3 || len(fields[2]) > fsm.MaxParts || strings.Trim(fields[2], estimateLetters+differingLetters+finalLetters) != "" {
+	if len(fields) != 3 || len(fields[2]) > fsm.MaxParts || strings.Trim(fields[2], allLetters) != "" {
 		return MixedID{}, false
 	}
 	id := MixedID{IDs: [2]string{fields[0], fields[1]}, layout: fields[2]}
@@ -64,11 +67,16 @@ func (id MixedID) Len() int { return len(id.layout) }
 // PartsOf returns the indexes of the parts of one side.
 func (id MixedID) PartsOf(side int) (indexes []int) {
 	for i, letter := range []byte(id.layout) {
-		if letter == estimateLetters[side] || letter == differingLetters[side] || letter == finalLetters[side] {
+		if strings.IndexByte(allLetters, letter)%len(id.IDs) == side {
 			indexes = append(indexes, i)
 		}
 	}
 	return indexes
+}
+
+// HasPermits reports whether one side has taken permits.
+func (id MixedID) HasPermits(side int) bool {
+	return strings.IndexByte(id.layout, permitLetters[side]) >= 0
 }
 
 // CheckCosts returns an error unless the number of costs in a settlement fits the reservation.
@@ -91,13 +99,16 @@ func (q *request) sideOf(i int) int {
 	return RegionSide
 }
 
-// layout returns MixedID.layout for q.
-func (q *request) layout() string {
+// layout returns MixedID.layout for q, whose sides have made the given reservations.
+func (q *request) layout(sides *[2]fsm.Reservation) string {
 	var layout []byte
 	var firstEstimate int64
 	for i, p := range q.Parts {
 		letters := finalLetters
-		if p.Estimate {
+		switch {
+		case q.takesPermits(i) && sides[q.sideOf(i)].PermitTTL > 0:
+			letters = permitLetters
+		case p.Estimate && !q.takesPermits(i):
 			firstEstimate, letters = cmp.Or(firstEstimate, p.Cost), estimateLetters
 			if p.Cost != firstEstimate {
 				letters = differingLetters
@@ -111,14 +122,14 @@ func (q *request) layout() string {
 // reserveAtBothOwners implements askBothOwners for a reservation. groups is indexed by side. The region reserves tentatively, the root
 // decides, and the region then confirms or abandons its side. Whichever cluster denies the request, no part is charged.
 func (d *Decider) reserveAtBothOwners(ctx context.Context, q *request, groups []group) (Result, error) {
-	id, expiresAt := MixedID{layout: q.layout()}, clock.MaxInstant
+	var sides [2]fsm.Reservation
 	reserve := func(side int, ask func(context.Context, *request) (Result, error)) (Result, error) {
 		return d.split(ctx, q, q.notAsked(), groups[side:side+1], func(ctx context.Context, sub *request) (Result, error) {
 			sub.Reservation = new(*q.Reservation)
 			sub.Reservation.Tentative = side == RegionSide
 			reserved, err := ask(ctx, sub)
 			if r := reserved.Reservation; err == nil && r != nil {
-				id.IDs[side], expiresAt = r.ID, min(expiresAt, r.ExpiresAt)
+				sides[side] = *r
 			}
 			return reserved, err
 		})
@@ -128,6 +139,7 @@ func (d *Decider) reserveAtBothOwners(ctx context.Context, q *request, groups []
 		return own, err
 	}
 	res, err := reserve(RootSide, d.askOwner)
+	id := MixedID{IDs: [2]string{sides[RootSide].ID, sides[RegionSide].ID}, layout: q.layout(&sides)}
 	if err != nil || !q.admits(res.Decisions) {
 		// NB: If the root may have reserved, a retry with the same idempotency key must not be denied by the region.
 		if q.Once.Key == "" || !errors.Is(err, transport.ErrOutcomeUnknown) {
@@ -145,9 +157,24 @@ func (d *Decider) reserveAtBothOwners(ctx context.Context, q *request, groups []
 		res.Decisions[i] = own.Decisions[i]
 	}
 	if id.IDs != [2]string{} {
-		res.Reservation = &fsm.Reservation{ID: id.String(), ExpiresAt: expiresAt}
+		res.Reservation = joinReservations(id, &sides)
 	}
 	return res, nil
+}
+
+// joinReservations describes the reservations of both sides as one, which lasts until the first of them ends.
+func joinReservations(id MixedID, sides *[2]fsm.Reservation) *fsm.Reservation {
+	whole, hasEnforcedPermits := &fsm.Reservation{ID: id.String(), ExpiresAt: clock.MaxInstant}, false
+	for _, r := range sides {
+		if r.ID != "" {
+			whole.ExpiresAt = min(whole.ExpiresAt, r.ExpiresAt)
+		}
+		if r.PermitTTL > 0 {
+			whole.PermitTTL, hasEnforcedPermits = min(cmp.Or(whole.PermitTTL, r.PermitTTL), r.PermitTTL), hasEnforcedPermits || !r.PermitsInShadow
+		}
+	}
+	whole.PermitsInShadow = whole.PermitTTL > 0 && !hasEnforcedPermits
+	return whole
 }
 
 // resolveRegionSide confirms or abandons the tentative reservation in the region, if there is one.

@@ -60,7 +60,7 @@ func (d *Decider) answerUndecided(ctx context.Context, q *request, begin time.Ti
 		}
 	}
 	if IsUndecided(err) && q.isAdmittedByShadowMode() {
-		return Result{Decisions: d.undecidedParts(q, NoAnswer)}, nil
+		return Result{Decisions: d.undecidedParts(q, NoAnswer), Failure: err}, nil
 	}
 	isDeniedAnyway := !q.admitsIf(func(i int) bool { return !q.failsClosed(i) || q.isIncurred(i) })
 	callerMayFailOpen := q.FailMode == DenyIfClosed && !isDeniedAnyway
@@ -142,6 +142,7 @@ func (d *Decider) keepBlocks(q *request, decisions []strategy.Decision) (err err
 	d.replica.Query(func(m *fsm.Machine) {
 		for i, p := range q.Parts {
 			test := fsm.Charge{Parts: []fsm.Part{{Policy: p.Policy, Key: p.Key, Cost: 1, Requested: p.Requested, Shadow: p.Shadow}}}
+			test.Reservation = q.Reservation // Only a reservation may name a concurrency limit.
 			switch tested, failure := m.Test(&test, now); {
 			case errors.Is(failure, fsm.ErrUnknownPlan):
 				err = failure

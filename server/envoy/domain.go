@@ -49,7 +49,11 @@ func newDomains(policies map[string]*policy.Policy) *domains {
 		}
 		d := &domain{table: descriptor.NewTable(p.EnvoyDomain(), policies), counters: counters}
 		for _, r := range d.table.Rules() {
-			d.rules, d.hasRefunds = append(d.rules, d.newRule(r)), d.hasRefunds || r.Refunds
+			built := d.newRule(r)
+			if r.Hold != 0 {
+				built.HoldRule = r.IDIn(name)
+			}
+			d.rules, d.hasRefunds = append(d.rules, built), d.hasRefunds || r.Refunds
 		}
 		all[name] = d
 	}
@@ -157,7 +161,7 @@ func (d *domain) find(w *envoyv1.Descriptor) (*rule, string, error) {
 }
 
 // override returns the rule and the key for a descriptor that brings its own limit. The result
-// copies Refunds from the matching rule. If no rule with a policy matches, it allows refunds if any
+// copies Refunds and Hold from the matching rule. If no rule with a policy matches, it allows refunds if any
 // rule of the domain does.
 func (d *domain) override(entries policy.Descriptor, o *envoyv1.Override) (*rule, string, error) {
 	if o.Unit < 1 || int(o.Unit) > len(policy.Units) {
@@ -167,15 +171,16 @@ func (d *domain) override(entries policy.Descriptor, o *envoyv1.Override) (*rule
 	if most := escrow.MaxPeriod / unit; times > most {
 		return nil, "", status.Errorf(codes.InvalidArgument, "limit.unit_multiplier: got %d, want at most %d", times, most)
 	}
-	own, key := policy.Rule{Limit: int64(o.RequestsPerUnit), Refunds: d.hasRefunds}, ""
+	own, key, holdRule := policy.Rule{Limit: int64(o.RequestsPerUnit), Refunds: d.hasRefunds}, "", uint32(0)
 	if i, _ := d.table.Find(entries); i >= 0 && d.rules[i].Policy != "" {
-		own.Refunds = d.rules[i].Refunds
+		own.Refunds, own.Hold, holdRule = d.rules[i].Refunds, d.rules[i].Hold, d.rules[i].HoldRule
 	}
 	if own.Limit == 0 {
-		own.Deny = times * unit
+		own.Deny, own.Hold = times*unit, 0
 	} else {
 		own.Policy, key = d.table.FindOverride(entries, times*unit)
 	}
 	r := d.newRule(own)
+	r.HoldRule = holdRule
 	return &r, key, nil
 }

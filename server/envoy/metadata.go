@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/server/envoy/descriptor"
 )
 
 // reasonKey is the field of the dynamic metadata that holds the name of a denial's reason.
@@ -17,8 +18,8 @@ const reasonKey = "reason"
 type valueMap = map[string]*structpb.Value
 
 // buildMetadata returns the dynamic metadata of the response to req, or nil if it has none. binding is
-// the result of bindingItem.
-func buildMetadata(req *envoyv1.RateLimitRequest, items []item, binding *item) *structpb.Struct {
+// the result of bindingItem, and hold may be nil.
+func buildMetadata(req *envoyv1.RateLimitRequest, items []item, binding *item, hold *descriptor.Hold) *structpb.Struct {
 	var passed valueMap
 	describes, usesFallback, fromBalance := false, false, int64(0)
 	for i := range items {
@@ -35,11 +36,14 @@ func buildMetadata(req *envoyv1.RateLimitRequest, items []item, binding *item) *
 	}
 	shadowed := shadowedItem(items, binding)
 	hasDenial := binding != nil || shadowed != nil
-	isPlainAdmission := !hasDenial && !usesFallback && fromBalance == 0
+	isPlainAdmission := !hasDenial && !usesFallback && fromBalance == 0 && hold == nil
 	if isPlainAdmission && !describes {
 		return nil
 	}
 	fields := valueMap{}
+	if hold != nil {
+		fields[holdField] = structpb.NewStringValue(hold.String())
+	}
 	if usesFallback {
 		fields["fallback"] = structpb.NewBoolValue(true)
 	}

@@ -30,7 +30,7 @@ type counts struct {
 	ok, over, unavailable, invalid atomic.Int64
 	// passed counts the descriptors that were allowed without enforcing a limit, by reason.
 	passed [numPassReasons]atomic.Int64
-	// lostReports counts descriptors whose reported cost or refund could not be confirmed.
+	// lostReports counts the reported costs, refunds and settlements that could not be confirmed.
 	lostReports atomic.Int64
 	// refused counts the RLS calls and RLQS streams whose caller lacks a role or a permission.
 	refused atomic.Int64
@@ -94,7 +94,8 @@ func (s *Server) instrument(m metric.Meter) (err error) {
 			"unknown_domain": &c.passed[unknownDomain], "no_rule": &c.passed[noRule], "negative_hits": &c.passed[negativeHits],
 			"shadow": &c.passed[inShadow],
 		})
-	counter("rls_lost_reports", "Descriptors whose reported cost or refund may not have been counted.", "", series{"": &c.lostReports})
+	counter("rls_lost_reports", "Reported costs, refunds and settlements of holds that may not have been counted.",
+		"", series{"": &c.lostReports})
 	counter("refused", "RLS calls and RLQS streams that were refused because the Envoy lacks a role or a permission.",
 		"", series{"": &c.refused})
 	gauge("streams", "Open RLQS streams at this node.", &q.Streams)

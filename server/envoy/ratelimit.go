@@ -61,18 +61,21 @@ func (it *item) waitsLongerThan(other *item) bool { return other == nil || it.Wa
 func (s *Server) shouldRateLimit(
 	ctx context.Context, req *envoyv1.RateLimitRequest, caller *access.Identity,
 ) (*envoyv1.RateLimitResponse, error) {
-	items, matches, err := s.match(req)
+	returned := findHold(req)
+	items, matches, err := s.match(req, returned)
+	callCtx := withEarlyDeadline(ctx)
+	defer callCtx.release()
+	settleErr := s.settle(callCtx, req.Domain, returned) // The permits must be released even if the descriptors are invalid.
 	if err != nil {
 		return nil, err
 	}
-	callCtx := withEarlyDeadline(ctx)
-	defer callCtx.release()
 	if err := checkPolicies(matches); err != nil {
 		s.chargeReported(callCtx, matches)
 		return nil, err
 	}
 	s.applyRefunds(callCtx, items, caller)
-	err = s.decide(callCtx, items, matches)
+	hold, err := s.decide(callCtx, req.Domain, items, matches)
+	err = cmp.Or(err, settleErr)
 	if errors.Is(err, admission.ErrOverloaded) {
 		return nil, admission.Status(err)
 	}
@@ -91,7 +94,7 @@ func (s *Server) shouldRateLimit(
 			s.counts.passed[inShadow].Add(1)
 		}
 	}
-	res.DynamicMetadata = buildMetadata(req, items, binding)
+	res.DynamicMetadata = buildMetadata(req, items, binding, hold)
 	return res, nil
 }
 
@@ -123,8 +126,8 @@ func bindingItem(items []item) (binding *item) {
 }
 
 // match returns one item for each descriptor of req, with the descriptor's rule, key and cost, and
-// the Match of each item.
-func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, []*descriptor.Match, error) {
+// the Match of each item. returned is the result of findHold, whose estimates match replaces by the costs in req.
+func (s *Server) match(req *envoyv1.RateLimitRequest, returned *descriptor.Hold) ([]item, []*descriptor.Match, error) {
 	all := s.domains.Load()
 	switch n := len(req.Descriptors); {
 	case req.Domain == "":
@@ -149,11 +152,18 @@ func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, []*descriptor.Mat
 		return items, matches, nil
 	}
 	for i, w := range req.Descriptors {
+		if isHoldDescriptor(w) {
+			continue
+		}
 		if err := s.matchDescriptor(&items[i], d, w, int64(max(1, req.HitsAddend))); err != nil {
 			return nil, nil, err
 		}
 	}
-	descriptor.Resolve(matches)
+	if returned != nil {
+		returned.ResolveSecondCall(req.Domain, matches)
+	} else {
+		descriptor.Resolve(matches)
+	}
 	for i := range items {
 		if items[i].Rule == nil {
 			items[i].rule = nil
@@ -211,11 +221,16 @@ func checkPolicies(matches []*descriptor.Match) error {
 var errUndecided = errors.New("the cluster that owns a policy cannot be reached")
 
 // decide sends the request's one charge, and stores its decisions in the items. If the request is
-// admitted, decide then calls awaitLeakyDelay. An error means that the request is
-// neither admitted nor denied.
-func (s *Server) decide(ctx context.Context, items []item, matches []*descriptor.Match) error {
+// admitted, decide then calls awaitLeakyDelay. The hold is nil unless the charge has made a reservation.
+// An error means that the request is neither admitted nor denied.
+func (s *Server) decide(ctx context.Context, domain string, items []item, matches []*descriptor.Match) (hold *descriptor.Hold, err error) {
 	charge, isDenied := descriptor.ChargeOf(matches)
-	decisions, err := s.submit(ctx, charge)
+	var decisions []strategy.Decision
+	if charge.Reservation != nil {
+		decisions, hold, err = s.reserve(ctx, domain, charge)
+	} else {
+		decisions, err = s.submit(ctx, charge)
+	}
 	for i := range items {
 		switch it := &items[i]; {
 		case it.Rule != nil && it.Rule.Deny != 0:
@@ -226,16 +241,16 @@ func (s *Server) decide(ctx context.Context, items []item, matches []*descriptor
 	}
 	switch {
 	case isDenied || bindingItem(items) != nil: // A denial stands, whatever happened to the other parts.
-		return nil
+		return nil, nil
 	case !slices.ContainsFunc(charge.Parts, func(p fsm.Part) bool { return !p.Shadow }): // No part could have denied the request.
-		return nil
+		return hold, nil
 	case err != nil:
-		return err
+		return nil, err
 	case !decide.Admits(&charge, decisions):
-		return errUndecided
+		return nil, errUndecided
 	}
 	s.awaitLeakyDelay(ctx, items)
-	return nil
+	return hold, nil
 }
 
 // newRequest returns the request for a charge that the node makes for an Envoy. If the cluster

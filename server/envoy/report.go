@@ -13,10 +13,10 @@ import (
 )
 
 // With apply_on_stream_done, Envoy reports the cost of a request after the response, in a second
-// call whose result it ignores. Nothing distinguishes that call from one that requests a cost in
-// advance. This file handles the calls that may be of either kind: it always charges their costs,
-// and responds with whether the costs were within the limits. docs/decisions/interfaces.md gives the
-// reasons.
+// call whose result it ignores. Unless that call returns a hold, nothing distinguishes it from one that
+// requests a cost in advance. This file handles the calls that may be of either kind: it always charges
+// their costs, and responds with whether the costs were within the limits. docs/decisions/interfaces.md
+// gives the reasons.
 
 const (
 	// reportTimeout is how long a node tries to commit a reported cost to the Raft log. It is
@@ -81,13 +81,10 @@ func isReportedCost(p fsm.Part) bool { return p.Incurred && p.Cost > 0 }
 func outlastCall[R any](ctx context.Context, s *Server, send func(context.Context) (R, error)) (none R, _ error) {
 	var result R
 	done := make(chan error, 1)
-	started := s.reports.TryGo(func() error {
-		detached, cancel := context.WithTimeout(s.reporting, reportTimeout)
-		defer cancel()
+	started := s.goInBackground(func(detached context.Context) {
 		var err error
 		result, err = send(detached)
 		done <- err
-		return nil
 	})
 	if !started {
 		return send(ctx)
@@ -98,6 +95,17 @@ func outlastCall[R any](ctx context.Context, s *Server, send func(context.Contex
 	case <-ctx.Done():
 		return none, ctx.Err()
 	}
+}
+
+// goInBackground starts run with a context that lasts for reportTimeout. It reports false, and does nothing, if maxPendingReports
+// functions are running.
+func (s *Server) goInBackground(run func(context.Context)) bool {
+	return s.reports.TryGo(func() error {
+		ctx, cancel := context.WithTimeout(s.reporting, reportTimeout)
+		defer cancel()
+		run(ctx)
+		return nil
+	})
 }
 
 // finishReports waits for at most drainTime for the reported costs that are still pending after

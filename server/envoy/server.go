@@ -78,6 +78,8 @@ type Config struct {
 	// Refund gives the cost of part back to its key, but no more than the key has used. policies
 	// is the access.Identity.Policies of the caller.
 	Refund func(ctx context.Context, part fsm.Part, policies []string) error
+	// Settle executes the settlement of a hold in the cluster that has its reservation.
+	Settle func(context.Context, *fsm.Settle) error
 	Quota  quota.Config
 	Meter  metric.Meter
 	Log    *slog.Logger

@@ -24,7 +24,9 @@ type ReserveRequest struct {
 	ReservedPart
 	Also  []ReservedPart `json:"also,omitempty" maxItems:"63" doc:"Further limits on the same request. All parts are reserved, or none."`
 	TTLMs int64          `json:"ttl_ms,omitempty" minimum:"1" maximum:"3600000" default:"600000" doc:"When the estimates are charged."`
-	AnyOf bool           `json:"any_of,omitempty" doc:"It must be false, because a reservation needs all of its parts."`
+	// PermitTTLMs has the range of AcquireRequest.TTLMs.
+	PermitTTLMs int64 `json:"permit_ttl_ms,omitempty" minimum:"1000" maximum:"30000" doc:"How long permits last unless renewed: by default 10 s."`
+	AnyOf       bool  `json:"any_of,omitempty" doc:"It must be false, because a reservation needs all of its parts."`
 	Waiting
 }
 
@@ -37,6 +39,16 @@ type SettleRequest struct {
 type settleInput struct {
 	ID string `path:"id" minLength:"1" doc:"The id from the response that made the reservation."`
 	request[SettleRequest]
+}
+
+// A RenewPermitsRequest extends the permits of a reservation.
+type RenewPermitsRequest struct {
+	TTLMs int64 `json:"ttl_ms,omitempty" minimum:"1000" maximum:"30000" default:"10000" doc:"How long the permits last unless renewed again."`
+}
+
+type renewPermitsInput struct {
+	ID string `path:"id" minLength:"1" doc:"The id from the response that made the reservation."`
+	request[RenewPermitsRequest]
 }
 
 type listReservationsInput struct {
@@ -64,13 +76,19 @@ func (s *Server) addReservations(api *router) {
 	const tag = "Reservations"
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/reservations", id: "reserve", tag: tag, rpc: tkcoordv1.Charges_Charge_FullMethodName,
-		summary:     "Set the estimated cost of a request aside",
-		description: "A denied request reserves nothing, and also has the status 200. An unsettled reservation is charged when it expires.",
+		summary: "Set the estimated cost of a request aside",
+		description: "A denied request reserves nothing, and also has the status 200. An unsettled reservation is charged when it expires. " +
+			"A part under a concurrency limit takes as many permits as its cost says, and never waits for them.",
 	}, s.reserve)
+	register(api, operation{
+		method: http.MethodPost, path: "/v1/reservations/{id}/renew", id: "renew-reservation-permits", tag: tag,
+		rpc: tkcoordv1.Charges_RenewPermits_FullMethodName, summary: "Extend the permits of a reservation",
+		description: "It does not extend the reservation itself, and never restores permits that have expired. It is safe to retry.",
+	}, renewReservationPermits)
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/reservations/{id}/settle", id: "settle", tag: tag,
 		rpc: tkcoordv1.Charges_Settle_FullMethodName, summary: "End a reservation with the real cost",
-		description: "A smaller cost gives the difference back, and a larger one is charged in full. It is safe to retry.",
+		description: "A smaller cost gives the difference back, and a larger one is charged in full. The permits are released. It is safe to retry.",
 	}, settle)
 	register(api, operation{
 		method: http.MethodGet, path: "/v1/reservations", id: "list-reservations", tag: tag,
@@ -80,7 +98,7 @@ func (s *Server) addReservations(api *router) {
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/reservations/cancel", id: "cancel-reservation", tag: tag,
 		rpc: tkcoordv1.Keys_CancelReservation_FullMethodName, summary: "Give back the estimates of any caller's reservation",
-		description: "Final parts stay charged, and a later settlement changes nothing. It is safe to retry.",
+		description: "Final parts stay charged, permits can no longer be renewed, and a later settlement changes no count. It is safe to retry.",
 	}, cancelReservation)
 }
 
@@ -91,7 +109,7 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*resp
 	}
 	parts := append([]ReservedPart{b.ReservedPart}, b.Also...)
 	r := &decide.Request{Waiting: b.toOptions(), Charge: fsm.Charge{
-		Reservation: &fsm.ReservationTerms{TTL: clock.Millis(b.TTLMs)},
+		Reservation: &fsm.ReservationTerms{TTL: clock.Millis(b.TTLMs), PermitTTL: clock.Millis(b.PermitTTLMs)},
 		Parts: convertAll(parts, func(p ReservedPart) fsm.Part {
 			part := p.toPart(p.Cost)
 			part.Estimate = !p.Final
@@ -108,6 +126,7 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*resp
 	out := jsonv1.ReserveResponse{CheckResponse: jsonv1.CheckResponseOf(v, subjects, int64(s.cfg.Clock()))}
 	if made := res.Reservation; made != nil {
 		out.ID, out.ExpiresAtMs = made.ID, int64(made.ExpiresAt)
+		out.PermitTTLMs, out.PermitsInShadow = int64(made.PermitTTL), made.PermitsInShadow
 	}
 	out.Wait = jsonv1.WaitStatusOf(res.WaitStatus)
 	return &response[jsonv1.ReserveResponse]{out}, nil
@@ -126,6 +145,19 @@ func settle(ctx context.Context, in *settleInput) (*response[jsonv1.Settlement],
 		return nil, err
 	}
 	return &response[jsonv1.Settlement]{jsonv1.SettlementOf(res)}, nil
+}
+
+func renewReservationPermits(ctx context.Context, in *renewPermitsInput) (*response[Permit], error) {
+	res, err := call(ctx, servicesIn(ctx).RenewPermits, &tkcoordv1.RenewPermitsRequest{Id: strings.ToValidUTF8(in.ID, "?"), TtlMs: in.body.TTLMs})
+	switch {
+	case err != nil:
+		return nil, err
+	case res.Revoked:
+		return &response[Permit]{Permit{Reason: "REVOKED"}}, nil
+	case res.TtlMs == 0:
+		return &response[Permit]{Permit{Reason: "EXPIRED"}}, nil
+	}
+	return &response[Permit]{Permit{Acquired: true, Reason: "NONE", TTLMs: res.TtlMs}}, nil
 }
 
 func listReservations(ctx context.Context, in *listReservationsInput) (*response[jsonv1.ReservationPage], error) {

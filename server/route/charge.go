@@ -168,7 +168,7 @@ func (c *ChargeCall) requirePolicies(policies *catalog.Snapshot) error {
 
 // isServedBy reports whether a policy supports the charge. Every policy can describe a key.
 func (c *ChargeCall) isServedBy(e *catalog.Entry) bool {
-	return e.Serves(c.charge.Operation) || c.charge.IsKeyPeek()
+	return e.ServesPart(c.charge.Operation, c.charge.Reservation != nil) || c.charge.IsKeyPeek()
 }
 
 // describeAction names what the caller has asked for, in the words of its API.

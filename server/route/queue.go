@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
@@ -302,7 +303,7 @@ func (t *queueTable) placeOrRemove(c *ChargeCall, w *waiter) *waiter {
 	case d.Allowed:
 		t.remove(w, waitAdmitted)
 		return nil
-	case !c.queueing.CanOutwait(&d):
+	case !c.queueing.CanOutwait(&d), t.lacksPermits(c):
 		t.remove(w, waitDenied)
 		return nil
 	case w == nil:
@@ -319,6 +320,17 @@ func (t *queueTable) placeOrRemove(c *ChargeCall, w *waiter) *waiter {
 	w.expireAfter(placeGrace)
 	t.wakeQueuesOf(w)
 	return w
+}
+
+// lacksPermits reports whether a concurrency limit has denied c. A reservation does not wait for permits, because it would
+// overtake or hold up the tickets in their replicated queue.
+func (t *queueTable) lacksPermits(c *ChargeCall) bool {
+	for i := range c.charge.Parts {
+		if e := t.router.catalog.Lookup(c.charge.Parts[i].Policy); !c.charged.Decisions[i].Allowed && e != nil && e.Serves(policy.Acquire) {
+			return true
+		}
+	}
+	return false
 }
 
 // newWaiter returns a waiter for c that has no place yet.

@@ -16,12 +16,15 @@ import (
 var (
 	Settle = define(22, tkcoordv1.Charges_Settle_FullMethodName, &Operation[*tkcoordv1.SettleRequest, *tkcoordv1.SettleResponse]{
 		toCommand: settleCommand, toResponse: settleResponse, dispatchInRegion: settleInRegion,
-		prepare: func(c *Call, from *incoming.Call, _ *tkcoordv1.SettleRequest) {
-			c.reservationOwner = incoming.CallerScope(from.Caller)
-		},
+		prepare:     setReservationOwner[*tkcoordv1.SettleRequest],
 		countKeys:   func(req *tkcoordv1.SettleRequest) int { return len(req.Costs) },
 		endsDenials: (*tkcoordv1.SettleResponse).GetLate, // A late settlement is like a refund.
 	})
+	RenewPermits = define(29, tkcoordv1.Charges_RenewPermits_FullMethodName,
+		&Operation[*tkcoordv1.RenewPermitsRequest, *tkcoordv1.RenewPermitsResponse]{
+			toCommand: renewPermitsCommand, toResponse: renewPermitsResponse, dispatchInRegion: renewPermitsInRegion,
+			prepare: setReservationOwner[*tkcoordv1.RenewPermitsRequest],
+		})
 	CancelReservation = define(24, tkcoordv1.Keys_CancelReservation_FullMethodName,
 		&Operation[*tkcoordv1.CancelReservationRequest, *tkcoordv1.CancelReservationResponse]{
 			toCommand: cancelCommand, toResponse: cancelResponse,
@@ -32,6 +35,17 @@ var (
 			toCommand: resolveCommand, toResponse: resolveResponse,
 		})
 )
+
+func setReservationOwner[Q any](c *Call, from *incoming.Call, _ Q) {
+	c.reservationOwner = incoming.CallerScope(from.Caller)
+}
+
+// SettleForEnvoy executes the settlement of a hold wherever its reservation is. The ID may be a decide.MixedID. It waits for a
+// leader until ctx ends.
+func (r *Router) SettleForEnvoy(ctx context.Context, cmd *fsm.Settle) error {
+	c := Settle.newCallFor(&Call{reservationOwner: []byte(cmd.Owner)}, &tkcoordv1.SettleRequest{Id: cmd.ID, Costs: cmd.Costs})
+	return c.dispatch(incoming.WithCaller(ctx, nil), r)
+}
 
 func settleCommand(r *Router, c *Call, req *tkcoordv1.SettleRequest) (fsm.Command, error) {
 	cmd, err := wire.SettleCommand(req)
@@ -54,8 +68,13 @@ func settleInRegion(ctx context.Context, r *Router, c *settleCall) error {
 	if id, ok := decide.ParseMixedID(c.In.Id); ok {
 		return settleMixed(ctx, r, c, id)
 	}
+	return c.dispatchByReservation(ctx, r, c.In.Id)
+}
+
+// dispatchByReservation is like dispatchByPolicy for a call that names a reservation of one cluster.
+func (c *MessageCall[Q, R]) dispatchByReservation(ctx context.Context, r *Router, id string) error {
 	err := fsm.ErrForward
-	if !fsm.IsForeignReservation(c.In.Id, r.node.Replica().Notice().ClusterID) {
+	if !fsm.IsForeignReservation(id, r.node.Replica().Notice().ClusterID) {
 		err = c.dispatchInCluster(ctx, r)
 	}
 	if errors.Is(err, fsm.ErrForward) {
@@ -65,7 +84,7 @@ func settleInRegion(ctx context.Context, r *Router, c *settleCall) error {
 }
 
 // settleMixed settles both reservations of a mixed request, and stores the response in c. The
-// region's log tests its side first, so that a request that either cluster refuses changes nothing.
+// region's log tests its side first, so that a request that either cluster refuses changes no count.
 // After any other failure, a retry completes the settlement.
 func settleMixed(ctx context.Context, r *Router, c *settleCall, id decide.MixedID) error {
 	costs := c.In.Costs
@@ -99,6 +118,46 @@ func settleMixed(ctx context.Context, r *Router, c *settleCall, id decide.MixedI
 		}
 	}
 	c.Out = res
+	return nil
+}
+
+func renewPermitsCommand(_ *Router, c *Call, req *tkcoordv1.RenewPermitsRequest) (fsm.Command, error) {
+	cmd, err := wire.RenewPermitsCommand(req)
+	if err != nil {
+		return nil, err
+	}
+	cmd.Owner = string(c.reservationOwner)
+	return cmd, nil
+}
+
+func renewPermitsResponse(_ *Router, _ *tkcoordv1.RenewPermitsRequest, a *transport.Applied) (*tkcoordv1.RenewPermitsResponse, error) {
+	return wire.RenewPermitsResponse(&a.Result), nil
+}
+
+// renewPermitsInRegion sends a renewal to each cluster in which the reservation has permits.
+func renewPermitsInRegion(
+	ctx context.Context, r *Router, c *MessageCall[*tkcoordv1.RenewPermitsRequest, *tkcoordv1.RenewPermitsResponse],
+) error {
+	id, isMixed := decide.ParseMixedID(c.In.Id)
+	if !isMixed {
+		return c.dispatchByReservation(ctx, r, c.In.Id)
+	}
+	c.Out = new(tkcoordv1.RenewPermitsResponse)
+	for _, side := range [...]int{decide.RegionSide, decide.RootSide} {
+		if !id.HasPermits(side) {
+			continue
+		}
+		sub := c.op.newCallFor(&c.Call, &tkcoordv1.RenewPermitsRequest{Id: id.IDs[side], TtlMs: c.In.TtlMs})
+		if err := sub.dispatchByReservation(ctx, r, sub.In.Id); err != nil {
+			return err
+		}
+		if c.Out.TtlMs == 0 || sub.Out.TtlMs < c.Out.TtlMs {
+			c.Out = sub.Out
+		}
+		if c.Out.TtlMs == 0 {
+			break
+		}
+	}
 	return nil
 }
 

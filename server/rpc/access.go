@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/wire"
 )
@@ -51,13 +52,23 @@ func (a *accessService) Certificates(context.Context, *tkcoordv1.CertificatesReq
 	return res, nil
 }
 
-// Diagnostics describes this node's certificates, keys, disk and backups. It needs no leader.
+// maxRulesListed bounds the rules in the response of Access.Diagnostics.
+const maxRulesListed = 100
+
+// Diagnostics describes this node's certificates, keys, disk and backups, and the holds that expire. It needs no leader.
 func (a *accessService) Diagnostics(context.Context, *tkcoordv1.DiagnosticsRequest) (*tkcoordv1.DiagnosticsResponse, error) {
 	node := a.node.Status()
 	res := &tkcoordv1.DiagnosticsResponse{
 		Listeners: a.listeners, RolesEnforced: !a.guard.IsLenient(), GossipKeys: a.node.GossipKeyFingerprints(),
 		DiskSizeBytes: node.Disk.Size, DiskAvailableBytes: node.Disk.Available, DiskNeededBytes: node.Disk.Needed,
 		LastBackupMs: int64(max(node.LastBackup, a.services.Auditor().LastBackup())),
+	}
+	var expiring []fsm.ExpiringRule
+	a.node.Replica().Query(func(m *fsm.Machine) { expiring = m.ExpiringRules() })
+	for _, x := range expiring[:min(len(expiring), maxRulesListed)] {
+		res.ExpiringRules = append(res.ExpiringRules, &tkcoordv1.ExpiringRule{
+			Domain: x.Domain, Entries: wire.ValidUTF8(x.Descriptor), Policy: x.Policy, Expired: int64(x.Expired), Ended: int64(x.Ended),
+		})
 	}
 	t := a.node.TLS()
 	if t == nil {

@@ -44,6 +44,11 @@ func (s *Charges) Settle(ctx context.Context, req *tkcoordv1.SettleRequest) (*tk
 	return s.services.Settle(ctx, req)
 }
 
+// RenewPermits extends the permits of a reservation.
+func (s *Charges) RenewPermits(ctx context.Context, req *tkcoordv1.RenewPermitsRequest) (*tkcoordv1.RenewPermitsResponse, error) {
+	return s.services.RenewPermits(ctx, req)
+}
+
 func waitOptionsOf(req *tkcoordv1.ChargeRequest) decide.WaitOptions {
 	return decide.WaitOptions{WaitMs: req.WaitMs, PollMs: req.PollMs, Arrival: req.ArrivalUs}
 }

@@ -38,6 +38,11 @@ func (s *Services) Decide(ctx context.Context, r *decide.Request) (decide.Result
 	if !r.Caller.IsAuthorized {
 		return decide.Result{}, errUnauthorizedCharge
 	}
+	if r.Reservation != nil {
+		if err := r.Reservation.CheckRenewable(); err != nil {
+			return decide.Result{}, rpcerr.Public(err, s.cfg.Log)
+		}
+	}
 	begin := time.Now()
 	res, err := s.decider.Decide(ctx, r)
 	switch {
@@ -129,4 +134,9 @@ func (s *Services) Settle(ctx context.Context, req *tkcoordv1.SettleRequest) (*t
 		}
 	}
 	return route.Dispatch(ctx, s.router, route.Settle, req)
+}
+
+// RenewPermits extends the permits of a reservation.
+func (s *Services) RenewPermits(ctx context.Context, req *tkcoordv1.RenewPermitsRequest) (*tkcoordv1.RenewPermitsResponse, error) {
+	return route.Dispatch(ctx, s.router, route.RenewPermits, req)
 }

@@ -1077,6 +1077,13 @@ export interface components {
             /** @description The id from the response that granted the permits. */
             id: string;
         };
+        RenewPermitsRequest: {
+            /**
+             * Format: int64
+             * @description How long the permits last unless renewed again. The default is 10000.
+             */
+            ttlMs?: number;
+        };
         RenewRequest: {
             /** @description The id from the response that granted the permits. */
             id: string;
@@ -1129,6 +1136,11 @@ export interface components {
              * @example ann
              */
             key: string;
+            /**
+             * Format: int64
+             * @description How long permits last unless renewed: by default 10 s.
+             */
+            permitTtlMs?: number;
             /** @description One of the policy's plans. It sets the key's limit, unless the key's record does. */
             plan?: string;
             /**
@@ -1183,6 +1195,13 @@ export interface components {
             limit: number;
             /** @description For a stack, the decision of each part, in the order of the request. */
             parts?: components["schemas"]["PartDecision"][];
+            /** @description True if those permits are in shadow mode, so their loss must not stop the work. */
+            permitsInShadow?: boolean;
+            /**
+             * Format: int64
+             * @description If the reservation has permits, for how long after its first attempt they are safe.
+             */
+            permitTtlMs?: number;
             /** @description NONE, or why the request was refused, such as LIMIT, BLOCKED or UNAVAILABLE. */
             reason: components["schemas"]["Reason"];
             /**
@@ -1593,6 +1612,7 @@ export type RefundRequest = components['schemas']['RefundRequest'];
 export type ReleaseAssumedRequest = components['schemas']['ReleaseAssumedRequest'];
 export type Released = components['schemas']['Released'];
 export type ReleaseRequest = components['schemas']['ReleaseRequest'];
+export type RenewPermitsRequest = components['schemas']['RenewPermitsRequest'];
 export type RenewRequest = components['schemas']['RenewRequest'];
 export type ReservedPart = components['schemas']['ReservedPart'];
 export type ReserveRequest = components['schemas']['ReserveRequest'];

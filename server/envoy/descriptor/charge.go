@@ -37,10 +37,8 @@ func (m *Match) ToPart(cost int64) fsm.Part {
 	return part
 }
 
-// Resolve applies the rules by which the matches of one request affect each other. It removes the
-// rules that are replaced, and the rules in shadow mode whose policies are missing, and sets
-// IsReported.
-func Resolve(matches []*Match) {
+// removeInactiveRules removes the rules that are replaced, and the rules in shadow mode whose policies are missing.
+func removeInactiveRules(matches []*Match) {
 	var replaced []string
 	for _, m := range matches {
 		if m.Rule != nil {
@@ -56,6 +54,15 @@ func Resolve(matches []*Match) {
 		if isBrokenShadow || slices.Contains(replaced, m.Rule.Name) {
 			m.Rule = nil
 		}
+	}
+}
+
+// Resolve applies the rules by which the matches of one request affect each other, and sets IsReported.
+func Resolve(matches []*Match) {
+	removeInactiveRules(matches)
+	if slices.ContainsFunc(matches, (*Match).hasHold) {
+		prepareHold(matches)
+		return
 	}
 	// With apply_on_stream_done, Envoy reports the cost of a request after the response, in a call
 	// that looks like any other. One explicit cost under an enforced rule means that the whole call
@@ -73,14 +80,16 @@ func (m *Match) mayBeReported(isReport bool) bool {
 	if m.Rule == nil || m.Rule.Prepaid {
 		return false
 	}
-	hasExplicitCost := m.Hits > 1 || m.HasOwnHits
-	looksLikeReport := isReport || hasExplicitCost
+	looksLikeReport := isReport || m.hasExplicitCost()
 	return m.Hits > 0 && looksLikeReport
 }
 
+// hasExplicitCost reports whether Hits comes from a hits_addend, and is not just the default of 1.
+func (m *Match) hasExplicitCost() bool { return m.Hits > 1 || m.HasOwnHits }
+
 // ChargeOf returns the charge that decides a request with the given resolved matches, and sets
 // their field Part. The charge may have no parts. Rules in quota mode become alternatives, and
-// reported costs become incurred parts.
+// reported costs become incurred parts. If a rule has a hold, the charge of a first call is a reservation.
 //
 // isDenied is true if rules with a limit of 0 deny the request. The charge then only counts the
 // reported costs, and tests the rules in shadow mode.
@@ -106,13 +115,19 @@ func ChargeOf(matches []*Match) (c fsm.Charge, isDenied bool) {
 		isDenied = true
 	}
 	c.Parts, c.Mode = make([]fsm.Part, 0, len(matches)), fsm.ModeEach
+	if !isDenied {
+		c.Reservation = termsOf(matches)
+	}
 	for _, m := range matches {
 		m.Part = -1
-		if m.Rule == nil || m.Rule.Policy == "" {
+		if m.Rule == nil || m.Rule.Policy == "" || (isDenied && m.Rule.TakesPermits()) {
 			continue
 		}
 		p := m.ToPart(m.Hits)
-		p.Incurred = m.IsReported || m.Hits == 0
+		p.Incurred = m.IsReported || (m.Hits == 0 && c.Reservation == nil)
+		if c.Reservation != nil && m.hasHold() {
+			p.Estimate, p.HoldRule = !m.Rule.TakesPermits(), m.Rule.HoldRule
+		}
 		p.BestEffort = m.IsReported // Envoy never repeats a report, so one cost must not fail the others.
 		isRefused := isDenied && !p.Incurred
 		switch {

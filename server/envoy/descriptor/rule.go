@@ -51,7 +51,7 @@ type Counters map[string]*Counter
 func NewCounters(policies map[string]*policy.Policy) Counters {
 	counters := Counters{}
 	for name, p := range policies {
-		if p.Serves(policy.Charge) {
+		if p.ServesPart(policy.Charge, true) {
 			counters[name] = newCounter(p)
 		}
 	}
@@ -65,11 +65,16 @@ type Rule struct {
 	// Counter is the policy that the field Policy names. It is nil if that policy does not exist or
 	// cannot count requests.
 	Counter *Counter
+	// HoldRule is the value of fsm.Part.HoldRule for the rule's estimates and permits.
+	HoldRule uint32
 }
 
 // Bind returns r together with its policy.
 func (c Counters) Bind(r policy.Rule) Rule {
 	bound := Rule{Rule: r, Counter: c[r.Policy]}
+	if bound.TakesPermits() && r.Hold == 0 { // The root may have created the policy after a region's rule.
+		bound.Counter = nil
+	}
 	if bound.Counter != nil && bound.Counter.Shadow {
 		bound.Shadow = true
 	}
@@ -78,6 +83,9 @@ func (c Counters) Bind(r policy.Rule) Rule {
 
 // HasEffect reports whether the rule says anything about the descriptors that match it.
 func (r *Rule) HasEffect() bool { return r.Policy != "" || r.Deny != 0 || r.Unlimited }
+
+// TakesPermits reports whether the rule's policy is a concurrency limit.
+func (r *Rule) TakesPermits() bool { return r.Counter != nil && r.Counter.Serves(policy.Acquire) }
 
 // lacksCounter reports whether the rule names a policy that is missing or cannot count requests.
 func (r *Rule) lacksCounter() bool { return r.Policy != "" && r.Counter == nil }

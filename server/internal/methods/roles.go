@@ -78,6 +78,8 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Charges_Charge_FullMethodName: peekRoles, // The guard lets a reader only test.
 	tkcoordv1.Charges_Settle_FullMethodName: clientRoles,
 
+	tkcoordv1.Charges_RenewPermits_FullMethodName: clientRoles,
+
 	envoyv1.ShouldRateLimit: clientRoles, // These two methods are served by the Envoy listener.
 	envoyv1.StreamQuotas:    edgeRoles,
 

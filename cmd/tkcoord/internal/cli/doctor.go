@@ -22,9 +22,9 @@ func newDoctorCommand(a *cli) *cobra.Command {
 		Short:   "Find the problems of a cluster or a node, and their fixes",
 		Long: `Check a cluster, and say what to do about each problem: quorum, nodes, alarms,
 recovery holds, clocks, certificates, access, files, refused callers, gossip
-keys, disks, memory, backups, versions and parents. The command changes nothing,
-needs the role reader, and also works without a leader or with unreachable
-nodes.
+keys, disks, memory, backups, versions, parents, and Envoy rules whose holds
+expire. The command changes nothing, needs the role reader, and also works
+without a leader or with unreachable nodes.
 
 For a node that does not start, run tkcoord doctor node on its machine.
 
@@ -88,6 +88,7 @@ const (
 	checkJournal      = "journal"
 	checkVersions     = "versions"
 	checkParents      = "parents"
+	checkEnvoy        = "envoy"
 )
 
 // These are the severities of a finding. A warning needs attention, and a failure affects the service

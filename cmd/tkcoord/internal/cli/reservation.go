@@ -94,8 +94,9 @@ func newReservationCancelCommand(a *cli) *cobra.Command {
 what each part stays charged. Final parts are not given back. The cancellation
 is written to the audit log, and may be repeated.
 
-A later settlement by the application changes nothing, so the real cost of a
-request that is still running is never charged.`,
+A later settlement by the application changes no count, so the real cost of a
+request that is still running is never charged. The reservation's permits can no
+longer be renewed, and stay held until they expire or are released.`,
 		Example:           `  tkcoord key reservation cancel "$id"`,
 		Args:              wantArgs(1, 1, "one ID"),
 		ValidArgsFunction: cobra.NoFileCompletions,

@@ -13,9 +13,13 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 	"github.com/tkcoord/tkcoord/internal/wire"
 )
+
+// reservedPermitTTL is the TTL in ms of the permits of a reservation. It is the longest possible, because scripts are slow to renew.
+const reservedPermitTTL = int64(fsm.MaxTicketTTL)
 
 // reserveFlags are the flags of tkcoord reserve.
 type reserveFlags struct {
@@ -38,6 +42,9 @@ that is not settled within --ttl is charged in full.
 With several policies, the cost is reserved under all of them or under none.
 --final names the policies whose cost is already known, such as a limit on
 requests. Their cost is charged at once.
+
+Under a concurrency limit, the cost is a number of permits. They last for 30
+seconds unless tkcoord renew extends them, and tkcoord settle releases them.
 
 The exit code is 0 if the request was allowed, and 3 if it was denied.`,
 		Example: `  tkcoord reserve tokens ann -n 4000 --ttl 2m
@@ -83,7 +90,7 @@ func (f *reserveFlags) request(args []string) (*tkcoordv1.ChargeRequest, error) 
 	if f.ttl < time.Millisecond || f.ttl > edge.MaxReservationTTL {
 		return nil, usagef("--ttl: got %v, want 1ms to %v", f.ttl, edge.MaxReservationTTL)
 	}
-	req := &tkcoordv1.ChargeRequest{Reservation: &tkcoordv1.ReservationTerms{TtlMs: f.ttl.Milliseconds()}}
+	req := &tkcoordv1.ChargeRequest{Reservation: &tkcoordv1.ReservationTerms{TtlMs: f.ttl.Milliseconds(), PermitTtlMs: reservedPermitTTL}}
 	for _, p := range parts {
 		req.Parts = append(req.Parts, &tkcoordv1.ChargePart{Policy: p.Policy, Key: p.Key, Cost: p.N, Plan: p.Plan, Estimate: true})
 	}
@@ -109,7 +116,7 @@ func (a *cli) showReservation(req *tkcoordv1.ChargeRequest, res *tkcoordv1.Charg
 	}
 	reservation := jsonv1.ReserveResponse{
 		CheckResponse: jsonv1.CheckResponseOf(wire.StackDecisionFromProto(res), subjects, time.Now().UnixMilli()),
-		ID:            res.ReservationId, ExpiresAtMs: res.ExpiresAtMs,
+		ID:            res.ReservationId, ExpiresAtMs: res.ExpiresAtMs, PermitTTLMs: res.PermitTtlMs, PermitsInShadow: res.PermitsInShadow,
 	}
 	d := decisionReport{CheckResponse: reservation.CheckResponse}
 	if i := int(res.BindingPart); len(req.Parts) > 1 && i < len(req.Parts) {
@@ -124,10 +131,69 @@ func (a *cli) showReservation(req *tkcoordv1.ChargeRequest, res *tkcoordv1.Charg
 		if err == nil && d.Allowed {
 			_, err = fmt.Fprintf(a.stdout, "\nID       %s\nEXPIRES  %s\n", res.ReservationId, formatSeconds(res.ExpiresAtMs))
 		}
+		if err == nil && res.PermitTtlMs > 0 {
+			_, err = fmt.Fprintf(a.stdout, "PERMITS  held for %d ms\n", res.PermitTtlMs)
+		}
 	case d.Allowed:
 		_, err = fmt.Fprintln(a.stdout, res.ReservationId)
 	}
 	if err == nil && !d.Allowed {
+		return errNo
+	}
+	return err
+}
+
+// A renewalReport is the output of tkcoord renew.
+type renewalReport struct {
+	// TTLMs is 0 if the permits are lost.
+	TTLMs   int64 `json:"ttl_ms"`
+	Revoked bool  `json:"revoked"`
+}
+
+func newRenewCommand(a *cli) *cobra.Command {
+	return &cobra.Command{
+		Use:     "renew ID",
+		GroupID: groupPolicies,
+		Short:   "Extend the permits of a reservation",
+		Long: `Extend the permits that tkcoord reserve has taken under concurrency limits, so
+that they last for another 30 seconds. The reservation itself is not extended.
+
+The exit code is 0 if the permits are still held. It is 3 if they have expired or
+were revoked, and the work must then stop.`,
+		Example:           `  tkcoord renew "$id"`,
+		Args:              wantArgs(1, 1, "one ID"),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			res, err := callAcrossRestart(cmd.Context(), c, retrySafe,
+				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RenewPermitsResponse, error) {
+					return tkcoordv1.NewChargesClient(conn).RenewPermits(ctx, &tkcoordv1.RenewPermitsRequest{Id: args[0], TtlMs: reservedPermitTTL})
+				})
+			if err != nil {
+				return err
+			}
+			return a.showRenewal(renewalReport{res.TtlMs, res.Revoked})
+		},
+	}
+}
+
+// showRenewal prints r, and returns errNo if the permits are lost.
+func (a *cli) showRenewal(r renewalReport) (err error) {
+	switch {
+	case a.opts.output == formatJSON:
+		err = writeJSON(a.stdout, r)
+	case r.Revoked:
+		_, err = fmt.Fprintln(a.stdout, "lost: an operator has revoked the permits")
+	case r.TTLMs == 0:
+		_, err = fmt.Fprintln(a.stdout, "lost: the reservation holds no permits")
+	default:
+		_, err = fmt.Fprintf(a.stdout, "held for %d ms\n", r.TTLMs)
+	}
+	if err == nil && r.TTLMs == 0 {
 		return errNo
 	}
 	return err
@@ -140,11 +206,11 @@ func newSettleCommand(a *cli) *cobra.Command {
 		Short:   "End a reservation with the real cost",
 		Long: `End a reservation with the real cost of its request, which may be 0. A cost
 below the estimate gives the difference back. A cost above it is charged in
-full.
+full. The reservation's permits are released.
 
 Give one cost for each policy of the reservation. A single cost stands for all
-policies that were not --final, if their estimates were equal. The command may
-be repeated with the same costs.
+policies that were neither --final nor concurrency limits, if their estimates
+were equal. The command may be repeated with the same costs.
 
 For ten minutes after the reservation has expired, the command still corrects
 the estimates under fixed windows. It prints what each policy was charged.`,

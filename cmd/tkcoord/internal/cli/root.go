@@ -77,6 +77,7 @@ func commands(a *cli) []*cobra.Command {
 		newCheckCommand(a),
 		newDebitCommand(a),
 		newReserveCommand(a),
+		newRenewCommand(a),
 		newSettleCommand(a),
 		newLockCommand(a),
 		newCertCommand(a),

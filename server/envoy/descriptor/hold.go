@@ -1,0 +1,158 @@
+package descriptor
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/strategy"
+)
+
+// A request that matches a rule with a hold has two calls. The first one is a reservation. Its response has a Hold as dynamic metadata,
+// which Envoy returns in the second call, when the stream has ended. The second call may reach any node, so the Hold has all that is
+// needed to settle the reservation. A client never sees it, and cannot choose it.
+
+// hasHold reports whether the match has a rule with a hold.
+func (m *Match) hasHold() bool { return m.Rule != nil && m.Rule.Hold != 0 }
+
+// prepareHold makes the matches of a first call the parts of one reservation. None of their costs has been spent yet.
+func prepareHold(matches []*Match) {
+	for _, m := range matches {
+		m.IsReported = false
+		switch {
+		case !m.hasHold():
+		case m.Rule.TakesPermits() && !m.HasOwnHits: // The hits of the whole call are meant for the other rules.
+			m.Hits = 1
+		default:
+			m.Hits = max(1, m.Hits)
+		}
+	}
+}
+
+// termsOf returns the terms of the reservation for the resolved matches of a first call, or nil if none has a hold. No rule's hold is
+// exceeded, and permits last for as long as their own rules allow, because their request may still be in flight.
+func termsOf(matches []*Match) (terms *fsm.ReservationTerms) {
+	shortest := func(ttl, hold clock.Millis) clock.Millis { return min(cmp.Or(ttl, hold), hold) }
+	for _, m := range matches {
+		if !m.hasHold() || m.IsReported {
+			continue
+		}
+		if terms == nil {
+			terms = new(fsm.ReservationTerms)
+		}
+		terms.TTL = shortest(terms.TTL, m.Rule.Hold)
+		if m.Rule.TakesPermits() {
+			terms.PermitTTL = shortest(terms.PermitTTL, m.Rule.Hold)
+		}
+	}
+	return terms
+}
+
+// A Hold describes the reservation that a first call has made. The zero Hold means that there is none.
+type Hold struct {
+	// ID is the ID of the reservation.
+	ID string
+	// Costs has the cost of each part.
+	Costs []int64
+	// counts has the result of countOf for each part that is an estimate, and "" for the others.
+	counts []string
+}
+
+// NewHold returns the Hold for the reservation with the given ID, which has the parts of a first call in a domain.
+func NewHold(id, domain string, parts []fsm.Part) Hold {
+	h := Hold{ID: id, Costs: make([]int64, len(parts)), counts: make([]string, len(parts))}
+	for i := range parts {
+		h.Costs[i] = parts[i].Cost
+		if parts[i].Estimate {
+			h.counts[i] = countOf(domain, &parts[i])
+		}
+	}
+	return h
+}
+
+// countOf identifies the policy and the key of a part in a domain. The hash is cryptographic, because a client may choose the key.
+func countOf(domain string, part *fsm.Part) string {
+	sum := sha256.Sum256(fmt.Appendf(nil, "%q%q%q", domain, part.Policy, part.Key))
+	return hex.EncodeToString(sum[:8])
+}
+
+// String returns the text that Envoy keeps: the ID, followed by "~COST" for each final part and by "~COST:COUNT" for each estimate.
+func (h *Hold) String() string {
+	text := []byte(h.ID)
+	for i, cost := range h.Costs {
+		text = strconv.AppendInt(append(text, '~'), cost, 10)
+		if h.counts[i] != "" {
+			text = append(append(text, ':'), h.counts[i]...)
+		}
+	}
+	return string(text)
+}
+
+// ParseHold is the inverse of Hold.String. It returns the zero Hold for any other text, such as the default value that Envoy sends if
+// the first call has made no reservation.
+func ParseHold(text string) Hold {
+	fields := strings.SplitN(text, "~", 1+fsm.MaxParts)
+	if len(fields) < 2 || fields[0] == "" {
+		return Hold{}
+	}
+	h := Hold{ID: fields[0]}
+	for _, field := range fields[1:] {
+		number, count, _ := strings.Cut(field, ":")
+		cost, err := strconv.ParseInt(number, 10, 64)
+		if err != nil || cost < 0 || cost > strategy.MaxCost {
+			return Hold{}
+		}
+		h.Costs, h.counts = append(h.Costs, cost), append(h.counts, count)
+	}
+	return h
+}
+
+// GiveBack sets each estimate to 0, for a request that has not run.
+func (h *Hold) GiveBack() {
+	for i, count := range h.counts {
+		if count != "" {
+			h.Costs[i] = 0
+		}
+	}
+}
+
+// ResolveSecondCall is Resolve for the second call of a request in a domain. Each cost replaces the estimate with its policy and key
+// in h.Costs, and its match then loses its rule. An estimate for which the call has no cost stays as it is. All other costs have
+// been spent too, so they become reported costs.
+func (h *Hold) ResolveSecondCall(domain string, matches []*Match) {
+	removeInactiveRules(matches)
+	isReplaced := make([]bool, len(h.Costs))
+	for _, m := range matches {
+		switch {
+		case m.Rule == nil:
+		case m.Rule.Policy == "" || m.Rule.TakesPermits(), m.hasHold() && !m.hasExplicitCost():
+			m.Rule = nil
+		case h.replaceEstimate(countOf(domain, new(m.ToPart(m.Hits))), m.Hits, isReplaced), m.Hits == 0:
+			m.Rule = nil
+		default:
+			m.IsReported = true
+		}
+	}
+}
+
+// replaceEstimate gives a cost to the first estimate with the given count that is not replaced yet. If all of them are, it adds the
+// cost to the first. It reports false if the count has no estimate.
+func (h *Hold) replaceEstimate(count string, cost int64, isReplaced []bool) bool {
+	for i := range h.counts {
+		if h.counts[i] == count && !isReplaced[i] {
+			h.Costs[i], isReplaced[i] = cost, true
+			return true
+		}
+	}
+	first := slices.Index(h.counts, count)
+	if first >= 0 {
+		h.Costs[first] = min(h.Costs[first]+cost, strategy.MaxCost)
+	}
+	return first >= 0
+}
