@@ -21,3 +21,5 @@ policies:
   fast: { strategy: gcra, limit: 10, period: 1s, burst: 1 }
   paced: { strategy: leakyBucket, limit: 10, period: 1s, maxDelay: 5s }
   exports: { concurrency: { limit: 1, perKey: true } }
+  calls: { concurrency: { limit: 3, perKey: true } }
+  trial_calls: { concurrency: { limit: 1, perKey: true }, shadow: true }

@@ -219,10 +219,12 @@ FORK = """
 import os, sys, tkcoord
 client = tkcoord.Client()
 client.check("api", "ann")
-with client.reserve("tokens", "ann", 500) as reservation:
+also = [{"policy": "exports", "key": "ann"}]
+with client.reserve("tokens", "ann", 500, also=also) as reservation:
     if os.fork() == 0:
         sys.exit(not client.check("api", "ann"))
     assert os.wait()[1] == 0
+    assert client.keys.get("exports", "ann").used == 1
     reservation.cost = 10
 assert client.check("api", "ann").remaining == 0
 assert client.keys.get("tokens", "ann").used == 10

@@ -72,6 +72,12 @@ class Export:
         self.leaks.append(await client.permit("exports", "ann", ttl=self.ttl).until_response_ends())
         return self.async_rows(await client.reserve("tokens", "ann", 400).until_response_ends())
 
+    def reserved(self) -> Any:
+        also: Any = [{"policy": "exports", "key": "ann"}]
+        block = Client().reserve("tokens", "ann", 400, also=also, permit_ttl=self.ttl)
+        self.leaks.append(block.until_response_ends())
+        return self.rows(self.leaks[-1])
+
     def inside(self) -> Any:
         def generate() -> Iterator[bytes]:
             with Client().permit("exports", "ann"), Client().reserve("tokens", "ann", 400) as r:
@@ -197,6 +203,7 @@ ASYNC = ["fastapi", "fastapi-http-middleware", "django-asgi"]
     ("framework", "handler"),
     [
         *((framework, handler) for framework in BLOCKING for handler in ("held", "inside")),
+        *((framework, "reserved") for framework in ("fastapi", "flask")),
         *((framework, "async_held") for framework in ASYNC),
         *((framework, "async_inside") for framework in ASYNC[:2]),
     ],
@@ -344,7 +351,12 @@ def test_block_inside_an_asynchronous_stream_of_django(
 
 @pytest.mark.parametrize(
     ("framework", "handler"),
-    [("fastapi", "async_held"), ("django-asgi", "async_held"), ("flask", "held")],
+    [
+        ("fastapi", "async_held"),
+        ("fastapi", "reserved"),
+        ("django-asgi", "async_held"),
+        ("flask", "held"),
+    ],
 )
 def test_lost_permit_breaks_the_stream(
     framework: str, handler: str, export: Export, tkcoord_node: Node

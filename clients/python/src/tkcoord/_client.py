@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Any, Literal, Self, TypedDict, TypeVar, Unpack
 
 from tkcoord._async_io import ASYNC_IO
+from tkcoord._background import now
 from tkcoord._cluster import find_cluster, local_counts
 from tkcoord._decision import Decision, Reservation
 from tkcoord._encoding import Key, decode, to_ms
@@ -18,7 +19,13 @@ from tkcoord._keys import AsyncKeys
 from tkcoord._local_limit import LocalLimit, OnOutage, validate_on_outage
 from tkcoord._permit import Permit, PermitHold
 from tkcoord._request import Request, Response
-from tkcoord._reservation import ReservationHold, give_back_unanswered, settle
+from tkcoord._reservation import (
+    ReservationHold,
+    give_back,
+    give_back_unanswered,
+    keep_permits,
+    settle,
+)
 from tkcoord._settings import MAX_TIMEOUT, ClientOptions, resolve_settings
 from tkcoord._turn import Admission
 from tkcoord.models import KeyPaused, Settlement
@@ -61,10 +68,12 @@ class ReserveOptions(TypedDict, total=False):
     """Whether the first part's cost is the real cost, which is charged at once."""
     ttl: float
     """The seconds until an unsettled estimate is charged, up to 3,600. The default is 600."""
+    permit_ttl: float
+    """Like the ttl of permit(), for the parts under concurrency limits. The default is 10."""
     max_wait: float
     """The most seconds to wait for the request's turn, as in wait(). The ttl begins then."""
     on_outage: OnOutage
-    """The default is "refuse"."""
+    """The default is "refuse". With any other value, permits that expire do not stop the work."""
 
 
 class AsyncClient:
@@ -101,7 +110,8 @@ class AsyncClient:
         try:
             return await self._admit(Decision, admission, on_outage)
         except BaseException as error:
-            # A proxy may keep the call of a caller who has left open until the request's turn.
+            # A proxy may keep its connection to the node open after the caller has left. The
+            # request would then stay in the queue, and be charged at its turn.
             if admission.has_waited and not isinstance(error, Error):
                 admission.withdraw(find_cluster(self._settings))
             raise
@@ -181,10 +191,14 @@ class AsyncClient:
         estimates are charged. In an outage, the settlement is retried in the background for a
         minute. The work has been done, so a failure is only logged, unless the cost is invalid.
 
+        A part under a concurrency limit takes as many permits as its cost says, and never waits for
+        them. They are renewed until the settlement, and their loss stops the block as in permit().
+
         For a streamed response, call until_response_ends() on the result instead of entering it.
 
         Raises:
-            DeniedError: The estimate does not fit. The block does not run.
+            DeniedError: The estimate does not fit, or no permit is free. The block does not run.
+            PermitLostError: The permits were lost before the block ended.
             APIError: The block has set an invalid cost, such as one cost for unequal estimates.
         """
         estimates = [cost, *(part.get("cost", 1) for part in options.get("also") or ())]
@@ -201,28 +215,42 @@ class AsyncClient:
     ) -> Reservation:
         """Like reserve(), for work that does not fit into a block.
 
-        A denial is a result. If the result has an id, the caller must pass it to settle().
+        A denial is a result. If the result has an id, the caller must pass it to settle(). Work
+        with permits should call the result's raise_if_lost() between its steps. After the ttl, the
+        permits are renewed only for as long as something refers to the result.
         """
         if "idempotency_key" in options:
             raise TypeError("a reservation takes no idempotency_key: each call has its own cost")
         fields: dict[str, Any] = {"policy": policy, "key": key, "cost": cost, **options}
         fields["ttl_ms"] = to_ms(fields.pop("ttl", None))
+        fields["permit_ttl_ms"] = to_ms(fields.pop("permit_ttl", None))
         fields["idempotency_key"] = True
         admission, on_outage = _prepare_admission("/v1/reservations", fields)
+        cluster, sent_at = find_cluster(self._settings), now()
         try:
-            return await self._admit(Reservation, admission, on_outage)
+            reservation = await self._admit(Reservation, admission, on_outage)
         except BaseException as error:
             # A reservation whose response was lost would be charged at its TTL.
             if request := _find_unanswered(admission, error):
-                give_back_unanswered(find_cluster(self._settings), request)
+                give_back_unanswered(cluster, request)
             raise
+        try:
+            allows_outage = on_outage != "refuse"
+            await keep_permits(cluster, self._io, reservation, fields, sent_at, allows_outage)
+        except BaseException as error:
+            give_back(cluster, reservation.id, fields)
+            # A request that may have waited must not fail open.
+            if reservation.wait or not isinstance(error, UnavailableError):
+                raise
+            return _decide_in_outage(Reservation, admission.request, on_outage, error)
+        return reservation
 
     async def settle(self, reservation_id: str, cost: int | Sequence[int]) -> Settlement:
-        """Ends a reservation. It is safe to repeat.
+        """Ends a reservation, and releases its permits. It is safe to repeat.
 
         cost is either the real cost of every part that is not final, or has one for each part.
-        A fraction is rounded up. After an outage or a cancellation, the settlement is retried in
-        the background for a minute.
+        That of a part with permits is ignored, and a fraction is rounded up. After an outage or a
+        cancellation, the settlement is retried in the background for a minute.
         """
         return await settle(find_cluster(self._settings), self._io, reservation_id, cost)
 

@@ -9,7 +9,7 @@ import random
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 from weakref import WeakValueDictionary
 
 from tkcoord._background import Timer, Workers, log, now
@@ -32,6 +32,9 @@ from tkcoord._request import Request, Response, create_api_error, parse_reply
 from tkcoord._settings import Settings
 from tkcoord._slots import Slots
 from tkcoord.models import Problem
+
+if TYPE_CHECKING:
+    from tkcoord._lease import Lease
 
 E = TypeVar("E", bound=Error)
 
@@ -224,12 +227,14 @@ class Cluster:
     Attributes:
         timer: Schedules renewals and retries.
         renewals: The threads that renew permits.
+        leases: The leases of the open reservations with permits, by the ID of the reservation.
         undelivered: The requests that are being retried in the background.
     """
 
     def __init__(self, settings: Settings) -> None:
         self.nodes, self.node_clock = Nodes(settings), NodeClock()
         self.timer, self.renewals = Timer(), Workers(_RENEWAL_THREADS)
+        self.leases: WeakValueDictionary[str, Lease] = WeakValueDictionary()
         self.undelivered: set[Request] = set()
         self._timeout = settings.timeout
         self._retries = Workers(_RETRY_THREADS)

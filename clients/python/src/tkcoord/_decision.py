@@ -2,8 +2,10 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import cast
 
 from tkcoord._errors import ConfigError, DeniedError
+from tkcoord._lease import Lease
 from tkcoord.models import CheckResponse
 
 
@@ -39,10 +41,21 @@ class Reservation(Decision):
     """Names the reservation in settle(). It is None unless the estimate was set aside."""
     expires_at_ms: int | None = None
     """The Unix time at which the estimate is charged, unless it was settled."""
+    permit_ttl_ms: int | None = None
+    """For how long the permits were first granted. It is None if the reservation has no permits."""
+    permits_in_shadow: bool = False
+    """Whether all permits are in shadow mode, so that their loss does not stop the work."""
     cost: int | Sequence[int] | None = None
     """The real cost, which the block of reserve() sets. It has the forms that settle() takes."""
 
+    # An annotation would turn these attributes into fields.
     _is_settled = False
+    _lease = cast(Lease | None, None)
+
+    def raise_if_lost(self) -> None:
+        """Raises PermitLostError if the reservation's permits are gone, and the work must stop."""
+        if self._lease:
+            self._lease.raise_if_lost()
 
     def __setattr__(self, name: str, value: object) -> None:
         if name == "cost" and self._is_settled and value != self.cost:

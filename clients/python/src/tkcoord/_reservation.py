@@ -1,24 +1,66 @@
-"""The settlement of reservations."""
+"""The permits and the settlement of reservations."""
 
+import contextlib
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
 
-from tkcoord._background import log
+from tkcoord._background import log, now
 from tkcoord._cluster import Cluster
 from tkcoord._decision import Reservation
 from tkcoord._encoding import decode
 from tkcoord._errors import APIError, Error, UnavailableError, describe
 from tkcoord._exchange import IO
 from tkcoord._hold import Hold
+from tkcoord._lease import MAX_LATE_GRANTS, Lease
 from tkcoord._request import Request, Response
 from tkcoord.models import Settlement
 
 # How many seconds a settlement is retried in the background.
 _SETTLEMENT_TIMEOUT = 60.0
+# For how long a reservation lasts if its request has no TTL.
+_DEFAULT_TTL_MS = 600_000
 _SETTLE = "settle, so the estimate stays"
 _GIVE_BACK = "give back an unused reservation"
+
+
+def _create_path(reservation_id: str, operation: str) -> str:
+    return f"/v1/reservations/{quote(reservation_id, safe='')}/{operation}"
+
+
+async def keep_permits(
+    cluster: Cluster,
+    io: IO,
+    reservation: Reservation,
+    fields: Mapping[str, Any],
+    sent_at: float,
+    allows_outage: bool,
+) -> None:
+    """Renews the permits of a reservation, if it has any, until it is settled.
+
+    fields are those of its request, whose first attempt was not sent before sent_at. After an
+    error, the work must not begin.
+    """
+    if not reservation.id or not reservation.permit_ttl_ms:
+        return
+    description = f"the permits of the reservation of {fields['policy']}"
+    lease = Lease(cluster, description, allows_outage, reservation.permits_in_shadow)
+    lease.extend(sent_at, reservation.permit_ttl_ms)
+    path, renewal = _create_path(reservation.id, "renew"), {"ttl_ms": fields.get("permit_ttl_ms")}
+    # After a wait or a retry, nobody knows how old the permits are.
+    if now() - sent_at > reservation.permit_ttl_ms / 1000 / 2:
+        with contextlib.suppress(Error):
+            for _ in range(MAX_LATE_GRANTS):
+                grant = lease.update(await cluster.call(Request(path, renewal), io))
+                if lease.is_held() or not grant.acquired:
+                    break
+        if not lease.is_held() and not lease.is_shadow:
+            raise UnavailableError("the permits were lost before the reservation arrived")
+    # The caller may keep only the ID while it works.
+    lease.kept_until = now() + (fields.get("ttl_ms") or _DEFAULT_TTL_MS) / 1000
+    reservation._lease = cluster.leases[reservation.id] = lease
+    lease.keep(reservation, path, renewal)
 
 
 def _create_settlement(reservation_id: str, cost: int | Sequence[int]) -> Request:
@@ -27,13 +69,15 @@ def _create_settlement(reservation_id: str, cost: int | Sequence[int]) -> Reques
         if isinstance(cost, Sequence)
         else {"cost": math.ceil(cost)}
     )
-    return Request(f"/v1/reservations/{quote(reservation_id, safe='')}/settle", fields)
+    return Request(_create_path(reservation_id, "settle"), fields)
 
 
 async def settle(
     cluster: Cluster, io: IO, reservation_id: str, cost: int | Sequence[int]
 ) -> Settlement:
     """Ends a reservation. After an outage or an interruption, it is retried in the background."""
+    if lease := cluster.leases.get(reservation_id):
+        lease.end()  # The permits must expire if the settlement is invalid or never arrives.
     request = _create_settlement(reservation_id, cost)
     response = await cluster.deliver(request, io, _SETTLE, _SETTLEMENT_TIMEOUT)
     return decode(Settlement, response.body)
@@ -70,13 +114,21 @@ class ReservationHold(Hold[Reservation]):
     ) -> None:
         super().__init__(f"the reservation of {policy}")
         self._cluster, self._estimates, self._open = cluster, estimates, open_reservation
+        self._lease: Lease | None = None
 
     def raise_if_lost(self) -> None:
         """Implements Hold. A reservation that has expired is charged, and its work may go on."""
+        # The work may have settled by itself, which is no loss.
+        if self._lease and (self._lease.was_lost or not self._lease.has_ended):
+            self._lease.raise_if_lost()
 
     async def _acquire(self, io: IO) -> Reservation:
         self._reservation = await self._open()
         self._reservation.raise_for_denial()
+        if lease := self._reservation._lease:
+            # A block refers to its reservation for as long as it runs.
+            self._lease, lease.on_loss, lease.kept_until = lease, self.on_loss, -math.inf
+            lease.report_loss()
         return self._reservation
 
     async def _release(self, io: IO, has_failed: bool) -> None:
