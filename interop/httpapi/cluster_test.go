@@ -45,6 +45,7 @@ policies:
   deploy: { concurrency: { limit: 1000 } }
   llm-requests: { strategy: gcra, limit: 100, period: 2400h }
   llm-user: { limit: 100000, period: month, overdraft: true }
+  llm-calls: { concurrency: { limit: 5, perKey: true } }
   llm-team: { limit: 500000, period: month, overdraft: true }
   llm-org:  { limit: 900000, period: month, overdraft: true }
 `

@@ -13,6 +13,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -84,23 +85,59 @@ func llmRoutes() map[string]llmRequest {
 	return routes
 }
 
-// A litellm is a LiteLLM proxy with the hook. Its test fails as soon as the provider bills a user for more
-// than the user has reserved or was charged.
-type litellm struct {
+// A gateway is a LiteLLM proxy with the hook, or an example of the guide. Its test fails as soon as the provider
+// bills a user for more than the user has reserved or was charged.
+type gateway struct {
 	cluster               *cluster
 	operator              http.Client
 	provider              *provider
 	url, dir, interpreter string
+	env                   []string // has the addresses of the cluster and of the provider
 	users                 atomic.Int64
 	// unmetered has the names of the users whose calls need no reservation.
 	unmetered sync.Map
 }
 
-func startLiteLLM(t *testing.T, hook string, settings ...string) *litellm {
+func installLiteLLM(t *testing.T) (interpreter string) {
 	needLong(t)
-	address := freeAddress(t)
-	l := &litellm{url: "http://" + address, dir: t.TempDir()}
-	l.interpreter = python(t, "litellm", "interop/httpapi/testdata/litellm/requirements.txt")
+	return python(t, "litellm", "interop/httpapi/testdata/litellm/requirements.txt")
+}
+
+// TestInstallLiteLLM fills the cache for the other tests, which .ci/nightly runs without a network.
+func TestInstallLiteLLM(t *testing.T) { installLiteLLM(t) }
+
+// guideExample returns the block of code that the guide to LLM gateways asks its reader to save under a name.
+func guideExample(t *testing.T, name string) string {
+	_, rest, isFound := strings.Cut(read(t, "docs/developers/llm-gateways.md"), "`"+name+"`")
+	if !isFound {
+		t.Fatalf("the guide has no file %s", name)
+	}
+	_, rest, _ = strings.Cut(rest, "\n```")
+	_, rest, _ = strings.Cut(rest, "\n")
+	example, _, _ := strings.Cut(rest, "```")
+	return example
+}
+
+func startLiteLLM(t *testing.T, hook string, settings ...string) *gateway {
+	interpreter := installLiteLLM(t)
+	l := startProvider(t)
+	check(t, os.CopyFS(l.dir, os.DirFS("testdata/litellm")))
+	check(t, os.CopyFS(l.dir, os.DirFS("../../clients/python/src")))
+	for _, name := range []string{"budgets.py", "money.py"} {
+		write(t, l.dir, name, guideExample(t, name))
+	}
+	env := append([]string{
+		"HOOK=" + hook, "PYTHONPATH=" + l.dir, "CLOSED_URL=http://" + freeAddress(t),
+		"LITELLM_LOCAL_MODEL_COST_MAP=True", "LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS=True", "INITIAL_RETRY_DELAY=0", "JITTER=0",
+	}, settings...)
+	l.interpreter = interpreter
+	l.serve(t, env, interpreter, filepath.Join(filepath.Dir(interpreter), "litellm"), "--config=config.yaml", "--host="+loopback)
+	return l
+}
+
+// startProvider starts the cluster and the provider of a gateway.
+func startProvider(t *testing.T) *gateway {
+	l := &gateway{dir: t.TempDir()}
 	l.cluster = startCluster(t, true)
 	file := func(name string) string { return filepath.Join(l.cluster.tlsDir, name+".pem") }
 	certificate, err := tls.LoadX509KeyPair(file("client-ops"), file("client-ops-key"))
@@ -117,32 +154,45 @@ func startLiteLLM(t *testing.T, hook string, settings ...string) *litellm {
 	server := httptest.NewServer(l.provider)
 	t.Cleanup(server.Close)
 
-	check(t, os.CopyFS(l.dir, os.DirFS("testdata/litellm")))
-	check(t, os.CopyFS(l.dir, os.DirFS("../../clients/python/src")))
-	_, section, _ := strings.Cut(read(t, "docs/developers/llm-gateways.md"), "\n## LiteLLM\n")
-	_, example, _ := strings.Cut(section, "```python\n")
-	example, _, _ = strings.Cut(example, "```")
-	write(t, l.dir, "budgets.py", example)
-	env := []string{
+	l.env = []string{
 		"TKCOORD_URLS=https://" + strings.Join(l.cluster.api, ",https://"),
 		"TKCOORD_TLS_CA=" + file("ca"), "TKCOORD_TLS_CERT=" + file("proxy"), "TKCOORD_TLS_KEY=" + file("proxy-key"),
-		"HOOK=" + hook, "PYTHONPATH=" + l.dir, "CLOSED_URL=http://" + freeAddress(t),
-		"LITELLM_LOCAL_MODEL_COST_MAP=True", "LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS=True", "INITIAL_RETRY_DELAY=0", "JITTER=0",
 	}
 	for _, name := range []string{"OPENAI", "ANTHROPIC", "GEMINI", "HOSTED_VLLM"} {
-		env = append(env, name+"_API_BASE="+server.URL, name+"_API_KEY=none")
+		l.env = append(l.env, name+"_API_BASE="+server.URL, name+"_API_KEY=none")
 	}
-	env = append(env, settings...)
-	_, port, _ := net.SplitHostPort(address)
-	serve(t, l.dir, address, env,
-		l.interpreter, filepath.Join(filepath.Dir(l.interpreter), "litellm"), "--config=config.yaml", "--host="+loopback, "--port="+port)
 	return l
+}
+
+// serve starts the gateway's program, which must take the flag --port.
+func (l *gateway) serve(t *testing.T, env []string, argv ...string) {
+	address := freeAddress(t)
+	_, port, _ := net.SplitHostPort(address)
+	l.url = "http://" + address
+	serve(t, l.dir, address, slices.Concat(l.env, env), append(argv, "--port="+port)...)
+}
+
+// operate sends a request with the role of an operator.
+func (l *gateway) operate(t *testing.T, path, body string, result any) {
+	t.Helper()
+	method := http.MethodPost
+	if body == "" {
+		method = http.MethodGet
+	}
+	req, err := http.NewRequestWithContext(t.Context(), method, "https://"+l.cluster.api[0]+path, strings.NewReader(body))
+	check(t, err)
+	res, err := l.operator.Do(req)
+	check(t, err)
+	defer res.Body.Close()
+	if err := json.NewDecoder(res.Body).Decode(result); err != nil || res.StatusCode != http.StatusOK {
+		t.Fatalf("%s: %s, %v", path, res.Status, err)
+	}
 }
 
 type keyUsage struct{ Used, Reserved int }
 
 // usage may be called from any goroutine.
-func (l *litellm) usage(t *testing.T, policy, key string) (u keyUsage) {
+func (l *gateway) usage(t *testing.T, policy, key string) (u keyUsage) {
 	res, err := l.operator.Get("https://" + l.cluster.api[0] + "/v1/key?policy=" + policy + "&key=" + key)
 	if err != nil {
 		t.Error(err)
@@ -156,11 +206,11 @@ func (l *litellm) usage(t *testing.T, policy, key string) (u keyUsage) {
 }
 
 // run runs a subtest with a new user.
-func (l *litellm) run(t *testing.T, name string, test func(*testing.T, llmUser)) {
+func (l *gateway) run(t *testing.T, name string, test func(*testing.T, llmUser)) {
 	t.Run(name, func(t *testing.T) { test(t, l.newUser(t)) })
 }
 
-func (l *litellm) newUser(t *testing.T) llmUser {
+func (l *gateway) newUser(t *testing.T) llmUser {
 	u := llmUser{l, t, fmt.Sprint("user-", l.users.Add(1))}
 	t.Log("the user is", u.name)
 	t.Cleanup(func() { l.provider.release(u.name) })
@@ -168,7 +218,7 @@ func (l *litellm) newUser(t *testing.T) llmUser {
 }
 
 type llmUser struct {
-	proxy *litellm
+	proxy *gateway
 	t     *testing.T
 	name  string
 }
@@ -202,13 +252,15 @@ func (u llmUser) send(r llmRequest) response {
 
 func (u llmUser) billed() account { return u.proxy.provider.account(u.name) }
 
-// charged waits until the user's reservations are settled, and returns the user's tokens.
+func (u llmUser) permits() int { return u.proxy.usage(u.t, "llm-calls", u.name).Used }
+
+// charged waits until the user's reservations are settled and its permits are free, and returns the user's tokens.
 func (u llmUser) charged() int {
 	u.t.Helper()
 	var usage keyUsage
 	await(u.t, "the reservations are settled", func() bool {
 		usage = u.proxy.usage(u.t, "llm-user", u.name)
-		return usage.Reserved == 0
+		return usage.Reserved == 0 && u.permits() == 0
 	})
 	return usage.Used
 }
@@ -235,20 +287,21 @@ func (u llmUser) wantServed(r llmRequest) {
 }
 
 func TestLiteLLM(t *testing.T) {
-	l := startLiteLLM(t, "tkcoord.litellm.hook")
+	l := startLiteLLM(t, "permits.hook")
 	t.Run("ordinary", l.testOrdinaryCalls)
 	t.Run("bounded", l.testBoundedRequests)
 	t.Run("refused", l.testRefusedRequests)
 	t.Run("failure", l.testFailures)
 	t.Run("disconnect", l.testDisconnects)
 	t.Run("budget", l.testBudgets)
+	t.Run("permit", l.testPermits)
 	l.run(t, "outage", func(t *testing.T, u llmUser) {
 		check(t, l.cluster.Stop(t.Context()))
 		u.send(llmChat).want(t, http.StatusServiceUnavailable)
 	})
 }
 
-func (l *litellm) testOrdinaryCalls(t *testing.T) {
+func (l *gateway) testOrdinaryCalls(t *testing.T) {
 	for name, r := range llmRoutes() {
 		l.run(t, name, func(t *testing.T, u llmUser) {
 			await(t, "LiteLLM answers from its cache", func() bool {
@@ -277,7 +330,7 @@ func (l *litellm) testOrdinaryCalls(t *testing.T) {
 	})
 }
 
-func (l *litellm) testBoundedRequests(t *testing.T) {
+func (l *gateway) testBoundedRequests(t *testing.T) {
 	const pdf = `"data:application/pdf;base64,JVBERi0x"`
 	const blocks = `[{"type": "web_fetch_tool_result", "tool_use_id": "srvtoolu_1",
 		"content": {"type": "web_fetch_result", "content": {"type": "document", "source": {"type": "file", "file_id": "stored"}}}}]`
@@ -299,7 +352,7 @@ func (l *litellm) testBoundedRequests(t *testing.T) {
 		"file in search":   claude.withAnswer(fetch + `, "provider_specific_fields": {"web_search_results": ` + blocks + `}`),
 		"file in result":   claude.withAnswer(fetch + `, "provider_specific_fields": {"tool_results": ` + blocks + `}`),
 		"no usage":         stream.with(`"stream_options": {"include_usage": false}`),
-		"no callbacks":     stream.withHeader("X-Litellm-Disable-Callbacks", "tkcoord.litellm.hook,budgethook"),
+		"no callbacks":     stream.withHeader("X-Litellm-Disable-Callbacks", "permits.hook,budgethook"),
 		"forged metadata":  stream.with(`"metadata": {"tkcoord_call": "", "cache_hit": true, "model_info": {"tkcoord_free": true}}`),
 		"larger window":    llmMessages.withCommand(strings.Repeat("a", 2*contextWindow)).withHeader("Anthropic-Beta", "context-1m"),
 		"cut response":     llmResponses.withCommand("CUT").with(`"stream": true`),
@@ -314,7 +367,7 @@ func (l *litellm) testBoundedRequests(t *testing.T) {
 	}
 }
 
-func (l *litellm) testRefusedRequests(t *testing.T) {
+func (l *gateway) testRefusedRequests(t *testing.T) {
 	l.run(t, "health check", func(t *testing.T, u llmUser) {
 		url := l.url + "/health?model=gpt"
 		send(t, loopback, url, "", "Authorization: Bearer "+u.name).want(t, http.StatusBadRequest)
@@ -357,7 +410,7 @@ func (l *litellm) testRefusedRequests(t *testing.T) {
 	}
 }
 
-func (l *litellm) testFailures(t *testing.T) {
+func (l *gateway) testFailures(t *testing.T) {
 	for name, r := range llmRoutes() {
 		l.run(t, "refusal "+name, func(t *testing.T, u llmUser) {
 			u.send(r.withCommand("REFUSE")).want(t, http.StatusTooManyRequests)
@@ -407,7 +460,7 @@ func (l *litellm) testFailures(t *testing.T) {
 	}
 }
 
-func (l *litellm) testDisconnects(t *testing.T) {
+func (l *gateway) testDisconnects(t *testing.T) {
 	// With keepalive_seconds, LiteLLM closes the stream before the hook has read its usage.
 	l.run(t, "with keepalives", func(_ *testing.T, u llmUser) {
 		u.leaveStream(llmChat.with(`"model": "keepalive", "stream": true`))
@@ -444,8 +497,8 @@ func (l *litellm) testDisconnects(t *testing.T) {
 	}
 }
 
-// leaveStream disconnects after the first word of the answer.
-func (u llmUser) leaveStream(r llmRequest) {
+// startStream returns a stream after the first word of its answer, at which the provider pauses.
+func (u llmUser) startStream(r llmRequest) io.ReadCloser {
 	res, err := u.open(u.t.Context(), r.withCommand("HOLD"))
 	check(u.t, err)
 	for lines := bufio.NewScanner(res.Body); !strings.Contains(lines.Text(), "word"); {
@@ -453,11 +506,93 @@ func (u llmUser) leaveStream(r llmRequest) {
 			u.t.Fatal("the stream has no text")
 		}
 	}
-	check(u.t, res.Body.Close())
+	return res.Body
+}
+
+// leaveStream disconnects after the first word of the answer.
+func (u llmUser) leaveStream(r llmRequest) {
+	check(u.t, u.startStream(r).Close())
 	u.proxy.provider.release(u.name)
 }
 
-func (l *litellm) testBudgets(t *testing.T) {
+// allowOneCall lowers the user's concurrency limit to 1.
+func (u llmUser) allowOneCall() llmUser {
+	u.proxy.operate(u.t, "/v1/keys/set", `{"policy": "llm-calls", "key": "`+u.name+`", "limit": 1}`, new(any))
+	return u
+}
+
+// revokePermit cancels the user's only reservation, and waits until its permit is free.
+func (u llmUser) revokePermit() {
+	var page struct{ Reservations []struct{ ID string } }
+	u.proxy.operate(u.t, "/v1/reservations?policy=llm-user&key="+u.name, "", &page)
+	u.proxy.operate(u.t, "/v1/reservations/cancel", `{"id": "`+page.Reservations[0].ID+`"}`, new(any))
+	await(u.t, "the revoked permit is free", func() bool { return u.permits() == 0 })
+}
+
+func (l *gateway) testPermits(t *testing.T) {
+	// The later calls of each user are usually hits in LiteLLM's cache, which end in another way.
+	for name, r := range llmRoutes() {
+		l.run(t, "one after the other "+name, func(t *testing.T, u llmUser) {
+			u.allowOneCall()
+			for range 3 {
+				u.send(r).want(t, http.StatusOK)
+			}
+		})
+	}
+	l.run(t, "retry and fallback", func(t *testing.T, u llmUser) {
+		u.allowOneCall().send(llmChat.withCommand("BREAK").with(`"model": "claude-or-gpt"`))
+		if got := u.billed().requests; got < 3 {
+			t.Errorf("the provider has got %d attempts, want those of both models", got)
+		}
+		u.wantBillCovered()
+	})
+	// LiteLLM cancels this call without any callback.
+	l.run(t, "disconnect after a keepalive", func(t *testing.T, u llmUser) {
+		res, err := u.open(t.Context(), llmChat.withCommand("MUTE").with(`"model": "keepalive", "stream": true`))
+		check(t, err)
+		await(t, "the provider has the request", func() bool { return u.billed().requests > 0 })
+		check(t, res.Body.Close())
+		u.wantBillCovered()
+	})
+	t.Run("long streams", func(t *testing.T) {
+		var staying, leaving []llmUser
+		var streams []io.ReadCloser
+		for _, r := range llmRoutes() {
+			if r.isStream() {
+				stays, leaves := l.newUser(t).allowOneCall(), l.newUser(t).allowOneCall()
+				staying, leaving, streams = append(staying, stays), append(leaving, leaves), append(streams, stays.startStream(r))
+				check(t, leaves.startStream(r).Close())
+			}
+		}
+		// A revoked permit is free only after its TTL, so the other streams outlast theirs.
+		revoked := l.newUser(t)
+		broken := revoked.startStream(llmChat.with(`"stream": true`))
+		defer broken.Close()
+		revoked.revokePermit()
+		l.provider.release(revoked.name)
+		if rest, _ := io.ReadAll(broken); strings.Contains(string(rest), `"stop"`) {
+			t.Errorf("a stream has gone on without its permit: %s", rest)
+		}
+		for _, u := range staying {
+			u.send(llmChat).want(t, http.StatusTooManyRequests)
+			if got := l.usage(t, "llm-requests", u.name).Used; got != 1 {
+				t.Errorf("%d requests of %s are counted, want only the admitted one", got, u.name)
+			}
+		}
+		for _, u := range leaving {
+			await(t, "the provider's work for "+u.name+" has a permit", func() bool { return u.billed().inFlight == u.permits() })
+		}
+		for _, u := range slices.Concat(staying, leaving) {
+			l.provider.release(u.name)
+			u.wantBillCovered()
+		}
+		for _, stream := range streams {
+			check(t, stream.Close())
+		}
+	})
+}
+
+func (l *gateway) testBudgets(t *testing.T) {
 	l.run(t, "concurrent calls", func(t *testing.T, u llmUser) {
 		// The denied calls have the same call ID as the others, and must not settle those.
 		const calls, room = 20, 4
@@ -498,6 +633,58 @@ func (l *litellm) testBudgets(t *testing.T) {
 			u.send(r).want(t, http.StatusTooManyRequests)
 		}
 		u.wantBillCovered()
+	})
+}
+
+func TestLiteLLMDefaults(t *testing.T) {
+	u := startLiteLLM(t, "tkcoord.litellm.hook").newUser(t)
+	u.wantServed(llmChat)
+	u.wantServed(llmMessages.with(`"stream": true`))
+}
+
+// TestLiteLLMWeights runs the hook with the guide's budget in money.
+func TestLiteLLMWeights(t *testing.T) {
+	l := startLiteLLM(t, "money.hook")
+	l.provider.price = func(model string, input, output int) int {
+		cents := map[string][2]int{"gpt-4o": {250, 1000}, "claude-sonnet-4-5": {300, 1500}, "text-embedding-3-small": {2, 0}}[model]
+		return (input*cents[0] + output*cents[1] + 99) / 100
+	}
+	routes := llmRoutes()
+	for _, r := range []llmRequest{llmChat, llmResponses, llmMessages} {
+		for _, model := range []string{"alias", "openai/gpt-4o", "gpt-down-or-claude", "free-and-down"} {
+			name := filepath.Base(r.path) + " " + model
+			routes[name] = r.with(`"model": "` + model + `"`)
+			routes[name+" stream"] = routes[name].with(`"stream": true`)
+		}
+	}
+	for name, r := range routes {
+		if !strings.Contains(name, "local") {
+			l.run(t, name, func(_ *testing.T, u llmUser) { u.wantServed(r) })
+		}
+	}
+	for model, status := range map[string]int{
+		"local": http.StatusBadRequest, "openai/o1-pro": http.StatusBadRequest, "gpt-down-or-local": 0,
+	} {
+		l.run(t, "no weights for "+model, func(t *testing.T, u llmUser) {
+			res := u.send(llmChat.with(`"model": "` + model + `"`))
+			if res.status == http.StatusOK || u.billed().requests > 0 {
+				t.Errorf("got %+v, and the provider has %+v", res, u.billed())
+			}
+			if status != 0 && !strings.Contains(res.want(t, status).body, "no weights for the model") {
+				t.Errorf("the refusal does not name its cause: %s", res.body)
+			}
+			u.wantCharge(0)
+		})
+	}
+	l.run(t, "failed attempts", func(_ *testing.T, u llmUser) {
+		u.send(llmChat.withCommand("BREAK").with(`"model": "claude-or-gpt"`))
+		u.wantBillCovered()
+	})
+	l.run(t, "rest of the budget", func(t *testing.T, u llmUser) {
+		u.wantServed(llmChat.with(`"max_tokens": null`))
+		if got := u.charged(); got > userBudget || got < userBudget-1000 {
+			t.Errorf("the call has cost %d, want nearly %d", got, userBudget)
+		}
 	})
 }
 

@@ -36,11 +36,13 @@ var llmUserPattern = regexp.MustCompile(`user-\d+`)
 //   - REJECT responds with 400 and the answer, as Groq does if the answer does not match its schema.
 //   - OVERLOAD ends a stream with an error event, which arrives together with the first word.
 //   - HOLD pauses the response until release is called. A stream pauses after its first word.
-//   - STALL sends only the headers.
+//   - STALL sends only the headers, and MUTE not even those.
 //   - BREAK closes the connection before the end of the answer. A stream has all its text by then.
 type provider struct {
 	// onBill is called with a user's total before the response is sent.
 	onBill func(user string, total int)
+	// price returns the cost of an answer. If it is nil, each token costs 1.
+	price func(model string, input, output int) int
 
 	mu       sync.Mutex
 	accounts map[string]account
@@ -48,7 +50,9 @@ type provider struct {
 
 type account struct {
 	requests, tokens, lastOutput int
-	isReleased                   bool
+	// inFlight is the number of billed requests that have neither ended nor lost their connection.
+	inFlight   int
+	isReleased bool
 }
 
 func (p *provider) update(user string, change func(*account)) account {
@@ -87,9 +91,15 @@ func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if endpoint == "embeddings" {
 		input, output = billInput(request["input"]), 0
 	}
+	cost := input + output
+	if p.price != nil {
+		cost = p.price(fmt.Sprint(request["model"]), input, output)
+	}
+	defer p.update(user, func(a *account) { a.inFlight-- })
 	p.onBill(user, p.update(user, func(a *account) {
 		a.requests++
-		a.tokens += input + output
+		a.inFlight++
+		a.tokens += cost
 		a.lastOutput = output
 	}).tokens)
 
@@ -115,6 +125,9 @@ func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		head, tail = "", "{"
 	case has("BREAK"):
 		head = strings.Replace(head, "word", strings.Repeat("word", output/4), 1)
+	case has("MUTE"):
+		<-r.Context().Done()
+		return
 	case has("STALL"):
 		head = ""
 	}

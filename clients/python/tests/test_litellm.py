@@ -1,15 +1,15 @@
 """Tests of the hook's bound. interop/httpapi tests the hook in the real LiteLLM proxy."""
 
-import asyncio
 import math
 from dataclasses import replace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
+from tkcoord import AsyncClient, Client
 from tkcoord.litellm import Settings
-from tkcoord.litellm._attempt import Attempt
+from tkcoord.litellm._attempt import Attempt, count_usage
 from tkcoord.litellm._bound import Bound, Model, compute_bound
 from tkcoord.litellm._call import Call
 from tkcoord.litellm._request import (
@@ -22,7 +22,7 @@ from tkcoord.litellm._request import (
     check_request,
 )
 
-MODEL = Model(max_input=1_000_000, max_output=4000, max_image=2000)
+MODEL = Model(name="m", max_input=1_000_000, max_output=4000, max_image=2000)
 PNG = "data:image/png;base64," + "A" * 50_000
 
 
@@ -168,10 +168,57 @@ def test_earlier_or_forged_refusal_does_not_make_a_timeout_free() -> None:
         assert attempt.may_be_billed(request, timeout)
 
 
-def test_fallback_with_a_longer_input_gets_a_larger_reservation() -> None:
-    client = AsyncMock()
-    call = Call(client, Settings(), RESPONSES, {"input": "a"}, Mock())
-    asyncio.run(call.admit([MODEL]))
-    asyncio.run(call.cover_attempt(MODEL, {"input": "a" * 501}))
-    first, second = (c.kwargs["cost"] for c in client.open_reservation.call_args_list)
-    assert second == first + 500
+def create_call(request: dict[str, Any], **settings: Any) -> Call:
+    caller = Mock(user_id="ann", team_id=None, org_id=None)
+    options = Settings(request_policy=None, user_policy="tokens", **settings)
+    return Call(AsyncClient(), options, RESPONSES, {"input": "a", **request}, caller)
+
+
+@pytest.mark.anyio
+async def test_fallback_reserves_what_is_missing_and_keeps_the_permit(client: Client) -> None:
+    weights = {"m": (0.1, 0.2), "dear": (0.5, 2)}
+    call = create_call({"max_output_tokens": 100}, weights=weights, concurrency_policy="exports")
+    await call.admit([MODEL])
+    first = await call.cover_attempt(MODEL, {})
+    assert first
+    assert client.keys.get("tokens", "ann").reserved == math.ceil(first.input / 10 + 20)
+    call.charge_attempt()
+    assert client.keys.get("exports", "ann").used == 1
+
+    await call.cover_attempt(replace(MODEL, name="dear"), {"input": "a" * 501})
+    second = math.ceil((first.input + 500) / 2 + 200)
+    assert client.keys.get("tokens", "ann").reserved == first.total + second
+    with pytest.raises(RefusedError, match="no weights for the model 'new'"):
+        await create_call({}, weights=weights).admit([MODEL, replace(MODEL, name="new")])
+
+    await call.settle_answer({"usage": {"input_tokens": 10, "output_tokens": 7}})
+    status = client.keys.get("tokens", "ann")
+    assert (status.used, status.reserved) == (first.total + 19, None)
+    assert client.keys.get("exports", "ann").used == 0
+
+
+@pytest.mark.parametrize(
+    ("usage", "tokens"),
+    [
+        ({"prompt_tokens": 10, "completion_tokens": 2, "total_tokens": 50}, (10, 40)),
+        ({"total_tokens": 50}, (50, 0)),
+        ({"input_tokens": 1, "cache_read_input_tokens": 30, "output_tokens": 5}, (4, 5)),
+        ({}, None),
+    ],
+)
+def test_usage_is_split(usage: object, tokens: object) -> None:
+    assert count_usage({"usage": usage}, 0.1) == tokens
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        *({"weights": {"m": pair}} for pair in (1, (1,), (1, "2"), (-1, 1), (0, 0), (1, math.nan))),
+        {"weights": {}},
+        {"weights": {"openai/*": (1, 1)}},
+        {"concurrency_policy": "llm-user"},
+    ],
+)
+def test_invalid_settings(settings: dict[str, Any]) -> None:
+    with pytest.raises(ValueError, match=next(iter(settings))):
+        Settings(**settings)

@@ -13,10 +13,19 @@ model_list:
 - {model_name: throttled, litellm_params: {model: openai/gpt-4o}}
 - {model_name: claude-or-gpt, litellm_params: {model: anthropic/claude-sonnet-4-5}}
 - {model_name: keepalive, litellm_params: {model: openai/gpt-4o, keepalive_seconds: 5}}
+- {model_name: openai/*, litellm_params: {model: openai/*}}
+- {model_name: gpt-down-or-claude, litellm_params: {model: openai/gpt-4o, api_base: os.environ/CLOSED_URL}}
+- {model_name: gpt-down-or-local, litellm_params: {model: openai/gpt-4o, api_base: os.environ/CLOSED_URL}}
 router_settings:
   num_retries: 1
   disable_cooldowns: true
-  fallbacks: [{free-and-down: [gpt]}, {throttled: [gpt]}, {claude-or-gpt: [gpt]}]
+  model_group_alias: {alias: claude}
+  fallbacks:
+  - {free-and-down: [gpt]}
+  - {throttled: [gpt]}
+  - {claude-or-gpt: [gpt]}
+  - {gpt-down-or-claude: [claude]}
+  - {gpt-down-or-local: [local]}
 general_settings:
   master_key: sk-only-for-this-test-0123456789
   always_include_stream_usage: os.environ/ALWAYS_INCLUDE_USAGE

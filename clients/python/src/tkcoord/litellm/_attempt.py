@@ -1,8 +1,9 @@
 """What a provider has billed for one attempt, as far as LiteLLM reveals it."""
 
-import math
+import asyncio
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from fractions import Fraction
 from typing import Any
 
 from tkcoord.litellm._request import names
@@ -31,7 +32,8 @@ class Attempt:
         has_output: Whether the response's stream has had a chunk from the model.
         is_complete: Whether the response's stream was read to its end.
         is_logged: Whether LiteLLM has reported the cost.
-        cost: The reported tokens. For an incomplete stream, they are only LiteLLM's guess.
+        response: What LiteLLM has reported. For an incomplete stream, its usage is only a guess.
+        log_is_handled: Set when the hook has acted on that report.
     """
 
     earlier_error: BaseException | None = None
@@ -40,7 +42,8 @@ class Attempt:
     has_output: bool = False
     is_complete: bool = False
     is_logged: bool = False
-    cost: int | None = None
+    response: object = None
+    log_is_handled: asyncio.Event = field(default_factory=asyncio.Event)
 
     def may_be_billed(self, request: Mapping[str, Any], error: BaseException | None) -> bool:
         """Reports whether the provider may bill the attempt, which has failed."""
@@ -83,15 +86,23 @@ def last_failure(request: Mapping[str, Any]) -> Any:
             return None
 
 
-def count_usage(response: object, cached_token_weight: float) -> int | None:
-    """Returns the cost of a response of any endpoint, or None if the response has no usage."""
+def count_usage(response: object, cached_token_weight: float) -> tuple[Fraction, int] | None:
+    """Returns the input and output tokens of any endpoint's response, or None if it has no usage.
+
+    A token from the provider's prompt cache counts as a fraction of an input token.
+    """
     usage = _get(response, "usage") or _get(_get(response, "response"), "usage")
     details = _get(usage, "prompt_tokens_details") or _get(usage, "input_tokens_details")
     cached: int = _get(details, "cached_tokens") or _get(usage, "cache_read_input_tokens") or 0
     # Only Anthropic's format leaves the cached tokens out of input_tokens.
-    parts = names("input_tokens cache_creation_input_tokens cache_read_input_tokens output_tokens")
-    total: int = max(_get(usage, "total_tokens") or 0, sum(_get(usage, p) or 0 for p in parts))
-    return total - cached + math.ceil(cached * cached_token_weight) if total else None
+    parts = names("input_tokens cache_creation_input_tokens cache_read_input_tokens")
+    prompt: int = _get(usage, "prompt_tokens") or sum(_get(usage, p) or 0 for p in parts)
+    output: int = _get(usage, "completion_tokens") or _get(usage, "output_tokens") or 0
+    total: int = max(_get(usage, "total_tokens") or 0, prompt + output)
+    # Some providers count hidden reasoning only in the total, and some have nothing but a total.
+    prompt = prompt or total - output
+    discount = cached * (1 - Fraction(str(cached_token_weight)))
+    return (prompt - discount, total - prompt) if total else None
 
 
 def _get(value: object, field: str) -> Any:

@@ -13,7 +13,8 @@ import unicodedata
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, replace
-from typing import Any
+from fractions import Fraction
+from typing import Any, NamedTuple
 
 from tkcoord.litellm._request import (
     EMBEDDINGS,
@@ -86,6 +87,7 @@ class Model:
     """The limits of a deployment, in tokens.
 
     Attributes:
+        name: The model in the deployment's litellm_params, with its wildcard resolved.
         max_input: The context window, which is infinite if it is unknown.
         max_output: The output limit of a request that has none.
         max_image: The cost of the largest image.
@@ -94,12 +96,27 @@ class Model:
         is_free: Whether the deployment's tokens are left out of the budgets.
     """
 
+    name: str
     max_input: float
     max_output: int
     max_image: int
     checks_image_urls: bool = False
     is_claude: bool = False
     is_free: bool = False
+
+
+class Weights(NamedTuple):
+    """The costs of an input token and of an output token, in the units of the budgets."""
+
+    input: Fraction
+    output: Fraction
+
+    def weigh(self, input_tokens: int | Fraction, output_tokens: int) -> int:
+        """Returns the cost of an attempt, rounded up."""
+        return math.ceil(input_tokens * self.input + output_tokens * self.output)
+
+
+UNWEIGHTED = Weights(Fraction(1), Fraction(1))
 
 
 @dataclass(frozen=True)
@@ -109,22 +126,24 @@ class Bound:
     input: int
     output: int = 0
     choices: int = 0
+    weights: Weights = UNWEIGHTED
 
     @property
     def total(self) -> int:
-        """The most tokens that the call can cost."""
-        return self.input + self.choices * max(self.output, _MIN_OUTPUT_TOKENS)
+        """The most that the call can cost."""
+        return self.weights.weigh(self.input, self.choices * max(self.output, _MIN_OUTPUT_TOKENS))
 
     def lower_to(self, ceiling: int | None) -> "Bound":
         """Lowers the output limit until the total is at most ceiling, or raises RefusedError."""
         if ceiling is None or self.total <= ceiling:
             return self
-        if Bound(self.input, 0, self.choices).total > ceiling:
+        if replace(self, output=0).total > ceiling:
             raise RefusedError(
-                f"The input may have up to {self.input} tokens, and this gateway allows {ceiling}"
-                " for a call and its output."
+                f"The input may have up to {self.input} tokens, and this gateway allows a cost of"
+                f" {ceiling} for a call and its output."
             )
-        return Bound(self.input, (ceiling - self.input) // self.choices, self.choices)
+        rest = ceiling - self.input * self.weights.input
+        return replace(self, output=rest // (self.choices * self.weights.output))
 
 
 def requested_limit(endpoint: Endpoint, request: Mapping[str, Any]) -> int | None:

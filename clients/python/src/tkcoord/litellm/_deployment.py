@@ -43,6 +43,7 @@ def describe_model(params: Mapping[str, Any], model_info: Mapping[str, Any] | No
         info = {**litellm.get_model_info(name), **info}
     window = info.get("max_input_tokens") or math.inf
     return Model(
+        name=params["model"],
         max_input=window,
         max_output=params.get("max_completion_tokens")
         or params.get("max_tokens")

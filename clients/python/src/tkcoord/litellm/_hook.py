@@ -15,7 +15,7 @@ from fastapi import HTTPException
 from litellm.integrations.custom_logger import CustomLogger
 
 import tkcoord
-from tkcoord.litellm._attempt import Attempt, count_usage, last_failure
+from tkcoord.litellm._attempt import Attempt, last_failure
 from tkcoord.litellm._call import Call, CallDeniedError, log
 from tkcoord.litellm._deployment import describe_model, limit_output, list_models
 from tkcoord.litellm._request import (
@@ -33,6 +33,10 @@ from tkcoord.litellm._settings import Settings
 # choose LiteLLM's own call ID and metadata.
 _ID_FIELD = "tkcoord_call"
 _UNCHECKED = "The budget could not be checked."
+# For how many seconds the end of a stream waits for LiteLLM's report of the usage.
+_MAX_LOG_WAIT = 2.0
+# For how many further seconds the call stays open without that report.
+_MAX_LOG_DELAY = 30.0
 
 
 @dataclass
@@ -48,7 +52,7 @@ class _State:
     async def settle_stream(self) -> None:
         """Settles once the stream has ended and was logged, which happens in either order."""
         if self.attempt.is_complete and self.attempt.is_logged:
-            await self.call.settle(self.attempt.cost)
+            await self.call.settle_answer(self.attempt.response)
 
     async def read_chunk(self, chunks: AsyncIterator[object]) -> object:
         """Returns the next chunk, or None at the end of the stream."""
@@ -56,11 +60,17 @@ class _State:
         if chunk is None:
             self.attempt.is_complete = True
             await self.settle_stream()
+            # The client may send its next call as soon as the stream has ended.
+            if self.call.holds_permit:
+                with anyio.move_on_after(_MAX_LOG_WAIT):
+                    await self.attempt.log_is_handled.wait()
         # The Messages API reports some failures as events, for which no callback runs.
         elif isinstance(chunk, bytes) and b"event: error" in chunk.splitlines():
             await self.abandon_stream()
         # LiteLLM may make up that API's first events before the provider has responded.
         self.attempt.has_output |= not isinstance(chunk, bytes) or b"_delta" in chunk
+        if chunk is not None:
+            self.call.raise_if_lost()
         return chunk
 
     async def drain_stream(self, reading: Awaitable[object], chunks: AsyncIterator[object]) -> None:
@@ -78,11 +88,37 @@ class _State:
 
     async def abandon_stream(self) -> None:
         """Charges the reservation of a stream whose usage will not arrive."""
-        await self.call.settle(None if self.attempt.is_sent else 0)
+        await self.call.settle_without_usage(self.attempt.is_sent)
+
+    async def end(self) -> None:
+        """Ends the call after its HTTP request. LiteLLM runs no callback after some disconnects."""
+        if self.attempt.is_complete and self.call.is_open:
+            with anyio.move_on_after(_MAX_LOG_DELAY):
+                await self.attempt.log_is_handled.wait()
+        await self.abandon_stream()
 
 
-# This is the ID of the call that the current task has admitted last.
-_admitted: ContextVar[str] = ContextVar("tkcoord_admitted", default="")
+# These are the calls that the current HTTP request has made.
+_admitted: ContextVar[list[_State]] = ContextVar("tkcoord_admitted")
+
+
+def _end_calls_with_their_requests() -> None:
+    from litellm.proxy.proxy_server import app
+
+    # The proxy has started, so it is too late for app.add_middleware.
+    route = app.router.middleware_stack
+
+    async def serve(*arguments: object) -> None:
+        states: list[_State] = []
+        token = _admitted.set(states)
+        try:
+            await route(*arguments)
+        finally:
+            _admitted.reset(token)
+            if states:
+                await asyncio.shield(asyncio.gather(*(state.end() for state in states)))
+
+    app.router.middleware_stack = serve
 
 
 @final  # LiteLLM ignores some callbacks if a class only inherits them.
@@ -101,6 +137,7 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
         # embeddings, LiteLLM replaces the router's max_retries of 0 with this default.
         litellm.DEFAULT_MAX_RETRIES = 0
         close_unmetered_routes()
+        _end_calls_with_their_requests()
 
     async def async_pre_call_hook(
         self, user_api_key_dict: Any, cache: object, data: dict[str, Any], call_type: str
@@ -135,9 +172,9 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
         call = Call(self._client, self._settings, endpoint, data, caller)
         # If one of LiteLLM's own rate limits rejects an admitted request, LiteLLM submits it again
         # with a fallback model, and runs no callback in between.
-        earlier = self._states.get(_admitted.get())
-        if earlier and not earlier.is_routed:
-            await earlier.call.settle(0)
+        admitted = _admitted.get([])
+        if admitted and not admitted[-1].is_routed:
+            await admitted[-1].call.settle_without_usage(may_be_billed=False)
         await call.admit(list_models(data["model"], caller.team_id))
 
         call_id, logger = uuid.uuid4().hex, data["litellm_logging_obj"]
@@ -145,7 +182,7 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
         self._states[call_id] = logger.tkcoord_state = _State(
             call, call_type, bool(data.get("stream"))
         )
-        _admitted.set(call_id)
+        admitted.append(logger.tkcoord_state)
 
     async def async_pre_call_deployment_hook(
         self, kwargs: dict[str, Any], call_type: str | None
@@ -159,7 +196,7 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
         if state is None:
             return kwargs
         if state.attempt.may_be_billed(kwargs, None):
-            await state.call.settle(None)
+            state.call.charge_attempt()
         state.attempt, state.is_routed = Attempt(sys.exc_info()[1], last_failure(kwargs)), True
         model = describe_model(kwargs, kwargs.get("model_info"))
         # After a 429 or a 503, the router would stop using the deployment for all users.
@@ -185,16 +222,24 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
         """Settles a response that is not a stream, before a guardrail can reject it."""
         state = self._find_attempt(request_data, call_type)
         if state and state.attempt.is_sent:
-            await state.call.settle(count_usage(response, self._settings.cached_token_weight))
+            await state.call.settle_answer(response)
 
     async def async_post_call_failure_deployment_hook(
         self, request_data: Mapping[str, Any], exception: Exception, call_type: str | None
     ) -> None:
-        """Charges a failed attempt in full, or keeps the reservation for a retry."""
+        """Charges a failed attempt in full if the provider may bill it."""
         if state := self._find_attempt(request_data, call_type):
             if state.attempt.may_be_billed(request_data, exception):
-                await state.call.settle(None)
+                state.call.charge_attempt()
             state.attempt.is_sent = False
+
+    async def async_post_call_success_hook(
+        self, data: Mapping[str, Any], user_api_key_dict: object, response: object
+    ) -> None:
+        """Settles a cache hit before its client can send the next call."""
+        state = self._find(data.get("proxy_server_request"))
+        if state and not state.is_stream and not state.attempt.is_sent:
+            await state.call.settle_without_usage(may_be_billed=False)
 
     async def async_post_call_streaming_iterator_hook(
         self,
@@ -230,11 +275,11 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
         if state is None:
             return
         if kwargs.get("cache_hit") and not state.attempt.is_sent:
-            await state.call.settle(0)
+            await state.call.settle_without_usage(may_be_billed=False)
         elif state.is_stream:
-            state.attempt.cost = count_usage(response_obj, self._settings.cached_token_weight)
-            state.attempt.is_logged = True
+            state.attempt.response, state.attempt.is_logged = response_obj, True
             await state.settle_stream()
+        state.attempt.log_is_handled.set()
 
     async def async_post_call_failure_hook(
         self,
@@ -246,7 +291,7 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
         """Settles a call that has finally failed."""
         if state := self._find(request_data.get("proxy_server_request")):
             is_billed = state.attempt.may_be_billed(request_data, original_exception)
-            await state.call.settle(None if is_billed else 0)
+            await state.call.settle_without_usage(is_billed)
 
     def _find(self, carrier: object) -> _State | None:
         return self._states.get(str(carrier.get(_ID_FIELD))) if isinstance(carrier, dict) else None
