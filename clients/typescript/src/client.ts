@@ -12,13 +12,15 @@ import { type Key, requireObject } from "./encoding.js";
 import { APIError, UnavailableError } from "./errors.js";
 import { type HoldOptions, responseOf, runHolding, trackOpening } from "./hold.js";
 import { Keys } from "./keys.js";
+import type { Lease } from "./lease.js";
 import type { Response } from "./node.js";
 import { type OpenPermit, openPermit, type Permit, type PermitOptions } from "./permit.js";
+import { type Grant, keepPermits, pathOf, stopRenewing } from "./reservation.js";
 import { randomUUID, warn, warnOnce } from "./runtime.js";
 import type * as api from "./schema.js";
 import { type ClientOptions, resolveSettings, type Settings } from "./settings.js";
 import { Admission } from "./turn.js";
-import { waitFor } from "./waiting.js";
+import { now, waitFor } from "./waiting.js";
 
 /** The fields of a request that the client sets. */
 type OwnFields = "policy" | "key" | "waitMs" | "pollMs" | "arrivalUs";
@@ -52,13 +54,15 @@ export interface ReserveOptions
     Pick<CheckOptions, "onOutage" | "maxWaitMs" | "signal"> {}
 
 /**
- * Either the real cost of every part of a reservation that is not final, or one for each part. A
- * fraction is rounded up.
+ * Either the real cost of every part of a reservation that is not final, or one for each part. That
+ * of a part with permits is ignored, and a fraction is rounded up.
  */
 export type Cost = number | number[];
 
 /** The decision about an estimate. It has an id if the cluster has set the estimate aside. */
-export interface Reservation extends Decision, Pick<api.ReserveResponse, "id" | "expiresAtMs"> {
+export interface Reservation extends Decision, Grant, Pick<api.ReserveResponse, "expiresAtMs"> {
+  /** Like the signal of a Permit. With any onOutage but "refuse", an expiry does not abort it. */
+  readonly signal: AbortSignal;
   /** The real cost, which the work of withReservation sets. That throws after the settlement. */
   cost?: Cost;
 }
@@ -152,7 +156,12 @@ export class Client {
    * estimates are charged. In an outage, the settlement is retried in the background for a minute.
    * The work has been done, so a failure is only a warning, unless the cost is invalid.
    *
-   * @throws DeniedError if the estimate does not fit. Work does not run then.
+   * A part under a concurrency limit takes as many permits as its cost says, and never waits for
+   * them. They are renewed until the settlement. Work must stop when the reservation's signal is
+   * aborted.
+   *
+   * @throws DeniedError if the estimate does not fit, or no permit is free. Work does not run then.
+   * @throws PermitLostError if the permits were lost before work ended.
    * @throws APIError if work has set an invalid cost, such as one cost for unequal estimates.
    */
   async withReservation<T>(
@@ -165,7 +174,7 @@ export class Client {
     requireObject(options);
     const { until, ...rest } = options;
     const response = responseOf(until);
-    const reservation = await this.openReservation(policy, key, cost, rest);
+    const { reservation, lease } = await this.#open(policy, key, cost, rest);
     throwIfDenied(reservation);
     const estimates = [cost, ...(options.also ?? []).map((part) => part.cost ?? 1)];
     const end = () => {
@@ -173,12 +182,13 @@ export class Client {
       Object.defineProperty(reservation, "cost", { get: () => realCost, set: rejectLateCost });
       return this.#endReservation(reservation, realCost ?? estimates);
     };
-    return runHolding({ end }, () => work(reservation), response);
+    return runHolding(Object.assign(lease, { end }), () => work(reservation), response);
   }
 
   /**
    * Like withReservation, for work that does not fit into one function. A denial is a result. If
-   * the result has an id, the caller must pass it to settle.
+   * the result has an id, the caller must pass it to settle. Until then, its permits are renewed,
+   * and keep the process running. After ttlMs, that also needs a reference to the result.
    */
   async openReservation(
     policy: string,
@@ -186,30 +196,15 @@ export class Client {
     cost: number,
     options: ReserveOptions = {},
   ): Promise<Reservation> {
-    const { signal, ...rest } = options;
-    signal?.throwIfAborted();
-    if (typeof cost !== "number") throw new TypeError(`got the cost ${cost}, want a number`);
-    if ("idempotencyKey" in rest) {
-      throw new TypeError("a reservation takes no idempotencyKey: each call has its own cost");
-    }
-    const opening = trackOpening(
-      this.#admit("/v1/reservations", policy, key, { ...options, cost, idempotencyKey: true }),
-    );
-    try {
-      await waitFor(opening, Number.POSITIVE_INFINITY, signal);
-      return await opening;
-    } catch (error) {
-      // If the signal has ended the call, its reservation is given back when it arrives.
-      opening.then((unused) => this.#giveBack(unused, { ...rest, cost })).catch(() => {});
-      throw error;
-    }
+    return (await this.#open(policy, key, cost, options)).reservation;
   }
 
   /**
-   * Ends a reservation. If an outage or the signal ends the call, the settlement is retried in the
-   * background for 60 s.
+   * Ends a reservation, and releases its permits. If an outage or the signal ends the call, the
+   * settlement is retried in the background for 60 s.
    */
   async settle(id: string, cost: Cost, { signal }: CallOptions = {}): Promise<api.Settlement> {
+    stopRenewing(id); // The permits must expire if the settlement is invalid or never arrives.
     const request = { ...settlementOf(id, cost), signal };
     return (await deliver<api.Settlement>(this.#settings, "settlement", request)).body;
   }
@@ -271,6 +266,48 @@ export class Client {
     return trackOpening(openPermit(this.#settings, policy, key, options));
   }
 
+  /** Implements openReservation. */
+  async #open(policy: string, key: Key, cost: number, options: ReserveOptions): Promise<Opened> {
+    const { signal, ...rest } = options;
+    signal?.throwIfAborted();
+    if (typeof cost !== "number") throw new TypeError(`got the cost ${cost}, want a number`);
+    if ("idempotencyKey" in rest) {
+      throw new TypeError("a reservation takes no idempotencyKey: each call has its own cost");
+    }
+    const opening = trackOpening(this.#reserve(policy, key, { ...options, cost }));
+    try {
+      await waitFor(opening, Number.POSITIVE_INFINITY, signal);
+      return await opening;
+    } catch (error) {
+      // If the signal has ended the call, its reservation is given back when it arrives.
+      opening.then((late) => this.#giveBack(late.reservation, { ...rest, cost })).catch(() => {});
+      throw error;
+    }
+  }
+
+  /** Decides a reservation, and begins to renew its permits. */
+  async #reserve(policy: string, key: Key, options: ReserveOptions & Parts): Promise<Opened> {
+    const { onOutage = "refuse", cost = 1 } = options;
+    const sentAt = now();
+    const keep = async (decision: Decision & Grant) => {
+      const request = { ...options, policy };
+      const allows = onOutage !== "refuse";
+      const lease = await keepPermits(this.#settings, decision, request, sentAt, allows);
+      const reservation = Object.defineProperty(decision, "signal", { value: lease.signal });
+      return { reservation: reservation as Reservation, lease };
+    };
+    const request = { ...options, idempotencyKey: true };
+    const decision = await this.#admit("/v1/reservations", policy, key, request);
+    try {
+      return await keep(decision);
+    } catch (error) {
+      this.#giveBack(decision, options);
+      // A request that may have waited must not fail open.
+      if (decision.wait || !(error instanceof UnavailableError)) throw error;
+      return keep(await decideInOutage(error, onOutage, { policy, key, cost }));
+    }
+  }
+
   /** Decides a check or a reservation. */
   async #admit(path: string, policy: string, key: Key, options: CheckOptions): Promise<Decision> {
     const { onOutage = "refuse", idempotencyKey, maxWaitMs, signal, ...rest } = options;
@@ -294,8 +331,9 @@ export class Client {
     try {
       return decisionOf(policy, await admission.run(this.#settings, signal, giveBack));
     } catch (error) {
-      // A reservation whose response was lost would be charged at its TTL. A proxy may keep the
-      // call of a caller who has left open, and that request would be charged at its turn.
+      // A reservation whose response was lost would be charged at its TTL. A proxy may keep its
+      // connection to the node open after the caller has left. The request would then stay in the
+      // queue, and be charged at its turn.
       const mayStillBeCharged = isReservation ? !(error instanceof APIError) : signal?.aborted;
       if (admission.hasWaited && mayStillBeCharged) {
         withdraw(this.#settings, admission.createWithdrawal(), giveBack);
@@ -312,13 +350,13 @@ export class Client {
   }
 
   /** Settles the estimates of a reservation whose work will not run with 0, in the background. */
-  #giveBack(unused: Reservation, request: Parts): void {
+  #giveBack(unused: Decision & Grant, request: Parts): void {
     const costs = partsOf(request).map((part) => (part.final ? (part.cost ?? 1) : 0));
     if (unused.id) this.#endReservation(unused, costs).catch(() => {});
   }
 
   /** Settles a reservation whose work has been done. Only an invalid cost is thrown. */
-  async #endReservation({ id, reason }: Reservation, cost: Cost): Promise<void> {
+  async #endReservation({ id, reason }: Decision & Grant, cost: Cost): Promise<void> {
     if (!id && cost && (reason === "UNAVAILABLE" || reason === "OVERLOADED")) {
       warnOnce("the costs of the reservations that onOutage has allowed are not counted");
     }
@@ -330,6 +368,12 @@ export class Client {
       if (isInvalidArgument(error)) throw error;
     }
   }
+}
+
+/** A reservation, and the state of its permits. */
+interface Opened {
+  reservation: Reservation;
+  lease: Lease;
 }
 
 /** The fields of a reservation that describe the costs of its parts. */
@@ -355,9 +399,8 @@ function isInvalidArgument(error: unknown): boolean {
 }
 
 function settlementOf(id: string, cost: Cost): Request {
-  const path = `/v1/reservations/${encodeURIComponent(id)}/settle`;
   return {
-    path,
+    path: pathOf(id, "settle"),
     fields: Array.isArray(cost) ? { costs: cost.map(Math.ceil) } : { cost: Math.ceil(cost) },
   };
 }

@@ -234,7 +234,7 @@ export class Cluster {
       now() + remainingWait(request) + timeoutMs,
       request.timeoutMs !== undefined,
     );
-    const isRenewal = request.path === "/v1/permits/renew";
+    const isRenewal = request.path.endsWith("/renew");
     // A renewal must not wait for a slot, and a caller in a queue would keep one for too long.
     const slots = isRenewal || remainingWait(request) ? undefined : this.#slots;
     while (now() < retries.deadline) {
