@@ -56,6 +56,10 @@ const (
 	SlotForgotten Name = "slot-forgotten"
 	// PermitNotKept acknowledges a renewal of permits without renewing them.
 	PermitNotKept Name = "permit-not-kept"
+	// ExpiryFreesPermits releases the permits of a reservation when it expires, although its holder still renews them.
+	ExpiryFreesPermits Name = "expiry-frees-permits"
+	// CancellationFreesPermits releases the permits of a reservation that an operator cancels, instead of revoking them.
+	CancellationFreesPermits Name = "cancellation-frees-permits"
 	// DebitForgotten loses the counts of meters when a replica is restored from a snapshot.
 	DebitForgotten Name = "debit-forgotten"
 	// PoolDropped discards the debits of a shared token budget when one of its policies is deleted.

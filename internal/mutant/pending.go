@@ -19,10 +19,6 @@ const (
 
 	// ExpiredReservationFree does not charge a reservation that nobody has settled.
 	ExpiredReservationFree Name = "expired-reservation-free"
-	// ExpiryFreesPermits releases the permits of a reservation when it expires, although its holder still renews them.
-	ExpiryFreesPermits Name = "expiry-frees-permits"
-	// CancellationFreesPermits releases the permits of a reservation that an operator cancels, instead of revoking them.
-	CancellationFreesPermits Name = "cancellation-frees-permits"
 	// RefundedTwice lets a repeated settlement give the difference back again.
 	RefundedTwice Name = "refunded-twice"
 	// RefundInNextWindow gives the difference back to the window in which the reservation is settled.

@@ -222,7 +222,7 @@ func exceedsWindow(list []placedAdmission, limit, length int64) *placedAdmission
 }
 
 // reservations checks that each reservation was settled at most once, and with the cost that its
-// client gave.
+// client gave. It also reports what the ticketOracle has found.
 func reservations(x *Case, p *problems) {
 	settled, abandoned := 0, 0
 	for _, c := range x.History {
@@ -253,14 +253,21 @@ func reservations(x *Case, p *problems) {
 		}
 	}
 	p.stat("reservations", "%d settled, %d left to expire", settled, abandoned)
+	x.Replayed.oracle.tickets.report(p)
 }
 
 // pendingTraffic checks that the run had enough leases of pending units, and enough reservations.
 func (x *Case) pendingTraffic(need func(what string, got, want float64)) {
 	var leased escrow.Credits
-	reserved := 0
+	reserved, withPermit := 0, 0
 	for _, c := range x.History {
-		reserved += len(c.Reserved)
+		for _, r := range c.Reserved {
+			if r.HasPermit {
+				withPermit++
+			} else {
+				reserved++
+			}
+		}
 		for _, a := range c.Admitted {
 			if refills(x.Replayed.Policies[a.Policy]) {
 				leased += a.Units
@@ -272,5 +279,8 @@ func (x *Case) pendingTraffic(need func(what string, got, want float64)) {
 	}
 	if x.Need.Reservations > 0 {
 		need("reservations", float64(reserved), float64(x.Need.Reservations))
+	}
+	if x.Need.ReservedPermits > 0 {
+		need("reservations with a permit", float64(withPermit), float64(x.Need.ReservedPermits))
 	}
 }

@@ -88,6 +88,8 @@ type Requirements struct {
 	// Reservations the number of reservations that must be allowed.
 	Pending      int `json:"pending,omitempty"`
 	Reservations int `json:"reservations,omitempty"`
+	// ReservedPermits is the number of reservations with a permit that must be allowed. Reservations does not count them.
+	ReservedPermits int `json:"reserved_permits,omitempty"`
 	// Shadowed is the number of stacks with an enforced part that only shadow mode must allow.
 	Shadowed int `json:"shadowed,omitempty"`
 	// AtHome is the number of requests of ordinary users that their homes must decide. Served is the share of

@@ -19,6 +19,7 @@ type oracle struct {
 	recalls     recallOracle
 	keys        keyOracle
 	homes       homeOracle
+	tickets     ticketOracle
 	limits      map[string]escrow.Credits // of the policies in force
 	policy      map[string]policy.Policy  // all that there were
 	changed     map[string]bool           // policies that were changed or deleted after their creation
@@ -56,6 +57,7 @@ func newOracle() *oracle {
 		keys:  keyOracle{records: make(map[history.Budget]keyRecord)},
 		homes: homeOracle{active: make(map[history.Budget]uint64), hiddenUntil: make(map[history.Budget]clock.Millis)},
 		terms: make(map[WindowID]*Window), openTerms: make(map[WindowID]*Window),
+		tickets: ticketOracle{live: make(map[string]*liveTicket), usedKeys: make(map[string]bool)},
 	}
 }
 

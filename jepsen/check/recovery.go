@@ -144,6 +144,7 @@ func (b *oracle) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 		clear(b.tenantUsage)
 	}
 	clear(b.recalls.sessions)
+	clear(b.tickets.live)
 	clear(b.openTerms) // They never end in this log. The central limiter judges what is spent from them.
 	b.gapUntil, b.refillsAt = 0, r.Clock+b.pendingLeaseTTL()+clock.Resolution
 	r.refillsAt = b.refillsAt

@@ -177,6 +177,7 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 			}
 			n.oracle.slots.shift(c.To - n.now)
 			n.oracle.guards.shift(c.To - n.now)
+			n.oracle.tickets.shift(c.To - n.now)
 			n.now = c.To
 			n.oracle.expireWindows(n.now, at.Index, at.At) // NB: what follows in the entry comes after it
 		}
@@ -239,7 +240,8 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 	case fsm.ChangeRegion: // the harness only adds regions, which changes no budget
 	case fsm.RaiseClusterVersion, fsm.Sweep: // change no budget
 	case fsm.SetBounds: // changes no budget
-	case fsm.Acquire, fsm.ReleaseTicket, *fsm.RenewTickets: // judged by what holders say, see publicSlots
+	case fsm.Acquire, fsm.ReleaseTicket, *fsm.RenewTickets, *fsm.RenewPermits, *fsm.CancelReservation, *fsm.Settle:
+		n.oracle.applyTicketCommand(c, &res, n.now, at)
 	case *fsm.Idempotent:
 		before := len(n.Public)
 		if res.First == nil { // else it was done before
@@ -253,15 +255,15 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 			n.applyCommand(c.Command, res, at)
 		}
 	case *fsm.Charge:
-		// Reservations and stacks are judged by what clients say; see reservations and shadowMode.
+		// The units of reservations and stacks are judged by what clients say; see reservations and shadowMode.
 		if c.Reservation != nil {
 			for _, part := range c.Parts {
 				n.reserved[part.Policy] = true
 			}
+			n.oracle.applyTicketCommand(c, &res, n.now, at)
 		} else if public := publicCommandOf(c); public != nil {
 			n.applyPublic(&publicEffect{index: at.Index, at: at.At, now: n.now, cmd: public, result: res}, at)
 		}
-	case *fsm.Settle:
 	case fsm.EndSequence: // changes no budget
 	default:
 		n.applyPublic(&publicEffect{index: at.Index, at: at.At, now: n.now, cmd: c, result: res}, at)

@@ -135,8 +135,8 @@ func Checkers() []Checker {
 			"and refuses nobody who holds the lock", guards, theWhole},
 		{"P8 central limiter", "under a strategy without fixed windows, one central limiter admits all that leases, checks and " +
 			"reservations have admitted", centralLimiter, theWhole},
-		{"P9 reservations", "a reservation is settled once, and is charged its real cost, or its estimate if it has expired",
-			reservations, theWhole},
+		{"P9 reservations", "a reservation is settled once, and is charged its real cost, or its estimate if it has expired; " +
+			"a denied one takes nothing, and permits last exactly until their release or their TTL", reservations, theWhole},
 		{"P10 shadow mode", "a policy in shadow mode denies nothing, and a stack with an enforced part is admitted only if that part is",
 			shadowMode, theWhole},
 		{"G8 denials", "LIMIT is said only if the reported usage leaves no room, and LEASED_ELSEWHERE only during a recall or of " +

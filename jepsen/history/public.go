@@ -75,13 +75,15 @@ type SlotHold struct {
 	StillHeld bool  `json:"still_held,omitempty"`
 }
 
-// A Reservation records an allowed Reserve with one part, and the responses to its settlements.
+// A Reservation records the first part of an allowed Reserve, and the responses to its settlements and its cancellation.
 type Reservation struct {
 	Policy string `json:"policy"`
 	Key    string `json:"key"`
 	// Cost is the real cost of the request, which is at most Estimate.
 	Estimate int64 `json:"estimate"`
 	Cost     int64 `json:"cost"`
+	// HasPermit is true if another part has taken a permit, whose use a SlotHold records.
+	HasPermit bool `json:"permit,omitempty"`
 	// Sent and Received are the times of the Reserve and of its response.
 	Sent        Time         `json:"f"`
 	Received    Time         `json:"l"`

@@ -73,6 +73,9 @@ func Mutants() []Mutant {
 			"slots", func(s *Scenario) { s.Compact = true },
 			"kill-minority"),
 		newMutant(mutant.PermitNotKept, "acknowledges a renewal of permits without renewing them", "P5 slots", "slots", nil),
+		newMutant(mutant.ExpiryFreesPermits, "releases the permits of a reservation when it expires", "P5 slots", "mixed", nil),
+		newMutant(mutant.CancellationFreesPermits, "releases the permits of a reservation that an operator cancels",
+			"P5 slots", "mixed", nil),
 		newMutant(mutant.SharesApart, "computes the shares of a concurrency limit without regard to slots and permits",
 			"P5 slots", "guards", nil),
 		newMutant(mutant.InflightIgnored, "ignores an edge's in-flight count, "+

@@ -186,7 +186,7 @@ func (s Scenario) needs(w traffic.Workload) check.Requirements {
 	counts := []*int{
 		&n.Exchanges, &n.Windows, &n.Full, &n.Repeats, &n.Changes, &n.Linear, &n.Public, &n.PublicDenied,
 		&n.PublicLinear, &n.Local, &n.Slots, &n.Writes, &n.Shared, &n.Regional, &n.Recalls, &n.KeyChanges, &n.Pending, &n.Reservations,
-		&n.AtHome, &n.Fallbacks,
+		&n.AtHome, &n.Fallbacks, &n.ReservedPermits,
 	}
 	share := float64(s.Time) / float64(DefaultScenario().Time)
 	if s.mayLoseEntries() {

@@ -54,6 +54,8 @@ type PublicLoad struct {
 	Waiters int `json:"waiters,omitempty"` // for permits, with the SDK
 	// Queues are the policies that they want permits of.
 	Queues []string `json:"queues,omitempty"`
+	// PermitReservers is the number of clients that reserve permits together with units; see withReservedPermits.
+	PermitReservers int `json:"permit_reservers,omitempty"`
 }
 
 // A PublicCall is one kind of call. Each call has an amount between 1 and MaxAmount.
@@ -98,6 +100,10 @@ func runPublic(ctx context.Context, r *program) error {
 		for i := range r.Public.Waiters {
 			work.Go(func() { r.queueUp(ctx, e, rand.New(rand.NewPCG(r.Seed, uint64(4000+i)))) })
 		}
+	}
+	for i := range r.Public.PermitReservers {
+		p := &permitReserver{program: r, random: rand.New(rand.NewPCG(r.Seed, uint64(4500+i))), name: fmt.Sprint(r.Client, "/", i)}
+		work.Go(func() { p.run(ctx) })
 	}
 	for i := range r.Public.Clients + r.Public.Holders {
 		c := &caller{program: r, endpoints: endpoints, lane: i, random: rand.New(rand.NewPCG(r.Seed, uint64(3000+i)))}

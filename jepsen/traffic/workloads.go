@@ -38,8 +38,8 @@ const fixedBatch = 24
 // Workloads lists all workloads.
 func Workloads() []Workload {
 	all := []Workload{
-		hot(), zipf(), boundaries(), returns(), long(), limits(), churn(), strict(), debits(), slots(), guards(),
-		shares(), mixed(), regions(), regionsGuards(), homes(), fallbacks(),
+		hot(), zipf(), boundaries(), returns(), long(), limits(), churn(), strict(), debits(), slots(), withReservedPermits(guards()),
+		shares(), withReservedPermits(mixed()), regions(), regionsGuards(), homes(), fallbacks(),
 	}
 	for i := range all {
 		w := &all[i]
