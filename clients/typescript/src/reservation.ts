@@ -51,9 +51,7 @@ export async function keepPermits(
   const keptUntil = now() + (request.ttlMs ?? DEFAULT_TTL_MS);
   const isAbandoned = () => now() >= keptUntil && !holder.deref();
   renewed.set(id, lease);
-  void lease
-    .keep(settings, renewal, isAbandoned)
-    .then(() => renewed.delete(id));
+  void lease.keep(settings, renewal, isAbandoned).then(() => renewed.delete(id));
   return lease;
 }
 
