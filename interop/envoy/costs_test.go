@@ -17,6 +17,16 @@ descriptors:
   - { key: org, rate_limit: { unit: day, requests_per_unit: 50000 } }
 `
 
+// reportedCosts are the rate limits with which users of envoyproxy/ratelimit charge tokens.
+const reportedCosts = `rate_limits:
+- actions: &user [ { request_headers: { header_name: x-user, descriptor_key: user } } ]
+  hits_addend: { number: 0 }
+- actions: &org [ { request_headers: { header_name: x-org, descriptor_key: org } } ]
+  hits_addend: { number: 0 }
+- { actions: *user, hits_addend: { format: "%RESP(x-tokens)%" }, apply_on_stream_done: true }
+- { actions: *org, hits_addend: { format: "%RESP(x-tokens)%" }, apply_on_stream_done: true }
+`
+
 // A tokenBackend uses as many tokens as a request asks for, and counts them.
 type tokenBackend struct {
 	mu   sync.Mutex
@@ -32,7 +42,7 @@ func (b *tokenBackend) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("x-tokens", strconv.Itoa(cost))
 }
 
-// tokensServed puts two Envoys in front of a backend, with the costs of docs/operators/envoy.md and
+// tokensServed puts two Envoys in front of a backend, with reportedCosts and
 // the rate limit service of the nodes of c. It plays slow clients, and returns the tokens
 // that the backend has used for each user and organisation.
 func tokensServed(t *testing.T, c *cluster) map[string]int {
@@ -42,7 +52,7 @@ func tokensServed(t *testing.T, c *cluster) map[string]int {
 
 	head, rest, _ := strings.Cut(example(t, "rls.yaml"), "                    rate_limits:")
 	_, tail, _ := strings.Cut(rest, "          http_filters:\n")
-	costs := strings.ReplaceAll("\n"+example(t, "costs.yaml"), "\n", "\n                    ")
+	costs := strings.ReplaceAll("\n"+reportedCosts, "\n", "\n                    ")
 	config := head + costs + "\n          http_filters:\n" + tail
 	// The machine may be busy.
 	config = regexp.MustCompile(`timeout: [0-9.]+s`).ReplaceAllString(config, "timeout: 10s")

@@ -13,13 +13,16 @@ import (
 )
 
 // example returns a file of docs/operators/envoy.md.
-func example(t *testing.T, name string) string {
-	_, rest, found := strings.Cut(read(t, "../../docs/operators/envoy.md"), " as "+name+" -->\n```yaml\n")
+func example(t *testing.T, name string) string { return exampleOf(t, "docs/operators/envoy.md", name) }
+
+// exampleOf returns a file of a page.
+func exampleOf(t *testing.T, page, name string) string {
+	_, rest, found := strings.Cut(read(t, "../..", page), " as "+name+" -->\n```yaml\n")
 	if !found {
-		t.Fatal("the page has no " + name)
+		t.Fatal(page + " has no " + name)
 	}
 	text, _, _ := strings.Cut(rest, "```")
-	testenv.RequireLocal(t, name+" in docs/operators/envoy.md", text)
+	testenv.RequireLocal(t, name+" in "+page, text)
 	return text
 }
 
