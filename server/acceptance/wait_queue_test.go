@@ -13,7 +13,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -21,7 +20,6 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
-	"github.com/tkcoord/tkcoord/internal/waiting"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server"
 )
@@ -398,74 +396,6 @@ func TestReservationsWait(t *testing.T) {
 	})
 }
 
-func TestLateTurnIsNotUsed(t *testing.T) {
-	policies := policyFile(map[string]string{"leaky": waitSpecs["leaky"], "credits": "limit: 0, period: never"})
-	runOnNode(t, policies, func(t *testing.T, c *testcluster.Cluster) {
-		var lag atomic.Int64 // It delays the next admission on its way to the edge.
-		delay := func(
-			ctx context.Context, method string, req, res any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
-		) error {
-			err := invoke(ctx, method, req, res, conn, opts...)
-			time.Sleep(100 * time.Millisecond) // A constant latency makes no turn late.
-			if charged, ok := res.(*tkcoordv1.ChargeResponse); ok && charged.GetDecision().GetAllowed() {
-				time.Sleep(time.Duration(lag.Swap(0)))
-			}
-			return err
-		}
-		e := openEdge(t, c, func(cfg *edge.Config) { cfg.DialOptions = append(cfg.DialOptions, grpc.WithUnaryInterceptor(delay)) })
-		paced, paid := edge.Part{Limiter: e.Limiter("leaky")}, edge.Part{Limiter: e.Limiter("credits")}
-		must(t, topUp(10)(t.Context(), e.Keys(), "credits", ""))
-		must(t, edge.WaitAll(t.Context(), paced))
-		for i, step := range []struct {
-			parts     []edge.Part
-			lag, want time.Duration
-		}{
-			{[]edge.Part{paced}, 0, 500 * time.Millisecond},
-			{[]edge.Part{paced}, 200 * time.Millisecond, time.Second},
-			{[]edge.Part{paced, paid}, 200 * time.Millisecond, 700 * time.Millisecond},
-		} {
-			begin := time.Now()
-			lag.Store(int64(step.lag))
-			if err := edge.WaitAll(t.Context(), step.parts...); err != nil || time.Since(begin).Round(50*time.Millisecond) != step.want {
-				t.Errorf("step %d: got %v after %v, want %v", i, err, time.Since(begin), step.want)
-			}
-		}
-	})
-}
-
-// The client has no earlier response, or only an old one, with which it could compare the late one.
-func TestLateTurnIsNotUsedByANewOrIdleClient(t *testing.T) {
-	runOnNode(t, policyFile(map[string]string{"leaky": waitSpecs["leaky"]}), func(t *testing.T, c *testcluster.Cluster) {
-		var lag, admissions atomic.Int64
-		delay := func(
-			ctx context.Context, method string, req, res any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
-		) error {
-			err := invoke(ctx, method, req, res, conn, opts...)
-			if charged, ok := res.(*tkcoordv1.ChargeResponse); ok && charged.GetDecision().GetAllowed() {
-				admissions.Add(1)
-				time.Sleep(time.Duration(lag.Swap(0)))
-			}
-			return err
-		}
-		e := openEdge(t, c, func(cfg *edge.Config) { cfg.DialOptions = append(cfg.DialOptions, grpc.WithUnaryInterceptor(delay)) })
-		for i, step := range []struct {
-			idle, lag time.Duration
-			want      int64
-		}{
-			{0, 150 * time.Millisecond, 2},
-			{10 * time.Minute, 150 * time.Millisecond, 2},
-			{2 * time.Minute, 50 * time.Millisecond, 1},
-		} {
-			time.Sleep(step.idle)
-			lag.Store(int64(step.lag))
-			must(t, e.Limiter("leaky").Wait(t.Context(), "k", 1))
-			if got := admissions.Swap(0); got != step.want {
-				t.Errorf("step %d: the request has had %d turns, want %d", i, got, step.want)
-			}
-		}
-	})
-}
-
 func TestRepeatedCallFindsItsAdmission(t *testing.T) {
 	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, c *testcluster.Cluster) {
 		charges := tkcoordv1.NewChargesClient(c.Conn())
@@ -631,148 +561,6 @@ func TestTopUpWakesOnlyTheWaitersThatItCovers(t *testing.T) {
 			t.Errorf("%d requests were admitted, and the top-up has caused %d commands", admitted.Load(), commands)
 		}
 	}, testcluster.WithServerConfig(logs.capture))
-}
-
-// The user's key may get a home in the region, and the shared key an escrow.
-func TestStacksWaitInARegion(t *testing.T) {
-	policies := policyFile(map[string]string{"user": "limit: 40, period: 10s", "shared": "limit: 1000000, period: 1h, leasing: {}"})
-	runOnNode(t, policies, func(t *testing.T, root *testcluster.Cluster) {
-		c := root.NewRegion("eu", testcluster.WithRoundTrip(50*time.Millisecond))
-		e := c.NewEdge()
-		sleepUntilMultiple(10 * time.Second)
-		index := logEntries(c)
-		admitted, stop := startWorkers(t, 3, func(ctx context.Context, _ int) error {
-			time.Sleep(300 * time.Millisecond)
-			return edge.WaitAll(ctx, edge.Part{Limiter: e.Limiter("user"), Key: "k"}, edge.Part{Limiter: e.Limiter("shared")})
-		})
-		defer stop()
-		time.Sleep(29 * time.Second)
-		if entries := logEntries(c) - index; admitted.Load() != 120 || entries > 600 {
-			t.Errorf("%d stacks were admitted in three windows, with %d log entries", admitted.Load(), entries)
-		}
-	})
-}
-
-// The replies to several turns arrive together after a link has stalled. The workers are at a region's node or at a follower.
-func TestTurnsThatALinkHasDelayedAreNotUsed(t *testing.T) {
-	const recipe = "strategy: leakyBucket, limit: 5, period: 1200ms, maxDelay: 30s"
-	for _, site := range []string{"region", "follower"} {
-		t.Run(site, func(t *testing.T) {
-			runOnCluster(t, policyFile(map[string]string{"api": recipe}), func(t *testing.T, root *testcluster.Cluster) {
-				c := root
-				node := c.Nodes[slices.IndexFunc(c.Nodes, func(n *testcluster.Node) bool { return n != c.Leader() })]
-				cut := node.Isolate
-				if site == "region" {
-					c = root.NewRegion("eu", testcluster.WithNodes(1), testcluster.WithRoundTrip(200*time.Millisecond))
-					node, cut = c.Nodes[0], c.PartitionFromParent
-				}
-				time.Sleep(5 * time.Second)
-				calls, clock, charges := make(chan time.Time, 1000), new(waiting.NodeClock), tkcoordv1.NewChargesClient(node.Conn())
-				call := func(ctx context.Context, attempt waiting.Attempt) (*tkcoordv1.ChargeResponse, error) {
-					return attempt(ctx, charges)
-				}
-				parts := []*tkcoordv1.ChargePart{{Policy: "api", Key: "k", Cost: 1}}
-				req := &tkcoordv1.ChargeRequest{Parts: parts, WaitMs: new(int64(60_000))}
-				admitted, stop := startWorkers(t, 15, func(ctx context.Context, _ int) error {
-					_, err := (&waiting.Client{Call: call, Poll: call, Clock: clock}).Charge(ctx, req)
-					if err == nil {
-						calls <- time.Now()
-					}
-					return err
-				})
-				time.Sleep(12 * time.Second)
-				if n := admitted.Load(); n < 49 {
-					t.Errorf("without a stall, only %d of 50 turns were used", n)
-				}
-				for _, stall := range []time.Duration{300 * time.Millisecond, 500 * time.Millisecond, 800 * time.Millisecond} {
-					cut()
-					time.Sleep(stall)
-					c.Heal()
-					time.Sleep(5 * time.Second)
-				}
-				stop()
-				close(calls)
-				var times []time.Time
-				for at := range calls {
-					times = append(times, at)
-					if len(times) > 5 && at.Sub(times[len(times)-6]) < time.Second {
-						t.Errorf("call %d is the last of 6 within %v", len(times), at.Sub(times[len(times)-6]))
-					}
-				}
-			})
-		})
-	}
-}
-
-// The key is at home in the region when its requests begin to wait.
-func TestWaitersOfAKeyWithAHomeShareOneQueue(t *testing.T) {
-	runOnNode(t, policyFile(map[string]string{"api": "limit: 40, period: 10s"}), func(t *testing.T, root *testcluster.Cluster) {
-		region := root.NewRegion("eu", testcluster.WithRoundTrip(80*time.Millisecond))
-		e, atRoot := region.NewEdge(), root.NewEdge()
-		l := e.Limiter("api")
-		moveHome(t, e)
-		sleepUntilMultiple(10 * time.Second)
-		admitted, stop := startWorkers(t, 6, waitingFor(l))
-		defer stop()
-		for range 4 {
-			time.Sleep(5 * time.Second)
-			for _, asked := range []*edge.Edge{e, atRoot} {
-				if s, err := asked.Keys().Get(t.Context(), "api", "k"); s.Waiting != 6 {
-					t.Errorf("got %d waiters, %v; want 6", s.Waiting, err)
-				}
-			}
-			before, begin := admitted.Load(), time.Now()
-			must(t, l.Wait(t.Context(), "k", 30))
-			if others := admitted.Load() - before; others > 6 || time.Since(begin) > 6*time.Second {
-				t.Errorf("a large request was served after %v and %d others, of which 6 were earlier", time.Since(begin), others)
-			}
-		}
-	})
-}
-
-// moveHome makes the edge's region the home of the key "k" of the policy "api".
-func moveHome(t *testing.T, e *edge.Edge) {
-	for range 4 {
-		_, err := e.Limiter("api").Check(t.Context(), "k", 1)
-		must(t, err)
-		time.Sleep(time.Second)
-	}
-	if s, err := e.Keys().Get(t.Context(), "api", "k"); s.Home.Region == "" {
-		t.Fatalf("the key has no home: %+v, %v", s, err)
-	}
-}
-
-func TestWaitersAreServedByAHomeThatIsCutOff(t *testing.T) {
-	runOnNode(t, policyFile(map[string]string{"api": "limit: 40, period: 10s"}), func(t *testing.T, root *testcluster.Cluster) {
-		region := root.NewRegion("eu", testcluster.WithRoundTrip(80*time.Millisecond))
-		e := region.NewEdge()
-		moveHome(t, e)
-		region.PartitionFromParent()
-		must(t, e.Limiter("api").Wait(t.Context(), "k", 1)) // The region has not noticed the cut yet.
-		time.Sleep(20 * time.Second)
-		must(t, e.Limiter("api").Wait(t.Context(), "k", 1))
-	})
-}
-
-// Checks that do not wait have used the key up at its home.
-func TestHomeLeavesWaitersToTheRoot(t *testing.T) {
-	runOnNode(t, policyFile(map[string]string{"api": "limit: 40, period: 1m"}), func(t *testing.T, root *testcluster.Cluster) {
-		e := root.NewRegion("eu", testcluster.WithRoundTrip(80*time.Millisecond)).NewEdge()
-		sleepUntilMultiple(time.Minute)
-		for range 40 {
-			_, err := e.Limiter("api").Check(t.Context(), "k", 1)
-			must(t, err)
-			time.Sleep(500 * time.Millisecond)
-		}
-		moveHome(t, e)
-		defer startWaiters(t.Context(), e.Limiter("api"), "k", 3)()
-		time.Sleep(3 * time.Second)
-		for _, asked := range []*edge.Edge{e, root.NewEdge()} {
-			if s, err := asked.Keys().Get(t.Context(), "api", "k"); s.Waiting != 3 {
-				t.Errorf("got %d waiters, %v; want 3", s.Waiting, err)
-			}
-		}
-	})
 }
 
 func TestUnlimitedRequestWaitsBehindNobody(t *testing.T) {

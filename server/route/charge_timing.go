@@ -37,7 +37,7 @@ func measureReply(w *tkcoordv1.Reply, sentAt time.Time) replyTiming {
 func (t *replyTiming) decidedAt(transit time.Duration) time.Time {
 	delay := t.onLink - transit
 	// A delay of the call does not make the decision older, but only the wall clocks can tell it from a delay of the reply.
-	// If they show that the reply has arrived well before it was sent, they are useless, and the whole delay counts.
+	// If the reply seems to have arrived well before it was sent, the clocks disagree too much, and the whole delay counts.
 	if t.byWallClocks >= -maxClockLag {
 		delay = min(delay, t.byWallClocks-transit/2)
 	}
