@@ -138,7 +138,9 @@ func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, o ReserveOp
 	e, sentAt := r.edge, r.edge.now()
 	req := &tkcoordv1.ChargeRequest{
 		Parts: s.toProto(), WaitMs: e.defaultWaitMillis(),
-		Reservation: &tkcoordv1.ReservationTerms{TtlMs: (o.TTL + time.Millisecond - 1).Milliseconds(), PermitTtlMs: s.permitTTL().Milliseconds()},
+		Reservation: &tkcoordv1.ReservationTerms{
+			TtlMs: (o.TTL + time.Millisecond - 1).Milliseconds(), PermitTtlMs: s.permitTTL().Milliseconds(),
+		},
 	}
 	if o.MaxWait > 0 && !e.cfg.Shadow {
 		req.WaitMs = waitMillis(ctx, o.MaxWait)

@@ -21,6 +21,9 @@ policies:
   large:    {limit: 1000000, period: 1d, overdraft: true}
   requests: {strategy: fixedWindow, limit: 10, period: 24h, plans: {pro: {limit: 50}}}
   paced:    {strategy: leakyBucket, limit: 1, period: 1s, maxDelay: 5s}
+  slow:     {strategy: gcra, limit: 1, period: 5s}
+  calls:    {concurrency: {limit: 2, perKey: true}}
+  trial:    {concurrency: {limit: 2}, shadow: true}
 `
 
 // A reserver makes reservations at an edge of a real cluster.

@@ -47,7 +47,7 @@ func TestBootstrapWithRefusedRuleChangesNothing(t *testing.T) {
 	policies := []policy.Policy{policy.NewDomain("d", rules), lockPolicy("lock", 3, true)}
 	j := &journal{t: t, m: New()}
 	res := j.apply(Bootstrap{ClusterID: "c", Settings: DefaultSettings(), At: 5, Policies: policies}).Results[0]
-	if res.Err == nil || !strings.Contains(res.Err.Error(), "names this policy") {
+	if res.Err == nil || !strings.Contains(res.Err.Error(), "is a concurrency limit") {
 		t.Fatalf("Bootstrap = %v, want the rule to be refused", res.Err)
 	}
 	if j.m.ClusterID() != "" || j.m.Now() != 0 || j.m.PolicyVersion() != 0 {

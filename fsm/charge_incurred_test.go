@@ -127,7 +127,8 @@ func TestRuleMustNameAPolicyThatCounts(t *testing.T) {
 	} {
 		j := newJournal(t, DefaultSettings(), policiesOfFile(t, c.before)...)
 		err := j.apply(Policies{Put: policiesOfFile(t, c.change)}).Results[0].Err
-		if refused := err != nil && strings.Contains(err.Error(), `the rule "k" of "d/"`); refused != c.refused || !refused && err != nil {
+		refused := err != nil && strings.Contains(err.Error(), `"k"`) && strings.Contains(err.Error(), `of "d/"`)
+		if refused != c.refused || !refused && err != nil {
 			t.Errorf("%s: error = %v, want refused = %t", c.name, err, c.refused)
 		}
 	}

@@ -88,7 +88,7 @@ func (m *Machine) IsUnlimited(part *Part, now clock.Millis) bool {
 }
 
 // IsKeyPeek reports whether c only tests one unit of one key. Machine.Test then has the decision of the key's status, so the
-// policy may also be a concurrency limit that counts keys, which no charge can name.
+// policy may also be a concurrency limit that counts keys, which otherwise only a reservation can name.
 func (c *Charge) IsKeyPeek() bool {
 	if c.Mode != ModeTest || c.Operation != policy.Charge || len(c.Parts) != 1 {
 		return false

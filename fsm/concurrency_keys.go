@@ -124,7 +124,7 @@ func (e *concurrencyEngine) keysInUse(p *policyState) iter.Seq[string] {
 	return slices.Values(slices.Sorted(maps.Keys(keys)))
 }
 
-// describe implements keyCounter. It sets s.Decision, because no charge can test a concurrency limit.
+// describe implements keyCounter. It sets s.Decision, because a test of a charge takes permits to be free.
 func (e *concurrencyEngine) describe(p *policyState, k *resolvedKey, now clock.Millis, s *KeyStatus) {
 	key := string(k.key)
 	o := e.occupancyOf(p, key)

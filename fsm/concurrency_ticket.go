@@ -65,8 +65,8 @@ var ticketTable = tableSpec[ticket]{
 	read: func(_ *loader, r *reader) ([]byte, *ticket) {
 		return r.fixed(len(TicketID{})), &ticket{
 			guard: r.id(), key: r.string(MaxKeyLen), permits: r.permits(), order: r.uvarint(), token: r.uvarint(),
-			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + MaxReservationTTL))), holder: r.string(MaxEdgeIDLen), caller: r.caller(),
-			revoked: r.hasField(tagTicketRevoked),
+			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + MaxReservationTTL))), holder: r.string(MaxEdgeIDLen),
+			caller: r.caller(), revoked: r.hasField(tagTicketRevoked),
 		}
 	},
 	validate:    func(m *Machine, key string, t *ticket) error { return m.concurrency.checkTicket(key, t) },

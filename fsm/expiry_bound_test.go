@@ -312,6 +312,9 @@ func (j workJournal) runRootCommands() {
 	reservation := j.run(tentative).Reservation.ID
 	j.run(&ResolveReservation{ID: reservation, Confirm: true})
 	j.run(&CancelReservation{ID: reservation})
+	withPermits := j.run(estimated(1000, Part{Policy: "locks", Key: "reserved", Cost: 1, HoldRule: 1})).Reservation.ID
+	j.run(&RenewPermits{ID: withPermits})
+	j.run(&Settle{ID: withPermits, Costs: []int64{1}})
 	j.run(&Idempotent{Key: IdempotencyKey{0: 1}, Command: NewCheck("window", 1, "0")})
 	j.run(j.firstBatch(SequenceID{0: 1}))
 	j.run(EndSequence{SequenceID{0: 1}})

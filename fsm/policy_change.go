@@ -124,7 +124,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	}
 	m.ledgers.joinPools(pools)
 	m.rebuildDrawers()
-	for _, p := range m.rebuildLongestHolds() { // The lost cluster of a recent recovery may have had the rule too.
+	for _, p := range m.rebuildLongestRuleHolds() { // The lost cluster of a recent recovery may have had the rule too.
 		m.startHold(p, 0)
 	}
 	addJournalLines()
@@ -265,8 +265,8 @@ func (m *Machine) checkRules(c Policies) error {
 			if err := checkRule(&r, d.Name, named); err != nil {
 				return err
 			}
-			if isLocalRuleOfRoot := m.Inherits(r.Policy) && !m.Inherits(d.Name); isLocalRuleOfRoot && r.Hold > MaxTicketTTL &&
-				named != nil && named.Serves(policy.Acquire) {
+			takesPermitsOfRoot := named != nil && named.Serves(policy.Acquire) && m.Inherits(r.Policy)
+			if takesPermitsOfRoot && !m.Inherits(d.Name) && r.Hold > MaxTicketTTL {
 				const want = "a hold of at most 30s in the local domain %q, or a domain of the root: after a recovery, the root waits " +
 					"only for the permits of its own rules"
 				return fieldError("rule", r.Descriptor.String(), want, d.Name)

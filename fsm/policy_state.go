@@ -131,8 +131,8 @@ type policyState struct {
 	// drawers lists the sorted names of this cluster's policies that draw on the policy's count; see policy.Policy.Then. It is never
 	// modified in place.
 	drawers []string
-	// longestHold is the longest policy.Rule.Hold of the rules that name the policy, if this cluster grants its permits, or else 0.
-	longestHold clock.Millis
+	// longestRuleHold is the longest policy.Rule.Hold of the rules that name the policy, if this cluster grants its permits, or else 0.
+	longestRuleHold clock.Millis
 	// keyRecords is the number of valid key records. The key engine derives it from its table.
 	keyRecords int
 	// references and pauses count the valid references and pauses in the same way.
@@ -157,7 +157,7 @@ var policyTable = tableSpec[policyState]{
 		rebuild: func(m *Machine) {
 			m.rebuildMembers()
 			m.rebuildDrawers()
-			m.rebuildLongestHolds()
+			m.rebuildLongestRuleHolds()
 			m.mayBeReopening = m.recovery.At != 0
 		},
 		check: func(m *Machine) error { return errors.Join(m.checkPools(), m.checkMessages()) },

@@ -193,10 +193,10 @@ func (m *Machine) applyRecover(c Recover) Result {
 	m.rates.recoverFrom(&old.rates, before)
 	m.fair.recoverFrom(&old, before)
 	m.sketches.recoverFrom(&old.sketches, before)
+	m.concurrency.recoverFrom(&old.concurrency, before)
 	if c.Reopen {
 		m.reopen(Reopen{All: true}, math.MaxInt)
 	}
-	m.concurrency.recoverFrom(&old.concurrency, before)
 	if c.AuditNote != (AuditNote{}) {
 		a := AuditRecord{AuditNote: c.AuditNote}
 		m.audit.addRecord(&a)

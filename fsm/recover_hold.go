@@ -125,8 +125,8 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	return until
 }
 
-// rebuildLongestHolds recomputes policyState.longestHold, and returns the policies for which it has grown.
-func (m *Machine) rebuildLongestHolds() (grown []*policyState) {
+// rebuildLongestRuleHolds recomputes policyState.longestRuleHold, and returns the policies for which it has grown.
+func (m *Machine) rebuildLongestRuleHolds() (grown []*policyState) {
 	byPolicy := make(map[string]clock.Millis)
 	for _, d := range cow.All(m.policies) { // any order: only the maximum is kept
 		for i := 0; i < len(d.Rules) && !d.deleted; i++ {
@@ -141,17 +141,17 @@ func (m *Machine) rebuildLongestHolds() (grown []*policyState) {
 		}
 		return byPolicy[p.Name]
 	}
-	cow.EditIf(m.policies, func(p *policyState) bool { return p.longestHold != longestHoldOf(p) }, func(p *policyState) {
-		if longestHoldOf(p) > p.longestHold {
+	cow.EditIf(m.policies, func(p *policyState) bool { return p.longestRuleHold != longestHoldOf(p) }, func(p *policyState) {
+		if longestHoldOf(p) > p.longestRuleHold {
 			grown = append(grown, p)
 		}
-		p.longestHold = longestHoldOf(p)
+		p.longestRuleHold = longestHoldOf(p)
 	})
 	return grown
 }
 
 // maxPermitTTL returns how long a new ticket under the policy may last, in ms. A recovery hold lasts as long.
-func (p *policyState) maxPermitTTL() clock.Millis { return max(MaxTicketTTL, p.longestHold) }
+func (p *policyState) maxPermitTTL() clock.Millis { return max(MaxTicketTTL, p.longestRuleHold) }
 
 // setUsageAfterRecovery sets the least usage of keys that have no rate state. In a recovered
 // cluster, that is the usage of a key that was exhausted at the time of the recovery or, if the lost

@@ -14,8 +14,8 @@ import (
 // Reopen is the command that ends the recovery holds of policies. Their keys continue from the
 // usage that the recovered state had. Usage that only the lost cluster knew is forgotten, so each
 // key may exceed its limit once, by at most that limit. The hold of slots and permits stays,
-// because locks depend on it. A reopened policy gets no new hold when it changes. The command is
-// safe to repeat. If there are many rate states, the holds of their keys end in the course of the next
+// because locks depend on it. A reopened policy gets no new hold for its counts when it changes.
+// The command is safe to repeat. If there are many rate states, the holds of their keys end in the course of the next
 // entries.
 //
 // It is refused as a whole with ErrUnknownPolicy, or with ErrRegion if it names a policy of the
@@ -79,7 +79,9 @@ func (m *Machine) reopen(c Reopen, maxRecords int) Result {
 	m.recovery.Reopened = m.recovery.Reopened || c.All
 	cow.EditIf(m.policies, match, func(p *policyState) {
 		p.reopened, p.isRestoring = true, p.isRestoring || p.exhaustedAt != 0
-		p.notBefore = min(p.notBefore, max(m.now, m.holdEnd(p, 0)))
+		if !p.takesPermits() {
+			p.notBefore = min(p.notBefore, max(m.now, m.holdEnd(p, 0)))
+		}
 	})
 	m.restoreUsage(maxRecords)
 	if len(m.outcome.ChangedPolicies) > changed {
@@ -236,7 +238,7 @@ func (m *Machine) HoldAfterChange(q policy.Policy, now clock.Millis) (h Hold) {
 		restarts := !old.isLive() || restartsWindows(&old.Policy, &q)
 		p.reopened = isReopened(&m.state, &q)
 		if old != nil {
-			p.notBefore = old.holdAfterChange(&q, max(now, m.now))
+			p.notBefore, p.longestRuleHold = old.holdAfterChange(&q, max(now, m.now)), old.longestRuleHold
 		}
 		if m.preparePolicy(&p) != nil {
 			continue

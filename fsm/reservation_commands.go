@@ -39,7 +39,7 @@ var reservationReply = replyCodec{
 
 // checkParts returns an error if the requested parts of a charge, which were merged into parts, cannot be reserved.
 func (e *reservationEngine) checkParts(terms *ReservationTerms, requested []requestedPart, parts []part) error {
-	bytes := reservationBytes + len(requested)*reservedPartBytes
+	bytes, bytesOfTickets := reservationBytes+len(requested)*reservedPartBytes, 0
 	for i := range parts {
 		x := &parts[i]
 		p := x.policy
@@ -47,7 +47,7 @@ func (e *reservationEngine) checkParts(terms *ReservationTerms, requested []requ
 			if err := terms.checkPermitPart(p); err != nil {
 				return err
 			}
-			bytes += ticketBytes + len(x.key) + MaxLeaseIDLen
+			bytesOfTickets += ticketBytes + len(x.key) + len(reservationHolder)
 		}
 		// Such parts would be tested independently, and could exceed the pool together.
 		sharesPool := func(y part) bool { return y.policy != p && y.policy.id == p.id && slices.Equal(y.key, x.key) }
@@ -69,6 +69,11 @@ func (e *reservationEngine) checkParts(terms *ReservationTerms, requested []requ
 		}
 		if !q.policy.inherited && x.heldCost() > 0 {
 			bytes += (1 + len(q.policy.windows)) * sizeOfHold(q.policy.Name, x.requested, len(x.key), q.policy.rate != nil)
+		}
+	}
+	if bytesOfTickets > 0 {
+		if err := e.m.bounds.checkRoomInReserve(recordTicket, bytesOfTickets); err != nil {
+			return err
 		}
 	}
 	return e.m.bounds.checkRoomInReserve(recordReservation, bytes)
@@ -154,7 +159,7 @@ type Settle struct {
 	Costs []int64
 	// Owner must equal ReservationTerms.Owner.
 	Owner string
-	// DryRun is true if the command must fail as it usually would, but change no count.
+	// DryRun is true if the command must fail as it usually would, but leave the reservation open and its counts unchanged.
 	DryRun bool
 }
 

@@ -78,7 +78,7 @@ type reservation struct {
 	final     uint64
 	// permits has one bit for each part under a concurrency limit. Those parts are final too.
 	permits uint64
-	// rules lists the distinct values of Part.HoldRule. It is nil once the reservation has ended.
+	// rules lists the Envoy rules of the parts, each once. It is nil once the reservation has ended.
 	rules []holdRule
 	// charged has what each part was charged; see Settlement.Costs. An estimate counts as charged until it is corrected.
 	charged []int64
@@ -122,7 +122,7 @@ type hold struct {
 }
 
 // weight returns how much work it is to end the reservation.
-func (r *reservation) weight() int { return max(1, len(r.holds)) }
+func (r *reservation) weight() int { return max(1, len(r.holds), len(r.rules)) }
 
 // isClosed reports whether the reservation was settled or canceled, so that its charges never change again.
 func (r *reservation) isClosed() bool {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"crypto/sha256"
 	"iter"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/bound"
@@ -12,7 +13,8 @@ import (
 
 // The permits of a reservation are ordinary tickets, which live by their own TTL. The expiry of the reservation leaves them alone,
 // because their holder may still be working. Their IDs follow from the ID and the owner of the reservation, so the holder can renew and
-// release them even after the reservation's record is gone. All tickets of a reservation expire at the same time.
+// release them even after the reservation's record is gone. The tickets are numbered, and
+// none expires before one with a higher number, so a search can stop at the first that is missing.
 
 // DefaultPermitTTL is the meaning of a ReservationTerms.PermitTTL or a RenewPermits.TTL of 0, in ms.
 const DefaultPermitTTL clock.Millis = 10_000
@@ -53,27 +55,32 @@ func (e *reservationEngine) ticketsOf(id, owner string) iter.Seq2[TicketID, *tic
 // checkPermitPart returns an error if a recovery would not wait for a ticket under p with the TTL of the terms. If the rule that has
 // set the TTL was only just shortened, grantPermits shortens the TTL instead.
 func (t *ReservationTerms) checkPermitPart(p *policyState) error {
-	if t.PermitTTL > MaxTicketTTL && p.longestHold == 0 {
+	if t.PermitTTL > MaxTicketTTL && p.longestRuleHold == 0 {
 		const want = "at most %d, because the cluster that owns policy %q has no rule that names it with a hold"
 		return fieldError("permit_ttl_ms", t.PermitTTL, want, MaxTicketTTL, p.Name)
 	}
 	return nil
 }
 
+// reservationHolder is the name under which the holders of reserved permits are shown. The ID of the reservation would let other
+// callers settle a hold of Envoy.
+const reservationHolder = "reservation"
+
 // grantPermits gives a ticket to each counted part under a concurrency limit, and describes the permits in made.
 func (e *reservationEngine) grantPermits(terms *ReservationTerms, parts []part, made *Reservation) {
 	var granted []*part
-	ttl, isEnforced := cmp.Or(terms.PermitTTL, DefaultPermitTTL), false
 	for i := range parts {
 		if x := &parts[i]; x.isCounted && x.policy.takesPermits() {
-			granted, ttl, isEnforced = append(granted, x), min(ttl, x.policy.maxPermitTTL()), isEnforced || !x.isShadow
+			granted = append(granted, x)
 		}
 	}
-	for n, x := range granted {
-		e.m.concurrency.grantTicket(ticketIDOf(made.ID, terms.Owner, n), x, made.ID, ttl)
+	ttlOf := func(x *part) clock.Millis {
+		return min(cmp.Or(terms.PermitTTL, DefaultPermitTTL), x.policy.maxPermitTTL())
 	}
-	if len(granted) > 0 {
-		made.PermitTTL, made.PermitsInShadow = e.usableTTL(ttl), !isEnforced
+	slices.SortStableFunc(granted, func(x, y *part) int { return cmp.Compare(ttlOf(y), ttlOf(x)) })
+	for n, x := range granted {
+		e.m.concurrency.grantTicket(ticketIDOf(made.ID, terms.Owner, n), x, reservationHolder, ttlOf(x))
+		made.PermitTTL, made.PermitsInShadow = e.usableTTL(ttlOf(x)), x.isShadow && (n == 0 || made.PermitsInShadow)
 	}
 }
 
@@ -137,12 +144,12 @@ func (r *reader) renewPermits() *RenewPermits {
 }
 
 var renewPermitsCommand = newCommandSpec(KindRenewPermits, (*reader).renewPermits, asCommand, func(m *Machine, c *RenewPermits) Result {
-	renewed, err := m.reservations.renewPermits(c)
+	renewed, err := m.reservations.renewReservedPermits(c)
 	return Result{Err: err, ResultDetails: ResultDetails{PermitsRenewed: renewed}}
 })
 
-// renewPermits executes a RenewPermits.
-func (e *reservationEngine) renewPermits(c *RenewPermits) (*PermitsRenewed, error) {
+// renewReservedPermits executes a RenewPermits.
+func (e *reservationEngine) renewReservedPermits(c *RenewPermits) (*PermitsRenewed, error) {
 	if _, _, err := e.parseOwnID(c.ID); err != nil {
 		return nil, err
 	}

@@ -29,7 +29,9 @@ func parsePolicyFile(t testing.TB, text string) []policy.Policy {
 func (s *generator) reservationCommand() Command {
 	if len(s.reservationIDs) > 0 && s.one("settles", 2) == 1 {
 		id := s.reservationIDs[len(s.reservationIDs)-1-s.one("ago", min(3, len(s.reservationIDs)))]
-		switch s.one("instead", 6) {
+		switch s.one("instead", 7) {
+		case 6:
+			return &RenewPermits{ID: id, TTL: pick(s, "permitTTL", 0, MinTicketTTL)}
 		case 4:
 			return &CancelReservation{ID: id}
 		case 5:
@@ -42,6 +44,7 @@ func (s *generator) reservationCommand() Command {
 	for range 1 + s.one("parts", 2) {
 		p := Part{Policy: pick(s, "policy", "p0", "p1", "p2"), Key: pick(s, "key", "k0", "k0", "k1", "k2"), Cost: cost}
 		p.Estimate = s.one("final", 5) != 4
+		p.HoldRule = pick[uint32](s, "rule", 0, 1, 2)
 		c.Parts = append(c.Parts, p)
 	}
 	return c
@@ -82,6 +85,9 @@ func TestReservationsSurviveChanges(t *testing.T) {
 		e := &m.reservations
 		if e.reservations.Len()+len(e.reserved)+len(e.correctable)+len(e.open)+len(e.ended)+m.rates.pending.Len() > 0 {
 			t.Fatalf("%d reservations and %d pending keys are left", e.reservations.Len(), m.rates.pending.Len())
+		}
+		if n := m.concurrency.tickets.Len(); n > 0 {
+			t.Fatalf("%d tickets are left", n)
 		}
 	})
 }

@@ -124,8 +124,9 @@ func (r *reservation) selectEstimates(selects func(*hold) bool) (all []Estimate)
 	return all
 }
 
-// EstimatesOf returns the parts that a CancelReservation with the given ID can change, including its permits. It has no estimates
-// once it is settled or canceled. EstimatesOf fails with ErrUnknownReservation, or with ErrForward in a region that has not made the reservation.
+// EstimatesOf returns the parts that a CancelReservation with the given ID can change, including those with permits. A reservation
+// that is settled or canceled has no estimates. EstimatesOf fails with ErrUnknownReservation, or with ErrForward in a region that has
+// not made the reservation.
 func (m *Machine) EstimatesOf(id string) ([]Estimate, error) {
 	_, r, err := m.reservations.lookUp(id)
 	if err != nil {

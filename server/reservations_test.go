@@ -1,6 +1,7 @@
 package server_test
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"sync"
@@ -27,6 +28,7 @@ policies:
   rate: {strategy: gcra, limit: 1000, period: 8760h, burst: 1000}
   fair: {limit: 1000, period: 1d, fairShare: true}
   paced: {strategy: leakyBucket, limit: 10, period: 1s, maxDelay: 1s}
+  calls: {concurrency: {limit: 1, perKey: true}}
 `
 
 // A reserver calls the service Charges at one node.
@@ -230,6 +232,69 @@ func TestReservationsInRegions(t *testing.T) {
 		atParis.wantCount("tokens", "mixed", 5, 0)
 		atParis.wantCount("own", "mixed", 6, 0)
 		atParis.wantCount("own", "requests", 1, 0)
+	})
+}
+
+func (r reserver) wantRenewal(id string, isHeld bool) {
+	r.t.Helper()
+	res, err := r.RenewPermits(r.t.Context(), &tkcoordv1.RenewPermitsRequest{Id: id})
+	if err != nil || (res.TtlMs > 0) != isHeld {
+		r.t.Errorf("RenewPermits(%s) = %v, %v; want held: %t", id, res, err, isHeld)
+	}
+}
+
+func TestReservedPermitsInRegions(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root := testcluster.NewCluster(t, reservationPolicies)
+		eu := newFarRegion(root, "eu")
+		eu.ApplyPolicies("version: 2\npolicies:\n  own: {limit: 100, period: 24h}\n  gpus: {concurrency: {limit: 1, perKey: true}}")
+		atRoot, atEU := reserverAt(t, root.Nodes[0]), reserverAt(t, eu.Nodes[0])
+		for _, names := range []string{"tokens calls", "own gpus", "own calls", "tokens gpus", "tokens gpus calls"} {
+			policies := strings.Fields(names)
+			parts := []*tkcoordv1.ChargePart{estimate(policies[0], names, 10)}
+			for _, name := range policies[1:] {
+				parts = append(parts, estimate(name, names, 1))
+			}
+			wantInFlight := func(n int64) {
+				t.Helper()
+				for _, name := range policies[1:] {
+					atEU.wantCount(name, names, n, 0)
+				}
+			}
+			res := atEU.reserve("", parts...)
+			if res.PermitTtlMs == 0 || atEU.reserve("", parts...).ReservationId != "" {
+				t.Errorf("%s: got %v, or a second reservation", names, res)
+			}
+			for range 3 {
+				time.Sleep(7 * time.Second)
+				atEU.wantRenewal(res.ReservationId, true)
+			}
+			wantInFlight(1)
+			atEU.settle(res.ReservationId, 4)
+			atEU.wantCount(policies[0], names, 4, 0)
+			atEU.wantRenewal(res.ReservationId, false)
+			wantInFlight(0)
+		}
+
+		// A settlement that is refused before it reaches either cluster releases the permits too.
+		id := atEU.reserve("", estimate("gpus", "refused", 1), estimate("calls", "refused", 1)).ReservationId
+		atEU.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 1, 1, 1)
+		atEU.wantCount("gpus", "refused", 0, 0)
+		atEU.wantCount("calls", "refused", 0, 0)
+
+		// The root denies, and the region gives its permit back.
+		atRoot.reserve("", estimate("calls", "k", 1))
+		if res := atEU.reserve("", estimate("gpus", "k", 1), estimate("calls", "k", 1)); res.ReservationId != "" {
+			t.Errorf("got %v, want a denial", res)
+		}
+		atEU.wantCount("gpus", "k", 0, 0)
+
+		req := reservationOf("", estimate("calls", "long", 1))
+		req.Reservation.PermitTtlMs = 30_001
+		if _, err := atRoot.Charge(t.Context(), req); !strings.Contains(fmt.Sprint(err), "1000 to 30000") {
+			t.Errorf("permits that outlast a recovery hold: got %v", err)
+		}
 	})
 }
 

@@ -5507,7 +5507,7 @@ func (x *ReopenPoliciesRequest) GetAll() bool {
 type ReopenPoliciesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The holds that remain among the requested policies: those of slots and permits, which last at
-	// most 30 s, and, in a region, those of the root.
+	// most 30 s or as long as the hold of an Envoy rule, and, in a region, those of the root.
 	Holds         []*RecoveryHold `protobuf:"bytes,1,rep,name=holds,proto3" json:"holds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

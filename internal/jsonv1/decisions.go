@@ -71,8 +71,8 @@ type ReserveResponse struct {
 	ID          string `json:"id,omitempty" doc:"Names the reservation in its settlement, at any node. A denial has no id."`
 	ExpiresAtMs int64  `json:"expires_at_ms,omitempty" doc:"When the estimates are charged, unless the reservation has been settled."`
 
-	PermitTTLMs     int64 `json:"permit_ttl_ms,omitempty" doc:"If the reservation has permits, for how long after its first attempt they are safe."`
-	PermitsInShadow bool  `json:"permits_in_shadow,omitempty" doc:"True if those permits are in shadow mode, so their loss must not stop the work."`
+	PermitTTLMs     int64 `json:"permit_ttl_ms,omitempty" doc:"How long after the first attempt its permits are safe, if it has any."`
+	PermitsInShadow bool  `json:"permits_in_shadow,omitempty" doc:"True if they are in shadow mode: their loss must not stop the work."`
 }
 
 // A Settlement is the answer to a settlement.

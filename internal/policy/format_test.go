@@ -255,7 +255,7 @@ func drawDomain(t *rapid.T, name *rapid.Generator[string]) Policy {
 	var rules []Rule
 	seen := map[string]bool{}
 	for _, r := range rapid.SliceOfN(rapid.Custom(drawRule), 0, 3).Draw(t, "rules") {
-		if r.check(seen) == nil {
+		if r.check(seen) == nil && checkRules(append(rules, r)) == nil {
 			rules = append(rules, r)
 		}
 	}
@@ -383,4 +383,35 @@ func TestNotationsAgree(t *testing.T) {
 			t.Fatalf("policies %+v\nwritten as\n%s\nread as %+v", policies, file, got)
 		}
 	})
+}
+
+func TestHoldsInFiles(t *testing.T) {
+	parse := func(rules string) ([]Policy, error) {
+		file, err := Parse("f", []byte("version: 2\ndomains: {d: {"+rules+"}}"))
+		if err != nil {
+			return nil, err
+		}
+		return file.Policies, nil
+	}
+	for rules, want := range map[string]string{
+		"k: {policy: p, hold: 999ms}":                               "hold",
+		"k: {policy: p, hold: 61m}":                                 "hold",
+		"k: {hold: 1m}":                                             "needs a policy",
+		"k: {policy: p, hold: 1m, postpaid: true}":                  "cannot be postpaid",
+		"k: {policy: p, hold: 1m}, q: {policy: p, quotaMode: true}": "both hold and quotaMode",
+		"tkcoord.hold: {policy: p}":                                 "needs no rule",
+	} {
+		if _, err := parse(rules); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: got %v, want an error with %q", rules, err, want)
+		}
+	}
+	before, _ := parse("k: {policy: p, hold: 2m}, j: {policy: p}")
+	for rules, want := range map[string]bool{
+		"k: {policy: p, hold: 1m}": true, "k: {policy: p, hold: 3m}": false, "j: {policy: p, hold: 3m}": true,
+	} {
+		after, _ := parse(rules)
+		if notes := Plan(before, after, false)[0].Notes; slices.Contains(notes, noteShorterHold) != want {
+			t.Errorf("%s: the plan has the notes %q", rules, notes)
+		}
+	}
 }

@@ -164,6 +164,18 @@ func (r *Rule) check(seen map[string]bool) error {
 	return nil
 }
 
+// hasShorterHold reports whether a rule has a hold after a change, and had none or a longer one before it.
+func hasShorterHold(before, after []Rule) bool {
+	holds := map[string]escrow.Millis{}
+	for _, r := range before {
+		holds[r.Descriptor.String()] = r.Hold
+	}
+	return slices.ContainsFunc(after, func(r Rule) bool {
+		old := holds[r.Descriptor.String()]
+		return r.Hold != 0 && (old == 0 || r.Hold < old)
+	})
+}
+
 func isJSONObject(text string) bool {
 	var fields map[string]any
 	return utf8.ValidString(text) && json.Unmarshal([]byte(text), &fields) == nil && fields != nil

@@ -129,7 +129,8 @@ func HomeViewsFromProto(messages []*tkcoordv1.HomeView) (views []fsm.HomeView) {
 // SetLimits is the reverse of LimitsToProto: it stores limits, which may be empty, in parts.
 func SetLimits(parts []fsm.Part, limits []*tkcoordv1.PartLimits) {
 	for i := range min(len(parts), len(limits)) {
-		parts[i].Requested.Limit, parts[i].Limit, parts[i].HoldRule = limits[i].GetRequested(), limits[i].GetLowered(), limits[i].GetHoldRule()
+		parts[i].Requested.Limit, parts[i].Limit = limits[i].GetRequested(), limits[i].GetLowered()
+		parts[i].HoldRule = limits[i].GetHoldRule()
 		parts[i].Requested.IsMatched, parts[i].Requested.Pattern = limits[i] != nil && limits[i].Pattern != nil, limits[i].GetPattern()
 	}
 }

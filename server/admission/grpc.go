@@ -89,6 +89,9 @@ func (g *Gate) NewCall(ctx context.Context, caller string, p Priority) *Call {
 	return &Call{Context: ctx, gate: g, req: Request{Caller: caller, Priority: p}}
 }
 
+// SetPriority changes the priority of a call that has not been admitted yet.
+func (c *Call) SetPriority(p Priority) { c.req.Priority = p }
+
 // Admit blocks until the call with this encoded request may proceed, or returns a status error. It
 // must be called at most once, and before the context is shared with other goroutines.
 func (c *Call) Admit(encoded []byte) error { return c.AdmitWeight(Weigh(encoded), len(encoded)) }

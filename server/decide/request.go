@@ -2,6 +2,7 @@ package decide
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -12,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 // A Request is a charge together with its caller, and with what its front end permits. Its keys
@@ -156,8 +158,16 @@ type Result struct {
 	CacheAge time.Duration
 	// IsUndecided is true if nobody has decided the request, and Request.FailMode has answered it.
 	IsUndecided bool
-	// Failure is the error for which Request.FailMode or shadow mode has answered, or nil. It says whether the request may have been charged.
+	// Failure is the error for which Request.FailMode or shadow mode has answered, or nil. It says whether the request may
+	// have been charged.
 	Failure error
+}
+
+// MayHaveCharged reports whether a request may be charged although Decide has not admitted it, and has returned r and err. ctx is
+// the context of that call. Only a repetition with the same Once can tell.
+func (r *Result) MayHaveCharged(ctx context.Context, err error) bool {
+	hasLeftQueueEarly := r.Turn.Arrival != 0 && ctx.Err() != nil // The request may just have had its turn.
+	return hasLeftQueueEarly || errors.Is(err, transport.ErrOutcomeUnknown) || errors.Is(r.Failure, transport.ErrOutcomeUnknown)
 }
 
 // ResultOf converts the result of an fsm.Charge that the entry with the given index has executed at

@@ -67,7 +67,7 @@ func (id MixedID) Len() int { return len(id.layout) }
 // PartsOf returns the indexes of the parts of one side.
 func (id MixedID) PartsOf(side int) (indexes []int) {
 	for i, letter := range []byte(id.layout) {
-		if strings.IndexByte(allLetters, letter)%len(id.IDs) == side {
+		if strings.IndexByte(allLetters, letter)%len(id.IDs) == side { // The letters of the two sides alternate.
 			indexes = append(indexes, i)
 		}
 	}
@@ -170,7 +170,8 @@ func joinReservations(id MixedID, sides *[2]fsm.Reservation) *fsm.Reservation {
 			whole.ExpiresAt = min(whole.ExpiresAt, r.ExpiresAt)
 		}
 		if r.PermitTTL > 0 {
-			whole.PermitTTL, hasEnforcedPermits = min(cmp.Or(whole.PermitTTL, r.PermitTTL), r.PermitTTL), hasEnforcedPermits || !r.PermitsInShadow
+			whole.PermitTTL = min(cmp.Or(whole.PermitTTL, r.PermitTTL), r.PermitTTL)
+			hasEnforcedPermits = hasEnforcedPermits || !r.PermitsInShadow
 		}
 	}
 	whole.PermitsInShadow = whole.PermitTTL > 0 && !hasEnforcedPermits

@@ -112,7 +112,7 @@ func (q *request) subset(g group) *request {
 	switch h := q.Once.Batch; {
 	case h != nil:
 		sub.Once = Once{Key: fmt.Sprintf("%x/%d/%x/%d/%s", h.SequenceId, h.Number, h.Nonce, q.Once.Position, g.name), StoresDenial: true}
-	case q.Once.IsOptional && !sub.some(sub.owesCost): // The node has chosen the key only for the incurred costs.
+	case q.Once.IsOptional && q.Reservation == nil && !sub.some(sub.owesCost): // The node has chosen the key for the incurred costs.
 		sub.Once = Once{}
 	case q.Once.Key != "":
 		sub.Once.Key += "\x00" + g.name

@@ -1,20 +1,22 @@
 package envoy
 
 import (
+	"bytes"
 	"context"
 	"crypto/rand"
-	"errors"
 	"fmt"
 	"slices"
 
+	"google.golang.org/protobuf/encoding/protowire"
+
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/envoy/descriptor"
-	"github.com/tkcoord/tkcoord/server/internal/incoming"
-	"github.com/tkcoord/tkcoord/transport"
 )
 
 // This file makes and settles the reservations of rules with a hold; package descriptor says how they follow from the descriptors.
@@ -36,43 +38,63 @@ func findHold(req *envoyv1.RateLimitRequest) *descriptor.Hold {
 	return new(descriptor.ParseHold(string(req.Descriptors[i].Entries[0].Value)))
 }
 
-// ownerOf returns fsm.ReservationTerms.Owner for the holds of a domain. Only the Envoys that may use the domain can settle them.
-func ownerOf(domain string) string {
-	owner := incoming.Hash("envoy", domain)
-	return string(owner[:])
+// A holdAdmitter gives a high priority to the calls that return a hold. If the node shed such a call, the permits would stay taken
+// until their TTL. There is at most one such call for each admitted request.
+type holdAdmitter struct{ *admission.Call }
+
+// encodedHoldKey is how the entry of a hold begins in an encoded request: its key, and the tag of its value.
+var encodedHoldKey = protowire.AppendTag(
+	protowire.AppendString(protowire.AppendTag(nil, 1, protowire.BytesType), policy.HoldKey), 2, protowire.BytesType)
+
+// Admit implements rpclimit.Admitter.
+func (a holdAdmitter) Admit(encoded []byte) error {
+	if _, rest, isFound := bytes.Cut(encoded, encodedHoldKey); isFound {
+		if value, _ := protowire.ConsumeString(rest); descriptor.ParseHold(value).ID != "" {
+			a.SetPriority(admission.High)
+		}
+	}
+	return a.Call.Admit(encoded)
 }
+
+// ownerOf returns the owner of the holds of a domain. Only the Envoys that may use the domain can settle them, and they count against
+// a part of the state budget that belongs to the domain alone.
+func ownerOf(domain string) bound.Owner { return bound.Named("envoy:" + domain) }
 
 // reserve decides the charge of a first call in a domain. It returns the hold, or nil if the charge has made no reservation.
 //
-// Envoy sends no second call for a first call that it has given up, and one without a hold if it has failed open. So reserve gives
-// back each reservation of which Envoy cannot learn.
+// If Envoy does not get the response to a first call, no second call can name the reservation. reserve therefore gives back each
+// reservation that is made too late for the response.
 func (s *Server) reserve(ctx context.Context, domain string, charge fsm.Charge) ([]strategy.Decision, *descriptor.Hold, error) {
-	charge.Reservation.Owner = ownerOf(domain)
 	r := newRequest(charge)
+	r.Caller.Owner, r.Reservation.Owner = ownerOf(domain), string(ownerOf(domain))
 	r.Once = decide.Once{Key: rand.Text(), IsOptional: true}
 	res, err := s.cfg.Decider.Decide(ctx, r)
-	switch {
-	case res.Reservation != nil && ctx.Err() == nil:
-		return res.Decisions, new(descriptor.NewHold(res.Reservation.ID, domain, charge.Parts)), nil
-	case res.Reservation != nil:
-		s.goInBackground(func(ctx context.Context) { s.giveBack(ctx, domain, res.Reservation, charge.Parts) })
+	made := res.Reservation
+	if made != nil && ctx.Err() == nil {
+		return res.Decisions, new(descriptor.NewHold(made.ID, domain, charge.Parts)), nil
+	}
+	if made == nil && !res.MayHaveCharged(ctx, err) {
+		return res.Decisions, nil, err
+	}
+	// A repetition gets the stored response. Its own denial is stored too, in case it overtakes the first attempt.
+	r.Once.StoresDenial, r.Waiting = true, decide.WaitOptions{WaitMs: new(int64), Arrival: res.Turn.Arrival}
+	isStarted := s.goInBackground(func(ctx context.Context) {
+		toGiveBack := made
+		if toGiveBack == nil {
+			repeated, _ := s.cfg.Decider.Decide(ctx, r) // After another failure, the reservation expires.
+			toGiveBack = repeated.Reservation
+		}
+		if toGiveBack != nil {
+			s.giveBack(ctx, domain, toGiveBack, charge.Parts)
+		}
+	})
+	if !isStarted {
+		s.counts.lostReports.Add(1)
+	}
+	if made != nil {
 		return nil, nil, ctx.Err()
-	case mayHaveReserved(ctx, &res, err):
-		// The repetition gets the stored response. Its own denial is stored too, in case it overtakes the first attempt.
-		r.Once.StoresDenial, r.Waiting = true, decide.WaitOptions{WaitMs: new(int64), Arrival: res.Turn.Arrival}
-		s.goInBackground(func(ctx context.Context) {
-			if repeated, _ := s.cfg.Decider.Decide(ctx, r); repeated.Reservation != nil {
-				s.giveBack(ctx, domain, repeated.Reservation, charge.Parts)
-			}
-		})
 	}
 	return res.Decisions, nil, err
-}
-
-// mayHaveReserved reports whether a charge may make a reservation although the result of its call in ctx names none.
-func mayHaveReserved(ctx context.Context, res *decide.Result, err error) bool {
-	wasCutShortInQueue := res.Turn.Arrival != 0 && ctx.Err() != nil
-	return wasCutShortInQueue || errors.Is(err, transport.ErrOutcomeUnknown) || errors.Is(res.Failure, transport.ErrOutcomeUnknown)
 }
 
 // giveBack settles the estimates of a reservation with 0, which releases its permits. After a failure, the reservation expires.
@@ -94,7 +116,7 @@ func (s *Server) settle(ctx context.Context, domain string, hold *descriptor.Hol
 
 // sendSettlement settles a hold with its costs, and counts a failure as a lost report.
 func (s *Server) sendSettlement(ctx context.Context, domain string, hold *descriptor.Hold) error {
-	err := s.cfg.Settle(ctx, &fsm.Settle{ID: hold.ID, Costs: hold.Costs, Owner: ownerOf(domain)})
+	err := s.cfg.Settle(ctx, &fsm.Settle{ID: hold.ID, Costs: hold.Costs, Owner: string(ownerOf(domain))})
 	if err == nil {
 		return nil
 	}

@@ -34,10 +34,8 @@ type item struct {
 	// rule is the rule that the response describes, or nil. Match.Rule is nil if the descriptor
 	// takes no part in the decision, and is otherwise the same rule.
 	rule *rule
-	// isRefund is true if the descriptor has negative hits, and refund is their number. The field
-	// Hits is then 0.
-	isRefund bool
-	refund   int64
+	// refund is the number of negative hits if IsRefund is true.
+	refund int64
 	strategy.Decision
 	// decided is true if Decision is set. An item without a decision does not deny the request.
 	decided bool
@@ -61,11 +59,12 @@ func (it *item) waitsLongerThan(other *item) bool { return other == nil || it.Wa
 func (s *Server) shouldRateLimit(
 	ctx context.Context, req *envoyv1.RateLimitRequest, caller *access.Identity,
 ) (*envoyv1.RateLimitResponse, error) {
-	returned := findHold(req)
-	items, matches, err := s.match(req, returned)
+	items, matches, err := s.match(req)
+	toSettle := findHold(req)
+	deciding, trial := resolve(req.Domain, items, matches, toSettle)
 	callCtx := withEarlyDeadline(ctx)
 	defer callCtx.release()
-	settleErr := s.settle(callCtx, req.Domain, returned) // The permits must be released even if the descriptors are invalid.
+	settleErr := s.settle(callCtx, req.Domain, toSettle) // The permits must be released even if the descriptors are invalid.
 	if err != nil {
 		return nil, err
 	}
@@ -74,7 +73,10 @@ func (s *Server) shouldRateLimit(
 		return nil, err
 	}
 	s.applyRefunds(callCtx, items, caller)
-	hold, err := s.decide(callCtx, req.Domain, items, matches)
+	hold, err := s.decide(callCtx, req.Domain, items, deciding)
+	if isAdmitted := err == nil && bindingItem(items) == nil; isAdmitted && trial != nil {
+		hold, err = s.decide(callCtx, req.Domain, items, trial)
+	}
 	err = cmp.Or(err, settleErr)
 	if errors.Is(err, admission.ErrOverloaded) {
 		return nil, admission.Status(err)
@@ -126,8 +128,8 @@ func bindingItem(items []item) (binding *item) {
 }
 
 // match returns one item for each descriptor of req, with the descriptor's rule, key and cost, and
-// the Match of each item. returned is the result of findHold, whose estimates match replaces by the costs in req.
-func (s *Server) match(req *envoyv1.RateLimitRequest, returned *descriptor.Hold) ([]item, []*descriptor.Match, error) {
+// the Match of each item.
+func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, []*descriptor.Match, error) {
 	all := s.domains.Load()
 	switch n := len(req.Descriptors); {
 	case req.Domain == "":
@@ -159,17 +161,23 @@ func (s *Server) match(req *envoyv1.RateLimitRequest, returned *descriptor.Hold)
 			return nil, nil, err
 		}
 	}
-	if returned != nil {
-		returned.ResolveSecondCall(req.Domain, matches)
+	return items, matches, nil
+}
+
+// resolve is descriptor.Resolve for the results of Server.match. toSettle is nil unless the call is a second call, and then gets its costs.
+func resolve(domain string, items []item, matches []*descriptor.Match, toSettle *descriptor.Hold) (deciding, trial []*descriptor.Match) {
+	if toSettle != nil {
+		toSettle.ResolveSecondCall(domain, matches)
+		deciding = matches
 	} else {
-		descriptor.Resolve(matches)
+		deciding, trial = descriptor.Resolve(matches)
 	}
 	for i := range items {
 		if items[i].Rule == nil {
 			items[i].rule = nil
 		}
 	}
-	return items, matches, nil
+	return deciding, trial
 }
 
 // matchDescriptor makes it the item of the descriptor w in the domain d. hits is the cost of a
@@ -188,7 +196,7 @@ func (s *Server) matchDescriptor(it *item, d *domain, w *envoyv1.Descriptor, hit
 	case !w.IsNegativeHits:
 		it.Hits, it.HasOwnHits = hits, w.HitsAddend != nil
 	case r.Refunds && r.Policy != "":
-		it.isRefund, it.refund = true, hits
+		it.IsRefund, it.refund = true, hits
 	case !r.Unlimited:
 		s.counts.passed[negativeHits].Add(1)
 		return nil
@@ -220,7 +228,7 @@ func checkPolicies(matches []*descriptor.Match) error {
 // errUndecided means that a request depends on a descriptor that nobody could decide.
 var errUndecided = errors.New("the cluster that owns a policy cannot be reached")
 
-// decide sends the request's one charge, and stores its decisions in the items. If the request is
+// decide sends the charge for some matches of the items, and stores its decisions in the items. If the request is
 // admitted, decide then calls awaitLeakyDelay. The hold is nil unless the charge has made a reservation.
 // An error means that the request is neither admitted nor denied.
 func (s *Server) decide(ctx context.Context, domain string, items []item, matches []*descriptor.Match) (hold *descriptor.Hold, err error) {
@@ -232,12 +240,14 @@ func (s *Server) decide(ctx context.Context, domain string, items []item, matche
 		decisions, err = s.submit(ctx, charge)
 	}
 	for i := range items {
-		switch it := &items[i]; {
+		it := &items[i]
+		switch {
 		case it.Rule != nil && it.Rule.Deny != 0:
 			it.setDecision(strategy.Decision{Reason: strategy.ReasonTooLarge})
 		case it.Part >= 0 && err == nil:
 			it.setDecision(decisions[it.Part])
 		}
+		it.Part = -1 // The item has no part in the charge of a trial.
 	}
 	switch {
 	case isDenied || bindingItem(items) != nil: // A denial stands, whatever happened to the other parts.

@@ -20,7 +20,7 @@ import (
 func (s *Server) applyRefunds(ctx context.Context, items []item, caller *access.Identity) {
 	var refunds []*item
 	for i := range items {
-		if it := &items[i]; it.isRefund && it.rule != nil {
+		if it := &items[i]; it.IsRefund && it.rule != nil {
 			refunds = append(refunds, it)
 		}
 	}

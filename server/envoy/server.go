@@ -106,7 +106,9 @@ type Server struct {
 	quotas *quota.Service
 	// domains is nil while the node is not ready.
 	domains atomic.Pointer[domains]
-	counts  counts
+	// hasHolds is true if a rule of one of the domains has a hold.
+	hasHolds atomic.Bool
+	counts   counts
 	// undecidedLog and unknownDomainLog throttle the warnings about failed calls and unknown
 	// domains.
 	undecidedLog, unknownDomainLog rate.Sometimes
@@ -139,7 +141,7 @@ func NewServer(cfg Config) (*Server, error) {
 	s.reports.SetLimit(maxPendingReports)
 	s.reporting, s.stopReporting = context.WithCancel(context.Background())
 	s.grpc = grpc.NewServer(append(rpclimit.ServerOptions(maxMessage),
-		grpc.Creds(cfg.Credentials), grpc.MaxConcurrentStreams(4096), grpc.InTapHandle(cfg.Tap(classify)),
+		grpc.Creds(cfg.Credentials), grpc.MaxConcurrentStreams(4096), grpc.InTapHandle(cfg.Tap(s.classify)),
 		// The window sizes and the number of workers are the same as in rpc.NewServer, which gives
 		// the reasons.
 		grpc.StaticStreamWindowSize(1<<20), grpc.StaticConnWindowSize(4<<20), grpc.NumStreamWorkers(128),
@@ -165,9 +167,10 @@ func NewServer(cfg Config) (*Server, error) {
 	return s, s.instrument(cfg.Meter)
 }
 
-// classify implements admission.Classifier.
-func classify(_ context.Context, method string) (admission.Priority, bool) {
-	return admission.Normal, method == envoyv1.ShouldRateLimit
+// classify implements admission.Classifier. While a rule has a hold, no call is shed by its headers, because only its request shows
+// whether it returns a hold; see holdAdmitter.
+func (s *Server) classify(_ context.Context, method string) (admission.Priority, bool) {
+	return admission.Normal, method == envoyv1.ShouldRateLimit && !s.hasHolds.Load()
 }
 
 // handleCall is the gRPC handler of RLS. It authorizes and admits the call before it decodes the request.
@@ -182,7 +185,7 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 		return nil, err
 	}
 	req := new(envoyv1.RateLimitRequest)
-	if err := rpclimit.ReceiveAdmitted(read, req, requestLimit, call); err != nil {
+	if err := rpclimit.ReceiveAdmitted(read, req, requestLimit, holdAdmitter{call}); err != nil {
 		return nil, err
 	}
 	// A caller that is restricted to some policies must be allowed to use the request's domain.
@@ -365,9 +368,12 @@ func (s *Server) awaitChange(ctx context.Context, current readiness, changed <-c
 
 func (s *Server) applyPolicies(all []*policy.Policy) {
 	byName := make(map[string]*policy.Policy, len(all))
+	hasHolds := false
 	for _, p := range all {
 		byName[p.Name] = p
+		hasHolds = hasHolds || slices.ContainsFunc(p.Rules, func(r policy.Rule) bool { return r.Hold != 0 })
 	}
+	s.hasHolds.Store(hasHolds)
 	s.quotas.SetPolicies(byName)
 	s.domains.Store(newDomains(byName))
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
@@ -101,3 +102,22 @@ type streamWithContext struct {
 }
 
 func (s streamWithContext) Context() context.Context { return s.ctx }
+
+// An overloaded node sheds the calls of normal priority, and a shed settlement would leave its permits taken.
+func TestSettlementsHaveHighPriority(t *testing.T) {
+	const policies = "version: 2\npolicies: {p: {limit: 9, period: 1h}}\ndomains: {d: {k: {policy: p, hold: 1m}}}"
+	n := startNode(t, fakecluster.FromFile(t, policies), "n")
+	if _, isScreened := n.classify(t.Context(), envoyv1.ShouldRateLimit); isScreened {
+		t.Error("calls are shed by their headers, which do not show a settlement")
+	}
+	for text, want := range map[string]admission.Priority{
+		"k=a +1 tkcoord.hold=id~1": admission.High, "k=a +1 tkcoord.hold=none": admission.Normal, "k=tkcoord.hold~1": admission.Normal,
+	} {
+		encoded, _ := proto.Marshal(request(text))
+		call := n.cfg.Gate.NewCall(t.Context(), "envoy", admission.Normal)
+		if err := (holdAdmitter{call}).Admit(encoded); err != nil || n.cfg.Gate.Stats(want).InProgress == 0 {
+			t.Errorf("%s: got %v, want the priority %v", text, err, want)
+		}
+		call.Finish()
+	}
+}

@@ -179,7 +179,7 @@ func TestPeekOfAnyKey(t *testing.T) {
 		c.post("/v1/peek", `{"policy": "double@minute", "key": "ann"}`).want(404)
 		c.post("/v1/peek", `{"policy": "jobs", "key": "ann"}`).want(200, "allowed=true", "remaining=1")
 		c.post("/v1/check", `{"policy": "double@minute", "key": "bob"}`).want(404)
-		refused := c.post("/v1/reservations", `{"policy": "jobs", "key": "ann", "cost": 1}`).want(422)
+		refused := c.post("/v1/reservations", `{"policy": "payments", "key": "ann", "cost": 1}`).want(422)
 		if detail := refused.field("detail"); !strings.Contains(detail, "does not support reserve") {
 			t.Errorf("the error is %s, want one that names the reservation", detail)
 		}

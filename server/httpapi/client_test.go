@@ -24,6 +24,7 @@ policies:
   tokens:    { limit: 100, period: 1h, overdraft: true }
   jobs:      { concurrency: { limit: 1, perKey: true } }
   deploy:    { concurrency: { limit: 1 } }
+  payments:  { strategy: gcra, limit: 2, period: 10s, concurrency: { limit: 1 } }
 `
 
 const checkAnn = `{"policy": "api", "key": "ann"}`

@@ -24,10 +24,10 @@ type ReserveRequest struct {
 	ReservedPart
 	Also  []ReservedPart `json:"also,omitempty" maxItems:"63" doc:"Further limits on the same request. All parts are reserved, or none."`
 	TTLMs int64          `json:"ttl_ms,omitempty" minimum:"1" maximum:"3600000" default:"600000" doc:"When the estimates are charged."`
-	// PermitTTLMs has the range of AcquireRequest.TTLMs.
-	PermitTTLMs int64 `json:"permit_ttl_ms,omitempty" minimum:"1000" maximum:"30000" doc:"How long permits last unless renewed: by default 10 s."`
-	AnyOf       bool  `json:"any_of,omitempty" doc:"It must be false, because a reservation needs all of its parts."`
+	AnyOf bool           `json:"any_of,omitempty" doc:"It must be false, because a reservation needs all of its parts."`
 	Waiting
+
+	PermitTTLMs int64 `json:"permit_ttl_ms,omitempty" minimum:"1000" maximum:"30000" default:"10000" doc:"How long its permits last."`
 }
 
 // A SettleRequest has the real costs of a reservation, in exactly one of its fields.
@@ -43,7 +43,7 @@ type settleInput struct {
 
 // A RenewPermitsRequest extends the permits of a reservation.
 type RenewPermitsRequest struct {
-	TTLMs int64 `json:"ttl_ms,omitempty" minimum:"1000" maximum:"30000" default:"10000" doc:"How long the permits last unless renewed again."`
+	TTLMs int64 `json:"ttl_ms,omitempty" minimum:"1000" maximum:"30000" default:"10000" doc:"How long the permits last from now."`
 }
 
 type renewPermitsInput struct {
@@ -77,8 +77,8 @@ func (s *Server) addReservations(api *router) {
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/reservations", id: "reserve", tag: tag, rpc: tkcoordv1.Charges_Charge_FullMethodName,
 		summary: "Set the estimated cost of a request aside",
-		description: "A denied request reserves nothing, and also has the status 200. An unsettled reservation is charged when it expires. " +
-			"A part under a concurrency limit takes as many permits as its cost says, and never waits for them.",
+		description: "A denied request reserves nothing, and also has the status 200. An unsettled reservation is charged when it " +
+			"expires. A part under a concurrency limit takes as many permits as its cost says, and never waits for them.",
 	}, s.reserve)
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/reservations/{id}/renew", id: "renew-reservation-permits", tag: tag,
@@ -88,7 +88,8 @@ func (s *Server) addReservations(api *router) {
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/reservations/{id}/settle", id: "settle", tag: tag,
 		rpc: tkcoordv1.Charges_Settle_FullMethodName, summary: "End a reservation with the real cost",
-		description: "A smaller cost gives the difference back, and a larger one is charged in full. The permits are released. It is safe to retry.",
+		description: "A smaller cost gives the difference back, and a larger one is charged in full. The permits are released. " +
+			"It is safe to retry.",
 	}, settle)
 	register(api, operation{
 		method: http.MethodGet, path: "/v1/reservations", id: "list-reservations", tag: tag,
@@ -98,7 +99,8 @@ func (s *Server) addReservations(api *router) {
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/reservations/cancel", id: "cancel-reservation", tag: tag,
 		rpc: tkcoordv1.Keys_CancelReservation_FullMethodName, summary: "Give back the estimates of any caller's reservation",
-		description: "Final parts stay charged, permits can no longer be renewed, and a later settlement changes no count. It is safe to retry.",
+		description: "Final parts stay charged, permits can no longer be renewed, and a later settlement changes no count. " +
+			"It is safe to retry.",
 	}, cancelReservation)
 }
 
@@ -148,7 +150,8 @@ func settle(ctx context.Context, in *settleInput) (*response[jsonv1.Settlement],
 }
 
 func renewReservationPermits(ctx context.Context, in *renewPermitsInput) (*response[Permit], error) {
-	res, err := call(ctx, servicesIn(ctx).RenewPermits, &tkcoordv1.RenewPermitsRequest{Id: strings.ToValidUTF8(in.ID, "?"), TtlMs: in.body.TTLMs})
+	req := &tkcoordv1.RenewPermitsRequest{Id: strings.ToValidUTF8(in.ID, "?"), TtlMs: in.body.TTLMs}
+	res, err := call(ctx, servicesIn(ctx).RenewPermits, req)
 	switch {
 	case err != nil:
 		return nil, err

@@ -15,6 +15,29 @@ func (r reply) settlePath() string {
 	return "/v1/reservations/" + strings.Trim(r.want(200, "allowed=true").field("id"), `"`) + "/settle"
 }
 
+func TestReservationWithPermits(t *testing.T) {
+	run(t, func(c client) {
+		const call = `{"policy": "tokens", "key": "ann", "cost": 20, "permit_ttl_ms": 2000, "also": [{"policy": "deploy", "key": ""}]}`
+		made := c.post("/v1/reservations", call)
+		if ttl, _ := strconv.Atoi(made.field("permit_ttl_ms")); ttl < 1800 || ttl >= 2000 {
+			c.t.Errorf("the permits are safe for %d ms, want a little less than 2000", ttl)
+		}
+		settle := made.settlePath()
+		renew := strings.Replace(settle, "/settle", "/renew", 1)
+		c.post(renew, `{}`).want(200, "acquired=true")
+		time.Sleep(5 * time.Second)
+		c.post("/v1/reservations", call).want(200, "allowed=false", `reason="LIMIT"`)
+		c.post("/v1/permits/acquire", `{"policy": "deploy"}`).want(200, "acquired=false")
+		c.post(renew, `{"ttl_ms": 30001}`).want(422)
+		c.post("/v1/reservations/%FF/renew", `{}`).want(404, `reason="UNKNOWN_RESERVATION"`)
+		c.post("/v1/reservations/cancel", `{"id": `+made.field("id")+`}`).want(200)
+		c.post(renew, `{}`).want(200, "acquired=false", `reason="REVOKED"`)
+		c.post(settle, `{"cost": 5}`).want(200)
+		c.post(renew, `{}`).want(200, "acquired=false", `reason="EXPIRED"`)
+		c.post("/v1/reservations", call).want(200, "allowed=true", "parts.0.remaining=80")
+	})
+}
+
 func TestReservations(t *testing.T) {
 	run(t, func(c client) {
 		const reserve, ann = "/v1/reservations", `{"policy": "tokens", "key": "ann", "cost": 60}`
@@ -56,7 +79,7 @@ func TestReservations(t *testing.T) {
 
 		c.post(reserve, `{"policy": "api", "key": "bob", "any_of": true}`).want(422)
 		c.post(reserve, `{"policy": "api", "key": "bob", "cost": -1}`).want(422)
-		c.post(reserve, `{"policy": "deploy", "key": "bob"}`).want(422)
+		c.post("/v1/check", `{"policy": "deploy", "key": "bob"}`).want(422)
 		c.post(reserve, `{"policy": "none", "key": "bob"}`).want(404)
 	}, testcluster.WithNodes(3))
 }

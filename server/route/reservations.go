@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
@@ -43,7 +44,8 @@ func setReservationOwner[Q any](c *Call, from *incoming.Call, _ Q) {
 // SettleForEnvoy executes the settlement of a hold wherever its reservation is. The ID may be a decide.MixedID. It waits for a
 // leader until ctx ends.
 func (r *Router) SettleForEnvoy(ctx context.Context, cmd *fsm.Settle) error {
-	c := Settle.newCallFor(&Call{reservationOwner: []byte(cmd.Owner)}, &tkcoordv1.SettleRequest{Id: cmd.ID, Costs: cmd.Costs})
+	whole := &Call{owner: bound.Owner(cmd.Owner), reservationOwner: []byte(cmd.Owner)}
+	c := Settle.newCallFor(whole, &tkcoordv1.SettleRequest{Id: cmd.ID, Costs: cmd.Costs})
 	return c.dispatch(incoming.WithCaller(ctx, nil), r)
 }
 
@@ -66,7 +68,11 @@ type settleCall = MessageCall[*tkcoordv1.SettleRequest, *tkcoordv1.SettleRespons
 // settleInRegion sends a settlement to the cluster that has the reservation, which its ID names.
 func settleInRegion(ctx context.Context, r *Router, c *settleCall) error {
 	if id, ok := decide.ParseMixedID(c.In.Id); ok {
-		return settleMixed(ctx, r, c, id)
+		err := settleMixed(ctx, r, c, id)
+		if err != nil && !decide.IsUndecided(err) {
+			releaseMixedPermits(ctx, r, c, id)
+		}
+		return err
 	}
 	return c.dispatchByReservation(ctx, r, c.In.Id)
 }
@@ -119,6 +125,17 @@ func settleMixed(ctx context.Context, r *Router, c *settleCall, id decide.MixedI
 	}
 	c.Out = res
 	return nil
+}
+
+// releaseMixedPermits releases the permits of both sides after a refused settlement, which may not have reached them. A dry run does that.
+func releaseMixedPermits(ctx context.Context, r *Router, c *settleCall, id decide.MixedID) {
+	for side := range id.IDs {
+		if id.HasPermits(side) {
+			sub := c.op.newCallFor(&c.Call, &tkcoordv1.SettleRequest{Id: id.IDs[side], Costs: []int64{0}})
+			sub.dryRun = true
+			_ = sub.dispatchByReservation(ctx, r, sub.In.Id) // The caller gets the first refusal.
+		}
+	}
 }
 
 func renewPermitsCommand(_ *Router, c *Call, req *tkcoordv1.RenewPermitsRequest) (fsm.Command, error) {

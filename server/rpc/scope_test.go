@@ -118,6 +118,23 @@ func TestCallersAreIsolated(t *testing.T) {
 		}
 	})
 
+	t.Run("permits of a reservation", func(t *testing.T) {
+		as := func(name string) tkcoordv1.ChargesClient {
+			return tkcoordv1.NewChargesClient(c.follower().as(certs.of(name, access.Client, "shop-db")))
+		}
+		made, err := as("ann").Charge(ctx, &tkcoordv1.ChargeRequest{
+			Parts: []*tkcoordv1.ChargePart{{Policy: "shop-db", Cost: 1}}, Reservation: &tkcoordv1.ReservationTerms{PermitTtlMs: 30_000},
+		})
+		expectCode(t, "Reserve", err, codes.OK)
+		for _, name := range []string{"bob", "ann"} {
+			res, err := as(name).RenewPermits(ctx, &tkcoordv1.RenewPermitsRequest{Id: made.GetReservationId()})
+			if isHeld := res.GetTtlMs() > 0; err != nil || isHeld != (name == "ann") {
+				t.Errorf("RenewPermits of a reservation of ann by %s: got %v, %v", name, res, err)
+			}
+			_, _ = as(name).Settle(ctx, &tkcoordv1.SettleRequest{Id: made.GetReservationId(), Costs: []int64{0}}) // Bob's releases nothing.
+		}
+	})
+
 	t.Run("reservations", func(t *testing.T) {
 		as := func(n *testNode, name string) tkcoordv1.ChargesClient {
 			return tkcoordv1.NewChargesClient(n.as(certs.of(name, access.Client, "logins")))

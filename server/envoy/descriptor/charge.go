@@ -16,6 +16,9 @@ type Match struct {
 	// HasOwnHits is true if the descriptor has a hits_addend of its own.
 	HasOwnHits bool
 
+	// IsRefund is true if the descriptor has negative hits, which it gives back. Hits is then 0.
+	IsRefund bool
+
 	// IsReported is true if Hits may be a cost that has already been spent. Resolve sets it.
 	IsReported bool
 	// Part is the index of the descriptor's part in the request's charge, or -1 if it has none.
@@ -57,12 +60,25 @@ func removeInactiveRules(matches []*Match) {
 	}
 }
 
-// Resolve applies the rules by which the matches of one request affect each other, and sets IsReported.
-func Resolve(matches []*Match) {
+// Resolve applies the rules by which the matches of one request affect each other, and sets IsReported. It returns the matches
+// that decide the request, which may be the argument itself.
+//
+// A rule in shadow mode must not make the request a reservation, because that changes how the other rules count. If all rules with
+// a hold are in shadow mode, their matches are therefore returned as trial, for a reservation of their own once the request is admitted.
+func Resolve(matches []*Match) (deciding, trial []*Match) {
 	removeInactiveRules(matches)
-	if slices.ContainsFunc(matches, (*Match).hasHold) {
+	if slices.ContainsFunc(matches, (*Match).hasEnforcedHold) {
 		prepareHold(matches)
-		return
+		return matches, nil
+	}
+	for _, m := range matches {
+		if m.hasHold() {
+			m.Part, trial = -1, append(trial, m)
+		}
+	}
+	if trial != nil {
+		prepareHold(trial)
+		matches = slices.DeleteFunc(slices.Clone(matches), (*Match).hasHold)
 	}
 	// With apply_on_stream_done, Envoy reports the cost of a request after the response, in a call
 	// that looks like any other. One explicit cost under an enforced rule means that the whole call
@@ -72,6 +88,7 @@ func Resolve(matches []*Match) {
 	for _, m := range matches {
 		m.IsReported = m.mayBeReported(isReport)
 	}
+	return matches, trial
 }
 
 // mayBeReported reports whether Hits may already have been spent. isReport is true if the whole call

@@ -18,8 +18,10 @@ import (
 // which Envoy returns in the second call, when the stream has ended. The second call may reach any node, so the Hold has all that is
 // needed to settle the reservation. A client never sees it, and cannot choose it.
 
-// hasHold reports whether the match has a rule with a hold.
-func (m *Match) hasHold() bool { return m.Rule != nil && m.Rule.Hold != 0 }
+// hasHold reports whether the match asks for a cost under a rule with a hold.
+func (m *Match) hasHold() bool { return m.Rule != nil && m.Rule.Hold != 0 && !m.IsRefund }
+
+func (m *Match) hasEnforcedHold() bool { return m.hasHold() && m.IsEnforced() }
 
 // prepareHold makes the matches of a first call the parts of one reservation. None of their costs has been spent yet.
 func prepareHold(matches []*Match) {
@@ -35,23 +37,31 @@ func prepareHold(matches []*Match) {
 	}
 }
 
-// termsOf returns the terms of the reservation for the resolved matches of a first call, or nil if none has a hold. No rule's hold is
-// exceeded, and permits last for as long as their own rules allow, because their request may still be in flight.
-func termsOf(matches []*Match) (terms *fsm.ReservationTerms) {
-	shortest := func(ttl, hold clock.Millis) clock.Millis { return min(cmp.Or(ttl, hold), hold) }
+// termsOf returns the terms of the reservation for the resolved matches of a first call, or nil if none has a hold. The reservation
+// lasts for the shortest hold. Its permits last for the shortest hold among the concurrency limits, because their request may still be
+// in flight after that of an estimate.
+func termsOf(matches []*Match) *fsm.ReservationTerms {
+	ttl := shortestHold(matches, func(m *Match) bool { return !m.IsReported })
+	if ttl == 0 {
+		return nil
+	}
+	return &fsm.ReservationTerms{TTL: ttl, PermitTTL: shortestHold(matches, func(m *Match) bool { return m.Rule.TakesPermits() })}
+}
+
+// shortestHold returns the shortest hold of the selected matches, or 0 if none has a hold. The rules in shadow mode count only if no
+// selected rule is enforced.
+func shortestHold(matches []*Match, selects func(*Match) bool) clock.Millis {
+	var enforced, ofAll clock.Millis
 	for _, m := range matches {
-		if !m.hasHold() || m.IsReported {
+		if !m.hasHold() || !selects(m) {
 			continue
 		}
-		if terms == nil {
-			terms = new(fsm.ReservationTerms)
-		}
-		terms.TTL = shortest(terms.TTL, m.Rule.Hold)
-		if m.Rule.TakesPermits() {
-			terms.PermitTTL = shortest(terms.PermitTTL, m.Rule.Hold)
+		ofAll = min(cmp.Or(ofAll, m.Rule.Hold), m.Rule.Hold)
+		if m.IsEnforced() {
+			enforced = min(cmp.Or(enforced, m.Rule.Hold), m.Rule.Hold)
 		}
 	}
-	return terms
+	return cmp.Or(enforced, ofAll)
 }
 
 // A Hold describes the reservation that a first call has made. The zero Hold means that there is none.
@@ -130,7 +140,7 @@ func (h *Hold) ResolveSecondCall(domain string, matches []*Match) {
 	isReplaced := make([]bool, len(h.Costs))
 	for _, m := range matches {
 		switch {
-		case m.Rule == nil:
+		case m.Rule == nil || m.IsRefund:
 		case m.Rule.Policy == "" || m.Rule.TakesPermits(), m.hasHold() && !m.hasExplicitCost():
 			m.Rule = nil
 		case h.replaceEstimate(countOf(domain, new(m.ToPart(m.Hits))), m.Hits, isReplaced), m.Hits == 0:

@@ -22,6 +22,7 @@ policies:
     overdraft: true
   slots:
     concurrency: { limit: 1 }
+  reserved: { concurrency: { limit: 1 } }
   global:
     strategy: fixedWindow
     limit: 10
@@ -90,7 +91,7 @@ func TestTry(t *testing.T) {
 		}
 		c.on("check", "api", "", "-n", "3").wants(t, exitDone, "") // the empty key is valid
 		c.on("check", "none", "a").wants(t, exitFailed,
-			`tkcoord: check: unknown policy "none"; configured policies: "api", "bucket", "global", "tokens", "slots" `+
+			`tkcoord: check: unknown policy "none"; configured policies: "api", "bucket", "global", "tokens", "reserved", "slots" `+
 				`\(tkcoord policy get .*\)\n`)
 		c.on("check", "tokens", "checked").wants(t, exitDone, "")
 		c.on("check", "slots", "a").wants(t, exitFailed, `tkcoord: check: policy "slots" does not support charge\n`)
@@ -128,6 +129,19 @@ func TestTry(t *testing.T) {
 		}
 		if r := c.on("key", "get", "tokens", "stacked"); !strings.Contains(r.stdout, "Debits are allowed") {
 			t.Errorf("key get prints\n%s", r.stdout)
+		}
+	})
+	t.Run("reserve permits", func(t *testing.T) {
+		id := strings.TrimSpace(c.on("reserve", "tokens", "p", "reserved", "p", "-n", "70,1", "--quiet").stdout)
+		c.on("reserve", "reserved", "q").wants(t, exitNo, "")
+		c.on("renew", id).wants(t, exitDone, "")
+		if got := c.on("settle", id, "10").stdout; got != "settled: charged 10 1\n" {
+			t.Errorf("settle prints %q", got)
+		}
+		c.on("renew", id).wants(t, exitNo, "")
+		c.on("renew", "none").wants(t, exitFailed, `tkcoord: renew: .*\n`)
+		if r := c.on("reserve", "reserved", "q"); !strings.Contains(r.stdout, "PERMITS  held for") {
+			t.Errorf("reserve prints\n%s", r.stdout)
 		}
 	})
 	t.Run("reserve and settle", func(t *testing.T) {

@@ -88,8 +88,8 @@ func (d *diagnosis) examineEnvoyRules(nodes []*nodeFacts, r *statusReport) {
 	for _, x := range nodes[max(0, leader)].ExpiringRules {
 		summary := fmt.Sprintf("%d of the last %d holds of the rule %q in the domain %q have expired under the policy %s",
 			x.Expired, x.Ended, x.Entries, x.Domain, x.Policy)
-		d.warn(checkEnvoy, "", summary, "Envoy must send the descriptor "+policy.HoldKey+" with apply_on_stream_done, and each stream must "+
-			"end before its hold does; see docs/developers/llm-gateways.md.")
+		d.warn(checkEnvoy, "", summary, "Envoy must send the descriptor "+policy.HoldKey+" with apply_on_stream_done, and each "+
+			"stream must end before its hold does; see docs/developers/llm-gateways.md.")
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -94,6 +95,8 @@ type matchReport struct {
 	// Plan and Limit are those of the rule, if it has any.
 	Plan  string `json:"plan,omitempty"`
 	Limit int64  `json:"limit,omitempty"`
+	// HoldMs is the hold of the rule, if it has one.
+	HoldMs int64 `json:"hold_ms,omitempty"`
 	// Denied is true if the rule denies all requests.
 	Denied bool `json:"denied,omitempty"`
 }
@@ -122,7 +125,9 @@ func matchDescriptor(all []policy.Policy, domain string, d policy.Descriptor, ov
 	if r.Policy == "" {
 		key = ""
 	}
-	return matchReport{Rule: r.Descriptor.String(), Policy: r.Policy, Key: key, Plan: r.Plan, Limit: r.Limit, Denied: r.Deny != 0}, nil
+	return matchReport{
+		Rule: r.Descriptor.String(), Policy: r.Policy, Key: key, Plan: r.Plan, Limit: r.Limit, HoldMs: int64(r.Hold), Denied: r.Deny != 0,
+	}, nil
 }
 
 // showMatch writes m to stdout in the selected output format. It returns errNo if m has no policy.
@@ -136,6 +141,9 @@ func (a *cli) showMatch(m matchReport) (err error) {
 			rule += " with the plan " + m.Plan
 		} else if m.Limit != 0 {
 			rule += " with the limit " + strconv.FormatInt(m.Limit, 10)
+		}
+		if m.HoldMs != 0 {
+			rule += fmt.Sprint(", held for up to ", time.Duration(m.HoldMs)*time.Millisecond)
 		}
 		t.row(m.Policy, m.Key, rule)
 	case m.Denied:

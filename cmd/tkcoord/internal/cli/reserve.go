@@ -169,9 +169,10 @@ were revoked, and the work must then stop.`,
 				return err
 			}
 			defer c.Close()
+			req := &tkcoordv1.RenewPermitsRequest{Id: args[0], TtlMs: reservedPermitTTL}
 			res, err := callAcrossRestart(cmd.Context(), c, retrySafe,
 				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RenewPermitsResponse, error) {
-					return tkcoordv1.NewChargesClient(conn).RenewPermits(ctx, &tkcoordv1.RenewPermitsRequest{Id: args[0], TtlMs: reservedPermitTTL})
+					return tkcoordv1.NewChargesClient(conn).RenewPermits(ctx, req)
 				})
 			if err != nil {
 				return err

@@ -1,0 +1,373 @@
+package server_test
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
+)
+
+const holdPolicies = `
+version: 2
+policies:
+  requests: {strategy: fixedWindow, limit: 1000, period: 24h}
+  tokens: {strategy: fixedWindow, limit: 1000, period: 24h}
+  plan: {limit: 100, period: month, then: credits}
+  credits: {limit: 0, period: never}
+  calls: {concurrency: {limit: 2, perKey: true}}
+  tried: {concurrency: {limit: 1, perKey: true}}
+  paced: {strategy: leakyBucket, limit: 10, period: 1s, maxDelay: 1s}
+domains:
+  d:
+    request: {policy: requests}
+    user: {policy: tokens, hold: 5m}
+    user=banned: {deny: 1m}
+    team: {policy: tokens, hold: 1m}
+    paid: {policy: plan, hold: 5m}
+    call: {policy: calls, hold: 5m}
+    pace: {policy: paced}
+    old: {policy: tokens, refunds: true}
+    trial: {policy: tried, hold: 10s, shadow: true}
+  other:
+    user: {policy: tokens, hold: 5m}
+`
+
+// A holdingEnvoy makes the two calls of requests in the domain d, at each node in turn.
+type holdingEnvoy struct {
+	reserver
+	cluster *testcluster.Cluster
+	conns   []*grpc.ClientConn
+	sent    *atomic.Int64
+	domain  string
+	timeout time.Duration
+}
+
+func newHoldingEnvoy(t *testing.T, c *testcluster.Cluster, nodes ...*testcluster.Node) holdingEnvoy {
+	e := holdingEnvoy{reserver: reserverAt(t, nodes[0]), cluster: c, sent: new(atomic.Int64), domain: "d", timeout: 2 * time.Second}
+	for _, n := range nodes {
+		e.conns = append(e.conns, n.EnvoyConn())
+	}
+	for range nodes { // Short timeouts must not be spent on connecting.
+		e.second("none", "")
+	}
+	return e
+}
+
+func runHoldingEnvoy(t *testing.T, test func(holdingEnvoy)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := testcluster.NewCluster(t, holdPolicies, testcluster.WithNodes(3), testcluster.WithNodeRoundTrip(10*time.Millisecond))
+		test(newHoldingEnvoy(t, c, c.Nodes...))
+	})
+}
+
+// call sends descriptors of the form KEY=VALUE or KEY=VALUE+HITS, which are separated by spaces.
+func (e holdingEnvoy) call(ctx context.Context, descriptors string) (*envoyv1.RateLimitResponse, error) {
+	req, res := &envoyv1.RateLimitRequest{Domain: e.domain}, new(envoyv1.RateLimitResponse)
+	for word := range strings.FieldsSeq(descriptors) {
+		entry, hits, hasHits := strings.Cut(word, "+")
+		key, value, _ := strings.Cut(entry, "=")
+		d := &envoyv1.Descriptor{Entries: []*envoyv1.Entry{{Key: key, Value: []byte(value)}}}
+		if n, _ := strconv.ParseInt(hits, 10, 64); hasHits {
+			d.HitsAddend, d.IsNegativeHits = wrapperspb.UInt64(uint64(max(n, -n))), n < 0
+		}
+		req.Descriptors = append(req.Descriptors, d)
+	}
+	ctx, cancel := context.WithTimeout(ctx, e.timeout)
+	defer cancel()
+	return res, e.conns[e.sent.Add(1)%int64(len(e.conns))].Invoke(ctx, envoyv1.ShouldRateLimit, req, res)
+}
+
+func holdOf(res *envoyv1.RateLimitResponse) string {
+	return res.GetDynamicMetadata().GetFields()["hold"].GetStringValue()
+}
+
+// first makes a first call, and returns its hold, or "" if the request is denied.
+func (e holdingEnvoy) first(descriptors string) string {
+	e.t.Helper()
+	res, err := e.call(e.t.Context(), descriptors)
+	if err != nil || (res.OverallCode == envoyv1.Code_CODE_OK) != (holdOf(res) != "") {
+		e.t.Errorf("%s: got %v, %v", descriptors, res, err)
+	}
+	return holdOf(res)
+}
+
+func (e holdingEnvoy) second(hold, descriptors string) {
+	e.t.Helper()
+	if _, err := e.call(e.t.Context(), descriptors+" tkcoord.hold="+hold); err != nil {
+		e.t.Errorf("the second call with %s: %v", descriptors, err)
+	}
+}
+
+func TestEnvoyHoldsKeepABudgetUnderParallelCalls(t *testing.T) {
+	runHoldingEnvoy(t, func(e holdingEnvoy) {
+		var all sync.WaitGroup
+		for range 40 {
+			all.Go(func() {
+				if hold := e.first("request=ann user=ann+300"); hold != "" {
+					time.Sleep(time.Second)
+					e.second(hold, "user=ann+250")
+				}
+			})
+		}
+		all.Wait()
+		e.wantCount("tokens", "ann", 750, 0)
+		e.wantCount("requests", "ann", 3, 0) // A denied request is charged nothing.
+	})
+}
+
+func TestEnvoySecondCalls(t *testing.T) {
+	runHoldingEnvoy(t, func(e holdingEnvoy) {
+		for i, c := range []struct {
+			name, first, second string
+			user, team          int64
+		}{
+			{"a lower cost", "user=U+100", "user=U+30", 30, 0},
+			{"a cost of 0", "user=U+100", "user=U+0", 0, 0},
+			{"a cost beyond the limit", "user=U+100", "user=U+1000000000", 1000000000, 0},
+			{"no cost", "user=U+100", "", 100, 0},
+			{"descriptors without costs", "user=U+100", "user=U call=U", 100, 0},
+			{"an estimate of 0", "user=U+0", "user=U+30", 30, 0},
+			{"two costs for one estimate", "user=U+100", "user=U+30 user=U+5", 35, 0},
+			{"one cost for two estimates", "user=U+100 user=U+50", "user=U+30", 80, 0},
+			{"two keys of one policy", "user=U+100 team=T+200", "team=T+7 user=U+9", 9, 7},
+			{"the cost of one key is missing", "user=U+100 team=T+200", "team=T+7", 100, 7},
+			{"a cost without an estimate", "user=U+100", "team=T+7 user=U+9", 9, 7},
+		} {
+			user, team := fmt.Sprint("user", i), fmt.Sprint("team", i)
+			named := strings.NewReplacer("=U", "="+user, "=T", "="+team)
+			e.t.Log(c.name)
+			hold := e.first(named.Replace("call=U " + c.first))
+			e.wantCount("calls", user, 1, 0)
+			for range 2 { // Envoy may retry a call. Only a cost without an estimate then counts twice.
+				e.second(hold, named.Replace(c.second))
+				e.wantCount("tokens", user, c.user, 0)
+				e.wantCount("tokens", team, c.team, 0)
+				e.wantCount("calls", user, 0, 0)
+				if strings.Contains(c.name, "without an estimate") {
+					break
+				}
+			}
+		}
+
+		// Envoy has failed open. The second call of a denied request has no cost, and takes nothing.
+		e.second("none", "user=open+2000 call=open")
+		e.wantCount("tokens", "open", 2000, 0)
+		e.second("none", "user=denied call=denied")
+		e.wantCount("tokens", "denied", 0, 0)
+		e.wantCount("calls", "denied", 0, 0)
+
+		if e.first("user=banned+1 call=banned request=banned") != "" {
+			e.t.Error("a rule with deny has admitted a request")
+		}
+		e.wantCount("calls", "banned", 0, 0)
+	})
+}
+
+func TestHoldsInShadowModeChangeNoOtherRule(t *testing.T) {
+	runHoldingEnvoy(t, func(e holdingEnvoy) {
+		hold := e.first("old=ann+0 trial=ann")
+		e.wantCount("tried", "ann", 1, 0)
+		res, err := e.call(e.t.Context(), "request=ann trial=ann")
+		if shadow := res.GetDynamicMetadata().GetFields()["shadow"]; res.GetOverallCode() != envoyv1.Code_CODE_OK || shadow == nil {
+			e.t.Errorf("got %v, %v, want an admission that the rule would have denied", res, err)
+		}
+		e.second(hold, "old=ann+900")
+		e.wantCount("tried", "ann", 0, 0)
+
+		// A reported cost stays one, and a denied request makes no trial.
+		if e.first("old=ann+500 trial=ann") != "" {
+			e.t.Error("the cost beyond the limit was admitted")
+		}
+		e.wantCount("tokens", "ann", 1400, 0)
+		e.wantCount("tried", "ann", 0, 0)
+
+		hold = e.first("trial=bob user=bob+100 call=bob")
+		time.Sleep(4 * time.Minute)
+		e.wantCount("calls", "bob", 1, 0)
+		e.wantCount("tokens", "bob", 0, 100)
+		e.second(hold, "user=bob+1")
+		e.wantCount("calls", "bob", 0, 0)
+	})
+}
+
+func TestRefundsBesideAHold(t *testing.T) {
+	runHoldingEnvoy(t, func(e holdingEnvoy) {
+		e.second(e.first("user=ann+100 old=ann+50"), "old=ann+-20")
+		e.wantCount("tokens", "ann", 130, 0)
+	})
+}
+
+func TestOnlyItsDomainSettlesAHold(t *testing.T) {
+	runHoldingEnvoy(t, func(e holdingEnvoy) {
+		hold, other := e.first("user=ann+100 call=ann"), e
+		other.domain = "other"
+		if _, err := other.call(e.t.Context(), "tkcoord.hold="+hold); err == nil {
+			e.t.Error("another domain has settled the hold")
+		}
+		id, _, _ := strings.Cut(hold, "~")
+		if _, err := e.Settle(e.t.Context(), &tkcoordv1.SettleRequest{Id: id, Costs: []int64{0}}); err == nil {
+			e.t.Error("an application has settled the hold")
+		}
+		e.wantCount("calls", "ann", 1, 0)
+		e.cluster.ApplyPolicies(strings.Replace(holdPolicies, "    call: {policy: calls, hold: 5m}\n", "", 1))
+		e.second(hold, "user=ann+1")
+		e.wantCount("calls", "ann", 0, 0)
+	})
+}
+
+func TestEnvoyHoldsDrawOnABalance(t *testing.T) {
+	runHoldingEnvoy(t, func(e holdingEnvoy) {
+		if _, err := e.keys.TopUpKey(e.t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "credits", Key: "ann", Amount: 500}); err != nil {
+			e.t.Fatal(err)
+		}
+		first, second := e.first("paid=ann+300"), e.first("paid=ann+300")
+		if second == "" || e.first("paid=ann+1") != "" {
+			e.t.Error("an allowance of 100 and a balance of 500 must cover exactly 600")
+		}
+		e.second(first, "paid=ann+80")
+		e.second(second, "paid=ann+70")
+		e.wantCount("credits", "ann", 50, 0)
+	})
+}
+
+func TestEnvoyHoldsExpire(t *testing.T) {
+	runHoldingEnvoy(t, func(e holdingEnvoy) {
+		e.first("team=ann+100 call=ann")
+		e.first("user=ann+100 call=ann")
+		e.first("call=bob")
+		time.Sleep(5*time.Minute - time.Second)
+		e.wantCount("tokens", "ann", 100, 100) // The shorter hold of the team does not shorten the permit.
+		if e.first("call=ann") != "" {
+			e.t.Error("a permit was freed before its hold had ended")
+		}
+		time.Sleep(2 * time.Second)
+		e.wantCount("tokens", "ann", 200, 0)
+		e.wantCount("calls", "ann", 0, 0)
+		res, err := tkcoordv1.NewAccessClient(e.cluster.Leader().Conn()).Diagnostics(e.t.Context(), new(tkcoordv1.DiagnosticsRequest))
+		rules := res.GetExpiringRules()
+		if len(rules) != 1 || rules[0].Domain != "d" || rules[0].Entries != "call" || rules[0].Expired != 3 {
+			e.t.Errorf("the expiring rules are %v (%v), want the rule call", rules, err)
+		}
+	})
+}
+
+// Envoy gives up its first call at each phase of the commit, and of the wait for a leaky bucket. It sends a second call only if it
+// has got a hold.
+func TestAbandonedFirstCallsLeaveNoHold(t *testing.T) {
+	runHoldingEnvoy(t, func(e holdingEnvoy) {
+		hasty, abandoned := e, 0
+		for i := range 180 {
+			ctx, hangUp := context.WithCancel(e.t.Context())
+			after, descriptors := time.Duration(i/6)*time.Millisecond+time.Microsecond, "user=ann+100 call=ann"
+			hasty.timeout = e.timeout
+			switch {
+			case i >= 150:
+				_, _ = e.call(ctx, "pace=ann") // The next request must wait for its turn.
+				after, descriptors = after*time.Duration(i-147)/8, descriptors+" pace=ann"
+				time.AfterFunc(after, hangUp)
+			case i%6 < 3:
+				time.AfterFunc(after, hangUp)
+			default:
+				hasty.timeout = after
+			}
+			if res, err := hasty.call(ctx, descriptors); err == nil && holdOf(res) != "" {
+				e.second(holdOf(res), "user=ann+0")
+			} else {
+				abandoned++
+			}
+			hangUp()
+			time.Sleep(time.Second)
+		}
+		if abandoned < 50 || abandoned > 170 {
+			e.t.Errorf("%d of 180 calls were abandoned, so the test misses some phases", abandoned)
+		}
+		e.wantCount("tokens", "ann", 0, 0)
+		e.wantCount("calls", "ann", 0, 0)
+	})
+}
+
+func TestEnvoyHoldsSurviveAFailover(t *testing.T) {
+	runHoldingEnvoy(t, func(e holdingEnvoy) {
+		leader := e.cluster.Leader()
+		follower := e.cluster.Nodes[0]
+		if follower == leader {
+			follower = e.cluster.Nodes[1]
+		}
+		e = newHoldingEnvoy(e.t, e.cluster, follower)
+		hold := e.first("user=ann+100 call=ann")
+		// The leader dies after it has replicated a second reservation, and before the follower learns of the result.
+		time.AfterFunc(12*time.Millisecond, leader.Kill)
+		e.timeout = 50 * time.Millisecond
+		for _, descriptors := range []string{"user=ann+100 call=ann", "user=ann+30 tkcoord.hold=" + hold} {
+			if res, err := e.call(e.t.Context(), descriptors); err == nil {
+				e.t.Errorf("got %v without a leader", res)
+			}
+		}
+		time.Sleep(10 * time.Second)
+		e.wantCount("tokens", "ann", 30, 0)
+		e.wantCount("calls", "ann", 0, 0)
+	})
+}
+
+func TestEnvoyHoldsInARegion(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root := testcluster.NewCluster(t, holdPolicies)
+		eu := newFarRegion(root, "eu")
+		eu.ApplyPolicies(`
+version: 2
+policies:
+  gpus: {concurrency: {limit: 1, perKey: true}}
+domains:
+  local:
+    user: {policy: tokens, hold: 5m}
+    gpu: {policy: gpus, hold: 5m}
+`)
+		time.Sleep(time.Second)
+		e := newHoldingEnvoy(t, eu, eu.Nodes...)
+		hold := e.first("user=ann+100 call=ann")
+		time.Sleep(time.Minute)
+		e.wantCount("calls", "ann", 1, 0)
+		e.second(hold, "user=ann+30")
+		e.wantCount("calls", "ann", 0, 0)
+
+		e.domain = "local"
+		hold = e.first("user=ann+100 gpu=ann")
+		if e.first("user=ann+100 gpu=ann") != "" {
+			t.Error("two requests are in flight under a limit of 1")
+		}
+		e.second(hold, "user=ann+5")
+		e.wantCount("tokens", "ann", 35, 0)
+
+		// Envoy gives up before, during and after the round trip to the root.
+		for i := range time.Duration(12) {
+			ctx, hangUp := context.WithCancel(t.Context())
+			time.AfterFunc(i*farRoundTrip/8+time.Microsecond, hangUp)
+			if res, err := e.call(ctx, "user=ann+100 gpu=ann"); err == nil {
+				e.second(holdOf(res), "user=ann+0")
+			}
+			time.Sleep(2 * time.Second)
+			e.wantCount("tokens", "ann", 35, 0)
+			e.wantCount("gpus", "ann", 0, 0)
+		}
+
+		// The region's own permits are free again although the root cannot be reached.
+		hold = e.first("user=ann+100 gpu=ann")
+		eu.PartitionFromParent()
+		_, _ = e.call(t.Context(), "user=ann+5 tkcoord.hold="+hold) // The call fails for lack of the root.
+		e.wantCount("gpus", "ann", 0, 0)
+	})
+}
