@@ -218,11 +218,14 @@ func (l *callerTable) add(e callerEntry) error {
 			return err
 		}
 	}
+	if err := id.Role.CheckConfinement(policies); err != nil {
+		return err
+	}
 	switch {
 	case (e.Token == "") == (e.Certificate == ""):
 		return errors.New("want a token or a certificate, and not both")
 	case len(policies) > 0 && !id.Role.CanBeConfined():
-		return fmt.Errorf("policies are for the roles client, edge and support, not for the role %s", id.Role)
+		return fmt.Errorf("policies are for the roles client, edge, support and gateway, not for the role %s", id.Role)
 	case e.Certificate != "":
 		if _, duplicate := l.certificates[e.Certificate]; duplicate {
 			return errors.New("the certificate is listed twice")

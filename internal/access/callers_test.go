@@ -70,6 +70,7 @@ func TestCallersRefused(t *testing.T) {
 		"- {name: a, role: edge, tokn: " + secret + "}": "want a list of callers",
 		"a: " + secret: "want a list of callers",
 
+		"- {certificate: a, role: gateway}":                   "needs a list of the policies",
 		"- {certificate: a, role: edge, policies: []}":        "at least one name",
 		"- {certificate: a, role: edge, policies: }":          "at least one name",
 		"- {certificate: a, role: edge, policies: ''}":        "at least one name",

@@ -105,6 +105,9 @@ func IdentifyCertificate(c *x509.Certificate, cluster string) (Identity, error) 
 	if all {
 		id.Policies = nil
 	}
+	if err := id.Role.CheckConfinement(id.Policies); err != nil {
+		return Identity{Name: id.Name}, fmt.Errorf("%w: the certificate of %s names no policy: %w", ErrNoRole, id.Name, err)
+	}
 	if id.Role != None {
 		return id, nil
 	}

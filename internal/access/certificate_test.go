@@ -38,6 +38,9 @@ func TestIdentifyCertificate(t *testing.T) {
 		{"node by URI", "ann", "", "tkcoord://prod/node", Identity{Name: "ann"}, `role "node": want reader`},
 		{"misspelt", "ann", "", "tkcoord://prod/Operator", Identity{Name: "ann"}, `role "Operator": want reader`},
 		{"an empty policy", "shop", "", "tkcoord://prod/edge/", Identity{Name: "shop"}, "a policy without a name"},
+		{"a gateway", "main", "", "tkcoord://prod/gateway/main:*", Identity{Name: "main", Role: Gateway, Policies: []string{"main:*"}}, ""},
+		{"a gateway without policies", "main", "", "tkcoord://prod/gateway/main:* tkcoord://prod/gateway", Identity{Name: "main"},
+			"needs a list of the policies"},
 		{"SPIFFE", "", "", "spiffe://example.org/shop", Identity{Name: "spiffe://example.org/shop"}, "names none"},
 	} {
 		c := &x509.Certificate{Subject: pkix.Name{CommonName: tt.cn}, DNSNames: strings.Fields(tt.dns), SerialNumber: big.NewInt(7)}

@@ -3,6 +3,7 @@
 package access
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -24,6 +25,9 @@ const (
 	Edge Role = "edge"
 	// Support may read and change the keys of policies, and may do nothing else.
 	Support Role = "support"
+	// Gateway may read, change and delete the policies that its identity lists, and may send
+	// Envoy's requests under them.
+	Gateway Role = "gateway"
 	// Operator may change policies and membership, and may do everything that the roles above may.
 	Operator Role = "operator"
 	// Region is a node of a child cluster. Its identity has the name of that cluster.
@@ -34,7 +38,7 @@ const (
 )
 
 // Roles lists all roles but None, in the order in which they are shown to users.
-var Roles = []Role{Reader, Client, Edge, Support, Operator, Region, Node}
+var Roles = []Role{Reader, Client, Edge, Support, Gateway, Operator, Region, Node}
 
 // IsApplication reports whether the role is that of a program whose requests are limited.
 func (r Role) IsApplication() bool { return r == Client || r == Edge }
@@ -43,7 +47,17 @@ func (r Role) IsApplication() bool { return r == Client || r == Edge }
 func (r Role) IsOfNodes() bool { return r == Node || r == Region }
 
 // CanBeConfined reports whether a caller with the role can be limited to some policies.
-func (r Role) CanBeConfined() bool { return r == Client || r == Edge || r == Support }
+func (r Role) CanBeConfined() bool { return r == Client || r == Edge || r == Support || r == Gateway }
+
+// CheckConfinement returns an error if a caller with the role must be limited to some policies, and
+// policies is empty. For other roles an empty list allows all policies, but an omission must not
+// let a gateway change every policy.
+func (r Role) CheckConfinement(policies []string) error {
+	if r == Gateway && len(policies) == 0 {
+		return errors.New("the role gateway needs a list of the policies that it may change")
+	}
+	return nil
+}
 
 // ParseRole parses the name of a role that can be assigned to a user. That excludes Node and
 // Region, which only the certificates and tokens of nodes can have.
@@ -51,7 +65,7 @@ func ParseRole(s string) (Role, error) {
 	if r := Role(s); !r.IsOfNodes() && slices.Contains(Roles, r) {
 		return r, nil
 	}
-	return None, fmt.Errorf("role %q: want reader, client, edge, support or operator", s)
+	return None, fmt.Errorf("role %q: want reader, client, edge, support, gateway or operator", s)
 }
 
 // An Identity is a caller's name and permissions in a cluster.
@@ -61,7 +75,7 @@ type Identity struct {
 	Role Role
 	// Policies lists the policies that the caller may use. A name that ends in * matches every
 	// policy with that prefix. An empty list allows all policies. The list applies to the roles
-	// Client, Edge and Support.
+	// Client, Edge, Support and Gateway.
 	Policies []string
 }
 

@@ -134,7 +134,11 @@ func TestRolesOfEachCall(t *testing.T) {
 	}
 	callers := make(map[access.Role]*grpc.ClientConn)
 	for _, r := range append([]access.Role{access.None}, access.Roles...) {
-		callers[r] = n.as(certs.of("some-"+string(r)+"1", r))
+		var policies []string
+		if r.CheckConfinement(nil) != nil {
+			policies = []string{"*"}
+		}
+		callers[r] = n.as(certs.of("some-"+string(r)+"1", r, policies...))
 	}
 	for service, info := range rpc.ListServices(n.ownCore()) {
 		t.Run(service, func(t *testing.T) {

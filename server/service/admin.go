@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 
 	"google.golang.org/grpc"
@@ -16,6 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/catalog"
+	"github.com/tkcoord/tkcoord/server/internal/incoming"
 	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/route"
@@ -144,8 +146,8 @@ func (a *Admin) Bootstrap(ctx context.Context, req *tkcoordv1.BootstrapRequest) 
 	}, nil
 }
 
-// GetPolicies returns policies with their counters. The read is linearizable unless the request
-// asks for a stale read.
+// GetPolicies returns the policies that the caller may use, with their counters. The read is
+// linearizable unless the request asks for a stale read.
 func (a *Admin) GetPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesRequest) (*tkcoordv1.GetPoliciesResponse, error) {
 	var res *tkcoordv1.GetPoliciesResponse
 	var err error
@@ -158,6 +160,9 @@ func (a *Admin) GetPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesReque
 	if err != nil {
 		return nil, rpcerr.Status(err, "", a.log)
 	}
+	caller := incoming.CallerOf(ctx)
+	res.Policies = slices.DeleteFunc(res.Policies, func(p *tkcoordv1.PolicyStatus) bool { return !caller.MayUse(p.Policy.GetName()) })
+	res.Holds = slices.DeleteFunc(res.Holds, func(h *tkcoordv1.RecoveryHold) bool { return !caller.MayUse(h.Policy) })
 	// NB: this node and the leader both set InRegion, because either may be the one with --parent. See applyPolicies.
 	res.InRegion = res.InRegion || a.node.UsesParent()
 	a.node.Replica().Query(func(m *fsm.Machine) { res.InRegion = res.InRegion || m.Parent().Owner != "" })

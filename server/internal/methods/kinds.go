@@ -1,6 +1,7 @@
 package methods
 
 import (
+	"slices"
 	"strings"
 	"sync"
 
@@ -78,8 +79,32 @@ func PoliciesOf(request any) []string {
 		return names
 	case *tkcoordv1.SetKeysRequest:
 		return request.Policies()
+	case *tkcoordv1.GetPoliciesRequest:
+		return request.Names
+	case policyChange:
+		return appendAffectedNames(slices.Clone(request.GetDelete()), request.GetPut()...)
 	case interface{ GetPolicy() string }:
 		return []string{request.GetPolicy()}
 	}
 	return nil
+}
+
+// A policyChange is a request of ApplyPolicies or PlanPolicies.
+type policyChange interface {
+	GetPut() []*tkcoordv1.Policy
+	GetDelete() []string
+}
+
+// appendAffectedNames appends the names of policies, and the names of all counts that requests
+// under them can charge. A caller could otherwise reach another policy's count through a policy of
+// its own. Windows and fallbacks are valid only without such references.
+func appendAffectedNames(names []string, policies ...*tkcoordv1.Policy) []string {
+	for _, p := range policies {
+		references := []string{p.GetCounter(), p.GetThen()}
+		for _, r := range p.GetRules() {
+			references = append(references, r.GetPolicy())
+		}
+		names = append(append(names, p.GetName()), slices.DeleteFunc(references, func(name string) bool { return name == "" })...)
+	}
+	return names
 }

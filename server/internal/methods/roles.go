@@ -35,6 +35,12 @@ var (
 	bootstrapRoles  = []access.Role{access.Operator, access.Node}
 )
 
+// withGateway returns a copy of roles that also has access.Gateway. PoliciesOf must know the
+// requests of a method that has this role.
+func withGateway(roles []access.Role) []access.Role {
+	return append(slices.Clone(roles), access.Gateway)
+}
+
 // permissions maps each gRPC method to the roles that may call it. A method that is not listed is
 // refused. docs/operators/security.md shows the same table.
 var permissions = map[string][]access.Role{
@@ -80,11 +86,11 @@ var permissions = map[string][]access.Role{
 
 	tkcoordv1.Charges_RenewPermits_FullMethodName: clientRoles,
 
-	envoyv1.ShouldRateLimit: clientRoles, // These two methods are served by the Envoy listener.
+	envoyv1.ShouldRateLimit: withGateway(clientRoles), // These two methods are served by the Envoy listener.
 	envoyv1.StreamQuotas:    edgeRoles,
 
 	tkcoordv1.Admin_Status_FullMethodName:              readOrNodeRoles,
-	tkcoordv1.Admin_GetPolicies_FullMethodName:         readOrNodeRoles,
+	tkcoordv1.Admin_GetPolicies_FullMethodName:         withGateway(readOrNodeRoles),
 	tkcoordv1.Admin_CheckSafeToStop_FullMethodName:     readOrNodeRoles,
 	tkcoordv1.Admin_GetClusterVersion_FullMethodName:   readOrNodeRoles,
 	tkcoordv1.Admin_Digest_FullMethodName:              readOrNodeRoles,
@@ -92,8 +98,8 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Access_Diagnostics_FullMethodName:        readOrNodeRoles,
 	tkcoordv1.Access_Certificates_FullMethodName:       readRoles,
 	tkcoordv1.Admin_Bootstrap_FullMethodName:           bootstrapRoles,
-	tkcoordv1.Admin_ApplyPolicies_FullMethodName:       operatorRoles,
-	tkcoordv1.Upload_CallInChunks_FullMethodName:       readOrNodeRoles, // The method that it calls is authorized too.
+	tkcoordv1.Admin_ApplyPolicies_FullMethodName:       withGateway(operatorRoles),
+	tkcoordv1.Upload_CallInChunks_FullMethodName:       withGateway(readOrNodeRoles), // The method that it calls is authorized too.
 	tkcoordv1.Admin_GetPolicyHistory_FullMethodName:    readRoles,
 	tkcoordv1.Admin_ReopenPolicies_FullMethodName:      operatorRoles,
 	tkcoordv1.Admin_RevokeHolder_FullMethodName:        operatorRoles,
@@ -103,7 +109,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Admin_GetAudit_FullMethodName:            readRoles,
 	tkcoordv1.Admin_GetBounds_FullMethodName:           readRoles,
 	tkcoordv1.Admin_SetBounds_FullMethodName:           operatorRoles,
-	tkcoordv1.Admin_PlanPolicies_FullMethodName:        readRoles,
+	tkcoordv1.Admin_PlanPolicies_FullMethodName:        withGateway(readRoles),
 	tkcoordv1.Admin_GetShares_FullMethodName:           readRoles,
 	tkcoordv1.Admin_GetOccupancy_FullMethodName:        readRoles,
 	tkcoordv1.Admin_SaveSnapshot_FullMethodName:        operatorRoles, // A snapshot contains all request keys.

@@ -40,6 +40,7 @@ func newCertCommand(a *cli) *cobra.Command {
 		newCertRoleCommand(a, f, access.Client, "Issue a certificate for an application that checks limits"),
 		newCertRoleCommand(a, f, access.Edge, "Issue a certificate for a program that uses the Go SDK"),
 		newCertRoleCommand(a, f, access.Support, "Issue a certificate for staff who manage customers' keys"),
+		newCertRoleCommand(a, f, access.Gateway, "Issue a certificate for the relay of Envoy Gateway"),
 		newCertRevokeCommand(a, f), newCertConnectedCommand(a))
 	cmd.GroupID = groupCluster
 	cmd.Long = `Create certificates for trying out TLS, or for a cluster that has no other
@@ -51,8 +52,8 @@ role, such as tkcoord://CLUSTER/operator.
 
 An existing certificate is replaced. Unless flags override them, the new
 certificate keeps the old one's cluster, hosts (for a node) and policies (for
-the roles client, edge and support). The old certificate stays valid until it
-expires or is revoked, so revoke it before you replace its file.`
+the roles that have them). The old certificate stays valid until it expires or
+is revoked, so revoke it before you replace its file.`
 	cmd.Example = `  tkcoord cert ca --dir certs
   tkcoord cert node n1 --dir certs --host 192.0.2.1,n1.example.com
   tkcoord cert operator ops --dir certs
@@ -104,11 +105,18 @@ func newCertNodeCommand(a *cli, f *certFlags) *cobra.Command {
 func newCertRoleCommand(a *cli, f *certFlags, r access.Role, short string) *cobra.Command {
 	cmd := newIssueCommand(a, f, string(r), short, func(req ca.Request) (pki.Files, error) {
 		req.Role = r
+		if err := r.CheckConfinement(req.Policies); err != nil {
+			return pki.Files{}, usagef("--policy: %w", err)
+		}
 		return ca.IssueClient(req)
 	})
 	cmd.Long = short + ".\nThe command writes client-NAME.pem and client-NAME-key.pem into --dir."
 	cmd.Example = fmt.Sprintf("  tkcoord cert %s ann --dir certs --cluster prod", r)
-	if r.CanBeConfined() {
+	if r == access.Gateway {
+		cmd.Example = "  tkcoord cert gateway main --dir certs --policy 'envoy-gateway:main:*'"
+		cmd.Flags().StringSliceVar(&f.policy, "policy", nil,
+			"`names` of the policies that the certificate may change, where a trailing * matches any suffix; required")
+	} else if r.CanBeConfined() {
 		cmd.Example += "\n  tkcoord cert " + string(r) + " shop --dir certs --cluster prod --policy 'orders,login-*'"
 		cmd.Flags().StringSliceVar(&f.policy, "policy", nil,
 			"`names` of the policies that the certificate may use, where a trailing * matches any suffix; the default is all policies")
