@@ -3,6 +3,7 @@ package policy
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 )
@@ -39,13 +40,28 @@ type FieldChange struct {
 	New string `json:"new,omitempty"`
 }
 
+// RelayPrefix begins the names of the policies that a relay of Envoy Gateway manages; see
+// docs/operators/envoy-gateway.md.
+const RelayPrefix = "envoy-gateway:"
+
+// IsRelayed reports whether the policy belongs to a relay of Envoy Gateway, and therefore to no
+// policy file.
+func (p Policy) IsRelayed() bool { return strings.HasPrefix(p.Name, RelayPrefix) }
+
 // Plan returns the changes that turn the current policies into the wanted ones. There is one change
 // for each name in either list, sorted by name. Both lists must hold valid policies with unique
 // names. A current policy that is not in wanted is deleted if prune is set, or if it was generated
 // for a rule that its domain no longer has. Otherwise it is left unchanged. A generated policy
 // keeps the name that it has in current, and so its counts; see keepGeneratedNames.
+//
+// As an exception, a policy of a relay that is not in wanted has no change, so that no file prunes
+// it. Use Compare to delete it.
 func Plan(current, wanted []Policy, prune bool) []Change {
 	old, want := byName(current), byName(wanted)
+	maps.DeleteFunc(old, func(name string, p Policy) bool {
+		_, isWanted := want[name]
+		return p.IsRelayed() && !isWanted
+	})
 	keepGeneratedNames(old, want)
 	return planByName(old, want, prune)
 }

@@ -147,7 +147,7 @@ func deletePolicy(ctx context.Context, in *deletePolicyInput) (*planResponse, er
 		if err != nil {
 			return nil, err
 		}
-		return in.apply(ctx, res.Version, policy.Plan(named, nil, true), false)
+		return in.apply(ctx, res.Version, policy.Compare(named, nil), false)
 	})
 }
 

@@ -58,7 +58,7 @@ func planDelete(ctx context.Context, c *client, names []string) (*plan, error) {
 				stay = append(stay, p)
 			}
 		}
-		return policy.Plan(current, stay, true)
+		return policy.Compare(current, stay)
 	})
 	if err != nil {
 		return nil, err

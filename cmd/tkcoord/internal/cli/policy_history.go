@@ -131,7 +131,7 @@ func changesFromProto(messages []*tkcoordv1.PolicyChange) ([]policy.Change, erro
 			}
 			sides[i] = append(sides[i], q)
 		}
-		for _, c := range policy.Plan(sides[0], sides[1], true) {
+		for _, c := range policy.Compare(sides[0], sides[1]) {
 			if c.Kind == policy.Unchanged { // The policy was declared local, or has passed to the root.
 				c.Kind = policy.Update
 			}

@@ -94,6 +94,26 @@ func TestRollbackOfADomain(t *testing.T) {
 	c.must("policy", "diff", "-f", fileOf(t, "shop.yaml", shopDomain))
 }
 
+// The policies of a relay follow its gateway. Only a command that names them changes them.
+func TestPoliciesOfARelayAreLeftAlone(t *testing.T) {
+	t.Parallel()
+	const relayed = "envoy-gateway:main:a"
+	c := startReal(t, 1, "version: 2\npolicies: {"+gcraLimit("a", 5)+gcraLimit(`"`+relayed+`"`, 5)+"}")
+	c.applyText(t, gcraLimit(`"`+relayed+`"`, 6)).wants(t, exitDone, "")
+	want := c.must("policy", "get", relayed)
+	c.applyText(t, gcraLimit("b", 5), "--prune", "--yes").wants(t, exitDone, "")
+	c.must("policy", "diff", "-f", fileOf(t, "limits.yaml", "version: 2\npolicies: {"+gcraLimit("b", 5)+"}"))
+	c.must("policy", "rollback", "1", "--yes")
+	c.on("policy", "rollback", "1", "--policy", relayed).wants(t, exitFailed, `.*follows Envoy Gateway.*\n`)
+	c.on("policy", "get", relayed).wantsOutput(t, exitDone, want)
+
+	c.must("policy", "delete", relayed, "--yes")
+	c.on("policy", "get", relayed).wants(t, exitFailed, `.*unknown policy.*\n`)
+	if history := c.must("policy", "history", "-n", "1"); !strings.Contains(history, relayed) {
+		t.Errorf("the history lacks the deletion:\n%s", history)
+	}
+}
+
 func TestHistoryInARegion(t *testing.T) {
 	t.Parallel()
 	root := startReal(t, 1, "version: 2\npolicies: {"+gcraLimit("global", 5)+"}")

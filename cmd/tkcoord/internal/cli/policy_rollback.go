@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -81,6 +82,9 @@ func (a *cli) planRollback(ctx context.Context, c *client, version uint64, flags
 	}
 	wasInherited, isInherited := old.inherited(), current.inherited()
 	for _, name := range flags.names {
+		if strings.HasPrefix(name, policy.RelayPrefix) {
+			return nil, hint(fmt.Errorf("policy %q follows Envoy Gateway", name), "change its BackendTrafficPolicy instead")
+		}
 		if wasInherited[name] || isInherited[name] {
 			return nil, hint(fmt.Errorf("policy %q belongs to the root, or did so at version %d", name, version),
 				"roll it back at the root; tkcoord region status shows the parent")
@@ -94,6 +98,7 @@ func (a *cli) planRollback(ctx context.Context, c *client, version uint64, flags
 		slices.DeleteFunc(slices.Clone(current.all), func(p policy.Policy) bool { return isRestored(p.Name) }),
 		slices.DeleteFunc(slices.Clone(old.all), func(p policy.Policy) bool { return !isRestored(p.Name) || wasInherited[p.Name] }),
 	)
+	wanted = slices.DeleteFunc(wanted, policy.Policy.IsRelayed) // Those policies follow the gateway, which is not rolled back.
 	p, err := current.newPlan(ctx, c, policy.Plan(current.all, wanted, true))
 	if err != nil {
 		return nil, err
