@@ -8,3 +8,12 @@ const (
 	QuotaService = "envoy.service.rate_limit_quota.v3.RateLimitQuotaService"
 	StreamQuotas = "/" + QuotaService + "/StreamRateLimitQuotas" // UsageReports ⇄ QuotaResponse
 )
+
+// These names belong to the xDS service of Envoy Gateway's controller.
+const (
+	DiscoveryService = "envoy.service.discovery.v3.AggregatedDiscoveryService"
+	StreamResources  = "/" + DiscoveryService + "/StreamAggregatedResources" // DiscoveryRequest ⇄ DiscoveryResponse
+
+	// DomainConfigType is the type URL of the resources that are decoded as DomainConfig.
+	DomainConfigType = "type.googleapis.com/ratelimit.config.ratelimit.v3.RateLimitConfig"
+)

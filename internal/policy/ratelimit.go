@@ -203,7 +203,7 @@ func (m yamlMap) policy(n uint32, period escrow.Millis) Policy {
 	}
 	switch s {
 	case FixedWindow:
-		return fixedWindowPolicy("", n, period)
+		return NewFixedWindow("", n, period)
 	case GCRA:
 		p.Rate.Burst = float64(m.count("burst", n))
 	case SlidingWindow:
@@ -219,8 +219,8 @@ func (m yamlMap) policy(n uint32, period escrow.Millis) Policy {
 	return p
 }
 
-// fixedWindowPolicy returns a fixedWindow policy that allows n requests per period.
-func fixedWindowPolicy(name string, n uint32, period escrow.Millis) Policy {
+// NewFixedWindow returns a fixedWindow policy that allows n requests per period.
+func NewFixedWindow(name string, n uint32, period escrow.Millis) Policy {
 	return Policy{
 		Name:     name,
 		Strategy: FixedWindow,
@@ -230,6 +230,17 @@ func fixedWindowPolicy(name string, n uint32, period escrow.Millis) Policy {
 	}
 }
 
+// OverridePolicies returns the policies of a domain that count the requests which bring their own
+// limit; see OverrideName.
+func OverridePolicies(domain string) (policies []Policy) {
+	for _, u := range Units {
+		if u.Name != "week" { // a limit override cannot have the unit week
+			policies = append(policies, NewFixedWindow(OverrideName(domain, u.Period), math.MaxUint32, u.Period))
+		}
+	}
+	return policies
+}
+
 // finish returns all policies of the domain.
 func (d *ratelimitDomain) finish(t *fileParser) []Policy {
 	policies := d.generatePolicies(t)
@@ -237,11 +248,7 @@ func (d *ratelimitDomain) finish(t *fileParser) []Policy {
 	if err := checkRules(p.Rules); err != nil {
 		t.reject(d.line, config.to("descriptors"), "%v", err)
 	}
-	for _, u := range Units {
-		if u.Name != "week" { // a limit override cannot have the unit week
-			policies = append(policies, fixedWindowPolicy(OverrideName(d.domain, u.Period), math.MaxUint32, u.Period))
-		}
-	}
+	policies = append(policies, OverridePolicies(d.domain)...)
 	t.lines[p.Name] = d.line
 	for _, derived := range policies {
 		t.domainOf[derived.Name] = p.Name

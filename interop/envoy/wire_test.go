@@ -4,8 +4,10 @@ import (
 	"strings"
 	"testing"
 
+	xds "github.com/envoyproxy/go-control-plane/envoy/service/discovery/v3"
 	rlqs "github.com/envoyproxy/go-control-plane/envoy/service/rate_limit_quota/v3"
 	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
+	config "github.com/envoyproxy/go-control-plane/ratelimit/config/ratelimit/v3"
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -18,6 +20,13 @@ func TestSameWire(t *testing.T) {
 	sameMessage(t, of(&envoyv1.RateLimitResponse{}), of(&rls.RateLimitResponse{}), false)
 	sameMessage(t, of(&envoyv1.UsageReports{}), of(&rlqs.RateLimitQuotaUsageReports{}), true)
 	sameMessage(t, of(&envoyv1.QuotaResponse{}), of(&rlqs.RateLimitQuotaResponse{}), false)
+	sameMessage(t, of(&envoyv1.DiscoveryRequest{}), of(&xds.DiscoveryRequest{}), false)
+	sameMessage(t, of(&envoyv1.DiscoveryResponse{}), of(&xds.DiscoveryResponse{}), false)
+	sameMessage(t, of(&envoyv1.DomainConfig{}), of(&config.RateLimitConfig{}), false) // The relay rejects the fields that it lacks.
+	if envoyv1.StreamResources != xds.AggregatedDiscoveryService_StreamAggregatedResources_FullMethodName ||
+		envoyv1.DomainConfigType != "type.googleapis.com/"+string(proto.MessageName(&config.RateLimitConfig{})) {
+		t.Error("xDS has other names")
+	}
 	if envoyv1.ShouldRateLimit != rls.RateLimitService_ShouldRateLimit_FullMethodName ||
 		envoyv1.StreamQuotas != rlqs.RateLimitQuotaService_StreamRateLimitQuotas_FullMethodName {
 		t.Error("the methods have other names")
@@ -37,6 +46,7 @@ func sameMessage(t *testing.T, ours, theirs protoreflect.MessageDescriptor, rece
 		case f.Kind() == protoreflect.BytesKind && g.Kind() == protoreflect.StringKind:
 		case f.Kind() != g.Kind():
 			t.Errorf("%s is %v, want %v", f.FullName(), f.Kind(), g.Kind())
+		case f.Message() == ours: // The message is recursive.
 		case f.Message() != nil && f.Message() != g.Message():
 			sameMessage(t, f.Message(), g.Message(), received)
 		case f.Enum() != nil:

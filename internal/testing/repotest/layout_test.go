@@ -96,7 +96,7 @@ var mayImport = map[string]string{
 	"server/servertest": "edge internal/testing/testcluster",
 	"cmd": domainAndAPI + " internal/access edge federation fsm internal/replay server transport internal/ca internal/faulthook " +
 		"internal/health internal/memory internal/nodeaddr internal/pki internal/policyset internal/policytext internal/ports " +
-		"internal/secretfile internal/spelling internal/waiting internal/wan",
+		"internal/envoygateway internal/secretfile internal/spelling internal/waiting internal/wan",
 
 	// Internal packages. Those that are not listed import nothing of the project.
 	"internal/callstream":                   "api/tkcoordv1 fsm transport internal/fairqueue internal/gather",
@@ -105,6 +105,7 @@ var mayImport = map[string]string{
 	"internal/edgehook":                     "clock escrow internal/strategy api/tkcoordv1",
 	"internal/testing/fakecluster/fakenode": domainAndAPI + " fsm transport server/decide internal/testing/fakecluster",
 	"internal/waiting":                      "api/reason api/tkcoordv1",
+	"internal/envoygateway":                 "api internal/policy internal/policyproto internal/wire",
 	"internal/faulthook":                    "clock",
 	"internal/handshake":                    "internal/pki",
 	"internal/health":                       "api/tkcoordv1 internal/memory",
