@@ -93,11 +93,13 @@ func image(programs []*binary) (file, error) {
 }
 
 // addProgram adds the configuration and the only layer for b's platform. The layer contains the
-// program, the link that runs tkcoord dev, a data directory and a directory for temporary files.
+// program, the links that run tkcoord dev and tkcoord envoy-gateway, a data directory and a
+// directory for temporary files.
 func (l *layout) addProgram(b *binary) (config, layer descriptor, err error) {
 	plain, err := makeTar([]file{
 		{"usr/bin/tkcoord", 0o755, b.data},
 		{"usr/bin/tkcoord-dev", fs.ModeSymlink | 0o777, []byte("tkcoord")},
+		{"bin/ratelimit", fs.ModeSymlink | 0o777, []byte("../usr/bin/tkcoord")},
 		{"var/lib/tkcoord/", fs.ModeDir | 0o700, nil},
 		{"tmp/", fs.ModeDir | 0o700, nil},
 	}, b.time, nonRoot)

@@ -184,7 +184,7 @@ func TestImage(t *testing.T) {
 		}
 		want := map[string]string{
 			"usr/bin/tkcoord": "0:0 -rwxr-xr-x", "var/lib/tkcoord/": "65532:65532 -rwx------", "tmp/": "65532:65532 -rwx------",
-			"usr/bin/tkcoord-dev": "0:0 -rwxrwxrwx",
+			"usr/bin/tkcoord-dev": "0:0 -rwxrwxrwx", "bin/ratelimit": "0:0 -rwxrwxrwx",
 		}
 		if !maps.Equal(modes, want) {
 			t.Errorf("files %v, want %v", modes, want)

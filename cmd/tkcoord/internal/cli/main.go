@@ -14,6 +14,11 @@ import (
 // name, for CI services that can choose a container's entry point but not its arguments.
 const devProgramName = "tkcoord-dev"
 
+// relayProgramName is the name under which the program runs tkcoord envoy-gateway. Envoy Gateway
+// starts its rate limit service as /bin/ratelimit, without arguments, so the image has a link with
+// this name.
+const relayProgramName = "ratelimit"
+
 // duplicateSignalTime is the time after the first SIGINT or SIGTERM in which further ones are ignored.
 // Launchers such as npx pass on a Ctrl-C that the terminal has already sent to the whole process group.
 const duplicateSignalTime = time.Second
@@ -26,8 +31,11 @@ func Main() int {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, func() { time.AfterFunc(duplicateSignalTime, stop) }) // A later signal kills the process immediately.
 	args := os.Args[1:]
-	if filepath.Base(os.Args[0]) == devProgramName {
+	switch filepath.Base(os.Args[0]) {
+	case devProgramName:
 		args = append([]string{"dev"}, args...)
+	case relayProgramName:
+		args = append([]string{"envoy-gateway"}, args...)
 	}
 	return run(ctx, args, os.Stdin, os.Stdout, os.Stderr)
 }

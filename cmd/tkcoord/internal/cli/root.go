@@ -81,6 +81,7 @@ func commands(a *cli) []*cobra.Command {
 		newSettleCommand(a),
 		newLockCommand(a),
 		newCertCommand(a),
+		newEnvoyGatewayCommand(a),
 		newHealthCommand(a),
 		newVersionCommand(a),
 		newManCommand(),
