@@ -15,14 +15,21 @@ import (
 // example returns a file of docs/operators/envoy.md.
 func example(t *testing.T, name string) string { return exampleOf(t, "docs/operators/envoy.md", name) }
 
-// exampleOf returns a file of a page.
+// exampleOf returns a file of a page, which must have only local addresses.
 func exampleOf(t *testing.T, page, name string) string {
-	_, rest, found := strings.Cut(read(t, "../..", page), " as "+name+" -->\n```yaml\n")
+	text := block(t, page, name)
+	testenv.RequireLocal(t, name+" in "+page, text)
+	return text
+}
+
+// block returns the code block that a page marks with a file's name.
+func block(t *testing.T, page, name string) string {
+	_, rest, found := strings.Cut(read(t, "../..", page), " as "+name+" -->\n```")
 	if !found {
 		t.Fatal(page + " has no " + name)
 	}
+	_, rest, _ = strings.Cut(rest, "\n")
 	text, _, _ := strings.Cut(rest, "```")
-	testenv.RequireLocal(t, name+" in "+page, text)
 	return text
 }
 
