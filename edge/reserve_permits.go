@@ -41,6 +41,10 @@ func (r *Reservation) Context() context.Context {
 	return r.work
 }
 
+// Held reports whether the cluster is certain to count the reservation's permits now, like [Permit.Held]. It returns false if the
+// reservation has no permits.
+func (r *Reservation) Held() bool { return r.permit != nil && r.permit.Held() }
+
 // keepPermits renews the permits of the reservation in res until it is settled. sent is when the request was first sent, on the
 // edge's clock. After an error, the work must not begin.
 func (r *Reservation) keepPermits(ctx context.Context, res *tkcoordv1.ChargeResponse, ttl time.Duration, sent clock.Nanos) error {

@@ -87,6 +87,9 @@ func TestLostPermitsStopTheWork(t *testing.T) {
 		t.wantError(context.Cause(closed.Context()), edge.ErrLost)
 		time.Sleep(10 * time.Second)
 		t.wantError(open.Context().Err(), nil)
+		if open.Held() {
+			t.Error("permits that have expired count as held")
+		}
 		t.wantError(shadow.Context().Err(), nil)
 	}, servertest.WithNodes(3))
 }

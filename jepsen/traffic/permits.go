@@ -14,7 +14,7 @@ import (
 const permitTTL = 1200 * time.Millisecond
 
 // openEdgeWithoutLeases returns an edge for visitors, and for those who wait for permits or reserve them.
-func (r *program) openEdgeWithoutLeases(ctx context.Context, options ...grpc.DialOption) (*edge.Edge, error) {
+func (r *program) openEdgeWithoutLeases(ctx context.Context) (*edge.Edge, error) {
 	creds, err := r.credentials()
 	if err != nil {
 		return nil, err
@@ -22,7 +22,7 @@ func (r *program) openEdgeWithoutLeases(ctx context.Context, options ...grpc.Dia
 	cfg := edge.DefaultConfig()
 	cfg.EdgeID = "node:" + cfg.EdgeID // NB: as edges of nodes it keeps no record of its exchanges, which ask for nothing
 	cfg.Addresses, cfg.Rates, cfg.Monotonic = r.Addresses, r.Rates, r.clocks.Monotonic
-	cfg.Logger, cfg.DialOptions = slog.New(slog.DiscardHandler), append(options, grpc.WithTransportCredentials(creds))
+	cfg.Logger, cfg.DialOptions = slog.New(slog.DiscardHandler), []grpc.DialOption{grpc.WithTransportCredentials(creds)}
 	cfg.NoLeases = true
 	return edge.Open(ctx, cfg)
 }

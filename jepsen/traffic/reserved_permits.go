@@ -5,13 +5,8 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"sync"
-	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc"
-
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/jepsen/check"
 	"github.com/tkcoord/tkcoord/jepsen/history"
@@ -46,14 +41,12 @@ type permitReserver struct {
 	// admitted, so that a denied request is repeated with the same keys.
 	name     string
 	requests int
-	// renewedAt is when the reservation, or the latest acknowledged renewal of its permit, was sent, on the program's clock.
-	renewedAt atomic.Int64
 }
 
 // run makes requests until ctx ends.
 func (p *permitReserver) run(ctx context.Context) {
 	for ctx.Err() == nil {
-		e, err := p.openEdgeWithoutLeases(ctx, grpc.WithChainUnaryInterceptor(p.recordRenewal))
+		e, err := p.openEdgeWithoutLeases(ctx)
 		if err != nil {
 			panic(err) // An unreachable cluster is not an error.
 		}
@@ -62,25 +55,6 @@ func (p *permitReserver) run(ctx context.Context) {
 		}
 		_ = e.Close() // The edge holds no credits.
 	}
-}
-
-// recordRenewal is the interceptor that advances renewedAt.
-func (p *permitReserver) recordRenewal(
-	ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
-) error {
-	sent := p.clocks.Monotonic()
-	err := invoke(ctx, method, req, reply, conn, opts...)
-	if res, ok := reply.(*tkcoordv1.RenewPermitsResponse); ok && err == nil && res.TtlMs > 0 {
-		p.renewedAt.Store(int64(sent))
-	}
-	return err
-}
-
-// isHeld reports whether the work of r goes on. G4 does not count work that continues after a pause of its process, when
-// the context is canceled too late, so isHeld also reads the clock.
-func (p *permitReserver) isHeld(r *edge.Reservation) bool {
-	usable := p.Rates.Usable(clock.Millis(permitTTL.Milliseconds()) - clock.Resolution)
-	return r.Context().Err() == nil && p.clocks.Monotonic() < clock.Nanos(p.renewedAt.Load())+usable
 }
 
 // request makes one request, and records it if it is admitted. It returns false if the edge has crashed.
@@ -93,7 +67,6 @@ func (p *permitReserver) request(ctx context.Context, e *edge.Edge) bool {
 		Policy: estimatesPolicy, Key: keyName(0), Estimate: 1 + p.random.Int64N(maxEstimate), HasPermit: true, Sent: p.record.Now(),
 	}
 	single, key := e.Limiter(check.SingleUsePolicy), fmt.Sprint(p.name, "/", p.requests)
-	p.renewedAt.Store(int64(p.clocks.Monotonic()))
 	r, err := edge.ReserveAll(ctx, edge.ReserveOptions{TTL: time.Duration(100+p.random.IntN(2000)) * time.Millisecond},
 		edge.Part{Limiter: e.Limiter(record.Policy), Key: record.Key, Cost: record.Estimate},
 		edge.Part{Limiter: single, Key: key + "/final", Cost: 1, Final: true},
@@ -122,7 +95,7 @@ func (p *permitReserver) request(ctx context.Context, e *edge.Edge) bool {
 			recordSettlement(e.Keys().CancelReservation(ctx, r.ID))
 		})
 	}
-	if h := heldFor(ctx, inFlightPolicy, 0, func() bool { return p.isHeld(r) }, duration); h.First != 0 {
+	if h := heldFor(ctx, inFlightPolicy, 0, r.Held, duration); h.First != 0 {
 		h.Lease, h.Abandoned = r.ID, crashes
 		p.record.Hold(h)
 	}

@@ -1080,7 +1080,7 @@ export interface components {
         RenewPermitsRequest: {
             /**
              * Format: int64
-             * @description How long the permits last unless renewed again. The default is 10000.
+             * @description How long the permits last from now. The default is 10000.
              */
             ttlMs?: number;
         };
@@ -1138,7 +1138,7 @@ export interface components {
             key: string;
             /**
              * Format: int64
-             * @description How long permits last unless renewed: by default 10 s.
+             * @description How long its permits last. The default is 10000.
              */
             permitTtlMs?: number;
             /** @description One of the policy's plans. It sets the key's limit, unless the key's record does. */
@@ -1195,11 +1195,11 @@ export interface components {
             limit: number;
             /** @description For a stack, the decision of each part, in the order of the request. */
             parts?: components["schemas"]["PartDecision"][];
-            /** @description True if those permits are in shadow mode, so their loss must not stop the work. */
+            /** @description True if they are in shadow mode: their loss must not stop the work. */
             permitsInShadow?: boolean;
             /**
              * Format: int64
-             * @description If the reservation has permits, for how long after its first attempt they are safe.
+             * @description How long after the first attempt its permits are safe, if it has any.
              */
             permitTtlMs?: number;
             /** @description NONE, or why the request was refused, such as LIMIT, BLOCKED or UNAVAILABLE. */
