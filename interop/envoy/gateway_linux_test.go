@@ -109,8 +109,8 @@ type helmValues struct {
 	}
 }
 
-// A gateway is an installation of Envoy Gateway with a relay and a cluster.
-type gateway struct {
+// An installation is Envoy Gateway with a relay and a cluster.
+type installation struct {
 	*cluster
 	work    string
 	values  helmValues
@@ -120,7 +120,7 @@ type gateway struct {
 }
 
 func testGateway(t *testing.T, work string) {
-	g := &gateway{cluster: startCluster(t, true, "version: 2\npolicies: {other: {limit: 1, period: 1h}}"), work: work}
+	g := &installation{cluster: startCluster(t, true, "version: 2\npolicies: {other: {limit: 1, period: 1h}}"), work: work}
 	check(t, yaml.Unmarshal([]byte(block(t, gatewayGuide, "values.yaml")), &g.values))
 	g.backend = httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("x-tokens", "400") }))
 	defer g.backend.Close()
@@ -213,7 +213,7 @@ func testGateway(t *testing.T, work string) {
 }
 
 // awaitOutage waits until Envoy fails closed for ten requests in a row.
-func (g *gateway) awaitOutage() {
+func (g *installation) awaitOutage() {
 	inARow := 0
 	await(g.t, "Envoy fails closed", func() bool {
 		inARow++
@@ -225,18 +225,18 @@ func (g *gateway) awaitOutage() {
 }
 
 // operate runs a script as an operator, and returns its output.
-func (g *gateway) operate(script string) string {
+func (g *installation) operate(script string) string {
 	g.t.Helper()
 	return run(g.t, g.dir, "env", "PATH="+filepath.Dir(tkcoord(g.t))+":"+os.Getenv("PATH"), "TKCOORD_ADDR="+g.nodeAddresses(),
 		"TKCOORD_TLS_DIR=tls", "TKCOORD_TLS_CERT=tls/client-ann.pem", "sh", "-ec", script)
 }
 
-func (g *gateway) nodeAddresses() string {
+func (g *installation) nodeAddresses() string {
 	return g.nodes[0].GRPC + "," + g.nodes[1].GRPC + "," + g.nodes[2].GRPC
 }
 
 // issueCertificate issues the relay's certificate, and mounts it as the guide's secret would.
-func (g *gateway) issueCertificate() {
+func (g *installation) issueCertificate() {
 	g.operate("tkcoord cert gateway main --dir tls --cluster prod --policy 'envoy-gateway:main:*'")
 	for from, to := range map[string]string{"ca.pem": "ca.pem", "client-main.pem": "client.pem", "client-main-key.pem": "client-key.pem"} {
 		write(g.t, "/tkcoord", to, read(g.t, g.dir, "tls", from))
@@ -245,7 +245,7 @@ func (g *gateway) issueCertificate() {
 
 // mountGatewayCertificates gives the relay its certificates from one of the gateway's configuration
 // directories.
-func (g *gateway) mountGatewayCertificates(config string) {
+func (g *installation) mountGatewayCertificates(config string) {
 	for _, name := range []string{"ca.crt", "tls.crt", "tls.key"} {
 		write(g.t, "/relay-certs", name, read(g.t, config, "certs/envoy-rate-limit", name))
 	}
@@ -253,7 +253,7 @@ func (g *gateway) mountGatewayCertificates(config string) {
 
 // isAccepted reports whether the relay serves a client that has Envoy's certificate from a
 // configuration directory.
-func (g *gateway) isAccepted(config string) bool {
+func (g *installation) isAccepted(config string) bool {
 	certificate, err := tls.LoadX509KeyPair(config+"/certs/envoy/tls.crt", config+"/certs/envoy/tls.key")
 	check(g.t, err)
 	conn, err := tls.Dial("tcp", relayIP+":8081", &tls.Config{
@@ -269,7 +269,7 @@ func (g *gateway) isAccepted(config string) bool {
 // startRelay starts the relay with the name, the user and the variables of the gateway's
 // Deployment. Only the addresses differ, and the directory of the certificates, because the relay
 // shares its network and its files with the controller and Envoy.
-func (g *gateway) startRelay() *host.Process {
+func (g *installation) startRelay() *host.Process {
 	g.issueCertificate()
 	g.mountGatewayCertificates(g.work + "/config")
 	program := write(g.t, "/image", "tkcoord", read(g.t, tkcoord(g.t)))
@@ -290,14 +290,14 @@ func (g *gateway) startRelay() *host.Process {
 	return relay
 }
 
-func (g *gateway) awaitRelay() {
+func (g *installation) awaitRelay() {
 	await(g.t, "the relay is healthy", func() bool {
 		res, _ := get(relayIP + ":8080/healthcheck")
 		return res.StatusCode == http.StatusOK
 	})
 }
 
-func (g *gateway) startController() *host.Process {
+func (g *installation) startController() *host.Process {
 	// The controller downloads no Envoy if this file exists.
 	envoy := write(g.t, g.work, "data/envoy-versions/"+envoyVersion+"/bin/envoy",
 		"#!/bin/sh\nexec "+envoyProgram(g.t)+` --concurrency 1 --disable-hot-restart "$@"`+"\n")
@@ -326,7 +326,7 @@ rateLimit: %[3]s
 }
 
 // writeResources replaces the resources of testdata/gateway.yaml and one more.
-func (g *gateway) writeResources(more string) {
+func (g *installation) writeResources(more string) {
 	encode := func(name string) string {
 		return base64.StdEncoding.EncodeToString([]byte(read(g.t, g.work, "config/certs/envoy", name)))
 	}
@@ -340,7 +340,7 @@ func (g *gateway) writeResources(more string) {
 
 // awaitLimit waits until ten new users in a row get a response with a limit, or without one if
 // limit is empty.
-func (g *gateway) awaitLimit(path, limit string) {
+func (g *installation) awaitLimit(path, limit string) {
 	g.t.Helper()
 	inARow := 0
 	await(g.t, fmt.Sprintf("%s has the limit %q", path, limit), func() bool {
@@ -355,7 +355,7 @@ func (g *gateway) awaitLimit(path, limit string) {
 	})
 }
 
-func (g *gateway) wantAdmitted(path, user string, want int) {
+func (g *installation) wantAdmitted(path, user string, want int) {
 	g.t.Helper()
 	for i := range want + 2 {
 		wantStatus := http.StatusOK
@@ -369,7 +369,7 @@ func (g *gateway) wantAdmitted(path, user string, want int) {
 }
 
 // remainingTokens returns what is left of Ann's budget on the route llm.
-func (g *gateway) remainingTokens() int {
+func (g *installation) remainingTokens() int {
 	const policy = "envoy-gateway:main:default:eg:http/httproute/default/llm/rule/0/match/0/+/rule-0-match-0/day"
 	var used int
 	for line := range strings.Lines(g.operate("tkcoord key get " + policy + " ann")) {
