@@ -1,7 +1,6 @@
 package envoy
 
 import (
-	"bytes"
 	"context"
 	"crypto/rand"
 	"fmt"
@@ -39,21 +38,48 @@ func findHold(req *envoyv1.RateLimitRequest) *descriptor.Hold {
 }
 
 // A holdAdmitter gives a high priority to the calls that return a hold. If the node shed such a call, the permits would stay taken
-// until their TTL. There is at most one such call for each admitted request.
+// until their TTL. Envoy sends at most one such call for each admitted request.
 type holdAdmitter struct{ *admission.Call }
-
-// encodedHoldKey is how the entry of a hold begins in an encoded request: its key, and the tag of its value.
-var encodedHoldKey = protowire.AppendTag(
-	protowire.AppendString(protowire.AppendTag(nil, 1, protowire.BytesType), policy.HoldKey), 2, protowire.BytesType)
 
 // Admit implements rpclimit.Admitter.
 func (a holdAdmitter) Admit(encoded []byte) error {
-	if _, rest, isFound := bytes.Cut(encoded, encodedHoldKey); isFound {
-		if value, _ := protowire.ConsumeString(rest); descriptor.ParseHold(value).ID != "" {
-			a.SetPriority(admission.High)
-		}
+	if descriptor.ParseHold(findEncodedHold(encoded)).ID != "" {
+		a.SetPriority(admission.High)
 	}
 	return a.Call.Admit(encoded)
+}
+
+// findEncodedHold is findHold for a request that has not been decoded. It returns the text of the hold, or "". A search for the key
+// would not do, because clients choose the values of other entries.
+func findEncodedHold(request []byte) string {
+	const descriptorsField, entriesField, keyField, valueField = 2, 1, 1, 2
+	for len(request) > 0 {
+		var w []byte
+		w, request = cutField(request, descriptorsField)
+		entry, _ := cutField(w, entriesField)
+		if key, _ := cutField(entry, keyField); string(key) == policy.HoldKey {
+			value, _ := cutField(entry, valueField)
+			return string(value)
+		}
+	}
+	return ""
+}
+
+// cutField returns the content of the first length-delimited field with the given number in an encoded message, and what follows that
+// field. Both are empty if there is no such field, or if the message is malformed before it.
+func cutField(message []byte, wanted protowire.Number) (content, rest []byte) {
+	for {
+		number, kind, n := protowire.ConsumeField(message)
+		if n < 0 {
+			return nil, nil
+		}
+		if number == wanted && kind == protowire.BytesType {
+			_, _, tagLen := protowire.ConsumeTag(message)
+			content, _ = protowire.ConsumeBytes(message[tagLen:])
+			return content, message[n:]
+		}
+		message = message[n:]
+	}
 }
 
 // ownerOf returns the owner of the holds of a domain. Only the Envoys that may use the domain can settle them, and they count against

@@ -112,8 +112,14 @@ func TestSettlementsHaveHighPriority(t *testing.T) {
 	}
 	for text, want := range map[string]admission.Priority{
 		"k=a +1 tkcoord.hold=id~1": admission.High, "k=a +1 tkcoord.hold=none": admission.Normal, "k=tkcoord.hold~1": admission.Normal,
+		"k=FORGED": admission.Normal, "k=FORGED tkcoord.hold=id~1": admission.High,
 	} {
-		encoded, _ := proto.Marshal(request(text))
+		req := request(text)
+		// A client chooses the values of entries, and can make one look like the entry of a hold.
+		if entry := req.Descriptors[0].Entries[0]; string(entry.Value) == "FORGED" {
+			entry.Value, _ = proto.Marshal(request("tkcoord.hold=forged~1"))
+		}
+		encoded, _ := proto.Marshal(req)
 		call := n.cfg.Gate.NewCall(t.Context(), "envoy", admission.Normal)
 		if err := (holdAdmitter{call}).Admit(encoded); err != nil || n.cfg.Gate.Stats(want).InProgress == 0 {
 			t.Errorf("%s: got %v, want the priority %v", text, err, want)
