@@ -11,7 +11,7 @@ from tkcoord import AsyncClient, Client
 from tkcoord.litellm import Settings
 from tkcoord.litellm._attempt import Attempt, count_usage
 from tkcoord.litellm._bound import Bound, Model, compute_bound
-from tkcoord.litellm._call import Call
+from tkcoord.litellm._call import Call, CallDeniedError
 from tkcoord.litellm._request import (
     CHAT,
     EMBEDDINGS,
@@ -197,12 +197,33 @@ async def test_fallback_reserves_what_is_missing_and_keeps_the_permit(client: Cl
     assert client.keys.get("exports", "ann").used == 0
 
 
+@pytest.mark.anyio
+@pytest.mark.parametrize("weights", [(1, 3), (3, 0.5)])
+async def test_bare_total_costs_the_higher_weight(client: Client, weights: object) -> None:
+    call = create_call({"max_output_tokens": 20}, weights={"m": weights})
+    await call.admit([MODEL])
+    await call.cover_attempt(MODEL, {})
+    await call.settle_answer({"usage": {"total_tokens": 10}})
+    assert client.keys.get("tokens", "ann").used == 30
+
+
+@pytest.mark.anyio
+async def test_only_a_budget_shortens_an_answer(client: Client) -> None:
+    call = create_call({}, concurrency_policy="exports", max_reservation=900)
+    with client.reserve("exports", "ann", 1), pytest.raises(CallDeniedError, match="exports"):
+        await call.admit([MODEL])
+    await call.admit([MODEL])
+    assert client.keys.get("tokens", "ann").reserved == 900
+    await call.settle_without_usage(may_be_billed=False)
+
+
 @pytest.mark.parametrize(
     ("usage", "tokens"),
     [
-        ({"prompt_tokens": 10, "completion_tokens": 2, "total_tokens": 50}, (10, 40)),
-        ({"total_tokens": 50}, (50, 0)),
-        ({"input_tokens": 1, "cache_read_input_tokens": 30, "output_tokens": 5}, (4, 5)),
+        ({"prompt_tokens": 10, "completion_tokens": 2, "total_tokens": 50}, (10, 40, 0)),
+        ({"total_tokens": 50}, (0, 0, 50)),
+        ({"completion_tokens": 2, "total_tokens": 50}, (0, 2, 48)),
+        ({"input_tokens": 1, "cache_read_input_tokens": 30, "output_tokens": 5}, (4, 5, 0)),
         ({}, None),
     ],
 )

@@ -50,6 +50,7 @@ async def test_work_outlasts_both_ttls(client: Client, async_client: AsyncClient
     opened.raise_if_lost()
     assert client.keys.get("tokens", "ann").used == 30  # The denials have charged nothing.
     client.settle(str(opened.id), 10)
+    opened.raise_if_lost()  # A settlement is no loss.
     client.settle(str(kept_id), 0)
     assert (count_permits("calls"), count_permits()) == (0, 0)
 

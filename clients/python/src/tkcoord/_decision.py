@@ -54,7 +54,8 @@ class Reservation(Decision):
 
     def raise_if_lost(self) -> None:
         """Raises PermitLostError if the reservation's permits are gone, and the work must stop."""
-        if self._lease:
+        # A settlement ends the lease, which is no loss.
+        if self._lease and (self._lease.was_lost or not self._lease.has_ended):
             self._lease.raise_if_lost()
 
     def __setattr__(self, name: str, value: object) -> None:

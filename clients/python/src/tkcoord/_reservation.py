@@ -118,9 +118,8 @@ class ReservationHold(Hold[Reservation]):
 
     def raise_if_lost(self) -> None:
         """Implements Hold. A reservation that has expired is charged, and its work may go on."""
-        # The work may have settled by itself, which is no loss.
-        if self._lease and (self._lease.was_lost or not self._lease.has_ended):
-            self._lease.raise_if_lost()
+        if self._lease:
+            self._reservation.raise_if_lost()
 
     async def _acquire(self, io: IO) -> Reservation:
         self._reservation = await self._open()

@@ -86,10 +86,11 @@ def last_failure(request: Mapping[str, Any]) -> Any:
             return None
 
 
-def count_usage(response: object, cached_token_weight: float) -> tuple[Fraction, int] | None:
-    """Returns the input and output tokens of any endpoint's response, or None if it has no usage.
+def count_usage(response: object, cached_token_weight: float) -> tuple[Fraction, int, int] | None:
+    """Returns the tokens of any endpoint's response, or None if it has no usage.
 
-    A token from the provider's prompt cache counts as a fraction of an input token.
+    The result has the input tokens, the output tokens, and the tokens that may be either. A token
+    from the provider's prompt cache counts as a fraction of an input token.
     """
     usage = _get(response, "usage") or _get(_get(response, "response"), "usage")
     details = _get(usage, "prompt_tokens_details") or _get(usage, "input_tokens_details")
@@ -100,9 +101,9 @@ def count_usage(response: object, cached_token_weight: float) -> tuple[Fraction,
     output: int = _get(usage, "completion_tokens") or _get(usage, "output_tokens") or 0
     total: int = max(_get(usage, "total_tokens") or 0, prompt + output)
     # Some providers count hidden reasoning only in the total, and some have nothing but a total.
-    prompt = prompt or total - output
-    discount = cached * (1 - Fraction(str(cached_token_weight)))
-    return (prompt - discount, total - prompt) if total else None
+    if not prompt:
+        return (Fraction(0), output, total - output) if total else None
+    return prompt - cached * (1 - Fraction(str(cached_token_weight))), total - prompt, 0
 
 
 def _get(value: object, field: str) -> Any:

@@ -111,9 +111,10 @@ class Weights(NamedTuple):
     input: Fraction
     output: Fraction
 
-    def weigh(self, input_tokens: int | Fraction, output_tokens: int) -> int:
-        """Returns the cost of an attempt, rounded up."""
-        return math.ceil(input_tokens * self.input + output_tokens * self.output)
+    def weigh(self, input_tokens: int | Fraction, output_tokens: int, other_tokens: int = 0) -> int:
+        """Returns the cost of an attempt, rounded up. Other tokens get the higher weight."""
+        known = input_tokens * self.input + output_tokens * self.output
+        return math.ceil(known + other_tokens * max(self))
 
 
 UNWEIGHTED = Weights(Fraction(1), Fraction(1))

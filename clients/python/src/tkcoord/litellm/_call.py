@@ -94,8 +94,10 @@ class Call:
             try:
                 return await self._reserve(cost, self._settings.request_policy)
             except CallDeniedError as denial:
+                others = (self._settings.request_policy, self._settings.concurrency_policy)
+                is_budget = denial.decision.binding_policy not in filter(None, others)
                 # Tokens that other calls hold may return soon, so they do not shorten an answer.
-                if not retries or denial.decision.reason == "RESERVED":
+                if not retries or not is_budget or denial.decision.reason == "RESERVED":
                     raise
                 retries -= 1
                 self._ceiling = min(cost, denial.decision.remaining)
