@@ -286,7 +286,7 @@ func checkRule(r *policy.Rule, domain string, named *policy.Policy) error {
 		const want = "a limit, a fair share, or a concurrency limit without a strategy, because the rule %q of %q names this policy"
 		return fieldError("policy", r.Policy, want, r.Descriptor, domain)
 	case r.Hold != 0 && named.Strategy == policy.LeakyBucket:
-		const want = "no hold in this rule of %q, because the leaky bucket %q cannot take a turn back"
+		const want = "no hold in this rule of %q, because %q is a leaky bucket, which cannot refund an estimate"
 		return fieldError("rule", r.Descriptor.String(), want, domain, r.Policy)
 	case r.Plan != "" && !named.Plans.Has(r.Plan):
 		return fieldError("plan", r.Plan, "a plan of %q, because the rule %q of %q names it", r.Policy, r.Descriptor, domain)

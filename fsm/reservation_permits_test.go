@@ -274,7 +274,7 @@ func TestRulesThatCannotHold(t *testing.T) {
 		"policy: all":                        "`hold: 5m`",
 		"policy: all, hold: 1m, limit: 1":    "none of plan, limit and refunds",
 		"policy: both, hold: 1m":             "a concurrency limit without a strategy",
-		"policy: paced, hold: 1m":            "cannot take a turn back",
+		"policy: paced, hold: 1m":            "cannot refund an estimate",
 		"policy: credits, hold: 1m":          "",
 		"policy: tokens, hold: 1h, limit: 7": "",
 	} {
