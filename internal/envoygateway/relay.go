@@ -71,7 +71,8 @@ type Relay struct {
 	// admin and deciders reach the nodes' gRPC listeners and their listeners for Envoy.
 	admin    tkcoordv1.AdminClient
 	deciders *nodePool
-	// hasStarted is true once the cluster has accepted the relay's credential on both listeners.
+	// hasStarted is true once the cluster has accepted the relay's credential on both listeners,
+	// and the relay has either reached the controller or found rules of the gateway in the cluster.
 	hasStarted atomic.Bool
 
 	registry      *prometheus.Registry
@@ -106,7 +107,7 @@ func (r *Relay) Handler() http.Handler {
 	mux.Handle("GET /metrics", promhttp.HandlerFor(r.registry, promhttp.HandlerOpts{}))
 	mux.HandleFunc("GET /healthcheck", func(w http.ResponseWriter, _ *http.Request) {
 		if !r.hasStarted.Load() {
-			http.Error(w, "the relay has not reached the cluster yet; its log says why", http.StatusServiceUnavailable)
+			http.Error(w, "the relay has not reached the cluster or the controller yet; its log says why", http.StatusServiceUnavailable)
 		}
 	})
 	return mux
@@ -141,7 +142,6 @@ func (r *Relay) Run(ctx context.Context, l net.Listener) error {
 	tasks.Go(func() { r.deleteExpiredPolicies(ctx, expired) })
 	tasks.Go(func() {
 		r.retryUntilSuccess(ctx, "cannot use the cluster", r.checkAccess)
-		r.hasStarted.Store(ctx.Err() == nil)
 		s := &syncer{Relay: r, expired: expired}
 		defer s.disconnect()
 		r.retryUntilSuccess(ctx, "cannot apply the gateway's rules; the earlier rules stay in force", s.followController)

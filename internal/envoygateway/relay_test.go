@@ -2,6 +2,7 @@ package envoygateway
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"strings"
@@ -24,6 +25,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/policyproto"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // dailyPolicy returns the name of the policy for the rule daily(route) in the domain web.
@@ -228,6 +231,52 @@ func TestDelayedWriteIsRefused(t *testing.T) {
 		}
 		r.wantAdmitted(request(web, "a", "ann"), 2)
 	})
+}
+
+// A relay that has rules from neither the controller nor the cluster would admit everything.
+func TestRelayWithoutRulesIsNotReady(t *testing.T) {
+	runFixture(t, func(f *fixture) {
+		c := f.startController(domain(web, daily("a", 1)))
+		c.server.Stop()
+		r := f.startRelay("main", c)
+		if code, _ := r.get("/healthcheck"); code != http.StatusServiceUnavailable {
+			f.Errorf("without a controller, the health check responds with %d", code)
+		}
+		c.start()
+		time.Sleep(2 * retryInterval)
+		if code, _ := r.get("/healthcheck"); code != http.StatusOK {
+			f.Errorf("with a controller, the health check responds with %d", code)
+		}
+	})
+}
+
+func TestEndlessConflictsAreLogged(t *testing.T) {
+	runFixture(t, func(f *fixture) {
+		limit := uint32(1)
+		changeAnotherPolicy := intercept(tkcoordv1.Admin_ApplyPolicies_FullMethodName, func(invoke func() error) error {
+			limit++
+			put := []*tkcoordv1.Policy{policyproto.ToProto(policy.NewFixedWindow("busy", limit, 1000))}
+			_, _ = f.admin.ApplyPolicies(f.Context(), &tkcoordv1.ApplyPoliciesRequest{Put: put}) // It fails once the test has ended.
+			return invoke()
+		})
+		r := f.startRelay("main", f.startController(domain(web, daily("a", 1))), changeAnotherPolicy)
+		time.Sleep(2 * maxConflicts * roundInterval)
+		if !strings.Contains(r.log.String(), "others have changed the cluster's policies") {
+			f.Error("the log does not say why the rules are not applied")
+		}
+	})
+}
+
+// The policy file of a standalone node has no say in the relay's policies, even while it is invalid.
+func TestPolicyFileDoesNotStopTheRelay(t *testing.T) {
+	file := &service.PolicyFile{
+		Path: "policies.yaml", FormatCommand: func([]string) string { return "" },
+		Read: func(context.Context) ([]policy.Policy, error) { return nil, errors.New("the file has a typo") },
+	}
+	runFixture(t, func(f *fixture) {
+		r := f.startRelay("main", f.startController(domain(web, daily("a", 2))))
+		r.wantAdmitted(request(web, "a", "ann"), 2)
+	}, testcluster.WithNodes(1), testcluster.WithServerConfig(func(cfg *server.Config) { cfg.PolicyFile = file }))
 }
 
 // intercept returns a change of the configuration that passes each attempt to call a method of a

@@ -29,6 +29,9 @@ const (
 	resyncInterval = 30 * time.Second
 	// roundInterval is the shortest pause between two rounds.
 	roundInterval = 50 * time.Millisecond
+	// maxConflicts is the number of consecutive rounds that may lose against other changes of
+	// policies before the relay reports a failure.
+	maxConflicts = 50
 	// maxPolicies bounds the policies of one installation, so that a gateway with many routes
 	// leaves room for others.
 	maxPolicies = policy.MaxPolicies / 2
@@ -72,14 +75,19 @@ type syncer struct {
 
 // followController runs rounds until one fails.
 func (s *syncer) followController(ctx context.Context) error {
-	for {
-		err := s.runRound(ctx)
-		if err != nil && reason.Of(err) != reason.PolicyVersion {
+	for conflicts := 0; conflicts < maxConflicts; sleep(ctx, roundInterval) {
+		switch err := s.runRound(ctx); {
+		case err == nil:
+			conflicts = 0
+		case reason.Of(err) == reason.PolicyVersion:
+			conflicts++
+		default:
 			s.absentSince = nil
 			return err
 		}
-		sleep(ctx, roundInterval)
 	}
+	return fmt.Errorf("others have changed the cluster's policies during each of %d attempts; tkcoord policy history names them",
+		maxConflicts)
 }
 
 // runRound applies and acknowledges one snapshot. It then waits until the controller has another
@@ -97,6 +105,10 @@ func (s *syncer) runRound(ctx context.Context) error {
 	}
 	var snapshot *envoyv1.DiscoveryResponse
 	stream, err := s.openStream(streamCtx)
+	// The relay does not wait for a snapshot, because a controller without a Gateway sends none.
+	if err == nil || len(s.current) > 0 {
+		s.hasStarted.Store(true)
+	}
 	if err == nil {
 		snapshot, err = exchange(stream, req)
 	}
@@ -246,8 +258,8 @@ func (s *syncer) putPolicies(ctx context.Context, wanted map[string]policy.Polic
 }
 
 // changePolicies makes a change unless it is empty. It fails with reason.PolicyVersion if anybody
-// else has changed a policy in this round. The relay never consents to the loss of usage, so the
-// cluster refuses any change that would reset a count.
+// else has changed a policy in this round. The relay cannot consent to the loss of usage, so the
+// cluster refuses each change that needs that consent.
 func (s *syncer) changePolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesRequest) error {
 	if len(req.Put)+len(req.Delete) == 0 {
 		return nil

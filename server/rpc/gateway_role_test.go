@@ -42,7 +42,8 @@ func TestGatewayIsConfinedToItsPolicies(t *testing.T) {
 	}
 	forbidden := map[string]*tkcoordv1.ApplyPoliciesRequest{
 		"replace a policy":        put("policies: {main-a: {limit: 1, period: 1h}, orders: {limit: 1, period: 1h}}"),
-		"delete a policy":         {Delete: []string{"main-a", "api"}, ForgetUsage: []string{"*"}},
+		"delete a policy":         {Delete: []string{"main-a", "api"}},
+		"forget key records":      {Delete: []string{"main-a"}, ForgetUsage: []string{"main-a"}},
 		"define a domain":         put("domains: {edge: {user: {policy: main-a}}}"),
 		"name a policy in a rule": put("domains: {main-d: {user: {policy: api}}}"),
 		"share a counter":         put("policies: {main-a: {limit: 1, period: 1h, counter: api}}"),

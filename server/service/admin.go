@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/capacity"
+	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/catalog"
@@ -194,6 +195,10 @@ func (a *Admin) stalePolicies(req *tkcoordv1.GetPoliciesRequest) (res *tkcoordv1
 
 // ApplyPolicies adds, replaces and deletes policies atomically.
 func (a *Admin) ApplyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {
+	// With consent, a gateway could drop the blocks and limits that operators have given to its keys.
+	if len(req.ForgetUsage) > 0 && incoming.CallerOf(ctx).Role == access.Gateway {
+		return nil, rpcerr.Forbidden("forget_usage needs the role operator")
+	}
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.ApplyPolicies, func() (*tkcoordv1.ApplyPoliciesResponse, error) {
 		res, err := a.applyRequestedPolicies(ctx, req)
 		// Audit a request that failed validation, unless the state machine has already done so.

@@ -128,7 +128,7 @@ func (a *Admin) readPolicies(ctx context.Context) (version uint64, all []policy.
 // applyRequestedPolicies is applyPolicies for a client's request, which must not bypass the node's PolicyFile.
 func (a *Admin) applyRequestedPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {
 	f := a.policyFile
-	if f == nil {
+	if f == nil || changesOnlyRelayed(req) {
 		return a.applyPolicies(ctx, req)
 	}
 	admission.Yield(ctx)
@@ -145,6 +145,15 @@ func (a *Admin) applyRequestedPolicies(ctx context.Context, req *tkcoordv1.Apply
 		f.refusal.Store(nil)
 	}
 	return res, err
+}
+
+// changesOnlyRelayed reports whether req changes policies, and all of them belong to a relay of Envoy Gateway and therefore to no file.
+func changesOnlyRelayed(req *tkcoordv1.ApplyPoliciesRequest) bool {
+	names := slices.Clone(req.Delete)
+	for _, p := range req.Put {
+		names = append(names, p.GetName())
+	}
+	return len(names) > 0 && !slices.ContainsFunc(names, func(name string) bool { return !policy.Policy{Name: name}.IsRelayed() })
 }
 
 // checkLeadsToFile returns an error that wraps rpcerr.ErrBypassesFile unless the policies would equal those of the PolicyFile after req.

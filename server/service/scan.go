@@ -47,7 +47,7 @@ func newScanner(node *transport.Node, calls *capacity.Pool) *scanner {
 // admit moves the call of ctx from the admission gate, where it would hold up other calls, to the bound of a lane. The
 // caller must call release when the call ends. The error is a status.
 func (s *scanner) admit(ctx context.Context, lane *scanLane) (release func(), err error) {
-	release = func() {} // Only operators use the lane changes, and no other caller may keep them out of it.
+	release = func() {} // Only callers that may change policies use the lane changes, and no others may keep them out of it.
 	if lane == s.reads {
 		release, err = incoming.Occupy(ctx, s.calls)
 	}
