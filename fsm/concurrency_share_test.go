@@ -48,8 +48,12 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 						Applied: share.Generation(n(2) << 62), InUse: int64(n(3)), Want: int64(n(12)), Estimate: int64(n(20)),
 						Leave: n(9) == 8, UsesSlots: n(9) == 8,
 					}}}}
-			case kind < 9:
+			case kind < 8:
 				c = &Admit{Policy: "p"}
+			case kind < 9:
+				terms := &ReservationTerms{TTL: 3000, PermitTTL: 3000}
+				terms.Nonce[0] = byte(i)
+				c = &Charge{Parts: []Part{{Policy: "p", Key: key, Cost: int64(1 + n(2))}}, Reservation: terms}
 			case kind < 11:
 				c = Acquire{Policy: "p", Key: key, Ticket: TicketID{byte(n(4))}, N: int64(1 + n(2)), TTL: 3000, Wait: n(2) == 0}
 			default:
@@ -85,6 +89,10 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 			t.Fatalf("the replicas differ, or: %v", err)
 		}
 		one(t, m, now+concurrency.MaxShareTTL, Digest{})
+		if e := m.concurrency; e.slots.Len()+e.tickets.Len()+e.sharedLimits.Len() > 0 {
+			t.Fatal("a slot, a ticket or a share is left")
+		}
+		one(t, m, m.now+ReservationRetention, Digest{})
 		if !m.Idle() {
 			t.Fatal("something is left")
 		}

@@ -124,8 +124,11 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	}
 	m.ledgers.joinPools(pools)
 	m.rebuildDrawers()
-	for _, p := range m.rebuildLongestRuleHolds() { // The lost cluster of a recent recovery may have had the rule too.
-		m.startHold(p, 0)
+	for _, p := range m.rebuildLongestRuleHolds() {
+		// The lost cluster of a recent recovery may have had the rule too. But a policy that serves again is not stopped anew.
+		if isNew := p.countingSince == m.now; isNew || m.now < p.notBefore {
+			m.startHold(p, 0)
+		}
 	}
 	addJournalLines()
 	m.fair.dropUnusedAllocators()

@@ -269,6 +269,45 @@ func TestRecoveryWaitsForTheLongestHold(t *testing.T) {
 	}
 }
 
+// Once a recovered policy has granted permits again, a longer hold of its rule is an ordinary change.
+func TestEndedRecoveryHoldStaysEnded(t *testing.T) {
+	j := newPermitJournal(t, holdDomain("10s"))
+	j.must(Recover{Generation: j.m.NextGeneration(j.now), To: j.now})
+	j.now += MaxTicketTTL + clock.Resolution
+	const lost = "  lost: {concurrency: {limit: 1}}\ndomains: {d: {call: {policy: all, hold: 1h}, more: {policy: lost, hold: 1h}}}\n"
+	j.must(Policies{Put: policiesOfFile(t, lost)})
+	for name, want := range map[string]bool{"all": true, "lost": false} {
+		if d := j.reserve(ReservationTerms{TTL: 1}, Part{Policy: name, Cost: 1}).Decisions[0]; d.Allowed != want {
+			t.Errorf("%s: got %+v", name, d)
+		}
+	}
+}
+
+// The permits under all outlast those under calls, whose rule has been shortened.
+func TestSettlementFindsPermitsAfterOthersHaveExpired(t *testing.T) {
+	j := newPermitJournal(t, "domains: {d: {a: {policy: all, hold: 5m}, b: {policy: calls, hold: 1m}}}\n")
+	made := j.reserve(ReservationTerms{TTL: 300_000, PermitTTL: 300_000}, Part{Policy: "calls", Cost: 1}, Part{Policy: "all", Cost: 1})
+	j.now += 120_000
+	j.wantInFlight(1)
+	j.must(&Settle{ID: made.Reservation.ID, Owner: "o", Costs: []int64{1, 1}})
+	j.wantInFlight(0)
+}
+
+// An entry removes only a bounded number of expired tickets. The others must not be renewed.
+func TestOverduePermitsAreNotRenewed(t *testing.T) {
+	j := newPermitJournal(t, "")
+	for i := range 5000 {
+		terms := &ReservationTerms{TTL: 5000, Owner: fmt.Sprint(i)}
+		j.must(&Charge{Parts: []Part{{Policy: "calls", Key: fmt.Sprint(i), Cost: 1}}, Reservation: terms})
+	}
+	j.now++
+	id := j.reserveCall("ann").Reservation.ID
+	j.now += DefaultPermitTTL
+	if got := j.renew(id); got.TTL != 0 || j.m.concurrency.tickets.Len() == 0 {
+		t.Errorf("got %+v, and %d expired tickets are left", got, j.m.concurrency.tickets.Len())
+	}
+}
+
 func TestRulesThatCannotHold(t *testing.T) {
 	for rule, want := range map[string]string{
 		"policy: all":                        "`hold: 5m`",
@@ -313,7 +352,9 @@ func TestExpiringRules(t *testing.T) {
 	want(ExpiringRule{"d", "bad", "all", 3, 3})
 	run("bad", 40, true)
 	want()
-	run("good", 17, false) // A long history does not hide a new mistake.
+	run("good", 16, false)
+	want()
+	run("good", 1, false) // A long history does not hide a new mistake.
 	want(ExpiringRule{"d", "good", "all", 17, recentHolds})
 	if _, all := j.m.Policies(); all[0].Counters.ExpiredReservations != 20 {
 		t.Errorf("%d holds are counted as expired, want 20", all[0].Counters.ExpiredReservations)

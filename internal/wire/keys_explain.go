@@ -186,6 +186,9 @@ func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 		return denied + "the policy has reached maxKeys, and has no room to count this key. Raise maxKeys, or give the key a record, " +
 			"since a key with a record always has room."
 	case strategy.ReasonRecovering:
+		if s.InFlight {
+			return denied + "the cluster was recovered, and permits from before that may still be in use." + retry
+		}
 		return denied + "the cluster was recovered, and may have lost the key's latest usage." + retry +
 			" An operator can end this recovery hold now (tkcoord policy reopen)."
 	default:
