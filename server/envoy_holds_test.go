@@ -137,6 +137,7 @@ func TestEnvoySecondCalls(t *testing.T) {
 			{"a lower cost", "user=U+100", "user=U+30", 30, 0},
 			{"a cost of 0", "user=U+100", "user=U+0", 0, 0},
 			{"a cost beyond the limit", "user=U+100", "user=U+1000000000", 1000000000, 0},
+			{"Envoy's value for NaN", "user=U+100", "user=U+9223372036854775807", 100, 0},
 			{"no cost", "user=U+100", "", 100, 0},
 			{"descriptors without costs", "user=U+100", "user=U call=U", 100, 0},
 			{"an estimate of 0", "user=U+0", "user=U+30", 30, 0},
@@ -163,11 +164,17 @@ func TestEnvoySecondCalls(t *testing.T) {
 		}
 
 		// Envoy has failed open. The second call of a denied request has no cost, and takes nothing.
-		e.second("none", "user=open+2000 call=open")
+		e.second("none", "user=open+2000 trial=open")
 		e.wantCount("tokens", "open", 2000, 0)
-		e.second("none", "user=denied call=denied")
+		e.second("none", "user=denied")
 		e.wantCount("tokens", "denied", 0, 0)
-		e.wantCount("calls", "denied", 0, 0)
+
+		// The descriptor of the hold lacks apply_on_stream_done, so it is part of the first call.
+		_, err := e.call(e.t.Context(), "user=early+100 call=early tkcoord.hold=none")
+		if !strings.Contains(fmt.Sprint(err), "apply_on_stream_done") {
+			e.t.Errorf("got %v, want a refusal instead of a request without a permit", err)
+		}
+		e.wantCount("tokens", "early", 0, 0)
 
 		if e.first("user=banned+1 call=banned request=banned") != "" {
 			e.t.Error("a rule with deny has admitted a request")
@@ -317,6 +324,24 @@ func TestEnvoyHoldsSurviveAFailover(t *testing.T) {
 			}
 		}
 		time.Sleep(10 * time.Second)
+		e.wantCount("tokens", "ann", 30, 0)
+		e.wantCount("calls", "ann", 0, 0)
+	})
+}
+
+func TestSettlementOutlastsALostQuorum(t *testing.T) {
+	runHoldingEnvoy(t, func(e holdingEnvoy) {
+		e = newHoldingEnvoy(e.t, e.cluster, e.cluster.Nodes[0])
+		hold := e.first("user=ann+100 call=ann")
+		for _, n := range e.cluster.Nodes[1:] {
+			n.Kill()
+		}
+		if res, err := e.call(e.t.Context(), "user=ann+30 tkcoord.hold="+hold); err == nil {
+			e.t.Errorf("got %v without a quorum", res)
+		}
+		time.Sleep(40 * time.Second)
+		e.cluster.Nodes[1].Start()
+		time.Sleep(15 * time.Second)
 		e.wantCount("tokens", "ann", 30, 0)
 		e.wantCount("calls", "ann", 0, 0)
 	})

@@ -1,6 +1,7 @@
 package envoy
 
 import (
+	"cmp"
 	"compress/gzip"
 	"context"
 	"encoding/json"
@@ -37,6 +38,10 @@ type chat struct {
 	Breaks bool `json:"breaks"`
 	// UsageSoFar puts a usage into the first event too, as servers with continuous usage statistics do.
 	UsageSoFar bool `json:"usage_so_far"`
+	// ContentType, if set, is that of the request and of a whole response.
+	ContentType string `json:"content_type"`
+	// Padding makes the request and a whole response longer.
+	Padding string `json:"padding"`
 }
 
 // A chatServer responds like an OpenAI-compatible server. It counts the whole cost of a request on its arrival.
@@ -106,7 +111,7 @@ func (s *chatServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if c.Usage != "" {
 		usage = c.Usage
 	}
-	w.Header().Set("content-type", "application/json")
+	w.Header().Set("content-type", cmp.Or(c.ContentType, "application/json"))
 	if c.Stream {
 		soFar := "null"
 		if c.UsageSoFar {
@@ -139,7 +144,7 @@ func (s *chatServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			defer compressed.Close()
 			out = compressed
 		}
-		fmt.Fprintf(out, `{"choices":[{"message":{"content":"Hello"}}],"usage":{"total_tokens":%s}}`, usage)
+		fmt.Fprintf(out, `{"choices":[{"message":{"content":"Hello%s"}}],"usage":{"total_tokens":%s}}`, c.Padding, usage)
 	}
 }
 
@@ -172,7 +177,7 @@ var chatClients = func() [2]*http.Client {
 func newChatRequest(ctx context.Context, p *proxy, user string, c chat) *http.Request {
 	body, _ := json.Marshal(c) // A chat has only plain fields.
 	r, _ := http.NewRequestWithContext(ctx, "POST", "http://"+p.at+"/v1/chat/completions", strings.NewReader(string(body)))
-	r.Header.Set("content-type", "application/json")
+	r.Header.Set("content-type", cmp.Or(c.ContentType, "application/json"))
 	r.Header.Set("authorization", "Bearer "+apiKeys[user])
 	return r
 }

@@ -80,6 +80,7 @@ func TestHoldsCharge(t *testing.T) {
 	for _, stream := range []bool{false, true} {
 		for usage, want := range map[string]int{
 			"600": 600, "0": 0, "9000": 9000, "null": estimate, "-5": estimate, `"many"`: estimate, "1e30": estimate, "}": estimate,
+			`"NaN"`: estimate,
 		} {
 			c := chat{Stream: stream, Usage: usage}
 			if status := g.call(t.Context(), "ann", c); status != http.StatusOK {
@@ -90,12 +91,15 @@ func TestHoldsCharge(t *testing.T) {
 	}
 	for c, want := range map[chat]int{
 		{Status: 400}: 0, {Status: 429}: 0, {Status: 503}: 0, {Status: 500}: estimate, {Status: 504}: estimate,
-		{Stream: true, UsageSoFar: true, Breaks: true}: estimate,
-		{Stream: true, UsageSoFar: true, Tokens: 600}:  600,
+		{Stream: true, UsageSoFar: true, Breaks: true}:                estimate,
+		{Stream: true, UsageSoFar: true, Tokens: 600}:                 600,
+		{ContentType: "application/json; charset=utf-8", Tokens: 600}: 600,
 	} {
 		g.call(t.Context(), "ann", c)
 		requireCharge(fmt.Sprintf("%+v", c), want)
 	}
+	g.call(t.Context(), "ann", chat{Padding: strings.Repeat("x", 5<<20), Tokens: 600})
+	requireCharge("a request and a response of 5 MiB", 600)
 	g.startBurst("ann", 2*maxCalls, chat{}).hangUp()
 	requireCharge("hang-ups before the response", maxCalls*estimate)
 	for _, client := range chatClients {

@@ -5,7 +5,10 @@ import (
 	"crypto/rand"
 	"fmt"
 	"slices"
+	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
@@ -23,6 +26,10 @@ import (
 // holdField is the field of the dynamic metadata that has the text of a descriptor.Hold.
 const holdField = "hold"
 
+// settlementTimeout is how long a node tries to settle a hold. It outlasts a restart of most nodes, because a lost settlement leaves
+// its permits taken until their TTL. A settlement can be repeated at any time.
+const settlementTimeout = time.Minute
+
 // isHoldDescriptor reports whether w returns a hold, and so makes its call a second call.
 func isHoldDescriptor(w *envoyv1.Descriptor) bool {
 	return len(w.Entries) > 0 && w.Entries[0].Key == policy.HoldKey
@@ -35,6 +42,19 @@ func findHold(req *envoyv1.RateLimitRequest) *descriptor.Hold {
 		return nil
 	}
 	return new(descriptor.ParseHold(string(req.Descriptors[i].Entries[0].Value)))
+}
+
+// checkSecondCall returns an error if a call that returns no hold asks for an enforced permit. It is then really a first call, which
+// would be admitted without its permit. hold is the result of findHold.
+func (s *Server) checkSecondCall(hold *descriptor.Hold, matches []*descriptor.Match) error {
+	takesPermit := func(m *descriptor.Match) bool { return m.Rule != nil && m.Rule.TakesPermits() && m.IsEnforced() }
+	if hold == nil || hold.ID != "" || !slices.ContainsFunc(matches, takesPermit) {
+		return nil
+	}
+	const problem = "a call has both the descriptor " + policy.HoldKey + " and one under a concurrency limit: " +
+		"set apply_on_stream_done for the first, and not for the second"
+	s.secondCallLog.Do(func() { s.cfg.Log.Error("refusing a call of Envoy", "err", problem) })
+	return status.Error(codes.InvalidArgument, problem)
 }
 
 // A holdAdmitter gives a high priority to the calls that return a hold. If the node shed such a call, the permits would stay taken
@@ -104,7 +124,7 @@ func (s *Server) reserve(ctx context.Context, domain string, charge fsm.Charge) 
 	}
 	// A repetition gets the stored response. Its own denial is stored too, in case it overtakes the first attempt.
 	r.Once.StoresDenial, r.Waiting = true, decide.WaitOptions{WaitMs: new(int64), Arrival: res.Turn.Arrival}
-	isStarted := s.goInBackground(func(ctx context.Context) {
+	isStarted := s.goInBackground(reportTimeout, func(ctx context.Context) {
 		toGiveBack := made
 		if toGiveBack == nil {
 			repeated, _ := s.cfg.Decider.Decide(ctx, r) // After another failure, the reservation expires.
@@ -136,7 +156,9 @@ func (s *Server) settle(ctx context.Context, domain string, hold *descriptor.Hol
 	if hold == nil || hold.ID == "" {
 		return nil
 	}
-	_, err := outlastCall(ctx, s, func(ctx context.Context) (struct{}, error) { return struct{}{}, s.sendSettlement(ctx, domain, hold) })
+	_, err := outlastCall(ctx, s, settlementTimeout, func(ctx context.Context) (struct{}, error) {
+		return struct{}{}, s.sendSettlement(ctx, domain, hold)
+	})
 	return err
 }
 

@@ -61,6 +61,7 @@ func (s *Server) shouldRateLimit(
 ) (*envoyv1.RateLimitResponse, error) {
 	items, matches, err := s.match(req)
 	toSettle := findHold(req)
+	err = cmp.Or(err, s.checkSecondCall(toSettle, matches))
 	deciding, trial := resolve(req.Domain, items, matches, toSettle)
 	callCtx := withEarlyDeadline(ctx)
 	defer callCtx.release()

@@ -50,7 +50,7 @@ func (s *Server) refund(ctx context.Context, it *item, caller *access.Identity) 
 		return true
 	}
 	part := it.ToPart(it.refund)
-	_, err := outlastCall(ctx, s, func(ctx context.Context) (struct{}, error) {
+	_, err := outlastCall(ctx, s, reportTimeout, func(ctx context.Context) (struct{}, error) {
 		err := s.cfg.Refund(ctx, part, caller.Policies)
 		if err != nil {
 			s.counts.lostReports.Add(1)

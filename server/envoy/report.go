@@ -57,7 +57,7 @@ func (s *Server) submit(ctx context.Context, charge fsm.Charge) ([]strategy.Deci
 
 // sendReport implements decide.Request.Outlast, and counts the reported costs that are lost.
 func (s *Server) sendReport(ctx context.Context, c *fsm.Charge, send func(context.Context) (decide.Result, error)) (decide.Result, error) {
-	return outlastCall(ctx, s, func(ctx context.Context) (decide.Result, error) {
+	return outlastCall(ctx, s, reportTimeout, func(ctx context.Context) (decide.Result, error) {
 		res, err := send(ctx)
 		for i, p := range c.Parts {
 			isUndecided := len(res.Decisions) == 0 || res.Decisions[i].Reason.Undecided()
@@ -76,12 +76,12 @@ func (s *Server) sendReport(ctx context.Context, c *fsm.Charge, send func(contex
 
 func isReportedCost(p fsm.Part) bool { return p.Incurred && p.Cost > 0 }
 
-// outlastCall runs send for up to reportTimeout, but waits for its result only until ctx ends. If
+// outlastCall runs send for up to timeout, but waits for its result only until ctx ends. If
 // maxPendingReports functions are running, send ends with ctx.
-func outlastCall[R any](ctx context.Context, s *Server, send func(context.Context) (R, error)) (none R, _ error) {
+func outlastCall[R any](ctx context.Context, s *Server, timeout time.Duration, send func(context.Context) (R, error)) (none R, _ error) {
 	var result R
 	done := make(chan error, 1)
-	started := s.goInBackground(func(detached context.Context) {
+	started := s.goInBackground(timeout, func(detached context.Context) {
 		var err error
 		result, err = send(detached)
 		done <- err
@@ -97,11 +97,11 @@ func outlastCall[R any](ctx context.Context, s *Server, send func(context.Contex
 	}
 }
 
-// goInBackground starts run with a context that lasts for reportTimeout. It reports false, and does nothing, if maxPendingReports
+// goInBackground starts run with a context that lasts for timeout. It reports false, and does nothing, if maxPendingReports
 // functions are running.
-func (s *Server) goInBackground(run func(context.Context)) bool {
+func (s *Server) goInBackground(timeout time.Duration, run func(context.Context)) bool {
 	return s.reports.TryGo(func() error {
-		ctx, cancel := context.WithTimeout(s.reporting, reportTimeout)
+		ctx, cancel := context.WithTimeout(s.reporting, timeout)
 		defer cancel()
 		run(ctx)
 		return nil

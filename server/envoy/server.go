@@ -114,6 +114,8 @@ type Server struct {
 	undecidedLog, unknownDomainLog rate.Sometimes
 	// lostReportLog throttles the warning about reported costs that are not counted.
 	lostReportLog rate.Sometimes
+	// secondCallLog throttles the error of checkSecondCall.
+	secondCallLog rate.Sometimes
 
 	// reports runs the goroutines that commit reported costs to the Raft log.
 	reports errgroup.Group
@@ -137,7 +139,7 @@ func NewServer(cfg Config) (*Server, error) {
 	}
 	s := &Server{cfg: cfg, health: health.NewServer(), quotas: quotas}
 	s.undecidedLog.Interval, s.unknownDomainLog.Interval = 10*time.Second, time.Minute
-	s.lostReportLog.Interval = 10 * time.Second
+	s.lostReportLog.Interval, s.secondCallLog.Interval = 10*time.Second, time.Minute
 	s.reports.SetLimit(maxPendingReports)
 	s.reporting, s.stopReporting = context.WithCancel(context.Background())
 	s.grpc = grpc.NewServer(append(rpclimit.ServerOptions(maxMessage),

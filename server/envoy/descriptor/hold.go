@@ -18,6 +18,10 @@ import (
 // which Envoy returns in the second call, when the stream has ended. The second call may reach any node, so the Hold has all that is
 // needed to settle the reservation. A client never sees it, and cannot choose it.
 
+// maxEnvoyCost is the highest cost that Envoy sends on purpose. It omits a descriptor with a higher one, but its check lets NaN pass,
+// which arrives as a much higher number.
+const maxEnvoyCost = 1_000_000_000
+
 // hasHold reports whether the match asks for a cost under a rule with a hold.
 func (m *Match) hasHold() bool { return m.Rule != nil && m.Rule.Hold != 0 && !m.IsRefund }
 
@@ -141,7 +145,7 @@ func (h *Hold) ResolveSecondCall(domain string, matches []*Match) {
 	for _, m := range matches {
 		switch {
 		case m.Rule == nil || m.IsRefund:
-		case m.Rule.Policy == "" || m.Rule.TakesPermits(), m.hasHold() && !m.hasExplicitCost():
+		case m.Rule.Policy == "" || m.Rule.TakesPermits(), m.hasHold() && (!m.hasExplicitCost() || m.Hits > maxEnvoyCost):
 			m.Rule = nil
 		case h.replaceEstimate(countOf(domain, new(m.ToPart(m.Hits))), m.Hits, isReplaced), m.Hits == 0:
 			m.Rule = nil
