@@ -336,6 +336,7 @@ func TestSettlementOutlastsALostQuorum(t *testing.T) {
 		for _, n := range e.cluster.Nodes[1:] {
 			n.Kill()
 		}
+		time.Sleep(5 * time.Second) // A leader would keep the settlement in its log.
 		if res, err := e.call(e.t.Context(), "user=ann+30 tkcoord.hold="+hold); err == nil {
 			e.t.Errorf("got %v without a quorum", res)
 		}
