@@ -27,7 +27,7 @@ var (
 
 const (
 	gatewayVersion = "1.9.1"
-	gatewayGuide   = "envoy-gateway.md"
+	gatewayGuide   = "docs/operators/envoy-gateway.md"
 	// relayIP is where the gateway's Envoy finds the relay. The controller wants the port 8081 too,
 	// but does without it.
 	relayIP = "127.0.0.9"
@@ -129,6 +129,7 @@ func testGateway(t *testing.T, work string) {
 	g.writeResources(limit)
 	relay := g.startRelay()
 	controller := g.startController()
+	g.awaitRelay()
 	g.awaitLimit("/api", "5")
 
 	t.Log("each kind of rule denies at its count")
@@ -284,10 +285,8 @@ func (g *installation) startRelay() *host.Process {
 	for _, v := range g.values.Config.EnvoyGateway.Provider.Kubernetes.Deployment.Container.Env {
 		argv = append(argv, v.Name+"="+v.Value)
 	}
-	relay := start(g.t, "/", nil, append(argv, "TKCOORD_GATEWAY_HOST="+relayIP, "TKCOORD_ADDR="+g.nodeAddresses(),
+	return start(g.t, "/", nil, append(argv, "TKCOORD_GATEWAY_HOST="+relayIP, "TKCOORD_ADDR="+g.nodeAddresses(),
 		"TKCOORD_ENVOY_ADDR="+g.nodes[0].envoy+","+g.nodes[1].envoy+","+g.nodes[2].envoy, "/image/ratelimit")...)
-	g.awaitRelay()
-	return relay
 }
 
 func (g *installation) awaitRelay() {

@@ -69,6 +69,9 @@ public class Calls {
     want(1, open.size());
     var cancel = new CancelRequest().id(open.get(0).getId());
     want(true, reservations.cancelReservation(cancel).getCanceled());
+    var permit = new ReserveRequest().policy("llm-calls").key(key).cost(1L);
+    var id = reservations.reserve(permit, null).getId();
+    want(true, reservations.renewReservationPermits(id, new RenewPermitsRequest()).getAcquired());
   }
 
   void callPermits() throws ApiException {
