@@ -153,13 +153,13 @@ type renewalReport struct {
 func newRenewCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
 		Use:     "renew ID",
-		GroupID: groupPolicies,
+		GroupID: groupOther,
 		Short:   "Extend the permits of a reservation",
 		Long: `Extend the permits that tkcoord reserve has taken under concurrency limits, so
 that they last for another 30 seconds. The reservation itself is not extended.
 
-The exit code is 0 if the permits are still held. It is 3 if they have expired or
-were revoked, and the work must then stop.`,
+The exit code is 0 if the permits are still held. It is 3 if they have expired
+or were revoked, and the work must then stop.`,
 		Example:           `  tkcoord renew "$id"`,
 		Args:              wantArgs(1, 1, "one ID"),
 		ValidArgsFunction: cobra.NoFileCompletions,
