@@ -191,10 +191,10 @@ func TestAdmissionControl(t *testing.T) {
 			t.Errorf("a chunked request got %s", line)
 		}
 
-		c.cluster.ApplyPolicies("version: 2\npolicies:\n  paced: { strategy: leakyBucket, limit: 1, period: 1s, maxDelay: 1m }\n")
+		// Each request keeps its memory until it is committed, which takes a round trip. So all of them overlap.
 		replies := make(chan reply)
-		for range 30 {
-			go func() { replies <- c.post("/v1/check", `{"policy": "paced", "key": "ann"}`) }()
+		for i := range 30 {
+			go func() { replies <- c.post("/v1/check", fmt.Sprintf(`{"policy": "api", "key": "user%d"}`, i)) }()
 		}
 		shed := 0
 		for range 30 {
@@ -206,5 +206,6 @@ func TestAdmissionControl(t *testing.T) {
 		if shed == 0 || shed == 30 {
 			t.Errorf("%d of 30 requests were shed, want those that exceed the node's memory", shed)
 		}
-	}, testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = 128 << 10 }))
+	}, testcluster.WithNodes(3), testcluster.WithNodeRoundTrip(20*time.Millisecond),
+		testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = 128 << 10 }))
 }
