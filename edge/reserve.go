@@ -69,7 +69,8 @@ func (p PlanMeter) Reserve(ctx context.Context, key string, n int64, o ReserveOp
 // part under a leaky bucket must be final.
 //
 // A part from [Semaphore.Part] takes permits. The edge renews them until the settlement, even after the reservation has
-// expired. Stop the work when [Reservation.Context] is canceled.
+// expired. Stop the work when [Reservation.Context] is canceled. If an operator revokes the permits before they
+// arrive, the request is denied with [ErrLost], even under [FailOpen].
 //
 // The result is never nil, and its Allowed says whether the request may proceed. Call [Reservation.Settle]
 // when the request has ended. ReserveAll is safe for concurrent use.
@@ -157,7 +158,8 @@ func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, o ReserveOp
 	if err == nil && res.PermitTtlMs > 0 {
 		err = r.keepPermits(ctx, res, s.permitTTL(), sentAt)
 		if err != nil {
-			go func() { _, _ = e.Settle(ctx, res.ReservationId, req.FinalCosts()...) }() // After a failure, the reservation expires.
+			// Give the estimates back. If this call fails, they are charged when the reservation expires.
+			go func() { _, _ = e.Settle(ctx, res.ReservationId, req.FinalCosts()...) }()
 		}
 	}
 	if err != nil {

@@ -53,17 +53,21 @@ func (r *Reservation) keepPermits(ctx context.Context, res *tkcoordv1.ChargeResp
 	t.reservationID = res.ReservationId
 	isEnforced := !res.PermitsInShadow && !e.cfg.Shadow
 	grant := &tkcoordv1.AcquireResponse{TtlMs: res.PermitTtlMs}
-	if e.now()-sent > clock.Nanos(t.s.opts.TTL/2) { // The request has waited, so nobody knows how old the permits are.
-		var err error
-		grant, err = retryCall(ctx, &e.cfg, e.cfg.AttemptTimeout, func(ctx context.Context) (*tkcoordv1.AcquireResponse, error) {
-			sent = e.now()
+	if e.now()-sent > clock.Nanos(t.s.opts.TTL/2) { // Most of the permits' TTL may have passed, so renew them before the work begins.
+		var renewalSent clock.Nanos
+		renewed, err := retryCall(ctx, &e.cfg, e.cfg.AttemptTimeout, func(ctx context.Context) (*tkcoordv1.AcquireResponse, error) {
+			renewalSent = e.now()
 			return t.renewReservation(ctx)
 		})
-		if err != nil {
-			grant = new(tkcoordv1.AcquireResponse)
+		if err == nil { // Otherwise the first grant stays valid until its deadline.
+			grant, sent = renewed, renewalSent
+		} else if ctx.Err() != nil {
+			return ctx.Err()
 		}
 	}
 	switch {
+	case grant.Revoked && isEnforced:
+		return errRevoked
 	case e.now() >= t.deadline(grant, sent) && isEnforced:
 		return cmp.Or(ctx.Err(), fmt.Errorf("the permits were lost before they arrived: %w", ErrUnavailable))
 	case !e.tickets.add(t):

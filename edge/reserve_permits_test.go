@@ -2,11 +2,17 @@ package edge_test
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
@@ -121,6 +127,50 @@ func TestReservationWithPermitsWaitsForARate(t *testing.T) {
 		t.wantError(context.Cause(second.Context()), edge.ErrClosed)
 		if len(second.Settlement().Costs) == 0 || time.Since(begin) > 500*time.Millisecond {
 			t.Errorf("Close took %v, and the settlement is %+v", time.Since(begin), second.Settlement())
+		}
+	})
+}
+
+// After a long wait, the edge renews the permits before the work begins. That renewal may fail, or report a revocation.
+func TestRenewalBeforeTheWork(t *testing.T) {
+	runReserver(t, func(t reserver) {
+		// reserve waits for 5 s of the 9 s that its permit lasts, at an edge that calls beforeRenewal with the reservation's ID.
+		reserve := func(key string, beforeRenewal func(id string) error) (*edge.Reservation, error) {
+			cfg := t.cluster.EdgeConfig()
+			cfg.UnavailableAfter = time.Second
+			cfg.DialOptions = append(cfg.DialOptions, grpc.WithChainUnaryInterceptor(func(
+				ctx context.Context, method string, req, res any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, o ...grpc.CallOption,
+			) error {
+				if renewal, ok := req.(*tkcoordv1.RenewPermitsRequest); ok {
+					if err := beforeRenewal(renewal.Id); err != nil {
+						return err
+					}
+				}
+				return invoke(ctx, method, req, res, conn, o...)
+			}))
+			e, err := edge.Open(t.Context(), cfg)
+			if err != nil {
+				t.Fatal(err)
+			}
+			t.Cleanup(e.Abandon)
+			calls, err := e.Semaphore("calls", edge.SemaphoreOptions{TTL: 9 * time.Second})
+			t.wantError(err, nil)
+			slow, wait := edge.Part{Limiter: e.Limiter("slow"), Key: key, Final: true}, edge.ReserveOptions{MaxWait: time.Minute}
+			_, err = edge.ReserveAll(t.Context(), wait, slow)
+			t.wantError(err, nil)
+			return edge.ReserveAll(t.Context(), wait, slow, calls.Part(key, 1))
+		}
+
+		r, err := reserve("ann", func(string) error { return status.Error(codes.Unavailable, "the node is down") })
+		if err != nil || !r.Held() {
+			t.Errorf("after a failed renewal: got %+v and %v, want the permit, which is still valid", r.Decision, err)
+		}
+		r, err = reserve("bob", func(id string) error {
+			_, err := t.edge.Keys().CancelReservation(t.Context(), id)
+			return err
+		})
+		if r.Allowed || !errors.Is(err, edge.ErrLost) || errors.Is(err, edge.ErrUnavailable) {
+			t.Errorf("after a revocation: got %+v and %v, want a loss, to which no fail mode applies", r.Decision, err)
 		}
 	})
 }

@@ -118,7 +118,9 @@ func (r *Reservation) settle(ctx context.Context, costs []int64, isReal bool) (e
 	if !r.Allowed {
 		return nil
 	}
-	if r.permit != nil { // A renewal must not take the release for a loss. Close waits for the settlement.
+	if r.permit != nil {
+		// Stop renewing first, or a concurrent renewal would report ErrLost. The ticket stays open until the settlement has
+		// been sent, so that Close waits for it.
 		r.permit.ticket.cancel(ErrReleased)
 		r.stopWork(ErrReleased)
 		defer r.permit.Release()
