@@ -101,8 +101,9 @@ func (e *concurrencyEngine) existingTickets(idOf func(n int) TicketID) iter.Seq2
 // never restored, because another client may hold them by now.
 func (e *concurrencyEngine) renewTogether(tickets iter.Seq2[TicketID, *ticket], ttl clock.Millis) (isHeld, isRevoked bool) {
 	for _, t := range tickets {
-		isOverdue := t.expiresAt <= e.m.now
-		if isOverdue || t.revoked || e.m.owner(t.guard).guard.retired {
+		p, isOverdue := e.m.owner(t.guard), t.expiresAt <= e.m.now
+		isWithdrawn := p.guard.retired && !p.Shadow // The end of a trial in shadow mode must not cost the holder its enforced permits.
+		if isOverdue || t.revoked || isWithdrawn {
 			return false, t.revoked && !isOverdue
 		}
 		isHeld = true

@@ -209,6 +209,24 @@ func TestPermitsInShadowMode(t *testing.T) {
 	j.wantInFlight(2)
 }
 
+// The deletion of a policy ends the renewals of its permits, unless it was in shadow mode and so must not stop any work.
+func TestRenewalAfterADeletion(t *testing.T) {
+	for _, isShadow := range []bool{true, false} {
+		j := newPermitJournal(t, fmt.Sprintf("  trial: {concurrency: {limit: 1}, shadow: %t}\n", isShadow))
+		id := j.reserve(ReservationTerms{TTL: 5000}, Part{Policy: "trial", Cost: 1}, Part{Policy: "all", Cost: 1}).Reservation.ID
+		j.must(Policies{Delete: []string{"trial"}})
+		j.reload()
+		for range 3 {
+			j.now += DefaultPermitTTL / 2
+			if got := j.renew(id); (got.TTL > 0) != isShadow {
+				t.Errorf("shadow: %t: the renewal at %d got %+v", isShadow, j.now, got)
+			}
+		}
+		j.must(&Settle{ID: id, Owner: "o", Costs: []int64{1}})
+		j.wantInFlight(0)
+	}
+}
+
 // holdDomain returns a domain with one rule for the policy all.
 func holdDomain(hold string) string {
 	return "domains: {d: {call: {policy: all, hold: " + hold + "}}}\n"
