@@ -25,11 +25,12 @@ func applyAndAudit(m *Machine, index uint64, entry []byte) (Outcome, error) {
 	}
 	m.EnableJournal()
 	generation, books, counts := m.Generation(), readJournaledWindows(m), readJournaledCounts(m)
+	revoked := findRevokedWindows(m, books)
 	out, err := m.Apply(index, entry, true)
 	if err != nil || m.Generation() != generation {
 		return out, err
 	}
-	if err := auditJournal(m, books, counts, out.Journal); err != nil {
+	if err := auditJournal(m, books, counts, revoked, out.Journal); err != nil {
 		return out, fmt.Errorf("entry %d has the journal %+v: %w", index, out.Journal, err)
 	}
 	return out, nil
@@ -60,9 +61,22 @@ func readJournaledWindows(m *Machine) map[journaledWindow]WindowTotals {
 	return all
 }
 
+// findRevokedWindows reports for the windows of books whether a change of their policy has revoked them. Such a window ends before its
+// WindowEnd if its holders return their leases.
+func findRevokedWindows(m *Machine, books map[journaledWindow]WindowTotals) map[journaledWindow]bool {
+	revoked := make(map[journaledWindow]bool)
+	for id := range books {
+		b := m.ledgers.budgetOf(m.owner(id.count), []byte(id.key))
+		revoked[id] = b != nil && b.isRevoked() && int64(b.id().start) == id.window
+	}
+	return revoked
+}
+
 // auditJournal adds the lines of an entry to books, which has the totals from before the entry, and compares the result with m.
-// earlier is the result of readJournaledCounts before the entry.
-func auditJournal(m *Machine, books map[journaledWindow]WindowTotals, earlier map[string]uint32, lines []JournalLine) error {
+// earlier and revoked are the results of readJournaledCounts and findRevokedWindows before the entry.
+func auditJournal(
+	m *Machine, books map[journaledWindow]WindowTotals, earlier map[string]uint32, revoked map[journaledWindow]bool, lines []JournalLine,
+) error {
 	counts := readJournaledCounts(m)
 	restarted := make(map[uint32]bool) // A line about all keys says that the totals of a count may start anew.
 	marked := make(map[string]bool)
@@ -97,7 +111,8 @@ func auditJournal(m *Machine, books map[journaledWindow]WindowTotals, earlier ma
 	for id, t := range books {
 		_, exists := state[id]
 		isUsed := t.Used+t.Drawn+t.ToppedUp != 0
-		if isLost := !exists && isUsed && t.WindowEnd > m.now; isLost && !restarted[id.count] {
+		mayHaveEnded := t.WindowEnd <= m.now || revoked[id]
+		if isLost := !exists && isUsed && !mayHaveEnded; isLost && !restarted[id.count] {
 			return fmt.Errorf("%+v had the totals %+v, which are gone without a line", id, t)
 		}
 	}

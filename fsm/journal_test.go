@@ -159,6 +159,19 @@ func TestJournalOfEarlierLeases(t *testing.T) {
 	j.wantLines(&Exchange{EdgeID: "e", Incarnation: 1, Seq: j.index + 1, Leases: []LeaseRequest{report}}, "report p -20 used 20 of 0")
 }
 
+// A new period revokes the current window, which ends as soon as its leases are returned. No window's end has a line.
+func TestJournalOfARevokedWindow(t *testing.T) {
+	j := newJournalReader(t, "p: {limit: 1000000, period: month, leasing: {}}")
+	lease := j.leaseFor("e", "p", 0, 0, 0, 30)
+	j.wantLines(j.put("p: {limit: 1000000, period: day, journal: true}"), "enable p")
+	report := LeaseRequest{Policy: "p", Key: "k", Window: lease.Window.Start, Used: 20}
+	j.wantLines(&Exchange{EdgeID: "e", Incarnation: 1, Seq: j.index + 1, Leases: []LeaseRequest{report}}, "report p -20 used 20 of 0")
+	j.now++
+	report.Returned = 10
+	j.wantLines(&Exchange{EdgeID: "e", Incarnation: 1, Seq: j.index + 1, Leases: []LeaseRequest{report}})
+	j.wantLines(NewCheck("p", 1, "k"), "charge p -1 used 1 of 0")
+}
+
 func TestJournalLeavesAssumedUnitsOut(t *testing.T) {
 	c := newAssumingJournal(t, "  p: {"+largeQuota+"}")
 	lost, j := c.leaseAndCrash("a"), journalReader{c.journal}

@@ -225,7 +225,10 @@ func checkAnswers(t *rapid.T, st Strategy, s *State, now int64, cost float64) {
 			t.Fatalf("at %d, cost %v: %+v", now, cost, x)
 		}
 	}
-	if d.Allowed && d.Remaining > p.Remaining {
+	// Remaining may count a unit that is admitted only in the next ms; see roundingSlack. Peek never counts its first unit early, so
+	// a cost within that slack, which is at most a quarter of a unit, can turn 0 into 1.
+	countsFirstUnitEarly := cost <= 0.25 && d.Remaining == 1 && st.Test(s, now+1, 1).Allowed
+	if d.Allowed && d.Remaining > p.Remaining && !countsFirstUnitEarly {
 		t.Fatalf("at %d, cost %v: %d remaining before and %d after", now, cost, p.Remaining, d.Remaining)
 	}
 	if f.SpendableNow < 0 || f.NextReplenishAt < now || f.FullAt < now {
