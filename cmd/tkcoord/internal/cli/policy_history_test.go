@@ -105,6 +105,7 @@ func TestPoliciesOfARelayAreLeftAlone(t *testing.T) {
 	c.must("policy", "diff", "-f", fileOf(t, "limits.yaml", "version: 2\npolicies: {"+gcraLimit("b", 5)+"}"))
 	c.must("policy", "rollback", "1", "--yes")
 	c.on("policy", "rollback", "1", "--policy", relayed).wants(t, exitFailed, `.*follows Envoy Gateway.*\n`)
+	c.on("policy", "shadow", relayed, "--yes").wants(t, exitFailed, `.*follows Envoy Gateway.*\n`)
 	c.on("policy", "get", relayed).wantsOutput(t, exitDone, want)
 
 	c.must("policy", "delete", relayed, "--yes")

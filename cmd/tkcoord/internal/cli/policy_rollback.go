@@ -82,8 +82,8 @@ func (a *cli) planRollback(ctx context.Context, c *client, version uint64, flags
 	}
 	wasInherited, isInherited := old.inherited(), current.inherited()
 	for _, name := range flags.names {
-		if strings.HasPrefix(name, policy.RelayPrefix) {
-			return nil, hint(fmt.Errorf("policy %q follows Envoy Gateway", name), "change its BackendTrafficPolicy instead")
+		if err := checkNotRelayed(name); err != nil {
+			return nil, err
 		}
 		if wasInherited[name] || isInherited[name] {
 			return nil, hint(fmt.Errorf("policy %q belongs to the root, or did so at version %d", name, version),
@@ -126,4 +126,12 @@ func (s policySet) declaresLocal(changes []policy.Change) bool {
 		undeclared[s.all[i].Name] = !p.Local
 	}
 	return !slices.ContainsFunc(changes, func(c policy.Change) bool { return putsPolicy(c) && undeclared[c.Name] })
+}
+
+// checkNotRelayed returns an error if a relay manages the named policy, and so would soon undo a change of it.
+func checkNotRelayed(name string) error {
+	if strings.HasPrefix(name, policy.RelayPrefix) {
+		return hint(fmt.Errorf("policy %q follows Envoy Gateway", name), "change its BackendTrafficPolicy instead")
+	}
+	return nil
 }

@@ -71,6 +71,9 @@ func (a *cli) completeShadowSwitch(shadow bool, cmd *cobra.Command) *cobra.Comma
 
 // setShadow sets the field Shadow of the policy or window with the given name in all.
 func setShadow(all []policy.Policy, name string, shadow bool) error {
+	if err := checkNotRelayed(name); err != nil {
+		return err
+	}
 	if i := slices.IndexFunc(all, func(p policy.Policy) bool { return p.Name == name }); i >= 0 {
 		if shadow && all[i].Kind == policy.Domain {
 			return hint(fmt.Errorf("policy %q: shadow mode does not apply to a domain", name),
