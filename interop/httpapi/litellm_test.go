@@ -18,6 +18,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 )
 
 // userBudget is the budget of the policy llm-user.
@@ -295,9 +296,13 @@ func TestLiteLLM(t *testing.T) {
 	t.Run("disconnect", l.testDisconnects)
 	t.Run("budget", l.testBudgets)
 	t.Run("permit", l.testPermits)
+	t.Run("revocation", l.testRevocations)
 	l.run(t, "outage", func(t *testing.T, u llmUser) {
+		stream := u.startStream(llmChat.with(`"stream": true`))
+		defer stream.Close()
 		check(t, l.cluster.Stop(t.Context()))
 		u.send(llmChat).want(t, http.StatusServiceUnavailable)
+		await(t, "the expiry of its permit has ended the stream", func() bool { return u.billed().inFlight == 0 })
 	})
 }
 
@@ -521,12 +526,64 @@ func (u llmUser) allowOneCall() llmUser {
 	return u
 }
 
-// revokePermit cancels the user's only reservation, and waits until its permit is free.
+// revokePermit cancels the user's only reservation.
 func (u llmUser) revokePermit() {
 	var page struct{ Reservations []struct{ ID string } }
 	u.proxy.operate(u.t, "/v1/reservations?policy=llm-user&key="+u.name, "", &page)
 	u.proxy.operate(u.t, "/v1/reservations/cancel", `{"id": "`+page.Reservations[0].ID+`"}`, new(any))
+}
+
+// wantStopped waits until the user's revoked permit is free. The user's only request to the provider must end with it.
+func (u llmUser) wantStopped() {
+	u.t.Helper()
 	await(u.t, "the revoked permit is free", func() bool { return u.permits() == 0 })
+	// The provider needs a moment to notice a closed connection.
+	for end := time.Now().Add(2 * time.Second); u.billed().inFlight > 0 && time.Now().Before(end); {
+		time.Sleep(50 * time.Millisecond)
+	}
+	if got := u.billed(); got.inFlight > 0 || got.requests != 1 {
+		u.t.Errorf("%s has no permit, and the provider has %+v; want one request, which has ended", u.name, got)
+	}
+}
+
+// testRevocations revokes the permits of calls for which the provider is silent. All calls run at once, because the hook
+// learns of a revocation only at its next renewal.
+func (l *gateway) testRevocations(t *testing.T) {
+	checks := map[string]func(*testing.T){}
+	routes := llmRoutes()
+	routes["keepalives"] = llmChat.with(`"model": "keepalive", "stream": true`)
+	for name, r := range routes {
+		for _, command := range []string{"MUTE", "STALL", "HOLD"} {
+			u, result := l.newUser(t), make(chan response, 1)
+			l.unmetered.Store(u.name, true) // The revocation may return the estimate before onBill has run.
+			go func() { result <- u.send(r.withCommand(command)) }()
+			await(t, "the provider has the request", func() bool { return u.billed().requests > 0 })
+			u.revokePermit()
+			checks[command+" "+name] = func(t *testing.T) {
+				llmUser{l, t, u.name}.wantStopped()
+				if t.Failed() {
+					return
+				}
+				res := <-result
+				if !strings.Contains(res.body, "lost its concurrency permit (REVOKED)") {
+					t.Errorf("the response does not name the lost permit: %+v", res)
+				}
+				if !r.isStream() {
+					res.want(t, http.StatusServiceUnavailable)
+				}
+			}
+		}
+		if r.isStream() {
+			u := l.newUser(t)
+			stream := u.startStream(r)
+			u.revokePermit()
+			check(t, stream.Close())
+			checks["disconnected "+name] = func(t *testing.T) { llmUser{l, t, u.name}.wantStopped() }
+		}
+	}
+	for name, test := range checks {
+		t.Run(name, test)
+	}
 }
 
 func (l *gateway) testPermits(t *testing.T) {
@@ -564,15 +621,7 @@ func (l *gateway) testPermits(t *testing.T) {
 				check(t, leaves.startStream(r).Close())
 			}
 		}
-		// A revoked permit is free only after its TTL, so the other streams outlast theirs.
-		revoked := l.newUser(t)
-		broken := revoked.startStream(llmChat.with(`"stream": true`))
-		defer broken.Close()
-		revoked.revokePermit()
-		l.provider.release(revoked.name)
-		if rest, _ := io.ReadAll(broken); strings.Contains(string(rest), `"stop"`) {
-			t.Errorf("a stream has gone on without its permit: %s", rest)
-		}
+		time.Sleep(11 * time.Second) // The streams must outlast the TTL of their permits, which is 10 s.
 		for _, u := range staying {
 			u.send(llmChat).want(t, http.StatusTooManyRequests)
 			if got := l.usage(t, "llm-requests", u.name).Used; got != 1 {

@@ -59,6 +59,13 @@ func (l *gateway) testStreamedExample(t *testing.T) {
 		l.provider.release(u.name)
 		u.wantCharge(u.billed().tokens)
 	})
+	t.Run("revocation", func(t *testing.T) {
+		u, r := newUser(t)
+		stream := u.startStream(r)
+		defer stream.Close()
+		u.revokePermit()
+		u.wantStopped()
+	})
 	t.Run("refusal", func(t *testing.T) {
 		u, r := newUser(t)
 		u.send(r.withCommand("REFUSE"))

@@ -9,7 +9,7 @@ ends: a retry or a fallback must not lose the permit to another call.
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from fractions import Fraction
 from typing import Any
@@ -49,6 +49,8 @@ class Call:
         caller: Any,
     ) -> None:
         self.endpoint = endpoint
+        # A background thread calls on_loss if the call has lost its permit and must stop.
+        self.on_loss: Callable[[], object] | None = None
         self._client = client
         self._settings = settings
         self._request = dict(request)
@@ -211,3 +213,5 @@ class Call:
         if decision is not None and not decision.allowed:
             raise CallDeniedError(decision, cost)
         self._estimates.append((cost, reservation))
+        if reservation is not None and (lease := reservation._lease):
+            lease.on_loss = self.on_loss

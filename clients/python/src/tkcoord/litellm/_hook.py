@@ -13,6 +13,7 @@ import anyio
 import litellm
 from fastapi import HTTPException
 from litellm.integrations.custom_logger import CustomLogger
+from litellm.responses.streaming_iterator import settle_responses_stream_after_consumer_left
 
 import tkcoord
 from tkcoord.litellm._attempt import Attempt, last_failure
@@ -48,6 +49,45 @@ class _State:
     is_stream: bool
     is_routed: bool = False
     attempt: Attempt = field(default_factory=Attempt)
+    # response is the router's result, which may be an open stream.
+    response: object = None
+    # loss is the error for the client, once the call has lost its permit.
+    loss: tkcoord.PermitLostError | None = None
+    # cancellation interrupts await_provider. It is None while that method is not running.
+    cancellation: asyncio.Timeout | None = None
+
+    async def await_provider(self, step: Awaitable[object]) -> object:
+        """Awaits the router or a chunk. A lost permit cancels the step and raises self.loss."""
+        try:
+            async with asyncio.timeout(0 if self.loss else None) as self.cancellation:
+                return await step
+        finally:
+            self.cancellation = None
+            if self.loss:
+                await self._close_response()
+                raise self.loss from None
+
+    async def stop_if_lost(self) -> None:
+        """Ends the request to the provider if the call has lost its permit."""
+        if self.loss:
+            return
+        try:
+            self.call.raise_if_lost()
+        except tkcoord.PermitLostError as error:
+            message = f"The call has lost its concurrency permit ({error.reason})."
+            # For an HTTPException, LiteLLM would break a stream off without an error event.
+            self.loss = tkcoord.PermitLostError(message, error.reason)
+            if self.cancellation:
+                self.cancellation.reschedule(0)
+            else:  # For example, LiteLLM is writing a chunk to a slow client.
+                await self._close_response()
+
+    async def _close_response(self) -> None:
+        # LiteLLM keeps a stream of the Responses API open after a cancellation and after aclose.
+        await settle_responses_stream_after_consumer_left(self.response, drain=False)
+        if hasattr(self.response, "aclose"):
+            await self.response.aclose()
+        await self.abandon_stream()
 
     async def settle_stream(self) -> None:
         """Settles once the stream has ended and was logged, which happens in either order."""
@@ -56,11 +96,12 @@ class _State:
 
     async def read_chunk(self, chunks: AsyncIterator[object]) -> object:
         """Returns the next chunk, or None at the end of the stream."""
-        chunk = await anext(chunks, None)
+        chunk = await self.await_provider(anext(chunks, None))
         if chunk is None:
             self.attempt.is_complete = True
             await self.settle_stream()
-            # The client may send its next call as soon as the stream has ended.
+            # Delay the end of the stream until the settlement has released the permit. Otherwise,
+            # the concurrency limit could deny a call that the client sends right after this one.
             if self.call.holds_permit:
                 with anyio.move_on_after(_MAX_LOG_WAIT):
                     await self.attempt.log_is_handled.wait()
@@ -69,8 +110,6 @@ class _State:
             await self.abandon_stream()
         # LiteLLM may make up that API's first events before the provider has responded.
         self.attempt.has_output |= not isinstance(chunk, bytes) or b"_delta" in chunk
-        if chunk is not None:
-            self.call.raise_if_lost()
         return chunk
 
     async def drain_stream(self, reading: Awaitable[object], chunks: AsyncIterator[object]) -> None:
@@ -92,6 +131,7 @@ class _State:
 
     async def end(self) -> None:
         """Ends the call after its HTTP request. LiteLLM runs no callback after some disconnects."""
+        self.response = None  # A stream refers to this state through LiteLLM's logger.
         if self.attempt.is_complete and self.call.is_open:
             with anyio.move_on_after(_MAX_LOG_DELAY):
                 await self.attempt.log_is_handled.wait()
@@ -138,6 +178,30 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
         litellm.DEFAULT_MAX_RETRIES = 0
         close_unmetered_routes()
         _end_calls_with_their_requests()
+        self._make_routing_cancellable()
+
+    def _make_routing_cancellable(self) -> None:
+        """Wraps the proxy's call of its router, because no callback can interrupt an attempt.
+
+        The error for a lost permit is raised outside the router, so it causes neither a retry nor
+        the cooldown of a deployment.
+        """
+        from litellm.proxy import common_request_processing
+
+        route_request = common_request_processing.route_request
+
+        async def record_response(state: _State, routing: Awaitable[object]) -> object:
+            state.response = await routing
+            return state.response
+
+        async def route(data: dict[str, Any], **options: object) -> object:
+            state = self._find(data.get("proxy_server_request"))
+            routing = await route_request(data=data, **options)
+            if state and state.call.holds_permit:
+                return state.await_provider(record_response(state, routing))
+            return routing
+
+        common_request_processing.route_request = route
 
     async def async_pre_call_hook(
         self, user_api_key_dict: Any, cache: object, data: dict[str, Any], call_type: str
@@ -169,7 +233,14 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
         if endpoint is CHAT and data.get("stream"):
             _request_stream_usage(data)
 
+        call_id, loop = uuid.uuid4().hex, asyncio.get_running_loop()
+
+        def on_loss() -> None:
+            if state := self._states.get(call_id):
+                asyncio.run_coroutine_threadsafe(state.stop_if_lost(), loop)
+
         call = Call(self._client, self._settings, endpoint, data, caller)
+        call.on_loss = on_loss
         # If one of LiteLLM's own rate limits rejects an admitted request, LiteLLM submits it again
         # with a fallback model, and runs no callback in between.
         admitted = _admitted.get([])
@@ -177,7 +248,7 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
             await admitted[-1].call.settle_without_usage(may_be_billed=False)
         await call.admit(list_models(data["model"], caller.team_id))
 
-        call_id, logger = uuid.uuid4().hex, data["litellm_logging_obj"]
+        logger = data["litellm_logging_obj"]
         received[_ID_FIELD] = logger.model_call_details[_ID_FIELD] = call_id
         self._states[call_id] = logger.tkcoord_state = _State(
             call, call_type, bool(data.get("stream"))
