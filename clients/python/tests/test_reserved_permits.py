@@ -30,9 +30,9 @@ def count_permits(policy: str = "exports", key: str = "ann") -> int:
     return Client().keys.get(policy, key).used
 
 
-def revoke(node: Node, reservation: tkcoord.Reservation) -> None:
+def revoke(node: Node, reservation_id: str | None) -> None:
     url = node.url + "/v1/reservations/cancel"
-    httpx.post(url, json={"id": reservation.id}, trust_env=False, timeout=30).raise_for_status()
+    httpx.post(url, json={"id": reservation_id}, trust_env=False, timeout=30).raise_for_status()
 
 
 async def test_work_outlasts_both_ttls(client: Client, async_client: AsyncClient) -> None:
@@ -50,7 +50,7 @@ async def test_work_outlasts_both_ttls(client: Client, async_client: AsyncClient
     opened.raise_if_lost()
     assert client.keys.get("tokens", "ann").used == 30  # The denials have charged nothing.
     client.settle(str(opened.id), 10)
-    opened.raise_if_lost()  # A settlement is no loss.
+    opened.raise_if_lost()  # Released permits do not count as lost.
     client.settle(str(kept_id), 0)
     assert (count_permits("calls"), count_permits()) == (0, 0)
 
@@ -89,7 +89,7 @@ async def test_revocation(async_client: AsyncClient, tkcoord_node: Node) -> None
     async def work() -> None:
         block = async_client.reserve("exports", "ann", 1, permit_ttl=4, on_outage="allow")
         async with block as reservation:
-            revoke(tkcoord_node, reservation)
+            revoke(tkcoord_node, reservation.id)
             try:
                 await asyncio.sleep(30)
                 pytest.fail("the block went on without its permits")
@@ -97,7 +97,7 @@ async def test_revocation(async_client: AsyncClient, tkcoord_node: Node) -> None
                 await async_client.settle(str(reservation.id), 0)
 
     async with async_client.reserve("trial_calls", "ann", 1, permit_ttl=1) as shadow:
-        revoke(tkcoord_node, shadow)
+        revoke(tkcoord_node, shadow.id)
         with pytest.raises(tkcoord.PermitLostError, match="REVOKED"):
             await work()
         assert count_permits() == 0
@@ -147,6 +147,25 @@ def test_permits_that_expire_on_their_way(
         )
         assert (late.allowed, late.reason, late.id) == (True, "UNAVAILABLE", None)
     asyncio.run(eventually(lambda: client.peek("tokens", "ann").remaining == 1000))
+
+
+@pytest.mark.parametrize("on_outage", ["refuse", "allow", tkcoord.LocalLimit(1000, 60)])
+def test_revocation_before_the_work_is_not_an_outage(
+    client: Client, tkcoord_node: Node, monkeypatch: pytest.MonkeyPatch, on_outage: Any
+) -> None:
+    call = Cluster.call
+
+    async def delay(cluster: Cluster, request: Request, io: Any) -> Response:
+        response = await call(cluster, request, io)
+        if request.target == "/v1/reservations":
+            revoke(tkcoord_node, response.body["id"])
+            # After half of the permits' TTL, the client renews them before the work.
+            time.sleep(2.1)  # noqa: ASYNC251
+        return response
+
+    monkeypatch.setattr(Cluster, "call", delay)
+    with pytest.raises(tkcoord.PermitLostError, match="REVOKED"):
+        client.open_reservation("exports", "ann", 1, permit_ttl=4, on_outage=on_outage)
 
 
 async def test_cancelled_opening_frees_the_permits(

@@ -54,8 +54,8 @@ export interface ReserveOptions
     Pick<CheckOptions, "onOutage" | "maxWaitMs" | "signal"> {}
 
 /**
- * Either the real cost of every part of a reservation that is not final, or one for each part. That
- * of a part with permits is ignored, and a fraction is rounded up.
+ * Either the real cost of every part of a reservation that is not final, or one for each part. The
+ * cost given for a part under a concurrency limit is ignored. Fractional costs are rounded up.
  */
 export type Cost = number | number[];
 
@@ -188,7 +188,8 @@ export class Client {
   /**
    * Like withReservation, for work that does not fit into one function. A denial is a result. If
    * the result has an id, the caller must pass it to settle. Until then, its permits are renewed,
-   * and keep the process running. After ttlMs, that also needs a reference to the result.
+   * and keep the process running. After ttlMs, the renewals stop if the result is garbage
+   * collected, so keep a reference to it during longer work.
    */
   async openReservation(
     policy: string,

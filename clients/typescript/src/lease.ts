@@ -22,7 +22,7 @@ export class Lease {
   #ttlMs = 0;
   #lossReason = "EXPIRED";
 
-  /** @param isHarmless Whether no loss stops the work, as in shadow mode. */
+  /** @param isHarmless Whether the work continues even if the permits are lost (shadow mode). */
   constructor(
     private readonly description: string,
     private readonly allowsOutage: boolean,

@@ -25,7 +25,8 @@ export function pathOf(id: string, operation: "renew" | "settle"): string {
  * reservation's TTL, something must also refer to grant, because its caller may have forgotten it.
  *
  * @param sentAt An instant before the first attempt of the request.
- * @throws UnavailableError if the permits are already lost, so that the work must not begin.
+ * @throws UnavailableError if the permits have already expired.
+ * @throws PermitLostError if the cluster has revoked them.
  */
 export async function keepPermits(
   settings: Settings,
@@ -40,10 +41,13 @@ export async function keepPermits(
   if (!id || !permitTtlMs) return lease;
   lease.extend(sentAt, permitTtlMs);
   const renewal = { path: pathOf(id, "renew"), fields: { ttlMs: request.permitTtlMs } };
-  // After a wait or a retry, nobody knows how old the permits are.
+  // The permits were granted at an unknown time after sentAt. If the response came late, as
+  // after a wait or a retry, they may be about to expire, so renew them before the work begins.
   if (now() - sentAt > permitTtlMs / 2) {
-    await lease.request(settings, renewal).catch(() => {});
+    const response = await lease.request(settings, renewal).catch(() => undefined);
     if (!lease.held && !permitsInShadow) {
+      // onOutage must not override a revocation.
+      if (response?.acquired === false && response.reason !== "EXPIRED") lease.throwIfLost();
       throw new UnavailableError("the permits were lost before the reservation arrived");
     }
   }

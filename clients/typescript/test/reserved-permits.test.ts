@@ -127,6 +127,22 @@ test("permits that expire on their way are an outage", async (t) => {
   await awaitKey("tokens", (key) => key.remaining === 1000);
 });
 
+test("a revocation before the work is not an outage", async (t) => {
+  const { call } = Cluster.prototype;
+  t.mock.method(Cluster.prototype, "call", async function (this: Cluster, request: Request) {
+    const response = await call.call(this, request);
+    if (request.path === "/v1/reservations") {
+      await revoke(response.body as Reservation);
+      await setTimeout(2100); // After half of their TTL, permits are renewed before the work.
+    }
+    return response;
+  });
+  for (const onOutage of ["allow", { limit: 10, periodMs: 60_000 }, "refuse"] as const) {
+    const opening = client.openReservation("calls", "ann", 1, { permitTtlMs: 4000, onOutage });
+    await assert.rejects(opening, { name: "PermitLostError", reason: "REVOKED" });
+  }
+});
+
 test("an aborted reservation frees its permits", async () => {
   const controller = new AbortController();
   const opening = client.openReservation("exports", "ann", 1, {

@@ -249,8 +249,9 @@ class AsyncClient:
         """Ends a reservation, and releases its permits. It is safe to repeat.
 
         cost is either the real cost of every part that is not final, or has one for each part.
-        That of a part with permits is ignored, and a fraction is rounded up. After an outage or a
-        cancellation, the settlement is retried in the background for a minute.
+        The cost given for a part under a concurrency limit is ignored. Fractional costs are rounded
+        up. After an outage or a cancellation, the settlement is retried in the background for a
+        minute.
         """
         return await settle(find_cluster(self._settings), self._io, reservation_id, cost)
 

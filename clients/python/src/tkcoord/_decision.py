@@ -54,7 +54,7 @@ class Reservation(Decision):
 
     def raise_if_lost(self) -> None:
         """Raises PermitLostError if the reservation's permits are gone, and the work must stop."""
-        # A settlement ends the lease, which is no loss.
+        # After a settlement, raise only if the permits were lost before it released them.
         if self._lease and (self._lease.was_lost or not self._lease.has_ended):
             self._lease.raise_if_lost()
 

@@ -26,6 +26,7 @@ class Lease:
     Attributes:
         on_loss: A thread of the background calls this function if the work must stop.
         kept_until: Until when the permits are renewed even if nothing refers to their holder.
+        loss_reason: The reason of a denied renewal, and otherwise EXPIRED.
         was_lost: Whether the work had to stop before the lease ended.
     """
 
@@ -36,7 +37,7 @@ class Lease:
         self.expires_at = self.kept_until = -math.inf
         self.on_loss: Callable[[], object] | None = None
         self.has_ended = self.was_lost = False
-        self._description, self._loss_reason, self._ttl = description, "EXPIRED", 0.0
+        self._description, self.loss_reason, self._ttl = description, "EXPIRED", 0.0
 
     def is_held(self) -> bool:
         """Reports whether the cluster is certain to count the permits now."""
@@ -45,8 +46,8 @@ class Lease:
     def raise_if_lost(self) -> None:
         """Raises PermitLostError if the work must stop."""
         if self._must_stop():
-            message = f"lost {self._description} ({self._loss_reason})"
-            raise PermitLostError(message, self._loss_reason)
+            message = f"lost {self._description} ({self.loss_reason})"
+            raise PermitLostError(message, self.loss_reason)
 
     def extend(self, start: float, ttl_ms: int) -> None:
         """Records that the permits are safe to use for ttl_ms after the instant start."""
@@ -59,7 +60,7 @@ class Lease:
         if grant.acquired:
             self.extend(response.sent_at + grant.waited_ms / 1000, grant.ttl_ms)
         else:
-            self._loss_reason, self.expires_at = grant.reason, -math.inf
+            self.loss_reason, self.expires_at = grant.reason, -math.inf
         return grant
 
     def keep(self, holder: object, path: str, fields: Mapping[str, Any]) -> None:
@@ -83,7 +84,7 @@ class Lease:
             self.on_loss()
 
     def _must_stop(self) -> bool:
-        is_tolerated = self.is_shadow or (self.allows_outage and self._loss_reason == "EXPIRED")
+        is_tolerated = self.is_shadow or (self.allows_outage and self.loss_reason == "EXPIRED")
         return not self.is_held() and not is_tolerated
 
     def _schedule_renewal(self) -> None:

@@ -48,7 +48,8 @@ async def keep_permits(
     lease = Lease(cluster, description, allows_outage, reservation.permits_in_shadow)
     lease.extend(sent_at, reservation.permit_ttl_ms)
     path, renewal = _create_path(reservation.id, "renew"), {"ttl_ms": fields.get("permit_ttl_ms")}
-    # After a wait or a retry, nobody knows how old the permits are.
+    # The permits were granted at an unknown time after sent_at. If the response came late, as
+    # after a wait or a retry, they may be about to expire, so renew them before the work begins.
     if now() - sent_at > reservation.permit_ttl_ms / 1000 / 2:
         with contextlib.suppress(Error):
             for _ in range(MAX_LATE_GRANTS):
@@ -56,6 +57,8 @@ async def keep_permits(
                 if lease.is_held() or not grant.acquired:
                     break
         if not lease.is_held() and not lease.is_shadow:
+            if lease.loss_reason != "EXPIRED":  # on_outage must not override a revocation.
+                lease.raise_if_lost()
             raise UnavailableError("the permits were lost before the reservation arrived")
     # The caller may keep only the ID while it works.
     lease.kept_until = now() + (fields.get("ttl_ms") or _DEFAULT_TTL_MS) / 1000
