@@ -140,6 +140,7 @@ func (c *count) test(now, limit, units int64) decision {
 	case !c.spec.hasFixedWindows():
 		x := strategy.Pending{Reserved: c.reserved}.Test(c.strategy(limit), &c.state, now, units)
 		d.Allowed, d.Reason, d.Limit, d.RetryAfterMs, d.DelayMs = x.Allowed, reasonOf(x.Reason), x.Limit, x.RetryAfter, int64(x.Delay)
+		d.resetAfterMs = x.ResetAt - now
 	case units <= d.Remaining:
 	case units > d.Limit && c.spec.kind != prepaidBalance:
 		d.Allowed, d.Reason = false, reasonTooLarge

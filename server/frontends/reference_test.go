@@ -172,6 +172,9 @@ type decision struct {
 	Window string `json:"window"`
 	// Parts has the decision of each part, if the request has several.
 	Parts []decision `json:"parts"`
+
+	// resetAfterMs is when a limit without fixed windows has no usage left. It is not compared.
+	resetAfterMs int64
 }
 
 // An isPositive is a number of which only the sign is compared.

@@ -31,8 +31,11 @@ func (w *world) mayDifferByWaiting(via *frontEnd, q request) bool {
 	for _, t := range w.ref.testTogether(q.parts) {
 		bucket := t.byLimit[0]
 		if t.policy.isLeaky() && (bucket.DelayMs > leadMs || bucket.Reason == reasonLimit || bucket.Reason == reasonBlocked) {
-			isAtDeadline := float64(bucket.DelayMs) > t.policy.limits[0].params().MaxDelay-5
-			if !q.isAloneInBucket() || isAtDeadline {
+			maxDelay := t.policy.limits[0].params().MaxDelay
+			isAtDeadline := float64(bucket.DelayMs) > maxDelay-5
+			// Units that were charged under a faster plan can overfill the bucket, and still drain in that plan's time.
+			drainsInTime := bucket.Reason == reasonLimit && float64(bucket.resetAfterMs) <= maxDelay
+			if !q.isAloneInBucket() || isAtDeadline || drainsInTime {
 				return true
 			}
 			if bucket.Reason != reasonBlocked {
