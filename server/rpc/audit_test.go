@@ -78,6 +78,9 @@ func TestAuditSurvivesALeader(t *testing.T) {
 	}
 	transfer := "member transfer " + reader.cfg.ID
 	await(transfer+": begun", transfer+": done")
+	within(t, "the third node has heard from the new leader", func() bool {
+		return asked.node.AppliedIndex() >= reader.node.AppliedIndex()
+	})
 
 	broken := errors.New("the disk is full")
 	run := incoming.WithCaller(ctx, &incoming.Caller{Address: "here", Node: asked.cfg.ID, Wall: int64(noon)})
