@@ -416,3 +416,9 @@ def test_websockets_are_limited(tkcoord_node: Node) -> None:
         browser.websocket_connect("/"),
     ):
         pass
+
+
+@pytest.mark.parametrize("value", ["order-1", lambda request: "order-1"])
+def test_idempotency_key_must_be_a_boolean(value: Any) -> None:
+    with pytest.raises(TypeError, match="True or False"):
+        tkcoord.fastapi.rate_limit("api", idempotency_key=value)

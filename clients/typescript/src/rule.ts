@@ -63,6 +63,10 @@ export function createRule<Args extends unknown[]>(
   if (refundIf !== undefined && typeof refundIf !== "function") {
     throw new TypeError("refundIf must be a function of the response's status");
   }
+  const { idempotencyKey = false } = options;
+  if (typeof idempotencyKey !== "boolean") {
+    throw new TypeError("idempotencyKey must be true or false; call check to pass your own");
+  }
 
   return async (args, isPreflight) => {
     if (await evaluate(options.skip, args)) return {};
@@ -73,7 +77,6 @@ export function createRule<Args extends unknown[]>(
     const plan = await evaluate(options.plan, args);
     const also = await evaluate(options.also, args);
     for (const part of also ?? []) requireKey(part.policy, part.key);
-    const idempotencyKey = Boolean(options.idempotencyKey);
     const decision = await client.check(policy, ownKey, {
       cost,
       plan,

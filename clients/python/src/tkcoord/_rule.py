@@ -92,7 +92,9 @@ class Rule:
         ios: list[IO] = [ASYNC_IO, BLOCKING_IO]
         self._clients = {io: client._with_io(io) for io in ios}
         self._on_outage = options.get("on_outage", "refuse")
-        self._is_idempotent = bool(options.get("idempotency_key"))
+        self._is_idempotent = options.get("idempotency_key", False)
+        if not isinstance(self._is_idempotent, bool):
+            raise TypeError("idempotency_key must be True or False; call check to pass your own")
         self._has_warned = False
         validate_on_outage(self._on_outage)
 
