@@ -94,7 +94,9 @@ def test_keys(client: Client) -> None:
     with pytest.raises(tkcoord.APIError, match="nothing is selected"):
         keys.unset("api", key, only=[])
     assert keys.unset("api", key, only=["note"]).changed == 0
-    assert keys.unset("api", key).changed == 1
+    with pytest.raises(tkcoord.APIError, match="nothing is selected"):
+        keys.unset("api", key)
+    assert keys.unset("api", key, all=True).changed == 1
     keys.block("api", key)
     assert client.check("api", key).reason == "BLOCKED"
     assert keys.denials(key).denials[0].reason == "BLOCKED"

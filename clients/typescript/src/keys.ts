@@ -51,14 +51,12 @@ export class Keys {
   }
 
   /**
-   * Removes a key's plan and exceptions, and keeps its block, period and count. With `only` or
-   * `window`, it removes just those parts. If they are empty or undefined, it throws APIError and
-   * removes nothing.
+   * Removes the parts of a key's record that `only`, `window` or `all` selects. `all` removes the
+   * plan and the exceptions, and keeps the block, the period and the count. If nothing is selected,
+   * the call throws APIError.
    */
   unset(policy: string, key: Key, options?: Options<api.UnsetKeyRequest>) {
-    const selectsParts = ["all", "only", "window"].some((name) => name in Object(options));
-    const fields = selectsParts ? { policy, key } : { policy, key, all: true };
-    return this.#call<api.KeysChanged>("POST", "/v1/keys/unset", fields, options);
+    return this.#call<api.KeysChanged>("POST", "/v1/keys/unset", { policy, key }, options);
   }
 
   /** Applies up to 1,000 changes under any policies, all of them or none. */

@@ -68,7 +68,8 @@ test("keys", async () => {
     await assert.rejects(keys.unset("api", key, { only }), /nothing is selected/);
   }
   assert.equal((await keys.unset("api", key, { only: ["note"] })).changed, 0);
-  assert.equal((await keys.unset("api", key)).changed, 1);
+  await assert.rejects(keys.unset("api", key), /nothing is selected/);
+  assert.equal((await keys.unset("api", key, { all: true })).changed, 1);
   await keys.block("api", key);
   assert.equal((await client.check("api", key)).reason, "BLOCKED");
   assert.equal((await keys.denials(key)).denials[0]?.reason, "BLOCKED");

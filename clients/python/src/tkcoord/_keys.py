@@ -63,12 +63,11 @@ class AsyncKeys:
     async def unset(
         self, policy: str, key: Key, **fields: Unpack[options.UnsetKeyOptions]
     ) -> models.KeysChanged:
-        """Removes a key's plan and exceptions, and keeps its block, period and count.
+        """Removes the parts of a key's record that only, window or all selects.
 
-        With only or window, it removes just those parts. If they are empty or None, it raises
-        APIError and removes nothing.
+        all=True removes the plan and the exceptions, and keeps the block, the period and the count.
+        If nothing is selected, the call raises APIError.
         """
-        fields.setdefault("all", "only" not in fields and "window" not in fields)
         return await self._change(
             models.KeysChanged, "/v1/keys/unset", policy=policy, key=key, **fields
         )
