@@ -101,15 +101,20 @@ def test_keys(client: Client) -> None:
     assert client.check("api", key).reason == "BLOCKED"
     assert keys.denials(key).denials[0].reason == "BLOCKED"
     keys.unblock("api", key)
-    assert client.check("api", key, 3).remaining == 0
-    assert (keys.refund("api", key, 1).amount, keys.reset("api", key).amount) == (1, 2)
+    charged_at = client.check("api", key, 3).charged_at_ms
+    assert charged_at
+    for uncharged in (client.check("api", key).charged_at_ms, 0):
+        with pytest.raises(ValueError, match="nothing to refund"):
+            keys.refund("api", key, 1, charged_at_ms=uncharged)  # type: ignore[arg-type]
+    assert keys.refund("api", key, 1, charged_at_ms=charged_at).amount == 1
+    assert keys.reset("api", key).amount == 2
     keys.top_up("tokens", key, 50, reference="pay-1")
     assert keys.top_up("tokens", key, 50, reference="pay-1").repeated
     assert keys.top_ups("tokens").top_ups[0].amount == 50
     assert keys.revoke_top_up("tokens", key, "pay-1").amount == 50
     keys.top_up("credits", key, 50)
     assert client.check("included", key, 13).from_balance == 3
-    assert keys.refund("included", key, 1).to_balance == 1
+    assert keys.refund("included", key, 1, charged_at_ms="now").to_balance == 1
     assert (keys.get("included", key).drawn, keys.get("included", key).balance) == (2, 48)
     now = int(time.time() * 1000)
     keys.set("subscribed", key, period_start_ms=now - 1000, period_end_ms=now + 86_400_000)

@@ -9,6 +9,14 @@ type Options<T> = {
   [Name in keyof T as undefined extends T[Name] ? Name : never]: T[Name];
 } & CallOptions;
 
+type RefundOptions = Omit<Options<api.RefundRequest>, "chargedAtMs"> & {
+  /**
+   * The time in the charge's decision, which selects the windows to refund. "now" selects the
+   * current windows, for a refund that belongs to no particular charge.
+   */
+  chargedAtMs: number | "now";
+};
+
 /**
  * Reads and changes keys. A change takes effect once, however often the client has to send it. It
  * needs the role support, except for a reset or a refund under a policy with applicationRefunds.
@@ -80,8 +88,13 @@ export class Keys {
   }
 
   /** Gives units back to a key, at most as many as it has used. */
-  refund(policy: string, key: Key, amount: number, options?: Options<api.RefundRequest>) {
-    return this.#call<api.KeyAdjusted>("POST", "/v1/keys/refund", { policy, key, amount }, options);
+  async refund(policy: string, key: Key, amount: number, options: RefundOptions) {
+    if (!options?.chargedAtMs) {
+      throw new TypeError("chargedAtMs is required: a decision without it has nothing to refund");
+    }
+    const chargedAtMs = options.chargedAtMs === "now" ? undefined : options.chargedAtMs;
+    const fields = { policy, key, amount, chargedAtMs };
+    return this.#call<api.KeyAdjusted>("POST", "/v1/keys/refund", fields, options);
   }
 
   /** Gives a key more units. With a reference, a repeated payment event has no effect. */

@@ -74,8 +74,12 @@ test("keys", async () => {
   assert.equal((await client.check("api", key)).reason, "BLOCKED");
   assert.equal((await keys.denials(key)).denials[0]?.reason, "BLOCKED");
   await keys.unblock("api", key);
-  assert.equal((await client.check("api", key, { cost: 3 })).remaining, 0);
-  assert.equal((await keys.refund("api", key, 1)).amount, 1);
+  const { chargedAtMs } = await client.check("api", key, { cost: 3 });
+  assert(chargedAtMs);
+  for (const options of [undefined, { chargedAtMs: undefined }, { chargedAtMs: 0 }]) {
+    await assert.rejects(keys.refund("api", key, 1, options as never), /nothing to refund/);
+  }
+  assert.equal((await keys.refund("api", key, 1, { chargedAtMs })).amount, 1);
   assert.equal((await keys.reset("api", key)).amount, 2);
   await keys.topUp("tokens", key, 50, { reference: "pay-1" });
   assert((await keys.topUp("tokens", key, 50, { reference: "pay-1" })).repeated);
@@ -83,7 +87,7 @@ test("keys", async () => {
   assert.equal((await keys.revokeTopUp("tokens", key, "pay-1")).amount, 50);
   await keys.topUp("credits", key, 50);
   assert.equal((await client.check("included", key, { cost: 13 })).fromBalance, 3);
-  assert.equal((await keys.refund("included", key, 1)).toBalance, 1);
+  assert.equal((await keys.refund("included", key, 1, { chargedAtMs: "now" })).toBalance, 1);
   assert.equal((await keys.get("included", key)).drawn, 2);
   const period = { periodStartMs: Date.now() - 1000, periodEndMs: Date.now() + 86_400_000 };
   await keys.set("subscribed", key, period);

@@ -2,7 +2,7 @@
 
 import uuid
 from collections.abc import Sequence
-from typing import Any, TypeVar, Unpack
+from typing import Any, Literal, TypeVar, Unpack
 
 from tkcoord import models, options
 from tkcoord._cluster import find_cluster
@@ -103,11 +103,29 @@ class AsyncKeys:
         )
 
     async def refund(
-        self, policy: str, key: Key, amount: int, **fields: Unpack[options.RefundKeyOptions]
+        self,
+        policy: str,
+        key: Key,
+        amount: int,
+        *,
+        charged_at_ms: int | Literal["now"],
+        **fields: Unpack[options.RefundKeyOptions],
     ) -> models.KeyAdjusted:
-        """Gives units back to a key, at most as many as it has used."""
+        """Gives units back to a key, at most as many as it has used.
+
+        charged_at_ms comes from the charge's decision, and selects the windows to refund. "now"
+        selects the current windows, for a refund that belongs to no particular charge.
+        """
+        if not charged_at_ms:
+            raise ValueError("a decision without charged_at_ms has nothing to refund")
         return await self._change(
-            models.KeyAdjusted, "/v1/keys/refund", policy=policy, key=key, amount=amount, **fields
+            models.KeyAdjusted,
+            "/v1/keys/refund",
+            policy=policy,
+            key=key,
+            amount=amount,
+            charged_at_ms=None if charged_at_ms == "now" else charged_at_ms,
+            **fields,
         )
 
     async def top_up(

@@ -93,8 +93,6 @@ class BlockKeyOptions(TypedDict):
 
 
 class RefundKeyOptions(TypedDict):
-    charged_at_ms: NotRequired[int]
-    """From the charge's decision. It selects the windows to refund."""
     plan: NotRequired[str]
     """One of the policy's plans. It sets the key's limit, unless the key's record does."""
     reference: NotRequired[str]
