@@ -64,6 +64,7 @@ def build_options() -> dict[str, Any]:
             schemas[f"{name}Options"] = {"type": "object", "properties": optional_fields(operation)}
     # The client declares what it requires beyond the HTTP API as arguments of its own.
     del schemas["RefundKeyOptions"]["properties"]["charged_at_ms"]
+    del schemas["TopUpKeyOptions"]["properties"]["reference"]
     return schemas
 
 

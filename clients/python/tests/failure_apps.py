@@ -9,6 +9,7 @@ import http.client
 import math
 import sys
 import time
+import uuid
 from urllib.parse import urlsplit
 
 import uvicorn
@@ -64,7 +65,7 @@ def run_blocking(
         case "debit":
             client.debit("units", key, 1)
         case "topup":
-            client.keys.top_up("units", key, 1)
+            client.keys.top_up("units", key, 1, reference=uuid.uuid4().hex)
         case "reserve":
             with client.reserve("units", key, 10) as reservation:
                 time.sleep(hold_ms / 1000)
@@ -94,7 +95,7 @@ async def run_async(
         case "debit":
             await async_client.debit("units", key, 1)
         case "topup":
-            await async_client.keys.top_up("units", key, 1)
+            await async_client.keys.top_up("units", key, 1, reference=uuid.uuid4().hex)
         case "reserve":
             async with async_client.reserve("units", key, 10) as reservation:
                 await asyncio.sleep(hold_ms / 1000)

@@ -112,7 +112,10 @@ def test_keys(client: Client) -> None:
     assert keys.top_up("tokens", key, 50, reference="pay-1").repeated
     assert keys.top_ups("tokens").top_ups[0].amount == 50
     assert keys.revoke_top_up("tokens", key, "pay-1").amount == 50
-    keys.top_up("credits", key, 50)
+    for missing in (None, ""):
+        with pytest.raises(ValueError, match="needs a reference"):
+            keys.top_up("credits", key, 50, reference=missing)  # type: ignore[arg-type]
+    keys.top_up("credits", key, 50, reference="pay-2")
     assert client.check("included", key, 13).from_balance == 3
     assert keys.refund("included", key, 1, charged_at_ms="now").to_balance == 1
     assert (keys.get("included", key).drawn, keys.get("included", key).balance) == (2, 48)

@@ -85,7 +85,10 @@ test("keys", async () => {
   assert((await keys.topUp("tokens", key, 50, { reference: "pay-1" })).repeated);
   assert.equal((await keys.topUps("tokens")).topUps[0]?.amount, 50);
   assert.equal((await keys.revokeTopUp("tokens", key, "pay-1")).amount, 50);
-  await keys.topUp("credits", key, 50);
+  for (const options of [undefined, { reference: undefined }, { reference: "" }]) {
+    await assert.rejects(keys.topUp("credits", key, 50, options as never), /needs a reference/);
+  }
+  await keys.topUp("credits", key, 50, { reference: "pay-2" });
   assert.equal((await client.check("included", key, { cost: 13 })).fromBalance, 3);
   assert.equal((await keys.refund("included", key, 1, { chargedAtMs: "now" })).toBalance, 1);
   assert.equal((await keys.get("included", key)).drawn, 2);

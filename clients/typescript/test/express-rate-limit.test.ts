@@ -118,7 +118,7 @@ test("the key's record applies", async (t) => {
   assert.equal((await middleware.getKey("ann"))?.totalHits, 7);
   assert(Number((await get()).headers.get("Retry-After")) > 60);
   await middleware.resetKey("ann");
-  await client.keys.topUp("quota", "ann", 2);
+  await client.keys.topUp("quota", "ann", 2, { reference: "pay-1" });
   assert.equal((await get()).headers.get("X-RateLimit-Limit"), "9");
   assert.equal(await admitted(), 8);
   await client.keys.set("quota", "ann", { unlimited: true });

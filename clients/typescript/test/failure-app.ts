@@ -24,7 +24,7 @@ async function callPartner(req: Request): Promise<void> {
 const operations: Record<string, (req: Request) => Promise<unknown>> = {
   partner: callPartner,
   debit: (req) => client.debit("units", key(req), 1),
-  topup: (req) => client.keys.topUp("units", key(req), 1),
+  topup: (req) => client.keys.topUp("units", key(req), 1, { reference: crypto.randomUUID() }),
   reserve: (req) =>
     client.withReservation("units", key(req), 10, async (reservation) => {
       await hold(req);

@@ -129,11 +129,25 @@ class AsyncKeys:
         )
 
     async def top_up(
-        self, policy: str, key: Key, amount: int, **fields: Unpack[options.TopUpKeyOptions]
+        self,
+        policy: str,
+        key: Key,
+        amount: int,
+        *,
+        reference: str,
+        **fields: Unpack[options.TopUpKeyOptions],
     ) -> models.KeyAdjusted:
-        """Gives a key more units. With a reference, a repeated payment event has no effect."""
+        """Gives a key more units. A repeat with the same reference has no effect."""
+        if not reference:
+            raise ValueError("a top-up needs a reference, such as the ID of its payment")
         return await self._change(
-            models.KeyAdjusted, "/v1/keys/topup", policy=policy, key=key, amount=amount, **fields
+            models.KeyAdjusted,
+            "/v1/keys/topup",
+            policy=policy,
+            key=key,
+            amount=amount,
+            reference=reference,
+            **fields,
         )
 
     async def revoke_top_up(
