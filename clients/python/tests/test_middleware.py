@@ -30,6 +30,7 @@ import tkcoord.django
 import tkcoord.fastapi
 import tkcoord.rest_framework
 import tkcoord.wsgi
+from tkcoord._address import _warn_of_proxy
 from tkcoord.asgi import RateLimitMiddleware, RefusalMiddleware
 from tkcoord.testing import Node
 
@@ -422,3 +423,18 @@ def test_websockets_are_limited(tkcoord_node: Node) -> None:
 def test_idempotency_key_must_be_a_boolean(value: Any) -> None:
     with pytest.raises(TypeError, match="True or False"):
         tkcoord.fastapi.rate_limit("api", idempotency_key=value)
+
+
+@each_framework
+def test_untrusted_proxy(
+    serve: Serve, tkcoord_node: Node, caplog: pytest.LogCaptureFixture
+) -> None:
+    _warn_of_proxy.cache_clear()
+    forwarded = {"X-Forwarded-For": "192.0.2.1"}
+    serve(export, "api", key="ann")("GET", forwarded)
+    get = serve(export, "api")
+    get()
+    assert "X-Forwarded-For" not in caplog.text
+    assert [get("GET", forwarded).status_code for _ in range(2)] == [200, 200]
+    trusts_proxy = serve is serve_flask
+    assert caplog.text.count("X-Forwarded-For") == (0 if trusts_proxy else 1)

@@ -1,4 +1,5 @@
 import { ConfigError } from "./errors.js";
+import { warnOnce } from "./runtime.js";
 
 const OCTET = "(?:25[0-5]|2[0-4]\\d|1\\d\\d|[1-9]?\\d)";
 const IPV4 = new RegExp(`^${OCTET}(?:\\.${OCTET}){3}$`);
@@ -16,6 +17,25 @@ export function addressKey(address: string | null | undefined): string {
   const [head = [], tail = []] = host.split("::").map((part) => part.split(":").filter(Boolean));
   const groups = [...head, ...Array(8 - head.length - tail.length).fill("0"), ...tail];
   return formatIPv6(`${groups.slice(0, 4).join(":")}::`) as string;
+}
+
+/** Returns the default key for a request of Express or Fastify. */
+export function defaultKey({
+  ip,
+  headers,
+}: {
+  ip?: string;
+  headers: Record<string, unknown>;
+}): string {
+  // Any user can send the header, so it must not make the request fail.
+  const forwardedFor = headers["x-forwarded-for"];
+  if (ip && forwardedFor && !String(forwardedFor).includes(ip)) {
+    warnOnce(
+      "a rate limit has ignored X-Forwarded-For: if this service is behind a proxy, all users " +
+        "share one limit until your server trusts that proxy, or you set the option key",
+    );
+  }
+  return addressKey(ip);
 }
 
 /** Like addressKey, but returns the whole of an IPv6 address. */

@@ -1,7 +1,7 @@
 // Middleware for Express, and for NestJS on top of it.
 
 import type { ErrorRequestHandler, Request, RequestHandler, Response } from "express";
-import { addressKey } from "./address.js";
+import { defaultKey } from "./address.js";
 import { findRefusal } from "./errors.js";
 import { createRule, type RuleOptions } from "./rule.js";
 import {
@@ -22,7 +22,7 @@ export type RateLimitOptions = RuleOptions<[req: Request, res: Response]>;
  * @example app.get("/report", rateLimit("reports", { key: (req) => req.user.id }), handler);
  */
 export function rateLimit(policy: string, options: RateLimitOptions = {}): Middleware {
-  const rule = createRule(policy, options, (req) => addressKey(req.ip));
+  const rule = createRule(policy, options, (req) => defaultKey(req));
 
   const middleware: RequestHandler = async (req, res, next) => {
     try {

@@ -1,7 +1,7 @@
 // A hook and an error handler for Fastify.
 
 import type { FastifyReply, FastifyRequest } from "fastify";
-import { addressKey } from "./address.js";
+import { defaultKey } from "./address.js";
 import { findRefusal } from "./errors.js";
 import { createRule, type RuleOptions, warnAboutPreflight } from "./rule.js";
 import { applyAdmission, isNodePreflight, replaceLimitHeaders } from "./server-response.js";
@@ -16,7 +16,7 @@ export type RateLimitOptions = RuleOptions<[request: FastifyRequest, reply: Fast
  * @example app.get("/report", { preHandler: rateLimit("reports") }, handler);
  */
 export function rateLimit(policy: string, options: RateLimitOptions = {}) {
-  const rule = createRule(policy, options, (request) => addressKey(request.ip));
+  const rule = createRule(policy, options, (request) => defaultKey(request));
 
   // Fastify would go on to the handler when an async hook ends, even if the user has disconnected.
   return (request: FastifyRequest, reply: FastifyReply, done: (error?: Error) => void): void => {

@@ -4,7 +4,7 @@ import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import fastify from "fastify";
 import { handleRefusals, rateLimit } from "tkcoord/fastify";
-import { awaitRelease, client, eventually, node, preflight } from "./setup.js";
+import { awaitRelease, client, collectWarnings, eventually, node, preflight } from "./setup.js";
 
 test("limits, refunds, preflights and streams", async (t) => {
   const app = fastify({ forceCloseConnections: true }).setErrorHandler(handleRefusals);
@@ -63,4 +63,14 @@ test("a denial after the request has timed out is no unhandled rejection", async
   await eventually(() => check.mock.callCount() > 0);
   await check.mock.calls[0]?.result;
   await setTimeout(10);
+});
+
+test("an untrusted proxy causes one warning", async (t) => {
+  const warnings = collectWarnings(t);
+  const headers = { "X-Forwarded-For": "192.0.2.1" };
+  for (const trustProxy of [true, false, false]) {
+    const app = fastify({ trustProxy }).get("/", { onRequest: rateLimit("api") }, () => "done");
+    assert.equal((await app.inject({ url: "/", headers })).statusCode, 200);
+    assert.equal(warnings.filter((text) => text.includes("proxy")).length, trustProxy ? 0 : 1);
+  }
 });

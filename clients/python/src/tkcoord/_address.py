@@ -4,7 +4,10 @@ import contextlib
 import functools
 import ipaddress
 import re
+from collections.abc import Mapping
+from typing import Any
 
+from tkcoord._background import log
 from tkcoord._errors import ConfigError
 
 # The key of all malformed addresses. If each were its own key, a user could choose any number.
@@ -25,6 +28,33 @@ def address_key(address: str | None) -> str:
     text = address.strip(" \t")
     # A forged address may be long, and must not stay in the cache.
     return _derive_key(text) if len(text) < 100 else _derive_key.__wrapped__(text)
+
+
+def environ_key(environ: Mapping[str, Any]) -> str:
+    """Returns the default key for a WSGI environment, or for the META of a Django request."""
+    return _default_key(environ.get("REMOTE_ADDR"), environ.get("HTTP_X_FORWARDED_FOR"))
+
+
+def scope_key(scope: Mapping[str, Any]) -> str:
+    """Returns the default key for an ASGI scope."""
+    address = scope["client"][0] if scope.get("client") else None
+    values = (value for name, value in scope.get("headers", ()) if name == b"x-forwarded-for")
+    return _default_key(address, b",".join(values).decode("latin-1"))
+
+
+def _default_key(address: str | None, forwarded_for: str | None) -> str:
+    # Any user can send the header, so it must not make the request fail.
+    if address and forwarded_for and address not in forwarded_for:
+        _warn_of_proxy()
+    return address_key(address)
+
+
+@functools.cache  # The warning is logged once.
+def _warn_of_proxy() -> None:
+    log.warning(
+        "tkcoord: a rate limit has ignored X-Forwarded-For. If this service is behind a proxy, all"
+        " users share one limit until your server trusts that proxy, or you set the option key"
+    )
 
 
 @functools.lru_cache(maxsize=4096)

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import Any, TypeAlias, Unpack
 
-from tkcoord._address import address_key
+from tkcoord._address import scope_key
 from tkcoord._async_io import ASYNC_IO
 from tkcoord._errors import RefusalError
 from tkcoord._response import (
@@ -97,7 +97,7 @@ class RateLimitMiddleware(RefusalMiddleware):
 
     def __init__(self, app: App, policy: str, **options: Unpack[RuleOptions]) -> None:
         super().__init__(app)
-        self._rule = Rule(policy, options, _client_address)
+        self._rule = Rule(policy, options, scope_key)
 
     async def _serve(
         self, limits: ResponseScope, scope: Scope, receive: Receive, send: Send
@@ -243,10 +243,6 @@ class _Response:
         await self.limits.refund_for(refusal.status_code, ASYNC_IO)
         self.is_replaced = True
         await _send_response(refusal, self.withheld_headers, "http.response", self.send_to_server)
-
-
-def _client_address(scope: Scope) -> str:
-    return address_key(scope["client"][0] if scope.get("client") else None)
 
 
 def _is_preflight(scope: Scope) -> bool:

@@ -10,7 +10,7 @@ from django.core.handlers.asgi import ASGIRequest
 from django.http import FileResponse, HttpRequest, HttpResponse, HttpResponseBase
 from django.utils.decorators import sync_and_async_middleware
 
-from tkcoord._address import address_key
+from tkcoord._address import environ_key
 from tkcoord._async_io import ASYNC_IO
 from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._errors import RefusalError
@@ -43,7 +43,7 @@ def rate_limit(policy: str, **options: Unpack[RuleOptions]) -> Callable[[View], 
     The result is also middleware. To limit a whole site, assign it to a name in a module, and list
     that name in MIDDLEWARE.
     """
-    rule = Rule(policy, options, lambda request: address_key(request.META.get("REMOTE_ADDR")))
+    rule = Rule(policy, options, lambda request: environ_key(request.META))
 
     def evaluate(request: HttpRequest) -> dict[str, Any] | None:
         try:

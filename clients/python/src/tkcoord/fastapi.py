@@ -7,7 +7,7 @@ from typing import Any, Unpack
 from fastapi import Depends, HTTPException, Response, params
 from fastapi.requests import HTTPConnection
 
-from tkcoord._address import address_key
+from tkcoord._address import scope_key
 from tkcoord._async_io import ASYNC_IO
 from tkcoord._errors import RefusalError
 from tkcoord._response import current_scope
@@ -70,4 +70,4 @@ def _declare(name: str, function: Callable[..., Any]) -> inspect.Parameter:
 
 
 async def _client_address(connection: HTTPConnection) -> str:
-    return address_key(connection.client.host if connection.client else None)
+    return scope_key(connection.scope)

@@ -6,7 +6,7 @@ from rest_framework.exceptions import APIException, Throttled
 from rest_framework.settings import api_settings
 from rest_framework.throttling import BaseThrottle
 
-from tkcoord._address import address_key
+from tkcoord._address import address_key, environ_key
 from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._errors import RefusalError
 from tkcoord._exchange import run_blocking
@@ -34,7 +34,7 @@ def _identify_user(request: Any) -> object:
         return request.user.pk
     # Without NUM_PROXIES, get_ident would return whatever the client has sent as X-Forwarded-For.
     if api_settings.NUM_PROXIES is None:
-        return address_key(request.META.get("REMOTE_ADDR"))
+        return environ_key(request.META)
     return address_key(BaseThrottle().get_ident(request))
 
 

@@ -7,7 +7,7 @@ from http import HTTPStatus
 from typing import Any, Unpack
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from tkcoord._address import address_key
+from tkcoord._address import environ_key
 from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._errors import RefusalError
 from tkcoord._exchange import run_blocking
@@ -87,7 +87,7 @@ class RateLimitMiddleware(RefusalMiddleware):
 
     def __init__(self, app: WSGIApplication, policy: str, **options: Unpack[RuleOptions]) -> None:
         super().__init__(app)
-        self._rule = Rule(policy, options, lambda environ: address_key(environ.get("REMOTE_ADDR")))
+        self._rule = Rule(policy, options, environ_key)
         if self._flask:
             hooks = self._flask.before_request_funcs.setdefault(None, [])
             hooks.insert(len(hooks) if callable(options.get("key")) else 0, self._admit_in_flask)
