@@ -134,6 +134,9 @@ func assignExpiry(paths []string, c *fsm.KeyChange) error {
 		return fieldError("expires_in_ms", c.ExpiresIn, "either that or expires_at_ms")
 	case !isSelected && c.ExpiresIn == 0:
 		return nil
+	case c.ExpiresIn != 0 && r.SetsException() && c.Fields&fsm.FieldPlan != 0 && r.Plan != "" && r.PlanExpiresAt == 0:
+		// The caller may mean a trial, whose plan would never end. expires_at_ms is accepted, because exported records have it.
+		return fieldError("expires_in_ms", c.ExpiresIn, "the plan and the exception in separate calls, because it can end only one of them")
 	case r.SetsException():
 	case r.PlanExpiresAt != 0 && (at != 0 || c.ExpiresIn != 0):
 		return fieldError("plan_expires_at_ms", r.PlanExpiresAt, "no second expiry, because the change sets no exception")

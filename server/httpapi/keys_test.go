@@ -59,6 +59,7 @@ func TestKeys(t *testing.T) {
 		time.Sleep(6 * time.Second)
 		c.post("/v1/check", checkAnn).want(200, "allowed=true", "limit=20")
 		ann("set", `, "unlimited": true, "replace": true`).want(200, `status.record={"unlimited":true}`)
+		ann("set", `, "plan": "pro", "limit": 50, "expires_in_ms": 5000`).want(422)
 		ann("set", `, "unlimited": true, "note": "T-2", "expires_in_ms": 5000`).want(200, "status.unlimited=true")
 		time.Sleep(6 * time.Second)
 		c.get("/v1/key?policy=api&key=ann").want(200, "limit=10")
