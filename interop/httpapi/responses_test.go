@@ -84,6 +84,9 @@ func testLostResponse(t *testing.T, c *cluster) {
 		forward.ServeHTTP(httptest.NewRecorder(), r)
 		switch r.URL.Path {
 		case "/v1/keys/topup":
+			if r.Header.Get("Idempotency-Key") == "" { // The top-up would still count once, because it has a reference.
+				t.Error("a change of a key has no idempotency key")
+			}
 			respondWithProblem(w, http.StatusServiceUnavailable, "OUTCOME_UNKNOWN")
 			return
 		case "/v1/debit":
