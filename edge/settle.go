@@ -173,9 +173,10 @@ func (r *Reservation) observe(costs []int64) {
 
 // Settle ends the reservation with the given ID, which another process with the same credentials
 // may have made. costs has the real cost of each part, which may be 0; that of a final part must be
-// its original cost. A single cost stands for all parts that are not final, if their estimates are
-// equal. A cost below its estimate gives the difference back. A cost above it is charged in full,
-// even beyond the limit. For 10 minutes after the expiry, both still apply under fixed windows.
+// its original cost. A single cost stands for all parts that are not final, if it is 0 or their
+// estimates are equal. A cost below its estimate gives the difference back. A cost above it is
+// charged in full, even beyond the limit. For up to 10 minutes after the expiry, both still apply
+// under fixed windows.
 // The reservation's permits are released, and the costs of their parts are ignored.
 //
 // Settle uses only the values of ctx, so it works after a client has disconnected. It retries for

@@ -162,7 +162,7 @@ export class Client {
    *
    * @throws DeniedError if the estimate does not fit, or no permit is free. Work does not run then.
    * @throws PermitLostError if the permits were lost before work ended.
-   * @throws APIError if work has set an invalid cost, such as one cost for unequal estimates.
+   * @throws APIError if work has set an invalid cost. Unequal estimates need 0 or a list.
    */
   async withReservation<T>(
     policy: string,

@@ -199,7 +199,7 @@ class AsyncClient:
         Raises:
             DeniedError: The estimate does not fit, or no permit is free. The block does not run.
             PermitLostError: The permits were lost before the block ended.
-            APIError: The block has set an invalid cost, such as one cost for unequal estimates.
+            APIError: The block has set an invalid cost. Unequal estimates need 0 or a list.
         """
         estimates = [cost, *(part.get("cost", 1) for part in options.get("also") or ())]
         hold = ReservationHold(
