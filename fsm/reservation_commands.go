@@ -154,7 +154,7 @@ func (e *reservationEngine) nextNumber() uint64 {
 type Settle struct {
 	ID string
 	// Costs has one element for each part of the Charge, in [0, strategy.MaxCost]. A single
-	// element stands for all parts that are not final, if their estimates are equal. Otherwise that
+	// element stands for all parts that are not final, if it is 0 or their estimates are equal. Otherwise that
 	// of a final part must be its original cost, and that of a part with permits is ignored.
 	Costs []int64
 	// Owner must equal ReservationTerms.Owner.
@@ -283,7 +283,7 @@ func (r *reservation) costsOfParts(given []int64) ([]int64, error) {
 			continue
 		case first < 0:
 			first = i
-		case r.estimates[i] != r.estimates[first]:
+		case r.estimates[i] != r.estimates[first] && given[0] != 0: // The parts may count different units, but 0 is the same in all.
 			return nil, fieldError("cost", given[0], "one cost for each of the %d parts, because their estimates differ", len(costs))
 		}
 		costs[i] = given[0]

@@ -232,6 +232,12 @@ func TestReservationsInRegions(t *testing.T) {
 		atParis.wantCount("tokens", "mixed", 5, 0)
 		atParis.wantCount("own", "mixed", 6, 0)
 		atParis.wantCount("own", "requests", 1, 0)
+
+		// A single cost of 0 stands for estimates that differ, within one cluster and across both.
+		id = atParis.reserve("", estimate("tokens", "a", 50), estimate("tokens", "b", 30), requests, parts[2]).GetReservationId()
+		if got := atParis.settle(id, 0).GetCosts(); !slices.Equal(got, []int64{0, 0, 1, 0}) {
+			t.Errorf("a cost of 0 has charged %v", got)
+		}
 	})
 }
 

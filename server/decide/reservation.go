@@ -81,13 +81,13 @@ func (id MixedID) HasPermits(side int) bool {
 
 // CheckCosts returns an error unless the number of costs in a settlement fits the reservation.
 func (id MixedID) CheckCosts(costs []int64) error {
-	isOneForAll := len(costs) == 1 && !strings.ContainsAny(id.layout, differingLetters)
+	isOneForAll := len(costs) == 1 && (costs[0] == 0 || !strings.ContainsAny(id.layout, differingLetters))
 	if len(costs) == id.Len() || isOneForAll {
 		return nil
 	}
 	return &fsm.FieldError{
 		Field: "costs", Value: fmt.Sprintf("%d of them", len(costs)),
-		Want: fmt.Sprintf("one for each of the %d parts, or a single one if all estimates are equal", id.Len()),
+		Want: fmt.Sprintf("one for each of the %d parts, or a single one if it is 0 or all estimates are equal", id.Len()),
 	}
 }
 
