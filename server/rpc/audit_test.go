@@ -84,7 +84,7 @@ func TestAuditSurvivesALeader(t *testing.T) {
 
 	broken := errors.New("the disk is full")
 	run := incoming.WithCaller(ctx, &incoming.Caller{Address: "here", Node: asked.cfg.ID, Wall: int64(noon)})
-	if err := asked.Services().Auditor().Run(run, service.Change{Action: "snapshot save", Target: "a\x1bfile"},
+	if err := reader.Services().Auditor().RunAsLeader(run, service.Change{Action: "snapshot save", Target: "a\x1bfile"},
 		func() error { return broken }); !errors.Is(err, broken) {
 		t.Errorf("got %v", err)
 	}

@@ -257,7 +257,7 @@ func (a *Admin) TransferLeadership(
 	ctx context.Context, req *tkcoordv1.TransferLeadershipRequest,
 ) (*tkcoordv1.TransferLeadershipResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.TransferLeadership, func() (*tkcoordv1.TransferLeadershipResponse, error) {
-		err := a.audit.runAsLeader(ctx, Change{Action: transport.AuditTransfer, Target: req.NodeId, Before: a.node.ID()}, func() error {
+		err := a.audit.RunAsLeader(ctx, Change{Action: transport.AuditTransfer, Target: req.NodeId, Before: a.node.ID()}, func() error {
 			return a.node.Transfer(ctx, req.NodeId)
 		})
 		if err != nil {
@@ -273,7 +273,7 @@ func (a *Admin) RemoveMember(ctx context.Context, req *tkcoordv1.RemoveMemberReq
 		// NB: Later leaders read the ID of the removed Raft server from the Before field of this
 		// audit record.
 		change := Change{Action: transport.AuditRemove, Target: req.NodeId, Before: a.node.ServerID(req.NodeId)}
-		return &tkcoordv1.RemoveMemberResponse{}, a.audit.runAsLeader(ctx, change, func() error {
+		return &tkcoordv1.RemoveMemberResponse{}, a.audit.RunAsLeader(ctx, change, func() error {
 			return a.node.Remove(ctx, req.NodeId)
 		})
 	})

@@ -92,24 +92,14 @@ func (a *Auditor) noteOf(by incoming.Caller, c Change) fsm.AuditNote {
 	}
 }
 
-// Run calls do, which makes a change that is not itself a command in the log, and writes two audit
-// records: one before the change and one with its outcome. If the first record cannot be committed,
-// do is not called. ctx must be the context of the request that asked for the change. Run works on
-// any node.
-func (a *Auditor) Run(ctx context.Context, c Change, do func() error) error {
-	return a.run(ctx, c, a.commit, do)
-}
-
-// runAsLeader is like Run, but for changes that only the leader can make. If this node loses
-// leadership during the change, the next leader writes the second record.
-func (a *Auditor) runAsLeader(ctx context.Context, c Change, do func() error) error {
-	return a.run(ctx, c, a.CommitAsLeader, do)
-}
-
-func (a *Auditor) run(ctx context.Context, c Change, commit func(context.Context, fsm.AuditNote) (uint64, error), do func() error) error {
+// RunAsLeader calls do, which makes a change that is not itself a command in the log, and writes two
+// audit records: one before the change and one with its outcome. If the first record cannot be
+// committed, as on a follower, do is not called. If this node loses leadership during the change, the
+// next leader writes the second record. ctx must be the context of the request for the change.
+func (a *Auditor) RunAsLeader(ctx context.Context, c Change, do func() error) error {
 	note := a.newNote(ctx, c)
 	note.Outcome = fsm.AuditBegun
-	number, err := commit(ctx, note)
+	number, err := a.CommitAsLeader(ctx, note)
 	if err != nil {
 		return err
 	}
@@ -119,7 +109,7 @@ func (a *Auditor) run(ctx context.Context, c Change, commit func(context.Context
 	// Commit the outcome even if the caller has disconnected.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditCommitTimeout)
 	defer cancel()
-	if _, endErr := commit(ctx, note); endErr != nil && !errors.Is(endErr, transport.ErrNotLeader) {
+	if _, endErr := a.CommitAsLeader(ctx, note); endErr != nil && !errors.Is(endErr, transport.ErrNotLeader) {
 		a.logger.Warn("failed to commit the outcome of an audited change", "number", number, "outcome", note.Outcome.String(),
 			"err", endErr)
 	}
