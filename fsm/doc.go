@@ -100,7 +100,7 @@
 //  5. Add its prefix to engines_test.go, its calls to engines_calls_test.go, and a transcript to
 //     testdata.
 //
-// New commands and records need a new log format once a release exists; see [Format].
+// New commands and records need a new log format; see [Format].
 //
 // This package is not a stable API.
 package fsm

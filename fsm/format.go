@@ -27,8 +27,9 @@ import (
 //     until the cluster version has reached that format.
 type Format uint8
 
-// OldestFormat is the oldest log format that this release can read. Before version 1.0, a release
-// may raise it and thereby require a new log. From 1.0 on it will not change.
+// OldestFormat is the oldest log format that this release can read. It is the format of 0.1.0,
+// and must not be raised: each release reads the data of the previous one, which may still contain
+// entries and snapshots of any earlier format.
 const OldestFormat Format = 8
 
 // currentFormat is the constant to increase in a release that changes the log format. Other code
@@ -38,9 +39,8 @@ const currentFormat Format = 8
 // Errors for a log or a snapshot that this release cannot read. An error of Apply that wraps one of
 // them also wraps ErrHalt, and an error of Restore also wraps ErrSnapshot.
 var (
-	// ErrOldFormat means that an older release wrote the data, in a format that this release no
-	// longer reads.
-	ErrOldFormat = errors.New("it was written by an earlier version of tkcoord, and this version needs a new log; " +
+	// ErrOldFormat means that a development version from before the first release wrote the data.
+	ErrOldFormat = errors.New("it was written by a development version before tkcoord 0.1.0, and this version needs a new log; " +
 		"to keep the policies, save them with `tkcoord policy get` of the earlier version, " +
 		"start this one with an empty data directory, and give them to `tkcoord policy apply`")
 	// ErrNewFormat means that a newer release wrote the data, in a format that this release cannot

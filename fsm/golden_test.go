@@ -16,8 +16,8 @@ import (
 )
 
 // TestEncodings compares the encodings of commands, an entry and a snapshot with a golden file, so
-// that no encoding changes by accident. Before version 1.0, -update may rewrite the file. From 1.0
-// on the file must never change: the log of every release must stay readable, and a changed
+// that no encoding changes by accident. -update rewrites the file, but once a format has been
+// released, its file must never change: the log of every release must stay readable, and a changed
 // encoding is a new format with its own file.
 func TestEncodings(t *testing.T) {
 	var out bytes.Buffer

@@ -103,6 +103,8 @@ type anyTable interface {
 	saveAll(*Machine, *Image) error
 	// kind returns the kind of the table's records in snapshots.
 	kind() byte
+	// recordName returns what messages call one record.
+	recordName() string
 	tableHooks() *hooks
 }
 
@@ -232,6 +234,8 @@ func (e *tableSpec[V]) asSized(s *state) sized { return e.of(s) }
 func (e *tableSpec[V]) resetExpiry(s *state)   { cow.ResetExpiry(e.of(s)) }
 func (e *tableSpec[V]) prefetch(s *state)      { cow.Prefetch(e.of(s)) }
 func (e *tableSpec[V]) kind() byte             { return e.record }
+
+func (e *tableSpec[V]) recordName() string { return e.name }
 
 func (e *tableSpec[V]) beginEntry(s *state) { cow.RefreshOnRead(e.of(s), true) }
 

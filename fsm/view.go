@@ -184,6 +184,16 @@ func (m *Machine) PolicyVersion() uint64 { return m.policyVersion }
 // and the number of sessions.
 func (m *Machine) Sizes() (budgets, edges int) { return m.countKeyStates(), m.sessions.count() }
 
+// CountRecords returns the number of records of every kind, by the name of the kind, such as "reservation". A kind without
+// records has the number 0. Expired records count until they are removed.
+func (m *Machine) CountRecords() map[string]int {
+	counts := make(map[string]int)
+	for _, t := range m.tables {
+		counts[t.recordName()] += t.len(&m.state)
+	}
+	return counts
+}
+
 // Idle reports whether the machine has no records other than policies, sessions, stored responses,
 // tombstones, key records and audit records. Expired records count until they are removed.
 func (m *Machine) Idle() bool {

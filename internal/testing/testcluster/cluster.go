@@ -89,11 +89,16 @@ func WithServerConfig(configure func(*server.Config)) Option {
 // cluster is stopped when the test ends.
 func NewCluster(t testing.TB, policies string, opts ...Option) *Cluster {
 	t.Helper()
-	links := memnet.New(memnet.Config{})
-	c := &Cluster{t: t, name: "test", network: &network{Network: links, client: links.NewHost(clientIP)}}
-	t.Cleanup(awaitBackgroundTimers)
+	c := newRoot(t)
 	c.start(c.parse(policies), opts)
 	return c
+}
+
+// newRoot returns a cluster without nodes in a new network.
+func newRoot(t testing.TB) *Cluster {
+	links := memnet.New(memnet.Config{})
+	t.Cleanup(awaitBackgroundTimers)
+	return &Cluster{t: t, name: "test", network: &network{Network: links, client: links.NewHost(clientIP)}}
 }
 
 // NewRegion starts a cluster that is a region of c, and waits until the region has received the
@@ -107,8 +112,8 @@ func (c *Cluster) NewRegion(name string, opts ...Option) *Cluster {
 	return region
 }
 
-// start creates the nodes and bootstraps the cluster.
-func (c *Cluster) start(policies []policy.Policy, opts []Option) {
+// createNodes configures the nodes of a new cluster without starting them.
+func (c *Cluster) createNodes(opts []Option) {
 	c.t.Helper()
 	c.options = options{nodes: 1, logger: slog.New(slog.DiscardHandler)}
 	for _, opt := range opts {
@@ -127,6 +132,12 @@ func (c *Cluster) start(policies []policy.Policy, opts []Option) {
 			n.Kill()
 		}
 	})
+}
+
+// start creates the nodes and bootstraps the cluster.
+func (c *Cluster) start(policies []policy.Policy, opts []Option) {
+	c.t.Helper()
+	c.createNodes(opts)
 	for _, n := range c.Nodes {
 		n.start()
 	}

@@ -11,14 +11,16 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// Backup returns the present state of the cluster, for Restore.
+// Backup returns the file that "tkcoord snapshot save" would write now, for Restore.
 func (c *Cluster) Backup() []byte {
 	c.t.Helper()
-	replica := c.Leader().server.Node().Replica()
-	view := replica.Freeze()
-	defer replica.Release(view)
 	var b bytes.Buffer
-	if _, err := view.WriteTo(&b); err != nil {
+	backup, err := c.Leader().server.Node().Backup(c.t.Context())
+	if err == nil {
+		defer backup.Release()
+		_, err = backup.WriteTo(&b)
+	}
+	if err != nil {
 		c.t.Fatalf("servertest: back up cluster %s: %v", c.name, err)
 	}
 	return b.Bytes()
@@ -45,7 +47,7 @@ func (c *Cluster) restore(backup []byte, reopen bool) {
 	n := c.Nodes[0]
 	c.Nodes = c.Nodes[:1]
 	n.config.Node.DataDir, n.config.Node.OpenDisk = filepath.Join(c.t.TempDir(), "restored"), server.DefaultConfig().Node.OpenDisk
-	m, err := fsm.Restore(bytes.NewReader(backup))
+	_, m, err := transport.ReadBackup(bytes.NewReader(backup))
 	if err == nil {
 		now := clock.Millis(time.Now().UnixMilli())
 		note := fsm.AuditNote{Who: "servertest", Wall: now, What: transport.AuditRestore}
