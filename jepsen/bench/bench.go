@@ -39,7 +39,9 @@ type Config struct {
 	Redis string
 	// Ratelimit is the path of the server of envoyproxy/ratelimit, "" leaves it out. It needs Redis.
 	Ratelimit string
-	Progress  io.Writer
+	// Wrk is the path of the HTTP load generator wrk, "" leaves it out.
+	Wrk      string
+	Progress io.Writer
 
 	// standalone makes the only node of each cluster run with --standalone.
 	standalone bool
@@ -155,6 +157,7 @@ const (
 	noEtcd       = "etcd: no etcd program found (Debian's package is etcd-server)"
 	noGubernator = "Gubernator: no gubernator program found"
 	noRatelimit  = "envoyproxy/ratelimit: it needs --ratelimit, and Redis"
+	noWrk        = "wrk: no wrk program found (Debian's package is wrk)"
 	noRedis      = "Redis: no redis-server or valkey-server program found (Debian's package is redis-server)"
 )
 

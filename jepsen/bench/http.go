@@ -30,8 +30,7 @@ func (t *contest) enterHTTP(ctx context.Context, cl *cluster) error {
 
 // checkOverHTTP sends one check, which must be allowed.
 func checkOverHTTP(ctx context.Context, client *http.Client, url, policy, key string) error {
-	body := fmt.Sprintf(`{"policy": %q, "key": %q, "cost": 1}`, policy, key)
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, strings.NewReader(body))
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, strings.NewReader(checkBody(policy, key)))
 	if err != nil {
 		return err
 	}
@@ -52,4 +51,9 @@ func checkOverHTTP(ctx context.Context, client *http.Client, url, policy, key st
 		return fmt.Errorf("%w: %s %s", errDenied, res.Status, text)
 	}
 	return nil
+}
+
+// checkBody returns the body of a request to /v1/check.
+func checkBody(policy, key string) string {
+	return fmt.Sprintf(`{"policy": %q, "key": %q, "cost": 1}`, policy, key)
 }

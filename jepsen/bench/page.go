@@ -22,6 +22,9 @@ var (
 	latencyLayout = layout{"| | p50 | p99 | server CPU for each |\n|---|--:|--:|--:|", func(r Row) string {
 		return fmt.Sprintf("%s ms | %s ms | %s µs", rounded(r.P50), rounded(r.P99), rounded(r.CPU))
 	}}
+	timelyLayout = layout{"| | highest rate | late checks at each rate |\n|---|--:|---|", func(r Row) string {
+		return rounded(r.Value) + " | " + r.Note
+	}}
 	clientLayout = layout{"| | caller's CPU for each | per second | p50 |\n|---|--:|--:|--:|", func(r Row) string {
 		return fmt.Sprintf("%s µs | %s | %s ms", rounded(r.CPU), rounded(r.Value), rounded(r.P50))
 	}}
@@ -49,12 +52,13 @@ type pageTable struct {
 // pageTables lists the tables of the default run.
 var pageTables = []pageTable{
 	{"checks", loadLayout, []string{
-		sdkChecks, unaryChecks, httpChecks, envoyChecks, durableRedis, memoryRedis, gubernatorChecks, ratelimitChecks,
+		sdkChecks, unaryChecks, httpChecks, wrkChecks, envoyChecks, durableRedis, memoryRedis, gubernatorChecks, ratelimitChecks,
 	}},
 	{"one-caller", latencyLayout, []string{
 		sdkChecks + oneCaller, unaryChecks + oneCaller, httpChecks + oneCaller, envoyChecks + oneCaller,
 		durableRedis + oneCaller, memoryRedis + oneCaller, gubernatorChecks + oneCaller, ratelimitChecks + oneCaller,
 	}},
+	{"timely", timelyLayout, []string{envoyChecks + inTime, ratelimitChecks + inTime}},
 	{"low-rates", loadLayout, []string{atRate(lowRates[0]), atRate(lowRates[1])}},
 	{"reservations", loadLayout, []string{settledReservations}},
 	{"local", localLayout, []string{allowOneKey, allowManyKeys, guardSlot, localLimiter}},
@@ -150,7 +154,8 @@ func (r *Report) formatTable(l layout, names []string) (string, error) {
 		if i < 0 {
 			return "", fmt.Errorf("the page needs the row %q, which was not measured", name)
 		}
-		lines = append(lines, fmt.Sprintf("| %s | %s |\n", strings.TrimSuffix(name, oneCaller), l.cells(r.Rows[i])))
+		label := strings.TrimSuffix(strings.TrimSuffix(name, oneCaller), inTime)
+		lines = append(lines, fmt.Sprintf("| %s | %s |\n", label, l.cells(r.Rows[i])))
 	}
 	return strings.Join(lines, ""), nil
 }

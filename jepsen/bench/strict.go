@@ -19,6 +19,7 @@ const (
 	sdkChecks           = "tkcoord, Go SDK"
 	unaryChecks         = "tkcoord, gRPC"
 	httpChecks          = "tkcoord, HTTP"
+	wrkChecks           = "tkcoord, HTTP from wrk"
 	envoyChecks         = "tkcoord, Envoy's service"
 	busyHTTPChecks      = "tkcoord, HTTP, busy keys"
 	ratelimitChecks     = "envoyproxy/ratelimit"
@@ -40,6 +41,7 @@ var strictRatios = []struct{ ours, theirs string }{
 	{unaryChecks, memoryRedis},
 	{unaryChecks, gubernatorChecks},
 	{httpChecks, durableRedis},
+	{httpChecks, wrkChecks},
 	{envoyChecks, ratelimitChecks},
 	{busyHTTPChecks, ratelimitChecks},
 	{sdkChecks, syncedRedis},
@@ -60,7 +62,9 @@ type contender struct {
 	traffic demand
 	cpu     func() time.Duration
 	check   checkFunc
-	samples []sample
+	// runProgram, if it is not nil, measures with an external load generator instead of check.
+	runProgram func(context.Context, time.Duration) (sample, error)
+	samples    []sample
 }
 
 // A contest is the contenders of one run, and the processes and connections that they use.
@@ -102,7 +106,10 @@ func (c *Config) strictChecks(ctx context.Context, r *Report) error {
 			return err
 		}
 	}
-	return t.run(ctx, c, r)
+	if err := t.run(ctx, c, r); err != nil {
+		return err
+	}
+	return t.findTimelyRates(ctx, c, r)
 }
 
 // run measures the contenders in turns, and adds their rows and ratios to r.
@@ -132,6 +139,9 @@ func (t *contest) run(ctx context.Context, c *Config, r *Report) error {
 }
 
 func (x *contender) measure(ctx context.Context, round int, d time.Duration) (sample, error) {
+	if x.runProgram != nil {
+		return x.runProgram(ctx, d)
+	}
 	keys, draw := x.traffic.names(), make([]func() int, x.callers)
 	for caller := range draw {
 		draw[caller] = x.traffic.draws(uint64(round*x.callers + caller))
@@ -185,7 +195,7 @@ func (t *contest) enterUnary(cl *cluster, rates []int) error {
 	return nil
 }
 
-func (t *contest) enterTkcoord(ctx context.Context, c *Config, _ *Report) error {
+func (t *contest) enterTkcoord(ctx context.Context, c *Config, r *Report) error {
 	cl, err := startCluster(ctx, c, "checks", "--api=127.0.0.1:0", "--envoy=127.0.0.1:0")
 	if err != nil {
 		return err
@@ -196,7 +206,7 @@ func (t *contest) enterTkcoord(ctx context.Context, c *Config, _ *Report) error 
 		return err
 	}
 	return errors.Join(
-		t.enterSDK(ctx, cl), t.enterUnary(cl, lowRates), t.enterHTTP(ctx, cl),
+		t.enterSDK(ctx, cl), t.enterUnary(cl, lowRates), t.enterHTTP(ctx, cl), t.enterWrk(ctx, c, r, cl),
 		t.enterEnvoyService(envoyChecks, cl.cpu, envoy), t.enterReservations(cl),
 	)
 }

@@ -26,11 +26,12 @@ type runOptions struct {
 	gubernator string
 	redis      string
 	ratelimit  string
+	wrk        string
 }
 
 func newRunCommand() *cobra.Command {
 	o := runOptions{
-		etcd: "auto", gubernator: "auto", redis: "auto", ratelimit: "off",
+		etcd: "auto", gubernator: "auto", redis: "auto", ratelimit: "off", wrk: "auto",
 		cfg: bench.Config{Nodes: 3, Duration: time.Second, Rounds: 5, Kills: 9, Holders: 100_000},
 	}
 	cmd := &cobra.Command{
@@ -39,10 +40,11 @@ func newRunCommand() *cobra.Command {
 		Args:  cobra.NoArgs,
 		Long: `Starts clusters of node processes on loopback with data in a temporary
 directory, puts load on them and prints a table. By default it makes the
-measurements of docs/performance.md, which take about six minutes:
+measurements of docs/performance.md, which take about nine minutes:
 
   checks      strict checks through every API, reservations and busy keys over
-              HTTP, beside Gubernator, Redis and envoyproxy/ratelimit
+              HTTP, beside Gubernator, Redis and envoyproxy/ratelimit; also the
+              highest rate at which 99.9 % of Envoy's checks take at most 20 ms
   local       decisions that the SDK makes in its process, beside x/time/rate
   throughput  grants of leases, batches of checks and checks that nodes answer
               from their leases, beside etcd
@@ -93,6 +95,7 @@ Every grant is replicated and synced. No other machine is involved.`,
 	f.StringVar(&o.gubernator, "gubernator", o.gubernator, "`path` of the gubernator program; auto looks for it, off leaves it out")
 	f.StringVar(&o.redis, "redis", o.redis, "`path` of redis-server or valkey-server; auto looks for them, off leaves them out")
 	f.StringVar(&o.ratelimit, "ratelimit", o.ratelimit, "`path` of the server of envoyproxy/ratelimit; off leaves it out")
+	f.StringVar(&o.wrk, "wrk", o.wrk, "`path` of the load generator wrk; auto looks for it, off leaves it out")
 	f.StringVar(&o.out, "out", "", "`directory` with performance.md, whose tables are replaced; needs all of the other programs")
 	f.StringVar(&o.json, "json", "", "`file` to write the report to as JSON")
 	return cmd
@@ -144,12 +147,16 @@ func (o *runOptions) findOthers() (err error) {
 	if err != nil {
 		return err
 	}
+	o.cfg.Wrk, err = findProgram("wrk", o.wrk, "wrk")
+	if err != nil {
+		return err
+	}
 	if o.hasOwnTables() {
 		o.cfg.Etcd, o.cfg.Gubernator, o.cfg.Ratelimit = "", "", "" // The report must not name programs that have not run.
 		return nil
 	}
-	if o.out != "" && slices.Contains([]string{o.cfg.Etcd, o.cfg.Gubernator, o.cfg.Redis, o.cfg.Ratelimit}, "") {
-		return errors.New("--out needs etcd, gubernator, redis-server and --ratelimit; docs/performance.md says how to install them")
+	if o.out != "" && slices.Contains([]string{o.cfg.Etcd, o.cfg.Gubernator, o.cfg.Redis, o.cfg.Ratelimit, o.cfg.Wrk}, "") {
+		return errors.New("--out needs etcd, gubernator, redis-server, wrk and --ratelimit; docs/performance.md says how to install them")
 	}
 	return nil
 }
