@@ -6,7 +6,7 @@
 // and windows are aligned to it. A holder's monotonic clock only measures durations. Wall clocks
 // are used only to steer C towards civil time; no guarantee depends on them.
 //
-// docs/guarantees.md proves the lemmas that these functions implement.
+// docs/proofs/leases.md proves the lemmas that these functions implement.
 //
 // This package is not a stable API.
 package clock

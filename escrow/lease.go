@@ -11,7 +11,7 @@ import (
 type Nanos = clock.Nanos
 
 // A Lease is a Holding with a deadline, from which requests spend credits. It enforces the rules on
-// which the proof in docs/guarantees.md relies: at most granted − returned credits are ever spent,
+// which the proof in docs/proofs/leases.md relies: at most granted − returned credits are ever spent,
 // nothing is spent at or after the deadline, and credits become unspendable before they count as
 // returned.
 //

@@ -9,7 +9,7 @@ import (
 )
 
 // This file has the rules of a recall, by which the owner of a budget gets leased credits back
-// before it denies a request; see G8 in docs/guarantees.md. The limit never depends on these rules.
+// before it denies a request; see G8 in docs/proofs/denials.md. The limit never depends on these rules.
 // A recall only asks holders to report their usage or to return credits earlier than they would
 // have, and credits come back only through Report.
 

@@ -7,7 +7,7 @@ import (
 
 // The owner cannot know how many credits a crashed holder had spent, so the key loses all credits that
 // the holder had not reported. This file bounds that loss in long windows, and ends the uncertainty
-// once the holder can neither report nor spend any more. See docs/guarantees.md, "Unreported credits".
+// once the holder can neither report nor spend any more. See docs/proofs/denials.md, "Unreported credits".
 
 const (
 	// LongWindow is the length in ms from which the unreported credits of a window are bounded.

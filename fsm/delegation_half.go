@@ -53,7 +53,7 @@ func (u *usage) timeUntilFree(x *part, units escrow.Credits, now clock.Millis) c
 // A half is what one side, the home or the root, may admit of one limit of a delegated key. Both sides start from the
 // key's usage at the delegation, and charge each of their own costs to it twice. A limit is linear in the costs, so if
 // the requests of each side fit at twice their cost, then those of both sides together fit at their real cost. See G11 in
-// docs/guarantees.md. All instants are on the root's clock.
+// docs/proofs/regions.md. All instants are on the root's clock.
 type half struct {
 	// policy is the name of the policy or, for a further window, of the derived policy.
 	policy string

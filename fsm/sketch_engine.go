@@ -23,7 +23,7 @@ import (
 // goes to one level, and the others drain.
 //
 // Invariant: if a key has no record, its estimate covers all of its usage that still counts (see
-// strategy.Summary). docs/guarantees.md has the argument.
+// strategy.Summary). docs/proofs/denials.md has the argument.
 type sketchEngine struct {
 	m *Machine // nil in a View
 

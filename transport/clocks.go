@@ -52,7 +52,7 @@ func NewClusterClock(c Clocks) *ClusterClock {
 }
 
 // SetRates sets the clock rate bounds with which the cluster was bootstrapped. Lemma 1 in
-// docs/guarantees.md requires that every leader uses the same bounds.
+// docs/proofs/leases.md requires that every leader uses the same bounds.
 func (c *ClusterClock) SetRates(r clock.Rates) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -23,7 +23,7 @@ const barrierTimeout = 10 * time.Second
 // lead returns an error, the node gives up leadership.
 func (n *Node) lead(ctx context.Context, term uint64) error {
 	// NB: only after the barrier has this node applied every stamp that earlier leaders committed.
-	// Lemma 1 in docs/guarantees.md requires that the clock continues from the newest of them.
+	// Lemma 1 in docs/proofs/leases.md requires that the clock continues from the newest of them.
 	if err := hraft.Await(ctx, n.raft.Barrier(barrierTimeout)); err != nil {
 		return fmt.Errorf("barrier of term %d: %w", term, err)
 	}

@@ -11,7 +11,7 @@ import (
 // A lone voter is the only voter of its cluster. No other node decides requests while it restarts, so
 // it skips the two waits of a starting cluster: Raft's timeout before the election, and the repeated
 // measurements before the clock step. Neither wait is needed for the guarantees; see "A lone voter"
-// in docs/guarantees.md.
+// in docs/proofs/leases.md.
 
 // maxPlausibleDowntime is the largest lag of the cluster clock that a lone voter attributes to its own
 // downtime after a single measurement. A larger lag is more likely a wall clock that has not been set

@@ -1,7 +1,7 @@
 ------------------------------- MODULE Lease -------------------------------
 (* Leases on one budget, and the rules of time that keep them safe: what      *)
-(* docs/guarantees.md proves in prose and jepsen/model/real explores in the   *)
-(* real code, in as few lines as it can be said.                              *)
+(* docs/proofs/leases.md proves in prose and jepsen/model/real explores in    *)
+(* the real code, in as few lines as it can be said.                          *)
 (*                                                                            *)
 (* The cluster is a sequence of committed entries; `now' is the stamp of the  *)
 (* newest, and nodes that can lead differ only in the pair that they noted    *)

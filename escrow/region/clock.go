@@ -66,7 +66,7 @@ type ParentState struct {
 }
 
 // Latest returns an upper bound on the root's clock when the clock of the region's leader shows
-// now (Lemma 3 in docs/guarantees.md). The region computes lease TTLs from this bound. Latest
+// now (Lemma 3 in docs/proofs/regions.md). The region computes lease TTLs from this bound. Latest
 // returns 0 and false unless the clock sample is from the given term, because the clock of a new
 // leader may be behind that of the previous one.
 func (p *ParentState) Latest(term uint64, now clock.Millis) (at clock.Millis, ok bool) {

@@ -7,7 +7,7 @@ import (
 )
 
 // Halves are the states of a key that two sides, its home and the root, have decided separately under a strategy without fixed
-// windows. All began as copies of one state. See G11 in docs/guarantees.md.
+// windows. All began as copies of one state. See G11 in docs/proofs/regions.md.
 type Halves struct {
 	// AtHome and AtRoot have the real costs of one side each. DoubledAtHome and DoubledAtRoot have those costs twice.
 	AtHome, AtRoot, DoubledAtHome, DoubledAtRoot *State

@@ -7,7 +7,7 @@ import "github.com/tkcoord/tkcoord/internal/mutant"
 // with Strategy.Consume. In particular, a bucket does not refill beyond its burst minus the pending units.
 //
 // If all units are handed out under this rule, a central limiter that is charged at the real
-// instant of each admission admits all of them; see docs/guarantees.md.
+// instant of each admission admits all of them; see docs/proofs/requests.md.
 //
 // The methods of Pending are those of Strategy, for a strategy without fixed windows other than Leaky. With
 // no pending units they are exactly the same. Decision.Remaining does not include reserved units, but does

@@ -13,7 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// This file checks the replay theorem of docs/guarantees.md: one central limiter admits everything
+// This file checks the replay theorem of docs/proofs/requests.md: one central limiter admits everything
 // that clients were admitted under a strategy without fixed windows. It uses only the clients'
 // records, the clock rates and the clock steps, and none of the product's strategies.
 //

@@ -13,7 +13,7 @@ import (
 
 // A Recovery is a point at which a lost cluster restarts from an older state. Whatever the lost
 // cluster acknowledged after that state is forgotten, and none of its credits may still be
-// spendable when the new cluster begins to grant; see docs/guarantees.md.
+// spendable when the new cluster begins to grant; see docs/proofs/recovery.md.
 type Recovery struct {
 	Index      uint64       // of the snapshot with which the new generation begins
 	Generation uint64       //
@@ -178,7 +178,7 @@ func (b *oracle) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 	b.soonest = 0
 }
 
-// holdUntil is the rule of docs/guarantees.md: until when a policy gives nothing out after a
+// holdUntil is the rule of docs/proofs/recovery.md: until when a policy gives nothing out after a
 // recovery at an instant.
 func (b *oracle) holdUntil(p *policy.Policy, at clock.Millis) clock.Millis {
 	until := at

@@ -149,7 +149,7 @@ func NewServer(cfg Config) (*Server, error) {
 		grpc.StaticStreamWindowSize(1<<20), grpc.StaticConnWindowSize(4<<20), grpc.NumStreamWorkers(128),
 		// NB: gRPC also uses Timeout as the socket's TCP_USER_TIMEOUT, so a stream ends if Envoy's
 		// host does not acknowledge an assignment within that time. Assumption E3 of G7 relies on
-		// this; see docs/guarantees.md.
+		// this; see docs/proofs/envoy.md.
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 500 * time.Millisecond, PermitWithoutStream: true}),
 		grpc.WaitForHandlers(true),
