@@ -795,9 +795,9 @@ type SettleRequest struct {
 	// ChargeResponse.reservation_id. If the cluster authenticates its callers, only the caller that
 	// made the reservation can settle it.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The real cost of each part, which may be 0. A single element stands for all estimates, if they
-	// are equal. Otherwise the element of a part that is not an estimate must be its original cost,
-	// except under a concurrency limit, where it is ignored.
+	// The real cost of each part, which may be 0. A single element stands for all estimates, if it
+	// is 0 or they are equal. Otherwise the element of a part that is not an estimate must be its
+	// original cost, except under a concurrency limit, where it is ignored.
 	Costs         []int64 `protobuf:"varint,2,rep,packed,name=costs,proto3" json:"costs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -210,8 +210,8 @@ below the estimate gives the difference back. A cost above it is charged in
 full. The reservation's permits are released.
 
 Give one cost for each policy of the reservation. A single cost stands for all
-policies that were neither --final nor concurrency limits, if their estimates
-were equal. The command may be repeated with the same costs.
+policies that were neither --final nor concurrency limits, if it is 0 or their
+estimates were equal. The command may be repeated with the same costs.
 
 For ten minutes after the reservation has expired, the command still corrects
 the estimates under fixed windows. It prints what each policy was charged.`,
