@@ -65,7 +65,7 @@
 //
 // The concurrent strict checks and debits of a process travel in batches on one stream, and each is
 // charged once even if the edge has to repeat it after a failover. The edge repeats a denial for up
-// to a second, or until the key is changed. docs/decisions/leases.md has the details.
+// to a second, or until the key is changed. docs/decisions/strict-checks.md has the details.
 //
 // # When the cluster is unreachable
 //

@@ -486,7 +486,8 @@ type KeyChange struct {
 	// excludes record.blocked_until_ms.
 	BlockForMs int64 `protobuf:"varint,4,opt,name=block_for_ms,json=blockForMs,proto3" json:"block_for_ms,omitempty"`
 	// If positive, the exception that the change sets, or else the plan, ends this many milliseconds from
-	// event_time_ms, or else from now. It excludes record.expires_at_ms.
+	// event_time_ms, or else from now. It excludes record.expires_at_ms. It is refused if the change
+	// sets both an exception and a plan that has no expiry of its own.
 	ExpiresInMs int64 `protobuf:"varint,5,opt,name=expires_in_ms,json=expiresInMs,proto3" json:"expires_in_ms,omitempty"`
 	// True to remove the plan and all exceptions. The block and the period stay. It excludes record
 	// and update_mask.

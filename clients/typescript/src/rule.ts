@@ -65,7 +65,7 @@ export function createRule<Args extends unknown[]>(
   }
   const { idempotencyKey = false } = options;
   if (typeof idempotencyKey !== "boolean") {
-    throw new TypeError("idempotencyKey must be true or false; call check to pass your own");
+    throw new TypeError("idempotencyKey must be true or false; only Client.check takes a key");
   }
 
   return async (args, isPreflight) => {
