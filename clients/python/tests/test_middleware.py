@@ -421,7 +421,7 @@ def test_websockets_are_limited(tkcoord_node: Node) -> None:
 
 @pytest.mark.parametrize("value", ["order-1", lambda request: "order-1"])
 def test_idempotency_key_must_be_a_boolean(value: Any) -> None:
-    with pytest.raises(TypeError, match="True or False"):
+    with pytest.raises(TypeError, match="must be a bool"):
         tkcoord.fastapi.rate_limit("api", idempotency_key=value)
 
 

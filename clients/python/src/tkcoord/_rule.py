@@ -94,7 +94,7 @@ class Rule:
         self._on_outage = options.get("on_outage", "refuse")
         self._is_idempotent = options.get("idempotency_key", False)
         if not isinstance(self._is_idempotent, bool):
-            raise TypeError("idempotency_key must be True or False; only Client.check takes a key")
+            raise TypeError("idempotency_key must be a bool; only Client.check takes a key")
         self._has_warned = False
         validate_on_outage(self._on_outage)
 
