@@ -73,7 +73,7 @@ func (p *plan) addUsageEffects(ctx context.Context, c *client) error {
 	req := &tkcoordv1.PlanPoliciesRequest{
 		Put:    slices.DeleteFunc(change.Put, func(q *tkcoordv1.Policy) bool { return p.current[q.GetName()].GetInherited() }),
 		Delete: slices.DeleteFunc(change.Delete, func(name string) bool { return p.current[name].GetInherited() }),
-		Local:  true,
+		Local:  p.inRegion,
 	}
 	res, err := scanCluster(ctx, c, retrySafe,
 		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.PlanPoliciesResponse, error) {

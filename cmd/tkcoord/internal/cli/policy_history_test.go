@@ -133,6 +133,16 @@ func TestHistoryInARegion(t *testing.T) {
 	eu.must("policy", "diff", "-f", fileOf(t, "eu.yaml", "version: 2\npolicies: {"+gcraLimit("own", 5)+"}"))
 }
 
+func TestApplyAFallback(t *testing.T) {
+	t.Parallel()
+	const definition = ": {limit: 100, period: month, fallback: {limit: 5, period: 1h}}"
+	root := startReal(t, 1, "version: 2\npolicies: {"+gcraLimit("global", 5)+"}")
+	eu := root.withRegions("eu")[0]
+	root.applyText(t, "orders"+definition).wants(t, exitDone, "")
+	eu.awaitOutput(t, "add orders", "policy", "history")
+	eu.applyText(t, "own"+definition, "--local").wants(t, exitFailed, `.*remove its fallback\n`)
+}
+
 func TestDirectoryAsTheWholeTruth(t *testing.T) {
 	c := startCluster(t, 1).withPolicies(limiterFile("a", "manual"))
 	chdirToTree(t, map[string]string{
