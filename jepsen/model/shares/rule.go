@@ -7,67 +7,66 @@ type Rule string
 const (
 	Intact Rule = ""
 
-	// PushExtends: a push that arrives lets its holder go on.
+	// PushExtends lets a push extend its holder's share when it arrives.
 	PushExtends Rule = "push-extends"
-	// Torn: what is in use is read before the generation that is in force.
+	// Torn makes a holder read its requests in flight before its generation.
 	Torn Rule = "torn-report"
-	// AnyOrder: a report counts that was overtaken by a newer one.
+	// AnyOrder makes the owner accept a report although it has served a newer one.
 	AnyOrder Rule = "any-order"
-	// QuietBirth: a new holder has a generation only once its share changes.
+	// QuietBirth gives a new holder a generation only when its share changes.
 	QuietBirth Rule = "quiet-birth"
-	// AnyAcknowledged: the acknowledgement of any generation counts for the newest.
+	// AnyAcknowledged takes the acknowledgement of any generation for that of the newest.
 	AnyAcknowledged Rule = "any-acknowledged"
-	// SlotsApart: slots are given out beside the shares.
+	// SlotsApart grants slots without counting the shares against the same limit.
 	SlotsApart Rule = "slots-apart"
-	// ShareOnly: a holder is taken to hold its share, and nothing else.
+	// ShareOnly counts only a holder's share, and not its requests in flight beyond that share.
 	ShareOnly Rule = "share-only"
-	// ShareAndUse: it is taken to hold its share or what it uses, and no share that is under way.
+	// ShareAndUse counts a holder's share or its requests in flight, but not the shares that it may still apply.
 	ShareAndUse Rule = "share-and-use"
-	// LookFirst: a holder looks at its share, and counts later.
+	// LookFirst makes a holder read its share and count a request in two operations.
 	LookFirst Rule = "look-first"
-	// ReadLate: a holder counts, and reads its deadline after that.
+	// ReadLate makes a holder read its deadline after it has counted a request.
 	ReadLate Rule = "read-late"
 	// FromResponse makes a holder count the TTL from the arrival of the response.
 	FromResponse Rule = "from-answer"
-	// GoesOn: requests go on after the deadline of their holder.
+	// GoesOn lets requests continue after their holder's deadline.
 	GoesOn Rule = "goes-on"
-	// CancelLate: requests end in time after they were cancelled, which happens late.
+	// CancelLate leaves the time to abort requests out of the TTL.
 	CancelLate Rule = "cancel-late"
-	// FenceTakes: a holder whose deadline passes has no share any more.
+	// FenceTakes removes a holder's share when its deadline passes, although a response would not restore it.
 	FenceTakes Rule = "fence-takes"
-	// EndShortened: a shorter ttl ends holders sooner than they were told.
+	// EndShortened lets a shorter TTL expire shares before the time that their holders were promised.
 	EndShortened Rule = "end-shortened"
-	// OldShare: a holder that gets another number keeps its share.
+	// OldShare lets an edge that becomes a new holder keep its share.
 	OldShare Rule = "old-share"
-	// AnyName: a holder listens to what is told to the one that it was.
+	// AnyName makes a new holder accept messages that are addressed to the former holder.
 	AnyName Rule = "any-name"
-	// OldDeadline: a holder uses its share until the deadline of the one that it was.
+	// OldDeadline lets a new holder keep the former holder's deadline.
 	OldDeadline Rule = "old-deadline"
-	// OpensAtOnce: an owner that was restored gives out all at once.
+	// OpensAtOnce makes a recovered owner grant shares before the earlier holders have stopped.
 	OpensAtOnce Rule = "opens-at-once"
-	// SameNumbers: it gives the holders of before, and new changes, the same numbers again.
+	// SameNumbers makes a recovered owner reuse the numbers of earlier holders and changes.
 	SameNumbers Rule = "same-numbers"
-	// Forgotten: a policy that is deleted and made again has forgotten who holds what.
+	// Forgotten makes a policy that is deleted and recreated forget its holders and their shares.
 	Forgotten Rule = "forgotten"
 	// ResponseAfterLeave makes a holder that has left accept responses to its earlier reports.
 	ResponseAfterLeave Rule = "answer-after-leave"
-	// LowerIfAsked: shares are lowered if somebody lacks something, and not because the limit
-	// came down.
+	// LowerIfAsked lowers shares only if a holder's demand is unmet, and not because the limit has fallen.
 	LowerIfAsked Rule = "lower-if-asked"
-	// NoStretch: a step of the owner's clock ends holders.
+	// NoStretch does not extend shares by the length of a step of the owner's clock.
 	NoStretch Rule = "no-stretch"
 )
 
 // Rules that only regions need.
 const (
-	// ReportsUses: a region reports what its edges use, and not what they may come to use.
+	// ReportsUses makes a region report what its edges use, and not what they may come to use.
 	ReportsUses Rule = "reports-uses"
-	// ReportsShares: a region reports the shares of its edges.
+	// ReportsShares makes a region report only the current shares of its edges.
 	ReportsShares Rule = "reports-shares"
-	// BeforeLog: a region acknowledges a share before its log has it.
+	// BeforeLog makes a region acknowledge a share before its log has it.
 	BeforeLog Rule = "before-log"
-	// LongerTTL: an edge may go on when its region may not.
+	// LongerTTL lets an edge's share outlast that of its region.
 	LongerTTL Rule = "longer-ttl"
-	// LongerSlot: a slot lasts longer than what its region holds.
+	// LongerSlot lets a slot outlast the share of its region.
 	LongerSlot Rule = "longer-slot"
 )
