@@ -22,7 +22,7 @@
 //     TTL from before it sent its report. A push changes a share but never extends its lifetime.
 //
 // The guarantee does not depend on how the limit is divided, which balance.go implements.
-// docs/decisions/concurrency.md explains what each rule prevents. The types in this package read no
+// docs/decisions/concurrency.md has the reasons for the design. The types in this package read no
 // clock and use no locks.
 //
 // This package is not a stable API.

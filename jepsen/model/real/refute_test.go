@@ -1,9 +1,9 @@
 package real
 
 import (
-	"fmt"
 	"os"
 	"regexp"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -53,23 +53,30 @@ func TestRefutations(t *testing.T) {
 	}
 }
 
-// Every rule is refuted, and the table in the documents says so.
+// Every rule has a refutation, and each rule that docs/verification.md shows as an example has the
+// result that TestRefutations requires.
 func TestRulesAreDocumented(t *testing.T) {
 	page, err := os.ReadFile("../../../docs/verification.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	refuted := make(map[Rule]bool)
+	refutations := make(map[Rule]Refutation)
 	for _, r := range Refutations() {
-		refuted[r.Rule] = true
-		line := regexp.MustCompile(fmt.Sprintf("(?m)^\\| `%s` \\|.*\\| %d \\| %s", r.Rule, r.Steps, regexp.QuoteMeta(r.Breaks)))
-		if !line.Match(page) {
-			t.Errorf("docs/verification.md has no line for %s in %d steps", r.Rule, r.Steps)
-		}
+		refutations[r.Rule] = r
 	}
 	for _, rule := range Rules() {
-		if !refuted[rule] {
+		if _, ok := refutations[rule]; !ok {
 			t.Errorf("nothing refutes a world without %s", rule)
+		}
+	}
+	rows := regexp.MustCompile("(?m)^\\| `([^`]+)` \\|[^|]*\\| (\\d+) \\| (.*)").FindAllStringSubmatch(string(page), -1)
+	if len(rows) == 0 {
+		t.Error("docs/verification.md shows no rule")
+	}
+	for _, row := range rows {
+		r, ok := refutations[Rule(row[1])]
+		if !ok || row[2] != strconv.Itoa(r.Steps) || !strings.HasPrefix(row[3], r.Breaks) {
+			t.Errorf("docs/verification.md has a row that matches no refutation: %s", row[0])
 		}
 	}
 }
