@@ -42,7 +42,7 @@ type TopUpOptions struct {
 
 // RefundOptions are the options of [Keys.RefundWith].
 type RefundOptions struct {
-	// Reference is like [TopUpOptions.Reference]. Refunds and top-ups do not share their references.
+	// Reference is like [TopUpOptions.Reference], but may be empty. Refunds and top-ups do not share their references.
 	Reference string
 	// ChargedAt is the [Decision.ChargedAt] of the charge under this policy. The refund then goes into the windows that contain this
 	// time, and corrects a period that has ended since. The zero time selects the current windows. A time after the current window, or
@@ -50,15 +50,18 @@ type RefundOptions struct {
 	ChargedAt time.Time
 }
 
-// TopUp gives a key n more units in its current window. n must be at least 1. A strategy without fixed
-// windows fails with [ErrUnsupported]. To record a payment, use [Keys.TopUpWith] and a reference.
-func (k *Keys) TopUp(ctx context.Context, policy, key string, n int64) error {
-	_, err := k.TopUpWith(ctx, policy, key, n, TopUpOptions{})
+// TopUp gives a key n more units in its current window, once for each reference; see [TopUpOptions.Reference]. n must be at least 1.
+// An empty reference fails with [ErrInvalid], and a strategy without fixed windows with [ErrUnsupported].
+func (k *Keys) TopUp(ctx context.Context, policy, key string, n int64, reference string) error {
+	_, err := k.TopUpWith(ctx, policy, key, n, TopUpOptions{Reference: reference})
 	return err
 }
 
 // TopUpWith is like [Keys.TopUp], with options.
 func (k *Keys) TopUpWith(ctx context.Context, policy, key string, n int64, o TopUpOptions) (Adjustment, error) {
+	if o.Reference == "" {
+		return Adjustment{}, fmt.Errorf("a top-up needs a reference, such as the ID of its payment: %w", ErrInvalid)
+	}
 	req := &tkcoordv1.TopUpKeyRequest{
 		Policy: policy, Amount: n, Plan: k.plan, IdempotencyKey: rand.Text(), Reference: o.Reference, Window: validName(o.Window),
 	}

@@ -49,7 +49,7 @@ func TestBalanceInTheSDK(t *testing.T) {
 			t.Errorf("Wait for an empty balance: %v", err)
 		}
 
-		t.must(nil, e.Keys().TopUp(ctx, "credits", "ann", 100_000))
+		t.must(nil, e.Keys().TopUp(ctx, "credits", "ann", 100_000, "payment"))
 		for i := range 300 {
 			if !credits.Allow(ctx, "ann", 1) {
 				t.Fatalf("request %d after the top-up was denied", i)

@@ -199,7 +199,7 @@ func TestEnvoyKeyRecords(t *testing.T) {
 		must(keys.Set(ctx, "d/user", "ann", edge.KeyRecord{Limit: 15}))
 		g.exhaust("user=ann", 0, "3 more of 15 per DAY, LIMIT")
 		g.exhaust("user=ann", 99, "0 more of 15 per DAY, LIMIT")
-		must(keys.TopUp(ctx, "d/user", "ann", 2))
+		must(keys.TopUp(ctx, "d/user", "ann", 2, "payment"))
 		g.exhaust("user=ann", 0, "2 more of 15 per DAY, LIMIT")
 		must(keys.Reset(ctx, "d/user", "ann"))
 		g.use("user=ann", 15)
@@ -266,7 +266,7 @@ func TestEnvoyQuotasFollowKeyRecords(t *testing.T) {
 			{"block", func() error { return keys.Block(ctx, "api", ann, time.Hour) }, false},
 			{"unblock", func() error { return keys.Unblock(ctx, "api", ann) }, true},
 			{"lower limit", func() error { return keys.Set(ctx, "api", ann, edge.KeyRecord{Limit: 1}) }, false},
-			{"top-up", func() error { return keys.TopUp(ctx, "api", ann, 1000) }, true},
+			{"top-up", func() error { return keys.TopUp(ctx, "api", ann, 1000, "payment") }, true},
 		} {
 			begin, err := time.Now(), step.do()
 			for replaced := false; err == nil && !replaced; {

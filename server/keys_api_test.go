@@ -362,7 +362,7 @@ func testKeysOfTheSDK(t *keysAPITest) {
 	then(keys.Reset(ctx, "login", name), "login", 3)
 	then(nil, "api", 10)
 	then(keys.Set(ctx, "api", name, edge.KeyRecord{Limit: 15}), "api", 5)
-	then(keys.TopUp(ctx, "api", name, 3), "api", 3)
+	then(keys.TopUp(ctx, "api", name, 3, "pay-1"), "api", 3)
 	t.must(nil, keys.Block(ctx, "api", name, 0))
 	refunded, err := keys.Refund(ctx, "api", name, 99)
 	then(err, "api", 0)
@@ -372,7 +372,7 @@ func testKeysOfTheSDK(t *keysAPITest) {
 	t.must(billing, err)
 	defer billing.Close()
 	t.cluster.Leader().Kill()
-	t.must(nil, billing.TopUp(ctx, "api", name, 1))
+	t.must(nil, billing.TopUp(ctx, "api", name, 1, "pay-2"))
 	s, err := billing.Get(ctx, "api", name)
 	if err != nil || refunded != 18 || s.Remaining != 1 || s.Record.Limit != 15 || s.Source != "record" {
 		t.Errorf("got %+v, %v after a refund of %d", s, err, refunded)
@@ -387,12 +387,12 @@ func testKeysOfTheSDK(t *keysAPITest) {
 	if !slices.Equal(listed, []string{"b 100"}) {
 		t.Errorf("the list is %q", listed)
 	}
-	_, badWindow := billing.TopUpWith(ctx, "api", name, 1, edge.TopUpOptions{Window: "\xff"})
+	_, badWindow := billing.TopUpWith(ctx, "api", name, 1, edge.TopUpOptions{Reference: "pay-3", Window: "\xff"})
 	_, badPolicy := billing.Apply(ctx, "api", edge.KeyChange{Unset: true}, edge.KeyChange{Policy: "\xff", Unset: true})
 	if !errors.Is(badWindow, edge.ErrInvalid) || !errors.Is(badPolicy, edge.ErrInvalid) {
 		t.Errorf("names that are not UTF-8 gave %v and %v", badWindow, badPolicy)
 	}
-	if err := billing.TopUp(ctx, "api", name, -1); !errors.Is(err, edge.ErrInvalid) {
+	if err := billing.TopUp(ctx, "api", name, -1, "pay-3"); !errors.Is(err, edge.ErrInvalid) {
 		t.Errorf("a negative top-up: %v", err)
 	}
 	if err := billing.Unset(ctx, "nope", name); !errors.Is(err, edge.ErrUnknownPolicy) {

@@ -38,6 +38,7 @@ func TestTopUpReferencesThroughFailover(t *testing.T) {
 		}
 		for reference, want := range map[string]error{
 			"pay-1": edge.ErrReferenceReused, "\xff": edge.ErrInvalid, "a\nb": edge.ErrInvalid, strings.Repeat("r", 256): edge.ErrInvalid,
+			"": edge.ErrInvalid,
 		} {
 			if _, err := keys.TopUpWith(ctx, "api", "bob", 9, edge.TopUpOptions{Reference: reference}); !errors.Is(err, want) {
 				t.Errorf("a top-up with the reference %q: got %v, want %v", reference, err, want)

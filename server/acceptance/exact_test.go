@@ -34,7 +34,7 @@ func TestPolicyInUseGetsABalance(t *testing.T) {
 				}
 				var all sync.WaitGroup
 				for i, a := range accounts {
-					must(t, keys.TopUp(t.Context(), "credits", a.key, credits))
+					must(t, keys.TopUp(t.Context(), "credits", a.key, credits, "payment"))
 					pause := 5 * time.Millisecond
 					if i == 0 {
 						pause = 300 * time.Millisecond

@@ -4,6 +4,7 @@ package acceptance
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"strings"
@@ -65,7 +66,7 @@ func setLimit(limit int64) func(context.Context, *edge.Keys, string, string) err
 
 func topUp(n int64) func(context.Context, *edge.Keys, string, string) error {
 	return func(ctx context.Context, keys *edge.Keys, policy, key string) error {
-		return keys.TopUp(ctx, policy, key, n)
+		return keys.TopUp(ctx, policy, key, n, rand.Text())
 	}
 }
 

@@ -252,7 +252,7 @@ func TestLimitOfZero(t *testing.T) {
 					continue
 				}
 				must(t, keys.Unset(t.Context(), policy, place))
-				must(t, keys.TopUp(t.Context(), policy, place, 205))
+				must(t, keys.TopUp(t.Context(), policy, place, 205, "payment"))
 				expect("after a top-up", 200)
 			}
 		}

@@ -211,7 +211,7 @@ func TestEstimatesRiseAfterAdjustments(t *testing.T) {
 		}
 		left += 50_000 - 10
 		expectEstimates("after the settlement")
-		if err := operator.Keys().TopUp(t.Context(), "p", "k", 30_000); err != nil {
+		if err := operator.Keys().TopUp(t.Context(), "p", "k", 30_000, "payment"); err != nil {
 			t.Fatal(err)
 		}
 		left += 30_000

@@ -101,7 +101,7 @@ func TestCustomerWithSubscription(t *testing.T) {
   credits: { limit: 0, period: never }
   reports: { limit: 10, period: month, plans: { pro: { limit: 20 } }, windows: { daily: { limit: 7, period: day } } }
 `)
-		b.api(1, "/v1/keys/topup", `{"policy": "credits", "key": "ann", "amount": 50}`)
+		b.api(1, "/v1/keys/topup", `{"policy": "credits", "key": "ann", "amount": 50, "reference": "pay-1"}`)
 		b.api(1, "/v1/check", `{"policy": "credits", "key": "ann", "cost": 8}`)
 		b.api(1, "/v1/keys/set", `{"policy": "reports", "key": "ann", "plan": "pro", "limit": 30}`)
 		b.api(1, "/v1/check", `{"policy": "reports", "key": "ann", "cost": 7}`)

@@ -414,7 +414,8 @@ func (g *generator) drawPeriod(p *policySpec) span {
 	return span{now - age.Milliseconds(), now + rest.Milliseconds()}
 }
 
-// drawReference may give a top-up or a refund a reference or a window, or replace it by the repeat or the revocation of an earlier one.
+// drawReference gives a top-up a reference, and may give a refund a reference or a window. It may instead replace either by the repeat
+// or the revocation of an earlier one.
 func (g *generator) drawReference(x keyChange) keyChange {
 	if len(g.scope.referenced) > 0 && oneIn(g.rnd, 2) {
 		x = pick(g.rnd, g.scope.referenced...)
@@ -437,7 +438,7 @@ func (g *generator) drawReference(x keyChange) keyChange {
 			x.chargedAt = pick(g.rnd, g.ref.now(x.policy), max(0, c.ended[0].EndMs-1))
 		}
 	}
-	if !oneIn(g.rnd, 3) {
+	if x.action == topUpAction || !oneIn(g.rnd, 3) {
 		x.reference = fmt.Sprint("event-", g.rnd.Uint64())
 		g.scope.referenced = append(g.scope.referenced, x)
 	}

@@ -44,7 +44,7 @@ func TestDecisions(t *testing.T) {
 		for range 2 { // An incurred cost counts although it does not fit.
 			c.post("/v1/debit", `{"policy": "tokens", "key": "ann", "cost": 70}`).want(200, "allowed=false", "remaining=0")
 		}
-		c.post("/v1/keys/topup", `{"policy": "tokens", "key": "ann", "amount": 200}`).want(200)
+		c.post("/v1/keys/topup", `{"policy": "tokens", "key": "ann", "amount": 200, "reference": "pay"}`).want(200)
 		c.post("/v1/peek", `{"policy": "tokens", "key": "ann"}`).want(200, "remaining=90")
 
 		// A retry counts once, at whichever node it arrives.

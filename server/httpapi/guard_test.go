@@ -134,7 +134,7 @@ func TestCredentialsOverTLS(t *testing.T) {
 		blog.post("/v1/check", checkAnn).want(200, "remaining=8")
 		blog.post("/v1/permits/acquire", `{"policy": "deploy"}`).want(200, "acquired=true")
 		blog.post("/v1/keys/set", `{"policy": "api", "key": "ann", "plan": "pro"}`).want(403)
-		blog.post("/v1/keys/topup", `{"policy": "api", "key": "ann", "amount": 1}`).want(403)
+		blog.post("/v1/keys/topup", `{"policy": "api", "key": "ann", "amount": 1, "reference": "pay"}`).want(403)
 		blog.post("/v1/keys/block", checkAnn).want(403)
 		anonymous.post("/v1/check", checkAnn).want(401)
 		shop.with("Authorization: Bearer not-a-token-at-all").wantRemaining("ann", 8) // A certificate prevails.

@@ -120,20 +120,21 @@ type KeyBatch struct {
 type AmountRequest struct {
 	PlannedSubject
 	KeyForm
-	Amount    int64  `json:"amount" minimum:"1" maximum:"9007199254740991" example:"3" doc:"The number of units."`
-	Reference string `json:"reference,omitempty" minLength:"1" doc:"Up to 255 bytes, such as a payment's ID. A repeat has no effect."`
+	Amount int64 `json:"amount" minimum:"1" maximum:"9007199254740991" example:"3" doc:"The number of units."`
 }
 
 // A TopUpRequest gives one key more units.
 type TopUpRequest struct {
 	AmountRequest
-	Window string `json:"window,omitempty" minLength:"1" doc:"The further window to top up instead of the policy's own limit."`
+	Reference string `json:"reference" minLength:"1" example:"payment-1" doc:"A payment's ID, up to 255 bytes. A repeat has no effect."`
+	Window    string `json:"window,omitempty" minLength:"1" doc:"The further window to top up instead of the policy's own limit."`
 }
 
 // A RefundRequest gives units back to one key.
 type RefundRequest struct {
 	AmountRequest
-	ChargedAtMs int64 `json:"charged_at_ms,omitempty" minimum:"0" doc:"From the charge's decision. It selects the windows to refund."`
+	Reference   string `json:"reference,omitempty" minLength:"1" doc:"Up to 255 bytes, such as a job's ID. A repeat has no effect."`
+	ChargedAtMs int64  `json:"charged_at_ms,omitempty" minimum:"0" doc:"From the charge's decision. It selects the windows to refund."`
 }
 
 type getKeyInput struct {

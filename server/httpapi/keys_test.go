@@ -22,16 +22,18 @@ func TestKeys(t *testing.T) {
 		}
 		ann("set", `, "limit": 15, "note": "T-1"`).want(200, "changed=1", "status.remaining=5", `status.source="record"`)
 		for range 2 {
-			c.with("Idempotency-Key: gift").post("/v1/keys/topup", `{"policy": "api", "key": "ann", "amount": 3}`).want(200, "amount=3")
+			const gift = `{"policy": "api", "key": "ann", "amount": 3, "reference": "gift"}`
+			c.with("Idempotency-Key: gift").post("/v1/keys/topup", gift).want(200, "amount=3", "repeated=")
 		}
 		ann("topup", `, "amount": 2, "reference": "pay"`).want(200, "amount=2", "repeated=")
 		ann("topup", `, "amount": 3, "reference": "pay"`).want(422, `reason="REFERENCE_REUSED"`)
 		ann("topup", `, "amount": 2, "reference": ""`).want(422)
+		ann("topup", `, "amount": 2`).want(422)
 		ann("revoke", `, "reference": "other"`).want(404, `reason="UNKNOWN_REFERENCE"`)
 		ann("revoke", `, "reference": "pay"`).want(200, "amount=2")
 		ann("refund", `, "amount": 4, "charged_at_ms": 1800000000`).want(422)
 		ann("refund", `, "amount": 4, "charged_at_ms": 900000000000`).want(200, "amount=0", "window_ended=true")
-		c.get("/v1/keys/topups?policy=api").want(200, `top_ups.0.reference="pay"`)
+		c.get("/v1/keys/topups?policy=api").want(200, `top_ups.1.reference="pay"`)
 		c.get("/v1/keys/topups?policy=api&key=").want(200, "top_ups=[]")
 		c.get("/v1/keys/topups?policy=api&page_token=x").want(422)
 		c.wantRemaining("ann", 8)
@@ -45,7 +47,7 @@ func TestKeys(t *testing.T) {
 		}
 		ann("unset", `, "only": ["blocked"]`).want(422)
 		ann("unset", `, "window": ""`).want(422)
-		ann("topup", `, "amount": 1, "window": ""`).want(422)
+		ann("topup", `, "amount": 1, "reference": "other", "window": ""`).want(422)
 		ann("set", `, "plan": "pro", "reference": ""`).want(422)
 		for _, rest := range []string{`"unset": false`, `"unset": true, "replace": true`, `"unset": true, "note": "T-3"`} {
 			c.post("/v1/keys/batch", `{"policy": "api", "changes": [{"key": "ann", "only": ["note"], `+rest+`}]}`).want(422)
@@ -67,7 +69,7 @@ func TestKeys(t *testing.T) {
 		ann("unset", `, "all": true`).want(200, "changed=1", "status.limit=10")
 
 		for _, amount := range []string{"0", "-1", "0.5", "9223372036854775808"} {
-			ann("topup", `, "amount": `+amount).want(422)
+			ann("topup", `, "reference": "other", "amount": `+amount).want(422)
 			ann("refund", `, "amount": `+amount).want(422)
 			ann("set", `, "limit": `+amount).want(422)
 		}

@@ -29,7 +29,7 @@ func TestNullAndEmptyFields(t *testing.T) {
 			{"debit", ann + `"cost": null}`},
 			{"reservations", ann + `"cost": null}`},
 			{"permits/acquire", `{"policy": "deploy", "permits": null}`},
-			{"keys/topup", ann + `"amount": null}`},
+			{"keys/topup", ann + `"amount": null, "reference": "pay"}`},
 			{"keys/refund", ann + `"amount": null}`},
 			{"keys/block", ann + `"for_ms": null}`},
 			{"keys/set", ann + `"limit": null}`},

@@ -113,7 +113,7 @@ def test_keys(client: Client) -> None:
     assert keys.top_ups("tokens").top_ups[0].amount == 50
     assert keys.revoke_top_up("tokens", key, "pay-1").amount == 50
     for missing in (None, ""):
-        with pytest.raises(ValueError, match="needs a reference"):
+        with pytest.raises(tkcoord.APIError, match="reference"):
             keys.top_up("credits", key, 50, reference=missing)  # type: ignore[arg-type]
     keys.top_up("credits", key, 50, reference="pay-2")
     assert client.check("included", key, 13).from_balance == 3

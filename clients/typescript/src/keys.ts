@@ -98,15 +98,12 @@ export class Keys {
   }
 
   /** Gives a key more units. A repeat with the same reference has no effect. */
-  async topUp(
+  topUp(
     policy: string,
     key: Key,
     amount: number,
     options: Options<api.TopUpRequest> & { reference: string },
   ) {
-    if (!options?.reference) {
-      throw new TypeError("a top-up needs a reference, such as the ID of its payment");
-    }
     return this.#call<api.KeyAdjusted>("POST", "/v1/keys/topup", { policy, key, amount }, options);
   }
 

@@ -1055,7 +1055,7 @@ export interface components {
              * @example api
              */
             policy: string;
-            /** @description Up to 255 bytes, such as a payment's ID. A repeat has no effect. */
+            /** @description Up to 255 bytes, such as a job's ID. A repeat has no effect. */
             reference?: string;
             /** @description True if key is the shortened form of a long key, as lists show it. */
             shortened?: boolean;
@@ -1460,8 +1460,11 @@ export interface components {
              * @example api
              */
             policy: string;
-            /** @description Up to 255 bytes, such as a payment's ID. A repeat has no effect. */
-            reference?: string;
+            /**
+             * @description A payment's ID, up to 255 bytes. A repeat has no effect.
+             * @example payment-1
+             */
+            reference: string;
             /** @description True if key is the shortened form of a long key, as lists show it. */
             shortened?: boolean;
             /** @description The further window to top up instead of the policy's own limit. */

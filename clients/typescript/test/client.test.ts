@@ -86,7 +86,7 @@ test("keys", async () => {
   assert.equal((await keys.topUps("tokens")).topUps[0]?.amount, 50);
   assert.equal((await keys.revokeTopUp("tokens", key, "pay-1")).amount, 50);
   for (const options of [undefined, { reference: undefined }, { reference: "" }]) {
-    await assert.rejects(keys.topUp("credits", key, 50, options as never), /needs a reference/);
+    await assert.rejects(keys.topUp("credits", key, 50, options as never), /reference/);
   }
   await keys.topUp("credits", key, 50, { reference: "pay-2" });
   assert.equal((await client.check("included", key, { cost: 13 })).fromBalance, 3);

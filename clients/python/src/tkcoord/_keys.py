@@ -138,8 +138,6 @@ class AsyncKeys:
         **fields: Unpack[options.TopUpKeyOptions],
     ) -> models.KeyAdjusted:
         """Gives a key more units. A repeat with the same reference has no effect."""
-        if not reference:
-            raise ValueError("a top-up needs a reference, such as the ID of its payment")
         return await self._change(
             models.KeyAdjusted,
             "/v1/keys/topup",

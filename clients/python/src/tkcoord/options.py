@@ -96,7 +96,7 @@ class RefundKeyOptions(TypedDict):
     plan: NotRequired[str]
     """One of the policy's plans. It sets the key's limit, unless the key's record does."""
     reference: NotRequired[str]
-    """Up to 255 bytes, such as a payment's ID. A repeat has no effect."""
+    """Up to 255 bytes, such as a job's ID. A repeat has no effect."""
     shortened: NotRequired[bool]
     """True if key is the shortened form of a long key, as lists show it."""
 

@@ -151,7 +151,8 @@ func TestRepairFromTheJournal(t *testing.T) {
 	n.change("keys/refund", "plain", "plain", refund)
 	n.call("reservations/"+id+"/settle", `{"cost": 50}`)
 	n.change("keys/revoke", "credits", "revoked", `"reference": "pay-1"`)
-	n.change("keys/topup", "credits", `nul\u0000`, `"amount": 70`)
+	n.change("keys/topup", "credits", `nul\u0000`, `"amount": 70, "reference": "pay-1"`)
+	n.operate("key", "topup", "credits", "plain", "9").wants(t, exitDone, "(?s).*") // An operator's top-up needs no reference.
 	n.change("check", "tokens", `nul\u0000`, `"cost": 105`)
 	want := n.describeKeys()
 	wantRepaired := func() {
