@@ -9,6 +9,7 @@ import queue
 import socket
 import threading
 import time
+import wsgiref.util
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ import flask
 import pytest
 import uvicorn
 import werkzeug.serving
+import werkzeug.test
 from django.core.handlers.asgi import ASGIHandler
 from django.core.handlers.wsgi import WSGIHandler
 from django.http import StreamingHttpResponse
@@ -437,3 +439,16 @@ def test_files_and_other_tasks_are_no_mistakes(export: Export, tmp_path: Path) -
     site.add_url_rule("/", "only", lambda: send(lambda: flask.send_file(io.BytesIO(b"abc"), "a/b")))
     site.wsgi_app = tkcoord.wsgi.RefusalMiddleware(site.wsgi_app)
     assert site.test_client().get("/").data == b"abc"
+
+
+def test_permit_lasts_until_a_file_is_sent(client: Client) -> None:
+    def download(environ: Any, start_response: Any) -> Any:
+        client.permit("exports", "ann").until_response_ends()
+        start_response("200 OK", [])
+        return wsgiref.util.FileWrapper(io.BytesIO(b"abc"), 1)
+
+    server: Any = werkzeug.test.Client(tkcoord.wsgi.RefusalMiddleware(download))
+    with server.get("/") as response:
+        assert client.keys.get("exports", "ann").used == 1
+        assert response.data == b"abc"
+    assert client.keys.get("exports", "ann").used == 0
