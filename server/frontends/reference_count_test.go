@@ -36,11 +36,18 @@ type count struct {
 
 	// state is the usage under a limit without fixed windows.
 	state strategy.State
+	// turnAt is the time at which the last waiting request is charged, or 0 once that has passed. turnLimit is that request's limit.
+	turnAt, turnLimit int64
 }
 
 // advance starts a new window if the current one has ended. Everything ends with its window, including
-// top-ups, debts and reserved units.
+// top-ups, debts and reserved units. advance also completes the charge of a request whose turn has come; see chargeAtTurn.
 func (c *count) advance(now int64) {
+	if c.turnAt != 0 && c.turnAt <= now {
+		s := c.strategy(c.turnLimit)
+		strategy.Convert(s, s, &c.state, c.turnAt)
+		c.turnAt = 0
+	}
 	end, ok := c.spec.windowAt(now)
 	if c.spec.billingPeriods {
 		end = c.billingWindowAt(now).end

@@ -23,6 +23,18 @@ func (q request) isAloneInBucket() bool {
 	return len(q.parts) == 1 && len(p.limits) == 1 && q.mode != reserve
 }
 
+// chargeAtTurn records that q, whose decision on arrival is d, is really charged at its turn. The time matters to a later call under
+// another plan, because a bucket drains at the rate of that call's plan from its last charge on.
+func (r *reference) chargeAtTurn(via *frontEnd, q request, d decision) {
+	if !waitsByDefault(via, q) || !q.isAloneInBucket() || !d.Allowed || d.DelayMs <= leadMs {
+		return
+	}
+	p := q.parts[0]
+	c := r.key(p.keyID).counts[0]
+	c.turnAt = r.now(p.policy) + d.DelayMs - leadMs
+	c.turnLimit, _ = r.limitOf(p.subject, c.spec)
+}
+
 // mayDifferByWaiting reports whether q may be decided or charged otherwise at its turn than on its arrival.
 func (w *world) mayDifferByWaiting(via *frontEnd, q request) bool {
 	if !waitsByDefault(via, q) {
