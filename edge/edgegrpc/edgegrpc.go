@@ -65,10 +65,11 @@ type Options struct {
 }
 
 // DefaultOptions returns options that use the client's address as the key, charge 1 per call, and
-// send headers in the style headers.Draft.
+// send headers in the style headers.Draft. The key trusts no proxy, and logs one warning if it
+// ignores x-forwarded-for; see [ByPeer].
 func DefaultOptions() Options {
 	return Options{
-		Key: ByPeer(clientip.Default()), Cost: func(context.Context, string) int64 { return 1 },
+		Key: byAddress(middleware.NewDefaultKey("edgegrpc.ByPeer")), Cost: func(context.Context, string) int64 { return 1 },
 		Emit: true, Style: headers.Draft,
 	}
 }
@@ -77,12 +78,16 @@ func DefaultOptions() Options {
 // according to rule. If the rule trusts proxies, forwarded addresses are read from the request
 // metadata x-forwarded-for.
 func ByPeer(rule clientip.Rule) func(context.Context, string) string {
+	return byAddress(rule.Key)
+}
+
+func byAddress(key func(peer string, forwarded []string) string) func(context.Context, string) string {
 	return func(ctx context.Context, _ string) string {
 		address := ""
 		if p, ok := peer.FromContext(ctx); ok && p.Addr != nil {
 			address = p.Addr.String()
 		}
-		return rule.Key(address, metadata.ValueFromIncomingContext(ctx, "x-forwarded-for"))
+		return key(address, metadata.ValueFromIncomingContext(ctx, "x-forwarded-for"))
 	}
 }
 

@@ -2,6 +2,7 @@ package edgegrpc
 
 import (
 	"context"
+	"log"
 	"net"
 	"strings"
 	"sync"
@@ -18,6 +19,7 @@ import (
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 )
 
@@ -189,6 +191,20 @@ func TestKeyBehindProxy(t *testing.T) {
 	}
 	if got := ByPeer(clientip.Default())(context.Background(), ""); got != "anon" {
 		t.Errorf("without a peer the key is %q", got)
+	}
+}
+
+func TestDefaultKeyWarnsOfProxy(t *testing.T) {
+	var logged strings.Builder
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&logged)
+	ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 4711}})
+	ctx = metadata.NewIncomingContext(ctx, metadata.Pairs("x-forwarded-for", "203.0.113.1"))
+	if key := DefaultOptions().Key(ctx, ""); key != "192.0.2.1" {
+		t.Errorf("the key is %q, want the peer's address", key)
+	}
+	if !strings.Contains(logged.String(), "edgegrpc.ByPeer") {
+		t.Errorf("the log has no warning: %q", &logged)
 	}
 }
 

@@ -65,10 +65,11 @@ type Options struct {
 }
 
 // DefaultOptions returns options that use the client's address as the key, charge 1 per request,
-// and send headers in the style headers.Draft.
+// and send headers in the style headers.Draft. The key trusts no proxy, and logs one warning if it
+// ignores X-Forwarded-For; see [ByClientIP].
 func DefaultOptions() Options {
 	return Options{
-		Key: ByClientIP(clientip.Default()), Cost: func(*http.Request) int64 { return 1 },
+		Key: byAddress(middleware.NewDefaultKey("edgehttp.ByClientIP")), Cost: func(*http.Request) int64 { return 1 },
 		Emit: true, Style: headers.Draft,
 		Limited: writeTooManyRequests, Unavailable: writeUnavailable,
 	}
@@ -77,7 +78,11 @@ func DefaultOptions() Options {
 // ByClientIP returns a function for Options.Key that derives the key from the client's address
 // according to rule.
 func ByClientIP(rule clientip.Rule) func(*http.Request) string {
-	return func(r *http.Request) string { return rule.Key(r.RemoteAddr, r.Header.Values("X-Forwarded-For")) }
+	return byAddress(rule.Key)
+}
+
+func byAddress(key func(peer string, forwarded []string) string) func(*http.Request) string {
+	return func(r *http.Request) string { return key(r.RemoteAddr, r.Header.Values("X-Forwarded-For")) }
 }
 
 // ByTenant is a function for Options.Key under fair shares. It returns the tenant that the

@@ -3,6 +3,7 @@ package edgehttp
 import (
 	"context"
 	"fmt"
+	"log"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -185,6 +186,35 @@ func TestKeyAndCost(t *testing.T) {
 				t.Errorf("asked about %q for %d, want %q for %d", v.key, v.n, tt.key, tt.n)
 			}
 		})
+	}
+}
+
+func TestDefaultKeyWarnsOfProxy(t *testing.T) {
+	var logged strings.Builder
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&logged)
+	defaultKey := DefaultOptions().Key
+	for _, step := range []struct {
+		name, forwardedFor string
+		key                func(*http.Request) string
+		warnings           int
+	}{
+		{"without a proxy", "", defaultKey, 0},
+		{"after middleware that has trusted the proxy", "192.0.2.1, 10.0.0.1", defaultKey, 0},
+		{"with a rule that the caller has chosen", "203.0.113.1", ByClientIP(clientip.Default()), 0},
+		{"behind a proxy", "203.0.113.1", defaultKey, 1},
+		{"behind a proxy again", "203.0.113.2", defaultKey, 1},
+	} {
+		r := httptest.NewRequest("GET", "/", nil)
+		if step.forwardedFor != "" {
+			r.Header.Set("X-Forwarded-For", step.forwardedFor)
+		}
+		if key := step.key(r); key != "192.0.2.1" {
+			t.Errorf("%s: the key is %q, want the peer's address", step.name, key)
+		}
+		if got := strings.Count(logged.String(), "edgehttp.ByClientIP"); got != step.warnings {
+			t.Errorf("%s: %d warnings, want %d: %s", step.name, got, step.warnings, &logged)
+		}
 	}
 }
 

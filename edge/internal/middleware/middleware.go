@@ -5,9 +5,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
+	"net"
 	"slices"
+	"strings"
+	"sync"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/clientip"
 )
 
 // A PlanLimiter is a limiter that supports the option Plan.
@@ -27,6 +32,31 @@ var (
 	// requests would share one count.
 	ErrEmptyKey = fmt.Errorf("the key is empty, so authenticate the request before it is limited: %w", edge.ErrInvalid)
 )
+
+// NewDefaultKey returns a function like [clientip.Rule.Key] under the default rule, which trusts no proxy. The function logs one
+// warning if it ignores X-Forwarded-For. It cannot fail instead, because any client can send that header. option names the
+// value for the option Key that trusts proxies.
+func NewDefaultKey(option string) func(peer string, forwarded []string) string {
+	var warning sync.Once
+	return func(peer string, forwarded []string) string {
+		if len(forwarded) > 0 && !namesPeer(forwarded, peer) {
+			warning.Do(func() {
+				slog.Warn("tkcoord: a rate limit has ignored X-Forwarded-For. If this service is behind a proxy, " +
+					"all users share one limit until you set the option Key, for example with " + option)
+			})
+		}
+		return clientip.Default().Key(peer, nil)
+	}
+}
+
+// namesPeer reports whether X-Forwarded-For contains the peer's address, as it does after earlier middleware has replaced
+// the proxy's address by the client's.
+func namesPeer(forwarded []string, peer string) bool {
+	if host, _, err := net.SplitHostPort(peer); err == nil {
+		peer = host
+	}
+	return slices.ContainsFunc(forwarded, func(line string) bool { return strings.Contains(line, peer) })
+}
 
 // CheckLimiter returns an error if limiter lacks a method that the option Plan or RefundIf needs.
 func CheckLimiter(limiter any, usesPlans, usesRefunds bool) error {
