@@ -119,7 +119,8 @@ func callCharges[R any](ctx context.Context, c *client, f func(context.Context, 
 		return f(ctx, tkcoordv1.NewChargesClient(conn))
 	})
 	unavailable, ok := errors.AsType[*unavailableError](err)
-	if (ok && unavailable.nodeResponded || errors.Is(err, errUnknownOutcome)) && ctx.Err() == nil {
+	mayLackLeader := ok && unavailable.nodeResponded || errors.Is(err, errUnknownOutcome)
+	if mayLackLeader && ctx.Err() == nil && !strings.Contains(err.Error(), "tkcoord status") {
 		err = hint(err, leaderHint)
 	}
 	return res, err

@@ -268,5 +268,9 @@ func TestTryLeaderless(t *testing.T) {
 	tkcoord(t, "debit", "tokens", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
 		`tkcoord: debit: .*(no leader is known|the outcome is not known|no answer in 1s).*\n`)
 	lost := refusing(t)
+	within(t, "the error for several addresses names tkcoord status once", func() bool {
+		stderr := tkcoord(t, "check", "api", "a", "--addr", at+","+lost, "--timeout", "1s").stderr
+		return strings.Contains(stderr, "no node can serve") && strings.Count(stderr, "tkcoord status") == 1
+	})
 	tkcoord(t, "check", "api", "a", "--addr", lost).wants(t, exitFailed, "tkcoord: check: "+lost+`: connection refused \(.*\)\n`)
 }
