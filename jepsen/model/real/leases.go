@@ -459,32 +459,27 @@ func (r *leases) show(img *fsm.Image) {
 
 // Rules of leases, and of time where leases show it.
 const (
-	// LateReading: a holder counts the ttl from the arrival of the response.
+	// LateReading makes a holder count the TTL from the arrival of the response.
 	LateReading Rule = "late-reading"
-	// EarlyWriteOff: the owner writes off the credits of an ended session although their lease still lasts.
+	// EarlyWriteOff makes the owner write off the credits of an ended session before their lease has expired.
 	EarlyWriteOff Rule = "early-write-off"
-	// NoStretch: a step leaves the ends of windows where they are.
+	// NoStretch makes a step of the cluster clock leave the ends of windows unchanged.
 	NoStretch Rule = "no-stretch"
-	// KeptDeadline: a holder that returned everything keeps its deadline for what
-	// it is granted next.
+	// KeptDeadline lets a holder that has returned all credits keep its deadline for its next grant.
 	KeptDeadline Rule = "kept-deadline"
-	// Increments: asks and responses carry increments instead of totals.
+	// Increments makes requests and responses carry increments instead of totals.
 	Increments Rule = "increments"
-	// ReportFirst: a holder reports credits as returned while it may still spend
-	// them.
+	// ReportFirst makes a holder report credits as returned while it may still spend them.
 	ReportFirst Rule = "report-first"
-	// RollBack: a holder takes any window that differs for a new one, instead of a
-	// later one.
+	// RollBack makes a holder treat any different window as a new one, even an earlier window.
 	RollBack Rule = "roll-back"
-	// ForgetUsed: the owner evicts holders that have nothing left to spend, and
-	// forgets what they used.
+	// ForgetUsed makes the owner evict holders that have no credits left, and forget their usage.
 	ForgetUsed Rule = "forget-used"
-	// CutAtOnce: a corrected period ends the window that runs although credits of it
-	// are out.
+	// CutAtOnce makes a changed period end the current window while credits of that window are leased.
 	CutAtOnce Rule = "cut-at-once"
-	// ExtendOverLimit: leases are extended while more is out than a lowered limit allows.
+	// ExtendOverLimit extends leases while more credits are leased than a lowered limit allows.
 	ExtendOverLimit Rule = "extend-over-limit"
-	// SameIncarnation: an edge that starts again goes on as the same holder.
+	// SameIncarnation lets a restarted edge continue as the same holder.
 	SameIncarnation Rule = "same-incarnation"
 )
 

@@ -346,15 +346,15 @@ func (r *recalls) describeClient(b *strings.Builder, i int) {
 
 // Rules of recalls.
 const (
-	// LeasedIsUsed: the owner denies a request with the reason LIMIT when all credits are leased.
+	// LeasedIsUsed makes the owner deny a request with the reason LIMIT when all credits are leased.
 	LeasedIsUsed Rule = "leased-is-used"
-	// NoNotice: a request waits, but the holders are not told.
+	// NoNotice lets a request wait without a notice to the holders.
 	NoNotice Rule = "no-notice"
-	// RecallLocal: a recall is not replicated state, so the next entry does not know of it.
+	// RecallLocal keeps a recall out of the replicated state, so that the next entry does not see it.
 	RecallLocal Rule = "recall-local"
-	// RecallOnce: only the notice tells a holder of a recall, and responses do not repeat it.
+	// RecallOnce announces a recall only in the notice, and does not repeat it in responses.
 	RecallOnce Rule = "recall-once"
-	// LeaveForgets: the owner forgets the usage of a holder that leaves, together with its account.
+	// LeaveForgets makes the owner forget the usage of a holder that leaves, together with its account.
 	LeaveForgets Rule = "leave-forgets"
 )
 

@@ -6,36 +6,31 @@ package real
 // program that lacks the rule.
 type Rule string
 
-// Rules of time. Those of an engine are where it is.
+// These rules concern time. The rules of an engine are declared in its file.
 const (
 	Intact Rule = "" // no rule is broken
 
-	// NoMargin: a holder spends for the whole ttl on its own clock; with SlotNoMargin
-	// it keeps its slot for so long.
+	// NoMargin lets a holder spend credits for the whole TTL on its own clock. SlotNoMargin does the same for a slot.
 	NoMargin     Rule = "no-margin"
 	SlotNoMargin Rule = "slot-no-margin"
-	// EarlyStamp: the leader reads the stamp before the batch is closed.
+	// EarlyStamp makes the leader read the timestamp of a batch before the batch is closed.
 	EarlyStamp Rule = "early-stamp"
-	// WallClock: a new leader continues from its wall clock, which is ahead, and with
-	// SlotWallClock reclaims slots by that.
+	// WallClock makes a new leader continue from its wall clock, which is ahead. SlotWallClock does the same for slots.
 	WallClock     Rule = "wall-clock"
 	SlotWallClock Rule = "slot-wall-clock"
-	// NoBarrier: a new leader continues from the pair it has, though there are
-	// entries that it has not applied.
+	// NoBarrier lets a new leader derive the cluster time from its state before it has applied all entries.
 	NoBarrier Rule = "no-barrier"
-	// KeptStamp: a node never stamps less than it once stamped, also when it leads
-	// again and others have led meanwhile.
+	// KeptStamp makes a node never issue a lower timestamp than before, even if other nodes have been the leader since.
 	KeptStamp Rule = "kept-stamp"
 )
 
 // A Refutation pairs a rule with a small world in which disabling the rule causes a violation.
 type Refutation struct {
 	Rule Rule
-	// Intact is the world in which everything holds, and Broken the same without
-	// the rule.
+	// Intact is the world in which every invariant holds. The method Broken returns the same world without the rule.
 	Intact World
-	Steps  int    // of the counterexample
-	Breaks string // what it breaks
+	Steps  int    // the length of the counterexample
+	Breaks string // the invariant that the counterexample violates
 }
 
 // Broken returns the world without the rule.
@@ -64,7 +59,7 @@ func Rules() (all []Rule) {
 	return all
 }
 
-// refuted returns a rule of the public calls, with one node unless set says more.
+// refuted returns the refutation of a rule of the public calls. Its world has one node, unless set changes that.
 func refuted(traffic string, rule Rule, steps int, breaks string, set func(*World)) Refutation {
 	w := SmallCalls()
 	w.Traffic, w.Leaders = []string{traffic}, 1

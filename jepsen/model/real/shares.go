@@ -220,9 +220,9 @@ func (r *shares) describeClient(b *strings.Builder, i int) {
 
 // Rules of shares.
 const (
-	// ForgetTenants: nobody is expected who was there in the window before.
+	// ForgetTenants makes the owner expect none of the tenants that were active in the previous window.
 	ForgetTenants Rule = "share-unexpected"
-	// EvictTenants: what a tenant used is forgotten with it, to make room for others.
+	// EvictTenants makes the owner forget the usage of a tenant that it evicts to make room for others.
 	EvictTenants Rule = "share-evicted"
 )
 

@@ -443,20 +443,19 @@ func (r *slots) take(img *fsm.Image) error {
 
 // Rules of slots.
 const (
-	// NoGrain: a client forgets that stamps are rounded down to a millisecond.
+	// NoGrain makes a client ignore that timestamps are rounded down to a millisecond.
 	NoGrain Rule = "slot-no-grain"
-	// SlotLateReading: a client counts the ttl from the arrival of the response.
+	// SlotLateReading makes a client count the TTL from the arrival of the response.
 	SlotLateReading Rule = "slot-late-reading"
-	// UnackedHeartbeat: a client takes a heartbeat for received when it has sent it.
+	// UnackedHeartbeat makes a client rely on a heartbeat as soon as it has sent it.
 	UnackedHeartbeat Rule = "slot-unacked-heartbeat"
-	// ReleaseFirst: a client gives its slot back and then ends its work.
+	// ReleaseFirst makes a client release its slot before it ends its work.
 	ReleaseFirst Rule = "slot-release-first"
-	// StepReclaims: a step leaves the ends of slots where they are.
+	// StepReclaims makes a step of the cluster clock leave the expiry times of slots unchanged.
 	StepReclaims Rule = "slot-step-reclaims"
-	// Revive: a heartbeat keeps a slot that has ended.
+	// Revive lets a heartbeat extend a slot that has expired.
 	Revive Rule = "slot-revive"
-	// ForgetSlots: slots are no part of snapshots, so a replica that was restored
-	// has none.
+	// ForgetSlots omits slots from snapshots.
 	ForgetSlots Rule = "slot-forgotten"
 )
 

@@ -267,9 +267,9 @@ const (
 	ForgetDebits Rule = "debit-forgotten"
 	// ForgetReplies omits the stored replies of calls with an idempotency key from snapshots.
 	ForgetReplies Rule = "idempotency-forgotten"
-	// CutDebit: the debit that crosses the budget is counted up to the budget only.
+	// CutDebit counts a debit that exceeds the budget only up to the budget.
 	CutDebit Rule = "debit-cut"
-	// RestartDebits: a changed budget begins a window again.
+	// RestartDebits makes a change of the budget begin a new window.
 	RestartDebits Rule = "debit-change-restarts"
 )
 

@@ -406,12 +406,11 @@ func (r *units) describeClient(b *strings.Builder, i int) {
 
 // Rules of checks and Fleet leases.
 const (
-	// FreeChecks: strict checks are counted by themselves, not against leases.
+	// FreeChecks counts strict checks separately from leased credits.
 	FreeChecks Rule = "check-uncounted"
-	// FleetUncounted: what was reserved is not counted against others.
+	// FleetUncounted does not count the credits of the service Fleet against other requests.
 	FleetUncounted Rule = "fleet-uncounted"
-	// FleetNoStretch: a step leaves windows where they are in which credits were
-	// given away.
+	// FleetNoStretch makes a step of the cluster clock leave the end of a window unchanged although Fleet has granted credits of it.
 	FleetNoStretch Rule = "fleet-no-stretch"
 )
 

@@ -6,15 +6,15 @@ type Rule string
 
 const (
 	Intact Rule = ""
-	// NoHold: budgets are open at once.
+	// NoHold opens all budgets immediately after a recovery.
 	NoHold Rule = "no-hold"
-	// KnownKeys: only budgets that the older state knows are on hold.
+	// KnownKeys holds only the budgets that the recovered state contains.
 	KnownKeys Rule = "known-keys"
-	// WindowOnly: a budget opens with its next window, also while leases last.
+	// WindowOnly opens a budget with its next window, even if earlier leases have not expired.
 	WindowOnly Rule = "window-only"
-	// AnyGeneration: an edge follows any other generation, not only a higher one.
+	// AnyGeneration lets an edge follow any other generation, and not only a higher one.
 	AnyGeneration Rule = "any-generation"
-	// UsageDropped: a reopened budget forgets the usage that the older state has.
+	// UsageDropped makes a reopened budget forget the usage in the recovered state.
 	UsageDropped Rule = "usage-dropped"
 )
 
@@ -22,8 +22,8 @@ const (
 type Refutation struct {
 	Rule   Rule
 	Intact World
-	Steps  int    // of the counterexample
-	Breaks string // what it breaks
+	Steps  int    // the length of the counterexample
+	Breaks string // the invariant that the counterexample violates
 }
 
 // Broken returns the world without the rule.
