@@ -162,34 +162,41 @@ func (r *Report) Local() string {
 	return t.String()
 }
 
-// Grid returns a table for each shape of demand, with a row for each number of edges and a column for
-// each load.
+// Grid returns a table with a row for each shape of demand and a column for each number of edges. A cell has
+// the range of the messages under all loads.
 func (r *Report) Grid() string {
-	var tables []string
-	for rows := range slices.Chunk(r.grid, len(gridEdges)*len(gridLoads)) {
-		header := string(rows[0].Traffic.(BusyKey).Shape)
-		for _, load := range gridLoads {
-			header += fmt.Sprint(" | ", load)
-		}
-		t := newTable("%s", header)
-		for sameEdges := range slices.Chunk(rows, len(gridLoads)) {
-			cells := fmt.Sprint(sameEdges[0].Edges, " edges")
-			for _, row := range sameEdges {
-				res := row.Results[Default]
-				cells += fmt.Sprintf(" | %d, %.1f, %.1f", res.FalseDenials, res.percent(res.Waited), res.percent(res.Messages))
-			}
-			t.addRow("%s", cells)
-		}
-		tables = append(tables, t.String())
+	header := "shape"
+	for _, edges := range gridEdges {
+		header += fmt.Sprintf(" | %d edges", edges)
 	}
-	return strings.Join(tables, "\n")
+	t := newTable("%s", header)
+	for sameShape := range slices.Chunk(r.grid, len(gridEdges)*len(gridLoads)) {
+		cells := string(sameShape[0].Traffic.(BusyKey).Shape)
+		for sameEdges := range slices.Chunk(sameShape, len(gridLoads)) {
+			messages := percentages(sameEdges, func(res Result) int { return res.Messages })
+			cells += fmt.Sprintf(" | %.1f to %.1f", slices.Min(messages), slices.Max(messages))
+		}
+		t.addRow("%s", cells)
+	}
+	return t.String()
 }
 
-// GridSummary returns a sentence about all cases of Grid.
+// GridSummary returns two lines about all cases of Grid.
 func (r *Report) GridSummary() string {
 	all, worst := sumOf(r.grid, Default)
-	return fmt.Sprintf("In the %d cases, %d of %.1f million requests were falsely denied. The worst case used %.4f.",
-		len(r.grid), all.FalseDenials, float64(all.Requests)/1e6, worst)
+	waited := percentages(r.grid, func(res Result) int { return res.Waited })
+	return fmt.Sprintf("In the %d cases, %d of %.1f million requests were falsely denied. The worst case used %.4f.\n"+
+		"In no case did more than %.1f %% of the requests wait.",
+		len(r.grid), all.FalseDenials, float64(all.Requests)/1e6, worst, slices.Max(waited))
+}
+
+// percentages returns a count of each row under the default rule, for each 100 requests.
+func percentages(rows []Row, count func(Result) int) (all []float64) {
+	for _, row := range rows {
+		res := row.Results[Default]
+		all = append(all, res.percent(count(res)))
+	}
+	return all
 }
 
 // sumOf returns the sum of the counts of a rule in all rows with the mean of Used, and the least Used.
