@@ -393,7 +393,7 @@ type RateLimitResponse struct {
 	OverallCode Code                   `protobuf:"varint,1,opt,name=overall_code,json=overallCode,proto3,enum=tkcoord.envoy.v1.Code" json:"overall_code,omitempty"`
 	// One status for each descriptor, in the same order.
 	Statuses []*Status `protobuf:"bytes,2,rep,name=statuses,proto3" json:"statuses,omitempty"`
-	// Explains a denial, and carries the metadata of the rules. docs/operators/envoy.md lists the fields.
+	// Explains a denial, and carries the metadata of the rules. docs/reference/envoy.md lists the fields.
 	DynamicMetadata *structpb.Struct `protobuf:"bytes,6,opt,name=dynamic_metadata,json=dynamicMetadata,proto3" json:"dynamic_metadata,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache

@@ -128,19 +128,19 @@ func TestEqualConditionsAreJoined(t *testing.T) {
 	}
 }
 
-// The table in the guide has each cause with its effects.
+// The table in the reference has each cause with its effects.
 func TestCausesAreDocumented(t *testing.T) {
-	guide, err := os.ReadFile("../../docs/operators/operations.md")
+	page, err := os.ReadFile("../../docs/reference/conditions.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	word := map[bool]string{false: "yes", true: "no"}
 	for _, cause := range NodeCauses() {
 		effects := "| " + word[causes[cause].unready] + " | " + word[causes[cause].undecided] + " |\n"
-		if !slices.ContainsFunc(slices.Collect(strings.Lines(string(guide))), func(line string) bool {
+		if !slices.ContainsFunc(slices.Collect(strings.Lines(string(page))), func(line string) bool {
 			return strings.Contains(line, "`"+string(cause)+"`") && strings.HasSuffix(line, effects)
 		}) {
-			t.Errorf("the guide has no row for %s that ends with %q", cause, effects)
+			t.Errorf("the reference has no row for %s that ends with %q", cause, effects)
 		}
 	}
 }

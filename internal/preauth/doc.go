@@ -6,7 +6,7 @@
 //
 // A guard never stops accepting connections, because the kernel's backlog would then decide who is
 // served, and an attacker can fill that backlog. It accepts every connection, and makes room by closing
-// a connection of the address that takes the most memory. docs/operators/security.md lists the bounds.
+// a connection of the address that takes the most memory. docs/reference/access.md lists the bounds.
 //
 // guard.go decides which connection is closed, conn.go follows one connection, and throttle.go divides
 // processor time among addresses.

@@ -39,7 +39,7 @@ func randomDescriptor(r *rand.Rand) string {
 
 // Three nodes behind round robin and one envoyproxy/ratelimit get the same requests. They must make the
 // same decisions and report the same remaining counts, apart from the differences in
-// docs/operators/envoy-migration.md.
+// docs/reference/envoy.md.
 func TestSameDecisions(t *testing.T) {
 	if !*long {
 		t.Skip("the test builds envoyproxy/ratelimit; run it with -long")

@@ -41,7 +41,7 @@ var documentedDifferences = []*exception{
 	{
 		// A stack with policies of both clusters is not atomic, and cannot have alternatives. If the parts of one cluster deny
 		// it, the other cluster's parts are not asked.
-		name: "docs/operators/regions.md#what-a-region-decides",
+		name: "docs/reference/regions.md#what-a-region-decides",
 		excuses: func(m *mismatch) bool {
 			return m.request.isMixed() && m.wantFields["allowed"] == false && m.path != "allowed" && m.path != "error"
 		},
@@ -53,7 +53,7 @@ var documentedDifferences = []*exception{
 	{
 		// A region asks the root about Envoy's descriptors in shadow mode only after the others have admitted the request, so
 		// a denied request begins no block under them.
-		name: "docs/operators/envoy.md#in-a-region",
+		name: "docs/reference/envoy.md#in-a-region",
 		avoids: func(_ *world, via *frontEnd, q request) bool {
 			blocksInShadow := func(p *policySpec) bool { return p.shadow && hasBlockFor(p) }
 			return via.api == envoyAPI && via.inRegion() && q.has(blocksInShadow) && q.has(func(p *policySpec) bool { return !p.shadow })

@@ -16,7 +16,7 @@ const (
 	KindRecovery = "recovery"
 )
 
-// A Line is the JSON form of a line, which docs/operators/journal.md describes. The ID comes first, so that sorting the text of lines
+// A Line is the JSON form of a line, which docs/reference/journal.md describes. The ID comes first, so that sorting the text of lines
 // puts them into their order.
 type Line struct {
 	ID     string `json:"id"`

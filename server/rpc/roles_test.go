@@ -21,11 +21,11 @@ import (
 	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
-// rolesInDocs parses the table in docs/operators/security.md, and returns the permitted roles by full gRPC
+// rolesInDocs parses the table in docs/reference/access.md, and returns the permitted roles by full gRPC
 // method name.
 func rolesInDocs(t *testing.T) map[string][]access.Role {
 	t.Helper()
-	text, err := os.ReadFile("../../docs/operators/security.md")
+	text, err := os.ReadFile("../../docs/reference/access.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -120,7 +120,7 @@ func (n *testNode) as(cert *pki.TLS) *grpc.ClientConn {
 	return conn
 }
 
-// Every method of every service accepts exactly the roles that docs/operators/security.md lists, over real
+// Every method of every service accepts exactly the roles that docs/reference/access.md lists, over real
 // TLS connections. The test fails for a method that the table lacks.
 func TestRolesOfEachCall(t *testing.T) {
 	t.Parallel() // The test mostly waits.
@@ -129,7 +129,7 @@ func TestRolesOfEachCall(t *testing.T) {
 	want := rolesInDocs(t)
 	for method := range methods.All() {
 		if want[method] == nil {
-			t.Errorf("docs/operators/security.md does not have %s", method)
+			t.Errorf("docs/reference/access.md does not have %s", method)
 		}
 	}
 	callers := make(map[access.Role]*grpc.ClientConn)

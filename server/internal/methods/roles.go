@@ -42,7 +42,7 @@ func withGateway(roles []access.Role) []access.Role {
 }
 
 // permissions maps each gRPC method to the roles that may call it. A method that is not listed is
-// refused. docs/operators/security.md shows the same table.
+// refused. docs/reference/access.md shows the same table.
 var permissions = map[string][]access.Role{
 	throttlekitv1.RateLimiter_Peek_FullMethodName:      peekRoles,
 	throttlekitv1.RateLimiter_Forecast_FullMethodName:  peekRoles,

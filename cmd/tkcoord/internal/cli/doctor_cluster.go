@@ -152,7 +152,7 @@ var checksByCause = map[health.Cause]string{
 // defaultAdvice has the advice of each check for a condition that has none of its own.
 var defaultAdvice = map[string]string{
 	checkNodes:   "see the node's log, and docs/operators/troubleshooting.md",
-	checkAlarms:  "see Alarms in docs/operators/operations.md",
+	checkAlarms:  "see Alarms in docs/reference/conditions.md",
 	checkClocks:  "wait a few seconds; if this lasts, check that the leader reaches the gRPC ports of the other nodes",
 	checkParents: "see tkcoord region status here and tkcoord doctor refused at the parent, and docs/operators/regions.md",
 }

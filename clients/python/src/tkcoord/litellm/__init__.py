@@ -6,7 +6,7 @@ Add the hook to LiteLLM's config.yaml:
       callbacks: tkcoord.litellm.hook
 
 For other settings, create a `BudgetHook(Settings(...))` in a module of your own, and name that.
-docs/developers/llm-gateways.md describes the policies and what is charged.
+docs/developers/llm-gateways.md describes the policies, and docs/reference/litellm.md the charges.
 """
 
 from typing import TYPE_CHECKING
