@@ -116,7 +116,7 @@ func TestBadRuns(t *testing.T) {
 		}, []string{"I3 acknowledged", "I7 clock", "linearizable"}, "acknowledged at index 900"},
 		{"a refused exchange took effect", func(p *play) {
 			p.read.Outcome, p.read.Reply = history.Fail, nil
-		}, []string{"I3 acknowledged", "linearizable"}, "refused or never sent"},
+		}, []string{"I3 acknowledged", "traffic"}, "refused or never sent"},
 		{"another grant was answered", func(p *play) {
 			p.first.Reply.Responses[0].Granted++
 		}, []string{"I3 acknowledged"}, "was answered"},
@@ -158,7 +158,7 @@ func TestBadRuns(t *testing.T) {
 		}, []string{"I10 liveness"}, "the p99 of exchanges"},
 		{"too little traffic", func(p *play) { p.meta.Need.Exchanges = 1000 }, []string{"traffic"}, "want at least 1000"},
 		{"nothing was denied", func(p *play) { p.clients["e1"].Denied = nil }, []string{"traffic"}, "requests denied"},
-		{"too little for porcupine", func(p *play) { p.meta.Need.Linear = 1000 }, []string{"linearizable"}, "want at least 1000"},
+		{"too little for porcupine", func(p *play) { p.meta.Need.Linear = 1000 }, []string{"traffic"}, "too little for linearizable"},
 		{"a fault that hit nothing", func(p *play) {
 			p.faults[0].From, p.faults[0].To = p.meta.Phases.Healed+50*ms, p.meta.Phases.Healed+60*ms
 		}, []string{"faults"}, "overlapped 0 operations"},

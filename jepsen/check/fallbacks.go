@@ -87,7 +87,7 @@ func fallbackLimits(x *Case, visitors [][]visit, p *problems) {
 		for _, way := range []string{describeWay(kind, false), describeWay(kind, true)} {
 			p.stat(way, "fallbacks admitted %d and denied %d", admitted[way], denied[way])
 			if min(admitted[way], denied[way]) < x.Need.Fallbacks {
-				p.add(Problem{}, "fallbacks admitted %d and denied %d %s, want at least %d of each",
+				p.addShortfall("fallbacks admitted %d and denied %d %s, want at least %d of each",
 					admitted[way], denied[way], way, x.Need.Fallbacks)
 			}
 		}
@@ -157,7 +157,7 @@ func fallbackUse(x *Case, visitors [][]visit, p *problems) {
 	}
 	p.stat("decisions in regions with a healthy link", "%d", judged)
 	if judged < x.Need.Fallbacks {
-		p.add(Problem{}, "regions with a healthy link decided %d requests, want at least %d", judged, x.Need.Fallbacks)
+		p.addShortfall("regions with a healthy link decided %d requests, want at least %d", judged, x.Need.Fallbacks)
 	}
 }
 
@@ -217,7 +217,7 @@ func fallbackService(x *Case, visitors [][]visit, p *problems) {
 		}
 	}
 	if x.Need.Fallbacks > 0 && inCuts < 2*leastOwed {
-		p.add(Problem{}, "regions that were cut off owed %d admissions, want at least %d", inCuts, 2*leastOwed)
+		p.addShortfall("regions that were cut off owed %d admissions, want at least %d", inCuts, 2*leastOwed)
 	}
 }
 

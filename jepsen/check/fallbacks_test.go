@@ -153,8 +153,8 @@ func TestFallbackVerdicts(t *testing.T) {
 		{"a light user is denied", "service", func(h *visitHistory) { h.send(h.us, 20, 8, refused) }},
 
 		{"enough of everything", "", func(h *visitHistory) { cover(h, history.VisitCheck, history.VisitDebit, history.VisitReserve) }},
-		{"no reservations", "limit", func(h *visitHistory) { cover(h, history.VisitCheck, history.VisitDebit) }},
-		{"no visitors", "limit service use", func(h *visitHistory) { h.whole.Need.Fallbacks = 1 }},
+		{"no reservations", "limit-shortfall", func(h *visitHistory) { cover(h, history.VisitCheck, history.VisitDebit) }},
+		{"no visitors", "limit-shortfall service-shortfall use-shortfall", func(h *visitHistory) { h.whole.Need.Fallbacks = 1 }},
 	}
 	checkers := map[string]func(*Case, [][]visit, *problems){"limit": fallbackLimits, "use": fallbackUse, "service": fallbackService}
 	for name, fallback := range map[string]string{"fixed": "{limit: 8, period: 2s}", "gcra": "{strategy: gcra, limit: 8, period: 2s}"} {
@@ -169,6 +169,9 @@ func TestFallbackVerdicts(t *testing.T) {
 					if p.found > 0 {
 						failed = append(failed, name)
 						t.Log(p.list)
+					}
+					if len(p.shortfalls) > 0 {
+						failed = append(failed, name+"-shortfall")
 					}
 				}
 				if got := strings.Join(failed, " "); got != tt.want {

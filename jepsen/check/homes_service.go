@@ -102,7 +102,7 @@ func userService(x *Case, users map[history.Budget][]*userRequest, p *problems) 
 		}
 	}
 	if atHome < x.Need.AtHome {
-		p.add(Problem{}, "homes decided %d requests, want at least %d", atHome, x.Need.AtHome)
+		p.addShortfall("homes decided %d requests, want at least %d", atHome, x.Need.AtHome)
 	}
 }
 

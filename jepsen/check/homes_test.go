@@ -144,7 +144,7 @@ func TestUserVerdicts(t *testing.T) {
 			h.whole.Faults = []Fault{{Nemesis: "wan-cut", To: history.Never}}
 			h.sendLightly(h.eu, nil)
 		}},
-		{"the root decides nearly everything", "service", func(h *userHistory) {
+		{"the root decides nearly everything", "service-shortfall", func(h *userHistory) {
 			h.whole.Need.AtHome = 10
 			h.sendLightly(h.us, h.root)
 		}},
@@ -166,6 +166,9 @@ func TestUserVerdicts(t *testing.T) {
 					if p.found > 0 {
 						failed = append(failed, name)
 						t.Log(p.list)
+					}
+					if len(p.shortfalls) > 0 {
+						failed = append(failed, name+"-shortfall")
 					}
 				}
 				if got := strings.Join(failed, " "); got != tt.want {

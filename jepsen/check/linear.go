@@ -135,7 +135,7 @@ func linearizable(x *Case, p *problems) {
 	p.stat("cells", "%d, the largest with %d operations", len(cells), largest)
 	p.stat("operations", "%d, want %d", ops, x.Need.Linear)
 	if ops < x.Need.Linear {
-		p.add(Problem{}, "porcupine saw %d operations, want at least %d", ops, x.Need.Linear)
+		p.addShortfall("porcupine saw %d operations, want at least %d", ops, x.Need.Linear)
 	}
 }
 

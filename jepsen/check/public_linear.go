@@ -219,7 +219,7 @@ func publicOrder(x *Case, p *problems) {
 	p.stat("keys", "%d, the largest with %d operations", len(keys), largest)
 	p.stat("operations", "%d, want %d", ops, x.Need.PublicLinear)
 	if ops < x.Need.PublicLinear && len(x.Replayed.Bridged) == 0 {
-		p.add(Problem{}, "porcupine saw %d operations, want at least %d", ops, x.Need.PublicLinear)
+		p.addShortfall("porcupine saw %d operations, want at least %d", ops, x.Need.PublicLinear)
 	}
 }
 

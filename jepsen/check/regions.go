@@ -109,7 +109,7 @@ func regionLimits(x *Case, p *problems) {
 		}
 	}
 	if shared < x.Need.Regional {
-		p.add(Problem{}, "all clusters admitted in %d windows, want at least %d", shared, x.Need.Regional)
+		p.addShortfall("all clusters admitted in %d windows, want at least %d", shared, x.Need.Regional)
 	}
 	p.stat("windows", "%d, %d of them used in all clusters, %d spent to the last unit", len(sums), shared, full)
 }
@@ -144,7 +144,7 @@ func regionEscrows(x *Case, p *problems) {
 			}
 		}
 		if len(sums) < x.Need.Regional {
-			p.add(Problem{}, "%s admitted from escrows in %d windows, want at least %d", r.Name, len(sums), x.Need.Regional)
+			p.addShortfall("%s admitted from escrows in %d windows, want at least %d", r.Name, len(sums), x.Need.Regional)
 		}
 		kept := x.outstandingOf(regionEdge + r.Name)
 		for _, id := range sortedWindows(sums) {

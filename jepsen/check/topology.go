@@ -143,6 +143,9 @@ func (c Checker) judgeTopology(x *Case, all *problems) {
 		for k := range p.stats {
 			p.stats[k].Name = cluster.Name + ": " + p.stats[k].Name
 		}
+		for k := range p.shortfalls {
+			p.shortfalls[k] = cluster.Name + ": " + p.shortfalls[k]
+		}
 		all.take(p)
 	}
 }

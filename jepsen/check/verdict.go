@@ -13,6 +13,7 @@ package check
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
@@ -27,6 +28,8 @@ type Verdict struct {
 	Found    int       `json:"found"`
 	// Stats say how much was looked at.
 	Stats []Stat `json:"stats,omitempty"`
+	// shortfalls say what the checker has seen too little of. The function Judge reports them in the verdict on traffic.
+	shortfalls []string
 }
 
 // A Problem describes one violation and where it occurred.
@@ -52,9 +55,10 @@ const maxProblems = 20
 
 // problems collects what a checker finds.
 type problems struct {
-	list  []Problem
-	found int
-	stats []Stat
+	list       []Problem
+	found      int
+	stats      []Stat
+	shortfalls []string
 }
 
 // add reports a problem at a place.
@@ -66,6 +70,12 @@ func (p *problems) add(at Problem, format string, args ...any) {
 	}
 }
 
+// addShortfall reports that the run gave the checker too little to judge. That fails the verdict on traffic instead of the
+// checker's own verdict, whose failure would claim a violation, and would count as the detection of a mutant.
+func (p *problems) addShortfall(format string, args ...any) {
+	p.shortfalls = append(p.shortfalls, fmt.Sprintf(format, args...))
+}
+
 func (p *problems) stat(name, format string, args ...any) {
 	p.stats = append(p.stats, Stat{name, fmt.Sprintf(format, args...)})
 }
@@ -75,6 +85,7 @@ func (p *problems) take(from problems) {
 	p.found += from.found
 	p.list = append(p.list, from.list[:min(len(from.list), maxProblems-len(p.list))]...)
 	p.stats = append(p.stats, from.stats...)
+	p.shortfalls = append(p.shortfalls, from.shortfalls...)
 }
 
 // A Checker verifies one property of a run.
@@ -93,8 +104,13 @@ func (c Checker) Judge(x *Case) Verdict {
 	} else {
 		c.judgeTopology(x, &p)
 	}
-	return Verdict{Name: c.Name, Claim: c.Claim, OK: p.found == 0, Problems: p.list, Found: p.found, Stats: p.stats}
+	return Verdict{
+		Name: c.Name, Claim: c.Claim, OK: p.found == 0, Problems: p.list, Found: p.found, Stats: p.stats, shortfalls: p.shortfalls,
+	}
 }
+
+// trafficVerdict is the name of the verdict that fails if a run has seen too little to be judged.
+const trafficVerdict = "traffic"
 
 // Checkers lists all of them, in the order in which a report shows them. The
 // first one is about the evidence itself.
@@ -159,7 +175,7 @@ func Checkers() []Checker {
 			withRegions(withVisits(fallbackUse)), theWhole},
 		{"G12 service", "new users who stay within the fallback are served in a region that has noticed a cut",
 			withRegions(withVisits(fallbackService)), theWhole},
-		{"traffic", "the run saw enough traffic to mean something", traffic, theWhole},
+		{trafficVerdict, "the run saw enough traffic to mean something", traffic, theWhole},
 		{"faults", "every fault really hit operations", faults, theWhole},
 		{"identity", "no node comes back as who it was without its log, none takes the name of another, and a cluster is bootstrapped once",
 			identity, theWhole},
@@ -172,6 +188,14 @@ func Judge(x *Case) []Verdict {
 	var all []Verdict
 	for _, c := range Checkers() {
 		all = append(all, c.Judge(x))
+	}
+	onTraffic := &all[slices.IndexFunc(all, func(v Verdict) bool { return v.Name == trafficVerdict })]
+	for _, v := range all {
+		for _, text := range v.shortfalls {
+			onTraffic.OK = false
+			onTraffic.Found++
+			onTraffic.Problems = append(onTraffic.Problems, Problem{Text: "too little for " + v.Name + ": " + text})
+		}
 	}
 	return all
 }
