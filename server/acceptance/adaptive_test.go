@@ -153,8 +153,10 @@ func TestAdaptiveLimitProtectsItsBackend(t *testing.T) {
 				}
 				for _, phase := range phases {
 					phase.change()
-					time.Sleep(20 * time.Second)
-					slowdown, busy := b.measure(20 * time.Second)
+					// The rounds and probes of the limit last some latencies each, so a slower backend needs a longer phase.
+					period := 50 * b.service
+					time.Sleep(period)
+					slowdown, busy := b.measure(period)
 					t.Logf("%s: the median latency is %.2f times the service time, and the backend is %.0f %% busy",
 						phase.name, slowdown, 100*busy)
 					if slowdown >= 3 || busy < 0.85 {
