@@ -3,6 +3,7 @@
 package acceptance
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -24,6 +25,8 @@ const (
 	// fairMargin is the distance of requests from the ends of their window, so that the client knows in
 	// which window each is counted.
 	fairMargin = 10 * time.Millisecond
+	// fairTolerance is the fraction of the limit by which a tenant's average through edges may differ from that at a node.
+	fairTolerance = 0.05
 )
 
 // A fairScene is the traffic of the tenants of one fairEscrow policy, which repeats in each window.
@@ -36,6 +39,8 @@ type fairScene struct {
 	// retries is true if a tenant repeats a denied request after its retry time, within the window.
 	retries bool
 	demands []demand
+	// tolerance replaces fairTolerance, unless it is 0.
+	tolerance float64
 }
 
 // A demand is the traffic of a group of tenants in one window. The test compares the sums of groups.
@@ -94,6 +99,9 @@ func fairScenes() []fairScene {
 		{
 			name: "a light tenant floods before a heavy one comes", limit: 1000, weights: "a: 1, b: 3",
 			demands: []demand{{group: "a", count: ifLong(1000, 700), cost: 1, from: 0.4, to: 0.48}, busy("b", 700, 0.5)},
+			// Edges prefetch credits for b when a window begins. Those count as usage of b, and a cannot recall them because it is
+			// beyond its share. In the long scene, that moves 4.7 % of the limit from a to b, with a standard error of 0.7 %.
+			tolerance: ifLong(0.08, fairTolerance),
 		},
 	}
 	if *long { // Single windows of this scene differ too much.
@@ -183,7 +191,7 @@ func (s fairScene) policyFile(weights string) string {
 	return policyFile(specs)
 }
 
-// Through edges a tenant gets what it gets at a node, within 5 % of the limit on average.
+// Through edges a tenant gets what it gets at a node, within the tolerance of its scene.
 func TestFairSharesThroughEdges(t *testing.T) {
 	t.Parallel()
 	windows := ifLong(20, 2)
@@ -234,7 +242,7 @@ func (s fairScene) compare(t *testing.T, sums []map[string]int64, windows int) {
 		maps.Copy(groups, sums[i])
 		for group := range groups {
 			got, want := float64(sums[i][group])/float64(windows), float64(sums[0][group])/float64(windows)
-			if math.Abs(got-want) > 0.05*float64(s.limit) {
+			if math.Abs(got-want) > cmp.Or(s.tolerance, fairTolerance)*float64(s.limit) {
 				t.Errorf("%s: %s got %.1f in each window, and %.1f at a node", path.policy, group, got, want)
 			}
 		}
