@@ -157,7 +157,11 @@ func manyEdges(l *lab) {
 	}
 }
 
-// killLeader kills the leader of a cluster three times. Demand is half of the limit, so no denial is right.
+// maxUndecided is how many calls of Check may get no decision in killLeader: two for each kill. The outcome of
+// a call that is in flight at the killed leader is unknown, and nodes do not repeat it, because it could count twice.
+const maxUndecided = 6
+
+// killLeader kills the leader of a cluster three times. Demand is half of the limit, so the limit should deny nothing.
 func killLeader(l *lab, c *host.Cluster) {
 	edges := l.openEdges(3)
 	begin := l.nextWindow()
@@ -184,10 +188,13 @@ func killLeader(l *lab, c *host.Cluster) {
 		l.ok(leader.EnsureRunning(l.ctx))
 	}
 	l.work.Wait()
-	l.row("through | requests | denied | longest wait, ms | a new key is granted after, ms")
+	l.row("through | requests | undecided | denied | longest wait, ms | a new key is granted after, ms")
+	undecided := []int{int(l.undecided.Load()), 0} // Edges repeat their requests.
 	for k, d := range l.loads {
-		l.row("%s | %d | %d | %.0f | %s",
-			loadNames[k], len(d.requests), d.denied(), d.took(100), []string{"", strings.Join(again, ", ")}[k])
-		l.want(d.denied() == 0, "no denial by %s", loadNames[k])
+		denied := d.denied() - undecided[k]
+		l.row("%s | %d | %d | %d | %.0f | %s",
+			loadNames[k], len(d.requests), undecided[k], denied, d.took(100), []string{"", strings.Join(again, ", ")}[k])
+		l.want(denied == 0, "no denial by %s", loadNames[k])
+		l.want(undecided[k] <= maxUndecided, "at most %d undecided requests by %s", maxUndecided, loadNames[k])
 	}
 }

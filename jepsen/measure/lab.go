@@ -29,6 +29,7 @@ type lab struct {
 	loads     []*load
 	edges     []*edge.Edge
 	exchanges atomic.Int64 // of all edges
+	undecided atomic.Int64 // calls of Check that were denied with the reason UNAVAILABLE
 	work      sync.WaitGroup
 }
 
@@ -111,7 +112,11 @@ func (l *lab) checks(nodes int) decider {
 			res, err := throttlekitv1.NewRateLimiterClient(conn).Check(ctx, &throttlekitv1.CheckRequest{Policy: policy, Key: key, Cost: 1})
 			if res.GetDecision().GetAllowed() {
 				return res.Decision.ResetAt
-			} else if status.Code(err) != codes.Unavailable {
+			}
+			if res.GetDecision().GetReason() == throttlekitv1.Reason_REASON_UNAVAILABLE {
+				l.undecided.Add(1)
+			}
+			if status.Code(err) != codes.Unavailable {
 				break
 			}
 		}
