@@ -29,12 +29,15 @@ func (n *Node) CheckInitialized() error {
 // notInitializedError explains why this node has not applied the fsm.Bootstrap command yet, and
 // what an operator can do.
 func (n *Node) notInitializedError() error {
+	members := strings.Join(n.namesOf(n.members.Configuration()), ", ")
 	if n.wasInitialized { // NB: the message must not suggest bootstrapping again or clearing the disk
-		return fmt.Errorf("%w: a majority of %s must run", errNoLeader, strings.Join(n.namesOf(n.members.Configuration()), ", "))
+		return fmt.Errorf("%w: a majority of %s must run", errNoLeader, members)
 	}
 	if n.members.HasState() {
-		return fmt.Errorf("%w: its cluster is not initialized: a majority of %s must run",
-			errNotInitialized, strings.Join(n.namesOf(n.members.Configuration()), ", "))
+		if members == "" { // A node that joins learns the leader's term first.
+			return fmt.Errorf("%w: waiting for a leader to send the list of members: see tkcoord status", errNotInitialized)
+		}
+		return fmt.Errorf("%w: its cluster is not initialized: a majority of %s must run", errNotInitialized, members)
 	}
 	all := n.gossip.Load().Members()
 	for _, p := range all {

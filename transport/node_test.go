@@ -395,6 +395,21 @@ func TestNodeAloneAfterRestart(t *testing.T) {
 	}
 }
 
+// A node that joins learns the leader's term before it receives the configuration. In between, it used
+// to report that "a majority of  must run".
+func TestNodeWithATermAndNoConfiguration(t *testing.T) {
+	t.Parallel()
+	c := openTestNodes(t, 2, nil)
+	sender, n := c.nodes[0], c.nodes[1]
+	request := &raft.AppendEntriesRequest{Term: 2, RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}}
+	if err := sender.trans.AppendEntries(n.id, n.trans.LocalAddr(), request, new(raft.AppendEntriesResponse)); err != nil {
+		t.Fatal(err)
+	}
+	if err := n.CheckInitialized(); !errors.Is(err, errNotInitialized) || !strings.Contains(err.Error(), "the list of members") {
+		t.Errorf("CheckInitialized() = %v, want that the node waits for the list of members", err)
+	}
+}
+
 // Raft's shutdown waits for its requests to other nodes. Close once waited with it, and failed after
 // closeTimeout if a peer did not respond. Two candidates that stopped together waited for each other.
 func TestCloseWithARequestInFlight(t *testing.T) {
