@@ -96,11 +96,12 @@ func (p provider) drawHistory(t *rapid.T) (h subscriberHistory) {
 		emit(0, false)
 
 		// The customer acts more than a day after a quota. A period with the same start as a window would share its quota.
-		began, month, latest := now, rapid.IntRange(0, months-1).Draw(t, "month"), end-60_000
+		// The customer also acts at least a minute before the next quota, so that a prompt event arrives in time.
+		began, month, nextQuota := now, rapid.IntRange(0, months-1).Draw(t, "month"), end
 		if months > 1 {
-			latest = min(latest, utc.addMonths(start, month+1))
+			nextQuota = min(nextQuota, utc.addMonths(start, month+1))
 		}
-		now = drawSecond(t, "action", max(now, utc.addMonths(start, month))+26*oneHour, latest)
+		now = drawSecond(t, "action", max(now, utc.addMonths(start, month))+26*oneHour, nextQuota-60_000)
 		action = rapid.SampledFrom(subscriberActions).Draw(t, "action")
 		switch {
 		case action == "move" && months == 1 && sinceAnchor > 0:
