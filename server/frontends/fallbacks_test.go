@@ -109,6 +109,7 @@ func (g *generator) chargeInCut(q request) *receipt {
 		return nil
 	}
 	want, reserved := g.ref.decide(substituted)
+	g.ref.chargeAtTurn(via, substituted, want)
 	g.logf("%v through %v: allowed %t %s", q, via, want.Allowed, want.Reason)
 	got, errs := g.chargeAtOnce([]*frontEnd{via}, []request{q}, callTimeout)
 	g.compare(observation{via: via, operation: "charge", request: substituted}, got[0], errs[0], g.specifiedInCut(substituted, want))
