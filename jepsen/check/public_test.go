@@ -358,7 +358,10 @@ func TestBadPublicRuns(t *testing.T) {
 		{"nodes decided too little", func(p *publicPlay) { p.meta.Need.Local = 4 }, []string{"traffic"}, "decided by nodes"},
 		{"too few calls", func(p *publicPlay) { p.meta.Need.Public = 1000 }, []string{"traffic"}, "calls of the public contract"},
 		{"nothing is shared", func(p *publicPlay) { p.meta.Need.Shared = 2 }, []string{"traffic"}, "windows shared with edges"},
-		{"too little for porcupine", func(p *publicPlay) { p.meta.Need.PublicLinear = 100 }, []string{"traffic"}, "too little for P3 order"},
+		{
+			"too little for porcupine", func(p *publicPlay) { p.meta.Need.PublicLinear = 100 },
+			[]string{"traffic"}, "too little for P3 order",
+		},
 		{"an answer without an index", func(p *publicPlay) { p.op("fleet", 0).PublicReply.Index = 0 }, nil, "without an index"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
