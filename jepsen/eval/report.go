@@ -184,10 +184,13 @@ func (r *Report) Grid() string {
 // GridSummary returns two lines about all cases of Grid.
 func (r *Report) GridSummary() string {
 	all, worst := sumOf(r.grid, Default)
-	waited := percentages(r.grid, func(res Result) int { return res.Waited })
+	mostWaited := 0.0
+	for _, waited := range percentages(r.grid, func(res Result) int { return res.Waited }) {
+		mostWaited = max(mostWaited, waited)
+	}
 	return fmt.Sprintf("In the %d cases, %d of %.1f million requests were falsely denied. The worst case used %.4f.\n"+
 		"In no case did more than %.1f %% of the requests wait.",
-		len(r.grid), all.FalseDenials, float64(all.Requests)/1e6, worst, slices.Max(waited))
+		len(r.grid), all.FalseDenials, float64(all.Requests)/1e6, worst, mostWaited)
 }
 
 // percentages returns a count of each row under the default rule, for each 100 requests.
