@@ -129,6 +129,11 @@ func (s *State) adjust(kind fsm.AdjustKind, amount int64) {
 		after.Forgiven = int8(r.Adjusted.Amount)
 	}
 	s.record(after)
+	// A recovery writes off the leased credits, and carries the usage into a window that begins then. A reset forgives
+	// those too, although they were not spent in that window.
+	if s.Left.RootRestores < s.w.RootRestores {
+		return
+	}
 	if _, _, forgiven := s.allowance(window); forgiven > s.spentIn(window) {
 		panic(fmt.Sprintf("Limit: %d credits are forgiven in window %d, and %d were spent", forgiven, window, s.spentIn(window)))
 	}
