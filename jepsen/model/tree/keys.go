@@ -130,7 +130,7 @@ func (s *State) adjust(kind fsm.AdjustKind, amount int64) {
 	}
 	s.record(after)
 	// A recovery writes off the leased credits, and carries the usage into a window that begins then. A reset forgives
-	// those too, although they were not spent in that window.
+	// the written-off credits and the carried usage too, although neither was spent in that window.
 	if s.Left.RootRestores < s.w.RootRestores {
 		return
 	}
