@@ -129,14 +129,23 @@ func (s *State) adjust(kind fsm.AdjustKind, amount int64) {
 		after.Forgiven = int8(r.Adjusted.Amount)
 	}
 	s.record(after)
-	// A recovery writes off the leased credits, and carries the usage into a window that begins then. A reset forgives
-	// the written-off credits and the carried usage too, although neither was spent in that window.
-	if s.Left.RootRestores < s.w.RootRestores {
-		return
+	if _, _, forgiven := s.allowance(window); forgiven > s.spentIn(window)+s.Recovered {
+		panic(fmt.Sprintf("Limit: %d credits are forgiven in window %d, %d were spent, and %d were outstanding in a restored backup",
+			forgiven, window, s.spentIn(window), s.Recovered))
 	}
-	if _, _, forgiven := s.allowance(window); forgiven > s.spentIn(window) {
-		panic(fmt.Sprintf("Limit: %d credits are forgiven in window %d, and %d were spent", forgiven, window, s.spentIn(window)))
+}
+
+// countRecovered adds the outstanding credits of the root's backup to Recovered. A recovery counts all of them as used in
+// the window that is open afterwards, so a reset may forgive them although they were not spent in that window.
+func (s *State) countRecovered() {
+	if s.Left.KeyChanges == 0 {
+		return // No reset can follow, and the count would only distinguish equal states.
 	}
+	s.w.machines.change(get[*machine](&s.w.machines, s.Clusters[root].Backup).packed, func(m *fsm.Machine) {
+		for b := range m.Freeze().Budgets {
+			s.Recovered += int32(b.Outstanding)
+		}
+	})
 }
 
 // check decides a strict check at the root. The reason LIMIT must be true of the key's present limit plus

@@ -183,6 +183,9 @@ func (s *State) sweep(i int) {
 }
 
 func (s *State) restore(i int) {
+	if i == root {
+		s.countRecovered()
+	}
 	c, generation := &s.Clusters[i], s.at(i).parentRequest.OwnGeneration
 	c.Machine, c.Backup = c.Backup, 0
 	if s.w.Rule != SameHolder {

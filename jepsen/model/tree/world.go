@@ -113,7 +113,7 @@ type facts struct {
 	Spent      [windows]struct{ Start, Credits int32 }
 	KeyChanges [maxKeyChanges]keyChange
 	Left       Budget
-	_          [4]byte
+	Recovered  int32   // in credits; see countRecovered
 	Now        int32   // real time in ms
 	Central    central // must be last; see Encode
 }
