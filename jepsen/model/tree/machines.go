@@ -154,7 +154,29 @@ func (s *State) rootWindow() int32 {
 			}
 		})
 	}
+	if s.Left.RootRestores < s.w.RootRestores {
+		return max(int32(start), s.windowBeforeHold())
+	}
 	return int32(start)
+}
+
+// windowBeforeHold returns the start of the latest window that was opened, if the root is on a recovery hold, and otherwise 0.
+// The response of a hold has a window that starts at the recovery, and in this model later windows may have opened since.
+// That is because a root extends its holds for the regions only once its clock has passed 1,000 ms, or when a region
+// returns. The model's clock starts lower, so its hold can end and then resume.
+func (s *State) windowBeforeHold() (start int32) {
+	s.w.machines.change(s.at(root).packed, func(m *fsm.Machine) {
+		if m.Reopens()[0].At <= clock.Millis(s.Clusters[root].Clock) {
+			return
+		}
+		for b := range m.Freeze().Budgets {
+			start = int32(b.Window.Start)
+		}
+		for _, x := range s.Spent { // The ledger of a window that has ended may have been swept.
+			start = max(start, x.Start)
+		}
+	})
+	return start
 }
 
 // rootResponse returns what the root would say about the budget now.

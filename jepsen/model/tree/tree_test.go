@@ -81,6 +81,27 @@ func TestCheckInARevokedWindow(t *testing.T) {
 	})
 }
 
+// A recovery hold that resumes reports the time of the recovery as the start of its window. The model once recorded a
+// block at that time, and so forbade the credits that were leased between the two holds.
+func TestBlockInAResumedHold(t *testing.T) {
+	w := &World{Regions: 1, Limit: 2, Window: 1, MaxLeaseTTL: 1, Budget: Budget{Ticks: 3, Requests: 2, RootRestores: 1, KeyChanges: 1}}
+	w.Init(func(s *State) {
+		act := func(cluster uint32, names ...string) {
+			for _, name := range names {
+				must(w.Apply(s, model.Act(uint8(slices.Index(w.Kinds(), name)), cluster)))
+				must(w.Check(s))
+			}
+		}
+		act(root, "save", "restore", "tick", "tick", "tick", "lease", "lease")
+		act(1, "sample", "sample")
+		leased, hold := s.Clusters[root].Edge, s.rootResponse().Window
+		if leased.Granted == 0 || int32(hold.Start) >= leased.Start {
+			t.Fatalf("the edge has %+v, and the root reports %v; want a lease, and a hold that starts before its window", leased, hold)
+		}
+		act(root, "block")
+	})
+}
+
 // With two regions and all faults together there are too many states to visit. So it takes random ways.
 func TestWalks(t *testing.T) {
 	taken, spent := make([]int, len(kinds)), 0
