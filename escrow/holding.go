@@ -20,6 +20,12 @@ func (r Report) In(w Window) Report {
 	return r
 }
 
+// Precedes reports whether a holder that has sent r can continue in a window w in which it has no credits. That requires
+// that w is later than the reported window, or that it is the same and r has no totals.
+func (r Report) Precedes(w Window) bool {
+	return r.Window < w.Start || r.Window == w.Start && r.Used+r.Returned == 0
+}
+
 // A LeaseRequest reports a holder's totals for one budget and requests credits.
 type LeaseRequest struct {
 	Report

@@ -328,6 +328,33 @@ func TestLinkOutlastsAResumedHold(t *testing.T) {
 	to, r := root.reply(q)
 	root.want("whether the hold is older than the escrow", r.Leases[0].Window.Start < q.Leases[0].Window, true)
 	root.must(us.leader.HandleReply(q, to, r))
+
+	// A change of period can also start a hold in the millisecond in which the window of an escrow has opened.
+	holdStart := r.Leases[0].Window.Start
+	us.leader.HandleRecall("api", "k", true)
+	q, _, _ = us.leader.Next()
+	q.Leases[0].Window, q.Leases[0].Used = holdStart, 1
+	to, r = root.reply(q)
+	root.must(us.leader.HandleReply(q, to, r))
+}
+
+// An edge rejects a whole exchange if one response has an older window than it has reported, or lacks its totals. It must be told to
+// start over instead, or it would get no credits under any policy until the hold ends.
+func TestEdgeStartsOverInAResumedHold(t *testing.T) {
+	root := newRoot(t, "api: {limit: 10000, period: 1m, fairShare: true}")
+	root.region("eu").cutOff()
+	root.restore(root.Snapshot())
+	root.nextWindow(hour)
+	leased := root.lease("api", 200)
+	root.want("credits after the first hold", leased.Granted, 200)
+	root.must(root.put(federated(10_000, "1m")))
+	hold := root.exchangeAs(fsm.LeaseRequest{Policy: "api", Need: 1, Want: 1})
+	root.want("the error and the credits of a new holder", []any{hold.Err, hold.Granted}, []any{nil, 0})
+	root.want("a report of the later window", root.exchangeAs(fsm.LeaseRequest{Policy: "api", Window: leased.Window.Start}).Err,
+		fsm.ErrFutureWindow)
+	root.want("totals of a window that starts with the hold",
+		root.exchangeAs(fsm.LeaseRequest{Policy: "api", Window: hold.Window.Start, Used: 1}).Err, fsm.ErrFutureWindow)
+	root.want("a report of the hold itself", root.exchangeAs(fsm.LeaseRequest{Policy: "api", Window: hold.Window.Start}).Err, nil)
 }
 
 func TestHoldEndsAfterTheLastHomeIsDestroyed(t *testing.T) {

@@ -88,6 +88,7 @@ func (q *Request) ValidateReply(to escrow.Holder, r *fsm.Result) (*fsm.ParentRep
 func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.LeaseResponse) error {
 	for i := range responses {
 		req, a := &q.Leases[i], &responses[i]
+		report := escrow.Report{Window: req.Window, Used: req.Used, Returned: req.Returned}
 		response := escrow.LeaseResponse{
 			Window:  a.Window,
 			Now:     max(reply.Root.Latest, a.RootClock),
@@ -110,9 +111,9 @@ func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.LeaseRespons
 			return fmt.Errorf("%w: policy %q: %w", ErrTotalsMismatch, req.Policy, a.Err)
 		case a.Err != nil:
 			continue
-		case a.Granted == 0 && a.Window.Start < req.Window:
-			continue // The window is a recovery hold that the root has resumed, because it still waits for a home.
-		case !response.ValidFor(escrow.Report{Window: req.Window, Used: req.Used, Returned: req.Returned}):
+		case a.Granted == 0 && !report.Precedes(a.Window):
+			continue // The window is a recovery hold that the root has resumed, or has begun together with the reported window.
+		case !response.ValidFor(report):
 			return fmt.Errorf("%w: %+v is not a valid lease response", escrow.ErrUnexpectedResponse, response)
 		}
 		obtainable := a.Remaining

@@ -178,6 +178,11 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 	}
 	w := a.supply.Window
 	if a.supply.onHold {
+		// An edge would reject the response, and its whole exchange, for as long as the hold lasts. A region skips the response.
+		if report := (escrow.Report{Window: a.window, Used: a.used, Returned: a.returned}); !a.isRegion && !report.Precedes(w) {
+			resp.Err = fmt.Errorf("window_start_ms: %d, the policy is on a recovery hold in %v: %w", a.window, w, ErrFutureWindow)
+			return
+		}
 		e.respondWithoutGrant(resp, p, &a.supply, 0)
 		if a.need > 0 {
 			p.Counters.refused++

@@ -37,7 +37,8 @@ var (
 	// budget, or a policy's maxKeys for a lease request. It does not mean that a rate limit was
 	// reached.
 	ErrExhausted = bound.ErrReached
-	// ErrFutureWindow means that a lease request refers to a window after the current one.
+	// ErrFutureWindow means that a lease request refers to a window after the current one, or to one that a recovery hold
+	// has replaced without starting later. The holder must start over.
 	ErrFutureWindow = errors.New("the window has not begun")
 	// ErrSession means that the edge's session has ended, for example because another process uses
 	// the same edge_id, the edge was idle for too long, or the edge's region started a new session

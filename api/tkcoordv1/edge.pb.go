@@ -33,7 +33,8 @@ const (
 	Reason_REASON_OVERSPENT Reason = 3
 	// A total is lower than in an earlier exchange.
 	Reason_REASON_BACKWARDS Reason = 4
-	// window_start_ms names a window that has not begun.
+	// window_start_ms names a window that has not begun, or one that a recovery hold has replaced
+	// without starting later.
 	Reason_REASON_FUTURE_WINDOW Reason = 5
 	// A capacity limit is reached, such as the keys of the policy or the holders of the budget. The
 	// cluster still decides strict checks and debits of a key whose lease is refused for this reason.
