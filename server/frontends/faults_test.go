@@ -157,7 +157,7 @@ func (g *generator) recoverRoot() {
 	}
 	g.logf("reopen the policies")
 	g.reopen()
-	g.ref.onHold = false
+	g.ref.onHold, g.reopenedAt = false, g.root.Now().UnixMilli()
 	g.sleep(noticeTime)
 }
 

@@ -102,6 +102,8 @@ type generator struct {
 	denied  []deniedRequest
 	// outageEndedAt is when the root last regained its quorum.
 	outageEndedAt time.Time
+	// reopenedAt is when the policies were reopened after a recovery, in Unix ms on the root's clock, or 0.
+	reopenedAt int64
 	// idempotencyKeys is the number of idempotency keys so far.
 	idempotencyKeys int
 }
@@ -431,7 +433,8 @@ func (g *generator) drawReference(x keyChange) keyChange {
 	if mayNameCharge && oneIn(g.rnd, 2) {
 		const year = 366 * 24 * 3600 * 1000
 		x.chargedAt = g.ref.now(x.policy) - pick[int64](g.rnd, 0, 3000, year)
-		if x.policy.neverResets() {
+		isDuringHold := g.reopenedAt-3000 <= x.chargedAt && x.chargedAt < g.reopenedAt // No decision has such a time.
+		if x.policy.neverResets() || isDuringHold {
 			x.chargedAt = g.ref.now(x.policy)
 		}
 		if c := g.ref.key(x.keyID).counts[0]; c.spec.billingPeriods {

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
@@ -76,7 +77,11 @@ type lossyStream struct {
 }
 
 func (s lossyStream) RecvMsg(m any) error {
-	return s.client.received(s.method, s.ClientStream.RecvMsg(m))
+	err := s.ClientStream.RecvMsg(m)
+	if res, ok := m.(*tkcoordv1.DecideResponse); ok && len(res.Results) == 0 {
+		return err // The request still waits. If the stream broke now, its retry would be decided at a random time.
+	}
+	return s.client.received(s.method, err)
 }
 
 func sdkDecision(d edge.Decision, parts ...edge.Decision) decision {

@@ -45,9 +45,11 @@ func (w *world) mayDifferByWaiting(via *frontEnd, q request) bool {
 		if t.policy.isLeaky() && (bucket.DelayMs > leadMs || bucket.Reason == reasonLimit || bucket.Reason == reasonBlocked) {
 			maxDelay := t.policy.limits[0].params().MaxDelay
 			isAtDeadline := float64(bucket.DelayMs) > maxDelay-5
-			// Units that were charged under a faster plan can overfill the bucket, and still drain in that plan's time.
-			drainsInTime := bucket.Reason == reasonLimit && float64(bucket.resetAfterMs) <= maxDelay
-			if !q.isAloneInBucket() || isAtDeadline || drainsInTime {
+			// Units that were charged under a faster plan can overfill the bucket, and still drain in that plan's time. The
+			// request's turn then comes sooner than the bucket's own rate says.
+			turnAtOwnRate := maxDelay + float64(bucket.RetryAfterMs)
+			drainsSooner := bucket.Reason == reasonLimit && float64(bucket.resetAfterMs) <= max(maxDelay, turnAtOwnRate-5)
+			if !q.isAloneInBucket() || isAtDeadline || drainsSooner {
 				return true
 			}
 			if bucket.Reason != reasonBlocked {
