@@ -47,7 +47,8 @@ func TestNeverAboveTheLimit(t *testing.T) {
 			}
 			w.work.Go(w.admitSlots)
 			backup, full := w.Snapshot(), 0
-			for range 45 {
+			// The faults can keep the limit out of reach for a long time, so a run continues until it has been reached.
+			for round := 0; round < 45 || full == 0 && round < 450; round++ {
 				time.Sleep(randomDuration(random, 5*time.Second))
 				switch i, fault := random.IntN(len(all)), random.IntN(40); {
 				case fault < 12:
