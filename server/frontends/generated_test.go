@@ -257,7 +257,11 @@ func (g *generator) sendRequestBy(c call, q request) {
 		send := func(ctx context.Context, via *frontEnd) (fields, error) {
 			return via.client.(charger).charge(ctx, q, c.idempotencyKey)
 		}
-		g.retries = append(g.retries, retry{observation{via: via, operation: "retry", request: q}, sentAt, send, got})
+		want := got
+		if waitsByDefault(via, q) { // The delay is the time that the call took, and a retry does not wait again.
+			want = got.without("delay_ms")
+		}
+		g.retries = append(g.retries, retry{observation{via: via, operation: "retry", request: q}, sentAt, send, want})
 	}
 	g.viewParts(q)
 }
