@@ -83,15 +83,16 @@ func TestRevokedNodeLeavesTheCluster(t *testing.T) {
 	within(t, "the revoked node logs why", func() bool {
 		return strings.Contains(revoked.out.String(), "certificate of this node is revoked")
 	})
-	within(t, "the others decide", func() bool { return ask("check", "p", "k").code == exitDone })
+	ask("check", "p", "k").wants(t, exitDone, "")
 
 	if err := appendFile(filepath.Join(c.dir, pki.DenyListFile), "nmae eve\n"); err != nil {
 		t.Fatal(err)
 	}
-	within(t, "the malformed list is reported", func() bool {
-		r := ask("cert", "connected")
+	within(t, "a node has read the malformed list", func() bool {
 		_, metrics := httpGet(t, other.at["http"], "/metrics")
-		return r.code == exitNo && strings.Contains(r.stdout, `"nmae"`) &&
-			strings.Contains(metrics, `{cause="file-invalid",stops_service="false"} 1`)
+		return strings.Contains(metrics, `{cause="file-invalid",stops_service="false"} 1`)
 	})
+	if r := ask("cert", "connected"); r.code != exitNo || !strings.Contains(r.stdout, `"nmae"`) {
+		t.Errorf("got %+v, want exit code %d and the malformed line", r, exitNo)
+	}
 }

@@ -59,13 +59,34 @@ func (d *diagnosis) wants(t *testing.T, severity, check string, texts ...string)
 	}
 }
 
-// awaitFinding runs tkcoord doctor until it has a finding, and returns that diagnosis.
+// diagnose is like runDoctor, but repeats a run in which a handshake timed out, as it can on a busy
+// machine.
+func diagnose(t *testing.T, args []string) (d diagnosis, code int) {
+	t.Helper()
+	within(t, "doctor connects", func() bool {
+		d, code = runDoctor(t, args...)
+		return !slices.ContainsFunc(d.Findings, func(f finding) bool { return strings.Contains(f.Summary, "no answer in") })
+	})
+	return d, code
+}
+
+// wantFinding checks that tkcoord doctor has a finding at once, and returns the diagnosis.
+func wantFinding(t *testing.T, args []string, severity, check string, texts ...string) (d diagnosis, code int) {
+	t.Helper()
+	d, code = diagnose(t, args)
+	d.wants(t, severity, check, texts...)
+	return d, code
+}
+
+// awaitFinding runs tkcoord doctor until a check has a finding of the given severity, and returns that
+// diagnosis. The finding must have the texts from the start.
 func awaitFinding(t *testing.T, args []string, severity, check string, texts ...string) (d diagnosis, code int) {
 	t.Helper()
-	within(t, fmt.Sprintf("doctor finds %s %s %q", severity, check, texts), func() bool {
-		d, code = runDoctor(t, args...)
-		return d.has(severity, check, texts...)
+	within(t, fmt.Sprintf("doctor finds %s %s", severity, check), func() bool {
+		d, code = diagnose(t, args)
+		return d.has(severity, check)
 	})
+	d.wants(t, severity, check, texts...)
 	return d, code
 }
 
@@ -84,14 +105,13 @@ func testDoctorNamesExpiringCaller(t *testing.T, c *children, operator []string)
 		}
 	}
 	connect(3 * time.Hour) // With the day by which it is backdated, that is less than a quarter of its lifetime.
-	awaitFinding(t, operator, severityWarn, checkCertificates, "reader backup: its certificate expires soon", "127.0.0.1")
+	wantFinding(t, operator, severityWarn, checkCertificates, "reader backup: its certificate expires soon", "127.0.0.1")
 	const series = `tkcoord_caller_certificate_expires_in_seconds{caller="backup",role="reader"}`
-	within(t, "the metrics name the caller", func() bool {
-		_, body := httpGet(t, c.nodes[0].at["http"], "/metrics")
-		return strings.Contains(body, series)
-	})
+	if _, body := httpGet(t, c.nodes[0].at["http"], "/metrics"); !strings.Contains(body, series) {
+		t.Errorf("the metrics lack %s:\n%s", series, body)
+	}
 	connect(validity)
-	awaitFinding(t, operator, severityOK, checkCertificates)
+	awaitFinding(t, operator, severityOK, checkCertificates) // The node must first notice that the old connection is closed.
 }
 
 func TestDoctorCluster(t *testing.T) {
@@ -113,7 +133,7 @@ func TestDoctorCluster(t *testing.T) {
 	}
 	save := []string{"snapshot", "save", filepath.Join(t.TempDir(), "backup"), "--timeout", testTimeout.String()}
 	tkcoord(t, append(save, operator...)...).wants(t, exitDone, "")
-	awaitFinding(t, operator, severityOK, checkBackups)
+	wantFinding(t, operator, severityOK, checkBackups)
 
 	roleless, err := ca.IssueClient(ca.Request{Dir: c.dir, Cluster: "e2e", Name: "nobody", Validity: validity})
 	if err != nil {
@@ -131,13 +151,17 @@ func TestDoctorCluster(t *testing.T) {
 		{"tkcoord cert reader", as(c.tls.CA, roleless.Cert, roleless.Key)},
 		{"no such file", as(c.tls.CA, "missing.pem", c.tls.Key)},
 	} {
-		if _, code := awaitFinding(t, tt.args, severityFail, checkConnection, tt.text); code != exitFailed {
+		if _, code := wantFinding(t, tt.args, severityFail, checkConnection, tt.text); code != exitFailed {
 			t.Errorf("%s: the exit code is %d", tt.text, code)
 		}
 	}
-	awaitFinding(t, operator, severityWarn, checkRefused, "on --grpc", "unknown authority")
+	var refusals result
+	within(t, "a node has recorded the foreign certificate", func() bool { // It does so after it has told the client.
+		refusals = tkcoord(t, append([]string{"doctor", "refused", "--json"}, operator...)...)
+		return strings.Contains(refusals.stdout, "unknown authority")
+	})
+	wantFinding(t, operator, severityWarn, checkRefused, "on --grpc", "unknown authority")
 	var listed refusedReport
-	refusals := tkcoord(t, append([]string{"doctor", "refused", "--json"}, operator...)...)
 	refusals.wants(t, exitNo, "")
 	refusals.json(t, &listed)
 	if !slices.ContainsFunc(listed.Refused, func(x refusedCall) bool { return x.Listener == "grpc" }) {
@@ -149,7 +173,7 @@ func TestDoctorCluster(t *testing.T) {
 	for _, listener := range []string{"grpc", "raft", "gossip", "http"} {
 		node = append(node, "--"+listener, b.at[listener])
 	}
-	d, _ = awaitFinding(t, node, severityOK, checkPorts, "the node is running")
+	d, _ = wantFinding(t, node, severityOK, checkPorts, "the node is running")
 	d.wants(t, severityOK, checkData, "in use")
 
 	b.kill()
@@ -177,16 +201,23 @@ func TestDoctorNamesInvalidFiles(t *testing.T) {
 	n.start()
 	c.waitReady(t)
 	operator := []string{"--addr", n.at["grpc"], "--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key}
-	awaitFinding(t, operator, severityOK, checkFiles)
+	wantFinding(t, operator, severityOK, checkFiles)
 	for _, path := range files {
 		if err := os.WriteFile(path, []byte("\x01"), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
+	var d diagnosis
+	var code int
+	within(t, "the node has read --callers again", func() bool { // It reads the other files for each diagnosis.
+		d, code = diagnose(t, operator)
+		return d.has(severityFail, checkFiles, "--callers")
+	})
 	for flag := range files {
-		if _, code := awaitFinding(t, operator, severityFail, checkFiles, "--"+flag+" is invalid"); code != exitNo {
-			t.Errorf("--%s: the exit code is %d", flag, code)
-		}
+		d.wants(t, severityFail, checkFiles, "--"+flag+" is invalid")
+	}
+	if code != exitNo {
+		t.Errorf("the exit code is %d", code)
 	}
 	if r := tkcoord(t, append([]string{"status"}, operator...)...); !contains(r.stdout, "--callers is invalid") {
 		t.Errorf("status does not name the file:\n%s", r.stdout)
@@ -262,7 +293,7 @@ func TestDoctorNamesExpiredNodeCertificate(t *testing.T) {
 	defer peer.Close()
 
 	args := []string{"--addr", peer.Listener.Addr().String(), "--tls-ca", client.CA, "--tls-cert", client.Cert, "--tls-key", client.Key}
-	d, _ := awaitFinding(t, args, severityFail, checkCertificates, "has expired", "tkcoord cert node")
+	d, _ := wantFinding(t, args, severityFail, checkCertificates, "has expired", "tkcoord cert node")
 	if d.has(severityFail, checkConnection) {
 		t.Errorf("doctor also blames the connection: %+v", d.Findings)
 	}
@@ -429,7 +460,7 @@ func TestClockAccept(t *testing.T) {
 	awaitFinding(t, addr, severityFail, checkAlarms, "clock-jump", "tkcoord operator accept-clock")
 	tkcoord(t, accept...).wants(t, exitFailed, `(?s).*10 days later.*add --yes\)\n`)
 	tkcoord(t, append(accept, "--yes")...).wants(t, exitDone, "")
-	awaitFinding(t, addr, severityOK, checkAlarms)
+	wantFinding(t, addr, severityOK, checkAlarms)
 	if r := tkcoord(t, append([]string{"audit"}, addr...)...); !strings.Contains(r.stdout, "accept-clock") {
 		t.Errorf("the audit log is %+v", r)
 	}
