@@ -60,9 +60,9 @@ func TestEdgeTrafficIsSeen(t *testing.T) {
 			t.Fatal(err)
 		}
 		p = res.Snapshot.Policies[0]
-		return p.Allowed == 4 && p.Denied > 2
+		return p.Allowed >= 4 && p.Denied > 2
 	})
-	if p.Limit != 4 || !strings.Contains(p.String(), `"ann"`) {
+	if p.Allowed != 4 || p.Limit != 4 || !strings.Contains(p.String(), `"ann"`) {
 		t.Errorf("%v", p)
 	}
 	if n := c.series(`throttlekit_allowed_total{policy="api"}`); n != 4 {

@@ -8,11 +8,15 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/monitor"
+	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -41,9 +45,20 @@ func (c *realCluster) monitor(i int) throttlekitv1.MonitorClient {
 
 // startObserved starts nodes and waits until all of them know the policies. A node does not record
 // decisions under a policy that it does not know yet.
+//
+// Monitor counts the current minute, and a slot expires after two seconds. Both must outlast the
+// test, so the nodes' clocks start in the middle of a minute and run a hundred times slower.
 func startObserved(t *testing.T, nodes int) *realCluster {
 	t.Helper()
-	c := startAtMidday(t, nodes, observedPolicies) // The counts cover the current minute.
+	begin := time.Now()
+	wallAtBegin := begin.Truncate(time.Minute).Add(30 * time.Second)
+	elapsed := func() time.Duration { return time.Since(begin) / 100 }
+	configure := func(cfg *transport.NodeConfig) {
+		cfg.Clocks.Wall = func() clock.Millis { return clock.Millis(wallAtBegin.Add(elapsed()).UnixMilli()) }
+		cfg.Clocks.Monotonic = func() clock.Nanos { return clock.Nanos(elapsed()) }
+		cfg.Heartbeat = steadyHeartbeat
+	}
+	c := startRealWith(t, &devOptions{nodes: nodes, configureNode: configure}, observedPolicies)
 	for i := range nodes {
 		within(t, "each node knows the policies", func() bool {
 			res, err := c.monitor(i).GetSnapshot(t.Context(), &throttlekitv1.GetSnapshotRequest{})
@@ -51,6 +66,22 @@ func startObserved(t *testing.T, nodes int) *realCluster {
 		})
 	}
 	return c
+}
+
+// awaitReplicas waits until every replica has applied all entries that one of them has applied.
+func (c *realCluster) awaitReplicas() {
+	c.t.Helper()
+	appliedBy := func(member *devMember) (index uint64) {
+		member.server.Node().Replica().Query(func(m *fsm.Machine) { index = m.Index() })
+		return index
+	}
+	var newest uint64
+	for _, m := range c.members {
+		newest = max(newest, appliedBy(m))
+	}
+	for _, m := range c.members {
+		within(c.t, "node "+m.id+" catches up", func() bool { return appliedBy(m) >= newest })
+	}
 }
 
 // check makes one check at a node and returns whether it was allowed.
@@ -81,6 +112,7 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 	if _, err := c.rateLimiter(0).Debit(t.Context(), &throttlekitv1.DebitRequest{Policy: "tokens", Key: "dee", Tokens: 5}); err != nil {
 		t.Fatal(err)
 	}
+	c.awaitReplicas() // The guards and the forecast come from the replica of the queried node.
 	var header metadata.MD
 	res, err := c.monitor(2).GetSnapshot(t.Context(), &throttlekitv1.GetSnapshotRequest{}, grpc.Header(&header))
 	if err != nil {
@@ -105,7 +137,7 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 	if j := s.Policies[1]; j.Kind != "admitter" || j.Allowed != 1 || j.Denied != 1 {
 		t.Errorf("%v", j)
 	}
-	if len(s.Guards) != 1 || s.Guards[0].Name != "jobs" || s.Guards[0].Limit != 1 {
+	if len(s.Guards) != 1 || s.Guards[0].Name != "jobs" || s.Guards[0].Limit != 1 || s.Guards[0].Inflight != 1 {
 		t.Errorf("guards %v", s.Guards)
 	}
 	if n := len(s.RecentDenials); n != 3 || s.RecentDenials[n-1].Axis != "concurrency" || s.RecentDenials[n-1].Key != "cem" {
@@ -125,18 +157,14 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 			t.Errorf("shares %v, %v", res, err)
 		}
 	}
-	within(t, "Monitor shows the tenants", func() bool {
-		res, err := c.monitor(2).GetSnapshot(t.Context(), &throttlekitv1.GetSnapshotRequest{})
-		return err == nil && strings.Contains(res.Snapshot.RawJson, `"kind":"wfe"`) && strings.Contains(res.Snapshot.RawJson,
-			`"tenant":"fay"`)
-	})
-	// The queried replica may lag, and the slot expires after two seconds. In that case the test
-	// acquires another slot.
-	within(t, "the slot shows", func() bool {
-		_, _ = c.rateLimiter(0).Admit(t.Context(), &throttlekitv1.AdmitRequest{Policy: "jobs", Key: "cem"})
-		res, err := c.monitor(2).GetSnapshot(t.Context(), &throttlekitv1.GetSnapshotRequest{})
-		return err == nil && len(res.Snapshot.Guards) == 1 && res.Snapshot.Guards[0].Inflight == 1
-	})
+	c.awaitReplicas()
+	res, err = c.monitor(2).GetSnapshot(t.Context(), &throttlekitv1.GetSnapshotRequest{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := res.Snapshot.RawJson; !strings.Contains(got, `"kind":"wfe"`) || !strings.Contains(got, `"tenant":"fay"`) {
+		t.Errorf("the snapshot lacks the tenant fay: %s", got)
+	}
 
 	if err := c.kill(c.members[0]); err != nil {
 		t.Fatal(err)
