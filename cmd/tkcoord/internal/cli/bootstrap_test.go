@@ -188,11 +188,11 @@ func TestSixNodes(t *testing.T) {
 		ready()
 	}
 	for _, n := range nodes {
-		within(t, "the six are as they were", func() bool {
-			s := n.status()
-			v, o := votersOf(s)
-			return s.ClusterId == id && v == "n1 n2 n3 n4 n5" && o == "n6"
-		})
+		s := n.status()
+		if v, o := votersOf(s); s.ClusterId != id || v != "n1 n2 n3 n4 n5" || o != "n6" {
+			t.Errorf("after the restarts, %s has the voters %q and the non-voters %q in cluster %q; want those of before in %q",
+				s.NodeId, v, o, s.ClusterId, id)
+		}
 	}
 	everyNodeAnswers(t, nodes, applied.Version, 6)
 }
@@ -216,8 +216,15 @@ func everyNodeAnswers(t *testing.T, nodes []*realNode, version uint64, granted i
 	for _, n := range nodes {
 		conn := dialPlain(t, n.cfg.GRPCAddress)
 		granted++
-		within(t, n.cfg.Node.ID+" answers an edge and names the leader", func() bool {
-			var header metadata.MD
+		var header metadata.MD
+		var leader *realNode
+		within(t, n.cfg.Node.ID+" answers an edge between two elections", func() bool {
+			changed := n.Node().LeaderChanged()
+			known, ok := n.Node().Leader()
+			if !ok || known.Address == "" {
+				return false
+			}
+			leader = nodes[slices.IndexFunc(nodes, func(n *realNode) bool { return n.cfg.Node.ID == known.ID })]
 			res, err := tkcoordv1.NewEdgeClient(conn).Exchange(t.Context(), &tkcoordv1.ExchangeRequest{
 				EdgeId: "e", Incarnation: 1, Seq: uint64(granted),
 				LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "p", Key: "k", Need: granted, Want: granted}},
@@ -225,9 +232,16 @@ func everyNodeAnswers(t *testing.T, nodes []*realNode, version uint64, granted i
 			if err == nil && res.LeaseResponses[0].Granted != granted {
 				t.Fatalf("%v at %s, want %d granted", res, n.cfg.Node.ID, granted)
 			}
-			leader := slices.IndexFunc(nodes, (*realNode).leads)
-			return err == nil && leader >= 0 && slices.Equal(header.Get(reason.LeaderHeader), []string{nodes[leader].cfg.GRPCAddress})
+			select {
+			case <-changed:
+				return false
+			default:
+				return err == nil
+			}
 		})
+		if got := header.Get(reason.LeaderHeader); !slices.Equal(got, []string{leader.cfg.GRPCAddress}) {
+			t.Errorf("%s names the leader %q, want %s", n.cfg.Node.ID, got, leader.cfg.GRPCAddress)
+		}
 		within(t, n.cfg.Node.ID+" answers an operator", func() bool {
 			p, err := tkcoordv1.NewAdminClient(conn).GetPolicies(t.Context(), &tkcoordv1.GetPoliciesRequest{})
 			if err == nil && (p.Version < version || p.Policies[0].Counters.GrantedTotal != granted) {
@@ -264,7 +278,10 @@ func TestForeignNodesStayOut(t *testing.T) {
 			within(t, n.cfg.Node.ID+" says why", func() bool {
 				return strings.Contains(n.log.String(), "another cluster of the same name")
 			})
-			within(t, n.cfg.Node.ID+" goes on alone", func() bool { return n.Node().CheckJoined() == nil && len(n.status().Members) == 1 })
+			within(t, n.cfg.Node.ID+" is ready", func() bool { return n.Node().CheckJoined() == nil })
+			if members := n.status().Members; len(members) != 1 {
+				t.Errorf("%s has the members %v, want only itself", n.cfg.Node.ID, members)
+			}
 		}
 	})
 	if v, o := votersOf(ours.status()); v != "n1" || o != "" {

@@ -3,6 +3,7 @@ package cli
 import (
 	"strings"
 	"testing"
+	"time"
 )
 
 // Shell completion offers the names of policies and nodes, even without a leader. If the cluster is
@@ -24,12 +25,14 @@ func TestComplete(t *testing.T) {
 			args := append([]string{"__complete"}, strings.Fields(tt.line)...)
 			var r result
 			var got string
-			// On a busy machine, completion may reach its timeout and then offers nothing.
-			within(t, tt.line+" offers names", func() bool {
+			// On a busy machine, completion may time out and then offers nothing. Connecting gets
+			// half of its time.
+			within(t, tt.line+" is completed in time", func() bool {
+				begin := time.Now()
 				r = tkcoord(t, append(args, "--addr", at, "")...)
 				names, _, _ := strings.Cut(r.stdout, ":4\n") // :4 disables file completion
 				got = strings.Join(strings.Fields(names), " ")
-				return got != "" || want == ""
+				return got != "" || time.Since(begin) < completionTimeout/2
 			})
 			if got != want || r.code != exitDone {
 				t.Errorf("%s at %s: got %q, want %q; exit code %d", tt.line, at, got, want, r.code)

@@ -10,6 +10,7 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -260,9 +261,10 @@ func TestQueueOutlivesLeader(t *testing.T) {
 		t.Fatal(err)
 	}
 	const waiters = 5
-	order, queued := make(chan int, waiters), make(chan edge.Queue, 100)
+	order := make(chan int, waiters)
 	for i := range waiters {
-		s, err := open().Semaphore("deploy", edge.SemaphoreOptions{TTL: ttl, Waiting: func(q edge.Queue) { queued <- q }})
+		var first atomic.Pointer[edge.Queue] // the first position that the waiter is told
+		s, err := open().Semaphore("deploy", edge.SemaphoreOptions{TTL: ttl, Waiting: func(q edge.Queue) { first.CompareAndSwap(nil, &q) }})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -279,14 +281,10 @@ func TestQueueOutlivesLeader(t *testing.T) {
 			order <- i
 			p.Release()
 		}()
-		within(t, "the next one waits", func() bool {
-			select {
-			case q := <-queued:
-				return q.Ahead == int64(i)
-			default:
-				return false
-			}
-		})
+		within(t, "the next one waits", func() bool { return first.Load() != nil })
+		if ahead := first.Load().Ahead; ahead != int64(i) {
+			t.Fatalf("waiter %d is told that %d are ahead of it", i, ahead)
+		}
 	}
 	if err := c.kill(c.awaitLeader()); err != nil {
 		t.Fatal(err)

@@ -12,25 +12,35 @@ func TestSafeToStop(t *testing.T) {
 	t.Parallel() // it mostly waits
 	var nodes []*realNode
 	for _, id := range []string{"n1", "n2", "n3"} {
-		nodes = append(nodes, newNode(t, id, "e2e", nodes...).start())
+		n := newNode(t, id, "e2e", nodes...)
+		n.cfg.Node.Heartbeat = steadyHeartbeat // A backup during an election gets no audit record.
+		nodes = append(nodes, n.start())
 	}
 	t.Cleanup(func() { stopAll(nodes) })
 	bootstrapNodes(t, nil, nodes...)
-	at := nodes[0].cfg.GRPCAddress
-	safe := func(want bool) func() bool {
-		return func() bool {
-			status, _ := httpGet(t, nodes[1].cfg.HTTPAddress, "/safez")
-			return (status == http.StatusOK) == want &&
-				(tkcoord(t, "operator", "member", "safe", "n2", "--addr", at).code == exitDone) == want
-		}
+	ask := func(args ...string) result {
+		return tkcoord(t, append(args, "--addr", nodes[0].cfg.GRPCAddress, "--timeout", testTimeout.String())...)
 	}
-	within(t, "n2 may be taken down", safe(true))
-	tkcoord(t, "snapshot", "save", t.TempDir()+"/backup", "--addr", at)
-	within(t, "the audit has the snapshot", func() bool { return strings.Contains(tkcoord(t, "audit", "--addr", at).stdout, "snapshot") })
-	nodes[2].Kill()
-	within(t, "n2 is needed", safe(false))
-	nodes[1].Kill()
-	within(t, "policies are stale", func() bool {
-		return strings.Contains(tkcoord(t, "policy", "get", "--stale", "-o", "json", "--addr", at).stdout, `"stale": {`)
+	// Each node answers from its own view, which is complete once it knows the leader and the
+	// addresses of its peers.
+	within(t, "n1 says that n2 may be taken down", func() bool { return ask("operator", "member", "safe", "n2").code == exitDone })
+	within(t, "n2 says that it may be taken down", func() bool {
+		status, _ := httpGet(t, nodes[1].cfg.HTTPAddress, "/safez")
+		return status == http.StatusOK
 	})
+	ask("snapshot", "save", t.TempDir()+"/backup").wants(t, exitDone, "")
+	if r := ask("audit"); !strings.Contains(r.stdout, "snapshot") {
+		t.Errorf("the audit log lacks the snapshot: %+v", r)
+	}
+
+	stopAll(nodes[2:])
+	ask("operator", "member", "safe", "n2").wants(t, exitNo, "")
+	if status, body := httpGet(t, nodes[1].cfg.HTTPAddress, "/safez"); status != http.StatusServiceUnavailable {
+		t.Errorf("/safez of n2 without n3 = %d, %q; want 503", status, body)
+	}
+
+	stopAll(nodes[1:2])
+	if r := ask("policy", "get", "--stale", "-o", "json"); !strings.Contains(r.stdout, `"stale": {`) {
+		t.Errorf("got %+v, want policies that are marked as stale", r)
+	}
 }
