@@ -1,6 +1,7 @@
 package frontends
 
 import (
+	"fmt"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -59,6 +60,29 @@ func TestDenialsOfAllFrontEnds(t *testing.T) {
 			}
 			if got.CompleteSince.Before(w.start.Add(-time.Second)) {
 				t.Errorf("%s claims to know the denials since %v, before it started", s, got.CompleteSince)
+			}
+		}
+	})
+}
+
+// The SDK repeats a request whose denial it has lost. The retry is denied too, and charges nothing.
+func TestLostDenials(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		plain, blocking := newPolicy("plain", fixedWindow, 3), newPolicy("blocking", fixedWindow, 3).withBlockFor(time.Minute)
+		w, keys := newWorld(t, []*policySpec{plain, blocking}, true), 0
+		for _, at := range []site{rootSite, eu} {
+			for _, m := range []mode{allOf, reserve} {
+				keys++
+				key, lossy := fmt.Sprint("user", keys), call{via: w.in(at, sdkAPI), losesResponse: true}
+				for p, why := range map[*policySpec]reason{plain: reasonLimit, blocking: reasonBlocked} {
+					s := subject{keyID: keyID{p, key}}
+					w.charge(w.through(httpAPI), check(2, s))
+					q := request{mode: m, parts: []part{{subject: s, cost: 2, estimate: m == reserve}}, ttl: time.Hour}
+					w.expect(lossy, q, fields{"allowed": false, "reason": string(why), idField: ""})
+					got, err := w.at(httpAPI).client.(getter).get(t.Context(), s)
+					w.compare(w.observeKey(w.at(httpAPI), "get", s), got, err, fields{"used": int64(2), "reserved": int64(0)})
+				}
 			}
 		}
 	})

@@ -21,7 +21,7 @@ type exception struct {
 var documentedDifferences = []*exception{
 	{
 		// Only throttlekit.v1 charges a leaky bucket in advance; see waiting_test.go.
-		name: "docs/reference/policies.md#leakybucket", excuses: (*mismatch).followsFromWaiting, avoids: (*world).mayDifferByWaiting,
+		name: "docs/reference/policies.md#leakybucket", avoids: (*world).mayWait,
 	},
 	{
 		// A repeated denial has the reason and the numbers of the original one. It does not reach the log, so it cannot begin
@@ -34,7 +34,7 @@ var documentedDifferences = []*exception{
 		},
 		avoids: func(w *world, _ *frontEnd, q request) bool {
 			p := q.parts[0]
-			mayBeginBlock := len(q.parts) > 1 || w.ref.now(p.policy) < w.ref.key(p.keyID).retryWithdrawnAt+2000
+			mayBeginBlock := len(q.parts) > 1 || w.ref.now(p.policy) <= w.ref.key(p.keyID).retryWithdrawnAt+denialLifetime.Milliseconds()
 			return mayBeginBlock && q.has(hasBlockFor) && w.mayBeCached(q)
 		},
 	},

@@ -103,13 +103,12 @@ func (g *generator) chargeInCut(q request) *receipt {
 	}
 	g.catchUp()
 	via := g.drawFrontEnd(func(f *frontEnd) bool {
-		return g.isInScope(f) && g.canSend(f, q) && !g.mayDifferByWaiting(f, substituted)
+		return g.isInScope(f) && g.canSend(f, q) && !g.mayWait(f, substituted)
 	})
 	if via == nil {
 		return nil
 	}
 	want, reserved := g.ref.decide(substituted)
-	g.ref.chargeAtTurn(via, substituted, want)
 	g.logf("%v through %v: allowed %t %s", q, via, want.Allowed, want.Reason)
 	got, errs := g.chargeAtOnce([]*frontEnd{via}, []request{q}, callTimeout)
 	g.compare(observation{via: via, operation: "charge", request: substituted}, got[0], errs[0], g.specifiedInCut(substituted, want))

@@ -171,6 +171,9 @@ func (g *generator) resetInexactHomeKeys() {
 	}
 }
 
+// holdMargin is how long before the earliest end of a recovery hold the last request is sent.
+const holdMargin = 100 * time.Millisecond
+
 // isSurelyOnHold reports whether no limit of a subject can admit anything yet after the recovery at the given time, in Unix
 // ms. A fixed window is held at least until it ends, and the keys of other strategies start as exhausted.
 func (w *world) isSurelyOnHold(s subject, recoveredAt int64) bool {
@@ -180,7 +183,7 @@ func (w *world) isSurelyOnHold(s subject, recoveredAt int64) bool {
 		if limit, _ := w.ref.limitOf(s, l); !ok && limit != unlimited {
 			end = recoveredAt + l.period.Milliseconds()/max(limit, l.limit, l.planLimit, l.patternLimit) // One unit has come back.
 		}
-		return w.ref.rootTime+100 >= end
+		return w.ref.rootTime+holdMargin.Milliseconds() >= end
 	})
 }
 

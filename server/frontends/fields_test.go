@@ -18,7 +18,7 @@ const idField = "id"
 // estimateField is true if a decision says that its remaining units are an estimate. The reference does not predict it.
 const estimateField = "remaining_is_estimate"
 
-// fieldsOf returns the exported fields of a struct, under the names of their JSON tags. The path of a slice has its length.
+// fieldsOf returns the fields of a struct, under the names of their JSON tags. The path of a slice has its length.
 func fieldsOf(v any) fields {
 	f := fields{}
 	f.add("", reflect.ValueOf(v))
@@ -29,9 +29,7 @@ func (f fields) add(path string, v reflect.Value) {
 	switch v.Kind() {
 	case reflect.Struct:
 		for i := range v.NumField() {
-			if field := v.Type().Field(i); field.IsExported() {
-				f.add(strings.TrimPrefix(path+"."+field.Tag.Get("json"), "."), v.Field(i))
-			}
+			f.add(strings.TrimPrefix(path+"."+v.Type().Field(i).Tag.Get("json"), "."), v.Field(i))
 		}
 	case reflect.Slice:
 		f[path] = int64(v.Len())

@@ -257,11 +257,7 @@ func (g *generator) sendRequestBy(c call, q request) {
 		send := func(ctx context.Context, via *frontEnd) (fields, error) {
 			return via.client.(charger).charge(ctx, q, c.idempotencyKey)
 		}
-		want := got
-		if waitsByDefault(via, q) { // The delay is the time that the call took, and a retry does not wait again.
-			want = got.without("delay_ms")
-		}
-		g.retries = append(g.retries, retry{observation{via: via, operation: "retry", request: q}, sentAt, send, want})
+		g.retries = append(g.retries, retry{observation{via: via, operation: "retry", request: q}, sentAt, send, got})
 	}
 	g.viewParts(q)
 }
@@ -435,21 +431,28 @@ func (g *generator) drawReference(x keyChange) keyChange {
 	hasOneWindow := len(x.policy.limits) == 1 && x.policy.limits[0].hasFixedWindows()
 	mayNameCharge := x.action == refundAction && hasOneWindow && !g.ref.onHold // A hold refuses the refunds of lost charges.
 	if mayNameCharge && oneIn(g.rnd, 2) {
-		const year = 366 * 24 * 3600 * 1000
-		x.chargedAt = g.ref.now(x.policy) - pick[int64](g.rnd, 0, 3000, year)
-		isDuringHold := g.reopenedAt-3000 <= x.chargedAt && x.chargedAt < g.reopenedAt // No decision has such a time.
-		if x.policy.neverResets() || isDuringHold {
-			x.chargedAt = g.ref.now(x.policy)
-		}
-		if c := g.ref.key(x.keyID).counts[0]; c.spec.billingPeriods {
-			x.chargedAt = pick(g.rnd, g.ref.now(x.policy), max(0, c.ended[0].EndMs-1))
-		}
+		x.chargedAt = g.drawTimeOfCharge(x.keyID)
 	}
 	if x.action == topUpAction || !oneIn(g.rnd, 3) {
 		x.reference = fmt.Sprint("event-", g.rnd.Uint64())
 		g.scope.referenced = append(g.scope.referenced, x)
 	}
 	return x
+}
+
+// drawTimeOfCharge returns the time that a refund names, in Unix ms. A recent time is never before
+// the end of a recovery hold, because no request is charged during a hold.
+func (g *generator) drawTimeOfCharge(id keyID) int64 {
+	const recently, longAgo = 3 * time.Second, 366 * 24 * time.Hour
+	now, c := g.ref.now(id.policy), g.ref.key(id).counts[0]
+	switch {
+	case id.policy.neverResets():
+		return now
+	case c.spec.billingPeriods:
+		return pick(g.rnd, now, max(0, c.ended[0].EndMs-1))
+	}
+	recent := max(now-recently.Milliseconds(), min(now, g.reopenedAt))
+	return pick(g.rnd, now, recent, now-longAgo.Milliseconds())
 }
 
 func (g *generator) sendChange(x keyChange) {

@@ -13,7 +13,11 @@ import (
 
 // query calls read with the state machine of a site's leader.
 func (w *world) query(s site, read func(*fsm.Machine)) {
-	w.clusters[s].Leader().Server().Node().Replica().Query(read)
+	node := w.clusters[s].Nodes[0]
+	if s == rootSite { // A region has only one node, and the search for a leader is expensive.
+		node = w.root.Leader()
+	}
+	node.Server().Node().Replica().Query(read)
 }
 
 // homeOf returns the region that decides a key, or "" if the key has no home.
@@ -211,9 +215,7 @@ func TestUsersWhoStay(t *testing.T) {
 	withUsersAtHome(t, func(w *world, eachUser func(func(api, subject))) {
 		// The reference knows no halves, and a home that is cut off has a time of its own.
 		expect := func(name api, s subject, cost int64, want fields) {
-			via, q := w.in(eu, name), check(cost, s)
-			got, errs := w.chargeAtOnce([]*frontEnd{via}, []request{q}, callTimeout)
-			w.compare(observation{via: via, operation: "charge", request: q}, got[0], errs[0], want)
+			w.expect(call{via: w.in(eu, name)}, check(cost, s), want)
 		}
 		eachUser(func(name api, s subject) { w.chargeAtHome(w.in(eu, name), check(homeCost, s)) })
 		w.logf("cut the root off")

@@ -79,9 +79,9 @@ func (w *world) charge(c call, q request) (fields, *receipt) {
 	w.catchUpFor(q)
 	o := observation{via: c.via, operation: "charge", request: q, mayBeCached: w.mayBeCached(q)}
 	want, v := w.decide(c.via, q)
-	if q.mode == reserve && !want.Allowed { // The SDK's retry would be decided anew, at a random time.
-		c.losesResponse = false
-	}
+	// The cluster stores only a response that has charged something. It decides the retry of any
+	// other request anew, at a time that the SDK chooses at random; see TestLostDenials.
+	c.losesResponse = c.losesResponse && want.hasChargedAnyPart()
 	homes := w.homesOf(q)
 	isFromHome, rootIndex := slices.Equal(homes, []site{c.via.site}), w.rootIndex()
 	w.logf("%v through %v, with the homes %v: allowed %t %s", q, c, homes, want.Allowed, want.Reason)
@@ -96,6 +96,16 @@ func (w *world) charge(c call, q request) (fields, *receipt) {
 	w.compare(o, got, err, w.specified(q, want))
 	w.findDenial(o, want)
 	return got, w.newReceipt(c.via, v, got)
+}
+
+// expect sends a request that the reference does not see, and compares the response with want.
+func (w *world) expect(c call, q request, want fields) {
+	w.t.Helper()
+	w.logf("%v through %v", q, c)
+	got, err := w.run(c, func(ctx context.Context) (fields, error) {
+		return c.via.client.(charger).charge(ctx, q, c.idempotencyKey)
+	})
+	w.compare(observation{via: c.via, operation: "charge", request: q}, got, err, want)
 }
 
 // specified returns those fields of the reference's decision on q that every front end must reproduce.

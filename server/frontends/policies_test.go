@@ -211,7 +211,7 @@ func drawPolicy(rnd *rand.Rand, name string, kind limitKind) *policySpec {
 	return p
 }
 
-// leakyPeriod is the period of all leaky buckets, and exceeds their maxDelay. It is short because requests wait for their turn.
+// leakyPeriod is the period of all leaky buckets, and exceeds their maxDelay.
 const leakyPeriod = 2 * time.Second
 
 func drawLimit(rnd *rand.Rand, kind limitKind) *limitSpec {

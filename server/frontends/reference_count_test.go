@@ -36,18 +36,11 @@ type count struct {
 
 	// state is the usage under a limit without fixed windows.
 	state strategy.State
-	// turnAt is the time at which the last waiting request is charged, or 0 once that has passed. turnLimit is that request's limit.
-	turnAt, turnLimit int64
 }
 
 // advance starts a new window if the current one has ended. Everything ends with its window, including
-// top-ups, debts and reserved units. advance also completes the charge of a request whose turn has come; see chargeAtTurn.
+// top-ups, debts and reserved units.
 func (c *count) advance(now int64) {
-	if c.turnAt != 0 && c.turnAt <= now {
-		s := c.strategy(c.turnLimit)
-		strategy.Convert(s, s, &c.state, c.turnAt)
-		c.turnAt = 0
-	}
 	end, ok := c.spec.windowAt(now)
 	if c.spec.billingPeriods {
 		end = c.billingWindowAt(now).end
@@ -147,7 +140,6 @@ func (c *count) test(now, limit, units int64) decision {
 	case !c.spec.hasFixedWindows():
 		x := strategy.Pending{Reserved: c.reserved}.Test(c.strategy(limit), &c.state, now, units)
 		d.Allowed, d.Reason, d.Limit, d.RetryAfterMs, d.DelayMs = x.Allowed, reasonOf(x.Reason), x.Limit, x.RetryAfter, int64(x.Delay)
-		d.resetAfterMs = x.ResetAt - now
 	case units <= d.Remaining:
 	case units > d.Limit && c.spec.kind != prepaidBalance:
 		d.Allowed, d.Reason = false, reasonTooLarge

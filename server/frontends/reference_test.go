@@ -172,9 +172,6 @@ type decision struct {
 	Window string `json:"window"`
 	// Parts has the decision of each part, if the request has several.
 	Parts []decision `json:"parts"`
-
-	// resetAfterMs is when a limit without fixed windows has no usage left. It is not compared.
-	resetAfterMs int64
 }
 
 // An isPositive is a number of which only the sign is compared.
@@ -188,6 +185,11 @@ func (p *isPositive) UnmarshalJSON(text []byte) error {
 
 // wouldDeny reports whether the limit that d describes denies the request, or would if it were enforced.
 func (d decision) wouldDeny() bool { return !d.Allowed || d.Shadow && d.Unenforced }
+
+// hasChargedAnyPart reports whether the request that d decides has been counted under any limit.
+func (d decision) hasChargedAnyPart() bool {
+	return bool(d.IsCharged) || slices.ContainsFunc(d.Parts, decision.hasChargedAnyPart)
+}
 
 // wait returns how many ms a denied request must wait, where 0 in the decision means that waiting does not help.
 func (d decision) wait() int64 { return cmp.Or(d.RetryAfterMs, forever) }

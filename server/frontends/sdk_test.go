@@ -78,15 +78,10 @@ type lossyStream struct {
 
 func (s lossyStream) RecvMsg(m any) error {
 	err := s.ClientStream.RecvMsg(m)
-	if res, ok := m.(*tkcoordv1.DecideResponse); ok && !slices.ContainsFunc(res.Results, isFinalResult) {
-		return err // The request still waits. If the stream broke now, its retry would be decided later than the reference expects.
+	if res, ok := m.(*tkcoordv1.DecideResponse); ok && len(res.Results) == 0 {
+		return err // A message without results is not the response, because the request has not been decided yet.
 	}
 	return s.client.received(s.method, err)
-}
-
-// isFinalResult reports whether r ends its request, instead of giving it a place in a queue.
-func isFinalResult(r *tkcoordv1.BatchResult) bool {
-	return !r.GetResponse().GetWait().GetQueued() || r.GetResponse().GetDecision().GetAllowed()
 }
 
 func sdkDecision(d edge.Decision, parts ...edge.Decision) decision {

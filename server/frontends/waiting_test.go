@@ -1,85 +1,148 @@
 package frontends
 
 import (
-	"math"
+	"fmt"
+	"maps"
 	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
 )
 
-// The reference charges a leaky bucket on arrival, as throttlekit.v1 does. The other front ends let the request wait, and charge it
-// at its turn. Both ways must have the same outcome if the bucket is the request's only limit, or if the request has nothing to wait for.
-// Package acceptance covers the other waits.
-
-// leadMs is how long before its turn a waiting request is charged.
-const leadMs = 50
+// The reference decides and charges each request on arrival, as throttlekit.v1 does. Under a leaky
+// bucket, the other front ends let a request wait in a queue, and decide it at its turn. The
+// generator therefore gives them only those requests under a leaky bucket that fit at once.
+// TestWaitingForATurn has written-out cases for the other requests, and package acceptance covers
+// queues of several requests.
 
 // waitsByDefault reports whether a front end lets q wait in a queue.
 func waitsByDefault(via *frontEnd, q request) bool {
 	return via.api != contractAPI && q.mode != incurred && q.has(func(p *policySpec) bool { return p.isLeaky() && !p.shadow })
 }
 
-// isAloneInBucket reports whether a leaky bucket is the only limit of q, and its denial has no effect.
-func (q request) isAloneInBucket() bool {
-	p := q.parts[0].policy
-	return len(q.parts) == 1 && len(p.limits) == 1 && q.mode != reserve
+// mayWait reports whether a front end lets q wait, and any limit of q delays or denies it now.
+func (w *world) mayWait(via *frontEnd, q request) bool {
+	return waitsByDefault(via, q) && slices.ContainsFunc(w.ref.testTogether(q.parts), func(t *trial) bool {
+		return slices.ContainsFunc(t.byLimit, func(d decision) bool { return !d.Allowed || d.DelayMs > 0 })
+	})
 }
 
-// chargeAtTurn records that q, whose decision on arrival is d, is really charged at its turn. The time matters to a later call under
-// another plan, because a bucket drains at the rate of that call's plan from its last charge on.
-func (r *reference) chargeAtTurn(via *frontEnd, q request, d decision) {
-	if !waitsByDefault(via, q) || !q.isAloneInBucket() || !d.Allowed || d.DelayMs <= leadMs {
-		return
-	}
-	p := q.parts[0]
-	c := r.key(p.keyID).counts[0]
-	c.turnAt = r.now(p.policy) + d.DelayMs - leadMs
-	c.turnLimit, _ = r.limitOf(p.subject, c.spec)
+// admittedAfter describes the admission of a request that has waited for the given number of ms.
+func admittedAfter(ms int64) fields { return fields{"allowed": true, "reason": "", "delay_ms": ms} }
+
+// deniedAtOnce describes the denial of a request that has not waited.
+func deniedAtOnce(why reason, retryAfterMs int64) fields {
+	return fields{"allowed": false, "reason": string(why), "retry_after_ms": retryAfterMs, "delay_ms": int64(0)}
 }
 
-// mayDifferByWaiting reports whether q may be decided or charged otherwise at its turn than on its arrival.
-func (w *world) mayDifferByWaiting(via *frontEnd, q request) bool {
-	if !waitsByDefault(via, q) {
-		return false
-	}
-	for _, t := range w.ref.testTogether(q.parts) {
-		bucket := t.byLimit[0]
-		if t.policy.isLeaky() && (bucket.DelayMs > leadMs || bucket.Reason == reasonLimit || bucket.Reason == reasonBlocked) {
-			maxDelay := t.policy.limits[0].params().MaxDelay
-			isAtDeadline := float64(bucket.DelayMs) > maxDelay-5
-			// Units that were charged under a faster plan can overfill the bucket, and still drain in that plan's time. The
-			// request's turn then comes sooner than the bucket's own rate says.
-			turnAtOwnRate := maxDelay + float64(bucket.RetryAfterMs)
-			drainsSooner := bucket.Reason == reasonLimit && float64(bucket.resetAfterMs) <= max(maxDelay, turnAtOwnRate-5)
-			if !q.isAloneInBucket() || isAtDeadline || drainsSooner {
-				return true
-			}
-			if bucket.Reason != reasonBlocked {
-				continue
+// A waitingCase sends requests through a front end with a queue.
+//
+// The key paced is under a leaky bucket that drains one unit in 500 ms, or in 100 ms under proPlan,
+// and whose maxDelay is 1500 ms. A waiting request is charged 50 ms before its turn. The key slow
+// is under a GCRA limit of one unit in 10 s.
+type waitingCase struct {
+	*world
+	tested      call
+	paced, slow subject
+}
+
+// fill charges the empty bucket through throttlekit.v1, which takes no time.
+func (c waitingCase) fill(cost int64, s subject) {
+	c.expect(c.through(contractAPI), check(cost, s), admittedAfter(0))
+}
+
+// expectNextTurn fails the test unless the next unit of s has its turn in the given number of ms.
+func (c waitingCase) expectNextTurn(s subject, ms int64) {
+	c.expect(c.through(contractAPI), check(1, s), admittedAfter(ms))
+}
+
+var waitingCases = map[string]func(waitingCase){
+	"a request waits for its turn, and is charged once": func(c waitingCase) {
+		c.fill(2, c.paced)
+		c.expect(c.tested, check(3, c.paced), admittedAfter(1000))
+		c.expectNextTurn(c.paced, 1500)
+	},
+	"a request waits for a turn that is closer than the lead of its charge": func(c waitingCase) {
+		c.fill(1, c.paced)
+		c.sleep(470 * time.Millisecond)
+		c.expect(c.tested, check(1, c.paced), admittedAfter(30))
+		c.expectNextTurn(c.paced, 500)
+	},
+	"a request whose turn is beyond maxDelay is denied, and not charged": func(c waitingCase) {
+		c.fill(4, c.paced)
+		c.expect(c.tested, check(1, c.paced), deniedAtOnce(reasonLimit, 500))
+		c.sleep(time.Second)
+		c.expectNextTurn(c.paced, 1000)
+	},
+	"a cost beyond the whole queue is denied": func(c waitingCase) {
+		c.expect(c.tested, check(5, c.paced), deniedAtOnce(reasonTooLarge, 0))
+		c.expectNextTurn(c.paced, 0)
+	},
+	"a block that outlasts maxDelay denies a request": func(c waitingCase) {
+		c.change(c.through(httpAPI), keyChange{action: blockAction, subject: c.paced, duration: 15 * time.Second})
+		c.sleep(time.Second)
+		c.expect(c.tested, check(1, c.paced), deniedAtOnce(reasonBlocked, 14_000))
+	},
+	"the bucket drains at the rate of another plan only from the time of the charge": func(c waitingCase) {
+		c.fill(2, c.paced)
+		c.expect(c.tested, check(1, c.paced), admittedAfter(1000))
+		// The charge has left 1.1 units, of which 0.5 have drained in the 50 ms since then.
+		c.expectNextTurn(subject{c.paced.keyID, proPlan}, 60)
+	},
+	"the units of a faster plan overfill the bucket, and drain in that plan's time": func(c waitingCase) {
+		c.fill(9, subject{c.paced.keyID, proPlan})
+		c.expect(c.tested, check(1, c.paced), admittedAfter(900))
+	},
+	"a stack waits for its bucket, and is charged under both limits": func(c waitingCase) {
+		if q := check(1, c.paced, c.slow); c.tested.via.client.(charger).serves(q) {
+			c.fill(2, c.paced)
+			c.expect(c.tested, q, admittedAfter(1000))
+			c.expect(c.through(contractAPI), check(1, c.slow), deniedAtOnce(reasonLimit, 9950))
+		}
+	},
+	"the retry time of a stack is shorter by the time that the retry may wait": func(c waitingCase) {
+		if q := check(1, c.paced, c.slow); c.tested.via.client.(charger).serves(q) {
+			c.fill(1, c.slow)
+			c.expect(c.tested, q, deniedAtOnce(reasonLimit, 10_000-1450))
+			c.expectNextTurn(c.paced, 0)
+		}
+	},
+	"a retry with an idempotency key neither waits nor is charged again": func(c waitingCase) {
+		if c.tested.via.takesIdempotencyKeys() {
+			c.tested.idempotencyKey = c.paced.key
+			c.fill(2, c.paced)
+			c.expect(c.tested, check(1, c.paced), admittedAfter(1000))
+			c.expect(c.tested, check(1, c.paced), admittedAfter(0))
+			c.expectNextTurn(c.paced, 500)
+		}
+	},
+	"the SDK loses the response that gives a request its place in the queue": func(c waitingCase) {
+		if c.tested.via.api == sdkAPI {
+			c.tested.losesResponse = true
+			fast := subject{c.paced.keyID, proPlan}
+			c.fill(12, fast) // The turn comes after the time that world.run allows for the retry.
+			c.expect(c.tested, check(1, fast), fields{"allowed": true})
+			c.expectNextTurn(fast, 100)
+		}
+	},
+}
+
+func TestWaitingForATurn(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		paced, slow := newPolicy("paced", leakyBucket, 4).withPeriod(leakyPeriod), newPolicy("slow", gcra, 1).withPeriod(10*time.Second)
+		paced.limits[0].planLimit = 20
+		w, keys := newWorld(t, []*policySpec{paced, slow}, false), 0
+		for _, name := range slices.Sorted(maps.Keys(waitingCases)) {
+			w.history = nil
+			w.logf("%s", name)
+			for _, at := range []site{rootSite, eu} {
+				for _, by := range []api{httpAPI, proxyAPI, sdkAPI, envoyAPI} {
+					keys++
+					under := func(p *policySpec) subject { return subject{keyID: keyID{p, fmt.Sprint("user", keys)}} }
+					waitingCases[name](waitingCase{w, call{via: w.in(at, by)}, under(paced), under(slow)})
+				}
 			}
 		}
-		if slices.ContainsFunc(t.byLimit, func(d decision) bool { return !d.Allowed && d.wait() <= leakyPeriod.Milliseconds() }) {
-			return true
-		}
-	}
-	return false
-}
-
-// followsFromWaiting reports whether a mismatch is a number that refers to the request's turn, instead of to its arrival, or the
-// retry time of a stack, which is shorter by the time that the retry may wait.
-func (m *mismatch) followsFromWaiting() bool {
-	if !waitsByDefault(m.via, m.request) {
-		return false
-	}
-	got, _ := m.got.(int64)
-	want, _ := m.want.(int64)
-	if !m.request.isAloneInBucket() {
-		return lastName(m.path) == "retry_after_ms" && m.request.has(func(p *policySpec) bool {
-			if !p.isLeaky() {
-				return false
-			}
-			defaultWait := p.limits[0].params().MaxDelay - leadMs
-			return math.Abs(float64(want-got)-defaultWait) <= 2
-		})
-	}
-	delay, _ := m.wantFields["delay_ms"].(int64)
-	return delay > leadMs && lastName(m.path) == "remaining" && got > want
+	})
 }

@@ -370,7 +370,6 @@ func (w *world) mayBeCached(q request) bool {
 // decide has the reference decide a request, and records the request.
 func (w *world) decide(via *frontEnd, q request) (decision, *reservation) {
 	d, v := w.ref.decide(q)
-	w.ref.chargeAtTurn(via, q, d)
 	for _, p := range q.parts {
 		w.requestedPlans[p.subject] = true
 		w.hadHome[p.keyID] = w.hadHome[p.keyID] || w.homeOf(p.keyID) != ""
