@@ -65,6 +65,50 @@ func TestDenialsOfAllFrontEnds(t *testing.T) {
 	})
 }
 
+// A front end repeats its denial for up to a second, even if the log would now do more than deny the
+// request. Afterwards, and after a change of the key, it must decide like the reference again.
+func TestRepeatedDenials(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		rate := newPolicy("rate", gcra, 4).withPeriod(20 * time.Second).withCachedDenials()
+		rate.limits[0].planLimit = 20
+		blocking := newPolicy("blocking", fixedWindow, 4).withBlockFor(time.Minute).withCachedDenials()
+		w := newWorld(t, []*policySpec{rate, blocking}, false)
+		other := call{via: w.in(us, httpAPI)}
+		for i, name := range chargingAPIs {
+			tested, key := call{via: w.in(eu, name)}, fmt.Sprint("user", i)
+
+			// A charge under a faster plan makes room, which the cache hides.
+			s := subject{keyID: keyID{rate, key}}
+			w.charge(other, check(4, s))
+			w.sleep(3 * time.Second)
+			w.charge(tested, check(1, s))
+			w.charge(other, check(1, subject{s.keyID, proPlan}))
+			w.expect(tested, check(1, s), fields{"allowed": false, "reason": string(reasonLimit)})
+			w.sleep(denialLifetime + time.Millisecond)
+			w.charge(tested, check(1, s))
+
+			// An operator's block ends, and only a request that reaches the log begins the block of blockFor.
+			s = subject{keyID: keyID{blocking, key}}
+			w.charge(other, check(4, s))
+			w.change(w.through(httpAPI), keyChange{action: blockAction, subject: s, duration: time.Second})
+			w.sleep(800 * time.Millisecond)
+			w.charge(tested, check(1, s))
+			w.sleep(300 * time.Millisecond)
+			w.expect(tested, check(1, s), fields{"allowed": false, "reason": string(reasonBlocked)})
+			w.view(w.at(httpAPI), s)
+			w.sleep(denialLifetime)
+			w.charge(tested, check(1, s))
+			w.view(w.at(httpAPI), s)
+
+			// A reset ends the block and its cached denial.
+			w.change(w.through(httpAPI), keyChange{action: resetAction, subject: s})
+			w.sleep(noticeTime)
+			w.charge(tested, check(1, s))
+		}
+	})
+}
+
 // The SDK repeats a request whose denial it has lost. The retry is denied too, and charges nothing.
 func TestLostDenials(t *testing.T) {
 	t.Parallel()

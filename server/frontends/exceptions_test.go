@@ -24,18 +24,20 @@ var documentedDifferences = []*exception{
 		name: "docs/reference/policies.md#leakybucket", avoids: (*world).mayWait,
 	},
 	{
-		// A repeated denial has the reason and the numbers of the original one. It does not reach the log, so it cannot begin
-		// a block under another part of its stack, or one that an admission has made possible since. The reference cannot
-		// know whether a node repeats a denial, and so whether that block begins; see TestRepeatedDenialBeginsNoBlock.
+		// A repeated denial has the reason and the numbers of the original one. The reference cannot
+		// know whether a node repeats a denial, so the generator avoids the requests for which the
+		// log might do more than deny them again. TestRepeatedDenials has written-out cases for those.
 		name: "docs/reference/policies.md#repeated-denials",
 		excuses: func(m *mismatch) bool {
 			isAdmission := m.wantFields["allowed"] == true && !strings.Contains(m.wantFields.String(), "shadow=true")
 			return m.mayBeCached && m.path != "allowed" && m.path != "shadow" && m.path != "error" && !isAdmission
 		},
 		avoids: func(w *world, _ *frontEnd, q request) bool {
-			p := q.parts[0]
-			mayBeginBlock := len(q.parts) > 1 || w.ref.now(p.policy) <= w.ref.key(p.keyID).retryWithdrawnAt+denialLifetime.Milliseconds()
-			return mayBeginBlock && q.has(hasBlockFor) && w.mayBeCached(q)
+			// The log may begin a block, and a charge under a faster plan may have made room.
+			mayDiffer := func(p part) bool {
+				return hasBlockFor(p.policy) || p.policy.refillsAtRate() && w.changesPlan(p.subject)
+			}
+			return w.mayBeCached(q) && slices.ContainsFunc(q.parts, mayDiffer)
 		},
 	},
 	{

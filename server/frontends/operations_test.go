@@ -79,8 +79,8 @@ func (w *world) charge(c call, q request) (fields, *receipt) {
 	w.catchUpFor(q)
 	o := observation{via: c.via, operation: "charge", request: q, mayBeCached: w.mayBeCached(q)}
 	want, v := w.decide(c.via, q)
-	// The cluster stores only a response that has charged something. It decides the retry of any
-	// other request anew, at a time that the SDK chooses at random; see TestLostDenials.
+	// If a request has charged nothing, the cluster may decide its retry anew, at a time that the SDK
+	// chooses at random. TestLostDenials covers such requests.
 	c.losesResponse = c.losesResponse && want.hasChargedAnyPart()
 	homes := w.homesOf(q)
 	isFromHome, rootIndex := slices.Equal(homes, []site{c.via.site}), w.rootIndex()
@@ -267,9 +267,14 @@ func (w *world) view(via *frontEnd, s subject) {
 	if c, ok := via.client.(peeker); ok && (via.api != envoyAPI || w.canSend(via, check(1, s))) {
 		w.catchUpFor(check(1, s))
 		o := w.observeKey(via, "peek", s)
-		o.mayBeCached = via.api == envoyAPI && w.mayBeCached(check(1, s)) // Envoy peeks with a request without a cost.
+		// Envoy peeks with a request without a cost, whose denial is cached like any other.
+		o.mayBeCached = via.api == envoyAPI && w.mayBeCached(check(1, s))
+		want := w.ref.peek(s)
+		if via.api == envoyAPI && (!want.Allowed || want.Shadow) {
+			w.lastDenial[s.keyID] = time.Now()
+		}
 		if got, err := c.peek(ctx, s); !errors.Is(err, errNotOffered) {
-			w.compare(o, got, err, w.specified(request{}, w.ref.peek(s)))
+			w.compare(o, got, err, w.specified(request{}, want))
 		}
 	}
 }

@@ -110,7 +110,7 @@ func (p *policySpec) hasOnlyFixedWindows() bool {
 }
 
 func (p *policySpec) refillsAtRate() bool {
-	return slices.ContainsFunc(p.limits, func(l *limitSpec) bool { return l.kind == gcra || l.kind == tokenBucket })
+	return p.isLeaky() || slices.ContainsFunc(p.limits, func(l *limitSpec) bool { return l.kind == gcra || l.kind == tokenBucket })
 }
 
 func (p *policySpec) hasTrialWindow() bool {

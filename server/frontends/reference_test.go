@@ -53,9 +53,8 @@ type keyState struct {
 	// events lists the events that have arrived for each part.
 	events []string
 	// The policy's blockFor blocks the key until penaltyEnd. The denial that began the block has promised that a
-	// retry at penaltyRetry succeeds, so no further block begins before then. An admission withdraws that promise,
-	// and retryWithdrawnAt is when that last happened.
-	penaltyEnd, penaltyRetry, retryWithdrawnAt int64
+	// retry at penaltyRetry succeeds, so no further block begins before then. An admission withdraws that promise.
+	penaltyEnd, penaltyRetry int64
 }
 
 // A record has the settings that an operator has given to a key.
@@ -321,8 +320,8 @@ func (d decision) blocked(now, until int64) decision {
 // charge adds the cost of t to the limits that have room for it, or to all of them if isIncurred is true.
 func (r *reference) charge(t *trial, isIncurred bool) {
 	t.beginsNoBlock = t.join().Reason != reasonLimit
-	if k, now := r.key(t.keyID), r.now(t.policy); t.cost > 0 && t.join().Allowed && now < k.penaltyRetry {
-		k.penaltyRetry, k.retryWithdrawnAt = 0, now
+	if t.cost > 0 && t.join().Allowed {
+		r.key(t.keyID).penaltyRetry = 0
 	}
 	for i, c := range r.key(t.keyID).counts {
 		if !t.byLimit[i].Allowed && !isIncurred {
