@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"io"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -39,13 +40,17 @@ func (d *disk) Write(b []byte) (int, error) {
 	return n, nil
 }
 
-// enlarge ends the shortage, and waits for the next attempt to write.
-func (d *disk) enlarge() {
+// setRoom makes d take n more bytes, and waits for the next attempt to write.
+func (d *disk) setRoom(n int) {
 	d.mu.Lock()
-	d.room = 1 << 30
+	d.room = n
 	d.mu.Unlock()
 	time.Sleep(2 * retryInterval)
+	synctest.Wait()
 }
+
+// enlarge ends the shortage.
+func (d *disk) enlarge() { d.setRoom(1 << 30) }
 
 func (d *disk) String() string {
 	synctest.Wait()
@@ -62,6 +67,14 @@ func (p blockedPipe) Write([]byte) (int, error) {
 	return 0, syscall.EPIPE
 }
 
+// A slowPipe is a stream whose writes succeed once it is closed.
+type slowPipe chan struct{}
+
+func (p slowPipe) Write(b []byte) (int, error) {
+	<-p
+	return len(b), nil
+}
+
 func startWriter(t *testing.T, cfg Config, dataDir string) *Writer {
 	t.Helper()
 	w := New(cfg, "n1", dataDir, slog.New(slog.DiscardHandler))
@@ -74,6 +87,9 @@ func startWriter(t *testing.T, cfg Config, dataDir string) *Writer {
 func position(index uint64) fsm.JournalPosition {
 	return fsm.JournalPosition{ClusterID: "c", Generation: 1, Index: index}
 }
+
+// chargeBytes is what each entry of appendCharges takes in the queue.
+var chargeBytes = sizeOf([]fsm.JournalLine{{Key: "ann"}})
 
 // appendCharges appends one charge for each entry with an index in [from, to], and waits until w has done what it can.
 func appendCharges(w *Writer, from, to uint64) {
@@ -122,6 +138,24 @@ func wantLines(t *testing.T, text, want string) {
 	}
 }
 
+// indexes returns the summary for wantLines of the charges with an index in [from, to].
+func indexes(from, to int) string {
+	var all []string
+	for i := from; i <= to; i++ {
+		all = append(all, fmt.Sprint(i))
+	}
+	return strings.Join(all, " ")
+}
+
+// wantCheckpoint checks the index of the checkpoint in a data directory, which is 0 if there is none.
+func wantCheckpoint(t *testing.T, dataDir string, want uint64) {
+	t.Helper()
+	synctest.Wait()
+	if got := New(Config{}, "n1", dataDir, nil).saved.Index; got != want {
+		t.Errorf("the checkpoint is at entry %d, want %d", got, want)
+	}
+}
+
 func readFile(t *testing.T, path string) string {
 	t.Helper()
 	text, err := os.ReadFile(path)
@@ -160,7 +194,7 @@ func TestLineFormat(t *testing.T) {
 func TestFullDiskLosesOnlyWhatOverflows(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := &disk{room: 200} // The second line is cut off.
-		w := startWriter(t, Config{Stream: d, QueueBytes: 3 * sizeOf([]fsm.JournalLine{{Key: "ann"}})}, t.TempDir())
+		w := startWriter(t, Config{Stream: d, QueueBytes: 3 * chargeBytes}, t.TempDir())
 		defer w.Close()
 		appendCharges(w, 1, 9)
 		if s := w.Status(); s.Err == nil || s.Lines != 1 || s.Gaps[GapOverflow] != 1 {
@@ -173,6 +207,111 @@ func TestFullDiskLosesOnlyWhatOverflows(t *testing.T) {
 			t.Errorf("afterwards, the status is %+v", s)
 		}
 	})
+}
+
+// A backlog of several chunks frees the queue chunk by chunk, and leaves it with exactly its original capacity.
+func TestBacklogFreesTheQueue(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const capacity, backlog = 2000, 2100
+		d := new(disk)
+		w := startWriter(t, Config{Stream: d, QueueBytes: capacity * chargeBytes}, t.TempDir())
+		defer w.Close()
+		var want []string
+		for round := range 2 {
+			before := round * backlog
+			d.setRoom(0)
+			appendCharges(w, uint64(before+1), uint64(before+backlog))
+			if got := w.Status().QueuedBytes; got != capacity*chargeBytes {
+				t.Fatalf("the full queue has %d bytes, want %d", got, capacity*chargeBytes)
+			}
+
+			d.setRoom(chunkBytes * 5 / 2)
+			s := w.Status()
+			unwritten := (round+1)*capacity + round - int(s.Lines) // Each earlier round has also written a gap.
+			linesPerChunk := chunkBytes/strings.Index(d.String(), "\n") + 1
+			if queued := s.QueuedBytes / chargeBytes; unwritten == 0 || queued < unwritten || queued > unwritten+linesPerChunk {
+				t.Errorf("%d lines count as queued while %d are not written", queued, unwritten)
+			}
+
+			d.enlarge()
+			want = append(want, indexes(before+1, before+capacity), fmt.Sprintf("overflow:%d-%d", before+capacity+1, before+backlog))
+			wantLines(t, d.String(), strings.Join(want, " "))
+			time.Sleep(2 * stallTimeout) // An idle Writer is not stalled.
+			s = w.Status()
+			if n := int64(round + 1); s.QueuedBytes != 0 || s.Err != nil || s.Lines != n*(capacity+1) || s.Gaps[GapOverflow] != n {
+				t.Fatalf("after backlog %d, the status is %+v", n, s)
+			}
+		}
+	})
+}
+
+// A small entry still fits into the queue after a large one was dropped, and then ends the gap.
+func TestQueueCountsTheSizeOfEachEntry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := new(disk)
+		w := startWriter(t, Config{Stream: d, QueueBytes: 3 * chargeBytes}, t.TempDir())
+		defer w.Close()
+		appendCharges(w, 1, 1)
+		w.Append(position(2), 1000, make([]fsm.JournalLine, 1, 3))
+		appendCharges(w, 3, 3)
+		w.Append(position(4), 1000, []fsm.JournalLine{{Key: strings.Repeat("k", 100)}})
+		appendCharges(w, 5, 6)
+		w.Append(position(7), 1000, nil) // An entry without lines takes no place in the queue, so the gap continues.
+		appendCharges(w, 8, 8)
+		d.enlarge()
+		wantLines(t, d.String(), "1 overflow:2-2 3 overflow:4-4 5 overflow:6-8")
+	})
+}
+
+func TestCheckpointAfterManyLines(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		w := startWriter(t, Config{Stream: io.Discard}, dir)
+		appendCharges(w, 1, 1)
+		w.Checkpoint()
+		wantCheckpoint(t, dir, 1)
+		w.Append(position(2), 1000, make([]fsm.JournalLine, checkpointLines-1))
+		wantCheckpoint(t, dir, 1)
+		appendCharges(w, 3, 4)
+		wantCheckpoint(t, dir, 3)
+		w.Close()
+		wantCheckpoint(t, dir, 4)
+	})
+}
+
+func TestFailedSyncBecomesAGap(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d, dir := &disk{room: 1 << 20}, t.TempDir()
+		w := startWriter(t, Config{Stream: d}, dir)
+		defer w.Close()
+		appendCharges(w, 1, 2)
+		w.Checkpoint()
+		synctest.Wait()
+		appendCharges(w, 3, 4)
+		w.out.syncErr = syscall.EIO
+		w.Checkpoint()
+		wantLines(t, d.String(), "1 2 3 4 sync:3-4")
+		wantCheckpoint(t, dir, 2)
+		w.Checkpoint()
+		wantCheckpoint(t, dir, 4)
+	})
+}
+
+// After Close, the file and the data directory may belong to another Writer. A write that returns late must be the last action.
+func TestNothingFollowsALateWrite(t *testing.T) {
+	for _, lastIndex := range []uint64{1, 2} {
+		synctest.Test(t, func(t *testing.T) {
+			pipe, dir := make(slowPipe), t.TempDir()
+			w := startWriter(t, Config{Stream: pipe}, dir)
+			appendCharges(w, 1, lastIndex)
+			w.Close()
+			close(pipe)
+			wantCheckpoint(t, dir, 0)
+			if got := w.Status().Lines; got != 1 {
+				t.Errorf("%d lines were written, want 1", got)
+			}
+		})
+	}
 }
 
 func TestEachReasonOfAGapIsNamed(t *testing.T) {
