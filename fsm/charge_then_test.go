@@ -196,6 +196,110 @@ func TestStackThatAlsoNamesTheBalance(t *testing.T) {
 	}
 }
 
+// A balanceOfKey names the balance of one key.
+type balanceOfKey struct{ policy, key string }
+
+// Each request is admitted if its balances have exactly the credits that it needs, and is denied if any of them has one credit less.
+func TestPartsOfARequestAddUpForEachBalance(t *testing.T) {
+	part := func(name, key string, cost int64) Part { return Part{Policy: name, Key: key, Cost: cost} }
+	incurred := func(name string, cost int64) Part { return Part{Policy: name, Key: "k", Cost: cost, Incurred: true} }
+	crossing := func(name string, cost int64) Part { return Part{Policy: name, Key: "k", Cost: cost, Crossing: true} }
+	type amounts = map[balanceOfKey]int64
+	ofK, ofL, otherOfK := balanceOfKey{"credits", "k"}, balanceOfKey{"credits", "l"}, balanceOfKey{"other", "k"}
+	draw := part("p", "k", 130)
+	for name, tt := range map[string]struct {
+		parts []Part
+		needs amounts
+		debt  escrow.Credits
+	}{
+		"two keys":                    {parts: []Part{draw, part("p", "l", 120)}, needs: amounts{ofK: 30, ofL: 20}},
+		"two keys of two allowances":  {parts: []Part{draw, part("q", "l", 120)}, needs: amounts{ofK: 30, ofL: 20}},
+		"the balance of another key":  {parts: []Part{draw, part("credits", "l", 20)}, needs: amounts{ofK: 30, ofL: 20}},
+		"two balances":                {parts: []Part{draw, part("o", "k", 120)}, needs: amounts{ofK: 30, otherOfK: 20}},
+		"another balance of the key":  {parts: []Part{draw, part("other", "k", 20)}, needs: amounts{ofK: 30, otherOfK: 20}},
+		"three allowances":            {parts: []Part{draw, part("q", "k", 120), part("r", "k", 110)}, needs: amounts{ofK: 60}},
+		"two draws and the balance":   {parts: []Part{draw, part("q", "k", 120), part("credits", "k", 10)}, needs: amounts{ofK: 60}},
+		"an incurred draw":            {parts: []Part{draw, incurred("q", 120)}, needs: amounts{ofK: 50}},
+		"an incurred cost in a limit": {parts: []Part{draw, incurred("p", 80)}, needs: amounts{ofK: 110}},
+		"two costs of the balance":    {parts: []Part{draw, incurred("credits", 20), part("credits", "k", 10)}, needs: amounts{ofK: 60}},
+		"a shadow part":               {[]Part{draw, {Policy: "credits", Key: "k", Cost: 20, Shadow: true}}, amounts{ofK: 30}, 0},
+		"a crossing part":             {[]Part{draw, crossing("credits", 20)}, amounts{ofK: 31}, 19},
+		"two crossing parts":          {[]Part{incurred("p", 105), crossing("p", 30), crossing("credits", 20)}, amounts{ofK: 6}, 49},
+	} {
+		t.Run(name, func(t *testing.T) {
+			reversed := slices.Clone(tt.parts)
+			slices.Reverse(reversed)
+			for _, parts := range [][]Part{tt.parts, reversed} {
+				// charge decides the request after each balance has got what it needs, except that short lacks one credit.
+				charge := func(short balanceOfKey) (changeJournal, strategy.Decision) {
+					j := newThenJournal(t, allowance, 0)
+					j.put("r: {"+allowance+"}", "o: {limit: 100, period: month, then: other}")
+					for b, n := range tt.needs {
+						if b == short {
+							n--
+						}
+						j.must(&AdjustKey{Policy: b.policy, Key: b.key, Kind: TopUp, Amount: n})
+					}
+					c := &Charge{Parts: parts}
+					return j, c.Join(j.must(c).Decisions).Decision()
+				}
+				j, d := charge(balanceOfKey{})
+				if !d.Allowed {
+					t.Errorf("%+v: got %+v with enough credits", parts, d)
+				}
+				for b := range tt.needs {
+					if left := j.m.fundsOf(j.m.lookUpPolicy([]byte(b.policy)), []byte(b.key), j.now).left; left != -tt.debt {
+						t.Errorf("%+v: %v has %d credits left, want %d", parts, b, left, -tt.debt)
+					}
+					if _, d := charge(b); d.Allowed {
+						t.Errorf("%+v: got %+v although %v lacks a credit", parts, d, b)
+					}
+				}
+			}
+		})
+	}
+}
+
+// A part that the balance cannot cover leaves the credits to the next part, unless its cost was incurred.
+func TestUncoveredPartTakesCreditsOnlyIfIncurred(t *testing.T) {
+	for _, isIncurred := range []bool{false, true} {
+		j := newThenJournal(t, allowance, 50)
+		v := j.charge(Part{Cost: 151, Incurred: isIncurred}, Part{Policy: "q", Cost: 150})
+		if v.Parts[0].Allowed || v.Parts[1].Allowed == isIncurred {
+			t.Errorf("incurred: %v: got %+v", isIncurred, v.Parts)
+		}
+	}
+}
+
+func TestEachKeyIsToldWhatItsBalancePaid(t *testing.T) {
+	j := newThenJournal(t, allowance, 50)
+	j.must(&AdjustKey{Policy: "credits", Key: "l", Kind: TopUp, Amount: 70})
+	d := j.must(&Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 130}, {Policy: "p", Key: "l", Cost: 110}}}).Decisions
+	if d[0].FromBalance != 30 || d[0].Remaining != 20 || d[1].FromBalance != 10 || d[1].Remaining != 60 {
+		t.Errorf("got %+v, want 30 and 10 from the balances, and 20 and 60 left", d)
+	}
+}
+
+func TestQueuedRequestsDrawFirst(t *testing.T) {
+	j := newThenJournal(t, allowance, 50)
+	for _, queued := range []int64{60, 120} {
+		for cost, want := range map[int64]bool{150 - queued: true, 151 - queued: false} {
+			d, err := j.m.TestBehind(NewCheck("p", cost, "k"), []int64{queued}, j.now)
+			if err != nil || d[0].Allowed != want {
+				t.Errorf("a cost of %d behind %d: got %+v, %v; want allowed: %v", cost, queued, d, err, want)
+			}
+		}
+	}
+}
+
+// A settlement can reverse a denial only if it frees enough credits for all parts of the request.
+func TestReservedCreditsMustCoverAllParts(t *testing.T) {
+	j := newThenJournal(t, allowance, 50)
+	reserveOne(j.journal, "credits", "k", 20)
+	j.wantReason(strategy.ReasonReserved, Part{Policy: "q", Cost: 130}, Part{Cost: 120})
+	j.wantReason(strategy.ReasonInsufficientBalance, Part{Policy: "q", Cost: 130}, Part{Cost: 121})
+}
+
 func TestMergedPartsShareWhatTheBalancePaid(t *testing.T) {
 	j := newThenJournal(t, allowance+", windows: {day: {limit: 150, period: day}}", 500)
 	v := j.charge(Part{Cost: 70}, Part{Cost: 50}, Part{Cost: 20})
