@@ -60,16 +60,12 @@ func startSecure(t *testing.T, certs certificates, n int, policies string, setup
 }
 
 // exchangeWithRetry makes an exchange, and retries until there is a leader.
-func exchangeWithRetry(t *testing.T, c tkcoordv1.EdgeClient, req *tkcoordv1.ExchangeRequest) (res *tkcoordv1.ExchangeResponse) {
+func exchangeWithRetry(t *testing.T, c tkcoordv1.EdgeClient, req *tkcoordv1.ExchangeRequest) *tkcoordv1.ExchangeResponse {
 	t.Helper()
-	within(t, "an exchange is answered", func() bool {
-		var err error
-		res, err = c.Exchange(t.Context(), req)
-		if err != nil && status.Code(err) != codes.Unavailable {
-			t.Fatal(err)
-		}
-		return err == nil
-	})
+	res, err := whenAvailable(t, func() (*tkcoordv1.ExchangeResponse, error) { return c.Exchange(t.Context(), req) })
+	if err != nil {
+		t.Fatal(err)
+	}
 	return res
 }
 
@@ -182,21 +178,27 @@ func TestLeaderAuthorizesRelayedCalls(t *testing.T) {
 			t.Errorf("a change by ann, asked of %s: %v", asked.cfg.ID, err)
 		}
 	}
-	within(t, "the audit names everybody", func() bool {
-		seen := map[string]int{}
+	var seen map[string]int
+	within(t, "the six changes have audit records", func() bool { // Denied requests are recorded in the background.
+		records := 0
+		seen = map[string]int{}
 		strict.node.Replica().Query(func(m *fsm.Machine) {
 			m.Audits(0, func(r *fsm.AuditRecord) bool {
 				if r.What == "policy apply" && strings.HasPrefix(r.From, "127.0.0.1:") && r.Auth == incoming.ByCertificate {
 					seen[fmt.Sprintf("%s %s at %s, denied %v", r.Who, r.Role, r.Node, r.Denied)]++
+					records++
 				}
 				return true
 			})
 		})
-		return maps.Equal(seen, map[string]int{
-			"board reader at n1, denied true": 2, "board reader at n2, denied true": 2,
-			"ann operator at n1, denied false": 1, "ann operator at n2, denied false": 1,
-		})
+		return records >= 6
 	})
+	if want := map[string]int{
+		"board reader at n1, denied true": 2, "board reader at n2, denied true": 2,
+		"ann operator at n1, denied false": 1, "ann operator at n2, denied false": 1,
+	}; !maps.Equal(seen, want) {
+		t.Errorf("the audit log has %v, want %v", seen, want)
+	}
 	refused := map[string]int64{}
 	for _, r := range strict.Guard().Refusals() {
 		refused[r.Name+" "+path.Base(r.Method)] = r.Calls

@@ -90,20 +90,36 @@ func TestAuditSurvivesALeader(t *testing.T) {
 	}
 	await("snapshot save a?file: begun", "snapshot save a?file: refused")
 
-	const deniedBurst = 10
+	const deniedBurst, deniedInterval = 10, 10 * time.Second
+	begin := time.Now()
 	for range 3 * deniedBurst {
 		asked.Services().Auditor().RecordDenied(run, tkcoordv1.Admin_RemoveMember_FullMethodName, "no")
 	}
-	within(t, "denied requests are in the log, a few", func() bool {
-		denied := 0
+	maxDenied := deniedBurst + int(time.Since(begin)/deniedInterval) // The rate limit runs on real time.
+	countDenied := func() (denied int) {
 		reader.node.Replica().Query(func(m *fsm.Machine) {
-			m.Audits(after, func(r *fsm.AuditRecord) bool { denied++; return r.Denied })
+			m.Audits(after, func(r *fsm.AuditRecord) bool {
+				if r.Denied {
+					denied++
+				}
+				return true
+			})
 		})
-		return denied == deniedBurst
-	})
-	within(t, "each node logs each record", func() bool {
-		return strings.Count(c.said.String(), "the disk is full\" denied=false") == 3
-	})
+		return denied
+	}
+	within(t, "a burst of denied requests is in the log", func() bool { return countDenied() >= deniedBurst })
+	// The records are committed in the background. Any further ones have a head start on this change.
+	if _, err := admin.ApplyPolicies(ctx, &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"b"}}); err != nil {
+		t.Fatal(err)
+	}
+	if got := countDenied(); got > maxDenied {
+		t.Errorf("%d denied requests are in the log, want at most %d", got, maxDenied)
+	}
+	countLines := func() int { return strings.Count(c.said.String(), "the disk is full\" denied=false") }
+	within(t, "each node logs the record", func() bool { return countLines() >= len(c.nodes) })
+	if got := countLines(); got != len(c.nodes) {
+		t.Errorf("%d nodes have logged one record %d times", len(c.nodes), got)
+	}
 }
 
 // Editing the callers file to change a role produces an audit record.

@@ -128,15 +128,14 @@ func TestStateBudgetIsDividedByCaller(t *testing.T) {
 			&tkcoordv1.RegionsChangeRequest{Change: "add", Region: "eu"})
 		expectCode(t, "adding the region", err, codes.OK)
 		conn := follower.as(certs.of("eu", access.Region))
+		follower.joinAsRegion(t, conn, "eu")
 		forward := func(who string, i int) error {
 			req := &tkcoordv1.AcquireRequest{EdgeId: "pod", Policy: "shop-db", Ticket: ticketID(i), N: 1, TtlMs: 30_000}
 			sent := encodeCall(&incoming.Caller{Identity: access.Identity{Name: who}, Via: incoming.ByCertificate}, req)
-			var reply *tkcoordv1.Reply
-			within(t, "the follower knows the region", func() bool {
-				_ = callAsRegion(t, conn, "eu") // Forward reports the same errors.
-				reply, err = forwardAsRegion(t, conn, "eu", sent)
-				return err == nil
-			})
+			reply, err := forwardAsRegion(t, conn, "eu", sent)
+			if err != nil {
+				t.Fatal(err)
+			}
 			return rpcerr.Public(errorIn(reply), follower.cfg.Log)
 		}
 		_, refusal := exhaust(forward)

@@ -211,11 +211,9 @@ func testSequenceScope(t *testing.T, ann, annElsewhere, eve *grpc.ClientConn) {
 		}
 		thief.send(3, checkItem("mine", "eve", 1))
 	}
-	within(t, "the sequence is ended", func() bool {
-		_, err := tkcoordv1.NewEdgeClient(eve).EndSequence(t.Context(),
-			&tkcoordv1.EndSequenceRequest{SequenceId: testSequence, Epochs: owner.epochs})
-		return err == nil
-	})
+	end := &tkcoordv1.EndSequenceRequest{SequenceId: testSequence, Epochs: owner.epochs}
+	_, err := whenAvailable(t, func() (any, error) { return tkcoordv1.NewEdgeClient(eve).EndSequence(t.Context(), end) })
+	expectCode(t, "EndSequence by another caller", err, codes.OK)
 	if again := newBatchSender(t, annElsewhere).send(2, checkItem("mine", "ann", 1))[0]; !proto.Equal(again, first) {
 		t.Errorf("the retry got %v, want %v", again, first)
 	}

@@ -78,7 +78,9 @@ policies:
 	if s := <-watch; s != grpc_health_v1.HealthCheckResponse_SERVING {
 		t.Errorf("the next message once it is: %v", s)
 	}
-	serves("throttlekit.v1.Fleet")
+	if s, err := check("throttlekit.v1.Fleet"); err != nil || s != grpc_health_v1.HealthCheckResponse_SERVING {
+		t.Errorf("health of the service that the watch has reported as served: %v, %v", s, err)
+	}
 	if c := reserve(); c != codes.OK {
 		t.Errorf("Reserve with a federated policy: %v", c)
 	}

@@ -21,7 +21,9 @@ import (
 	"go.opentelemetry.io/otel/metric/noop"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -55,6 +57,17 @@ func within(t testing.TB, what string, cond func() bool) {
 			t.Fatalf("not within 30 s: %s", what)
 		}
 	}
+}
+
+// whenAvailable returns the first result of call that does not have the code UNAVAILABLE. It is for
+// calls that a node does not repeat by itself when the leader changes.
+func whenAvailable[R any](t testing.TB, call func() (R, error)) (res R, err error) {
+	t.Helper()
+	within(t, "a response other than UNAVAILABLE", func() bool {
+		res, err = call()
+		return status.Code(err) != codes.Unavailable
+	})
+	return res, err
 }
 
 // testNodes is a cluster of whole nodes. Their clocks stand still until advanceClock is called.

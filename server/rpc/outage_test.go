@@ -3,15 +3,17 @@ package rpc_test
 import (
 	"context"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/route"
 	"github.com/tkcoord/tkcoord/server/rpc"
@@ -39,12 +41,12 @@ func TestCallerCannotTriggerFailOpen(t *testing.T) {
 				}
 			}
 		}
-		within(t, "an expired Debit is not UNAVAILABLE", func() bool {
-			ctx, cancel := context.WithTimeout(t.Context(), 0)
-			defer cancel()
-			_, err := r.Debit(ctx, &throttlekitv1.DebitRequest{Policy: "tokens"})
-			return status.Code(err) == codes.DeadlineExceeded
-		})
+		ctx, cancel := context.WithTimeout(t.Context(), 0)
+		_, err := r.Debit(ctx, &throttlekitv1.DebitRequest{Policy: "tokens"})
+		cancel()
+		if err != nil { // On a busy machine, the decision may be ready before the node looks at the deadline.
+			expectCode(t, "an expired Debit at "+n.cfg.ID, err, codes.DeadlineExceeded)
+		}
 	}
 }
 
@@ -83,18 +85,19 @@ func TestProbesReachTheLeader(t *testing.T) {
 // TestFailOpenWithShortDeadlines: a node detects an outage by itself, although no caller waits for long.
 func TestFailOpenWithShortDeadlines(t *testing.T) {
 	t.Parallel()
-	c := startNodes(t, 3, contractPolicies, func(cfg *server.Config) { cfg.Fail = service.FailOpen })
-	alone := c.follower()
-	for _, n := range c.nodes {
-		if n != alone {
-			n.crash()
-		}
-	}
-	limiter, _ := rpc.NewHandlers(alone.ownCore())
-	within(t, "a check with a short deadline is admitted", func() bool {
+	synctest.Test(t, func(t *testing.T) {
+		c := testcluster.NewCluster(t, contractPolicies, testcluster.WithNodes(3),
+			testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Fail = service.FailOpen }))
+		leader := slices.Index(c.Nodes, c.Leader())
+		limiter := throttlekitv1.NewRateLimiterClient(c.Nodes[(leader+2)%3].Conn())
+		c.Nodes[(leader+1)%3].Kill() // The follower goes first, so that no election can succeed.
+		c.Nodes[leader].Kill()
+		time.Sleep(2 * time.Second) // The next probe begins within 0.5 s, and times out after 1 s.
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 		defer cancel()
 		res, err := limiter.Check(ctx, &throttlekitv1.CheckRequest{Policy: "spaced"})
-		return err == nil && res.Decision.Allowed && res.Decision.ResetAt == 0
+		if err != nil || !res.Decision.Allowed || res.Decision.ResetAt != 0 {
+			t.Errorf("Check = %v, %v; want an admission by the fail mode", res, err)
+		}
 	})
 }

@@ -111,14 +111,10 @@ func TestFleetSecretOfSomeNodes(t *testing.T) {
 			l, _ := asked.node.Leader()
 			return l.ID == lead.cfg.ID
 		})
-		within(t, asked.cfg.ID+" forwards a call to "+lead.cfg.ID, func() bool {
-			// The leader may briefly lose leadership.
-			_, err := asked.fleetClient().Reserve(metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, "f"),
-				&throttlekitv1.ReserveRequest{Policy: "global"})
-			if err != nil && status.Code(err) != codes.Unavailable {
-				t.Fatal(err)
-			}
-			return err == nil
+		withSecret := metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, "f")
+		_, err := whenAvailable(t, func() (any, error) { // The leader may briefly lose leadership.
+			return asked.fleetClient().Reserve(withSecret, &throttlekitv1.ReserveRequest{Policy: "global"})
 		})
+		expectCode(t, "a call that "+asked.cfg.ID+" forwards to "+lead.cfg.ID, err, codes.OK)
 	}
 }

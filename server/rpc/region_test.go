@@ -31,6 +31,21 @@ func callAsRegion(t *testing.T, conn *grpc.ClientConn, region string) error {
 	return err
 }
 
+// joinAsRegion makes the first exchange of a region that was added, and waits until the replica of n
+// knows that the region has joined. conn leads to n.
+func (n *testNode) joinAsRegion(t *testing.T, conn *grpc.ClientConn, region string) {
+	t.Helper()
+	if _, err := whenAvailable(t, func() (any, error) { return nil, callAsRegion(t, conn, region) }); err != nil {
+		t.Fatalf("the first exchange of region %s: %v", region, err)
+	}
+	applied := func(n *testNode) (index uint64) {
+		n.node.Replica().Query(func(m *fsm.Machine) { index = m.Index() })
+		return index
+	}
+	joined := applied(n.of.leader())
+	within(t, n.cfg.ID+" has applied the exchange", func() bool { return applied(n) >= joined })
+}
+
 // forwardAsRegion sends one call on a Forward stream. It fails unless the node serves the region.
 func forwardAsRegion(t *testing.T, conn *grpc.ClientConn, region string, c *tkcoordv1.Call) (*tkcoordv1.Reply, error) {
 	ctx, cancel := context.WithCancel(t.Context())

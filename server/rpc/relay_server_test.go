@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -197,9 +196,10 @@ func TestLargestRequest(t *testing.T) {
 		if got := proto.Size(req); got != size {
 			t.Fatalf("the request has %d bytes, want %d", got, size)
 		}
-		within(t, fmt.Sprintf("%v for %d bytes", want, size), func() bool { // there may be no leader for a moment
-			res, err := edge.Exchange(t.Context(), req)
-			return status.Code(err) == want && (err != nil || len(res.LeaseResponses) == fsm.MaxLeaseRequests)
-		})
+		res, err := whenAvailable(t, func() (*tkcoordv1.ExchangeResponse, error) { return edge.Exchange(t.Context(), req) })
+		expectCode(t, fmt.Sprintf("a request of %d bytes", size), err, want)
+		if got := len(res.GetLeaseResponses()); err == nil && got != fsm.MaxLeaseRequests {
+			t.Errorf("a request of %d bytes got %d lease responses, want %d", size, got, fsm.MaxLeaseRequests)
+		}
 	}
 }

@@ -40,16 +40,16 @@ func TestCallersAreIsolated(t *testing.T) {
 	forward := func(t *testing.T, region string, client access.Identity, req proto.Message) (*tkcoordv1.Reply, error) {
 		t.Helper()
 		w := encodeCall(&incoming.Caller{Identity: client, Via: incoming.ByCertificate}, req)
-		conn := c.follower().as(certs.of(region, access.Region))
+		follower := c.follower()
+		conn := follower.as(certs.of(region, access.Region))
 		operator := tkcoordv1.NewRegionsClient(c.leader().as(certs.of("root", access.Operator)))
 		_, err := operator.Change(ctx, &tkcoordv1.RegionsChangeRequest{Change: "add", Region: region})
 		expectCode(t, "adding the region", err, codes.OK)
-		var reply *tkcoordv1.Reply
-		within(t, "the follower knows the region", func() bool {
-			_ = callAsRegion(t, conn, region) // Forward reports the same errors
-			reply, err = forwardAsRegion(t, conn, region, w)
-			return err == nil
-		})
+		follower.joinAsRegion(t, conn, region)
+		reply, err := forwardAsRegion(t, conn, region, w)
+		if err != nil {
+			t.Fatal(err)
+		}
 		return reply, errorIn(reply)
 	}
 
@@ -194,7 +194,10 @@ func TestCallersAreIsolated(t *testing.T) {
 		checkInRegion("eu", "ann", 97)
 
 		old := c.leader()
-		within(t, "another node leads", func() bool { return old.node.Transfer(ctx, "") == nil || c.leader() != old })
+		within(t, "another node leads", func() bool {
+			_ = old.node.Transfer(ctx, "") // This fails once old no longer leads. Other failures are retried.
+			return c.leader() != old
+		})
 		check(c.leader(), "bob", "orders", 98)
 		check(c.follower(), "ann", "orders", 99)
 	})

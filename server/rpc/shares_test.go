@@ -18,14 +18,11 @@ func TestSharesArePushed(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	client := tkcoordv1.NewEdgeClient(n.conn)
-	report := func(edge string) (res *tkcoordv1.ExchangeResponse) {
-		within(t, "an answer", func() bool {
-			res, _ = client.Exchange(ctx,
-				&tkcoordv1.ExchangeRequest{EdgeId: edge, Incarnation: 1, Seq: 1, ConcurrencyReports: []*tkcoordv1.ConcurrencyReport{
-					{Policy: "db", InUse: -1}, {Policy: "db", Want: 10}, {Policy: "db", Key: "k"},
-				}})
-			return res != nil
-		})
+	report := func(edge string) *tkcoordv1.ExchangeResponse {
+		res := exchangeWithRetry(t, client,
+			&tkcoordv1.ExchangeRequest{EdgeId: edge, Incarnation: 1, Seq: 1, ConcurrencyReports: []*tkcoordv1.ConcurrencyReport{
+				{Policy: "db", InUse: -1}, {Policy: "db", Want: 10}, {Policy: "db", Key: "k"},
+			}})
 		if res.Shares[0].Problem.GetField() != "in_use" || res.Shares[2].Problem.GetField() != "key" {
 			t.Errorf("answered %v", res.Shares)
 		}
