@@ -78,6 +78,16 @@ func startGossip(t testing.TB, cfg Config) testGossip {
 	return testGossip{g, out, stop}
 }
 
+// expectOneLine waits until the node has logged a line that contains all the parts, and checks that
+// it has logged only one.
+func (g testGossip) expectOneLine(t testing.TB, parts ...string) {
+	t.Helper()
+	rafttest.PollUntil(t, fmt.Sprintf("a line with %q", parts), func() bool { return g.lines.Count(parts...) > 0 })
+	if got := g.lines.Count(parts...); got != 1 {
+		t.Errorf("%d lines contain %q, want 1", got, parts)
+	}
+}
+
 // sees reports whether a node knows exactly these others and itself, as id or
 // id:state where the state is not alive.
 func (g testGossip) sees(want ...string) bool {
@@ -114,12 +124,16 @@ func TestGossipFindsOthers(t *testing.T) {
 	want.HasState, want.Removed, want.ClusterID = true, true, "id-1"
 	rafttest.PollUntil(t, "c receives the change at a", func() bool {
 		changed := c.Changed()
-		if p, _ := c.Peer("a"); p.NodeInfo == want {
+		p, _ = c.Peer("a")
+		if p.ClusterID != "" {
 			return true
 		}
 		<-changed // a change must come, or the test hangs
 		return false
 	})
+	if p.NodeInfo != want {
+		t.Errorf("after the changes, c knows %+v of a, want %+v", p.NodeInfo, want)
+	}
 }
 
 // The test runs on virtual time, because a node that stalls is declared dead before it can leave.
@@ -177,9 +191,8 @@ func TestGossipKeepsTrying(t *testing.T) {
 	t.Parallel() // it mostly waits
 	seed := ports.Must(t)
 	a := startGossip(t, quickGossipConfig("a", seed, unresolvable+":1"))
-	rafttest.PollUntil(t, "complaints", func() bool {
-		return a.lines.Count("WARN", "not reached", seed) == 1 && a.lines.Count("WARN", "not resolved", unresolvable) == 1
-	})
+	a.expectOneLine(t, "WARN", "not reached", seed)
+	a.expectOneLine(t, "WARN", "not resolved", unresolvable)
 	cfg := quickGossipConfig("b", seed)
 	cfg.Bind = seed
 	b := startGossip(t, cfg)
@@ -221,9 +234,8 @@ func TestGossipRefusesOtherClusters(t *testing.T) {
 		cfg := testGossipConfig("b", a.Address())
 		cfg.Cluster = "other"
 		b := startGossip(t, cfg)
-		rafttest.PollUntil(t, "both complain", func() bool {
-			return a.lines.Count("WARN", "unacceptable label") == 1 && b.lines.Count("WARN", "do cluster name and secret key agree") == 1
-		})
+		a.expectOneLine(t, "WARN", "unacceptable label")
+		b.expectOneLine(t, "WARN", "do cluster name and secret key agree")
 	})
 	t.Run("secret key", func(t *testing.T) {
 		cfg := testGossipConfig("a")
@@ -234,9 +246,7 @@ func TestGossipRefusesOtherClusters(t *testing.T) {
 		cfg.SecretKeys = gossipKeys(1)
 		c := startGossip(t, cfg)
 		rafttest.PollUntil(t, "who has the key joins", func() bool { return a.sees("a", "c") && c.sees("a", "c") })
-		rafttest.PollUntil(t, "the node without a key logs a warning", func() bool {
-			return b.lines.Count("WARN", "encryption is not configured") == 1
-		})
+		b.expectOneLine(t, "WARN", "encryption is not configured")
 		if !b.sees("b") {
 			t.Errorf("b sees %v without the key", b.Members())
 		}
@@ -326,9 +336,7 @@ func TestGossipRefusesSameID(t *testing.T) {
 	rafttest.PollUntil(t, "a and b", func() bool { return a.sees("a", "b") && b.sees("a", "b") })
 	impostor := startGossip(t, testGossipConfig("a", a.Address()))
 	for _, g := range []testGossip{a, impostor} {
-		rafttest.PollUntil(t, "both say so", func() bool {
-			return g.lines.Count("ERROR", "two nodes have one id", a.Address(), impostor.Address()) == 1
-		})
+		g.expectOneLine(t, "ERROR", "two nodes have one id", a.Address(), impostor.Address())
 	}
 	if p, _ := b.Peer("a"); p.Address != a.Address() {
 		t.Errorf("b knows a at %s, want %s", p.Address, a.Address())
@@ -350,7 +358,7 @@ func TestGossipAcceptsMovedNode(t *testing.T) {
 	delegate{b.Gossip}.NotifyConflict(before, a.list.LocalNode())
 	delegate{a.Gossip}.NotifyConflict(a.list.LocalNode(), before)
 	for _, g := range []testGossip{a, b} {
-		rafttest.PollUntil(t, "the move is logged", func() bool { return g.lines.Count("INFO", "has changed its address") == 1 })
+		g.expectOneLine(t, "INFO", "has changed its address")
 		if g.lines.Count("ERROR", "two nodes have one id") > 0 {
 			t.Error("a node that has moved is reported as a duplicate")
 		}
