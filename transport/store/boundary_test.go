@@ -91,9 +91,7 @@ func TestBoundaryEndsSnapshotLoop(t *testing.T) {
 	c.Connect(old)
 	for _, more := range []string{"late", "later"} {
 		c.Apply(t, lead, 5, more)
-		rafttest.PollUntil(t, "the old leader has caught up", func() bool {
-			return slices.Equal(c[old].FSM.Contents(), c[lead].FSM.Contents())
-		})
+		c[old].FSM.ExpectContents(t, c[lead].FSM.Applied.Load(), c[lead].FSM.Contents())
 	}
 	if n := begun[old].Load(); n > 3 {
 		t.Errorf("%d snapshots were installed on the old leader, want 1", n)
@@ -173,9 +171,7 @@ func TestBoundaryForgetsContradictedEntries(t *testing.T) {
 				if !f.extend(15, 16, 3) {
 					t.Fatal("the follower does not go on from the snapshot")
 				}
-				rafttest.PollUntil(t, "entry 16 is applied", func() bool {
-					return slices.Equal(f.node.FSM.Contents(), []string{"all before", "16/3"})
-				})
+				f.node.FSM.ExpectContents(t, 16, []string{"all before", "16/3"})
 				for i := uint64(1); i < 15; i++ {
 					var l raft.Log
 					if err := f.node.Logs.GetLog(i, &l); !errors.Is(err, raft.ErrLogNotFound) {
@@ -278,10 +274,8 @@ func TestBoundaryUserRestoreReachesFollowers(t *testing.T) {
 	}
 	c.Apply(t, lead, 3, "after")
 	want := []string{"restored", "after0", "after1", "after2"}
-	for i, n := range c {
-		rafttest.PollUntil(t, fmt.Sprintf("node %d has the restored state", i), func() bool {
-			return slices.Equal(n.FSM.Contents(), want)
-		})
+	for _, n := range c {
+		n.FSM.ExpectContents(t, c[lead].FSM.Applied.Load(), want)
 	}
 }
 

@@ -267,7 +267,9 @@ func TestStreamLimit(t *testing.T) {
 		t.Error("a third stream was accepted, want at most 2")
 	}
 	accepted.Close()
-	rafttest.PollUntil(t, "room for another", func() bool { _, err := n1.dial(n2, "n2"); return err == nil })
+	if _, err := n1.dial(n2, "n2"); err != nil {
+		t.Errorf("dial after a stream was closed: %v", err)
+	}
 }
 
 // closedBy reports whether the other end of a connection closed it.

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -109,10 +108,8 @@ func TestRaftTransportCluster(t *testing.T) {
 	const next = 2
 	electOver(t, c, transports, next)
 	c.Apply(t, next, 20, "c")
-	for i := range c {
-		rafttest.PollUntil(t, fmt.Sprintf("node %d has everything", i), func() bool {
-			return slices.Equal(c[i].FSM.Contents(), c[next].FSM.Contents())
-		})
+	for _, n := range c {
+		n.FSM.ExpectContents(t, c[next].FSM.Applied.Load(), c[next].FSM.Contents())
 	}
 	if n := len(c[next].FSM.Contents()); n != 60 {
 		t.Errorf("%d commands were applied, want 60", n)

@@ -55,6 +55,15 @@ func (f *FSM) Contents() []string {
 	return slices.Clone(f.list)
 }
 
+// ExpectContents waits until f has applied the command at index, and checks that its contents are then want.
+func (f *FSM) ExpectContents(t testing.TB, index uint64, want []string) {
+	t.Helper()
+	PollUntil(t, fmt.Sprintf("entry %d is applied", index), func() bool { return f.Applied.Load() >= index })
+	if got := f.Contents(); !slices.Equal(got, want) {
+		t.Errorf("after entry %d the state is %q, want %q", index, got, want)
+	}
+}
+
 type listSnapshot []string
 
 func (s listSnapshot) Persist(sink raft.SnapshotSink) error {
