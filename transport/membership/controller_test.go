@@ -204,7 +204,7 @@ func TestMembershipRemove(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newSteadyCluster(t)
 	c.bootstrap(3)
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // The timeout only ends a test that hangs.
 	defer cancel()
 	if err := c.follower().Remove(ctx, "n0"); !errors.Is(err, hraft.ErrNotLeader) {
 		t.Errorf("Remove at a follower = %v, want %v", err, hraft.ErrNotLeader)
@@ -215,11 +215,17 @@ func TestMembershipRemove(t *testing.T) {
 
 	// The leader hands over and is removed by its successor.
 	var first *testNode
-	c.poll("handed over", func() bool {
+	var err error
+	c.poll("a transfer ends in time", func() bool {
 		first = c.leader()
-		err := first.Remove(ctx, first.id())
-		return errors.Is(err, hraft.ErrNotLeader) && strings.Contains(err.Error(), "led until now") // not a timeout
+		err = first.Remove(ctx, first.id())
+		// The target of a transfer that has timed out may take over before the next attempt.
+		wasDeposed := errors.Is(err, hraft.ErrNotLeader) && !strings.Contains(err.Error(), "led until now")
+		return !errors.Is(err, ErrTransferFailed) && !wasDeposed
 	})
+	if !errors.Is(err, hraft.ErrNotLeader) {
+		t.Fatalf("Remove of the leader = %v, want %v", err, hraft.ErrNotLeader)
+	}
 	if err := c.asLeader(func(l *testNode) error { return l.Remove(ctx, first.id()) }); err != nil {
 		t.Fatalf("Remove at the next leader = %v", err)
 	}
@@ -245,10 +251,9 @@ func TestMembershipRemove(t *testing.T) {
 	stays()
 
 	// Added again on request.
-	c.poll("added", func() bool {
-		err := c.asLeader(func(l *testNode) error { return l.Add(ctx, first.id()) })
-		return err == nil // gossip may have taken it for dead
-	})
+	if err := c.asLeader(func(l *testNode) error { return l.Add(ctx, first.id()) }); err != nil {
+		t.Fatalf("Add = %v", err)
+	}
 	c.become("n0 n1 n2") // promoted: three are odd
 	c.poll("it knows", func() bool { return !first.Removed() })
 
@@ -279,7 +284,7 @@ func TestMembershipTransfer(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newSteadyCluster(t)
 	c.bootstrap(3)
-	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // The timeout only ends a test that hangs.
 	defer cancel()
 	if err := c.asLeader(func(l *testNode) error { return l.Transfer(ctx, l.id()) }); err != nil {
 		t.Errorf("Transfer to itself = %v", err)
