@@ -135,13 +135,18 @@ func TestForgedGossipCannotHideANode(t *testing.T) {
 		forgeAlive(t, n, hidden, info, func(_ gossip.Peer, shown bool) bool { return !shown })
 	}
 	eventually(t, "the hidden node leads", func() bool {
-		return c.leader() == hidden || c.leader().Transfer(t.Context(), hidden.cfg.ID) == nil
+		_ = c.leader().Transfer(t.Context(), hidden.cfg.ID) // A failed transfer is retried.
+		return c.leader() == hidden
 	})
 	for _, n := range c.nodes {
-		eventually(t, n.cfg.ID+" knows the leader's address", func() bool {
-			l, _ := n.Leader()
-			return l.Address == c.leader().cfg.GRPCAddress
+		var l Leader
+		eventually(t, n.cfg.ID+" knows the leader", func() bool {
+			l, _ = n.Leader()
+			return l.ID == hidden.cfg.ID
 		})
+		if l.Address != hidden.cfg.GRPCAddress {
+			t.Errorf("%s has the address %q for the leader, want %q", n.cfg.ID, l.Address, hidden.cfg.GRPCAddress)
+		}
 	}
 }
 

@@ -56,15 +56,6 @@ func (c *testNodes) awaitDiskAlarm(n *testNode, raised bool) {
 	eventually(c.t, "the alarm of "+n.cfg.ID+" changes", func() bool { return c.leader().hasAlarm(AlarmDiskSpace, string(n.id)) == raised })
 }
 
-// awaitRefusal waits until the leader refuses cmd with ErrNoSpace.
-func (c *testNodes) awaitRefusal(cmd fsm.Command) {
-	c.t.Helper()
-	eventually(c.t, "a command is refused", func() bool {
-		_, err := c.leader().Propose(c.t.Context(), cmd)
-		return errors.Is(err, ErrNoSpace)
-	})
-}
-
 func TestFollowerWithoutSpaceLags(t *testing.T) {
 	t.Parallel()
 	c, disks := newDiskNodes(t, 3)
@@ -98,7 +89,14 @@ func TestLeaderShortOfSpaceTransfers(t *testing.T) {
 	disks[others[0].cfg.ID].available.Store(lowSpace)
 	c.awaitDiskAlarm(others[0], true)
 	eventually(t, "the voter with room leads", func() bool { return c.leader() == others[1] })
-	c.awaitRefusal(largeCheck())
+	var refusal error
+	eventually(t, "the new leader learns that a majority is short of space", func() bool {
+		_, refusal = c.propose(largeCheck())
+		return refusal != nil
+	})
+	if !errors.Is(refusal, ErrNoSpace) {
+		t.Errorf("a check while a majority is short of space: %v, want ErrNoSpace", refusal)
+	}
 	c.must(session("edge"))
 
 	disks[first.cfg.ID].available.Store(plenty)
@@ -123,7 +121,9 @@ func TestNodeShortOfSpace(t *testing.T) {
 	available.Store(fullSpace)
 	n.halt()
 	n.start()
-	c.awaitRefusal(session("another edge"))
+	if _, err := c.propose(session("another edge")); !errors.Is(err, ErrNoSpace) {
+		t.Errorf("an exchange on a full disk: %v, want ErrNoSpace", err)
+	}
 	c.must(fsm.Policies{Delete: []string{weekly.Name}})
 
 	available.Store(n.disk.status().Needed + mib)

@@ -291,22 +291,21 @@ func TestNodeMembers(t *testing.T) {
 		all := c.leader().Members()
 		return len(all) == 3 && !slices.ContainsFunc(all, func(m MemberStatus) bool { return m.Lag < 0 || !m.Healthy })
 	})
-	eventually(t, "each node shows all members", func() bool {
+	for _, n := range c.nodes {
+		var members []MemberStatus
+		eventually(t, n.cfg.ID+" has heard from the leader and from all members", func() bool {
+			members = n.Members()
+			return slices.ContainsFunc(members, func(m MemberStatus) bool { return m.Leader }) &&
+				!slices.ContainsFunc(members, func(m MemberStatus) bool { return m.Gossip != "alive" || m.GRPCAddress == "" })
+		})
 		leader := c.leader().cfg.ID
-		for _, n := range c.nodes {
-			var ids []string
-			for _, m := range n.Members() {
-				if m.Voter && m.Gossip == "alive" && m.GRPCAddress == "grpc-"+m.ID && m.Leader == (m.ID == leader) &&
-					m.LogVersion == uint32(fsm.NewestFormat) {
-					ids = append(ids, m.ID)
-				}
-			}
-			if !slices.Equal(ids, []string{"n0", "n1", "n2"}) {
-				return false
-			}
+		if !slices.EqualFunc(members, c.nodes, func(m MemberStatus, o *testNode) bool {
+			return m.ID == o.cfg.ID && m.Voter && m.GRPCAddress == o.cfg.GRPCAddress && m.Leader == (m.ID == leader) &&
+				m.LogVersion == uint32(fsm.NewestFormat)
+		}) {
+			t.Errorf("%s shows %+v, want three voters with their addresses and log versions, led by %s", n.cfg.ID, members, leader)
 		}
-		return true
-	})
+	}
 }
 
 // After a restart of all nodes, the new leader does not know yet which of its entries were
@@ -363,7 +362,7 @@ func TestNodeRemovedPermanently(t *testing.T) {
 	c := newTestNodes(t, 3, nil)
 	leader := c.ready()
 	n := c.followers(leader)[0]
-	eventually(t, "it is removed", func() bool { return c.leader().Remove(t.Context(), n.cfg.ID) == nil })
+	c.remove(n)
 	notified := func() bool { self, _ := n.gossip.Load().Peer(string(n.id)); return self.Removed }
 	eventually(t, "it knows, and no entry is on its way that says otherwise", func() bool {
 		return notified() && time.Since(n.raft.LastContact()) > time.Second

@@ -374,7 +374,8 @@ func TestReadsAfterAPause(t *testing.T) {
 	}
 	answer := make(chan error, 1)
 	go func() { _, err := r.Await(soon(t)); answer <- err }()
-	rafttest.PollUntil(t, "a round has begun", func() bool { return len(r.verifying) > 0 })
+	// On a stalled machine, the round may have timed out before the test looks.
+	rafttest.PollUntil(t, "a round has begun", func() bool { return len(r.verifying) > 0 || len(answer) > 0 })
 	release()
 	if err := fooled.Error(); err != nil {
 		t.Errorf("VerifyLeader = %v: raft does better now, acks may be needed no more", err)

@@ -52,9 +52,12 @@ func TestDiskAndParentRulesAgree(t *testing.T) {
 	full, unlinked := c.followers(leader)[0], c.followers(leader)[1]
 	disks[full.cfg.ID].available.Store(noSpace)
 	c.awaitDiskAlarm(full, true)
-	eventually(t, "only the node with room may lead", func() bool {
-		return leader.hasRoomToLead(t.Context(), unlinked.cfg.ID) && !leader.hasRoomToLead(t.Context(), full.cfg.ID)
-	})
+	c.awaitAddresses()
+	for n, want := range map[*testNode]bool{unlinked: true, full: false} {
+		if got := leader.hasRoomToLead(t.Context(), n.cfg.ID); got != want {
+			t.Errorf("hasRoomToLead(%s) = %t, want %t", n.cfg.ID, got, want)
+		}
+	}
 	disks[full.cfg.ID].available.Store(plenty)
 	c.awaitDiskAlarm(full, false)
 

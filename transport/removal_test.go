@@ -67,7 +67,7 @@ func TestLeaderFailsInARemoval(t *testing.T) {
 			c.drop(lead)
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
-			eventually(t, "the removal is repeated", func() bool { return c.leader().Remove(ctx, gone.cfg.ID) == nil })
+			c.remove(gone)
 			eventually(t, "the server knows", func() bool {
 				p, _ := c.leader().gossip.Load().Peer(string(gone.id))
 				return p.Removed

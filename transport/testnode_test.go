@@ -21,6 +21,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
+	"github.com/tkcoord/tkcoord/transport/membership"
 	"github.com/tkcoord/tkcoord/transport/stream"
 )
 
@@ -98,8 +99,14 @@ func (c *testNodes) bootstrapConfig(policies ...policy.Policy) BootstrapConfig {
 // bootstrap makes a cluster of all nodes.
 func (c *testNodes) bootstrap(policies ...policy.Policy) {
 	c.t.Helper()
+	c.bootstrapWith(c.bootstrapConfig(policies...))
+}
+
+// bootstrapWith makes the cluster that cfg describes.
+func (c *testNodes) bootstrapWith(cfg BootstrapConfig) {
+	c.t.Helper()
 	eventually(c.t, "the cluster is bootstrapped", func() bool {
-		_, err := c.nodes[0].Bootstrap(c.t.Context(), c.bootstrapConfig(policies...))
+		_, err := c.nodes[0].Bootstrap(c.t.Context(), cfg)
 		if errors.Is(err, ErrBootstrapAborted) { // On a busy machine, a node may not have responded within peerTimeout.
 			c.t.Log(err)
 			return false
@@ -225,29 +232,60 @@ func (c *testNodes) drop(n *testNode) {
 	c.nodes = rest
 }
 
-// must applies a command through the current leader.
-func (c *testNodes) must(cmd fsm.Command) (a Applied) {
+// asLeader makes a request at the current leader and returns its error. It repeats the request only
+// after a failure that a change of leader or a busy machine can cause.
+func (c *testNodes) asLeader(request func(leader *testNode) error) (err error) {
 	c.t.Helper()
-	eventually(c.t, "a command is applied", func() bool {
-		var err error
-		a, err = c.leader().Propose(c.t.Context(), cmd)
-		if err == nil && a.Err != nil {
-			c.t.Fatal(a.Err)
-		}
-		return err == nil
+	eventually(c.t, "a leader responds", func() bool {
+		err = request(c.leader())
+		return !errors.Is(err, ErrNotLeader) && !errors.Is(err, ErrOutcomeUnknown) && !errors.Is(err, ErrOverloaded)
 	})
+	return err
+}
+
+// propose proposes a command at the current leader.
+func (c *testNodes) propose(cmd fsm.Command) (a Applied, err error) {
+	c.t.Helper()
+	err = c.asLeader(func(leader *testNode) error {
+		a, err = leader.Propose(c.t.Context(), cmd)
+		return err
+	})
+	return a, err
+}
+
+// must applies a command through the current leader.
+func (c *testNodes) must(cmd fsm.Command) Applied {
+	c.t.Helper()
+	a, err := c.propose(cmd)
+	if err := errors.Join(err, a.Err); err != nil {
+		c.t.Fatalf("%T: %v", cmd, err)
+	}
 	return a
 }
 
 // compare makes the current leader compare the digests of the replicas.
 func (c *testNodes) compare() (r DigestReport) {
 	c.t.Helper()
-	eventually(c.t, "the replicas are compared", func() (ok bool) {
-		var err error
-		r, err = c.leader().CompareDigests(c.t.Context())
-		return err == nil
-	})
+	if err := c.asLeader(func(leader *testNode) (err error) {
+		r, err = leader.CompareDigests(c.t.Context())
+		return err
+	}); err != nil {
+		c.t.Fatalf("CompareDigests: %v", err)
+	}
 	return r
+}
+
+// remove removes a node through the current leader.
+func (c *testNodes) remove(n *testNode) {
+	c.t.Helper()
+	var err error
+	eventually(c.t, "the leader reaches a majority of the remaining voters", func() bool {
+		err = c.asLeader(func(leader *testNode) error { return leader.Remove(c.t.Context(), n.cfg.ID) })
+		return !errors.Is(err, membership.ErrQuorum)
+	})
+	if err != nil {
+		c.t.Fatalf("Remove(%s) = %v", n.cfg.ID, err)
+	}
 }
 
 // silence sets whether a node ignores its peers' requests.
