@@ -35,7 +35,7 @@ func (n *Node) notInitializedError() error {
 	}
 	if n.members.HasState() {
 		if members == "" { // A node that joins learns the leader's term first.
-			return fmt.Errorf("%w: waiting for a leader to send the list of members: see tkcoord status", errNotInitialized)
+			return fmt.Errorf("%w: waiting for a leader to send the list of members", errNotInitialized)
 		}
 		return fmt.Errorf("%w: its cluster is not initialized: a majority of %s must run", errNotInitialized, members)
 	}
@@ -51,8 +51,7 @@ func (n *Node) notInitializedError() error {
 		switch name, inCluster := ident.NodeName(raft.ServerID(p.ID)), p.HasState || p.ClusterID != ""; {
 		case p.ID == string(n.id):
 		case inCluster && p.Present():
-			return fmt.Errorf("%w: waiting to be added to the cluster of node %s, which needs a leader: see tkcoord status",
-				errNotInitialized, name)
+			return fmt.Errorf("%w: waiting to be added to the cluster of node %s, which needs a leader", errNotInitialized, name)
 		case inCluster:
 			absent = name
 		}

@@ -83,9 +83,8 @@ func TestLogGoneIdentityKept(t *testing.T) {
 		cfg := n.cfg
 		cfg.RaftListener = listenAgain(t, cfg.RaftAddress)
 		node, err := OpenNode(cfg)
-		if !errors.Is(err, store.ErrIncomplete) || !strings.Contains(err.Error(), part.want) ||
-			!strings.Contains(err.Error(), "clear the data directory") {
-			t.Errorf("without %s: OpenNode = %v; want a refusal with %q that says what to do", part.lose, err, part.want)
+		if !errors.Is(err, store.ErrIncomplete) || !strings.Contains(err.Error(), part.want) {
+			t.Errorf("without %s: OpenNode = %v; want ErrIncomplete with %q", part.lose, err, part.want)
 		}
 		if err == nil {
 			_ = node.Close()
@@ -158,10 +157,14 @@ func TestDuplicateNodeNamesAreRefused(t *testing.T) {
 	if _, err := c.nodes[0].Bootstrap(t.Context(), f); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the second one says what to change", func() bool {
-		err := c.nodes[1].CheckJoined()
-		return err != nil && strings.Contains(err.Error(), "another node named web runs at")
+	second := c.nodes[1]
+	eventually(t, "the second node sees the first", func() bool {
+		p, ok := second.gossip.Load().Peer(string(c.nodes[0].id))
+		return ok && p.Present()
 	})
+	if err := second.CheckJoined(); err == nil || !strings.Contains(err.Error(), "another node named web runs at") {
+		t.Errorf("CheckJoined of the second node = %v, want an error that names the first", err)
+	}
 	if n := len(c.nodes[0].Members()); n != 1 {
 		t.Errorf("%d members, want the first alone", n)
 	}
@@ -187,10 +190,7 @@ func TestDefaultStateBudgetSuitsTheSmallestNode(t *testing.T) {
 	c := openTestNodes(t, 3, func(cfg *NodeConfig) { cfg.MemoryBytes = memories[cfg.ID] })
 	f := c.bootstrapConfig()
 	f.Settings.MaxStateBytes = 0
-	eventually(t, "the cluster is bootstrapped", func() bool {
-		_, err := c.nodes[0].Bootstrap(t.Context(), f)
-		return err == nil
-	})
+	c.bootstrapWith(f)
 	if _, got := c.nodes[0].replica.StateBytes(); got != memory.StateBudgetFor(2<<30) {
 		t.Errorf("the state budget is %d bytes, want that of a node with 2 GiB", got)
 	}

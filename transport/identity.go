@@ -74,7 +74,7 @@ func openIdentity(dir, name string, stable raft.StableStore, hasState bool) (nod
 	}
 	inFile, inStore := parseIdentity(string(text)), parseIdentity(kept)
 	incomplete := func(format string, args ...any) (nodeIdentity, error) {
-		return nodeIdentity{}, fmt.Errorf("%s: %w: %s; %s", dir, store.ErrIncomplete, fmt.Sprintf(format, args...), store.ResetAdvice)
+		return nodeIdentity{}, fmt.Errorf("%s: %w: %s", dir, store.ErrIncomplete, fmt.Sprintf(format, args...))
 	}
 	switch {
 	case inFile.server == "" && inStore.server == "" && !hasState:

@@ -36,8 +36,8 @@ func InspectDirectory(dir, name string, readLog bool) (DirectoryReport, error) {
 	text, err := os.ReadFile(filepath.Join(dir, identityFile))
 	if errors.Is(err, os.ErrNotExist) {
 		if _, err := os.Stat(filepath.Join(dir, raftDirectory, store.BoltFileName)); err == nil {
-			return DirectoryReport{}, fmt.Errorf("%s: %w: there is a log, and the file %s is missing; %s",
-				dir, store.ErrIncomplete, identityFile, store.ResetAdvice)
+			return DirectoryReport{}, fmt.Errorf("%s: %w: there is a log, and the file %s is missing",
+				dir, store.ErrIncomplete, identityFile)
 		}
 		return DirectoryReport{}, nil
 	}

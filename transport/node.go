@@ -303,7 +303,7 @@ func (n *Node) openRaft() (err error) {
 	if err != nil {
 		if strings.Contains(err.Error(), "failed to load any existing snapshots") {
 			// The text is matched because Raft has no sentinel for this error.
-			err = fmt.Errorf("%w: no snapshot in it can be read; %s", store.ErrIncomplete, store.ResetAdvice)
+			err = fmt.Errorf("%w: no snapshot in it can be read", store.ErrIncomplete)
 		}
 		return fmt.Errorf("start raft: %w", err)
 	}

@@ -14,7 +14,6 @@ import (
 
 	"github.com/hashicorp/raft"
 	"github.com/klauspost/compress/zstd"
-	bolterrors "go.etcd.io/bbolt/errors"
 
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
@@ -149,7 +148,7 @@ func (r *OfflineStore) open() (err error) {
 	c := store.DefaultConfig(filepath.Join(r.dir, raftDirectory), time.Second)
 	c.Log, c.Deadline = r.log, time.Hour // offline, a slow write harms no cluster
 	r.stores, err = store.Open(c)
-	if errors.Is(err, bolterrors.ErrTimeout) {
+	if errors.Is(err, store.ErrLocked) {
 		return fmt.Errorf("%w: another process has %s open", ErrNodeRunning, r.dir)
 	}
 	if err != nil {

@@ -72,10 +72,10 @@ func TestRecoverFromOneNode(t *testing.T) {
 		o.start()
 	}
 	for _, o := range old {
-		eventually(t, o.cfg.ID+" says what to do", func() bool {
-			err := o.Serving()
-			return err != nil && strings.Contains(err.Error(), "clear its data directory")
-		})
+		eventually(t, o.cfg.ID+" learns of the recovery", func() bool { return o.supersededBy.Load() != nil })
+		if err := o.Serving(); err == nil || !strings.Contains(err.Error(), "clear its data directory") {
+			t.Errorf("Serving of %s = %v, want an error that says what to do", o.cfg.ID, err)
+		}
 		wantRetired(t, o)
 		o.halt()
 		offline, err := OpenOfflineStore(o.cfg.DataDir, 0, quiet)
@@ -330,7 +330,7 @@ func TestDamagedSnapshot(t *testing.T) {
 		t.Error("a damaged snapshot can be recovered")
 	}
 	n.cfg.RaftListener = listenAgain(t, n.cfg.RaftAddress)
-	if _, err := OpenNode(n.cfg); !errors.Is(err, store.ErrIncomplete) || !strings.Contains(err.Error(), "clear the data directory") {
-		t.Errorf("OpenNode = %v, want ErrIncomplete with what to do", err)
+	if _, err := OpenNode(n.cfg); !errors.Is(err, store.ErrIncomplete) {
+		t.Errorf("OpenNode = %v, want ErrIncomplete", err)
 	}
 }

@@ -141,6 +141,9 @@ const (
 const (
 	// LeaderKey holds the leader's gRPC address. It is absent if the node knows no leader.
 	LeaderKey = "leader"
+	// AdviceKey holds the part of the error's message that tells an operator what to do, with one line
+	// for each piece of advice. It is absent if the node has no advice apart from the message.
+	AdviceKey = "advice"
 	// ClusterIDKey holds the ID of the cluster that answered.
 	ClusterIDKey = "cluster_id"
 	// GenerationKey holds the cluster's current generation, in decimal.

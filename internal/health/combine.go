@@ -2,6 +2,8 @@ package health
 
 import (
 	"cmp"
+	"crypto/x509"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -19,17 +21,17 @@ type Response struct {
 
 // FindMember returns the status with which a member has responded, or else the reason why there is
 // none.
-func FindMember(m *tkcoordv1.Member, responses []Response) (_ *tkcoordv1.StatusResponse, failure string) {
-	failure = "its address is not known"
+func FindMember(m *tkcoordv1.Member, responses []Response) (_ *tkcoordv1.StatusResponse, failure error) {
+	failure = errors.New("its address is not known")
 	for _, r := range responses {
 		switch {
 		case r.Status != nil && r.Status.NodeId == m.NodeId:
-			return r.Status, ""
+			return r.Status, nil
 		case r.Address != m.GrpcAddress:
 		case r.Status != nil:
-			failure = fmt.Sprintf("node %s answers at its address", r.Status.NodeId)
+			failure = fmt.Errorf("node %s answers at its address", r.Status.NodeId)
 		default:
-			failure = r.Err.Error()
+			failure = r.Err
 		}
 	}
 	return nil, failure
@@ -119,7 +121,7 @@ func (c *combination) addMember(m *tkcoordv1.Member) {
 		c.add(OfFailedConnection(m.NodeId, failure))
 		return
 	case s == nil:
-		c.add(newCondition(Member, m.NodeId, "it did not answer: "+failure, silentAdvice))
+		c.add(newCondition(Member, m.NodeId, "it did not answer: "+failure.Error(), silentAdvice))
 		return
 	}
 	if !c.addOwnConditions(s) && !m.Healthy {
@@ -147,22 +149,30 @@ func (c *combination) addNonmember(r Response) {
 	}
 }
 
-// IsExpiry reports whether the text of a connection's error says that the node's certificate, or its
-// authority, has expired. gRPC keeps only the text of such an error.
-func IsExpiry(failure string) bool { return strings.Contains(failure, "x509: certificate has expired") }
+// IsExpiry reports whether a connection has failed because the node's certificate, or its authority's,
+// has expired or is not valid yet. failure may be nil.
+func IsExpiry(failure error) bool { return expiryOf(failure) != nil }
+
+// expiryOf returns the error of package x509 that makes IsExpiry true, or nil.
+func expiryOf(failure error) error {
+	if invalid, ok := errors.AsType[x509.CertificateInvalidError](failure); ok && invalid.Reason == x509.Expired {
+		return invalid
+	}
+	return nil
+}
 
 // ExpiryAdvice is the advice for an error for which IsExpiry is true.
 const ExpiryAdvice = "compare this machine's clock, then renew the certificate, with tkcoord cert node NAME if that has issued it, " +
 	"and replace the node's files, which needs no restart"
 
 // OfFailedConnection returns the condition of a node to which no connection can be made. node is its
-// name or its address, and failure is the text of the error.
-func OfFailedConnection(node, failure string) *Condition {
-	if IsExpiry(failure) {
+// name or its address.
+func OfFailedConnection(node string, failure error) *Condition {
+	if expiry := expiryOf(failure); expiry != nil {
 		return newCondition(CertificateExpired, node, "its certificate, or the authority, has expired or is not valid yet: "+
-			strings.TrimSuffix(failure, " ("+ExpiryAdvice+")"), ExpiryAdvice)
+			expiry.Error(), ExpiryAdvice)
 	}
-	return newCondition(Member, node, failure,
+	return newCondition(Member, node, failure.Error(),
 		"check --addr and the network; if the node does not start, run tkcoord doctor node on its machine")
 }
 

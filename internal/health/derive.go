@@ -187,7 +187,7 @@ func (d *derivation) addMembership() {
 	case d.Starting != nil && !isOverdue:
 		d.add(Starting, d.Starting.Error(), "")
 	case d.Starting != nil:
-		d.add(NoLeader, d.Starting.Error(), "")
+		d.add(NoLeader, d.Starting.Error(), quorumAdvice)
 	case d.Unavailable != nil && isOverdue:
 		d.add(NoLeader, fmt.Sprintf("it has had no leader for %v: %v", d.LeaderlessFor.Round(time.Second), d.Unavailable), quorumAdvice)
 	case d.Unavailable != nil && d.LeaderlessFor > 0:

@@ -187,14 +187,25 @@ func (r Report) IsDeciding() bool {
 // Explain describes in one line why the node is not ready or not deciding, and what to do. It
 // returns "" if the node is both.
 func (r Report) Explain() string {
-	var texts []string
+	problem, advice := r.Diagnose()
+	return strings.Join(append([]string{problem}, advice...), "; ")
+}
+
+// Diagnose is like Explain, but returns the problem apart from the advice, which has no duplicates.
+func (r Report) Diagnose() (problem string, advice []string) {
+	var summaries []string
 	for _, c := range r {
 		// A disk that is full or slow may be the reason why there is no leader.
 		cause := Cause(c.Cause)
 		isAboutDisk := cause == DiskLow || cause == DiskSlow
-		if cause.StopsService() || isAboutDisk && !r.IsDeciding() {
-			texts = append(texts, Describe(c))
+		isRelevant := cause.StopsService() || isAboutDisk && !r.IsDeciding()
+		if !isRelevant {
+			continue
+		}
+		summaries = append(summaries, c.Summary)
+		if c.Advice != "" && !slices.Contains(advice, c.Advice) {
+			advice = append(advice, c.Advice)
 		}
 	}
-	return strings.Join(texts, "; also, ")
+	return strings.Join(summaries, "; also, "), advice
 }

@@ -1,6 +1,8 @@
 package health
 
 import (
+	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"os"
 	"slices"
@@ -80,7 +82,7 @@ func combineVoters(states string) Report {
 		case '-':
 			r.Err = errors.New("connection refused")
 		case 'x':
-			r.Err = errors.New("tls: failed to verify certificate: x509: certificate has expired or is not yet valid")
+			r.Err = &tls.CertificateVerificationError{Err: x509.CertificateInvalidError{Reason: x509.Expired}}
 		case 'e':
 			facts.IsBlank = true
 			r.Status = &tkcoordv1.StatusResponse{NodeId: name, Conditions: Derive(&facts)}

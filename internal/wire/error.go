@@ -82,9 +82,9 @@ func (t ErrorTable) Status(err error, leader string) error {
 		if !errors.Is(err, row.Err) {
 			continue
 		}
-		var metadata map[string]string
+		metadata := MetadataOf(err)
 		if row.Code == codes.Unavailable && leader != "" {
-			metadata = map[string]string{reason.LeaderKey: leader}
+			metadata[reason.LeaderKey] = leader
 		}
 		info := &errdetails.ErrorInfo{Reason: row.Reason, Domain: reason.Domain, Metadata: metadata}
 		if retry, ok := errors.AsType[*RetryError](err); ok {
@@ -111,6 +111,9 @@ func (t ErrorTable) FromStatus(err error) error {
 	}
 	if delay := reason.RetryDelay(err); delay > 0 {
 		cause = &RetryError{Err: cause, Delay: delay}
+	}
+	if _, advice := SplitAdvice(err); len(advice) > 0 {
+		cause = &AdviceError{Err: cause, Advice: advice}
 	}
 	return WithMessage(cause, s.Message())
 }

@@ -3,6 +3,8 @@ package wire
 import (
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -25,6 +27,25 @@ func TestMachineErrorsRoundTrip(t *testing.T) {
 	}
 	if s := MachineErrors.Status(errors.New("disk full"), ""); s != nil {
 		t.Errorf("Status of an unlisted error = %v, want nil", s)
+	}
+}
+
+// Advice is part of the message, and can be separated from it after the error was wrapped and forwarded.
+func TestAdviceSurvivesForwarding(t *testing.T) {
+	row := MachineErrors[0]
+	for _, advice := range [][]string{nil, {"restart it"}, {"check the disk; then the network", "run a command"}} {
+		sent := fmt.Errorf("policy p: %w", &AdviceError{Err: row.Err, Advice: advice})
+		atLeader := MachineErrors.Status(sent, "")
+		atFollower := MachineErrors.Status(MachineErrors.FromStatus(atLeader), "")
+		wantProblem := "policy p: " + row.Err.Error()
+		for _, s := range []error{atLeader, atFollower} {
+			if got, want := status.Convert(s).Message(), strings.Join(append([]string{wantProblem}, advice...), "; "); got != want {
+				t.Errorf("the message is %q, want %q", got, want)
+			}
+			if problem, got := SplitAdvice(s); problem != wantProblem || !slices.Equal(got, advice) {
+				t.Errorf("SplitAdvice(%v) = %q, %q; want %q, %q", s, problem, got, wantProblem, advice)
+			}
+		}
 	}
 }
 

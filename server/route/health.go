@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/health"
+	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // HealthInterval is how often a node derives its health for its requests and for the health service.
@@ -51,20 +52,15 @@ func (r *Router) watchHealth(ctx context.Context) {
 }
 
 // explainLeaderless returns the error of a call that has found no leader. It wraps errLeaderless, and
-// its message names the cause.
+// names the cause and what an operator can do.
 func (r *Router) explainLeaderless() error {
-	if why := r.RecentHealth().Explain(); why != "" {
-		return leaderlessError(fmt.Sprintf("node %s cannot get the call decided: %s", r.node.ID(), why))
+	problem, advice := r.RecentHealth().Diagnose()
+	if problem == "" {
+		return errLeaderless
 	}
-	return errLeaderless
+	message := fmt.Sprintf("node %s cannot get the call decided: %s", r.node.ID(), problem)
+	return &wire.AdviceError{Err: wire.WithMessage(errLeaderless, message), Advice: advice}
 }
-
-// A leaderlessError takes the place of errLeaderless, which it wraps.
-type leaderlessError string
-
-func (e leaderlessError) Error() string { return string(e) }
-
-func (leaderlessError) Unwrap() error { return errLeaderless }
 
 // isCutOff reports whether the node has been without a leader for much longer than an election takes.
 func (r *Router) isCutOff() bool {

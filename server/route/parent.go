@@ -88,8 +88,11 @@ func (r *Router) explainUnknownPolicy(err error) error {
 	if reason.Of(err) != reason.UnknownPolicy {
 		return err
 	}
-	text := status.Convert(err).Message() + "; this cluster has not joined its parent: run tkcoord region status for the reason"
-	return wire.Error(codes.NotFound, text, reason.UnknownPolicy, nil)
+	advised := &wire.AdviceError{
+		Err:    errors.New(status.Convert(err).Message() + "; this cluster has not joined its parent"),
+		Advice: []string{"run tkcoord region status for the reason"},
+	}
+	return wire.Error(codes.NotFound, advised.Error(), reason.UnknownPolicy, wire.MetadataOf(advised))
 }
 
 // forwardToParent sends c to the parent cluster, and stores the response in c.

@@ -1,7 +1,9 @@
 package gossip
 
 import (
+	"cmp"
 	"net"
+	"strconv"
 	"sync"
 	"time"
 
@@ -25,7 +27,7 @@ func listen(mc *memberlist.Config) (memberlist.Transport, error) {
 		t, err = memberlist.NewNetTransport(cfg)
 	}
 	if err != nil {
-		return nil, err
+		return nil, cmp.Or(probePorts(net.JoinHostPort(mc.BindAddr, strconv.Itoa(mc.BindPort))), err)
 	}
 	if mc.BindPort == 0 {
 		mc.BindPort, mc.AdvertisePort = t.GetAutoBindPort(), t.GetAutoBindPort()
@@ -104,3 +106,18 @@ func (t *guardedTransport) PacketCh() <-chan *memberlist.Packet { return t.packe
 
 // Shutdown implements memberlist.Transport. It may be called more than once.
 func (t *guardedTransport) Shutdown() error { return t.shutdown() }
+
+// probePorts returns the *net.OpError with which listening on the TCP or UDP port of address fails, or
+// nil. memberlist returns only the text of that error, and callers choose their advice by its type.
+func probePorts(address string) error {
+	tcp, err := net.Listen("tcp", address)
+	if err != nil {
+		return err
+	}
+	defer tcp.Close()
+	udp, err := net.ListenPacket("udp", address)
+	if err != nil {
+		return err
+	}
+	return udp.Close()
+}

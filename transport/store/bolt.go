@@ -43,8 +43,9 @@ func (f boltFile) Set(key, value []byte) error {
 // would wait forever, and the node would appear to hang.
 const openTimeout = 2 * time.Second
 
-// openBolt opens the bbolt file. It fails with ErrDamaged if the file's pages are inconsistent.
-// bbolt panics in that case, and the file stays open and locked until the process exits.
+// openBolt opens the bbolt file. It fails with ErrLocked if another process has the file open, and
+// with ErrDamaged if the file's pages are inconsistent. bbolt panics in the latter case, and the file
+// stays open and locked until the process exits.
 //
 // The freelist is kept only in memory. Writing it with each commit would make appends an order of
 // magnitude slower once a compaction has freed half of the file. Rebuilding it at startup costs a
@@ -59,6 +60,9 @@ func openBolt(path string) (_ *raftboltdb.BoltStore, err error) {
 		if errors.Is(err, bolterrors.ErrInvalid) || errors.Is(err, bolterrors.ErrChecksum) ||
 			errors.Is(err, bolterrors.ErrVersionMismatch) {
 			err = fmt.Errorf("%w: %w", ErrDamaged, err)
+		}
+		if errors.Is(err, bolterrors.ErrTimeout) {
+			err = ErrLocked
 		}
 	}()
 	if err := verifyBoltKeys(path); err != nil {

@@ -198,7 +198,10 @@ func (s *Store) assemble(c Config, snaps raft.SnapshotStore) error {
 // ErrIncomplete means that a part of the data directory is missing or belongs to another node.
 var ErrIncomplete = errors.New("the data directory is incomplete")
 
-// ResetAdvice is appended to error messages about a data directory from which a node cannot start.
+// ErrLocked means that another process has the data directory open.
+var ErrLocked = errors.New("its file is locked")
+
+// ResetAdvice is the advice for a member of a cluster that cannot use its data directory.
 const ResetAdvice = "if it cannot be restored, clear the data directory: the node then joins as a new server"
 
 // ErrDamaged means that the data on disk differs from what was written, so the log cannot be used.

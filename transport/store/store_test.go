@@ -136,8 +136,8 @@ func TestStoresHeldByAnother(t *testing.T) {
 	if s, err := Open(c); err == nil {
 		s.Close()
 		t.Error("a data directory was opened twice")
-	} else if !strings.Contains(err.Error(), "open log: timeout") {
-		t.Errorf("OpenStores = %v, want a timeout", err)
+	} else if !errors.Is(err, ErrLocked) {
+		t.Errorf("Open = %v, want ErrLocked", err)
 	}
 	if err := sink.Close(); err != nil {
 		t.Errorf("the first process could not finish its snapshot: %v", err)

@@ -81,7 +81,7 @@ func (s *Store) VerifyComplete() error {
 		return err
 	}
 	if first > covered+1 {
-		return fmt.Errorf("%w: the log begins at entry %d, and the snapshot before it is gone; %s", ErrIncomplete, first, ResetAdvice)
+		return fmt.Errorf("%w: the log begins at entry %d, and the snapshot before it is gone", ErrIncomplete, first)
 	}
 	return nil
 }

@@ -117,7 +117,7 @@ func watermarkIgnored() bool {
 // errLostValues returns the error for a bbolt file that is older than the files beside it.
 func errLostValues(values *checksummedValues) error {
 	if len(values.all()) == 0 {
-		return fmt.Errorf("%w: it was in use, and %s with the vote is gone; %s", ErrIncomplete, BoltFileName, ResetAdvice)
+		return fmt.Errorf("%w: it was in use, and %s with the vote is gone", ErrIncomplete, BoltFileName)
 	}
 	return fmt.Errorf("%w: %s has lost its newest writes, which may include a vote", ErrDamaged, BoltFileName)
 }

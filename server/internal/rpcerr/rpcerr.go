@@ -98,7 +98,7 @@ func Public(err error, log *slog.Logger) error {
 		{region.ErrParentUnreachable, reason.ParentUnreachable},
 	} {
 		if errors.Is(err, u.err) {
-			return wire.Error(codes.Unavailable, err.Error(), u.reason, nil)
+			return wire.Error(codes.Unavailable, err.Error(), u.reason, wire.MetadataOf(err))
 		}
 	}
 	return Status(err, "", log)

@@ -3,7 +3,6 @@ package cli
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 	"sync"
@@ -197,8 +196,9 @@ func contextHasEnded(ctx context.Context) bool {
 	return ctx.Err() != nil || hasDeadline && !time.Now().Before(deadline)
 }
 
-// tryEachNode makes one round of attempts, one for each address. It returns an *unavailableError if
-// no node served the RPC. timeout is that of ctx, and maybeApplied is true if an earlier round may have taken effect.
+// tryEachNode makes one round of attempts, one for each address. Its error wraps an
+// *unavailableError if no node served the RPC. timeout is that of ctx, and maybeApplied is true if an
+// earlier round may have taken effect.
 //
 // Nodes that are not ready are tried last. Such a node may be cut off, and would then use up the timeout in waiting for
 // a leader, or answer from a state that is out of date.
@@ -247,7 +247,7 @@ func tryEachNode[R any](
 			queue = slices.Insert(queue, 0, leader)
 		}
 	}
-	return zero, &failed
+	return zero, failed.withHints()
 }
 
 // An unavailableError is the error of an RPC that no node served. The RPC had no effect, unless
@@ -265,19 +265,21 @@ func (n *unavailableError) add(addr string, err error) {
 	n.addrs, n.errors = append(n.addrs, addr), append(n.errors, err)
 }
 
+// Error lists the error of each address, without the hints; see withHints.
 func (n *unavailableError) Error() string {
+	var problems []string // in the order of the addresses, and without duplicates
+	addrsByProblem := make(map[string][]string)
+	for i, err := range n.errors {
+		withoutHints, _ := splitHints(err)
+		problem := withoutHints.Error()
+		if addrsByProblem[problem] == nil {
+			problems = append(problems, problem)
+		}
+		addrsByProblem[problem] = append(addrsByProblem[problem], n.addrs[i])
+	}
 	var parts []string
-	for i, err := range n.errors { // addresses with the same error are listed together
-		if slices.ContainsFunc(n.errors[:i], func(e error) bool { return e.Error() == err.Error() }) {
-			continue
-		}
-		var who []string
-		for j, addr := range n.addrs {
-			if n.errors[j].Error() == err.Error() {
-				who = append(who, addr)
-			}
-		}
-		parts = append(parts, fmt.Sprintf("%s: %v", strings.Join(who, ", "), err))
+	for _, problem := range problems {
+		parts = append(parts, strings.Join(addrsByProblem[problem], ", ")+": "+problem)
 	}
 	text := strings.Join(parts, "; ")
 	switch {
@@ -289,13 +291,28 @@ func (n *unavailableError) Error() string {
 	if n.maybeApplied {
 		return errUnknownOutcome.Error() + ": " + text
 	}
-	if _, hinted := errors.AsType[hintedError](errors.Join(n.errors...)); !n.nodeResponded && !hinted {
-		return text + " (is a node running there? use --addr for other nodes)"
-	}
-	if n.nodeResponded && len(n.addrs) > 1 {
-		return text + " (tkcoord status shows more)"
-	}
 	return text
+}
+
+// withHints returns n with the hints of all addresses, each of them once. If no address has a hint,
+// the result has general advice instead.
+func (n *unavailableError) withHints() error {
+	var all []string
+	for _, err := range n.errors {
+		_, hints := splitHints(err)
+		all = append(all, hints...)
+	}
+	switch {
+	case len(all) > 0:
+		return addHints(n, all...)
+	case n.maybeApplied: // Only the command knows how to find out what has happened.
+		return n
+	case !n.nodeResponded:
+		return hint(n, "is a node running there? use --addr for other nodes")
+	case len(n.addrs) > 1:
+		return hint(n, "tkcoord status shows more")
+	}
+	return n
 }
 
 func (n *unavailableError) Unwrap() []error {

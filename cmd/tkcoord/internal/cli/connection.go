@@ -122,8 +122,7 @@ var (
 // mayBeRestarting reports whether a node that is restarting can cause err. An error with a hint is a
 // mistake in the flags, except that a proxy in front of a stopped node closes new connections too.
 func mayBeRestarting(err error) bool {
-	_, hasHint := errors.AsType[hintedError](err)
-	return !hasHint || errors.Is(err, errClosedTLS) || errors.Is(err, errClosedPlaintext)
+	return !hasHint(err) || errors.Is(err, errClosedTLS) || errors.Is(err, errClosedPlaintext)
 }
 
 // connectError explains why the connection could not be established.
@@ -136,7 +135,7 @@ func (l *nodeConn) connectError() error {
 	if _, ok := errors.AsType[x509.HostnameError](l.lastErr); ok {
 		return hint(rootCause(l.lastErr), "give --addr a name that the node's certificate lists, or see tkcoord cert node --host")
 	}
-	if l.lastErr != nil && health.IsExpiry(l.lastErr.Error()) {
+	if health.IsExpiry(l.lastErr) {
 		return hint(rootCause(l.lastErr), "%s", health.ExpiryAdvice)
 	}
 	if _, ok := errors.AsType[x509.UnknownAuthorityError](l.lastErr); ok {
@@ -145,7 +144,8 @@ func (l *nodeConn) connectError() error {
 	if op, ok := errors.AsType[*net.OpError](l.lastErr); ok && op.Op == "remote error" { // a TLS alert
 		return hint(fmt.Errorf("it refuses the certificate: %w", rootCause(op)), "--tls-cert and --tls-dir choose another one")
 	}
-	if l.lastErr != nil && strings.Contains(l.lastErr.Error(), "ALPN") { // TLS, but not for gRPC
+	// The peer speaks TLS, but not for gRPC. gRPC has no type or sentinel for that error.
+	if l.lastErr != nil && strings.Contains(l.lastErr.Error(), "ALPN") {
 		return hint(errors.New("it is not a gRPC server"), wrongPortHint)
 	}
 	// If only one side uses TLS, the node closes the connection. The client then sees EOF or a

@@ -120,8 +120,8 @@ func callCharges[R any](ctx context.Context, c *client, f func(context.Context, 
 	})
 	unavailable, ok := errors.AsType[*unavailableError](err)
 	mayLackLeader := ok && unavailable.nodeResponded || errors.Is(err, errUnknownOutcome)
-	if mayLackLeader && ctx.Err() == nil && !strings.Contains(err.Error(), "tkcoord status") {
-		err = hint(err, leaderHint)
+	if mayLackLeader && ctx.Err() == nil {
+		err = addDefaultHint(err, leaderHint)
 	}
 	return res, err
 }

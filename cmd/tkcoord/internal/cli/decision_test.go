@@ -5,9 +5,9 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/jsonv1"
 )
 
@@ -180,14 +180,13 @@ func TestTry(t *testing.T) {
 		for _, command := range []string{"check", "reserve"} {
 			go func() { results <- c.on(command, "api", "paused", "--wait", "1h") }()
 		}
-		for deadline := time.Now().Add(time.Minute); ; time.Sleep(10 * time.Millisecond) {
-			report := strings.Join(strings.Fields(c.on("key", "get", "api", "paused").stdout), " ")
-			if strings.Contains(report, "paused until") && strings.Contains(report, "waiting 2") {
-				break
-			}
-			if time.Now().After(deadline) {
-				t.Fatalf("key get does not show the pause and both requests: %s", report)
-			}
+		var report string
+		within(t, "both requests wait", func() bool {
+			report = strings.Join(strings.Fields(c.on("key", "get", "api", "paused").stdout), " ")
+			return strings.Contains(report, "waiting 2")
+		})
+		if !strings.Contains(report, "paused until") {
+			t.Errorf("key get does not show the pause: %s", report)
 		}
 		c.on("key", "unblock", "api", "paused")
 		for range 2 {
@@ -253,24 +252,38 @@ func TestTryLeaderless(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	within(t, "the node has given up its leader", func() bool { _, known := alone.server.Node().Leader(); return !known })
-	at := alone.addresses().GRPC
-	// The node responds only 100 ms before the command's deadline, which a busy machine may miss.
-	var checked result
-	within(t, "the node responds before the deadline", func() bool {
-		checked = tkcoord(t, "check", "api", "a", "--addr", at, "--timeout", "1s")
-		return !strings.Contains(checked.stderr, "no answer in")
+	// During its first seconds without a leader, a node expects an election and has no advice. That state
+	// passes, so TestHintsOfSeveralNodes covers it.
+	within(t, "the node reports that it has no leader", func() bool {
+		return alone.server.Services().ServiceHealth().Has(health.NoLeader)
 	})
-	checked.wants(t, exitFailed,
-		`tkcoord: check: .*no leader is known.* \(tkcoord status shows whether there is a leader\)\n`)
-	tkcoord(t, "key", "get", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
-		`tkcoord: key get: .*(no leader is known|no answer in 1s).*\n`)
-	tkcoord(t, "debit", "tokens", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
-		`tkcoord: debit: .*(no leader is known|the outcome is not known|no answer in 1s).*\n`)
-	lost := refusing(t)
-	within(t, "the error for several addresses names tkcoord status once", func() bool {
-		stderr := tkcoord(t, "check", "api", "a", "--addr", at+","+lost, "--timeout", "1s").stderr
-		return strings.Contains(stderr, "no node can serve") && strings.Count(stderr, "tkcoord status") == 1
-	})
+	at, lost := alone.addresses().GRPC, refusing(t)
+	const problem = `node \S+ cannot get the call decided: .*no leader is known`
+	for _, command := range []string{"check api a", "debit tokens a", "key get api a", "policy get"} {
+		for addrs, want := range map[string]string{
+			at:              at + ": " + problem,
+			at + "," + lost: "no node can serve the request now: " + lost + ": connection refused; " + at + ": " + problem,
+		} {
+			t.Run(command, func(t *testing.T) {
+				t.Parallel()
+				r := tkcoordAnswered(t, append(strings.Fields(command), "--addr", addrs, "--timeout", "1s")...)
+				r.wants(t, exitFailed, `tkcoord: [a-z ]+: `+want+`[^()]* \([^()]+\)\n`)
+				if n := strings.Count(r.stderr, "tkcoord status"); n != 1 {
+					t.Errorf("the error names tkcoord status %d times, want once: %s", n, r.stderr)
+				}
+			})
+		}
+	}
 	tkcoord(t, "check", "api", "a", "--addr", lost).wants(t, exitFailed, "tkcoord: check: "+lost+`: connection refused \(.*\)\n`)
+}
+
+// tkcoordAnswered runs a command line until no attempt of it has timed out. A node without a leader
+// responds only 100 ms before the command's deadline, which a busy machine may miss.
+func tkcoordAnswered(t *testing.T, args ...string) (r result) {
+	t.Helper()
+	within(t, "the node responds before the deadline", func() bool {
+		r = tkcoordOnce(t, args...)
+		return !strings.Contains(r.stderr, "no answer in")
+	})
+	return r
 }

@@ -145,9 +145,8 @@ func (d *diagnosis) pass(check, summary string) {
 
 // addError adds a failure for err. The advice is the hint of err, or fallback if err has none.
 func (d *diagnosis) addError(check, node string, err error, fallback string) {
-	if hinted, ok := errors.AsType[hintedError](err); ok {
-		summary := strings.Replace(err.Error(), hinted.Error(), hinted.error.Error(), 1)
-		d.fail(check, node, summary, sentence(hinted.hint))
+	if problem, hints := splitHints(err); len(hints) > 0 {
+		d.fail(check, node, problem.Error(), sentence(strings.Join(hints, "; ")))
 		return
 	}
 	d.fail(check, node, err.Error(), fallback)

@@ -45,7 +45,7 @@ func (d *diagnosis) examineCluster(ctx context.Context, c *client) bool {
 	results, err := statusOfAll(ctx, c)
 	if failed, ok := errors.AsType[*unavailableError](err); ok {
 		for i, err := range failed.errors {
-			if c := health.OfFailedConnection(failed.addrs[i], err.Error()); health.IsExpiry(err.Error()) {
+			if c := health.OfFailedConnection(failed.addrs[i], err); health.IsExpiry(err) {
 				d.addCondition(c)
 			} else {
 				d.addError(checkConnection, c.NodeId, err, sentence(c.Advice))

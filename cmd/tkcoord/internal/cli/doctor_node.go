@@ -250,7 +250,7 @@ var errUnusableCertificate = errors.New("its certificate files cannot be used to
 
 // isCertificateProblem reports whether err, a result of checkRunning, says nothing about who listens.
 func isCertificateProblem(err error) bool {
-	return errors.Is(err, errUnusableCertificate) || err != nil && health.IsExpiry(err.Error())
+	return errors.Is(err, errUnusableCertificate) || health.IsExpiry(err)
 }
 
 // probeTCP connects to address and closes the connection, which a node does not count as a failed handshake.
@@ -334,7 +334,7 @@ func (d *diagnosis) examineData(o *serveOptions, running bool) {
 	case errors.Is(err, transport.ErrNotInspected):
 		d.warn(checkData, "", err.Error(), "Set TMPDIR to a directory with room for a copy of the data directory.")
 	case err != nil:
-		d.addError(checkData, "", explainStartError(err), "Check --data and --node-id. If data is lost, see docs/operators/recovery.md.")
+		d.addError(checkData, "", o.explainOpenError(err), "Check --data and --node-id. If data is lost, see docs/operators/recovery.md.")
 	case o.standalone.isOn && report.NotStandalone != nil:
 		d.addError(checkData, "", report.NotStandalone, "Start the node without --standalone.")
 	case running:
@@ -389,10 +389,8 @@ func (d *diagnosis) examineParent(ctx context.Context, o *serveOptions, timeout 
 	defer c.Close()
 	for _, address := range o.parent.addresses {
 		if _, err := c.connection(ctx, address); err != nil {
-			if hinted, ok := errors.AsType[hintedError](err); ok {
-				err = hinted.error // The hint names the flags of a client.
-			}
-			d.fail(checkParents, address, err.Error(), "Check --parent and --parent-ca, and run tkcoord doctor refused at the parent.")
+			problem, _ := splitHints(err) // The hints name the flags of a client.
+			d.fail(checkParents, address, problem.Error(), "Check --parent and --parent-ca, and run tkcoord doctor refused at the parent.")
 		}
 	}
 	if len(o.parent.addresses) > 0 {

@@ -36,20 +36,6 @@ func (e usageError) Unwrap() error { return e.error }
 
 func usagef(format string, args ...any) error { return usageError{fmt.Errorf(format, args...)} }
 
-// A hintedError is an error with advice for the user, which is printed after it in parentheses.
-type hintedError struct {
-	error
-	hint string
-}
-
-func (e hintedError) Error() string { return e.error.Error() + " (" + e.hint + ")" }
-func (e hintedError) Unwrap() error { return e.error }
-
-// hint adds advice for the user to err.
-func hint(err error, format string, args ...any) error {
-	return hintedError{err, fmt.Sprintf(format, args...)}
-}
-
 // oneLine makes untrusted text safe to print on one line of a terminal. It replaces newlines, such
 // as those between joined errors, with semicolons, and other control characters with U+FFFD.
 func oneLine(s string) string {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/internal/wire"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -56,16 +57,16 @@ func explainRPCError(ctx context.Context, addr string, timeout time.Duration, e 
 		return hint(fmt.Errorf("%s: the node does not support this call", addr), "is its version older than %s?", buildVersion())
 	}
 	if h := hintsByReason[why]; h != "" {
-		return hint(describeRPCError(err), "%s", h)
+		return addDefaultHint(describeRPCError(err), h)
 	}
 	return describeRPCError(err)
 }
 
 // describeRPCError returns the message of a gRPC error without its status code. If the message
-// alone is not enough, the code is described in words.
+// alone is not enough, the code is described in words. The node's advice becomes the result's hints.
 func describeRPCError(err error) error {
 	s := status.Convert(err)
-	text := s.Message()
+	text, advice := wire.SplitAdvice(err)
 	switch {
 	case text == "":
 		text = s.Code().String()
@@ -79,5 +80,5 @@ func describeRPCError(err error) error {
 	case s.Code() == codes.PermissionDenied:
 		text = "not allowed: " + text
 	}
-	return errors.New(text)
+	return addHints(errors.New(text), advice...)
 }

@@ -26,7 +26,7 @@ func TestInit(t *testing.T) {
 		t.Errorf("before init, status says\n%s", r.stdout)
 	}
 	tkcoord(t, "key", "get", "api", "k", "--addr", at[0], "--timeout", "3s").wants(t, exitFailed,
-		`tkcoord: key get: .*(it is in no cluster yet; if these nodes|no answer in 3s).*\n`)
+		`tkcoord: key get: .*(it is in no cluster yet \(if these nodes|no answer in 3s).*\n`)
 	tkcoord(t, append([]string{"init", "--policies", limits, "--strict-policies"}, at...)...).wants(t, exitFailed,
 		`(?s).*did you mean burst\?.*`)
 	// The failed attempt created no cluster, so the same nodes can still be bootstrapped. They did

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // recoverOptions are the flags of tkcoord operator recover that tkcoord snapshot restore lacks.
@@ -175,7 +176,7 @@ func explainRecoveryError(err error) error {
 	switch {
 	case errors.Is(err, transport.ErrCannotStop):
 		return hint(err, "check the index, and run this on a node that halted at the entry")
-	case errors.Is(err, transport.ErrNoCluster):
+	case errors.Is(err, transport.ErrNoCluster), errors.Is(err, store.ErrIncomplete):
 		return hint(err, "run this on a node that has kept its disk; if none has, see tkcoord snapshot restore")
 	case errors.Is(err, transport.ErrNoNode):
 		return hint(err, "--data must be the data directory of tkcoord serve")

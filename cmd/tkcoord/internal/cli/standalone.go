@@ -201,8 +201,7 @@ func readPolicyFile(ctx context.Context, path string, log *slog.Logger) ([]polic
 // explainOpenError is like explainStartError, but knows that a standalone node cannot get lost data from other nodes.
 func (o *serveOptions) explainOpenError(err error) error {
 	if o.standalone.isOn && (errors.Is(err, store.ErrIncomplete) || errors.Is(err, store.ErrDamaged)) {
-		problem := strings.Replace(err.Error(), "; "+store.ResetAdvice, "", 1)
-		return hint(errors.New(problem), "if it cannot be repaired, move the data directory away and restore a backup; "+
+		return hint(err, "if it cannot be repaired, move the data directory away and restore a backup; "+
 			"see Backups in docs/operators/standalone.md")
 	}
 	return explainStartError(err)

@@ -3,12 +3,14 @@ package cli
 import (
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -56,6 +58,13 @@ func TestStartErrors(t *testing.T) {
 		os.WriteFile(filepath.Join(broken, "raft", "raft.db"), make([]byte, 1<<16), 0o600)); err != nil {
 		t.Fatal(err)
 	}
+	incomplete := t.TempDir()
+	stopped := &child{t: t, name: "a", args: []string{"--data", incomplete}}
+	stopped.start()
+	stopped.kill()
+	if err := os.RemoveAll(filepath.Join(incomplete, "raft")); err != nil {
+		t.Fatal(err)
+	}
 	tests := []struct {
 		name string
 		args string
@@ -73,6 +82,7 @@ func TestStartErrors(t *testing.T) {
 		{"directory of another node", "--node-id b --data " + used.args[1], "", exitFailed, `belongs to node "a", not to "b"`},
 		{"directory is a file", "--data " + secret, "", exitFailed, "not a directory (--data must be a directory)"},
 		{"damaged log", "--data " + broken, "", exitFailed, "the log is damaged: .* (if the other nodes serve, clear the data directory"},
+		{"lost log", "--data " + incomplete, "", exitFailed, "is incomplete: .* (if it cannot be restored, clear the data directory"},
 		{"directory without rights", "--data " + filepath.Join(closed, "a"), asNobody + "=1", exitFailed, "data directory: .*" + denied},
 		{"settings without rights", "--config " + secret, asNobody + "=1", exitUsage, secret + ": permission denied"},
 		{"key without rights", "--tls-cert " + secret + " --tls-key " + secret + " --tls-ca " + secret, asNobody + "=1",
@@ -113,6 +123,26 @@ func TestDamagedEntry(t *testing.T) {
 	err := explainStartError(fmt.Errorf("apply: %w", &transport.HaltError{Index: 34, Err: errors.New("entry 34: entry is damaged")}))
 	if !strings.Contains(err.Error(), "clear the data directory") {
 		t.Errorf("got %v, want what helps", err)
+	}
+}
+
+// The advice follows from the cause of an error, and not from other words in its message.
+func TestStartErrorHints(t *testing.T) {
+	denied := os.NewSyscallError("bind", syscall.EACCES)
+	for _, tt := range []struct {
+		name string
+		err  error
+		want string // the beginning of the hint, or "" for none
+	}{
+		{"privileged port", fmt.Errorf("gossip: %w", &net.OpError{Op: "listen", Net: "tcp", Err: denied}), "ports below 1024"},
+		{"directory named listen", &fs.PathError{Op: "mkdir", Path: "/srv/listen", Err: syscall.EACCES}, "give the user"},
+		{"directory named timeout", errors.New("open log: /srv/timeout: input/output error"), ""},
+		{"cause that a library has formatted", fmt.Errorf("file resize error: %v", syscall.ENOSPC), "free some space"},
+	} {
+		_, hints := splitHints(explainStartError(tt.err))
+		if got := strings.Join(hints, "; "); !strings.HasPrefix(got, tt.want) || (got == "") != (tt.want == "") {
+			t.Errorf("%s: the hint is %q, want one that begins with %q", tt.name, got, tt.want)
+		}
 	}
 }
 

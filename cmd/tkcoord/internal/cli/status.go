@@ -77,7 +77,7 @@ func statusOfAll(ctx context.Context, c *client) ([]statusResult, error) {
 			}
 			failed.add(s.addr, s.err)
 		}
-		return nil, &failed
+		return nil, failed.withHints()
 	}
 	var others []string
 	for _, m := range first.Members {

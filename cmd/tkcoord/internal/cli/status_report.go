@@ -48,7 +48,7 @@ func newStatusReport(results []statusResult) *statusReport {
 		if s, failure := health.FindMember(m, responses); s != nil {
 			member.Node = new(jsonv1.NodeStatusOf(s))
 		} else {
-			member.Error = failure
+			member.Error = failure.Error()
 		}
 		r.Members = append(r.Members, member)
 	}
