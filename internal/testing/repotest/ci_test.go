@@ -139,7 +139,7 @@ func listSteps(t *testing.T, root string, args ...string) (steps []string) {
 	return steps
 }
 
-// The full run begins with the gate, and has every step that .ci/run defines and every seed.
+// The full run begins with the gate, and has every seed and every step that .ci/run defines, except repeat.
 func TestFullRunIncludesEverything(t *testing.T) {
 	t.Parallel()
 	root := copyScripts(t)
@@ -148,7 +148,7 @@ func TestFullRunIncludesEverything(t *testing.T) {
 		t.Errorf("the full run has the steps %q, want those of the gate, %q, and more", full, gate)
 	}
 	defined, _ := bash(t, root, "-c", `sed -n 's/^step_\([a-z_]*\)().*/\1/p' .ci/run | tr _ -; grep '^[a-z]' .ci/seeds | cut -d ' ' -f 1,2`)
-	want := strings.Split(strings.TrimSpace(defined), "\n")
+	want := slices.DeleteFunc(strings.Split(strings.TrimSpace(defined), "\n"), func(step string) bool { return step == "repeat" })
 	slices.Sort(want)
 	slices.Sort(full)
 	if !slices.Equal(full, want) {
@@ -213,6 +213,24 @@ func TestGateRunsTheCommandOfTheReadme(t *testing.T) {
 	// The status is that of grep, which finds no variable that differs.
 	if status != 1 || !strings.HasPrefix(out, "go test") || !strings.Contains(string(readme), "```sh\n"+out+"```") {
 		t.Errorf("want a command of README.md and no variables, but the gate ran:\n%s", out)
+	}
+}
+
+// The step repeat passes its arguments to its program, and fails if that does.
+func TestRepeatStep(t *testing.T) {
+	t.Parallel()
+	root, path := withFakeGo(t, `[ "$1" = build ] || exit 0
+		echo '#!/bin/sh' >"$3"
+		echo 'echo "arguments: $#: $*"; test "$1" != bad' >>"$3"
+		chmod +x "$3"`)
+	for _, tt := range []struct {
+		args, want string
+		status     int
+	}{{"", "arguments: 0: \n", 0}, {"-runs 5 lint", "arguments: 3: -runs 5 lint\n", 0}, {"bad", "failed: repeat", 1}} {
+		out, status := bash(t, root, "-c", path+" bash .ci/run repeat "+tt.args)
+		if status != tt.status || !strings.Contains(out, tt.want) || strings.Count(out, "=== ") != 1 {
+			t.Errorf("%q: got status %d, want %d and one step with %q:\n%s", tt.args, status, tt.status, tt.want, out)
+		}
 	}
 }
 
