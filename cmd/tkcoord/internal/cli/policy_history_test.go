@@ -119,11 +119,12 @@ func TestHistoryInARegion(t *testing.T) {
 	t.Parallel()
 	root := startReal(t, 1, "version: 2\npolicies: {"+gcraLimit("global", 5)+"}")
 	eu := root.withRegions("eu")[0]
-	eu.awaitOutput(t, "copied from the root + add global", "policy", "history")
+	wantSays(t, eu.on("policy", "history"), exitDone, "copied from the root + add global")
 	eu.applyText(t, gcraLimit("own", 5), "--local").wants(t, exitDone, "")
 	eu.applyText(t, gcraLimit("own", 6), "--local").wants(t, exitDone, "")
 	root.applyText(t, gcraLimit("global", 7)).wants(t, exitDone, "")
-	eu.awaitOutput(t, "limit: 5 -> 7", "policy", "history", "global")
+	eu.awaitSynced()
+	wantSays(t, eu.on("policy", "history", "global"), exitDone, "limit: 5 -> 7")
 
 	eu.on("policy", "rollback", "2", "--policy", "global").wants(t, exitFailed, `.*"global" belongs to the root.*\n`)
 	eu.on("policy", "rollback", "2").wants(t, exitDone, "warning: the root's policies are left as they are.*\n")
@@ -139,7 +140,8 @@ func TestApplyAFallback(t *testing.T) {
 	root := startReal(t, 1, "version: 2\npolicies: {"+gcraLimit("global", 5)+"}")
 	eu := root.withRegions("eu")[0]
 	root.applyText(t, "orders"+definition).wants(t, exitDone, "")
-	eu.awaitOutput(t, "add orders", "policy", "history")
+	eu.awaitSynced()
+	wantSays(t, eu.on("policy", "history"), exitDone, "add orders")
 	eu.applyText(t, "own"+definition, "--local").wants(t, exitFailed, `.*remove its fallback\n`)
 }
 

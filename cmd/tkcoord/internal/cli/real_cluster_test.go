@@ -10,9 +10,12 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/ca"
@@ -110,6 +113,12 @@ func (c *realCluster) awaitLeader() (m *devMember) {
 		return m != nil
 	})
 	return m
+}
+
+// isLeaderMissed reports whether a call has failed without a leader's answer, as it may during an
+// election or on a busy machine.
+func isLeaderMissed(err error) bool {
+	return status.Code(err) == codes.Unavailable || reason.Of(err) == reason.OutcomeUnknown || reason.Of(err) == reason.Overloaded
 }
 
 func (c *realCluster) edge(i int) tkcoordv1.EdgeClient {

@@ -21,7 +21,7 @@ policies:
   bucket: {strategy: gcra, limit: 50, period: 100d}
   yearly: {limit: 1000, period: 365d, anchor: ` + anHourAgo() + "}\n"
 
-func wantInOutput(t *testing.T, output string, parts ...string) {
+func wantInOutput(t testing.TB, output string, parts ...string) {
 	t.Helper()
 	for _, part := range parts {
 		if !strings.Contains(strings.Join(strings.Fields(strings.ReplaceAll(output, "#", "")), " "), part) {

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -31,18 +32,25 @@ func TestCommandsShowHomes(t *testing.T) {
 			r.on("check", "api", r.name)
 			return r.gauge(t, "tkcoord_parent_requests_total", `local="true"`) > 0
 		})
-		r.awaitOutput(t, "home "+r.name, "key", "get", "api", r.name)
+		wantSays(t, r.on("key", "get", "api", r.name), exitDone, "home "+r.name)
 	}
 	eu := regions[0]
-	within(t, "the metrics show the home", func() bool {
-		return root.gauge(t, "tkcoord_region_recent_requests", `local="true"`) > 0 &&
-			root.gauge(t, "tkcoord_region_delegated_keys", `"eu"`) == 1 && eu.gauge(t, "tkcoord_parent_delegated_keys", "") == 1
-	})
-	eu.awaitOutput(t, "this region is the home of 1 key, and has decided", "region", "status")
-	wantSays(t, eu.on("region", "status"), exitDone, "api home", "login root")
 	eu.on("check", "login", "a")
+	// The region sums up its requests periodically, and then reports the sums to the root.
+	within(t, "the region reports the login", func() bool {
+		outlooks := root.members[0].server.Services().RecentRequestsOf("eu").GetPolicies()
+		return slices.ContainsFunc(outlooks, func(x *tkcoordv1.PolicyOutlook) bool { return x.Policy == "login" })
+	})
+	if n := root.gauge(t, "tkcoord_region_recent_requests", `local="true",region="eu"`); n <= 0 {
+		t.Errorf("the root's metric has %v requests that the region has decided itself, want some", n)
+	}
+	atRoot, inRegion := root.gauge(t, "tkcoord_region_delegated_keys", `"eu"`), eu.gauge(t, "tkcoord_parent_delegated_keys", "")
+	if atRoot != 1 || inRegion != 1 {
+		t.Errorf("the metrics have %v delegated keys at the root and %v in the region, want 1", atRoot, inRegion)
+	}
+	wantSays(t, eu.on("region", "status"), exitDone, "this region is the home of 1 key, and has decided", "api home", "login root")
 	for _, c := range []*realCluster{eu, root} {
-		c.awaitOutput(t, "eu login 1 0% only the root can decide", "region", "status")
+		wantSays(t, c.on("region", "status"), exitDone, "eu login 1 0% only the root can decide")
 		wantSays(t, c.on("region", "status", "-o", "json"), exitDone, `"main_reason": "needs-root"`, `"needs-root": 1`)
 	}
 	if n := eu.gauge(t, "tkcoord_parent_outage_requests", `outcome="needs-root",policy="login"`); n != 1 {
@@ -69,22 +77,16 @@ func TestCommandsShowHomes(t *testing.T) {
 	line := strings.NewReader(`{"key": "eu", "note": "b"}`)
 	wantSays(t, tkcoordStdin(t, line, "key", "import", "api", "--addr", root.addresses()), exitDone, pending)
 	wantSays(t, root.on("key", "reset", "api", "eu", "--yes"), exitFailed, "nothing has changed")
-	within(t, "a check without a home fails with a hint at the link", func() bool {
-		return contains(eu.on("check", "login", "a").stderr, "region status shows the link")
-	})
+	eu.awaitState("the region notices the cut", func(m *fsm.Machine) bool { return m.Parent().Unreachable })
+	wantRefusal(t, "a check without a home", eu.on("check", "login", "a"), "region status shows the link")
 	wantSays(t, root.on("region", "remove", "eu"), exitFailed, "region eu is the home of 1 key")
 	wantSays(t, root.on("region", "remove", "eu", "--choose", "service"), exitUsage, "needs --destroyed")
 
 	for name, flags := range map[string][]string{"eu": nil, "us": {"--choose", "service"}} {
-		var r result
-		within(t, "the region is declared destroyed", func() bool {
-			node := root.members[0].server.Node()
-			_, err := node.Propose(t.Context(), fsm.Step{To: node.ClusterTime() + 11_000})
-			if err == nil {
-				r = root.on(append([]string{"region", "remove", name, "--destroyed", "--yes"}, flags...)...)
-			}
-			return err == nil && r.code == exitDone
-		})
+		r := root.declareDestroyed(name, append(flags, "--yes")...)
+		if r.code != exitDone {
+			t.Fatalf("declaring region %s destroyed: %+v", name, r)
+		}
 		if !contains(r.stderr, "exceeded by up to half") || contains(r.stderr, "no limit is exceeded") {
 			t.Errorf("the warning is:\n%s", r.stderr)
 		}

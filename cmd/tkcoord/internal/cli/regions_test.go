@@ -63,13 +63,52 @@ func contains(text, want string) bool {
 	return strings.Contains(strings.Join(strings.Fields(text), " "), want)
 }
 
-// awaitOutput repeats a command until its output contains want.
-func (c *realCluster) awaitOutput(t *testing.T, want string, args ...string) {
-	t.Helper()
-	within(t, fmt.Sprintf("%v at %s says %q", args, c.name, want), func() bool {
-		r := c.on(args...)
-		return contains(r.stdout+r.stderr, want)
+// awaitState waits until the state machine of the cluster's first node satisfies cond.
+func (c *realCluster) awaitState(what string, cond func(*fsm.Machine) bool) {
+	c.t.Helper()
+	within(c.t, what, func() (holds bool) {
+		c.query(func(m *fsm.Machine) { holds = cond(m) })
+		return holds
 	})
+}
+
+func (c *realCluster) awaitAlarm(kind string) {
+	c.t.Helper()
+	c.awaitState(c.name+" raises the alarm "+kind, func(m *fsm.Machine) bool { return m.HasAlarm(kind) })
+}
+
+// awaitSynced waits until a region has a session and the current policies of the root.
+func (c *realCluster) awaitSynced() {
+	c.t.Helper()
+	within(c.t, c.name+" has the root's policies", func() bool { return c.checkSyncedWithParent() == nil })
+}
+
+// awaitRefusal repeats a status command until it shows a refusal by the parent, and returns that
+// result. A region shows only the error of its latest exchange, which may be a timeout instead.
+func (c *realCluster) awaitRefusal(refusal string, args ...string) (r result) {
+	c.t.Helper()
+	within(c.t, fmt.Sprintf("%v at %s says %q", args, c.name, refusal), func() bool {
+		r = c.on(args...)
+		return contains(r.stdout, refusal)
+	})
+	return r
+}
+
+// declareDestroyed steps the cluster's clock until a region that is cut off has been silent for long
+// enough, and returns the result of declaring it destroyed. A terminal confirms the command.
+func (c *realCluster) declareDestroyed(name string, flags ...string) (r result) {
+	c.t.Helper()
+	args := append([]string{"region", "remove", name, "--destroyed", "--addr", c.addresses()}, flags...)
+	node := c.members[0].server.Node()
+	// An exchange that was in flight when the link was cut may be applied after a step.
+	within(c.t, "region "+name+" is silent", func() bool {
+		if _, err := node.Propose(c.t.Context(), fsm.Step{To: node.ClusterTime() + 11_000}); err != nil {
+			c.t.Fatal(err)
+		}
+		r = tkcoordStdin(c.t, terminal{strings.NewReader("y\n")}, args...)
+		return !contains(r.stderr, "it is still running")
+	})
+	return r
 }
 
 // gauge returns the value of the series whose name is given and whose labels contain label, or -1.
@@ -86,14 +125,14 @@ func TestRegionDrainAndReplaceCommands(t *testing.T) {
 	t.Parallel() // it mostly waits
 	root := startReal(t, 1, rootPolicies)
 	eu := root.withRegions("eu")[0]
-	eu.awaitOutput(t, "# Policies of the root, which can be changed only there: api, db", "policy", "get")
+	wantSays(t, eu.on("policy", "get"), exitDone, "# Policies of the root, which can be changed only there: api, db")
 	root.on("region", "drain", "ue").wants(t, exitFailed, `(?s).*no region "ue".*`)
 	root.on("region", "drain", "eu", "--undo", "--wait", "1s").wants(t, exitUsage, `(?s).*--wait.*`)
 	root.on("region", "replace", "eu", "--yes", "--wait", "0s").wants(t, exitFailed, `(?s).*no such copy of region eu.*`)
 
-	root.awaitOutput(t, "region eu is drained", "region", "drain", "eu", "--wait", "1m")
-	root.awaitOutput(t, "eu drained", "region", "status")
-	eu.awaitOutput(t, "this region is drained", "status")
+	wantSays(t, root.on("region", "drain", "eu", "--wait", "1m"), exitDone, "region eu is drained")
+	wantSays(t, root.on("region", "status"), exitDone, "eu drained")
+	wantInOutput(t, eu.on("status").stdout, "this region is drained")
 	if n := eu.gauge(t, "tkcoord_node_ready", ""); n != 0 {
 		t.Errorf("tkcoord_node_ready is %v in a drained region", n)
 	}
@@ -110,12 +149,15 @@ func TestRegionMustBeAdded(t *testing.T) {
 	if err := eu.bootstrap(t.Context(), nil); err != nil {
 		t.Fatal(err)
 	}
+	within(t, "the root refuses the cluster", func() bool { return contains(root.log.String(), "the parent refuses this cluster") })
+	const command = "tkcoord region add eu"
+	wantInOutput(t, root.log.String(), command)
+	wantInOutput(t, root.on("status").stdout, command)
+	wantInOutput(t, eu.awaitRefusal("has not been added", "status").stdout, command)
 	for _, c := range []*realCluster{eu, root} {
-		c.awaitOutput(t, "tkcoord region add eu", "status")
-		c.awaitOutput(t, "tkcoord region add eu", "region", "status")
+		wantSays(t, c.on("region", "status"), exitDone, command)
 	}
-	within(t, "the log names the command", func() bool { return contains(root.log.String(), "tkcoord region add eu") })
-	eu.awaitOutput(t, "has not joined its parent", "check", "api", "k")
+	wantRefusal(t, "check", eu.on("check", "api", "k"), "has not joined its parent")
 	if n := eu.gauge(t, "tkcoord_node_ready", ""); n != 0 {
 		t.Errorf("tkcoord_node_ready is %v before the region has joined", n)
 	}
@@ -125,9 +167,12 @@ func TestRegionMustBeAdded(t *testing.T) {
 	if n := root.gauge(t, "tkcoord_region_applicants", ""); n != 1 {
 		t.Errorf("tkcoord_region_applicants is %v, want 1", n)
 	}
-	root.awaitOutput(t, "no cluster named ue has asked to join yet, but cluster eu has", "region", "add", "ue")
+	wantSays(t, root.on("region", "add", "ue"), exitDone, "no cluster named ue has asked to join yet, but cluster eu has")
 	root.on("region", "add", "eu").wants(t, exitDone, "")
-	within(t, "the region joins by itself", func() bool { return eu.on("check", "api", "k").code == exitDone })
+	if err := eu.waitReady(t.Context(), testTimeout); err != nil {
+		t.Fatal(err)
+	}
+	eu.on("check", "api", "k").wants(t, exitDone, "")
 	if n := eu.gauge(t, "tkcoord_parent_unreachable", ""); n != 0 {
 		t.Errorf("tkcoord_parent_unreachable is %v after the region has joined", n)
 	}
@@ -138,11 +183,13 @@ func TestRegionMustBeAdded(t *testing.T) {
 	}
 	root.on("region", "add", "eu", "--policy", "").wants(t, exitUsage, `.*--policy: got an empty name.*\n`)
 	root.on("region", "add", "eu", "--policy", "api, ap*, nope").wants(t, exitDone, `warning: --policy "nope" matches no present policy\n`)
-	root.awaitOutput(t, "it may use api, and its staff may change keys", "region", "add", "eu", "--policy", " api", "--allow-key-changes")
-	root.awaitOutput(t, "region eu may use api, and its staff may change keys", "region", "status")
-	eu.awaitOutput(t, "2001:db8::/64", "key", "block", "api", "2001:db8::5")
+	const access = "may use api, and its staff may change keys"
+	wantSays(t, root.on("region", "add", "eu", "--policy", " api", "--allow-key-changes"), exitDone, "it "+access)
+	wantSays(t, root.on("region", "status"), exitDone, "region eu "+access)
+	eu.awaitSynced() // A region that loses policies starts a new session.
+	wantSays(t, eu.on("key", "block", "api", "2001:db8::5"), exitDone, "2001:db8::/64")
 	root.on("region", "add", "eu", "--allow-key-changes=false").wants(t, exitDone, "")
-	eu.awaitOutput(t, "send this request there", "key", "unblock", "api", "2001:db8::5")
+	wantRefusal(t, "key unblock", eu.on("key", "unblock", "api", "2001:db8::5"), "send this request there")
 }
 
 // wantRefusal checks that a command failed with a message that contains want.
@@ -177,20 +224,24 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 				wantRefusal(t, command+" "+when, tkcoord(t, "policy", command, "-f", domain, "--addr", addr), "--local")
 			}
 			req := &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{wire}}
-			within(t, "the gRPC call is refused "+when, func() bool {
-				// retried while the region has no leader
-				_, err := tkcoordv1.NewAdminClient(dialPlain(t, addr)).ApplyPolicies(t.Context(), req)
-				if err == nil {
-					t.Fatalf("the gRPC call %s changed a policy", when)
-				}
-				return reason.Of(err) == reason.Region
+			admin := tkcoordv1.NewAdminClient(dialPlain(t, addr))
+			var err error
+			within(t, "the gRPC call reaches a leader "+when, func() bool {
+				_, err = admin.ApplyPolicies(t.Context(), req)
+				return !isLeaderMissed(err)
 			})
+			if reason.Of(err) != reason.Region {
+				t.Fatalf("the gRPC call %s: got %v, want the reason %s", when, err, reason.Region)
+			}
 		}
 	}
 	refusedEverywhere("before the region has joined")
-	root.awaitOutput(t, "tkcoord region add eu", "region", "status")
-	root.awaitOutput(t, `has policies of its own, such as "day"`, "region", "add", "eu")
-	within(t, "the region has joined", func() bool { return eu.checkSyncedWithParent() == nil })
+	root.awaitState("the applicant reports its policy", func(m *fsm.Machine) bool {
+		return slices.ContainsFunc(m.Applicants(), func(r fsm.RegionState) bool { return len(r.Local.Policies) > 0 })
+	})
+	wantSays(t, root.on("region", "status"), exitDone, "tkcoord region add eu")
+	wantSays(t, root.on("region", "add", "eu"), exitDone, `has policies of its own, such as "day"`)
+	eu.awaitSynced()
 	refusedEverywhere("after the region has joined")
 	eu.on("policy", "apply", "-f", domain, "--local").wants(t, exitDone, "")
 	if r := eu.on("status"); contains(r.stdout, fsm.AlarmUndeclared) {
@@ -198,12 +249,13 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 	}
 
 	wantRefusal(t, "--local at the root", root.on("policy", "plan", "-f", limits, "--local"), "cannot be local")
-	root.awaitOutput(t, "eu day", "region", "status")
+	root.awaitState("the region reports both policies", func(m *fsm.Machine) bool { return len(m.Regions()[0].Local.Policies) > 1 })
+	wantSays(t, root.on("region", "status"), exitDone, "eu day")
 	for _, file := range []string{limits, domain} {
-		root.awaitOutput(t, "replaces the local policy of the same name in region eu", "policy", "plan", "-f", file)
+		wantSays(t, root.on("policy", "plan", "-f", file), exitDone, "replaces the local policy of the same name in region eu")
 	}
 	root.on("policy", "apply", "-f", limits).wants(t, exitDone, "")
-	root.awaitOutput(t, `ALARM policy: the root's policy replaces the local policy "day" of region eu`, "status")
+	wantInOutput(t, root.on("status").stdout, `ALARM policy: the root's policy replaces the local policy "day" of region eu`)
 }
 
 // A cluster that has policies and then becomes a region raises an alarm until they are declared local.
@@ -228,7 +280,8 @@ func TestClusterWithPoliciesBecomesRegion(t *testing.T) {
 	}
 	root.on("region", "add", "eu").wants(t, exitDone, "")
 	restart(root.devCluster.addresses())
-	eu.awaitOutput(t, "ALARM "+fsm.AlarmUndeclared, "status")
+	eu.awaitAlarm(fsm.AlarmUndeclared)
+	wantInOutput(t, eu.on("status").stdout, "ALARM "+fsm.AlarmUndeclared)
 	if r := eu.applyText(t, own, "--local"); r.code != exitDone || !contains(r.stdout, "applied") {
 		t.Fatalf("declaring the unchanged policy local: exit code %d:\n%s%s", r.code, r.stdout, r.stderr)
 	}
@@ -245,34 +298,24 @@ func TestDestroyedRegionReturns(t *testing.T) {
 	eu := root.withRegions("eu")[0]
 	eu.link.Cut(true)
 	destroy := []string{"region", "remove", "eu", "--destroyed", "--addr", root.addresses()}
-	// passTime steps the root's clock, so that the region has been silent for long enough.
-	passTime := func() {
-		node := root.members[0].server.Node()
-		if _, err := node.Propose(t.Context(), fsm.Step{To: node.ClusterTime() + 11_000}); err != nil {
-			t.Fatal(err)
-		}
-	}
 	for name, stdin := range map[string]io.Reader{"a pipe": strings.NewReader("y\n"), "a terminal": terminal{strings.NewReader("n\n")}} {
 		r := tkcoordStdin(t, stdin, destroy...)
 		wantRefusal(t, "on "+name, r, "cannot tell whether")
 		wantRefusal(t, "on "+name, r, "not confirmed")
 	}
-	within(t, "the region is declared destroyed", func() bool {
-		passTime() // each time, in case an exchange was in flight when the link was cut
-		return tkcoordStdin(t, terminal{strings.NewReader("y\n")}, destroy...).code == exitDone
-	})
+	wantSays(t, root.declareDestroyed("eu"), exitDone, "region eu is declared destroyed")
 	eu.link.Cut(false)
 	alarms := map[*realCluster]string{root: fsm.AlarmReturned, eu: fsm.AlarmDestroyed}
 	for c, kind := range alarms {
-		c.awaitOutput(t, "ALARM "+kind, "status")
-		c.awaitOutput(t, "ALARM", "region", "status")
-		c.awaitOutput(t, "tkcoord region add eu", "region", "status")
+		c.awaitAlarm(kind)
+		wantInOutput(t, c.on("status").stdout, "ALARM "+kind)
+		wantSays(t, c.awaitRefusal("was declared destroyed", "region", "status"), exitDone, "ALARM", "tkcoord region add eu")
 		if n := c.gauge(t, "tkcoord_alarms", kind); n != 1 {
 			t.Errorf("tkcoord_alarms of kind %s is %v, want 1", kind, n)
 		}
 	}
-	root.awaitOutput(t, "it is still running", "region", "clear-alarm", "eu")
-	root.awaitOutput(t, "this takes back region eu", "region", "add", "eu")
+	wantRefusal(t, "clear-alarm", root.on("region", "clear-alarm", "eu"), "it is still running")
+	wantSays(t, root.on("region", "add", "eu"), exitDone, "this takes back region eu")
 	for c, kind := range alarms {
 		within(t, "the alarm "+kind+" ends", func() bool { return c.gauge(t, "tkcoord_alarms", kind) == 0 })
 	}
@@ -318,7 +361,7 @@ func TestRegions(t *testing.T) {
 		if r := root.applyText(t, short); !strings.Contains(r.stdout, "warning: region eu has no credits for") {
 			t.Errorf("no warning of short windows:\n%s%s", r.stdout, r.stderr)
 		}
-		within(t, "the new policy is two levels down", func() bool { return paris.checkSyncedWithParent() == nil })
+		paris.awaitSynced()
 		res, err := paris.rateLimiter(0).Check(t.Context(), &throttlekitv1.CheckRequest{
 			Policy: "rate", Also: []*throttlekitv1.Part{{Policy: "login"}},
 		})
@@ -365,11 +408,21 @@ func slotsOverRegions(t *testing.T, eu, paris *realCluster) {
 	}
 	permit.Release()
 	var ids []string
-	within(t, "the permit is back, and a heartbeat keeps slots of two clusters", func() bool {
-		ids = []string{admit(paris, "own"), admit(paris, "one")}
-		res, err := paris.rateLimiter(0).Heartbeat(t.Context(), &throttlekitv1.HeartbeatRequest{LeaseIds: append(ids, "up.none")})
-		return err == nil && slices.Equal(res.LiveIds, ids) && slices.Equal(res.ReclaimedIds, []string{"up.none"})
+	var beat *throttlekitv1.HeartbeatResponse
+	// On a busy machine, the slots may expire before their heartbeat. Only such an attempt is repeated.
+	within(t, "the permit is back, and a heartbeat follows two slots in time", func() bool {
+		begin := time.Now()
+		id := admit(paris, "one")
+		if id == "" {
+			return false
+		}
+		ids = []string{admit(paris, "own"), id}
+		beat, err = paris.rateLimiter(0).Heartbeat(t.Context(), &throttlekitv1.HeartbeatRequest{LeaseIds: append(ids, "up.none")})
+		return time.Since(begin).Milliseconds() < int64(fsm.SlotTTL/2)
 	})
+	if err != nil || !slices.Equal(beat.LiveIds, ids) || !slices.Equal(beat.ReclaimedIds, []string{"up.none"}) {
+		t.Errorf("a heartbeat for slots of two clusters: got %v and %v, want %q live and up.none reclaimed", beat, err, ids)
+	}
 	if _, err := paris.rateLimiter(0).Release(t.Context(), &throttlekitv1.ReleaseRequest{LeaseId: ids[1]}); err != nil ||
 		admit(eu, "one") == "" {
 		t.Errorf("the slot is not free after its release: %v", err)

@@ -25,18 +25,7 @@ func TestHangup(t *testing.T) {
 		t.Helper()
 		before := len(n.out.String())
 		n.signal(syscall.SIGHUP)
-		within(t, "it says what was read", func() bool {
-			if n.gone() {
-				t.Fatalf("it ended: %v", n.state)
-			}
-			said := n.out.String()[before:]
-			for _, w := range want {
-				if !strings.Contains(said, w) {
-					return false
-				}
-			}
-			return true
-		})
+		wantInOutput(t, n.awaitOutput(before, `reload: SIGHUP.*\n`), want...)
 	}
 	hangup("certificates=unchanged")
 

@@ -59,13 +59,18 @@ func TestGracefulStop(t *testing.T) {
 	}
 	for i, n := range others {
 		want := int64(i + 1)
-		within(t, "the others grant", func() bool {
-			res, err := tkcoordv1.NewEdgeClient(dialPlain(t, n.cfg.GRPCAddress)).Exchange(t.Context(), &tkcoordv1.ExchangeRequest{
+		client := tkcoordv1.NewEdgeClient(dialPlain(t, n.cfg.GRPCAddress))
+		var res *tkcoordv1.ExchangeResponse
+		within(t, "the others reach the new leader", func() bool {
+			res, err = client.Exchange(t.Context(), &tkcoordv1.ExchangeRequest{
 				EdgeId: "e", Incarnation: 1, Seq: uint64(want),
 				LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "p", Key: "k", Need: want, Want: want}},
 			})
-			return err == nil && res.LeaseResponses[0].Granted == want
+			return !isLeaderMissed(err)
 		})
+		if err != nil || res.LeaseResponses[0].Granted != want {
+			t.Errorf("an exchange with %s: got %v and %v, want %d granted", n.cfg.Node.ID, res, err, want)
+		}
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -61,20 +62,23 @@ func newStandalone(t *testing.T, policies string, args ...string) *standaloneChi
 func (n *standaloneChild) startReady() {
 	n.t.Helper()
 	n.start()
-	n.awaitOutput(0, "\nready node=")
+	n.awaitOutput(0, `\nready node=`)
 }
 
-// awaitOutput waits until the node's output has all texts after its first offset bytes.
-func (n *standaloneChild) awaitOutput(offset int, texts ...string) {
-	n.t.Helper()
-	within(n.t, fmt.Sprintf("the node prints %q", texts), func() bool {
-		hasEnded, said := n.gone(), n.out.String()[offset:]
-		isComplete := !slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(said, text) })
-		if hasEnded && !isComplete {
-			n.t.Fatalf("the node ended before it printed %q", texts)
-		}
-		return isComplete
+// awaitOutput waits until the node's output after its first offset bytes matches a regular
+// expression, and returns that output.
+func (c *child) awaitOutput(offset int, pattern string) (said string) {
+	c.t.Helper()
+	expected := regexp.MustCompile(pattern)
+	within(c.t, "the node prints "+pattern, func() bool {
+		hasEnded := c.gone()
+		said = c.out.String()[offset:]
+		return hasEnded || expected.MatchString(said)
 	})
+	if !expected.MatchString(said) {
+		c.t.Fatalf("the node ended with %v before it printed %s", c.state, pattern)
+	}
+	return said
 }
 
 func (n *standaloneChild) writePolicies(text string) {
@@ -84,13 +88,14 @@ func (n *standaloneChild) writePolicies(text string) {
 	}
 }
 
-// reload replaces the policy file, sends SIGHUP, and waits until the node has logged the texts.
+// reload replaces the policy file, sends SIGHUP, waits until the node has logged the outcome, and
+// checks that it has logged the texts.
 func (n *standaloneChild) reload(policies string, texts ...string) {
 	n.t.Helper()
 	n.writePolicies(policies)
 	offset := len(n.out.String())
 	n.signal(syscall.SIGHUP)
-	n.awaitOutput(offset, texts...)
+	wantInOutput(n.t, n.awaitOutput(offset, `the policy file is (in force|refused).*\n`), texts...)
 }
 
 // token returns the generated token of a caller.
@@ -257,7 +262,7 @@ func TestStandalonePolicyFile(t *testing.T) {
 		n.wantRemaining("reports", remaining-1)
 		n.kill()
 		n.startReady()
-		n.awaitOutput(0, refused, c.reason)
+		wantInOutput(t, n.out.String(), refused, c.reason)
 		n.wantRemaining("reports", remaining-2)
 		remaining -= 2
 		d, _ := runDoctor(t, n.asOperator()...)

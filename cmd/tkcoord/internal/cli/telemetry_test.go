@@ -109,6 +109,7 @@ func TestOTLP(t *testing.T) {
 	for _, id := range []string{"n1", "n2", "n3"} {
 		n := newNode(t, id, "e2e", nodes...)
 		n.cfg.OTLP = server.OTLPConfig{Endpoint: c.at, Metrics: true, Traces: true}
+		n.cfg.Node.Heartbeat = steadyHeartbeat // The follower and the leader must keep their roles.
 		nodes = append(nodes, n.start())
 	}
 	bootstrapNodes(t, f.Policies, nodes...)
