@@ -161,7 +161,10 @@ func TestHoldsExpire(t *testing.T) {
 				t.Errorf("%d tokens are charged, want the estimates of %d calls", got, maxCalls)
 			}
 			for rule, policy := range map[string]string{"tokens": "chat-tokens", "calls": "chat-calls"} {
-				await(t, "the metric of "+policy+" counts the holds", func() bool { return g.expiredHolds(policy) == maxCalls })
+				await(t, "the metric of "+policy+" counts the holds", func() bool { return g.expiredHolds(policy) >= maxCalls })
+				if got := g.expiredHolds(policy); got != maxCalls {
+					t.Errorf("the metric of %s counts %d expired holds, want %d", policy, got, maxCalls)
+				}
 				if out := g.doctor(); !strings.Contains(out, `holds of the rule "`+rule+`" in the domain "llm" have expired`) {
 					t.Errorf("doctor does not name the rule %s:\n%s", rule, out)
 				}
