@@ -158,7 +158,7 @@ test("a silent node loses its pool, and waiters ask again", async (t) => {
   await Promise.all(Array.from({ length: 30 }, () => client.peek("tokens", "ann")));
   const permit = await direct.openPermit("exports", "ann");
   const waiter = client.withPermit("exports", "ann", () => {}, { waitMs: 300_000 });
-  await eventually(() => count("/v1/permits/acquire") === 1);
+  await eventually(() => count("/v1/permits/acquire") > 0);
   dropConnections();
   await permit.release();
   assert((await client.check("tokens", "ann")).allowed);

@@ -32,12 +32,14 @@ test("a reservation waits, and a cancelled one costs nothing", async () => {
 
 test("a late turn is not used", async () => {
   await client.pause("paced", "ann", 1);
+  let resumedAt = 0;
   const waiting = client.wait("paced", "ann", { maxWaitMs: Infinity }).then(({ wait }) => {
-    assert(Number(wait?.proceedByMs) > Date.now() - 500);
+    assert(Number(wait?.proceedByMs) > resumedAt);
   });
   await setTimeout(200);
   // The turn comes while the event loop is blocked.
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1800);
+  resumedAt = Date.now();
   await waiting;
 });
 
@@ -64,10 +66,11 @@ test("a cancelled wait is withdrawn", async (t) => {
   const calls = t.mock.method(Cluster.prototype, "call").mock;
   const controller = new AbortController();
   const waiting = client.wait("paced", "ann", { maxWaitMs: Infinity, signal: controller.signal });
-  await eventually(() => calls.callCount() === 2);
+  await eventually(() => calls.callCount() >= 2); // The second call and later ones are polls.
+  const sent = calls.callCount();
   controller.abort();
   await assert.rejects(waiting, /AbortError/);
-  await eventually(() => calls.callCount() === 3);
-  const withdrawn = (await calls.calls[2]?.result)?.body as api.CheckResponse;
+  await eventually(() => calls.callCount() > sent);
+  const withdrawn = (await calls.calls[sent]?.result)?.body as api.CheckResponse;
   assert.deepEqual([withdrawn.allowed, withdrawn.wait?.queued], [false, false]);
 });
