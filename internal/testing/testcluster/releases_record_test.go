@@ -15,11 +15,12 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-var record = flag.Bool("record", false, "add the data of the present version to "+releasesDir)
+var record = flag.Bool("record", false, "write the data of the present version to "+releasesDir+", unless it is released")
 
 // recordedPolicies are added after the recovery of the recorded root. Their rates refill too slowly to change a count during a test.
 const recordedPolicies = `version: 2
@@ -51,8 +52,13 @@ func TestRecordRelease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { recordRelease(t, dir) })
 	checkRelease(t, dir)
 	if *record && !t.Failed() {
-		// CopyFS overwrites no file, and the data of a published release must never change.
-		check(t, os.CopyFS(filepath.Join(releasesDir, presentRelease(t)), os.DirFS(dir)))
+		release := presentRelease(t)
+		if release != testenv.UnreleasedVersion(t) {
+			t.Logf("the data of %s is not recorded, because CHANGELOG.md does not call that version unreleased", release)
+			return
+		}
+		check(t, os.RemoveAll(filepath.Join(releasesDir, release)))
+		check(t, os.CopyFS(filepath.Join(releasesDir, release), os.DirFS(dir)))
 	}
 }
 
