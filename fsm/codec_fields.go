@@ -14,8 +14,8 @@ import (
 // rules of Format keep such a tag out of the log until all replicas know it.
 //
 // To add a field, declare the next free tag beside the encoder. Append the field at the end of the encoder,
-// and read it at the end of the decoder. Older data then still decodes, and so does newer data in which the
-// field is zero. appendSlot and reader.slot are a small example.
+// and read it at the end of the decoder, if reader.format has the field. Older data then still decodes, and so
+// does newer data in which the field is zero. appendSlot and reader.slot are a small example.
 //
 // An encoder or a decoder does not end its own list. appendCommand and withEndOfFields do that for all
 // commands, appendFramedRecord and loader.load for all records, and appendStructs and readStructs for the

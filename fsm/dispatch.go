@@ -149,22 +149,18 @@ func (r *reader) decodeCommand() (Command, error) {
 	return whole, r.err
 }
 
-// MinFormat returns the first log format that has the command c, and any command that c wraps.
-// Propose c only if the cluster version is at least that format.
+// MinFormat returns the first log format in which replicas can decode c, with the fields that it sets
+// and any command that it wraps. c must be valid. Propose c only if the cluster version is at least
+// that format.
 func MinFormat(c Command) Format {
-	if idem, ok := c.(*Idempotent); ok {
-		return max(commands[KindIdempotent].since, MinFormat(idem.Command))
+	for f := OldestFormat; f < NewestFormat; f++ {
+		r := reader{buf: appendCommand(nil, c), format: f, commands: &commands}
+		r.skip()
+		if r.err == nil {
+			return f
+		}
 	}
-	if b, ok := c.(*OnBehalf); ok {
-		return max(commands[KindOnBehalf].since, MinFormat(b.Command))
-	}
-	if s, ok := c.(*Sequenced); ok {
-		return max(commands[KindSequenced].since, MinFormat(s.Command))
-	}
-	if a, ok := c.(*Audited); ok && a.Command != nil {
-		return max(commands[KindAudited].since, MinFormat(a.Command))
-	}
-	return commands[c.kind()].since
+	return NewestFormat
 }
 
 // withDenials returns c with the given commandSpec.isUnchargedDenial.

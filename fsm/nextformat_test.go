@@ -45,6 +45,15 @@ func TestNextFormat(t *testing.T) {
 	}
 }
 
+// TestMinFormat checks that a command needs the first format that can decode it.
+func TestMinFormat(t *testing.T) {
+	for want, c := range map[Format]Command{OldestFormat: NewCheck("p", 1, "k"), nextFormat: UpgradeProbe{}} {
+		if got := MinFormat(c); got != want {
+			t.Errorf("MinFormat(%T) = %d, want %d", c, got, want)
+		}
+	}
+}
+
 func atOldest(t *testing.T) *Machine {
 	m := New()
 	var b Batch

@@ -18,7 +18,7 @@ import (
 // into snapshots, which are therefore equal on all replicas.
 //
 // A replica halts at a field that it does not know. A command with a policy that sets a new field therefore
-// needs a new log format; see MinFormat.
+// needs a new log format, and reader.policy must refuse the field in the older formats; see MinFormat.
 type policyMessage string
 
 // mustMarshal encodes a policy that has passed checkProposable.
