@@ -118,22 +118,6 @@ func (e *penaltyEngine) throughInterface() { e.m.counterOf(nil).count(nil) }`
 	}
 }
 
-// receiverName returns the name of the type of which f is a method, or "".
-func receiverName(f *types.Func) string {
-	receiver := f.Signature().Recv()
-	if receiver == nil {
-		return ""
-	}
-	of := receiver.Type()
-	if pointer, ok := of.(*types.Pointer); ok {
-		of = pointer.Elem()
-	}
-	if named, ok := of.(*types.Named); ok {
-		return named.Obj().Name()
-	}
-	return ""
-}
-
 func isPart(name string) bool {
 	return enginePrefixes[name] != "" || name == "charging" || name == "Keys" || name == "delegator"
 }

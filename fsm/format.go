@@ -20,11 +20,13 @@ import (
 //   - F1: Increase currentFormat by one, at most once per release.
 //   - F2: For a new command, set commandSpec.since. For a changed rule or an added field, declare a
 //     method on Format that names the change, like Format.shrinksGrants, and call it on the format
-//     of the entry that is being applied: Machine.format or reader.format. MinFormat must return the
-//     new format for a command that sets an added field. codec_fields.go and policy_codec.go explain
-//     how such a field is encoded.
+//     of the entry that is being applied: Machine.format or reader.format. The decoder must refuse an
+//     added field or value in the older formats, because MinFormat relies on that. codec_fields.go and
+//     policy_codec.go explain how such a field is encoded.
 //   - F3: State that the new format adds must stay zero, and must not be written to snapshots,
 //     until the cluster version has reached that format.
+//
+// testdata/formatN.list describes the encoding of format N, and a test fails if the code differs from it.
 type Format uint8
 
 // OldestFormat is the oldest log format that this release can read. It is the format of 0.1.0,

@@ -16,9 +16,9 @@ import (
 )
 
 // TestEncodings compares the encodings of commands, an entry and a snapshot with a golden file, so
-// that no encoding changes by accident. -update rewrites the file, but once a format has been
-// released, its file must never change: the log of every release must stay readable, and a changed
-// encoding is a new format with its own file.
+// that no encoding changes by accident. It pins what the encoders write in the oldest format, while
+// TestEncodingsOfEachFormat pins what the decoders accept. -record rewrites the file until that format
+// is released.
 func TestEncodings(t *testing.T) {
 	var out bytes.Buffer
 	show := func(name string, b []byte) { fmt.Fprintf(&out, "%s\n%s", name, hex.Dump(b)) }
@@ -142,7 +142,7 @@ func TestEncodings(t *testing.T) {
 	show("snapshot of a region", snapshot.Bytes())
 
 	const path = "testdata/format8.golden"
-	if *update {
+	if mayRecord(t, OldestFormat) {
 		if err := os.WriteFile(path, out.Bytes(), 0o644); err != nil {
 			t.Fatal(err)
 		}
@@ -152,6 +152,6 @@ func TestEncodings(t *testing.T) {
 		t.Fatal(err)
 	}
 	if out.String() != string(want) {
-		t.Errorf("%s: an encoding changed: %s", path, firstDifference(out.String(), string(want)))
+		t.Errorf("%s: an encoding changed: %s\n%s", path, firstDifference(out.String(), string(want)), formatAdvice)
 	}
 }
