@@ -65,8 +65,8 @@ func TestDenialsOfAllFrontEnds(t *testing.T) {
 	})
 }
 
-// A front end repeats its denial for up to a second, even if the log would now do more than deny the
-// request. Afterwards, and after a change of the key, it must decide like the reference again.
+// A front end repeats its denial for up to a second, even if the log would now do more than deny
+// the request. Afterwards, and after a change of the key, it must decide like the reference again.
 func TestRepeatedDenials(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -88,7 +88,7 @@ func TestRepeatedDenials(t *testing.T) {
 			w.sleep(denialLifetime + time.Millisecond)
 			w.charge(tested, check(1, s))
 
-			// An operator's block ends, and only a request that reaches the log begins the block of blockFor.
+			// After an operator's block, only a request that reaches the log begins another block.
 			s = subject{keyID: keyID{blocking, key}}
 			w.charge(other, check(4, s))
 			w.change(w.through(httpAPI), keyChange{action: blockAction, subject: s, duration: time.Second})

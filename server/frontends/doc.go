@@ -22,7 +22,8 @@
 //   - generated_test.go draws the operations, and faults_test.go injects the faults.
 //   - homes_test.go has the users who stay in a home region, travel, or use two regions at once.
 //   - fallbacks_test.go has the requests in a region that is cut off, and decides by fallbacks.
-//   - denials_test.go compares the lists of recent denials, and has cases for repeated and lost ones.
+//   - denials_test.go compares the lists of recent denials, and has written-out cases for repeated
+//     and lost denials.
 //   - waiting_test.go says which requests under a leaky bucket are drawn, and has written-out cases
 //     for the requests that wait in its queue.
 //   - directed_test.go has small cases that are written out. uncounted_test.go has one for keys beyond maxKeys,

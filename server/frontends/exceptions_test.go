@@ -24,9 +24,9 @@ var documentedDifferences = []*exception{
 		name: "docs/reference/policies.md#leakybucket", avoids: (*world).mayWait,
 	},
 	{
-		// A repeated denial has the reason and the numbers of the original one. The reference cannot
-		// know whether a node repeats a denial, so the generator avoids the requests for which the
-		// log might do more than deny them again. TestRepeatedDenials has written-out cases for those.
+		// A repeated denial has the reason and the numbers of the original one. The reference
+		// cannot know whether a node repeats a denial, so the generator avoids the requests for
+		// which the log might do more than deny them again. TestRepeatedDenials covers those.
 		name: "docs/reference/policies.md#repeated-denials",
 		excuses: func(m *mismatch) bool {
 			isAdmission := m.wantFields["allowed"] == true && !strings.Contains(m.wantFields.String(), "shadow=true")

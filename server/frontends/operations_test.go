@@ -79,8 +79,8 @@ func (w *world) charge(c call, q request) (fields, *receipt) {
 	w.catchUpFor(q)
 	o := observation{via: c.via, operation: "charge", request: q, mayBeCached: w.mayBeCached(q)}
 	want, v := w.decide(c.via, q)
-	// If a request has charged nothing, the cluster may decide its retry anew, at a time that the SDK
-	// chooses at random. TestLostDenials covers such requests.
+	// If a request has charged nothing, the cluster may decide its retry anew, at a time that the
+	// SDK chooses at random. TestLostDenials covers such requests.
 	c.losesResponse = c.losesResponse && want.hasChargedAnyPart()
 	homes := w.homesOf(q)
 	isFromHome, rootIndex := slices.Equal(homes, []site{c.via.site}), w.rootIndex()

@@ -211,7 +211,8 @@ func drawPolicy(rnd *rand.Rand, name string, kind limitKind) *policySpec {
 	return p
 }
 
-// leakyPeriod is the period of all leaky buckets, and exceeds their maxDelay.
+// leakyPeriod is the period of all leaky buckets. It is short, so that a drawn bucket is often
+// empty, and can take a request from any front end; see mayWait.
 const leakyPeriod = 2 * time.Second
 
 func drawLimit(rnd *rand.Rand, kind limitKind) *limitSpec {
