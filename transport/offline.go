@@ -74,9 +74,11 @@ func OpenOfflineStore(dir string, stopBefore uint64, log *slog.Logger) (_ *Offli
 	if err != nil {
 		return nil, err
 	}
-	if _, err := os.Stat(filepath.Join(dir, raftDirectory, store.BoltFileName)); err != nil {
-		// NB: this is checked first, because opening a missing log would create it.
+	// NB: this is checked first, because opening a missing log would create it.
+	if _, err := os.Stat(filepath.Join(dir, raftDirectory, store.BoltFileName)); errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("%s: %w: %w", dir, store.ErrIncomplete, err)
+	} else if err != nil {
+		return nil, err
 	}
 	r := &OfflineStore{dir: dir, log: log, StopBefore: stopBefore}
 	if err := r.open(); err != nil {

@@ -240,9 +240,11 @@ func tryEachNode[R any](
 		if !retryable || outcomeUnknown && e == retryUnsafe {
 			return zero, explainRPCError(ctx, addr, timeout, e, err)
 		}
+		described := describeRPCError(err)
 		failed.nodeResponded = failed.nodeResponded || why != ""
+		failed.nodeAdvised = failed.nodeAdvised || hasHint(described)
 		failed.maybeApplied = failed.maybeApplied || outcomeUnknown && e == retryDeduplicated
-		failed.add(addr, describeRPCError(err))
+		failed.add(addr, described)
 		if leader != "" {
 			queue = slices.Insert(queue, 0, leader)
 		}
@@ -255,6 +257,8 @@ func tryEachNode[R any](
 type unavailableError struct {
 	// nodeResponded is true if at least one node responded that it cannot serve at the moment.
 	nodeResponded bool
+	// nodeAdvised is true if at least one such response had advice.
+	nodeAdvised bool
 	// maybeApplied is true if an attempt of a retryDeduplicated RPC may have taken effect.
 	maybeApplied bool
 	addrs        []string
@@ -265,21 +269,34 @@ func (n *unavailableError) add(addr string, err error) {
 	n.addrs, n.errors = append(n.addrs, addr), append(n.errors, err)
 }
 
+// An addressGroup is a text with the addresses to which it applies.
+type addressGroup struct {
+	addrs []string
+	text  string
+}
+
+func (g addressGroup) String() string { return strings.Join(g.addrs, ", ") + ": " + g.text }
+
+// groupAddresses returns one group for each distinct text that textsOf returns for the errors of the
+// addresses, in the order of the addresses.
+func (n *unavailableError) groupAddresses(textsOf func(error) []string) (groups []addressGroup) {
+	for i, err := range n.errors {
+		for _, text := range textsOf(err) {
+			at := slices.IndexFunc(groups, func(g addressGroup) bool { return g.text == text })
+			if at < 0 {
+				at, groups = len(groups), append(groups, addressGroup{text: text})
+			}
+			groups[at].addrs = append(groups[at].addrs, n.addrs[i])
+		}
+	}
+	return groups
+}
+
 // Error lists the error of each address, without the hints; see withHints.
 func (n *unavailableError) Error() string {
-	var problems []string // in the order of the addresses, and without duplicates
-	addrsByProblem := make(map[string][]string)
-	for i, err := range n.errors {
-		withoutHints, _ := splitHints(err)
-		problem := withoutHints.Error()
-		if addrsByProblem[problem] == nil {
-			problems = append(problems, problem)
-		}
-		addrsByProblem[problem] = append(addrsByProblem[problem], n.addrs[i])
-	}
 	var parts []string
-	for _, problem := range problems {
-		parts = append(parts, strings.Join(addrsByProblem[problem], ", ")+": "+problem)
+	for _, g := range n.groupAddresses(func(err error) []string { return []string{messageWithoutHints(err)} }) {
+		parts = append(parts, g.String())
 	}
 	text := strings.Join(parts, "; ")
 	switch {
@@ -294,25 +311,28 @@ func (n *unavailableError) Error() string {
 	return text
 }
 
-// withHints returns n with the hints of all addresses, each of them once. If no address has a hint,
-// the result has general advice instead.
+// withHints returns n with the hints of all addresses, each of them once. A hint that does not apply to
+// all addresses names those to which it does. General advice is added if there is no specific advice.
 func (n *unavailableError) withHints() error {
-	var all []string
-	for _, err := range n.errors {
-		_, hints := splitHints(err)
-		all = append(all, hints...)
+	var hints []string
+	for _, g := range n.groupAddresses(hintsOf) {
+		if len(g.addrs) == len(n.addrs) {
+			hints = append(hints, g.text)
+		} else {
+			hints = append(hints, g.String())
+		}
 	}
 	switch {
-	case len(all) > 0:
-		return addHints(n, all...)
 	case n.maybeApplied: // Only the command knows how to find out what has happened.
-		return n
-	case !n.nodeResponded:
-		return hint(n, "is a node running there? use --addr for other nodes")
-	case len(n.addrs) > 1:
-		return hint(n, "tkcoord status shows more")
+	case !n.nodeResponded && len(hints) == 0:
+		hints = []string{"is a node running there? use --addr for other nodes"}
+	case n.nodeResponded && !n.nodeAdvised && len(n.addrs) > 1:
+		hints = slices.Insert(hints, 0, "tkcoord status shows more")
 	}
-	return n
+	if len(hints) == 0 {
+		return n
+	}
+	return hintedError{n, hints}
 }
 
 func (n *unavailableError) Unwrap() []error {

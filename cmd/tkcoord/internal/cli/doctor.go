@@ -145,8 +145,8 @@ func (d *diagnosis) pass(check, summary string) {
 
 // addError adds a failure for err. The advice is the hint of err, or fallback if err has none.
 func (d *diagnosis) addError(check, node string, err error, fallback string) {
-	if problem, hints := splitHints(err); len(hints) > 0 {
-		d.fail(check, node, problem.Error(), sentence(strings.Join(hints, "; ")))
+	if hints := hintsOf(err); len(hints) > 0 {
+		d.fail(check, node, messageWithoutHints(err), sentence(strings.Join(hints, "; ")))
 		return
 	}
 	d.fail(check, node, err.Error(), fallback)

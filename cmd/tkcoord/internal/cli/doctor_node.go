@@ -389,8 +389,8 @@ func (d *diagnosis) examineParent(ctx context.Context, o *serveOptions, timeout 
 	defer c.Close()
 	for _, address := range o.parent.addresses {
 		if _, err := c.connection(ctx, address); err != nil {
-			problem, _ := splitHints(err) // The hints name the flags of a client.
-			d.fail(checkParents, address, problem.Error(), "Check --parent and --parent-ca, and run tkcoord doctor refused at the parent.")
+			problem := messageWithoutHints(err) // The hints name the flags of a client.
+			d.fail(checkParents, address, problem, "Check --parent and --parent-ca, and run tkcoord doctor refused at the parent.")
 		}
 	}
 	if len(o.parent.addresses) > 0 {

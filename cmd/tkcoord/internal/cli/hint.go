@@ -27,7 +27,7 @@ func hint(err error, format string, args ...any) error {
 
 // addHints adds those hints to err that it does not have yet. All hints share one pair of parentheses.
 func addHints(err error, hints ...string) error {
-	problem, all := splitHints(err)
+	all := slices.Clone(hintsOf(err))
 	for _, h := range hints {
 		if !slices.Contains(all, h) {
 			all = append(all, h)
@@ -36,7 +36,7 @@ func addHints(err error, hints ...string) error {
 	if len(all) == 0 {
 		return err
 	}
-	return hintedError{problem, all}
+	return hintedError{wire.WithMessage(err, messageWithoutHints(err)), all}
 }
 
 // addDefaultHint adds general advice to err, unless err has more specific advice already.
@@ -48,19 +48,21 @@ func addDefaultHint(err error, h string) error {
 }
 
 // hasHint reports whether err or an error that it wraps has a hint.
-func hasHint(err error) bool {
-	_, ok := errors.AsType[hintedError](err)
-	return ok
+func hasHint(err error) bool { return len(hintsOf(err)) > 0 }
+
+// hintsOf returns the hints of the outermost hintedError in err, which include those of the errors
+// that it wraps.
+func hintsOf(err error) []string {
+	hinted, _ := errors.AsType[hintedError](err)
+	return hinted.hints
 }
 
-// splitHints returns err without its hints, and a copy of those hints. The first result wraps the
-// same errors as err.
-func splitHints(err error) (problem error, hints []string) {
+// messageWithoutHints returns the message of err without the result of hintsOf.
+func messageWithoutHints(err error) string {
 	hinted, ok := errors.AsType[hintedError](err)
 	if !ok {
-		return err, nil
+		return err.Error()
 	}
 	// An error that wraps hinted has copied its message, hints included.
-	message := strings.Replace(err.Error(), hinted.Error(), hinted.error.Error(), 1)
-	return wire.WithMessage(err, message), slices.Clone(hinted.hints)
+	return strings.Replace(err.Error(), hinted.Error(), hinted.error.Error(), 1)
 }

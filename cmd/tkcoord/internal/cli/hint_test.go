@@ -48,14 +48,14 @@ func TestHintsOfSeveralNodes(t *testing.T) {
 		want     string // A and B stand for the addresses.
 	}{
 		{"no advice", [2]error{refusal("election"), refusal("election")}, several + "A, B: election (tkcoord status shows more)"},
-		{"one node has advice", [2]error{refusal("election"), refusal("cut off", "wait")}, several + "A: election; B: cut off (wait)"},
+		{"one node has advice", [2]error{refusal("election"), refusal("cut off", "wait")}, several + "A: election; B: cut off (B: wait)"},
 		{
 			"the same advice", [2]error{refusal("cut off for 6s", "wait"), refusal("cut off for 7s", "wait")},
 			several + "A: cut off for 6s; B: cut off for 7s (wait)",
 		},
 		{
 			"partly the same advice", [2]error{refusal("cut off", "wait"), refusal("cut off", "check the disk", "wait")},
-			several + "A, B: cut off (wait; check the disk)",
+			several + "A, B: cut off (wait; B: check the disk)",
 		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -70,5 +70,16 @@ func TestHintsOfSeveralNodes(t *testing.T) {
 				t.Errorf("got %v, want %s", err, want)
 			}
 		})
+	}
+}
+
+// The advice about one mistyped address does not replace the advice about the nodes that have responded.
+func TestHintOfOneAddress(t *testing.T) {
+	failed := unavailableError{nodeResponded: true}
+	failed.add("A", errors.New("election"))
+	failed.add("B", hint(errors.New("no gRPC"), "check the port"))
+	const want = "no node can serve the request now: A: election; B: no gRPC (tkcoord status shows more; B: check the port)"
+	if got := failed.withHints().Error(); got != want {
+		t.Errorf("got %s, want %s", got, want)
 	}
 }

@@ -139,7 +139,7 @@ func TestStartErrorHints(t *testing.T) {
 		{"directory named timeout", errors.New("open log: /srv/timeout: input/output error"), ""},
 		{"cause that a library has formatted", fmt.Errorf("file resize error: %v", syscall.ENOSPC), "free some space"},
 	} {
-		_, hints := splitHints(explainStartError(tt.err))
+		hints := hintsOf(explainStartError(tt.err))
 		if got := strings.Join(hints, "; "); !strings.HasPrefix(got, tt.want) || (got == "") != (tt.want == "") {
 			t.Errorf("%s: the hint is %q, want one that begins with %q", tt.name, got, tt.want)
 		}
