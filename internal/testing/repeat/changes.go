@@ -125,7 +125,8 @@ type declaration struct {
 	names []string
 	// isTest is true for a function that `go test` runs: a test, a fuzz test or an example.
 	isTest bool
-	// fingerprint consists of the declaration's tokens, except for the name of a test.
+	// fingerprint consists of the declaration's tokens, except for the name of a test, and of the build
+	// constraint of its file.
 	fingerprint string
 	// uses is the set of the identifiers that occur in the declaration.
 	uses map[string]bool
@@ -158,7 +159,10 @@ func readDeclarations(root, dir string) (all []*declaration, err error) {
 	return all, nil
 }
 
-var testName = regexp.MustCompile(`^(Test|Fuzz|Example)($|\P{Ll})`)
+var (
+	testName        = regexp.MustCompile(`^(Test|Fuzz|Example)($|\P{Ll})`)
+	buildConstraint = regexp.MustCompile(`(?m)^//go:build .*`)
+)
 
 // parseDeclarations returns the declarations of one test file, without its imports.
 func parseDeclarations(file string, source []byte) (all []*declaration, err error) {
@@ -177,6 +181,7 @@ func parseDeclarations(file string, source []byte) (all []*declaration, err erro
 			d.isTest, start = true, f.Name.End()
 		}
 		d.scanTokens(source[positions.Position(start).Offset:positions.Position(node.End()).Offset])
+		d.fingerprint += string(buildConstraint.Find(source))
 		all = append(all, d)
 	}
 	return all, nil

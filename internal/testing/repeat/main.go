@@ -48,12 +48,15 @@ func main() {
 	os.Exit(1)
 }
 
+// maxTime is the greatest value of -time. It is less than the time after which .ci/run stops the step.
+const maxTime = time.Hour
+
 var errUsage = errors.New("wrong arguments")
 
 // run repeats the tests that args select in the repository at root, and writes a report to out.
 func run(ctx context.Context, root string, args []string, runs int, limit time.Duration, out io.Writer) error {
-	if runs < 1 || limit <= 0 {
-		return fmt.Errorf("%w: -runs and -time must be positive", errUsage)
+	if runs < 1 || limit <= 0 || limit > maxTime {
+		return fmt.Errorf("%w: -runs must be positive, and -time must be positive and at most %v", errUsage, maxTime)
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()

@@ -109,6 +109,11 @@ func TestSelectChanged(t *testing.T) {
 			},
 			want: "-tags slow ./a: TestC, ./a: TestB",
 		},
+		{
+			name:    "build constraint",
+			changes: files{"a/a_test.go": "//go:build slow\n\n" + oldTests},
+			want:    "-tags slow ./a: TestPlain TestHelper TestFake TestGolden",
+		},
 		{name: "another tag", changes: files{"a/b_test.go": "//go:build kubelet\n\npackage a\nfunc TestB() { b() }"}, leftOut: "TestB"},
 		{name: "another module", changes: files{"n/go.mod": "module n", "n/b/b_test.go": "package b\nfunc TestB() {}"}, leftOut: "TestB"},
 	} {
@@ -135,8 +140,8 @@ func TestWrongArguments(t *testing.T) {
 	root := newRepository(t, map[string]string{"a/a.go": "package a"})
 	for args, want := range map[string]string{
 		"":         "nothing has changed since main",
-		"mian":     `"mian" is no commit`,
-		"a":        `"a" is no commit`,
+		"mian":     `"mian" is not a commit`,
+		"a":        `"a" is not a commit`,
 		"main ./a": "one commit, or packages",
 		"./a":      "has tests",
 		"./b":      "not found",
@@ -210,11 +215,19 @@ func TestSchedule(t *testing.T) {
 	}
 }
 
-func TestSuiteThatNeverEndedIsNoSuccess(t *testing.T) {
-	now := time.Now()
-	s := &schedule{maxRuns: 1, deadline: now.Add(time.Minute), out: t.Output(), records: []*record{{suite: &suite{dir: "a"}}}}
-	s.finishRun(s.startRun(now), result{isCutShort: true}, time.Minute)
-	if err := s.writeSummary(); err == nil {
-		t.Error("writeSummary = nil, want an error")
+// A run that the deadline has stopped is harmless only if it is neither the first one nor much longer than the others.
+func TestRunThatIsCutShort(t *testing.T) {
+	for _, tt := range []struct {
+		completed int // the number of earlier runs, which took a minute each
+		duration  time.Duration
+		wantError bool
+	}{{0, time.Minute, true}, {1, 2 * time.Minute, false}, {1, 4 * time.Minute, true}} {
+		now := time.Now()
+		r := &record{suite: &suite{dir: "a"}, completed: tt.completed, spent: time.Duration(tt.completed) * time.Minute}
+		s := &schedule{maxRuns: 1, deadline: now.Add(time.Hour), out: t.Output(), records: []*record{r}}
+		s.finishRun(s.startRun(now), result{isCutShort: true}, tt.duration)
+		if err := s.writeSummary(); (err != nil) != tt.wantError {
+			t.Errorf("%+v: writeSummary = %v", tt, err)
+		}
 	}
 }

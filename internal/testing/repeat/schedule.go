@@ -85,10 +85,12 @@ type record struct {
 	// started counts all runs, completed those that were not cut short, and failed those that have failed.
 	started, completed, failed int
 	// running is the number of runs in progress, and spent is the total duration of the completed ones.
-	running        int
-	spent          time.Duration
-	failuresByTest map[string]int
-	skipped        []string
+	running int
+	spent   time.Duration
+	// longestCutShort is the duration of the longest run that the deadline has stopped, or 0.
+	longestCutShort time.Duration
+	failuresByTest  map[string]int
+	skipped         []string
 }
 
 // runSuites runs one suite after another, until no further run is due.
@@ -138,14 +140,14 @@ func (r *record) precedes(other *record) bool {
 func (r *record) meanDuration() time.Duration { return r.spent / time.Duration(max(1, r.completed)) }
 
 // timeoutOf returns the duration after which a run of r counts as hanging. The first run gets the default
-// of `go test`. Later runs get less, so that one which hangs usually fails before the deadline ends it.
+// of `go test`, and later runs get less.
 func (s *schedule) timeoutOf(r *record) time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if r.completed == 0 {
 		return 10 * time.Minute
 	}
-	return 2*time.Minute + 3*r.meanDuration()
+	return 2*time.Minute + 2*r.meanDuration()
 }
 
 // finishRun records the result of a run that startRun has returned, and prints its failure.
@@ -154,6 +156,7 @@ func (s *schedule) finishRun(r *record, result result, duration time.Duration) {
 	defer s.mu.Unlock()
 	r.running--
 	if result.isCutShort {
+		r.longestCutShort = max(r.longestCutShort, duration)
 		return
 	}
 	r.completed++
@@ -176,6 +179,7 @@ func (s *schedule) writeSummary() (err error) {
 	fmt.Fprintln(s.out)
 	var failed, unfinished int
 	for _, r := range s.records {
+		mean := r.meanDuration().Round(100 * time.Millisecond)
 		switch {
 		case r.completed == 0:
 			unfinished++
@@ -183,11 +187,17 @@ func (s *schedule) writeSummary() (err error) {
 		case r.failed > 0:
 			failed += r.failed
 			fmt.Fprintf(s.out, "FAIL %s: %d of %d runs failed\n", r.suite.title(), r.failed, r.completed)
+		case r.longestCutShort > time.Minute+2*r.meanDuration():
+			failed++
+			fmt.Fprintf(s.out, "FAIL %s: a run has not ended, although %d others took %v\n", r.suite.title(), r.completed, mean)
 		default:
-			fmt.Fprintf(s.out, "ok   %s: %d runs of %v\n", r.suite.title(), r.completed, r.meanDuration().Round(100*time.Millisecond))
+			fmt.Fprintf(s.out, "ok   %s: %d runs of %v\n", r.suite.title(), r.completed, mean)
 		}
 		for _, test := range slices.Sorted(maps.Keys(r.failuresByTest)) {
 			fmt.Fprintf(s.out, "     %s failed in %d runs\n", test, r.failuresByTest[test])
+		}
+		if r.longestCutShort > 0 {
+			fmt.Fprintf(s.out, "     a further run was stopped after %v\n", r.longestCutShort.Round(time.Second))
 		}
 		if len(r.skipped) > 0 {
 			fmt.Fprintf(s.out, "     skipped: %s\n", strings.Join(r.skipped, ", "))

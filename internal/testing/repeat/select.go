@@ -35,12 +35,12 @@ func selectPackages(ctx context.Context, root string, patterns []string) ([]*sui
 }
 
 // selectChanged returns the suites with the tests that were added or changed since a commit. As in the
-// gate, the tests with the build tag slow run apart from the others. selectChanged tells out about the
-// tests that it leaves out, because only the nightly run can build them.
+// gate, the tests with the build tag slow run apart from the others. selectChanged leaves out the tests
+// that the gate does not compile, and lists them in the report out.
 func selectChanged(ctx context.Context, root, commit string, out io.Writer) ([]*suite, error) {
 	title, err := outputOf(ctx, root, "git", "log", "-1", "--format=%h (%s)", "--end-of-options", commit+"^{commit}", "--")
 	if err != nil {
-		return nil, fmt.Errorf("%w: %q is no commit, and the name of a package begins with ./", errUsage, commit)
+		return nil, fmt.Errorf("%w: %q is not a commit, and the name of a package begins with ./", errUsage, commit)
 	}
 	tests, err := changedTests(ctx, root, commit)
 	if err != nil {

@@ -112,11 +112,13 @@ func parseOutput(root string, output []byte) (r result, err error) {
 		if e.Test != "" && (e.Action == "pass" || e.Action == "skip") {
 			isHarmless[e.Test] = true
 		}
-		isTopLevel := e.Test != "" && !strings.Contains(e.Test, "/")
-		if isTopLevel && e.Action == "skip" {
-			r.skipped = append(r.skipped, e.Test)
-		} else if isTopLevel && e.Action == "fail" {
-			r.failed = append(r.failed, e.Test)
+		test, _, isSubtest := strings.Cut(e.Test, "/")
+		switch {
+		case test == "":
+		case e.Action == "skip" && !isSubtest:
+			r.skipped = append(r.skipped, test)
+		case e.Action == "fail" && !slices.Contains(r.failed, test): // The deadline may come before the end of a subtest's parent.
+			r.failed = append(r.failed, test)
 		}
 	}
 	var failure strings.Builder
