@@ -365,7 +365,7 @@ func (a *AuditRecord) Batch() []KeyChange {
 	if a.batch == "" {
 		return nil
 	}
-	r := reader{buf: []byte(a.batch)}
+	r := readState([]byte(a.batch))
 	c := r.setKeys()
 	for i := range c.Changes {
 		c.Changes[i].Policy = c.PolicyOf(i)

@@ -43,7 +43,8 @@ func TestEncodingsOfEachFormat(t *testing.T) {
 	for f := OldestFormat; f <= currentFormat; f++ {
 		got, gated := source.describeFormat(f)
 		if mayRecord(t, f) {
-			if err := os.WriteFile(listPath(f), []byte(listHeader(f, testenv.UnreleasedVersion(t))+got.String()), 0o644); err != nil {
+			text := listHeader(f, testenv.UnreleasedVersion(t)) + listLegend + got.String()
+			if err := os.WriteFile(listPath(f), []byte(text), 0o644); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -66,6 +67,16 @@ func listPath(f Format) string { return fmt.Sprintf("testdata/format%d.list", f)
 func listHeader(f Format, version string) string {
 	return fmt.Sprintf("# Log format %d, which tkcoord %s introduces. TestEncodingsOfEachFormat derives this list.\n", f, version)
 }
+
+// listLegend follows the header of each list.
+const listLegend = `#
+# The first sections have the kinds of commands and records, the tags of optional fields, the values of
+# enumerations, flags and masks, the fields of a policy, and the limits that a replica checks.
+#
+# Each section "decoder" has the steps of one function that reads bytes, in their order. The steps are its
+# Go statements, with indentation for blocks, "while" and "for each" for loops, and values in place of
+# constants. Statements that read nothing, and branches for other formats, are left out.
+`
 
 // mayRecord reports whether the test must rewrite the files of a format. That needs -record, and a format that is new in the version
 // which the changelog calls unreleased.
@@ -145,9 +156,13 @@ func (l formatList) diff(want formatList) string {
 	return changes.String()
 }
 
-// dropLaterAdditions removes from the description of an older format, and from its list, what a later format may add or change.
-// A new value of an existing type and a new field of a policy need code that names them and depends on the format. Other additions
-// can be reached only through a command or a decoder, and those must be unchanged.
+// dropLaterAdditions removes from l, which describes an older format, and from that format's list want, the lines that a later
+// format may add or change. A name is gated if it occurs in code that depends on the format; see decoderPrinter.gated.
+//
+//   - A new section is dropped. Data can reach it only through a command or a decoder, and those must be unchanged.
+//   - A new tag, record, limit or table entry is dropped for the same reason.
+//   - A new value of an existing type, or a new field of a policy, is dropped only if it is gated. An unchanged decoder would accept it.
+//   - A gated value or limit is dropped on both sides, because it may differ between formats.
 func (l formatList) dropLaterAdditions(want formatList, gated map[string]bool) {
 	for title := range l {
 		switch kind := firstWord(title); {
@@ -171,7 +186,7 @@ func fieldKey(name string) string {
 	return "." + strings.ToLower(strings.ReplaceAll(strings.TrimSuffix(name, "_ms"), "_", ""))
 }
 
-// describeFormat returns the description of a format, and decoderPrinter.gated.
+// describeFormat returns the description of a format, and the set of the names that occur in code which depends on the format.
 func (p *program) describeFormat(f Format) (formatList, map[string]bool) {
 	l, printer := formatList{}, decoderPrinter{program: p, format: f, gated: map[string]bool{}}
 	for obj := range p.declarations {
@@ -287,7 +302,7 @@ func (l formatList) addDeclarations(p *program) {
 		named, _ := types.Unalias(c.Type()).(*types.Named)
 		switch name := typeName(c.Type()); {
 		case name == "Format", name == "Kind" && c.Pkg() == p.fsm, named != nil && named.Obj().Pkg().Name() == "mutant":
-			// These are no values within a command, and addCommands lists the kinds.
+			// Formats and mutants do not occur in commands, and addCommands lists the kinds.
 		case name == "fieldTag":
 			l.addf("tags", "%s = %s", c.Name(), c.Val())
 		case named != nil && isChecked[named] && !slices.Contains(quantities, name):

@@ -18,8 +18,8 @@ import (
 	"testing"
 )
 
-// This file reads the decoders from the source, for the lists of format_list_test.go. Examples could not replace it, because the
-// author of a new field would have to remember to add one.
+// This file reads the decoders from the source, for the lists of format_list_test.go. Encoded examples would not
+// suffice, because the author of a new field would have to remember to add one.
 
 // A program is the source of this package and of the packages of this module that it imports, except generated code and mutants.
 type program struct {
@@ -89,7 +89,7 @@ func loadProgram(t *testing.T) *program {
 			t.Fatal(err)
 		}
 		checked[pkg[0]], p.fsm = result, result
-		if result.Name() == "cow" { // The layout of the tables in memory is no part of a format.
+		if result.Name() == "cow" { // The layout of the tables in memory is not part of a format.
 			continue
 		}
 		for _, f := range files {
@@ -160,8 +160,9 @@ func (p *program) nameOf(obj types.Object) string {
 // readerTypes are the names of the types that hold undecoded bytes, in any package.
 var readerTypes = []string{"reader", "recordReader", "decoder", "zoneReader"}
 
-// isDecoder reports whether obj does nothing but decode. Those are the methods of a reader, the methods of a loader that get a reader,
-// the users of a reader in other packages, and the functions that decode numbers of the format with the package binary.
+// isDecoder reports whether all statements of obj belong in the list. That holds for the methods of a reader, the methods of a
+// loader that get a reader, the users of a reader in other packages, and the functions that decode numbers
+// of the format with the package binary.
 func (p *program) isDecoder(obj types.Object) bool {
 	n, receiver := p.declarations[obj], receiverName(obj)
 	if slices.Contains(readerTypes, receiver) || receiver == "loader" && takesReader(obj) || obj.Pkg() != p.fsm && p.usesReader(n) {

@@ -218,7 +218,7 @@ func (e *idempotencyEngine) checkQueue() error {
 // checkResponse returns an error if a stored response cannot be decoded, or if its times or its index
 // are impossible.
 func (e *idempotencyEngine) checkResponse(id string, a *storedResponse) error {
-	r := reader{buf: []byte(a.reply)}
+	r := readState([]byte(a.reply))
 	res := Result{First: new(FirstExecution)}
 	r.reply(&res)
 	switch {

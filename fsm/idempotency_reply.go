@@ -111,7 +111,7 @@ func (e *idempotencyEngine) replayResponse(a *storedResponse, res *Result) {
 
 // replayReply decodes a reply into res, which must be zero.
 func (e *idempotencyEngine) replayReply(reply []byte, res *Result) {
-	e.reader.buf, e.reader.err = reply, nil
+	e.reader.buf, e.reader.format, e.reader.err = reply, NewestFormat, nil
 	res.First = &allocFromSlab(&e.firsts, 1, 64)[0]
 	e.reader.reply(res)
 }

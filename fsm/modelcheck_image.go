@@ -149,7 +149,7 @@ func (e *tableSpec[V]) loadEncoded(m *Machine, encoded []byte) error {
 	}
 	cow.Clear(t)
 	l := loader{m: m, format: NewestFormat, kind: e.record}
-	for r := (reader{buf: encoded}); len(r.buf) > 0; {
+	for r := readState(encoded); len(r.buf) > 0; {
 		if kind, body := r.u8(), r.bytes(maxRecord); kind == e.record {
 			if err := l.load(kind, body); err != nil {
 				return err

@@ -70,7 +70,7 @@ func (m *Machine) Unpack(p Packed) error {
 	clear(m.orphans)
 	m.alarms = nil
 	l := loader{m: m, format: NewestFormat, records: make(map[uint32]int64)}
-	for r := (reader{buf: []byte(p.before + p.Escrows + p.after)}); len(r.buf) > 0; {
+	for r := readState([]byte(p.before + p.Escrows + p.after)); len(r.buf) > 0; {
 		if err := l.load(r.u8(), r.bytes(maxRecord)); err != nil {
 			return cmp.Or(r.err, err)
 		}

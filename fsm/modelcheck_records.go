@@ -252,7 +252,7 @@ func (img *RateStateImage) key(m *Machine) []byte { return m.tableKey(img.States
 func (img *RateStateImage) exists() bool { return img.Exists }
 
 func (img *RateStateImage) load(m *Machine, c *rateState) error {
-	r := reader{buf: img.State}
+	r := readState(img.State)
 	*c = r.rateState(img.StatesID)
 	return r.err
 }

@@ -25,6 +25,10 @@ type reader struct {
 	part requestedPart
 }
 
+// readState returns a reader for encoded bytes within the state, such as a stored response. Those bytes
+// may come from any format, and the newest format accepts everything that an older one can have written.
+func readState(buf []byte) reader { return reader{buf: buf, format: NewestFormat} }
+
 // fail records that the data is corrupt, unless an earlier error is already recorded.
 func (r *reader) fail(what string) {
 	if r.err == nil {

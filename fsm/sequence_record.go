@@ -108,7 +108,7 @@ func (b *storedBatch) find(position int) (_ storedItem, ok bool) {
 	if position >= b.end { // The items of a batch usually arrive once, and in order.
 		return storedItem{}, false
 	}
-	for r := (reader{buf: b.items}); len(r.buf) > 0; {
+	for r := readState(b.items); len(r.buf) > 0; {
 		if item := r.storedItem(); item.position == position {
 			return item, true
 		}
@@ -148,9 +148,9 @@ func (r *reader) sequence() *sequence {
 // decodeBatch returns a batch with a copy of the encoded items. It fails if an item is malformed.
 func decodeBatch(number uint64, items []byte) (storedBatch, error) {
 	b := storedBatch{number: number}
-	for r := (reader{buf: items}); len(r.buf) > 0; {
+	for r := readState(items); len(r.buf) > 0; {
 		item := r.storedItem()
-		reply, res := reader{buf: item.reply}, Result{First: new(FirstExecution)}
+		reply, res := readState(item.reply), Result{First: new(FirstExecution)}
 		reply.reply(&res)
 		if len(reply.buf) > 0 {
 			reply.fail("bytes follow a reply")

@@ -160,8 +160,10 @@ func (p *Proposer) encode(f fsm.Format, cmd fsm.Command) ([]byte, error) {
 	if err := cmd.Validate(); err != nil {
 		return nil, err
 	}
-	if since := fsm.MinFormat(cmd); since > f {
-		return nil, fmt.Errorf("%T needs cluster version %d, the cluster has %d: %w", cmd, since, f, ErrClusterVersion)
+	if f < fsm.NewestFormat { // MinFormat encodes and decodes the command, which is necessary only during an upgrade.
+		if since := fsm.MinFormat(cmd); since > f {
+			return nil, fmt.Errorf("%T needs cluster version %d, the cluster has %d: %w", cmd, since, f, ErrClusterVersion)
+		}
 	}
 	encoded := f.Encode(cmd)
 	limit := p.cfg.MaxBytes
