@@ -136,13 +136,12 @@ func TestGossipFindsOthers(t *testing.T) {
 	}
 }
 
-// The test runs on virtual time, because a node that stalls is declared dead before it can leave.
-func TestGossipDeadAndLeft(t *testing.T) { synctest.Test(t, testGossipDeadAndLeft) }
-
-func testGossipDeadAndLeft(t *testing.T) {
+// newVirtualNetwork returns a function that starts a node with quickGossipConfig on a new host of one
+// network in memory. It is for tests on virtual time, in which no probe times out because the machine is busy.
+func newVirtualNetwork(t *testing.T) (start func(id string, join ...string) testGossip) {
 	t.Cleanup(func() { time.Sleep(time.Minute) }) // Goroutines of memberlist outlast Close until their timers expire.
 	network, hosts := memnet.New(memnet.Config{}), 0
-	start := func(id string, join ...string) testGossip {
+	return func(id string, join ...string) testGossip {
 		hosts++
 		cfg, ip := quickGossipConfig(id, join...), fmt.Sprint("127.0.0.", hosts)
 		cfg.Bind = ip + ":7702"
@@ -157,6 +156,13 @@ func testGossipDeadAndLeft(t *testing.T) {
 		}
 		return startGossip(t, cfg)
 	}
+}
+
+// The test runs on virtual time, because a node that stalls is declared dead before it can leave.
+func TestGossipDeadAndLeft(t *testing.T) { synctest.Test(t, testGossipDeadAndLeft) }
+
+func testGossipDeadAndLeft(t *testing.T) {
+	start := newVirtualNetwork(t)
 	a := start("a")
 	b := start("b", a.Address())
 	c := start("c", a.Address())
@@ -329,12 +335,15 @@ func TestGossipOtherClusterFoundLater(t *testing.T) {
 	}
 }
 
-func TestGossipRefusesSameID(t *testing.T) {
-	t.Parallel() // it mostly waits
-	a := startGossip(t, testGossipConfig("a"))
-	b := startGossip(t, testGossipConfig("b", a.Address()))
+// The test runs on virtual time, because a duplicate that stalls during its probes looks like a node that has moved.
+func TestGossipRefusesSameID(t *testing.T) { synctest.Test(t, testGossipRefusesSameID) }
+
+func testGossipRefusesSameID(t *testing.T) {
+	start := newVirtualNetwork(t)
+	a := start("a")
+	b := start("b", a.Address())
 	rafttest.PollUntil(t, "a and b", func() bool { return a.sees("a", "b") && b.sees("a", "b") })
-	impostor := startGossip(t, testGossipConfig("a", a.Address()))
+	impostor := start("a", a.Address())
 	for _, g := range []testGossip{a, impostor} {
 		g.expectOneLine(t, "ERROR", "two nodes have one id", a.Address(), impostor.Address())
 	}
