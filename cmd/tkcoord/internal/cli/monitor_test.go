@@ -104,6 +104,12 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 		}
 	}
 	c.check(1, "api", "bob")
+	// Denials are ordered by the time of the node that has recorded them, and the next one must be the last.
+	var checkedAt clock.Millis
+	for _, m := range c.members {
+		checkedAt = max(checkedAt, m.server.Node().ClusterTime())
+	}
+	within(t, "the clock has advanced", func() bool { return c.members[1].server.Node().ClusterTime() > checkedAt })
 	for i := range 2 { // the second finds no slot
 		if _, err := c.rateLimiter(i).Admit(t.Context(), &throttlekitv1.AdmitRequest{Policy: "jobs", Key: "cem"}); err != nil {
 			t.Fatal(err)
