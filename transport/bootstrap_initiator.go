@@ -148,15 +148,18 @@ type timedPromise struct {
 // each other in gossip. If the named nodes already form one cluster, it returns that cluster.
 func (r *initiator) collectPromises(ctx context.Context) (BootstrapResult, error) {
 	timeout := prepareTimeout
-	if end, ok := ctx.Deadline(); ok { // NB: time out first, so the caller learns which node is missing
-		timeout = min(timeout, time.Until(end)*3/4)
+	if deadline, ok := ctx.Deadline(); ok { // NB: time out first, so the caller learns which node is missing
+		timeout = min(timeout, time.Until(deadline)*3/4)
 	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	end := time.Now().Add(timeout)
+	ctx, cancel := context.WithDeadline(ctx, end)
 	defer cancel()
 	var pending error
 	for {
 		unreachable := r.prepareAll(ctx)
-		if ctx.Err() != nil && pending != nil { // the last round was interrupted, so report the previous one
+		// NB: A call can fail at the deadline before the timer of ctx has fired.
+		wasInterrupted := ctx.Err() != nil || !time.Now().Before(end)
+		if wasInterrupted && pending != nil { // The errors of this round would blame nodes that do respond.
 			return BootstrapResult{}, pending
 		}
 		if done := r.existingCluster(); done.AlreadyExisted {

@@ -1,13 +1,16 @@
 package transport
 
 import (
+	"context"
 	"errors"
+	"fmt"
 	"net"
 	"os"
 	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -193,5 +196,43 @@ func TestDefaultStateBudgetSuitsTheSmallestNode(t *testing.T) {
 	c.bootstrapWith(f)
 	if _, got := c.nodes[0].replica.StateBytes(); got != memory.StateBudgetFor(2<<30) {
 		t.Errorf("the state budget is %d bytes, want that of a node with 2 GiB", got)
+	}
+}
+
+// peersSlowAfterOneRound refuses connections at the address "absent". At any other address it responds
+// once, and then fails at the caller's deadline without waiting for the context's timer, as a dialer can.
+type peersSlowAfterOneRound struct {
+	Peers
+	hasResponded bool
+}
+
+func (p *peersSlowAfterOneRound) PrepareBootstrap(ctx context.Context, address string, _ PrepareRequest) (Promise, error) {
+	switch {
+	case address == "absent":
+		return Promise{}, errDown
+	case !p.hasResponded:
+		p.hasResponded = true
+		return Promise{LogVersion: uint32(fsm.NewestFormat)}, nil
+	}
+	deadline, _ := ctx.Deadline()
+	time.Sleep(time.Until(deadline))
+	return Promise{}, context.DeadlineExceeded
+}
+
+// The error of a bootstrap does not blame a node whose last call was only cut short by the deadline.
+func TestBootstrapBlamesOnlyTheAbsentNode(t *testing.T) {
+	for range 100 { // The call and the context's timer end at the same instant, in either order.
+		synctest.Test(t, func(t *testing.T) {
+			n := &Node{peers: &peersSlowAfterOneRound{}}
+			n.cfg.Clocks.Monotonic = func() clock.Nanos { return 0 }
+			n.running.Store(true)
+			r := &initiator{n: n, named: []string{"absent", "running"}, promises: map[string]timedPromise{}, contacted: map[string]bool{}}
+			ctx, cancel := context.WithTimeout(t.Context(), peerTimeout)
+			defer cancel()
+			_, err := r.collectPromises(ctx)
+			if text := fmt.Sprint(err); !strings.Contains(text, "absent does not answer") || strings.Contains(text, "running") {
+				t.Fatalf("got %v, want an error that names only the absent node", err)
+			}
+		})
 	}
 }

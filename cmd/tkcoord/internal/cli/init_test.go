@@ -76,11 +76,12 @@ func TestInitWithoutOne(t *testing.T) {
 	nodes := []*realNode{newNode(t, "a", "e2e").start(), newNode(t, "b", "e2e").start()}
 	t.Cleanup(func() { stopAll(nodes) })
 	a, b := nodes[0].cfg.GRPCAddress, nodes[1].cfg.GRPCAddress
-	// The node responds only shortly before the command's deadline, which a busy machine may miss.
+	// The node responds only shortly before the command's deadline, which a busy machine may miss. On
+	// such a machine, the other node may also miss the second that it has for its response.
 	var refused result
-	within(t, "the node responds before the deadline", func() bool {
+	within(t, "both nodes respond in time", func() bool {
 		refused = tkcoord(t, "init", a, b, "127.0.0.1:1", "--timeout", "6s")
-		return !strings.Contains(refused.stderr, "no answer in")
+		return !strings.Contains(refused.stderr, "no answer in") && !strings.Contains(refused.stderr, "deadline exceeded")
 	})
 	refused.wants(t, exitFailed,
 		`tkcoord: init: no cluster was bootstrapped: 127.0.0.1:1 does not answer \(connection refused\): start the node `+
