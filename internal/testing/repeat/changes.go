@@ -31,7 +31,9 @@ func changedTests(ctx context.Context, root, commit string) ([]*declaration, err
 		return nil, err
 	}
 	hasNewData := make(map[string]bool) // It has a key for each directory in which a test may have changed.
+	isChanged := make(map[string]bool)
 	for _, p := range paths {
+		isChanged[p] = true
 		if dir, _, isData := strings.Cut("./"+p, "/testdata/"); isData {
 			hasNewData[path.Clean(dir)] = true
 		} else if isTestFile(p) && !hasNewData[path.Dir(p)] {
@@ -45,7 +47,7 @@ func changedTests(ctx context.Context, root, commit string) ([]*declaration, err
 			return nil, err
 		}
 		tests = append(tests, affectedTests(all, func(d *declaration) bool {
-			isNew := slices.Contains(paths, d.file) && !oldFingerprints[d.fingerprint]
+			isNew := isChanged[d.file] && !oldFingerprints[d.fingerprint]
 			return isNew || d.mentionsTestdata && hasNewData[dir]
 		})...)
 	}
@@ -96,39 +98,57 @@ func fingerprintsAt(ctx context.Context, root, commit string, paths []string) (m
 // affectedTests returns the tests among a package's declarations that have changed, or that use a
 // declaration that has.
 func affectedTests(all []*declaration, hasChanged func(*declaration) bool) (tests []*declaration) {
-	isAffected := make(map[*declaration]bool)
-	var affectedNames []string
-	for isGrowing := true; isGrowing; {
-		isGrowing = false
-		for _, d := range all {
-			usesAffected := slices.ContainsFunc(affectedNames, func(name string) bool { return d.uses[name] })
-			if !isAffected[d] && (usesAffected || hasChanged(d)) {
-				isAffected[d], isGrowing = true, true
-				affectedNames = append(affectedNames, d.names...)
-			}
+	byName := make(map[string][]*declaration)
+	for _, d := range all {
+		for _, name := range d.names {
+			byName[name] = append(byName[name], d)
 		}
 	}
-	// These two functions run before every test.
-	affectsAll := slices.Contains(affectedNames, "TestMain") || slices.Contains(affectedNames, "init")
+	runBeforeEachTest := slices.Concat(byName["TestMain"], byName["init"])
 	for _, d := range all {
-		if d.isTest && (affectsAll || isAffected[d]) {
+		if d.isTest && slices.ContainsFunc(reachableFrom(append([]*declaration{d}, runBeforeEachTest...), byName), hasChanged) {
 			tests = append(tests, d)
 		}
 	}
 	return tests
 }
 
+// reachableFrom returns the roots, and the declarations that the roots use directly or indirectly. A method
+// counts as used if both its name and its type are. For an exported method the type suffices, because the
+// product calls the methods of a fake through an interface.
+func reachableFrom(roots []*declaration, byName map[string][]*declaration) []*declaration {
+	reached := slices.Clone(roots)
+	isReached, isUsed := make(map[*declaration]bool), make(map[string]bool)
+	for i := 0; i < len(reached); i++ {
+		for name := range reached[i].uses {
+			if isUsed[name] {
+				continue
+			}
+			isUsed[name] = true
+			for _, d := range byName[name] {
+				hasUnusedName := d.isMethod && slices.ContainsFunc(d.names, func(name string) bool { return !isUsed[name] })
+				if !isReached[d] && !hasUnusedName {
+					isReached[d], reached = true, append(reached, d)
+				}
+			}
+		}
+	}
+	return reached
+}
+
 // A declaration is a function, a method, or a group of constants, types or variables at the top level of a test file.
 type declaration struct {
 	file string // a slash-separated path from the top directory
-	// names has the identifiers by which other declarations use this one. A test has exactly one.
-	names []string
+	// names has the identifiers by which other declarations use this one. A test has exactly one. A method
+	// has the name of its type and, unless the method is exported, its own name after a period.
+	names    []string
+	isMethod bool
 	// isTest is true for a function that `go test` runs: a test, a fuzz test or an example.
 	isTest bool
 	// fingerprint consists of the declaration's tokens, except for the name of a test, and of the build
 	// constraint of its file.
 	fingerprint string
-	// uses is the set of the identifiers that occur in the declaration.
+	// uses is the set of the identifiers that occur in the declaration, each with the period that precedes it, if any.
 	uses map[string]bool
 	// mentionsTestdata is true if a string in the declaration contains "testdata".
 	mentionsTestdata bool
@@ -177,8 +197,11 @@ func parseDeclarations(file string, source []byte) (all []*declaration, err erro
 			continue
 		}
 		start := node.Pos()
-		if f, ok := node.(*ast.FuncDecl); ok && f.Recv == nil && testName.MatchString(f.Name.Name) && f.Name.Name != "TestMain" {
-			d.isTest, start = true, f.Name.End()
+		if f, ok := node.(*ast.FuncDecl); ok {
+			d.isMethod = f.Recv != nil
+			if !d.isMethod && testName.MatchString(f.Name.Name) && f.Name.Name != "TestMain" {
+				d.isTest, start = true, f.Name.End()
+			}
 		}
 		d.scanTokens(source[positions.Position(start).Offset:positions.Position(node.End()).Offset])
 		d.fingerprint += string(buildConstraint.Find(source))
@@ -191,10 +214,12 @@ func parseDeclarations(file string, source []byte) (all []*declaration, err erro
 func declaredNames(node ast.Decl) (names []string) {
 	switch node := node.(type) {
 	case *ast.FuncDecl:
-		names = append(names, node.Name.Name)
-		// The product calls the exported methods of a fake through an interface. Tests name only its type.
-		if node.Recv != nil && node.Name.IsExported() {
-			names = append(names, receiverName(node.Recv.List[0].Type))
+		if node.Recv == nil {
+			return []string{node.Name.Name}
+		}
+		names = append(names, receiverName(node.Recv.List[0].Type))
+		if !node.Name.IsExported() {
+			names = append(names, "."+node.Name.Name)
 		}
 	case *ast.GenDecl:
 		for _, spec := range node.Specs {
@@ -226,16 +251,21 @@ func (d *declaration) scanTokens(source []byte) {
 	var s scanner.Scanner
 	s.Init(token.NewFileSet().AddFile(d.file, -1, len(source)), source, nil, 0)
 	var tokens []string
+	previous := token.ILLEGAL
 	for _, kind, text := s.Scan(); kind != token.EOF; _, kind, text = s.Scan() {
 		switch kind {
 		case token.COMMA, token.SEMICOLON: // They come and go with line breaks.
 			continue
 		case token.IDENT:
-			d.uses[text] = true
+			if previous == token.PERIOD {
+				d.uses["."+text] = true
+			} else {
+				d.uses[text] = true
+			}
 		case token.STRING:
 			d.mentionsTestdata = d.mentionsTestdata || strings.Contains(text, "testdata")
 		}
-		tokens = append(tokens, kind.String(), text)
+		tokens, previous = append(tokens, kind.String(), text), kind
 	}
 	d.fingerprint = strings.Join(tokens, " ")
 }

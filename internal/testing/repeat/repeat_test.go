@@ -59,8 +59,8 @@ func writeFiles(t *testing.T, root string, files map[string]string) {
 }
 
 const oldTests = `package a
-func TestPlain(t *T) { check(1, 2) }
-func TestHelper(t *T) { start() }
+func TestPlain(t *T) { check(1, 2); other.Read(); other.stop(); other.start() }
+func TestHelper(t *T) { start().stop() }
 func TestFake(t *T) { serve(&fake{}) }
 func TestGolden(t *T) { read("testdata/golden") }
 `
@@ -69,7 +69,9 @@ const oldHelpers = `package a
 const timeout = 5
 type fake struct{}
 func (f *fake) Read() { sleep(1) }
-func start() { wait() }
+type node struct{}
+func (n *node) stop() { sleep(3) }
+func start() *node { wait() }
 func wait() { sleep(timeout) }
 `
 
@@ -95,6 +97,7 @@ func TestSelectChanged(t *testing.T) {
 		},
 		{name: "constant of a helper's helper", changes: files{"a/helpers_test.go": edit(oldHelpers, "5", "6")}, want: "./a: TestHelper"},
 		{name: "method of a fake", changes: files{"a/helpers_test.go": edit(oldHelpers, "(1)", "(2)")}, want: "./a: TestFake"},
+		{name: "method of a helper", changes: files{"a/helpers_test.go": edit(oldHelpers, "(3)", "(4)")}, want: "./a: TestHelper"},
 		{name: "testdata", changes: files{"a/testdata/golden": "new"}, want: "./a: TestGolden"},
 		{
 			name:    "TestMain",
