@@ -52,6 +52,8 @@ func TestDiskAndParentRulesAgree(t *testing.T) {
 	full, unlinked := c.followers(leader)[0], c.followers(leader)[1]
 	disks[full.cfg.ID].available.Store(noSpace)
 	c.awaitDiskAlarm(full, true)
+	// The disk is only low as long as the reserve file exists, which the node gives up at its next append.
+	eventually(t, "the disk is full", func() bool { return full.disk.status().Level == DiskFull })
 	c.awaitAddresses()
 	for n, want := range map[*testNode]bool{unlinked: true, full: false} {
 		if got := leader.hasRoomToLead(t.Context(), n.cfg.ID); got != want {
