@@ -13,6 +13,7 @@ const announceDelay = 25 * time.Millisecond
 
 // A RaftState is the part of *raft.Raft that a Transport reads.
 type RaftState interface {
+	AppliedIndex() uint64
 	CommitIndex() uint64
 	CurrentTerm() uint64
 	State() raft.RaftState

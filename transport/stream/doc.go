@@ -10,8 +10,8 @@
 //
 // Start reading at layer.go. hello.go has the wire format of the handshake, handshake.go its rules,
 // transport.go the corrections to hashicorp/raft's own transport, and commits.go the messages that
-// tell followers the commit index. inbound.go lets a follower refuse entries, and catchup.go tells
-// the leader which entries its followers still need.
+// tell followers the commit index. inbound.go lets a follower refuse entries and discard old
+// snapshots, and catchup.go tells the leader which entries its followers still need.
 //
 // This package is not a stable API.
 package stream

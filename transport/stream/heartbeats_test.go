@@ -10,6 +10,7 @@ import (
 // A fixedState is a Raft in term 2.
 type fixedState raft.RaftState
 
+func (fixedState) AppliedIndex() uint64    { return 0 }
 func (fixedState) CommitIndex() uint64     { return 0 }
 func (fixedState) CurrentTerm() uint64     { return 2 }
 func (s fixedState) State() raft.RaftState { return raft.RaftState(s) }

@@ -1,6 +1,11 @@
 package stream
 
-import "github.com/hashicorp/raft"
+import (
+	"errors"
+	"io"
+
+	"github.com/hashicorp/raft"
+)
 
 // An AppendFilter sees each AppendEntries request from a leader, other than a heartbeat, before
 // Raft does. It may change the request. If it returns an error, Raft never sees the request, and
@@ -22,17 +27,67 @@ func (t *Transport) passInbound() {
 		case <-t.closed:
 			return
 		}
-		req, isAppend := rpc.Command.(*raft.AppendEntriesRequest)
-		if f := t.filter.Load(); isAppend && f != nil {
-			if err := (*f)(req); err != nil {
+		switch req := rpc.Command.(type) {
+		case *raft.AppendEntriesRequest:
+			if err := t.filterAppend(req); err != nil {
 				rpc.Respond(&raft.AppendEntriesResponse{}, err)
 				continue
 			}
+		case *raft.InstallSnapshotRequest:
+			if isRedundant, err := t.screenSnapshot(req); isRedundant || err != nil {
+				go discardSnapshot(rpc, req.Term, err) // ends at the latest when the connection is closed
+				continue
+			}
 		}
-		select {
-		case t.inbound <- rpc:
-		case <-t.closed:
+		if !t.deliver(rpc) {
 			return
 		}
 	}
+}
+
+// deliver waits until Raft's main loop has taken rpc. It returns false if the Transport is closed first.
+func (t *Transport) deliver(rpc raft.RPC) bool {
+	select {
+	case t.inbound <- rpc:
+		return true
+	case <-t.closed:
+		return false
+	}
+}
+
+func (t *Transport) filterAppend(req *raft.AppendEntriesRequest) error {
+	if f := t.filter.Load(); f != nil {
+		return (*f)(req)
+	}
+	return nil
+}
+
+var errDetached = errors.New("the node is starting or stopping")
+
+// screenSnapshot reports whether this node has already applied all entries of a snapshot from the
+// current leader. That happens if the request was delayed, or if the leader missed the responses to
+// its later entries. Only passInbound may call screenSnapshot.
+//
+// hashicorp/raft installs every snapshot, and then applies the entries after it once more. Until
+// it has done so, reads see an earlier state than before. If the node has trimmed those entries
+// from its log, Raft panics with "log not found".
+func (t *Transport) screenSnapshot(req *raft.InstallSnapshotRequest) (isRedundant bool, err error) {
+	// NB: the previous request may still raise the applied index. The main loop has finished that
+	// request when it takes the next one, and it rejects a request without a command silently.
+	if !t.deliver(raft.RPC{RespChan: make(chan raft.RPCResponse, 1)}) {
+		return false, raft.ErrTransportShutdown
+	}
+	r := t.commits.attachedRaft()
+	if r == nil {
+		return false, errDetached
+	}
+	return req.Term >= r.CurrentTerm() && req.LastLogIndex <= r.AppliedIndex(), nil
+}
+
+// discardSnapshot reads a snapshot to its end, and then responds with refusal. If refusal is nil,
+// it reports success instead, so that the leader of term continues with the entries after the snapshot.
+func discardSnapshot(rpc raft.RPC, term uint64, refusal error) {
+	_, err := io.Copy(io.Discard, rpc.Reader)
+	err = errors.Join(refusal, err)
+	rpc.Respond(&raft.InstallSnapshotResponse{Term: term, Success: err == nil}, err)
 }

@@ -28,6 +28,8 @@ import (
 //   - It keeps heartbeats that depose a leader from racing with that leader; see
 //     [Transport.SetHeartbeatHandler].
 //   - It passes AppendEntries requests through a filter; see [AppendFilter].
+//   - It keeps Raft from installing a snapshot whose entries this node has already applied; see
+//     screenSnapshot.
 //   - It records which followers are catching up from a snapshot; see [Transport.CatchingUp].
 type Transport struct {
 	*raft.NetworkTransport
@@ -92,8 +94,8 @@ func NewTransport(s *Layer, addresses raft.ServerAddressProvider, log *slog.Logg
 }
 
 // Attach gives t the state of r, the Raft that uses t. Until then, followers learn the commit index
-// only with the next entry or after raft.Config.CommitTimeout, and all heartbeats wait for Raft's
-// main loop.
+// only with the next entry or after raft.Config.CommitTimeout, all heartbeats wait for Raft's main
+// loop, and snapshots are refused.
 func (t *Transport) Attach(r RaftState) { t.commits.setRaft(r) }
 
 // Detach undoes Attach, and waits for the heartbeats that bypass Raft's main loop. Call it before Raft's Shutdown, which does

@@ -73,6 +73,7 @@ func newNetCluster(t testing.TB, setup func(i int, n *rafttest.Node)) (c rafttes
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { r.Shutdown().Error() })
+		tr.Attach(r)
 		n.Raft = r
 		c, transports = append(c, n), append(transports, tr)
 	}
