@@ -252,12 +252,8 @@ func (r *checkReport) checkAtEdge(ctx context.Context, e *edge.Edge, timeout tim
 			return errInterrupted
 		case errors.Is(err, edge.ErrUnknownPolicy):
 			return hint(err, "tkcoord policy get --counters lists the policies")
-		case errors.Is(err, context.DeadlineExceeded), errors.Is(err, edge.ErrUnavailable) && !errors.Is(err, edge.ErrOtherCluster):
-			// The edge's own timeout and the context's deadline expire together, so either error
-			// can occur.
-			return hint(fmt.Errorf("no answer in %v", timeout), leaderHint)
 		case err != nil:
-			return err
+			return explainEdgeError(err, timeout)
 		}
 		r.add(edgeReport(v, r.subjects()), v.Binding)
 	}

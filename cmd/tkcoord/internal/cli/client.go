@@ -312,7 +312,7 @@ func (n *unavailableError) Error() string {
 }
 
 // withHints returns n with the hints of all addresses, each of them once. A hint that does not apply to
-// all addresses names those to which it does. General advice is added if there is no specific advice.
+// all addresses names those to which it does. General advice is added if no node has given any.
 func (n *unavailableError) withHints() error {
 	var hints []string
 	for _, g := range n.groupAddresses(hintsOf) {
@@ -322,15 +322,12 @@ func (n *unavailableError) withHints() error {
 			hints = append(hints, g.String())
 		}
 	}
+	reachedNode := n.nodeResponded || n.maybeApplied
 	switch {
-	case n.maybeApplied: // Only the command knows how to find out what has happened.
-	case !n.nodeResponded && len(hints) == 0:
-		hints = []string{"is a node running there? use --addr for other nodes"}
-	case n.nodeResponded && !n.nodeAdvised && len(n.addrs) > 1:
+	case reachedNode && !n.nodeAdvised:
 		hints = slices.Insert(hints, 0, "tkcoord status shows more")
-	}
-	if len(hints) == 0 {
-		return n
+	case len(hints) == 0:
+		hints = []string{"is a node running there? use --addr for other nodes"}
 	}
 	return hintedError{n, hints}
 }

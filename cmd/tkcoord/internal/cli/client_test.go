@@ -104,8 +104,8 @@ func TestFailOver(t *testing.T) {
 			c.set(func() { askedTwice = c.nodes[0].calls >= 2 })
 			return askedTwice
 		})
-		r.wants(t, exitFailed, "tkcoord: policy get: "+c.nodes[0].addr+": not the leader \\(--stale reads a node's own copy without a "+
-			"leader\\)\n")
+		r.wants(t, exitFailed, "tkcoord: policy get: "+c.nodes[0].addr+": not the leader \\(tkcoord status shows more; "+
+			"--stale reads a node's own copy without a leader\\)\n")
 	})
 	t.Run("interrupted", func(t *testing.T) {
 		ctx, stop := context.WithCancel(t.Context())

@@ -118,9 +118,7 @@ func callCharges[R any](ctx context.Context, c *client, f func(context.Context, 
 	res, err := callAcrossRestart(ctx, c, retryDeduplicated, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
 		return f(ctx, tkcoordv1.NewChargesClient(conn))
 	})
-	unavailable, ok := errors.AsType[*unavailableError](err)
-	mayLackLeader := ok && unavailable.nodeResponded || errors.Is(err, errUnknownOutcome)
-	if mayLackLeader && ctx.Err() == nil {
+	if errors.Is(err, errUnknownOutcome) && ctx.Err() == nil {
 		err = addDefaultHint(err, leaderHint)
 	}
 	return res, err

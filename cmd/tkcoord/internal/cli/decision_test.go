@@ -3,6 +3,7 @@ package cli
 import (
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -274,6 +275,16 @@ func TestTryLeaderless(t *testing.T) {
 			})
 		}
 	}
+	t.Run("lock", func(t *testing.T) {
+		t.Parallel()
+		cmd := lockCommand(at+","+lost, "api", "--", "true")
+		cmd.Args[slices.Index(cmd.Args, "--timeout")+1] = "4s"
+		l := startLocked(t, cmd)
+		l.exits(t, exitLockFailed)
+		if want := "tkcoord: lock: no answer in 4s (" + leaderHint + ")\n"; l.out.String() != want {
+			t.Errorf("got %q, want %q", l.out, want)
+		}
+	})
 	tkcoord(t, "check", "api", "a", "--addr", lost).wants(t, exitFailed, "tkcoord: check: "+lost+`: connection refused \(.*\)\n`)
 }
 

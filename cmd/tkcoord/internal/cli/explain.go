@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -60,6 +61,16 @@ func explainRPCError(ctx context.Context, addr string, timeout time.Duration, e 
 		return addDefaultHint(describeRPCError(err), h)
 	}
 	return describeRPCError(err)
+}
+
+// explainEdgeError converts an error of an edge that client.edgeConfig has configured into an error
+// for the user. timeout is the client's.
+func explainEdgeError(err error, timeout time.Duration) error {
+	// The edge's own timeout and the context's deadline expire together, so either error can occur.
+	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, edge.ErrUnavailable) && !errors.Is(err, edge.ErrOtherCluster) {
+		return hint(fmt.Errorf("no answer in %v", timeout), leaderHint)
+	}
+	return err
 }
 
 // describeRPCError returns the message of a gRPC error without its status code. If the message

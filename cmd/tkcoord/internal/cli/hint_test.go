@@ -75,11 +75,13 @@ func TestHintsOfSeveralNodes(t *testing.T) {
 
 // The advice about one mistyped address does not replace the advice about the nodes that have responded.
 func TestHintOfOneAddress(t *testing.T) {
-	failed := unavailableError{nodeResponded: true}
-	failed.add("A", errors.New("election"))
-	failed.add("B", hint(errors.New("no gRPC"), "check the port"))
-	const want = "no node can serve the request now: A: election; B: no gRPC (tkcoord status shows more; B: check the port)"
-	if got := failed.withHints().Error(); got != want {
-		t.Errorf("got %s, want %s", got, want)
+	for _, maybeApplied := range []bool{false, true} {
+		failed := unavailableError{nodeResponded: true, maybeApplied: maybeApplied}
+		failed.add("A", errors.New("election"))
+		failed.add("B", hint(errors.New("no gRPC"), "check the port"))
+		const want = "no node can serve the request now: A: election; B: no gRPC (tkcoord status shows more; B: check the port)"
+		if got := strings.TrimPrefix(failed.withHints().Error(), errUnknownOutcome.Error()+": "); got != want {
+			t.Errorf("maybeApplied %t: got %s, want %s", maybeApplied, got, want)
+		}
 	}
 }

@@ -148,7 +148,7 @@ func (a *cli) lock(ctx context.Context, c *client, policy string, command []stri
 	case errors.Is(err, edge.ErrFull):
 		return exitError{exitLockTimeout, fmt.Errorf("%s was not free within %v", policy, f.wait)}
 	case err != nil:
-		return exitError{exitLockFailed, permitError(err)}
+		return exitError{exitLockFailed, explainEdgeError(permitError(err), c.timeout)}
 	}
 	defer p.Release()
 	r := lockedRun{permit: p, flags: f, signals: signals, frontend: a.frontend, warn: func(text string) {

@@ -167,7 +167,7 @@ func TestSnapshotWithoutLeader(t *testing.T) {
 	c := startCluster(t, 1)
 	c.set(func() { c.leader = -1 })
 	r := tkcoord(t, "snapshot", "save", "--timeout", "3s", "--addr", c.nodes[0].addr, filepath.Join(t.TempDir(), "a.snap"))
-	r.wants(t, exitFailed, `tkcoord: snapshot save: .*: not the leader\n`)
+	r.wants(t, exitFailed, `tkcoord: snapshot save: .*: not the leader \(tkcoord status shows more\)\n`)
 }
 
 // An unrestorable is a node that sends a snapshot with a valid checksum and a state that cannot be
