@@ -34,6 +34,10 @@ func main() {
 	runs := flag.Int("runs", 20, "the greatest number of runs of each test")
 	// The default leaves one of the promised 20 minutes for compiling this program and for stopping.
 	limit := flag.Duration("time", 19*time.Minute, "the time after which to stop, including that for compiling the tests")
+	flag.Usage = func() {
+		fmt.Fprintln(os.Stderr, "usage: .ci/run repeat [FLAGS] [COMMIT | ./PACKAGE...]")
+		flag.PrintDefaults()
+	}
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	err := run(ctx, ".", flag.Args(), *runs, *limit, os.Stdout)
@@ -51,16 +55,28 @@ func main() {
 // maxTime is the greatest value of -time. It is less than the time after which .ci/run stops the step.
 const maxTime = time.Hour
 
-var errUsage = errors.New("wrong arguments")
+var (
+	errUsage         = errors.New("wrong arguments")
+	errInterrupted   = errors.New("interrupted")
+	errTooLittleTime = errors.New("not every package has run once: name fewer packages, or raise -time")
+)
 
 // run repeats the tests that args select in the repository at root, and writes a report to out.
-func run(ctx context.Context, root string, args []string, runs int, limit time.Duration, out io.Writer) error {
+func run(ctx context.Context, root string, args []string, runs int, limit time.Duration, out io.Writer) (err error) {
 	if runs < 1 || limit <= 0 || limit > maxTime {
 		return fmt.Errorf("%w: -runs must be positive, and -time must be positive and at most %v", errUsage, maxTime)
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
+	defer func() {
+		if errors.Is(ctx.Err(), context.Canceled) {
+			err = errInterrupted
+		}
+	}()
 	suites, err := selectSuites(ctx, root, args, out)
+	if err != nil && ctx.Err() != nil {
+		return errTooLittleTime
+	}
 	if err != nil {
 		return err
 	}
@@ -107,13 +123,13 @@ func findBranchPoint(ctx context.Context, root string) (string, error) {
 	return "", fmt.Errorf("%w: there is no branch named main: name the commit before your changes", errUsage)
 }
 
-// outputOf runs a command in dir, and returns its standard output. Its error includes the standard error.
+// outputOf runs a subcommand of git or go in dir, and returns its standard output. Its error includes the standard error.
 func outputOf(ctx context.Context, dir string, command ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, command[0], command[1:]...)
 	cmd.Dir, cmd.WaitDelay = dir, waitDelay
 	out, err := cmd.Output()
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
-		err = fmt.Errorf("%s: %w\n%s", strings.Join(command, " "), err, strings.TrimSpace(string(exit.Stderr)))
+		err = fmt.Errorf("%s: %w\n%s", strings.Join(command[:2], " "), err, strings.TrimSpace(string(exit.Stderr)))
 	}
 	return string(out), err
 }

@@ -31,8 +31,12 @@ func repeatSuites(ctx context.Context, root string, suites []*suite, runs int, o
 	s.deadline, _ = ctx.Deadline()
 	for _, suite := range suites {
 		fmt.Fprintln(out, "compiling", suite.title())
-		if err := suite.compile(ctx, root, programs); err != nil {
-			return errors.Join(ctx.Err(), err)
+		err := suite.compile(ctx, root, programs)
+		if ctx.Err() != nil {
+			return errTooLittleTime
+		}
+		if err != nil {
+			return err
 		}
 		s.records = append(s.records, &record{suite: suite, failuresByTest: make(map[string]int)})
 	}
@@ -43,11 +47,7 @@ func repeatSuites(ctx context.Context, root string, suites []*suite, runs int, o
 	for range concurrentSuites {
 		workers.Go(func() error { return s.runSuites(ctx, root) })
 	}
-	err = workers.Wait()
-	if errors.Is(ctx.Err(), context.Canceled) {
-		err = errors.New("interrupted")
-	}
-	return errors.Join(err, s.writeSummary())
+	return errors.Join(workers.Wait(), s.writeSummary())
 }
 
 // keepProcessorsBusy starts one spinning thread for each processor. The result stops them.
@@ -207,7 +207,7 @@ func (s *schedule) writeSummary() (err error) {
 		err = fmt.Errorf("%d runs failed", failed)
 	}
 	if unfinished > 0 {
-		err = errors.Join(err, errors.New("not every package has run once: name those packages, or raise -time"))
+		err = errors.Join(err, errTooLittleTime)
 	}
 	return err
 }

@@ -7,10 +7,12 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"os"
 	"os/exec"
 	"path"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 )
@@ -72,7 +74,10 @@ func (s *suite) runOnce(ctx context.Context, root string, timeout time.Duration)
 	cmd := exec.CommandContext(ctx, s.program,
 		"-test.run", pattern, "-test.shuffle", order, "-test.timeout", timeout.String(), "-test.paniconexit0", "-test.v=test2json")
 	cmd.Dir, cmd.WaitDelay = filepath.Join(root, s.dir), waitDelay
+	marker := fmt.Sprint("TKTEST_REPEAT_RUN=", rand.Uint64())
+	cmd.Env = append(cmd.Environ(), marker)
 	output, runErr := cmd.CombinedOutput()
+	killMarked(marker)
 	if errors.Is(runErr, exec.ErrWaitDelay) {
 		runErr = nil
 	}
@@ -89,6 +94,23 @@ func (s *suite) runOnce(ctx context.Context, root string, timeout time.Duration)
 			runErr, order, pattern, s.title())
 	}
 	return r, nil
+}
+
+// killMarked kills the processes whose environment contains marker. A test program that was stopped has
+// not ended its children, and some of them are in sessions of their own. killMarked does nothing on
+// a system without /proc.
+func killMarked(marker string) {
+	files, _ := filepath.Glob("/proc/[0-9]*/environ") // The pattern is valid.
+	for _, file := range files {
+		environment, _ := os.ReadFile(file) // The process may have ended, or belong to another user.
+		if !slices.Contains(strings.Split(string(environment), "\x00"), marker) {
+			continue
+		}
+		pid, _ := strconv.Atoi(filepath.Base(filepath.Dir(file)))
+		if process, err := os.FindProcess(pid); err == nil {
+			_ = process.Kill() // The process may have ended meanwhile.
+		}
+	}
 }
 
 // parseOutput converts the output of a test program. The result's field failure has all output except
