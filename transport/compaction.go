@@ -236,7 +236,8 @@ func (c *compactor) filterAppend(req *raft.AppendEntriesRequest) error {
 
 // skipCovered removes the entries that a snapshot covers from a request, which the leader repeats
 // if it missed the response. They are committed, so they equal the leader's. But they may have been
-// trimmed, in which case Raft would reject the request, and be sent a snapshot older than its own.
+// trimmed, in which case Raft would reject the request. The leader would then send an older snapshot
+// again and again, because stream.Transport discards it.
 func skipCovered(req *raft.AppendEntriesRequest, snapshot *raft.SnapshotMeta) {
 	if req.PrevLogEntry >= snapshot.Index || req.Term < snapshot.Term {
 		return

@@ -64,16 +64,18 @@ func (t *Transport) filterAppend(req *raft.AppendEntriesRequest) error {
 
 var errDetached = errors.New("the node is starting or stopping")
 
-// screenSnapshot reports whether this node has already applied all entries of a snapshot from the
-// current leader. That happens if the request was delayed, or if the leader missed the responses to
-// its later entries. Only passInbound may call screenSnapshot.
+// screenSnapshot reports whether this node has already applied all entries of a snapshot. That
+// happens if the request was delayed, or if the leader missed the responses to its later entries.
+// A request from an earlier term is never redundant, because Raft's refusal deposes its sender.
+// Only passInbound may call screenSnapshot.
 //
 // hashicorp/raft installs every snapshot, and then applies the entries after it once more. Until
 // it has done so, reads see an earlier state than before. If the node has trimmed those entries
 // from its log, Raft panics with "log not found".
 func (t *Transport) screenSnapshot(req *raft.InstallSnapshotRequest) (isRedundant bool, err error) {
-	// NB: the previous request may still raise the applied index. The main loop has finished that
-	// request when it takes the next one, and it rejects a request without a command silently.
+	// NB: Raft's main loop may still be handling the previous request, which can raise the applied
+	// index. An empty request serves as a barrier: the loop takes it only after the previous one,
+	// and rejects it for its missing header without any other effect.
 	if !t.deliver(raft.RPC{RespChan: make(chan raft.RPCResponse, 1)}) {
 		return false, raft.ErrTransportShutdown
 	}
@@ -85,7 +87,11 @@ func (t *Transport) screenSnapshot(req *raft.InstallSnapshotRequest) (isRedundan
 }
 
 // discardSnapshot reads a snapshot to its end, and then responds with refusal. If refusal is nil,
-// it reports success instead, so that the leader of term continues with the entries after the snapshot.
+// it reports success instead. That is safe in any term, because it acknowledges only committed entries.
+//
+// The leader then continues with the entries after the snapshot. If this node has trimmed some of
+// them, its AppendFilter must skip them, or the leader sends the snapshot again; see skipCovered in
+// package transport.
 func discardSnapshot(rpc raft.RPC, term uint64, refusal error) {
 	_, err := io.Copy(io.Discard, rpc.Reader)
 	err = errors.Join(refusal, err)
