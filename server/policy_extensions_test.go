@@ -110,7 +110,11 @@ func TestWindowsAndBlocksHoldAtEveryEntrance(t *testing.T) {
 		expect("login", 301, 300)
 		time.Sleep(2 * time.Minute)
 		expect("login", 12, 0)
-		if s := describe("login"); s.Reason != strategy.ReasonBlocked || s.RetryAfter > 13*time.Minute || s.BlockedUntil.IsZero() {
+		// NB: in some runs the region is the key's home. A home counts from the earliest time that the root's
+		// clock can show, which falls behind by a millisecond for each second without a response from the root.
+		const left, maxLag = 13 * time.Minute, 50 * time.Millisecond
+		s := describe("login")
+		if s.Reason != strategy.ReasonBlocked || time.Until(s.BlockedUntil) != left || s.RetryAfter < left || s.RetryAfter > left+maxLag {
 			t.Errorf("the status of a blocked key is %+v", s)
 		}
 		setAccess(t, root, "eu", new(true))
