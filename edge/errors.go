@@ -23,6 +23,9 @@ var (
 	// the request, or the edge has held the request back after other refusals. An error that wraps
 	// ErrOverloaded also wraps ErrUnavailable.
 	ErrOverloaded = errors.New("the cluster is overloaded")
+	// ErrParentUnreachable means that the cluster is a region that needs its parent for the request,
+	// and is cut off from it. An error that wraps ErrParentUnreachable also wraps ErrUnavailable.
+	ErrParentUnreachable = errors.New("the region is cut off from its parent")
 	// ErrClosed means that the edge has been closed.
 	ErrClosed = errors.New("the edge is closed")
 	// ErrReplaced means that another process uses the same EdgeID, and has taken it over again less

@@ -231,7 +231,7 @@ func (e *Edge) applyProblem(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disa
 
 // errParentUnreachable wraps ErrUnavailable, so the fail policy applies as it does when the cluster
 // itself is unreachable.
-var errParentUnreachable = fmt.Errorf("%w: the region is cut off from its parent", ErrUnavailable)
+var errParentUnreachable = fmt.Errorf("%w: %w", ErrUnavailable, ErrParentUnreachable)
 
 // errorOf returns the error of this package that corresponds to a reason sent by the cluster, or
 // ErrRefused if there is none.

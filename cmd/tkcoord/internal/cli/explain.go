@@ -23,11 +23,13 @@ var errInterrupted = errors.New("interrupted")
 // errPoliciesChanged means that another caller changed the policies after the command read them.
 var errPoliciesChanged = errors.New("the policies were changed concurrently")
 
+const overloadHint = "try again, and see docs/operators/operations.md#overload"
+
 // hintsByReason maps the reason of a node's error to advice for the user.
 var hintsByReason = map[string]string{
 	reason.UnknownPolicy:     "tkcoord policy get --counters lists the policies",
 	reason.UnknownVersion:    "tkcoord policy history lists the versions",
-	reason.Overloaded:        "the node shed this call, so nothing was changed; try again, and see docs/operators/operations.md#overload",
+	reason.Overloaded:        "the node shed this call, so nothing was changed; " + overloadHint,
 	reason.NoSpace:           "tkcoord status names the nodes that need more disk space",
 	reason.TooLarge:          "split the change into smaller ones",
 	reason.ForgetsUsage:      "the usage began after the plan was made: run the command again for a new plan",
@@ -64,10 +66,20 @@ func explainRPCError(ctx context.Context, addr string, timeout time.Duration, e 
 }
 
 // explainEdgeError converts an error of an edge that client.edgeConfig has configured into an error
-// for the user. timeout is the client's.
+// for the user. timeout is how long the edge waits for a cluster that does not answer.
 func explainEdgeError(err error, timeout time.Duration) error {
-	// The edge's own timeout and the context's deadline expire together, so either error can occur.
-	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, edge.ErrUnavailable) && !errors.Is(err, edge.ErrOtherCluster) {
+	// NB: the first four cases are answers of the cluster, although their errors wrap ErrUnavailable.
+	switch {
+	case errors.Is(err, edge.ErrOtherCluster):
+		return err
+	case errors.Is(err, edge.ErrParentUnreachable):
+		return addHints(edge.ErrParentUnreachable, hintsByReason[reason.ParentUnreachable])
+	case errors.Is(err, edge.ErrOverloaded):
+		return hint(edge.ErrOverloaded, overloadHint)
+	case reason.Of(err) == reason.NoSpace:
+		return addHints(errors.New("the cluster is short of disk space"), hintsByReason[reason.NoSpace])
+	case errors.Is(err, edge.ErrUnavailable), errors.Is(err, context.DeadlineExceeded):
+		// The edge's own timeout and the context's deadline expire together, so either error can occur.
 		return hint(fmt.Errorf("no answer in %v", timeout), leaderHint)
 	}
 	return err

@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
@@ -82,6 +84,34 @@ func TestHintOfOneAddress(t *testing.T) {
 		const want = "no node can serve the request now: A: election; B: no gRPC (tkcoord status shows more; B: check the port)"
 		if got := strings.TrimPrefix(failed.withHints().Error(), errUnknownOutcome.Error()+": "); got != want {
 			t.Errorf("maybeApplied %t: got %s, want %s", maybeApplied, got, want)
+		}
+	}
+}
+
+// An edge wraps several answers of the cluster in ErrUnavailable. None of them is reported as a timeout.
+func TestExplainEdgeError(t *testing.T) {
+	unavailable := func(cause error) error { return fmt.Errorf("%w: %w", edge.ErrUnavailable, cause) }
+	const noAnswer = "no answer in 3s (" + leaderHint + ")"
+	for _, tt := range []struct {
+		err  error
+		want string
+	}{
+		{context.DeadlineExceeded, noAnswer},
+		{unavailable(errors.New("connection refused")), noAnswer},
+		{unavailable(edge.ErrOtherCluster), "the cluster is unreachable: a different cluster responded"},
+		{unavailable(edge.ErrOverloaded), "the cluster is overloaded (" + overloadHint + ")"},
+		{
+			unavailable(edge.ErrParentUnreachable),
+			"the region is cut off from its parent (tkcoord region status shows the link to the parent)",
+		},
+		{
+			unavailable(wire.Error(codes.Unavailable, "no space", reason.NoSpace, nil)),
+			"the cluster is short of disk space (tkcoord status names the nodes that need more disk space)",
+		},
+		{edge.ErrBlocked, "the key is blocked"},
+	} {
+		if got := explainEdgeError(tt.err, 3*time.Second).Error(); got != tt.want {
+			t.Errorf("explainEdgeError(%q) = %q, want %q", tt.err, got, tt.want)
 		}
 	}
 }

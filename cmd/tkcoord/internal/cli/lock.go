@@ -134,7 +134,11 @@ func (a *cli) lock(ctx context.Context, c *client, policy string, command []stri
 	}
 	// NB: the error is ignored, because the edge has no credits and the permit is released first.
 	defer e.Close()
-	s, err := e.Semaphore(policy, edge.SemaphoreOptions{TTL: f.ttl, Waiting: func(q edge.Queue) { a.printWaiting(policy, q) }})
+	timeout := c.timeout
+	s, err := e.Semaphore(policy, edge.SemaphoreOptions{TTL: f.ttl, Waiting: func(q edge.Queue) {
+		timeout = f.ttl // A caller in the queue waits for the cluster until its place expires.
+		a.printWaiting(policy, q)
+	}})
 	if err != nil {
 		return exitError{exitLockFailed, err}
 	}
@@ -148,7 +152,7 @@ func (a *cli) lock(ctx context.Context, c *client, policy string, command []stri
 	case errors.Is(err, edge.ErrFull):
 		return exitError{exitLockTimeout, fmt.Errorf("%s was not free within %v", policy, f.wait)}
 	case err != nil:
-		return exitError{exitLockFailed, explainEdgeError(permitError(err), c.timeout)}
+		return exitError{exitLockFailed, explainEdgeError(permitError(err), timeout)}
 	}
 	defer p.Release()
 	r := lockedRun{permit: p, flags: f, signals: signals, frontend: a.frontend, warn: func(text string) {

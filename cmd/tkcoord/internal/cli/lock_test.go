@@ -235,6 +235,22 @@ func TestFencing(t *testing.T) {
 	<-paused.ended
 }
 
+// A waiter that loses the cluster gives up after --ttl, not after --timeout, and says so.
+func TestLockWaiterLosesCluster(t *testing.T) {
+	t.Parallel()
+	c := startReal(t, 1, lockPolicies)
+	startLock(t, c, "deploy", "--ttl", "30s", "--", "sh", "-c", "echo held; exec sleep 120").says(t, "held")
+	waiter := startLock(t, c, "deploy", "--ttl", "2s", "--", "true")
+	waiter.says(t, "waiting for deploy")
+	if err := c.kill(c.members[0]); err != nil {
+		t.Fatal(err)
+	}
+	waiter.exits(t, exitLockFailed)
+	if want := "tkcoord: lock: no answer in 2s (" + leaderHint + ")\n"; !strings.HasSuffix(waiter.out.String(), want) {
+		t.Errorf("got %q, want it to end with %q", waiter.out, want)
+	}
+}
+
 // Waiters are served in order, even if the leader is killed while they wait.
 func TestQueueOutlivesLeader(t *testing.T) {
 	t.Parallel()

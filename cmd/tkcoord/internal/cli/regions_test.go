@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -452,6 +453,13 @@ func cutOff(t *testing.T, eu, paris *realCluster) {
 	within(t, "TryAllow fails open too", func() bool { return testenv.Value(open.TryAllow("new", 1)) })
 	if err := serves(); err == nil || strings.Count(err.Error(), "cut off from its parent") != 2 {
 		t.Errorf("an edge that fails closed: %v", err)
+	}
+	const cutOffError = "the region is cut off from its parent (tkcoord region status shows the link to the parent)\n"
+	paris.on("check", "--local", "api", "new").wants(t, exitFailed, regexp.QuoteMeta("tkcoord: check: "+cutOffError))
+	l := startLock(t, paris, "one", "--", "true")
+	l.exits(t, exitLockFailed)
+	if want := "tkcoord: lock: " + cutOffError; l.out.String() != want {
+		t.Errorf("got %q, want %q", l.out, want)
 	}
 	if r := eu.on("region", "status"); !strings.Contains(r.stdout, "the parent is unreachable") {
 		t.Errorf("region status says:\n%s", r.stdout)
