@@ -105,6 +105,19 @@ func TestRepeatedDenials(t *testing.T) {
 			w.change(w.through(httpAPI), keyChange{action: resetAction, subject: s})
 			w.sleep(noticeTime)
 			w.charge(tested, check(1, s))
+
+			// A repeated denial of one part of a stack begins no block under the other part.
+			exhausted, s := subject{keyID: keyID{rate, key + "-stack"}}, subject{keyID: keyID{blocking, key + "-stack"}}
+			if stack := check(1, exhausted, s); tested.via.client.(charger).serves(stack) {
+				w.charge(other, check(4, exhausted))
+				w.charge(tested, stack)
+				w.charge(other, check(4, s))
+				w.expect(tested, stack, fields{"allowed": false, "reason": string(reasonLimit)})
+				w.view(w.at(httpAPI), s)
+				w.sleep(denialLifetime + time.Millisecond)
+				w.charge(tested, stack)
+				w.view(w.at(httpAPI), s)
+			}
 		}
 	})
 }

@@ -26,7 +26,8 @@ var documentedDifferences = []*exception{
 	{
 		// A repeated denial has the reason and the numbers of the original one. The reference
 		// cannot know whether a node repeats a denial, so the generator avoids the requests for
-		// which the log might do more than deny them again. TestRepeatedDenials covers those.
+		// which the log might do more than deny them again. TestRepeatedDenials in this package
+		// and TestRepeatedDenialBeginsNoBlock in package server cover those.
 		name: "docs/reference/policies.md#repeated-denials",
 		excuses: func(m *mismatch) bool {
 			isAdmission := m.wantFields["allowed"] == true && !strings.Contains(m.wantFields.String(), "shadow=true")

@@ -103,7 +103,11 @@ func (w *world) expect(c call, q request, want fields) {
 	w.t.Helper()
 	w.logf("%v through %v", q, c)
 	got, err := w.run(c, func(ctx context.Context) (fields, error) {
-		return c.via.client.(charger).charge(ctx, q, c.idempotencyKey)
+		got, err := c.via.client.(charger).charge(ctx, q, c.idempotencyKey)
+		if c.losesResponse && c.via.client.(sdkClient).losesResponse.Load() {
+			w.fatalf("the SDK has lost no response")
+		}
+		return got, err
 	})
 	w.compare(observation{via: c.via, operation: "charge", request: q}, got, err, want)
 }

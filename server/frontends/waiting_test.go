@@ -27,6 +27,13 @@ func (w *world) mayWait(via *frontEnd, q request) bool {
 	})
 }
 
+// The times of waitingCases, in ms.
+const (
+	pacedMaxDelay = 1500   // the longest wait in the leaky bucket
+	chargeLead    = 50     // how long before its turn a waiting request is charged
+	slowPeriod    = 10_000 // the time in which the GCRA limit admits one unit
+)
+
 // admittedAfter describes the admission of a request that has waited for the given number of ms.
 func admittedAfter(ms int64) fields { return fields{"allowed": true, "reason": "", "delay_ms": ms} }
 
@@ -37,9 +44,8 @@ func deniedAtOnce(why reason, retryAfterMs int64) fields {
 
 // A waitingCase sends requests through a front end with a queue.
 //
-// The key paced is under a leaky bucket that drains one unit in 500 ms, or in 100 ms under proPlan,
-// and whose maxDelay is 1500 ms. A waiting request is charged 50 ms before its turn. The key slow
-// is under a GCRA limit of one unit in 10 s.
+// The key paced is under a leaky bucket that drains one unit in 500 ms, or in 100 ms under proPlan.
+// The key slow is under a GCRA limit of one unit in slowPeriod.
 type waitingCase struct {
 	*world
 	tested      call
@@ -97,14 +103,31 @@ var waitingCases = map[string]func(waitingCase){
 		if q := check(1, c.paced, c.slow); c.tested.via.client.(charger).serves(q) {
 			c.fill(2, c.paced)
 			c.expect(c.tested, q, admittedAfter(1000))
-			c.expect(c.through(contractAPI), check(1, c.slow), deniedAtOnce(reasonLimit, 9950))
+			c.expect(c.through(contractAPI), check(1, c.slow), deniedAtOnce(reasonLimit, slowPeriod-chargeLead))
 		}
 	},
 	"the retry time of a stack is shorter by the time that the retry may wait": func(c waitingCase) {
 		if q := check(1, c.paced, c.slow); c.tested.via.client.(charger).serves(q) {
 			c.fill(1, c.slow)
-			c.expect(c.tested, q, deniedAtOnce(reasonLimit, 10_000-1450))
+			c.expect(c.tested, q, deniedAtOnce(reasonLimit, slowPeriod-(pacedMaxDelay-chargeLead)))
 			c.expectNextTurn(c.paced, 0)
+		}
+	},
+	"a reservation waits for its bucket, and then holds its estimate": func(c waitingCase) {
+		parts := []part{{subject: c.paced, cost: 1}, {subject: c.slow, cost: 1, estimate: true}}
+		if q := (request{mode: reserve, parts: parts, ttl: time.Hour}); c.tested.via.client.(charger).serves(q) {
+			c.fill(2, c.paced)
+			c.expect(c.tested, q, admittedAfter(1000))
+			c.expectNextTurn(c.paced, 500)
+			c.expect(c.through(contractAPI), check(1, c.slow), fields{"allowed": false, "reason": string(reasonReserved)})
+		}
+	},
+	"a request waits for its bucket if its alternative has no room": func(c waitingCase) {
+		if q := (request{mode: anyOf, parts: check(1, c.slow, c.paced).parts}); c.tested.via.client.(charger).serves(q) {
+			c.fill(1, c.slow)
+			c.fill(2, c.paced)
+			c.expect(c.tested, q, admittedAfter(1000))
+			c.expectNextTurn(c.paced, 500)
 		}
 	},
 	"a retry with an idempotency key neither waits nor is charged again": func(c waitingCase) {
@@ -130,7 +153,8 @@ var waitingCases = map[string]func(waitingCase){
 func TestWaitingForATurn(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		paced, slow := newPolicy("paced", leakyBucket, 4).withPeriod(leakyPeriod), newPolicy("slow", gcra, 1).withPeriod(10*time.Second)
+		paced := newPolicy("paced", leakyBucket, 4).withPeriod(leakyPeriod)
+		slow := newPolicy("slow", gcra, 1).withPeriod(slowPeriod * time.Millisecond)
 		paced.limits[0].planLimit = 20
 		w, keys := newWorld(t, []*policySpec{paced, slow}, false), 0
 		for _, name := range slices.Sorted(maps.Keys(waitingCases)) {
