@@ -100,6 +100,10 @@ func TestLeaderShortOfSpaceTransfers(t *testing.T) {
 	c.must(session("edge"))
 
 	disks[first.cfg.ID].available.Store(plenty)
+	eventually(t, "the leader learns that a majority has room", func() bool {
+		_, refusal = c.propose(largeCheck())
+		return !errors.Is(refusal, ErrNoSpace)
+	})
 	c.growBy(1, nil)
 }
 

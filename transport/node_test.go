@@ -16,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/transport/membership"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
@@ -372,7 +373,14 @@ func TestNodeRemovedPermanently(t *testing.T) {
 	if !notified() {
 		t.Error("after a restart it does not say that it was removed")
 	}
-	eventually(t, "it is added", func() bool { return c.leader().members.Add(t.Context(), n.id) == nil })
+	var err error
+	eventually(t, "the leader has seen the restarted node in gossip", func() bool {
+		err = c.asLeader(func(leader *testNode) error { return leader.members.Add(t.Context(), n.id) })
+		return !errors.Is(err, membership.ErrUnknownMember)
+	})
+	if err != nil {
+		t.Fatalf("Add = %v", err)
+	}
 	eventually(t, "it knows", func() bool { return !notified() })
 	n.halt()
 	n.start()

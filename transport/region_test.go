@@ -55,10 +55,10 @@ func TestDiskAndParentRulesAgree(t *testing.T) {
 	// The disk is only low as long as the reserve file exists, which the node gives up at its next append.
 	eventually(t, "the disk is full", func() bool { return full.disk.status().Level == DiskFull })
 	c.awaitAddresses()
-	for n, want := range map[*testNode]bool{unlinked: true, full: false} {
-		if got := leader.hasRoomToLead(t.Context(), n.cfg.ID); got != want {
-			t.Errorf("hasRoomToLead(%s) = %t, want %t", n.cfg.ID, got, want)
-		}
+	// A node that does not respond within peerTimeout has no room either, so only a positive answer is final.
+	eventually(t, "the node with room says so in time", func() bool { return leader.hasRoomToLead(t.Context(), unlinked.cfg.ID) })
+	if leader.hasRoomToLead(t.Context(), full.cfg.ID) {
+		t.Error("the node whose disk is full has room to lead")
 	}
 	disks[full.cfg.ID].available.Store(plenty)
 	c.awaitDiskAlarm(full, false)

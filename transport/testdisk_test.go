@@ -89,7 +89,9 @@ func (c *testNodes) grow() (err error) {
 func (c *testNodes) growBy(size int, check func()) {
 	c.t.Helper()
 	for ; size > 0; size -= 256_000 {
-		eventually(c.t, "the log grows", func() bool { return c.grow() == nil })
+		if err := c.asLeader(func(*testNode) error { return c.grow() }); err != nil {
+			c.t.Fatalf("the log does not grow: %v", err)
+		}
 		if check != nil {
 			check()
 		}

@@ -108,7 +108,8 @@ func TestAuditSurvivesALeader(t *testing.T) {
 		return denied
 	}
 	within(t, "a burst of denied requests is in the log", func() bool { return countDenied() >= deniedBurst })
-	// The records are committed in the background. Any further ones have a head start on this change.
+	// The records are committed in the background. Committing a change gives any excess records time to
+	// reach the log too, although it does not guarantee that.
 	if _, err := admin.ApplyPolicies(ctx, &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"b"}}); err != nil {
 		t.Fatal(err)
 	}

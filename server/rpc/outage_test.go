@@ -42,9 +42,10 @@ func TestCallerCannotTriggerFailOpen(t *testing.T) {
 			}
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 0)
-		_, err := r.Debit(ctx, &throttlekitv1.DebitRequest{Policy: "tokens"})
+		res, err := r.Debit(ctx, &throttlekitv1.DebitRequest{Policy: "tokens"})
 		cancel()
-		if err != nil { // On a busy machine, the decision may be ready before the node looks at the deadline.
+		// On a busy machine, the decision may be ready before the node looks at the deadline.
+		if isDecided := res.GetDecision().GetResetAt() != 0; !isDecided {
 			expectCode(t, "an expired Debit at "+n.cfg.ID, err, codes.DeadlineExceeded)
 		}
 	}

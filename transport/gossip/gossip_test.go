@@ -301,7 +301,9 @@ func TestGossipKeyChanges(t *testing.T) {
 	cfg.SecretKeys = gossipKeys(1)
 	d := startGossip(t, cfg)
 	rafttest.PollUntil(t, "the new key is good", func() bool { return a.sees("a", "b", "c") && c.sees("a", "b", "c") })
-	rafttest.PollUntil(t, "the node with the old key logs a warning", func() bool { return d.lines.Count("WARN", "") > 0 })
+	rafttest.PollUntil(t, "the node with the old key logs a warning", func() bool {
+		return d.lines.Count("WARN", "no installed keys could decrypt") > 0
+	})
 	if !d.sees("d") || !a.sees("a", "b", "c") {
 		t.Errorf("with the old key d sees %v, and a %v", d.Members(), a.Members())
 	}

@@ -33,11 +33,18 @@ func TestInterruptEndsTheChildrenOfTests(t *testing.T) {
 	defer interrupt()
 	ended := make(chan error, 1)
 	go func() { ended <- run(ctx, root, []string{"./a"}, 1, time.Hour, io.Discard) }()
-	pipe, err := os.Open(path) // blocks until the test runs
-	if err != nil {
-		t.Fatal(err)
+	opened := make(chan *os.File, 1)
+	go func() {
+		pipe, _ := os.Open(path) // This blocks until the test runs. After a failure, Read fails below.
+		opened <- pipe
+	}()
+	var pipe *os.File
+	select {
+	case pipe = <-opened:
+		defer pipe.Close()
+	case err := <-ended:
+		t.Fatalf("the test has not run: %v", err)
 	}
-	defer pipe.Close()
 	if _, err := pipe.Read(make([]byte, 1)); err != nil {
 		t.Fatal(err)
 	}

@@ -346,10 +346,14 @@ func sendForbiddenCalls(t *testing.T, c *children) {
 
 func setStateBudget(t *testing.T, admin tkcoordv1.AdminClient, bytes int64) {
 	t.Helper()
-	within(t, "the state budget is changed", func() bool {
-		_, err := admin.SetBounds(t.Context(), &tkcoordv1.SetBoundsRequest{MaxStateBytes: bytes})
-		return err == nil
+	var err error
+	within(t, "a leader responds to the change of the state budget", func() bool {
+		_, err = admin.SetBounds(t.Context(), &tkcoordv1.SetBoundsRequest{MaxStateBytes: bytes})
+		return !isLeaderMissed(err)
 	})
+	if err != nil {
+		t.Fatal(err)
+	}
 }
 
 // exhaustBounds opens as many streams that watch denials as a caller may. It also lowers the state budget, and takes tickets until one

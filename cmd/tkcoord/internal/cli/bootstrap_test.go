@@ -236,19 +236,24 @@ func everyNodeAnswers(t *testing.T, nodes []*realNode, version uint64, granted i
 			case <-changed:
 				return false
 			default:
-				return err == nil
 			}
+			if err != nil && !isLeaderMissed(err) {
+				t.Fatalf("exchange at %s: %v", n.cfg.Node.ID, err)
+			}
+			return err == nil
 		})
 		if got := header.Get(reason.LeaderHeader); !slices.Equal(got, []string{leader.cfg.GRPCAddress}) {
 			t.Errorf("%s names the leader %q, want %s", n.cfg.Node.ID, got, leader.cfg.GRPCAddress)
 		}
+		var p *tkcoordv1.GetPoliciesResponse
+		var err error
 		within(t, n.cfg.Node.ID+" answers an operator", func() bool {
-			p, err := tkcoordv1.NewAdminClient(conn).GetPolicies(t.Context(), &tkcoordv1.GetPoliciesRequest{})
-			if err == nil && (p.Version < version || p.Policies[0].Counters.GrantedTotal != granted) {
-				t.Fatalf("policies at %s: %v; want version %d with %d granted", n.cfg.Node.ID, p, version, granted)
-			}
-			return err == nil
+			p, err = tkcoordv1.NewAdminClient(conn).GetPolicies(t.Context(), &tkcoordv1.GetPoliciesRequest{})
+			return !isLeaderMissed(err)
 		})
+		if err != nil || p.Version < version || p.Policies[0].Counters.GrantedTotal != granted {
+			t.Fatalf("policies at %s: %v, %v; want version %d with %d granted", n.cfg.Node.ID, p, err, version, granted)
+		}
 	}
 }
 
