@@ -275,16 +275,19 @@ func TestTryLeaderless(t *testing.T) {
 			})
 		}
 	}
-	t.Run("lock", func(t *testing.T) {
-		t.Parallel()
-		cmd := lockCommand(at+","+lost, "api", "--", "true")
-		cmd.Args[slices.Index(cmd.Args, "--timeout")+1] = "4s"
-		l := startLocked(t, cmd)
-		l.exits(t, exitLockFailed)
-		if want := "tkcoord: lock: no answer in 4s (" + leaderHint + ")\n"; l.out.String() != want {
-			t.Errorf("got %q, want %q", l.out, want)
-		}
-	})
+	// A --wait that is shorter than --timeout does not make the outage look like a lock that is held.
+	for _, command := range []string{"api -- true", "api --wait 1s -- true"} {
+		t.Run("lock "+command, func(t *testing.T) {
+			t.Parallel()
+			cmd := lockCommand(at+","+lost, strings.Fields(command)...)
+			cmd.Args[slices.Index(cmd.Args, "--timeout")+1] = "4s"
+			l := startLocked(t, cmd)
+			l.exits(t, exitLockFailed)
+			if want := "tkcoord: lock: no answer in 4s (" + leaderHint + ")\n"; l.out.String() != want {
+				t.Errorf("got %q, want %q", l.out, want)
+			}
+		})
+	}
 	tkcoord(t, "check", "api", "a", "--addr", lost).wants(t, exitFailed, "tkcoord: check: "+lost+`: connection refused \(.*\)\n`)
 }
 

@@ -161,15 +161,18 @@ func (a *cli) lock(ctx context.Context, c *client, policy string, command []stri
 	return r.run(&exec.Cmd{Path: path, Args: command, Stdin: a.stdin, Stdout: a.stdout, Stderr: a.stderr})
 }
 
-// acquire waits for permits as long as --wait allows, and then fails with edge.ErrFull.
+// acquire waits for permits as long as --wait allows, and then fails with edge.ErrFull. It returns
+// that error only after the cluster has said that the permits are not free, however short --wait is.
 func (f *lockFlags) acquire(ctx context.Context, s *edge.Semaphore) (*edge.Permit, error) {
-	switch {
-	case f.wait < 0:
+	if f.wait < 0 {
 		return s.Acquire(ctx, f.key, f.permits)
-	case f.wait == 0:
-		return s.TryAcquire(ctx, f.key, f.permits)
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, f.wait, edge.ErrFull)
+	deadline := time.Now().Add(f.wait)
+	p, err := s.TryAcquire(ctx, f.key, f.permits)
+	if f.wait == 0 || !errors.Is(err, edge.ErrFull) {
+		return p, err
+	}
+	ctx, cancel := context.WithDeadlineCause(ctx, deadline, edge.ErrFull)
 	defer cancel()
 	return s.Acquire(ctx, f.key, f.permits)
 }

@@ -176,13 +176,15 @@ func TestLock(t *testing.T) {
 		if r := lock("deploy", "--wait", "0s", "--", "true"); r.code != exitLockTimeout {
 			t.Errorf("%+v: want exit code %d", r, exitLockTimeout)
 		}
+		lock("locks", "--key", "free", "--wait", "1ns", "--", "true").wants(t, exitDone, "")
+		lock("deploy", "--wait", "1ns", "--", "true").wants(t, exitLockTimeout, "tkcoord: lock: deploy was not free within 1ns\n")
 		second := startLock(t, c, "deploy", "--", "echo", "second")
 		second.says(t, "waiting for deploy, held by ")
 		if err := second.Process.Signal(syscall.SIGINT); err != nil {
 			t.Fatal(err)
 		}
 		second.exits(t, exitLockFailed)
-		third := startLock(t, c, "deploy", "--", "echo", "third")
+		third := startLock(t, c, "deploy", "--wait", "1h", "--", "echo", "third")
 		// No waiter is ahead of the third, because the second left no ticket behind.
 		third.says(t, "waiting for deploy, held by ")
 		if strings.Contains(third.out.String(), "ahead in the queue") {
