@@ -130,7 +130,7 @@ func (l *nodeConn) connectError() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if _, ok := errors.AsType[tls.RecordHeaderError](l.lastErr); ok {
-		return hint(errors.New("the node does not use TLS"), "leave out the --tls flags")
+		return hint(errors.New("it does not use TLS"), wrongPortHint+", or leave out the --tls flags")
 	}
 	if _, ok := errors.AsType[x509.HostnameError](l.lastErr); ok {
 		return hint(rootCause(l.lastErr), "give --addr a name that the node's certificate lists, or see tkcoord cert node --host")
