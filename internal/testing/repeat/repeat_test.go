@@ -144,6 +144,7 @@ func TestWrongArguments(t *testing.T) {
 	for args, want := range map[string]string{
 		"":         "nothing has changed since main",
 		"mian":     `"mian" is not a commit`,
+		"main..@":  `"main..@" is not a commit`,
 		"a":        `"a" is not a commit`,
 		"main ./a": "one commit, or packages",
 		"./a":      "has tests",
@@ -175,7 +176,7 @@ func TestRepeat(t *testing.T) {
 		"c/c_test.go": "package c\nimport \"testing\"\nfunc TestNothing(t *testing.T) {}",
 	})
 	var out strings.Builder
-	if err := run(t.Context(), root, []string{"main"}, 3, time.Hour, &out); err == nil || err.Error() != "4 runs failed" {
+	if err := run(t.Context(), root, []string{"main"}, 3, time.Hour, &out); err == nil || err.Error() != "4 of the runs failed" {
 		t.Errorf("got %v, want that 4 runs failed", err)
 	}
 	for _, want := range []string{

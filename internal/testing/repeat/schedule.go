@@ -204,7 +204,7 @@ func (s *schedule) writeSummary() (err error) {
 		}
 	}
 	if failed > 0 {
-		err = fmt.Errorf("%d runs failed", failed)
+		err = fmt.Errorf("%d of the runs failed", failed)
 	}
 	if unfinished > 0 {
 		err = errors.Join(err, errTooLittleTime)

@@ -39,7 +39,7 @@ func selectPackages(ctx context.Context, root string, patterns []string) ([]*sui
 // that the gate does not compile, and lists them in the report out.
 func selectChanged(ctx context.Context, root, commit string, out io.Writer) ([]*suite, error) {
 	title, err := outputOf(ctx, root, "git", "log", "-1", "--format=%h (%s)", "--end-of-options", commit+"^{commit}", "--")
-	if err != nil {
+	if isRange := strings.Contains(commit, ".."); err != nil || isRange {
 		return nil, fmt.Errorf("%w: %q is not a commit, and the name of a package begins with ./", errUsage, commit)
 	}
 	tests, err := changedTests(ctx, root, commit)
