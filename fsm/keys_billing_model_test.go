@@ -51,7 +51,8 @@ type providerEvent struct {
 
 // A subscriberHistory has about a year of one customer.
 type subscriberHistory struct {
-	events []providerEvent
+	provider provider
+	events   []providerEvent
 	// owed has the instants at which the customer is owed a quota, and changes has those and the cancellations.
 	owed, changes []clock.Millis
 	end           clock.Millis
@@ -66,6 +67,7 @@ func drawSecond(t *rapid.T, name string, from, to clock.Millis) clock.Millis {
 }
 
 func (p provider) drawHistory(t *rapid.T) (h subscriberHistory) {
+	h.provider = p
 	utc := provider{zone: time.UTC}
 	firstMonth := rapid.SampledFrom([]time.Month{1, 2, 4, 9}).Draw(t, "month")
 	firstDay := in2027(firstMonth, rapid.SampledFrom([]int{1, 10, 28, 30, 31}).Draw(t, "day"), 0)
@@ -232,7 +234,10 @@ func (h *subscriberHistory) checkLateDelivery(t *testing.T, rt *rapid.T) subscri
 	}
 	for _, at := range h.owed {
 		isOvertaken := slices.ContainsFunc(h.changes, escrow.Window{Start: at + 1, End: at + maxDelay}.Contains)
-		if !isOvertaken && !slices.ContainsFunc(got.quotas, escrow.Window{Start: at - dayMillis, End: at + maxDelay}.Contains) {
+		// A period may start at the midnight before it was agreed, which is up to 25 hours earlier when summer time ends. If a late
+		// event has let a window begin since that start, the quota of that window is the quota of the period.
+		due := escrow.Window{Start: h.provider.startAt(at) - 60_000, End: at + maxDelay}
+		if !isOvertaken && !slices.ContainsFunc(got.quotas, due.Contains) {
 			rt.Fatalf("the customer got quotas at %v, and none for %d", got.quotas, at)
 		}
 	}
