@@ -15,8 +15,8 @@ import (
 //
 // An image lists every record that may come to exist, and the Exists field of each says whether it
 // does. An image omits state that has no effect on the results that the model checker examines,
-// such as the cluster id, alarms, the version of the policies, and counters. All of its records
-// belong to the anonymous caller.
+// such as the cluster id, alarms, the version of the policies, usage gaps, and counters. All of its
+// records belong to the anonymous caller.
 type Image struct {
 	// Index is the index of the last applied log entry, from which the fencing tokens of slots are
 	// derived.

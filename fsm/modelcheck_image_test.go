@@ -71,6 +71,7 @@ func TestLoadedImageBehavesTheSame(t *testing.T) {
 				t.Fatal(err)
 			}
 			m.sweepCursor, other.policyVersion = 0, m.policyVersion // These fields are not part of an image.
+			forgetUsageGaps(m)
 			got, want := one(t, other, stamp, c), one(t, m, stamp, c)
 			if got, want := inFull(c, got), inFull(c, want); got != want {
 				t.Fatalf("%+v at %d: got %s, want %s", c, stamp, got, want)
@@ -91,6 +92,20 @@ func TestLoadedImageBehavesTheSame(t *testing.T) {
 			s.observeResult(c, want)
 		}
 	})
+}
+
+// forgetUsageGaps removes the usage gaps of all policies, which an image omits. They affect no decision,
+// but the sweep keeps the record of a deleted policy for longer if the policy has any.
+func forgetUsageGaps(m *Machine) {
+	var names []string
+	for name, p := range cow.Sorted(m.policies) {
+		if len(p.gaps) > 0 {
+			names = append(names, name)
+		}
+	}
+	for _, name := range names {
+		m.editPolicy([]byte(name)).gaps = nil
+	}
 }
 
 // inFull formats a result, including the values that it points to.
