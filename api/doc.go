@@ -5,7 +5,7 @@
 //
 //   - throttlekitv1 has the RateLimiter, Fleet and Monitor services of the ThrottleKit contract.
 //   - tkcoordv1 has tkcoord's own services, for edges, regions, administrators and other nodes.
-//   - envoyv1 has the parts of Envoy's rate limit and quota services that a node implements.
+//   - envoyv1 has the parts of Envoy's rate limit service that a node implements.
 //
 // Package reason lists the error reasons and the metadata keys that the services use. The services
 // are implemented in server/rpc and server/service.

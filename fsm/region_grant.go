@@ -65,7 +65,7 @@ func (e *regionEngine) reportClaim(a *locatedRequest, granted escrow.Credits) {
 	})
 }
 
-// needsCredits reports whether the holder asks for credits that it cannot do without, as it does for TryAllow, RLQS, a Fleet lease or
+// needsCredits reports whether the holder asks for credits that it cannot do without, as it does for TryAllow, a Fleet lease or
 // an explicit batch.
 func (a *locatedRequest) needsCredits() bool {
 	if a.isIrrevocable && a.want > 0 {

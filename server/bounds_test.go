@@ -51,7 +51,7 @@ policies:
 		t.Run(tt.flag, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := testcluster.NewCluster(t, policies, testcluster.WithNodes(1), testcluster.WithServerConfig(func(cfg *server.Config) {
-					cfg.Fail, cfg.Limits.RPC = service.FailOpen, tt.limits
+					cfg.Fail, cfg.Limits = service.FailOpen, tt.limits
 				}))
 				tt.exhaust(t, c)
 				cfg := c.EdgeConfig()

@@ -7,7 +7,6 @@ import (
 	"github.com/tkcoord/tkcoord/internal/access"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/server/admission"
-	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/journal"
 	"github.com/tkcoord/tkcoord/server/service"
@@ -62,7 +61,7 @@ type Config struct {
 	// Fail says how checks are answered while the cluster cannot decide them.
 	Fail service.FailMode
 	// Limits bounds what clients can keep open at this node.
-	Limits Limits
+	Limits guard.Limits
 	// MaxQueueDelay is how long the calls of one caller may wait for admission before the node sheds
 	// that caller's excess. Zero selects the default.
 	MaxQueueDelay time.Duration
@@ -81,13 +80,6 @@ type Config struct {
 	OTLP   OTLPConfig
 }
 
-// Limits are the bounds of one node that are divided among its callers.
-type Limits struct {
-	RPC guard.Limits
-	// Quota applies only if the node serves Envoy.
-	Quota quota.Limits
-}
-
 // APIConfig configures the listener for the HTTP API, which is secured like the gRPC listener.
 type APIConfig struct {
 	// Address is the host:port to listen on. If it is empty, the node does not serve the API.
@@ -96,15 +88,12 @@ type APIConfig struct {
 	Hosts []string
 }
 
-// EnvoyConfig configures the listener for Envoy's rate limit and quota services.
+// EnvoyConfig configures the listener for Envoy's rate limit service.
 type EnvoyConfig struct {
 	// Address is the host:port to listen on. If it is empty, the node does not serve Envoy.
 	Address string
 	// Insecure turns off TLS and authorization on this listener.
 	Insecure bool
-	// DeliveryDelay is the longest time that a quota assignment is assumed to take to reach an Envoy. An
-	// assignment that takes longer can be spent after its window has ended.
-	DeliveryDelay time.Duration
 }
 
 // OTLPConfig selects the signals that the node exports by OTLP over gRPC. The zero value exports
@@ -123,7 +112,6 @@ func DefaultConfig() Config {
 		Fail:          service.FailClosed,
 		Monitor:       true,
 		MaxQueueDelay: admission.DefaultMaxDelay,
-		Limits:        Limits{RPC: guard.DefaultLimits(), Quota: quota.DefaultConfig().Limits},
-		Envoy:         EnvoyConfig{DeliveryDelay: quota.DefaultConfig().DeliveryDelay},
+		Limits:        guard.DefaultLimits(),
 	}
 }

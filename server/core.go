@@ -54,7 +54,7 @@ func (s *Server) newGuard() *guard.Guard {
 		Node: s.node, Catalog: s.catalog, Log: s.log,
 		TLS: s.cfg.GRPCTLS, AcceptsPlaintext: s.cfg.AcceptsPlaintext, Callers: s.cfg.Callers, Lenient: s.cfg.Lenient,
 		FleetSecrets: s.cfg.FleetSecrets, MonitorSecrets: s.cfg.MonitorSecrets, TrustsRemoteCallers: s.cfg.TrustsRemoteCallers,
-		Limits: s.cfg.Limits.RPC, MaxQueueDelay: s.cfg.MaxQueueDelay,
+		Limits: s.cfg.Limits, MaxQueueDelay: s.cfg.MaxQueueDelay,
 		IsReady:      func() bool { return s.router.RecentHealth().IsReady() },
 		IsBacklogged: func(p admission.Priority) bool { return s.router.IsBacklogged(p) },
 		Denied:       func(ctx context.Context, method, why string) { s.services.Auditor().RecordDenied(ctx, method, why) },

@@ -41,7 +41,7 @@
 //  1. config.go lists everything that a node can be configured with.
 //  2. server.go has the lifecycle, and core.go shows how the components depend on each other.
 //  3. network.go opens the listeners and installs a replacement network.
-//  4. tier.go and envoy.go wire up the two components that spend leased credits.
+//  4. tier.go wires up the node's own leases, and envoy.go the listener for Envoy.
 //  5. http.go serves the health probes and the metrics.
 //  6. metrics*.go define the instruments, and telemetry.go exports them by OTLP.
 //

@@ -240,49 +240,6 @@ domains: {d: {user: {policy: api}}}
 	})
 }
 
-// A change of a key replaces its RLQS assignment at once, not when the assignment ends.
-func TestEnvoyQuotasFollowKeyRecords(t *testing.T) {
-	t.Parallel()
-	ann := strings.Repeat("ann", 50) // The key is long enough to be shortened.
-	synctest.Test(t, func(t *testing.T) {
-		cluster := testcluster.NewCluster(t, "version: 2\npolicies: {api: {strategy: fixedWindow, limit: 100000, period: 1d}}")
-		keys := cluster.NewEdge().Keys()
-		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		defer cancel()
-		stream, err := cluster.EnvoyConn().NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, envoyv1.StreamQuotas)
-		if err != nil {
-			t.Fatal(err)
-		}
-		id := &envoyv1.BucketId{Bucket: map[string][]byte{"policy": []byte("api"), "key": []byte(ann)}}
-		for _, step := range []struct {
-			name      string
-			do        func() error
-			getsToken bool
-		}{
-			{"first report", func() error {
-				return stream.SendMsg(&envoyv1.UsageReports{BucketQuotaUsages: []*envoyv1.Usage{{BucketId: id, NumRequestsDenied: 1}}})
-			}, true},
-			{"higher limit", func() error { return keys.Set(ctx, "api", ann, edge.KeyRecord{Limit: 200_000}) }, true},
-			{"block", func() error { return keys.Block(ctx, "api", ann, time.Hour) }, false},
-			{"unblock", func() error { return keys.Unblock(ctx, "api", ann) }, true},
-			{"lower limit", func() error { return keys.Set(ctx, "api", ann, edge.KeyRecord{Limit: 1}) }, false},
-			{"top-up", func() error { return keys.TopUp(ctx, "api", ann, 1000, "payment") }, true},
-		} {
-			begin, err := time.Now(), step.do()
-			for replaced := false; err == nil && !replaced; {
-				res := new(envoyv1.QuotaResponse)
-				err = stream.RecvMsg(res)
-				for _, action := range res.BucketAction { // The last action wins.
-					replaced = (action.QuotaAssignmentAction.GetRateLimitStrategy().GetTokenBucket() != nil) == step.getsToken
-				}
-			}
-			if took := time.Since(begin); err != nil || took > 200*time.Millisecond {
-				t.Fatalf("%s: got %v after %v", step.name, err, took)
-			}
-		}
-	})
-}
-
 // A response reports the limit that a pattern gives to the key. The rule's own limit does not hide the pattern from a window.
 func TestEnvoyPatterns(t *testing.T) {
 	t.Parallel()

@@ -29,7 +29,6 @@ import (
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/envoy"
-	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/transport/store"
@@ -73,9 +72,8 @@ func TestMetricsPage(t *testing.T) {
 		t.Fatal(err)
 	}
 	edges := newInstruments(meters.Meter("edge"))
-	envoys, quotas := newInstruments(meters.Meter("envoy")), quota.DefaultConfig()
-	quotas.Edge.Addresses = []string{"127.0.0.1:1"}
-	forEnvoys, err := envoy.NewServer(envoy.Config{Tap: new(guard.Guard).Tap, Quota: quotas, Meter: envoys})
+	envoys := newInstruments(meters.Meter("envoy"))
+	forEnvoys, err := envoy.NewServer(envoy.Config{Tap: new(guard.Guard).Tap, Meter: envoys})
 	if err != nil {
 		t.Fatal(err)
 	}

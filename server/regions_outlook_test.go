@@ -5,9 +5,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"google.golang.org/grpc"
-
-	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
@@ -29,7 +26,7 @@ func outlooksOf(t *testing.T, root *testcluster.Cluster) map[string]*tkcoordv1.P
 	return byPolicy
 }
 
-// The outlook covers concurrency limits, Fleet leases, shadow mode and both services of Envoy, and forgets all requests after a minute.
+// The outlook covers concurrency limits, Fleet leases, shadow mode and Envoy, and forgets all requests after a minute.
 func TestOutlookOfOtherRequests(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -40,7 +37,6 @@ policies:
   guarded: {concurrency: {limit: 5}}
   fleet: {limit: 1000, period: 1h, leasing: {}, fleetLeases: true, fallback: {limit: 100, period: 1m}}
   trial: {limit: 5, period: 1h, shadow: true}
-  quotas: {limit: 1000, period: 1h, fallback: {limit: 100, period: 1m}}
   gateway: {limit: 5, period: 1h}
 domains: {d: {user: {policy: gateway}}}
 `)
@@ -54,16 +50,6 @@ domains: {d: {user: {policy: gateway}}}
 		}
 		admitAt(t, eu.Nodes[0], "trial", 1)
 		newGateway(t, eu).use("user=ann", 1)
-		both := &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}
-		stream, err := eu.EnvoyConn().NewStream(t.Context(), both, envoyv1.StreamQuotas)
-		if err != nil {
-			t.Fatal(err)
-		}
-		id := &envoyv1.BucketId{Bucket: map[string][]byte{"policy": []byte("quotas"), "key": []byte("ann")}}
-		report := &envoyv1.UsageReports{BucketQuotaUsages: []*envoyv1.Usage{{BucketId: id, NumRequestsAllowed: 1}}}
-		if err := stream.SendMsg(report); err != nil {
-			t.Fatal(err)
-		}
 		e := eu.NewEdge()
 		guard, err := e.Guard("guarded", edge.GuardOptions{})
 		if err != nil {
@@ -76,7 +62,7 @@ domains: {d: {user: {policy: gateway}}}
 		time.Sleep(6 * time.Second)
 		outlooks := outlooksOf(t, root)
 		for policy, want := range map[string]string{
-			"slots": "needs-root", "guarded": "needs-root", "fleet": "escrow", "trial": "", "gateway": "needs-root", "quotas": "escrow",
+			"slots": "needs-root", "guarded": "needs-root", "fleet": "escrow", "trial": "", "gateway": "needs-root",
 		} {
 			if o := outlooks[policy]; o.GetRequests() == 0 || wire.OutageReasonName(o.MainReason) != want {
 				t.Errorf("the outlook of %s is %v, want the reason %q", policy, o, want)

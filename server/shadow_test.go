@@ -8,9 +8,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/protobuf/types/known/durationpb"
-
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -417,34 +414,6 @@ func TestShadowLimitsAreNotInHeaders(t *testing.T) {
 		t.must(t.cluster.EnvoyConn().Invoke(t.Context(), envoyv1.ShouldRateLimit, req, res))
 		if res.Statuses[0].CurrentLimit != nil {
 			t.Errorf("Envoy would make headers from %v", res)
-		}
-	})
-}
-
-func TestShadowInQuotaAssignments(t *testing.T) {
-	runShadowTest(t, "  p: {strategy: fixedWindow, limit: 1000, period: 1h, shadow: SHADOW}", func(t *shadowTest) {
-		both := &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
-		stream, err := t.cluster.EnvoyConn().NewStream(t.Context(), both, envoyv1.StreamQuotas)
-		t.must(err)
-		tokens := func() uint32 {
-			var res envoyv1.QuotaResponse
-			t.must(stream.RecvMsg(&res))
-			return res.BucketAction[len(res.BucketAction)-1].QuotaAssignmentAction.RateLimitStrategy.GetTokenBucket().GetMaxTokens()
-		}
-		id := &envoyv1.BucketId{Bucket: map[string][]byte{"policy": []byte("p"), "key": []byte("k")}}
-		for i, allowed := range []uint64{1, 699, 700} {
-			elapsed := durationpb.New(time.Duration(min(i, 1)) * 2 * time.Second)
-			usage := &envoyv1.Usage{BucketId: id, NumRequestsAllowed: allowed, TimeElapsed: elapsed}
-			t.must(stream.SendMsg(&envoyv1.UsageReports{Domain: "d", BucketQuotaUsages: []*envoyv1.Usage{usage}}))
-			if n := tokens(); n < 1e9 {
-				t.Fatalf("Envoy was assigned %d tokens", n)
-			}
-			time.Sleep(2 * time.Second)
-		}
-		t.wantReported("p", "k", 400)
-		t.setShadow(false)
-		if n := tokens(); n != 0 {
-			t.Errorf("after enforcement has begun, Envoy was assigned %d tokens of an exhausted limit", n)
 		}
 	})
 }

@@ -264,7 +264,7 @@ func TestCertificateWithoutRoleIsAStranger(t *testing.T) {
 func TestSlowBodies(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		small := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = 1 << 20 })
+		small := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RequestBytes = 1 << 20 })
 		test := &strangersTest{T: t, cluster: testcluster.NewCluster(t, strangersPolicies, small)}
 		node := test.cluster.Nodes[0]
 		for method, conn := range map[string]*grpc.ClientConn{
@@ -305,7 +305,7 @@ func TestRequestsOfOpenStreamsTakeMemory(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const memory, size, calls = 4 << 20, 200 << 10, 40
-		small := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = memory })
+		small := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RequestBytes = memory })
 		test := &strangersTest{T: t, cluster: testcluster.NewCluster(t, strangersPolicies, small)}
 		conn := test.cluster.Conn()
 		var refused atomic.Int64

@@ -1,12 +1,9 @@
 package envoyv1
 
-// These are the service names and full method names that Envoy calls.
+// These are the service name and the full method name that Envoy calls.
 const (
 	RateLimitService = "envoy.service.ratelimit.v3.RateLimitService"
 	ShouldRateLimit  = "/" + RateLimitService + "/ShouldRateLimit" // RateLimitRequest → RateLimitResponse
-
-	QuotaService = "envoy.service.rate_limit_quota.v3.RateLimitQuotaService"
-	StreamQuotas = "/" + QuotaService + "/StreamRateLimitQuotas" // UsageReports ⇄ QuotaResponse
 )
 
 // These names belong to the xDS service of Envoy Gateway's controller.

@@ -239,9 +239,9 @@ func effects(o, n Policy) []string {
 
 // These notes explain what happens when a policy begins to count at its owner; see fsm/charge_transition.go.
 const (
-	noteNeedsLeases = "warning: from now on, TryAllow fails and Envoy's quota service (RLQS) denies all requests"
+	noteNeedsLeases = "warning: from now on, TryAllow fails"
 	noteAwaitsDraw  = "a key draws on the balance only when its leased credits are back, which normally takes a second; " +
-		"a crashed edge or an Envoy's tokens delay that by up to 20m, and a region that is cut off until it reconnects"
+		"a crashed edge delays that by up to 20m, and a region that is cut off until it reconnects"
 	noteAwaitsPeriod = "the period of a key that has a home region can be set when that region has returned the key, " +
 		"which normally takes a second"
 	noteKeepsEstimates = "what the sketch has counted so far still counts, until its window ends"

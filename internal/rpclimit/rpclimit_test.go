@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/structpb"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
@@ -34,7 +35,7 @@ func TestEstimateFollowsRealSize(t *testing.T) {
 	empties := func(number protowire.Number) []byte { return bytes.Repeat(nested(number, nil), n) }
 	var entries []byte
 	for i := range n {
-		entries = append(entries, nested(1, nested(1, []byte{byte(i & 127), byte(i >> 7 & 127), byte(i >> 14)}))...)
+		entries = append(entries, nested(5, nested(1, []byte{byte(i & 127), byte(i >> 7 & 127), byte(i >> 14)}))...)
 	}
 	for _, c := range []struct {
 		name, field string
@@ -45,8 +46,8 @@ func TestEstimateFollowsRealSize(t *testing.T) {
 		{"strings", "keys", &throttlekitv1.CheckManyRequest{}, empties(2)},
 		{"nested messages", "descriptors", &envoyv1.RateLimitRequest{}, nested(2, empties(1))},
 		{"packed numbers", "unacknowledged", &tkcoordv1.BatchHeader{}, nested(5, make([]byte, 10*n))},
-		{"one large map", "bucket", &envoyv1.BucketId{}, entries},
-		{"many small maps", "bucket_quota_usages", &envoyv1.UsageReports{}, bytes.Repeat(nested(2, nested(1, nested(1, nil))), n)},
+		{"one large map", "window_ms_by_name", &tkcoordv1.PolicyTraits{}, entries},
+		{"many small maps", "values", &structpb.ListValue{}, bytes.Repeat(nested(1, nested(5, nested(1, nil))), n)},
 		{"unknown fields", "", &tkcoordv1.ExchangeRequest{}, nested(1000, make([]byte, 50*n))},
 		{"malformed end", "lease_requests", &tkcoordv1.ExchangeRequest{}, append(empties(5), 0xff)},
 	} {

@@ -78,15 +78,15 @@ func awaitRoom(t *testing.T, length time.Duration) {
 // The examples are valid as they stand, and do what the page says, with TLS.
 func TestExamples(t *testing.T) {
 	program := envoyProgram(t)
-	c := startCluster(t, true, example(t, "ratelimit.yaml"), example(t, "gateway.yaml"))
+	c := startCluster(t, true, example(t, "ratelimit.yaml"))
 	backend := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	defer backend.Close()
 	as := func(role, name string, flags ...string) string {
 		run(t, c.dir, append([]string{tkcoord(t), "cert", role, name, "--dir", "tls", "--cluster", "prod"}, flags...)...)
 		return strings.ReplaceAll(example(t, "tls.yaml"), "client-envoy", "client-"+name)
 	}
-	rls, rlqs, tls := example(t, "rls.yaml"), example(t, "rlqs.yaml"), as("edge", "envoy")
-	for _, config := range []string{rls, rlqs, rls + tls, rlqs + tls} {
+	rls, tls := example(t, "rls.yaml"), as("client", "envoy")
+	for _, config := range []string{rls, rls + tls} {
 		run(t, c.dir, program, "--mode", "validate", "-c", write(t, c.dir, "envoy.yaml", config))
 	}
 
@@ -107,26 +107,11 @@ func TestExamples(t *testing.T) {
 		}
 	}
 
-	p = c.startEnvoy(rlqs+tls, backend)
-	for _, headers := range [][]string{{"x-tenant", "acme"}, nil} {
-		if got := p.status(headers...); got != 429 {
-			t.Errorf("the first request with %q: %d", headers, got)
-		}
-		await(t, "the bucket has tokens", func() bool { return p.status(headers...) == 200 })
-	}
-
-	c.startEnvoy(rlqs+as("client", "client"), backend).status()
-	c.find(`tkcoord_access_refused_total{enforced="true"}`)
 	other := as("edge", "other", "--policy", "other/*")
 	for _, tls := range []string{as("reader", "reader"), other} {
 		if got := c.startEnvoy(rls+tls, backend).status(); got != 503 {
 			t.Errorf("RLS for who may not use it: %d", got)
 		}
 	}
-	p = c.startEnvoy(rlqs+other, backend)
-	p.status()
-	c.find("tkcoord_envoy_unassigned_total")
-	if got := p.status(); got != 429 {
-		t.Errorf("RLQS for who may not use the policy: %d", got)
-	}
+	c.find(`tkcoord_access_refused_total{enforced="true"}`)
 }

@@ -17,8 +17,10 @@ import (
 
 const (
 	window = 10 * time.Second
-	limit  = 2000 // of gateway.yaml
+	limit  = 2000 // of a user in faultRules
 	leads  = "tkcoord_raft_leading"
+
+	userHeader = "x-user"
 )
 
 const faultRules = `domain: edge
@@ -27,13 +29,12 @@ descriptors:
   - { key: service, rate_limit: { unit: hour, requests_per_unit: 100000000 } }
 `
 
-// A fleet is two Envoys of one protocol before one backend. wrk asks them for more than the limit of the key busy. The
+// A fleet is two Envoys before one backend. wrk asks them for more than the limit of the key busy. The
 // key calm is asked for half of its limit.
 type fleet struct {
-	t            *testing.T
-	name, header string
-	envoys       [2]*proxy
-	wrk          [2]*host.Process
+	t      *testing.T
+	envoys [2]*proxy
+	wrk    [2]*host.Process
 
 	mu   sync.Mutex
 	busy []passage // as the backend saw them
@@ -94,7 +95,7 @@ func (c *cluster) lag() time.Duration {
 }
 
 func (f *fleet) ServeHTTP(_ http.ResponseWriter, r *http.Request) {
-	if r.Header.Get(f.header) != "busy" {
+	if r.Header.Get(userHeader) != "busy" {
 		return
 	}
 	ms, err := strconv.ParseInt(r.Header.Get("x-start"), 10, 64)
@@ -105,15 +106,15 @@ func (f *fleet) ServeHTTP(_ http.ResponseWriter, r *http.Request) {
 }
 
 // startFleet starts one whose wrk waits so many ms between the requests of a connection.
-func (c *cluster) startFleet(name, header string, delay int) *fleet {
+func (c *cluster) startFleet(delay int) *fleet {
 	t := c.t
 	wrk, env := debian(t, "wrk", "wrk", "libluajit-5.1-2")
-	f := &fleet{t: t, name: name, header: header}
+	f := &fleet{t: t}
 	backend := httptest.NewServer(f)
 	t.Cleanup(backend.Close)
 	for i := range f.envoys {
-		f.envoys[i] = c.startEnvoy(example(t, name+".yaml"), backend)
-		argv := []string{wrk, "-t1", fmt.Sprint("-c", 6-4*i), "-d10m", "-H", header + ": busy", "http://" + f.envoys[i].at}
+		f.envoys[i] = c.startEnvoy(example(t, "rls.yaml"), backend)
+		argv := []string{wrk, "-t1", fmt.Sprint("-c", 6-4*i), "-d10m", "-H", userHeader + ": busy", "http://" + f.envoys[i].at}
 		if delay > 0 {
 			argv = append(argv, "-s", write(t, t.TempDir(), "pace.lua", fmt.Sprintf("function delay() return %d end", delay)))
 		}
@@ -122,7 +123,7 @@ func (c *cluster) startFleet(name, header string, delay int) *fleet {
 	go func() {
 		for tick := time.Tick(2 * window / limit); t.Context().Err() == nil; <-tick {
 			begin := time.Now()
-			go func() { f.note(&f.calm, begin, f.envoys[1].status(header, "calm")) }() // a slow one must not hide the next ones
+			go func() { f.note(&f.calm, begin, f.envoys[1].status(userHeader, "calm")) }() // a slow one must not hide the next ones
 		}
 	}()
 	return f
@@ -134,13 +135,11 @@ type phase struct {
 	fault func()
 	least int // per cent of the limit that are used, on a quiet machine
 	calm  int // per cent of the calm requests that pass there
-	// late says that an Envoy has tokens from the window before: G7 then bounds the sum of both.
-	late bool
 }
 
-func (c *cluster) play(fleets []*fleet, phases ...phase) {
+func (c *cluster) play(f *fleet, phases ...phase) {
 	t := c.t
-	first := time.Now().Add(window + 6*time.Second).Truncate(window) // after the first reports
+	first := time.Now().Add(window + 6*time.Second).Truncate(window) // after the demand has settled
 	var turns []time.Time
 	for i, p := range append(phases, phase{}) {
 		turn := first.Add(time.Duration(i) * window)
@@ -150,26 +149,19 @@ func (c *cluster) play(fleets []*fleet, phases ...phase) {
 			p.fault()
 		}
 	}
-	for _, f := range fleets {
-		before := 0
-		for i, p := range phases {
-			x, most := f.tally(turns[i], turns[i+1]), limit
-			t.Logf("%-4s %-25s %4d of %d (%4d surely); calm %v, slowest %v",
-				f.name, p.name, x.arrived, limit, x.inside, x.calm, x.slowest.Round(time.Millisecond))
-			if p.late && f.name == "rlqs" {
-				most += limit - before
-			}
-			before = x.inside
-			if x.inside > most {
-				t.Errorf("%s, %s: the limit was exceeded", f.name, p.name)
-			}
-			if *quiet && (100*x.arrived < p.least*limit || 100*x.calm[200] < p.calm*x.asked) {
-				t.Errorf("%s, %s: want %d %% of the limit, and %d %% of the calm requests", f.name, p.name, p.least, p.calm)
-			}
+	for i, p := range phases {
+		x := f.tally(turns[i], turns[i+1])
+		t.Logf("%-25s %4d of %d (%4d surely); calm %v, slowest %v",
+			p.name, x.arrived, limit, x.inside, x.calm, x.slowest.Round(time.Millisecond))
+		if x.inside > limit {
+			t.Errorf("%s: the limit was exceeded", p.name)
 		}
-		if n := f.tally(first, time.Now()).arrived; n < len(phases)*limit/5 {
-			t.Errorf("%s: only %d requests passed, so this run shows nothing", f.name, n)
+		if *quiet && (100*x.arrived < p.least*limit || 100*x.calm[200] < p.calm*x.asked) {
+			t.Errorf("%s: want %d %% of the limit, and %d %% of the calm requests", p.name, p.least, p.calm)
 		}
+	}
+	if n := f.tally(first, time.Now()).arrived; n < len(phases)*limit/5 {
+		t.Errorf("only %d requests passed, so this run shows nothing", n)
 	}
 }
 
@@ -196,37 +188,38 @@ func TestFaults(t *testing.T) {
 	if !*long {
 		t.Skip("takes two minutes; run it with -long")
 	}
-	c := startCluster(t, false, faultRules, example(t, "gateway.yaml"))
-	a, b := c.startFleet("rls", "x-user", 20), c.startFleet("rlqs", "x-tenant", 20)
-	serving := func() *host.Process { return c.find("tkcoord_envoy_streams").Process }
-	c.play([]*fleet{a, b},
+	c := startCluster(t, false, faultRules)
+	f := c.startFleet(20)
+	follower := func() *host.Process {
+		if c.find(leads) == &c.nodes[0] {
+			return c.nodes[1].Process
+		}
+		return c.nodes[0].Process
+	}
+	c.play(f,
 		phase{name: "steady", least: 99, calm: 99},
 		phase{name: "leader killed", least: 40, calm: 80, fault: func() {
 			kill(t, 3*time.Second, c.find(leads).Process)
-			for _, e := range a.envoys {
+			for _, e := range f.envoys {
 				if n := e.stat("cluster.tkcoord.upstream_rq_timeout"); n != 0 && *quiet {
 					t.Errorf("%v calls of RLS had no answer within Envoy's timeout", n)
 				}
 			}
 		}},
-		phase{name: "node killed", least: 40, fault: func() { kill(t, time.Second, serving()) }},
+		phase{name: "node killed", least: 40, fault: func() { kill(t, time.Second, follower()) }},
 		phase{name: "leader stopped for 3 s", least: 40, fault: func() { stop(t, 3*time.Second, c.find(leads).Process) }},
-		phase{name: "node stopped for 3 s", least: 40, fault: func() { stop(t, 3*time.Second, serving()) }},
+		phase{name: "node stopped for 3 s", least: 40, fault: func() { stop(t, 3*time.Second, follower()) }},
 		phase{name: "Envoy killed", least: 20, fault: func() {
-			for _, f := range []*fleet{a, b} {
-				check(t, f.wrk[0].Kill())
-				kill(t, 0, f.envoys[0].Process)
-				f.envoys[0].await(t)
-				check(t, f.wrk[0].Start())
-			}
+			check(t, f.wrk[0].Kill())
+			kill(t, 0, f.envoys[0].Process)
+			f.envoys[0].await(t)
+			check(t, f.wrk[0].Start())
 		}},
-		phase{name: "Envoy stopped for 5.5 s", least: 20, fault: func() {
-			stop(t, 5500*time.Millisecond, a.envoys[0].Process, b.envoys[0].Process)
-		}},
-		phase{name: "Envoy stopped for 10 s", fault: func() { stop(t, window, a.envoys[0].Process, b.envoys[0].Process) }},
-		phase{name: "it wakes with old tokens", least: 20, late: true},
+		phase{name: "Envoy stopped for 5.5 s", least: 20, fault: func() { stop(t, 5500*time.Millisecond, f.envoys[0].Process) }},
+		phase{name: "Envoy stopped for 10 s", fault: func() { stop(t, window, f.envoys[0].Process) }},
+		phase{name: "Envoy resumed", least: 20},
 		phase{name: "node restarted in order", least: 40, calm: 95, fault: func() {
-			n := serving()
+			n := follower()
 			check(t, n.Stop(t.Context()))
 			check(t, n.Start())
 		}},
@@ -238,13 +231,9 @@ func TestFlood(t *testing.T) {
 	if !*long || !*quiet {
 		t.Skip("takes all processors; run it with -long -quiet")
 	}
-	for name, header := range map[string]string{"rls": "x-user", "rlqs": "x-tenant"} {
-		t.Run(name, func(t *testing.T) {
-			c := startCluster(t, false, faultRules, example(t, "gateway.yaml"))
-			f, begin, flood := c.startFleet(name, header, 0), time.Now(), phase{name: "flood", least: 99}
-			c.play([]*fleet{f}, flood, flood)
-			const all = "http.in.downstream_rq_total"
-			t.Logf("%.0f requests a second", (f.envoys[0].stat(all)+f.envoys[1].stat(all))/time.Since(begin).Seconds())
-		})
-	}
+	c := startCluster(t, false, faultRules)
+	f, begin, flood := c.startFleet(0), time.Now(), phase{name: "flood", least: 99}
+	c.play(f, flood, flood)
+	const all = "http.in.downstream_rq_total"
+	t.Logf("%.0f requests a second", (f.envoys[0].stat(all)+f.envoys[1].stat(all))/time.Since(begin).Seconds())
 }

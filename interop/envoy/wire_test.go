@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	xds "github.com/envoyproxy/go-control-plane/envoy/service/discovery/v3"
-	rlqs "github.com/envoyproxy/go-control-plane/envoy/service/rate_limit_quota/v3"
 	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
 	config "github.com/envoyproxy/go-control-plane/ratelimit/config/ratelimit/v3"
 	"github.com/tkcoord/tkcoord/api/envoyv1"
@@ -18,8 +17,6 @@ func TestSameWire(t *testing.T) {
 	of := func(m proto.Message) protoreflect.MessageDescriptor { return m.ProtoReflect().Descriptor() }
 	sameMessage(t, of(&envoyv1.RateLimitRequest{}), of(&rls.RateLimitRequest{}), true)
 	sameMessage(t, of(&envoyv1.RateLimitResponse{}), of(&rls.RateLimitResponse{}), false)
-	sameMessage(t, of(&envoyv1.UsageReports{}), of(&rlqs.RateLimitQuotaUsageReports{}), true)
-	sameMessage(t, of(&envoyv1.QuotaResponse{}), of(&rlqs.RateLimitQuotaResponse{}), false)
 	sameMessage(t, of(&envoyv1.DiscoveryRequest{}), of(&xds.DiscoveryRequest{}), false)
 	sameMessage(t, of(&envoyv1.DiscoveryResponse{}), of(&xds.DiscoveryResponse{}), false)
 	sameMessage(t, of(&envoyv1.DomainConfig{}), of(&config.RateLimitConfig{}), false) // The relay rejects the fields that it lacks.
@@ -27,9 +24,8 @@ func TestSameWire(t *testing.T) {
 		envoyv1.DomainConfigType != "type.googleapis.com/"+string(proto.MessageName(&config.RateLimitConfig{})) {
 		t.Error("xDS has other names")
 	}
-	if envoyv1.ShouldRateLimit != rls.RateLimitService_ShouldRateLimit_FullMethodName ||
-		envoyv1.StreamQuotas != rlqs.RateLimitQuotaService_StreamRateLimitQuotas_FullMethodName {
-		t.Error("the methods have other names")
+	if envoyv1.ShouldRateLimit != rls.RateLimitService_ShouldRateLimit_FullMethodName {
+		t.Error("the method has another name")
 	}
 }
 

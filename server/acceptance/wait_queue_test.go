@@ -459,7 +459,7 @@ func TestWaitersAreBounded(t *testing.T) {
 		policies := policyFile(map[string]string{
 			"api": "strategy: leakyBucket, limit: 2, period: 1s, maxDelay: 2200ms, windows: {quota: {limit: 3, period: 1s}}",
 		})
-		c := testcluster.NewCluster(t, policies, testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.Waiters = 20 }))
+		c := testcluster.NewCluster(t, policies, testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.Waiters = 20 }))
 		l := c.NewEdge().Limiter("api")
 		for round := range 2 { // The second round needs the places that the first has freed.
 			all := startWaiters(t.Context(), l, fmt.Sprint(round), 30)()

@@ -117,7 +117,7 @@ func TestHostileNames(t *testing.T) {
 func TestPagesAreAdmitted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		small := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = 32 << 10 })
+		small := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RequestBytes = 32 << 10 })
 		b := newBrowser(t, testcluster.NewCluster(t, policies, small))
 		b.api(1, "/v1/check", checkAnn)
 		for _, path := range []string{"/console/nothing", "/", annsPage} {

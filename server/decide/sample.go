@@ -118,7 +118,7 @@ func (d *Decider) SampleEdge(policy, key string, units int64) {
 	d.sampleKey(policy, key, units, paidByEdge)
 }
 
-// SampleLeaseOnly samples requests that only a lease can admit, such as those of Envoy's quota service.
+// SampleLeaseOnly samples requests that only a lease can admit, such as those under a Fleet lease.
 func (d *Decider) SampleLeaseOnly(policy string, requests int64) {
 	d.sampleKey(policy, "", requests, paidByLeaseOnly)
 }

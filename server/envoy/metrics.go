@@ -32,7 +32,7 @@ type counts struct {
 	passed [numPassReasons]atomic.Int64
 	// lostReports counts the reported costs, refunds and settlements that could not be confirmed.
 	lostReports atomic.Int64
-	// refused counts the RLS calls and RLQS streams whose caller lacks a role or a permission.
+	// refused counts the RLS calls whose caller lacks a role or a permission.
 	refused atomic.Int64
 }
 
@@ -78,11 +78,7 @@ func (s *Server) instrument(m metric.Meter) (err error) {
 		_, failed := m.Int64ObservableCounter("tkcoord.envoy."+name, metric.WithDescription(about), observe(label, all))
 		err = errors.Join(err, failed)
 	}
-	gauge := func(name, about string, n *atomic.Int64) {
-		_, failed := m.Int64ObservableGauge("tkcoord.envoy."+name, metric.WithDescription(about), observe("", series{"": n}))
-		err = errors.Join(err, failed)
-	}
-	c, q := &s.counts, &s.quotas.Counts
+	c := &s.counts
 	counter("rls", "RLS calls, by response code.", "code", series{
 		"ok":          &c.ok,
 		"over_limit":  &c.over,
@@ -96,17 +92,7 @@ func (s *Server) instrument(m metric.Meter) (err error) {
 		})
 	counter("rls_lost_reports", "Reported costs, refunds and settlements of holds that may not have been counted.",
 		"", series{"": &c.lostReports})
-	counter("refused", "RLS calls and RLQS streams that were refused because the Envoy lacks a role or a permission.",
+	counter("refused", "RLS calls that were refused because the Envoy lacks a role or a permission.",
 		"", series{"": &c.refused})
-	gauge("streams", "Open RLQS streams at this node.", &q.Streams)
-	gauge("buckets", "Buckets of the open RLQS streams at this node.", &q.Buckets)
-	counter("credits_assigned", "Credits that were sent to Envoys as tokens.", "", series{"": &q.Assigned})
-	counter("credits_settled", "Assigned credits that Envoys did not spend and that were returned.", "", series{"": &q.Settled})
-	counter("requests_reported", "Requests that Envoys decided locally, according to their usage reports.", "result",
-		series{"allowed": &q.Allowed, "denied": &q.Denied})
-	counter("uncounted", "Requests that Envoys allowed without a token, and for which no credit was left.", "", series{"": &q.Uncounted})
-	counter("late_admissions", "Requests that Envoys allowed after all their tokens should have expired.", "", series{"": &q.Late})
-	counter("unassigned", "Usage reports for buckets that get no tokens: unknown or unsuitable policy, or too many buckets.",
-		"", series{"": &q.Unassigned})
 	return err
 }

@@ -28,6 +28,8 @@ import (
 // match a rule that has a policy.
 const maxDescriptors = 1024
 
+var errNotReady = status.Error(codes.Unavailable, "this node is not ready")
+
 // An item holds the state of one descriptor while its request is being decided.
 type item struct {
 	descriptor.Match

@@ -26,7 +26,6 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster/fakenode"
 	"github.com/tkcoord/tkcoord/server/admission"
-	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/tier"
 )
 
@@ -81,7 +80,6 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 		HasRules: func() bool { return !n.behind.Load() },
 		IsReady:  func() bool { return true },
 		Policies: c.Policies, Clock: fakecluster.WallClock, Meter: noop.Meter{}, Log: log,
-		Quota:   quota.Config{Exchange: c.Exchange, Edge: cfg.Edge},
 		Decider: node.Decider, Refund: c.Refund,
 	})
 	if err != nil {

@@ -1,6 +1,6 @@
 // Package envoy implements a node's listener for Envoy proxies. It serves the rate limit service
-// (RLS), which Envoy calls for each request, the rate limit quota service (RLQS; see package
-// quota), and gRPC health checks. docs/operators/envoy.md is the user guide.
+// (RLS), which Envoy calls for each request, and gRPC health checks. docs/operators/envoy.md is the
+// user guide.
 //
 // This package is not a stable API.
 package envoy
@@ -21,39 +21,30 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
-	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/tap"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/access"
-	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/decide"
-	"github.com/tkcoord/tkcoord/server/envoy/quota"
 )
 
 // Config connects a Server to its node. Most of the functions are methods of guard.Guard. Only
-// Credentials, Authorize, GuardStream and Owner may be nil.
+// Credentials and Authorize may be nil.
 type Config struct {
 	// Credentials secures the listener. If it is nil, the listener uses plaintext.
 	Credentials credentials.TransportCredentials
 	// Authorize returns the caller's identity, or an error if the caller may not call method on
 	// policy. If it is nil, all calls are allowed.
 	Authorize func(ctx context.Context, method, policy string) (*access.Identity, error)
-	// GuardStream runs the handler of a stream, and ends the stream when its caller is no longer
-	// authorized.
-	GuardStream func(stream grpc.ServerStream, method string, handler func(grpc.ServerStream) error) error
-	// Owner returns the caller of a stream that GuardStream runs. If it is nil, all callers are one.
-	Owner func(context.Context) bound.Owner
 
 	// Gate admits the node's calls, and GateName returns the name under which a call enters it.
 	Gate     *admission.Gate
@@ -66,9 +57,6 @@ type Config struct {
 	HasRules func() bool
 	// IsReady reports whether the node should be sent traffic, for the health service.
 	IsReady func() bool
-	// WatchKeys calls changed with each key whose record is changed or whose count is adjusted,
-	// until ctx ends. It may be nil.
-	WatchKeys func(ctx context.Context, changed func(policy, key string))
 	// Policies returns the cluster's policies and a channel that signals their next change.
 	Policies func() (all []*policy.Policy, changed <-chan struct{})
 	// Clock returns this node's estimate of the cluster clock.
@@ -80,30 +68,21 @@ type Config struct {
 	Refund func(ctx context.Context, part fsm.Part, policies []string) error
 	// Settle executes the settlement of a hold in the cluster that has its reservation.
 	Settle func(context.Context, *fsm.Settle) error
-	Quota  quota.Config
 	Meter  metric.Meter
 	Log    *slog.Logger
 }
 
-// maxMessage bounds the encoded size of a message in bytes. An Envoy reports all its buckets in one
-// message, with about 70 bytes for each.
-const maxMessage = 32 << 20
+// maxMessage bounds the encoded and the decoded size of a request in bytes. It is enough for
+// maxDescriptors descriptors of 64 entries each, with 1 MiB of text.
+const maxMessage = 8 << 20
 
-// requestLimit bounds the decoded size of an RLS request. It is enough for maxDescriptors
-// descriptors of 64 entries each, with 1 MiB of text.
-var requestLimit = rpclimit.Fixed(8 << 20)
+var requestLimit = rpclimit.Fixed(maxMessage)
 
-// reportLimit bounds the decoded size of an RLQS usage report. A bucket takes about 650 bytes of memory and,
-// if it names a policy and a key, at least 30 bytes on the wire. The limit grows with the encoded size,
-// so that a short message cannot claim the memory that the largest report needs.
-func reportLimit(encodedBytes int) int { return min(4<<20+22*encodedBytes, 384<<20) }
-
-// A Server serves RLS and RLQS to Envoy proxies while Run is running.
+// A Server serves RLS to Envoy proxies while Run is running.
 type Server struct {
 	cfg    Config
 	grpc   *grpc.Server
 	health *health.Server
-	quotas *quota.Service
 	// domains is nil while the node is not ready.
 	domains atomic.Pointer[domains]
 	// hasHolds is true if a rule of one of the domains has a hold.
@@ -126,18 +105,11 @@ type Server struct {
 
 // NewServer returns a Server. Call Run to start serving.
 func NewServer(cfg Config) (*Server, error) {
-	quotas, err := quota.New(cfg.Quota)
-	if err != nil {
-		return nil, err
-	}
 	if cfg.Authorize == nil {
 		anonymous := new(access.Identity)
 		cfg.Authorize = func(context.Context, string, string) (*access.Identity, error) { return anonymous, nil }
 	}
-	if cfg.Owner == nil {
-		cfg.Owner = func(context.Context) bound.Owner { return "" }
-	}
-	s := &Server{cfg: cfg, health: health.NewServer(), quotas: quotas}
+	s := &Server{cfg: cfg, health: health.NewServer()}
 	s.undecidedLog.Interval, s.unknownDomainLog.Interval = 10*time.Second, time.Minute
 	s.lostReportLog.Interval, s.secondCallLog.Interval = 10*time.Second, time.Minute
 	s.reports.SetLimit(maxPendingReports)
@@ -147,9 +119,6 @@ func NewServer(cfg Config) (*Server, error) {
 		// The window sizes and the number of workers are the same as in rpc.NewServer, which gives
 		// the reasons.
 		grpc.StaticStreamWindowSize(1<<20), grpc.StaticConnWindowSize(4<<20), grpc.NumStreamWorkers(128),
-		// NB: gRPC also uses Timeout as the socket's TCP_USER_TIMEOUT, so a stream ends if Envoy's
-		// host does not acknowledge an assignment within that time. Assumption E3 of G7 relies on
-		// this; see docs/proofs/envoy.md.
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 500 * time.Millisecond, PermitWithoutStream: true}),
 		grpc.WaitForHandlers(true),
@@ -157,12 +126,6 @@ func NewServer(cfg Config) (*Server, error) {
 	s.grpc.RegisterService(&grpc.ServiceDesc{
 		ServiceName: envoyv1.RateLimitService,
 		Methods:     []grpc.MethodDesc{{MethodName: path.Base(envoyv1.ShouldRateLimit), Handler: s.handleCall}},
-	}, nil)
-	s.grpc.RegisterService(&grpc.ServiceDesc{
-		ServiceName: envoyv1.QuotaService,
-		Streams: []grpc.StreamDesc{
-			{StreamName: path.Base(envoyv1.StreamQuotas), Handler: s.handleStream, ServerStreams: true, ClientStreams: true},
-		},
 	}, nil)
 	grpc_health_v1.RegisterHealthServer(s.grpc, s.health)
 	s.setHealth(grpc_health_v1.HealthCheckResponse_NOT_SERVING)
@@ -206,56 +169,6 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 	return res, err
 }
 
-// handleStream is the gRPC handler of RLQS.
-func (s *Server) handleStream(_ any, stream grpc.ServerStream) error {
-	if s.cfg.GuardStream == nil {
-		return s.serveQuotas(stream)
-	}
-	return s.counts.recordRefusal(s.cfg.GuardStream(stream, envoyv1.StreamQuotas, s.serveQuotas))
-}
-
-func (s *Server) serveQuotas(stream grpc.ServerStream) error {
-	identity, err := s.cfg.Authorize(stream.Context(), envoyv1.StreamQuotas, "")
-	if err != nil {
-		return err
-	}
-	if s.domains.Load() == nil {
-		return errNotReady
-	}
-	conn := quotaConn{stream, s.cfg.Gate, s.cfg.GateName(stream.Context())}
-	err = s.quotas.Serve(stream.Context(), conn, s.cfg.Owner(stream.Context()), identity.MayUse)
-	if errors.Is(err, bound.ErrReached) {
-		return status.Error(codes.ResourceExhausted, err.Error())
-	}
-	if _, ok := status.FromError(err); !ok {
-		return status.Error(codes.Unavailable, err.Error())
-	}
-	return err
-}
-
-// A quotaConn adapts a stream to quota.Conn.
-type quotaConn struct {
-	stream grpc.ServerStream
-	gate   *admission.Gate
-	caller string
-}
-
-func (c quotaConn) Send(m *envoyv1.QuotaResponse) error { return c.stream.SendMsg(m) }
-
-// Recv admits each report with high priority, because reports renew the Envoy's assignments. A
-// report that is shed ends the stream, which is the only way in which RLQS can refuse it.
-func (c quotaConn) Recv() (*envoyv1.UsageReports, error) {
-	call := c.gate.NewCall(c.stream.Context(), c.caller, admission.High)
-	defer call.Finish()
-	m := new(envoyv1.UsageReports)
-	if err := rpclimit.ReceiveAdmitted(c.stream.RecvMsg, m, reportLimit, call); err != nil {
-		return nil, err
-	}
-	return m, nil
-}
-
-var errNotReady = status.Error(codes.Unavailable, "this node is not ready")
-
 // Run serves connections from l until ctx ends or Drain is called, and then closes l.
 func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	ctx, cancel := context.WithCancel(ctx)
@@ -265,13 +178,9 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 		s.grpc.Stop()
 		s.finishReports()
 	})
-	if s.cfg.WatchKeys != nil {
-		watcher.Go(func() { s.cfg.WatchKeys(ctx, s.quotas.NoteKeyChange) })
-	}
 	err := s.grpc.Serve(readyListener{l, s})
 	cancel()
 	watcher.Wait()
-	s.quotas.Close()
 	if err != nil && !errors.Is(err, grpc.ErrServerStopped) {
 		return fmt.Errorf("serve Envoys on %s: %w", l.Addr(), err)
 	}
@@ -300,11 +209,10 @@ func (l readyListener) Accept() (net.Conn, error) {
 // reported costs.
 const drainTime = 2 * time.Second
 
-// Drain makes Envoys move to other nodes. It finishes the calls in flight, and assigns each Envoy
-// enough tokens to last until it reconnects. Call Drain while the node can still reach its cluster.
+// Drain makes Envoys move to other nodes. It finishes the calls in flight. Call Drain while the node
+// can still reach its cluster.
 func (s *Server) Drain() {
 	s.health.Shutdown()
-	s.quotas.Drain()
 	defer time.AfterFunc(drainTime, s.grpc.Stop).Stop()
 	s.grpc.GracefulStop()
 	s.finishReports()
@@ -335,7 +243,6 @@ func (s *Server) watchPolicies(ctx context.Context) {
 			applied = all
 		} else {
 			s.domains.Store(nil)
-			s.quotas.SetPolicies(nil)
 		}
 		if current.isReady {
 			s.setHealth(grpc_health_v1.HealthCheckResponse_SERVING)
@@ -376,12 +283,11 @@ func (s *Server) applyPolicies(all []*policy.Policy) {
 		hasHolds = hasHolds || slices.ContainsFunc(p.Rules, func(r policy.Rule) bool { return r.Hold != 0 })
 	}
 	s.hasHolds.Store(hasHolds)
-	s.quotas.SetPolicies(byName)
 	s.domains.Store(newDomains(byName))
 }
 
 func (s *Server) setHealth(to grpc_health_v1.HealthCheckResponse_ServingStatus) {
-	for _, name := range []string{"", envoyv1.RateLimitService, envoyv1.QuotaService, "ratelimit"} {
+	for _, name := range []string{"", envoyv1.RateLimitService, "ratelimit"} {
 		// "ratelimit" is the health service name that envoyproxy/ratelimit uses.
 		s.health.SetServingStatus(name, to)
 	}

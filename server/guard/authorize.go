@@ -14,7 +14,6 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/access"
-	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
@@ -75,10 +74,6 @@ func (g *Guard) Authorize(ctx context.Context, method, policy string) (*access.I
 
 // anonymous is the identity of all callers while authentication is disabled.
 var anonymous access.Identity
-
-// OwnerOf returns the owner to which the resources of a stream that GuardStream has authorized are
-// charged. For any other context, it returns the anonymous owner.
-func OwnerOf(ctx context.Context) bound.Owner { return new(incoming.CallerOf(ctx)).Owner() }
 
 // isConfined reports whether the policies in c's requests to a method must be checked. On a lenient
 // node, a caller whose role forbids the method is not confined, so that checkPolicies does

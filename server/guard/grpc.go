@@ -61,7 +61,7 @@ func (s *GRPCServer) RegisterService(desc *grpc.ServiceDesc, service any) {
 		method := "/" + desc.ServiceName + "/" + m.StreamName
 		limit := decodeLimit(method, !m.ClientStreams)
 		guarded.Streams[i].Handler = func(service any, stream grpc.ServerStream) error {
-			return s.guard.GuardStream(boundedStream{stream, limit}, method, func(stream grpc.ServerStream) error {
+			return s.guard.guardStream(boundedStream{stream, limit}, method, func(stream grpc.ServerStream) error {
 				return m.Handler(service, stream)
 			})
 		}

@@ -16,12 +16,12 @@ import (
 // reauthorizeInterval is how often the caller of an open stream is authorized again.
 const reauthorizeInterval = time.Second
 
-// GuardStream authorizes a streaming call and runs its handler. The call stays authorized only while
+// guardStream authorizes a streaming call and runs its handler. The call stays authorized only while
 // the caller's certificate, token, role, policies and secret stay as they are. After a change,
-// GuardStream cancels the context of the handler's stream, also if the stream is idle, and returns
-// a status that names the reason. GuardStream refuses a stream beyond the caller's part of
+// guardStream cancels the context of the handler's stream, also if the stream is idle, and returns
+// a status that names the reason. guardStream refuses a stream beyond the caller's part of
 // Limits.Streams.
-func (g *Guard) GuardStream(stream grpc.ServerStream, method string, handler func(grpc.ServerStream) error) error {
+func (g *Guard) guardStream(stream grpc.ServerStream, method string, handler func(grpc.ServerStream) error) error {
 	ctx, _, err := g.authorize(stream.Context(), grpcArrival(stream.Context()), method)
 	if err != nil {
 		return err

@@ -175,7 +175,7 @@ func TestSlowClients(t *testing.T) {
 			t.Errorf("an incomplete body got %s after %v", res.Status, time.Since(begin))
 		}
 		c.post("/v1/check", checkAnn).want(200, "remaining=9")
-	}, testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.Connections = 10 }))
+	}, testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.Connections = 10 }))
 }
 
 // A request that the admission gate has no memory for is shed.
@@ -207,5 +207,5 @@ func TestAdmissionControl(t *testing.T) {
 			t.Errorf("%d of 30 requests were shed, want those that exceed the node's memory", shed)
 		}
 	}, testcluster.WithNodes(3), testcluster.WithNodeRoundTrip(20*time.Millisecond),
-		testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = 128 << 10 }))
+		testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RequestBytes = 128 << 10 }))
 }

@@ -177,7 +177,7 @@ func TestNodeBoundsAreDividedByCaller(t *testing.T) {
 		t.Run(string(tt.bound), func(t *testing.T) {
 			t.Parallel()
 			certs := newCertificates(t)
-			c := startSecure(t, certs, 1, boundPolicies, func(c *server.Config) { c.Limits.RPC = tt.limits })
+			c := startSecure(t, certs, 1, boundPolicies, func(c *server.Config) { c.Limits = tt.limits })
 			n, owner := c.nodes[0], c.nodes[0].as(certs.of("owner", access.Edge))
 			_, err := tkcoordv1.NewEdgeClient(owner).Acquire(t.Context(),
 				&tkcoordv1.AcquireRequest{EdgeId: "pod", Policy: "lock", Ticket: ticketID(0), N: 1, TtlMs: 30_000})
@@ -227,7 +227,7 @@ func drainStream[T any](stream grpc.ServerStreamingClient[T], err error) error {
 // Without authentication all clients are one caller, whose streams must not keep out those of nodes.
 func TestAnonymousStreamsDoNotBlockTheRelay(t *testing.T) {
 	t.Parallel()
-	c := startNodes(t, 3, boundPolicies, func(c *server.Config) { c.Limits.RPC.Streams = 5 })
+	c := startNodes(t, 3, boundPolicies, func(c *server.Config) { c.Limits.Streams = 5 })
 	leader := c.leader()
 	for range 4 {
 		go holdWatch(t.Context(), leader.conn, 0)

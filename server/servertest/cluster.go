@@ -136,8 +136,8 @@ func (c *Cluster) Conn(opts ...grpc.DialOption) *grpc.ClientConn {
 	return c.inner.Conn(opts...)
 }
 
-// EnvoyConn returns a new connection to the cluster's implementation of Envoy's rate limit and
-// quota services. It waits until a node accepts the connection, which is closed when the test ends.
+// EnvoyConn returns a new connection to the cluster's implementation of Envoy's rate limit
+// service. It waits until a node accepts the connection, which is closed when the test ends.
 func (c *Cluster) EnvoyConn(opts ...grpc.DialOption) *grpc.ClientConn {
 	c.t.Helper()
 	return c.inner.EnvoyConn(opts...)

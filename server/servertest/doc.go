@@ -23,7 +23,7 @@
 //
 // [Cluster.NewEdge] returns an SDK client. If the service opens its own, pass it the result of
 // [Cluster.EdgeConfig]. [Cluster.Conn] returns a connection for the generated gRPC clients, and
-// [Cluster.EnvoyConn] returns one to Envoy's rate limit services. [Cluster.HTTPClient] reaches the
+// [Cluster.EnvoyConn] returns one to Envoy's rate limit service. [Cluster.HTTPClient] reaches the
 // HTTP API of each node at its [Node.APIURL].
 //
 // # Time

@@ -97,25 +97,6 @@ func (e *Edges) nextUpdate(last *tkcoordv1.WatchResponse, mail transport.Mail, k
 	return next
 }
 
-// WatchKeys calls changed with each key whose record or count is changed through the Keys service,
-// until ctx ends. It leaves out the keys of large batches.
-func (s *Services) WatchKeys(ctx context.Context, changed func(policy, key string)) {
-	reader := s.node.Replica().KeyChanges().NewReader()
-	for {
-		changes, _, more := reader.Read()
-		for _, c := range changes {
-			if !c.AllKeys {
-				changed(c.Policy, c.Key)
-			}
-		}
-		select {
-		case <-more:
-		case <-ctx.Done():
-			return
-		}
-	}
-}
-
 // After a burst of keyNoticeBurst messages with notices of keys, a Watch stream gets one such message for
 // each keyNoticeInterval. Otherwise each reset after a login would cost one message for each edge.
 const (

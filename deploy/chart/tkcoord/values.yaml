@@ -61,7 +61,7 @@ callersSecret: ""
 
 # Whether the nodes serve the HTTP API and the console at the port 7705.
 api: true
-# Whether the nodes serve Envoy's rate limit services at the port 7704.
+# Whether the nodes serve Envoy's rate limit service at the port 7704.
 envoy: true
 
 # The services for clients inside the Kubernetes cluster. NAME leads to the nodes that are ready, and

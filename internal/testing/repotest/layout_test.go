@@ -69,8 +69,7 @@ var mayImport = map[string]string{
 	"server/httpapi": domainAndAPI + " edge fsm server/admission server/console server/decide server/guard server/service internal/preauth",
 	"server/console": domainAndAPI + " internal/access server/guard server/service server/internal server/monitor " +
 		"internal/health internal/memory internal/policytext",
-	"server/envoy": domain + " internal/access api/envoyv1 edge fsm server/admission server/decide " +
-		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
+	"server/envoy": domain + " internal/access api/envoyv1 edge fsm server/admission server/decide internal/rpclimit",
 
 	// The steps that all front ends share.
 	"server/guard": domainAndAPI + " " + callBasics +

@@ -69,8 +69,8 @@ func (c *Cluster) HTTPClient() *http.Client {
 // APIURL returns the base URL of the node's HTTP API, which only [Cluster.HTTPClient] can reach.
 func (n *Node) APIURL() string { return "http://" + n.address(apiPort) }
 
-// EnvoyConn returns a new connection to the cluster's implementation of Envoy's rate limit and
-// quota services. It waits until a node accepts the connection, which is closed when the test ends.
+// EnvoyConn returns a new connection to the cluster's implementation of Envoy's rate limit
+// service. It waits until a node accepts the connection, which is closed when the test ends.
 func (c *Cluster) EnvoyConn(opts ...grpc.DialOption) *grpc.ClientConn {
 	c.t.Helper()
 	return c.dialEnvoy(c.addresses(envoyPort), opts)

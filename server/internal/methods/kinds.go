@@ -55,7 +55,7 @@ var byRequest = sync.OnceValue(func() map[protoreflect.FullName]string {
 	all := make(map[protoreflect.FullName]string)
 	for method := range permissions {
 		name := protoreflect.FullName(strings.ReplaceAll(method[1:], "/", "."))
-		found, _ := protoregistry.GlobalFiles.FindDescriptorByName(name) // Envoy's services have no descriptors.
+		found, _ := protoregistry.GlobalFiles.FindDescriptorByName(name) // Envoy's service has no descriptor.
 		if m, ok := found.(protoreflect.MethodDescriptor); ok && isUnary(m) {
 			all[m.Input().FullName()] = method
 		}

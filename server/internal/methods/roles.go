@@ -86,8 +86,7 @@ var permissions = map[string][]access.Role{
 
 	tkcoordv1.Charges_RenewPermits_FullMethodName: clientRoles,
 
-	envoyv1.ShouldRateLimit: withGateway(clientRoles), // These two methods are served by the Envoy listener.
-	envoyv1.StreamQuotas:    edgeRoles,
+	envoyv1.ShouldRateLimit: withGateway(clientRoles), // The Envoy listener serves this method.
 
 	tkcoordv1.Admin_Status_FullMethodName:              readOrNodeRoles,
 	tkcoordv1.Admin_GetPolicies_FullMethodName:         withGateway(readOrNodeRoles),

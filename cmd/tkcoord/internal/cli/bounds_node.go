@@ -5,17 +5,16 @@ import (
 	"fmt"
 	"math"
 	"slices"
-	"strings"
 
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/guard"
 )
 
 // nodeBoundOptions are the flags of tkcoord serve for the bounds of one node.
-type nodeBoundOptions struct{ server.Limits }
+type nodeBoundOptions struct{ guard.Limits }
 
-// A nodeBound is one field of server.Limits.
+// A nodeBound is one field of guard.Limits.
 type nodeBound struct {
 	name  bound.Name
 	limit *int
@@ -26,15 +25,12 @@ type nodeBound struct {
 
 func (o *nodeBoundOptions) list() []nodeBound {
 	return []nodeBound{
-		{"connections", &o.RPC.Connections, 48 << 10, "maximum number of connections of clients"},
-		{"streams", &o.RPC.Streams, 16 << 10, "maximum number of open streams of clients"},
-		{"monitor_streams", &o.RPC.MonitorStreams, 0, "maximum number of streams that watch denials"},
-		{"waiters", &o.RPC.Waiters, 16 << 10, "maximum number of calls that wait for a turn, a permit, a recall or an audit record"},
-		{"scans", &o.RPC.Scans, 0, "maximum number of plans, lists of keys and other scans that run or wait"},
-		{"request_bytes", &o.RPC.RequestBytes, 1, "maximum memory for the calls that are arriving, waiting or in progress"},
-		{"quota_streams", &o.Quota.Streams, 32 << 10, "maximum number of Envoy's RLQS streams"},
-		{"quota_buckets", &o.Quota.Buckets, 1 << 10, "maximum number of buckets of all RLQS streams"},
-		{"quota_report_bytes", &o.Quota.ReportBytes, 1, "maximum memory for RLQS usage reports that wait to be handled"},
+		{"connections", &o.Connections, 48 << 10, "maximum number of connections of clients"},
+		{"streams", &o.Streams, 16 << 10, "maximum number of open streams of clients"},
+		{"monitor_streams", &o.MonitorStreams, 0, "maximum number of streams that watch denials"},
+		{"waiters", &o.Waiters, 16 << 10, "maximum number of calls that wait for a turn, a permit, a recall or an audit record"},
+		{"scans", &o.Scans, 0, "maximum number of plans, lists of keys and other scans that run or wait"},
+		{"request_bytes", &o.RequestBytes, 1, "maximum memory for the calls that are arriving, waiting or in progress"},
 	}
 }
 
@@ -56,11 +52,8 @@ const (
 )
 
 // fitDefaults lowers the limits that flags has not set, for a node with the given bytes of memory, which are 0 if they are unknown.
-// The bounds of RLQS get a part of that memory only if the node serves Envoy.
-func (o *nodeBoundOptions) fitDefaults(flags *pflag.FlagSet, available int64, servesEnvoy bool) {
-	sharing := slices.DeleteFunc(o.list(), func(b nodeBound) bool {
-		return b.unitBytes == 0 || !servesEnvoy && strings.HasPrefix(string(b.name), "quota_")
-	})
+func (o *nodeBoundOptions) fitDefaults(flags *pflag.FlagSet, available int64) {
+	sharing := slices.DeleteFunc(o.list(), func(b nodeBound) bool { return b.unitBytes == 0 })
 	bytesOfEach := max(minBoundBytes, available/boundMemoryDivisor/int64(len(sharing)))
 	for _, b := range sharing {
 		if available > 0 && !flags.Changed(flagName(b.name)) {

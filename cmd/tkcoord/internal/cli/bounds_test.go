@@ -84,14 +84,14 @@ func TestBounds(t *testing.T) {
 func TestNodeBoundFlags(t *testing.T) {
 	o, flags := defaultServeOptions(), pflag.NewFlagSet("serve", pflag.ContinueOnError)
 	o.register(flags)
-	if err := flags.Parse([]string{"--max-streams=70", "--max-quota-buckets=80", "--max-waiters=0"}); err != nil {
+	if err := flags.Parse([]string{"--max-streams=70", "--max-scans=80", "--max-waiters=0"}); err != nil {
 		t.Fatal(err)
 	}
 	if err := o.validate(); err == nil || !strings.Contains(err.Error(), "--max-waiters: got 0") {
 		t.Errorf("got %v, want an error for --max-waiters", err)
 	}
 	cfg, err := o.serverConfig(slog.New(slog.DiscardHandler))
-	if err != nil || cfg.Limits.RPC.Streams != 70 || cfg.Limits.Quota.Buckets != 80 {
+	if err != nil || cfg.Limits.Streams != 70 || cfg.Limits.Scans != 80 {
 		t.Errorf("got %+v, %v; want the limits of the flags", cfg.Limits, err)
 	}
 }

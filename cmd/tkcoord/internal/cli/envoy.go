@@ -4,26 +4,21 @@ import (
 	"fmt"
 	"net"
 	"strconv"
-	"time"
 
 	"github.com/spf13/pflag"
 
 	"github.com/tkcoord/tkcoord/server"
-	"github.com/tkcoord/tkcoord/server/envoy/quota"
 )
 
 // envoyOptions are the settings of the listener for Envoy proxies.
 type envoyOptions struct {
-	address      string // empty if there is no listener
-	insecure     bool
-	deliveryTime time.Duration
+	address  string // empty if there is no listener
+	insecure bool
 }
 
 func (o *envoyOptions) register(f *pflag.FlagSet, usageSuffix string) {
-	f.StringVar(&o.address, "envoy", "", "`address` for Envoy's rate limit services, such as 127.0.0.1:7704; "+usageSuffix)
+	f.StringVar(&o.address, "envoy", "", "`address` for Envoy's rate limit service, such as 127.0.0.1:7704; "+usageSuffix)
 	f.BoolVar(&o.insecure, "envoy-insecure", false, "serve --envoy without TLS and roles: anyone who reaches it may use up budgets")
-	f.DurationVar(&o.deliveryTime, "envoy-delivery-delay", quota.DefaultConfig().DeliveryDelay,
-		"how long a quota assignment may take to reach an Envoy; a slower assignment may be spent after its window has ended")
 }
 
 // validate reports the first invalid setting. exposed is true if the node is allowed to listen on
@@ -42,8 +37,6 @@ func (o *envoyOptions) validate(exposed bool) error {
 	case host != "localhost" && !net.ParseIP(host).IsLoopback() && !exposed && !o.insecure:
 		return fmt.Errorf("--envoy: %q is reachable from other machines, and there is no TLS: "+
 			"add --envoy-insecure if everyone who reaches it may use up budgets", o.address)
-	case o.deliveryTime < 0 || o.deliveryTime > quota.MaxDeliveryDelay:
-		return fmt.Errorf("--envoy-delivery-delay: got %v, want 0 to %v", o.deliveryTime, quota.MaxDeliveryDelay)
 	}
 	return nil
 }

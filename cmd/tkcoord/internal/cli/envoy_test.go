@@ -3,7 +3,6 @@ package cli
 import (
 	"strings"
 	"testing"
-	"time"
 )
 
 func TestEnvoySettings(t *testing.T) {
@@ -17,7 +16,6 @@ func TestEnvoySettings(t *testing.T) {
 		{envoyOptions{address: ":7704", insecure: true}, false, ""},
 		{envoyOptions{address: ":7704"}, false, "add --envoy-insecure"},
 		{envoyOptions{address: "7704"}, true, "want HOST:PORT"},
-		{envoyOptions{address: ":7704", deliveryTime: -time.Second}, true, "--envoy-delivery-delay"},
 	} {
 		if err := c.validate(c.secure); (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%+v: %v", c, err)

@@ -51,14 +51,14 @@ func TestDefaultBoundsFitASmallNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	const available = 2 << 30
-	o.bounds.fitDefaults(flags, available, true)
+	o.bounds.fitDefaults(flags, available)
 	var total int64
 	for _, b := range o.bounds.list() {
 		if b.name != "streams" {
 			total += int64(*b.limit) * b.unitBytes
 		}
 	}
-	if total > available/3 || total < available/5 || o.bounds.RPC.Streams != 40_000 {
+	if total > available/3 || total < available/5 || o.bounds.Streams != 40_000 {
 		t.Errorf("the limits are %+v, and allow %d bytes, want nearly a third of the memory and the given streams", o.bounds.Limits, total)
 	}
 }

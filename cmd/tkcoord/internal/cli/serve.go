@@ -173,7 +173,7 @@ func (o *serveOptions) validate() error {
 	want(err == nil && slices.Contains([]int{0, 16, 24, 32}, len(key)), "gossip-key", "a secret", "16, 24 or 32 bytes in base64")
 	want(o.maxQueueDelay >= 50*time.Millisecond && o.maxQueueDelay <= time.Minute, "max-queue-delay", o.maxQueueDelay, "50ms to 1m")
 	want(o.shutdownDelay >= 0 && o.shutdownDelay <= 5*time.Minute, "shutdown-delay", o.shutdownDelay, "0 to 5m")
-	want(o.bounds.RPC.RequestBytes >= minBoundBytes, "max-request-bytes", o.bounds.RPC.RequestBytes, "at least 33554432")
+	want(o.bounds.RequestBytes >= minBoundBytes, "max-request-bytes", o.bounds.RequestBytes, "at least 33554432")
 	t := &o.tuning
 	want(t.LogStore == store.WAL || t.LogStore == store.BoltDB, "log-store", t.LogStore, "wal or boltdb")
 	want(t.Heartbeat >= 50*time.Millisecond && t.Heartbeat <= 30*time.Second, "heartbeat", t.Heartbeat, "50ms to 30s")
@@ -394,7 +394,7 @@ func (o *serveOptions) resolveMemory(flags *pflag.FlagSet, sources memorySources
 		available = given
 	}
 	o.tuning.MemoryBytes = available
-	o.bounds.fitDefaults(flags, available, o.envoy.address != "")
+	o.bounds.fitDefaults(flags, available)
 }
 
 // serve runs a node until ctx is done or the node fails.
@@ -555,7 +555,7 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		Files:         append(o.listSecretFiles(), o.access.listTokenFiles()...),
 		PolicyFile:    o.newPolicyFile(log),
 		API:           o.api,
-		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure, DeliveryDelay: o.envoy.deliveryTime},
+		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure},
 	}
 	c.TrustsRemoteCallers = o.standalone.isOn && o.insecure // Such a node serves every call to everyone.
 	if err := o.access.configure(&c, &o.services, log); err != nil {
