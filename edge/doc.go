@@ -101,4 +101,4 @@ package edge
 //     keys.go, peek.go, wait.go, reserve.go and settle.go need only the connections.
 //  6. The stream of strict checks and debits: decider.go decides when to send a batch of the items in
 //     decider_item.go, decider_stream.go sends it, and decider_response.go applies the results.
-//  7. Features that only the server and the simulators use: hooks.go, delegator.go and steps.go.
+//  7. Features that only the server and the simulators use: hooks.go and steps.go.

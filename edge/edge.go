@@ -143,9 +143,6 @@ type Edge struct {
 	watchedVersion uint64
 	// forceExchange makes the loop send an exchange even if no key needs one.
 	forceExchange bool
-	// isDelegator is true if the edge belongs to a delegator, which passes credits on to other
-	// clients and admits no requests itself.
-	isDelegator bool
 	// noTraffic is true if the edge does not report its admission and denial counts to the cluster.
 	noTraffic bool
 	// trafficKeys has the keys with admissions or denials that have not been reported yet, oldest

@@ -86,8 +86,6 @@ func (hooks) CorrectRemaining(p Part, d Decision, age time.Duration) int64 {
 	return d.Remaining
 }
 
-func (hooks) NewDelegator(cfg Config) (edgehook.Delegator, error) { return newDelegator(cfg) }
-
 func (hooks) NewSteps(cfg Config, seed uint64) (*Edge, edgehook.Steps, error) {
 	return newSteps(cfg, seed)
 }

@@ -257,30 +257,28 @@ func (k *Key) recordMiss(n int64) {
 	}
 }
 
-// enqueue queues the key for the next exchange. It neither blocks nor allocates, and
-// returns false if the key has been evicted.
-func (k *Key) enqueue() bool {
+// enqueue queues the key for the next exchange. It neither blocks nor allocates, and does nothing if
+// the key has been evicted.
+func (k *Key) enqueue() {
 	for {
 		switch s := k.state.Load(); s {
 		case stateClean, stateHeld:
 			if k.state.CompareAndSwap(s, stateQueued) {
 				k.edge.queue.add(k)
 				k.edge.queue.signal()
-				return true
+				return
 			}
 		case statePiggyback:
 			if k.state.CompareAndSwap(statePiggyback, stateQueued) {
 				k.edge.queue.signal()
-				return true
+				return
 			}
 		case stateInFlight:
 			if k.state.CompareAndSwap(stateInFlight, stateRequeue) {
-				return true
+				return
 			}
-		case stateEvicted:
-			return false
 		default:
-			return true
+			return
 		}
 	}
 }

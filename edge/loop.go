@@ -180,7 +180,6 @@ func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
 		e.log.Warn("the cluster is unreachable: the fail policy decides requests that have no credits", "fail", e.cfg.Fail, "err", err)
 		e.eachGuardKey(func(o *guardKey) { o.review(now) })
 	}
-	e.failGrantRequests(cause)
 }
 
 // recordRejection handles an exchange that the cluster rejected as a whole, because the edge's
@@ -198,7 +197,6 @@ func (e *Edge) recordRejection(err error, now clock.Nanos) {
 	}
 	e.unreachable.Store(false)
 	e.eachGuardKey(func(o *guardKey) { o.review(now) })
-	e.failGrantRequests(cause)
 }
 
 // requeue queues one key of a finished exchange again, for an immediate retry.

@@ -59,8 +59,6 @@ type demandState struct {
 	leaseBackoff clock.Nanos
 	// pinned is true while the key is counted in Edge.pinnedKeys.
 	pinned bool
-	// delegation is the extra state of a delegator's key. It is nil in an ordinary edge.
-	delegation *delegationState
 	// sizer learns the key's batch size. It is nil unless Batch.EOQ is set.
 	sizer *sizer
 }
@@ -187,20 +185,14 @@ func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, req *tkcoordv1.LeaseReq
 	if k.recalled && l != nil {
 		l.Return(escrow.MaxCredits)
 	}
-	var q escrow.LeaseRequest
-	if e.isDelegator {
-		q, req.ExpectedDemand = k.delegatorRequest(l, now)
-		req.Irrevocable = true
-	} else {
-		q = e.leaseRequest(k, l, now)
-		req.ExpectedDemand, req.TypicalCost = int64(k.forecast.PerWindow(k.windowLen)), int64(k.typicalCost())
-		// A home serves checks with short deadlines, but TryAllow and a Batch need credits.
-		// NB: nonBlocking is read first, because markTried sets it last.
-		hasShortDeadlines := k.nonBlocking.Load() && !k.isTried.Load()
-		req.AcceptsHome = hasShortDeadlines && !k.hasBatch()
-		if k.windowLen == 0 {
-			req.ExpectedDemand = int64(k.earnings.current)
-		}
+	q := e.leaseRequest(k, l, now)
+	req.ExpectedDemand, req.TypicalCost = int64(k.forecast.PerWindow(k.windowLen)), int64(k.typicalCost())
+	// A home serves checks with short deadlines, but TryAllow and a Batch need credits.
+	// NB: nonBlocking is read first, because markTried sets it last.
+	hasShortDeadlines := k.nonBlocking.Load() && !k.isTried.Load()
+	req.AcceptsHome = hasShortDeadlines && !k.hasBatch()
+	if k.windowLen == 0 {
+		req.ExpectedDemand = int64(k.earnings.current)
 	}
 	isRequested := q.Want != 0 || k.mustReport
 	if !isRequested && !k.needsRenewal(now) && !k.owesFinalReport(now) {
@@ -218,7 +210,7 @@ func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, req *tkcoordv1.LeaseReq
 	return true
 }
 
-// leaseRequest returns the lease request for a key of an ordinary edge, whose lease l may be nil.
+// leaseRequest returns the lease request for a key, whose lease l may be nil.
 func (e *Edge) leaseRequest(k *Key, l *escrow.Lease, now clock.Nanos) escrow.LeaseRequest {
 	k.noteActivity(now)
 	e.updateForecast(k, now)

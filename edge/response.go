@@ -75,15 +75,12 @@ func (e *Edge) applyResponse(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, 
 func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.LeaseResponse, sent, now clock.Nanos) {
 	before := k.lease.Load().Holding()
 	if res.Window.Start < before.Window.Start {
-		e.completeResponse(k, nil, false, now) // The response is for an earlier window than the key's lease.
+		e.completeResponse(k, nil) // The response is for an earlier window than the key's lease.
 		return
 	}
 	l := e.updateLease(k, res, wire, sent, now)
 	if mutant.Active(mutant.ReturnEarly) && k.acked.Window == l.Window().Start {
 		l.Return(k.acked.Returned - l.Holding().Returned)
-	}
-	if x := k.delegation; x != nil {
-		x.available, x.others, x.holders = int64(res.Left), max(0, wire.Demand-min(x.sentExpect, wire.Limit)), wire.Holders
 	}
 	e.updateForecast(k, now)
 	k.safetyFactor = forecast.Budget{
@@ -101,8 +98,7 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 	case res.IsRecall():
 		k.renewAt = never
 		// Credits that a stack has on hold are put back or used in a moment, and need another report.
-		// A delegator's credits are on hold for its Grants instead.
-		if k.hasUnsettledCredits(l) || (!e.isDelegator && l.Taken() > l.Used()) {
+		if k.hasUnsettledCredits(l) || l.Taken() > l.Used() {
 			e.reportNow(k)
 		}
 		l.Stop()
@@ -128,10 +124,7 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 	mayGetMore := (res.Left > 0 && ignoresFloor) || k.estimateRemaining(l) > int64(floor)
 	e.setRefillMarks(k, l.Left(), mayGetMore)
 	e.scheduleReview(k, l, now)
-	// The credits that a region reports as left include those of its parent.
-	regionMayGetMore := isFromRegion && res.Left > 0 && res.TTL > 0
-	awaitsEscrow := regionMayGetMore && k.delegation != nil && l.Left() < k.delegation.requested
-	e.completeResponse(k, nil, awaitsEscrow, now)
+	e.completeResponse(k, nil)
 }
 
 // updateLease applies res to the lease of k and to everything that callers see of it, and returns the
@@ -178,13 +171,10 @@ func (e *Edge) updateLease(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.Le
 }
 
 // completeResponse ends k's part in a successful exchange. p says why the cluster has refused the lease
-// request, and may be nil. awaitsEscrow is true if k needs credits that its region can get from the parent.
-func (e *Edge) completeResponse(k *Key, p *tkcoordv1.Problem, awaitsEscrow bool, now clock.Nanos) {
+// request, and may be nil.
+func (e *Edge) completeResponse(k *Key, p *tkcoordv1.Problem) {
 	k.missed.CompareAndSwap(int64(k.missedInFlight), 0)
 	k.parentUnreachable.Store(p.GetReason() == tkcoordv1.Reason_REASON_PARENT_UNREACHABLE)
-	if e.isDelegator {
-		e.answerGrantRequests(k, p, awaitsEscrow, now)
-	}
 	e.complete(k, false)
 }
 
@@ -225,7 +215,7 @@ func (e *Edge) applyProblem(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disa
 	k.outcomeUnknown, k.left = false, e.closing
 	e.backOffLeases(k, now, maxLeaseBackoff)
 	e.setRefillMarks(k, 0, false)
-	e.completeResponse(k, p, p.Reason == tkcoordv1.Reason_REASON_NO_ESCROW, now)
+	e.completeResponse(k, p)
 	return nil
 }
 

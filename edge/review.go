@@ -101,10 +101,6 @@ func (k *Key) idleSurplus(l *escrow.Lease) escrow.Credits {
 // scheduleReview schedules the next review of k for the earliest time at which k may need to renew,
 // prefetch, report or return credits. If there is no such time, it cancels the review.
 func (e *Edge) scheduleReview(k *Key, l *escrow.Lease, now clock.Nanos) {
-	if e.isDelegator {
-		e.scheduleDelegatorReview(k, l, now)
-		return
-	}
 	due := never
 	if !k.isIdle(now) {
 		due = min(k.renewAt, k.windowEndAt, k.activeAt+k.idleAfter())
@@ -130,10 +126,6 @@ func (e *Edge) scheduleReview(k *Key, l *escrow.Lease, now clock.Nanos) {
 // the next review.
 func (e *Edge) review(k *Key, now clock.Nanos) {
 	l := k.lease.Load()
-	if e.isDelegator {
-		k.reviewDelegation(l)
-		return
-	}
 	if l == nil || !k.isAtRest() {
 		return // If the key is queued or in flight, its response schedules the next review.
 	}

@@ -46,7 +46,6 @@ func (e *Edge) handleReplaced(err error, now clock.Nanos) {
 			"then makes only strict checks until it reclaims the ID",
 			"after", time.Duration(from-now), "err", err)
 		e.replacedUntil.Store(int64(from))
-		e.failGrantRequests(ErrReplaced)
 	}
 }
 

@@ -66,10 +66,6 @@ type EdgeHooks interface {
 	// It returns d.Remaining, or the edge's own estimate if the key has a lease and d is not exact.
 	CorrectRemaining(p edge.Part, d edge.Decision, age time.Duration) int64
 
-	// NewDelegator starts a Delegator, which sends nothing before its first request. cfg must come
-	// from WithExchange.
-	NewDelegator(cfg edge.Config) (edgehook.Delegator, error)
-
 	// NewSteps returns an edge that does nothing by itself, and the Steps that drive it. Its clock is
 	// cfg.Monotonic, and the connection settings in cfg are ignored. Its random choices depend only
 	// on cfg.EdgeID and seed. Do not call methods of the edge that wait.
