@@ -63,8 +63,6 @@ const (
 	// only unrecoverable credits left. No request waits for it again. Its lease is not renewed until it
 	// has no unspent credits or is granted more; see Claim.Unrecoverable.
 	Silent
-	// Irrevocable is the status of a holder that cannot return credits on request.
-	Irrevocable
 )
 
 // recallState is the part of a Ledger that exists only after a recall.
@@ -79,7 +77,7 @@ type recallState struct {
 type Leased struct {
 	// Recallable credits belong to holders that are expected to answer a recall.
 	Recallable Credits
-	// Delayed credits belong to silent and irrevocable holders, which may return them later.
+	// Delayed credits belong to silent holders, which may return them later.
 	Delayed Credits
 }
 
@@ -183,8 +181,7 @@ func (l *Ledger) StartRecall(kind RecallKind, now Millis, hasSession func(Holder
 		if a.status == Awaited && running == NoRecall {
 			l.setStatus(a, Silent)
 		}
-		mayAnswer := a.status == Responsive || a.status == Awaited
-		if mayAnswer && a.Unspent() > 0 && hasSession(h) {
+		if a.status != Silent && a.Unspent() > 0 && hasSession(h) {
 			l.setStatus(a, Awaited)
 			notify(h, kind)
 		}
@@ -214,19 +211,15 @@ func (l *Ledger) SilentSince(now Millis) Millis {
 
 // RecordAnswer updates the status of h after Report has recorded the totals of its newest request.
 // A holder has answered a recall of reports with any such request, and a recall of returns once it
-// has no unspent credits. irrevocable is true if the holder has declared that it cannot return
-// credits.
-func (l *Ledger) RecordAnswer(h HolderID, irrevocable bool, now Millis) {
+// has no unspent credits.
+func (l *Ledger) RecordAnswer(h HolderID, now Millis) {
 	a := l.find(h)
 	if a == nil {
 		return
 	}
 	waited := l.AwaitsAnswers(now)
-	switch {
-	case irrevocable:
-		l.setStatus(a, Irrevocable)
-	case a.Unspent() <= 0, a.status == Irrevocable, a.status == Awaited && l.Recalling(now) == RecallReports,
-		mutant.Active(mutant.StaleAnswer):
+	hasReported := a.status == Awaited && l.Recalling(now) == RecallReports
+	if a.Unspent() <= 0 || hasReported || mutant.Active(mutant.StaleAnswer) {
 		l.setStatus(a, Responsive)
 	}
 	if waited && l.recall.awaited == 0 {
@@ -304,8 +297,8 @@ func (l *Ledger) LoadRecall(r Recall, leaseCost Credits) error {
 // cannot have that status.
 func (l *Ledger) LoadStatus(h HolderID, status HolderStatus) error {
 	a := l.find(h)
-	lacksRecall := l.recall == nil && (status == Awaited || status == Silent)
-	if a == nil || status > Irrevocable || lacksRecall {
+	lacksRecall := l.recall == nil && status != Responsive
+	if a == nil || status > Silent || lacksRecall {
 		return fmt.Errorf("holder %d cannot have the status %d", h, status)
 	}
 	l.setStatus(a, status)

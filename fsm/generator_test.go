@@ -148,7 +148,6 @@ func (s *generator) ask(h escrow.HolderID) LeaseRequest {
 	a.Want = min(a.Need+pick[escrow.Credits](s, "want", 0, 1, 50, 1000), escrow.MaxCredits)
 	a.Expect = pick[escrow.Credits](s, "expect", 0, 0, 7, 150, 1, escrow.MaxCredits)
 	a.TypicalCost = pick[escrow.Credits](s, "typical cost", 0, 0, 2, escrow.MaxCredits)
-	a.Irrevocable = s.one("irrevocable", 8) == 7
 	a.Unrecoverable = pick[escrow.Credits](s, "unrecoverable", 0, 0, 0, 20, escrow.MaxCredits)
 	return a
 }

@@ -46,8 +46,6 @@ type LeaseRequest struct {
 	// Leave is true if the edge will not request this budget again in its session. If the edge has no
 	// unspent credits, the ledger then drops its account.
 	Leave bool
-	// Irrevocable is true if the holder cannot return its credits on request.
-	Irrevocable bool
 	// Unrecoverable is the value for escrow.Claim.Unrecoverable, in that window. Only regions set it.
 	Unrecoverable escrow.Credits
 	// Assumed is the part of Used that a region has written off, or whose leases have expired there. Only regions set it.
@@ -148,7 +146,6 @@ const tagExchangeReports fieldTag = 1
 // These are the optional fields of a LeaseRequest.
 const (
 	tagLeaseLeave fieldTag = iota + 1
-	tagLeaseIrrevocable
 	tagLeaseUnrecoverable
 	tagLeaseAcceptsHome
 	tagLeaseAssumed
@@ -183,7 +180,7 @@ func appendLeaseRequest(b []byte, a *LeaseRequest) []byte {
 	b = binary.AppendUvarint(b, uint64(a.Want))
 	b = binary.AppendUvarint(b, uint64(a.Expect))
 	b = binary.AppendUvarint(b, uint64(a.TypicalCost))
-	b = appendFlagField(appendFlagField(b, tagLeaseLeave, a.Leave), tagLeaseIrrevocable, a.Irrevocable)
+	b = appendFlagField(b, tagLeaseLeave, a.Leave)
 	b = appendNumberField(b, tagLeaseUnrecoverable, a.Unrecoverable)
 	return appendEndOfFields(appendNumberField(appendFlagField(b, tagLeaseAcceptsHome, a.AcceptsHome), tagLeaseAssumed, a.Assumed))
 }
@@ -215,8 +212,7 @@ type leaseRequestView struct {
 	expect                 escrow.Credits
 	typicalCost            escrow.Credits
 	unrecoverable, assumed escrow.Credits
-	leaves, isIrrevocable  bool
-	acceptsHome            bool
+	leaves, acceptsHome    bool
 }
 
 // leaseRequest decodes a LeaseRequest into a. Lease requests make up most of the log, so the common
@@ -233,7 +229,7 @@ func (r *reader) leaseRequestSlow(a *leaseRequestView) {
 	a.policy, a.key, a.window = r.bytes(policy.MaxNameLen), r.bytes(MaxKeyLen), r.millis()
 	a.used, a.returned, a.need, a.want, a.expect = r.credits(), r.credits(), r.credits(), r.credits(), r.credits()
 	a.typicalCost = r.credits()
-	a.leaves, a.isIrrevocable = r.hasField(tagLeaseLeave), r.hasField(tagLeaseIrrevocable)
+	a.leaves = r.hasField(tagLeaseLeave)
 	a.unrecoverable = escrow.Credits(r.numberField(tagLeaseUnrecoverable, uint64(escrow.MaxCredits)))
 	a.acceptsHome = r.hasField(tagLeaseAcceptsHome)
 	a.assumed = escrow.Credits(r.numberField(tagLeaseAssumed, uint64(escrow.MaxCredits)))
@@ -276,7 +272,7 @@ func (a *leaseRequestView) readFast(b []byte) int {
 	a.used, a.returned = escrow.Credits(n[1]), escrow.Credits(n[2])
 	a.need, a.want, a.expect = escrow.Credits(n[3]), escrow.Credits(n[4]), escrow.Credits(n[5])
 	a.typicalCost, a.unrecoverable, a.assumed = escrow.Credits(n[6]), 0, 0
-	a.leaves, a.isIrrevocable, a.acceptsHome = false, false, false
+	a.leaves, a.acceptsHome = false, false
 	return at + 1
 }
 
@@ -291,7 +287,7 @@ func (r *reader) decodeExchange() *Exchange {
 		r.leaseRequestSlow(&a)
 		x.Leases = append(x.Leases, LeaseRequest{
 			Policy: string(a.policy), Key: string(a.key), Window: a.window, Used: a.used, Returned: a.returned,
-			Need: a.need, Want: a.want, Expect: a.expect, TypicalCost: a.typicalCost, Leave: a.leaves, Irrevocable: a.isIrrevocable,
+			Need: a.need, Want: a.want, Expect: a.expect, TypicalCost: a.typicalCost, Leave: a.leaves,
 			Unrecoverable: a.unrecoverable, AcceptsHome: a.acceptsHome, Assumed: a.assumed,
 		})
 	}

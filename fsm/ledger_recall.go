@@ -204,7 +204,7 @@ func (m *Machine) recordAnswer(a *locatedRequest, l *escrow.Ledger) {
 		m.outcome.Wakeups = append(m.outcome.Wakeups, a.state.budgetID(a.key))
 	}
 	if a.newest {
-		l.RecordAnswer(a.holder, a.isIrrevocable, m.now)
+		l.RecordAnswer(a.holder, m.now)
 		l.RecordUnrecoverable(a.holder, a.unrecoverable, m.now)
 		hasAllReports := l.Recalling(m.now) == escrow.RecallReports && !l.AwaitsAnswers(m.now)
 		if hasAllReports && m.mayVisitHolders(a.state, l.Holders()) {

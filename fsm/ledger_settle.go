@@ -317,9 +317,6 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget, limit escrow.Cre
 	if a.newest && !a.leaves {
 		claim := e.claim(a, &b.Ledger, limit+b.adjustments().ToppedUp, a.state.FixedWindowLength(), 0)
 		after.Granted = b.Lease(h, claim, e.m.now)
-		if !a.known && a.isIrrevocable { // recordAnswer has found no account.
-			b.RecordAnswer(h, true, e.m.now)
-		}
 	}
 	e.countHolders(b, b.Holders()-holders)
 	c.outstanding.addSigned(b.Outstanding() - outstanding)

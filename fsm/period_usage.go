@@ -226,8 +226,8 @@ func (x *endedPeriod) addReport(a *locatedRequest) {
 	}
 	h := x.awaited[i]
 	news := h.addReport(a)
-	passesCreditsOn := a.isRegion || a.isIrrevocable // Such a holder does not know yet how many credits were spent.
-	if a.newest && !passesCreditsOn && h.Used == a.used {
+	// A region passes its credits on, and so does not know yet how many of them were spent.
+	if a.newest && !a.isRegion && h.Used == a.used {
 		h.Returned = h.Granted - h.Used
 	}
 	x.Used, x.Assumed = min(x.Used+news.used, escrow.MaxCredits), min(x.Assumed+news.assumed, escrow.MaxCredits)

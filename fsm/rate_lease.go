@@ -86,9 +86,6 @@ func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 			limit = escrow.MaxCredits
 		}
 		after.Granted = x.Lease(a.holder, e.m.ledgers.claim(a, &x.Ledger, limit, refillTimeOf(r.counter), 0), e.m.now)
-		if !a.known && a.isIrrevocable { // recordAnswer has found no account.
-			x.RecordAnswer(a.holder, true, e.m.now)
-		}
 	}
 	if mutant.Active(mutant.ChargedWhenGranted) {
 		e.chargeSettled(p, k, after.Granted-a.have.Granted, e.m.now)

@@ -65,14 +65,9 @@ func (e *regionEngine) reportClaim(a *locatedRequest, granted escrow.Credits) {
 	})
 }
 
-// needsCredits reports whether the holder asks for credits that it cannot do without, as it does for TryAllow, a Fleet lease or
-// an explicit batch.
-func (a *locatedRequest) needsCredits() bool {
-	if a.isIrrevocable && a.want > 0 {
-		return true
-	}
-	return a.need > 0 && !a.acceptsHome
-}
+// needsCredits reports whether the holder asks for credits that it cannot do without, as it does for TryAllow, a Fleet lease or an
+// explicit batch.
+func (a *locatedRequest) needsCredits() bool { return a.need > 0 && !a.acceptsHome }
 
 // An offer is a region.Offer together with the record of its escrow.
 type offer struct {
@@ -201,9 +196,6 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 			o.neededBy = h
 		} else if o.neededBy == h && a.want > 0 {
 			o.neededBy = 0
-		}
-		if !a.known && a.isIrrevocable { // recordAnswer has found no account.
-			o.RecordAnswer(h, true, e.m.now)
 		}
 	}
 	p.Counters.addAllotmentChange(a.have, after)

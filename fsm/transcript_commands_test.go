@@ -36,7 +36,7 @@ import (
 //	LEASE is INDEX.POSITION/NONCE, or any other word as it is.
 //	CADENCE is 1000, 1000@250, day, week, month, month+60, month-60 or never.
 //	LEASE_REQUEST is POLICY/KEY NEED..WANT [in WINDOW] [used N] [returned N] [expect N] [cost N]
-//	[leave] [irrevocable] [unrecoverable N].
+//	[leave] [unrecoverable N].
 //
 // The other files transcript_*_test.go list further commands.
 
@@ -282,8 +282,6 @@ func (p *words) ask() LeaseRequest {
 			a.Leave = true
 		case "unrecoverable":
 			a.Unrecoverable = escrow.Credits(p.number())
-		case "irrevocable":
-			a.Irrevocable = true
 		default:
 			p.t.Fatalf("%q: unknown word %q", p.line, w)
 		}

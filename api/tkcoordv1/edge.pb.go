@@ -1349,16 +1349,13 @@ type LeaseRequest struct {
 	// True if the edge is closing, has used or returned all of its credits, and will not request this
 	// budget again in this session. The cluster then forgets the edge's totals, but not its usage.
 	Leave bool `protobuf:"varint,10,opt,name=leave,proto3" json:"leave,omitempty"`
-	// True if the holder passes its credits on to clients from which it cannot take them back. The
-	// cluster does not recall such credits.
-	Irrevocable bool `protobuf:"varint,11,opt,name=irrevocable,proto3" json:"irrevocable,omitempty"`
 	// Set only by a region whose credits are recalled: how many of them its own holders have failed to
 	// return. If the region has no other unspent credits, it has answered the recall, and may be
 	// granted more. The unrecoverable credits still count as leased.
-	Unrecoverable int64 `protobuf:"varint,12,opt,name=unrecoverable,proto3" json:"unrecoverable,omitempty"`
+	Unrecoverable int64 `protobuf:"varint,11,opt,name=unrecoverable,proto3" json:"unrecoverable,omitempty"`
 	// True if the holder needs the credits only because its requests cannot wait for the root. A region
 	// that is the key's home serves such requests too, so it need not keep an escrow for the holder.
-	AcceptsHome bool `protobuf:"varint,13,opt,name=accepts_home,json=acceptsHome,proto3" json:"accepts_home,omitempty"`
+	AcceptsHome bool `protobuf:"varint,12,opt,name=accepts_home,json=acceptsHome,proto3" json:"accepts_home,omitempty"`
 	// Set only by a region: the part of used that its holders have never reported, because they
 	// have crashed.
 	Assumed       int64 `protobuf:"varint,120,opt,name=assumed,proto3" json:"assumed,omitempty"`
@@ -1462,13 +1459,6 @@ func (x *LeaseRequest) GetTypicalCost() int64 {
 func (x *LeaseRequest) GetLeave() bool {
 	if x != nil {
 		return x.Leave
-	}
-	return false
-}
-
-func (x *LeaseRequest) GetIrrevocable() bool {
-	if x != nil {
-		return x.Irrevocable
 	}
 	return false
 }
@@ -2598,7 +2588,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\badmitted\x18\x03 \x01(\x03R\badmitted\x12(\n" +
 	"\x10denied_by_reason\x18\x05 \x03(\x03R\x0edeniedByReason\x12,\n" +
 	"\x12shadowed_by_reason\x18F \x03(\x03R\x10shadowedByReason\x12\x16\n" +
-	"\x06window\x18\x06 \x01(\tR\x06window\"\x9f\x03\n" +
+	"\x06window\x18\x06 \x01(\tR\x06window\"\xfd\x02\n" +
 	"\fLeaseRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12&\n" +
@@ -2610,10 +2600,9 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x0fexpected_demand\x18\b \x01(\x03R\x0eexpectedDemand\x12!\n" +
 	"\ftypical_cost\x18\t \x01(\x03R\vtypicalCost\x12\x14\n" +
 	"\x05leave\x18\n" +
-	" \x01(\bR\x05leave\x12 \n" +
-	"\virrevocable\x18\v \x01(\bR\virrevocable\x12$\n" +
-	"\runrecoverable\x18\f \x01(\x03R\runrecoverable\x12!\n" +
-	"\faccepts_home\x18\r \x01(\bR\vacceptsHome\x12\x18\n" +
+	" \x01(\bR\x05leave\x12$\n" +
+	"\runrecoverable\x18\v \x01(\x03R\runrecoverable\x12!\n" +
+	"\faccepts_home\x18\f \x01(\bR\vacceptsHome\x12\x18\n" +
 	"\aassumed\x18x \x01(\x03R\aassumed\"\x80\x04\n" +
 	"\x10ExchangeResponse\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12B\n" +

@@ -45,7 +45,7 @@ func leaseRequestFromProto(a *tkcoordv1.LeaseRequest) fsm.LeaseRequest {
 		Policy: a.GetPolicy(), Key: a.GetKey(), Window: clock.Millis(a.GetWindowStartMs()),
 		Used: escrow.Credits(a.GetUsed()), Returned: escrow.Credits(a.GetReturned()),
 		Need: escrow.Credits(a.GetNeed()), Want: escrow.Credits(a.GetWant()),
-		Leave: a.GetLeave(), Irrevocable: a.GetIrrevocable(), Unrecoverable: escrow.Credits(a.GetUnrecoverable()),
+		Leave: a.GetLeave(), Unrecoverable: escrow.Credits(a.GetUnrecoverable()),
 		Assumed:     escrow.Credits(a.GetAssumed()),
 		AcceptsHome: a.GetAcceptsHome(),
 		// An expected demand or a typical cost that is out of range is clamped and not rejected,
