@@ -66,7 +66,8 @@ func (p PlanMeter) Reserve(ctx context.Context, key string, n int64, o ReserveOp
 // ReserveAll sets the estimated costs of one request aside under 1 to MaxParts limiters of the same Edge,
 // under all of them or none. A part that is [Part.Final] is charged at once. If no real cost exceeds its
 // estimate, no limit is exceeded. An estimate must fit in full even under a policy with an overdraft. A
-// part under a leaky bucket must be final.
+// part under a leaky bucket must be final. In a region, the policies must all be local or all belong to the
+// root, and the error is otherwise [ErrInvalid].
 //
 // A part from [Semaphore.Part] takes permits. The edge renews them until the settlement, even after the reservation has
 // expired. Stop the work when [Reservation.Context] is canceled. If an operator revokes the permits before they

@@ -119,7 +119,7 @@ type Part struct {
 }
 
 // ReservationTerms describe the reservation that a Charge makes. A reservation that nobody settles is charged in
-// full when it expires. Two of its parts must not share a pool.
+// full when it expires. Two of its parts must not share a pool, and its policies must pass CheckReservedPolicies.
 type ReservationTerms struct {
 	// TTL is in how many ms the reservation expires, from 1 to MaxReservationTTL.
 	TTL clock.Millis
@@ -129,9 +129,6 @@ type ReservationTerms struct {
 	// Owner names the only caller that may settle the reservation. It has at most bound.MaxOwnerLen
 	// bytes, and may be "".
 	Owner string
-	// Tentative is true if the reservation charges nothing, not even its final parts, unless a ResolveReservation confirms it within
-	// a minute. A leaky bucket refuses it with ErrUnsupported.
-	Tentative bool
 	// Nonce must be random. It becomes a part of the reservation's ID.
 	Nonce [16]byte
 }

@@ -103,7 +103,7 @@ func (c *Charge) append(b []byte) []byte {
 	b = appendNumberField(b, tagChargeMaxDelay, c.MaxDelay)
 	if x := c.Reservation; x != nil {
 		b = appendFlagField(b, tagChargeReservation, true)
-		b = append(appendBool(appendString(appendNumbers(b, x.TTL, x.PermitTTL), x.Owner), x.Tentative), x.Nonce[:]...)
+		b = append(appendString(appendNumbers(b, x.TTL, x.PermitTTL), x.Owner), x.Nonce[:]...)
 	}
 	b = appendFlagField(b, tagChargeNoWait, c.NoWait)
 	b = appendFlagField(b, tagChargeCannotWaitForRoot, c.CannotWaitForRoot)
@@ -154,7 +154,7 @@ func (r *reader) charge(each func(*requestedPart)) (t chargeTerms) {
 	if r.hasField(tagChargeReservation) {
 		t.reservation.TTL = clock.Millis(r.count(uint64(MaxReservationTTL)))
 		t.reservation.PermitTTL = r.permitTTL(MaxReservationTTL)
-		t.reservation.Owner, t.reservation.Tentative = r.string(bound.MaxOwnerLen), r.bool()
+		t.reservation.Owner = r.string(bound.MaxOwnerLen)
 		perAttemptFrom = len(r.buf)
 		copy(t.reservation.Nonce[:], r.fixed(len(t.reservation.Nonce)))
 		if t.reservation.TTL == 0 {

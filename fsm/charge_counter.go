@@ -115,8 +115,8 @@ type part struct {
 	isAlternative, isIncurred, isCrossing bool
 	// mustBeCounted is true if the part must get a record unless a sketch can count it; see charge_incurred.go.
 	mustBeCounted bool
-	// isReserved is true if the part belongs to a reservation, and isTentative is ReservationTerms.Tentative.
-	isReserved, isTentative bool
+	// isReserved is true if the part belongs to a reservation.
+	isReserved bool
 	// isShadow is true if the part or its policy is in shadow mode.
 	isShadow bool
 	// isTest is true in ModeTest. isContractPeek is true if the test must have the numbers of ThrottleKit's Peek.
@@ -188,14 +188,6 @@ func (x *part) isDeniedByCounter() bool { return !x.Allowed && !x.isOnHold && !x
 
 // isRefusedByMaxKeys reports whether the policy has no room for the part's key, and denies such keys.
 func (x *part) isRefusedByMaxKeys() bool { return x.overflows && x.policy.Overflow() == policy.Deny }
-
-// heldCost returns how much of the part's cost its reservation may give back.
-func (x *part) heldCost() int64 {
-	if x.isTentative && !x.policy.takesPermits() {
-		return x.cost
-	}
-	return x.estimated
-}
 
 // owesCost reports whether the part has an incurred cost, which is counted whatever the decision is.
 func (x *part) owesCost() bool { return x.isIncurred && x.cost > 0 && !x.isTest }

@@ -139,7 +139,19 @@ func (c *charging) findPolicies() (inherited int, _ error) {
 			return 0, err
 		}
 	}
+	if c.isReservation() {
+		return inherited, CheckReservedPolicies(c.policyOwners)
+	}
 	return inherited, nil
+}
+
+// policyOwners yields the policy of each requested part, and whether it belongs to the root of this region.
+func (c *charging) policyOwners(yield func(name string, isInherited bool) bool) {
+	for i := range c.requested {
+		if p := c.requested[i].policy; !yield(p.Name, p.inherited) {
+			return
+		}
+	}
 }
 
 // checkServes returns an error unless a part of the charge may name p, the policy with the given name, which may be nil.
@@ -221,7 +233,7 @@ func (c *charging) addPart(q *requestedPart) *part {
 	x.cost, x.estimated, x.ownLimit, x.maxDelay = q.cost, q.estimatedCost(), q.ownLimit, c.maxDelay
 	x.isAlternative, x.isIncurred, x.isCrossing, x.isShadow = q.isAlternative, q.isIncurred, q.isCrossing, q.isShadow
 	x.isTest, x.isContractPeek = c.mode == ModeTest, c.mode == ModeTest && c.operation == policy.Peek
-	x.isReserved, x.isTentative = c.isReservation(), c.reservation.Tentative
+	x.isReserved = c.isReservation()
 	x.mustBeCounted, x.queued = q.mustBeCounted, q.queued
 	if mayWait := !q.isShadow && !q.isIncurred; mayWait && c.lead > 0 {
 		x.maxDelay = c.lead

@@ -53,10 +53,9 @@ const (
 	KindReleaseAssumed Kind = 72
 	KindPauseKey       Kind = 73
 
-	KindSettle             Kind = 81
-	KindCancelReservation  Kind = 82
-	KindResolveReservation Kind = 83
-	KindRenewPermits       Kind = 84
+	KindSettle            Kind = 81
+	KindCancelReservation Kind = 82
+	KindRenewPermits      Kind = 83
 
 	KindReopen Kind = 105
 

@@ -80,7 +80,7 @@ var commandList = slices.Concat(
 	[]commandSpec{sequencedCommand, endSequenceCommand},
 	[]commandSpec{auditedCommand},
 	[]commandSpec{setKeysCommand, adjustKeyCommand, pauseKeyCommand, releaseAssumedCommand},
-	[]commandSpec{settleCommand, cancelReservationCommand, resolveReservationCommand, renewPermitsCommand},
+	[]commandSpec{settleCommand, cancelReservationCommand, renewPermitsCommand},
 	regionCommands,
 	[]commandSpec{returnKeysCommand},
 	[]commandSpec{onBehalfCommand, setBoundsCommand},

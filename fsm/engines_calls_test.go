@@ -32,7 +32,7 @@ var allowedCalls = map[string][]string{
 	},
 	"reservationEngine": {
 		"regionEngine", "concurrencyEngine", "fairEngine", "rateEngine", "ledgerEngine", "keyEngine", "sketchEngine", "boundEngine",
-		"homeEngine", "delegationEngine", "idempotencyEngine",
+		"homeEngine", "delegationEngine",
 	},
 	"regionEngine": {
 		"concurrencyEngine", "fairEngine", "rateEngine", "ledgerEngine", "keyEngine", "penaltyEngine", "sketchEngine", "sessionEngine",

@@ -307,11 +307,7 @@ func (j workJournal) runRootCommands() {
 	j.run(&PauseKey{Policy: "locks", Key: "0", Duration: 1})
 	j.run(ReleaseTicket{TicketID{0: 1}})
 	j.run(&Settle{ID: j.run(estimated(1000, Part{Policy: "gcra", Key: "0", Cost: 1})).Reservation.ID, Costs: []int64{2}})
-	tentative := estimated(1000, Part{Policy: "gcra", Key: "0", Cost: 1})
-	tentative.Reservation.Tentative = true
-	reservation := j.run(tentative).Reservation.ID
-	j.run(&ResolveReservation{ID: reservation, Confirm: true})
-	j.run(&CancelReservation{ID: reservation})
+	j.run(&CancelReservation{ID: j.run(estimated(1000, Part{Policy: "gcra", Key: "0", Cost: 1})).Reservation.ID})
 	withPermits := j.run(estimated(1000, Part{Policy: "locks", Key: "reserved", Cost: 1, HoldRule: 1})).Reservation.ID
 	j.run(&RenewPermits{ID: withPermits})
 	j.run(&Settle{ID: withPermits, Costs: []int64{1}})

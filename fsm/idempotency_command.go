@@ -171,9 +171,7 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 		return nil
 	}
 	isDenial := o.spec().isUnchargedDenial
-	e.current = IdempotencyKey(o.key)
 	reply, err := e.executeWrapped(o.command, res)
-	e.current = IdempotencyKey{}
 	if reply == nil {
 		return err
 	}

@@ -22,8 +22,6 @@ type idempotencyEngine struct {
 	// State that is derived from responses.
 	queue responseQueue // the responses' keys, earliest expiry first
 
-	current IdempotencyKey // see currentKey
-
 	// Scratch memory.
 	reply  []byte           // an encoded response
 	reader reader           // decodes the buffer in the field reply
@@ -89,24 +87,13 @@ func (e *idempotencyEngine) storeResponse(id []byte, a *storedResponse) {
 	e.queue.push(IdempotencyKey(id))
 }
 
-// currentKey returns the key of the Idempotent whose command is being executed, or zero.
-func (e *idempotencyEngine) currentKey() IdempotencyKey { return e.current }
-
 // renewResponse keeps a, the stored response with the given key, for IdempotencyTTL from now on.
 func (e *idempotencyEngine) renewResponse(id IdempotencyKey, a storedResponse) {
 	if expiresAt := e.m.now + IdempotencyTTL; a.expiresAt < expiresAt {
-		e.withdrawResponse(id, a.order)
-		a.expiresAt = expiresAt
-		e.storeResponse(id[:], &a)
-	}
-}
-
-// withdrawResponse deletes the response of a command before its expiry, if it is still stored. order identifies that
-// command; see storedResponse.order.
-func (e *idempotencyEngine) withdrawResponse(id IdempotencyKey, order uint64) {
-	if a := cow.Get(e.responses, id[:]); a != nil && a.order == order {
 		cow.Delete(e.responses, id[:])
 		e.queue.withdraw(id)
+		a.expiresAt = expiresAt
+		e.storeResponse(id[:], &a)
 	}
 }
 

@@ -260,6 +260,9 @@ func (m *Machine) checkRules(c Policies) error {
 		}
 	}
 	for _, d := range domains {
+		if err := m.checkHoldsOfDomain(d, changed); err != nil {
+			return err
+		}
 		for _, r := range d.Rules {
 			named, isChanged := changed[r.Policy]
 			if p := m.lookUpPolicy([]byte(r.Policy)); p.isLive() && !isChanged && changed[d.Name] != nil {
@@ -275,6 +278,31 @@ func (m *Machine) checkRules(c Policies) error {
 				return fieldError("rule", r.Descriptor.String(), want, d.Name)
 			}
 		}
+	}
+	return nil
+}
+
+// checkHoldsOfDomain returns an error if the domain d has a hold, and a change would let its rules name policies of both this region
+// and the root. A hold reserves under all rules of its request. changed has the policies of the change, with nil for a deleted one. A
+// change that puts neither d nor one of its policies is accepted, because the root may have replaced a local policy at any time.
+func (m *Machine) checkHoldsOfDomain(d *policy.Policy, changed map[string]*policy.Policy) error {
+	hasHold := slices.ContainsFunc(d.Rules, func(r policy.Rule) bool { return r.Hold != 0 })
+	isAffected := changed[d.Name] != nil || slices.ContainsFunc(d.Rules, func(r policy.Rule) bool { return changed[r.Policy] != nil })
+	if !hasHold || !isAffected {
+		return nil
+	}
+	err := CheckReservedPolicies(func(yield func(string, bool) bool) {
+		for _, r := range d.Rules {
+			put, isChanged := changed[r.Policy]
+			exists := put != nil || !isChanged && m.lookUpPolicy([]byte(r.Policy)).isLive()
+			if exists && !yield(r.Policy, m.Inherits(r.Policy)) {
+				return
+			}
+		}
+	})
+	if err != nil {
+		return fmt.Errorf("domain %q has a hold, which reserves under all rules of a request, so move one cluster's rules "+
+			"to another domain: %w", d.EnvoyDomain(), err)
 	}
 	return nil
 }

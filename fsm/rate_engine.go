@@ -184,7 +184,7 @@ func (e *rateEngine) stateForTest(x *part, r keyRate, now clock.Millis) (*strate
 // count implements counter. An estimate becomes pending if it can.
 func (e *rateEngine) count(x *part) {
 	p := x.policy
-	if x.heldCost() > 0 && e.canReserve(x) {
+	if x.estimated > 0 && e.canReserve(x) {
 		e.reservePart(x)
 		return
 	}

@@ -356,8 +356,8 @@ func (e *rateEngine) canReserve(x *part) bool {
 // reservePart adds the estimate of an allowed part to the pending units of its key, and charges the
 // rest of its cost.
 func (e *rateEngine) reservePart(x *part) {
-	e.editPending(x.policy, x.key).reserved += escrow.Credits(x.heldCost())
-	e.chargeSettled(x.policy, &x.resolvedKey, escrow.Credits(x.cost-x.heldCost()), e.m.now)
+	e.editPending(x.policy, x.key).reserved += escrow.Credits(x.estimated)
+	e.chargeSettled(x.policy, &x.resolvedKey, escrow.Credits(x.cost-x.estimated), e.m.now)
 	x.isPending, x.Remaining = true, max(0, x.Remaining-x.cost)
 	e.recallEarly(x.policy, x.key, &x.Decision)
 }

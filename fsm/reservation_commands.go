@@ -3,13 +3,13 @@ package fsm
 import (
 	"cmp"
 	"fmt"
+	"iter"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
@@ -37,6 +37,27 @@ var reservationReply = replyCodec{
 	},
 }
 
+// CheckReservedPolicies returns a FieldError if the policies of a reservation include both a local policy of a region and a policy
+// of the root. A reservation is one command in one log, so one cluster must own all of its policies. policies yields the name of
+// each policy, and whether this cluster has inherited it from the root.
+func CheckReservedPolicies(policies iter.Seq2[string, bool]) error {
+	var local, ofRoot string
+	for name, isInherited := range policies {
+		if isInherited {
+			ofRoot = cmp.Or(ofRoot, name)
+		} else {
+			local = cmp.Or(local, name)
+		}
+	}
+	if local == "" || ofRoot == "" {
+		return nil
+	}
+	return &FieldError{
+		Field: "policies", Value: fmt.Sprintf("%q of this region and %q of the root", local, ofRoot),
+		Want: "policies of one cluster in a reservation: charge or reserve the others in a separate request",
+	}
+}
+
 // checkParts returns an error if the requested parts of a charge, which were merged into parts, cannot be reserved.
 func (e *reservationEngine) checkParts(terms *ReservationTerms, requested []requestedPart, parts []part) error {
 	bytes, bytesOfTickets := reservationBytes+len(requested)*reservedPartBytes, 0
@@ -57,17 +78,13 @@ func (e *reservationEngine) checkParts(terms *ReservationTerms, requested []requ
 		if x.estimated > 0 && !p.takesEstimates() {
 			return fmt.Errorf("policy: %q is a leaky bucket, under which an estimate is %w: mark the part as final", p.Name, ErrUnsupported)
 		}
-		if p.Strategy == policy.LeakyBucket && x.heldCost() > 0 {
-			return fmt.Errorf("policy: %q is a leaky bucket of this region, which cannot take a turn back, so a reservation together "+
-				"with policies of the root is %w: check it separately", p.Name, ErrUnsupported)
-		}
 	}
 	for i := range requested {
 		q, x := &requested[i], &parts[requested[i].merged]
 		if q.holdRule != 0 {
 			bytes += holdRuleBytes + len(q.policy.Name)
 		}
-		if !q.policy.inherited && x.heldCost() > 0 {
+		if !q.policy.inherited && x.estimated > 0 {
 			bytes += (1 + len(q.policy.windows)) * sizeOfHold(q.policy.Name, x.requested, len(x.key), q.policy.rate != nil)
 		}
 	}
@@ -101,15 +118,14 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 	}
 	for i := range parts {
 		x := &parts[i]
-		if x.heldCost() == 0 || !x.isCounted {
+		if x.estimated == 0 || !x.isCounted {
 			continue
 		}
 		count := e.countOf(x.policy, x.key, e.m.now)
-		x.policy.Counters.countReservation(escrow.Credits(x.heldCost()))
+		x.policy.Counters.countReservation(escrow.Credits(x.estimated))
 		for j := range requested {
 			q := &requested[j]
-			isHeld := q.isEstimate || (c.Tentative && q.cost > 0)
-			if isHeld && !q.isLeftOut && q.merged == x.owner {
+			if q.isEstimate && !q.isLeftOut && q.merged == x.owner {
 				r.holds = append(r.holds, hold{
 					part: j, policy: x.policy.Name, requested: x.requested, count: count, refundable: x.isPending || count.window != 0,
 					isPaid: x.policy.isPaid(), isShadow: x.isShadow,
@@ -117,17 +133,12 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 			}
 		}
 	}
-	expiresAt := r.deadline
-	if c.Tentative {
-		r.tentative = &tentativeTerms{ttl: c.TTL, response: e.m.idempotency.currentKey()}
-		r.deadline = min(e.m.now+tentativeTTL, clock.MaxInstant)
-	}
 	r.caller = e.m.bounds.currentCaller()
 	number := e.nextNumber()
 	cow.Put(e.reservations, reservationKey(number), r)
 	e.schedule(number, r)
 	e.countHolds(r, 1)
-	made := &Reservation{ID: e.idOf(number, c.Nonce), ExpiresAt: expiresAt}
+	made := &Reservation{ID: e.idOf(number, c.Nonce), ExpiresAt: r.deadline}
 	e.grantPermits(c, parts, made)
 	return made
 }
@@ -145,7 +156,7 @@ func (e *reservationEngine) nextNumber() uint64 {
 // After the expiry, the first Settle corrects only the counts with windows, and does not give back what
 // resets and refunds may have given back since.
 //
-// A Settle of the owner says that the work has ended, so it releases the reservation's permits even if it is refused or a dry run.
+// A Settle of the owner says that the work has ended, so it releases the reservation's permits even if it is refused.
 //
 // Apart from that, a repeat with the same costs changes nothing, and neither does a Settle after the reservation was
 // canceled; see Result.Settlement. The command is refused with ErrUnknownReservation, with
@@ -159,8 +170,6 @@ type Settle struct {
 	Costs []int64
 	// Owner must equal ReservationTerms.Owner.
 	Owner string
-	// DryRun is true if the command must fail as it usually would, but leave the reservation open and its counts unchanged.
-	DryRun bool
 }
 
 // A Settlement is the response to a Settle or a CancelReservation.
@@ -171,7 +180,7 @@ type Settlement struct {
 	// Costs has what each part was charged in the end, and must not be modified. That is the real cost, except that it is
 	// the estimate if none of the part's counts could be corrected, 0 for a part in shadow mode that did not fit, and less than
 	// the real cost if the strategy has capped the debt. It includes the units that resets and refunds have forgiven. Under
-	// several windows, it is the largest amount in those that could be corrected. After a dry run, Costs has the real costs.
+	// several windows, it is the largest amount in those that could be corrected.
 	Costs []int64
 	// CorrectedPeriodEnd is the end of the latest ended period in which an estimate was replaced, or 0 if there is none.
 	CorrectedPeriodEnd clock.Millis
@@ -205,13 +214,13 @@ func checkReservationID(id string) error {
 
 func (c *Settle) append(b []byte) []byte {
 	b = appendList(appendString(b, c.ID), c.Costs, func(b []byte, n *int64) []byte { return appendNumbers(b, *n) })
-	return appendBool(appendString(b, c.Owner), c.DryRun)
+	return appendString(b, c.Owner)
 }
 
 func (r *reader) settle() *Settle {
 	return &Settle{
 		ID: string(r.leaseID()), Costs: readList(r, MaxParts, func(r *reader) int64 { return int64(r.credits()) }),
-		Owner: r.string(bound.MaxOwnerLen), DryRun: r.bool(),
+		Owner: r.string(bound.MaxOwnerLen),
 	}
 }
 
@@ -223,7 +232,7 @@ var settleCommand = chargeCaller(newCommandSpec(KindSettle, (*reader).settle, as
 // settle executes a Settle.
 func (e *reservationEngine) settle(c *Settle) (*Settlement, error) {
 	e.releasePermits(c.ID, c.Owner)
-	number, r, err := e.findConfirmed(c.ID)
+	number, r, err := e.find(c.ID)
 	if err := cmp.Or(c.Validate(), err); err != nil {
 		return nil, err
 	}
@@ -240,9 +249,6 @@ func (e *reservationEngine) settle(c *Settle) (*Settlement, error) {
 	}
 	if err := e.checkCosts(r, costs); err != nil {
 		return nil, err
-	}
-	if c.DryRun {
-		return &Settlement{Costs: costs}, nil
 	}
 	return e.closeWith(number, r, reservationSettled, costs), nil
 }
@@ -315,7 +321,7 @@ var cancelReservationCommand = allowAudited(newCommandSpec(KindCancelReservation
 
 // cancel executes a CancelReservation.
 func (e *reservationEngine) cancel(id string) (*Settlement, error) {
-	number, r, err := e.findConfirmed(id)
+	number, r, err := e.find(id)
 	switch {
 	case err != nil:
 		return nil, err

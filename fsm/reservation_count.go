@@ -247,13 +247,13 @@ func (e *reservationEngine) checkDifference(h *hold, estimate, cost int64) error
 	return nil
 }
 
-// settleHolds replaces the estimates in some holds of r by the real costs of their parts, at the instant at, and updates r.charged
+// settleHolds replaces the estimates in the holds of r by the real costs of their parts, at the instant at, and updates r.charged
 // and r.correctedEnd.
-func (e *reservationEngine) settleHolds(r *reservation, holds []hold, costs []int64, at clock.Millis) {
+func (e *reservationEngine) settleHolds(r *reservation, costs []int64, at clock.Millis) {
 	r.charged = slices.Clone(r.charged)
 	var isCorrected [MaxParts]bool
-	for i := range holds {
-		h := &holds[i]
+	for i := range r.holds {
+		h := &r.holds[i]
 		estimate, cost := escrow.Credits(r.estimates[h.part]), escrow.Credits(costs[h.part])
 		p := e.m.editPolicy([]byte(h.policy))
 		e.beginHoldInJournal(p, h)

@@ -100,8 +100,6 @@ type reservation struct {
 	hasExpired bool
 	// isRetained is true from reservationEngine.retain on, and so equals state != reservationOpen between commands.
 	isRetained bool
-	// tentative is nil unless the reservation is open and awaits its confirmation. It is never modified.
-	tentative *tentativeTerms
 }
 
 // A hold is the estimate of one part of a reservation in one count. A part under a policy with several
@@ -156,7 +154,7 @@ var reservationTable = tableSpec[reservation]{
 		b = append(append(append(b, key...), r.nonce[:]...), byte(r.state))
 		b = appendCaller(appendString(appendNumbers(b, r.final, uint64(r.deadline)), r.owner), r.caller)
 		b = appendList(b, r.estimates, func(b []byte, n *int64) []byte { return appendNumbers(b, *n) })
-		b = appendTentative(appendBool(appendNumbers(appendNumbers(b, r.charged...), r.correctedEnd), r.hasExpired), r.tentative)
+		b = appendBool(appendNumbers(appendNumbers(b, r.charged...), r.correctedEnd), r.hasExpired)
 		b = appendStructs(appendNumbers(b, r.permits), r.rules, appendHoldRule)
 		return appendStructs(b, r.holds, func(b []byte, h *hold) []byte {
 			b = appendRequested(appendString(appendNumbers(b, h.part), h.policy), h.requested)
@@ -177,7 +175,7 @@ var reservationTable = tableSpec[reservation]{
 			x.charged = append(x.charged, int64(r.credits()))
 		}
 		x.correctedEnd = r.millis()
-		x.hasExpired, x.tentative, x.isRetained = r.bool(), r.tentativeTerms(), x.state != reservationOpen
+		x.hasExpired, x.isRetained = r.bool(), x.state != reservationOpen
 		x.permits, x.rules = r.uvarint(), readStructs(r, MaxParts, (*reader).holdRule)
 		x.holds = readStructs(r, maxRecord, func(r *reader) hold {
 			return hold{
@@ -190,8 +188,7 @@ var reservationTable = tableSpec[reservation]{
 	},
 	validate: func(_ *Machine, key string, r *reservation) error {
 		isOutOfRange := func(h hold) bool { return h.part >= len(r.estimates) }
-		if len(r.estimates) == 0 || r.isClosed() && r.holds != nil || r.state != reservationOpen && r.tentative != nil ||
-			slices.ContainsFunc(r.holds, isOutOfRange) {
+		if len(r.estimates) == 0 || r.isClosed() && r.holds != nil || slices.ContainsFunc(r.holds, isOutOfRange) {
 			return fmt.Errorf("reservation %x in state %d has %d parts and the holds %+v", key, r.state, len(r.estimates), r.holds)
 		}
 		return nil
@@ -361,12 +358,8 @@ func (e *reservationEngine) expireReservations(maxRecords int) {
 	e.m.rates.expireLeases(e.m.now, leases)
 }
 
-// expire charges the estimates of an open reservation at the instant of its expiry. A tentative one is abandoned instead.
+// expire charges the estimates of an open reservation at the instant of its expiry.
 func (e *reservationEngine) expire(number uint64, r *reservation) {
-	if r.tentative != nil {
-		e.abandon(number, r)
-		return
-	}
 	costs := r.estimates
 	if mutant.Active(mutant.ExpiredReservationFree) {
 		costs = make([]int64, len(costs))

@@ -2,19 +2,19 @@ package fsm
 
 import "github.com/tkcoord/tkcoord/clock"
 
-// settleInJournal calls settleHolds for all holds of r, which has the given number, and adds their lines to the journal.
+// settleInJournal calls settleHolds for r, which has the given number, and adds their lines to the journal.
 func (e *reservationEngine) settleInJournal(kind JournalKind, number uint64, r *reservation, costs []int64, at clock.Millis) {
 	j := &e.m.journal
 	if !j.isEnabled() {
-		e.settleHolds(r, r.holds, costs, at)
+		e.settleHolds(r, costs, at)
 		return
 	}
 	cause := JournalCause{Kind: kind, Caller: e.m.bounds.currentCaller(), Reservation: e.idOf(number, r.nonce)}
-	if kind == JournalExpire || r.tentative != nil {
+	if kind == JournalExpire {
 		cause.Caller = r.caller
 	}
 	j.begin(cause)
-	e.settleHolds(r, r.holds, costs, at)
+	e.settleHolds(r, costs, at)
 	j.flush()
 }
 

@@ -122,7 +122,6 @@ func (x *reservationModel) reserve() {
 		c.Parts = append(c.Parts, p)
 		sums[p.Policy], hasEstimate[p.Policy] = sums[p.Policy]+p.Cost, hasEstimate[p.Policy] || !final
 	}
-	c.Reservation.Tentative = x.one("tentative", 4) == 3
 	res := one(x.t, x.m, x.now, c)
 	if res.Err != nil {
 		x.t.Fatalf("%+v: %v", c, res.Err)
@@ -157,13 +156,6 @@ func (x *reservationModel) reserve() {
 	}
 	if !allowed {
 		return
-	}
-	if c.Reservation.Tentative {
-		resolve := &ResolveReservation{ID: res.Reservation.ID, Confirm: x.one("confirms", 2) == 1}
-		one(x.t, x.m, x.now, resolve)
-		if !resolve.Confirm {
-			return
-		}
 	}
 	r.id, x.reservations = res.Reservation.ID, append(x.reservations, r)
 	for i, p := range c.Parts {

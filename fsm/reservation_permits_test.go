@@ -186,15 +186,11 @@ func TestPermitsAreRenewedTogether(t *testing.T) {
 	}
 }
 
-func TestRefusedAndAbandonedReservationsReleasePermits(t *testing.T) {
+func TestRefusedSettlementReleasesPermits(t *testing.T) {
 	j := newPermitJournal(t, "")
 	if j.apply(&Settle{ID: j.reserveCall("ann").Reservation.ID, Owner: "o", Costs: []int64{1, 2}}).Results[0].Err == nil {
 		t.Error("two costs have settled four parts")
 	}
-	j.wantInFlight(0)
-	tentative := j.reserve(ReservationTerms{TTL: 5000, Tentative: true}, Part{Policy: "all", Cost: 2})
-	j.wantInFlight(2)
-	j.must(&ResolveReservation{ID: tentative.Reservation.ID})
 	j.wantInFlight(0)
 }
 

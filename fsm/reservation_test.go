@@ -29,17 +29,15 @@ func parsePolicyFile(t testing.TB, text string) []policy.Policy {
 func (s *generator) reservationCommand() Command {
 	if len(s.reservationIDs) > 0 && s.one("settles", 2) == 1 {
 		id := s.reservationIDs[len(s.reservationIDs)-1-s.one("ago", min(3, len(s.reservationIDs)))]
-		switch s.one("instead", 7) {
-		case 6:
+		switch s.one("instead", 6) {
+		case 5:
 			return &RenewPermits{ID: id, TTL: pick(s, "permitTTL", 0, MinTicketTTL)}
 		case 4:
 			return &CancelReservation{ID: id}
-		case 5:
-			return &ResolveReservation{ID: id, Confirm: s.one("confirms", 2) == 1}
 		}
 		return &Settle{ID: id, Costs: []int64{pick[int64](s, "real", 0, 1, 3, 60, strategy.MaxCost)}}
 	}
-	c := &Charge{Reservation: &ReservationTerms{TTL: pick[clock.Millis](s, "ttl", 5000, 1, 30), Tentative: s.one("tentative", 4) == 3}}
+	c := &Charge{Reservation: &ReservationTerms{TTL: pick[clock.Millis](s, "ttl", 5000, 1, 30)}}
 	cost := pick[int64](s, "estimate", 1, 2, 40)
 	for range 1 + s.one("parts", 2) {
 		p := Part{Policy: pick(s, "policy", "p0", "p1", "p2"), Key: pick(s, "key", "k0", "k0", "k1", "k2"), Cost: cost}
@@ -275,31 +273,6 @@ func TestKeyWithExpiredReservationIsNotDelegated(t *testing.T) {
 	}
 }
 
-func TestTentativeReservations(t *testing.T) {
-	for _, definition := range []string{perMonth, logPerDay, fairPerDay} {
-		j := newChangeJournal(t, definition)
-		c := estimated(1000, Part{Policy: "p", Key: "k", Cost: 10})
-		c.Parts, c.Reservation.Tentative = append(c.Parts, Part{Policy: "p", Key: "k", Cost: 1}), true
-		reserve := func(key byte) string { return j.must(&Idempotent{Key: IdempotencyKey{key}, Command: c}).Reservation.ID }
-		reserve(1) // Nobody resolves this one.
-		j.pass(1)
-		j.must(&ResolveReservation{ID: reserve(2)})
-		j.now += IdempotencyTTL / 2
-		id := reserve(2)
-		j.must(&ResolveReservation{ID: id, Confirm: true})
-		j.must(&ResolveReservation{ID: id})
-		j.must(&Settle{ID: id, Costs: []int64{3}})
-		j.now += IdempotencyTTL - 1
-		if again := reserve(2); again != id {
-			t.Errorf("%s: a retry gets %s, want %s", definition, again, id)
-		}
-		s, _ := j.m.Keys().Describe("p", "k", policy.Requested{}, j.now)
-		if err := j.m.CheckConsistency(); err != nil || s.Used != 4 || s.Reserved != 0 {
-			t.Errorf("%s: used %d and reserved %d (%v), want 4 and 0", definition, s.Used, s.Reserved, err)
-		}
-	}
-}
-
 func TestReservationsUnderABalance(t *testing.T) {
 	j := newChangeJournal(t, "limit: 0, period: never")
 	wantDenial := func(cost int64, want strategy.Reason, remaining int64) {
@@ -355,13 +328,10 @@ func TestSettlementReportsTheLargestCharge(t *testing.T) {
 	}
 }
 
-// The list of a key has its estimates under all policies of a counter, but no tentative ones.
+// The list of a key has its estimates under all policies of a counter.
 func TestListOfAKeysReservations(t *testing.T) {
 	j := newChangeJournal(t, perMonth)
 	j.must(Policies{Put: policiesOfFile(t, "  sharing: {"+perMonth+", counter: p}")})
-	tentative := estimated(5000, Part{Policy: "p", Key: "k", Cost: 1})
-	tentative.Reservation.Tentative = true
-	j.must(tentative)
 	reserveOne(j.journal, "p", "other", 2)
 	want := reserveOne(j.journal, "sharing", "k", 3).Reservation.ID
 	v := j.m.Freeze()

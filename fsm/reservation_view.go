@@ -101,7 +101,7 @@ func (e *reservationEngine) describe(r *reservation, selects func(*hold) bool) R
 	if r.hasExpired {
 		s.ExpiresAt -= ReservationRetention
 	}
-	if r.tentative == nil && e.m.now < s.ExpiresAt+ReservationRetention {
+	if e.m.now < s.ExpiresAt+ReservationRetention {
 		s.Estimates = r.selectEstimates(func(h *hold) bool {
 			return selects(h) && (!s.Expired || e.outlastsExpiry(e.m.lookUpPolicy([]byte(h.policy)), h))
 		})

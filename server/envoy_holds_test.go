@@ -3,6 +3,10 @@ package server_test
 import (
 	"context"
 	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"regexp"
 	"strconv"
 	"strings"
 	"sync"
@@ -12,10 +16,14 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/policyproto"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
@@ -359,7 +367,6 @@ policies:
   gpus: {concurrency: {limit: 1, perKey: true}}
 domains:
   local:
-    user: {policy: tokens, hold: 5m}
     gpu: {policy: gpus, hold: 5m}
 `)
 		time.Sleep(time.Second)
@@ -370,30 +377,99 @@ domains:
 		e.second(hold, "user=ann+30")
 		e.wantCount("calls", "ann", 0, 0)
 
-		e.domain = "local"
-		hold = e.first("user=ann+100 gpu=ann")
-		if e.first("user=ann+100 gpu=ann") != "" {
-			t.Error("two requests are in flight under a limit of 1")
-		}
-		e.second(hold, "user=ann+5")
-		e.wantCount("tokens", "ann", 35, 0)
-
 		// Envoy gives up before, during and after the round trip to the root.
 		for i := range time.Duration(12) {
 			ctx, hangUp := context.WithCancel(t.Context())
 			time.AfterFunc(i*farRoundTrip/8+time.Microsecond, hangUp)
-			if res, err := e.call(ctx, "user=ann+100 gpu=ann"); err == nil {
+			if res, err := e.call(ctx, "user=ann+100 call=ann"); err == nil {
 				e.second(holdOf(res), "user=ann+0")
 			}
 			time.Sleep(2 * time.Second)
-			e.wantCount("tokens", "ann", 35, 0)
-			e.wantCount("gpus", "ann", 0, 0)
+			e.wantCount("tokens", "ann", 30, 0)
+			e.wantCount("calls", "ann", 0, 0)
 		}
 
-		// The region's own permits are free again although the root cannot be reached.
-		hold = e.first("user=ann+100 gpu=ann")
+		// The holds under the region's own policies do not need the root.
 		eu.PartitionFromParent()
-		_, _ = e.call(t.Context(), "user=ann+5 tkcoord.hold="+hold) // The call fails for lack of the root.
+		e.domain = "local"
+		hold = e.first("gpu=ann")
+		if e.first("gpu=ann") != "" {
+			t.Error("two requests are in flight under a limit of 1")
+		}
+		e.second(hold, "")
 		e.wantCount("gpus", "ann", 0, 0)
+	})
+}
+
+func TestEnvoyHoldsAcrossClustersAreRefused(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const limit = "{strategy: fixedWindow, limit: 1000, period: 24h}"
+		logFile, err := os.Create(filepath.Join(t.TempDir(), "log"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = logFile.Close() })
+		root := testcluster.NewCluster(t, "version: 2\npolicies: {tokens: "+limit+"}")
+		eu := newFarRegion(root, "eu", testcluster.WithLogger(slog.New(slog.NewTextHandler(logFile, nil))))
+		apply := func(text string) error {
+			file, err := policy.Parse("local", []byte("version: 2\n"+text))
+			if err != nil {
+				t.Fatal(err)
+			}
+			req := &tkcoordv1.ApplyPoliciesRequest{Local: true}
+			for _, p := range file.Policies {
+				req.Put = append(req.Put, policyproto.ToProto(p))
+			}
+			_, err = tkcoordv1.NewAdminClient(eu.Conn()).ApplyPolicies(t.Context(), req)
+			return err
+		}
+		const own = "policies: {own: " + limit + "}\n"
+		for _, rules := range []string{
+			"{a: {policy: own, hold: 1m}, b: {policy: tokens, hold: 1m}}",
+			"{a: {policy: own}, b: {policy: tokens, hold: 1m}}",
+			"{a: {policy: own, hold: 1m, shadow: true}, b: {policy: tokens}}",
+		} {
+			err := apply(own + "domains: {d: " + rules + "}")
+			wantTwoOwners(t, rules, err, "own", "tokens")
+			if status.Code(err) != codes.InvalidArgument || !strings.Contains(fmt.Sprint(err), `domain "d" has a hold`) {
+				t.Errorf("%s: got %v, want an invalid request that names the domain", rules, err)
+			}
+		}
+		eu.ApplyPolicies(`
+version: 2
+policies: {own: ` + limit + `, replaced: ` + limit + `}
+domains:
+  plain: {a: {policy: own}, b: {policy: tokens}}
+  waiting: {a: {policy: missing}, b: {policy: tokens, hold: 1m}}
+  d:
+    a: {policy: own, hold: 1m}
+    b: {policy: replaced}
+    trial-a: {policy: own, hold: 1m, shadow: true}
+    trial-b: {policy: replaced, hold: 1m, shadow: true}
+`)
+		wantTwoOwners(t, "a new policy", apply("policies: {missing: "+limit+"}"), "missing", "tokens")
+
+		// The region cannot refuse a change of the root.
+		root.ApplyPolicies("version: 2\npolicies: {replaced: " + limit + "}")
+		time.Sleep(5 * time.Second)
+		if err := apply("policies: {unrelated: " + limit + "}"); err != nil {
+			t.Errorf("a change that has nothing to do with the domain: %v", err)
+		}
+		e := newHoldingEnvoy(t, eu, eu.Nodes...)
+		if res, err := e.call(t.Context(), "trial-a=k trial-b=k"); err != nil || res.OverallCode != envoyv1.Code_CODE_OK {
+			t.Errorf("holds in shadow mode: got %v, %v; want an admission", res, err)
+		}
+		log, err := os.ReadFile(logFile.Name())
+		if want := `refusing a hold of Envoy.*own.* of this region and .*replaced`; !regexp.MustCompile(want).Match(log) {
+			t.Errorf("the log has no line that matches %s (%v):\n%s", want, err, log)
+		}
+		_, err = e.call(t.Context(), "a=k b=k")
+		wantTwoOwners(t, "a call", err, "own", "replaced")
+		if status.Code(err) != codes.InvalidArgument {
+			t.Errorf("got %v, want an invalid request", err)
+		}
+		e.wantCount("own", "k", 0, 0)
+		e.wantCount("replaced", "k", 0, 0)
 	})
 }

@@ -82,7 +82,7 @@ func (r *rogueRegion) forward(c *tkcoordv1.Call, req proto.Message) string {
 // These are the numbers of some operations in a Call.
 const (
 	opCheck, opAdmit, opRelease, opAcquire, opGetKey, opSetKeys, opTopUp = 1, 5, 6, 11, 16, 17, 18
-	opReset, opRefund, opRevoke, opCancel, opResolve, opSignOut          = 19, 20, 23, 24, 25, 26
+	opReset, opRefund, opRevoke, opCancel, opSignOut                     = 19, 20, 23, 24, 26
 	opPause, opRenewTickets                                              = 27, 28
 )
 
@@ -127,7 +127,6 @@ func TestRootBelievesNoClaimOfARegion(t *testing.T) {
 			{&tkcoordv1.Call{Operation: opTopUp}, &tkcoordv1.TopUpKeyRequest{Policy: "shop", Key: "k", Amount: 5}, reason.Region},
 			{&tkcoordv1.Call{Operation: opRevoke}, &tkcoordv1.RevokeTopUpRequest{Policy: "shop", Key: "k", Reference: "r"}, reason.Region},
 			{&tkcoordv1.Call{Operation: opCancel}, &tkcoordv1.CancelReservationRequest{}, reason.Region},
-			{&tkcoordv1.Call{Operation: opResolve}, &tkcoordv1.ResolveReservationRequest{}, reason.Region},
 			{&tkcoordv1.Call{Operation: opSignOut}, &tkcoordv1.SignOutRequest{Caller: "ann"}, reason.Region},
 			{&tkcoordv1.Call{Operation: opRenewTickets}, &tkcoordv1.RenewTicketsRequest{}, reason.Region},
 			{&tkcoordv1.Call{Operation: opPause}, &tkcoordv1.PauseKeyRequest{Policy: "payroll", Key: "k"}, reason.Forbidden},

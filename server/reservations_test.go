@@ -1,6 +1,7 @@
 package server_test
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -17,6 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
@@ -199,43 +201,25 @@ func TestReservationsInRegions(t *testing.T) {
 		atParis.settle(id, 10)
 		atParis.wantCount("own", "k", 10, 0)
 
-		// Only the calls for which the region has room reach the root.
-		ids = reserveConcurrently([]reserver{atParis}, estimate("own", "race", 20), estimate("tokens", "race", 20))
-		if len(ids) != 5 {
-			t.Fatalf("%d of 40 calls of 20 were allowed under a limit of 100", len(ids))
-		}
-		atParis.wantCount("tokens", "race", 0, 100)
-		atParis.settle(ids[0], 3)
-		atParis.wantCount("tokens", "race", 3, 80)
-		atParis.wantCount("own", "race", 3, 80)
-
-		requests := &tkcoordv1.ChargePart{Policy: "own", Key: "requests", Cost: 1}
-		if res := atParis.reserve("", requests, estimate("tokens", "k", 1000)); res.GetReservationId() != "" || res.GetBindingPart() != 1 {
-			t.Errorf("got %v, want a denial by the root", res)
-		}
-		atParis.wantCount("own", "requests", 0, 0)
-
-		parts := []*tkcoordv1.ChargePart{estimate("tokens", "mixed", 50), requests, estimate("own", "mixed", 40)}
+		requests := &tkcoordv1.ChargePart{Policy: "window", Key: "requests", Cost: 1}
+		parts := []*tkcoordv1.ChargePart{estimate("tokens", "a", 50), requests, estimate("tokens", "b", 40)}
 		id = atParis.reserve("once", parts...).GetReservationId()
 		if again := atParis.reserve("once", parts...).GetReservationId(); again != id {
 			t.Errorf("the retry got the reservation %s, want %s", again, id)
 		}
-		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 5)         // The estimates differ.
-		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 5, 2, 10)  // The region refuses.
-		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, -1, 1, 10) // The root refuses.
-		atParis.wantCount("tokens", "mixed", 0, 50)
-		atParis.wantCount("own", "mixed", 0, 40)
+		atParis.wantCancellation(id, reason.Region)
+		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 5)        // The estimates differ.
+		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 5, 2, 10) // The second part is final.
+		atParis.wantCount("tokens", "a", 0, 50)
 		first, repeat := atParis.settle(id, 5, 1, 6), atParis.settle(id, 5, 1, 6)
 		if first.GetRepeated() || !repeat.GetRepeated() || !slices.Equal(repeat.GetCosts(), []int64{5, 1, 6}) {
 			t.Errorf("got %v and %v, want only the second one repeated", first, repeat)
 		}
-		atParis.wantCount("tokens", "mixed", 5, 0)
-		atParis.wantCount("own", "mixed", 6, 0)
-		atParis.wantCount("own", "requests", 1, 0)
+		atParis.wantCount("tokens", "a", 5, 0)
+		atParis.wantCount("window", "requests", 1, 0)
 
-		// A single cost of 0 stands for estimates that differ, within one cluster and across both.
-		id = atParis.reserve("", estimate("tokens", "a", 50), estimate("tokens", "b", 30), requests, parts[2]).GetReservationId()
-		if got := atParis.settle(id, 0).GetCosts(); !slices.Equal(got, []int64{0, 0, 1, 0}) {
+		// A single cost of 0 stands for estimates that differ.
+		if got := atParis.settle(atParis.reserve("", parts...).GetReservationId(), 0).GetCosts(); !slices.Equal(got, []int64{0, 1, 0}) {
 			t.Errorf("a cost of 0 has charged %v", got)
 		}
 	})
@@ -256,18 +240,9 @@ func TestReservedPermitsInRegions(t *testing.T) {
 		eu := newFarRegion(root, "eu")
 		eu.ApplyPolicies("version: 2\npolicies:\n  own: {limit: 100, period: 24h}\n  gpus: {concurrency: {limit: 1, perKey: true}}")
 		atRoot, atEU := reserverAt(t, root.Nodes[0]), reserverAt(t, eu.Nodes[0])
-		for _, names := range []string{"tokens calls", "own gpus", "own calls", "tokens gpus", "tokens gpus calls"} {
-			policies := strings.Fields(names)
-			parts := []*tkcoordv1.ChargePart{estimate(policies[0], names, 10)}
-			for _, name := range policies[1:] {
-				parts = append(parts, estimate(name, names, 1))
-			}
-			wantInFlight := func(n int64) {
-				t.Helper()
-				for _, name := range policies[1:] {
-					atEU.wantCount(name, names, n, 0)
-				}
-			}
+		for _, names := range []string{"tokens calls", "own gpus"} {
+			budget, permits, _ := strings.Cut(names, " ")
+			parts := []*tkcoordv1.ChargePart{estimate(budget, names, 10), estimate(permits, names, 1)}
 			res := atEU.reserve("", parts...)
 			if res.PermitTtlMs == 0 || atEU.reserve("", parts...).ReservationId != "" {
 				t.Errorf("%s: got %v, or a second reservation", names, res)
@@ -276,25 +251,12 @@ func TestReservedPermitsInRegions(t *testing.T) {
 				time.Sleep(7 * time.Second)
 				atEU.wantRenewal(res.ReservationId, true)
 			}
-			wantInFlight(1)
+			atEU.wantCount(permits, names, 1, 0)
 			atEU.settle(res.ReservationId, 4)
-			atEU.wantCount(policies[0], names, 4, 0)
+			atEU.wantCount(budget, names, 4, 0)
 			atEU.wantRenewal(res.ReservationId, false)
-			wantInFlight(0)
+			atEU.wantCount(permits, names, 0, 0)
 		}
-
-		// A settlement that is refused before it reaches either cluster releases the permits too.
-		id := atEU.reserve("", estimate("gpus", "refused", 1), estimate("calls", "refused", 1)).ReservationId
-		atEU.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 1, 1, 1)
-		atEU.wantCount("gpus", "refused", 0, 0)
-		atEU.wantCount("calls", "refused", 0, 0)
-
-		// The root denies, and the region gives its permit back.
-		atRoot.reserve("", estimate("calls", "k", 1))
-		if res := atEU.reserve("", estimate("gpus", "k", 1), estimate("calls", "k", 1)); res.ReservationId != "" {
-			t.Errorf("got %v, want a denial", res)
-		}
-		atEU.wantCount("gpus", "k", 0, 0)
 
 		req := reservationOf("", estimate("calls", "long", 1))
 		req.Reservation.PermitTtlMs = 30_001
@@ -304,48 +266,100 @@ func TestReservedPermitsInRegions(t *testing.T) {
 	})
 }
 
-func TestDeniedReservationAcrossClusters(t *testing.T) {
+// wantTwoOwners expects err to refuse a reservation under the given local policy and the given policy of the root.
+func wantTwoOwners(t *testing.T, what string, err error, local, ofRoot string) {
+	t.Helper()
+	want := fmt.Sprintf("%q of this region and %q of the root, want policies of one cluster", local, ofRoot)
+	if !strings.Contains(fmt.Sprint(err), want) {
+		t.Errorf("%s: got %v, want an error with %s", what, err, want)
+	}
+}
+
+func TestReservationAcrossClustersIsRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := testcluster.NewCluster(t, reservationPolicies)
-		eu := newFarRegion(root, "eu")
-		eu.ApplyPolicies(strings.ReplaceAll(reservationPolicies, "\n  ", "\n  own-"))
-		atRoot, at := reserverAt(t, root.Nodes[0]), reserverAt(t, eu.Nodes[0])
-		finals := []string{"window", "rate", "fair", "own-window", "own-rate", "own-fair"}
-		for _, scarce := range []string{"tokens", "own-tokens"} {
-			parts := []*tkcoordv1.ChargePart{estimate(scarce, scarce, 600)}
-			for _, name := range finals {
-				parts = append(parts, &tkcoordv1.ChargePart{Policy: name, Key: scarce, Cost: 1})
+		const policies = `
+version: 2
+policies:
+  tokens: {limit: 1000, period: 1d, fallback: {limit: 100, period: 1d}}
+  plan: {limit: 1000, period: month, then: credits}
+  credits: {limit: 0, period: never}
+  trial: {limit: 1000, period: 1d, shadow: true}
+  calls: {concurrency: {limit: 1, perKey: true}}
+`
+		root := testcluster.NewCluster(t, policies)
+		eu := newFarRegion(root, "eu", testcluster.WithNodes(3))
+		eu.ApplyPolicies(strings.NewReplacer("\n  ", "\n  own-", ": credits", ": own-credits", ", fallback: {limit: 100, period: 1d}", "").
+			Replace(policies))
+		leader, names := eu.Leader(), []string{"tokens", "plan", "trial", "calls"}
+		at, cfg := reserverAt(t, leader), eu.EdgeConfig()
+		cfg.Fail = edge.FailOpen
+		sdk, err := edge.Open(t.Context(), cfg)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() { _ = sdk.Close() }() // The region has no quorum at the end.
+
+		wantRefusals := func(when string) {
+			start := time.Now()
+			for _, ofRoot := range names {
+				for _, name := range names {
+					local := "own-" + name
+					plain := reservationOf("", estimate(local, "k", 1), estimate(ofRoot, "k", 1))
+					final := reservationOf(local+ofRoot, estimate(ofRoot, "k", 1), &tkcoordv1.ChargePart{Policy: local, Key: "k", Cost: 1})
+					waiting := reservationOf("waiting"+local+ofRoot, plain.Parts...)
+					waiting.WaitMs = new(int64(60_000))
+					tooLarge := reservationOf("", estimate(local, "k", 5000), estimate(ofRoot, "k", 1))
+					for _, req := range []*tkcoordv1.ChargeRequest{plain, final, waiting, tooLarge} {
+						_, err := at.Charge(t.Context(), req)
+						wantTwoOwners(t, when, err, local, ofRoot)
+						if status.Code(err) != codes.InvalidArgument || reason.Of(err) != reason.Invalid {
+							t.Errorf("%s, %v: got %v, want an invalid request", when, req, err)
+						}
+					}
+				}
 			}
-			ids := reserveConcurrently([]reserver{at}, parts...)
-			if len(ids) != 1 || at.reserve(scarce, parts...).GetReservationId() != "" {
-				t.Fatalf("%s: %d of 40 calls of 600 were allowed under a limit of 1000, or a further one was", scarce, len(ids))
-			}
-			at.settle(ids[0], 100)
-			// The denied request is decided anew, and its admission is then repeated.
-			id := at.reserve(scarce, parts...).GetReservationId()
-			if again := at.reserve(scarce, parts...).GetReservationId(); id == "" || again != id {
-				t.Errorf("%s: the retries got the reservations %q and %q", scarce, id, again)
-			}
-			at.wantCount(scarce, scarce, 100, 600)
-			for _, name := range finals {
-				at.wantCount(name, scarce, 2, 0)
+			if took := time.Since(start); took > 0 {
+				t.Errorf("%s: the refusals took %v, although they need no other node", when, took)
 			}
 		}
-		paced := reservationOf("", estimate("tokens", "k", 1), &tkcoordv1.ChargePart{Policy: "own-paced", Cost: 1})
-		if _, err := at.Charge(t.Context(), paced); status.Code(err) != codes.Unimplemented {
-			t.Errorf("a leaky bucket of the region: %v", err)
+		wantRefusalOfSDK := func(when string) {
+			local, ofRoot := edge.Part{Limiter: sdk.Limiter("own-tokens"), Key: "k"}, edge.Part{Limiter: sdk.Limiter("tokens"), Key: "k"}
+			r, err := edge.ReserveAll(t.Context(), edge.ReserveOptions{}, local, ofRoot)
+			wantTwoOwners(t, when, err, "own-tokens", "tokens")
+			if r.Allowed || !errors.Is(err, edge.ErrInvalid) {
+				t.Errorf("%s: the SDK got %+v and %v, want a denial and ErrInvalid", when, r.StackDecision, err)
+			}
+		}
+		wantRefusals("connected")
+		wantRefusalOfSDK("connected")
+
+		cutOff(root)
+		wantRefusals("cut off")
+		wantRefusalOfSDK("cut off")
+		// A node that does not know the policies yet leaves the request to the log, where the fallback must not admit it.
+		applied, err := leader.Server().Node().Propose(t.Context(), &fsm.Charge{
+			Parts:       []fsm.Part{{Policy: "own-tokens", Key: "k", Cost: 1}, {Policy: "tokens", Key: "k", Cost: 1, Estimate: true}},
+			Reservation: &fsm.ReservationTerms{TTL: 1000},
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		wantTwoOwners(t, "in the log", applied.Err, "own-tokens", "tokens")
+
+		reconnect(root)
+		for _, name := range names {
+			at.wantCount(name, "k", 0, 0)
+			at.wantCount("own-"+name, "k", 0, 0)
 		}
 
-		// Each cluster cancels its own side, and the application can still settle the other one.
-		id := at.reserve("", estimate("tokens", "k", 50), estimate("own-tokens", "k", 50)).GetReservationId()
-		rootSide, _, _ := strings.Cut(id, ".")
-		at.wantCancellation(id, reason.Invalid)
-		at.wantCancellation(rootSide, reason.Region)
-		atRoot.wantCancellation(rootSide, "")
-		if res := at.settle(id, 7); !res.GetCanceled() || !slices.Equal(res.GetCosts(), []int64{0, 7}) {
-			t.Errorf("got %v, want only the region's side charged", res)
+		for _, n := range eu.Nodes {
+			if n != leader {
+				n.Kill()
+			}
 		}
+		time.Sleep(cutNoticeTime)
+		wantRefusals("without a quorum")
 	})
 }
 

@@ -33,7 +33,7 @@ func necessityOf(cmd fsm.Command) necessity {
 		fsm.ChangeRegion, fsm.ParentLost, fsm.Mirror, fsm.SignOut, fsm.UpgradeProbe:
 		return essential
 	case *fsm.Exchange, *fsm.RegionExchange, *fsm.ParentReply, fsm.ReturnCredits, *fsm.Heartbeat, *fsm.Release, fsm.ReleaseTicket,
-		*fsm.ResolveReservation, *fsm.RenewTickets, *fsm.RenewPermits, *fsm.Settle:
+		*fsm.RenewTickets, *fsm.RenewPermits, *fsm.Settle:
 		return renewal
 	case fsm.Acquire:
 		if cmd.Token != 0 {

@@ -969,7 +969,7 @@ type SettleResponse struct {
 	// real cost if the strategy has capped the debt. It includes what resets and refunds have given
 	// back. Under several windows, it is the largest amount in those that could be corrected.
 	Costs []int64 `protobuf:"varint,3,rep,packed,name=costs,proto3" json:"costs,omitempty"`
-	// True if Keys.CancelReservation has ended the reservation, or its side in one of two clusters.
+	// True if Keys.CancelReservation has ended the reservation.
 	Canceled bool `protobuf:"varint,4,opt,name=canceled,proto3" json:"canceled,omitempty"`
 	// If an estimate was made in a calendar period that has ended since, that period was corrected, and
 	// this is its end. Otherwise it is 0.

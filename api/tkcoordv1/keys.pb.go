@@ -2563,8 +2563,7 @@ func (x *ReservationEstimate) GetCost() int64 {
 
 type CancelReservationRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// ReservationStatus.id. A reservation with policies of a region and of the root has a side in each
-	// cluster, which that cluster lists and cancels under an ID of its own.
+	// ReservationStatus.id.
 	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -531,17 +531,13 @@ type Call struct {
 	// For a reservation and for Settle, a 16-byte hash that identifies the caller. Unlike scope, it
 	// is empty in every cluster of a tree if the caller is not authenticated.
 	ReservationOwner []byte `protobuf:"bytes,21,opt,name=reservation_owner,json=reservationOwner,proto3" json:"reservation_owner,omitempty"`
-	// For Settle, true if the call must be checked but must change nothing.
-	DryRun bool `protobuf:"varint,22,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	// For a charge, true if the leader may deny it without a log entry. It must be false if an earlier
 	// attempt may have been charged, because only the log knows the result of that attempt.
 	MaySkipLog bool `protobuf:"varint,23,opt,name=may_skip_log,json=maySkipLog,proto3" json:"may_skip_log,omitempty"`
 	// For a charge in a region, true if its deadline is too short for a round trip to the parent.
 	CannotWaitForRoot bool `protobuf:"varint,24,opt,name=cannot_wait_for_root,json=cannotWaitForRoot,proto3" json:"cannot_wait_for_root,omitempty"`
 	// For a charge that a region forwards, the numbers of those keys of which the region is the home.
-	AtHome []*HomeView `protobuf:"bytes,25,rep,name=at_home,json=atHome,proto3" json:"at_home,omitempty"`
-	// For a reservation, true if it charges nothing unless a ResolveReservationRequest confirms it.
-	Tentative     bool `protobuf:"varint,26,opt,name=tentative,proto3" json:"tentative,omitempty"`
+	AtHome        []*HomeView `protobuf:"bytes,25,rep,name=at_home,json=atHome,proto3" json:"at_home,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -730,13 +726,6 @@ func (x *Call) GetReservationOwner() []byte {
 	return nil
 }
 
-func (x *Call) GetDryRun() bool {
-	if x != nil {
-		return x.DryRun
-	}
-	return false
-}
-
 func (x *Call) GetMaySkipLog() bool {
 	if x != nil {
 		return x.MaySkipLog
@@ -756,13 +745,6 @@ func (x *Call) GetAtHome() []*HomeView {
 		return x.AtHome
 	}
 	return nil
-}
-
-func (x *Call) GetTentative() bool {
-	if x != nil {
-		return x.Tentative
-	}
-	return false
 }
 
 // Queueing says how a charge waits for its turn. Its fields are those of decide.Queueing, with the
@@ -1258,99 +1240,6 @@ func (x *Balance) GetIsDropped() bool {
 	return false
 }
 
-// ResolveReservationRequest is the request of a Call that ends the tentative state of a region's side
-// of a reservation. No client can send it.
-type ResolveReservationRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The ID of the region's side.
-	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// True if the root has admitted its side. Otherwise the reservation is abandoned.
-	Confirm       bool `protobuf:"varint,2,opt,name=confirm,proto3" json:"confirm,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ResolveReservationRequest) Reset() {
-	*x = ResolveReservationRequest{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[13]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ResolveReservationRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ResolveReservationRequest) ProtoMessage() {}
-
-func (x *ResolveReservationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[13]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ResolveReservationRequest.ProtoReflect.Descriptor instead.
-func (*ResolveReservationRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{13}
-}
-
-func (x *ResolveReservationRequest) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *ResolveReservationRequest) GetConfirm() bool {
-	if x != nil {
-		return x.Confirm
-	}
-	return false
-}
-
-// ResolveReservationResponse is the response to a ResolveReservationRequest.
-type ResolveReservationResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ResolveReservationResponse) Reset() {
-	*x = ResolveReservationResponse{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[14]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ResolveReservationResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ResolveReservationResponse) ProtoMessage() {}
-
-func (x *ResolveReservationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[14]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ResolveReservationResponse.ProtoReflect.Descriptor instead.
-func (*ResolveReservationResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{14}
-}
-
 // SignOutRequest is the request of a Call that ends a caller's sessions in the web console. No client
 // can send it.
 type SignOutRequest struct {
@@ -1363,7 +1252,7 @@ type SignOutRequest struct {
 
 func (x *SignOutRequest) Reset() {
 	*x = SignOutRequest{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1375,7 +1264,7 @@ func (x *SignOutRequest) String() string {
 func (*SignOutRequest) ProtoMessage() {}
 
 func (x *SignOutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1388,7 +1277,7 @@ func (x *SignOutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignOutRequest.ProtoReflect.Descriptor instead.
 func (*SignOutRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SignOutRequest) GetCaller() string {
@@ -1407,7 +1296,7 @@ type SignOutResponse struct {
 
 func (x *SignOutResponse) Reset() {
 	*x = SignOutResponse{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1419,7 +1308,7 @@ func (x *SignOutResponse) String() string {
 func (*SignOutResponse) ProtoMessage() {}
 
 func (x *SignOutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1432,7 +1321,7 @@ func (x *SignOutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignOutResponse.ProtoReflect.Descriptor instead.
 func (*SignOutResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{14}
 }
 
 // RenewTicketsRequest is the request of a Call that renews the tickets that wait for permits at one
@@ -1447,7 +1336,7 @@ type RenewTicketsRequest struct {
 
 func (x *RenewTicketsRequest) Reset() {
 	*x = RenewTicketsRequest{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1459,7 +1348,7 @@ func (x *RenewTicketsRequest) String() string {
 func (*RenewTicketsRequest) ProtoMessage() {}
 
 func (x *RenewTicketsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1472,7 +1361,7 @@ func (x *RenewTicketsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewTicketsRequest.ProtoReflect.Descriptor instead.
 func (*RenewTicketsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RenewTicketsRequest) GetTickets() []*TicketRenewal {
@@ -1494,7 +1383,7 @@ type TicketRenewal struct {
 
 func (x *TicketRenewal) Reset() {
 	*x = TicketRenewal{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1506,7 +1395,7 @@ func (x *TicketRenewal) String() string {
 func (*TicketRenewal) ProtoMessage() {}
 
 func (x *TicketRenewal) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1519,7 +1408,7 @@ func (x *TicketRenewal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TicketRenewal.ProtoReflect.Descriptor instead.
 func (*TicketRenewal) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *TicketRenewal) GetTicket() []byte {
@@ -1547,7 +1436,7 @@ type RenewTicketsResponse struct {
 
 func (x *RenewTicketsResponse) Reset() {
 	*x = RenewTicketsResponse{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1559,7 +1448,7 @@ func (x *RenewTicketsResponse) String() string {
 func (*RenewTicketsResponse) ProtoMessage() {}
 
 func (x *RenewTicketsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1572,7 +1461,7 @@ func (x *RenewTicketsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewTicketsResponse.ProtoReflect.Descriptor instead.
 func (*RenewTicketsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RenewTicketsResponse) GetWaiting() []bool {
@@ -1622,7 +1511,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xa7\a\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xf0\x06\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -1649,13 +1538,11 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x0eby_application\x18\x1b \x01(\bR\rbyApplication\x12\x17\n" +
 	"\ano_wait\x18\x11 \x01(\bR\x06noWait\x12.\n" +
 	"\x06limits\x18\x12 \x03(\v2\x16.tkcoord.v1.PartLimitsR\x06limits\x12+\n" +
-	"\x11reservation_owner\x18\x15 \x01(\fR\x10reservationOwner\x12\x17\n" +
-	"\adry_run\x18\x16 \x01(\bR\x06dryRun\x12 \n" +
+	"\x11reservation_owner\x18\x15 \x01(\fR\x10reservationOwner\x12 \n" +
 	"\fmay_skip_log\x18\x17 \x01(\bR\n" +
 	"maySkipLog\x12/\n" +
 	"\x14cannot_wait_for_root\x18\x18 \x01(\bR\x11cannotWaitForRoot\x12-\n" +
-	"\aat_home\x18\x19 \x03(\v2\x14.tkcoord.v1.HomeViewR\x06atHome\x12\x1c\n" +
-	"\ttentative\x18\x1a \x01(\bR\ttentative\"\x98\x01\n" +
+	"\aat_home\x18\x19 \x03(\v2\x14.tkcoord.v1.HomeViewR\x06atHome\"\x98\x01\n" +
 	"\bQueueing\x12\x17\n" +
 	"\await_ns\x18\x01 \x01(\x03R\x06waitNs\x12\x17\n" +
 	"\apoll_ns\x18\x02 \x01(\x03R\x06pollNs\x12\x1d\n" +
@@ -1701,11 +1588,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03net\x18\x01 \x01(\x03R\x03net\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x03R\x06leased\x12\x1d\n" +
 	"\n" +
-	"is_dropped\x18\x03 \x01(\bR\tisDropped\"E\n" +
-	"\x19ResolveReservationRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
-	"\aconfirm\x18\x02 \x01(\bR\aconfirm\"\x1c\n" +
-	"\x1aResolveReservationResponse\"(\n" +
+	"is_dropped\x18\x03 \x01(\bR\tisDropped\"(\n" +
 	"\x0eSignOutRequest\x12\x16\n" +
 	"\x06caller\x18\x01 \x01(\tR\x06caller\"\x11\n" +
 	"\x0fSignOutResponse\"J\n" +
@@ -1733,30 +1616,28 @@ func file_tkcoord_v1_relay_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_relay_proto_rawDescData
 }
 
-var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_tkcoord_v1_relay_proto_goTypes = []any{
-	(*ForwardRequest)(nil),             // 0: tkcoord.v1.ForwardRequest
-	(*ForwardedCall)(nil),              // 1: tkcoord.v1.ForwardedCall
-	(*ForwardResponse)(nil),            // 2: tkcoord.v1.ForwardResponse
-	(*ForwardedReply)(nil),             // 3: tkcoord.v1.ForwardedReply
-	(*RegionIdentity)(nil),             // 4: tkcoord.v1.RegionIdentity
-	(*Caller)(nil),                     // 5: tkcoord.v1.Caller
-	(*Call)(nil),                       // 6: tkcoord.v1.Call
-	(*Queueing)(nil),                   // 7: tkcoord.v1.Queueing
-	(*HomeView)(nil),                   // 8: tkcoord.v1.HomeView
-	(*PartLimits)(nil),                 // 9: tkcoord.v1.PartLimits
-	(*Reply)(nil),                      // 10: tkcoord.v1.Reply
-	(*Wait)(nil),                       // 11: tkcoord.v1.Wait
-	(*Balance)(nil),                    // 12: tkcoord.v1.Balance
-	(*ResolveReservationRequest)(nil),  // 13: tkcoord.v1.ResolveReservationRequest
-	(*ResolveReservationResponse)(nil), // 14: tkcoord.v1.ResolveReservationResponse
-	(*SignOutRequest)(nil),             // 15: tkcoord.v1.SignOutRequest
-	(*SignOutResponse)(nil),            // 16: tkcoord.v1.SignOutResponse
-	(*RenewTicketsRequest)(nil),        // 17: tkcoord.v1.RenewTicketsRequest
-	(*TicketRenewal)(nil),              // 18: tkcoord.v1.TicketRenewal
-	(*RenewTicketsResponse)(nil),       // 19: tkcoord.v1.RenewTicketsResponse
-	(*BatchHeader)(nil),                // 20: tkcoord.v1.BatchHeader
-	(*AuditRecord)(nil),                // 21: tkcoord.v1.AuditRecord
+	(*ForwardRequest)(nil),       // 0: tkcoord.v1.ForwardRequest
+	(*ForwardedCall)(nil),        // 1: tkcoord.v1.ForwardedCall
+	(*ForwardResponse)(nil),      // 2: tkcoord.v1.ForwardResponse
+	(*ForwardedReply)(nil),       // 3: tkcoord.v1.ForwardedReply
+	(*RegionIdentity)(nil),       // 4: tkcoord.v1.RegionIdentity
+	(*Caller)(nil),               // 5: tkcoord.v1.Caller
+	(*Call)(nil),                 // 6: tkcoord.v1.Call
+	(*Queueing)(nil),             // 7: tkcoord.v1.Queueing
+	(*HomeView)(nil),             // 8: tkcoord.v1.HomeView
+	(*PartLimits)(nil),           // 9: tkcoord.v1.PartLimits
+	(*Reply)(nil),                // 10: tkcoord.v1.Reply
+	(*Wait)(nil),                 // 11: tkcoord.v1.Wait
+	(*Balance)(nil),              // 12: tkcoord.v1.Balance
+	(*SignOutRequest)(nil),       // 13: tkcoord.v1.SignOutRequest
+	(*SignOutResponse)(nil),      // 14: tkcoord.v1.SignOutResponse
+	(*RenewTicketsRequest)(nil),  // 15: tkcoord.v1.RenewTicketsRequest
+	(*TicketRenewal)(nil),        // 16: tkcoord.v1.TicketRenewal
+	(*RenewTicketsResponse)(nil), // 17: tkcoord.v1.RenewTicketsResponse
+	(*BatchHeader)(nil),          // 18: tkcoord.v1.BatchHeader
+	(*AuditRecord)(nil),          // 19: tkcoord.v1.AuditRecord
 }
 var file_tkcoord_v1_relay_proto_depIdxs = []int32{
 	1,  // 0: tkcoord.v1.ForwardRequest.calls:type_name -> tkcoord.v1.ForwardedCall
@@ -1765,14 +1646,14 @@ var file_tkcoord_v1_relay_proto_depIdxs = []int32{
 	6,  // 3: tkcoord.v1.ForwardedCall.call:type_name -> tkcoord.v1.Call
 	3,  // 4: tkcoord.v1.ForwardResponse.replies:type_name -> tkcoord.v1.ForwardedReply
 	10, // 5: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
-	20, // 6: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
+	18, // 6: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
 	7,  // 7: tkcoord.v1.Call.queueing:type_name -> tkcoord.v1.Queueing
-	21, // 8: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
+	19, // 8: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
 	9,  // 9: tkcoord.v1.Call.limits:type_name -> tkcoord.v1.PartLimits
 	8,  // 10: tkcoord.v1.Call.at_home:type_name -> tkcoord.v1.HomeView
 	11, // 11: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
 	12, // 12: tkcoord.v1.Reply.balances:type_name -> tkcoord.v1.Balance
-	18, // 13: tkcoord.v1.RenewTicketsRequest.tickets:type_name -> tkcoord.v1.TicketRenewal
+	16, // 13: tkcoord.v1.RenewTicketsRequest.tickets:type_name -> tkcoord.v1.TicketRenewal
 	0,  // 14: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.ForwardRequest
 	0,  // 15: tkcoord.v1.Relay.Wait:input_type -> tkcoord.v1.ForwardRequest
 	2,  // 16: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.ForwardResponse
@@ -1798,7 +1679,7 @@ func file_tkcoord_v1_relay_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_relay_proto_rawDesc), len(file_tkcoord_v1_relay_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   20,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

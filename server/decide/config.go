@@ -77,16 +77,10 @@ type Cluster interface {
 	// Queueing.PollEnd. It may return earlier with a result that is still queued.
 	AwaitTurn(ctx context.Context, r *Request) (Result, error)
 
-	// InRegion reports whether the cluster has a parent. The next three methods are called only if
-	// it has.
+	// InRegion reports whether the cluster has a parent. Forward is called only if it has.
 	InRegion() bool
 	// Forward has the parent decide r. It fails with ErrDeadlineTooShort if r cannot wait for that.
 	Forward(ctx context.Context, r *Request) (Result, error)
-	// SettleAtParent settles a reservation that the parent has made for r. If that fails, the
-	// reservation expires.
-	SettleAtParent(ctx context.Context, r *Request, id string, costs []int64)
-	// ResolveReservation executes an fsm.ResolveReservation in this cluster's log.
-	ResolveReservation(ctx context.Context, id string, confirm bool) error
 
 	// Diagnose returns the cause of err, with which a request has failed that arrived at begin and
 	// asked for the given number of decisions. It also counts those decisions as undecided if the

@@ -41,7 +41,7 @@ func (d *Decider) UseCredits(c Credits) { d.credits = c }
 func (d *Decider) CachedDenials() int64 { return d.denials.hits.Load() }
 
 // Decide decides r, which must have at least one part, and records the result. It does not modify
-// r. An error is that of fsm.Charge.Validate, or one of those that [Cluster] describes.
+// r. An error is that of fsm.Charge.Validate or fsm.CheckReservedPolicies, or one of those that [Cluster] describes.
 func (d *Decider) Decide(ctx context.Context, r *Request) (Result, error) {
 	begin := time.Now()
 	q, err := d.accept(r)
@@ -76,6 +76,9 @@ func (d *Decider) accept(r *Request) (*request, error) {
 		return nil, err
 	}
 	d.resolve(q)
+	if err := q.checkReservation(); err != nil {
+		return nil, err
+	}
 	if q.some(q.isInherited) {
 		q.isDecidedByParent = new(atomic.Bool)
 	}

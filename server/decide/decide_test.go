@@ -3,7 +3,6 @@ package decide
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"strconv"
 	"strings"
@@ -29,10 +28,10 @@ import (
 // federated or leased by nodes if the name contains "shadow", "federated" or "leased". The key
 // "full" is denied, and the node has credits for the key "held".
 type script struct {
-	// resolveErr is the result of ResolveReservation.
-	resolveErr error
 	Cluster
 	steps []string
+	// isBehind is true while the node knows no policy.
+	isBehind bool
 	// ownErr and rootErr fail all requests to the region's log and to the root.
 	ownErr, rootErr error
 	// during is called while a request is at a cluster, if it is not nil.
@@ -50,7 +49,7 @@ func newScript(failsOpen bool) (*script, *Decider) {
 }
 
 func (s *script) Find(name string) Policy {
-	if name == "missing" {
+	if name == "missing" || s.isBehind {
 		return Policy{}
 	}
 	p := &policy.Policy{
@@ -94,15 +93,6 @@ func (s *script) Forward(_ context.Context, r *Request) (Result, error) {
 	return s.answer("root", r, s.rootErr)
 }
 
-func (s *script) SettleAtParent(_ context.Context, _ *Request, id string, costs []int64) {
-	s.steps = append(s.steps, fmt.Sprint("settle ", id, " ", costs))
-}
-
-func (s *script) ResolveReservation(_ context.Context, _ string, confirm bool) error {
-	s.steps = append(s.steps, map[bool]string{true: "confirm", false: "abandon"}[confirm])
-	return s.resolveErr
-}
-
 // answer notes that r has reached a cluster, and decides it there.
 func (s *script) answer(cluster string, r *Request, err error) (res Result, _ error) {
 	step := cluster
@@ -127,9 +117,6 @@ func (s *script) answer(cluster string, r *Request, err error) (res Result, _ er
 		step += " stored"
 	}
 	s.steps = append(s.steps, step)
-	if r.Reservation != nil && Admits(&r.Charge, res.Decisions) {
-		res.Reservation = &fsm.Reservation{ID: cluster}
-	}
 	if err == nil && s.during != nil {
 		err = s.during(r)
 	}
@@ -303,25 +290,16 @@ func TestShadowPartThatCannotBeCombined(t *testing.T) {
 	}
 }
 
-// If a mixed reservation fails, its other side is given back, unless a retry needs that side to complete the request.
-func TestSidesOfAFailedReservation(t *testing.T) {
-	for _, tt := range []struct {
-		key                 string
-		rootErr, resolveErr error
-		want                string // the steps after those of the two sides
-	}{
-		{"", transport.ErrOutcomeUnknown, nil, "abandon"},
-		{"k", transport.ErrOutcomeUnknown, nil, ""},
-		{"k", transport.ErrNotLeader, nil, "abandon"},
-		{"", nil, transport.ErrNotLeader, "confirm, settle root [0 1]"},
-		{"k", nil, transport.ErrNotLeader, "confirm"},
-	} {
-		s, d := newScript(false)
-		r := parse("own* root* root2")
-		r.Once.Key, s.rootErr, s.resolveErr = tt.key, tt.rootErr, tt.resolveErr
-		if got := verdict(t, d, r); got != "error" || strings.Join(s.steps[2:], ", ") != tt.want {
-			t.Errorf("%+v: %s after %q", tt, got, s.steps)
-		}
+// A node that learns the policies of a reservation only from its log's response must not divide the reservation like a plain charge.
+func TestReservationUnderLatePolicies(t *testing.T) {
+	s, d := newScript(false)
+	s.isBehind = true
+	s.during = func(*Request) error {
+		s.isBehind = false
+		return nil
+	}
+	if got := verdict(t, d, parse("own* root*")); got != "error" || len(s.steps) != 1 {
+		t.Errorf("%s after %q, want an error after the first step", got, s.steps)
 	}
 }
 

@@ -40,7 +40,7 @@
 //  3. credits.go and denialcache.go answer at the node.
 //  4. owner.go asks the clusters, and home.go has the steps for keys that are at home in a region.
 //     incurred.go has the steps that only incurred costs take, and wait.go those of a request that waits for its turn.
-//  5. split.go divides a request, and reservation.go joins the reservations of two clusters.
+//  5. split.go divides a request.
 //  6. undecided.go answers when nobody can decide.
 //  7. batch.go lets the items of one of the SDK's batches share their first attempt.
 //

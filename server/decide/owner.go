@@ -54,6 +54,21 @@ func (d *Decider) continuesAtParent(q *request, err error) (continues bool) {
 // isMixed reports whether q has policies both of a region and of the root.
 func (q *request) isMixed() bool { return q.some(q.isInherited) && q.some(q.isOwn) }
 
+// checkReservation returns the error of fsm.CheckReservedPolicies if q is a reservation. The log would return the same error, but
+// during an outage the request would not reach the log, and its caller might fail open.
+func (q *request) checkReservation() error {
+	if q.Reservation == nil {
+		return nil
+	}
+	return fsm.CheckReservedPolicies(func(yield func(string, bool) bool) {
+		for _, p := range q.policies {
+			if p.Policy != nil && !yield(p.Name, p.IsInherited) {
+				return
+			}
+		}
+	})
+}
+
 // beginsInOwnLog reports whether this cluster's log has anything to say about q. A region's log
 // decides what its delegated keys, its escrows and its fallbacks cover, and tests the region's own parts of a mixed request.
 //
@@ -162,15 +177,16 @@ func (q *request) send(ctx context.Context, to func(context.Context, *Request) (
 // askBothOwners decides a mixed request, which no single log can decide. The region's own parts are
 // tested first, and deny the request if they do not fit. Then the root's parts are charged, and
 // then the region's own. If a concurrent request uses up one of the latter in between, the request
-// is denied although the root's parts stay charged. No limit is exceeded. A reservation takes another way.
+// is denied although the root's parts stay charged. No limit is exceeded.
 func (d *Decider) askBothOwners(ctx context.Context, q *request) (Result, error) {
-	q.Queueing = nil // planWait could not refuse the wait if this node did not know the policies yet.
+	// If this node did not know the policies when the request arrived, it could refuse neither a reservation nor a wait.
+	if err := q.checkReservation(); err != nil {
+		return Result{}, err
+	}
+	q.Queueing = nil
 	groups, err := q.groupByOwner()
 	if err != nil {
 		return Result{}, err
-	}
-	if q.Reservation != nil {
-		return d.reserveAtBothOwners(ctx, q, groups)
 	}
 	// The region's log has already made the test, unless the request has alternatives. A retry must
 	// reach its stored result, and incurred costs are counted whatever a test would say.

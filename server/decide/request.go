@@ -237,7 +237,6 @@ func (q *request) isInherited(i int) bool   { return q.policies[i].IsInherited }
 func (q *request) isOwn(i int) bool         { return q.policies[i].Policy != nil && !q.policies[i].IsInherited }
 func (q *request) isAlternative(i int) bool { return q.Parts[i].Alternative }
 func (q *request) isIncurred(i int) bool    { return q.Parts[i].Incurred && q.Mode != fsm.ModeTest }
-func (q *request) takesPermits(i int) bool  { return q.isKnown && q.policies[i].Serves(policy.Acquire) }
 func (q *request) owesCost(i int) bool      { return q.isIncurred(i) && q.Parts[i].Cost > 0 }
 
 func (q *request) hasFallback(i int) bool    { return q.isInherited(i) && q.policies[i].Fallback != nil }

@@ -32,6 +32,12 @@ func IsUndecided(err error) bool {
 	}, func(target error) bool { return errors.Is(err, target) })
 }
 
+// IsInvalid reports whether err says that this node or another one has refused a request as invalid.
+func IsInvalid(err error) bool {
+	_, isFieldError := errors.AsType[*fsm.FieldError](err)
+	return isFieldError || reason.Of(err) == reason.Invalid
+}
+
 // UndecidedInShadow returns the decision of a limit in shadow mode on a request that nobody has
 // decided.
 func UndecidedInShadow(limit int64, why strategy.Reason) strategy.Decision {
@@ -177,8 +183,6 @@ func (d *Decider) decideWithoutShadow(ctx context.Context, q *request, partial R
 // part under a policy of the root. A part that the caller has put into shadow mode may also be
 // one that cannot be combined with the others.
 func (q *request) mayCause(err error) func(i int) bool {
-	_, isInvalid := errors.AsType[*fsm.FieldError](err)
-	isInvalid = isInvalid || reason.Of(err) == reason.Invalid
 	isCutOff := errors.Is(err, region.ErrParentUnreachable)
 	isPlainStack := q.Mode == fsm.ModeAll && q.Reservation == nil && !q.some(q.isIncurred)
 	return func(i int) bool {
@@ -186,7 +190,7 @@ func (q *request) mayCause(err error) func(i int) bool {
 			return false
 		}
 		needsRoot := isCutOff && q.isInherited(i) && q.isInShadow(i)
-		mayBeIncompatible := isInvalid && q.Parts[i].Shadow
+		mayBeIncompatible := IsInvalid(err) && q.Parts[i].Shadow
 		return needsRoot || mayBeIncompatible
 	}
 }

@@ -115,6 +115,9 @@ func (s *Server) reserve(ctx context.Context, domain string, charge fsm.Charge) 
 	r.Caller.Owner, r.Reservation.Owner = ownerOf(domain), string(ownerOf(domain))
 	r.Once = decide.Once{Key: rand.Text(), IsOptional: true}
 	res, err := s.cfg.Decider.Decide(ctx, r)
+	if decide.IsInvalid(err) { // A call whose holds are all in shadow mode does not fail, so only the log shows that they have no effect.
+		s.invalidHoldLog.Do(func() { s.cfg.Log.Error("refusing a hold of Envoy", "domain", domain, "err", err) })
+	}
 	made := res.Reservation
 	if made != nil && ctx.Err() == nil {
 		return res.Decisions, new(descriptor.NewHold(made.ID, domain, charge.Parts)), nil

@@ -81,10 +81,12 @@ func (s *Server) shouldRateLimit(
 		hold, err = s.decide(callCtx, req.Domain, items, trial)
 	}
 	err = cmp.Or(err, settleErr)
-	if errors.Is(err, admission.ErrOverloaded) {
+	switch {
+	case errors.Is(err, admission.ErrOverloaded):
 		return nil, admission.Status(err)
-	}
-	if err != nil {
+	case decide.IsInvalid(err):
+		return nil, status.Error(codes.InvalidArgument, status.Convert(err).Message())
+	case err != nil:
 		return nil, status.Error(codes.Unavailable, "no decision: "+status.Convert(err).Message())
 	}
 	res := &envoyv1.RateLimitResponse{OverallCode: envoyv1.Code_CODE_OVER_LIMIT, Statuses: make([]*envoyv1.Status, len(items))}

@@ -93,8 +93,8 @@ type Server struct {
 	undecidedLog, unknownDomainLog rate.Sometimes
 	// lostReportLog throttles the warning about reported costs that are not counted.
 	lostReportLog rate.Sometimes
-	// secondCallLog throttles the error of checkSecondCall.
-	secondCallLog rate.Sometimes
+	// secondCallLog and invalidHoldLog throttle the errors of checkSecondCall and reserve.
+	secondCallLog, invalidHoldLog rate.Sometimes
 
 	// reports runs the goroutines that commit reported costs to the Raft log.
 	reports errgroup.Group
@@ -111,7 +111,7 @@ func NewServer(cfg Config) (*Server, error) {
 	}
 	s := &Server{cfg: cfg, health: health.NewServer()}
 	s.undecidedLog.Interval, s.unknownDomainLog.Interval = 10*time.Second, time.Minute
-	s.lostReportLog.Interval, s.secondCallLog.Interval = 10*time.Second, time.Minute
+	s.lostReportLog.Interval, s.secondCallLog.Interval, s.invalidHoldLog.Interval = 10*time.Second, time.Minute, time.Minute
 	s.reports.SetLimit(maxPendingReports)
 	s.reporting, s.stopReporting = context.WithCancel(context.Background())
 	s.grpc = grpc.NewServer(append(rpclimit.ServerOptions(maxMessage),

@@ -51,7 +51,7 @@ var documentedDifferences = []*exception{
 		avoids: func(_ *world, _ *frontEnd, q request) bool {
 			return q.isMixed() && (q.mode == anyOf || q.has(hasBlockFor))
 		},
-		avoidsInBursts: func(_ *world, q request) bool { return q.isMixed() && q.mode != reserve },
+		avoidsInBursts: func(_ *world, q request) bool { return q.isMixed() },
 	},
 	{
 		// A region asks the root about Envoy's descriptors in shadow mode only after the others have admitted the request, so

@@ -108,6 +108,10 @@ func (g *generator) chargeInCut(q request) *receipt {
 	if via == nil {
 		return nil
 	}
+	if q.isRefused() {
+		g.expectRefusal(call{via: via}, q)
+		return nil
+	}
 	want, reserved := g.ref.decide(substituted)
 	g.logf("%v through %v: allowed %t %s", q, via, want.Allowed, want.Reason)
 	got, errs := g.chargeAtOnce([]*frontEnd{via}, []request{q}, callTimeout)

@@ -127,11 +127,6 @@ func (w *world) checkOutage(via *frontEnd, q request, got fields, err error) {
 // recoverRoot replaces the root by a cluster that is recovered from a backup, sends requests during the recovery hold, and
 // reopens the policies.
 func (g *generator) recoverRoot() {
-	for _, r := range slices.Clone(g.receipts) {
-		if r.isMixed() && r.settlement == nil { // Only half of such a reservation would survive.
-			g.settleReceipt(r)
-		}
-	}
 	g.resetInexactHomeKeys()
 	g.catchUp()
 	g.probe(g.at(httpAPI).client.(charger)) // The backup gets the present time.

@@ -247,7 +247,7 @@ func (g *generator) sendRequestBy(c call, q request) {
 		g.receipts = append(g.receipts, r)
 	}
 	switch {
-	case c.idempotencyKey == "":
+	case c.idempotencyKey == "", q.isRefused():
 	case isUnchargedDenial(q, got):
 		// A region remembers that it has forwarded a request, so it would not decide the retry like a new one.
 		if !via.inRegion() || !q.isMixed() && g.scope.user == nil {
@@ -333,7 +333,7 @@ func (g *generator) settleReceipt(r *receipt) {
 	id := pick(g.rnd, r.parts...).keyID
 	operator := g.drawSettler(id.policy.owner())
 	g.viewReservation(operator, r, id)
-	if !r.isMixed() && (r.settlement == nil || r.settlement.Canceled) && oneIn(g.rnd, 5) {
+	if (r.settlement == nil || r.settlement.Canceled) && oneIn(g.rnd, 5) {
 		g.cancel(call{via: operator, losesResponse: g.drawCall(operator).losesResponse}, r)
 	}
 	costs := r.costs

@@ -76,6 +76,9 @@ func (w *world) run(c call, send func(context.Context) (fields, error)) (fields,
 // charge sends a request. It returns the response, and the receipt of the reservation if there is one.
 func (w *world) charge(c call, q request) (fields, *receipt) {
 	w.t.Helper()
+	if q.isRefused() {
+		return w.expectRefusal(c, q), nil
+	}
 	w.catchUpFor(q)
 	o := observation{via: c.via, operation: "charge", request: q, mayBeCached: w.mayBeCached(q)}
 	want, v := w.decide(c.via, q)
@@ -96,6 +99,25 @@ func (w *world) charge(c call, q request) (fields, *receipt) {
 	w.compare(o, got, err, w.specified(q, want))
 	w.findDenial(o, want)
 	return got, w.newReceipt(c.via, v, got)
+}
+
+// expectRefusal sends a request for which request.isRefused is true, and returns the response. The error must name the first
+// policy of each cluster. The reference does not see the request, so later views show it if anything was charged.
+func (w *world) expectRefusal(c call, q request) fields {
+	w.t.Helper()
+	w.logf("%v through %v: refused", q, c.via)
+	ctx, cancel := w.context()
+	defer cancel()
+	got, err := c.via.client.(charger).charge(ctx, q, c.idempotencyKey)
+	firstPolicy := func(matches func(*policySpec) bool) string {
+		return q.parts[slices.IndexFunc(q.parts, func(p part) bool { return matches(p.policy) })].policy.name
+	}
+	want := firstPolicy(isLocal) + " of this region and " + firstPolicy(isInherited) + " of the root"
+	text := strings.NewReplacer(`\`, "", `"`, "").Replace(fmt.Sprint(err)) // JSON escapes the quotation marks.
+	if !strings.Contains(text, want) || errors.Is(err, errUnavailable) || got["allowed"] == true {
+		w.fatalf("got %v and the error %v, want a refusal that names %s", got, err, want)
+	}
+	return got
 }
 
 // expect sends a request that the reference does not see, and compares the response with want.
@@ -197,7 +219,7 @@ func (w *world) settle(c call, r *receipt, costs []int64) {
 	}
 }
 
-// cancel cancels a reservation that has not been settled, at the cluster that owns all of its policies.
+// cancel cancels a reservation that has not been settled, at the cluster that owns its policies.
 func (w *world) cancel(c call, r *receipt) {
 	w.t.Helper()
 	w.catchUp()
@@ -215,11 +237,7 @@ func (w *world) viewReservation(via *frontEnd, r *receipt, id keyID) {
 	want := fields{"units": w.ref.listedUnits(r.reservation, id)}
 	got, err := w.run(call{via: via}, func(ctx context.Context) (fields, error) {
 		listed, err := via.client.(settler).listReservations(ctx, id)
-		var units int64
-		for side := range strings.SplitSeq(r.id, ".") {
-			units += listed[side]
-		}
-		return fields{"units": units}, err
+		return fields{"units": listed[r.id]}, err
 	})
 	w.compare(observation{via: via, operation: "list reservations", request: r.request}, got, err, want)
 }

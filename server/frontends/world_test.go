@@ -123,6 +123,9 @@ func (q request) isDebit() bool {
 // isMixed reports whether the request has policies both of the root and of the region.
 func (q request) isMixed() bool { return q.has(isLocal) && q.has(isInherited) }
 
+// isRefused reports whether every front end must answer the request with an error, and charge nothing.
+func (q request) isRefused() bool { return q.mode == reserve && q.isMixed() }
+
 // A world is a root cluster of three nodes with two regions, their clients, and the reference. Its methods send
 // an operation to a cluster and to the reference, and fail the test if the results differ.
 //

@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -96,16 +94,12 @@ func (g *Guard) AuthorizeFromRegion(region *incoming.Caller, f Forwarded) (fsm.R
 
 // checkForwardable returns an error that wraps fsm.ErrRegion if f is not a call that a region forwards for its clients.
 func checkForwardable(f *Forwarded, mayChangeKeys bool) error {
-	switch req := f.Request.(type) {
+	switch f.Request.(type) {
 	case *tkcoordv1.ExchangeRequest, *tkcoordv1.RegionExchangeRequest:
 		// NB: A forwarded exchange could impersonate any holder.
 		return fmt.Errorf("%w: an exchange cannot be forwarded", fsm.ErrRegion)
-	case *tkcoordv1.ResolveReservationRequest, *tkcoordv1.CancelReservationRequest:
-		return fmt.Errorf("%w: a region may not forward %s", fsm.ErrRegion, proto.MessageName(req.(proto.Message)).Name())
-	case *fsm.Charge:
-		if req.Reservation != nil && req.Reservation.Tentative {
-			return fmt.Errorf("%w: only a region's own side of a reservation is tentative", fsm.ErrRegion)
-		}
+	case *tkcoordv1.CancelReservationRequest:
+		return fmt.Errorf("%w: the cancellation of a reservation cannot be forwarded", fsm.ErrRegion)
 	}
 	isGrantedKeyCall := mayChangeKeys && methods.IsKeys(f.Method)
 	if methods.Allows(f.Method, access.Edge) || isGrantedKeyCall {

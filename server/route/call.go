@@ -50,8 +50,6 @@ type Call struct {
 	position uint32
 	// mayHaveRun is true once an attempt has ended with an unknown outcome.
 	mayHaveRun bool
-	// dryRun is fsm.Settle.DryRun.
-	dryRun bool
 	// freedKeys has the keys to which a settlement may give units back. The leader wakes their queues when it has been applied.
 	freedKeys []transport.KeyChange
 

@@ -228,7 +228,6 @@ func (c *ChargeCall) encodeRequest(w *tkcoordv1.Call) proto.Message {
 	}
 	w.Limits, w.AtHome = wire.LimitsToProto(c.charge.Parts), wire.HomeViewsToProto(c.charge.AtHome)
 	w.NoWait, w.CannotWaitForRoot = c.charge.NoWait, c.charge.CannotWaitForRoot
-	w.Tentative = c.charge.Reservation != nil && c.charge.Reservation.Tentative
 	return wire.ChargeToProto(c.charge)
 }
 
@@ -245,9 +244,6 @@ func decodeCharge(w *tkcoordv1.Call) (*Call, error) {
 	charge.NoWait, charge.CannotWaitForRoot, charge.AtHome = w.NoWait, w.CannotWaitForRoot, wire.HomeViewsFromProto(w.AtHome)
 	charge.MaxDelay, charge.Lead, charge.AsksToWait = w.MaxDelayMs, w.LeadMs, w.Queueing != nil && !w.Queueing.IsDefault
 	wire.SetLimits(charge.Parts, w.Limits)
-	if charge.Reservation != nil {
-		charge.Reservation.Tentative = w.Tentative
-	}
 	c := &ChargeCall{charge: &charge, storesDenial: w.StoresDenial, allowsSkippingLog: w.MaySkipLog}
 	c.queueing = queueingFromProto(w.Queueing)
 	if c.isTimed() {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/decide"
 )
 
@@ -57,21 +56,4 @@ func (r *Router) Forward(ctx context.Context, req *decide.Request) (decide.Resul
 		return c.result(r.pollOtherNode(ctx, c, func(ctx context.Context) error { return r.forwardToParent(ctx, &c.Call) }))
 	}
 	return c.result(r.forwardToParent(ctx, &c.Call))
-}
-
-// SettleAtParent implements decide.Cluster.
-func (r *Router) SettleAtParent(ctx context.Context, req *decide.Request, id string, costs []int64) {
-	c := Settle.newCallFor(&newChargeCall(req).Call, &tkcoordv1.SettleRequest{Id: id, Costs: costs})
-	if err := c.forwardToParent(ctx, r); err != nil {
-		r.log.Debug("failed to cancel a reservation at the root", "err", err)
-	}
-}
-
-// ResolveReservation implements decide.Cluster.
-func (r *Router) ResolveReservation(ctx context.Context, id string, confirm bool) error {
-	c, err := resolveReservation.newCall(ctx, &tkcoordv1.ResolveReservationRequest{Id: id, Confirm: confirm})
-	if err != nil {
-		return err
-	}
-	return r.dispatchUntilDecided(ctx, &c.Call)
 }

@@ -48,7 +48,6 @@ func newFullCall(t *testing.T, number uint32) *Call {
 		if err != nil {
 			t.Fatal(err)
 		}
-		c.dryRun = true
 		c.KeyChange = KeyChange{
 			Audit: &fsm.AuditNote{Who: "ann", What: "key set"}, ByApplication: true,
 			envoyRefund: &tkcoordv1.PartLimits{Requested: 3}, noWait: true,

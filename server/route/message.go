@@ -65,7 +65,7 @@ func (op *Operation[Q, R]) decodeCall(w *tkcoordv1.Call) (*Call, error) {
 	if err := unmarshalRequest(w, c.In); err != nil {
 		return nil, err
 	}
-	c.dryRun, c.KeyChange = w.DryRun, keyChangeFromProto(w)
+	c.KeyChange = keyChangeFromProto(w)
 	return &c.Call, nil
 }
 
@@ -144,7 +144,6 @@ func (c *MessageCall[Q, R]) read(r *Router) (err error) {
 }
 
 func (c *MessageCall[Q, R]) encodeRequest(w *tkcoordv1.Call) proto.Message {
-	w.DryRun = c.dryRun
 	c.KeyChange.encode(w)
 	return c.In
 }

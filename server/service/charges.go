@@ -128,10 +128,8 @@ func (s *Services) holdResponse(ctx context.Context, r *decide.Request, res *dec
 
 // Settle ends a reservation with the real costs.
 func (s *Services) Settle(ctx context.Context, req *tkcoordv1.SettleRequest) (*tkcoordv1.SettleResponse, error) {
-	if _, isMixed := decide.ParseMixedID(req.Id); !isMixed {
-		if _, err := wire.SettleCommand(req); err != nil {
-			return nil, rpcerr.Public(err, s.cfg.Log)
-		}
+	if _, err := wire.SettleCommand(req); err != nil {
+		return nil, rpcerr.Public(err, s.cfg.Log)
 	}
 	return route.Dispatch(ctx, s.router, route.Settle, req)
 }

@@ -2,15 +2,10 @@ package service
 
 import (
 	"context"
-	"fmt"
 
-	"google.golang.org/grpc/codes"
-
-	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/wire"
-	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 	"github.com/tkcoord/tkcoord/server/route"
 )
@@ -30,11 +25,6 @@ func (k *Keys) ListReservations(ctx context.Context, req *tkcoordv1.ListReservat
 func (k *Keys) CancelReservation(
 	ctx context.Context, req *tkcoordv1.CancelReservationRequest,
 ) (*tkcoordv1.CancelReservationResponse, error) {
-	if id, isMixed := decide.ParseMixedID(req.Id); isMixed {
-		text := fmt.Sprintf("id: the reservation has a side in each of two clusters: cancel %.64q at the root, and %.64q in the region",
-			id.IDs[decide.RootSide], id.IDs[decide.RegionSide])
-		return nil, wire.Error(codes.InvalidArgument, text, reason.Invalid, nil)
-	}
 	if err := (&fsm.CancelReservation{ID: req.Id}).Validate(); err != nil {
 		return nil, rpcerr.Public(err, k.log)
 	}
