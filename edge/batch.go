@@ -61,7 +61,8 @@ func (b Batch) Validate() error {
 
 // SetBatch makes the limiter request credits in batches. Keys that are already in use switch with
 // their next lease request. SetBatch returns an error that wraps [ErrInvalid] if a field of b is
-// out of range.
+// out of range. A batch cannot override the policy: if that is not leased, such as a calendar quota
+// without a leasing block, every request remains a strict check.
 //
 // Without SetBatch, a limiter uses batches only if its policy has a leasing.sizing that learns the
 // batch size.

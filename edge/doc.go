@@ -55,13 +55,12 @@
 //
 // # Which requests are decided locally
 //
-// An edge can lease the credits of fixed and calendar windows, gcra, token buckets, sliding windows
-// and fair shares. A key earns a lease by being busy, and only while more than 128 of its typical
-// requests are left of its limit or burst. Under a calendar period, it needs about 50 requests a
-// second, unless the policy has a leasing block. Every other request is a strict check, which takes
-// one round trip. That includes all requests under a leaky bucket, and under a policy with several
-// windows, blockFor, then, journal, billingPeriods, the period never, or a counter that is not its
-// own name.
+// An edge can lease the credits of fixed windows, gcra, token buckets, sliding windows and fair
+// shares, and those of a calendar period if the policy has a leasing block. A key earns a lease by
+// being busy, and only while more than 128 of its typical requests are left of its limit or burst.
+// Every other request is a strict check, which takes one round trip. That includes all requests
+// under a leaky bucket, and under a policy with several windows, blockFor, then, journal,
+// billingPeriods, the period never, or a counter that is not its own name.
 //
 // The concurrent strict checks and debits of a process travel in batches on one stream, and each is
 // charged once even if the edge has to repeat it after a failover. The edge repeats a denial for up

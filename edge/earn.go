@@ -10,7 +10,7 @@ import (
 // A lease is earned: a key never holds more credits than this edge has admitted for it in the
 // current window and the previous one. The first requests of a key are therefore strict checks, and
 // a crash loses at most as many credits as the process has served. A key without fixed windows counts
-// in periods of its refill time instead, on the edge's clock. Under a calendar period, the key must also be busy; see escrow.Pace.
+// in periods of its refill time instead, on the edge's clock.
 
 // earnings counts the units that this edge has admitted for one key, from leases or by strict
 // checks.
@@ -142,26 +142,12 @@ func (l *Limiter) recordAdmission(c *charge, earns bool) {
 		return
 	}
 	k.totalAdmitted, k.activeAt = k.totalAdmitted+c.Cost, now
-	e.countRequests(k, 1)
 	e.updateForecast(k, now)
 	k.observeCost(c.Cost)
 	if _, want := e.leaseSize(k, k.currentCredits(now), now); want > 0 || k.needsRenewal(now) {
 		k.enqueue()
 		e.queue.flushNow()
 	}
-}
-
-// countRequests adds n admitted requests to the pace of k, if k may have calendar windows. e.mu must be held.
-func (e *Edge) countRequests(k *Key, n int64) {
-	if k.limiter.period() == 0 {
-		k.pace.Add(e.now(), n)
-	}
-}
-
-// mustBeBusy reports whether k may hold credits only while its pace is busy. A key with a Batch, or whose callers cannot wait for the
-// cluster, cannot do without credits.
-func (k *Key) mustBeBusy() bool {
-	return k.limiter.leasesOnlyBusyKeys.Load() && !k.hasBatch() && !k.nonBlocking.Load()
 }
 
 // A key whose requests cannot wait for the root is busy once it has had busyRequests of them within
@@ -173,7 +159,8 @@ const (
 
 // These errors say why a caller that cannot do without credits gets none.
 var (
-	errNeverLeased = fmt.Errorf("TryAllow needs credits, and the policy is never leased, so use Allow: %w", ErrUnsupported)
+	errNotLeased = fmt.Errorf("TryAllow needs credits, and the policy is not leased, so use Allow; "+
+		"a policy with a calendar period is leased if you give it leasing: {}: %w", ErrUnsupported)
 	errNoLeases    = fmt.Errorf("TryAllow needs credits, and Config.NoLeases is set, so use Allow: %w", ErrUnsupported)
 	errCostTooHigh = fmt.Errorf("n is above %d: %w", escrow.MaxCredits, ErrInvalid)
 )
@@ -189,7 +176,7 @@ func (l *Limiter) checkMayLease(at clock.Nanos, n int64) error {
 	case l.edge.cfg.NoLeases:
 		return errNoLeases
 	case l.strict.Load():
-		return errNeverLeased
+		return errNotLeased
 	case cached != nil && at < cached.until:
 		return cached.err
 	case n > int64(escrow.MaxCredits):

@@ -34,8 +34,7 @@ func (hooks) ApplyNotices(e *Edge, m *tkcoordv1.WatchResponse) {
 
 func (hooks) ClearBatch(l *Limiter) { l.batch.Store(nil) }
 
-func (hooks) SetPeriod(l *Limiter, window, refillTime clock.Millis, leasesOnlyBusyKeys bool) {
-	l.leasesOnlyBusyKeys.Store(leasesOnlyBusyKeys)
+func (hooks) SetPeriod(l *Limiter, window, refillTime clock.Millis) {
 	l.windowMillis.Store(int64(window))
 	l.refillMillis.Store(int64(refillTime))
 }

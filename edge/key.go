@@ -66,9 +66,6 @@ type coldState struct {
 	// missed is the cost of the largest call of TryAllow that found too few credits, and that no lease
 	// response has covered yet. It is 0 if there is none.
 	missed atomic.Int64
-	// furtherUnits is the number of credits that requests have spent beyond the first of each, since the latest tally. The edge
-	// derives the number of requests from it, so that a request for one unit needs no counter.
-	furtherUnits atomic.Int64
 	// parentUnreachable is true if the latest lease request failed because the cluster is a region that
 	// is cut off from its parent.
 	parentUnreachable atomic.Bool
@@ -147,8 +144,8 @@ func (k *Key) Allow(ctx context.Context, n int64) bool {
 // every request for a key that finds no room within Config.MaxKeys.
 //
 // A denial for lack of credits is not an error. The error is [ErrUnsupported] with Config.NoLeases, and from the
-// cluster's first response on under a policy that is never leased, such as a leaky bucket or a policy with then,
-// journal or billingPeriods. The other errors, and the result that comes with an error, are those of [Key.Check].
+// cluster's first response on under a policy that is not leased, such as a leaky bucket or a calendar quota without a
+// leasing block. The other errors, and the result that comes with an error, are those of [Key.Check].
 func (k *Key) TryAllow(n int64) (bool, error) {
 	n = max(n, 1)
 	if !k.isTried.Load() {
@@ -176,7 +173,7 @@ func (k *Key) spend(at clock.Nanos, n int64) bool {
 		return false
 	}
 	left, ok := l.Take(at, escrow.Credits(n))
-	if ok && (n > 1 || int64(left) <= k.piggybackMark.Load() || k.edge.onAdmit != nil) {
+	if ok && (int64(left) <= k.piggybackMark.Load() || k.edge.onAdmit != nil) {
 		k.afterSpend(l, at, n, left)
 	}
 	return ok
@@ -185,9 +182,6 @@ func (k *Key) spend(at clock.Nanos, n int64) bool {
 // afterSpend follows the admission of n units from the lease l, which has left credits now. At or below
 // lowWater the key causes an exchange. At or below piggybackMark it only joins the next one.
 func (k *Key) afterSpend(l *escrow.Lease, at clock.Nanos, n int64, left escrow.Credits) {
-	if n > 1 && k.limiter.period() == 0 {
-		k.furtherUnits.Add(n - 1)
-	}
 	if int64(left) <= k.lowWater.Load() {
 		k.enqueue()
 	} else if int64(left) <= k.piggybackMark.Load() && k.state.CompareAndSwap(stateHeld, statePiggyback) {

@@ -31,8 +31,6 @@ type Limiter struct {
 	policyErr atomic.Pointer[cachedError]
 	// strict is true if the policy's credits are known not to be leasable.
 	strict atomic.Bool
-	// leasesOnlyBusyKeys is true if the policy has a calendar period and no leasing block, or may have become such a policy.
-	leasesOnlyBusyKeys atomic.Bool
 
 	// allChangedAt is when the edge last learned that any key of the policy may have changed, on the
 	// edge's clock, or 0.

@@ -41,8 +41,6 @@ type loopState struct {
 type demandState struct {
 	forecast forecast.Demand
 	earnings earnings
-	// pace counts the admitted requests of a key with calendar windows.
-	pace escrow.Pace
 	// meanCost is a moving average of the cost of the key's requests, or 0 before the first one.
 	meanCost float64
 	// activeAt is when the key was last known to be in use, on the edge's clock.

@@ -62,10 +62,9 @@ func (k *Key) noteActivity(now clock.Nanos) {
 	}
 }
 
-// isIdle reports whether k has been unused for so long, or is used so rarely, that it should hold no credits.
+// isIdle reports whether k has been unused for so long that it should hold no credits.
 func (k *Key) isIdle(now clock.Nanos) bool {
-	isTooSlow := !k.pace.IsBusy() && k.mustBeBusy()
-	return isTooSlow || k.activeAt == 0 || now >= k.activeAt+k.idleAfter()
+	return k.activeAt == 0 || now >= k.activeAt+k.idleAfter()
 }
 
 // prefetchesWhileIdle reports whether k requests credits of the next window even if it is idle. A key that
@@ -110,9 +109,6 @@ func (e *Edge) scheduleReview(k *Key, l *escrow.Lease, now clock.Nanos) {
 	}
 	if k.isPending(l) {
 		due = min(due, e.nextReportAt(k))
-	}
-	if due != never && k.mustBeBusy() {
-		due = min(due, now+escrow.PaceInterval)
 	}
 	if due == never || now >= k.windowEndAt || l.Totals().CanForget() {
 		e.due.drop(k)

@@ -140,10 +140,7 @@ func (e *Edge) applyPolicyChange(names []string, refreshLeases bool) {
 			continue
 		}
 		l.policyErr.Store(nil)
-		l.strict.Store(false)                    // The next response shows whether the policy is still strict.
-		if l.period() == 0 && e.decider != nil { // A leased key makes no strict check, which would show that a leasing block is gone.
-			l.leasesOnlyBusyKeys.Store(true)
-		}
+		l.strict.Store(false) // The next response shows whether the policy is still strict.
 		changed = append(changed, l)
 	}
 	e.visitKeys(changed, func(k *Key) {

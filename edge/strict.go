@@ -89,7 +89,6 @@ func (l *Limiter) decodeDecision(res *tkcoordv1.ChargeResponse, i int, d *thrott
 		storeIfChanged(&l.windowMillis, res.Policies[i].GetWindowMs())
 		storeIfChanged(&l.refillMillis, min(res.Policies[i].GetRefillMs(), int64(escrow.MaxPeriod)))
 		setFlag(&l.strict, !res.Policies[i].GetLeasable())
-		setFlag(&l.leasesOnlyBusyKeys, res.Policies[i].GetLeasesOnlyBusyKeys())
 	}
 	now := res.ClockMs
 	if now == 0 {

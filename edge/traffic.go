@@ -80,7 +80,6 @@ func (e *Edge) tally(k *Key) {
 // used, the used total of k's lease.
 func (e *Edge) tallyUsed(k *Key, used escrow.Credits) {
 	n := used - k.tallied
-	e.countRequests(k, max(0, int64(n)-k.furtherUnits.Swap(0)))
 	if n == 0 {
 		return
 	}

@@ -26,8 +26,6 @@ type budget struct {
 	// directCost is their total cost since trackedSince.
 	direct     forecast.Demand
 	directCost escrow.Credits
-	// pace counts the same checks and debits.
-	pace escrow.Pace
 	// typicalCost is a moving average of the cost of one request.
 	typicalCost float64
 	// claims holds the latest lease request of each holder that got less than it wanted, and under
@@ -51,8 +49,6 @@ type budget struct {
 
 	// hasPendingUnits is true if the key's credits were pending units at the latest review.
 	hasPendingUnits bool
-	// mustBeBusy is fsm.EscrowState.LeasesOnlyBusyKeys at the latest review.
-	mustBeBusy bool
 
 	recallState
 	handover
@@ -131,7 +127,6 @@ func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Demand) {
 	}
 	if d.Holder == 0 {
 		b.directCost = min(b.directCost+d.Cost, 1<<62)
-		b.pace.Add(nanos(now), 1)
 	} else {
 		b.lastClaimAt = now
 	}
@@ -251,7 +246,7 @@ func (l *Leader) idleCredits(m *fsm.Machine, due []*budget, now clock.Millis) (i
 		return l.creditsToDrain(m, due, now)
 	}
 	for _, b := range due {
-		mayBeIdle := now-b.lastDemandAt >= horizon || b.hasPendingUnits || b.mustBeBusy // See view.isIdle.
+		mayBeIdle := now-b.lastDemandAt >= horizon || b.hasPendingUnits // See view.isIdle.
 		if !mayBeIdle && b.offer == nil {
 			continue
 		}

@@ -33,8 +33,6 @@ const (
 type quietMeter struct {
 	// quietSince is when the bucket was last overdrawn, or a holder could not do without credits.
 	quietSince clock.Millis
-	// hasNoUseForEscrow is view.isTooSlow at the latest review.
-	hasNoUseForEscrow bool
 	// allowance is the number of requests in the bucket at meteredAt.
 	allowance float64
 	meteredAt clock.Millis
@@ -74,17 +72,16 @@ func (v *view) meterRequests() {
 	case !v.ended:
 		credits, v.meteredCredits = float64(v.Spent+v.Leased-v.meteredCredits), v.Spent+v.Leased
 	}
-	v.meteredAt, v.hasNoUseForEscrow = v.now, v.isTooSlow()
+	v.meteredAt = v.now
 	v.allowance = min(v.allowance+quietRate*elapsed/1000-credits/max(1, v.typicalCost), quietRate*float64(quietPeriod)/1000)
 	if v.allowance < 0 {
 		v.allowance, v.quietSince = 0, v.now
 	}
 }
 
-// isQuiet reports whether the key should go to a home. One that gets no escrow waits only until its pace is known.
+// isQuiet reports whether the key should go to a home.
 func (b *budget) isQuiet(now clock.Millis) bool {
-	quietFor := now - max(b.quietSince, b.trackedSince)
-	return quietFor >= quietPeriod || (b.hasNoUseForEscrow && nanos(quietFor) >= escrow.PaceInterval)
+	return now-max(b.quietSince, b.trackedSince) >= quietPeriod
 }
 
 // reviewHandover takes the step towards a home that is due for a budget.

@@ -60,13 +60,6 @@ func TestQuietKeyGoesHome(t *testing.T) {
 	}
 }
 
-// Without a leasing block, the key loses its escrow within seconds, so it must not wait a minute for its home.
-func TestSlowQuotaGoesHomeSooner(t *testing.T) {
-	root, eu := newEscrowed(t, "api: {limit: 1000000, period: month, overdraft: true}")
-	eu.send(check("api", 1, "k"), 20, 25_000)
-	root.want("the home after 25 s", root.status().Home.Region, "eu")
-}
-
 func TestHandoverLosesNoUnitAndForwardsNoRequest(t *testing.T) {
 	root, eu := newEscrowed(t, quota)
 	eu.want("forwarded", eu.send(check("api", 1, "k"), 4, 70_000), 0)

@@ -89,8 +89,7 @@ func nanos(ms clock.Millis) clock.Nanos { return clock.Nanos(ms) * clock.NanosPe
 // claims and counts up to date.
 func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	v := view{budget: b, EscrowState: e, now: now, roundTrip: trip, claimed: b.sumClaims(now, e.Limit, b.offer != nil || e.IsAtHome)}
-	b.hasPendingUnits, b.mustBeBusy = e.IsPending(), e.LeasesOnlyBusyKeys
-	b.pace.Add(nanos(now), 0)
+	b.hasPendingUnits = e.IsPending()
 	if e.IsPending() {
 		v.timeLeft = v.pendingHorizon()
 		if now-b.lastDemandAt < refreshInterval {
@@ -144,17 +143,10 @@ func (v *view) isIdle() bool {
 	if v.IsPending() {
 		return v.creditsToHold() == 0
 	}
-	return v.now-v.lastDemandAt >= horizon || v.isTooSlow()
+	return v.now-v.lastDemandAt >= horizon
 }
 
-// isTooSlow reports whether the key's policy leases only busy keys, and the key is not busy. The region's holders apply that rule
-// themselves, so the region keeps an escrow for as long as one of them has or requests credits.
-func (v *view) isTooSlow() bool {
-	servesHolders := v.Leased > 0 || nanos(v.now-v.lastClaimAt) < escrow.PaceInterval
-	return v.mustBeBusy && !v.pace.IsBusy() && !servesHolders
-}
-
-// isBusy reports whether the key has enough demand for an escrow. A key that isTooSlow gets none even then.
+// isBusy reports whether the key has enough demand for an escrow.
 func (v *view) isBusy() bool {
 	requests := busyRequests * max(1, v.typicalCost)
 	hasDemand := 2*v.rate*float64(busyPeriod) >= requests || float64(v.claimed.shortfall) >= requests
@@ -164,7 +156,7 @@ func (v *view) isBusy() bool {
 
 // creditsToHold returns how many free credits the region should have.
 func (v *view) creditsToHold() escrow.Credits {
-	if !v.isBusy() || v.isTooSlow() {
+	if !v.isBusy() {
 		return v.claimed.need
 	}
 	if v.draining {
@@ -250,8 +242,7 @@ func (v *view) needsRefresh() bool {
 // canForget reports whether the leader may forget the budget: the key is not busy, and the parent
 // knows that the region has no unspent credits of it.
 func (v *view) canForget() bool {
-	mayBecomeBusy := v.mustBeBusy && v.pace.IsRising()
-	if v.offer != nil || mayBecomeBusy || v.now-v.trackedSince < refreshInterval {
+	if v.offer != nil || v.now-v.trackedSince < refreshInterval {
 		return false
 	}
 	isSettled := v.Holding.Unspent() == 0 && !v.HasUnreported(v.lastReport)

@@ -28,7 +28,7 @@ func (j *journal) expectCheck(key string, cost int64, reason strategy.Reason, wa
 // newLeasedJournal returns a cluster in which the policy p has got a balance, while the edge e had 300 of the 1000 credits of the
 // key k. The cluster has admitted 600.
 func newLeasedJournal(t *testing.T) (j changeJournal, window clock.Millis) {
-	j = newChangeJournal(t, perMonth)
+	j = newChangeJournal(t, perMonth+", leasing: {}")
 	window = j.leaseFor("e", "p", 0, 0, 0, 300).Window.Start
 	j.expectCheck("k", 600, strategy.ReasonNone, false)
 	j.must(paidPlan(t, "then: credits"))

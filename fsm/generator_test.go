@@ -188,6 +188,9 @@ func (s *generator) policy(name string) policy.Policy {
 	if s.queues && journaled.Validate() == nil && s.one("journal", 2) == 1 {
 		return journaled
 	}
+	if !s.wide && p.Cadence.Kind.IsCalendar() { // Otherwise it would not be leased. A wide generator has shapes with and without leases.
+		p.FleetLeases = true
+	}
 	return p
 }
 

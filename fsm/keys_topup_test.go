@@ -425,7 +425,7 @@ func (s *generator) adjustment() Command {
 }
 
 func TestRevocationRecallsLeases(t *testing.T) {
-	j := newCalendarJournal(t, DefaultSettings(), "")
+	j := newCalendarJournal(t, DefaultSettings(), "leasing: {}")
 	j.setSize("p", "k", limitRecord(1_000_000).Size)
 	j.must(paymentOf("stolen", 500))
 	j.leaseFor("e", "p", 0, 0, 0, 30)

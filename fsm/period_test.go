@@ -110,7 +110,7 @@ func TestKeysKeepTwoEndedPeriods(t *testing.T) {
 }
 
 func TestLateReportsCompleteThePreviousPeriod(t *testing.T) {
-	j := newCalendarJournal(t, DefaultSettings(), "")
+	j := newCalendarJournal(t, DefaultSettings(), "leasing: {}")
 	j.setSize("p", "k", policy.Size{Limit: 1_000_000})
 	j.now = in2027(2, 1, 0) - 1000
 	window := j.leaseFor("a", "p", 0, 0, 0, 100).Window.Start

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"strings"
 	"testing"
 	"time"
 
@@ -96,6 +97,8 @@ func TestNewZoneTakesEffectWhenTheWindowEnds(t *testing.T) {
 		isLeased := j.format != monthlyKinds["counter"] // Only a policy whose counter is its own name is leased.
 		var lease LeaseResponse
 		if isLeased {
+			j.format = strings.Replace(j.format, "%s", "leasing: {}, %s", 1)
+			j.put("timezone: Europe/Paris")
 			lease = j.leaseFor("e", "p", 0, 0, 0, 2)
 		}
 		j.put("timezone: America/New_York")

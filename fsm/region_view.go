@@ -45,8 +45,6 @@ type EscrowState struct {
 	// the parent has replied.
 	Limit   escrow.Credits
 	Cadence escrow.Cadence
-	// LeasesOnlyBusyKeys is the result of the policy's method of that name.
-	LeasesOnlyBusyKeys bool
 }
 
 // Report returns a lease request that reports the escrow's totals to the parent and asks for
@@ -92,7 +90,7 @@ func (v *View) Escrows(f func(EscrowState) bool) {
 func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	e := EscrowState{Policy: name, Key: key}
 	if p := st.lookUpPolicy([]byte(name)); p.isInherited() && p.servesLeases {
-		e.Limit, e.Cadence, e.LeasesOnlyBusyKeys = p.inheritedLimit([]byte(key), s), p.Cadence, p.LeasesOnlyBusyKeys()
+		e.Limit, e.Cadence = p.inheritedLimit([]byte(key), s), p.Cadence
 		if p.rate != nil && s == nil {
 			e.Refill = region.Refill{RefillTime: refillTimeOf(p.defaultRate([]byte(key))), ReportWithin: escrow.MinReportDelay}
 		}

@@ -21,9 +21,9 @@ import (
 
 const regionAccessPolicies = `version: 2
 policies:
-  shop: {limit: 100, period: day}
+  shop: {limit: 100, period: day, fleetLeases: true}
   shop-login: {limit: 3, period: day, applicationRefunds: true}
-  payroll: {limit: 100, period: day}
+  payroll: {limit: 100, period: day, fleetLeases: true}
   jobs: {concurrency: {limit: 1}}
 `
 

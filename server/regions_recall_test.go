@@ -41,7 +41,7 @@ func TestRegionLeasesAfterAnEdgeIsKilled(t *testing.T) {
 	t.Parallel()
 	const limit, roundTrip = 100_000, 40 * time.Millisecond
 	for name, settings := range map[string]string{
-		"month":   "period: month",
+		"month":   "period: month, fleetLeases: true",
 		"leasing": "period: 30m, leasing: {}",
 		"fair":    "period: 30m, fairShare: true",
 		"pending": "period: 1000h, strategy: gcra",

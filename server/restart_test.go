@@ -130,7 +130,7 @@ func TestLoneVoterKeepsLeasesWithAnyWallClock(t *testing.T) {
 		t.Run(wallChange.String(), func(t *testing.T) {
 			runClockTest(t, 1, func(c *clockTest) {
 				c.cluster.ApplyPolicies(fmt.Sprintf("version: 2\npolicies:\n  daily: {limit: 3, period: day}\n"+
-					"  leased: {limit: %d, period: day}\n", limit))
+					"  leased: {limit: %d, period: day, leasing: {}}\n", limit))
 				var isCutOff atomic.Bool
 				cfg := c.cluster.EdgeConfig()
 				cfg.DialOptions = append(cfg.DialOptions, grpc.WithUnaryInterceptor(func(

@@ -712,10 +712,8 @@ type PolicyTraits struct {
 	WindowMsByName map[string]int64 `protobuf:"bytes,5,rep,name=window_ms_by_name,json=windowMsByName,proto3" json:"window_ms_by_name,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// The value of window_ms for the policy's fallback.
 	FallbackWindowMs int64 `protobuf:"varint,6,opt,name=fallback_window_ms,json=fallbackWindowMs,proto3" json:"fallback_window_ms,omitempty"`
-	// True if an edge should lease a key only while that key has about 50 requests a second at the edge.
-	LeasesOnlyBusyKeys bool `protobuf:"varint,7,opt,name=leases_only_busy_keys,json=leasesOnlyBusyKeys,proto3" json:"leases_only_busy_keys,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *PolicyTraits) Reset() {
@@ -781,13 +779,6 @@ func (x *PolicyTraits) GetFallbackWindowMs() int64 {
 		return x.FallbackWindowMs
 	}
 	return 0
-}
-
-func (x *PolicyTraits) GetLeasesOnlyBusyKeys() bool {
-	if x != nil {
-		return x.LeasesOnlyBusyKeys
-	}
-	return false
 }
 
 type SettleRequest struct {
@@ -1107,14 +1098,13 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\x04wait\x18\b \x01(\v2\x16.tkcoord.v1.WaitStatusR\x04wait\x12\"\n" +
 	"\rpermit_ttl_ms\x18\t \x01(\x03R\vpermitTtlMs\x12*\n" +
 	"\x11permits_in_shadow\x18\n" +
-	" \x01(\bR\x0fpermitsInShadow\"\xe1\x02\n" +
+	" \x01(\bR\x0fpermitsInShadow\"\xae\x02\n" +
 	"\fPolicyTraits\x12\x1a\n" +
 	"\bleasable\x18\x01 \x01(\bR\bleasable\x12\x1b\n" +
 	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\x12\x1b\n" +
 	"\trefill_ms\x18\x04 \x01(\x03R\brefillMs\x12W\n" +
 	"\x11window_ms_by_name\x18\x05 \x03(\v2,.tkcoord.v1.PolicyTraits.WindowMsByNameEntryR\x0ewindowMsByName\x12,\n" +
-	"\x12fallback_window_ms\x18\x06 \x01(\x03R\x10fallbackWindowMs\x121\n" +
-	"\x15leases_only_busy_keys\x18\a \x01(\bR\x12leasesOnlyBusyKeys\x1aA\n" +
+	"\x12fallback_window_ms\x18\x06 \x01(\x03R\x10fallbackWindowMs\x1aA\n" +
 	"\x13WindowMsByNameEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"5\n" +

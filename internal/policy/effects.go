@@ -42,7 +42,7 @@ const (
 	noteNoRules       = "requests that Envoy sends for this domain are no longer limited"
 	noteCache         = "denials are cached for up to 1s from now on"
 	noteNoCache       = "denials are no longer cached: each repeated denial costs a command in the log"
-	noteNoLeasing     = "edges return their credits, and each request costs a command in the log from now on"
+	noteNoLeasing     = "warning: edges return their credits; from now on, each request costs a command in the log, and TryAllow fails"
 	noteMoreKeys      = "more keys are accepted immediately"
 	noteFewerKeys     = "keys that are in use stay; onMaxKeys applies to new ones until there are fewer than the new bound"
 	noteDelete        = "requests for the policy are refused immediately; credits that edges hold may be spent until their leases end"
@@ -111,13 +111,12 @@ func leasingNote(p *Policy) string {
 	if p.Rate.HasBurst() {
 		noun = "burst"
 	}
+	isTooSmallAnyway := p.WhyNotLeased() == unleasedCalendar && p.MostUnitsAtOnce() < minLeasedLimit
 	switch {
 	case !p.Serves(Charge) || p.WindowOf != "":
 		return ""
-	case !p.GrantsLeases():
+	case !p.GrantsLeases() && !isTooSmallAnyway:
 		return noteStrict + p.WhyNotLeased()
-	case p.UnitsAtOnce(Size{}) >= minLeasedLimit && p.LeasesOnlyBusyKeys():
-		return fmt.Sprintf("from %d requests a second, %s%s", escrow.BusyRate, noteLease, maxLeaseTTLText(p))
 	case p.UnitsAtOnce(Size{}) >= minLeasedLimit || hasBatches:
 		return noteLease + maxLeaseTTLText(p)
 	case p.MostUnitsAtOnce() >= minLeasedLimit:
@@ -239,8 +238,7 @@ func effects(o, n Policy) []string {
 
 // These notes explain what happens when a policy begins to count at its owner; see fsm/charge_transition.go.
 const (
-	noteNeedsLeases = "warning: from now on, TryAllow fails"
-	noteAwaitsDraw  = "a key draws on the balance only when its leased credits are back, which normally takes a second; " +
+	noteAwaitsDraw = "a key draws on the balance only when its leased credits are back, which normally takes a second; " +
 		"a crashed edge delays that by up to 20m, and a region that is cut off until it reconnects"
 	noteAwaitsPeriod = "the period of a key that has a home region can be set when that region has returned the key, " +
 		"which normally takes a second"
@@ -258,7 +256,6 @@ func effectsOfCountingAtOwner(o, n *Policy) (notes []string) {
 			notes = append(notes, s)
 		}
 	}
-	note(o.GrantsLeases(), noteNeedsLeases)
 	note(n.Then != "" && (o.GrantsLeases() || o.Delegates()), noteAwaitsDraw)
 	note(n.HasBillingPeriods() && o.Delegates(), noteAwaitsPeriod)
 	note(o.Overflow() == Sketch, noteKeepsEstimates)

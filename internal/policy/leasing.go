@@ -7,7 +7,7 @@ import (
 )
 
 // Leasing says who leases the credits of a policy. The zero value is leasing: auto, under which edges,
-// regions and nodes lease the credits of busy keys.
+// regions and nodes lease the credits of busy keys, unless the policy has a calendar period; see Policy.WhyNotLeased.
 type Leasing struct {
 	// Never is true if the root's log decides every request. The policy still serves Lease, because holders
 	// may have credits from before the setting to return. Never excludes the other fields.

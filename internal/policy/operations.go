@@ -83,8 +83,16 @@ func (p *Policy) CachesDenials() bool { return p.Serves(Charge) && !p.NoDenialCa
 // or start a block.
 func (p *Policy) GrantsLeases() bool { return p.Serves(Charge) && p.WhyNotLeased() == "" }
 
-// LeasesOnlyBusyKeys reports whether a holder that can do without credits leases a key only while an escrow.Pace finds it busy.
-func (p *Policy) LeasesOnlyBusyKeys() bool { return p.Cadence.Kind.IsCalendar() && !p.Leasing.ByNodes }
+// NeedsLeasingBlock reports whether the policy is not leased only because it has a calendar period and no leasing block. It is false if
+// the policy's limits are too small for leases anyway.
+func (p *Policy) NeedsLeasingBlock() bool {
+	most := int64(p.MostUnitsAtOnce())
+	return p.Serves(Charge) && p.WhyNotLeased() == unleasedCalendar && escrow.CanLease(most, most, 1, p.FixedWindowLength())
+}
+
+// unleasedCalendar is the reason why a calendar quota is not leased by default. Customers pay for such quotas, and the credits of a holder
+// that crashes stay counted.
+const unleasedCalendar = "the policy has a calendar period and no leasing block, such as leasing: {}"
 
 // WhyNotLeased returns the reason why no credits are leased under a policy that serves charges, or "".
 func (p *Policy) WhyNotLeased() string {
@@ -101,6 +109,8 @@ func (p *Policy) WhyNotLeased() string {
 		return "the policy has blockFor"
 	case p.Leasing.Never:
 		return "the policy has leasing: never"
+	case p.Cadence.Kind.IsCalendar() && !p.Leasing.ByNodes && !p.FleetLeases:
+		return unleasedCalendar
 	}
 	return ""
 }

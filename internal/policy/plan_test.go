@@ -207,6 +207,11 @@ func TestLeasingNote(t *testing.T) {
 		large + ", burst: 20, plans: {pro: {burst: 500}}":              "only keys whose plan or pattern has a burst",
 		"limit: 1000, period: 1s, overdraft: true":                     "busy keys can be leased",
 		"limit: 1000, period: 1s, overdraft: true, counter: team":      "counter is not its own name",
+		"limit: 1000, period: month":                                   "a calendar period and no leasing block",
+		"limit: 1000, period: day, overdraft: true":                    "a calendar period and no leasing block",
+		"limit: 1000, period: month, leasing: {}":                      "busy keys can be leased",
+		"limit: 1000, period: month, fleetLeases: true":                "busy keys can be leased",
+		"limit: 10, period: month":                                     "the limit is too small",
 		large + ", leasing: never":                                     "leasing: never",
 		large + ", blockFor: 1m":                                       "blockFor",
 		large + ", windows: {day: {limit: 100000, period: 1d}}":        "several windows",
@@ -242,17 +247,20 @@ func TestPlanWarnsOfALimitBelowOneUnit(t *testing.T) {
 
 func TestPlanExplainsTheChangeToExactCounts(t *testing.T) {
 	quota := Policy{Name: "p", Strategy: FixedWindow, Limit: 1000, Cadence: escrow.Cadence{Kind: escrow.CalendarMonth}, MaxKeys: 10}
-	strict, paid, journaled := quota, quota, quota
+	leased, strict, paid, journaled := quota, quota, quota, quota
+	leased.Leasing.ByNodes = true
 	strict.Leasing.Never, strict.OnMaxKeys = true, Deny
 	paid.Then, paid.Cadence.BillingPeriods = "credits", true
 	journaled.Journal = true
-	all := []string{noteNeedsLeases, noteAwaitsDraw, noteAwaitsPeriod, noteKeepsEstimates, overflowNotes[Deny]}
+	all := []string{noteNoLeasing, noteAwaitsDraw, noteAwaitsPeriod, noteKeepsEstimates, overflowNotes[Deny]}
 	for _, c := range []struct {
 		before, after Policy
 		want          []string
 	}{
-		{quota, paid, all},
-		{quota, journaled, []string{noteNeedsLeases, noteKeepsEstimates, overflowNotes[Deny]}},
+		{leased, paid, all},
+		{quota, paid, all[1:]},
+		{leased, quota, all[:1]},
+		{leased, journaled, []string{noteNoLeasing, noteKeepsEstimates, overflowNotes[Deny]}},
 		{strict, paid, []string{overflowNotes[Deny]}},
 		{journaled, paid, nil},
 	} {

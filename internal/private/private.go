@@ -41,9 +41,9 @@ type EdgeHooks interface {
 	// ClearBatch undoes l.SetBatch.
 	ClearBatch(l *edge.Limiter)
 
-	// SetPeriod tells l the FixedWindowLength, the RefillTime and LeasesOnlyBusyKeys of its policy.Policy, which an edge with
+	// SetPeriod tells l the FixedWindowLength and the RefillTime of its policy.Policy, which an edge with
 	// connections learns from its strict checks.
-	SetPeriod(l *edge.Limiter, window, refillTime clock.Millis, leasesOnlyBusyKeys bool)
+	SetPeriod(l *edge.Limiter, window, refillTime clock.Millis)
 
 	// Spend admits p from the edge's credits. If they do not cover p, it returns false and has no effect.
 	Spend(p edge.Part) (d edge.Decision, ok bool)

@@ -10,7 +10,7 @@ import (
 
 // PolicyTraits describes p to an edge.
 func PolicyTraits(p *policy.Policy) *tkcoordv1.PolicyTraits {
-	t := &tkcoordv1.PolicyTraits{Leasable: p.GrantsLeases(), LeasesOnlyBusyKeys: p.LeasesOnlyBusyKeys()}
+	t := &tkcoordv1.PolicyTraits{Leasable: p.GrantsLeases()}
 	if f := p.Fallback; f != nil {
 		t.FallbackWindowMs = int64(f.FixedWindowLength())
 	}

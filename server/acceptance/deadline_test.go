@@ -93,7 +93,8 @@ func TestShortDeadlineInARegion(t *testing.T) {
 func TestBusyKeyWithShortDeadlinesBecomesLocal(t *testing.T) {
 	for name, spec := range map[string]string{
 		"minute": "strategy: fixedWindow, limit: 100000, period: 1m",
-		"month":  "strategy: fixedWindow, limit: 1000000, period: month",
+		"month":  "strategy: fixedWindow, limit: 1000000, period: month, leasing: {}",
+		"home":   "strategy: fixedWindow, limit: 1000000, period: month",
 		"gcra":   "strategy: gcra, limit: 20000, period: 1m",
 		"fair":   "limit: 100000, period: 1m, fairShare: true",
 	} {

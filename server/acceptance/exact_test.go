@@ -24,7 +24,7 @@ func TestPolicyInUseGetsABalance(t *testing.T) {
 	}
 	for _, isCut := range []bool{false, true} {
 		t.Run(fmt.Sprint("cut=", isCut), func(t *testing.T) {
-			runOnCluster(t, file(""), func(t *testing.T, root *testcluster.Cluster) {
+			runOnCluster(t, file(", fleetLeases: true"), func(t *testing.T, root *testcluster.Cluster) {
 				eu, keys, atRoot := newFarRegion(root, "eu"), root.NewEdge().Keys(), chargeClient(root, 0, true)
 				accounts := []*account{
 					{policy: "p", key: "home", clients: sdk.newClients(eu, 1)},
@@ -39,7 +39,7 @@ func TestPolicyInUseGetsABalance(t *testing.T) {
 					if i == 0 {
 						pause = 300 * time.Millisecond
 					}
-					all.Go(func() { a.send(t, 1, 1, pause, 9*time.Second) })
+					all.Go(func() { a.send(t, 1, pause, 9*time.Second) })
 				}
 				all.Wait()
 				for _, a := range accounts {

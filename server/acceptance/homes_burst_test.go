@@ -14,10 +14,10 @@ import (
 )
 
 var burstPolicies = policyFile(map[string]string{
-	"month":     "limit: 1000000, period: month",
+	"month":     "limit: 1000000, period: 30d",
 	"minute":    "limit: 60000, period: 1m",
 	"second":    "limit: 5000, period: 1s",
-	"overdraft": "limit: 1000000, period: month, overdraft: true",
+	"overdraft": "limit: 1000000, period: 30d, overdraft: true",
 	"leasing":   "limit: 1000000, period: month, leasing: {}",
 	"gcra":      "strategy: gcra, limit: 60000, period: 1m",
 	"bucket":    "strategy: tokenBucket, limit: 60000, period: 1m",

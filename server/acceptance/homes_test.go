@@ -253,19 +253,20 @@ func TestDeeperRegionIsServedByItsParentWithoutTheRoot(t *testing.T) {
 }
 
 func TestKeyLeavesItsHomeForCredits(t *testing.T) {
-	runInRegion(t, 1, func(t *testing.T, _, region *testcluster.Cluster) {
+	runInRegion(t, 1, func(t *testing.T, root, region *testcluster.Cluster) {
+		root.ApplyPolicies(policyFile(map[string]string{"leased": homePolicies["month"] + ", leasing: {}"}))
 		e := region.NewEdge()
 		for _, key := range []string{"tried", "busy"} {
-			new(experience).use(t, []client{limiterClient(e)}, "month", key, time.Second, 4*time.Second, 1)
+			new(experience).use(t, []client{limiterClient(e)}, "leased", key, time.Second, 4*time.Second, 1)
 		}
-		for begin := time.Now(); !testenv.Value(e.Limiter("month").TryAllow("tried", 1)); time.Sleep(50 * time.Millisecond) {
+		for begin := time.Now(); !testenv.Value(e.Limiter("leased").TryAllow("tried", 1)); time.Sleep(50 * time.Millisecond) {
 			if time.Since(begin) > 2*time.Second {
 				t.Fatal("TryAllow gets no credits of a key that was at home")
 			}
 		}
 		var busy experience
-		busy.use(t, []client{limiterClient(e)}, "month", "busy", 5*time.Millisecond, 12*time.Second, 1)
-		if isLeased := testenv.Value(e.Limiter("month").TryAllow("busy", 1)); !isLeased || busy.admitted != busy.sent {
+		busy.use(t, []client{limiterClient(e)}, "leased", "busy", 5*time.Millisecond, 12*time.Second, 1)
+		if isLeased := testenv.Value(e.Limiter("leased").TryAllow("busy", 1)); !isLeased || busy.admitted != busy.sent {
 			t.Errorf("a key with 200 requests a second: %+v, and whether the edge has credits is %t", &busy, isLeased)
 		}
 	})

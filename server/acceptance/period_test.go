@@ -80,7 +80,7 @@ func TestPreviousPeriodOfLeasedKeysIsExact(t *testing.T) {
 
 // An edge with an explicit batch keeps its credits while it is idle, and asks for none of the next window.
 func TestIdleEdgeCompletesThePreviousPeriod(t *testing.T) {
-	runBeforeEndOfMonth(t, "limit: 10000000, period: month", func(t *testing.T, c *testcluster.Cluster) {
+	runBeforeEndOfMonth(t, "limit: 10000000, period: month, leasing: {}", func(t *testing.T, c *testcluster.Cluster) {
 		e := c.NewEdge()
 		must(t, e.Limiter("month").SetBatch(edge.Batch{Size: 100}))
 		admit(t, []client{limiterClient(e)}, "ann", 7, time.Second)

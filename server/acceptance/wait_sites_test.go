@@ -75,7 +75,8 @@ func TestWaitSharesALimitAmongSites(t *testing.T) {
 
 // An edge stops leasing a key for which it has waited, and must resume once its callers no longer wait.
 func TestEdgeLeasesAgainAfterWaitingForAReservation(t *testing.T) {
-	runOnNode(t, policyFile(map[string]string{"api": "limit: 1000000, period: month"}), func(t *testing.T, c *testcluster.Cluster) {
+	policies := policyFile(map[string]string{"api": "limit: 1000000, period: month, leasing: {}"})
+	runOnNode(t, policies, func(t *testing.T, c *testcluster.Cluster) {
 		l := c.NewEdge().Limiter("api")
 		reservation, err := l.Reserve(t.Context(), "k", 1_000_000, edge.ReserveOptions{})
 		must(t, err)

@@ -20,8 +20,8 @@ const ModeCluster = "cluster"
 
 // A Snapshot is the data that the Monitor service returns, for all nodes of a cluster together. Its
 // JSON encoding is the raw_json of the ThrottleKit contract, extended by the fields nodes, missing,
-// warnings and omittedPolicies of Meta, the field refusedByReason of Analytics, and the fields node
-// and reason of a denial.
+// warnings and omittedPolicies of Meta, the field unleasedBusyKeys of a policy, the field
+// refusedByReason of Analytics, and the fields node and reason of a denial.
 type Snapshot struct {
 	Meta Meta `json:"meta"`
 	// Policies lists the limiters and then the admitters, each sorted by name, and last
@@ -72,6 +72,9 @@ type PolicyView struct {
 	Forecast *Forecast `json:"forecast,omitempty"`
 	// ForecastUnavailable is "idle" or "unsupported" if Forecast is nil.
 	ForecastUnavailable string `json:"forecastUnavailable,omitempty"`
+	// UnleasedBusyKeys has the busy keys of a policy that is not leased only because it lacks a leasing block, each with the number of
+	// its admitted requests in the current window.
+	UnleasedBusyKeys []KeyCount `json:"unleasedBusyKeys,omitempty"`
 }
 
 // Analytics holds a policy's counts for the current window.
@@ -222,6 +225,8 @@ type ConfiguredPolicy struct {
 	Name, Strategy string
 	Kind           Kind
 	Shadow         bool
+	// NeedsLeasingBlock is the result of the policy's method of that name.
+	NeedsLeasingBlock bool
 }
 
 // A View holds the inputs of a snapshot other than the nodes' reports.
@@ -316,8 +321,33 @@ func (v *View) policy(c ConfiguredPolicy, o *PolicyReport) PolicyView {
 			p.Analytics.TopDeniedByLane[l.String()] = keyCounts(o.TopByLane[i])
 		}
 	}
+	if c.NeedsLeasingBlock {
+		p.UnleasedBusyKeys = v.busyKeys(o)
+	}
 	p.Forecast, p.ForecastUnavailable = v.forecast(c, o)
 	return p
+}
+
+// A key is busy if it has averaged busyRate admitted requests a second in the current window. The average covers at least minBusyMs, so
+// that a burst at the start of a window does not count.
+const (
+	busyRate  = 10
+	minBusyMs = 10_000
+)
+
+// busyKeys returns the keys of a report that are busy, with the numbers of their admitted requests.
+func (v *View) busyKeys(o *PolicyReport) (busy []KeyCount) {
+	least := busyRate * max(minBusyMs, v.At-o.Window) / 1000
+	for _, k := range o.TopRequested.Top().Keys {
+		admitted := k.Count - k.Error
+		if i := slices.IndexFunc(o.TopDenied.Keys, func(d Count) bool { return d.Key == k.Key }); i >= 0 {
+			admitted -= o.TopDenied.Keys[i].Count
+		}
+		if admitted >= least {
+			busy = append(busy, KeyCount{Key: k.Key, Count: admitted})
+		}
+	}
+	return busy
 }
 
 // forecast returns the forecast for the policy's most denied or most requested key, or nil and the

@@ -51,9 +51,12 @@ func twoNodesView() View {
 	reachable := true
 	return View{
 		At: 2*WindowMs + 600, Node: "a", Missing: []MissingNode{{"c", "deadline exceeded"}},
-		Policies: []ConfiguredPolicy{{"jobs", "gcra", Admitter, false}, {"api", "gcra", Limiter, false}, {"idle", "quota", Limiter, false}},
-		Guards:   []Guard{{Name: "jobs", Limit: 3, Inflight: 3, RTTNoload: Number(math.Inf(1)), LastRTT: Number(math.NaN())}},
-		Health:   &Health{Backend: "raft", FailMode: "closed", Reachable: &reachable},
+		Policies: []ConfiguredPolicy{
+			{Name: "jobs", Strategy: "gcra", Kind: Admitter}, {Name: "api", Strategy: "gcra", Kind: Limiter},
+			{Name: "idle", Strategy: "quota", Kind: Limiter},
+		},
+		Guards: []Guard{{Name: "jobs", Limit: 3, Inflight: 3, RTTNoload: Number(math.Inf(1)), LastRTT: Number(math.NaN())}},
+		Health: &Health{Backend: "raft", FailMode: "closed", Reachable: &reachable},
 		Forecast: func(policy, key string) (strategy.Forecast, bool) {
 			return strategy.Forecast{SpendableNow: 1, NextReplenishAt: 2, FullAt: 3}, policy == "api" && key == "bob"
 		},
@@ -99,7 +102,8 @@ func TestProm(t *testing.T) {
 	h := newHub(&now)
 	guards := []Guard{{Name: "jobs", Limit: 2.5, Inflight: 2}}
 	configured := []ConfiguredPolicy{
-		{"jobs", "", Admitter, false}, {`a"\` + "\n", "gcra", Limiter, false}, {"idle", "quota", Limiter, false},
+		{Name: "jobs", Strategy: "", Kind: Admitter}, {Name: `a"\` + "\n", Strategy: "gcra", Kind: Limiter},
+		{Name: "idle", Strategy: "quota", Kind: Limiter},
 	}
 	h.RecordDecision(`a"\`+"\n", "gcra", "secret-key", 1, allow, 1500*time.Microsecond)
 	h.RecordAdmission(Admission{Policy: "jobs", Key: "secret-key", Decision: deny, Lane: Concurrency, Took: time.Millisecond})

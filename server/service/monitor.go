@@ -170,6 +170,7 @@ func readMonitorConfig(r *transport.Replica) (c monitorConfig) {
 		c.hasFair = c.hasFair || p.Kind == policy.FairShare
 		configured := monitor.ConfiguredPolicy{
 			Name: p.Name, Strategy: string(p.ContractStrategy()), Kind: monitor.Limiter, Shadow: p.Shadow,
+			NeedsLeasingBlock: p.NeedsLeasingBlock(),
 		}
 		switch {
 		case p.Kind == policy.Limit && p.Serves(policy.Check):

@@ -102,7 +102,7 @@ func (t *Tier) newLimiter(p *policy.Policy) (*edge.Limiter, error) {
 		return nil, err
 	}
 	l := e.Limiter(p.Name)
-	private.Edge.SetPeriod(l, p.FixedWindowLength(), p.RefillTime(), p.LeasesOnlyBusyKeys())
+	private.Edge.SetPeriod(l, p.FixedWindowLength(), p.RefillTime())
 	if p.Leasing.Batch == 0 {
 		private.Edge.ClearBatch(l) // Keys earn their leases.
 		return l, nil

@@ -19,7 +19,7 @@ import (
 const restartPolicies = `version: 2
 policies:
   checks:   { limit: 1000000, period: day, leasing: never }
-  busy:     { limit: 1000000, period: day }
+  busy:     { limit: 1000000, period: day, leasing: {} }
   reserved: { limit: 1000000, period: day }
   debits:   { limit: 1000000, period: day, leasing: never }
   lock:     { concurrency: { limit: 1, perKey: true } }

@@ -33,7 +33,7 @@ const standaloneSetup = `cat > policies.yaml <<END
 version: 2
 policies:
   orders:  { limit: 1000000, period: month, leasing: never }
-  monthly: { limit: 1000000, period: month }
+  monthly: { limit: 1000000, period: month, leasing: {} }
   reports: { limit: 3, period: month, plans: { pro: { limit: 40 } } }
   credits: { limit: 0, period: never }
 END

@@ -40,7 +40,8 @@ and most denied keys, the concurrency guards, and the latest denials. The counts
 include the decisions of edges. Requests that were refused because nobody could
 decide them appear as "unavailable" or "overloaded", and not as denied.
 Requests that only shadow mode has allowed count as allowed, and are listed
-under WOULD BE DENIED.
+under WOULD BE DENIED. If a key is busy under a calendar period that is not
+leased, the view says what a leasing block would gain and cost.
 
 Any node can report for the whole cluster. Nodes that it could not reach are
 listed at the top. The view is redrawn every second until Ctrl-C. It is printed
@@ -181,6 +182,8 @@ func newTopView(raw string, size screenSize) (string, error) {
 	for _, w := range s.Meta.Warnings {
 		fmt.Fprintf(&b, "! %s\n", oneLine(w))
 	}
+	b.WriteString(leasingAdvice(&s))
+	left := size.rows - strings.Count(b.String(), "\n")
 	tables := [len(topMaxRows)]*table{
 		policiesTable(&s), guardsTable(&s),
 		keysTable(&s, "BUSIEST KEYS", func(a *monitor.Analytics) []monitor.KeyCount { return a.TopRequested }),
@@ -188,7 +191,6 @@ func newTopView(raw string, size screenSize) (string, error) {
 		denialsTable(&s), shadowTable(&s),
 		keysTable(&s, "WOULD BE DENIED MOST", func(a *monitor.Analytics) []monitor.KeyCount { return a.TopShadowed }),
 	}
-	left := size.rows - 1 - len(s.Meta.Warnings)
 	for i, t := range tables {
 		t.rows = t.rows[:min(len(t.rows), 1+topMaxRows[i])]
 		if len(t.rows) > 1 {
@@ -209,6 +211,33 @@ func newTopView(raw string, size screenSize) (string, error) {
 		}
 	}
 	return clip(b.String(), size), nil
+}
+
+// leasingAdvice returns lines of at most 80 columns, apart from names, that say what a leasing block would gain and cost for the policies
+// whose busy keys are not leased. It returns "" if there are none.
+func leasingAdvice(s *monitor.Snapshot) string {
+	const maxNamed = 3
+	var b strings.Builder
+	found := 0
+	for _, p := range s.Policies {
+		if len(p.UnleasedBusyKeys) == 0 {
+			continue
+		}
+		found++
+		if found <= maxNamed {
+			fmt.Fprintf(&b, "* %s is not leased, and its key %s is busy.\n", oneLine(p.Name), oneLine(shortKey(p.UnleasedBusyKeys[0].Key)))
+		}
+	}
+	if found == 0 {
+		return ""
+	}
+	if found > maxNamed {
+		fmt.Fprintf(&b, "* The same holds for %d more; -o json lists them as unleasedBusyKeys.\n", found-maxNamed)
+	}
+	b.WriteString(`  With "leasing: {}", most checks of a busy key need no write to the log.
+  A crash can then leave up to 1 % of its limit counted as assumed usage.
+`)
+	return b.String()
 }
 
 func policiesTable(s *monitor.Snapshot) *table {

@@ -5,8 +5,11 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server/monitor"
 )
 
@@ -138,6 +141,47 @@ func TestTopShowsNativeStrategies(t *testing.T) {
 	if !strings.Contains(r.stdout, "fixedWindow") || strings.Contains(r.stdout, "quota") {
 		t.Errorf("got\n%swant the strategy fixedWindow", r.stdout)
 	}
+}
+
+// top recommends a leasing block only for a policy that it would make faster.
+func TestTopAdvisesLeasing(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := testcluster.NewCluster(t, `version: 2
+policies:
+  monthly: {limit: 1000000, period: month}
+  quiet: {limit: 1000000, period: month}
+  flooded: {limit: 1000000, period: month, patterns: {"a*": {limit: 20}}}
+  small: {limit: 300, period: month}
+  leased: {limit: 1000000, period: month, leasing: {}}
+  never: {limit: 1000000, period: month, leasing: never}
+  hourly: {limit: 1000000, period: 1h}
+`)
+		e := c.NewEdge()
+		requests := map[string]int{"monthly": 200, "quiet": 50, "flooded": 200, "small": 200, "leased": 200, "never": 200, "hourly": 200}
+		for policy, n := range requests {
+			for range n {
+				if _, err := e.Limiter(policy).Check(t.Context(), "ann", 1); err != nil {
+					t.Fatal(err)
+				}
+			}
+		}
+		time.Sleep(3 * time.Second) // The edge reports the requests that it has decided itself.
+		res, err := tkcoordv1.NewAdminClient(c.Nodes[0].Conn()).GetActivity(t.Context(), &tkcoordv1.GetActivityRequest{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		view, err := newTopView(res.Json, screenSize{23, 80})
+		const want = ` into the minute
+* monthly is not leased, and its key ann is busy.
+  With "leasing: {}", most checks of a busy key need no write to the log.
+  A crash can then leave up to 1 % of its limit counted as assumed usage.
+
+`
+		if err != nil || !strings.Contains(view, want) {
+			t.Errorf("got %v and\n%swant\n%s", err, view, want)
+		}
+	})
 }
 
 func TestTopWithoutMonitor(t *testing.T) {
