@@ -11,11 +11,7 @@
 // This package is not a stable API.
 package clock
 
-import (
-	"fmt"
-
-	"github.com/tkcoord/tkcoord/internal/mutant"
-)
+import "fmt"
 
 // Millis is either an instant on the cluster clock, in Unix milliseconds, or a duration in
 // milliseconds. The name of the variable says which. Instants are never negative.
@@ -86,9 +82,6 @@ func (r Rates) Usable(ttl Millis) Nanos {
 		return 0
 	}
 	ttl = min(ttl, maxUsable)
-	if mutant.Active(mutant.NoMargin) {
-		return Nanos(ttl) * NanosPerMilli
-	}
 	// The full numerator, up to 1e9 ms · 1e6 ns · (1e6)², would overflow. Apply the two factors one
 	// after the other, rounding down each time.
 	n := int64(ttl) * NanosPerMilli // ≤ 1e15

@@ -5,7 +5,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // maxCacheAge is the longest time for which the edge repeats a denial or an error of the cluster.
@@ -60,10 +59,7 @@ func (k *Key) findDenial(at clock.Nanos, n int64, plan string) *cachedDenial {
 		return nil
 	}
 	c := k.denial.Load()
-	if c == nil || !c.appliesToPlan(plan) {
-		return nil
-	}
-	if n < c.cost && !mutant.Active(mutant.DenialAnyCost) {
+	if c == nil || !c.appliesToPlan(plan) || n < c.cost {
 		return nil
 	}
 	age := at - c.sentAt
@@ -78,7 +74,7 @@ func (k *Key) findDenial(at clock.Nanos, n int64, plan string) *cachedDenial {
 		return c
 	case age >= clock.Nanos(c.RetryAfter), !c.hasSameWait(n):
 		return nil
-	case isValid, mutant.Active(mutant.DenialKept):
+	case isValid:
 		return c
 	}
 	return nil

@@ -15,7 +15,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/waiting"
 )
 
@@ -242,9 +241,6 @@ func (e *Edge) start() {
 // newIncarnation returns a random nonzero number that distinguishes this holder from earlier
 // holders with the same EdgeID.
 func (e *Edge) newIncarnation() uint64 {
-	if mutant.Active(mutant.SameHolder) {
-		return 1
-	}
 	return max(1, e.randomBits())
 }
 

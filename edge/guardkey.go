@@ -12,7 +12,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A guardKey counts the requests that this edge has in flight under one key of a guard. It wraps a
@@ -287,9 +286,6 @@ func (o *guardKey) publish() {
 	}
 	for w := o.count(); !o.word.CompareAndSwap(uint64(w), uint64(w.WithShare(h.Word.Share()))); {
 		w = o.count()
-	}
-	if mutant.Active(mutant.NoFence) && h.Deadline > 0 {
-		h.Deadline = never
 	}
 	// Extend the deadline only after the share is stored, so that no request combines the old share
 	// with the new deadline.

@@ -8,7 +8,6 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Failed exchanges are retried with exponential backoff and full jitter. The upper bound of the
@@ -81,9 +80,6 @@ func (e *Edge) beginAttempt() *exchangeBatch {
 // closing.
 func (e *Edge) endAttempt(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, err error, sent clock.Nanos, canceled bool) error {
 	now := e.now()
-	if mutant.Active(mutant.ReadLate) {
-		sent = now
-	}
 
 	e.mu.Lock()
 	defer e.mu.Unlock()

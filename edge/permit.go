@@ -15,7 +15,6 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A Permit represents the permits that one call of [Semaphore.Acquire] obtained. The edge renews
@@ -124,9 +123,6 @@ func (p *Permit) renewLoop(sent clock.Nanos) {
 		if err != nil { // Retry soon. The permits stay valid until their deadline.
 			next = e.now() + clock.Nanos(retryDelay(err, maxRetryJitter))
 			continue
-		}
-		if mutant.Active(mutant.ReadLate) {
-			now = e.now()
 		}
 		p.until.Store(max(int64(until), int64(p.ticket.deadline(res, now))))
 		next = now + clock.Nanos(p.ticket.s.opts.TTL/4)

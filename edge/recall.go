@@ -3,7 +3,6 @@ package edge
 import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Before the cluster denies a request that leased credits could cover, it recalls those credits.
@@ -14,9 +13,6 @@ import (
 func (e *Edge) applyRecalls(m *tkcoordv1.WatchResponse) {
 	if e.closing {
 		return // Close returns all credits anyway.
-	}
-	if mutant.Active(mutant.NoticeIgnored) {
-		return
 	}
 	now := e.now()
 	if m.GetRecallsMissed() {

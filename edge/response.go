@@ -8,7 +8,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/forecast"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // applyResponse applies the cluster's response to the exchange b, which was sent at time sent on
@@ -79,9 +78,6 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 		return
 	}
 	l := e.updateLease(k, res, wire, sent, now)
-	if mutant.Active(mutant.ReturnEarly) && k.acked.Window == l.Window().Start {
-		l.Return(k.acked.Returned - l.Holding().Returned)
-	}
 	e.updateForecast(k, now)
 	k.safetyFactor = forecast.Budget{
 		Limit: res.Limit, Left: res.Left, Demand: escrow.Credits(wire.Demand), Holders: wire.Holders,

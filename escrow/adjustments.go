@@ -1,7 +1,5 @@
 package escrow
 
-import "github.com/tkcoord/tkcoord/internal/mutant"
-
 // Adjustments are the corrections that operators and applications have made to one key's count in one
 // window. They add to the key's limit, and do not reduce its count, because holders keep absolute totals
 // of that count. ToppedUp falls only by Revoke, and Forgiven only when it is so large that it must be
@@ -52,12 +50,6 @@ const AllSpent Credits = 4 * MaxCredits
 // gave back. No credit is forgiven twice, so repeating the call creates none. The caller must then consult
 // NeedsRebase.
 func (a *Adjustments) Forgive(n, spent Credits) Credits {
-	if mutant.Active(mutant.ForgiveTwice) {
-		spent += a.Forgiven
-	}
-	if mutant.Active(mutant.RefundUncapped) && n < MaxCredits {
-		spent += n
-	}
 	n = min(n, a.Counted(spent))
 	a.Forgiven += n
 	return n

@@ -15,7 +15,6 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Millis is an instant or a duration in milliseconds; see clock.Millis.
@@ -45,9 +44,6 @@ func (w Window) Contains(t Millis) bool { return w.Start <= t && t < w.End }
 // TTL returns how long a grant made at now may be spent, on the cluster clock: the rest of the
 // window minus clock.Resolution, and at most maxTTL. It returns 0 if no time is left.
 func (w Window) TTL(now, maxTTL Millis) Millis {
-	if mutant.Active(mutant.TTLToEnd) {
-		return max(0, min(w.End-now, maxTTL))
-	}
 	return max(0, min(w.End-now-clock.Resolution, maxTTL))
 }
 

@@ -1,9 +1,6 @@
 package escrow
 
-import (
-	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/mutant"
-)
+import "github.com/tkcoord/tkcoord/clock"
 
 // A Report carries a holder's totals for one budget and window to the budget's owner.
 type Report struct {
@@ -106,9 +103,6 @@ func (h Holding) ConflictsWith(resp LeaseResponse) bool {
 // Credits that h counts as returned must no longer be spendable, because the owner may grant them
 // again as soon as it receives the request.
 func (h Holding) Request(need, want Credits) LeaseRequest {
-	if mutant.Active(mutant.ReturnEarly) {
-		h.Returned += h.Unspent() / 2
-	}
 	q := LeaseRequest{Report: Report{h.Window.Start, h.Used, h.Returned}}
 	consumed := h.Used + h.Returned
 	if need > 0 {

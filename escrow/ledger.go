@@ -3,8 +3,6 @@ package escrow
 import (
 	"errors"
 	"fmt"
-
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 var (
@@ -141,9 +139,6 @@ func (l *Ledger) ExtendWindow(end Millis) { l.window.End = max(l.window.End, end
 // returns the same total unless, in between, credits were returned, the capacity was raised, or h
 // was granted more. want is capped at MaxCredits.
 func (l *Ledger) Grant(h HolderID, want Credits) Credits {
-	if mutant.Active(mutant.ForgetUsed) && l.Left() == 0 {
-		*l = Open(l.window, l.capacity)
-	}
 	a := l.findOrAdd(h)
 	more := min(min(want, MaxCredits)-a.Granted, l.Left())
 	if more > 0 {
@@ -292,9 +287,6 @@ func (l *Ledger) Remove(h HolderID) {
 	}
 	l.setStatus(a, Responsive)
 	l.outlook.expected -= a.expected
-	if mutant.Active(mutant.LeaveForgets) {
-		l.outstanding, l.used = l.outstanding-a.Used, l.used-a.Used
-	}
 	switch {
 	case h != l.first:
 		l.others.remove(h)

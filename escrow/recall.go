@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"fmt"
 	"math"
-
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // This file has the rules of a recall, by which the owner of a budget gets leased credits back
@@ -219,7 +217,7 @@ func (l *Ledger) RecordAnswer(h HolderID, now Millis) {
 	}
 	waited := l.AwaitsAnswers(now)
 	hasReported := a.status == Awaited && l.Recalling(now) == RecallReports
-	if a.Unspent() <= 0 || hasReported || mutant.Active(mutant.StaleAnswer) {
+	if a.Unspent() <= 0 || hasReported {
 		l.setStatus(a, Responsive)
 	}
 	if waited && l.recall.awaited == 0 {

@@ -4,8 +4,6 @@ import (
 	"fmt"
 	"math"
 	"math/bits"
-
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // This file sizes grants. A lease leaves credits unleased, so that the requests of other holders find
@@ -155,7 +153,7 @@ func (c *Claim) excuses(have Allotment) bool {
 func (l *Ledger) Target(h HolderID, c Claim, now Millis) Credits {
 	have, known := l.AllotmentOf(h)
 	owesCredits := l.MustReturn(h, now) && !c.excuses(have)
-	if (l.Recalling(now) == RecallReturns || owesCredits) && !mutant.Active(mutant.GrantInRecall) {
+	if l.Recalling(now) == RecallReturns || owesCredits {
 		return have.Granted
 	}
 	cost := min(max(1, c.TypicalCost), math.MaxUint32)

@@ -1,9 +1,6 @@
 package escrow
 
-import (
-	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/mutant"
-)
+import "github.com/tkcoord/tkcoord/clock"
 
 // The owner cannot know how many credits a crashed holder had spent, so the key loses all credits that
 // the holder had not reported. This file bounds that loss in long windows, and ends the uncertainty
@@ -65,9 +62,6 @@ func (l *Ledger) NextWriteOff(hasSession func(HolderID) bool) Millis {
 	l.eachAccount(func(h HolderID, a *account) {
 		if a.Unspent() > 0 && !hasSession(h) {
 			next = min(next, a.leaseEnd.get())
-			if mutant.Active(mutant.EarlyWriteOff) {
-				next = 0
-			}
 		}
 	})
 	return next
@@ -86,7 +80,7 @@ func (l *Ledger) WriteOff(now Millis, hasSession func(HolderID) bool, removed fu
 		case a.Unspent() <= 0 || hasSession(h):
 		case a.leaseEnd.get() == 0:
 			a.leaseEnd.set(now + MaxLease + clock.Resolution)
-		case a.leaseEnd.get() <= now || mutant.Active(mutant.EarlyWriteOff):
+		case a.leaseEnd.get() <= now:
 			removed(h, a.Allotment)
 			l.used += a.Unspent()
 			a.Used += a.Unspent()

@@ -12,7 +12,6 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/internal/fairqueue"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A Log gives a Leader access to the replicated state of its own region.
@@ -257,9 +256,6 @@ func (l *Leader) HandleReply(q *Request, to escrow.Holder, r *fsm.Result) error 
 		// The reply has a later stamp than that of the next request, which the log would then refuse.
 		l.abandonRequests(1, l.log.Now())
 		return nil
-	}
-	if mutant.Active(mutant.SampleLate) {
-		reply.SentAt = l.log.Now()
 	}
 	l.recallOvertakenGrants(reply, q.Seq)
 	if err := l.log.Commit(reply); err != nil {

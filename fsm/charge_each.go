@@ -67,7 +67,7 @@ func (c *charging) prefetchRecords(parts []requestedPart) {
 // charge wait only if all parts are in shadow mode.
 func (c *charging) recallForEach(res *Result) (wait *Wait) {
 	mayWait := func(q requestedPart) bool {
-		return !q.policy.inherited && (q.policy.mayRecallLeases() || c.m.delegations.isDelegated(q.policy, q.key))
+		return !q.policy.inherited && (q.policy.hasUnspentLeases() || c.m.delegations.isDelegated(q.policy, q.key))
 	}
 	if !slices.ContainsFunc(c.requested, mayWait) {
 		return nil

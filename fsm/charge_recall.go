@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
@@ -19,12 +18,7 @@ func (c *charging) mayRecall(x *part) bool {
 	if x.returnWait != nil {
 		return true
 	}
-	return x.policy.mayRecallLeases() && c.m.counterOf(x.policy).mayRecall(x, c.now)
-}
-
-// mayRecallLeases reports in constant time whether a recall may bring back credits of any key of the policy.
-func (p *policyState) mayRecallLeases() bool {
-	return p.hasUnspentLeases() && !mutant.Active(mutant.LeasedIsUsed) && !mutant.Active(mutant.NoRecall)
+	return x.policy.hasUnspentLeases() && c.m.counterOf(x.policy).mayRecall(x, c.now)
 }
 
 // overruleDenial makes a part fit that its counter has denied. A part that needs a recall must not be counted.

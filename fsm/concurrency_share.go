@@ -10,7 +10,6 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A sharedLimit records which edges, or regions, have shares of the concurrency limit of one key.
@@ -84,9 +83,6 @@ func (e *concurrencyEngine) editSharedLimit(p *policyState, key string) *sharedL
 	}
 	limit, slots := e.limitInForce(p, key, c, e.m.now), e.heldPermits(p, key)
 	first, all := e.queues.forKey(p.guard.id, key).waiting()
-	if mutant.Active(mutant.SharesApart) {
-		slots = 0
-	}
 	e.updateSharedLimit(c, func(t *share.Env) {
 		// NB: each of these calls may grant free capacity to edges. So the updates that reduce the
 		// free capacity must come before those that increase it.

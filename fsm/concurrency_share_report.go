@@ -9,7 +9,6 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
@@ -112,9 +111,6 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 	}
 	config := e.configOf(p, u.Key, c, e.m.now)
 	ttl := config.ShareTTL()
-	if mutant.Active(mutant.InflightIgnored) {
-		u.InUse = 0
-	}
 	e.updateSharedLimit(c, func(t *share.Env) { c.ApplyReport(t, h, u.Report, ttl) })
 	e.scheduleShareExpiry(c, e.m.now+ttl)
 	if p.inherited {

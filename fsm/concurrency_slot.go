@@ -9,7 +9,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // SlotTTL is for how many ms, on the cluster clock, a slot is held after the Admit that took it,
@@ -162,7 +161,7 @@ func (e *concurrencyEngine) findSlot(id []byte) (fence uint64, s *heldSlot) {
 	if s == nil || s.nonce != nonce {
 		return 0, nil
 	}
-	if s.expiresAt <= e.m.now && !mutant.Active(mutant.SlotRevived) {
+	if s.expiresAt <= e.m.now {
 		e.releaseSlot(fence, s, true)
 		return 0, nil
 	}

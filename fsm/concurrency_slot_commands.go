@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
@@ -268,7 +267,7 @@ func (e *concurrencyEngine) runHeartbeat(r *reader, res *Result) error {
 		id := r.leaseID()
 		fence, s := e.findSlot(id)
 		live := s != nil && !s.revoked && !e.guardOf(s).retired
-		if live && !mutant.Active(mutant.SlotNotKept) && s.expiresAt != e.m.now+SlotTTL {
+		if live && s.expiresAt != e.m.now+SlotTTL {
 			s.expiresAt = e.m.now + SlotTTL
 			e.slotExpiries.set(fence, s.expiresAt)
 		}

@@ -5,7 +5,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // expireSlots releases up to maxRecords slots that were not renewed in time, and reports their requests to the
@@ -14,11 +13,6 @@ func (e *concurrencyEngine) expireSlots(maxRecords int) {
 	for ; maxRecords > 0 && e.slotExpiries.isDue(e.m.now); maxRecords-- {
 		fence := e.slotExpiries.first()
 		s := cow.Edit(e.slots, e.slotKey(fence))
-		if mutant.Active(mutant.SlotRevived) {
-			e.guardOf(s).inflight--
-			e.slotExpiries.remove(fence)
-			continue
-		}
 		e.releaseSlot(fence, s, true)
 	}
 }
@@ -30,11 +24,4 @@ func (e *concurrencyEngine) slotDeadlines(yield func(uint64, clock.Millis) bool)
 			return
 		}
 	}
-}
-
-// forgetSlots makes all slots expire with the next entry. It injects the deliberate bug
-// mutant.SlotForgotten into a machine that was just restored, for mutation tests.
-func (e *concurrencyEngine) forgetSlots() {
-	cow.EditAll(e.slots, func(s *heldSlot) { s.expiresAt = 0 })
-	e.slotExpiries.rebuild(e.slotDeadlines)
 }

@@ -6,7 +6,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
@@ -149,9 +148,7 @@ func (e *concurrencyEngine) renewPermits(c *Acquire, t *ticket) Result {
 	a := &Permit{}
 	if t != nil && t.token == c.Token && !e.m.owner(t.guard).guard.retired {
 		end := max(t.expiresAt, e.m.now+c.TTL)
-		if !mutant.Active(mutant.PermitNotKept) {
-			e.extendTicket(c.Ticket, t, end)
-		}
+		e.extendTicket(c.Ticket, t, end)
 		a.Token, a.TTL = t.token, end-e.m.now-clock.Resolution
 	}
 	return Result{ResultDetails: ResultDetails{Permit: a}}

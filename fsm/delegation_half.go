@@ -3,7 +3,6 @@ package fsm
 import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
@@ -102,9 +101,6 @@ func (x *part) unitsAtOnce() escrow.Credits {
 // in how many ms it may fit, or 0 if that is unknown. A crossing part must fit in full, or both sides could cross the limit.
 func (h *half) test(x *part, units escrow.Credits, now clock.Millis) (fits bool, retry clock.Millis) {
 	p, need := x.policy, 2*(x.ahead+max(1, x.cost))
-	if mutant.Active(mutant.HalfCrossed) {
-		need = 2 * x.need
-	}
 	h.advance(p, now)
 	switch {
 	case units == escrow.MaxCredits && x.limit.Unlimited:
@@ -121,9 +117,7 @@ func (h *half) test(x *part, units escrow.Credits, now clock.Millis) (fits bool,
 // charge counts the cost of a part twice. The half must have been advanced to now.
 func (h *half) charge(x *part, now clock.Millis) {
 	h.doubled.add(x.policy, &x.limit, x.cost, now)
-	if !mutant.Active(mutant.NotDoubled) {
-		h.doubled.add(x.policy, &x.limit, x.cost, now)
-	}
+	h.doubled.add(x.policy, &x.limit, x.cost, now)
 }
 
 // denyForOtherHalf denies a part that may be within its limit, but needs units of the other side's half. retry is the

@@ -6,7 +6,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
@@ -17,10 +16,7 @@ const waitersGrace clock.Millis = 500
 func (ops delegator) delegationOf(x *homeExchange, k *DelegatedKey) (tableKey string, d *delegation) {
 	tableKey = string(delegationKey(nil, k.Policy, k.Key))
 	d = cow.Edit(ops.m.delegations.table, []byte(tableKey))
-	if d == nil || d.home != x.region.Name {
-		return tableKey, nil
-	}
-	if d.index != k.Index && !mutant.Active(mutant.EarlierReturn) {
+	if d == nil || d.home != x.region.Name || d.index != k.Index {
 		return tableKey, nil
 	}
 	return tableKey, d
@@ -29,7 +25,7 @@ func (ops delegator) delegationOf(x *homeExchange, k *DelegatedKey) (tableKey st
 // isAhead reports whether the home has charged a key at a time that the root's clock has not reached. That is possible after the
 // root has lost time in an election or an outage. The root must not merge such a state, because the key's time would go backwards.
 func (ops delegator) isAhead(k *DelegatedKey) bool {
-	return k.chargedAt > ops.m.now && !mutant.Active(mutant.ReturnFromFuture)
+	return k.chargedAt > ops.m.now
 }
 
 // acceptReturn takes a key back from a region. It reports false if the region must repeat the return later.
@@ -44,7 +40,7 @@ func (ops delegator) acceptReturn(x *homeExchange, k *DelegatedKey) bool {
 			}
 			ops.mergeLostKey(k)
 		}
-	case len(k.limits) == 0 && d.session != x.session && !mutant.Active(mutant.LostHomeTrusted):
+	case len(k.limits) == 0 && d.session != x.session:
 		// The region does not have the key, but may have had it before it was recovered or replaced.
 		ops.writeOff(tableKey, d)
 	case ops.isAhead(k):
@@ -120,9 +116,6 @@ func (ops delegator) merge(d *delegation, k *DelegatedKey) {
 		atHome, atRoot := k.resolveLimit(p, key, k.requested, m.now), ops.resolveAtRoot(p, k.Key, k.requested)
 		home.advance(p, m.now)
 		root.advance(p, m.now)
-		if mutant.Active(mutant.MergeForgetsRoot) {
-			root.charged = 0
-		}
 		if p.rate != nil {
 			m.rates.mergeUsage(p, atRoot, &atHome, home, root)
 		} else {
@@ -183,7 +176,7 @@ func (ops delegator) writeOff(tableKey string, d *delegation) {
 		h, k := d.halfUnder(p), ops.resolveAtRoot(p, key, d.requested)
 		m.noteGap(p, GapLostRegion, d.reportedAt)
 		isUnlimited := h.ceiling == escrow.MaxCredits
-		if isUnlimited || m.regions.trustsReports(d.home, d.index) || mutant.Active(mutant.LostHalfFree) {
+		if isUnlimited || m.regions.trustsReports(d.home, d.index) {
 			continue
 		}
 		h.advance(p, m.now)

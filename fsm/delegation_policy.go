@@ -7,7 +7,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
@@ -72,8 +71,7 @@ func (p *policyState) hasHalves() bool {
 	if p.deleted {
 		return false
 	}
-	isLeaky := p.Strategy == policy.LeakyBucket && !mutant.Active(mutant.LeakyDelegated)
-	return p.hasLedgers || (p.rate != nil && !isLeaky)
+	return p.hasLedgers || (p.rate != nil && p.Strategy != policy.LeakyBucket)
 }
 
 // limitsOf returns the policy followed by its further windows. lookUp is state.lookUpPolicy or state.editPolicy.

@@ -9,7 +9,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
@@ -229,7 +228,7 @@ func (c *charging) awaitReturns(res *Result) bool {
 // delegated. A silent holder could spend its credits after the halves were renewed, so a delegated key is never leased.
 func (e *delegationEngine) recallForLease(p *policyState, key []byte, site string) bool {
 	d := e.edit(p, key)
-	if d == nil || mutant.Active(mutant.DelegatedLeased) {
+	if d == nil {
 		return false
 	}
 	d.noteSite(site, e.m.now)

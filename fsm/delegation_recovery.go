@@ -6,7 +6,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A recovered root does not know which keys the lost root has delegated, and no delegation expires. A home stops deciding its
@@ -45,7 +44,7 @@ func (m *Machine) continueHoldsForHomes() {
 // extendHoldsForHomes makes the hold of each policy that may have lost delegations count from now, if the root still waits for
 // a region.
 func (m *Machine) extendHoldsForHomes() {
-	if !m.awaitsHomes() || mutant.Active(mutant.HoldIgnoresHomes) {
+	if !m.awaitsHomes() {
 		return
 	}
 	m.holdsExtendedAt = m.now

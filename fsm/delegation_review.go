@@ -5,7 +5,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A review is the position of the scan that visits the delegations of a root, or the keys of a home, one shard after the
@@ -83,11 +82,8 @@ func (ops delegator) review() {
 	m, e := ops.m, &ops.m.delegations
 	for _, tableKey := range findDue(m, e.table, ops.isDue) {
 		d := cow.Edit(e.table, []byte(tableKey))
-		p := m.lookUpPolicy([]byte(d.policy))
 		switch {
 		case !d.isActive(): // The key has no home, so its record only remembers which sites use it.
-			e.replace(tableKey, nil)
-		case mutant.Active(mutant.DelegationDropped) && !m.isCurrentDelegation(p, d.version, len(d.halves)):
 			e.replace(tableKey, nil)
 		case m.regionNamed(d.home) == nil: // The home was destroyed, and will never return the key.
 			ops.writeOff(tableKey, d)

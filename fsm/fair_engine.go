@@ -11,7 +11,6 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
@@ -267,7 +266,7 @@ func (e *fairEngine) count(x *part) {
 	allocator.Overdraw(&a.Account, new(p.fairRequest(x.limit.activeWeight(), cost, e.m.now)))
 	e.updateExpiry(p, x.at, a, allocator)
 	x.Remaining = max(0, x.Remaining-x.cost)
-	if !x.isBlocked() && p.mayRecallLeases() { // Holders must stop admitting requests.
+	if !x.isBlocked() && p.hasUnspentLeases() { // Holders must stop admitting requests.
 		next := part{policy: p, resolvedKey: x.resolvedKey, need: 1}
 		e.test(&next, e.m.now)
 		e.recall(&next)
@@ -317,9 +316,6 @@ func (p *policyState) fairRequest(weight fair.Weight, cost escrow.Credits, now c
 // the sweep.
 func (e *fairEngine) updateExpiry(p *policyState, at cow.Location, a *account, x *fair.Allocator) {
 	a.expiresAt = p.windowStart(x.ExpiryWindow(&a.Account))
-	if mutant.Active(mutant.TenantSwept) {
-		a.expiresAt = p.windowStart(a.Window + 1)
-	}
 	cow.NoteExpiry(e.accounts, at, a.expiresAt)
 }
 

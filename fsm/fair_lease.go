@@ -5,7 +5,6 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
@@ -78,11 +77,7 @@ func (e *fairEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	before := b.Outstanding()
 	a.supply.capacity = min(before+max(0, t.available), escrow.MaxCredits)
 	granted, retry := e.m.ledgers.raiseGrant(a, b, t.Share), clock.Millis(0)
-	moved := b.Outstanding() - before
-	if mutant.Active(mutant.ReturnTwice) {
-		moved = max(moved-max(0, a.returned-a.have.Returned), -t.Credits)
-	}
-	t.allocator.Adjust(&t.Account, moved)
+	t.allocator.Adjust(&t.Account, b.Outstanding()-before)
 	if b.Unspent() > 0 {
 		e.noteLeasing(a.state, a.key, b)
 	} else {

@@ -301,8 +301,8 @@ func (l formatList) addDeclarations(p *program) {
 		}
 		named, _ := types.Unalias(c.Type()).(*types.Named)
 		switch name := typeName(c.Type()); {
-		case name == "Format", name == "Kind" && c.Pkg() == p.fsm, named != nil && named.Obj().Pkg().Name() == "mutant":
-			// Formats and mutants do not occur in commands, and addCommands lists the kinds.
+		case name == "Format", name == "Kind" && c.Pkg() == p.fsm:
+			// Formats do not occur in commands, and addCommands lists the kinds.
 		case name == "fieldTag":
 			l.addf("tags", "%s = %s", c.Name(), c.Val())
 		case named != nil && isChecked[named] && !slices.Contains(quantities, name):

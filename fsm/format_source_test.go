@@ -21,7 +21,7 @@ import (
 // This file reads the decoders from the source, for the lists of format_list_test.go. Encoded examples would not
 // suffice, because the author of a new field would have to remember to add one.
 
-// A program is the source of this package and of the packages of this module that it imports, except generated code and mutants.
+// A program is the source of this package and of the packages of this module that it imports, except generated code.
 type program struct {
 	info types.Info
 	fsm  *types.Package
@@ -54,7 +54,7 @@ func loadProgram(t *testing.T) *program {
 	var others []string
 	for _, pkg := range listPackages(t, "-deps", "-f", "{{.ImportPath}}\t{{.Dir}}{{range .GoFiles}}\t{{.}}{{end}}", ".") {
 		name, isOwn := strings.CutPrefix(pkg[0], module)
-		if isOwn && !strings.HasPrefix(name, "api/") && name != "internal/mutant" {
+		if isOwn && !strings.HasPrefix(name, "api/") {
 			own = append(own, pkg)
 		} else {
 			others = append(others, pkg[0])

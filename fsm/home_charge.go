@@ -3,7 +3,6 @@ package fsm
 import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
@@ -45,9 +44,6 @@ func (e *homeEngine) testLimit(x *part, l *homeLimit, now clock.Millis) {
 // sets x.exceedsHalf or, while the root is unreachable, denies the part.
 func (e *homeEngine) applyHalf(x *part, now clock.Millis) {
 	p, l, parent := x.policy, x.limitAt(x.policy, now), e.m.Parent()
-	if mutant.Active(mutant.CeilingIgnored) {
-		l.ceiling = x.unitsAtOnce()
-	}
 	fits, retry := l.test(x, min(x.unitsAtOnce(), l.ceiling), now)
 	// The next charge drops the entries that have expired, and each of the others has at least one unit.
 	entries := min(l.exact.rate.Entries(), int(l.exact.inUse(p, &x.limit, now)))

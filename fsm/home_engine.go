@@ -6,7 +6,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // homeEngine keeps the keys that the root has delegated to this region; see delegationEngine. home_charge.go decides their
@@ -172,8 +171,7 @@ func (e *homeEngine) editUsable(p *policyState, key []byte) *heldKey {
 
 // isUsable reports whether the region may decide the requests of a key. p is the key's policy, or nil.
 func (e *homeEngine) isUsable(p *policyState, h *heldKey) bool {
-	isGivenUp := h.isReturning && !mutant.Active(mutant.ReturnUnlogged)
-	if isGivenUp || h.incarnation != e.m.Parent().Incarnation {
+	if h.isReturning || h.incarnation != e.m.Parent().Incarnation {
 		return false
 	}
 	return e.m.isCurrentDelegation(p, h.version, len(h.limits)) && p.inherited

@@ -7,7 +7,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // These are the intervals of a home, in ms.
@@ -75,7 +74,7 @@ func (e *homeEngine) beginReturn(tableKey string, h *heldKey, renews bool) {
 func (e *homeEngine) applyReply(a *HomeReply, hasPolicies bool) {
 	// NB: A renewal replaces the record that it ends, so the delegations come first.
 	for i := range a.Delegations {
-		e.install(&a.Delegations[i], hasPolicies || mutant.Active(mutant.InstalledEarly))
+		e.install(&a.Delegations[i], hasPolicies)
 	}
 	for i := range a.Ended {
 		if tableKey, h := e.editByID(&a.Ended[i]); h != nil {

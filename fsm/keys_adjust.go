@@ -6,7 +6,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
@@ -221,7 +220,7 @@ func (c *AdjustKey) changesTopUps() bool { return c.Kind == TopUp || c.Kind == R
 // needsReports reports whether the result of c depends on usage that holders have not reported, if they
 // have any. counted is the known usage that counts against the limit.
 func (c *AdjustKey) needsReports(counted escrow.Credits) bool {
-	if c.NoWait || mutant.Active(mutant.ResetNoRecall) {
+	if c.NoWait {
 		return false
 	}
 	// A refund within the known usage is given in full, whatever else the holders have spent.

@@ -6,7 +6,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
@@ -144,7 +143,7 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 	onRemove: func(m *Machine, r *storedKeyRecord) { m.keys.count(r, -1) },
 	image:    images[storedKeyRecord](func(img *Image) []KeyImage { return img.Keys }),
 	hooks: hooks{
-		ignoredByIdle: true, rarelyExpires: true, expiresWithPolicy: true, survivesRecovery: !mutant.Active(mutant.KeysUnrecovered),
+		ignoredByIdle: true, rarelyExpires: true, expiresWithPolicy: true, survivesRecovery: true,
 		rebuild: func(m *Machine) { m.keys.recount() },
 		check:   func(m *Machine) error { return m.keys.checkCounts() },
 	},

@@ -3,7 +3,6 @@ package fsm
 import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // exportUsage stores the window and the usage of a key in l, for a delegation. It reports false if the window is revoked
@@ -40,8 +39,6 @@ func (e *ledgerEngine) adoptWindow(p *policyState, k *resolvedKey, w escrow.Wind
 		cow.NoteExpiry(e.budgets, at, e.m.now)
 	}
 	switch from := e.supplyOf(p, k, b, e.m.now); {
-	case from.live && mutant.Active(mutant.TopUpReplaced):
-		b.setCorrections(corrections{b.debt(), escrow.Adjustments{Forgiven: b.adjustments().Forgiven}})
 	case !from.live && !from.onHold && isUsed:
 		from.End = min(w.End, e.m.now+escrow.MaxPeriod)
 		e.m.newKeys++

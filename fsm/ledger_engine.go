@@ -11,7 +11,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
@@ -159,7 +158,7 @@ var budgetTable = tableSpec[budget]{
 	onDue:       func(m *Machine, b *budget) { m.ledgers.writeOff(b) },
 	onClockStep: func(b *budget, before, now clock.Millis) {
 		b.ShiftLeases(before, now)
-		if (b.HasLeased() || b.debtHasFleetLeases) && !mutant.Active(mutant.NoStretch) {
+		if b.HasLeased() || b.debtHasFleetLeases {
 			b.stretch(before, now)
 		}
 	},
@@ -328,10 +327,6 @@ func (s *supply) left(b *budget) escrow.Credits {
 	}
 	if !s.live {
 		return s.capacity
-	}
-	if mutant.Active(mutant.StrictApart) {
-		taken, _ := b.WithoutHolder()
-		return max(0, s.capacity-taken)
 	}
 	return max(0, s.capacity-b.Outstanding())
 }

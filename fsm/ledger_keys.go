@@ -7,7 +7,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // This file implements keyCounter for policies whose keys have ledgers of their own. It also has the
@@ -156,9 +155,6 @@ func (e *ledgerEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, rese
 		// Reserved credits are not forgiven, because their settlement may give them back.
 		reserved = b.stillCounted(reserved)
 		adjustments, spent = b.adjustments(), b.spent()-reserved
-		if mutant.Active(mutant.LeasedForgiven) {
-			spent += b.Unspent()
-		}
 	}
 	if c.needsReports(adjustments.Counted(spent)) {
 		if wait := e.recallForAdjustment(p, k.key); wait != nil {
@@ -180,9 +176,6 @@ func (e *ledgerEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, rese
 	b.setCorrections(corrections{b.debt(), adjustments})
 	e.limitAssumed(p, b, adjustments.Counted(spent))
 	b.rebase(e.sumsOf(p), &from, reserved)
-	if mutant.Active(mutant.ResetClears) && c.Kind == Reset {
-		e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
-	}
 	e.updateCapacity(p, k, b)
 	if c.changesTopUps() {
 		e.recallLeases(p, k.key) // Holders learn what remains only from a lease response.
@@ -203,9 +196,7 @@ func (e *ledgerEngine) checkRoomForAdjustment(p *policyState, key []byte) error 
 func (e *ledgerEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
 	if e.liveBudget(p, key) != nil {
 		e.updateCapacity(p, e.m.plainKey(p, key), e.editBudget(p, key))
-		if !mutant.Active(mutant.BlockNoRecall) {
-			e.recallLeases(p, key)
-		}
+		e.recallLeases(p, key)
 	}
 }
 
@@ -280,14 +271,3 @@ func (e *ledgerEngine) giveBack(p *policyState, k *resolvedKey, n escrow.Credits
 
 // collectKeys appends the keys that have a budget to the lists of their policies.
 func (e *ledgerEngine) collectKeys(into keyLists) { collectKeys(e.budgets, into) }
-
-// forgetDebits discards the debits under all policies with an overdraft. It injects the deliberate bug mutant.DebitForgotten
-// into a machine that was just restored, for mutation tests.
-func (e *ledgerEngine) forgetDebits() {
-	cow.EditAll(e.budgets, func(b *budget) {
-		if p := e.m.editPolicy([]byte(e.m.names[b.policy])); p != nil && p.Overdraft {
-			b.uncount(&p.Counters, escrow.AllSpent)
-			b.setCorrections(corrections{})
-		}
-	})
-}

@@ -3,7 +3,6 @@ package fsm
 import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
@@ -188,9 +187,6 @@ func (e *ledgerEngine) recallReturns(p *policyState, key []byte) (deadline clock
 // notifier returns a function that adds the notice for one holder of a key to the entry's outcome.
 func (m *Machine) notifier(p *policyState, key []byte) func(escrow.HolderID, escrow.RecallKind) {
 	return func(h escrow.HolderID, kind escrow.RecallKind) {
-		if mutant.Active(mutant.NoNotice) {
-			return
-		}
 		notice := Recall{Policy: p.countOwnerName(), Key: string(key), EdgeID: m.sessions.edgeIDOf(h), Return: kind == escrow.RecallReturns}
 		m.outcome.Recalls = append(m.outcome.Recalls, notice)
 	}
@@ -237,7 +233,7 @@ func (c *leasedCredits) add(l *escrow.Ledger, more escrow.Leased, now clock.Mill
 func (c *leasedCredits) explainShortfall(d *strategy.Decision, missing escrow.Credits, now clock.Millis) {
 	d.Reason, d.RetryAfter = strategy.ReasonLeasedElsewhere, d.ResetAt-int64(now)
 	switch {
-	case missing > c.total, mutant.Active(mutant.LeasedIsUsed):
+	case missing > c.total:
 		d.Reason = strategy.ReasonLimit
 	case missing > c.Recallable+c.Delayed:
 	case c.silentSince > 0: // The longer a holder has been silent, the less likely it is to come back soon.

@@ -7,7 +7,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // runLeaseRequests opens the session of the Exchange x, and executes the lease requests that follow in r. It
@@ -162,7 +161,7 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 		a.need, a.want = 0, 0
 		defer refuseLease(a, resp, err)
 	}
-	if e.m.keys.isBlocked(p, a.key, e.m.now) && !mutant.Active(mutant.LeaseIgnoresBlock) {
+	if e.m.keys.isBlocked(p, a.key, e.m.now) {
 		// The holder may report and return credits, but gets no more, and must stop spending.
 		a.need, a.want = 0, 0
 		defer func() { resp.TTL, resp.Left, resp.Remaining = 0, 0, 0 }()
@@ -198,9 +197,6 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 		e.recordLateReport(a)
 	}
 	a.dropStale(a.window == w.Start)
-	if mutant.Active(mutant.GrantTwice) && a.repeated {
-		a.need, a.want = 2*a.need, 2*a.want
-	}
 	if b != nil && a.supply.live {
 		a.have, a.known = b.AllotmentOf(a.holder)
 	}

@@ -10,7 +10,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
@@ -281,9 +280,6 @@ func (e *ledgerEngine) leavePool(pool poolKey, before, after []string) poolChang
 			p.keepPooledCount(e.m.now)
 		}
 		p.countOwner, p.members = "", nil
-	}
-	if mutant.Active(mutant.PoolDropped) && len(after) > 0 && len(after) < len(before) {
-		change.owner.id, change.owner.Counters = e.m.newID(owner.Name), counters{}
 	}
 	return change
 }

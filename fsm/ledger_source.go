@@ -6,7 +6,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
@@ -39,9 +38,6 @@ func (e *ledgerEngine) findSupply(a *locatedRequest) (*budget, error) {
 	}
 	k := e.m.resolveKey(a.state, a.key, policy.Requested{}, e.m.now)
 	e.setSupply(&a.supply, a.state, &k.limit, b, e.m.now)
-	if mutant.Active(mutant.LeaseIgnoresLimit) {
-		e.setSupply(&a.supply, a.state, &keyLimit{}, b, e.m.now)
-	}
 	mayBeInSketch := b == nil && a.state.hasLedgers
 	if mayBeInSketch && !a.supply.onHold {
 		a.supply.subtractEstimate(e.m.estimateOf(a.state, &k, e.m.now))

@@ -1,7 +1,5 @@
 package fsm
 
-import "github.com/tkcoord/tkcoord/internal/mutant"
-
 // nextFormat is an artificial log format for testing upgrades from one format to the next. It adds
 // a command (UpgradeProbe), adds a field to the state, and changes a rule (shrinksGrants). It is
 // always currentFormat + 1, and only builds with the tag nextformat support it.
@@ -27,13 +25,9 @@ var upgradeProbeCommand = func() commandSpec {
 // Validate always returns nil.
 func (UpgradeProbe) Validate() error { return nil }
 
-// RuleEverywhere is a mutant for the upgrade tests. It wrongly applies the changed rule of
-// nextFormat to entries of older formats too.
-const RuleEverywhere mutant.Name = "rule-everywhere"
-
 // shrinksGrants reports whether the changed rule of nextFormat applies: a holder is granted one
 // credit less than it wants, as long as that still meets its need. Replicas that start to apply the
 // rule at different entries diverge, which the upgrade tests detect.
 func (f Format) shrinksGrants() bool {
-	return HasNextFormat && (f >= nextFormat || mutant.Active(RuleEverywhere))
+	return HasNextFormat && f >= nextFormat
 }

@@ -7,7 +7,6 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
@@ -71,12 +70,6 @@ func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 	x := e.editPending(p, a.key)
 	after := e.recordReport(a, k, x)
 	free := e.freeUnits(p, k)
-	if mutant.Active(mutant.OwnPendingOnly) {
-		free += x.Unspent() - after.Unspent()
-	}
-	if mutant.Active(mutant.SizeNotClamped) {
-		free = max(free, 1)
-	}
 	x.setFree(free)
 	e.m.recordAnswer(a, &x.Ledger)
 	if a.newest && !a.leaves {
@@ -86,9 +79,6 @@ func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 			limit = escrow.MaxCredits
 		}
 		after.Granted = x.Lease(a.holder, e.m.ledgers.claim(a, &x.Ledger, limit, refillTimeOf(r.counter), 0), e.m.now)
-	}
-	if mutant.Active(mutant.ChargedWhenGranted) {
-		e.chargeSettled(p, k, after.Granted-a.have.Granted, e.m.now)
 	}
 	p.Counters.addAllotmentChange(a.have, after)
 
@@ -128,12 +118,8 @@ func (e *rateEngine) checkRoomForHolder(p *policyState, k *resolvedKey) error {
 func (e *rateEngine) recordReport(a *locatedRequest, k *resolvedKey, x *pendingKey) escrow.Allotment {
 	mustReport(&x.Ledger, a)
 	after, _ := x.AllotmentOf(a.holder)
-	at := e.m.now
-	if mutant.Active(mutant.ReportBackdated) {
-		at = a.supply.Start
-	}
-	counted := e.chargeSettled(a.state, k, after.Used-a.have.Used, at)
-	e.assume(a.state, k, min(counted, x.terms.recordAssumed(a)), at)
+	counted := e.chargeSettled(a.state, k, after.Used-a.have.Used, e.m.now)
+	e.assume(a.state, k, min(counted, x.terms.recordAssumed(a)), e.m.now)
 	return after
 }
 

@@ -12,7 +12,6 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
@@ -127,9 +126,6 @@ func (r *reader) leaseTerms(l *escrow.Ledger) leaseTerms {
 func (x *pendingKey) units() strategy.Pending {
 	if x == nil {
 		return strategy.Pending{}
-	}
-	if mutant.Active(mutant.ChargedWhenGranted) {
-		return strategy.Pending{Reserved: int64(x.reserved)}
 	}
 	return strategy.Pending{Leased: int64(x.Unspent()), Reserved: int64(x.reserved)}
 }
@@ -424,9 +420,8 @@ func (e *rateEngine) expireLeasesOf(tableKey string, until clock.Millis) (terms 
 	x.terms = bound.Shrink(x.terms)
 	slices.SortStableFunc(expired, func(a, b leaseTerm) int { return cmp.Compare(a.expiresAt, b.expiresAt) })
 	for _, t := range expired {
-		if unspent := x.Drop(t.holder).Unspent(); !mutant.Active(mutant.ExpiredLeaseFree) {
-			e.assume(p, k, e.chargeSettled(p, k, unspent, t.expiresAt), t.expiresAt)
-		}
+		unspent := x.Drop(t.holder).Unspent()
+		e.assume(p, k, e.chargeSettled(p, k, unspent, t.expiresAt), t.expiresAt)
 	}
 	if len(x.terms) > 0 {
 		e.scheduleExpiry(tableKey, x)

@@ -9,7 +9,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Recover is the command that creates a new cluster from an older state of a lost cluster, taken
@@ -173,9 +172,6 @@ func (m *Machine) applyRecover(c Recover) Result {
 	m.nextHolder = max(m.nextHolder, escrow.HolderID(m.index<<positionBits)) // see RecoveryEntry
 	m.recoveredGeneration, m.recoveredIndex = m.recovery.Generation, m.previousIndex
 	m.recovery = Recovery{Generation: c.Generation, At: c.To, Began: c.To}
-	if mutant.Active(mutant.HoldAged) {
-		m.recovery.At, m.recovery.Began = before, before
-	}
 	m.history.addVersion(recoveredVersions, nil, false)
 	m.alarms = nil
 	m.outcome.AlarmsChanged, m.outcome.Stepped = true, true

@@ -7,7 +7,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
@@ -90,9 +89,6 @@ func (c *charging) leaveToRoot(res *Result) error {
 		}
 	default:
 		c.reportAsk(c.requested)
-	}
-	if mutant.Active(mutant.ForwardUnlogged) {
-		return c.forwardError()
 	}
 	*res = Result{ResultDetails: ResultDetails{ForwardToRoot: true}}
 	return nil

@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
@@ -18,12 +17,6 @@ import (
 // forwards its requests, even if that parent is cut off itself, so that they count under only one fallback.
 func (s *state) UsesFallbacks() bool {
 	e := &s.regions
-	switch {
-	case mutant.Active(mutant.FallbackAlways):
-		return e.hasParent()
-	case mutant.Active(mutant.FallbackUnused):
-		return false
-	}
 	parentReplies := e.parent.ParentCutOff || e.isRefused
 	return e.parent.Unreachable && !parentReplies
 }
@@ -128,9 +121,6 @@ func (c *charging) substituteFallback(q *requestedPart) bool {
 	}
 	// A limit in the request is meant for the period of the policy.
 	q.policy, q.ownLimit, q.requested.Limit = fallback, 0, 0
-	if mutant.Active(mutant.FallbackUncounted) {
-		q.cost = 0
-	}
 	return true
 }
 

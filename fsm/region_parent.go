@@ -8,7 +8,6 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Parent returns what this cluster knows about its parent. The Owner field of the result is the
@@ -94,8 +93,7 @@ func (r *reader) rootClock() region.RootClock {
 // clock sample, it records the sample and then applies the grants and shares.
 func (e *regionEngine) applyReply(c *ParentReply) Result {
 	p := &e.parent
-	isStale := p.IsStale(c.To.Seq, &c.Root) && !mutant.Active(mutant.LateDelegation)
-	if c.Term != e.m.term || p.Incarnation == 0 || isStale {
+	if c.Term != e.m.term || p.Incarnation == 0 || p.IsStale(c.To.Seq, &c.Root) {
 		return Result{Err: fmt.Errorf("%w: the reply is to request %d of term %d", escrow.ErrUnexpectedResponse, c.To.Seq, c.Term)}
 	}
 	if p.Owner == "" && e.hasDependents() {

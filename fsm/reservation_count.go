@@ -6,7 +6,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
@@ -159,11 +158,7 @@ func (e *reservationEngine) endedPeriodOf(p *policyState, h *hold) *endedPeriod 
 // hasCount reports whether the count of a hold still exists. It is gone once its window has ended or its policy has begun to count
 // anew. p is the policy of the hold, or nil. hasCount may run on a View.
 func (e *reservationEngine) hasCount(p *policyState, h *hold) bool {
-	if !p.isLive() {
-		return false
-	}
-	current := e.countOf(p, []byte(h.count.key), e.m.now)
-	return current == h.count || (current.window != 0 && mutant.Active(mutant.RefundInNextWindow))
+	return p.isLive() && e.countOf(p, []byte(h.count.key), e.m.now) == h.count
 }
 
 // outlastsExpiry reports whether a late settlement could correct a hold now. Without windows it cannot, because the strategy may

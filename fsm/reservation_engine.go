@@ -18,7 +18,6 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/deadline"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/policy"
 )
 
@@ -360,12 +359,8 @@ func (e *reservationEngine) expireReservations(maxRecords int) {
 
 // expire charges the estimates of an open reservation at the instant of its expiry.
 func (e *reservationEngine) expire(number uint64, r *reservation) {
-	costs := r.estimates
-	if mutant.Active(mutant.ExpiredReservationFree) {
-		costs = make([]int64, len(costs))
-	}
 	e.countHolds(r, -1)
-	e.settleInJournal(JournalExpire, number, r, costs, r.deadline)
+	e.settleInJournal(JournalExpire, number, r, r.estimates, r.deadline)
 	r.state, r.hasExpired, r.holds = reservationExpired, true, slices.Clone(r.holds)
 	for i := range r.holds {
 		p := e.m.editPolicy([]byte(r.holds[i].policy))
@@ -375,9 +370,6 @@ func (e *reservationEngine) expire(number uint64, r *reservation) {
 		}
 	}
 	e.recordOutcome(r)
-	if mutant.Active(mutant.ExpiryFreesPermits) {
-		e.releasePermits(e.idOf(number, r.nonce), r.owner)
-	}
 	e.retain(number, r, r.deadline)
 }
 
@@ -392,10 +384,8 @@ func (e *reservationEngine) closeWith(number uint64, r *reservation, state reser
 	r.correctedEnd = 0 // The expiry may have set it.
 	e.settleInJournal(kind, number, r, costs, e.m.now)
 	s := &Settlement{Late: r.hasExpired, Canceled: state == reservationCanceled, Costs: r.charged, CorrectedPeriodEnd: r.correctedEnd}
-	if !mutant.Active(mutant.RefundedTwice) {
-		r.state, r.estimates, r.holds = state, costs, nil
-	}
-	if r.hasExpired || mutant.Active(mutant.RefundedTwice) {
+	r.state, r.estimates, r.holds = state, costs, nil
+	if r.hasExpired {
 		e.countHolds(r, 1)
 	} else {
 		e.retain(number, r, e.m.now)

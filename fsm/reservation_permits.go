@@ -8,7 +8,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // The permits of a reservation are ordinary tickets, which live by their own TTL. The expiry of the reservation leaves them alone,
@@ -98,9 +97,6 @@ func (e *reservationEngine) releasePermits(id, owner string) {
 
 // revokePermits ends the renewals of the tickets of a reservation. They stay held until they expire or are released.
 func (e *reservationEngine) revokePermits(id, owner string) {
-	if mutant.Active(mutant.CancellationFreesPermits) {
-		e.releasePermits(id, owner)
-	}
 	for ticket := range e.ticketsOf(id, owner) {
 		e.m.concurrency.revokeTicket(ticket)
 	}

@@ -5,7 +5,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // sequenceEngine keeps one record for each process that sends Sequenced commands.
@@ -51,7 +50,7 @@ func (e *sequenceEngine) runSequenced(r *reader, res *Result) error {
 		return nil
 	}
 	fingerprint := v.requestHash ^ v.nonce
-	if item, ok := b.find(v.position); ok && !mutant.Active(mutant.BatchForgotten) {
+	if item, ok := b.find(v.position); ok {
 		if item.fingerprint != fingerprint {
 			res.Err = fmt.Errorf("position: %d of batch %d: %w", v.position, v.number, ErrBatchReused)
 			return nil

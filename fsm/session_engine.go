@@ -88,10 +88,7 @@ type caller struct {
 	holder escrow.HolderID
 	// newest is true if no exchange of the holder with a higher sequence number was applied before
 	// this one.
-	newest bool
-	// repeated is true if an exchange with this or a higher sequence number was already applied.
-	// Only mutant.GrantTwice uses it.
-	repeated bool
+	newest   bool
 	isRegion bool
 	// site is the name of the holder if that is a region, and otherwise "".
 	site string
@@ -144,7 +141,7 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 	if claimed != 0 && claimed != s.holder {
 		return caller{}, fmt.Errorf("session: %d, edge_id %q has %d now: %w", claimed, id, s.holder, ErrSession)
 	}
-	c := caller{holder: s.holder, newest: seq >= s.seq, repeated: seq <= s.seq, isRegion: s.isRegion}
+	c := caller{holder: s.holder, newest: seq >= s.seq, isRegion: s.isRegion}
 	if s.isRegion {
 		c.site, _ = RegionOf(string(id))
 	}

@@ -9,7 +9,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A loader fills a machine with the records of a snapshot. The records are ordered by kind,
@@ -54,10 +53,6 @@ func (l *loader) load(kind byte, body []byte) error {
 		return fmt.Errorf("a record of kind %d comes after one of kind %d", kind, l.kind)
 	}
 	l.kind = kind
-	switch {
-	case kind == recordSession && mutant.Active(mutant.DropSessions), kind == recordKeyRecord && mutant.Active(mutant.KeysForgotten):
-		return nil
-	}
 	r := &l.reader
 	*r = reader{buf: body, format: l.format}
 	err := l.record(kind, r)

@@ -10,8 +10,6 @@ import (
 	"hash"
 	"io"
 	"math"
-
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Restore reads a snapshot and returns a machine with the same state as the machine that wrote it.
@@ -56,12 +54,6 @@ func readSnapshot(r io.Reader, onlyVerifies bool) (*Machine, error) {
 	}
 	if err := l.complete(); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrSnapshot, err)
-	}
-	switch {
-	case mutant.Active(mutant.DebitForgotten):
-		l.m.ledgers.forgetDebits()
-	case mutant.Active(mutant.SlotForgotten):
-		l.m.concurrency.forgetSlots()
 	}
 	return l.m, nil
 }

@@ -16,7 +16,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/memory"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 	"github.com/tkcoord/tkcoord/transport/membership"
@@ -373,9 +372,6 @@ func (r *initiator) medianWallClock() clock.Millis {
 	for _, a := range r.named {
 		p := r.promises[a]
 		walls = append(walls, p.Wall+clock.Millis((now-p.at)/clock.NanosPerMilli))
-	}
-	if mutant.Active(mutant.InitiatorTime) {
-		return r.n.cfg.Clocks.Wall()
 	}
 	return max(0, min(median(walls), clock.MaxInstant))
 }

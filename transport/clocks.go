@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Clocks are the monotonic clock and the wall clock of this process. Tests and the fault suite
@@ -76,9 +75,6 @@ func (c *ClusterClock) RecordApplied(now clock.Millis) {
 func (c *ClusterClock) BecomeLeader() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if mutant.Active(mutant.WallClock) {
-		c.source.RecordApplied(c.clocks.Wall(), c.clocks.Monotonic())
-	}
 	c.source.BecomeLeader()
 	// NB: stamps that this node issued in an earlier term may never have been committed. A clock
 	// that continued from them could be ahead of the clocks of the leaders in between, and so would

@@ -11,7 +11,6 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
@@ -81,8 +80,6 @@ func openIdentity(dir, name string, stable raft.StableStore, hasState bool) (nod
 		id := nodeIdentity{server: raft.ServerID(name + "/" + randomHex(4))}
 		return id, id.save(dir, stable)
 	case inFile.server == "" && !hasState: // the first start crashed between the two writes of save
-	case inStore.server == "" && mutant.Active(mutant.VoteForgotten):
-		return inFile, inFile.save(dir, stable)
 	case inStore.server == "":
 		return incomplete("it was in use, and the log is gone: is %s mounted?", filepath.Join(dir, "raft"))
 	case inFile.server == "":

@@ -243,7 +243,7 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 	n.trans.FilterAppends(n.compactor.filterAppend)
 	n.proposer = NewProposer(cfg.Proposer, ownID, n.applyAsLeader, n.clock.Stamp)
 	n.proposer.restrict = n.restrictProposals
-	n.proposer.predictOutcome, n.proposer.clusterVersion = n.predictOutcome, n.replica.ClusterVersion
+	n.proposer.clusterVersion = n.replica.ClusterVersion
 	if cfg.Timed {
 		n.proposer.times = n.replica.timesOf
 	}

@@ -11,7 +11,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/gather"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Propose returns these errors if the command was not proposed, so a retry cannot apply it twice.
@@ -71,12 +70,11 @@ type Proposer struct {
 	cfg            ProposerConfig
 	apply          func(entry []byte, timeout time.Duration) raft.ApplyFuture
 	stamp          func() clock.Millis
-	clusterVersion func() fsm.Format                       // returns the log format for new commands
-	term           uint64                                  // Raft term in which the entries are valid; 0 for any term
-	id             uint64                                  // written into each entry, so that the local replica builds its results
-	predictOutcome func(entry []byte) (fsm.Outcome, error) // used only by a mutant; see ackEarly
-	times          func(index uint64) applyTimes           // if not nil, results carry a Timing
-	restrict       func() restriction                      // if not nil, returns which commands the log has no room for
+	clusterVersion func() fsm.Format             // returns the log format for new commands
+	term           uint64                        // Raft term in which the entries are valid; 0 for any term
+	id             uint64                        // written into each entry, so that the local replica builds its results
+	times          func(index uint64) applyTimes // if not nil, results carry a Timing
+	restrict       func() restriction            // if not nil, returns which commands the log has no room for
 
 	mu        sync.Mutex // guards the fields below
 	accepting bool
@@ -136,11 +134,6 @@ func (p *Proposer) lead(ctx context.Context) {
 	defer p.setAccepting(false)
 	var batch fsm.Batch
 	for ctx.Err() == nil {
-		stamp := p.stamp
-		if mutant.Active(mutant.StampEarly) {
-			early := p.stamp()
-			stamp = func() clock.Millis { return early }
-		}
 		calls, ok := p.nextBatch(ctx)
 		if !ok {
 			return
@@ -156,10 +149,7 @@ func (p *Proposer) lead(ctx context.Context) {
 		}
 		// NB: the clock is read after the last command was added, so the stamp is later than the
 		// time at which any request in the batch was sent.
-		entry := batch.Finish(stamp(), p.id)
-		if mutant.Active(mutant.AckEarly) {
-			calls = p.ackEarly(entry, calls)
-		}
+		entry := batch.Finish(p.stamp(), p.id)
 		submitted := submission{commands: len(calls), bytes: len(entry), at: time.Now()}
 		p.beginEntry(submitted.at)
 		future := p.apply(entry, p.cfg.EnqueueTimeout)

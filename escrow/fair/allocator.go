@@ -7,7 +7,6 @@ import (
 	"sort"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // An Allocator divides the budget of each window among tenants. Tenants that want more than their
@@ -66,11 +65,6 @@ const (
 func (p *Allocator) Take(a *Account, q *Request) Result {
 	p.advanceWindow(q.Window)
 	p.activate(a, q)
-	if mutant.Active(mutant.TenantEvicted) && q.Cost > q.Limit-p.granted {
-		p.Remove(a)
-		*a = Account{}
-		p.activate(a, q)
-	}
 	left := q.Limit - p.granted
 	may, byException := q.Cost <= left, false
 	if may {
@@ -215,9 +209,6 @@ func (p *Allocator) expectedWeight() uint64 { return expectedWeight(&p.pastWeigh
 func expectedWeight(past *[expectedWindows]uint64) (weight uint64) {
 	for i, w := range past {
 		weight += w >> i
-	}
-	if mutant.Active(mutant.TenantUnexpected) {
-		return 0
 	}
 	return weight
 }

@@ -3,7 +3,6 @@ package region
 import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A RootClock is the part of a parent's reply that describes the root's clock. All its instants
@@ -89,9 +88,6 @@ func (p *ParentState) Earliest(now clock.Millis) clock.Millis {
 // HomeTime returns the time, on the root's clock, at which the region decides its delegated keys when its own clock shows now. It is
 // never before the stamp of a delegation. It begins anew with each session, which is safe because no key is used in two sessions.
 func (p *ParentState) HomeTime(now clock.Millis) clock.Millis {
-	if mutant.Active(mutant.HomeOwnClock) {
-		return now
-	}
 	return p.Earliest(now)
 }
 

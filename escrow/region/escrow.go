@@ -5,7 +5,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Inputs are the state of a region, apart from the Escrow, when it applies one command.
@@ -172,9 +171,6 @@ func (e *Escrow) IsRecalled() bool { return e.LeaseLength == 0 && e.LastReplyAt 
 func (e *Escrow) Expired(parent *ParentState, now clock.Millis) bool {
 	if e.IsPending() {
 		return now >= e.LastReplyAt+pendingRetention
-	}
-	if mutant.Active(mutant.OwnSweep) {
-		return now >= e.Window().End
 	}
 	r, root := &e.Retention, &parent.Root
 	mayBeExtended := r.GrantEnd != 0 && root.RootStamp <= root.SteppedAt+r.StepMargin

@@ -5,7 +5,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
@@ -122,7 +121,7 @@ func (p *Policy) Delegates() bool {
 	for i := range p.Windows {
 		isLeaky = isLeaky || p.Windows[i].Strategy == LeakyBucket
 	}
-	isDivisible := p.Kind == Limit && (!isLeaky || mutant.Active(mutant.LeakyDelegated))
+	isDivisible := p.Kind == Limit && !isLeaky
 	staysAtRoot := p.Counter != "" || p.Leasing.Never || p.CountsAtOwner()
 	return isDivisible && !staysAtRoot
 }

@@ -1,10 +1,6 @@
 package strategy
 
-import (
-	"math"
-
-	"github.com/tkcoord/tkcoord/internal/mutant"
-)
+import "math"
 
 // Halves are the states of a key that two sides, its home and the root, have decided separately under a strategy without fixed
 // windows. All began as copies of one state. See G11 in docs/proofs/regions.md.
@@ -36,9 +32,7 @@ func (h Halves) Merge(by Strategy, now int64) {
 	default: // A doubled state may have paid off its capped debt sooner than the real one.
 		units = max(units, Used(by, h.AtRoot, now)-exact)
 	}
-	if !mutant.Active(mutant.MergeUncapped) {
-		units = min(units, float64(h.RootCosts))
-	}
+	units = min(units, float64(h.RootCosts))
 	if units > 0 {
 		by.Consume(h.AtHome, now, units)
 	}

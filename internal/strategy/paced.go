@@ -1,10 +1,6 @@
 package strategy
 
-import (
-	"math"
-
-	"github.com/tkcoord/tkcoord/internal/mutant"
-)
+import "math"
 
 // A pacedStrategy gives units back at a constant rate: GCRA, TokenBucket or Leaky. Its state is an
 // arrival time or a number of tokens, which means nothing without the parameters that wrote it. The
@@ -46,7 +42,7 @@ func (s *State) unitsWhenWritten() float64 {
 func (s *State) arrival(k kind, interval float64, now int64) float64 {
 	switch {
 	case now >= s.expiresAt:
-	case s.kind == k && (s.b == interval || mutant.Active(mutant.BucketNotConverted)):
+	case s.kind == k && s.b == interval:
 		return max(s.a, float64(now))
 	case s.kind.isPaced():
 		return max(arrivalAfter(s.writtenAt(), s.unitsWhenWritten(), interval), float64(now))

@@ -1,7 +1,5 @@
 package strategy
 
-import "github.com/tkcoord/tkcoord/internal/mutant"
-
 // Pending holds the units of one key that were handed out and are not settled yet. A pending unit counts
 // against the limit as if it had been spent at this very instant, until it is settled. It is then charged
 // with Strategy.Consume. In particular, a bucket does not refill beyond its burst minus the pending units.
@@ -39,9 +37,6 @@ func (p Pending) Check(by Strategy, s *State, now, cost int64) Decision {
 
 // Test is like Strategy.Test.
 func (p Pending) Test(by Strategy, s *State, now, cost int64) Decision {
-	if mutant.Active(mutant.StrictIgnoresPending) {
-		p = Pending{}
-	}
 	return p.correct(by.Test(s, now, Cost(cost)), by, s, now, cost)
 }
 

@@ -4,7 +4,6 @@ import (
 	"math"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A key keeps one count when its limit changes. Sliding windows store units, so their states mean
@@ -110,7 +109,7 @@ func Used(by Strategy, s *State, now int64) float64 {
 // Convert records that the key's strategy changes at now, so that the units in use were given back
 // at the rate of from until then, and are given back at the rate of to afterwards.
 func Convert(from, to Strategy, s *State, now int64) {
-	if to, ok := to.(pacedStrategy); ok && !mutant.Active(mutant.BucketNotConverted) {
+	if to, ok := to.(pacedStrategy); ok {
 		s.setUnits(to, Used(from, s, now), clampInstant(now))
 	}
 }

@@ -1,10 +1,6 @@
 package strategy
 
-import (
-	"math"
-
-	"github.com/tkcoord/tkcoord/internal/mutant"
-)
+import "math"
 
 // tokenBucket holds up to capacity tokens and refills at r tokens per ms. Once a key has been idle
 // for as long as an empty bucket takes to fill, its bucket counts as exactly full, regardless of
@@ -36,7 +32,7 @@ func (b *tokenBucket) tokens(s *State, now int64) (tok, at float64) {
 		return b.capacity, t
 	}
 	tok, at = s.a, float64(s.writtenAt())
-	if s.kind != kindBucket || s.b != b.capacity && !mutant.Active(mutant.BucketNotConverted) {
+	if s.kind != kindBucket || s.b != b.capacity {
 		tok = b.capacity - s.unitsWhenWritten()
 	}
 	return min(b.capacity, tok+float64(max(0, t-at)*b.r)), max(t, at)

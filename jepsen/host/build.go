@@ -8,6 +8,8 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+
+	"github.com/tkcoord/tkcoord/jepsen/mutant/active"
 )
 
 // Program is the package that nodes are built from.
@@ -17,7 +19,7 @@ const Program = "github.com/tkcoord/tkcoord/cmd/tkcoord"
 type BuildOptions struct {
 	Package string   // import path
 	Tags    []string // beside faults, without which a program has no fault hooks
-	LDFlags string   // for the linker, as in -X importpath.name=value
+	Overlay string   // file for the flag -overlay, from package mutant
 	Race    bool     // with the race detector, which makes it several times slower
 	// NoFaults leaves out the faults tag, so that the program is built as it is released.
 	NoFaults bool
@@ -27,6 +29,9 @@ type BuildOptions struct {
 // Build compiles a program with the Go toolchain. It must run within the
 // module.
 func Build(ctx context.Context, o BuildOptions) error {
+	if active.Name != "" && o.Overlay == "" {
+		return fmt.Errorf("%s is set, but %s would be built without the mutants", active.Variable, o.Package)
+	}
 	if err := os.MkdirAll(filepath.Dir(o.Out), 0o755); err != nil {
 		return err
 	}
@@ -38,8 +43,8 @@ func Build(ctx context.Context, o BuildOptions) error {
 	if o.Race {
 		args = append(args, "-race")
 	}
-	if o.LDFlags != "" {
-		args = append(args, "-ldflags", o.LDFlags)
+	if o.Overlay != "" {
+		args = append(args, "-overlay", o.Overlay)
 	}
 	cmd := exec.CommandContext(ctx, "go", append(args, o.Package)...)
 	var output bytes.Buffer

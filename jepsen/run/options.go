@@ -8,7 +8,6 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
@@ -36,16 +35,12 @@ type Programs struct{ Node, Client string }
 // clientProgram is the package that clients are built from.
 const clientProgram = "github.com/tkcoord/tkcoord/jepsen/cmd/tkjepsen"
 
-// BuildMutant builds the programs of a run with a mutant into a directory. Nodes,
-// clients and checkers have it alike, as they would if nobody had noticed.
-func BuildMutant(ctx context.Context, dir string, name mutant.Name) (Programs, error) {
+// BuildMutants builds the programs of a run into a directory, with the overlay of the mutants. Nodes,
+// clients and checkers then have the selected mutant alike, as they would if nobody had noticed it.
+func BuildMutants(ctx context.Context, dir, overlay string) (Programs, error) {
 	p := Programs{Node: filepath.Join(dir, "tkcoord"), Client: filepath.Join(dir, "tkjepsen")}
 	for _, b := range []struct{ pkg, out string }{{host.Program, p.Node}, {clientProgram, p.Client}} {
-		err := host.Build(ctx, host.BuildOptions{
-			Package: b.pkg, Tags: []string{"mutants"}, Out: b.out,
-			LDFlags: "-X github.com/tkcoord/tkcoord/internal/mutant.active=" + string(name),
-		})
-		if err != nil {
+		if err := host.Build(ctx, host.BuildOptions{Package: b.pkg, Overlay: overlay, Out: b.out}); err != nil {
 			return p, err
 		}
 	}

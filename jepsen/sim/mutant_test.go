@@ -1,17 +1,16 @@
-//go:build mutants
-
 package sim
 
 import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/tkcoord/tkcoord/jepsen/mutant"
 )
 
-// TestMutant requires that the oracle for G8 finds the mutant of this build. Without one it fails:
-//
-//	go test -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=no-recall" ./jepsen/sim -run Mutant -v
+// TestMutant requires that the oracle for G8 finds the selected mutant.
 func TestMutant(t *testing.T) {
+	mutant.SkipUnlessSelected(t)
 	const seeds = 20
 	for seed := range uint64(seeds) {
 		if v := Run(Options{Seed: seed, Edges: 40, Span: 4 * time.Minute}).Violation; v != nil && strings.HasSuffix(v.What, "(G8)") {
@@ -19,5 +18,5 @@ func TestMutant(t *testing.T) {
 			return
 		}
 	}
-	t.Fatalf("%d seeds found no violation of G8, or this build has no mutant", seeds)
+	t.Fatalf("%d seeds found no violation of G8", seeds)
 }

@@ -20,10 +20,14 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
+// Mutant names the bug of package mutant that the test must find in the next build.
+const Mutant = "rule-everywhere"
+
 // Options configure an upgrade test.
 type Options struct {
-	Dir         string // for what the nodes write
-	This, Next  string // the two builds
+	Dir         string   // for what the nodes write
+	This, Next  string   // the two builds
+	Env         []string // added to the environment of the nodes
 	Out         io.Writer
 	StepTimeout time.Duration // for one node to be replaced and ready again
 }
@@ -54,7 +58,7 @@ func underLoad(ctx context.Context, o Options, delay time.Duration, way func(*ru
 	}
 	cfg := host.DefaultConfig()
 	cfg.Dir, cfg.RunID, cfg.Binary, cfg.Policies = o.Dir, host.NewRunID(), o.This, file
-	cfg.Log, cfg.Regions, cfg.NoFaultHooks = slog.New(slog.DiscardHandler), regions, true
+	cfg.Log, cfg.Regions, cfg.NoFaultHooks, cfg.Env = slog.New(slog.DiscardHandler), regions, true, o.Env
 	// Snapshots are taken all the time, so that each build starts from those of the
 	// other.
 	cfg.Flags = []string{

@@ -10,7 +10,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/catalog"
@@ -150,7 +149,7 @@ func (c *Call) wrapCommand(cmd fsm.Command, storesDenial bool) (fsm.Command, err
 // The key is scoped to the method, the caller and the policy. Only a hash of these four values
 // enters the log. storesDenial is decide.Once.StoresDenial.
 func (c *Call) makeIdempotent(cmd fsm.Command, storesDenial bool) fsm.Command {
-	if c.idempotencyKey == "" || mutant.Active(mutant.KeyIgnored) {
+	if c.idempotencyKey == "" {
 		return cmd
 	}
 	return &fsm.Idempotent{Key: c.scopedKey(), Command: cmd, StoresDenial: storesDenial}

@@ -8,8 +8,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/callstream"
-	"github.com/tkcoord/tkcoord/internal/mutant"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/decide"
@@ -65,9 +63,6 @@ func (r *Router) dispatchUntilDecided(ctx context.Context, c *Call) (err error) 
 // dispatchOnce makes one attempt to execute c at the current leader, which may be this node.
 // leaderChanged is closed when the leader changes.
 func (r *Router) dispatchOnce(ctx context.Context, c *Call, leaderChanged <-chan struct{}) error {
-	if mutant.Active(mutant.LocalRead) && isPeek(c) {
-		return c.Request.read(r)
-	}
 	l, ok := r.node.Leader()
 	switch {
 	case ok && l.ID == r.node.ID():
@@ -75,16 +70,8 @@ func (r *Router) dispatchOnce(ctx context.Context, c *Call, leaderChanged <-chan
 		return c.err
 	case !ok || l.Address == "":
 		return r.explainLeaderless()
-	case mutant.Active(mutant.CheckTwice):
-		return r.forwardTwice(ctx, l.Address, c, leaderChanged)
 	}
 	return r.forwardToLeader(ctx, l.Address, c, leaderChanged)
-}
-
-// isPeek reports whether c is a charge that only tests a cost of 1.
-func isPeek(c *Call) bool {
-	charge, ok := c.Request.Value().(*fsm.Charge)
-	return ok && charge.Operation == policy.Peek
 }
 
 // dispatchAllOnce is like dispatchOnce for independent, repeatable calls, which usually share one log
@@ -155,18 +142,6 @@ func (r *Router) awaitReply(ctx context.Context, c *Call, pending *callstream.Ca
 	}
 	r.floods.noteDenials(c, r.catalog.Current())
 	return nil
-}
-
-// forwardTwice is the deliberate bug mutant.CheckTwice. It forwards a call again if the leader does
-// not respond quickly, even if the call is not repeatable.
-func (r *Router) forwardTwice(ctx context.Context, address string, c *Call, leaderChanged <-chan struct{}) error {
-	short, cancel := context.WithTimeout(ctx, 2*retryDelay)
-	defer cancel()
-	err := r.forwardToLeader(short, address, c, leaderChanged)
-	if errors.Is(err, transport.ErrOutcomeUnknown) && ctx.Err() == nil {
-		return r.forwardToLeader(ctx, address, c, leaderChanged)
-	}
-	return err
 }
 
 // canRetry reports whether a call that failed with err may be attempted again.

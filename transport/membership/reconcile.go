@@ -5,7 +5,6 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/transport/gossip"
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
@@ -121,7 +120,7 @@ func (v clusterView) mayJoin(p gossip.Peer) bool {
 func (v clusterView) planJoin(p gossip.Peer) (serverChange, string) {
 	s := raft.Server{Suffrage: raft.Nonvoter, ID: raft.ServerID(p.ID), Address: raft.ServerAddress(p.RaftAddress)}
 	other, taken := v.serverAt(s.Address)
-	if duplicate, ok := v.duplicateName(p); ok && !mutant.Active(mutant.DuplicateJoins) {
+	if duplicate, ok := v.duplicateName(p); ok {
 		return serverChange{}, fmt.Sprintf("node %s is not added: %s is in the cluster and runs at %s: give one of them another --node-id",
 			s.ID, duplicate.ID, duplicate.Address)
 	}

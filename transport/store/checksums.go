@@ -13,7 +13,6 @@ import (
 	"sync/atomic"
 
 	"github.com/hashicorp/raft"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -98,7 +97,7 @@ func (s checksummedLog) GetLog(index uint64, out *raft.Log) error {
 	if len(extensions) > 0 {
 		l.Extensions = extensions
 	}
-	if intact := ok && l.Index == index && sum == entryChecksum(&l); !intact && !mutant.Active(mutant.RecordUnchecked) {
+	if !ok || l.Index != index || sum != entryChecksum(&l) {
 		return &DamagedEntryError{index, errChecksum}
 	}
 	*out = l

@@ -8,8 +8,6 @@ import (
 
 	"github.com/hashicorp/raft-wal/segment"
 	"github.com/hashicorp/raft-wal/types"
-
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A segmentFiler opens the segments of raft-wal. It handles two cases in which raft-wal's own filer
@@ -191,8 +189,5 @@ func (f *segmentFile) fillStep() error {
 // Sync makes the content and the size of the file durable.
 func (f *segmentFile) Sync() error {
 	f.syncs.add(1)
-	if mutant.Active(mutant.NoSync) && f.syncs.count.Load()%100 != 0 {
-		return nil // a log that is never synced would be lost as a whole, and leave no cluster to judge
-	}
 	return syncData(f.File)
 }

@@ -144,7 +144,7 @@ func (s segmentList) verifyFiles(dir string) error {
 		return fmt.Errorf("list the segments in %s: %w", dir, err)
 	}
 	for id := range files {
-		if id >= state.NextSegmentID && !watermarkIgnored() {
+		if id >= state.NextSegmentID {
 			return errLostValues(s.values)
 		}
 	}

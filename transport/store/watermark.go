@@ -11,8 +11,6 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
-
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A watermark records how far a node's writes have reached. Checksums cannot do that: both backends
@@ -97,9 +95,6 @@ func openWatermarkedValues(store raft.StableStore, path string) (*watermarkedVal
 		return nil, errors.Join(err, file.Close())
 	}
 	mark, copied := decodeWatermark(values.all()[watermarkKey]), decodeWatermark(text)
-	if watermarkIgnored() {
-		mark.index, copied = 0, watermark{}
-	}
 	if copied.writes > mark.writes {
 		return nil, errors.Join(errLostValues(values), file.Close())
 	}
@@ -108,10 +103,6 @@ func openWatermarkedValues(store raft.StableStore, path string) (*watermarkedVal
 		v.current.index = max(mark.index, copied.index)
 	}
 	return v, nil
-}
-
-func watermarkIgnored() bool {
-	return mutant.Active(mutant.WatermarkIgnored) || mutant.Active(mutant.NoSync)
 }
 
 // errLostValues returns the error for a bbolt file that is older than the files beside it.

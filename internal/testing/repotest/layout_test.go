@@ -127,7 +127,7 @@ var mayImport = map[string]string{
 }
 
 // everywhere lists the leaf packages that every directory may import.
-var everywhere = []string{"internal/bound", "internal/mutant"}
+var everywhere = []string{"internal/bound"}
 
 // corePackages must be deterministic: they use no clock, I/O, randomness or concurrency.
 var corePackages = strings.Fields(domain + " internal/forecast fsm internal/bound internal/deadline")
@@ -292,6 +292,20 @@ func TestProductImportsNoTestHelper(t *testing.T) {
 			if name, _ := strconv.Unquote(spec.Path.Value); inTree(name, module+"/"+helpers) {
 				t.Errorf("%s is part of the product, but imports the test helper %s", file.path, name)
 			}
+		}
+	}
+}
+
+// TestProductKnowsNoMutants checks that no code or comment outside the suites mentions the deliberate
+// bugs, which jepsen/mutant inserts into a build.
+func TestProductKnowsNoMutants(t *testing.T) {
+	mention := regexp.MustCompile(`(?i)mutant|deliberate bug`)
+	for _, file := range sourceFiles(t) {
+		if inTree(file.path, "jepsen") || inTree(file.path, "internal/testing/repotest") {
+			continue
+		}
+		if word := mention.FindString(file.text); word != "" {
+			t.Errorf("%s contains %q, but such code belongs in jepsen/mutant", file.path, word)
 		}
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"text/tabwriter"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/jepsen/mutant"
 	"github.com/tkcoord/tkcoord/jepsen/nemesis"
 	"github.com/tkcoord/tkcoord/jepsen/run"
 	"github.com/tkcoord/tkcoord/jepsen/traffic"
@@ -28,7 +29,8 @@ hits the root, and with region- before its name it hits one region.`,
 				fmt.Fprintf(t, "scenario\t%s\t%s with %s\n", s.Name, s.Workload, strings.Join(s.Nemeses, ", "))
 			}
 			for _, p := range run.Mutants() {
-				fmt.Fprintf(t, "mutant\t%s\t%s\n", p.Name, p.About)
+				bug, _ := mutant.Find(p.Name)
+				fmt.Fprintf(t, "mutant\t%s\t%s\n", p.Name, bug.About)
 			}
 			for _, n := range append(nemesis.All(), nemesis.OverRegions()...) {
 				fmt.Fprintf(t, "nemesis\t%s\t%s", n.Name, n.Description)

@@ -44,7 +44,7 @@ func exitCode(err error) int {
 func commands() []*cobra.Command {
 	return []*cobra.Command{
 		newRunCommand(), newCheckCommand(), newMutantsCommand(), newUpgradeCommand(), newOverloadCommand(), newRegionsCommand(),
-		newDoctorCommand(), newListCommand(), newEdgeCommand(),
+		newOverlayCommand(), newDoctorCommand(), newListCommand(), newEdgeCommand(),
 	}
 }
 

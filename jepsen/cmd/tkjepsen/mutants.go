@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/host"
+	"github.com/tkcoord/tkcoord/jepsen/mutant"
 	"github.com/tkcoord/tkcoord/jepsen/report"
 	"github.com/tkcoord/tkcoord/jepsen/run"
 )
@@ -24,6 +25,7 @@ import (
 type mutantsFlags struct {
 	out     string
 	verbose bool
+	models  bool
 }
 
 func newMutantsCommand() *cobra.Command {
@@ -31,24 +33,30 @@ func newMutantsCommand() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "mutants [NAME...]",
 		Short: "Build tkcoord with deliberate bugs, and check that the suite catches them",
-		Long: `Mutants builds tkcoord and the suite with one deliberate bug (a mutant) at a time, and
-runs the scenario that must catch it. A mutant that is not caught shows a gap in the
-suite, and the command then exits with status 1.
+		Long: `Mutants builds tkcoord and the suite with deliberate bugs (mutants). It switches on
+one at a time, and runs the scenario that must catch it. A mutant that is not caught
+shows a gap in the suite, and the command then exits with status 1.
 
-Without arguments it runs all mutants.`,
+With --models it tests the model checkers and simulations instead of the fault suite.
+Without arguments it runs all mutants that the suites must catch.`,
 		RunE: func(cmd *cobra.Command, names []string) error {
+			if f.models {
+				mutants, err := chooseModelMutants(names)
+				if err != nil {
+					return err
+				}
+				return f.runModels(cmd.Context(), cmd.OutOrStdout(), mutants)
+			}
 			mutants, err := chooseMutants(names)
 			if err != nil {
 				return err
-			}
-			if why := host.MissingCapability(cmd.Context(), host.CanBuild); why != "" {
-				return fmt.Errorf("all mutants are skipped, because they are built from the source: %s", why)
 			}
 			return f.run(cmd.Context(), cmd.OutOrStdout(), mutants)
 		},
 	}
 	c.Flags().StringVar(&f.out, "out", "", "`directory` for builds and runs (default: a new temporary one)")
 	c.Flags().BoolVarP(&f.verbose, "verbose", "v", false, "show what the runs say")
+	c.Flags().BoolVar(&f.models, "models", false, "run the mutants of the model checkers and simulations")
 	return c
 }
 
@@ -60,7 +68,7 @@ func chooseMutants(names []string) ([]run.Mutant, error) {
 	}
 	var chosen []run.Mutant
 	for _, name := range names {
-		i := slices.IndexFunc(all, func(p run.Mutant) bool { return string(p.Name) == name })
+		i := slices.IndexFunc(all, func(p run.Mutant) bool { return p.Name == name })
 		if i < 0 {
 			return nil, fmt.Errorf("unknown mutant %q; see tkjepsen list", name)
 		}
@@ -73,12 +81,30 @@ func chooseMutants(names []string) ([]run.Mutant, error) {
 // fault happens at the right moment.
 const maxMutantRuns = 3
 
-func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Mutant) (err error) {
+// writeOverlay makes f.out an absolute path, writes the overlay with all mutants below it, and returns the overlay's file.
+func (f *mutantsFlags) writeOverlay(ctx context.Context) (overlay string, err error) {
+	if why := host.MissingCapability(ctx, host.CanBuild); why != "" {
+		return "", fmt.Errorf("all mutants are skipped, because they are built from the source: %s", why)
+	}
 	if f.out == "" {
 		f.out, err = os.MkdirTemp("", "tkjepsen-mutants-")
-		if err != nil {
-			return err
-		}
+	} else {
+		f.out, err = filepath.Abs(f.out)
+	}
+	if err != nil {
+		return "", err
+	}
+	return mutant.WriteOverlay(ctx, filepath.Join(f.out, "overlay"), mutant.Bugs()...)
+}
+
+func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Mutant) error {
+	overlay, err := f.writeOverlay(ctx)
+	if err != nil {
+		return err
+	}
+	programs, err := run.BuildMutants(ctx, filepath.Join(f.out, "bin"), overlay)
+	if err != nil {
+		return err
 	}
 	missed := 0
 	for _, p := range mutants {
@@ -90,8 +116,9 @@ func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Mut
 			continue
 		}
 		began := time.Now()
-		fmt.Fprintf(out, "%-14s %s\n", p.Name, p.About)
-		res, err := runUntilCaught(out, p, func(p run.Mutant) (report.Result, error) { return f.runMutant(ctx, out, p) })
+		bug, _ := mutant.Find(p.Name)
+		fmt.Fprintf(out, "%-14s %s\n", p.Name, bug.About)
+		res, err := runUntilCaught(out, p, func(p run.Mutant) (report.Result, error) { return f.runMutant(ctx, out, programs, p) })
 		if err != nil {
 			return fmt.Errorf("%s: %w", p.Name, err)
 		}
@@ -134,16 +161,16 @@ func runUntilCaught(out io.Writer, p run.Mutant, runOnce func(run.Mutant) (repor
 	}
 }
 
-// runMutant builds the programs with the mutant and runs its scenario.
-func (f *mutantsFlags) runMutant(ctx context.Context, out io.Writer, p run.Mutant) (report.Result, error) {
-	dir := filepath.Join(f.out, string(p.Name))
-	programs, err := run.BuildMutant(ctx, filepath.Join(dir, "bin"), p.Name)
-	if err != nil {
+// runMutant runs the scenario of a mutant, with the mutant selected in all programs.
+func (f *mutantsFlags) runMutant(ctx context.Context, out io.Writer, programs run.Programs, p run.Mutant) (report.Result, error) {
+	dir := filepath.Join(f.out, p.Name)
+	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return report.Result{}, err
 	}
 	s := p.Scenario
-	args := append(s.Flags(), "--name", s.Name, "--tkcoord", programs.Node, "--mutant", string(p.Name), "--out", dir)
+	args := append(s.Flags(), "--name", s.Name, "--tkcoord", programs.Node, "--out", dir)
 	cmd := exec.CommandContext(ctx, programs.Client, append([]string{"run"}, args...)...)
+	cmd.Env = append(os.Environ(), mutant.Setting(p.Name))
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
 	log, err := os.Create(filepath.Join(dir, s.Name+".log"))
 	if err != nil {

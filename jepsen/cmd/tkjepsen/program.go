@@ -17,12 +17,16 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/tkcoord/tkcoord/jepsen/host"
+	"github.com/tkcoord/tkcoord/jepsen/mutant/active"
 	"github.com/tkcoord/tkcoord/jepsen/run"
 )
 
 // release is the version of a released tkjepsen, which deploy/release sets through the linker. It is
 // empty in other builds.
 var release string
+
+// suiteModule is the module of tkjepsen.
+const suiteModule = "github.com/tkcoord/tkcoord/jepsen"
 
 // A program is the tkcoord executable under test. The zero value stands for one that has yet to be
 // built from the checkout in the working directory, with its fault hooks.
@@ -70,12 +74,18 @@ func readProgram(path string) (program, error) {
 	if err != nil {
 		return program{}, fmt.Errorf("read tkcoord: %w", err)
 	}
-	return newProgram(path, info)
+	return newProgram(path, info, active.Name)
 }
 
-func newProgram(path string, info *debug.BuildInfo) (program, error) {
+// newProgram fails if mutantName is not empty, and the program has no mutants.
+func newProgram(path string, info *debug.BuildInfo, mutantName string) (program, error) {
 	if info.Path != host.Program {
 		return program{}, fmt.Errorf("%s is not tkcoord, but %s", path, info.Path)
+	}
+	// Only the switches of the mutants make the product depend on this module.
+	hasMutants := slices.ContainsFunc(info.Deps, func(m *debug.Module) bool { return m.Path == suiteModule })
+	if mutantName != "" && !hasMutants {
+		return program{}, fmt.Errorf("%s is set, but %s was built without the mutants", active.Variable, path)
 	}
 	tags := strings.Split(buildSetting(info, "-tags"), ",")
 	return program{

@@ -12,17 +12,28 @@ import (
 )
 
 func TestProgramFromBuildInformation(t *testing.T) {
-	for tags, noHooks := range map[string]bool{"": true, "nofaults": true, "faults": false, "faults,mutants": false} {
+	for tags, noHooks := range map[string]bool{"": true, "nofaults": true, "faults": false, "faults,slow": false} {
 		p, err := newProgram("/bin/tkcoord", &debug.BuildInfo{
 			Path: host.Program, Main: debug.Module{Version: "v0.1.0"},
 			Settings: []debug.BuildSetting{{Key: "-tags", Value: tags}, {Key: "vcs.revision", Value: "abc"}},
-		})
+		}, "")
 		if want := (program{"/bin/tkcoord", noHooks, "0.1.0", "abc"}); err != nil || p != want {
 			t.Errorf("tags %q: got %+v, %v; want %+v", tags, p, err, want)
 		}
 		if p.checkCommit("abc") != nil || p.checkCommit("") != nil || p.checkCommit("def") == nil {
 			t.Error("only a commit that is known to differ must be refused")
 		}
+	}
+}
+
+func TestMutantNeedsAProgramWithMutants(t *testing.T) {
+	info := &debug.BuildInfo{Path: host.Program}
+	if _, err := newProgram("tkcoord", info, "no-margin"); err == nil {
+		t.Error("a program without the switches is accepted")
+	}
+	info.Deps = []*debug.Module{{Path: suiteModule}}
+	if _, err := newProgram("tkcoord", info, "no-margin"); err != nil {
+		t.Error(err)
 	}
 }
 

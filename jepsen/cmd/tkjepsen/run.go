@@ -15,6 +15,8 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/host"
+	"github.com/tkcoord/tkcoord/jepsen/mutant"
+	"github.com/tkcoord/tkcoord/jepsen/mutant/active"
 	"github.com/tkcoord/tkcoord/jepsen/report"
 	"github.com/tkcoord/tkcoord/jepsen/run"
 )
@@ -26,11 +28,10 @@ type runFlags struct {
 	// only and except select among the standard scenarios, by name.
 	only, except []string
 	// parallel is the number of standard scenarios that run at once.
-	parallel   int
-	out        string
-	tkcoord    string
-	mutantName string
-	keep       bool
+	parallel int
+	out      string
+	tkcoord  string
+	keep     bool
 	// program is the executable that the flag tkcoord selects.
 	program program
 }
@@ -89,9 +90,7 @@ done or the only scenario was skipped.`,
 	c.Flags().StringVar(&f.out, "out", "", "`directory` for runs (default: a new temporary one)")
 	c.Flags().BoolVar(&f.keep, "keep", false, "keep the nodes' data also if the run passes")
 	registerProgramFlag(c.Flags(), &f.tkcoord)
-	c.Flags().StringVar(&f.mutantName, "mutant", "", "`name` of the mutant that the programs are built with")
 	c.Flags().StringVar(&s.Name, "name", "", "`name` of the run and its directory")
-	_ = c.Flags().MarkHidden("mutant") // fails only for a flag that is not defined
 	return c
 }
 
@@ -300,10 +299,13 @@ func (f *runFlags) options(ctx context.Context, out io.Writer) (run.Options, err
 	} else if f.tkcoord != "" {
 		command += " --tkcoord " + f.program.path
 	}
+	if active.Name != "" {
+		command = mutant.Setting(active.Name) + " " + self + " run --tkcoord " + f.program.path
+	}
 	p, err := f.program.prepare(ctx, out, f.out, f.scenario.Race)
 	return run.Options{
 		Node: p.path, NoFaultHooks: p.noHooks, Client: self, Version: p.version, Command: command,
-		Mutant: f.mutantName, KeepData: f.keep,
+		Mutant: active.Name, KeepData: f.keep,
 	}, err
 }
 

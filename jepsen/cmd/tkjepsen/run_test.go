@@ -32,6 +32,8 @@ func TestRunRefuses(t *testing.T) {
 		"run --ci --only crash,nothing", "run --ci --except nothing", "run --ci --only crash --except crash", "run --ci --parallel 0",
 		"run --ci --only=", "run --only crash", "run --except crash", "run --parallel 2",
 		"mutants nothing",
+		"mutants --models nothing",
+		"mutants --models nosync",
 	} {
 		if out, err := execute(t, line); exitCode(err) != 2 {
 			t.Errorf("%s: %v\n%s", line, err, out)

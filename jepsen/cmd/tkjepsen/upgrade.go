@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/jepsen/host"
+	"github.com/tkcoord/tkcoord/jepsen/mutant"
 	"github.com/tkcoord/tkcoord/jepsen/upgrade"
 )
 
@@ -45,6 +45,7 @@ exceeded and nothing forgotten. Then it upgrades a root, and after it a region.`
 		"build the next version as a mutant that the test must catch: it applies a changed rule to older entries too")
 	c.Flags().StringVar(&this, "this", "", "`program` to begin with, instead of one that is built")
 	c.Flags().StringVar(&next, "next", "", "`program` to upgrade to, likewise; its newest log format must be one above")
+	c.MarkFlagsMutuallyExclusive("mutant", "next")
 	return c
 }
 
@@ -58,8 +59,12 @@ func runUpgrade(cmd *cobra.Command, dir, this, next string, withMutant bool) err
 	}
 	build := host.BuildOptions{Package: host.Program, Tags: []string{"nextformat"}, Out: o.Next}
 	if withMutant {
-		build.Tags = append(build.Tags, "mutants")
-		build.LDFlags = "-X github.com/tkcoord/tkcoord/internal/mutant.active=" + string(fsm.RuleEverywhere)
+		bug, _ := mutant.Find(upgrade.Mutant)
+		overlay, err := mutant.WriteOverlay(cmd.Context(), filepath.Join(dir, "overlay"), bug)
+		if err != nil {
+			return err
+		}
+		build.Overlay, o.Env = overlay, []string{mutant.Setting(bug.Name)}
 	}
 	if this != "" {
 		o.This = this

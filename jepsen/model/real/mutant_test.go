@@ -1,18 +1,16 @@
-//go:build mutants
-
 package real
 
 import (
 	"maps"
 	"slices"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/jepsen/mutant"
 )
 
-// TestMutant requires that a small world of pending units, recalls or keys refutes the mutant of this build.
-// Without one it fails:
-//
-//	go test -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=no-recall" ./jepsen/model/real -run Mutant -v
+// TestMutant requires that a small world of pending units, recalls or keys refutes the selected mutant.
 func TestMutant(t *testing.T) {
+	mutant.SkipUnlessSelected(t)
 	w := Recalls()
 	w.Leaders, w.Any = 1, 0
 	worlds := keyWorlds()
@@ -27,5 +25,5 @@ func TestMutant(t *testing.T) {
 			return
 		}
 	}
-	t.Fatal("found nothing, or this build has no mutant")
+	t.Fatal("found nothing")
 }

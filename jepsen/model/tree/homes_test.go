@@ -8,7 +8,6 @@ import (
 	"testing"
 	"unsafe"
 
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
@@ -19,7 +18,7 @@ var homeWalks = flag.Int("home-walks", 30, "random runs of TestHomeWalks")
 type homeWorld struct {
 	name    string
 	world   *World
-	refutes []mutant.Name
+	refutes []string
 }
 
 func homeWorlds() []homeWorld {
@@ -36,40 +35,40 @@ func homeWorlds() []homeWorld {
 		}
 		return w
 	}
-	type mutants = []mutant.Name
+	type mutants = []string
 	return []homeWorld{
 		{"halves", world(fixed, Budget{Requests: 2, Checks: 2, Outages: 1}),
-			mutants{mutant.NotDoubled, mutant.MergeForgetsRoot}},
-		{"gcra", world(gcra, Budget{Ticks: 1, Requests: 1, Checks: 2, Returns: 1}, high), mutants{mutant.MergeUncapped}},
+			mutants{"not-doubled", "merge-forgets-root"}},
+		{"gcra", world(gcra, Budget{Ticks: 1, Requests: 1, Checks: 2, Returns: 1}, high), mutants{"merge-uncapped"}},
 		{"log", world(log, Budget{Ticks: 1, Requests: 1, Checks: 2, Returns: 1}, high, short), nil},
-		{"leaky", world(strategy.Leaky, Budget{Checks: 3}), mutants{mutant.LeakyDelegated}},
+		{"leaky", world(strategy.Leaky, Budget{Checks: 3}), mutants{"leaky-delegated"}},
 		{
 			"late-return", world(fixed, Budget{Requests: 2, Checks: 1, Returns: 1}, slow),
-			mutants{mutant.EarlierReturn, mutant.ReturnUnlogged},
+			mutants{"earlier-return", "return-unlogged"},
 		},
-		{"late-delegation", world(fixed, Budget{Requests: 2, Checks: 1, Returns: 1}, slow, atRoot), mutants{mutant.LateDelegation}},
+		{"late-delegation", world(fixed, Budget{Requests: 2, Checks: 1, Returns: 1}, slow, atRoot), mutants{"late-delegation"}},
 		{"elections", world(fixed, Budget{Ticks: 2, Requests: 1, Checks: 1, Returns: 1, RootElections: 1}, short),
-			mutants{mutant.ReturnFromFuture}},
+			mutants{"return-from-future"}},
 		{
 			"steps", world(gcra, Budget{Requests: 1, Checks: 1, Returns: 1, Elections: 1, Steps: 1, RootSteps: 1}),
-			mutants{mutant.HomeOwnClock},
+			mutants{"home-own-clock"},
 		},
-		{"retries", world(fixed, Budget{Requests: 3, Attempts: 3, Returns: 1}, atRoot), mutants{mutant.ForwardUnlogged}},
-		{"debits", world(fixed, Budget{Requests: 2, Checks: 1, Debits: 2}), mutants{mutant.HalfCrossed}},
-		{"top-ups", world(fixed, Budget{Requests: 2, Checks: 2, Adjustments: 1}), mutants{mutant.TopUpReplaced}},
-		{"leases", world(fixed, Budget{Requests: 2, Checks: 1, Leases: 1}, atRoot), mutants{mutant.DelegatedLeased}},
+		{"retries", world(fixed, Budget{Requests: 3, Attempts: 3, Returns: 1}, atRoot), mutants{"forward-unlogged"}},
+		{"debits", world(fixed, Budget{Requests: 2, Checks: 1, Debits: 2}), mutants{"half-crossed"}},
+		{"top-ups", world(fixed, Budget{Requests: 2, Checks: 2, Adjustments: 1}), mutants{"top-up-replaced"}},
+		{"leases", world(fixed, Budget{Requests: 2, Checks: 1, Leases: 1}, atRoot), mutants{"delegated-leased"}},
 		{"gcra-leases", world(gcra, Budget{Requests: 2, Checks: 1, Leases: 1}, atRoot), nil},
 		{"reports", world(fixed, Budget{Ticks: 2, Requests: 2, Checks: 1}, long), nil},
 		{"lowered", world(fixed, Budget{Ticks: 1, Requests: 1, Checks: 1, LimitChanges: 1}, high, short), nil},
 		{"key-limit", world(gcra, Budget{Requests: 2, Checks: 2, KeyChanges: 1}), nil},
 		{"redefined", world(fixed, Budget{Requests: 2, Checks: 1, Redefinitions: 1}, atRoot),
-			mutants{mutant.InstalledEarly, mutant.DelegationDropped}},
+			mutants{"installed-early", "delegation-dropped"}},
 		{"destroyed", world(fixed, Budget{Ticks: 1, Checks: 1, LimitChanges: 1, Destructions: 1}),
-			mutants{mutant.CeilingIgnored, mutant.LostHalfFree}},
-		{"recovered-home", world(fixed, Budget{Requests: 3, Checks: 1, Restores: 1}), mutants{mutant.LostHomeTrusted}},
+			mutants{"ceiling-ignored", "lost-half-free"}},
+		{"recovered-home", world(fixed, Budget{Requests: 3, Checks: 1, Restores: 1}), mutants{"lost-home-trusted"}},
 		{
 			"recovered-root", world(fixed, Budget{Ticks: 2, Requests: 1, Checks: 1, RootRestores: 1}, short),
-			mutants{mutant.HoldIgnoresHomes},
+			mutants{"hold-ignores-homes"},
 		},
 	}
 }

@@ -1,5 +1,3 @@
-//go:build mutants
-
 package tree
 
 import (
@@ -7,18 +5,17 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/mutant"
+	"github.com/tkcoord/tkcoord/jepsen/mutant"
+	"github.com/tkcoord/tkcoord/jepsen/mutant/active"
 )
 
-// TestMutant requires that the mutant of this build is refuted by the world of TestHomes that names it, or else by one of the
-// worlds of TestKeys. Without a mutant it fails:
-//
-//	go test -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=keys-unrecovered" \
-//		./jepsen/model/tree -run Mutant -v
+// TestMutant requires that the selected mutant is refuted by the world of TestHomes that names it, or else by
+// one of the worlds of TestKeys.
 func TestMutant(t *testing.T) {
+	mutant.SkipUnlessSelected(t)
 	worlds := slices.Collect(maps.Values(keyWorlds()))
 	for _, h := range homeWorlds() {
-		if slices.ContainsFunc(h.refutes, mutant.Active) {
+		if slices.Contains(h.refutes, active.Name) {
 			worlds = []*World{h.world}
 		}
 	}
@@ -28,5 +25,16 @@ func TestMutant(t *testing.T) {
 			return
 		}
 	}
-	t.Fatal("found nothing, or this build has no mutant")
+	t.Fatal("found nothing")
+}
+
+// TestWorldsNameTheirMutants checks that TestMutant is run with each mutant that a world must refute.
+func TestWorldsNameTheirMutants(t *testing.T) {
+	for _, h := range homeWorlds() {
+		for _, name := range h.refutes {
+			if bug, _ := mutant.Find(name); !slices.Contains(bug.Models, "jepsen/model/tree") {
+				t.Errorf("the world %s must refute %s, but no such bug lists this model", h.name, name)
+			}
+		}
+	}
 }

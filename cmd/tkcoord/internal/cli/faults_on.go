@@ -13,7 +13,6 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/tkcoord/tkcoord/internal/faulthook"
-	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/transport"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
@@ -81,9 +80,7 @@ func injectFaults(o *serveOptions, n *transport.NodeConfig) error {
 	n.Clocks = transport.Clocks{Monotonic: s.Monotonic, Wall: s.Wall}
 	n.Delay = s.Delay
 	n.OpenDisk = func(c store.Config) (store.Disk, error) {
-		if !mutant.Active(mutant.NoSync) { // a node would notice an unsynced segment that is full, and not start
-			c.SegmentSize = cmp.Or(o.segmentSize, c.SegmentSize)
-		}
+		c.SegmentSize = cmp.Or(o.segmentSize, c.SegmentSize)
 		d, err := store.OpenFiles(c)
 		if err == nil {
 			d.Log = fullDisk{d.Log, s.Full}

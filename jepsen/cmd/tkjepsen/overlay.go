@@ -1,0 +1,28 @@
+package main
+
+import (
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	"github.com/tkcoord/tkcoord/jepsen/mutant"
+)
+
+func newOverlayCommand() *cobra.Command {
+	return &cobra.Command{
+		Use:   "overlay DIR",
+		Short: "Write the source files with all mutants, for builds and tests of your own",
+		Long: `Overlay writes the source files that the mutants edit to DIR, and prints the file
+to give to the flag -overlay of the go command. In a program that is built with it,
+the environment variable TK_MUTANT selects a mutant by its name.`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			overlay, err := mutant.WriteOverlay(cmd.Context(), args[0], mutant.Bugs()...)
+			if err != nil {
+				return err
+			}
+			_, err = fmt.Fprintln(cmd.OutOrStdout(), overlay)
+			return err
+		},
+	}
+}

@@ -1,0 +1,10 @@
+about: forgets the usage of a holder that leaves a ledger
+models: [jepsen/model/real]
+edits:
+  - package: escrow
+    declaration: Ledger.Remove
+    after: l.outlook.expected -= a.expected
+    code: |
+      if BUG {
+          l.outstanding, l.used = l.outstanding-a.Used, l.used-a.Used
+      }
