@@ -60,8 +60,6 @@ const (
 	KindReopen Kind = 105
 
 	KindRenewTickets Kind = 110
-
-	KindUpgradeProbe Kind = 255 // only for upgrade tests
 )
 
 // A Command is one operation on the state machine. A log entry holds a batch of commands. Each
@@ -138,7 +136,6 @@ var machineCommands = []commandSpec{
 	recoverCommand,
 	reopenCommand,
 	sweepCommand,
-	upgradeProbeCommand,
 }
 
 // Validate reports the first field that is out of range.

@@ -81,9 +81,8 @@
 //
 // journal.go derives the lines of the journal, which is not part of the state.
 //
-// The files modelcheck_*.go serve only the model checker, and nextformat*.go only the upgrade tests.
-// The transcripts in testdata show commands with their results, and are a good way to see an engine
-// work.
+// The files modelcheck_*.go serve only the model checker. The transcripts in testdata show
+// commands with their results, and are a good way to see an engine work.
 //
 // # Adding a kind of policy
 //

@@ -133,7 +133,7 @@ func TestEveryEntryDoesBoundedWork(t *testing.T) {
 	}
 	for _, c := range commandList {
 		// No replica applies Recover, and Bootstrap finds an empty state.
-		if !executed[c.kind] && c.kind != KindRecover && c.kind != KindBootstrap && c.kind != KindUpgradeProbe {
+		if !executed[c.kind] && c.kind != KindRecover && c.kind != KindBootstrap {
 			t.Errorf("the test does not execute the command of kind %d", c.kind)
 		}
 	}

@@ -17,12 +17,12 @@ import (
 //
 // To change the encoding or the behavior of a command, follow these rules:
 //
-//   - F1: Increase currentFormat by one, at most once per release.
+//   - F1: Increase NewestFormat by one, at most once per release.
 //   - F2: For a new command, set commandSpec.since. For a changed rule or an added field, declare a
-//     method on Format that names the change, like Format.shrinksGrants, and call it on the format
-//     of the entry that is being applied: Machine.format or reader.format. The decoder must refuse an
-//     added field or value in the older formats, because MinFormat relies on that. codec_fields.go and
-//     policy_codec.go explain how such a field is encoded.
+//     method on Format that names the change, and call it on the format of the entry that is being
+//     applied: Machine.format or reader.format. The decoder must refuse an added field or value in the
+//     older formats, because MinFormat relies on that. codec_fields.go and policy_codec.go explain how
+//     such a field is encoded.
 //   - F3: State that the new format adds must stay zero, and must not be written to snapshots,
 //     until the cluster version has reached that format.
 //
@@ -34,9 +34,9 @@ type Format uint8
 // entries and snapshots of any earlier format.
 const OldestFormat Format = 8
 
-// currentFormat is the constant to increase in a release that changes the log format. Other code
-// should use NewestFormat, which is higher in builds for upgrade tests.
-const currentFormat Format = 8
+// NewestFormat is the newest log format that this release can read. The release writes it once the
+// cluster version has reached it.
+const NewestFormat Format = 8
 
 // Errors for a log or a snapshot that this release cannot read. An error of Apply that wraps one of
 // them also wraps ErrHalt, and an error of Restore also wraps ErrSnapshot.

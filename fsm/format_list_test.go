@@ -31,7 +31,7 @@ If no release has this format yet, record it again, and review the diff:
 
 	go test ./fsm ./internal/testing/testcluster -run 'TestEncodings|TestRecordRelease' -record
 
-Otherwise the change needs a new format. Increase currentFormat, and make the decoder accept the new field or value only if
+Otherwise the change needs a new format. Increase NewestFormat, and make the decoder accept the new field or value only if
 reader.format has it. MinFormat asks the decoder, so the leader then refuses a command with that field until all replicas can read
 it. Then record the new format with the command above. See "Changing the log format" in docs/architecture.md, which also says what
 to do if you have only renamed or moved code.`
@@ -40,7 +40,7 @@ to do if you have only renamed or moved code.`
 func TestEncodingsOfEachFormat(t *testing.T) {
 	t.Parallel()
 	source := loadProgram(t)
-	for f := OldestFormat; f <= currentFormat; f++ {
+	for f := OldestFormat; f <= NewestFormat; f++ {
 		got, gated := source.describeFormat(f)
 		if mayRecord(t, f) {
 			text := listHeader(f, testenv.UnreleasedVersion(t)) + listLegend + got.String()
@@ -53,7 +53,7 @@ func TestEncodingsOfEachFormat(t *testing.T) {
 			t.Fatalf("%v\n%s", err, formatAdvice)
 		}
 		want := parseFormatList(string(text))
-		if f < currentFormat {
+		if f < NewestFormat {
 			got.dropLaterAdditions(want, gated)
 		}
 		if diff := got.diff(want); diff != "" {
@@ -81,7 +81,7 @@ const listLegend = `#
 // mayRecord reports whether the test must rewrite the files of a format. That needs -record, and a format that is new in the version
 // which the changelog calls unreleased.
 func mayRecord(t *testing.T, f Format) bool {
-	if !*recordsFormat || f != currentFormat {
+	if !*recordsFormat || f != NewestFormat {
 		return false
 	}
 	version := testenv.UnreleasedVersion(t)

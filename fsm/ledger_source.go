@@ -76,9 +76,6 @@ func (e *ledgerEngine) prepareGrant(a *locatedRequest, b *budget, resp *LeaseRes
 		e.respondWithoutGrant(resp, a.state, &a.supply, a.supply.capacity)
 		return false
 	}
-	if e.m.format.shrinksGrants() && a.want > a.need {
-		a.want-- // Only the builds of the upgrade test have this format; see nextformat.go.
-	}
 	if a.supply.draining {
 		e.settleRevoked(a, b, resp)
 		return false

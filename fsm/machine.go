@@ -110,11 +110,9 @@ type state struct {
 	// signOuts lists the latest SignOut of each caller, oldest first. Views share the slice, so it is never modified.
 	signOuts []signOut
 	// gaps says when all policies may have missed usage; see policy_gaps.go.
-	gaps usageGaps
-	// upgradeProbes counts the executed UpgradeProbe commands.
-	upgradeProbes uint64
-	alarms        []RaisedAlarm
-	policies      *cow.Table[policyState] // by name
+	gaps     usageGaps
+	alarms   []RaisedAlarm
+	policies *cow.Table[policyState] // by name
 	engines
 }
 

@@ -136,8 +136,6 @@ const (
 	tagHeadRecoveredGeneration fieldTag = 30
 	tagHeadRecoveredIndex      fieldTag = 31
 	tagHeadGaps                fieldTag = 40
-	// tagHeadUpgradeProbes exists only in nextFormat, and leaves the lower tags to real fields.
-	tagHeadUpgradeProbes fieldTag = 255
 )
 
 // appendHead appends the body of the head record, which holds all state that is not in a table.
@@ -160,5 +158,5 @@ func (s *state) appendHead(b []byte) []byte {
 	b = appendNumberField(appendReview(b, tagHeadReview, &s.review), tagHeadHoldsExtendedAt, s.holdsExtendedAt)
 	b = appendSignOuts(b, tagHeadSignOuts, s.signOuts)
 	b = appendNumberField(appendNumberField(b, tagHeadRecoveredGeneration, s.recoveredGeneration), tagHeadRecoveredIndex, s.recoveredIndex)
-	return appendNumberField(appendGaps(b, tagHeadGaps, s.gaps), tagHeadUpgradeProbes, s.upgradeProbes)
+	return appendGaps(b, tagHeadGaps, s.gaps)
 }

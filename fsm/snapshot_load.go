@@ -135,7 +135,4 @@ func (m *Machine) loadHead(r *reader) {
 	m.recoveredGeneration = r.numberField(tagHeadRecoveredGeneration, MaxGeneration)
 	m.recoveredIndex = r.numberField(tagHeadRecoveredIndex, math.MaxUint64)
 	m.gaps = r.gaps(tagHeadGaps)
-	if r.format >= nextFormat {
-		m.upgradeProbes = r.numberField(tagHeadUpgradeProbes, math.MaxUint64)
-	}
 }

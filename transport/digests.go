@@ -96,11 +96,6 @@ func (n *Node) compareDigestsPeriodically(ctx context.Context) error {
 // that node stops serving. If all nodes agree, it clears those alarms. It fails with ErrNotLeader
 // if this node is not the leader.
 func (n *Node) CompareDigests(ctx context.Context) (DigestReport, error) {
-	if fsm.HasNextFormat { // only in builds that test upgrades: use a command of the next log format
-		if _, err := n.Propose(ctx, fsm.UpgradeProbe{}); err != nil && !errors.Is(err, ErrClusterVersion) {
-			return DigestReport{}, err
-		}
-	}
 	if err := n.replica.AwaitRoomForView(ctx); err != nil {
 		return DigestReport{}, err
 	}

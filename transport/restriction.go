@@ -30,7 +30,7 @@ func necessityOf(cmd fsm.Command) necessity {
 			return essential
 		}
 	case fsm.Bootstrap, fsm.Step, fsm.Sweep, fsm.Policies, fsm.Reopen, fsm.Digest, fsm.Alarm, fsm.RaiseClusterVersion,
-		fsm.ChangeRegion, fsm.ParentLost, fsm.Mirror, fsm.SignOut, fsm.UpgradeProbe:
+		fsm.ChangeRegion, fsm.ParentLost, fsm.Mirror, fsm.SignOut:
 		return essential
 	case *fsm.Exchange, *fsm.RegionExchange, *fsm.ParentReply, fsm.ReturnCredits, *fsm.Heartbeat, *fsm.Release, fsm.ReleaseTicket,
 		*fsm.RenewTickets, *fsm.RenewPermits, *fsm.Settle:

@@ -17,11 +17,10 @@ const Program = "github.com/tkcoord/tkcoord/cmd/tkcoord"
 
 // BuildOptions configure the build of a program of this module.
 type BuildOptions struct {
-	Package string   // import path
-	Tags    []string // beside faults, without which a program has no fault hooks
-	Overlay string   // file for the flag -overlay, from package mutant
-	Race    bool     // with the race detector, which makes it several times slower
-	// NoFaults leaves out the faults tag, so that the program is built as it is released.
+	Package string // import path
+	Overlay string // file for the flag -overlay, from package mutant
+	Race    bool   // with the race detector, which makes it several times slower
+	// NoFaults leaves out the faults tag, so that the program has no fault hooks, like a release.
 	NoFaults bool
 	Out      string // file to write
 }
@@ -35,11 +34,10 @@ func Build(ctx context.Context, o BuildOptions) error {
 	if err := os.MkdirAll(filepath.Dir(o.Out), 0o755); err != nil {
 		return err
 	}
-	tags := o.Tags
+	args := []string{"build", "-o", o.Out}
 	if !o.NoFaults {
-		tags = append([]string{"faults"}, tags...)
+		args = append(args, "-tags", "faults")
 	}
-	args := []string{"build", "-tags", strings.Join(tags, ","), "-o", o.Out}
 	if o.Race {
 		args = append(args, "-race")
 	}

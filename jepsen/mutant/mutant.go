@@ -5,6 +5,8 @@
 // Every edit takes effect only if the environment variable TK_MUTANT names its bug, so one build
 // serves all mutants. "Mutants" in CONTRIBUTING.md describes the files.
 //
+// The same means give a build the artificial next log format, to which the upgrade test upgrades.
+//
 // This package is not a stable API.
 package mutant
 
@@ -28,7 +30,7 @@ import (
 // ownDir is the directory of this package, relative to the root of the repository.
 const ownDir = "jepsen/mutant"
 
-//go:embed bugs/*.yaml
+//go:embed bugs/*.yaml nextformat.yaml
 var files embed.FS
 
 // A Patch is a list of edits that belong together.
@@ -94,6 +96,9 @@ func Find(name string) (bug Patch, ok bool) {
 	}
 	return Patch{}, false
 }
+
+// NextFormat returns the patch that adds an artificial log format, for tests of upgrades.
+func NextFormat() Patch { return mustLoad("nextformat.yaml") }
 
 // mustLoad returns an embedded patch. It panics if the file is malformed.
 func mustLoad(name string) Patch {

@@ -18,7 +18,6 @@ import (
 // TestOverlayCompiles checks that every edit applies to this checkout, and type-checks the edited
 // packages. That takes a fraction of the time of a build.
 func TestOverlayCompiles(t *testing.T) {
-	patches := Bugs()
 	for _, bug := range Bugs() {
 		if bug.About == "" || !bug.hasSwitch() {
 			t.Errorf("%s needs a description, and an edit that uses BUG", bug.file)
@@ -28,17 +27,17 @@ func TestOverlayCompiles(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	edited, err := applyPatches(root, patches)
+	edited, err := applyPatches(root, append([]Patch{NextFormat()}, Bugs()...))
 	if err != nil {
 		t.Fatalf("%v\nSee \"Mutants\" in CONTRIBUTING.md for how to update an edit.", err)
 	}
 	cfg := &packages.Config{
-		Context: t.Context(), Dir: root, BuildFlags: []string{"-tags=faults"}, Overlay: map[string][]byte{},
+		Context: t.Context(), Dir: root, Tests: true, BuildFlags: []string{"-tags=faults"}, Overlay: map[string][]byte{},
 		Mode: packages.NeedName | packages.NeedImports | packages.NeedDeps | packages.NeedTypes,
 		// Other modules are checked from their source too, but the bodies of their functions do not matter.
 		ParseFile: func(fset *token.FileSet, path string, text []byte) (*ast.File, error) {
 			file, err := parser.ParseFile(fset, path, text, parser.SkipObjectResolution)
-			if err == nil && !strings.HasPrefix(path, root) {
+			if err == nil && filepath.Ext(path) == ".go" && !strings.HasPrefix(path, root) {
 				for _, d := range file.Decls {
 					if function, ok := d.(*ast.FuncDecl); ok {
 						function.Body = nil

@@ -297,9 +297,9 @@ func TestProductImportsNoTestHelper(t *testing.T) {
 }
 
 // TestProductKnowsNoMutants checks that no code or comment outside the suites mentions the deliberate
-// bugs, which jepsen/mutant inserts into a build.
+// bugs or the artificial next log format, which jepsen/mutant inserts into a build.
 func TestProductKnowsNoMutants(t *testing.T) {
-	mention := regexp.MustCompile(`(?i)mutant|deliberate bug`)
+	mention := regexp.MustCompile(`(?i)mutant|deliberate bug|nextformat`)
 	for _, file := range sourceFiles(t) {
 		if inTree(file.path, "jepsen") || inTree(file.path, "internal/testing/repotest") {
 			continue

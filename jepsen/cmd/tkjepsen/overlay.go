@@ -9,7 +9,8 @@ import (
 )
 
 func newOverlayCommand() *cobra.Command {
-	return &cobra.Command{
+	var nextFormat bool
+	c := &cobra.Command{
 		Use:   "overlay DIR",
 		Short: "Write the source files with all mutants, for builds and tests of your own",
 		Long: `Overlay writes the source files that the mutants edit to DIR, and prints the file
@@ -17,7 +18,11 @@ to give to the flag -overlay of the go command. In a program that is built with 
 the environment variable TK_MUTANT selects a mutant by its name.`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			overlay, err := mutant.WriteOverlay(cmd.Context(), args[0], mutant.Bugs()...)
+			patches := mutant.Bugs()
+			if nextFormat {
+				patches = []mutant.Patch{mutant.NextFormat()}
+			}
+			overlay, err := mutant.WriteOverlay(cmd.Context(), args[0], patches...)
 			if err != nil {
 				return err
 			}
@@ -25,4 +30,6 @@ the environment variable TK_MUTANT selects a mutant by its name.`,
 			return err
 		},
 	}
+	c.Flags().BoolVar(&nextFormat, "next-format", false, "write the made-up next log format of tkjepsen upgrade instead of the mutants")
+	return c
 }

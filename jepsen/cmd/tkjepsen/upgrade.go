@@ -57,14 +57,10 @@ func runUpgrade(cmd *cobra.Command, dir, this, next string, withMutant bool) err
 		Dir: filepath.Join(dir, "hosts"), This: filepath.Join(dir, "this"), Next: filepath.Join(dir, "next"),
 		Out: cmd.OutOrStdout(), StepTimeout: 30 * time.Second,
 	}
-	build := host.BuildOptions{Package: host.Program, Tags: []string{"nextformat"}, Out: o.Next}
+	patches := []mutant.Patch{mutant.NextFormat()}
 	if withMutant {
 		bug, _ := mutant.Find(upgrade.Mutant)
-		overlay, err := mutant.WriteOverlay(cmd.Context(), filepath.Join(dir, "overlay"), bug)
-		if err != nil {
-			return err
-		}
-		build.Overlay, o.Env = overlay, []string{mutant.Setting(bug.Name)}
+		patches, o.Env = append(patches, bug), []string{mutant.Setting(bug.Name)}
 	}
 	if this != "" {
 		o.This = this
@@ -73,10 +69,19 @@ func runUpgrade(cmd *cobra.Command, dir, this, next string, withMutant bool) err
 	}
 	if next != "" {
 		o.Next = next
-	} else if err := host.Build(cmd.Context(), build); err != nil {
+	} else if err := buildPatched(cmd.Context(), o.Next, patches); err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(cmd.Context(), upgradeTime)
 	defer cancel()
 	return upgrade.Run(ctx, o)
+}
+
+// buildPatched builds tkcoord with patches, and writes it to the file out.
+func buildPatched(ctx context.Context, out string, patches []mutant.Patch) error {
+	overlay, err := mutant.WriteOverlay(ctx, out+"-overlay", patches...)
+	if err != nil {
+		return err
+	}
+	return host.Build(ctx, host.BuildOptions{Package: host.Program, Overlay: overlay, Out: out})
 }
