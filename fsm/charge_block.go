@@ -11,11 +11,11 @@ import (
 // lowered its own limit, or if the usage is a sketch's estimate.
 func (c *charging) hasExceededLimit(x *part) bool {
 	switch p := x.policy; {
-	case x.exceedsAttempts:
+	case x.atHome == exceedsAttempts:
 		return true
 	case p.BlockFor == 0 && p.WindowOf == "": // Only beginBlocks needs the result. A window blocks keys by the blockFor of its policy.
 		return false
-	case x.Reason != strategy.ReasonLimit, x.cost == 0, x.ownLimit > 0, x.overflows:
+	case x.Reason != strategy.ReasonLimit, x.cost == 0, x.ownLimit > 0, x.room == overflows:
 		return false
 	case x.isShadow && !p.Shadow: // The block would deny the requests for which the policy is enforced.
 		return false
@@ -28,7 +28,7 @@ func (c *charging) hasExceededLimit(x *part) bool {
 // earnsBlock reports whether a decided part under a policy with blockFor must begin a block.
 func (c *charging) earnsBlock(x *part) bool {
 	// A check whose cost is too large for one window begins no block, even if it exceeds another one. Neither does an incurred cost.
-	if !x.exceeded || x.isTooLarge {
+	if x.cause != limitUsedUp {
 		return false
 	}
 	if c.asksToWait {
@@ -43,7 +43,7 @@ func (c *charging) earnsBlock(x *part) bool {
 	if !c.isAdmitted {
 		return true
 	}
-	return x.isShadow && !c.admits(func(y *part) bool { return y.passes })
+	return x.isShadow && !c.admits(func(y *part) bool { return y.passes() })
 }
 
 // beginBlocks blocks the keys that have exceeded their limits under a policy with blockFor.

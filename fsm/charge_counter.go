@@ -27,17 +27,17 @@ type counter interface {
 	// hasRecord reports whether a key already counts against maxKeys.
 	hasRecord(p *policyState, key []byte) bool
 	// test sets x.Decision to whether x.need units fit at now, with the Remaining from before the charge. It also sets
-	// x.needsRecord, x.hasLeases, and x.balance if the part is incurred. If x.isTest is true, test changes nothing, and may
+	// x.record, x.hasLeases, and x.balance if the part is incurred. If x is a test, test changes nothing, and may
 	// run concurrently with itself.
 	test(x *part, now clock.Millis)
 	// mayRecall reports whether a recall of leases could make room for a part that test has denied. It changes
-	// nothing, and may run concurrently with itself if x.isTest is true.
+	// nothing, and may run concurrently with itself if x is a test.
 	mayRecall(x *part, now clock.Millis) bool
 	// recall recalls leases if a tested part fits only with their help. It then returns what the part must wait for, and
 	// sets x.Decision to the denial for a request that cannot wait. Otherwise it returns nil.
 	recall(x *part) *Wait
 	// count adds x.cost to the count of a tested part, even beyond its limit, and updates x.Decision and x.balance.
-	// It creates a record only if x.getsRecord is true, and counts a key that overflows in the sketch if
+	// It creates a record only if x.room is getsRecord, and counts a key that overflows in the sketch if
 	// policyState.sketchesOverflow is true.
 	count(x *part)
 	// noteDenial is called for a part that test has denied, once that denial is final, unless the part is counted.
@@ -89,109 +89,6 @@ func (m *Machine) plainKey(p *policyState, key []byte) *resolvedKey {
 	return new(m.resolveKey(p, key, policy.Requested{}, m.now))
 }
 
-// A part is the working state of one count while a charge is decided. It stands for all requested parts that were merged
-// into it, or for one further window of their policy.
-type part struct {
-	policy *policyState
-	resolvedKey
-	// cost is the number of units to count, of which estimated await a settlement.
-	cost, estimated int64
-	// need is how many units must be left for the part to fit; see part.setNeed. It includes ahead, the cost of the
-	// parts that take precedence over this one in the same count.
-	need, ahead int64
-	// incurredAhead is how much of ahead was incurred. sharesCount is true if another part has the same policy and key.
-	incurredAhead int64
-	sharesCount   bool
-	// aheadInBudget is the cost of the earlier parts of other tenants, under a fair share in ModeEach.
-	aheadInBudget int64
-	ownLimit      int64 // Part.Limit
-	maxDelay      int64 // Charge.MaxDelay or Charge.Lead
-	// queued is the cost of the requests that precede this one in Machine.TestBehind. It becomes a part of ahead, except under
-	// a leaky bucket, where earlier requests postpone the turn instead of raising the need.
-	queued int64
-	// owner is the index of the part whose policy has this part as a window, and otherwise the part's own index.
-	owner int
-
-	isAlternative, isIncurred, isCrossing bool
-	// mustBeCounted is true if the part must get a record unless a sketch can count it; see charge_incurred.go.
-	mustBeCounted bool
-	// isReserved is true if the part belongs to a reservation.
-	isReserved bool
-	// isShadow is true if the part or its policy is in shadow mode.
-	isShadow bool
-	// isTest is true in ModeTest. isContractPeek is true if the test must have the numbers of ThrottleKit's Peek.
-	isTest, isContractPeek bool
-
-	// The counter sets these fields.
-
-	// Decision is the counter's own until charging.completeDecisions, so a blocked part may still be Allowed.
-	strategy.Decision
-	balance Balance
-	// needsRecord is true if the key does not count against maxKeys yet. If neverOverflows is true, the part is admitted without
-	// being counted if there is no room for its record.
-	needsRecord, neverOverflows bool
-	// hasLeases is true if holders or regions may have spent credits that the part's Remaining does not reflect.
-	hasLeases bool
-	// isPending is true if the estimate was counted as pending units.
-	isPending bool
-	// drawn is how much of the counted cost the key's balance pays. paysAfterDraw is true if the limit pays although its window has
-	// drawn before, as it does after an upgrade.
-	drawn         escrow.Credits
-	paysAfterDraw bool
-
-	// The stages set these fields.
-
-	// isOnHold is true if a recovery hold denies the part, and overflows if there is no room for its record.
-	isOnHold, overflows bool
-	// payer is the balance that pays for what the limit does not cover, or nil.
-	payer *policyState
-	// getsRecord is true if counting the part may create the key's record.
-	getsRecord bool
-	// fits is true if the part has room, and neither a hold, a block nor onMaxKeys denies it.
-	fits bool
-	// delegation is the root's record of the key if the key is at a home, except in ModeTest. returnWait is not nil if the part
-	// should wait for the key's return.
-	delegation *delegation
-	returnWait *Wait
-	// exceedsHalf is true if the key's home must leave the part to the root, because its half or its history has no room.
-	exceedsHalf bool
-	// lacksOnlyHalf is true if a home that is cut off denies the part, although the key's attempts leave room for it. exceedsAttempts
-	// is true if they leave no room, and the part must therefore begin a block. See home_attempts.go.
-	lacksOnlyHalf, exceedsAttempts bool
-	// isRecallable is true if the part does not fit, but a recall may change that.
-	isRecallable bool
-	// passes is true if the part and all of its enforced windows fit, and mayPass if they would after a recall.
-	passes, mayPass bool
-	// exceeded is true if the part does not fit because its key has used up its limit.
-	exceeded bool
-	// isTooLarge is true if the cost exceeds a whole limit. Unlike the reason of the decision, that stays so when an
-	// incurred cost is counted.
-	isTooLarge bool
-	isCounted  bool
-}
-
-// setNeed sets x.need.
-func (x *part) setNeed() { x.need = min(x.ahead+x.ownNeed(), strategy.MaxCost) }
-
-// ownNeed returns how many units the part itself needs. That is its whole cost, unless it is crossing.
-func (x *part) ownNeed() int64 {
-	if x.crosses() {
-		return 1
-	}
-	return max(1, x.cost)
-}
-
-func (x *part) isBlocked() bool { return x.limit.blockedUntil != 0 }
-
-// isDeniedByCounter reports whether the part's counter has denied it, and neither a recovery hold nor a block denies it anyway.
-func (x *part) isDeniedByCounter() bool { return !x.Allowed && !x.isOnHold && !x.isBlocked() }
-
-// isRefusedByMaxKeys reports whether the policy has no room for the part's key, and denies such keys.
-func (x *part) isRefusedByMaxKeys() bool { return x.overflows && x.policy.Overflow() == policy.Deny }
-
-// owesCost reports whether the part has an incurred cost, which is counted whatever the decision is.
-func (x *part) owesCost() bool { return x.isIncurred && x.cost > 0 && !x.isTest }
-
 // testPart tests a part at now in its counter, and applies recovery holds and blocks.
 func (m *Machine) testPart(x *part, now clock.Millis) {
 	p := x.policy
@@ -199,15 +96,15 @@ func (m *Machine) testPart(x *part, now clock.Millis) {
 	m.findPayer(x, now)
 	if x.held != nil {
 		m.homes.test(x, now)
-		x.fits = x.Allowed && !x.isBlocked()
+		x.fit = fitIf(x.Allowed && !x.isBlocked())
 		return
 	}
-	if !x.isTest {
+	if !x.isTest() {
 		x.at = m.counterOf(p).locate(p, x.key)
 	}
 	x.isOnHold = m.isKeyOnHold(p, x.key, now)
 	if x.isOnHold && !x.owesCost() {
-		if p.Kind == policy.FairShare && !x.isTest {
+		if p.Kind == policy.FairShare && !x.isTest() {
 			m.fair.activateOnHold(p, &x.resolvedKey)
 		}
 		return
@@ -219,7 +116,7 @@ func (m *Machine) testPart(x *part, now clock.Millis) {
 	}
 	x.knowsSketched = true
 	m.counterOf(p).test(x, now)
-	x.fits = x.Allowed && !x.isBlocked() && !x.isOnHold
+	x.fit = fitIf(x.Allowed && !x.isBlocked() && !x.isOnHold)
 }
 
 // isKeyOnHold reports whether a recovery hold denies the requests of a key at now. A strategy without fixed windows has
@@ -273,7 +170,7 @@ func (m *Machine) countPart(x *part) {
 		x.policy.Counters.addWithoutHolder(escrow.Credits(x.cost), 0)
 	}
 	x.isCounted = true
-	if x.overflows {
+	if x.room == overflows {
 		m.noteGap(x.policy, GapTooManyKeys, m.now)
 	}
 	if x.policy.FallbackOf != "" {
@@ -283,13 +180,13 @@ func (m *Machine) countPart(x *part) {
 
 // countIncurred counts a cost that was already spent under one limit, without a decision. The cost must be above 0.
 func (m *Machine) countIncurred(p *policyState, k *resolvedKey, cost escrow.Credits) {
-	m.countIncurredPart(part{policy: p, resolvedKey: *k, cost: int64(cost)})
+	m.countIncurredPart(partRequest{policy: p, resolvedKey: *k, cost: int64(cost)})
 }
 
-// countIncurredPart is like countIncurred for the policy, the key and the cost of x. In shadow mode, it draws on no balance.
-func (m *Machine) countIncurredPart(x part) {
-	x.isIncurred, x.mustBeCounted = true, true
-	parts := []part{x}
+// countIncurredPart is like countIncurred for the policy, the key and the cost of q. In shadow mode, it draws on no balance.
+func (m *Machine) countIncurredPart(q partRequest) {
+	q.isIncurred, q.mustBeCounted = true, true
+	parts := []part{{partRequest: q}}
 	m.testPart(&parts[0], m.now)
 	m.applyMaxKeys(parts)
 	m.countPart(&parts[0])
@@ -309,13 +206,4 @@ func allocFromSlab[T any](slab *[]T, n, minSlab int) []T {
 	d := (*slab)[:n:n]
 	*slab = (*slab)[n:]
 	return d
-}
-
-// crosses reports whether the part fits as long as one unit is left.
-func (x *part) crosses() bool {
-	if x.estimated != 0 { // An estimate must fit in full; see Part.Estimate.
-		return false
-	}
-	mayOverdraw := x.policy.Overdraft && !x.isIncurred
-	return x.isCrossing || mayOverdraw
 }

@@ -58,7 +58,7 @@ func (c *charging) joinWindows(countsRefusals bool) {
 				x.Window = x.policy.windowName()
 			}
 			owner.Decision = joinDecisions(owner.Decision, x.Decision)
-			owner.exceeded, owner.isTooLarge = owner.exceeded || x.exceeded, owner.isTooLarge || x.isTooLarge
+			owner.cause = max(owner.cause, x.cause)
 		}
 	}
 }

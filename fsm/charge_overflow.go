@@ -30,24 +30,28 @@ func (Secret) Format(f fmt.State, _ rune) { _, _ = io.WriteString(f, "[secret]")
 func (m *Machine) applyMaxKeys(parts []part) {
 	for i := range parts {
 		x := &parts[i]
-		if !x.needsRecord {
+		if x.record == needsNoRecord {
 			continue
 		}
 		added := countNewRecords(parts[:i], x)
 		var hasRoom bool
-		if x.isTest || x.cost == 0 {
+		if x.isTest() || x.cost == 0 {
 			hasRoom = m.hasRoomAfter(x.policy, x.key, added)
 		} else {
 			m.newKeys++
 			hasRoom = m.checkKeyCapacityAfter(x.policy, x.key, added) == nil
 		}
 		hasRoom = hasRoom || x.needsOwnRecord()
-		x.overflows = !hasRoom && !x.neverOverflows
-		if x.overflows && x.needsExactCount() {
-			x.fits = false
+		mayBeCounted := x.cost > 0 && (x.fits() || x.isIncurred)
+		switch {
+		case hasRoom && mayBeCounted:
+			x.room = getsRecord
+		case !hasRoom && x.record == needsRecord:
+			x.room = overflows
+			if x.needsExactCount() {
+				x.fit = doesNotFit
+			}
 		}
-		mayBeCounted := x.cost > 0 && (x.fits || x.isIncurred)
-		x.getsRecord = hasRoom && mayBeCounted
 	}
 }
 
@@ -57,10 +61,10 @@ func countNewRecords(earlier []part, x *part) (n int) {
 	hasRecordOf := func(a, b *part) bool { return a.policy.id == b.policy.id && bytes.Equal(a.key, b.key) }
 	for i := range earlier {
 		y := &earlier[i]
-		isNew := y.getsRecord && !hasRecordOf(y, x)
+		isNew := y.room == getsRecord && !hasRecordOf(y, x)
 		mayShareRecord := y.sharesCount || len(y.policy.members) > 1
 		for j := 0; isNew && mayShareRecord && j < i; j++ {
-			isNew = !earlier[j].getsRecord || !hasRecordOf(&earlier[j], y)
+			isNew = earlier[j].room != getsRecord || !hasRecordOf(&earlier[j], y)
 		}
 		if isNew && y.policy.id == x.policy.id {
 			n++
@@ -81,7 +85,9 @@ func (x *part) needsOwnRecord() bool {
 
 // needsExactCount reports whether the part is denied if its key overflows. A reservation is, whatever onMaxKeys says, because
 // nothing can be removed from a sketch.
-func (x *part) needsExactCount() bool { return x.isReserved || x.policy.Overflow() == policy.Deny }
+func (x *part) needsExactCount() bool {
+	return x.purpose == forReservation || x.policy.Overflow() == policy.Deny
+}
 
 // markOverflow marks the decision of a part whose key overflows at now, on the cluster clock. If the
 // part needs an exact count, it gets a denial until the time at which a record would have been reset,

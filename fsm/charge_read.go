@@ -159,7 +159,7 @@ func (m *Machine) forecastLimit(p *policyState, k *resolvedKey, cost int64, now 
 		}
 		return m.rates.forecast(p, k, cost, now)
 	}
-	x := part{policy: p, cost: cost}
+	x := part{partRequest: partRequest{policy: p, cost: cost}}
 	x.setNeed()
 	// Each request takes its cost, but the last one needs only x.need units.
 	return strategy.Forecast{SpendableNow: (d.Remaining + cost - x.need) / cost, NextReplenishAt: d.ResetAt, FullAt: d.ResetAt}

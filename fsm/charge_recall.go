@@ -23,7 +23,7 @@ func (c *charging) mayRecall(x *part) bool {
 
 // overruleDenial makes a part fit that its counter has denied. A part that needs a recall must not be counted.
 func (x *part) overruleDenial() {
-	x.fits, x.Allowed, x.Reason, x.RetryAfter, x.Contract.RetryAfter = true, true, strategy.ReasonNone, 0, 0
+	x.fit, x.Allowed, x.Reason, x.RetryAfter, x.Contract.RetryAfter = fitsNow, true, strategy.ReasonNone, 0, 0
 }
 
 // recallLeases recalls the leased credits that could change the outcome of the request, and returns the first wait.
@@ -34,8 +34,8 @@ func (c *charging) recallLeases() (wait *Wait) {
 	for i := range c.parts {
 		x := &c.parts[i]
 		switch {
-		case !x.isRecallable || !c.needsRoomFor(x):
-		case c.admits(func(y *part) bool { return y.mayPass || y.isShadow }):
+		case x.fit != mayFitAfterRecall || !c.needsRoomFor(x):
+		case c.admits(func(y *part) bool { return y.fitWithWindows != doesNotFit || y.isShadow }):
 			wait = cmp.Or(wait, x.returnWait, c.m.counterOf(x.policy).recall(x))
 		case x.Reason == strategy.ReasonLeasedElsewhere && x.Remaining >= x.need:
 			// The request is denied in any case, so the other parts must determine the reason and the retry time.
@@ -63,7 +63,7 @@ func (c *charging) needsRoomFor(x *part) bool {
 	for i := range c.parts {
 		y := &c.parts[i]
 		isRequestedAlternative := y.isAlternative && y.owner == i // The other parts are windows.
-		isAllowed := y.passes || y.isShadow
+		isAllowed := y.passes() || y.isShadow
 		if isRequestedAlternative && isAllowed {
 			return false
 		}

@@ -218,7 +218,7 @@ func (c *charging) decideAll(res *Result) error {
 func (c *charging) isChargeable() bool { return c.isAdmitted && !c.needsRoot }
 
 // fitsWithWindows reports whether x fits, and so do the part that owns x and all enforced windows of that part.
-func (c *charging) fitsWithWindows(x *part) bool { return x.fits && c.parts[x.owner].passes }
+func (c *charging) fitsWithWindows(x *part) bool { return x.fits() && c.parts[x.owner].passes() }
 
 // addPart appends a part for q to c.parts, and returns it.
 func (c *charging) addPart(q *requestedPart) *part {
@@ -232,13 +232,24 @@ func (c *charging) addPart(q *requestedPart) *part {
 	}
 	x.cost, x.estimated, x.ownLimit, x.maxDelay = q.cost, q.estimatedCost(), q.ownLimit, c.maxDelay
 	x.isAlternative, x.isIncurred, x.isCrossing, x.isShadow = q.isAlternative, q.isIncurred, q.isCrossing, q.isShadow
-	x.isTest, x.isContractPeek = c.mode == ModeTest, c.mode == ModeTest && c.operation == policy.Peek
-	x.isReserved = c.isReservation()
-	x.mustBeCounted, x.queued = q.mustBeCounted, q.queued
+	x.purpose, x.mustBeCounted, x.queued = c.purpose(), q.mustBeCounted, q.queued
 	if mayWait := !q.isShadow && !q.isIncurred; mayWait && c.lead > 0 {
 		x.maxDelay = c.lead
 	}
 	return x
+}
+
+// purpose returns the purpose of the charge's parts.
+func (c *charging) purpose() partPurpose {
+	switch {
+	case c.mode == ModeTest && c.operation == policy.Peek:
+		return forContractPeek
+	case c.mode == ModeTest:
+		return forTest
+	case c.isReservation():
+		return forReservation
+	}
+	return forCharge
 }
 
 // timeOf returns the time at which a part is decided.
@@ -301,16 +312,19 @@ func (c *charging) testParts() {
 	c.m.applyMaxKeys(c.parts)
 	for i := range c.parts {
 		x := &c.parts[i]
-		x.isRecallable = !x.fits && c.mayRecall(x)
-		if x.isRecallable && x.isTest {
+		switch {
+		case x.fits() || !c.mayRecall(x):
+		case x.isTest():
 			x.overruleDenial()
+		default:
+			x.fit = mayFitAfterRecall
 		}
-		x.passes, x.mayPass = x.fits, x.fits || x.isRecallable
+		x.fitWithWindows = x.fit
 		if owner := &c.parts[x.owner]; !owner.policy.isTrial(x.policy) {
-			owner.passes, owner.mayPass = owner.passes && x.passes, owner.mayPass && x.mayPass
+			owner.fitWithWindows = min(owner.fitWithWindows, x.fit)
 		}
 	}
-	c.isAdmitted = c.admits(func(x *part) bool { return x.passes || x.isShadow })
+	c.isAdmitted = c.admits(func(x *part) bool { return x.passes() || x.isShadow })
 }
 
 // testPart tests a part against its limit and, if its key is delegated, against this cluster's half.
@@ -318,12 +332,12 @@ func (c *charging) testPart(x *part) {
 	c.m.testPart(x, c.timeOf(x))
 	switch {
 	case x.held != nil:
-		fitsLimit := x.fits
+		fitsLimit := x.fits()
 		c.m.homes.applyHalf(x, c.homeNow)
 		if fitsLimit {
 			c.testAttempts(x)
 		}
-	case x.isTest:
+	case x.isTest():
 		c.m.delegations.testHalf(x, c.now)
 	default:
 		if c.asksToWait {
@@ -362,7 +376,11 @@ func (c *charging) explainDenials() {
 			x.Reason, x.RetryAfter, x.Contract.RetryAfter = strategy.ReasonLimit, max(1, x.ResetAt-int64(c.timeOf(x))), 0
 		}
 		c.m.reservations.markReserved(x, c.now)
-		x.exceeded, x.isTooLarge = c.hasExceededLimit(x), x.Reason == strategy.ReasonTooLarge
+		if x.Reason == strategy.ReasonTooLarge {
+			x.cause = costTooLarge
+		} else if c.hasExceededLimit(x) {
+			x.cause = limitUsedUp
+		}
 	}
 }
 
@@ -383,12 +401,12 @@ func (c *charging) countCosts() {
 		if x.isShadow && c.isChargeable() && !isCharged {
 			c.m.noteGap(x.policy, GapShadow, c.m.now)
 		}
-		if !x.fits {
+		if !x.fits() {
 			x.policy.Counters.refused++
 		}
-		hasEffect := x.isCounted || !x.fits // Otherwise the part fits, but is not charged.
-		if x.overflows && hasEffect {
-			x.policy.Counters.countOverflow(x.fits)
+		hasEffect := x.isCounted || !x.fits() // Otherwise the part fits, but is not charged.
+		if x.room == overflows && hasEffect {
+			x.policy.Counters.countOverflow(x.fits())
 		}
 	}
 }
@@ -398,17 +416,17 @@ func (c *charging) countCosts() {
 func (c *charging) completeDecisions() {
 	for i := range c.parts {
 		x := &c.parts[i]
-		x.RemainingIsEstimate = x.hasLeases || x.overflows
+		x.RemainingIsEstimate = x.hasLeases || x.room == overflows
 		if x.isOnHold {
 			x.denyOnHold(c.now)
-		} else if x.overflows {
+		} else if x.room == overflows {
 			x.markOverflow(c.now)
 		}
 		if x.isRefusedByMaxKeys() {
 			x.balance = Balance{}
 		}
 		c.addBalance(x)
-		x.balance.IsDropped = x.owesCost() && x.overflows && !x.policy.sketchesOverflow()
+		x.balance.IsDropped = x.owesCost() && x.room == overflows && !x.policy.sketchesOverflow()
 		if x.Reason == strategy.ReasonLimit && x.limit.expiresAt != 0 {
 			c.shortenRetry(x)
 		}

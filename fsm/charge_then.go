@@ -102,7 +102,7 @@ func (c *charging) testBalances() {
 			x.ahead = min(x.ahead+claim.drawn, strategy.MaxCost)
 			c.testPart(x)
 		}
-		if x.isIncurred || (x.fits && !x.crosses()) {
+		if x.isIncurred || (x.fits() && !x.crosses()) {
 			*total = min(*total+amount, strategy.MaxCost)
 		}
 	}
@@ -142,7 +142,7 @@ func (c *charging) testDraw(x *part, taken int64) (drawn int64) {
 	spendable := max(0, int64(f.spendable())-taken)
 	if need <= room+spendable {
 		x.overruleDenial()
-		x.fits = !x.isBlocked()
+		x.fit = fitIf(!x.isBlocked())
 		return drawn
 	}
 	if x.Reason == strategy.ReasonTooLarge && need <= x.Limit+spendable { // The next window and the balance cover the cost.
@@ -195,7 +195,7 @@ func (m *Machine) countDraw(p *policyState, key []byte, n escrow.Credits) {
 // addBalance completes the decision of a part with what its balance has left after the request.
 func (c *charging) addBalance(x *part) {
 	switch {
-	case x.mayUseBalance() && !x.overflows:
+	case x.mayUseBalance() && x.room != overflows:
 		x.Remaining = min(x.Remaining+int64(c.m.fundsOf(x.payer, x.key, c.now).spendable()), strategy.MaxCost)
 		if x.Reason == strategy.ReasonTooLarge { // No cost is too large for a balance, which can be topped up.
 			x.Reason = strategy.ReasonInsufficientBalance

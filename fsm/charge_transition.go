@@ -40,7 +40,7 @@ func (c *charging) awaitCredits(x *part) {
 		return
 	}
 	switch {
-	case x.isTest:
+	case x.isTest():
 	case x.delegation != nil:
 		x.returnWait = c.m.delegations.awaitReturn(x.delegation, x.key)
 	default:

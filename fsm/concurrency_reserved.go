@@ -50,7 +50,7 @@ func (e *concurrencyEngine) test(x *part, now clock.Millis) {
 	p, key := x.policy, string(x.key)
 	limit := e.limitInForce(p, key, e.findSharedLimit(p.guard, key), now)
 	x.Decision = strategy.Decision{Allowed: true, Limit: limit, Remaining: limit, ResetAt: int64(now)}
-	if x.isTest {
+	if x.isTest() {
 		return
 	}
 	x.Remaining = max(0, e.freePermits(p, key))

@@ -289,7 +289,7 @@ func (ops delegator) suitsHome(p *policyState, s *keyState) bool {
 // usage exactly.
 func (ops delegator) exportLimit(x *part) (l homeLimit, ok bool) {
 	m, p := ops.m, x.policy
-	isSketched := x.overflows || (x.needsRecord && x.sketched.Expires() > int64(m.now))
+	isSketched := x.room == overflows || (x.record != needsNoRecord && x.sketched.Expires() > int64(m.now))
 	isOnHold := m.now < p.ownHold().Until
 	if isSketched || isOnHold {
 		return l, false

@@ -128,7 +128,7 @@ func (x *part) denyForOtherHalf(retry, silence clock.Millis) {
 	if retry > 0 {
 		wait = min(wait, retry)
 	}
-	x.fits = false
+	x.fit = doesNotFit
 	x.Decision = strategy.Decision{
 		Reason: strategy.ReasonLeasedElsewhere, Limit: x.Limit, Remaining: x.Remaining, ResetAt: x.ResetAt, RetryAfter: int64(wait),
 	}

@@ -142,12 +142,12 @@ func (e *delegationEngine) applyHalf(x *part, needsWholeKey, hasNothingLeftAtHom
 	// deny the request by itself.
 	mayBeBlocked := x.policy.BlockFor > 0 && (!d.renews(now) || hasNothingLeftAtHome)
 	needsHome := !fits || hasLowerLimit || mayBeBlocked
-	if x.fits && needsHome {
+	if x.fits() && needsHome {
 		x.returnWait = e.awaitReturn(d, x.key)
 	}
 	e.recall(d, x.key)
 	needsOtherHalf := !fits || x.returnWait != nil
-	if x.fits && needsOtherHalf {
+	if x.fits() && needsOtherHalf {
 		x.denyForOtherHalf(retry, now-d.recalledAt)
 	}
 }
@@ -161,7 +161,7 @@ func (e *delegationEngine) testHalf(x *part, now clock.Millis) {
 	}
 	x.hasLeases = true
 	isHomeSilent := d.recalledAt != 0 && now >= d.waitUntil
-	if !x.fits || !isHomeSilent {
+	if !x.fits() || !isHomeSilent {
 		return
 	}
 	scratch := delegation{halves: slices.Clone(d.halves)}

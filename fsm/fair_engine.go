@@ -200,11 +200,11 @@ func (e *fairEngine) test(x *part, now clock.Millis) {
 	x.hasLeases = p.hasUnspentLeases() // The tenants share one budget.
 	a := e.accountOf(p, x.key)
 	if a == nil && !e.m.hasRoomAfter(p, x.key, 0) {
-		x.Decision, x.needsRecord = p.decideWithoutAccount(escrow.Credits(x.need), now), true
+		x.Decision, x.record = p.decideWithoutAccount(escrow.Credits(x.need), now), needsRecord
 		return
 	}
 	var r fair.Result
-	if x.isTest || x.isBlocked() {
+	if x.isTest() || x.isBlocked() {
 		var tenant fair.Account
 		if a != nil {
 			tenant = a.Account
@@ -249,7 +249,7 @@ func (e *fairEngine) describeShare(x *part, r fair.Result, now clock.Millis) {
 // nothing from the budget of the others.
 func (e *fairEngine) count(x *part) {
 	p, cost := x.policy, escrow.Credits(x.cost)
-	if x.overflows {
+	if x.room == overflows {
 		x.Remaining = max(0, x.Remaining-x.cost)
 		return
 	}
@@ -267,7 +267,7 @@ func (e *fairEngine) count(x *part) {
 	e.updateExpiry(p, x.at, a, allocator)
 	x.Remaining = max(0, x.Remaining-x.cost)
 	if !x.isBlocked() && p.hasUnspentLeases() { // Holders must stop admitting requests.
-		next := part{policy: p, resolvedKey: x.resolvedKey, need: 1}
+		next := part{partRequest: partRequest{policy: p, resolvedKey: x.resolvedKey}, partTest: partTest{need: 1}}
 		e.test(&next, e.m.now)
 		e.recall(&next)
 	}
@@ -275,7 +275,7 @@ func (e *fairEngine) count(x *part) {
 
 // noteDenial implements counter. The allocator counts the denials of each tenant.
 func (e *fairEngine) noteDenial(x *part) {
-	if x.overflows {
+	if x.room == overflows {
 		return
 	}
 	p := x.policy

@@ -120,7 +120,7 @@ func (p *policyState) mayRecallOthers(cost, missing, remaining escrow.Credits) b
 // restOfShare returns how much of its share a tested part's tenant is not known to have used at now.
 func (e *fairEngine) restOfShare(x *part, now clock.Millis) escrow.Credits {
 	spent, _, _ := e.creditsOf(x.policy, x.key, now)
-	if a := e.accountOf(x.policy, x.key); a != nil && !x.isTest {
+	if a := e.accountOf(x.policy, x.key); a != nil && !x.isTest() {
 		return a.Share - spent
 	}
 	return escrow.Credits(x.Limit) - spent // A test has not updated the share in the account.
@@ -132,7 +132,7 @@ func (e *fairEngine) restOfShare(x *part, now clock.Millis) escrow.Credits {
 func (e *fairEngine) tenantsToRecall(x *part, now clock.Millis) (names []string) {
 	p, need := x.policy, escrow.Credits(x.need)
 	missing := e.missingCredits(p, need+escrow.Credits(x.aheadInBudget), now)
-	fits, lacksAccount := x.Allowed && missing <= 0, x.needsRecord || x.overflows
+	fits, lacksAccount := x.Allowed && missing <= 0, x.record != needsNoRecord || x.room == overflows
 	if fits || lacksAccount || need > p.Limit {
 		return nil
 	}

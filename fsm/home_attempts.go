@@ -13,11 +13,11 @@ import (
 // never travel to the root, and are the reason for no other denial.
 
 // testAttempts is the stage of a charging that follows homeEngine.applyHalf, for a part that fits the exact usage of its key.
-// It sets x.lacksOnlyHalf, and denies the part if it must begin a block.
+// It sets x.atHome, and denies the part if it must begin a block.
 func (c *charging) testAttempts(x *part) {
-	// While the root is reachable, the home forwards a part that exceeds its half.
-	isAttempt := !x.isTest && x.cost != 0
-	if !isAttempt || !c.m.Parent().Unreachable {
+	// The home forwards a part that exceeds its half, and does so for every such part while the root is reachable.
+	isAttempt := !x.isTest() && x.cost != 0
+	if !isAttempt || x.atHome == exceedsHalf || !c.m.Parent().Unreachable {
 		return
 	}
 	owner, l, trial := c.parts[x.owner].policy, x.limitAt(x.policy, c.homeNow), *x
@@ -26,14 +26,18 @@ func (c *charging) testAttempts(x *part) {
 		l.exact = *l.attempts
 		c.m.homes.testLimit(&trial, &l, c.homeNow)
 	}
-	x.lacksOnlyHalf = trial.Allowed && !x.fits
 	// As in hasExceededLimit, a request that has lowered its own limit, or has put an enforced policy into shadow mode, blocks no key.
 	isDecidedAsPolicy := x.ownLimit == 0 && (!x.isShadow || owner.Shadow)
 	mayBeginBlock := isDecidedAsPolicy && c.homeNow >= x.held.penalty.retryAt
 	isOverLimit := !trial.Allowed && trial.Reason == strategy.ReasonLimit
-	x.exceedsAttempts = mayBeginBlock && isOverLimit
-	if x.exceedsAttempts && x.fits {
-		x.denyForOtherHalf(clock.Millis(trial.RetryAfter), 0)
+	switch {
+	case trial.Allowed && !x.fits():
+		x.atHome = lacksOnlyHalf
+	case mayBeginBlock && isOverLimit:
+		x.atHome = exceedsAttempts
+		if x.fits() {
+			x.denyForOtherHalf(clock.Millis(trial.RetryAfter), 0)
+		}
 	}
 }
 
@@ -41,13 +45,13 @@ func (c *charging) testAttempts(x *part) {
 // without the halves.
 func (c *charging) countRefusals() {
 	awaitsRoot := c.needsRoot && c.isAdmitted
-	if awaitsRoot || !slices.ContainsFunc(c.parts, func(x part) bool { return x.lacksOnlyHalf }) {
+	if awaitsRoot || !slices.ContainsFunc(c.parts, func(x part) bool { return x.atHome == lacksOnlyHalf }) {
 		return
 	}
 	wouldPass := func(owner *part) bool {
 		return !slices.ContainsFunc(c.parts, func(x part) bool {
 			isEnforcedLimit := x.owner == owner.owner && !owner.policy.isTrial(x.policy)
-			fitsWithoutHalves := x.fits || x.lacksOnlyHalf
+			fitsWithoutHalves := x.fits() || x.atHome == lacksOnlyHalf
 			return isEnforcedLimit && !fitsWithoutHalves
 		})
 	}

@@ -41,7 +41,7 @@ func (e *homeEngine) testLimit(x *part, l *homeLimit, now clock.Millis) {
 }
 
 // applyHalf is the stage of a charging that follows Machine.testPart at a home. If the part does not fit the home's half, applyHalf
-// sets x.exceedsHalf or, while the root is unreachable, denies the part.
+// sets x.atHome to exceedsHalf or, while the root is unreachable, denies the part.
 func (e *homeEngine) applyHalf(x *part, now clock.Millis) {
 	p, l, parent := x.policy, x.limitAt(x.policy, now), e.m.Parent()
 	fits, retry := l.test(x, min(x.unitsAtOnce(), l.ceiling), now)
@@ -54,13 +54,13 @@ func (e *homeEngine) applyHalf(x *part, now clock.Millis) {
 	switch {
 	case fits && !isFull, isExhausted && !x.Allowed:
 	case !parent.Unreachable, isFull && x.owesCost():
-		x.exceedsHalf = true
+		x.atHome = exceedsHalf
 		e.askForRenewal(x)
-	case x.fits:
+	case x.fits():
 		x.denyForOtherHalf(retry, e.m.now-parent.LastReplyAt)
 	}
 	overdrawsHalf := x.owesCost() && !fits && !isExhausted
-	hasHigherLimit := !x.isTest && x.unitsAtOnce() > l.ceiling
+	hasHigherLimit := !x.isTest() && x.unitsAtOnce() > l.ceiling
 	if overdrawsHalf || hasHigherLimit {
 		x.held.needsRenewal = true
 	}
@@ -96,7 +96,7 @@ func (e *homeEngine) askForRenewal(x *part) {
 	if x.policy.rate != nil {
 		requests = minFreeRequests
 	}
-	if x.isTest || !e.m.wantResults {
+	if x.isTest() || !e.m.wantResults {
 		return
 	}
 	if isWorthRenewal := x.Remaining >= requests*max(1, x.cost); isWorthRenewal && !e.m.Parent().Unreachable {

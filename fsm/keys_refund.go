@@ -36,7 +36,7 @@ func (c *charging) markCharges() {
 		case !x.isCounted || x.owner != i:
 		case x.policy.FallbackOf != "": // The root never learns of the cost, so it has nothing to give back.
 		case x.policy.takesPermits():
-		case x.overflows: // Nothing can be taken out of a sketch.
+		case x.room == overflows: // Nothing can be taken out of a sketch.
 		case x.policy.HasBillingPeriods():
 			x.ChargedAt = int64(c.timeInBillingPeriod(i))
 		default:

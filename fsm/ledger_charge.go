@@ -69,13 +69,13 @@ func (m *Machine) grantFleetLease(v amountView) Result {
 	c.grantsLease = true
 	c.testParts()
 	c.recallLeases() // A Fleet client does not wait for holders, but its next request may find the recalled credits.
-	if !x.fits && x.returnWait == nil {
+	if !x.fits() && x.returnWait == nil {
 		p.Counters.refused++
 	}
-	if x.overflows {
-		p.Counters.countOverflow(x.fits)
+	if x.room == overflows {
+		p.Counters.countOverflow(x.fits())
 	}
-	if x.overflows && x.fits {
+	if x.room == overflows && x.fits() {
 		m.noteGap(p, GapTooManyKeys, m.now)
 	}
 	return Result{Wait: x.returnWait, ResultDetails: ResultDetails{FleetGrant: m.ledgers.grantUntracked(x, escrow.Credits(v.n))}}
@@ -84,7 +84,7 @@ func (m *Machine) grantFleetLease(v amountView) Result {
 // grantUntracked grants up to wants credits of a tested part's key as a Fleet lease, or none if the part does not fit.
 func (e *ledgerEngine) grantUntracked(x *part, wants escrow.Credits) *FleetGrant {
 	p := x.policy
-	if !x.fits {
+	if !x.fits() {
 		from := e.supplyOf(p, &x.resolvedKey, e.budgetOf(p, x.key), e.m.now)
 		return &FleetGrant{Limit: from.limit, Window: from.Window}
 	}
@@ -107,7 +107,9 @@ func (e *ledgerEngine) grantUntracked(x *part, wants escrow.Credits) *FleetGrant
 func (e *ledgerEngine) test(x *part, now clock.Millis) {
 	b := e.budgetOf(x.policy, x.key)
 	e.testSupply(x, b, e.supplyOf(x.policy, &x.resolvedKey, b, now), now)
-	x.needsRecord = b == nil
+	if b == nil {
+		x.record = needsRecord
+	}
 }
 
 // hasRecord implements counter.
@@ -199,7 +201,7 @@ func (e *ledgerEngine) openBudget(x *part) (*budget, supply) {
 	b := e.editBudgetAt(p, x.at, key)
 	from := e.supplyWithoutHold(p, &x.resolvedKey, b)
 	switch {
-	case b == nil && x.overflows:
+	case b == nil && x.room == overflows:
 	case !from.live:
 		b = e.openWindow(p, x.at, key, b, &from)
 	case b.Capacity() != from.capacity:

@@ -147,7 +147,7 @@ func (e *ledgerEngine) recallableNeed(x *part, now clock.Millis) escrow.Credits 
 
 // awaitsOwnCost reports whether the part is the second charge of a caller that waits for the recall after an incurred cost. That
 // cost may have taken exactly the last credit, so the part waits even if the recall cannot leave one more.
-func (x *part) awaitsOwnCost() bool { return x.isIncurred && x.cost == 0 && !x.isTest }
+func (x *part) awaitsOwnCost() bool { return x.isIncurred && x.cost == 0 && !x.isTest() }
 
 // awaitsLeases reports whether leased credits of a key may still come back, under a policy that has begun to count at the owner.
 // They are awaited for as long as those of a crashed edge, and while their region is cut off. The rest, such as tokens that an Envoy

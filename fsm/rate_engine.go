@@ -145,11 +145,17 @@ func (e *rateEngine) hasRecord(p *policyState, key []byte) bool {
 func (e *rateEngine) test(x *part, now clock.Millis) {
 	p, r := x.policy, e.rateOfPart(x)
 	x.hasLeases = r.pending.Leased > 0
-	if x.isTest || x.cost == 0 {
+	if x.isTest() || x.cost == 0 {
 		r.pending.Leased = 0
 	}
 	s, c := e.stateForTest(x, r, now)
-	x.needsRecord, x.neverOverflows = c == nil && e.pendingOf(p, x.key) == nil, r.unlimited && !x.isReserved
+	switch {
+	case c != nil || e.pendingOf(p, x.key) != nil:
+	case r.unlimited && x.purpose != forReservation:
+		x.record = wantsRecord
+	default:
+		x.record = needsRecord
+	}
 	r.testPart(x, s, now)
 	p.explainDenial(&x.Decision, c, c == nil && int64(now) < s.Expires(), now)
 }
@@ -157,7 +163,7 @@ func (e *rateEngine) test(x *part, now clock.Millis) {
 // testPart sets the decision of a part whose key has the state s.
 func (r keyRate) testPart(x *part, s *strategy.State, now clock.Millis) {
 	decidesAllCostsAlike := r.unlimited || r.admitsNothing
-	if x.isContractPeek || decidesAllCostsAlike {
+	if x.purpose == forContractPeek || decidesAllCostsAlike {
 		x.Decision = r.peek(s, int64(now))
 	} else {
 		x.Decision = r.test(s, int64(now), x.need, x.maxDelay)
@@ -167,7 +173,7 @@ func (r keyRate) testPart(x *part, s *strategy.State, now clock.Millis) {
 // stateForTest is like stateOf for the key of a part. Outside ModeTest it does not allocate, and the state is valid until
 // the next call.
 func (e *rateEngine) stateForTest(x *part, r keyRate, now clock.Millis) (*strategy.State, *rateState) {
-	if x.isTest {
+	if x.isTest() {
 		s, c := e.stateOf(x.policy, &x.resolvedKey, r, now)
 		if x.queued > 0 && x.policy.Strategy == policy.LeakyBucket { // Its state points to nothing, so this changes only the copy.
 			r.counter.Consume(&s, int64(now), strategy.Cost(x.queued))
@@ -219,7 +225,7 @@ func (e *rateEngine) countNewKey(x *part, r keyRate) {
 	var usage strategy.Summary
 	e.initial, usage = e.stateOfNewKey(p, &x.resolvedKey, r, e.m.now)
 	isEstimated := now < e.initial.Expires()
-	if isEstimated && x.getsRecord && p.exhaustedAtFor(x.key) == 0 {
+	if isEstimated && x.room == getsRecord && p.exhaustedAtFor(x.key) == 0 {
 		e.assume(p, &x.resolvedKey, escrow.Credits(strategy.RoundUp(strategy.Used(r.counter, &e.initial, now))), e.m.now)
 	}
 	r.addCost(x, &e.initial, e.m.now)
@@ -228,10 +234,10 @@ func (e *rateEngine) countNewKey(x *part, r keyRate) {
 	case e.pendingOf(p, x.key) != nil: // The key already has its place, so applyMaxKeys has not counted it for the sweep.
 		e.m.newKeys++
 		fallthrough
-	case x.getsRecord:
+	case x.room == getsRecord:
 		c := &rateState{State: e.initial, policy: p.statesID}
 		e.addState(p, &x.resolvedKey, c, c.removableAt())
-	case x.overflows && p.sketchesOverflow():
+	case x.room == overflows && p.sketchesOverflow():
 		usage = p.sketchScale(x.key, r).Add(usage, r.counter, &e.initial, now, strategy.Cost(x.cost))
 		e.m.sketches.record(p, p.sketchID(), x.key, usage)
 	}

@@ -165,7 +165,7 @@ func (e *rateEngine) updateTerm(a *locatedRequest, x *pendingKey, ttl clock.Mill
 
 // mayRecall implements counter. test has already ignored the leases for a part that charges nothing.
 func (e *rateEngine) mayRecall(x *part, _ clock.Millis) bool {
-	if x.isTest || x.cost == 0 {
+	if x.isTest() || x.cost == 0 {
 		return false
 	}
 	pending := e.pendingOf(x.policy, x.key)

@@ -57,7 +57,7 @@ func (e *rateEngine) rateForRead(p *policyState, k *resolvedKey) keyRate {
 
 // rateOfPart is like rateForRead in ModeTest, and otherwise like rateFor.
 func (e *rateEngine) rateOfPart(x *part) keyRate {
-	if x.isTest {
+	if x.isTest() {
 		return e.rateForRead(x.policy, &x.resolvedKey)
 	}
 	return e.rateFor(x.policy, &x.resolvedKey)

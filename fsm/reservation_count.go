@@ -89,7 +89,7 @@ func (e *reservationEngine) countOpen(p *policyState) int { return e.open[p.Name
 // markReserved may run concurrently with itself.
 func (e *reservationEngine) markReserved(x *part, now clock.Millis) {
 	p, key, needed, d := x.policy, x.key, x.need, &x.Decision
-	if len(e.reserved) == 0 || p.takesPermits() || x.overflows || x.mayUseBalance() { // charging.testDraw covers the last case.
+	if len(e.reserved) == 0 || p.takesPermits() || x.room == overflows || x.mayUseBalance() { // charging.testDraw covers the last case.
 		return
 	}
 	isWindowUsedUp := p.rate == nil && (d.Reason == strategy.ReasonLimit || d.Reason == strategy.ReasonFairShare)
@@ -305,7 +305,7 @@ func (e *reservationEngine) settleHold(p *policyState, h *hold, estimate, cost e
 		return cost
 	case cost > estimate && !p.inherited && p.Serves(policy.Charge):
 		before := e.usageOf(p, k) // The counter may cap the debt.
-		e.m.countIncurredPart(part{policy: p, resolvedKey: *k, cost: int64(cost - estimate), isShadow: h.isShadow})
+		e.m.countIncurredPart(partRequest{policy: p, resolvedKey: *k, cost: int64(cost - estimate), isShadow: h.isShadow})
 		after := e.usageOf(p, k)
 		return min(cost, estimate+max(0, after.Used-before.Used)+after.draws.drawn-before.draws.drawn)
 	}
