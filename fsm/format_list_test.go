@@ -33,7 +33,7 @@ If no release has this format yet, record it again, and review the diff:
 
 Otherwise the change needs a new format. Increase NewestFormat, and make the decoder accept the new field or value only if
 reader.format has it. MinFormat asks the decoder, so the leader then refuses a command with that field until all replicas can read
-it. Then record the new format with the command above. See "Changing the log format" in docs/architecture.md, which also says what
+it. Then record the new format with the command above. See "Changing the log format" in docs/changing-the-code.md, which also says what
 to do if you have only renamed or moved code.`
 
 // TestEncodingsOfEachFormat compares what the decoders accept in each format with the format's list in testdata.

@@ -11,7 +11,7 @@ import (
 )
 
 // This file declares a key's record, describes its parts and encodes it. It is the only file of the package that a new field
-// must change; see "Adding a field to key records" in docs/architecture.md.
+// must change; see "Adding a field to key records" in docs/changing-the-code.md.
 
 const (
 	// MaxKeyNoteLen bounds KeyRecord.Note and KeyRecord.BlockNote, in bytes.

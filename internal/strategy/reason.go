@@ -99,7 +99,7 @@ const (
 	EndsByChange
 )
 
-// reasons has the properties of every reason. docs/architecture.md says how to add a reason.
+// reasons has the properties of every reason. docs/changing-the-code.md says how to add a reason.
 var reasons = [NumReasons]ReasonProperties{
 	ReasonNone:  {Name: "NONE", Title: "No reason reported"},
 	ReasonLimit: {Name: "LIMIT", Title: "Limit reached", LimitReached: true, CachedInOutage: true},

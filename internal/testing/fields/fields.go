@@ -66,7 +66,7 @@ func Advise(t testing.TB, where string) {
 	t.Cleanup(func() {
 		t.Helper()
 		if t.Failed() {
-			t.Logf("If the field is new, add it to %s. See the recipes in docs/architecture.md.", where)
+			t.Logf("If the field is new, add it to %s. See the recipes in docs/changing-the-code.md.", where)
 		}
 	})
 }
