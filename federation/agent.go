@@ -125,9 +125,6 @@ func (a *Agent) Describe(s *tkcoordv1.ParentStatus) {
 // SetRecentRequests implements route.Parent.
 func (a *Agent) SetRecentRequests(r *tkcoordv1.RecentRequests) { a.recentRequests.Store(r) }
 
-// RecentRequests returns the argument of the latest SetRecentRequests. The caller must not modify it.
-func (a *Agent) RecentRequests() *tkcoordv1.RecentRequests { return a.recentRequests.Load() }
-
 // Stats are counters of this node since it started, and the current round-trip time.
 type Stats struct {
 	// Succeeded and Failed count the requests to the parent that succeeded and failed.

@@ -227,7 +227,7 @@ func (l *leaderLoop) send(ctx context.Context, to *peer, q *Request) (escrow.Hol
 	recent := l.recentRequests.Load()
 	isNew := l.sentRequests.Swap(recent) != recent
 	if isNew { // If the counts are lost, newer ones soon follow.
-		req.RecentRequests = wire.LimitOutlooks(recent)
+		req.RecentRequests = recent
 	}
 	res, err := to.Exchange(ctx, req, grpc.Header(&header))
 	if err != nil {

@@ -108,12 +108,10 @@ func TestMetricsPage(t *testing.T) {
 	}
 }
 
-// labelsOfRegion is like labelsOf for the only node of a region, once that node has an outlook.
+// labelsOfRegion is like labelsOf for the only node of a region, once that node has exchanged with its parent.
 func labelsOfRegion(t *testing.T, region *testcluster.Cluster) (all map[string]shown) {
 	t.Helper()
-	limiter := throttlekitv1.NewRateLimiterClient(region.Conn())
-	for n, tick := 0, time.Tick(100*time.Millisecond); all["tkcoord_parent_outage_requests"].name == ""; n++ {
-		_, _ = limiter.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: fmt.Sprint(n)}) // An undecided one counts too.
+	for tick := time.Tick(100 * time.Millisecond); all["tkcoord_parent_round_trip_milliseconds"].name == ""; {
 		<-tick
 		all = labelsOf(t, region.Nodes[0].Server().Gatherer())
 	}

@@ -1,18 +1,15 @@
 package server
 
 import (
-	"cmp"
 	"context"
 	"slices"
 
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/health"
-	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/service"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -61,31 +58,6 @@ func observeLocality(o metric.Observer, requests metric.Int64Observable, local, 
 	o.ObserveInt64(requests, total-local, metric.WithAttributes(append(by, attribute.Bool("local", false))...))
 }
 
-// observeOutlooks observes the predicted outcomes of each policy's requests.
-func observeOutlooks(o metric.Observer, requests metric.Int64Observable, n *transport.Node, outlooks []*tkcoordv1.PolicyOutlook) {
-	if len(outlooks) == 0 {
-		return
-	}
-	var all []fsm.PolicyStatus
-	n.Replica().Query(func(m *fsm.Machine) { _, all = m.Policies() })
-	labels := make(map[string]string)
-	for i := range all[:min(len(all), maxPolicySeries)] {
-		labels[all[i].Name] = all[i].Name
-	}
-	type series struct{ policy, outcome string }
-	counts := make(map[series]int64)
-	for _, x := range outlooks {
-		label := cmp.Or(labels[x.Policy], "other")
-		counts[series{label, "served"}] += x.Served
-		for reason, unserved := range wire.UnservedByReason(x) {
-			counts[series{label, reason}] += unserved
-		}
-	}
-	for s, count := range counts {
-		o.ObserveInt64(requests, count, metric.WithAttributes(attribute.String("policy", s.policy), attribute.String("outcome", s.outcome)))
-	}
-}
-
 // watchParent registers the metrics that a region has for the link to its parent. agent is nil if
 // the node was started without --parent.
 func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent, services *service.Services) error {
@@ -111,9 +83,6 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent,
 		"Units that this region has counted under the policy's fallback, of which the root never learns.")
 	fallbackRefused := r.counter("tkcoord.policy.fallback.refused", "",
 		"Requests that the policy's fallback has denied in this region's log.")
-	outlook := r.gauge("tkcoord.parent.outage_requests", "",
-		"This region's requests of about the last minute, by policy and by their predicted outcome in a cut from the parent: "+
-			"served, or the reason why not. Only the leader reports it.")
 	if r.err != nil {
 		return r.err
 	}
@@ -143,7 +112,6 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent,
 		}
 		all, _ := services.Decider().Locality()
 		observeLocality(o, requests, all.Local, all.Total)
-		observeOutlooks(o, outlook, n, agent.RecentRequests().GetPolicies())
 		s := agent.Stats()
 		if s.RoundTrip > 0 {
 			o.ObserveInt64(trip, s.RoundTrip.Milliseconds())

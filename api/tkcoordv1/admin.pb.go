@@ -77,74 +77,6 @@ func (DiskSpeedLevel) EnumDescriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{0}
 }
 
-// OutageReason says why a region that is cut off would not serve a request.
-type OutageReason int32
-
-const (
-	OutageReason_OUTAGE_REASON_UNSPECIFIED OutageReason = 0
-	// The key is new or is used in several regions, and the policy has no fallback.
-	OutageReason_OUTAGE_REASON_NO_HOME OutageReason = 1
-	// An escrow pays for the request and would run out, and no fallback would take over.
-	OutageReason_OUTAGE_REASON_ESCROW OutageReason = 2
-	// No home can decide such a request, for example a reservation, and no fallback applies.
-	OutageReason_OUTAGE_REASON_NEEDS_ROOT OutageReason = 3
-	// The key is at home in the region, and uses more than half of a limit.
-	OutageReason_OUTAGE_REASON_OVER_HALF OutageReason = 4
-	// The key uses more than the fallback admits.
-	OutageReason_OUTAGE_REASON_OVER_FALLBACK OutageReason = 5
-	// Another part of the request would not be served.
-	OutageReason_OUTAGE_REASON_STACK OutageReason = 6
-)
-
-// Enum value maps for OutageReason.
-var (
-	OutageReason_name = map[int32]string{
-		0: "OUTAGE_REASON_UNSPECIFIED",
-		1: "OUTAGE_REASON_NO_HOME",
-		2: "OUTAGE_REASON_ESCROW",
-		3: "OUTAGE_REASON_NEEDS_ROOT",
-		4: "OUTAGE_REASON_OVER_HALF",
-		5: "OUTAGE_REASON_OVER_FALLBACK",
-		6: "OUTAGE_REASON_STACK",
-	}
-	OutageReason_value = map[string]int32{
-		"OUTAGE_REASON_UNSPECIFIED":   0,
-		"OUTAGE_REASON_NO_HOME":       1,
-		"OUTAGE_REASON_ESCROW":        2,
-		"OUTAGE_REASON_NEEDS_ROOT":    3,
-		"OUTAGE_REASON_OVER_HALF":     4,
-		"OUTAGE_REASON_OVER_FALLBACK": 5,
-		"OUTAGE_REASON_STACK":         6,
-	}
-)
-
-func (x OutageReason) Enum() *OutageReason {
-	p := new(OutageReason)
-	*p = x
-	return p
-}
-
-func (x OutageReason) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (OutageReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_tkcoord_v1_admin_proto_enumTypes[1].Descriptor()
-}
-
-func (OutageReason) Type() protoreflect.EnumType {
-	return &file_tkcoord_v1_admin_proto_enumTypes[1]
-}
-
-func (x OutageReason) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use OutageReason.Descriptor instead.
-func (OutageReason) EnumDescriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{1}
-}
-
 // DiskLevel says how short of disk space a node is.
 type DiskLevel int32
 
@@ -182,11 +114,11 @@ func (x DiskLevel) String() string {
 }
 
 func (DiskLevel) Descriptor() protoreflect.EnumDescriptor {
-	return file_tkcoord_v1_admin_proto_enumTypes[2].Descriptor()
+	return file_tkcoord_v1_admin_proto_enumTypes[1].Descriptor()
 }
 
 func (DiskLevel) Type() protoreflect.EnumType {
-	return &file_tkcoord_v1_admin_proto_enumTypes[2]
+	return &file_tkcoord_v1_admin_proto_enumTypes[1]
 }
 
 func (x DiskLevel) Number() protoreflect.EnumNumber {
@@ -195,7 +127,7 @@ func (x DiskLevel) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DiskLevel.Descriptor instead.
 func (DiskLevel) EnumDescriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{2}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{1}
 }
 
 type BootstrapRequest struct {
@@ -6227,9 +6159,7 @@ func (x *NodeDigest) GetError() string {
 }
 
 type StatsRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// If true, the node returns its samples and forgets them. Only the leader of a region sets it.
-	TakeSamples   bool `protobuf:"varint,1,opt,name=take_samples,json=takeSamples,proto3" json:"take_samples,omitempty"`
+	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6264,13 +6194,6 @@ func (*StatsRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
-func (x *StatsRequest) GetTakeSamples() bool {
-	if x != nil {
-		return x.TakeSamples
-	}
-	return false
-}
-
 type StatsResponse struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	NodeId       string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -6299,10 +6222,8 @@ type StatsResponse struct {
 	FileDigests map[string][]byte `protobuf:"bytes,13,rep,name=file_digests,json=fileDigests,proto3" json:"file_digests,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The SHA-256 fingerprint of the node's certificate, in hexadecimal. It is empty without TLS.
 	CertificateFingerprint string `protobuf:"bytes,14,opt,name=certificate_fingerprint,json=certificateFingerprint,proto3" json:"certificate_fingerprint,omitempty"`
-	// It is set only for take_samples.
-	Samples       *RequestSamples `protobuf:"bytes,15,opt,name=samples,proto3" json:"samples,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *StatsResponse) Reset() {
@@ -6440,13 +6361,6 @@ func (x *StatsResponse) GetCertificateFingerprint() string {
 	return ""
 }
 
-func (x *StatsResponse) GetSamples() *RequestSamples {
-	if x != nil {
-		return x.Samples
-	}
-	return nil
-}
-
 // DiskSpeed describes how quickly a node's disk has recently completed appends to the log.
 type DiskSpeed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -6508,10 +6422,7 @@ type RecentRequests struct {
 	// It leaves out reads, concurrency limits, and the requests that edges decide from their leases.
 	Total int64 `protobuf:"varint,1,opt,name=total,proto3" json:"total,omitempty"`
 	// The requests that the region has decided itself. The others were decided by the parent, or not at all.
-	Local int64 `protobuf:"varint,2,opt,name=local,proto3" json:"local,omitempty"`
-	// The policies that have had requests. Those with the most requests that would not be served come
-	// first, and a parent has at most 500. The list is empty in the counts of a single node.
-	Policies      []*PolicyOutlook `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`
+	Local         int64 `protobuf:"varint,2,opt,name=local,proto3" json:"local,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6560,410 +6471,6 @@ func (x *RecentRequests) GetLocal() int64 {
 	return 0
 }
 
-func (x *RecentRequests) GetPolicies() []*PolicyOutlook {
-	if x != nil {
-		return x.Policies
-	}
-	return nil
-}
-
-// PolicyOutlook predicts how many of a policy's recent requests a region would serve if it were cut off
-// from its parent for 15 minutes.
-type PolicyOutlook struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// It leaves out reads and the requests that a limit has denied. Each credit that the SDK has spent
-	// from a lease counts as one request.
-	Requests int64 `protobuf:"varint,2,opt,name=requests,proto3" json:"requests,omitempty"`
-	Served   int64 `protobuf:"varint,3,opt,name=served,proto3" json:"served,omitempty"`
-	// The other requests. The index is an OutageReason.
-	UnservedByReason []int64 `protobuf:"varint,4,rep,packed,name=unserved_by_reason,json=unservedByReason,proto3" json:"unserved_by_reason,omitempty"`
-	// The reason with the most requests. It is unspecified if all would be served.
-	MainReason    OutageReason `protobuf:"varint,5,opt,name=main_reason,json=mainReason,proto3,enum=tkcoord.v1.OutageReason" json:"main_reason,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PolicyOutlook) Reset() {
-	*x = PolicyOutlook{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PolicyOutlook) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PolicyOutlook) ProtoMessage() {}
-
-func (x *PolicyOutlook) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PolicyOutlook.ProtoReflect.Descriptor instead.
-func (*PolicyOutlook) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
-}
-
-func (x *PolicyOutlook) GetPolicy() string {
-	if x != nil {
-		return x.Policy
-	}
-	return ""
-}
-
-func (x *PolicyOutlook) GetRequests() int64 {
-	if x != nil {
-		return x.Requests
-	}
-	return 0
-}
-
-func (x *PolicyOutlook) GetServed() int64 {
-	if x != nil {
-		return x.Served
-	}
-	return 0
-}
-
-func (x *PolicyOutlook) GetUnservedByReason() []int64 {
-	if x != nil {
-		return x.UnservedByReason
-	}
-	return nil
-}
-
-func (x *PolicyOutlook) GetMainReason() OutageReason {
-	if x != nil {
-		return x.MainReason
-	}
-	return OutageReason_OUTAGE_REASON_UNSPECIFIED
-}
-
-// RequestSamples has the latest requests of one node, from which a region's leader derives each
-// PolicyOutlook.
-type RequestSamples struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Samples []*RequestSample       `protobuf:"bytes,1,rep,name=samples,proto3" json:"samples,omitempty"`
-	// The time since the first request.
-	AgeMs int64 `protobuf:"varint,2,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
-	// How many requests each sampled one stands for. It exceeds 1 if the node has run out of room.
-	Weight        float64 `protobuf:"fixed64,3,opt,name=weight,proto3" json:"weight,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RequestSamples) Reset() {
-	*x = RequestSamples{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RequestSamples) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RequestSamples) ProtoMessage() {}
-
-func (x *RequestSamples) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RequestSamples.ProtoReflect.Descriptor instead.
-func (*RequestSamples) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
-}
-
-func (x *RequestSamples) GetSamples() []*RequestSample {
-	if x != nil {
-		return x.Samples
-	}
-	return nil
-}
-
-func (x *RequestSamples) GetAgeMs() int64 {
-	if x != nil {
-		return x.AgeMs
-	}
-	return 0
-}
-
-func (x *RequestSamples) GetWeight() float64 {
-	if x != nil {
-		return x.Weight
-	}
-	return 0
-}
-
-// RequestSample stands for the requests that differ only in their costs.
-type RequestSample struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Requests int64                  `protobuf:"varint,1,opt,name=requests,proto3" json:"requests,omitempty"`
-	// The times of the first and the last of these requests, after the first of all samples.
-	FirstMs int64         `protobuf:"varint,2,opt,name=first_ms,json=firstMs,proto3" json:"first_ms,omitempty"`
-	LastMs  int64         `protobuf:"varint,3,opt,name=last_ms,json=lastMs,proto3" json:"last_ms,omitempty"`
-	Parts   []*PartSample `protobuf:"bytes,4,rep,name=parts,proto3" json:"parts,omitempty"`
-	// True if the SDK has admitted the requests from a lease, and has reported them afterwards.
-	ReportedByEdge bool `protobuf:"varint,5,opt,name=reported_by_edge,json=reportedByEdge,proto3" json:"reported_by_edge,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
-}
-
-func (x *RequestSample) Reset() {
-	*x = RequestSample{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RequestSample) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RequestSample) ProtoMessage() {}
-
-func (x *RequestSample) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RequestSample.ProtoReflect.Descriptor instead.
-func (*RequestSample) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
-}
-
-func (x *RequestSample) GetRequests() int64 {
-	if x != nil {
-		return x.Requests
-	}
-	return 0
-}
-
-func (x *RequestSample) GetFirstMs() int64 {
-	if x != nil {
-		return x.FirstMs
-	}
-	return 0
-}
-
-func (x *RequestSample) GetLastMs() int64 {
-	if x != nil {
-		return x.LastMs
-	}
-	return 0
-}
-
-func (x *RequestSample) GetParts() []*PartSample {
-	if x != nil {
-		return x.Parts
-	}
-	return nil
-}
-
-func (x *RequestSample) GetReportedByEdge() bool {
-	if x != nil {
-		return x.ReportedByEdge
-	}
-	return false
-}
-
-// PartSample describes one part of a RequestSample.
-type PartSample struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// It is empty for a local policy.
-	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// A hash of the policy and the key.
-	KeyHash uint64 `protobuf:"fixed64,2,opt,name=key_hash,json=keyHash,proto3" json:"key_hash,omitempty"`
-	// The sum over all requests.
-	Cost        float64 `protobuf:"fixed64,3,opt,name=cost,proto3" json:"cost,omitempty"`
-	Alternative bool    `protobuf:"varint,4,opt,name=alternative,proto3" json:"alternative,omitempty"`
-	// Why the part would fail without a home and a fallback. It is unspecified if the part cannot fail,
-	// because its policy is local or in shadow mode.
-	Reason OutageReason `protobuf:"varint,5,opt,name=reason,proto3,enum=tkcoord.v1.OutageReason" json:"reason,omitempty"`
-	// The half of each limit, if the key is at home in the region.
-	Halves        []*Allowance `protobuf:"bytes,6,rep,name=halves,proto3" json:"halves,omitempty"`
-	Fallback      *Allowance   `protobuf:"bytes,7,opt,name=fallback,proto3" json:"fallback,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PartSample) Reset() {
-	*x = PartSample{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PartSample) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PartSample) ProtoMessage() {}
-
-func (x *PartSample) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PartSample.ProtoReflect.Descriptor instead.
-func (*PartSample) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
-}
-
-func (x *PartSample) GetPolicy() string {
-	if x != nil {
-		return x.Policy
-	}
-	return ""
-}
-
-func (x *PartSample) GetKeyHash() uint64 {
-	if x != nil {
-		return x.KeyHash
-	}
-	return 0
-}
-
-func (x *PartSample) GetCost() float64 {
-	if x != nil {
-		return x.Cost
-	}
-	return 0
-}
-
-func (x *PartSample) GetAlternative() bool {
-	if x != nil {
-		return x.Alternative
-	}
-	return false
-}
-
-func (x *PartSample) GetReason() OutageReason {
-	if x != nil {
-		return x.Reason
-	}
-	return OutageReason_OUTAGE_REASON_UNSPECIFIED
-}
-
-func (x *PartSample) GetHalves() []*Allowance {
-	if x != nil {
-		return x.Halves
-	}
-	return nil
-}
-
-func (x *PartSample) GetFallback() *Allowance {
-	if x != nil {
-		return x.Fallback
-	}
-	return nil
-}
-
-// Allowance summarizes a limit that applies to a key in a region that is cut off.
-type Allowance struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Allowances with the same ID draw on the same units.
-	Id uint64 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
-	// How many units the limit admits at once.
-	Units float64 `protobuf:"fixed64,2,opt,name=units,proto3" json:"units,omitempty"`
-	// The time in which all units return, or 0 for a calendar period or a balance.
-	RefillMs int64 `protobuf:"varint,3,opt,name=refill_ms,json=refillMs,proto3" json:"refill_ms,omitempty"`
-	// True if the units return continuously, and false if the limit counts in windows.
-	Paced         bool `protobuf:"varint,4,opt,name=paced,proto3" json:"paced,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Allowance) Reset() {
-	*x = Allowance{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Allowance) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Allowance) ProtoMessage() {}
-
-func (x *Allowance) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Allowance.ProtoReflect.Descriptor instead.
-func (*Allowance) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{83}
-}
-
-func (x *Allowance) GetId() uint64 {
-	if x != nil {
-		return x.Id
-	}
-	return 0
-}
-
-func (x *Allowance) GetUnits() float64 {
-	if x != nil {
-		return x.Units
-	}
-	return 0
-}
-
-func (x *Allowance) GetRefillMs() int64 {
-	if x != nil {
-		return x.RefillMs
-	}
-	return 0
-}
-
-func (x *Allowance) GetPaced() bool {
-	if x != nil {
-		return x.Paced
-	}
-	return false
-}
-
 // DiskStatus describes the file system of a node's data directory. All fields are zero if the node
 // cannot measure it.
 type DiskStatus struct {
@@ -6980,7 +6487,7 @@ type DiskStatus struct {
 
 func (x *DiskStatus) Reset() {
 	*x = DiskStatus{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6992,7 +6499,7 @@ func (x *DiskStatus) String() string {
 func (*DiskStatus) ProtoMessage() {}
 
 func (x *DiskStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7005,7 +6512,7 @@ func (x *DiskStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStatus.ProtoReflect.Descriptor instead.
 func (*DiskStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *DiskStatus) GetLevel() DiskLevel {
@@ -7045,7 +6552,7 @@ type AwaitAppliedRequest struct {
 
 func (x *AwaitAppliedRequest) Reset() {
 	*x = AwaitAppliedRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7057,7 +6564,7 @@ func (x *AwaitAppliedRequest) String() string {
 func (*AwaitAppliedRequest) ProtoMessage() {}
 
 func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7070,7 +6577,7 @@ func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedRequest.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *AwaitAppliedRequest) GetIndex() uint64 {
@@ -7088,7 +6595,7 @@ type AwaitAppliedResponse struct {
 
 func (x *AwaitAppliedResponse) Reset() {
 	*x = AwaitAppliedResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7100,7 +6607,7 @@ func (x *AwaitAppliedResponse) String() string {
 func (*AwaitAppliedResponse) ProtoMessage() {}
 
 func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7113,7 +6620,7 @@ func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedResponse.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 type TickRequest struct {
@@ -7124,7 +6631,7 @@ type TickRequest struct {
 
 func (x *TickRequest) Reset() {
 	*x = TickRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7136,7 +6643,7 @@ func (x *TickRequest) String() string {
 func (*TickRequest) ProtoMessage() {}
 
 func (x *TickRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7149,7 +6656,7 @@ func (x *TickRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickRequest.ProtoReflect.Descriptor instead.
 func (*TickRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 type TickResponse struct {
@@ -7162,7 +6669,7 @@ type TickResponse struct {
 
 func (x *TickResponse) Reset() {
 	*x = TickResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7174,7 +6681,7 @@ func (x *TickResponse) String() string {
 func (*TickResponse) ProtoMessage() {}
 
 func (x *TickResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7187,7 +6694,7 @@ func (x *TickResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickResponse.ProtoReflect.Descriptor instead.
 func (*TickResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *TickResponse) GetLastIndex() uint64 {
@@ -7206,7 +6713,7 @@ type StateDigestRequest struct {
 
 func (x *StateDigestRequest) Reset() {
 	*x = StateDigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7218,7 +6725,7 @@ func (x *StateDigestRequest) String() string {
 func (*StateDigestRequest) ProtoMessage() {}
 
 func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7231,7 +6738,7 @@ func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestRequest.ProtoReflect.Descriptor instead.
 func (*StateDigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *StateDigestRequest) GetIndex() uint64 {
@@ -7250,7 +6757,7 @@ type StateDigestResponse struct {
 
 func (x *StateDigestResponse) Reset() {
 	*x = StateDigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7262,7 +6769,7 @@ func (x *StateDigestResponse) String() string {
 func (*StateDigestResponse) ProtoMessage() {}
 
 func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7275,7 +6782,7 @@ func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestResponse.ProtoReflect.Descriptor instead.
 func (*StateDigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *StateDigestResponse) GetDigest() string {
@@ -7295,7 +6802,7 @@ type CheckSafeToStopRequest struct {
 
 func (x *CheckSafeToStopRequest) Reset() {
 	*x = CheckSafeToStopRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7307,7 +6814,7 @@ func (x *CheckSafeToStopRequest) String() string {
 func (*CheckSafeToStopRequest) ProtoMessage() {}
 
 func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7320,7 +6827,7 @@ func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopRequest.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *CheckSafeToStopRequest) GetNodeId() string {
@@ -7342,7 +6849,7 @@ type CheckSafeToStopResponse struct {
 
 func (x *CheckSafeToStopResponse) Reset() {
 	*x = CheckSafeToStopResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7354,7 +6861,7 @@ func (x *CheckSafeToStopResponse) String() string {
 func (*CheckSafeToStopResponse) ProtoMessage() {}
 
 func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7367,7 +6874,7 @@ func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopResponse.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *CheckSafeToStopResponse) GetSafe() bool {
@@ -7401,7 +6908,7 @@ type LeaderGoneRequest struct {
 
 func (x *LeaderGoneRequest) Reset() {
 	*x = LeaderGoneRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7413,7 +6920,7 @@ func (x *LeaderGoneRequest) String() string {
 func (*LeaderGoneRequest) ProtoMessage() {}
 
 func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7426,7 +6933,7 @@ func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneRequest.ProtoReflect.Descriptor instead.
 func (*LeaderGoneRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *LeaderGoneRequest) GetServerId() string {
@@ -7477,7 +6984,7 @@ type LeaderGoneResponse struct {
 
 func (x *LeaderGoneResponse) Reset() {
 	*x = LeaderGoneResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7489,7 +6996,7 @@ func (x *LeaderGoneResponse) String() string {
 func (*LeaderGoneResponse) ProtoMessage() {}
 
 func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7502,7 +7009,7 @@ func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneResponse.ProtoReflect.Descriptor instead.
 func (*LeaderGoneResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *LeaderGoneResponse) GetGone() bool {
@@ -7540,7 +7047,7 @@ type GetAuditRequest struct {
 
 func (x *GetAuditRequest) Reset() {
 	*x = GetAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7552,7 +7059,7 @@ func (x *GetAuditRequest) String() string {
 func (*GetAuditRequest) ProtoMessage() {}
 
 func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7565,7 +7072,7 @@ func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditRequest.ProtoReflect.Descriptor instead.
 func (*GetAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *GetAuditRequest) GetAfter() uint64 {
@@ -7626,7 +7133,7 @@ type GetAuditResponse struct {
 
 func (x *GetAuditResponse) Reset() {
 	*x = GetAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[96]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7638,7 +7145,7 @@ func (x *GetAuditResponse) String() string {
 func (*GetAuditResponse) ProtoMessage() {}
 
 func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[96]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7651,7 +7158,7 @@ func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditResponse.ProtoReflect.Descriptor instead.
 func (*GetAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *GetAuditResponse) GetRecords() []*AuditRecord {
@@ -7755,7 +7262,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[97]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7767,7 +7274,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[97]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7780,7 +7287,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -7952,7 +7459,7 @@ type AuditedKeyChange struct {
 
 func (x *AuditedKeyChange) Reset() {
 	*x = AuditedKeyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[98]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7964,7 +7471,7 @@ func (x *AuditedKeyChange) String() string {
 func (*AuditedKeyChange) ProtoMessage() {}
 
 func (x *AuditedKeyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[98]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7977,7 +7484,7 @@ func (x *AuditedKeyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditedKeyChange.ProtoReflect.Descriptor instead.
 func (*AuditedKeyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *AuditedKeyChange) GetKey() string {
@@ -8013,7 +7520,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[99]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8025,7 +7532,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[99]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8038,7 +7545,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -8065,7 +7572,7 @@ type AppendAuditRequest struct {
 
 func (x *AppendAuditRequest) Reset() {
 	*x = AppendAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[100]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8077,7 +7584,7 @@ func (x *AppendAuditRequest) String() string {
 func (*AppendAuditRequest) ProtoMessage() {}
 
 func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[100]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8090,7 +7597,7 @@ func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditRequest.ProtoReflect.Descriptor instead.
 func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *AppendAuditRequest) GetRecord() *AuditRecord {
@@ -8110,7 +7617,7 @@ type AppendAuditResponse struct {
 
 func (x *AppendAuditResponse) Reset() {
 	*x = AppendAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[101]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8122,7 +7629,7 @@ func (x *AppendAuditResponse) String() string {
 func (*AppendAuditResponse) ProtoMessage() {}
 
 func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[101]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8135,7 +7642,7 @@ func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditResponse.ProtoReflect.Descriptor instead.
 func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *AppendAuditResponse) GetNumber() uint64 {
@@ -8651,9 +8158,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"NodeDigest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x14\n" +
-	"\x05error\x18\x03 \x01(\tR\x05error\"1\n" +
-	"\fStatsRequest\x12!\n" +
-	"\ftake_samples\x18\x01 \x01(\bR\vtakeSamples\"\xe2\x05\n" +
+	"\x05error\x18\x03 \x01(\tR\x05error\"\x0e\n" +
+	"\fStatsRequest\"\xac\x05\n" +
 	"\rStatsResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1d\n" +
@@ -8672,50 +8178,17 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"disk_speed\x18\f \x01(\v2\x15.tkcoord.v1.DiskSpeedR\tdiskSpeed\x12M\n" +
 	"\ffile_digests\x18\r \x03(\v2*.tkcoord.v1.StatsResponse.FileDigestsEntryR\vfileDigests\x127\n" +
-	"\x17certificate_fingerprint\x18\x0e \x01(\tR\x16certificateFingerprint\x124\n" +
-	"\asamples\x18\x0f \x01(\v2\x1a.tkcoord.v1.RequestSamplesR\asamples\x1a>\n" +
+	"\x17certificate_fingerprint\x18\x0e \x01(\tR\x16certificateFingerprint\x1a>\n" +
 	"\x10FileDigestsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"\\\n" +
 	"\tDiskSpeed\x120\n" +
 	"\x05level\x18\x01 \x01(\x0e2\x1a.tkcoord.v1.DiskSpeedLevelR\x05level\x12\x1d\n" +
 	"\n" +
-	"latency_us\x18\x02 \x01(\x03R\tlatencyUs\"s\n" +
+	"latency_us\x18\x02 \x01(\x03R\tlatencyUs\"<\n" +
 	"\x0eRecentRequests\x12\x14\n" +
 	"\x05total\x18\x01 \x01(\x03R\x05total\x12\x14\n" +
-	"\x05local\x18\x02 \x01(\x03R\x05local\x125\n" +
-	"\bpolicies\x18\x03 \x03(\v2\x19.tkcoord.v1.PolicyOutlookR\bpolicies\"\xc4\x01\n" +
-	"\rPolicyOutlook\x12\x16\n" +
-	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x1a\n" +
-	"\brequests\x18\x02 \x01(\x03R\brequests\x12\x16\n" +
-	"\x06served\x18\x03 \x01(\x03R\x06served\x12,\n" +
-	"\x12unserved_by_reason\x18\x04 \x03(\x03R\x10unservedByReason\x129\n" +
-	"\vmain_reason\x18\x05 \x01(\x0e2\x18.tkcoord.v1.OutageReasonR\n" +
-	"mainReason\"t\n" +
-	"\x0eRequestSamples\x123\n" +
-	"\asamples\x18\x01 \x03(\v2\x19.tkcoord.v1.RequestSampleR\asamples\x12\x15\n" +
-	"\x06age_ms\x18\x02 \x01(\x03R\x05ageMs\x12\x16\n" +
-	"\x06weight\x18\x03 \x01(\x01R\x06weight\"\xb7\x01\n" +
-	"\rRequestSample\x12\x1a\n" +
-	"\brequests\x18\x01 \x01(\x03R\brequests\x12\x19\n" +
-	"\bfirst_ms\x18\x02 \x01(\x03R\afirstMs\x12\x17\n" +
-	"\alast_ms\x18\x03 \x01(\x03R\x06lastMs\x12,\n" +
-	"\x05parts\x18\x04 \x03(\v2\x16.tkcoord.v1.PartSampleR\x05parts\x12(\n" +
-	"\x10reported_by_edge\x18\x05 \x01(\bR\x0ereportedByEdge\"\x89\x02\n" +
-	"\n" +
-	"PartSample\x12\x16\n" +
-	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x19\n" +
-	"\bkey_hash\x18\x02 \x01(\x06R\akeyHash\x12\x12\n" +
-	"\x04cost\x18\x03 \x01(\x01R\x04cost\x12 \n" +
-	"\valternative\x18\x04 \x01(\bR\valternative\x120\n" +
-	"\x06reason\x18\x05 \x01(\x0e2\x18.tkcoord.v1.OutageReasonR\x06reason\x12-\n" +
-	"\x06halves\x18\x06 \x03(\v2\x15.tkcoord.v1.AllowanceR\x06halves\x121\n" +
-	"\bfallback\x18\a \x01(\v2\x15.tkcoord.v1.AllowanceR\bfallback\"d\n" +
-	"\tAllowance\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x14\n" +
-	"\x05units\x18\x02 \x01(\x01R\x05units\x12\x1b\n" +
-	"\trefill_ms\x18\x03 \x01(\x03R\brefillMs\x12\x14\n" +
-	"\x05paced\x18\x04 \x01(\bR\x05paced\"\xa4\x01\n" +
+	"\x05local\x18\x02 \x01(\x03R\x05local\"\xa4\x01\n" +
 	"\n" +
 	"DiskStatus\x12+\n" +
 	"\x05level\x18\x01 \x01(\x0e2\x15.tkcoord.v1.DiskLevelR\x05level\x12\x1d\n" +
@@ -8805,15 +8278,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x1cDISK_SPEED_LEVEL_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15DISK_SPEED_LEVEL_FAST\x10\x01\x12\x1c\n" +
 	"\x18DISK_SPEED_LEVEL_SUSPECT\x10\x02\x12\x19\n" +
-	"\x15DISK_SPEED_LEVEL_SLOW\x10\x03*\xd7\x01\n" +
-	"\fOutageReason\x12\x1d\n" +
-	"\x19OUTAGE_REASON_UNSPECIFIED\x10\x00\x12\x19\n" +
-	"\x15OUTAGE_REASON_NO_HOME\x10\x01\x12\x18\n" +
-	"\x14OUTAGE_REASON_ESCROW\x10\x02\x12\x1c\n" +
-	"\x18OUTAGE_REASON_NEEDS_ROOT\x10\x03\x12\x1b\n" +
-	"\x17OUTAGE_REASON_OVER_HALF\x10\x04\x12\x1f\n" +
-	"\x1bOUTAGE_REASON_OVER_FALLBACK\x10\x05\x12\x17\n" +
-	"\x13OUTAGE_REASON_STACK\x10\x06*P\n" +
+	"\x15DISK_SPEED_LEVEL_SLOW\x10\x03*P\n" +
 	"\tDiskLevel\x12\x1a\n" +
 	"\x16DISK_LEVEL_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eDISK_LEVEL_LOW\x10\x01\x12\x13\n" +
@@ -8868,260 +8333,246 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_admin_proto_rawDescData
 }
 
-var file_tkcoord_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 105)
+var file_tkcoord_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 100)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(DiskSpeedLevel)(0),                 // 0: tkcoord.v1.DiskSpeedLevel
-	(OutageReason)(0),                   // 1: tkcoord.v1.OutageReason
-	(DiskLevel)(0),                      // 2: tkcoord.v1.DiskLevel
-	(*BootstrapRequest)(nil),            // 3: tkcoord.v1.BootstrapRequest
-	(*ClusterSettings)(nil),             // 4: tkcoord.v1.ClusterSettings
-	(*GetBoundsRequest)(nil),            // 5: tkcoord.v1.GetBoundsRequest
-	(*GetBoundsResponse)(nil),           // 6: tkcoord.v1.GetBoundsResponse
-	(*StateUsage)(nil),                  // 7: tkcoord.v1.StateUsage
-	(*StateUser)(nil),                   // 8: tkcoord.v1.StateUser
-	(*Bound)(nil),                       // 9: tkcoord.v1.Bound
-	(*SetBoundsRequest)(nil),            // 10: tkcoord.v1.SetBoundsRequest
-	(*SetBoundsResponse)(nil),           // 11: tkcoord.v1.SetBoundsResponse
-	(*BootstrapResponse)(nil),           // 12: tkcoord.v1.BootstrapResponse
-	(*PrepareBootstrapRequest)(nil),     // 13: tkcoord.v1.PrepareBootstrapRequest
-	(*PrepareBootstrapResponse)(nil),    // 14: tkcoord.v1.PrepareBootstrapResponse
-	(*GossipPeer)(nil),                  // 15: tkcoord.v1.GossipPeer
-	(*StageBootstrapRequest)(nil),       // 16: tkcoord.v1.StageBootstrapRequest
-	(*StageBootstrapResponse)(nil),      // 17: tkcoord.v1.StageBootstrapResponse
-	(*StatusRequest)(nil),               // 18: tkcoord.v1.StatusRequest
-	(*StatusResponse)(nil),              // 19: tkcoord.v1.StatusResponse
-	(*Condition)(nil),                   // 20: tkcoord.v1.Condition
-	(*Member)(nil),                      // 21: tkcoord.v1.Member
-	(*Alarm)(nil),                       // 22: tkcoord.v1.Alarm
-	(*GetPoliciesRequest)(nil),          // 23: tkcoord.v1.GetPoliciesRequest
-	(*ListPoliciesRequest)(nil),         // 24: tkcoord.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),        // 25: tkcoord.v1.ListPoliciesResponse
-	(*GetTrafficRequest)(nil),           // 26: tkcoord.v1.GetTrafficRequest
-	(*GetTrafficResponse)(nil),          // 27: tkcoord.v1.GetTrafficResponse
-	(*GetActivityRequest)(nil),          // 28: tkcoord.v1.GetActivityRequest
-	(*GetActivityResponse)(nil),         // 29: tkcoord.v1.GetActivityResponse
-	(*GetPolicyHistoryRequest)(nil),     // 30: tkcoord.v1.GetPolicyHistoryRequest
-	(*GetPolicyHistoryResponse)(nil),    // 31: tkcoord.v1.GetPolicyHistoryResponse
-	(*PolicyVersion)(nil),               // 32: tkcoord.v1.PolicyVersion
-	(*GetPoliciesResponse)(nil),         // 33: tkcoord.v1.GetPoliciesResponse
-	(*Policy)(nil),                      // 34: tkcoord.v1.Policy
-	(*PolicyOrigin)(nil),                // 35: tkcoord.v1.PolicyOrigin
-	(*LimitSize)(nil),                   // 36: tkcoord.v1.LimitSize
-	(*Rule)(nil),                        // 37: tkcoord.v1.Rule
-	(*Rate)(nil),                        // 38: tkcoord.v1.Rate
-	(*Leasing)(nil),                     // 39: tkcoord.v1.Leasing
-	(*Guard)(nil),                       // 40: tkcoord.v1.Guard
-	(*Cadence)(nil),                     // 41: tkcoord.v1.Cadence
-	(*PolicyStatus)(nil),                // 42: tkcoord.v1.PolicyStatus
-	(*PolicyCounters)(nil),              // 43: tkcoord.v1.PolicyCounters
-	(*Staleness)(nil),                   // 44: tkcoord.v1.Staleness
-	(*GetOccupancyRequest)(nil),         // 45: tkcoord.v1.GetOccupancyRequest
-	(*GetOccupancyResponse)(nil),        // 46: tkcoord.v1.GetOccupancyResponse
-	(*RevokeHolderRequest)(nil),         // 47: tkcoord.v1.RevokeHolderRequest
-	(*RevokeHolderResponse)(nil),        // 48: tkcoord.v1.RevokeHolderResponse
-	(*EdgeShare)(nil),                   // 49: tkcoord.v1.EdgeShare
-	(*Ticket)(nil),                      // 50: tkcoord.v1.Ticket
-	(*GetSharesRequest)(nil),            // 51: tkcoord.v1.GetSharesRequest
-	(*GetSharesResponse)(nil),           // 52: tkcoord.v1.GetSharesResponse
-	(*TenantShare)(nil),                 // 53: tkcoord.v1.TenantShare
-	(*SaveSnapshotRequest)(nil),         // 54: tkcoord.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),        // 55: tkcoord.v1.SaveSnapshotResponse
-	(*ApplyPoliciesRequest)(nil),        // 56: tkcoord.v1.ApplyPoliciesRequest
-	(*ApplyPoliciesResponse)(nil),       // 57: tkcoord.v1.ApplyPoliciesResponse
-	(*PlanPoliciesRequest)(nil),         // 58: tkcoord.v1.PlanPoliciesRequest
-	(*PlanPoliciesResponse)(nil),        // 59: tkcoord.v1.PlanPoliciesResponse
-	(*UsageEffect)(nil),                 // 60: tkcoord.v1.UsageEffect
-	(*RecoveryHold)(nil),                // 61: tkcoord.v1.RecoveryHold
-	(*ReopenPoliciesRequest)(nil),       // 62: tkcoord.v1.ReopenPoliciesRequest
-	(*ReopenPoliciesResponse)(nil),      // 63: tkcoord.v1.ReopenPoliciesResponse
-	(*TransferLeadershipRequest)(nil),   // 64: tkcoord.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),  // 65: tkcoord.v1.TransferLeadershipResponse
-	(*RemoveMemberRequest)(nil),         // 66: tkcoord.v1.RemoveMemberRequest
-	(*RemoveMemberResponse)(nil),        // 67: tkcoord.v1.RemoveMemberResponse
-	(*GetClusterVersionRequest)(nil),    // 68: tkcoord.v1.GetClusterVersionRequest
-	(*GetClusterVersionResponse)(nil),   // 69: tkcoord.v1.GetClusterVersionResponse
-	(*VoterFormat)(nil),                 // 70: tkcoord.v1.VoterFormat
-	(*AcceptClockRequest)(nil),          // 71: tkcoord.v1.AcceptClockRequest
-	(*AcceptClockResponse)(nil),         // 72: tkcoord.v1.AcceptClockResponse
-	(*RaiseClusterVersionRequest)(nil),  // 73: tkcoord.v1.RaiseClusterVersionRequest
-	(*RaiseClusterVersionResponse)(nil), // 74: tkcoord.v1.RaiseClusterVersionResponse
-	(*DigestRequest)(nil),               // 75: tkcoord.v1.DigestRequest
-	(*DigestResponse)(nil),              // 76: tkcoord.v1.DigestResponse
-	(*NodeDigest)(nil),                  // 77: tkcoord.v1.NodeDigest
-	(*StatsRequest)(nil),                // 78: tkcoord.v1.StatsRequest
-	(*StatsResponse)(nil),               // 79: tkcoord.v1.StatsResponse
-	(*DiskSpeed)(nil),                   // 80: tkcoord.v1.DiskSpeed
-	(*RecentRequests)(nil),              // 81: tkcoord.v1.RecentRequests
-	(*PolicyOutlook)(nil),               // 82: tkcoord.v1.PolicyOutlook
-	(*RequestSamples)(nil),              // 83: tkcoord.v1.RequestSamples
-	(*RequestSample)(nil),               // 84: tkcoord.v1.RequestSample
-	(*PartSample)(nil),                  // 85: tkcoord.v1.PartSample
-	(*Allowance)(nil),                   // 86: tkcoord.v1.Allowance
-	(*DiskStatus)(nil),                  // 87: tkcoord.v1.DiskStatus
-	(*AwaitAppliedRequest)(nil),         // 88: tkcoord.v1.AwaitAppliedRequest
-	(*AwaitAppliedResponse)(nil),        // 89: tkcoord.v1.AwaitAppliedResponse
-	(*TickRequest)(nil),                 // 90: tkcoord.v1.TickRequest
-	(*TickResponse)(nil),                // 91: tkcoord.v1.TickResponse
-	(*StateDigestRequest)(nil),          // 92: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),         // 93: tkcoord.v1.StateDigestResponse
-	(*CheckSafeToStopRequest)(nil),      // 94: tkcoord.v1.CheckSafeToStopRequest
-	(*CheckSafeToStopResponse)(nil),     // 95: tkcoord.v1.CheckSafeToStopResponse
-	(*LeaderGoneRequest)(nil),           // 96: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),          // 97: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),             // 98: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),            // 99: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                 // 100: tkcoord.v1.AuditRecord
-	(*AuditedKeyChange)(nil),            // 101: tkcoord.v1.AuditedKeyChange
-	(*PolicyChange)(nil),                // 102: tkcoord.v1.PolicyChange
-	(*AppendAuditRequest)(nil),          // 103: tkcoord.v1.AppendAuditRequest
-	(*AppendAuditResponse)(nil),         // 104: tkcoord.v1.AppendAuditResponse
-	nil,                                 // 105: tkcoord.v1.Policy.PlansEntry
-	nil,                                 // 106: tkcoord.v1.Policy.PatternsEntry
-	nil,                                 // 107: tkcoord.v1.StatsResponse.FileDigestsEntry
-	(*Leader)(nil),                      // 108: tkcoord.v1.Leader
-	(*TrafficQuery)(nil),                // 109: tkcoord.v1.TrafficQuery
-	(*RecentTraffic)(nil),               // 110: tkcoord.v1.RecentTraffic
-	(*ShareTerms)(nil),                  // 111: tkcoord.v1.ShareTerms
+	(DiskLevel)(0),                      // 1: tkcoord.v1.DiskLevel
+	(*BootstrapRequest)(nil),            // 2: tkcoord.v1.BootstrapRequest
+	(*ClusterSettings)(nil),             // 3: tkcoord.v1.ClusterSettings
+	(*GetBoundsRequest)(nil),            // 4: tkcoord.v1.GetBoundsRequest
+	(*GetBoundsResponse)(nil),           // 5: tkcoord.v1.GetBoundsResponse
+	(*StateUsage)(nil),                  // 6: tkcoord.v1.StateUsage
+	(*StateUser)(nil),                   // 7: tkcoord.v1.StateUser
+	(*Bound)(nil),                       // 8: tkcoord.v1.Bound
+	(*SetBoundsRequest)(nil),            // 9: tkcoord.v1.SetBoundsRequest
+	(*SetBoundsResponse)(nil),           // 10: tkcoord.v1.SetBoundsResponse
+	(*BootstrapResponse)(nil),           // 11: tkcoord.v1.BootstrapResponse
+	(*PrepareBootstrapRequest)(nil),     // 12: tkcoord.v1.PrepareBootstrapRequest
+	(*PrepareBootstrapResponse)(nil),    // 13: tkcoord.v1.PrepareBootstrapResponse
+	(*GossipPeer)(nil),                  // 14: tkcoord.v1.GossipPeer
+	(*StageBootstrapRequest)(nil),       // 15: tkcoord.v1.StageBootstrapRequest
+	(*StageBootstrapResponse)(nil),      // 16: tkcoord.v1.StageBootstrapResponse
+	(*StatusRequest)(nil),               // 17: tkcoord.v1.StatusRequest
+	(*StatusResponse)(nil),              // 18: tkcoord.v1.StatusResponse
+	(*Condition)(nil),                   // 19: tkcoord.v1.Condition
+	(*Member)(nil),                      // 20: tkcoord.v1.Member
+	(*Alarm)(nil),                       // 21: tkcoord.v1.Alarm
+	(*GetPoliciesRequest)(nil),          // 22: tkcoord.v1.GetPoliciesRequest
+	(*ListPoliciesRequest)(nil),         // 23: tkcoord.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),        // 24: tkcoord.v1.ListPoliciesResponse
+	(*GetTrafficRequest)(nil),           // 25: tkcoord.v1.GetTrafficRequest
+	(*GetTrafficResponse)(nil),          // 26: tkcoord.v1.GetTrafficResponse
+	(*GetActivityRequest)(nil),          // 27: tkcoord.v1.GetActivityRequest
+	(*GetActivityResponse)(nil),         // 28: tkcoord.v1.GetActivityResponse
+	(*GetPolicyHistoryRequest)(nil),     // 29: tkcoord.v1.GetPolicyHistoryRequest
+	(*GetPolicyHistoryResponse)(nil),    // 30: tkcoord.v1.GetPolicyHistoryResponse
+	(*PolicyVersion)(nil),               // 31: tkcoord.v1.PolicyVersion
+	(*GetPoliciesResponse)(nil),         // 32: tkcoord.v1.GetPoliciesResponse
+	(*Policy)(nil),                      // 33: tkcoord.v1.Policy
+	(*PolicyOrigin)(nil),                // 34: tkcoord.v1.PolicyOrigin
+	(*LimitSize)(nil),                   // 35: tkcoord.v1.LimitSize
+	(*Rule)(nil),                        // 36: tkcoord.v1.Rule
+	(*Rate)(nil),                        // 37: tkcoord.v1.Rate
+	(*Leasing)(nil),                     // 38: tkcoord.v1.Leasing
+	(*Guard)(nil),                       // 39: tkcoord.v1.Guard
+	(*Cadence)(nil),                     // 40: tkcoord.v1.Cadence
+	(*PolicyStatus)(nil),                // 41: tkcoord.v1.PolicyStatus
+	(*PolicyCounters)(nil),              // 42: tkcoord.v1.PolicyCounters
+	(*Staleness)(nil),                   // 43: tkcoord.v1.Staleness
+	(*GetOccupancyRequest)(nil),         // 44: tkcoord.v1.GetOccupancyRequest
+	(*GetOccupancyResponse)(nil),        // 45: tkcoord.v1.GetOccupancyResponse
+	(*RevokeHolderRequest)(nil),         // 46: tkcoord.v1.RevokeHolderRequest
+	(*RevokeHolderResponse)(nil),        // 47: tkcoord.v1.RevokeHolderResponse
+	(*EdgeShare)(nil),                   // 48: tkcoord.v1.EdgeShare
+	(*Ticket)(nil),                      // 49: tkcoord.v1.Ticket
+	(*GetSharesRequest)(nil),            // 50: tkcoord.v1.GetSharesRequest
+	(*GetSharesResponse)(nil),           // 51: tkcoord.v1.GetSharesResponse
+	(*TenantShare)(nil),                 // 52: tkcoord.v1.TenantShare
+	(*SaveSnapshotRequest)(nil),         // 53: tkcoord.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),        // 54: tkcoord.v1.SaveSnapshotResponse
+	(*ApplyPoliciesRequest)(nil),        // 55: tkcoord.v1.ApplyPoliciesRequest
+	(*ApplyPoliciesResponse)(nil),       // 56: tkcoord.v1.ApplyPoliciesResponse
+	(*PlanPoliciesRequest)(nil),         // 57: tkcoord.v1.PlanPoliciesRequest
+	(*PlanPoliciesResponse)(nil),        // 58: tkcoord.v1.PlanPoliciesResponse
+	(*UsageEffect)(nil),                 // 59: tkcoord.v1.UsageEffect
+	(*RecoveryHold)(nil),                // 60: tkcoord.v1.RecoveryHold
+	(*ReopenPoliciesRequest)(nil),       // 61: tkcoord.v1.ReopenPoliciesRequest
+	(*ReopenPoliciesResponse)(nil),      // 62: tkcoord.v1.ReopenPoliciesResponse
+	(*TransferLeadershipRequest)(nil),   // 63: tkcoord.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),  // 64: tkcoord.v1.TransferLeadershipResponse
+	(*RemoveMemberRequest)(nil),         // 65: tkcoord.v1.RemoveMemberRequest
+	(*RemoveMemberResponse)(nil),        // 66: tkcoord.v1.RemoveMemberResponse
+	(*GetClusterVersionRequest)(nil),    // 67: tkcoord.v1.GetClusterVersionRequest
+	(*GetClusterVersionResponse)(nil),   // 68: tkcoord.v1.GetClusterVersionResponse
+	(*VoterFormat)(nil),                 // 69: tkcoord.v1.VoterFormat
+	(*AcceptClockRequest)(nil),          // 70: tkcoord.v1.AcceptClockRequest
+	(*AcceptClockResponse)(nil),         // 71: tkcoord.v1.AcceptClockResponse
+	(*RaiseClusterVersionRequest)(nil),  // 72: tkcoord.v1.RaiseClusterVersionRequest
+	(*RaiseClusterVersionResponse)(nil), // 73: tkcoord.v1.RaiseClusterVersionResponse
+	(*DigestRequest)(nil),               // 74: tkcoord.v1.DigestRequest
+	(*DigestResponse)(nil),              // 75: tkcoord.v1.DigestResponse
+	(*NodeDigest)(nil),                  // 76: tkcoord.v1.NodeDigest
+	(*StatsRequest)(nil),                // 77: tkcoord.v1.StatsRequest
+	(*StatsResponse)(nil),               // 78: tkcoord.v1.StatsResponse
+	(*DiskSpeed)(nil),                   // 79: tkcoord.v1.DiskSpeed
+	(*RecentRequests)(nil),              // 80: tkcoord.v1.RecentRequests
+	(*DiskStatus)(nil),                  // 81: tkcoord.v1.DiskStatus
+	(*AwaitAppliedRequest)(nil),         // 82: tkcoord.v1.AwaitAppliedRequest
+	(*AwaitAppliedResponse)(nil),        // 83: tkcoord.v1.AwaitAppliedResponse
+	(*TickRequest)(nil),                 // 84: tkcoord.v1.TickRequest
+	(*TickResponse)(nil),                // 85: tkcoord.v1.TickResponse
+	(*StateDigestRequest)(nil),          // 86: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),         // 87: tkcoord.v1.StateDigestResponse
+	(*CheckSafeToStopRequest)(nil),      // 88: tkcoord.v1.CheckSafeToStopRequest
+	(*CheckSafeToStopResponse)(nil),     // 89: tkcoord.v1.CheckSafeToStopResponse
+	(*LeaderGoneRequest)(nil),           // 90: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),          // 91: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),             // 92: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),            // 93: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                 // 94: tkcoord.v1.AuditRecord
+	(*AuditedKeyChange)(nil),            // 95: tkcoord.v1.AuditedKeyChange
+	(*PolicyChange)(nil),                // 96: tkcoord.v1.PolicyChange
+	(*AppendAuditRequest)(nil),          // 97: tkcoord.v1.AppendAuditRequest
+	(*AppendAuditResponse)(nil),         // 98: tkcoord.v1.AppendAuditResponse
+	nil,                                 // 99: tkcoord.v1.Policy.PlansEntry
+	nil,                                 // 100: tkcoord.v1.Policy.PatternsEntry
+	nil,                                 // 101: tkcoord.v1.StatsResponse.FileDigestsEntry
+	(*Leader)(nil),                      // 102: tkcoord.v1.Leader
+	(*TrafficQuery)(nil),                // 103: tkcoord.v1.TrafficQuery
+	(*RecentTraffic)(nil),               // 104: tkcoord.v1.RecentTraffic
+	(*ShareTerms)(nil),                  // 105: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
-	4,   // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
-	34,  // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
-	7,   // 2: tkcoord.v1.GetBoundsResponse.state:type_name -> tkcoord.v1.StateUsage
-	9,   // 3: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
-	8,   // 4: tkcoord.v1.StateUsage.largest_users:type_name -> tkcoord.v1.StateUser
-	15,  // 5: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
-	108, // 6: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
-	21,  // 7: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
-	22,  // 8: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
-	20,  // 9: tkcoord.v1.StatusResponse.conditions:type_name -> tkcoord.v1.Condition
-	7,   // 10: tkcoord.v1.StatusResponse.state:type_name -> tkcoord.v1.StateUsage
-	61,  // 11: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	42,  // 12: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	109, // 13: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
-	110, // 14: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
-	32,  // 15: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
-	102, // 16: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
-	42,  // 17: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	44,  // 18: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
-	61,  // 19: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	41,  // 20: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
-	38,  // 21: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
-	40,  // 22: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
-	37,  // 23: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
-	105, // 24: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
-	106, // 25: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
-	34,  // 26: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
-	39,  // 27: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
-	34,  // 28: tkcoord.v1.Policy.fallback:type_name -> tkcoord.v1.Policy
-	35,  // 29: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
-	34,  // 30: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
-	43,  // 31: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	111, // 32: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
-	49,  // 33: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
-	50,  // 34: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
-	50,  // 35: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
-	50,  // 36: tkcoord.v1.RevokeHolderResponse.holder:type_name -> tkcoord.v1.Ticket
-	53,  // 37: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
-	34,  // 38: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	34,  // 39: tkcoord.v1.PlanPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	60,  // 40: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
-	61,  // 41: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	61,  // 42: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	108, // 43: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
-	70,  // 44: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
-	77,  // 45: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	87,  // 46: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
-	81,  // 47: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
-	80,  // 48: tkcoord.v1.StatsResponse.disk_speed:type_name -> tkcoord.v1.DiskSpeed
-	107, // 49: tkcoord.v1.StatsResponse.file_digests:type_name -> tkcoord.v1.StatsResponse.FileDigestsEntry
-	83,  // 50: tkcoord.v1.StatsResponse.samples:type_name -> tkcoord.v1.RequestSamples
-	0,   // 51: tkcoord.v1.DiskSpeed.level:type_name -> tkcoord.v1.DiskSpeedLevel
-	82,  // 52: tkcoord.v1.RecentRequests.policies:type_name -> tkcoord.v1.PolicyOutlook
-	1,   // 53: tkcoord.v1.PolicyOutlook.main_reason:type_name -> tkcoord.v1.OutageReason
-	84,  // 54: tkcoord.v1.RequestSamples.samples:type_name -> tkcoord.v1.RequestSample
-	85,  // 55: tkcoord.v1.RequestSample.parts:type_name -> tkcoord.v1.PartSample
-	1,   // 56: tkcoord.v1.PartSample.reason:type_name -> tkcoord.v1.OutageReason
-	86,  // 57: tkcoord.v1.PartSample.halves:type_name -> tkcoord.v1.Allowance
-	86,  // 58: tkcoord.v1.PartSample.fallback:type_name -> tkcoord.v1.Allowance
-	2,   // 59: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
-	100, // 60: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	102, // 61: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	101, // 62: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
-	34,  // 63: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	34,  // 64: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	100, // 65: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	36,  // 66: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
-	36,  // 67: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
-	18,  // 68: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	3,   // 69: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
-	23,  // 70: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	24,  // 71: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
-	26,  // 72: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
-	28,  // 73: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
-	56,  // 74: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	58,  // 75: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
-	30,  // 76: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
-	62,  // 77: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
-	51,  // 78: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
-	45,  // 79: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	47,  // 80: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
-	54,  // 81: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	64,  // 82: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	66,  // 83: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	94,  // 84: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
-	68,  // 85: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	73,  // 86: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	71,  // 87: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
-	5,   // 88: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
-	10,  // 89: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
-	98,  // 90: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	75,  // 91: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	78,  // 92: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	90,  // 93: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	88,  // 94: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
-	92,  // 95: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	96,  // 96: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	13,  // 97: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	16,  // 98: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	103, // 99: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	19,  // 100: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	12,  // 101: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	33,  // 102: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	25,  // 103: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
-	27,  // 104: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
-	29,  // 105: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
-	57,  // 106: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	59,  // 107: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
-	31,  // 108: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
-	63,  // 109: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
-	52,  // 110: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	46,  // 111: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	48,  // 112: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
-	55,  // 113: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	65,  // 114: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	67,  // 115: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	95,  // 116: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	69,  // 117: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	74,  // 118: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	72,  // 119: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
-	6,   // 120: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
-	11,  // 121: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
-	99,  // 122: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	76,  // 123: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	79,  // 124: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	91,  // 125: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	89,  // 126: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
-	93,  // 127: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	97,  // 128: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	14,  // 129: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	17,  // 130: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	104, // 131: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
-	100, // [100:132] is the sub-list for method output_type
-	68,  // [68:100] is the sub-list for method input_type
-	68,  // [68:68] is the sub-list for extension type_name
-	68,  // [68:68] is the sub-list for extension extendee
-	0,   // [0:68] is the sub-list for field type_name
+	3,   // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
+	33,  // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
+	6,   // 2: tkcoord.v1.GetBoundsResponse.state:type_name -> tkcoord.v1.StateUsage
+	8,   // 3: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
+	7,   // 4: tkcoord.v1.StateUsage.largest_users:type_name -> tkcoord.v1.StateUser
+	14,  // 5: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
+	102, // 6: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	20,  // 7: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
+	21,  // 8: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
+	19,  // 9: tkcoord.v1.StatusResponse.conditions:type_name -> tkcoord.v1.Condition
+	6,   // 10: tkcoord.v1.StatusResponse.state:type_name -> tkcoord.v1.StateUsage
+	60,  // 11: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	41,  // 12: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	103, // 13: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
+	104, // 14: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
+	31,  // 15: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
+	96,  // 16: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
+	41,  // 17: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	43,  // 18: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
+	60,  // 19: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	40,  // 20: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
+	37,  // 21: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
+	39,  // 22: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
+	36,  // 23: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
+	99,  // 24: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
+	100, // 25: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
+	33,  // 26: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
+	38,  // 27: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
+	33,  // 28: tkcoord.v1.Policy.fallback:type_name -> tkcoord.v1.Policy
+	34,  // 29: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
+	33,  // 30: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
+	42,  // 31: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
+	105, // 32: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	48,  // 33: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
+	49,  // 34: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
+	49,  // 35: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
+	49,  // 36: tkcoord.v1.RevokeHolderResponse.holder:type_name -> tkcoord.v1.Ticket
+	52,  // 37: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
+	33,  // 38: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	33,  // 39: tkcoord.v1.PlanPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	59,  // 40: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
+	60,  // 41: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	60,  // 42: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	102, // 43: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	69,  // 44: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
+	76,  // 45: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
+	81,  // 46: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
+	80,  // 47: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	79,  // 48: tkcoord.v1.StatsResponse.disk_speed:type_name -> tkcoord.v1.DiskSpeed
+	101, // 49: tkcoord.v1.StatsResponse.file_digests:type_name -> tkcoord.v1.StatsResponse.FileDigestsEntry
+	0,   // 50: tkcoord.v1.DiskSpeed.level:type_name -> tkcoord.v1.DiskSpeedLevel
+	1,   // 51: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
+	94,  // 52: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	96,  // 53: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	95,  // 54: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
+	33,  // 55: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	33,  // 56: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	94,  // 57: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	35,  // 58: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
+	35,  // 59: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
+	17,  // 60: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	2,   // 61: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
+	22,  // 62: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	23,  // 63: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
+	25,  // 64: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
+	27,  // 65: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
+	55,  // 66: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	57,  // 67: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
+	29,  // 68: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
+	61,  // 69: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
+	50,  // 70: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
+	44,  // 71: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	46,  // 72: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
+	53,  // 73: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	63,  // 74: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	65,  // 75: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	88,  // 76: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	67,  // 77: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	72,  // 78: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	70,  // 79: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
+	4,   // 80: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
+	9,   // 81: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
+	92,  // 82: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	74,  // 83: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	77,  // 84: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	84,  // 85: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	82,  // 86: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
+	86,  // 87: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	90,  // 88: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	12,  // 89: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	15,  // 90: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	97,  // 91: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	18,  // 92: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	11,  // 93: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	32,  // 94: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	24,  // 95: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
+	26,  // 96: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
+	28,  // 97: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
+	56,  // 98: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	58,  // 99: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
+	30,  // 100: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
+	62,  // 101: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
+	51,  // 102: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	45,  // 103: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	47,  // 104: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
+	54,  // 105: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	64,  // 106: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	66,  // 107: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	89,  // 108: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	68,  // 109: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	73,  // 110: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	71,  // 111: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
+	5,   // 112: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
+	10,  // 113: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
+	93,  // 114: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	75,  // 115: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	78,  // 116: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	85,  // 117: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	83,  // 118: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
+	87,  // 119: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	91,  // 120: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	13,  // 121: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	16,  // 122: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	98,  // 123: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	92,  // [92:124] is the sub-list for method output_type
+	60,  // [60:92] is the sub-list for method input_type
+	60,  // [60:60] is the sub-list for extension type_name
+	60,  // [60:60] is the sub-list for extension extendee
+	0,   // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_admin_proto_init() }
@@ -9139,8 +8590,8 @@ func file_tkcoord_v1_admin_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
-			NumEnums:      3,
-			NumMessages:   105,
+			NumEnums:      2,
+			NumMessages:   100,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

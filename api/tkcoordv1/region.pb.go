@@ -804,9 +804,11 @@ type RegionsGetResponse struct {
 	Applicants []*RegionStatus `protobuf:"bytes,4,rep,name=applicants,proto3" json:"applicants,omitempty"`
 	// The former regions that were declared destroyed, at most 64. Their silent_ms is -1 unless they
 	// have contacted this cluster again.
-	Destroyed     []*RegionStatus `protobuf:"bytes,5,rep,name=destroyed,proto3" json:"destroyed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Destroyed []*RegionStatus `protobuf:"bytes,5,rep,name=destroyed,proto3" json:"destroyed,omitempty"`
+	// The names of the root's policies that have no fallback, sorted. Envoy's domains are left out.
+	PoliciesWithoutFallback []string `protobuf:"bytes,6,rep,name=policies_without_fallback,json=policiesWithoutFallback,proto3" json:"policies_without_fallback,omitempty"`
+	unknownFields           protoimpl.UnknownFields
+	sizeCache               protoimpl.SizeCache
 }
 
 func (x *RegionsGetResponse) Reset() {
@@ -870,6 +872,13 @@ func (x *RegionsGetResponse) GetApplicants() []*RegionStatus {
 func (x *RegionsGetResponse) GetDestroyed() []*RegionStatus {
 	if x != nil {
 		return x.Destroyed
+	}
+	return nil
+}
+
+func (x *RegionsGetResponse) GetPoliciesWithoutFallback() []string {
+	if x != nil {
+		return x.PoliciesWithoutFallback
 	}
 	return nil
 }
@@ -1709,7 +1718,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\x13RegionWatchResponse\x121\n" +
 	"\x06update\x18\x01 \x01(\v2\x19.tkcoord.v1.WatchResponseR\x06update\"/\n" +
 	"\x11RegionsGetRequest\x12\x1a\n" +
-	"\bholdings\x18\x01 \x01(\bR\bholdings\"\x86\x02\n" +
+	"\bholdings\x18\x01 \x01(\bR\bholdings\"\xc2\x02\n" +
 	"\x12RegionsGetResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x120\n" +
 	"\x06parent\x18\x02 \x01(\v2\x18.tkcoord.v1.ParentStatusR\x06parent\x122\n" +
@@ -1717,7 +1726,8 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"applicants\x18\x04 \x03(\v2\x18.tkcoord.v1.RegionStatusR\n" +
 	"applicants\x126\n" +
-	"\tdestroyed\x18\x05 \x03(\v2\x18.tkcoord.v1.RegionStatusR\tdestroyed\"\xa9\x04\n" +
+	"\tdestroyed\x18\x05 \x03(\v2\x18.tkcoord.v1.RegionStatusR\tdestroyed\x12:\n" +
+	"\x19policies_without_fallback\x18\x06 \x03(\tR\x17policiesWithoutFallback\"\xa9\x04\n" +
 	"\fParentStatus\x12\x1c\n" +
 	"\taddresses\x18\x01 \x03(\tR\taddresses\x12\x1d\n" +
 	"\n" +

@@ -173,7 +173,7 @@ func TestHomeRegion(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		const ann = "/console/key?policy=hourly&key=ann"
 		for _, b := range []browser{atRoot, atHome} {
-			b.get("/console/regions").want(200, "eu 1 66.7% 9", "If the region were cut off", "eu api 1 0% keys have no home here")
+			b.get("/console/regions").want(200, "eu 1 66.7% 9")
 		}
 		atHome.get(ann).want(200, "8 of 1,000", "Home region eu", "!Usage as of")
 		atRoot.get("/console/key?policy=hourly&key=a").want(200, "2 (eu, ")

@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // cutAfterMs is how long a region may be silent before its link is drawn as cut. A healthy region sends a
@@ -28,9 +27,8 @@ type regionsPage struct {
 	// Pictures has the tree for wide screens and for narrow ones. It is empty for a cluster on its own.
 	Pictures []picture
 	Homes    []home
-	Outlooks []outlook
 	Holdings []holding
-	// Omitted is the number of outlooks, holdings and escrows that are not listed.
+	// Omitted is the number of holdings and escrows that are not listed.
 	Omitted int
 }
 
@@ -39,12 +37,6 @@ type home struct {
 	Region        string
 	DelegatedKeys int64
 	Requests      *tkcoordv1.RecentRequests
-}
-
-// An outlook says what a cut would cost a policy in a region.
-type outlook struct {
-	Region, Reason string
-	*tkcoordv1.PolicyOutlook
 }
 
 type holding struct {
@@ -84,13 +76,6 @@ func showRegions(v *visit) {
 		slices.SortStableFunc(p.Escrows, func(a, b *tkcoordv1.EscrowStatus) int { return cmp.Compare(b.Held, a.Held) })
 		page.Omitted += max(0, len(p.Escrows)-maxRows)
 		p.Escrows = head(p.Escrows, maxRows)
-	}
-	for _, h := range page.Homes {
-		shown := head(h.Requests.GetPolicies(), maxRows/2)
-		page.Omitted += len(h.Requests.GetPolicies()) - len(shown)
-		for _, x := range shown {
-			page.Outlooks = append(page.Outlooks, outlook{h.Region, wire.DescribeOutageReason(x.MainReason), x})
-		}
 	}
 	if root := treeOf(res); len(root.children) > 0 {
 		page.Pictures = []picture{drawWide(root), drawNarrow(root)}

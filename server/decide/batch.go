@@ -69,7 +69,7 @@ func (d *Decider) Attempt(ctx context.Context, begin time.Time, items []*Item) {
 	took := time.Since(begin)
 	for _, x := range items {
 		if isDecided := !x.IsPending && !x.Result.Turn.IsQueued; isDecided && x.q != nil {
-			d.countInRegion(x.q, x.Result.Decisions, x.Err)
+			d.countInRegion(x.q, x.Err)
 		}
 		if x.Err != nil || x.IsPending {
 			continue

@@ -24,7 +24,6 @@ type Decider struct {
 	credits  Credits
 	denials  denialCache
 	locality localityCounter
-	samples  sampler
 }
 
 // New returns a Decider that leases no credits.
@@ -112,7 +111,7 @@ func (d *Decider) complete(ctx context.Context, q *request, begin time.Time) (Re
 		d.resolve(q)
 	}
 	if !res.Turn.IsQueued {
-		d.countInRegion(q, res.Decisions, err)
+		d.countInRegion(q, err)
 	}
 	if err != nil {
 		res, err = d.answerUndecided(ctx, q, begin, res, err)

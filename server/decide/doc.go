@@ -35,8 +35,7 @@
 //
 //  1. request.go defines a request and its result, and config.go what the package needs from its node.
 //  2. decide.go has the sequence of stages, and record.go reports its results to the metrics.
-//     locality.go counts the requests that a region decides itself, sample.go samples them, and
-//     rehearsal.go predicts from the samples of all nodes which of them a cut-off region would serve.
+//     locality.go counts the requests that a region decides itself.
 //  3. credits.go and denialcache.go answer at the node.
 //  4. owner.go asks the clusters, and home.go has the steps for keys that are at home in a region.
 //     incurred.go has the steps that only incurred costs take, and wait.go those of a request that waits for its turn.

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/strategy"
 )
 
 // Locality counts the requests under the root's policies that a node of a region has received from its clients. Tests are not counted.
@@ -44,15 +43,14 @@ func (c *localityCounter) advance(now time.Time) {
 	}
 }
 
-// countInRegion counts and samples q if it has a policy of the root. decisions and err are its outcome before any fail mode was applied.
-func (d *Decider) countInRegion(q *request, decisions []strategy.Decision, err error) {
+// countInRegion counts q if it has a policy of the root. err is its error before any fail mode was applied.
+func (d *Decider) countInRegion(q *request, err error) {
 	if q.isDecidedByParent == nil || q.Mode == fsm.ModeTest {
 		return
 	}
 	if isRejected := err != nil && !IsUndecided(err); isRejected {
 		return
 	}
-	d.sampleRequest(q, decisions)
 	c, one := &d.locality, Locality{Total: 1}
 	if err == nil && !q.isDecidedByParent.Load() {
 		one.Local = 1

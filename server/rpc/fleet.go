@@ -32,8 +32,6 @@ func (f *Fleet) Reserve(ctx context.Context, req *throttlekitv1.ReserveRequest) 
 		f.grantInShadow(req, res.Lease)
 	case res.Lease.GetCapacity() == 0: // A lease does not say why it is empty.
 		f.hub.RecordDenial(cmp.Or(req.GetCaller().GetDomain(), e.Name), monitor.DenialCause{Policy: e.Name})
-	default:
-		f.services.Decider().SampleLeaseOnly(e.Name, res.Lease.Capacity)
 	}
 	return res, err
 }

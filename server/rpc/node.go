@@ -22,12 +22,8 @@ type Node struct {
 
 // Stats returns this node's log position and wall clock, and the newest log format that it can
 // read.
-func (n *Node) Stats(_ context.Context, req *tkcoordv1.StatsRequest) (*tkcoordv1.StatsResponse, error) {
+func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.StatsResponse, error) {
 	s := n.node.Status()
-	var samples *tkcoordv1.RequestSamples
-	if req.GetTakeSamples() {
-		samples = n.services.Decider().TakeSamples()
-	}
 	return &tkcoordv1.StatsResponse{
 		NodeId:       s.ID,
 		Term:         s.LastTerm,
@@ -42,7 +38,7 @@ func (n *Node) Stats(_ context.Context, req *tkcoordv1.StatsRequest) (*tkcoordv1
 		DiskSpeed:    transport.SpeedProto(s.Speed),
 		Stopping:     n.node.IsStopping(),
 
-		RecentRequests: n.services.RecentRequests(), Samples: samples,
+		RecentRequests: n.services.RecentRequests(),
 
 		FileDigests: n.services.DigestFiles(), CertificateFingerprint: n.node.TLS().Fingerprint(),
 	}, nil

@@ -33,9 +33,6 @@ func (r *RateLimiter) Admit(ctx context.Context, req *throttlekitv1.AdmitRequest
 			Policy: e.Name, Strategy: string(e.ContractStrategy()), Key: req.GetKey(), Cost: 1,
 			Decision: wire.DecisionFromProto(res.Decision), Lane: monitor.LaneOf(res.BindingAxis), Took: time.Since(begin),
 		})
-		if res.Decision.GetAllowed() {
-			r.services.Decider().SampleConcurrency(e.Name)
-		}
 	}
 	return res, err
 }

@@ -15,7 +15,6 @@ import (
 	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/catalog"
-	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/route"
@@ -29,9 +28,8 @@ type Edges struct {
 	catalog *catalog.Catalog
 	router  *route.Router
 	// parent is nil if the node was started without --parent.
-	parent  route.Parent
-	decider *decide.Decider
-	hub     *monitor.Hub
+	parent route.Parent
+	hub    *monitor.Hub
 	// waiters bounds the calls of Acquire that wait for their turn.
 	waiters *capacity.Pool
 	// renewals has the waiting tickets that runRenewals renews next.
@@ -149,7 +147,6 @@ type exchangeObserver struct{ services *Services }
 
 func (o exchangeObserver) ObserveExchange(req *tkcoordv1.ExchangeRequest) {
 	o.services.recordTraffic(req.Traffic)
-	o.services.sampleGuards(req.ConcurrencyReports)
 }
 
 func (o exchangeObserver) ObserveRegionExchange(req *tkcoordv1.RegionExchangeRequest) {
@@ -175,7 +172,6 @@ func (s *Services) recordTraffic(traffic []*tkcoordv1.Traffic) {
 		copy(counts.Refused[:], t.DeniedByReason)
 		copy(counts.Shadowed[:], t.ShadowedByReason)
 		s.cfg.Hub.RecordTraffic(counts)
-		s.decider.SampleEdge(p.Name, t.Key, t.Admitted)
 	}
 }
 
@@ -184,15 +180,4 @@ func isValidTraffic(t *tkcoordv1.Traffic) bool {
 	isInvalid := func(n int64) bool { return n < 0 || n > int64(escrow.MaxCredits) }
 	counts := slices.Concat(t.DeniedByReason, t.ShadowedByReason, []int64{t.Admitted})
 	return len(t.Key) <= escrow.MaxKeyLen && !slices.ContainsFunc(counts, isInvalid)
-}
-
-// sampleGuards counts each report of a guard in use as one request that a cut would fail, unless the guard would go on by itself.
-func (s *Services) sampleGuards(reports []*tkcoordv1.ConcurrencyReport) {
-	for _, r := range reports {
-		p := s.catalog.Lookup(r.GetPolicy())
-		needsCluster := p != nil && !p.Guard.LocalOnly
-		if needsCluster && r.Want > 0 {
-			s.decider.SampleConcurrency(p.Name)
-		}
-	}
 }

@@ -6,16 +6,11 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/wire"
-	"github.com/tkcoord/tkcoord/server/decide"
 )
 
 // Each node of a region counts how many of its requests the region decides itself. The region's leader adds the counts up and sends them
 // with its exchanges, and the parent's leader keeps the latest ones. They are only for display, so neither cluster writes them to its log.
-// The same calls bring the samples from which the region's leader predicts what a cut would cost each policy.
 
 const (
 	// localityInterval is how often the leader of a region asks its nodes for their counts, and how long it waits for them.
@@ -37,7 +32,6 @@ func (s *Services) reportLocality(ctx context.Context) {
 	}
 	t := time.NewTicker(localityInterval)
 	defer t.Stop()
-	var rehearsal decide.Rehearsal
 	for {
 		select {
 		case <-ctx.Done():
@@ -46,32 +40,21 @@ func (s *Services) reportLocality(ctx context.Context) {
 		}
 		var sum *tkcoordv1.RecentRequests
 		if s.node.IsLeading() {
-			sum = s.sumRecentRequests(ctx, &rehearsal)
-		} else {
-			rehearsal = decide.Rehearsal{}
+			sum = s.sumRecentRequests(ctx)
 		}
 		s.cfg.Parent.SetRecentRequests(sum)
 	}
 }
 
-// sumRecentRequests returns the sum of the counts of all nodes that respond, and adds their samples to the rehearsal.
-func (s *Services) sumRecentRequests(ctx context.Context, rehearsal *decide.Rehearsal) *tkcoordv1.RecentRequests {
+// sumRecentRequests returns the sum of the counts of all nodes that respond.
+func (s *Services) sumRecentRequests(ctx context.Context) *tkcoordv1.RecentRequests {
 	ctx, cancel := context.WithTimeout(ctx, localityInterval)
 	defer cancel()
-	sum, samples := s.RecentRequests(), []*tkcoordv1.RequestSamples{s.Decider().TakeSamples()}
-	takenAt := time.Now()
-	takeSamples := func(
-		c tkcoordv1.NodeClient, ctx context.Context, _ *tkcoordv1.StatsRequest, _ ...grpc.CallOption,
-	) (*tkcoordv1.StatsResponse, error) {
-		return c.Stats(ctx, &tkcoordv1.StatsRequest{TakeSamples: true})
-	}
-	for _, res := range askPeers(ctx, s, statsTimeout, tkcoordv1.NewNodeClient, takeSamples) {
+	sum := s.RecentRequests()
+	for _, res := range askPeers(ctx, s, statsTimeout, tkcoordv1.NewNodeClient, tkcoordv1.NodeClient.Stats) {
 		sum.Total += res.GetRecentRequests().GetTotal()
 		sum.Local += res.GetRecentRequests().GetLocal()
-		samples = append(samples, res.Samples)
 	}
-	rehearsal.Add(samples, takenAt)
-	sum.Policies = rehearsal.Outlooks()
 	return sum
 }
 
@@ -99,7 +82,7 @@ func (l *regionLocalities) put(region string, requests *tkcoordv1.RecentRequests
 		l.byRegion = make(map[string]reportedLocality)
 	}
 	maps.DeleteFunc(l.byRegion, func(_ string, r reportedLocality) bool { return r.isStale() })
-	l.byRegion[region] = reportedLocality{wire.LimitOutlooks(requests), time.Now()}
+	l.byRegion[region] = reportedLocality{requests, time.Now()}
 }
 
 // get returns the current counts of a region, or nil. The caller must not modify them.

@@ -67,9 +67,6 @@ func (e *Edges) acquireAtRoot(ctx context.Context, req *tkcoordv1.AcquireRequest
 		return nil, err
 	}
 	e.recordRefusedPermit(req, res)
-	if req.Token == 0 && res.Token != 0 {
-		e.decider.SampleConcurrency(req.Policy)
-	}
 	res.ClusterId = e.node.Replica().Notice().ClusterID
 	return res, nil
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/wire"
 	"github.com/tkcoord/tkcoord/server/route"
 )
@@ -54,6 +55,7 @@ func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*t
 				if res.Parent != nil {
 					res.Parent.LocalPolicies = wire.LocalReportToProto(m.LocalReport())
 				}
+				res.PoliciesWithoutFallback = listPoliciesWithoutFallback(m, res.Parent != nil)
 				for _, x := range m.Applicants() {
 					res.Applicants = append(res.Applicants, wire.RegionStatusToProto(&x, now))
 				}
@@ -74,6 +76,18 @@ func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*t
 			}
 			return res, nil
 		})
+}
+
+// listPoliciesWithoutFallback returns the names of the root's policies that have no fallback, sorted.
+func listPoliciesWithoutFallback(m *fsm.Machine, inRegion bool) (names []string) {
+	_, all := m.Policies()
+	for i := range all {
+		p := &all[i]
+		if isOfRoot := p.Inherited || !inRegion; isOfRoot && p.Kind != policy.Domain && p.Fallback == nil {
+			names = append(names, p.Name)
+		}
+	}
+	return names
 }
 
 // describeParent returns the status of the link to the parent, or nil in a root cluster.

@@ -129,7 +129,7 @@ func New(cfg Config) *Services {
 	s.Keys = &Keys{catalog: cfg.Catalog, router: router, gate: cfg.Gate, admin: s.Admin, denials: denials, log: cfg.Log}
 	s.Regions = &Regions{admin: s.Admin, localities: &s.localities}
 	s.Edges = &Edges{
-		node: node, catalog: cfg.Catalog, router: router, parent: cfg.Parent, decider: s.decider, hub: cfg.Hub, waiters: cfg.Waiters,
+		node: node, catalog: cfg.Catalog, router: router, parent: cfg.Parent, hub: cfg.Hub, waiters: cfg.Waiters,
 		drain: s.drain, renewals: make(chan *ticketRenewal, fsm.MaxRenewedTickets),
 	}
 	return s

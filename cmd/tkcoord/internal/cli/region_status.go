@@ -12,7 +12,6 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/health"
-	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 func newRegionStatusCommand(a *cli) *cobra.Command {
@@ -26,10 +25,9 @@ DELEGATED is the number of keys of which a region is the home. LOCAL is the
 share of its requests under the root's policies that the region has decided
 itself in the last minute, without those that edges decide from their leases.
 
-SERVED IN A CUT predicts which share of a policy's requests of the last minute
-the region would serve if it were cut off from its parent for 15 minutes. It
-leaves out the requests that a limit has denied. MAIN REASON says why the others
-would fail. A policy without such requests is not listed.
+POLICY WITHOUT A FALLBACK lists those of the root's policies under which a region
+that is cut off from its parent serves only the keys of which it is the home, and
+the requests that its remaining credits cover.
 
 In a region, CALLS says where the calls under a policy are decided: "here" from
 an escrow, at the "root", or at the key's "home" once it has one.
@@ -108,7 +106,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 		}
 	}
 	write(&regions, len(res.Regions))
-	b.WriteString(outlooksText(res))
+	b.WriteString(withoutFallbackText(res))
 	write(&holdings, rows)
 	b.WriteString(regionAccessText(res.Regions))
 	b.WriteString(localPoliciesText(res))
@@ -122,25 +120,23 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 	return b.String()
 }
 
-// outlooksText lists what a cut would cost each policy, in the cluster itself and in its regions.
-func outlooksText(res *tkcoordv1.RegionsGetResponse) string {
-	var t table
-	t.row("REGION", "POLICY", "REQUESTS", "SERVED IN A CUT", "MAIN REASON")
-	rows := 0
-	self := &tkcoordv1.RegionStatus{Name: res.Cluster, RecentRequests: res.Parent.GetRecentRequests()}
-	for _, r := range append([]*tkcoordv1.RegionStatus{self}, res.Regions...) {
-		for _, x := range r.RecentRequests.GetPolicies() {
-			rows++
-			reason := cmp.Or(wire.DescribeOutageReason(x.MainReason), "-")
-			t.row(r.Name, shortName(oneLine(x.Policy)), x.Requests, shareText(x.Served, x.Requests), reason)
-		}
-	}
-	if rows == 0 {
+// maxPolicyRows bounds the rows of the lists of policies in the text of tkcoord region status.
+const maxPolicyRows = 20
+
+// withoutFallbackText lists the root's policies that have no fallback, unless the cluster is on its own.
+func withoutFallbackText(res *tkcoordv1.RegionsGetResponse) string {
+	names := res.PoliciesWithoutFallback
+	if isAlone := res.Parent == nil && len(res.Regions) == 0; isAlone || len(names) == 0 {
 		return ""
 	}
-	var b strings.Builder
-	_ = t.write(&b) // a Builder does not fail
-	return "\n" + b.String()
+	text := "\nPOLICY WITHOUT A FALLBACK\n"
+	for _, name := range names[:min(len(names), maxPolicyRows)] {
+		text += shortName(oneLine(name)) + "\n"
+	}
+	if more := len(names) - maxPolicyRows; more > 0 {
+		text += fmt.Sprintf("and %d more\n", more)
+	}
+	return text
 }
 
 // regionAccessText describes the access of those regions that have another one than the default.
@@ -154,15 +150,12 @@ func regionAccessText(regions []*tkcoordv1.RegionStatus) (text string) {
 	return text
 }
 
-// localShareText formats the share of the requests that a region has decided itself.
-func localShareText(r *tkcoordv1.RecentRequests) string { return shareText(r.GetLocal(), r.GetTotal()) }
-
-// shareText formats a share of some requests, rounded down, or returns "-" if there were none.
-func shareText(part, total int64) string {
-	if total <= 0 {
+// localShareText formats the share of the requests that a region has decided itself, rounded down, or returns "-" if there were none.
+func localShareText(r *tkcoordv1.RecentRequests) string {
+	if r.GetTotal() <= 0 {
 		return "-"
 	}
-	return fmt.Sprintf("%d%%", 100*part/total)
+	return fmt.Sprintf("%d%%", 100*r.Local/r.Total)
 }
 
 // localPoliciesText lists the local policies of a region and of the regions below a cluster.
@@ -171,7 +164,6 @@ func localPoliciesText(res *tkcoordv1.RegionsGetResponse) string {
 	if res.Parent != nil { // a region's own report includes the regions below it
 		reports = []*tkcoordv1.RegionStatus{{Name: res.Cluster, LocalPolicies: res.Parent.LocalPolicies}}
 	}
-	const maxRows = 20
 	var t table
 	t.row("REGION", "LOCAL POLICY")
 	rows, more := 0, uint64(0)
@@ -179,7 +171,7 @@ func localPoliciesText(res *tkcoordv1.RegionsGetResponse) string {
 		local := newLocalPoliciesReport(r.Name, r.LocalPolicies)
 		more += local.Omitted
 		for _, p := range local.Policies {
-			if rows == maxRows {
+			if rows == maxPolicyRows {
 				more++
 				continue
 			}
@@ -298,6 +290,8 @@ type regionsReport struct {
 	Regions    []regionReport    `json:"regions"`
 	Applicants []nonmemberReport `json:"applicants"`
 	Destroyed  []nonmemberReport `json:"destroyed"`
+	// WithoutFallback has the names of the root's policies that have no fallback.
+	WithoutFallback []string `json:"policies_without_fallback"`
 }
 
 // A localPoliciesReport lists the local policies of a region and of the regions below it.
@@ -357,26 +351,10 @@ type homeReport struct {
 	DelegatedKeys  int64 `json:"delegated_keys"`
 	RecentRequests int64 `json:"recent_requests"`
 	LocalRequests  int64 `json:"recent_local_requests"`
-	// Outlooks has the policies with recent requests.
-	Outlooks []outlookReport `json:"outage_outlook"`
-}
-
-// An outlookReport predicts how many of a policy's recent requests a region would serve in a cut.
-type outlookReport struct {
-	Policy     string           `json:"policy"`
-	Requests   int64            `json:"requests"`
-	Served     int64            `json:"served"`
-	MainReason string           `json:"main_reason"`
-	Unserved   map[string]int64 `json:"unserved_by_reason"`
 }
 
 func newHomeReport(delegatedKeys int64, recent *tkcoordv1.RecentRequests) homeReport {
-	report := homeReport{delegatedKeys, recent.GetTotal(), recent.GetLocal(), []outlookReport{}}
-	for _, x := range recent.GetPolicies() {
-		outlook := outlookReport{x.Policy, x.Requests, x.Served, wire.OutageReasonName(x.MainReason), wire.UnservedByReason(x)}
-		report.Outlooks = append(report.Outlooks, outlook)
-	}
-	return report
+	return homeReport{delegatedKeys, recent.GetTotal(), recent.GetLocal()}
 }
 
 type escrowReport struct {
@@ -425,6 +403,7 @@ type holdingReport struct {
 
 func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 	all := regionsReport{Cluster: res.Cluster, Regions: []regionReport{}}
+	all.WithoutFallback = append([]string{}, res.PoliciesWithoutFallback...)
 	all.Applicants, all.Destroyed = newNonmemberReports(res.Applicants), newNonmemberReports(res.Destroyed)
 	if p := res.Parent; p != nil {
 		all.Parent = &parentReport{

@@ -37,9 +37,8 @@ func TestCommandsShowHomes(t *testing.T) {
 	eu := regions[0]
 	eu.on("check", "login", "a")
 	// The region sums up its requests periodically, and then reports the sums to the root.
-	within(t, "the region reports the login", func() bool {
-		outlooks := root.members[0].server.Services().RecentRequestsOf("eu").GetPolicies()
-		return slices.ContainsFunc(outlooks, func(x *tkcoordv1.PolicyOutlook) bool { return x.Policy == "login" })
+	within(t, "the region reports its requests", func() bool {
+		return root.members[0].server.Services().RecentRequestsOf("eu").GetLocal() > 0
 	})
 	if n := root.gauge(t, "tkcoord_region_recent_requests", `local="true",region="eu"`); n <= 0 {
 		t.Errorf("the root's metric has %v requests that the region has decided itself, want some", n)
@@ -49,13 +48,6 @@ func TestCommandsShowHomes(t *testing.T) {
 		t.Errorf("the metrics have %v delegated keys at the root and %v in the region, want 1", atRoot, inRegion)
 	}
 	wantSays(t, eu.on("region", "status"), exitDone, "this region is the home of 1 key, and has decided", "api home", "login root")
-	for _, c := range []*realCluster{eu, root} {
-		wantSays(t, c.on("region", "status"), exitDone, "eu login 1 0% only the root can decide")
-		wantSays(t, c.on("region", "status", "-o", "json"), exitDone, `"main_reason": "needs-root"`, `"needs-root": 1`)
-	}
-	if n := eu.gauge(t, "tkcoord_parent_outage_requests", `outcome="needs-root",policy="login"`); n != 1 {
-		t.Errorf("the metric has %v logins that need the root, want 1", n)
-	}
 	for _, setting := range []string{"leasing: never", "windows: {second: {limit: 2, period: 1s}}"} {
 		changed := strings.NewReader(strings.Replace(policies, "3650d", "3650d, "+setting, 1))
 		planned := tkcoordStdin(t, changed, "policy", "plan", "-f", "-", "--addr", root.addresses())
@@ -100,6 +92,41 @@ func TestCommandsShowHomes(t *testing.T) {
 			t.Errorf("with the flags %q, the key has used %d, and %d are assumed", flags, s.Used, s.Assumed)
 		}
 	}
+}
+
+func TestRegionStatusListsPoliciesWithoutFallback(t *testing.T) {
+	t.Parallel() // it mostly waits
+	root := startReal(t, 1, `
+version: 2
+policies:
+  api: {limit: 100, period: 1h, fallback: {limit: 10, period: 1h}}
+  login: {limit: 5, period: 1h}
+  jobs: {concurrency: {limit: 1}}
+domains:
+  web: {user: {policy: api}}
+`)
+	const heading = "POLICY WITHOUT A FALLBACK\n"
+	if text := root.on("region", "status").stdout; strings.Contains(text, heading) {
+		t.Errorf("a cluster without regions lists fallbacks:\n%s", text)
+	}
+	eu := root.withRegions("eu")[0]
+	local := strings.NewReader("version: 2\npolicies: {exports: {limit: 10, period: 1h}}")
+	wantSays(t, tkcoordStdin(t, local, "policy", "apply", "-f", "-", "--local", "--yes", "--addr", eu.addresses()), exitDone, "exports")
+	for _, c := range []*realCluster{root, eu} {
+		text := c.on("region", "status").stdout
+		_, rest, _ := strings.Cut(text, heading)
+		listed, _, _ := strings.Cut(rest, "\n\n")
+		var report struct {
+			Names []string `json:"policies_without_fallback"`
+		}
+		c.on("region", "status", "-o", "json").json(t, &report)
+		if want := []string{"jobs", "login"}; !slices.Equal(strings.Fields(listed), want) || !slices.Equal(report.Names, want) {
+			t.Errorf("want the policies %q, got %q in JSON, and the text:\n%s", want, report.Names, text)
+		}
+	}
+
+	many := &tkcoordv1.RegionsGetResponse{Parent: &tkcoordv1.ParentStatus{}, PoliciesWithoutFallback: slices.Repeat([]string{"p"}, 23)}
+	wantSays(t, result{stdout: regionsText(many)}, exitDone, "p p and 3 more")
 }
 
 func TestRegionStatusOfHomes(t *testing.T) {
