@@ -12,7 +12,8 @@
 //	    |                  Router.forwardToLeader    sends the call on a callstream.Stream
 //	    |                  Router.ExecuteRelayed     continues on the leader
 //	    v                  v
-//	Router.executeAsLeader             proposes the command, unless flood.go denies it or queue.go makes it wait
+//	Router.executeAsLeader             answers a read from the replica
+//	Router.executeWrites               proposes the command, unless flood.go denies it or queue.go makes it wait
 //
 // Edges and regions retry on their own, so their requests start at dispatchOnce; see [TryLeader]. Administrative
 // requests are not Calls: [AtLeader] forwards them to the leader as ordinary gRPC requests.
@@ -31,8 +32,8 @@
 //  1. router.go has the configuration, and call.go defines a call.
 //  2. charge.go and message.go have the two kinds of requests. operation.go describes the operations, which slots.go,
 //     leases.go, reservations.go and keys_commands.go define.
-//  3. cluster.go and message_dispatch.go have the entry points. dispatch.go, park.go and execute.go contain the path
-//     above, and confine.go keeps a call within the policies of its caller.
+//  3. cluster.go and message_dispatch.go have the entry points. dispatch.go, park.go, execute.go and write.go contain
+//     the path above. flood.go keeps floods out of the log, and confine.go keeps a call within the policies of its caller.
 //  4. relay.go forwards calls to the leader, parent.go to the parent, and encoding.go encodes them. forward.go and
 //     peers.go have the node's other connections and calls to the nodes of its cluster.
 //  5. keys.go changes keys, and keys_await.go waits until a change is in force everywhere.

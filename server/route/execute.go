@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -53,49 +52,6 @@ func (r *Router) executeAsLeader(ctx context.Context, linger time.Duration, call
 	}
 	r.executeWrites(ctx, linger, policies, writes)
 	reading.Wait()
-}
-
-// propose proposes the commands of the calls together, and stores the result in each call.
-func (r *Router) propose(ctx context.Context, linger time.Duration, calls []*Call) {
-	// callOf[i] is the call of requests[i].
-	requests, callOf := make([]transport.Request, 0, len(calls)), make([]*Call, 0, len(calls))
-	for _, c := range calls {
-		cmd, err := c.Request.buildCommand(r)
-		c.err = err
-		if cmd != nil {
-			requests = append(requests, transport.Request{
-				Command: cmd, Keys: c.Request.countKeys(), HighPriority: c.priority == admission.High, Single: c.Request.isSingle(),
-			})
-			callOf = append(callOf, c)
-		}
-	}
-	if !slices.ContainsFunc(requests, func(q transport.Request) bool { return q.HighPriority }) {
-		linger = max(linger, r.gate.Linger())
-	}
-	begun := time.Now()
-	for i, reply := range r.node.ProposeAll(ctx, requests, linger) {
-		c, a := callOf[i], &reply.Applied
-		r.traces.RecordProposal(r.TraceContext(ctx, c), begun, a, reply.Err)
-		if a.Reached != nil {
-			r.node.Bounds().ReportFor(c.owner, a.Reached)
-		}
-		c.err = reply.Err
-		if c.err == nil {
-			c.err = r.toContractError(c, r.errorOf(a))
-		}
-		if c.err != nil {
-			continue
-		}
-		c.index, c.clock, c.wait = a.Index, a.Now, a.Wait
-		// A repeated call with an idempotency key reports the entry that first decided it.
-		if a.First != nil {
-			c.index, c.clock = a.First.Index, a.First.Now
-		}
-		c.err = c.Request.storeApplied(r, a)
-		if len(c.freedKeys) > 0 {
-			r.queues.wakeChanged(c.freedKeys, false)
-		}
-	}
 }
 
 // errClockBehind is the error of an adjustment that could go into a window that has already ended. Like

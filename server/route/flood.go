@@ -1,12 +1,10 @@
 package route
 
 import (
-	"context"
 	"hash/maphash"
 	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -223,56 +221,5 @@ func (s *screening) finish() {
 	}
 	if s.applied != nil {
 		close(s.applied)
-	}
-}
-
-// executeWrites executes calls that need a log entry, unless they belong to a flood and can be denied without one. It stores the
-// result in each call, and reuses the slice.
-func (r *Router) executeWrites(ctx context.Context, linger time.Duration, policies *catalog.Snapshot, writes []*Call) {
-	arrivedAt := r.node.ClusterTime()
-	writes, waiting := r.queues.divertWaiting(writes)
-	defer r.queues.recordResults(waiting)
-	for holds, now := 0, arrivedAt; ; holds, now = holds+1, r.node.ClusterTime() {
-		s := r.screen(writes, policies, now, holds)
-		var barrier chan error
-		if len(s.held) > 0 && holds == 0 {
-			barrier = make(chan error, 1)
-			go func() { barrier <- r.awaitReadBarrier(ctx) }() // The goroutine ends with ctx, and its result is awaited below.
-		}
-		r.propose(ctx, linger, s.proposed)
-		s.finish()
-		for _, c := range s.proposed {
-			if c.err == nil {
-				r.floods.noteDenials(c, policies)
-			}
-		}
-		if barrier != nil {
-			if err := <-barrier; err != nil {
-				for _, c := range s.held {
-					c.err = err
-				}
-				return
-			}
-		}
-		for _, applied := range s.awaited {
-			select {
-			case <-applied:
-			case <-ctx.Done():
-			}
-		}
-		// NB: The test is for the time of the arrival. By the present time, a fast limit has always refilled some more.
-		writes = slices.DeleteFunc(s.held, func(call *Call) bool {
-			c := call.Request.(*ChargeCall) // Only charges are held.
-			res, isDenied := r.testForDenial(c.charge, arrivedAt)
-			if isDenied {
-				c.err = nil
-				c.SetResult(res)
-				r.floods.noteDenials(call, policies)
-			}
-			return isDenied
-		})
-		if len(writes) == 0 {
-			return
-		}
 	}
 }
