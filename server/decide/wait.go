@@ -17,7 +17,7 @@ import (
 )
 
 // A request that does not fit can wait in a queue at the leader of the cluster that has denied it, and is charged only at its turn.
-// This file has the steps at the node that has received the request; see docs/decisions/waiting.md.
+// This file has the steps at the node that has received the request; package queue has those at the leader.
 
 const (
 	// maxLead is how long before its turn a leaky bucket charges a request. All commands of a log entry have the same time,

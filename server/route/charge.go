@@ -18,6 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/catalog"
 	"github.com/tkcoord/tkcoord/server/decide"
+	"github.com/tkcoord/tkcoord/server/queue"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -44,11 +45,11 @@ type ChargeCall struct {
 	charge *fsm.Charge
 	// storesDenial is decide.Once.StoresDenial, and allowsSkippingLog is the result of decide.Request.MaySkipLog.
 	storesDenial, allowsSkippingLog bool
-	// queueing is a copy of decide.Request.Queueing, or nil. hasTurn is true if the leader's queue has passed the call to the log.
+	// queueing is a copy of decide.Request.Queueing, or nil. hasTurn is true for a call that the leader's queue proposes.
 	queueing *decide.Queueing
 	hasTurn  bool
-	// isNewArrival is true if this leader has stamped the request during this call.
-	isNewArrival bool
+	// inQueue stands for the call in the leader's queues. It is nil until queueRequest is called.
+	inQueue *queue.Request
 	// These fields are set only if isTimed is true. receivedAt is when this node got the call from another one, sentAt is when
 	// it last forwarded the call, and reply is the timing of the reply that it then got.
 	receivedAt, sentAt time.Time

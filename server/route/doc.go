@@ -13,7 +13,7 @@
 //	    |                  Router.ExecuteRelayed     continues on the leader
 //	    v                  v
 //	Router.executeAsLeader             answers a read from the replica
-//	Router.executeWrites               proposes the command, unless flood.go denies it or queue.go makes it wait
+//	Router.executeWrites               proposes the command, unless flood.go denies it or package queue makes it wait
 //
 // Edges and regions retry on their own, so their requests start at dispatchOnce; see [TryLeader]. Administrative
 // requests are not Calls: [AtLeader] forwards them to the leader as ordinary gRPC requests.
@@ -37,7 +37,7 @@
 //  4. relay.go forwards calls to the leader, parent.go to the parent, and encoding.go encodes them. forward.go and
 //     peers.go have the node's other connections and calls to the nodes of its cluster.
 //  5. keys.go changes keys, and keys_await.go waits until a change is in force everywhere.
-//  6. wait.go holds a call until its turn. queue.go has the leader's queues, and queue_turns.go serves them.
+//  6. wait.go takes a call that waits for its turn to the leader's queues, which package queue keeps.
 //  7. outage.go and health.go find out whether the cluster can decide.
 //
 // This package is not a stable API.

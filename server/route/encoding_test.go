@@ -19,7 +19,7 @@ import (
 var localFields = []string{
 	"linger", "mayHaveRun", // These apply only at the node that has received the call.
 	"maxPark", "deadline", // Router.forwardToParent adds these, less the time on the link.
-	"hasTurn", "isNewArrival", "freedKeys", // These apply only at the leader.
+	"hasTurn", "inQueue", "freedKeys", // These apply only at the leader.
 	"receivedAt", "sentAt", "reply", // Each node measures these for itself.
 	"err", "index", "clock", "wait", "charged", // These are results.
 }

@@ -92,7 +92,7 @@ func readKey(r *Router, c *Call, req *tkcoordv1.GetKeyRequest) (*tkcoordv1.GetKe
 	if err != nil {
 		return nil, err
 	}
-	res.Status.Waiting += r.queues.countWaiting(req.Policy, escrow.StoredKey(req.Key, req.Shortened))
+	res.Status.Waiting += r.queues.CountWaiting(req.Policy, escrow.StoredKey(req.Key, req.Shortened))
 	wire.NameOwnRegion(res.Status, r.node.Cluster())
 	r.explainOutage(res.Status)
 	return res, nil

@@ -52,7 +52,7 @@ func settleCommand(r *Router, c *Call, req *tkcoordv1.SettleRequest) (fsm.Comman
 		return nil, err
 	}
 	cmd.Owner = string(c.reservationOwner)
-	c.freedKeys = r.queues.findReservedKeys(req.Id)
+	c.freedKeys = r.queues.FindReservedKeys(req.Id)
 	return cmd, nil
 }
 

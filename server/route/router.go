@@ -23,6 +23,7 @@ import (
 	"github.com/tkcoord/tkcoord/server/catalog"
 	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 	"github.com/tkcoord/tkcoord/server/internal/tracing"
+	"github.com/tkcoord/tkcoord/server/queue"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -54,8 +55,7 @@ type Config struct {
 	// KeyChanged is called at the leader, for metrics, with each call that has changed keys. action is set,
 	// topup, revoke, reset or refund, and audited is true if the call has left an audit record.
 	KeyChanged func(action string, audited bool)
-	// Waited is called at the leader, for metrics, with each request that leaves a queue. policy is that of its last queue, and
-	// outcome is admitted, denied or abandoned.
+	// Waited is queue.Config.Waited.
 	Waited func(policy, outcome string, took time.Duration)
 	// Traces is nil if tracing is off.
 	Traces *tracing.Tracer
@@ -85,7 +85,7 @@ type Router struct {
 	// floods has the keys that this node has recently seen denied.
 	floods floodTable
 	// queues has the requests that wait for their turns while this node is the leader.
-	queues *queueTable
+	queues *queue.Table
 	// draining ends when Drain is called.
 	draining context.Context
 	drain    context.CancelFunc
@@ -115,8 +115,11 @@ func New(cfg Config) *Router {
 		traces: cfg.Traces, log: cfg.Log,
 		forwarder: f, relays: newRelays(f, cfg.Node.MaxGather()), callFailed: make(chan struct{}, 1),
 	}
-	r.queues = newQueueTable(r, cfg.Waited)
 	r.draining, r.drain = context.WithCancel(context.Background())
+	r.queues = queue.New(queue.Config{
+		Replica: cfg.Node.Replica(), Catalog: cfg.Catalog, Now: cfg.Node.ClusterTime, Waiters: cfg.Waiters,
+		Propose: r.proposeTurns, Draining: r.draining.Done(), Waited: cfg.Waited,
+	})
 	return r
 }
 
@@ -134,7 +137,7 @@ func (r *Router) UseObserver(o ExchangeObserver) { r.observer = o }
 func (r *Router) Run(ctx context.Context) {
 	var watching sync.WaitGroup
 	watching.Go(func() { r.watchLeader(ctx, r.failsOpen) })
-	watching.Go(func() { r.queues.serve(ctx) })
+	watching.Go(func() { r.queues.Run(ctx) })
 	r.watchHealth(ctx)
 	watching.Wait()
 }

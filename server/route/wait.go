@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -11,11 +12,13 @@ import (
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
+	"github.com/tkcoord/tkcoord/server/queue"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
 // A charge that may wait reaches the leader in two kinds of calls. An ordinary call decides it or gives it a place in a queue,
-// and returns at once. A poll, which this file implements, is held at the leader until the turn of that place.
+// and returns at once. A poll is held at the leader until the turn of that place. Package queue has the queues,
+// and this file connects them to the calls.
 
 // errDraining ends a poll that has had no effect.
 var errDraining = fmt.Errorf("%w: this node is shutting down", transport.ErrNotLeader)
@@ -93,17 +96,9 @@ func (r *Router) HoldAsLeader(ctx context.Context, call *Call) error {
 	if err := r.awaitService(ctx); err != nil {
 		return err
 	}
-	if p := r.queues.beginPoll(c); p != nil {
-		select {
-		case <-p.done:
-		case <-time.After(min(time.Until(c.queueing.PollEnd), tkcoordv1.MaxPoll)):
-		case <-leaderChanged:
-		case <-ctx.Done():
-		case <-r.draining.Done():
-		}
-		if hasHadTurn := r.queues.endPoll(p, ctx.Err() != nil); hasHadTurn {
-			return p.copyOutcome(ctx, c)
-		}
+	if res, hasHadTurn, err := r.queues.Poll(ctx, c.cloneForTurn().queueRequest(), leaderChanged); hasHadTurn {
+		c.SetResult(res)
+		return err
 	}
 	switch {
 	case ctx.Err() != nil:
@@ -115,32 +110,73 @@ func (r *Router) HoldAsLeader(ctx context.Context, call *Call) error {
 	return call.err
 }
 
-// A poll is a call that the leader holds for a waiter.
-type poll struct {
-	waiter *waiter
-	// call is a copy of the held call, which may end while the copy is in the log. queueTable.mu guards call.hasTurn.
-	call *ChargeCall
-	// done is closed when call has had its turn, and has its outcome.
-	done chan struct{}
+// cloneForTurn returns a copy of a poll that stays valid after the poll has ended, and that only the log may decide.
+func (c *ChargeCall) cloneForTurn() *ChargeCall {
+	clone := &ChargeCall{Call: c.Call, charge: new(*c.charge), queueing: new(*c.queueing), hasTurn: true}
+	clone.Request = clone
+	return clone
 }
 
-// copyOutcome waits for the outcome of a poll that has had its turn, and stores the response in c.
-func (p *poll) copyOutcome(ctx context.Context, c *ChargeCall) error {
-	select {
-	case <-p.done:
-		res, err := p.call.result(p.call.err)
-		c.SetResult(res)
-		return err
-	case <-ctx.Done():
-		return fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, context.Cause(ctx))
+// proposeTurns implements queue.Config.Propose.
+func (r *Router) proposeTurns(ctx context.Context, turns []*queue.Request) {
+	calls := make([]*Call, len(turns))
+	for i, q := range turns {
+		calls[i] = &q.Call.(*ChargeCall).Call
+	}
+	ctx, cancel := context.WithTimeout(ctx, defaultCallTimeout)
+	defer cancel()
+	r.executeAsLeader(ctx, 0, calls...)
+	for _, q := range turns {
+		c := q.Call.(*ChargeCall)
+		q.Result, q.Err = c.result(c.err)
 	}
 }
 
-// cloneForQueue returns a copy of a waiting call that stays valid after the call has ended, and that only the log may decide.
-func (c *ChargeCall) cloneForQueue() *ChargeCall {
-	clone := &ChargeCall{Call: c.Call, charge: new(*c.charge), queueing: new(*c.queueing)}
-	clone.Request = clone
-	return clone
+// divertWaiting answers those of the writes that must wait behind other requests or for their limits, and returns the rest in the same
+// slice. waiting has the requests among the rest that may wait, which the caller must pass to recordOutcomes.
+func (r *Router) divertWaiting(writes []*Call) (rest []*Call, waiting []*ChargeCall) {
+	rest = slices.DeleteFunc(writes, func(call *Call) bool {
+		c, isCharge := call.Request.(*ChargeCall)
+		if mayWait := isCharge && c.queueing != nil; !mayWait || c.hasTurn {
+			return false
+		}
+		if r.queues.AnswerWithoutLog(c.queueRequest()) {
+			c.takeOutcomeFromQueue()
+			return true
+		}
+		waiting = append(waiting, c)
+		return false
+	})
+	return rest, waiting
+}
+
+// recordOutcomes updates the queues after the log has executed calls that may wait.
+func (r *Router) recordOutcomes(calls []*ChargeCall) {
+	for _, c := range calls {
+		c.inQueue.Result, c.inQueue.Err = c.result(c.err)
+		r.queues.RecordOutcome(c.inQueue)
+		c.takeOutcomeFromQueue()
+	}
+}
+
+// queueRequest returns c.inQueue, which it creates or updates for the next attempt. c.queueing must not be nil.
+func (c *ChargeCall) queueRequest() *queue.Request {
+	if c.inQueue == nil {
+		c.inQueue = &queue.Request{Charge: c.charge, Queueing: c.queueing, Owner: c.owner, Call: c}
+		if c.idempotencyKey != "" {
+			c.inQueue.IdempotencyKey = new(c.scopedKey())
+		}
+	}
+	c.inQueue.NeedsLog = c.batch != nil && !c.maySkipLog() // An item of a batch has no key under which its response could be found.
+	return c.inQueue
+}
+
+// takeOutcomeFromQueue makes the outcome of c.inQueue that of c.
+func (c *ChargeCall) takeOutcomeFromQueue() {
+	c.err = c.inQueue.Err
+	if c.err == nil {
+		c.SetResult(c.inQueue.Result)
+	}
 }
 
 // queueingToProto returns the value of Call.queueing. w may be nil.

@@ -17,8 +17,8 @@ import (
 // result in each call, and reuses the slice.
 func (r *Router) executeWrites(ctx context.Context, linger time.Duration, policies *catalog.Snapshot, writes []*Call) {
 	arrivedAt := r.node.ClusterTime()
-	writes, waiting := r.queues.divertWaiting(writes)
-	defer r.queues.recordResults(waiting)
+	writes, waiting := r.divertWaiting(writes)
+	defer r.recordOutcomes(waiting)
 	for holds, now := 0, arrivedAt; ; holds, now = holds+1, r.node.ClusterTime() {
 		s := r.screen(writes, policies, now, holds)
 		var barrier chan error
@@ -102,7 +102,7 @@ func (r *Router) propose(ctx context.Context, linger time.Duration, calls []*Cal
 		}
 		c.err = c.Request.storeApplied(r, a)
 		if len(c.freedKeys) > 0 {
-			r.queues.wakeChanged(c.freedKeys, false)
+			r.queues.WakeKeys(c.freedKeys)
 		}
 	}
 }

@@ -78,7 +78,7 @@ var mayImport = map[string]string{
 		" server/route server/journal server/monitor internal/capacity internal/health internal/pki",
 	"server/decide": domain + " api/reason api/tkcoordv1 fsm transport server/admission",
 	"server/route": domainAndAPI + " " + callBasics +
-		" internal/callstream internal/capacity internal/health internal/pki internal/policyset internal/rpclimit",
+		" server/queue internal/callstream internal/capacity internal/health internal/pki internal/policyset internal/rpclimit",
 
 	// The rest of the server, and its command line.
 	"internal/access":  "internal/policyset internal/secretfile",
@@ -88,6 +88,7 @@ var mayImport = map[string]string{
 	"server/internal":  domainAndAPI + " fsm transport server/admission server/decide internal/access internal/capacity",
 	"server/journal":   "clock escrow fsm transport/store",
 	"server/monitor":   "internal/policy internal/strategy",
+	"server/queue":     domain + " api/tkcoordv1 fsm transport server/decide server/internal/rpcerr internal/capacity",
 	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private",
 	"server": domain + " internal/access api/tkcoordv1 internal/wire federation fsm transport server " +
 		"internal/handshake internal/health internal/pki internal/preauth",

@@ -1,4 +1,4 @@
-package route
+package queue
 
 import (
 	"context"
@@ -19,9 +19,9 @@ import (
 // otherwise differ by the time of a commit.
 const keepSlack = 20 * time.Millisecond
 
-// serve gives the waiting requests their turns until ctx ends.
-func (t *queueTable) serve(ctx context.Context) {
-	replica := t.router.node.Replica()
+// Run gives the waiting requests their turns until ctx ends.
+func (t *Table) Run(ctx context.Context) {
+	replica := t.cfg.Replica
 	keys := replica.KeyChanges().NewReader()
 	for policyVersion := uint64(0); ; {
 		changed := replica.Changed()
@@ -43,7 +43,7 @@ func (t *queueTable) serve(ctx context.Context) {
 }
 
 // wake makes the next round test the first request of q, which may be nil. t.mu must be held.
-func (t *queueTable) wake(q *queue) {
+func (t *Table) wake(q *queue) {
 	if q == nil {
 		return
 	}
@@ -55,14 +55,17 @@ func (t *queueTable) wake(q *queue) {
 }
 
 // wakeQueuesOf wakes the queues of all keys of w. t.mu must be held.
-func (t *queueTable) wakeQueuesOf(w *waiter) {
-	for i := range w.call.charge.Parts {
-		t.wake(t.queueOf(&w.call.charge.Parts[i]))
+func (t *Table) wakeQueuesOf(w *waiter) {
+	for i := range w.request.Charge.Parts {
+		t.wake(t.queueOf(&w.request.Charge.Parts[i]))
 	}
 }
 
+// WakeKeys has the first requests in the queues of the given keys tested again. Run notices other changes than settlements by itself.
+func (t *Table) WakeKeys(keys []transport.KeyChange) { t.wakeChanged(keys, false) }
+
 // wakeChanged wakes the queues of changed keys, or all queues if all is true.
-func (t *queueTable) wakeChanged(changes []transport.KeyChange, all bool) {
+func (t *Table) wakeChanged(changes []transport.KeyChange, all bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, c := range changes {
@@ -76,42 +79,40 @@ func (t *queueTable) wakeChanged(changes []transport.KeyChange, all bool) {
 	}
 }
 
-// findReservedKeys returns the keys of an open reservation, or nil if no request waits.
-func (t *queueTable) findReservedKeys(id string) (keys []transport.KeyChange) {
+// FindReservedKeys returns the keys of an open reservation, or nil if no request waits. Pass them to WakeKeys after its settlement.
+func (t *Table) FindReservedKeys(id string) (keys []transport.KeyChange) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if len(t.byKey) == 0 {
 		return nil
 	}
 	var estimates []fsm.Estimate
-	t.router.Query(func(m *fsm.Machine) { estimates, _ = m.EstimatesOf(id) }) // An unknown reservation has none.
+	t.cfg.Replica.Query(func(m *fsm.Machine) { estimates, _ = m.EstimatesOf(id) }) // An unknown reservation has none.
 	for _, x := range estimates {
 		keys = append(keys, transport.KeyChange{Policy: x.Policy, Key: x.Key})
 	}
 	return keys
 }
 
-// proposeTurns proposes the calls of the polls together and in order, and ends the polls.
-func (t *queueTable) proposeTurns(ctx context.Context, turns []*poll) {
-	calls := make([]*Call, len(turns))
+// proposeTurns proposes the requests of the polls together and in order, and ends the polls.
+func (t *Table) proposeTurns(ctx context.Context, turns []*poll) {
+	requests := make([]*Request, len(turns))
 	for i, p := range turns {
-		calls[i] = &p.call.Call
+		requests[i] = p.request
 	}
-	ctx, cancel := context.WithTimeout(ctx, defaultCallTimeout)
-	defer cancel()
-	t.router.executeAsLeader(ctx, 0, calls...)
+	t.cfg.Propose(ctx, requests)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, p := range turns {
 		p.waiter.poll = nil
-		t.recordResult(p.call, p.waiter)
+		t.recordResult(p.request, p.waiter)
 		close(p.done)
 	}
 }
 
-// A round chooses the requests that are proposed together. queueTable.mu is held throughout.
+// A round chooses the requests that are proposed together. Table.mu is held throughout.
 type round struct {
-	*queueTable
+	*Table
 	now time.Time
 	// isCleared has an element for each waiter that the round has tested. It is true if the waiter holds up no later one,
 	// because it has its turn, or because its units are set aside until its next poll.
@@ -123,7 +124,7 @@ type round struct {
 }
 
 // chooseTurns runs a round for the queues that are due, and returns the polls that have their turns.
-func (t *queueTable) chooseTurns() []*poll {
+func (t *Table) chooseTurns() []*poll {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	due := t.due
@@ -132,7 +133,7 @@ func (t *queueTable) chooseTurns() []*poll {
 	}
 	t.due = make(map[*queue]struct{})
 	r := &round{
-		queueTable: t, now: time.Now(), isCleared: make(map[*waiter]bool), cleared: make(map[*queue]int), claimed: make(map[queueKey]int64),
+		Table: t, now: time.Now(), isCleared: make(map[*waiter]bool), cleared: make(map[*queue]int), claimed: make(map[queueKey]int64),
 	}
 	for q := range due {
 		r.advance(q, nil)
@@ -163,16 +164,16 @@ func (r *round) advance(q *queue, before *waiter) (isHeldUp bool) {
 // visit tests a waiter at the front of a queue, and gives it its turn, moves it to another queue, or lets it stay. It reports whether
 // the waiter is cleared.
 func (r *round) visit(w *waiter) (isCleared bool) {
-	parts := w.call.charge.Parts
+	parts := w.request.Charge.Parts
 	isHeldUp, queued := make([]bool, len(parts)), make([]int64, len(parts))
 	for i := range parts {
 		q := r.queueOf(&parts[i])
 		isHeldUp[i] = q != nil && r.advance(q, w)
 	}
 	for i := range parts {
-		queued[i] = r.claimed[queueKeyOf(&parts[i])]
+		queued[i] = r.claimed[keyOf(&parts[i])]
 	}
-	v := r.router.testWaiting(w.call, queued)
+	v := r.test(w.request, queued)
 	var behind *queue // In this queue, an earlier request still waits.
 	if i := v.findHeldUp(parts, func(i int) bool { return isHeldUp[i] }); i >= 0 {
 		behind = r.queueOf(&parts[i])
@@ -186,7 +187,7 @@ func (r *round) visit(w *waiter) (isCleared bool) {
 		w.wakeAfter(w.notBefore.Sub(r.now))
 	case isUntestable:
 		r.giveTurn(w) // The next request waits for the outcome.
-	case v.err != nil, v.isStored, isExactDenial && !w.call.queueing.CanOutwait(v.decision()):
+	case v.err != nil, v.isStored, isExactDenial && !w.request.Queueing.CanOutwait(v.decision()):
 		r.giveTurn(w) // The log ends the wait, and is expected to charge nothing.
 		return true
 	case v.fits() && behind != nil:
@@ -210,21 +211,21 @@ func (r *round) needsAttempt(w *waiter, v *verdict) bool {
 	if reason.IsBlock || r.now.Before(w.retryAt) {
 		return false
 	}
-	p := r.router.catalog.Lookup(w.call.charge.Parts[v.binding].Policy)
+	p := r.cfg.Catalog.Find(w.request.Charge.Parts[v.binding].Policy).Policy
 	return reason.HeldElsewhere || (p != nil && p.Kind == policy.FairShare)
 }
 
 // claim sets the cost of w aside, so that later waiters are cleared only if they fit on top of it.
 func (r *round) claim(w *waiter) {
-	for _, p := range w.call.charge.Parts {
-		r.claimed[queueKeyOf(&p)] = min(r.claimed[queueKeyOf(&p)]+p.Cost, strategy.MaxCost)
+	for _, p := range w.request.Charge.Parts {
+		r.claimed[keyOf(&p)] = min(r.claimed[keyOf(&p)]+p.Cost, strategy.MaxCost)
 	}
 }
 
 // giveTurn has w proposed if it has a poll. Otherwise its next call or its expiry wakes its queues.
 func (r *round) giveTurn(w *waiter) {
 	if w.poll != nil {
-		w.poll.call.hasTurn = true
+		w.poll.hasTurn = true
 		r.turns = append(r.turns, w.poll)
 	}
 }
@@ -235,17 +236,17 @@ func (r *round) giveTurn(w *waiter) {
 // could move between two busy keys forever. If it never did, a slow key would hold up a shared one. It therefore keeps the old
 // place only if the new wait is no longer than the last.
 func (r *round) choosePlaces(w *waiter, v *verdict, isFirst bool) {
-	parts, wait := w.call.charge.Parts, retryTimeOf(v.decision())
+	parts, wait := w.request.Charge.Parts, retryTimeOf(v.decision())
 	if len(w.places) == 1 {
 		for i := range parts {
-			if d := &v.decisions[i]; !d.Allowed && queueKeyOf(&parts[i]) == w.places[0].queueKey {
+			if d := &v.decisions[i]; !d.Allowed && keyOf(&parts[i]) == w.places[0].queueKey {
 				w.noteWait(retryTimeOf(d))
 				w.wakeAfter(min(wait, retryTimeOf(d)))
 				return
 			}
 		}
 	}
-	key := queueKeyOf(&parts[v.binding])
+	key := keyOf(&parts[v.binding])
 	q, patience := r.byKey[key], w.keepsUntil.Sub(r.now)
 	if !slices.Contains(w.places, q) {
 		patience = w.lastWait

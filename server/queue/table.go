@@ -1,23 +1,22 @@
-package route
+package queue
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 	"github.com/tkcoord/tkcoord/transport"
 )
-
-// The leader has one queue for each policy and key for which requests wait; see docs/decisions/waiting.md. This file has the ways in
-// which requests join and leave the queues. The queues are not replicated. They only determine when the ordinary command of a
-// request is proposed, so no limit depends on them.
 
 const (
 	// placeGrace is for how long a request keeps its place without a poll. It covers the round trip to a client in another region.
@@ -39,10 +38,34 @@ const (
 	waitInterrupted = ""
 )
 
-// A queueTable has a leader's queues. It is safe for concurrent use.
-type queueTable struct {
-	router      *Router
-	observeWait func(policy, outcome string, took time.Duration)
+// A Replica is the node's own copy of the cluster's state. *transport.Replica implements it.
+type Replica interface {
+	Query(read func(*fsm.Machine))
+	Notice() *transport.Notice
+	Changed() <-chan struct{}
+	KeyChanges() *transport.KeyChangeLog
+}
+
+// Config connects a Table to its node. All fields are required.
+type Config struct {
+	Replica Replica
+	Catalog decide.Catalog
+	// Now returns the node's estimate of the cluster clock.
+	Now func() clock.Millis
+	// Waiters bounds the requests that have a place.
+	Waiters *capacity.Pool
+	// Propose has the log decide requests that were passed to Table.Poll, together and in order, and stores the outcome in each.
+	Propose func(context.Context, []*Request)
+	// Draining is closed when the node shuts down, which ends all polls.
+	Draining <-chan struct{}
+	// Waited is called, for metrics, with each request that leaves a queue. policy is that of its last queue, and outcome is admitted,
+	// denied or abandoned.
+	Waited func(policy, outcome string, took time.Duration)
+}
+
+// A Table has a leader's queues. It is safe for concurrent use.
+type Table struct {
+	cfg Config
 	// hasDue is signaled when a queue is added to due.
 	hasDue chan struct{}
 
@@ -56,16 +79,14 @@ type queueTable struct {
 	lastArrival, lastSerial int64
 }
 
-func newQueueTable(r *Router, observeWait func(policy, outcome string, took time.Duration)) *queueTable {
-	return &queueTable{
-		router: r, observeWait: observeWait, hasDue: make(chan struct{}, 1),
-		byKey: make(map[queueKey]*queue), due: make(map[*queue]struct{}),
-	}
+// New returns a Table without waiting requests. No request gets its turn until Run is called.
+func New(cfg Config) *Table {
+	return &Table{cfg: cfg, hasDue: make(chan struct{}, 1), byKey: make(map[queueKey]*queue), due: make(map[*queue]struct{})}
 }
 
 type queueKey struct{ policy, key string }
 
-func queueKeyOf(p *fsm.Part) queueKey { return queueKey{p.Policy, p.Key} }
+func keyOf(p *fsm.Part) queueKey { return queueKey{p.Policy, p.Key} }
 
 // A queue has the requests that wait for one key.
 type queue struct {
@@ -80,8 +101,8 @@ type queue struct {
 
 // A waiter is a request that stands in one or more queues.
 type waiter struct {
-	// call is a copy of the request's latest call.
-	call *ChargeCall
+	// request is a copy of the Request of the latest call.
+	request *Request
 	// arrival is the request's stamp. serial orders the waiters with the same stamp.
 	arrival, serial int64
 	// places has the queues in which the request stands, with the one that it has joined last at the end.
@@ -106,60 +127,42 @@ func (w *waiter) compare(other *waiter) int {
 
 // costOf returns the cost of the request for a key.
 func (w *waiter) costOf(k queueKey) (cost int64) {
-	for i := range w.call.charge.Parts {
-		if p := &w.call.charge.Parts[i]; queueKeyOf(p) == k {
+	for i := range w.request.Charge.Parts {
+		if p := &w.request.Charge.Parts[i]; keyOf(p) == k {
 			cost += p.Cost
 		}
 	}
 	return cost
 }
 
-// divertWaiting answers those of the writes that must wait behind other requests or for their limits, and returns the rest in the same
-// slice. waiting has the requests among the rest that may wait, which the caller must pass to recordResults.
-func (t *queueTable) divertWaiting(writes []*Call) (rest []*Call, waiting []*ChargeCall) {
-	rest = slices.DeleteFunc(writes, func(call *Call) bool {
-		c, isCharge := call.Request.(*ChargeCall)
-		if mayWait := isCharge && c.queueing != nil; !mayWait || c.hasTurn {
-			return false
-		}
-		if t.answerWithoutLog(c) {
-			return true
-		}
-		if !c.queueing.Withdraws { // A withdrawal only fetches a stored response.
-			waiting = append(waiting, c)
-		}
-		return false
-	})
-	return rest, waiting
-}
-
-// answerWithoutLog stamps c. Unless c must be proposed now, it stores the outcome in c and returns true.
-func (t *queueTable) answerWithoutLog(c *ChargeCall) bool {
+// AnswerWithoutLog takes an ordinary call, and gives c its stamp unless it has one. If c must wait behind other requests or for its
+// limits, or is withdrawn, AnswerWithoutLog stores the outcome in c and returns true. Otherwise the caller must propose c, and then call
+// RecordOutcome.
+func (t *Table) AnswerWithoutLog(c *Request) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	isNew := c.queueing.Arrival == 0
+	isNew := c.Queueing.Arrival == 0
 	if isNew {
 		t.lastArrival = max(t.lastArrival+1, time.Now().UnixMicro())
-		c.queueing.Arrival, c.isNewArrival = t.lastArrival, true
+		c.Queueing.Arrival, c.isNewArrival = t.lastArrival, true
 	}
-	isRetriedItem := c.batch != nil && !c.maySkipLog() // Only the log knows whether an earlier attempt was admitted.
-	if findsNoQueue := isNew && t.findPartBehind(c, nil) < 0; findsNoQueue || isRetriedItem {
+	if findsNoQueue := isNew && t.findPartBehind(c, nil) < 0; findsNoQueue || c.NeedsLog {
 		return false
 	}
-	v := t.router.testWaiting(c, nil)
+	v := t.test(c, nil)
 	behind := t.findPartBehind(c, v)
 	if v.needsLog(c, behind < 0) {
 		return false
 	}
-	c.err = v.err
+	c.Err = v.err
 	if v.err != nil {
 		return true
 	}
 	if i := max(0, behind); v.fits() {
-		v.deny(i, c.charge.Parts, t.retryTimeBehind(t.queueOf(&c.charge.Parts[i])))
+		v.deny(i, c.Charge.Parts, t.retryTimeBehind(t.queueOf(&c.Charge.Parts[i])))
 	}
-	c.SetResult(decide.Result{Decisions: v.decisions, Clock: v.clock, Turn: decide.Turn{DecidedAt: time.Now()}})
-	if c.queueing.Withdraws {
+	c.Result = decide.Result{Decisions: v.decisions, Clock: v.clock, Turn: decide.Turn{DecidedAt: time.Now()}}
+	if c.Queueing.Withdraws {
 		t.withdraw(c)
 	} else {
 		t.placeOrRemove(c, t.findWaiter(c))
@@ -168,19 +171,19 @@ func (t *queueTable) answerWithoutLog(c *ChargeCall) bool {
 }
 
 // findPartBehind returns the index of a part of c whose units an earlier request waits for, or -1. v may be nil.
-func (t *queueTable) findPartBehind(c *ChargeCall, v *verdict) int {
-	return v.findHeldUp(c.charge.Parts, func(i int) bool {
-		q := t.queueOf(&c.charge.Parts[i])
-		return q != nil && q.waiters[0].arrival < c.queueing.Arrival
+func (t *Table) findPartBehind(c *Request, v *verdict) int {
+	return v.findHeldUp(c.Charge.Parts, func(i int) bool {
+		q := t.queueOf(&c.Charge.Parts[i])
+		return q != nil && q.waiters[0].arrival < c.Queueing.Arrival
 	})
 }
 
 // retryTimeBehind returns the least time, in ms, for which the first request of q still holds up later ones. q may be nil.
-func (t *queueTable) retryTimeBehind(q *queue) int64 {
+func (t *Table) retryTimeBehind(q *queue) int64 {
 	if q == nil {
 		return 1
 	}
-	v := t.router.testWaiting(q.waiters[0].call, nil)
+	v := t.test(q.waiters[0].request, nil)
 	if v.err != nil || decide.MayEndAnyTime(v.decision()) {
 		return 1
 	}
@@ -188,22 +191,22 @@ func (t *queueTable) retryTimeBehind(q *queue) int64 {
 }
 
 // queueOf returns the queue that a part must respect, or nil.
-func (t *queueTable) queueOf(p *fsm.Part) *queue {
+func (t *Table) queueOf(p *fsm.Part) *queue {
 	if p.Shadow {
 		return nil
 	}
-	return t.byKey[queueKeyOf(p)]
+	return t.byKey[keyOf(p)]
 }
 
 // addTimeInQueue takes the decisions of a denial of c, and raises the retry time of each leaky bucket to that behind the queue.
-func (t *queueTable) addTimeInQueue(c *ChargeCall, decisions []strategy.Decision) {
-	parts := c.charge.Parts
+func (t *Table) addTimeInQueue(c *Request, decisions []strategy.Decision) {
+	parts := c.Charge.Parts
 	// This many requests wait for the part that denies c, which need not be the bucket.
-	ahead, _ := t.queueOf(&parts[c.charge.Join(decisions).Binding]).measure()
-	t.router.Query(func(m *fsm.Machine) {
+	ahead, _ := t.queueOf(&parts[c.Charge.Join(decisions).Binding]).measure()
+	t.cfg.Replica.Query(func(m *fsm.Machine) {
 		for i := range parts {
 			_, cost := t.queueOf(&parts[i]).measure()
-			d, isBucket := m.TestBucket(&parts[i], max(ahead, cost), c.charge.Lead, c.clock)
+			d, isBucket := m.TestBucket(&parts[i], max(ahead, cost), c.Charge.Lead, c.Result.Clock)
 			if isBucket && d.Wait() > decisions[i].Wait() {
 				decisions[i] = d
 			}
@@ -223,15 +226,15 @@ func (q *queue) measure() (count, cost int64) {
 var errTurnInLog = fmt.Errorf("%w: the request's turn is still being decided", transport.ErrNotLeader)
 
 // withdraw ends the wait of the request that c, which has its denial, withdraws. A proxy may have kept the request's poll open.
-func (t *queueTable) withdraw(c *ChargeCall) {
+func (t *Table) withdraw(c *Request) {
 	w := t.findWaiter(c)
 	if w != nil && w.poll != nil {
-		if w.poll.call.hasTurn {
-			c.err = errTurnInLog
+		if w.poll.hasTurn {
+			c.Err = errTurnInLog
 			return
 		}
-		w.poll.call.hasTurn = true
-		w.poll.call.SetResult(decide.Result{Decisions: slices.Clone(c.charged.Decisions), Clock: c.clock})
+		w.poll.hasTurn = true
+		w.poll.request.Result, w.poll.request.Err = decide.Result{Decisions: slices.Clone(c.Result.Decisions), Clock: c.Result.Clock}, nil
 		close(w.poll.done)
 	}
 	t.remove(w, waitAbandoned)
@@ -239,17 +242,17 @@ func (t *queueTable) withdraw(c *ChargeCall) {
 
 // findWaiter returns the waiter that an earlier call for the same request has left in a queue, or nil. Only a withdrawal finds a
 // waiter that has a poll.
-func (t *queueTable) findWaiter(c *ChargeCall) *waiter {
-	probe := &waiter{arrival: c.queueing.Arrival}
-	for i := range c.charge.Parts {
-		q := t.queueOf(&c.charge.Parts[i])
+func (t *Table) findWaiter(c *Request) *waiter {
+	probe := &waiter{arrival: c.Queueing.Arrival}
+	for i := range c.Charge.Parts {
+		q := t.queueOf(&c.Charge.Parts[i])
 		if q == nil {
 			continue
 		}
 		for n := q.indexOf(probe); n < len(q.waiters) && q.waiters[n].arrival == probe.arrival; n++ {
 			w := q.waiters[n]
-			isSame := w.call.owner == c.owner && slices.Equal(w.call.charge.Parts, c.charge.Parts)
-			if isFree := w.poll == nil || c.queueing.Withdraws; isSame && isFree {
+			isSame := w.request.Owner == c.Owner && slices.Equal(w.request.Charge.Parts, c.Charge.Parts)
+			if isFree := w.poll == nil || c.Queueing.Withdraws; isSame && isFree {
 				return w
 			}
 		}
@@ -257,66 +260,67 @@ func (t *queueTable) findWaiter(c *ChargeCall) *waiter {
 	return nil
 }
 
-// recordResults updates the queues after the log has executed calls that may wait.
-func (t *queueTable) recordResults(calls []*ChargeCall) {
-	for _, c := range calls {
-		t.mu.Lock()
-		t.recordResult(c, t.findWaiter(c))
-		t.mu.Unlock()
+// RecordOutcome takes a request that AnswerWithoutLog has left to the log, with its outcome. It gives the request a place if it
+// goes on waiting, and may change the outcome accordingly.
+func (t *Table) RecordOutcome(c *Request) {
+	if c.Queueing.Withdraws { // A withdrawal only fetches a stored response.
+		return
 	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.recordResult(c, t.findWaiter(c))
 }
 
 // recordResult is like placeOrRemove for an outcome of the log.
-func (t *queueTable) recordResult(c *ChargeCall, w *waiter) {
+func (t *Table) recordResult(c *Request, w *waiter) {
 	w = t.placeOrRemove(c, w)
 	if w == nil {
 		return
 	}
-	now, retry := time.Now(), retryTimeOf(new(c.charge.Join(c.charged.Decisions).Decision()))
+	now, retry := time.Now(), retryTimeOf(new(c.Charge.Join(c.Result.Decisions).Decision()))
 	w.retryAt = now.Add(retry)
-	if c.wait != nil { // The node that has received the request parks it, and calls again when the recall has made progress.
+	if c.Result.Wait != nil { // The node that has received the request parks it, and calls again when the recall has made progress.
 		w.notBefore = now.Add(recallPause)
-		w.expireAfter(time.Duration(c.wait.Deadline-c.clock)*time.Millisecond + placeGrace)
-	} else if v := t.router.testWaiting(c, nil); v.err != nil || v.fits() {
+		w.expireAfter(time.Duration(c.Result.Wait.Deadline-c.Result.Clock)*time.Millisecond + placeGrace)
+	} else if v := t.test(c, nil); v.err != nil || v.fits() {
 		w.notBefore = now.Add(min(retry, maxTestInterval))
 	}
 }
 
 // placeOrRemove acts on the outcome in c, whose waiter is w or nil, and completes its decide.Turn. If the request goes on waiting,
 // placeOrRemove returns its waiter, which it creates if necessary. Otherwise it removes w and returns nil.
-func (t *queueTable) placeOrRemove(c *ChargeCall, w *waiter) *waiter {
-	res, err := c.result(c.err)
-	if err != nil {
+func (t *Table) placeOrRemove(c *Request, w *waiter) *waiter {
+	if c.Err != nil {
 		t.remove(w, waitInterrupted)
 		return nil
 	}
-	c.charged.Turn.Arrival = c.queueing.Arrival
-	binding := c.charge.Join(res.Decisions).Binding
-	d := res.Decisions[binding]
-	if wouldJoin := c.isNewArrival && !d.Allowed; wouldJoin && c.queueing.IsDefault {
+	c.Result.Turn.Arrival = c.Queueing.Arrival
+	binding := c.Charge.Join(c.Result.Decisions).Binding
+	d := c.Result.Decisions[binding]
+	if wouldJoin := c.isNewArrival && !d.Allowed; wouldJoin && c.Queueing.IsDefault {
 		// A full bucket denies at once. Otherwise anybody could fill the node with waiters by flooding one key.
-		c.charged.Decisions = slices.Clone(res.Decisions)
-		t.addTimeInQueue(c, c.charged.Decisions)
-		d = c.charged.Decisions[c.charge.Join(c.charged.Decisions).Binding]
+		c.Result.Decisions = slices.Clone(c.Result.Decisions)
+		t.addTimeInQueue(c, c.Result.Decisions)
+		d = c.Result.Decisions[c.Charge.Join(c.Result.Decisions).Binding]
 	}
 	switch {
 	case d.Allowed:
 		t.remove(w, waitAdmitted)
 		return nil
-	case !c.queueing.CanOutwait(&d), t.lacksPermits(c):
+	case !c.Queueing.CanOutwait(&d), t.lacksPermits(c):
 		t.remove(w, waitDenied)
 		return nil
 	case w == nil:
-		if err := t.router.waiters.Acquire(c.owner, 1); err != nil {
-			if !c.queueing.IsDefault {
-				c.err = rpcerr.Exhausted(err)
+		if err := t.cfg.Waiters.Acquire(c.Owner, 1); err != nil {
+			if !c.Queueing.IsDefault {
+				c.Err = rpcerr.Exhausted(err)
 			}
 			return nil
 		}
 		w = t.newWaiter(c)
-		t.join(w, queueKeyOf(&c.charge.Parts[binding]))
+		t.join(w, keyOf(&c.Charge.Parts[binding]))
 	}
-	c.charged.Turn.IsQueued = true
+	c.Result.Turn.IsQueued = true
 	w.expireAfter(placeGrace)
 	t.wakeQueuesOf(w)
 	return w
@@ -324,9 +328,10 @@ func (t *queueTable) placeOrRemove(c *ChargeCall, w *waiter) *waiter {
 
 // lacksPermits reports whether a concurrency limit has denied c. A reservation does not wait for permits, because it would
 // overtake or hold up the tickets in their replicated queue.
-func (t *queueTable) lacksPermits(c *ChargeCall) bool {
-	for i := range c.charge.Parts {
-		if e := t.router.catalog.Lookup(c.charge.Parts[i].Policy); !c.charged.Decisions[i].Allowed && e != nil && e.Serves(policy.Acquire) {
+func (t *Table) lacksPermits(c *Request) bool {
+	for i := range c.Charge.Parts {
+		p := t.cfg.Catalog.Find(c.Charge.Parts[i].Policy).Policy
+		if !c.Result.Decisions[i].Allowed && p != nil && p.Serves(policy.Acquire) {
 			return true
 		}
 	}
@@ -334,9 +339,9 @@ func (t *queueTable) lacksPermits(c *ChargeCall) bool {
 }
 
 // newWaiter returns a waiter for c that has no place yet.
-func (t *queueTable) newWaiter(c *ChargeCall) *waiter {
+func (t *Table) newWaiter(c *Request) *waiter {
 	t.lastSerial++
-	w := &waiter{call: c.cloneForQueue(), arrival: c.queueing.Arrival, serial: t.lastSerial}
+	w := &waiter{request: c.clone(), arrival: c.Queueing.Arrival, serial: t.lastSerial}
 	w.expiry = time.AfterFunc(placeGrace, func() {
 		t.mu.Lock()
 		defer t.mu.Unlock()
@@ -353,35 +358,6 @@ func (w *waiter) expireAfter(grace time.Duration) {
 	w.expiry.Reset(grace)
 }
 
-// beginPoll makes the request of c eligible for its turn, until endPoll. It returns nil if the request has no place.
-func (t *queueTable) beginPoll(c *ChargeCall) *poll {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	w := t.findWaiter(c)
-	if w == nil {
-		return nil
-	}
-	w.call = c.cloneForQueue()
-	w.poll = &poll{waiter: w, call: c.cloneForQueue(), done: make(chan struct{})}
-	t.wakeQueuesOf(w)
-	return w.poll
-}
-
-// endPoll reports whether p has had its turn. If not, p will not get one, and its request loses its places if hasLeft is true.
-func (t *queueTable) endPoll(p *poll, hasLeft bool) (hasHadTurn bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if p.call.hasTurn {
-		return true
-	}
-	p.waiter.poll = nil
-	p.waiter.expireAfter(placeGrace)
-	if hasLeft {
-		t.remove(p.waiter, waitAbandoned)
-	}
-	return false
-}
-
 // indexOf returns the position that w has in q, or would have.
 func (q *queue) indexOf(w *waiter) int {
 	i, _ := slices.BinarySearchFunc(q.waiters, w, (*waiter).compare)
@@ -389,7 +365,7 @@ func (q *queue) indexOf(w *waiter) int {
 }
 
 // join gives w a place in the queue of a key, unless it has one, and returns that queue.
-func (t *queueTable) join(w *waiter, k queueKey) *queue {
+func (t *Table) join(w *waiter, k queueKey) *queue {
 	q := t.byKey[k]
 	if q == nil {
 		q = &queue{queueKey: k}
@@ -409,7 +385,7 @@ func (t *queueTable) join(w *waiter, k queueKey) *queue {
 }
 
 // leaveAllBut takes w out of all queues other than kept, which may be nil.
-func (t *queueTable) leaveAllBut(w *waiter, kept *queue) {
+func (t *Table) leaveAllBut(w *waiter, kept *queue) {
 	w.places = slices.DeleteFunc(w.places, func(q *queue) bool {
 		if q == kept {
 			return false
@@ -430,22 +406,22 @@ func (t *queueTable) leaveAllBut(w *waiter, kept *queue) {
 }
 
 // remove ends the wait of w, which may be nil or already removed.
-func (t *queueTable) remove(w *waiter, outcome string) {
+func (t *Table) remove(w *waiter, outcome string) {
 	if w == nil || len(w.places) == 0 {
 		return
 	}
 	// A client can make up its stamp, which must not spoil the metric.
 	if took := time.Since(time.UnixMicro(w.arrival)); outcome != waitInterrupted && took < maxRetryTime {
-		t.observeWait(w.places[len(w.places)-1].policy, outcome, max(0, took))
+		t.cfg.Waited(w.places[len(w.places)-1].policy, outcome, max(0, took))
 	}
 	t.leaveAllBut(w, nil)
 	t.wakeQueuesOf(w)
 	w.expiry.Stop()
-	t.router.waiters.Release(w.call.owner, 1)
+	t.cfg.Waiters.Release(w.request.Owner, 1)
 }
 
-// countWaiting returns how many requests stand in the queue of a key.
-func (t *queueTable) countWaiting(policy, key string) int64 {
+// CountWaiting returns how many requests stand in the queue of a key.
+func (t *Table) CountWaiting(policy, key string) int64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if q := t.byKey[queueKey{policy, key}]; q != nil {

@@ -1,4 +1,4 @@
-package route
+package queue
 
 import (
 	"time"
@@ -22,18 +22,18 @@ type verdict struct {
 	clock clock.Millis
 }
 
-// testWaiting tests c against this node's replica. queued is the argument of fsm.Machine.TestBehind.
-func (r *Router) testWaiting(c *ChargeCall, queued []int64) *verdict {
-	v := &verdict{clock: r.node.ClusterTime(), isUnlimited: make([]bool, len(c.charge.Parts))}
-	r.node.Replica().Query(func(m *fsm.Machine) {
-		v.isStored = c.idempotencyKey != "" && m.HasResponse(c.scopedKey())
-		v.decisions, v.err = m.TestBehind(c.charge, queued, v.clock)
+// test tests c against this node's replica. queued is the argument of fsm.Machine.TestBehind.
+func (t *Table) test(c *Request, queued []int64) *verdict {
+	v := &verdict{clock: t.cfg.Now(), isUnlimited: make([]bool, len(c.Charge.Parts))}
+	t.cfg.Replica.Query(func(m *fsm.Machine) {
+		v.isStored = c.IdempotencyKey != nil && m.HasResponse(*c.IdempotencyKey)
+		v.decisions, v.err = m.TestBehind(c.Charge, queued, v.clock)
 		for i := range v.isUnlimited {
-			v.isUnlimited[i] = m.IsUnlimited(&c.charge.Parts[i], v.clock)
+			v.isUnlimited[i] = m.IsUnlimited(&c.Charge.Parts[i], v.clock)
 		}
 	})
 	if v.err == nil {
-		v.binding = c.charge.Join(v.decisions).Binding
+		v.binding = c.Charge.Join(v.decisions).Binding
 	}
 	return v
 }
@@ -73,11 +73,11 @@ func (v *verdict) findHeldUp(parts []fsm.Part, isQueued func(i int) bool) int {
 
 // needsLog reports whether an ordinary call for a waiting request must be proposed. isFirst is true if no earlier request waits
 // for any of its keys.
-func (v *verdict) needsLog(c *ChargeCall, isFirst bool) bool {
+func (v *verdict) needsLog(c *Request, isFirst bool) bool {
 	switch {
 	case v.isStored:
 		return true
-	case c.queueing.Withdraws:
+	case c.Queueing.Withdraws:
 		return false
 	case v.err != nil:
 		return true
@@ -86,7 +86,7 @@ func (v *verdict) needsLog(c *ChargeCall, isFirst bool) bool {
 	}
 	// The log makes a final denial, and begins its block, unless the request might fit by then and overtake others.
 	mayOvertake := !isFirst && retryTimeOf(v.decision()) < maxTestInterval
-	return !c.queueing.CanOutwait(v.decision()) && !mayOvertake
+	return !c.Queueing.CanOutwait(v.decision()) && !mayOvertake
 }
 
 // deny turns an admission into a denial by the part with the index i, whose units are kept for earlier requests.
