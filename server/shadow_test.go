@@ -263,7 +263,8 @@ func TestShadowInARegion(t *testing.T) {
 		region := t.cluster.NewRegion("eu")
 		region.ApplyPolicies("version: 2\npolicies: {own: {strategy: fixedWindow, limit: 12, period: 1h}}")
 		alone, mixed := t.requestsIn(region, "trial"), t.requestsIn(region, "own", "trial")
-		delete(mixed, "envoy") // The domain has no rule for the region's policy.
+		delete(mixed, "envoy")   // The domain has no rule for the region's policy.
+		delete(mixed, "reserve") // See TestReservationAcrossClustersIsRefused.
 		for api, request := range mixed {
 			t.want(request, api, 8, 0, 3)
 		}
