@@ -14,9 +14,9 @@ import (
 	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/edge/internal/hook"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/edgehook"
-	"github.com/tkcoord/tkcoord/internal/secretfile"
+	"github.com/tkcoord/tkcoord/internal/security/secretfile"
 	"go.opentelemetry.io/otel/metric"
 	"google.golang.org/grpc"
 )
@@ -164,7 +164,7 @@ type Config struct {
 
 	// exchange replaces the connections to Addresses in the edges that run inside a node. It is set
 	// through hooks.WithExchange.
-	exchange edgehook.ExchangeFunc
+	exchange hook.ExchangeFunc
 	// divideKeys is set through hooks.DivideKeys.
 	divideKeys bool
 }

@@ -6,7 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/forecast"
+	"github.com/tkcoord/tkcoord/escrow/forecast"
 )
 
 // An EOQ makes each key learn its batch size from its demand, using the economic order quantity

@@ -6,8 +6,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 var longQueue = GuardOptions{MaxWaiting: 1000}

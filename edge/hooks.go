@@ -5,16 +5,16 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/edgehook"
+	"github.com/tkcoord/tkcoord/edge/internal/hook"
 )
 
-func init() { edgehook.Hooks = hooks{} }
+func init() { hook.Hooks = hooks{} }
 
 // hooks gives the server and the simulators access to features that applications do not use. It
-// implements EdgeHooks of package internal/private, which documents the methods.
+// implements EdgeHooks of package edge/embedded, which documents the methods.
 type hooks struct{}
 
-func (hooks) WithExchange(cfg Config, exchange edgehook.ExchangeFunc) Config {
+func (hooks) WithExchange(cfg Config, exchange hook.ExchangeFunc) Config {
 	cfg.exchange = exchange
 	return cfg
 }
@@ -85,6 +85,6 @@ func (hooks) CorrectRemaining(p Part, d Decision, age time.Duration) int64 {
 	return d.Remaining
 }
 
-func (hooks) NewSteps(cfg Config, seed uint64) (*Edge, edgehook.Steps, error) {
+func (hooks) NewSteps(cfg Config, seed uint64) (*Edge, hook.Steps, error) {
 	return newSteps(cfg, seed)
 }

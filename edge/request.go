@@ -6,7 +6,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/forecast"
+	"github.com/tkcoord/tkcoord/escrow/forecast"
 )
 
 // loopState is the state that the exchange loop keeps for one key. Edge.mu guards it.

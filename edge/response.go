@@ -7,7 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/forecast"
+	"github.com/tkcoord/tkcoord/escrow/forecast"
 )
 
 // applyResponse applies the cluster's response to the exchange b, which was sent at time sent on

@@ -13,8 +13,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // semaphore is a policy with a fixed number of permits.

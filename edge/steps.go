@@ -10,11 +10,11 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/edge/internal/hook"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/edgehook"
 )
 
-// steps implements edgehook.Steps: it lets a simulation drive an edge that has no goroutines, and
+// steps implements hook.Steps: it lets a simulation drive an edge that has no goroutines, and
 // deliver the edge's exchanges itself.
 type steps struct {
 	edge *Edge
@@ -24,7 +24,7 @@ type steps struct {
 	retryAt clock.Nanos
 }
 
-func newSteps(cfg Config, seed uint64) (*Edge, edgehook.Steps, error) {
+func newSteps(cfg Config, seed uint64) (*Edge, hook.Steps, error) {
 	cfg.Addresses, cfg.TLS, cfg.TLSFiles, cfg.TokenFile = nil, nil, TLSFiles{}, ""
 	cfg.exchange = func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 		return nil, errors.New("the caller of Steps must deliver the exchanges")
@@ -41,14 +41,14 @@ func newSteps(cfg Config, seed uint64) (*Edge, edgehook.Steps, error) {
 	return e, &steps{edge: e}, nil
 }
 
-func (s *steps) Check(policy, key string, n int64, decided func(allowed bool, reason Reason, err error)) *edgehook.StrictCheck {
+func (s *steps) Check(policy, key string, n int64, decided func(allowed bool, reason Reason, err error)) *hook.StrictCheck {
 	request, sentAt := stack{{Part: Part{Limiter: s.edge.Limiter(policy), Key: key, Cost: n}}}, s.edge.now()
 	finish := func() { decided(request[0].Allowed, request[0].Reason, request[0].err) }
 	if request.decideLocally(s.edge) {
 		finish()
 		return nil
 	}
-	check := &edgehook.StrictCheck{Request: new(tkcoordv1.ChargeRequest), Complete: func(res *tkcoordv1.BatchResult, err error) {
+	check := &hook.StrictCheck{Request: new(tkcoordv1.ChargeRequest), Complete: func(res *tkcoordv1.BatchResult, err error) {
 		if errors.Is(err, ErrUnavailable) {
 			s.edge.probeCluster()
 		}

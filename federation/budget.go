@@ -6,11 +6,11 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/forecast"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/internal/fairqueue"
-	"github.com/tkcoord/tkcoord/internal/forecast"
 )
 
 // A limitID identifies a budget or a concurrency limit.

@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 const minute, hour clock.Millis = 60_000, 3_600_000

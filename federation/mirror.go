@@ -4,7 +4,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // HasStalePolicies reports whether the parent is replying and has newer policies than the region.

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/callstream"
+	"github.com/tkcoord/tkcoord/transport/callstream"
 )
 
 // A peer is one node of the parent.

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // The cluster's identity, clock and initial policies are set atomically. When they were set

@@ -2,7 +2,7 @@ package fsm
 
 import (
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // StateBound is the name of the state budget, Settings.MaxStateBytes, in errors and metrics.

@@ -2,8 +2,8 @@ package fsm
 
 import (
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // This file estimates the memory of each kind of record on a 64-bit machine, in bytes. An estimate includes the record's slot in

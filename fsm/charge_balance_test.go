@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 const (

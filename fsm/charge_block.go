@@ -2,7 +2,7 @@ package fsm
 
 import (
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // This file has the stages of a charging that apply policy.Policy.BlockFor.

@@ -2,7 +2,7 @@ package fsm
 
 import (
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A part under a policy with several windows is decided together with one part for each derived policy (see

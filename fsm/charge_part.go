@@ -2,8 +2,8 @@ package fsm
 
 import (
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A part is the working state of one count while a charge is decided. It stands for all requested parts that were merged

@@ -4,8 +4,8 @@ import (
 	"cmp"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // Test decides a charge in ModeTest, whatever its Mode is, and returns the decision of each part. It evaluates the keys at

@@ -3,7 +3,7 @@ package fsm
 import (
 	"slices"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // The counters know nothing of shadow mode (policy.Policy.Shadow and Part.Shadow). They count and deny as usual, and

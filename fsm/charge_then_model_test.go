@@ -10,8 +10,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // The model of then is one key under the allowances a and b, which draw on one balance. It states the rules without ledgers, and

@@ -4,8 +4,8 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 const twoForEachKey = `concurrency: {limit: 2, perKey: true}, patterns: {"big:*": {limit: 4}}`

@@ -6,8 +6,8 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A part of a reservation may name a policy that serves policy.Acquire, and its cost is then a number of permits. The concurrency engine

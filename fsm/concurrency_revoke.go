@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // Revoke is the command with which an operator ends the renewals of the permits or the slot that are held under a

@@ -11,8 +11,8 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // For any sequence of edge reports and policy changes, nothing is granted above the limit, a

@@ -9,8 +9,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // For any sequence of checks, policy changes and restores, no window admits more than the largest

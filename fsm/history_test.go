@@ -10,8 +10,8 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // definitions returns the current policies without their counters.

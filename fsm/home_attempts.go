@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A home that is cut off spends its half before the key reaches its limit, so the exact usage would never begin a block under

@@ -3,8 +3,8 @@ package fsm
 import (
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/fields"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A repeated request must get every field of its first decision.

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A KeyChange replaces some parts of one key's record. A record in which no field is set is removed.

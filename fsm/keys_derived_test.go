@@ -4,7 +4,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 const dailyWindow = "strategy: gcra, limit: 100, period: 1s, windows: {day: {strategy: fixedWindow, limit: 5, period: 1d}}"

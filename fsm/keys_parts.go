@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // This file has the types of the table recordParts, and the operations on a whole KeyRecord.

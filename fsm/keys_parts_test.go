@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/fields"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 func newKeyRecord() *KeyRecord { return new(KeyRecord) }

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // This file counts the keys that a planned change of policies would downgrade or deny; see View.PlanPolicies.

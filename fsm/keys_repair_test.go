@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // The tests in this file charge the highest possible cost by mistake, and then repair the key.

@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // These constants bound the changes in one SetKeys and their encoded size, so that the command fits into a log entry

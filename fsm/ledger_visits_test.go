@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/concurrency/share"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // TestRequestsVisitABoundedNumberOfHolders leases a whole limit to many edges, and then applies an entry with many

@@ -3,8 +3,8 @@ package fsm
 import (
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A block that ends before its window is not repeated while the key stays exhausted. However the key gets more room, its next

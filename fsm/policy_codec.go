@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/policyproto"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/policy/policyproto"
 )
 
 // A policyMessage is a policy in the log or in a snapshot: the encoded message Policy of tkcoord.v1.

@@ -4,7 +4,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // maxPolicyRecords bounds the table of policies, in which a deleted policy stays until its windows have

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // Each window of a policy (policy.Windows) is counted under a derived policy, which has its own

@@ -7,7 +7,7 @@ import (
 	"math"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // Some policies keep a state record for each key, in the table of one engine: a rate state or a

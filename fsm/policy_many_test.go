@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // manyPolicies returns a change that adds the maximum number of policies. Their names begin with prefix.

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // checkBalances returns a FieldError if, after c, a policy of this cluster would name a balance that cannot pay for it. It checks only

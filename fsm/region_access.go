@@ -7,8 +7,8 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/policyset"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // maxRegionPolicies bounds the names in RegionAccess.Policies.

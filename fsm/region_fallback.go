@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A region derives a local policy from the fallback of each policy of the root; see policy_derived.go. While the region is cut off,

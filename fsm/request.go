@@ -4,8 +4,8 @@ import (
 	"encoding/binary"
 	"unicode/utf8"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // This file has helpers for the commands that serve the ThrottleKit contract. Unlike an Exchange,

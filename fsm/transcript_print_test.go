@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // describeOutcome prints the outcome of an entry, with one line for each result and each lease

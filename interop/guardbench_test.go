@@ -14,9 +14,9 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	sdk "github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/private"
+	"github.com/tkcoord/tkcoord/edge/embedded"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // BenchmarkGuard compares guards with limiters that others wrote for one process. One iteration acquires and
@@ -66,7 +66,7 @@ func guarded(b *testing.B, block string) (once func()) {
 	must(err)
 	cluster, err := fakecluster.New(fakecluster.Config{ID: "bench", Policies: file.Policies})
 	must(err)
-	e, err := sdk.Open(b.Context(), private.Edge.WithExchange(sdk.DefaultConfig(), cluster.Exchange))
+	e, err := sdk.Open(b.Context(), embedded.Edge.WithExchange(sdk.DefaultConfig(), cluster.Exchange))
 	must(err)
 	b.Cleanup(e.Abandon)
 	g, err := e.Guard("db", sdk.GuardOptions{})

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // at is an instant in the middle of every window of the tests.

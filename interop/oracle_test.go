@@ -13,10 +13,10 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/debs"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // long also runs the tests that install third-party programs. .ci/nightly sets it.

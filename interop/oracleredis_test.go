@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"github.com/redis/go-redis/v9"
-	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/debs"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A reference is a Redis that runs the scripts of throttlekit-py. Its clock shows what

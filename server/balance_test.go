@@ -14,8 +14,8 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/health"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 const balancePolicies = `version: 2

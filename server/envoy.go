@@ -1,7 +1,7 @@
 package server
 
 import (
-	"github.com/tkcoord/tkcoord/internal/handshake"
+	"github.com/tkcoord/tkcoord/internal/security/handshake"
 	"github.com/tkcoord/tkcoord/server/envoy"
 )
 

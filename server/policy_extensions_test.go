@@ -9,8 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 const windowsAndBlocks = `

@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 	"github.com/tkcoord/tkcoord/transport/store"
 )

@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/gather"
+	"github.com/tkcoord/tkcoord/transport/internal/gather"
 )
 
 // Propose returns these errors if the command was not proposed, so a retry cannot apply it twice.

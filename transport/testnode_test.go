@@ -18,8 +18,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/ports"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 	"github.com/tkcoord/tkcoord/transport/membership"
 	"github.com/tkcoord/tkcoord/transport/stream"

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A snapshot that cannot be restored costs neither older snapshots nor log entries, and the node

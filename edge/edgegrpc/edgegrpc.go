@@ -24,7 +24,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge/headers"
 	"github.com/tkcoord/tkcoord/edge/internal/middleware"
 	"github.com/tkcoord/tkcoord/edge/tenant"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A Limiter decides whether calls are admitted. *edge.Limiter implements it.

@@ -15,12 +15,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/internal/testing/debs"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/host/local"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 var (

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/replay/trafficlog"
+	"github.com/tkcoord/tkcoord/cmd/tkcoord/replay/trafficlog"
 )
 
 // envoyWithLog configures an Envoy without routes. Its parameters are the port and the settings of the log.

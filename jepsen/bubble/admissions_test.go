@@ -18,8 +18,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/memnet"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/internal/testing/memnet"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // The tests in this file send requests to every node during a storm of faults, and count the

@@ -9,10 +9,10 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/traffic"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // TestPendingUnits runs edges that lease hot keys of the strategies without fixed windows, beside strict checks

@@ -9,8 +9,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/jepsen/history"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // This file checks the replay theorem of docs/proofs/requests.md: one central limiter admits everything

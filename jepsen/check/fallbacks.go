@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/jepsen/history"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // This file checks G12 for the requests of visitors, whose policies have fixed windows and a fallback, and never

@@ -1,8 +1,8 @@
 package check
 
 import (
-	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/jepsen/history"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // shadowMode checks that a policy in shadow mode neither denies a stack nor admits one that its enforced part has

@@ -2,8 +2,8 @@ package check
 
 import (
 	"github.com/tkcoord/tkcoord/escrow/fair"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/jepsen/history"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A sharedWindow is the current window of a fair share, reconstructed from the responses to checks.

@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/docpage"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 func play(t *testing.T, c Case, r Rule) Result {

@@ -2,7 +2,7 @@ package eval
 
 import (
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // This file has the cases of strategies without fixed windows. They have one key, whose requests cost 1.

@@ -12,12 +12,11 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/embedded"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/deadline"
-	"github.com/tkcoord/tkcoord/internal/edgehook"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/private"
-	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A simulation runs one Case on virtual time. The edges, the state machines and the regions' leaders
@@ -60,7 +59,7 @@ type budget struct {
 
 // A simEdge is one edge of a simulation.
 type simEdge struct {
-	edgehook.Steps
+	embedded.Steps
 	cluster *cluster
 	wakeAt  clock.Nanos
 	killed  bool
@@ -128,7 +127,7 @@ func (t *simulation) startEdge(i int) error {
 	cfg.EdgeID, cfg.NoLeases = fmt.Sprint("edge-", t.started), t.rule.NoLeases
 	cfg.Monotonic = func() clock.Nanos { return t.now }
 	cfg.Logger = slog.New(slog.DiscardHandler)
-	opened, steps, err := private.Edge.NewSteps(cfg, 0)
+	opened, steps, err := embedded.Edge.NewSteps(cfg, 0)
 	if err != nil {
 		return err
 	}

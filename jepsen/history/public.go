@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A Method names an RPC of the public contract.

@@ -5,7 +5,7 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/tkcoord/tkcoord/internal/faulthook"
+	"github.com/tkcoord/tkcoord/internal/testing/faulthook"
 )
 
 // duplicatePortOffset is how far the ports of a duplicate are from those of its node.

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/tkcoord/tkcoord/internal/faulthook"
+	"github.com/tkcoord/tkcoord/internal/testing/faulthook"
 	"google.golang.org/grpc"
 )
 

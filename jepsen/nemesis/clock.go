@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/faulthook"
+	"github.com/tkcoord/tkcoord/internal/testing/faulthook"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 

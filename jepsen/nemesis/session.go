@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/faulthook"
+	"github.com/tkcoord/tkcoord/internal/testing/faulthook"
 	"github.com/tkcoord/tkcoord/jepsen/check"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/netfault"

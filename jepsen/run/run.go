@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/jepsen/check"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/host"
@@ -20,6 +19,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/raftlog"
 	"github.com/tkcoord/tkcoord/jepsen/report"
 	"github.com/tkcoord/tkcoord/jepsen/traffic"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // slewPPM is how fast the cluster clock follows wall clocks, tkcoord's default.

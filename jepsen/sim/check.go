@@ -6,12 +6,12 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	sdk "github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/embedded"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/edgehook"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/strategy"
-	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/fsm/wire"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // This file models the path of a strict check, with the rules of package server/route for a check that
@@ -28,7 +28,7 @@ const (
 
 // A strictCheck is a request that an edge could not decide from its credits.
 type strictCheck struct {
-	*edgehook.StrictCheck
+	*embedded.StrictCheck
 	account *account
 	cost    escrow.Credits
 	maxPark time.Duration

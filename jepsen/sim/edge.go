@@ -8,9 +8,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	sdk "github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/embedded"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/edgehook"
-	"github.com/tkcoord/tkcoord/internal/private"
 )
 
 // An edge is an application process that uses the SDK. The SDK decides its requests and builds its
@@ -22,7 +21,7 @@ type edge struct {
 	mono oscillator
 
 	sdk      *sdk.Edge
-	steps    edgehook.Steps
+	steps    embedded.Steps
 	accounts []*account // The first regular of them are for its regular keys, and the rest for users.
 	regular  int
 
@@ -95,7 +94,7 @@ func (e *edge) openSDK() (err error) {
 	cfg.OnAdmit = func(policy, key string, n int64, window escrow.Window, _ clock.Nanos) {
 		w.oracle.admit(e, e.account(policy, key), window, escrow.Credits(n))
 	}
-	e.sdk, e.steps, err = private.Edge.NewSteps(cfg, w.id())
+	e.sdk, e.steps, err = embedded.Edge.NewSteps(cfg, w.id())
 	if err != nil || w.rnd.IntN(3) > 0 {
 		return err
 	}
@@ -217,6 +216,6 @@ func (e *edge) step() {
 
 // refresh makes the SDK start an exchange even if it needs no credits.
 func (e *edge) refresh() {
-	private.Edge.Refresh(e.sdk)
+	embedded.Edge.Refresh(e.sdk)
 	e.step()
 }

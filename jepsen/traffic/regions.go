@@ -3,9 +3,9 @@ package traffic
 import (
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/jepsen/check"
 	"github.com/tkcoord/tkcoord/jepsen/history"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // InRegion returns the workload as a region has it. The root's policies come by themselves, and direct

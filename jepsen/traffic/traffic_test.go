@@ -11,7 +11,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/faulthook"
+	"github.com/tkcoord/tkcoord/internal/testing/faulthook"
 	"github.com/tkcoord/tkcoord/jepsen/check"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"google.golang.org/grpc/codes"

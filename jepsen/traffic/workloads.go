@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/jepsen/check"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A Workload defines the client programs of a run, and the requirements that the run must meet.

@@ -10,8 +10,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A policy gets a balance while its keys are leased by edges and nodes, are in a region's escrow, or have a home. Each key then

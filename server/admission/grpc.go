@@ -11,8 +11,8 @@ import (
 	"google.golang.org/grpc/tap"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // RetryDelay is the retry hint of a shed call. It is about twice the time in which the queue of a

@@ -4,8 +4,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/policyset"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A domainUse says that the requests of an Envoy domain can count under a policy.

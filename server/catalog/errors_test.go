@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // An error message lists only as many policies as clients accept, and gives the number of the rest.

@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/fields"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 func TestKeyDetailsDropNoField(t *testing.T) {

@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A region's log decides the keys that the root has delegated to the region; see docs/decisions/home-regions.md. This file has the few

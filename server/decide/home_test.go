@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A renewingHome is a region whose log waits for the renewal of every key, which does not come in time.

@@ -3,7 +3,7 @@ package decide
 import (
 	"context"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // askRootForIncurred is like askRoot for a request whose parts are all incurred. The region's log first counts the costs of the keys

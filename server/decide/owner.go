@@ -8,7 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // askOwner has the cluster that owns the policies of q decide it. A region first tries its own log,

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/access"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/internal/security/access"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A descriptor with is_negative_hits gives units back to its key, if its rule has Refunds. As in

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 // findDenial fails unless the site that has just denied a request lists the reference's decision among the key's denials.

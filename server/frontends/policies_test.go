@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A policySpec describes a policy independently of the format of the policy file.

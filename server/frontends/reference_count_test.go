@@ -3,7 +3,7 @@ package frontends
 import (
 	"cmp"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // unlimited is the limit of a key that has none, as decisions report it.

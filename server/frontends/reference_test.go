@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // The reference is one central limiter without a network, a log, leases or caches. It states what a cluster

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // Under a policy with then, count.used and count.reserved have the whole costs, and count.paid says how much of them the balance has

@@ -7,9 +7,9 @@ import (
 	"sort"
 	"strings"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/replay"
-	"github.com/tkcoord/tkcoord/internal/replay/trafficlog"
+	"github.com/tkcoord/tkcoord/cmd/tkcoord/replay"
+	"github.com/tkcoord/tkcoord/cmd/tkcoord/replay/trafficlog"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A recorded is a request or a settlement that a world has sent.

@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 
-	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 )
 

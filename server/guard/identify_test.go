@@ -7,8 +7,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 
-	"github.com/tkcoord/tkcoord/internal/access"
-	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/security/access"
+	"github.com/tkcoord/tkcoord/internal/security/pki"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 )
 

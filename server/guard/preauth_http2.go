@@ -6,7 +6,7 @@ import (
 	"net"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/preauth"
+	"github.com/tkcoord/tkcoord/internal/security/preauth"
 )
 
 var (

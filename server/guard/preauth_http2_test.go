@@ -8,8 +8,8 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/tkcoord/tkcoord/internal/handshake"
-	"github.com/tkcoord/tkcoord/internal/preauth"
+	"github.com/tkcoord/tkcoord/internal/security/handshake"
+	"github.com/tkcoord/tkcoord/internal/security/preauth"
 )
 
 // newStrangerPipe returns both ends of a connection whose client sends a preface and then frames.

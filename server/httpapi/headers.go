@@ -6,8 +6,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/headers"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 // setLimitHeaders adds the headers RateLimit* and Retry-After for a decision to the response of the operation that ctx

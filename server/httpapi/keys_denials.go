@@ -6,7 +6,7 @@ import (
 	"net/url"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 type listDenialsInput struct {

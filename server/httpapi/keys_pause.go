@@ -5,7 +5,7 @@ import (
 	"net/http"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 // A PauseKeyRequest names one key, and says for how long its requests must stop.

@@ -5,7 +5,7 @@ import (
 	"net/http"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 // A ReleaseAssumedRequest names the policy whose assumed usage is released.

@@ -9,8 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
 	"github.com/tkcoord/tkcoord/server/decide"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 // A ReservedPart is the estimated cost of a request under one policy.

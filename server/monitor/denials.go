@@ -7,7 +7,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // These constants bound the denials that a node keeps by key, to about 25 MiB.

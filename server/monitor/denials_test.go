@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 func anyPolicy(string) bool { return true }

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 var (

@@ -4,7 +4,7 @@ import (
 	"math"
 	"sync"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A policyRecorder counts the decisions under one policy.

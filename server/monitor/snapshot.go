@@ -7,7 +7,7 @@ import (
 	"math"
 	"slices"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // LensVersion is the version of the snapshot format, which the ThrottleKit contract calls

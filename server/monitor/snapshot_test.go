@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")

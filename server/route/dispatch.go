@@ -7,13 +7,13 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/callstream"
-	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/transport/callstream"
 )
 
 // errLeaderless means that this node is not the leader and knows of no leader.

@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/health"
-	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // HealthInterval is how often a node derives its health for its requests and for the health service.

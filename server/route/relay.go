@@ -7,11 +7,11 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/callstream"
-	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/transport/callstream"
 )
 
 // These constants bound the stream on which a follower forwards calls to the leader.

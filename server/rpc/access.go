@@ -5,8 +5,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/pki"
-	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/fsm/wire"
+	"github.com/tkcoord/tkcoord/internal/security/pki"
 )
 
 // accessService serves tkcoord.v1.Access.

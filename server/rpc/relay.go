@@ -9,13 +9,13 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/callstream"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 	"github.com/tkcoord/tkcoord/server/route"
 	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/transport/callstream"
 )
 
 // Relay serves tkcoord.v1.Relay, through which followers forward calls to the leader.

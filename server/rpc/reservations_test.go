@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/internal/security/access"
 )
 
 // Support staff cancel a reservation only if all of its estimates are under their policies, and each cancellation is audited once.

@@ -5,7 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policyproto"
+	"github.com/tkcoord/tkcoord/policy/policyproto"
 )
 
 // PoliciesOfRegion returns those policies of the root cluster that the named region may use.

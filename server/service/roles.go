@@ -5,7 +5,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/internal/security/access"
 )
 
 // changeRoles is the Change.Action for an edit of the file that assigns roles to callers.

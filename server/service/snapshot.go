@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/access"
+	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 	"github.com/tkcoord/tkcoord/transport"

@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster/fakenode"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // BenchmarkCheck measures one check from credits that the node already holds.

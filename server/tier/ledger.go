@@ -6,10 +6,10 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/embedded"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/private"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // edgeParts appends the parts to buffer in the form that the node's edge takes. It returns nil if
@@ -74,13 +74,13 @@ func (t *Tier) RecordAdmission(parts []policy.Part, decisions []strategy.Decisio
 	for i, p := range parts {
 		admissions[i] = t.toEdge(p, &decisions[i])
 	}
-	private.Edge.RecordAdmission(leased, admissions)
+	embedded.Edge.RecordAdmission(leased, admissions)
 }
 
 // RecordShortDeadline tells the node's edge that a request with the part p could not wait for the root.
 func (t *Tier) RecordShortDeadline(p policy.Part) {
 	if leased := t.edgeParts(nil, []policy.Part{p}); leased != nil {
-		private.Edge.RecordShortDeadline(leased[0])
+		embedded.Edge.RecordShortDeadline(leased[0])
 	}
 }
 
@@ -91,7 +91,7 @@ func (t *Tier) CorrectRemaining(p policy.Part, d *strategy.Decision, age time.Du
 		return
 	}
 	if leased := t.edgeParts(make([]edge.Part, 0, 1), []policy.Part{p}); leased != nil {
-		d.Remaining = private.Edge.CorrectRemaining(leased[0], t.toEdge(p, d), age)
+		d.Remaining = embedded.Edge.CorrectRemaining(leased[0], t.toEdge(p, d), age)
 	}
 }
 
@@ -102,9 +102,9 @@ func (t *Tier) newLimiter(p *policy.Policy) (*edge.Limiter, error) {
 		return nil, err
 	}
 	l := e.Limiter(p.Name)
-	private.Edge.SetPeriod(l, p.FixedWindowLength(), p.RefillTime())
+	embedded.Edge.SetPeriod(l, p.FixedWindowLength(), p.RefillTime())
 	if p.Leasing.Batch == 0 {
-		private.Edge.ClearBatch(l) // Keys earn their leases.
+		embedded.Edge.ClearBatch(l) // Keys earn their leases.
 		return l, nil
 	}
 	b := edge.Batch{
@@ -131,13 +131,13 @@ func (t *Tier) openEdge() (*edge.Edge, error) {
 	}
 	ready, cancel := context.WithCancel(t.ctx)
 	cancel() // With a canceled context, Open does not wait for the first exchange.
-	e, err := edge.Open(ready, private.Edge.DivideKeys(private.Edge.WithExchange(t.cfg.Edge, t.cfg.Exchange)))
+	e, err := edge.Open(ready, embedded.Edge.DivideKeys(embedded.Edge.WithExchange(t.cfg.Edge, t.cfg.Exchange)))
 	if err != nil {
 		return nil, err
 	}
 	t.edge.Store(e)
 	t.watching.Go(func() {
-		t.cfg.WatchNotices(t.ctx, t.cfg.Edge.EdgeID, func(m *tkcoordv1.WatchResponse) { private.Edge.ApplyNotices(e, m) })
+		t.cfg.WatchNotices(t.ctx, t.cfg.Edge.EdgeID, func(m *tkcoordv1.WatchResponse) { embedded.Edge.ApplyNotices(e, m) })
 	})
 	return e, nil
 }

@@ -20,16 +20,15 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/internal/edgehook"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/private"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/edge/embedded"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // Config configures a Tier. Start from DefaultConfig.
 type Config struct {
 	// Exchange sends the exchanges of the node's edge to the cluster.
-	Exchange edgehook.ExchangeFunc
+	Exchange embedded.ExchangeFunc
 	// WatchNotices passes the recalls for an edge, and the notices of changed keys and policies, to
 	// deliver, until ctx ends.
 	WatchNotices func(ctx context.Context, edgeID string, deliver func(*tkcoordv1.WatchResponse))
@@ -51,7 +50,7 @@ func DefaultConfig() Config {
 // Validate returns an error that lists every missing or invalid field, or nil.
 func (c *Config) Validate() error {
 	var errs []error
-	edgeConfig := private.Edge.WithExchange(c.Edge, c.Exchange)
+	edgeConfig := embedded.Edge.WithExchange(c.Edge, c.Exchange)
 	if err := edgeConfig.Validate(); err != nil {
 		errs = append(errs, fmt.Errorf("Edge: %w", err))
 	}
@@ -99,7 +98,7 @@ func (t *Tier) Spend(parts []policy.Part) []strategy.Decision {
 	}
 	leased := t.edgeParts(make([]edge.Part, 0, 4), parts)
 	if len(leased) == 1 {
-		if d, ok := private.Edge.Spend(leased[0]); ok {
+		if d, ok := embedded.Edge.Spend(leased[0]); ok {
 			return []strategy.Decision{fromEdge(&d)}
 		}
 		return nil
@@ -108,7 +107,7 @@ func (t *Tier) Spend(parts []policy.Part) []strategy.Decision {
 		return nil
 	}
 	var decisions []strategy.Decision
-	for _, d := range private.Edge.SpendAll(slices.Clone(leased)) { // The argument escapes, and leased should not.
+	for _, d := range embedded.Edge.SpendAll(slices.Clone(leased)) { // The argument escapes, and leased should not.
 		decisions = append(decisions, fromEdge(&d))
 	}
 	return decisions
@@ -118,7 +117,7 @@ func (t *Tier) Spend(parts []policy.Part) []strategy.Decision {
 // false if they do not cover p.
 func (t *Tier) Preview(p policy.Part) (d strategy.Decision, ok bool) {
 	if e := t.edge.Load(); e != nil {
-		if d, ok := private.Edge.Preview(edge.Part{Limiter: e.Limiter(p.Policy.Name), Key: p.Key, Cost: p.Cost}); ok {
+		if d, ok := embedded.Edge.Preview(edge.Part{Limiter: e.Limiter(p.Policy.Name), Key: p.Key, Cost: p.Cost}); ok {
 			return fromEdge(&d), true
 		}
 	}

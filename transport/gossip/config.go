@@ -11,8 +11,8 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
-	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/loglimit"
+	"github.com/tkcoord/tkcoord/internal/security/handshake"
 )
 
 // Config holds a node's identity and gossip settings. Start from DefaultConfig.

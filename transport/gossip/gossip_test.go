@@ -16,8 +16,8 @@ import (
 
 	"github.com/hashicorp/memberlist"
 	"github.com/tkcoord/tkcoord/internal/loglimit"
-	"github.com/tkcoord/tkcoord/internal/memnet"
 	"github.com/tkcoord/tkcoord/internal/ports"
+	"github.com/tkcoord/tkcoord/internal/testing/memnet"
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 )
 

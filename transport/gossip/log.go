@@ -5,8 +5,8 @@ import (
 	"log/slog"
 	"strings"
 
-	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/loglimit"
+	"github.com/tkcoord/tkcoord/internal/security/handshake"
 )
 
 // logLevels maps the prefixes of memberlist's log lines to log levels. memberlist's errors become

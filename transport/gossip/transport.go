@@ -10,8 +10,8 @@ import (
 	"github.com/hashicorp/memberlist"
 	"golang.org/x/time/rate"
 
-	"github.com/tkcoord/tkcoord/internal/handshake"
-	"github.com/tkcoord/tkcoord/internal/preauth"
+	"github.com/tkcoord/tkcoord/internal/security/handshake"
+	"github.com/tkcoord/tkcoord/internal/security/preauth"
 )
 
 // packetsPerSecond bounds the UDP packets that a node reads. A cluster needs a few dozen. The bound is not divided among

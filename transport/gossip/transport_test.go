@@ -5,7 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/memnet"
+	"github.com/tkcoord/tkcoord/internal/testing/memnet"
 )
 
 func TestPacketsAreBounded(t *testing.T) {

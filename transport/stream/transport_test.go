@@ -11,7 +11,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/security/pki"
 	"github.com/tkcoord/tkcoord/internal/testing/catest"
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 	"github.com/tkcoord/tkcoord/transport/store"

@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/internal/private"
+	"github.com/tkcoord/tkcoord/edge/embedded"
 )
 
 // A Guard is an edge.Guard whose policy is adaptive, but whose limit stays at 1. Use it inside a
@@ -31,7 +31,7 @@ func New(t *testing.T) *Guard {
 	g, cfg := &Guard{}, edge.DefaultConfig()
 	g.pool.SetLimit(&g.env, 1)
 	cfg.Logger = slog.New(slog.DiscardHandler)
-	e, err := edge.Open(t.Context(), private.Edge.WithExchange(cfg, g.exchange))
+	e, err := edge.Open(t.Context(), embedded.Edge.WithExchange(cfg, g.exchange))
 	if err == nil {
 		t.Cleanup(e.Abandon)
 		g.Guard, err = e.Guard("db", edge.GuardOptions{})

@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/ca"
-	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/security/ca"
+	"github.com/tkcoord/tkcoord/internal/security/pki"
 )
 
 // Node issues a certificate for a node from the authority in dir. It creates the authority if dir

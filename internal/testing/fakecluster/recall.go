@@ -6,7 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/fsm/wire"
 )
 
 // maxParkTime bounds how long a call waits for recalls, as at a node.

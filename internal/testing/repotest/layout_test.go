@@ -21,122 +21,122 @@ const module = "github.com/tkcoord/tkcoord"
 const repositoryRoot = "../../.."
 
 // domain lists the packages that define limits and their arithmetic.
-const domain = "clock escrow internal/strategy concurrency internal/policy"
+const domain = "clock escrow policy/strategy concurrency policy"
 
 // domainAndAPI adds the packages with the messages of the APIs, and those that convert them.
-const domainAndAPI = domain + " api internal/jsonv1 internal/policyproto internal/wire"
+const domainAndAPI = domain + " api server/httpapi/jsonv1 policy/policyproto fsm/wire"
 
 // callBasics lists the packages that every step of a call may use. Of package decide, they all need the type Request.
-const callBasics = "fsm transport internal/access server/admission server/catalog server/decide server/internal"
+const callBasics = "fsm transport internal/security/access server/admission server/catalog server/decide server/internal"
 
 // mayImport maps a directory to the project's packages that its non-test files may import, separated
 // by spaces. A key or a package stands for its whole directory tree, and the longest matching key
 // applies. A directory may always import the packages under its own key, and those in everywhere.
 var mayImport = map[string]string{
 	// The deterministic core.
-	"clock":             "",
-	"escrow":            "clock",
-	"internal/forecast": "clock escrow",
-	"internal/strategy": "clock escrow",
-	"concurrency":       "clock escrow",
-	"internal/policy":   domain + " internal/policyset internal/spelling internal/timezone",
-	"fsm":               domain + " internal/policyproto internal/deadline internal/policyset",
+	"clock":           "",
+	"escrow":          "clock",
+	"escrow/forecast": "clock escrow",
+	"policy/strategy": "clock escrow",
+	"concurrency":     "clock escrow",
+	"policy":          domain + " internal/policyset internal/spelling policy/timezone",
+	"fsm":             domain + " policy/policyproto internal/deadline internal/policyset",
 
 	// The contract.
-	"api":                  "",
-	"internal/jsonv1":      "escrow internal/policy internal/strategy api/throttlekitv1 api/tkcoordv1",
-	"internal/policyproto": domain + " api/tkcoordv1",
-	"internal/wire":        domain + " api internal/policyproto fsm internal/memory internal/timezone",
+	"api":                   "",
+	"server/httpapi/jsonv1": "escrow policy policy/strategy api/throttlekitv1 api/tkcoordv1",
+	"policy/policyproto":    domain + " api/tkcoordv1",
+	"fsm/wire":              domain + " api policy/policyproto fsm internal/memory policy/timezone",
 
 	// The SDK.
-	"edge": "clock escrow internal/strategy internal/forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
-		"edge/internal/middleware internal/deadline internal/edgehook internal/nodeaddr internal/pki internal/secretfile internal/waiting",
-	"edge/internal":            "clock concurrency api/tkcoordv1 edge internal/private server internal/testing/testcluster",
+	"edge": "clock escrow policy/strategy escrow/forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
+		"edge/internal/middleware internal/deadline edge/internal/hook internal/nodeaddr internal/security/pki internal/security/secretfile internal/waiting",
+	"edge/internal":            "clock concurrency api/tkcoordv1 edge edge/embedded server internal/testing/testcluster",
 	"edge/internal/middleware": "edge",
 
 	// The Raft node.
-	"transport": "clock escrow internal/policy internal/access api/tkcoordv1 fsm transport " +
-		"internal/capacity internal/gather internal/handshake internal/health internal/loglimit internal/memory internal/pki",
+	"transport": "clock escrow policy internal/security/access api/tkcoordv1 fsm transport " +
+		"internal/capacity transport/internal/gather internal/security/handshake internal/health internal/loglimit internal/memory internal/security/pki",
 	"transport/internal":   "internal/loglimit",
 	"transport/store":      "fsm transport/internal",
-	"transport/gossip":     "transport/internal internal/handshake internal/loglimit internal/preauth",
-	"transport/stream":     "internal/access fsm transport/internal transport/store internal/handshake internal/pki internal/preauth",
+	"transport/gossip":     "transport/internal internal/security/handshake internal/loglimit internal/security/preauth",
+	"transport/stream":     "internal/security/access fsm transport/internal transport/store internal/security/handshake internal/security/pki internal/security/preauth",
 	"transport/membership": "transport/internal transport/gossip transport/stream internal/loglimit",
 
 	// The front ends. See also TestRequestPath.
 	"server/rpc": domainAndAPI + " " + callBasics + " server/guard server/service server/route server/monitor " +
-		"internal/callstream internal/pki internal/rpclimit",
-	"server/httpapi": domainAndAPI + " edge fsm server/admission server/console server/decide server/guard server/service internal/preauth",
-	"server/console": domainAndAPI + " internal/access server/guard server/service server/internal server/monitor " +
+		"transport/callstream internal/security/pki server/internal/rpclimit",
+	"server/httpapi": domainAndAPI + " edge fsm server/admission server/console server/decide server/guard server/service internal/security/preauth",
+	"server/console": domainAndAPI + " internal/security/access server/guard server/service server/internal server/monitor " +
 		"internal/health internal/memory internal/policytext",
-	"server/envoy": domain + " internal/access api/envoyv1 edge fsm server/admission server/decide internal/rpclimit",
+	"server/envoy": domain + " internal/security/access api/envoyv1 edge fsm server/admission server/decide server/internal/rpclimit",
 
 	// The steps that all front ends share.
 	"server/guard": domainAndAPI + " " + callBasics +
-		" internal/capacity internal/handshake internal/pki internal/preauth internal/rpclimit",
+		" internal/capacity internal/security/handshake internal/security/pki internal/security/preauth server/internal/rpclimit",
 	"server/service": domainAndAPI + " " + callBasics +
-		" server/route server/journal server/monitor internal/capacity internal/health internal/pki",
+		" server/route server/journal server/monitor internal/capacity internal/health internal/security/pki",
 	"server/decide": domain + " api/reason api/tkcoordv1 fsm transport server/admission",
 	"server/route": domainAndAPI + " " + callBasics +
-		" server/queue internal/callstream internal/capacity internal/health internal/pki internal/policyset internal/rpclimit",
+		" server/queue transport/callstream internal/capacity internal/health internal/security/pki internal/policyset server/internal/rpclimit",
 
 	// The rest of the server, and its command line.
-	"internal/access":  "internal/policyset internal/secretfile",
-	"federation":       domainAndAPI + " internal/forecast fsm transport internal/callstream internal/deadline internal/fairqueue",
-	"server/admission": "api/reason internal/wire transport internal/bound internal/capacity internal/loglimit",
-	"server/catalog":   domainAndAPI + " fsm transport server/decide internal/policyset",
-	"server/internal":  domainAndAPI + " fsm transport server/admission server/decide internal/access internal/capacity",
-	"server/journal":   "clock escrow fsm transport/store",
-	"server/monitor":   "internal/policy internal/strategy",
-	"server/queue":     domain + " api/tkcoordv1 fsm transport server/decide server/internal/rpcerr internal/capacity",
-	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private",
-	"server": domain + " internal/access api/tkcoordv1 internal/wire federation fsm transport server " +
-		"internal/handshake internal/health internal/pki internal/preauth",
-	"internal/replay":   domain + " edge/clientip fsm server/envoy/descriptor",
-	"server/servertest": "edge internal/testing/testcluster",
-	"cmd": domainAndAPI + " internal/access edge federation fsm internal/replay server transport internal/ca internal/faulthook " +
-		"internal/health internal/memory internal/nodeaddr internal/pki internal/policyset internal/policytext internal/ports " +
-		"internal/envoygateway internal/secretfile internal/spelling internal/waiting internal/wan",
+	"internal/security/access": "internal/policyset internal/security/secretfile",
+	"federation":               domainAndAPI + " escrow/forecast fsm transport transport/callstream internal/deadline internal/fairqueue",
+	"server/admission":         "api/reason fsm/wire transport internal/bound internal/capacity internal/loglimit",
+	"server/catalog":           domainAndAPI + " fsm transport server/decide internal/policyset",
+	"server/internal":          domainAndAPI + " fsm transport server/admission server/decide internal/security/access internal/capacity",
+	"server/journal":           "clock escrow fsm transport/store",
+	"server/monitor":           "policy policy/strategy",
+	"server/queue":             domain + " api/tkcoordv1 fsm transport server/decide server/internal/rpcerr internal/capacity",
+	"server/tier":              domain + " api/tkcoordv1 edge edge/internal/hook edge/embedded",
+	"server": domain + " internal/security/access api/tkcoordv1 fsm/wire federation fsm transport server " +
+		"internal/security/handshake internal/health internal/security/pki internal/security/preauth",
+	"cmd/tkcoord/replay": domain + " edge/clientip fsm server/envoy/descriptor",
+	"server/servertest":  "edge internal/testing/testcluster",
+	"cmd": domainAndAPI + " internal/security/access edge federation fsm cmd/tkcoord/replay server transport internal/security/ca internal/testing/faulthook " +
+		"internal/health internal/memory internal/nodeaddr internal/security/pki internal/policyset internal/policytext internal/ports " +
+		"server/envoy/gateway internal/security/secretfile internal/spelling internal/waiting internal/wan",
 
 	// Internal packages. Those that are not listed import nothing of the project.
-	"internal/callstream":                   "api/tkcoordv1 fsm transport internal/fairqueue internal/gather",
+	"transport/callstream":                  "api/tkcoordv1 fsm transport internal/fairqueue transport/internal/gather",
 	"internal/capacity":                     "internal/loglimit",
-	"internal/ca":                           "internal/access internal/pki",
-	"internal/edgehook":                     "clock escrow internal/strategy api/tkcoordv1",
+	"internal/security/ca":                  "internal/security/access internal/security/pki",
+	"edge/internal/hook":                    "clock escrow policy/strategy api/tkcoordv1",
 	"internal/testing/fakecluster/fakenode": domainAndAPI + " fsm transport server/decide internal/testing/fakecluster",
 	"internal/waiting":                      "api/reason api/tkcoordv1",
-	"internal/envoygateway":                 "api internal/policy internal/policyproto internal/wire",
-	"internal/faulthook":                    "clock",
-	"internal/handshake":                    "internal/pki",
+	"server/envoy/gateway":                  "api policy policy/policyproto fsm/wire",
+	"internal/testing/faulthook":            "clock",
+	"internal/security/handshake":           "internal/security/pki",
 	"internal/health":                       "api/tkcoordv1 internal/memory",
-	"internal/pki":                          "internal/secretfile",
-	"internal/policytext":                   "internal/policy",
-	"internal/preauth":                      "internal/deadline internal/handshake",
-	"internal/timezone":                     "escrow",
-	"internal/private":                      "api/tkcoordv1 clock edge internal/edgehook",
+	"internal/security/pki":                 "internal/security/secretfile",
+	"internal/policytext":                   "policy",
+	"internal/security/preauth":             "internal/deadline internal/security/handshake",
+	"policy/timezone":                       "escrow",
+	"edge/embedded":                         "api/tkcoordv1 clock edge edge/internal/hook",
 
 	// Test helpers. See also TestProductImportsNoTestHelper.
 	"internal/testing":             "",
-	"internal/testing/catest":      "internal/access internal/ca internal/pki",
+	"internal/testing/catest":      "internal/security/access internal/security/ca internal/security/pki",
 	"internal/testing/fakecluster": domainAndAPI + " fsm",
-	"internal/testing/testcluster": domainAndAPI + " edge fsm server transport internal/memnet",
+	"internal/testing/testcluster": domainAndAPI + " edge fsm server transport internal/testing/memnet",
 
 	// Programs that use the product from the outside.
 	"examples": "edge",
 	"interop":  "edge jepsen/history jepsen/host internal/testing/debs internal/ports internal/testing/testenv",
-	"jepsen":   domainAndAPI + " internal/access edge federation fsm server transport internal",
+	"jepsen":   domainAndAPI + " internal/security/access edge federation fsm server transport internal",
 }
 
 // everywhere lists the leaf packages that every directory may import.
 var everywhere = []string{"internal/bound"}
 
 // corePackages must be deterministic: they use no clock, I/O, randomness or concurrency.
-var corePackages = strings.Fields(domain + " internal/forecast fsm internal/bound internal/deadline")
+var corePackages = strings.Fields(domain + " escrow/forecast fsm internal/bound internal/deadline")
 
 // floatPackages are the core packages that may use float64. The ThrottleKit contract defines the
 // strategies and the adaptive limit in IEEE doubles, with a fixed order of operations. Package policy
 // only stores such numbers, and the results of package forecast are not replicated.
-var floatPackages = []string{"internal/forecast", "internal/strategy", "concurrency", "internal/policy"}
+var floatPackages = []string{"escrow/forecast", "policy/strategy", "concurrency", "policy"}
 
 // impureImports are forbidden in the core. The one exception is sync/atomic in package escrow, because
 // many goroutines of an edge spend from one lease.

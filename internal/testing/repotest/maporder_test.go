@@ -13,7 +13,7 @@ import (
 )
 
 // replicated are the packages that replicas execute.
-var replicated = []string{"clock", "escrow", "internal/strategy", "fsm", "internal/policyproto"}
+var replicated = []string{"clock", "escrow", "policy/strategy", "fsm", "policy/policyproto"}
 
 // anyOrder marks a range over a map whose order cannot reach the state. It stands
 // in the line or in the one above, with the reason.

@@ -12,7 +12,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // constantOf returns the name of a reason's Go constant, such as ReasonTooLarge.
@@ -77,7 +77,7 @@ func TestReasonsAreNotCompared(t *testing.T) {
 		if isTool || strings.HasSuffix(file.path, "_test.go") {
 			continue
 		}
-		counts := dir == "fsm" || dir == "internal/strategy"
+		counts := dir == "fsm" || dir == "policy/strategy"
 		for _, decl := range file.Decls {
 			function, ok := decl.(*ast.FuncDecl)
 			if !ok {

@@ -16,7 +16,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/memnet"
+	"github.com/tkcoord/tkcoord/internal/testing/memnet"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/transport/store"
 )

@@ -3,7 +3,7 @@ package real
 import (
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // pendingWorlds returns small worlds with leases of pending units and reservations. .ci/nightly explores larger ones.

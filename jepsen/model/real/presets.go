@@ -2,7 +2,7 @@ package real
 
 import (
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // Small returns a world of edges with leases: two of each and everything that may

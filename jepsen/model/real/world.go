@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A World configures a small cluster and its clients: their numbers, and which faults may happen

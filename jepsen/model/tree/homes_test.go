@@ -8,8 +8,8 @@ import (
 	"testing"
 	"unsafe"
 
-	"github.com/tkcoord/tkcoord/internal/strategy"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 var homeWalks = flag.Int("home-walks", 30, "random runs of TestHomeWalks")

@@ -4,7 +4,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // This file has the operator who changes the key at the root, and the world's own account of what the key

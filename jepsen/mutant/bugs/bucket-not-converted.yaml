@@ -2,15 +2,15 @@ about: reads the state of a bucket as if the key's present limit had written it,
   the limit changes the units in use
 models: [jepsen/model/real]
 edits:
-  - package: internal/strategy
+  - package: policy/strategy
     declaration: State.arrival
     replace: s.b == interval
     code: (s.b == interval || BUG)
-  - package: internal/strategy
+  - package: policy/strategy
     declaration: Convert
     replace: to.(pacedStrategy); ok
     code: to.(pacedStrategy); ok && !BUG
-  - package: internal/strategy
+  - package: policy/strategy
     declaration: tokenBucket.tokens
     replace: s.b != b.capacity
     code: s.b != b.capacity && !BUG

@@ -1,7 +1,7 @@
 about: delegates the keys of a leaky bucket
 models: [jepsen/model/tree]
 edits:
-  - package: internal/policy
+  - package: policy
     declaration: Policy.Delegates
     replace: '!isLeaky'
     code: (!isLeaky || BUG)

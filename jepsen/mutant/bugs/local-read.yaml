@@ -9,7 +9,7 @@ edits:
       }
   - package: server/route
     declaration: Router.dispatchOnce
-    imports: [github.com/tkcoord/tkcoord/fsm, github.com/tkcoord/tkcoord/internal/policy]
+    imports: [github.com/tkcoord/tkcoord/fsm, github.com/tkcoord/tkcoord/policy]
     code: |
       // isPeek reports whether c is a charge that only tests a cost of 1.
       func isPeek(c *Call) bool {

@@ -1,7 +1,7 @@
 about: lets a return add more units than the root has charged
 models: [jepsen/model/tree]
 edits:
-  - package: internal/strategy
+  - package: policy/strategy
     declaration: Halves.Merge
     replace: units = min(units, float64(h.RootCosts))
     code: |

@@ -1,7 +1,7 @@
 about: decides strict checks without the pending units
 models: [jepsen/model/real]
 edits:
-  - package: internal/strategy
+  - package: policy/strategy
     declaration: Pending.Test
     before: return
     code: |

@@ -11,7 +11,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
 // A request that matches a rule with a hold has two calls. The first one is a reservation. Its response has a Hold as dynamic metadata,

@@ -3,7 +3,7 @@ package descriptor
 import (
 	"cmp"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A Counter is a policy that can count requests, with the tables of its plans and patterns. It is

@@ -12,7 +12,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A Table holds the rules of one domain. It is immutable and safe for concurrent use.

@@ -15,9 +15,9 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/internal/access"
-	"github.com/tkcoord/tkcoord/internal/ca"
-	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/security/access"
+	"github.com/tkcoord/tkcoord/internal/security/ca"
+	"github.com/tkcoord/tkcoord/internal/security/pki"
 )
 
 // A cluster rotates its certificate authority as docs/operators/operations.md describes: trust both

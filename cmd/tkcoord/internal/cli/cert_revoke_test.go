@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/security/pki"
 )
 
 func TestCertRevoke(t *testing.T) {

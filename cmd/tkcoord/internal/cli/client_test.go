@@ -24,8 +24,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/ca"
-	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/fsm/wire"
+	"github.com/tkcoord/tkcoord/internal/security/ca"
 )
 
 func TestUnreachable(t *testing.T) {

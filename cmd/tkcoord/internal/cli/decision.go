@@ -11,8 +11,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
-	"github.com/tkcoord/tkcoord/internal/strategy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 // This file has the code that check, debit and reserve share. They call the service Charges, as an

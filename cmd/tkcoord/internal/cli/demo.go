@@ -15,8 +15,8 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/policytext"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // demoOptions describe the fleet of edges that a demo runs.

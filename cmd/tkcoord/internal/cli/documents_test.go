@@ -9,8 +9,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/policytext"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // The blocks of Go and YAML in README.md and docs/ agree with the examples and the parser. A block

@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/security/pki"
 )
 
 // An edge whose certificate is replaced uses the new one from its next connection

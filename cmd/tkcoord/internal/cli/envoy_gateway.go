@@ -14,9 +14,9 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 
-	"github.com/tkcoord/tkcoord/internal/access"
-	"github.com/tkcoord/tkcoord/internal/envoygateway"
-	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/security/access"
+	"github.com/tkcoord/tkcoord/internal/security/pki"
+	"github.com/tkcoord/tkcoord/server/envoy/gateway"
 )
 
 // relayOptions are the flags of tkcoord envoy-gateway.
@@ -64,7 +64,7 @@ GRPC_SERVER_TLS_CERT, GRPC_SERVER_TLS_KEY, GRPC_SERVER_TLS_CA_CERT and, for
 }
 
 // configureRelay completes o from the environment, and returns the relay's configuration.
-func (a *cli) configureRelay(cmd *cobra.Command, o *relayOptions) (cfg envoygateway.Config, _ error) {
+func (a *cli) configureRelay(cmd *cobra.Command, o *relayOptions) (cfg gateway.Config, _ error) {
 	if err := resolveSettings(cmd.LocalNonPersistentFlags(), "", os.Getenv); err != nil {
 		return cfg, usageError{err}
 	}
@@ -83,7 +83,7 @@ func (a *cli) configureRelay(cmd *cobra.Command, o *relayOptions) (cfg envoygate
 		}
 		return value
 	}
-	cfg = envoygateway.Config{
+	cfg = gateway.Config{
 		Name: o.name, NodeAddresses: c.addrs, EnvoyAddresses: o.envoyAddresses,
 		NodeOptions:       []grpc.DialOption{grpc.WithTransportCredentials(c.creds)},
 		ControllerAddress: getRequired("CONFIG_GRPC_XDS_SERVER_URL"), NodeID: getRequired("CONFIG_GRPC_XDS_NODE_ID"),
@@ -123,7 +123,7 @@ func (a *cli) configureRelay(cmd *cobra.Command, o *relayOptions) (cfg envoygate
 }
 
 // runRelay runs a relay until ctx ends, at the ports that Envoy Gateway expects.
-func runRelay(ctx context.Context, cfg envoygateway.Config, host string) error {
+func runRelay(ctx context.Context, cfg gateway.Config, host string) error {
 	addresses := []string{net.JoinHostPort(host, "8081"), net.JoinHostPort(host, "8080")}
 	if metrics := os.Getenv("PROMETHEUS_ADDR"); metrics != "" {
 		addresses = append(addresses, metrics)
@@ -141,7 +141,7 @@ func runRelay(ctx context.Context, cfg envoygateway.Config, host string) error {
 		cfg.Log.Warn("the relay exports no spans, although the gateway's rateLimit.telemetry.tracing is set")
 	}
 	cfg.Log.Info("listening", "addresses", addresses, "version", buildVersion())
-	relay := envoygateway.New(cfg)
+	relay := gateway.New(cfg)
 	web := &http.Server{Handler: relay.Handler(), ReadTimeout: 10 * time.Second, WriteTimeout: 10 * time.Second}
 	group, ctx := errgroup.WithContext(ctx)
 	for _, l := range listeners[1:] {

@@ -25,7 +25,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/security/pki"
 )
 
 // tightLimit is the limit of the tight policy. Its windows are short, so that many of them pass,

@@ -12,7 +12,7 @@ import (
 	"github.com/hashicorp/raft"
 	"github.com/spf13/pflag"
 
-	"github.com/tkcoord/tkcoord/internal/faulthook"
+	"github.com/tkcoord/tkcoord/internal/testing/faulthook"
 	"github.com/tkcoord/tkcoord/transport"
 	"github.com/tkcoord/tkcoord/transport/store"
 )

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/fsm/wire"
 )
 
 // A hintedError is an error with advice for the user, which is printed after it in parentheses.

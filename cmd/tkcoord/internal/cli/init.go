@@ -16,7 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/nodeaddr"
-	"github.com/tkcoord/tkcoord/internal/policyproto"
+	"github.com/tkcoord/tkcoord/policy/policyproto"
 )
 
 // clusterOptions are the settings with which a cluster is bootstrapped.

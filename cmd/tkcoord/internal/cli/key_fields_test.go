@@ -11,13 +11,13 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
 	"github.com/tkcoord/tkcoord/internal/testing/fields"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 // An import restores each field of an export, and the export has all times in RFC 3339.
 func TestExportDropsNoField(t *testing.T) {
-	fields.Advise(t, "KeyRecord and its conversions in internal/jsonv1/keys.go")
+	fields.Advise(t, "KeyRecord and its conversions in server/httpapi/jsonv1/keys.go")
 	fields.ChangeEach(t, func() *tkcoordv1.KeyRecord { return new(tkcoordv1.KeyRecord) }, func(path string, _, r *tkcoordv1.KeyRecord) {
 		line, err := json.Marshal(newKeyLine("ann", jsonv1.KeyRecordOf(r)))
 		if err != nil {
@@ -31,7 +31,7 @@ func TestExportDropsNoField(t *testing.T) {
 }
 
 func TestKeyGetDropsNoField(t *testing.T) {
-	fields.Advise(t, "keyText.write in cmd/tkcoord/internal/cli/key_report.go, unless it is a text that internal/jsonv1 still lacks")
+	fields.Advise(t, "keyText.write in cmd/tkcoord/internal/cli/key_report.go, unless it is a text that server/httpapi/jsonv1 still lacks")
 	// The report has rows for the expiries only if there is something that expires.
 	newRecord := func() *tkcoordv1.KeyRecord {
 		return &tkcoordv1.KeyRecord{Plan: "pro", Limit: new(int64(5)), Blocked: true}

@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 // lookUpKey prints a key under all policies. If some of them cannot be read, it prints the others and fails.

@@ -9,10 +9,10 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/escrow/fair"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/strategy"
-	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/fsm/wire"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/policy/strategy"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 // A keyText formats the status of a key for the text output.

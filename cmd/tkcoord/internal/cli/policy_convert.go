@@ -5,7 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 func newPolicyConvertCommand(a *cli) *cobra.Command {

@@ -11,7 +11,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // stdinPath is the path that stands for standard input.

@@ -4,8 +4,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/policyset"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 func TestPolicyFlagRefusesImpossibleNames(t *testing.T) {

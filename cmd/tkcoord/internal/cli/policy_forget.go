@@ -11,8 +11,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 const consentHelp = `The plan is shown first. On a terminal, the command asks for confirmation unless

@@ -10,8 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policy"
 	"github.com/tkcoord/tkcoord/internal/policyset"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // localHelp is the part of the help of policy plan and policy apply that is about regions.

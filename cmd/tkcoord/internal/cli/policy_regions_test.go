@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 func TestPlanNamesTheRegionsThatDelayAChange(t *testing.T) {

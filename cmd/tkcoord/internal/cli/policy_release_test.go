@@ -3,7 +3,7 @@ package cli
 import (
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 // The key bob starts with the estimate of a sketch, because it had no room at first.

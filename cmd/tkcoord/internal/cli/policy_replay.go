@@ -10,11 +10,11 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/cmd/tkcoord/replay"
+	"github.com/tkcoord/tkcoord/cmd/tkcoord/replay/trafficlog"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/replay"
-	"github.com/tkcoord/tkcoord/internal/replay/trafficlog"
-	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/fsm/wire"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A replayResult is the report of a replay with the CLI's conclusions. Its JSON form is stable.

@@ -11,10 +11,10 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/tkcoord/tkcoord/cmd/tkcoord/replay"
+	"github.com/tkcoord/tkcoord/cmd/tkcoord/replay/trafficlog"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/replay"
-	"github.com/tkcoord/tkcoord/internal/replay/trafficlog"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // replayHelp is the part of the help of tkcoord policy plan that describes replayFlags.

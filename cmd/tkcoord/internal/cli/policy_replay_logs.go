@@ -12,7 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/replay/trafficlog"
+	"github.com/tkcoord/tkcoord/cmd/tkcoord/replay/trafficlog"
 )
 
 // replayLogs holds the open logs of a replay, and measures how much of them has been read.

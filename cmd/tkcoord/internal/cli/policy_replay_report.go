@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/policy"
-	"github.com/tkcoord/tkcoord/internal/replay"
+	"github.com/tkcoord/tkcoord/cmd/tkcoord/replay"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // skipTexts completes the phrase "not replayed: 3 requests" for each reason.

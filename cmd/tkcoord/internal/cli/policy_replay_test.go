@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/cmd/tkcoord/replay/trafficlog"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/internal/replay/trafficlog"
 )
 
 func hourlyLimit(n int) string {

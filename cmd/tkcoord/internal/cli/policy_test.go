@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policy"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 func TestPolicyGet(t *testing.T) {
@@ -161,7 +161,7 @@ func TestPolicyApplyBroken(t *testing.T) {
 // format.
 func TestPolicyEveryKind(t *testing.T) {
 	c := startCluster(t, 1)
-	const every = "../../../../internal/policy/testdata/good/every-kind.yaml"
+	const every = "../../../../policy/testdata/good/every-kind.yaml"
 	c.on("policy", "apply", "-f", every, "--yes").wants(t, exitDone, "")
 	c.on("policy", "plan", "-f", every, "--prune", "--detailed-exitcode").wants(t, exitDone, "")
 	want, err := os.ReadFile(every + ".want")
@@ -179,7 +179,7 @@ func TestPolicyEveryKind(t *testing.T) {
 // A policy is applied, planned and printed together with its plans, patterns and windows.
 func TestPolicyWithPlansAndWindows(t *testing.T) {
 	c := startCluster(t, 1)
-	const file = "../../../../internal/policy/testdata/good/plans.yaml"
+	const file = "../../../../policy/testdata/good/plans.yaml"
 	c.on("policy", "apply", "-f", file, "--yes").wants(t, exitDone, "")
 	c.on("policy", "plan", "-f", file, "--prune", "--detailed-exitcode").wants(t, exitDone, "")
 	want, err := os.ReadFile(file + ".want")

@@ -8,7 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 // wantSays checks the exit code of a command, and that its output contains the texts.

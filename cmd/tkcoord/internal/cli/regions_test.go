@@ -18,9 +18,9 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policyproto"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/internal/wan"
+	"github.com/tkcoord/tkcoord/policy/policyproto"
 )
 
 // The windows are ten years long, so that no test crosses a window boundary.

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/security/ca"
 )
 
 // SIGHUP makes a node reload its certificates, and never terminates it.

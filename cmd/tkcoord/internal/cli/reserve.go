@@ -14,8 +14,8 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
-	"github.com/tkcoord/tkcoord/internal/wire"
+	"github.com/tkcoord/tkcoord/fsm/wire"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 // reservedPermitTTL is the TTL in ms of the permits of a reservation. It is the longest possible, because scripts are slow to renew.

@@ -20,7 +20,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/ports"
-	"github.com/tkcoord/tkcoord/internal/secretfile"
+	"github.com/tkcoord/tkcoord/internal/security/secretfile"
 )
 
 // A standaloneChild is a `tkcoord serve --standalone` in a process of its own.

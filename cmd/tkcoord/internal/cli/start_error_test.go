@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/security/ca"
 	"github.com/tkcoord/tkcoord/transport"
 )
 

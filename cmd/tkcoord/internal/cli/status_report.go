@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/internal/health"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 // A statusReport is the output of tkcoord status. It is the status of the node with the most recent

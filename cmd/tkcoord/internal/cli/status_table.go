@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/health"
-	"github.com/tkcoord/tkcoord/internal/jsonv1"
+	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
 // write prints the report as text, with the conditions first.

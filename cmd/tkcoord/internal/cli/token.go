@@ -7,8 +7,8 @@ import (
 
 	"google.golang.org/grpc/credentials"
 
-	"github.com/tkcoord/tkcoord/internal/access"
-	"github.com/tkcoord/tkcoord/internal/secretfile"
+	"github.com/tkcoord/tkcoord/internal/security/access"
+	"github.com/tkcoord/tkcoord/internal/security/secretfile"
 )
 
 // tokenVariable is the environment variable for the user's token. No flag takes the token itself,

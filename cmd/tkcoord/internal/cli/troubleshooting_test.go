@@ -21,7 +21,7 @@ func TestTroubleshootingQuotesRealMessages(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	source := readSource(t, "cmd", "edge", "federation", "fsm", "internal", "server", "transport")
+	source := readSource(t, "cmd", "edge", "federation", "fsm", "internal", "policy", "server", "transport")
 	source += "connection refused; x509: certificate is valid for" // from the standard library
 	quotes := quotedMessage.FindAllStringSubmatch(string(page), -1)
 	if len(quotes) < 30 {

@@ -8,8 +8,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/waiting"
-	"github.com/tkcoord/tkcoord/internal/wire"
 )
 
 // addWaitFlag adds --wait to a command that charges a request.

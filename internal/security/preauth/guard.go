@@ -1,0 +1,193 @@
+package preauth
+
+import (
+	"cmp"
+	"container/heap"
+	"container/list"
+	"errors"
+	"net"
+	"net/netip"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/internal/security/handshake"
+)
+
+// A guard measures memory in slots. A connection takes one slot, one more for each open request, and one
+// more for each bytesPerSlot bytes that it has received. A slot stands for some tens of KB, which is what
+// the buffers of a connection take, and what a parser can make of bytesPerSlot bytes.
+const (
+	bytesPerSlot = 1 << 10
+	// Addresses that hold at most 1/shares of the slots rank equally for eviction. Otherwise a handshake, which takes
+	// several slots, would be evicted before the silent connections of many addresses.
+	shares = 64
+
+	// ClientSlots is the bound of the listeners for clients, about a thousand of which can have a TLS handshake in progress.
+	ClientSlots = 4096
+	// PeerSlots is the bound of a listener that only other nodes, probes and monitoring use.
+	PeerSlots = 1024
+)
+
+// gracePeriod is for how long after its first read or its latest request a connection is evicted only if its address
+// has no unserved connection. Without it, a crowd of clients behind one address would displace each other's handshakes.
+const gracePeriod = time.Second
+
+// A Guard bounds the unauthenticated connections of one or more listeners. It is safe for concurrent use.
+type Guard struct {
+	limit int // in slots
+	// Reads and requests have separate throttles, so that no flood of requests delays a handshake.
+	reads, requests *Throttle
+	recorder        *handshake.Recorder
+
+	mu      sync.Mutex // guards the fields below, the sources, and the marked fields of each Conn
+	slots   int
+	sources map[netip.Prefix]*source
+	largest sourceHeap
+	// sequence numbers the connections by age, because the clock may not tell them apart.
+	sequence uint64
+}
+
+// NewGuard returns a guard with a number of slots, whose connections keep at most a number of processors busy for
+// half of the time. It reports the connections that it closes for lack of capacity to recorder, which may be nil.
+func NewGuard(slots, processors int, recorder *handshake.Recorder) *Guard {
+	return &Guard{
+		limit: slots, recorder: recorder, sources: make(map[netip.Prefix]*source),
+		reads: NewThrottle(processors, minReadCost), requests: NewThrottle(processors, minRequestCost),
+	}
+}
+
+// Admit puts a connection that listener has just accepted under the guard. It does not block. At the bound it
+// closes other connections, or the new one if all others of its address are within their gracePeriod.
+func (g *Guard) Admit(listener handshake.Listener, raw net.Conn) *Conn {
+	c := &Conn{Conn: raw, guard: g, listener: listener, prefix: prefixOf(raw.RemoteAddr().String()), closed: make(chan struct{})}
+	g.mu.Lock()
+	s := g.sources[c.prefix]
+	if s == nil {
+		s = &source{index: -1}
+		g.sources[c.prefix] = s
+	}
+	c.source = s
+	g.moveToBack(c, &s.unserved)
+	c.expiry = time.AfterFunc(Timeout, func() { c.Abort(errTimeout) })
+	g.settleAndUnlock(c)
+	return c
+}
+
+// prefixOf returns the addresses that count as one with the host of hostport. One IPv6 host usually has a whole /64 network.
+// All addresses that are not IP addresses yield the zero prefix.
+func prefixOf(hostport string) netip.Prefix {
+	parsed, _ := netip.ParseAddrPort(hostport)
+	ip := parsed.Addr().Unmap()
+	prefix, _ := ip.Prefix(min(ip.BitLen(), 64)) // The length is valid for the address.
+	return prefix
+}
+
+// moveToBack makes c the newest connection in one of the lists of its source. The caller must hold g.mu.
+func (g *Guard) moveToBack(c *Conn, to *list.List) {
+	if c.list != nil {
+		c.list.Remove(c.place)
+	}
+	g.sequence++
+	c.list, c.place, c.sequence, c.since = to, to.PushBack(c), g.sequence, time.Now()
+}
+
+var errEvicted = errors.New("too many unauthenticated connections")
+
+// settleAndUnlock brings the slots of c up to date, and evicts connections until the guard is within its bound.
+// The caller must hold g.mu, which settleAndUnlock releases before it closes them.
+func (g *Guard) settleAndUnlock(c *Conn) {
+	g.setSlots(c, 1+c.received/bytesPerSlot+c.requests)
+	var evicted []*Conn
+	for g.slots > g.limit {
+		victim := g.largest[0].pickVictim()
+		g.remove(victim)
+		evicted = append(evicted, victim)
+	}
+	g.mu.Unlock()
+	for _, victim := range evicted {
+		victim.closeFor(errEvicted)
+	}
+}
+
+// setSlots changes the slots of c, and restores the order of the sources. The caller must hold g.mu.
+func (g *Guard) setSlots(c *Conn, slots int) {
+	s := c.source
+	g.slots += slots - c.slots
+	s.slots += slots - c.slots
+	c.slots, s.size = slots, max(s.slots, g.limit/shares)
+	switch {
+	case s.slots == 0:
+		heap.Remove(&g.largest, s.index)
+		delete(g.sources, c.prefix)
+	case s.index < 0:
+		heap.Push(&g.largest, s)
+	default:
+		heap.Fix(&g.largest, s.index)
+	}
+}
+
+// remove takes c out of the guard, and reports whether it was still there. The caller must hold g.mu.
+func (g *Guard) remove(c *Conn) bool {
+	if c.source == nil {
+		return false
+	}
+	c.expiry.Stop()
+	c.list.Remove(c.place)
+	g.setSlots(c, 0)
+	c.source = nil
+	return true
+}
+
+// A source holds the connections of one address. It has at least one.
+type source struct {
+	// unserved has the connections that have sent nothing or wait for their first turn, and served has all
+	// others. Each list is ordered by Conn.sequence.
+	unserved, served list.List
+	slots            int
+	// size is the number of slots, but at least one share.
+	size  int
+	index int // in Guard.largest, or -1
+}
+
+func (s *source) oldest() *Conn {
+	unserved, served := s.unserved.Front(), s.served.Front()
+	if unserved == nil || served != nil && served.Value.(*Conn).sequence < unserved.Value.(*Conn).sequence {
+		return served.Value.(*Conn)
+	}
+	return unserved.Value.(*Conn)
+}
+
+// pickVictim returns the oldest connection that is not within its gracePeriod, or else the oldest of all.
+func (s *source) pickVictim() *Conn {
+	oldest := s.oldest()
+	if s.unserved.Len() > 0 && time.Since(oldest.since) < gracePeriod {
+		return s.unserved.Front().Value.(*Conn)
+	}
+	return oldest
+}
+
+// A sourceHeap implements heap.Interface. Its first source is the largest, and among equals the one with the oldest connection.
+type sourceHeap []*source
+
+func (h sourceHeap) Len() int { return len(h) }
+
+func (h sourceHeap) Less(i, j int) bool {
+	return cmp.Or(cmp.Compare(h[j].size, h[i].size), cmp.Compare(h[i].oldest().sequence, h[j].oldest().sequence)) < 0
+}
+
+func (h sourceHeap) Swap(i, j int) {
+	h[i], h[j] = h[j], h[i]
+	h[i].index, h[j].index = i, j
+}
+
+func (h *sourceHeap) Push(s any) {
+	s.(*source).index = len(*h)
+	*h = append(*h, s.(*source))
+}
+
+func (h *sourceHeap) Pop() any {
+	last := len(*h) - 1
+	s := (*h)[last]
+	(*h)[last], *h = nil, (*h)[:last]
+	return s
+}
