@@ -15,7 +15,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/waiting"
+	"github.com/tkcoord/tkcoord/internal/nodeclient"
 )
 
 // An Edge is one process's client of a tkcoord cluster. It leases credits and concurrency shares
@@ -41,7 +41,7 @@ type Edge struct {
 	// keyChanges says when keys were last changed at the cluster.
 	keyChanges keyChangeTimes
 	// nodeClock tells whether the turn of a waiting request has ended.
-	nodeClock waiting.NodeClock
+	nodeClock nodeclient.NodeClock
 	// unreachable becomes true when exchanges have been failing for Config.UnavailableAfter, and
 	// false with the next successful exchange.
 	unreachable atomic.Bool

@@ -7,7 +7,7 @@ import (
 	"os"
 	"strings"
 
-	"github.com/tkcoord/tkcoord/internal/nodeaddr"
+	"github.com/tkcoord/tkcoord/internal/nodeclient"
 )
 
 // ConfigFromEnv returns [DefaultConfig] with the nodes and the credentials that the environment
@@ -25,8 +25,8 @@ import (
 // It returns an error if an address is malformed or the credentials are incomplete. It reads no file.
 func ConfigFromEnv() (Config, error) {
 	cfg := DefaultConfig()
-	for text := range strings.SplitSeq(cmp.Or(os.Getenv("TKCOORD_ADDR"), nodeaddr.Default), ",") {
-		address, err := nodeaddr.Parse(text)
+	for text := range strings.SplitSeq(cmp.Or(os.Getenv("TKCOORD_ADDR"), nodeclient.DefaultAddress), ",") {
+		address, err := nodeclient.ParseAddress(text)
 		if err != nil {
 			return Config{}, fmt.Errorf("TKCOORD_ADDR: %w", err)
 		}

@@ -10,7 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/waiting"
+	"github.com/tkcoord/tkcoord/internal/nodeclient"
 )
 
 // Wait blocks until a request for n units (1 if n <= 0) of the named key is admitted, charges the
@@ -156,20 +156,20 @@ func (e *Edge) sendWaiting(
 }
 
 // newWaitingClient returns the client for req, the request for s. It does not keep s.
-func (e *Edge) newWaitingClient(ctx context.Context, s stack, req *tkcoordv1.ChargeRequest) *waiting.Client {
+func (e *Edge) newWaitingClient(ctx context.Context, s stack, req *tkcoordv1.ChargeRequest) *nodeclient.WaitingClient {
 	parts := make([]Part, len(s))
 	for i := range s {
 		parts[i] = s[i].Part
 	}
-	return &waiting.Client{
+	return &nodeclient.WaitingClient{
 		Clock: &e.nodeClock,
-		Call: func(ctx context.Context, attempt waiting.Attempt) (*tkcoordv1.ChargeResponse, error) {
+		Call: func(ctx context.Context, attempt nodeclient.Attempt) (*tkcoordv1.ChargeResponse, error) {
 			if req.Reservation != nil { // Only the response has the ID that can release a reservation.
 				ctx = context.WithoutCancel(ctx)
 			}
 			return callCharges(ctx, e, attempt)
 		},
-		Poll: func(ctx context.Context, attempt waiting.Attempt) (*tkcoordv1.ChargeResponse, error) {
+		Poll: func(ctx context.Context, attempt nodeclient.Attempt) (*tkcoordv1.ChargeResponse, error) {
 			for _, p := range parts {
 				e.addKey(p.Limiter, p.Key).contendedUntil.Store(int64(e.now()) + int64(2*tkcoordv1.MaxPoll))
 			}

@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/memory"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/policy/strategy"
 )
@@ -530,7 +530,7 @@ func TestSizingGuideNamesTheKeysThatFit(t *testing.T) {
 		if _, err := fmt.Sscan(strings.ReplaceAll(strings.Join(row[1:], " "), ",", ""), &keys, &gibibytes, &mebibytes); err != nil {
 			t.Fatal(err)
 		}
-		budget := memory.StateBudgetFor(gibibytes << 30)
+		budget := capacity.StateBudgetFor(gibibytes << 30)
 		if fit := int64(accepted) * budget / scaledBudget; budget != mebibytes<<20 || keys > fit || keys < fit*9/10 {
 			t.Errorf("the guide has the row %q, but the budget is %d MiB, and %d keys fit", row[0], budget>>20, fit)
 		}

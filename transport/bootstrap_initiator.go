@@ -15,7 +15,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/memory"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 	"github.com/tkcoord/tkcoord/transport/membership"
@@ -108,7 +108,7 @@ func (n *Node) validateBootstrap(f *BootstrapConfig) error {
 		return fmt.Errorf("nodes: %d of them, want 1 to %d: further nodes join automatically", len(f.Nodes), maxVoters)
 	}
 	g := fsm.Bootstrap{ClusterID: "dry run", Settings: f.Settings, Policies: f.Policies}
-	g.Settings.MaxStateBytes = cmp.Or(f.Settings.MaxStateBytes, memory.MinStateBudget)
+	g.Settings.MaxStateBytes = cmp.Or(f.Settings.MaxStateBytes, capacity.MinStateBudget)
 	if err := g.Validate(); err != nil {
 		return err
 	}
@@ -382,7 +382,7 @@ func (r *initiator) defaultStateBudget() int {
 	var budgets []int64
 	for _, p := range r.promises {
 		if p.MemoryBytes > 0 {
-			budgets = append(budgets, memory.StateBudgetFor(p.MemoryBytes))
+			budgets = append(budgets, capacity.StateBudgetFor(p.MemoryBytes))
 		}
 	}
 	if len(budgets) == 0 {

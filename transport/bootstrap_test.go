@@ -15,7 +15,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/memory"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
@@ -194,7 +194,7 @@ func TestDefaultStateBudgetSuitsTheSmallestNode(t *testing.T) {
 	f := c.bootstrapConfig()
 	f.Settings.MaxStateBytes = 0
 	c.bootstrapWith(f)
-	if _, got := c.nodes[0].replica.StateBytes(); got != memory.StateBudgetFor(2<<30) {
+	if _, got := c.nodes[0].replica.StateBytes(); got != capacity.StateBudgetFor(2<<30) {
 		t.Errorf("the state budget is %d bytes, want that of a node with 2 GiB", got)
 	}
 }

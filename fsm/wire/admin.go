@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/memory"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -160,8 +160,8 @@ func SettingsFromProto(s *tkcoordv1.ClusterSettings) (fsm.Settings, error) {
 
 // CheckStateBudget returns an *fsm.FieldError unless a cluster accepts a state budget of the given bytes.
 func CheckStateBudget(bytes int64) error {
-	if bytes < memory.MinStateBudget || bytes > fsm.MaxStateBudget {
-		want := fmt.Sprintf("%s to %s", memory.Format(memory.MinStateBudget), memory.Format(fsm.MaxStateBudget))
+	if bytes < capacity.MinStateBudget || bytes > fsm.MaxStateBudget {
+		want := fmt.Sprintf("%s to %s", capacity.FormatBytes(capacity.MinStateBudget), capacity.FormatBytes(fsm.MaxStateBudget))
 		return &fsm.FieldError{Field: "max_state_bytes", Value: fmt.Sprint(bytes), Want: want}
 	}
 	return nil

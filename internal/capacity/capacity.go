@@ -2,6 +2,8 @@
 // resource of the node among its callers by the rule of package bound. The node's [Monitor] knows
 // all pools, counts the refusals of the pools and of the replicated state, and logs the refused
 // callers. A new pool therefore gets its metrics, its alerts and its log line without further code.
+//
+// The package also relates the memory of a node to the size of its state; see [MemoryNeededFor].
 package capacity
 
 import (

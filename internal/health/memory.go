@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/memory"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 )
 
 // A user of the state budget counts as full if its room is less than the largest single record of a key, and as nearly full once it
@@ -21,13 +21,13 @@ const stateAdvice = "run tkcoord operator bounds to see the largest users; if th
 // addMemory adds the conditions of the node's memory and of the state budget.
 func (d *derivation) addMemory() {
 	budget := d.State.GetBudgetBytes()
-	if needed := memory.NeededFor(budget); budget > 0 && d.MemoryBytes > 0 && d.MemoryBytes < needed {
+	if needed := capacity.MemoryNeededFor(budget); budget > 0 && d.MemoryBytes > 0 && d.MemoryBytes < needed {
 		advice := "give the node more memory"
-		if lower := memory.StateBudgetFor(d.MemoryBytes); memory.NeededFor(lower) <= d.MemoryBytes {
+		if lower := capacity.StateBudgetFor(d.MemoryBytes); capacity.MemoryNeededFor(lower) <= d.MemoryBytes {
 			advice += fmt.Sprintf(", or run: tkcoord operator bounds set --max-state-bytes %dMiB", lower>>20)
 		}
 		d.add(MemoryLow, fmt.Sprintf("it has %s of memory, and needs %s for the state budget of %s",
-			memory.Format(d.MemoryBytes), memory.Format(needed), memory.Format(budget)), advice)
+			capacity.FormatBytes(d.MemoryBytes), capacity.FormatBytes(needed), capacity.FormatBytes(budget)), advice)
 	}
 	var full, nearlyFull []*tkcoordv1.StateUser
 	for _, u := range d.State.GetLargestUsers() {
@@ -39,11 +39,11 @@ func (d *derivation) addMemory() {
 	}
 	if len(full) > 0 {
 		d.add(StateFull, fmt.Sprintf("the state budget of %s has no room for new records of %s",
-			memory.Format(budget), describeUsers(full)), stateAdvice)
+			capacity.FormatBytes(budget), describeUsers(full)), stateAdvice)
 	}
 	if len(nearlyFull) > 0 {
 		d.add(StateNearlyFull, fmt.Sprintf("the state budget of %s will soon have no room for new records of %s",
-			memory.Format(budget), describeUsers(nearlyFull)), stateAdvice)
+			capacity.FormatBytes(budget), describeUsers(nearlyFull)), stateAdvice)
 	}
 }
 
@@ -64,7 +64,7 @@ func DescribeShortage(s *tkcoordv1.StateUsage, budget int64) string {
 		return ""
 	}
 	text := fmt.Sprintf("the state takes %s, and a budget of %s has no room for new records",
-		memory.Format(s.UsedBytes), memory.Format(budget))
+		capacity.FormatBytes(s.UsedBytes), capacity.FormatBytes(budget))
 	if len(full) > 0 {
 		text += " of " + describeUsers(full)
 	}
@@ -74,7 +74,7 @@ func DescribeShortage(s *tkcoordv1.StateUsage, budget int64) string {
 // DescribeState describes the use of the state budget in words such as "12 MiB of 384 MiB; most by policy api (11 MiB)".
 func DescribeState(s *tkcoordv1.StateUsage) string {
 	const named = 2
-	text := memory.Format(s.GetUsedBytes()) + " of " + memory.Format(s.GetBudgetBytes())
+	text := capacity.FormatBytes(s.GetUsedBytes()) + " of " + capacity.FormatBytes(s.GetBudgetBytes())
 	if users := s.GetLargestUsers(); len(users) > 0 {
 		text += "; most by " + describeUsers(users[:min(len(users), named)])
 	}
@@ -85,7 +85,7 @@ func DescribeState(s *tkcoordv1.StateUsage) string {
 func describeUsers(users []*tkcoordv1.StateUser) string {
 	texts := make([]string, len(users))
 	for i, u := range users {
-		texts[i] = fmt.Sprintf("%s %s (%s)", u.Kind, u.Name, memory.Format(u.UsedBytes))
+		texts[i] = fmt.Sprintf("%s %s (%s)", u.Kind, u.Name, capacity.FormatBytes(u.UsedBytes))
 	}
 	return strings.Join(texts, ", ")
 }

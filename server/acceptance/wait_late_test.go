@@ -13,8 +13,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/nodeclient"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
-	"github.com/tkcoord/tkcoord/internal/waiting"
 )
 
 func TestLateTurnIsNotUsed(t *testing.T) {
@@ -99,14 +99,14 @@ func TestTurnsThatALinkHasDelayedAreNotUsed(t *testing.T) {
 					node, cut = c.Nodes[0], c.PartitionFromParent
 				}
 				time.Sleep(5 * time.Second)
-				calls, clock, charges := make(chan time.Time, 1000), new(waiting.NodeClock), tkcoordv1.NewChargesClient(node.Conn())
-				call := func(ctx context.Context, attempt waiting.Attempt) (*tkcoordv1.ChargeResponse, error) {
+				calls, clock, charges := make(chan time.Time, 1000), new(nodeclient.NodeClock), tkcoordv1.NewChargesClient(node.Conn())
+				call := func(ctx context.Context, attempt nodeclient.Attempt) (*tkcoordv1.ChargeResponse, error) {
 					return attempt(ctx, charges)
 				}
 				parts := []*tkcoordv1.ChargePart{{Policy: "api", Key: "k", Cost: 1}}
 				req := &tkcoordv1.ChargeRequest{Parts: parts, WaitMs: new(int64(60_000))}
 				admitted, stop := startWorkers(t, 15, func(ctx context.Context, _ int) error {
-					_, err := (&waiting.Client{Call: call, Poll: call, Clock: clock}).Charge(ctx, req)
+					_, err := (&nodeclient.WaitingClient{Call: call, Poll: call, Clock: clock}).Charge(ctx, req)
 					if err == nil {
 						calls <- time.Now()
 					}

@@ -16,7 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/wire"
-	"github.com/tkcoord/tkcoord/internal/memory"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
@@ -29,7 +29,7 @@ var functions = template.FuncMap{
 	"reason":  func(r throttlekitv1.Reason) string { return describeReason(strategy.Reason(r)) },
 	"summary": summarizeChange,
 	"meter":   newMeter,
-	"bytes":   memory.Format,
+	"bytes":   capacity.FormatBytes,
 	"input":   formatTimeInput,
 	"instant": func(t clock.Millis) string { return formatTime(int64(t)) },
 	"add":     func(a, b int64) int64 { return a + b },

@@ -9,7 +9,6 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/health"
-	"github.com/tkcoord/tkcoord/internal/policytext"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -37,7 +36,7 @@ func definitionOf(s *tkcoordv1.PolicyStatus) (definition, *failure) {
 }
 
 // Summary describes the limit in a few words.
-func (d definition) Summary() string { return policytext.Describe(d.Policy) }
+func (d definition) Summary() string { return policy.Describe(d.Policy) }
 
 // CanBeReleased reports whether this cluster can release the assumed usage of the policy.
 func (d definition) CanBeReleased() bool {

@@ -46,17 +46,17 @@ var mayImport = map[string]string{
 	"api":                   "",
 	"server/httpapi/jsonv1": "escrow policy policy/strategy api/throttlekitv1 api/tkcoordv1",
 	"policy/policyproto":    domain + " api/tkcoordv1",
-	"fsm/wire":              domain + " api policy/policyproto fsm internal/memory policy/timezone",
+	"fsm/wire":              domain + " api policy/policyproto fsm internal/capacity policy/timezone",
 
 	// The SDK.
 	"edge": "clock escrow policy/strategy escrow/forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
-		"edge/internal/middleware internal/deadline edge/internal/hook internal/nodeaddr internal/security/pki internal/security/secretfile internal/waiting",
+		"edge/internal/middleware internal/deadline edge/internal/hook internal/nodeclient internal/security/pki internal/security/secretfile",
 	"edge/internal":            "clock concurrency api/tkcoordv1 edge edge/embedded server internal/testing/testcluster",
 	"edge/internal/middleware": "edge",
 
 	// The Raft node.
 	"transport": "clock escrow policy internal/security/access api/tkcoordv1 fsm transport " +
-		"internal/capacity transport/internal/gather internal/security/handshake internal/health internal/loglimit internal/memory internal/security/pki",
+		"internal/capacity transport/internal/gather internal/security/handshake internal/health internal/loglimit internal/security/pki",
 	"transport/internal":   "internal/loglimit",
 	"transport/store":      "fsm transport/internal",
 	"transport/gossip":     "transport/internal internal/security/handshake internal/loglimit internal/security/preauth",
@@ -68,7 +68,7 @@ var mayImport = map[string]string{
 		"transport/callstream internal/security/pki server/internal/rpclimit",
 	"server/httpapi": domainAndAPI + " edge fsm server/admission server/console server/decide server/guard server/service internal/security/preauth",
 	"server/console": domainAndAPI + " internal/security/access server/guard server/service server/internal server/monitor " +
-		"internal/health internal/memory internal/policytext",
+		"internal/health internal/capacity",
 	"server/envoy": domain + " internal/security/access api/envoyv1 edge fsm server/admission server/decide server/internal/rpclimit",
 
 	// The steps that all front ends share.
@@ -95,8 +95,8 @@ var mayImport = map[string]string{
 	"cmd/tkcoord/replay": domain + " edge/clientip fsm server/envoy/descriptor",
 	"server/servertest":  "edge internal/testing/testcluster",
 	"cmd": domainAndAPI + " internal/security/access edge federation fsm cmd/tkcoord/replay server transport internal/security/ca internal/testing/faulthook " +
-		"internal/health internal/memory internal/nodeaddr internal/security/pki internal/policyset internal/policytext internal/ports " +
-		"server/envoy/gateway internal/security/secretfile internal/spelling internal/waiting internal/wan",
+		"internal/health internal/capacity internal/nodeclient internal/security/pki internal/policyset internal/ports " +
+		"server/envoy/gateway internal/security/secretfile internal/spelling",
 
 	// Internal packages. Those that are not listed import nothing of the project.
 	"transport/callstream":                  "api/tkcoordv1 fsm transport internal/fairqueue transport/internal/gather",
@@ -104,13 +104,12 @@ var mayImport = map[string]string{
 	"internal/security/ca":                  "internal/security/access internal/security/pki",
 	"edge/internal/hook":                    "clock escrow policy/strategy api/tkcoordv1",
 	"internal/testing/fakecluster/fakenode": domainAndAPI + " fsm transport server/decide internal/testing/fakecluster",
-	"internal/waiting":                      "api/reason api/tkcoordv1",
+	"internal/nodeclient":                   "api/reason api/tkcoordv1",
 	"server/envoy/gateway":                  "api policy policy/policyproto fsm/wire",
 	"internal/testing/faulthook":            "clock",
 	"internal/security/handshake":           "internal/security/pki",
-	"internal/health":                       "api/tkcoordv1 internal/memory",
+	"internal/health":                       "api/tkcoordv1 internal/capacity",
 	"internal/security/pki":                 "internal/security/secretfile",
-	"internal/policytext":                   "policy",
 	"internal/security/preauth":             "internal/deadline internal/security/handshake",
 	"policy/timezone":                       "escrow",
 	"edge/embedded":                         "api/tkcoordv1 clock edge edge/internal/hook",

@@ -13,8 +13,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/health"
-	"github.com/tkcoord/tkcoord/internal/memory"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
@@ -115,14 +115,14 @@ func (a *cli) showBounds(res *tkcoordv1.GetBoundsResponse) error {
 // showStateUsage prints the use of the state budget, followed by an empty line.
 func (a *cli) showStateUsage(s *jsonv1.StateUsage) error {
 	err := a.print("the state takes %s of its budget of %s (--%s)\neach policy can take at least %s\n\n",
-		memory.Format(s.UsedBytes), memory.Format(s.BudgetBytes), stateBudgetFlag, memory.Format(s.PolicyShareBytes))
+		capacity.FormatBytes(s.UsedBytes), capacity.FormatBytes(s.BudgetBytes), stateBudgetFlag, capacity.FormatBytes(s.PolicyShareBytes))
 	if err != nil || len(s.LargestUsers) == 0 {
 		return err
 	}
 	var t table
 	t.row("LARGEST USER", "USED", "ROOM LEFT")
 	for _, u := range s.LargestUsers {
-		t.row(u.Kind+" "+u.Name, memory.Format(u.UsedBytes), memory.Format(u.RoomBytes))
+		t.row(u.Kind+" "+u.Name, capacity.FormatBytes(u.UsedBytes), capacity.FormatBytes(u.RoomBytes))
 	}
 	t.rows = append(t.rows, nil)
 	return t.write(a.stdout)
@@ -182,7 +182,7 @@ func (a *cli) confirmStateBudget(ctx context.Context, c *client, budget int64, y
 		harm = "A node with too little memory can be killed when the state grows."
 	}
 	return a.confirm(ctx, yes || harm == "", "%s\nChange the state budget from %s to %s?",
-		harm, memory.Format(res.State.BudgetBytes), memory.Format(budget))
+		harm, capacity.FormatBytes(res.State.BudgetBytes), capacity.FormatBytes(budget))
 }
 
 func (a *cli) setStateBudget(ctx context.Context, c *client, budget int64) error {
@@ -198,5 +198,5 @@ func (a *cli) setStateBudget(ctx context.Context, c *client, budget int64) error
 			MaxStateBytes int64 `json:"max_state_bytes"`
 		}{budget})
 	}
-	return a.print("the state budget is now %s\n", memory.Format(budget))
+	return a.print("the state budget is now %s\n", capacity.FormatBytes(budget))
 }

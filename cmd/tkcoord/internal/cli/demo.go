@@ -15,7 +15,6 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/internal/policytext"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -127,7 +126,7 @@ func demoPolicy(name string, policies []policy.Policy) (policy.Policy, error) {
 		switch {
 		case p.Name == name && !requests:
 			return policy.Policy{}, fmt.Errorf("--demo-policy: %q is %s, want a policy whose credits edges can lease in fixed windows",
-				name, policytext.Describe(&p))
+				name, policy.Describe(&p))
 		case p.Name == name || name == "" && requests:
 			return p, nil
 		}

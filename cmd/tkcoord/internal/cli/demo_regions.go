@@ -13,7 +13,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/policytext"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A regionDemo is the demo of a cluster with regions. All regions send requests for one key, and
@@ -178,7 +178,7 @@ func (t *regionDemo) render() (screen, line string) {
 	var b strings.Builder
 	text, limit := t.phase.Load().text, t.policy.Limit
 	fmt.Fprintf(&b, "policy %s: %d per %s, for %s together\nnow: %s\n\n",
-		t.policy.Name, limit, policytext.Window(&t.policy), pluralize(len(t.regions), "region"), text)
+		t.policy.Name, limit, policy.DescribePeriod(&t.policy), pluralize(len(t.regions), "region"), text)
 	fmt.Fprintf(&b, "%-8s %-7s %10s %9s  %s\n", "REGION", "PARENT", "ADMITTED/S", "DENIED/S", "ESCROW: # granted, + available")
 	users := fmt.Sprintf("\n%-8s %12s  %-18s %s\n", "REGION", "KEYS AT HOME", "ORDINARY USERS", "NEW USERS, UNDER "+t.newUserPolicy)
 	for _, s := range t.regions {

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/policytext"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A frame is a sample of the demo's counters. The live view shows the rates between two frames.
@@ -114,7 +114,7 @@ func (d *demo) screen(a, b frame) string {
 	row := func(format string, args ...any) { fmt.Fprintf(&s, format+"\n", args...) }
 	adm, den, exch, per := rates(a, b)
 	row("%s at %s, policy %s: %d per %s and key", pluralize(len(d.edges), "edge"), pluralize(len(d.cluster.members), "node"),
-		d.policy.Name, d.policy.Limit, policytext.Window(&d.policy))
+		d.policy.Name, d.policy.Limit, policy.DescribePeriod(&d.policy))
 	row("")
 	row("%-12s admitted in this window, a full bar is the limit", "KEY")
 	keys := d.tally.topKeys(demoKeys)

@@ -20,7 +20,6 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/tkcoord/tkcoord/internal/policytext"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/journal"
 	"github.com/tkcoord/tkcoord/transport"
@@ -278,7 +277,7 @@ func (c *devCluster) printOverview(w io.Writer, policies []policy.Policy) {
 	list := &table{}
 	list.row("POLICY", "EACH KEY HAS")
 	for i := range policies {
-		list.row(policies[i].Name, policytext.Describe(&policies[i]))
+		list.row(policies[i].Name, policy.Describe(&policies[i]))
 	}
 	_ = list.write(w)
 	try := suggestions(policies, programName(), c.addresses()[0])

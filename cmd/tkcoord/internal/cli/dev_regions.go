@@ -13,7 +13,6 @@ import (
 
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/wan"
 	"github.com/tkcoord/tkcoord/transport"
 	"golang.org/x/sync/errgroup"
 )
@@ -70,7 +69,7 @@ type devPosition struct {
 	// size of the cluster.
 	firstNode, nodes int
 	parent           *devCluster
-	link             *wan.Link // simulated network to the parent
+	link             *wanLink // simulated network to the parent
 }
 
 // openRegions starts the regions of a root, and waits until they have the root's policies. c.close
@@ -79,7 +78,7 @@ func (c *devCluster) openRegions(ctx context.Context, o *devOptions, dir string,
 	by := map[string]*devCluster{c.name: c}
 	for i, full := range o.regions.names {
 		parent, name := splitRegion(full)
-		place := devPosition{name, o.nodes + i, 1, by[parent], wan.New(o.regions.roundTrip)}
+		place := devPosition{name, o.nodes + i, 1, by[parent], newWANLink(o.regions.roundTrip)}
 		r, err := startDevCluster(ctx, o, place, filepath.Join(dir, "regions", name), log)
 		if err != nil {
 			return fmt.Errorf("region %s: %w", name, err)

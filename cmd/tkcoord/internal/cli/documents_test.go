@@ -9,7 +9,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/policytext"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -146,7 +145,7 @@ func (b *block) checkPolicies() error {
 			if s.Name == p.Name && !s.Equal(p) {
 				errs = append(errs,
 					fmt.Errorf("%s: policy %s is %s, and among the samples of dev %s",
-						b, p.Name, policytext.Describe(&p), policytext.Describe(&s)))
+						b, p.Name, policy.Describe(&p), policy.Describe(&s)))
 			}
 		}
 	}

@@ -15,7 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/nodeaddr"
+	"github.com/tkcoord/tkcoord/internal/nodeclient"
 	"github.com/tkcoord/tkcoord/policy/policyproto"
 )
 
@@ -154,7 +154,7 @@ changed later, with 'tkcoord operator bounds set'. This command ignores --addr.`
 // parseNodeAddresses completes the addresses with the default port, and rejects repeated ones.
 func parseNodeAddresses(args []string) (nodes []string, err error) {
 	for _, arg := range args {
-		at, err := nodeaddr.Parse(arg)
+		at, err := nodeclient.ParseAddress(arg)
 		if err != nil {
 			return nil, usageError{err}
 		}

@@ -10,7 +10,7 @@ import (
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
 
-	"github.com/tkcoord/tkcoord/internal/memory"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 )
 
 // runtimePercent is the part of a node's memory within which Go's garbage collector keeps the process. The rest is for the
@@ -67,17 +67,17 @@ func limitRuntime(available int64) {
 // whether there are any.
 func (a *cli) warnOfSmallNodes(ctx context.Context, c *client, stateBudget int64) bool {
 	results, _ := statusOfAll(ctx, c) // tkcoord status reports the nodes that do not respond.
-	needed, seen := memory.NeededFor(stateBudget), make(map[string]bool)
+	needed, seen := capacity.MemoryNeededFor(stateBudget), make(map[string]bool)
 	var small []string
 	for _, s := range results {
 		id, available := s.res.GetNodeId(), s.res.GetMemoryBytes()
 		if available > 0 && available < needed && !seen[id] {
-			small, seen[id] = append(small, id+" has "+memory.Format(available)), true
+			small, seen[id] = append(small, id+" has "+capacity.FormatBytes(available)), true
 		}
 	}
 	if len(small) > 0 {
 		fmt.Fprintf(a.stderr, "warning: a node needs %s of memory for this state budget, but %s\n",
-			memory.Format(needed), strings.Join(small, ", "))
+			capacity.FormatBytes(needed), strings.Join(small, ", "))
 	}
 	return len(small) > 0
 }

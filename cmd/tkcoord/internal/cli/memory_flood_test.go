@@ -25,7 +25,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/memory"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
@@ -249,7 +249,7 @@ func newMemoryFlood(t *testing.T, definition string) *memoryFlood {
 	f.admins, f.conn = newAdmins(t, f.children), floodConn{f.dial(t)[0], t}
 	f.ctx, f.stop = context.WithCancel(t.Context())
 	t.Cleanup(f.running.Wait) // The test's context has ended by then.
-	if got, want := f.state().GetBudgetBytes(), memory.StateBudgetFor(*nodeMemory<<20); got != want {
+	if got, want := f.state().GetBudgetBytes(), capacity.StateBudgetFor(*nodeMemory<<20); got != want {
 		t.Fatalf("tkcoord init has chosen a state budget of %d bytes, want %d", got, want)
 	}
 	return f
@@ -420,5 +420,5 @@ func (f *memoryFlood) restartAll() {
 	f.await("all nodes are ready", func() bool { return !slices.ContainsFunc(f.nodes, func(n *child) bool { return !n.ready() }) })
 	res, _ := f.admins.clients["a"].Status(f.t.Context(), &tkcoordv1.StatusRequest{})
 	f.t.Logf("%d keys in %s of a budget of %s; a node took at most %s; the restart took %v", res.GetBudgets(),
-		memory.Format(state.GetUsedBytes()), memory.Format(state.GetBudgetBytes()), memory.Format(f.peak), took.Round(100*time.Millisecond))
+		capacity.FormatBytes(state.GetUsedBytes()), capacity.FormatBytes(state.GetBudgetBytes()), capacity.FormatBytes(f.peak), took.Round(100*time.Millisecond))
 }

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/tkcoord/tkcoord/internal/nodeaddr"
+	"github.com/tkcoord/tkcoord/internal/nodeclient"
 	"github.com/tkcoord/tkcoord/internal/security/pki"
 )
 
@@ -36,7 +36,7 @@ type options struct {
 }
 
 func defaultOptions() options {
-	return options{addrs: []string{nodeaddr.Default}, output: formatTable, timeout: 5 * time.Second}
+	return options{addrs: []string{nodeclient.DefaultAddress}, output: formatTable, timeout: 5 * time.Second}
 }
 
 // globalFlags are the names of the global flags. Each can also be set in the environment; see
@@ -116,7 +116,7 @@ func (o *options) validate(formats ...string) error {
 	}
 	var complete []string
 	for _, addr := range o.addrs {
-		full, err := nodeaddr.Parse(addr)
+		full, err := nodeclient.ParseAddress(addr)
 		if err != nil {
 			errs = append(errs, fmt.Errorf("--addr: %w", err))
 			continue

@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/federation"
-	"github.com/tkcoord/tkcoord/internal/nodeaddr"
+	"github.com/tkcoord/tkcoord/internal/nodeclient"
 	"github.com/tkcoord/tkcoord/internal/security/pki"
 	"github.com/tkcoord/tkcoord/internal/security/secretfile"
 	"github.com/tkcoord/tkcoord/transport"
@@ -38,7 +38,7 @@ func (o *serveOptions) validateParent() error {
 	p, secure := &o.parent, o.tls != pki.Files{}
 	var errs []error
 	for i, given := range p.addresses {
-		a, err := nodeaddr.Parse(given)
+		a, err := nodeclient.ParseAddress(given)
 		host, _, _ := net.SplitHostPort(a)
 		p.addresses[i] = a
 		switch {

@@ -9,7 +9,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/policytext"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
@@ -130,7 +129,7 @@ func countersTable(res *tkcoordv1.GetPoliciesResponse, all []policy.Policy) *tab
 	t.row("NAME", "LIMIT", "WINDOW", "KEYS", "OUT", "USED", "USED TOTAL", "REFUSED", "WORST")
 	for i, p := range all {
 		c := res.Policies[i].GetCounters()
-		t.row(shadowLabel(p.Name, p.Shadow), policytext.Limit(&p), policytext.Window(&p),
+		t.row(shadowLabel(p.Name, p.Shadow), policy.DescribeLimit(&p), policy.DescribePeriod(&p),
 			c.GetLiveKeys(), c.GetLiveOutstanding(), usedAndAssumedText(c.GetLiveUsed(), c.GetLiveAssumed()),
 			c.GetUsedTotal(), c.GetRefusedTotal(), c.GetWorstOvershoot())
 	}

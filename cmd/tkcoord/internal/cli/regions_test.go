@@ -19,7 +19,6 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
-	"github.com/tkcoord/tkcoord/internal/wan"
 	"github.com/tkcoord/tkcoord/policy/policyproto"
 )
 
@@ -50,7 +49,7 @@ func (c *realCluster) withRegions(names ...string) (all []*realCluster) {
 // added at c.
 func (c *realCluster) startApplicant(name string, nodes int) *realCluster {
 	c.t.Helper()
-	place := devPosition{name: name, nodes: nodes, parent: c.devCluster, link: wan.New(0)}
+	place := devPosition{name: name, nodes: nodes, parent: c.devCluster, link: newWANLink(0)}
 	r, err := startDevCluster(c.members[0].parentCtx, &devOptions{}, place, filepath.Join(c.dir, "regions", name), textLog(c.log))
 	if err != nil {
 		c.t.Fatal(err)

@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
-	"github.com/tkcoord/tkcoord/internal/nodeaddr"
+	"github.com/tkcoord/tkcoord/internal/nodeclient"
 )
 
 func TestCommandLines(t *testing.T) {
@@ -130,9 +130,9 @@ func TestFullAddress(t *testing.T) {
 		"::1": "[::1]:7700", "[::1]": "[::1]:7700", "[::1]:80": "[::1]:80", "": "", ":80": "", "h:": "", "h:0": "",
 		"http://h": "", "h:x": "",
 	} {
-		got, err := nodeaddr.Parse(addr)
+		got, err := nodeclient.ParseAddress(addr)
 		if (err != nil) != (want == "") || err == nil && got != want {
-			t.Errorf("nodeaddr.Parse(%q) = %q, %v, want %q", addr, got, err, want)
+			t.Errorf("nodeclient.ParseAddress(%q) = %q, %v, want %q", addr, got, err, want)
 		}
 	}
 }

@@ -9,7 +9,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm/wire"
-	"github.com/tkcoord/tkcoord/internal/waiting"
+	"github.com/tkcoord/tkcoord/internal/nodeclient"
 )
 
 // addWaitFlag adds --wait to a command that charges a request.
@@ -35,12 +35,12 @@ const releaseTimeout = time.Second
 // charge has the cluster decide a request, and waits for its turn if it may. Retries are charged only once. A
 // request that the cluster could not decide is an error.
 func (c *client) charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkcoordv1.ChargeResponse, error) {
-	client := waiting.Client{
-		Clock: new(waiting.NodeClock),
-		Call: func(ctx context.Context, attempt waiting.Attempt) (*tkcoordv1.ChargeResponse, error) {
+	client := nodeclient.WaitingClient{
+		Clock: new(nodeclient.NodeClock),
+		Call: func(ctx context.Context, attempt nodeclient.Attempt) (*tkcoordv1.ChargeResponse, error) {
 			return callCharges(ctx, c, attempt)
 		},
-		Poll: func(ctx context.Context, attempt waiting.Attempt) (*tkcoordv1.ChargeResponse, error) {
+		Poll: func(ctx context.Context, attempt nodeclient.Attempt) (*tkcoordv1.ChargeResponse, error) {
 			return callClusterWithin(ctx, c, c.timeout+tkcoordv1.MaxPoll, 0, retryDeduplicated,
 				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ChargeResponse, error) {
 					return attempt(ctx, tkcoordv1.NewChargesClient(conn))

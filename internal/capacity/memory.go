@@ -1,11 +1,12 @@
-// Package memory relates the memory of a node to the state budget of its cluster.
+package capacity
+
+import "fmt"
+
+// This file relates the memory of a node to the state budget of its cluster.
 //
 // A node needs several times the size of its state. A snapshot or a scan keeps the old version of each record that changes
 // meanwhile, a follower that installs a snapshot holds the old and the new state, and the garbage collector needs room to work in.
 // docs/decisions/state-budget.md derives the factor, and TestFloodsStayWithinTheMemory in cmd/tkcoord checks it.
-package memory
-
-import "fmt"
 
 const (
 	// MinStateBudget is the smallest state budget that a cluster accepts, in bytes.
@@ -17,8 +18,8 @@ const (
 	baseBytes = 128 << 20
 )
 
-// NeededFor returns how many bytes of memory a node needs under a state budget.
-func NeededFor(stateBudget int64) int64 { return baseBytes + stateFactor*stateBudget }
+// MemoryNeededFor returns how many bytes of memory a node needs under a state budget.
+func MemoryNeededFor(stateBudget int64) int64 { return baseBytes + stateFactor*stateBudget }
 
 // StateBudgetFor returns the largest state budget, in whole mebibytes, that suits a node with the given bytes of memory. The result is
 // at least MinStateBudget.
@@ -26,9 +27,9 @@ func StateBudgetFor(available int64) int64 {
 	return max(MinStateBudget, (available-baseBytes)/stateFactor&^(1<<20-1))
 }
 
-// Format returns a number of bytes for people, such as "384 MiB" or "1.5 GiB". It rounds to the nearest of at most three digits,
+// FormatBytes returns a number of bytes for people, such as "384 MiB" or "1.5 GiB". It rounds to the nearest of at most three digits,
 // or four from 1000 to 1023.
-func Format(bytes int64) string {
+func FormatBytes(bytes int64) string {
 	size, units := float64(bytes), []string{"B", "KiB", "MiB", "GiB", "TiB"}
 	for size >= 1024 && len(units) > 1 {
 		size, units = size/1024, units[1:]

@@ -1,6 +1,4 @@
-// Package waiting is the client's side of a charge that may wait for its turn. The SDK and the CLI share it, and the packages
-// for Python and TypeScript follow the same rules; see docs/decisions/waiting.md.
-package waiting
+package nodeclient
 
 import (
 	"context"
@@ -12,6 +10,9 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
+
+// This file has the client's side of a charge that may wait for its turn. The packages for Python and TypeScript follow the same rules;
+// see docs/decisions/waiting.md.
 
 const (
 	// pollRetryPause is the pause after a poll that has failed.
@@ -26,8 +27,8 @@ const (
 // An Attempt sends a request to one node.
 type Attempt = func(context.Context, tkcoordv1.ChargesClient) (*tkcoordv1.ChargeResponse, error)
 
-// A Client connects one request to the cluster. The caller must set all fields but HasQueued.
-type Client struct {
+// A WaitingClient connects one request to the cluster. The caller must set all fields but HasQueued.
+type WaitingClient struct {
 	// Call makes attempts until a node responds, or the cluster counts as unreachable. Each attempt takes one round trip.
 	Call func(context.Context, Attempt) (*tkcoordv1.ChargeResponse, error)
 	// Poll makes at least one attempt, which a node may hold for tkcoordv1.MaxPoll.
@@ -43,7 +44,7 @@ type Client struct {
 // Charge returns the final response to req, which it does not modify, after as many calls as its wait takes. If req has a
 // positive wait_ms, a turn that has ended before its response arrives is dropped, and the request waits again.
 // If ctx ends, Charge withdraws the request and fails.
-func (c *Client) Charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkcoordv1.ChargeResponse, error) {
+func (c *WaitingClient) Charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkcoordv1.ChargeResponse, error) {
 	w := c.newWait(req)
 	if req.GetWaitMs() > 0 {
 		w.deadline = time.Now().Add(time.Duration(req.GetWaitMs()) * time.Millisecond)
@@ -62,7 +63,7 @@ func (c *Client) Charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkc
 }
 
 // Resume is like Charge for a request whose first response, which says that it is queued, has arrived in another way.
-func (c *Client) Resume(
+func (c *WaitingClient) Resume(
 	ctx context.Context, req *tkcoordv1.ChargeRequest, first *tkcoordv1.ChargeResponse,
 ) (*tkcoordv1.ChargeResponse, error) {
 	return c.newWait(req).pollWhileQueued(ctx, first, nil)
@@ -70,7 +71,7 @@ func (c *Client) Resume(
 
 // A wait is the state of one request.
 type wait struct {
-	*Client
+	*WaitingClient
 	req *tkcoordv1.ChargeRequest
 	// deadline is zero until the request has one of its own, or has learned that of its policy.
 	deadline time.Time
@@ -78,8 +79,8 @@ type wait struct {
 	nodeClock reading
 }
 
-func (c *Client) newWait(req *tkcoordv1.ChargeRequest) *wait {
-	w := &wait{Client: c, req: proto.CloneOf(req)}
+func (c *WaitingClient) newWait(req *tkcoordv1.ChargeRequest) *wait {
+	w := &wait{WaitingClient: c, req: proto.CloneOf(req)}
 	w.req.IdempotencyKey = rand.Text()
 	return w
 }

@@ -1,5 +1,6 @@
-// Package nodeaddr parses the gRPC addresses of nodes, as users give them to the command and the SDK.
-package nodeaddr
+// Package nodeclient has what the SDK and the command line share as clients of a node: the form of a node's gRPC address, and the
+// protocol of a charge that waits for its turn.
+package nodeclient
 
 import (
 	"fmt"
@@ -10,11 +11,11 @@ import (
 // defaultPort is the default port of a node's gRPC listener.
 const defaultPort = "7700"
 
-// Default is the address of a node on this machine with the default settings.
-const Default = "127.0.0.1:" + defaultPort
+// DefaultAddress is the address of a node on this machine with the default settings.
+const DefaultAddress = "127.0.0.1:" + defaultPort
 
-// Parse returns addr as HOST:PORT, with the default port if addr has none.
-func Parse(addr string) (string, error) {
+// ParseAddress returns addr as HOST:PORT, with the default port if addr has none.
+func ParseAddress(addr string) (string, error) {
 	addr = strings.TrimSpace(addr)
 	bare := strings.TrimSuffix(strings.TrimPrefix(addr, "["), "]")
 	if ip := net.ParseIP(bare); ip != nil || !strings.Contains(addr, ":") {

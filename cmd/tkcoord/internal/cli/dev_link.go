@@ -1,6 +1,4 @@
-// Package wan simulates the latency and the outages of a link between regions on a single machine,
-// for the demo and for tests.
-package wan
+package cli
 
 import (
 	"context"
@@ -11,9 +9,9 @@ import (
 	"time"
 )
 
-// A Link dials connections with an added round-trip time, and can be cut. It is safe for concurrent
-// use.
-type Link struct {
+// A wanLink simulates the network between two regions on one machine, for the demo and for tests. It dials
+// connections with an added round-trip time, and can be cut. It is safe for concurrent use.
+type wanLink struct {
 	delay time.Duration // the one-way delay
 
 	mu  sync.Mutex      // guards the fields below
@@ -21,15 +19,15 @@ type Link struct {
 	cut context.CancelFunc
 }
 
-// New returns a link that is not cut.
-func New(roundTrip time.Duration) *Link {
-	l := &Link{delay: roundTrip / 2}
+// newWANLink returns a link that is not cut.
+func newWANLink(roundTrip time.Duration) *wanLink {
+	l := &wanLink{delay: roundTrip / 2}
 	l.up, l.cut = context.WithCancel(context.Background())
 	return l
 }
 
 // Cut(true) closes all connections and makes Dial fail. Cut(false) restores the link.
-func (l *Link) Cut(cut bool) {
+func (l *wanLink) Cut(cut bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if cut {
@@ -40,7 +38,7 @@ func (l *Link) Cut(cut bool) {
 }
 
 // Dial connects to a TCP address.
-func (l *Link) Dial(ctx context.Context, address string) (net.Conn, error) {
+func (l *wanLink) Dial(ctx context.Context, address string) (net.Conn, error) {
 	l.mu.Lock()
 	up := l.up
 	l.mu.Unlock()
@@ -62,7 +60,7 @@ func (l *Link) Dial(ctx context.Context, address string) (net.Conn, error) {
 
 // forward copies data from one connection to the other with the link's delay, until a read fails.
 // It calls end when a read or a write fails.
-func (l *Link) forward(to, from net.Conn, end func()) {
+func (l *wanLink) forward(to, from net.Conn, end func()) {
 	type piece struct {
 		data []byte
 		due  time.Time
