@@ -30,8 +30,8 @@ const domainAndAPI = domain + " api server/httpapi/jsonv1 policy/policyproto fsm
 const callBasics = "fsm transport internal/security/access server/admission server/catalog server/decide server/internal"
 
 // mayImport maps a directory to the project's packages that its non-test files may import, separated
-// by spaces. A key or a package stands for its whole directory tree, and the longest matching key
-// applies. A directory may always import the packages under its own key, and those in everywhere.
+// by spaces. A key or a package stands for its whole directory tree, apart from separateTrees, and the
+// longest matching key applies. A directory may always import the packages under its own key, and those in everywhere.
 var mayImport = map[string]string{
 	// The deterministic core.
 	"clock":           "",
@@ -129,6 +129,18 @@ var mayImport = map[string]string{
 // everywhere lists the leaf packages that every directory may import.
 var everywhere = []string{"internal/bound"}
 
+// separateTrees lists the packages that lie in their owner's directory, but that the permission to import the owner does not cover.
+var separateTrees = []string{
+	"escrow/forecast", "policy/policyproto", "policy/timezone", "fsm/wire", "edge/embedded", "transport/callstream",
+	"server/envoy/gateway", "server/httpapi/jsonv1",
+}
+
+// layers lists the top-level directories of the product from the lowest to the highest.
+var layers = strings.Fields("api clock internal escrow concurrency policy fsm edge transport federation server cmd")
+
+// testHelpers lists the directories of the product's module that serve only tests.
+var testHelpers = []string{"internal/testing", "server/servertest", "edge/internal/exampletest", "edge/internal/guardtest"}
+
 // corePackages must be deterministic: they use no clock, I/O, randomness or concurrency.
 var corePackages = strings.Fields(domain + " escrow/forecast fsm internal/bound internal/deadline")
 
@@ -219,6 +231,34 @@ func TestLayout(t *testing.T) {
 	}
 }
 
+// TestLayers checks that no top-level directory of the product imports a higher one, whatever mayImport allows. In particular,
+// internal imports only api and clock, so a package that needs more belongs in the directory of its owner.
+func TestLayers(t *testing.T) {
+	levelOf := func(name string) int {
+		top, _, _ := strings.Cut(name, "/")
+		return slices.Index(layers, top)
+	}
+	for _, file := range sourceFiles(t) {
+		if strings.HasSuffix(file.path, "_test.go") || inAnyTree(file.path, testHelpers) {
+			continue
+		}
+		level := levelOf(file.path)
+		if level < 0 {
+			if !inAnyTree(file.path, []string{"deploy", "examples", "interop", "jepsen"}) {
+				t.Errorf("%s is in a top-level directory that layers does not list", file.path)
+			}
+			continue
+		}
+		for _, spec := range file.Imports {
+			name, _ := strconv.Unquote(spec.Path.Value)
+			dir, ours := strings.CutPrefix(name, module+"/")
+			if imported := levelOf(dir); ours && (imported < 0 || imported > level) {
+				t.Errorf("%s imports %s, but may import only from %v", file.path, dir, layers[:level+1])
+			}
+		}
+	}
+}
+
 // requestPath lists the steps of a request in their order. The first step has the front ends.
 var requestPath = [][]string{
 	{"server/rpc", "server/httpapi", "server/console", "server/envoy"},
@@ -227,6 +267,9 @@ var requestPath = [][]string{
 
 // stepOf returns the index of the step in requestPath that has dir, and the package of that step. step is -1 if there is none.
 func stepOf(dir string) (step int, pkg string) {
+	if inAnyTree(dir, separateTrees) {
+		return -1, ""
+	}
 	for i, packages := range requestPath {
 		for _, pkg := range packages {
 			if inTree(dir, pkg) {
@@ -282,10 +325,10 @@ func TestRequestPath(t *testing.T) {
 // packages in internal/testing, whatever mayImport allows.
 func TestProductImportsNoTestHelper(t *testing.T) {
 	const helpers = "internal/testing"
-	testTools := []string{helpers, "server/servertest", "edge/internal/exampletest", "jepsen", "interop"}
 	for _, file := range sourceFiles(t) {
-		isTestTool := slices.ContainsFunc(testTools, func(dir string) bool { return inTree(file.path, dir) })
-		if isTestTool || strings.HasSuffix(file.path, "_test.go") {
+		isTestTool := inAnyTree(file.path, testHelpers) || inAnyTree(file.path, []string{"jepsen", "interop"})
+		isOnlyInFaultBuild := strings.HasPrefix(file.text, "//go:build faults\n")
+		if isTestTool || isOnlyInFaultBuild || strings.HasSuffix(file.path, "_test.go") {
 			continue
 		}
 		for _, spec := range file.Imports {
@@ -318,7 +361,8 @@ func TestOnlyTheServerListens(t *testing.T) {
 		`.*\.ListenAndServe\w*|memberlist\.NewNetTransport)$`)
 	for _, file := range sourceFiles(t) {
 		top, _, _ := strings.Cut(file.path, "/")
-		if !slices.Contains([]string{"server", "transport", "federation"}, top) || strings.HasSuffix(file.path, "_test.go") ||
+		isOfNode := slices.Contains([]string{"server", "transport", "federation"}, top) && !inTree(file.path, "server/envoy/gateway")
+		if !isOfNode || strings.HasSuffix(file.path, "_test.go") ||
 			slices.Contains(known, file.path) {
 			continue
 		}
@@ -348,6 +392,11 @@ func TestCommandLineUsesOwnAPI(t *testing.T) {
 // inTree reports whether dir is the directory root or lies below it.
 func inTree(dir, root string) bool { return dir == root || strings.HasPrefix(dir, root+"/") }
 
+// inAnyTree reports whether dir is in the tree of one of the roots.
+func inAnyTree(dir string, roots []string) bool {
+	return slices.ContainsFunc(roots, func(root string) bool { return inTree(dir, root) })
+}
+
 // layerOf returns the longest key of mayImport whose tree contains dir, or dir itself if there is none.
 func layerOf(dir string) string {
 	for layer := dir; layer != "."; layer = path.Dir(layer) {
@@ -363,7 +412,11 @@ func importAllowed(layer, dir string) bool {
 	if layerOf(dir) == layer || slices.Contains(everywhere, dir) {
 		return true
 	}
-	return slices.ContainsFunc(strings.Fields(mayImport[layer]), func(root string) bool { return inTree(dir, root) })
+	permitted := strings.Fields(mayImport[layer])
+	if i := slices.IndexFunc(separateTrees, func(root string) bool { return inTree(dir, root) }); i >= 0 {
+		return slices.Contains(permitted, separateTrees[i])
+	}
+	return inAnyTree(dir, permitted)
 }
 
 // checkDeterministic reports goroutines, channels and floating point in a file of the core. Replicas
