@@ -13,7 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/jepsen/history"
-	"github.com/tkcoord/tkcoord/jepsen/traffic"
+	"github.com/tkcoord/tkcoord/jepsen/workload"
 )
 
 // A client is one machine with an edge. Its edges come and go under one name,
@@ -53,7 +53,7 @@ func (k *client) once(ctx context.Context, life int) {
 	}
 	cfg.DialOptions = []grpc.DialOption{
 		grpc.WithContextDialer(h.Dial),
-		grpc.WithChainUnaryInterceptor(k.observeResponse, traffic.Recorder(w)), grpc.WithChainStreamInterceptor(traffic.ItemRecorder(w)),
+		grpc.WithChainUnaryInterceptor(k.observeResponse, workload.Recorder(w)), grpc.WithChainStreamInterceptor(workload.ItemRecorder(w)),
 	}
 	cfg.Horizon, cfg.IdleAfter = k.c.swarm.horizon, k.c.swarm.idleAfter
 	cfg.Rates, cfg.Monotonic = k.c.swarm.settings.Rates, mono.now
@@ -118,7 +118,7 @@ func (k *client) traffic(ctx context.Context, e *edge.Edge, w *history.Writer, m
 			key = fmt.Sprintf("user%d", k.rnd.IntN(30))
 			fallthrough
 		default:
-			if d := traffic.Check(ctx, w, l, key, n, time.Second); d.Source == edge.FromExchange {
+			if d := workload.Check(ctx, w, l, key, n, time.Second); d.Source == edge.FromExchange {
 				k.c.replied(k.i, 0)
 			}
 		}

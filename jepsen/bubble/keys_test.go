@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/testing/memnet"
 	"github.com/tkcoord/tkcoord/jepsen/history"
-	"github.com/tkcoord/tkcoord/jepsen/traffic"
+	"github.com/tkcoord/tkcoord/jepsen/workload"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/policy/strategy"
 )
@@ -23,13 +23,13 @@ import (
 const operatorHost = 100
 
 // newKeyOperator returns an operator that calls all members, and a function that ends its record.
-func (c *cluster) newKeyOperator() (_ *traffic.KeyOperator, finish func()) {
+func (c *cluster) newKeyOperator() (_ *workload.KeyOperator, finish func()) {
 	r := &record{}
 	w, err := history.NewWriter(r, history.Header{Client: "operator", Role: history.RoleAdmin}, c.time)
 	if err != nil {
 		panic(err) // The record is in memory.
 	}
-	o := &traffic.KeyOperator{Record: w, Random: rand.New(rand.NewPCG(uint64(c.draw(1<<62)), 2)), Policies: c.swarm.policies}
+	o := &workload.KeyOperator{Record: w, Random: rand.New(rand.NewPCG(uint64(c.draw(1<<62)), 2)), Policies: c.swarm.policies}
 	host := c.newClientHost(operatorHost)
 	for _, address := range c.addresses(grpcPort) {
 		o.Nodes = append(o.Nodes, tkcoordv1.NewKeysClient(c.dial(host, address)))

@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/history"
-	"github.com/tkcoord/tkcoord/jepsen/traffic"
+	"github.com/tkcoord/tkcoord/jepsen/workload"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -57,12 +57,12 @@ func (k *client) hotTraffic(ctx context.Context, e *edge.Edge, w *history.Writer
 	for ctx.Err() == nil {
 		l, n := e.Limiter(k.c.swarm.policies[k.rnd.IntN(len(k.c.swarm.policies))].Name), 1+k.rnd.Int64N(3)
 		for range k.rnd.IntN(40) {
-			if waits && !traffic.Check(ctx, w, l, "k0", n, time.Second).Allowed || !waits && !testenv.Value(l.TryAllow("k0", n)) {
+			if waits && !workload.Check(ctx, w, l, "k0", n, time.Second).Allowed || !waits && !testenv.Value(l.TryAllow("k0", n)) {
 				break
 			}
 		}
 		// Every client must get a response after the faults, even if it has no lease to renew.
-		if k.rnd.IntN(10) == 0 && traffic.Check(ctx, w, l, "k1", 1, time.Second).Source == edge.FromExchange {
+		if k.rnd.IntN(10) == 0 && workload.Check(ctx, w, l, "k1", 1, time.Second).Source == edge.FromExchange {
 			k.c.replied(k.i, 0)
 		}
 		if k.rnd.IntN(200) == 0 {
@@ -79,7 +79,7 @@ func (c *cluster) reserve(ctx context.Context) {
 	if err != nil {
 		panic(err) // The record is in memory.
 	}
-	reserver := &traffic.Reserver{Record: w, Random: rand.New(rand.NewPCG(uint64(c.draw(1<<62)), 2)), Keys: []string{"k0"}}
+	reserver := &workload.Reserver{Record: w, Random: rand.New(rand.NewPCG(uint64(c.draw(1<<62)), 2)), Keys: []string{"k0"}}
 	host := c.newClientHost(operatorHost)
 	for _, address := range c.addresses(grpcPort) {
 		reserver.Nodes = append(reserver.Nodes, tkcoordv1.NewChargesClient(c.dial(host, address)))

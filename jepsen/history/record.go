@@ -187,7 +187,7 @@ type Admitted struct {
 	Units  escrow.Credits `json:"n"`
 	Count  int64          `json:"c"`
 	// First and Last are the times at which the edge read its clock to decide the first and the
-	// last admission. Last is 0 if the time of an admission is unknown; see package traffic.
+	// last admission. Last is 0 if the time of an admission is unknown; see package workload.
 	First Time `json:"f"`
 	Last  Time `json:"l"`
 	// Recorded is when the last admission was recorded. An edge that is paused after it has read its clock

@@ -13,7 +13,7 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/tkcoord/tkcoord/jepsen/netfault"
+	"github.com/tkcoord/tkcoord/jepsen/host/netfault"
 	"github.com/tkcoord/tkcoord/jepsen/raftlog"
 )
 

@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/tkcoord/tkcoord/internal/security/pki"
-	"github.com/tkcoord/tkcoord/jepsen/netfault"
+	"github.com/tkcoord/tkcoord/jepsen/host/netfault"
 )
 
 // A Cluster manages the nodes and edges of one run, and the network between them.

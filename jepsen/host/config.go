@@ -16,7 +16,7 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/tkcoord/tkcoord/jepsen/netfault"
+	"github.com/tkcoord/tkcoord/jepsen/host/netfault"
 )
 
 // Config describes a cluster. DefaultConfig fills what has a default.

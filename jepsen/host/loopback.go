@@ -10,7 +10,7 @@ import (
 	"os"
 	"syscall"
 
-	"github.com/tkcoord/tkcoord/jepsen/netfault"
+	"github.com/tkcoord/tkcoord/jepsen/host/netfault"
 	"golang.org/x/sync/errgroup"
 )
 

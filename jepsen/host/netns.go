@@ -8,7 +8,7 @@ import (
 	"net/netip"
 	"os"
 
-	"github.com/tkcoord/tkcoord/jepsen/netfault"
+	"github.com/tkcoord/tkcoord/jepsen/host/netfault"
 )
 
 // netns connects hosts that are network namespaces. Every run uses the same

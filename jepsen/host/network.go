@@ -6,7 +6,7 @@ import (
 	"net/netip"
 	"strconv"
 
-	"github.com/tkcoord/tkcoord/jepsen/netfault"
+	"github.com/tkcoord/tkcoord/jepsen/host/netfault"
 )
 
 // The ports of every node, see `tkcoord serve --help`.

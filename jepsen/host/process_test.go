@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
-	"github.com/tkcoord/tkcoord/jepsen/netfault"
+	"github.com/tkcoord/tkcoord/jepsen/host/netfault"
 )
 
 // testTimeout bounds every wait for something that must happen.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/jepsen/check"
 	"github.com/tkcoord/tkcoord/jepsen/host"
-	"github.com/tkcoord/tkcoord/jepsen/netfault"
+	"github.com/tkcoord/tkcoord/jepsen/host/netfault"
 )
 
 // OverRegions returns nemeses for a root with regions. Those of All hit the root. Find also knows

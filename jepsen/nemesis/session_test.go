@@ -18,7 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/host/fakenode"
-	"github.com/tkcoord/tkcoord/jepsen/netfault"
+	"github.com/tkcoord/tkcoord/jepsen/host/netfault"
 )
 
 func TestMain(m *testing.M) {

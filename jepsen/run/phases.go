@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/faulthook"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/host"
-	"github.com/tkcoord/tkcoord/jepsen/traffic"
+	"github.com/tkcoord/tkcoord/jepsen/workload"
 )
 
 // phases goes through the run. Whatever happens, the faults are taken back.
@@ -119,7 +119,7 @@ func pass(ctx context.Context, d time.Duration) error {
 }
 
 // startClients starts the programs, one on each edge host.
-func (r *runner) startClients(ctx context.Context, regions []traffic.Region) error {
+func (r *runner) startClients(ctx context.Context, regions []workload.Region) error {
 	for i, spec := range r.specs(r.cluster.Prefix(), r.cluster.Addresses()) {
 		e := r.cluster.Edges()[i]
 		spec.FaultFile = e.FaultFile.Path()

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/jepsen/check"
-	"github.com/tkcoord/tkcoord/jepsen/traffic"
+	"github.com/tkcoord/tkcoord/jepsen/workload"
 )
 
 // roundTrip is that between a root and its regions, without a fault.
@@ -35,9 +35,9 @@ func (r *runner) addRegions() {
 }
 
 // regionAddresses returns where the clients find each region.
-func (r *runner) regionAddresses() (all []traffic.Region) {
+func (r *runner) regionAddresses() (all []workload.Region) {
 	for _, c := range r.cluster.Regions() {
-		all = append(all, traffic.Region{Name: c.Name(), Addresses: c.Addresses()})
+		all = append(all, workload.Region{Name: c.Name(), Addresses: c.Addresses()})
 	}
 	return all
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/nemesis"
 	"github.com/tkcoord/tkcoord/jepsen/raftlog"
 	"github.com/tkcoord/tkcoord/jepsen/report"
-	"github.com/tkcoord/tkcoord/jepsen/traffic"
+	"github.com/tkcoord/tkcoord/jepsen/workload"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -36,7 +36,7 @@ const (
 type runner struct {
 	Options
 	s        Scenario
-	workload traffic.Workload
+	workload workload.Workload
 	meta     check.Meta
 	cluster  *host.Cluster
 	timeline *nemesis.Timeline
@@ -86,14 +86,14 @@ func Check(dir string) (report.Result, error) {
 
 // open makes everything but starts nothing.
 func (r *runner) open() (err error) {
-	r.workload, err = traffic.Find(r.s.Workload)
+	r.workload, err = workload.Find(r.s.Workload)
 	if err != nil {
 		return err
 	}
 	r.meta = check.Meta{
 		Name: r.s.Name, Seed: r.s.Seed, Version: r.Version, Mutant: r.Mutant, Started: time.Now().UTC(),
 		Command:  r.Command + " " + strings.Join(r.s.Flags(), " "),
-		Workload: r.s.Workload, Nemeses: r.s.Nemeses, Need: r.s.needs(r.workload), Linear: []string{traffic.CellPolicy},
+		Workload: r.s.Workload, Nemeses: r.s.Nemeses, Need: r.s.needs(r.workload), Linear: []string{workload.CellPolicy},
 		Setup: map[string]string{},
 	}
 	if r.workload.Public != nil {
@@ -157,7 +157,7 @@ func (r *runner) openCluster(policies string) (err error) {
 	cfg.Regions = r.workload.Regions
 	if len(cfg.Regions) > 0 {
 		cfg.RoundTrip, cfg.RegionPolicies = roundTrip, r.path("region-policies.yaml")
-		cfg.RegionEdges = len(r.workload.InRegion().Specs(r.s.Edges, traffic.Spec{}))
+		cfg.RegionEdges = len(r.workload.InRegion().Specs(r.s.Edges, workload.Spec{}))
 		r.meta.Setup["regions"] = fmt.Sprintf("%v, round trip %v", cfg.Regions, roundTrip)
 		if err := os.WriteFile(cfg.RegionPolicies, policy.Format(r.workload.InRegion().Policies), 0o644); err != nil {
 			return err
@@ -201,8 +201,8 @@ func (r *runner) openCluster(policies string) (err error) {
 
 // specs are the programs of the run. addresses may be nil when only their number
 // is wanted.
-func (r *runner) specs(prefix string, addresses []string) []traffic.Spec {
-	return r.workload.Specs(r.s.Edges, traffic.Spec{
+func (r *runner) specs(prefix string, addresses []string) []workload.Spec {
+	return r.workload.Specs(r.s.Edges, workload.Spec{
 		Client: prefix, Seed: r.s.Seed, Addresses: addresses, Records: r.path(check.ClientsDir),
 		Rates: clock.Rates{Drift: clock.PPM(r.s.DriftPPM), Slew: slewPPM},
 	})

@@ -15,7 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/check"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/nemesis"
-	"github.com/tkcoord/tkcoord/jepsen/traffic"
+	"github.com/tkcoord/tkcoord/jepsen/workload"
 )
 
 // A Scenario defines one run: its cluster, its workload and its faults.
@@ -69,7 +69,7 @@ const fallbacksTime = warmTime + 2*(nemesis.LongCut+leastTurn) + calmTime
 // Validate reports all problems at once.
 func (s Scenario) Validate() error {
 	var errs []error
-	if w, err := traffic.Find(s.Workload); err != nil {
+	if w, err := workload.Find(s.Workload); err != nil {
 		errs = append(errs, err)
 	} else if len(w.Regions) > 0 && s.mayLoseEntries() {
 		errs = append(errs, fmt.Errorf("snapshot-storm deletes log entries, but the checks of workload %q need the whole logs", w.Name))
@@ -176,12 +176,12 @@ func (s Scenario) mayLoseEntries() bool {
 // HasRegions reports whether the scenario runs regions beside the root, and so several clusters. It is
 // false if the workload is unknown.
 func (s Scenario) HasRegions() bool {
-	w, err := traffic.Find(s.Workload)
+	w, err := workload.Find(s.Workload)
 	return err == nil && len(w.Regions) > 0
 }
 
 // needs are what the run must have seen, for what it does.
-func (s Scenario) needs(w traffic.Workload) check.Requirements {
+func (s Scenario) needs(w workload.Workload) check.Requirements {
 	n := w.Requirements
 	counts := []*int{
 		&n.Exchanges, &n.Windows, &n.Full, &n.Repeats, &n.Changes, &n.Linear, &n.Public, &n.PublicDenied,
@@ -219,7 +219,7 @@ func RandomScenario(seed uint64) Scenario {
 	rng := rand.New(rand.NewPCG(seed, 7))
 	s := DefaultScenario()
 	s.Name, s.Seed = fmt.Sprintf("mix-%d", seed), seed
-	all := traffic.Workloads()
+	all := workload.Workloads()
 	w, from := all[rng.IntN(len(all))], loopbackNemeses()
 	s.Workload = w.Name
 	if len(w.Regions) > 0 {

@@ -4,12 +4,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/jepsen/traffic"
+	"github.com/tkcoord/tkcoord/jepsen/workload"
 )
 
 // A run must not require more of its log than its faults leave, and a run with regions must keep all entries.
 func TestRequiredPartOfLog(t *testing.T) {
-	for _, w := range traffic.Workloads() {
+	for _, w := range workload.Workloads() {
 		s, hasRegions := DefaultScenario(), len(w.Regions) > 0
 		s.Workload, s.Compact, s.Time = w.Name, true, 10*time.Minute
 		if s.truncatesLogs() == hasRegions {
@@ -30,7 +30,7 @@ func TestRequiredPartOfLog(t *testing.T) {
 func TestRecallsAreRequiredUnlessMachineIsShared(t *testing.T) {
 	s := DefaultScenario()
 	s.Untimed = true
-	w, err := traffic.Find(s.Workload)
+	w, err := workload.Find(s.Workload)
 	if err != nil {
 		t.Fatal(err)
 	}

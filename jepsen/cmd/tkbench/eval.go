@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/tkcoord/tkcoord/jepsen/eval"
+	"github.com/tkcoord/tkcoord/jepsen/perf/leasing"
 )
 
 func newEvalCommand() *cobra.Command {
@@ -24,7 +24,7 @@ It needs no cluster and takes some minutes. docs/evaluation.md is what it writes
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if regions {
-				table, err := eval.Scale(cmd.Context())
+				table, err := leasing.Scale(cmd.Context())
 				if err != nil {
 					return err
 				}
@@ -37,7 +37,7 @@ It needs no cluster and takes some minutes. docs/evaluation.md is what it writes
 				}
 			}
 			begun := time.Now()
-			r, err := eval.Evaluate(cmd.Context(), func(table string) {
+			r, err := leasing.Evaluate(cmd.Context(), func(table string) {
 				fmt.Fprintf(cmd.ErrOrStderr(), "%v: measuring %s\n", time.Since(begun).Round(time.Second), table)
 			})
 			if err != nil {

@@ -13,8 +13,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/tkcoord/tkcoord/jepsen/bench"
-	"github.com/tkcoord/tkcoord/jepsen/host"
+	"github.com/tkcoord/tkcoord/jepsen/perf/bench"
 )
 
 // runOptions are the flags of the run command.
@@ -90,7 +89,7 @@ Every grant is replicated and synced. No other machine is involved.`,
 	f.IntVar(&o.cfg.Kills, "kills", o.cfg.Kills, "how often the leader is killed")
 	f.IntVar(&o.cfg.Holders, "holders", o.cfg.Holders, "known holders in the larger measurement")
 	f.StringSliceVar(&o.cfg.Only, "only", nil, "`measurements` to make: "+strings.Join(bench.Measurements(), ", "))
-	f.StringVar(&o.cfg.Binary, "tkcoord", "", "`path` of the tkcoord program to measure; by default it is built from this repository")
+	registerProgramFlag(cmd, &o.cfg.Binary)
 	f.StringVar(&o.etcd, "etcd", o.etcd, "`path` of the etcd program; auto looks for it, off leaves it out")
 	f.StringVar(&o.gubernator, "gubernator", o.gubernator, "`path` of the gubernator program; auto looks for it, off leaves it out")
 	f.StringVar(&o.redis, "redis", o.redis, "`path` of redis-server or valkey-server; auto looks for them, off leaves them out")
@@ -176,11 +175,9 @@ func (o *runOptions) run(ctx context.Context, stdout, stderr io.Writer) (err err
 		}
 		err = errors.Join(err, os.RemoveAll(o.cfg.Dir))
 	}()
-	if o.cfg.Binary == "" {
-		o.cfg.Binary = filepath.Join(o.cfg.Dir, "tkcoord")
-		if err := host.Build(ctx, host.BuildOptions{Package: host.Program, NoFaults: true, Out: o.cfg.Binary}); err != nil {
-			return err
-		}
+	o.cfg.Binary, err = prepareProgram(ctx, o.cfg.Binary, o.cfg.Dir, false)
+	if err != nil {
+		return err
 	}
 	if o.measuresOnly(bench.OneNode) {
 		o.cfg.Nodes = 1 // The report names the number of nodes.

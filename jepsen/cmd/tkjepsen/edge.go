@@ -8,7 +8,7 @@ import (
 	"syscall"
 
 	"github.com/spf13/cobra"
-	"github.com/tkcoord/tkcoord/jepsen/traffic"
+	"github.com/tkcoord/tkcoord/jepsen/workload"
 )
 
 // newEdgeCommand is one client of a run, in a process of its own.
@@ -23,12 +23,12 @@ func newEdgeCommand() *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGTERM)
 			defer stop()
-			s, err := traffic.ReadSpec(spec, life)
+			s, err := workload.ReadSpec(spec, life)
 			if err != nil {
 				return err
 			}
 			log := slog.New(slog.NewTextHandler(os.Stderr, nil)).With("client", s.Client)
-			return traffic.Run(ctx, s, log, func() { fmt.Fprintf(cmd.OutOrStdout(), "ready client=%s\n", s.Client) })
+			return workload.Run(ctx, s, log, func() { fmt.Fprintf(cmd.OutOrStdout(), "ready client=%s\n", s.Client) })
 		},
 	}
 	c.Flags().StringVar(&spec, "spec", "", "`file` that says what to do")

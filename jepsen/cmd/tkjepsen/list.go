@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/mutant"
 	"github.com/tkcoord/tkcoord/jepsen/nemesis"
 	"github.com/tkcoord/tkcoord/jepsen/run"
-	"github.com/tkcoord/tkcoord/jepsen/traffic"
+	"github.com/tkcoord/tkcoord/jepsen/workload"
 )
 
 func newListCommand() *cobra.Command {
@@ -22,7 +22,7 @@ hits the root, and with region- before its name it hits one region.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			t := tabwriter.NewWriter(c.OutOrStdout(), 0, 0, 2, ' ', 0)
-			for _, w := range traffic.Workloads() {
+			for _, w := range workload.Workloads() {
 				fmt.Fprintf(t, "workload\t%s\t%s\n", w.Name, w.Description)
 			}
 			for _, s := range run.CI() {

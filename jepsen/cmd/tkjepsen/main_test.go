@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/nemesis"
 	"github.com/tkcoord/tkcoord/jepsen/run"
-	"github.com/tkcoord/tkcoord/jepsen/traffic"
+	"github.com/tkcoord/tkcoord/jepsen/workload"
 )
 
 // execute runs a command line and returns what it printed.
@@ -27,7 +27,7 @@ func execute(t *testing.T, line string) (string, error) {
 
 func TestList(t *testing.T) {
 	out, err := execute(t, "list")
-	if want := len(nemesis.All()) + len(nemesis.OverRegions()) + len(traffic.Workloads()) + len(run.CI()) +
+	if want := len(nemesis.All()) + len(nemesis.OverRegions()) + len(workload.Workloads()) + len(run.CI()) +
 		len(run.Mutants()); err != nil ||
 		strings.Count(out, "\n") != want {
 		t.Errorf("list: %v\n%s", err, out)
