@@ -131,7 +131,7 @@ type LeaseResponse struct {
 	RetryAfter clock.Millis
 	// Outlook summarizes the demand that all holders of the budget expect.
 	Outlook escrow.Outlook
-	// Leasing is the policy's tier if the policy makes edges adapt their batch sizes, and nil
+	// Leasing is the policy's leasing block if the policy makes edges adapt their batch sizes, and nil
 	// otherwise. It must not be modified.
 	Leasing *policy.Leasing
 	// TenantShare is the tenant's weighted share of the budget, or the credits that the tenant

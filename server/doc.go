@@ -21,11 +21,11 @@
 //	rpc, httpapi, console, envoy ---> guard ---> service ---> decide ---> route ---> transport ---> fsm
 //	                                                            |           |
 //	                                                            v           v
-//	                                                           tier     federation ---> parent cluster
+//	                                                        nodelease  federation ---> parent cluster
 //
 // The first four are the front ends. Package guard authorizes and admits their calls, and package
 // service has the operations. Package decide chooses where a charge is decided, and package route takes
-// a call to the leader or the parent. Package tier holds the credits that the node leases in the same way
+// a call to the leader or the parent. Package nodelease holds the credits that the node leases in the same way
 // as an SDK client. Package monitor aggregates the decisions of the node for the Monitor service and
 // the metrics.
 //
@@ -41,7 +41,7 @@
 //  1. config.go lists everything that a node can be configured with.
 //  2. server.go has the lifecycle, and core.go shows how the components depend on each other.
 //  3. network.go opens the listeners and installs a replacement network.
-//  4. tier.go wires up the node's own leases, and envoy.go the listener for Envoy.
+//  4. nodelease.go wires up the node's own leases, and envoy.go the listener for Envoy.
 //  5. http.go serves the health probes and the metrics.
 //  6. metrics*.go define the instruments, and telemetry.go exports them by OTLP.
 //

@@ -17,10 +17,10 @@ import (
 	"github.com/tkcoord/tkcoord/server/internal/tracing"
 	"github.com/tkcoord/tkcoord/server/journal"
 	"github.com/tkcoord/tkcoord/server/monitor"
+	"github.com/tkcoord/tkcoord/server/nodelease"
 	"github.com/tkcoord/tkcoord/server/route"
 	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/service"
-	"github.com/tkcoord/tkcoord/server/tier"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -38,23 +38,23 @@ type Server struct {
 	log *slog.Logger
 
 	// Open creates the components in this order.
-	listeners listeners
-	telemetry *telemetry
-	metrics   *metrics
-	journal   *journal.Writer // journal is nil without Config.Journal.
-	node      *transport.Node
-	parent    *federation.Agent // parent is nil in a root cluster.
-	hub       *monitor.Hub
-	recorder  *monitor.Recorder
-	traces    *tracing.Tracer // traces is nil if tracing is off.
-	catalog   *catalog.Catalog
-	guard     *guard.Guard
-	router    *route.Router
-	services  *service.Services
-	rpc       *rpc.Server
-	tier      *tier.Tier
-	api       *httpapi.Server // api is nil without a listener for the HTTP API.
-	envoy     *envoy.Server   // envoy is nil without an Envoy listener.
+	listeners   listeners
+	telemetry   *telemetry
+	metrics     *metrics
+	journal     *journal.Writer // journal is nil without Config.Journal.
+	node        *transport.Node
+	parent      *federation.Agent // parent is nil in a root cluster.
+	hub         *monitor.Hub
+	recorder    *monitor.Recorder
+	traces      *tracing.Tracer // traces is nil if tracing is off.
+	catalog     *catalog.Catalog
+	guard       *guard.Guard
+	router      *route.Router
+	services    *service.Services
+	rpc         *rpc.Server
+	leaseHolder *nodelease.Holder
+	api         *httpapi.Server // api is nil without a listener for the HTTP API.
+	envoy       *envoy.Server   // envoy is nil without an Envoy listener.
 
 	// started is closed when a standalone node has bootstrapped itself and has tried to apply its policy file. For any other node, it is
 	// closed from the beginning.
@@ -80,7 +80,7 @@ func Open(cfg Config) (*Server, error) {
 		s.openMonitor,
 		s.openCore,
 		s.openRPC,
-		s.openTier,
+		s.openLeaseHolder,
 		s.openAPI,
 		s.openEnvoy,
 		func() error { return s.registerObservers(s.metrics.meter(), s.metrics.contractMeter()) },
@@ -214,7 +214,7 @@ func (s *Server) prepareShutdown() {
 		defer cancel()
 		s.api.Drain(ctx)
 	}
-	if err := s.tier.Close(); err != nil {
+	if err := s.leaseHolder.Close(); err != nil {
 		s.log.Warn("failed to return some credits of this node", "err", err)
 	}
 }
@@ -227,8 +227,8 @@ func (s *Server) Kill() { s.kill() }
 // have returned.
 func (s *Server) Close() error {
 	// Open also calls Close after a failure, when only some of the components exist.
-	if s.tier != nil {
-		s.tier.Abandon()
+	if s.leaseHolder != nil {
+		s.leaseHolder.Abandon()
 	}
 	s.closeMetrics() // The last export reads the node, so the node must still be open.
 	var errs []error

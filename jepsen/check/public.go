@@ -23,9 +23,9 @@ type publicEffect struct {
 	result fsm.Result
 	// windows in which a ledger was charged, one for each key; nil where none was.
 	windows []*Window
-	// viaTier is true if nodes lease credits of the policy. A node subtracts its own unreported admissions
+	// nodesLease is true if nodes lease credits of the policy. A node subtracts its own unreported admissions
 	// from the Remaining of a decision.
-	viaTier bool
+	nodesLease bool
 	// isForwarded is true if a region has forwarded the command.
 	isForwarded bool
 	// idempotencyKey is nil if the command has none.
@@ -73,7 +73,7 @@ func (n *replayer) applyPublic(e *publicEffect, at Problem) {
 	if slices.ContainsFunc(policies, func(p fsm.PolicyStatus) bool { return p.Name == name && p.Fallback != nil }) {
 		return // Visits are judged by what clients say; see fallbacks.go.
 	}
-	e.viaTier = slices.ContainsFunc(policies, func(p fsm.PolicyStatus) bool { return p.Name == name && p.Leasing.ByNodes })
+	e.nodesLease = slices.ContainsFunc(policies, func(p fsm.PolicyStatus) bool { return p.Name == name && p.Leasing.ByNodes })
 	n.Public = append(n.Public, e)
 	for key := range strings.SplitSeq(commandSignature(e.cmd).keys, "\x00") {
 		e.delegation = max(e.delegation, n.findDelegation(history.Budget{Policy: name, Key: key}))
@@ -218,7 +218,7 @@ func replyMatches(e *publicEffect, r *history.PublicReply) bool {
 			if e.isForwarded {
 				*w = withShortenedRetry(*w, *g)
 			}
-			if e.viaTier {
+			if e.nodesLease {
 				w.Remaining = min(w.Remaining, g.Remaining)
 			}
 		}

@@ -122,7 +122,7 @@ var keyPolicies = policyFile(map[string]string{
 	"small":  "strategy: fixedWindow, limit: 10, period: 1h",
 	"tokens": "limit: 10, period: 1h, overdraft: true",
 	"hot":    "strategy: fixedWindow, limit: 1000, period: 1h",
-	"tiered": "strategy: fixedWindow, limit: 1000, period: 1h, leasing: {}, fleetLeases: true, failOpen: false",
+	"leased": "strategy: fixedWindow, limit: 1000, period: 1h, leasing: {}, fleetLeases: true, failOpen: false",
 })
 
 // No time passes between a change and the next request at a node, so no cached denial has expired, and
@@ -182,8 +182,8 @@ func TestKeyChangeReachesLeases(t *testing.T) {
 				t.Fatal("the edges hold no leases")
 			}
 			runKeySteps(t, keys, edges, "hot", step.name, noticeDelay, []keyStep{step})
-			spendUntilLeased(t, nodes, "tiered", step.name, 300)
-			runKeySteps(t, keys, nodes, "tiered", step.name, noticeDelay, []keyStep{step})
+			spendUntilLeased(t, nodes, "leased", step.name, 300)
+			runKeySteps(t, keys, nodes, "leased", step.name, noticeDelay, []keyStep{step})
 		}
 	})
 }

@@ -32,7 +32,7 @@ import (
 
 var planPolicies = policyFile(map[string]string{
 	"plain":  "strategy: fixedWindow, limit: 2, period: 1h, plans: {pro: {limit: 5}}",
-	"tiered": "strategy: fixedWindow, limit: 2, period: 1h, leasing: {}, fleetLeases: true, failOpen: false, plans: {pro: {limit: 5}}",
+	"leased": "strategy: fixedWindow, limit: 2, period: 1h, leasing: {}, fleetLeases: true, failOpen: false, plans: {pro: {limit: 5}}",
 	"log":    "strategy: slidingWindowLog, limit: 2, period: 1h, plans: {pro: {limit: 5}}",
 	"windows": "strategy: fixedWindow, limit: 2, period: 1h, plans: {pro: {limit: 5}}, " +
 		"windows: {day: {strategy: fixedWindow, limit: 9, period: 24h}}",
@@ -85,7 +85,7 @@ func TestRequestsNamePlans(t *testing.T) {
 				node = c.Nodes[len(c.Nodes)-1]
 			}
 			e, stub := c.NewEdge(), throttlekitv1.NewRateLimiterClient(node.Conn())
-			for _, policy := range []string{"plain", "tiered", "log", "windows", "tokens"} {
+			for _, policy := range []string{"plain", "leased", "log", "windows", "tokens"} {
 				clientsOf := func(plan string) map[string]client { return planClients(e, stub, plan, policy == "tokens") }
 				for name := range clientsOf("") {
 					key := place + name
@@ -201,7 +201,7 @@ func TestNodesCarryRequestedLimits(t *testing.T) {
 	runOnCluster(t, planPolicies, func(t *testing.T, root *testcluster.Cluster) {
 		for i, n := range append(root.NewRegion("eu").Nodes, root.Nodes...) {
 			isAllowed := func(cost, limit int64) bool {
-				part := fsm.Part{Policy: "tiered", Key: strconv.Itoa(i), Cost: cost, Incurred: cost == 0}
+				part := fsm.Part{Policy: "leased", Key: strconv.Itoa(i), Cost: cost, Incurred: cost == 0}
 				part.Requested.Limit = limit
 				r := &decide.Request{Charge: fsm.Charge{Parts: []fsm.Part{part}}, Caller: decide.Caller{Method: envoyv1.ShouldRateLimit}}
 				res, err := n.Server().Services().Decider().Decide(t.Context(), r)

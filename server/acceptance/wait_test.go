@@ -25,7 +25,7 @@ var waitSpecs = map[string]string{
 	"sliding": "strategy: slidingWindow, limit: 2, period: 1s",
 	"leaky":   "strategy: leakyBucket, limit: 2, period: 1s, maxDelay: 1m",
 	"fair":    "limit: 2, period: 1s, fairShare: true",
-	"tiered":  "strategy: fixedWindow, limit: 2, period: 1s, leasing: {}, fleetLeases: true, failOpen: false",
+	"leased":  "strategy: fixedWindow, limit: 2, period: 1s, leasing: {}, fleetLeases: true, failOpen: false",
 }
 
 // runOnNode runs test in parallel with other tests, on virtual time, with one node.

@@ -23,7 +23,7 @@
 // path, and joins the results.
 //
 // The package reaches the node only through the interfaces in [Config]. Package route implements them
-// with Raft, the relay to the leader and the link to the parent, and package tier implements
+// with Raft, the relay to the leader and the link to the parent, and package nodelease implements
 // [Credits].
 //
 // # Outcomes

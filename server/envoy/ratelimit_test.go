@@ -26,7 +26,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster/fakenode"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/admission"
-	"github.com/tkcoord/tkcoord/server/tier"
+	"github.com/tkcoord/tkcoord/server/nodelease"
 )
 
 const rules = `domain: d
@@ -53,16 +53,16 @@ descriptors:
 type testNode struct {
 	*Server
 	t       testing.TB
-	credits *tier.Tier
+	credits *nodelease.Holder
 	behind  atomic.Bool
 }
 
 func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 	n, log := &testNode{t: t}, slog.New(slog.DiscardHandler)
-	cfg := tier.DefaultConfig()
+	cfg := nodelease.DefaultConfig()
 	cfg.Clock, cfg.Exchange, cfg.Edge.EdgeID, cfg.Edge.Logger = fakecluster.WallClock, c.Exchange, name, log
 	cfg.WatchNotices = c.WatchNotices
-	credits, err := tier.New(cfg)
+	credits, err := nodelease.New(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -268,7 +268,7 @@ func TestReportedCostsUnderEveryPolicy(t *testing.T) {
 		"leaky bucket":   {"strategy: leakyBucket, limit: 0.277, period: 1s, maxDelay: 1h", 0},
 		"sliding window": {"strategy: slidingWindow, limit: 1000, period: 1h", 0},
 		"sliding log":    {"strategy: slidingWindowLog, limit: 1000, period: 1h", 0},
-		"two tiers":      {window + ", leasing: {batch: 50}", 0},
+		"batches":        {window + ", leasing: {batch: 50}", 0},
 		"cached deny":    {"strategy: gcra, limit: 1000, period: 1h, cacheDenials: true", 0},
 		"federated":      {window + ", leasing: {}, fleetLeases: true, failOpen: false", 0},
 		"fair":           {"limit: 1000, period: 1h, fairShare: true", 0},

@@ -89,7 +89,7 @@ var mayImport = map[string]string{
 	"server/journal":           "clock escrow fsm transport/store",
 	"server/monitor":           "policy policy/strategy",
 	"server/queue":             domain + " api/tkcoordv1 fsm transport server/decide server/internal/rpcerr internal/capacity",
-	"server/tier":              domain + " api/tkcoordv1 edge edge/internal/hook edge/embedded",
+	"server/nodelease":         domain + " api/tkcoordv1 edge edge/internal/hook edge/embedded",
 	"server": domain + " internal/security/access api/tkcoordv1 fsm/wire federation fsm transport server " +
 		"internal/security/handshake internal/health internal/security/pki internal/security/preauth",
 	"cmd/tkcoord/replay": domain + " edge/clientip fsm server/envoy/descriptor",

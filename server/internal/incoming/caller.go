@@ -40,7 +40,7 @@ func (c Caller) LogValue() slog.Value {
 		slog.String("address", c.Address))
 }
 
-// nodeOwner is the owner of what nodes hold on their own behalf, such as the sessions of their tiers.
+// nodeOwner is the owner of what nodes hold on their own behalf, such as the sessions in which they lease credits.
 const nodeOwner bound.Owner = "the cluster's nodes"
 
 // Owner returns the owner to which the caller's use of bounded resources is charged. All anonymous

@@ -1,4 +1,4 @@
-package tier
+package nodelease
 
 import (
 	"context"
@@ -13,10 +13,10 @@ import (
 )
 
 // edgeParts appends the parts to buffer in the form that the node's edge takes. It returns nil if
-// the Tier is closed.
-func (t *Tier) edgeParts(buffer []edge.Part, parts []policy.Part) []edge.Part {
+// the Holder is closed.
+func (h *Holder) edgeParts(buffer []edge.Part, parts []policy.Part) []edge.Part {
 	for _, p := range parts {
-		l, err := t.limiters.get(p.Policy, t.newLimiter)
+		l, err := h.limiters.get(p.Policy, h.newLimiter)
 		if err != nil {
 			return nil
 		}
@@ -27,7 +27,7 @@ func (t *Tier) edgeParts(buffer []edge.Part, parts []policy.Part) []edge.Part {
 
 // hasLimiter reports whether a key of the part's policy has ever been able to earn a lease. The parts of other
 // policies bypass the node's edge.
-func (t *Tier) hasLimiter(p policy.Part) bool { return t.limiters.has(p.Policy.Name) }
+func (h *Holder) hasLimiter(p policy.Part) bool { return h.limiters.has(p.Policy.Name) }
 
 // canEarnLease reports whether the owner might lease credits for a part that it has admitted with the decision d.
 func canEarnLease(p policy.Part, d *strategy.Decision) bool {
@@ -51,53 +51,53 @@ func fromEdge(d *edge.Decision) strategy.Decision {
 }
 
 // toEdge converts the cluster's decision on a part.
-func (t *Tier) toEdge(p policy.Part, d *strategy.Decision) edge.Decision {
+func (h *Holder) toEdge(p policy.Part, d *strategy.Decision) edge.Decision {
 	return edge.Decision{
 		Allowed: d.Allowed, Reason: d.Reason, Limit: d.Limit, Remaining: d.Remaining, RemainingIsEstimate: d.RemainingIsEstimate,
-		ResetAt: time.UnixMilli(d.ResetAt), ResetAfter: time.Duration(max(0, d.ResetAt-int64(t.cfg.Clock()))) * time.Millisecond,
+		ResetAt: time.UnixMilli(d.ResetAt), ResetAfter: time.Duration(max(0, d.ResetAt-int64(h.cfg.Clock()))) * time.Millisecond,
 		Window: time.Duration(p.Policy.FixedWindowLength()) * time.Millisecond,
 	}
 }
 
 // RecordAdmission tells the node's edge that the log has admitted parts, which earns their keys leases.
-func (t *Tier) RecordAdmission(parts []policy.Part, decisions []strategy.Decision) {
+func (h *Holder) RecordAdmission(parts []policy.Part, decisions []strategy.Decision) {
 	for i, p := range parts {
-		if !t.hasLimiter(p) && !canEarnLease(p, &decisions[i]) {
+		if !h.hasLimiter(p) && !canEarnLease(p, &decisions[i]) {
 			return
 		}
 	}
-	leased := t.edgeParts(nil, parts)
+	leased := h.edgeParts(nil, parts)
 	if leased == nil {
 		return
 	}
 	admissions := make([]edge.Decision, len(parts))
 	for i, p := range parts {
-		admissions[i] = t.toEdge(p, &decisions[i])
+		admissions[i] = h.toEdge(p, &decisions[i])
 	}
 	embedded.Edge.RecordAdmission(leased, admissions)
 }
 
 // RecordShortDeadline tells the node's edge that a request with the part p could not wait for the root.
-func (t *Tier) RecordShortDeadline(p policy.Part) {
-	if leased := t.edgeParts(nil, []policy.Part{p}); leased != nil {
+func (h *Holder) RecordShortDeadline(p policy.Part) {
+	if leased := h.edgeParts(nil, []policy.Part{p}); leased != nil {
 		embedded.Edge.RecordShortDeadline(leased[0])
 	}
 }
 
 // CorrectRemaining takes note of d, a decision that the cluster has made on the key of p at most age ago. If the
 // node has a lease of the key, it lowers d.Remaining to its own estimate.
-func (t *Tier) CorrectRemaining(p policy.Part, d *strategy.Decision, age time.Duration) {
-	if !t.hasLimiter(p) {
+func (h *Holder) CorrectRemaining(p policy.Part, d *strategy.Decision, age time.Duration) {
+	if !h.hasLimiter(p) {
 		return
 	}
-	if leased := t.edgeParts(make([]edge.Part, 0, 1), []policy.Part{p}); leased != nil {
-		d.Remaining = embedded.Edge.CorrectRemaining(leased[0], t.toEdge(p, d), age)
+	if leased := h.edgeParts(make([]edge.Part, 0, 1), []policy.Part{p}); leased != nil {
+		d.Remaining = embedded.Edge.CorrectRemaining(leased[0], h.toEdge(p, d), age)
 	}
 }
 
 // newLimiter returns the edge's limiter for p, configured with the policy's batch settings.
-func (t *Tier) newLimiter(p *policy.Policy) (*edge.Limiter, error) {
-	e, err := t.openEdge()
+func (h *Holder) newLimiter(p *policy.Policy) (*edge.Limiter, error) {
+	e, err := h.openEdge()
 	if err != nil {
 		return nil, err
 	}
@@ -120,24 +120,24 @@ func (t *Tier) newLimiter(p *policy.Policy) (*edge.Limiter, error) {
 }
 
 // openEdge returns the node's edge, which the first call opens.
-func (t *Tier) openEdge() (*edge.Edge, error) {
-	t.edgeMu.Lock()
-	defer t.edgeMu.Unlock()
-	if t.ctx.Err() != nil {
+func (h *Holder) openEdge() (*edge.Edge, error) {
+	h.edgeMu.Lock()
+	defer h.edgeMu.Unlock()
+	if h.ctx.Err() != nil {
 		return nil, edge.ErrClosed
 	}
-	if e := t.edge.Load(); e != nil {
+	if e := h.edge.Load(); e != nil {
 		return e, nil
 	}
-	ready, cancel := context.WithCancel(t.ctx)
+	ready, cancel := context.WithCancel(h.ctx)
 	cancel() // With a canceled context, Open does not wait for the first exchange.
-	e, err := edge.Open(ready, embedded.Edge.DivideKeys(embedded.Edge.WithExchange(t.cfg.Edge, t.cfg.Exchange)))
+	e, err := edge.Open(ready, embedded.Edge.DivideKeys(embedded.Edge.WithExchange(h.cfg.Edge, h.cfg.Exchange)))
 	if err != nil {
 		return nil, err
 	}
-	t.edge.Store(e)
-	t.watching.Go(func() {
-		t.cfg.WatchNotices(t.ctx, t.cfg.Edge.EdgeID, func(m *tkcoordv1.WatchResponse) { embedded.Edge.ApplyNotices(e, m) })
+	h.edge.Store(e)
+	h.watching.Go(func() {
+		h.cfg.WatchNotices(h.ctx, h.cfg.Edge.EdgeID, func(m *tkcoordv1.WatchResponse) { embedded.Edge.ApplyNotices(e, m) })
 	})
 	return e, nil
 }

@@ -1,4 +1,4 @@
-package tier
+package nodelease
 
 import (
 	"context"
@@ -76,9 +76,9 @@ func (c *cluster) out(key string) (n escrow.Credits) {
 	return n
 }
 
-// A node is a Tier together with the Decider that uses it.
+// A node is a Holder together with the Decider that uses it.
 type node struct {
-	*Tier
+	*Holder
 	decider *fakenode.Node
 }
 
@@ -97,8 +97,8 @@ func (n *node) checkOne(ctx context.Context, p *policy.Policy, key string, cost 
 	return n.check(ctx, decide.ConfiguredCredits, fsm.Part{Policy: p.Name, Key: key, Cost: cost})
 }
 
-// tier returns a new node, whose Tier is closed when the test ends.
-func (c *cluster) tier(name string) *node {
+// holder returns a new node, whose Holder is closed when the test ends.
+func (c *cluster) holder(name string) *node {
 	c.t.Helper()
 	cfg := DefaultConfig()
 	cfg.WatchNotices, cfg.Exchange, cfg.Edge.EdgeID = c.WatchNotices, c.exchange, name

@@ -1,4 +1,4 @@
-package tier
+package nodelease
 
 import (
 	"log/slog"
@@ -18,13 +18,13 @@ func BenchmarkCheck(b *testing.B) {
 	cfg := DefaultConfig()
 	cfg.Exchange, cfg.WatchNotices, cfg.Clock = c.Exchange, c.WatchNotices, fakecluster.WallClock
 	cfg.Edge.Logger = slog.New(slog.DiscardHandler)
-	tier, err := New(cfg)
+	holder, err := New(cfg)
 	if err != nil {
 		b.Fatal(err)
 	}
-	defer tier.Abandon()
-	n := &node{tier, fakenode.New(c)}
-	n.decider.UseCredits(tier)
+	defer holder.Abandon()
+	n := &node{holder, fakenode.New(c)}
+	n.decider.UseCredits(holder)
 	b.ReportAllocs()
 	for b.Loop() {
 		if d, err := n.checkOne(b.Context(), &p, "k", 1); err != nil || !d.Allowed {

@@ -1,4 +1,4 @@
-package tier
+package nodelease
 
 import (
 	"errors"
@@ -33,7 +33,7 @@ func TestExactlyTheLimit(t *testing.T) {
 		p, limit := tt.policy, int64(tt.policy.Limit)
 		inCluster(t, func(t *testing.T, c *cluster) {
 			c.SetLatency(time.Millisecond)
-			nodes := []*node{c.tier("n1"), c.tier("n2"), c.tier("n3")}
+			nodes := []*node{c.holder("n1"), c.holder("n2"), c.holder("n3")}
 			for i := range limit + 3 {
 				node := nodes[min(i%5, 2)]
 				if i > limit*3/4 {
@@ -61,7 +61,7 @@ func TestExactlyTheLimit(t *testing.T) {
 func TestUnleasableKeysBypassTheEdge(t *testing.T) {
 	for _, p := range []policy.Policy{windows(100, time.Minute), windows(300, time.Hour)} {
 		inCluster(t, func(t *testing.T, c *cluster) {
-			n, limit := c.tier("n1"), int64(p.Limit)
+			n, limit := c.holder("n1"), int64(p.Limit)
 			for range 100 {
 				d, err := n.check(t.Context(), decide.EarnedCredits, fsm.Part{Policy: p.Name, Key: "k", Cost: 1})
 				if err != nil || !d.Allowed {
@@ -86,7 +86,7 @@ func TestUnleasableKeysBypassTheEdge(t *testing.T) {
 func TestSmallLimitOfAShortWindowIsLeased(t *testing.T) {
 	p := windows(390, time.Second)
 	inCluster(t, func(t *testing.T, c *cluster) {
-		n := c.tier("n1")
+		n := c.holder("n1")
 		for range 1000 {
 			if d, err := n.check(t.Context(), decide.EarnedCredits, fsm.Part{Policy: p.Name, Key: "k", Cost: 1}); err != nil || !d.Allowed {
 				t.Fatalf("got %+v, %v", d, err)
@@ -105,7 +105,7 @@ func TestCheckAll(t *testing.T) {
 	team, user := leased(100, time.Minute, policy.Leasing{Batch: 10}), windows(3, time.Minute)
 	user.Name = "user"
 	inCluster(t, func(t *testing.T, c *cluster) {
-		node := c.tier("n1")
+		node := c.holder("n1")
 		red, blue := fsm.Part{Policy: team.Name, Key: "red", Cost: 1}, fsm.Part{Policy: team.Name, Key: "blue", Cost: 2}
 		ann := fsm.Part{Policy: user.Name, Cost: 2}
 		for i, tt := range []struct {
@@ -134,7 +134,7 @@ func TestCheckAll(t *testing.T) {
 func TestNewKeysShareOneCommand(t *testing.T) {
 	p := leased(100, time.Hour, policy.Leasing{Batch: 10})
 	inCluster(t, func(t *testing.T, c *cluster) {
-		n := c.tier("n1")
+		n := c.holder("n1")
 		c.decide(n, p, "leased", 2)
 		r := &decide.Request{Charge: fsm.Charge{Mode: fsm.ModeEach}, Credits: decide.ConfiguredCredits}
 		for _, key := range []string{"new", "leased", "other", "new", "leased"} {
@@ -157,16 +157,16 @@ func TestStrictPolicies(t *testing.T) {
 	rate := strategy.Params{Name: strategy.GCRA, Limit: 100, Period: 1e6, Burst: 100}
 	gcra := policy.Policy{Name: "gcra", Strategy: rate.Name, Rate: rate, MaxKeys: 10, Leasing: p.Leasing}
 	inCluster(t, func(t *testing.T, c *cluster) {
-		tier := c.tier("n1")
-		c.decide(tier, p, "k", 5)
-		c.decide(tier, gcra, "k", 5)
-		if d := c.decide(tier, gcra, "k", 1); d.Remaining != 94 {
+		holder := c.holder("n1")
+		c.decide(holder, p, "k", 5)
+		c.decide(holder, gcra, "k", 5)
+		if d := c.decide(holder, gcra, "k", 1); d.Remaining != 94 {
 			t.Errorf("gcra: %+v, want 94 remaining", d)
 		}
-		if err := errors.Join(tier.Close(), tier.Close()); err != nil || c.out("k") != 5 {
+		if err := errors.Join(holder.Close(), holder.Close()); err != nil || c.out("k") != 5 {
 			t.Errorf("Close = %v, with %d credits out; want the 5 that were used", err, c.out("k"))
 		}
-		if d := c.decide(tier, p, "k", 1); !d.Allowed || d.Remaining != 94 {
+		if d := c.decide(holder, p, "k", 1); !d.Allowed || d.Remaining != 94 {
 			t.Errorf("after Close: %+v", d)
 		}
 		if _, strict := c.counts(); strict != 4 {
@@ -181,23 +181,23 @@ func TestClusterUnreachable(t *testing.T) {
 	fed, two := federated(100, time.Minute, 3), leased(100, time.Minute, policy.Leasing{Batch: 3})
 	two.Name = "two"
 	inCluster(t, func(t *testing.T, c *cluster) {
-		tier := c.tier("n1")
-		c.decide(tier, fed, "k", 1)
-		c.decide(tier, two, "k", 1)
+		holder := c.holder("n1")
+		c.decide(holder, fed, "k", 1)
+		c.decide(holder, two, "k", 1)
 		c.SetFailure(errDown)
 		for range 3 {
-			if !c.decide(tier, fed, "k", 1).Allowed || !c.decide(tier, two, "k", 1).Allowed {
+			if !c.decide(holder, fed, "k", 1).Allowed || !c.decide(holder, two, "k", 1).Allowed {
 				t.Error("a request is denied although the node has credits")
 			}
 		}
-		if d := c.decide(tier, fed, "k", 1); d.Allowed || d.Reason != strategy.ReasonUnavailable || d.RetryAfter != 1000 {
+		if d := c.decide(holder, fed, "k", 1); d.Allowed || d.Reason != strategy.ReasonUnavailable || d.RetryAfter != 1000 {
 			t.Errorf("federated, cut off: %+v", d)
 		}
-		if d, err := tier.checkOne(t.Context(), &two, "k", 1); err == nil {
+		if d, err := holder.checkOne(t.Context(), &two, "k", 1); err == nil {
 			t.Errorf("leased, cut off: %+v, want an error", d)
 		}
 		c.SetFailure(nil)
-		if d := c.decide(tier, fed, "k", 1); !d.Allowed {
+		if d := c.decide(holder, fed, "k", 1); !d.Allowed {
 			t.Errorf("with the cluster back: %+v", d)
 		}
 	}, fed, two)
@@ -208,12 +208,12 @@ func TestClusterUnreachable(t *testing.T) {
 func TestPolicyChanges(t *testing.T) {
 	p := leased(100, time.Hour, policy.Leasing{Batch: 3})
 	inCluster(t, func(t *testing.T, c *cluster) {
-		tier := c.tier("n1")
+		holder := c.holder("n1")
 		expectOut := func(want ...escrow.Credits) {
 			t.Helper()
 			c.apply(fsm.Policies{Put: []policy.Policy{p}})
 			for i, w := range want {
-				if d := c.decide(tier, p, "k", 1); !d.Allowed || c.out("k") != w {
+				if d := c.decide(holder, p, "k", 1); !d.Allowed || c.out("k") != w {
 					t.Errorf("check %d: %+v with %d credits out, want %d", i, d, c.out("k"), w)
 				}
 			}
@@ -224,7 +224,7 @@ func TestPolicyChanges(t *testing.T) {
 		p.Leasing = policy.Leasing{}
 		expectOut(10, 11)
 		c.apply(fsm.Policies{Delete: []string{"p"}})
-		if d, err := tier.checkOne(t.Context(), &p, "other", 1); reason.Of(err) != reason.UnknownPolicy || d.Allowed {
+		if d, err := holder.checkOne(t.Context(), &p, "other", 1); reason.Of(err) != reason.UnknownPolicy || d.Allowed {
 			t.Errorf("deleted: %+v, %v", d, err)
 		}
 	}, p)
@@ -236,7 +236,7 @@ func TestNodesShareOneLimit(t *testing.T) {
 	p := leased(100, time.Second, policy.Leasing{Batch: 7, LowWater: 3, ReturnIdleAfter: 50})
 	inCluster(t, func(t *testing.T, c *cluster) {
 		c.SetLatency(time.Millisecond)
-		nodes := []*node{c.tier("n1"), c.tier("n2"), c.tier("n3")}
+		nodes := []*node{c.holder("n1"), c.holder("n2"), c.holder("n3")}
 		var mu sync.Mutex
 		admitted := map[int64]int64{} // by the end of the window
 		var work sync.WaitGroup
@@ -295,9 +295,9 @@ func TestNodesShareOneLimit(t *testing.T) {
 func TestLeasedCostsFewEntries(t *testing.T) {
 	p := leased(10_000, time.Hour, policy.Leasing{Batch: 100})
 	inCluster(t, func(t *testing.T, c *cluster) {
-		tier := c.tier("n1")
+		holder := c.holder("n1")
 		for range 1000 {
-			c.decide(tier, p, "k", 1)
+			c.decide(holder, p, "k", 1)
 		}
 		if x, s := c.counts(); x > 12 || s != 1 {
 			t.Errorf("%d exchanges and %d strict checks for 1000 checks in batches of 100", x, s)
@@ -310,9 +310,9 @@ func TestLeasedCostsFewEntries(t *testing.T) {
 func TestEndOfWindow(t *testing.T) {
 	p := leased(100, time.Second, policy.Leasing{Batch: 10})
 	inCluster(t, func(t *testing.T, c *cluster) {
-		tier := c.tier("n1")
+		holder := c.holder("n1")
 		for i := range 200 {
-			if d := c.decide(tier, p, "k", 1); !d.Allowed {
+			if d := c.decide(holder, p, "k", 1); !d.Allowed {
 				t.Fatalf("check %d, %v: %+v far below the limit", i, time.Now(), d)
 			}
 			time.Sleep(time.Second - 200*time.Microsecond)
@@ -324,11 +324,11 @@ func TestEndOfWindow(t *testing.T) {
 func TestAbandon(t *testing.T) {
 	p := leased(100, time.Hour, policy.Leasing{Batch: 30})
 	inCluster(t, func(t *testing.T, c *cluster) {
-		tier := c.tier("n1")
-		c.decide(tier, p, "k", 5)
+		holder := c.holder("n1")
+		c.decide(holder, p, "k", 5)
 		c.SetFailure(errDown)
 		start := time.Now()
-		tier.Abandon()
+		holder.Abandon()
 		if n := c.out("k"); n != 35 || time.Since(start) != 0 {
 			t.Errorf("%d are out after %v, want the batch at once", n, time.Since(start))
 		}
@@ -340,11 +340,11 @@ func TestLedgerLearnsSizes(t *testing.T) {
 	const length = 10 * time.Second
 	p := leased(1e6, length, policy.Leasing{Batch: 1, Sizing: policy.EOQ, OrderCost: 20, StrandPenalty: 1})
 	inCluster(t, func(t *testing.T, c *cluster) {
-		tier := c.tier("n1")
+		holder := c.holder("n1")
 		time.Sleep(time.Second)
 		for window, want := range []int64{1, 3, 4, 5, 6, 7, 8, 9, 10, 10, 11, 12, 13} {
 			for i := range 100 {
-				if d := c.decide(tier, p, "k", 1); i == 0 && int64(c.out("k")) != 1+want {
+				if d := c.decide(holder, p, "k", 1); i == 0 && int64(c.out("k")) != 1+want {
 					t.Errorf("window %d: %+v with %d credits out, want a batch of %d", window, d, c.out("k"), want)
 				}
 			}

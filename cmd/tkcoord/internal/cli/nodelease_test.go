@@ -13,7 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 )
 
-const tiers = `version: 2
+const nodeLeasePolicies = `version: 2
 policies:
   leased:
     limit: 300
@@ -42,7 +42,7 @@ policies:
 // own credits if it has any, and the nodes together admit exactly the limit.
 func TestNodesDecide(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := startAtMidday(t, 3, tiers)
+	c := startAtMidday(t, 3, nodeLeasePolicies)
 	c.awaitPolicy("leased")
 	var rates []throttlekitv1.RateLimiterClient
 	for _, m := range c.members {
@@ -172,7 +172,7 @@ func (c *realCluster) applied() (index uint64) {
 // credits can be spent elsewhere.
 func TestNodesDecideThroughFailover(t *testing.T) {
 	t.Parallel()
-	c := startAtMidday(t, 3, tiers)
+	c := startAtMidday(t, 3, nodeLeasePolicies)
 	c.awaitPolicy("leased")
 	lead := c.awaitLeader()
 	var other *devMember
@@ -285,7 +285,7 @@ func TestMeterOverNodes(t *testing.T) {
 // A node that stops cleanly returns its credits.
 func TestNodeReturnsCredits(t *testing.T) {
 	t.Parallel()
-	c := startAtMidday(t, 3, tiers)
+	c := startAtMidday(t, 3, nodeLeasePolicies)
 	c.awaitPolicy("leased")
 	m := c.members[0]
 	at := throttlekitv1.NewRateLimiterClient(dialPlain(t, m.addresses().GRPC))

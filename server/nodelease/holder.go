@@ -1,4 +1,4 @@
-// Package tier lets a node admit the checks of busy keys without a Raft log entry for each check.
+// Package nodelease lets a node admit the checks of busy keys without a Raft log entry for each check.
 // It serves every strategy but the leaky bucket. decide.CreditUse says which requests may use it.
 //
 // The node acts as an edge of its own cluster, and follows the rules of package edge: a check for which
@@ -7,7 +7,7 @@
 // strategy has no fixed windows. The limit is never exceeded.
 //
 // This package is not a stable API.
-package tier
+package nodelease
 
 import (
 	"context"
@@ -25,7 +25,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
-// Config configures a Tier. Start from DefaultConfig.
+// Config configures a Holder. Start from DefaultConfig.
 type Config struct {
 	// Exchange sends the exchanges of the node's edge to the cluster.
 	Exchange embedded.ExchangeFunc
@@ -60,43 +60,43 @@ func (c *Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// A Tier holds the credits of one node and pays for checks from them. It implements decide.Credits,
+// A Holder holds the credits of one node and pays for checks from them. It implements decide.Credits,
 // and is safe for concurrent use. Callers must never modify a policy, and must pass a different
 // pointer when the policy changes.
-type Tier struct {
+type Holder struct {
 	cfg Config
-	// ctx ends when the Tier is closed.
+	// ctx ends when the Holder is closed.
 	ctx      context.Context
 	stop     context.CancelFunc
 	watching sync.WaitGroup
 
 	// edge is nil until the first admission that can earn a lease.
 	edge atomic.Pointer[edge.Edge]
-	// edgeMu serializes opening the edge with closing the Tier.
+	// edgeMu serializes opening the edge with closing the Holder.
 	edgeMu   sync.Mutex
 	limiters policyCache[*edge.Limiter]
 }
 
-// New returns a Tier that holds no credits. It sends no requests before the first check. The caller
+// New returns a Holder that holds no credits. It sends no requests before the first check. The caller
 // must call Close when it is done.
-func New(cfg Config) (*Tier, error) {
+func New(cfg Config) (*Holder, error) {
 	if err := cfg.Validate(); err != nil {
-		return nil, fmt.Errorf("tier: %w", err)
+		return nil, fmt.Errorf("nodelease: %w", err)
 	}
-	t := &Tier{cfg: cfg}
-	t.ctx, t.stop = context.WithCancel(context.Background())
-	return t, nil
+	h := &Holder{cfg: cfg}
+	h.ctx, h.stop = context.WithCancel(context.Background())
+	return h, nil
 }
 
 // Spend pays for 1 to edge.MaxParts parts from the node's credits, and returns their decisions. It
 // pays for none and returns nil if the credits do not cover all of them.
-func (t *Tier) Spend(parts []policy.Part) []strategy.Decision {
+func (h *Holder) Spend(parts []policy.Part) []strategy.Decision {
 	for _, p := range parts {
-		if !t.hasLimiter(p) {
+		if !h.hasLimiter(p) {
 			return nil
 		}
 	}
-	leased := t.edgeParts(make([]edge.Part, 0, 4), parts)
+	leased := h.edgeParts(make([]edge.Part, 0, 4), parts)
 	if len(leased) == 1 {
 		if d, ok := embedded.Edge.Spend(leased[0]); ok {
 			return []strategy.Decision{fromEdge(&d)}
@@ -115,8 +115,8 @@ func (t *Tier) Spend(parts []policy.Part) []strategy.Decision {
 
 // Preview returns the decision with which the node's credits would admit p, and charges nothing. ok is
 // false if they do not cover p.
-func (t *Tier) Preview(p policy.Part) (d strategy.Decision, ok bool) {
-	if e := t.edge.Load(); e != nil {
+func (h *Holder) Preview(p policy.Part) (d strategy.Decision, ok bool) {
+	if e := h.edge.Load(); e != nil {
 		if d, ok := embedded.Edge.Preview(edge.Part{Limiter: e.Limiter(p.Policy.Name), Key: p.Key, Cost: p.Cost}); ok {
 			return fromEdge(&d), true
 		}
@@ -124,27 +124,27 @@ func (t *Tier) Preview(p policy.Part) (d strategy.Decision, ok bool) {
 	return strategy.Decision{}, false
 }
 
-// Close returns the node's leased credits to the cluster and stops the Tier's goroutines. It takes
+// Close returns the node's leased credits to the cluster and stops the Holder's goroutines. It takes
 // at most the edge's CloseTimeout. Later checks go through the Raft log.
-func (t *Tier) Close() error {
-	if e := t.shutDown(); e != nil {
+func (h *Holder) Close() error {
+	if e := h.shutDown(); e != nil {
 		return e.Close()
 	}
 	return nil
 }
 
 // Abandon is like Close but returns no credits, as if the node had crashed.
-func (t *Tier) Abandon() {
-	if e := t.shutDown(); e != nil {
+func (h *Holder) Abandon() {
+	if e := h.shutDown(); e != nil {
 		e.Abandon()
 	}
 }
 
 // shutDown stops watching for recalls, and returns the node's edge or nil.
-func (t *Tier) shutDown() *edge.Edge {
-	t.edgeMu.Lock()
-	t.stop()
-	t.edgeMu.Unlock()
-	t.watching.Wait()
-	return t.edge.Load()
+func (h *Holder) shutDown() *edge.Edge {
+	h.edgeMu.Lock()
+	h.stop()
+	h.edgeMu.Unlock()
+	h.watching.Wait()
+	return h.edge.Load()
 }
