@@ -110,7 +110,7 @@ type Part struct {
 	// Crossing is true if the part fits as long as one unit is left, and is then counted in full. Under a policy
 	// with an overdraft, every part is crossing unless it is an estimate or incurred.
 	Crossing bool
-	// Shadow decides the part as if its policy were in shadow mode, except that it begins no block; see charge_shadow.go.
+	// Shadow decides the part as if its policy were in shadow mode, except that it begins no block; see charge_stages.go.
 	Shadow bool
 	// BestEffort drops an incurred cost that cannot be counted, instead of failing the command; see Balance.IsDropped.
 	BestEffort bool

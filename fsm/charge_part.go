@@ -129,7 +129,7 @@ const (
 	// exceedsHalf means that the home must leave the part to the root, because its half or its history has no room.
 	exceedsHalf
 	// lacksOnlyHalf means that a home that is cut off denies the part, although the key's attempts leave room for it. See
-	// home_attempts.go.
+	// home_charge.go.
 	lacksOnlyHalf
 	// exceedsAttempts means that the key's attempts leave no room, so that the part must begin a block.
 	exceedsAttempts

@@ -3,15 +3,18 @@ package fsm
 import (
 	"bytes"
 	"cmp"
+	"encoding/binary"
+	"math"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
 // concurrencyEngine enforces concurrency limits. Each policy of kind policy.Concurrency has one limit,
-// which is stored in its guard (concurrency_guard.go) and applies to each key separately if the
+// which is stored in its guard (concurrency_engine.go) and applies to each key separately if the
 // policy sets perKey. Clients use the limit through three protocols, which all count against it:
 //
 //   - A slot is the right to have one request in flight (concurrency_slot*.go).
@@ -82,4 +85,158 @@ func (e *concurrencyEngine) beginEntry() { e.waitersLeft = e.m.workPerEntry() }
 // nextExpiry returns a time before which no slot, ticket or share expires.
 func (e *concurrencyEngine) nextExpiry() clock.Millis {
 	return min(e.slotExpiries.next(), e.ticketExpiries.next(), e.shareExpiries.next())
+}
+
+// A guard holds the concurrency limit of a policy, and the number of records that use the limit.
+//
+// Invariant: inflight, tickets and sharedLimits equal the numbers of slot, ticket and sharedLimit
+// records that have the guard's id. No further capacity is granted while slots, permits and shares
+// together are at or above the limit, which applies to each key if the policy sets perKey. Their
+// sum can exceed the limit, for example after the limit has been lowered.
+type guard struct {
+	// id identifies the guard in its slots, tickets and shared limits.
+	id uint32
+	// inflight is the number of slots that are held. It excludes permits, and requests under
+	// shares.
+	inflight int64
+	// tickets is the number of tickets that hold permits or wait for them.
+	tickets int64
+	// sharedLimits is the number of keys for which edges have shares.
+	sharedLimits int64
+	// reclaimed is the cumulative number of shares that expired because no report renewed them.
+	reclaimed int64
+	// limiter computes a limit, which may adapt to the latency of requests. That limit is in force
+	// unless concurrencyEngine.limitInForce overrides it, for example with the edges' estimates, a
+	// key's own limit or a region's share.
+	limiter concurrency.Limiter
+	// retired is true if the policy was deleted or changed to another kind while slots, permits or
+	// shares were still held. They count against the limit again if the policy is recreated before
+	// they expire. A retired guard has no limiter.
+	retired bool
+}
+
+func (g *guard) clone() *guard {
+	c := *g
+	c.limiter = g.limiter.Clone()
+	return &c
+}
+
+// applyPolicy updates the guard after its policy was added, changed or deleted. If the policy still
+// limits concurrency, slots stay held and the adaptive limit is clamped to the new bounds.
+// Otherwise the guard is retired.
+func (e *concurrencyEngine) applyPolicy(p *policyState) {
+	switch {
+	case p.deleted || p.Kind != policy.Concurrency:
+		e.retireGuard(p)
+	case p.guard == nil:
+		p.guard = &guard{id: e.m.newID(p.Name), limiter: concurrency.New(p.Guard)}
+	case p.guard.retired:
+		p.guard.retired, p.guard.limiter = false, concurrency.New(p.Guard)
+		e.wakeWaiters(p)
+	default:
+		p.guard.limiter.Reconfigure(p.Guard)
+		e.wakeWaiters(p)
+	}
+}
+
+// retireGuard ends the concurrency limit of a policy. Waiting tickets are no longer served, and
+// neither they nor slots, permits and shares can be renewed. The guard is removed as soon as all of
+// them have been released or have expired, which may be at once.
+func (e *concurrencyEngine) retireGuard(p *policyState) {
+	switch {
+	case p.guard == nil:
+	case p.guard.unused():
+		e.dropGuard(p)
+	default:
+		p.guard.retired, p.guard.limiter = true, concurrency.Limiter{}
+		e.wakeWaiters(p)
+	}
+}
+
+// records returns the number of slots, tickets and shared limits that belong to the guard.
+func (g *guard) records() int64 { return g.inflight + g.tickets + g.sharedLimits }
+
+func (g *guard) unused() bool { return g.records() == 0 }
+
+func (e *concurrencyEngine) dropGuard(p *policyState) {
+	delete(e.m.names, p.guard.id)
+	p.guard = nil
+}
+
+// resetGuard zeroes the record counts of a policy's guard after a recovery, which has dropped all
+// slots, tickets and shares. It removes a retired guard.
+func (e *concurrencyEngine) resetGuard(p *policyState) {
+	if p.guard == nil {
+		return
+	}
+	p.guard.inflight, p.guard.tickets, p.guard.sharedLimits = 0, 0, 0
+	if p.guard.retired {
+		e.dropGuard(p)
+	}
+}
+
+// releaseSlot removes a slot. Unless the guard is retired, it reports to the limiter how long the
+// slot was held and whether its request failed (dropped), and offers the freed capacity to waiting
+// tickets and to edges.
+func (e *concurrencyEngine) releaseSlot(fence uint64, s *heldSlot, dropped bool) {
+	p := e.m.editPolicy([]byte(e.m.names[s.guard]))
+	g := p.guard
+	g.inflight--
+	if !g.retired {
+		g.limiter.Observe(e.m.now, e.m.now-s.start, s.inflightAtStart, dropped)
+	} else if g.unused() {
+		e.dropGuard(p)
+	}
+	key := s.key
+	e.countKeySlot(s, -1)
+	cow.Delete(e.slots, e.slotKey(fence))
+	e.slotExpiries.remove(fence)
+	if g.tickets+g.sharedLimits > 0 {
+		e.serveNext(g.id, key)
+	}
+}
+
+// guardOf returns the guard that a slot belongs to, for writing.
+func (e *concurrencyEngine) guardOf(s *heldSlot) *guard {
+	return e.m.editPolicy([]byte(e.m.names[s.guard])).guard
+}
+
+func appendGuardState(b []byte, g *guard) []byte {
+	b = appendBool(b, g != nil)
+	if g == nil {
+		return b
+	}
+	b = binary.AppendUvarint(b, uint64(g.id))
+	b = appendNumbers(b, g.inflight, g.tickets, g.sharedLimits, g.reclaimed)
+	b = appendBool(b, g.retired)
+	if g.retired {
+		return b
+	}
+	return g.limiter.Append(b)
+}
+
+func (r *reader) guardState(c concurrency.Config) *guard {
+	if !r.bool() {
+		return nil
+	}
+	g := &guard{
+		id:           r.id(),
+		inflight:     int64(r.count(math.MaxInt32)),
+		tickets:      int64(r.count(math.MaxInt32)),
+		sharedLimits: int64(r.id()),
+		reclaimed:    int64(r.int()),
+		retired:      r.bool(),
+	}
+	if r.err != nil {
+		return nil
+	}
+	if g.retired {
+		return g
+	}
+	var err error
+	g.limiter, r.buf, err = concurrency.Decode(c, r.buf)
+	if err != nil {
+		r.fail(err.Error())
+	}
+	return g
 }

@@ -25,8 +25,8 @@ import (
 //
 //	delegation_half.go     the rule that divides a limit
 //	delegation_message.go  the messages, and the state that travels with a key
-//	delegation_policy.go   which policies are delegated, and what a change of a policy does
-//	delegation_period.go   the usage in ended calendar windows
+//	delegation_review.go   which policies are delegated, and what a change of a policy does
+//	delegation_merge.go   the usage in ended calendar windows
 //	delegation_review.go   the scan that finds the records for which something is due
 //	delegation_view.go     the numbers that a home sends with a forwarded request
 //
@@ -35,7 +35,7 @@ import (
 //	delegation_recall.go   what happens when a request or an operator needs a delegated key
 //	delegation_grant.go    the exchange of a region, and new delegations
 //	delegation_merge.go    returns, reports, and the keys of lost homes
-//	delegation_recovery.go the hold of a recovered root
+//	delegation_recall.go the hold of a recovered root
 //
 // The home's side is the homeEngine.
 type delegationEngine struct {

@@ -122,7 +122,7 @@ type homeLimit struct {
 	half
 	// exact is the usage at the delegation plus the home's real costs. It supplies the numbers of each decision.
 	exact usage
-	// attempts is exact plus the costs that the home has refused for its half, or nil; see home_attempts.go. No message has it.
+	// attempts is exact plus the costs that the home has refused for its half, or nil; see home_charge.go. No message has it.
 	attempts *usage
 	// forgiven is what resets and refunds had given back in the window before the delegation. It is only for display.
 	forgiven escrow.Credits

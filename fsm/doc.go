@@ -14,7 +14,7 @@
 //
 //  1. advances the cluster clock to the stamp, unless the clock is already later;
 //  2. removes the records with an exact expiry time, such as slots and tickets, that are due,
-//     but only a bounded number of them; see expiry.go;
+//     but only a bounded number of them; see machine_expiry.go;
 //  3. executes each command in the engine that owns it, and fills in a [Result];
 //  4. sweeps a few shards of the tables for records that no longer have an effect.
 //
@@ -26,7 +26,7 @@
 // The [Machine] keeps the cluster's identity, settings and clock, the policies and the alarms, and
 // it dispatches commands. The remaining state belongs to an engine. An engine is a struct that owns
 // its tables, the state that it derives from them, and its scratch memory. Only the files with the
-// engine's prefix use its fields, and engines_calls_test.go lists which engine may call which.
+// engine's prefix use its fields, and machine_engines_calls_test.go lists which engine may call which.
 //
 //	Files           What the engine keeps                                 Its rules
 //	session_*       the session of each edge and region
@@ -61,25 +61,25 @@
 //
 // # Reading order
 //
-//  1. machine.go has the state and Apply. engines.go lists the engines, their tables and their
-//     commands, and tables.go says how a table is described to the machine.
-//  2. command.go, dispatch.go, codec.go and result.go define commands, their encoding and their
-//     results. codec_fields.go explains how to add a field, and format.go how the encoding may
+//  1. machine.go has the state and Apply. machine_engines.go lists the engines, their tables and their
+//     commands, and machine_tables.go says how a table is described to the machine.
+//  2. machine_command.go, machine_command.go, codec.go and machine_result.go define commands, their encoding and their
+//     results. codec.go explains how to add a field, and codec_format.go how the encoding may
 //     change between releases.
 //  3. policy_state.go and policy_change.go hold the policies. policy_keys.go ties records to them.
 //  4. The life of a lease is in ledger_exchange.go (the request of an edge), session_engine.go (its
 //     session), ledger_settle.go and ledger_source.go (the grant), ledger_recall.go,
-//     ledger_visits.go and ledger_revoke.go. ledger_shared.go lets several policies share one count.
+//     ledger_recall.go and ledger_revoke.go. ledger_shared.go lets several policies share one count.
 //  5. charge.go defines the one command that decides a request directly, without a lease, and
 //     charge_stages.go decides it. charge_counter.go has the interface of the engines that
 //     count. keys_record.go declares a key's record, keys_limit.go says which limit a key has, and
 //     keys_view.go describes a key. idempotency_reply.go stores a decision for a repeated request.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region
 //     engine, the delegation engine and the home engine last, because they build on the others.
-//  7. expiry.go, sweep.go, due.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go
+//  7. machine_expiry.go, machine_expiry.go, machine_expiry.go, machine_expiry.go, machine_view.go, snapshot*.go, recover*.go and machine_invariants.go
 //     work on the whole state.
 //
-// journal.go derives the lines of the journal, which is not part of the state.
+// machine_journal.go derives the lines of the journal, which is not part of the state.
 //
 // The files modelcheck_*.go serve only the model checker. The transcripts in testdata show
 // commands with their results, and are a good way to see an engine work.
@@ -91,12 +91,12 @@
 //
 //  1. In NAME_engine.go, declare the engine, its records and a tableSpec for each table. Estimate
 //     the size of each record in bounds_sizes.go.
-//  2. Assign a number to each of its commands in command.go, and to each record type in tables.go.
-//  3. In engines.go, add the engine, its tables and its commands to the lists, and call it from the
+//  2. Assign a number to each of its commands in machine_command.go, and to each record type in machine_tables.go.
+//  3. In machine_engines.go, add the engine, its tables and its commands to the lists, and call it from the
 //     functions that concern it. If it serves a [Charge], implement counter in charge_counter.go.
 //  4. If holders can keep its credits or slots, add a case to holdEnd in recover_hold.go, so that a
 //     recovered cluster waits for them.
-//  5. Add its prefix to engines_test.go, its calls to engines_calls_test.go, and a transcript to
+//  5. Add its prefix to machine_engines_test.go, its calls to machine_engines_calls_test.go, and a transcript to
 //     testdata.
 //
 // New commands and records need a new log format; see [Format].

@@ -9,7 +9,7 @@ import (
 )
 
 // homeEngine keeps the keys that the root has delegated to this region; see delegationEngine. home_charge.go decides their
-// requests, home_attempts.go begins their blocks during an outage, and home_exchange.go receives, reports and returns them.
+// requests, home_charge.go begins their blocks during an outage, and home_exchange.go receives, reports and returns them.
 type homeEngine struct {
 	m *Machine // nil in a View
 

@@ -8,7 +8,7 @@ import (
 )
 
 // Under a policy with policy.Policy.Then, the ledger of a window counts only what the key's limit has paid. What the balance has paid
-// is counted in the balance's own ledger, like any other cost, and the window remembers it in its draws. charge_then.go decides
+// is counted in the balance's own ledger, like any other cost, and the window remembers it in its draws. charge_balance.go decides
 // which requests are admitted.
 
 // draws is what a balance has paid for one window of a key. All amounts are in [0, escrow.MaxCredits].

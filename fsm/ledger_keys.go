@@ -271,3 +271,107 @@ func (e *ledgerEngine) giveBack(p *policyState, k *resolvedKey, n escrow.Credits
 
 // collectKeys appends the keys that have a budget to the lists of their policies.
 func (e *ledgerEngine) collectKeys(into keyLists) { collectKeys(e.budgets, into) }
+
+// A BudgetState is a copy of the stored state of one budget, for tests and tools. Its Window is on
+// the cluster clock, and may have ended if the sweep has not removed the budget yet.
+type BudgetState struct {
+	Policy, Key string
+	Window      escrow.Window
+	MaxLeaseTTL clock.Millis // in ms; 0 once the window is revoked
+	Capacity    escrow.Credits
+	// Peak is the highest Capacity that the window has had.
+	Peak              escrow.Credits
+	Outstanding, Used escrow.Credits
+	// Taken and Untracked are the parts of Outstanding that no holder has. Taken was spent by the
+	// cluster itself, for requests that it has decided, and is included in Used.
+	// Untracked was granted as Fleet leases.
+	Taken, Untracked escrow.Credits
+	// Debt is the cost that was charged in this window after its credits ran out. It
+	// is not part of Outstanding.
+	Debt escrow.Credits
+	escrow.Adjustments
+	// History holds the expected demand and the number of holders of the previous window, which
+	// are 0 if unknown.
+	History escrow.Outlook
+	// Recall and LeaseCost are the values of escrow.Ledger.LatestRecall and LeaseCost.
+	Recall    escrow.Recall
+	LeaseCost escrow.Credits
+	Holders   []HolderState
+}
+
+// A HolderState holds one holder's totals for a budget.
+type HolderState struct {
+	Holder escrow.HolderID
+	escrow.Allotment
+	// Expect is how many credits the holder expects to need in the window, or 0 if it gave no
+	// estimate. The estimate was capped at the budget's capacity when it was recorded.
+	Expect escrow.Credits
+	Status escrow.HolderStatus
+	// LeaseEnd is the value of escrow.Ledger.LeaseEnd.
+	LeaseEnd clock.Millis
+}
+
+func (s *BudgetState) fill(policy string, b *budget) {
+	s.Policy, s.Window, s.MaxLeaseTTL = policy, b.Window(), clock.Millis(b.maxLeaseTTL)
+	s.Capacity, s.Peak, s.Outstanding, s.Used = b.Capacity(), b.Peak(), b.Outstanding(), b.Used()
+	s.Taken, s.Untracked = b.WithoutHolder()
+	s.History, s.Debt, s.Adjustments = b.History(), b.debt(), b.adjustments()
+	s.Recall, s.LeaseCost = b.LatestRecall(), b.LeaseCost()
+	b.Each(func(h escrow.HolderID, a escrow.Allotment) {
+		s.Holders = append(s.Holders, HolderState{h, a, b.Expected(h), b.StatusOf(h), b.LeaseEnd(h)})
+	})
+}
+
+// Budgets calls f for each stored budget, in the order in which a snapshot lists them, until f
+// returns false. It does not visit a region's escrows.
+func (v *View) Budgets(f func(BudgetState) bool) {
+	names := v.policyNames()
+	for k, b := range v.ledgers.all(&v.state) {
+		s := BudgetState{Key: k[4:]}
+		s.fill(names[b.policy], b)
+		if !f(s) {
+			return
+		}
+	}
+}
+
+// exportUsage stores the window and the usage of a key in l, for a delegation. It reports false if the window is revoked
+// or has Fleet leases.
+func (e *ledgerEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit) bool {
+	b := e.budgetOf(p, k.key)
+	from := e.supplyOf(p, k, b, e.m.now)
+	if from.draining || (from.live && b.mayHaveFleetLeases()) {
+		return false
+	}
+	u := e.usageOf(p, k, e.m.now)
+	l.window, l.secondEnd = from.Window, p.nextWindow(k.limit.period, from.End, from.End).End
+	l.exact.units, l.assumed, l.toppedUp, l.forgiven = u.Used, min(u.Assumed, escrow.MaxCredits), u.ToppedUp, u.Forgiven
+	if h := e.periodsOf(p, k.key, e.m.now); !h.isEmpty() {
+		for i, x := range h.ended {
+			if x != nil {
+				h.ended[i] = &endedPeriod{PeriodUsage: e.usageInPeriod(x)} // Holders report only to the root.
+			}
+		}
+		l.periods = &h
+	}
+	return true
+}
+
+// adoptWindow prepares the ledger of a delegated key for the usage that its home has counted in the current window w. If the key
+// has no ledger yet and isUsed is true, it opens one that ends with w, because a new time zone takes effect only then.
+func (e *ledgerEngine) adoptWindow(p *policyState, k *resolvedKey, w escrow.Window, isUsed bool) {
+	at := e.locate(p, k.key)
+	b := e.editBudgetAt(p, at, e.m.tableKey(p.id, k.key))
+	hadLeases := b != nil && b.HasLeased() && !b.HasUnspent()
+	if hadLeases && b.Window().Start < w.Start {
+		// A clock step may have extended the previous window for the leases that the key once had. The home has not followed.
+		b.Shorten(e.m.now)
+		cow.NoteExpiry(e.budgets, at, e.m.now)
+	}
+	switch from := e.supplyOf(p, k, b, e.m.now); {
+	case !from.live && !from.onHold && isUsed:
+		from.End = min(w.End, e.m.now+escrow.MaxPeriod)
+		e.m.newKeys++
+		e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
+	}
+}

@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"slices"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -175,4 +177,24 @@ func (e *ledgerEngine) assumeInPeriod(p *policyState, key []byte, i int, w escro
 	x := h.edit(i)
 	x.Assumed = min(x.Assumed+n, escrow.MaxCredits)
 	e.m.periods.store(p, key, h)
+}
+
+// appendTotals appends the totals of each window of a key that a command can still change, oldest first.
+func (e *ledgerEngine) appendTotals(all []WindowTotals, p *policyState, key []byte) []WindowTotals {
+	b := e.budgetOf(p, key)
+	if p.keepsPeriods() {
+		h := e.periodsWith(p, key, b, e.m.now)
+		for _, x := range slices.Backward(h.ended[:]) {
+			if x != nil {
+				all = append(all, WindowTotals{
+					Window: x.ledgerStart, WindowEnd: x.End, Used: x.Used, Drawn: x.draws().drawn, ToppedUp: x.ToppedUp,
+				})
+			}
+		}
+	}
+	if b == nil || e.m.now >= b.Window().End {
+		return all
+	}
+	u := b.periodUsage()
+	return append(all, WindowTotals{Window: b.id().start, WindowEnd: u.End, Used: u.Used, Drawn: b.draws().drawn, ToppedUp: u.ToppedUp})
 }

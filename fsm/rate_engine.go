@@ -21,7 +21,7 @@ type rateEngine struct {
 	pending *cow.Table[pendingKey] // likewise
 	// recovered holds the states from before a recovery, with the same keys; see rate_recovery.go.
 	recovered *cow.Table[rateState]
-	// assumed has the assumed part of some states; see rate_assumed.go.
+	// assumed has the assumed part of some states; see rate_keys.go.
 	assumed *cow.Table[rateState]
 
 	// expiries orders the table keys of the keys that have terms by pendingKey.expiryCheckAt.

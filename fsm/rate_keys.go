@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"iter"
 	"math"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -154,4 +155,115 @@ func (e *rateEngine) collectKeys(into keyLists) {
 	collectKeys(e.states, into)
 	collectKeys(e.pending, into)
 	collectKeys(e.recovered, into)
+}
+
+// A strategy without fixed windows cannot tell the units in a key's state apart. Assumed units are therefore also charged to a second
+// state, which gives them back as the key's own state does, and which only the status of the key reads. They cannot be released.
+
+// assumedRateTable describes the table of those second states.
+var assumedRateTable = tableSpec[rateState]{
+	name: "assumed rate state", record: recordAssumedRate, shards: budgetShards, clone: rateTable.clone,
+	table:  func(s *state) **cow.Table[rateState] { return &s.rates.assumed },
+	append: rateTable.append, read: rateTable.read, verifiesAlone: true,
+	size: rateTable.size, attribution: rateTable.attribution,
+	validate:         func(*Machine, string, *rateState) error { return nil },
+	expiresAt:        recoveredRateTable.expiresAt,
+	onRemove:         func(*Machine, *rateState) {},
+	omittedFromImage: true,
+	hooks:            hooks{ignoredByIdle: true, rarelyExpires: true, expiresWithPolicy: true},
+}
+
+// assume notes that the given number of units, which were charged to a key at the instant at, are assumed. The state budget cannot refuse
+// the record. It takes the place of a lease or a delegation, or comes with a new key and takes the room of the next one.
+func (e *rateEngine) assume(p *policyState, k *resolvedKey, units escrow.Credits, at clock.Millis) {
+	if units == 0 {
+		return
+	}
+	tableKey, c := newTableKey(p.statesID, k.key), rateState{policy: p.statesID}
+	if kept := cow.Get(e.assumed, tableKey); kept != nil {
+		c.State = kept.Clone()
+	}
+	addUnits(e.rateForRead(p, k).counter, &c.State, at, int64(units))
+	if c.removableAt() > e.m.now {
+		e.m.bounds.limitHistory(p.Name, &c.State)
+		cow.Put(e.assumed, tableKey, &c)
+	}
+}
+
+// forgetAssumed removes the assumed units of a key that is being reset.
+func (e *rateEngine) forgetAssumed(p *policyState, key []byte) {
+	cow.Delete(e.assumed, newTableKey(p.statesID, key))
+}
+
+// describe implements keyCounter. It finds out how much of the key's usage is assumed.
+func (e *rateEngine) describe(p *policyState, k *resolvedKey, now clock.Millis, s *KeyStatus) {
+	if k.held != nil {
+		return
+	}
+	tableKey, known := newTableKey(p.statesID, k.key), s.Used
+	switch {
+	case p.exhaustedAtFor(k.key) != 0:
+		known = min(known, e.withoutAssumedUsage(p, k.key, known))
+	case cow.Get(e.states, tableKey) == nil: // Any usage is the sketch's estimate.
+		known = 0
+	}
+	if c := cow.Get(e.assumed, tableKey); c != nil {
+		known -= escrow.Credits(strategy.RoundUp(strategy.Used(e.rateForRead(p, k).counter, &c.State, int64(now))))
+	}
+	s.Assumed = s.Used - max(0, known)
+}
+
+// exportUsage stores the state of a key in l, for a delegation.
+func (e *rateEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit) {
+	if s, _ := e.stateOf(p, k, e.rateFor(p, k), e.m.now); s.Expires() > int64(e.m.now) {
+		l.exact.rate = s.Clone()
+	}
+}
+
+// mergeUsage replaces the state of a delegated key by that of its home plus the root's own costs. The home has counted under the
+// limit atHome. mergeUsage modifies home.
+func (e *rateEngine) mergeUsage(p *policyState, k *resolvedKey, atHome *keyLimit, home *homeLimit, root *rootHalf) {
+	now := int64(e.m.now)
+	own, _ := e.stateOf(p, k, e.rateFor(p, k), e.m.now)
+	strategy.Halves{
+		AtHome: &home.exact.rate, AtRoot: &own, DoubledAtHome: &home.doubled.rate, DoubledAtRoot: &root.doubled.rate,
+		RootCosts: int64(root.charged), Limit: int64(max(home.ceiling, p.UnitsAtOnce(k.limit.Size))),
+	}.Merge(p.resizedRate(atHome.Size, &e.previous), now)
+	if home.exact.rate.Expires() <= now {
+		return
+	}
+	s, err := e.editExactState(p, k, e.rateFor(p, k))
+	if err != nil {
+		panic("fsm: a delegated key always has room: " + err.Error())
+	}
+	s.State = home.exact.rate
+	if atHome.Size != k.limit.Size {
+		strategy.Convert(p.resizedRate(atHome.Size, &e.previous), p.resizedRate(k.limit.Size, &e.builder), &s.State, now)
+	}
+	e.m.bounds.limitHistory(p.Name, &s.State)
+	cow.NoteExpiry(e.states, k.at, s.removableAt())
+}
+
+// raiseRecovered raises the usage that a recovery hold has set aside for a key to the given number of units.
+func (e *rateEngine) raiseRecovered(p *policyState, k *resolvedKey, units escrow.Credits) {
+	tableKey, c := newTableKey(p.statesID, k.key), rateState{policy: p.statesID}
+	if kept := cow.Get(e.recovered, tableKey); kept != nil {
+		c = rateState{kept.Clone(), kept.policy, kept.keptUntil}
+	}
+	by := e.rateFor(p, k).counter
+	addUnits(by, &c.State, e.m.now, int64(units)-strategy.RoundUp(strategy.Used(by, &c.State, int64(e.m.now))))
+	if c.removableAt() > e.m.now {
+		cow.Put(e.recovered, tableKey, &c)
+	}
+}
+
+// takeStatesOf is like takeStates, for all keys of the named policies. It takes none if the table is too large to visit.
+func (e *rateEngine) takeStatesOf(policyNames []string) []incurredUsage {
+	withStates := slices.DeleteFunc(slices.Clone(policyNames), func(name string) bool {
+		return e.m.lookUpPolicy([]byte(name)).Counters.states == 0
+	})
+	if len(withStates) == 0 || e.states.Len() > e.m.maxScan() {
+		return nil
+	}
+	return e.takeStates(cow.Sorted(e.states), e.m.now, func(p *policyState) bool { return slices.Contains(withStates, p.Name) })
 }

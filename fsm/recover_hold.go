@@ -25,7 +25,7 @@ import (
 //   - Under a strategy without windows, every key counts as exhausted until all leases have expired, and
 //     refills from then on; see setUsageAfterRecovery.
 //
-// At a root, the holds count from when the last region has returned its keys; see delegation_recovery.go.
+// At a root, the holds count from when the last region has returned its keys; see delegation_recall.go.
 //
 // A policy on hold denies requests with strategy.ReasonRecovering, and counts only incurred costs and adjustments.
 // An operator can end the hold early; see recover_reopen.go.

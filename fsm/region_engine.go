@@ -23,17 +23,17 @@ import (
 //	region_members.go     the list of regions, and the commands that change it
 //	region_access.go      what each region may do
 //	region_nonmembers.go  clusters that were not added, or were declared destroyed
-//	region_claims.go      restored copies of regions
+//	region_members.go      restored copies of regions
 //	region_exchange.go    the requests of regions
 //
 // The region's side:
 //
 //	region_parent.go      the parent's replies, and what they say about the root's clock
-//	region_position.go    whether the cluster is a region, and should be sent traffic
+//	region_parent.go    whether the cluster is a region, and should be sent traffic
 //	region_mirror.go      the copies of the root's policies
 //	region_escrow.go      the credits that the region holds of the root's budgets
 //	region_grant.go       how the region leases them to its own holders
-//	region_pending.go     the rules for strategies without fixed windows
+//	region_grant.go     the rules for strategies without fixed windows
 //	region_decide.go      how it spends them on checks, stacks and debits, or forwards those
 //	region_share.go       the region's share of a concurrency limit
 //

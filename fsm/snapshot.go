@@ -18,7 +18,7 @@ import (
 //
 //	kind u8 | length uvarint | body
 //
-// in which the body ends in optional fields; see codec_fields.go.
+// in which the body ends in optional fields; see codec.go.
 //
 // The format is the cluster version, so every release that can read the log can also read the
 // snapshot, and writes an identical one. The order of the records depends only on the state. Equal

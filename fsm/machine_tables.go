@@ -163,7 +163,7 @@ type tableSpec[V any] struct {
 	touch func(*V) uint32
 
 	// append encodes a record for a snapshot, starting with its key, and read decodes it. Both may
-	// end with optional fields; see codec_fields.go. The results of read are valid until its next call.
+	// end with optional fields; see codec.go. The results of read are valid until its next call.
 	append func(b []byte, key string, v *V) []byte
 	read   func(*loader, *reader) (key []byte, v *V)
 	// validate returns an error if a record is invalid. Restore and Machine.CheckConsistency call

@@ -21,7 +21,7 @@ import (
 //   - F2: For a new command, set commandSpec.since. For a changed rule or an added field, declare a
 //     method on Format that names the change, and call it on the format of the entry that is being
 //     applied: Machine.format or reader.format. The decoder must refuse an added field or value in the
-//     older formats, because MinFormat relies on that. codec_fields.go and policy_codec.go explain how
+//     older formats, because MinFormat relies on that. codec.go and policy_codec.go explain how
 //     such a field is encoded.
 //   - F3: State that the new format adds must stay zero, and must not be written to snapshots,
 //     until the cluster version has reached that format.

@@ -18,7 +18,7 @@ import (
 	"testing"
 )
 
-// This file reads the decoders from the source, for the lists of format_list_test.go. Encoded examples would not
+// This file reads the decoders from the source, for the lists of codec_format_list_test.go. Encoded examples would not
 // suffice, because the author of a new field would have to remember to add one.
 
 // A program is the source of this package and of the packages of this module that it imports, except generated code.
