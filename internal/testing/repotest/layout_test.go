@@ -21,7 +21,7 @@ const module = "github.com/tkcoord/tkcoord"
 const repositoryRoot = "../../.."
 
 // domain lists the packages that define limits and their arithmetic.
-const domain = "clock escrow policy/strategy concurrency policy"
+const domain = "clock escrow concurrency policy policy/strategy"
 
 // domainAndAPI adds the packages with the messages of the APIs, and those that convert them.
 const domainAndAPI = domain + " api server/httpapi/jsonv1 policy/policyproto fsm/wire"
@@ -31,99 +31,113 @@ const callBasics = "fsm transport internal/security/access server/admission serv
 
 // mayImport maps a directory to the project's packages that its non-test files may import, separated
 // by spaces. A key or a package stands for its whole directory tree, apart from separateTrees, and the
-// longest matching key applies. A directory may always import the packages under its own key, and those in everywhere.
+// longest matching key applies. A directory may always import the packages under its own key, and
+// those in everywhere.
 var mayImport = map[string]string{
+	// What lies below everything else. The packages of internal that are not listed import nothing of the project.
+	"api":                         "",
+	"clock":                       "",
+	"internal/capacity":           "internal/loglimit",
+	"internal/health":             "api/tkcoordv1 internal/capacity",
+	"internal/nodeclient":         "api/reason api/tkcoordv1",
+	"internal/security/access":    "internal/policyset internal/security/secretfile",
+	"internal/security/ca":        "internal/security/access internal/security/pki",
+	"internal/security/handshake": "internal/security/pki",
+	"internal/security/pki":       "internal/security/secretfile",
+	"internal/security/preauth":   "internal/deadline internal/security/handshake",
+
 	// The deterministic core.
-	"clock":           "",
 	"escrow":          "clock",
 	"escrow/forecast": "clock escrow",
-	"policy/strategy": "clock escrow",
 	"concurrency":     "clock escrow",
 	"policy":          domain + " internal/policyset internal/spelling policy/timezone",
+	"policy/strategy": "clock escrow",
 	"fsm":             domain + " policy/policyproto internal/deadline internal/policyset",
 
-	// The contract.
-	"api":                   "",
-	"server/httpapi/jsonv1": "escrow policy policy/strategy api/throttlekitv1 api/tkcoordv1",
+	// The conversions of the core.
 	"policy/policyproto":    domain + " api/tkcoordv1",
+	"policy/timezone":       "escrow",
 	"fsm/wire":              domain + " api policy/policyproto fsm internal/capacity policy/timezone",
+	"server/httpapi/jsonv1": "escrow policy policy/strategy api/throttlekitv1 api/tkcoordv1",
 
 	// The SDK.
-	"edge": "clock escrow policy/strategy escrow/forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
-		"edge/internal/middleware internal/deadline edge/internal/hook internal/nodeclient internal/security/pki internal/security/secretfile",
+	"edge": "clock escrow policy/strategy escrow/forecast concurrency api/reason api/tkcoordv1 " +
+		"api/throttlekitv1 edge/internal/middleware internal/deadline edge/internal/hook internal/nodeclient internal/security/pki " +
+		"internal/security/secretfile",
+	"edge/embedded":            "api/tkcoordv1 clock edge edge/internal/hook",
 	"edge/internal":            "clock concurrency api/tkcoordv1 edge edge/embedded server internal/testing/testcluster",
+	"edge/internal/hook":       "clock escrow policy/strategy api/tkcoordv1",
 	"edge/internal/middleware": "edge",
 
-	// The Raft node.
-	"transport": "clock escrow policy internal/security/access api/tkcoordv1 fsm transport " +
-		"internal/capacity transport/internal/gather internal/security/handshake internal/health internal/loglimit internal/security/pki",
+	// The Raft node, and its link to a parent.
+	"transport": "clock escrow policy internal/security/access api/tkcoordv1 fsm transport internal/capacity " +
+		"transport/internal/gather internal/security/handshake internal/health internal/loglimit internal/security/pki",
+	"transport/callstream": "api/tkcoordv1 fsm transport internal/fairqueue transport/internal/gather",
+	"transport/gossip": "transport/internal internal/security/handshake internal/loglimit " +
+		"internal/security/preauth",
 	"transport/internal":   "internal/loglimit",
-	"transport/store":      "fsm transport/internal",
-	"transport/gossip":     "transport/internal internal/security/handshake internal/loglimit internal/security/preauth",
-	"transport/stream":     "internal/security/access fsm transport/internal transport/store internal/security/handshake internal/security/pki internal/security/preauth",
 	"transport/membership": "transport/internal transport/gossip transport/stream internal/loglimit",
+	"transport/store":      "fsm transport/internal",
+	"transport/stream": "internal/security/access fsm transport/internal transport/store " +
+		"internal/security/handshake internal/security/pki internal/security/preauth",
+	"federation": domainAndAPI + " escrow/forecast fsm transport transport/callstream internal/deadline " +
+		"internal/fairqueue",
 
 	// The front ends. See also TestRequestPath.
 	"server/rpc": domainAndAPI + " " + callBasics + " server/guard server/service server/route server/monitor " +
 		"transport/callstream internal/security/pki server/internal/rpclimit",
-	"server/httpapi": domainAndAPI + " edge fsm server/admission server/console server/decide server/guard server/service internal/security/preauth",
-	"server/console": domainAndAPI + " internal/security/access server/guard server/service server/internal server/monitor " +
-		"internal/health internal/capacity",
-	"server/envoy": domain + " internal/security/access api/envoyv1 edge fsm server/admission server/decide server/internal/rpclimit",
+	"server/httpapi": domainAndAPI + " edge fsm server/admission server/console server/decide server/guard " +
+		"server/service internal/security/preauth",
+	"server/console": domainAndAPI + " internal/security/access server/guard server/service server/internal " +
+		"server/monitor internal/health internal/capacity",
+	"server/envoy": domain + " internal/security/access api/envoyv1 edge fsm server/admission server/decide " +
+		"server/internal/rpclimit",
 
 	// The steps that all front ends share.
-	"server/guard": domainAndAPI + " " + callBasics +
-		" internal/capacity internal/security/handshake internal/security/pki internal/security/preauth server/internal/rpclimit",
-	"server/service": domainAndAPI + " " + callBasics +
-		" server/route server/journal server/monitor internal/capacity internal/health internal/security/pki",
+	"server/guard": domainAndAPI + " " + callBasics + " internal/capacity internal/security/handshake " +
+		"internal/security/pki internal/security/preauth server/internal/rpclimit",
+	"server/service": domainAndAPI + " " + callBasics + " server/route server/journal server/monitor " +
+		"internal/capacity internal/health internal/security/pki",
 	"server/decide": domain + " api/reason api/tkcoordv1 fsm transport server/admission",
-	"server/route": domainAndAPI + " " + callBasics +
-		" server/queue transport/callstream internal/capacity internal/health internal/security/pki internal/policyset server/internal/rpclimit",
+	"server/route": domainAndAPI + " " + callBasics + " server/queue transport/callstream internal/capacity " +
+		"internal/health internal/security/pki internal/policyset server/internal/rpclimit",
 
-	// The rest of the server, and its command line.
-	"internal/security/access": "internal/policyset internal/security/secretfile",
-	"federation":               domainAndAPI + " escrow/forecast fsm transport transport/callstream internal/deadline internal/fairqueue",
-	"server/admission":         "api/reason fsm/wire transport internal/bound internal/capacity internal/loglimit",
-	"server/catalog":           domainAndAPI + " fsm transport server/decide internal/policyset",
-	"server/internal":          domainAndAPI + " fsm transport server/admission server/decide internal/security/access internal/capacity",
-	"server/journal":           "clock escrow fsm transport/store",
-	"server/monitor":           "policy policy/strategy",
-	"server/queue":             domain + " api/tkcoordv1 fsm transport server/decide server/internal/rpcerr internal/capacity",
-	"server/nodelease":         domain + " api/tkcoordv1 edge edge/internal/hook edge/embedded",
+	// The rest of the server.
 	"server": domain + " internal/security/access api/tkcoordv1 fsm/wire federation fsm transport server " +
 		"internal/security/handshake internal/health internal/security/pki internal/security/preauth",
-	"cmd/tkcoord/replay": domain + " edge/clientip fsm server/envoy/descriptor",
-	"server/servertest":  "edge internal/testing/testcluster",
-	"cmd": domainAndAPI + " internal/security/access edge federation fsm cmd/tkcoord/replay server transport internal/security/ca internal/testing/faulthook " +
-		"internal/health internal/capacity internal/nodeclient internal/security/pki internal/policyset internal/ports " +
-		"server/envoy/gateway internal/security/secretfile internal/spelling",
+	"server/admission": "api/reason fsm/wire transport internal/bound internal/capacity internal/loglimit",
+	"server/catalog":   domainAndAPI + " fsm transport server/decide internal/policyset",
+	"server/internal": domainAndAPI + " fsm transport server/admission server/decide internal/security/access " +
+		"internal/capacity",
+	"server/journal":   "clock escrow fsm transport/store",
+	"server/monitor":   "policy policy/strategy",
+	"server/nodelease": domain + " api/tkcoordv1 edge edge/embedded",
+	"server/queue": domain + " api/tkcoordv1 fsm transport server/decide server/internal/rpcerr " +
+		"internal/capacity",
 
-	// Internal packages. Those that are not listed import nothing of the project.
-	"transport/callstream":                  "api/tkcoordv1 fsm transport internal/fairqueue transport/internal/gather",
-	"internal/capacity":                     "internal/loglimit",
-	"internal/security/ca":                  "internal/security/access internal/security/pki",
-	"edge/internal/hook":                    "clock escrow policy/strategy api/tkcoordv1",
-	"internal/testing/fakecluster/fakenode": domainAndAPI + " fsm transport server/decide internal/testing/fakecluster",
-	"internal/nodeclient":                   "api/reason api/tkcoordv1",
-	"server/envoy/gateway":                  "api policy policy/policyproto fsm/wire",
-	"internal/testing/faulthook":            "clock",
-	"internal/security/handshake":           "internal/security/pki",
-	"internal/health":                       "api/tkcoordv1 internal/capacity",
-	"internal/security/pki":                 "internal/security/secretfile",
-	"internal/security/preauth":             "internal/deadline internal/security/handshake",
-	"policy/timezone":                       "escrow",
-	"edge/embedded":                         "api/tkcoordv1 clock edge edge/internal/hook",
+	// The command line, and the programs that only it starts.
+	"cmd": domainAndAPI + " internal/security/access edge federation fsm cmd/tkcoord/replay server transport " +
+		"internal/security/ca internal/testing/faulthook internal/health internal/capacity internal/nodeclient internal/security/pki " +
+		"internal/policyset internal/ports internal/security/secretfile internal/spelling server/envoy/gateway",
+	"cmd/tkcoord/replay":   domain + " edge/clientip fsm server/envoy/descriptor",
+	"server/envoy/gateway": "api policy policy/policyproto fsm/wire",
 
 	// Test helpers. See also TestProductImportsNoTestHelper.
+	"server/servertest":            "edge internal/testing/testcluster",
 	"internal/testing":             "",
 	"internal/testing/catest":      "internal/security/access internal/security/ca internal/security/pki",
 	"internal/testing/fakecluster": domainAndAPI + " fsm",
+	"internal/testing/fakecluster/fakenode": domainAndAPI + " fsm transport server/decide " +
+		"internal/testing/fakecluster",
+	"internal/testing/faulthook":   "clock",
 	"internal/testing/testcluster": domainAndAPI + " edge fsm server transport internal/testing/memnet",
 
 	// Programs that use the product from the outside.
 	"examples": "edge",
-	"interop":  "edge jepsen/history jepsen/host internal/testing/debs internal/ports internal/testing/testenv",
-	"jepsen":   domainAndAPI + " internal/security/access edge federation fsm server transport internal",
+	"interop": "edge jepsen/history jepsen/host internal/testing/debs internal/ports " +
+		"internal/testing/testenv",
+	"jepsen": domainAndAPI + " internal/security/access edge federation fsm server transport internal " +
+		"edge/embedded",
 }
 
 // everywhere lists the leaf packages that every directory may import.

@@ -53,7 +53,9 @@ func importPublicPackages(t *testing.T) (public []*types.Package) {
 	files := map[string]string{}
 	imports := importer.ForCompiler(token.NewFileSet(), "gc", func(path string) (io.ReadCloser, error) { return os.Open(files[path]) })
 	const format = "{{if .GoFiles}}{{.ImportPath}}={{urlquery .Export}}{{end}}"
-	paths := slices.DeleteFunc(goList(t, "./edge/...", "./api/...", "./server/servertest"), isInternal)
+	paths := slices.DeleteFunc(goList(t, "./edge/...", "./api/...", "./server/servertest"), func(path string) bool {
+		return isInternal(path) || path == module+"/edge/embedded"
+	})
 	for _, line := range goList(t, append([]string{"-export", "-f", format}, paths...)...) {
 		path, file, _ := strings.Cut(line, "=")
 		files[path], _ = url.QueryUnescape(file)
