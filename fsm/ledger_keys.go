@@ -368,8 +368,7 @@ func (e *ledgerEngine) adoptWindow(p *policyState, k *resolvedKey, w escrow.Wind
 		b.Shorten(e.m.now)
 		cow.NoteExpiry(e.budgets, at, e.m.now)
 	}
-	switch from := e.supplyOf(p, k, b, e.m.now); {
-	case !from.live && !from.onHold && isUsed:
+	if from := e.supplyOf(p, k, b, e.m.now); !from.live && !from.onHold && isUsed {
 		from.End = min(w.End, e.m.now+escrow.MaxPeriod)
 		e.m.newKeys++
 		e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
