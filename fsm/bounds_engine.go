@@ -13,7 +13,7 @@ import (
 )
 
 // boundEngine keeps the state within Settings.MaxStateBytes, the state budget. This file counts the bytes of the records,
-// bounds_room.go divides the budget, and bounds_engine.go reports its use. docs/decisions/state-budget.md gives the reasons.
+// and reports their sum. bounds_room.go divides the budget. docs/decisions/state-budget.md gives the reasons.
 //
 // No engine counts its records itself. Each table estimates the size of a record (tableSpec.size) and says against whom the record
 // counts (tableSpec.attribution). The table reports a record when it is added or removed, and a record that has grown or shrunk

@@ -65,8 +65,8 @@ func (p *policyState) checkTakesLimit(field string, limit any) error {
 		"whose `then` names this one", p.Name)
 }
 
-// A part under a policy with policy.Policy.Then fits if its limit and its key's balance cover it together. This file has the stages
-// of a charging that test for that, and that describe the result. The cost is divided only when it is counted, by
+// A part under a policy with policy.Policy.Then fits if its limit and its key's balance cover it together. The stages below
+// test for that, and describe the result. The cost is divided only when it is counted, by
 // ledgerEngine.splitCost, so the same rule serves checks, estimates, excesses and incurred costs.
 
 // balanceToDrawOn returns, for reading, the balance that pays at now for what the limit of a key under p does not cover, or nil.

@@ -10,7 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
-// This file has the stage of a charging that finds the parts which draw on the same count.
+// This file has the stages of a charging that make one part for each count: they merge the requested parts that draw on the same count, and
+// add a part for each further window.
 
 // mergeParts sets c.parts to the requested parts of this cluster. It merges those that have the same count and the same
 // precedence. If they differ in precedence, each is tested on top of those that precede it.

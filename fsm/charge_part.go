@@ -121,13 +121,12 @@ type partDelegation struct {
 	atHome     homeFinding
 }
 
-// A homeFinding is what a key's home finds out about a part, beyond whether the part fits the key's limit.
+// A homeFinding is what a key's home finds out about a part, beyond whether the part fits the key's limit. The zero value is nothing.
 type homeFinding uint8
 
 const (
-	noHomeFinding homeFinding = iota
 	// exceedsHalf means that the home must leave the part to the root, because its half or its history has no room.
-	exceedsHalf
+	exceedsHalf homeFinding = iota + 1
 	// lacksOnlyHalf means that a home that is cut off denies the part, although the key's attempts leave room for it. See
 	// home_charge.go.
 	lacksOnlyHalf
@@ -145,26 +144,24 @@ type partOutcome struct {
 	cause denialCause
 }
 
-// A keyRoom says what becomes of a key that has no record.
+// A keyRoom says what becomes of a key that has no record. The zero value means that the key has a record already, or that the part
+// will not be counted in one.
 type keyRoom uint8
 
 const (
-	// takesNoRoom means that the key has a record already, or that the part will not be counted in one.
-	takesNoRoom keyRoom = iota
 	// getsRecord means that counting the part may create the key's record.
-	getsRecord
+	getsRecord keyRoom = iota + 1
 	// overflows means that there is no room for the key's record.
 	overflows
 )
 
 // A denialCause says whether a denial may begin a block. The values are ordered, so the cause of several limits is the highest of
-// theirs.
+// theirs. The zero value stands for an admission, or for a denial with another cause.
 type denialCause uint8
 
 const (
-	otherCause denialCause = iota
 	// limitUsedUp means that the key has used up its limit. Only this cause begins a block.
-	limitUsedUp
+	limitUsedUp denialCause = iota + 1
 	// costTooLarge means that the cost exceeds a whole limit. Unlike the reason of the decision, that stays so when an incurred
 	// cost is counted.
 	costTooLarge

@@ -14,7 +14,7 @@ import (
 //	format u8 | term uvarint | stamp uvarint | proposer u64 | count uvarint | commands | crc32c u32
 //
 // Fixed-size numbers are little endian. A command is encoded as its kind (u8), followed by its
-// required fields and its optional fields; see codec.go. Strings and lists are prefixed with
+// required fields and its optional fields, which are described below. Strings and lists are prefixed with
 // their length. Signed numbers that are never negative are encoded as uvarints.
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)

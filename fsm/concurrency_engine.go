@@ -14,7 +14,7 @@ import (
 )
 
 // concurrencyEngine enforces concurrency limits. Each policy of kind policy.Concurrency has one limit,
-// which is stored in its guard (concurrency_engine.go) and applies to each key separately if the
+// which is stored in its guard and applies to each key separately if the
 // policy sets perKey. Clients use the limit through three protocols, which all count against it:
 //
 //   - A slot is the right to have one request in flight (concurrency_slot*.go).

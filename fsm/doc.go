@@ -26,34 +26,15 @@
 // The [Machine] keeps the cluster's identity, settings and clock, the policies and the alarms, and
 // it dispatches commands. The remaining state belongs to an engine. An engine is a struct that owns
 // its tables, the state that it derives from them, and its scratch memory. Only the files with the
-// engine's prefix use its fields, and machine_engines_calls_test.go lists which engine may call which.
-//
-//	Files           What the engine keeps                                 Its rules
-//	session_*       the session of each edge and region
-//	keys_*          the records, references and pauses of single keys     policy
-//	ledger_*        the credits that are leased or spent in each window   escrow
-//	period_*        what each key used in its last two calendar windows
-//	rate_*          the state of keys under GCRA, token buckets, etc.     strategy
-//	fair_*          each tenant's share of a common budget                escrow/fair
-//	sketch_*        the usage of keys for which a policy has no room      strategy
-//	penalty_*       the blocks of keys that have exceeded their limits
-//	concurrency_*   slots, semaphore permits and the shares of edges      concurrency, concurrency/share
-//	reservation_*   estimates and permits that await their settlement
-//	idempotency_*   responses to requests with an idempotency key
-//	sequence_*      responses to the unacknowledged batches of each edge
-//	audit_*         the audit log
-//	history_*       the recent versions of the policies
-//	region_*        this cluster's parent, its regions, and its escrows   escrow/region
-//	delegation_*    the keys that this root has delegated to regions
-//	home_*          the keys that are delegated to this region
-//	bounds_*        the memory that each caller and policy holds          internal/bound
+// engine's prefix use its fields, and machine_engines_calls_test.go lists which engine may call
+// which. README.md has a table of the engines.
 //
 // Three more types have no state of their own, and combine the engines: a charging (charge_*) decides
 // one [Charge], [Keys] has the operations on single keys, and a delegator (delegation_*) moves keys
 // between the counters and their homes.
 //
-// The packages in the last column hold the arithmetic as pure functions and value types. The engines
-// store those values, decode commands, and ask for room in the state budget.
+// The arithmetic is in the packages escrow, policy/strategy and concurrency. The engines store its
+// values, decode commands, and ask for room in the state.
 //
 // Tables are copy-on-write (package internal/cow). [Machine.Freeze] therefore returns a [View] in
 // constant time, and another goroutine can write a snapshot from it while entries are applied.
@@ -61,23 +42,24 @@
 //
 // # Reading order
 //
-//  1. machine.go has the state and Apply. machine_engines.go lists the engines, their tables and their
-//     commands, and machine_tables.go says how a table is described to the machine.
-//  2. machine_command.go, machine_command.go, codec.go and machine_result.go define commands, their encoding and their
-//     results. codec.go explains how to add a field, and codec_format.go how the encoding may
+//  1. machine.go has the state and Apply. machine_engines.go lists the engines, their tables and
+//     their commands, and machine_tables.go says how a table is described to the machine.
+//  2. machine_command.go, codec.go and machine_result.go define commands, their encoding and their
+//     results. codec.go also explains how to add a field, and codec_format.go how the encoding may
 //     change between releases.
 //  3. policy_state.go and policy_change.go hold the policies. policy_keys.go ties records to them.
 //  4. The life of a lease is in ledger_exchange.go (the request of an edge), session_engine.go (its
-//     session), ledger_settle.go and ledger_source.go (the grant), ledger_recall.go,
-//     ledger_recall.go and ledger_revoke.go. ledger_shared.go lets several policies share one count.
+//     session), ledger_settle.go and ledger_source.go (the grant), ledger_recall.go and
+//     ledger_revoke.go. ledger_shared.go lets several policies share one count.
 //  5. charge.go defines the one command that decides a request directly, without a lease, and
-//     charge_stages.go decides it. charge_counter.go has the interface of the engines that
-//     count. keys_record.go declares a key's record, keys_limit.go says which limit a key has, and
+//     charge_stages.go decides it. charge_part.go has the working state of one of its parts, and
+//     charge_counter.go the interface of the engines that count.
+//     keys_record.go declares a key's record, keys_limit.go says which limit a key has, and
 //     keys_view.go describes a key. idempotency_reply.go stores a decision for a repeated request.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region
 //     engine, the delegation engine and the home engine last, because they build on the others.
-//  7. machine_expiry.go, machine_expiry.go, machine_expiry.go, machine_expiry.go, machine_view.go, snapshot*.go, recover*.go and machine_invariants.go
-//     work on the whole state.
+//  7. machine_expiry.go, machine_view.go, machine_invariants.go, snapshot*.go and recover*.go work
+//     on the whole state.
 //
 // machine_journal.go derives the lines of the journal, which is not part of the state.
 //
@@ -91,13 +73,15 @@
 //
 //  1. In NAME_engine.go, declare the engine, its records and a tableSpec for each table. Estimate
 //     the size of each record in bounds_sizes.go.
-//  2. Assign a number to each of its commands in machine_command.go, and to each record type in machine_tables.go.
-//  3. In machine_engines.go, add the engine, its tables and its commands to the lists, and call it from the
-//     functions that concern it. If it serves a [Charge], implement counter in charge_counter.go.
+//  2. Assign a number to each of its commands in machine_command.go, and to each record type in
+//     machine_tables.go.
+//  3. In machine_engines.go, add the engine, its tables and its commands to the lists, and call it
+//     from the functions that concern it. If it serves a [Charge], implement counter in
+//     charge_counter.go.
 //  4. If holders can keep its credits or slots, add a case to holdEnd in recover_hold.go, so that a
 //     recovered cluster waits for them.
-//  5. Add its prefix to machine_engines_test.go, its calls to machine_engines_calls_test.go, and a transcript to
-//     testdata.
+//  5. Add its prefix to machine_engines_test.go and README.md, its calls to
+//     machine_engines_calls_test.go, and a transcript to testdata.
 //
 // New commands and records need a new log format; see [Format].
 //

@@ -139,7 +139,7 @@ func (p *policyState) windowIsStale(b *budget, now clock.Millis) bool {
 
 // The allocator counts leased credits like spent ones. A tenant's own leases can therefore make it
 // seem to have had its share, and the leases of all tenants can make the budget seem exhausted.
-// This file recalls such leases before a request is denied.
+// The functions below recall such leases before a request is denied.
 
 // leasingTenants lists the tenants of one fair share that have had unspent leased credits in one
 // window. It is derived from the ledgers. A replica that has restored a snapshot lists fewer

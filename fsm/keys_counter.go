@@ -92,7 +92,7 @@ func collectKeys[V any](t *cow.Table[V], into keyLists) {
 	}
 }
 
-// This file extends the operations on a key to the windows of its policy; see policy_derived.go.
+// The functions below extend the operations on a key to the windows of its policy; see policy_derived.go.
 
 // recordOwnerOf returns the policy that has the key records for p: p itself, or the policy of which p is a window. It
 // returns nil if that policy is gone.

@@ -10,7 +10,8 @@ import (
 )
 
 // This file implements keyCounter for policies whose keys have ledgers of their own. It also has the
-// operations on leases that the engine of fair shares needs for the same purpose.
+// operations on leases that the engine of fair shares needs for the same purpose, and the
+// copies of a key's ledger for tools and for delegations.
 
 // A ledgerID tells the ledgers of one key apart. The zero value is no ledger.
 type ledgerID struct {

@@ -275,7 +275,7 @@ func (e *ledgerEngine) decide(p *policyState, b *budget, from *supply, cost, own
 
 // If a request can be admitted only by recalling leased credits, deciding it visits every holder of the key's ledger, and
 // under a fair share the holders of all tenants. An entry can have thousands of such requests, and a ledger very many
-// holders. This file bounds those visits for each policy and entry. A request beyond the bound starts no recall. It waits
+// holders. Those visits are bounded for each policy and entry. A request beyond the bound starts no recall. It waits
 // for the recall that is running, or is denied with the reason LEASED_ELSEWHERE. The recalls after a block, an adjustment
 // or a debt always start.
 

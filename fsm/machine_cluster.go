@@ -10,6 +10,9 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
+// This file has the state that concerns the whole cluster and belongs to no engine: its settings, its alarms, and the sign-outs from the
+// console.
+
 // Settings are cluster-wide parameters. They are part of the replicated state, because all nodes and
 // edges must use the same values. Bootstrap sets them, and SetBounds can change
 // MaxStateBytes.

@@ -243,7 +243,7 @@ func (m *Machine) onPolicyRemoved(_ string, p *policyState) {
 }
 
 // Only a log entry advances the machine's clock, so nothing expires while no entry is applied. The
-// methods in this file tell a leader without commands when an entry would have an effect.
+// methods below tell a leader without commands when an entry would have an effect.
 // Their results are lower bounds, which may differ between replicas: an entry with that stamp may
 // find nothing to do, and then moves the bound forward.
 

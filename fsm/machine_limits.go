@@ -85,7 +85,7 @@ func isPrintable(s string) bool {
 	return true
 }
 
-// This file has helpers for the commands that serve the ThrottleKit contract. Unlike an Exchange,
+// The helpers below check and encode the commands of the ThrottleKit contract. Unlike an Exchange,
 // those commands have no sequence numbers: each one is executed as often as it appears in the log,
 // unless it is wrapped in an Idempotent or a Sequenced.
 

@@ -11,7 +11,7 @@ import (
 // Each window of a policy (policy.Windows) is counted under a derived policy, which has its own
 // policyState, so that the engines need not know about windows. Derived policies are added, changed and
 // deleted only together with their policy, and Machine.Policies does not list them. No request may
-// name a derived policy. charge_part.go decides the requests.
+// name a derived policy. charge_merge.go decides the requests.
 //
 // A region also derives a policy from the fallback of each inherited policy. That policy is the region's own, and not inherited.
 // region_fallback.go decides its requests.

@@ -14,8 +14,8 @@ const MaxCost = 1<<53 - 1
 // doubles. Here they are truncated towards zero and clamped to the range of int64.
 //
 // A new field must be converted wherever a decision changes its form: in the stored responses of package fsm, in the message
-// throttlekit.v1.Decision and fsm/wire, in server/httpapi/jsonv1, in edge.Decision, and back from that in server/nodelease and the CLI. Each
-// of those packages has a test named DropsNoField that fails until it is. The zero Decision stands for "not decided here".
+// throttlekit.v1.Decision and fsm/wire, in server/httpapi/jsonv1, in edge.Decision, and back from that in server/nodelease and the CLI.
+// Each of those packages has a test named DropsNoField that fails until it is. The zero Decision stands for "not decided here".
 type Decision struct {
 	Allowed bool
 	// Reason says why the request was refused. It is ReasonNone if the policy admitted the request.

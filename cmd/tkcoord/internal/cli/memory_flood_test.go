@@ -420,5 +420,6 @@ func (f *memoryFlood) restartAll() {
 	f.await("all nodes are ready", func() bool { return !slices.ContainsFunc(f.nodes, func(n *child) bool { return !n.ready() }) })
 	res, _ := f.admins.clients["a"].Status(f.t.Context(), &tkcoordv1.StatusRequest{})
 	f.t.Logf("%d keys in %s of a budget of %s; a node took at most %s; the restart took %v", res.GetBudgets(),
-		capacity.FormatBytes(state.GetUsedBytes()), capacity.FormatBytes(state.GetBudgetBytes()), capacity.FormatBytes(f.peak), took.Round(100*time.Millisecond))
+		capacity.FormatBytes(state.GetUsedBytes()), capacity.FormatBytes(state.GetBudgetBytes()),
+		capacity.FormatBytes(f.peak), took.Round(100*time.Millisecond))
 }
