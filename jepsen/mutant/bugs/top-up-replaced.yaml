@@ -3,7 +3,8 @@ models: [jepsen/model/tree]
 edits:
   - package: fsm
     declaration: ledgerEngine.adoptWindow
-    before: case !from.live
+    before: if from := e.supplyOf
     code: |
-      case from.live && BUG:
+      if BUG && e.supplyOf(p, k, b, e.m.now).live {
           b.setCorrections(corrections{b.debt(), escrow.Adjustments{Forgiven: b.adjustments().Forgiven}})
+      }
