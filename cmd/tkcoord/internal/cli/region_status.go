@@ -25,9 +25,9 @@ DELEGATED is the number of keys of which a region is the home. LOCAL is the
 share of its requests under the root's policies that the region has decided
 itself in the last minute, without those that edges decide from their leases.
 
-POLICY WITHOUT A FALLBACK lists those of the root's policies under which a region
-that is cut off from its parent serves only the keys of which it is the home, and
-the requests that its remaining credits cover.
+POLICY WITHOUT A FALLBACK lists those of the root's policies under which a
+region that is cut off from its parent serves only the keys of which it is the
+home, and the requests that its remaining credits cover.
 
 In a region, CALLS says where the calls under a policy are decided: "here" from
 an escrow, at the "root", or at the key's "home" once it has one.
