@@ -50,7 +50,7 @@ func TestCostBeyondALeasedAllowanceWaits(t *testing.T) {
 	j.expectCheck("k", 250, strategy.ReasonNone, false)
 }
 
-// The holder keeps its session, and never reports its last credit, as a node does that has assigned tokens to an Envoy.
+// The holder keeps its session, and never reports its last credit.
 func TestLeasesAreAwaitedForALimitedTime(t *testing.T) {
 	j, window := newLeasedJournal(t)
 	j.expectCheck("k", 101, strategy.ReasonLeasedElsewhere, true)
