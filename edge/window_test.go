@@ -88,9 +88,9 @@ func TestDeadlines(t *testing.T) {
 	}, perWindow("p", 10_000, time.Second))
 }
 
-// TestGuardsForWiderRates checks that the edge uses the wider of its own and the cluster's clock
+// TestMarginForWiderRates checks that the edge uses the wider of its own and the cluster's clock
 // error bounds.
-func TestGuardsForWiderRates(t *testing.T) {
+func TestMarginForWiderRates(t *testing.T) {
 	for _, tt := range []struct{ own, want clock.Rates }{
 		{clock.Rates{}, clock.DefaultRates()},
 		{clock.Rates{Drift: 9000}, clock.Rates{Drift: 9000, Slew: 500}},

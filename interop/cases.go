@@ -42,7 +42,7 @@ type step struct {
 	Window  int64    `json:"window"` // of await: whose next one is waited for, in ms; else for the end of slots
 	IDs     []string `json:"ids"`    // more slots
 	Dropped bool     `json:"dropped"`
-	At      string   `json:"at"`     // "guarded": the node that wants secrets
+	At      string   `json:"at"`     // "secured": the node that wants secrets
 	Secret  string   `json:"secret"` // to show there: "", "right" or "wrong"
 	Want    *want    `json:"want,omitempty"`
 }

@@ -63,7 +63,7 @@ type job struct {
 	Client  string     `json:"client"`
 	Mode    string     `json:"mode"`
 	Targets []string   `json:"targets"` // all nodes, the one to begin with first
-	Guarded string     `json:"guarded"` // the node that wants secrets
+	Secured string     `json:"secured"` // the node that wants secrets
 	Secret  string     `json:"secret"`
 	Protos  string     `json:"protos"` // directory of the public contract's files
 	Cases   []testCase `json:"cases"`

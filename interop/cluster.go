@@ -8,19 +8,19 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host/local"
 )
 
-// secret is the Monitor secret of all nodes, and the Fleet secret of the guarded node. The other
-// nodes serve Fleet to any caller on the same machine. While the guarded node is the leader, it
+// secret is the Monitor secret of all nodes, and the Fleet secret of the secured node. The other
+// nodes serve Fleet to any caller on the same machine. While the secured node is the leader, it
 // also requires the secret in the requests that they forward.
 const secret = "open sesame"
 
-// The cluster has nodeCount nodes, and the one with the index guardedIndex is named guardedName.
+// The cluster has nodeCount nodes, and the one with the index securedIndex is named securedName.
 const (
 	nodeCount    = 3
-	guardedIndex = 2
-	guardedName  = "n3"
+	securedIndex = 2
+	securedName  = "n3"
 )
 
-// startCluster starts the nodes and makes the guarded node the leader.
+// startCluster starts the nodes and makes the secured node the leader.
 func startCluster(ctx context.Context, binary, dir string) (*local.Cluster, error) {
 	c, err := local.Start(ctx, local.Config{
 		Binary: binary, Dir: dir, Name: "interop", Nodes: nodeCount, Policies: "interop/policies.yaml", NodeSettings: secretSettings,
@@ -28,7 +28,7 @@ func startCluster(ctx context.Context, binary, dir string) (*local.Cluster, erro
 	if err != nil {
 		return nil, err
 	}
-	if err := c.Run(ctx, "operator", "member", "transfer", guardedName); err != nil {
+	if err := c.Run(ctx, "operator", "member", "transfer", securedName); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
 	return c, nil
@@ -38,7 +38,7 @@ func startCluster(ctx context.Context, binary, dir string) (*local.Cluster, erro
 // command line.
 func secretSettings(name string) (flags, env []string) {
 	fleet := ""
-	if name == guardedName {
+	if name == securedName {
 		fleet = secret
 	}
 	return nil, []string{

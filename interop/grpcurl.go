@@ -233,7 +233,7 @@ func (g *curl) do(ctx context.Context, s *step, keys, ids []string) (*reply, *fa
 	}
 	address, shown := g.s.job.Targets[g.at], g.s.job.Secret
 	if s.At != "" {
-		address = g.s.job.Guarded
+		address = g.s.job.Secured
 		shown = map[string]string{"": "", "wrong": "wrong", "right": g.s.job.Secret}[s.Secret]
 	}
 	var headers []string

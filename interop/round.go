@@ -79,7 +79,7 @@ func bounded(ctx context.Context, most time.Duration, f func(context.Context) er
 func (r *round) suite(i int, mode string, leader int, stop <-chan struct{}) (*suite, error) {
 	c := r.clients[i]
 	j := job{
-		Mode: mode, Secret: secret, Guarded: r.cluster.Nodes[guardedIndex].GRPC,
+		Mode: mode, Secret: secret, Secured: r.cluster.Nodes[securedIndex].GRPC,
 		Targets: rotate(r.cluster.Addresses(), leader+i), // so that some begin with the leader and some do not
 	}
 	return newSuite(c, r.tools, j, filepath.Join(r.dir, c.name+"-"+mode+".log"), stop)

@@ -122,41 +122,41 @@ const (
 	writeTimeout = 15 * time.Second
 )
 
-// A guardedListener puts its connections under a guard, and records those that speak the wrong protocol.
-type guardedListener struct {
+// A limitedListener puts its connections under a limiter, and records those that speak the wrong protocol.
+type limitedListener struct {
 	net.Listener
-	guard      *preauth.Guard
+	limiter    *preauth.Limiter
 	handshakes *handshake.Recorder
 }
 
-// A guardedConn is a connection of a guardedListener.
-type guardedConn struct {
+// A limitedConn is a connection of a limitedListener.
+type limitedConn struct {
 	net.Conn
-	guarded *preauth.Conn
+	limited *preauth.Conn
 }
 
-// connKey is the context key of a request's guardedConn.
+// connKey is the context key of a request's limitedConn.
 type connKey struct{}
 
 // Accept implements net.Listener.
-func (l guardedListener) Accept() (net.Conn, error) {
+func (l limitedListener) Accept() (net.Conn, error) {
 	raw, err := l.Listener.Accept()
 	if err != nil {
 		return nil, err
 	}
-	guarded := l.guard.Admit(handshake.HTTP, raw)
-	return guardedConn{l.handshakes.ExpectHTTP(handshake.HTTP, guarded), guarded}, nil
+	limited := l.limiter.Admit(handshake.HTTP, raw)
+	return limitedConn{l.handshakes.ExpectHTTP(handshake.HTTP, limited), limited}, nil
 }
 
 // serveHTTP serves until ctx ends, and then waits up to two seconds for the requests in flight.
 func serveHTTP(ctx context.Context, l net.Listener, h http.Handler, handshakes *handshake.Recorder) error {
-	l = guardedListener{l, preauth.NewGuard(preauth.PeerSlots, 1, handshakes), handshakes}
+	l = limitedListener{l, preauth.NewLimiter(preauth.PeerSlots, 1, handshakes), handshakes}
 	s := &http.Server{
 		ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: preauth.IdleTimeout, MaxHeaderBytes: maxHeaderBytes,
 		ConnContext:                  func(ctx context.Context, c net.Conn) context.Context { return context.WithValue(ctx, connKey{}, c) },
 		DisableGeneralOptionsHandler: true, // It would bypass the throttle for requests.
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			conn := r.Context().Value(connKey{}).(guardedConn).guarded
+			conn := r.Context().Value(connKey{}).(limitedConn).limited
 			defer conn.BeginRequest()()
 			if err := conn.WaitToServe(); err != nil {
 				plainText(w, http.StatusTooManyRequests, err.Error())

@@ -194,9 +194,9 @@ func TestSilentConnectionsKeepNobodyOut(t *testing.T) {
 	})
 }
 
-// A connection leaves its guard with the first token, or with its first bytes if the node needs none. A
-// connection that only checks the node's health stays under the guard, but is not closed while it is in use.
-func TestWhenConnectionsLeaveTheGuard(t *testing.T) {
+// A connection leaves the preauth.Limiter with the first token, or with its first bytes if the node needs none. A
+// connection that only checks the node's health stays under the limiter, but is not closed while it is in use.
+func TestWhenConnectionsLeaveTheLimiter(t *testing.T) {
 	t.Parallel()
 	for _, mode := range []string{"tokens", "anonymous"} {
 		synctest.Test(t, func(t *testing.T) {

@@ -73,28 +73,28 @@ func (a *Admitter) Unary(ctx context.Context, req any, info *grpc.UnaryServerInf
 // Stream is a grpc.StreamServerInterceptor.
 func (a *Admitter) Stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
 	return a.run(stream.Context(), info.FullMethod, stream.SetHeader, func(ctx context.Context) error {
-		guarded := guardedStream{stream, ctx}
-		return cmp.Or(next(srv, guarded), guarded.ended())
+		wrapped := contextStream{stream, ctx}
+		return cmp.Or(next(srv, wrapped), wrapped.ended())
 	})
 }
 
-// A guardedStream is a stream with another context, such as one that is also canceled with its slot's
+// A contextStream is a stream with another context, such as one that is also canceled with its slot's
 // context. When that context has ended, SendMsg and RecvMsg fail.
-type guardedStream struct {
+type contextStream struct {
 	grpc.ServerStream
 	ctx context.Context
 }
 
-func (s guardedStream) Context() context.Context { return s.ctx }
+func (s contextStream) Context() context.Context { return s.ctx }
 
-func (s guardedStream) SendMsg(m any) error {
+func (s contextStream) SendMsg(m any) error {
 	if err := s.ended(); err != nil {
 		return err
 	}
 	return s.ServerStream.SendMsg(m)
 }
 
-func (s guardedStream) RecvMsg(m any) error {
+func (s contextStream) RecvMsg(m any) error {
 	if err := s.ended(); err != nil {
 		return err
 	}
@@ -102,7 +102,7 @@ func (s guardedStream) RecvMsg(m any) error {
 	return cmp.Or(s.ServerStream.RecvMsg(m), s.ended())
 }
 
-func (s guardedStream) ended() error { return status.FromContextError(s.ctx.Err()).Err() }
+func (s contextStream) ended() error { return status.FromContextError(s.ctx.Err()).Err() }
 
 func (a *Admitter) run(ctx context.Context, method string, setHeader func(metadata.MD) error, handler func(context.Context) error) error {
 	req := edge.Request{Key: a.o.Key(ctx, method), Cost: a.o.Cost(ctx, method), Value: 1}

@@ -73,7 +73,7 @@ func (r *Reserver) Unary(ctx context.Context, req any, info *grpc.UnaryServerInf
 // Stream is a grpc.StreamServerInterceptor.
 func (r *Reserver) Stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
 	return r.run(stream.Context(), info.FullMethod, stream.SetHeader, func(ctx context.Context) error {
-		return next(srv, guardedStream{stream, ctx})
+		return next(srv, contextStream{stream, ctx})
 	})
 }
 

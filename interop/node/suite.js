@@ -40,11 +40,11 @@ class Driver {
         ['RateLimiter', 'Fleet', 'Monitor'].map((name) => [name, new v1[name](target, grpc.credentials.createInsecure())]),
       )
     this.any = connect('ipv4:' + job.targets.join(','))
-    this.guarded = connect('ipv4:' + job.guarded)
+    this.secured = connect('ipv4:' + job.secured)
   }
 
   close() {
-    for (const c of [...Object.values(this.any), ...Object.values(this.guarded)]) c.close()
+    for (const c of [...Object.values(this.any), ...Object.values(this.secured)]) c.close()
   }
 
   // A unary call, with the secret that a step shows, else the right one.
@@ -53,7 +53,7 @@ class Driver {
     const shown = step.at ? { '': '', wrong: 'wrong', right: this.secret }[step.secret] : this.secret
     if (shown && service === 'Fleet') metadata.set('x-fleet-secret', shown)
     if (shown && service === 'Monitor') metadata.set('authorization', 'bearer ' + shown)
-    const stub = (step.at ? this.guarded : this.any)[service]
+    const stub = (step.at ? this.secured : this.any)[service]
     return new Promise((resolve, reject) => {
       stub[method](request, metadata, { deadline: Date.now() + callTimeoutMs }, (err, reply) => (err ? reject(err) : resolve(reply)))
     })

@@ -20,7 +20,7 @@ class Driver:
     def __init__(self, kind, job):
         self.sync = kind == "sync"
         self.target = "ipv4:" + ",".join(job["targets"])
-        self.guarded = "ipv4:" + job["guarded"]
+        self.secured = "ipv4:" + job["secured"]
         self.secret = job["secret"]
         names = ("ServiceBackend", "FleetBackend", "MonitorBackend")
         self.Service, self.Fleet, self.Monitor = (getattr(throttlekit, ("" if self.sync else "Async") + n) for n in names)
@@ -92,7 +92,7 @@ class Driver:
     async def reserve(self, s):
         fleet = self.fleet
         if s.get("at"):
-            fleet = self.own(self.Fleet(self.guarded, secret=self.shown(s)))
+            fleet = self.own(self.Fleet(self.secured, secret=self.shown(s)))
         lease = await self.run(fleet.reserve, s["policy"], domain=s["key"], wants=s["wants"], axis=AXES[s.get("axis", "")])
         return {
             "reserved": {
@@ -111,7 +111,7 @@ class Driver:
     async def snapshot(self, s):
         monitor = self.monitor
         if s.get("at"):
-            monitor = self.own(self.Monitor(self.guarded, secret=self.shown(s)))
+            monitor = self.own(self.Monitor(self.secured, secret=self.shown(s)))
         snap = await self.run(monitor.get_snapshot)
         of = [p for p in snap.policies if p.name == s["policy"]]
         out = {"generated": snap.generated_at, "window": snap.window_ms, "mode": snap.mode, "raw": snap.parsed(), "policy": None}

@@ -44,7 +44,7 @@ func Replay[S fmt.Stringer](m Model[S], p Path) (*Trace, error) {
 		return nil, err
 	}
 	t := &Trace{Path: Path{Init: p.Init}}
-	t.record("initially", s.String(), guard(func() error { return m.Check(s) }))
+	t.record("initially", s.String(), catchPanic(func() error { return m.Check(s) }))
 	for i, a := range p.Actions {
 		if t.Err != nil {
 			return t, nil
@@ -53,8 +53,8 @@ func Replay[S fmt.Stringer](m Model[S], p Path) (*Trace, error) {
 			return t, fmt.Errorf("replay step %d, %s: %w", i+1, label(m, a), ErrNotEnabled)
 		}
 		t.Path.Actions = append(t.Path.Actions, a)
-		t.take(guard(func() error { return m.Apply(s, a) }), label(m, a), func() (string, error) {
-			return s.String(), guard(func() error { return m.Check(s) })
+		t.take(catchPanic(func() error { return m.Apply(s, a) }), label(m, a), func() (string, error) {
+			return s.String(), catchPanic(func() error { return m.Check(s) })
 		})
 	}
 	if t.Err == nil {

@@ -55,7 +55,7 @@ func lift[S fmt.Stringer](m Model[S], canonicalise func(S), p Path) (Path, error
 	lifted := Path{Init: p.Init}
 	for _, a := range p.Actions {
 		var want []byte // stays nil for a step that must not happen
-		if guard(func() error { return m.Apply(rep, a) }) == nil {
+		if catchPanic(func() error { return m.Apply(rep, a) }) == nil {
 			want, err = represent(m, canonicalise, rep)
 			if err != nil {
 				return p, err
@@ -94,7 +94,7 @@ func (l lifter[S]) match(from, want []byte) (Action, []byte, error) {
 		if err := l.m.Decode(l.s, from); err != nil {
 			return 0, nil, err
 		}
-		if guard(func() error { return l.m.Apply(l.s, a) }) != nil {
+		if catchPanic(func() error { return l.m.Apply(l.s, a) }) != nil {
 			if want == nil {
 				return a, nil, nil
 			}

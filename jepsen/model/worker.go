@@ -101,7 +101,7 @@ func (w *worker[S]) step(parent stateID, a Action, out *batch) error {
 	}
 	w.generated++
 	w.taken[a.Kind()]++
-	if err := guard(func() error { return w.m.Apply(w.state, a) }); err != nil {
+	if err := catchPanic(func() error { return w.m.Apply(w.state, a) }); err != nil {
 		out.flaws = append(out.flaws, violation{parent, a, err, true, true})
 		w.state = w.m.New() // Apply may have left it in pieces
 		return nil
@@ -122,7 +122,7 @@ func (w *worker[S]) submit(s S, parent stateID, a Action, out *batch) error {
 		return nil
 	}
 	c := candidate{sum: sum, parent: parent, action: a, offset: uint32(offset)}
-	if err := guard(func() error { return w.m.Check(s) }); err != nil {
+	if err := catchPanic(func() error { return w.m.Check(s) }); err != nil {
 		out.flaws = append(out.flaws, violation{parent: parent, action: a, err: err})
 		c.flaw = uint32(len(out.flaws))
 	}
@@ -165,8 +165,8 @@ type PanicError struct {
 
 func (e *PanicError) Error() string { return fmt.Sprintf("panic: %v", e.Value) }
 
-// guard calls f and turns a panic into an error.
-func guard(f func() error) (err error) {
+// catchPanic calls f and turns a panic into an error.
+func catchPanic(f func() error) (err error) {
 	defer func() {
 		if v := recover(); v != nil {
 			err = &PanicError{v, debug.Stack()}

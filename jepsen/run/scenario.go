@@ -31,7 +31,7 @@ type Scenario struct {
 	TLS      bool
 	LogStore string // the nodes' --log-store; "" for their default
 	// DriftPPM is what the cluster is formed to bear of clocks that run fast or
-	// slow. The guard grows with it: at 500 it hides errors of a millisecond.
+	// slow. The safety margin grows with it: at 500 it hides errors of a millisecond.
 	DriftPPM int64
 	// InitiatorClock is by how much the wall clock of n1, which bootstraps the cluster, is
 	// wrong until the faults begin.

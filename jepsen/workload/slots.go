@@ -38,8 +38,8 @@ func (c *caller) holdSlots(ctx context.Context) {
 }
 
 // A hold is a slot in the hands of its holder, who takes it for its own while less
-// than the guarded time to live has passed since it sent the newest request that
-// kept it.
+// than the time to live, less a safety margin, has passed since it sent the newest
+// request that kept it.
 type hold struct {
 	*caller
 	history.SlotHold

@@ -73,7 +73,7 @@ type Guard struct {
 	node    *transport.Node
 	catalog *catalog.Catalog
 	// strangers bounds the connections whose clients have not authenticated yet.
-	strangers              *preauth.Guard
+	strangers              *preauth.Limiter
 	gate                   *admission.Gate
 	pools                  Pools
 	fleetGate, monitorGate secretGate
@@ -93,7 +93,7 @@ func New(cfg Config) *Guard {
 	g := &Guard{
 		cfg: cfg, node: node, catalog: cfg.Catalog, pools: newPools(node.Bounds(), cfg.Limits),
 		// The connections of strangers take at most a quarter of the processors, or half of one.
-		strangers:   preauth.NewGuard(preauth.ClientSlots, max(1, runtime.GOMAXPROCS(0)/2), node.Handshakes()),
+		strangers:   preauth.NewLimiter(preauth.ClientSlots, max(1, runtime.GOMAXPROCS(0)/2), node.Handshakes()),
 		fleetGate:   secretGate{"fleet", reason.FleetSecretHeader, secretsOf(cfg.FleetSecrets), cfg.TrustsRemoteCallers},
 		monitorGate: secretGate{"monitor", reason.MonitorSecretHeader, secretsOf(cfg.MonitorSecrets), cfg.TrustsRemoteCallers},
 		refusals:    &refusals{observe: cfg.Refused, log: cfg.Log, all: make(map[refusedCaller]*tkcoordv1.Refusal)},

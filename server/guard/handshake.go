@@ -82,35 +82,35 @@ type connInfo struct {
 	reconnector *reconnector
 	// refusal is the status for all calls on a connection beyond its caller's part of Limits.Connections.
 	refusal error
-	// guarded is the connection below TLS and pacing.
-	guarded *preauth.Conn
+	// limited is the connection below TLS and pacing.
+	limited *preauth.Conn
 }
 
 // ServerHandshake implements credentials.TransportCredentials.
 func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	// NB: The listener must not wrap the connection, because gRPC sets TCP_USER_TIMEOUT only on a *net.TCPConn.
-	g, guarded := k.guard, k.guard.strangers.Admit(k.listener, raw)
+	g, limited := k.guard, k.guard.strangers.Admit(k.listener, raw)
 	watch := func(conn net.Conn, paced *admission.Conn, caller *incoming.Caller) net.Conn {
-		if !guarded.IsAuthenticated() {
-			conn = newGuardedHTTP2Conn(conn, guarded, k.open || g.isTrusted(caller))
+		if !limited.IsAuthenticated() {
+			conn = newStrangerHTTP2Conn(conn, limited, k.open || g.isTrusted(caller))
 		}
 		c := &drainableConn{Conn: conn, incomplete: newIncompleteRequests(g.gate.IncompleteAccount(caller.GateName()))}
 		paced.Drain = c.goAway
 		return c
 	}
-	conn, info, err := g.handshake(k.listener, guarded, g.gate.NewConn(guarded), k.TransportCredentials.ServerHandshake, watch)
+	conn, info, err := g.handshake(k.listener, limited, g.gate.NewConn(limited), k.TransportCredentials.ServerHandshake, watch)
 	if err != nil {
-		_ = guarded.Close() // gRPC closes only raw.
+		_ = limited.Close() // gRPC closes only raw.
 	}
 	return conn, info, err
 }
 
 // handshake secures a new connection, identifies its client and charges the connection to that client.
-// paced wraps guarded. secure performs the TLS handshake, if any. watch wraps the secured connection for its
+// paced wraps limited. secure performs the TLS handshake, if any. watch wraps the secured connection for its
 // protocol, and must set paced.Drain. The returned AuthInfo is a connInfo unless there is an error.
 func (g *Guard) handshake(
 	listener handshake.Listener,
-	guarded *preauth.Conn,
+	limited *preauth.Conn,
 	paced *admission.Conn,
 	secure secureFunc,
 	watch func(conn net.Conn, paced *admission.Conn, caller *incoming.Caller) net.Conn,
@@ -123,7 +123,7 @@ func (g *Guard) handshake(
 		return conn, info, err
 	}
 	conn = g.node.Handshakes().ExpectHTTP(listener, conn)
-	id := connInfo{AuthInfo: info, caller: caller, guarded: guarded, reconnector: &reconnector{conn: paced, opened: time.Now()}}
+	id := connInfo{AuthInfo: info, caller: caller, limited: limited, reconnector: &reconnector{conn: paced, opened: time.Now()}}
 	t, _ := info.(credentials.TLSInfo)
 	if len(t.State.PeerCertificates) == 0 { // Each request is then identified by its token.
 		conn, id.refusal = g.pools.admitConnection(conn, paced, caller)
@@ -144,7 +144,7 @@ func (g *Guard) handshake(
 	}
 	conn, id.refusal = g.pools.admitConnection(conn, paced, caller)
 	if g.isTrusted(caller) {
-		guarded.Authenticate()
+		limited.Authenticate()
 	}
 	conn = watch(conn, paced, caller)
 	id.conn = g.connections.add(conn, paced, paced.Drain, p, caller, g.cfg.Log)

@@ -45,12 +45,12 @@ type HTTPConn struct {
 
 // NewHTTPConn wraps a connection that the listener of the HTTP API has accepted.
 func (g *Guard) NewHTTPConn(raw net.Conn) *HTTPConn {
-	guarded := g.strangers.Admit(handshake.API, raw)
-	paced := g.gate.NewConn(guarded)
+	limited := g.strangers.Admit(handshake.API, raw)
+	paced := g.gate.NewConn(limited)
 	c := &HTTPConn{Conn: paced, paced: paced}
 	paced.Drain = func() { c.draining.Store(true) }
 	c.handshake = sync.OnceValues(func() (net.Conn, error) {
-		conn, info, err := g.handshake(handshake.API, guarded, paced, g.secureHTTP,
+		conn, info, err := g.handshake(handshake.API, limited, paced, g.secureHTTP,
 			func(conn net.Conn, _ *admission.Conn, _ *incoming.Caller) net.Conn { return conn })
 		c.info, _ = info.(connInfo)
 		return conn, err
@@ -122,12 +122,12 @@ func (g *Guard) AcceptHTTP(conn *HTTPConn, authorization string) (end func(), er
 		return func() {}, status.Errorf(codes.Unavailable, "handshake: %v", err)
 	}
 	conn.isAccepted = true
-	guarded := conn.info.guarded
-	if guarded.IsAuthenticated() || g.authenticate(&arrival{conn: conn.info, authorization: authorization}) == nil {
+	limited := conn.info.limited
+	if limited.IsAuthenticated() || g.authenticate(&arrival{conn: conn.info, authorization: authorization}) == nil {
 		return func() {}, nil
 	}
-	end = guarded.BeginRequest()
-	if guarded.WaitToServe() != nil {
+	end = limited.BeginRequest()
+	if limited.WaitToServe() != nil {
 		return end, admission.Status(admission.ErrOverloaded)
 	}
 	return end, nil

@@ -13,12 +13,12 @@ import (
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 )
 
-// The listeners for gRPC, Envoy and the HTTP API share one preauth.Guard, Guard.strangers. A connection leaves it as soon as its client
+// The listeners for gRPC, Envoy and the HTTP API share one preauth.Limiter, Guard.strangers. A connection leaves it as soon as its client
 // has shown a certificate or a token with a role, or has begun to speak to a listener that needs none. The bounds of
 // Limits and the gate then take over. Any other client, such as a health probe, remains a stranger.
 
 // isStranger reports whether the connection is still under Guard.strangers.
-func (c *connInfo) isStranger() bool { return c.guarded != nil && !c.guarded.IsAuthenticated() }
+func (c *connInfo) isStranger() bool { return c.limited != nil && !c.limited.IsAuthenticated() }
 
 // isTrusted reports whether the connection of c may leave Guard.strangers. c is identified as far as the client has made
 // that possible.
@@ -33,10 +33,10 @@ func (g *Guard) authenticate(a *arrival) (stranger *preauth.Conn) {
 		return nil
 	}
 	if c, forwardedByNode, _ := g.identify(a); forwardedByNode || g.isTrusted(c) {
-		a.conn.guarded.Authenticate()
+		a.conn.limited.Authenticate()
 		return nil
 	}
-	return a.conn.guarded
+	return a.conn.limited
 }
 
 // maxStrangerHeaders bounds the decompressed headers of a stranger's gRPC call, in bytes, so that they fit into

@@ -14,16 +14,16 @@ var (
 	errCompressed  = errors.New("the peer has sent a compressed or padded message without authenticating")
 )
 
-// A guardedHTTP2Conn reports the requests of an HTTP/2 connection to the connection's guard, until the client has
+// A strangerHTTP2Conn reports the requests of an HTTP/2 connection to the connection's preauth.Limiter, until the client has
 // authenticated. It follows the frames, because gRPC tells a server too little: gRPC answers malformed requests and
 // unknown methods by itself, and ends a call while its response still waits for flow control.
 //
 // gRPC gets the headers of one request at a time, and has passed them to Guard.Tap before it reads again. A request
 // that has not authenticated the connection waits for its turn in that next Read. A request with a valid token therefore
 // waits only for earlier requests without one on the same connection.
-type guardedHTTP2Conn struct {
+type strangerHTTP2Conn struct {
 	net.Conn
-	guarded *preauth.Conn
+	limited *preauth.Conn
 	// trusted is true if the client's preface authenticates the connection.
 	trusted bool
 	// mustWaitForTurn is true if the last Read has ended with the headers of a request. Only Read uses it.
@@ -37,7 +37,7 @@ type guardedHTTP2Conn struct {
 	in, out    frameScanner
 	hasPreface bool
 	// requests has the streams that the client has not reset, and whose response has not been written completely.
-	requests   map[uint32]*guardedRequest
+	requests   map[uint32]*strangerRequest
 	lastStream uint32
 	// retained is the sum of the requests' bytes.
 	retained int
@@ -46,26 +46,26 @@ type guardedHTTP2Conn struct {
 	largestHeaders int
 }
 
-// A guardedRequest is an open stream of a guardedHTTP2Conn.
-type guardedRequest struct {
+// A strangerRequest is an open stream of a strangerHTTP2Conn.
+type strangerRequest struct {
 	end     func()
 	bytes   int
 	message incompleteMessage
 }
 
-func newGuardedHTTP2Conn(conn net.Conn, guarded *preauth.Conn, trusted bool) *guardedHTTP2Conn {
-	return &guardedHTTP2Conn{
-		Conn: conn, guarded: guarded, trusted: trusted,
-		lock: make(chan struct{}, 1), in: newClientScanner(), requests: make(map[uint32]*guardedRequest),
+func newStrangerHTTP2Conn(conn net.Conn, limited *preauth.Conn, trusted bool) *strangerHTTP2Conn {
+	return &strangerHTTP2Conn{
+		Conn: conn, limited: limited, trusted: trusted,
+		lock: make(chan struct{}, 1), in: newClientScanner(), requests: make(map[uint32]*strangerRequest),
 	}
 }
 
 // Read implements net.Conn.
-func (c *guardedHTTP2Conn) Read(p []byte) (n int, err error) {
+func (c *strangerHTTP2Conn) Read(p []byte) (n int, err error) {
 	if c.mustWaitForTurn {
 		c.mustWaitForTurn = false
-		if err := c.guarded.WaitToServe(); err != nil {
-			c.guarded.Abort(err)
+		if err := c.limited.WaitToServe(); err != nil {
+			c.limited.Abort(err)
 			return 0, err
 		}
 	}
@@ -73,14 +73,14 @@ func (c *guardedHTTP2Conn) Read(p []byte) (n int, err error) {
 		n = copy(p, c.unread)
 	} else {
 		n, err = c.Conn.Read(p)
-		if n == 0 || c.guarded.IsAuthenticated() {
+		if n == 0 || c.limited.IsAuthenticated() {
 			return n, err
 		}
 	}
 	n, refusal := c.takeNextRequest(p[:n])
 	if refusal != nil {
 		time.Sleep(closeGrace) // A client with a wrong token must first get the status of its call, or it would suspect an outage.
-		c.guarded.Abort(refusal)
+		c.limited.Abort(refusal)
 		return 0, refusal
 	}
 	return n, err
@@ -88,7 +88,7 @@ func (c *guardedHTTP2Conn) Read(p []byte) (n int, err error) {
 
 // takeNextRequest returns how many bytes of p Read may pass to gRPC, and leaves the others in c.unread. p is the
 // beginning of c.unread unless that is empty. After an error, the connection must be closed.
-func (c *guardedHTTP2Conn) takeNextRequest(p []byte) (n int, _ error) {
+func (c *strangerHTTP2Conn) takeNextRequest(p []byte) (n int, _ error) {
 	c.lock <- struct{}{}
 	defer func() { <-c.lock }()
 	rest, err := c.scanRequests(p)
@@ -109,8 +109,8 @@ func (c *guardedHTTP2Conn) takeNextRequest(p []byte) (n int, _ error) {
 
 // scanRequests follows the client's frames up to the end of the next request's headers, and returns the remaining bytes.
 // The caller must hold c.lock.
-func (c *guardedHTTP2Conn) scanRequests(p []byte) (rest []byte, _ error) {
-	for len(p) > 0 && !c.guarded.IsAuthenticated() {
+func (c *strangerHTTP2Conn) scanRequests(p []byte) (rest []byte, _ error) {
+	for len(p) > 0 && !c.limited.IsAuthenticated() {
 		f, rest, ok := c.in.scan(p)
 		if !ok {
 			break
@@ -128,19 +128,19 @@ func (c *guardedHTTP2Conn) scanRequests(p []byte) (rest []byte, _ error) {
 }
 
 // applyClientFrame returns an error if the connection must be closed. The caller must hold c.lock.
-func (c *guardedHTTP2Conn) applyClientFrame(f framePiece) error {
+func (c *strangerHTTP2Conn) applyClientFrame(f framePiece) error {
 	switch {
 	case !c.hasPreface && f.last:
 		c.hasPreface = true
 		if c.trusted {
-			c.guarded.Authenticate()
+			c.limited.Authenticate()
 		}
-		c.guarded.BeginRequest()() // A client may connect long before its first call.
+		c.limited.BeginRequest()() // A client may connect long before its first call.
 	case f.first && f.kind == frameHeaders:
 		if f.stream <= c.lastStream {
 			return errStreamOrder
 		}
-		c.lastStream, c.requests[f.stream] = f.stream, &guardedRequest{end: c.guarded.BeginRequest()}
+		c.lastStream, c.requests[f.stream] = f.stream, &strangerRequest{end: c.limited.BeginRequest()}
 	case f.last && f.kind == frameResetStream:
 		c.endRequest(f.stream)
 	}
@@ -156,14 +156,14 @@ func (c *guardedHTTP2Conn) applyClientFrame(f framePiece) error {
 	if f.kind == frameData {
 		r.message.advance(f)
 		if r.message.compressed || r.message.opaque {
-			return errCompressed // The guard counts only the bytes on the wire.
+			return errCompressed // The limiter counts only the bytes on the wire.
 		}
 	}
 	return nil
 }
 
 // endRequest does nothing if the stream is not open. The caller must hold c.lock.
-func (c *guardedHTTP2Conn) endRequest(stream uint32) {
+func (c *strangerHTTP2Conn) endRequest(stream uint32) {
 	if r := c.requests[stream]; r != nil {
 		delete(c.requests, stream)
 		c.retained -= r.bytes
@@ -172,14 +172,14 @@ func (c *guardedHTTP2Conn) endRequest(stream uint32) {
 	}
 }
 
-// reportRetained tells the guard how many of the received bytes still take memory. The caller must hold c.lock.
-func (c *guardedHTTP2Conn) reportRetained() {
-	c.guarded.SetRetainedBytes(max(c.retained, c.largestHeaders) + len(c.unread))
+// reportRetained tells the limiter how many of the received bytes still take memory. The caller must hold c.lock.
+func (c *strangerHTTP2Conn) reportRetained() {
+	c.limited.SetRetainedBytes(max(c.retained, c.largestHeaders) + len(c.unread))
 }
 
 // Write implements net.Conn.
-func (c *guardedHTTP2Conn) Write(p []byte) (int, error) {
-	if c.guarded.IsAuthenticated() {
+func (c *strangerHTTP2Conn) Write(p []byte) (int, error) {
+	if c.limited.IsAuthenticated() {
 		return c.Conn.Write(p)
 	}
 	c.lock <- struct{}{}

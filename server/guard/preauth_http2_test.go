@@ -13,12 +13,12 @@ import (
 )
 
 // newStrangerPipe returns both ends of a connection whose client sends a preface and then frames.
-func newStrangerPipe(t *testing.T, frames string) (client net.Conn, server *guardedHTTP2Conn) {
+func newStrangerPipe(t *testing.T, frames string) (client net.Conn, server *strangerHTTP2Conn) {
 	client, raw := net.Pipe()
-	guarded := preauth.NewGuard(preauth.ClientSlots, 1, nil).Admit(handshake.GRPC, raw)
-	t.Cleanup(func() { _ = guarded.Close() })
+	limited := preauth.NewLimiter(preauth.ClientSlots, 1, nil).Admit(handshake.GRPC, raw)
+	t.Cleanup(func() { _ = limited.Close() })
 	go func() { _, _ = io.WriteString(client, strings.Repeat("P", clientPrefaceLen)+frames) }() // The server may close the connection.
-	return client, newGuardedHTTP2Conn(guarded, guarded, false)
+	return client, newStrangerHTTP2Conn(limited, limited, false)
 }
 
 func emptyHeaders(stream byte) string {
@@ -47,7 +47,7 @@ func TestStrangerWhoDoesNotReadIsNotRead(t *testing.T) {
 	})
 }
 
-// The guard would not count the headers of a stream whose first request has ended.
+// The limiter would not count the headers of a stream whose first request has ended.
 func TestStrangerCannotReuseStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		frames := emptyHeaders(1) + emptyHeaders(3)

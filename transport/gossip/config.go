@@ -134,7 +134,7 @@ func (g *Gossip) listConfig() (*memberlist.Config, error) {
 			return nil, fmt.Errorf("listen for gossip on %s: %w", g.cfg.Bind, err)
 		}
 	}
-	mc.Transport = guardTransport(mc.Transport, g.cfg.Handshakes)
+	mc.Transport = limitTransport(mc.Transport, g.cfg.Handshakes)
 	return mc, nil
 }
 

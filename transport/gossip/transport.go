@@ -35,9 +35,9 @@ func listen(mc *memberlist.Config) (memberlist.Transport, error) {
 	return t, nil
 }
 
-// A guardedTransport bounds what arrives through another transport. memberlist buffers up to 20 MB of a connection's
-// message before it checks the key. A connection carries only one message, so it never leaves its guard.
-type guardedTransport struct {
+// A limitedTransport bounds what arrives through another transport. memberlist buffers up to 20 MB of a connection's
+// message before it checks the key. A connection carries only one message, so it never leaves its limiter.
+type limitedTransport struct {
 	memberlist.Transport
 	streams chan net.Conn
 	packets chan *memberlist.Packet
@@ -49,9 +49,9 @@ type guardedTransport struct {
 	shutdown          func() error
 }
 
-// guardTransport wraps inner. handshakes may be nil.
-func guardTransport(inner memberlist.Transport, handshakes *handshake.Recorder) *guardedTransport {
-	t := &guardedTransport{
+// limitTransport wraps inner. handshakes may be nil.
+func limitTransport(inner memberlist.Transport, handshakes *handshake.Recorder) *limitedTransport {
+	t := &limitedTransport{
 		Transport: inner, streams: make(chan net.Conn), packets: make(chan *memberlist.Packet),
 		stopping: make(chan struct{}), stopped: make(chan struct{}),
 	}
@@ -61,18 +61,18 @@ func guardTransport(inner memberlist.Transport, handshakes *handshake.Recorder) 
 		defer close(t.stopped)
 		return inner.Shutdown()
 	})
-	t.work.Go(func() { t.forwardStreams(preauth.NewGuard(preauth.PeerSlots, 1, handshakes)) })
+	t.work.Go(func() { t.forwardStreams(preauth.NewLimiter(preauth.PeerSlots, 1, handshakes)) })
 	t.work.Go(t.forwardPackets)
 	return t
 }
 
-func (t *guardedTransport) forwardStreams(guard *preauth.Guard) {
+func (t *limitedTransport) forwardStreams(limiter *preauth.Limiter) {
 	for {
 		select {
 		case <-t.stopped:
 			return
 		case raw := <-t.Transport.StreamCh():
-			conn := guard.Admit(handshake.Gossip, raw)
+			conn := limiter.Admit(handshake.Gossip, raw)
 			select {
 			case t.streams <- conn:
 			case <-t.stopping:
@@ -82,7 +82,7 @@ func (t *guardedTransport) forwardStreams(guard *preauth.Guard) {
 	}
 }
 
-func (t *guardedTransport) forwardPackets() {
+func (t *limitedTransport) forwardPackets() {
 	limit := rate.NewLimiter(packetsPerSecond, packetsPerSecond)
 	for {
 		select {
@@ -99,13 +99,13 @@ func (t *guardedTransport) forwardPackets() {
 }
 
 // StreamCh implements memberlist.Transport.
-func (t *guardedTransport) StreamCh() <-chan net.Conn { return t.streams }
+func (t *limitedTransport) StreamCh() <-chan net.Conn { return t.streams }
 
 // PacketCh implements memberlist.Transport.
-func (t *guardedTransport) PacketCh() <-chan *memberlist.Packet { return t.packets }
+func (t *limitedTransport) PacketCh() <-chan *memberlist.Packet { return t.packets }
 
 // Shutdown implements memberlist.Transport. It may be called more than once.
-func (t *guardedTransport) Shutdown() error { return t.shutdown() }
+func (t *limitedTransport) Shutdown() error { return t.shutdown() }
 
 // probePorts returns the *net.OpError with which listening on the TCP or UDP port of address fails, or
 // nil. memberlist returns only the text of that error, and callers choose their advice by its type.

@@ -15,15 +15,15 @@ func TestPacketsAreBounded(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		guarded := guardTransport(inner, nil)
-		defer guarded.Shutdown()
+		limited := limitTransport(inner, nil)
+		defer limited.Shutdown()
 		read := 0
 		for end := time.Now().Add(2 * time.Second); time.Now().Before(end); time.Sleep(time.Second / (10 * packetsPerSecond)) {
 			if _, err := inner.WriteTo([]byte("x"), address); err != nil {
 				t.Fatal(err)
 			}
 			select {
-			case <-guarded.PacketCh():
+			case <-limited.PacketCh():
 				read++
 			default:
 			}

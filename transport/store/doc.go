@@ -4,7 +4,7 @@
 // raft-boltdb and Raft's snapshot files, wrapped in layers that each correct one weakness of those
 // libraries. A call from Raft passes through the layers in this order:
 //
-//	guard.go      refuses a write for which the disk has no room, without stopping the node
+//	spacecheck.go refuses a write for which the disk has no room, without stopping the node
 //	boundary.go   keeps the log consistent with the newest snapshot
 //	sizes.go      knows the size of the log in bytes
 //	raft.LogCache serves the newest entries from memory

@@ -136,11 +136,11 @@ type Store struct {
 	Sizes     *Sizes // of the entries in Log
 	Space     *Space // of the file system
 
-	file      LogFile
-	stop      *failStop
-	meter     speedMeter
-	unguarded raft.LogStore      // Log without its guardedLog
-	snapshots raft.SnapshotStore // Disk.Snapshots
+	file         LogFile
+	stop         *failStop
+	meter        speedMeter
+	uncheckedLog raft.LogStore      // Log without its spaceCheckedLog
+	snapshots    raft.SnapshotStore // Disk.Snapshots
 
 	watermark, syncs func() uint64 // see Disk; may be nil
 }
@@ -189,9 +189,9 @@ func (s *Store) assemble(c Config, snaps raft.SnapshotStore) error {
 	if err != nil {
 		return err
 	}
-	s.unguarded, snaps, err = newBoundary(sizedLog{cached, s.Sizes}, snaps, func(err error) { _ = s.stop.fail("boundary", err) })
-	s.Log = &guardedLog{LogStore: s.unguarded, space: s.Space}
-	s.Stable, s.Snapshots = guardedStable{s.stop, s.Space}, guardedSnapshots{snaps, s.Space}
+	s.uncheckedLog, snaps, err = newBoundary(sizedLog{cached, s.Sizes}, snaps, func(err error) { _ = s.stop.fail("boundary", err) })
+	s.Log = &spaceCheckedLog{LogStore: s.uncheckedLog, space: s.Space}
+	s.Stable, s.Snapshots = spaceCheckedStable{s.stop, s.Space}, spaceCheckedSnapshots{snaps, s.Space}
 	return err
 }
 

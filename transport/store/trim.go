@@ -9,14 +9,14 @@ import (
 // Trim deletes the start of the log, up to and including the entry at index, which a snapshot must
 // cover. It fails with ErrNoSpace if the disk has no room even to record the deletion.
 func (s *Store) Trim(index uint64) error {
-	first, err := s.unguarded.FirstIndex()
+	first, err := s.uncheckedLog.FirstIndex()
 	if err != nil || first == 0 || first > index {
 		return err
 	}
 	if err := s.Space.claimMetadata(); err != nil {
 		return err
 	}
-	return s.unguarded.DeleteRange(first, index)
+	return s.uncheckedLog.DeleteRange(first, index)
 }
 
 // RemoveSnapshotsBefore deletes the snapshots that end before the entry at index, although

@@ -27,9 +27,9 @@ import (
 //
 // Addresses for Dial have the form id@host:port. Transport constructs them.
 type Layer struct {
-	cfg   Config
-	addr  net.Addr
-	guard *preauth.Guard // bounds the inbound connections until they are established
+	cfg     Config
+	addr    net.Addr
+	limiter *preauth.Limiter // bounds the inbound connections until they are established
 
 	ready      chan net.Conn // established connections, for Accept
 	failed     chan error    // errors of the listener, for Accept
@@ -56,7 +56,7 @@ func NewLayer(c Config) (*Layer, error) {
 	s := &Layer{
 		cfg:        c,
 		addr:       c.Listener.Addr(),
-		guard:      preauth.NewGuard(preauth.PeerSlots, 1, c.Handshakes),
+		limiter:    preauth.NewLimiter(preauth.PeerSlots, 1, c.Handshakes),
 		ready:      make(chan net.Conn),
 		failed:     make(chan error),
 		done:       make(chan struct{}),
@@ -245,11 +245,11 @@ func (s *Layer) handleInbound(raw net.Conn) {
 	if tcp, ok := raw.(*net.TCPConn); ok {
 		_ = tcp.SetKeepAliveConfig(keepAlive)
 	}
-	guarded := s.guard.Admit(handshake.Raft, raw)
-	watched := s.cfg.Handshakes.Watch(handshake.Raft, guarded)
+	limited := s.limiter.Admit(handshake.Raft, raw)
+	watched := s.cfg.Handshakes.Watch(handshake.Raft, limited)
 	c, theirs, err := s.handshake(watched, "", purposeRaft)
 	if err == nil {
-		guarded.Authenticate()
+		limited.Authenticate()
 	}
 	if theirs.authentic && s.cfg.OnHandshake != nil {
 		// NB: call this before Raft gets the connection, so that a new leader's address is known by

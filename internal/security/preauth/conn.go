@@ -45,7 +45,7 @@ var (
 	errTooLarge = fmt.Errorf("the peer has sent more than %d bytes without authenticating", MaxBytes)
 )
 
-// A Conn is a connection under a Guard. Until it is authenticated, each Read waits for a turn of a
+// A Conn is a connection under a Limiter. Until it is authenticated, each Read waits for a turn of a
 // Throttle before it returns data.
 //
 // Until the first request, one goroutine serves the connection. The turn then lasts until the next call of a method that
@@ -53,10 +53,10 @@ var (
 // handshake. Afterwards, servers work in several goroutines and stop reading when they like, so the time between two calls
 // means nothing. A turn then ends at once, and its cost follows from the number of bytes.
 //
-// Reads and writes of a connection that the guard has closed fail with net.ErrClosed.
+// Reads and writes of a connection that the limiter has closed fail with net.ErrClosed.
 type Conn struct {
 	net.Conn
-	guard    *Guard
+	limiter  *Limiter
 	listener handshake.Listener
 	prefix   netip.Prefix
 
@@ -65,8 +65,8 @@ type Conn struct {
 	closed        chan struct{}
 	closing       sync.Once
 
-	// The guard's mutex guards the fields below.
-	source *source // nil once the connection has left the guard
+	// The limiter's mutex guards the fields below.
+	source *source // nil once the connection has left the limiter
 	// list is the source's list that holds the connection, place is its element there, and since is when it was last moved.
 	list     *list.List
 	place    *list.Element
@@ -79,10 +79,10 @@ type Conn struct {
 	hasRequested bool
 }
 
-// Authenticate releases the connection from all bounds of its guard. The server must bound it from then on.
+// Authenticate releases the connection from all bounds of its limiter. The server must bound it from then on.
 // Further calls do nothing.
 func (c *Conn) Authenticate() {
-	if !c.authenticated.Load() && c.leaveGuard() {
+	if !c.authenticated.Load() && c.leaveLimiter() {
 		c.authenticated.Store(true)
 		c.endTurn()
 	}
@@ -95,18 +95,18 @@ func (c *Conn) IsAuthenticated() bool { return c.authenticated.Load() }
 // probe. The connection has no timeout while a request is open. BeginRequest does not block. Call end exactly once,
 // when the server holds nothing for the request any more.
 func (c *Conn) BeginRequest() (end func()) {
-	g := c.guard
-	if !c.lockIfGuarded() {
+	l := c.limiter
+	if !c.lockIfLimited() {
 		return func() {}
 	}
 	c.requests++
 	c.hasRequested = true
 	c.expiry.Stop()
-	g.moveToBack(c, &c.source.served)
-	g.settleAndUnlock(c)
+	l.moveToBack(c, &c.source.served)
+	l.settleAndUnlock(c)
 	c.endTurn() // NB: This must follow the change of hasRequested, which a concurrent Read checks after it has stored its turn.
 	return func() {
-		if !c.lockIfGuarded() {
+		if !c.lockIfLimited() {
 			return
 		}
 		c.requests--
@@ -114,16 +114,16 @@ func (c *Conn) BeginRequest() (end func()) {
 			c.received = 0
 			c.expiry.Reset(IdleTimeout)
 		}
-		g.settleAndUnlock(c)
+		l.settleAndUnlock(c)
 	}
 }
 
 // SetRetainedBytes reports that the server still holds only this many of the bytes that it has received. It is for protocols
 // whose connections may always have an open request.
 func (c *Conn) SetRetainedBytes(retained int) {
-	if c.lockIfGuarded() {
+	if c.lockIfLimited() {
 		c.received = retained
-		c.guard.settleAndUnlock(c)
+		c.limiter.settleAndUnlock(c)
 	}
 }
 
@@ -133,7 +133,7 @@ func (c *Conn) WaitToServe() error {
 	if c.authenticated.Load() {
 		return nil
 	}
-	t, err := c.guard.requests.begin(c.closed, c.prefix, 0, false)
+	t, err := c.limiter.requests.begin(c.closed, c.prefix, 0, false)
 	t.end()
 	if c.isClosed() {
 		return net.ErrClosed
@@ -141,14 +141,15 @@ func (c *Conn) WaitToServe() error {
 	return err
 }
 
-// lockIfGuarded locks the guard's mutex and returns true, unless the connection has left the guard.
-func (c *Conn) lockIfGuarded() bool {
+// lockIfLimited locks the limiter's mutex and returns true, unless the connection has left the
+// limiter.
+func (c *Conn) lockIfLimited() bool {
 	if c.authenticated.Load() {
 		return false
 	}
-	c.guard.mu.Lock()
+	c.limiter.mu.Lock()
 	if c.source == nil {
-		c.guard.mu.Unlock()
+		c.limiter.mu.Unlock()
 		return false
 	}
 	return true
@@ -172,8 +173,8 @@ func (c *Conn) Read(p []byte) (int, error) {
 
 // awaitTurn accounts for n received bytes, and blocks until they may be processed or the connection is closed.
 func (c *Conn) awaitTurn(n int) {
-	g := c.guard
-	if !c.lockIfGuarded() {
+	l := c.limiter
+	if !c.lockIfLimited() {
 		return
 	}
 	c.reads++
@@ -182,23 +183,23 @@ func (c *Conn) awaitTurn(n int) {
 	if c.hasRequested {
 		first, cost = false, time.Duration(n)*byteCost
 	}
-	g.mu.Unlock()
-	t, err := g.reads.begin(c.closed, c.prefix, cost, first)
+	l.mu.Unlock()
+	t, err := l.reads.begin(c.closed, c.prefix, cost, first)
 	if err != nil {
 		c.Abort(err)
 		return
 	}
 	c.turn.Store(t)
-	if !c.lockIfGuarded() {
+	if !c.lockIfLimited() {
 		c.endTurn()
 		return
 	}
 	if c.list == &c.source.unserved {
-		g.moveToBack(c, &c.source.served)
+		l.moveToBack(c, &c.source.served)
 	}
 	c.received += n // NB: A call of SetRetainedBytes during the wait would have dropped these bytes.
 	received, hasRequested := c.received, c.hasRequested
-	g.settleAndUnlock(c)
+	l.settleAndUnlock(c)
 	if received > MaxBytes {
 		c.Abort(errTooLarge)
 	} else if hasRequested {
@@ -224,7 +225,7 @@ func (c *Conn) Write(p []byte) (int, error) {
 
 // Close implements net.Conn.
 func (c *Conn) Close() error {
-	c.leaveGuard()
+	c.leaveLimiter()
 	c.closing.Do(func() { close(c.closed) })
 	c.endTurn()
 	return c.Conn.Close()
@@ -239,16 +240,16 @@ func (c *Conn) isClosed() bool {
 	}
 }
 
-// leaveGuard reports whether the connection was still under its guard.
-func (c *Conn) leaveGuard() bool {
-	c.guard.mu.Lock()
-	defer c.guard.mu.Unlock()
-	return c.guard.remove(c)
+// leaveLimiter reports whether the connection was still under its limiter.
+func (c *Conn) leaveLimiter() bool {
+	c.limiter.mu.Lock()
+	defer c.limiter.mu.Unlock()
+	return c.limiter.remove(c)
 }
 
-// Abort closes the connection because it has exceeded a bound, unless it has left its guard.
+// Abort closes the connection because it has exceeded a bound, unless it has left its limiter.
 func (c *Conn) Abort(why error) {
-	if c.leaveGuard() {
+	if c.leaveLimiter() {
 		c.closeFor(why)
 	}
 }
@@ -257,7 +258,7 @@ func (c *Conn) Abort(why error) {
 // browsers leave connections unused.
 func (c *Conn) closeFor(why error) {
 	_ = c.Close() // The server learns of it when it next uses the connection.
-	if r := c.guard.recorder; r != nil && !errors.Is(why, errTimeout) {
+	if r := c.limiter.recorder; r != nil && !errors.Is(why, errTimeout) {
 		r.Record(handshake.Failure{Listener: c.listener, Cause: handshake.OverLimit, Address: c.RemoteAddr().String(), Detail: why.Error()})
 	}
 }

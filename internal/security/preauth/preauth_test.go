@@ -17,7 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/security/handshake"
 )
 
-// A peer is a connection under a guard, with the end of its client.
+// A peer is a connection under a limiter, with the end of its client.
 type peer struct {
 	*Conn
 	client net.Conn
@@ -30,10 +30,10 @@ type addressedConn struct {
 
 func (c addressedConn) RemoteAddr() net.Addr { return c.remote }
 
-func connect(g *Guard, ip string) peer {
+func connect(l *Limiter, ip string) peer {
 	client, server := net.Pipe()
 	remote := net.TCPAddrFromAddrPort(netip.AddrPortFrom(netip.MustParseAddr(ip), 1))
-	return peer{g.Admit(handshake.GRPC, addressedConn{server, remote}), client}
+	return peer{l.Admit(handshake.GRPC, addressedConn{server, remote}), client}
 }
 
 // receive lets the client send n bytes, and reads them. The connection then has a turn.
@@ -66,10 +66,10 @@ func TestEviction(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			recorder := handshake.NewRecorder(slog.New(slog.DiscardHandler))
-			g := NewGuard(3, 1, recorder)
+			l := NewLimiter(3, 1, recorder)
 			var peers []peer
 			for _, ip := range c.addresses {
-				peers = append(peers, connect(g, ip))
+				peers = append(peers, connect(l, ip))
 			}
 			if got := closedOf(peers); !slices.Equal(got, c.want) {
 				t.Errorf("%s: closed %v, want %v", name, got, c.want)
@@ -78,8 +78,8 @@ func TestEviction(t *testing.T) {
 			if got := recorder.Count(handshake.GRPC, handshake.OverLimit); got != int64(len(c.want)) {
 				t.Errorf("%s: recorded %d connections, want %d", name, got, len(c.want))
 			}
-			if len(closedOf(peers)) != len(peers) || g.slots != 0 || len(g.sources)+len(g.largest) != 0 {
-				t.Errorf("%s: after the timeout, the guard has %d slots and %d addresses", name, g.slots, len(g.sources))
+			if len(closedOf(peers)) != len(peers) || l.slots != 0 || len(l.sources)+len(l.largest) != 0 {
+				t.Errorf("%s: after the timeout, the limiter has %d slots and %d addresses", name, l.slots, len(l.sources))
 			}
 		})
 	}
@@ -88,14 +88,14 @@ func TestEviction(t *testing.T) {
 // A crowd behind one address does not displace the handshakes in progress, until they have taken too long.
 func TestGracePeriod(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := NewGuard(2, 2, nil)
-		peers := []peer{connect(g, "10.0.0.1"), connect(g, "10.0.0.1")}
+		l := NewLimiter(2, 2, nil)
+		peers := []peer{connect(l, "10.0.0.1"), connect(l, "10.0.0.1")}
 		if err := errors.Join(peers[0].receive(1), peers[1].receive(1)); err != nil {
 			t.Fatal(err)
 		}
-		peers = append(peers, connect(g, "10.0.0.1"))
+		peers = append(peers, connect(l, "10.0.0.1"))
 		time.Sleep(gracePeriod)
-		peers = append(peers, connect(g, "10.0.0.1"))
+		peers = append(peers, connect(l, "10.0.0.1"))
 		if got := closedOf(peers); !slices.Equal(got, []int{0, 2}) {
 			t.Errorf("closed %v, want the third connection and then the first", got)
 		}
@@ -104,22 +104,22 @@ func TestGracePeriod(t *testing.T) {
 
 func TestBytesAndRequestsTakeSlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := NewGuard(PeerSlots, 1, nil)
-		handshaking := connect(g, "10.0.0.1")
+		l := NewLimiter(PeerSlots, 1, nil)
+		handshaking := connect(l, "10.0.0.1")
 		if err := handshaking.receive(4 * bytesPerSlot); err != nil {
 			t.Fatal(err)
 		}
 		var large []peer
 		for range 2 * PeerSlots * bytesPerSlot / MaxBytes {
-			large = append(large, connect(g, "10.0.0.2"))
+			large = append(large, connect(l, "10.0.0.2"))
 			if err := large[len(large)-1].receive(MaxBytes); err != nil {
 				t.Fatal(err)
 			}
 		}
 		if closed := len(closedOf(large)); closed <= len(large)/2 {
-			t.Errorf("closed %d of %d connections, which have twice the bytes that the guard has room for", closed, len(large))
+			t.Errorf("closed %d of %d connections, which have twice the bytes that the limiter has room for", closed, len(large))
 		}
-		calling := connect(g, "10.0.0.3")
+		calling := connect(l, "10.0.0.3")
 		for range PeerSlots {
 			calling.BeginRequest()
 		}
@@ -130,9 +130,9 @@ func TestBytesAndRequestsTakeSlots(t *testing.T) {
 		// A handshake is larger than a silent connection, but is not evicted before older ones.
 		handshaking.Close()
 		for i := range PeerSlots {
-			connect(g, fmt.Sprint("10.1.", i/256, ".", i%256))
+			connect(l, fmt.Sprint("10.1.", i/256, ".", i%256))
 		}
-		if err := connect(g, "10.0.0.1").receive(4 * bytesPerSlot); err != nil {
+		if err := connect(l, "10.0.0.1").receive(4 * bytesPerSlot); err != nil {
 			t.Errorf("a handshake beside the silent connections of many addresses: %v", err)
 		}
 	})
@@ -142,16 +142,16 @@ func TestBytesAndRequestsTakeSlots(t *testing.T) {
 func TestLargeConnectionsAreEvictedBeforeSeveralSmallOnes(t *testing.T) {
 	for _, kib := range []int{7, 15, 30, 100} {
 		synctest.Test(t, func(t *testing.T) {
-			g := NewGuard(PeerSlots, 1, nil)
+			l := NewLimiter(PeerSlots, 1, nil)
 			attack := func(network string, addresses int) {
 				for i := range addresses {
-					p := connect(g, fmt.Sprint(network, i))
-					_ = p.receive(kib << 10) // The guard may close the connection.
+					p := connect(l, fmt.Sprint(network, i))
+					_ = p.receive(kib << 10) // The limiter may close the connection.
 					p.endTurn()
 				}
 			}
 			attack("10.0.1.", PeerSlots/kib)
-			peers := []peer{connect(g, "10.0.0.1"), connect(g, "10.0.0.1"), connect(g, "10.0.0.1")}
+			peers := []peer{connect(l, "10.0.0.1"), connect(l, "10.0.0.1"), connect(l, "10.0.0.1")}
 			for _, p := range peers {
 				_ = p.receive(4 << 10) // The test checks below whether the connection is open.
 			}
@@ -165,8 +165,8 @@ func TestLargeConnectionsAreEvictedBeforeSeveralSmallOnes(t *testing.T) {
 
 func TestBoundsOfOneConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := NewGuard(ClientSlots, 1, nil)
-		large, probe, watch, caller := connect(g, "10.0.0.1"), connect(g, "10.0.0.1"), connect(g, "10.0.0.1"), connect(g, "10.0.0.1")
+		l := NewLimiter(ClientSlots, 1, nil)
+		large, probe, watch, caller := connect(l, "10.0.0.1"), connect(l, "10.0.0.1"), connect(l, "10.0.0.1"), connect(l, "10.0.0.1")
 		caller.Authenticate()
 		watch.BeginRequest()
 		for _, p := range []peer{large, probe, watch, caller} {
@@ -186,8 +186,8 @@ func TestBoundsOfOneConnection(t *testing.T) {
 			t.Error("the connection of a probe was closed before IdleTimeout")
 		}
 		time.Sleep(2 * time.Second)
-		if got := closedOf([]peer{probe, caller}); !slices.Equal(got, []int{0}) || g.slots != 0 {
-			t.Errorf("after IdleTimeout, %v are closed and %d slots are taken; want only the probe closed", got, g.slots)
+		if got := closedOf([]peer{probe, caller}); !slices.Equal(got, []int{0}) || l.slots != 0 {
+			t.Errorf("after IdleTimeout, %v are closed and %d slots are taken; want only the probe closed", got, l.slots)
 		}
 	})
 }
@@ -196,8 +196,8 @@ func TestBoundsOfOneConnection(t *testing.T) {
 const handshakeStep = 5 * time.Millisecond
 
 // shakeHands connects from ip, and works on two messages. It adds the time of that work to spent.
-func shakeHands(g *Guard, ip string, spent *atomic.Int64) error {
-	p := connect(g, ip)
+func shakeHands(l *Limiter, ip string, spent *atomic.Int64) error {
+	p := connect(l, ip)
 	defer p.Close()
 	for range 2 {
 		if err := p.receive(100); err != nil {
@@ -214,20 +214,20 @@ func shakeHands(g *Guard, ip string, spent *atomic.Int64) error {
 func TestFloodOfHandshakes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const length = 20 * time.Second
-		g, begin := NewGuard(ClientSlots, 1, nil), time.Now()
+		l, begin := NewLimiter(ClientSlots, 1, nil), time.Now()
 		var flood sync.WaitGroup
 		var spent, completed atomic.Int64
 		for range 500 {
 			flood.Go(func() {
 				for time.Since(begin) < length {
-					if shakeHands(g, "10.0.0.1", &spent) == nil {
+					if shakeHands(l, "10.0.0.1", &spent) == nil {
 						completed.Add(1)
 					}
 				}
 			})
 		}
 		time.Sleep(length / 2)
-		if err := shakeHands(g, "10.0.0.2", new(atomic.Int64)); err != nil || time.Since(begin) > length/2+10*handshakeStep {
+		if err := shakeHands(l, "10.0.0.2", new(atomic.Int64)); err != nil || time.Since(begin) > length/2+10*handshakeStep {
 			t.Errorf("the handshake of another address took %v: %v", time.Since(begin)-length/2, err)
 		}
 		flood.Wait()
@@ -240,8 +240,8 @@ func TestFloodOfHandshakes(t *testing.T) {
 		}
 		time.Sleep(time.Second) // The throttle forgets an address when its last turn has been paid for.
 		synctest.Wait()
-		if len(g.reads.queues) != 0 || g.reads.running != 0 {
-			t.Errorf("%d queues and %d turns are left", len(g.reads.queues), g.reads.running)
+		if len(l.reads.queues) != 0 || l.reads.running != 0 {
+			t.Errorf("%d queues and %d turns are left", len(l.reads.queues), l.reads.running)
 		}
 	})
 }
@@ -250,13 +250,13 @@ func TestFloodOfHandshakes(t *testing.T) {
 func TestCostlyTurnsAreChargedToTheirAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const length, attackers = 20 * time.Second, 5
-		g, begin := NewGuard(ClientSlots, 1, nil), time.Now()
+		l, begin := NewLimiter(ClientSlots, 1, nil), time.Now()
 		var all sync.WaitGroup
 		var crowd atomic.Int64
 		for i := range attackers {
 			all.Go(func() {
 				for time.Since(begin) < length {
-					p := connect(g, fmt.Sprint("10.0.1.", i))
+					p := connect(l, fmt.Sprint("10.0.1.", i))
 					if p.receive(1) == nil {
 						time.Sleep(maxTurn)
 					}
@@ -267,7 +267,7 @@ func TestCostlyTurnsAreChargedToTheirAddress(t *testing.T) {
 		for range 10 {
 			all.Go(func() {
 				for time.Since(begin) < length {
-					_ = shakeHands(g, "10.0.0.1", &crowd) // The time spent shows failures.
+					_ = shakeHands(l, "10.0.0.1", &crowd) // The time spent shows failures.
 				}
 			})
 		}
@@ -280,8 +280,8 @@ func TestCostlyTurnsAreChargedToTheirAddress(t *testing.T) {
 
 func TestBlockedTurnEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, begin := NewGuard(ClientSlots, 1, nil), time.Now()
-		err := errors.Join(connect(g, "10.0.0.1").receive(1), connect(g, "10.0.0.2").receive(1))
+		l, begin := NewLimiter(ClientSlots, 1, nil), time.Now()
+		err := errors.Join(connect(l, "10.0.0.1").receive(1), connect(l, "10.0.0.2").receive(1))
 		if err != nil || time.Since(begin) != maxTurn {
 			t.Errorf("the second turn began after %v: %v", time.Since(begin), err)
 		}
@@ -291,7 +291,7 @@ func TestBlockedTurnEnds(t *testing.T) {
 // After the first request, a read holds no turn, and its cost follows from its size.
 func TestBytesAreThrottledAfterFirstRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p, begin := connect(NewGuard(ClientSlots, 1, nil), "10.0.0.1"), time.Now()
+		p, begin := connect(NewLimiter(ClientSlots, 1, nil), "10.0.0.1"), time.Now()
 		const rounds = 32
 		for range rounds {
 			p.BeginRequest()()
@@ -307,7 +307,7 @@ func TestBytesAreThrottledAfterFirstRequest(t *testing.T) {
 
 func TestRequestsAreThrottled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p, served := connect(NewGuard(ClientSlots, 1, nil), "10.0.0.1"), 0
+		p, served := connect(NewLimiter(ClientSlots, 1, nil), "10.0.0.1"), 0
 		for begin := time.Now(); time.Since(begin) < time.Second && served < 10_000; served++ {
 			if err := p.WaitToServe(); err != nil {
 				t.Fatal(err)

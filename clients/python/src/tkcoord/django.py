@@ -148,7 +148,7 @@ class RefusalMiddleware:
         response.streaming_content = _BodyFromThread(limits, body) if is_asgi else body
 
 
-def _guard_unread_body(limits: ResponseScope) -> Callable[[], None]:
+def _expire_unread_body(limits: ResponseScope) -> Callable[[], None]:
     """Ends the holds of a body that nobody reads, unless the returned function is called.
 
     Django does not close a response if its user disconnects while it passes other middleware.
@@ -165,7 +165,7 @@ class _BodyFromThread:
 
     def __init__(self, limits: ResponseScope, body: BlockingBody) -> None:
         self._body, self.close = body, body.close
-        self._note_read = _guard_unread_body(limits)
+        self._note_read = _expire_unread_body(limits)
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         self._note_read()
@@ -182,7 +182,7 @@ class _AsyncBody:
 
     def __init__(self, limits: ResponseScope, chunks: AsyncIterator[bytes]) -> None:
         self._limits, self._chunks = limits, chunks
-        self._note_read = _guard_unread_body(limits)
+        self._note_read = _expire_unread_body(limits)
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         self._note_read()

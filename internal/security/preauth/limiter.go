@@ -13,7 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/security/handshake"
 )
 
-// A guard measures memory in slots. A connection takes one slot, one more for each open request, and one
+// A limiter measures memory in slots. A connection takes one slot, one more for each open request, and one
 // more for each bytesPerSlot bytes that it has received. A slot stands for some tens of KB, which is what
 // the buffers of a connection take, and what a parser can make of bytesPerSlot bytes.
 const (
@@ -32,8 +32,8 @@ const (
 // has no unserved connection. Without it, a crowd of clients behind one address would displace each other's handshakes.
 const gracePeriod = time.Second
 
-// A Guard bounds the unauthenticated connections of one or more listeners. It is safe for concurrent use.
-type Guard struct {
+// A Limiter bounds the unauthenticated connections of one or more listeners. It is safe for concurrent use.
+type Limiter struct {
 	limit int // in slots
 	// Reads and requests have separate throttles, so that no flood of requests delays a handshake.
 	reads, requests *Throttle
@@ -47,29 +47,29 @@ type Guard struct {
 	sequence uint64
 }
 
-// NewGuard returns a guard with a number of slots, whose connections keep at most a number of processors busy for
+// NewLimiter returns a limiter with a number of slots, whose connections keep at most a number of processors busy for
 // half of the time. It reports the connections that it closes for lack of capacity to recorder, which may be nil.
-func NewGuard(slots, processors int, recorder *handshake.Recorder) *Guard {
-	return &Guard{
+func NewLimiter(slots, processors int, recorder *handshake.Recorder) *Limiter {
+	return &Limiter{
 		limit: slots, recorder: recorder, sources: make(map[netip.Prefix]*source),
 		reads: NewThrottle(processors, minReadCost), requests: NewThrottle(processors, minRequestCost),
 	}
 }
 
-// Admit puts a connection that listener has just accepted under the guard. It does not block. At the bound it
+// Admit puts a connection that listener has just accepted under the limiter. It does not block. At the bound it
 // closes other connections, or the new one if all others of its address are within their gracePeriod.
-func (g *Guard) Admit(listener handshake.Listener, raw net.Conn) *Conn {
-	c := &Conn{Conn: raw, guard: g, listener: listener, prefix: prefixOf(raw.RemoteAddr().String()), closed: make(chan struct{})}
-	g.mu.Lock()
-	s := g.sources[c.prefix]
+func (l *Limiter) Admit(listener handshake.Listener, raw net.Conn) *Conn {
+	c := &Conn{Conn: raw, limiter: l, listener: listener, prefix: prefixOf(raw.RemoteAddr().String()), closed: make(chan struct{})}
+	l.mu.Lock()
+	s := l.sources[c.prefix]
 	if s == nil {
 		s = &source{index: -1}
-		g.sources[c.prefix] = s
+		l.sources[c.prefix] = s
 	}
 	c.source = s
-	g.moveToBack(c, &s.unserved)
+	l.moveToBack(c, &s.unserved)
 	c.expiry = time.AfterFunc(Timeout, func() { c.Abort(errTimeout) })
-	g.settleAndUnlock(c)
+	l.settleAndUnlock(c)
 	return c
 }
 
@@ -82,58 +82,59 @@ func prefixOf(hostport string) netip.Prefix {
 	return prefix
 }
 
-// moveToBack makes c the newest connection in one of the lists of its source. The caller must hold g.mu.
-func (g *Guard) moveToBack(c *Conn, to *list.List) {
+// moveToBack makes c the newest connection in one of the lists of its source. The caller must hold l.mu.
+func (l *Limiter) moveToBack(c *Conn, to *list.List) {
 	if c.list != nil {
 		c.list.Remove(c.place)
 	}
-	g.sequence++
-	c.list, c.place, c.sequence, c.since = to, to.PushBack(c), g.sequence, time.Now()
+	l.sequence++
+	c.list, c.place, c.sequence, c.since = to, to.PushBack(c), l.sequence, time.Now()
 }
 
 var errEvicted = errors.New("too many unauthenticated connections")
 
-// settleAndUnlock brings the slots of c up to date, and evicts connections until the guard is within its bound.
-// The caller must hold g.mu, which settleAndUnlock releases before it closes them.
-func (g *Guard) settleAndUnlock(c *Conn) {
-	g.setSlots(c, 1+c.received/bytesPerSlot+c.requests)
+// settleAndUnlock brings the slots of c up to date, and evicts connections until the limiter is within its bound.
+// The caller must hold l.mu, which settleAndUnlock releases before it closes them.
+func (l *Limiter) settleAndUnlock(c *Conn) {
+	l.setSlots(c, 1+c.received/bytesPerSlot+c.requests)
 	var evicted []*Conn
-	for g.slots > g.limit {
-		victim := g.largest[0].pickVictim()
-		g.remove(victim)
+	for l.slots > l.limit {
+		victim := l.largest[0].pickVictim()
+		l.remove(victim)
 		evicted = append(evicted, victim)
 	}
-	g.mu.Unlock()
+	l.mu.Unlock()
 	for _, victim := range evicted {
 		victim.closeFor(errEvicted)
 	}
 }
 
-// setSlots changes the slots of c, and restores the order of the sources. The caller must hold g.mu.
-func (g *Guard) setSlots(c *Conn, slots int) {
+// setSlots changes the slots of c, and restores the order of the sources. The caller must hold l.mu.
+func (l *Limiter) setSlots(c *Conn, slots int) {
 	s := c.source
-	g.slots += slots - c.slots
+	l.slots += slots - c.slots
 	s.slots += slots - c.slots
-	c.slots, s.size = slots, max(s.slots, g.limit/shares)
+	c.slots, s.size = slots, max(s.slots, l.limit/shares)
 	switch {
 	case s.slots == 0:
-		heap.Remove(&g.largest, s.index)
-		delete(g.sources, c.prefix)
+		heap.Remove(&l.largest, s.index)
+		delete(l.sources, c.prefix)
 	case s.index < 0:
-		heap.Push(&g.largest, s)
+		heap.Push(&l.largest, s)
 	default:
-		heap.Fix(&g.largest, s.index)
+		heap.Fix(&l.largest, s.index)
 	}
 }
 
-// remove takes c out of the guard, and reports whether it was still there. The caller must hold g.mu.
-func (g *Guard) remove(c *Conn) bool {
+// remove takes c out of the limiter, and reports whether it was still there. The caller must hold
+// l.mu.
+func (l *Limiter) remove(c *Conn) bool {
 	if c.source == nil {
 		return false
 	}
 	c.expiry.Stop()
 	c.list.Remove(c.place)
-	g.setSlots(c, 0)
+	l.setSlots(c, 0)
 	c.source = nil
 	return true
 }
@@ -146,7 +147,7 @@ type source struct {
 	slots            int
 	// size is the number of slots, but at least one share.
 	size  int
-	index int // in Guard.largest, or -1
+	index int // in Limiter.largest, or -1
 }
 
 func (s *source) oldest() *Conn {

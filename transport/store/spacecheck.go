@@ -53,9 +53,9 @@ func (s *Space) claimMetadata() error {
 	return s.claim(smallWrite, 0)
 }
 
-// A guardedLog is a log store that refuses an append with ErrNoSpace instead of letting it fail. A
-// leader whose append is refused steps down.
-type guardedLog struct {
+// A spaceCheckedLog is a log store that refuses an append with ErrNoSpace instead of letting it
+// fail. A leader whose append is refused steps down.
+type spaceCheckedLog struct {
 	raft.LogStore
 	space *Space
 	// truncated is true if the last write deleted the end of the log. The append that replaces those
@@ -64,9 +64,9 @@ type guardedLog struct {
 }
 
 // StoreLog implements raft.LogStore, as do the methods below.
-func (l *guardedLog) StoreLog(entry *raft.Log) error { return l.StoreLogs([]*raft.Log{entry}) }
+func (l *spaceCheckedLog) StoreLog(entry *raft.Log) error { return l.StoreLogs([]*raft.Log{entry}) }
 
-func (l *guardedLog) StoreLogs(entries []*raft.Log) error {
+func (l *spaceCheckedLog) StoreLogs(entries []*raft.Log) error {
 	mustAppend := l.truncated.Swap(false)
 	if err := l.space.ClaimAppend(entries); err != nil && !mustAppend {
 		return err
@@ -74,40 +74,40 @@ func (l *guardedLog) StoreLogs(entries []*raft.Log) error {
 	return l.LogStore.StoreLogs(entries)
 }
 
-func (l *guardedLog) DeleteRange(low, high uint64) error {
+func (l *spaceCheckedLog) DeleteRange(low, high uint64) error {
 	if last, err := l.LastIndex(); err == nil && high >= last {
 		l.truncated.Store(true)
 	}
 	return l.LogStore.DeleteRange(low, high)
 }
 
-// A guardedStable is a stable store that takes the space for a write from the reserve file if it
+// A spaceCheckedStable is a stable store that takes the space for a write from the reserve file if it
 // must. It attempts the write even without that space, because bbolt can usually reuse a page.
-type guardedStable struct {
+type spaceCheckedStable struct {
 	raft.StableStore
 	space *Space
 }
 
 // Set implements raft.StableStore, as does SetUint64.
-func (s guardedStable) Set(key, value []byte) error {
+func (s spaceCheckedStable) Set(key, value []byte) error {
 	_ = s.space.claim(smallWrite+int64(len(value)), 0)
 	return s.StableStore.Set(key, value)
 }
 
-func (s guardedStable) SetUint64(key []byte, value uint64) error {
+func (s spaceCheckedStable) SetUint64(key []byte, value uint64) error {
 	_ = s.space.claim(smallWrite, 0)
 	return s.StableStore.SetUint64(key, value)
 }
 
-// guardedSnapshots is a snapshot store whose snapshots fail with ErrNoSpace before they take the
+// spaceCheckedSnapshots is a snapshot store whose snapshots fail with ErrNoSpace before they take the
 // space that the log needs.
-type guardedSnapshots struct {
+type spaceCheckedSnapshots struct {
 	raft.SnapshotStore
 	space *Space
 }
 
 // Create implements raft.SnapshotStore.
-func (s guardedSnapshots) Create(
+func (s spaceCheckedSnapshots) Create(
 	v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64, t raft.Transport,
 ) (raft.SnapshotSink, error) {
 	if err := s.space.ClaimSnapshot(0); err != nil {
@@ -117,16 +117,16 @@ func (s guardedSnapshots) Create(
 	if err != nil {
 		return nil, err
 	}
-	return guardedSink{sink, s.space}, nil
+	return spaceCheckedSink{sink, s.space}, nil
 }
 
-// A guardedSink is a snapshot being written.
-type guardedSink struct {
+// A spaceCheckedSink is a snapshot being written.
+type spaceCheckedSink struct {
 	raft.SnapshotSink
 	space *Space
 }
 
-func (s guardedSink) Write(b []byte) (int, error) {
+func (s spaceCheckedSink) Write(b []byte) (int, error) {
 	if err := s.space.ClaimSnapshot(int64(len(b))); err != nil {
 		return 0, err
 	}
