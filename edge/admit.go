@@ -13,8 +13,8 @@ import (
 // Axes combines up to three limits on a request: concurrency, rate and cost. A nil field imposes no
 // limit.
 type Axes struct {
-	// Guard limits the number of requests in flight.
-	Guard *Guard
+	// Concurrency limits the number of requests in flight.
+	Concurrency *ConcurrencyLimiter
 	// Rate limits the number of requests. Each request counts as 1.
 	Rate *Limiter
 	// Cost limits the sum of Request.Cost over all requests.
@@ -56,9 +56,9 @@ func (x Axes) validatePrices() error {
 // set, and "unified" otherwise.
 func (x Axes) Policy() string {
 	switch {
-	case x.Guard != nil && x.Rate == nil && x.Cost == nil:
-		return x.Guard.policy
-	case x.Guard == nil && (x.Rate == nil) != (x.Cost == nil):
+	case x.Concurrency != nil && x.Rate == nil && x.Cost == nil:
+		return x.Concurrency.policy
+	case x.Concurrency == nil && (x.Rate == nil) != (x.Cost == nil):
 		return cmp.Or(x.Rate, x.Cost).policy
 	}
 	return "unified"
@@ -81,11 +81,11 @@ type Request struct {
 	// Cost is the amount charged to the Cost limiter. A value below 1 counts as 1.
 	Cost int64
 	// Plan, if it is not empty, names a plan that the policies of both Rate and Cost must have; see
-	// [PlanLimiter]. It does not apply to the Guard.
+	// [PlanLimiter]. It does not apply to the Concurrency limiter.
 	Plan string
-	// GuardKey is the key for the Guard. It is required if the guard's policy sets perKey, and must be
-	// empty otherwise.
-	GuardKey string
+	// ConcurrencyKey is the key for the Concurrency limiter. It is required if its policy sets
+	// perKey, and must be empty otherwise.
+	ConcurrencyKey string
 	// Value is the benefit of admitting the request, in the unit of Axes.Prices. It has no default: a
 	// request with the Value 0 is below every positive price.
 	Value float64
@@ -97,22 +97,22 @@ type Request struct {
 // Release when the work is done.
 type Admission struct {
 	// Decision is the decision of the Binding axis. If the request is allowed, it is the decision
-	// of the limiter with the smallest Remaining, or of the guard if there is no limiter. With
+	// of Rate or Cost, whichever has the smaller Remaining, or of Concurrency if both are nil. With
 	// Config.Shadow, a limiter that would have denied the request takes precedence.
 	Decision
 	// Binding is the axis that denied the request or failed with an error. It is empty if the
 	// request is allowed.
 	Binding Axis
-	// Slot is the request's slot in the guard. It is the zero Slot if there is no guard, if the
-	// request is denied, or if the guard admitted the request only because of shadow mode.
+	// Slot is the request's slot in the Concurrency limiter. It is the zero Slot if that is nil, if
+	// the request is denied, or if that limiter admitted the request only because of shadow mode.
 	Slot
 }
 
-// Admit acquires a slot from Guard, charges 1 to Rate, and charges r.Cost to Cost. If any axis
+// Admit acquires a slot from Concurrency, charges 1 to Rate, and charges r.Cost to Cost. If any axis
 // denies the request, nothing is taken, apart from the exceptions that [CheckAll] documents. Admit
-// waits as [Guard.Acquire] and [Limiter.Check] do, and returns their errors, except that it reports
-// [ErrFull] and [ErrBlocked] as denials. Allowed is valid even with an error: the fail policy or
-// Config.Shadow may have admitted the request.
+// waits as [ConcurrencyLimiter.Acquire] and [Limiter.Check] do, and returns their errors, except
+// that it reports [ErrFull] and [ErrBlocked] as denials. Allowed is valid even with an error: the
+// fail policy or Config.Shadow may have admitted the request.
 //
 // Rate and Cost are decided together, as by [CheckAll], and must belong to the same Edge.
 //
@@ -131,7 +131,7 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 	}
 	// In shadow mode, Cost is not charged for a request that it would have denied. The other limits may
 	// be enforced, so they still decide the request.
-	a, err := Axes{Guard: x.Guard, Rate: x.Rate}.applyLimits(ctx, r)
+	a, err := Axes{Concurrency: x.Concurrency, Rate: x.Rate}.applyLimits(ctx, r)
 	if a.Allowed {
 		a.Shadow, a.Reason = true, cmp.Or(a.Reason, d.Reason)
 	}
@@ -153,19 +153,19 @@ func (l *Limiter) refuseBelowPrice(r Request) Decision {
 func (x Axes) applyLimits(ctx context.Context, r Request) (Admission, error) {
 	a := Admission{Decision: Decision{Allowed: true}}
 	var err error
-	if g := x.Guard; g != nil {
-		a.Slot, err = g.AcquireKey(ctx, r.GuardKey, 1)
-		if g.lacksKey(r.GuardKey) {
+	if l := x.Concurrency; l != nil {
+		a.Slot, err = l.AcquireKey(ctx, r.ConcurrencyKey, 1)
+		if l.lacksKey(r.ConcurrencyKey) {
 			a.Release(Ignored)
-			err = fmt.Errorf("%w: the policy %q sets perKey, but GuardKey is empty", ErrInvalid, g.policy)
+			err = fmt.Errorf("%w: the policy %q sets perKey, but ConcurrencyKey is empty", ErrInvalid, l.policy)
 			return Admission{Binding: ConcurrencyAxis}, err
 		}
-		hasOnlyGuard := x.Rate == nil && x.Cost == nil
-		if err != nil || a.token == 0 || hasOnlyGuard {
-			a.Decision = g.decision(r.GuardKey, a.Slot, err)
+		hasOnlyConcurrency := x.Rate == nil && x.Cost == nil
+		if err != nil || a.token == 0 || hasOnlyConcurrency {
+			a.Decision = l.decision(r.ConcurrencyKey, a.Slot, err)
 		}
-		// In shadow mode, the guard returns the zero Slot and no error for a request that it would
-		// have rejected.
+		// In shadow mode, the concurrency limiter returns the zero Slot and no error for a request
+		// that it would have rejected.
 		a.Shadow = err == nil && a.cell == nil
 		if err != nil {
 			a.Binding = ConcurrencyAxis
@@ -197,32 +197,33 @@ func (x Axes) applyLimits(ctx context.Context, r Request) (Admission, error) {
 	}
 	mayHaveWaited := s[0].Source != FromCredits || s[len(s)-1].Source != FromCredits
 	if a.cell != nil && mayHaveWaited {
-		// Do not count the wait for the cluster as latency of the guarded service.
-		a.cell.start = x.Guard.edge.now()
+		// Do not count the wait for the cluster as latency of the protected service.
+		a.cell.start = x.Concurrency.edge.now()
 	}
 	d.Shadow, d.Reason = d.Shadow || a.Shadow, cmp.Or(d.Reason, a.Reason)
 	a.Decision = d
 	return a, err
 }
 
-// lacksKey reports whether key is empty although the guard's policy has a limit for each key, so that all callers would share
-// one limit. The guard learns that from the cluster's answer to its first request. Config.Shadow rejects no request.
-func (g *Guard) lacksKey(key string) bool {
-	return key == "" && g.isPerKey.Load() && !g.edge.cfg.Shadow
+// lacksKey reports whether key is empty although the limiter's policy has a limit for each key, so that all callers would share
+// one limit. The limiter learns that from the cluster's answer to its first request. Config.Shadow rejects no request.
+func (l *ConcurrencyLimiter) lacksKey(key string) bool {
+	return key == "" && l.isPerKey.Load() && !l.edge.cfg.Shadow
 }
 
-// fullRetryAfter is the RetryAfter of a request that a guard denied. It is a constant because the
-// edge cannot know when a request in flight will finish.
+// fullRetryAfter is the RetryAfter of a request that a concurrency limiter denied. It is a constant
+// because the edge cannot know when a request in flight will finish.
 const fullRetryAfter = 100 * time.Millisecond
 
-// decision converts the guard's result for a key to a Decision. Limit comes from the cluster's
-// latest share. Remaining estimates the free capacity over all processes, and is 0 for a denial.
-func (g *Guard) decision(key string, s Slot, err error) Decision {
-	d := Decision{Allowed: err == nil, Source: FromCredits, ResetAt: time.Now(), Unenforced: g.edge.isInShadow(g.policy)}
+// decision converts the concurrency limiter's result for a key to a Decision. Limit comes from the
+// cluster's latest share. Remaining estimates the free capacity over all processes, and is 0 for a
+// denial.
+func (l *ConcurrencyLimiter) decision(key string, s Slot, err error) Decision {
+	d := Decision{Allowed: err == nil, Source: FromCredits, ResetAt: time.Now(), Unenforced: l.edge.isInShadow(l.policy)}
 	d.RemainingIsEstimate = true
-	isShadowed := err == nil && s.cell == nil // Shadow mode gives the zero Slot to a request that the guard would have rejected.
+	isShadowed := err == nil && s.cell == nil // Shadow mode gives the zero Slot to a request that would have been rejected.
 	onHold, blocked := false, errors.Is(err, ErrBlocked)
-	if o := g.find(keyName(key)); o != nil {
+	if o := l.find(keyName(key)); o != nil {
 		f := o.lastShare.Load()
 		d.Limit, d.Remaining = f.Limit, max(0, f.Limit-f.Others-o.count().InUse())
 		onHold = f.Limit == 0 && f.Holders > 0

@@ -14,28 +14,29 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// joinWithAxes adds two policies, and starts a process that combines them with its guard.
-func (w *guardWorld) joinWithAxes(rate, cost policy.Policy, settings ...func(*Config)) Axes {
+// joinWithAxes adds two policies, and starts a process that combines them with its concurrency
+// limiter.
+func (w *concurrencyWorld) joinWithAxes(rate, cost policy.Policy, settings ...func(*Config)) Axes {
 	w.apply(w.t, fsm.Policies{Put: []policy.Policy{cost, rate}})
-	g := w.join(GuardOptions{}, settings...)
-	serveBatches(g.edge, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+	l := w.join(ConcurrencyOptions{}, settings...)
+	serveBatches(l.edge, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
 		return w.Decide(ctx, req, nil)
 	})
-	return Axes{Guard: g.Guard, Rate: g.edge.Limiter(rate.Name), Cost: g.edge.Limiter(cost.Name)}
+	return Axes{Concurrency: l.ConcurrencyLimiter, Rate: l.edge.Limiter(rate.Name), Cost: l.edge.Limiter(cost.Name)}
 }
 
 // A request that one axis denies is not charged to the other axes.
 func TestAdmitTakesAllOrNothing(t *testing.T) {
-	inGuardWorld(t, semaphore("db", 4), func(t *testing.T, w *guardWorld) {
+	inConcurrencyWorld(t, semaphore("db", 4), func(t *testing.T, w *concurrencyWorld) {
 		x := w.joinWithAxes(perWindow("rate", 6, time.Hour), perWindow("cost", 100, time.Hour))
-		g := x.Guard
+		l := x.Concurrency
 		admit := func(cost int64, binding Axis, inUse, requests, spent int64) Admission {
 			t.Helper()
 			time.Sleep(2 * time.Second) // Let the cached denials expire.
 			a, err := x.Admit(w.ctx, Request{Key: "k", Cost: cost})
-			s := g.edge.Stats()
+			s := l.edge.Stats()
 			if err != nil || a.Binding != binding || a.Allowed != (binding == "") || !a.Allowed && a.RetryAfter == 0 ||
-				s.Guards[0].InUse != inUse || s.Policies[1].Spent != requests || s.Policies[0].Spent != spent {
+				s.Concurrency[0].InUse != inUse || s.Policies[1].Spent != requests || s.Policies[0].Spent != spent {
 				t.Fatalf("cost %d: %+v, %v; %+v", cost, a, err, s)
 			}
 			return a
@@ -53,8 +54,8 @@ func TestAdmitTakesAllOrNothing(t *testing.T) {
 		admit(1, "", 4, 6, 65).Release(OK)
 		admit(1, RateAxis, 3, 6, 65)
 
-		x.Rate = g.edge.Limiter("typo")
-		if a, err := x.Admit(w.ctx, Request{Key: "k"}); !errors.Is(err, ErrUnknownPolicy) || a.Binding != RateAxis || g.Stats().InUse != 3 {
+		x.Rate = l.edge.Limiter("typo")
+		if a, err := x.Admit(w.ctx, Request{Key: "k"}); !errors.Is(err, ErrUnknownPolicy) || a.Binding != RateAxis || l.Stats().InUse != 3 {
 			t.Errorf("%+v, %v", a, err)
 		}
 	})
@@ -63,7 +64,7 @@ func TestAdmitTakesAllOrNothing(t *testing.T) {
 // A request below its price is counted and reported, but takes nothing. Each limit has room for only
 // one request, which the request with exactly the value of its price gets.
 func TestAdmitRefusesBelowPrice(t *testing.T) {
-	inGuardWorld(t, semaphore("db", 1), func(t *testing.T, w *guardWorld) {
+	inConcurrencyWorld(t, semaphore("db", 1), func(t *testing.T, w *concurrencyWorld) {
 		var events []Event
 		x := w.joinWithAxes(perWindow("rate", 1, time.Hour), perWindow("cost", 10, time.Hour), func(cfg *Config) {
 			cfg.Fail, cfg.OnDecision = FailOpen, func(ev Event) { events = append(events, ev) }
@@ -108,7 +109,7 @@ func TestDenialsBelowPriceAreReported(t *testing.T) {
 
 // The shadow mode of the cost limit covers the prices, but does not lift the other limits.
 func TestAdmitBelowPriceInShadowMode(t *testing.T) {
-	inGuardWorld(t, semaphore("db", 4), func(t *testing.T, w *guardWorld) {
+	inConcurrencyWorld(t, semaphore("db", 4), func(t *testing.T, w *concurrencyWorld) {
 		x := w.joinWithAxes(perWindow("rate", 1, time.Hour), perWindow("cost", 10, time.Hour))
 		// Unlike a node, the fake cluster does not send this list.
 		x.Cost.edge.inShadow.Store(&shadowList{version: 1, policies: map[string]bool{"cost": true}})
@@ -117,7 +118,7 @@ func TestAdmitBelowPriceInShadowMode(t *testing.T) {
 		if err != nil || !a.Allowed || !a.Shadow || a.Reason != ReasonBelowPrice {
 			t.Errorf("got %+v, %v", a, err)
 		}
-		if s := x.Cost.edge.Stats(); s.Policies[0].Shadowed != 1 || s.Policies[0].Spent != 0 || s.Guards[0].InUse != 1 {
+		if s := x.Cost.edge.Stats(); s.Policies[0].Shadowed != 1 || s.Policies[0].Spent != 0 || s.Concurrency[0].InUse != 1 {
 			t.Errorf("got %+v, want a slot in use and no cost", s)
 		}
 		if a, err := x.Admit(w.ctx, Request{}); err != nil || a.Allowed || a.Shadow || a.Binding != RateAxis {

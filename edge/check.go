@@ -39,8 +39,8 @@ func (l *Limiter) check(ctx context.Context, key string, n int64) (Decision, err
 }
 
 // errWaitTimeout is the error of a request that has waited for the cluster for
-// Config.UnavailableAfter plus Config.AttemptTimeout, or for GuardOptions.MaxWait without a valid
-// share. It wraps ErrUnavailable.
+// Config.UnavailableAfter plus Config.AttemptTimeout, or for ConcurrencyOptions.MaxWait without a
+// valid share. It wraps ErrUnavailable.
 var errWaitTimeout = fmt.Errorf("%w within Config.UnavailableAfter", ErrUnavailable)
 
 // A cachedError is an error that the cluster returned for a policy as a whole. It is immutable.

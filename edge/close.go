@@ -36,7 +36,7 @@ func (e *Edge) shutdown(graceful bool) error {
 	e.halt(ErrClosed)
 	e.cancel()
 	e.goroutines.Wait()
-	e.endGuards()
+	e.endConcurrencyLimiters()
 	tickets := e.tickets.close()
 	var errs []error
 	ctx, cancel := context.WithTimeout(context.Background(), e.cfg.CloseTimeout)
@@ -45,7 +45,7 @@ func (e *Edge) shutdown(graceful bool) error {
 		half, cancel := context.WithTimeout(ctx, e.cfg.CloseTimeout/2)
 		defer cancel()
 		awaitRemoval(half, tickets)
-		e.drainGuards(half)
+		e.drainConcurrencyLimiters(half)
 		errs = append(errs, e.flushMeters(ctx))
 	}
 	if graceful && e.replacedUntil.Load() == 0 {

@@ -92,9 +92,9 @@ type Config struct {
 	// after the first failure, the fail policy decides immediately, even for requests with short
 	// deadlines.
 	Fail Fail
-	// Shadow makes limiters, meters and guards decide requests as usual, but admit all of them. A
-	// request that would have been denied has Decision.Shadow set and, at a limiter or guard, is
-	// counted in [Stats]. Shadow has no effect on a [Semaphore].
+	// Shadow makes limiters, meters and concurrency limiters decide requests as usual, but admit
+	// all of them. A request that would have been denied has Decision.Shadow set and, except at a
+	// meter, is counted in [Stats]. Shadow has no effect on a [Semaphore].
 	//
 	// The cluster does not know of this setting, and counts such a request as denied. To try out one limit, put
 	// its policy into shadow mode instead, which needs no deployment.
@@ -106,7 +106,7 @@ type Config struct {
 	// 500 bytes. The edge keeps a key to earn and hold its lease, and to cache its denial. At the bound, a
 	// new key evicts a key that has been granted no credits in its window. If there is none, the new
 	// key's requests are strict checks, so a full table costs only speed. The same bound applies
-	// separately to the keys of all guards together, and to the keys of each meter.
+	// separately to the keys of all concurrency limiters together, and to the keys of each meter.
 	MaxKeys int
 
 	// IdleAfter is how long a key must be unused before its credits are returned, from 10 ms to 1
@@ -147,10 +147,10 @@ type Config struct {
 	// Monotonic. It runs synchronously in the call that admits the request, such as Allow, CheckAll
 	// or Debit, and may be called concurrently.
 	OnAdmit func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
-	// OnDecision, if not nil, is called once for each request that a limiter, meter, guard or
-	// semaphore has allowed, denied or failed, wherever it was decided, and for each settlement. Peek
-	// is not reported, and neither is a call whose list of parts or options is invalid. Package
-	// decisionlog has a function for OnDecision that records traffic for a replay.
+	// OnDecision, if not nil, is called once for each request that a limiter, meter, concurrency
+	// limiter or semaphore has allowed, denied or failed, wherever it was decided, and for each
+	// settlement. Peek is not reported, and neither is a call whose list of parts or options is
+	// invalid. Package decisionlog has a function for OnDecision that records traffic for a replay.
 	//
 	// OnDecision runs synchronously in the caller's goroutine, after the decision and with no lock
 	// held, so it must be fast and safe for concurrent use. It cannot change the decision. If it

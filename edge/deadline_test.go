@@ -32,12 +32,12 @@ var deadlineVerbs = []struct {
 		}
 	}},
 	{"Admit, rate", true, func(_ *testing.T, e *Edge) verb { return admitVerb(Axes{Rate: e.Limiter("smooth")}) }},
-	{"Admit, guard", false, func(t *testing.T, e *Edge) verb {
-		g, err := e.Guard("slots", GuardOptions{Mode: Shares})
+	{"Admit, concurrency", false, func(t *testing.T, e *Edge) verb {
+		g, err := e.ConcurrencyLimiter("slots", ConcurrencyOptions{Mode: Shares})
 		if err != nil {
 			t.Fatal(err)
 		}
-		return admitVerb(Axes{Guard: g})
+		return admitVerb(Axes{Concurrency: g})
 	}},
 }
 

@@ -17,11 +17,11 @@ type Decision struct {
 	// allows the request. It is ReasonNone after an error to which the fail policy does not apply.
 	Reason Reason
 	// Limit is the key's limit for one window, which may be [Unlimited], or, under a fair share, the
-	// tenant's share. In the decision of a guard, it is the concurrency limit. It is 0 if the edge does not
+	// tenant's share. In the decision of a concurrency limiter, it is the concurrency limit. It is 0 if the edge does not
 	// know the limit yet, and in a decision that comes with an error from a limiter or meter.
 	Limit int64
 	// Remaining is how many more units can be admitted. After a top-up, it can exceed Limit. In the decision
-	// of a guard, it is how many more requests can be in flight.
+	// of a concurrency limiter, it is how many more requests can be in flight.
 	Remaining int64
 	// FromBalance is how much of the cost the prepaid balance has paid that the policy names with `then`. For a whole stack, it
 	// is the sum over the parts. Remaining includes what that balance has left.
@@ -32,7 +32,8 @@ type Decision struct {
 	// leased through a region), and ResetAfter estimates the time until then. Each is zero if it is
 	// unknown, and for a prepaid balance, which never resets.
 	// Under a strategy without fixed windows, such as gcra, ResetAt is when the key has its whole
-	// limit again, which a local decision estimates. A guard sets ResetAt to the current local time.
+	// limit again, which a local decision estimates. A concurrency limiter sets ResetAt to the
+	// current local time.
 	ResetAt    time.Time
 	ResetAfter time.Duration
 	// ChargedAt is when the cost was counted, on the same clock as ResetAt; see [RefundOptions]. A local decision estimates it. It is
@@ -44,8 +45,8 @@ type Decision struct {
 	// ReasonBelowPrice, for a block or a recovery hold without an end, and with ReasonNone.
 	RetryAfter time.Duration
 	// Window is the length of the policy's fixed window. It is 0 for calendar windows, whose length
-	// varies, for strategies without such windows, such as gcra, and for guards. If the policy has
-	// further windows, it is set only in a denial, for the window that is used up.
+	// varies, for strategies without such windows, such as gcra, and for concurrency limiters. If
+	// the policy has further windows, it is set only in a denial, for the window that is used up.
 	Window time.Duration
 	// WindowName names the further window of the policy that has denied the request, or would have
 	// without shadow mode. It is empty for the policy's own limit and for a block.
@@ -125,13 +126,13 @@ const (
 	// apply.
 	NoSource Source = iota
 	// FromCredits means that the edge decided from the credits that it already held, or that a
-	// guard admitted the request.
+	// concurrency limiter admitted the request.
 	FromCredits
 	// FromExchange means that the cluster decided the request.
 	FromExchange
 	// FromRefusal means that the edge repeated an earlier denial by the cluster, that the request
-	// exceeds every possible limit or is below its price, or that a guard rejected the request,
-	// even with an error.
+	// exceeds every possible limit or is below its price, or that a concurrency limiter rejected
+	// the request, even with an error.
 	FromRefusal
 	// FromFail means that the fail policy decided, because the cluster was unreachable or was a
 	// region that could not reach its parent.

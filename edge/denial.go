@@ -11,7 +11,7 @@ import (
 // It bounds both the load that an abusive key causes and the delay after credits were returned.
 const maxCacheAge = clock.Nanos(time.Second)
 
-// errorCacheTTL is the longest time for which a guard repeats an error of the cluster.
+// errorCacheTTL is the longest time for which a concurrency limiter repeats an error of the cluster.
 const errorCacheTTL = time.Duration(maxCacheAge)
 
 // A cachedDenial is the cluster's latest denial of a key. It is immutable.

@@ -41,11 +41,12 @@
 //     streamed response.
 //   - [Limiter.Reserve], [Meter.Reserve] and [ReserveAll] set an estimate aside for a request whose
 //     cost is known only afterwards, such as a call to a language model. [Reservation.Settle] corrects it.
-//   - A [Guard] limits the number of requests in flight, using this process's share of the limit.
+//   - A [ConcurrencyLimiter] limits the number of requests in flight, using this process's share of
+//     the limit.
 //   - A [Semaphore] grants permits in order of arrival, with fencing tokens. With a limit of 1 it
 //     is a lock.
-//   - [Axes] combine a guard, a rate limit and a cost limit in one decision, and can refuse a
-//     request whose value is below its price.
+//   - [Axes] combine a concurrency limit, a rate limit and a cost limit in one decision, and can
+//     refuse a request whose value is below its price.
 //   - [Keys] gives one key a plan or a limit of its own, and resets, tops up or blocks it.
 //   - [Config.OnDecision] observes every decision. Package decisionlog uses it to record traffic, against
 //     which "tkcoord policy plan --replay" tests a change of the policies.
@@ -96,7 +97,7 @@ package edge
 //     refill.go has the differences for strategies without fixed windows.
 //  4. Failures: nodes.go finds the leader, session.go and recovery.go start a new session, and
 //     close.go shuts the edge down.
-//  5. Features on top of the loop: meter.go, guard.go with guardkey.go, and semaphore.go.
+//  5. Features on top of the loop: meter.go, concurrency.go with concurrency_key.go, and semaphore.go.
 //     keys.go, peek.go, wait.go, reserve.go and settle.go need only the connections.
 //  6. The stream of strict checks and debits: decider.go decides when to send a batch of the items in
 //     decider_item.go, decider_stream.go sends it, and decider_response.go applies the results.

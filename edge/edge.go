@@ -49,7 +49,7 @@ type Edge struct {
 	inShadow atomic.Pointer[shadowList]
 	// unreachableErr is the error that callers get while unreachable is true.
 	unreachableErr atomic.Pointer[error]
-	// rejection is the error that guards get while the cluster rejects the edge's
+	// rejection is the error that concurrency limiters get while the cluster rejects the edge's
 	// exchanges as a whole, and nil otherwise. It does not wrap ErrUnavailable.
 	rejection atomic.Pointer[error]
 	// stopErr is set when the edge shuts down, and is the error that callers get from then on.
@@ -93,18 +93,18 @@ type Edge struct {
 	// cluster. It is nil if Config.exchange is set.
 	decider *decider
 
-	// tablesMu guards the fields in this group, and writes to the key tables of limiters and
-	// guards. A goroutine that needs both mutexes locks mu first.
-	tablesMu sync.Mutex
-	limiters map[string]*Limiter
-	meters   map[string]*Meter
-	guards   map[string]*Guard
-	// guardKeyCount is the number of keys in all guards together.
-	guardKeyCount int
+	// tablesMu guards the fields in this group, and writes to the key tables of
+	// limiters and concurrency limiters. A goroutine that needs both mutexes locks mu first.
+	tablesMu            sync.Mutex
+	limiters            map[string]*Limiter
+	meters              map[string]*Meter
+	concurrencyLimiters map[string]*ConcurrencyLimiter
+	// concurrencyKeyCount is the number of keys in all concurrency limiters together.
+	concurrencyKeyCount int
 	// keyCount is the number of keys in all limiters together. Config.MaxKeys bounds it.
 	keyCount int
 	// evicted counts the limiter keys that were evicted to make room for new ones. tooManyKeys
-	// counts the requests for which a limiter or guard could not add a key because of
+	// counts the requests for which a Limiter or ConcurrencyLimiter could not add a key because of
 	// Config.MaxKeys.
 	evicted     uint64
 	tooManyKeys uint64
@@ -212,7 +212,7 @@ func newEdge(cfg Config) *Edge {
 		origin: cfg.Monotonic() - 1, onAdmit: cfg.OnAdmit, onDecision: cfg.OnDecision, cfg: cfg, log: cfg.Logger.With("edge", cfg.EdgeID),
 		randN: rand.Int64N, seed: maphash.MakeSeed(), queue: queue{wake: make(chan struct{}, 1)},
 		cancel: func() {}, halted: make(chan struct{}), unregisterMetrics: func() {},
-		limiters: make(map[string]*Limiter), meters: make(map[string]*Meter), guards: make(map[string]*Guard),
+		limiters: make(map[string]*Limiter), meters: make(map[string]*Meter), concurrencyLimiters: make(map[string]*ConcurrencyLimiter),
 		rates: cfg.Rates, forceExchange: true,
 		holder: escrow.Holder{Owner: cfg.ClusterID}, randomBits: systemRandomBits,
 	}

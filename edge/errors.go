@@ -13,7 +13,7 @@ var (
 	// have been failing or timing out for Config.UnavailableAfter, or the cluster is a region that
 	// is cut off from its parent. Such a region responds at once, and the edge does not retry the
 	// request. A rejection for a bound or a permission is not an outage; see
-	// ErrExhausted and ErrRefused. At a limiter or meter, the fail policy decided the request. A guard or
+	// ErrExhausted and ErrRefused. At a limiter or meter, the fail policy decided the request. A concurrency limiter or
 	// semaphore that returns this error has granted nothing.
 	ErrUnavailable = errors.New("the cluster is unreachable")
 	// ErrOtherCluster means that the response came from a different cluster than the one this edge
@@ -30,14 +30,14 @@ var (
 	ErrClosed = errors.New("the edge is closed")
 	// ErrReplaced means that another process uses the same EdgeID, and has taken it over again less
 	// than a minute after this edge reclaimed it. This edge spends the credits that it still holds,
-	// and then makes only strict checks, while its guards fail with this error. It reclaims the EdgeID
-	// when that minute is over.
+	// and then makes only strict checks, while its concurrency limiters fail with this error. It
+	// reclaims the EdgeID when that minute is over.
 	ErrReplaced = errors.New("another process runs with this edge_id")
-	// ErrFull means that a Guard has no capacity for the request and the caller may not wait any
-	// longer, or that Semaphore.TryAcquire would have to wait.
+	// ErrFull means that a ConcurrencyLimiter has no capacity for the request and the caller may
+	// not wait any longer, or that Semaphore.TryAcquire would have to wait.
 	ErrFull = errors.New("the concurrency limit is reached")
-	// ErrBlocked means that a Guard or a Semaphore has rejected a request because an operator has
-	// blocked its key. Slots and permits that the key already holds stay valid.
+	// ErrBlocked means that a ConcurrencyLimiter or a Semaphore has rejected a request because an
+	// operator has blocked its key. Slots and permits that the key already holds stay valid.
 	ErrBlocked = errors.New("the key is blocked")
 	// ErrLost means that permits or a concurrency share were not renewed in time, or that the
 	// cluster has revoked them. Other processes may hold them now.
@@ -50,13 +50,15 @@ var (
 // does not apply, so that neither a misspelled policy name nor a flood of made-up keys can disable
 // a limit.
 var (
-	// ErrUnknownPolicy means that the cluster has no policy with this name. Limiters and guards
-	// cache the error briefly, typically for up to a second, or until the policies change.
+	// ErrUnknownPolicy means that the cluster has no policy with this name. Limiters and
+	// concurrency limiters cache the error briefly, typically for up to a second, or until the
+	// policies change.
 	ErrUnknownPolicy = errors.New("unknown policy")
 	// ErrUnknownPlan means that the request names a plan that its policy does not have.
 	ErrUnknownPlan = errors.New("unknown plan")
 	// ErrInvalid means that an argument, such as the policy name, the key or n, is out of range or
-	// malformed. [Edge.Guard] also returns it for a guard that exists with other options.
+	// malformed. [Edge.ConcurrencyLimiter] also returns it for a concurrency limiter that exists
+	// with other options.
 	ErrInvalid = errors.New("out of range")
 	// ErrExhausted means that the cluster has reached a bound on the size of its state, such as the
 	// number of keys of a concurrency limit, of holders of a share, of semaphore tickets, of

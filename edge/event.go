@@ -24,7 +24,7 @@ type Event struct {
 	Decision
 	Binding int
 	// Err is the error that the call returned, or that Allow would have returned if it were Check. It is
-	// [ErrFull] for every request that [Guard.TryAcquire] rejects.
+	// [ErrFull] for every request that [ConcurrencyLimiter.TryAcquire] rejects.
 	Err error
 
 	// ReservationID is the ID of the reservation that was made or settled, if there is one.
@@ -55,7 +55,8 @@ const (
 	OpReserve Operation = "reserve"
 	// OpSettle is a settlement that the cluster has accepted.
 	OpSettle Operation = "settle"
-	// OpAcquire is a request to a [Guard] or a [Semaphore], or the concurrency axis of Admit.
+	// OpAcquire is a request to a [ConcurrencyLimiter] or a [Semaphore], or the concurrency axis of
+	// Admit.
 	OpAcquire Operation = "acquire"
 )
 
@@ -93,11 +94,11 @@ func (s stack) event(op Operation) Event {
 	return ev
 }
 
-// emitAcquire reports the result of a request to the guard, which was made at start.
-func (g *Guard) emitAcquire(start clock.Nanos, key string, n int64, s Slot, err error) {
-	d := g.decision(key, s, err)
+// emitAcquire reports the result of a request to the concurrency limiter, which was made at start.
+func (l *ConcurrencyLimiter) emitAcquire(start clock.Nanos, key string, n int64, s Slot, err error) {
+	d := l.decision(key, s, err)
 	d.Shadow = err == nil && s.cell == nil
-	g.edge.emit(singleEvent(OpAcquire, EventPart{Policy: g.policy, Key: keyName(key), Cost: n}, d, err), start, start)
+	l.edge.emit(singleEvent(OpAcquire, EventPart{Policy: l.policy, Key: keyName(key), Cost: n}, d, err), start, start)
 }
 
 // emitSettle reports a settlement that was requested at start.

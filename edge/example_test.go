@@ -363,8 +363,8 @@ policies:
 	// refused with 200 tokens left
 }
 
-// A guard sheds load when too many requests are in flight in all processes together.
-func ExampleGuard() {
+// A concurrency limiter sheds load when too many requests are in flight in all processes together.
+func ExampleConcurrencyLimiter() {
 	cluster := exampletest.NewCluster(`
 version: 2
 policies:
@@ -373,7 +373,7 @@ policies:
 	defer cluster.Close()
 	ctx := context.Background()
 
-	db, err := cluster.NewEdge().Guard("db", edge.GuardOptions{})
+	db, err := cluster.NewEdge().ConcurrencyLimiter("db", edge.ConcurrencyOptions{})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -450,11 +450,11 @@ policies:
 	ctx := context.Background()
 
 	e := cluster.NewEdge()
-	workers, err := e.Guard("workers", edge.GuardOptions{})
+	workers, err := e.ConcurrencyLimiter("workers", edge.ConcurrencyOptions{})
 	if err != nil {
 		log.Fatal(err)
 	}
-	axes := edge.Axes{Guard: workers, Rate: e.Limiter("requests"), Cost: e.Limiter("rows")}
+	axes := edge.Axes{Concurrency: workers, Rate: e.Limiter("requests"), Cost: e.Limiter("rows")}
 	for _, rows := range []int64{700, 700} {
 		a, err := axes.Admit(ctx, edge.Request{Key: "ann", Cost: rows})
 		if err != nil {

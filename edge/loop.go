@@ -174,7 +174,7 @@ func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
 	e.rejection.Store(nil)
 	if !e.unreachable.Swap(true) {
 		e.log.Warn("the cluster is unreachable: the fail policy decides requests that have no credits", "fail", e.cfg.Fail, "err", err)
-		e.eachGuardKey(func(o *guardKey) { o.review(now) })
+		e.eachConcurrencyKey(func(o *concurrencyKey) { o.review(now) })
 	}
 }
 
@@ -192,7 +192,7 @@ func (e *Edge) recordRejection(err error, now clock.Nanos) {
 		e.log.Error("the cluster rejects the exchanges of this edge: it gets no leases or shares", "err", err)
 	}
 	e.unreachable.Store(false)
-	e.eachGuardKey(func(o *guardKey) { o.review(now) })
+	e.eachConcurrencyKey(func(o *concurrencyKey) { o.review(now) })
 }
 
 // requeue queues one key of a finished exchange again, for an immediate retry.

@@ -203,7 +203,9 @@ func TestMeterOvershoot(t *testing.T) {
 
 // TestMeterErrors checks the error for each kind of failure, and what happens to the tokens.
 func TestMeterErrors(t *testing.T) {
-	slots := policy.Policy{Name: "slots", Kind: policy.Concurrency, Guard: concurrency.DefaultConfig(), MaxKeys: policy.DefaultMaxKeys}
+	slots := policy.Policy{
+		Name: "slots", Kind: policy.Concurrency, Concurrency: concurrency.DefaultConfig(), MaxKeys: policy.DefaultMaxKeys,
+	}
 	unknownOutcome := wire.Error(codes.Unavailable, "", reason.OutcomeUnknown, nil)
 	for _, tt := range []struct {
 		name   string

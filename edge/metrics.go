@@ -23,9 +23,9 @@ func (e *Edge) instrument(m metric.Meter) error {
 		return c
 	}
 	gauge := func(name, unit, description string) metric.Int64ObservableGauge {
-		g, err := m.Int64ObservableGauge(name, metric.WithUnit(unit), metric.WithDescription(description))
+		l, err := m.Int64ObservableGauge(name, metric.WithUnit(unit), metric.WithDescription(description))
 		errs = append(errs, err)
-		return g
+		return l
 	}
 	spent := counter("tkcoord.edge.spent", "{credit}", "Credits spent on admitted requests, by policy.")
 	denied := counter("tkcoord.edge.denied", "{request}", "Requests denied, by policy.")
@@ -38,12 +38,12 @@ func (e *Edge) instrument(m metric.Meter) error {
 	tooManyKeys := counter("tkcoord.edge.too_many_keys", "{request}", "Keys that found no room in the key table.")
 	expiresIn := gauge("tkcoord.edge.certificate.expires_in", "s",
 		"Time until this edge's certificate, or that of its issuing authority, expires. Negative after expiry.")
-	share := gauge("tkcoord.edge.guard.share", "{request}", "Requests that may be in flight at this edge, by policy.")
-	inUse := gauge("tkcoord.edge.guard.in_use", "{request}", "Requests in flight, by policy.")
-	waiting := gauge("tkcoord.edge.guard.waiting", "{request}", "Requests that are waiting for a slot, by policy.")
-	refused := counter("tkcoord.edge.guard.refused", "{request}", "Requests that got no slot, by policy.")
-	fenced := counter("tkcoord.edge.guard.fenced", "{share}", "Shares that expired because they were not renewed, by policy.")
-	unguarded := counter("tkcoord.edge.guard.unguarded", "{request}",
+	share := gauge("tkcoord.edge.concurrency.share", "{request}", "Requests that may be in flight at this edge, by policy.")
+	inUse := gauge("tkcoord.edge.concurrency.in_use", "{request}", "Requests in flight, by policy.")
+	waiting := gauge("tkcoord.edge.concurrency.waiting", "{request}", "Requests that are waiting for a slot, by policy.")
+	refused := counter("tkcoord.edge.concurrency.refused", "{request}", "Requests that got no slot, by policy.")
+	fenced := counter("tkcoord.edge.concurrency.fenced", "{share}", "Shares that expired because they were not renewed, by policy.")
+	withoutShare := counter("tkcoord.edge.concurrency.without_share", "{request}",
 		"Requests admitted without a share while the cluster was unreachable, by policy.")
 	if err := errors.Join(errs...); err != nil {
 		return fmt.Errorf("make instruments: %w", err)
@@ -63,14 +63,14 @@ func (e *Edge) instrument(m metric.Meter) error {
 				o.ObserveInt64(failed, f.n, by, metric.WithAttributes(attribute.String("outcome", f.outcome)))
 			}
 		}
-		for _, g := range s.Guards {
-			by := metric.WithAttributes(attribute.String("policy", g.Policy))
-			o.ObserveInt64(share, g.Share, by)
-			o.ObserveInt64(inUse, g.InUse, by)
-			o.ObserveInt64(waiting, g.Waiting, by)
-			o.ObserveInt64(refused, g.Refused, by)
-			o.ObserveInt64(fenced, g.Fenced, by)
-			o.ObserveInt64(unguarded, g.Unguarded, by)
+		for _, l := range s.Concurrency {
+			by := metric.WithAttributes(attribute.String("policy", l.Policy))
+			o.ObserveInt64(share, l.Share, by)
+			o.ObserveInt64(inUse, l.InUse, by)
+			o.ObserveInt64(waiting, l.Waiting, by)
+			o.ObserveInt64(refused, l.Refused, by)
+			o.ObserveInt64(fenced, l.Fenced, by)
+			o.ObserveInt64(withoutShare, l.WithoutShare, by)
 		}
 		o.ObserveInt64(exchanges, int64(s.Exchanges), metric.WithAttributes(attribute.Bool("answered", true)))
 		o.ObserveInt64(exchanges, int64(s.Failures), metric.WithAttributes(attribute.Bool("answered", false)))
@@ -89,7 +89,7 @@ func (e *Edge) instrument(m metric.Meter) error {
 		}
 		return nil
 	}, spent, denied, shadowed, failed, held, exchanges, keys, unreachable, tooManyKeys, expiresIn, share, inUse, waiting,
-		refused, fenced, unguarded)
+		refused, fenced, withoutShare)
 	if err != nil {
 		return fmt.Errorf("register instruments: %w", err)
 	}

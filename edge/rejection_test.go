@@ -19,13 +19,13 @@ import (
 func failOpen(c *Config) { c.Fail = FailOpen }
 
 // expectRejected checks for longer than Config.UnavailableAfter that e gets no leases or shares, and that its
-// guards fail with want.
+// concurrency limiters fail with want.
 func expectRejected(t *testing.T, e *Edge, want error, text string) {
 	t.Helper()
 	if err := e.Err(); !errors.Is(err, want) || !strings.Contains(err.Error(), text) {
 		t.Errorf("Err() = %v, want %v and %q", err, want, text)
 	}
-	g, err := e.Guard("db", GuardOptions{LocalLimit: 5})
+	l, err := e.ConcurrencyLimiter("db", ConcurrencyOptions{LocalLimit: 5})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -33,7 +33,7 @@ func expectRejected(t *testing.T, e *Edge, want error, text string) {
 		if ok, _ := e.Limiter("p").TryAllow("k", 1); ok {
 			t.Fatal("TryAllow admitted a request")
 		}
-		if _, err := g.Acquire(t.Context(), 1); !errors.Is(err, want) || !strings.Contains(err.Error(), text) {
+		if _, err := l.Acquire(t.Context(), 1); !errors.Is(err, want) || !strings.Contains(err.Error(), text) {
 			t.Fatalf("Acquire: %v, want %v", err, want)
 		}
 		time.Sleep(time.Second)
@@ -41,7 +41,7 @@ func expectRejected(t *testing.T, e *Edge, want error, text string) {
 }
 
 func rejectionPolicies() []policy.Policy {
-	db := policy.Policy{Name: "db", Kind: policy.Concurrency, MaxKeys: 1, Guard: concurrency.DefaultConfig()}
+	db := policy.Policy{Name: "db", Kind: policy.Concurrency, MaxKeys: 1, Concurrency: concurrency.DefaultConfig()}
 	return []policy.Policy{perWindow("p", 100, time.Hour), db}
 }
 

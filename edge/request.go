@@ -83,8 +83,8 @@ type exchangeBatch struct {
 	bytes int
 	// trafficKeys has the key of each entry of req.Traffic, in the same order.
 	trafficKeys []*Key
-	// guardKeys has the guard key of each concurrency report in req, in the same order.
-	guardKeys []*guardKey
+	// concurrencyKeys has the concurrency key of each concurrency report in req, in the same order.
+	concurrencyKeys []*concurrencyKey
 }
 
 // buildExchange builds the next exchange from the queued keys, oldest first, and from the

@@ -36,7 +36,7 @@ func (e *Edge) applyResponse(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, 
 		e.inShadow.Store(nil)
 	}
 	e.applyShadowPolicies(res.ShadowPolicies)
-	for i, o := range b.guardKeys {
+	for i, o := range b.concurrencyKeys {
 		o.applyResponse(res.Shares[i], &e.holder, rates, sent)
 	}
 	var disagreement error

@@ -10,16 +10,17 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 )
 
-// samples collects the latencies and drops of a guard key's requests, for an adaptive concurrency
-// limit. If the cluster runs the estimator, each report carries a summary of the samples. Otherwise
-// the samples feed this edge's own estimator, and each report carries its estimate.
+// samples collects the latencies and drops of a concurrency key's requests, for an adaptive
+// concurrency limit. If the cluster runs the estimator, each report carries a summary of the
+// samples. Otherwise the samples feed this edge's own estimator, and each report carries its
+// estimate.
 type samples struct {
 	// fresh is true if a sample has been added since the last report.
 	fresh atomic.Bool
 	// skipped is the number of samples that add has discarded since the last report.
 	skipped atomic.Int64
 
-	// mu guards the remaining fields, and writes to guardKey.localEstimate.
+	// mu guards the remaining fields, and writes to concurrencyKey.localEstimate.
 	mu sync.Mutex
 	// limiter is this edge's own estimator. It is nil if the cluster runs the estimator, or the
 	// limit is fixed.
@@ -32,7 +33,7 @@ type samples struct {
 
 // configure applies new concurrency settings of the policy. It creates, reconfigures or removes the
 // local estimator.
-func (s *samples) configure(o *guardKey, cfg concurrency.Config) {
+func (s *samples) configure(o *concurrencyKey, cfg concurrency.Config) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	estimate := int64(math.MaxInt64)

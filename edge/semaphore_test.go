@@ -21,7 +21,7 @@ import (
 func semaphore(name string, permits int) policy.Policy {
 	c := concurrency.DefaultConfig()
 	c.MinLimit, c.InitialLimit, c.MaxLimit = permits, permits, permits
-	return policy.Policy{Name: name, Kind: policy.Concurrency, MaxKeys: 9, Guard: c}
+	return policy.Policy{Name: name, Kind: policy.Concurrency, MaxKeys: 9, Concurrency: c}
 }
 
 // Acquire imitates the Acquire service of a node. A waiting caller learns of its turn only when
@@ -269,24 +269,24 @@ func TestCloseRemovesWaitersFromTheQueue(t *testing.T) {
 // The caller stops waiting at each possible moment of an Acquire, and its ReleaseTicket overtakes
 // the request in flight.
 func TestAbandonedAcquireLeavesLockFree(t *testing.T) {
-	inGuardWorld(t, semaphore("db", 1), func(t *testing.T, w *guardWorld) {
+	inConcurrencyWorld(t, semaphore("db", 1), func(t *testing.T, w *concurrencyWorld) {
 		w.delay = func() time.Duration { return 4 * time.Millisecond }
 		w.releaseDelay = func() time.Duration { return 0 }
 		lock, other := w.openLock(t, "abandons"), w.openLock(t, "other")
-		guard := w.join(GuardOptions{Mode: Permits, MaxWaiting: 1})
+		limiter := w.join(ConcurrencyOptions{Mode: Permits, MaxWaiting: 1})
 		attempts := map[string]func(context.Context){
 			"Semaphore": func(ctx context.Context) {
 				if p, err := lock.Acquire(ctx, "", 1); err == nil {
 					p.Release()
 				}
 			},
-			"Guard": func(ctx context.Context) {
-				if s, err := guard.Acquire(ctx, 1); err == nil {
+			"ConcurrencyLimiter": func(ctx context.Context) {
+				if s, err := limiter.Acquire(ctx, 1); err == nil {
 					s.Release(OK)
 				}
 			},
 		}
-		attempts["Guard"](w.ctx) // The guard learns the policy.
+		attempts["ConcurrencyLimiter"](w.ctx) // The concurrency limiter learns the policy.
 		for name, attempt := range attempts {
 			for after := time.Duration(0); after < 30*time.Millisecond; after += 1500 * time.Microsecond {
 				for _, how := range []string{"deadline", "cancel", "deadline in the queue"} {

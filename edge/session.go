@@ -126,8 +126,9 @@ func (e *Edge) applyPolicyVersion(version uint64) {
 
 // applyPolicyChange handles a change of the named policies, or of all policies if names is empty.
 // It clears their cached denials and errors. If refreshLeases is true, it also queues a
-// report for each of their guard keys, and for each of their keys that holds credits or may be about to
-// receive some, because the cluster may want to recall shares or credits. e.mu must be held.
+// report for each of their concurrency keys, and for each of their keys that holds credits or may
+// be about to receive some, because the cluster may want to recall shares or credits. e.mu must be
+// held.
 func (e *Edge) applyPolicyChange(names []string, refreshLeases bool) {
 	if refreshLeases {
 		e.renewShares(names)

@@ -7,8 +7,9 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// A Slot is the right to have a request in flight under a [Guard]. A Slot may be copied, and is
-// safe for concurrent use. The zero Slot holds nothing, and its context is never canceled.
+// A Slot is the right to have a request in flight under a [ConcurrencyLimiter]. A Slot may be
+// copied, and is safe for concurrent use. The zero Slot holds nothing, and its context is never
+// canceled.
 type Slot struct {
 	cell *cell
 	// generation is the value that cell.generation had when the slot was acquired.
@@ -23,7 +24,7 @@ type Slot struct {
 // generation.
 type cell struct {
 	generation atomic.Uint64
-	key        *guardKey
+	key        *concurrencyKey
 	n          int64
 	// inUse is the number of requests in flight under the edge's share when the slot was acquired,
 	// including the slot's own n. For a slot that holds permits it is just n.
@@ -65,7 +66,7 @@ func (s Slot) Release(outcome Outcome) {
 		o.freePermit(c.permit, c.n)
 		c.permit = nil
 	}
-	o.guard.cells.Put(c)
+	o.limiter.cells.Put(c)
 }
 
 // Do calls work, and then releases the slot with the outcome that work returns. The context that
@@ -92,9 +93,9 @@ func (s Slot) Do(ctx context.Context, work func(context.Context) Outcome) {
 // heartbeat (750 ms by default), after which the cluster may give its capacity to other
 // processes. Do not use the context after Release, which may or may not cancel it.
 //
-// An expired share does not cancel the context if the guard may admit requests without a share, for
-// example because of GuardOptions.LocalLimit or [FailOpen]. A slot that holds permits has their
-// context; see [Permit.Context].
+// An expired share does not cancel the context if the concurrency limiter may admit requests
+// without a share, for example because of ConcurrencyOptions.LocalLimit or [FailOpen]. A slot that
+// holds permits has their context; see [Permit.Context].
 func (s Slot) Context() context.Context {
 	if s.epoch == nil {
 		return context.Background()
@@ -112,6 +113,6 @@ func (s Slot) Held() bool {
 // Token returns the slot's fencing token; see [Permit.Token]. Several slots of one process may have
 // the same token. The token is 0 for a slot that the cluster does not count: that of a request
 // that only Config.Shadow admits, or that is admitted while the cluster is unreachable; see
-// GuardOptions.LocalLimit. Tokens of shares are ordered only within one cluster. For a lock across
-// regions use the mode [Permits], whose tokens come from the root cluster.
+// ConcurrencyOptions.LocalLimit. Tokens of shares are ordered only within one cluster. For a lock
+// across regions use the mode [Permits], whose tokens come from the root cluster.
 func (s Slot) Token() uint64 { return s.token }

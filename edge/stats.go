@@ -31,12 +31,13 @@ type Stats struct {
 	Keys int
 	// Evicted counts the keys that were evicted to make room for new ones.
 	Evicted uint64
-	// TooManyKeys counts how often a limiter or guard could not add a key because of Config.MaxKeys.
+	// TooManyKeys counts how often a Limiter or ConcurrencyLimiter could not add a key because of
+	// Config.MaxKeys.
 	TooManyKeys uint64
 	// Policies has the statistics of each limiter, sorted by policy name.
 	Policies []PolicyStats
-	// Guards has the statistics of each guard, sorted by policy name.
-	Guards []GuardStats
+	// Concurrency has the statistics of each concurrency limiter, sorted by policy name.
+	Concurrency []ConcurrencyStats
 }
 
 // PolicyStats has the statistics of one limiter, summed over its keys.
@@ -61,11 +62,11 @@ type PolicyStats struct {
 // Stats returns the edge's statistics. It visits all keys, which takes about a millisecond for
 // 65,536 keys.
 func (e *Edge) Stats() Stats {
-	var guards []GuardStats
-	for _, g := range e.allGuards() {
-		guards = append(guards, g.Stats())
+	var concurrency []ConcurrencyStats
+	for _, cl := range e.allConcurrencyLimiters() {
+		concurrency = append(concurrency, cl.Stats())
 	}
-	slices.SortFunc(guards, func(a, b GuardStats) int { return cmp.Compare(a.Policy, b.Policy) })
+	slices.SortFunc(concurrency, func(a, b ConcurrencyStats) int { return cmp.Compare(a.Policy, b.Policy) })
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.tablesMu.Lock()
@@ -73,7 +74,7 @@ func (e *Edge) Stats() Stats {
 	s := Stats{
 		Exchanges: e.exchanges, LeaseRequests: e.leaseRequests, Failures: e.failures, SessionsEnded: e.sessionsEnded,
 		Unreachable: e.unreachable.Load() || e.rejection.Load() != nil, RoundTrip: time.Duration(e.rtt),
-		Keys: e.keyCount, Evicted: e.evicted, TooManyKeys: e.tooManyKeys, Guards: guards,
+		Keys: e.keyCount, Evicted: e.evicted, TooManyKeys: e.tooManyKeys, Concurrency: concurrency,
 	}
 	for _, l := range e.limiters {
 		s.Policies = append(s.Policies, l.stats())

@@ -14,8 +14,8 @@ import (
 
 var seeds = flag.Int("seeds", 6, "runs of TestFaults")
 
-// A guard simulates an edge that keeps as many requests in flight as it wants and its share allows.
-type guard struct {
+// A sharer simulates an edge that keeps as many requests in flight as it wants and its share allows.
+type sharer struct {
 	share.Holding
 	at               *cluster
 	name             string
@@ -25,41 +25,41 @@ type guard struct {
 
 // inFlight starts as many requests as possible, and returns how many are in flight. It aborts all
 // of them if the share's deadline has passed.
-func (g *guard) inFlight() int64 {
-	for g.Word.InUse() < g.want && g.Take(nanos(g.at.now), 1) {
+func (s *sharer) inFlight() int64 {
+	for s.Word.InUse() < s.want && s.Take(nanos(s.at.now), 1) {
 	}
-	if nanos(g.at.now) >= g.Deadline {
-		g.Word = g.Word.Free(g.Word.InUse())
+	if nanos(s.at.now) >= s.Deadline {
+		s.Word = s.Word.Free(s.Word.InUse())
 	}
-	return g.Word.InUse()
+	return s.Word.InUse()
 }
 
 // report completes one request, sends a concurrency report, and applies the response.
-func (g *guard) report() {
-	g.Word = g.Word.Free(min(1, g.inFlight()))
-	g.seq++
-	r := g.at.do(&fsm.Exchange{
-		EdgeID: g.name, Incarnation: g.incarnation + 1, Session: g.Holder, Seq: g.seq,
-		ConcurrencyReports: []fsm.ConcurrencyReport{{Policy: "db", Report: g.Report(g.seq, g.want)}},
+func (s *sharer) report() {
+	s.Word = s.Word.Free(min(1, s.inFlight()))
+	s.seq++
+	r := s.at.do(&fsm.Exchange{
+		EdgeID: s.name, Incarnation: s.incarnation + 1, Session: s.Holder, Seq: s.seq,
+		ConcurrencyReports: []fsm.ConcurrencyReport{{Policy: "db", Report: s.Report(s.seq, s.want)}},
 	})
-	g.Holder = r.Session
+	s.Holder = r.Session
 	if r.Err != nil {
-		g.incarnation++
-		g.StartOver(0)
+		s.incarnation++
+		s.StartOver(0)
 	} else if r.Shares[0].Err == nil {
-		g.ApplyResponse(r.Shares[0].Share, g.seq, nanos(g.at.now), share.Margins{Rates: clock.DefaultRates()})
+		s.ApplyResponse(r.Shares[0].Share, s.seq, nanos(s.at.now), share.Margins{Rates: clock.DefaultRates()})
 	}
 }
 
-func work(d clock.Millis, all ...*guard) (inFlight []int64) {
+func work(d clock.Millis, all ...*sharer) (inFlight []int64) {
 	for range d / 50 {
 		all[0].at.advance(50)
-		for _, g := range all {
-			g.report()
+		for _, s := range all {
+			s.report()
 		}
 	}
-	for _, g := range all {
-		inFlight = append(inFlight, g.inFlight())
+	for _, s := range all {
+		inFlight = append(inFlight, s.inFlight())
 	}
 	return inFlight
 }
@@ -69,7 +69,7 @@ const db = "db: {concurrency: {limit: 20}}"
 func TestShares(t *testing.T) {
 	root := newRoot(t, db)
 	us := root.region("us")
-	a, b := &guard{at: us, name: "a", want: 50}, &guard{at: root.region("eu").region("paris"), name: "b", want: 50}
+	a, b := &sharer{at: us, name: "a", want: 50}, &sharer{at: root.region("eu").region("paris"), name: "b", want: 50}
 	root.want("alone", work(500, a), []int{20})
 	root.want("together", work(3000, a, b), []int{10, 10})
 	a.want = 2
@@ -104,14 +104,14 @@ func faults(t *testing.T, rnd *rand.Rand) {
 		"fair: {limit: 40, period: 5s, fairShare: true}")
 	root.region("us")
 	root.region("eu").region("paris")
-	var guards []*guard
+	var sharers []*sharer
 	backups := map[*cluster][]byte{}
 	for _, c := range root.all {
-		guards, backups[c] = append(guards, &guard{at: c, name: "a"}, &guard{at: c, name: "b"}), c.Snapshot()
+		sharers, backups[c] = append(sharers, &sharer{at: c, name: "a"}, &sharer{at: c, name: "b"}), c.Snapshot()
 	}
 	admitted := map[string]int64{}
 	for range 3000 {
-		c, g, cost := root.all[rnd.IntN(len(root.all))], guards[rnd.IntN(len(guards))], 1+rnd.Int64N(largest)
+		c, s, cost := root.all[rnd.IntN(len(root.all))], sharers[rnd.IntN(len(sharers))], 1+rnd.Int64N(largest)
 		name, bound := []string{"api", "fair", "llm"}[rnd.IntN(3)], int64(limit)
 		var cmd fsm.Command = check(name, cost, "k")
 		if name == "llm" {
@@ -124,14 +124,14 @@ func faults(t *testing.T, rnd *rand.Rand) {
 				t.Fatalf("%s: %d are admitted, the last in %s at %d", window, admitted[window], c.name, root.Now())
 			}
 		}
-		g.want = rnd.Int64N(15)
-		g.report()
+		s.want = rnd.Int64N(15)
+		s.report()
 		sum := int64(0)
-		for _, g := range guards {
-			sum += g.inFlight()
+		for _, s := range sharers {
+			sum += s.inFlight()
 		}
 		if sum > 20 {
-			t.Fatalf("%d requests are in flight after a report in %s", sum, g.at.name)
+			t.Fatalf("%d requests are in flight after a report in %s", sum, s.at.name)
 		}
 		if c.parent != nil && rnd.IntN(4) == 0 { // The key is too slow to earn an escrow, but an edge needs one.
 			c.leader.RecordDemand(c.Now(), []fsm.Demand{{Policy: name, Key: "k", Holder: 1, Shortfall: 10, Need: 10}})
@@ -150,9 +150,9 @@ func faults(t *testing.T, rnd *rand.Rand) {
 		if r := c.call(check("api", 1, c.name)); r.Err != nil || !r.Decisions[0].Allowed {
 			t.Fatalf("at the end, %s decides %+v, %v; the error of its last exchange is %v", c.name, r.Decisions, r.Err, c.problem)
 		}
-		guards[2*i].want, guards[2*i+1].want = 1, 1
+		sharers[2*i].want, sharers[2*i+1].want = 1, 1
 	}
-	root.want("in flight at the end", work(10_000, guards...), []int{1, 1, 1, 1, 1, 1, 1, 1})
+	root.want("in flight at the end", work(10_000, sharers...), []int{1, 1, 1, 1, 1, 1, 1, 1})
 }
 
 // injectFault injects a random fault into the cluster with a probability of 5%.

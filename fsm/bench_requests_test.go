@@ -17,18 +17,18 @@ import (
 // exhausts them.
 func requestMachine(b testing.TB) *Machine {
 	m := New()
-	meter, guard := fixed("meter", escrow.MaxCredits, 3_600_000),
-		policy.Policy{Name: "guard", Kind: policy.Concurrency, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
+	meter, slots := fixed("meter", escrow.MaxCredits, 3_600_000),
+		policy.Policy{Name: "concurrency", Kind: policy.Concurrency, MaxKeys: 10, Concurrency: concurrency.DefaultConfig()}
 	meter.Overdraft = true
-	guard.Guard.MinLimit, guard.Guard.InitialLimit = 512, 512
+	slots.Concurrency.MinLimit, slots.Concurrency.InitialLimit = 512, 512
 	both := rated("both", strategy.Params{Name: strategy.GCRA, Limit: 1e9, Period: 1000, Burst: 1e9})
-	both.Kind, both.Guard = policy.Concurrency, guard.Guard
+	both.Kind, both.Concurrency = policy.Concurrency, slots.Concurrency
 	// rate states expire late
 	gcra := rated("gcra", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1e4, Burst: 3e7})
 	shares := fixed("shares", escrow.MaxCredits, 3_600_000)
 	shares.Kind = policy.FairShare
 	refuseNone(b, apply(b, m, 0, Bootstrap{ClusterID: "c", Settings: DefaultSettings()},
-		Policies{Put: []policy.Policy{gcra, fixed("window", escrow.MaxCredits, 3_600_000), meter, guard, both, shares}}))
+		Policies{Put: []policy.Policy{gcra, fixed("window", escrow.MaxCredits, 3_600_000), meter, slots, both, shares}}))
 	return m
 }
 
@@ -146,7 +146,7 @@ func BenchmarkApplyDebit(b *testing.B) {
 // In BenchmarkApplyAdmit, one iteration applies an entry with 100 Admit commands and an entry that
 // releases their slots. Each entry advances the clock by a millisecond.
 func BenchmarkApplyAdmit(b *testing.B) {
-	for _, name := range []string{"guard", "both"} {
+	for _, name := range []string{"concurrency", "both"} {
 		b.Run(name, func(b *testing.B) {
 			m := requestMachine(b)
 			runtime.GC()
@@ -181,7 +181,7 @@ func BenchmarkHeartbeat(b *testing.B) {
 	m := requestMachine(b)
 	var ids []string
 	for range 512 {
-		ids = append(ids, refuseNone(b, apply(b, m, 0, &Admit{Policy: "guard"})).Results[0].Admission.LeaseID)
+		ids = append(ids, refuseNone(b, apply(b, m, 0, &Admit{Policy: "concurrency"})).Results[0].Admission.LeaseID)
 	}
 	var entries [][]byte
 	for at := 0; at+100 <= len(ids); at += 100 {

@@ -146,7 +146,7 @@ func (x *part) denyOnHold(now clock.Millis) {
 // limitOnHold returns the limit that a part reports during a recovery hold.
 func (x *part) limitOnHold() int64 {
 	if x.policy.takesPermits() {
-		return int64(x.limit.CreditsOr(escrow.Credits(x.policy.Guard.MaxLimit)))
+		return int64(x.limit.CreditsOr(escrow.Credits(x.policy.Concurrency.MaxLimit)))
 	}
 	limit := int64(x.limit.credits(x.policy))
 	return min(limit, cmp.Or(x.ownLimit, limit))

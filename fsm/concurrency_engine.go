@@ -14,7 +14,7 @@ import (
 )
 
 // concurrencyEngine enforces concurrency limits. Each policy of kind policy.Concurrency has one limit,
-// which is stored in its guard and applies to each key separately if the
+// which is stored in a concurrencyLimit and applies to each key separately if the
 // policy sets perKey. Clients use the limit through three protocols, which all count against it:
 //
 //   - A slot is the right to have one request in flight (concurrency_slot*.go).
@@ -32,13 +32,13 @@ type concurrencyEngine struct {
 	tickets *cow.Table[ticket]
 	// tombstones holds the recently released tickets, by TicketID.
 	tombstones *cow.Table[tombstone]
-	// sharedLimits holds the limits of which edges have shares, by guard id and key.
+	// sharedLimits holds the limits of which edges have shares, by limitID and key.
 	sharedLimits *cow.Table[sharedLimit]
 
 	// The following fields are derived from the tables, and are not in snapshots.
 	// slotExpiries orders the slots by expiry time.
 	slotExpiries expiryQueue[uint64]
-	// keySlots counts the slots that were taken under perKey, by guard id.
+	// keySlots counts the slots that were taken under perKey, by limitID.
 	keySlots map[uint32]keySlots
 	// queues orders the waiting tickets of each key.
 	queues ticketQueues
@@ -76,7 +76,7 @@ func (*concurrencyEngine) preparePolicy(p *policyState) error {
 	if p.Kind != policy.Concurrency {
 		return nil
 	}
-	return p.Guard.Validate()
+	return p.Concurrency.Validate()
 }
 
 // beginEntry prepares the engine for a new log entry.
@@ -87,14 +87,15 @@ func (e *concurrencyEngine) nextExpiry() clock.Millis {
 	return min(e.slotExpiries.next(), e.ticketExpiries.next(), e.shareExpiries.next())
 }
 
-// A guard holds the concurrency limit of a policy, and the number of records that use the limit.
+// A concurrencyLimit holds the state of the concurrency limit of a policy, and the number of
+// records that use the limit.
 //
 // Invariant: inflight, tickets and sharedLimits equal the numbers of slot, ticket and sharedLimit
-// records that have the guard's id. No further capacity is granted while slots, permits and shares
+// records that have this id. No further capacity is granted while slots, permits and shares
 // together are at or above the limit, which applies to each key if the policy sets perKey. Their
 // sum can exceed the limit, for example after the limit has been lowered.
-type guard struct {
-	// id identifies the guard in its slots, tickets and shared limits.
+type concurrencyLimit struct {
+	// id identifies the concurrency limit in its slots, tickets and shared limits.
 	id uint32
 	// inflight is the number of slots that are held. It excludes permits, and requests under
 	// shares.
@@ -111,115 +112,115 @@ type guard struct {
 	limiter concurrency.Limiter
 	// retired is true if the policy was deleted or changed to another kind while slots, permits or
 	// shares were still held. They count against the limit again if the policy is recreated before
-	// they expire. A retired guard has no limiter.
+	// they expire. A retired limit has no limiter.
 	retired bool
 }
 
-func (g *guard) clone() *guard {
-	c := *g
-	c.limiter = g.limiter.Clone()
+func (l *concurrencyLimit) clone() *concurrencyLimit {
+	c := *l
+	c.limiter = l.limiter.Clone()
 	return &c
 }
 
-// applyPolicy updates the guard after its policy was added, changed or deleted. If the policy still
-// limits concurrency, slots stay held and the adaptive limit is clamped to the new bounds.
-// Otherwise the guard is retired.
+// applyPolicy updates the concurrency limit after its policy was added, changed or deleted. If the
+// policy still limits concurrency, slots stay held and the adaptive limit is clamped to the new
+// bounds. Otherwise the concurrency limit is retired.
 func (e *concurrencyEngine) applyPolicy(p *policyState) {
 	switch {
 	case p.deleted || p.Kind != policy.Concurrency:
-		e.retireGuard(p)
-	case p.guard == nil:
-		p.guard = &guard{id: e.m.newID(p.Name), limiter: concurrency.New(p.Guard)}
-	case p.guard.retired:
-		p.guard.retired, p.guard.limiter = false, concurrency.New(p.Guard)
+		e.retireLimit(p)
+	case p.concurrency == nil:
+		p.concurrency = &concurrencyLimit{id: e.m.newID(p.Name), limiter: concurrency.New(p.Concurrency)}
+	case p.concurrency.retired:
+		p.concurrency.retired, p.concurrency.limiter = false, concurrency.New(p.Concurrency)
 		e.wakeWaiters(p)
 	default:
-		p.guard.limiter.Reconfigure(p.Guard)
+		p.concurrency.limiter.Reconfigure(p.Concurrency)
 		e.wakeWaiters(p)
 	}
 }
 
-// retireGuard ends the concurrency limit of a policy. Waiting tickets are no longer served, and
-// neither they nor slots, permits and shares can be renewed. The guard is removed as soon as all of
-// them have been released or have expired, which may be at once.
-func (e *concurrencyEngine) retireGuard(p *policyState) {
+// retireLimit ends the concurrency limit of a policy. Waiting tickets are no longer served, and
+// neither they nor slots, permits and shares can be renewed. The concurrencyLimit is removed as
+// soon as all of them have been released or have expired, which may be at once.
+func (e *concurrencyEngine) retireLimit(p *policyState) {
 	switch {
-	case p.guard == nil:
-	case p.guard.unused():
-		e.dropGuard(p)
+	case p.concurrency == nil:
+	case p.concurrency.unused():
+		e.dropLimit(p)
 	default:
-		p.guard.retired, p.guard.limiter = true, concurrency.Limiter{}
+		p.concurrency.retired, p.concurrency.limiter = true, concurrency.Limiter{}
 		e.wakeWaiters(p)
 	}
 }
 
-// records returns the number of slots, tickets and shared limits that belong to the guard.
-func (g *guard) records() int64 { return g.inflight + g.tickets + g.sharedLimits }
+// records returns the number of slots, tickets and shared limits that belong to the concurrency limit.
+func (l *concurrencyLimit) records() int64 { return l.inflight + l.tickets + l.sharedLimits }
 
-func (g *guard) unused() bool { return g.records() == 0 }
+func (l *concurrencyLimit) unused() bool { return l.records() == 0 }
 
-func (e *concurrencyEngine) dropGuard(p *policyState) {
-	delete(e.m.names, p.guard.id)
-	p.guard = nil
+func (e *concurrencyEngine) dropLimit(p *policyState) {
+	delete(e.m.names, p.concurrency.id)
+	p.concurrency = nil
 }
 
-// resetGuard zeroes the record counts of a policy's guard after a recovery, which has dropped all
-// slots, tickets and shares. It removes a retired guard.
-func (e *concurrencyEngine) resetGuard(p *policyState) {
-	if p.guard == nil {
+// resetLimit zeroes the record counts of a policy's concurrency limit after a recovery, which has
+// dropped all slots, tickets and shares. It removes a retired limit.
+func (e *concurrencyEngine) resetLimit(p *policyState) {
+	if p.concurrency == nil {
 		return
 	}
-	p.guard.inflight, p.guard.tickets, p.guard.sharedLimits = 0, 0, 0
-	if p.guard.retired {
-		e.dropGuard(p)
+	p.concurrency.inflight, p.concurrency.tickets, p.concurrency.sharedLimits = 0, 0, 0
+	if p.concurrency.retired {
+		e.dropLimit(p)
 	}
 }
 
-// releaseSlot removes a slot. Unless the guard is retired, it reports to the limiter how long the
-// slot was held and whether its request failed (dropped), and offers the freed capacity to waiting
-// tickets and to edges.
+// releaseSlot removes a slot. Unless the concurrency limit is retired, it reports to the limiter
+// how long the slot was held and whether its request failed (dropped), and offers the freed
+// capacity to waiting tickets and to edges.
 func (e *concurrencyEngine) releaseSlot(fence uint64, s *heldSlot, dropped bool) {
-	p := e.m.editPolicy([]byte(e.m.names[s.guard]))
-	g := p.guard
-	g.inflight--
-	if !g.retired {
-		g.limiter.Observe(e.m.now, e.m.now-s.start, s.inflightAtStart, dropped)
-	} else if g.unused() {
-		e.dropGuard(p)
+	p := e.m.editPolicy([]byte(e.m.names[s.limitID]))
+	l := p.concurrency
+	l.inflight--
+	if !l.retired {
+		l.limiter.Observe(e.m.now, e.m.now-s.start, s.inflightAtStart, dropped)
+	} else if l.unused() {
+		e.dropLimit(p)
 	}
 	key := s.key
 	e.countKeySlot(s, -1)
 	cow.Delete(e.slots, e.slotKey(fence))
 	e.slotExpiries.remove(fence)
-	if g.tickets+g.sharedLimits > 0 {
-		e.serveNext(g.id, key)
+	if l.tickets+l.sharedLimits > 0 {
+		e.serveNext(l.id, key)
 	}
 }
 
-// guardOf returns the guard that a slot belongs to, for writing.
-func (e *concurrencyEngine) guardOf(s *heldSlot) *guard {
-	return e.m.editPolicy([]byte(e.m.names[s.guard])).guard
+// limitOf returns the concurrency limit that a slot belongs to, for writing.
+func (e *concurrencyEngine) limitOf(s *heldSlot) *concurrencyLimit {
+	return e.m.editPolicy([]byte(e.m.names[s.limitID])).concurrency
 }
 
-func appendGuardState(b []byte, g *guard) []byte {
-	b = appendBool(b, g != nil)
-	if g == nil {
+func appendConcurrencyLimit(b []byte, l *concurrencyLimit) []byte {
+	b = appendBool(b, l != nil)
+	if l == nil {
 		return b
 	}
-	b = binary.AppendUvarint(b, uint64(g.id))
-	b = appendNumbers(b, g.inflight, g.tickets, g.sharedLimits, g.reclaimed)
-	b = appendBool(b, g.retired)
-	if g.retired {
+	b = binary.AppendUvarint(b, uint64(l.id))
+	b = appendNumbers(b, l.inflight, l.tickets, l.sharedLimits, l.reclaimed)
+	b = appendBool(b, l.retired)
+	if l.retired {
 		return b
 	}
-	return g.limiter.Append(b)
+	return l.limiter.Append(b)
 }
 
-func (r *reader) guardState(c concurrency.Config) *guard {
+func (r *reader) concurrencyLimit(c concurrency.Config) *concurrencyLimit {
 	if !r.bool() {
 		return nil
 	}
-	g := &guard{
+	l := &concurrencyLimit{
 		id:           r.id(),
 		inflight:     int64(r.count(math.MaxInt32)),
 		tickets:      int64(r.count(math.MaxInt32)),
@@ -230,13 +231,13 @@ func (r *reader) guardState(c concurrency.Config) *guard {
 	if r.err != nil {
 		return nil
 	}
-	if g.retired {
-		return g
+	if l.retired {
+		return l
 	}
 	var err error
-	g.limiter, r.buf, err = concurrency.Decode(c, r.buf)
+	l.limiter, r.buf, err = concurrency.Decode(c, r.buf)
 	if err != nil {
 		r.fail(err.Error())
 	}
-	return g
+	return l
 }

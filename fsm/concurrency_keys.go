@@ -26,7 +26,7 @@ func (e *concurrencyEngine) perKeyLimit(p *policyState, key string, now clock.Mi
 	if p.Strategy == "" { // Otherwise sizes apply to the strategy.
 		l = e.m.keys.limitOf(p, []byte(key), policy.Requested{}, now)
 	}
-	return min(int64(l.CreditsOr(escrow.Credits(p.Guard.MaxLimit))), concurrency.MaxMaxLimit)
+	return min(int64(l.CreditsOr(escrow.Credits(p.Concurrency.MaxLimit))), concurrency.MaxMaxLimit)
 }
 
 // isBlocked reports whether the concurrency limit of a key is closed by a block. c is the key's
@@ -35,16 +35,19 @@ func (e *concurrencyEngine) isBlocked(p *policyState, key string, c *sharedLimit
 	if p.inherited {
 		return c != nil && c.fromParent.blocked
 	}
-	return p.Guard.PerKey && e.m.keys.isBlocked(p, []byte(key), now)
+	return p.Concurrency.PerKey && e.m.keys.isBlocked(p, []byte(key), now)
 }
 
-// hasGuard reports whether p, which may be nil, has the guard with the given ID.
-func (p *policyState) hasGuard(id uint32) bool { return p != nil && p.guard != nil && p.guard.id == id }
+// hasConcurrencyLimit reports whether p, which may be nil, has the concurrency limit with the given
+// ID.
+func (p *policyState) hasConcurrencyLimit(id uint32) bool {
+	return p != nil && p.concurrency != nil && p.concurrency.id == id
+}
 
 // configOf returns the concurrency settings of a key, with the key's own limit as their bounds. c
 // is the key's sharedLimit, or nil. configOf may run concurrently with itself.
 func (e *concurrencyEngine) configOf(p *policyState, key string, c *sharedLimit, now clock.Millis) concurrency.Config {
-	config := p.Guard
+	config := p.Concurrency
 	if c != nil {
 		config = config.ForEdges(len(c.Members()))
 	}
@@ -68,8 +71,8 @@ type keyOccupancy struct {
 // occupancyOf returns the keyOccupancy of a key. It may run concurrently with itself.
 func (e *concurrencyEngine) occupancyOf(p *policyState, key string) keyOccupancy {
 	o := keyOccupancy{inUse: e.heldPermits(p, key)}
-	_, o.waiting = e.queues.forKey(p.guard.id, key).waiting()
-	if c := e.findSharedLimit(p.guard, key); c != nil {
+	_, o.waiting = e.queues.forKey(p.concurrency.id, key).waiting()
+	if c := e.findSharedLimit(p.concurrency, key); c != nil {
 		for _, x := range c.Members() {
 			o.inUse, o.idle, o.waiting = o.inUse+x.InUse, o.idle+x.Hold()-x.InUse, o.waiting+x.Waiting
 		}
@@ -80,7 +83,7 @@ func (e *concurrencyEngine) occupancyOf(p *policyState, key string) keyOccupancy
 // indexView builds the derived state that occupancyOf needs, if e belongs to a read-only machine,
 // which has only the tables of a View.
 func (e *concurrencyEngine) indexView() {
-	if e.tickets.Len() > 0 && len(e.queues.byGuard) == 0 {
+	if e.tickets.Len() > 0 && len(e.queues.byLimit) == 0 {
 		e.rebuildQueues()
 	}
 	if e.slots.Len() > 0 && e.slotExpiries.heap.Len() == 0 {
@@ -108,16 +111,16 @@ func (e *concurrencyEngine) usageOf(p *policyState, k *resolvedKey, now clock.Mi
 func (e *concurrencyEngine) keysInUse(p *policyState) iter.Seq[string] {
 	e.indexView()
 	keys := make(map[string]bool)
-	for key := range keysWithID(e.sharedLimits, p.guard.id) {
+	for key := range keysWithID(e.sharedLimits, p.concurrency.id) {
 		keys[key] = true
 	}
 	for _, t := range cow.All(e.tickets) {
-		if t.guard == p.guard.id {
+		if t.limitID == p.concurrency.id {
 			keys[t.key] = true
 		}
 	}
 	for _, s := range cow.All(e.slots) {
-		if s.guard == p.guard.id && s.perKey {
+		if s.limitID == p.concurrency.id && s.perKey {
 			keys[s.key] = true
 		}
 	}
@@ -134,7 +137,7 @@ func (e *concurrencyEngine) describe(p *policyState, k *resolvedKey, now clock.M
 	case p.isOnHold(nil, now):
 		d.Allowed, d.Reason, d.Remaining, d.RetryAfter = false, strategy.ReasonRecovering, 0, int64(p.notBefore-now)
 	case left <= o.waiting: // Waiting requests are served first.
-		d.Allowed, d.Reason, d.RetryAfter = false, strategy.ReasonLimit, max(1, int64(p.guard.limiter.LastRTT()))
+		d.Allowed, d.Reason, d.RetryAfter = false, strategy.ReasonLimit, max(1, int64(p.concurrency.limiter.LastRTT()))
 	}
 	if s.BlockedUntil != 0 {
 		markBlocked(&s.Decision, k.limit.blockReason, s.BlockedUntil, now)
@@ -144,14 +147,14 @@ func (e *concurrencyEngine) describe(p *policyState, k *resolvedKey, now clock.M
 // holdersOf implements keyCounter.
 func (e *concurrencyEngine) holdersOf(p *policyState, k []byte, _ clock.Millis) (all []KeyHolder) {
 	key := string(k)
-	if c := e.findSharedLimit(p.guard, key); c != nil {
+	if c := e.findSharedLimit(p.concurrency, key); c != nil {
 		for _, x := range c.Members() {
 			if x.Hold() > 0 {
 				all = append(all, newKeyHolder(x.Name, escrow.Credits(x.InUse), escrow.Credits(x.Hold()-x.InUse)))
 			}
 		}
 	}
-	if l := e.queues.forKey(p.guard.id, key); l != nil {
+	if l := e.queues.forKey(p.concurrency.id, key); l != nil {
 		for id := range l.holders { // any order: the caller sorts the holders
 			t := cow.Get(e.tickets, id[:])
 			all = append(all, KeyHolder{Name: t.holder, Used: escrow.Credits(t.permits)})
@@ -169,7 +172,7 @@ func (*concurrencyEngine) adjust(p *policyState, _ *resolvedKey, _ *AdjustKey, _
 // limitChanged implements keyCounter. It serves the tickets that now fit, wakes those that can no
 // longer be served, and sends every holder of a share its new share.
 func (e *concurrencyEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
-	if _, waiting := e.queues.forKey(p.guard.id, string(key)).waiting(); waiting > 0 {
+	if _, waiting := e.queues.forKey(p.concurrency.id, string(key)).waiting(); waiting > 0 {
 		e.m.outcome.WakesAllTickets = true
 	}
 	e.serveQueue(p, string(key))

@@ -28,7 +28,7 @@ func (q *requestedPart) preparePermits(p *policyState) error {
 		return fieldError("plan", q.requested.Plan, want, p.Name)
 	case q.requested.Limit != 0:
 		return fieldError("limit", q.requested.Limit, want, p.Name)
-	case !p.Guard.PerKey:
+	case !p.Concurrency.PerKey:
 		q.key = nil
 	}
 	q.isEstimate, q.isCrossing = false, false
@@ -48,7 +48,7 @@ func (*concurrencyEngine) recall(*part) *Wait                              { ret
 // they count as free in such a test.
 func (e *concurrencyEngine) test(x *part, now clock.Millis) {
 	p, key := x.policy, string(x.key)
-	limit := e.limitInForce(p, key, e.findSharedLimit(p.guard, key), now)
+	limit := e.limitInForce(p, key, e.findSharedLimit(p.concurrency, key), now)
 	x.Decision = strategy.Decision{Allowed: true, Limit: limit, Remaining: limit, ResetAt: int64(now)}
 	if x.isTest() {
 		return
@@ -76,10 +76,11 @@ func (e *concurrencyEngine) noteDenial(x *part) {
 // grantTicket gives the permits of a part, which test has found to be free, to a new ticket that lasts for ttl ms.
 func (e *concurrencyEngine) grantTicket(id TicketID, x *part, holder string, ttl clock.Millis) {
 	t := cow.Put(e.tickets, id[:], &ticket{
-		guard: x.policy.guard.id, key: string(x.key), permits: x.cost, order: e.orderOfNewTicket(), token: e.nextToken(), holder: holder,
+		limitID: x.policy.concurrency.id, key: string(x.key), permits: x.cost,
+		order: e.orderOfNewTicket(), token: e.nextToken(), holder: holder,
 		caller: e.m.bounds.currentCaller(),
 	})
-	x.policy.guard.tickets++
+	x.policy.concurrency.tickets++
 	e.queues.add(id, t)
 	e.extendTicket(id, t, e.m.now+ttl)
 	e.editSharedLimit(x.policy, t.key) // The edges' shares must leave room for the permits.
@@ -101,8 +102,9 @@ func (e *concurrencyEngine) existingTickets(idOf func(n int) TicketID) iter.Seq2
 // never restored, because another client may hold them by now.
 func (e *concurrencyEngine) renewTogether(tickets iter.Seq2[TicketID, *ticket], ttl clock.Millis) (isHeld, isRevoked bool) {
 	for _, t := range tickets {
-		p, isOverdue := e.m.owner(t.guard), t.expiresAt <= e.m.now
-		isWithdrawn := p.guard.retired && !p.Shadow // The end of a trial in shadow mode must not cost the holder its enforced permits.
+		p, isOverdue := e.m.owner(t.limitID), t.expiresAt <= e.m.now
+		// The end of a trial in shadow mode must not cost the holder its enforced permits.
+		isWithdrawn := p.concurrency.retired && !p.Shadow
 		if isOverdue || t.revoked || isWithdrawn {
 			return false, t.revoked && !isOverdue
 		}
@@ -121,7 +123,7 @@ func (e *concurrencyEngine) revokeTicket(id TicketID) { cow.Edit(e.tickets, id[:
 // expired. Their rule may have had a longer hold than it has now.
 func (e *concurrencyEngine) recoverFrom(old *concurrencyEngine, before clock.Millis) {
 	for _, t := range cow.All(old.tickets) { // any order: only the maximum is kept
-		if p := e.m.editPolicy([]byte(e.m.names[t.guard])); p != nil {
+		if p := e.m.editPolicy([]byte(e.m.names[t.limitID])); p != nil {
 			p.notBefore = max(p.notBefore, min(e.m.now+t.expiresAt-before+clock.Resolution, clock.MaxInstant))
 		}
 	}

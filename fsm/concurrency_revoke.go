@@ -53,11 +53,11 @@ func (e *concurrencyEngine) revoke(c Revoke) error {
 // findHolder returns the table key of either the ticket or the slot that has a fencing token under the named policy, or
 // the error of a Revoke. It may run concurrently with itself.
 func (e *concurrencyEngine) findHolder(name string, token uint64) (ticketKey, slotKey []byte, _ error) {
-	if id, ok := e.queues.byToken[token]; ok && e.m.names[cow.Get(e.tickets, id[:]).guard] == name {
+	if id, ok := e.queues.byToken[token]; ok && e.m.names[cow.Get(e.tickets, id[:]).limitID] == name {
 		return id[:], nil, nil
 	}
 	key := binary.BigEndian.AppendUint64(nil, token)
-	if s := cow.Get(e.slots, key); s != nil && e.m.names[s.guard] == name {
+	if s := cow.Get(e.slots, key); s != nil && e.m.names[s.limitID] == name {
 		return nil, key, nil
 	}
 	switch p := e.m.lookUpPolicy([]byte(name)); {

@@ -19,12 +19,12 @@ import (
 // freePermits.
 type sharedLimit struct {
 	share.Pool
-	// guard is the id of the policy's guard.
-	guard uint32
-	key   string
-	// estimate is the aggregate, by the policy's Guard.Aggregate rule, of the limits that the edges
-	// have estimated themselves. It is recomputed only after the limit has been redivided, and is 0
-	// if there were no estimates or the policy never had such a rule.
+	// limitID is the id of the policy's concurrencyLimit.
+	limitID uint32
+	key     string
+	// estimate is the aggregate, by the policy's Concurrency.Aggregate rule, of the limits that the
+	// edges have estimated themselves. It is recomputed only after the limit has been redivided,
+	// and is 0 if there were no estimates or the policy never had such a rule.
 	estimate int64
 	// fromParent is the region's own share of the limit. It is set only in a region, under a policy
 	// of the root.
@@ -49,9 +49,9 @@ var sharedLimitTable = tableSpec[sharedLimit]{
 	append:      appendSharedLimit,
 	read:        (*loader).sharedLimit,
 	validate:    func(m *Machine, key string, c *sharedLimit) error { return m.concurrency.checkSharedLimit(key, c) },
-	owner:       func(c *sharedLimit) uint32 { return c.guard },
+	owner:       func(c *sharedLimit) uint32 { return c.limitID },
 	size:        (*sharedLimit).size,
-	attribution: func(c *sharedLimit) attribution { return attributeToID(c.guard) },
+	attribution: func(c *sharedLimit) attribution { return attributeToID(c.limitID) },
 	tally:       func(c *counters, _ *sharedLimit) { c.states++ },
 	onClockStep: func(c *sharedLimit, before, now clock.Millis) {
 		c.Step(now - before)
@@ -66,8 +66,8 @@ var sharedLimitTable = tableSpec[sharedLimit]{
 }
 
 // sharedLimitKey builds the table key of a sharedLimit in the scratch buffer e.key.
-func (e *concurrencyEngine) sharedLimitKey(guard uint32, key string) []byte {
-	e.key = append(binary.BigEndian.AppendUint32(e.key[:0], guard), key...)
+func (e *concurrencyEngine) sharedLimitKey(limitID uint32, key string) []byte {
+	e.key = append(binary.BigEndian.AppendUint32(e.key[:0], limitID), key...)
 	return e.key
 }
 
@@ -75,15 +75,15 @@ func (e *concurrencyEngine) sharedLimitKey(guard uint32, key string) []byte {
 // it. It first updates the record with the current limit, the held slots and permits, and the
 // waiting tickets, which may change the shares of edges.
 func (e *concurrencyEngine) editSharedLimit(p *policyState, key string) *sharedLimit {
-	if p.guard.sharedLimits == 0 {
+	if p.concurrency.sharedLimits == 0 {
 		return nil
 	}
-	c := cow.Edit(e.sharedLimits, e.sharedLimitKey(p.guard.id, key))
+	c := cow.Edit(e.sharedLimits, e.sharedLimitKey(p.concurrency.id, key))
 	if c == nil {
 		return nil
 	}
 	limit, slots := e.limitInForce(p, key, c, e.m.now), e.heldPermits(p, key)
-	first, all := e.queues.forKey(p.guard.id, key).waiting()
+	first, all := e.queues.forKey(p.concurrency.id, key).waiting()
 	e.updateSharedLimit(c, func(t *share.Env) {
 		// NB: each of these calls may grant free capacity to edges. So the updates that reduce the
 		// free capacity must come before those that increase it.
@@ -98,16 +98,16 @@ func (e *concurrencyEngine) editSharedLimit(p *policyState, key string) *sharedL
 // limitInForce returns the concurrency limit of a key at now, on the cluster clock. c is the key's
 // sharedLimit, or nil if the key has none. limitInForce may run concurrently with itself.
 func (e *concurrencyEngine) limitInForce(p *policyState, key string, c *sharedLimit, now clock.Millis) int64 {
-	g, others := p.guard, p.guard.sharedLimits
+	l, others := p.concurrency, p.concurrency.sharedLimits
 	if c != nil && c.key == "" {
 		others--
 	}
 	switch {
-	case g.retired, p.isOnHold(nil, now) && !p.hasLedgers:
-		// Nothing may start under a retired guard or during a recovery hold. For a policy with
+	case l.retired, p.isOnHold(nil, now) && !p.hasLedgers:
+		// Nothing may start under a retired limit or during a recovery hold. For a policy with
 		// ledgers, the hold is enforced not here but when its rate limit is charged.
 		return 0
-	case !p.Guard.PerKey && others > 0:
+	case !p.Concurrency.PerKey && others > 0:
 		// The policy used to have a limit for each key, and shares of those limits have not expired
 		// yet.
 		return 0
@@ -118,12 +118,12 @@ func (e *concurrencyEngine) limitInForce(p *policyState, key string, c *sharedLi
 		return c.fromParent.size
 	case e.isBlocked(p, key, c, now):
 		return 0
-	case p.Guard.PerKey:
+	case p.Concurrency.PerKey:
 		return e.perKeyLimit(p, key, now)
-	case c != nil && c.estimate > 0 && p.Guard.Aggregate != "":
-		return min(max(c.estimate, int64(p.Guard.MinLimit)), int64(p.Guard.MaxLimit))
+	case c != nil && c.estimate > 0 && p.Concurrency.Aggregate != "":
+		return min(max(c.estimate, int64(p.Concurrency.MinLimit)), int64(p.Concurrency.MaxLimit))
 	}
-	return g.limiter.Limit(now)
+	return l.limiter.Limit(now)
 }
 
 // updateSharedLimit calls change, which may call the share.Pool methods of c, and adds each share
@@ -138,9 +138,9 @@ func (e *concurrencyEngine) updateSharedLimit(c *sharedLimit, change func(*share
 	}
 	for _, s := range t.Pushes {
 		if to := c.Member(s.Holder); to != nil {
-			s.Contended, s.Blocked = c.isContended(e.m.now), e.isBlocked(e.m.owner(c.guard), c.key, c, e.m.now)
+			s.Contended, s.Blocked = c.isContended(e.m.now), e.isBlocked(e.m.owner(c.limitID), c.key, c, e.m.now)
 			c.fromParent.addTreeTotals(&s)
-			e.m.outcome.Pushes = append(e.m.outcome.Pushes, SharePush{Edge: to.Name, Policy: e.m.names[c.guard], Key: c.key, Share: s})
+			e.m.outcome.Pushes = append(e.m.outcome.Pushes, SharePush{Edge: to.Name, Policy: e.m.names[c.limitID], Key: c.key, Share: s})
 		}
 	}
 }
@@ -166,16 +166,16 @@ func (e *concurrencyEngine) recordRefusal(p *policyState, key string, n int64) {
 // then serves waiting tickets. It deletes a sharedLimit that has no more edges, so the caller must
 // not use c afterwards.
 func (e *concurrencyEngine) applyMemberChange(p *policyState, c *sharedLimit) {
-	id, key := c.guard, c.key
+	id, key := c.limitID, c.key
 	switch {
 	case len(c.Members()) == 0:
 		cow.Delete(e.sharedLimits, e.sharedLimitKey(id, key))
 		e.shareExpiries.remove(sharedLimitID{id, key})
-		p.guard.sharedLimits--
-		if p.guard.retired && p.guard.unused() {
-			e.dropGuard(p)
+		p.concurrency.sharedLimits--
+		if p.concurrency.retired && p.concurrency.unused() {
+			e.dropLimit(p)
 		}
-	case p.Guard.Aggregate != "" && c.Events == 0:
+	case p.Concurrency.Aggregate != "" && c.Events == 0:
 		// Events is 0 just after the pool has redivided the limit among the edges. The estimates
 		// are aggregated only then, and not for every report.
 		estimates := e.estimates[:0]
@@ -184,7 +184,7 @@ func (e *concurrencyEngine) applyMemberChange(p *policyState, c *sharedLimit) {
 				estimates = append(estimates, x.Estimate)
 			}
 		}
-		c.estimate, e.estimates = p.Guard.Aggregate.Of(estimates), estimates
+		c.estimate, e.estimates = p.Concurrency.Aggregate.Of(estimates), estimates
 	}
 	e.serveNext(id, key)
 }
@@ -201,8 +201,8 @@ func (e *concurrencyEngine) dropRegionShares() {
 }
 
 func (e *concurrencyEngine) checkSharedLimit(_ string, c *sharedLimit) error {
-	if p := e.m.owner(c.guard); !p.hasGuard(c.guard) {
-		return fmt.Errorf("shared limit %q: id %d is not that of a guard", c.key, c.guard)
+	if p := e.m.owner(c.limitID); !p.hasConcurrencyLimit(c.limitID) {
+		return fmt.Errorf("shared limit %q: id %d is not that of a concurrency limit", c.key, c.limitID)
 	}
 	if len(c.Members()) == 0 {
 		return fmt.Errorf("shared limit %q has no edges", c.key)
@@ -223,7 +223,7 @@ func (e *concurrencyEngine) checkSharedLimit(_ string, c *sharedLimit) error {
 const tagSharedLimitFromParent fieldTag = 1
 
 func appendSharedLimit(b []byte, _ string, c *sharedLimit) []byte {
-	b = appendString(appendNumbers(b, c.guard), c.key)
+	b = appendString(appendNumbers(b, c.limitID), c.key)
 	b = appendNumbers(b, c.estimate, c.Limit, c.Slots, c.RefusedSlots, c.KeptForSlots, c.Shortfall, c.Events, c.HeadSlots, c.QueuedSlots)
 	b = appendNumbers(b, c.OpensAt, c.RefusedAt, c.SlotsSince, c.HeadSince, c.contendedSince, c.contendedUntil, c.expiryCheckAt)
 	b = appendStructs(appendNumbers(b, c.NextToLower), c.Members(), func(b []byte, x *share.Member) []byte {
@@ -237,7 +237,7 @@ func appendSharedLimit(b []byte, _ string, c *sharedLimit) []byte {
 
 func (l *loader) sharedLimit(r *reader) ([]byte, *sharedLimit) {
 	sum := func() int64 { return int64(r.count(math.MaxInt64 / 4)) }
-	c := &sharedLimit{guard: r.id(), key: r.string(MaxKeyLen), estimate: r.requestCount()}
+	c := &sharedLimit{limitID: r.id(), key: r.string(MaxKeyLen), estimate: r.requestCount()}
 	s := share.State{
 		Limit: r.requestCount(), Slots: sum(), RefusedSlots: sum(), KeptForSlots: sum(), Shortfall: sum(), Events: sum(),
 		HeadSlots: sum(), QueuedSlots: sum(),
@@ -259,20 +259,20 @@ func (l *loader) sharedLimit(r *reader) ([]byte, *sharedLimit) {
 	if err != nil {
 		r.fail(err.Error())
 	}
-	return l.m.concurrency.sharedLimitKey(c.guard, c.key), c
+	return l.m.concurrency.sharedLimitKey(c.limitID, c.key), c
 }
 
 // requestCount reads a number from 0 to share.MaxShare, typically a number of concurrent requests.
 func (r *reader) requestCount() int64 { return int64(r.count(share.MaxShare)) }
 
-// A sharedLimitID identifies a sharedLimit by the id of its guard and its key.
+// A sharedLimitID identifies a sharedLimit by the id of its concurrencyLimit and its key.
 type sharedLimitID struct {
-	guard uint32
-	key   string
+	limitID uint32
+	key     string
 }
 
 func (a sharedLimitID) compare(b sharedLimitID) int {
-	return cmp.Or(cmp.Compare(a.guard, b.guard), cmp.Compare(a.key, b.key))
+	return cmp.Or(cmp.Compare(a.limitID, b.limitID), cmp.Compare(a.key, b.key))
 }
 
 // scheduleShareExpiry ensures that expireShares examines c once the cluster clock reaches at, or
@@ -280,7 +280,7 @@ func (a sharedLimitID) compare(b sharedLimitID) int {
 func (e *concurrencyEngine) scheduleShareExpiry(c *sharedLimit, at clock.Millis) {
 	if c.expiryCheckAt == 0 || at < c.expiryCheckAt {
 		c.expiryCheckAt = at
-		e.shareExpiries.set(sharedLimitID{c.guard, c.key}, at)
+		e.shareExpiries.set(sharedLimitID{c.limitID, c.key}, at)
 	}
 }
 
@@ -289,7 +289,7 @@ func (e *concurrencyEngine) scheduleShareExpiry(c *sharedLimit, at clock.Millis)
 func (e *concurrencyEngine) expireShares(maxRecords int) {
 	for maxRecords > 0 && e.shareExpiries.isDue(e.m.now) {
 		id := e.shareExpiries.first()
-		c := cow.Edit(e.sharedLimits, e.sharedLimitKey(id.guard, id.key))
+		c := cow.Edit(e.sharedLimits, e.sharedLimitKey(id.limitID, id.key))
 		maxRecords -= len(c.Members())
 		e.expireSharesOf(c)
 	}
@@ -302,11 +302,11 @@ func (e *concurrencyEngine) expireSharesOf(c *sharedLimit) {
 		e.scheduleShareExpiry(c, end)
 		return
 	}
-	p := e.m.editPolicy([]byte(e.m.names[c.guard]))
+	p := e.m.editPolicy([]byte(e.m.names[c.limitID]))
 	c = e.editSharedLimit(p, c.key)
 	before := len(c.Members())
 	e.updateSharedLimit(c, c.Expire)
-	p.guard.reclaimed += int64(before - len(c.Members()))
+	p.concurrency.reclaimed += int64(before - len(c.Members()))
 	if len(c.Members()) > 0 {
 		e.scheduleShareExpiry(c, c.NextExpiry())
 	}
@@ -316,7 +316,7 @@ func (e *concurrencyEngine) expireSharesOf(c *sharedLimit) {
 // shareDeadlines yields the ID and the expiryCheckAt of each shared limit.
 func (e *concurrencyEngine) shareDeadlines(yield func(sharedLimitID, clock.Millis) bool) {
 	for _, c := range cow.All(e.sharedLimits) {
-		if !yield(sharedLimitID{c.guard, c.key}, c.expiryCheckAt) {
+		if !yield(sharedLimitID{c.limitID, c.key}, c.expiryCheckAt) {
 			return
 		}
 	}

@@ -90,7 +90,7 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 		return ShareResponse{Err: err}
 	}
 	if e.shareExpiries.isDue(e.m.now) {
-		if c := cow.Edit(e.sharedLimits, e.sharedLimitKey(p.guard.id, u.Key)); c != nil && c.expiryCheckAt <= e.m.now {
+		if c := cow.Edit(e.sharedLimits, e.sharedLimitKey(p.concurrency.id, u.Key)); c != nil && c.expiryCheckAt <= e.m.now {
 			e.expireSharesOf(c)
 		}
 	}
@@ -115,8 +115,8 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 	e.scheduleShareExpiry(c, e.m.now+ttl)
 	if p.inherited {
 		e.m.regions.reportDemand(p, []byte(u.Key), Demand{Holder: h, Report: u})
-	} else if fresh && p.Guard.Aggregate == "" {
-		p.guard.limiter.ObserveSamples(e.m.now, u.Samples, c.Busy())
+	} else if fresh && p.Concurrency.Aggregate == "" {
+		p.concurrency.limiter.ObserveSamples(e.m.now, u.Samples, c.Busy())
 	}
 	e.applyMemberChange(p, c)
 	if u.Leave {
@@ -184,17 +184,17 @@ func (e *concurrencyEngine) prepareForNewHolder(p *policyState, key string, c *s
 	case c != nil:
 		return c, e.m.bounds.checkRoomOfPolicy(p.Name, forKnownKey, shareHolderBytes+MaxEdgeIDLen)
 	case hasRecord:
-	case p.guard.sharedLimits >= int64(p.MaxKeys):
+	case p.concurrency.sharedLimits >= int64(p.MaxKeys):
 		return nil, fmt.Errorf("key: edges have shares of %d keys of policy %q, the maximum (maxKeys): %w",
-			p.guard.sharedLimits, p.Name, ErrExhausted)
+			p.concurrency.sharedLimits, p.Name, ErrExhausted)
 	}
 	if !hasRecord {
 		if err := e.m.bounds.checkRoomOfPolicy(p.Name, forNewKey, sharedLimitBytes+2*len(key)); err != nil {
 			return nil, err
 		}
 	}
-	cow.Put(e.sharedLimits, e.sharedLimitKey(p.guard.id, key), &sharedLimit{guard: p.guard.id, key: key})
-	p.guard.sharedLimits++
+	cow.Put(e.sharedLimits, e.sharedLimitKey(p.concurrency.id, key), &sharedLimit{limitID: p.concurrency.id, key: key})
+	p.concurrency.sharedLimits++
 	return e.editSharedLimit(p, key), nil
 }
 

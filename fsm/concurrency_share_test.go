@@ -22,11 +22,11 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 		n := func(below int) int { return rapid.IntRange(0, below-1).Draw(t, "n") }
 		draw := func() []policy.Policy {
 			p := lockPolicy("p", 2+n(8), n(4) == 3)
-			p.Guard.Heartbeat = []clock.Millis{1000, 200}[n(2)]
-			if !p.Guard.PerKey && n(3) == 2 {
-				p.Guard.MaxLimit, p.Guard.Aggregate = 12, []concurrency.Aggregate{"", concurrency.Median}[n(2)]
+			p.Concurrency.Heartbeat = []clock.Millis{1000, 200}[n(2)]
+			if !p.Concurrency.PerKey && n(3) == 2 {
+				p.Concurrency.MaxLimit, p.Concurrency.Aggregate = 12, []concurrency.Aggregate{"", concurrency.Median}[n(2)]
 				if n(2) == 0 {
-					p.Guard = p.Guard.WithProbing()
+					p.Concurrency = p.Concurrency.WithProbing()
 				}
 			}
 			return []policy.Policy{p}
@@ -112,17 +112,17 @@ func applyOne(t *rapid.T, m *Machine, stamp clock.Millis, c Command) Result {
 // totalInUse returns the slots, permits and highest shares that count against the limit of a key of policy p.
 func totalInUse(m *Machine, key string) (n, limit int64) {
 	p := m.lookUpPolicy([]byte("p"))
-	if p == nil || p.guard == nil {
+	if p == nil || p.concurrency == nil {
 		return 0, 0
 	}
 	for _, k := range []string{"", "k"} {
-		if c := m.concurrency.findSharedLimit(p.guard, k); c != nil && (k == key || !p.Guard.PerKey) {
+		if c := m.concurrency.findSharedLimit(p.concurrency, k); c != nil && (k == key || !p.Concurrency.PerKey) {
 			for _, x := range c.Members() {
 				n += x.High
 			}
 		}
 	}
-	return n + m.concurrency.heldPermits(p, key), int64(p.Guard.MaxLimit)
+	return n + m.concurrency.heldPermits(p, key), int64(p.Concurrency.MaxLimit)
 }
 
 // A delayed report that arrives after the edge has left does not give the edge a share.

@@ -23,8 +23,8 @@ const maxInflight = 1_000_000
 type heldSlot struct {
 	// nonce is the random part of the lease id, which keeps other clients from guessing the id.
 	nonce [16]byte
-	// guard is the id of the policy's guard.
-	guard uint32
+	// limitID is the id of the policy's concurrencyLimit.
+	limitID uint32
 	// inflightAtStart is the load when the slot was taken: the held slots, including this one, plus
 	// an estimate of the requests in flight under the shares of edges. It excludes permits.
 	inflightAtStart int64
@@ -41,7 +41,7 @@ type heldSlot struct {
 	revoked bool
 }
 
-// keySlots counts the slots of one guard that have perKey set.
+// keySlots counts the slots of one concurrency limit that have perKey set.
 type keySlots struct {
 	total int64
 	byKey map[string]int64
@@ -52,7 +52,7 @@ func (e *concurrencyEngine) countKeySlot(s *heldSlot, delta int64) {
 	if !s.perKey {
 		return
 	}
-	slots := e.keySlots[s.guard]
+	slots := e.keySlots[s.limitID]
 	if slots.byKey == nil {
 		slots.byKey = make(map[string]int64)
 	}
@@ -61,9 +61,9 @@ func (e *concurrencyEngine) countKeySlot(s *heldSlot, delta int64) {
 	if slots.byKey[s.key] == 0 {
 		delete(slots.byKey, s.key)
 	}
-	e.keySlots[s.guard] = slots
+	e.keySlots[s.limitID] = slots
 	if slots.total == 0 {
-		delete(e.keySlots, s.guard)
+		delete(e.keySlots, s.limitID)
 	}
 }
 
@@ -85,7 +85,7 @@ var slotTable = tableSpec[heldSlot]{
 	append:      func(b []byte, key string, s *heldSlot) []byte { return appendSlot(append(b, key...), s) },
 	read:        func(_ *loader, r *reader) ([]byte, *heldSlot) { return r.fixed(8), r.slot() },
 	validate:    func(m *Machine, key string, s *heldSlot) error { return m.concurrency.checkSlot(key, s) },
-	owner:       func(s *heldSlot) uint32 { return s.guard },
+	owner:       func(s *heldSlot) uint32 { return s.limitID },
 	tally:       func(c *counters, _ *heldSlot) { c.states++ },
 	size:        (*heldSlot).size,
 	attribution: func(s *heldSlot) attribution { return attributeToCaller(s.caller) },
@@ -198,7 +198,7 @@ const (
 
 func appendSlot(b []byte, s *heldSlot) []byte {
 	b = append(b, s.nonce[:]...)
-	b = binary.AppendUvarint(b, uint64(s.guard))
+	b = binary.AppendUvarint(b, uint64(s.limitID))
 	b = binary.AppendUvarint(b, uint64(s.inflightAtStart))
 	b = binary.AppendUvarint(b, uint64(s.start))
 	b = appendCaller(binary.AppendUvarint(b, uint64(s.expiresAt)), s.caller)
@@ -208,7 +208,7 @@ func appendSlot(b []byte, s *heldSlot) []byte {
 
 func (r *reader) slot() *heldSlot {
 	return &heldSlot{
-		nonce: r.nonce(), guard: r.id(), inflightAtStart: int64(r.count(maxInflight)), start: r.millis(),
+		nonce: r.nonce(), limitID: r.id(), inflightAtStart: int64(r.count(maxInflight)), start: r.millis(),
 		expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + SlotTTL))), caller: r.caller(),
 		perKey: r.hasField(tagSlotPerKey), key: string(r.bytesField(tagSlotKey, MaxKeyLen)), revoked: r.hasField(tagSlotRevoked),
 	}
@@ -223,11 +223,11 @@ func (e *concurrencyEngine) checkSlot(key string, s *heldSlot) error {
 		return fmt.Errorf("slot %x from %d to %d has not begun or lasts too long at %d", fence, s.start, s.expiresAt, e.m.now)
 	case s.inflightAtStart < 1:
 		return fmt.Errorf("slot %x has an in-flight count of %d, want at least 1", fence, s.inflightAtStart)
-	case s.guard == 0 || s.guard >= e.m.nextPolicy:
-		return fmt.Errorf("slot %x: id %d was never assigned", fence, s.guard)
+	case s.limitID == 0 || s.limitID >= e.m.nextPolicy:
+		return fmt.Errorf("slot %x: id %d was never assigned", fence, s.limitID)
 	}
-	if p := e.m.owner(s.guard); !p.hasGuard(s.guard) {
-		return fmt.Errorf("slot %x: id %d is not that of a guard", fence, s.guard)
+	if p := e.m.owner(s.limitID); !p.hasConcurrencyLimit(s.limitID) {
+		return fmt.Errorf("slot %x: id %d is not that of a concurrency limit", fence, s.limitID)
 	}
 	return nil
 }

@@ -186,9 +186,9 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 
 // takeSlot implements admit for a policy of this cluster, as if the policy were enforced.
 func (e *concurrencyEngine) takeSlot(p *policyState, c admitView) Result {
-	g := p.guard
-	key, limit, inShares := "", g.limiter.Limit(e.m.now), int64(0)
-	if p.Guard.PerKey {
+	cl := p.concurrency
+	key, limit, inShares := "", cl.limiter.Limit(e.m.now), int64(0)
+	if p.Concurrency.PerKey {
 		key = string(c.key)
 		limit = e.perKeyLimit(p, key, e.m.now)
 	}
@@ -216,7 +216,7 @@ func (e *concurrencyEngine) takeSlot(p *policyState, c admitView) Result {
 		return Result{ResultDetails: ResultDetails{Admission: a}}
 	}
 	if !e.permitsAvailable(p, key, 1) {
-		a.Allowed, a.RetryAfter, a.Axis = false, max(1, int64(g.limiter.LastRTT())), AxisConcurrency
+		a.Allowed, a.RetryAfter, a.Axis = false, max(1, int64(cl.limiter.LastRTT())), AxisConcurrency
 		a.Reason = strategy.ReasonLimit
 		e.recordRefusal(p, key, 1)
 		return Result{ResultDetails: ResultDetails{Admission: a}}
@@ -232,14 +232,14 @@ func (e *concurrencyEngine) takeSlot(p *policyState, c admitView) Result {
 			return Result{ResultDetails: ResultDetails{Admission: a}}
 		}
 	}
-	g.inflight++
+	cl.inflight++
 	s := heldSlot{
 		nonce:           c.nonce,
-		guard:           g.id,
-		inflightAtStart: min(g.inflight+inShares, maxInflight),
+		limitID:         cl.id,
+		inflightAtStart: min(cl.inflight+inShares, maxInflight),
 		start:           e.m.now,
 		expiresAt:       e.m.now + SlotTTL,
-		perKey:          p.Guard.PerKey,
+		perKey:          p.Concurrency.PerKey,
 		key:             key,
 	}
 	a.Fence, a.ExpiresAt = e.addSlot(&s), s.expiresAt
@@ -259,14 +259,14 @@ func combine(slots, rate strategy.Decision) strategy.Decision {
 }
 
 // runHeartbeat executes a Heartbeat command. It renews each named slot for SlotTTL from now, unless
-// the slot is revoked or its guard is retired.
+// the slot is revoked or its concurrency limit is retired.
 func (e *concurrencyEngine) runHeartbeat(r *reader, res *Result) error {
 	n := int(r.count(MaxLeaseIDs))
 	var beat HeartbeatResult
 	for ; n > 0 && r.err == nil; n-- {
 		id := r.leaseID()
 		fence, s := e.findSlot(id)
-		live := s != nil && !s.revoked && !e.guardOf(s).retired
+		live := s != nil && !s.revoked && !e.limitOf(s).retired
 		if live && s.expiresAt != e.m.now+SlotTTL {
 			s.expiresAt = e.m.now + SlotTTL
 			e.slotExpiries.set(fence, s.expiresAt)

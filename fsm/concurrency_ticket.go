@@ -25,9 +25,9 @@ const (
 // A ticket is one client's request for permits. It first holds the client's position in the queue,
 // and then the permits themselves.
 type ticket struct {
-	// guard is the id of the policy's guard.
-	guard uint32
-	key   string
+	// limitID is the id of the policy's concurrencyLimit.
+	limitID uint32
+	key     string
 	// permits is how many permits the ticket holds or waits for.
 	permits int64
 	// order is the ticket's sort key in the queue: among the tickets of one key, a lower value is
@@ -55,7 +55,7 @@ var ticketTable = tableSpec[ticket]{
 	name: "ticket", record: recordTicket, shards: edgeShards,
 	table: func(s *state) **cow.Table[ticket] { return &s.concurrency.tickets },
 	append: func(b []byte, key string, t *ticket) []byte {
-		b = binary.AppendUvarint(append(b, key...), uint64(t.guard))
+		b = binary.AppendUvarint(append(b, key...), uint64(t.limitID))
 		b = binary.AppendUvarint(appendString(b, t.key), uint64(t.permits))
 		b = binary.AppendUvarint(b, t.order)
 		b = binary.AppendUvarint(b, t.token)
@@ -64,13 +64,13 @@ var ticketTable = tableSpec[ticket]{
 	},
 	read: func(_ *loader, r *reader) ([]byte, *ticket) {
 		return r.fixed(len(TicketID{})), &ticket{
-			guard: r.id(), key: r.string(MaxKeyLen), permits: r.permits(), order: r.uvarint(), token: r.uvarint(),
+			limitID: r.id(), key: r.string(MaxKeyLen), permits: r.permits(), order: r.uvarint(), token: r.uvarint(),
 			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + MaxReservationTTL))), holder: r.string(MaxEdgeIDLen),
 			caller: r.caller(), revoked: r.hasField(tagTicketRevoked),
 		}
 	},
 	validate:    func(m *Machine, key string, t *ticket) error { return m.concurrency.checkTicket(key, t) },
-	owner:       func(t *ticket) uint32 { return t.guard },
+	owner:       func(t *ticket) uint32 { return t.limitID },
 	tally:       func(c *counters, _ *ticket) { c.states++ },
 	size:        (*ticket).size,
 	attribution: func(t *ticket) attribution { return attributeToCaller(t.caller) },
@@ -86,9 +86,9 @@ var ticketTable = tableSpec[ticket]{
 }
 
 func (e *concurrencyEngine) checkTicket(_ string, t *ticket) error {
-	switch p := e.m.owner(t.guard); {
-	case !p.hasGuard(t.guard):
-		return fmt.Errorf("ticket %x: id %d is not that of a guard", t.order, t.guard)
+	switch p := e.m.owner(t.limitID); {
+	case !p.hasConcurrencyLimit(t.limitID):
+		return fmt.Errorf("ticket %x: id %d is not that of a concurrency limit", t.order, t.limitID)
 	case t.order>>positionBits == 0 || t.order>>positionBits > e.m.index:
 		return fmt.Errorf("ticket %x was made by an entry to come, after %d", t.order, e.m.index)
 	case t.token > e.m.token:
@@ -120,16 +120,17 @@ const recoveryTokenGap = 1 << 40
 // clock are much smaller: they stay below 2^53, and so exact as IEEE doubles, until the year 2255.
 const maxToken = 1 << 60
 
-// removeTicket deletes a ticket, and a retired guard that has no other records. Unless the guard is
-// retired, the caller must then call serveNext, so that waiting tickets get the freed permits.
+// removeTicket deletes a ticket, and a retired limit that has no other records. Unless the
+// concurrency limit is retired, the caller must then call serveNext, so that waiting tickets get
+// the freed permits.
 func (e *concurrencyEngine) removeTicket(id TicketID, t *ticket) {
-	p := e.m.editPolicy([]byte(e.m.names[t.guard]))
+	p := e.m.editPolicy([]byte(e.m.names[t.limitID]))
 	e.queues.remove(id, t)
 	e.ticketExpiries.remove(id)
 	cow.Delete(e.tickets, id[:])
-	p.guard.tickets--
-	if p.guard.retired && p.guard.unused() {
-		e.dropGuard(p)
+	p.concurrency.tickets--
+	if p.concurrency.retired && p.concurrency.unused() {
+		e.dropLimit(p)
 	}
 }
 
@@ -140,16 +141,16 @@ func (e *concurrencyEngine) checkAcquire(p *policyState, c *Acquire) error {
 	switch most := e.configOf(p, c.Key, nil, e.m.now).MinLimit; {
 	case c.N <= int64(most):
 		return p.checkConcurrencyKey(c.Key)
-	case most != p.Guard.MinLimit:
+	case most != p.Concurrency.MinLimit:
 		return fieldError("n", c.N, "at most %d, the limit of the key", most)
 	}
-	return fieldError("n", c.N, "at most %d, the lowest limit of the policy", p.Guard.MinLimit)
+	return fieldError("n", c.N, "at most %d, the lowest limit of the policy", p.Concurrency.MinLimit)
 }
 
 // checkConcurrencyKey returns an error if key is not empty and the policy has a single concurrency
 // limit for all keys, or if the limit of the key is unknown.
 func (p *policyState) checkConcurrencyKey(key string) error {
-	if key != "" && !p.Guard.PerKey {
+	if key != "" && !p.Concurrency.PerKey {
 		return fieldError("key", abbreviate(key), "none: the policy has one limit for all keys, unless it says perKey: true")
 	}
 	if p.Strategy != "" { // The patterns apply to the strategy.
@@ -197,21 +198,21 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 		return Result{ResultDetails: ResultDetails{Permit: &Permit{}}}
 	case t == nil && !c.Wait && !e.permitsAvailable(p, c.Key, c.N):
 		e.recordRefusal(p, c.Key, c.N)
-		return Result{ResultDetails: ResultDetails{Permit: e.describePermit(&c, p.guard.id)}}
+		return Result{ResultDetails: ResultDetails{Permit: e.describePermit(&c, p.concurrency.id)}}
 	case t == nil:
 		if err := e.m.bounds.checkRoomInReserve(recordTicket, ticketBytes+len(c.Key)+len(c.Holder)); err != nil {
 			return Result{Err: err}
 		}
 		t = cow.Put(e.tickets, c.Ticket[:], &ticket{
-			guard: p.guard.id, key: c.Key, permits: c.N, order: e.orderOfNewTicket(), holder: c.Holder,
+			limitID: p.concurrency.id, key: c.Key, permits: c.N, order: e.orderOfNewTicket(), holder: c.Holder,
 			caller: e.m.bounds.currentCaller(),
 		})
-		p.guard.tickets++
+		p.concurrency.tickets++
 		e.queues.add(c.Ticket, t)
 	}
 	e.extendTicket(c.Ticket, t, e.m.now+c.TTL)
 	e.serveQueue(p, c.Key)
-	return Result{ResultDetails: ResultDetails{Permit: e.describePermit(&c, p.guard.id)}}
+	return Result{ResultDetails: ResultDetails{Permit: e.describePermit(&c, p.concurrency.id)}}
 }
 
 // orderOfNewTicket returns ticket.order for a ticket that the current command creates.
@@ -221,7 +222,7 @@ func (e *concurrencyEngine) orderOfNewTicket() uint64 {
 
 // isFor reports whether c, a command under the policy p, asks for the same permits as the command that created t.
 func (t *ticket) isFor(p *policyState, c *Acquire) bool {
-	return t.guard == p.guard.id && t.key == c.Key && t.permits == c.N
+	return t.limitID == p.concurrency.id && t.key == c.Key && t.permits == c.N
 }
 
 // extendTicket makes a ticket last at least until the given time on the cluster clock.
@@ -241,8 +242,8 @@ func (e *concurrencyEngine) releaseTicket(c ReleaseTicket) Result {
 // endTicket removes a ticket, if it exists, and then serves the waiting tickets of the same key.
 func (e *concurrencyEngine) endTicket(id TicketID) {
 	if t := cow.Get(e.tickets, id[:]); t != nil {
-		guard, key := t.guard, t.key
+		limitID, key := t.limitID, t.key
 		e.removeTicket(id, t)
-		e.serveNext(guard, key)
+		e.serveNext(limitID, key)
 	}
 }

@@ -124,12 +124,12 @@ type Permit struct {
 
 // describePermit returns the result of the Acquire c from the current state of its ticket. The
 // ticket need not exist.
-func (e *concurrencyEngine) describePermit(c *Acquire, guard uint32) *Permit {
+func (e *concurrencyEngine) describePermit(c *Acquire, limitID uint32) *Permit {
 	a, t := &Permit{}, cow.Get(e.tickets, c.Ticket[:])
 	if t != nil {
 		a.Token, a.TTL = t.token, t.expiresAt-e.m.now-clock.Resolution
 	}
-	if l := e.queues.forKey(guard, c.Key); l != nil && a.Token == 0 {
+	if l := e.queues.forKey(limitID, c.Key); l != nil && a.Token == 0 {
 		a.Ahead = int64(l.waiters.len)
 		if t != nil {
 			a.Ahead = int64(l.waiters.ahead(t.waiter(c.Ticket)))
@@ -142,11 +142,11 @@ func (e *concurrencyEngine) describePermit(c *Acquire, guard uint32) *Permit {
 }
 
 // renewPermits extends the permits of the ticket t if they are still held under the command's token
-// and their guard is not retired. t is nil if the ticket does not exist. Expired permits are never
-// restored, because another client may hold them by now.
+// and their concurrency limit is not retired. t is nil if the ticket does not exist. Expired
+// permits are never restored, because another client may hold them by now.
 func (e *concurrencyEngine) renewPermits(c *Acquire, t *ticket) Result {
 	a := &Permit{}
-	if t != nil && t.token == c.Token && !e.m.owner(t.guard).guard.retired {
+	if t != nil && t.token == c.Token && !e.m.owner(t.limitID).concurrency.retired {
 		end := max(t.expiresAt, e.m.now+c.TTL)
 		e.extendTicket(c.Ticket, t, end)
 		a.Token, a.TTL = t.token, end-e.m.now-clock.Resolution
@@ -210,7 +210,7 @@ func (e *concurrencyEngine) renewTickets(c *RenewTickets) Result {
 		}
 		t := cow.Edit(e.tickets, x.Ticket[:])
 		e.extendTicket(x.Ticket, t, e.m.now+x.TTL)
-		e.serveNext(t.guard, t.key) // Time alone can free permits, as at the end of a recovery hold.
+		e.serveNext(t.limitID, t.key) // Time alone can free permits, as at the end of a recovery hold.
 		isWaiting[i] = e.mustWait(x.Ticket)
 	}
 	return Result{ResultDetails: ResultDetails{TicketsRenewed: &TicketsRenewed{isWaiting}}}
@@ -230,10 +230,10 @@ func (m *Machine) DescribeWaiting(c *Acquire) *Permit {
 		return nil
 	}
 	t := cow.Get(e.tickets, c.Ticket[:])
-	if p := m.owner(t.guard); p.Name != c.Policy || !t.isFor(p, c) {
+	if p := m.owner(t.limitID); p.Name != c.Policy || !t.isFor(p, c) {
 		return nil
 	}
-	permit := e.describePermit(c, t.guard)
+	permit := e.describePermit(c, t.limitID)
 	permit.TTL = c.TTL - clock.Resolution
 	return permit
 }

@@ -17,18 +17,18 @@ import (
 // ticketQueues indexes the tickets by the order in which they are served. It is
 // derived from the tickets table, and is not in snapshots.
 type ticketQueues struct {
-	// byGuard holds the queues of each guard that has tickets, by guard id.
-	byGuard map[uint32]*guardQueues
+	// byLimit holds the queues of each concurrency limit that has tickets, by limitID.
+	byLimit map[uint32]*limitQueues
 	// byToken has the ID of each ticket that holds permits, by fencing token.
 	byToken map[uint64]TicketID
 }
 
 func newTicketQueues() ticketQueues {
-	return ticketQueues{byGuard: make(map[uint32]*guardQueues), byToken: make(map[uint64]TicketID)}
+	return ticketQueues{byLimit: make(map[uint32]*limitQueues), byToken: make(map[uint64]TicketID)}
 }
 
-// guardQueues holds the ticket queues of one guard, one for each key that has tickets.
-type guardQueues struct {
+// limitQueues holds the ticket queues of one concurrency limit, one for each key that has tickets.
+type limitQueues struct {
 	// held is the number of permits that are held, summed over all keys.
 	held  int64
 	byKey map[string]*keyQueue
@@ -62,17 +62,17 @@ func (l *keyQueue) waiting() (next, all int64) {
 func (t *ticket) waiter(id TicketID) waiter { return waiter{t.order, id, t.permits} }
 
 // forKey returns the queue of a key, or nil if the key has no tickets.
-func (q *ticketQueues) forKey(guard uint32, key string) *keyQueue {
-	if g := q.byGuard[guard]; g != nil {
-		return g.byKey[key]
+func (q *ticketQueues) forKey(limitID uint32, key string) *keyQueue {
+	if l := q.byLimit[limitID]; l != nil {
+		return l.byKey[key]
 	}
 	return nil
 }
 
-// held returns how many permits the tickets of a guard hold, summed over all keys.
-func (q *ticketQueues) held(guard uint32) int64 {
-	if g := q.byGuard[guard]; g != nil {
-		return g.held
+// held returns how many permits the tickets of a concurrency limit hold, summed over all keys.
+func (q *ticketQueues) held(limitID uint32) int64 {
+	if l := q.byLimit[limitID]; l != nil {
+		return l.held
 	}
 	return 0
 }
@@ -80,18 +80,18 @@ func (q *ticketQueues) held(guard uint32) int64 {
 // add indexes a ticket. It counts the permits of a served ticket as held, and appends a waiting
 // ticket to the queue of its key.
 func (q *ticketQueues) add(id TicketID, t *ticket) {
-	g := q.byGuard[t.guard]
-	if g == nil {
-		g = &guardQueues{byKey: make(map[string]*keyQueue)}
-		q.byGuard[t.guard] = g
+	cl := q.byLimit[t.limitID]
+	if cl == nil {
+		cl = &limitQueues{byKey: make(map[string]*keyQueue)}
+		q.byLimit[t.limitID] = cl
 	}
-	l := g.byKey[t.key]
+	l := cl.byKey[t.key]
 	if l == nil {
 		l = &keyQueue{holders: make(map[TicketID]struct{})}
-		g.byKey[t.key] = l
+		cl.byKey[t.key] = l
 	}
 	if t.token != 0 {
-		g.held, l.held, l.lastServed = g.held+t.permits, l.held+t.permits, id
+		cl.held, l.held, l.lastServed = cl.held+t.permits, l.held+t.permits, id
 		q.byToken[t.token], l.holders[id] = id, struct{}{}
 		return
 	}
@@ -103,10 +103,10 @@ func (q *ticketQueues) add(id TicketID, t *ticket) {
 // ones, or removes a waiting ticket from its queue. It deletes the queue of a key that has no more
 // tickets.
 func (q *ticketQueues) remove(id TicketID, t *ticket) {
-	g := q.byGuard[t.guard]
-	l := g.byKey[t.key]
+	cl := q.byLimit[t.limitID]
+	l := cl.byKey[t.key]
 	if t.token != 0 {
-		g.held, l.held = g.held-t.permits, l.held-t.permits
+		cl.held, l.held = cl.held-t.permits, l.held-t.permits
 		delete(q.byToken, t.token)
 		delete(l.holders, id)
 	} else {
@@ -114,17 +114,17 @@ func (q *ticketQueues) remove(id TicketID, t *ticket) {
 		l.wanted -= t.permits
 	}
 	if l.held == 0 && l.waiters.len == 0 {
-		delete(g.byKey, t.key)
+		delete(cl.byKey, t.key)
 	}
-	if len(g.byKey) == 0 {
-		delete(q.byGuard, t.guard)
+	if len(cl.byKey) == 0 {
+		delete(q.byLimit, t.limitID)
 	}
 }
 
 // permitsAvailable reports whether a new request can get n permits of a key now. It cannot while
 // any ticket waits for that key, because requests are served first come, first served.
 func (e *concurrencyEngine) permitsAvailable(p *policyState, key string, n int64) bool {
-	l := e.queues.forKey(p.guard.id, key)
+	l := e.queues.forKey(p.concurrency.id, key)
 	return (l == nil || l.waiters.len == 0) && n <= e.freePermits(p, key)
 }
 
@@ -144,10 +144,10 @@ func (e *concurrencyEngine) freePermits(p *policyState, key string) (n int64) {
 // heldPermits returns how many slots and permits count against the limit of a key.
 func (e *concurrencyEngine) heldPermits(p *policyState, key string) int64 {
 	held := e.heldSlots(p, key)
-	if !p.Guard.PerKey {
-		return held + e.queues.held(p.guard.id)
+	if !p.Concurrency.PerKey {
+		return held + e.queues.held(p.concurrency.id)
 	}
-	if l := e.queues.forKey(p.guard.id, key); l != nil {
+	if l := e.queues.forKey(p.concurrency.id, key); l != nil {
 		held += l.held
 	}
 	return held
@@ -156,11 +156,11 @@ func (e *concurrencyEngine) heldPermits(p *policyState, key string) int64 {
 // heldSlots returns how many slots count against the limit of a key. Those that were taken before
 // the policy had perKey count against every key.
 func (e *concurrencyEngine) heldSlots(p *policyState, key string) int64 {
-	if !p.Guard.PerKey {
-		return p.guard.inflight
+	if !p.Concurrency.PerKey {
+		return p.concurrency.inflight
 	}
-	slots := e.keySlots[p.guard.id]
-	return p.guard.inflight - slots.total + slots.byKey[key]
+	slots := e.keySlots[p.concurrency.id]
+	return p.concurrency.inflight - slots.total + slots.byKey[key]
 }
 
 // serveQueue grants permits to the waiting tickets of a key, oldest first. It stops at the first
@@ -170,8 +170,8 @@ func (e *concurrencyEngine) heldSlots(p *policyState, key string) int64 {
 // Once the entry has used up waitersLeft, each call takes only one ticket from the queue. The client
 // of each served ticket sends an Acquire to get its token, and that command continues the work.
 func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
-	for taken := 0; !p.guard.retired; taken++ {
-		l := e.queues.forKey(p.guard.id, key) // NB: Each round may delete the key's queue, and create a new one.
+	for taken := 0; !p.concurrency.retired; taken++ {
+		l := e.queues.forKey(p.concurrency.id, key) // NB: Each round may delete the key's queue, and create a new one.
 		if l == nil || l.waiters.len == 0 {
 			break
 		}
@@ -201,26 +201,26 @@ func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
 }
 
 // serveNext grants free permits to the waiting tickets of a key, for a caller that has only the
-// guard's id. Call it when capacity may have been freed. It does nothing if the guard is retired or
-// no longer exists.
-func (e *concurrencyEngine) serveNext(guard uint32, key string) {
-	p := e.m.owner(guard)
-	if !p.hasGuard(guard) || p.guard.retired {
+// concurrency limit's id. Call it when capacity may have been freed. It does nothing if the
+// concurrency limit is retired or no longer exists.
+func (e *concurrencyEngine) serveNext(limitID uint32, key string) {
+	p := e.m.owner(limitID)
+	if !p.hasConcurrencyLimit(limitID) || p.concurrency.retired {
 		return
 	}
-	if !p.Guard.PerKey {
+	if !p.Concurrency.PerKey {
 		key = ""
 	}
 	e.serveQueue(p, key)
 }
 
-// wakeWaiters is called when a change of a policy may have raised its limit or retired its guard. It does
+// wakeWaiters is called when a change of a policy may have raised or retired its limit. It does
 // not visit the queues of all keys. Machine.TicketStatus tells each waiting client whether to send an
 // Acquire, which then serves its queue or fails.
 func (e *concurrencyEngine) wakeWaiters(p *policyState) {
-	if e.queues.byGuard[p.guard.id] != nil {
+	if e.queues.byLimit[p.concurrency.id] != nil {
 		e.m.outcome.WakesAllTickets = true
-		e.serveNext(p.guard.id, "")
+		e.serveNext(p.concurrency.id, "")
 	}
 }
 
@@ -250,12 +250,12 @@ func (e *concurrencyEngine) rebuildQueues() {
 	slices.SortFunc(waiters, waiter.compare)
 	for _, next := range waiters {
 		id, t, before := next.id, cow.Get(e.tickets, next.id[:]), TicketID{}
-		if l := e.queues.forKey(t.guard, t.key); l != nil {
+		if l := e.queues.forKey(t.limitID, t.key); l != nil {
 			before = l.lastServed
 		}
 		e.queues.add(id, t)
 		if by := cow.Get(e.tickets, before[:]); by != nil && by.token > t.token {
-			e.queues.forKey(t.guard, t.key).lastServed = before
+			e.queues.forKey(t.limitID, t.key).lastServed = before
 		}
 	}
 }
@@ -267,19 +267,19 @@ func (e *concurrencyEngine) checkQueues() error {
 	defer func() { e.queues = have }()
 	e.rebuildQueues()
 	var errs []error
-	if len(have.byGuard) != len(e.queues.byGuard) {
-		errs = append(errs, fmt.Errorf("%d guards have tickets, %d have queues", len(e.queues.byGuard), len(have.byGuard)))
+	if len(have.byLimit) != len(e.queues.byLimit) {
+		errs = append(errs, fmt.Errorf("%d concurrency limits have tickets, %d have queues", len(e.queues.byLimit), len(have.byLimit)))
 	}
 	if !maps.Equal(have.byToken, e.queues.byToken) {
 		errs = append(errs, fmt.Errorf("the index of %d fencing tokens differs from the tickets", len(have.byToken)))
 	}
-	for id, g := range e.queues.byGuard { // any order: every mismatch is reported
-		h := have.byGuard[id]
-		if h == nil || h.held != g.held || len(h.byKey) != len(g.byKey) {
-			errs = append(errs, fmt.Errorf("the queues of guard %d are %+v, its tickets make %+v", id, h, g))
+	for id, cl := range e.queues.byLimit { // any order: every mismatch is reported
+		h := have.byLimit[id]
+		if h == nil || h.held != cl.held || len(h.byKey) != len(cl.byKey) {
+			errs = append(errs, fmt.Errorf("the queues of concurrency limit %d are %+v, its tickets make %+v", id, h, cl))
 			continue
 		}
-		for key, l := range g.byKey { // any order: every mismatch is reported
+		for key, l := range cl.byKey { // any order: every mismatch is reported
 			x := h.byKey[key]
 			hasSameSums := x != nil && x.held == l.held && x.wanted == l.wanted
 			if !hasSameSums || !maps.Equal(x.holders, l.holders) ||

@@ -19,7 +19,7 @@ import (
 func lockPolicy(name string, permits int, perKey bool) policy.Policy {
 	c := concurrency.DefaultConfig()
 	c.MinLimit, c.InitialLimit, c.MaxLimit, c.PerKey = permits, permits, permits, perKey
-	return policy.Policy{Name: name, Kind: policy.Concurrency, MaxKeys: 9, Guard: c}
+	return policy.Policy{Name: name, Kind: policy.Concurrency, MaxKeys: 9, Concurrency: c}
 }
 
 // A modelQueue is the reference model for the tickets of one policy: a single list of all tickets,

@@ -80,9 +80,9 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 	if err := p.checkConcurrencyKey(key); err != nil {
 		return Occupancy{}, err
 	}
-	c := v.concurrency.findSharedLimit(p.guard, key)
+	c := v.concurrency.findSharedLimit(p.concurrency, key)
 	e := &v.readOnlyMachine().concurrency
-	o := Occupancy{Config: e.configOf(p, key, c, v.now), Limit: e.limitInForce(p, key, c, v.now), Reclaimed: p.guard.reclaimed}
+	o := Occupancy{Config: e.configOf(p, key, c, v.now), Limit: e.limitInForce(p, key, c, v.now), Reclaimed: p.concurrency.reclaimed}
 	if c != nil {
 		o.Shares = slices.Clone(c.Members())
 		slices.SortFunc(o.Shares, func(a, b share.Member) int {
@@ -90,13 +90,13 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 		})
 	}
 	for _, t := range cow.Sorted(v.concurrency.tickets) {
-		if t.guard == p.guard.id && t.key == key {
+		if t.limitID == p.concurrency.id && t.key == key {
 			o.Tickets = append(o.Tickets, t.describe())
 		}
 	}
 	for fence, s := range cow.All(v.concurrency.slots) {
-		countsForKey := !p.Guard.PerKey || !s.perKey || s.key == key // See heldSlots.
-		if s.guard == p.guard.id && countsForKey {
+		countsForKey := !p.Concurrency.PerKey || !s.perKey || s.key == key // See heldSlots.
+		if s.limitID == p.concurrency.id && countsForKey {
 			o.SlotHolders = append(o.SlotHolders, s.describe(binary.BigEndian.Uint64([]byte(fence))))
 		}
 	}
@@ -109,11 +109,11 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 
 // findSharedLimit returns the sharedLimit of a key for reading, or nil if there is none. It uses no
 // scratch memory, so it may run concurrently with other queries.
-func (e *concurrencyEngine) findSharedLimit(g *guard, key string) *sharedLimit {
-	if g.sharedLimits == 0 {
+func (e *concurrencyEngine) findSharedLimit(l *concurrencyLimit, key string) *sharedLimit {
+	if l.sharedLimits == 0 {
 		return nil
 	}
-	return cow.Get(e.sharedLimits, append(binary.BigEndian.AppendUint32(nil, g.id), key...))
+	return cow.Get(e.sharedLimits, append(binary.BigEndian.AppendUint32(nil, l.id), key...))
 }
 
 // allSharedLimits yields every sharedLimit with its table key. The caller must not modify the
@@ -122,14 +122,14 @@ func (e *concurrencyEngine) allSharedLimits() iter.Seq2[string, *sharedLimit] {
 	return cow.Sorted(e.sharedLimits)
 }
 
-func (e *concurrencyEngine) guardStatus(p *policyState) GuardStatus {
-	g := p.guard
-	s := GuardStatus{
-		Limit: g.limiter.Limit(e.m.now), InFlight: g.inflight + e.queues.held(g.id), LastRTT: g.limiter.LastRTT(), Reclaimed: g.reclaimed,
+func (e *concurrencyEngine) status(p *policyState) ConcurrencyStatus {
+	l := p.concurrency
+	s := ConcurrencyStatus{
+		Limit: l.limiter.Limit(e.m.now), InFlight: l.inflight + e.queues.held(l.id), LastRTT: l.limiter.LastRTT(), Reclaimed: l.reclaimed,
 	}
-	s.LowestRTT, s.Sampled = g.limiter.LowestRTT()
-	_, s.Waiting = e.queues.forKey(g.id, "").waiting()
-	if c := e.findSharedLimit(g, ""); c != nil {
+	s.LowestRTT, s.Sampled = l.limiter.LowestRTT()
+	_, s.Waiting = e.queues.forKey(l.id, "").waiting()
+	if c := e.findSharedLimit(l, ""); c != nil {
 		s.Limit = e.limitInForce(p, "", c, e.m.now)
 		for _, x := range c.Members() {
 			s.InFlight += x.InUse
@@ -141,8 +141,8 @@ func (e *concurrencyEngine) guardStatus(p *policyState) GuardStatus {
 	return s
 }
 
-// A GuardStatus is the current state of the concurrency limit of a policy.
-type GuardStatus struct {
+// A ConcurrencyStatus is the current state of the concurrency limit of a policy.
+type ConcurrencyStatus struct {
 	// Limit is the concurrency limit, which applies to each key if the policy sets perKey. If edges
 	// have shares for the key "", it is the limit in force for that key. Otherwise it is the
 	// limiter's value, which ignores a recovery hold, the edges' estimates and a region's share.
@@ -176,7 +176,7 @@ func (m *Machine) SlotPolicy(leaseID string) (name string, held bool) {
 	if s == nil || s.nonce != nonce {
 		return "", false
 	}
-	return m.names[s.guard], true
+	return m.names[s.limitID], true
 }
 
 // TicketStatus reports whether a ticket exists, and whether the next Acquire would end its wait: the ticket
@@ -187,14 +187,14 @@ func (m *Machine) TicketStatus(id TicketID) (exists, decided bool) {
 	if t == nil {
 		return false, false
 	}
-	p := m.owner(t.guard)
-	if t.token != 0 || p.guard.retired {
+	p := m.owner(t.limitID)
+	if t.token != 0 || p.concurrency.retired {
 		return true, true
 	}
 	if e.isBlocked(p, t.key, nil, m.now) || e.checkAcquire(p, &Acquire{Key: t.key, N: t.permits}) != nil {
 		return true, true
 	}
 	// If edges have shares of the limit, their reports serve the queue.
-	isNext := e.queues.forKey(t.guard, t.key).waiters.first().id == id && e.findSharedLimit(p.guard, t.key) == nil
+	isNext := e.queues.forKey(t.limitID, t.key).waiters.first().id == id && e.findSharedLimit(p.concurrency, t.key) == nil
 	return true, isNext && t.permits <= e.limitInForce(p, t.key, nil, m.now)-e.heldPermits(p, t.key)
 }

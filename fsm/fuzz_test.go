@@ -60,7 +60,7 @@ func populated(t testing.TB) *Machine {
 			Name: "tokens", Strategy: policy.FixedWindow, Overdraft: true, Limit: 9, MaxKeys: 9,
 			Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 5000},
 		},
-		{Name: "guard", Kind: policy.Concurrency, MaxKeys: 9, Guard: concurrency.DefaultConfig()},
+		{Name: "concurrency", Kind: policy.Concurrency, MaxKeys: 9, Concurrency: concurrency.DefaultConfig()},
 	}})
 	shared := fixed("shared", 9, 5000)
 	shared.Kind = policy.FairShare
@@ -81,7 +81,7 @@ func populated(t testing.TB) *Machine {
 		NewCheck("orphan", 1, "k"), Policies{Delete: []string{"orphan"}})
 	j.apply(NewCheck("shared", 4, "k", "l", "k"))
 	for n := range 3 {
-		a := j.apply(&Admit{Policy: "guard", Key: "k", Nonce: [16]byte{byte(n)}}).Results[0].Admission
+		a := j.apply(&Admit{Policy: "concurrency", Key: "k", Nonce: [16]byte{byte(n)}}).Results[0].Admission
 		j.now += 5
 		if n == 0 {
 			j.apply(&Release{LeaseID: a.LeaseID})
@@ -90,7 +90,7 @@ func populated(t testing.TB) *Machine {
 	j.apply(&Idempotent{
 		Key: IdempotencyKey{1}, Command: NewCheck("rate", 1, "k", "l"),
 	}, &Idempotent{Key: IdempotencyKey{2}, Command: &FleetLease{Policy: "fed", Key: "k", Wants: 1}},
-		&Idempotent{Key: IdempotencyKey{3}, Command: &Admit{Policy: "guard", Key: "k", Nonce: [16]byte{9}}})
+		&Idempotent{Key: IdempotencyKey{3}, Command: &Admit{Policy: "concurrency", Key: "k", Nonce: [16]byte{9}}})
 	j.apply(Policies{Delete: []string{"gone"}}, Alarm{Kind: "clock", Node: "n1", Detail: "d"}, Step{To: 1500})
 	return j.m
 }

@@ -47,12 +47,12 @@ func (s *generator) widen(p *policy.Policy) {
 		}
 	case "concurrency":
 		p.Kind = policy.Concurrency
-		p.Guard = concurrency.DefaultConfig()
-		p.Guard.MinLimit = 1 + s.one("minLimit", 3)
-		p.Guard.InitialLimit = p.Guard.MinLimit + s.one("initialLimit", 2)
-		p.Guard.MaxLimit = p.Guard.InitialLimit + s.one("maxLimit", 4)
-		p.Guard.Algorithm = pick(s, "algorithm", concurrency.Gradient2, concurrency.AIMD)
-		p.Guard.RTTWindow = pick(s, "rttWindow", 2, 100)
+		p.Concurrency = concurrency.DefaultConfig()
+		p.Concurrency.MinLimit = 1 + s.one("minLimit", 3)
+		p.Concurrency.InitialLimit = p.Concurrency.MinLimit + s.one("initialLimit", 2)
+		p.Concurrency.MaxLimit = p.Concurrency.InitialLimit + s.one("maxLimit", 4)
+		p.Concurrency.Algorithm = pick(s, "algorithm", concurrency.Gradient2, concurrency.AIMD)
+		p.Concurrency.RTTWindow = pick(s, "rttWindow", 2, 100)
 		if p.Rate.Name == "" && s.one("noRate", 2) == 1 {
 			p.Strategy, p.Limit, p.Cadence = "", 0, escrow.Cadence{}
 		}
@@ -145,13 +145,13 @@ func (s *generator) request() Command {
 		}
 		c.TTL, c.Wait = pick(s, "ttl", MinTicketTTL, 5000), s.one("wait", 4) > 0
 		if t := cow.Get(s.m.concurrency.tickets, c.Ticket[:]); t != nil && s.one("renews", 3) > 0 {
-			c.Policy, c.Key, c.N, c.Token = s.m.names[t.guard], t.key, t.permits, t.token
+			c.Policy, c.Key, c.N, c.Token = s.m.names[t.limitID], t.key, t.permits, t.token
 		}
 		return c
 	case 7:
 		id := TicketID{byte(s.one("ticket", 9))}
 		if t := cow.Get(s.m.concurrency.tickets, id[:]); t != nil && t.token != 0 && s.one("revoke", 2) == 1 {
-			return Revoke{Policy: s.m.names[t.guard], Token: t.token}
+			return Revoke{Policy: s.m.names[t.limitID], Token: t.token}
 		}
 		switch s.one("instead", 5) {
 		case 3:

@@ -60,7 +60,7 @@ func TestSizedKeysSurviveSnapshots(t *testing.T) {
 				EventTime: now - rapid.SampledFrom([]clock.Millis{0, 90, 600}).Draw(rt, "age"),
 			}}}
 			exchange := &Exchange{EdgeID: "e", Incarnation: 1, Session: session, Seq: uint64(step + 1)}
-			if kinds[kind][0].Guard.PerKey {
+			if kinds[kind][0].Concurrency.PerKey {
 				exchange.ConcurrencyReports = []ConcurrencyReport{{Policy: "p", Key: key}}
 			} else {
 				exchange.Leases = []LeaseRequest{{Policy: "p", Key: key, Need: 1, Want: escrow.Credits(n)}}

@@ -226,7 +226,7 @@ func (m *Machine) sweep(effort int) {
 // canRemovePolicy reports whether p is deleted and no longer has any state that a new policy with
 // the same name would have to respect.
 func (m *Machine) canRemovePolicy(p *policyState) bool {
-	if !p.deleted || p.guard != nil {
+	if !p.deleted || p.concurrency != nil {
 		return false
 	}
 	if len(p.gaps) > 0 && m.now < p.recordsKeptUntil { // If the deletion is rolled back, the lists must still show what it has forgotten.

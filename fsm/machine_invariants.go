@@ -66,10 +66,10 @@ func (m *Machine) CheckConsistency() error {
 		if c.states != states {
 			errs = append(errs, fmt.Errorf("policy %q counts %d states and has %+v", name, c.states, sums[p.statesID]))
 		}
-		if p.guard != nil && p.guard.records() != sums[p.guard.id].states {
+		if p.concurrency != nil && p.concurrency.records() != sums[p.concurrency.id].states {
 			errs = append(errs,
 				fmt.Errorf("policy %q counts %d slots, tickets and shared limits, and has %d",
-					name, p.guard.records(), sums[p.guard.id].states))
+					name, p.concurrency.records(), sums[p.concurrency.id].states))
 		}
 	}
 	return errors.Join(errs...)

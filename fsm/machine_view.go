@@ -125,8 +125,8 @@ func (v *View) Index() uint64 { return v.index }
 // A PolicyStatus is a policy and its counters.
 type PolicyStatus struct {
 	policy.Policy
-	Counters Counters
-	Guard    GuardStatus // zero unless the policy is Guarded
+	Counters    Counters
+	Concurrency ConcurrencyStatus // zero unless the policy has the kind Concurrency
 	// HeldBack is the number of credits that a fair share holds back for tenants that are expected
 	// later in the window. It is 0 if Inherited is true.
 	HeldBack escrow.Credits
@@ -167,8 +167,8 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 			if fallback := p.fallbackOf(m.lookUpPolicy); fallback != nil {
 				s.FallbackCounters = fallback.Counters.export()
 			}
-			if p.guard != nil && !p.guard.retired {
-				s.Guard = m.concurrency.guardStatus(p)
+			if p.concurrency != nil && !p.concurrency.retired {
+				s.Concurrency = m.concurrency.status(p)
 			}
 			all = append(all, s)
 		}

@@ -28,8 +28,8 @@ type PolicyImage struct {
 	RecordsKeptUntil clock.Millis
 	// StatesID is the id under which the policy's rate states or accounts are stored, or 0 if it
 	// has none.
-	StatesID uint32
-	Guard    GuardImage
+	StatesID    uint32
+	Concurrency ConcurrencyImage
 
 	// RecordsID is the id under which the policy's key records are stored, or 0 if it has none yet.
 	RecordsID uint32
@@ -37,15 +37,16 @@ type PolicyImage struct {
 	CountOwner string
 }
 
-// A GuardImage represents the guard of a Guarded policy in an Image. It has no count of slots,
-// because Load recomputes that from the slots.
-type GuardImage struct {
-	// ID is the id of the guard, or 0 if the policy has none.
+// A ConcurrencyImage represents the concurrency limit of a policy in an Image. It has no count of
+// slots, because Load recomputes that from the slots.
+type ConcurrencyImage struct {
+	// ID is the id of the concurrency limit, or 0 if the policy has none.
 	ID uint32
 	// Retired is true if the policy no longer limits concurrency, but some of its slots have not
 	// expired yet.
 	Retired bool
-	// Limiter is the encoding from concurrency.Limiter.Append. It is empty if the guard is retired.
+	// Limiter is the encoding from concurrency.Limiter.Append. It is empty if the concurrency limit
+	// is retired.
 	Limiter []byte
 }
 
@@ -70,14 +71,14 @@ func (img *PolicyImage) load(m *Machine, p *policyState) error {
 	if err := m.preparePolicy(p); err != nil {
 		return err
 	}
-	if img.Guard.Retired {
-		p.guard = &guard{id: img.Guard.ID, retired: true}
-	} else if img.Guard.ID != 0 {
-		limiter, _, err := concurrency.Decode(p.Guard, img.Guard.Limiter)
+	if img.Concurrency.Retired {
+		p.concurrency = &concurrencyLimit{id: img.Concurrency.ID, retired: true}
+	} else if img.Concurrency.ID != 0 {
+		limiter, _, err := concurrency.Decode(p.Concurrency, img.Concurrency.Limiter)
 		if err != nil {
 			return err
 		}
-		p.guard = &guard{id: img.Guard.ID, limiter: limiter}
+		p.concurrency = &concurrencyLimit{id: img.Concurrency.ID, limiter: limiter}
 	}
 	for _, id := range p.ids() {
 		m.names[id] = p.Name
@@ -86,7 +87,7 @@ func (img *PolicyImage) load(m *Machine, p *policyState) error {
 }
 
 func (img *PolicyImage) save(_ *Machine, p *policyState) error {
-	limiter := img.Guard.Limiter[:0]
+	limiter := img.Concurrency.Limiter[:0]
 	if p == nil {
 		*img = PolicyImage{Policy: policy.Policy{Name: img.Name}}
 		return nil
@@ -105,11 +106,11 @@ func (img *PolicyImage) save(_ *Machine, p *policyState) error {
 		CountOwner:       p.countOwner,
 	}
 	switch {
-	case p.guard == nil:
-	case p.guard.retired:
-		img.Guard = GuardImage{ID: p.guard.id, Retired: true, Limiter: limiter}
+	case p.concurrency == nil:
+	case p.concurrency.retired:
+		img.Concurrency = ConcurrencyImage{ID: p.concurrency.id, Retired: true, Limiter: limiter}
 	default:
-		img.Guard = GuardImage{ID: p.guard.id, Limiter: p.guard.limiter.Append(limiter)}
+		img.Concurrency = ConcurrencyImage{ID: p.concurrency.id, Limiter: p.concurrency.limiter.Append(limiter)}
 	}
 	return nil
 }
@@ -296,11 +297,11 @@ type SlotImage struct {
 	Fence  uint64
 	Exists bool
 	Nonce  [16]byte
-	// Guard is the GuardImage.ID of the slot's policy.
-	Guard uint32
-	// AtAcquire is the number of requests in flight under the guard when the slot was acquired,
-	// including the slot's own. Start is when the slot was acquired and End is when it expires,
-	// both on the cluster clock.
+	// LimitID is the ConcurrencyImage.ID of the slot's policy.
+	LimitID uint32
+	// AtAcquire is the number of requests in flight under the concurrency limit when the slot was
+	// acquired, including the slot's own. Start is when the slot was acquired and End is when it
+	// expires, both on the cluster clock.
 	AtAcquire  int64
 	Start, End clock.Millis
 	// PerKey is true if the slot counts against the limit of Key only.
@@ -318,18 +319,18 @@ func (s *SlotImage) key(m *Machine) []byte { return m.concurrency.slotKey(s.Fenc
 func (s *SlotImage) exists() bool { return s.Exists }
 
 func (s *SlotImage) load(m *Machine, v *heldSlot) error {
-	*v = heldSlot{s.Nonce, s.Guard, s.AtAcquire, s.Start, s.End, "", s.PerKey, s.Key, s.Revoked}
-	if p := m.owner(s.Guard); !p.hasGuard(s.Guard) {
-		return fmt.Errorf("id %d is not that of a guard", s.Guard)
+	*v = heldSlot{s.Nonce, s.LimitID, s.AtAcquire, s.Start, s.End, "", s.PerKey, s.Key, s.Revoked}
+	if p := m.owner(s.LimitID); !p.hasConcurrencyLimit(s.LimitID) {
+		return fmt.Errorf("id %d is not that of a concurrency limit", s.LimitID)
 	}
-	m.concurrency.guardOf(v).inflight++
+	m.concurrency.limitOf(v).inflight++
 	return nil
 }
 
 func (s *SlotImage) save(_ *Machine, v *heldSlot) error {
 	*s = SlotImage{Fence: s.Fence}
 	if v != nil {
-		*s = SlotImage{s.Fence, true, v.nonce, v.guard, v.inflightAtStart, v.start, v.expiresAt, v.perKey, v.key, v.revoked}
+		*s = SlotImage{s.Fence, true, v.nonce, v.limitID, v.inflightAtStart, v.start, v.expiresAt, v.perKey, v.key, v.revoked}
 	}
 	return nil
 }

@@ -20,7 +20,7 @@ type policyState struct {
 	// empty in a machine that has loaded an Image; see storedMessage.
 	message policyMessage
 
-	// id, recordsID, statesID and guard.id come from one counter, so no two of them are equal, except that
+	// id, recordsID, statesID and concurrency.id come from one counter, so no two of them are equal, except that
 	// the policies of a pool have the same id.
 
 	// id prefixes the table keys of the policy's budgets. A policy name keeps its id for as long as
@@ -87,11 +87,11 @@ type policyState struct {
 	// recordsFrom and penaltiesFrom are the lowest versions of valid key records and penalties. Those with
 	// a lower version were dropped, and wait for the sweep.
 	recordsFrom, penaltiesFrom versionStamp
-	// guard is the concurrency state of a policy of kind policy.Concurrency. If the policy is deleted
-	// or changes its kind, the guard stays, retired, while it is still in use. All other policies
-	// have a nil guard.
-	guard    *guard
-	Counters counters
+	// concurrency is the state of the limit of a policy of kind policy.Concurrency. If the policy
+	// is deleted or changes its kind, the state stays, retired, while it is still in use. All other
+	// policies have none.
+	concurrency *concurrencyLimit
+	Counters    counters
 	// holdOutcomes has an element for each Envoy rule whose holds under the policy have recently ended, with the latest at the end. It
 	// is never modified in place.
 	holdOutcomes []holdOutcomes
@@ -146,7 +146,7 @@ type policyState struct {
 
 // policyTable describes the table of policies, which is keyed by name.
 var policyTable = tableSpec[policyState]{
-	name: "policy", record: recordPolicy, shards: policyShards, clone: (*policyState).cloneGuard,
+	name: "policy", record: recordPolicy, shards: policyShards, clone: (*policyState).cloneConcurrency,
 	table:    func(s *state) **cow.Table[policyState] { return &s.policies },
 	append:   func(b []byte, _ string, p *policyState) []byte { return appendPolicyState(b, p) },
 	read:     (*loader).policy,
@@ -189,14 +189,15 @@ func (m *Machine) preparePolicy(p *policyState) error {
 	return nil
 }
 
-// cloneGuard turns a shallow copy of a policyState into a deep one, by cloning its guard.
-func (p *policyState) cloneGuard() {
-	if p.guard != nil {
-		p.guard = p.guard.clone()
+// cloneConcurrency turns a shallow copy of a policyState into a deep one, by cloning its
+// concurrency limit.
+func (p *policyState) cloneConcurrency() {
+	if p.concurrency != nil {
+		p.concurrency = p.concurrency.clone()
 	}
 }
 
-// ids returns all IDs that the policy owns: id, recordsID, statesID and the guard's ID, as far as it has them.
+// ids returns all IDs that the policy owns: id, recordsID, statesID and the concurrency limit's ID, as far as it has them.
 func (p *policyState) ids() []uint32 {
 	var ids []uint32
 	if p.countOwner == "" {
@@ -208,8 +209,8 @@ func (p *policyState) ids() []uint32 {
 	if p.statesID != 0 {
 		ids = append(ids, p.statesID)
 	}
-	if p.guard != nil {
-		ids = append(ids, p.guard.id)
+	if p.concurrency != nil {
+		ids = append(ids, p.concurrency.id)
 	}
 	return ids
 }
@@ -315,7 +316,7 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	if p.Cadence.Kind.IsCalendar() {
 		b = appendHandover(b, &p.handover)
 	}
-	b = appendPolicyTopology(appendGuardState(b, p.guard), tagPolicyTopology, &p.policyTopology)
+	b = appendPolicyTopology(appendConcurrencyLimit(b, p.concurrency), tagPolicyTopology, &p.policyTopology)
 	b = appendPolicyDelegation(appendNumberField(b, tagPolicyPooledUntil, p.pooledUntil), tagPolicyDelegation, &p.policyDelegation)
 	b = appendNumberField(b, tagPolicyLeasesAwaitedUntil, p.leasesAwaitedUntil)
 	b = appendHoldOutcomes(b, tagPolicyHoldOutcomes, p.holdOutcomes)
@@ -354,7 +355,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	if err := l.m.preparePolicy(p); r.err == nil && err != nil {
 		r.fail(fmt.Sprintf("policy %q: %v", p.Name, err))
 	}
-	p.guard = r.guardState(p.Guard)
+	p.concurrency = r.concurrencyLimit(p.Concurrency)
 	p.policyTopology = r.policyTopology(tagPolicyTopology)
 	p.pooledUntil = clock.Millis(r.numberField(tagPolicyPooledUntil, uint64(clock.MaxInstant)))
 	p.policyDelegation = r.policyDelegation(tagPolicyDelegation)
@@ -412,19 +413,23 @@ func (m *Machine) checkPolicy(name string, p *policyState) error {
 			return fmt.Errorf("policy %q has id %d, which means %q", name, id, m.names[id])
 		}
 	}
-	needsStates, needsGuard := !p.deleted && m.stateRuleOf(&p.Policy) != nil, !p.deleted && p.Kind == policy.Concurrency
-	hasGuard := p.guard != nil && !p.guard.retired
+	needsStates, needsLimit := !p.deleted && m.stateRuleOf(&p.Policy) != nil, !p.deleted && p.Kind == policy.Concurrency
+	hasLimit := p.concurrency != nil && !p.concurrency.retired
 	switch {
 	case p.heldAt > m.now, p.notBefore > m.now && m.recovery.At == 0:
 		return fmt.Errorf("policy %q: windows may not begin before %d, and now is %d", name, p.notBefore, m.now)
-	case (p.statesID != 0) != needsStates, hasGuard != needsGuard:
-		return fmt.Errorf("policy %q of kind %v, deleted %v, has states %d and guard %+v", name, p.Kind, p.deleted, p.statesID, p.guard)
+	case (p.statesID != 0) != needsStates, hasLimit != needsLimit:
+		return fmt.Errorf("policy %q of kind %v, deleted %v, has states %d and concurrency limit %+v",
+			name, p.Kind, p.deleted, p.statesID, p.concurrency)
 	}
-	if g := p.guard; g != nil && g.retired && g.unused() {
-		return fmt.Errorf("policy %q keeps a guard without slots and tickets", name)
+	if l := p.concurrency; l != nil && l.retired && l.unused() {
+		return fmt.Errorf("policy %q keeps a concurrency limit without slots and tickets", name)
 	}
-	if g := p.guard; hasGuard && (g.limiter.Estimate() < int64(p.Guard.MinLimit) || g.limiter.Estimate() > int64(p.Guard.MaxLimit)) {
-		return fmt.Errorf("policy %q: limit %d is outside [%d, %d]", name, g.limiter.Estimate(), p.Guard.MinLimit, p.Guard.MaxLimit)
+	if hasLimit {
+		limit := p.concurrency.limiter.Estimate()
+		if limit < int64(p.Concurrency.MinLimit) || limit > int64(p.Concurrency.MaxLimit) {
+			return fmt.Errorf("policy %q: limit %d is outside [%d, %d]", name, limit, p.Concurrency.MinLimit, p.Concurrency.MaxLimit)
+		}
 	}
 	if err := m.preparePolicy(&policyState{Policy: p.Policy}); err != nil {
 		return fmt.Errorf("policy %q: %w", name, err)

@@ -61,12 +61,12 @@ func (p *policyState) withoutHold(now clock.Millis) *policyState {
 	return &reopened
 }
 
-// resetAfterRecovery resets a policy's record counts and guard, and starts its recovery hold. The
-// recovery has already dropped the records of all keys.
+// resetAfterRecovery resets a policy's record counts and concurrency limit, and starts its recovery
+// hold. The recovery has already dropped the records of all keys.
 func (m *Machine) resetAfterRecovery(p *policyState) {
 	p.Counters.setSums(&counters{})
 	p.Counters.states = 0
-	m.concurrency.resetGuard(p)
+	m.concurrency.resetLimit(p)
 	p.notBefore, p.heldAt, p.reopened = m.now, m.now, false
 	p.countingSince = min(p.countingSince, m.now) // The clock may have gone back.
 	p.isRestoring, p.restoredShards = false, 0

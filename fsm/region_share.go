@@ -52,7 +52,7 @@ func (e *regionEngine) applyShare(x *ShareGrant) {
 		return
 	}
 	hasOtherTerms := x.Blocked != c.fromParent.blocked || x.Limit != c.fromParent.limit
-	keyChanged := p.Guard.PerKey && c.fromParent.applied != 0 && hasOtherTerms
+	keyChanged := p.Concurrency.PerKey && c.fromParent.applied != 0 && hasOtherTerms
 	c.fromParent = regionShare{x.Generation, x.Share.Share, x.Limit, x.Holders, x.Others, e.m.term, e.parent.SentAt, x.TTL, x.Blocked}
 	// NB: the shares of the edges are lowered in this same log entry. The parent may have reclaimed
 	// the region's share while the region was silent, and in that case no edge may have its old
@@ -68,7 +68,7 @@ func (e *regionEngine) applyShare(x *ShareGrant) {
 // isInheritedConcurrencyLimit reports whether p, which may be nil, is a region's copy of a
 // concurrency limit of the root.
 func (p *policyState) isInheritedConcurrencyLimit() bool {
-	return p != nil && p.inherited && p.guard != nil
+	return p != nil && p.inherited && p.concurrency != nil
 }
 
 // addTreeTotals changes a share for one of the region's edges so that its Limit, Holders and Others
@@ -111,7 +111,7 @@ func (m *Machine) RegionShare(name, key string) (x RegionShareState, ok bool) {
 	if !p.isInheritedConcurrencyLimit() {
 		return x, false
 	}
-	c := m.concurrency.findSharedLimit(p.guard, key)
+	c := m.concurrency.findSharedLimit(p.concurrency, key)
 	if c == nil {
 		return x, false
 	}
@@ -128,7 +128,7 @@ func (m *Machine) RegionShare(name, key string) (x RegionShareState, ok bool) {
 			u.Want, u.Spare = min(u.Want+e.Want, share.MaxShare), min(u.Spare+e.Spare, share.MaxShare)
 		}
 	}
-	return RegionShareState{u, c.fromParent.size, p.Guard.Heartbeat}, true
+	return RegionShareState{u, c.fromParent.size, p.Concurrency.Heartbeat}, true
 }
 
 func appendShareGrant(b []byte, x *ShareGrant) []byte {

@@ -192,7 +192,7 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 	for _, c := range v.concurrency.allSharedLimits() {
 		for _, x := range c.Members() {
 			held := escrow.Credits(x.Hold())
-			add(x.Holder, RegionHolding{Policy: names[c.guard], Held: held, Used: min(escrow.Credits(x.Want), held), Unspent: held})
+			add(x.Holder, RegionHolding{Policy: names[c.limitID], Held: held, Used: min(escrow.Credits(x.Want), held), Unspent: held})
 		}
 	}
 	slices.SortFunc(all, func(a, b RegionHolding) int {

@@ -266,8 +266,8 @@ func TestMeters(outer *testing.T) {
 	})
 }
 
-// A referenceGuard is a simple, slow implementation of a guard.
-type referenceGuard struct {
+// A referenceLimit is a simple, slow implementation of a concurrency limit.
+type referenceLimit struct {
 	limiter concurrency.Limiter
 	slots   []referenceSlot // ordered by fencing token
 }
@@ -279,44 +279,44 @@ type referenceSlot struct {
 	start, end clock.Millis
 }
 
-func (g *referenceGuard) free(i int, now clock.Millis, dropped bool) {
-	g.limiter.Observe(now, now-g.slots[i].start, g.slots[i].at, dropped)
-	g.slots = slices.Delete(g.slots, i, i+1)
+func (l *referenceLimit) free(i int, now clock.Millis, dropped bool) {
+	l.limiter.Observe(now, now-l.slots[i].start, l.slots[i].at, dropped)
+	l.slots = slices.Delete(l.slots, i, i+1)
 }
 
 // reclaim removes the expired slots, in order of expiry.
-func (g *referenceGuard) reclaim(now clock.Millis) {
+func (l *referenceLimit) reclaim(now clock.Millis) {
 	for {
 		first := -1
-		for i, s := range g.slots {
-			if s.end <= now && (first < 0 || s.end < g.slots[first].end) {
+		for i, s := range l.slots {
+			if s.end <= now && (first < 0 || s.end < l.slots[first].end) {
 				first = i
 			}
 		}
 		if first < 0 {
 			return
 		}
-		g.free(first, now, true)
+		l.free(first, now, true)
 	}
 }
 
-// TestSlots checks that slots are granted, renewed, released and reclaimed as in referenceGuard,
+// TestSlots checks that slots are granted, renewed, released and reclaimed as in referenceLimit,
 // that fencing tokens increase, and that a slot keeps its remaining lifetime in a clock step.
 func TestSlots(outer *testing.T) {
 	property.Check(outer, func(t *rapid.T) {
 		m := New()
-		p := policy.Policy{Name: "p", Kind: policy.Concurrency, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
-		p.Guard.MinLimit, p.Guard.InitialLimit, p.Guard.MaxLimit = 1, 3, 8
-		p.Guard.RTTWindow = rapid.SampledFrom([]int{2, 100}).Draw(t, "rttWindow")
-		p.Guard.Algorithm = rapid.SampledFrom([]concurrency.Algorithm{concurrency.Gradient2, concurrency.AIMD}).Draw(t, "algorithm")
+		p := policy.Policy{Name: "p", Kind: policy.Concurrency, MaxKeys: 10, Concurrency: concurrency.DefaultConfig()}
+		p.Concurrency.MinLimit, p.Concurrency.InitialLimit, p.Concurrency.MaxLimit = 1, 3, 8
+		p.Concurrency.RTTWindow = rapid.SampledFrom([]int{2, 100}).Draw(t, "rttWindow")
+		p.Concurrency.Algorithm = rapid.SampledFrom([]concurrency.Algorithm{concurrency.Gradient2, concurrency.AIMD}).Draw(t, "algorithm")
 		now := clock.Millis(5)
 		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{p}})
-		g := &referenceGuard{limiter: concurrency.New(p.Guard)}
+		l := &referenceLimit{limiter: concurrency.New(p.Concurrency)}
 		var ids []string // all lease IDs that were granted
 		var last uint64
 		apply := func(c Command) Result {
-			g.reclaim(now)
+			l.reclaim(now)
 			return one(t, m, now, c)
 		}
 		draw := func(t *rapid.T) string {
@@ -328,9 +328,9 @@ func TestSlots(outer *testing.T) {
 		t.Repeat(map[string]func(*rapid.T){
 			"admit": func(t *rapid.T) {
 				a := apply(&Admit{Policy: "p", Key: "ignored", Nonce: [16]byte{rapid.Byte().Draw(t, "nonce")}}).Admission
-				limit, held := g.limiter.Limit(now), int64(len(g.slots))
+				limit, held := l.limiter.Limit(now), int64(len(l.slots))
 				if held >= limit {
-					want := strategy.Decision{Limit: limit, ResetAt: int64(now), RetryAfter: max(1, int64(g.limiter.LastRTT()))}
+					want := strategy.Decision{Limit: limit, ResetAt: int64(now), RetryAfter: max(1, int64(l.limiter.LastRTT()))}
 					want.Reason = strategy.ReasonLimit
 					if *a != (Admission{Decision: want, Axis: AxisConcurrency}) {
 						t.Fatalf("at %d: %+v with %d of %d slots held, want %+v", now, a, held, limit, want)
@@ -343,15 +343,15 @@ func TestSlots(outer *testing.T) {
 				}
 				last = a.Fence
 				ids = append(ids, a.LeaseID)
-				g.slots = append(g.slots, referenceSlot{a.LeaseID, a.Fence, held + 1, now, now + SlotTTL})
+				l.slots = append(l.slots, referenceSlot{a.LeaseID, a.Fence, held + 1, now, now + SlotTTL})
 			},
 			"release": func(t *rapid.T) {
 				c := &Release{LeaseID: draw(t), Dropped: rapid.Bool().Draw(t, "dropped")}
 				if r := apply(c); r.Err != nil {
 					t.Fatal(r.Err)
 				}
-				if i := slices.IndexFunc(g.slots, func(s referenceSlot) bool { return s.id == c.LeaseID }); i >= 0 {
-					g.free(i, now, c.Dropped)
+				if i := slices.IndexFunc(l.slots, func(s referenceSlot) bool { return s.id == c.LeaseID }); i >= 0 {
+					l.free(i, now, c.Dropped)
 				}
 			},
 			"heartbeat": func(t *rapid.T) {
@@ -362,8 +362,8 @@ func TestSlots(outer *testing.T) {
 				beat := apply(c).Beat
 				var live, gone []string
 				for _, id := range c.LeaseIDs {
-					if i := slices.IndexFunc(g.slots, func(s referenceSlot) bool { return s.id == id }); i >= 0 {
-						g.slots[i].end = now + SlotTTL
+					if i := slices.IndexFunc(l.slots, func(s referenceSlot) bool { return s.id == id }); i >= 0 {
+						l.slots[i].end = now + SlotTTL
 						live = append(live, id)
 					} else {
 						gone = append(gone, id)
@@ -381,19 +381,19 @@ func TestSlots(outer *testing.T) {
 				d := clock.Millis(rapid.Int64Range(1, 10_000).Draw(t, "ms"))
 				apply(Step{To: now + d})
 				now += d
-				for i := range g.slots {
-					g.slots[i].start += d
-					g.slots[i].end += d
+				for i := range l.slots {
+					l.slots[i].start += d
+					l.slots[i].end += d
 				}
 			},
 			"parameters": func(t *rapid.T) {
-				p.Guard.MaxLimit = rapid.IntRange(3, 8).Draw(t, "max")
-				p.Guard.MinLimit = rapid.IntRange(1, 3).Draw(t, "min")
+				p.Concurrency.MaxLimit = rapid.IntRange(3, 8).Draw(t, "max")
+				p.Concurrency.MinLimit = rapid.IntRange(1, 3).Draw(t, "min")
 				r := apply(Policies{Put: []policy.Policy{p}})
 				if r.Err != nil {
 					t.Fatal(r.Err)
 				}
-				g.limiter.Reconfigure(p.Guard)
+				l.limiter.Reconfigure(p.Concurrency)
 			},
 			"restore": func(t *rapid.T) { m = thaw(outer, m.Freeze()) },
 			"": func(t *rapid.T) {
@@ -401,10 +401,10 @@ func TestSlots(outer *testing.T) {
 					t.Fatal(err)
 				}
 				_, all := m.Policies()
-				s := all[0].Guard
-				if m.now == now && (s.Limit != g.limiter.Limit(now) || s.InFlight != int64(len(g.slots)) ||
-					s.LastRTT != g.limiter.LastRTT()) {
-					t.Fatalf("at %d: %+v, want %d of %d slots held", now, s, len(g.slots), g.limiter.Limit(now))
+				s := all[0].Concurrency
+				if m.now == now && (s.Limit != l.limiter.Limit(now) || s.InFlight != int64(len(l.slots)) ||
+					s.LastRTT != l.limiter.LastRTT()) {
+					t.Fatalf("at %d: %+v, want %d of %d slots held", now, s, len(l.slots), l.limiter.Limit(now))
 				}
 			},
 		})
@@ -413,7 +413,7 @@ func TestSlots(outer *testing.T) {
 
 // TestLeaseIDs: a slot has one lease id.
 func TestLeaseIDs(t *testing.T) {
-	p := policy.Policy{Name: "p", Kind: policy.Concurrency, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
+	p := policy.Policy{Name: "p", Kind: policy.Concurrency, MaxKeys: 10, Concurrency: concurrency.DefaultConfig()}
 	j := newJournal(t, DefaultSettings(), p)
 	a := j.apply(Digest{}, &Admit{Policy: "p", Nonce: [16]byte{0xab, 15: 0xcd}}).Results[1].Admission
 	const id = "3001-ab0000000000000000000000000000cd"
@@ -435,8 +435,8 @@ func TestLeaseIDs(t *testing.T) {
 
 // TestSlotExpiryQueueStaysShort checks that heartbeats do not make the slots' expiry queue grow.
 func TestSlotExpiryQueueStaysShort(t *testing.T) {
-	p := policy.Policy{Name: "p", Kind: policy.Concurrency, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
-	p.Guard.MinLimit, p.Guard.InitialLimit = 20, 20
+	p := policy.Policy{Name: "p", Kind: policy.Concurrency, MaxKeys: 10, Concurrency: concurrency.DefaultConfig()}
+	p.Concurrency.MinLimit, p.Concurrency.InitialLimit = 20, 20
 	j := newJournal(t, DefaultSettings(), p)
 	var ids []string
 	for range 20 {
@@ -464,7 +464,7 @@ func TestRequestBounds(t *testing.T) {
 	gcra := rated("gcra", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1000, Burst: 9})
 	gcra.MaxKeys, gcra.OnMaxKeys = 2, policy.Deny
 	both := gcra
-	both.Name, both.Kind, both.Guard = "both", policy.Concurrency, concurrency.DefaultConfig()
+	both.Name, both.Kind, both.Concurrency = "both", policy.Concurrency, concurrency.DefaultConfig()
 	j := newJournal(t, DefaultSettings(), gcra, both, fixed("window", 9, 1000))
 	check := func(name string, keys ...string) Result {
 		t.Helper()

@@ -55,7 +55,7 @@ func (j *permitJournal) wantInFlight(want int64) {
 	j.t.Helper()
 	j.apply()
 	_, all := j.m.Policies()
-	if got := all[0].Guard.InFlight; all[0].Name != "all" || got != want {
+	if got := all[0].Concurrency.InFlight; all[0].Name != "all" || got != want {
 		j.t.Errorf("at %d, %d permits of %s are held, want %d", j.now, got, all[0].Name, want)
 	}
 }

@@ -137,7 +137,7 @@ func (m *Machine) EstimatesOf(id string) ([]Estimate, error) {
 		estimates[i].Policy = strings.TrimSuffix(estimates[i].Policy, policy.FallbackSuffix)
 	}
 	for _, t := range m.reservations.ticketsOf(id, r.owner) {
-		estimates = append(estimates, Estimate{m.names[t.guard], t.key, t.permits})
+		estimates = append(estimates, Estimate{m.names[t.limitID], t.key, t.permits})
 	}
 	return estimates, nil
 }

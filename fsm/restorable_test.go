@@ -169,7 +169,7 @@ func (s *extremeGenerator) changePolicies(n int) Command {
 		p := s.policy(fmt.Sprint("p", (first+i)%3))
 		switch s.one("forRegions", 5) {
 		case 3:
-			p = policy.Policy{Name: p.Name, Kind: policy.Concurrency, MaxKeys: 9, Guard: concurrency.DefaultConfig()}
+			p = policy.Policy{Name: p.Name, Kind: policy.Concurrency, MaxKeys: 9, Concurrency: concurrency.DefaultConfig()}
 		case 4:
 			p = fixed(p.Name, 1000, 100)
 			p.Leasing.ByNodes, p.FleetLeases = true, true
@@ -199,16 +199,16 @@ func (s *extremeGenerator) stretch(p policy.Policy) policy.Policy {
 		p.Rate.Limit = pick(s.generator, "rateLimit", p.Rate.Limit, strategy.MaxNumber)
 		p.Rate.Period = pick(s.generator, "ratePeriod", p.Rate.Period, float64(escrow.MaxPeriod))
 	}
-	if g := &p.Guard; p.Kind == policy.Concurrency {
-		g.MaxLimit = pick(s.generator, "maxLimit", g.MaxLimit, concurrency.MaxMaxLimit)
-		g.Heartbeat = pick(s.generator, "heartbeat", concurrency.MaxHeartbeat, concurrency.MinHeartbeat)
-		switch s.one("guard", 4) {
+	if l := &p.Concurrency; p.Kind == policy.Concurrency {
+		l.MaxLimit = pick(s.generator, "maxLimit", l.MaxLimit, concurrency.MaxMaxLimit)
+		l.Heartbeat = pick(s.generator, "heartbeat", concurrency.MaxHeartbeat, concurrency.MinHeartbeat)
+		switch s.one("concurrency", 4) {
 		case 1:
-			g.Aggregate = concurrency.Median
+			l.Aggregate = concurrency.Median
 		case 2:
-			*g = g.WithProbing()
+			*l = l.WithProbing()
 		case 3:
-			g.MinLimit, g.InitialLimit, g.PerKey = g.MaxLimit, g.MaxLimit, true
+			l.MinLimit, l.InitialLimit, l.PerKey = l.MaxLimit, l.MaxLimit, true
 		}
 	}
 	return p

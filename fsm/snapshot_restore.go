@@ -245,9 +245,9 @@ func (l *loader) complete() error {
 		if p.statesID != 0 && p.Counters.states != l.records[p.statesID] {
 			return fmt.Errorf("policy %q counts %d states and has %d", name, p.Counters.states, l.records[p.statesID])
 		}
-		if p.guard != nil && p.guard.records() != l.records[p.guard.id] {
+		if p.concurrency != nil && p.concurrency.records() != l.records[p.concurrency.id] {
 			return fmt.Errorf("policy %q counts %d slots, tickets and shared limits, and has %d",
-				name, p.guard.records(), l.records[p.guard.id])
+				name, p.concurrency.records(), l.records[p.concurrency.id])
 		}
 	}
 	for _, t := range tables {

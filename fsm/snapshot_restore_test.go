@@ -94,19 +94,19 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"an index that no fence holds", func(m *Machine) { m.index = 1 << 60 }, "is above"},
 		{"one id of two things", func(m *Machine) { policyOf(m, "rate").statesID = policyOf(m, "shared").statesID }, "appears twice"},
 		{"a strategy without states", func(m *Machine) { policyOf(m, "rate").statesID = 0 }, "has states 0"},
-		{"a guard that is missing", func(m *Machine) { policyOf(m, "guard").guard = nil }, "guard <nil>"},
+		{"a missing concurrency limit", func(m *Machine) { policyOf(m, "concurrency").concurrency = nil }, "concurrency limit <nil>"},
 		{"a kind of the future", func(m *Machine) { policyOf(m, "rate").Kind = 99 }, "Kind(99)"},
 		{"a policy without a strategy", func(m *Machine) {
 			policyOf(m, "rate").Rate, policyOf(m, "rate").Strategy = strategy.Params{}, ""
 		}, "needs a strategy"},
 		{"impossible parameters", func(m *Machine) { policyOf(m, "rate").Rate.Limit = -1 }, "policy \"rate\""},
-		{"an impossible guard", func(m *Machine) { policyOf(m, "guard").Guard.MinLimit = 0 }, "adaptive.min"},
+		{"an impossible concurrency limit", func(m *Machine) { policyOf(m, "concurrency").Concurrency.MinLimit = 0 }, "adaptive.min"},
 		{"an estimate out of range", func(m *Machine) {
-			policyOf(m, "guard").Guard.MinLimit, policyOf(m, "guard").Guard.InitialLimit = 9, 9
+			policyOf(m, "concurrency").Concurrency.MinLimit, policyOf(m, "concurrency").Concurrency.InitialLimit = 9, 9
 		}, "is outside"},
 		{"states miscounted", func(m *Machine) { policyOf(m, "rate").Counters.states = 9 }, "counts 9 states and has 2"},
 		{"slots miscounted", func(m *Machine) {
-			policyOf(m, "guard").guard.inflight--
+			policyOf(m, "concurrency").concurrency.inflight--
 		}, "counts 2 slots, tickets and shared limits, and has 3"},
 		{"a rate state of a fair share", func(m *Machine) {
 			p := policyOf(m, "shared")
@@ -133,7 +133,7 @@ func TestRestoreChecksContent(t *testing.T) {
 			s := *slotOf(m)
 			cow.Put(m.concurrency.slots, m.concurrency.slotKey((m.index+1)<<positionBits), &s)
 		}, "entry to come"},
-		{"a slot of no guard", func(m *Machine) { slotOf(m).guard = policyOf(m, "rate").id }, "is not that of a guard"},
+		{"a slot of no limit", func(m *Machine) { slotOf(m).limitID = policyOf(m, "rate").id }, "is not that of a concurrency limit"},
 		{"a slot out of none", func(m *Machine) { slotOf(m).inflightAtStart = 0 }, "in-flight count of 0"},
 		{"a response stored too long", func(m *Machine) {
 			cow.Edit(m.idempotency.responses, answer).expiresAt = m.now + IdempotencyTTL + 1

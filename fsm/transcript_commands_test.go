@@ -29,7 +29,7 @@ import (
 //	RATE is LIMIT per CADENCE, gcra LIMIT per PERIOD burst N, bucket CAPACITY
 //	refill PER_SECOND, sliding LIMIT per PERIOD buckets N, log LIMIT per PERIOD or
 //	none.
-//	BLOCK is strict, leased, federated, meter, fair or reference, or guard MIN..MAX or
+//	BLOCK is strict, leased, federated, meter, fair or reference, or concurrency MIN..MAX or
 //	aimd MIN..MAX, which begin at MIN and may be followed by per-key. After fair and reference
 //	come any number of weighs TENANT THOUSANDTHS.
 //	A policy can be followed by block-for MS, and by window NAME RATE [meter] [window-plan NAME SIZE].

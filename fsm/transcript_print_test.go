@@ -179,7 +179,7 @@ func describePolicy(p PolicyStatus) string {
 		s += ", overdraft"
 	}
 	if p.Kind == policy.Concurrency {
-		s += fmt.Sprintf(", %d slots of %d, last rtt %d", p.Guard.InFlight, p.Guard.Limit, p.Guard.LastRTT)
+		s += fmt.Sprintf(", %d slots of %d, last rtt %d", p.Concurrency.InFlight, p.Concurrency.Limit, p.Concurrency.LastRTT)
 	}
 	return s
 }

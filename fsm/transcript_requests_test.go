@@ -49,21 +49,21 @@ func (p *words) policy() policy.Policy {
 		case "then":
 			q.Then = p.next()
 		case "per-key":
-			q.Guard.PerKey = true
+			q.Concurrency.PerKey = true
 		case "fair":
 			q.Kind = policy.FairShare
 		case "weighs": // adds a pattern with a weight
 			q.Patterns.Set(p.next(), policy.Size{Weight: fair.Weight(p.number())})
 		case "meter":
 			q.Overdraft = true
-		case "guard", "aimd":
-			q.Kind, q.Guard = policy.Concurrency, concurrency.DefaultConfig()
+		case "concurrency", "aimd":
+			q.Kind, q.Concurrency = policy.Concurrency, concurrency.DefaultConfig()
 			lowest, highest, _ := strings.Cut(p.next(), "..")
-			q.Guard.MinLimit, _ = strconv.Atoi(lowest)
-			q.Guard.MaxLimit, _ = strconv.Atoi(highest)
-			q.Guard.InitialLimit = q.Guard.MinLimit
+			q.Concurrency.MinLimit, _ = strconv.Atoi(lowest)
+			q.Concurrency.MaxLimit, _ = strconv.Atoi(highest)
+			q.Concurrency.InitialLimit = q.Concurrency.MinLimit
 			if w == "aimd" {
-				q.Guard.Algorithm = concurrency.AIMD
+				q.Concurrency.Algorithm = concurrency.AIMD
 			}
 		default:
 			p.t.Fatalf("%q: unknown word %q", p.line, w)
@@ -324,7 +324,7 @@ func describeStates(m *Machine) (lines []string) {
 	}
 	for k, s := range cow.Sorted(v.concurrency.slots) {
 		id := leaseID(binary.BigEndian.Uint64([]byte(k)), s.nonce)
-		add("%s slot %s from %d to %d, one of %d", names[s.guard], shownLease(id), s.start, s.expiresAt, s.inflightAtStart)
+		add("%s slot %s from %d to %d, one of %d", names[s.limitID], shownLease(id), s.start, s.expiresAt, s.inflightAtStart)
 	}
 	return lines
 }

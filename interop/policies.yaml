@@ -107,5 +107,5 @@ limiters:
     twoTier: { batch: 20, windowCoupled: true }
   shared-slots:
     concurrency: { minLimit: 3, maxLimit: 3 }
-  beside-guards:
+  beside-limiters:
     distributedConcurrency: { minLimit: 9, maxLimit: 9 }

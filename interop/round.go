@@ -54,7 +54,7 @@ func (r *round) run(ctx context.Context) (err error) {
 		return err
 	}
 	if r.tools.python != "" {
-		if err := bounded(ctx, trafficTime, r.besideGuards); err != nil {
+		if err := bounded(ctx, trafficTime, r.besideLimiters); err != nil {
 			return err
 		}
 	}

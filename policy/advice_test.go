@@ -310,8 +310,8 @@ func TestAdviceAgreesWithAdapter(t *testing.T) {
 		want := mustParse(t, "limiters:\n"+entry)
 		want[0].ThrottleKit, want[0].ApplicationRefunds = Origin{}, false // No key of the entry stands for these.
 		has := func(key string) bool { return strings.Contains(entry, key+":") }
-		if g := &want[0].Guard; g.Adaptive() && !has("aggregate") && !slices.ContainsFunc(estimatorKeys, has) {
-			*g = g.WithProbing() // The advice has the native estimator, unless the entry tunes ThrottleKit's.
+		if c := &want[0].Concurrency; c.Adaptive() && !has("aggregate") && !slices.ContainsFunc(estimatorKeys, has) {
+			*c = c.WithProbing() // The advice has the native estimator, unless the entry tunes ThrottleKit's.
 		}
 		if got := followAllAdvice(t, "policies:\n"+entry); !equalPolicies(got, want) {
 			t.Fatalf("the advice for\n%s\nleads to\n%s\nbut the adapter returns\n%s", entry, Format(got), Format(want))

@@ -44,14 +44,14 @@ func DescribePeriod(p *Policy) string {
 
 // slotsText formats a policy's concurrency limit.
 func slotsText(p *Policy) string {
-	g := p.Guard
-	if g.PerKey {
-		return formatCount(int64(g.MaxLimit), "slot") + " per key"
+	c := p.Concurrency
+	if c.PerKey {
+		return formatCount(int64(c.MaxLimit), "slot") + " per key"
 	}
-	if g.MinLimit == g.MaxLimit {
-		return formatCount(int64(g.MaxLimit), "slot")
+	if c.MinLimit == c.MaxLimit {
+		return formatCount(int64(c.MaxLimit), "slot")
 	}
-	return fmt.Sprintf("%d-%d slots", g.MinLimit, g.MaxLimit)
+	return fmt.Sprintf("%d-%d slots", c.MinLimit, c.MaxLimit)
 }
 
 // Describe summarizes a policy in a few words: "gcra 100 per 1m, burst 20".
@@ -94,7 +94,7 @@ func Describe(p *Policy) string {
 			b.WriteString(", ")
 		}
 		b.WriteString(slotsText(p))
-		if !p.Guard.PerKey {
+		if !p.Concurrency.PerKey {
 			b.WriteString(", shared by all keys")
 		}
 	}

@@ -33,8 +33,8 @@ const (
 	noteNoRefunds     = "only support staff and operators may reset and refund keys"
 	noteOrigin        = "only throttlekit.v1 is affected, whose services refuse some RPCs and report a strategy by the key throttlekit"
 	noteDescription   = "only the description changes, which has no effect on requests"
-	noteGuard         = "the new bounds apply immediately: held slots are kept, and the estimated limit is clamped to the bounds"
-	noteUnguarded     = "held slots expire within 2s, and permits and shares within 30s, because they can no longer be renewed"
+	noteConcurrency   = "the new bounds apply immediately: held slots are kept, and the estimated limit is clamped to the bounds"
+	noteNoConcurrency = "held slots expire within 2s, and permits and shares within 30s, because they can no longer be renewed"
 	noteNoRate        = "from now on only concurrency is limited"
 	noteRate          = "until now only concurrency was limited: every key starts with no usage"
 	noteRules         = "the new rules apply immediately, in their new order"
@@ -214,8 +214,8 @@ func effects(o, n Policy) []string {
 	note(o.NeverFailsOpen && !n.NeverFailsOpen && n.Serves(Charge), noteFailOpen)
 	note(n.ApplicationRefunds && !o.ApplicationRefunds, noteRefunds)
 	note(o.ApplicationRefunds && !n.ApplicationRefunds, noteNoRefunds)
-	note(sameKind && n.Guard != o.Guard, noteGuard)
-	note(o.Guard != (concurrency.Config{}) && !sameKind, noteUnguarded)
+	note(sameKind && n.Concurrency != o.Concurrency, noteConcurrency)
+	note(o.Concurrency != (concurrency.Config{}) && !sameKind, noteNoConcurrency)
 	note(sameKind && !slices.EqualFunc(n.Rules, o.Rules, Rule.Equal), noteRules)
 	note(sameKind && hasShorterHold(o.Rules, n.Rules), noteShorterHold)
 	note(o.NoDenialCache && n.CachesDenials(), noteCache)

@@ -40,7 +40,7 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 		case FairShare:
 			drawFixedWindows(t, &p)
 		case Concurrency:
-			p.Guard = drawGuard(t)
+			p.Concurrency = drawConcurrency(t)
 			if rapid.Bool().Draw(t, "with a rate") {
 				drawStrategy(t, &p)
 			}
@@ -223,7 +223,7 @@ func drawLeasing(t *rapid.T, hasFixedWindows bool) Leasing {
 	return l
 }
 
-func drawGuard(t *rapid.T) concurrency.Config {
+func drawConcurrency(t *rapid.T) concurrency.Config {
 	c := concurrency.DefaultConfig()
 	c.MinLimit = rapid.IntRange(1, concurrency.MaxMaxLimit).Draw(t, "min")
 	c.MaxLimit = rapid.OneOf(rapid.Just(c.MinLimit), rapid.IntRange(c.MinLimit, concurrency.MaxMaxLimit)).Draw(t, "max")

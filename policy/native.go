@@ -122,7 +122,7 @@ func (m section) readKind(p *Policy) {
 		if p.Kind == FairShare {
 			m.reject(block.line, block.at, "cannot accompany fairShare: write two policies")
 		}
-		p.Kind, p.Guard = Concurrency, block.readConcurrency()
+		p.Kind, p.Concurrency = Concurrency, block.readConcurrency()
 	}
 }
 

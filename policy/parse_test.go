@@ -242,7 +242,7 @@ func TestThrottleKitValues(t *testing.T) {
 				MaxKeys: 9, ThrottleKit: Origin{Block: tokenBudget},
 			}},
 		{"the estimate starts at minLimit", `concurrency: {minLimit: 7}`,
-			Policy{Name: "p", Kind: Concurrency, ThrottleKit: Origin{Block: localConcurrency}, Guard: concurrency.Config{
+			Policy{Name: "p", Kind: Concurrency, ThrottleKit: Origin{Block: localConcurrency}, Concurrency: concurrency.Config{
 				MinLimit: 7, MaxLimit: 512, InitialLimit: 7, Algorithm: concurrency.Gradient2, RTTWindow: 100, Smoothing: 0.2,
 				Tolerance: 2, BackoffRatio: 0.9, Heartbeat: 1000,
 			}, MaxKeys: DefaultMaxKeys}},

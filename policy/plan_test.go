@@ -98,7 +98,7 @@ func TestPlanReads(t *testing.T) {
   raise: {limit: 10, period: 1m, maxKeys: 100}
   same: {limit: 10, period: 1m}
   to-bucket: {limit: 10, period: 1m}
-  to-guard: {strategy: gcra, limit: 10, period: 1m, leasing: {batch: 5}}
+  to-concurrency: {strategy: gcra, limit: 10, period: 1m, leasing: {batch: 5}}
   to-lease: {strategy: gcra, limit: 10, period: 1m}
   to-overdraft: {concurrency: {limit: 512, adaptive: {min: 4}}}
 `)
@@ -110,7 +110,7 @@ func TestPlanReads(t *testing.T) {
   raise: {limit: 20, period: 1m, maxKeys: 1000}
   same: {limit: 10, period: 1m}
   to-bucket: {strategy: tokenBucket, limit: 0.5, period: 1s, burst: 10}
-  to-guard: {concurrency: {limit: 512, adaptive: {min: 4}}}
+  to-concurrency: {concurrency: {limit: 512, adaptive: {min: 4}}}
   to-lease: {strategy: gcra, limit: 10, period: 1s, burst: 5, leasing: {batch: 5}}
   to-overdraft: {limit: 10, period: 1m, overdraft: true}
 `)

@@ -109,8 +109,8 @@ type Policy struct {
 	// Then names the prepaid balance that pays, under the same key, for what the limit does not cover. It is empty if there is none.
 	Then string
 	// Journal is true if nodes write a line to their journal for each change of a count.
-	Journal bool
-	Guard   concurrency.Config // set for the kind Concurrency
+	Journal     bool
+	Concurrency concurrency.Config // set for the kind Concurrency
 	// Rules is set for a Domain. If two patterns match a request, the earlier rule wins.
 	Rules []Rule
 

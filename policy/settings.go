@@ -98,7 +98,7 @@ func settings(p Policy) []setting {
 	w.limit(&p)
 	w.flag("overdraft", p.Overdraft)
 	w.flag("fairShare", p.Kind == FairShare)
-	w.wordIf(p.Kind == Concurrency, "concurrency", formatConcurrency(p.Guard))
+	w.wordIf(p.Kind == Concurrency, "concurrency", formatConcurrency(p.Concurrency))
 	w.wordIf(p.Counter != "", "counter", formatText(p.Counter))
 	w.wordIf(p.Then != "", "then", formatText(p.Then))
 	w.flag("journal", p.Journal)

@@ -86,7 +86,7 @@ func (s Size) CreditsOr(limit escrow.Credits) escrow.Credits {
 
 // CountsKeys reports whether the policy keeps a separate count for each key, so that plans, patterns and
 // key records apply to it.
-func (p *Policy) CountsKeys() bool { return p.Strategy != "" || p.Guard.PerKey }
+func (p *Policy) CountsKeys() bool { return p.Strategy != "" || p.Concurrency.PerKey }
 
 // CheckSize returns an error if s is out of range, or sets something that the policy does not have.
 func (p *Policy) CheckSize(s Size) error {

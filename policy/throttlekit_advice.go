@@ -297,12 +297,12 @@ func convertBlock(e *field) (pairs []string, isExample bool) {
 		b.readFederated(&p)
 	default:
 		b.find("perKey")
-		p.Kind, p.Guard = Concurrency, b.readGuard(e.key)
-		p.Guard.PerKey = perKey != nil && perKey.node.value == "true" && !p.Guard.Adaptive()
+		p.Kind, p.Concurrency = Concurrency, b.readThrottleKitConcurrency(e.key)
+		p.Concurrency.PerKey = perKey != nil && perKey.node.value == "true" && !p.Concurrency.Adaptive()
 		has := func(key string) bool { return e.node.find(key) != nil }
 		isTuned := has("aggregate") || slices.ContainsFunc(estimatorKeys, has)
-		if p.Guard.Adaptive() && !isTuned { // The author has not asked for ThrottleKit's estimator.
-			p.Guard = p.Guard.WithProbing()
+		if p.Concurrency.Adaptive() && !isTuned { // The author has not asked for ThrottleKit's estimator.
+			p.Concurrency = p.Concurrency.WithProbing()
 		}
 	}
 	if t.problems.count() > 0 || e.node.kind != mapping {

@@ -22,7 +22,7 @@ func (m section) readBlock(p *Policy, name string) (what string) {
 		if m.find("strategy") != nil {
 			what = m.readRate(p)
 		}
-		p.Kind, p.Guard = Concurrency, m.block(name).readGuard(name)
+		p.Kind, p.Concurrency = Concurrency, m.block(name).readThrottleKitConcurrency(name)
 	case twoTier:
 		what = m.readRate(p)
 		m.block(name).readTwoTier(p)
@@ -132,8 +132,8 @@ func (b section) checkSharedPool(policy string) {
 	b.pools[id] = policy
 }
 
-// readGuard reads a concurrency or distributedConcurrency block.
-func (b section) readGuard(name string) concurrency.Config {
+// readThrottleKitConcurrency reads a concurrency or distributedConcurrency block.
+func (b section) readThrottleKitConcurrency(name string) concurrency.Config {
 	c := concurrency.DefaultConfig()
 	if !b.isMap("expected an object: a map with minLimit and maxLimit") {
 		return c

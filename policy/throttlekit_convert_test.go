@@ -38,7 +38,7 @@ func drawLimiter(t *rapid.T, name string, portable bool) string {
 		if rapid.Bool().Draw(t, "with a rate") {
 			keys.rate(undelayed)
 		}
-		inner.guard(block)
+		inner.concurrency(block)
 	case twoTier:
 		keys.rate(undelayed)
 		inner.tier()
@@ -193,7 +193,7 @@ func (d *limiterDrawer) fairShare(block string) {
 	}
 }
 
-func (d *limiterDrawer) guard(block string) {
+func (d *limiterDrawer) concurrency(block string) {
 	if d.portable && block == localConcurrency {
 		d.add("minLimit", "1", "4", "8")
 	} else {

@@ -98,7 +98,7 @@ func TestThrottleKitParams(t *testing.T) {
 		}},
 		{"federated sliding window", "strategy: slidingWindow, limit: 5, period: 1h, federated: {}", true, windows},
 		{"federated quota", "strategy: quota, limit: 5, resetCadence: fixed, period: 1h, federated: {}", true, windows},
-		{"guarded window", "strategy: fixedWindow, limit: 5, period: 1h, concurrency: {}", true, windows},
+		{"window with concurrency", "strategy: fixedWindow, limit: 5, period: 1h, concurrency: {}", true, windows},
 		{"slots alone", "concurrency: {}", false, strategy.Params{}},
 		{"token budget", "tokenBudget: {budget: 5, windowMs: 3600000}", true, windows},
 	} {

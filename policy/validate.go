@@ -164,7 +164,7 @@ func checkCadence(c escrow.Cadence) error {
 func (p *Policy) checkKind(c *checker) {
 	c.refuseIf(len(p.Rules) > 0, "", "only a domain has rules")
 	if p.Kind != Concurrency {
-		c.refuseIf(p.Guard != concurrency.Config{}, "concurrency", "needs a policy of the kind concurrency")
+		c.refuseIf(p.Concurrency != concurrency.Config{}, "concurrency", "needs a policy of the kind concurrency")
 	}
 	switch p.Kind {
 	case Limit:
@@ -175,7 +175,7 @@ func (p *Policy) checkKind(c *checker) {
 		c.refuseIf(p.Cadence.Kind != escrow.Fixed || p.Cadence.Anchor != 0, "fairShare",
 			"needs the strategy fixedWindow with a duration as its period, such as 1d, and without an anchor")
 	case Concurrency:
-		c.refuseFor("concurrency", p.Guard.Validate())
+		c.refuseFor("concurrency", p.Concurrency.Validate())
 		c.refuseIf(p.Strategy == LeakyBucket, "concurrency",
 			"cannot accompany a leakyBucket, because a slot cannot be delayed: use the strategy gcra")
 	}

@@ -53,7 +53,7 @@ maxKeys: 0 is outside [1, 100000000]`},
 			"strategy: the policy must have the parameters of fixedWindow, and no others"},
 		{"fixed windows beside a rate", func(p *Policy) { p.Strategy, p.Rate = TokenBucket, bucket },
 			"strategy: the policy must have the parameters of tokenBucket, and no others"},
-		{"fields of other kinds", func(p *Policy) { p.Rules, p.Guard.MinLimit = []Rule{{}}, 1 },
+		{"fields of other kinds", func(p *Policy) { p.Rules, p.Concurrency.MinLimit = []Rule{{}}, 1 },
 			"only a domain has rules\nconcurrency: needs a policy of the kind concurrency"},
 		{"own counter", func(p *Policy) { p.Counter = p.Name }, "counter: must be empty if it is the policy's own name"},
 		{"batch", func(p *Policy) { p.Leasing = Leasing{ByNodes: true, Batch: -1} }, "leasing: batch -1 is outside [0, 9007199254740991]"},
@@ -80,9 +80,9 @@ maxKeys: 0 is outside [1, 100000000]`},
 			"fairShare: needs the strategy fixedWindow with a duration as its period, such as 1d, and without an anchor"},
 		{"origin", func(p *Policy) { p.ThrottleKit.Block = "meter" }, `throttlekit: block "meter" is none of tokenBudget, fleetBudget, ` +
 			"fairEscrow, federatedFairEscrow, concurrency, distributedConcurrency, twoTier, federated"},
-		{"guard", func(p *Policy) {
-			*p = Policy{Name: "a", Kind: Concurrency, MaxKeys: 1, Guard: concurrency.DefaultConfig(), Limit: 1}
-			p.Guard.MinLimit = 0
+		{"concurrency", func(p *Policy) {
+			*p = Policy{Name: "a", Kind: Concurrency, MaxKeys: 1, Concurrency: concurrency.DefaultConfig(), Limit: 1}
+			p.Concurrency.MinLimit = 0
 		}, `strategy: is missing, although the policy has a limit or a period
 concurrency: adaptive.min: got 0, want 1 to 1000000`},
 	} {

@@ -199,7 +199,7 @@ func (s *Server) registerObservers(own, contract metric.Meter) error {
 	return errors.Join(
 		watchNode(own, s.node),
 		watchHealth(own, s.services.Health),
-		watchGuards(contract, s.node),
+		watchConcurrency(contract, s.node),
 		watchHub(own, s.hub),
 		watchAdmission(own, s.guard),
 		watchBounds(own, s.node),
@@ -364,13 +364,14 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 		"Credits of a fair share that are held back for tenants that were active in recent windows and may return.")
 	others := r.counter("tkcoord.policy.refused_for_others", "",
 		"Requests of tenants that were denied to protect the shares of other tenants, and not because the budget was exhausted.")
-	slots := r.gauge("tkcoord.guard.limit", "{slot}", "Concurrency limit, by policy.")
-	held := r.gauge("tkcoord.guard.inflight", "{slot}",
+	slots := r.gauge("tkcoord.concurrency.limit", "{slot}", "Concurrency limit, by policy.")
+	held := r.gauge("tkcoord.concurrency.inflight", "{slot}",
 		"Held slots and permits, plus the requests that edges last reported as in flight, by policy.")
-	shared := r.gauge("tkcoord.guard.shared", "{slot}", "Sum of the shares of the concurrency limit that edges hold, by policy.")
-	recalled := r.gauge("tkcoord.guard.recalled", "{slot}", "Slots in the shares of edges that have been recalled, by policy.")
-	waiting := r.gauge("tkcoord.guard.waiting", "{slot}", "Requests that are waiting for a slot at an edge or for a permit, by policy.")
-	reclaimed := r.counter("tkcoord.guard.reclaimed", "", "Shares that expired because their edge stopped reporting, by policy.")
+	shared := r.gauge("tkcoord.concurrency.shared", "{slot}", "Sum of the shares of the concurrency limit that edges hold, by policy.")
+	recalled := r.gauge("tkcoord.concurrency.recalled", "{slot}", "Slots in the shares of edges that have been recalled, by policy.")
+	waiting := r.gauge("tkcoord.concurrency.waiting", "{slot}",
+		"Requests that are waiting for a slot at an edge or for a permit, by policy.")
+	reclaimed := r.counter("tkcoord.concurrency.reclaimed", "", "Shares that expired because their edge stopped reporting, by policy.")
 	if r.err != nil {
 		return r.err
 	}
@@ -391,12 +392,12 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 				o.ObserveInt64(others, p.Counters.RefusedForOthers, by)
 			}
 			if p.Serves(policy.Admit) {
-				o.ObserveInt64(slots, p.Guard.Limit, by)
-				o.ObserveInt64(held, p.Guard.InFlight, by)
-				o.ObserveInt64(shared, p.Guard.Shared, by)
-				o.ObserveInt64(recalled, p.Guard.Recalled, by)
-				o.ObserveInt64(waiting, p.Guard.Waiting, by)
-				o.ObserveInt64(reclaimed, p.Guard.Reclaimed, by)
+				o.ObserveInt64(slots, p.Concurrency.Limit, by)
+				o.ObserveInt64(held, p.Concurrency.InFlight, by)
+				o.ObserveInt64(shared, p.Concurrency.Shared, by)
+				o.ObserveInt64(recalled, p.Concurrency.Recalled, by)
+				o.ObserveInt64(waiting, p.Concurrency.Waiting, by)
+				o.ObserveInt64(reclaimed, p.Concurrency.Reclaimed, by)
 			}
 		}
 		if len(all) > maxPolicySeries {
@@ -409,15 +410,15 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	return err
 }
 
-// watchGuards registers the ThrottleKit contract's gauges for adaptive concurrency limits. The
-// contract gives them no attributes, so they aggregate all guards: slots are summed, and the
+// watchConcurrency registers the ThrottleKit contract's gauges for adaptive concurrency limits. The
+// contract gives them no attributes, so they aggregate all such limits: slots are summed, and the
 // round-trip time is the minimum. All nodes report the same values.
-func watchGuards(contract metric.Meter, n *transport.Node) error {
+func watchConcurrency(contract metric.Meter, n *transport.Node) error {
 	r := registrar{meter: contract}
-	limit := r.gauge("throttlekit.concurrency.limit", "1", "Sum of the concurrency limits of all guards in the cluster.")
-	inflight := r.gauge("throttlekit.concurrency.inflight", "1", "Sum of the in-flight counts of all guards in the cluster.")
+	limit := r.gauge("throttlekit.concurrency.limit", "1", "Sum of the concurrency limits of all policies in the cluster.")
+	inflight := r.gauge("throttlekit.concurrency.inflight", "1", "Sum of the in-flight counts of all concurrency limits in the cluster.")
 	noload := r.gauge("throttlekit.concurrency.rtt_noload", "ms",
-		"Lowest round-trip time in the sample window of any guard in the cluster.")
+		"Lowest round-trip time in the sample window of any concurrency limit in the cluster.")
 	if r.err != nil {
 		return r.err
 	}
@@ -425,20 +426,20 @@ func watchGuards(contract metric.Meter, n *transport.Node) error {
 		var all []fsm.PolicyStatus
 		n.Replica().Query(func(m *fsm.Machine) { _, all = m.Policies() })
 		var slots, held, lowest int64
-		guards, sampled := false, false
+		found, sampled := false, false
 		for _, p := range all {
 			if !p.Serves(policy.Admit) {
 				continue
 			}
-			guards = true
-			slots += p.Guard.Limit
-			held += p.Guard.InFlight
-			low := int64(p.Guard.LowestRTT)
-			if isLowest := !sampled || low < lowest; p.Guard.Sampled && isLowest {
+			found = true
+			slots += p.Concurrency.Limit
+			held += p.Concurrency.InFlight
+			low := int64(p.Concurrency.LowestRTT)
+			if isLowest := !sampled || low < lowest; p.Concurrency.Sampled && isLowest {
 				sampled, lowest = true, low
 			}
 		}
-		if guards {
+		if found {
 			o.ObserveInt64(limit, slots)
 			o.ObserveInt64(inflight, held)
 		}

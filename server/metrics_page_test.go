@@ -163,7 +163,7 @@ func generateTraffic(t *testing.T, c *testcluster.Cluster, m metric.Meter) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = e.Close() })
-	if _, err := e.Guard("jobs", edge.GuardOptions{}); err != nil {
+	if _, err := e.ConcurrencyLimiter("jobs", edge.ConcurrencyOptions{}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := e.Limiter("api").Check(t.Context(), "edge's", 1); err != nil {

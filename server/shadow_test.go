@@ -293,7 +293,7 @@ const shadowKinds = `
 // otherRequests returns the requests that requestsIn lacks. Each allows two requests for a key.
 func (t *shadowTest) otherRequests() map[string]shadowRequest {
 	ctx := t.Context()
-	guard, err := t.edge.Guard("slots", edge.GuardOptions{MaxWaiting: 1, MaxWait: time.Second, Mode: edge.Shares})
+	limiter, err := t.edge.ConcurrencyLimiter("slots", edge.ConcurrencyOptions{MaxWaiting: 1, MaxWait: time.Second, Mode: edge.Shares})
 	t.must(err)
 	return map[string]shadowRequest{
 		"debit": func(key string) (bool, bool) {
@@ -313,8 +313,8 @@ func (t *shadowTest) otherRequests() map[string]shadowRequest {
 			res, _ := t.client.Admit(ctx, &throttlekitv1.AdmitRequest{Policy: "slots", Key: key})
 			return res.GetDecision().GetAllowed(), res.GetDecision().GetShadow()
 		},
-		"guard": func(key string) (bool, bool) {
-			a, _ := edge.Axes{Guard: guard}.Admit(ctx, edge.Request{GuardKey: key})
+		"concurrency limiter": func(key string) (bool, bool) {
+			a, _ := edge.Axes{Concurrency: limiter}.Admit(ctx, edge.Request{ConcurrencyKey: key})
 			return a.Allowed, a.Shadow
 		},
 		"fleet": func(key string) (bool, bool) {
@@ -332,7 +332,7 @@ func TestShadowInOtherAPIs(t *testing.T) {
 			t.want(request, api, 5, 0, 3)
 		}
 		t.wantReported("tokens", "meter", 3)
-		t.wantReported("slots", "guard", 3)
+		t.wantReported("slots", "concurrency limiter", 3)
 		t.wantUsed("tokens", "debit", 2)
 
 		start := time.Now()

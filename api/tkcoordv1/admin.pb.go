@@ -2665,7 +2665,7 @@ type Policy struct {
 	// If true, nodes write a line to their journal for each change of a count.
 	Journal bool `protobuf:"varint,35,opt,name=journal,proto3" json:"journal,omitempty"`
 	// Set for the kind concurrency.
-	Guard *Guard `protobuf:"bytes,11,opt,name=guard,proto3" json:"guard,omitempty"`
+	Concurrency *Concurrency `protobuf:"bytes,11,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
 	// The rules of a domain, in order.
 	Rules []*Rule `protobuf:"bytes,40,rep,name=rules,proto3" json:"rules,omitempty"`
 	// The sizes of the limit for the keys that are on a plan, by the plan's name.
@@ -2812,9 +2812,9 @@ func (x *Policy) GetJournal() bool {
 	return false
 }
 
-func (x *Policy) GetGuard() *Guard {
+func (x *Policy) GetConcurrency() *Concurrency {
 	if x != nil {
-		return x.Guard
+		return x.Concurrency
 	}
 	return nil
 }
@@ -3433,8 +3433,8 @@ func (x *Leasing) GetStrandPenalty() float64 {
 	return 0
 }
 
-// Guard configures the concurrency limit of a policy. Its limits count requests in flight.
-type Guard struct {
+// Concurrency configures the concurrency limit of a policy. Its limits count requests in flight.
+type Concurrency struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	MinLimit     int64                  `protobuf:"varint,1,opt,name=min_limit,json=minLimit,proto3" json:"min_limit,omitempty"`
 	MaxLimit     int64                  `protobuf:"varint,2,opt,name=max_limit,json=maxLimit,proto3" json:"max_limit,omitempty"`
@@ -3458,20 +3458,20 @@ type Guard struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Guard) Reset() {
-	*x = Guard{}
+func (x *Concurrency) Reset() {
+	*x = Concurrency{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Guard) String() string {
+func (x *Concurrency) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Guard) ProtoMessage() {}
+func (*Concurrency) ProtoMessage() {}
 
-func (x *Guard) ProtoReflect() protoreflect.Message {
+func (x *Concurrency) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3483,89 +3483,89 @@ func (x *Guard) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Guard.ProtoReflect.Descriptor instead.
-func (*Guard) Descriptor() ([]byte, []int) {
+// Deprecated: Use Concurrency.ProtoReflect.Descriptor instead.
+func (*Concurrency) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
-func (x *Guard) GetMinLimit() int64 {
+func (x *Concurrency) GetMinLimit() int64 {
 	if x != nil {
 		return x.MinLimit
 	}
 	return 0
 }
 
-func (x *Guard) GetMaxLimit() int64 {
+func (x *Concurrency) GetMaxLimit() int64 {
 	if x != nil {
 		return x.MaxLimit
 	}
 	return 0
 }
 
-func (x *Guard) GetInitialLimit() int64 {
+func (x *Concurrency) GetInitialLimit() int64 {
 	if x != nil {
 		return x.InitialLimit
 	}
 	return 0
 }
 
-func (x *Guard) GetAlgorithm() string {
+func (x *Concurrency) GetAlgorithm() string {
 	if x != nil {
 		return x.Algorithm
 	}
 	return ""
 }
 
-func (x *Guard) GetRttWindow() int64 {
+func (x *Concurrency) GetRttWindow() int64 {
 	if x != nil {
 		return x.RttWindow
 	}
 	return 0
 }
 
-func (x *Guard) GetSmoothing() float64 {
+func (x *Concurrency) GetSmoothing() float64 {
 	if x != nil {
 		return x.Smoothing
 	}
 	return 0
 }
 
-func (x *Guard) GetTolerance() float64 {
+func (x *Concurrency) GetTolerance() float64 {
 	if x != nil {
 		return x.Tolerance
 	}
 	return 0
 }
 
-func (x *Guard) GetBackoffRatio() float64 {
+func (x *Concurrency) GetBackoffRatio() float64 {
 	if x != nil {
 		return x.BackoffRatio
 	}
 	return 0
 }
 
-func (x *Guard) GetPerKey() bool {
+func (x *Concurrency) GetPerKey() bool {
 	if x != nil {
 		return x.PerKey
 	}
 	return false
 }
 
-func (x *Guard) GetHeartbeatMs() int64 {
+func (x *Concurrency) GetHeartbeatMs() int64 {
 	if x != nil {
 		return x.HeartbeatMs
 	}
 	return 0
 }
 
-func (x *Guard) GetAggregate() string {
+func (x *Concurrency) GetAggregate() string {
 	if x != nil {
 		return x.Aggregate
 	}
 	return ""
 }
 
-func (x *Guard) GetLocalOnly() bool {
+func (x *Concurrency) GetLocalOnly() bool {
 	if x != nil {
 		return x.LocalOnly
 	}
@@ -7872,7 +7872,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\x12\x1b\n" +
 	"\tin_region\x18\x04 \x01(\bR\binRegion\x12.\n" +
 	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\x12\x19\n" +
-	"\bmay_hold\x18L \x01(\bR\amayHold\"\x8c\t\n" +
+	"\bmay_hold\x18L \x01(\bR\amayHold\"\x9e\t\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
 	"\vdescription\x18\x1b \x01(\tR\vdescription\x12\x12\n" +
@@ -7884,8 +7884,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\toverdraft\x18\x1c \x01(\bR\toverdraft\x12\x18\n" +
 	"\acounter\x18\f \x01(\tR\acounter\x12\x12\n" +
 	"\x04then\x18\" \x01(\tR\x04then\x12\x18\n" +
-	"\ajournal\x18# \x01(\bR\ajournal\x12'\n" +
-	"\x05guard\x18\v \x01(\v2\x11.tkcoord.v1.GuardR\x05guard\x12&\n" +
+	"\ajournal\x18# \x01(\bR\ajournal\x129\n" +
+	"\vconcurrency\x18\v \x01(\v2\x17.tkcoord.v1.ConcurrencyR\vconcurrency\x12&\n" +
 	"\x05rules\x18( \x03(\v2\x10.tkcoord.v1.RuleR\x05rules\x123\n" +
 	"\x05plans\x18\x17 \x03(\v2\x1d.tkcoord.v1.Policy.PlansEntryR\x05plans\x12<\n" +
 	"\bpatterns\x18\x18 \x03(\v2 .tkcoord.v1.Policy.PatternsEntryR\bpatterns\x12,\n" +
@@ -7953,8 +7953,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x06sizing\x18\x06 \x01(\tR\x06sizing\x12\x1d\n" +
 	"\n" +
 	"order_cost\x18\a \x01(\x01R\torderCost\x12%\n" +
-	"\x0estrand_penalty\x18\b \x01(\x01R\rstrandPenalty\"\xfd\x02\n" +
-	"\x05Guard\x12\x1b\n" +
+	"\x0estrand_penalty\x18\b \x01(\x01R\rstrandPenalty\"\x83\x03\n" +
+	"\vConcurrency\x12\x1b\n" +
 	"\tmin_limit\x18\x01 \x01(\x03R\bminLimit\x12\x1b\n" +
 	"\tmax_limit\x18\x02 \x01(\x03R\bmaxLimit\x12#\n" +
 	"\rinitial_limit\x18\x03 \x01(\x03R\finitialLimit\x12\x1c\n" +
@@ -8375,7 +8375,7 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*Rule)(nil),                        // 36: tkcoord.v1.Rule
 	(*Rate)(nil),                        // 37: tkcoord.v1.Rate
 	(*Leasing)(nil),                     // 38: tkcoord.v1.Leasing
-	(*Guard)(nil),                       // 39: tkcoord.v1.Guard
+	(*Concurrency)(nil),                 // 39: tkcoord.v1.Concurrency
 	(*Cadence)(nil),                     // 40: tkcoord.v1.Cadence
 	(*PolicyStatus)(nil),                // 41: tkcoord.v1.PolicyStatus
 	(*PolicyCounters)(nil),              // 42: tkcoord.v1.PolicyCounters
@@ -8466,7 +8466,7 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	60,  // 19: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
 	40,  // 20: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
 	37,  // 21: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
-	39,  // 22: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
+	39,  // 22: tkcoord.v1.Policy.concurrency:type_name -> tkcoord.v1.Concurrency
 	36,  // 23: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
 	99,  // 24: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
 	100, // 25: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry

@@ -18,9 +18,9 @@ import (
 // AdmitOptions configures [Admit]. Start from [DefaultAdmitOptions].
 type AdmitOptions struct {
 	Options
-	// GuardKey returns a call's key for the guard. It is required if the guard's policy sets
-	// perKey, and must be nil otherwise.
-	GuardKey func(ctx context.Context, method string) string
+	// ConcurrencyKey returns a call's key for the concurrency limiter. It is required if its policy
+	// sets perKey, and must be nil otherwise.
+	ConcurrencyKey func(ctx context.Context, method string) string
 	// Value returns a call's value for Axes.Prices. If it is nil, each call has the value 1.
 	Value func(ctx context.Context, method string) float64
 	// Hold returns how long a call is expected to hold its slot. If it is nil, Prices.Slot has no
@@ -115,10 +115,10 @@ func (a *Admitter) run(ctx context.Context, method string, setHeader func(metada
 	if a.o.Plan != nil {
 		req.Plan = a.o.Plan(ctx, method)
 	}
-	if a.o.GuardKey != nil {
-		req.GuardKey = a.o.GuardKey(ctx, method)
+	if a.o.ConcurrencyKey != nil {
+		req.ConcurrencyKey = a.o.ConcurrencyKey(ctx, method)
 	}
-	if middleware.RequestLacksKey(a.axes, req, a.o.GuardKey != nil) {
+	if middleware.RequestLacksKey(a.axes, req, a.o.ConcurrencyKey != nil) {
 		return a.o.applyDecision(ctx, method, setHeader, edge.Decision{}, middleware.ErrEmptyKey)
 	}
 	admission, err := a.axes.Admit(ctx, req)

@@ -8,21 +8,21 @@ import (
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/bidprice"
+	"github.com/tkcoord/tkcoord/edge/internal/concurrencytest"
 	"github.com/tkcoord/tkcoord/edge/internal/exampletest"
-	"github.com/tkcoord/tkcoord/edge/internal/guardtest"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
 
-func admitter(t *testing.T, on5xx bool) (*Admitter, *guardtest.Guard) {
-	g, o := guardtest.New(t), DefaultAdmitOptions()
+func admitter(t *testing.T, on5xx bool) (*Admitter, *concurrencytest.Limiter) {
+	l, o := concurrencytest.New(t), DefaultAdmitOptions()
 	o.DropOn5xx, o.Emit = on5xx, false
-	a, err := Admit(edge.Axes{Guard: g.Guard}, o)
+	a, err := Admit(edge.Axes{Concurrency: l.ConcurrencyLimiter}, o)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return a, g
+	return a, l
 }
 
 func TestAdmitOutcomes(t *testing.T) {

@@ -19,9 +19,9 @@ import (
 // AdmitOptions configures [Admit]. Start from [DefaultAdmitOptions].
 type AdmitOptions struct {
 	Options
-	// GuardKey returns a request's key for the guard. It is required if the guard's policy sets
-	// perKey, and must be nil otherwise.
-	GuardKey func(*http.Request) string
+	// ConcurrencyKey returns a request's key for the concurrency limiter. It is required if its
+	// policy sets perKey, and must be nil otherwise.
+	ConcurrencyKey func(*http.Request) string
 	// Value returns a request's value for Axes.Prices. If it is nil, each request has the value 1.
 	Value func(*http.Request) float64
 	// Hold returns how long a request is expected to hold its slot. If it is nil, Prices.Slot has no
@@ -64,10 +64,10 @@ func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error)
 			if o.Plan != nil {
 				req.Plan = o.Plan(r)
 			}
-			if o.GuardKey != nil {
-				req.GuardKey = o.GuardKey(r)
+			if o.ConcurrencyKey != nil {
+				req.ConcurrencyKey = o.ConcurrencyKey(r)
 			}
-			if middleware.RequestLacksKey(x, req, o.GuardKey != nil) {
+			if middleware.RequestLacksKey(x, req, o.ConcurrencyKey != nil) {
 				o.applyDecision(w, r, edge.Decision{}, middleware.ErrEmptyKey)
 				return
 			}

@@ -10,8 +10,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/bidprice"
+	"github.com/tkcoord/tkcoord/edge/internal/concurrencytest"
 	"github.com/tkcoord/tkcoord/edge/internal/exampletest"
-	"github.com/tkcoord/tkcoord/edge/internal/guardtest"
 )
 
 // However a request ends, its slot is released, and the cluster learns whether it was dropped.
@@ -31,15 +31,15 @@ func TestAdmitOutcomes(t *testing.T) {
 		{"panic", func(http.ResponseWriter, func()) { panic(http.ErrAbortHandler) }, false, true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			g, o := guardtest.New(t), DefaultAdmitOptions()
+			l, o := concurrencytest.New(t), DefaultAdmitOptions()
 			o.DropOn5xx = tt.on5xx
-			limit, err := Admit(edge.Axes{Guard: g.Guard}, o)
+			limit, err := Admit(edge.Axes{Concurrency: l.ConcurrencyLimiter}, o)
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer func() {
-				if panicked := recover() != nil; panicked != (tt.name == "panic") || g.Dropped() != tt.dropped || g.Stats().InUse != 0 {
-					t.Errorf("%s: panic %v, dropped %v, %+v", tt.name, panicked, g.Dropped(), g.Stats())
+				if panicked := recover() != nil; panicked != (tt.name == "panic") || l.Dropped() != tt.dropped || l.Stats().InUse != 0 {
+					t.Errorf("%s: panic %v, dropped %v, %+v", tt.name, panicked, l.Dropped(), l.Stats())
 				}
 			}()
 			ctx, hangUp := context.WithCancel(t.Context())
@@ -52,8 +52,8 @@ func TestAdmitOutcomes(t *testing.T) {
 
 func TestAdmitShedsLoad(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := guardtest.New(t)
-		limit, err := Admit(edge.Axes{Guard: g.Guard}, DefaultAdmitOptions())
+		l := concurrencytest.New(t)
+		limit, err := Admit(edge.Axes{Concurrency: l.ConcurrencyLimiter}, DefaultAdmitOptions())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -69,7 +69,7 @@ func TestAdmitShedsLoad(t *testing.T) {
 		if w := get(); w.Code != 429 || w.Header().Get("Retry-After") != "1" {
 			t.Errorf("at the limit: %d %v", w.Code, w.Header())
 		}
-		g.CutOff()
+		l.CutOff()
 		if fenced, later := <-first, get().Code; fenced != 503 || later != 503 {
 			t.Errorf("the request that was fenced got %d, and the next one %d", fenced, later)
 		}
@@ -79,19 +79,19 @@ func TestAdmitShedsLoad(t *testing.T) {
 // A handler that stops because its slot is lost must not end its body as if the body were complete.
 func TestAdmitAbortsFencedStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := guardtest.New(t)
-		limit, err := Admit(edge.Axes{Guard: g.Guard}, DefaultAdmitOptions())
+		l := concurrencytest.New(t)
+		limit, err := Admit(edge.Axes{Concurrency: l.ConcurrencyLimiter}, DefaultAdmitOptions())
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer func() {
-			if got := recover(); got != any(http.ErrAbortHandler) || g.Stats().InUse != 0 {
-				t.Errorf("got the panic %v and %+v, want an aborted response and a free slot", got, g.Stats())
+			if got := recover(); got != any(http.ErrAbortHandler) || l.Stats().InUse != 0 {
+				t.Errorf("got the panic %v and %+v, want an aborted response and a free slot", got, l.Stats())
 			}
 		}()
 		limit(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			w.(http.Flusher).Flush()
-			g.CutOff()
+			l.CutOff()
 			<-r.Context().Done()
 		})).ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("GET", "/", nil))
 	})

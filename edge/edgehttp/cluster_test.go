@@ -57,17 +57,17 @@ func TestEmptyKey(t *testing.T) {
 	})
 }
 
-// Without the option GuardKey, all users would share the limit of the empty key.
-func TestMissingGuardKey(t *testing.T) {
+// Without the option ConcurrencyKey, all users would share the limit of the empty key.
+func TestMissingConcurrencyKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		guard, err := servertest.NewCluster(t, policies).NewEdge().Guard("jobs", edge.GuardOptions{})
+		limiter, err := servertest.NewCluster(t, policies).NewEdge().ConcurrencyLimiter("jobs", edge.ConcurrencyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
 		var failure error
 		o := edgehttp.DefaultAdmitOptions()
 		o.OnError = func(_ *http.Request, err error) { failure = err }
-		admit, err := edgehttp.Admit(edge.Axes{Guard: guard}, o)
+		admit, err := edgehttp.Admit(edge.Axes{Concurrency: limiter}, o)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -78,7 +78,7 @@ func TestMissingGuardKey(t *testing.T) {
 				t.Errorf("request %d: got the status %d and the error %v", i, w.Code, failure)
 			}
 		}
-		if inUse := guard.Stats().InUse; inUse != 0 {
+		if inUse := limiter.Stats().InUse; inUse != 0 {
 			t.Errorf("the rejected requests hold %d slots", inUse)
 		}
 	})

@@ -48,11 +48,11 @@ policies:
 	defer cluster.Close()
 
 	e := cluster.NewEdge()
-	workers, err := e.Guard("workers", edge.GuardOptions{})
+	workers, err := e.ConcurrencyLimiter("workers", edge.ConcurrencyOptions{})
 	if err != nil {
 		log.Fatal(err)
 	}
-	admit, err := edgehttp.Admit(edge.Axes{Guard: workers, Rate: e.Limiter("api")}, edgehttp.DefaultAdmitOptions())
+	admit, err := edgehttp.Admit(edge.Axes{Concurrency: workers, Rate: e.Limiter("api")}, edgehttp.DefaultAdmitOptions())
 	if err != nil {
 		log.Fatal(err)
 	}

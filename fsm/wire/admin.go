@@ -119,8 +119,8 @@ func EscrowStatusToProto(x *fsm.PolicyStatus, mayBeHome bool) *tkcoordv1.EscrowS
 		Policy: x.Name, Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Outstanding: int64(c.LiveOutstanding),
 		Refused: c.Refused, Forwarded: !x.ServedFromEscrow(policy.Charge) && !x.Leasing.ByNodes, MayHaveHomes: mayBeHome && x.MayHaveHomes,
 	}
-	if x.Guard.Shared > 0 {
-		e.Held, e.Outstanding = x.Guard.Limit, x.Guard.Shared
+	if x.Concurrency.Shared > 0 {
+		e.Held, e.Outstanding = x.Concurrency.Limit, x.Concurrency.Shared
 	}
 	return e
 }

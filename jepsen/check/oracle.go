@@ -15,7 +15,7 @@ import (
 // the rules of the contract in the simplest way, independently of the state machine. It accepts
 // every response that the contract allows, and reports all others.
 type oracle struct {
-	guards      guardOracle
+	sharers     sharerOracle
 	recalls     recallOracle
 	keys        keyOracle
 	homes       homeOracle

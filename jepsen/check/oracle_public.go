@@ -58,7 +58,7 @@ func (b *oracle) applyPublic(e *publicEffect, at Problem) {
 				b.held.add(at, "a slot of %s is given before the policy serves again after a recovery, at %d",
 					c.Policy, b.reopens[c.Policy])
 			}
-		case b.guards.shared[c.Policy] && !e.result.Admission.Allowed: // edges may have what slots have not
+		case b.sharers.shared[c.Policy] && !e.result.Admission.Allowed: // edges may have what slots have not
 		default:
 			b.slots.admit(&p, e.result.Admission, e.now, at, &b.held)
 		}
@@ -302,8 +302,8 @@ func (b *slotOracle) inUse(policy string) (n int64) {
 // concurrencyLimitOf returns how many slots a policy had when it gave a response: what it is
 // made to have, or what a response that no rate has a part in says.
 func concurrencyLimitOf(p *policy.Policy, a *fsm.Admission) (n int64, known bool) {
-	if p.Guard.MinLimit == p.Guard.MaxLimit {
-		return int64(p.Guard.MaxLimit), true
+	if p.Concurrency.MinLimit == p.Concurrency.MaxLimit {
+		return int64(p.Concurrency.MaxLimit), true
 	}
 	return a.Limit, p.Strategy == ""
 }
@@ -312,8 +312,8 @@ func (b *slotOracle) admit(p *policy.Policy, a *fsm.Admission, now clock.Millis,
 	n := b.inUse(p.Name)
 	maxSlots, known := concurrencyLimitOf(p, a)
 	at.Budget = p.Name
-	if known && (maxSlots < int64(p.Guard.MinLimit) || maxSlots > int64(p.Guard.MaxLimit)) {
-		bad.add(at, "the limit is %d, it is to be from %d to %d", maxSlots, p.Guard.MinLimit, p.Guard.MaxLimit)
+	if known && (maxSlots < int64(p.Concurrency.MinLimit) || maxSlots > int64(p.Concurrency.MaxLimit)) {
+		bad.add(at, "the limit is %d, it is to be from %d to %d", maxSlots, p.Concurrency.MinLimit, p.Concurrency.MaxLimit)
 	}
 	if !a.Allowed {
 		if known && a.Axis == fsm.AxisConcurrency && n < maxSlots {
@@ -385,7 +385,7 @@ func publicSlots(x *Case, p *problems) {
 	}
 	for _, name := range sortedKeys(held) {
 		most, at := maxOverlap(held[name])
-		maxSlots := x.Replayed.Policies[name].Guard.MaxLimit
+		maxSlots := x.Replayed.Policies[name].Concurrency.MaxLimit
 		if most > maxSlots {
 			p.add(Problem{At: at, Budget: name}, "%d slots of %s are held at once, as their holders see it, the limit is never above %d",
 				most, name, maxSlots)

@@ -87,7 +87,7 @@ func (b *oracle) applyReservation(c *fsm.Charge, res *fsm.Result, now clock.Mill
 	for i, d := range res.Decisions {
 		part := &c.Parts[i]
 		at.Budget = part.Policy
-		limit, isOnHold := int64(b.policy[part.Policy].Guard.MaxLimit), now < b.reopens[part.Policy]
+		limit, isOnHold := int64(b.policy[part.Policy].Concurrency.MaxLimit), now < b.reopens[part.Policy]
 		switch isAdmitted := res.Reservation != nil; {
 		case part.Policy == SingleUsePolicy && isAdmitted:
 			o.usedKeys[part.Key] = true

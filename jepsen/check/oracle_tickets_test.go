@@ -58,7 +58,7 @@ func TestTicketOracle(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			b, lock := newOracle(), policy.Policy{Name: "lock"}
-			lock.Guard.MaxLimit = 1
+			lock.Concurrency.MaxLimit = 1
 			b.policy[lock.Name] = lock
 			for _, s := range append([]step{reserve(0, "a", allowed, allowed)}, tt.steps...) {
 				b.applyTicketCommand(s.cmd, &s.res, s.now, Problem{})

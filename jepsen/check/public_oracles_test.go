@@ -17,7 +17,7 @@ import (
 // TestSlotOracle gives the slot oracle the results of a faulty state machine.
 func TestSlotOracle(t *testing.T) {
 	p := &policy.Policy{Name: "p", Kind: policy.Concurrency}
-	p.Guard.MinLimit, p.Guard.MaxLimit = 1, 1
+	p.Concurrency.MinLimit, p.Concurrency.MaxLimit = 1, 1
 	given := func(now clock.Millis, fence uint64, id string) fsm.Admission {
 		return fsm.Admission{
 			Decision: strategy.Decision{Allowed: true, Limit: 1}, LeaseID: id + "-00", Fence: fence, ExpiresAt: now + fsm.SlotTTL,

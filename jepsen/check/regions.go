@@ -198,7 +198,7 @@ func regionService(x *Case, p *problems) {
 		for _, c := range r.History {
 			for _, h := range c.Held {
 				// A lock may stay elsewhere, and a root that was recovered gives no shares for long.
-				if c.Role == history.RoleEdge && x.Replayed.Policies[h.Policy].Guard.MaxLimit > 1 && len(x.Replayed.Recoveries) == 0 {
+				if c.Role == history.RoleEdge && x.Replayed.Policies[h.Policy].Concurrency.MaxLimit > 1 && len(x.Replayed.Recoveries) == 0 {
 					did("shares of "+h.Policy, h.First)
 				}
 			}

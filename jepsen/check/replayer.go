@@ -89,7 +89,7 @@ func (n *replayer) restoreSnapshot(gap raftlog.Gap, s raftlog.Snapshot) bool {
 	n.machine, n.now = m, m.Now()
 	n.Settings = m.Settings()
 	n.oracle.load(m)
-	n.oracle.guards.load(m)
+	n.oracle.sharers.load(m)
 	clear(n.oracle.recalls.sessions)
 	n.oracle.recordHolds(m)
 	m.Freeze().Sessions(func(s fsm.SessionState) bool {
@@ -155,7 +155,7 @@ func (n *replayer) applyEntry(e *raftlog.Entry) bool {
 	n.oracle.followWriteOffs(n.machine)
 	n.followReturns()
 	n.checkState(out.Stepped || len(out.ChangedPolicies) > 0, at)
-	n.oracle.guards.applied(n.machine, &out, at)
+	n.oracle.sharers.applied(n.machine, &out, at)
 	n.replayPeeks(e.Index)
 	s.Outstanding = n.outstanding()
 	n.Steps = append(n.Steps, s)
@@ -176,7 +176,7 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 				n.Recoveries[len(n.Recoveries)-1].refillsAt = n.oracle.refillsAt
 			}
 			n.oracle.slots.shift(c.To - n.now)
-			n.oracle.guards.shift(c.To - n.now)
+			n.oracle.sharers.shift(c.To - n.now)
 			n.oracle.tickets.shift(c.To - n.now)
 			n.now = c.To
 			n.oracle.expireWindows(n.now, at.Index, at.At) // NB: what follows in the entry comes after it
@@ -282,7 +282,7 @@ func (n *replayer) applyExchange(e *effect) {
 	}
 	n.EdgeOf[e.result.Session] = e.cmd.EdgeID
 	n.oracle.recalls.sessions[e.cmd.EdgeID] = sessionRecord{e.result.Session, e.now}
-	n.oracle.guards.applyReports(e)
+	n.oracle.sharers.applyReports(e)
 	if len(e.result.Leases) != len(e.cmd.Leases) {
 		n.replay.add(Problem{At: e.at, Index: e.index}, "%d answers to %d asks", len(e.result.Leases), len(e.cmd.Leases))
 		return

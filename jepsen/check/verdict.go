@@ -147,8 +147,8 @@ func Checkers() []Checker {
 			"a slot that was given up is free in time, and none comes back", publicSlots, theWhole},
 		{"P6 shares", "tenants that share a budget are together admitted at most its limit; " +
 			"who was there in the window before is not denied its part of what is left of this one", publicShares, theRoot},
-		{"P7 guards", "the share of a silent edge is back in time; a resource that checks fencing tokens loses no write, " +
-			"and refuses nobody who holds the lock", guards, theWhole},
+		{"P7 concurrency", "the share of a silent edge is back in time; a resource that checks fencing tokens loses no write, " +
+			"and refuses nobody who holds the lock", concurrencyShares, theWhole},
 		{"P8 central limiter", "under a strategy without fixed windows, one central limiter admits all that leases, checks and " +
 			"reservations have admitted", centralLimiter, theWhole},
 		{"P9 reservations", "a reservation is settled once, and is charged its real cost, or its estimate if it has expired; " +

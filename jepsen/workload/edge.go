@@ -36,11 +36,11 @@ type EdgeLoad struct {
 	Off time.Duration `json:"off,omitempty"`
 	// Meters are policies of which the edge debits tokens, from blocks of Block: so many debits per
 	// second, of 1 to Tokens.
-	Meters []string    `json:"meters,omitempty"`
-	Block  int64       `json:"block,omitempty"`
-	Debits int         `json:"debits,omitempty"`
-	Tokens int64       `json:"tokens,omitempty"`
-	Guards []GuardLoad `json:"guards,omitempty"`
+	Meters      []string          `json:"meters,omitempty"`
+	Block       int64             `json:"block,omitempty"`
+	Debits      int               `json:"debits,omitempty"`
+	Tokens      int64             `json:"tokens,omitempty"`
+	Concurrency []ConcurrencyLoad `json:"concurrency,omitempty"`
 	// Strict lists policies whose bursts are too small for leases, under which the edge makes a few
 	// checks a second.
 	Strict []string `json:"strict,omitempty"`
@@ -103,9 +103,9 @@ func runEdge(ctx context.Context, r *program) error {
 	for _, p := range r.Edge.Strict {
 		work.Go(func() { r.checkStrictly(ctx, e.Limiter(p)) })
 	}
-	for i, load := range r.Edge.Guards {
+	for i, load := range r.Edge.Concurrency {
 		work.Go(func() {
-			if err := r.guard(ctx, e, load, uint64(i+1)); err != nil {
+			if err := r.useConcurrencyLimiter(ctx, e, load, uint64(i+1)); err != nil {
 				panic(err) // which fails the run
 			}
 		})

@@ -48,8 +48,8 @@ type PublicLoad struct {
 	Visits []VisitLoad `json:"visits,omitempty"`
 
 	Holders int `json:"holders"` // of slots
-	// Guards are the policies that they take slots of.
-	Guards []string `json:"guards,omitempty"`
+	// SlotPolicies are the policies that they take slots of.
+	SlotPolicies []string `json:"slotPolicies,omitempty"`
 
 	Waiters int `json:"waiters,omitempty"` // for permits, with the SDK
 	// Queues are the policies that they want permits of.

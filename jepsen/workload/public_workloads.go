@@ -103,7 +103,7 @@ policies:
 		Public: &PublicLoad{
 			Holders:            20,
 			Keys:               2,
-			Guards:             []string{"narrow", "adaptive", "both"},
+			SlotPolicies:       []string{"narrow", "adaptive", "both"},
 			IdempotentPolicies: []string{"narrow", "both"},
 			Waiters:            8,
 			Queues:             []string{"lock", "few"},
@@ -170,7 +170,7 @@ policies:
 			Horizon:   150 * time.Millisecond,
 		},
 		Public: &PublicLoad{
-			Clients: 8, Rate: 30, Keys: 2, Holders: 6, Guards: []string{"narrow"}, IdempotentPolicies: []string{"shared", "meter"},
+			Clients: 8, Rate: 30, Keys: 2, Holders: 6, SlotPolicies: []string{"narrow"}, IdempotentPolicies: []string{"shared", "meter"},
 			Reserved: []string{"refill"},
 			Calls: []PublicCall{
 				{history.Check, "shared", 25}, {history.Check, "shared", 25}, {history.CheckMany, "shared", 10},

@@ -44,14 +44,14 @@ policies:
 	}
 }
 
-func regionsGuards() Workload {
+func regionsConcurrency() Workload {
 	edges := aside()
-	edges.Guards = []GuardLoad{
+	edges.Concurrency = []ConcurrencyLoad{
 		{Policy: "pool", Callers: 6, MaxDuration: 500 * time.Millisecond},
 		{Policy: "estimated", Callers: 6, MaxDuration: 200 * time.Millisecond},
 		{Policy: "probed", Callers: 6, MaxDuration: 200 * time.Millisecond},
 	}
-	edges.Guards = append(edges.Guards, GuardLoad{
+	edges.Concurrency = append(edges.Concurrency, ConcurrencyLoad{
 		Policy:      "lock",
 		Callers:     1,
 		MaxDuration: 200 * time.Millisecond,
@@ -59,7 +59,7 @@ func regionsGuards() Workload {
 		Permits:     true,
 	})
 	return Workload{
-		Name: "regions-guards",
+		Name: "regions-concurrency",
 		Description: "edges of a root and two regions have shares of the same concurrency limits; strict checks, peeks, " +
 			"slots and permits are forwarded to the root",
 		Regions: []string{"us", "eu"},
@@ -79,7 +79,8 @@ policies:
 			window("aside", 990, 1100)),
 		Edge: edges, Resource: true,
 		Public: &PublicLoad{
-			Clients: 3, Rate: 12, Keys: 2, IdempotentPolicies: []string{"even", "narrow"}, Holders: 3, Guards: []string{"pool", "narrow"},
+			Clients: 3, Rate: 12, Keys: 2, IdempotentPolicies: []string{"even", "narrow"},
+			Holders: 3, SlotPolicies: []string{"pool", "narrow"},
 			Waiters: 2, Queues: []string{"few"},
 			Calls: []PublicCall{
 				{history.Check, "even", 4}, {history.Peek, "even", 1}, {history.CheckMany, "fixed", 2}, {history.Check, "aside", 8},

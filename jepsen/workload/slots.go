@@ -25,7 +25,7 @@ const (
 // ends.
 func (c *caller) holdSlots(ctx context.Context) {
 	for ctx.Err() == nil {
-		policy := c.Public.Guards[c.random.IntN(len(c.Public.Guards))]
+		policy := c.Public.SlotPolicies[c.random.IntN(len(c.Public.SlotPolicies))]
 		sent := c.clocks.Monotonic() // NB: before the request
 		r := c.call(history.Public{Method: history.Admit, Policy: policy, Keys: []string{keyName(c.random.IntN(max(1, c.Public.Keys)))}})
 		if r == nil || r.Lease == "" {

@@ -38,8 +38,9 @@ const fixedBatch = 24
 // Workloads lists all workloads.
 func Workloads() []Workload {
 	all := []Workload{
-		hot(), zipf(), boundaries(), returns(), long(), limits(), churn(), strict(), debits(), slots(), withReservedPermits(guards()),
-		shares(), withReservedPermits(mixed()), regions(), regionsGuards(), homes(), fallbacks(),
+		hot(), zipf(), boundaries(), returns(), long(), limits(), churn(), strict(), debits(), slots(),
+		withReservedPermits(concurrencyLimits()), shares(), withReservedPermits(mixed()), regions(), regionsConcurrency(),
+		homes(), fallbacks(),
 	}
 	for i := range all {
 		w := &all[i]

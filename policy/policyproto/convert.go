@@ -60,11 +60,11 @@ func ToProto(p policy.Policy) *tkcoordv1.Policy {
 			Sizing: string(l.Sizing), OrderCost: l.OrderCost, StrandPenalty: l.StrandPenalty,
 		}
 	}
-	if g := p.Guard; g != (concurrency.Config{}) {
-		w.Guard = &tkcoordv1.Guard{
-			MinLimit: int64(g.MinLimit), MaxLimit: int64(g.MaxLimit), InitialLimit: int64(g.InitialLimit), Algorithm: string(g.Algorithm),
-			RttWindow: int64(g.RTTWindow), Smoothing: g.Smoothing, Tolerance: g.Tolerance, BackoffRatio: g.BackoffRatio, PerKey: g.PerKey,
-			HeartbeatMs: int64(g.Heartbeat), Aggregate: string(g.Aggregate), LocalOnly: g.LocalOnly,
+	if l := p.Concurrency; l != (concurrency.Config{}) {
+		w.Concurrency = &tkcoordv1.Concurrency{
+			MinLimit: int64(l.MinLimit), MaxLimit: int64(l.MaxLimit), InitialLimit: int64(l.InitialLimit), Algorithm: string(l.Algorithm),
+			RttWindow: int64(l.RTTWindow), Smoothing: l.Smoothing, Tolerance: l.Tolerance, BackoffRatio: l.BackoffRatio, PerKey: l.PerKey,
+			HeartbeatMs: int64(l.Heartbeat), Aggregate: string(l.Aggregate), LocalOnly: l.LocalOnly,
 		}
 	}
 	for _, r := range p.Rules {
@@ -122,13 +122,13 @@ func FromProto(p *tkcoordv1.Policy, compile ZoneCompiler) (policy.Policy, error)
 			Sizing:          policy.Sizing(l.GetSizing()), OrderCost: l.GetOrderCost(), StrandPenalty: l.GetStrandPenalty(),
 		}
 	}
-	if g := p.GetGuard(); g != nil {
-		q.Guard = concurrency.Config{
-			MinLimit: int(g.GetMinLimit()), MaxLimit: int(g.GetMaxLimit()), InitialLimit: int(g.GetInitialLimit()),
-			Algorithm: concurrency.Algorithm(g.GetAlgorithm()), RTTWindow: int(g.GetRttWindow()),
-			Smoothing: g.GetSmoothing(), Tolerance: g.GetTolerance(), BackoffRatio: g.GetBackoffRatio(), PerKey: g.GetPerKey(),
-			Heartbeat: concurrency.Millis(g.GetHeartbeatMs()), Aggregate: concurrency.Aggregate(g.GetAggregate()),
-			LocalOnly: g.GetLocalOnly(),
+	if c := p.GetConcurrency(); c != nil {
+		q.Concurrency = concurrency.Config{
+			MinLimit: int(c.GetMinLimit()), MaxLimit: int(c.GetMaxLimit()), InitialLimit: int(c.GetInitialLimit()),
+			Algorithm: concurrency.Algorithm(c.GetAlgorithm()), RTTWindow: int(c.GetRttWindow()),
+			Smoothing: c.GetSmoothing(), Tolerance: c.GetTolerance(), BackoffRatio: c.GetBackoffRatio(), PerKey: c.GetPerKey(),
+			Heartbeat: concurrency.Millis(c.GetHeartbeatMs()), Aggregate: concurrency.Aggregate(c.GetAggregate()),
+			LocalOnly: c.GetLocalOnly(),
 		}
 	}
 	q.Rules = rulesFromProto(p.GetRules())

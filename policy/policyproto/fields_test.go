@@ -24,7 +24,7 @@ type policyFields struct {
 	Limit           escrow.Credits
 	Cadence         escrow.Cadence
 	Rate            strategy.Params
-	Guard           concurrency.Config
+	Concurrency     concurrency.Config
 	Rules           []policy.Rule
 	Plans, Patterns map[string]*policy.Size
 	Windows         []policyFields

@@ -68,14 +68,14 @@ func (b *backend) measure(d time.Duration) (slowdown, busy float64) {
 // A gate calls serve if the concurrency limit admits a request.
 type gate func(ctx context.Context, serve func())
 
-func guardGates(t *testing.T, c *testcluster.Cluster, n int, opts edge.GuardOptions) (all []gate) {
+func limiterGates(t *testing.T, c *testcluster.Cluster, n int, opts edge.ConcurrencyOptions) (all []gate) {
 	for range n {
-		guard, err := c.NewEdge().Guard("db", opts)
+		limiter, err := c.NewEdge().ConcurrencyLimiter("db", opts)
 		if err != nil {
 			t.Fatal(err)
 		}
 		all = append(all, func(ctx context.Context, serve func()) {
-			if slot, err := guard.Acquire(ctx, 1); err == nil {
+			if slot, err := limiter.Acquire(ctx, 1); err == nil {
 				serve()
 				slot.Release(edge.OK)
 			}
@@ -117,17 +117,17 @@ func overload(t *testing.T, b *backend, gates []gate) (stop func()) {
 func TestAdaptiveLimitProtectsItsBackend(t *testing.T) {
 	ways := map[string]func(*testing.T, *testcluster.Cluster) []gate{
 		"Admit": func(_ *testing.T, c *testcluster.Cluster) []gate { return []gate{admitGate(c)} },
-		"guards that wait": func(t *testing.T, c *testcluster.Cluster) []gate {
-			return guardGates(t, c, 20, edge.GuardOptions{MaxWaiting: 2, MaxWait: time.Second})
+		"concurrency limiters that wait": func(t *testing.T, c *testcluster.Cluster) []gate {
+			return limiterGates(t, c, 20, edge.ConcurrencyOptions{MaxWaiting: 2, MaxWait: time.Second})
 		},
 		"a region": func(t *testing.T, c *testcluster.Cluster) []gate {
 			region := c.NewRegion("eu", testcluster.WithRoundTrip(80*time.Millisecond))
-			return append(guardGates(t, c, 2, edge.GuardOptions{}), guardGates(t, region, 8, edge.GuardOptions{})...)
+			return append(limiterGates(t, c, 2, edge.ConcurrencyOptions{}), limiterGates(t, region, 8, edge.ConcurrencyOptions{})...)
 		},
 	}
 	for _, n := range []int{1, 20, 200} {
 		ways[fmt.Sprint(n, " edges")] = func(t *testing.T, c *testcluster.Cluster) []gate {
-			return guardGates(t, c, n, edge.GuardOptions{})
+			return limiterGates(t, c, n, edge.ConcurrencyOptions{})
 		}
 	}
 	for name, newGates := range ways {

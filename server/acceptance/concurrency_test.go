@@ -12,13 +12,13 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
-// A change of a key's concurrency limit reaches the guards and semaphores of the root and of a
-// region well within a heartbeat interval, and never ends work that is in progress.
+// A change of a key's concurrency limit reaches the concurrency limiters and semaphores of the root
+// and of a region well within a heartbeat interval, and never ends work that is in progress.
 func TestConcurrencyLimitOfOneKey(t *testing.T) {
 	const policies = `
 version: 2
 policies:
-  guarded: {concurrency: {limit: 2, perKey: true, heartbeat: 5s}}
+  shares: {concurrency: {limit: 2, perKey: true, heartbeat: 5s}}
   queued: {concurrency: {limit: 2, perKey: true}}
 `
 	const soon = 300 * time.Millisecond
@@ -32,13 +32,13 @@ policies:
 			}
 		}
 		for key, e := range map[string]*edge.Edge{"root": root.NewEdge(), "region": root.NewRegion("eu").NewEdge()} {
-			guard, err := e.Guard("guarded", edge.GuardOptions{Mode: edge.Shares, MaxWaiting: 10})
+			limiter, err := e.ConcurrencyLimiter("shares", edge.ConcurrencyOptions{Mode: edge.Shares, MaxWaiting: 10})
 			must(err)
 			semaphore, err := e.Semaphore("queued", edge.SemaphoreOptions{})
 			must(err)
 			for name, acquire := range map[string]func(n int64) (alive func() error, err error){
-				"guarded": func(n int64) (func() error, error) {
-					slot, err := guard.AcquireKey(ctx, key, n)
+				"shares": func(n int64) (func() error, error) {
+					slot, err := limiter.AcquireKey(ctx, key, n)
 					if err != nil {
 						return nil, err
 					}

@@ -186,7 +186,7 @@ func showPolicy(v *visit) {
 		req := &tkcoordv1.GetSharesRequest{Policy: d.Name, MaxResults: maxRows}
 		page.Shares = partOf(callLeader(v, v.services.Admin.GetShares, req))
 	}
-	if d.Kind == policy.Concurrency && !d.Guard.PerKey {
+	if d.Kind == policy.Concurrency && !d.Concurrency.PerKey {
 		page.Occupancy = v.readOccupancy(d.Name, "")
 	}
 	if d.CountsKeys() && v.mayListKeys(d) {

@@ -30,7 +30,7 @@ var AllSeries = []Series{
 	{"throttlekit_latency_p99_ms", "gauge", []string{"policy"}, "99th percentile latency of the last 256 decisions of this node, in ms."},
 	{"throttlekit_guard_inflight", "gauge", []string{"guard"}, "Slots held in the cluster."},
 	{"throttlekit_guard_limit", "gauge", []string{"guard"}, "Adaptive limit of the slots of the cluster."},
-	{"throttlekit_guard_fenced", "gauge", []string{"guard"}, "1 while the guard refuses because of a stale epoch, else 0."},
+	{"throttlekit_guard_fenced", "gauge", []string{"guard"}, "1 while the concurrency limit refuses because of a stale epoch, else 0."},
 }
 
 // A promPolicy holds the metric values of one policy.
@@ -48,9 +48,9 @@ type promPolicy struct {
 // names end in _total never decrease while the process runs and their policy stays configured.
 // Configured policies that have had no requests are written with zeros, unless there are more than
 // MaxPolicies configured policies.
-func (h *Hub) WriteProm(w io.Writer, configured []ConfiguredPolicy, guards []Guard) error {
+func (h *Hub) WriteProm(w io.Writer, configured []ConfiguredPolicy, concurrencyLimits []ConcurrencyLimit) error {
 	b := bufio.NewWriter(w)
-	p := promWriter{b, h.promPolicies(configured), guards}
+	p := promWriter{b, h.promPolicies(configured), concurrencyLimits}
 	for _, s := range AllSeries {
 		fmt.Fprintf(b, "# HELP %s %s\n# TYPE %s %s\n", s.Name, s.Help, s.Name, s.Type)
 		p.writeSeries(s.Name)
@@ -116,9 +116,9 @@ func (h *Hub) Totals() (all []Totals) {
 }
 
 type promWriter struct {
-	w        *bufio.Writer
-	policies []promPolicy
-	guards   []Guard
+	w                 *bufio.Writer
+	policies          []promPolicy
+	concurrencyLimits []ConcurrencyLimit
 }
 
 // writeSeries writes all samples of the metric named series.
@@ -126,14 +126,14 @@ func (p *promWriter) writeSeries(series string) {
 	for i := range p.policies {
 		p.writePolicy(series, &p.policies[i])
 	}
-	for _, g := range p.guards {
+	for _, l := range p.concurrencyLimits {
 		switch series {
 		case "throttlekit_guard_inflight":
-			p.writeSample(series, float64(g.Inflight), "guard", g.Name)
+			p.writeSample(series, float64(l.Inflight), "guard", l.Name)
 		case "throttlekit_guard_limit":
-			p.writeSample(series, float64(g.Limit), "guard", g.Name)
+			p.writeSample(series, float64(l.Limit), "guard", l.Name)
 		case "throttlekit_guard_fenced":
-			p.writeSample(series, 0, "guard", g.Name) // Always 0, because tkcoord's guards have no epoch.
+			p.writeSample(series, 0, "guard", l.Name) // Always 0, because tkcoord's concurrency limits have no epoch.
 		}
 	}
 }

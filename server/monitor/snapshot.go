@@ -26,12 +26,12 @@ type Snapshot struct {
 	Meta Meta `json:"meta"`
 	// Policies lists the limiters and then the admitters, each sorted by name, and last
 	// OtherPolicies if it has counts.
-	Policies      []PolicyView   `json:"policies"`
-	Guards        []Guard        `json:"guards"`
-	Stats         []Stat         `json:"stats"`
-	RecentDenials []RecentDenial `json:"recentDenials"` // oldest first
-	RecentFences  []Fence        `json:"recentFences"`  // oldest first
-	Health        *Health        `json:"health,omitempty"`
+	Policies          []PolicyView       `json:"policies"`
+	ConcurrencyLimits []ConcurrencyLimit `json:"guards"`
+	Stats             []Stat             `json:"stats"`
+	RecentDenials     []RecentDenial     `json:"recentDenials"` // oldest first
+	RecentFences      []Fence            `json:"recentFences"`  // oldest first
+	Health            *Health            `json:"health,omitempty"`
 }
 
 // Meta describes when a snapshot was made and which nodes it covers.
@@ -115,8 +115,8 @@ type Forecast struct {
 	FullAt          int64  `json:"fullAt"`
 }
 
-// A Guard is the state of the adaptive concurrency limit of one admitter.
-type Guard struct {
+// A ConcurrencyLimit is the state of the adaptive concurrency limit of one admitter.
+type ConcurrencyLimit struct {
 	Name     string `json:"name"`
 	Limit    Number `json:"limit"`
 	Inflight int64  `json:"inflight"`
@@ -195,8 +195,8 @@ type DecisionView struct {
 // A Fence records that a lease was refused because its epoch was stale. The ThrottleKit contract
 // defines it, but tkcoord does not produce any.
 type Fence struct {
-	At    int64  `json:"at"`
-	Guard string `json:"guard"`
+	At     int64  `json:"at"`
+	Policy string `json:"guard"`
 }
 
 // Health describes the state of the backend that makes the decisions.
@@ -233,12 +233,12 @@ type ConfiguredPolicy struct {
 type View struct {
 	At int64 // cluster clock, Unix ms
 	// Node is the node that serves the request for the snapshot.
-	Node     string
-	Missing  []MissingNode
-	Policies []ConfiguredPolicy
-	Guards   []Guard
-	Stats    []Stat
-	Health   *Health
+	Node              string
+	Missing           []MissingNode
+	Policies          []ConfiguredPolicy
+	ConcurrencyLimits []ConcurrencyLimit
+	Stats             []Stat
+	Health            *Health
 	// Forecast returns the forecast of key for requests of cost 1, or false if the policy does not
 	// support forecasts. Forecast may be nil.
 	Forecast func(policy, key string) (strategy.Forecast, bool)
@@ -253,7 +253,8 @@ func NewSnapshot(v View, reports []Report) Snapshot {
 			GeneratedAt: v.At, WindowMs: WindowMs, Mode: ModeCluster, LensVersion: LensVersion, NodeID: v.Node,
 			Nodes: []string{}, Missing: v.Missing,
 		},
-		Guards: append([]Guard{}, v.Guards...), Stats: append([]Stat{}, v.Stats...), RecentFences: []Fence{}, Health: v.Health,
+		ConcurrencyLimits: append([]ConcurrencyLimit{}, v.ConcurrencyLimits...),
+		Stats:             append([]Stat{}, v.Stats...), RecentFences: []Fence{}, Health: v.Health,
 	}
 	for _, r := range reports {
 		s.Meta.Nodes = append(s.Meta.Nodes, r.Node)
@@ -388,8 +389,8 @@ func recentDenials(denials []Denial) []RecentDenial {
 }
 
 // KeepBusiest keeps the n policies with the most requests, in their existing order, and adds the
-// number of removed policies to Meta.OmittedPolicies. It also removes the guards of the removed
-// policies. n must not be negative.
+// number of removed policies to Meta.OmittedPolicies. It also removes the concurrency limits of the
+// removed policies. n must not be negative.
 func (s *Snapshot) KeepBusiest(n int) {
 	if len(s.Policies) <= n {
 		return
@@ -419,5 +420,5 @@ func (s *Snapshot) KeepBusiest(n int) {
 	for _, p := range s.Policies {
 		kept[p.Name] = true
 	}
-	s.Guards = slices.DeleteFunc(s.Guards, func(g Guard) bool { return !kept[g.Name] })
+	s.ConcurrencyLimits = slices.DeleteFunc(s.ConcurrencyLimits, func(l ConcurrencyLimit) bool { return !kept[l.Name] })
 }

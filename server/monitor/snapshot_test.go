@@ -55,7 +55,9 @@ func twoNodesView() View {
 			{Name: "jobs", Strategy: "gcra", Kind: Admitter}, {Name: "api", Strategy: "gcra", Kind: Limiter},
 			{Name: "idle", Strategy: "quota", Kind: Limiter},
 		},
-		Guards: []Guard{{Name: "jobs", Limit: 3, Inflight: 3, RTTNoload: Number(math.Inf(1)), LastRTT: Number(math.NaN())}},
+		ConcurrencyLimits: []ConcurrencyLimit{
+			{Name: "jobs", Limit: 3, Inflight: 3, RTTNoload: Number(math.Inf(1)), LastRTT: Number(math.NaN())},
+		},
 		Health: &Health{Backend: "raft", FailMode: "closed", Reachable: &reachable},
 		Forecast: func(policy, key string) (strategy.Forecast, bool) {
 			return strategy.Forecast{SpendableNow: 1, NextReplenishAt: 2, FullAt: 3}, policy == "api" && key == "bob"
@@ -100,7 +102,7 @@ func TestBusiest(t *testing.T) {
 func TestProm(t *testing.T) {
 	now := int64(WindowMs)
 	h := newHub(&now)
-	guards := []Guard{{Name: "jobs", Limit: 2.5, Inflight: 2}}
+	concurrencyLimits := []ConcurrencyLimit{{Name: "jobs", Limit: 2.5, Inflight: 2}}
 	configured := []ConfiguredPolicy{
 		{Name: "jobs", Strategy: "", Kind: Admitter}, {Name: `a"\` + "\n", Strategy: "gcra", Kind: Limiter},
 		{Name: "idle", Strategy: "quota", Kind: Limiter},
@@ -111,7 +113,7 @@ func TestProm(t *testing.T) {
 	now += WindowMs
 	h.RecordDecision(`a"\`+"\n", "gcra", "secret-key", 1, deny, 2500*time.Microsecond)
 	var b strings.Builder
-	if err := h.WriteProm(&b, configured, guards); err != nil {
+	if err := h.WriteProm(&b, configured, concurrencyLimits); err != nil {
 		t.Fatal(err)
 	}
 	golden(t, "testdata/metrics.txt", []byte(b.String()))

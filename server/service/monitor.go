@@ -100,11 +100,11 @@ func (m *Monitor) view(ctx context.Context) (monitor.View, error) {
 	reachable := m.node.CheckJoined() == nil
 	now := m.node.ClusterTime()
 	var slots int64
-	for _, g := range c.guards {
-		slots += g.Inflight
+	for _, l := range c.concurrencyLimits {
+		slots += l.Inflight
 	}
 	return monitor.View{
-		At: int64(now), Node: m.node.ID(), Policies: c.policies, Guards: c.guards, Stats: stats,
+		At: int64(now), Node: m.node.ID(), Policies: c.policies, ConcurrencyLimits: c.concurrencyLimits, Stats: stats,
 		Health:   &monitor.Health{Backend: "raft", FailMode: m.failMode, Reachable: &reachable, LeaseTableSize: &slots},
 		Forecast: func(policy, key string) (strategy.Forecast, bool) { return m.forecast(policy, key, now) },
 	}, nil
@@ -125,8 +125,8 @@ func (m *Monitor) forecast(name, key string, now clock.Millis) (f strategy.Forec
 type monitorConfig struct {
 	// policies omits meters, fair shares and Envoy domains, which Monitor does not list as
 	// policies.
-	policies []monitor.ConfiguredPolicy
-	guards   []monitor.Guard
+	policies          []monitor.ConfiguredPolicy
+	concurrencyLimits []monitor.ConcurrencyLimit
 	// hasFair is true if at least one policy is of kind policy.FairShare.
 	hasFair bool
 }
@@ -178,14 +178,14 @@ func readMonitorConfig(r *transport.Replica) (c monitorConfig) {
 		case p.Kind == policy.Concurrency:
 			configured.Kind = monitor.Admitter
 			c.policies = append(c.policies, configured)
-			g := monitor.Guard{
-				Name: p.Name, Limit: monitor.Number(p.Guard.Limit), Inflight: p.Guard.InFlight,
-				RTTNoload: monitor.Number(math.Inf(1)), LastRTT: monitor.Number(p.Guard.LastRTT),
+			l := monitor.ConcurrencyLimit{
+				Name: p.Name, Limit: monitor.Number(p.Concurrency.Limit), Inflight: p.Concurrency.InFlight,
+				RTTNoload: monitor.Number(math.Inf(1)), LastRTT: monitor.Number(p.Concurrency.LastRTT),
 			}
-			if p.Guard.Sampled {
-				g.RTTNoload = monitor.Number(p.Guard.LowestRTT)
+			if p.Concurrency.Sampled {
+				l.RTTNoload = monitor.Number(p.Concurrency.LowestRTT)
 			}
-			c.guards = append(c.guards, g)
+			c.concurrencyLimits = append(c.concurrencyLimits, l)
 		}
 	}
 	return c
@@ -275,5 +275,5 @@ func (s *Services) WriteMetrics(w io.Writer) error {
 		return nil
 	}
 	c := readMonitorConfig(s.node.Replica())
-	return s.cfg.Hub.WriteProm(w, c.policies, c.guards)
+	return s.cfg.Hub.WriteProm(w, c.policies, c.concurrencyLimits)
 }

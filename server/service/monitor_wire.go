@@ -20,8 +20,9 @@ import (
 const maxSnapshotBytes = 3 << 20
 
 // wireSnapshot converts a snapshot to its message. If the message would exceed maxSnapshotBytes,
-// wireSnapshot omits the least busy policies and their guards, and adds a warning with the number
-// of omitted policies. It returns an error if the message is too large even without any policy.
+// wireSnapshot omits the least busy policies and their concurrency limits, and adds a warning with
+// the number of omitted policies. It returns an error if the message is too large even without any
+// policy.
 func wireSnapshot(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 	warnings := s.Meta.Warnings
 	for {
@@ -58,11 +59,11 @@ func wireFullSnapshot(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 	for i := range s.Policies {
 		out.Policies = append(out.Policies, wirePolicyView(&s.Policies[i]))
 	}
-	for _, g := range s.Guards {
+	for _, l := range s.ConcurrencyLimits {
 		out.Guards = append(out.Guards, &throttlekitv1.GuardSummary{
-			Name:     g.Name,
-			Limit:    truncateToInt(float64(g.Limit)),
-			Inflight: g.Inflight,
+			Name:     l.Name,
+			Limit:    truncateToInt(float64(l.Limit)),
+			Inflight: l.Inflight,
 		})
 	}
 	for _, d := range s.RecentDenials {

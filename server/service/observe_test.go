@@ -284,24 +284,25 @@ func TestLargeSnapshot(t *testing.T) {
 // A snapshot stays within maxSnapshotBytes even if it is too large for reasons other than its
 // policies.
 func TestSnapshotSizeBound(t *testing.T) {
-	var guarded monitor.View
+	var view monitor.View
 	for i := range 10_000 {
 		name := fmt.Sprintf("%s%05d", strings.Repeat("x", 250), i)
-		guarded.Policies = append(guarded.Policies, monitor.ConfiguredPolicy{Name: name, Kind: monitor.Admitter})
-		guarded.Guards = append(guarded.Guards, monitor.Guard{Name: name})
+		view.Policies = append(view.Policies, monitor.ConfiguredPolicy{Name: name, Kind: monitor.Admitter})
+		view.ConcurrencyLimits = append(view.ConcurrencyLimits, monitor.ConcurrencyLimit{Name: name})
 	}
-	s := monitor.NewSnapshot(guarded, nil)
+	s := monitor.NewSnapshot(view, nil)
 	out, err := wireSnapshot(&s)
 	if err != nil {
 		t.Fatal(err)
 	}
-	sameName := func(p *throttlekitv1.PolicySummary, g *throttlekitv1.GuardSummary) bool { return p.Name == g.Name }
+	sameName := func(p *throttlekitv1.PolicySummary, l *throttlekitv1.GuardSummary) bool { return p.Name == l.Name }
 	size := proto.Size(out)
 	if size > maxSnapshotBytes || len(out.Policies) < 1000 || !slices.EqualFunc(out.Policies, out.Guards, sameName) {
-		t.Errorf("%d bytes, %d policies, %d guards; want many policies, each with its guard", size, len(out.Policies), len(out.Guards))
+		t.Errorf("%d bytes, %d policies, %d concurrency limits; want many policies, each with its limit",
+			size, len(out.Policies), len(out.Guards))
 	}
 
-	s = monitor.NewSnapshot(monitor.View{Node: strings.Repeat("x", maxSnapshotBytes), Policies: guarded.Policies[:1]}, nil)
+	s = monitor.NewSnapshot(monitor.View{Node: strings.Repeat("x", maxSnapshotBytes), Policies: view.Policies[:1]}, nil)
 	if out, err := wireSnapshot(&s); err == nil {
 		t.Errorf("a snapshot that cannot fit was converted to %d bytes, want an error", proto.Size(out))
 	}

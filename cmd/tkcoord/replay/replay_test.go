@@ -163,8 +163,8 @@ func TestKeyRecords(t *testing.T) {
 }
 
 func TestSkipped(t *testing.T) {
-	const guard = "c: {concurrency: {limit: 1}},"
-	r := run(t, configOf(t, guard+hourly("p", 1, "")+hourly("q", 1, ""), guard+hourly("p", 1, "")+hourly("q", 2, "")),
+	const slots = "c: {concurrency: {limit: 1}},"
+	r := run(t, configOf(t, slots+hourly("p", 1, "")+hourly("q", 1, ""), slots+hourly("p", 1, "")+hourly("q", 2, "")),
 		burst(1, `"policy":"c","key":""`)+burst(2, `"policy":"typo","key":""`)+"{\n"+burst(1, ann+`,"plan":"typo"`)+
 			`{"op":"dropped","count":7}`+"\n"+burst(2, ann+`,"allowed":true`))
 	got := map[SkipReason]int64{}

@@ -124,10 +124,10 @@ func TestEveryCallIsRecorded(t *testing.T) {
 		semaphore, _ := e.Semaphore("slots", edge.SemaphoreOptions{})
 		permit, err := semaphore.Acquire(ctx, "", 1)
 		expect("acquire [{slots   1 false}] true", err == nil)
-		guard, _ := e.Guard("slots", edge.GuardOptions{})
-		_, ok := guard.TryAcquire(1)
+		limiter, _ := e.ConcurrencyLimiter("slots", edge.ConcurrencyOptions{})
+		_, ok := limiter.TryAcquire(1)
 		expect("acquire [{slots   1 false}] false", ok)
-		_, err = guard.Acquire(ctx, 1)
+		_, err = limiter.Acquire(ctx, 1)
 		expect("acquire [{slots   1 false}] false", !errors.Is(err, edge.ErrFull))
 		permit.Release()
 

@@ -69,10 +69,10 @@ func CheckLimiter(limiter any, usesPlans, usesRefunds bool) error {
 	return nil
 }
 
-// RequestLacksKey reports whether one of the axes would count req under an empty key. usesGuardKey is true if the guard has a
-// limit for each key.
-func RequestLacksKey(axes edge.Axes, req edge.Request, usesGuardKey bool) bool {
-	if usesGuardKey && req.GuardKey == "" {
+// RequestLacksKey reports whether one of the axes would count req under an empty key. usesConcurrencyKey is true if the
+// concurrency limiter has a limit for each key.
+func RequestLacksKey(axes edge.Axes, req edge.Request, usesConcurrencyKey bool) bool {
+	if usesConcurrencyKey && req.ConcurrencyKey == "" {
 		return true
 	}
 	usesKey := axes.Rate != nil || axes.Cost != nil

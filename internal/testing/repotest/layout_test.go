@@ -153,7 +153,7 @@ var separateTrees = []string{
 var layers = strings.Fields("api clock internal escrow concurrency policy fsm edge transport federation server cmd")
 
 // testHelpers lists the directories of the product's module that serve only tests.
-var testHelpers = []string{"internal/testing", "server/servertest", "edge/internal/exampletest", "edge/internal/guardtest"}
+var testHelpers = []string{"internal/testing", "server/servertest", "edge/internal/exampletest", "edge/internal/concurrencytest"}
 
 // corePackages must be deterministic: they use no clock, I/O, randomness or concurrency.
 var corePackages = strings.Fields(domain + " escrow/forecast fsm internal/bound internal/deadline")

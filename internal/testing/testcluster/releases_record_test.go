@@ -154,9 +154,9 @@ func addShortLivedRecords(t *testing.T, root, eu *Cluster) []*edge.Edge {
 	takeLease(t, atRoot, "leased", "busy") // A key that both clusters use gets an escrow in the region, instead of a home.
 	takeLease(t, inRegion, "leased", "busy")
 	takeLease(t, atRoot, "rate", "busy")
-	guard, err := atRoot.Guard("calls", edge.GuardOptions{})
+	limiter, err := atRoot.ConcurrencyLimiter("calls", edge.ConcurrencyOptions{})
 	check(t, err)
-	_, err = guard.Acquire(t.Context(), 1)
+	_, err = limiter.Acquire(t.Context(), 1)
 	check(t, err)
 	_, err = throttlekitv1.NewRateLimiterClient(root.Conn()).Admit(t.Context(), &throttlekitv1.AdmitRequest{Policy: "lock", Key: "slot"})
 	check(t, err)

@@ -23,7 +23,7 @@ policies:
   reserved: { limit: 1000000, period: day }
   debits:   { limit: 1000000, period: day, leasing: never }
   lock:     { concurrency: { limit: 1, perKey: true } }
-  guarded:  { concurrency: { limit: 100 } }
+  shares:   { concurrency: { limit: 100 } }
 `
 
 // An SDK with the default configuration loses no request, and counts none twice, if the only node is
@@ -55,7 +55,7 @@ func testRestart(t *testing.T, c *Cluster, key string, restart func()) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	guard, err := e.Guard("guarded", edge.GuardOptions{})
+	limiter, err := e.ConcurrencyLimiter("shares", edge.ConcurrencyOptions{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -86,8 +86,8 @@ func testRestart(t *testing.T, c *Cluster, key string, restart func()) {
 			time.Sleep(50 * time.Millisecond)
 			return nil
 		},
-		"guarded": func() error {
-			s, err := guard.Acquire(ctx, 1)
+		"shares": func() error {
+			s, err := limiter.Acquire(ctx, 1)
 			if err == nil {
 				s.Release(edge.OK)
 			}

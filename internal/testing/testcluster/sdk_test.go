@@ -18,20 +18,20 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
-const guardPolicy = `
+const concurrencyPolicy = `
 version: 2
 policies:
   db: {concurrency: {limit: 40}}
 `
 
-// TestGuardsAtHalfLoad sends Poisson traffic through the middleware of 20 processes, at half of their
-// concurrency limit. A central semaphore would refuse next to nothing.
-func TestGuardsAtHalfLoad(t *testing.T) {
+// TestConcurrencyLimitersAtHalfLoad sends Poisson traffic through the middleware of 20 processes,
+// at half of their concurrency limit. A central semaphore would refuse next to nothing.
+func TestConcurrencyLimitersAtHalfLoad(t *testing.T) {
 	for _, name := range []string{"one cluster", "two regions"} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				const limit, work, requests = 40, 500 * time.Millisecond, 500
-				root := testcluster.NewCluster(t, guardPolicy)
+				root := testcluster.NewCluster(t, concurrencyPolicy)
 				busy, quiet := root, root
 				if name == "two regions" {
 					far := testcluster.WithRoundTrip(50 * time.Millisecond)
@@ -51,11 +51,11 @@ func TestGuardsAtHalfLoad(t *testing.T) {
 					if i%4 == 0 {
 						cluster = quiet
 					}
-					g, err := cluster.NewEdge().Guard("db", edge.GuardOptions{})
+					l, err := cluster.NewEdge().ConcurrencyLimiter("db", edge.ConcurrencyOptions{})
 					if err != nil {
 						t.Fatal(err)
 					}
-					admit, err := edgehttp.Admit(edge.Axes{Guard: g}, edgehttp.DefaultAdmitOptions())
+					admit, err := edgehttp.Admit(edge.Axes{Concurrency: l}, edgehttp.DefaultAdmitOptions())
 					if err != nil {
 						t.Fatal(err)
 					}
@@ -107,7 +107,7 @@ func (b *logBuffer) String() string {
 func TestEdgeThatNeverReachedANode(t *testing.T) {
 	for _, fault := range []string{"refused", "silent"} {
 		synctest.Test(t, func(t *testing.T) {
-			c := testcluster.NewCluster(t, guardPolicy)
+			c := testcluster.NewCluster(t, concurrencyPolicy)
 			var log logBuffer
 			full, repair := c.EdgeConfig(), c.Heal
 			if fault == "refused" {
@@ -138,7 +138,7 @@ func TestEdgeThatNeverReachedANode(t *testing.T) {
 // One node that is down does not make a new edge report a failure.
 func TestOpenTriesEveryAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := testcluster.NewCluster(t, guardPolicy, testcluster.WithNodes(3))
+		c := testcluster.NewCluster(t, concurrencyPolicy, testcluster.WithNodes(3))
 		cfg := c.EdgeConfig()
 		c.Nodes[0].Stop()
 		c.Leader()

@@ -60,7 +60,7 @@ These run only if --only names them:
   overload    decisions at three times the capacity of three throttled nodes
   edges       what edges admit for each CPU second of the nodes, beside Gubernator
   gcra        what a hot gcra key costs the nodes with leases, and without
-  guards      what shares of a concurrency limit cost, and how fast they move
+  concurrency what shares of a concurrency limit cost, and how fast they move
   holders     exchanges with few and with many known holders
   freeze      exchanges during snapshots and digests of a million budgets
   busy        how often the leader changes while all processors are busy

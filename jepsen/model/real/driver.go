@@ -18,7 +18,7 @@ const (
 	policyName = "requests"
 	budgetKey  = "key"
 	policyID   = 1
-	partID     = 2 // of the rate states, the accounts or the guard
+	partID     = 2 // of the rate states, the accounts or the concurrency limit
 	recordsID  = 3 // of the key record
 	firstNew   = 1000
 )
@@ -61,8 +61,10 @@ func (s *state) load() (*driver, error) {
 	img.Index, img.Now, img.PolicyRemovedAt, img.NextHolder, img.NextPolicy = 0, s.now, p.forgotten, firstNew, policyID
 	img.Policies = sized(img.Policies, 1)
 	q := &img.Policies[0]
-	limiter := q.Guard.Limiter[:0]
-	*q = fsm.PolicyImage{Exists: p.exists, ID: policyID, NotBefore: p.since, Deleted: p.deleted, Guard: fsm.GuardImage{Limiter: limiter}}
+	limiter := q.Concurrency.Limiter[:0]
+	*q = fsm.PolicyImage{
+		Exists: p.exists, ID: policyID, NotBefore: p.since, Deleted: p.deleted, Concurrency: fsm.ConcurrencyImage{Limiter: limiter},
+	}
 	q.Name = policyName
 	if p.exists {
 		q.Policy, img.NextPolicy = s.room.policy(p.limit, p.length), partID+1

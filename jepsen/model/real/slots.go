@@ -85,7 +85,7 @@ func (r *slots) begin() { r.most = r.w.Limit }
 func (r *slots) policy(limit int, _ clock.Millis) policy.Policy {
 	c := concurrency.DefaultConfig() // of a limit that does not adapt
 	c.MinLimit, c.MaxLimit, c.InitialLimit, c.RTTWindow = limit, limit, limit, 1
-	return policy.Policy{Name: policyName, Kind: policy.Concurrency, MaxKeys: 10, Guard: c}
+	return policy.Policy{Name: policyName, Kind: policy.Concurrency, MaxKeys: 10, Concurrency: c}
 }
 
 func (r *slots) changes(c change) bool { return c.delete || r.plain.changes(c) }
@@ -404,17 +404,17 @@ func (r *slots) show(img *fsm.Image) {
 		x := &img.Slots[i]
 		*x = (fsm.SlotImage{Fence: fence(i)})
 		if i < len(r.ends) {
-			x.Exists, x.Guard, x.AtAcquire, x.Start, x.End = true, partID, 1, r.now, r.planned[i]
+			x.Exists, x.LimitID, x.AtAcquire, x.Start, x.End = true, partID, 1, r.now, r.planned[i]
 		}
 	}
 	img.Index = uint64(len(r.ends))
 	p := &img.Policies[0]
 	switch {
 	case !p.Deleted:
-		l := concurrency.New(p.Policy.Guard) // of a fixed limit it does not matter what it has seen
-		p.Guard = fsm.GuardImage{ID: partID, Limiter: l.Append(p.Guard.Limiter)}
+		l := concurrency.New(p.Policy.Concurrency) // of a fixed limit it does not matter what it has seen
+		p.Concurrency = fsm.ConcurrencyImage{ID: partID, Limiter: l.Append(p.Concurrency.Limiter)}
 	case len(r.ends) > 0:
-		p.Guard.ID, p.Guard.Retired = partID, true
+		p.Concurrency.ID, p.Concurrency.Retired = partID, true
 	}
 }
 
@@ -422,8 +422,8 @@ func (r *slots) show(img *fsm.Image) {
 func (r *slots) take(img *fsm.Image) error {
 	p := &img.Policies[0]
 	r.state.policy.since = 0
-	if p.Policy.Guard.MaxLimit > 0 { // there are no windows
-		r.state.policy.limit = p.Policy.Guard.MaxLimit
+	if p.Policy.Concurrency.MaxLimit > 0 { // there are no windows
+		r.state.policy.limit = p.Policy.Concurrency.MaxLimit
 	}
 	n := len(r.ends)
 	if n >= len(img.Slots) {
@@ -431,8 +431,8 @@ func (r *slots) take(img *fsm.Image) error {
 	}
 	for i, end := range r.ends {
 		*end = img.Slots[i].End
-		if img.Slots[i].Guard != p.Guard.ID {
-			*end = 0 // it is no more, or of no guard
+		if img.Slots[i].LimitID != p.Concurrency.ID {
+			*end = 0 // it is no more, or of no concurrency limit
 		}
 	}
 	if img.Slots[n].Exists {

@@ -1,7 +1,7 @@
 about: lets an edge that gets no responses keep using its share of a concurrency limit
 edits:
   - package: edge
-    declaration: guardKey.publish
+    declaration: concurrencyKey.publish
     before: o.epoch.Load().until.Store(int64(h.Deadline))
     code: |
       if BUG && h.Deadline > 0 {

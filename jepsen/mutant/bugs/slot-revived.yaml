@@ -9,7 +9,7 @@ edits:
     before: e.releaseSlot(
     code: |
       if BUG {
-          e.guardOf(s).inflight--
+          e.limitOf(s).inflight--
           e.slotExpiries.remove(fence)
           continue
       }

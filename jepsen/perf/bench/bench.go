@@ -108,7 +108,7 @@ var measurements = []struct {
 	{"overload", false, (*Config).overload},
 	{"edges", false, (*Config).edges},
 	{"gcra", false, (*Config).hotGCRA},
-	{"guards", false, (*Config).guards},
+	{"concurrency", false, (*Config).concurrency},
 	{"holders", false, (*Config).holders},
 	{"freeze", false, (*Config).freeze},
 	{"busy", false, (*Config).busy},

@@ -22,7 +22,7 @@ const startTimeout = 30 * time.Second
 func startCluster(ctx context.Context, c *Config, name string, flags ...string) (*cluster, error) {
 	policies := filepath.Join(c.Dir, "policies.yaml")
 	text := fmt.Sprintf("version: 2\npolicies:\n  %s: { strategy: fixedWindow, limit: 9007199254740991, period: %dms }\n%s",
-		benchPolicy, measuredWindow.Milliseconds(), checkPolicies+guardPolicies+refillPolicies+domainPolicies)
+		benchPolicy, measuredWindow.Milliseconds(), checkPolicies+concurrencyPolicies+refillPolicies+domainPolicies)
 	if err := os.WriteFile(policies, []byte(text), 0o600); err != nil {
 		return nil, err
 	}

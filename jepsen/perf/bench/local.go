@@ -15,7 +15,7 @@ import (
 const (
 	allowOneKey   = "`Limiter.Allow`, one busy key"
 	allowManyKeys = "`Limiter.Allow`, 200 busy keys in turn"
-	guardSlot     = "`Guard.Acquire` and `Release`"
+	acquireSlot   = "`ConcurrencyLimiter.Acquire` and `Release`"
 	localLimiter  = "`Allow` of golang.org/x/time/rate, which shares nothing between processes"
 )
 
@@ -34,7 +34,7 @@ func (c *Config) localDecisions(ctx context.Context, r *Report) error {
 		return err
 	}
 	defer e.Abandon()
-	guard, err := e.Guard("large", edge.GuardOptions{MaxWaiting: 1})
+	slots, err := e.ConcurrencyLimiter("large", edge.ConcurrencyOptions{MaxWaiting: 1})
 	if err != nil {
 		return err
 	}
@@ -51,7 +51,7 @@ func (c *Config) localDecisions(ctx context.Context, r *Report) error {
 	}{
 		{allowOneKey, func(int) bool { return limiter.Allow(ctx, "busy", 1) }},
 		{allowManyKeys, func(n int) bool { return limiter.Allow(ctx, keys[n%leasedKeys], 1) }},
-		{guardSlot, func(int) bool { return acquireAndRelease(ctx, guard) }},
+		{acquireSlot, func(int) bool { return acquireAndRelease(ctx, slots) }},
 		{localLimiter, func(int) bool { return local.Allow() }},
 	} {
 		s, err := c.timeDecisions(m.decide)
@@ -63,8 +63,8 @@ func (c *Config) localDecisions(ctx context.Context, r *Report) error {
 	return nil
 }
 
-func acquireAndRelease(ctx context.Context, guard *edge.Guard) bool {
-	slot, err := guard.Acquire(ctx, 1)
+func acquireAndRelease(ctx context.Context, limiter *edge.ConcurrencyLimiter) bool {
+	slot, err := limiter.Acquire(ctx, 1)
 	if err != nil {
 		return false
 	}

@@ -61,7 +61,7 @@ var pageTables = []pageTable{
 	{"timely", timelyLayout, []string{envoyChecks + inTime, ratelimitChecks + inTime}},
 	{"low-rates", loadLayout, []string{atRate(lowRates[0]), atRate(lowRates[1])}},
 	{"reservations", loadLayout, []string{settledReservations}},
-	{"local", localLayout, []string{allowOneKey, allowManyKeys, guardSlot, localLimiter}},
+	{"local", localLayout, []string{allowOneKey, allowManyKeys, acquireSlot, localLimiter}},
 	{"node-leases", loadLayout, []string{busyHTTPChecks, nodeLeasedChecks}},
 	{"batches", loadLayout, []string{singleGrants, etcdPuts, batchedGrants, batchedChecks, etcdTransactions}},
 	{"failover", outageLayout, []string{afterKill, afterHang, etcdAfterHang}},

@@ -59,11 +59,11 @@ func startBystanders(ctx context.Context, c *dialer, key string) (_ *bystanders,
 	if err != nil {
 		return nil, fmt.Errorf("acquire the lock: %w", err)
 	}
-	guard, err := b.edges[1].Guard(sharePolicy, edge.GuardOptions{Mode: edge.Shares})
+	limiter, err := b.edges[1].ConcurrencyLimiter(sharePolicy, edge.ConcurrencyOptions{Mode: edge.Shares})
 	if err != nil {
 		return nil, err
 	}
-	b.share, err = guard.AcquireKey(ctx, key, 1)
+	b.share, err = limiter.AcquireKey(ctx, key, 1)
 	if err != nil {
 		return nil, fmt.Errorf("acquire a share: %w", err)
 	}

@@ -61,18 +61,18 @@ limiters:
     twoTier: { mode: leasd, batch: 5 }
   tier-alone:
     twoTier: { mode: strict }
-  guard-1:
+  concurrency-1:
     concurrency: { minLimit: 8, maxLimit: 7 }
-  guard-2:
+  concurrency-2:
     concurrency: { minLimit: 0, maxLimit: 1000001, algorithm: vegas, rttWindow: 0.5, smoothing: 0, tolerance: 0.99, backoffRatio: 1 }
-  guard-3:
+  concurrency-3:
     concurrency: { initialLimit: 3 }
-  guard-4:
+  concurrency-4:
     concurrency: { minLimit: 600 }
-  guard-5:
+  concurrency-5:
     strategy: sketch
     concurrency: { minLimit: "8" }
-  guard-6:
+  concurrency-6:
     concurrency: 8
   leaky-tier:
     strategy: leakyBucket

@@ -94,9 +94,11 @@ var productionRuns = map[string]struct {
 	command  string
 	output   string
 }{
-	"web":    {"", true, "curl -s http://127.0.0.1:8080/", "welcome"},
-	"guard":  {"", true, "curl -s http://127.0.0.1:8080/", "42"},
-	"plans":  {"docs/developers/go.md", true, "curl -s http://127.0.0.1:8080/{report,usage}", "report for anonymous\n" + `..."used":1}`},
+	"web":         {"", true, "curl -s http://127.0.0.1:8080/", "welcome"},
+	"concurrency": {"", true, "curl -s http://127.0.0.1:8080/", "42"},
+	"plans": {
+		"docs/developers/go.md", true, "curl -s http://127.0.0.1:8080/{report,usage}", "report for anonymous\n" + `..."used":1}`,
+	},
 	"prices": {"docs/reference/go-sdk.md", false, "go run ./examples/prices", "10000 tokens: BELOW_PRICE\n100 tokens: allowed"},
 	"fenced": {"", false, "TKCOORD_TLS_DIR= tkcoord lock deploy -- go run ./examples/fenced state.db v2", "deployed v2"},
 

@@ -118,7 +118,7 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 	if _, err := c.rateLimiter(0).Debit(t.Context(), &throttlekitv1.DebitRequest{Policy: "tokens", Key: "dee", Tokens: 5}); err != nil {
 		t.Fatal(err)
 	}
-	c.awaitReplicas() // The guards and the forecast come from the replica of the queried node.
+	c.awaitReplicas() // The concurrency limits and the forecast come from the replica of the queried node.
 	var header metadata.MD
 	res, err := c.monitor(2).GetSnapshot(t.Context(), &throttlekitv1.GetSnapshotRequest{}, grpc.Header(&header))
 	if err != nil {
@@ -144,7 +144,7 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 		t.Errorf("%v", j)
 	}
 	if len(s.Guards) != 1 || s.Guards[0].Name != "jobs" || s.Guards[0].Limit != 1 || s.Guards[0].Inflight != 1 {
-		t.Errorf("guards %v", s.Guards)
+		t.Errorf("concurrency limits %v", s.Guards)
 	}
 	if n := len(s.RecentDenials); n != 3 || s.RecentDenials[n-1].Axis != "concurrency" || s.RecentDenials[n-1].Key != "cem" {
 		t.Errorf("denials %v", s.RecentDenials)
@@ -328,7 +328,7 @@ func TestContractMetrics(t *testing.T) {
 		`throttlekit_remaining_count{strategy="fixedWindow"} 5`, `throttlekit_store_latency_count{strategy="fixedWindow"} 5`,
 		`throttlekit_denies_by_axis_total{lane="concurrency"} 1`, `throttlekit_concurrency_limit 1`, `throttlekit_concurrency_inflight 1`,
 		`tkcoord_decisions_total{allowed="true",policy="api"} 4`, `tkcoord_admitted_total{policy="api"} 4`,
-		`tkcoord_guard_limit{policy="jobs"} 1`,
+		`tkcoord_concurrency_limit{policy="jobs"} 1`,
 	} {
 		if !strings.Contains(body, "\n"+line+"\n") {
 			t.Errorf("no line %s", line)

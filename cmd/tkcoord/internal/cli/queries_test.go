@@ -133,7 +133,7 @@ func allPanels(t testing.TB) (all []panel) {
 
 // The dashboard opens without the panels that would be empty for an installation without some feature.
 func TestDashboardCollapsesOptionalPanels(t *testing.T) {
-	optional := regexp.MustCompile(`tkcoord_(envoy|region|parent|edge|guard|fair|shadowed)`)
+	optional := regexp.MustCompile(`tkcoord_(envoy|region|parent|edge|concurrency|fair|shadowed)`)
 	for _, p := range readDashboard(t) {
 		if p.Collapsed != (len(p.Panels) > 0) {
 			t.Errorf("row %q has %d nested panels, and collapsed is %t", p.Title, len(p.Panels), p.Collapsed)

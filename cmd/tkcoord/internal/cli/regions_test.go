@@ -434,12 +434,12 @@ func slotsOverRegions(t *testing.T, eu, paris *realCluster) {
 func cutOff(t *testing.T, eu, paris *realCluster) {
 	eu.link.Cut(true)
 	e, open := paris.openEdge(t, edge.FailClosed), paris.openEdge(t, edge.FailOpen).Limiter("api")
-	g, err := e.Guard("db", edge.GuardOptions{Mode: edge.Shares})
+	cl, err := e.ConcurrencyLimiter("db", edge.ConcurrencyOptions{Mode: edge.Shares})
 	if err != nil {
 		t.Fatal(err)
 	}
 	serves := func() error {
-		slot, err := g.Acquire(t.Context(), 1)
+		slot, err := cl.Acquire(t.Context(), 1)
 		if err == nil {
 			slot.Release(edge.OK)
 		}

@@ -36,7 +36,7 @@ func newTopCommand(a *cli) *cobra.Command {
 		GroupID: groupPolicies,
 		Short:   "Show what is admitted and denied, and the busiest keys",
 		Long: `Show what a cluster has admitted and denied in the current minute, the busiest
-and most denied keys, the concurrency guards, and the latest denials. The counts
+and most denied keys, the concurrency limits, and the latest denials. The counts
 include the decisions of edges. Requests that were refused because nobody could
 decide them appear as "unavailable" or "overloaded", and not as denied.
 Requests that only shadow mode has allowed count as allowed, and are listed
@@ -160,8 +160,9 @@ func clip(text string, size screenSize) string {
 	return strings.Join(lines[:min(len(lines), size.rows)], "\n") + "\n"
 }
 
-// topMaxRows are the maximum numbers of rows, without headers, in the tables of policies, guards,
-// busiest keys, denied keys, denials, policies with would-be denials, and their keys.
+// topMaxRows are the maximum numbers of rows, without headers, in the tables of policies,
+// concurrency limits, busiest keys, denied keys, denials, policies with would-be denials, and their
+// keys.
 var topMaxRows = [...]int{20, 10, 10, 10, 8, 10, 10}
 
 // newTopView renders a Monitor snapshot as text that fits into size. If there are too many rows, it
@@ -185,7 +186,7 @@ func newTopView(raw string, size screenSize) (string, error) {
 	b.WriteString(leasingAdvice(&s))
 	left := size.rows - strings.Count(b.String(), "\n")
 	tables := [len(topMaxRows)]*table{
-		policiesTable(&s), guardsTable(&s),
+		policiesTable(&s), concurrencyTable(&s),
 		keysTable(&s, "BUSIEST KEYS", func(a *monitor.Analytics) []monitor.KeyCount { return a.TopRequested }),
 		keysTable(&s, "DENIED MOST", func(a *monitor.Analytics) []monitor.KeyCount { return a.TopDenied }),
 		denialsTable(&s), shadowTable(&s),
@@ -288,11 +289,11 @@ func refusalsText(a *monitor.Analytics) string {
 	return strings.TrimSpace(strings.Join(reasons, ", ") + " (" + strings.Join(lanes, ", ") + ")")
 }
 
-func guardsTable(s *monitor.Snapshot) *table {
+func concurrencyTable(s *monitor.Snapshot) *table {
 	t := &table{}
-	t.row("GUARD", "HELD", "LIMIT", "LOWEST ROUND TRIP", "LAST")
-	for _, g := range s.Guards {
-		t.row(g.Name, g.Inflight, fmt.Sprintf("%.0f", float64(g.Limit)), milliseconds(g.RTTNoload), milliseconds(g.LastRTT))
+	t.row("CONCURRENCY", "HELD", "LIMIT", "LOWEST ROUND TRIP", "LAST")
+	for _, l := range s.ConcurrencyLimits {
+		t.row(l.Name, l.Inflight, fmt.Sprintf("%.0f", float64(l.Limit)), milliseconds(l.RTTNoload), milliseconds(l.LastRTT))
 	}
 	return t
 }

@@ -31,7 +31,7 @@ func TestTopView(t *testing.T) {
 					TopRequested: []monitor.KeyCount{{Key: "bob", Count: 2}},
 					DeniedByLane: map[string]int64{"rate": 0, "concurrency": 2}, RefusedByReason: map[string]int64{"LIMIT": 2}}},
 		},
-		Guards: []monitor.Guard{{Name: "jobs", Limit: 3, Inflight: 2}},
+		ConcurrencyLimits: []monitor.ConcurrencyLimit{{Name: "jobs", Limit: 3, Inflight: 2}},
 		RecentDenials: []monitor.RecentDenial{
 			{At: 80_000, Policy: "busy", Key: "old", Reason: "TOO_LARGE"},
 			{At: 90_000, Policy: "jobs", Key: strings.Repeat("k", 50), Lane: "concurrency", Node: "b", Reason: "LIMIT"},
@@ -53,8 +53,8 @@ busy    quota     3        1       25.0 %   10     1.50 ms  20.00 ms  too large 
 jobs    admitter  0        2       100.0 %  -      -        -         limit 2 (concurrency 2)
 quiet   gcra      0        0       0.0 %    -      -        -         -
 
-GUARD  HELD  LIMIT  LOWEST ROUND TRIP  LAST
-jobs   2     3      -                  -
+CONCURRENCY  HELD  LIMIT  LOWEST ROUND TRIP  LAST
+jobs         2     3      -                  -
 
 BUSIEST KEYS  TIMES  POLICY
 bob           2      jobs
@@ -82,7 +82,7 @@ func TestTopViewFits(t *testing.T) {
 			Analytics: monitor.Analytics{
 				Allowed: 1e9, Denied: 1e9, TopDenied: []monitor.KeyCount{{Key: strings.Repeat("k", 99), Count: 1e9}},
 			}})
-		s.Guards = append(s.Guards, monitor.Guard{Name: name})
+		s.ConcurrencyLimits = append(s.ConcurrencyLimits, monitor.ConcurrencyLimit{Name: name})
 		s.RecentDenials = append(s.RecentDenials, monitor.RecentDenial{Policy: name, Key: "some-key"})
 	}
 	raw, err := json.Marshal(s)
@@ -103,7 +103,7 @@ func TestTopViewFits(t *testing.T) {
 				t.Errorf("%+v: %d columns in %q", size, len([]rune(l)), l)
 			}
 		}
-		for _, title := range []string{"\nPOLICY ", "\nGUARD ", "\nDENIED MOST ", "\nNEWEST DENIALS "} {
+		for _, title := range []string{"\nPOLICY ", "\nCONCURRENCY ", "\nDENIED MOST ", "\nNEWEST DENIALS "} {
 			if size.rows > 13 && !strings.Contains(view, title) {
 				t.Errorf("%+v: no %q in\n%s", size, title, view)
 			}

@@ -11,9 +11,9 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// A guardOracle tracks which edges have a share of a concurrency limit, using only reports and
+// A sharerOracle tracks which edges have a share of a concurrency limit, using only reports and
 // their responses.
-type guardOracle struct {
+type sharerOracle struct {
 	sharers         map[sharerID]*sharer
 	shared          map[string]bool // policies of which edges had shares
 	reclaims, ramps []time.Duration
@@ -34,7 +34,7 @@ type sharer struct {
 }
 
 // load starts over, after a gap in the log.
-func (b *guardOracle) load(m *fsm.Machine) {
+func (b *sharerOracle) load(m *fsm.Machine) {
 	clear(b.sharers)
 	_, all := m.Policies()
 	for _, p := range all {
@@ -44,7 +44,7 @@ func (b *guardOracle) load(m *fsm.Machine) {
 	}
 }
 
-func (b *guardOracle) share(policy string) {
+func (b *sharerOracle) share(policy string) {
 	if b.shared == nil {
 		b.shared, b.sharers = make(map[string]bool), make(map[sharerID]*sharer)
 	}
@@ -52,7 +52,7 @@ func (b *guardOracle) share(policy string) {
 }
 
 // applyReports takes the uses of an exchange.
-func (b *guardOracle) applyReports(e *effect) {
+func (b *sharerOracle) applyReports(e *effect) {
 	for i, u := range e.cmd.ConcurrencyReports {
 		id, a := sharerID{u.Policy, u.Key, e.result.Session}, &e.result.Shares[i]
 		b.share(u.Policy)
@@ -73,21 +73,21 @@ func (b *guardOracle) applyReports(e *effect) {
 }
 
 // recordShare notes when a joiner has what it wants, or an equal part beside the others and the slots.
-func (b *guardOracle) recordShare(id sharerID, x concurrencyshare.Share, at history.Time) {
+func (b *sharerOracle) recordShare(id sharerID, x concurrencyshare.Share, at history.Time) {
 	part := x.Limit / (x.Holders + 1)
 	if s := b.sharers[id]; s != nil && s.joined != 0 && part > 1 && x.Share >= min(max(1, s.want), part) {
 		b.ramps, s.joined = append(b.ramps, at.Sub(s.joined)), 0
 	}
 }
 
-func (b *guardOracle) shift(by clock.Millis) {
+func (b *sharerOracle) shift(by clock.Millis) {
 	for _, s := range b.sharers {
 		s.end += by
 	}
 }
 
 // applied checks after an entry that shares whose time is over are gone.
-func (b *guardOracle) applied(m *fsm.Machine, out *fsm.Outcome, at Problem) {
+func (b *sharerOracle) applied(m *fsm.Machine, out *fsm.Outcome, at Problem) {
 	for _, p := range out.Pushes {
 		b.recordShare(sharerID{p.Policy, p.Key, p.Holder}, p.Share, at.At)
 	}
@@ -106,9 +106,9 @@ func (b *guardOracle) applied(m *fsm.Machine, out *fsm.Outcome, at Problem) {
 	}
 }
 
-// guards checks that no share leaks, and what fencing tokens promise.
-func guards(x *Case, p *problems) {
-	b := &x.Replayed.oracle.guards
+// concurrencyShares checks that no share leaks, and what fencing tokens promise.
+func concurrencyShares(x *Case, p *problems) {
+	b := &x.Replayed.oracle.sharers
 	p.take(b.bad)
 	wrote, refused := make(map[int64]string), 0
 	for _, c := range x.History {

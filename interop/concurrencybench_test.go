@@ -19,9 +19,9 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// BenchmarkGuard compares guards with limiters that others wrote for one process. One iteration acquires and
+// BenchmarkConcurrencyLimiter compares our concurrency limiters with those that others wrote for one process. One iteration acquires and
 // releases; that of "clock" reads the clock once.
-func BenchmarkGuard(b *testing.B) {
+func BenchmarkConcurrencyLimiter(b *testing.B) {
 	ctx, base, sem := context.Background(), time.Now(), semaphore.NewWeighted(1000)
 	netflix, err := limiter.NewDefaultLimiter(limit.NewFixedLimit("", 1000, nil), 1e9, 1e9, 1e5, 100,
 		strategy.NewSimpleStrategy(1000), limit.NoopLimitLogger{}, core.EmptyMetricRegistryInstance)
@@ -33,9 +33,9 @@ func BenchmarkGuard(b *testing.B) {
 		once func()
 	}{
 		{"clock", func() { _ = time.Since(base) }},
-		{"fixed", guarded(b, "concurrency: { limit: 1000 }")},
-		{"adaptive", guarded(b, "concurrency: { limit: 2000, adaptive: { min: 1000 } }")},
-		{"distributed", guarded(b, "concurrency: { limit: 2000, adaptive: { min: 1000, algorithm: gradient2, by: median } }")},
+		{"fixed", ourLimiter(b, "concurrency: { limit: 1000 }")},
+		{"adaptive", ourLimiter(b, "concurrency: { limit: 2000, adaptive: { min: 1000 } }")},
+		{"distributed", ourLimiter(b, "concurrency: { limit: 2000, adaptive: { min: 1000, algorithm: gradient2, by: median } }")},
 		{"semaphore", func() { _ = sem.Acquire(ctx, 1); sem.Release(1) }},
 		{"concurrency-limits", func() { l, _ := netflix.Acquire(ctx); l.OnSuccess() }},
 	} {
@@ -56,7 +56,7 @@ func BenchmarkGuard(b *testing.B) {
 	}
 }
 
-func guarded(b *testing.B, block string) (once func()) {
+func ourLimiter(b *testing.B, block string) (once func()) {
 	must := func(err error) {
 		if err != nil {
 			panic(err)
@@ -69,10 +69,10 @@ func guarded(b *testing.B, block string) (once func()) {
 	e, err := sdk.Open(b.Context(), embedded.Edge.WithExchange(sdk.DefaultConfig(), cluster.Exchange))
 	must(err)
 	b.Cleanup(e.Abandon)
-	g, err := e.Guard("db", sdk.GuardOptions{})
+	l, err := e.ConcurrencyLimiter("db", sdk.ConcurrencyOptions{})
 	must(err)
 	return func() {
-		s, err := g.Acquire(context.Background(), 1)
+		s, err := l.Acquire(context.Background(), 1)
 		must(err)
 		s.Release(sdk.OK)
 	}

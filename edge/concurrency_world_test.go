@@ -17,14 +17,14 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A guardWorld runs real guards and the real state machine on virtual time, together with a model
-// of the resource that they protect.
-type guardWorld struct {
+// A concurrencyWorld runs real concurrency limiters and the real state machine on virtual time,
+// together with a model of the resource that they protect.
+type concurrencyWorld struct {
 	*fleet
 	t    *testing.T
 	ctx  context.Context // ends with the test
 	work sync.WaitGroup
-	// edges maps each process's name to its *guarded.
+	// edges maps each process's name to its *limitedProcess.
 	edges sync.Map
 	names atomic.Int64
 
@@ -36,9 +36,9 @@ type guardWorld struct {
 	inFlight, most int64
 }
 
-// A guarded is one simulated process with a guard.
-type guarded struct {
-	*Guard
+// A limitedProcess is one simulated process with a concurrency limiter.
+type limitedProcess struct {
+	*ConcurrencyLimiter
 	// cut drops all messages to and from the process.
 	cut    atomic.Bool
 	served atomic.Int64
@@ -46,22 +46,23 @@ type guarded struct {
 
 const oneWay = time.Millisecond
 
-func inGuardWorld(t *testing.T, p policy.Policy, test func(*testing.T, *guardWorld)) {
+func inConcurrencyWorld(t *testing.T, p policy.Policy, test func(*testing.T, *concurrencyWorld)) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, stop := context.WithCancel(t.Context())
-		w := &guardWorld{fleet: newFleet(t, p), t: t, ctx: ctx, copies: func() []time.Duration { return []time.Duration{oneWay} }}
+		w := &concurrencyWorld{fleet: newFleet(t, p), t: t, ctx: ctx, copies: func() []time.Duration { return []time.Duration{oneWay} }}
 		w.Subscribe(func(_ []byte, out *fsm.Outcome) {
 			for _, p := range out.Pushes {
-				if g, ok := w.edges.Load(p.Edge); ok {
-					w.send(g.(*guarded), func() { g.(*guarded).edge.applyPushedShares(wire.PushesToProto([]fsm.SharePush{p})) })
+				if l, ok := w.edges.Load(p.Edge); ok {
+					to := l.(*limitedProcess)
+					w.send(to, func() { to.edge.applyPushedShares(wire.PushesToProto([]fsm.SharePush{p})) })
 				}
 			}
 		})
 		defer func() {
 			stop()
 			w.work.Wait()
-			for _, g := range w.edges.Range {
-				g.(*guarded).edge.Abandon()
+			for _, l := range w.edges.Range {
+				l.(*limitedProcess).edge.Abandon()
 			}
 			time.Sleep(time.Minute) // Let the messages in flight arrive.
 			w.Query(func(m *fsm.Machine) {
@@ -77,31 +78,31 @@ func inGuardWorld(t *testing.T, p policy.Policy, test func(*testing.T, *guardWor
 // adaptive returns a policy named db with an adaptive limit between the two bounds.
 func adaptive(least, most int, by concurrency.Aggregate) policy.Policy {
 	p := semaphore("db", least)
-	p.Guard.MaxLimit, p.Guard.Aggregate = most, by
+	p.Concurrency.MaxLimit, p.Concurrency.Aggregate = most, by
 	return p
 }
 
-func (w *guardWorld) send(g *guarded, arrive func()) {
-	if !g.cut.Load() {
+func (w *concurrencyWorld) send(l *limitedProcess, arrive func()) {
+	if !l.cut.Load() {
 		for _, after := range w.copies() {
 			time.AfterFunc(after, arrive)
 		}
 	}
 }
 
-// join starts a process with a guard of the policy db.
-func (w *guardWorld) join(o GuardOptions, settings ...func(*Config)) *guarded {
+// join starts a process with a concurrency limiter of the policy db.
+func (w *concurrencyWorld) join(o ConcurrencyOptions, settings ...func(*Config)) *limitedProcess {
 	cfg := w.config("n1")
 	cfg.EdgeID = fmt.Sprint("edge-", w.names.Add(1))
 	for _, set := range settings {
 		set(&cfg)
 	}
-	e, g := newEdge(cfg), &guarded{}
+	e, l := newEdge(cfg), &limitedProcess{}
 	e.exchange = withValidation(func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (res *tkcoordv1.ExchangeResponse, err error) {
 		answers := make(chan func(), 16)
-		w.send(g, func() {
+		w.send(l, func() {
 			r, e := w.exchange(context.Background(), req)
-			w.send(g, func() { answers <- func() { res, err = r, e } })
+			w.send(l, func() { answers <- func() { res, err = r, e } })
 		})
 		select {
 		case take := <-answers:
@@ -114,19 +115,19 @@ func (w *guardWorld) join(o GuardOptions, settings ...func(*Config)) *guarded {
 	var err error
 	e.nodes, err = newNodePool(cfg)
 	if err == nil {
-		g.Guard, err = e.Guard("db", o)
+		l.ConcurrencyLimiter, err = e.ConcurrencyLimiter("db", o)
 	}
 	if err != nil {
 		w.t.Fatal(err)
 	}
-	w.edges.Store(cfg.EdgeID, g)
+	w.edges.Store(cfg.EdgeID, l)
 	e.start()
 	<-e.contact.settled
-	return g
+	return l
 }
 
 // use adds n requests to the resource's load, and returns the new load.
-func (w *guardWorld) use(n int64) int64 {
+func (w *concurrencyWorld) use(n int64) int64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.inFlight += n
@@ -135,7 +136,7 @@ func (w *guardWorld) use(n int64) int64 {
 }
 
 // peak returns the highest in-flight count since the last call.
-func (w *guardWorld) peak() (most int64) {
+func (w *concurrencyWorld) peak() (most int64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	most, w.most = w.most, w.inFlight
@@ -145,17 +146,17 @@ func (w *guardWorld) peak() (most int64) {
 // load starts the given number of callers, each of which makes requests of size n in a loop. takes
 // returns the duration of a request at a given load. Work that is fenced continues for almost as
 // long as the protocol allows.
-func (w *guardWorld) load(g *guarded, callers int, n int64, takes func(inFlight int64) time.Duration) {
+func (w *concurrencyWorld) load(l *limitedProcess, callers int, n int64, takes func(inFlight int64) time.Duration) {
 	random := testenv.Rand(uint64(callers))
 	for range callers {
 		w.work.Go(func() {
-			for w.ctx.Err() == nil && g.edge.stopped() == nil {
-				s, err := g.Acquire(w.ctx, n)
+			for w.ctx.Err() == nil && l.edge.stopped() == nil {
+				s, err := l.Acquire(w.ctx, n)
 				if err != nil {
 					time.Sleep(randomDuration(random, 200*time.Millisecond))
 					continue
 				}
-				g.served.Add(1)
+				l.served.Add(1)
 				select {
 				case <-time.After(takes(w.use(n))):
 				case <-s.Context().Done():
@@ -177,7 +178,7 @@ func upTo(d time.Duration) func(int64) time.Duration {
 }
 
 // occupancy returns the cluster's current view of a key.
-func (w *guardWorld) occupancy(key string) fsm.Occupancy {
+func (w *concurrencyWorld) occupancy(key string) fsm.Occupancy {
 	w.apply(w.t, fsm.Digest{}) // Advance the cluster clock, as the periodic entries of an idle leader do.
 	o, err := w.freeze().OccupancyOf("db", key)
 	if err != nil {
@@ -187,9 +188,9 @@ func (w *guardWorld) occupancy(key string) fsm.Occupancy {
 }
 
 // must acquires one slot.
-func (w *guardWorld) must(g *guarded, n int64) Slot {
+func (w *concurrencyWorld) must(l *limitedProcess, n int64) Slot {
 	w.t.Helper()
-	s, err := g.Acquire(w.ctx, n)
+	s, err := l.Acquire(w.ctx, n)
 	if err != nil {
 		w.t.Fatalf("Acquire(%d): %v", n, err)
 	}

@@ -12,14 +12,14 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// The policy on which the Python client and guards of the Go SDK draw together.
-const guardedPolicy, guardedLimit = "beside-guards", 9
+// The policy on which the Python client and concurrency limiters of the Go SDK draw together.
+const besidePolicy, besideLimit = "beside-limiters", 9
 
 // A flight is when somebody had a request in flight.
 type flight struct{ first, last history.Time }
 
-// besideGuards has the Python client hold slots with its heartbeat, while two guards want all of the same limit.
-func (r *round) besideGuards(ctx context.Context) error {
+// besideLimiters has the Python client hold slots with its heartbeat, while two concurrency limiters want all of the same limit.
+func (r *round) besideLimiters(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	var mu sync.Mutex // guards flights
@@ -33,14 +33,14 @@ func (r *round) besideGuards(ctx context.Context) error {
 			return err
 		}
 		defer e.Close()
-		g, err := e.Guard(guardedPolicy, sdk.GuardOptions{MaxWaiting: guardedLimit})
+		l, err := e.ConcurrencyLimiter(besidePolicy, sdk.ConcurrencyOptions{MaxWaiting: besideLimit})
 		if err != nil {
 			return err
 		}
-		for caller := range uint64(guardedLimit) {
+		for caller := range uint64(besideLimit) {
 			callers.Go(func() {
 				random := testenv.Rand(caller)
-				for s, err := g.Acquire(ctx, 1); err == nil; s, err = g.Acquire(ctx, 1) {
+				for s, err := l.Acquire(ctx, 1); err == nil; s, err = l.Acquire(ctx, 1) {
 					first := history.Now()
 					time.Sleep(time.Duration(random.IntN(100)) * time.Millisecond)
 					mu.Lock()
@@ -54,13 +54,13 @@ func (r *round) besideGuards(ctx context.Context) error {
 			})
 		}
 	}
-	out, err := output(command(ctx, "interop/python", r.tools.python, "holders.py", r.cluster.Nodes[0].GRPC, guardedPolicy, "4"))
+	out, err := output(command(ctx, "interop/python", r.tools.python, "holders.py", r.cluster.Nodes[0].GRPC, besidePolicy, "4"))
 	stop()
 	callers.Wait()
 	if err != nil {
 		return fmt.Errorf("holders.py: %w", err)
 	}
-	guarded := len(flights)
+	fromSDK := len(flights)
 	for line := range bytes.Lines(out) {
 		var s flight
 		if _, err := fmt.Sscan(string(line), &s.first, &s.last); err == nil {
@@ -68,10 +68,10 @@ func (r *round) besideGuards(ctx context.Context) error {
 		}
 	}
 	most := mostAtOnce(flights)
-	said := fmt.Sprintf("%d slots of throttlekit-py beside %d requests of Go guards: at most %d at once of %d",
-		len(flights)-guarded, guarded, most, guardedLimit)
+	said := fmt.Sprintf("%d slots of throttlekit-py beside %d requests of Go concurrency limiters: at most %d at once of %d",
+		len(flights)-fromSDK, fromSDK, most, besideLimit)
 	r.note("%s", said)
-	if most != guardedLimit || guarded == 0 || len(flights) == guarded {
+	if most != besideLimit || fromSDK == 0 || len(flights) == fromSDK {
 		r.problems = append(r.problems, said)
 	}
 	return nil

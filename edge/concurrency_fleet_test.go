@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-var longQueue = GuardOptions{MaxWaiting: 1000}
+var longQueue = ConcurrencyOptions{MaxWaiting: 1000}
 
 // TestNeverAboveTheLimit checks guarantee G4. Messages are lost, delayed, duplicated and reordered.
 // Processes are disconnected, crash and become new holders. The cluster restarts from snapshots,
@@ -23,7 +23,7 @@ func TestNeverAboveTheLimit(t *testing.T) {
 		limits = limits[:1]
 	}
 	for _, limit := range limits {
-		inGuardWorld(t, semaphore("db", limit), func(t *testing.T, w *guardWorld) {
+		inConcurrencyWorld(t, semaphore("db", limit), func(t *testing.T, w *concurrencyWorld) {
 			w.copies = func() []time.Duration {
 				switch random.IntN(12) {
 				case 0: // The message is lost.
@@ -36,9 +36,9 @@ func TestNeverAboveTheLimit(t *testing.T) {
 					return []time.Duration{randomDuration(random, 200*time.Millisecond)}
 				}
 			}
-			var all [4]*guarded
+			var all [4]*limitedProcess
 			start := func(i int) {
-				all[i] = w.join(GuardOptions{MaxWaiting: i % 2 * 9, Mode: GuardMode(min(i, 1))})
+				all[i] = w.join(ConcurrencyOptions{MaxWaiting: i % 2 * 9, Mode: ConcurrencyMode(min(i, 1))})
 				w.load(all[i], 4, 1, upTo(time.Duration(1+4*i)*time.Second))
 				w.load(all[i], 1, int64(min(limit, 3)), upTo(time.Second))
 			}
@@ -53,8 +53,8 @@ func TestNeverAboveTheLimit(t *testing.T) {
 				switch i, fault := random.IntN(len(all)), random.IntN(40); {
 				case fault < 12:
 					all[i].cut.Store(true)
-					g := all[i]
-					time.AfterFunc(randomDuration(random, 9*time.Second), func() { g.cut.Store(false) })
+					l := all[i]
+					time.AfterFunc(randomDuration(random, 9*time.Second), func() { l.cut.Store(false) })
 				case fault < 15:
 					all[i].edge.Abandon()
 					start(i)
@@ -87,7 +87,7 @@ func TestNeverAboveTheLimit(t *testing.T) {
 }
 
 // admitSlots acts as a client that takes slots through the ThrottleKit API.
-func (w *guardWorld) admitSlots() {
+func (w *concurrencyWorld) admitSlots() {
 	random := testenv.Rand(1)
 	for w.ctx.Err() == nil {
 		res, _ := w.Apply(&fsm.Admit{Policy: "db"})
@@ -102,7 +102,7 @@ func (w *guardWorld) admitSlots() {
 }
 
 // restore recovers the cluster from a backup. With nil it only restarts from its own snapshot.
-func (w *guardWorld) restore(backup []byte) {
+func (w *concurrencyWorld) restore(backup []byte) {
 	var err error
 	if backup == nil {
 		err = w.Restart()
@@ -117,7 +117,7 @@ func (w *guardWorld) restore(backup []byte) {
 }
 
 // step moves the cluster clock by a minute.
-func (w *guardWorld) step() {
+func (w *concurrencyWorld) step() {
 	w.apply(w.t, fsm.Step{To: w.Now() + 60_000})
 	w.ahead.Add(60_000)
 }
@@ -125,24 +125,24 @@ func (w *guardWorld) step() {
 // A process that joins gets its share after two round trips, plus the time for requests in flight
 // to drain. Under overload the whole limit is used, and a lowered limit is enforced.
 func TestFleetSharesTheLimit(t *testing.T) {
-	inGuardWorld(t, semaphore("db", 42), func(t *testing.T, w *guardWorld) {
+	inConcurrencyWorld(t, semaphore("db", 42), func(t *testing.T, w *concurrencyWorld) {
 		const work = 50 * time.Millisecond
-		var all []*guarded
+		var all []*limitedProcess
 		for i := range int64(4) {
-			g := w.join(longQueue)
-			all = append(all, g)
-			w.load(g, 50, 1, always(work))
+			l := w.join(longQueue)
+			all = append(all, l)
+			w.load(l, 50, 1, always(work))
 			// Allow one more round trip, because the first report may include only the first
 			// request.
 			time.Sleep(6*oneWay + work + 1)
-			if s := g.Stats(); s.Share < 42/(i+1) {
+			if s := l.Stats(); s.Share < 42/(i+1) {
 				t.Errorf("joiner %d has %+v", i+1, s)
 			}
 			time.Sleep(1300 * time.Millisecond)
 		}
 		served := func() (n int64) {
-			for _, g := range all {
-				n += g.served.Swap(0)
+			for _, l := range all {
+				n += l.served.Swap(0)
 			}
 			return n
 		}
@@ -168,16 +168,16 @@ func TestNoWaiterStarves(t *testing.T) {
 		limit int
 		sizes []int64
 	}{{2, []int64{1, 1, 1, 1, 1, 1}}, {10, []int64{8, 8}}, {10, []int64{1, 1, 9}}, {12, []int64{4, 4, 5}}} {
-		inGuardWorld(t, semaphore("db", tt.limit), func(t *testing.T, w *guardWorld) {
-			var all []*guarded
+		inConcurrencyWorld(t, semaphore("db", tt.limit), func(t *testing.T, w *concurrencyWorld) {
+			var all []*limitedProcess
 			for _, n := range tt.sizes {
 				all = append(all, w.join(longQueue))
 				w.load(all[len(all)-1], max(1, tt.limit/int(n)), n, upTo(300*time.Millisecond))
 			}
 			for range 5 {
 				time.Sleep(6 * time.Second)
-				for i, g := range all {
-					if g.served.Swap(0) == 0 {
+				for i, l := range all {
+					if l.served.Swap(0) == 0 {
 						t.Fatalf("%+v: process %d was not served: %+v", tt, i, w.occupancy(""))
 					}
 				}
@@ -191,8 +191,8 @@ func TestNoWaiterStarves(t *testing.T) {
 func TestAdaptiveLimitFollowsTheService(t *testing.T) {
 	for _, by := range []concurrency.Aggregate{"", concurrency.Median, concurrency.Minimum} {
 		p := adaptive(4, 500, by)
-		p.Guard.RTTWindow = concurrency.MaxRTTWindow
-		inGuardWorld(t, p, func(t *testing.T, w *guardWorld) {
+		p.Concurrency.RTTWindow = concurrency.MaxRTTWindow
+		inConcurrencyWorld(t, p, func(t *testing.T, w *concurrencyWorld) {
 			slower := time.Now().Add(20 * time.Second)
 			for range 4 {
 				w.load(w.join(longQueue), 25, 1, func(inFlight int64) time.Duration {

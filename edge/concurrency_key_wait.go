@@ -13,41 +13,41 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 )
 
-// A guardWaiter is one call of Acquire that could not get a slot immediately.
-type guardWaiter struct {
+// A slotWaiter is one call of Acquire that could not get a slot immediately.
+type slotWaiter struct {
 	n int64
 	// mayWait applies if the caller is redirected to permits. It is true if the caller may wait in
 	// the cluster's queue until other requests finish.
 	mayWait bool
 	// since is when the caller began to wait, on the edge's clock.
 	since clock.Nanos
-	// elem is the waiter's element in guardKey.waiters, or nil once the waiter has been removed.
+	// elem is the waiter's element in concurrencyKey.waiters, or nil once the waiter has been removed.
 	elem *list.Element
 	slot Slot
 	// done receives one value: nil if slot has been set, or the error that ends the wait.
 	done chan error
 }
 
-// These errors are internal signals from a guardKey to Acquire. They are never returned to the
+// These errors are internal signals from a concurrencyKey to Acquire. They are never returned to the
 // application.
 var (
 	errKeyEvicted = errors.New("the key was evicted")
-	errTableFull  = errors.New("the guards have Config.MaxKeys keys")
+	errTableFull  = errors.New("the concurrency limiters have Config.MaxKeys keys")
 	errUsePermits = errors.New("the request must queue at the cluster")
 )
 
-// maxShareWaiters bounds the number of callers, beyond GuardOptions.MaxWaiting, that wait for the
-// cluster to grant a share of one key.
+// maxShareWaiters bounds the number of callers, beyond ConcurrencyOptions.MaxWaiting, that wait for
+// the cluster to grant a share of one key.
 const maxShareWaiters = 16_384
 
 // tryAcquire is the slow path of TryAcquire, for a request that could not take a slot without the mutex.
-func (o *guardKey) tryAcquire(n int64) (s Slot) {
+func (o *concurrencyKey) tryAcquire(n int64) (s Slot) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	now := o.edge.now()
 	o.usedTryAcquire, o.usedAt = true, now
 	if o.admissionError(n, now) == nil {
-		if o.waiters.Len() == 0 && o.guard.opts.Mode != Permits {
+		if o.waiters.Len() == 0 && o.limiter.opts.Mode != Permits {
 			s = o.takeOrLocal(n, now)
 		}
 		if s.cell == nil {
@@ -60,12 +60,12 @@ func (o *guardKey) tryAcquire(n int64) (s Slot) {
 
 // acquire is the slow path of Acquire. It waits for capacity in the share, or for permits from the
 // cluster.
-func (o *guardKey) acquire(ctx context.Context, n int64) (Slot, error) {
+func (o *concurrencyKey) acquire(ctx context.Context, n int64) (Slot, error) {
 	c, err := o.addWaiter(n)
 	if err != nil {
 		return Slot{}, err
 	}
-	cfg, timeout := &o.edge.cfg, o.guard.opts.MaxWait
+	cfg, timeout := &o.edge.cfg, o.limiter.opts.MaxWait
 	if o.maxWaiting() == 0 {
 		timeout = cfg.UnavailableAfter + cfg.AttemptTimeout
 	}
@@ -100,7 +100,7 @@ func (o *guardKey) acquire(ctx context.Context, n int64) (Slot, error) {
 
 // timeoutError returns the error for a waiter whose time is up. It is ErrFull only if the limit is
 // known to be the cause, and not a cluster that has failed to respond.
-func (o *guardKey) timeoutError(c *guardWaiter) error {
+func (o *concurrencyKey) timeoutError(c *slotWaiter) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	now := o.edge.now()
@@ -114,7 +114,7 @@ func (o *guardKey) timeoutError(c *guardWaiter) error {
 
 // addWaiter appends a waiter for n requests to the queue, or returns the error that rejects the
 // call.
-func (o *guardKey) addWaiter(n int64) (*guardWaiter, error) {
+func (o *concurrencyKey) addWaiter(n int64) (*slotWaiter, error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	now := o.edge.now()
@@ -133,7 +133,7 @@ func (o *guardKey) addWaiter(n int64) (*guardWaiter, error) {
 		o.refusedAt = now
 		return nil, o.rejectionError()
 	}
-	c := &guardWaiter{n: n, since: now, done: make(chan error, 1)}
+	c := &slotWaiter{n: n, since: now, done: make(chan error, 1)}
 	c.elem = o.waiters.PushBack(c)
 	o.wanted += n
 	if usePermits {
@@ -145,19 +145,19 @@ func (o *guardKey) addWaiter(n int64) (*guardWaiter, error) {
 // maxWaiting returns how many callers may wait for other requests to finish, which is none in
 // shadow mode. Callers that only wait for the cluster to grant a larger share do not count
 // against this bound.
-func (o *guardKey) maxWaiting() int {
-	if o.guard.isInShadow() {
+func (o *concurrencyKey) maxWaiting() int {
+	if o.limiter.isInShadow() {
 		return 0
 	}
-	return o.guard.opts.MaxWaiting
+	return o.limiter.opts.MaxWaiting
 }
 
 // gracePeriod returns how long a caller that may not wait for other requests stays in the queue
 // although the limit is full. Other edges need that long to report the requests that have finished.
-func (o *guardKey) gracePeriod() clock.Nanos { return 2 * o.reportInterval() }
+func (o *concurrencyKey) gracePeriod() clock.Nanos { return 2 * o.reportInterval() }
 
 // firstExcessWaiter returns the oldest waiter beyond those that maxWaiting allows, or nil.
-func (o *guardKey) firstExcessWaiter() *list.Element {
+func (o *concurrencyKey) firstExcessWaiter() *list.Element {
 	allowed := max(0, o.maxWaiting()-o.tickets)
 	if o.waiters.Len() <= allowed {
 		return nil
@@ -173,9 +173,9 @@ func (o *guardKey) firstExcessWaiter() *list.Element {
 // have finished. The edge knows that by itself if its own requests fill the limit. Otherwise the cluster
 // must have said so, and the waiter's grace period must be over. A key that is cut off can get no
 // answer, so it rejects them all.
-func (o *guardKey) rejectExcess(now clock.Nanos) {
+func (o *concurrencyKey) rejectExcess(now clock.Nanos) {
 	for at := o.firstExcessWaiter(); at != nil; at = o.firstExcessWaiter() {
-		c := at.Value.(*guardWaiter)
+		c := at.Value.(*slotWaiter)
 		if overdue := o.full && now >= c.since+o.gracePeriod(); !overdue && !o.fillsLimit(c.n, now) && !o.isCutOff() {
 			return
 		}
@@ -186,7 +186,7 @@ func (o *guardKey) rejectExcess(now clock.Nanos) {
 
 // rejectionError returns the error for a call that the share cannot serve. The limit is known to be
 // the cause only while the cluster responds.
-func (o *guardKey) rejectionError() error {
+func (o *concurrencyKey) rejectionError() error {
 	switch {
 	case o.parentUnreachable:
 		return errParentUnreachable
@@ -198,7 +198,7 @@ func (o *guardKey) rejectionError() error {
 
 // admissionError returns the error that rejects a call for n requests regardless of the available
 // capacity, or nil if there is none.
-func (o *guardKey) admissionError(n int64, now clock.Nanos) error {
+func (o *concurrencyKey) admissionError(n int64, now clock.Nanos) error {
 	switch {
 	case o.endErr != nil:
 		return o.endErr
@@ -208,7 +208,7 @@ func (o *guardKey) admissionError(n int64, now clock.Nanos) error {
 		return ErrBlocked
 	case n > o.largestRequest():
 		return fmt.Errorf("n: got %d, want at most %d, the lowest limit of policy %q or the limit of the key: %w",
-			n, o.largestRequest(), o.guard.policy, ErrInvalid)
+			n, o.largestRequest(), o.limiter.policy, ErrInvalid)
 	case o.isIsolated(now) && o.localLimit() == 0:
 		return o.rejectionError()
 	case now >= o.holding.Deadline:
@@ -222,7 +222,7 @@ func (o *guardKey) admissionError(n int64, now clock.Nanos) error {
 
 // largestRequest returns the highest n that the limit is sure to have room for. A push may have
 // raised a fixed limit since the response that brought o.config.
-func (o *guardKey) largestRequest() int64 {
+func (o *concurrencyKey) largestRequest() int64 {
 	switch {
 	case o.config.MinLimit == 0:
 		return concurrency.MaxMaxLimit
@@ -234,7 +234,7 @@ func (o *guardKey) largestRequest() int64 {
 
 // fillsLimit reports whether this edge's own requests leave no room for n more, under the limit or
 // under localEstimate. Without a valid share the limit is unknown, and the result is false.
-func (o *guardKey) fillsLimit(n int64, now clock.Nanos) bool {
+func (o *concurrencyKey) fillsLimit(n int64, now clock.Nanos) bool {
 	w := o.count()
 	return now < o.holding.Deadline && w.InUse()+n > min(max(w.Share(), o.lastShare.Load().Limit), o.localEstimate.Load())
 }
@@ -242,9 +242,9 @@ func (o *guardKey) fillsLimit(n int64, now clock.Nanos) bool {
 // serveWaiters gives slots to the waiters in FIFO order. If callers may wait for other requests, it
 // stops at the first waiter that does not fit, because smaller requests could otherwise starve that
 // waiter. If they may not, every request that fits is served, as a semaphore without a queue would.
-func (o *guardKey) serveWaiters(now clock.Nanos) {
+func (o *concurrencyKey) serveWaiters(now clock.Nanos) {
 	for at := o.waiters.Front(); at != nil; {
-		c := at.Value.(*guardWaiter)
+		c := at.Value.(*slotWaiter)
 		at = at.Next()
 		if err := o.admissionError(c.n, now); err != nil {
 			o.finishWaiter(c, err)
@@ -266,9 +266,9 @@ func (o *guardKey) serveWaiters(now clock.Nanos) {
 // redirectWaiters removes the waiters that the share will not serve soon. It redirects them to permits,
 // or in the mode Shares rejects those that are too large with ErrFull. Call it after serveWaiters, when
 // the cluster has sent a share.
-func (o *guardKey) redirectWaiters(now clock.Nanos) {
+func (o *concurrencyKey) redirectWaiters(now clock.Nanos) {
 	f := o.lastShare.Load()
-	o.failWaiters(func(c *guardWaiter) error {
+	o.failWaiters(func(c *slotWaiter) error {
 		exceedsEqualShare := c.n > 1 && c.n*f.Holders > f.Limit
 		switch overdue := c.n > o.count().Share() && now-c.since > o.heartbeatInterval(); {
 		case o.needsPermits(c.n, now), overdue && o.mayUsePermits(now):
@@ -282,9 +282,9 @@ func (o *guardKey) redirectWaiters(now clock.Nanos) {
 
 // failWaiters calls errFor for each waiter, oldest first, and ends the wait of those for which
 // errFor returns an error.
-func (o *guardKey) failWaiters(errFor func(*guardWaiter) error) {
+func (o *concurrencyKey) failWaiters(errFor func(*slotWaiter) error) {
 	for at := o.waiters.Front(); at != nil; {
-		c := at.Value.(*guardWaiter)
+		c := at.Value.(*slotWaiter)
 		at = at.Next()
 		if err := errFor(c); err != nil {
 			o.finishWaiter(c, err)
@@ -294,7 +294,7 @@ func (o *guardKey) failWaiters(errFor func(*guardWaiter) error) {
 
 // finishWaiter removes c from the queue and sends it err, which is nil if c has a slot. If err is
 // errUsePermits, c counts as waiting for permits from now on.
-func (o *guardKey) finishWaiter(c *guardWaiter, err error) {
+func (o *concurrencyKey) finishWaiter(c *slotWaiter, err error) {
 	o.waiters.Remove(c.elem)
 	o.wanted, c.elem = o.wanted-c.n, nil
 	if errors.Is(err, errUsePermits) {
@@ -307,8 +307,8 @@ func (o *guardKey) finishWaiter(c *guardWaiter, err error) {
 // chooseMode decides whether all requests of the key use permits instead of the share. They do in
 // the mode Permits. In the mode Auto they do if callers may wait, the limit is too small to divide
 // among the holders, and usedTryAcquire is false.
-func (o *guardKey) chooseMode(now clock.Nanos) {
-	f, mode := o.lastShare.Load(), o.guard.opts.Mode
+func (o *concurrencyKey) chooseMode(now clock.Nanos) {
+	f, mode := o.lastShare.Load(), o.limiter.opts.Mode
 	limitTooSmall := f.Holders > 0 && f.Limit < 2*max(f.Holders, 2)
 	prefersPermits := o.prefersQueue() && limitTooSmall && !o.usedTryAcquire
 	switch usePermits := mode == Permits || prefersPermits; {
@@ -319,14 +319,16 @@ func (o *guardKey) chooseMode(now clock.Nanos) {
 	}
 }
 
-// prefersQueue reports whether the guard is in the mode Auto and lets callers wait. Only such callers
-// gain from permits, which give them a place in the cluster's queue.
-func (o *guardKey) prefersQueue() bool { return o.guard.opts.Mode == Auto && o.maxWaiting() > 0 }
+// prefersQueue reports whether the limiter is in the mode Auto and lets callers wait. Only such
+// callers gain from permits, which give them a place in the cluster's queue.
+func (o *concurrencyKey) prefersQueue() bool {
+	return o.limiter.opts.Mode == Auto && o.maxWaiting() > 0
+}
 
-// mayUsePermits reports whether callers can be redirected to permits: the guard's mode allows it,
+// mayUsePermits reports whether callers can be redirected to permits: the limiter's mode allows it,
 // the share has not expired, and the cluster is reachable.
-func (o *guardKey) mayUsePermits(now clock.Nanos) bool {
-	modeAllows := o.guard.opts.Mode == Permits || o.prefersQueue()
+func (o *concurrencyKey) mayUsePermits(now clock.Nanos) bool {
+	modeAllows := o.limiter.opts.Mode == Permits || o.prefersQueue()
 	return modeAllows && now < o.holding.Deadline && !o.edge.unreachable.Load()
 }
 
@@ -334,7 +336,7 @@ func (o *guardKey) mayUsePermits(now clock.Nanos) bool {
 // false unless mayUsePermits is true. Permits are needed if the whole key uses them, or if n
 // exceeds both the current share and an equal share: two edges that each waited for more than half
 // of the limit would both get half, and neither could proceed.
-func (o *guardKey) needsPermits(n int64, now clock.Nanos) bool {
+func (o *concurrencyKey) needsPermits(n int64, now clock.Nanos) bool {
 	f := o.lastShare.Load()
 	exceedsShares := n > o.count().Share() && n*f.Holders > f.Limit
 	return o.mayUsePermits(now) && (o.permitModeSince != 0 || exceedsShares)
@@ -342,10 +344,10 @@ func (o *guardKey) needsPermits(n int64, now clock.Nanos) bool {
 
 // acquirePermits acquires permits from the cluster for waiter c, and returns a slot that holds
 // them.
-func (o *guardKey) acquirePermits(ctx context.Context, c *guardWaiter) (Slot, error) {
+func (o *concurrencyKey) acquirePermits(ctx context.Context, c *slotWaiter) (Slot, error) {
 	e := o.edge
 	o.mu.Lock()
-	sem := Semaphore{edge: e, policy: o.guard.policy, opts: SemaphoreOptions{
+	sem := Semaphore{edge: e, policy: o.limiter.policy, opts: SemaphoreOptions{
 		TTL: cmp.Or(time.Duration(o.config.ShareTTL())*time.Millisecond, defaultTTL), Waiting: func(Queue) {},
 	}}
 	// Capacity may be tied up in unused shares, or in permits whose release is still in flight. The
@@ -385,18 +387,18 @@ func (o *guardKey) acquirePermits(ctx context.Context, c *guardWaiter) (Slot, er
 
 // acquireDetached serves a call for a key that the edge has no room to keep. It acquires permits from
 // the cluster, and the fail policy decides if the cluster does not respond.
-func (g *Guard) acquireDetached(ctx context.Context, key string, n int64) (Slot, error) {
-	o := newGuardKey(g, key)
+func (l *ConcurrencyLimiter) acquireDetached(ctx context.Context, key string, n int64) (Slot, error) {
+	o := newConcurrencyKey(l, key)
 	o.detached, o.tickets = true, 1
-	s, err := o.acquirePermits(ctx, &guardWaiter{n: n})
-	if errors.Is(err, ErrUnavailable) && g.edge.cfg.Fail == FailOpen {
-		return o.takeUnguarded(n, g.edge.now()), nil
+	s, err := o.acquirePermits(ctx, &slotWaiter{n: n})
+	if errors.Is(err, ErrUnavailable) && l.edge.cfg.Fail == FailOpen {
+		return o.takeWithoutShare(n, l.edge.now()), nil
 	}
 	return s, err
 }
 
 // freePermit finishes n requests that hold permit p, and releases p in the background.
-func (o *guardKey) freePermit(p *Permit, n int64) {
+func (o *concurrencyKey) freePermit(p *Permit, n int64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.permits -= n

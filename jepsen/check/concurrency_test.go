@@ -17,7 +17,7 @@ func TestFencingTokensAreJudged(t *testing.T) {
 		{[]history.SlotHold{{Refused: true, StillHeld: true}}, true},
 	} {
 		var p problems
-		guards(&Case{Replayed: &ReplayedLog{oracle: &oracle{}}, History: history.History{{Held: tt.held}}}, &p)
+		concurrencyShares(&Case{Replayed: &ReplayedLog{oracle: &oracle{}}, History: history.History{{Held: tt.held}}}, &p)
 		if found := !reflect.ValueOf(p).IsZero(); found != tt.bad {
 			t.Errorf("%+v: %+v", tt.held, p)
 		}

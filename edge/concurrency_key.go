@@ -14,11 +14,11 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency/share"
 )
 
-// A guardKey counts the requests that this edge has in flight under one key of a guard. It wraps a
-// share.Holding for use by many goroutines, and follows the order of steps that share.Holding
-// documents. guardkey_wait.go handles callers that must wait, and guardkey_report.go the reports to
-// the cluster.
-type guardKey struct {
+// A concurrencyKey counts the requests that this edge has in flight under one key of a concurrency
+// limiter. It wraps a share.Holding for use by many goroutines, and follows the order of steps that
+// share.Holding documents. concurrency_key_wait.go handles callers that must wait, and
+// concurrency_key_report.go the reports to the cluster.
+type concurrencyKey struct {
 	_ [64]byte // Every request writes word, so padding gives word a cache line of its own.
 	// word is a share.Word: the edge's share and its in-flight count, packed so that they change
 	// atomically.
@@ -26,9 +26,9 @@ type guardKey struct {
 	_    [56]byte
 
 	// The fields in this group are read by every request, without the mutex.
-	edge  *Edge
-	guard *Guard
-	epoch atomic.Pointer[shareEpoch]
+	edge    *Edge
+	limiter *ConcurrencyLimiter
+	epoch   atomic.Pointer[shareEpoch]
 	// token is the fencing token for new slots: the generation of the latest share that was
 	// applied, which is the latest nonzero value of holding.Applied.
 	token atomic.Uint64
@@ -71,11 +71,11 @@ type guardKey struct {
 	// endErr is errKeyEvicted or ErrClosed once the key has permanently stopped admitting requests.
 	endErr error
 
-	// detached is true if the key is not in the guard's table. It then serves a single call, with
+	// detached is true if the key is not in the limiter's table. It then serves a single call, with
 	// permits, and sends no reports.
 	detached bool
 
-	// waiters is the FIFO queue of *guardWaiter that wait for capacity in the share.
+	// waiters is the FIFO queue of *slotWaiter that wait for capacity in the share.
 	waiters list.List
 	// wanted is the number of requests that the callers in waiters need together.
 	wanted int64
@@ -145,26 +145,26 @@ type shareEpoch struct {
 	isValid func() bool
 }
 
-func (o *guardKey) newEpoch() *shareEpoch {
+func (o *concurrencyKey) newEpoch() *shareEpoch {
 	r := &shareEpoch{}
 	r.ctx, r.cancel = context.WithCancelCause(context.Background())
 	r.isValid = func() bool { return r.ctx.Err() == nil && int64(o.edge.now()) < r.until.Load() }
 	return r
 }
 
-func newGuardKey(g *Guard, key string) *guardKey {
-	o := &guardKey{edge: g.edge, guard: g, key: key, usedAt: g.edge.now()}
+func newConcurrencyKey(l *ConcurrencyLimiter, key string) *concurrencyKey {
+	o := &concurrencyKey{edge: l.edge, limiter: l, key: key, usedAt: l.edge.now()}
 	o.epoch.Store(o.newEpoch())
 	o.lastShare.Store(&share.Share{})
 	o.localEstimate.Store(math.MaxInt64)
 	return o
 }
 
-func (o *guardKey) count() share.Word { return share.Word(o.word.Load()) }
+func (o *concurrencyKey) count() share.Word { return share.Word(o.word.Load()) }
 
 // takeInTurn counts n newly arrived requests against the share and returns their slot. It returns
 // the zero Slot if they would overtake waiting callers, if the key uses permits, or if take fails.
-func (o *guardKey) takeInTurn(n int64) Slot {
+func (o *concurrencyKey) takeInTurn(n int64) Slot {
 	if o.slowPath.Load() {
 		return Slot{}
 	}
@@ -175,7 +175,7 @@ func (o *guardKey) takeInTurn(n int64) Slot {
 // share is full or has expired, or if the requests would exceed localEstimate. The caller must then
 // make sure that review runs, because take may have briefly occupied capacity that another caller
 // needed.
-func (o *guardKey) take(n int64) Slot {
+func (o *concurrencyKey) take(n int64) Slot {
 	epoch := o.epoch.Load()
 	// The deadline must be loaded before the request is counted; see share.Holding.
 	until, estimate := clock.Nanos(epoch.until.Load()), o.localEstimate.Load()
@@ -204,14 +204,14 @@ func (o *guardKey) take(n int64) Slot {
 	return s
 }
 
-func (o *guardKey) newSlot(n, inUse int64, now clock.Nanos) Slot {
-	c := o.guard.cells.Get().(*cell)
+func (o *concurrencyKey) newSlot(n, inUse int64, now clock.Nanos) Slot {
+	c := o.limiter.cells.Get().(*cell)
 	c.key, c.n, c.inUse, c.start = o, n, inUse, now
 	return Slot{cell: c, generation: c.generation.Load()}
 }
 
 // free subtracts n finished requests from the in-flight count.
-func (o *guardKey) free(n int64) {
+func (o *concurrencyKey) free(n int64) {
 	o.word.Add(uint64(-n))
 	if o.wakeOnRelease.Load() {
 		// No wakeup is lost, because the goroutine that sets wakeOnRelease reads word afterwards.
@@ -220,7 +220,7 @@ func (o *guardKey) free(n int64) {
 }
 
 // lockAndReview locks o.mu and calls review.
-func (o *guardKey) lockAndReview() {
+func (o *concurrencyKey) lockAndReview() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.review(o.edge.now())
@@ -228,7 +228,7 @@ func (o *guardKey) lockAndReview() {
 
 // review brings the key up to date: it fences an expired share, runs a heartbeat that is due,
 // serves waiters, and schedules the next report. Call it with o.mu held after every change.
-func (o *guardKey) review(now clock.Nanos) {
+func (o *concurrencyKey) review(now clock.Nanos) {
 	if o.detached {
 		return
 	}
@@ -250,7 +250,7 @@ func (o *guardKey) review(now clock.Nanos) {
 
 // updateFlags sets slowPath and wakeOnRelease, which tell Acquire and Release whether they must
 // lock o.mu.
-func (o *guardKey) updateFlags() {
+func (o *concurrencyKey) updateFlags() {
 	waits := o.waiters.Len() > 0
 	setFlag(&o.slowPath, waits || o.permitModeSince != 0 || o.blocked)
 	setFlag(&o.wakeOnRelease, waits || o.contendedAt != 0 || o.holding.LastReport.InUse > o.count().Share())
@@ -265,14 +265,14 @@ func setFlag(f *atomic.Bool, value bool) {
 }
 
 // loadHolding copies the current share and in-flight count into o.holding, and returns o.holding.
-func (o *guardKey) loadHolding() *share.Holding {
+func (o *concurrencyKey) loadHolding() *share.Holding {
 	o.holding.Word = o.count()
 	return &o.holding
 }
 
 // publish copies the deadline, fencing token and share from o.holding to the atomic fields that
 // requests read.
-func (o *guardKey) publish() {
+func (o *concurrencyKey) publish() {
 	h := &o.holding
 	// Shorten the deadline before the share is stored, so that no request combines the new share
 	// with the old, later deadline.
@@ -295,8 +295,8 @@ func (o *guardKey) publish() {
 // fence ends the current epoch and cancels the context of its slots if the share has expired. It
 // does not if localLimit is positive, unless the cluster rejected the latest report. The size of
 // the share is unchanged, and the share becomes usable again with the next response that renews it.
-func (o *guardKey) fence(now clock.Nanos) {
-	h, g := &o.holding, o.guard
+func (o *concurrencyKey) fence(now clock.Nanos) {
+	h, l := &o.holding, o.limiter
 	if h.Deadline <= 0 || now < h.Deadline {
 		return
 	}
@@ -305,26 +305,26 @@ func (o *guardKey) fence(now clock.Nanos) {
 	}
 	h.Deadline = 0
 	epoch := o.epoch.Swap(o.newEpoch())
-	epoch.cancel(fmt.Errorf("%w: the share of %q was not renewed in time", ErrLost, g.policy))
-	g.fenced.Add(1)
-	if f := g.opts.OnFenced; f != nil {
+	epoch.cancel(fmt.Errorf("%w: the share of %q was not renewed in time", ErrLost, l.policy))
+	l.fenced.Add(1)
+	if f := l.opts.OnFenced; f != nil {
 		go f(o.key)
 	}
 }
 
 // localLimit returns how many requests may be in flight without a share while the cluster is
 // unreachable.
-func (o *guardKey) localLimit() int64 {
+func (o *concurrencyKey) localLimit() int64 {
 	switch {
-	case o.guard.opts.LocalLimit > 0:
-		return o.guard.opts.LocalLimit
+	case o.limiter.opts.LocalLimit > 0:
+		return o.limiter.opts.LocalLimit
 	case o.config.LocalOnly && o.config.Aggregate != "":
 		return o.localEstimate.Load()
 	case o.config.LocalOnly && o.config.Adaptive():
 		return max(o.lastShare.Load().Limit, int64(o.config.MinLimit))
 	case o.config.LocalOnly:
 		return int64(o.config.MaxLimit)
-	case o.edge.cfg.Fail == FailOpen, o.guard.isInShadow():
+	case o.edge.cfg.Fail == FailOpen, o.limiter.isInShadow():
 		return share.MaxShare
 	}
 	return 0
@@ -332,29 +332,29 @@ func (o *guardKey) localLimit() int64 {
 
 // isCutOff reports whether the key cannot get a larger share, because the cluster or its parent is
 // unreachable.
-func (o *guardKey) isCutOff() bool { return o.edge.unreachable.Load() || o.parentUnreachable }
+func (o *concurrencyKey) isCutOff() bool { return o.edge.unreachable.Load() || o.parentUnreachable }
 
 // isIsolated reports whether the key has no usable share and cannot get one.
-func (o *guardKey) isIsolated(now clock.Nanos) bool {
+func (o *concurrencyKey) isIsolated(now clock.Nanos) bool {
 	return (now >= o.holding.Deadline || o.permitModeSince != 0) && o.isCutOff()
 }
 
 // takeOrLocal is like take, but also admits requests up to the local limit while the key is cut off.
 // Those requests are counted too. The cluster learns of them when it is reachable again, and grants
 // nothing more until they fit within the limit.
-func (o *guardKey) takeOrLocal(n int64, now clock.Nanos) Slot {
+func (o *concurrencyKey) takeOrLocal(n int64, now clock.Nanos) Slot {
 	if s := o.take(n); s.cell != nil || !o.isCutOff() || o.problem != nil {
 		return s
 	}
 	if n > min(o.localLimit(), math.MaxInt32)-o.count().InUse()-o.permits {
 		return Slot{}
 	}
-	return o.takeUnguarded(n, now)
+	return o.takeWithoutShare(n, now)
 }
 
-// takeUnguarded counts n requests although no share covers them, and returns their slot.
-func (o *guardKey) takeUnguarded(n int64, now clock.Nanos) Slot {
-	o.guard.unguarded.Add(1)
+// takeWithoutShare counts n requests although no share covers them, and returns their slot.
+func (o *concurrencyKey) takeWithoutShare(n int64, now clock.Nanos) Slot {
+	o.limiter.withoutShare.Add(1)
 	s := o.newSlot(n, share.Word(o.word.Add(uint64(n))).InUse(), now)
 	s.epoch = o.epoch.Load()
 	return s
@@ -362,12 +362,12 @@ func (o *guardKey) takeUnguarded(n int64, now clock.Nanos) Slot {
 
 // end permanently stops the key from admitting requests. It cancels the context of the slots that
 // count against its share, and fails all waiters with err.
-func (o *guardKey) end(err error) {
+func (o *concurrencyKey) end(err error) {
 	o.endErr = err
 	o.word.And(share.MaxShare) // Set the share to 0 and keep the in-flight count.
 	o.wakeOnRelease.Store(true)
 	o.epoch.Load().cancel(ErrClosed)
-	o.failWaiters(func(*guardWaiter) error { return err })
+	o.failWaiters(func(*slotWaiter) error { return err })
 	if o.timer != nil {
 		o.timer.Stop()
 	}

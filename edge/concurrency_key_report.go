@@ -39,7 +39,7 @@ const (
 
 // heartbeatInterval returns the time between two regular reports of the key. Until the cluster has
 // sent the policy's settings, it is errorCacheTTL.
-func (o *guardKey) heartbeatInterval() clock.Nanos {
+func (o *concurrencyKey) heartbeatInterval() clock.Nanos {
 	if o.config.Heartbeat == 0 {
 		return clock.Nanos(errorCacheTTL)
 	}
@@ -50,7 +50,7 @@ func (o *guardKey) heartbeatInterval() clock.Nanos {
 // edge with the same interval have their heartbeats at the same time, so that they share an
 // exchange. The time is aligned to the cluster clock, so that about one in heartbeatPhases edges
 // reports at the same instant.
-func (o *guardKey) nextHeartbeat(now clock.Nanos) clock.Nanos {
+func (o *concurrencyKey) nextHeartbeat(now clock.Nanos) clock.Nanos {
 	every := o.heartbeatInterval()
 	phase := every / heartbeatPhases
 	// Alignment may have moved the current heartbeat up to one phase earlier, so skip past its
@@ -60,7 +60,7 @@ func (o *guardKey) nextHeartbeat(now clock.Nanos) clock.Nanos {
 }
 
 // onHeartbeat marks a report as due, and starts a new measurement interval of the key's demand.
-func (o *guardKey) onHeartbeat(now clock.Nanos) {
+func (o *concurrencyKey) onHeartbeat(now clock.Nanos) {
 	peak, busy := o.peak.Swap(0), o.count().InUse()+o.wanted
 	if peak+busy+o.permits > 0 || o.tickets > 0 {
 		o.usedAt = now
@@ -71,7 +71,7 @@ func (o *guardKey) onHeartbeat(now clock.Nanos) {
 }
 
 // want returns the size of the share that the edge requests for this key.
-func (o *guardKey) want() int64 {
+func (o *concurrencyKey) want() int64 {
 	if o.permitModeSince != 0 {
 		return 0
 	}
@@ -80,7 +80,7 @@ func (o *guardKey) want() int64 {
 }
 
 // need returns the part of want that the edge cannot spare: its requests in flight and waiting.
-func (o *guardKey) need(want int64) int64 {
+func (o *concurrencyKey) need(want int64) int64 {
 	if o.usedTryAcquire {
 		return want
 	}
@@ -88,14 +88,14 @@ func (o *guardKey) need(want int64) int64 {
 }
 
 // reportInterval returns the average time between two reports of a changed need.
-func (o *guardKey) reportInterval() clock.Nanos {
+func (o *concurrencyKey) reportInterval() clock.Nanos {
 	return max(minReportInterval, clock.Nanos(o.lastShare.Load().Holders)*intervalPerHolder)
 }
 
 // urgentAt returns the time, on the edge's clock, at which the key should send a report ahead of
 // its heartbeat, for example to get a larger share or to confirm a smaller one. It returns the
 // constant never if an early report would not help.
-func (o *guardKey) urgentAt(now clock.Nanos) clock.Nanos {
+func (o *concurrencyKey) urgentAt(now clock.Nanos) clock.Nanos {
 	h, want, holders := o.loadHolding(), o.want(), o.lastShare.Load().Holders
 	need, last, inUse := o.need(want), &h.LastReport, h.Word.InUse()
 	paced := o.pacedUntil - (reportBurst-1)*o.reportInterval()
@@ -130,7 +130,7 @@ func (o *guardKey) urgentAt(now clock.Nanos) clock.Nanos {
 
 // scheduleReport queues the key for the next exchange if a report is due, and sets the timer for
 // the next review.
-func (o *guardKey) scheduleReport(now clock.Nanos) {
+func (o *concurrencyKey) scheduleReport(now clock.Nanos) {
 	next := o.heartbeatAt
 	switch at := o.urgentAt(now); {
 	case o.reportQueued: // The response to the queued report triggers the next review.
@@ -142,7 +142,7 @@ func (o *guardKey) scheduleReport(now clock.Nanos) {
 		next = min(next, at)
 	}
 	if c := o.firstExcessWaiter(); c != nil && o.full {
-		next = min(next, c.Value.(*guardWaiter).since+o.gracePeriod())
+		next = min(next, c.Value.(*slotWaiter).since+o.gracePeriod())
 	}
 	if until := o.holding.Deadline; until > now {
 		next = min(next, until)
@@ -158,7 +158,7 @@ func (o *guardKey) scheduleReport(now clock.Nanos) {
 
 // onTimer is the timer's callback. The timer may fire early according to Config.Monotonic, so
 // onTimer clears timerAt to make review set the timer again.
-func (o *guardKey) onTimer() {
+func (o *concurrencyKey) onTimer() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.timerAt = 0
@@ -167,10 +167,10 @@ func (o *guardKey) onTimer() {
 
 // buildReport returns the key's concurrency report for the exchange that holder is about to send.
 // urgent is true if the leader should delay the response only briefly; see lingerPerHolder.
-func (o *guardKey) buildReport(holder *escrow.Holder, now clock.Nanos) (u *tkcoordv1.ConcurrencyReport, urgent bool) {
+func (o *concurrencyKey) buildReport(holder *escrow.Holder, now clock.Nanos) (u *tkcoordv1.ConcurrencyReport, urgent bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	u = &tkcoordv1.ConcurrencyReport{Policy: o.guard.policy, Key: o.key}
+	u = &tkcoordv1.ConcurrencyReport{Policy: o.limiter.policy, Key: o.key}
 	o.evictIfIdle(now)
 	if o.endErr != nil {
 		u.Leave = true
@@ -195,7 +195,7 @@ func (o *guardKey) buildReport(holder *escrow.Holder, now clock.Nanos) (u *tkcoo
 
 // evictIfIdle evicts the key if it has been unused for idleHeartbeats heartbeat intervals. The
 // empty key is never evicted, so that TryAcquire still finds a share after an idle period.
-func (o *guardKey) evictIfIdle(now clock.Nanos) {
+func (o *concurrencyKey) evictIfIdle(now clock.Nanos) {
 	w := o.count()
 	idle := now-o.usedAt >= idleHeartbeats*o.heartbeatInterval() && w.InUse()+o.peak.Load()+o.wanted+o.permits == 0 && o.tickets == 0
 	if o.endErr != nil || o.key == "" || !idle {
@@ -204,13 +204,13 @@ func (o *guardKey) evictIfIdle(now clock.Nanos) {
 	// A single compare-and-swap both confirms that no request is in flight and sets the share to 0.
 	if o.word.CompareAndSwap(uint64(w), 0) {
 		o.end(errKeyEvicted)
-		o.guard.forget(o)
+		o.limiter.forget(o)
 	}
 }
 
 // applyResponse applies the cluster's response to the key's latest report, which was sent at time
 // sent on the edge's clock.
-func (o *guardKey) applyResponse(wire *tkcoordv1.Share, holder *escrow.Holder, rates clock.Rates, sent clock.Nanos) {
+func (o *concurrencyKey) applyResponse(wire *tkcoordv1.Share, holder *escrow.Holder, rates clock.Rates, sent clock.Nanos) {
 	o.applyUpdate(func(now clock.Nanos) {
 		o.reportQueued, o.problem = false, nil
 		reason := wire.Problem.GetReason()
@@ -222,7 +222,7 @@ func (o *guardKey) applyResponse(wire *tkcoordv1.Share, holder *escrow.Holder, r
 			o.problem = fmt.Errorf("%s: %w", p.Message, errorOf(p.Reason))
 			return
 		}
-		o.guard.isPerKey.Store(wire.Terms.GetPerKey())
+		o.limiter.isPerKey.Store(wire.Terms.GetPerKey())
 		if terms := configOf(wire.Terms); terms != o.config {
 			o.config = terms
 			o.heartbeatAt = min(o.heartbeatAt, o.nextHeartbeat(now))
@@ -249,7 +249,7 @@ func (o *guardKey) applyResponse(wire *tkcoordv1.Share, holder *escrow.Holder, r
 }
 
 // applyPush applies a share that the cluster pushed over the Watch stream.
-func (o *guardKey) applyPush(s share.Share) {
+func (o *concurrencyKey) applyPush(s share.Share) {
 	o.applyUpdate(func(now clock.Nanos) {
 		if s.Contended {
 			o.contendedAt = now
@@ -268,7 +268,7 @@ func (o *guardKey) applyPush(s share.Share) {
 
 // applyUpdate locks the key and calls update, which applies a message from the cluster. It then
 // serves or rejects the waiters according to the new state.
-func (o *guardKey) applyUpdate(update func(now clock.Nanos)) {
+func (o *concurrencyKey) applyUpdate(update func(now clock.Nanos)) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.endErr != nil {

@@ -15,7 +15,7 @@ import (
 
 // Many edges share a large concurrency limit, and few a small one.
 const (
-	guardPolicies = `  large:
+	concurrencyPolicies = `  large:
     concurrency: { limit: 10000 }
   small:
     concurrency: { limit: 200 }
@@ -26,17 +26,17 @@ const (
 
 // A fleet is edges in this process that share one concurrency limit.
 type fleet struct {
-	cl     *cluster
-	policy string
-	edges  []*edge.Edge
-	guards []*edge.Guard
+	cl       *cluster
+	policy   string
+	edges    []*edge.Edge
+	limiters []*edge.ConcurrencyLimiter
 
 	inFlight, most, fenced, longestWait atomic.Int64
 }
 
-// guards measures what shares of a concurrency limit cost, and how fast they move.
-func (c *Config) guards(ctx context.Context, r *Report) error {
-	cl, err := startCluster(ctx, c, "guards")
+// concurrency measures what shares of a concurrency limit cost, and how fast they move.
+func (c *Config) concurrency(ctx context.Context, r *Report) error {
+	cl, err := startCluster(ctx, c, "concurrency")
 	if err != nil {
 		return err
 	}
@@ -46,14 +46,14 @@ func (c *Config) guards(ctx context.Context, r *Report) error {
 		return err
 	}
 	c.logf("%d edges share a limit of %d", largeEdges, largeLimit)
-	if err := c.manyGuards(ctx, r, &fleet{cl: cl, policy: "large"}, lead); err != nil {
+	if err := c.manyLimiters(ctx, r, &fleet{cl: cl, policy: "large"}, lead); err != nil {
 		return err
 	}
 	c.logf("edges join and die, and so does the leader")
-	return c.movingGuards(ctx, r, &fleet{cl: cl, policy: "small"}, lead)
+	return c.movingShares(ctx, r, &fleet{cl: cl, policy: "small"}, lead)
 }
 
-func (c *Config) manyGuards(ctx context.Context, r *Report, f *fleet, leader *local.Node) error {
+func (c *Config) manyLimiters(ctx context.Context, r *Report, f *fleet, leader *local.Node) error {
 	defer f.abandon()
 	for range largeEdges {
 		if _, err := f.join(ctx, 10); err != nil {
@@ -63,8 +63,8 @@ func (c *Config) manyGuards(ctx context.Context, r *Report, f *fleet, leader *lo
 	for _, load := range []float64{0.3, 0.9, 1.5} {
 		var offering sync.WaitGroup
 		phase, end := context.WithCancel(ctx)
-		for _, g := range f.guards {
-			offering.Go(func() { f.offer(phase, g, time.Duration(float64(largeWork)*largeEdges/largeLimit/load)) })
+		for _, l := range f.limiters {
+			offering.Go(func() { f.offer(phase, l, time.Duration(float64(largeWork)*largeEdges/largeLimit/load)) })
 		}
 		_ = pause(ctx, 12*time.Second) // until the shares have settled; if it fails, so does the next one
 		f.longestWait.Store(0)
@@ -72,7 +72,7 @@ func (c *Config) manyGuards(ctx context.Context, r *Report, f *fleet, leader *lo
 		used, err := f.meanInFlight(ctx, c.Duration)
 		took := time.Since(begin).Seconds()
 		r.Rows = append(r.Rows, Row{
-			Name:  fmt.Sprintf("%d guards at a load of %.1f", largeEdges, load),
+			Name:  fmt.Sprintf("%d concurrency limiters at a load of %.1f", largeEdges, load),
 			Value: 100 * (leader.CPUTime() - cpu).Seconds() / took, Unit: "% of a core, leader",
 			Note: fmt.Sprintf("%.0f reports/s, %.1f %% of the limit in use, longest wait %.1f s",
 				float64(f.exchanges()-reports)/took, 100*used/largeLimit, time.Duration(f.longestWait.Load()).Seconds()),
@@ -86,23 +86,23 @@ func (c *Config) manyGuards(ctx context.Context, r *Report, f *fleet, leader *lo
 	return f.within(largeLimit)
 }
 
-func (c *Config) movingGuards(ctx context.Context, r *Report, f *fleet, leader *local.Node) error {
+func (c *Config) movingShares(ctx context.Context, r *Report, f *fleet, leader *local.Node) error {
 	var callers sync.WaitGroup
 	defer callers.Wait()
 	defer f.abandon()
 	var ramps []time.Duration
 	for n := range int64(smallEdges) {
-		g, err := f.join(ctx, smallLimit)
+		l, err := f.join(ctx, smallLimit)
 		if err != nil {
 			return err
 		}
 		for range smallLimit {
 			callers.Go(func() {
-				for f.request(ctx, g, smallWork) == nil {
+				for f.request(ctx, l, smallWork) == nil {
 				}
 			})
 		}
-		took, err := timeUntil(ctx, func() bool { return g.Stats().Share >= smallLimit/(n+1) })
+		took, err := timeUntil(ctx, func() bool { return l.Stats().Share >= smallLimit/(n+1) })
 		ramps = append(ramps, took)
 		if err != nil {
 			return fmt.Errorf("joiner %d: %w", n+1, err)
@@ -110,11 +110,12 @@ func (c *Config) movingGuards(ctx context.Context, r *Report, f *fleet, leader *
 		_ = pause(ctx, 300*time.Millisecond)
 	}
 	r.Rows = append(r.Rows, Row{
-		Name: "a guard that joins has its part after", Value: ms(quantile(ramps[1:], 0.5)), Unit: "ms", P99: ms(quantile(ramps[1:], 0.99)),
+		Name:  "a concurrency limiter that joins has its part after",
+		Value: ms(quantile(ramps[1:], 0.5)), Unit: "ms", P99: ms(quantile(ramps[1:], 0.99)),
 		Note: fmt.Sprintf("all of the limit is in use, by work of %v", smallWork),
 	})
 	f.edges[0].Abandon()
-	took, err := timeUntil(ctx, func() bool { return f.guards[1].Stats().Share > smallLimit/smallEdges+1 })
+	took, err := timeUntil(ctx, func() bool { return f.limiters[1].Stats().Share > smallLimit/smallEdges+1 })
 	if err != nil {
 		return fmt.Errorf("the share of a dead edge: %w", err)
 	}
@@ -128,23 +129,23 @@ func (c *Config) movingGuards(ctx context.Context, r *Report, f *fleet, leader *
 			return err
 		}
 		r.Rows = append(r.Rows, Row{
-			Name: "guards fenced after kill -9 of the leader", Value: float64(f.fenced.Load()), Unit: "guards",
+			Name: "concurrency limiters fenced after kill -9 of the leader", Value: float64(f.fenced.Load()), Unit: "limiters",
 			Note: fmt.Sprintf("%.1f %% of the limit in use meanwhile", 100*used/smallLimit),
 		})
 	}
 	return f.within(smallLimit)
 }
 
-func (f *fleet) join(ctx context.Context, waiting int) (*edge.Guard, error) {
+func (f *fleet) join(ctx context.Context, waiting int) (*edge.ConcurrencyLimiter, error) {
 	cfg := edge.DefaultConfig()
 	cfg.Addresses, cfg.Logger = f.cl.Addresses(), slog.New(slog.DiscardHandler)
 	e, err := edge.Open(ctx, cfg)
 	if err != nil {
 		return nil, err
 	}
-	g, err := e.Guard(f.policy, edge.GuardOptions{MaxWaiting: waiting, OnFenced: func(string) { f.fenced.Add(1) }})
-	f.edges, f.guards = append(f.edges, e), append(f.guards, g)
-	return g, err
+	l, err := e.ConcurrencyLimiter(f.policy, edge.ConcurrencyOptions{MaxWaiting: waiting, OnFenced: func(string) { f.fenced.Add(1) }})
+	f.edges, f.limiters = append(f.edges, e), append(f.limiters, l)
+	return l, err
 }
 
 func (f *fleet) abandon() {
@@ -154,7 +155,7 @@ func (f *fleet) abandon() {
 }
 
 // offer has requests come at random, with a mean time between them, until ctx ends.
-func (f *fleet) offer(ctx context.Context, g *edge.Guard, every time.Duration) {
+func (f *fleet) offer(ctx context.Context, g *edge.ConcurrencyLimiter, every time.Duration) {
 	about := func(d time.Duration) time.Duration { return time.Duration(rand.ExpFloat64() * float64(d)) }
 	for next := time.Now(); ctx.Err() == nil; {
 		next = next.Add(about(every))
@@ -163,7 +164,7 @@ func (f *fleet) offer(ctx context.Context, g *edge.Guard, every time.Duration) {
 	}
 }
 
-func (f *fleet) request(ctx context.Context, g *edge.Guard, work time.Duration) error {
+func (f *fleet) request(ctx context.Context, g *edge.ConcurrencyLimiter, work time.Duration) error {
 	from := time.Now()
 	s, err := g.Acquire(ctx, 1)
 	if err != nil {

@@ -13,8 +13,8 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// A GuardLoad configures the requests of one edge under one concurrency limit.
-type GuardLoad struct {
+// A ConcurrencyLoad configures the requests of one edge under one concurrency limit.
+type ConcurrencyLoad struct {
 	Policy      string        `json:"policy"`
 	Callers     int           `json:"callers"` // each makes one request after the other
 	MaxDuration time.Duration `json:"longest"` // that a request takes
@@ -24,16 +24,17 @@ type GuardLoad struct {
 	Permits bool `json:"permits,omitempty"`
 }
 
-func guards() Workload {
+func concurrencyLimits() Workload {
 	edges := aside()
-	edges.Guards = []GuardLoad{
+	edges.Concurrency = []ConcurrencyLoad{
 		{Policy: "pool", Callers: 12, MaxDuration: 1500 * time.Millisecond},
 		{Policy: "adaptive", Callers: 8, MaxDuration: 200 * time.Millisecond},
 		{Policy: "estimated", Callers: 8, MaxDuration: 200 * time.Millisecond},
 		{Policy: "lock", Callers: 1, MaxDuration: 200 * time.Millisecond, Counts: true},
 	}
 	return Workload{
-		Name: "guards", Description: "edges have shares of a fixed concurrency limit, beside holders of slots, and of adaptive ones; " +
+		Name: "concurrency",
+		Description: "edges have shares of a fixed concurrency limit, beside holders of slots, and of adaptive ones; " +
 			"under a lock they write to a resource that checks fencing tokens",
 		Policies: append(parsed(`version: 2
 policies:
@@ -43,19 +44,19 @@ policies:
   lock: { concurrency: { limit: 1, heartbeat: 250ms } }
 `), window("aside", 600, 1000)),
 		Edge: edges, Resource: true,
-		Public:       &PublicLoad{Holders: 6, Keys: 1, Guards: []string{"pool"}},
+		Public:       &PublicLoad{Holders: 6, Keys: 1, SlotPolicies: []string{"pool"}},
 		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.Slots, n.Writes = 50, 300, 5 }),
 	}
 }
 
-// guard makes requests until ctx ends. It fails if the guard still counts some then.
-func (r *program) guard(ctx context.Context, e *edge.Edge, load GuardLoad, stream uint64) error {
+// useConcurrencyLimiter makes requests until ctx ends. It fails if the limiter still counts some then.
+func (r *program) useConcurrencyLimiter(ctx context.Context, e *edge.Edge, load ConcurrencyLoad, stream uint64) error {
 	// Some edges keep a share also where others queue, so that both meet.
-	mode := edge.GuardMode(r.Seed % 2)
+	mode := edge.ConcurrencyMode(r.Seed % 2)
 	if load.Permits {
 		mode = edge.Permits
 	}
-	g, err := e.Guard(load.Policy, edge.GuardOptions{MaxWaiting: load.Callers, Mode: mode})
+	l, err := e.ConcurrencyLimiter(load.Policy, edge.ConcurrencyOptions{MaxWaiting: load.Callers, Mode: mode})
 	if err != nil {
 		return err
 	}
@@ -64,7 +65,7 @@ func (r *program) guard(ctx context.Context, e *edge.Edge, load GuardLoad, strea
 		random := rand.New(rand.NewPCG(r.Seed, stream<<16+uint64(i)))
 		callers.Go(func() {
 			for ctx.Err() == nil {
-				if s, err := g.Acquire(ctx, 1); err == nil {
+				if s, err := l.Acquire(ctx, 1); err == nil {
 					r.occupy(ctx, load, s, time.Duration(random.Int64N(int64(load.MaxDuration))))
 				}
 				wait(ctx, time.Duration(random.IntN(30))*time.Millisecond)
@@ -72,15 +73,15 @@ func (r *program) guard(ctx context.Context, e *edge.Edge, load GuardLoad, strea
 		})
 	}
 	callers.Wait()
-	if s := g.Stats(); s.InUse != 0 || s.Waiting != 0 {
-		return fmt.Errorf("the guard leaks: all slots were released, and it has %+v", s)
+	if s := l.Stats(); s.InUse != 0 || s.Waiting != 0 {
+		return fmt.Errorf("the concurrency limiter leaks: all slots were released, and it has %+v", s)
 	}
 	return nil
 }
 
 // occupy holds a slot for some time. If it counts, it writes at the end whether it still has the slot or not,
 // as a process does that was paused.
-func (r *program) occupy(ctx context.Context, load GuardLoad, s edge.Slot, d time.Duration) {
+func (r *program) occupy(ctx context.Context, load ConcurrencyLoad, s edge.Slot, d time.Duration) {
 	defer s.Release(edge.OK)
 	var read resourceResponse
 	if load.Counts {

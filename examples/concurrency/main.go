@@ -1,4 +1,4 @@
-// Guard is an HTTP server that protects a database. All instances of the server together run at
+// Concurrency is an HTTP server that protects a database. All instances of the server together run at
 // most 20 queries at a time, and each client address also has a rate limit.
 package main
 
@@ -29,11 +29,11 @@ func main() {
 	}
 	defer e.Close() // returns the concurrency share to the cluster
 
-	db, err := e.Guard("db", edge.GuardOptions{MaxWaiting: 10, MaxWait: time.Second})
+	db, err := e.ConcurrencyLimiter("db", edge.ConcurrencyOptions{MaxWaiting: 10, MaxWait: time.Second})
 	if err != nil {
 		log.Fatal(err)
 	}
-	admit, err := edgehttp.Admit(edge.Axes{Guard: db, Rate: e.Limiter("api")}, edgehttp.DefaultAdmitOptions())
+	admit, err := edgehttp.Admit(edge.Axes{Concurrency: db, Rate: e.Limiter("api")}, edgehttp.DefaultAdmitOptions())
 	if err != nil {
 		log.Fatal(err)
 	}
