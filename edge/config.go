@@ -99,8 +99,8 @@ type Config struct {
 	// The cluster does not know of this setting, and counts such a request as denied. To try out one limit, put
 	// its policy into shadow mode instead, which needs no deployment.
 	Shadow bool
-	// NoLeases makes the process lease no credits, so that the cluster decides each of its checks and
-	// debits. Set it in functions and short jobs, which may end without Close and then lose their credits.
+	// NoLeases makes the process lease no credits, so that the cluster decides each of its checks. Set
+	// it in functions and short jobs, which may end without Close and then lose their credits.
 	NoLeases bool
 	// MaxKeys bounds the number of keys in all limiters together, in [1, 1<<24]. Each key takes about
 	// 500 bytes. The edge keeps a key to earn and hold its lease, and to cache its denial. At the bound, a
@@ -145,7 +145,7 @@ type Config struct {
 	// OnAdmit, if not nil, is called for every request that is admitted from leased credits, with
 	// the number of units, the lease's window, and the time of the admission according to
 	// Monotonic. It runs synchronously in the call that admits the request, such as Allow, CheckAll
-	// or Debit, and may be called concurrently.
+	// or Meter.Check, and may be called concurrently.
 	OnAdmit func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
 	// OnDecision, if not nil, is called once for each request that a limiter, meter, concurrency
 	// limiter or semaphore has allowed, denied or failed, wherever it was decided, and for each

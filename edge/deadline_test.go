@@ -22,8 +22,8 @@ var deadlineVerbs = []struct {
 }{
 	{"Allow, fixed window", true, allowVerb("window")},
 	{"Allow, strict", true, allowVerb("smooth")},
-	{"Debit", true, debitVerb(0)},
-	{"Debit from blocks", true, debitVerb(1)},
+	{"Meter.Check", true, meterVerb(0)},
+	{"Meter.Check from blocks", true, meterVerb(1)},
 	{"CheckAll", true, func(_ *testing.T, e *Edge) verb {
 		return func(ctx context.Context) bool {
 			d, _ := CheckAll(ctx,
@@ -47,7 +47,7 @@ func allowVerb(name string) func(*testing.T, *Edge) verb {
 	}
 }
 
-func debitVerb(block int64) func(*testing.T, *Edge) verb {
+func meterVerb(block int64) func(*testing.T, *Edge) verb {
 	return func(t *testing.T, e *Edge) verb {
 		m := e.Meter("tokens")
 		if block > 0 {
@@ -56,7 +56,7 @@ func debitVerb(block int64) func(*testing.T, *Edge) verb {
 			}
 		}
 		return func(ctx context.Context) bool {
-			d, _ := m.Debit(ctx, "k", 1)
+			d, _ := m.Check(ctx, "k", 1)
 			return d.Allowed
 		}
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// A decider sends an edge's strict checks and debits, its items, to the cluster in batches on one
+// A decider sends an edge's strict checks, its items, to the cluster in batches on one
 // stream. It retries an item until the item has a result or its caller has given up. The cluster
 // recognizes a retry by the number of its batch and its position there; see BatchHeader in
 // decide.proto. A decider is safe for concurrent use.

@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// An item is one strict check or debit of a decider. Its caller sets the first group of fields, which
+// An item is one strict check of a decider. Its caller sets the first group of fields, which
 // must not change after decider.submit. decider.mu guards the others.
 type item struct {
 	charge tkcoordv1.ChargeRequest

@@ -193,7 +193,7 @@ func (d *decider) failItem(b *itemBatch, position int, f *failure, now clock.Nan
 		d.updateSequence(b.header, f)
 		d.moveItem(b, position, f, now)
 	case f.why == reason.ParentUnreachable && mayBeCounted && !isTooOld:
-		// The root may have counted the debit before the partition, and would count a new item again.
+		// The root may have counted the check before the partition, and would count a new item again.
 		it.streak.reset()
 		it.giveUp(f.err)
 		b.retryAt = max(b.retryAt, now+clock.Nanos(retryDelay(f.cause, maxBackoff)))

@@ -117,7 +117,7 @@ func TestLastingOverloadWastesFewDecisions(t *testing.T) {
 }
 
 // Close waits for the end of a pause to report the tokens that FailOpen has admitted in a lasting overload.
-func TestCloseReportsDebitsAfterLastingOverload(t *testing.T) {
+func TestCloseReportsMeteredTokensAfterLastingOverload(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0, func(c *Config) { c.NoLeases, c.Fail, c.AttemptTimeout = true, FailOpen, shedHint/4 })
 		b.take(m, "warm", 1)
@@ -133,7 +133,7 @@ func TestCloseReportsDebitsAfterLastingOverload(t *testing.T) {
 		var admitted int64
 		for !recovered.Load() {
 			time.Sleep(10 * time.Millisecond)
-			if d, _ := m.Debit(t.Context(), "k", 1); d.Allowed {
+			if d, _ := m.Check(t.Context(), "k", 1); d.Allowed {
 				admitted++
 			}
 		}

@@ -291,16 +291,16 @@ func TestCallerThatLeftIsNotCharged(t *testing.T) {
 		for _, timeout := range []time.Duration{0, b.rtt / 4} { // Both end while the first batch is in flight.
 			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			_, checkErr := l.Check(ctx, "k", 1)
-			_, debitErr := e.Meter("tokens").Debit(ctx, "k", 1)
+			_, meterErr := e.Meter("tokens").Check(ctx, "k", 1)
 			cancel()
-			if !errors.Is(checkErr, context.DeadlineExceeded) || !errors.Is(debitErr, context.DeadlineExceeded) {
-				t.Errorf("with a timeout of %v: %v and %v", timeout, checkErr, debitErr)
+			if !errors.Is(checkErr, context.DeadlineExceeded) || !errors.Is(meterErr, context.DeadlineExceeded) {
+				t.Errorf("with a timeout of %v: %v and %v", timeout, checkErr, meterErr)
 			}
 		}
 		first.Wait()
 		time.Sleep(time.Second)
-		if checks, debits := b.charged("p", "k"), b.served("k"); checks+debits != 0 {
-			t.Errorf("%d checks and %d debits were charged, want none", checks, debits)
+		if checks, tokens := b.charged("p", "k"), b.served("k"); checks+tokens != 0 {
+			t.Errorf("%d checks and %d tokens were charged, want none", checks, tokens)
 		}
 	}, smooth("p", 1000, year), metering("tokens", 1000, time.Hour))
 }

@@ -122,7 +122,7 @@ const undecidedRetryAfter = time.Second
 type Source uint8
 
 const (
-	// NoSource means that a check or debit failed with an error to which the fail policy does not
+	// NoSource means that a check failed with an error to which the fail policy does not
 	// apply.
 	NoSource Source = iota
 	// FromCredits means that the edge decided from the credits that it already held, or that a

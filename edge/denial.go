@@ -101,7 +101,7 @@ func (k *Key) findBlock(at clock.Nanos, plan string) *cachedDenial {
 func (k *Key) repeatDenial(c *cachedDenial, at clock.Nanos) Decision {
 	d, age := c.Decision, time.Duration(max(0, at-c.receivedAt))
 	d.Source, d.RetryAfter, d.ResetAfter = FromRefusal, max(0, d.RetryAfter-age), max(0, d.ResetAfter-age)
-	d.ChargedAt = time.Time{} // The denied request may have been a debit, which was counted.
+	d.ChargedAt = time.Time{} // The denied request may have been counted nevertheless.
 	if d.Remaining > 0 {      // Cheaper requests may have been admitted since the denial.
 		d.RemainingIsEstimate = true
 		if local := k.localDecision(at); c.plan == "" && local.ResetAt.Equal(d.ResetAt) {

@@ -5,7 +5,7 @@
 // which decides them exactly. Once a key is busy, the edge leases its credits in the background,
 // and admits its requests in nanoseconds, without a network call. All edges together never admit
 // more than the limit of a policy, unless an option such as [FailOpen] or [Config.Shadow] allows
-// it. A [Meter] can exceed its budget by less than one debit. Before the cluster denies a request,
+// it. A [Meter] can exceed its budget by less than the cost of one check. Before the cluster denies a request,
 // it recalls the credits that edges hold, so a request within the limit is not denied.
 // [Decision.Reason] explains every refusal.
 //
@@ -63,7 +63,7 @@
 // under a leaky bucket, and under a policy with several windows, blockFor, then, journal,
 // billingPeriods, the period never, or a counter that is not its own name.
 //
-// The concurrent strict checks and debits of a process travel in batches on one stream, and each is
+// The concurrent strict checks of a process travel in batches on one stream, and each is
 // charged once even if the edge has to repeat it after a failover. The edge repeats a denial for up
 // to a second, or until the key is changed. docs/decisions/strict-checks.md has the details.
 //
@@ -99,6 +99,6 @@ package edge
 //     close.go shuts the edge down.
 //  5. Features on top of the loop: meter.go, concurrency.go with concurrency_key.go, and semaphore.go.
 //     keys.go, peek.go, wait.go, reserve.go and settle.go need only the connections.
-//  6. The stream of strict checks and debits: decider.go decides when to send a batch of the items in
+//  6. The stream of strict checks: decider.go decides when to send a batch of the items in
 //     decider_item.go, decider_stream.go sends it, and decider_response.go applies the results.
 //  7. Features that only the server and the simulators use: hooks.go and steps.go.

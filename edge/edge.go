@@ -89,7 +89,7 @@ type Edge struct {
 	closeOnce         sync.Once
 	closeErr          error
 
-	// decider sends the checks and debits that the edge cannot decide from leased credits to the
+	// decider sends the checks that the edge cannot decide from leased credits to the
 	// cluster. It is nil if Config.exchange is set.
 	decider *decider
 

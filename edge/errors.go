@@ -101,6 +101,6 @@ var (
 	ErrNeverAllowed = errors.New("the request can never be admitted")
 	// ErrDeadlineTooSoon means that the request cannot be admitted before the deadline of its context. It
 	// wraps context.DeadlineExceeded, although that deadline has not passed yet. In a region, a
-	// check or a debit also fails with it if it needs the root and has less time than the round trip.
+	// check also fails with it if it needs the root and has less time than the round trip.
 	ErrDeadlineTooSoon = fmt.Errorf("%w before the request could be admitted", context.DeadlineExceeded)
 )

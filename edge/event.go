@@ -49,8 +49,8 @@ type Operation string
 const (
 	// OpCheck is a call of Allow, TryAllow, Check, Wait or CheckAll, or the price, rate and cost axes of Admit.
 	OpCheck Operation = "check"
-	// OpDebit is a call of [Meter.Debit].
-	OpDebit Operation = "debit"
+	// OpMeter is a call of [Meter.Check].
+	OpMeter Operation = "meter"
 	// OpReserve is a call of Reserve or ReserveAll.
 	OpReserve Operation = "reserve"
 	// OpSettle is a settlement that the cluster has accepted.

@@ -294,7 +294,7 @@ policies:
 	// bob is denied by the limit of the team
 }
 
-// The tokens of a streamed response are debited as they are produced, and the stream stops when the
+// The tokens of a streamed response are counted as they are produced, and the stream stops when the
 // budget is used up.
 func ExampleMeter() {
 	cluster := exampletest.NewCluster(`
@@ -306,12 +306,12 @@ policies:
 	ctx := context.Background()
 
 	tokens := cluster.NewEdge().Meter("tokens")
-	// With a batch, the edge contacts the cluster once for each block instead of for each debit.
+	// With a batch, the edge contacts the cluster once for each block instead of for each check.
 	if err := tokens.SetBatch(edge.Batch{Size: 2, ReturnIdle: 10 * time.Second}); err != nil {
 		log.Fatal(err)
 	}
 	for token := range strings.FieldsSeq("the quick brown fox jumps over the lazy dog") {
-		d, err := tokens.Debit(ctx, "ann", 1)
+		d, err := tokens.Check(ctx, "ann", 1)
 		if err != nil {
 			log.Fatal(err)
 		}
@@ -350,8 +350,8 @@ policies:
 			fmt.Println("refused with", left, "tokens left")
 			continue
 		}
-		const used = 400 // A real service debits the tokens while it streams them.
-		if _, err := tokens.Debit(ctx, "ann", used); err != nil {
+		const used = 400 // A real service meters the tokens while it streams them.
+		if _, err := tokens.Check(ctx, "ann", used); err != nil {
 			log.Fatal(err)
 		}
 		sizes.Observe(used)

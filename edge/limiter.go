@@ -36,7 +36,7 @@ type Limiter struct {
 	// edge's clock, or 0.
 	allChangedAt atomic.Int64
 
-	// failures records since when the strict checks and debits under this policy have all been failing.
+	// failures records since when the strict checks under this policy have all been failing.
 	failures failureStreak
 
 	// admitted is the total number of units that the cluster admitted in strict checks.

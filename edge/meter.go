@@ -16,12 +16,12 @@ import (
 )
 
 // A Meter limits a cost that becomes known only while it is incurred, such as the tokens of a
-// streamed response. All processes share the budget, which may be any policy with a limit. A debit
+// streamed response. All processes share the budget, which may be any policy with a limit. A check
 // is admitted if any budget was left before it, and is then counted in full. Once the budget is
-// used up, further debits are denied. All processes together therefore exceed the budget of a
-// window by less than one debit, apart from what [FailOpen] and Config.Shadow admit.
+// used up, further checks are denied. All processes together therefore exceed the budget of a
+// window by less than the cost of one check, apart from what [FailOpen] and Config.Shadow admit.
 //
-// Like a [Limiter], a meter sends debits to the cluster until a key has earned a lease, and then debits
+// Like a [Limiter], a meter sends checks to the cluster until a key has earned a lease, and then spends
 // its leased tokens locally. The bound on the overshoot is the same.
 //
 // A Meter is safe for concurrent use.
@@ -37,7 +37,7 @@ type Meter struct {
 
 // A meterKey is the state of one key of a meter.
 type meterKey struct {
-	// limit and remaining come from the cluster's latest decision on a debit. On the edge's clock,
+	// limit and remaining come from the cluster's latest decision on a check. On the edge's clock,
 	// that decision arrived at receivedAt, and its window ends at resetAt. All are zero before the
 	// first decision.
 	limit, remaining    int64
@@ -45,7 +45,7 @@ type meterKey struct {
 	// pending is the number of tokens that the fail policy or shadow mode admitted after an error, and
 	// that the cluster is not known to have counted. It includes those of unconfirmed.
 	pending int64
-	// callersKey and plan are those that the latest debit which added pending tokens has named.
+	// callersKey and plan are those that the latest check which added pending tokens has named.
 	callersKey, plan string
 	// unconfirmed has the failed calls with pending tokens that the cluster may have executed. The edge
 	// goes on retrying them, so that their tokens are not counted twice.
@@ -80,35 +80,35 @@ func (m *Meter) SetBatch(b Batch) error {
 	return m.limiter.SetBatch(b)
 }
 
-// Debit charges n tokens (1 if n <= 0) to a key, which may be any string. Call Debit before
-// delivering the tokens, and stop at the first denial. Debit waits as [Key.Check] does.
+// Check charges n tokens (1 if n <= 0) to a key, which may be any string. Call Check before
+// delivering the tokens, and stop at the first denial. Check waits as [Key.Check] does.
 //
 // An error means that the cluster made no decision. If the error is [ErrUnavailable],
 // Decision.Allowed follows [Config.Fail]. With every other error, including that of ctx,
 // Decision.Allowed is false except in shadow mode. The error is [ErrNotCounted] if the policy has no room
-// for the key, and its onMaxKeys would admit the debit without counting it.
+// for the key, and its onMaxKeys would admit the check without counting it.
 //
-// A debit is counted once, even if the edge has to send it several times. If no response arrives
-// and the fail policy admits the tokens, the edge goes on retrying the debit in the background.
+// A check is counted once, even if the edge has to send it several times. If no response arrives
+// and the fail policy admits the tokens, the edge goes on retrying the check in the background.
 // Tokens can be counted twice only after 30 s without a response. That may cause an
 // early denial, but never admits too much.
-func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error) {
-	return m.debit(ctx, key, "", n)
+func (m *Meter) Check(ctx context.Context, key string, n int64) (Decision, error) {
+	return m.check(ctx, key, "", n)
 }
 
-// debit implements Debit for a debit that names plan, which may be empty.
-func (m *Meter) debit(ctx context.Context, key, plan string, n int64) (Decision, error) {
+// check implements Check for a request that names plan, which may be empty.
+func (m *Meter) check(ctx context.Context, key, plan string, n int64) (Decision, error) {
 	at := m.edge.now()
 	if m.edge.onDecision == nil {
-		return m.decideDebit(ctx, key, plan, n, at)
+		return m.decideCheck(ctx, key, plan, n, at)
 	}
-	d, err := m.decideDebit(ctx, key, plan, n, at)
-	m.edge.emit(singleEvent(OpDebit, EventPart{Policy: m.limiter.policy, Key: keyName(key), Plan: plan, Cost: n}, d, err), at, at)
+	d, err := m.decideCheck(ctx, key, plan, n, at)
+	m.edge.emit(singleEvent(OpMeter, EventPart{Policy: m.limiter.policy, Key: keyName(key), Plan: plan, Cost: n}, d, err), at, at)
 	return d, err
 }
 
-// decideDebit decides a debit that was requested at the time at on the edge's clock.
-func (m *Meter) decideDebit(ctx context.Context, callersKey, plan string, n int64, at clock.Nanos) (Decision, error) {
+// decideCheck decides a check that was requested at the time at on the edge's clock.
+func (m *Meter) decideCheck(ctx context.Context, callersKey, plan string, n int64, at clock.Nanos) (Decision, error) {
 	l := m.limiter
 	n, key := max(n, 1), escrow.KeyOf(callersKey)
 	k := l.keys.find(key)
@@ -120,11 +120,11 @@ func (m *Meter) decideDebit(ctx context.Context, callersKey, plan string, n int6
 	if mayUseCredits && k.spend(at, n) {
 		return k.localDecision(at), nil
 	}
-	// An exhausted budget denies every debit, so its denial is cached for a cost of 1.
+	// An exhausted budget denies every check, so its denial is cached for a cost of 1.
 	if denial := k.findDenial(at, 1, plan); denial != nil {
 		return k.repeatDenial(denial, at), nil
 	}
-	if err := cmp.Or(checkPlanName(plan), m.validateDebit(n)); err != nil {
+	if err := cmp.Or(checkPlanName(plan), m.validateCost(n)); err != nil {
 		return m.fail(callersKey, plan, n, nil, err)
 	}
 	// The cluster must count the pending tokens first, because they may use the budget up.
@@ -132,7 +132,7 @@ func (m *Meter) decideDebit(ctx context.Context, callersKey, plan string, n int6
 		return m.fail(callersKey, plan, n, nil, err)
 	}
 	part := &tkcoordv1.ChargePart{Plan: plan, Cost: n, Crossing: true}
-	call := m.submitDebit(ctx, callersKey, part)
+	call := m.submit(ctx, callersKey, part)
 	res, err := m.edge.decider.wait(ctx, call)
 	if errors.Is(err, ErrDeadlineTooSoon) && plan == "" {
 		l.recordShortDeadline(key, n)
@@ -143,33 +143,33 @@ func (m *Meter) decideDebit(ctx context.Context, callersKey, plan string, n int6
 	s := stack{{Part: Part{Limiter: l, Key: key, Cost: n, Plan: plan}}}
 	res, err = s.awaitTurn(ctx, &call.charge, res)
 	if err != nil {
-		return l.errorDecision(key, plan, false, err), fmt.Errorf("debit under policy %q: %w", abbreviate(l.policy), err)
+		return l.errorDecision(key, plan, false, err), fmt.Errorf("check under policy %q: %w", abbreviate(l.policy), err)
 	}
 	s[0].Decision = m.recordResult(key, res)
 	if s[0].wouldDeny() {
 		s[0].Cost = 1
 	}
-	// The cached denial will answer every debit. That would be wrong if only this cost is too large.
-	deniesAllDebits := s[0].Reason != ReasonTooLarge
-	s.recordDecisions(earliestDecisionAt(res, at), deniesAllDebits && !res.NoCache)
+	// The cached denial will answer every check. That would be wrong if only this cost is too large.
+	deniesAllChecks := s[0].Reason != ReasonTooLarge
+	s.recordDecisions(earliestDecisionAt(res, at), deniesAllChecks && !res.NoCache)
 	return s[0].Decision, nil
 }
 
-// validateDebit returns an error if n is out of range, or the meter cannot be used.
-func (m *Meter) validateDebit(n int64) error {
+// validateCost returns an error if n is out of range, or the meter cannot be used.
+func (m *Meter) validateCost(n int64) error {
 	switch {
 	case m.limiter.err != nil:
 		return m.limiter.err
 	case m.edge.decider == nil:
-		return fmt.Errorf("an edge without connections cannot debit: %w", ErrUnsupported)
+		return fmt.Errorf("an edge without connections cannot decide checks: %w", ErrUnsupported)
 	case n > int64(escrow.MaxCredits):
 		return fmt.Errorf("n: got %d, want at most %d: %w", n, escrow.MaxCredits, ErrInvalid)
 	}
 	return m.edge.knownError()
 }
 
-// submitDebit completes part with the policy and the key, and submits a call for it.
-func (m *Meter) submitDebit(ctx context.Context, callersKey string, part *tkcoordv1.ChargePart) *item {
+// submit completes part with the policy and the key, and submits a call for it.
+func (m *Meter) submit(ctx context.Context, callersKey string, part *tkcoordv1.ChargePart) *item {
 	call := &item{streak: &m.limiter.failures, outlivesCaller: true}
 	call.charge.WaitMs = m.edge.defaultWaitMillis()
 	part.Policy = m.limiter.policy
@@ -179,7 +179,7 @@ func (m *Meter) submitDebit(ctx context.Context, callersKey string, part *tkcoor
 	return call
 }
 
-// recordResult converts the cluster's result for a debit, and records it for Remaining.
+// recordResult converts the cluster's result for a check, and records it for Remaining.
 func (m *Meter) recordResult(key string, res *tkcoordv1.BatchResult) Decision {
 	d := m.limiter.decodeDecision(res.Response, 0, res.Response.Decision)
 	m.mu.Lock()
@@ -192,8 +192,8 @@ func (m *Meter) recordResult(key string, res *tkcoordv1.BatchResult) Decision {
 	return d
 }
 
-// fail returns the Decision and the error for a debit of n tokens that failed with err. call is nil if the
-// debit was not sent. If the fail policy or shadow mode admits the tokens, they become pending.
+// fail returns the Decision and the error for a check of n tokens that failed with err. call is nil if the
+// check was not sent. If the fail policy or shadow mode admits the tokens, they become pending.
 func (m *Meter) fail(callersKey, plan string, n int64, call *item, err error) (Decision, error) {
 	key := keyName(callersKey)
 	d := m.limiter.errorDecision(key, plan, true, err)
@@ -208,7 +208,7 @@ func (m *Meter) fail(callersKey, plan string, n int64, call *item, err error) (D
 			k.unconfirmed = append(k.unconfirmed, call)
 		}
 	}
-	return d, fmt.Errorf("debit under policy %q: %w", abbreviate(m.limiter.policy), err)
+	return d, fmt.Errorf("check under policy %q: %w", abbreviate(m.limiter.policy), err)
 }
 
 // meterEvictScan is the number of keys that a full meter examines to find one that it can evict.
@@ -238,7 +238,7 @@ func (m *Meter) key(name string) *meterKey {
 }
 
 // Remaining estimates how many tokens of a key's budget are left, without contacting the cluster. The
-// estimate is Decision.Remaining of the key's latest debit, minus the admitted tokens that the cluster
+// estimate is Decision.Remaining of the key's latest check, minus the admitted tokens that the cluster
 // has not counted yet. Other processes may have used tokens since then. Once the window has ended, the
 // estimate starts from the whole budget again. known is false before the first response, and from a
 // change of the key or its policy until the next response. [Meter.Peek] asks the cluster instead.
@@ -264,7 +264,7 @@ func (m *Meter) Remaining(key string) (left int64, known bool) {
 
 // Flush reports the tokens that the fail policy or shadow mode admitted after an error, so that the
 // cluster counts them, even beyond the budget. After an error, the tokens that were not counted stay
-// pending, and a later debit or Flush sends them again.
+// pending, and a later check or Flush sends them again.
 func (m *Meter) Flush(ctx context.Context) error {
 	m.mu.Lock()
 	names := slices.Collect(maps.Keys(m.keys))
@@ -281,7 +281,7 @@ func (m *Meter) Flush(ctx context.Context) error {
 	return failure
 }
 
-// flush sends the pending tokens of one key to the cluster, if it has any. Those of a repeated debit that the cluster denies, or
+// flush sends the pending tokens of one key to the cluster, if it has any. Those of a repeated check that the cluster denies, or
 // whose plan is gone, are still pending after the first round, and are then sent as an incurred cost.
 func (m *Meter) flush(ctx context.Context, name string) error {
 	if err := m.sendPending(ctx, name); err != nil {
@@ -318,7 +318,7 @@ func (m *Meter) sendPending(ctx context.Context, name string) error {
 	if unsent > 0 {
 		// The tokens have been used, so a region must forward them even if the caller cannot wait.
 		part := &tkcoordv1.ChargePart{Plan: plan, Cost: unsent, Incurred: true}
-		calls = append(calls, m.submitDebit(hiddenDeadline{ctx}, callersKey, part))
+		calls = append(calls, m.submit(hiddenDeadline{ctx}, callersKey, part))
 	}
 	var counted int64
 	var failure error
@@ -327,7 +327,7 @@ func (m *Meter) sendPending(ctx context.Context, name string) error {
 		res, err := m.edge.decider.wait(ctx, call)
 		if err != nil {
 			failure = err
-			if errors.Is(err, ErrUnknownPlan) { // The tokens must not keep all later debits of the key from being sent.
+			if errors.Is(err, ErrUnknownPlan) { // The tokens must not keep all later checks of the key from being sent.
 				lostPlan, failure = true, nil
 			}
 			return !m.edge.decider.retain(call, true)

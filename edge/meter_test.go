@@ -31,7 +31,7 @@ func metering(name string, budget escrow.Credits, length time.Duration) policy.P
 	return p
 }
 
-// meter returns a meter of policy p at a new edge, which debits from blocks unless size is 0.
+// meter returns a meter of policy p at a new edge, which leases blocks unless size is 0.
 func (b *bubble) meter(size int64, change ...func(*Config)) *Meter {
 	b.t.Helper()
 	e := b.edge(change...)
@@ -47,15 +47,15 @@ func (b *bubble) meter(size int64, change ...func(*Config)) *Meter {
 
 func (b *bubble) take(m *Meter, key string, n int64) Decision {
 	b.t.Helper()
-	d, err := m.Debit(b.t.Context(), key, n)
+	d, err := m.Check(b.t.Context(), key, n)
 	if err != nil {
-		b.t.Fatalf("Debit(%q, %d): %v", key, n, err)
+		b.t.Fatalf("Check(%q, %d): %v", key, n, err)
 	}
 	return d
 }
 
-// TestMeterStopsAtTheBoundary checks that the debit that crosses the budget is admitted in full,
-// and that later debits are denied until the window ends.
+// TestMeterStopsAtTheBoundary tests that the check that crosses the budget is admitted in full,
+// and that later checks are denied until the window ends.
 func TestMeterStopsAtTheBoundary(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0)
@@ -70,10 +70,10 @@ func TestMeterStopsAtTheBoundary(t *testing.T) {
 			d := b.take(m, "k", tt.n)
 			if d.Allowed != tt.allowed || d.Remaining != tt.remaining || d.Limit != 10 || d.Allowed == (d.RetryAfter > 0) ||
 				d.ResetAfter <= 0 {
-				t.Errorf("debit %d: %+v, want allowed %v, %d remaining", i, d, tt.allowed, tt.remaining)
+				t.Errorf("check %d: %+v, want allowed %v, %d remaining", i, d, tt.allowed, tt.remaining)
 			}
 			if left, known := m.Remaining("k"); left != tt.remaining || !known {
-				t.Errorf("after debit %d: Remaining = %d, %v", i, left, known)
+				t.Errorf("after check %d: Remaining = %d, %v", i, left, known)
 			}
 		}
 		if n := b.count("k"); n != 4 {
@@ -92,8 +92,8 @@ func TestMeterStopsAtTheBoundary(t *testing.T) {
 	}, metering("p", 10, time.Minute))
 }
 
-// TestMeterLeases checks that most debits of a busy key are local, that the tokens that another edge holds
-// are recalled before a debit is denied, and that the debit that crosses the budget is admitted in full.
+// TestMeterLeases tests that most checks of a busy key are local, that the tokens that another edge holds
+// are recalled before a check is denied, and that the check that crosses the budget is admitted in full.
 func TestMeterLeases(t *testing.T) {
 	for _, block := range []int64{0, 500} {
 		inBubble(t, func(t *testing.T, b *bubble) {
@@ -102,19 +102,19 @@ func TestMeterLeases(t *testing.T) {
 			for i := range int64(400) {
 				d := b.take(one, "k", 10)
 				if left, _ := one.Remaining("k"); !d.Allowed || d.Limit != 10_000 || d.Remaining != 9990-10*i || left != d.Remaining {
-					t.Fatalf("blocks of %d, debit %d: %+v, and Remaining = %d", block, i, d, left)
+					t.Fatalf("blocks of %d, check %d: %+v, and Remaining = %d", block, i, d, left)
 				}
 				if d.Source == FromCredits {
 					local++
 				}
-				b.settle() // Remaining is exact only if no exchange overlaps with a debit that the cluster decides.
+				b.settle() // Remaining is exact only if no exchange overlaps with a check that the cluster decides.
 			}
 			admitted := int64(4000)
 			for b.take(two, "k", 7).Allowed {
 				admitted += 7
 			}
 			if d := b.take(one, "k", 1); admitted != 10_006 || local < 350 || d.Allowed || d.Reason != ReasonLimit {
-				t.Errorf("blocks of %d: %d of 10000 tokens admitted, %d of 400 debits local, and then %+v", block, admitted, local, d)
+				t.Errorf("blocks of %d: %d of 10000 tokens admitted, %d of 400 checks local, and then %+v", block, admitted, local, d)
 			}
 		}, metering("p", 10_000, time.Minute))
 	}
@@ -141,14 +141,14 @@ func TestMeterReturnsBlocks(t *testing.T) {
 		if n := b.served("k"); n != 8 {
 			t.Errorf("%d counted after Close, want 8", n)
 		}
-		if d, err := m.Debit(t.Context(), "k", 1); !errors.Is(err, ErrClosed) || d.Allowed {
+		if d, err := m.Check(t.Context(), "k", 1); !errors.Is(err, ErrClosed) || d.Allowed {
 			t.Errorf("after Close: %+v, %v", d, err)
 		}
 	}, metering("p", 1000, time.Hour))
 }
 
 // TestMeterOvershoot checks that several processes with blocks together exceed the budget of a
-// window by less than one debit.
+// window by less than the cost of one check.
 func TestMeterOvershoot(t *testing.T) {
 	for seed := range testenv.Seeds(12) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
@@ -167,7 +167,7 @@ func TestMeterOvershoot(t *testing.T) {
 							for time.Now().Before(stop) {
 								n := 1 + own.Int64N(largest)
 								start := time.Now()
-								d, err := m.Debit(t.Context(), "k", n)
+								d, err := m.Check(t.Context(), "k", n)
 								if err != nil {
 									t.Error(err)
 									return
@@ -186,7 +186,7 @@ func TestMeterOvershoot(t *testing.T) {
 				full := 0
 				for at, n := range admitted {
 					if n > 200+largest-1 {
-						t.Errorf("%d processes, blocks of %d, debits to %d: %d admitted of 200 in second %d",
+						t.Errorf("%d processes, blocks of %d, checks to %d: %d admitted of 200 in second %d",
 							processes, size, largest, n, at)
 					}
 					if n >= 150 {
@@ -216,7 +216,7 @@ func TestMeterErrors(t *testing.T) {
 		want   error
 		// covered is true if the fail policy applies to the error.
 		covered bool
-		// asked is true if the debit is retried.
+		// asked is true if the check is retried.
 		asked bool
 	}{
 		{"no leader", "p", "k", 1, errDown, ErrUnavailable, true, true},
@@ -234,7 +234,7 @@ func TestMeterErrors(t *testing.T) {
 					e := b.edge(func(c *Config) { c.Fail = fail })
 					b.SetFailure(tt.down)
 					m := e.Meter(tt.policy)
-					d, err := m.Debit(t.Context(), tt.key, tt.n)
+					d, err := m.Check(t.Context(), tt.key, tt.n)
 					if !errors.Is(err, tt.want) || d.Allowed != (tt.covered && fail == FailOpen) {
 						t.Errorf("%+v, %v, want %v", d, err, tt.want)
 					}
@@ -259,8 +259,8 @@ func TestMeterErrors(t *testing.T) {
 	}
 }
 
-// Concurrent debits of one key travel together.
-func TestConcurrentDebitsShareBatches(t *testing.T) {
+// Concurrent checks of one key travel together.
+func TestConcurrentMeterChecksShareBatches(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0)
 		b.take(m, "k", 1)
@@ -271,7 +271,7 @@ func TestConcurrentDebitsShareBatches(t *testing.T) {
 		}
 		work.Wait()
 		if took := time.Since(start); took > 2*b.rtt || b.served("k") != 99 {
-			t.Errorf("98 debits took %v, and %d of 99 tokens are counted", took, b.served("k"))
+			t.Errorf("98 checks took %v, and %d of 99 tokens are counted", took, b.served("k"))
 		}
 	}, metering("p", 100, time.Hour))
 }
@@ -292,7 +292,7 @@ func TestMeterCountsWhatTheFailPolicyPassed(t *testing.T) {
 		b.SetFailure(errDown)
 		m.edge.probeCluster()
 		time.Sleep(4 * time.Second)
-		if d, err := m.Debit(t.Context(), "k", 3); !errors.Is(err, ErrUnavailable) || !d.Allowed {
+		if d, err := m.Check(t.Context(), "k", 3); !errors.Is(err, ErrUnavailable) || !d.Allowed {
 			t.Errorf("%+v, %v", d, err)
 		}
 		b.SetFailure(nil)
@@ -314,7 +314,7 @@ func TestFlushCountsTokensOrFails(t *testing.T) {
 		b.take(m, "k", 1)
 		b.SetFailure(errDown)
 		for _, key := range []string{"k", "k", "without room"} {
-			if d, err := m.Debit(t.Context(), key, 4); !errors.Is(err, ErrUnavailable) || !d.Allowed {
+			if d, err := m.Check(t.Context(), key, 4); !errors.Is(err, ErrUnavailable) || !d.Allowed {
 				t.Errorf("%+v, %v", d, err)
 			}
 		}
@@ -327,13 +327,13 @@ func TestFlushCountsTokensOrFails(t *testing.T) {
 			}
 		}
 		if d := b.take(m, "without room", 1); d.Reason != ReasonTooManyKeys {
-			t.Errorf("a later debit of the key without room: %+v", d)
+			t.Errorf("a later check of the key without room: %+v", d)
 		}
 		m.edge.Abandon() // Close would report the tokens again.
 	}, p)
 }
 
-// TestMeterRemembersAnUnknownOutcome: once an attempt may have been counted, the debit keeps its place in its batch, even if
+// TestMeterRemembersAnUnknownOutcome: once an attempt may have been counted, the check keeps its place in its batch, even if
 // all later attempts certainly had no effect.
 func TestMeterRemembersAnUnknownOutcome(t *testing.T) {
 	notLeader, _ := status.New(codes.Unavailable, "").WithDetails(&errdetails.ErrorInfo{Reason: reason.NotLeader, Domain: reason.Domain})
@@ -349,9 +349,9 @@ func TestMeterRemembersAnUnknownOutcome(t *testing.T) {
 			_, _ = b.decide(ctx, req)
 			return nil, errLost
 		})
-		for _, n := range []int64{30, 2} { // The second debit sends the first one again.
-			if d, err := m.Debit(t.Context(), "k", n); !d.Allowed || !errors.Is(err, ErrUnavailable) {
-				t.Fatalf("debit of %d: %+v, %v, want an admission by the fail policy", n, d, err)
+		for _, n := range []int64{30, 2} { // The second check sends the first one again.
+			if d, err := m.Check(t.Context(), "k", n); !d.Allowed || !errors.Is(err, ErrUnavailable) {
+				t.Fatalf("check of %d: %+v, %v, want an admission by the fail policy", n, d, err)
 			}
 			time.Sleep(time.Second)
 		}
@@ -383,7 +383,7 @@ func TestMeterNoticesLargerBudget(t *testing.T) {
 	}, metering("p", 10, time.Hour))
 }
 
-// TestMeterKeysAreBounded checks that a key without pending tokens is evicted, and that a debit does
+// TestMeterKeysAreBounded checks that a key without pending tokens is evicted, and that a check does
 // not fail for lack of room.
 func TestMeterKeysAreBounded(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
@@ -391,14 +391,14 @@ func TestMeterKeysAreBounded(t *testing.T) {
 		b.take(m, "b", 1)
 		b.SetFailure(errDown)
 		for _, key := range []string{"a", "c"} {
-			if d, err := m.Debit(t.Context(), key, 1); !errors.Is(err, ErrUnavailable) || !d.Allowed {
+			if d, err := m.Check(t.Context(), key, 1); !errors.Is(err, ErrUnavailable) || !d.Allowed {
 				t.Errorf("%s: %+v, %v", key, d, err)
 			}
 		}
 		if len(m.keys) != 2 || m.keys["b"] != nil {
 			t.Errorf("%d keys", len(m.keys))
 		}
-		if d, err := m.Debit(t.Context(), "d", 1); !errors.Is(err, ErrUnavailable) || !d.Allowed || len(m.keys) != 2 {
+		if d, err := m.Check(t.Context(), "d", 1); !errors.Is(err, ErrUnavailable) || !d.Allowed || len(m.keys) != 2 {
 			t.Errorf("%+v, %v", d, err)
 		}
 	}, metering("p", 1000, time.Hour))
@@ -416,7 +416,7 @@ func TestMeterShadow(t *testing.T) {
 	}, metering("p", 3, time.Hour))
 }
 
-// BenchmarkMeter: one iteration is one debit from a block.
+// BenchmarkMeter: one iteration is one check from a block.
 func BenchmarkMeter(b *testing.B) {
 	e := stocked(b, []string{"k"}).edge
 	serveBatches(e, failBatches(errDown))
@@ -426,7 +426,7 @@ func BenchmarkMeter(b *testing.B) {
 	}
 	b.ReportAllocs()
 	for b.Loop() {
-		if d, err := m.Debit(b.Context(), "k", 1); err != nil || !d.Allowed {
+		if d, err := m.Check(b.Context(), "k", 1); err != nil || !d.Allowed {
 			b.Fatal(d, err)
 		}
 	}

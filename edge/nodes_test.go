@@ -299,8 +299,8 @@ func TestCallerDeadlineIsNotBlamedOnNode(t *testing.T) {
 			_, err := (&Semaphore{edge: e, policy: "p"}).newTicket("", 1, true).send(ctx, 0)
 			return err
 		},
-		"Debit": func(ctx context.Context, e *Edge) error {
-			_, err := e.Meter("p").Debit(ctx, "k", 1)
+		"Meter.Check": func(ctx context.Context, e *Edge) error {
+			_, err := e.Meter("p").Check(ctx, "k", 1)
 			return err
 		},
 	}

@@ -20,7 +20,7 @@ func (l *Limiter) Peek(ctx context.Context, key string) (Decision, error) {
 	return l.peek(ctx, key, "")
 }
 
-// Peek returns the decision that a debit of the named key would get now, and charges nothing.
+// Peek returns the decision that a check of the named key would get now, and charges nothing.
 // Decision.Remaining is the number of tokens that are left. See [Limiter.Peek].
 func (m *Meter) Peek(ctx context.Context, key string) (Decision, error) {
 	return m.limiter.peek(ctx, key, "")

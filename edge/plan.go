@@ -64,19 +64,19 @@ func (p PlanLimiter) Refund(ctx context.Context, key string, n int64, d Decision
 	return err
 }
 
-// A PlanMeter is a [Meter] whose debits name one of the policy's plans; see [PlanLimiter]. Get one from
+// A PlanMeter is a [Meter] whose checks name one of the policy's plans; see [PlanLimiter]. Get one from
 // [Meter.WithPlan].
 type PlanMeter struct {
 	meter *Meter
 	plan  string
 }
 
-// WithPlan returns a meter whose debits name the given plan. If plan is empty, the result behaves like m.
+// WithPlan returns a meter whose checks name the given plan. If plan is empty, the result behaves like m.
 func (m *Meter) WithPlan(plan string) PlanMeter { return PlanMeter{m, plan} }
 
-// Debit is like [Meter.Debit].
-func (p PlanMeter) Debit(ctx context.Context, key string, n int64) (Decision, error) {
-	return p.meter.debit(ctx, key, p.plan, n)
+// Check is like [Meter.Check].
+func (p PlanMeter) Check(ctx context.Context, key string, n int64) (Decision, error) {
+	return p.meter.check(ctx, key, p.plan, n)
 }
 
 // Peek is like [Meter.Peek].

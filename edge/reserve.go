@@ -53,7 +53,7 @@ func (p PlanLimiter) Reserve(ctx context.Context, key string, n int64, o Reserve
 	return ReserveAll(ctx, o, Part{Limiter: p.limiter, Key: key, Cost: n, Plan: p.plan})
 }
 
-// Reserve is like [Limiter.Reserve]. Unlike a debit, the estimate must fit into what is left of the budget.
+// Reserve is like [Limiter.Reserve]. Unlike the cost of [Meter.Check], the estimate must fit into what is left of the budget.
 func (m *Meter) Reserve(ctx context.Context, key string, n int64, o ReserveOptions) (*Reservation, error) {
 	return m.limiter.Reserve(ctx, key, n, o)
 }
@@ -176,7 +176,7 @@ func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, o ReserveOp
 		s[i].Decision = s[i].Limiter.decodeDecision(res, i, decisions[i])
 	}
 	if res.ReservationId == "" {
-		s.recordDecisions(sentAt, false) // The denial of an estimate says nothing about checks and debits.
+		s.recordDecisions(sentAt, false) // The denial of an estimate says nothing about checks.
 		return
 	}
 	r.ID, r.ExpiresAt = res.ReservationId, time.UnixMilli(res.ExpiresAtMs)

@@ -96,27 +96,27 @@ func TestSettlements(t *testing.T) {
 
 		r = t.reserve("ann", 600, edge.ReserveOptions{TTL: time.Second})
 		time.Sleep(2 * time.Second)
-		if d, _ := t.edge.Meter("tokens").Debit(ctx, "ann", 1); d.Reason != edge.ReasonLimit {
-			t.Errorf("after the expiry, a debit got %+v", d)
+		if d, _ := t.edge.Meter("tokens").Check(ctx, "ann", 1); d.Reason != edge.ReasonLimit {
+			t.Errorf("after the expiry, a meter's check got %+v", d)
 		}
 		r.Report(99) // The middleware settles like this.
 		t.wantError(r.Settle(ctx), nil)
-		if d, _ := t.edge.Meter("tokens").Debit(ctx, "ann", 1); !d.Allowed || !r.Settlement().Late || r.Settlement().Costs[0] != 99 {
-			t.Errorf("after the settlement %+v, a debit got %+v", r.Settlement(), d)
+		if d, _ := t.edge.Meter("tokens").Check(ctx, "ann", 1); !d.Allowed || !r.Settlement().Late || r.Settlement().Costs[0] != 99 {
+			t.Errorf("after the settlement %+v, a meter's check got %+v", r.Settlement(), d)
 		}
 		t.wantRemaining("tokens", "ann", 500)
 		t.wantError(errorOf(t.edge.Settle(ctx, "none", 1)), edge.ErrUnknownReservation)
 		_, err = t.edge.Meter("tokens").Reserve(ctx, "ann", 1, edge.ReserveOptions{TTL: -1})
 		t.wantError(err, edge.ErrInvalid)
 
-		// A denial of a debit does not outlast the reservation that has caused it.
+		// A denial of a meter's check does not outlast the reservation that has caused it.
 		r = t.reserve("ann", 500, none)
-		if d, _ := t.edge.Meter("tokens").Debit(ctx, "ann", 1); d.Allowed {
-			t.Error("a debit took reserved tokens")
+		if d, _ := t.edge.Meter("tokens").Check(ctx, "ann", 1); d.Allowed {
+			t.Error("a meter's check took reserved tokens")
 		}
 		t.wantError(r.Settle(ctx, 0), nil)
-		if d, err := t.edge.Meter("tokens").Debit(ctx, "ann", 1); !d.Allowed {
-			t.Errorf("after the settlement, a debit got %+v, %v", d, err)
+		if d, err := t.edge.Meter("tokens").Check(ctx, "ann", 1); !d.Allowed {
+			t.Errorf("after the settlement, a meter's check got %+v, %v", d, err)
 		}
 	})
 }

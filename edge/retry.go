@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// maxRetryJitter is the upper bound of the random delay before a check, a debit or a ticket's
+	// maxRetryJitter is the upper bound of the random delay before a check or a ticket's
 	// request is sent again.
 	maxRetryJitter = 50 * time.Millisecond
 	// maxRetryHint bounds the delay that a node can ask for.

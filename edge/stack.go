@@ -54,7 +54,7 @@ type StackDecision struct {
 // decides all parts together. While the cluster is unreachable, the fail policy decides the parts for
 // which the edge has no credits.
 //
-// The policy of a part may have an overdraft. As with [Meter.Debit], that part is allowed if any of the
+// The policy of a part may have an overdraft. As with [Meter.Check], that part is allowed if any of the
 // limit is left, and its whole cost is counted.
 //
 // A part whose policy is in shadow mode never denies the request. It is charged if the request is admitted

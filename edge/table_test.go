@@ -173,9 +173,9 @@ func TestOddKeys(t *testing.T) {
 		e := b.edge()
 		for _, key := range []string{"", "\xff", "\xfe", strings.Repeat("\xff", 100)} {
 			for _, want := range []bool{true, false, false} {
-				check, debit := b.check(e.Limiter("p"), key, 1), b.take(e.Meter("m"), key, 1)
-				if check.Allowed != want || debit.Allowed != want {
-					t.Errorf("key %q: %+v and %+v, want allowed = %v", key, check, debit, want)
+				check, metered := b.check(e.Limiter("p"), key, 1), b.take(e.Meter("m"), key, 1)
+				if check.Allowed != want || metered.Allowed != want {
+					t.Errorf("key %q: %+v and %+v, want allowed = %v", key, check, metered, want)
 				}
 			}
 		}

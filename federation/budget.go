@@ -22,7 +22,7 @@ type limitID struct{ policy, key string }
 type budget struct {
 	limitID
 
-	// direct forecasts the demand of checks and debits, whether the region decides or forwards them.
+	// direct forecasts the demand of checks, whether the region decides or forwards them.
 	// directCost is their total cost since trackedSince.
 	direct     forecast.Demand
 	directCost escrow.Credits

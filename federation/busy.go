@@ -33,7 +33,7 @@ type slowKeys struct {
 type slowKey struct {
 	firstAt  clock.Millis
 	requests int
-	// cost is the total cost of the checks and debits, and forwarded the part that the region forwarded.
+	// cost is the total cost of the checks, and forwarded the part that the region forwarded.
 	cost, forwarded escrow.Credits
 }
 

@@ -7,7 +7,7 @@ import (
 )
 
 // A region that is being drained keeps no credits for the demand that it expects, so the root decides its
-// checks and debits. It still gets the credits that its edges and regions ask for, because some of their
+// checks. It still gets the credits that its edges and regions ask for, because some of their
 // calls cannot be forwarded, and would otherwise be denied within the limit.
 
 // drainIdleAfter is for how many ms a key of a drained region must have had no lease request before the

@@ -17,7 +17,7 @@ const (
 	// how long the region can keep serving while its parent is unreachable. The region returns the
 	// credits of a key that has had no demand for that long.
 	horizon clock.Millis = 30_000
-	// forecastMemory is how many ms of history the region's forecast of checks and debits covers. Edges
+	// forecastMemory is how many ms of history the region's forecast of checks covers. Edges
 	// forecast their own demand.
 	forecastMemory clock.Millis = 10_000
 	// refreshInterval is how often, in ms, a region reports its usage of a key and learns that of the

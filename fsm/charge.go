@@ -158,7 +158,7 @@ func NewCheck(policyName string, cost int64, keys ...string) *Charge {
 	return c
 }
 
-// NewDebit returns the charge for a debit, which counts all of the tokens unless the limit is used up.
+// NewDebit returns the charge for ThrottleKit's Debit, which counts all of the tokens unless the limit is used up.
 func NewDebit(policyName, key string, tokens int64) *Charge {
 	return &Charge{Operation: policy.Debit, Parts: []Part{{Policy: policyName, Key: key, Cost: tokens, Crossing: true}}}
 }
@@ -170,8 +170,8 @@ func (p *Part) ShortenKey() {
 	}
 }
 
-// IsDebit reports whether c has only one part, which is crossing. Metrics do not count such a charge as a check.
-func (c *Charge) IsDebit() bool { return len(c.Parts) == 1 && c.Parts[0].Crossing }
+// IsCrossing reports whether c has only one part, which is crossing. Metrics do not count such a charge as a check.
+func (c *Charge) IsCrossing() bool { return len(c.Parts) == 1 && c.Parts[0].Crossing }
 
 func (*Charge) kind() Kind { return KindCharge }
 

@@ -132,7 +132,7 @@ type balanceClaim struct {
 }
 
 // testBalances tests the parts that take from one balance on top of each other, in the order of their precedence. A part that its
-// limit does not cover fits if the balance covers the rest. Crossing parts cross the balance together, as one debit.
+// limit does not cover fits if the balance covers the rest. Crossing parts cross the balance together, as one part.
 func (c *charging) testBalances() {
 	hasPayer := false
 	for i := range c.parts {

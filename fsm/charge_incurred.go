@@ -16,7 +16,7 @@ import (
 var ErrNotCounted = errors.New("the cost was not counted")
 
 // mustCount reports whether the charge must fail unless the cost of q can be counted. A part in shadow mode must not fail enforced
-// ones. A debit that may be denied matters only if its policy would admit it without counting it.
+// ones. A crossing part, which may be denied, matters only if its policy would admit it without counting it.
 func (c *charging) mustCount(q *requestedPart) bool {
 	if q.cost == 0 || q.isBestEffort || c.mode == ModeTest {
 		return false

@@ -33,7 +33,7 @@ import (
 //
 // All parts are tested before any is counted. Parts that draw on the same credits are merged or tested on top of each
 // other, so the counting has the outcome that the tests have predicted. The exception are crossing parts under the
-// policies of a pool, which cross the limit together, as one debit.
+// policies of a pool, which cross the limit together, as one part.
 type charging struct {
 	m *Machine
 	// now is the cluster clock, or a later time in Machine.Test.

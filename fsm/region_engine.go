@@ -34,7 +34,7 @@ import (
 //	region_escrow.go      the credits that the region holds of the root's budgets
 //	region_grant.go       how the region leases them to its own holders
 //	region_grant.go     the rules for strategies without fixed windows
-//	region_decide.go      how it spends them on checks, stacks and debits, or forwards those
+//	region_decide.go      how it spends them on checks and stacks, or forwards those
 //	region_share.go       the region's share of a concurrency limit
 //
 // Both sides:

@@ -22,7 +22,7 @@ type Demand struct {
 	Holder escrow.HolderID
 	// Cost is the cost of a part of a Charge. For a lease request, it is the holder's typical cost.
 	Cost escrow.Credits
-	// Forwarded is true if the escrow did not cover the check or debit.
+	// Forwarded is true if the escrow did not cover the charge.
 	Forwarded bool
 	// Shortfall is the number of credits that a lease request wanted and did not get, and Need is how
 	// many of them it needed. Expect is LeaseRequest.Expect.

@@ -59,12 +59,12 @@ func TestBalanceInTheSDK(t *testing.T) {
 			t.Errorf("got %v, want 300 used units, no lease and no reset time", s)
 		}
 		time.Sleep(2 * time.Second)
-		t.must(e.Meter("credits").Debit(ctx, "ann", 700))
+		t.must(e.Meter("credits").Check(ctx, "ann", 700))
 		time.Sleep(time.Second)
 		if left, known := e.Meter("credits").Remaining("ann"); left != 99_000 || !known {
 			t.Errorf("the meter has %d left (known: %v), want 99000", left, known)
 		}
-		t.must(e.Meter("credits").Debit(ctx, "ann", 99_007))
+		t.must(e.Meter("credits").Check(ctx, "ann", 99_007))
 		if s := t.get("credits", "ann"); !strings.Contains(s.Explanation, "overdrawn by 7") {
 			t.Errorf("got %v, want a debt of 7", s)
 		}

@@ -163,7 +163,7 @@ func streamLoad(t *testing.T, e *edge.Edge) (stop func() int64) {
 				check, checkErr := e.Limiter("user").Check(t.Context(), "k", 1)
 				stack, stackErr := edge.CheckAll(t.Context(),
 					edge.Part{Limiter: e.Limiter("user"), Key: "other"}, edge.Part{Limiter: e.Limiter("team"), Key: "k"})
-				debit, debitErr := e.Meter("tokens").Debit(t.Context(), "k", 1)
+				debit, debitErr := e.Meter("tokens").Check(t.Context(), "k", 1)
 				if err := errors.Join(checkErr, stackErr, debitErr); err != nil || !check.Allowed || !stack.Allowed || !debit.Allowed {
 					t.Errorf("allowed: %v, %v, %v; %v", check.Allowed, stack.Allowed, debit.Allowed, err)
 				}
@@ -193,7 +193,7 @@ func TestStreamChargesOnceAcrossFailovers(t *testing.T) {
 			leader.Start()
 		}
 		turns := stop()
-		last, err := e.Meter("tokens").Debit(t.Context(), "k", 1)
+		last, err := e.Meter("tokens").Check(t.Context(), "k", 1)
 		if user, team := charged(t, cluster, "user"), charged(t, cluster, "team"); user != turns || team != turns ||
 			last.Remaining != 999-turns {
 			t.Errorf("%d of each were admitted; %d checks, %d stacks and %d debits were charged; %v",
@@ -259,7 +259,7 @@ func TestForwardedChecksAreChargedOnce(t *testing.T) {
 		// The region cannot pay for the debit that crosses the budget, so it forwards that too.
 		debited := make(chan edge.Decision)
 		go func() {
-			d, _ := e.Meter("tokens").Debit(t.Context(), "large", 5000)
+			d, _ := e.Meter("tokens").Check(t.Context(), "large", 5000)
 			debited <- d
 		}()
 		atEdge.spring(func() {})
@@ -325,12 +325,12 @@ func TestOddRequestsSpoilNoBatch(t *testing.T) {
 			want    error
 		}{
 			{e.Limiter("team").Check, huge, 1, nil},
-			{e.Meter("tokens").Debit, huge, 1, nil},
+			{e.Meter("tokens").Check, huge, 1, nil},
 			{e.Limiter("team").Check, "\xff", 1, nil},
-			{e.Meter("tokens").Debit, "\xff", 1, nil},
-			{e.Meter("tokens").Debit, "k", 1 << 62, edge.ErrInvalid},
-			{e.Meter("missing").Debit, "k", 1, edge.ErrUnknownPolicy},
-			{e.Meter("slots").Debit, "k", 1, edge.ErrUnsupported},
+			{e.Meter("tokens").Check, "\xff", 1, nil},
+			{e.Meter("tokens").Check, "k", 1 << 62, edge.ErrInvalid},
+			{e.Meter("missing").Check, "k", 1, edge.ErrUnknownPolicy},
+			{e.Meter("slots").Check, "k", 1, edge.ErrUnsupported},
 			{e.Limiter("user").Check, "k", 1, nil},
 		} {
 			callers.Go(func() {
@@ -413,9 +413,9 @@ func TestStreamIsCountedLikeUnaryCalls(t *testing.T) {
 			e.Limiter("one").Allow(t.Context(), "k", 1)
 			_, _ = edge.CheckAll(t.Context(), edge.Part{Limiter: e.Limiter("user"), Key: "k"},
 				edge.Part{Limiter: e.Limiter("team"), Key: "k"})
-			_, _ = e.Meter("tokens").Debit(t.Context(), "k", 1)
+			_, _ = e.Meter("tokens").Check(t.Context(), "k", 1)
 		}
-		_, _ = e.Meter("missing").Debit(t.Context(), "k", 1)
+		_, _ = e.Meter("missing").Check(t.Context(), "k", 1)
 	})
 	if streamed != unary || !strings.Contains(unary, "monitor one 1 1") || !strings.Contains(unary, "NotFound") {
 		t.Errorf("through the SDK:\n%s\nas unary calls:\n%s", streamed, unary)

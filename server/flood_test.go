@@ -50,7 +50,7 @@ func admitters(t *testing.T, c *testcluster.Cluster) map[string]admitter {
 		},
 		"SDK": func(policy, key string) (bool, error) {
 			if policy == "tokens" {
-				d, err := e.Meter(policy).Debit(ctx, key, 1)
+				d, err := e.Meter(policy).Check(ctx, key, 1)
 				return d.Allowed, err
 			}
 			d, err := e.Limiter(policy).Check(ctx, key, 1)
@@ -58,7 +58,7 @@ func admitters(t *testing.T, c *testcluster.Cluster) map[string]admitter {
 		},
 		"SDK stack": func(policy, key string) (bool, error) {
 			if policy == "tokens" {
-				d, err := e.Meter(policy).Debit(ctx, key, 1)
+				d, err := e.Meter(policy).Check(ctx, key, 1)
 				return d.Allowed, err
 			}
 			d, err := edge.CheckAll(ctx, edge.Part{Limiter: e.Limiter("wide"), Key: "k"}, edge.Part{Limiter: e.Limiter(policy), Key: key})

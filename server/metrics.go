@@ -110,7 +110,7 @@ func (m *metrics) createInstruments(meter metric.Meter) (err error) {
 	}
 	m.calls, err = meter.Float64Histogram("tkcoord.rpc.server",
 		metric.WithUnit("s"), metric.WithDescription("Duration of a unary gRPC call at this node. "+
-			"Each check and debit on the SDK's stream counts as a call."),
+			"Each check on the SDK's stream counts as a call."),
 		metric.WithExplicitBucketBoundaries(.0002, .0005, .001, .002, .005, .01, .025, .05, .1, .25, .5, 1, 2.5))
 	if err != nil {
 		return err
@@ -215,7 +215,7 @@ func (s *Server) registerObservers(own, contract metric.Meter) error {
 // watchDenialCache registers the counter of the denials that the node repeats from its cache.
 func watchDenialCache(meter metric.Meter, s *service.Services) error {
 	_, err := meter.Int64ObservableCounter("tkcoord.denials.cached",
-		metric.WithDescription("Checks and debits that this node denied from its cache of recent denials, without a log entry."),
+		metric.WithDescription("Checks that this node denied from its cache of recent denials, without a log entry."),
 		metric.WithInt64Callback(func(_ context.Context, o metric.Int64Observer) error {
 			o.Observe(s.Decider().CachedDenials())
 			return nil

@@ -59,7 +59,7 @@ func timedCheck(t *testing.T, e *edge.Edge, policy, key string, cost int64) (d e
 	start := time.Now()
 	var err error
 	if policy == "tokens" {
-		d, err = e.Meter(policy).Debit(t.Context(), key, cost)
+		d, err = e.Meter(policy).Check(t.Context(), key, cost)
 	} else {
 		d, err = e.Limiter(policy).Check(t.Context(), key, cost)
 	}

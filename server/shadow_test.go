@@ -301,7 +301,7 @@ func (t *shadowTest) otherRequests() map[string]shadowRequest {
 			return res.GetDecision().GetAllowed(), res.GetDecision().GetShadow()
 		},
 		"meter": func(key string) (bool, bool) {
-			d, _ := t.edge.Meter("tokens").Debit(ctx, key, 1)
+			d, _ := t.edge.Meter("tokens").Check(ctx, key, 1)
 			return d.Allowed, d.Shadow
 		},
 		"many": func(key string) (bool, bool) {

@@ -85,7 +85,7 @@ const (
 	ChargeOperation_CHARGE_OPERATION_UNSPECIFIED ChargeOperation = 0
 	// The policies must serve Check.
 	ChargeOperation_CHARGE_OPERATION_CHECK ChargeOperation = 1
-	// The policies must serve Debit.
+	// The policies must serve ThrottleKit's Debit.
 	ChargeOperation_CHARGE_OPERATION_DEBIT ChargeOperation = 2
 	// The policies must serve Peek.
 	ChargeOperation_CHARGE_OPERATION_PEEK ChargeOperation = 3

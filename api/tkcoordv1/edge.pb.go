@@ -37,7 +37,7 @@ const (
 	// without starting later.
 	Reason_REASON_FUTURE_WINDOW Reason = 5
 	// A capacity limit is reached, such as the keys of the policy or the holders of the budget. The
-	// cluster still decides strict checks and debits of a key whose lease is refused for this reason.
+	// cluster still decides strict checks of a key whose lease is refused for this reason.
 	Reason_REASON_EXHAUSTED Reason = 6
 	// The policy has no credits to lease.
 	Reason_REASON_UNSUPPORTED Reason = 7

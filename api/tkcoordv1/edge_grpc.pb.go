@@ -32,7 +32,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Edge is the service through which edges lease credits, shares of concurrency limits and permits,
-// and send their strict checks and debits. It can be called on any node, because followers forward
+// and send their strict checks. It can be called on any node, because followers forward
 // calls to the leader.
 type EdgeClient interface {
 	// Exchange settles many budgets of one edge in one call. The edge reports the credits that it has
@@ -75,7 +75,7 @@ type EdgeClient interface {
 	// nothing, so it is harmless if a ReleaseTicket overtakes its Acquire.
 	ReleaseTicket(ctx context.Context, in *ReleaseTicketRequest, opts ...grpc.CallOption) (*ReleaseTicketResponse, error)
 	// Decide executes batches of charges, for any mix of policies. Each item is authorized and
-	// decided like a call of Charges.Charge, is counted and traced as a check or a debit, and its
+	// decided like a call of Charges.Charge, is counted and traced like one, and its
 	// error affects no other item. Several batches can be in progress, and their responses arrive in
 	// any order. An item without a result can be retried on any stream to any node; see BatchHeader.
 	//
@@ -172,7 +172,7 @@ func (c *edgeClient) EndSequence(ctx context.Context, in *EndSequenceRequest, op
 // for forward compatibility.
 //
 // Edge is the service through which edges lease credits, shares of concurrency limits and permits,
-// and send their strict checks and debits. It can be called on any node, because followers forward
+// and send their strict checks. It can be called on any node, because followers forward
 // calls to the leader.
 type EdgeServer interface {
 	// Exchange settles many budgets of one edge in one call. The edge reports the credits that it has
@@ -215,7 +215,7 @@ type EdgeServer interface {
 	// nothing, so it is harmless if a ReleaseTicket overtakes its Acquire.
 	ReleaseTicket(context.Context, *ReleaseTicketRequest) (*ReleaseTicketResponse, error)
 	// Decide executes batches of charges, for any mix of policies. Each item is authorized and
-	// decided like a call of Charges.Charge, is counted and traced as a check or a debit, and its
+	// decided like a call of Charges.Charge, is counted and traced like one, and its
 	// error affects no other item. Several batches can be in progress, and their responses arrive in
 	// any order. An item without a result can be retried on any stream to any node; see BatchHeader.
 	//

@@ -190,7 +190,7 @@ func ExampleLearner() {
 			fmt.Println("refused:", r, "may be needed and", left, "are left")
 			break
 		}
-		left -= cost // debited while the response is streamed
+		left -= cost // metered while the response is streamed
 		l.Observe(float64(cost))
 	}
 	fmt.Println("next:", l.Reserve())

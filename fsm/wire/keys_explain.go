@@ -132,7 +132,7 @@ func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 	case s.Allowed && s.Unlimited:
 		return "Requests are allowed, because the key is unlimited."
 	case s.Allowed && hasOverdraft:
-		return fmt.Sprintf("Debits are allowed: %d of %d tokens remain. The debit that crosses the budget is the last to be allowed.",
+		return fmt.Sprintf("Checks are allowed: %d of %d tokens remain. The check that crosses the budget is the last to be allowed.",
 			s.Remaining, capacity)
 	case s.Allowed:
 		return fmt.Sprintf("Requests are allowed: %d of %d units remain.", s.Remaining, capacity)

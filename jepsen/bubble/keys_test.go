@@ -141,7 +141,7 @@ func edgeDebiter(e *edge.Edge) decider {
 		panic(err) // The batch is constant.
 	}
 	return func(ctx context.Context, _, key string) (strategy.Reason, error) {
-		d, err := m.Debit(ctx, key, 1)
+		d, err := m.Check(ctx, key, 1)
 		return checkedReason(d.Allowed, d.Reason, err)
 	}
 }

@@ -137,7 +137,7 @@ func publicCommandOf(c fsm.Command) any {
 	first := &charge.Parts[0]
 	isPlain := *first == fsm.Part{Policy: first.Policy, Key: first.Key, Cost: first.Cost, Requested: first.Requested}
 	switch {
-	case charge.IsDebit():
+	case charge.IsCrossing():
 		return &loggedDebit{first.Policy, first.Key, first.Cost}
 	case charge.Operation == policy.Check, isPlain && charge.Mode == fsm.ModeAll && charge.Reservation == nil:
 		check := &loggedCheck{Policy: first.Policy, Cost: first.Cost}

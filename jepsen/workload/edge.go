@@ -130,7 +130,7 @@ func (r *program) debit(ctx context.Context, m *edge.Meter, policy string, rando
 		key, n := keyName(random.IntN(r.Edge.Keys)), 1+random.Int64N(r.Edge.Tokens)
 		dctx, cancel := context.WithTimeout(ctx, checkTime)
 		began := r.record.Now()
-		d, err := m.Debit(dctx, key, n)
+		d, err := m.Check(dctx, key, n)
 		recordRefusal(r.record, policy, key, n, began, d, err)
 		cancel()
 	}

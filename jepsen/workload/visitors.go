@@ -99,7 +99,7 @@ func (c *visitClient) sendThroughSDK(v *history.Visit) (err error) {
 	case history.VisitCheck:
 		d, err = c.sdk.Limiter(v.Policy).Check(ctx, v.Key, v.Cost)
 	case history.VisitDebit:
-		d, err = c.sdk.Meter(v.Policy).Debit(ctx, v.Key, v.Cost)
+		d, err = c.sdk.Meter(v.Policy).Check(ctx, v.Key, v.Cost)
 	case history.VisitReserve:
 		var r *edge.Reservation
 		r, err = c.sdk.Limiter(v.Policy).Reserve(ctx, v.Key, v.Estimate, edge.ReserveOptions{TTL: visitTime})

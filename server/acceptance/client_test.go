@@ -67,7 +67,7 @@ var (
 	sdkMeter = api{name: "SDK meter", debits: true, newClient: func(c *testcluster.Cluster, _ int) client {
 		e := c.NewEdge()
 		return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
-			return e.Meter(policy).Debit(ctx, key, cost)
+			return e.Meter(policy).Check(ctx, key, cost)
 		}
 	}}
 

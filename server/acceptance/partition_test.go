@@ -57,7 +57,7 @@ func TestRefusalOfACutOffRegionIsFinal(t *testing.T) {
 			"Check":    func() error { return errorOf(l.Check(ctx, "k", 11)) },
 			"CheckAll": func() error { return errorOf(edge.CheckAll(ctx, large, small)) },
 			"Wait":     func() error { return l.Wait(ctx, "k", 11) },
-			"Debit":    func() error { return errorOf(e.Meter("api").Debit(ctx, "k", 11)) },
+			"Debit":    func() error { return errorOf(e.Meter("api").Check(ctx, "k", 11)) },
 			"Peek":     func() error { return errorOf(l.Peek(ctx, "k")) },
 			"Reserve":  func() error { return errorOf(l.Reserve(ctx, "k", 11, edge.ReserveOptions{})) },
 			"Settle":   func() error { return reserved.Settle(ctx, 1) },
@@ -92,7 +92,7 @@ func TestFlushSkipsTheKeysThatACutOffRegionRefuses(t *testing.T) {
 		region.Partition()
 		m := e.Meter("api")
 		for i := range 40 {
-			_, _ = m.Debit(t.Context(), fmt.Sprint(i), 49)
+			_, _ = m.Check(t.Context(), fmt.Sprint(i), 49)
 		}
 		region.Heal()
 		root.Partition()
@@ -127,10 +127,10 @@ func TestCutOffRegionKeepsWhatTheRootHasSeen(t *testing.T) {
 			acquired <- err
 		}()
 		m := e.Meter("api")
-		before, err := m.Debit(ctx, "k", 1)
+		before, err := m.Check(ctx, "k", 1)
 		must(t, err)
 		time.AfterFunc(farRoundTrip*3/4, root.Partition)
-		if d, err := m.Debit(ctx, "k", 20); !d.Allowed || !errors.Is(err, edge.ErrUnavailable) {
+		if d, err := m.Check(ctx, "k", 20); !d.Allowed || !errors.Is(err, edge.ErrUnavailable) {
 			t.Fatalf("Debit = %+v, %v, want an admission by the fail policy", d, err)
 		}
 		time.Sleep(6 * time.Second)

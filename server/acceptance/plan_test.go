@@ -45,7 +45,7 @@ func planClients(e *edge.Edge, stub throttlekitv1.RateLimiterClient, plan string
 	if debits {
 		return map[string]client{
 			"Meter": func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
-				return e.Meter(policy).WithPlan(plan).Debit(ctx, key, cost)
+				return e.Meter(policy).WithPlan(plan).Check(ctx, key, cost)
 			},
 			"Debit": func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
 				res, err := stub.Debit(ctx, &throttlekitv1.DebitRequest{Policy: policy, Key: key, Tokens: cost, Plan: plan})
@@ -356,7 +356,7 @@ func TestMeterIsPaced(t *testing.T) {
 	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, c *testcluster.Cluster) {
 		meter, begin := c.NewEdge().Meter("leaky"), time.Now()
 		for range 5 {
-			if d, err := meter.Debit(t.Context(), "k", 1); err != nil || !d.Allowed {
+			if d, err := meter.Check(t.Context(), "k", 1); err != nil || !d.Allowed {
 				t.Fatalf("%+v, %v", d, err)
 			}
 		}

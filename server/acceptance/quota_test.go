@@ -70,7 +70,7 @@ func (a *account) expectExact(t *testing.T, keys *edge.Keys) {
 
 func meterClient(e *edge.Edge) client {
 	return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
-		return e.Meter(policy).Debit(ctx, key, cost)
+		return e.Meter(policy).Check(ctx, key, cost)
 	}
 }
 

@@ -254,7 +254,7 @@ func TestPeekOfLeasedKeysAndTokens(t *testing.T) {
 		if d, err := e.Limiter("hot").Peek(t.Context(), "k"); err != nil || !d.Allowed || d.Remaining != 700 || d.Held == 0 {
 			t.Errorf("a leased key: %+v, %v", d, err)
 		}
-		_, err := e.Meter("tokens").Debit(t.Context(), "k", 3)
+		_, err := e.Meter("tokens").Check(t.Context(), "k", 3)
 		must(t, err)
 		if d, err := e.Meter("tokens").Peek(t.Context(), "k"); err != nil || !d.Allowed || d.Remaining != 7 {
 			t.Errorf("a token budget: %+v, %v", d, err)

@@ -108,7 +108,7 @@ const (
 type Recorder interface {
 	// Decision records the decision of a check for one key, and how long it took.
 	Decision(ctx context.Context, policy string, s strategy.Name, key string, cost int64, d strategy.Decision, took time.Duration)
-	// Outcome records a decision that does not count as a check: that of a debit, or of a FailMode.
+	// Outcome records a decision that does not count as a check: that of a crossing charge, or of a FailMode.
 	Outcome(ctx context.Context, p *policy.Policy, key string, d strategy.Decision)
 }
 

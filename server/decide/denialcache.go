@@ -269,7 +269,7 @@ func (q *request) hash(key cacheKey) (hash uint64, cost int64) {
 	h.SetSeed(denialSeed)
 	maphash.WriteComparable(&h, [4]uint64{q.policyVersion, key.keyVersion, uint64(q.MaxDelay), uint64(q.Lead)})
 	for i, part := range q.Parts {
-		if q.IsDebit() { // An exhausted limit denies every debit, however small.
+		if q.IsCrossing() { // An exhausted limit denies every crossing charge, however small.
 			part.Cost = 0
 		}
 		waitsForWindowEnd := q.policies[i].HasFixedWindows() && q.policies[i].Kind != policy.FairShare

@@ -53,7 +53,7 @@ func (d *Decider) recordPart(ctx context.Context, q *request, res *Result, i int
 	case isFromFailMode:
 		d.recorder.Outcome(ctx, p, part.Key, decision)
 	case decision.Reason.Undecided() && !decision.Unenforced: // Another part has denied the request.
-	case q.IsDebit():
+	case q.IsCrossing():
 		d.recorder.Outcome(ctx, p, part.Key, decision)
 	case part.Cost > 0 || decision.WouldDeny():
 		d.recorder.Decision(ctx, p.Name, p.ContractStrategy(), part.Key, part.Cost, decision, took)

@@ -67,7 +67,7 @@ func describeRequest(line object, q request, isEnvoy bool) {
 	case isEnvoy && q.mode == allOf && !slices.ContainsFunc(q.parts, func(p part) bool { return p.cost != cost }):
 		line["domain"], line["descriptors"], line["hits_addend"] = envoyDomain, descriptors, cost
 	case q.isDebit():
-		line["op"], line["parts"] = "debit", parts
+		line["op"], line["parts"] = "meter", parts
 	case q.mode == reserve:
 		line["op"], line["parts"], line["ttl_ms"] = "reserve", parts, q.ttl.Milliseconds()
 	default:

@@ -120,9 +120,9 @@ func (c sdkClient) charge(ctx context.Context, q request, _ string) (fields, err
 	case len(parts) > 1:
 		d, err = edge.CheckAll(ctx, parts...)
 	case q.isDebit() && first.plan == "":
-		d.Decision, err = c.edge.Meter(first.policy.name).Debit(ctx, first.key, first.cost)
+		d.Decision, err = c.edge.Meter(first.policy.name).Check(ctx, first.key, first.cost)
 	case q.isDebit():
-		d.Decision, err = c.edge.Meter(first.policy.name).WithPlan(first.plan).Debit(ctx, first.key, first.cost)
+		d.Decision, err = c.edge.Meter(first.policy.name).WithPlan(first.plan).Check(ctx, first.key, first.cost)
 	case first.plan == "":
 		d.Decision, err = parts[0].Limiter.Check(ctx, first.key, first.cost)
 	default:

@@ -108,7 +108,7 @@ func (r *Recorder) Decision(
 }
 
 // Outcome records a request that got the decision d under p, but is not a check that a policy
-// decided: a debit, or a check that the fail mode answered. See Hub.RecordOutcome.
+// decided: a crossing charge, or a check that the fail mode answered. See Hub.RecordOutcome.
 func (r *Recorder) Outcome(ctx context.Context, p *policy.Policy, key string, d strategy.Decision) {
 	if r == nil {
 		return

@@ -173,7 +173,7 @@ func (b *itemBatch) initItem(ctx context.Context, x *batchItem, item *tkcoordv1.
 	x.Charge, x.Err = wire.ChargeFromProto(item.Charge)
 	// An item is counted and traced like the unary call that does the same.
 	x.Caller = decide.Caller{Method: throttlekitv1.RateLimiter_Check_FullMethodName, Owner: b.owner}
-	if x.IsDebit() {
+	if x.IsCrossing() {
 		x.Caller.Method = throttlekitv1.RateLimiter_Debit_FullMethodName
 	}
 	x.Once = decide.Once{Batch: b.req.Header, Position: item.Position, IsRetry: b.req.Retry}
@@ -251,7 +251,7 @@ func (b *itemBatch) finishFailed(ctx context.Context, x *batchItem, took time.Du
 		return public
 	}
 	b.guard.ObserveCall(x.Caller.Method, status.Code(public), took)
-	if !x.IsDebit() && status.Code(public) == codes.Unavailable {
+	if !x.IsCrossing() && status.Code(public) == codes.Unavailable {
 		b.router.Diagnose(ctx, b.begin, 1, x.Err) // This counts the check as undecided. The edge applies its own fail mode.
 	}
 	return public

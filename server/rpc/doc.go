@@ -9,7 +9,7 @@
 //	Guard.AuthorizeCharge      authorizes its policies, and adds the caller
 //	Services.Decide            passes it to package decide, which passes it to package route
 //
-// The SDK sends its strict checks and debits in batches on a Decide stream. Edge.serveItems turns
+// The SDK sends its strict checks in batches on a Decide stream. Edge.serveItems turns
 // each item into a decide.Request. The items of a batch make their first attempt together, and an
 // item that needs more than that goes on like a unary call.
 //

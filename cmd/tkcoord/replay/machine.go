@@ -204,7 +204,7 @@ func (m *machine) decide(req *trafficlog.Request) *outcome {
 		if p := &req.Parts[i]; m.limits(p) {
 			m.parts = append(m.parts, fsm.Part{
 				Policy: p.Policy, Key: p.Key, Cost: p.Cost, Requested: policy.Requested{Plan: p.Plan},
-				Alternative: req.AnyOf, Estimate: req.Op == trafficlog.Reserve && !p.Final, Crossing: req.Op == trafficlog.Debit,
+				Alternative: req.AnyOf, Estimate: req.Op == trafficlog.Reserve && !p.Final, Crossing: req.Op == trafficlog.Meter,
 			})
 		}
 	}

@@ -63,8 +63,8 @@ func TestRoundTrip(t *testing.T) {
 			count(stack.Allowed)
 			stack, _ = edge.CheckAll(ctx, edge.Part{Limiter: e.Limiter("busy"), Key: user}, edge.Part{Limiter: e.Limiter("trial")})
 			count(stack.Allowed && !stack.Shadow)
-			debit, _ := e.Meter("tokens").Debit(ctx, "debits", 30)
-			count(debit.Allowed)
+			metered, _ := e.Meter("tokens").Check(ctx, "debits", 30)
+			count(metered.Allowed)
 			reservation, _ := e.Meter("tokens").Reserve(ctx, "estimates", 60, edge.ReserveOptions{})
 			count(reservation.Allowed)
 			reservation.Settle(ctx, 10)
@@ -133,7 +133,7 @@ func TestEveryCallIsRecorded(t *testing.T) {
 
 		cluster.Partition()
 		expect("check [{user k  1 false}] true fail-policy", e.Limiter("user").Allow(ctx, "k", 1))
-		d, _ = e.Meter("tokens").Debit(ctx, "k", 5)
-		expect("debit [{tokens k  5 false}] true fail-policy", d.Allowed)
+		d, _ = e.Meter("tokens").Check(ctx, "k", 5)
+		expect("meter [{tokens k  5 false}] true fail-policy", d.Allowed)
 	})
 }

@@ -61,7 +61,7 @@ var countingReasons = []string{"ReasonLimit", "ReasonTooLarge", "ReasonLeasedEls
 var aboutOneReason = map[string]string{
 	"commandsText":    "It names other commands for each reason.",
 	"explainDecision": "It has another text for each reason.",
-	"decideDebit":     "Only TOO_LARGE depends on the cost of a debit.",
+	"decideCheck":     "Only TOO_LARGE depends on the cost of a meter's check.",
 	"testForDenial":   "It lists the two denials that a leader gives without the log. The log decides all others.",
 	"recordCall":      "The result \"unavailable\" of the metric is named after its reason.",
 	"watchHub":        "The series of LIMIT exists before the first denial, so that a query finds it.",

@@ -69,7 +69,7 @@ func testRestart(t *testing.T, c *Cluster, key string, restart func()) {
 	operations := map[string]func() error{
 		"checks": func() error { return requireAllowed(e.Limiter("checks").Check(ctx, key, 1)) },
 		"busy":   func() error { return requireAllowed(e.Limiter("busy").Check(ctx, key, 1)) },
-		"debits": func() error { return requireAllowed(e.Meter("debits").Debit(ctx, key, 1)) },
+		"debits": func() error { return requireAllowed(e.Meter("debits").Check(ctx, key, 1)) },
 		"reserved": func() error {
 			r, err := e.Limiter("reserved").Reserve(ctx, key, 10, edge.ReserveOptions{})
 			if err != nil {

@@ -39,7 +39,7 @@ func (b *biller) bill(t testing.TB, ctx context.Context) {
 			for ctx.Err() == nil {
 				// NB: the context is never canceled, because the outcome of the last debit would
 				// then be unknown.
-				if d, err := b.Meter("bill").Debit(t.Context(), fmt.Sprint("lane-", lane), 7); err != nil || !d.Allowed {
+				if d, err := b.Meter("bill").Check(t.Context(), fmt.Sprint("lane-", lane), 7); err != nil || !d.Allowed {
 					t.Errorf("a debit: %+v, %v", d, err)
 					return
 				}

@@ -128,7 +128,7 @@ func TestTry(t *testing.T) {
 		if after.Remaining != before.Remaining-2 {
 			t.Errorf("%d tokens remain of %d, after a cost of 2", after.Remaining, before.Remaining)
 		}
-		if r := c.on("key", "get", "tokens", "stacked"); !strings.Contains(r.stdout, "Debits are allowed") {
+		if r := c.on("key", "get", "tokens", "stacked"); !strings.Contains(r.stdout, "Checks are allowed") {
 			t.Errorf("key get prints\n%s", r.stdout)
 		}
 	})

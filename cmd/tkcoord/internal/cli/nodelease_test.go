@@ -236,7 +236,7 @@ func TestMeterOverNodes(t *testing.T) {
 		}
 		work.Go(func() {
 			for {
-				d, err := m.Debit(t.Context(), "k", 3)
+				d, err := m.Check(t.Context(), "k", 3)
 				switch {
 				case errors.Is(err, edge.ErrUnavailable):
 					continue // it may have been counted

@@ -141,7 +141,7 @@ func (o *object) isEnvoyConnection() bool {
 	return o.get("response_flags").Exists() && !hasAnyField(o, "method") && gjson.Get(o.text, "method").Exists()
 }
 
-var ops = map[string]Op{"": Unspecified, "check": Check, "debit": Debit, "reserve": Reserve, "acquire": Acquire}
+var ops = map[string]Op{"": Unspecified, "check": Check, "meter": Meter, "reserve": Reserve, "acquire": Acquire}
 
 // parseJSON converts a line that begins with a brace.
 func (r *Reader) parseJSON(line string, req *Request) error {
@@ -181,7 +181,7 @@ func (r *Reader) parseJSON(line string, req *Request) error {
 	}
 	op, ok := ops[opName]
 	if !ok {
-		return fmt.Errorf("op: got %.40q, want check, debit, reserve, settle or acquire", opName)
+		return fmt.Errorf("op: got %.40q, want check, meter, reserve, settle or acquire", opName)
 	}
 	req.Op, req.AnyOf = op, o.get("any_of").Bool()
 	if op == Reserve {

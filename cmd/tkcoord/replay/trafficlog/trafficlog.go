@@ -18,10 +18,11 @@ import (
 type Op uint8
 
 const (
-	// Unspecified is a debit under a token budget, and a check under any other policy.
+	// Unspecified is like Meter under a token budget, and like Check under any other policy.
 	Unspecified Op = iota
 	Check
-	Debit
+	// Meter is a check of an edge.Meter, which is admitted if any of the limit is left.
+	Meter
 	Reserve
 	Settle
 	// Acquire is a request under a concurrency limit.

@@ -19,10 +19,10 @@ func (b *bubble) served(key string) int64 {
 	return 0
 }
 
-// TestDebitsCountOnce loses responses after the cluster has counted the debit, both singly and for
+// TestMeterCountsOnce loses responses after the cluster has counted the check, both singly and for
 // longer than the edge retries. Admitted tokens must be counted once.
-func TestDebitsCountOnce(t *testing.T) {
-	unanswered := 0 // This counts the debits that the edge stopped retrying. A single seed may have none.
+func TestMeterCountsOnce(t *testing.T) {
+	unanswered := 0 // This counts the checks that the edge stopped retrying. A single seed may have none.
 	for seed := range testenv.Seeds(8) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
 			inBubble(t, func(t *testing.T, b *bubble) {
@@ -42,7 +42,7 @@ func TestDebitsCountOnce(t *testing.T) {
 				passed, failed := int64(0), 0
 				for range 500 {
 					n := 1 + r.Int64N(9)
-					d, err := m.Debit(t.Context(), "k", n)
+					d, err := m.Check(t.Context(), "k", n)
 					if !d.Allowed {
 						t.Fatalf("%+v, %v", d, err)
 					}
@@ -60,7 +60,7 @@ func TestDebitsCountOnce(t *testing.T) {
 					t.Fatal(err)
 				}
 				if got := b.served("k"); got != passed {
-					t.Errorf("%d tokens passed, %d were counted; %d debits had no answer", passed, got, failed)
+					t.Errorf("%d tokens passed, %d were counted; %d checks had no answer", passed, got, failed)
 				}
 				unanswered += failed
 			}, metering("p", 1_000_000, time.Hour))
