@@ -89,8 +89,8 @@ type Request struct {
 	// Value is the benefit of admitting the request, in the unit of Axes.Prices. It has no default: a
 	// request with the Value 0 is below every positive price.
 	Value float64
-	// Hold is how long the request is expected to hold its slot. Each second costs Prices.Slot.
-	Hold time.Duration
+	// Duration is how long the request is expected to hold its slot. Each second costs Prices.Slot.
+	Duration time.Duration
 }
 
 // An Admission is the result of [Axes.Admit]. If the request is allowed, the caller must call
@@ -122,7 +122,7 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 	if err := x.validatePrices(); err != nil {
 		return Admission{Binding: PriceAxis}, err
 	}
-	if !x.hasPrices() || x.Prices.Admit(r.Value, float64(max(r.Cost, 1)), r.Hold.Seconds()) {
+	if !x.hasPrices() || x.Prices.Admit(r.Value, float64(max(r.Cost, 1)), r.Duration.Seconds()) {
 		return x.applyLimits(ctx, r)
 	}
 	d := x.Cost.refuseBelowPrice(r)

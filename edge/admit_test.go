@@ -70,7 +70,8 @@ func TestAdmitRefusesBelowPrice(t *testing.T) {
 			cfg.Fail, cfg.OnDecision = FailOpen, func(ev Event) { events = append(events, ev) }
 		})
 		x.Prices = bidprice.Prices{Rate: 1, Cost: 2, Slot: 4}
-		for i, r := range []Request{{}, {Value: 2.9}, {Cost: 10, Value: 20.9}, {Value: 4.9, Hold: time.Second / 2}, {Value: math.NaN()}} {
+		requests := []Request{{}, {Value: 2.9}, {Cost: 10, Value: 20.9}, {Value: 4.9, Duration: time.Second / 2}, {Value: math.NaN()}}
+		for i, r := range requests {
 			a, err := x.Admit(w.ctx, r)
 			if err != nil || a.Allowed || a.Binding != PriceAxis || a.Reason != ReasonBelowPrice || a.RetryAfter != 0 {
 				t.Fatalf("%+v: got %+v, %v", r, a, err)
@@ -80,7 +81,7 @@ func TestAdmitRefusesBelowPrice(t *testing.T) {
 			}
 		}
 		for _, binding := range []Axis{"", ConcurrencyAxis} {
-			if a, err := x.Admit(w.ctx, Request{Cost: 10, Value: 23, Hold: time.Second / 2}); err != nil || a.Binding != binding {
+			if a, err := x.Admit(w.ctx, Request{Cost: 10, Value: 23, Duration: time.Second / 2}); err != nil || a.Binding != binding {
 				t.Errorf("at the price: got %+v, %v, want the binding axis %q", a, err, binding)
 			}
 		}

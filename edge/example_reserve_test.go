@@ -52,7 +52,7 @@ policies:
 	ctx, tokens := context.Background(), cluster.NewEdge().Meter("tokens")
 
 	// With these prices, the estimates approach the cost that 9 of 10 requests stay below.
-	estimator, err := reservation.NewEstimator(reservation.DefaultConfig(reservation.Prices{Hold: 1, Overrun: 9}, 0, 3600))
+	estimator, err := reservation.NewEstimator(reservation.DefaultConfig(reservation.Prices{Unused: 1, Overrun: 9}, 0, 3600))
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -341,7 +341,7 @@ policies:
 	ctx := context.Background()
 
 	tokens := cluster.NewEdge().Meter("tokens")
-	sizes, err := reservation.New(reservation.DefaultConfig(reservation.Prices{Hold: 1, Overrun: 4}, 300, 600))
+	sizes, err := reservation.New(reservation.DefaultConfig(reservation.Prices{Unused: 1, Overrun: 4}, 300, 600))
 	if err != nil {
 		log.Fatal(err)
 	}

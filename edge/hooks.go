@@ -62,7 +62,7 @@ func (hooks) SpendAll(parts []Part) []Decision {
 	}
 	defer s.putBack()
 	at := e.now()
-	if !s.holdCredits(at) {
+	if !s.setAsideCredits(at) {
 		return nil
 	}
 	s.commit(at)

@@ -156,13 +156,13 @@ func TestMissedRecall(t *testing.T) {
 	}, perWindow("p", 10, time.Hour))
 }
 
-// Credits that a stack has on hold when they are recalled are returned once the stack has put them back.
-func TestRecallOfCreditsOnHold(t *testing.T) {
+// Credits that a stack has set aside when they are recalled are returned once the stack has put them back.
+func TestRecallOfCreditsSetAside(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.batched(b.edge(), Batch{Size: 9})
 		b.prime(l, "k")
 		s := stack{{Part: Part{Limiter: l, Key: "k", Cost: 5}, key: l.keys.find("k")}}
-		if !s.holdCredits(l.edge.now()) {
+		if !s.setAsideCredits(l.edge.now()) {
 			t.Fatal("the key has no credits")
 		}
 		time.AfterFunc(100*time.Millisecond, s.putBack)

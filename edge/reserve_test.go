@@ -224,7 +224,7 @@ func TestReserveWithEstimator(t *testing.T) {
 	runReserver(t, func(t reserver) {
 		// lastEstimates runs pairs of overlapping requests with the costs a and b, and returns the last estimates.
 		lastEstimates := func(a, b int64, predict bool) (estimates [2]int64) {
-			estimator, err := reservation.NewEstimator(reservation.DefaultConfig(reservation.Prices{Hold: 1, Overrun: 1}, 1, 1000))
+			estimator, err := reservation.NewEstimator(reservation.DefaultConfig(reservation.Prices{Unused: 1, Overrun: 1}, 1, 1000))
 			t.wantError(err, nil)
 			for range 50 {
 				var open [2]*edge.Reservation

@@ -93,7 +93,7 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 	switch granted := res.Granted > before.Granted || (isNewWindow && res.Granted > 0); {
 	case res.IsRecall():
 		k.renewAt = never
-		// Credits that a stack has on hold are put back or used in a moment, and need another report.
+		// Credits that a stack has set aside are put back or used in a moment, and need another report.
 		if k.hasUnsettledCredits(l) || l.Taken() > l.Used() {
 			e.reportNow(k)
 		}

@@ -98,7 +98,7 @@ type charge struct {
 	callersKey string
 	// key is the part's entry in the table, or nil.
 	key *Key
-	// lease is the lease in which the part's cost is on hold, or nil.
+	// lease is the lease in which the part's cost is set aside, or nil.
 	lease *escrow.Lease
 	// decidedAt is the earliest time, on the edge's clock, at which the cluster can have made the decision.
 	decidedAt clock.Nanos
@@ -139,14 +139,14 @@ func (s stack) attempt(ctx context.Context) {
 }
 
 // decideLocally decides the request from the edge's credits, its cached denials and known errors. It
-// returns false if the cluster must decide. No credits are on hold afterwards, because two stacks that
-// wait with credits on hold could each hold what the other one recalls.
+// returns false if the cluster must decide. No credits are set aside afterwards, because two stacks
+// that wait with credits set aside could each hold what the other one recalls.
 func (s stack) decideLocally(e *Edge) (decided bool) {
 	at := e.now()
 	if !s.lookUpKeys(e) {
 		return true
 	}
-	if s.holdCredits(at) {
+	if s.setAsideCredits(at) {
 		s.commit(at)
 		return true
 	}
@@ -199,15 +199,15 @@ func (s stack) lookUpKeys(e *Edge) (valid bool) {
 	return valid
 }
 
-// holdCredits puts the cost of each part on hold if the edge has the credits, and reports whether it has
+// setAsideCredits sets the cost of each part aside if the edge has the credits, and reports whether it has
 // them for all parts. at is the current time on the edge's clock.
-func (s stack) holdCredits(at clock.Nanos) (all bool) {
+func (s stack) setAsideCredits(at clock.Nanos) (all bool) {
 	all = true
 	for i := range s {
 		c := &s[i]
 		if c.key != nil && c.Plan == "" {
 			if l := c.key.lease.Load(); l != nil {
-				if _, ok := l.Hold(at, escrow.Credits(c.Cost)); ok {
+				if _, ok := l.SetAside(at, escrow.Credits(c.Cost)); ok {
 					c.lease = l
 				}
 			}
@@ -217,7 +217,7 @@ func (s stack) holdCredits(at clock.Nanos) (all bool) {
 	return all
 }
 
-// commit spends the credits that are on hold.
+// commit spends the credits that are set aside.
 func (s stack) commit(at clock.Nanos) {
 	for i := range s {
 		if c := &s[i]; c.lease != nil {
@@ -230,7 +230,7 @@ func (s stack) commit(at clock.Nanos) {
 	}
 }
 
-// putBack releases the credits that are on hold.
+// putBack releases the credits that are set aside.
 func (s stack) putBack() {
 	for i := range s {
 		if c := &s[i]; c.lease != nil {

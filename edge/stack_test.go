@@ -125,7 +125,7 @@ func TestStackAnswersWithTheLongestWait(t *testing.T) {
 	}, perWindow("user", 1, time.Minute), perWindow("team", 1, time.Hour))
 }
 
-// Two edges each hold all credits of one part. Neither keeps them on hold while it waits for the other.
+// Two edges each hold all credits of one part. Neither keeps them aside while it waits for the other.
 func TestCrossedStacks(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var callers sync.WaitGroup

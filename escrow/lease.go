@@ -15,7 +15,7 @@ type Nanos = clock.Nanos
 // nothing is spent at or after the deadline, and credits become unspendable before they count as
 // returned.
 //
-// Take, Spend, Hold, Commit, PutBack, Left, Used, Expired, Deadline and Window may be called concurrently
+// Take, Spend, SetAside, Commit, PutBack, Left, Used, Expired, Deadline and Window may be called concurrently
 // with any method. Only the goroutine that exchanges with the owner may call the other methods.
 //
 // Invariant: left = granted − returned − used − held >= 0.
@@ -27,8 +27,8 @@ type Lease struct {
 	// granted and returned are the holder's totals for the window.
 	granted  atomic.Int64
 	returned atomic.Int64
-	used     atomic.Int64          // the highest result of Used
-	holds    atomic.Pointer[holds] // nil before the first Hold
+	used     atomic.Int64                // the highest result of Used
+	aside    atomic.Pointer[asideCounts] // nil before the first SetAside
 }
 
 // expiredDeadline is the deadline of a lease that admits nothing. It is not 0, because a monotonic
@@ -57,7 +57,7 @@ func (l *Lease) Window() Window {
 }
 
 // Holding returns the current totals, or the zero Holding if l is nil. The Used total excludes
-// credits on hold, and never decreases from one call to the next.
+// credits set aside, and never decreases from one call to the next.
 func (l *Lease) Holding() Holding {
 	if l == nil {
 		return Holding{}

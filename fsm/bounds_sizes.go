@@ -61,10 +61,10 @@ const (
 	ticketBytes      = 704
 	tombstoneBytes   = 104
 	reservationBytes = 352
-	// reservedPartBytes is for each part of a reservation's charge, and holdBytes is for each hold.
-	reservedPartBytes, holdBytes = 16, 288
-	// holdRuleBytes is for each Envoy rule of an open reservation.
-	holdRuleBytes = 48
+	// reservedPartBytes is for each part of a reservation's charge, and claimBytes is for each claim.
+	reservedPartBytes, claimBytes = 16, 288
+	// reservingRuleBytes is for each Envoy rule of an open reservation.
+	reservingRuleBytes = 48
 	// decisionBytes is the room that a decision needs before its response is stored. It is also for each unit of sequence.weight.
 	decisionBytes = 64
 )
@@ -242,19 +242,19 @@ func (t *tombstone) size(string) int { return tombstoneBytes + len(t.caller) }
 func (r *reservation) size(string) int {
 	bytes := reservationBytes + len(r.estimates)*reservedPartBytes + len(r.owner) + len(r.caller)
 	for _, rule := range r.rules {
-		bytes += holdRuleBytes + len(rule.policy)
+		bytes += reservingRuleBytes + len(rule.policy)
 	}
-	for i := range r.holds {
-		h := &r.holds[i]
-		bytes += sizeOfHold(h.policy, h.requested, len(h.count.key), h.count.window == 0)
+	for i := range r.claims {
+		cl := &r.claims[i]
+		bytes += sizeOfClaim(cl.policy, cl.requested, len(cl.count.key), cl.count.window == 0)
 	}
 	return bytes
 }
 
-// sizeOfHold returns the memory of one hold of a reservation. A hold of pending units includes the key's pendingKey, because the
+// sizeOfClaim returns the memory of one claim of a reservation. A claim of pending units includes the key's pendingKey, because the
 // key's policy cannot refuse that record.
-func sizeOfHold(policyName string, requested policy.Requested, keyLen int, isPending bool) int {
-	bytes := holdBytes + len(policyName) + len(requested.Plan) + len(requested.Pattern) + keyLen
+func sizeOfClaim(policyName string, requested policy.Requested, keyLen int, isPending bool) int {
+	bytes := claimBytes + len(policyName) + len(requested.Plan) + len(requested.Pattern) + keyLen
 	if isPending {
 		bytes += pendingKeyBytes + tableKeyBytes(keyLen)
 	}

@@ -114,8 +114,9 @@ type Part struct {
 	Shadow bool
 	// BestEffort drops an incurred cost that cannot be counted, instead of failing the command; see Balance.IsDropped.
 	BestEffort bool
-	// HoldRule is policy.Rule.IDIn of the Envoy rule with a hold that has made the part, and otherwise 0; see Machine.ExpiringRules.
-	HoldRule uint32
+	// ReservingRule is policy.Rule.IDIn of the Envoy rule with reserveFor that has made the part, and otherwise 0; see
+	// Machine.ExpiringRules.
+	ReservingRule uint32
 }
 
 // ReservationTerms describe the reservation that a Charge makes. A reservation that nobody settles is charged in
@@ -124,7 +125,7 @@ type ReservationTerms struct {
 	// TTL is in how many ms the reservation expires, from 1 to MaxReservationTTL.
 	TTL clock.Millis
 	// PermitTTL is for how many ms the permits last unless they are renewed, from MinTicketTTL to MaxReservationTTL, or 0 for
-	// DefaultPermitTTL. They last no longer than MaxTicketTTL, or than the longest hold of the rules that name their policy.
+	// DefaultPermitTTL. They last no longer than MaxTicketTTL, or than the longest reserveFor of the rules that name their policy.
 	PermitTTL clock.Millis
 	// Owner names the only caller that may settle the reservation. It has at most bound.MaxOwnerLen
 	// bytes, and may be "".
@@ -299,10 +300,10 @@ func (t *chargeTerms) validate(parts int) error {
 
 // partTerms are the fields of a Part other than its policy and its key.
 type partTerms struct {
-	cost      int64
-	ownLimit  int64 // Part.Limit
-	requested policy.Requested
-	holdRule  uint32
+	cost          int64
+	ownLimit      int64 // Part.Limit
+	requested     policy.Requested
+	reservingRule uint32
 
 	isAlternative, isIncurred, isEstimate, isCrossing, isShadow, isBestEffort bool
 }
@@ -311,7 +312,7 @@ func (p *Part) terms() partTerms {
 	return partTerms{
 		cost: p.Cost, ownLimit: p.Limit, requested: p.Requested,
 		isAlternative: p.Alternative, isIncurred: p.Incurred, isEstimate: p.Estimate, isCrossing: p.Crossing, isShadow: p.Shadow,
-		isBestEffort: p.BestEffort, holdRule: p.HoldRule,
+		isBestEffort: p.BestEffort, reservingRule: p.ReservingRule,
 	}
 }
 
@@ -338,6 +339,6 @@ func (q *requestedPart) toPart() Part {
 	return Part{
 		Policy: string(q.policyName), Key: string(q.key), Cost: q.cost, Limit: q.ownLimit, Requested: q.requested,
 		Alternative: q.isAlternative, Incurred: q.isIncurred, Estimate: q.isEstimate, Crossing: q.isCrossing, Shadow: q.isShadow,
-		BestEffort: q.isBestEffort, HoldRule: q.holdRule,
+		BestEffort: q.isBestEffort, ReservingRule: q.reservingRule,
 	}
 }

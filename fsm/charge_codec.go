@@ -46,7 +46,7 @@ const (
 	tagPartIsMatched
 	tagPartPattern
 	tagPartBestEffort
-	tagPartHoldRule
+	tagPartReservingRule
 )
 
 var chargeCommand = chargeCaller(allowIdempotent(commandSpec{
@@ -127,7 +127,7 @@ func appendRun(b []byte, run []Part) []byte {
 	b = appendFlagField(b, tagPartIsMatched, p.Requested.IsMatched)
 	b = appendStringField(b, tagPartPattern, p.Requested.Pattern)
 	b = appendFlagField(b, tagPartBestEffort, p.BestEffort)
-	b = appendNumberField(b, tagPartHoldRule, p.HoldRule)
+	b = appendNumberField(b, tagPartReservingRule, p.ReservingRule)
 	b = appendNumbers(appendEndOfFields(b), len(run))
 	for i := range run {
 		b = appendString(b, run[i].Key)
@@ -197,7 +197,7 @@ func (r *reader) runHead(q *requestedPart) {
 	q.requested.IsMatched = r.hasField(tagPartIsMatched)
 	q.requested.Pattern = string(r.bytesField(tagPartPattern, policy.MaxPatternLen))
 	q.isBestEffort = r.hasField(tagPartBestEffort)
-	q.holdRule = uint32(r.numberField(tagPartHoldRule, math.MaxUint32))
+	q.reservingRule = uint32(r.numberField(tagPartReservingRule, math.MaxUint32))
 	r.endOfFields()
 	if q.isEstimate && q.cost == 0 {
 		r.fail("an estimate is 0")

@@ -74,7 +74,7 @@ func (e *concurrencyEngine) occupancyOf(p *policyState, key string) keyOccupancy
 	_, o.waiting = e.queues.forKey(p.concurrency.id, key).waiting()
 	if c := e.findSharedLimit(p.concurrency, key); c != nil {
 		for _, x := range c.Members() {
-			o.inUse, o.idle, o.waiting = o.inUse+x.InUse, o.idle+x.Hold()-x.InUse, o.waiting+x.Waiting
+			o.inUse, o.idle, o.waiting = o.inUse+x.InUse, o.idle+x.MaxInFlight()-x.InUse, o.waiting+x.Waiting
 		}
 	}
 	return o
@@ -149,8 +149,8 @@ func (e *concurrencyEngine) holdersOf(p *policyState, k []byte, _ clock.Millis) 
 	key := string(k)
 	if c := e.findSharedLimit(p.concurrency, key); c != nil {
 		for _, x := range c.Members() {
-			if x.Hold() > 0 {
-				all = append(all, newKeyHolder(x.Name, escrow.Credits(x.InUse), escrow.Credits(x.Hold()-x.InUse)))
+			if x.MaxInFlight() > 0 {
+				all = append(all, newKeyHolder(x.Name, escrow.Credits(x.InUse), escrow.Credits(x.MaxInFlight()-x.InUse)))
 			}
 		}
 	}

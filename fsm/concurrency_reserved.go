@@ -120,7 +120,7 @@ func (e *concurrencyEngine) renewTogether(tickets iter.Seq2[TicketID, *ticket], 
 func (e *concurrencyEngine) revokeTicket(id TicketID) { cow.Edit(e.tickets, id[:]).revoked = true }
 
 // recoverFrom extends the recovery holds until the tickets of old, the engine of the recovered state at the time before, have
-// expired. Their rule may have had a longer hold than it has now.
+// expired. Their rule may have had a longer reserveFor than it has now.
 func (e *concurrencyEngine) recoverFrom(old *concurrencyEngine, before clock.Millis) {
 	for _, t := range cow.All(old.tickets) { // any order: only the maximum is kept
 		if p := e.m.editPolicy([]byte(e.m.names[t.limitID])); p != nil {

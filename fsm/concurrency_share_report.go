@@ -156,7 +156,7 @@ func (e *concurrencyEngine) checkFull(p *policyState, c *sharedLimit) bool {
 		c.contendedSince = now
 		e.updateSharedLimit(c, func(t *share.Env) {
 			for _, m := range c.Members() {
-				if _, isRegion := RegionOf(m.Name); !isRegion && m.Hold() > 0 {
+				if _, isRegion := RegionOf(m.Name); !isRegion && m.MaxInFlight() > 0 {
 					t.Pushes = append(t.Pushes, c.ShareOf(&m, 0))
 				}
 			}

@@ -16,7 +16,7 @@ type TicketID [16]byte
 
 // These constants bound the lifetime of tickets.
 const (
-	// MinTicketTTL and MaxTicketTTL are the bounds of Acquire.TTL, in ms. Only the tickets of Envoy's holds last longer; see
+	// MinTicketTTL and MaxTicketTTL are the bounds of Acquire.TTL, in ms. Only the tickets of Envoy's reservations last longer; see
 	// policyState.maxPermitTTL.
 	MinTicketTTL clock.Millis = 1000
 	MaxTicketTTL clock.Millis = 30_000

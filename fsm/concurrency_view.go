@@ -27,7 +27,7 @@ type Occupancy struct {
 	// Reclaimed is the cumulative number of shares that expired because no report renewed them,
 	// over all keys of the policy.
 	Reclaimed int64
-	// Shares lists the shares of edges and regions, sorted by Member.Hold, largest first.
+	// Shares lists the shares of edges and regions, sorted by Member.MaxInFlight, largest first.
 	Shares []share.Member
 	// Tickets lists the tickets in the order of their creation, so those that hold permits come
 	// before those that wait.
@@ -86,7 +86,7 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 	if c != nil {
 		o.Shares = slices.Clone(c.Members())
 		slices.SortFunc(o.Shares, func(a, b share.Member) int {
-			return cmp.Or(cmp.Compare(b.Hold(), a.Hold()), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Holder, b.Holder))
+			return cmp.Or(cmp.Compare(b.MaxInFlight(), a.MaxInFlight()), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Holder, b.Holder))
 		})
 	}
 	for _, t := range cow.Sorted(v.concurrency.tickets) {
@@ -133,8 +133,8 @@ func (e *concurrencyEngine) status(p *policyState) ConcurrencyStatus {
 		s.Limit = e.limitInForce(p, "", c, e.m.now)
 		for _, x := range c.Members() {
 			s.InFlight += x.InUse
-			s.Shared += x.Hold()
-			s.Recalled += x.Hold() - x.Share
+			s.Shared += x.MaxInFlight()
+			s.Recalled += x.MaxInFlight() - x.Share
 			s.Waiting += x.Waiting
 		}
 	}

@@ -117,7 +117,7 @@ func TestEncodings(t *testing.T) {
 			{Policy: "p", Key: "k", Limit: 2, Requested: policy.Requested{Limit: 3}, Incurred: true, Crossing: true, Shadow: true},
 		}, MaxDelay: 4},
 		&Charge{
-			Parts:       []Part{{Policy: "p", Key: "k", Cost: 1, Estimate: true, HoldRule: 7}},
+			Parts:       []Part{{Policy: "p", Key: "k", Cost: 1, Estimate: true, ReservingRule: 7}},
 			Reservation: &ReservationTerms{TTL: 5, PermitTTL: 1000, Owner: "o", Nonce: [16]byte{6}},
 		},
 		&RenewPermits{ID: "id", Owner: "o", TTL: 1000},

@@ -308,7 +308,7 @@ func (j workJournal) runRootCommands() {
 	j.run(ReleaseTicket{TicketID{0: 1}})
 	j.run(&Settle{ID: j.run(estimated(1000, Part{Policy: "gcra", Key: "0", Cost: 1})).Reservation.ID, Costs: []int64{2}})
 	j.run(&CancelReservation{ID: j.run(estimated(1000, Part{Policy: "gcra", Key: "0", Cost: 1})).Reservation.ID})
-	withPermits := j.run(estimated(1000, Part{Policy: "locks", Key: "reserved", Cost: 1, HoldRule: 1})).Reservation.ID
+	withPermits := j.run(estimated(1000, Part{Policy: "locks", Key: "reserved", Cost: 1, ReservingRule: 1})).Reservation.ID
 	j.run(&RenewPermits{ID: withPermits})
 	j.run(&Settle{ID: withPermits, Costs: []int64{1}})
 	j.run(&Idempotent{Key: IdempotencyKey{0: 1}, Command: NewCheck("window", 1, "0")})

@@ -124,7 +124,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	}
 	m.ledgers.joinPools(pools)
 	m.rebuildDrawers()
-	for _, p := range m.rebuildLongestRuleHolds() {
+	for _, p := range m.rebuildLongestReserveFor() {
 		// The lost cluster of a recent recovery may have had the rule too. But a policy that serves again is not stopped anew.
 		if isNew := p.countingSince == m.now; isNew || m.now < p.notBefore {
 			m.startHold(p, 0)
@@ -260,7 +260,7 @@ func (m *Machine) checkRules(c Policies) error {
 		}
 	}
 	for _, d := range domains {
-		if err := m.checkHoldsOfDomain(d, changed); err != nil {
+		if err := m.checkReservingDomain(d, changed); err != nil {
 			return err
 		}
 		for _, r := range d.Rules {
@@ -272,9 +272,9 @@ func (m *Machine) checkRules(c Policies) error {
 				return err
 			}
 			takesPermitsOfRoot := named != nil && named.Serves(policy.Acquire) && m.Inherits(r.Policy)
-			if takesPermitsOfRoot && !m.Inherits(d.Name) && r.Hold > MaxTicketTTL {
-				const want = "a hold of at most 30s in the local domain %q, or a domain of the root: after a recovery, the root waits " +
-					"only for the permits of its own rules"
+			if takesPermitsOfRoot && !m.Inherits(d.Name) && r.ReserveFor > MaxTicketTTL {
+				const want = "a reserveFor of at most 30s in the local domain %q, or a domain of the root: after a recovery, " +
+					"the root waits only for the permits of its own rules"
 				return fieldError("rule", r.Descriptor.String(), want, d.Name)
 			}
 		}
@@ -282,13 +282,13 @@ func (m *Machine) checkRules(c Policies) error {
 	return nil
 }
 
-// checkHoldsOfDomain returns an error if the domain d has a hold, and a change would let its rules name policies of both this region
-// and the root. A hold reserves under all rules of its request. changed has the policies of the change, with nil for a deleted one. A
+// checkReservingDomain returns an error if the domain d has reserveFor, and a change would let its rules name policies of both this region
+// and the root. Such a rule reserves under all rules of its request. changed has the policies of the change, with nil for a deleted one. A
 // change that puts neither d nor one of its policies is accepted, because the root may have replaced a local policy at any time.
-func (m *Machine) checkHoldsOfDomain(d *policy.Policy, changed map[string]*policy.Policy) error {
-	hasHold := slices.ContainsFunc(d.Rules, func(r policy.Rule) bool { return r.Hold != 0 })
+func (m *Machine) checkReservingDomain(d *policy.Policy, changed map[string]*policy.Policy) error {
+	hasReserveFor := slices.ContainsFunc(d.Rules, func(r policy.Rule) bool { return r.ReserveFor != 0 })
 	isAffected := changed[d.Name] != nil || slices.ContainsFunc(d.Rules, func(r policy.Rule) bool { return changed[r.Policy] != nil })
-	if !hasHold || !isAffected {
+	if !hasReserveFor || !isAffected {
 		return nil
 	}
 	err := CheckReservedPolicies(func(yield func(string, bool) bool) {
@@ -301,7 +301,7 @@ func (m *Machine) checkHoldsOfDomain(d *policy.Policy, changed map[string]*polic
 		}
 	})
 	if err != nil {
-		return fmt.Errorf("domain %q has a hold, which reserves under all rules of a request, so move one cluster's rules "+
+		return fmt.Errorf("domain %q has reserveFor, which reserves under all rules of a request, so move one cluster's rules "+
 			"to another domain: %w", d.EnvoyDomain(), err)
 	}
 	return nil
@@ -316,8 +316,8 @@ func checkRule(r *policy.Rule, domain string, named *policy.Policy) error {
 	case !named.Serves(policy.Charge):
 		const want = "a limit, a fair share, or a concurrency limit without a strategy, because the rule %q of %q names this policy"
 		return fieldError("policy", r.Policy, want, r.Descriptor, domain)
-	case r.Hold != 0 && named.Strategy == policy.LeakyBucket:
-		const want = "no hold in this rule of %q, because %q is a leaky bucket, which cannot refund an estimate"
+	case r.ReserveFor != 0 && named.Strategy == policy.LeakyBucket:
+		const want = "no reserveFor in this rule of %q, because %q is a leaky bucket, which cannot refund an estimate"
 		return fieldError("rule", r.Descriptor.String(), want, domain, r.Policy)
 	case r.Plan != "" && !named.Plans.Has(r.Plan):
 		return fieldError("plan", r.Plan, "a plan of %q, because the rule %q of %q names it", r.Policy, r.Descriptor, domain)
@@ -335,8 +335,8 @@ func checkRule(r *policy.Rule, domain string, named *policy.Policy) error {
 // checkPermitRule is checkRule for a rule that names a concurrency limit.
 func checkPermitRule(r *policy.Rule, domain string) error {
 	switch {
-	case r.Hold == 0:
-		const want = "a hold in this rule of %q, such as `hold: 5m`, because %q is a concurrency limit"
+	case r.ReserveFor == 0:
+		const want = "reserveFor in this rule of %q, such as `reserveFor: 5m`, because %q is a concurrency limit"
 		return fieldError("rule", r.Descriptor.String(), want, domain, r.Policy)
 	case r.Plan != "" || r.Limit != 0 || r.Refunds:
 		const want = "none of plan, limit and refunds in this rule of %q, because %q is a concurrency limit"

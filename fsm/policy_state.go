@@ -92,9 +92,9 @@ type policyState struct {
 	// policies have none.
 	concurrency *concurrencyLimit
 	Counters    counters
-	// holdOutcomes has an element for each Envoy rule whose holds under the policy have recently ended, with the latest at the end. It
-	// is never modified in place.
-	holdOutcomes []holdOutcomes
+	// ruleOutcomes has an element for each Envoy rule whose reservations under the policy have recently ended, with the latest at the end.
+	// It is never modified in place.
+	ruleOutcomes []ruleOutcomes
 	policyTopology
 	policyDelegation
 
@@ -131,8 +131,9 @@ type policyState struct {
 	// drawers lists the sorted names of this cluster's policies that draw on the policy's count; see policy.Policy.Then. It is never
 	// modified in place.
 	drawers []string
-	// longestRuleHold is the longest policy.Rule.Hold of the rules that name the policy, if this cluster grants its permits, or else 0.
-	longestRuleHold clock.Millis
+	// longestReserveFor is the longest policy.Rule.ReserveFor of the rules that name the policy, if this cluster grants its permits, or
+	// else 0.
+	longestReserveFor clock.Millis
 	// keyRecords is the number of valid key records. The key engine derives it from its table.
 	keyRecords int
 	// references and pauses count the valid references and pauses in the same way.
@@ -157,7 +158,7 @@ var policyTable = tableSpec[policyState]{
 		rebuild: func(m *Machine) {
 			m.rebuildMembers()
 			m.rebuildDrawers()
-			m.rebuildLongestRuleHolds()
+			m.rebuildLongestReserveFor()
 			m.mayBeReopening = m.recovery.At != 0
 		},
 		check: func(m *Machine) error { return errors.Join(m.checkPools(), m.checkMessages()) },
@@ -289,7 +290,7 @@ const (
 	tagPolicyPooledUntil
 	tagPolicyDelegation
 	tagPolicyLeasesAwaitedUntil
-	tagPolicyHoldOutcomes
+	tagPolicyRuleOutcomes
 )
 
 // These are the optional fields of a policy's record that concern assumed and missing usage.
@@ -319,7 +320,7 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendPolicyTopology(appendConcurrencyLimit(b, p.concurrency), tagPolicyTopology, &p.policyTopology)
 	b = appendPolicyDelegation(appendNumberField(b, tagPolicyPooledUntil, p.pooledUntil), tagPolicyDelegation, &p.policyDelegation)
 	b = appendNumberField(b, tagPolicyLeasesAwaitedUntil, p.leasesAwaitedUntil)
-	b = appendHoldOutcomes(b, tagPolicyHoldOutcomes, p.holdOutcomes)
+	b = appendRuleOutcomes(b, tagPolicyRuleOutcomes, p.ruleOutcomes)
 	b = appendNumberField(appendAssumedSums(b, tagPolicyAssumed, &p.Counters.assumed), tagPolicyReleasedBefore, p.releasedBefore)
 	b = appendNumberField(appendGaps(b, tagPolicyGaps, p.gaps), tagPolicyShadowSince, p.shadowSince)
 	return appendNumberField(appendNumberField(b, tagPolicyFallbackRemovedAt, p.fallbackRemovedAt), tagPolicyCountingSince, p.countingSince)
@@ -360,7 +361,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	p.pooledUntil = clock.Millis(r.numberField(tagPolicyPooledUntil, uint64(clock.MaxInstant)))
 	p.policyDelegation = r.policyDelegation(tagPolicyDelegation)
 	p.leasesAwaitedUntil = clock.Millis(r.numberField(tagPolicyLeasesAwaitedUntil, uint64(clock.MaxInstant)))
-	p.holdOutcomes = r.holdOutcomes(tagPolicyHoldOutcomes)
+	p.ruleOutcomes = r.ruleOutcomes(tagPolicyRuleOutcomes)
 	p.Counters.assumed = r.assumedSums(tagPolicyAssumed)
 	p.releasedBefore, p.gaps = versionStamp(r.numberField(tagPolicyReleasedBefore, math.MaxUint32)), r.gaps(tagPolicyGaps)
 	p.shadowSince = clock.Millis(r.numberField(tagPolicyShadowSince, uint64(clock.MaxInstant)))

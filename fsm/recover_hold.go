@@ -21,7 +21,7 @@ import (
 //     so only an operator ends its hold; but see lostBalanceHorizon. The same is true under billing periods,
 //     where the lost cluster may have begun or extended the window of any key.
 //   - A concurrency limit is held for SlotTTL or, if it also serves permits and shares, for their
-//     maximum TTL. Envoy's permits last for the hold of their rule; see policyState.maxPermitTTL.
+//     maximum TTL. Envoy's permits last for the reserveFor of their rule; see policyState.maxPermitTTL.
 //   - Under a strategy without windows, every key counts as exhausted until all leases have expired, and
 //     refills from then on; see setUsageAfterRecovery.
 //
@@ -125,33 +125,33 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	return until
 }
 
-// rebuildLongestRuleHolds recomputes policyState.longestRuleHold, and returns the policies for which it has grown.
-func (m *Machine) rebuildLongestRuleHolds() (grown []*policyState) {
+// rebuildLongestReserveFor recomputes policyState.longestReserveFor, and returns the policies for which it has grown.
+func (m *Machine) rebuildLongestReserveFor() (grown []*policyState) {
 	byPolicy := make(map[string]clock.Millis)
 	for _, d := range cow.All(m.policies) { // any order: only the maximum is kept
 		for i := 0; i < len(d.Rules) && !d.deleted; i++ {
-			if r := &d.Rules[i]; r.Hold > byPolicy[r.Policy] {
-				byPolicy[r.Policy] = r.Hold
+			if r := &d.Rules[i]; r.ReserveFor > byPolicy[r.Policy] {
+				byPolicy[r.Policy] = r.ReserveFor
 			}
 		}
 	}
-	longestHoldOf := func(p *policyState) clock.Millis {
+	longestOf := func(p *policyState) clock.Millis {
 		if p.inherited || !p.takesPermits() { // The root keeps the tickets of its policies.
 			return 0
 		}
 		return byPolicy[p.Name]
 	}
-	cow.EditIf(m.policies, func(p *policyState) bool { return p.longestRuleHold != longestHoldOf(p) }, func(p *policyState) {
-		if longestHoldOf(p) > p.longestRuleHold {
+	cow.EditIf(m.policies, func(p *policyState) bool { return p.longestReserveFor != longestOf(p) }, func(p *policyState) {
+		if longestOf(p) > p.longestReserveFor {
 			grown = append(grown, p)
 		}
-		p.longestRuleHold = longestHoldOf(p)
+		p.longestReserveFor = longestOf(p)
 	})
 	return grown
 }
 
 // maxPermitTTL returns how long a new ticket under the policy may last, in ms. A recovery hold lasts as long.
-func (p *policyState) maxPermitTTL() clock.Millis { return max(MaxTicketTTL, p.longestRuleHold) }
+func (p *policyState) maxPermitTTL() clock.Millis { return max(MaxTicketTTL, p.longestReserveFor) }
 
 // setUsageAfterRecovery sets the least usage of keys that have no rate state. In a recovered
 // cluster, that is the usage of a key that was exhausted at the time of the recovery or, if the lost

@@ -238,7 +238,7 @@ func (m *Machine) HoldAfterChange(q policy.Policy, now clock.Millis) (h Hold) {
 		restarts := !old.isLive() || restartsWindows(&old.Policy, &q)
 		p.reopened = isReopened(&m.state, &q)
 		if old != nil {
-			p.notBefore, p.longestRuleHold = old.holdAfterChange(&q, max(now, m.now)), old.longestRuleHold
+			p.notBefore, p.longestReserveFor = old.holdAfterChange(&q, max(now, m.now)), old.longestReserveFor
 		}
 		if m.preparePolicy(&p) != nil {
 			continue

@@ -191,7 +191,7 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 	}
 	for _, c := range v.concurrency.allSharedLimits() {
 		for _, x := range c.Members() {
-			held := escrow.Credits(x.Hold())
+			held := escrow.Credits(x.MaxInFlight())
 			add(x.Holder, RegionHolding{Policy: names[c.limitID], Held: held, Used: min(escrow.Credits(x.Want), held), Unspent: held})
 		}
 	}

@@ -81,11 +81,11 @@ func (e *reservationEngine) checkParts(terms *ReservationTerms, requested []requ
 	}
 	for i := range requested {
 		q, x := &requested[i], &parts[requested[i].merged]
-		if q.holdRule != 0 {
-			bytes += holdRuleBytes + len(q.policy.Name)
+		if q.reservingRule != 0 {
+			bytes += reservingRuleBytes + len(q.policy.Name)
 		}
 		if !q.policy.inherited && x.estimated > 0 {
-			bytes += (1 + len(q.policy.windows)) * sizeOfHold(q.policy.Name, x.requested, len(x.key), q.policy.rate != nil)
+			bytes += (1 + len(q.policy.windows)) * sizeOfClaim(q.policy.Name, x.requested, len(x.key), q.policy.rate != nil)
 		}
 	}
 	if bytesOfTickets > 0 {
@@ -109,7 +109,7 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 		if q.policy.takesPermits() {
 			r.permits |= 1 << i
 		}
-		if rule := (holdRule{q.policy.Name, q.holdRule}); rule.id != 0 && !slices.Contains(r.rules, rule) {
+		if rule := (reservingRule{q.policy.Name, q.reservingRule}); rule.id != 0 && !slices.Contains(r.rules, rule) {
 			r.rules = append(r.rules, rule)
 		}
 		if !q.isLeftOut && parts[q.merged].isCounted {
@@ -126,7 +126,7 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 		for j := range requested {
 			q := &requested[j]
 			if q.isEstimate && !q.isLeftOut && q.merged == x.owner {
-				r.holds = append(r.holds, hold{
+				r.claims = append(r.claims, claim{
 					part: j, policy: x.policy.Name, requested: x.requested, count: count, refundable: x.isPending || count.window != 0,
 					isPaid: x.policy.isPaid(), isShadow: x.isShadow,
 				})
@@ -137,7 +137,7 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 	number := e.nextNumber()
 	cow.Put(e.reservations, reservationKey(number), r)
 	e.schedule(number, r)
-	e.countHolds(r, 1)
+	e.countClaims(r, 1)
 	made := &Reservation{ID: e.idOf(number, c.Nonce), ExpiresAt: r.deadline}
 	e.grantPermits(c, parts, made)
 	return made

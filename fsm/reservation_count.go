@@ -22,7 +22,7 @@ type countID struct {
 	key   string
 	// window is the result of windowCounter.windowOf, or 0 under a strategy without fixed windows.
 	window clock.Millis
-	// allKeys is true for the sum over all keys, whose key is "". It is never true in a hold.
+	// allKeys is true for the sum over all keys, whose key is "". It is never true in a claim.
 	allKeys bool
 }
 
@@ -122,8 +122,8 @@ func (x *part) denyAsReserved() {
 // is not delegated.
 func (e *reservationEngine) mayCorrect(p *policyState, key []byte) bool {
 	isHeld := func(id countID) bool { return e.unsettledIn(id) != 0 }
-	h := e.m.ledgers.periodsOf(p, key, e.m.now)
-	return isHeld(e.countOf(p, key, e.m.now)) || h.index(func(x *endedPeriod) bool { return isHeld(countOfPeriod(p, key, x)) }) >= 0
+	cl := e.m.ledgers.periodsOf(p, key, e.m.now)
+	return isHeld(e.countOf(p, key, e.m.now)) || cl.index(func(x *endedPeriod) bool { return isHeld(countOfPeriod(p, key, x)) }) >= 0
 }
 
 // unsettledIn returns the sum of the estimates in a count that settlements can still correct, including those that have expired.
@@ -141,38 +141,38 @@ func (e *reservationEngine) reservedIn(p *policyState, key []byte, x *endedPerio
 	return e.reserved[countOfPeriod(p, key, x)]
 }
 
-// endedPeriodOf returns the ended period in which the estimate of a hold counts, for reading, or nil. p is the policy of the hold, or
+// endedPeriodOf returns the ended period in which the estimate of a claim counts, for reading, or nil. p is the policy of the claim, or
 // nil. endedPeriodOf may run on a View.
-func (e *reservationEngine) endedPeriodOf(p *policyState, h *hold) *endedPeriod {
-	if !p.isLive() || !h.refundable {
+func (e *reservationEngine) endedPeriodOf(p *policyState, cl *claim) *endedPeriod {
+	if !p.isLive() || !cl.refundable {
 		return nil
 	}
-	key := []byte(h.count.key)
+	key := []byte(cl.count.key)
 	periods := e.m.ledgers.periodsOf(p, key, e.m.now)
-	if i := periods.index(func(x *endedPeriod) bool { return countOfPeriod(p, key, x) == h.count }); i >= 0 {
+	if i := periods.index(func(x *endedPeriod) bool { return countOfPeriod(p, key, x) == cl.count }); i >= 0 {
 		return periods.ended[i]
 	}
 	return nil
 }
 
-// hasCount reports whether the count of a hold still exists. It is gone once its window has ended or its policy has begun to count
-// anew. p is the policy of the hold, or nil. hasCount may run on a View.
-func (e *reservationEngine) hasCount(p *policyState, h *hold) bool {
-	return p.isLive() && e.countOf(p, []byte(h.count.key), e.m.now) == h.count
+// hasCount reports whether the count of a claim still exists. It is gone once its window has ended or its policy has begun to count
+// anew. p is the policy of the claim, or nil. hasCount may run on a View.
+func (e *reservationEngine) hasCount(p *policyState, cl *claim) bool {
+	return p.isLive() && e.countOf(p, []byte(cl.count.key), e.m.now) == cl.count
 }
 
-// outlastsExpiry reports whether a late settlement could correct a hold now. Without windows it cannot, because the strategy may
+// outlastsExpiry reports whether a late settlement could correct a claim now. Without windows it cannot, because the strategy may
 // already have replenished the estimate, and would give it back twice.
-func (e *reservationEngine) outlastsExpiry(p *policyState, h *hold) bool {
-	if !h.refundable || h.count.window == 0 {
+func (e *reservationEngine) outlastsExpiry(p *policyState, cl *claim) bool {
+	if !cl.refundable || cl.count.window == 0 {
 		return false
 	}
-	return e.hasCount(p, h) || e.endedPeriodOf(p, h) != nil
+	return e.hasCount(p, cl) || e.endedPeriodOf(p, cl) != nil
 }
 
-// keyOf returns the key of a hold under its policy p.
-func (e *reservationEngine) keyOf(p *policyState, h *hold) *resolvedKey {
-	return new(e.m.resolveKey(p, []byte(h.count.key), h.requested, e.m.now))
+// keyOf returns the key of a claim under its policy p.
+func (e *reservationEngine) keyOf(p *policyState, cl *claim) *resolvedKey {
+	return new(e.m.resolveKey(p, []byte(cl.count.key), cl.requested, e.m.now))
 }
 
 // usageOf returns the usage that the counter has for a key, also during a recovery hold.
@@ -183,140 +183,142 @@ func (e *reservationEngine) usageOf(p *policyState, k *resolvedKey) KeyUsage {
 	return e.m.counterOf(p).usageOf(p, k, e.m.now)
 }
 
-// markExpired prepares the hold of a reservation that has just expired for a late settlement.
-func (e *reservationEngine) markExpired(p *policyState, h *hold) {
-	h.refundable = e.outlastsExpiry(p, h)
-	if h.refundable {
-		a := e.adjustmentsOf(p, h)
-		h.forgiven, h.rebases = min(a.Forgiven, escrow.MaxCredits), a.Rebases
+// markExpired prepares the claim of a reservation that has just expired for a late settlement.
+func (e *reservationEngine) markExpired(p *policyState, cl *claim) {
+	cl.refundable = e.outlastsExpiry(p, cl)
+	if cl.refundable {
+		a := e.adjustmentsOf(p, cl)
+		cl.forgiven, cl.rebases = min(a.Forgiven, escrow.MaxCredits), a.Rebases
 	}
 }
 
-// adjustmentsOf returns the adjustments of the current window or the ended period in which the estimate of a hold counts. They include
+// adjustmentsOf returns the adjustments of the current window or the ended period in which the estimate of a claim counts. They include
 // the refunds that went to a balance.
-func (e *reservationEngine) adjustmentsOf(p *policyState, h *hold) escrow.Adjustments {
-	if x := e.endedPeriodOf(p, h); x != nil {
+func (e *reservationEngine) adjustmentsOf(p *policyState, cl *claim) escrow.Adjustments {
+	if x := e.endedPeriodOf(p, cl); x != nil {
 		return x.describe(0).Adjustments
 	}
-	u := e.usageOf(p, e.keyOf(p, h))
+	u := e.usageOf(p, e.keyOf(p, cl))
 	u.Forgiven += u.draws.refunded
 	return u.Adjustments
 }
 
-// forgivenSinceExpiry returns the most that resets and refunds have given back of an expired hold, whose count has the adjustments a.
-func (h *hold) forgivenSinceExpiry(a escrow.Adjustments) escrow.Credits {
-	if a.Rebases != h.rebases || a.Forgiven < h.forgiven || a.Forgiven >= escrow.MaxCredits {
+// forgivenSinceExpiry returns the most that resets and refunds have given back of an expired claim, whose count has the adjustments a.
+func (cl *claim) forgivenSinceExpiry(a escrow.Adjustments) escrow.Credits {
+	if a.Rebases != cl.rebases || a.Forgiven < cl.forgiven || a.Forgiven >= escrow.MaxCredits {
 		return escrow.MaxCredits
 	}
-	return a.Forgiven - h.forgiven
+	return a.Forgiven - cl.forgiven
 }
 
 // checkCosts returns an error that wraps ErrNotCounted if a count of r has no room for the excess of a real cost, or if a real cost
 // would change a window that customers pay for, and that is gone.
 func (e *reservationEngine) checkCosts(r *reservation, costs []int64) error {
-	for i := range r.holds {
-		h := &r.holds[i]
-		if err := e.checkDifference(h, r.estimates[h.part], costs[h.part]); err != nil {
+	for i := range r.claims {
+		cl := &r.claims[i]
+		if err := e.checkDifference(cl, r.estimates[cl.part], costs[cl.part]); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// checkDifference is like checkCosts for one hold.
-func (e *reservationEngine) checkDifference(h *hold, estimate, cost int64) error {
-	p, excess := e.m.lookUpPolicy([]byte(h.policy)), escrow.Credits(cost-estimate)
-	switch isOpen := e.hasCount(p, h); {
+// checkDifference is like checkCosts for one claim.
+func (e *reservationEngine) checkDifference(cl *claim, estimate, cost int64) error {
+	p, excess := e.m.lookUpPolicy([]byte(cl.policy)), escrow.Credits(cost-estimate)
+	switch isOpen := e.hasCount(p, cl); {
 	case excess == 0, isOpen && excess < 0:
 		return nil
 	case isOpen:
-		return e.m.checkSaturation(p, e.keyOf(p, h), excess)
+		return e.m.checkSaturation(p, e.keyOf(p, cl), excess)
 	}
-	switch x := e.endedPeriodOf(p, h); {
-	case x == nil && h.isPaid && !h.isShadow:
+	switch x := e.endedPeriodOf(p, cl); {
+	case x == nil && cl.isPaid && !cl.isShadow:
 		return fmt.Errorf("%w: a change of policy %q or of the key's period has removed the window of the reservation: settle that "+
-			"part with its estimate, %d, and correct the difference with a debit or a top-up", ErrNotCounted, h.policy, estimate)
+			"part with its estimate, %d, and correct the difference with a debit or a top-up", ErrNotCounted, cl.policy, estimate)
 	case x != nil && excess > 0:
-		return e.m.checkSaturationAbove(x.Used, p, []byte(h.count.key), excess)
+		return e.m.checkSaturationAbove(x.Used, p, []byte(cl.count.key), excess)
 	}
 	return nil
 }
 
-// settleHolds replaces the estimates in the holds of r by the real costs of their parts, at the instant at, and updates r.charged
+// settleClaims replaces the estimates in the claims of r by the real costs of their parts, at the instant at, and updates r.charged
 // and r.correctedEnd.
-func (e *reservationEngine) settleHolds(r *reservation, costs []int64, at clock.Millis) {
+func (e *reservationEngine) settleClaims(r *reservation, costs []int64, at clock.Millis) {
 	r.charged = slices.Clone(r.charged)
 	var isCorrected [MaxParts]bool
-	for i := range r.holds {
-		h := &r.holds[i]
-		estimate, cost := escrow.Credits(r.estimates[h.part]), escrow.Credits(costs[h.part])
-		p := e.m.editPolicy([]byte(h.policy))
-		e.beginHoldInJournal(p, h)
+	for i := range r.claims {
+		cl := &r.claims[i]
+		estimate, cost := escrow.Credits(r.estimates[cl.part]), escrow.Credits(costs[cl.part])
+		p := e.m.editPolicy([]byte(cl.policy))
+		e.beginClaimInJournal(p, cl)
 		if p.isLive() {
 			p.Counters.countSettlement(estimate, cost, r.hasExpired)
 		}
-		if r.hasExpired && !e.outlastsExpiry(p, h) {
+		if r.hasExpired && !e.outlastsExpiry(p, cl) {
 			continue
 		}
 		if r.hasExpired && cost < estimate {
 			// The expiry has made the estimate ordinary usage. A reset or a refund does not say whose units it gives back, so all that was
 			// forgiven since is taken to have been a part of this estimate.
-			cost = min(estimate, cost+h.forgivenSinceExpiry(e.adjustmentsOf(p, h)))
+			cost = min(estimate, cost+cl.forgivenSinceExpiry(e.adjustmentsOf(p, cl)))
 		}
 		charged := cost
-		if e.hasCount(p, h) {
+		if e.hasCount(p, cl) {
 			if r.hasExpired && cost < estimate { // Denials since the expiry have had the reason LIMIT, which nodes and edges repeat.
-				e.m.reportKeyChange(p, h.count.key)
-				e.m.ledgers.reportReturn(new(e.m.ledgers.drawsOf(p, []byte(h.count.key), e.m.now)), []byte(h.count.key))
+				e.m.reportKeyChange(p, cl.count.key)
+				e.m.ledgers.reportReturn(new(e.m.ledgers.drawsOf(p, []byte(cl.count.key), e.m.now)), []byte(cl.count.key))
 			}
-			charged = e.settleHold(p, h, estimate, cost, at)
-		} else if x := e.endedPeriodOf(p, h); x != nil {
-			e.settleInEndedPeriod(p, h, x, cost-estimate)
+			charged = e.settleClaim(p, cl, estimate, cost, at)
+		} else if x := e.endedPeriodOf(p, cl); x != nil {
+			e.settleInEndedPeriod(p, cl, x, cost-estimate)
 			r.correctedEnd = max(r.correctedEnd, x.End)
 		} else {
 			continue
 		}
-		if !isCorrected[h.part] || int64(charged) > r.charged[h.part] {
-			r.charged[h.part], isCorrected[h.part] = int64(charged), true
+		if !isCorrected[cl.part] || int64(charged) > r.charged[cl.part] {
+			r.charged[cl.part], isCorrected[cl.part] = int64(charged), true
 		}
 	}
 }
 
-// settleInEndedPeriod adds units, which may be negative, to x, the ended period of a hold. As before the end, the key's balance pays
+// settleInEndedPeriod adds units, which may be negative, to x, the ended period of a claim. As before the end, the key's balance pays
 // for what the period's limit does not cover.
-func (e *reservationEngine) settleInEndedPeriod(p *policyState, h *hold, x *endedPeriod, units escrow.Credits) {
-	key, c := []byte(h.count.key), periodCorrection{end: x.End, units: units, unsettled: e.unsettledIn(h.count)}
-	if !h.isShadow {
+func (e *reservationEngine) settleInEndedPeriod(p *policyState, cl *claim, x *endedPeriod, units escrow.Credits) {
+	key, c := []byte(cl.count.key), periodCorrection{end: x.End, units: units, unsettled: e.unsettledIn(cl.count)}
+	if !cl.isShadow {
 		c.payer = e.m.balanceToDrawOn(p, key, e.m.now)
 	}
 	drawn, _ := e.m.ledgers.correctEndedPeriod(p, key, c)
 	e.m.countDraw(p, key, drawn)
 }
 
-// settleHold replaces the estimate of a hold, whose count must exist, by the real cost at the instant at. It returns how many
-// units the hold has been charged in the end.
-func (e *reservationEngine) settleHold(p *policyState, h *hold, estimate, cost escrow.Credits, at clock.Millis) (charged escrow.Credits) {
-	k := e.keyOf(p, h)
+// settleClaim replaces the estimate of a claim, whose count must exist, by the real cost at the instant at. It returns how many
+// units the claim has been charged in the end.
+func (e *reservationEngine) settleClaim(
+	p *policyState, cl *claim, estimate, cost escrow.Credits, at clock.Millis,
+) (charged escrow.Credits) {
+	k := e.keyOf(p, cl)
 	switch {
-	case h.refundable && h.count.window == 0:
+	case cl.refundable && cl.count.window == 0:
 		return e.m.rates.settleReserved(p, k, estimate, cost, at)
-	case h.refundable && cost < estimate:
+	case cl.refundable && cost < estimate:
 		e.m.keyCounterOf(p).(windowCounter).giveBack(p, k, estimate-cost)
 		return cost
 	case cost > estimate && !p.inherited && p.Serves(policy.Charge):
 		before := e.usageOf(p, k) // The counter may cap the debt.
-		e.m.countIncurredPart(partRequest{policy: p, resolvedKey: *k, cost: int64(cost - estimate), isShadow: h.isShadow})
+		e.m.countIncurredPart(partRequest{policy: p, resolvedKey: *k, cost: int64(cost - estimate), isShadow: cl.isShadow})
 		after := e.usageOf(p, k)
 		return min(cost, estimate+max(0, after.Used-before.Used)+after.draws.drawn-before.draws.drawn)
 	}
 	return estimate
 }
 
-// settleInJournal calls settleHolds for r, which has the given number, and adds their lines to the journal.
+// settleInJournal calls settleClaims for r, which has the given number, and adds their lines to the journal.
 func (e *reservationEngine) settleInJournal(kind JournalKind, number uint64, r *reservation, costs []int64, at clock.Millis) {
 	j := &e.m.journal
 	if !j.isEnabled() {
-		e.settleHolds(r, costs, at)
+		e.settleClaims(r, costs, at)
 		return
 	}
 	cause := JournalCause{Kind: kind, Caller: e.m.bounds.currentCaller(), Reservation: e.idOf(number, r.nonce)}
@@ -324,23 +326,23 @@ func (e *reservationEngine) settleInJournal(kind JournalKind, number uint64, r *
 		cause.Caller = r.caller
 	}
 	j.begin(cause)
-	e.settleHolds(r, costs, at)
+	e.settleClaims(r, costs, at)
 	j.flush()
 }
 
-// beginHoldInJournal is called before a hold is settled. p is its policy, or nil. The hold gets a line even if its estimate was right,
+// beginClaimInJournal is called before a claim is settled. p is its policy, or nil. The claim gets a line even if its estimate was right,
 // and so does a balance that has paid for its window. A reader therefore sees how each reservation has ended.
-func (e *reservationEngine) beginHoldInJournal(p *policyState, h *hold) {
+func (e *reservationEngine) beginClaimInJournal(p *policyState, cl *claim) {
 	j := &e.m.journal
 	if !j.isEnabled() || j.cause.Reservation == "" || !p.isLive() {
 		return
 	}
-	cause, key := j.cause, []byte(h.count.key)
+	cause, key := j.cause, []byte(cl.count.key)
 	cause.DrawnBy = p.Name
 	j.begin(cause)
-	j.watchWindow(p, key, h.count.window)
+	j.watchWindow(p, key, cl.count.window)
 	d := e.m.ledgers.drawsOf(p, key, e.m.now)
-	if x := e.endedPeriodOf(p, h); x != nil {
+	if x := e.endedPeriodOf(p, cl); x != nil {
 		d = x.draws()
 	}
 	if payer := e.m.ledgers.payerOf(&d, key); payer != nil {

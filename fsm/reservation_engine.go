@@ -36,7 +36,7 @@ type reservationEngine struct {
 	deadlines expiryQueue[uint64]
 	// reserved is the sum of the estimates that open reservations hold in each count.
 	reserved map[countID]escrow.Credits
-	// correctable is the same sum for the refundable holds of expired reservations.
+	// correctable is the same sum for the refundable claims of expired reservations.
 	correctable map[countID]escrow.Credits
 	// open counts the open reservations that have an estimate under each policy.
 	open map[string]int
@@ -78,15 +78,15 @@ type reservation struct {
 	// permits has one bit for each part under a concurrency limit. Those parts are final too.
 	permits uint64
 	// rules lists the Envoy rules of the parts, each once. It is nil once the reservation has ended.
-	rules []holdRule
+	rules []reservingRule
 	// charged has what each part was charged; see Settlement.Costs. An estimate counts as charged until it is corrected.
 	charged []int64
 	// correctedEnd is Settlement.CorrectedPeriodEnd.
 	correctedEnd clock.Millis
-	// holds lists the counts in which the reservation has set units aside. It is nil once the
+	// claims lists the counts in which the reservation has set units aside. It is nil once the
 	// reservation is settled or canceled. No slice is ever modified in place, so copies of the
 	// record share them.
-	holds []hold
+	claims []claim
 	// owner is ReservationTerms.Owner, and caller is the caller against whose part of the state budget the record counts.
 	owner  string
 	caller bound.Owner
@@ -101,9 +101,9 @@ type reservation struct {
 	isRetained bool
 }
 
-// A hold is the estimate of one part of a reservation in one count. A part under a policy with several
-// windows has a hold for each of them.
-type hold struct {
+// A claim is the estimate of one part of a reservation in one count. A part under a policy with several
+// windows has a claim for each of them.
+type claim struct {
 	part      int // an index into reservation.estimates
 	policy    string
 	requested policy.Requested
@@ -119,7 +119,7 @@ type hold struct {
 }
 
 // weight returns how much work it is to end the reservation.
-func (r *reservation) weight() int { return max(1, len(r.holds), len(r.rules)) }
+func (r *reservation) weight() int { return max(1, len(r.claims), len(r.rules)) }
 
 // isClosed reports whether the reservation was settled or canceled, so that its charges never change again.
 func (r *reservation) isClosed() bool {
@@ -140,9 +140,9 @@ func (r *reservation) attribution() attribution {
 	return attributeToCaller(r.caller)
 }
 
-// isFirstOfPolicy reports whether no earlier hold has the policy of the hold with index i.
+// isFirstOfPolicy reports whether no earlier claim has the policy of the claim with index i.
 func (r *reservation) isFirstOfPolicy(i int) bool {
-	return !slices.ContainsFunc(r.holds[:i], func(h hold) bool { return h.policy == r.holds[i].policy })
+	return !slices.ContainsFunc(r.claims[:i], func(cl claim) bool { return cl.policy == r.claims[i].policy })
 }
 
 // reservationTable describes the table of reservations. The engine removes the records itself.
@@ -154,12 +154,12 @@ var reservationTable = tableSpec[reservation]{
 		b = appendCaller(appendString(appendNumbers(b, r.final, uint64(r.deadline)), r.owner), r.caller)
 		b = appendList(b, r.estimates, func(b []byte, n *int64) []byte { return appendNumbers(b, *n) })
 		b = appendBool(appendNumbers(appendNumbers(b, r.charged...), r.correctedEnd), r.hasExpired)
-		b = appendStructs(appendNumbers(b, r.permits), r.rules, appendHoldRule)
-		return appendStructs(b, r.holds, func(b []byte, h *hold) []byte {
-			b = appendRequested(appendString(appendNumbers(b, h.part), h.policy), h.requested)
-			b = appendNumbers(appendString(appendString(b, h.count.table), h.count.key), h.count.window)
-			b = appendBool(appendBool(appendBool(b, h.refundable), h.isPaid), h.isShadow)
-			return appendNumbers(b, uint64(h.forgiven), uint64(h.rebases))
+		b = appendStructs(appendNumbers(b, r.permits), r.rules, appendReservingRule)
+		return appendStructs(b, r.claims, func(b []byte, cl *claim) []byte {
+			b = appendRequested(appendString(appendNumbers(b, cl.part), cl.policy), cl.requested)
+			b = appendNumbers(appendString(appendString(b, cl.count.table), cl.count.key), cl.count.window)
+			b = appendBool(appendBool(appendBool(b, cl.refundable), cl.isPaid), cl.isShadow)
+			return appendNumbers(b, uint64(cl.forgiven), uint64(cl.rebases))
 		})
 	},
 	read: func(_ *loader, r *reader) ([]byte, *reservation) {
@@ -175,9 +175,9 @@ var reservationTable = tableSpec[reservation]{
 		}
 		x.correctedEnd = r.millis()
 		x.hasExpired, x.isRetained = r.bool(), x.state != reservationOpen
-		x.permits, x.rules = r.uvarint(), readStructs(r, MaxParts, (*reader).holdRule)
-		x.holds = readStructs(r, maxRecord, func(r *reader) hold {
-			return hold{
+		x.permits, x.rules = r.uvarint(), readStructs(r, MaxParts, (*reader).reservingRule)
+		x.claims = readStructs(r, maxRecord, func(r *reader) claim {
+			return claim{
 				part: int(r.count(MaxParts)), policy: r.policyName(), requested: r.requested(),
 				count:      countID{table: r.string(maxRecord), key: string(r.key()), window: r.millis()},
 				refundable: r.bool(), isPaid: r.bool(), isShadow: r.bool(), forgiven: r.credits(), rebases: uint32(r.count(math.MaxUint32)),
@@ -186,9 +186,9 @@ var reservationTable = tableSpec[reservation]{
 		return key, x
 	},
 	validate: func(_ *Machine, key string, r *reservation) error {
-		isOutOfRange := func(h hold) bool { return h.part >= len(r.estimates) }
-		if len(r.estimates) == 0 || r.isClosed() && r.holds != nil || slices.ContainsFunc(r.holds, isOutOfRange) {
-			return fmt.Errorf("reservation %x in state %d has %d parts and the holds %+v", key, r.state, len(r.estimates), r.holds)
+		isOutOfRange := func(cl claim) bool { return cl.part >= len(r.estimates) }
+		if len(r.estimates) == 0 || r.isClosed() && r.claims != nil || slices.ContainsFunc(r.claims, isOutOfRange) {
+			return fmt.Errorf("reservation %x in state %d has %d parts and the claims %+v", key, r.state, len(r.estimates), r.claims)
 		}
 		return nil
 	},
@@ -213,7 +213,7 @@ func (e *reservationEngine) rebuild() {
 	clear(e.ended)
 	for key, r := range cow.All(e.reservations) {
 		e.schedule(binary.BigEndian.Uint64([]byte(key)), r)
-		e.countHolds(r, 1)
+		e.countClaims(r, 1)
 	}
 }
 
@@ -237,20 +237,20 @@ func (e *reservationEngine) shiftDeadlines(step clock.Millis) {
 	}
 }
 
-// countHolds adds the holds of r to the sums if sign is 1, and subtracts them if it is -1. They must be subtracted
-// before each change of the state or the holds of r.
-func (e *reservationEngine) countHolds(r *reservation, sign int) {
-	for i, h := range r.holds {
+// countClaims adds the claims of r to the sums if sign is 1, and subtracts them if it is -1. They must be subtracted
+// before each change of the state or the claims of r.
+func (e *reservationEngine) countClaims(r *reservation, sign int) {
+	for i, cl := range r.claims {
 		if r.state == reservationOpen && r.isFirstOfPolicy(i) {
-			addToSum(e.open, h.policy, sign)
+			addToSum(e.open, cl.policy, sign)
 		}
-		switch units := escrow.Credits(int64(sign) * r.estimates[h.part]); {
-		case !h.refundable:
+		switch units := escrow.Credits(int64(sign) * r.estimates[cl.part]); {
+		case !cl.refundable:
 		case r.state == reservationOpen:
-			addToSum(e.reserved, h.count, units)
-			addToSum(e.reserved, h.count.ofAllKeys(), units)
+			addToSum(e.reserved, cl.count, units)
+			addToSum(e.reserved, cl.count.ofAllKeys(), units)
 		default:
-			addToSum(e.correctable, h.count, units)
+			addToSum(e.correctable, cl.count, units)
 		}
 	}
 }
@@ -359,12 +359,12 @@ func (e *reservationEngine) expireReservations(maxRecords int) {
 
 // expire charges the estimates of an open reservation at the instant of its expiry.
 func (e *reservationEngine) expire(number uint64, r *reservation) {
-	e.countHolds(r, -1)
+	e.countClaims(r, -1)
 	e.settleInJournal(JournalExpire, number, r, r.estimates, r.deadline)
-	r.state, r.hasExpired, r.holds = reservationExpired, true, slices.Clone(r.holds)
-	for i := range r.holds {
-		p := e.m.editPolicy([]byte(r.holds[i].policy))
-		e.markExpired(p, &r.holds[i])
+	r.state, r.hasExpired, r.claims = reservationExpired, true, slices.Clone(r.claims)
+	for i := range r.claims {
+		p := e.m.editPolicy([]byte(r.claims[i].policy))
+		e.markExpired(p, &r.claims[i])
 		if p != nil && r.isFirstOfPolicy(i) {
 			p.Counters.expiredReservations++
 		}
@@ -375,7 +375,7 @@ func (e *reservationEngine) expire(number uint64, r *reservation) {
 
 // closeWith settles or cancels an open or expired reservation, with one real cost for each part.
 func (e *reservationEngine) closeWith(number uint64, r *reservation, state reservationState, costs []int64) *Settlement {
-	e.countHolds(r, -1)
+	e.countClaims(r, -1)
 	kind := JournalSettle
 	if state == reservationCanceled {
 		kind = JournalCancel
@@ -384,17 +384,17 @@ func (e *reservationEngine) closeWith(number uint64, r *reservation, state reser
 	r.correctedEnd = 0 // The expiry may have set it.
 	e.settleInJournal(kind, number, r, costs, e.m.now)
 	s := &Settlement{Late: r.hasExpired, Canceled: state == reservationCanceled, Costs: r.charged, CorrectedPeriodEnd: r.correctedEnd}
-	r.state, r.estimates, r.holds = state, costs, nil
+	r.state, r.estimates, r.claims = state, costs, nil
 	if r.hasExpired {
-		e.countHolds(r, 1)
+		e.countClaims(r, 1)
 	} else {
 		e.retain(number, r, e.m.now)
 	}
 	return s
 }
 
-// retain keeps the record of a reservation that has ended at the given instant for ReservationRetention. countHolds must have
-// subtracted its holds. If the caller has no room for the record, it replaces the caller's oldest ended reservations. r is invalid
+// retain keeps the record of a reservation that has ended at the given instant for ReservationRetention. countClaims must have
+// subtracted its claims. If the caller has no room for the record, it replaces the caller's oldest ended reservations. r is invalid
 // afterwards.
 func (e *reservationEngine) retain(number uint64, r *reservation, endedAt clock.Millis) {
 	r.deadline = min(endedAt+ReservationRetention, clock.MaxInstant)
@@ -402,7 +402,7 @@ func (e *reservationEngine) retain(number uint64, r *reservation, endedAt clock.
 	retained := *r
 	retained.isRetained = true
 	cow.Put(e.reservations, reservationKey(number), &retained) // The record now counts against another part of the state budget.
-	e.countHolds(&retained, 1)
+	e.countClaims(&retained, 1)
 	e.schedule(number, &retained)
 	for missing > 0 {
 		missing -= e.forgetOldest(retained.caller)
@@ -417,7 +417,7 @@ func (e *reservationEngine) forgetOldest(caller bound.Owner) (bytes int) {
 	}
 	r := cow.Get(e.reservations, reservationKey(number))
 	bytes = r.size("")
-	e.countHolds(r, -1)
+	e.countClaims(r, -1)
 	e.deadlines.remove(number)
 	cow.Delete(e.reservations, reservationKey(number))
 	return bytes
@@ -442,11 +442,11 @@ func (e *reservationEngine) checkDerived() error {
 	}
 	held := make(map[countID]escrow.Credits)
 	for _, r := range cow.All(e.reservations) {
-		for _, h := range r.holds {
-			p := e.m.lookUpPolicy([]byte(h.policy))
-			isPending := h.refundable && h.count.window == 0
-			if isPending && p != nil && string(sketchID(p.statesID)) == h.count.table {
-				held[h.count] += escrow.Credits(r.estimates[h.part])
+		for _, cl := range r.claims {
+			p := e.m.lookUpPolicy([]byte(cl.policy))
+			isPending := cl.refundable && cl.count.window == 0
+			if isPending && p != nil && string(sketchID(p.statesID)) == cl.count.table {
+				held[cl.count] += escrow.Credits(r.estimates[cl.part])
 			}
 		}
 	}

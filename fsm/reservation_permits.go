@@ -54,15 +54,15 @@ func (e *reservationEngine) ticketsOf(id, owner string) iter.Seq2[TicketID, *tic
 // checkPermitPart returns an error if a recovery would not wait for a ticket under p with the TTL of the terms. If the rule that has
 // set the TTL was only just shortened, grantPermits shortens the TTL instead.
 func (t *ReservationTerms) checkPermitPart(p *policyState) error {
-	if t.PermitTTL > MaxTicketTTL && p.longestRuleHold == 0 {
-		const want = "at most %d, because the cluster that owns policy %q has no rule that names it with a hold"
+	if t.PermitTTL > MaxTicketTTL && p.longestReserveFor == 0 {
+		const want = "at most %d, because the cluster that owns policy %q has no rule that names it with reserveFor"
 		return fieldError("permit_ttl_ms", t.PermitTTL, want, MaxTicketTTL, p.Name)
 	}
 	return nil
 }
 
 // reservationHolder is the name under which the holders of reserved permits are shown. The ID of the reservation would let other
-// callers settle a hold of Envoy.
+// callers settle a reservation of Envoy.
 const reservationHolder = "reservation"
 
 // grantPermits gives a ticket to each counted part under a concurrency limit, and describes the permits in made.

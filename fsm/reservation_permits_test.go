@@ -223,47 +223,47 @@ func TestRenewalAfterADeletion(t *testing.T) {
 	}
 }
 
-// holdDomain returns a domain with one rule for the policy all.
-func holdDomain(hold string) string {
-	return "domains: {d: {call: {policy: all, hold: " + hold + "}}}\n"
+// reservingDomain returns a domain with one rule for the policy all.
+func reservingDomain(ttl string) string {
+	return "domains: {d: {call: {policy: all, reserveFor: " + ttl + "}}}\n"
 }
 
-// The lost cluster may have granted permits for the longest hold that the recovered cluster can learn of.
-func TestRecoveryWaitsForTheLongestHold(t *testing.T) {
+// The lost cluster may have granted permits for the longest reserveFor that the recovered cluster can learn of.
+func TestRecoveryWaitsForTheLongestReserveFor(t *testing.T) {
 	const minute = 60_000
-	changeHold := func(j *permitJournal, hold string) {
-		j.must(Policies{Put: policiesOfFile(j.t, " {}\n"+holdDomain(hold))})
+	changeRule := func(j *permitJournal, ttl string) {
+		j.must(Policies{Put: policiesOfFile(j.t, " {}\n"+reservingDomain(ttl))})
 	}
 	takePermit := func(j *permitJournal) strategy.Decision {
 		return j.reserve(ReservationTerms{TTL: 1}, Part{Policy: "all", Cost: 1}).Decisions[0]
 	}
-	takeHold := func(j *permitJournal) Result {
+	reserve := func(j *permitJournal) Result {
 		return j.reserve(ReservationTerms{TTL: minute, PermitTTL: 5 * minute}, Part{Policy: "all", Cost: 1})
 	}
 	for _, c := range []struct {
-		name, hold    string
+		name, ttl     string
 		before, after func(*permitJournal)
 		want          clock.Millis
 	}{
-		{name: "a short hold", hold: "1s", want: MaxTicketTTL},
-		{name: "a long hold", hold: "5m", before: func(j *permitJournal) { j.reload() }, want: 5 * minute},
-		{name: "reopened", hold: "5m", after: func(j *permitJournal) { j.must(Reopen{All: true}) }, want: 5 * minute},
-		{name: "a clock step", hold: "50m", want: 50 * minute, after: func(j *permitJournal) {
+		{name: "a short reserveFor", ttl: "1s", want: MaxTicketTTL},
+		{name: "a long reserveFor", ttl: "5m", before: func(j *permitJournal) { j.reload() }, want: 5 * minute},
+		{name: "reopened", ttl: "5m", after: func(j *permitJournal) { j.must(Reopen{All: true}) }, want: 5 * minute},
+		{name: "a clock step", ttl: "50m", want: 50 * minute, after: func(j *permitJournal) {
 			j.must(Step{To: j.now + 100*minute})
 			j.now += 100 * minute
 		}},
-		{name: "a lost rule is applied again", hold: "1s", after: func(j *permitJournal) { changeHold(j, "5m") }, want: 5 * minute},
-		{name: "a hold was shortened", hold: "5m", want: 4 * minute, before: func(j *permitJournal) {
-			takeHold(j)
+		{name: "a lost rule is applied again", ttl: "1s", after: func(j *permitJournal) { changeRule(j, "5m") }, want: 5 * minute},
+		{name: "a reserveFor was shortened", ttl: "5m", want: 4 * minute, before: func(j *permitJournal) {
+			reserve(j)
 			j.now += minute
-			changeHold(j, "2m")
-			if got := takeHold(j).Reservation.PermitTTL; got > 2*minute {
+			changeRule(j, "2m")
+			if got := reserve(j).Reservation.PermitTTL; got > 2*minute {
 				j.t.Errorf("a node with the old rule got permits for %d ms", got)
 			}
 		}, after: func(j *permitJournal) { j.must(Reopen{All: true}) }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			j := newPermitJournal(t, holdDomain(c.hold))
+			j := newPermitJournal(t, reservingDomain(c.ttl))
 			if c.before != nil {
 				c.before(j)
 			}
@@ -283,12 +283,13 @@ func TestRecoveryWaitsForTheLongestHold(t *testing.T) {
 	}
 }
 
-// Once a recovered policy has granted permits again, a longer hold of its rule is an ordinary change.
+// Once a recovered policy has granted permits again, a longer reserveFor of its rule is an ordinary change.
 func TestEndedRecoveryHoldStaysEnded(t *testing.T) {
-	j := newPermitJournal(t, holdDomain("10s"))
+	j := newPermitJournal(t, reservingDomain("10s"))
 	j.must(Recover{Generation: j.m.NextGeneration(j.now), To: j.now})
 	j.now += MaxTicketTTL + clock.Resolution
-	const lost = "  lost: {concurrency: {limit: 1}}\ndomains: {d: {call: {policy: all, hold: 1h}, more: {policy: lost, hold: 1h}}}\n"
+	const lost = "  lost: {concurrency: {limit: 1}}\n" +
+		"domains: {d: {call: {policy: all, reserveFor: 1h}, more: {policy: lost, reserveFor: 1h}}}\n"
 	j.must(Policies{Put: policiesOfFile(t, lost)})
 	for name, want := range map[string]bool{"all": true, "lost": false} {
 		if d := j.reserve(ReservationTerms{TTL: 1}, Part{Policy: name, Cost: 1}).Decisions[0]; d.Allowed != want {
@@ -299,7 +300,7 @@ func TestEndedRecoveryHoldStaysEnded(t *testing.T) {
 
 // The permits under all outlast those under calls, whose rule has been shortened.
 func TestSettlementFindsPermitsAfterOthersHaveExpired(t *testing.T) {
-	j := newPermitJournal(t, "domains: {d: {a: {policy: all, hold: 5m}, b: {policy: calls, hold: 1m}}}\n")
+	j := newPermitJournal(t, "domains: {d: {a: {policy: all, reserveFor: 5m}, b: {policy: calls, reserveFor: 1m}}}\n")
 	made := j.reserve(ReservationTerms{TTL: 300_000, PermitTTL: 300_000}, Part{Policy: "calls", Cost: 1}, Part{Policy: "all", Cost: 1})
 	j.now += 120_000
 	j.wantInFlight(1)
@@ -322,14 +323,14 @@ func TestOverduePermitsAreNotRenewed(t *testing.T) {
 	}
 }
 
-func TestRulesThatCannotHold(t *testing.T) {
+func TestRulesThatCannotReserve(t *testing.T) {
 	for rule, want := range map[string]string{
-		"policy: all":                        "`hold: 5m`",
-		"policy: all, hold: 1m, limit: 1":    "none of plan, limit and refunds",
-		"policy: both, hold: 1m":             "a concurrency limit without a strategy",
-		"policy: paced, hold: 1m":            "cannot refund an estimate",
-		"policy: credits, hold: 1m":          "",
-		"policy: tokens, hold: 1h, limit: 7": "",
+		"policy: all":                              "`reserveFor: 5m`",
+		"policy: all, reserveFor: 1m, limit: 1":    "none of plan, limit and refunds",
+		"policy: both, reserveFor: 1m":             "a concurrency limit without a strategy",
+		"policy: paced, reserveFor: 1m":            "cannot refund an estimate",
+		"policy: credits, reserveFor: 1m":          "",
+		"policy: tokens, reserveFor: 1h, limit: 7": "",
 	} {
 		const more = "  paced: {strategy: leakyBucket, limit: 1, period: 1s, maxDelay: 1s}\n  credits: {limit: 0, period: never}\n"
 		j := newPermitJournal(t, more)
@@ -341,11 +342,11 @@ func TestRulesThatCannotHold(t *testing.T) {
 }
 
 func TestExpiringRules(t *testing.T) {
-	j := newPermitJournal(t, "domains: {d: {good: {policy: all, hold: 1s}, bad: {policy: all, hold: 1s}}}\n")
+	j := newPermitJournal(t, "domains: {d: {good: {policy: all, reserveFor: 1s}, bad: {policy: all, reserveFor: 1s}}}\n")
 	run := func(descriptor string, times int, isSettled bool) {
 		rule := policy.Rule{Descriptor: policy.ParseDescriptor(descriptor)}
 		for range times {
-			made := j.reserve(ReservationTerms{TTL: 1000, PermitTTL: 1000}, Part{Policy: "all", Cost: 1, HoldRule: rule.IDIn("d/")})
+			made := j.reserve(ReservationTerms{TTL: 1000, PermitTTL: 1000}, Part{Policy: "all", Cost: 1, ReservingRule: rule.IDIn("d/")})
 			j.reload()
 			if !isSettled {
 				j.now += 1000
@@ -369,8 +370,8 @@ func TestExpiringRules(t *testing.T) {
 	run("good", 16, false)
 	want()
 	run("good", 1, false) // A long history does not hide a new mistake.
-	want(ExpiringRule{"d", "good", "all", 17, recentHolds})
+	want(ExpiringRule{"d", "good", "all", 17, recentOutcomes})
 	if _, all := j.m.Policies(); all[0].Counters.ExpiredReservations != 20 {
-		t.Errorf("%d holds are counted as expired, want 20", all[0].Counters.ExpiredReservations)
+		t.Errorf("%d reservations are counted as expired, want 20", all[0].Counters.ExpiredReservations)
 	}
 }

@@ -42,7 +42,7 @@ func (s *generator) reservationCommand() Command {
 	for range 1 + s.one("parts", 2) {
 		p := Part{Policy: pick(s, "policy", "p0", "p1", "p2"), Key: pick(s, "key", "k0", "k0", "k1", "k2"), Cost: cost}
 		p.Estimate = s.one("final", 5) != 4
-		p.HoldRule = pick[uint32](s, "rule", 0, 1, 2)
+		p.ReservingRule = pick[uint32](s, "rule", 0, 1, 2)
 		c.Parts = append(c.Parts, p)
 	}
 	return c
@@ -92,17 +92,17 @@ func TestReservationsSurviveChanges(t *testing.T) {
 
 func checkCountsHaveReservedUnits(m *Machine) error {
 	for _, r := range cow.All(m.reservations.reservations) {
-		for _, h := range r.holds {
-			p, k := m.lookUpPolicy([]byte(h.policy)), &resolvedKey{key: []byte(h.count.key)}
-			if p == nil || p.deleted || h.count.window == 0 || m.reservations.countOf(p, k.key, m.now) != h.count {
+		for _, cl := range r.claims {
+			p, k := m.lookUpPolicy([]byte(cl.policy)), &resolvedKey{key: []byte(cl.count.key)}
+			if p == nil || p.deleted || cl.count.window == 0 || m.reservations.countOf(p, k.key, m.now) != cl.count {
 				continue
 			}
 			s := m.keyCounterOf(p).usageOf(p, k, m.now)
 			if p.Kind == policy.FairShare { // A tenant's status takes the leases of an earlier policy for its own.
 				s.Used += s.Leased
 			}
-			if reserved := m.reservations.reserved[h.count]; s.Used < reserved {
-				return fmt.Errorf("%s/%s counts %d units, of which %d are reserved", h.policy, k.key, s.Used, reserved)
+			if reserved := m.reservations.reserved[cl.count]; s.Used < reserved {
+				return fmt.Errorf("%s/%s counts %d units, of which %d are reserved", cl.policy, k.key, s.Used, reserved)
 			}
 		}
 	}

@@ -50,7 +50,7 @@ type Estimate struct {
 func (v *View) ListReservations(q ReservationQuery) (page []ReservationStatus, more bool, err error) {
 	m := v.readOnlyMachine()
 	p := m.lookUpPolicy([]byte(q.Policy))
-	if fallback := p.fallbackOf(m.lookUpPolicy); fallback != nil && m.reservations.hasHoldUnder(fallback) {
+	if fallback := p.fallbackOf(m.lookUpPolicy); fallback != nil && m.reservations.hasClaimUnder(fallback) {
 		p = fallback
 	} else if err := checkCountsKeys(p, q.Policy); err != nil {
 		return nil, false, err
@@ -66,20 +66,20 @@ func (v *View) ListReservations(q ReservationQuery) (page []ReservationStatus, m
 	for _, limit := range p.limitsOf(m.lookUpPolicy) {
 		tables = append(tables, string(limit.sketchID()))
 	}
-	page = m.reservations.listAfter(after, q.PageSize+1, func(h *hold) bool {
-		matchesKey := q.Key == nil || *q.Key == h.count.key
-		return matchesKey && (h.policy == p.Name || slices.Contains(tables, h.count.table))
+	page = m.reservations.listAfter(after, q.PageSize+1, func(cl *claim) bool {
+		matchesKey := q.Key == nil || *q.Key == cl.count.key
+		return matchesKey && (cl.policy == p.Name || slices.Contains(tables, cl.count.table))
 	})
 	return page[:min(len(page), q.PageSize)], len(page) > q.PageSize, nil
 }
 
-// hasHoldUnder reports whether a reservation that is neither settled nor canceled has a hold under p. It visits all reservations.
-func (e *reservationEngine) hasHoldUnder(p *policyState) bool {
-	return len(e.listAfter(0, 1, func(h *hold) bool { return h.policy == p.Name })) > 0
+// hasClaimUnder reports whether a reservation that is neither settled nor canceled has a claim under p. It visits all reservations.
+func (e *reservationEngine) hasClaimUnder(p *policyState) bool {
+	return len(e.listAfter(0, 1, func(cl *claim) bool { return cl.policy == p.Name })) > 0
 }
 
-// listAfter describes the first n reservations with a number above after that have a selected hold.
-func (e *reservationEngine) listAfter(after uint64, n int, selects func(*hold) bool) (page []ReservationStatus) {
+// listAfter describes the first n reservations with a number above after that have a selected claim.
+func (e *reservationEngine) listAfter(after uint64, n int, selects func(*claim) bool) (page []ReservationStatus) {
 	first, last := firstKeys{size: n}, string(reservationKey(after))
 	for key, r := range cow.All(e.reservations) {
 		if key > last && first.accepts(rankedKey{key: key}) && e.describe(r, selects).Estimates != nil {
@@ -96,30 +96,30 @@ func (e *reservationEngine) listAfter(after uint64, n int, selects func(*hold) b
 }
 
 // describe returns the status of r without its ID. The status has no estimates if r does not belong in a list.
-func (e *reservationEngine) describe(r *reservation, selects func(*hold) bool) ReservationStatus {
+func (e *reservationEngine) describe(r *reservation, selects func(*claim) bool) ReservationStatus {
 	s := ReservationStatus{Caller: r.caller, ExpiresAt: r.deadline, Expired: r.hasExpired || r.deadline <= e.m.now}
 	if r.hasExpired {
 		s.ExpiresAt -= ReservationRetention
 	}
 	if e.m.now < s.ExpiresAt+ReservationRetention {
-		s.Estimates = r.selectEstimates(func(h *hold) bool {
-			return selects(h) && (!s.Expired || e.outlastsExpiry(e.m.lookUpPolicy([]byte(h.policy)), h))
+		s.Estimates = r.selectEstimates(func(cl *claim) bool {
+			return selects(cl) && (!s.Expired || e.outlastsExpiry(e.m.lookUpPolicy([]byte(cl.policy)), cl))
 		})
 	}
 	return s
 }
 
-// selectEstimates returns the parts of r that have a selected hold.
-func (r *reservation) selectEstimates(selects func(*hold) bool) (all []Estimate) {
+// selectEstimates returns the parts of r that have a selected claim.
+func (r *reservation) selectEstimates(selects func(*claim) bool) (all []Estimate) {
 	var isListed [MaxParts]bool
-	for i := range r.holds {
-		h := &r.holds[i]
-		if isListed[h.part] || !selects(h) {
+	for i := range r.claims {
+		cl := &r.claims[i]
+		if isListed[cl.part] || !selects(cl) {
 			continue
 		}
-		// The first hold of a part is that of its policy, and the others are those of further windows.
-		own := slices.IndexFunc(r.holds, func(x hold) bool { return x.part == h.part })
-		all, isListed[h.part] = append(all, Estimate{r.holds[own].policy, h.count.key, r.estimates[h.part]}), true
+		// The first claim of a part is that of its policy, and the others are those of further windows.
+		own := slices.IndexFunc(r.claims, func(x claim) bool { return x.part == cl.part })
+		all, isListed[cl.part] = append(all, Estimate{r.claims[own].policy, cl.count.key, r.estimates[cl.part]}), true
 	}
 	return all
 }
@@ -132,7 +132,7 @@ func (m *Machine) EstimatesOf(id string) ([]Estimate, error) {
 	if err != nil {
 		return nil, err
 	}
-	estimates := r.selectEstimates(func(*hold) bool { return true })
+	estimates := r.selectEstimates(func(*claim) bool { return true })
 	for i := range estimates { // Permissions name the policy, and not its fallback.
 		estimates[i].Policy = strings.TrimSuffix(estimates[i].Policy, policy.FallbackSuffix)
 	}

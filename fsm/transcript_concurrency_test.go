@@ -106,7 +106,7 @@ func describeOccupancy(m *Machine, target string) []string {
 	lines := []string{fmt.Sprintf("limit %d, slots %d, expired shares %d", o.Limit, o.Slots, o.Reclaimed)}
 	for _, x := range o.Shares {
 		lines = append(lines, fmt.Sprintf("%s: share %d, counted as %d, in flight %d, wants %d, expires at %d",
-			holderName(x.Name), x.Share, x.Hold(), x.InUse, x.Want, x.ExpiresAt))
+			holderName(x.Name), x.Share, x.MaxInFlight(), x.InUse, x.Want, x.ExpiresAt))
 	}
 	for _, x := range o.Tickets {
 		if x.Token == 0 {

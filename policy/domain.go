@@ -11,7 +11,7 @@ import (
 )
 
 var ruleKeys = []string{
-	"policy", "plan", "limit", "deny", "unlimited", "shadow", "shared", "prepaid", "postpaid", "hold", "refunds", "quotaMode",
+	"policy", "plan", "limit", "deny", "unlimited", "shadow", "shared", "prepaid", "postpaid", "reserveFor", "refunds", "quotaMode",
 	"metadata", "name", "replaces",
 }
 
@@ -66,7 +66,7 @@ func (m section) readRule(descriptor string) Rule {
 		Refunds: m.boolean("refunds"), Plan: m.text("plan"), QuotaMode: m.boolean("quotaMode"), Metadata: m.text("metadata"),
 	}
 	r.Limit, r.Deny = m.whole("limit", 1, int64(escrow.MaxCredits), 0), m.millis("deny", 1, escrow.MaxPeriod, 0)
-	r.Hold = m.millis("hold", MinHold, MaxHold, 0)
+	r.ReserveFor = m.millis("reserveFor", MinReserveFor, MaxReserveFor, 0)
 	if names := m.text("replaces"); names != "" {
 		for name := range strings.SplitSeq(names, ",") {
 			r.Replaces = append(r.Replaces, unescape(strings.Trim(name, " ")))
@@ -96,7 +96,7 @@ func (r *Rule) format() string {
 	add(r.Shared, "shared: true")
 	add(r.Prepaid, "prepaid: true")
 	add(r.Postpaid, "postpaid: true")
-	add(r.Hold != 0, "hold: "+formatDuration(r.Hold))
+	add(r.ReserveFor != 0, "reserveFor: "+formatDuration(r.ReserveFor))
 	add(r.Refunds, "refunds: true")
 	add(r.QuotaMode, "quotaMode: true")
 	add(r.Metadata != "", "metadata: "+strconv.Quote(r.Metadata))

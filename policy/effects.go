@@ -38,7 +38,7 @@ const (
 	noteNoRate        = "from now on only concurrency is limited"
 	noteRate          = "until now only concurrency was limited: every key starts with no usage"
 	noteRules         = "the new rules apply immediately, in their new order"
-	noteShorterHold   = "a hold is new or shorter: Envoy must send the descriptor " + HoldKey + ", and end each stream within the hold"
+	noteShorterTTL    = "reserveFor is new or shorter: Envoy must send the descriptor " + ReservationKey + ", and end each stream in time"
 	noteNoRules       = "requests that Envoy sends for this domain are no longer limited"
 	noteCache         = "denials are cached for up to 1s from now on"
 	noteNoCache       = "denials are no longer cached: each repeated denial costs a command in the log"
@@ -217,7 +217,7 @@ func effects(o, n Policy) []string {
 	note(sameKind && n.Concurrency != o.Concurrency, noteConcurrency)
 	note(o.Concurrency != (concurrency.Config{}) && !sameKind, noteNoConcurrency)
 	note(sameKind && !slices.EqualFunc(n.Rules, o.Rules, Rule.Equal), noteRules)
-	note(sameKind && hasShorterHold(o.Rules, n.Rules), noteShorterHold)
+	note(sameKind && hasShorterReserveFor(o.Rules, n.Rules), noteShorterTTL)
 	note(o.NoDenialCache && n.CachesDenials(), noteCache)
 	note(n.NoDenialCache && !o.NoDenialCache, noteNoCache)
 	note(leasingNote(&n) != leasingNote(&o) && leasingNote(&n) != "", leasingNote(&n))

@@ -286,8 +286,8 @@ func drawRule(t *rapid.T) Rule {
 	case "unlimited":
 		r.Unlimited = true
 	}
-	if mayHold := r.Policy != "" && !r.Postpaid && !r.QuotaMode; mayHold && rapid.IntRange(0, 7).Draw(t, "holds") == 7 {
-		r.Hold = escrow.Millis(rapid.Int64Range(int64(MinHold), int64(MaxHold)).Draw(t, "hold"))
+	if mayReserve := r.Policy != "" && !r.Postpaid && !r.QuotaMode; mayReserve && rapid.IntRange(0, 7).Draw(t, "reserves") == 7 {
+		r.ReserveFor = escrow.Millis(rapid.Int64Range(int64(MinReserveFor), int64(MaxReserveFor)).Draw(t, "reserveFor"))
 	}
 	return r
 }
@@ -385,7 +385,7 @@ func TestNotationsAgree(t *testing.T) {
 	})
 }
 
-func TestHoldsInFiles(t *testing.T) {
+func TestReserveForInFiles(t *testing.T) {
 	parse := func(rules string) ([]Policy, error) {
 		file, err := Parse("f", []byte("version: 2\ndomains: {d: {"+rules+"}}"))
 		if err != nil {
@@ -394,23 +394,23 @@ func TestHoldsInFiles(t *testing.T) {
 		return file.Policies, nil
 	}
 	for rules, want := range map[string]string{
-		"k: {policy: p, hold: 999ms}":                               "hold",
-		"k: {policy: p, hold: 61m}":                                 "hold",
-		"k: {hold: 1m}":                                             "needs a policy",
-		"k: {policy: p, hold: 1m, postpaid: true}":                  "cannot be postpaid",
-		"k: {policy: p, hold: 1m}, q: {policy: p, quotaMode: true}": "both hold and quotaMode",
-		"tkcoord.hold: {policy: p}":                                 "needs no rule",
+		"k: {policy: p, reserveFor: 999ms}":                               "reserveFor",
+		"k: {policy: p, reserveFor: 61m}":                                 "reserveFor",
+		"k: {reserveFor: 1m}":                                             "needs a policy",
+		"k: {policy: p, reserveFor: 1m, postpaid: true}":                  "cannot be postpaid",
+		"k: {policy: p, reserveFor: 1m}, q: {policy: p, quotaMode: true}": "both reserveFor and quotaMode",
+		"tkcoord.reservation: {policy: p}":                                "needs no rule",
 	} {
 		if _, err := parse(rules); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want an error with %q", rules, err, want)
 		}
 	}
-	before, _ := parse("k: {policy: p, hold: 2m}, j: {policy: p}")
+	before, _ := parse("k: {policy: p, reserveFor: 2m}, j: {policy: p}")
 	for rules, want := range map[string]bool{
-		"k: {policy: p, hold: 1m}": true, "k: {policy: p, hold: 3m}": false, "j: {policy: p, hold: 3m}": true,
+		"k: {policy: p, reserveFor: 1m}": true, "k: {policy: p, reserveFor: 3m}": false, "j: {policy: p, reserveFor: 3m}": true,
 	} {
 		after, _ := parse(rules)
-		if notes := Plan(before, after, false)[0].Notes; slices.Contains(notes, noteShorterHold) != want {
+		if notes := Plan(before, after, false)[0].Notes; slices.Contains(notes, noteShorterTTL) != want {
 			t.Errorf("%s: the plan has the notes %q", rules, notes)
 		}
 	}

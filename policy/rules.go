@@ -19,14 +19,14 @@ const (
 	maxDescriptorBytes = 4 << 10
 )
 
-// These constants bound Rule.Hold, in ms. They are the shortest TTL of permits, and the longest of a reservation.
+// These constants bound Rule.ReserveFor, in ms. They are the shortest TTL of permits, and the longest of a reservation.
 const (
-	MinHold escrow.Millis = 1000
-	MaxHold escrow.Millis = 3_600_000
+	MinReserveFor escrow.Millis = 1000
+	MaxReserveFor escrow.Millis = 3_600_000
 )
 
-// HoldKey is the key of the descriptor in which Envoy's second call returns the hold that its first call has got.
-const HoldKey = "tkcoord.hold"
+// ReservationKey is the key of the descriptor in which Envoy's second call returns the reservation that its first call has got.
+const ReservationKey = "tkcoord.reservation"
 
 // A Rule says how requests that match a descriptor are limited. At most one of Policy, Deny and
 // Unlimited is set. If none is, matching requests are not limited, even if a less specific rule
@@ -55,9 +55,9 @@ type Rule struct {
 	// Postpaid states the default: an explicit cost has been spent, and is charged even if the request is denied. A rule whose
 	// policy KeepsDebts must have Prepaid or Postpaid, because the wrong one of them loses money for good.
 	Postpaid bool
-	// Hold, if it is not 0, makes the request a reservation with this TTL, which is in [MinHold, MaxHold]. The descriptor's cost is an
-	// estimate, or a number of permits under a concurrency limit, and Envoy's second call settles the reservation.
-	Hold escrow.Millis
+	// ReserveFor, if it is not 0, makes the request a reservation with this TTL, which is in [MinReserveFor, MaxReserveFor]. The
+	// descriptor's cost is an estimate, or a number of permits under a concurrency limit, and Envoy's second call settles the reservation.
+	ReserveFor escrow.Millis
 	// Refunds makes a descriptor with negative hits give units back to its key.
 	Refunds bool
 	// QuotaMode makes the rule one of several alternatives: the rules in this mode deny a request
@@ -72,7 +72,7 @@ type Rule struct {
 }
 
 // IsPrepaid reports whether the rule's costs are requested in advance.
-func (r *Rule) IsPrepaid() bool { return r.Prepaid || r.Hold != 0 }
+func (r *Rule) IsPrepaid() bool { return r.Prepaid || r.ReserveFor != 0 }
 
 // IDIn returns a number that identifies the rule of the named Domain policy in statistics. It is never 0.
 func (r *Rule) IDIn(domain string) uint32 {
@@ -94,16 +94,16 @@ const ruleOverhead = 11
 // checkRules returns an error for the first invalid rule of a domain, or if the rules are too large.
 func checkRules(rules []Rule) error {
 	seen, length := map[string]bool{}, 0
-	hasHold, hasQuotaMode := false, false
+	hasReserveFor, hasQuotaMode := false, false
 	for _, r := range rules {
-		hasHold, hasQuotaMode = hasHold || r.Hold != 0, hasQuotaMode || r.QuotaMode
+		hasReserveFor, hasQuotaMode = hasReserveFor || r.ReserveFor != 0, hasQuotaMode || r.QuotaMode
 		if err := r.check(seen); err != nil {
 			return fmt.Errorf("rule %q: %w", clip(r.Descriptor.String()), err)
 		}
 		length += ruleOverhead + len(r.Descriptor.String()+r.Policy+r.Plan+r.Metadata+r.Name+strings.Join(r.Replaces, ","))
 	}
-	if hasHold && hasQuotaMode {
-		return errors.New("a domain cannot have both hold and quotaMode, because a hold needs all rules of its request")
+	if hasReserveFor && hasQuotaMode {
+		return errors.New("a domain cannot have both reserveFor and quotaMode, because a reservation needs all rules of its request")
 	}
 	if length > MaxRuleBytes {
 		return fmt.Errorf("the rules take %d bytes: at most %d are allowed in one domain", length, MaxRuleBytes)
@@ -142,12 +142,12 @@ func (r *Rule) check(seen map[string]bool) error {
 		return fmt.Errorf("the limit %d is outside [1, %d]", r.Limit, escrow.MaxCredits)
 	case r.Prepaid && r.Postpaid:
 		return errors.New("a rule has at most one of prepaid and postpaid")
-	case r.Hold != 0 && (r.Hold < MinHold || r.Hold > MaxHold):
-		return fmt.Errorf("the hold of %d ms is outside [%d, %d]", r.Hold, MinHold, MaxHold)
-	case r.Hold != 0 && (r.Policy == "" || r.Postpaid):
-		return errors.New("a rule with hold needs a policy, and cannot be postpaid")
-	case r.Descriptor[0].Key == HoldKey:
-		return errors.New("the descriptor " + HoldKey + " needs no rule")
+	case r.ReserveFor != 0 && (r.ReserveFor < MinReserveFor || r.ReserveFor > MaxReserveFor):
+		return fmt.Errorf("the reserveFor of %d ms is outside [%d, %d]", r.ReserveFor, MinReserveFor, MaxReserveFor)
+	case r.ReserveFor != 0 && (r.Policy == "" || r.Postpaid):
+		return errors.New("a rule with reserveFor needs a policy, and cannot be postpaid")
+	case r.Descriptor[0].Key == ReservationKey:
+		return errors.New("the descriptor " + ReservationKey + " needs no rule")
 	case r.Metadata != "" && !isJSONObject(r.Metadata):
 		return errors.New("the metadata is not a JSON object")
 	case r.Shared && !r.Descriptor[len(r.Descriptor)-1].IsPattern():
@@ -164,15 +164,15 @@ func (r *Rule) check(seen map[string]bool) error {
 	return nil
 }
 
-// hasShorterHold reports whether a rule has a hold after a change, and had none or a longer one before it.
-func hasShorterHold(before, after []Rule) bool {
-	holds := map[string]escrow.Millis{}
+// hasShorterReserveFor reports whether a rule has a reserveFor after a change, and had none or a longer one before it.
+func hasShorterReserveFor(before, after []Rule) bool {
+	ttls := map[string]escrow.Millis{}
 	for _, r := range before {
-		holds[r.Descriptor.String()] = r.Hold
+		ttls[r.Descriptor.String()] = r.ReserveFor
 	}
 	return slices.ContainsFunc(after, func(r Rule) bool {
-		old := holds[r.Descriptor.String()]
-		return r.Hold != 0 && (old == 0 || r.Hold < old)
+		old := ttls[r.Descriptor.String()]
+		return r.ReserveFor != 0 && (old == 0 || r.ReserveFor < old)
 	})
 }
 

@@ -357,7 +357,7 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	sketchSize := r.gauge("tkcoord.policy.sketch_size", "By", "Memory of the sketch that counts the policy's keys beyond maxKeys.")
 	openReservations := r.gauge("tkcoord.policy.open_reservations", "", "Reservations that are neither settled nor expired.")
 	expiredReservations := r.counter("tkcoord.policy.expired_reservations", "",
-		"Reservations and holds of Envoy that have expired because nobody settled them in time.")
+		"Reservations, including those of Envoy, that have expired because nobody settled them in time.")
 	excess := r.counter("tkcoord.policy.excess", "{credit}",
 		"Credits by which settled costs have exceeded their estimates. They are charged even beyond the limit.")
 	heldBack := r.gauge("tkcoord.policy.held_back", "{credit}",

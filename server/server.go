@@ -59,7 +59,7 @@ type Server struct {
 	// started is closed when a standalone node has bootstrapped itself and has tried to apply its policy file. For any other node, it is
 	// closed from the beginning.
 	started chan struct{}
-	// releaseClients is the result of listeners.holdClients. It is nil unless the node is standalone.
+	// releaseClients is the result of listeners.delayClients. It is nil unless the node is standalone.
 	releaseClients func()
 
 	killed context.Context // killed ends when Kill is called.
@@ -101,7 +101,7 @@ func (s *Server) listen() error {
 		s.cfg.useNetwork(s.listeners.gossip)
 	}
 	if s.cfg.Node.IsStandalone {
-		s.releaseClients = s.listeners.holdClients()
+		s.releaseClients = s.listeners.delayClients()
 	} else {
 		close(s.started)
 	}

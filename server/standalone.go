@@ -14,12 +14,12 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// These timeouts bound how long a starting standalone node holds the connections of clients; see holdClients.
+// These timeouts bound how long a starting standalone node holds the connections of clients; see delayClients.
 const (
-	// maxHoldForJoin lets an operator reach a node that does not get ready.
-	maxHoldForJoin = 30 * time.Second
-	// maxHoldForPolicies keeps a slow read of the file, or a plan that visits many keys, from delaying decisions for long.
-	maxHoldForPolicies = 2 * time.Second
+	// maxDelayForJoin lets an operator reach a node that does not get ready.
+	maxDelayForJoin = 30 * time.Second
+	// maxDelayForPolicies keeps a slow read of the file, or a plan that visits many keys, from delaying decisions for long.
+	maxDelayForPolicies = 2 * time.Second
 )
 
 // policyFileTimeout bounds one attempt to apply the policy file, which may visit all keys.
@@ -28,8 +28,8 @@ const policyFileTimeout = 5 * time.Minute
 // startStandalone bootstraps a standalone node if it is new, applies its policy file, and closes s.started. It returns an error if the
 // node refuses the file and has never had policies, because such a node could serve nobody.
 func (s *Server) startStandalone(ctx context.Context) error {
-	hold := time.AfterFunc(maxHoldForJoin, s.releaseClients)
-	defer hold.Stop()
+	delay := time.AfterFunc(maxDelayForJoin, s.releaseClients)
+	defer delay.Stop()
 	err := s.node.BootstrapAlone(ctx)
 	if err == nil {
 		err = s.waitJoined(ctx)
@@ -42,7 +42,7 @@ func (s *Server) startStandalone(ctx context.Context) error {
 		})
 	}
 	if err == nil {
-		hold.Reset(maxHoldForPolicies)
+		delay.Reset(maxDelayForPolicies)
 		err = s.applyPolicyFile(ctx, "at the start")
 	}
 	if ctx.Err() != nil {
@@ -99,9 +99,9 @@ func (cfg *Config) metricsCallers() *access.Callers {
 	return nil
 }
 
-// holdClients makes the listeners for clients accept nothing until release is called. The operating system queues the connections
+// delayClients makes the listeners for clients accept nothing until release is called. The operating system queues the connections
 // meanwhile, so the clients see only a pause. release may be called more than once.
-func (l *listeners) holdClients() (release func()) {
+func (l *listeners) delayClients() (release func()) {
 	released := make(chan struct{})
 	release = sync.OnceFunc(func() { close(released) })
 	for _, slot := range l.opened {
@@ -112,7 +112,7 @@ func (l *listeners) holdClients() (release func()) {
 	return release
 }
 
-// A heldListener is a listener that accepts nothing until released is closed; see holdClients.
+// A heldListener is a listener that accepts nothing until released is closed; see delayClients.
 type heldListener struct {
 	net.Listener
 	released <-chan struct{}

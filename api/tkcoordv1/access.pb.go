@@ -618,7 +618,8 @@ type DiagnosticsResponse struct {
 	ExpiringCallers []*ExpiringCaller `protobuf:"bytes,10,rep,name=expiring_callers,json=expiringCallers,proto3" json:"expiring_callers,omitempty"`
 	// All ports on which the node listens.
 	Listeners []*Listener `protobuf:"bytes,11,rep,name=listeners,proto3" json:"listeners,omitempty"`
-	// The Envoy rules under this cluster's own policies whose latest holds have mostly expired, at most 100.
+	// The Envoy rules under this cluster's own policies whose latest reservations have mostly
+	// expired, at most 100.
 	ExpiringRules []*ExpiringRule `protobuf:"bytes,12,rep,name=expiring_rules,json=expiringRules,proto3" json:"expiring_rules,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -731,14 +732,14 @@ func (x *DiagnosticsResponse) GetExpiringRules() []*ExpiringRule {
 	return nil
 }
 
-// An ExpiringRule is an Envoy rule whose holds expire instead of being settled.
+// An ExpiringRule is an Envoy rule whose reservations expire instead of being settled.
 type ExpiringRule struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The domain, the descriptor and the policy of the rule.
 	Domain  string `protobuf:"bytes,1,opt,name=domain,proto3" json:"domain,omitempty"`
 	Entries string `protobuf:"bytes,2,opt,name=entries,proto3" json:"entries,omitempty"`
 	Policy  string `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
-	// How many of the rule's latest holds have expired, and how many were considered.
+	// How many of the rule's latest reservations have expired, and how many were considered.
 	Expired       int64 `protobuf:"varint,4,opt,name=expired,proto3" json:"expired,omitempty"`
 	Ended         int64 `protobuf:"varint,5,opt,name=ended,proto3" json:"ended,omitempty"`
 	unknownFields protoimpl.UnknownFields

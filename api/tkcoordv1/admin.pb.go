@@ -3092,7 +3092,7 @@ type Rule struct {
 	Postpaid bool `protobuf:"varint,15,opt,name=postpaid,proto3" json:"postpaid,omitempty"`
 	// If it is not 0, the request reserves its cost, or takes permits, until Envoy's second call or for
 	// this long. It is from 1,000 to 3,600,000.
-	HoldMs        int64 `protobuf:"varint,16,opt,name=hold_ms,json=holdMs,proto3" json:"hold_ms,omitempty"`
+	ReserveForMs  int64 `protobuf:"varint,16,opt,name=reserve_for_ms,json=reserveForMs,proto3" json:"reserve_for_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3232,9 +3232,9 @@ func (x *Rule) GetPostpaid() bool {
 	return false
 }
 
-func (x *Rule) GetHoldMs() int64 {
+func (x *Rule) GetReserveForMs() int64 {
 	if x != nil {
-		return x.HoldMs
+		return x.ReserveForMs
 	}
 	return 0
 }
@@ -5439,7 +5439,7 @@ func (x *ReopenPoliciesRequest) GetAll() bool {
 type ReopenPoliciesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The holds that remain among the requested policies: those of slots and permits, which last at
-	// most 30 s or as long as the hold of an Envoy rule, and, in a region, those of the root.
+	// most 30 s or as long as the reserveFor of an Envoy rule, and, in a region, those of the root.
 	Holds         []*RecoveryHold `protobuf:"bytes,1,rep,name=holds,proto3" json:"holds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -7917,7 +7917,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05limit\x18\x02 \x01(\x03H\x00R\x05limit\x88\x01\x01\x12\x14\n" +
 	"\x05burst\x18\x03 \x01(\x03R\x05burst\x12\x16\n" +
 	"\x06weight\x18\x04 \x01(\rR\x06weightB\b\n" +
-	"\x06_limit\"\x9d\x03\n" +
+	"\x06_limit\"\xaa\x03\n" +
 	"\x04Rule\x12\x18\n" +
 	"\aentries\x18\x01 \x01(\tR\aentries\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x17\n" +
@@ -7935,8 +7935,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"quota_mode\x18\f \x01(\bR\tquotaMode\x12\x1a\n" +
 	"\bmetadata\x18\r \x01(\tR\bmetadata\x12\x18\n" +
 	"\arefunds\x18\x0e \x01(\bR\arefunds\x12\x1a\n" +
-	"\bpostpaid\x18\x0f \x01(\bR\bpostpaid\x12\x17\n" +
-	"\ahold_ms\x18\x10 \x01(\x03R\x06holdMs\"\x8b\x01\n" +
+	"\bpostpaid\x18\x0f \x01(\bR\bpostpaid\x12$\n" +
+	"\x0ereserve_for_ms\x18\x10 \x01(\x03R\freserveForMs\"\x8b\x01\n" +
 	"\x04Rate\x12\x14\n" +
 	"\x05limit\x18\x01 \x01(\x01R\x05limit\x12\x1b\n" +
 	"\tperiod_ms\x18\x02 \x01(\x01R\bperiodMs\x12\x14\n" +

@@ -900,8 +900,8 @@ type PartLimits struct {
 	// If it is present, the sender has matched the part's whole key against the policy's patterns. It is
 	// the pattern that has won, or empty if none matches.
 	Pattern *string `protobuf:"bytes,3,opt,name=pattern,proto3,oneof" json:"pattern,omitempty"`
-	// If it is not 0, it identifies the Envoy rule with a hold that has made the part.
-	HoldRule      uint32 `protobuf:"varint,4,opt,name=hold_rule,json=holdRule,proto3" json:"hold_rule,omitempty"`
+	// If it is not 0, it identifies the Envoy rule with reserveFor that has made the part.
+	ReservingRule uint32 `protobuf:"varint,4,opt,name=reserving_rule,json=reservingRule,proto3" json:"reserving_rule,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -957,9 +957,9 @@ func (x *PartLimits) GetPattern() string {
 	return ""
 }
 
-func (x *PartLimits) GetHoldRule() uint32 {
+func (x *PartLimits) GetReservingRule() uint32 {
 	if x != nil {
-		return x.HoldRule
+		return x.ReservingRule
 	}
 	return 0
 }
@@ -1554,13 +1554,13 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\bHomeView\x12\x12\n" +
 	"\x04part\x18\x01 \x01(\rR\x04part\x12\x1c\n" +
 	"\tremaining\x18\x02 \x01(\x03R\tremaining\x12\x1e\n" +
-	"\vreset_at_ms\x18\x03 \x01(\x03R\tresetAtMs\"\x8c\x01\n" +
+	"\vreset_at_ms\x18\x03 \x01(\x03R\tresetAtMs\"\x96\x01\n" +
 	"\n" +
 	"PartLimits\x12\x1c\n" +
 	"\trequested\x18\x01 \x01(\x03R\trequested\x12\x18\n" +
 	"\alowered\x18\x02 \x01(\x03R\alowered\x12\x1d\n" +
-	"\apattern\x18\x03 \x01(\tH\x00R\apattern\x88\x01\x01\x12\x1b\n" +
-	"\thold_rule\x18\x04 \x01(\rR\bholdRuleB\n" +
+	"\apattern\x18\x03 \x01(\tH\x00R\apattern\x88\x01\x01\x12%\n" +
+	"\x0ereserving_rule\x18\x04 \x01(\rR\rreservingRuleB\n" +
 	"\n" +
 	"\b_pattern\"\xce\x02\n" +
 	"\x05Reply\x12\x1a\n" +

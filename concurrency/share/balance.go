@@ -46,7 +46,7 @@ func (c *Pool) divide(t *Env, overdue int64) (level, rest int64) {
 	for i := range c.members {
 		p := claim{0, c.members[i].demand(t.scarce)}
 		if m := &c.members[i]; m.isStuck(t.Now) {
-			p.base = m.Hold()
+			p.base = m.MaxInFlight()
 			capacity -= p.base
 		}
 		t.claims = append(t.claims, p)

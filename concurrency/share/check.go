@@ -43,7 +43,7 @@ func (c *Pool) Check(newest Generation) error {
 	held := int64(0)
 	for i := range c.members {
 		m := &c.members[i]
-		held += m.Hold()
+		held += m.MaxInFlight()
 		switch {
 		case i > 0 && c.members[i-1].Holder >= m.Holder:
 			return fmt.Errorf("holder %d comes after %d", m.Holder, c.members[i-1].Holder)
@@ -51,8 +51,9 @@ func (c *Pool) Check(newest Generation) error {
 			return fmt.Errorf("holder %d has generation %d of %d", m.Holder, m.Generation, newest)
 		case m.Share < 0 || m.High < m.Share || m.InUse < 0 || m.Want < 0 || m.Spare < 0 || m.ExpiresAt > clock.MaxInstant*2:
 			return fmt.Errorf("holder %d has an invalid state: %+v", m.Holder, *m)
-		case (m.OverSince != 0) != (m.Hold() > m.Share):
-			return fmt.Errorf("holder %d holds %d with share %d, and more than that since %d", m.Holder, m.Hold(), m.Share, m.OverSince)
+		case (m.OverSince != 0) != (m.MaxInFlight() > m.Share):
+			return fmt.Errorf("holder %d holds %d with share %d, and more than that since %d",
+				m.Holder, m.MaxInFlight(), m.Share, m.OverSince)
 		}
 	}
 	switch s := &c.State; {

@@ -29,7 +29,7 @@ type Member struct {
 	// TurnSince is when Share last changed from or to zero. It decides whose turn it is when the
 	// limit is too low to give each holder one unit.
 	TurnSince clock.Millis
-	// OverSince is when Hold began to exceed Share, or 0 if it does not exceed it.
+	// OverSince is when MaxInFlight began to exceed Share, or 0 if it does not exceed it.
 	OverSince clock.Millis
 
 	// Name is copied from the holder's first Report, and the other three fields from its latest.
@@ -38,11 +38,11 @@ type Member struct {
 	UsesSlots         bool
 }
 
-// Hold returns how many requests the holder may have in flight until it reports again.
-func (m *Member) Hold() int64 { return max(m.High, m.InUse) }
+// MaxInFlight returns how many requests the holder may have in flight until it reports again.
+func (m *Member) MaxInFlight() int64 { return max(m.High, m.InUse) }
 
 // busy estimates the holder's recent peak number of requests in flight.
-func (m *Member) busy() int64 { return min(m.Want, m.Hold()) }
+func (m *Member) busy() int64 { return min(m.Want, m.MaxInFlight()) }
 
 // wants returns how large a share the holder would like.
 func (m *Member) wants() int64 {
@@ -67,7 +67,7 @@ func (m *Member) demand(scarce bool) int64 {
 // ShareOf returns the message that sends member m its share. ttl is 0 for a push.
 func (c *Pool) ShareOf(m *Member, ttl clock.Millis) Share {
 	return Share{
-		Holder: m.Holder, Generation: m.Generation, Share: m.Share, Recalls: m.Hold() > m.Share, TTL: ttl,
+		Holder: m.Holder, Generation: m.Generation, Share: m.Share, Recalls: m.MaxInFlight() > m.Share, TTL: ttl,
 		Limit: c.Limit, Holders: int64(len(c.members)), Others: c.Busy() - m.busy(),
 	}
 }

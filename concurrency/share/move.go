@@ -14,9 +14,9 @@ func (c *Pool) lowerShares(t *Env) {
 		}
 		shares += m.Share
 		if target := t.targets[i]; m.needsRaise(target, t.scarce) {
-			shortfall += max(0, target-m.Hold())
+			shortfall += max(0, target-m.MaxInFlight())
 		} else if !m.isStuck(t.Now) {
-			available += m.Hold() - m.Share // capacity from a lowered share that is not yet acknowledged
+			available += m.MaxInFlight() - m.Share // capacity from a lowered share that is not yet acknowledged
 		}
 	}
 	need := max(shortfall-available, c.Slots+shares-c.Limit)
@@ -33,13 +33,13 @@ func (c *Pool) lowerShares(t *Env) {
 }
 
 // raiseShares grants free capacity to the holders that need a larger share. If there is not enough
-// for all, the holders with the lowest Hold are raised first.
+// for all, the holders with the lowest MaxInFlight are raised first.
 func (c *Pool) raiseShares(t *Env) {
 	free := c.free(t)
 	t.claims, t.wanting = t.claims[:0], t.wanting[:0]
 	for i := range c.members {
 		if m := &c.members[i]; m.needsRaise(t.targets[i], t.scarce) {
-			t.claims = append(t.claims, claim{m.Hold(), t.targets[i]})
+			t.claims = append(t.claims, claim{m.MaxInFlight(), t.targets[i]})
 			t.wanting = append(t.wanting, i)
 		}
 	}

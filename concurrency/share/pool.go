@@ -18,7 +18,7 @@ import (
 type Pool struct {
 	State
 	members []Member // sorted by holder ID
-	held    int64    // the sum of Member.Hold
+	held    int64    // the sum of Member.MaxInFlight
 	busy    int64    // the sum of Member.busy
 	// earliestExpiry is a lower bound on the ExpiresAt of all members.
 	earliestExpiry clock.Millis
@@ -215,7 +215,7 @@ func (c *Pool) Needed(now clock.Millis) int64 {
 	for i := range c.members {
 		m := &c.members[i]
 		if m.isStuck(now) {
-			sum += max(m.Need(), m.Hold())
+			sum += max(m.Need(), m.MaxInFlight())
 		} else {
 			sum += m.Need()
 		}
@@ -253,7 +253,7 @@ func (c *Pool) remove(i int) {
 
 // addToSums adds a member to held and busy if sign is 1, and subtracts it if sign is -1.
 func (c *Pool) addToSums(m *Member, sign int64) {
-	c.held += sign * m.Hold()
+	c.held += sign * m.MaxInFlight()
 	c.busy += sign * m.busy()
 }
 
@@ -263,7 +263,7 @@ func (c *Pool) updateMember(t *Env, m *Member, change func()) {
 	c.addToSums(m, -1)
 	change()
 	c.addToSums(m, 1)
-	switch over := m.Hold() > m.Share; {
+	switch over := m.MaxInFlight() > m.Share; {
 	case !over:
 		m.OverSince = 0
 	case m.OverSince == 0:

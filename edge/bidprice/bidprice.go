@@ -13,7 +13,7 @@
 //	D(pR, pC) = R·pR + C·pC + Σ w·max(0, v − pR − pC·c)
 //
 // (Talluri and van Ryzin 1998). An optional third budget K bounds the total time for which
-// concurrency slots are held, with a hold time h per type. D is piecewise linear, so it has a
+// concurrency slots are held, with a duration h per type. D is piecewise linear, so it has a
 // minimum at a vertex where as many of the planes v = pR + pC·c (+ pK·h) and p = 0 intersect as
 // there are prices. Solve evaluates all such vertices.
 //
@@ -36,9 +36,9 @@ type Type struct {
 	// Weight is the expected number of requests of this type, or the probability that a request has
 	// this type.
 	Weight float64
-	// Hold is how long one request occupies a concurrency slot, in seconds if the prices are for
+	// Duration is how long one request occupies a concurrency slot, in seconds if the prices are for
 	// edge.Axes. Only SolveSlots uses it.
-	Hold float64
+	Duration float64
 }
 
 // Budgets bounds the total resources of the admitted requests. Each budget that is used must be
@@ -49,7 +49,7 @@ type Budgets struct {
 	Rate float64
 	// Cost bounds the sum of the requests' costs.
 	Cost float64
-	// Slot bounds the sum of the requests' hold times. Only SolveSlots uses it.
+	// Slot bounds the sum of the requests' durations. Only SolveSlots uses it.
 	Slot float64
 }
 
@@ -139,7 +139,7 @@ func SolveSlots(types []Type, b Budgets) (Prices, float64, error) {
 	// first, followed by one plane per type.
 	planes := [][4]float64{{1, 0, 0, 0}, {0, 1, 0, 0}, {0, 0, 1, 0}}
 	for _, t := range types {
-		planes = append(planes, [4]float64{1, t.Cost, t.Hold, t.Value})
+		planes = append(planes, [4]float64{1, t.Cost, t.Duration, t.Value})
 	}
 	s := search{types: types, budgets: b}
 	for i := range planes {
@@ -168,7 +168,7 @@ func check(types []Type, b Budgets, maxTypes int, slots bool) error {
 		number(fmt.Sprintf("types[%d].Cost", i), t.Cost, false)
 		number(fmt.Sprintf("types[%d].Value", i), t.Value, false)
 		number(fmt.Sprintf("types[%d].Weight", i), t.Weight, false)
-		number(fmt.Sprintf("types[%d].Hold", i), t.Hold, false)
+		number(fmt.Sprintf("types[%d].Duration", i), t.Duration, false)
 	}
 	number("Budgets.Rate (not 0)", b.Rate, true)
 	number("Budgets.Cost (not 0)", b.Cost, true)
@@ -208,7 +208,7 @@ func (s *search) dual(p Prices) float64 {
 
 // reduced returns the value of a request of type t minus the price of its resources at p.
 func reduced(t *Type, p Prices) float64 {
-	return t.Value - p.Rate - float64(p.Cost*t.Cost) - float64(p.Slot*t.Hold)
+	return t.Value - p.Rate - float64(p.Cost*t.Cost) - float64(p.Slot*t.Duration)
 }
 
 // try adds the given prices to the candidates, unless one of them is negative or their objective is

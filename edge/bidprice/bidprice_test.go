@@ -45,7 +45,7 @@ func drawTypes(t *rapid.T, most int) []Type {
 	for i := range types {
 		types[i] = Type{
 			Cost: float64(small.Draw(t, "cost")), Value: float64(small.Draw(t, "value")),
-			Weight: float64(small.Draw(t, "weight")) / 4, Hold: float64(small.Draw(t, "hold")),
+			Weight: float64(small.Draw(t, "weight")) / 4, Duration: float64(small.Draw(t, "duration")),
 		}
 	}
 	return types
@@ -109,7 +109,7 @@ func TestPricesKeepTheBudgets(t *testing.T) {
 			add := func(to *Budgets) {
 				to.Rate += k.Weight
 				to.Cost += k.Weight * k.Cost
-				to.Slot += k.Weight * k.Hold
+				to.Slot += k.Weight * k.Duration
 			}
 			if left > valueTolerance {
 				add(&least)
@@ -149,14 +149,14 @@ func TestSlotsWithoutNeed(t *testing.T) {
 func TestAdmit(t *testing.T) {
 	p := Prices{Rate: 1, Cost: 2, Slot: 3}
 	for _, tt := range []struct {
-		value, cost, hold float64
-		want              bool
+		value, cost, duration float64
+		want                  bool
 	}{
 		{5, 2, 0, true}, {4.9, 2, 0, false}, {5, 2, 1, false}, {8, 2, 1, true},
 		{5, 2, math.NaN(), true}, {5, 2, math.Inf(1), true}, {5, 2, -1, true}, {math.NaN(), 0, 0, false},
 	} {
-		if got := p.Admit(tt.value, tt.cost, tt.hold); got != tt.want {
-			t.Errorf("Admit(%v, %v, %v) = %v", tt.value, tt.cost, tt.hold, got)
+		if got := p.Admit(tt.value, tt.cost, tt.duration); got != tt.want {
+			t.Errorf("Admit(%v, %v, %v) = %v", tt.value, tt.cost, tt.duration, got)
 		}
 	}
 }
@@ -172,13 +172,13 @@ func TestAdmitsTypeThatFillsBudget(t *testing.T) {
 }
 
 func TestValidate(t *testing.T) {
-	bad := []Type{{Cost: -1, Value: math.NaN(), Weight: math.Inf(1), Hold: -1}}
+	bad := []Type{{Cost: -1, Value: math.NaN(), Weight: math.Inf(1), Duration: -1}}
 	_, _, err := SolveSlots(bad, Budgets{Rate: 0, Cost: -1, Slot: math.NaN()})
 	if err == nil {
 		t.Fatal("accepted")
 	}
 	for _, field := range []string{
-		"types[0].Cost", "types[0].Value", "types[0].Weight", "types[0].Hold", "Budgets.Rate", "Budgets.Cost", "Budgets.Slot",
+		"types[0].Cost", "types[0].Value", "types[0].Weight", "types[0].Duration", "Budgets.Rate", "Budgets.Cost", "Budgets.Slot",
 	} {
 		if !strings.Contains(err.Error(), field) {
 			t.Errorf("no word about %s in: %v", field, err)
@@ -195,7 +195,7 @@ func TestValidate(t *testing.T) {
 func BenchmarkSolve(b *testing.B) {
 	types := make([]Type, MaxTypes)
 	for i := range types {
-		types[i] = Type{Cost: float64(i*37%101) + 1, Value: float64(i*53%97) + 1, Weight: 1, Hold: float64(i * 29 % 89)}
+		types[i] = Type{Cost: float64(i*37%101) + 1, Value: float64(i*53%97) + 1, Weight: 1, Duration: float64(i * 29 % 89)}
 	}
 	b.Run("types=256", func(b *testing.B) {
 		b.ReportAllocs()

@@ -23,9 +23,9 @@ type AdmitOptions struct {
 	ConcurrencyKey func(ctx context.Context, method string) string
 	// Value returns a call's value for Axes.Prices. If it is nil, each call has the value 1.
 	Value func(ctx context.Context, method string) float64
-	// Hold returns how long a call is expected to hold its slot. If it is nil, Prices.Slot has no
+	// Duration returns how long a call is expected to hold its slot. If it is nil, Prices.Slot has no
 	// effect.
-	Hold func(ctx context.Context, method string) time.Duration
+	Duration func(ctx context.Context, method string) time.Duration
 	// DropOn5xx counts a call as dropped, which lowers an adaptive limit, if it fails with UNKNOWN,
 	// DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE or DATA_LOSS.
 	DropOn5xx bool
@@ -109,8 +109,8 @@ func (a *Admitter) run(ctx context.Context, method string, setHeader func(metada
 	if a.o.Value != nil {
 		req.Value = a.o.Value(ctx, method)
 	}
-	if a.o.Hold != nil {
-		req.Hold = a.o.Hold(ctx, method)
+	if a.o.Duration != nil {
+		req.Duration = a.o.Duration(ctx, method)
 	}
 	if a.o.Plan != nil {
 		req.Plan = a.o.Plan(ctx, method)

@@ -107,7 +107,7 @@ func TestAdmitAppliesPrices(t *testing.T) {
 		}
 	}
 	expect(codes.OK, "")
-	o.Hold = func(context.Context, string) time.Duration { return time.Second }
+	o.Duration = func(context.Context, string) time.Duration { return time.Second }
 	expect(codes.ResourceExhausted, "the value of the call is below its price; a retry does not help")
 	o.Value = func(context.Context, string) float64 { return 2 }
 	expect(codes.OK, "")

@@ -24,9 +24,9 @@ type AdmitOptions struct {
 	ConcurrencyKey func(*http.Request) string
 	// Value returns a request's value for Axes.Prices. If it is nil, each request has the value 1.
 	Value func(*http.Request) float64
-	// Hold returns how long a request is expected to hold its slot. If it is nil, Prices.Slot has no
-	// effect.
-	Hold func(*http.Request) time.Duration
+	// Duration returns how long a request is expected to hold its slot. If it is nil, Prices.Slot has
+	// no effect.
+	Duration func(*http.Request) time.Duration
 	// DropOn5xx counts a response with status 500 or above as dropped, which lowers an adaptive
 	// limit.
 	DropOn5xx bool
@@ -58,8 +58,8 @@ func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error)
 			if o.Value != nil {
 				req.Value = o.Value(r)
 			}
-			if o.Hold != nil {
-				req.Hold = o.Hold(r)
+			if o.Duration != nil {
+				req.Duration = o.Duration(r)
 			}
 			if o.Plan != nil {
 				req.Plan = o.Plan(r)

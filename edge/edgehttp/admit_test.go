@@ -115,7 +115,7 @@ func TestAdmitAppliesPrices(t *testing.T) {
 		}
 	}
 	expect(200, "")
-	o.Hold = func(*http.Request) time.Duration { return time.Second }
+	o.Duration = func(*http.Request) time.Duration { return time.Second }
 	expect(429, `{"error":"Too Many Requests","reason":"BELOW_PRICE"}`)
 	o.Value = func(*http.Request) float64 { return 2 }
 	expect(200, "")

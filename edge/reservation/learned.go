@@ -24,22 +24,22 @@ import (
 // exactly.
 const MaxCost = 1<<53 - 1
 
-// maxParameter is the upper bound of Prices.Hold and Prices.Overrun, so that no calculation
+// maxParameter is the upper bound of Prices.Unused and Prices.Overrun, so that no calculation
 // overflows.
 const maxParameter = 1e12
 
 // Prices are the losses per unit of a wrong reservation, above 0 and at most
 // 1e12. The best reservation depends only on their ratio.
 type Prices struct {
-	// Hold is h, the loss for each unit that was reserved but not used.
-	Hold float64
+	// Unused is h, the loss for each unit that was reserved but not used.
+	Unused float64
 	// Overrun is p, the loss for each unit that was used but not reserved.
 	Overrun float64
 }
 
 // Loss returns ℓ(r, c).
 func (p Prices) Loss(r, c float64) float64 {
-	return float64(p.Hold*max(0, r-c)) + float64(p.Overrun*max(0, c-r))
+	return float64(p.Unused*max(0, r-c)) + float64(p.Overrun*max(0, c-r))
 }
 
 // A Config has the parameters of a Learner. Start from [DefaultConfig].
@@ -57,7 +57,7 @@ type Config struct {
 // DefaultConfig returns the ThrottleKit contract's defaults for reservations between lo and hi. The
 // first reservation is the midpoint, and the step size is scaled to the width of the range.
 func DefaultConfig(p Prices, lo, hi float64) Config {
-	return Config{Prices: p, Min: lo, Max: hi, Initial: (lo + hi) / 2, Step: max((hi-lo)/max(p.Hold, p.Overrun), 1e-6)}
+	return Config{Prices: p, Min: lo, Max: hi, Initial: (lo + hi) / 2, Step: max((hi-lo)/max(p.Unused, p.Overrun), 1e-6)}
 }
 
 // Validate returns an error that lists every field that is out of range, or nil.
@@ -68,7 +68,7 @@ func (c Config) Validate() error {
 			errs = append(errs, fmt.Errorf("%s: got %v, want a number above 0 and at most %v", name, v, most))
 		}
 	}
-	within("hold cost", c.Hold, maxParameter)
+	within("unused cost", c.Unused, maxParameter)
 	within("overrun cost", c.Overrun, maxParameter)
 	within("step", c.Step, 1e16)
 	within("largest reservation", c.Max, MaxCost)
@@ -120,7 +120,7 @@ func (l *Learner) Observe(cost float64) {
 	l.t++
 	g := -l.cfg.Overrun
 	if l.r > cost {
-		g = l.cfg.Hold
+		g = l.cfg.Unused
 	}
 	l.r = l.cfg.clamp(l.r - float64(l.cfg.Step/math.Sqrt(l.t)*g))
 }

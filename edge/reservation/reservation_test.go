@@ -13,7 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/property"
 )
 
-var prices = Prices{Hold: 1, Overrun: 4}
+var prices = Prices{Unused: 1, Overrun: 4}
 
 // TestVectors: the sequence of the ThrottleKit contract for h=1, p=4 and at most
 // 1000.
@@ -136,7 +136,7 @@ func TestPredictiveOutcomes(t *testing.T) {
 func TestReservationsStayInBounds(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		c := DefaultConfig(Prices{
-			Hold: rapid.Float64Range(1e-9, 1e9).Draw(t, "h"), Overrun: rapid.Float64Range(1e-9, 1e9).Draw(t, "p"),
+			Unused: rapid.Float64Range(1e-9, 1e9).Draw(t, "h"), Overrun: rapid.Float64Range(1e-9, 1e9).Draw(t, "p"),
 		}, 0, 1)
 		c.Min = rapid.Float64Range(0, 1e6).Draw(t, "min")
 		c.Max = rapid.Float64Range(max(c.Min, 1), MaxCost).Draw(t, "max")
@@ -164,12 +164,13 @@ func TestReservationsStayInBounds(t *testing.T) {
 
 func TestValidate(t *testing.T) {
 	nan := math.NaN()
-	c := Config{Prices: Prices{Hold: nan, Overrun: 0}, Min: -1, Max: math.Inf(1), Initial: nan, Step: nan}
+	c := Config{Prices: Prices{Unused: nan, Overrun: 0}, Min: -1, Max: math.Inf(1), Initial: nan, Step: nan}
 	_, err := New(c)
 	if err == nil {
 		t.Fatal("New accepts nonsense")
 	}
-	for _, name := range []string{"hold cost", "overrun cost", "step", "largest reservation", "least reservation", "initial reservation"} {
+	names := []string{"unused cost", "overrun cost", "step", "largest reservation", "least reservation", "initial reservation"}
+	for _, name := range names {
 		if !strings.Contains(err.Error(), name) {
 			t.Errorf("no word about %s in: %v", name, err)
 		}
@@ -180,7 +181,7 @@ func TestValidate(t *testing.T) {
 }
 
 func ExampleLearner() {
-	l, err := New(DefaultConfig(Prices{Hold: 1, Overrun: 4}, 0, 1000))
+	l, err := New(DefaultConfig(Prices{Unused: 1, Overrun: 4}, 0, 1000))
 	if err != nil {
 		panic(err)
 	}

@@ -54,11 +54,12 @@ func GetOccupancyResponse(v *fsm.View, req *tkcoordv1.GetOccupancyRequest) (*tkc
 		Edges: int64(len(o.Shares)), Tickets: int64(len(o.Tickets)),
 	}
 	for i, x := range o.Shares {
-		res.Shared, res.InUse = res.Shared+x.Hold(), res.InUse+x.InUse
-		res.Recalled, res.Waiting = res.Recalled+x.Hold()-x.Share, res.Waiting+x.Waiting
+		res.Shared, res.InUse = res.Shared+x.MaxInFlight(), res.InUse+x.InUse
+		res.Recalled, res.Waiting = res.Recalled+x.MaxInFlight()-x.Share, res.Waiting+x.Waiting
 		if i < limit {
 			res.Shares = append(res.Shares, &tkcoordv1.EdgeShare{
-				Edge: holderName(x.Name), Share: x.Share, InUse: x.InUse, Want: x.Want, Recalled: x.Hold() - x.Share, Waiting: x.Waiting,
+				Edge: holderName(x.Name), Share: x.Share, InUse: x.InUse, Want: x.Want,
+				Recalled: x.MaxInFlight() - x.Share, Waiting: x.Waiting,
 				Estimate: x.Estimate, UsesPermits: x.UsesSlots, SilentMs: int64(max(0, v.Now()+o.Config.ShareTTL()-x.ExpiresAt)),
 			})
 		}

@@ -93,14 +93,16 @@ func ChargeToProto(c *fsm.Charge) *tkcoordv1.ChargeRequest {
 // LimitsToProto returns the value of Call.limits for the parts of a charge.
 func LimitsToProto(parts []fsm.Part) []*tkcoordv1.PartLimits {
 	needsLimits := func(p fsm.Part) bool {
-		return p.Limit != 0 || p.Requested.Limit != 0 || p.Requested.IsMatched || p.HoldRule != 0
+		return p.Limit != 0 || p.Requested.Limit != 0 || p.Requested.IsMatched || p.ReservingRule != 0
 	}
 	if !slices.ContainsFunc(parts, needsLimits) {
 		return nil
 	}
 	limits := make([]*tkcoordv1.PartLimits, len(parts))
 	for i := range parts {
-		limits[i] = &tkcoordv1.PartLimits{Requested: parts[i].Requested.Limit, Lowered: parts[i].Limit, HoldRule: parts[i].HoldRule}
+		limits[i] = &tkcoordv1.PartLimits{
+			Requested: parts[i].Requested.Limit, Lowered: parts[i].Limit, ReservingRule: parts[i].ReservingRule,
+		}
 		if parts[i].Requested.IsMatched {
 			limits[i].Pattern = new(parts[i].Requested.Pattern)
 		}
@@ -130,7 +132,7 @@ func HomeViewsFromProto(messages []*tkcoordv1.HomeView) (views []fsm.HomeView) {
 func SetLimits(parts []fsm.Part, limits []*tkcoordv1.PartLimits) {
 	for i := range min(len(parts), len(limits)) {
 		parts[i].Requested.Limit, parts[i].Limit = limits[i].GetRequested(), limits[i].GetLowered()
-		parts[i].HoldRule = limits[i].GetHoldRule()
+		parts[i].ReservingRule = limits[i].GetReservingRule()
 		parts[i].Requested.IsMatched, parts[i].Requested.Pattern = limits[i] != nil && limits[i].Pattern != nil, limits[i].GetPattern()
 	}
 }

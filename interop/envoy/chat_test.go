@@ -313,9 +313,9 @@ func (g *gateway) key(policy, user string) (s keyStatus) {
 	return s
 }
 
-// awaitNoHolds waits until a user has neither permits nor estimates, and returns the status of the user's tokens.
-func (g *gateway) awaitNoHolds(user string) (tokens keyStatus) {
-	await(g.t, user+" has no holds", func() bool {
+// awaitNoReservations waits until a user has neither permits nor estimates, and returns the status of the user's tokens.
+func (g *gateway) awaitNoReservations(user string) (tokens keyStatus) {
+	await(g.t, user+" has no reservations", func() bool {
 		tokens = g.key("chat-tokens", user)
 		return tokens.Reserved == 0 && g.key("chat-calls", user).Used == 0
 	})
@@ -325,19 +325,19 @@ func (g *gateway) awaitNoHolds(user string) (tokens keyStatus) {
 // requireAllPermits checks that a user can have exactly maxCalls calls in flight, and has never had more.
 func (g *gateway) requireAllPermits(user string) {
 	g.t.Helper()
-	g.awaitNoHolds(user)
+	g.awaitNoReservations(user)
 	b := g.startBurst(user, 3*maxCalls, chat{})
 	b.finish()
 	if peak := g.server.counts(user).peak; b.admitted != maxCalls || peak != maxCalls {
 		g.t.Errorf("%d calls of %s are admitted, and the server has had %d in flight, want %d", b.admitted, user, peak, maxCalls)
 	}
-	g.awaitNoHolds(user)
+	g.awaitNoReservations(user)
 }
 
 // spendRest sends calls of a user one after another, until one is denied.
 func (g *gateway) spendRest(user string, c chat) {
 	for status := http.StatusOK; status != http.StatusTooManyRequests; {
-		g.awaitNoHolds(user)
+		g.awaitNoReservations(user)
 		status = g.call(g.t.Context(), user, c)
 		if status != http.StatusOK && status != http.StatusTooManyRequests {
 			g.t.Fatalf("a call got the status %d", status)
@@ -345,7 +345,7 @@ func (g *gateway) spendRest(user string, c chat) {
 	}
 }
 
-// expiredHolds returns the leader's metric of the expired holds under a policy.
-func (g *gateway) expiredHolds(policy string) int {
+// expiredReservations returns the leader's metric of the expired reservations under a policy.
+func (g *gateway) expiredReservations(policy string) int {
 	return int(max(0, g.leader().metric(`tkcoord_policy_expired_reservations_total{policy="`+policy+`"}`)))
 }

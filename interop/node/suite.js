@@ -86,7 +86,7 @@ class Driver {
   }
 
   async admit(s) {
-    const r = await this.call('RateLimiter', 'Admit', { policy: s.policy, key: s.key, cost: 7, hold: 9, value: -1 })
+    const r = await this.call('RateLimiter', 'Admit', { policy: s.policy, key: s.key, cost: 7, reserveFor: 9, value: -1 })
     if (r.policy_denied) throw new Error('policy_denied is set')
     return { decision: decision(r.decision), lease: r.lease_id, expires: Number(r.lease_expires_at), axis: r.binding_axis }
   }

@@ -35,7 +35,7 @@ func startRestore(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, 
 		return Fault{}, ctx.Err()
 	}
 	return Fault{
-		Targets: names(c.Nodes()), Hold: between(rng, 0, elections(c, 1)),
+		Targets: names(c.Nodes()), Duration: between(rng, 0, elections(c, 1)),
 		Stop: func(ctx context.Context) error { return restoreBackup(ctx, c, rng, backup) },
 	}, killAll(processes(c.Nodes(), ofNode))
 }

@@ -159,7 +159,7 @@ func clockedNodes(nodes []*host.Node) []clockHost {
 // skewClocks sets the clocks of the victims wrong by skew, which says how, for a
 // time in which leases end.
 func skewClocks(c *host.Cluster, rng *rand.Rand, victims []clockHost, skew func(*faulthook.Faults) string) (Fault, error) {
-	f := Fault{Hold: between(rng, c.Config().MaxLease, c.Config().MaxLease*3+time.Second)}
+	f := Fault{Duration: between(rng, c.Config().MaxLease, c.Config().MaxLease*3+time.Second)}
 	f.Stop = func(context.Context) error {
 		var errs []error
 		for _, v := range victims {

@@ -50,7 +50,7 @@ func startParts(ctx context.Context, c *host.Cluster, rng *rand.Rand, parts []Ne
 			return Fault{}, errors.Join(fmt.Errorf("%s: %w", p.Name, err), all.Stop(ctx))
 		}
 		all.Targets = append(all.Targets, f.Targets...)
-		all.Hold = max(all.Hold, f.Hold)
+		all.Duration = max(all.Duration, f.Duration)
 		details = append(details, strings.TrimSpace(p.Name+" of "+strings.Join(f.Targets, ",")+" "+f.Detail))
 	}
 	slices.Sort(all.Targets)

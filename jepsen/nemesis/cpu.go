@@ -30,8 +30,8 @@ func processors() []Nemesis {
 				}
 				return Fault{
 					Targets: names(nodes), Detail: fmt.Sprintf("%.0f%% %s", 100*share, how),
-					Hold: between(rng, elections(c, 3), elections(c, 3)+4*time.Second),
-					Stop: throttleCPU(c, nodes, share),
+					Duration: between(rng, elections(c, 3), elections(c, 3)+4*time.Second),
+					Stop:     throttleCPU(c, nodes, share),
 				}, nil
 			},
 		})

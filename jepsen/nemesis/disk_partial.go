@@ -90,7 +90,7 @@ func losePart(ctx context.Context, c *host.Cluster, rng *rand.Rand, p part) (Fau
 	crash := rng.IntN(2) == 0
 	f := Fault{
 		Targets: names([]*host.Node{n}), Detail: map[bool]string{true: "after a crash", false: "after a stop in order"}[crash],
-		Hold: between(rng, 0, elections(c, 2)), Stop: func(ctx context.Context) error { return restore(ctx, n, p) },
+		Duration: between(rng, 0, elections(c, 2)), Stop: func(ctx context.Context) error { return restore(ctx, n, p) },
 	}
 	err := endNode(ctx, n, crash)
 	if err == nil {

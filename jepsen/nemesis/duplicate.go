@@ -47,7 +47,7 @@ func startDuplicate(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault
 	harm := make(chan error, 1)
 	go func() { harm <- watchReady(wctx, c) }()
 	return Fault{
-		Targets: []string{n.Name()}, Detail: "duplicate at " + duplicate.GRPCAddr, Hold: between(rng, time.Second, 3*time.Second),
+		Targets: []string{n.Name()}, Detail: "duplicate at " + duplicate.GRPCAddr, Duration: between(rng, time.Second, 3*time.Second),
 		Stop: func(ctx context.Context) error {
 			err := errors.Join(refusesDuplicate(ctx, duplicate), bootstrapsNothing(ctx, c, duplicate, status.ClusterId))
 			unwatch()

@@ -19,7 +19,7 @@ func edges() []Nemesis {
 				return Fault{}, err
 			}
 			f := Fault{
-				Targets: names(edges), Hold: between(rng, 50*time.Millisecond, c.Config().MaxLease*2),
+				Targets: names(edges), Duration: between(rng, 50*time.Millisecond, c.Config().MaxLease*2),
 				Stop: func(context.Context) error { return startAll(processes(edges, ofEdge)) },
 			}
 			return f, killAll(processes(edges, ofEdge))
@@ -35,7 +35,7 @@ func edges() []Nemesis {
 					return Fault{}, err
 				}
 				stop, err := pauseAll(processes(edges, ofEdge))
-				return Fault{Targets: names(edges), Hold: length.draw(c, rng), Stop: stop}, err
+				return Fault{Targets: names(edges), Duration: length.draw(c, rng), Stop: stop}, err
 			},
 		})
 	}

@@ -28,7 +28,7 @@ func startFutureClock(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fau
 		return Fault{}, err
 	}
 	truth := f.Stop
-	f.Hold, f.Stop = 0, func(ctx context.Context) error {
+	f.Duration, f.Stop = 0, func(ctx context.Context) error {
 		err := awaitClock(ctx, c, time.Now().Add(by/2))
 		err = errors.Join(err, truth(ctx))
 		if err != nil {

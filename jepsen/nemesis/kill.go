@@ -23,9 +23,9 @@ func kills() []Nemesis {
 					return Fault{}, err
 				}
 				f := Fault{
-					Targets: names(nodes),
-					Hold:    between(rng, 100*time.Millisecond, elections(c, 1)+3*time.Second), // also shorter than an election
-					Stop:    func(context.Context) error { return startAll(processes(nodes, ofNode)) },
+					Targets:  names(nodes),
+					Duration: between(rng, 100*time.Millisecond, elections(c, 1)+3*time.Second), // also shorter than an election
+					Stop:     func(context.Context) error { return startAll(processes(nodes, ofNode)) },
 				}
 				return f, killAll(processes(nodes, ofNode))
 			},

@@ -43,7 +43,7 @@ func startTransfers(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault
 	}()
 	return Fault{
 		Targets: names(c.Nodes()), Detail: fmt.Sprintf("each %v", every.Round(time.Millisecond)),
-		Hold: 5*every + time.Second,
+		Duration: 5*every + time.Second,
 		Stop: func(context.Context) error {
 			cancel()
 			<-done

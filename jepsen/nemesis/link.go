@@ -90,7 +90,7 @@ func degradeLinks(c *host.Cluster, rng *rand.Rand, a linkFault) (Fault, error) {
 	})
 	return Fault{
 		Targets: touched(bad), Detail: fmt.Sprintf("%s on %d directed links", describe(effect), len(bad)),
-		Hold: between(rng, elections(c, 2), elections(c, 2)+4*time.Second),
+		Duration: between(rng, elections(c, 2), elections(c, 2)+4*time.Second),
 		Stop: func(context.Context) error {
 			remove()
 			return nil

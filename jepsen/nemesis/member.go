@@ -48,7 +48,7 @@ func removeMember(ctx context.Context, c *host.Cluster, rng *rand.Rand, who node
 		return Fault{}, err
 	}
 	return Fault{
-		Targets: names(nodes), Hold: between(rng, 0, elections(c, 3)),
+		Targets: names(nodes), Duration: between(rng, 0, elections(c, 3)),
 		Stop: func(ctx context.Context) error {
 			return errors.Join(staysOut(ctx, n), stopNode(ctx, n), restartFromRecovery(ctx, n))
 		},

@@ -58,9 +58,9 @@ func (n Nemesis) Family() string {
 type Fault struct {
 	Targets []string // names of hosts
 	Detail  string   // what was drawn, for people
-	// Hold is how long it should last to show what it is meant to, measured by
+	// Duration is how long it should last to show what it is meant to, measured by
 	// the cluster's own times. 0 is a fault that is over when Stop returns.
-	Hold time.Duration
+	Duration time.Duration
 	// Stop takes it back and returns once that was done. It does not wait until
 	// the cluster has recovered, which may take the end of other faults.
 	Stop func(ctx context.Context) error

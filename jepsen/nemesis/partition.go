@@ -142,7 +142,7 @@ func cutNodes(c *host.Cluster, rng *rand.Rand, s split, nodes []string, of func(
 	}
 	g := s.draw(nodes)
 	f := cutOff(c, g, of)
-	f.Targets, f.Hold = nodes, between(rng, elections(c, 2), elections(c, 2)+4*time.Second)
+	f.Targets, f.Duration = nodes, between(rng, elections(c, 2), elections(c, 2)+4*time.Second)
 	return f, nil
 }
 
@@ -176,7 +176,7 @@ func cutClients(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, erro
 	}
 	f := cutOff(c, g, anyClass)
 	f.Detail = [...]string{"both ways", "answers", "requests"}[way]
-	f.Targets, f.Hold = edges, between(rng, c.Config().MaxLease/2, c.Config().MaxLease*2)
+	f.Targets, f.Duration = edges, between(rng, c.Config().MaxLease/2, c.Config().MaxLease*2)
 	return f, nil
 }
 

@@ -44,7 +44,7 @@ func pauses() []Nemesis {
 						return Fault{}, err
 					}
 					stop, err := pauseAll(processes(nodes, ofNode))
-					return Fault{Targets: names(nodes), Hold: length.draw(c, rng), Stop: stop}, err
+					return Fault{Targets: names(nodes), Duration: length.draw(c, rng), Stop: stop}, err
 				},
 			})
 		}

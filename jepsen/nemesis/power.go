@@ -32,7 +32,7 @@ func powerCuts() []Nemesis {
 					cuts.Go(n.CutPower)
 				}
 				return Fault{
-					Targets: names(nodes), Hold: between(rng, 0, elections(c, 1)+3*time.Second),
+					Targets: names(nodes), Duration: between(rng, 0, elections(c, 1)+3*time.Second),
 					Stop: func(context.Context) error { return startAll(processes(nodes, ofNode)) },
 				}, cuts.Wait()
 			},

@@ -40,7 +40,7 @@ func recoveries() []Nemesis {
 // startRecovery crashes the nodes. Stop is the operator.
 func startRecovery(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 	return Fault{
-		Targets: names(c.Nodes()), Hold: between(rng, 0, elections(c, 2)),
+		Targets: names(c.Nodes()), Duration: between(rng, 0, elections(c, 2)),
 		Stop: func(ctx context.Context) error { return recoverNewest(ctx, c) },
 	}, killAll(processes(c.Nodes(), ofNode))
 }

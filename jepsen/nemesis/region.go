@@ -60,7 +60,7 @@ func outages() []Nemesis {
 		Start: func(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 			nodes := processes(c.Nodes(), ofNode)
 			restart := func(context.Context) error { return startAll(nodes) }
-			return Fault{Targets: names(c.Nodes()), Hold: outageTime(rng), Stop: restart}, killAll(nodes)
+			return Fault{Targets: names(c.Nodes()), Duration: outageTime(rng), Stop: restart}, killAll(nodes)
 		},
 	}
 	region := inRegion(root)
@@ -99,7 +99,7 @@ func (w wan) start(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, e
 	if err != nil {
 		return Fault{}, err
 	}
-	f, g := Fault{Hold: outageTime(rng)}, make(grudge)
+	f, g := Fault{Duration: outageTime(rng)}, make(grudge)
 	for _, r := range c.Regions() {
 		if w.all || r == one {
 			f.Targets = append(f.Targets, names(r.Nodes())...)
@@ -143,7 +143,7 @@ func longCuts() []Nemesis {
 			f, ownRNG, done := cut, rand.New(rand.NewPCG(rng.Uint64(), 0)), make(chan error, 1)
 			running, stop := context.WithCancel(context.WithoutCancel(ctx))
 			go func() { done <- steps(running, c, ownRNG, &cut) }()
-			f.Hold, f.Stop = LongCut, func(ctx context.Context) error {
+			f.Duration, f.Stop = LongCut, func(ctx context.Context) error {
 				stop()
 				err := <-done // The steps may replace cut.
 				return errors.Join(err, cut.Stop(ctx))

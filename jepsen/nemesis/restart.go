@@ -22,7 +22,7 @@ func restarts() []Nemesis {
 		Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 			nodes := shuffled(c, rng)
 			f := Fault{
-				Targets: names(nodes), Hold: between(rng, 100*time.Millisecond, 3*time.Second),
+				Targets: names(nodes), Duration: between(rng, 100*time.Millisecond, 3*time.Second),
 				Stop: func(context.Context) error { return startAll(processes(nodes, ofNode)) },
 			}
 			return f, stopAll(ctx, nodes)

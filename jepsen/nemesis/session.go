@@ -155,7 +155,7 @@ func (s *Session) Run(ctx context.Context, n Nemesis) error {
 	if err != nil {
 		return err
 	}
-	t := time.NewTimer(a.Hold)
+	t := time.NewTimer(a.Duration)
 	defer t.Stop()
 	select {
 	case <-t.C:

@@ -156,7 +156,7 @@ func TestEveryNemesis(t *testing.T) {
 					continue
 				}
 				ran++
-				if len(a.Targets) == 0 || a.Hold < 0 || a.Hold > time.Minute {
+				if len(a.Targets) == 0 || a.Duration < 0 || a.Duration > time.Minute {
 					t.Errorf("%s: %+v", n.Name, a.Fault)
 				}
 				if err := errors.Join(a.End(t.Context()), a.End(t.Context())); err != nil {
@@ -358,7 +358,7 @@ func TestSessionSeed(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			details = append(details, strings.Join(a.Targets, ",")+" "+a.Detail+" "+a.Hold.String())
+			details = append(details, strings.Join(a.Targets, ",")+" "+a.Detail+" "+a.Duration.String())
 		}
 		if first == nil {
 			first = details

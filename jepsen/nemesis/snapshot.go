@@ -36,7 +36,7 @@ func startFrequentSnapshots(ctx context.Context, c *host.Cluster, rng *rand.Rand
 	}
 	f := Fault{
 		Targets: names(nodes), Detail: lagging.Name() + " is away",
-		Hold: between(rng, time.Second, 4*time.Second), Stop: stop,
+		Duration: between(rng, time.Second, 4*time.Second), Stop: stop,
 	}
 	if err := errors.Join(roll(ctx, c, nodes), killAll([]*host.Process{lagging.Process})); err != nil {
 		return Fault{}, errors.Join(err, stop(ctx))

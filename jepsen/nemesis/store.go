@@ -27,8 +27,8 @@ func stores() []Nemesis {
 				}
 				delay := between(rng, 20*time.Millisecond, 2*c.Config().Heartbeat)
 				return injectStoreFault(ctx, nodes, Fault{
-					Detail: fmt.Sprintf("%v per write", delay.Round(time.Millisecond)),
-					Hold:   between(rng, elections(c, 2), elections(c, 2)+4*time.Second),
+					Detail:   fmt.Sprintf("%v per write", delay.Round(time.Millisecond)),
+					Duration: between(rng, elections(c, 2), elections(c, 2)+4*time.Second),
 				}, func(f *faulthook.Faults) { f.StoreDelayMS = delay.Milliseconds() })
 			},
 		})
@@ -52,7 +52,7 @@ func stores() []Nemesis {
 				if err != nil {
 					return Fault{}, err
 				}
-				return injectStoreFault(ctx, nodes, Fault{Hold: between(rng, time.Second, writeDeadline*3/2)},
+				return injectStoreFault(ctx, nodes, Fault{Duration: between(rng, time.Second, writeDeadline*3/2)},
 					func(f *faulthook.Faults) { f.StoreHang = true })
 			},
 		})
@@ -70,7 +70,7 @@ func stores() []Nemesis {
 				if err != nil {
 					return Fault{}, err
 				}
-				return injectStoreFault(ctx, nodes, Fault{Hold: between(rng, elections(c, 1), elections(c, 4))},
+				return injectStoreFault(ctx, nodes, Fault{Duration: between(rng, elections(c, 1), elections(c, 4))},
 					func(f *faulthook.Faults) { f.StoreFull = true })
 			},
 		})
@@ -86,7 +86,10 @@ func degradeLeader(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault,
 	if err != nil {
 		return Fault{}, err
 	}
-	fault := Fault{Detail: fmt.Sprintf("%v per write", check.DegradedWrite), Hold: check.DegradedGrace + check.DegradedProof + time.Second}
+	fault := Fault{
+		Detail:   fmt.Sprintf("%v per write", check.DegradedWrite),
+		Duration: check.DegradedGrace + check.DegradedProof + time.Second,
+	}
 	return injectStoreFault(ctx, nodes, fault, func(f *faulthook.Faults) { f.StoreDelayMS = check.DegradedWrite.Milliseconds() })
 }
 

@@ -37,7 +37,7 @@ func (r *runner) faults(ctx context.Context) error {
 			errs = append(errs, err)
 		default:
 			r.say.linef("fault", "%s of %v %s", a.Name, a.Targets, a.Detail)
-			_ = pass(ctx, min(a.Hold, max(turn-leastTurn, leastTurn)))
+			_ = pass(ctx, min(a.Duration, max(turn-leastTurn, leastTurn)))
 			errs = append(errs, a.End(ctx))
 		}
 		_ = pass(fctx, 300*time.Millisecond+time.Duration(rng.Int64N(int64(900*time.Millisecond))))

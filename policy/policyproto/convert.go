@@ -70,8 +70,9 @@ func ToProto(p policy.Policy) *tkcoordv1.Policy {
 	for _, r := range p.Rules {
 		w.Rules = append(w.Rules, &tkcoordv1.Rule{
 			Entries: r.Descriptor.String(), Policy: r.Policy, DenyMs: int64(r.Deny), Unlimited: r.Unlimited, Shadow: r.Shadow,
-			Shared: r.Shared, Prepaid: r.Prepaid, Postpaid: r.Postpaid, Name: r.Name, Replaces: r.Replaces, HoldMs: int64(r.Hold),
-			Plan: r.Plan, Limit: r.Limit, QuotaMode: r.QuotaMode, Metadata: r.Metadata, Refunds: r.Refunds,
+			Shared: r.Shared, Prepaid: r.Prepaid, Postpaid: r.Postpaid, Name: r.Name, Replaces: r.Replaces,
+			ReserveForMs: int64(r.ReserveFor),
+			Plan:         r.Plan, Limit: r.Limit, QuotaMode: r.QuotaMode, Metadata: r.Metadata, Refunds: r.Refunds,
 		})
 	}
 	return w
@@ -207,8 +208,8 @@ func rulesFromProto(messages []*tkcoordv1.Rule) (all []policy.Rule) {
 		all = append(all, policy.Rule{
 			Descriptor: policy.ParseDescriptor(r.GetEntries()), Policy: r.GetPolicy(), Deny: escrow.Millis(r.GetDenyMs()),
 			Unlimited: r.GetUnlimited(), Shadow: r.GetShadow(), Shared: r.GetShared(), Prepaid: r.GetPrepaid(), Postpaid: r.GetPostpaid(),
-			Hold: escrow.Millis(r.GetHoldMs()),
-			Name: r.GetName(), Replaces: r.GetReplaces(),
+			ReserveFor: escrow.Millis(r.GetReserveForMs()),
+			Name:       r.GetName(), Replaces: r.GetReplaces(),
 			Plan: r.GetPlan(), Limit: r.GetLimit(), QuotaMode: r.GetQuotaMode(), Metadata: r.GetMetadata(), Refunds: r.GetRefunds(),
 		})
 	}

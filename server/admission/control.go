@@ -21,9 +21,9 @@ const (
 	tickInterval = 25 * time.Millisecond
 	// maxSchedulingDelay is the lateness of a tick above which the node is short of processor time.
 	maxSchedulingDelay = 25 * time.Millisecond
-	// holdTime is how long a limit stays down after it was lowered. It is longer than the default
+	// cooldown is how long a limit stays down after it was lowered. It is longer than the default
 	// period of a cgroup's CPU quota, because ticks are punctual until the period's quota is spent.
-	holdTime = 150 * time.Millisecond
+	cooldown = 150 * time.Millisecond
 	// stallTime is how long the node may apply no log entry before control.queueClock stops.
 	stallTime = 200 * time.Millisecond
 	// maxPause is how far the queue clock advances during a single pause of the process.
@@ -222,7 +222,7 @@ func (l *lane) adaptLimit(now time.Time, saturated bool) {
 	switch {
 	case saturated:
 		l.limit = max(minLimit, min(l.limit, l.inProgress)*3/4)
-		l.heldUntil = now.Add(holdTime)
+		l.heldUntil = now.Add(cooldown)
 	case isLimitReached && !now.Before(l.heldUntil):
 		l.limit = min(maxLimit, l.limit+l.limit/2)
 	}

@@ -50,8 +50,8 @@ func newDomains(policies map[string]*policy.Policy) *domains {
 		d := &domain{table: descriptor.NewTable(p.EnvoyDomain(), policies), counters: counters}
 		for _, r := range d.table.Rules() {
 			built := d.newRule(r)
-			if r.Hold != 0 {
-				built.HoldRule = r.IDIn(name)
+			if r.ReserveFor != 0 {
+				built.ReservingRule = r.IDIn(name)
 			}
 			d.rules, d.hasRefunds = append(d.rules, built), d.hasRefunds || r.Refunds
 		}
@@ -161,7 +161,7 @@ func (d *domain) find(w *envoyv1.Descriptor) (*rule, string, error) {
 }
 
 // override returns the rule and the key for a descriptor that brings its own limit. The result
-// copies Refunds and Hold from the matching rule. If no rule with a policy matches, it allows refunds if any
+// copies Refunds and ReserveFor from the matching rule. If no rule with a policy matches, it allows refunds if any
 // rule of the domain does.
 func (d *domain) override(entries policy.Descriptor, o *envoyv1.Override) (*rule, string, error) {
 	if o.Unit < 1 || int(o.Unit) > len(policy.Units) {
@@ -171,16 +171,16 @@ func (d *domain) override(entries policy.Descriptor, o *envoyv1.Override) (*rule
 	if most := escrow.MaxPeriod / unit; times > most {
 		return nil, "", status.Errorf(codes.InvalidArgument, "limit.unit_multiplier: got %d, want at most %d", times, most)
 	}
-	own, key, holdRule := policy.Rule{Limit: int64(o.RequestsPerUnit), Refunds: d.hasRefunds}, "", uint32(0)
+	own, key, reservingRule := policy.Rule{Limit: int64(o.RequestsPerUnit), Refunds: d.hasRefunds}, "", uint32(0)
 	if i, _ := d.table.Find(entries); i >= 0 && d.rules[i].Policy != "" {
-		own.Refunds, own.Hold, holdRule = d.rules[i].Refunds, d.rules[i].Hold, d.rules[i].HoldRule
+		own.Refunds, own.ReserveFor, reservingRule = d.rules[i].Refunds, d.rules[i].ReserveFor, d.rules[i].ReservingRule
 	}
 	if own.Limit == 0 {
-		own.Deny, own.Hold = times*unit, 0
+		own.Deny, own.ReserveFor = times*unit, 0
 	} else {
 		own.Policy, key = d.table.FindOverride(entries, times*unit)
 	}
 	r := d.newRule(own)
-	r.HoldRule = holdRule
+	r.ReservingRule = reservingRule
 	return &r, key, nil
 }

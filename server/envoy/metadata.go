@@ -18,8 +18,8 @@ const reasonKey = "reason"
 type valueMap = map[string]*structpb.Value
 
 // buildMetadata returns the dynamic metadata of the response to req, or nil if it has none. binding is
-// the result of bindingItem, and hold may be nil.
-func buildMetadata(req *envoyv1.RateLimitRequest, items []item, binding *item, hold *descriptor.Hold) *structpb.Struct {
+// the result of bindingItem, and reservation may be nil.
+func buildMetadata(req *envoyv1.RateLimitRequest, items []item, binding *item, reservation *descriptor.Reservation) *structpb.Struct {
 	var passed valueMap
 	describes, usesFallback, fromBalance := false, false, int64(0)
 	for i := range items {
@@ -36,13 +36,13 @@ func buildMetadata(req *envoyv1.RateLimitRequest, items []item, binding *item, h
 	}
 	shadowed := shadowedItem(items, binding)
 	hasDenial := binding != nil || shadowed != nil
-	isPlainAdmission := !hasDenial && !usesFallback && fromBalance == 0 && hold == nil
+	isPlainAdmission := !hasDenial && !usesFallback && fromBalance == 0 && reservation == nil
 	if isPlainAdmission && !describes {
 		return nil
 	}
 	fields := valueMap{}
-	if hold != nil {
-		fields[holdField] = structpb.NewStringValue(hold.String())
+	if reservation != nil {
+		fields[reservationField] = structpb.NewStringValue(reservation.String())
 	}
 	if usesFallback {
 		fields["fallback"] = structpb.NewBoolValue(true)

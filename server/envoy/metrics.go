@@ -90,7 +90,7 @@ func (s *Server) instrument(m metric.Meter) (err error) {
 			"unknown_domain": &c.passed[unknownDomain], "no_rule": &c.passed[noRule], "negative_hits": &c.passed[negativeHits],
 			"shadow": &c.passed[inShadow],
 		})
-	counter("rls_lost_reports", "Reported costs, refunds and settlements of holds that may not have been counted.",
+	counter("rls_lost_reports", "Reported costs, refunds and settlements of reservations that may not have been counted.",
 		"", series{"": &c.lostReports})
 	counter("refused", "RLS calls that were refused because the Envoy lacks a role or a permission.",
 		"", series{"": &c.refused})

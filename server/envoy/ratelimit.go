@@ -62,7 +62,7 @@ func (s *Server) shouldRateLimit(
 	ctx context.Context, req *envoyv1.RateLimitRequest, caller *access.Identity,
 ) (*envoyv1.RateLimitResponse, error) {
 	items, matches, err := s.match(req)
-	toSettle := findHold(req)
+	toSettle := findReservation(req)
 	err = cmp.Or(err, s.checkSecondCall(toSettle, matches))
 	deciding, trial := resolve(req.Domain, items, matches, toSettle)
 	callCtx := withEarlyDeadline(ctx)
@@ -76,9 +76,9 @@ func (s *Server) shouldRateLimit(
 		return nil, err
 	}
 	s.applyRefunds(callCtx, items, caller)
-	hold, err := s.decide(callCtx, req.Domain, items, deciding)
+	reservation, err := s.decide(callCtx, req.Domain, items, deciding)
 	if isAdmitted := err == nil && bindingItem(items) == nil; isAdmitted && trial != nil {
-		hold, err = s.decide(callCtx, req.Domain, items, trial)
+		reservation, err = s.decide(callCtx, req.Domain, items, trial)
 	}
 	err = cmp.Or(err, settleErr)
 	switch {
@@ -101,7 +101,7 @@ func (s *Server) shouldRateLimit(
 			s.counts.passed[inShadow].Add(1)
 		}
 	}
-	res.DynamicMetadata = buildMetadata(req, items, binding, hold)
+	res.DynamicMetadata = buildMetadata(req, items, binding, reservation)
 	return res, nil
 }
 
@@ -159,7 +159,7 @@ func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, []*descriptor.Mat
 		return items, matches, nil
 	}
 	for i, w := range req.Descriptors {
-		if isHoldDescriptor(w) {
+		if isReservationDescriptor(w) {
 			continue
 		}
 		if err := s.matchDescriptor(&items[i], d, w, int64(max(1, req.HitsAddend))); err != nil {
@@ -170,7 +170,9 @@ func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, []*descriptor.Mat
 }
 
 // resolve is descriptor.Resolve for the results of Server.match. toSettle is nil unless the call is a second call, and then gets its costs.
-func resolve(domain string, items []item, matches []*descriptor.Match, toSettle *descriptor.Hold) (deciding, trial []*descriptor.Match) {
+func resolve(
+	domain string, items []item, matches []*descriptor.Match, toSettle *descriptor.Reservation,
+) (deciding, trial []*descriptor.Match) {
 	if toSettle != nil {
 		toSettle.ResolveSecondCall(domain, matches)
 		deciding = matches
@@ -234,13 +236,15 @@ func checkPolicies(matches []*descriptor.Match) error {
 var errUndecided = errors.New("the cluster that owns a policy cannot be reached")
 
 // decide sends the charge for some matches of the items, and stores its decisions in the items. If the request is
-// admitted, decide then calls awaitLeakyDelay. The hold is nil unless the charge has made a reservation.
+// admitted, decide then calls awaitLeakyDelay. The reservation is nil unless the charge has made one.
 // An error means that the request is neither admitted nor denied.
-func (s *Server) decide(ctx context.Context, domain string, items []item, matches []*descriptor.Match) (hold *descriptor.Hold, err error) {
+func (s *Server) decide(
+	ctx context.Context, domain string, items []item, matches []*descriptor.Match,
+) (reservation *descriptor.Reservation, err error) {
 	charge, isDenied := descriptor.ChargeOf(matches)
 	var decisions []strategy.Decision
 	if charge.Reservation != nil {
-		decisions, hold, err = s.reserve(ctx, domain, charge)
+		decisions, reservation, err = s.reserve(ctx, domain, charge)
 	} else {
 		decisions, err = s.submit(ctx, charge)
 	}
@@ -258,14 +262,14 @@ func (s *Server) decide(ctx context.Context, domain string, items []item, matche
 	case isDenied || bindingItem(items) != nil: // A denial stands, whatever happened to the other parts.
 		return nil, nil
 	case !slices.ContainsFunc(charge.Parts, func(p fsm.Part) bool { return !p.Shadow }): // No part could have denied the request.
-		return hold, nil
+		return reservation, nil
 	case err != nil:
 		return nil, err
 	case !decide.Admits(&charge, decisions):
 		return nil, errUndecided
 	}
 	s.awaitLeakyDelay(ctx, items)
-	return hold, nil
+	return reservation, nil
 }
 
 // newRequest returns the request for a charge that the node makes for an Envoy. If the cluster

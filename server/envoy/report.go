@@ -13,10 +13,10 @@ import (
 )
 
 // With apply_on_stream_done, Envoy reports the cost of a request after the response, in a second
-// call whose result it ignores. Unless that call returns a hold, nothing distinguishes it from one that
-// requests a cost in advance. This file handles the calls that may be of either kind: it always charges
-// their costs, and responds with whether the costs were within the limits. docs/decisions/interfaces.md
-// gives the reasons.
+// call whose result it ignores. Unless that call returns a reservation, nothing distinguishes it from
+// one that requests a cost in advance. This file handles the calls that may be of either kind: it
+// always charges their costs, and responds with whether the costs were within the limits.
+// docs/decisions/interfaces.md gives the reasons.
 
 const (
 	// reportTimeout is how long a node tries to commit a reported cost to the Raft log. It is

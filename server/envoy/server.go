@@ -66,7 +66,7 @@ type Config struct {
 	// Refund gives the cost of part back to its key, but no more than the key has used. policies
 	// is the access.Identity.Policies of the caller.
 	Refund func(ctx context.Context, part fsm.Part, policies []string) error
-	// Settle executes the settlement of a hold in the cluster that has its reservation.
+	// Settle executes the settlement of a reservation in the cluster that has it.
 	Settle func(context.Context, *fsm.Settle) error
 	Meter  metric.Meter
 	Log    *slog.Logger
@@ -85,16 +85,16 @@ type Server struct {
 	health *health.Server
 	// domains is nil while the node is not ready.
 	domains atomic.Pointer[domains]
-	// hasHolds is true if a rule of one of the domains has a hold.
-	hasHolds atomic.Bool
-	counts   counts
+	// hasReservingRules is true if a rule of one of the domains has reserveFor.
+	hasReservingRules atomic.Bool
+	counts            counts
 	// undecidedLog and unknownDomainLog throttle the warnings about failed calls and unknown
 	// domains.
 	undecidedLog, unknownDomainLog rate.Sometimes
 	// lostReportLog throttles the warning about reported costs that are not counted.
 	lostReportLog rate.Sometimes
-	// secondCallLog and invalidHoldLog throttle the errors of checkSecondCall and reserve.
-	secondCallLog, invalidHoldLog rate.Sometimes
+	// secondCallLog and invalidReservationLog throttle the errors of checkSecondCall and reserve.
+	secondCallLog, invalidReservationLog rate.Sometimes
 
 	// reports runs the goroutines that commit reported costs to the Raft log.
 	reports errgroup.Group
@@ -111,7 +111,7 @@ func NewServer(cfg Config) (*Server, error) {
 	}
 	s := &Server{cfg: cfg, health: health.NewServer()}
 	s.undecidedLog.Interval, s.unknownDomainLog.Interval = 10*time.Second, time.Minute
-	s.lostReportLog.Interval, s.secondCallLog.Interval, s.invalidHoldLog.Interval = 10*time.Second, time.Minute, time.Minute
+	s.lostReportLog.Interval, s.secondCallLog.Interval, s.invalidReservationLog.Interval = 10*time.Second, time.Minute, time.Minute
 	s.reports.SetLimit(maxPendingReports)
 	s.reporting, s.stopReporting = context.WithCancel(context.Background())
 	s.grpc = grpc.NewServer(append(rpclimit.ServerOptions(maxMessage),
@@ -132,10 +132,10 @@ func NewServer(cfg Config) (*Server, error) {
 	return s, s.instrument(cfg.Meter)
 }
 
-// classify implements admission.Classifier. While a rule has a hold, no call is shed by its headers, because only its request shows
-// whether it returns a hold; see holdAdmitter.
+// classify implements admission.Classifier. While a rule has reserveFor, no call is shed by its headers, because only its request shows
+// whether it returns a reservation; see reservationAdmitter.
 func (s *Server) classify(_ context.Context, method string) (admission.Priority, bool) {
-	return admission.Normal, method == envoyv1.ShouldRateLimit && !s.hasHolds.Load()
+	return admission.Normal, method == envoyv1.ShouldRateLimit && !s.hasReservingRules.Load()
 }
 
 // handleCall is the gRPC handler of RLS. It authorizes and admits the call before it decodes the request.
@@ -150,7 +150,7 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 		return nil, err
 	}
 	req := new(envoyv1.RateLimitRequest)
-	if err := rpclimit.ReceiveAdmitted(read, req, requestLimit, holdAdmitter{call}); err != nil {
+	if err := rpclimit.ReceiveAdmitted(read, req, requestLimit, reservationAdmitter{call}); err != nil {
 		return nil, err
 	}
 	// A caller that is restricted to some policies must be allowed to use the request's domain.
@@ -277,12 +277,12 @@ func (s *Server) awaitChange(ctx context.Context, current readiness, changed <-c
 
 func (s *Server) applyPolicies(all []*policy.Policy) {
 	byName := make(map[string]*policy.Policy, len(all))
-	hasHolds := false
+	hasReservingRules := false
 	for _, p := range all {
 		byName[p.Name] = p
-		hasHolds = hasHolds || slices.ContainsFunc(p.Rules, func(r policy.Rule) bool { return r.Hold != 0 })
+		hasReservingRules = hasReservingRules || slices.ContainsFunc(p.Rules, func(r policy.Rule) bool { return r.ReserveFor != 0 })
 	}
-	s.hasHolds.Store(hasHolds)
+	s.hasReservingRules.Store(hasReservingRules)
 	s.domains.Store(newDomains(byName))
 }
 

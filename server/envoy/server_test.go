@@ -40,23 +40,24 @@ func TestMessagesAreBounded(t *testing.T) {
 
 // An overloaded node sheds the calls of normal priority, and a shed settlement would leave its permits taken.
 func TestSettlementsHaveHighPriority(t *testing.T) {
-	const policies = "version: 2\npolicies: {p: {limit: 9, period: 1h}}\ndomains: {d: {k: {policy: p, hold: 1m}}}"
+	const policies = "version: 2\npolicies: {p: {limit: 9, period: 1h}}\ndomains: {d: {k: {policy: p, reserveFor: 1m}}}"
 	n := startNode(t, fakecluster.FromFile(t, policies), "n")
 	if _, isScreened := n.classify(t.Context(), envoyv1.ShouldRateLimit); isScreened {
 		t.Error("calls are shed by their headers, which do not show a settlement")
 	}
 	for text, want := range map[string]admission.Priority{
-		"k=a +1 tkcoord.hold=id~1": admission.High, "k=a +1 tkcoord.hold=none": admission.Normal, "k=tkcoord.hold~1": admission.Normal,
-		"k=FORGED": admission.Normal, "k=FORGED tkcoord.hold=id~1": admission.High,
+		"k=a +1 tkcoord.reservation=id~1": admission.High, "k=a +1 tkcoord.reservation=none": admission.Normal,
+		"k=tkcoord.reservation~1": admission.Normal,
+		"k=FORGED":                admission.Normal, "k=FORGED tkcoord.reservation=id~1": admission.High,
 	} {
 		req := request(text)
-		// A client chooses the values of entries, and can make one look like the entry of a hold.
+		// A client chooses the values of entries, and can make one look like the entry of a reservation.
 		if entry := req.Descriptors[0].Entries[0]; string(entry.Value) == "FORGED" {
-			entry.Value, _ = proto.Marshal(request("tkcoord.hold=forged~1"))
+			entry.Value, _ = proto.Marshal(request("tkcoord.reservation=forged~1"))
 		}
 		encoded, _ := proto.Marshal(req)
 		call := n.cfg.Gate.NewCall(t.Context(), "envoy", admission.Normal)
-		if err := (holdAdmitter{call}).Admit(encoded); err != nil || n.cfg.Gate.Stats(want).InProgress == 0 {
+		if err := (reservationAdmitter{call}).Admit(encoded); err != nil || n.cfg.Gate.Stats(want).InProgress == 0 {
 			t.Errorf("%s: got %v, want the priority %v", text, err, want)
 		}
 		call.Finish()

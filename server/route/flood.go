@@ -27,8 +27,8 @@ const (
 	floodMemory clock.Millis = 1000
 	// floodSlots bounds the flooded keys. If two have the same slot, the requests of the later one go through the log.
 	floodSlots = 4096
-	// maxHolds is how often a request can be held before the log decides it. Each time takes about as long as a commit.
-	maxHolds = 3
+	// maxDelays is how often a request can be held before the log decides it. Each time takes about as long as a commit.
+	maxDelays = 3
 )
 
 // A floodTable has the keys that the leader has recently denied, which count as flooded. A follower keeps one too, because
@@ -157,9 +157,9 @@ type screening struct {
 	applied chan struct{}
 }
 
-// screen decides which of the writes to propose at now, on the cluster clock. It reuses their slice. holds is how
+// screen decides which of the writes to propose at now, on the cluster clock. It reuses their slice. delays is how
 // often they have been held. The caller must call finish as soon as the proposals have their results.
-func (r *Router) screen(writes []*Call, policies *catalog.Snapshot, now clock.Millis, holds int) (s screening) {
+func (r *Router) screen(writes []*Call, policies *catalog.Snapshot, now clock.Millis, delays int) (s screening) {
 	s.proposed = writes[:0]
 	for _, call := range writes {
 		var f *flood
@@ -177,14 +177,14 @@ func (r *Router) screen(writes []*Call, policies *catalog.Snapshot, now clock.Mi
 		cost, isDenied := onTop.Parts[part].Cost, false
 
 		f.mu.Lock()
-		if holds < maxHolds && c.isDeniedWithoutEffect(policies) {
+		if delays < maxDelays && c.isDeniedWithoutEffect(policies) {
 			// A held call gets here again if the proposals have left room, because the limit has refilled meanwhile. Each
-			// hold therefore halves the cost in flight that is counted, so that the next proposals use all of the room.
-			onTop.Parts[part].Cost = min(cost+(f.inFlight>>holds), strategy.MaxCost)
+			// delay therefore halves the cost in flight that is counted, so that the next proposals use all of the room.
+			onTop.Parts[part].Cost = min(cost+(f.inFlight>>delays), strategy.MaxCost)
 			_, isDenied = r.testForDenial(&onTop, now)
 		}
 		if isDenied {
-			s.hold(call, f)
+			s.delay(call, f)
 		} else {
 			s.propose(call, f, cost)
 		}
@@ -193,8 +193,8 @@ func (r *Router) screen(writes []*Call, policies *catalog.Snapshot, now clock.Mi
 	return s
 }
 
-// hold makes c wait for the proposals of f. f.mu must be held.
-func (s *screening) hold(c *Call, f *flood) {
+// delay makes c wait for the proposals of f. f.mu must be held.
+func (s *screening) delay(c *Call, f *flood) {
 	s.held = append(s.held, c)
 	if f.inFlight > 0 && !slices.Contains(s.awaited, f.applied) {
 		s.awaited = append(s.awaited, f.applied)

@@ -39,7 +39,7 @@ func setReservationOwner[Q any](c *Call, from *incoming.Call, _ Q) {
 	c.reservationOwner = incoming.CallerScope(from.Caller)
 }
 
-// SettleForEnvoy executes the settlement of a hold wherever its reservation is. It waits for a leader until ctx ends.
+// SettleForEnvoy executes the settlement of one of Envoy's reservations, wherever that is. It waits for a leader until ctx ends.
 func (r *Router) SettleForEnvoy(ctx context.Context, cmd *fsm.Settle) error {
 	whole := &Call{owner: bound.Owner(cmd.Owner), reservationOwner: []byte(cmd.Owner)}
 	c := Settle.newCallFor(whole, &tkcoordv1.SettleRequest{Id: cmd.ID, Costs: cmd.Costs})

@@ -48,7 +48,7 @@ func (r *Router) pollLeader(ctx context.Context, c *ChargeCall) error {
 		admission.Leave(ctx) // The request's place counts against the bound on waiters.
 		ctx, cancel := context.WithDeadline(ctx, c.queueing.PollEnd.Add(defaultCallTimeout))
 		defer cancel()
-		return r.HoldAsLeader(ctx, &c.Call)
+		return r.WaitAsLeader(ctx, &c.Call)
 	}
 	return r.pollOtherNode(ctx, c, func(ctx context.Context) error {
 		w, err := c.encode(r.traces.EncodeSpan(ctx))
@@ -84,10 +84,10 @@ func (r *Router) pollOtherNode(ctx context.Context, c *ChargeCall, send func(con
 	return send(ctx)
 }
 
-// HoldAsLeader executes a poll on this node, which is expected to be the leader, and stores the response in call. If the poll
+// WaitAsLeader executes a poll on this node, which is expected to be the leader, and stores the response in call. If the poll
 // ends before the request's turn, or the request has no place, the call is executed like an ordinary one. The errors are
 // those of dispatchUntilDecided.
-func (r *Router) HoldAsLeader(ctx context.Context, call *Call) error {
+func (r *Router) WaitAsLeader(ctx context.Context, call *Call) error {
 	c, isCharge := call.Request.(*ChargeCall)
 	if !isCharge || c.queueing == nil {
 		return rpcerr.Forbidden("only a charge that waits can be held")

@@ -19,10 +19,10 @@ func (r *Router) executeWrites(ctx context.Context, linger time.Duration, polici
 	arrivedAt := r.node.ClusterTime()
 	writes, waiting := r.divertWaiting(writes)
 	defer r.recordOutcomes(waiting)
-	for holds, now := 0, arrivedAt; ; holds, now = holds+1, r.node.ClusterTime() {
-		s := r.screen(writes, policies, now, holds)
+	for delays, now := 0, arrivedAt; ; delays, now = delays+1, r.node.ClusterTime() {
+		s := r.screen(writes, policies, now, delays)
 		var barrier chan error
-		if len(s.held) > 0 && holds == 0 {
+		if len(s.held) > 0 && delays == 0 {
 			barrier = make(chan error, 1)
 			go func() { barrier <- r.awaitReadBarrier(ctx) }() // The goroutine ends with ctx, and its result is awaited below.
 		}

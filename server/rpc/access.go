@@ -55,7 +55,8 @@ func (a *accessService) Certificates(context.Context, *tkcoordv1.CertificatesReq
 // maxRulesListed bounds the rules in the response of Access.Diagnostics.
 const maxRulesListed = 100
 
-// Diagnostics describes this node's certificates, keys, disk and backups, and the holds that expire. It needs no leader.
+// Diagnostics describes this node's certificates, keys, disk and backups, and the Envoy rules whose reservations expire. It needs no
+// leader.
 func (a *accessService) Diagnostics(context.Context, *tkcoordv1.DiagnosticsRequest) (*tkcoordv1.DiagnosticsResponse, error) {
 	node := a.node.Status()
 	res := &tkcoordv1.DiagnosticsResponse{

@@ -38,29 +38,30 @@ func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
 
 // Wait is like Run for the charges that stand in this leader's queues; see relay.proto.
 func (r *Relay) Wait(stream tkcoordv1.Relay_WaitServer) error {
-	return serveCalls(stream, r.log, callstream.Receiver{MaxCalls: route.MaxBatchCalls, Execute: r.holdBatch, Drain: r.drain})
+	return serveCalls(stream, r.log, callstream.Receiver{MaxCalls: route.MaxBatchCalls, Execute: r.answerBatchAtTurns, Drain: r.drain})
 }
 
-// holdBatch answers each call of a batch at its turn. The calls skip the gate, which they have passed when they joined their queues.
-func (r *Relay) holdBatch(b *callstream.Batch) {
-	var holding sync.WaitGroup
+// answerBatchAtTurns answers each call of a batch at its turn. The calls skip the gate, which they have passed when they joined their
+// queues.
+func (r *Relay) answerBatchAtTurns(b *callstream.Batch) {
+	var waiting sync.WaitGroup
 	for _, g := range groupByCaller(b.ForwardRequest, func(index int, err error) { r.fail(b, index, err) }) {
 		for n, i := range g.indexes {
-			holding.Go(func() { r.holdCall(b, i, g.callers[n]) })
+			waiting.Go(func() { r.answerAtTurn(b, i, g.callers[n]) })
 		}
 	}
 	b.Flush()
-	holding.Wait()
+	waiting.Wait()
 }
 
-// holdCall answers one call of a batch at its turn.
-func (r *Relay) holdCall(b *callstream.Batch, index int, caller *incoming.Caller) {
+// answerAtTurn answers one call of a batch at its turn.
+func (r *Relay) answerAtTurn(b *callstream.Batch, index int, caller *incoming.Caller) {
 	defer b.Flush()
 	ctx, release := b.ContextOf(index)
 	defer release()
 	c, err := r.accept(ctx, b, index, caller)
 	if err == nil {
-		err = r.router.HoldAsLeader(ctx, c)
+		err = r.router.WaitAsLeader(ctx, c)
 	}
 	if err != nil {
 		r.fail(b, index, err)

@@ -63,7 +63,7 @@ func (s *Services) DecideAndPace(ctx context.Context, r *decide.Request) (decide
 	s.boundDelay(ctx, r)
 	res, err := s.Decide(ctx, r)
 	if err == nil {
-		err = s.holdResponse(ctx, r, &res)
+		err = s.delayResponse(ctx, r, &res)
 	}
 	return res, err
 }
@@ -92,9 +92,9 @@ func (s *Services) boundDelay(ctx context.Context, r *decide.Request) {
 	}
 }
 
-// holdResponse waits for the longest delay in res, the result of r, and then sets all its delays to
+// delayResponse waits for the longest delay in res, the result of r, and then sets all its delays to
 // 0. It returns a status error if the call ends or the node shuts down first.
-func (s *Services) holdResponse(ctx context.Context, r *decide.Request, res *decide.Result) error {
+func (s *Services) delayResponse(ctx context.Context, r *decide.Request, res *decide.Result) error {
 	var ms int64
 	for i := range res.Decisions {
 		ms, res.Decisions[i].Delay = max(ms, int64(res.Decisions[i].Delay)), 0

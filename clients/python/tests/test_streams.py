@@ -34,7 +34,7 @@ import tkcoord.asgi
 import tkcoord.django
 import tkcoord.wsgi
 from tkcoord import AsyncClient, Client
-from tkcoord._hold import Hold
+from tkcoord._resource import Resource
 from tkcoord.testing import Node
 
 TIMEOUT = 20
@@ -241,17 +241,17 @@ def test_abandoned_blocks_end_from_the_inside_out(
     """The next holder of a permit must find the reservations of the previous one settled."""
     entered: list[object] = []
     ended: queue.Queue[object] = queue.Queue()
-    end = Hold.end
+    end = Resource.end
 
-    async def record_end(hold: Hold[Any], *args: Any) -> None:
-        ended.put(hold)
-        await end(hold, *args)
+    async def record_end(resource: Resource[Any], *args: Any) -> None:
+        ended.put(resource)
+        await end(resource, *args)
 
     def generate() -> Iterator[bytes]:
         with contextlib.ExitStack() as blocks:
             for _ in range(12):
                 block = Client().reserve("tokens", "ann", 1)
-                entered.append(block._hold)
+                entered.append(block._resource)
                 blocks.enter_context(block)
             yield from export.rows()
 
@@ -260,7 +260,7 @@ def test_abandoned_blocks_end_from_the_inside_out(
         return export.leaks[-1]
 
     with monkeypatch.context() as patch, serve("fastapi", handler) as port:
-        patch.setattr(Hold, "end", record_end)
+        patch.setattr(Resource, "end", record_end)
         with get(port) as abandoned:
             assert abandoned.read(8) == b"row\nrow\n"
         assert [ended.get(timeout=TIMEOUT) for _ in entered] == entered[::-1]
@@ -291,7 +291,7 @@ def test_stream_that_declares_its_length(framework: str, export: Export) -> None
 
 
 @pytest.mark.parametrize("framework", BLOCKING)
-def test_failed_stream_ends_its_holds(framework: str, export: Export) -> None:
+def test_failed_stream_ends_its_resources(framework: str, export: Export) -> None:
     def fail() -> Any:
         export.may_end.set()
         return (row if row else 1 / 0 for row in itertools.chain(export.held(), [b""]))
@@ -381,14 +381,14 @@ def test_status_does_not_wait_for_a_late_first_chunk(export: Export) -> None:
 def test_dependency_that_ends_before_the_body_is_an_error(export: Export) -> None:
     """In FastAPI 0.106 to 0.117, all dependencies have the scope "function"."""
 
-    async def hold() -> AsyncIterator[tkcoord.Permit]:
+    async def resource() -> AsyncIterator[tkcoord.Permit]:
         async with AsyncClient().permit("exports", "ann") as permit:
             yield permit
 
     def stream(permit: Any) -> StreamingResponse:
         return StreamingResponse(str(permit.held) for _ in range(2))
 
-    early, late = fastapi.Depends(hold, scope="function"), fastapi.Depends(hold)
+    early, late = fastapi.Depends(resource, scope="function"), fastapi.Depends(resource)
     app = fastapi.FastAPI()
     app.add_middleware(tkcoord.asgi.RefusalMiddleware)
     app.get("/early")(lambda permit=early: stream(permit))

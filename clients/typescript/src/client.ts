@@ -10,12 +10,12 @@ import {
 import { deliver, findReservation, withdraw } from "./delivery.js";
 import { type Key, requireObject } from "./encoding.js";
 import { APIError, UnavailableError } from "./errors.js";
-import { type HoldOptions, responseOf, runHolding, trackOpening } from "./hold.js";
 import { Keys } from "./keys.js";
 import type { Lease } from "./lease.js";
 import type { Response } from "./node.js";
 import { type OpenPermit, openPermit, type Permit, type PermitOptions } from "./permit.js";
 import { type Grant, keepPermits, pathOf, stopRenewing } from "./reservation.js";
+import { responseOf, runHolding, trackOpening, type UntilOptions } from "./resource.js";
 import { randomUUID, warn, warnOnce } from "./runtime.js";
 import type * as api from "./schema.js";
 import { type ClientOptions, resolveSettings, type Settings } from "./settings.js";
@@ -169,7 +169,7 @@ export class Client {
     key: Key,
     cost: number,
     work: (reservation: Reservation) => T | Promise<T>,
-    options: ReserveOptions & HoldOptions = {},
+    options: ReserveOptions & UntilOptions = {},
   ): Promise<T> {
     requireObject(options);
     const { until, ...rest } = options;
@@ -247,7 +247,7 @@ export class Client {
     policy: string,
     key: Key,
     work: (permit: Permit) => T | Promise<T>,
-    options: PermitOptions & HoldOptions = {},
+    options: PermitOptions & UntilOptions = {},
   ): Promise<T> {
     requireObject(options);
     const { until, ...rest } = options;

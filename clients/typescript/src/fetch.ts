@@ -8,7 +8,7 @@ import {
   openingsSince,
   replaceBody,
   toStream,
-} from "./hold.js";
+} from "./resource.js";
 import { createRule, isPreflight, type RuleOptions, warnAboutPreflight } from "./rule.js";
 import { now, waitFor } from "./waiting.js";
 

@@ -3,8 +3,8 @@ import { allowsOutage } from "./decision.js";
 import { deliver } from "./delivery.js";
 import type { Key } from "./encoding.js";
 import { APIError, DeniedError, UnavailableError } from "./errors.js";
-import type { Hold } from "./hold.js";
 import { Lease } from "./lease.js";
+import type { Resource } from "./resource.js";
 import { randomUUID, warn } from "./runtime.js";
 import type * as api from "./schema.js";
 import type { Settings } from "./settings.js";
@@ -36,7 +36,7 @@ export interface OpenPermit extends Permit {
   release(): Promise<void>;
 }
 
-class RenewedPermit extends Lease implements OpenPermit, Hold {
+class RenewedPermit extends Lease implements OpenPermit, Resource {
   fencingToken: number | undefined;
   #release?: Promise<void>;
 
@@ -65,7 +65,7 @@ export async function openPermit(
   policy: string,
   key: Key,
   { onOutage, signal, waitMs = 0, ...rest }: PermitOptions,
-): Promise<OpenPermit & Hold> {
+): Promise<OpenPermit & Resource> {
   const idempotencyKey = randomUUID();
   const allows = allowsOutage(onOutage);
   let mayHaveTicket = false;

@@ -11,8 +11,8 @@ import (
 )
 
 // match stores the rules that limit a request to Envoy's rate limit service in m.matches. It
-// returns false if a rule is in quota mode, has a hold, or takes the cost as a reported one, which a
-// replay does not report on.
+// returns false if a rule is in quota mode, has reserveFor, or takes the cost as a reported one, which
+// a replay does not report on.
 func (m *machine) match(req *trafficlog.Request) (supported bool) {
 	m.matches = m.matches[:0]
 	table := m.domains[req.Domain]
@@ -34,7 +34,9 @@ func (m *machine) match(req *trafficlog.Request) (supported bool) {
 	}
 	descriptor.Resolve(m.matches)
 	m.matches = slices.DeleteFunc(m.matches, func(x *descriptor.Match) bool { return x.Rule == nil || x.Rule.Unlimited })
-	return !slices.ContainsFunc(m.matches, func(x *descriptor.Match) bool { return x.Rule.QuotaMode || x.Rule.Hold != 0 || x.IsReported })
+	return !slices.ContainsFunc(m.matches, func(x *descriptor.Match) bool {
+		return x.Rule.QuotaMode || x.Rule.ReserveFor != 0 || x.IsReported
+	})
 }
 
 // decideMatches decides the rules in m.matches with the charge that a node would make.

@@ -116,7 +116,7 @@ const (
 	UnknownPolicy SkipReason = "unknown_policy"
 	// Invalid means that the request fails in both runs, for example because of an unknown plan.
 	Invalid SkipReason = "invalid"
-	// UnsupportedRule means that an Envoy rule is in quota mode, has a hold, or takes the cost as a reported one.
+	// UnsupportedRule means that an Envoy rule is in quota mode, has reserveFor, or takes the cost as a reported one.
 	UnsupportedRule SkipReason = "unsupported_rule"
 	// DroppedByRecorder means that the recorder could not write the request to the log.
 	DroppedByRecorder SkipReason = "dropped"

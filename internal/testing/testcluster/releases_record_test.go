@@ -42,7 +42,7 @@ policies:
   calls:   { concurrency: { limit: 100 } }
 domains:
   llm:
-    calls: { policy: calls, hold: 30s }
+    calls: { policy: calls, reserveFor: 30s }
 `
 
 // TestRecordRelease records data as for a release, and checks it like that of earlier ones. With -record, it keeps the data.

@@ -5,6 +5,6 @@ edits:
     declaration: reservationEngine.hasCount
     before: return
     code: |
-      if BUG && p.isLive() && e.countOf(p, []byte(h.count.key), e.m.now).window != 0 {
+      if BUG && p.isLive() && e.countOf(p, []byte(cl.count.key), e.m.now).window != 0 {
           return true
       }

@@ -3,10 +3,10 @@ models: [jepsen/model/real]
 edits:
   - package: fsm
     declaration: reservationEngine.closeWith
-    replace: r.state, r.estimates, r.holds = state, costs, nil
+    replace: r.state, r.estimates, r.claims = state, costs, nil
     code: |
       if !BUG {
-          r.state, r.estimates, r.holds = state, costs, nil
+          r.state, r.estimates, r.claims = state, costs, nil
       }
   - package: fsm
     declaration: reservationEngine.closeWith

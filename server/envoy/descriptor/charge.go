@@ -63,22 +63,23 @@ func removeInactiveRules(matches []*Match) {
 // Resolve applies the rules by which the matches of one request affect each other, and sets IsReported. It returns the matches
 // that decide the request, which may be the argument itself.
 //
-// A rule in shadow mode must not make the request a reservation, because that changes how the other rules count. If all rules with
-// a hold are in shadow mode, their matches are therefore returned as trial, for a reservation of their own once the request is admitted.
+// A rule in shadow mode must not make the request a reservation, because that changes how the other rules count. If all rules
+// with reserveFor are in shadow mode, their matches are therefore returned as trial, for a reservation of their own once the request is
+// admitted.
 func Resolve(matches []*Match) (deciding, trial []*Match) {
 	removeInactiveRules(matches)
-	if slices.ContainsFunc(matches, (*Match).hasEnforcedHold) {
-		prepareHold(matches)
+	if slices.ContainsFunc(matches, (*Match).reservesEnforced) {
+		prepareReservation(matches)
 		return matches, nil
 	}
 	for _, m := range matches {
-		if m.hasHold() {
+		if m.reserves() {
 			m.Part, trial = -1, append(trial, m)
 		}
 	}
 	if trial != nil {
-		prepareHold(trial)
-		matches = slices.DeleteFunc(slices.Clone(matches), (*Match).hasHold)
+		prepareReservation(trial)
+		matches = slices.DeleteFunc(slices.Clone(matches), (*Match).reserves)
 	}
 	// With apply_on_stream_done, Envoy reports the cost of a request after the response, in a call
 	// that looks like any other. One explicit cost under an enforced rule means that the whole call
@@ -106,7 +107,7 @@ func (m *Match) hasExplicitCost() bool { return m.Hits > 1 || m.HasOwnHits }
 
 // ChargeOf returns the charge that decides a request with the given resolved matches, and sets
 // their field Part. The charge may have no parts. Rules in quota mode become alternatives, and
-// reported costs become incurred parts. If a rule has a hold, the charge of a first call is a reservation.
+// reported costs become incurred parts. If a rule has reserveFor, the charge of a first call is a reservation.
 //
 // isDenied is true if rules with a limit of 0 deny the request. The charge then only counts the
 // reported costs, and tests the rules in shadow mode.
@@ -142,8 +143,8 @@ func ChargeOf(matches []*Match) (c fsm.Charge, isDenied bool) {
 		}
 		p := m.ToPart(m.Hits)
 		p.Incurred = m.IsReported || (m.Hits == 0 && c.Reservation == nil)
-		if c.Reservation != nil && m.hasHold() {
-			p.Estimate, p.HoldRule = !m.Rule.TakesPermits(), m.Rule.HoldRule
+		if c.Reservation != nil && m.reserves() {
+			p.Estimate, p.ReservingRule = !m.Rule.TakesPermits(), m.Rule.ReservingRule
 		}
 		p.BestEffort = m.IsReported // Envoy never repeats a report, so one cost must not fail the others.
 		isRefused := isDenied && !p.Incurred

@@ -65,14 +65,14 @@ type Rule struct {
 	// Counter is the policy that the field Policy names. It is nil if that policy does not exist or
 	// cannot count requests.
 	Counter *Counter
-	// HoldRule is the value of fsm.Part.HoldRule for the rule's estimates and permits.
-	HoldRule uint32
+	// ReservingRule is the value of fsm.Part.ReservingRule for the rule's estimates and permits.
+	ReservingRule uint32
 }
 
 // Bind returns r together with its policy.
 func (c Counters) Bind(r policy.Rule) Rule {
 	bound := Rule{Rule: r, Counter: c[r.Policy]}
-	if bound.TakesPermits() && r.Hold == 0 { // The root may have created the policy after a region's rule.
+	if bound.TakesPermits() && r.ReserveFor == 0 { // The root may have created the policy after a region's rule.
 		bound.Counter = nil
 	}
 	if bound.Counter != nil && bound.Counter.Shadow {

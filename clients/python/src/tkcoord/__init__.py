@@ -18,10 +18,10 @@ from tkcoord._errors import (
     RefusalError,
     UnavailableError,
 )
-from tkcoord._hold import AsyncBlock, Block
 from tkcoord._keys import AsyncKeys
 from tkcoord._local_limit import LocalLimit, OnOutage
 from tkcoord._permit import Permit
+from tkcoord._resource import AsyncBlock, Block
 from tkcoord._settings import ClientOptions
 
 __all__ = [

@@ -7,8 +7,8 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._client import AsyncClient
 from tkcoord._exchange import run_blocking
-from tkcoord._hold import AsyncBlock, Block
 from tkcoord._keys import AsyncKeys
+from tkcoord._resource import AsyncBlock, Block
 from tkcoord._settings import ClientOptions
 
 P = ParamSpec("P")
@@ -25,12 +25,12 @@ def _blocking(
     return call
 
 
-def _blocking_hold(
+def _blocking_resource(
     method: Callable[Concatenate[Any, P], AsyncBlock[T]],
 ) -> Callable[Concatenate[Any, P], Block[T]]:
     @functools.wraps(method)
     def create_block(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Block[T]:
-        return Block(method(self._async, *args, **kwargs)._hold)
+        return Block(method(self._async, *args, **kwargs)._resource)
 
     return create_block
 
@@ -75,8 +75,8 @@ class Client:
     wait = _blocking(AsyncClient.wait)
     peek = _blocking(AsyncClient.peek)
     debit = _blocking(AsyncClient.debit)
-    reserve = _blocking_hold(AsyncClient.reserve)
+    reserve = _blocking_resource(AsyncClient.reserve)
     open_reservation = _blocking(AsyncClient.open_reservation)
     settle = _blocking(AsyncClient.settle)
     pause = _blocking(AsyncClient.pause)
-    permit = _blocking_hold(AsyncClient.permit)
+    permit = _blocking_resource(AsyncClient.permit)

@@ -14,18 +14,18 @@ from tkcoord._decision import Decision, Reservation
 from tkcoord._encoding import Key, decode, to_ms
 from tkcoord._errors import APIError, Error, UnavailableError
 from tkcoord._exchange import IO
-from tkcoord._hold import AsyncBlock
 from tkcoord._keys import AsyncKeys
 from tkcoord._local_limit import LocalLimit, OnOutage, validate_on_outage
-from tkcoord._permit import Permit, PermitHold
+from tkcoord._permit import Permit, PermitResource
 from tkcoord._request import Request, Response
 from tkcoord._reservation import (
-    ReservationHold,
+    ReservationResource,
     give_back,
     give_back_unanswered,
     keep_permits,
     settle,
 )
+from tkcoord._resource import AsyncBlock
 from tkcoord._settings import MAX_TIMEOUT, ClientOptions, resolve_settings
 from tkcoord._turn import Admission
 from tkcoord.models import KeyPaused, Settlement
@@ -202,13 +202,13 @@ class AsyncClient:
             APIError: The block has set an invalid cost. Unequal estimates need 0 or a list.
         """
         estimates = [cost, *(part.get("cost", 1) for part in options.get("also") or ())]
-        hold = ReservationHold(
+        resource = ReservationResource(
             find_cluster(self._settings),
             policy,
             estimates,
             lambda: self.open_reservation(policy, key, cost, **options),
         )
-        return AsyncBlock(hold)
+        return AsyncBlock(resource)
 
     async def open_reservation(
         self, policy: str, key: Key, cost: int, **options: Unpack[ReserveOptions]
@@ -305,8 +305,8 @@ class AsyncClient:
             "holder": holder,
         }
         validate_on_outage(on_outage, allows_local_limit=False)
-        hold = PermitHold(find_cluster(self._settings), fields, wait, on_outage == "allow")
-        return AsyncBlock(hold)
+        resource = PermitResource(find_cluster(self._settings), fields, wait, on_outage == "allow")
+        return AsyncBlock(resource)
 
     def _with_io(self, io: IO) -> Self:
         """Returns a client with the same settings that waits in another way."""

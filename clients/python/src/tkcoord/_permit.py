@@ -10,9 +10,9 @@ from tkcoord._background import log, now
 from tkcoord._cluster import Cluster
 from tkcoord._errors import APIError, ConfigError, DeniedError, Error, UnavailableError, describe
 from tkcoord._exchange import IO
-from tkcoord._hold import Hold
 from tkcoord._lease import MAX_LATE_GRANTS, Lease
 from tkcoord._request import Request
+from tkcoord._resource import Resource
 
 # How many seconds a release is retried. A permit does not expire while there is no leader.
 _WITHDRAWAL_TIMEOUT = 300.0
@@ -59,7 +59,7 @@ class Permit:
         self._lease.raise_if_lost()
 
 
-class PermitHold(Hold[Permit]):
+class PermitResource(Resource[Permit]):
     """Takes a permit, keeps it, and releases it."""
 
     def __init__(
@@ -71,7 +71,7 @@ class PermitHold(Hold[Permit]):
         self._permit = Permit(self._lease)
 
     def raise_if_lost(self) -> None:
-        """Implements Hold."""
+        """Implements Resource."""
         self._permit.raise_if_lost()
 
     async def _acquire(self, io: IO) -> Permit:

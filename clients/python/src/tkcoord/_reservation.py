@@ -12,9 +12,9 @@ from tkcoord._decision import Reservation
 from tkcoord._encoding import decode
 from tkcoord._errors import APIError, Error, UnavailableError, describe
 from tkcoord._exchange import IO
-from tkcoord._hold import Hold
 from tkcoord._lease import MAX_LATE_GRANTS, Lease
 from tkcoord._request import Request, Response
+from tkcoord._resource import Resource
 from tkcoord.models import Settlement
 
 # How many seconds a settlement is retried in the background.
@@ -105,7 +105,7 @@ def give_back_unanswered(cluster: Cluster, opening: Request) -> None:
         cluster.deliver_later(opening, _GIVE_BACK, _SETTLEMENT_TIMEOUT, give_back_opened)
 
 
-class ReservationHold(Hold[Reservation]):
+class ReservationResource(Resource[Reservation]):
     """Opens a reservation, and settles it with the cost that the work has set."""
 
     def __init__(
@@ -120,7 +120,7 @@ class ReservationHold(Hold[Reservation]):
         self._lease: Lease | None = None
 
     def raise_if_lost(self) -> None:
-        """Implements Hold. A reservation that has expired is charged, and its work may go on."""
+        """Implements Resource. An expired reservation is charged, and its work may go on."""
         if self._lease:
             self._reservation.raise_if_lost()
 

@@ -34,7 +34,7 @@ _HEADERS_OF_BODY = (
 )
 
 
-class _Hold(Protocol):
+class _Resource(Protocol):
     description: str
 
     def raise_if_lost(self) -> None: ...
@@ -51,7 +51,7 @@ class BlockSite:
         task: The task that runs an asynchronous statement.
     """
 
-    hold: _Hold
+    resource: _Resource
     generator: FrameType | None
     task: asyncio.Task[object] | None
 
@@ -90,7 +90,7 @@ class ResponseScope:
         replacement: A refusal whose standard response must replace the framework's own.
         is_status_fixed: Whether the first chunk is being produced, and a refusal is already too
             late to change the status.
-        holds: The permits and reservations that end with the response.
+        resources: The permits and reservations that end with the response.
         ended_before_body: The last block that has ended in the handler, and may have been meant to
             cover the body.
         blocks_in_generators: The open blocks that stay open if a body is dropped and not closed.
@@ -100,7 +100,7 @@ class ResponseScope:
     def __init__(self) -> None:
         self.limit_headers: Mapping[str, str] = {}
         self.refunds: list[Callable[[int, IO], Awaitable[None]]] = []
-        self.holds: list[_Hold] = []
+        self.resources: list[_Resource] = []
         self.admissions: list[str] = []
         self.last_refusal: RefusalError | None = None
         self.replacement: RefusalError | None = None
@@ -136,10 +136,10 @@ class ResponseScope:
         finally:
             self.admissions.remove(description)
 
-    async def add_hold(self, hold: _Hold, io: IO) -> None:
-        """Makes a hold end with the response."""
-        self.holds.append(hold)
-        if self.has_ended:  # The user has disconnected while a thread was taking the hold.
+    async def add_resource(self, resource: _Resource, io: IO) -> None:
+        """Makes a resource end with the response."""
+        self.resources.append(resource)
+        if self.has_ended:  # The user has disconnected while a thread was taking the resource.
             await self.end(io, has_failed=True)
 
     def note_block_entered(self, site: BlockSite) -> None:
@@ -162,9 +162,9 @@ class ResponseScope:
         has_content = 200 <= status < 300 and status != 204
         if self.ended_before_body and has_content:
             raise ConfigError(
-                f"{self.ended_before_body.hold.description} has ended before the streamed response"
-                " began. Take it with until_response_ends() instead of a with statement. If the"
-                " stream does not need it, call before_response() on it"
+                f"{self.ended_before_body.resource.description} has ended before the streamed"
+                " response began. Take it with until_response_ends() instead of a with statement."
+                " If the stream does not need it, call before_response() on it"
             )
 
     def add_limit_headers(self, status: int, headers: Headers) -> Headers:
@@ -180,18 +180,18 @@ class ResponseScope:
 
     def raise_if_lost(self) -> None:
         """Raises PermitLostError if the body must break off."""
-        for hold in self.holds:
-            hold.raise_if_lost()
+        for resource in self.resources:
+            resource.raise_if_lost()
 
     async def end(self, io: IO, has_failed: bool) -> None:
-        """Ends all holds, as Hold.end does. It may be called again."""
+        """Ends all resources, as Resource.end does. It may be called again."""
         self.has_ended = True
         if has_failed:
             self._adopt_abandoned_blocks()
-        if self.holds:
-            hold = self.holds.pop()
+        if self.resources:
+            resource = self.resources.pop()
             try:
-                await hold.end(io, has_failed)
+                await resource.end(io, has_failed)
             finally:
                 await self.end(io, has_failed)
 
@@ -200,14 +200,14 @@ class ResponseScope:
         for site in list(self.blocks_in_generators):
             if site.is_abandoned():
                 self.blocks_in_generators.pop(site, None)
-                self.holds.append(site.hold)
+                self.resources.append(site.resource)
 
 
 current_scope: ContextVar[ResponseScope | None] = ContextVar("tkcoord_response", default=None)
 
 
 class BlockingBody:
-    """The body of a response as a blocking iterator, after which the holds of its request end.
+    """The body of a response as a blocking iterator, after which the resources of its request end.
 
     headers are those of the response.
     """
@@ -246,7 +246,7 @@ class BlockingBody:
             is_last = chunk is None
             if chunk is not None and self._unsent_length is not None:
                 self._unsent_length -= len(chunk)
-                # A user who has all bytes may send the next request at once, so the holds end now.
+                # A user who has all bytes may send the next request at once, so end the resources.
                 if self._unsent_length <= 0:
                     chunk, is_last = b"".join([chunk, *self._first, *self._chunks]), True
                     self._first = []
@@ -261,7 +261,7 @@ class BlockingBody:
 
 
 def close_body(scope: ResponseScope, source: object) -> None:
-    """Closes a body, whose generator may then still set a cost, and ends the holds."""
+    """Closes a body, whose generator may then still set a cost, and ends the resources."""
     try:
         if close := getattr(source, "close", None):
             close()

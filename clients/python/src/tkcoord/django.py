@@ -115,7 +115,7 @@ class RefusalMiddleware:
                 response = await result if self._io is ASYNC_IO else result
             limits.begin_body()
             # A file keeps the server's more efficient way to send it.
-            if response.streaming and (limits.holds or not isinstance(response, FileResponse)):
+            if response.streaming and (limits.resources or not isinstance(response, FileResponse)):
                 await self._wrap_stream(limits, request, response)
             else:
                 await limits.end(self._io, has_failed=False)
@@ -149,13 +149,13 @@ class RefusalMiddleware:
 
 
 def _expire_unread_body(limits: ResponseScope) -> Callable[[], None]:
-    """Ends the holds of a body that nobody reads, unless the returned function is called.
+    """Ends the resources of a body that nobody reads, unless the returned function is called.
 
     Django does not close a response if its user disconnects while it passes other middleware.
     """
     timer = threading.Timer(_UNREAD_TIMEOUT, close_body, [limits, None])
     timer.daemon = True
-    if limits.holds or limits.blocks_in_generators:
+    if limits.resources or limits.blocks_in_generators:
         timer.start()
     return timer.cancel
 
@@ -178,7 +178,7 @@ class _BodyFromThread:
 
 
 class _AsyncBody:
-    """An asynchronous body, after which the holds of its request end."""
+    """An asynchronous body, after which the resources of its request end."""
 
     def __init__(self, limits: ResponseScope, chunks: AsyncIterator[bytes]) -> None:
         self._limits, self._chunks = limits, chunks

@@ -148,7 +148,7 @@ class _Response:
         if limits.last_refusal and self._status and self._status.startswith("500"):
             raise limits.last_refusal
         is_file = hasattr(source, "filelike")  # PEP 3333 suggests this name for file wrappers.
-        if isinstance(source, list | tuple) or (is_file and not limits.holds):
+        if isinstance(source, list | tuple) or (is_file and not limits.resources):
             # The server gets the application's own object, and may send a file more efficiently.
             run_blocking(limits.end(BLOCKING_IO, has_failed=False))
             self._send_status()

@@ -22,9 +22,9 @@ func newDoctorCommand(a *cli) *cobra.Command {
 		Short:   "Find the problems of a cluster or a node, and their fixes",
 		Long: `Check a cluster, and say what to do about each problem: quorum, nodes, alarms,
 recovery holds, clocks, certificates, access, files, refused callers, gossip
-keys, disks, memory, backups, versions, parents, and Envoy rules whose holds
-expire. The command changes nothing, needs the role reader, and also works
-without a leader or with unreachable nodes.
+keys, disks, memory, backups, versions, parents, and Envoy rules whose
+reservations expire. The command changes nothing, needs the role reader, and
+also works without a leader or with unreachable nodes.
 
 For a node that does not start, run tkcoord doctor node on its machine.
 

@@ -81,15 +81,15 @@ func (d *diagnosis) examineFacts(nodes []*nodeFacts, r *statusReport) {
 	d.examineEnvoyRules(nodes, r)
 }
 
-// examineEnvoyRules reports the rules whose holds mostly expire. All nodes have the same counts unless they are behind, so it believes
-// the leader if that has answered.
+// examineEnvoyRules reports the rules whose reservations mostly expire. All nodes have the same counts unless they are behind, so it
+// believes the leader if that has answered.
 func (d *diagnosis) examineEnvoyRules(nodes []*nodeFacts, r *statusReport) {
 	leader := slices.IndexFunc(nodes, func(n *nodeFacts) bool { return r.Leader != nil && n.NodeId == r.Leader.NodeID })
 	for _, x := range nodes[max(0, leader)].ExpiringRules {
-		summary := fmt.Sprintf("%d of the last %d holds of the rule %q in the domain %q have expired under the policy %s",
+		summary := fmt.Sprintf("%d of the last %d reservations of the rule %q in the domain %q have expired under the policy %s",
 			x.Expired, x.Ended, x.Entries, x.Domain, x.Policy)
-		d.warn(checkEnvoy, "", summary, "Envoy must send the descriptor "+policy.HoldKey+" with apply_on_stream_done, and each "+
-			"stream must end before its hold does; see docs/developers/llm-gateways.md.")
+		d.warn(checkEnvoy, "", summary, "Envoy must send the descriptor "+policy.ReservationKey+" with apply_on_stream_done, and each "+
+			"stream must end before its reservation does; see docs/developers/llm-gateways.md.")
 	}
 }
 

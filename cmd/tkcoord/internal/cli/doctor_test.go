@@ -391,7 +391,7 @@ func TestDoctorComparesNodes(t *testing.T) {
 	}
 	a.ExpiringRules = []*tkcoordv1.ExpiringRule{{Domain: "llm", Entries: "user", Policy: "tokens", Expired: 30, Ended: 32}}
 	d = examine(a, b, c)
-	d.wants(t, severityWarn, checkEnvoy, `30 of the last 32 holds of the rule "user" in the domain "llm"`, "tkcoord.hold")
+	d.wants(t, severityWarn, checkEnvoy, `30 of the last 32 reservations of the rule "user" in the domain "llm"`, "tkcoord.reservation")
 	d.wants(t, severityFail, checkGossip, "c has new and old")
 	d.wants(t, severityWarn, checkClocks, "c: its wall clock is 1m0s ahead")
 	d.wants(t, severityWarn, checkBackups, "3 days old")

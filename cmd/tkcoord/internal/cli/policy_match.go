@@ -95,8 +95,8 @@ type matchReport struct {
 	// Plan and Limit are those of the rule, if it has any.
 	Plan  string `json:"plan,omitempty"`
 	Limit int64  `json:"limit,omitempty"`
-	// HoldMs is the hold of the rule, if it has one.
-	HoldMs int64 `json:"hold_ms,omitempty"`
+	// ReserveForMs is the reserveFor of the rule, if it has one.
+	ReserveForMs int64 `json:"reserve_for_ms,omitempty"`
 	// Denied is true if the rule denies all requests.
 	Denied bool `json:"denied,omitempty"`
 }
@@ -126,7 +126,8 @@ func matchDescriptor(all []policy.Policy, domain string, d policy.Descriptor, ov
 		key = ""
 	}
 	return matchReport{
-		Rule: r.Descriptor.String(), Policy: r.Policy, Key: key, Plan: r.Plan, Limit: r.Limit, HoldMs: int64(r.Hold), Denied: r.Deny != 0,
+		Rule: r.Descriptor.String(), Policy: r.Policy, Key: key, Plan: r.Plan, Limit: r.Limit,
+		ReserveForMs: int64(r.ReserveFor), Denied: r.Deny != 0,
 	}, nil
 }
 
@@ -142,8 +143,8 @@ func (a *cli) showMatch(m matchReport) (err error) {
 		} else if m.Limit != 0 {
 			rule += " with the limit " + strconv.FormatInt(m.Limit, 10)
 		}
-		if m.HoldMs != 0 {
-			rule += fmt.Sprint(", held for up to ", time.Duration(m.HoldMs)*time.Millisecond)
+		if m.ReserveForMs != 0 {
+			rule += fmt.Sprint(", reserved for up to ", time.Duration(m.ReserveForMs)*time.Millisecond)
 		}
 		t.row(m.Policy, m.Key, rule)
 	case m.Denied:

@@ -21,7 +21,7 @@ var skipTexts = map[replay.SkipReason]string{
 	replay.OutOfOrder:        "too far out of order (sort the log, or give each of its parts its own --replay)",
 	replay.UnknownPolicy:     "under an unknown policy",
 	replay.Invalid:           "with an error under both the old and the new policies",
-	replay.UnsupportedRule:   "under an Envoy rule with quota mode, a hold or reported costs",
+	replay.UnsupportedRule:   "under an Envoy rule with quota mode, reserveFor or reported costs",
 	replay.DroppedByRecorder: "that the recorder has dropped",
 }
 

@@ -27,7 +27,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy/policyproto"
 )
 
-const holdPolicies = `
+const reservingPolicies = `
 version: 2
 policies:
   requests: {strategy: fixedWindow, limit: 1000, period: 24h}
@@ -40,20 +40,20 @@ policies:
 domains:
   d:
     request: {policy: requests}
-    user: {policy: tokens, hold: 5m}
+    user: {policy: tokens, reserveFor: 5m}
     user=banned: {deny: 1m}
-    team: {policy: tokens, hold: 1m}
-    paid: {policy: plan, hold: 5m}
-    call: {policy: calls, hold: 5m}
+    team: {policy: tokens, reserveFor: 1m}
+    paid: {policy: plan, reserveFor: 5m}
+    call: {policy: calls, reserveFor: 5m}
     pace: {policy: paced}
     old: {policy: tokens, refunds: true}
-    trial: {policy: tried, hold: 10s, shadow: true}
+    trial: {policy: tried, reserveFor: 10s, shadow: true}
   other:
-    user: {policy: tokens, hold: 5m}
+    user: {policy: tokens, reserveFor: 5m}
 `
 
-// A holdingEnvoy makes the two calls of requests in the domain d, at each node in turn.
-type holdingEnvoy struct {
+// A reservingEnvoy makes the two calls of requests in the domain d, at each node in turn.
+type reservingEnvoy struct {
 	reserver
 	cluster *testcluster.Cluster
 	conns   []*grpc.ClientConn
@@ -62,8 +62,8 @@ type holdingEnvoy struct {
 	timeout time.Duration
 }
 
-func newHoldingEnvoy(t *testing.T, c *testcluster.Cluster, nodes ...*testcluster.Node) holdingEnvoy {
-	e := holdingEnvoy{reserver: reserverAt(t, nodes[0]), cluster: c, sent: new(atomic.Int64), domain: "d", timeout: 2 * time.Second}
+func newReservingEnvoy(t *testing.T, c *testcluster.Cluster, nodes ...*testcluster.Node) reservingEnvoy {
+	e := reservingEnvoy{reserver: reserverAt(t, nodes[0]), cluster: c, sent: new(atomic.Int64), domain: "d", timeout: 2 * time.Second}
 	for _, n := range nodes {
 		e.conns = append(e.conns, n.EnvoyConn())
 	}
@@ -73,16 +73,16 @@ func newHoldingEnvoy(t *testing.T, c *testcluster.Cluster, nodes ...*testcluster
 	return e
 }
 
-func runHoldingEnvoy(t *testing.T, test func(holdingEnvoy)) {
+func runReservingEnvoy(t *testing.T, test func(reservingEnvoy)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := testcluster.NewCluster(t, holdPolicies, testcluster.WithNodes(3), testcluster.WithNodeRoundTrip(10*time.Millisecond))
-		test(newHoldingEnvoy(t, c, c.Nodes...))
+		c := testcluster.NewCluster(t, reservingPolicies, testcluster.WithNodes(3), testcluster.WithNodeRoundTrip(10*time.Millisecond))
+		test(newReservingEnvoy(t, c, c.Nodes...))
 	})
 }
 
 // call sends descriptors of the form KEY=VALUE or KEY=VALUE+HITS, which are separated by spaces.
-func (e holdingEnvoy) call(ctx context.Context, descriptors string) (*envoyv1.RateLimitResponse, error) {
+func (e reservingEnvoy) call(ctx context.Context, descriptors string) (*envoyv1.RateLimitResponse, error) {
 	req, res := &envoyv1.RateLimitRequest{Domain: e.domain}, new(envoyv1.RateLimitResponse)
 	for word := range strings.FieldsSeq(descriptors) {
 		entry, hits, hasHits := strings.Cut(word, "+")
@@ -98,35 +98,35 @@ func (e holdingEnvoy) call(ctx context.Context, descriptors string) (*envoyv1.Ra
 	return res, e.conns[e.sent.Add(1)%int64(len(e.conns))].Invoke(ctx, envoyv1.ShouldRateLimit, req, res)
 }
 
-func holdOf(res *envoyv1.RateLimitResponse) string {
-	return res.GetDynamicMetadata().GetFields()["hold"].GetStringValue()
+func reservationIn(res *envoyv1.RateLimitResponse) string {
+	return res.GetDynamicMetadata().GetFields()["reservation"].GetStringValue()
 }
 
-// first makes a first call, and returns its hold, or "" if the request is denied.
-func (e holdingEnvoy) first(descriptors string) string {
+// first makes a first call, and returns its reservation, or "" if the request is denied.
+func (e reservingEnvoy) first(descriptors string) string {
 	e.t.Helper()
 	res, err := e.call(e.t.Context(), descriptors)
-	if err != nil || (res.OverallCode == envoyv1.Code_CODE_OK) != (holdOf(res) != "") {
+	if err != nil || (res.OverallCode == envoyv1.Code_CODE_OK) != (reservationIn(res) != "") {
 		e.t.Errorf("%s: got %v, %v", descriptors, res, err)
 	}
-	return holdOf(res)
+	return reservationIn(res)
 }
 
-func (e holdingEnvoy) second(hold, descriptors string) {
+func (e reservingEnvoy) second(reservation, descriptors string) {
 	e.t.Helper()
-	if _, err := e.call(e.t.Context(), descriptors+" tkcoord.hold="+hold); err != nil {
+	if _, err := e.call(e.t.Context(), descriptors+" tkcoord.reservation="+reservation); err != nil {
 		e.t.Errorf("the second call with %s: %v", descriptors, err)
 	}
 }
 
-func TestEnvoyHoldsKeepABudgetUnderParallelCalls(t *testing.T) {
-	runHoldingEnvoy(t, func(e holdingEnvoy) {
+func TestEnvoyReservationsKeepABudgetUnderParallelCalls(t *testing.T) {
+	runReservingEnvoy(t, func(e reservingEnvoy) {
 		var all sync.WaitGroup
 		for range 40 {
 			all.Go(func() {
-				if hold := e.first("request=ann user=ann+300"); hold != "" {
+				if reservation := e.first("request=ann user=ann+300"); reservation != "" {
 					time.Sleep(time.Second)
-					e.second(hold, "user=ann+250")
+					e.second(reservation, "user=ann+250")
 				}
 			})
 		}
@@ -137,7 +137,7 @@ func TestEnvoyHoldsKeepABudgetUnderParallelCalls(t *testing.T) {
 }
 
 func TestEnvoySecondCalls(t *testing.T) {
-	runHoldingEnvoy(t, func(e holdingEnvoy) {
+	runReservingEnvoy(t, func(e reservingEnvoy) {
 		for i, c := range []struct {
 			name, first, second string
 			user, team          int64
@@ -158,10 +158,10 @@ func TestEnvoySecondCalls(t *testing.T) {
 			user, team := fmt.Sprint("user", i), fmt.Sprint("team", i)
 			named := strings.NewReplacer("=U", "="+user, "=T", "="+team)
 			e.t.Log(c.name)
-			hold := e.first(named.Replace("call=U " + c.first))
+			reservation := e.first(named.Replace("call=U " + c.first))
 			e.wantCount("calls", user, 1, 0)
 			for range 2 { // Envoy may retry a call. Only a cost without an estimate then counts twice.
-				e.second(hold, named.Replace(c.second))
+				e.second(reservation, named.Replace(c.second))
 				e.wantCount("tokens", user, c.user, 0)
 				e.wantCount("tokens", team, c.team, 0)
 				e.wantCount("calls", user, 0, 0)
@@ -177,8 +177,8 @@ func TestEnvoySecondCalls(t *testing.T) {
 		e.second("none", "user=denied")
 		e.wantCount("tokens", "denied", 0, 0)
 
-		// The descriptor of the hold lacks apply_on_stream_done, so it is part of the first call.
-		_, err := e.call(e.t.Context(), "user=early+100 call=early tkcoord.hold=none")
+		// The descriptor of the reservation lacks apply_on_stream_done, so it is part of the first call.
+		_, err := e.call(e.t.Context(), "user=early+100 call=early tkcoord.reservation=none")
 		if !strings.Contains(fmt.Sprint(err), "apply_on_stream_done") {
 			e.t.Errorf("got %v, want a refusal instead of a request without a permit", err)
 		}
@@ -191,15 +191,15 @@ func TestEnvoySecondCalls(t *testing.T) {
 	})
 }
 
-func TestHoldsInShadowModeChangeNoOtherRule(t *testing.T) {
-	runHoldingEnvoy(t, func(e holdingEnvoy) {
-		hold := e.first("old=ann+0 trial=ann")
+func TestReservationsInShadowModeChangeNoOtherRule(t *testing.T) {
+	runReservingEnvoy(t, func(e reservingEnvoy) {
+		reservation := e.first("old=ann+0 trial=ann")
 		e.wantCount("tried", "ann", 1, 0)
 		res, err := e.call(e.t.Context(), "request=ann trial=ann")
 		if shadow := res.GetDynamicMetadata().GetFields()["shadow"]; res.GetOverallCode() != envoyv1.Code_CODE_OK || shadow == nil {
 			e.t.Errorf("got %v, %v, want an admission that the rule would have denied", res, err)
 		}
-		e.second(hold, "old=ann+900")
+		e.second(reservation, "old=ann+900")
 		e.wantCount("tried", "ann", 0, 0)
 
 		// A reported cost stays one, and a denied request makes no trial.
@@ -209,42 +209,42 @@ func TestHoldsInShadowModeChangeNoOtherRule(t *testing.T) {
 		e.wantCount("tokens", "ann", 1400, 0)
 		e.wantCount("tried", "ann", 0, 0)
 
-		hold = e.first("trial=bob user=bob+100 call=bob")
+		reservation = e.first("trial=bob user=bob+100 call=bob")
 		time.Sleep(4 * time.Minute)
 		e.wantCount("calls", "bob", 1, 0)
 		e.wantCount("tokens", "bob", 0, 100)
-		e.second(hold, "user=bob+1")
+		e.second(reservation, "user=bob+1")
 		e.wantCount("calls", "bob", 0, 0)
 	})
 }
 
-func TestRefundsBesideAHold(t *testing.T) {
-	runHoldingEnvoy(t, func(e holdingEnvoy) {
+func TestRefundsBesideAReservation(t *testing.T) {
+	runReservingEnvoy(t, func(e reservingEnvoy) {
 		e.second(e.first("user=ann+100 old=ann+50"), "old=ann+-20")
 		e.wantCount("tokens", "ann", 130, 0)
 	})
 }
 
-func TestOnlyItsDomainSettlesAHold(t *testing.T) {
-	runHoldingEnvoy(t, func(e holdingEnvoy) {
-		hold, other := e.first("user=ann+100 call=ann"), e
+func TestOnlyItsDomainSettlesAReservation(t *testing.T) {
+	runReservingEnvoy(t, func(e reservingEnvoy) {
+		reservation, other := e.first("user=ann+100 call=ann"), e
 		other.domain = "other"
-		if _, err := other.call(e.t.Context(), "tkcoord.hold="+hold); err == nil {
-			e.t.Error("another domain has settled the hold")
+		if _, err := other.call(e.t.Context(), "tkcoord.reservation="+reservation); err == nil {
+			e.t.Error("another domain has settled the reservation")
 		}
-		id, _, _ := strings.Cut(hold, "~")
+		id, _, _ := strings.Cut(reservation, "~")
 		if _, err := e.Settle(e.t.Context(), &tkcoordv1.SettleRequest{Id: id, Costs: []int64{0}}); err == nil {
-			e.t.Error("an application has settled the hold")
+			e.t.Error("an application has settled the reservation")
 		}
 		e.wantCount("calls", "ann", 1, 0)
-		e.cluster.ApplyPolicies(strings.Replace(holdPolicies, "    call: {policy: calls, hold: 5m}\n", "", 1))
-		e.second(hold, "user=ann+1")
+		e.cluster.ApplyPolicies(strings.Replace(reservingPolicies, "    call: {policy: calls, reserveFor: 5m}\n", "", 1))
+		e.second(reservation, "user=ann+1")
 		e.wantCount("calls", "ann", 0, 0)
 	})
 }
 
-func TestEnvoyHoldsDrawOnABalance(t *testing.T) {
-	runHoldingEnvoy(t, func(e holdingEnvoy) {
+func TestEnvoyReservationsDrawOnABalance(t *testing.T) {
+	runReservingEnvoy(t, func(e reservingEnvoy) {
 		if _, err := e.keys.TopUpKey(e.t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "credits", Key: "ann", Amount: 500}); err != nil {
 			e.t.Fatal(err)
 		}
@@ -258,15 +258,15 @@ func TestEnvoyHoldsDrawOnABalance(t *testing.T) {
 	})
 }
 
-func TestEnvoyHoldsExpire(t *testing.T) {
-	runHoldingEnvoy(t, func(e holdingEnvoy) {
+func TestEnvoyReservationsExpire(t *testing.T) {
+	runReservingEnvoy(t, func(e reservingEnvoy) {
 		e.first("team=ann+100 call=ann")
 		e.first("user=ann+100 call=ann")
 		e.first("call=bob")
 		time.Sleep(5*time.Minute - time.Second)
-		e.wantCount("tokens", "ann", 100, 100) // The shorter hold of the team does not shorten the permit.
+		e.wantCount("tokens", "ann", 100, 100) // The shorter reserveFor of the team does not shorten the permit.
 		if e.first("call=ann") != "" {
-			e.t.Error("a permit was freed before its hold had ended")
+			e.t.Error("a permit was freed before its reservation had ended")
 		}
 		time.Sleep(2 * time.Second)
 		e.wantCount("tokens", "ann", 200, 0)
@@ -280,9 +280,9 @@ func TestEnvoyHoldsExpire(t *testing.T) {
 }
 
 // Envoy gives up its first call at each phase of the commit, and of the wait for a leaky bucket. It sends a second call only if it
-// has got a hold.
-func TestAbandonedFirstCallsLeaveNoHold(t *testing.T) {
-	runHoldingEnvoy(t, func(e holdingEnvoy) {
+// has got a reservation.
+func TestAbandonedFirstCallsLeaveNoReservation(t *testing.T) {
+	runReservingEnvoy(t, func(e reservingEnvoy) {
 		hasty, abandoned := e, 0
 		for i := range 180 {
 			ctx, hangUp := context.WithCancel(e.t.Context())
@@ -298,8 +298,8 @@ func TestAbandonedFirstCallsLeaveNoHold(t *testing.T) {
 			default:
 				hasty.timeout = after
 			}
-			if res, err := hasty.call(ctx, descriptors); err == nil && holdOf(res) != "" {
-				e.second(holdOf(res), "user=ann+0")
+			if res, err := hasty.call(ctx, descriptors); err == nil && reservationIn(res) != "" {
+				e.second(reservationIn(res), "user=ann+0")
 			} else {
 				abandoned++
 			}
@@ -314,19 +314,19 @@ func TestAbandonedFirstCallsLeaveNoHold(t *testing.T) {
 	})
 }
 
-func TestEnvoyHoldsSurviveAFailover(t *testing.T) {
-	runHoldingEnvoy(t, func(e holdingEnvoy) {
+func TestEnvoyReservationsSurviveAFailover(t *testing.T) {
+	runReservingEnvoy(t, func(e reservingEnvoy) {
 		leader := e.cluster.Leader()
 		follower := e.cluster.Nodes[0]
 		if follower == leader {
 			follower = e.cluster.Nodes[1]
 		}
-		e = newHoldingEnvoy(e.t, e.cluster, follower)
-		hold := e.first("user=ann+100 call=ann")
+		e = newReservingEnvoy(e.t, e.cluster, follower)
+		reservation := e.first("user=ann+100 call=ann")
 		// The leader dies after it has replicated a second reservation, and before the follower learns of the result.
 		time.AfterFunc(12*time.Millisecond, leader.Kill)
 		e.timeout = 50 * time.Millisecond
-		for _, descriptors := range []string{"user=ann+100 call=ann", "user=ann+30 tkcoord.hold=" + hold} {
+		for _, descriptors := range []string{"user=ann+100 call=ann", "user=ann+30 tkcoord.reservation=" + reservation} {
 			if res, err := e.call(e.t.Context(), descriptors); err == nil {
 				e.t.Errorf("got %v without a leader", res)
 			}
@@ -338,14 +338,14 @@ func TestEnvoyHoldsSurviveAFailover(t *testing.T) {
 }
 
 func TestSettlementOutlastsALostQuorum(t *testing.T) {
-	runHoldingEnvoy(t, func(e holdingEnvoy) {
-		e = newHoldingEnvoy(e.t, e.cluster, e.cluster.Nodes[0])
-		hold := e.first("user=ann+100 call=ann")
+	runReservingEnvoy(t, func(e reservingEnvoy) {
+		e = newReservingEnvoy(e.t, e.cluster, e.cluster.Nodes[0])
+		reservation := e.first("user=ann+100 call=ann")
 		for _, n := range e.cluster.Nodes[1:] {
 			n.Kill()
 		}
 		time.Sleep(5 * time.Second) // A leader would keep the settlement in its log.
-		if res, err := e.call(e.t.Context(), "user=ann+30 tkcoord.hold="+hold); err == nil {
+		if res, err := e.call(e.t.Context(), "user=ann+30 tkcoord.reservation="+reservation); err == nil {
 			e.t.Errorf("got %v without a quorum", res)
 		}
 		time.Sleep(40 * time.Second)
@@ -356,10 +356,10 @@ func TestSettlementOutlastsALostQuorum(t *testing.T) {
 	})
 }
 
-func TestEnvoyHoldsInARegion(t *testing.T) {
+func TestEnvoyReservationsInARegion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := testcluster.NewCluster(t, holdPolicies)
+		root := testcluster.NewCluster(t, reservingPolicies)
 		eu := newFarRegion(root, "eu")
 		eu.ApplyPolicies(`
 version: 2
@@ -367,14 +367,14 @@ policies:
   gpus: {concurrency: {limit: 1, perKey: true}}
 domains:
   local:
-    gpu: {policy: gpus, hold: 5m}
+    gpu: {policy: gpus, reserveFor: 5m}
 `)
 		time.Sleep(time.Second)
-		e := newHoldingEnvoy(t, eu, eu.Nodes...)
-		hold := e.first("user=ann+100 call=ann")
+		e := newReservingEnvoy(t, eu, eu.Nodes...)
+		reservation := e.first("user=ann+100 call=ann")
 		time.Sleep(time.Minute)
 		e.wantCount("calls", "ann", 1, 0)
-		e.second(hold, "user=ann+30")
+		e.second(reservation, "user=ann+30")
 		e.wantCount("calls", "ann", 0, 0)
 
 		// Envoy gives up before, during and after the round trip to the root.
@@ -382,26 +382,26 @@ domains:
 			ctx, hangUp := context.WithCancel(t.Context())
 			time.AfterFunc(i*farRoundTrip/8+time.Microsecond, hangUp)
 			if res, err := e.call(ctx, "user=ann+100 call=ann"); err == nil {
-				e.second(holdOf(res), "user=ann+0")
+				e.second(reservationIn(res), "user=ann+0")
 			}
 			time.Sleep(2 * time.Second)
 			e.wantCount("tokens", "ann", 30, 0)
 			e.wantCount("calls", "ann", 0, 0)
 		}
 
-		// The holds under the region's own policies do not need the root.
+		// The reservations under the region's own policies do not need the root.
 		eu.PartitionFromParent()
 		e.domain = "local"
-		hold = e.first("gpu=ann")
+		reservation = e.first("gpu=ann")
 		if e.first("gpu=ann") != "" {
 			t.Error("two requests are in flight under a limit of 1")
 		}
-		e.second(hold, "")
+		e.second(reservation, "")
 		e.wantCount("gpus", "ann", 0, 0)
 	})
 }
 
-func TestEnvoyHoldsAcrossClustersAreRefused(t *testing.T) {
+func TestEnvoyReservationsAcrossClustersAreRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const limit = "{strategy: fixedWindow, limit: 1000, period: 24h}"
@@ -426,13 +426,13 @@ func TestEnvoyHoldsAcrossClustersAreRefused(t *testing.T) {
 		}
 		const own = "policies: {own: " + limit + "}\n"
 		for _, rules := range []string{
-			"{a: {policy: own, hold: 1m}, b: {policy: tokens, hold: 1m}}",
-			"{a: {policy: own}, b: {policy: tokens, hold: 1m}}",
-			"{a: {policy: own, hold: 1m, shadow: true}, b: {policy: tokens}}",
+			"{a: {policy: own, reserveFor: 1m}, b: {policy: tokens, reserveFor: 1m}}",
+			"{a: {policy: own}, b: {policy: tokens, reserveFor: 1m}}",
+			"{a: {policy: own, reserveFor: 1m, shadow: true}, b: {policy: tokens}}",
 		} {
 			err := apply(own + "domains: {d: " + rules + "}")
 			wantTwoOwners(t, rules, err, "own", "tokens")
-			if status.Code(err) != codes.InvalidArgument || !strings.Contains(fmt.Sprint(err), `domain "d" has a hold`) {
+			if status.Code(err) != codes.InvalidArgument || !strings.Contains(fmt.Sprint(err), `domain "d" has reserveFor`) {
 				t.Errorf("%s: got %v, want an invalid request that names the domain", rules, err)
 			}
 		}
@@ -441,12 +441,12 @@ version: 2
 policies: {own: ` + limit + `, replaced: ` + limit + `}
 domains:
   plain: {a: {policy: own}, b: {policy: tokens}}
-  waiting: {a: {policy: missing}, b: {policy: tokens, hold: 1m}}
+  waiting: {a: {policy: missing}, b: {policy: tokens, reserveFor: 1m}}
   d:
-    a: {policy: own, hold: 1m}
+    a: {policy: own, reserveFor: 1m}
     b: {policy: replaced}
-    trial-a: {policy: own, hold: 1m, shadow: true}
-    trial-b: {policy: replaced, hold: 1m, shadow: true}
+    trial-a: {policy: own, reserveFor: 1m, shadow: true}
+    trial-b: {policy: replaced, reserveFor: 1m, shadow: true}
 `)
 		wantTwoOwners(t, "a new policy", apply("policies: {missing: "+limit+"}"), "missing", "tokens")
 
@@ -456,12 +456,12 @@ domains:
 		if err := apply("policies: {unrelated: " + limit + "}"); err != nil {
 			t.Errorf("a change that has nothing to do with the domain: %v", err)
 		}
-		e := newHoldingEnvoy(t, eu, eu.Nodes...)
+		e := newReservingEnvoy(t, eu, eu.Nodes...)
 		if res, err := e.call(t.Context(), "trial-a=k trial-b=k"); err != nil || res.OverallCode != envoyv1.Code_CODE_OK {
-			t.Errorf("holds in shadow mode: got %v, %v; want an admission", res, err)
+			t.Errorf("reservations in shadow mode: got %v, %v; want an admission", res, err)
 		}
 		log, err := os.ReadFile(logFile.Name())
-		if want := `refusing a hold of Envoy.*own.* of this region and .*replaced`; !regexp.MustCompile(want).Match(log) {
+		if want := `refusing a reservation of Envoy.*own.* of this region and .*replaced`; !regexp.MustCompile(want).Match(log) {
 			t.Errorf("the log has no line that matches %s (%v):\n%s", want, err, log)
 		}
 		_, err = e.call(t.Context(), "a=k b=k")

@@ -18,11 +18,11 @@ from tkcoord._response import BlockSite, ResponseScope, current_scope, find_gene
 T = TypeVar("T")
 
 
-class Hold(abc.ABC, Generic[T]):
+class Resource(abc.ABC, Generic[T]):
     """A permit or a reservation, from its request to its end.
 
     Attributes:
-        description: Names the hold in errors, as in "the permit of exports".
+        description: Names the resource in errors, as in "the permit of exports".
         on_loss: A thread of the background calls this function if the work must stop.
     """
 
@@ -33,7 +33,7 @@ class Hold(abc.ABC, Generic[T]):
         self._is_open = False
 
     async def begin(self, io: IO, scope: ResponseScope | None) -> T:
-        """Takes the hold for the request of scope, if there is one, or raises RefusalError."""
+        """Takes the resource for the request of scope, if there is one, or raises RefusalError."""
         if self._pid is not None:
             raise RuntimeError(f"{self.description} was used twice; ask the client for a new one")
         self._pid = os.getpid()
@@ -43,7 +43,7 @@ class Hold(abc.ABC, Generic[T]):
         return value
 
     async def end(self, io: IO, has_failed: bool) -> None:
-        """Ends the hold, and does nothing if it has ended before.
+        """Ends the resource, and does nothing if it has ended before.
 
         Unless the work has failed, it raises an error for a lost permit or for an invalid cost.
         """
@@ -51,7 +51,7 @@ class Hold(abc.ABC, Generic[T]):
             if not has_failed:
                 self.raise_if_lost()
         finally:
-            # A forked child must not end the hold of its parent.
+            # A forked child must not end the resource of its parent.
             if self._is_open and os.getpid() == self._pid:
                 self._is_open = False
                 await self._release(io, has_failed)
@@ -68,8 +68,8 @@ class Hold(abc.ABC, Generic[T]):
 
 
 class _BaseBlock(Generic[T]):
-    def __init__(self, hold: Hold[T]) -> None:
-        self._hold = hold
+    def __init__(self, resource: Resource[T]) -> None:
+        self._resource = resource
         self._site: tuple[ResponseScope, BlockSite] | None = None
         self._is_before_response = False
 
@@ -85,9 +85,9 @@ class _BaseBlock(Generic[T]):
     async def _enter(self, io: IO, entry: FrameType | None, task: asyncio.Task[object] | None) -> T:
         scope = current_scope.get()
         if scope is None:
-            return await self._hold.begin(io, None)
-        site = BlockSite(self._hold, find_generator(entry), task)
-        value = await self._hold.begin(io, scope)
+            return await self._resource.begin(io, None)
+        site = BlockSite(self._resource, find_generator(entry), task)
+        value = await self._resource.begin(io, scope)
         self._site = scope, site
         scope.note_block_entered(site)
         return value
@@ -96,17 +96,17 @@ class _BaseBlock(Generic[T]):
         if self._site:
             (scope, site), self._site = self._site, None
             scope.note_block_left(site, not has_failed and not self._is_before_response)
-        await self._hold.end(io, has_failed)
+        await self._resource.end(io, has_failed)
 
-    async def _hold_for_response(self, io: IO) -> T:
+    async def _keep_for_response(self, io: IO) -> T:
         scope = current_scope.get()
         if scope is None or scope.has_ended:
             raise ConfigError(
                 "until_response_ends() must be called during a request, and needs the"
                 " RefusalMiddleware of tkcoord.asgi, tkcoord.wsgi or tkcoord.django"
             )
-        value = await self._hold.begin(io, scope)
-        await scope.add_hold(self._hold, io)
+        value = await self._resource.begin(io, scope)
+        await scope.add_resource(self._resource, io)
         return value
 
 
@@ -119,14 +119,14 @@ class Block(_BaseBlock[T]):
     def until_response_ends(self) -> T:
         """Takes the permit or the reservation now, and holds it for the current HTTP request.
 
-        The hold ends when the body of the response has ended or failed, or when the user has
+        The resource ends when the body of the response has ended or failed, or when the user has
         disconnected. If a permit is lost, a streamed body breaks off at its next chunk.
 
         Raises:
-            RefusalError: The hold was refused. RefusalMiddleware responds with 429 or 503.
+            RefusalError: The resource was refused. RefusalMiddleware responds with 429 or 503.
             ConfigError: The request has not passed a RefusalMiddleware.
         """
-        return run_blocking(self._hold_for_response(BLOCKING_IO))
+        return run_blocking(self._keep_for_response(BLOCKING_IO))
 
     def __enter__(self) -> T:
         return run_blocking(self._enter(BLOCKING_IO, inspect.currentframe(), None))
@@ -143,7 +143,7 @@ class AsyncBlock(_BaseBlock[T]):
 
     async def until_response_ends(self) -> T:
         """The asynchronous form of Block.until_response_ends."""
-        return await self._hold_for_response(ASYNC_IO)
+        return await self._keep_for_response(ASYNC_IO)
 
     async def __aenter__(self) -> T:
         loop = asyncio.get_running_loop()
@@ -157,7 +157,7 @@ class AsyncBlock(_BaseBlock[T]):
             with contextlib.suppress(RuntimeError):  # The loop has been closed.
                 loop.call_soon_threadsafe(cancel_block)
 
-        self._hold.on_loss = on_loss
+        self._resource.on_loss = on_loss
         value = await self._enter(ASYNC_IO, inspect.currentframe(), asyncio.current_task())
         await cancellation.__aenter__()
         return value

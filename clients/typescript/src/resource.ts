@@ -28,7 +28,7 @@ interface NodeSocket {
   off(event: "close", listener: () => void): unknown;
 }
 
-export interface HoldOptions {
+export interface UntilOptions {
   /**
    * The response of Express or NestJS, or the reply of Fastify. The permit or the reservation lasts
    * until work has ended, and this response has ended or its user has disconnected.
@@ -37,7 +37,7 @@ export interface HoldOptions {
 }
 
 /** A permit or a reservation. */
-export interface Hold {
+export interface Resource {
   /** Aborted when the work must stop. */
   readonly signal?: AbortSignal;
   /** Aborts the signal, because nobody waits for the work's result any more. */
@@ -62,60 +62,64 @@ export function trackOpening<T>(opening: Promise<T>): Promise<T> {
 }
 
 /** Validates the option until. */
-export function responseOf(until: HoldOptions["until"]): NodeResponse | undefined {
+export function responseOf(until: UntilOptions["until"]): NodeResponse | undefined {
   const response = until && "raw" in until ? until.raw : until;
   if (response === undefined || isWritable(response)) return response;
   throw new TypeError("until must be a ServerResponse of Node.js, or a reply of Fastify");
 }
 
-/** Runs work, and ends the hold when the work and the body that it produces have ended. */
+/** Runs work, and ends the resource when the work and the body that it produces have ended. */
 export async function runHolding<T>(
-  hold: Hold,
+  resource: Resource,
   work: () => T | Promise<T>,
   until?: NodeResponse,
 ): Promise<T> {
   let isWorking = true;
   // Until work has begun its response, a lost permit can still become a 503.
-  const closed = until && watchResponse(hold, until, () => until.headersSent || !isWorking);
+  const closed = until && watchResponse(resource, until, () => until.headersSent || !isWorking);
   let result: T;
   try {
     result = await work();
-    hold.throwIfLost?.();
+    resource.throwIfLost?.();
     isWorking = false;
-    if (closed) return endAfter(closed, hold, result);
+    if (closed) return endAfter(closed, resource, result);
     if (isUnreadResponse(result)) {
-      return replaceBody(result, holdStream(hold, result.body as ReadableStream)) as T;
+      return replaceBody(result, holdStream(resource, result.body as ReadableStream)) as T;
     }
     if (isFinalizedContext(result) && isUnreadResponse(result.res)) {
-      result.res = replaceBody(result.res, holdStream(hold, result.res.body as ReadableStream));
+      result.res = replaceBody(result.res, holdStream(resource, result.res.body as ReadableStream));
       return result;
     }
-    if (isWebStream(result)) return holdStream(hold, result) as T;
-    if (isAsyncIterator(result)) return holdIterator(hold, result) as T;
+    if (isWebStream(result)) return holdStream(resource, result) as T;
+    if (isAsyncIterator(result)) return holdIterator(resource, result) as T;
     rejectOtherStreams(result);
     if (isWritable(result) && !result.writableFinished) {
-      return endAfter(watchResponse(hold, result), hold, result);
+      return endAfter(watchResponse(resource, result), resource, result);
     }
   } catch (error) {
     // The functions of Node.js wrap a signal's reason in an AbortError.
-    const isAbort = (error as Error | undefined)?.name === "AbortError" && hold.signal?.aborted;
-    const failure = isAbort ? hold.signal?.reason : error;
-    await hold.end().catch(() => {});
+    const isAbort = (error as Error | undefined)?.name === "AbortError" && resource.signal?.aborted;
+    const failure = isAbort ? resource.signal?.reason : error;
+    await resource.end().catch(() => {});
     throw failure;
   }
-  await hold.end();
+  await resource.end();
   return result;
 }
 
 /** Resolves when a response has closed. A lost permit breaks the response if mayBreak agrees. */
-function watchResponse(hold: Hold, response: NodeResponse, mayBreak = () => true): Promise<void> {
-  hold.signal?.addEventListener("abort", () => mayBreak() && response.destroy());
+function watchResponse(
+  resource: Resource,
+  response: NodeResponse,
+  mayBreak = () => true,
+): Promise<void> {
+  resource.signal?.addEventListener("abort", () => mayBreak() && response.destroy());
   // The response to a pipelined request has no socket until its turn, and misses a disconnect.
   const socket = response.socket ? undefined : response.req?.socket;
   return new Promise((resolve) => {
     const finish = () => {
       socket?.off("close", finish);
-      if (!response.writableFinished) hold.cancel?.();
+      if (!response.writableFinished) resource.cancel?.();
       resolve();
     };
     if (response.destroyed || response.writableFinished || socket?.destroyed) return finish();
@@ -125,7 +129,7 @@ function watchResponse(hold: Hold, response: NodeResponse, mayBreak = () => true
 }
 
 /** Returns result at once, because the framework may need it to produce the response. */
-function endAfter<T>(closed: Promise<void>, hold: Hold, result: T): T {
+function endAfter<T>(closed: Promise<void>, resource: Resource, result: T): T {
   const finish = async () => {
     await closed;
     // Not every framework destroys the stream of a user who has disconnected.
@@ -135,23 +139,23 @@ function endAfter<T>(closed: Promise<void>, hold: Hold, result: T): T {
       body.destroy();
       await waitFor(cleanup, MAX_CLEANUP_MS);
     }
-    await hold.end();
+    await resource.end();
   };
   finish().catch(() => {});
   return result;
 }
 
-function holdStream(hold: Hold, stream: ReadableStream): ReadableStream {
+function holdStream(resource: Resource, stream: ReadableStream): ReadableStream {
   const reader = stream.getReader();
   const next = () => reader.read() as Promise<IteratorResult<unknown>>;
-  return toStream(holdSource(hold, { next, cancel: (reason) => reader.cancel(reason) }));
+  return toStream(holdSource(resource, { next, cancel: (reason) => reader.cancel(reason) }));
 }
 
 function holdIterator(
-  hold: Hold,
+  resource: Resource,
   iterator: AsyncIterator<unknown>,
 ): AsyncIterableIterator<unknown> {
-  const source = holdSource(hold, {
+  const source = holdSource(resource, {
     next: () => iterator.next(),
     cancel: async () => iterator.return?.(),
   });
@@ -192,8 +196,8 @@ export function toStream(source: Source): ReadableStream {
   );
 }
 
-/** Returns a source that ends the hold before it reports its own end, and fails if that is lost. */
-export function holdSource(hold: Hold, source: Source): Source {
+/** Returns a source that ends the resource before it reports its own end, and fails on a loss. */
+export function holdSource(resource: Resource, source: Source): Source {
   let ending: Promise<void> | undefined;
   let failure: unknown;
   let interruptRead = () => {};
@@ -201,13 +205,15 @@ export function holdSource(hold: Hold, source: Source): Source {
 
   const end = (cleanUp?: () => Promise<unknown>) => {
     stopTimer();
-    hold.signal?.removeEventListener("abort", onLoss);
-    ending ??= cleanUp ? waitFor(cleanUp(), MAX_CLEANUP_MS).then(() => hold.end()) : hold.end();
+    resource.signal?.removeEventListener("abort", onLoss);
+    ending ??= cleanUp
+      ? waitFor(cleanUp(), MAX_CLEANUP_MS).then(() => resource.end())
+      : resource.end();
     return ending;
   };
   const cancel = (reason?: unknown) =>
     end(() => {
-      hold.cancel?.();
+      resource.cancel?.();
       return source.cancel(reason);
     }).catch(() => {});
   const fail = (error: unknown) => {
@@ -215,7 +221,7 @@ export function holdSource(hold: Hold, source: Source): Source {
     interruptRead();
     void cancel(error);
   };
-  const onLoss = () => fail(hold.signal?.reason);
+  const onLoss = () => fail(resource.signal?.reason);
   const awaitReader = (ms: number) => {
     const giveUp = () => {
       const message = `cancelled a body that was not read for ${ms / 1000} s: read or cancel it`;
@@ -226,7 +232,7 @@ export function holdSource(hold: Hold, source: Source): Source {
     if (!ending) stopTimer = startTimer(giveUp, ms, false);
   };
 
-  hold.signal?.addEventListener("abort", onLoss);
+  resource.signal?.addEventListener("abort", onLoss);
   awaitReader(MAX_UNREAD_MS);
   return {
     cancel,
@@ -239,7 +245,7 @@ export function holdSource(hold: Hold, source: Source): Source {
           interruptRead = () => reject(failure);
           source.next().then(resolve, reject);
         });
-        if (!ending) hold.throwIfLost?.();
+        if (!ending) resource.throwIfLost?.();
       } catch (error) {
         if (!failure) await end().catch(() => {});
         throw error;

@@ -8,23 +8,23 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-func TestHold(t *testing.T) {
+func TestSetAside(t *testing.T) {
 	l := NewLease(Holding{Allotment: Allotment{Granted: 10, Used: 1}}, 100)
-	hold := func(at Nanos, n Credits) bool { _, ok := l.Hold(at, n); return ok }
+	setAside := func(at Nanos, n Credits) bool { _, ok := l.SetAside(at, n); return ok }
 	want := func(when string, used, left Credits) {
 		t.Helper()
 		if h := l.Holding(); h.Used != used || l.Left() != left {
 			t.Fatalf("%s: %d used and %d left, want %d and %d", when, h.Used, l.Left(), used, left)
 		}
 	}
-	if !hold(0, 2) || !hold(0, 3) || hold(0, 5) || hold(100, 1) || l.Spend(0, 5) {
+	if !setAside(0, 2) || !setAside(0, 3) || setAside(0, 5) || setAside(100, 1) || l.Spend(0, 5) {
 		t.Fatal("want holds of what is left, before the deadline")
 	}
-	want("on hold", 1, 4)
+	want("set aside", 1, 4)
 	l.Commit(2)
 	want("committed", 3, 4)
 	if n := l.Stop(); n != 4 {
-		t.Errorf("Stop returned %d, want the 4 that are not on hold", n)
+		t.Errorf("Stop returned %d, want the 4 that are not set aside", n)
 	}
 	l.PutBack(3)
 	want("put back", 3, 3)
@@ -42,8 +42,8 @@ func TestHoldsAreNotReported(t *testing.T) {
 		go func() {
 			defer running.Add(-1)
 			for range 100_000 {
-				l.Hold(0, 1<<30)
-				l.Hold(0, 1)
+				l.SetAside(0, 1<<30)
+				l.SetAside(0, 1)
 				l.PutBack(1 << 30)
 				spent.Add(1)
 				l.Commit(1)

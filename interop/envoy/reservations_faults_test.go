@@ -14,12 +14,12 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
-// shortHolds are the edits with which a test can wait for holds to expire.
-var shortHolds = append([]string{"hold: 5m", "hold: 12s", "290s", "6s"}, manyRequests...)
+// shortReservations are the edits with which a test can wait for reservations to expire.
+var shortReservations = append([]string{"reserveFor: 5m", "reserveFor: 12s", "290s", "6s"}, manyRequests...)
 
 func skipUnlessLong(t *testing.T) {
 	if !*long {
-		t.Skip("kills programs or waits for holds to expire; run it with -long")
+		t.Skip("kills programs or waits for reservations to expire; run it with -long")
 	}
 }
 
@@ -58,10 +58,11 @@ func (g *gateway) startCrowd(user string) (stop func()) {
 }
 
 // A crowd exceeds neither limit while the leader, a follower and an Envoy are killed, and nothing stays held afterwards.
-func TestHoldsUnderFaults(t *testing.T) {
+func TestReservationsUnderFaults(t *testing.T) {
 	skipUnlessLong(t)
 	const budget = 99_000_000
-	g := startGateway(t, 2, append([]string{"timeout: 0s", "timeout: 0.3s", "limit: 1000000,", "limit: 99000000,"}, shortHolds...)...)
+	g := startGateway(t, 2, append([]string{"timeout: 0s", "timeout: 0.3s", "limit: 1000000,", "limit: 99000000,"},
+		shortReservations...)...)
 	stopCrowd := g.startCrowd("ann")
 	awaitCalls := func() {
 		want := g.server.counts("ann").requests + 50
@@ -78,20 +79,20 @@ func TestHoldsUnderFaults(t *testing.T) {
 	}
 	awaitCalls()
 	stopCrowd()
-	g.awaitNoHolds("ann")
-	t.Logf("the server has seen %+v, and %d holds have expired", g.server.counts("ann"), g.expiredHolds("chat-tokens"))
+	g.awaitNoReservations("ann")
+	t.Logf("the server has seen %+v, and %d reservations have expired", g.server.counts("ann"), g.expiredReservations("chat-tokens"))
 	impatient := g.envoys
-	g.envoys = []*proxy{g.startChatEnvoy(shortHolds...)} // These calls must not run into the route's timeout.
+	g.envoys = []*proxy{g.startChatEnvoy(shortReservations...)} // These calls must not run into the route's timeout.
 	g.requireAllPermits("ann")
 
 	// One large call leaves room for a few more, for which the crowd then competes.
-	g.call(t.Context(), "ann", chat{Tokens: budget - g.awaitNoHolds("ann").Used - 10*estimate})
-	g.awaitNoHolds("ann")
+	g.call(t.Context(), "ann", chat{Tokens: budget - g.awaitNoReservations("ann").Used - 10*estimate})
+	g.awaitNoReservations("ann")
 	g.envoys = impatient
 	stopCrowd = g.startCrowd("ann")
 	await(t, "the budget is used up", func() bool { return g.key("chat-tokens", "ann").Used > budget-estimate })
 	stopCrowd()
-	charged, seen := g.awaitNoHolds("ann").Used, g.server.counts("ann")
+	charged, seen := g.awaitNoReservations("ann").Used, g.server.counts("ann")
 	if seen.tokens > charged || charged > budget || seen.peak > maxCalls {
 		t.Errorf("the server has seen %+v, and %d of %d tokens are charged", seen, charged, budget)
 	}
@@ -103,14 +104,14 @@ func (g *gateway) follower() *node {
 }
 
 // The second calls find the remaining nodes, also during an election. Without a cluster, no call reaches the server.
-func TestHoldsSurviveKilledNode(t *testing.T) {
+func TestReservationsSurviveKilledNode(t *testing.T) {
 	skipUnlessLong(t)
 	g := startGateway(t, 1, manyRequests...)
 	for i, victim := range []func() *node{g.follower, g.leader} {
 		b, n := g.startBurst("ann", 2*maxCalls, chat{Tokens: 600, Stream: true}), victim()
 		check(t, n.Kill())
 		b.finish()
-		if got, want := g.awaitNoHolds("ann").Used, (i+1)*maxCalls*600; got != want {
+		if got, want := g.awaitNoReservations("ann").Used, (i+1)*maxCalls*600; got != want {
 			t.Errorf("%d tokens are charged, want %d", got, want)
 		}
 		g.requireAllPermits("ann")
@@ -131,18 +132,18 @@ func (g *gateway) doctor() string {
 	return strings.Join(strings.Fields(string(out)), " ")
 }
 
-// Holds without a second call last until their TTL. The metric counts them, and doctor names their rules.
-func TestHoldsExpire(t *testing.T) {
+// Reservations without a second call last until their TTL. The metric counts them, and doctor names their rules.
+func TestReservationsExpire(t *testing.T) {
 	skipUnlessLong(t)
 	_, config := recipe(t)
 	secondCall := config[strings.Index(config, "# After the call"):strings.Index(config, "\n              - match: { prefix: / }")]
 	for name, edits := range map[string][]string{"killed Envoy": nil, "no second call": {secondCall, ""}} {
 		t.Run(name, func(t *testing.T) {
-			g := startGateway(t, 1, slices.Concat(edits, shortHolds)...)
-			if out := g.doctor(); strings.Contains(out, "holds of the rule") {
-				t.Errorf("doctor warns before any hold has expired:\n%s", out)
+			g := startGateway(t, 1, slices.Concat(edits, shortReservations)...)
+			if out := g.doctor(); strings.Contains(out, "reservations of the rule") {
+				t.Errorf("doctor warns before any reservation has expired:\n%s", out)
 			}
-			sound, begin := g.startChatEnvoy(shortHolds...), time.Now()
+			sound, begin := g.startChatEnvoy(shortReservations...), time.Now()
 			b := g.startBurst("ann", maxCalls, chat{Tokens: 600})
 			if edits == nil {
 				check(t, g.envoys[0].Kill())
@@ -155,17 +156,19 @@ func TestHoldsExpire(t *testing.T) {
 			})
 			// The cluster clock may catch up a little with the wall clock.
 			if waited := time.Since(begin); waited < 11*time.Second || *quiet && waited > 14*time.Second {
-				t.Errorf("holds of 12 s have lasted for %v", waited)
+				t.Errorf("reservations of 12 s have lasted for %v", waited)
 			}
-			if got := g.awaitNoHolds("ann").Used; got != maxCalls*estimate {
+			if got := g.awaitNoReservations("ann").Used; got != maxCalls*estimate {
 				t.Errorf("%d tokens are charged, want the estimates of %d calls", got, maxCalls)
 			}
 			for rule, policy := range map[string]string{"tokens": "chat-tokens", "calls": "chat-calls"} {
-				await(t, "the metric of "+policy+" counts the holds", func() bool { return g.expiredHolds(policy) >= maxCalls })
-				if got := g.expiredHolds(policy); got != maxCalls {
-					t.Errorf("the metric of %s counts %d expired holds, want %d", policy, got, maxCalls)
+				await(t, "the metric of "+policy+" counts the reservations", func() bool {
+					return g.expiredReservations(policy) >= maxCalls
+				})
+				if got := g.expiredReservations(policy); got != maxCalls {
+					t.Errorf("the metric of %s counts %d expired reservations, want %d", policy, got, maxCalls)
 				}
-				if out := g.doctor(); !strings.Contains(out, `holds of the rule "`+rule+`" in the domain "llm" have expired`) {
+				if out := g.doctor(); !strings.Contains(out, `reservations of the rule "`+rule+`" in the domain "llm" have expired`) {
 					t.Errorf("doctor does not name the rule %s:\n%s", rule, out)
 				}
 			}
@@ -174,12 +177,12 @@ func TestHoldsExpire(t *testing.T) {
 	}
 }
 
-// A client that hangs up while the response to the first call is on its way leaves a hold until its TTL. The test aims at that
+// A client that hangs up while the response to the first call is on its way leaves a reservation until its TTL. The test aims at that
 // moment, and logs how often it hits.
-func TestHoldsAfterEarlyHangUps(t *testing.T) {
+func TestReservationsAfterEarlyHangUps(t *testing.T) {
 	skipUnlessLong(t)
 	const calls = 1000
-	g := startGateway(t, 1, append([]string{"limit: 4,", "limit: 2000,", "limit: 1000000,", "limit: 99000000,"}, shortHolds...)...)
+	g := startGateway(t, 1, append([]string{"limit: 4,", "limit: 2000,", "limit: 1000000,", "limit: 99000000,"}, shortReservations...)...)
 	var latencies []time.Duration
 	for range 21 {
 		begin := time.Now()
@@ -194,10 +197,10 @@ func TestHoldsAfterEarlyHangUps(t *testing.T) {
 		hangUp()
 		time.Sleep(span / 2)
 	}
-	charged, seen := g.awaitNoHolds("ann").Used, g.server.counts("ann")
+	charged, seen := g.awaitNoReservations("ann").Used, g.server.counts("ann")
 	time.Sleep(2 * time.Second) // The metric is not updated at once.
-	t.Logf("of %d hang-ups within %v, %d have reached the server, %d are charged, and %d have left a hold until its TTL",
-		calls, span, seen.requests, charged/estimate, g.expiredHolds("chat-tokens"))
+	t.Logf("of %d hang-ups within %v, %d have reached the server, %d are charged, and %d have left a reservation until its TTL",
+		calls, span, seen.requests, charged/estimate, g.expiredReservations("chat-tokens"))
 	if seen.requests == 0 || charged < seen.requests*estimate {
 		t.Errorf("the server has seen %+v, and %d tokens are charged", seen, charged)
 	}

@@ -14,25 +14,25 @@ import (
 	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
-// A request that matches a rule with a hold has two calls. The first one is a reservation. Its response has a Hold as dynamic metadata,
-// which Envoy returns in the second call, when the stream has ended. The second call may reach any node, so the Hold has all that is
-// needed to settle the reservation. A client never sees it, and cannot choose it.
+// A request that matches a rule with reserveFor has two calls. The first one is a reservation. Its response has a Reservation as dynamic
+// metadata, which Envoy returns in the second call, when the stream has ended. The second call may reach any node, so the Reservation has
+// all that is needed to settle the reservation. A client never sees it, and cannot choose it.
 
 // maxEnvoyCost is the highest cost that Envoy sends on purpose. It omits a descriptor with a higher one, but its check lets NaN pass,
 // which arrives as a much higher number.
 const maxEnvoyCost = 1_000_000_000
 
-// hasHold reports whether the match asks for a cost under a rule with a hold.
-func (m *Match) hasHold() bool { return m.Rule != nil && m.Rule.Hold != 0 && !m.IsRefund }
+// reserves reports whether the match asks for a cost under a rule with reserveFor.
+func (m *Match) reserves() bool { return m.Rule != nil && m.Rule.ReserveFor != 0 && !m.IsRefund }
 
-func (m *Match) hasEnforcedHold() bool { return m.hasHold() && m.IsEnforced() }
+func (m *Match) reservesEnforced() bool { return m.reserves() && m.IsEnforced() }
 
-// prepareHold makes the matches of a first call the parts of one reservation. None of their costs has been spent yet.
-func prepareHold(matches []*Match) {
+// prepareReservation makes the matches of a first call the parts of one reservation. None of their costs has been spent yet.
+func prepareReservation(matches []*Match) {
 	for _, m := range matches {
 		m.IsReported = false
 		switch {
-		case !m.hasHold():
+		case !m.reserves():
 		case m.Rule.TakesPermits() && !m.HasOwnHits: // The hits of the whole call are meant for the other rules.
 			m.Hits = 1
 		default:
@@ -41,35 +41,35 @@ func prepareHold(matches []*Match) {
 	}
 }
 
-// termsOf returns the terms of the reservation for the resolved matches of a first call, or nil if none has a hold. The reservation
-// lasts for the shortest hold. Its permits last for the shortest hold among the concurrency limits, because their request may still be
-// in flight after that of an estimate.
+// termsOf returns the terms of the reservation for the resolved matches of a first call, or nil if none has reserveFor. The reservation
+// lasts for the shortest reserveFor. Its permits last for the shortest reserveFor among the concurrency limits, because their request may
+// still be in flight after that of an estimate.
 func termsOf(matches []*Match) *fsm.ReservationTerms {
-	ttl := shortestHold(matches, func(m *Match) bool { return !m.IsReported })
+	ttl := shortestTTL(matches, func(m *Match) bool { return !m.IsReported })
 	if ttl == 0 {
 		return nil
 	}
-	return &fsm.ReservationTerms{TTL: ttl, PermitTTL: shortestHold(matches, func(m *Match) bool { return m.Rule.TakesPermits() })}
+	return &fsm.ReservationTerms{TTL: ttl, PermitTTL: shortestTTL(matches, func(m *Match) bool { return m.Rule.TakesPermits() })}
 }
 
-// shortestHold returns the shortest hold of the selected matches, or 0 if none has a hold. The rules in shadow mode count only if no
-// selected rule is enforced.
-func shortestHold(matches []*Match, selects func(*Match) bool) clock.Millis {
+// shortestTTL returns the shortest reserveFor of the selected matches, or 0 if none has reserveFor. The rules in shadow mode count only if
+// no selected rule is enforced.
+func shortestTTL(matches []*Match, selects func(*Match) bool) clock.Millis {
 	var enforced, ofAll clock.Millis
 	for _, m := range matches {
-		if !m.hasHold() || !selects(m) {
+		if !m.reserves() || !selects(m) {
 			continue
 		}
-		ofAll = min(cmp.Or(ofAll, m.Rule.Hold), m.Rule.Hold)
+		ofAll = min(cmp.Or(ofAll, m.Rule.ReserveFor), m.Rule.ReserveFor)
 		if m.IsEnforced() {
-			enforced = min(cmp.Or(enforced, m.Rule.Hold), m.Rule.Hold)
+			enforced = min(cmp.Or(enforced, m.Rule.ReserveFor), m.Rule.ReserveFor)
 		}
 	}
 	return cmp.Or(enforced, ofAll)
 }
 
-// A Hold describes the reservation that a first call has made. The zero Hold means that there is none.
-type Hold struct {
+// A Reservation describes the reservation that a first call has made. The zero Reservation means that there is none.
+type Reservation struct {
 	// ID is the ID of the reservation.
 	ID string
 	// Costs has the cost of each part.
@@ -78,9 +78,9 @@ type Hold struct {
 	counts []string
 }
 
-// NewHold returns the Hold for the reservation with the given ID, which has the parts of a first call in a domain.
-func NewHold(id, domain string, parts []fsm.Part) Hold {
-	h := Hold{ID: id, Costs: make([]int64, len(parts)), counts: make([]string, len(parts))}
+// NewReservation returns the Reservation with the given ID, which has the parts of a first call in a domain.
+func NewReservation(id, domain string, parts []fsm.Part) Reservation {
+	h := Reservation{ID: id, Costs: make([]int64, len(parts)), counts: make([]string, len(parts))}
 	for i := range parts {
 		h.Costs[i] = parts[i].Cost
 		if parts[i].Estimate {
@@ -97,7 +97,7 @@ func countOf(domain string, part *fsm.Part) string {
 }
 
 // String returns the text that Envoy keeps: the ID, followed by "~COST" for each final part and by "~COST:COUNT" for each estimate.
-func (h *Hold) String() string {
+func (h *Reservation) String() string {
 	text := []byte(h.ID)
 	for i, cost := range h.Costs {
 		text = strconv.AppendInt(append(text, '~'), cost, 10)
@@ -108,19 +108,19 @@ func (h *Hold) String() string {
 	return string(text)
 }
 
-// ParseHold is the inverse of Hold.String. It returns the zero Hold for any other text, such as the default value that Envoy sends if
-// the first call has made no reservation.
-func ParseHold(text string) Hold {
+// ParseReservation is the inverse of Reservation.String. It returns the zero Reservation for any other text, such as the default value that
+// Envoy sends if the first call has made no reservation.
+func ParseReservation(text string) Reservation {
 	fields := strings.SplitN(text, "~", 1+fsm.MaxParts)
 	if len(fields) < 2 || fields[0] == "" {
-		return Hold{}
+		return Reservation{}
 	}
-	h := Hold{ID: fields[0]}
+	h := Reservation{ID: fields[0]}
 	for _, field := range fields[1:] {
 		number, count, _ := strings.Cut(field, ":")
 		cost, err := strconv.ParseInt(number, 10, 64)
 		if err != nil || cost < 0 || cost > strategy.MaxCost {
-			return Hold{}
+			return Reservation{}
 		}
 		h.Costs, h.counts = append(h.Costs, cost), append(h.counts, count)
 	}
@@ -128,7 +128,7 @@ func ParseHold(text string) Hold {
 }
 
 // GiveBack sets each estimate to 0, for a request that has not run.
-func (h *Hold) GiveBack() {
+func (h *Reservation) GiveBack() {
 	for i, count := range h.counts {
 		if count != "" {
 			h.Costs[i] = 0
@@ -139,13 +139,13 @@ func (h *Hold) GiveBack() {
 // ResolveSecondCall is Resolve for the second call of a request in a domain. Each cost replaces the estimate with its policy and key
 // in h.Costs, and its match then loses its rule. An estimate for which the call has no cost stays as it is. All other costs have
 // been spent too, so they become reported costs.
-func (h *Hold) ResolveSecondCall(domain string, matches []*Match) {
+func (h *Reservation) ResolveSecondCall(domain string, matches []*Match) {
 	removeInactiveRules(matches)
 	isReplaced := make([]bool, len(h.Costs))
 	for _, m := range matches {
 		switch {
 		case m.Rule == nil || m.IsRefund:
-		case m.Rule.Policy == "" || m.Rule.TakesPermits(), m.hasHold() && (!m.hasExplicitCost() || m.Hits > maxEnvoyCost):
+		case m.Rule.Policy == "" || m.Rule.TakesPermits(), m.reserves() && (!m.hasExplicitCost() || m.Hits > maxEnvoyCost):
 			m.Rule = nil
 		case h.replaceEstimate(countOf(domain, new(m.ToPart(m.Hits))), m.Hits, isReplaced), m.Hits == 0:
 			m.Rule = nil
@@ -157,7 +157,7 @@ func (h *Hold) ResolveSecondCall(domain string, matches []*Match) {
 
 // replaceEstimate gives a cost to the first estimate with the given count that is not replaced yet. If all of them are, it adds the
 // cost to the first. It reports false if the count has no estimate.
-func (h *Hold) replaceEstimate(count string, cost int64, isReplaced []bool) bool {
+func (h *Reservation) replaceEstimate(count string, cost int64, isReplaced []bool) bool {
 	for i := range h.counts {
 		if h.counts[i] == count && !isReplaced[i] {
 			h.Costs[i], isReplaced[i] = cost, true

@@ -17,7 +17,7 @@ import (
 )
 
 // Forty parallel calls cost 600 tokens each. With costs that are only reported, the server would use 24,000 tokens.
-func TestHoldsKeepBudget(t *testing.T) {
+func TestReservationsKeepBudget(t *testing.T) {
 	for _, tt := range []struct{ budget, estimate, atOnce, used int }{
 		{budget: 1000, estimate: 600, atOnce: 1, used: 600},
 		{budget: 9000, estimate: 1000, atOnce: 9, used: 8400},
@@ -30,7 +30,7 @@ func TestHoldsKeepBudget(t *testing.T) {
 				b := g.startBurst(user, 40, c)
 				b.finish()
 				g.spendRest(user, c)
-				used, charged := g.server.counts(user).tokens, g.awaitNoHolds(user).Used
+				used, charged := g.server.counts(user).tokens, g.awaitNoReservations(user).Used
 				if b.admitted != tt.atOnce || used != tt.used || charged != tt.used {
 					t.Errorf("%+v: %d calls at once, %d tokens used and %d charged, want %+v", c, b.admitted, used, charged, tt)
 				}
@@ -40,39 +40,39 @@ func TestHoldsKeepBudget(t *testing.T) {
 }
 
 // A call that one limit denies takes nothing from the others.
-func TestHoldsCountRequests(t *testing.T) {
+func TestReservationsCountRequests(t *testing.T) {
 	g := startGateway(t, 1, "limit: 60, period: 1m", "limit: 6, period: 24h")
 	g.startBurst("ann", 20, chat{Tokens: 10}).finish()
 	g.spendRest("ann", chat{Tokens: 10})
-	if got, charged := g.server.counts("ann"), g.awaitNoHolds("ann").Used; got != (chatCounts{6, 60, maxCalls}) || charged != 60 {
+	if got, charged := g.server.counts("ann"), g.awaitNoReservations("ann").Used; got != (chatCounts{6, 60, maxCalls}) || charged != 60 {
 		t.Errorf("the server has seen %+v, and %d tokens are charged, want 6 requests and 60 tokens", got, charged)
 	}
 }
 
 // The balance pays for what the allowance does not cover, and gets back what the calls have not used.
-func TestHoldsWithThen(t *testing.T) {
+func TestReservationsWithThen(t *testing.T) {
 	g := startGateway(t, 1, "8192", "1000", "limit: 4,", "limit: 40,",
 		"limit: 1000000, period: day }", "limit: 1500, period: day, then: credits }\n  credits: { limit: 0, period: never }")
 	run(t, g.dir, tkcoord(t), "key", "topup", "credits", "ann", "3500", "--reference", "payment", "--addr", g.nodes[0].GRPC)
 	b := g.startBurst("ann", 40, chat{Tokens: 600, Stream: true})
 	b.finish()
-	if got, want := g.awaitNoHolds("ann"), (keyStatus{Used: 1500, Drawn: 1500, Balance: 2000}); b.admitted != 5 || got != want {
+	if got, want := g.awaitNoReservations("ann"), (keyStatus{Used: 1500, Drawn: 1500, Balance: 2000}); b.admitted != 5 || got != want {
 		t.Errorf("%d calls at once leave %+v, want 5 and %+v", b.admitted, got, want)
 	}
 	g.spendRest("ann", chat{Tokens: 600})
-	if used, got := g.server.counts("ann").tokens, g.awaitNoHolds("ann"); used != 4200 || got.Balance != 800 {
+	if used, got := g.server.counts("ann").tokens, g.awaitNoReservations("ann"); used != 4200 || got.Balance != 800 {
 		t.Errorf("the server has used %d of 5000 tokens, and %d credits are left, want 4200 and 800", used, got.Balance)
 	}
 }
 
 // However a call ends, its permit is released, and it costs what the guide's table says.
-func TestHoldsCharge(t *testing.T) {
+func TestReservationsCharge(t *testing.T) {
 	g := startGateway(t, 1, manyRequests...)
 	charged := 0
 	requireCharge := func(what string, want int) {
 		t.Helper()
 		before := charged
-		charged = g.awaitNoHolds("ann").Used
+		charged = g.awaitNoReservations("ann").Used
 		if got := charged - before; got != want {
 			t.Errorf("%s: %d tokens are charged, want %d", what, got, want)
 		}
@@ -114,7 +114,7 @@ func TestHoldsCharge(t *testing.T) {
 		p := g.startChatEnvoy(timeout...)
 		before := g.server.counts("ann").requests
 		for g.server.counts("ann").requests == before { // On a busy machine, the time can run out before the request is sent.
-			charged = g.awaitNoHolds("ann").Used
+			charged = g.awaitNoReservations("ann").Used
 			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 			send(chatClients[0], newChatRequest(ctx, p, "ann", chat{Stream: true, UsageSoFar: true, Waits: true}))
 			check(t, ctx.Err())
@@ -132,8 +132,8 @@ func TestHoldsCharge(t *testing.T) {
 	requireCharge("an unreachable server", 0)
 }
 
-// The recipe ends each stream well before its hold expires.
-func TestHoldsOutlastStreams(t *testing.T) {
+// The recipe ends each stream well before its reservation expires.
+func TestReservationsOutlastStreams(t *testing.T) {
 	policies, config := recipe(t)
 	durations := func(key, text string) (all []time.Duration) {
 		for _, m := range regexp.MustCompile(key+`: (\d\w+)`).FindAllStringSubmatch(text, -1) {
@@ -143,9 +143,9 @@ func TestHoldsOutlastStreams(t *testing.T) {
 		}
 		return all
 	}
-	stream, hold := slices.Max(durations("max_stream_duration", config)), slices.Min(durations("hold", policies))
-	if stream > hold-5*time.Second {
-		t.Errorf("streams last for %v, and holds for %v", stream, hold)
+	stream, ttl := slices.Max(durations("max_stream_duration", config)), slices.Min(durations("reserveFor", policies))
+	if stream > ttl-5*time.Second {
+		t.Errorf("streams last for %v, and reservations for %v", stream, ttl)
 	}
 }
 
@@ -164,13 +164,13 @@ func sendRaw(t *testing.T, p *proxy, line, headers, body string) int {
 	_, err = io.Copy(io.Discard, res.Body)
 	check(t, err)
 	if text := fmt.Sprint(res.Header); strings.Contains(text, "~") {
-		t.Errorf("the response reveals a hold: %s", text)
+		t.Errorf("the response reveals a reservation: %s", text)
 	}
 	return res.StatusCode
 }
 
 // Nothing that a client sends gets it another permit, another user's budget, or more work for one permit.
-func TestHoldsAgainstHostileClient(t *testing.T) {
+func TestReservationsAgainstHostileClient(t *testing.T) {
 	g := startGateway(t, 1, manyRequests...)
 	const (
 		post   = "POST /v1/chat/completions"
@@ -182,7 +182,7 @@ func TestHoldsAgainstHostileClient(t *testing.T) {
 	keys := tkcoordv1.NewKeysClient(g.leader().Conn)
 	list, err := keys.ListReservations(t.Context(), &tkcoordv1.ListReservationsRequest{Policy: "chat-tokens"})
 	check(t, err)
-	hold := list.Reservations[0].Id + "~1~1~0"
+	reservation := list.Reservations[0].Id + "~1~1~0"
 	for _, tt := range []struct {
 		line, headers, body string
 		want                int
@@ -194,7 +194,8 @@ func TestHoldsAgainstHostileClient(t *testing.T) {
 		{post, ann + "connection: x-user\nx-user: eve\n", "{}", 429},
 		{post, ann + "authorization: Bearer replace-this-key-too\n", "{}", 401},
 		{post, ann + "x-request-id: same\nx-envoy-internal: true\nx-forwarded-for: 10.0.0.1\n", "{}", 429},
-		{post, ann + "tkcoord.hold: " + hold + "\nhold: " + hold + "\n", `{"hold":"` + hold + `","usage":{"total_tokens":0}}`, 429},
+		{post, ann + "tkcoord.reservation: " + reservation + "\nreservation: " + reservation + "\n",
+			`{"reservation":"` + reservation + `","usage":{"total_tokens":0}}`, 429},
 		{post + "?x-user=eve", ann, "{}", 429},
 		{post, isJSON + "x-user: bob\n", "{}", 401},
 		{post, isJSON + "authorization: Bearer\nx-user: bob\n", "{}", 401},
@@ -234,7 +235,7 @@ func TestHoldsAgainstHostileClient(t *testing.T) {
 		}
 	}
 	for user, want := range map[string]chatCounts{"ann": {maxCalls, maxCalls * 600, maxCalls}, "bob": {3, 14, 1}} {
-		if got, charged := g.server.counts(user), g.awaitNoHolds(user).Used; got != want || charged != want.tokens {
+		if got, charged := g.server.counts(user), g.awaitNoReservations(user).Used; got != want || charged != want.tokens {
 			t.Errorf("the server has seen %+v of %s, and %d tokens are charged, want %+v", got, user, charged, want)
 		}
 	}
