@@ -49,7 +49,7 @@
 //     refuse a request whose value is below its price.
 //   - [Keys] gives one key a plan or a limit of its own, and resets, tops up or blocks it.
 //   - [Config.OnDecision] observes every decision. Package decisionlog uses it to record traffic, against
-//     which "tkcoord policy plan --replay" tests a change of the policies.
+//     which "tkcoord policy preview --replay" tests a change of the policies.
 //
 // The packages edgehttp and edgegrpc provide middleware. To test a service against its real
 // policies, use [github.com/tkcoord/tkcoord/server/servertest].

@@ -28,7 +28,7 @@ func TestBalancesAreLostOnlyWithConsent(t *testing.T) {
 			j := newChangeJournal(t, balance)
 			j.must(&AdjustKey{Policy: "p", Key: "ann", Kind: TopUp, Amount: 500})
 			j.pass(10_000 * oneHour)
-			effects := j.plan(after)
+			effects := j.preview(after)
 			if needsConsent := len(effects) > 0 && effects[0].NeedsConsent; needsConsent != isLost {
 				t.Errorf("the plan has the effects %+v; want consent: %v", effects, isLost)
 			}
@@ -74,7 +74,7 @@ func TestAllowanceThatBecomesABalance(t *testing.T) {
 	j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: "k", Fields: FieldLimit, Record: KeyRecord{Size: policy.Size{Limit: 2000}}}}})
 	j.spend("k", 900)
 	j.pass(1)
-	if effects := j.plan(prepaid); len(effects) != 1 || !effects[0].NeedsConsent {
+	if effects := j.preview(prepaid); len(effects) != 1 || !effects[0].NeedsConsent {
 		t.Errorf("the plan has the effects %+v, want one that needs consent", effects)
 	}
 	j.change(prepaid)

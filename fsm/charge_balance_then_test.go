@@ -417,11 +417,11 @@ func TestChangeOfABalanceIsReportedForItsAllowances(t *testing.T) {
 	}
 }
 
-func TestPlanCountsTheKeysThatLoseTheirBalance(t *testing.T) {
+func TestPreviewCountsTheKeysThatLoseTheirBalance(t *testing.T) {
 	j := newThenJournal(t, allowance, 500)
 	j.charge(Part{Cost: 130})
 	for definition, isDenied := range map[string]bool{"limit: 100, period: month": true, "limit: 50, period: month, then: credits": false} {
-		if effects := j.plan(definition); isDenied != (len(effects) == 1 && effects[0].DeniedKeys == 1) {
+		if effects := j.preview(definition); isDenied != (len(effects) == 1 && effects[0].DeniedKeys == 1) {
 			t.Errorf("%s: got %+v; want a denied key: %v", definition, effects, isDenied)
 		}
 	}

@@ -245,9 +245,9 @@ func (m *Machine) isCurrentDelegation(p *policyState, version versionStamp, limi
 	return limits == 1+len(windows) && !slices.ContainsFunc(windows, isOutdated)
 }
 
-// countForgottenKeys sets plannedChange.delegatedKeys. It visits the table at most once, however many changes there are.
-func (e *delegationEngine) countForgottenKeys(changes []plannedChange) {
-	byPolicy := make(map[string][]*plannedChange)
+// countForgottenKeys sets previewedChange.delegatedKeys. It visits the table at most once, however many changes there are.
+func (e *delegationEngine) countForgottenKeys(changes []previewedChange) {
+	byPolicy := make(map[string][]*previewedChange)
 	for i := range changes {
 		if c := &changes[i]; c.forgetsUsage && c.before.hasHalves() {
 			name := c.before.delegatedName()

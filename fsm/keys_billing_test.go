@@ -364,10 +364,10 @@ func TestOnlyAnOperatorEndsTheHoldOfBillingPeriods(t *testing.T) {
 func TestSettingExtendsAHold(t *testing.T) {
 	j := newCalendarJournal(t, DefaultSettings(), "")
 	j.must(Recover{Generation: 1 << 40, To: j.now})
-	planned := j.m.HoldAfterChange(policiesOfFile(t, fmt.Sprintf(j.format, subscriptionKeys))[0], j.now)
+	previewed := j.m.HoldAfterChange(policiesOfFile(t, fmt.Sprintf(j.format, subscriptionKeys))[0], j.now)
 	j.put(subscriptionKeys)
-	if holds := j.m.Holds(in2027(6, 1, 0)); len(holds) != 1 || holds[0].Hold != planned {
-		t.Errorf("the holds are %+v, and the plan has said %+v", holds, planned)
+	if holds := j.m.Holds(in2027(6, 1, 0)); len(holds) != 1 || holds[0].Hold != previewed {
+		t.Errorf("the holds are %+v, and the preview has said %+v", holds, previewed)
 	}
 }
 

@@ -73,9 +73,9 @@ func (j calendarJournal) expectFigures(used, assumed, forgiven escrow.Credits) {
 
 func (j calendarJournal) expectRelease(name string, want Released) {
 	j.t.Helper()
-	planned, err := j.m.Freeze().PlanRelease(ReleaseAssumed{name})
-	if got := *j.must(ReleaseAssumed{name}).Released; got != want || planned != want || err != nil {
-		j.t.Fatalf("the release has returned %+v, and its plan %+v, %v, want %+v", got, planned, err, want)
+	previewed, err := j.m.Freeze().PreviewRelease(ReleaseAssumed{name})
+	if got := *j.must(ReleaseAssumed{name}).Released; got != want || previewed != want || err != nil {
+		j.t.Fatalf("the release has returned %+v, and its plan %+v, %v, want %+v", got, previewed, err, want)
 	}
 }
 

@@ -122,7 +122,7 @@ func TestPoolIsLeasedUnderItsName(t *testing.T) {
 }
 
 // A plan asks for consent if a policy gives up a count, but not if a deleted policy can get it back.
-func TestPlanOfAPool(t *testing.T) {
+func TestPreviewOfAPool(t *testing.T) {
 	const other = "\n  q: {limit: 1000, period: 1d, overdraft: true, counter: p}"
 	const elsewhere = perDay + ", counter: elsewhere"
 	for _, tt := range []struct {
@@ -142,7 +142,7 @@ func TestPlanOfAPool(t *testing.T) {
 			j.must(Policies{Put: policiesOfFile(t, other)})
 		}
 		j.spend("ann", 30)
-		if got := j.plan(tt.after); (len(got) == 1 && got[0].NeedsConsent && got[0].Units == 30) != tt.forgets {
+		if got := j.preview(tt.after); (len(got) == 1 && got[0].NeedsConsent && got[0].Units == 30) != tt.forgets {
 			t.Errorf("%+v: the effects are %+v", tt, got)
 		}
 		j.change(tt.after)

@@ -26,7 +26,7 @@ func TestScanStopsAtACheckpoint(t *testing.T) {
 	const keys = 4 * visitsPerCheckpoint
 	v := newBusyJournal(t, keys).m.Freeze()
 	for name, read := range map[string]func(){
-		"plan":      func() { v.PlanPolicies(Policies{Delete: []string{"api"}}) },
+		"plan":      func() { v.PreviewPolicies(Policies{Delete: []string{"api"}}) },
 		"list":      func() { _, _, _ = v.ListKeys(KeyQuery{Policy: "api", Selection: KeysNearestLimit, MaxKeys: 1}) },
 		"tenants":   func() { v.AllTenantUsage(1) },
 		"occupancy": func() { _, _ = v.OccupancyOf("locks", "k0") },

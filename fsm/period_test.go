@@ -237,7 +237,7 @@ func TestForgettingEndedPeriodsNeedsConsent(t *testing.T) {
 		for month, want := range []int{1, 1, 0} {
 			j.now = in2027(time.Month(month+2), 2, 0)
 			j.sweepAll()
-			_, effects := j.m.Freeze().PlanConsent(change)
+			_, effects := j.m.Freeze().PreviewConsent(change)
 			if len(effects) != want || want == 1 && (effects[0].EndedPeriods != 1 || !effects[0].NeedsConsent) {
 				t.Errorf("%s in month %d has the effects %+v", name, month+2, effects)
 			}

@@ -18,7 +18,7 @@ import (
 type Policies struct {
 	Put    []policy.Policy
 	Delete []string
-	// ExpectVersion is the policy version for which the change was planned. If the current version
+	// ExpectVersion is the policy version for which the change was previewed. If the current version
 	// differs, the command is refused with ErrVersion. 0 matches any version.
 	ExpectVersion uint64
 	// Local declares that the policies in Put apply to this cluster only. Without it, a region

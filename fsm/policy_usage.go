@@ -53,23 +53,23 @@ type UsageEffect struct {
 	RestoredKeyRecords int
 }
 
-// PlanPolicies returns the policy version, and the effects that c would have as of View.Now on the policies
+// PreviewPolicies returns the policy version, and the effects that c would have as of View.Now on the policies
 // that lose or regain something. It does not check whether c would be accepted. If c restarts any counts or changes
-// any limit, PlanPolicies visits all keys of the view.
-func (v *View) PlanPolicies(c Policies) (version uint64, effects []UsageEffect) {
-	return v.planPolicies(c, true)
+// any limit, PreviewPolicies visits all keys of the view.
+func (v *View) PreviewPolicies(c Policies) (version uint64, effects []UsageEffect) {
+	return v.previewPolicies(c, true)
 }
 
-// PlanConsent is like PlanPolicies, but leaves UsageEffect.DeniedKeys 0. It therefore visits no keys if c only changes limits.
-func (v *View) PlanConsent(c Policies) (version uint64, effects []UsageEffect) {
-	return v.planPolicies(c, false)
+// PreviewConsent is like PreviewPolicies, but leaves UsageEffect.DeniedKeys 0. It therefore visits no keys if c only changes limits.
+func (v *View) PreviewConsent(c Policies) (version uint64, effects []UsageEffect) {
+	return v.previewPolicies(c, false)
 }
 
-func (v *View) planPolicies(c Policies, countsDenials bool) (version uint64, effects []UsageEffect) {
+func (v *View) previewPolicies(c Policies, countsDenials bool) (version uint64, effects []UsageEffect) {
 	m := v.readOnlyMachine()
 	changes := m.listChanges(m.withDerived(c, false))
 	if countsDenials {
-		m.planLimits(changes)
+		m.previewLimits(changes)
 	}
 	var read []*policyState
 	for i := range changes {
@@ -95,8 +95,8 @@ func (v *View) planPolicies(c Policies, countsDenials bool) (version uint64, eff
 	return m.policyVersion, effects
 }
 
-// A plannedChange is the change of one existing policy, or of one window of a policy.
-type plannedChange struct {
+// A previewedChange is the change of one existing policy, or of one window of a policy.
+type previewedChange struct {
 	before *policyState
 	// after is nil if the change deletes the policy.
 	after *policy.Policy
@@ -106,8 +106,8 @@ type plannedChange struct {
 	joins *policyState
 	// limitsBefore and limitsAfter are empty unless UsageEffect.DeniedKeys is wanted, and may be above 0.
 	limitsBefore []*policyState
-	limitsAfter  []plannedLimit
-	// keys lists the keys that may have usage under the policies that plannedChange.counts returns.
+	limitsAfter  []previewedLimit
+	// keys lists the keys that may have usage under the policies that previewedChange.counts returns.
 	keys []string
 	// planRecords is UsageEffect.PlanRecords.
 	planRecords int
@@ -117,8 +117,8 @@ type plannedChange struct {
 
 // listChanges returns the parts of c, which must include its windows, that concern an existing or recently
 // deleted policy of this cluster.
-func (m *Machine) listChanges(c Policies) (all []plannedChange) {
-	seen := make(map[string]bool) // A plan may repeat a name, and must not get a list of keys for each repetition.
+func (m *Machine) listChanges(c Policies) (all []previewedChange) {
+	seen := make(map[string]bool) // A preview may repeat a name, and must not get a list of keys for each repetition.
 	poolsBefore, poolsAfter := m.listPools(), m.listPoolsAfter(c, false)
 	add := func(name string, after *policy.Policy) {
 		p := m.lookUpPolicy([]byte(name))
@@ -126,7 +126,7 @@ func (m *Machine) listChanges(c Policies) (all []plannedChange) {
 			return
 		}
 		seen[name] = true
-		change := plannedChange{before: p, after: after, forgetsUsage: p.losesUsage(after)}
+		change := previewedChange{before: p, after: after, forgetsUsage: p.losesUsage(after)}
 		switch from, to := p.pool(), poolOf(after); {
 		case from == to || p.deleted:
 		case len(poolsAfter[from]) > 0: // The count stays with the pool, from which a deleted policy can get it back.
@@ -163,7 +163,7 @@ func (p *policyState) losesUsage(after *policy.Policy) bool {
 }
 
 // counts returns the policies whose keys must be visited to find the effect of the change.
-func (c *plannedChange) counts() (all []*policyState) {
+func (c *previewedChange) counts() (all []*policyState) {
 	if c.forgetsUsage {
 		all = append(all, c.before)
 	}
@@ -178,7 +178,7 @@ func (c *plannedChange) counts() (all []*policyState) {
 
 // listKeysInUse sets the keys of each change that needs them. It visits each table once, however many
 // changes there are. read has the counts of all changes.
-func (m *Machine) listKeysInUse(changes []plannedChange, read []*policyState) {
+func (m *Machine) listKeysInUse(changes []previewedChange, read []*policyState) {
 	keys := make(keyLists)
 	for _, p := range read {
 		keys[p.id], keys[p.statesID] = nil, nil
@@ -198,7 +198,7 @@ func (m *Machine) listKeysInUse(changes []plannedChange, read []*policyState) {
 }
 
 // effectOf returns the effect of a change without the name of its policy.
-func (m *Machine) effectOf(c *plannedChange) (effect UsageEffect) {
+func (m *Machine) effectOf(c *previewedChange) (effect UsageEffect) {
 	p := c.before
 	if c.forgetsUsage {
 		for _, key := range c.keys {
@@ -286,14 +286,14 @@ var releaseAssumedCommand = allowAudited(newCommandSpec(KindReleaseAssumed, func
 	return ReleaseAssumed{r.policyName()}
 }, asCommand, (*Machine).releaseAssumed))
 
-// PlanRelease returns the result that c would have as of the view's last entry. It visits no keys.
-func (v *View) PlanRelease(c ReleaseAssumed) (Released, error) {
+// PreviewRelease returns the result that c would have as of the view's last entry. It visits no keys.
+func (v *View) PreviewRelease(c ReleaseAssumed) (Released, error) {
 	m := v.readOnlyMachine()
 	m.sketches.recountPages()
-	return m.planRelease(c)
+	return m.previewRelease(c)
 }
 
-func (m *Machine) planRelease(c ReleaseAssumed) (all Released, _ error) {
+func (m *Machine) previewRelease(c ReleaseAssumed) (all Released, _ error) {
 	p := m.lookUpPolicy([]byte(c.Policy))
 	if p.isLive() && p.inherited {
 		return all, fmt.Errorf("%w: policy %q belongs to the root: release its assumed usage there", ErrRegion, c.Policy)
@@ -320,7 +320,7 @@ func limitsWithLedgers(p *policyState, lookUp func(name []byte) *policyState) []
 
 // releaseAssumed executes a ReleaseAssumed. It reports the policies as changed, so that edges, regions and nodes drop their cached denials.
 func (m *Machine) releaseAssumed(c ReleaseAssumed) Result {
-	released, err := m.planRelease(c)
+	released, err := m.previewRelease(c)
 	if err != nil {
 		return Result{Err: err}
 	}

@@ -63,11 +63,11 @@ func (j changeJournal) must(c Command) Result {
 
 func (j changeJournal) change(definition string) { j.t.Helper(); j.must(j.command(definition)) }
 
-func (j changeJournal) plan(definition string) []UsageEffect {
+func (j changeJournal) preview(definition string) []UsageEffect {
 	v := j.m.Freeze()
 	defer v.Release()
 	v.AdvanceClock(j.now)
-	_, effects := v.PlanPolicies(j.command(definition))
+	_, effects := v.PreviewPolicies(j.command(definition))
 	return effects
 }
 
@@ -148,7 +148,7 @@ func TestDeletedPolicyKeepsKeyRecordsForADay(t *testing.T) {
 			want := []UsageEffect{
 				{Policy: "p", Keys: 1, Units: 1000, KeyRecords: 3, NeedsConsent: true, RecordsKeptUntil: j.now + 24*oneHour},
 			}
-			if got := j.plan(deletion); !slices.Equal(got, want) {
+			if got := j.preview(deletion); !slices.Equal(got, want) {
 				t.Errorf("the deletion has the effects %+v, want %+v", got, want)
 			}
 			j.change(deletion)
@@ -163,7 +163,7 @@ func TestDeletedPolicyKeepsKeyRecordsForADay(t *testing.T) {
 			if isKept {
 				want = []UsageEffect{{Policy: "p", RestoredKeyRecords: 3}}
 			}
-			if got := j.plan(definition); !slices.Equal(got, want) {
+			if got := j.preview(definition); !slices.Equal(got, want) {
 				t.Errorf("after %d ms, adding the policy has the effects %+v, want %+v", age, got, want)
 			}
 			j.change(definition)
@@ -202,7 +202,7 @@ func TestReservationsAndTopUpsCountAsUsage(t *testing.T) {
 			want.Keys, want.Units = 2, 570
 		}
 		for _, after := range []string{deletion, perWeek} {
-			if got := j.plan(after); !slices.Equal(got, []UsageEffect{want}) {
+			if got := j.preview(after); !slices.Equal(got, []UsageEffect{want}) {
 				t.Errorf("from %q to %q: got %+v, want %+v", definition, after, got, want)
 			}
 		}
@@ -218,14 +218,14 @@ func TestReturningToADefinitionForgetsUsage(t *testing.T) {
 	j.spend("ann", 100)
 	j.now++
 	want := []UsageEffect{{Policy: "p", Keys: 1, Units: 100, NeedsConsent: true}}
-	if got := j.plan(perMonth); !slices.Equal(got, want) {
+	if got := j.preview(perMonth); !slices.Equal(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 	j.change(perMonth)
 	j.wantLeft("ann", 1000)
 }
 
-func TestPlanPolicies(t *testing.T) {
+func TestPreviewPolicies(t *testing.T) {
 	tests := []struct {
 		name, before, after, window string
 		forgets, needsConsent       bool
@@ -250,7 +250,7 @@ func TestPlanPolicies(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			j := newChangeJournal(t, tt.before)
-			if got := j.plan(tt.after); got != nil {
+			if got := j.preview(tt.after); got != nil {
 				t.Errorf("without usage, the effects are %+v", got)
 			}
 			j.spend("ann", 30)
@@ -259,19 +259,19 @@ func TestPlanPolicies(t *testing.T) {
 			if tt.forgets {
 				want = []UsageEffect{{Policy: "p", Window: tt.window, Keys: 2, Units: 50, NeedsConsent: tt.needsConsent}}
 			}
-			if got := j.plan(tt.after); !slices.Equal(got, want) {
+			if got := j.preview(tt.after); !slices.Equal(got, want) {
 				t.Errorf("got %+v, want %+v", got, want)
 			}
 		})
 	}
 }
 
-func TestPlanCountsARepeatedNameOnce(t *testing.T) {
+func TestPreviewCountsARepeatedNameOnce(t *testing.T) {
 	j := newChangeJournal(t, perMonth)
 	j.spend("ann", 10)
 	v := j.m.Freeze()
 	defer v.Release()
-	if _, got := v.PlanPolicies(Policies{Delete: []string{"p", "p"}}); len(got) != 1 {
+	if _, got := v.PreviewPolicies(Policies{Delete: []string{"p", "p"}}); len(got) != 1 {
 		t.Errorf("got %+v, want one effect", got)
 	}
 }
@@ -314,7 +314,7 @@ func TestPolicyChangeLeavesKeysAlone(t *testing.T) {
 }
 
 // The plan's figure must equal the number of keys that are admitted before the change and denied after it.
-func TestPlanCountsDeniedKeys(t *testing.T) {
+func TestPreviewCountsDeniedKeys(t *testing.T) {
 	for _, strategy := range []string{"fixedWindow", "slidingWindow", "slidingWindowLog", "gcra", "tokenBucket"} {
 		for _, tt := range []struct {
 			before, after string
@@ -345,20 +345,20 @@ func TestPlanCountsDeniedKeys(t *testing.T) {
 			for _, used := range keys {
 				j.spend(fmt.Sprint(used), used)
 			}
-			planned, admitted := 0, countAdmitted()
-			for _, e := range j.plan(common + tt.after) {
-				planned += e.DeniedKeys
+			previewed, admitted := 0, countAdmitted()
+			for _, e := range j.preview(common + tt.after) {
+				previewed += e.DeniedKeys
 			}
 			j.change(common + tt.after)
-			if denied := max(0, admitted-countAdmitted()); planned != tt.want || denied != tt.want {
-				t.Errorf("%s, %+v: the plan announced %d denied keys, and %d were denied", strategy, tt, planned, denied)
+			if denied := max(0, admitted-countAdmitted()); previewed != tt.want || denied != tt.want {
+				t.Errorf("%s, %+v: the preview announced %d denied keys, and %d were denied", strategy, tt, previewed, denied)
 			}
 		}
 	}
 }
 
 // The figure also covers the denials that do not follow from comparing a key's present usage with its new limit.
-func TestPlanCountsKeysThatAreDeniedForOtherReasons(t *testing.T) {
+func TestPreviewCountsKeysThatAreDeniedForOtherReasons(t *testing.T) {
 	for _, tt := range []struct {
 		before, after string
 		want          int
@@ -372,25 +372,25 @@ func TestPlanCountsKeysThatAreDeniedForOtherReasons(t *testing.T) {
 		j.must(NewCheck("p", 1, "ann"))
 		j.spend("bob", 20)
 		j.now += 4000
-		planned := 0
-		for _, e := range j.plan(tt.after) {
-			planned += e.DeniedKeys
+		previewed := 0
+		for _, e := range j.preview(tt.after) {
+			previewed += e.DeniedKeys
 		}
 		j.change(tt.after)
-		if d, _ := j.m.Peek("p", "bob", policy.Requested{}, j.now); planned != tt.want || d.Allowed != (tt.want == 0) {
-			t.Errorf("%+v: the plan announced %d denied keys, and the decision is %+v", tt, planned, d)
+		if d, _ := j.m.Peek("p", "bob", policy.Requested{}, j.now); previewed != tt.want || d.Allowed != (tt.want == 0) {
+			t.Errorf("%+v: the preview announced %d denied keys, and the decision is %+v", tt, previewed, d)
 		}
 	}
 }
 
-func TestPlanCountsKeysThatAJoinedCounterDenies(t *testing.T) {
+func TestPreviewCountsKeysThatAJoinedCounterDenies(t *testing.T) {
 	j := newChangeJournal(t, "limit: 10, period: 1d")
 	other := policiesOfFile(t, "  other: {limit: 100, period: 1d}")
 	j.must(Policies{Put: other})
 	j.journal.spend(&other[0], "ann", 50)
 	j.journal.spend(&other[0], "bob", 9)
 	want := []UsageEffect{{Policy: "p", DeniedKeys: 1}}
-	if got := j.plan("limit: 10, period: 1d, counter: other"); !slices.Equal(got, want) {
+	if got := j.preview("limit: 10, period: 1d, counter: other"); !slices.Equal(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 }
@@ -405,16 +405,16 @@ func TestRemovingAPlanNeedsConsent(t *testing.T) {
 	j.spend("ann", 50)
 	j.now++
 	want := []UsageEffect{{Policy: "p", PlanRecords: 2, DeniedKeys: 1, NeedsConsent: true}}
-	if got := j.plan("limit: 10, period: 1d, plans: {premium: {limit: 1000}, team: {limit: 100}}"); !slices.Equal(got, want) {
+	if got := j.preview("limit: 10, period: 1d, plans: {premium: {limit: 1000}, team: {limit: 100}}"); !slices.Equal(got, want) {
 		t.Errorf("renaming a plan: got %+v, want %+v", got, want)
 	}
-	if got := j.plan("limit: 10, period: 1d, plans: {pro: {limit: 1000}, team: {limit: 100}}"); got != nil {
+	if got := j.preview("limit: 10, period: 1d, plans: {pro: {limit: 1000}, team: {limit: 100}}"); got != nil {
 		t.Errorf("removing a plan that no record names: %+v", got)
 	}
 	v := j.m.Freeze()
 	defer v.Release()
 	want = []UsageEffect{{Policy: "p", PlanRecords: 1, NeedsConsent: true}}
-	if _, got := v.PlanConsent(j.command("limit: 10, period: 1d, plans: {pro: {limit: 1000}}")); !slices.Equal(got, want) {
+	if _, got := v.PreviewConsent(j.command("limit: 10, period: 1d, plans: {pro: {limit: 1000}}")); !slices.Equal(got, want) {
 		t.Errorf("applying the removal of a plan: got %+v, want %+v", got, want)
 	}
 }

@@ -202,7 +202,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 }
 
 // recoveredVersions is added to the policy version in a recovery. The recovered state may lack
-// recent policy changes, so a change that was planned against the lost cluster must not match the
+// recent policy changes, so a change that was previewed against the lost cluster must not match the
 // version afterwards.
 const recoveredVersions = 1000
 

@@ -273,7 +273,7 @@ func TestChangeDuringAHoldForgetsRecoveredUsage(t *testing.T) {
 			j := newHoldJournal(t, text)
 			j.spend(&j.p, "k", 8)
 			j.recoverAt(j.now+1000, false)
-			effects := changeJournal{j.journal}.plan(after)
+			effects := changeJournal{j.journal}.preview(after)
 			if !slices.ContainsFunc(effects, func(e UsageEffect) bool { return e.NeedsConsent && e.Keys == 1 && e.Units == 8 }) {
 				t.Errorf("%s to %q: the change has the effects %+v, want 8 units that need consent", kind, after, effects)
 			}

@@ -66,10 +66,10 @@ func TestCalendarProblems(t *testing.T) {
 	}
 }
 
-func TestPlanExplainsNewZone(t *testing.T) {
+func TestPreviewExplainsNewZone(t *testing.T) {
 	for _, base := range []string{"limit: 5, period: day, ", "limit: 5, period: quarter, overdraft: true, "} {
 		before, after := mustParse(t, nativeFile(base+`timezone: "+01:00"`)), mustParse(t, nativeFile(base+"timezone: Europe/Paris"))
-		if c := Plan(before, after, false)[0]; !slices.Equal(c.Notes, []string{noteZone}) {
+		if c := Preview(before, after, false)[0]; !slices.Equal(c.Notes, []string{noteZone}) {
 			t.Errorf("got the plan\n%v", c)
 		}
 	}

@@ -66,7 +66,7 @@ func TestInvalidFallbacks(t *testing.T) {
 	checkRejected(t, "policies:\n  p@fallback: {limit: 9, period: 1h}", "reserved for the fallbacks")
 }
 
-func TestPlanStatesCostOfFallback(t *testing.T) {
+func TestPreviewStatesCostOfFallback(t *testing.T) {
 	const limit = "limit: 9, period: 1h"
 	for options, want := range map[string]string{
 		"fallback: {limit: 30, period: 1m}":                                           "may admit 1830 units beyond the limit for each key",
@@ -78,11 +78,11 @@ func TestPlanStatesCostOfFallback(t *testing.T) {
 	} {
 		without, with := mustParse(t, nativeFile(limit)), mustParse(t, nativeFile(limit+", "+options))
 		for _, current := range [][]Policy{nil, without} {
-			if got := Plan(current, with, false)[0].String(); !strings.Contains(got, want) {
+			if got := Preview(current, with, false)[0].String(); !strings.Contains(got, want) {
 				t.Errorf("the plan lacks %q:\n%s", want, got)
 			}
 		}
-		if got := Plan(with, without, false)[0]; !slices.Contains(got.Notes, noteNoFallback) {
+		if got := Preview(with, without, false)[0]; !slices.Contains(got.Notes, noteNoFallback) {
 			t.Errorf("the plan does not explain the removal of the fallback:\n%s", got)
 		}
 	}

@@ -338,7 +338,7 @@ func checkConversion(t rapid.TB, file string) {
 	t.Helper()
 	converted := mustParse(t, file)
 	checkRoundTrip(t, converted)
-	for _, c := range Plan(converted, mustParse(t, string(Format(converted))), true) {
+	for _, c := range Preview(converted, mustParse(t, string(Format(converted))), true) {
 		if c.Kind != Unchanged {
 			t.Fatalf("the native form of\n%s\nchanges\n%v", file, c)
 		}
@@ -410,7 +410,7 @@ func TestReserveForInFiles(t *testing.T) {
 		"k: {policy: p, reserveFor: 1m}": true, "k: {policy: p, reserveFor: 3m}": false, "j: {policy: p, reserveFor: 3m}": true,
 	} {
 		after, _ := parse(rules)
-		if notes := Plan(before, after, false)[0].Notes; slices.Contains(notes, noteShorterTTL) != want {
+		if notes := Preview(before, after, false)[0].Notes; slices.Contains(notes, noteShorterTTL) != want {
 			t.Errorf("%s: the plan has the notes %q", rules, notes)
 		}
 	}

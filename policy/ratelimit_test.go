@@ -135,7 +135,7 @@ func TestGeneratedPoliciesKeepTheirNames(t *testing.T) {
 			value, unit, _ := strings.Cut(rule, "=")
 			text += fmt.Sprintf("- {key: user, value: %q, rate_limit: {unit: %s, requests_per_unit: 1}}\n", value, unit)
 		}
-		changes := Plan(current, mustParse(t, text), false)
+		changes := Preview(current, mustParse(t, text), false)
 		current = nil
 		var got []string
 		for _, c := range changes {
@@ -165,7 +165,7 @@ func TestRemovedRule(t *testing.T) {
 	const limit = "rate_limit: {unit: day, requests_per_unit: 1}"
 	current := append(parse("domain: d\ndescriptors: [{key: a, "+limit+"}, {key: b, "+limit+"}]"),
 		parse("domains: {e: {x: {policy: d/b}}}\npolicies: {d/c: {strategy: gcra, limit: 1, period: 1s}}")...)
-	for _, c := range Plan(current, parse("domain: d"), false) {
+	for _, c := range Preview(current, parse("domain: d"), false) {
 		if (c.Kind == Delete) != (c.Name == "d/a") {
 			t.Errorf("%s %s", c.Kind, c.Name)
 		}

@@ -102,7 +102,7 @@ func (t *fileParser) readThrottleKitFile(n *node) File {
 	prefix := m.readDefaults()
 	for _, block := range []string{"capture", "replay"} {
 		if e := m.find(block); e != nil {
-			t.warnings.add(t.file, e.line, config.to(block), "has no effect here: see tkcoord policy plan --replay")
+			t.warnings.add(t.file, e.line, config.to(block), "has no effect here: see tkcoord policy preview --replay")
 		}
 	}
 	limiters := m.find("limiters")

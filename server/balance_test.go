@@ -177,7 +177,7 @@ func TestBalanceIsHeldUntilItIsReopened(t *testing.T) {
 	})
 }
 
-const paidPlanPolicies = `version: 2
+const paidPreviewPolicies = `version: 2
 policies:
   tokens: {limit: 100, period: day, then: credits, applicationRefunds: true}
   images: {limit: 10, period: day, then: credits}
@@ -188,7 +188,7 @@ policies:
 func TestChangeOfABalanceEndsCachedDenials(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
-		t := newKeysAPITest(outer, testcluster.NewCluster(outer, paidPlanPolicies, testcluster.WithNodes(3)))
+		t := newKeysAPITest(outer, testcluster.NewCluster(outer, paidPreviewPolicies, testcluster.WithNodes(3)))
 		ctx, shop := t.Context(), t.cluster.NewEdge()
 		for key, e := range map[string]*edge.Edge{"ann": t.cluster.NewEdge(), "bob": t.cluster.NewRegion("eu").NewEdge()} {
 			images := e.Limiter("images")
@@ -217,7 +217,7 @@ func TestChangeOfABalanceEndsCachedDenials(t *testing.T) {
 func TestLateCorrectionsReachTheBalance(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
-		t := newKeysAPITest(outer, testcluster.NewCluster(outer, paidPlanPolicies))
+		t := newKeysAPITest(outer, testcluster.NewCluster(outer, paidPreviewPolicies))
 		ctx, e := t.Context(), t.cluster.NewEdge()
 		t.topUpCredits("ann", 500)
 		charged, err := e.Limiter("tokens").Check(ctx, "ann", 130)
@@ -242,7 +242,7 @@ func TestLateCorrectionsReachTheBalance(t *testing.T) {
 func TestLocalAllowanceNeedsALocalBalance(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		eu := testcluster.NewCluster(t, paidPlanPolicies).NewRegion("eu")
+		eu := testcluster.NewCluster(t, paidPreviewPolicies).NewRegion("eu")
 		f, _ := policy.Parse("local", []byte("policies: {videos: {limit: 5, period: day, then: credits}}"))
 		applied, err := eu.Leader().Server().Node().Propose(t.Context(), fsm.Policies{Put: f.Policies, Local: true})
 		if err != nil || applied.Err == nil || !strings.Contains(applied.Err.Error(), "a local balance") {

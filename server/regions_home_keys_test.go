@@ -185,13 +185,14 @@ func TestRegionStatusShowsLocalShare(t *testing.T) {
 }
 
 // The root knows of no usage in the current window, but the home may have some.
-func TestPlanCountsUsageAtHomes(t *testing.T) {
+func TestPreviewCountsUsageAtHomes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		root := testcluster.NewCluster(t, "version: 2\npolicies: {api: {limit: 100, period: 1m}}")
 		admitAt(t, newFarRegion(root, "eu").Nodes[0], "api", 2)
 		time.Sleep(time.Minute)
-		res, err := tkcoordv1.NewAdminClient(root.Conn()).PlanPolicies(t.Context(), &tkcoordv1.PlanPoliciesRequest{Delete: []string{"api"}})
+		deletion := &tkcoordv1.PreviewPoliciesRequest{Delete: []string{"api"}}
+		res, err := tkcoordv1.NewAdminClient(root.Conn()).PreviewPolicies(t.Context(), deletion)
 		if e := res.GetEffects(); len(e) != 1 || e[0].Keys != 0 || e[0].DelegatedKeys != 1 || !e[0].NeedsConsent {
 			t.Errorf("the plan is %v, %v", res, err)
 		}

@@ -18,7 +18,7 @@ import (
 const (
 	// maxDelayForJoin lets an operator reach a node that does not get ready.
 	maxDelayForJoin = 30 * time.Second
-	// maxDelayForPolicies keeps a slow read of the file, or a plan that visits many keys, from delaying decisions for long.
+	// maxDelayForPolicies keeps a slow read of the file, or a preview that visits many keys, from delaying decisions for long.
 	maxDelayForPolicies = 2 * time.Second
 )
 

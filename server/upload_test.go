@@ -22,7 +22,7 @@ func TestStalledUploadDoesNotBlockTheNext(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			first.Method = tkcoordv1.Admin_PlanPolicies_FullMethodName
+			first.Method = tkcoordv1.Admin_PreviewPolicies_FullMethodName
 			_ = stream.Send(first) // The response reports a failure.
 			return stream
 		}

@@ -2561,7 +2561,7 @@ type GetPoliciesResponse struct {
 	InRegion bool `protobuf:"varint,4,opt,name=in_region,json=inRegion,proto3" json:"in_region,omitempty"`
 	// The recovery holds of the returned policies.
 	Holds []*RecoveryHold `protobuf:"bytes,75,rep,name=holds,proto3" json:"holds,omitempty"`
-	// True if a policy that is added or changed may get a recovery hold; see PlanPolicies.
+	// True if a policy that is added or changed may get a recovery hold; see PreviewPolicies.
 	MayHold       bool `protobuf:"varint,76,opt,name=may_hold,json=mayHold,proto3" json:"may_hold,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4868,7 +4868,7 @@ type ApplyPoliciesRequest struct {
 	Put []*Policy `protobuf:"bytes,1,rep,name=put,proto3" json:"put,omitempty"`
 	// The names of the policies to delete.
 	Delete []string `protobuf:"bytes,2,rep,name=delete,proto3" json:"delete,omitempty"`
-	// The version of the policies against which the change was planned. 0 matches any version.
+	// The version of the policies against which the change was previewed. 0 matches any version.
 	ExpectVersion uint64 `protobuf:"varint,3,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
 	// Declares that the policies in put are meant to count only the requests of this cluster. A
 	// region refuses to add or change a policy without this flag, and a root that has regions refuses
@@ -4876,8 +4876,8 @@ type ApplyPoliciesRequest struct {
 	Local bool `protobuf:"varint,4,opt,name=local,proto3" json:"local,omitempty"`
 	// The names of the policies whose usage or key records the change may forget. A name covers the
 	// policy's further windows, and a name that ends in * covers all names with that prefix. If
-	// PlanPolicies reports a loss with needs_consent for a policy that is not covered, the change fails
-	// with FAILED_PRECONDITION and the reason FORGETS_USAGE.
+	// PreviewPolicies reports a loss with needs_consent for a policy that is not covered, the change
+	// fails with FAILED_PRECONDITION and the reason FORGETS_USAGE.
 	ForgetUsage []string `protobuf:"bytes,60,rep,name=forget_usage,json=forgetUsage,proto3" json:"forget_usage,omitempty"`
 	// Explains the change in the history and in the audit log. It has at most 512 bytes.
 	Message string `protobuf:"bytes,65,opt,name=message,proto3" json:"message,omitempty"`
@@ -5012,7 +5012,7 @@ func (x *ApplyPoliciesResponse) GetVersion() uint64 {
 	return 0
 }
 
-type PlanPoliciesRequest struct {
+type PreviewPoliciesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The policies to add or replace.
 	Put []*Policy `protobuf:"bytes,1,rep,name=put,proto3" json:"put,omitempty"`
@@ -5024,20 +5024,20 @@ type PlanPoliciesRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PlanPoliciesRequest) Reset() {
-	*x = PlanPoliciesRequest{}
+func (x *PreviewPoliciesRequest) Reset() {
+	*x = PreviewPoliciesRequest{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PlanPoliciesRequest) String() string {
+func (x *PreviewPoliciesRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PlanPoliciesRequest) ProtoMessage() {}
+func (*PreviewPoliciesRequest) ProtoMessage() {}
 
-func (x *PlanPoliciesRequest) ProtoReflect() protoreflect.Message {
+func (x *PreviewPoliciesRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -5049,33 +5049,33 @@ func (x *PlanPoliciesRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PlanPoliciesRequest.ProtoReflect.Descriptor instead.
-func (*PlanPoliciesRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use PreviewPoliciesRequest.ProtoReflect.Descriptor instead.
+func (*PreviewPoliciesRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
-func (x *PlanPoliciesRequest) GetPut() []*Policy {
+func (x *PreviewPoliciesRequest) GetPut() []*Policy {
 	if x != nil {
 		return x.Put
 	}
 	return nil
 }
 
-func (x *PlanPoliciesRequest) GetDelete() []string {
+func (x *PreviewPoliciesRequest) GetDelete() []string {
 	if x != nil {
 		return x.Delete
 	}
 	return nil
 }
 
-func (x *PlanPoliciesRequest) GetLocal() bool {
+func (x *PreviewPoliciesRequest) GetLocal() bool {
 	if x != nil {
 		return x.Local
 	}
 	return false
 }
 
-type PlanPoliciesResponse struct {
+type PreviewPoliciesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The version of the policies with which the change was compared.
 	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
@@ -5088,20 +5088,20 @@ type PlanPoliciesResponse struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PlanPoliciesResponse) Reset() {
-	*x = PlanPoliciesResponse{}
+func (x *PreviewPoliciesResponse) Reset() {
+	*x = PreviewPoliciesResponse{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PlanPoliciesResponse) String() string {
+func (x *PreviewPoliciesResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PlanPoliciesResponse) ProtoMessage() {}
+func (*PreviewPoliciesResponse) ProtoMessage() {}
 
-func (x *PlanPoliciesResponse) ProtoReflect() protoreflect.Message {
+func (x *PreviewPoliciesResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -5113,26 +5113,26 @@ func (x *PlanPoliciesResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PlanPoliciesResponse.ProtoReflect.Descriptor instead.
-func (*PlanPoliciesResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use PreviewPoliciesResponse.ProtoReflect.Descriptor instead.
+func (*PreviewPoliciesResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
-func (x *PlanPoliciesResponse) GetVersion() uint64 {
+func (x *PreviewPoliciesResponse) GetVersion() uint64 {
 	if x != nil {
 		return x.Version
 	}
 	return 0
 }
 
-func (x *PlanPoliciesResponse) GetEffects() []*UsageEffect {
+func (x *PreviewPoliciesResponse) GetEffects() []*UsageEffect {
 	if x != nil {
 		return x.Effects
 	}
 	return nil
 }
 
-func (x *PlanPoliciesResponse) GetHolds() []*RecoveryHold {
+func (x *PreviewPoliciesResponse) GetHolds() []*RecoveryHold {
 	if x != nil {
 		return x.Holds
 	}
@@ -8087,12 +8087,12 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"rollbackTo\x88\x01\x01B\x0e\n" +
 	"\f_rollback_to\"1\n" +
 	"\x15ApplyPoliciesResponse\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\x04R\aversion\"i\n" +
-	"\x13PlanPoliciesRequest\x12$\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\"l\n" +
+	"\x16PreviewPoliciesRequest\x12$\n" +
 	"\x03put\x18\x01 \x03(\v2\x12.tkcoord.v1.PolicyR\x03put\x12\x16\n" +
 	"\x06delete\x18\x02 \x03(\tR\x06delete\x12\x14\n" +
-	"\x05local\x18\x03 \x01(\bR\x05local\"\x93\x01\n" +
-	"\x14PlanPoliciesResponse\x12\x18\n" +
+	"\x05local\x18\x03 \x01(\bR\x05local\"\x96\x01\n" +
+	"\x17PreviewPoliciesResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x121\n" +
 	"\aeffects\x18\x02 \x03(\v2\x17.tkcoord.v1.UsageEffectR\aeffects\x12.\n" +
 	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\xba\x03\n" +
@@ -8282,7 +8282,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\tDiskLevel\x12\x1a\n" +
 	"\x16DISK_LEVEL_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eDISK_LEVEL_LOW\x10\x01\x12\x13\n" +
-	"\x0fDISK_LEVEL_FULL\x10\x022\xc2\x0f\n" +
+	"\x0fDISK_LEVEL_FULL\x10\x022\xcb\x0f\n" +
 	"\x05Admin\x12?\n" +
 	"\x06Status\x12\x19.tkcoord.v1.StatusRequest\x1a\x1a.tkcoord.v1.StatusResponse\x12H\n" +
 	"\tBootstrap\x12\x1c.tkcoord.v1.BootstrapRequest\x1a\x1d.tkcoord.v1.BootstrapResponse\x12N\n" +
@@ -8291,8 +8291,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"GetTraffic\x12\x1d.tkcoord.v1.GetTrafficRequest\x1a\x1e.tkcoord.v1.GetTrafficResponse\x12N\n" +
 	"\vGetActivity\x12\x1e.tkcoord.v1.GetActivityRequest\x1a\x1f.tkcoord.v1.GetActivityResponse\x12T\n" +
-	"\rApplyPolicies\x12 .tkcoord.v1.ApplyPoliciesRequest\x1a!.tkcoord.v1.ApplyPoliciesResponse\x12Q\n" +
-	"\fPlanPolicies\x12\x1f.tkcoord.v1.PlanPoliciesRequest\x1a .tkcoord.v1.PlanPoliciesResponse\x12]\n" +
+	"\rApplyPolicies\x12 .tkcoord.v1.ApplyPoliciesRequest\x1a!.tkcoord.v1.ApplyPoliciesResponse\x12Z\n" +
+	"\x0fPreviewPolicies\x12\".tkcoord.v1.PreviewPoliciesRequest\x1a#.tkcoord.v1.PreviewPoliciesResponse\x12]\n" +
 	"\x10GetPolicyHistory\x12#.tkcoord.v1.GetPolicyHistoryRequest\x1a$.tkcoord.v1.GetPolicyHistoryResponse\x12W\n" +
 	"\x0eReopenPolicies\x12!.tkcoord.v1.ReopenPoliciesRequest\x1a\".tkcoord.v1.ReopenPoliciesResponse\x12H\n" +
 	"\tGetShares\x12\x1c.tkcoord.v1.GetSharesRequest\x1a\x1d.tkcoord.v1.GetSharesResponse\x12Q\n" +
@@ -8393,8 +8393,8 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*SaveSnapshotResponse)(nil),        // 54: tkcoord.v1.SaveSnapshotResponse
 	(*ApplyPoliciesRequest)(nil),        // 55: tkcoord.v1.ApplyPoliciesRequest
 	(*ApplyPoliciesResponse)(nil),       // 56: tkcoord.v1.ApplyPoliciesResponse
-	(*PlanPoliciesRequest)(nil),         // 57: tkcoord.v1.PlanPoliciesRequest
-	(*PlanPoliciesResponse)(nil),        // 58: tkcoord.v1.PlanPoliciesResponse
+	(*PreviewPoliciesRequest)(nil),      // 57: tkcoord.v1.PreviewPoliciesRequest
+	(*PreviewPoliciesResponse)(nil),     // 58: tkcoord.v1.PreviewPoliciesResponse
 	(*UsageEffect)(nil),                 // 59: tkcoord.v1.UsageEffect
 	(*RecoveryHold)(nil),                // 60: tkcoord.v1.RecoveryHold
 	(*ReopenPoliciesRequest)(nil),       // 61: tkcoord.v1.ReopenPoliciesRequest
@@ -8483,9 +8483,9 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	49,  // 36: tkcoord.v1.RevokeHolderResponse.holder:type_name -> tkcoord.v1.Ticket
 	52,  // 37: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
 	33,  // 38: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	33,  // 39: tkcoord.v1.PlanPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	59,  // 40: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
-	60,  // 41: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	33,  // 39: tkcoord.v1.PreviewPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	59,  // 40: tkcoord.v1.PreviewPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
+	60,  // 41: tkcoord.v1.PreviewPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
 	60,  // 42: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
 	102, // 43: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
 	69,  // 44: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
@@ -8511,7 +8511,7 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	25,  // 64: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
 	27,  // 65: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
 	55,  // 66: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	57,  // 67: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
+	57,  // 67: tkcoord.v1.Admin.PreviewPolicies:input_type -> tkcoord.v1.PreviewPoliciesRequest
 	29,  // 68: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
 	61,  // 69: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
 	50,  // 70: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
@@ -8543,7 +8543,7 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	26,  // 96: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
 	28,  // 97: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
 	56,  // 98: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	58,  // 99: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
+	58,  // 99: tkcoord.v1.Admin.PreviewPolicies:output_type -> tkcoord.v1.PreviewPoliciesResponse
 	30,  // 100: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
 	62,  // 101: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
 	51,  // 102: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse

@@ -26,7 +26,7 @@ const (
 	Admin_GetTraffic_FullMethodName          = "/tkcoord.v1.Admin/GetTraffic"
 	Admin_GetActivity_FullMethodName         = "/tkcoord.v1.Admin/GetActivity"
 	Admin_ApplyPolicies_FullMethodName       = "/tkcoord.v1.Admin/ApplyPolicies"
-	Admin_PlanPolicies_FullMethodName        = "/tkcoord.v1.Admin/PlanPolicies"
+	Admin_PreviewPolicies_FullMethodName     = "/tkcoord.v1.Admin/PreviewPolicies"
 	Admin_GetPolicyHistory_FullMethodName    = "/tkcoord.v1.Admin/GetPolicyHistory"
 	Admin_ReopenPolicies_FullMethodName      = "/tkcoord.v1.Admin/ReopenPolicies"
 	Admin_GetShares_FullMethodName           = "/tkcoord.v1.Admin/GetShares"
@@ -77,9 +77,9 @@ type AdminClient interface {
 	// if the policies are not at the version that the request expects. A request of more than 2 MiB
 	// must be sent with Upload.CallInChunks.
 	ApplyPolicies(ctx context.Context, in *ApplyPoliciesRequest, opts ...grpc.CallOption) (*ApplyPoliciesResponse, error)
-	// PlanPolicies reports the usage and the key records that a change of policies would forget or
+	// PreviewPolicies reports the usage and the key records that a change of policies would forget or
 	// restore, and changes nothing. The read is linearizable.
-	PlanPolicies(ctx context.Context, in *PlanPoliciesRequest, opts ...grpc.CallOption) (*PlanPoliciesResponse, error)
+	PreviewPolicies(ctx context.Context, in *PreviewPoliciesRequest, opts ...grpc.CallOption) (*PreviewPoliciesResponse, error)
 	// GetPolicyHistory lists the recent versions of the policies, newest first. The read is
 	// linearizable. It fails with NOT_FOUND if the request names a policy that neither exists nor
 	// occurs in the history.
@@ -216,10 +216,10 @@ func (c *adminClient) ApplyPolicies(ctx context.Context, in *ApplyPoliciesReques
 	return out, nil
 }
 
-func (c *adminClient) PlanPolicies(ctx context.Context, in *PlanPoliciesRequest, opts ...grpc.CallOption) (*PlanPoliciesResponse, error) {
+func (c *adminClient) PreviewPolicies(ctx context.Context, in *PreviewPoliciesRequest, opts ...grpc.CallOption) (*PreviewPoliciesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(PlanPoliciesResponse)
-	err := c.cc.Invoke(ctx, Admin_PlanPolicies_FullMethodName, in, out, cOpts...)
+	out := new(PreviewPoliciesResponse)
+	err := c.cc.Invoke(ctx, Admin_PreviewPolicies_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -427,9 +427,9 @@ type AdminServer interface {
 	// if the policies are not at the version that the request expects. A request of more than 2 MiB
 	// must be sent with Upload.CallInChunks.
 	ApplyPolicies(context.Context, *ApplyPoliciesRequest) (*ApplyPoliciesResponse, error)
-	// PlanPolicies reports the usage and the key records that a change of policies would forget or
+	// PreviewPolicies reports the usage and the key records that a change of policies would forget or
 	// restore, and changes nothing. The read is linearizable.
-	PlanPolicies(context.Context, *PlanPoliciesRequest) (*PlanPoliciesResponse, error)
+	PreviewPolicies(context.Context, *PreviewPoliciesRequest) (*PreviewPoliciesResponse, error)
 	// GetPolicyHistory lists the recent versions of the policies, newest first. The read is
 	// linearizable. It fails with NOT_FOUND if the request names a policy that neither exists nor
 	// occurs in the history.
@@ -517,8 +517,8 @@ func (UnimplementedAdminServer) GetActivity(context.Context, *GetActivityRequest
 func (UnimplementedAdminServer) ApplyPolicies(context.Context, *ApplyPoliciesRequest) (*ApplyPoliciesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ApplyPolicies not implemented")
 }
-func (UnimplementedAdminServer) PlanPolicies(context.Context, *PlanPoliciesRequest) (*PlanPoliciesResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method PlanPolicies not implemented")
+func (UnimplementedAdminServer) PreviewPolicies(context.Context, *PreviewPoliciesRequest) (*PreviewPoliciesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PreviewPolicies not implemented")
 }
 func (UnimplementedAdminServer) GetPolicyHistory(context.Context, *GetPolicyHistoryRequest) (*GetPolicyHistoryResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetPolicyHistory not implemented")
@@ -715,20 +715,20 @@ func _Admin_ApplyPolicies_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Admin_PlanPolicies_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(PlanPoliciesRequest)
+func _Admin_PreviewPolicies_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PreviewPoliciesRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(AdminServer).PlanPolicies(ctx, in)
+		return srv.(AdminServer).PreviewPolicies(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Admin_PlanPolicies_FullMethodName,
+		FullMethod: Admin_PreviewPolicies_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AdminServer).PlanPolicies(ctx, req.(*PlanPoliciesRequest))
+		return srv.(AdminServer).PreviewPolicies(ctx, req.(*PreviewPoliciesRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1050,8 +1050,8 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Admin_ApplyPolicies_Handler,
 		},
 		{
-			MethodName: "PlanPolicies",
-			Handler:    _Admin_PlanPolicies_Handler,
+			MethodName: "PreviewPolicies",
+			Handler:    _Admin_PreviewPolicies_Handler,
 		},
 		{
 			MethodName: "GetPolicyHistory",

@@ -28,7 +28,7 @@ const (
 //
 // Upload carries the requests that may be larger than the 2 MiB that a node accepts in one message.
 type UploadClient interface {
-	// CallInChunks calls Admin.ApplyPolicies, Admin.PlanPolicies, Admin.Bootstrap or
+	// CallInChunks calls Admin.ApplyPolicies, Admin.PreviewPolicies, Admin.Bootstrap or
 	// Node.StageBootstrap with a request of up to 32 MiB. The caller needs the role for that method,
 	// and gets that method's errors. The method runs only after the caller has closed its side of the
 	// stream, so an upload that is interrupted has no effect.
@@ -62,7 +62,7 @@ type Upload_CallInChunksClient = grpc.ClientStreamingClient[CallInChunksRequest,
 //
 // Upload carries the requests that may be larger than the 2 MiB that a node accepts in one message.
 type UploadServer interface {
-	// CallInChunks calls Admin.ApplyPolicies, Admin.PlanPolicies, Admin.Bootstrap or
+	// CallInChunks calls Admin.ApplyPolicies, Admin.PreviewPolicies, Admin.Bootstrap or
 	// Node.StageBootstrap with a request of up to 32 MiB. The caller needs the role for that method,
 	// and gets that method's errors. The method runs only after the caller has closed its side of the
 	// stream, so an upload that is interrupted has no effect.

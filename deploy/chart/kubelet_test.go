@@ -415,9 +415,9 @@ func (r *reader) testRecovery(t *testing.T) {
 	loseVolumes(t, "tkcoord-1", "tkcoord-2")
 	awaitReadyPods(t)
 	run(t, "kubectl", "wait", "statefulset/tkcoord", "--for=jsonpath={.status.availableReplicas}=0")
-	plan := r.maintain(t, r.text(t, recoverySection, "--dry-run"))
+	preview := r.maintain(t, r.text(t, recoverySection, "--dry-run"))
 	generation := regexp.MustCompile(`--replaces-generation \d+`)
-	commands := "survivor=tkcoord-0\n" + generation.ReplaceAllString(r.text(t, recoverySection, "--choose"), generation.FindString(plan))
+	commands := "survivor=tkcoord-0\n" + generation.ReplaceAllString(r.text(t, recoverySection, "--choose"), generation.FindString(preview))
 	wantText(t, r.maintain(t, commands), "recovered.")
 	r.awaitHealthy(t)
 

@@ -1,4 +1,4 @@
-// Package decisionlog records the decisions of an edge as JSON lines, which "tkcoord policy plan
+// Package decisionlog records the decisions of an edge as JSON lines, which "tkcoord policy preview
 // --replay" reads. docs/operators/changing-policies.md describes the format.
 //
 //	recorder := decisionlog.New(file, decisionlog.Options{})

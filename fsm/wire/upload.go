@@ -26,7 +26,7 @@ const (
 // such a method may be called with Upload.CallInChunks.
 func CarriesPolicies(method string) bool {
 	return method == tkcoordv1.Admin_ApplyPolicies_FullMethodName || method == tkcoordv1.Admin_Bootstrap_FullMethodName ||
-		method == tkcoordv1.Admin_PlanPolicies_FullMethodName || method == tkcoordv1.Node_StageBootstrap_FullMethodName
+		method == tkcoordv1.Admin_PreviewPolicies_FullMethodName || method == tkcoordv1.Node_StageBootstrap_FullMethodName
 }
 
 // CheckUploadSize returns a status error if an encoded request of size bytes exceeds MaxUploadBytes.

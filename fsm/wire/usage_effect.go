@@ -5,9 +5,9 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// PlanPoliciesResponse converts the results of fsm.View.PlanPolicies.
-func PlanPoliciesResponse(version uint64, effects []fsm.UsageEffect) *tkcoordv1.PlanPoliciesResponse {
-	res := &tkcoordv1.PlanPoliciesResponse{Version: version}
+// PreviewPoliciesResponse converts the results of fsm.View.PreviewPolicies.
+func PreviewPoliciesResponse(version uint64, effects []fsm.UsageEffect) *tkcoordv1.PreviewPoliciesResponse {
+	res := &tkcoordv1.PreviewPoliciesResponse{Version: version}
 	for _, e := range effects {
 		res.Effects = append(res.Effects, &tkcoordv1.UsageEffect{
 			Policy: e.Policy, Window: e.Window, Keys: int64(e.Keys), Units: int64(e.Units), KeyRecords: int64(e.KeyRecords),

@@ -55,7 +55,7 @@ func recoverNewest(ctx context.Context, c *host.Cluster) error {
 
 // newestLog returns the node that has the newest log. All are down.
 func newestLog(ctx context.Context, c *host.Cluster) (*host.Node, error) {
-	var all []recoveryPlan
+	var all []recoveryRun
 	for _, n := range c.Nodes() {
 		plan, err := planRecovery(ctx, n)
 		if err != nil {
@@ -63,12 +63,12 @@ func newestLog(ctx context.Context, c *host.Cluster) (*host.Node, error) {
 		}
 		all = append(all, plan)
 	}
-	byLog := func(a, b recoveryPlan) int { return cmp.Or(cmp.Compare(a.Term, b.Term), cmp.Compare(a.Last, b.Last)) }
+	byLog := func(a, b recoveryRun) int { return cmp.Or(cmp.Compare(a.Term, b.Term), cmp.Compare(a.Last, b.Last)) }
 	return slices.MaxFunc(all, byLog).node, nil
 }
 
-// A recoveryPlan is what a dry run of a recovery reports about a node.
-type recoveryPlan struct {
+// A recoveryRun is what a dry run of a recovery reports about a node.
+type recoveryRun struct {
 	node       *host.Node
 	Last       uint64 `json:"last_index"`
 	Term       uint64 `json:"last_term"`
@@ -76,8 +76,8 @@ type recoveryPlan struct {
 }
 
 // planRecovery makes a dry run of a recovery from n, which is down.
-func planRecovery(ctx context.Context, n *host.Node) (recoveryPlan, error) {
-	plan := recoveryPlan{node: n}
+func planRecovery(ctx context.Context, n *host.Node) (recoveryRun, error) {
+	plan := recoveryRun{node: n}
 	out, err := n.RunCLI(ctx, "operator", "recover", "--data", n.DataDir, "--dry-run", "--output", "json")
 	if err != nil {
 		return plan, err

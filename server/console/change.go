@@ -223,7 +223,7 @@ func (p *changePage) addFigures(v *visit) (f *failure) {
 	}
 	s, f := v.readKey(p.Policy, p.Key)
 	if f == nil && p.Kind == "period" {
-		p.Period, p.Window, f = v.planPeriod(p.change, s)
+		p.Period, p.Window, f = v.previewPeriod(p.change, s)
 	}
 	p.Status = statusOfWindow(s, p.Window)
 	return f

@@ -44,9 +44,9 @@ func (v *visit) parsePeriod(c change) (change, *failure) {
 // A periodEffect has the window that contains the present time by a key's billing period, before and after a change.
 type periodEffect struct{ Before, After escrow.Window }
 
-// planPeriod returns the effect of c on the key with the status s, or the reason why the cluster would refuse c. window names the
+// previewPeriod returns the effect of c on the key with the status s, or the reason why the cluster would refuse c. window names the
 // further window that has the effect, or is "" for the policy's own limit.
-func (v *visit) planPeriod(c change, s *tkcoordv1.KeyStatus) (_ *periodEffect, window string, _ *failure) {
+func (v *visit) previewPeriod(c change, s *tkcoordv1.KeyStatus) (_ *periodEffect, window string, _ *failure) {
 	d, f := v.findPolicy(c.Policy)
 	if f != nil {
 		return nil, "", f

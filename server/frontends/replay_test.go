@@ -87,7 +87,7 @@ func (w *world) checkReplay() {
 	differs := func(n int) bool {
 		log := trafficlog.NewReader("log", strings.NewReader(strings.Join(lines[:n], "\n")+"\n"), &trafficlog.Mapping{})
 		sorter := trafficlog.NewSorter([]*trafficlog.Reader{log}, trafficlog.SortOptions{BufferSize: 1 << 20})
-		report, err := replay.Run(w.t.Context(), replay.Config{Changes: policy.Plan(file.Policies, file.Policies, true)}, sorter)
+		report, err := replay.Run(w.t.Context(), replay.Config{Changes: policy.Preview(file.Policies, file.Policies, true)}, sorter)
 		if err != nil {
 			w.t.Fatal(err)
 		}

@@ -31,7 +31,7 @@ type Limits struct {
 	// Waiters bounds the calls whose response is being delayed until their turn comes, a ticket is served, leased
 	// credits are recalled, or an audit record is written.
 	Waiters int
-	// Scans bounds the calls that scan the state or wait to do so, such as plans and lists of keys. The plans of
+	// Scans bounds the calls that scan the state or wait to do so, such as previews and lists of keys. The previews of
 	// operators do not count. It must stay far below the 4096 calls that a follower can forward to the leader at a time.
 	Scans int
 	// RequestBytes bounds the memory of the calls that are arriving, waiting for admission or in progress.

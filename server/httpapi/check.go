@@ -14,15 +14,15 @@ import (
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
-// A PlannedSubject is a key together with the plan that its requests name.
-type PlannedSubject struct {
+// A PlanSubject is a key together with the plan that its requests name.
+type PlanSubject struct {
 	jsonv1.Subject
 	Plan string `json:"plan,omitempty" doc:"One of the policy's plans. It sets the key's limit, unless the key's record does."`
 }
 
 // A Part is the cost of a request under one policy.
 type Part struct {
-	PlannedSubject
+	PlanSubject
 	Cost int64 `json:"cost,omitempty" minimum:"1" maximum:"9007199254740991" default:"1" null:"refuse" doc:"The units to charge."`
 }
 
@@ -46,13 +46,13 @@ func (w Waiting) toOptions() decide.WaitOptions {
 }
 
 // toPart returns the part that charges cost to the subject.
-func (s *PlannedSubject) toPart(cost int64) fsm.Part {
+func (s *PlanSubject) toPart(cost int64) fsm.Part {
 	return fsm.Part{Policy: s.Policy, Key: s.Key, Cost: cost, Requested: policy.Requested{Plan: s.Plan}}
 }
 
 // A DebitRequest is the body of a debit.
 type DebitRequest struct {
-	PlannedSubject
+	PlanSubject
 	Cost int64 `json:"cost" minimum:"1" maximum:"9007199254740991" example:"1500" doc:"The units that have been used."`
 }
 
@@ -118,7 +118,7 @@ func check(ctx context.Context, waiting Waiting, parts ...fsm.Part) (strategy.St
 	return v, jsonv1.WaitStatusOf(res.WaitStatus), nil
 }
 
-func (s *Server) peek(ctx context.Context, in *request[PlannedSubject]) (*response[jsonv1.Decision], error) {
+func (s *Server) peek(ctx context.Context, in *request[PlanSubject]) (*response[jsonv1.Decision], error) {
 	return s.decideOne(ctx, tkcoordv1.Charges_Charge_FullMethodName, fsm.Charge{Parts: []fsm.Part{in.body.toPart(1)}, Mode: fsm.ModeTest})
 }
 

@@ -66,7 +66,7 @@ type UnsetKeyRequest struct {
 
 // A ResetKeyRequest names one key, and the plan of its requests.
 type ResetKeyRequest struct {
-	PlannedSubject
+	PlanSubject
 	KeyForm
 }
 
@@ -118,7 +118,7 @@ type KeyBatch struct {
 
 // An AmountRequest changes the count of one key by an amount.
 type AmountRequest struct {
-	PlannedSubject
+	PlanSubject
 	KeyForm
 	Amount int64 `json:"amount" minimum:"1" maximum:"9007199254740991" example:"3" doc:"The number of units."`
 }

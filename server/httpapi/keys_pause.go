@@ -10,7 +10,7 @@ import (
 
 // A PauseKeyRequest names one key, and says for how long its requests must stop.
 type PauseKeyRequest struct {
-	PlannedSubject
+	PlanSubject
 	KeyForm
 	DurationMs *int64 `json:"duration_ms,omitempty" minimum:"1" maximum:"3600000" doc:"The length of the pause. It excludes retry_after."`
 	RetryAfter string `json:"retry_after,omitempty" doc:"The value of a Retry-After header: seconds or an HTTP date. The cap is an hour."`

@@ -23,31 +23,31 @@ const yamlType = "application/yaml"
 // adminTimeout bounds an operation on policies. The Admin service relies on the deadline of its caller.
 const adminTimeout = 10 * time.Second
 
-// maxPlanAttempts bounds how often one request plans its change to the policies.
-const maxPlanAttempts = 16
+// maxPreviewAttempts bounds how often one request previews its change to the policies.
+const maxPreviewAttempts = 16
 
-// PlanOptions are the parameters of all changes to policies.
-type PlanOptions struct {
+// ChangeOptions are the parameters of all changes to policies.
+type ChangeOptions struct {
 	DryRun        bool     `query:"dry_run" doc:"Only list the changes."`
 	ExpectVersion int64    `query:"expect_version" minimum:"1" doc:"Fail with 409 unless the policies are at this version."`
 	Message       string   `query:"message" maxLength:"512" doc:"Explains the change in the history and the audit log."`
 	ForgetUsage   []string `query:"forget_usage,explode" doc:"A policy, or a prefix and *, whose usage may be forgotten. Repeatable."`
 }
 
-type planResponse = response[jsonv1.PolicyPlan]
+type previewResponse = response[jsonv1.PolicyPreview]
 
 type listPoliciesInput struct {
 	Name string `query:"name" doc:"Return only this policy, or fail with 404."`
 }
 
 type applyPoliciesInput struct {
-	PlanOptions
+	ChangeOptions
 	Prune bool `query:"prune" doc:"Delete the policies that are not in the file."`
 	Local bool `query:"local" doc:"In a region, declares that the policies count only the requests of that region."`
 }
 
 type deletePolicyInput struct {
-	PlanOptions
+	ChangeOptions
 	Name string `query:"name" required:"true" minLength:"1" doc:"The policy to delete."`
 }
 
@@ -101,20 +101,20 @@ func listPolicies(ctx context.Context, in *listPoliciesInput) (*response[jsonv1.
 	return &response[jsonv1.PolicyList]{list}, nil
 }
 
-func applyPolicies(ctx context.Context, in *applyPoliciesInput) (*planResponse, error) {
+func applyPolicies(ctx context.Context, in *applyPoliciesInput) (*previewResponse, error) {
 	file, err := policy.Parse("body", bodyIn(ctx))
 	if err != nil {
 		return nil, fileProblem(err)
 	}
-	out, err := in.replan(func() (*planResponse, error) { return in.applyOnce(ctx, file.Policies) })
+	out, err := in.retryIfOvertaken(func() (*previewResponse, error) { return in.applyOnce(ctx, file.Policies) })
 	if err == nil {
 		out.Body.Warnings = convertAll(file.Warnings.List, policy.Problem.String)
 	}
 	return out, err
 }
 
-// applyOnce plans the change from the current policies to the wanted ones, and applies it.
-func (in *applyPoliciesInput) applyOnce(ctx context.Context, wanted []policy.Policy) (*planResponse, error) {
+// applyOnce previews the change from the current policies to the wanted ones, and applies it.
+func (in *applyPoliciesInput) applyOnce(ctx context.Context, wanted []policy.Policy) (*previewResponse, error) {
 	res, current, err := getPolicies(ctx)
 	if err != nil {
 		return nil, err
@@ -123,7 +123,7 @@ func (in *applyPoliciesInput) applyOnce(ctx context.Context, wanted []policy.Pol
 	for _, p := range res.Policies {
 		inherited[p.Policy.GetName()] = p.Inherited
 	}
-	changes := slices.DeleteFunc(policy.Plan(current, wanted, in.Prune), func(c policy.Change) bool {
+	changes := slices.DeleteFunc(policy.Preview(current, wanted, in.Prune), func(c policy.Change) bool {
 		prunesInherited := c.Kind == policy.Delete && inherited[c.Name] // A region does not prune the root's policies.
 		return c.Kind == policy.Unchanged || prunesInherited
 	})
@@ -141,8 +141,8 @@ func fileProblem(err error) *Problem {
 	return p
 }
 
-func deletePolicy(ctx context.Context, in *deletePolicyInput) (*planResponse, error) {
-	return in.replan(func() (*planResponse, error) {
+func deletePolicy(ctx context.Context, in *deletePolicyInput) (*previewResponse, error) {
+	return in.retryIfOvertaken(func() (*previewResponse, error) {
 		res, named, err := getPolicies(ctx, in.Name)
 		if err != nil {
 			return nil, err
@@ -151,10 +151,10 @@ func deletePolicy(ctx context.Context, in *deletePolicyInput) (*planResponse, er
 	})
 }
 
-// replan calls attempt, and repeats it if another change has overtaken its plan, unless o expects a
-// version.
-func (o *PlanOptions) replan(attempt func() (*planResponse, error)) (out *planResponse, err error) {
-	for range maxPlanAttempts {
+// retryIfOvertaken calls attempt, and repeats it if another change has overtaken its preview, unless o
+// expects a version.
+func (o *ChangeOptions) retryIfOvertaken(attempt func() (*previewResponse, error)) (out *previewResponse, err error) {
+	for range maxPreviewAttempts {
 		out, err = attempt()
 		if o.ExpectVersion != 0 || reason.Of(err) != reason.PolicyVersion {
 			break
@@ -163,16 +163,16 @@ func (o *PlanOptions) replan(attempt func() (*planResponse, error)) (out *planRe
 	return out, err
 }
 
-// apply makes changes that were planned against a version of the policies, unless o asks for a dry run.
-func (o *PlanOptions) apply(ctx context.Context, version uint64, changes []policy.Change, local bool) (*planResponse, error) {
+// apply makes changes that were previewed against a version of the policies, unless o asks for a dry run.
+func (o *ChangeOptions) apply(ctx context.Context, version uint64, changes []policy.Change, local bool) (*previewResponse, error) {
 	if o.ExpectVersion != 0 && uint64(o.ExpectVersion) != version {
 		p := newProblem(http.StatusConflict, fmt.Sprintf("the policies are at version %d, not at %d", version, o.ExpectVersion))
 		p.Reason = reason.PolicyVersion
 		return nil, p
 	}
-	plan := jsonv1.NewPolicyPlan(version, changes)
+	preview := jsonv1.NewPolicyPreview(version, changes)
 	if len(changes) == 0 {
-		return &planResponse{plan}, nil
+		return &previewResponse{preview}, nil
 	}
 	req := &tkcoordv1.ApplyPoliciesRequest{ExpectVersion: version, Local: local, Message: o.Message, ForgetUsage: o.ForgetUsage}
 	for i := range changes {
@@ -185,23 +185,23 @@ func (o *PlanOptions) apply(ctx context.Context, version uint64, changes []polic
 	ctx, cancel := context.WithTimeout(ctx, adminTimeout)
 	defer cancel()
 	if o.DryRun {
-		return dryRun(ctx, plan, req)
+		return dryRun(ctx, preview, req)
 	}
 	res, err := call(ctx, servicesIn(ctx).Admin.ApplyPolicies, req)
 	if err != nil {
 		return nil, err
 	}
-	plan.Applied, plan.Version = true, res.Version
-	return &planResponse{plan}, nil
+	preview.Applied, preview.Version = true, res.Version
+	return &previewResponse{preview}, nil
 }
 
-// dryRun returns plan with the effects that the change would have.
-func dryRun(ctx context.Context, plan jsonv1.PolicyPlan, change *tkcoordv1.ApplyPoliciesRequest) (*planResponse, error) {
-	req := &tkcoordv1.PlanPoliciesRequest{Put: change.Put, Delete: change.Delete, Local: change.Local}
-	res, err := call(ctx, servicesIn(ctx).Admin.PlanPolicies, req)
+// dryRun returns the preview with the effects that the change would have.
+func dryRun(ctx context.Context, preview jsonv1.PolicyPreview, change *tkcoordv1.ApplyPoliciesRequest) (*previewResponse, error) {
+	req := &tkcoordv1.PreviewPoliciesRequest{Put: change.Put, Delete: change.Delete, Local: change.Local}
+	res, err := call(ctx, servicesIn(ctx).Admin.PreviewPolicies, req)
 	if err != nil {
 		return nil, err
 	}
-	plan.PlanEffects = jsonv1.PlanEffectsOf(res)
-	return &planResponse{plan}, nil
+	preview.PreviewEffects = jsonv1.PreviewEffectsOf(res)
+	return &previewResponse{preview}, nil
 }

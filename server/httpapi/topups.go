@@ -11,7 +11,7 @@ import (
 
 // A RevokeTopUpRequest names one top-up.
 type RevokeTopUpRequest struct {
-	PlannedSubject
+	PlanSubject
 	KeyForm
 	Reference string `json:"reference" minLength:"1" example:"payment-1" doc:"The reference of the top-up."`
 }

@@ -66,7 +66,8 @@ func TestGatewayIsConfinedToItsPolicies(t *testing.T) {
 				t.Errorf("%s: got %v, want a refusal", what, err)
 			}
 		}
-		if _, err := admin.PlanPolicies(ctx, &tkcoordv1.PlanPoliciesRequest{Delete: []string{"api"}}); reason.Of(err) != reason.Forbidden {
+		deletion := &tkcoordv1.PreviewPoliciesRequest{Delete: []string{"api"}}
+		if _, err := admin.PreviewPolicies(ctx, deletion); reason.Of(err) != reason.Forbidden {
 			t.Errorf("the plan for another policy: got %v, want a refusal", err)
 		}
 		if _, err := admin.GetPolicies(ctx, &tkcoordv1.GetPoliciesRequest{Names: []string{"api"}}); reason.Of(err) != reason.Forbidden {

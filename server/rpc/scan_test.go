@@ -19,7 +19,7 @@ import (
 )
 
 // While the leader's lane for reads is full, every method that scans waits there, and a caller can queue only its part
-// of Limits.Scans at a follower. An operator can plan and apply a change all the same.
+// of Limits.Scans at a follower. An operator can preview and apply a change all the same.
 func TestScansDoNotDelayChanges(t *testing.T) {
 	t.Parallel()
 	certs := newCertificates(t)
@@ -38,14 +38,14 @@ policies:
 	}
 	var calls sync.WaitGroup
 	errorOf := func(_ any, err error) error { return err }
-	plan := &tkcoordv1.PlanPoliciesRequest{Delete: []string{"api"}}
+	preview := &tkcoordv1.PreviewPoliciesRequest{Delete: []string{"api"}}
 	useUpRoomForViews(t, leader, certs)
 	const maxOpenScans = 4
 	filling, emptyLane := context.WithCancel(t.Context())
 	defer emptyLane()
 	for i := range maxOpenScans { // These scans fill the lane, in which they wait for memory.
 		filler := tkcoordv1.NewAdminClient(leader.as(certs.of(fmt.Sprint("filler", i), access.Reader)))
-		go filler.PlanPolicies(filling, plan)
+		go filler.PreviewPolicies(filling, preview)
 	}
 	within(t, "the lane is full", func() bool { return leader.used("scans") == maxOpenScans })
 	if err := leader.node.ReadBarrier(ctx); err != nil { // Each of those scans passes a read barrier before it enters the lane.
@@ -54,7 +54,7 @@ policies:
 	conn := leader.as(certs.of("board", access.Reader))
 	board, helpdesk := tkcoordv1.NewAdminClient(conn), tkcoordv1.NewKeysClient(leader.as(certs.of("helpdesk", access.Support)))
 	scans := []func() error{
-		func() error { return errorOf(board.PlanPolicies(ctx, plan)) },
+		func() error { return errorOf(board.PreviewPolicies(ctx, preview)) },
 		func() error { return errorOf(board.GetShares(ctx, &tkcoordv1.GetSharesRequest{Policy: "tenants"})) },
 		func() error { return errorOf(board.GetOccupancy(ctx, &tkcoordv1.GetOccupancyRequest{Policy: "db"})) },
 		func() error { return errorOf(board.GetActivity(ctx, &tkcoordv1.GetActivityRequest{})) },
@@ -80,7 +80,7 @@ policies:
 	flood := tkcoordv1.NewAdminClient(follower.as(certs.of("flood", access.Reader)))
 	refused := make(chan error, guard.DefaultLimits().Scans)
 	for range cap(refused) {
-		calls.Go(func() { refused <- errorOf(flood.PlanPolicies(ctx, plan)) })
+		calls.Go(func() { refused <- errorOf(flood.PreviewPolicies(ctx, preview)) })
 	}
 	if err := <-refused; reason.Of(err) != reason.Exhausted {
 		t.Errorf("got %v, want an error that names the bound", err)
@@ -89,10 +89,10 @@ policies:
 	ops := tkcoordv1.NewAdminClient(follower.as(certs.of("ops", access.Operator)))
 	deadline, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	if _, err := ops.PlanPolicies(deadline, plan); err != nil {
+	if _, err := ops.PreviewPolicies(deadline, preview); err != nil {
 		t.Error(err)
 	}
-	if _, err := ops.ApplyPolicies(deadline, &tkcoordv1.ApplyPoliciesRequest{Delete: plan.Delete}); err != nil {
+	if _, err := ops.ApplyPolicies(deadline, &tkcoordv1.ApplyPoliciesRequest{Delete: preview.Delete}); err != nil {
 		t.Error(err)
 	}
 	leave()

@@ -18,9 +18,9 @@ func TestUploadNeedsTheRoleOfItsMethod(t *testing.T) {
 	c := startSecure(t, certs, 1, failoverPolicies, func(*server.Config) {})
 	reader := tkcoordv1.NewUploadClient(c.nodes[0].as(certs.of("ann", access.Reader)))
 	for method, want := range map[string]codes.Code{
-		tkcoordv1.Admin_PlanPolicies_FullMethodName:  codes.OK,
-		tkcoordv1.Admin_ApplyPolicies_FullMethodName: codes.PermissionDenied,
-		tkcoordv1.Node_StageBootstrap_FullMethodName: codes.PermissionDenied,
+		tkcoordv1.Admin_PreviewPolicies_FullMethodName: codes.OK,
+		tkcoordv1.Admin_ApplyPolicies_FullMethodName:   codes.PermissionDenied,
+		tkcoordv1.Node_StageBootstrap_FullMethodName:   codes.PermissionDenied,
 	} {
 		stream, err := reader.CallInChunks(t.Context())
 		if err != nil {

@@ -113,8 +113,8 @@ func (a *Admin) awaitReopened(ctx context.Context) error {
 // errStillReopening means that a Reopen has committed, but was not seen to reach all keys. A retry waits for that.
 var errStillReopening = fmt.Errorf("%w: the policies are being reopened, and some keys may still be on hold", transport.ErrOutcomeUnknown)
 
-// planHolds returns the recovery holds that valid policies would have if they were applied now.
-func (a *Admin) planHolds(policies []policy.Policy) []*tkcoordv1.RecoveryHold {
+// previewHolds returns the recovery holds that valid policies would have if they were applied now.
+func (a *Admin) previewHolds(policies []policy.Policy) []*tkcoordv1.RecoveryHold {
 	var holds []fsm.HeldPolicy
 	now := a.node.ClusterTime()
 	a.node.Replica().Query(func(m *fsm.Machine) {

@@ -20,12 +20,14 @@ func (k *Keys) ReleaseAssumed(ctx context.Context, req *tkcoordv1.ReleaseAssumed
 		if err := cmd.Validate(); err != nil {
 			return nil, err
 		}
-		planned, err := scanLinearizably(ctx, a.scans, a.scans.reads, func(v *fsm.View) (fsm.Released, error) { return v.PlanRelease(cmd) })
-		if err != nil || req.ValidateOnly || planned == (fsm.Released{}) {
-			return wire.ReleaseAssumedResponse(planned), err
+		previewed, err := scanLinearizably(ctx, a.scans, a.scans.reads, func(v *fsm.View) (fsm.Released, error) {
+			return v.PreviewRelease(cmd)
+		})
+		if err != nil || req.ValidateOnly || previewed == (fsm.Released{}) {
+			return wire.ReleaseAssumedResponse(previewed), err
 		}
 		change := Change{Action: changeRelease, Target: req.Policy}
-		change.Before = fmt.Sprintf("keys=%d units=%d sketch=%v", planned.Keys, planned.Units, planned.Sketch)
+		change.Before = fmt.Sprintf("keys=%d units=%d sketch=%v", previewed.Keys, previewed.Units, previewed.Sketch)
 		applied, err := a.node.Propose(ctx, &fsm.Audited{Command: cmd, Note: a.audit.newNote(ctx, change)})
 		if err := cmp.Or(err, applied.Err); err != nil {
 			return nil, err

@@ -96,7 +96,7 @@ func (a *Admin) applyFile(ctx context.Context, occasion string) (isChanged bool,
 		return false, err
 	}
 	req := &tkcoordv1.ApplyPoliciesRequest{ExpectVersion: version, Message: "the policy file, " + occasion}
-	for _, change := range policy.Plan(current, wanted, true) {
+	for _, change := range policy.Preview(current, wanted, true) {
 		switch change.Kind {
 		case policy.Add, policy.Update:
 			req.Put = append(req.Put, policyproto.ToProto(change.New))
@@ -178,7 +178,7 @@ func (a *Admin) checkLeadsToFile(ctx context.Context, req *tkcoordv1.ApplyPolici
 	for _, name := range cmd.Delete {
 		delete(after, name)
 	}
-	for _, change := range policy.Plan(slices.Collect(maps.Values(after)), wanted, true) {
+	for _, change := range policy.Preview(slices.Collect(maps.Values(after)), wanted, true) {
 		if change.Kind != policy.Unchanged {
 			return fmt.Errorf("%w, %s, from which the policy %q would differ: edit the file, and then send the node SIGHUP or run: %s",
 				rpcerr.ErrBypassesFile, f.Path, change.Name, f.FormatCommand(nil))

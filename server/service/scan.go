@@ -24,11 +24,11 @@ const (
 	scanPause = time.Millisecond
 )
 
-// A scanner runs every read of a caller that walks a whole table, such as a plan or a list of keys. A scan reads a frozen
+// A scanner runs every read of a caller that walks a whole table, such as a preview or a list of keys. A scan reads a frozen
 // view, so it holds no lock that the log needs, and it ends soon after its caller has left.
 //
-// There are two lanes, which share nothing that a scan waits for. One is for the plans that a change of policies
-// depends on, and the other is for all other reads. A read even suspends itself while a change is being planned, so
+// There are two lanes, which share nothing that a scan waits for. One is for the previews that a change of policies
+// depends on, and the other is for all other reads. A read even suspends itself while a change is being previewed, so
 // that it does not compete for the processor. A scanner is safe for concurrent use.
 type scanner struct {
 	node *transport.Node
@@ -59,7 +59,7 @@ func (s *scanner) admit(ctx context.Context, lane *scanLane) (release func(), er
 // ctx ends, scan abandons read and returns the error of ctx.
 func (s *scanner) scan(ctx context.Context, lane *scanLane, read func(*fsm.View) error) error {
 	return lane.withOpenScan(ctx, func() error {
-		if lane == s.reads { // The plans of operators do not wait.
+		if lane == s.reads { // The previews of operators do not wait.
 			release, err := s.awaitMemory(ctx)
 			if err != nil {
 				return err

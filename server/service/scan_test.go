@@ -33,7 +33,7 @@ func scanFor(ctx context.Context, lane *scanLane, work time.Duration) (time.Dura
 	return time.Since(begin), err
 }
 
-// One caller's many long scans take half of the processor from another caller's scan, and nothing from the plan of a
+// One caller's many long scans take half of the processor from another caller's scan, and nothing from the preview of a
 // change, during which they are suspended. They end when their caller leaves.
 func TestScansShareTheProcessor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -55,11 +55,11 @@ func TestScansShareTheProcessor(t *testing.T) {
 		}
 		flooding.Go(func() {
 			if took, err := scanFor(helpdesk, s.reads, 2*scanSlice); err != nil || took < 100*turn {
-				t.Errorf("a read took %v turns while a change was planned for 100: %v", int(took/turn), err)
+				t.Errorf("a read took %v turns while a change was previewed for 100: %v", int(took/turn), err)
 			}
 		})
 		if took, err := scanFor(asCaller(t.Context(), "ops"), s.changes, work); err != nil || took != 100*turn {
-			t.Errorf("a plan of 100 slices took %v turns: %v", int(took/turn), err)
+			t.Errorf("a preview of 100 slices took %v turns: %v", int(took/turn), err)
 		}
 		time.Sleep(time.Second)
 		left := time.Now()

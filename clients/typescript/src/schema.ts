@@ -943,7 +943,7 @@ export interface components {
              */
             waitedMs: number;
         };
-        PlannedSubject: {
+        PlanSubject: {
             /**
              * @description Whose usage is counted, such as a customer's ID. It may be any string.
              * @example ann
@@ -1607,7 +1607,7 @@ export type Part = components['schemas']['Part'];
 export type PartDecision = components['schemas']['PartDecision'];
 export type PauseKeyRequest = components['schemas']['PauseKeyRequest'];
 export type Permit = components['schemas']['Permit'];
-export type PlannedSubject = components['schemas']['PlannedSubject'];
+export type PlanSubject = components['schemas']['PlanSubject'];
 export type PreviousPeriod = components['schemas']['PreviousPeriod'];
 export type Problem = components['schemas']['Problem'];
 export type Reason = components['schemas']['Reason'];

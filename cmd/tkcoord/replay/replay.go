@@ -22,7 +22,7 @@ import (
 
 // A Config describes the change that a replay tests.
 type Config struct {
-	// Changes is the result of policy.Plan, including the unchanged policies.
+	// Changes is the result of policy.Preview, including the unchanged policies.
 	Changes []policy.Change
 	// Records holds the key records of the old policies, by the name of the policy. They apply in both
 	// runs, from the beginning of the log until they expire.

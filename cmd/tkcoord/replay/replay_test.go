@@ -28,7 +28,7 @@ func configOf(t testing.TB, old, wanted string) Config {
 		}
 		return f.Policies
 	}
-	return Config{Changes: policy.Plan(parse(old), parse(wanted), true), TopKeys: 10}
+	return Config{Changes: policy.Preview(parse(old), parse(wanted), true), TopKeys: 10}
 }
 
 func sorterOf(log io.Reader) *trafficlog.Sorter {

@@ -43,9 +43,9 @@ func TestForgetUsageInRegions(t *testing.T) {
 		change := &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api"}, ForgetUsage: []string{"ap", "api2", "b*"}}
 		for _, n := range root.Nodes {
 			admin := tkcoordv1.NewAdminClient(n.Conn())
-			plan, err := admin.PlanPolicies(t.Context(), &tkcoordv1.PlanPoliciesRequest{Delete: change.Delete})
-			if e := plan.GetEffects(); len(e) != 1 || e[0].Keys != 1 || e[0].Units < int64(used) || !e[0].NeedsConsent {
-				t.Fatalf("after %d units, the plan is %v, %v", used, plan, err)
+			preview, err := admin.PreviewPolicies(t.Context(), &tkcoordv1.PreviewPoliciesRequest{Delete: change.Delete})
+			if e := preview.GetEffects(); len(e) != 1 || e[0].Keys != 1 || e[0].Units < int64(used) || !e[0].NeedsConsent {
+				t.Fatalf("after %d units, the preview is %v, %v", used, preview, err)
 			}
 			if _, err := admin.ApplyPolicies(t.Context(), change); reason.Of(err) != reason.ForgetsUsage {
 				t.Fatalf("a deletion whose forget_usage names other policies: got %v", err)
@@ -54,9 +54,9 @@ func TestForgetUsageInRegions(t *testing.T) {
 			if _, err := admin.ApplyPolicies(t.Context(), typo); status.Code(err) != codes.NotFound {
 				t.Errorf("a deletion that also names an unknown policy: got %v", err)
 			}
-			flood := &tkcoordv1.PlanPoliciesRequest{Delete: slices.Repeat(change.Delete, 100_000)}
-			if _, err := admin.PlanPolicies(t.Context(), flood); status.Code(err) != codes.InvalidArgument {
-				t.Errorf("a plan with more names than a change can have: got %v", err)
+			flood := &tkcoordv1.PreviewPoliciesRequest{Delete: slices.Repeat(change.Delete, 100_000)}
+			if _, err := admin.PreviewPolicies(t.Context(), flood); status.Code(err) != codes.InvalidArgument {
+				t.Errorf("a preview with more names than a change can have: got %v", err)
 			}
 		}
 

@@ -184,9 +184,9 @@ func (r *Relay) checkAccess(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	example := policyproto.ToProto(policy.NewDomain(r.translateDomain("example"), nil))
-	_, err := r.admin.PlanPolicies(ctx, &tkcoordv1.PlanPoliciesRequest{Put: []*tkcoordv1.Policy{example}})
+	_, err := r.admin.PreviewPolicies(ctx, &tkcoordv1.PreviewPoliciesRequest{Put: []*tkcoordv1.Policy{example}})
 	if err != nil {
-		return fmt.Errorf("plan a change of the policies %s*: %w", r.prefix, err)
+		return fmt.Errorf("preview a change of the policies %s*: %w", r.prefix, err)
 	}
 	if _, err := grpc_health_v1.NewHealthClient(r.deciders).Check(ctx, &grpc_health_v1.HealthCheckRequest{}); err != nil {
 		return fmt.Errorf("reach a node's listener for Envoy: %w", err)

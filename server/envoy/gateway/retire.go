@@ -86,12 +86,12 @@ func (r *Relay) deleteExpiredPolicies(ctx context.Context, expired <-chan expire
 func (r *Relay) deleteUnusedPolicies(ctx context.Context, e expiredPolicies) error {
 	ctx, cancel := context.WithTimeout(ctx, deletionInterval)
 	defer cancel()
-	plan, err := r.admin.PlanPolicies(ctx, &tkcoordv1.PlanPoliciesRequest{Delete: e.names})
+	preview, err := r.admin.PreviewPolicies(ctx, &tkcoordv1.PreviewPoliciesRequest{Delete: e.names})
 	if err != nil {
 		return err
 	}
 	isInUse := map[string]bool{}
-	for _, effect := range plan.Effects {
+	for _, effect := range preview.Effects {
 		isInUse[effect.Policy] = isInUse[effect.Policy] || effect.NeedsConsent
 	}
 	unused := slices.DeleteFunc(e.names, func(name string) bool { return isInUse[name] })

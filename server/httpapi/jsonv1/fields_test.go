@@ -29,7 +29,7 @@ func TestConversionsDropNoField(t *testing.T) {
 	})
 	fields.CheckConversion(t, zero, SettlementOf, nil)
 	fields.CheckConversion(t, zero, KeyStatusOf, nil)
-	fields.CheckConversion(t, zero, PlanEffectsOf, map[string]string{"Version": "the plan has it as base_version"})
+	fields.CheckConversion(t, zero, PreviewEffectsOf, map[string]string{"Version": "the preview has it as base_version"})
 }
 
 func TestKeyRecordDropsNoField(t *testing.T) {
@@ -111,7 +111,7 @@ func TestDefinitionsAreAPolicyFile(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
-		if changes := NewPolicyPlan(0, policy.Compare(file.Policies, again.Policies)).Changes; len(changes) > 0 {
+		if changes := NewPolicyPreview(0, policy.Compare(file.Policies, again.Policies)).Changes; len(changes) > 0 {
 			t.Errorf("%s: the definitions differ from the policies: %v", name, changes)
 		}
 	}

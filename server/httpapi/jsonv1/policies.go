@@ -57,18 +57,18 @@ type RecoveryHold struct {
 	Inherited   bool   `json:"inherited,omitempty" doc:"True if this cluster is a region, and the hold is that of the root."`
 }
 
-// A PolicyPlan lists changes to the policies.
-type PolicyPlan struct {
+// A PolicyPreview lists changes to the policies.
+type PolicyPreview struct {
 	Applied     bool            `json:"applied" doc:"False after a dry run, and if there was nothing to change."`
-	BaseVersion uint64          `json:"base_version" doc:"The version of the policies for which the changes were planned."`
+	BaseVersion uint64          `json:"base_version" doc:"The version of the policies for which the changes were previewed."`
 	Version     uint64          `json:"version" doc:"The version of the policies after the request."`
 	Changes     []policy.Change `json:"changes" doc:"One element for each policy that differs."`
 	Warnings    []string        `json:"warnings,omitempty" doc:"The keys in a file of ThrottleKit that have no effect."`
-	PlanEffects
+	PreviewEffects
 }
 
-// PlanEffects are the effects of a change that depend on the cluster's state.
-type PlanEffects struct {
+// PreviewEffects are the effects of a change that depend on the cluster's state.
+type PreviewEffects struct {
 	UsageEffects []UsageEffect  `json:"usage_effects,omitempty" doc:"In a dry run, what is forgotten or restored."`
 	Holds        []RecoveryHold `json:"holds,omitempty" doc:"In a dry run, the recovery holds that the policies would have."`
 }
@@ -90,21 +90,21 @@ type UsageEffect struct {
 	DeniedKeys         int64  `json:"denied_keys,omitempty" doc:"The number of keys that have room now, and would be denied at once."`
 }
 
-// NewPolicyPlan returns a plan that has not been applied, with changes to the given version of the policies.
+// NewPolicyPreview returns a preview that has not been applied, with changes to the given version of the policies.
 // It omits the policies that are unchanged.
-func NewPolicyPlan(version uint64, changes []policy.Change) PolicyPlan {
-	plan := PolicyPlan{BaseVersion: version, Version: version, Changes: []policy.Change{}}
+func NewPolicyPreview(version uint64, changes []policy.Change) PolicyPreview {
+	preview := PolicyPreview{BaseVersion: version, Version: version, Changes: []policy.Change{}}
 	for _, c := range changes {
 		if c.Kind != policy.Unchanged {
-			plan.Changes = append(plan.Changes, c)
+			preview.Changes = append(preview.Changes, c)
 		}
 	}
-	return plan
+	return preview
 }
 
-// PlanEffectsOf converts res.
-func PlanEffectsOf(res *tkcoordv1.PlanPoliciesResponse) PlanEffects {
-	out := PlanEffects{Holds: RecoveryHoldsOf(res.Holds)}
+// PreviewEffectsOf converts res.
+func PreviewEffectsOf(res *tkcoordv1.PreviewPoliciesResponse) PreviewEffects {
+	out := PreviewEffects{Holds: RecoveryHoldsOf(res.Holds)}
 	for _, e := range res.Effects {
 		out.UsageEffects = append(out.UsageEffects, UsageEffect{
 			Policy: e.Policy, Window: e.Window, Keys: e.Keys, Units: e.Units, KeyRecords: e.KeyRecords, Sketch: e.Sketch,

@@ -89,7 +89,7 @@ func PoliciesOf(request any) []string {
 	return nil
 }
 
-// A policyChange is a request of ApplyPolicies or PlanPolicies.
+// A policyChange is a request of ApplyPolicies or PreviewPolicies.
 type policyChange interface {
 	GetPut() []*tkcoordv1.Policy
 	GetDelete() []string

@@ -29,7 +29,7 @@ func (o *nodeBoundOptions) list() []nodeBound {
 		{"streams", &o.Streams, 16 << 10, "maximum number of open streams of clients"},
 		{"monitor_streams", &o.MonitorStreams, 0, "maximum number of streams that watch denials"},
 		{"waiters", &o.Waiters, 16 << 10, "maximum number of calls that wait for a turn, a permit, a recall or an audit record"},
-		{"scans", &o.Scans, 0, "maximum number of plans, lists of keys and other scans that run or wait"},
+		{"scans", &o.Scans, 0, "maximum number of previews, lists of keys and other scans that run or wait"},
 		{"request_bytes", &o.RequestBytes, 1, "maximum memory for the calls that are arriving, waiting or in progress"},
 	}
 }

@@ -136,12 +136,12 @@ func TestUnreadyNodesAreTriedLast(t *testing.T) {
 	}
 }
 
-// The time of a plan grows with the number of keys, which callers choose. It must not keep an operator from changing a policy.
-func TestPlansGetMoreTimeByDefault(t *testing.T) {
+// The time of a preview grows with the number of keys, which callers choose. It must not keep an operator from changing a policy.
+func TestPreviewsGetMoreTimeByDefault(t *testing.T) {
 	t.Parallel()
 	var timeLeft atomic.Int64
 	measure := grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-		if _, isPlan := req.(*tkcoordv1.PlanPoliciesRequest); isPlan {
+		if _, isPreview := req.(*tkcoordv1.PreviewPoliciesRequest); isPreview {
 			deadline, _ := ctx.Deadline()
 			timeLeft.Store(int64(time.Until(deadline)))
 		}
@@ -149,9 +149,9 @@ func TestPlansGetMoreTimeByDefault(t *testing.T) {
 	})
 	c := startCluster(t, 1, measure).withPolicies(onePolicy)
 	for flags, isLong := range map[string]bool{"": true, "--timeout 30s": false} {
-		tkcoord(t, strings.Fields("policy delete api --addr "+c.nodes[0].addr+" "+flags)...) // It stops after the plan.
+		tkcoord(t, strings.Fields("policy delete api --addr "+c.nodes[0].addr+" "+flags)...) // It stops after the preview.
 		if left := time.Duration(timeLeft.Swap(0)); left == 0 || (left > time.Minute) != isLong {
-			t.Errorf("with the flags %q, the plan had %v", flags, left)
+			t.Errorf("with the flags %q, the preview had %v", flags, left)
 		}
 	}
 }

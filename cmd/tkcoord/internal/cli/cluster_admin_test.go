@@ -109,7 +109,7 @@ func (n *testNode) ApplyPolicies(_ context.Context, req *tkcoordv1.ApplyPolicies
 	return &tkcoordv1.ApplyPoliciesResponse{Version: res.Version}, nil
 }
 
-func (n *testNode) PlanPolicies(_ context.Context, req *tkcoordv1.PlanPoliciesRequest) (*tkcoordv1.PlanPoliciesResponse, error) {
+func (n *testNode) PreviewPolicies(_ context.Context, req *tkcoordv1.PreviewPoliciesRequest) (*tkcoordv1.PreviewPoliciesResponse, error) {
 	put, err := wire.PoliciesFromProto("put", req.Put)
 	if err != nil {
 		return nil, fakecluster.Status(err)
@@ -118,7 +118,7 @@ func (n *testNode) PlanPolicies(_ context.Context, req *tkcoordv1.PlanPoliciesRe
 	defer n.cluster.mu.Unlock()
 	view := n.cluster.fake.Machine().Freeze()
 	defer view.Release()
-	return wire.PlanPoliciesResponse(view.PlanPolicies(fsm.Policies{Put: put, Delete: req.Delete})), nil
+	return wire.PreviewPoliciesResponse(view.PreviewPolicies(fsm.Policies{Put: put, Delete: req.Delete})), nil
 }
 
 func (n *testNode) TransferLeadership(

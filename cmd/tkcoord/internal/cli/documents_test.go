@@ -155,19 +155,19 @@ func (b *block) checkPolicies() error {
 // The checks find a mistake in a page's commands, output, programs or files.
 func TestMistakesInDocuments(t *testing.T) {
 	r := newReader(t)
-	right := &block{text: "tkcoord cert ca --dir tls\ntkcoord policy plan   # --file is missing: exit code 2\n"}
+	right := &block{text: "tkcoord cert ca --dir tls\ntkcoord policy preview   # --file is missing: exit code 2\n"}
 	if err := r.run(right); err != nil {
 		t.Fatal(err)
 	}
-	said := block{text: "tkcoord: policy plan: --file ...\n"}
+	said := block{text: "tkcoord: policy preview: --file ...\n"}
 	if err := r.compare(&said); err != nil {
 		t.Error(err)
 	}
 	for what, err := range map[string]error{
 		"a flag":         r.run(&block{text: "tkcoord cert node a --dir tls --hosts 192.0.2.1\ntrue\n"}),
-		"an exit code":   r.run(&block{text: "tkcoord policy plan   # exit code 3\n"}),
+		"an exit code":   r.run(&block{text: "tkcoord policy preview   # exit code 3\n"}),
 		"a machine":      r.run(&block{text: "true\n", directives: directives{on: "192.0.2.8"}}),
-		"an output":      r.compare(&block{text: "tkcoord: policy plan: --flie ...\n"}),
+		"an output":      r.compare(&block{text: "tkcoord: policy preview: --flie ...\n"}),
 		"a program":      (&block{text: "package main\n", directives: directives{source: "examples/web/main.go"}}).sameAsProgram(),
 		"an excerpt":     (&block{text: "e.Close()\n", directives: directives{source: "part of examples/web/main.go"}}).sameAsProgram(),
 		"a policy":       (&block{text: "version: 2\npolicies:\n  x: { strategy: fixedWidnow, limit: 1, period: 1s }\n"}).checkPolicies(),

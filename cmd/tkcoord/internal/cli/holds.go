@@ -28,8 +28,8 @@ func holdComments(holds []*tkcoordv1.RecoveryHold) string {
 	return b.String()
 }
 
-// plannedHoldsText warns that a plan puts policies on hold. It returns "" if there are none.
-func plannedHoldsText(holds []jsonv1.RecoveryHold) (text string) {
+// expectedHoldsText warns that a preview puts policies on hold. It returns "" if there are none.
+func expectedHoldsText(holds []jsonv1.RecoveryHold) (text string) {
 	for _, h := range holds[:min(len(holds), maxHoldRows)] {
 		text += wrapText("", fmt.Sprintf("! policy %s will be on hold, because the cluster was recovered: %s. "+
 			"To open it at once, run afterwards: tkcoord policy reopen %[1]s", oneLine(h.Policy), holdEffect(h)))

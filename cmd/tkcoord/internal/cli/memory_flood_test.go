@@ -355,7 +355,7 @@ func (f *memoryFlood) readWholeState() {
 	reads := [][]string{
 		{"operator", "digest"},
 		{"key", "list", "p1", "--all", "--limit", "10"},
-		{"policy", "plan", "-f", fileOf(f.t, "changed.yaml", "version: 2\npolicies:\n  p2: {limit: 1, period: 1m}\n")},
+		{"policy", "preview", "-f", fileOf(f.t, "changed.yaml", "version: 2\npolicies:\n  p2: {limit: 1, period: 1m}\n")},
 		{"snapshot", "save", filepath.Join(f.t.TempDir(), "backup")},
 	}
 	before := []int{snapshotsOf(f.nodes[0]), snapshotsOf(f.nodes[1]), snapshotsOf(f.nodes[2])}

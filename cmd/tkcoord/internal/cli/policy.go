@@ -16,7 +16,7 @@ func newPolicyCommand(a *cli) *cobra.Command {
 	cmd := newGroupCommand("policy", "Show and change the limits that a cluster enforces",
 		newPolicyGetCommand(a),
 		newPolicyStatusCommand(a),
-		newPolicyPlanCommand(a),
+		newPolicyPreviewCommand(a),
 		newPolicyApplyCommand(a),
 		newPolicyDeleteCommand(a),
 		newPolicyHistoryCommand(a),
@@ -32,7 +32,7 @@ func newPolicyCommand(a *cli) *cobra.Command {
 	)
 	cmd.GroupID = groupPolicies
 	cmd.Example = `  tkcoord policy get > limits.yaml
-  tkcoord policy plan -f limits.yaml
+  tkcoord policy preview -f limits.yaml
   tkcoord policy apply -f limits.yaml`
 	return cmd
 }

@@ -15,7 +15,7 @@ import (
 )
 
 func newPolicyApplyCommand(a *cli) *cobra.Command {
-	var flags planFlags
+	var flags previewFlags
 	var consent consentFlags
 	cmd := &cobra.Command{
 		Use:   "apply -f FILE",
@@ -24,7 +24,7 @@ func newPolicyApplyCommand(a *cli) *cobra.Command {
 
 ` + consentHelp + `
 
-If the cluster's policies change after the plan was made, nothing is applied.
+If the cluster's policies change after the preview was made, nothing is applied.
 Policies that are not in the file are kept unless --prune is given.
 
 ` + severalFilesHelp + `
@@ -50,11 +50,11 @@ causes only a warning, unless --strict is given.`,
 				return err
 			}
 			defer c.Close()
-			p, err := a.plan(cmd.Context(), c, flags)
+			p, err := a.preview(cmd.Context(), c, flags)
 			if err != nil {
 				return err
 			}
-			return a.applyPlan(cmd.Context(), c, p, consent)
+			return a.applyPreview(cmd.Context(), c, p, consent)
 		},
 	}
 	flags.register(cmd)
@@ -62,9 +62,9 @@ causes only a warning, unless --strict is given.`,
 	return cmd
 }
 
-// applyPlan prints a plan and applies it. Unless --yes is given, it first asks for confirmation. Without
-// a terminal, only a destructive plan needs one.
-func (a *cli) applyPlan(ctx context.Context, c *client, p *plan, consent consentFlags) error {
+// applyPreview prints a preview and applies it. Unless --yes is given, it first asks for confirmation. Without
+// a terminal, only a destructive preview needs one.
+func (a *cli) applyPreview(ctx context.Context, c *client, p *preview, consent consentFlags) error {
 	p.forgetUsage, p.message = consent.forgetUsage, consent.message
 	needsConfirmation := !consent.yes && p.hasChanges() && (a.isInteractive() || p.isDestructive())
 	quiet := a.opts.output == formatJSON
@@ -100,8 +100,8 @@ func (a *cli) applyPlan(ctx context.Context, c *client, p *plan, consent consent
 	}
 }
 
-// send asks the cluster to apply the plan, provided that the policies are still at p.Version.
-func (p *plan) send(ctx context.Context, c *client) error {
+// send asks the cluster to apply the preview, provided that the policies are still at p.Version.
+func (p *preview) send(ctx context.Context, c *client) error {
 	req := p.request()
 	res, err := scanCluster(ctx, c, retryUnsafe,
 		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ApplyPoliciesResponse, error) {
@@ -109,7 +109,7 @@ func (p *plan) send(ctx context.Context, c *client) error {
 		})
 	switch {
 	case errors.Is(err, errPoliciesChanged):
-		return hint(fmt.Errorf("nothing was applied: %w", err), "the plan was made on version %d: run the command again for a new one",
+		return hint(fmt.Errorf("nothing was applied: %w", err), "the preview was made on version %d: run the command again for a new one",
 			p.Version)
 	case errors.Is(err, errUnknownOutcome):
 		return hint(err, "run the command again: the change was made completely or not at all")
@@ -120,7 +120,7 @@ func (p *plan) send(ctx context.Context, c *client) error {
 	return nil
 }
 
-func (p *plan) request() *tkcoordv1.ApplyPoliciesRequest {
+func (p *preview) request() *tkcoordv1.ApplyPoliciesRequest {
 	// NB: the version is 0 before the first policy exists, and an ExpectVersion of 0 matches any
 	// version.
 	req := &tkcoordv1.ApplyPoliciesRequest{ExpectVersion: p.Version, Local: p.Local, ForgetUsage: p.forgetUsage}

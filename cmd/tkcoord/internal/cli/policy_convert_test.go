@@ -39,7 +39,7 @@ limiters:
 			c := startCluster(t, 1)
 			c.on("policy", "apply", "-f", original).wants(t, exitDone, "")
 			converted := fileOf(t, "converted.yaml", r.stdout)
-			c.on("policy", "plan", "-f", converted, "--prune", "--detailed-exitcode").wants(t, exitDone, "")
+			c.on("policy", "preview", "-f", converted, "--prune", "--detailed-exitcode").wants(t, exitDone, "")
 			c.on("policy", "apply", "-f", converted, "--prune").wants(t, exitDone, "")
 			if version := c.fake.Machine().PolicyVersion(); version != 1 {
 				t.Errorf("the policies are at version %d, want 1", version)

@@ -36,20 +36,20 @@ func newPolicyDeleteCommand(a *cli) *cobra.Command {
 				return err
 			}
 			defer c.Close()
-			p, err := planDelete(cmd.Context(), c, names)
+			p, err := previewDelete(cmd.Context(), c, names)
 			if err != nil {
 				return err
 			}
-			return a.applyPlan(cmd.Context(), c, p, consent)
+			return a.applyPreview(cmd.Context(), c, p, consent)
 		},
 	}
 	consent.register(cmd)
 	return cmd
 }
 
-func planDelete(ctx context.Context, c *client, names []string) (*plan, error) {
+func previewDelete(ctx context.Context, c *client, names []string) (*preview, error) {
 	missing := slices.Clone(names)
-	p, err := newPlan(ctx, c, func(current []policy.Policy) []policy.Change {
+	p, err := newPreview(ctx, c, func(current []policy.Policy) []policy.Change {
 		var stay []policy.Policy
 		for _, p := range current {
 			if slices.Contains(names, p.Name) {

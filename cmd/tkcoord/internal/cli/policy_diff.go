@@ -147,7 +147,7 @@ func (a *cli) diffFiles(ctx context.Context, c *client, files, names []string) (
 		return nil, err
 	}
 	inherited := current.inherited()
-	changes := slices.DeleteFunc(policy.Plan(current.all, wanted, true), func(c policy.Change) bool {
+	changes := slices.DeleteFunc(policy.Preview(current.all, wanted, true), func(c policy.Change) bool {
 		return c.Kind == policy.Delete && inherited[c.Name]
 	})
 	return newDiffReport(current.Version, nil, changes, selected), nil

@@ -106,7 +106,7 @@ func TestPolicyApplySeveralFiles(t *testing.T) {
 	chdirToTree(t, map[string]string{"a.yaml": limiterFile("a", "b"), "dir/c.yaml": limiterFile("c"), "bad.yaml": limiterFile("c")})
 	c.on("policy", "apply", "-f", "a.yaml", "-f", "dir", "-f", "bad.yaml").wants(t, exitFailed, `bad.yaml:3: .*\n.*\n`)
 	c.on("policy", "apply", "-f", "a.yaml", "-f", "dir", "--prune", "--yes").wants(t, exitDone, "")
-	c.on("policy", "plan", "-f", "a.yaml", "-f", "dir", "--prune", "--detailed-exitcode").wants(t, exitDone, "")
+	c.on("policy", "preview", "-f", "a.yaml", "-f", "dir", "--prune", "--detailed-exitcode").wants(t, exitDone, "")
 	got := parse(t, c.on("policy", "get").stdout)
 	if version := c.fake.Machine().PolicyVersion(); version != 2 ||
 		!slices.EqualFunc(got, parse(t, limiterFile("a", "b", "c")), policy.Policy.Equal) {

@@ -15,12 +15,12 @@ import (
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
-const consentHelp = `The plan is shown first. On a terminal, the command asks for confirmation unless
---yes is given. Without a terminal, a change that deletes a policy or forgets
-usage needs --yes. A change that forgets usage or key records also needs
+const consentHelp = `The preview is shown first. On a terminal, the command asks for confirmation
+unless --yes is given. Without a terminal, a change that deletes a policy or
+forgets usage needs --yes. A change that forgets usage or key records also needs
 --forget-usage with the names of those policies, which --yes does not imply. A
-name that ends in * covers all names with that prefix. The plan says how much is
-forgotten, and gives the flag. Forgotten usage cannot be restored.`
+name that ends in * covers all names with that prefix. The preview says how much
+is forgotten, and gives the flag. Forgotten usage cannot be restored.`
 
 // consentFlags are the flags with which the user agrees to a change of policies and explains it.
 type consentFlags struct {
@@ -63,26 +63,26 @@ func forgetFlag(names []string) string {
 	return "--forget-usage " + shellWord(strings.Join(elements, ","))
 }
 
-// addUsageEffects asks the cluster what the plan would forget or restore, and adds the answer to the plan.
-func (p *plan) addUsageEffects(ctx context.Context, c *client) error {
+// addUsageEffects asks the cluster what the preview would forget or restore, and adds the answer to the preview.
+func (p *preview) addUsageEffects(ctx context.Context, c *client) error {
 	if !p.hasChanges() {
 		return nil
 	}
-	// plan.checkRegions deals with the policies that a region has inherited, and with --local.
+	// preview.checkRegions deals with the policies that a region has inherited, and with --local.
 	change := p.request()
-	req := &tkcoordv1.PlanPoliciesRequest{
+	req := &tkcoordv1.PreviewPoliciesRequest{
 		Put:    slices.DeleteFunc(change.Put, func(q *tkcoordv1.Policy) bool { return p.current[q.GetName()].GetInherited() }),
 		Delete: slices.DeleteFunc(change.Delete, func(name string) bool { return p.current[name].GetInherited() }),
 		Local:  p.inRegion,
 	}
 	res, err := scanCluster(ctx, c, retrySafe,
-		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.PlanPoliciesResponse, error) {
-			return tkcoordv1.NewAdminClient(conn).PlanPolicies(ctx, req)
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.PreviewPoliciesResponse, error) {
+			return tkcoordv1.NewAdminClient(conn).PreviewPolicies(ctx, req)
 		})
 	if err != nil {
-		return fmt.Errorf("plan the change: %w", err)
+		return fmt.Errorf("preview the change: %w", err)
 	}
-	p.PlanEffects = jsonv1.PlanEffectsOf(res)
+	p.PreviewEffects = jsonv1.PreviewEffectsOf(res)
 	notes := make(map[string][]string)
 	for _, e := range p.UsageEffects {
 		notes[e.Policy] = append(notes[e.Policy], usageNotes(&e)...)
@@ -99,7 +99,7 @@ func (p *plan) addUsageEffects(ctx context.Context, c *client) error {
 	return nil
 }
 
-// usageNotes describes an effect in the words of a plan.
+// usageNotes describes an effect in the words of a preview.
 func usageNotes(e *jsonv1.UsageEffect) (notes []string) {
 	note := func(when bool, text string) {
 		if when && e.Window != "" {
@@ -127,7 +127,7 @@ func unreportedUsageText(delegatedKeys int64) string {
 }
 
 // policiesNeedingConsent returns the sorted names of the policies that --forget-usage must cover.
-func (p *plan) policiesNeedingConsent() (names []string) {
+func (p *preview) policiesNeedingConsent() (names []string) {
 	for _, e := range p.UsageEffects {
 		if e.NeedsConsent {
 			names = append(names, e.Policy)
@@ -138,7 +138,7 @@ func (p *plan) policiesNeedingConsent() (names []string) {
 }
 
 // forgottenText sums up the effects that need --forget-usage, under the policies with the given sorted names.
-func (p *plan) forgottenText(names []string) string {
+func (p *preview) forgottenText(names []string) string {
 	var keys, records, plans, delegated int64
 	var ended int64
 	var units uint64 // Each effect has less than 2^53 units.
@@ -173,8 +173,8 @@ func (p *plan) forgottenText(names []string) string {
 	return strings.Join(parts, " and ")
 }
 
-// forgetWarning returns the last lines of a plan that forgets usage, and otherwise "".
-func (p *plan) forgetWarning() string {
+// forgetWarning returns the last lines of a preview that forgets usage, and otherwise "".
+func (p *preview) forgetWarning() string {
 	names := p.policiesNeedingConsent()
 	switch {
 	case len(names) == 0:
@@ -185,8 +185,8 @@ func (p *plan) forgetWarning() string {
 	return wrapText("", "warning: this change forgets "+p.forgottenText(names)+", so applying it needs") + "    " + forgetFlag(names) + "\n"
 }
 
-// checkConsent returns an error if the plan forgets the usage of a policy that --forget-usage does not cover.
-func (p *plan) checkConsent() error {
+// checkConsent returns an error if the preview forgets the usage of a policy that --forget-usage does not cover.
+func (p *preview) checkConsent() error {
 	if names := p.forgetUsage.Uncovered(p.policiesNeedingConsent()); len(names) > 0 {
 		return hint(errors.New("nothing was applied: the change forgets "+p.forgottenText(names)),
 			"add %s if that is intended", forgetFlag(names))
@@ -194,8 +194,8 @@ func (p *plan) checkConsent() error {
 	return nil
 }
 
-// isDestructive reports whether the plan deletes a policy or needs --forget-usage.
-func (p *plan) isDestructive() bool {
+// isDestructive reports whether the preview deletes a policy or needs --forget-usage.
+func (p *preview) isDestructive() bool {
 	isDeletion := func(c policy.Change) bool { return c.Kind == policy.Delete }
 	return len(p.policiesNeedingConsent()) > 0 || slices.ContainsFunc(p.Changes, isDeletion)
 }

@@ -98,7 +98,7 @@ func TestDestructiveCommandsNeedYes(t *testing.T) {
 	}
 }
 
-func TestPlanCountsDowngradedKeys(t *testing.T) {
+func TestPreviewCountsDowngradedKeys(t *testing.T) {
 	t.Parallel()
 	const before = "api: {limit: 10, period: 3650d, plans: {pro: {limit: 1000}}}"
 	c := startReal(t, 1, "policies: {"+before+"}")
@@ -131,7 +131,7 @@ func TestExportOfALongKey(t *testing.T) {
 	c.on("check", "api", long).wants(t, exitNo, "")
 }
 
-func TestPlanWarnsOfDrawnCredits(t *testing.T) {
+func TestPreviewWarnsOfDrawnCredits(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 1, "version: 2\npolicies: {trial: {limit: 10, period: never, then: credits}, credits: {limit: 0, period: never}}")
 	c.on("check", "trial", "ann").wants(t, exitDone, "")

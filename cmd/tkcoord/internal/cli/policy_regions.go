@@ -14,14 +14,14 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// localHelp is the part of the help of policy plan and policy apply that is about regions.
+// localHelp is the part of the help of policy preview and policy apply that is about regions.
 const localHelp = `Policies for a tree of regions are applied at the root. A policy that is applied
 in a region counts only the requests of that region, so it is rejected unless
 you confirm that with --local.`
 
-// checkRegions adapts a plan to its cluster's position in a tree of regions. It adds warnings, and
-// fails if the cluster would reject the plan. wanted are the policies in the files.
-func (p *plan) checkRegions(ctx context.Context, c *client, wanted []policy.Policy) error {
+// checkRegions adapts a preview to its cluster's position in a tree of regions. It adds warnings, and
+// fails if the cluster would reject the preview. wanted are the policies in the files.
+func (p *preview) checkRegions(ctx context.Context, c *client, wanted []policy.Policy) error {
 	if err := p.excludeInherited(); err != nil {
 		return err
 	}
@@ -59,9 +59,9 @@ func putsPolicy(c policy.Change) bool { return c.Kind == policy.Add || c.Kind ==
 // changesPolicy reports whether a change adds, updates or deletes a policy.
 func changesPolicy(c policy.Change) bool { return c.Kind != policy.Unchanged }
 
-// excludeInherited removes the root's policies from a plan for a region. It fails if the files
+// excludeInherited removes the root's policies from a preview for a region. It fails if the files
 // would change one of those policies.
-func (p *plan) excludeInherited() error {
+func (p *preview) excludeInherited() error {
 	for _, c := range p.Changes {
 		if p.current[c.Name].GetInherited() && c.Kind == policy.Update {
 			return hint(fmt.Errorf("policy %q belongs to the root, and this cluster is a region", c.Name),
@@ -73,7 +73,7 @@ func (p *plan) excludeInherited() error {
 }
 
 // declareLocal turns each unchanged policy of the files that is not declared local yet into an update.
-func (p *plan) declareLocal(wanted []policy.Policy) {
+func (p *preview) declareLocal(wanted []policy.Policy) {
 	inFiles := make(map[string]bool, len(wanted))
 	for i := range wanted {
 		inFiles[wanted[i].Name] = true
@@ -85,9 +85,9 @@ func (p *plan) declareLocal(wanted []policy.Policy) {
 	}
 }
 
-// warnOfReplaced adds a warning to each change in a root's plan that replaces a local policy of a
+// warnOfReplaced adds a warning to each change in a root's preview that replaces a local policy of a
 // region.
-func (p *plan) warnOfReplaced(regions []*tkcoordv1.RegionStatus) {
+func (p *preview) warnOfReplaced(regions []*tkcoordv1.RegionStatus) {
 	owners := make(map[string][]string) // policy name to the regions that have it
 	var incomplete []string             // regions that have more local policies than they can report
 	for _, r := range regions {
@@ -114,8 +114,8 @@ func (p *plan) warnOfReplaced(regions []*tkcoordv1.RegionStatus) {
 	}
 }
 
-// warnOfDelays adds a warning to each change in a root's plan that does not reach a region at once.
-func (p *plan) warnOfDelays(regions []*tkcoordv1.RegionStatus) {
+// warnOfDelays adds a warning to each change in a root's preview that does not reach a region at once.
+func (p *preview) warnOfDelays(regions []*tkcoordv1.RegionStatus) {
 	for _, r := range regions {
 		for i := range p.Changes {
 			if c := &p.Changes[i]; changesPolicy(*c) && !r.Removed && r.SilentMs > regionSilentAfterMs {
@@ -147,9 +147,9 @@ func delayNote(c *policy.Change, r *tkcoordv1.RegionStatus) string {
 // farthest region. A region has no credits during the first round trip of each window.
 const minWindowRoundTrips = 20
 
-// warnOfUnsuitable adds a warning to each change in a root's plan whose window is too short for the
+// warnOfUnsuitable adds a warning to each change in a root's preview whose window is too short for the
 // regions.
-func (p *plan) warnOfUnsuitable(regions []*tkcoordv1.RegionStatus) {
+func (p *preview) warnOfUnsuitable(regions []*tkcoordv1.RegionStatus) {
 	if len(regions) == 0 {
 		return
 	}
@@ -168,8 +168,8 @@ func (p *plan) warnOfUnsuitable(regions []*tkcoordv1.RegionStatus) {
 	}
 }
 
-// warnOfLostHomes adds a warning to each change in a root's plan after which the keys of a policy no longer get homes.
-func (p *plan) warnOfLostHomes(regions []*tkcoordv1.RegionStatus) {
+// warnOfLostHomes adds a warning to each change in a root's preview after which the keys of a policy no longer get homes.
+func (p *preview) warnOfLostHomes(regions []*tkcoordv1.RegionStatus) {
 	if !slices.ContainsFunc(regions, func(r *tkcoordv1.RegionStatus) bool { return !r.Removed }) {
 		return
 	}

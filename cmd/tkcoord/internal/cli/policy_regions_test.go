@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-func TestPlanNamesTheRegionsThatDelayAChange(t *testing.T) {
+func TestPreviewNamesTheRegionsThatDelayAChange(t *testing.T) {
 	parse := func(limit string) []policy.Policy {
 		f, err := policy.Parse("test", []byte("version: 2\npolicies: {api: {strategy: fixedWindow, period: 1m, limit: "+limit+"}}"))
 		if err != nil {
@@ -21,8 +21,8 @@ func TestPlanNamesTheRegionsThatDelayAChange(t *testing.T) {
 		"eu has been silent for 12s": {Name: "eu", SilentMs: 12_000},
 		"for up to 18s more":         {Name: "eu", SilentMs: 12_000},
 	} {
-		var p plan
-		p.Changes = policy.Plan(parse("100"), parse("20"), false)
+		var p preview
+		p.Changes = policy.Preview(parse("100"), parse("20"), false)
 		before := len(p.Changes[0].Notes)
 		p.warnOfDelays([]*tkcoordv1.RegionStatus{region})
 		if got := strings.Join(p.Changes[0].Notes[before:], "\n"); !strings.Contains(got, want) || want == "" && got != "" {
@@ -31,7 +31,7 @@ func TestPlanNamesTheRegionsThatDelayAChange(t *testing.T) {
 	}
 }
 
-func TestPlanWarnsOfASilentHome(t *testing.T) {
+func TestPreviewWarnsOfASilentHome(t *testing.T) {
 	f, err := policy.Parse("limits.yaml", []byte("version: 2\npolicies: {api: {limit: 40, period: day}}"))
 	if err != nil {
 		t.Fatal(err)

@@ -51,7 +51,7 @@ hold for their 30 seconds. Reopen a policy of the root at the root.`,
 // A reopenReport is the JSON output of tkcoord policy reopen.
 type reopenReport struct {
 	// Reopened are the holds that the policies had, and Remaining those that they still have.
-	Reopened  []plannedHold         `json:"reopened"`
+	Reopened  []expectedHold        `json:"reopened"`
 	Remaining []jsonv1.RecoveryHold `json:"still_on_hold"`
 }
 
@@ -85,7 +85,7 @@ func (a *cli) reopen(ctx context.Context, c *client, req *tkcoordv1.ReopenPolici
 
 // holdsToEnd returns the holds in res that this cluster can end, longest first. It fails for a
 // policy of the root, unless all is true.
-func holdsToEnd(res *tkcoordv1.GetPoliciesResponse, all bool) ([]plannedHold, error) {
+func holdsToEnd(res *tkcoordv1.GetPoliciesResponse, all bool) ([]expectedHold, error) {
 	if i := slices.IndexFunc(res.Policies, (*tkcoordv1.PolicyStatus).GetInherited); i >= 0 && !all {
 		return nil, hint(fmt.Errorf("policy %q belongs to the root", res.Policies[i].Policy.GetName()), "run the command at the root")
 	}
@@ -94,18 +94,18 @@ func holdsToEnd(res *tkcoordv1.GetPoliciesResponse, all bool) ([]plannedHold, er
 	for i := range policies {
 		byName[policies[i].Name] = &policies[i]
 	}
-	holds := []plannedHold{}
+	holds := []expectedHold{}
 	for _, h := range jsonv1.RecoveryHoldsOf(res.Holds) {
 		if p := byName[h.Policy]; p != nil && !h.Inherited {
-			holds = append(holds, newPlannedHold(h, p))
+			holds = append(holds, newExpectedHold(h, p))
 		}
 	}
-	sortPlannedHolds(holds)
+	sortExpectedHolds(holds)
 	return holds, err
 }
 
 // confirmReopen states the cost of ending the holds, and asks for confirmation unless yes is true.
-func (a *cli) confirmReopen(ctx context.Context, holds []plannedHold, all, yes bool) error {
+func (a *cli) confirmReopen(ctx context.Context, holds []expectedHold, all, yes bool) error {
 	w := a.stdout
 	if a.opts.output == formatJSON {
 		w = a.stderr

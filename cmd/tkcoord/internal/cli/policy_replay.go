@@ -30,9 +30,9 @@ type replayResult struct {
 	keyFields []string
 }
 
-// planWithReplay runs tkcoord policy plan if --replay or --against is given. It returns the plan that
-// it has shown.
-func (a *cli) planWithReplay(cmd *cobra.Command, flags planFlags, f *replayFlags) (*plan, error) {
+// previewWithReplay runs tkcoord policy preview if --replay or --against is given. It returns the
+// preview that it has shown.
+func (a *cli) previewWithReplay(cmd *cobra.Command, flags previewFlags, f *replayFlags) (*preview, error) {
 	mapping, err := f.validate(cmd, flags.files)
 	if err != nil {
 		return nil, err
@@ -42,12 +42,12 @@ func (a *cli) planWithReplay(cmd *cobra.Command, flags planFlags, f *replayFlags
 		return nil, err
 	}
 	defer logs.close()
-	p, records, err := a.planForReplay(cmd, flags, f)
+	p, records, err := a.previewForReplay(cmd, flags, f)
 	if err != nil {
 		return nil, err
 	}
 	if len(f.logs) == 0 {
-		return p, a.showPlan(p)
+		return p, a.showPreview(p)
 	}
 	if err := checkMappedPolicies(mapping, p.Changes); err != nil {
 		return nil, err
@@ -68,11 +68,11 @@ func (a *cli) planWithReplay(cmd *cobra.Command, flags planFlags, f *replayFlags
 	return p, a.showReplay(p, f)
 }
 
-// planForReplay compares the files with --against or with the cluster. From a cluster it also reads the
-// key records.
-func (a *cli) planForReplay(cmd *cobra.Command, flags planFlags, f *replayFlags) (*plan, map[string][]fsm.KeyChange, error) {
+// previewForReplay compares the files with --against or with the cluster. From a cluster it also reads
+// the key records.
+func (a *cli) previewForReplay(cmd *cobra.Command, flags previewFlags, f *replayFlags) (*preview, map[string][]fsm.KeyChange, error) {
 	if len(f.against) > 0 {
-		p, err := a.planAgainstFiles(cmd.Context(), flags, f.against)
+		p, err := a.previewAgainstFiles(cmd.Context(), flags, f.against)
 		return p, nil, err
 	}
 	s := &keySession{cli: a, cmd: cmd}
@@ -88,7 +88,7 @@ func (a *cli) planForReplay(cmd *cobra.Command, flags planFlags, f *replayFlags)
 		return nil, nil, err
 	}
 	defer s.client.Close()
-	p, err := a.plan(cmd.Context(), s.client, flags)
+	p, err := a.preview(cmd.Context(), s.client, flags)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -105,8 +105,8 @@ func (a *cli) planForReplay(cmd *cobra.Command, flags planFlags, f *replayFlags)
 	return p, records, nil
 }
 
-// planAgainstFiles returns the plan that turns the policies in the files old into those of flags.
-func (a *cli) planAgainstFiles(ctx context.Context, flags planFlags, old []string) (*plan, error) {
+// previewAgainstFiles returns the preview that turns the policies in the files old into those of flags.
+func (a *cli) previewAgainstFiles(ctx context.Context, flags previewFlags, old []string) (*preview, error) {
 	if len(flags.files) == 0 {
 		return nil, usagef("--file is missing: name a policy file, a directory, or - for stdin")
 	}
@@ -118,7 +118,7 @@ func (a *cli) planAgainstFiles(ctx context.Context, flags planFlags, old []strin
 	if err != nil {
 		return nil, fmt.Errorf("--against: %w", err)
 	}
-	return &plan{Changes: append([]policy.Change{}, policy.Plan(current, wanted, flags.prune)...), against: old}, nil
+	return &preview{Changes: append([]policy.Change{}, policy.Preview(current, wanted, flags.prune)...), against: old}, nil
 }
 
 // readRecords returns the changes that recreate the key records of s.policy. With a secret, they are
@@ -163,13 +163,13 @@ func checkMappedPolicies(m *trafficlog.Mapping, changes []policy.Change) error {
 	return nil
 }
 
-// showReplay prints a plan with its replay, and returns the error that the command must end with.
-func (a *cli) showReplay(p *plan, f *replayFlags) error {
+// showReplay prints a preview with its replay, and returns the error that the command must end with.
+func (a *cli) showReplay(p *preview, f *replayFlags) error {
 	r := p.Replay
 	for _, line := range r.Malformed {
 		fmt.Fprintln(a.stderr, "warning: "+oneLine(line.Error()))
 	}
-	if err := a.showPlan(p); err != nil {
+	if err := a.showPreview(p); err != nil {
 		return err
 	}
 	if a.opts.output != formatJSON {

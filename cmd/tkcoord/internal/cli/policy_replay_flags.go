@@ -17,7 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// replayHelp is the part of the help of tkcoord policy plan that describes replayFlags.
+// replayHelp is the part of the help of tkcoord policy preview that describes replayFlags.
 const replayHelp = `--replay runs recorded requests under the old and the new policies, both from
 empty counts, and shows which decisions change. The old policies and the key
 records come from the cluster. With --against, no cluster is needed. A log has
@@ -32,7 +32,7 @@ The exit code is 4 if --max-newly-denied or --max-newly-allowed is exceeded. It
 is 1 if a log was not understood, if no request could be replayed, or if too
 many were skipped for a bound to mean anything (--max-skipped).`
 
-// replayFlags are the flags of tkcoord policy plan for a replay.
+// replayFlags are the flags of tkcoord policy preview for a replay.
 type replayFlags struct {
 	logs, against               []string
 	policies, keys, descriptors []string

@@ -22,7 +22,7 @@ func accessLines(n int, user string) string {
 
 func TestReplayWithoutCluster(t *testing.T) {
 	old, wanted := fileOf(t, "old.yaml", hourlyLimit(5)), fileOf(t, "new.yaml", hourlyLimit(3))
-	base := []string{"policy", "plan", "-f", wanted, "--against", old, "--addr", refusing(t)}
+	base := []string{"policy", "preview", "-f", wanted, "--against", old, "--addr", refusing(t)}
 	replay := func(log string, args ...string) result {
 		return tkcoordStdin(t, strings.NewReader(log), append(append(base, "--replay", "-", "--replay-policy", "api"), args...)...)
 	}
@@ -45,7 +45,7 @@ func TestReplayWithoutCluster(t *testing.T) {
 		}
 	}
 
-	const prefix = `tkcoord: policy plan: `
+	const prefix = `tkcoord: policy preview: `
 	for _, c := range []struct {
 		log, args string
 		code      int
@@ -87,7 +87,7 @@ func TestReplayFailsUnlessLogsAreUnderstood(t *testing.T) {
 	)
 	policies, some := fileOf(t, "api.yaml", hourlyLimit(5)), accessLines(10, "ann")
 	base := []string{
-		"policy", "plan", "-f", policies, "--against", policies, "--replay-policy", "api",
+		"policy", "preview", "-f", policies, "--against", policies, "--replay-policy", "api",
 		"--replay", fileOf(t, "long.log", accessLines(2000, "ann")), "--replay", "-",
 	}
 	for name, c := range map[string]struct{ log, args, problem string }{
@@ -106,7 +106,7 @@ func TestReplayFailsUnlessLogsAreUnderstood(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			code, stderr := exitDone, `(warning: .*\n)?`
 			if c.problem != "" {
-				code, stderr = exitFailed, stderr+`tkcoord: policy plan: `+c.problem+`.*\n`
+				code, stderr = exitFailed, stderr+`tkcoord: policy preview: `+c.problem+`.*\n`
 			}
 			for _, bound := range []string{"", " --max-newly-denied 0"} {
 				tkcoordStdin(t, strings.NewReader(c.log), append(base, strings.Fields(c.args+bound)...)...).wants(t, code, stderr)
@@ -123,10 +123,10 @@ func TestReplayWithKeyRecords(t *testing.T) {
 	for vip, args := range map[string][]string{"vip": nil, edge.Pseudonym([]byte("s3cret"), "vip"): {"--pseudonym-secret-file", secret}} {
 		log := fileOf(t, "access.log", accessLines(4, vip)+accessLines(4, "bob"))
 		r := c.on(append([]string{
-			"policy", "plan", "-f", wanted, "--replay", log, "--replay-policy", "api", "--replay-key", "user", "-o", "json",
+			"policy", "preview", "-f", wanted, "--replay", log, "--replay-policy", "api", "--replay-key", "user", "-o", "json",
 		}, args...)...)
 		r.wants(t, exitDone, "")
-		var got planReport
+		var got previewReport
 		r.json(t, &got)
 		if p := got.Replay; len(got.Changes) != 1 || p.KeyRecords != 1 || p.NewlyDenied != 1 || p.Keys[0].Key != "bob" {
 			t.Errorf("got %s, want only bob to be denied", r.stdout)

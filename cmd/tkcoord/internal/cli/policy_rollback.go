@@ -27,7 +27,7 @@ func newPolicyRollbackCommand(a *cli) *cobra.Command {
 		Long: `Restore the policies of an earlier version, in one atomic change. Policies that
 were added since are deleted. With --policy, only the named ones are restored.
 
-A rollback is a change like any other: its plan is shown first, it needs the
+A rollback is a change like any other: its preview is shown first, it needs the
 same confirmation as 'policy apply', and it makes a new version, which can be
 rolled back in turn. It restores definitions, and never the usage that an
 earlier change has forgotten.
@@ -49,25 +49,25 @@ rolled back at the root.`,
 				return err
 			}
 			defer c.Close()
-			p, err := a.planRollback(cmd.Context(), c, versions[0], flags)
+			p, err := a.previewRollback(cmd.Context(), c, versions[0], flags)
 			if err != nil {
 				return err
 			}
 			if dryRun {
-				return a.showPlan(p)
+				return a.showPreview(p)
 			}
-			return a.applyPlan(cmd.Context(), c, p, consent)
+			return a.applyPreview(cmd.Context(), c, p, consent)
 		},
 	}
 	a.registerPolicyFilter(cmd, &flags.names)
 	cmd.Flags().BoolVar(&flags.local, "local", false, "in a region: also restore policies that were not applied with --local")
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show the plan and change nothing")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show the preview and change nothing")
 	consent.register(cmd)
 	return cmd
 }
 
-// planRollback returns the plan that restores the cluster's own policies of a version.
-func (a *cli) planRollback(ctx context.Context, c *client, version uint64, flags rollbackFlags) (*plan, error) {
+// previewRollback returns the preview that restores the cluster's own policies of a version.
+func (a *cli) previewRollback(ctx context.Context, c *client, version uint64, flags rollbackFlags) (*preview, error) {
 	old, err := fetchVersion(ctx, c, &version)
 	if err != nil {
 		return nil, err
@@ -99,7 +99,7 @@ func (a *cli) planRollback(ctx context.Context, c *client, version uint64, flags
 		slices.DeleteFunc(slices.Clone(old.all), func(p policy.Policy) bool { return !isRestored(p.Name) || wasInherited[p.Name] }),
 	)
 	wanted = slices.DeleteFunc(wanted, policy.Policy.IsRelayed) // Those policies follow the gateway, which is not rolled back.
-	p, err := current.newPlan(ctx, c, policy.Plan(current.all, wanted, true))
+	p, err := current.newPreview(ctx, c, policy.Preview(current.all, wanted, true))
 	if err != nil {
 		return nil, err
 	}

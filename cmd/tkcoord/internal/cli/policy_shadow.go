@@ -53,17 +53,17 @@ func (a *cli) completeShadowSwitch(shadow bool, cmd *cobra.Command) *cobra.Comma
 		}
 		defer c.Close()
 		var invalid error
-		p, err := newPlan(cmd.Context(), c, func(current []policy.Policy) []policy.Change {
+		p, err := newPreview(cmd.Context(), c, func(current []policy.Policy) []policy.Change {
 			wanted := slices.Clone(current)
 			for i := 0; i < len(names) && invalid == nil; i++ {
 				invalid = setShadow(wanted, names[i], shadow)
 			}
-			return policy.Plan(current, wanted, false)
+			return policy.Preview(current, wanted, false)
 		})
-		if err := cmp.Or(invalid, err); err != nil { // The cluster also refuses to plan an invalid change.
+		if err := cmp.Or(invalid, err); err != nil { // The cluster also refuses to preview an invalid change.
 			return err
 		}
-		return a.applyPlan(cmd.Context(), c, p, consent)
+		return a.applyPreview(cmd.Context(), c, p, consent)
 	}
 	consent.register(cmd)
 	return cmd

@@ -44,43 +44,43 @@ func TestPolicyGet(t *testing.T) {
 	})
 }
 
-func TestPolicyPlan(t *testing.T) {
+func TestPolicyPreview(t *testing.T) {
 	c := startCluster(t, 1).withPolicies(onePolicy + "  old:\n    strategy: fixedWindow\n    limit: 1\n    period: 1s\n")
 	file := fileOf(t, "limits.yaml", twoPolicies)
 	t.Run("table", func(t *testing.T) {
-		r := c.on("policy", "plan", "-f", file)
+		r := c.on("policy", "preview", "-f", file)
 		r.wants(t, exitDone, "")
-		c.golden(r, "policy-plan")
+		c.golden(r, "policy-preview")
 	})
 	t.Run("prune", func(t *testing.T) {
-		r := c.on("policy", "plan", "-f", file, "--prune", "--detailed-exitcode")
+		r := c.on("policy", "preview", "-f", file, "--prune", "--detailed-exitcode")
 		r.wants(t, exitNo, "")
-		c.golden(r, "policy-plan-prune")
+		c.golden(r, "policy-preview-prune")
 	})
 	t.Run("json", func(t *testing.T) {
-		c.golden(c.on("policy", "plan", "-f", file, "--prune", "-o", "json"), "policy-plan.json")
+		c.golden(c.on("policy", "preview", "-f", file, "--prune", "-o", "json"), "policy-preview.json")
 	})
 	t.Run("nothing", func(t *testing.T) {
 		file := fileOf(t, "same.yaml", c.on("policy", "get").stdout)
-		c.on("policy", "plan", "-f", file, "--detailed-exitcode").wants(t, exitDone, "")
+		c.on("policy", "preview", "-f", file, "--detailed-exitcode").wants(t, exitDone, "")
 	})
 	t.Run("bad file", func(t *testing.T) {
 		file := fileOf(t, "bad.yaml", strings.ReplaceAll(twoPolicies, "limit:", "limt:"))
-		c.on("policy", "plan", "-f", file).wants(t, exitFailed,
-			`(?:/.*/bad.yaml:\d+: policies\.(?:api|exports)\.lim.*\n){2,}tkcoord: policy plan: /.*/bad.yaml has \d+ problems\n`)
+		c.on("policy", "preview", "-f", file).wants(t, exitFailed,
+			`(?:/.*/bad.yaml:\d+: policies\.(?:api|exports)\.lim.*\n){2,}tkcoord: policy preview: /.*/bad.yaml has \d+ problems\n`)
 	})
 	t.Run("a file of the contract", func(t *testing.T) {
 		file := fileOf(t, "contract.yaml",
 			"version: 1\ncapture: {enabled: true}\nlimiters:\n  api:\n    strategy: gcra\n    limit: 5\n    period: 1s\n    brust: 5\n")
-		r := c.on("policy", "plan", "-f", file)
-		r.wants(t, exitDone, `warning: /.*/contract.yaml:2: config.capture: has no effect here: see tkcoord policy plan --replay\n`+
+		r := c.on("policy", "preview", "-f", file)
+		r.wants(t, exitDone, `warning: /.*/contract.yaml:2: config.capture: has no effect here: see tkcoord policy preview --replay\n`+
 			`warning: /.*/contract.yaml:8: config.limiters\[api\].brust: got an unknown key: did you mean burst\?\n`)
-		c.on("policy", "plan", "-f", file, "--strict").wants(t, exitFailed,
+		c.on("policy", "preview", "-f", file, "--strict").wants(t, exitFailed,
 			`/.*/contract.yaml:8: config.limiters\[api\].brust: got an unknown key: did you mean burst\?\ntkcoord: policy `+
-				`plan: /.*/contract.yaml has 1 problem\n`)
+				`preview: /.*/contract.yaml has 1 problem\n`)
 	})
 	if v := c.fake.Machine().PolicyVersion(); v != 1 {
-		t.Errorf("version %d after plans, want 1", v)
+		t.Errorf("version %d after previews, want 1", v)
 	}
 }
 
@@ -109,7 +109,7 @@ func TestPolicyApply(t *testing.T) {
 		})}
 		r := tkcoordStdin(t, change, "policy", "apply", "-f", file, "--addr", addr)
 		r.wants(t, exitFailed, `Apply this\? \[y/N\] tkcoord: policy apply: nothing was applied: the policies were changed concurrently `+
-			`\(the plan was made on version 1: run the command again for a new one\)\n`)
+			`\(the preview was made on version 1: run the command again for a new one\)\n`)
 	})
 	t.Run("confirmed", func(t *testing.T) {
 		r := tkcoordStdin(t, terminal{strings.NewReader("Yes\n")}, "policy", "apply", "-f", file, "--addr", addr)
@@ -163,7 +163,7 @@ func TestPolicyEveryKind(t *testing.T) {
 	c := startCluster(t, 1)
 	const every = "../../../../policy/testdata/good/every-kind.yaml"
 	c.on("policy", "apply", "-f", every, "--yes").wants(t, exitDone, "")
-	c.on("policy", "plan", "-f", every, "--prune", "--detailed-exitcode").wants(t, exitDone, "")
+	c.on("policy", "preview", "-f", every, "--prune", "--detailed-exitcode").wants(t, exitDone, "")
 	want, err := os.ReadFile(every + ".want")
 	if err != nil {
 		t.Fatal(err)
@@ -176,12 +176,12 @@ func TestPolicyEveryKind(t *testing.T) {
 		"policy-get-kinds.json")
 }
 
-// A policy is applied, planned and printed together with its plans, patterns and windows.
+// A policy is applied, previewed and printed together with its plans, patterns and windows.
 func TestPolicyWithPlansAndWindows(t *testing.T) {
 	c := startCluster(t, 1)
 	const file = "../../../../policy/testdata/good/plans.yaml"
 	c.on("policy", "apply", "-f", file, "--yes").wants(t, exitDone, "")
-	c.on("policy", "plan", "-f", file, "--prune", "--detailed-exitcode").wants(t, exitDone, "")
+	c.on("policy", "preview", "-f", file, "--prune", "--detailed-exitcode").wants(t, exitDone, "")
 	want, err := os.ReadFile(file + ".want")
 	if err != nil {
 		t.Fatal(err)

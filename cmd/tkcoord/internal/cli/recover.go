@@ -21,7 +21,7 @@ type recoverOptions struct {
 }
 
 func newRecoverCommand(a *cli) *cobra.Command {
-	var r recoveryPlan
+	var r recoveryRun
 	var o recoverOptions
 	cmd := &cobra.Command{
 		Use:   "recover",
@@ -73,7 +73,7 @@ use TLS, give it a certificate with --tls-cert, --tls-key and --tls-ca.`,
 		},
 	}
 	r.register(cmd.Flags())
-	cmd.Flags().BoolVar(&o.dryRun, "dry-run", false, "show the node's state and the plan, and change nothing")
+	cmd.Flags().BoolVar(&o.dryRun, "dry-run", false, "show the node's state and a preview, and change nothing")
 	cmd.Flags().Uint64Var(&o.replaces, "replaces-generation", 0, "the node's current `generation`, which --dry-run shows; required")
 	cmd.Flags().Uint64Var(&o.stopBefore, "stop-before", 0, "discard the log entry with this `index` and all later ones")
 	registerYes(cmd, &r.yes)
@@ -82,13 +82,13 @@ use TLS, give it a certificate with --tls-cert, --tls-key and --tls-ca.`,
 
 // resolveDataDir takes the data directory from TKCOORD_DATA, as tkcoord serve does, unless --data
 // was given.
-func (r *recoveryPlan) resolveDataDir(cmd *cobra.Command) {
+func (r *recoveryRun) resolveDataDir(cmd *cobra.Command) {
 	if v := os.Getenv(envName("data")); v != "" && !cmd.Flags().Changed("data") {
 		r.data = v
 	}
 }
 
-func (a *cli) recover(ctx context.Context, c *client, r *recoveryPlan, opts recoverOptions) (err error) {
+func (a *cli) recover(ctx context.Context, c *client, r *recoveryRun, opts recoverOptions) (err error) {
 	offline, err := transport.OpenOfflineStore(r.data, opts.stopBefore, slog.New(slog.DiscardHandler))
 	if err != nil {
 		return explainRecoveryError(err)
@@ -156,7 +156,7 @@ func (o recoverOptions) checkGeneration(node string, generation uint64) error {
 	case generation == 0: // The node has no cluster, which the recovery itself reports.
 	case o.replaces == 0 && !o.dryRun:
 		return usagef("nothing was changed, because a recovery must name the generation that it replaces: "+
-			"check the plan with --dry-run, and then add --replaces-generation %d", generation)
+			"preview it with --dry-run, and then add --replaces-generation %d", generation)
 	case o.replaces > generation:
 		return hint(fmt.Errorf("node %s has generation %s, and has never had generation %d", node, generationText(generation), o.replaces),
 			"nothing was changed. Check the number, or recover a node that has that generation")
@@ -186,7 +186,7 @@ func explainRecoveryError(err error) error {
 	return explainStartError(err)
 }
 
-func (a *cli) showRecovery(offline *transport.OfflineStore, r *recoveryPlan, generation uint64, others []peerState) error {
+func (a *cli) showRecovery(offline *transport.OfflineStore, r *recoveryRun, generation uint64, others []peerState) error {
 	t := &table{minWidth: labelWidth}
 	t.row("this node", offline.Server)
 	t.row("cluster", fmt.Sprintf("%s, generation %s", offline.Machine.ClusterID(), generationText(generation)))
@@ -225,10 +225,10 @@ type recoverReport struct {
 	Objections []string       `json:"objections"`
 	Done       bool           `json:"recovered"`
 	Choice     recoveryChoice `json:"choice"` // empty in a dry run without --choose
-	Holds      []plannedHold  `json:"holds"`  // with the choice safety
+	Holds      []expectedHold `json:"holds"`  // with the choice safety
 }
 
-func newRecoverReport(offline *transport.OfflineStore, r *recoveryPlan, replaces uint64, objections []string, done bool) recoverReport {
+func newRecoverReport(offline *transport.OfflineStore, r *recoveryRun, replaces uint64, objections []string, done bool) recoverReport {
 	return recoverReport{
 		Node: offline.Server, ClusterID: offline.Machine.ClusterID(), Generation: r.generation, LastIndex: offline.LastIndex,
 		LastTerm: offline.LastTerm, Replaces: replaces,

@@ -58,8 +58,8 @@ serving for more than ten minutes, you must choose, at a prompt or with
 Credits that were leased in the recovered state count against the limits as
 assumed, and never as used. 'tkcoord policy release' gives them back.`
 
-// A plannedHold is the recovery hold of a policy, with the cost of ending it.
-type plannedHold struct {
+// An expectedHold is the recovery hold of a policy, with the cost of ending it.
+type expectedHold struct {
 	jsonv1.RecoveryHold
 	// MaxExcess is the most units by which a key with the policy's own limit may exceed it if the
 	// policy is reopened. Under a fair share it applies to all tenants together. Under a prepaid
@@ -68,9 +68,9 @@ type plannedHold struct {
 	excessText string
 }
 
-// newPlannedHold adds the cost of reopening p to its hold.
-func newPlannedHold(h jsonv1.RecoveryHold, p *policy.Policy) plannedHold {
-	x := plannedHold{RecoveryHold: h, MaxExcess: int64(p.Limit)}
+// newExpectedHold adds the cost of reopening p to its hold.
+func newExpectedHold(h jsonv1.RecoveryHold, p *policy.Policy) expectedHold {
+	x := expectedHold{RecoveryHold: h, MaxExcess: int64(p.Limit)}
 	if s, err := strategy.New(p.Rate); err == nil {
 		x.MaxExcess = int64(s.Limit())
 	}
@@ -89,30 +89,30 @@ func newPlannedHold(h jsonv1.RecoveryHold, p *policy.Policy) plannedHold {
 	return x
 }
 
-// planHolds returns the holds in m, longest first. policies are those of m, sorted by name.
-func planHolds(m *fsm.Machine, policies []fsm.PolicyStatus) []plannedHold {
-	all := []plannedHold{}
+// previewHolds returns the holds in m, longest first. policies are those of m, sorted by name.
+func previewHolds(m *fsm.Machine, policies []fsm.PolicyStatus) []expectedHold {
+	all := []expectedHold{}
 	for _, h := range wire.HoldsToProto(m.Holds(m.Now()), m.Now()) {
 		i, _ := slices.BinarySearchFunc(policies, h.Policy, func(p fsm.PolicyStatus, name string) int { return cmp.Compare(p.Name, name) })
 		if !h.Inherited {
 			report := jsonv1.RecoveryHold{Policy: h.Policy, UntilMs: h.UntilMs, RemainingMs: h.RemainingMs, Refills: h.Refills}
-			all = append(all, newPlannedHold(report, &policies[i].Policy))
+			all = append(all, newExpectedHold(report, &policies[i].Policy))
 		}
 	}
-	sortPlannedHolds(all)
+	sortExpectedHolds(all)
 	return all
 }
 
-func sortPlannedHolds(all []plannedHold) {
-	slices.SortStableFunc(all, func(a, b plannedHold) int { return cmp.Compare(wire.HoldEnd(b.UntilMs), wire.HoldEnd(a.UntilMs)) })
+func sortExpectedHolds(all []expectedHold) {
+	slices.SortStableFunc(all, func(a, b expectedHold) int { return cmp.Compare(wire.HoldEnd(b.UntilMs), wire.HoldEnd(a.UntilMs)) })
 }
 
 // maxHoldRows is the number of policies that a table of holds lists.
 const maxHoldRows = 20
 
 // writeHoldCosts writes what the first holds cost if they stay and if they are ended, under the
-// given headings. holds must be sorted by sortPlannedHolds.
-func writeHoldCosts(w io.Writer, holds []plannedHold, ifHeld, ifReopened string) error {
+// given headings. holds must be sorted by sortExpectedHolds.
+func writeHoldCosts(w io.Writer, holds []expectedHold, ifHeld, ifReopened string) error {
 	t := &table{}
 	t.row("POLICY", ifHeld, "UNTIL", ifReopened)
 	for _, h := range holds[:min(len(holds), maxHoldRows)] {
@@ -138,7 +138,7 @@ func writeHoldCosts(w io.Writer, holds []plannedHold, ifHeld, ifReopened string)
 }
 
 // writeCosts writes the cost of each choice.
-func (r *recoveryPlan) writeCosts(w io.Writer) error {
+func (r *recoveryRun) writeCosts(w io.Writer) error {
 	if len(r.holds) == 0 {
 		return nil
 	}
@@ -146,14 +146,14 @@ func (r *recoveryPlan) writeCosts(w io.Writer) error {
 }
 
 // needsChoice reports whether a hold would last so long that the operator must choose.
-func (r *recoveryPlan) needsChoice() bool {
+func (r *recoveryRun) needsChoice() bool {
 	return len(r.holds) > 0 && (r.holds[0].UntilMs == 0 || r.holds[0].RemainingMs/1000 > int64(longHold/time.Second))
 }
 
 // confirmRecovery makes the operator choose between safety and service if that is necessary, and
 // asks the question unless --yes was given. It applies the choice to the recovered state, in memory
 // only.
-func (a *cli) confirmRecovery(ctx context.Context, r *recoveryPlan, question string) error {
+func (a *cli) confirmRecovery(ctx context.Context, r *recoveryRun, question string) error {
 	if r.choice == "" && r.needsChoice() {
 		if err := a.askChoice(ctx, r); err != nil {
 			return err
@@ -170,7 +170,7 @@ func (a *cli) confirmRecovery(ctx context.Context, r *recoveryPlan, question str
 }
 
 // askChoice reads r.choice from the terminal. There is no default.
-func (a *cli) askChoice(ctx context.Context, r *recoveryPlan) error {
+func (a *cli) askChoice(ctx context.Context, r *recoveryRun) error {
 	longest := r.holds[0]
 	if !a.isInteractive() {
 		return usagef("nothing was changed, because policy %s would be on hold for %s: add --choose safety to accept that, "+
@@ -200,7 +200,7 @@ func (a *cli) askChoice(ctx context.Context, r *recoveryPlan) error {
 }
 
 // outcomeText says what the choice has done, if that needs the operator's attention.
-func (r *recoveryPlan) outcomeText() string {
+func (r *recoveryRun) outcomeText() string {
 	if r.choice == chooseService || !r.needsChoice() {
 		return ""
 	}

@@ -134,10 +134,10 @@ func TestBalanceThroughARecovery(t *testing.T) {
 }
 
 func TestHoldCostsAreBounded(t *testing.T) {
-	var holds []plannedHold
+	var holds []expectedHold
 	for i := range 10_000 {
 		h := jsonv1.RecoveryHold{Policy: fmt.Sprint("monthly-", i), UntilMs: int64(clock.MaxInstant) / 2, RemainingMs: 30 * 86_400_000}
-		holds = append(holds, plannedHold{RecoveryHold: h, excessText: "1000000000 per key"})
+		holds = append(holds, expectedHold{RecoveryHold: h, excessText: "1000000000 per key"})
 	}
 	var out bytes.Buffer
 	if err := writeHoldCosts(&out, holds, "SAFETY", "SERVICE: EXCESS"); err != nil || strings.Count(out.String(), "\n") > 25 {

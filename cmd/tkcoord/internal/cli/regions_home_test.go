@@ -50,8 +50,8 @@ func TestCommandsShowHomes(t *testing.T) {
 	wantSays(t, eu.on("region", "status"), exitDone, "this region is the home of 1 key, and has decided", "api home", "login root")
 	for _, setting := range []string{"leasing: never", "windows: {second: {limit: 2, period: 1s}}"} {
 		changed := strings.NewReader(strings.Replace(policies, "3650d", "3650d, "+setting, 1))
-		planned := tkcoordStdin(t, changed, "policy", "plan", "-f", "-", "--addr", root.addresses())
-		wantSays(t, planned, exitDone, "no longer get home regions")
+		previewed := tkcoordStdin(t, changed, "policy", "preview", "-f", "-", "--addr", root.addresses())
+		wantSays(t, previewed, exitDone, "no longer get home regions")
 	}
 	wantSays(t, root.on("key", "list", "api", "--all"), exitDone, "(eu, ", "(us, ")
 	wantSays(t, root.on("policy", "delete", "api", "--yes"), exitFailed, "the unreported usage of 2 keys in home regions")

@@ -220,7 +220,7 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 	refusedEverywhere := func(when string) {
 		wire := policyproto.ToProto(parse(t, "version: 2\npolicies: {day: {strategy: fixedWindow, limit: 21, period: 1d}}")[0])
 		for _, addr := range eu.devCluster.addresses() {
-			for _, command := range []string{"plan", "apply"} {
+			for _, command := range []string{"preview", "apply"} {
 				wantRefusal(t, command+" "+when, tkcoord(t, "policy", command, "-f", domain, "--addr", addr), "--local")
 			}
 			req := &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{wire}}
@@ -248,11 +248,11 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 		t.Errorf("status with policies that were declared local:\n%s", r.stdout)
 	}
 
-	wantRefusal(t, "--local at the root", root.on("policy", "plan", "-f", limits, "--local"), "cannot be local")
+	wantRefusal(t, "--local at the root", root.on("policy", "preview", "-f", limits, "--local"), "cannot be local")
 	root.awaitState("the region reports both policies", func(m *fsm.Machine) bool { return len(m.Regions()[0].Local.Policies) > 1 })
 	wantSays(t, root.on("region", "status"), exitDone, "eu day")
 	for _, file := range []string{limits, domain} {
-		wantSays(t, root.on("policy", "plan", "-f", file), exitDone, "replaces the local policy of the same name in region eu")
+		wantSays(t, root.on("policy", "preview", "-f", file), exitDone, "replaces the local policy of the same name in region eu")
 	}
 	root.on("policy", "apply", "-f", limits).wants(t, exitDone, "")
 	wantInOutput(t, root.on("status").stdout, `ALARM policy: the root's policy replaces the local policy "day" of region eu`)

@@ -102,7 +102,7 @@ TKCOORD_TLS_DIR for --tls-dir. A flag takes precedence over the environment.
 
 The exit code is 0 for success, 1 for a failure, 2 for an invalid command line,
 and 3 for a negative result, such as a denial. The help of each command says
-when it exits with 3. The exit code is 4 if policy plan --replay exceeds a
+when it exits with 3. The exit code is 4 if policy preview --replay exceeds a
 bound. tkcoord lock exits with the code of the command that it runs.`,
 		Example: `  tkcoord status
   tkcoord policy apply -f limits.yaml --addr 192.0.2.1,192.0.2.2,192.0.2.3

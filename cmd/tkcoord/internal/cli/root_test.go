@@ -47,12 +47,12 @@ func TestCommandLines(t *testing.T) {
 		{"files without their flag", "policy apply -f a b c", exitUsage, `got "b c", want the file as -f b -f c`},
 		{"short and long name", "status -o json --output=table", exitUsage, `tkcoord: status: --output is given more than once`},
 		{"before and after the command", "--timeout 1s status --timeout 2s", exitUsage, `--timeout is given more than once`},
-		{"the same value twice", "policy plan --prune --prune --timeout 1s --timeout=1s", exitUsage, `--file is missing`},
+		{"the same value twice", "policy preview --prune --prune --timeout 1s --timeout=1s", exitUsage, `--file is missing`},
 		{"flags of the locked command", "lock --ttl 0s p -- ls --ttl 1s --ttl 2s", exitUsage, `--ttl: got 0s`},
 		{"both names of a flag", "dev --port 1 --base-port 2", exitUsage, `--port is another name of --base-port`},
-		{"plan without file", "policy plan", exitUsage, `tkcoord: policy plan: --file is missing`},
-		{"no such file", "policy plan -f /none", exitFailed,
-			`tkcoord: policy plan: read the policies: open /none: no such file or directory`},
+		{"preview without file", "policy preview", exitUsage, `tkcoord: policy preview: --file is missing`},
+		{"no such file", "policy preview -f /none", exitFailed,
+			`tkcoord: policy preview: read the policies: open /none: no such file or directory`},
 		{"no such directory", "status --tls-dir /none", exitFailed, `tkcoord: status: --tls-dir: open /none: no such file or directory`},
 	}
 	for _, tt := range tests {

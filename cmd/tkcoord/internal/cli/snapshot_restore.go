@@ -14,7 +14,7 @@ import (
 )
 
 func newSnapshotRestoreCommand(a *cli) *cobra.Command {
-	var r recoveryPlan
+	var r recoveryRun
 	node := defaultServeOptions().nodeID
 	cmd := &cobra.Command{
 		Use:   "restore FILE|DIRECTORY",
@@ -69,7 +69,7 @@ has newer data than the snapshot.`,
 	return cmd
 }
 
-func (a *cli) restore(ctx context.Context, c *client, path, node string, r *recoveryPlan) error {
+func (a *cli) restore(ctx context.Context, c *client, path, node string, r *recoveryRun) error {
 	if err := transport.CheckVacant(r.data); errors.Is(err, transport.ErrInUse) {
 		return hint(err, "if a node is left, see tkcoord operator recover; if not, clear the directory")
 	} else if errors.Is(err, transport.ErrNodeRunning) {
@@ -116,7 +116,7 @@ func (a *cli) restore(ctx context.Context, c *client, path, node string, r *reco
 			ClusterID  string         `json:"cluster_id"`
 			Generation uint64         `json:"generation"`
 			Choice     recoveryChoice `json:"choice"`
-			Holds      []plannedHold  `json:"holds"` // with the choice safety
+			Holds      []expectedHold `json:"holds"` // with the choice safety
 		}{node, head.ClusterID, r.generation, r.choice, r.holds})
 	}
 	if head.Standalone {

@@ -52,7 +52,7 @@ public class Calls {
     check.addAlsoItem(new Part().policy("units").key(key).cost(7L));
     want(2, decisions.check(check, key).getParts().size());
     new ProxiesApi(client).forwardAuth("api", "key=" + key + ",cost=2", "192.0.2.1");
-    want(1L, decisions.peek(new PlannedSubject().policy("api").key(key)).getRemaining());
+    want(1L, decisions.peek(new PlanSubject().policy("api").key(key)).getRemaining());
     var debit = decisions.debit(new DebitRequest().policy("api").key(key).cost(2L), null);
     want("LIMIT", debit.getReason());
   }

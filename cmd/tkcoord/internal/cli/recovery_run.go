@@ -14,9 +14,9 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// A recoveryPlan holds the flags and the computed result of starting a new generation of a cluster
+// A recoveryRun holds the flags and the computed result of starting a new generation of a cluster
 // from an old state. tkcoord operator recover and tkcoord snapshot restore share it.
-type recoveryPlan struct {
+type recoveryRun struct {
 	data       string
 	force, yes bool
 	choice     recoveryChoice
@@ -26,12 +26,12 @@ type recoveryPlan struct {
 	// drill is true if the restored cluster gets a new cluster ID.
 	drill bool
 	// holds are those of a recovery that chooses safety, longest first.
-	holds []plannedHold
+	holds []expectedHold
 	// machine is the recovered state.
 	machine *fsm.Machine
 }
 
-func (r *recoveryPlan) register(f *pflag.FlagSet) {
+func (r *recoveryRun) register(f *pflag.FlagSet) {
 	f.StringVar(&r.data, "data", "tkcoord-data", "data `directory` of the node, the same as for tkcoord serve")
 	f.Var(&r.choice, "choose", "`priority`: safety holds policies, service serves at once; required if a hold would exceed 10 minutes")
 	f.BoolVar(&r.force, "force", false, "proceed even if the safety checks fail")
@@ -47,7 +47,7 @@ func (r *recoveryPlan) register(f *pflag.FlagSet) {
 
 // auditNote returns the audit note for the operation what on node. The caller is the user who is
 // logged in on this machine.
-func (r *recoveryPlan) auditNote(what, node string) fsm.AuditNote {
+func (r *recoveryRun) auditNote(what, node string) fsm.AuditNote {
 	n := fsm.AuditNote{What: what, On: node, Wall: r.wall, Auth: "shell"}
 	if u, err := user.Current(); err == nil {
 		n.Who = u.Username
@@ -58,7 +58,7 @@ func (r *recoveryPlan) auditNote(what, node string) fsm.AuditNote {
 
 // apply starts the new generation in m, in memory only, and stores the result in r. last is the
 // index of the last log entry of the lost cluster. what and node go into the audit record.
-func (r *recoveryPlan) apply(m *fsm.Machine, last uint64, what, node string) error {
+func (r *recoveryRun) apply(m *fsm.Machine, last uint64, what, node string) error {
 	r.wall, r.clockBefore = clock.Millis(time.Now().UnixMilli()), m.Now()
 	r.generation = m.NextGeneration(r.wall)
 	if err := transport.ApplyRecovery(m, last, fsm.Recover{
@@ -69,13 +69,13 @@ func (r *recoveryPlan) apply(m *fsm.Machine, last uint64, what, node string) err
 		return err
 	}
 	_, all := m.Policies()
-	r.machine, r.holds = m, planHolds(m, all)
+	r.machine, r.holds = m, previewHolds(m, all)
 	return nil
 }
 
 // clockText formats the cluster clock before the recovery, with a warning if the recovery sets it
 // back.
-func (r *recoveryPlan) clockText() string {
+func (r *recoveryRun) clockText() string {
 	text := formatMillis(int64(r.clockBefore))
 	ahead := time.Duration(r.clockBefore-r.wall) * time.Millisecond
 	if ahead > health.MaxClockLag {
@@ -87,7 +87,7 @@ func (r *recoveryPlan) clockText() string {
 
 // regionsText names the regions for which the holds wait or, in a region, the step that is needed at the
 // parent. It returns "" if neither applies.
-func (r *recoveryPlan) regionsText() string {
+func (r *recoveryRun) regionsText() string {
 	if r.drill {
 		return ""
 	}

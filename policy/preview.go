@@ -48,7 +48,7 @@ const RelayPrefix = "envoy-gateway:"
 // policy file.
 func (p Policy) IsRelayed() bool { return strings.HasPrefix(p.Name, RelayPrefix) }
 
-// Plan returns the changes that turn the current policies into the wanted ones. There is one change
+// Preview returns the changes that turn the current policies into the wanted ones. There is one change
 // for each name in either list, sorted by name. Both lists must hold valid policies with unique
 // names. A current policy that is not in wanted is deleted if prune is set, or if it was generated
 // for a rule that its domain no longer has. Otherwise it is left unchanged. A generated policy
@@ -56,21 +56,23 @@ func (p Policy) IsRelayed() bool { return strings.HasPrefix(p.Name, RelayPrefix)
 //
 // As an exception, a policy of a relay that is not in wanted has no change, so that no file prunes
 // it. Use Compare to delete it.
-func Plan(current, wanted []Policy, prune bool) []Change {
+func Preview(current, wanted []Policy, prune bool) []Change {
 	old, want := byName(current), byName(wanted)
 	maps.DeleteFunc(old, func(name string, p Policy) bool {
 		_, isWanted := want[name]
 		return p.IsRelayed() && !isWanted
 	})
 	keepGeneratedNames(old, want)
-	return planByName(old, want, prune)
+	return previewByName(old, want, prune)
 }
 
-// Compare returns the changes from one set of policies to another. Unlike Plan, it always compares the
-// policies that have the same name.
-func Compare(before, after []Policy) []Change { return planByName(byName(before), byName(after), true) }
+// Compare returns the changes from one set of policies to another. Unlike Preview, it always compares
+// the policies that have the same name.
+func Compare(before, after []Policy) []Change {
+	return previewByName(byName(before), byName(after), true)
+}
 
-func planByName(old, want map[string]Policy, prune bool) []Change {
+func previewByName(old, want map[string]Policy, prune bool) []Change {
 	var changes []Change
 	for name, n := range want {
 		o, exists := old[name]

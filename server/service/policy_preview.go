@@ -14,18 +14,18 @@ import (
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 )
 
-// PlanPolicies reports the usage that a change of policies would forget, the key records that it would
-// forget or restore, and the keys that it would deny at once. It fails if the change is invalid.
-func (a *Admin) PlanPolicies(ctx context.Context, req *tkcoordv1.PlanPoliciesRequest) (*tkcoordv1.PlanPoliciesResponse, error) {
-	// The CLI plans each change before it applies it. Without authentication, every caller may apply.
+// PreviewPolicies reports the usage that a change of policies would forget, the key records that it
+// would forget or restore, and the keys that it would deny at once. It fails if the change is invalid.
+func (a *Admin) PreviewPolicies(ctx context.Context, req *tkcoordv1.PreviewPoliciesRequest) (*tkcoordv1.PreviewPoliciesResponse, error) {
+	// The CLI previews each change before it applies it. Without authentication, every caller may apply.
 	lane := a.scans.reads
 	if incoming.CallerOf(ctx).Role == access.Operator || a.isAuthDisabled {
 		lane = a.scans.changes
 	}
-	return scanAtLeader(ctx, a, lane, req, tkcoordv1.AdminClient.PlanPolicies, a.planPolicies)
+	return scanAtLeader(ctx, a, lane, req, tkcoordv1.AdminClient.PreviewPolicies, a.previewPolicies)
 }
 
-func (a *Admin) planPolicies(view *fsm.View, req *tkcoordv1.PlanPoliciesRequest) (*tkcoordv1.PlanPoliciesResponse, error) {
+func (a *Admin) previewPolicies(view *fsm.View, req *tkcoordv1.PreviewPoliciesRequest) (*tkcoordv1.PreviewPoliciesResponse, error) {
 	cmd, err := wire.ApplyPoliciesCommand(&tkcoordv1.ApplyPoliciesRequest{Put: req.Put, Delete: req.Delete, Local: req.Local})
 	if err != nil {
 		return nil, err
@@ -37,8 +37,8 @@ func (a *Admin) planPolicies(view *fsm.View, req *tkcoordv1.PlanPoliciesRequest)
 	if err != nil {
 		return nil, err
 	}
-	res := wire.PlanPoliciesResponse(view.PlanPolicies(cmd))
-	res.Holds = a.planHolds(cmd.Put)
+	res := wire.PreviewPoliciesResponse(view.PreviewPolicies(cmd))
+	res.Holds = a.previewHolds(cmd.Put)
 	return res, nil
 }
 
@@ -52,7 +52,7 @@ func (a *Admin) checkConsent(ctx context.Context, cmd fsm.Policies, consent poli
 	}
 	uncovered := consent.Uncovered(changed)
 	if len(uncovered) == 0 {
-		return nil // The plan, which visits the keys, could not refuse the change.
+		return nil // The preview, which visits the keys, could not refuse the change.
 	}
 	if err := cmd.Validate(); err != nil {
 		return err
@@ -60,14 +60,14 @@ func (a *Admin) checkConsent(ctx context.Context, cmd fsm.Policies, consent poli
 	admission.Yield(ctx)
 	var version uint64
 	effects, err := scanLinearizably(ctx, a.scans, a.scans.changes, func(v *fsm.View) (effects []fsm.UsageEffect, _ error) {
-		version, effects = v.PlanConsent(cmd)
+		version, effects = v.PreviewConsent(cmd)
 		return effects, nil
 	})
 	effects = slices.DeleteFunc(effects, func(e fsm.UsageEffect) bool {
 		_, isUncovered := slices.BinarySearch(uncovered, e.Policy)
 		return !e.NeedsConsent || !isUncovered
 	})
-	// The state machine refuses a change that was planned against another version, which is the better error.
+	// The state machine refuses a change that was previewed against another version, which is the better error.
 	isOutdated := cmd.ExpectVersion != 0 && cmd.ExpectVersion < version
 	if needsConsent := len(effects) > 0 && !isOutdated; err != nil || !needsConsent {
 		return err

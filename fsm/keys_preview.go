@@ -8,17 +8,17 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// This file counts the keys that a planned change of policies would downgrade or deny; see View.PlanPolicies.
+// This file counts the keys that a previewed change of policies would downgrade or deny; see View.PreviewPolicies.
 
 // keepsKeys reports whether the policy has keys both before and after the change.
-func (c *plannedChange) keepsKeys() bool {
+func (c *previewedChange) keepsKeys() bool {
 	existsThroughout := !c.before.deleted && c.after != nil
 	return existsThroughout && c.after.CountsKeys()
 }
 
 // countPlanRecords sets planRecords in each change. It visits the key records once, and only if a change removes a plan.
-func (e *keyEngine) countPlanRecords(changes []plannedChange) {
-	byRecordsID := make(map[uint32]*plannedChange)
+func (e *keyEngine) countPlanRecords(changes []previewedChange) {
+	byRecordsID := make(map[uint32]*previewedChange)
 	for i := range changes {
 		c := &changes[i]
 		if !c.keepsKeys() || c.before.keyRecords == 0 {
@@ -44,18 +44,18 @@ func (e *keyEngine) countPlanRecords(changes []plannedChange) {
 	}
 }
 
-// A plannedLimit is the limit of a policy or of one of its windows after a change.
-type plannedLimit struct {
+// A previewedLimit is the limit of a policy or of one of its windows after a change.
+type previewedLimit struct {
 	// policy is a copy of the policy's state with the new definition. It is only good for reading keys.
 	policy *policyState
 	// keepsUsage is false if all keys start without usage, although policy may still refer to their counts.
 	keepsUsage bool
 }
 
-// planLimits sets limitsBefore and limitsAfter in each change of a policy that may enforce a lower limit. The changes of
+// previewLimits sets limitsBefore and limitsAfter in each change of a policy that may enforce a lower limit. The changes of
 // windows get neither, so that a key is counted once.
-func (m *Machine) planLimits(changes []plannedChange) {
-	byName := make(map[string]*plannedChange, len(changes))
+func (m *Machine) previewLimits(changes []previewedChange) {
+	byName := make(map[string]*previewedChange, len(changes))
 	for i := range changes {
 		byName[changes[i].before.Name] = &changes[i]
 	}
@@ -67,7 +67,7 @@ func (m *Machine) planLimits(changes []plannedChange) {
 		if c.after.Shadow { // Neither the policy nor its windows will deny a key.
 			continue
 		}
-		var after []plannedLimit
+		var after []previewedLimit
 		mayDeny := false
 		for _, q := range append(c.after.WindowPolicies(), *c.after) {
 			if q.Strategy != "" && !q.Shadow {
@@ -84,7 +84,7 @@ func (m *Machine) planLimits(changes []plannedChange) {
 
 // planLimit returns the limit of q, a policy or a window, after the change c, which is nil if q is new. mayBeLower is false
 // if every key has at least as much room under the limit as before.
-func (m *Machine) planLimit(c *plannedChange, q policy.Policy) (l plannedLimit, mayBeLower bool) {
+func (m *Machine) planLimit(c *previewedChange, q policy.Policy) (l previewedLimit, mayBeLower bool) {
 	l.policy, mayBeLower = &policyState{}, true
 	if c != nil && !c.before.deleted {
 		p := c.before
@@ -104,20 +104,20 @@ func (m *Machine) planLimit(c *plannedChange, q policy.Policy) (l plannedLimit, 
 	}
 	l.policy.Policy, l.policy.plans, l.policy.patterns = q, q.Plans.Table(), q.Patterns.Table()
 	if l.keepsUsage && m.rates.preparePolicy(l.policy) != nil { // The cluster will refuse the change.
-		return plannedLimit{policy: l.policy}, false
+		return previewedLimit{policy: l.policy}, false
 	}
 	return l, mayBeLower
 }
 
 // countDeniedKeys returns UsageEffect.DeniedKeys for a change whose keys are listed.
-func (m *Machine) countDeniedKeys(c *plannedChange) (denied int) {
+func (m *Machine) countDeniedKeys(c *previewedChange) (denied int) {
 	var key []byte
 	hasUsage := func(p *policyState) bool {
 		u := m.keyCounterOf(p).usageOf(p, m.plainKey(p, key), m.now)
 		return u.Used+u.draws.drawn > 0
 	}
 	denies := func(p *policyState) bool { return !p.Shadow && !m.peekLimit(p, key, policy.Requested{}, m.now).Allowed }
-	willDeny := func(l plannedLimit) bool {
+	willDeny := func(l previewedLimit) bool {
 		if l.keepsUsage {
 			return denies(l.policy)
 		}

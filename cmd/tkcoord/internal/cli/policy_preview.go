@@ -17,13 +17,13 @@ import (
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
-// planFlags are the flags that tkcoord policy plan and tkcoord policy apply share.
-type planFlags struct {
+// previewFlags are the flags that tkcoord policy preview and tkcoord policy apply share.
+type previewFlags struct {
 	files                []string
 	prune, strict, local bool
 }
 
-func (f *planFlags) register(cmd *cobra.Command) {
+func (f *previewFlags) register(cmd *cobra.Command) {
 	cmd.Flags().StringArrayVarP(&f.files, "file", "f", nil, "policy `file` or directory, - for stdin; may be repeated")
 	cmd.Flags().BoolVar(&f.prune, "prune", false, "delete the policies that are in none of the files")
 	cmd.Flags().BoolVar(&f.local, "local", false, "in a region: confirm that the policies count only the requests of this region")
@@ -36,13 +36,13 @@ func registerStrict(f *pflag.FlagSet, name string, strict *bool) {
 	f.BoolVar(strict, name, false, "in files of ThrottleKit too, reject keys that are unknown or have no effect")
 }
 
-func newPolicyPlanCommand(a *cli) *cobra.Command {
-	var flags planFlags
+func newPolicyPreviewCommand(a *cli) *cobra.Command {
+	var flags previewFlags
 	var replay replayFlags
 	var detailed bool
 	cmd := &cobra.Command{
-		Use:   "plan -f FILE",
-		Short: "Show what applying a policy file would change, and change nothing",
+		Use:   "preview -f FILE",
+		Short: "Show what applying a policy file would change",
 		Long: `Show what applying a policy file would change, and change nothing.
 
 ` + severalFilesHelp + `
@@ -52,21 +52,21 @@ func newPolicyPlanCommand(a *cli) *cobra.Command {
 A key that is unknown or has no effect is an error. In a file of ThrottleKit, it
 causes only a warning, unless --strict is given.
 
-With --detailed-exitcode, the exit code is 3 if the plan has changes and 0 if it
-has none. Without that flag, it is 0 in both cases.
+With --detailed-exitcode, the exit code is 3 if the preview has changes and 0 if
+it has none. Without that flag, it is 0 in both cases.
 
 ` + replayHelp,
-		Example: `  tkcoord policy plan -f limits.yaml
-  tkcoord policy plan -f limits.yaml -f policies.d
-  tkcoord policy plan -f limits.yaml --prune --detailed-exitcode
-  tkcoord policy plan -f limits.yaml --replay access.log --replay-policy api
-  tkcoord policy plan -f new.yaml --against old.yaml --replay decisions.jsonl \
-    --max-newly-denied 0.5%`,
+		Example: `  tkcoord policy preview -f limits.yaml
+  tkcoord policy preview -f limits.yaml -f policies.d
+  tkcoord policy preview -f limits.yaml --prune --detailed-exitcode
+  tkcoord policy preview -f limits.yaml --replay access.log --replay-policy api
+  tkcoord policy preview -f new.yaml --against old.yaml \
+    --replay decisions.jsonl --max-newly-denied 0.5%`,
 		Args:              refuseFileArgs,
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if len(replay.given()) > 0 {
-				p, err := a.planWithReplay(cmd, flags, &replay)
+				p, err := a.previewWithReplay(cmd, flags, &replay)
 				if err == nil && detailed && p.hasChanges() {
 					return errNo
 				}
@@ -77,11 +77,11 @@ has none. Without that flag, it is 0 in both cases.
 				return err
 			}
 			defer c.Close()
-			p, err := a.plan(cmd.Context(), c, flags)
+			p, err := a.preview(cmd.Context(), c, flags)
 			if err != nil {
 				return err
 			}
-			if err := a.showPlan(p); err != nil {
+			if err := a.showPreview(p); err != nil {
 				return err
 			}
 			if detailed && p.hasChanges() {
@@ -105,16 +105,16 @@ func refuseFileArgs(_ *cobra.Command, args []string) error {
 	return nil
 }
 
-// A plan is a set of changes to one version of the cluster's policies.
-type plan struct {
+// A preview is a set of changes to one version of the cluster's policies.
+type preview struct {
 	Version uint64 // the policy version that the changes apply to
 	// Changes also has an element for each policy that is unchanged.
 	Changes []policy.Change
 	Applied bool
-	// NewVersion is the policy version after the plan was applied, or 0 if it was not applied.
+	// NewVersion is the policy version after the preview was applied, or 0 if it was not applied.
 	NewVersion uint64
-	jsonv1.PlanEffects
-	planDetails
+	jsonv1.PreviewEffects
+	previewDetails
 
 	against  []string                           // the files that stand for the cluster, if there are any
 	inRegion bool                               // the cluster is a region, or is about to join a parent
@@ -124,33 +124,33 @@ type plan struct {
 	message     string         // the value of --message
 }
 
-// planDetails are the parts of a plan that only the command line has.
-type planDetails struct {
+// previewDetails are the parts of a preview that only the command line has.
+type previewDetails struct {
 	// Local declares that the added and updated policies count only the requests of this cluster.
 	Local bool `json:"local,omitempty"`
-	// RollbackTo is the version that the plan restores, or nil if the plan is not a rollback.
+	// RollbackTo is the version that the preview restores, or nil if the preview is not a rollback.
 	RollbackTo *uint64 `json:"rollback_to,omitempty"`
 	// Replay is set only with --replay.
 	Replay *replayResult `json:"replay,omitempty"`
 }
 
-// A planReport is the JSON output of the commands that plan or change policies.
-type planReport struct {
-	jsonv1.PolicyPlan
-	planDetails
+// A previewReport is the JSON output of the commands that preview or change policies.
+type previewReport struct {
+	jsonv1.PolicyPreview
+	previewDetails
 }
 
-func (p *plan) report() planReport {
-	r := planReport{jsonv1.NewPolicyPlan(p.Version, p.Changes), p.planDetails}
-	r.PlanEffects = p.PlanEffects
+func (p *preview) report() previewReport {
+	r := previewReport{jsonv1.NewPolicyPreview(p.Version, p.Changes), p.previewDetails}
+	r.PreviewEffects = p.PreviewEffects
 	if p.Applied {
 		r.Applied, r.Version = true, p.NewVersion
 	}
 	return r
 }
 
-// plan reads the policy files and compares them with the cluster.
-func (a *cli) plan(ctx context.Context, c *client, flags planFlags) (*plan, error) {
+// preview reads the policy files and compares them with the cluster.
+func (a *cli) preview(ctx context.Context, c *client, flags previewFlags) (*preview, error) {
 	if len(flags.files) == 0 {
 		return nil, usagef("--file is missing: name a policy file, a directory, or - for stdin")
 	}
@@ -162,8 +162,8 @@ func (a *cli) plan(ctx context.Context, c *client, flags planFlags) (*plan, erro
 		return nil, hint(errors.New("the files define no policy, so --prune would delete them all"),
 			"if that is meant, use tkcoord policy delete")
 	}
-	p, err := newPlan(ctx, c, func(current []policy.Policy) []policy.Change {
-		return policy.Plan(current, wanted, flags.prune)
+	p, err := newPreview(ctx, c, func(current []policy.Policy) []policy.Change {
+		return policy.Preview(current, wanted, flags.prune)
 	})
 	if err != nil {
 		return nil, err
@@ -172,19 +172,19 @@ func (a *cli) plan(ctx context.Context, c *client, flags planFlags) (*plan, erro
 	return p, p.checkRegions(ctx, c, wanted)
 }
 
-// newPlan fetches the cluster's current policies, and returns a plan with the changes that the
+// newPreview fetches the cluster's current policies, and returns a preview with the changes that the
 // given function computes from them.
-func newPlan(ctx context.Context, c *client, changes func(current []policy.Policy) []policy.Change) (*plan, error) {
+func newPreview(ctx context.Context, c *client, changes func(current []policy.Policy) []policy.Change) (*preview, error) {
 	current, err := fetchVersion(ctx, c, nil)
 	if err != nil {
 		return nil, err
 	}
-	return current.newPlan(ctx, c, changes(current.all))
+	return current.newPreview(ctx, c, changes(current.all))
 }
 
-// newPlan returns a plan that makes the changes to s, the cluster's current policies. Every plan is made here.
-func (s policySet) newPlan(ctx context.Context, c *client, changes []policy.Change) (*plan, error) {
-	p := &plan{Version: s.Version, Changes: append([]policy.Change{}, changes...)}
+// newPreview returns a preview that makes the changes to s, the cluster's current policies. Every preview is made here.
+func (s policySet) newPreview(ctx context.Context, c *client, changes []policy.Change) (*preview, error) {
+	p := &preview{Version: s.Version, Changes: append([]policy.Change{}, changes...)}
 	p.inRegion, p.current = s.InRegion, make(map[string]*tkcoordv1.PolicyStatus, len(s.Policies))
 	for _, status := range s.Policies {
 		p.current[status.Policy.GetName()] = status
@@ -192,21 +192,21 @@ func (s policySet) newPlan(ctx context.Context, c *client, changes []policy.Chan
 	return p, p.addUsageEffects(ctx, c)
 }
 
-// hasChanges reports whether applying the plan would change anything.
-func (p *plan) hasChanges() bool {
+// hasChanges reports whether applying the preview would change anything.
+func (p *preview) hasChanges() bool {
 	return slices.ContainsFunc(p.Changes, func(c policy.Change) bool { return c.Kind != policy.Unchanged })
 }
 
-// showPlan writes a plan to stdout in the selected output format.
-func (a *cli) showPlan(p *plan) error {
+// showPreview writes a preview to stdout in the selected output format.
+func (a *cli) showPreview(p *preview) error {
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, p.report())
 	}
 	return p.write(a.stdout)
 }
 
-// write prints the plan as text. Unchanged policies are only counted, not listed.
-func (p *plan) write(w io.Writer) error {
+// write prints the preview as text. Unchanged policies are only counted, not listed.
+func (p *preview) write(w io.Writer) error {
 	kept := 0
 	var err error
 	for _, c := range p.Changes {
@@ -220,7 +220,7 @@ func (p *plan) write(w io.Writer) error {
 			kept++
 		}
 		if err != nil {
-			return fmt.Errorf("write the plan: %w", err)
+			return fmt.Errorf("write the preview: %w", err)
 		}
 	}
 	text := policy.Summary(p.Changes)
@@ -234,9 +234,9 @@ func (p *plan) write(w io.Writer) error {
 	if len(p.against) > 0 {
 		base = "in " + strings.Join(p.against, ", ")
 	}
-	_, err = io.WriteString(w, wrapText("", fmt.Sprintf("policies %s: %s", base, text))+p.forgetWarning()+plannedHoldsText(p.Holds))
+	_, err = io.WriteString(w, wrapText("", fmt.Sprintf("policies %s: %s", base, text))+p.forgetWarning()+expectedHoldsText(p.Holds))
 	if err != nil {
-		return fmt.Errorf("write the plan: %w", err)
+		return fmt.Errorf("write the preview: %w", err)
 	}
 	return nil
 }

@@ -32,9 +32,9 @@ func apply(current []Policy, changes []Change) []Policy {
 	return out
 }
 
-// Applying the planned changes to current gives wanted, plus, without prune, the policies that only
+// Applying the previewed changes to current gives wanted, plus, without prune, the policies that only
 // current has. Each change describes itself accurately.
-func TestPlanLeadsToWanted(t *testing.T) {
+func TestPreviewLeadsToWanted(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		current := drawPolicies(t, "current", shortName)
 		wanted := drawPolicies(t, "wanted", shortName)
@@ -49,7 +49,7 @@ func TestPlanLeadsToWanted(t *testing.T) {
 			}
 		}
 		prune := rapid.Bool().Draw(t, "prune")
-		changes := Plan(current, wanted, prune)
+		changes := Preview(current, wanted, prune)
 
 		want := wanted
 		if !prune {
@@ -59,7 +59,7 @@ func TestPlanLeadsToWanted(t *testing.T) {
 			}
 		}
 		if got := apply(current, changes); !equalPolicies(got, want) {
-			t.Fatalf("Plan(%+v, %+v, %v)\n= %v\nleads to %+v", current, wanted, prune, changes, got)
+			t.Fatalf("Preview(%+v, %+v, %v)\n= %v\nleads to %+v", current, wanted, prune, changes, got)
 		}
 		if !slices.IsSortedFunc(changes, func(a, b Change) int { return strings.Compare(a.Name, b.Name) }) {
 			t.Fatalf("changes are not sorted: %v", changes)
@@ -89,7 +89,7 @@ func TestPlanLeadsToWanted(t *testing.T) {
 	})
 }
 
-func TestPlanReads(t *testing.T) {
+func TestPreviewReads(t *testing.T) {
 	current := mustParse(t, `policies:
   cadence: {limit: 10, period: 1m}
   gone: {limit: 10, period: month, timezone: "+01:00"}
@@ -116,31 +116,31 @@ func TestPlanReads(t *testing.T) {
 `)
 	var b strings.Builder
 	for _, prune := range []bool{true, false} {
-		changes := Plan(current, wanted, prune)
+		changes := Preview(current, wanted, prune)
 		fmt.Fprintf(&b, "prune %v: %s\n\n", prune, Summary(changes))
 		for _, c := range changes {
 			b.WriteString(c.String())
 		}
 		b.WriteByte('\n')
 	}
-	text, err := json.MarshalIndent(Plan(current, wanted, true), "", "  ")
+	text, err := json.MarshalIndent(Preview(current, wanted, true), "", "  ")
 	if err != nil {
 		t.Fatal(err)
 	}
-	golden(t, "testdata/plan.want", b.String()+string(text)+"\n")
+	golden(t, "testdata/preview.want", b.String()+string(text)+"\n")
 }
 
 // A change of plans, patterns, windows or blockFor lists what differs, and says what happens to the keys.
-func TestPlanMentionsTheSketchOnlyWhereItApplies(t *testing.T) {
+func TestPreviewMentionsTheSketchOnlyWhereItApplies(t *testing.T) {
 	for period, want := range map[string]bool{"month": true, "never": false} {
-		text := Plan(nil, mustParse(t, "policies: {api: {limit: 10, period: "+period+"}}"), false)[0].String()
+		text := Preview(nil, mustParse(t, "policies: {api: {limit: 10, period: "+period+"}}"), false)[0].String()
 		if got := strings.Contains(text, "sketch"); got != want {
-			t.Errorf("period %s: the plan mentions a sketch: got %t, want %t\n%s", period, got, want, text)
+			t.Errorf("period %s: the preview mentions a sketch: got %t, want %t\n%s", period, got, want, text)
 		}
 	}
 }
 
-func TestPlanOfSizesAndWindows(t *testing.T) {
+func TestPreviewOfSizesAndWindows(t *testing.T) {
 	parse := func(text string) []Policy {
 		return mustParse(t, "policies:\n  api:\n    limit: 10\n    period: 1h\n"+text)
 	}
@@ -159,10 +159,10 @@ func TestPlanOfSizesAndWindows(t *testing.T) {
     plans: {pro: {limit: 50}}`,
 	} {
 		wanted := parse(text)
-		b.WriteString(Plan(current, wanted, false)[0].String())
+		b.WriteString(Preview(current, wanted, false)[0].String())
 		current = wanted
 	}
-	golden(t, "testdata/plan_sizes.want", b.String())
+	golden(t, "testdata/preview_sizes.want", b.String())
 }
 
 // The notes treat a token budget as a fixed window with an overdraft, whose counter is its prefix.
@@ -193,7 +193,7 @@ func TestNotesOfTokenBudgets(t *testing.T) {
 	}
 }
 
-// A plan that adds a policy says whether the policy can be leased, and if not, why.
+// A preview that adds a policy says whether the policy can be leased, and if not, why.
 func TestLeasingNote(t *testing.T) {
 	const large = "strategy: gcra, limit: 1000, period: 1s"
 	for settings, want := range map[string]string{
@@ -222,30 +222,30 @@ func TestLeasingNote(t *testing.T) {
 	}
 }
 
-func TestPlanSaysWhoSharesACount(t *testing.T) {
+func TestPreviewSaysWhoSharesACount(t *testing.T) {
 	for batch, want := range map[string]string{
 		"period: day, counter: team": "these policies share the count of each key: batch, team",
 		"period: day, counter: taem": `warning: shares its count with no policy, because no other has the counter "taem"`,
 		"period: 1d, counter: team":  `warning: shares its count with no policy, because no other has the counter "team"`,
 	} {
 		current := mustParse(t, "policies: {team: {limit: 20, period: day}}")
-		change := Plan(current, mustParse(t, "policies: {batch: {limit: 15, "+batch+"}}"), false)[0]
+		change := Preview(current, mustParse(t, "policies: {batch: {limit: 15, "+batch+"}}"), false)[0]
 		if !strings.Contains(change.String(), want) {
 			t.Errorf("%s: got\n%vwant the note %q", batch, change, want)
 		}
 	}
 }
 
-func TestPlanWarnsOfALimitBelowOneUnit(t *testing.T) {
+func TestPreviewWarnsOfALimitBelowOneUnit(t *testing.T) {
 	for spec, warns := range map[string]bool{"tokenBucket": true, "slidingWindow": true, "tokenBucket, burst: 1": false} {
-		change := Plan(nil, mustParse(t, "policies: {p: {limit: 0.5, period: 1s, strategy: "+spec+"}}"), false)[0]
+		change := Preview(nil, mustParse(t, "policies: {p: {limit: 0.5, period: 1s, strategy: "+spec+"}}"), false)[0]
 		if strings.Contains(change.String(), "warning: admits nothing") != warns {
 			t.Errorf("%s: got\n%v", spec, change)
 		}
 	}
 }
 
-func TestPlanExplainsTheChangeToExactCounts(t *testing.T) {
+func TestPreviewExplainsTheChangeToExactCounts(t *testing.T) {
 	quota := Policy{Name: "p", Strategy: FixedWindow, Limit: 1000, Cadence: escrow.Cadence{Kind: escrow.CalendarMonth}, MaxKeys: 10}
 	leased, strict, paid, journaled := quota, quota, quota, quota
 	leased.Leasing.ByNodes = true
