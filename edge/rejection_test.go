@@ -47,20 +47,20 @@ func rejectionPolicies() []policy.Policy {
 
 func TestExhaustedSessionsAreNoOutage(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
-		setStateBudget := func(bytes int) {
+		setMaxStateSize := func(bytes int) {
 			if err := b.Commit(fsm.SetBounds{MaxStateBytes: bytes}); err != nil {
 				t.Fatal(err)
 			}
 		}
 		for i := 0; b.Commit(&fsm.Exchange{EdgeID: fmt.Sprint("e", i), Incarnation: 1, Seq: 1}) == nil; i++ {
-			setStateBudget(64 << 10)
+			setMaxStateSize(64 << 10)
 		}
 		e := b.edge(failOpen)
 		expectRejected(t, e, ErrExhausted, "--max-state-bytes")
 		if d := b.check(e.Limiter("p"), "k", 1); !d.Allowed || d.Source != FromExchange {
 			t.Errorf("a strict check needs no session: %+v", d)
 		}
-		setStateBudget(1 << 20)
+		setMaxStateSize(1 << 20)
 		time.Sleep(2 * maxBackoff)
 		if !b.spendLeased(e.Limiter("p"), "k", 1) {
 			t.Error("the edge gets no lease after the bound was raised")

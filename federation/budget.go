@@ -69,7 +69,7 @@ type claim struct {
 }
 
 const (
-	// stateBytesPerBudget is the part of the region's state budget for which a leader may track one key. A tracked key takes up
+	// stateBytesPerBudget is the part of the region's maximum state size for which a leader may track one key. A tracked key takes up
 	// to about 1 KiB outside the state, and may soon get an escrow.
 	stateBytesPerBudget = 4 << 10
 	// maxRequestBytes is the approximate bound on the size of the lease requests in one request to

@@ -7,8 +7,8 @@ import (
 )
 
 // OnBehalf wraps a command to name its caller. The sessions, stored responses, tickets and slots that
-// the command creates count against that caller's part of the state budget. Those of a command that is
-// not wrapped count against the part of the anonymous caller. Use OnBehalfOf to create one.
+// the command creates count against that caller's part of the maximum state size. Those of a command
+// that is not wrapped count against the part of the anonymous caller. Use OnBehalfOf to create one.
 type OnBehalf struct {
 	Caller  bound.Owner
 	Command Command
@@ -91,19 +91,19 @@ func (e *boundEngine) runOnBehalf(r *reader, res *Result) error {
 	return err
 }
 
-// SetBounds is the command that changes Settings.MaxStateBytes. A budget below the current use removes no records. New records are
+// SetBounds is the command that changes Settings.MaxStateBytes. A maximum size below the current use removes no records. New records are
 // refused until enough have ended.
 type SetBounds struct{ MaxStateBytes int }
 
-// MaxStateBudget is the largest state budget in bytes. It keeps the arithmetic on budgets from overflowing.
-const MaxStateBudget int64 = 1 << 46
+// HighestMaxStateSize is the highest maximum state size in bytes. It keeps the arithmetic on maximum sizes from overflowing.
+const HighestMaxStateSize int64 = 1 << 46
 
 func (SetBounds) kind() Kind { return KindSetBounds }
 
-// Validate returns an error if the budget is out of range.
+// Validate returns an error if the maximum size is out of range.
 func (c SetBounds) Validate() error {
-	if c.MaxStateBytes < 1 || int64(c.MaxStateBytes) > MaxStateBudget {
-		return fieldError("max_state_bytes", c.MaxStateBytes, "1 to %d", MaxStateBudget)
+	if c.MaxStateBytes < 1 || int64(c.MaxStateBytes) > HighestMaxStateSize {
+		return fieldError("max_state_bytes", c.MaxStateBytes, "1 to %d", HighestMaxStateSize)
 	}
 	return nil
 }

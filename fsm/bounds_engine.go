@@ -12,8 +12,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
-// boundEngine keeps the state within Settings.MaxStateBytes, the state budget. This file counts the bytes of the records,
-// and reports their sum. bounds_room.go divides the budget. docs/decisions/state-budget.md gives the reasons.
+// boundEngine keeps the state within Settings.MaxStateBytes, the maximum state size. This file counts the bytes of the records,
+// and reports their sum. bounds_room.go divides that size. docs/decisions/max-state-size.md gives the reasons.
 //
 // No engine counts its records itself. Each table estimates the size of a record (tableSpec.size) and says against whom the record
 // counts (tableSpec.attribution). The table reports a record when it is added or removed, and a record that has grown or shrunk
@@ -49,7 +49,7 @@ func newBoundEngine(m *Machine) boundEngine {
 	return boundEngine{m: m, groups: make(map[groupID]*recordGroup), footprints: footprints}
 }
 
-// A statePart is a part of the state budget.
+// A statePart is a part of the maximum state size.
 type statePart uint8
 
 const (
@@ -143,11 +143,11 @@ func (f *policyFootprints) equal(other *policyFootprints) bool {
 
 // footprintInputs change whenever the guaranteed share, the owner of a group or the windows of a policy may have changed.
 type footprintInputs struct {
-	policyVersion    uint64
-	policies, budget int
+	policyVersion      uint64
+	policies, maxBytes int
 }
 
-// callerUsage has the bytes that each caller holds of one part of the budget, in total and for each kind of record.
+// callerUsage has the bytes that each caller holds of one part of the maximum state size, in total and for each kind of record.
 type callerUsage struct {
 	all    bound.Usage
 	byKind map[byte]*bound.Usage
@@ -366,11 +366,11 @@ func (e *boundEngine) checkUsage() error {
 	return errors.Join(errs...)
 }
 
-// StateUsage describes the use of the state budget. All numbers are bytes, by the estimates that all replicas share.
+// StateUsage describes the size of the state. All numbers are bytes, by the estimates that all replicas share.
 type StateUsage struct {
-	// Budget is Settings.MaxStateBytes. Used includes the room that is set aside for the counts of keys with a record, and for
+	// MaxBytes is Settings.MaxStateBytes. Used includes the room that is set aside for the counts of keys with a record, and for
 	// ended periods.
-	Budget, Used int
+	MaxBytes, Used int
 	// PolicyShare is what each policy may take for new keys, whatever the others have.
 	PolicyShare int
 	// Users lists the listedUsers largest policies and as many callers, largest first.
@@ -389,7 +389,7 @@ type StateUser struct {
 	Room int
 }
 
-// StateUsage returns the use of the state budget, which is zero before Bootstrap. It takes time in proportion to the number of
+// StateUsage returns the size of the state, which is zero before Bootstrap. It takes time in proportion to the number of
 // policies and callers that have records, and may run concurrently with itself.
 func (m *Machine) StateUsage() StateUsage { return m.bounds.describe() }
 
@@ -419,7 +419,7 @@ func (e *boundEngine) describe() StateUsage {
 	}
 	users := append(policies, callers...)
 	slices.SortStableFunc(users, compareUsers)
-	return StateUsage{Budget: e.m.settings.MaxStateBytes, Used: e.used(), PolicyShare: e.footprints.shares[forNewKey], Users: users}
+	return StateUsage{MaxBytes: e.m.settings.MaxStateBytes, Used: e.used(), PolicyShare: e.footprints.shares[forNewKey], Users: users}
 }
 
 // addIfLarge inserts u into a sorted list of the listedUsers largest users, if it is one of them.

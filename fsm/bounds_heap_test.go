@@ -9,20 +9,20 @@ import (
 
 var long = flag.Bool("long", false, "also compare the estimates of all records with the heap")
 
-// TestEstimatesCoverTheHeap fills the state budget with each kind of record, and compares the estimates of bounds_sizes.go with the
+// TestEstimatesCoverTheHeap fills the state with each kind of record, and compares the estimates of bounds_sizes.go with the
 // memory that the machine really takes.
 func TestEstimatesCoverTheHeap(t *testing.T) {
 	if !*long {
 		t.Skip("takes half a minute: run with -long")
 	}
 	// Each of the 4096 shards of a table has a few unused slots.
-	const stateBudget, bytesOfTables = 64 << 20, 6 << 20
+	const maxStateSize, bytesOfTables = 64 << 20, 6 << 20
 	for _, f := range floods {
 		for _, keyLen := range []int{15, MaxKeyLen} {
 			t.Run(fmt.Sprintf("%s with keys of %d bytes", f.name, keyLen), func(t *testing.T) {
 				var records int
 				m, heap := heapOf(func() *Machine {
-					j := f.start(t, stateBudget, "p")
+					j := f.start(t, maxStateSize, "p")
 					records, _ = f.run(j, "p", keyLen, 500)
 					return j.m
 				})

@@ -5,10 +5,10 @@ import (
 	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
-// StateBound is the name of the state budget, Settings.MaxStateBytes, in errors and metrics.
+// StateBound is the name of the maximum state size, Settings.MaxStateBytes, in errors and metrics.
 const StateBound bound.Name = "state_bytes"
 
-// These are the parts of the state budget, in percent. Changing them changes the results of log entries.
+// These are the parts of the maximum state size, in percent. Changing them changes the results of log entries.
 const (
 	// guaranteedPercent is divided equally among all policies; see partsByPurpose.
 	guaranteedPercent = 20
@@ -36,7 +36,7 @@ type bytesByPurpose [numPurposes]int
 
 func (b bytesByPurpose) sum() int { return b[forNewKey] + b[forKnownKey] + b[forOperator] }
 
-// partsByPurpose has two percentages of the state budget for each purpose. guaranteed is divided equally among all policies, and a
+// partsByPurpose has two percentages of the maximum state size for each purpose. guaranteed is divided equally among all policies, and a
 // policy within its share has room whatever the others do. Beyond its share, a policy has room until all policies together have filled
 // the common part up to common.
 var partsByPurpose = [numPurposes]struct{ guaranteed, common int }{
@@ -46,13 +46,13 @@ var partsByPurpose = [numPurposes]struct{ guaranteed, common int }{
 }
 
 // applicationReservePercent is how much of the reserve may be filled by commands other than an operator's changes, in percent of
-// the state budget.
+// the maximum state size.
 const applicationReservePercent = 16
 
 // ownerBytes is the memory that the machine needs for each caller that has records. A region can invent any number of callers.
 const ownerBytes = 256
 
-// percent returns n percent of the state budget, in bytes.
+// percent returns n percent of the maximum state size, in bytes.
 func (e *boundEngine) percent(n int) int {
 	return int(int64(e.m.settings.MaxStateBytes) * int64(n) / 100)
 }
@@ -88,12 +88,12 @@ func (e *boundEngine) checkRoomOfPolicy(policy string, use purpose, bytes int) e
 
 // checkRoomForCounts is like checkRoomOfPolicy for the counts of n new keys under p, which are as long as key.
 func (e *boundEngine) checkRoomForCounts(p *policyState, key []byte, n int) error {
-	return e.checkRoomOfPolicy(p.nameInStateBudget(), forNewKey, n*p.bytesOfCount(policyIDLen+len(key)))
+	return e.checkRoomOfPolicy(p.nameForRoom(), forNewKey, n*p.bytesOfCount(policyIDLen+len(key)))
 }
 
 // hasRoomForCounts reports whether checkRoomForCounts would succeed. It records no refusal, so it may run concurrently with itself.
 func (e *boundEngine) hasRoomForCounts(p *policyState, key []byte, n int) bool {
-	return n*p.bytesOfCount(policyIDLen+len(key)) <= e.roomOfPolicy(p.nameInStateBudget(), forNewKey)
+	return n*p.bytesOfCount(policyIDLen+len(key)) <= e.roomOfPolicy(p.nameForRoom(), forNewKey)
 }
 
 // hasRoomForHistory reports whether the sliding windows of the named policy may grow beyond minHistory entries. It may run
@@ -110,8 +110,8 @@ func (e *boundEngine) limitHistory(policy string, s *strategy.State) {
 	}
 }
 
-// nameInStateBudget returns the name of the policy whose room the counts of p take.
-func (p *policyState) nameInStateBudget() string {
+// nameForRoom returns the name of the policy whose room the counts of p take.
+func (p *policyState) nameForRoom() string {
 	if p.inherited { // A region stores escrows under the name of their own policy, even if that shares its count.
 		return p.Name
 	}
@@ -133,7 +133,7 @@ func (e *boundEngine) roomInReserve(caller bound.Owner, kind byte) int {
 	if !e.isOperatorChange {
 		return e.reserve.room(e.percent(applicationReservePercent), caller, kind)
 	}
-	// The other callers may hold more than the whole reserve after the budget has been lowered.
+	// The other callers may hold more than the whole reserve after the maximum size has been lowered.
 	keptRoom := e.percent(reservePercent-applicationReservePercent) - e.reserve.all.Held(caller.Root())
 	return max(keptRoom, e.reserve.room(e.percent(reservePercent), caller, kind))
 }
@@ -161,7 +161,7 @@ func (e *boundEngine) refuse(owner bound.Owner, held int) error {
 	return e.reached
 }
 
-// used returns the bytes that count against the state budget.
+// used returns the bytes that count against the maximum state size.
 func (e *boundEngine) used() int {
 	return e.footprints.total + e.reserve.all.Used() + e.ended.all.Used() + e.bytesOfKind[recordSketchPage]
 }

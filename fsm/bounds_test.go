@@ -19,8 +19,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
-// withStateBudget returns the default settings with another state budget.
-func withStateBudget(bytes int) Settings {
+// withMaxStateSize returns the default settings with another maximum state size.
+func withMaxStateSize(bytes int) Settings {
 	s := DefaultSettings()
 	s.MaxStateBytes = bytes
 	return s
@@ -125,8 +125,8 @@ var floods = []flood{
 func floodKey(i, length int) string { return fmt.Sprintf("%0*d", length, i) }
 
 // start returns a journal that has the flood's policy under each of the given names.
-func (f *flood) start(t testing.TB, stateBudget int, names ...string) *journal {
-	j := newJournal(t, withStateBudget(stateBudget))
+func (f *flood) start(t testing.TB, maxStateSize int, names ...string) *journal {
+	j := newJournal(t, withMaxStateSize(maxStateSize))
 	j.now = in2027(1, 15, 0)
 	for _, name := range names {
 		j.must(Policies{Put: policiesOfFile(t, fmt.Sprintf("  %s: {%s}", name, f.policy))})
@@ -134,7 +134,8 @@ func (f *flood) start(t testing.TB, stateBudget int, names ...string) *journal {
 	return j
 }
 
-// run creates records for a caller until the state budget refuses one. It returns the number of commands before that, and the refusal.
+// run creates records for a caller until the maximum state size refuses one. It returns the number of commands before that, and the
+// refusal.
 func (f *flood) run(j *journal, who string, keyLen, perEntry int) (accepted int, _ *bound.Error) {
 	j.t.Helper()
 	for accepted < j.m.settings.MaxStateBytes/64 {
@@ -156,25 +157,25 @@ func (f *flood) run(j *journal, who string, keyLen, perEntry int) (accepted int,
 	return 0, nil
 }
 
-// fillPolicy checks new keys of a policy until the state budget has no room for them.
+// fillPolicy checks new keys of a policy until the state has no room for them.
 func fillPolicy(j *journal, name string) (keys int) {
 	j.t.Helper()
 	keys, _ = (&flood{command: checkOf}).run(j, name, 12, 50)
 	return keys
 }
 
-func TestFloodsStayWithinTheStateBudget(t *testing.T) {
-	const stateBudget = 512 << 10
+func TestFloodsStayWithinTheMaxStateSize(t *testing.T) {
+	const maxStateSize = 512 << 10
 	for _, f := range floods {
 		t.Run(f.name, func(t *testing.T) {
-			j := f.start(t, stateBudget, "shop", "search")
+			j := f.start(t, maxStateSize, "shop", "search")
 			accepted, refusal := f.run(j, "shop", MaxKeyLen, 20)
 			owner := policyOwner("shop")
 			if f.ofCaller {
 				owner = "shop"
 			}
 			usage := j.m.StateUsage()
-			if refusal.Owner != owner || refusal.Bound != StateBound || usage.Used > stateBudget || usage.Used < stateBudget/12 {
+			if refusal.Owner != owner || refusal.Bound != StateBound || usage.Used > maxStateSize || usage.Used < maxStateSize/12 {
 				t.Fatalf("after %d commands the refusal is %+v, and the state %+v", accepted, refusal, usage)
 			}
 			isFull := func(u StateUser) bool { return u.Name == "shop" && u.IsCaller == f.ofCaller && u.Room < 2<<10 }
@@ -188,7 +189,7 @@ func TestFloodsStayWithinTheStateBudget(t *testing.T) {
 			if others, _ := f.run(j, "search", MaxKeyLen, 5); others < accepted/8 {
 				t.Errorf("the flood took %d records, and left %d for others", accepted, others)
 			}
-			j.must(SetBounds{4 * stateBudget})
+			j.must(SetBounds{4 * maxStateSize})
 			if res := j.apply(OnBehalfOf("shop", f.command("shop", floodKey(1e6, MaxKeyLen), 1e6))).Results[0]; res.Reached != nil {
 				t.Errorf("after the budget was raised: %v", res.Reached)
 			}
@@ -215,8 +216,8 @@ func TestLongerKeysTakeMoreRoom(t *testing.T) {
 
 // floodAll returns a journal in which many policies and callers have taken all that they can, with every kind of record that an
 // application can create. Only the policy "bank" is unused.
-func floodAll(t *testing.T, stateBudget int) *journal {
-	j := floods[0].start(t, stateBudget, "bank")
+func floodAll(t *testing.T, maxStateSize int) *journal {
+	j := floods[0].start(t, maxStateSize, "bank")
 	var attacks []*flood
 	for i := range floods {
 		if f := &floods[i]; f.name != "key records" && f.name != "top-ups" {
@@ -233,33 +234,33 @@ func floodAll(t *testing.T, stateBudget int) *journal {
 }
 
 func TestFloodsUnderManyPoliciesLeaveRoomForOthers(t *testing.T) {
-	const stateBudget = 3 << 20
-	j := floodAll(t, stateBudget)
+	const maxStateSize = 3 << 20
+	j := floodAll(t, maxStateSize)
 	usage := j.m.StateUsage()
 	want := usage.PolicyShare / j.m.lookUpPolicy([]byte("bank")).bytesOfCount(policyIDLen+12)
 	if got := fillPolicy(j, "bank"); got < want || want < 40 {
 		t.Errorf("the unused policy has room for %d keys, want at least its share of %d", got, want)
 	}
-	if used := j.m.StateBytes(); used > stateBudget {
+	if used := j.m.StateBytes(); used > maxStateSize {
 		t.Errorf("the state has %d bytes", used)
 	}
 }
 
 // Each new policy is guaranteed a share, although the earlier ones have taken their larger shares already.
-func TestNewPoliciesDoNotRaiseTheBudget(t *testing.T) {
-	const stateBudget = 512 << 10
-	j := floods[0].start(t, stateBudget)
+func TestNewPoliciesDoNotRaiseTheMaxStateSize(t *testing.T) {
+	const maxStateSize = 512 << 10
+	j := floods[0].start(t, maxStateSize)
 	for i := range 20 {
 		name := fmt.Sprint("p", i)
 		j.must(Policies{Put: policiesOfFile(t, fmt.Sprintf("  %s: {%s, onMaxKeys: deny}", name, floodedWindow))})
 		fillPolicy(j, name)
 	}
-	if used := j.m.StateBytes(); used > stateBudget/100*(guaranteedPercent+commonPercent+1) {
-		t.Errorf("the keys take %d of %d bytes", used, stateBudget)
+	if used := j.m.StateBytes(); used > maxStateSize/100*(guaranteedPercent+commonPercent+1) {
+		t.Errorf("the keys take %d of %d bytes", used, maxStateSize)
 	}
 }
 
-func TestOperatorsChangesGoOnAtTheBudget(t *testing.T) {
+func TestOperatorsChangesGoOnAtTheMaxStateSize(t *testing.T) {
 	j := floodAll(t, 2<<20)
 	for i, c := range []Command{
 		&SetKeys{Policy: "p0", Changes: []KeyChange{{Key: "new", Fields: FieldBlock, Record: KeyRecord{BlockedUntil: Forever}}}},
@@ -331,7 +332,7 @@ func TestFullPolicyKeepsItsBlocksAndItsOperators(t *testing.T) {
 	}
 }
 
-func TestKnownKeysAreServedAtTheBudget(t *testing.T) {
+func TestKnownKeysAreServedAtTheMaxStateSize(t *testing.T) {
 	j := floods[0].start(t, 512<<10, "p")
 	fillPolicy(j, "p")
 	known := floodKey(0, 12)
@@ -378,12 +379,12 @@ func TestOneKindOfRecordLeavesItsCallerRoomForOthers(t *testing.T) {
 
 // Keys with a record always have room for their counts, so the records must have set that room aside.
 func TestKeyRecordsIncludeTheRoomForTheirCounts(t *testing.T) {
-	const stateBudget = 512 << 10
+	const maxStateSize = 512 << 10
 	f := flood{policy: "limit: 10, period: month, windows: {day: {limit: 5, period: day}, hour: {limit: 2, period: 1h}}"}
 	f.command = func(who, key string, _ int) Command {
 		return &SetKeys{Policy: who, Changes: []KeyChange{{Key: key, Fields: FieldLimit, Record: KeyRecord{Size: policy.Size{Limit: 20}}}}}
 	}
-	j := f.start(t, stateBudget, "p")
+	j := f.start(t, maxStateSize, "p")
 	records, _ := f.run(j, "p", 50, 20)
 	for range 2 {
 		for i := range records {
@@ -397,8 +398,8 @@ func TestKeyRecordsIncludeTheRoomForTheirCounts(t *testing.T) {
 	for _, bytes := range j.m.bounds.bytesOfKind {
 		stored += bytes
 	}
-	if stored > stateBudget/100*(guaranteedPercent+commonPercent) {
-		t.Errorf("%d keys with a record take %d of %d bytes", records, stored, stateBudget)
+	if stored > maxStateSize/100*(guaranteedPercent+commonPercent) {
+		t.Errorf("%d keys with a record take %d of %d bytes", records, stored, maxStateSize)
 	}
 }
 
@@ -420,11 +421,11 @@ func TestKeysIncludeTheRoomForTheirPreviousPeriods(t *testing.T) {
 	}
 }
 
-// The logs of known keys stop growing at the budget, and the keys still get most of their limit, and never more.
-func TestSlidingLogsStayWithinTheStateBudget(t *testing.T) {
-	const stateBudget, limit, period = 128 << 10, 200, 1000
+// The logs of known keys stop growing at the maximum size, and the keys still get most of their limit, and never more.
+func TestSlidingLogsStayWithinTheMaxStateSize(t *testing.T) {
+	const maxStateSize, limit, period = 128 << 10, 200, 1000
 	f := flood{policy: "strategy: slidingWindowLog, limit: 200, period: 1s, onMaxKeys: deny"}
-	j := f.start(t, stateBudget, "p")
+	j := f.start(t, maxStateSize, "p")
 	keys := make([]string, fillPolicy(j, "p"))
 	for i := range keys {
 		keys[i] = floodKey(i, 12)
@@ -438,8 +439,8 @@ func TestSlidingLogsStayWithinTheStateBudget(t *testing.T) {
 		if n := len(admittedAt); n > limit && j.now < admittedAt[n-1-limit]+period {
 			t.Fatalf("the key has got %d requests within one period", limit+1)
 		}
-		if used := j.m.StateBytes(); used > stateBudget/100*(guaranteedPercent+commonPercent) {
-			t.Fatalf("the logs of %d keys take %d of %d bytes", len(keys), used, stateBudget)
+		if used := j.m.StateBytes(); used > maxStateSize/100*(guaranteedPercent+commonPercent) {
+			t.Fatalf("the logs of %d keys take %d of %d bytes", len(keys), used, maxStateSize)
 		}
 	}
 	if len(admittedAt) < 3*limit {
@@ -468,7 +469,7 @@ func TestViewsThatKeepMuchMemoryAliveLeaveNoRoomForAnother(t *testing.T) {
 }
 
 func TestOneLargeResponseCannotTakeThePartOfOthers(t *testing.T) {
-	j := newJournal(t, withStateBudget(64<<10), fixed("p", 1000, 60_000))
+	j := newJournal(t, withMaxStateSize(64<<10), fixed("p", 1000, 60_000))
 	check := func(keys int) error {
 		c := &Idempotent{Key: idOf("shop", keys), Command: NewCheck("p", 1, make([]string, keys)...)}
 		return j.apply(OnBehalfOf("shop", c)).Results[0].Err
@@ -482,7 +483,7 @@ func TestOneLargeResponseCannotTakeThePartOfOthers(t *testing.T) {
 }
 
 func TestTombstonesReplaceOnlyThoseOfTheirCaller(t *testing.T) {
-	j := newJournal(t, withStateBudget(39_500))
+	j := newJournal(t, withMaxStateSize(39_500))
 	release := func(who string, i int) { j.apply(OnBehalfOf(bound.Owner(who), ReleaseTicket{idOf(who, i)})) }
 	release("search", 0)
 	for i := range 20 {
@@ -518,21 +519,21 @@ func TestSizingGuideNamesTheKeysThatFit(t *testing.T) {
 		t.Fatal("the sizing guide has no table of keys and memory")
 	}
 	// The guide does not know the number of policies, so it does not count on a guaranteed share.
-	const scaledBudget, keyLen = 8 << 20, 15
+	const scaledMaxSize, keyLen = 8 << 20, 15
 	fixedWindows := &flood{policy: floodedWindow, command: checkOf}
 	var names []string
 	for i := range 200 {
 		names = append(names, fmt.Sprint("p", i))
 	}
-	accepted, _ := fixedWindows.run(fixedWindows.start(t, scaledBudget, names...), "p0", keyLen, 50)
+	accepted, _ := fixedWindows.run(fixedWindows.start(t, scaledMaxSize, names...), "p0", keyLen, 50)
 	for _, row := range rows {
 		var keys, gibibytes, mebibytes int64
 		if _, err := fmt.Sscan(strings.ReplaceAll(strings.Join(row[1:], " "), ",", ""), &keys, &gibibytes, &mebibytes); err != nil {
 			t.Fatal(err)
 		}
-		budget := capacity.StateBudgetFor(gibibytes << 30)
-		if fit := int64(accepted) * budget / scaledBudget; budget != mebibytes<<20 || keys > fit || keys < fit*9/10 {
-			t.Errorf("the guide has the row %q, but the budget is %d MiB, and %d keys fit", row[0], budget>>20, fit)
+		maxSize := capacity.MaxStateSizeFor(gibibytes << 30)
+		if fit := int64(accepted) * maxSize / scaledMaxSize; maxSize != mebibytes<<20 || keys > fit || keys < fit*9/10 {
+			t.Errorf("the guide has the row %q, but the maximum size is %d MiB, and %d keys fit", row[0], maxSize>>20, fit)
 		}
 	}
 }

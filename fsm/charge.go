@@ -16,7 +16,7 @@ import (
 //
 // Its Result has one decision for each part; see Join. If the Result has an error or a Wait, nothing was charged.
 // The errors are ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported, ErrExhausted at the caller's part of
-// the state budget, ErrNotCounted, and a FieldError. Under the policies of the root, a region admits the charge from its
+// the maximum state size, ErrNotCounted, and a FieldError. Under the policies of the root, a region admits the charge from its
 // delegated keys and escrows, or leaves it to the root, with Result.ForwardToRoot or ErrForward; see region_decide.go.
 type Charge struct {
 	// Parts has 1 to MaxParts elements, or 0 to MaxCheckKeys in ModeEach. That many always fit into a log entry if they

@@ -54,7 +54,8 @@ func (c *charging) checkCountable() error {
 		if isNew && x.needsOwnRecord() {
 			if !c.m.hasRoomAfter(p, x.key, newKeys[p.id]) {
 				c.m.newKeys++ // The sweep looks for room.
-				return fmt.Errorf("%w: policy %q has no room for the key within its maxKeys or the state budget", ErrNotCounted, p.Name)
+				return fmt.Errorf("%w: policy %q has no room for the key within its maxKeys or the maximum state size",
+					ErrNotCounted, p.Name)
 			}
 			newKeys[p.id]++
 		}

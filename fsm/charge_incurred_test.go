@@ -244,7 +244,7 @@ func TestCostNeedsRoomInEveryEnforcedWindow(t *testing.T) {
 	}
 }
 
-func TestCostBeyondTheStateBudget(t *testing.T) {
+func TestCostBeyondTheMaxStateSize(t *testing.T) {
 	j := newChangeJournal(t, perMonth+", journal: true")
 	j.must(SetBounds{1 << 20})
 	for i := 0; ; i++ {

@@ -32,7 +32,7 @@ type heldSlot struct {
 	start clock.Millis
 	// expiresAt is when the slot is reclaimed unless it is renewed, on the cluster clock.
 	expiresAt clock.Millis
-	// caller is the caller against whose part of the state budget the slot counts.
+	// caller is the caller against whose part of the maximum state size the slot counts.
 	caller bound.Owner
 	// perKey is true if the slot counts against the limit of key only. Otherwise key is "".
 	perKey bool

@@ -40,7 +40,7 @@ type ticket struct {
 	expiresAt clock.Millis
 	// holder is the client's name, which is only for display.
 	holder string
-	// caller is the caller against whose part of the state budget the ticket counts.
+	// caller is the caller against whose part of the maximum state size the ticket counts.
 	caller bound.Owner
 	// revoked is true if a Revoke has ended the renewals of the permits.
 	revoked bool

@@ -77,7 +77,7 @@ func (q *tombstoneQueues) push(id TicketID, t *tombstone) {
 }
 
 // addTombstone records that a ticket was released, unless the ticket has a tombstone already. If the
-// caller has reached its part of the state budget, the tombstone replaces that caller's oldest one. A caller
+// caller has reached its part of the maximum state size, the tombstone replaces that caller's oldest one. A caller
 // that has neither room nor a tombstone gets none.
 func (e *concurrencyEngine) addTombstone(id TicketID) {
 	if cow.Get(e.tombstones, id[:]) != nil {

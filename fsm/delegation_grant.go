@@ -37,7 +37,7 @@ type homeExchange struct {
 	region  *RegionState
 	session escrow.HolderID
 	reply   HomeReply
-	room    byteBudget
+	room    messageRoom
 }
 
 // runRegionExchange executes a RegionExchange, including its HomeRequest.
@@ -197,7 +197,7 @@ func (ops delegator) noteAsk(x *homeExchange, d *delegation, a *AskedKey) (delay
 	return max(0, keptUntil-now, d.sharedUntil-now)
 }
 
-// findRoom reports whether the records of the policy p stay within its maxKeys and the state budget, if one record is added for each
+// findRoom reports whether the records of the policy p stay within its maxKeys and the maximum state size, if one record is added for each
 // element of added. Otherwise it marks the policy as crowded, so that its homes make room.
 func (ops delegator) findRoom(p *policyState, added []*policyState) bool {
 	m, records := ops.m, ops.m.bounds.delegationsOf(p.Name)

@@ -186,15 +186,15 @@ func (s *keyState) clone() {
 	}
 }
 
-// A byteBudget is the room that is left in a message.
-type byteBudget int
+// A messageRoom is the room that is left in a message.
+type messageRoom int
 
-// take subtracts the length of an encoded item and its terminator from the budget, and reports whether there was room for it.
-func (b *byteBudget) take(encoded []byte) bool {
+// take subtracts the length of an encoded item and its terminator from the room, and reports whether the item has fit.
+func (b *messageRoom) take(encoded []byte) bool {
 	if len(encoded) >= int(*b) {
 		return false
 	}
-	*b -= byteBudget(len(encoded) + 1)
+	*b -= messageRoom(len(encoded) + 1)
 	return true
 }
 

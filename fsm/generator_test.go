@@ -53,7 +53,7 @@ func tightSettings() Settings {
 	}
 }
 
-// roomySettings returns tightSettings with a state budget that the generated commands do not reach.
+// roomySettings returns tightSettings with a maximum state size that the generated commands do not reach.
 func roomySettings() Settings {
 	s := tightSettings()
 	s.MaxStateBytes = 16 << 20

@@ -195,7 +195,7 @@ func (p *policyState) hasLongWindow() bool {
 // then the first of the given asks, and then its reports. It leaves out the delegations for which skip is true. taken is the number
 // of the given asks that the request has. NewHomeRequest only reads, and the result shares no memory with the machine.
 func (m *Machine) NewHomeRequest(asks []Ask, skip func(DelegationID) bool) (q HomeRequest, taken int) {
-	e, room := &m.homes, byteBudget(maxHomeBytes)
+	e, room := &m.homes, messageRoom(maxHomeBytes)
 	q.Returns = e.collect(e.toReturn, skip, &room)
 	incarnation := m.Parent().Incarnation
 	earlier := e.table.Len() - e.byIncarnation[incarnation]
@@ -212,7 +212,7 @@ func (m *Machine) NewHomeRequest(asks []Ask, skip func(DelegationID) bool) (q Ho
 	q.HoldsEarlierKeys = earlier > 0
 	for ; taken < len(asks) && len(q.Asks) < MaxHomeItems && room.take(appendAsk(nil, &asks[taken])); taken++ {
 		q.Asks = append(q.Asks, asks[taken])
-		room -= byteBudget(replyBytesPerKey * len(asks[taken]))
+		room -= messageRoom(replyBytesPerKey * len(asks[taken]))
 	}
 	q.Reports = e.collect(e.toReport, skip, &room)
 	return q, taken
@@ -228,7 +228,7 @@ func (k *DelegatedKey) renewal() Ask {
 }
 
 // collect returns copies of as many of the records with the given table keys as fit into room, with their renewals.
-func (e *homeEngine) collect(tableKeys map[string]struct{}, skip func(DelegationID) bool, room *byteBudget) (keys []DelegatedKey) {
+func (e *homeEngine) collect(tableKeys map[string]struct{}, skip func(DelegationID) bool, room *messageRoom) (keys []DelegatedKey) {
 	var encoded []byte
 	for tableKey := range tableKeys { // any order: later requests have the others
 		h := cow.Get(e.table, []byte(tableKey))

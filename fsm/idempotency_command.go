@@ -19,7 +19,7 @@ import (
 // If the command fails with an error, or is denied and has charged nothing,
 // nothing is stored, and the next Idempotent with the same Key executes the command
 // again. A recovery drops all stored responses. An Idempotent with a new Key is refused with
-// ErrExhausted if its response would exceed its caller's part of the state budget.
+// ErrExhausted if its response would exceed its caller's part of the maximum state size.
 type Idempotent struct {
 	Key     IdempotencyKey
 	Command Command // a *Charge, *FleetLease, *Admit, *SetKeys or *AdjustKey

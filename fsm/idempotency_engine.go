@@ -38,7 +38,7 @@ type storedResponse struct {
 	// which of the responses with the same expiry time are removed first.
 	order uint64
 	reply string // the Result, encoded by appendReply
-	// caller is the caller against whose part of the state budget the response counts.
+	// caller is the caller against whose part of the maximum state size the response counts.
 	caller bound.Owner
 }
 

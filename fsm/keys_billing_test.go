@@ -202,7 +202,7 @@ func TestImplausiblePeriodChangesNothing(t *testing.T) {
 	}
 	j.must(SetBounds{1})
 	if j.apply(subscription(j.now, end, j.now, "p")).Results[0].Err == nil {
-		t.Error("a record was stored beyond the state budget")
+		t.Error("a record was stored beyond the maximum state size")
 	}
 	j.expect(j.now, "k", 5, in2027(2, 1, 0))
 }

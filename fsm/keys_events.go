@@ -14,7 +14,7 @@ import (
 
 const (
 	// EventRetention is for how many ms after the arrival of a key's last event its event times are kept, if its record is
-	// empty. Such a tombstone counts against the state budget, but is not a record in any other respect.
+	// empty. Such a tombstone counts against the maximum state size, but is not a record in any other respect.
 	EventRetention clock.Millis = 30 * 24 * 3600 * 1000
 	// maxEventLead is how many ms an event time may be ahead of the cluster clock.
 	maxEventLead clock.Millis = 24 * 3600 * 1000

@@ -20,7 +20,7 @@ const (
 // keep their counts, unless a new period begins. The leases of a key whose limit or block changes are recalled.
 //
 // It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy does not count keys,
-// ErrExhausted at the state budget, ErrLeasedElsewhere, ErrForward in a region
+// ErrExhausted at the maximum state size, ErrLeasedElsewhere, ErrForward in a region
 // that has inherited the policy, or a FieldError.
 type SetKeys struct {
 	// Policy is the policy of the changes that name none.

@@ -271,7 +271,7 @@ func TestAssumedUnitsWithoutFixedWindows(t *testing.T) {
 				t.Errorf("%s %s: %+v, want %d used and %d assumed", name, when, s.KeyUsage, used, assumed)
 			}
 		}
-		j.must(SetBounds{MaxStateBytes: 1}) // A full state budget must not turn assumed units into used ones.
+		j.must(SetBounds{MaxStateBytes: 1}) // A full state must not turn assumed units into used ones.
 		j.now += 2 * escrow.MaxPendingLease
 		j.use("k", 5)
 		j.must(SetBounds{MaxStateBytes: DefaultSettings().MaxStateBytes})

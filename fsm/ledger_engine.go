@@ -380,7 +380,7 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 }
 
 // checkHolderCapacity returns an error if adding a holder to a budget would exceed the maximum
-// number of holders or the state budget, or maxKeys if the budget is new. b is nil if the budget has no record yet, and
+// number of holders or the maximum state size, or maxKeys if the budget is new. b is nil if the budget has no record yet, and
 // live is true if b's ledger is open for the current window.
 func (e *ledgerEngine) checkHolderCapacity(p *policyState, key []byte, b *budget, live bool) error {
 	switch {
@@ -388,7 +388,7 @@ func (e *ledgerEngine) checkHolderCapacity(p *policyState, key []byte, b *budget
 		return nil
 	case b == nil && p.Kind == policy.FairShare:
 		// The key already counts against the policy's maxKeys through the tenant's account, so
-		// check only the state budget.
+		// check only the maximum state size.
 		return e.m.bounds.checkRoomOfPolicy(p.Name, forNewKey, budgetBytes+tableKeyBytes(policyIDLen+len(key)))
 	case b == nil:
 		return e.m.checkKeyCapacity(p, key)
@@ -408,7 +408,7 @@ func (e *ledgerEngine) checkHolderLimit(p *policyState, l *escrow.Ledger) error 
 	if l.Holders() == 0 { // The ledger itself has room for one holder.
 		return nil
 	}
-	return e.m.bounds.checkRoomOfPolicy(p.nameInStateBudget(), forKnownKey, holderBytes)
+	return e.m.bounds.checkRoomOfPolicy(p.nameForRoom(), forKnownKey, holderBytes)
 }
 
 // forgetBudget is called when the sweep removes a budget. It subtracts the ledger from the policy's

@@ -29,7 +29,7 @@ type Settings struct {
 	// session. The sessions of regions never expire. A removed session's unreported credits count as
 	// used once their leases have ended.
 	SessionIdle clock.Millis
-	// MaxStateBytes is the state budget: the most memory that the records of keys and callers may take, by an estimate that is
+	// MaxStateBytes is the maximum state size: the most memory that the records of keys and callers may take, by an estimate that is
 	// the same on all replicas. It is divided among policies and callers; see bounds_room.go.
 	MaxStateBytes int
 	// MaxHolders bounds the holders of one budget in one window, and so the time that an operation on

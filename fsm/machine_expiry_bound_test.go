@@ -70,7 +70,7 @@ func TestEveryEntryDoesBoundedWork(t *testing.T) {
 		t.Run("root at its bounds with records that are "+name, func(t *testing.T) {
 			j := start(t)
 			j.fillRoot()
-			j.exhaustStateBudget()
+			j.fillState()
 			j.now += pause
 			j.attemptNewRecords()
 			j.finishBacklog()
@@ -344,8 +344,8 @@ func (j workJournal) runRootCommands() {
 	j.run(Sweep{})
 }
 
-// exhaustStateBudget leaves no room in any part of the state budget.
-func (j workJournal) exhaustStateBudget() { j.run(SetBounds{1}) }
+// fillState leaves no room in any part of the maximum state size.
+func (j workJournal) fillState() { j.run(SetBounds{1}) }
 
 // attemptNewRecords runs each command that adds a record to a table with a bound, which refuses it or evicts another record.
 func (j workJournal) attemptNewRecords() {

@@ -19,7 +19,7 @@ func slowSettings(s Settings) Settings {
 	return s
 }
 
-// drawSettings returns tightSettings with one of several state budgets, in half of the cases with the least work per entry.
+// drawSettings returns tightSettings with one of several maximum state sizes, in half of the cases with the least work per entry.
 func drawSettings(t *rapid.T) Settings {
 	s := tightSettings()
 	s.MaxStateBytes = rapid.SampledFrom([]int{s.MaxStateBytes, 6 << 10, 256 << 10}).Draw(t, "stateBytes")

@@ -33,8 +33,8 @@ var (
 	ErrNotHeld = errors.New("no permits and no slot are held under this token")
 	// ErrVersion means that Policies.ExpectVersion is not the current policy version.
 	ErrVersion = errors.New("the policies changed since the plan was made")
-	// ErrExhausted means that the state has reached a bound on its size, such as the state
-	// budget, or a policy's maxKeys for a lease request. It does not mean that a rate limit was
+	// ErrExhausted means that the state has reached a bound on its size, such as the maximum
+	// state size, or a policy's maxKeys for a lease request. It does not mean that a rate limit was
 	// reached.
 	ErrExhausted = bound.ErrReached
 	// ErrFutureWindow means that a lease request refers to a window after the current one, or to one that a recovery hold

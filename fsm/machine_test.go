@@ -61,7 +61,7 @@ func fixed(name string, limit escrow.Credits, period clock.Millis) policy.Policy
 
 // TestSweepKeepsUp uses short windows and a stream of new keys. The sweep once visited a fixed
 // number of records per entry, however many the entry created. Records of ended windows then
-// accumulated up to the state budget, and new keys were refused needlessly.
+// accumulated up to the maximum state size, and new keys were refused needlessly.
 func TestSweepKeepsUp(t *testing.T) {
 	const perEntry, live = 2000, 10 * 2000
 	j := newJournal(t, DefaultSettings(), fixed("api", 10, 100))

@@ -16,7 +16,7 @@ import (
 // hands it each ledger that has ended (ledger_period.go), and holders and homes complete the usage with their next reports.
 //
 // A record is never refused, and the keys of earlier months do not take the room of this month's, because a budget counts against the
-// state budget together with its periods; see boundEngine.footprintOf.
+// maximum state size together with its periods; see boundEngine.footprintOf.
 type periodEngine struct {
 	m *Machine // nil in a View
 

@@ -286,7 +286,7 @@ func TestPreviousPeriodSurvives(t *testing.T) {
 	}
 }
 
-// Keys that fill a policy's part of the state budget keep their previous periods, and have the same room in the next month.
+// Keys that fill a policy's part of the maximum state size keep their previous periods, and have the same room in the next month.
 func TestPreviousPeriodsTakeNoRoomFromTheNextPeriod(t *testing.T) {
 	settings := DefaultSettings()
 	settings.MaxStateBytes = 64 << 10

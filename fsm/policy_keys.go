@@ -257,7 +257,7 @@ func (m *Machine) countKeyStates() (n int) {
 }
 
 // checkKeyCapacity returns an error that wraps ErrExhausted if one more key would exceed the
-// policy's maxKeys or its part of the state budget. Some keys always have room; see isExemptFromMaxKeys.
+// policy's maxKeys or its part of the maximum state size. Some keys always have room; see isExemptFromMaxKeys.
 // checkKeyCapacity also counts the attempt in m.newKeys.
 func (m *Machine) checkKeyCapacity(p *policyState, key []byte) error {
 	m.newKeys++

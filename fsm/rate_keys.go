@@ -173,8 +173,8 @@ var assumedRateTable = tableSpec[rateState]{
 	hooks:            hooks{ignoredByIdle: true, rarelyExpires: true, expiresWithPolicy: true},
 }
 
-// assume notes that the given number of units, which were charged to a key at the instant at, are assumed. The state budget cannot refuse
-// the record. It takes the place of a lease or a delegation, or comes with a new key and takes the room of the next one.
+// assume notes that the given number of units, which were charged to a key at the instant at, are assumed. The maximum state size cannot
+// refuse the record. It takes the place of a lease or a delegation, or comes with a new key and takes the room of the next one.
 func (e *rateEngine) assume(p *policyState, k *resolvedKey, units escrow.Credits, at clock.Millis) {
 	if units == 0 {
 		return

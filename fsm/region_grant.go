@@ -57,7 +57,7 @@ func (e *regionEngine) reportDemand(p *policyState, key []byte, d Demand) {
 	e.m.outcome.Demands = append(e.m.outcome.Demands, d)
 }
 
-// hasRoomForEscrow reports whether a key has an escrow, or the state budget has room for one.
+// hasRoomForEscrow reports whether a key has an escrow, or the state has room for one.
 func (e *regionEngine) hasRoomForEscrow(p *policyState, key []byte) bool {
 	return e.m.bounds.hasRoomForCounts(p, key, 1) || e.findEscrow(escrowKey(nil, p.Name, p.rate != nil, key)) != nil
 }

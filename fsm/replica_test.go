@@ -274,7 +274,7 @@ func TestDuplicateLeaseRequestIsHarmless(t *testing.T) {
 			if fmt.Sprint(got.Err) != fmt.Sprint(r.Err) || got.Session != r.Session {
 				rt.Fatalf("%+v: %v, session %d; want %v, %d", x, got.Err, got.Session, r.Err, r.Session)
 			}
-			if r.Err == nil && (exceedsStateBudget(got.Leases[i].Err) || exceedsStateBudget(r.Leases[0].Err)) {
+			if r.Err == nil && (exceedsMaxStateSize(got.Leases[i].Err) || exceedsMaxStateSize(r.Leases[0].Err)) {
 				return // The state is measured once for each command, so only separate exchanges count each other's records.
 			}
 			if r.Err == nil && fmt.Sprint(got.Leases[i]) != fmt.Sprint(r.Leases[0]) {
@@ -287,7 +287,7 @@ func TestDuplicateLeaseRequestIsHarmless(t *testing.T) {
 	})
 }
 
-func exceedsStateBudget(err error) bool {
+func exceedsMaxStateSize(err error) bool {
 	reached, ok := errors.AsType[*bound.Error](err)
 	return ok && reached.Bound == StateBound
 }

@@ -480,7 +480,7 @@ func TestRequestBounds(t *testing.T) {
 	check("window", "a")
 	j.apply(SetBounds{1})
 	if r := check("window", "a", "b"); r.Decisions[0].Overflow || !r.Decisions[1].Overflow {
-		t.Errorf("at the state budget: %+v, want only the new key to overflow", r)
+		t.Errorf("at the maximum state size: %+v, want only the new key to overflow", r)
 	}
 	// No slot is taken if the rate cannot be charged.
 	j.apply(SetBounds{1 << 20}, &Admit{Policy: "both", Key: "a"}, &Admit{Policy: "both", Key: "b"})

@@ -87,7 +87,7 @@ type reservation struct {
 	// reservation is settled or canceled. No slice is ever modified in place, so copies of the
 	// record share them.
 	claims []claim
-	// owner is ReservationTerms.Owner, and caller is the caller against whose part of the state budget the record counts.
+	// owner is ReservationTerms.Owner, and caller is the caller against whose part of the maximum state size the record counts.
 	owner  string
 	caller bound.Owner
 	nonce  [16]byte
@@ -401,7 +401,7 @@ func (e *reservationEngine) retain(number uint64, r *reservation, endedAt clock.
 	missing := r.size("") - e.m.bounds.roomForEnded(r.caller, recordReservation)
 	retained := *r
 	retained.isRetained = true
-	cow.Put(e.reservations, reservationKey(number), &retained) // The record now counts against another part of the state budget.
+	cow.Put(e.reservations, reservationKey(number), &retained) // The record now counts against another part of the maximum state size.
 	e.countClaims(&retained, 1)
 	e.schedule(number, &retained)
 	for missing > 0 {

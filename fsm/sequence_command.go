@@ -23,7 +23,7 @@ import (
 //     nonce, it is refused with ErrBatchReused.
 //   - If the position has been executed, it gets the stored response.
 //   - If the sequence has MaxSequenceDecisions, or the caller has reached its part of
-//     the state budget, it is refused with ErrExhausted.
+//     the maximum state size, it is refused with ErrExhausted.
 //   - Otherwise the command is executed. Its response is stored unless it is an error.
 type Sequenced struct {
 	Batch BatchHeader

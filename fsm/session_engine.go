@@ -50,7 +50,7 @@ type session struct {
 	// isRegion is true for the session of a region, which never expires. It is derived from the
 	// edge ID.
 	isRegion bool
-	// caller is the caller that opened the session, against whose part of the state budget it counts.
+	// caller is the caller that opened the session, against whose part of the maximum state size it counts.
 	caller bound.Owner
 }
 
@@ -98,7 +98,7 @@ type caller struct {
 // sent, or 0 if it has none. The rules are:
 //
 //   - An unknown edge that claims no session gets a new session, and so becomes a new holder. It is
-//     refused with ErrExhausted if its caller has reached its part of the state budget.
+//     refused with ErrExhausted if its caller has reached its part of the maximum state size.
 //   - If the same incarnation retries without claiming a session, it gets the same session.
 //   - A new incarnation that claims no session replaces the previous one. The session remembers the
 //     last four replaced incarnations and refuses them with ErrReplaced, so that a late message

@@ -14,7 +14,8 @@ import (
 // caller, because the number of callers is not bounded.
 func watchBounds(meter metric.Meter, n *transport.Node) error {
 	r := registrar{meter: meter}
-	limit := r.gauge("tkcoord.bound.limit", "", "Limit of a bound, for all callers together. The bound state_bytes is the state budget.")
+	limit := r.gauge("tkcoord.bound.limit", "",
+		"Limit of a bound, for all callers together. The bound state_bytes is the maximum state size.")
 	used := r.gauge("tkcoord.bound.used", "", "Units of a bound that all callers together hold.")
 	largest := r.gauge("tkcoord.bound.largest_caller", "", "Units of a bound that the caller or policy with the most units holds.")
 	refused := r.counter("tkcoord.bound.refused", "",
@@ -23,7 +24,7 @@ func watchBounds(meter metric.Meter, n *transport.Node) error {
 		return r.err
 	}
 	_, err := meter.RegisterCallback(func(_ context.Context, o metric.Observer) error {
-		for _, s := range append(stateBudgetOf(n), n.Bounds().Pools()...) {
+		for _, s := range append(stateBoundOf(n), n.Bounds().Pools()...) {
 			by := metric.WithAttributes(attribute.String("bound", string(s.Bound)))
 			o.ObserveInt64(limit, int64(s.Limit), by)
 			o.ObserveInt64(used, int64(s.Used), by)
@@ -35,14 +36,14 @@ func watchBounds(meter metric.Meter, n *transport.Node) error {
 	return err
 }
 
-// stateBudgetOf describes the state budget as a bound. The result is empty before the bootstrap.
-func stateBudgetOf(n *transport.Node) []bound.Status {
+// stateBoundOf describes the maximum state size as a bound. The result is empty before the bootstrap.
+func stateBoundOf(n *transport.Node) []bound.Status {
 	var usage fsm.StateUsage
 	n.Replica().Query(func(m *fsm.Machine) { usage = m.StateUsage() })
-	if usage.Budget == 0 {
+	if usage.MaxBytes == 0 {
 		return nil
 	}
-	s := bound.Status{Bound: fsm.StateBound, Used: usage.Used, Limit: usage.Budget}
+	s := bound.Status{Bound: fsm.StateBound, Used: usage.Used, Limit: usage.MaxBytes}
 	if len(usage.Users) > 0 {
 		s.LargestHeld = usage.Users[0].Bytes
 	}

@@ -49,7 +49,7 @@ const promiseTTL = 30 * time.Second
 // A BootstrapConfig describes a cluster that Node.Bootstrap is to create.
 type BootstrapConfig struct {
 	Nodes []string // gRPC addresses of the first voters, including the node that is called
-	// Settings may have a MaxStateBytes of 0, which selects the largest budget that suits all nodes.
+	// Settings may have a MaxStateBytes of 0, which selects the largest size that suits all nodes.
 	Settings fsm.Settings
 	Policies []policy.Policy
 	// Local declares that Policies count only the requests of this cluster; see fsm.Policies. If it

@@ -75,7 +75,7 @@ func (n *Node) Bootstrap(ctx context.Context, f BootstrapConfig) (BootstrapResul
 			At:        r.medianWallClock(),
 			AuditNote: f.By,
 		}
-		g.Settings.MaxStateBytes = cmp.Or(f.Settings.MaxStateBytes, r.defaultStateBudget())
+		g.Settings.MaxStateBytes = cmp.Or(f.Settings.MaxStateBytes, r.defaultMaxStateSize())
 		_, _ = rand.Read(g.Secret[:]) // crypto/rand.Read never fails.
 		if err := r.commit(ctx, g); err != nil {
 			return BootstrapResult{}, err
@@ -108,7 +108,7 @@ func (n *Node) validateBootstrap(f *BootstrapConfig) error {
 		return fmt.Errorf("nodes: %d of them, want 1 to %d: further nodes join automatically", len(f.Nodes), maxVoters)
 	}
 	g := fsm.Bootstrap{ClusterID: "dry run", Settings: f.Settings, Policies: f.Policies}
-	g.Settings.MaxStateBytes = cmp.Or(f.Settings.MaxStateBytes, capacity.MinStateBudget)
+	g.Settings.MaxStateBytes = cmp.Or(f.Settings.MaxStateBytes, capacity.LowestMaxStateSize)
 	if err := g.Validate(); err != nil {
 		return err
 	}
@@ -376,19 +376,19 @@ func (r *initiator) medianWallClock() clock.Millis {
 	return max(0, min(median(walls), clock.MaxInstant))
 }
 
-// defaultStateBudget returns the largest state budget that suits all nodes that have promised, including those that will join. It
+// defaultMaxStateSize returns the highest maximum state size that suits all nodes that have promised, including those that will join. It
 // ignores nodes that do not know their memory.
-func (r *initiator) defaultStateBudget() int {
-	var budgets []int64
+func (r *initiator) defaultMaxStateSize() int {
+	var sizes []int64
 	for _, p := range r.promises {
 		if p.MemoryBytes > 0 {
-			budgets = append(budgets, capacity.StateBudgetFor(p.MemoryBytes))
+			sizes = append(sizes, capacity.MaxStateSizeFor(p.MemoryBytes))
 		}
 	}
-	if len(budgets) == 0 {
+	if len(sizes) == 0 {
 		return fsm.DefaultSettings().MaxStateBytes
 	}
-	return int(min(slices.Min(budgets), fsm.MaxStateBudget))
+	return int(min(slices.Min(sizes), fsm.HighestMaxStateSize))
 }
 
 // clusterVersion returns the initial cluster version, which is the newest log format that all

@@ -187,15 +187,15 @@ func TestNameConflictRaisesAlarms(t *testing.T) {
 	eventually(t, "the alarm is cleared", func() bool { return !one.hasAlarm(AlarmNameConflict, "") })
 }
 
-func TestDefaultStateBudgetSuitsTheSmallestNode(t *testing.T) {
+func TestDefaultMaxStateSizeSuitsTheSmallestNode(t *testing.T) {
 	t.Parallel()                                               // it mostly waits
 	memories := map[string]int64{"n0": 8 << 30, "n1": 2 << 30} // The third node does not know its memory.
 	c := openTestNodes(t, 3, func(cfg *NodeConfig) { cfg.MemoryBytes = memories[cfg.ID] })
 	f := c.bootstrapConfig()
 	f.Settings.MaxStateBytes = 0
 	c.bootstrapWith(f)
-	if _, got := c.nodes[0].replica.StateBytes(); got != capacity.StateBudgetFor(2<<30) {
-		t.Errorf("the state budget is %d bytes, want that of a node with 2 GiB", got)
+	if _, got := c.nodes[0].replica.StateBytes(); got != capacity.MaxStateSizeFor(2<<30) {
+		t.Errorf("the maximum state size is %d bytes, want that of a node with 2 GiB", got)
 	}
 }
 

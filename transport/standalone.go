@@ -94,7 +94,7 @@ func (n *Node) BootstrapAlone(ctx context.Context) error {
 		return nil
 	}
 	settings := fsm.DefaultSettings()
-	settings.MaxStateBytes = 0 // Bootstrap derives the state budget from the node's memory.
+	settings.MaxStateBytes = 0 // Bootstrap derives the maximum state size from the node's memory.
 	_, err := n.Bootstrap(ctx, BootstrapConfig{Nodes: []string{n.cfg.GRPCAddress}, Settings: settings})
 	if err != nil {
 		return fmt.Errorf("bootstrap: %w", err)

@@ -36,8 +36,8 @@ func (r *Replica) hasRoomForView() (hasRoom bool) {
 	return hasRoom
 }
 
-// StateBytes returns the estimated memory of the state, and the state budget, in bytes. Both are 0 before the bootstrap.
-func (r *Replica) StateBytes() (used, budget int64) {
-	r.Query(func(m *fsm.Machine) { used, budget = int64(m.StateBytes()), int64(m.Settings().MaxStateBytes) })
-	return used, budget
+// StateBytes returns the estimated memory of the state, and the maximum state size, in bytes. Both are 0 before the bootstrap.
+func (r *Replica) StateBytes() (used, maxSize int64) {
+	r.Query(func(m *fsm.Machine) { used, maxSize = int64(m.StateBytes()), int64(m.Settings().MaxStateBytes) })
+	return used, maxSize
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// fullReplica returns a replica whose keys take most of a small state budget, and a function that applies a command. rewrite is a
+// fullReplica returns a replica whose keys take most of a small maximum state size, and a function that applies a command. rewrite is a
 // command that changes all keys.
 func fullReplica() (r *Replica, apply func(fsm.Command) (index uint64), rewrite fsm.Command) {
 	r, _ = newTestReplica()

@@ -204,7 +204,7 @@ func (x *BootstrapRequest) GetLocalPolicies() bool {
 }
 
 // ClusterSettings are set when a cluster is bootstrapped, because all nodes and edges must use the
-// same values. Only the state budget can be changed later, with SetBounds.
+// same values. Only the maximum state size can be changed later, with SetBounds.
 type ClusterSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The longest time for which an edge may spend a grant without renewing its lease.
@@ -222,8 +222,8 @@ type ClusterSettings struct {
 	// The maximum total size of each of those two kinds of audit record, in bytes. 0 selects the
 	// default.
 	AuditBytes int64 `protobuf:"varint,6,opt,name=audit_bytes,json=auditBytes,proto3" json:"audit_bytes,omitempty"`
-	// The state budget: the most memory that the records of keys and callers may take, at least 1 MiB.
-	// 0 selects the largest budget that suits the node with the least memory.
+	// The maximum state size: the most memory that the records of keys and callers may take, at least
+	// 1 MiB. 0 selects the largest budget that suits the node with the least memory.
 	MaxStateBytes int64 `protobuf:"varint,7,opt,name=max_state_bytes,json=maxStateBytes,proto3" json:"max_state_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -348,7 +348,7 @@ type GetBoundsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the called node.
 	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// The use of the state budget, as of the called node's replica. Absent before the bootstrap.
+	// The size of the state, as of the called node's replica. Absent before the bootstrap.
 	State *StateUsage `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	// The bounds of the called node, which its flags set.
 	NodeBounds    []*Bound `protobuf:"bytes,3,rep,name=node_bounds,json=nodeBounds,proto3" json:"node_bounds,omitempty"`
@@ -407,11 +407,11 @@ func (x *GetBoundsResponse) GetNodeBounds() []*Bound {
 	return nil
 }
 
-// StateUsage describes the use of the state budget, by estimates that are the same on all nodes.
+// StateUsage describes the size of the state, by estimates that are the same on all nodes.
 type StateUsage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The state budget.
-	BudgetBytes int64 `protobuf:"varint,1,opt,name=budget_bytes,json=budgetBytes,proto3" json:"budget_bytes,omitempty"`
+	// The maximum state size.
+	MaxBytes int64 `protobuf:"varint,1,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	// The memory that the state takes, including the room that is set aside for keys with a record.
 	UsedBytes int64 `protobuf:"varint,2,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
 	// What each policy may take, whatever the other policies have.
@@ -452,9 +452,9 @@ func (*StateUsage) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{4}
 }
 
-func (x *StateUsage) GetBudgetBytes() int64 {
+func (x *StateUsage) GetMaxBytes() int64 {
 	if x != nil {
-		return x.BudgetBytes
+		return x.MaxBytes
 	}
 	return 0
 }
@@ -633,7 +633,7 @@ func (x *Bound) GetLargestUsed() int64 {
 
 type SetBoundsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The new state budget, at least 1 MiB.
+	// The new maximum state size, at least 1 MiB.
 	MaxStateBytes int64 `protobuf:"varint,1,opt,name=max_state_bytes,json=maxStateBytes,proto3" json:"max_state_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -720,7 +720,7 @@ type BootstrapResponse struct {
 	NodeIds []string `protobuf:"bytes,2,rep,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
 	// True if an earlier call formed the cluster, and this call changed nothing.
 	AlreadyBootstrapped bool `protobuf:"varint,3,opt,name=already_bootstrapped,json=alreadyBootstrapped,proto3" json:"already_bootstrapped,omitempty"`
-	// The state budget of the cluster.
+	// The maximum state size of the cluster.
 	MaxStateBytes int64 `protobuf:"varint,4,opt,name=max_state_bytes,json=maxStateBytes,proto3" json:"max_state_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1233,7 +1233,7 @@ type StatusResponse struct {
 	Stale bool `protobuf:"varint,26,opt,name=stale,proto3" json:"stale,omitempty"`
 	// What needs attention at this node, and in the cluster as this node sees it.
 	Conditions []*Condition `protobuf:"bytes,27,rep,name=conditions,proto3" json:"conditions,omitempty"`
-	// The use of the state budget, as of this node's replica. Absent before the bootstrap.
+	// The size of the state, as of this node's replica. Absent before the bootstrap.
 	State *StateUsage `protobuf:"bytes,28,opt,name=state,proto3" json:"state,omitempty"`
 	// The memory that this node may use, or 0 if that is unknown.
 	MemoryBytes int64 `protobuf:"varint,29,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
@@ -7677,10 +7677,10 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12,\n" +
 	"\x05state\x18\x02 \x01(\v2\x16.tkcoord.v1.StateUsageR\x05state\x122\n" +
 	"\vnode_bounds\x18\x03 \x03(\v2\x11.tkcoord.v1.BoundR\n" +
-	"nodeBounds\"\xb8\x01\n" +
+	"nodeBounds\"\xb2\x01\n" +
 	"\n" +
-	"StateUsage\x12!\n" +
-	"\fbudget_bytes\x18\x01 \x01(\x03R\vbudgetBytes\x12\x1d\n" +
+	"StateUsage\x12\x1b\n" +
+	"\tmax_bytes\x18\x01 \x01(\x03R\bmaxBytes\x12\x1d\n" +
 	"\n" +
 	"used_bytes\x18\x02 \x01(\x03R\tusedBytes\x12,\n" +
 	"\x12policy_share_bytes\x18\x03 \x01(\x03R\x10policyShareBytes\x12:\n" +

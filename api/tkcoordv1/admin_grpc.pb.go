@@ -126,9 +126,9 @@ type AdminClient interface {
 	// is raised. The step cannot be undone. The call fails with FAILED_PRECONDITION if the alarm is not
 	// raised, or if the wall clocks have changed again.
 	AcceptClock(ctx context.Context, in *AcceptClockRequest, opts ...grpc.CallOption) (*AcceptClockResponse, error)
-	// GetBounds reports the use of the cluster's state budget, and of each bound of the called node.
+	// GetBounds reports the size of the cluster's state, and of each bound of the called node.
 	GetBounds(ctx context.Context, in *GetBoundsRequest, opts ...grpc.CallOption) (*GetBoundsResponse, error)
-	// SetBounds changes the cluster's state budget. It is safe to retry.
+	// SetBounds changes the cluster's maximum state size. It is safe to retry.
 	SetBounds(ctx context.Context, in *SetBoundsRequest, opts ...grpc.CallOption) (*SetBoundsResponse, error)
 	// GetAudit returns audit records, which show who changed the policies, the membership, the
 	// cluster version and so on, or tried to.
@@ -476,9 +476,9 @@ type AdminServer interface {
 	// is raised. The step cannot be undone. The call fails with FAILED_PRECONDITION if the alarm is not
 	// raised, or if the wall clocks have changed again.
 	AcceptClock(context.Context, *AcceptClockRequest) (*AcceptClockResponse, error)
-	// GetBounds reports the use of the cluster's state budget, and of each bound of the called node.
+	// GetBounds reports the size of the cluster's state, and of each bound of the called node.
 	GetBounds(context.Context, *GetBoundsRequest) (*GetBoundsResponse, error)
-	// SetBounds changes the cluster's state budget. It is safe to retry.
+	// SetBounds changes the cluster's maximum state size. It is safe to retry.
 	SetBounds(context.Context, *SetBoundsRequest) (*SetBoundsResponse, error)
 	// GetAudit returns audit records, which show who changed the policies, the membership, the
 	// cluster version and so on, or tried to.

@@ -148,7 +148,8 @@ type IncompleteReason int32
 
 const (
 	IncompleteReason_INCOMPLETE_REASON_UNSPECIFIED IncompleteReason = 0
-	// Keys beyond maxKeys or the state budget were admitted, and counted in a sketch or not at all.
+	// Keys beyond maxKeys or the maximum state size were admitted, and counted in a sketch or not at
+	// all.
 	IncompleteReason_INCOMPLETE_REASON_TOO_MANY_KEYS IncompleteReason = 1
 	// A change of the policy, or of a key's billing period, has forgotten usage.
 	IncompleteReason_INCOMPLETE_REASON_FORGOTTEN IncompleteReason = 2

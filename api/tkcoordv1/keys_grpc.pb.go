@@ -100,7 +100,7 @@ type KeysClient interface {
 	// 429. Pauses do not add up and are never shortened, so the call is safe to retry. An unblock ends a
 	// pause. A pause is not part of the key's record, and is not audited. The call fails with
 	// INVALID_ARGUMENT for an unlimited key, and with RESOURCE_EXHAUSTED if the policy already has
-	// maxKeys paused keys or no room in the state budget.
+	// maxKeys paused keys or no room in the state.
 	PauseKey(ctx context.Context, in *PauseKeyRequest, opts ...grpc.CallOption) (*PauseKeyResponse, error)
 	// ReleaseAssumed gives all keys of a policy back their assumed units in the current windows, also in
 	// the policy's further windows and under the policies that share its count. Units that were in fact
@@ -331,7 +331,7 @@ type KeysServer interface {
 	// 429. Pauses do not add up and are never shortened, so the call is safe to retry. An unblock ends a
 	// pause. A pause is not part of the key's record, and is not audited. The call fails with
 	// INVALID_ARGUMENT for an unlimited key, and with RESOURCE_EXHAUSTED if the policy already has
-	// maxKeys paused keys or no room in the state budget.
+	// maxKeys paused keys or no room in the state.
 	PauseKey(context.Context, *PauseKeyRequest) (*PauseKeyResponse, error)
 	// ReleaseAssumed gives all keys of a policy back their assumed units in the current windows, also in
 	// the policy's further windows and under the policies that share its count. Units that were in fact

@@ -511,8 +511,8 @@ type Call struct {
 	// For a charge, the fields MaxDelay and Lead of fsm.Charge.
 	MaxDelayMs int64 `protobuf:"varint,29,opt,name=max_delay_ms,json=maxDelayMs,proto3" json:"max_delay_ms,omitempty"`
 	LeadMs     int64 `protobuf:"varint,30,opt,name=lead_ms,json=leadMs,proto3" json:"lead_ms,omitempty"`
-	// The caller against whose part of the state budget the call counts. It is empty if the caller
-	// is not authenticated. A parent counts the call against the forwarding region as well.
+	// The caller against whose part of the maximum state size the call counts. It is empty if the
+	// caller is not authenticated. A parent counts the call against the forwarding region as well.
 	Owner string `protobuf:"bytes,15,opt,name=owner,proto3" json:"owner,omitempty"`
 	// For a change to keys that is audited, the note of the node that received the call. A parent takes
 	// only the name of the caller from it.

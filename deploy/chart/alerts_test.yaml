@@ -417,17 +417,17 @@ tests:
       - eval_time: 7m
         alertname: TkcoordKeysNearlyFull
         exp_alerts: [{exp_labels: {severity: warning, instance: n1, policy: api}, exp_annotations: {summary: "api is close to maxKeys, beyond which new keys are not counted exactly", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordkeysnearlyfull'}}]
-  - name: TkcoordStateBudgetFull
+  - name: TkcoordStateFull
     interval: 15s
     input_series:
       - {series: 'tkcoord_health_condition{job="a", instance="n1", cause="state-nearly-full"}', values: '0x4 1x3 0x40'}
       - {series: 'tkcoord_health_condition{job="a", instance="n1", cause="state-full"}', values: '0x8 1x39'}
       - {series: 'tkcoord_health_condition{job="b", instance="n2", cause="disk-low"}', values: '1x48'}
     alert_rule_test:
-      - {eval_time: 1m, alertname: TkcoordStateBudgetFull, exp_alerts: []}
+      - {eval_time: 1m, alertname: TkcoordStateFull, exp_alerts: []}
       - eval_time: 4m
-        alertname: TkcoordStateBudgetFull
-        exp_alerts: [{exp_labels: {severity: warning, job: a}, exp_annotations: {summary: "A policy or a caller has used up most or all of its part of the state budget: tkcoord status names it", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordstatebudgetfull'}}]
+        alertname: TkcoordStateFull
+        exp_alerts: [{exp_labels: {severity: warning, job: a}, exp_annotations: {summary: "A policy or a caller has used up most or all of its part of the maximum state size: tkcoord status names it", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordstatefull'}}]
   - name: TkcoordMemoryLow
     interval: 15s
     input_series:
@@ -437,7 +437,7 @@ tests:
       - {eval_time: 5m, alertname: TkcoordMemoryLow, exp_alerts: []}
       - eval_time: 7m
         alertname: TkcoordMemoryLow
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, cause: memory-low}, exp_annotations: {summary: "n1 has too little memory for the state budget, so a flood of keys can end the node", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordmemorylow'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, cause: memory-low}, exp_annotations: {summary: "n1 has too little memory for the maximum state size, so a flood of keys can end the node", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordmemorylow'}}]
   - name: TkcoordBoundNearlyFull
     interval: 15s
     input_series:

@@ -154,26 +154,26 @@ func SettingsFromProto(s *tkcoordv1.ClusterSettings) (fsm.Settings, error) {
 	err := settings.Validate()
 	settings.MaxStateBytes = int(s.MaxStateBytes)
 	if s.MaxStateBytes != 0 {
-		err = cmp.Or(err, CheckStateBudget(s.MaxStateBytes))
+		err = cmp.Or(err, CheckMaxStateSize(s.MaxStateBytes))
 	}
 	return settings, err
 }
 
-// CheckStateBudget returns an *fsm.FieldError unless a cluster accepts a state budget of the given bytes.
-func CheckStateBudget(bytes int64) error {
-	if bytes < capacity.MinStateBudget || bytes > fsm.MaxStateBudget {
-		want := fmt.Sprintf("%s to %s", capacity.FormatBytes(capacity.MinStateBudget), capacity.FormatBytes(fsm.MaxStateBudget))
+// CheckMaxStateSize returns an *fsm.FieldError unless a cluster accepts a maximum state size of the given bytes.
+func CheckMaxStateSize(bytes int64) error {
+	if bytes < capacity.LowestMaxStateSize || bytes > fsm.HighestMaxStateSize {
+		want := fmt.Sprintf("%s to %s", capacity.FormatBytes(capacity.LowestMaxStateSize), capacity.FormatBytes(fsm.HighestMaxStateSize))
 		return &fsm.FieldError{Field: "max_state_bytes", Value: fmt.Sprint(bytes), Want: want}
 	}
 	return nil
 }
 
-// StateUsageToProto converts the use of the state budget. It returns nil before the bootstrap.
+// StateUsageToProto converts the size of the state. It returns nil before the bootstrap.
 func StateUsageToProto(s fsm.StateUsage) *tkcoordv1.StateUsage {
-	if s.Budget == 0 {
+	if s.MaxBytes == 0 {
 		return nil
 	}
-	out := &tkcoordv1.StateUsage{BudgetBytes: int64(s.Budget), UsedBytes: int64(s.Used), PolicyShareBytes: int64(s.PolicyShare)}
+	out := &tkcoordv1.StateUsage{MaxBytes: int64(s.MaxBytes), UsedBytes: int64(s.Used), PolicyShareBytes: int64(s.PolicyShare)}
 	for _, u := range s.Users {
 		user := &tkcoordv1.StateUser{Kind: "policy", Name: u.Name, UsedBytes: int64(u.Bytes), RoomBytes: int64(u.Room)}
 		if u.IsCaller {

@@ -17,7 +17,8 @@ var gapReasons = map[fsm.GapReason]struct {
 }{
 	fsm.GapTooManyKeys: {
 		tkcoordv1.IncompleteReason_INCOMPLETE_REASON_TOO_MANY_KEYS,
-		"Between %s and %s, keys beyond maxKeys or the state budget were admitted. The list lacks that usage, and may lack those keys.",
+		"Between %s and %s, keys beyond maxKeys or the maximum state size were admitted. " +
+			"The list lacks that usage, and may lack those keys.",
 	},
 	fsm.GapForgotten: {
 		tkcoordv1.IncompleteReason_INCOMPLETE_REASON_FORGOTTEN,

@@ -2,29 +2,29 @@ package capacity
 
 import "fmt"
 
-// This file relates the memory of a node to the state budget of its cluster.
+// This file relates the memory of a node to the maximum state size of its cluster.
 //
 // A node needs several times the size of its state. A snapshot or a scan keeps the old version of each record that changes
 // meanwhile, a follower that installs a snapshot holds the old and the new state, and the garbage collector needs room to work in.
-// docs/decisions/state-budget.md derives the factor, and TestFloodsStayWithinTheMemory in cmd/tkcoord checks it.
+// docs/decisions/max-state-size.md derives the factor, and TestFloodsStayWithinTheMemory in cmd/tkcoord checks it.
 
 const (
-	// MinStateBudget is the smallest state budget that a cluster accepts, in bytes.
-	MinStateBudget = 1 << 20
+	// LowestMaxStateSize is the lowest maximum state size that a cluster accepts, in bytes.
+	LowestMaxStateSize = 1 << 20
 
-	// stateFactor is the memory that a node needs for each byte of the state budget.
+	// stateFactor is the memory that a node needs for each byte of the maximum state size.
 	stateFactor = 5
 	// baseBytes is the memory that a node needs without any state.
 	baseBytes = 128 << 20
 )
 
-// MemoryNeededFor returns how many bytes of memory a node needs under a state budget.
-func MemoryNeededFor(stateBudget int64) int64 { return baseBytes + stateFactor*stateBudget }
+// MemoryNeededFor returns how many bytes of memory a node needs under a maximum state size.
+func MemoryNeededFor(maxStateSize int64) int64 { return baseBytes + stateFactor*maxStateSize }
 
-// StateBudgetFor returns the largest state budget, in whole mebibytes, that suits a node with the given bytes of memory. The result is
-// at least MinStateBudget.
-func StateBudgetFor(available int64) int64 {
-	return max(MinStateBudget, (available-baseBytes)/stateFactor&^(1<<20-1))
+// MaxStateSizeFor returns the highest maximum state size, in whole mebibytes, that suits a node with the given bytes of memory. The result
+// is at least LowestMaxStateSize.
+func MaxStateSizeFor(available int64) int64 {
+	return max(LowestMaxStateSize, (available-baseBytes)/stateFactor&^(1<<20-1))
 }
 
 // FormatBytes returns a number of bytes for people, such as "384 MiB" or "1.5 GiB". It rounds to the nearest of at most three digits,

@@ -2,14 +2,14 @@ package capacity
 
 import "testing"
 
-func TestDefaultBudgetIsTheLargestThatFits(t *testing.T) {
+func TestDefaultMaxStateSizeIsTheLargestThatFits(t *testing.T) {
 	for _, available := range []int64{256 << 20, 2 << 30, 2<<30 - 12345, 100 << 30} {
-		if budget := StateBudgetFor(available); MemoryNeededFor(budget) > available || MemoryNeededFor(budget+1<<20) <= available {
-			t.Errorf("a node with %d bytes gets a budget of %d, which needs %d", available, budget, MemoryNeededFor(budget))
+		if maxSize := MaxStateSizeFor(available); MemoryNeededFor(maxSize) > available || MemoryNeededFor(maxSize+1<<20) <= available {
+			t.Errorf("a node with %d bytes gets a maximum size of %d, which needs %d", available, maxSize, MemoryNeededFor(maxSize))
 		}
 	}
-	if got := StateBudgetFor(64 << 20); got != MinStateBudget {
-		t.Errorf("a tiny node gets a budget of %d bytes", got)
+	if got := MaxStateSizeFor(64 << 20); got != LowestMaxStateSize {
+		t.Errorf("a tiny node gets a maximum size of %d bytes", got)
 	}
 }
 

@@ -19,7 +19,7 @@ func TestDerive(t *testing.T) {
 	lowDisk := &tkcoordv1.DiskStatus{SizeBytes: 1 << 30}
 	stateWithRoom := func(bytes int64) *tkcoordv1.StateUsage {
 		user := &tkcoordv1.StateUser{Kind: "policy", Name: "api", UsedBytes: 100 << 20, RoomBytes: bytes}
-		return &tkcoordv1.StateUsage{BudgetBytes: 384 << 20, LargestUsers: []*tkcoordv1.StateUser{user}}
+		return &tkcoordv1.StateUsage{MaxBytes: 384 << 20, LargestUsers: []*tkcoordv1.StateUser{user}}
 	}
 	for name, tt := range map[string]struct {
 		facts           Facts

@@ -65,7 +65,7 @@ type Caller struct {
 	// Scope identifies the caller to whom the idempotency key belongs. It is nil for the node
 	// itself, and for callers that are not authenticated.
 	Scope []byte
-	// Owner is the caller against whose part of the state budget the request counts.
+	// Owner is the caller against whose part of the maximum state size the request counts.
 	Owner bound.Owner
 	// IsAuthorized is true if guard.Guard.AuthorizeCharge has accepted the request and set this Caller.
 	IsAuthorized bool

@@ -103,7 +103,7 @@ func cutField(message []byte, wanted protowire.Number) (content, rest []byte) {
 }
 
 // ownerOf returns the owner of the reservations of a domain. Only the Envoys that may use the domain can settle them, and they count
-// against a part of the state budget that belongs to the domain alone.
+// against a part of the maximum state size that belongs to the domain alone.
 func ownerOf(domain string) bound.Owner { return bound.Named("envoy:" + domain) }
 
 // reserve decides the charge of a first call in a domain. It returns the reservation, or nil if the charge has made none.

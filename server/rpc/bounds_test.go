@@ -56,19 +56,19 @@ func (n *testNode) used(name bound.Name) int {
 
 func ticketID(i int) []byte { return append(make([]byte, 15), byte(i)) }
 
-// A caller that has reached its part of the state budget does not affect another one. The calls go
-// through a follower, so the leader learns their callers from the relay.
-func TestStateBudgetIsDividedByCaller(t *testing.T) {
+// A caller that has reached its part of the maximum state size does not affect another one. The calls
+// go through a follower, so the leader learns their callers from the relay.
+func TestMaxStateSizeIsDividedByCaller(t *testing.T) {
 	t.Parallel()
 	certs := newCertificates(t)
 	c := startSecure(t, certs, 3, boundPolicies, func(c *server.Config) { c.Fail = service.FailOpen })
 	ctx, follower := t.Context(), c.follower()
-	// The budget is far smaller than the API accepts, so that a few calls exhaust it.
-	budget := 0
+	// The maximum state size is far smaller than the API accepts, so that a few calls exhaust it.
+	maxSize := 0
 	raiseBudget := func(t *testing.T) {
 		t.Helper()
-		budget += 32 << 10
-		if applied, err := c.leader().node.Propose(ctx, fsm.SetBounds{MaxStateBytes: budget}); err != nil || applied.Err != nil {
+		maxSize += 32 << 10
+		if applied, err := c.leader().node.Propose(ctx, fsm.SetBounds{MaxStateBytes: maxSize}); err != nil || applied.Err != nil {
 			t.Fatal(err, applied.Err)
 		}
 	}
@@ -118,7 +118,7 @@ func TestStateBudgetIsDividedByCaller(t *testing.T) {
 				t.Errorf("the leader has counted %d refusals after %d calls, want 1", n, refused)
 			}
 			raiseBudget(t)
-			expectCode(t, "shop after the budget was raised", tt.take("shop", refused), codes.OK)
+			expectCode(t, "shop after the maximum was raised", tt.take("shop", refused), codes.OK)
 		})
 	}
 

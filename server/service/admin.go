@@ -141,9 +141,9 @@ func (a *Admin) Bootstrap(ctx context.Context, req *tkcoordv1.BootstrapRequest) 
 	if err != nil {
 		return nil, rpcerr.Status(err, "", a.log)
 	}
-	_, budget := a.node.Replica().StateBytes()
+	_, maxSize := a.node.Replica().StateBytes()
 	return &tkcoordv1.BootstrapResponse{
-		ClusterId: done.ClusterID, NodeIds: done.Nodes, AlreadyBootstrapped: done.AlreadyExisted, MaxStateBytes: budget,
+		ClusterId: done.ClusterID, NodeIds: done.Nodes, AlreadyBootstrapped: done.AlreadyExisted, MaxStateBytes: maxSize,
 	}, nil
 }
 

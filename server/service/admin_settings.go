@@ -22,17 +22,17 @@ func (a *Admin) AcceptClock(ctx context.Context, req *tkcoordv1.AcceptClockReque
 	})
 }
 
-// GetBounds reports the use of the state budget, from this node's replica, and of the bounds of this node.
+// GetBounds reports the size of the state, from this node's replica, and of the bounds of this node.
 func (a *Admin) GetBounds(context.Context, *tkcoordv1.GetBoundsRequest) (*tkcoordv1.GetBoundsResponse, error) {
 	res := &tkcoordv1.GetBoundsResponse{NodeId: a.node.ID(), NodeBounds: wire.BoundsToProto(a.node.Bounds().Pools())}
 	a.node.Replica().Query(func(m *fsm.Machine) { res.State = wire.StateUsageToProto(m.StateUsage()) })
 	return res, nil
 }
 
-// SetBounds changes the state budget, and writes an audit record.
+// SetBounds changes the maximum state size, and writes an audit record.
 func (a *Admin) SetBounds(ctx context.Context, req *tkcoordv1.SetBoundsRequest) (*tkcoordv1.SetBoundsResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.SetBounds, func() (*tkcoordv1.SetBoundsResponse, error) {
-		if err := wire.CheckStateBudget(req.MaxStateBytes); err != nil {
+		if err := wire.CheckMaxStateSize(req.MaxStateBytes); err != nil {
 			return nil, err
 		}
 		_, before := a.node.Replica().StateBytes()

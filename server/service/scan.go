@@ -75,10 +75,10 @@ func (s *scanner) scan(ctx context.Context, lane *scanLane, read func(*fsm.View)
 }
 
 // awaitMemory waits until the node has the memory for another read, or ctx ends. The caller must call release when the read ends.
-// Besides its view, a read may need an index that grows with the state, so the fuller the state budget is, the fewer reads run at once.
+// Besides its view, a read may need an index that grows with the state, so the fuller the state is, the fewer reads run at once.
 func (s *scanner) awaitMemory(ctx context.Context) (release func(), err error) {
-	used, budget := s.node.Replica().StateBytes()
-	weight := min(1+2*maxOpenScans*used/max(1, budget), maxOpenScans)
+	used, maxSize := s.node.Replica().StateBytes()
+	weight := min(1+2*maxOpenScans*used/max(1, maxSize), maxOpenScans)
 	if err := s.memory.Acquire(ctx, weight); err != nil {
 		return nil, err
 	}

@@ -136,7 +136,8 @@ storage:
   # "" is the default class of the Kubernetes cluster.
   class: ""
 
-# These values apply to the nodes only. The cluster derives its state budget from the memory limit.
+# These values apply to the nodes only. The cluster derives its maximum state size from the memory
+# limit.
 resources:
   requests: {cpu: 500m, memory: 2Gi}
   limits: {memory: 2Gi}

@@ -13,7 +13,7 @@ type Status struct {
 	MedianLagMs *int64      `json:"median_lag_ms,omitempty" doc:"At the leader, the voters' median wall clock minus clock_ms."`
 	Edges       int64       `json:"edges" doc:"The number of sessions of edges."`
 	Budgets     int64       `json:"budgets" doc:"The number of budgets in the state machine."`
-	State       *StateUsage `json:"state,omitempty" doc:"The use of the state budget. Absent before the bootstrap."`
+	State       *StateUsage `json:"state,omitempty" doc:"The size of the state. Absent before the bootstrap."`
 	Members     []Member    `json:"members" doc:"The nodes of the cluster."`
 	Alarms      []Alarm     `json:"alarms" doc:"The alarms that the cluster has raised. Each is also among the conditions."`
 
@@ -46,9 +46,9 @@ type NodeStatus struct {
 	ParentAddresses []string    `json:"parent_addresses,omitempty" doc:"The addresses that the node was given with --parent."`
 }
 
-// StateUsage describes the use of the state budget.
+// StateUsage describes the size of the state.
 type StateUsage struct {
-	BudgetBytes      int64       `json:"budget_bytes" doc:"The most memory that the records of keys and callers may take."`
+	MaxBytes         int64       `json:"max_bytes" doc:"The most memory that the records of keys and callers may take."`
 	UsedBytes        int64       `json:"used_bytes" doc:"The estimated memory that they take."`
 	PolicyShareBytes int64       `json:"policy_share_bytes" doc:"What each policy may take, whatever the other policies have."`
 	LargestUsers     []StateUser `json:"largest_users" doc:"The three largest policies and the three largest callers, largest first."`
@@ -68,7 +68,7 @@ func StateUsageOf(s *tkcoordv1.StateUsage) *StateUsage {
 		return nil
 	}
 	out := &StateUsage{
-		BudgetBytes: s.BudgetBytes, UsedBytes: s.UsedBytes, PolicyShareBytes: s.PolicyShareBytes, LargestUsers: []StateUser{},
+		MaxBytes: s.MaxBytes, UsedBytes: s.UsedBytes, PolicyShareBytes: s.PolicyShareBytes, LargestUsers: []StateUser{},
 	}
 	for _, u := range s.LargestUsers {
 		out.LargestUsers = append(out.LargestUsers, StateUser{u.Kind, u.Name, u.UsedBytes, u.RoomBytes})

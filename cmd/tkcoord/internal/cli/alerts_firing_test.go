@@ -89,7 +89,7 @@ func TestWatched(t *testing.T) {
 		t.Errorf("%v fired while nodes were restarted one by one", fired)
 	}
 
-	setStateBudget(t, admin.clients["c"], 16<<40)
+	setMaxStateSize(t, admin.clients["c"], 16<<40)
 	replaceFile(t, ownDenyList, fileOf(t, "eve", "name eve\n"))
 	w.expect("TkcoordMemoryLow", "TkcoordFileDiffers")
 	useSharedDenyList()
@@ -110,7 +110,7 @@ func TestWatched(t *testing.T) {
 	exhaustBounds(t, c, admin.clients["c"])
 	replaceFile(t, denyList, fileOf(t, "malformed", "nmae eve\n"))
 	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateExpiring", "TkcoordLimitExceeded",
-		"TkcoordBackupOld", "TkcoordStateBudgetFull", "TkcoordAccessRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
+		"TkcoordBackupOld", "TkcoordStateFull", "TkcoordAccessRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
 		"TkcoordFileInvalid", "TkcoordBoundNearlyFull", "TkcoordBoundReached", "TkcoordEnvoyRefused", "TkcoordHandshakesFailing",
 		"TkcoordEnvoyNotLimited", "TkcoordUnexpectedDenials", "TkcoordShadowDenials", "TkcoordCallerCertificateExpiring")
 	stopPlaintext()
@@ -344,10 +344,10 @@ func sendForbiddenCalls(t *testing.T, c *children) {
 	})
 }
 
-func setStateBudget(t *testing.T, admin tkcoordv1.AdminClient, bytes int64) {
+func setMaxStateSize(t *testing.T, admin tkcoordv1.AdminClient, bytes int64) {
 	t.Helper()
 	var err error
-	within(t, "a leader responds to the change of the state budget", func() bool {
+	within(t, "a leader responds to the change of the maximum state size", func() bool {
 		_, err = admin.SetBounds(t.Context(), &tkcoordv1.SetBoundsRequest{MaxStateBytes: bytes})
 		return !isLeaderMissed(err)
 	})
@@ -356,8 +356,8 @@ func setStateBudget(t *testing.T, admin tkcoordv1.AdminClient, bytes int64) {
 	}
 }
 
-// exhaustBounds opens as many streams that watch denials as a caller may. It also lowers the state budget, and takes tickets until one
-// is refused.
+// exhaustBounds opens as many streams that watch denials as a caller may. It also lowers the maximum state size, and takes tickets until
+// one is refused.
 func exhaustBounds(t *testing.T, c *children, admin tkcoordv1.AdminClient) {
 	t.Helper()
 	monitor := throttlekitv1.NewMonitorClient(c.dial(t)[2])
@@ -366,7 +366,7 @@ func exhaustBounds(t *testing.T, c *children, admin tkcoordv1.AdminClient) {
 			t.Fatal(err)
 		}
 	}
-	setStateBudget(t, admin, 1<<20)
+	setMaxStateSize(t, admin, 1<<20)
 	client := tkcoordv1.NewEdgeClient(c.dial(t)[2])
 	req := &tkcoordv1.AcquireRequest{EdgeId: "greedy", Policy: "jobs", Ticket: make([]byte, 16), N: 1, TtlMs: 30_000, Wait: true}
 	within(t, "a ticket is refused", func() bool {

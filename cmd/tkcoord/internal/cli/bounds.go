@@ -18,16 +18,16 @@ import (
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
-// stateBudgetFlag is the name of the flag for the state budget.
-var stateBudgetFlag = flagName(fsm.StateBound)
+// maxStateSizeFlag is the name of the flag for the maximum state size.
+var maxStateSizeFlag = flagName(fsm.StateBound)
 
 // flagName returns the name of a bound's flag, without its hyphens.
 func flagName(name bound.Name) string { return strings.TrimPrefix(name.Flag(), "--") }
 
-// validateStateBudget returns an error unless a cluster accepts the value of stateBudgetFlag.
-func validateStateBudget(budget byteSize) error {
-	if field, ok := errors.AsType[*fsm.FieldError](wire.CheckStateBudget(int64(budget))); ok {
-		return fmt.Errorf("--%s: got %v, want %s", stateBudgetFlag, budget, field.Want)
+// validateMaxStateSize returns an error unless a cluster accepts the value of maxStateSizeFlag.
+func validateMaxStateSize(maxSize byteSize) error {
+	if field, ok := errors.AsType[*fsm.FieldError](wire.CheckMaxStateSize(int64(maxSize))); ok {
+		return fmt.Errorf("--%s: got %v, want %s", maxStateSizeFlag, maxSize, field.Want)
 	}
 	return nil
 }
@@ -35,14 +35,14 @@ func validateStateBudget(budget byteSize) error {
 func newBoundsCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bounds",
-		Short: "Show who uses the state budget and the bounds of a node",
-		Long: `Show the use of the cluster's state budget, with the policies and callers that
+		Short: "Show who uses the state and the bounds of a node",
+		Long: `Show the size of the cluster's state, with the policies and callers that
 use the most and how much more each of them may take. Also show the limit and
 the use of each bound of the node that responds. One caller alone can take 80 %
 of such a bound, so that the others are not affected when it reaches its part.
 
-'tkcoord operator bounds set' changes the state budget. The bounds of a node are
-flags of 'tkcoord serve'.`,
+'tkcoord operator bounds set' changes the maximum state size. The bounds of a
+node are flags of 'tkcoord serve'.`,
 		Example: `  tkcoord operator bounds
   tkcoord operator bounds set --max-state-bytes 768MiB`,
 		Args:              unknownCommand,
@@ -112,10 +112,10 @@ func (a *cli) showBounds(res *tkcoordv1.GetBoundsResponse) error {
 	return t.write(a.stdout)
 }
 
-// showStateUsage prints the use of the state budget, followed by an empty line.
+// showStateUsage prints the size of the state, followed by an empty line.
 func (a *cli) showStateUsage(s *jsonv1.StateUsage) error {
-	err := a.print("the state takes %s of its budget of %s (--%s)\neach policy can take at least %s\n\n",
-		capacity.FormatBytes(s.UsedBytes), capacity.FormatBytes(s.BudgetBytes), stateBudgetFlag, capacity.FormatBytes(s.PolicyShareBytes))
+	err := a.print("the state takes %s of its maximum size of %s (--%s)\neach policy can take at least %s\n\n",
+		capacity.FormatBytes(s.UsedBytes), capacity.FormatBytes(s.MaxBytes), maxStateSizeFlag, capacity.FormatBytes(s.PolicyShareBytes))
 	if err != nil || len(s.LargestUsers) == 0 {
 		return err
 	}
@@ -129,26 +129,26 @@ func (a *cli) showStateUsage(s *jsonv1.StateUsage) error {
 }
 
 func newBoundsSetCommand(a *cli) *cobra.Command {
-	var budget byteSize
+	var maxSize byteSize
 	var yes bool
 	cmd := &cobra.Command{
 		Use:   "set",
-		Short: "Change the state budget of the running cluster",
-		Long: `Change the state budget of the cluster. The change takes effect at once on all
-nodes, so give them the memory first; see docs/operators/sizing.md. A budget
+		Short: "Change the maximum state size of the running cluster",
+		Long: `Change the maximum state size. The change takes effect at once on all nodes,
+so give them the memory first; see docs/operators/sizing.md. A maximum
 below the current use removes nothing: new keys, sessions and other records are
 refused until enough have ended.
 
-The command asks for confirmation if it raises the budget beyond the memory of a
-node, or lowers it so far that a policy or a caller has no room left.`,
+The command asks for confirmation if it raises the maximum beyond the memory of
+a node, or lowers it so far that a policy or a caller has no room left.`,
 		Example:           `  tkcoord operator bounds set --max-state-bytes 768MiB`,
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if !cmd.Flags().Changed(stateBudgetFlag) {
-				return usagef("no budget is given: use --%s", stateBudgetFlag)
+			if !cmd.Flags().Changed(maxStateSizeFlag) {
+				return usagef("no size is given: use --%s", maxStateSizeFlag)
 			}
-			if err := validateStateBudget(budget); err != nil {
+			if err := validateMaxStateSize(maxSize); err != nil {
 				return usageError{err}
 			}
 			c, err := a.connect(cmd)
@@ -156,39 +156,39 @@ node, or lowers it so far that a policy or a caller has no room left.`,
 				return err
 			}
 			defer c.Close()
-			if err := a.confirmStateBudget(cmd.Context(), c, int64(budget), yes); err != nil {
+			if err := a.confirmMaxStateSize(cmd.Context(), c, int64(maxSize), yes); err != nil {
 				return err
 			}
-			return a.setStateBudget(cmd.Context(), c, int64(budget))
+			return a.setMaxStateSize(cmd.Context(), c, int64(maxSize))
 		},
 	}
-	cmd.Flags().Var(&budget, stateBudgetFlag, "the state budget: the maximum `size` of the records of all keys and callers")
+	cmd.Flags().Var(&maxSize, maxStateSizeFlag, "the maximum `size` of the records of all keys and callers")
 	registerYes(cmd, &yes)
 	return cmd
 }
 
-// confirmStateBudget states the harm that a new state budget would do, also if yes is set, and otherwise asks on the terminal.
-func (a *cli) confirmStateBudget(ctx context.Context, c *client, budget int64, yes bool) error {
+// confirmMaxStateSize states the harm that a new maximum state size would do, also if yes is set, and otherwise asks on the terminal.
+func (a *cli) confirmMaxStateSize(ctx context.Context, c *client, maxSize int64, yes bool) error {
 	res, err := getBounds(ctx, c)
 	if err != nil || res.State == nil { // Before the bootstrap, SetBounds reports the error.
 		return err
 	}
-	hasSmallNodes := a.warnOfSmallNodes(ctx, c, budget)
+	hasSmallNodes := a.warnOfSmallNodes(ctx, c, maxSize)
 	var harm string
-	if shortage := health.DescribeShortage(res.State, budget); shortage != "" {
+	if shortage := health.DescribeShortage(res.State, maxSize); shortage != "" {
 		fmt.Fprintf(a.stderr, "warning: %s\n", oneLine(shortage))
 		harm = "New keys, sessions and other records without room will be refused."
-	} else if hasSmallNodes && budget > res.State.BudgetBytes {
+	} else if hasSmallNodes && maxSize > res.State.MaxBytes {
 		harm = "A node with too little memory can be killed when the state grows."
 	}
-	return a.confirm(ctx, yes || harm == "", "%s\nChange the state budget from %s to %s?",
-		harm, capacity.FormatBytes(res.State.BudgetBytes), capacity.FormatBytes(budget))
+	return a.confirm(ctx, yes || harm == "", "%s\nChange the maximum state size from %s to %s?",
+		harm, capacity.FormatBytes(res.State.MaxBytes), capacity.FormatBytes(maxSize))
 }
 
-func (a *cli) setStateBudget(ctx context.Context, c *client, budget int64) error {
+func (a *cli) setMaxStateSize(ctx context.Context, c *client, maxSize int64) error {
 	_, err := callCluster(ctx, c, retrySafe,
 		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.SetBoundsResponse, error) {
-			return tkcoordv1.NewAdminClient(conn).SetBounds(ctx, &tkcoordv1.SetBoundsRequest{MaxStateBytes: budget})
+			return tkcoordv1.NewAdminClient(conn).SetBounds(ctx, &tkcoordv1.SetBoundsRequest{MaxStateBytes: maxSize})
 		})
 	if err != nil {
 		return err
@@ -196,7 +196,7 @@ func (a *cli) setStateBudget(ctx context.Context, c *client, budget int64) error
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, struct {
 			MaxStateBytes int64 `json:"max_state_bytes"`
-		}{budget})
+		}{maxSize})
 	}
-	return a.print("the state budget is now %s\n", capacity.FormatBytes(budget))
+	return a.print("the maximum state size is now %s\n", capacity.FormatBytes(maxSize))
 }

@@ -30,15 +30,15 @@ func TestBounds(t *testing.T) {
 	tkcoord(t, "init", at, "--max-state-bytes", "2KiB").wants(t, exitUsage, `(?s).*--max-state-bytes: got 2KiB, want 1 MiB to .*`)
 	policies := fileOf(t, "policies.yaml", "version: 2\npolicies:\n  api: {limit: 10, period: 100d}\n")
 	tkcoord(t, "init", at, "--policies", policies).wants(t, exitDone, "")
-	expect("the state takes 0 B of its budget of 384 MiB", "operator", "bounds")
+	expect("the state takes 0 B of its maximum size of 384 MiB", "operator", "bounds")
 	expect(`connections \d+ 50000 --max-connections address 127.0.0.1 \(\d+\)`, "operator", "bounds")
-	tkcoord(t, "operator", "bounds", "set", "--addr", at).wants(t, exitUsage, `(?s).*no budget is given.*`)
+	tkcoord(t, "operator", "bounds", "set", "--addr", at).wants(t, exitUsage, `(?s).*no size is given.*`)
 
 	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "1GiB", "--addr", at).wants(t, exitFailed,
 		`(?s).*but a has 2 GiB.*can be killed.*from 384 MiB to 1 GiB.*--yes.*`)
-	expect("the state takes 0 B of its budget of 384 MiB", "operator", "bounds")
+	expect("the state takes 0 B of its maximum size of 384 MiB", "operator", "bounds")
 	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "1GiB", "--yes", "--addr", at).wants(t, exitDone,
-		"warning: a node needs 5.12 GiB of memory for this state budget, but a has 2 GiB\n")
+		"warning: a node needs 5.12 GiB of memory for this maximum state size, but a has 2 GiB\n")
 	expect("! node a: it has 2 GiB of memory, and needs 5.12 GiB .* --max-state-bytes 384MiB", "status")
 	expect("(?i:fail) memory a: it has 2 GiB", "doctor")
 
@@ -52,8 +52,8 @@ func TestBounds(t *testing.T) {
 		t.Fatal(err)
 	}
 	expect(`state \d+ KiB of 1 MiB; most by policy api \(\d+ KiB\)`, "status")
-	expect(`! the state budget of 1 MiB has no room for new records of policy api`, "status")
-	expect(`(?i:fail) memory the state budget of 1 MiB has no room`, "doctor")
+	expect(`! the state, of at most 1 MiB, has no room for new records of policy api`, "status")
+	expect(`(?i:fail) memory the state, of at most 1 MiB, has no room`, "doctor")
 	expect(`policy api \d+ KiB \d+ B`, "operator", "bounds")
 	expect(".*state_bytes=1048576", "audit")
 	_, metrics := httpGet(t, n.cfg.HTTPAddress, "/metrics")
@@ -68,7 +68,7 @@ func TestBounds(t *testing.T) {
 	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "64MiB", "--addr", at).wants(t, exitDone, "")
 	tkcoord(t, "operator", "bounds", "set", "--max-state-bytes", "1MiB", "--addr", at).wants(t, exitFailed,
 		`(?s).*no room for new records of policy api.*from 64 MiB to 1 MiB.*--yes.*`)
-	expect(`the state takes \d+ KiB of its budget of 64 MiB`, "operator", "bounds")
+	expect(`the state takes \d+ KiB of its maximum size of 64 MiB`, "operator", "bounds")
 
 	// The flag that errors and logs name exists, for each bound that a node reports.
 	var report boundsReport

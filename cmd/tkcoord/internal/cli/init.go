@@ -24,8 +24,8 @@ type clusterOptions struct {
 	maxLeaseTTL, sessionIdle time.Duration
 	drift, slew              int64
 	auditRecords, auditBytes int64
-	// stateBudget is 0 if the nodes derive the budget from their memory.
-	stateBudget byteSize
+	// maxStateSize is 0 if the nodes derive the maximum size from their memory.
+	maxStateSize byteSize
 }
 
 func defaultClusterOptions() clusterOptions {
@@ -45,8 +45,8 @@ func (o *clusterOptions) register(f *pflag.FlagSet) {
 	f.Int64Var(&o.slew, "clock-slew-ppm", o.slew, "maximum rate at which the cluster clock slews towards the wall clocks, in ppm")
 	f.Int64Var(&o.auditRecords, "audit-records", o.auditRecords, "how many audit records of each kind to keep, see tkcoord audit")
 	f.Int64Var(&o.auditBytes, "audit-bytes", o.auditBytes, "maximum total size of each kind of audit record, in bytes")
-	f.Var(&o.stateBudget, stateBudgetFlag,
-		"the state budget: the maximum `size` of the records of all keys and callers; the default suits the node with the least memory")
+	f.Var(&o.maxStateSize, maxStateSizeFlag,
+		"the maximum `size` of the records of all keys and callers; the default suits the node with the least memory")
 }
 
 func (o *clusterOptions) validate() error {
@@ -63,8 +63,8 @@ func (o *clusterOptions) validate() error {
 	want(o.slew >= 0 && o.slew <= int64(clock.MaxRate), "clock-slew-ppm", o.slew, fmt.Sprintf("0 to %d", clock.MaxRate))
 	want(o.auditRecords >= 100 && o.auditRecords <= 1_000_000, "audit-records", o.auditRecords, "100 to 1000000")
 	want(o.auditBytes >= 1<<20 && o.auditBytes <= 1<<30, "audit-bytes", o.auditBytes, "1048576 to 1073741824")
-	if o.stateBudget != 0 {
-		errs = append(errs, validateStateBudget(o.stateBudget))
+	if o.maxStateSize != 0 {
+		errs = append(errs, validateMaxStateSize(o.maxStateSize))
 	}
 	return errors.Join(errs...)
 }
@@ -73,7 +73,7 @@ func (o *clusterOptions) toProto() *tkcoordv1.ClusterSettings {
 	return &tkcoordv1.ClusterSettings{
 		MaxLeaseTtlMs: o.maxLeaseTTL.Milliseconds(), SessionIdleMs: o.sessionIdle.Milliseconds(),
 		ClockDriftPpm: o.drift, ClockSlewPpm: o.slew,
-		AuditRecords: o.auditRecords, AuditBytes: o.auditBytes, MaxStateBytes: int64(o.stateBudget),
+		AuditRecords: o.auditRecords, AuditBytes: o.auditBytes, MaxStateBytes: int64(o.maxStateSize),
 	}
 }
 
@@ -103,8 +103,9 @@ Automation that may run the command again must give --until. After that time the
 command only checks that the cluster exists, so that it cannot replace a cluster
 that has lost its data with an empty one.
 
-The settings below apply to the whole cluster. Only the state budget can be
-changed later, with 'tkcoord operator bounds set'. This command ignores --addr.`,
+The settings below apply to the whole cluster. Only the maximum state size can
+be changed later, with 'tkcoord operator bounds set'. This command ignores
+--addr.`,
 		Example: `  tkcoord init 192.0.2.1:7700 192.0.2.2:7700 192.0.2.3:7700 \
       --policies limits.yaml --tls-dir tls
   tkcoord init 127.0.0.1`,

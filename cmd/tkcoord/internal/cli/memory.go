@@ -63,11 +63,11 @@ func limitRuntime(available int64) {
 	}
 }
 
-// warnOfSmallNodes tells the user which of the nodes that respond have too little memory for a state budget, and reports
+// warnOfSmallNodes tells the user which of the nodes that respond have too little memory for a maximum state size, and reports
 // whether there are any.
-func (a *cli) warnOfSmallNodes(ctx context.Context, c *client, stateBudget int64) bool {
+func (a *cli) warnOfSmallNodes(ctx context.Context, c *client, maxStateSize int64) bool {
 	results, _ := statusOfAll(ctx, c) // tkcoord status reports the nodes that do not respond.
-	needed, seen := capacity.MemoryNeededFor(stateBudget), make(map[string]bool)
+	needed, seen := capacity.MemoryNeededFor(maxStateSize), make(map[string]bool)
 	var small []string
 	for _, s := range results {
 		id, available := s.res.GetNodeId(), s.res.GetMemoryBytes()
@@ -76,7 +76,7 @@ func (a *cli) warnOfSmallNodes(ctx context.Context, c *client, stateBudget int64
 		}
 	}
 	if len(small) > 0 {
-		fmt.Fprintf(a.stderr, "warning: a node needs %s of memory for this state budget, but %s\n",
+		fmt.Fprintf(a.stderr, "warning: a node needs %s of memory for this maximum state size, but %s\n",
 			capacity.FormatBytes(needed), strings.Join(small, ", "))
 	}
 	return len(small) > 0

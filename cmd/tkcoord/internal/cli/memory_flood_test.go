@@ -178,7 +178,7 @@ func floodWithRecordsOfCaller(ctx context.Context, conn floodConn, _ string, i i
 		&tkcoordv1.ChargeRequest{Parts: parts, Reservation: &tkcoordv1.ReservationTerms{}, IdempotencyKey: strconv.Itoa(i)})
 }
 
-// TestFloodsStayWithinTheMemory fills the default state budget of three nodes with each kind of record, under a limit that the kernel
+// TestFloodsStayWithinTheMemory fills the default maximum state size of three nodes with each kind of record, under a limit that the kernel
 // enforces. While the flood goes on changing all records, the nodes must survive everything else that takes memory.
 func TestFloodsStayWithinTheMemory(t *testing.T) {
 	if *nodeMemory == 0 {
@@ -219,7 +219,7 @@ func TestFloodsStayWithinTheMemory(t *testing.T) {
 	}
 }
 
-// floodedPolicies are the policies under which a memoryFlood runs. Three policies fill more of the budget than one can.
+// floodedPolicies are the policies under which a memoryFlood runs. Three policies fill more of the maximum size than one can.
 var floodedPolicies = []string{"p1", "p2", "p3"}
 
 // A memoryFlood is a cluster under a flood.
@@ -249,8 +249,8 @@ func newMemoryFlood(t *testing.T, definition string) *memoryFlood {
 	f.admins, f.conn = newAdmins(t, f.children), floodConn{f.dial(t)[0], t}
 	f.ctx, f.stop = context.WithCancel(t.Context())
 	t.Cleanup(f.running.Wait) // The test's context has ended by then.
-	if got, want := f.state().GetBudgetBytes(), capacity.StateBudgetFor(*nodeMemory<<20); got != want {
-		t.Fatalf("tkcoord init has chosen a state budget of %d bytes, want %d", got, want)
+	if got, want := f.state().GetMaxBytes(), capacity.MaxStateSizeFor(*nodeMemory<<20); got != want {
+		t.Fatalf("tkcoord init has chosen a maximum state size of %d bytes, want %d", got, want)
 	}
 	return f
 }
@@ -288,7 +288,7 @@ func (f *memoryFlood) rewrite() {
 	})
 }
 
-// state returns the use of the state budget at the first node, or nil if that does not respond.
+// state returns the size of the state at the first node, or nil if that does not respond.
 func (f *memoryFlood) state() *tkcoordv1.StateUsage {
 	res, _ := f.admins.clients["a"].Status(f.t.Context(), &tkcoordv1.StatusRequest{})
 	return res.GetState()
@@ -419,7 +419,7 @@ func (f *memoryFlood) restartAll() {
 	took := time.Since(begin)
 	f.await("all nodes are ready", func() bool { return !slices.ContainsFunc(f.nodes, func(n *child) bool { return !n.ready() }) })
 	res, _ := f.admins.clients["a"].Status(f.t.Context(), &tkcoordv1.StatusRequest{})
-	f.t.Logf("%d keys in %s of a budget of %s; a node took at most %s; the restart took %v", res.GetBudgets(),
-		capacity.FormatBytes(state.GetUsedBytes()), capacity.FormatBytes(state.GetBudgetBytes()),
+	f.t.Logf("%d keys in %s of at most %s; a node took at most %s; the restart took %v", res.GetBudgets(),
+		capacity.FormatBytes(state.GetUsedBytes()), capacity.FormatBytes(state.GetMaxBytes()),
 		capacity.FormatBytes(f.peak), took.Round(100*time.Millisecond))
 }

@@ -248,19 +248,19 @@ groups:
         annotations:
           summary: "{{ $labels.policy }} is close to maxKeys, beyond which new keys are not counted exactly"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordkeysnearlyfull
-      - alert: TkcoordStateBudgetFull
+      - alert: TkcoordStateFull
         expr: max by (job) (tkcoord_health_condition{cause=~"state-full|state-nearly-full"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A policy or a caller has used up most or all of its part of the state budget: tkcoord status names it"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordstatebudgetfull
+          summary: "A policy or a caller has used up most or all of its part of the maximum state size: tkcoord status names it"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordstatefull
       - alert: TkcoordMemoryLow
         expr: tkcoord_health_condition{cause="memory-low"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has too little memory for the state budget, so a flood of keys can end the node"
+          summary: "{{ $labels.instance }} has too little memory for the maximum state size, so a flood of keys can end the node"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordmemorylow
       - alert: TkcoordBoundNearlyFull
         expr: tkcoord_bound_used{bound!="state_bytes"} > 0.6 * tkcoord_bound_limit
