@@ -220,7 +220,7 @@ func TestKeysOfOneExchange(t *testing.T) {
 	batch := e.buildExchange(at)
 	res := answerAll(batch, 1)
 	for i, a := range res.LeaseResponses {
-		a.Limit, a.Remaining, a.WindowEndMs, a.TenantShare = 100, keys[i].left+1, keys[i].end, keys[i].part
+		a.Limit, a.Remaining, a.WindowEndMs, a.TenantFairShare = 100, keys[i].left+1, keys[i].end, keys[i].part
 	}
 	if err := e.applyResponse(batch, res, at, at); err != nil {
 		t.Fatal(err)

@@ -17,7 +17,7 @@ type Decision struct {
 	// allows the request. It is ReasonNone after an error to which the fail policy does not apply.
 	Reason Reason
 	// Limit is the key's limit for one window, which may be [Unlimited], or, under a fair share, the
-	// tenant's share. In the decision of a concurrency limiter, it is the concurrency limit. It is 0 if the edge does not
+	// tenant's fair share. In the decision of a concurrency limiter, it is the concurrency limit. It is 0 if the edge does not
 	// know the limit yet, and in a decision that comes with an error from a limiter or meter.
 	Limit int64
 	// Remaining is how many more units can be admitted. After a top-up, it can exceed Limit. In the decision

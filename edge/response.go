@@ -135,7 +135,7 @@ func (e *Edge) updateLease(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.Le
 	length := clock.Millis(wire.WindowMs)
 	k.windowLen = clock.Nanos(cmp.Or(length, res.Window.End-res.Window.Start)) * clock.NanosPerMilli
 	// Under a fair share, a tenant sees its own share as the limit, and nothing about other tenants.
-	limit := cmp.Or(escrow.Credits(wire.TenantShare), res.Limit)
+	limit := cmp.Or(escrow.Credits(wire.TenantFairShare), res.Limit)
 	k.reportWithin = clock.Nanos(min(max(0, clock.Millis(wire.ReportWithinMs)), escrow.MaxPendingLease)) * clock.NanosPerMilli
 	k.reportBy, k.refills = sent+k.reportWithin, k.reportWithin > 0
 	s := keyStatus{limit: limit, end: res.Window.End, windowEndAt: k.windowEndAt, sentAt: sent, receivedAt: now, windowLen: length}
@@ -155,7 +155,7 @@ func (e *Edge) updateLease(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.Le
 
 	k.acked, k.outcomeUnknown = k.reportInFlight, false
 	remaining := escrow.Credits(wire.Remaining) // After a top-up it can exceed the limit.
-	if wire.TenantShare > 0 {
+	if wire.TenantFairShare > 0 {
 		remaining = min(remaining, limit)
 	}
 	r := reading{ceiling: remaining + k.acked.In(res.Window).Used, sentAt: sent, receivedAt: now}

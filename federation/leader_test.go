@@ -271,7 +271,7 @@ func TestInvalidRepliesAreRefused(t *testing.T) {
 		"another holder":     func(h *escrow.Holder, _ *fsm.Result) { h.Incarnation++ },
 		"no lease responses": func(_ *escrow.Holder, r *fsm.Result) { r.Leases = nil },
 		"a long ttl":         func(_ *escrow.Holder, r *fsm.Result) { r.Leases[0].TTL = hour },
-		"a negative number":  func(_ *escrow.Holder, r *fsm.Result) { r.Leases[0].TenantShare = -1 },
+		"a negative number":  func(_ *escrow.Holder, r *fsm.Result) { r.Leases[0].TenantFairShare = -1 },
 		"an early clock":     func(_ *escrow.Holder, r *fsm.Result) { r.ParentStatus.Root.Latest-- },
 		"a clock gone back":  func(_ *escrow.Holder, r *fsm.Result) { r.ParentStatus.Root.RootStamp = start },
 		"wild rates":         func(_ *escrow.Holder, r *fsm.Result) { r.ParentStatus.Root.Rates.Drift = 1_000_000 },

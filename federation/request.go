@@ -124,7 +124,7 @@ func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.LeaseRespons
 			Policy: req.Policy, Key: req.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
 			Upstream: region.Upstream{
 				Limit: a.Limit, ParentLeft: a.Left, Obtainable: obtainable,
-				TenantShare: a.TenantShare, Headroom: a.Headroom, AllHolders: a.Outlook, Refill: refill,
+				TenantFairShare: a.TenantFairShare, Headroom: a.Headroom, AllHolders: a.Outlook, Refill: refill,
 			},
 		})
 	}

@@ -111,9 +111,9 @@ func (t *keyTally) add(records, keyLen int) {
 type policyFootprints struct {
 	// byPolicy has no zero values. The footprint of orphans has the key "".
 	byPolicy map[string]bytesByPurpose
-	// shares has the guaranteed shares of each policy.
-	shares bytesByPurpose
-	// total is the sum of all footprints, and excess is the sum of the amounts by which they exceed their shares.
+	// guaranteed has the guaranteed parts of each policy.
+	guaranteed bytesByPurpose
+	// total is the sum of all footprints, and excess is the sum of the amounts by which they exceed their guaranteed parts.
 	total, excess int
 }
 
@@ -123,10 +123,10 @@ func (f *policyFootprints) replace(policy string, before, after bytesByPurpose) 
 		return
 	}
 	held := f.byPolicy[policy]
-	for use, share := range f.shares {
+	for use, part := range f.guaranteed {
 		n := after[use] - before[use]
 		f.total += n
-		f.excess += max(0, held[use]+n-share) - max(0, held[use]-share)
+		f.excess += max(0, held[use]+n-part) - max(0, held[use]-part)
 		held[use] += n
 	}
 	if held == (bytesByPurpose{}) {
@@ -137,11 +137,11 @@ func (f *policyFootprints) replace(policy string, before, after bytesByPurpose) 
 }
 
 func (f *policyFootprints) equal(other *policyFootprints) bool {
-	haveSameSums := f.shares == other.shares && f.total == other.total && f.excess == other.excess
+	haveSameSums := f.guaranteed == other.guaranteed && f.total == other.total && f.excess == other.excess
 	return haveSameSums && maps.Equal(f.byPolicy, other.byPolicy)
 }
 
-// footprintInputs change whenever the guaranteed share, the owner of a group or the windows of a policy may have changed.
+// footprintInputs change whenever the guaranteed part, the owner of a group or the windows of a policy may have changed.
 type footprintInputs struct {
 	policyVersion      uint64
 	policies, maxBytes int
@@ -297,7 +297,7 @@ func (e *boundEngine) recomputeFootprints() {
 	clear(e.footprints.byPolicy)
 	e.footprints = policyFootprints{byPolicy: e.footprints.byPolicy}
 	for use, part := range partsByPurpose {
-		e.footprints.shares[use] = e.percent(part.guaranteed) / max(1, e.m.policies.Len())
+		e.footprints.guaranteed[use] = e.percent(part.guaranteed) / max(1, e.m.policies.Len())
 	}
 	for id, g := range e.groups { // any order: the results are sums
 		e.findPolicy(id, g)
@@ -371,8 +371,8 @@ type StateUsage struct {
 	// MaxBytes is Settings.MaxStateBytes. Used includes the room that is set aside for the counts of keys with a record, and for
 	// ended periods.
 	MaxBytes, Used int
-	// PolicyShare is what each policy may take for new keys, whatever the others have.
-	PolicyShare int
+	// PolicyGuaranteed is what each policy may take for new keys, whatever the others have.
+	PolicyGuaranteed int
 	// Users lists the listedUsers largest policies and as many callers, largest first.
 	Users []StateUser
 }
@@ -419,7 +419,9 @@ func (e *boundEngine) describe() StateUsage {
 	}
 	users := append(policies, callers...)
 	slices.SortStableFunc(users, compareUsers)
-	return StateUsage{MaxBytes: e.m.settings.MaxStateBytes, Used: e.used(), PolicyShare: e.footprints.shares[forNewKey], Users: users}
+	return StateUsage{
+		MaxBytes: e.m.settings.MaxStateBytes, Used: e.used(), PolicyGuaranteed: e.footprints.guaranteed[forNewKey], Users: users,
+	}
 }
 
 // addIfLarge inserts u into a sorted list of the listedUsers largest users, if it is one of them.

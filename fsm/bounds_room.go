@@ -12,7 +12,7 @@ const StateBound bound.Name = "state_bytes"
 const (
 	// guaranteedPercent is divided equally among all policies; see partsByPurpose.
 	guaranteedPercent = 20
-	// commonPercent is for what policies take beyond their shares. They divide it by the rule of package bound.
+	// commonPercent is for what policies take beyond their guaranteed parts. They divide it by the rule of package bound.
 	commonPercent = 50
 	// reservePercent and endedPercent are the sizes of partReserve and partEnded, which the callers divide by the same rule.
 	reservePercent = 18
@@ -37,8 +37,8 @@ type bytesByPurpose [numPurposes]int
 func (b bytesByPurpose) sum() int { return b[forNewKey] + b[forKnownKey] + b[forOperator] }
 
 // partsByPurpose has two percentages of the maximum state size for each purpose. guaranteed is divided equally among all policies, and a
-// policy within its share has room whatever the others do. Beyond its share, a policy has room until all policies together have filled
-// the common part up to common.
+// policy within its guaranteed part has room whatever the others do. Beyond its guaranteed part, a policy has room until all policies
+// together have filled the common part up to common.
 var partsByPurpose = [numPurposes]struct{ guaranteed, common int }{
 	forNewKey:   {guaranteedPercent - 6, commonPercent - 10},
 	forKnownKey: {3, commonPercent - 5},
@@ -61,9 +61,10 @@ func (e *boundEngine) percent(n int) int {
 func (e *boundEngine) roomOfPolicy(policy string, use purpose) int {
 	f := &e.footprints
 	held := f.byPolicy[policy]
-	room := max(0, f.shares[use]-held[use]) + e.roomInCommonPart(held, use)
+	room := max(0, f.guaranteed[use]-held[use]) + e.roomInCommonPart(held, use)
 	if use == forNewKey {
-		// The policies may hold more than the present shares and the common part allow, because the shares shrink with each new policy.
+		// The policies may hold more than the present guaranteed parts and the common part allow, because the guaranteed parts shrink with
+		// each new policy.
 		room = max(0, min(room, e.percent(guaranteedPercent+commonPercent)-f.total))
 	}
 	if e.isOperatorChange { // A top-up may need the first record of its key.
@@ -74,7 +75,7 @@ func (e *boundEngine) roomOfPolicy(policy string, use purpose) int {
 
 // roomInCommonPart returns how much of the common part a policy that holds the given bytes may still take for a purpose.
 func (e *boundEngine) roomInCommonPart(held bytesByPurpose, use purpose) int {
-	return bound.Room(max(0, held[use]-e.footprints.shares[use]), e.percent(partsByPurpose[use].common)-e.footprints.excess)
+	return bound.Room(max(0, held[use]-e.footprints.guaranteed[use]), e.percent(partsByPurpose[use].common)-e.footprints.excess)
 }
 
 // checkRoomOfPolicy returns an error that wraps ErrExhausted unless the named policy may take the given bytes, which may be

@@ -237,7 +237,7 @@ func TestFloodsUnderManyPoliciesLeaveRoomForOthers(t *testing.T) {
 	const maxStateSize = 3 << 20
 	j := floodAll(t, maxStateSize)
 	usage := j.m.StateUsage()
-	want := usage.PolicyShare / j.m.lookUpPolicy([]byte("bank")).bytesOfCount(policyIDLen+12)
+	want := usage.PolicyGuaranteed / j.m.lookUpPolicy([]byte("bank")).bytesOfCount(policyIDLen+12)
 	if got := fillPolicy(j, "bank"); got < want || want < 40 {
 		t.Errorf("the unused policy has room for %d keys, want at least its share of %d", got, want)
 	}
@@ -518,7 +518,7 @@ func TestSizingGuideNamesTheKeysThatFit(t *testing.T) {
 	if len(rows) == 0 {
 		t.Fatal("the sizing guide has no table of keys and memory")
 	}
-	// The guide does not know the number of policies, so it does not count on a guaranteed share.
+	// The guide does not know the number of policies, so it does not count on a guaranteed part.
 	const scaledMaxSize, keyLen = 8 << 20, 15
 	fixedWindows := &flood{policy: floodedWindow, command: checkOf}
 	var names []string

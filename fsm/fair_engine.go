@@ -348,7 +348,7 @@ func (e *fairEngine) openAccount(p *policyState, k *resolvedKey) *account {
 }
 
 // expectNamedTenants opens an account for each tenant that the policy lists by name, as if the
-// tenant had been active in the previous window. The allocator then holds back the tenant's share
+// tenant had been active in the previous window. The allocator then holds back the tenant's fair share
 // before its first request. It skips wildcards, tenants that already have an account, and tenants
 // beyond the maximum number of keys. It does nothing unless p is a fair share of this cluster that
 // is not deleted.

@@ -41,8 +41,8 @@ func (e *fairEngine) creditsOf(p *policyState, tenant []byte, now clock.Millis) 
 	return a.Credits - leased, a.Forgiven, leased
 }
 
-// usageOf implements keyCounter. The limit is the tenant's share as of its latest request, because
-// the present share depends on all other tenants.
+// usageOf implements keyCounter. The limit is the tenant's fair share as of its latest request, because
+// the present fair share depends on all other tenants.
 func (e *fairEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis) KeyUsage {
 	u := KeyUsage{Limit: p.Limit, Weight: k.limit.weight(), ResetAt: p.Cadence.At(now).End}
 	if a := e.accountOf(p, k.key); a != nil && a.Window == p.windowNumber(u.ResetAt) {
@@ -62,7 +62,7 @@ func (e *fairEngine) keysInUse(p *policyState) iter.Seq[string] {
 	return keysWithID(e.accounts, p.statesID)
 }
 
-// describe implements keyCounter. It replaces the tenant's share in s with the present one, which s.Decision has.
+// describe implements keyCounter. It replaces the tenant's fair share in s with the present one, which s.Decision has.
 func (*fairEngine) describe(p *policyState, _ *resolvedKey, now clock.Millis, s *KeyStatus) {
 	s.Remaining = escrow.Credits(s.Decision.Remaining)
 	if !p.isOnHold(nil, now) {
@@ -110,8 +110,8 @@ func (e *fairEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, reserv
 	return amount, nil, nil
 }
 
-// limitChanged implements keyCounter. The other tenants get the shares of the new weights at once.
-// The tenant's leases are recalled, because they were sized for its old share.
+// limitChanged implements keyCounter. The other tenants get the fair shares of the new weights at once.
+// The tenant's leases are recalled, because they were sized for its old fair share.
 func (e *fairEngine) limitChanged(p *policyState, tenant []byte, _ *keyLimit) {
 	if a := cow.Edit(e.accounts, e.m.tableKey(p.statesID, tenant)); a != nil {
 		e.allocatorOf(p).Reweigh(&a.Account, e.m.plainKey(p, tenant).limit.activeWeight())
@@ -229,8 +229,8 @@ func (e *fairEngine) countRecovered(a *account, sign escrow.Credits) {
 }
 
 // activateOnHold makes a tenant active in the current window when a recovery hold denies its request,
-// as any other denial does. The tenant's share is then held back when the hold ends. activateOnHold
-// does nothing if the tenant is blocked, or if there is no room for its account.
+// as any other denial does. The tenant's fair share is then held back when the hold ends.
+// activateOnHold does nothing if the tenant is blocked, or if there is no room for its account.
 func (e *fairEngine) activateOnHold(p *policyState, k *resolvedKey) {
 	if k.limit.blockedUntil != 0 {
 		return

@@ -106,7 +106,7 @@ func (e *fairEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 // ledger and the policy's counters, but not in the tenant's account.
 func (e *fairEngine) countOverspent(a *locatedRequest, b *budget) { e.m.ledgers.countOverspent(a, b) }
 
-// fillResponse adds the tenant's share to a lease response, and replaces resp.Left and the demand
+// fillResponse adds the tenant's fair share to a lease response, and replaces resp.Left and the demand
 // and holders in resp.Outlook, which describe the tenant's ledger, with the values for the policy's
 // whole budget. Edges need those to judge whether credits are scarce. resp.Left stays 0 if the
 // tenant may not have more credits now, however many remain for other tenants. unspent is the
@@ -120,8 +120,8 @@ func (t *tenantLease) fillResponse(resp *LeaseResponse, unspent escrow.Credits) 
 	}
 	d := t.allocator.Outlook()
 	resp.Outlook.Demand, resp.Outlook.Holders = d.Expect, int64(d.Edges)
-	resp.TenantShare = max(1, t.Credits, t.Share)
-	resp.Headroom = min(resp.TenantShare-t.Credits, resp.Left)
+	resp.TenantFairShare = max(1, t.Credits, t.Share)
+	resp.Headroom = min(resp.TenantFairShare-t.Credits, resp.Left)
 	resp.Remaining = resp.Headroom + unspent
 }
 
@@ -138,7 +138,7 @@ func (p *policyState) windowIsStale(b *budget, now clock.Millis) bool {
 }
 
 // The allocator counts leased credits like spent ones. A tenant's own leases can therefore make it
-// seem to have had its share, and the leases of all tenants can make the budget seem exhausted.
+// seem to have had its fair share, and the leases of all tenants can make the budget seem exhausted.
 // The functions below recall such leases before a request is denied.
 
 // leasingTenants lists the tenants of one fair share that have had unspent leased credits in one
@@ -236,8 +236,8 @@ func (p *policyState) scarceBelow() escrow.Credits { return max(escrow.FloorRequ
 
 // mayRecallOthers reports whether a request may recall the leases of other tenants. missing is the
 // request's cost minus the unleased credits of the common budget, and remaining is the rest of its
-// own tenant's share. A denied request is not charged, so a large request that exceeds that share
-// must not be able to cancel the leases of all other tenants.
+// own tenant's fair share. A denied request is not charged, so a large request that exceeds that fair
+// share must not be able to cancel the leases of all other tenants.
 func (p *policyState) mayRecallOthers(cost, missing, remaining escrow.Credits) bool {
 	fitsShare, isScarce := cost <= remaining, cost-missing <= p.scarceBelow()
 	return missing > 0 && (fitsShare || isScarce)
@@ -249,7 +249,7 @@ func (e *fairEngine) restOfShare(x *part, now clock.Millis) escrow.Credits {
 	if a := e.accountOf(x.policy, x.key); a != nil && !x.isTest() {
 		return a.Share - spent
 	}
-	return escrow.Credits(x.Limit) - spent // A test has not updated the share in the account.
+	return escrow.Credits(x.Limit) - spent // A test has not updated the fair share in the account.
 }
 
 // tenantsToRecall returns the sorted names of the tenants whose leases a tested part must recall at now, or nil if the part

@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
-// The first tenant that arrives after a recovery cannot take the share of another recent tenant,
+// The first tenant that arrives after a recovery cannot take the fair share of another recent tenant,
 // however old the recovered state is.
 func TestRecoveryKeepsTenants(t *testing.T) {
 	for _, age := range []clock.Millis{-3, 0, 1, 30} { // of the recovered state, in windows

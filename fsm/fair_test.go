@@ -151,7 +151,7 @@ func TestLeasedSharesHold(outer *testing.T) {
 	})
 }
 
-// A tenant that a pattern names exactly gets its share of the rest of the first window, whatever
+// A tenant that a pattern names exactly gets its fair share of the rest of the first window, whatever
 // other tenants have spent before its first request.
 func TestNamedTenantsAreExpected(t *testing.T) {
 	for _, begins := range []clock.Millis{0, 5000} {

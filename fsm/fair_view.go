@@ -28,7 +28,7 @@ type TenantUsage struct {
 	Expected int
 	// List holds the tenants with the most credits in the window, spent or leased, sorted by
 	// descending credits and then by name. It may include expected tenants, which have 0.
-	List []TenantShare
+	List []TenantFairShare
 
 	// windowNumber is the number of the current window, which is what fair.Account.Window holds for
 	// a tenant that has made a request in it.
@@ -37,8 +37,8 @@ type TenantUsage struct {
 	sum fair.WeightSum
 }
 
-// A TenantShare describes one tenant's part of the budget of a fair share.
-type TenantShare struct {
+// A TenantFairShare describes one tenant's part of the budget of a fair share.
+type TenantFairShare struct {
 	Tenant string
 	// Account is the tenant's account for the current window. Its Share is the number of credits
 	// that the tenant's weight guarantees it, given the current set of tenants. For an expected
@@ -74,7 +74,8 @@ func (v *View) TenantUsageOf(name string, maxTenants int) (*TenantUsage, error) 
 }
 
 // AllTenantUsage returns the result of TenantUsageOf for every fair share, sorted by policy name.
-// It leaves TenantShare.Used and TenantShare.Assumed zero, because they need an index of all tenants.
+// It leaves TenantFairShare.Used and TenantFairShare.Assumed zero, because they need an index of all
+// tenants.
 func (v *View) AllTenantUsage(maxTenants int) []*TenantUsage {
 	byID, all := map[uint32]*TenantUsage{}, []*TenantUsage(nil)
 	for _, p := range cow.Sorted(v.policies) {
@@ -131,7 +132,7 @@ func (v *View) collectTenants(byID map[uint32]*TenantUsage, maxTenants int) {
 // add includes a tenant in the totals Tenants and Granted, or in Expected, and appends it to List. It
 // trims List from time to time, so that the memory used does not grow with the number of tenants.
 func (s *TenantUsage) add(tenant string, a fair.Account, maxTenants int) {
-	x := TenantShare{Tenant: tenant, Account: a, Expected: a.Window != s.windowNumber}
+	x := TenantFairShare{Tenant: tenant, Account: a, Expected: a.Window != s.windowNumber}
 	x.Share = s.sum.ShareOf(&a, s.Limit)
 	if x.Expected {
 		s.Expected++
@@ -148,8 +149,8 @@ func (s *TenantUsage) add(tenant string, a fair.Account, maxTenants int) {
 
 // topTenants sorts list by descending use and then by name, and returns at most its first
 // maxTenants elements.
-func topTenants(list []TenantShare, maxTenants int) []TenantShare {
-	slices.SortFunc(list, func(a, b TenantShare) int {
+func topTenants(list []TenantFairShare, maxTenants int) []TenantFairShare {
+	slices.SortFunc(list, func(a, b TenantFairShare) int {
 		return cmp.Or(cmp.Compare(b.Credits, a.Credits), cmp.Compare(a.Tenant, b.Tenant))
 	})
 	return list[:min(len(list), maxTenants)]

@@ -95,7 +95,7 @@ func TestEncodings(t *testing.T) {
 	grant := region.Grant{
 		Policy: "p", Key: "k", Window: escrow.Window{Start: 1, End: 1000}, Granted: 4, TTL: 98,
 		Upstream: region.Upstream{
-			ParentLeft: 1, TenantShare: 2, Headroom: 3, AllHolders: escrow.Outlook{Demand: 4, Holders: 5},
+			ParentLeft: 1, TenantFairShare: 2, Headroom: 3, AllHolders: escrow.Outlook{Demand: 4, Holders: 5},
 		},
 	}
 	batch.Reset()

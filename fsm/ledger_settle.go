@@ -299,7 +299,7 @@ func (e *ledgerEngine) checkFinalReport(h escrow.HolderID, a *locatedRequest) {
 
 // raiseGrant records the totals of a request that has passed checkTotals, and grants the caller
 // more credits if it wants them. It returns the caller's total grant in the window. limit is the
-// key's limit without its top-ups, or a tenant's share.
+// key's limit without its top-ups, or a tenant's fair share.
 func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget, limit escrow.Credits) escrow.Credits {
 	c, h, have, capacity := &a.state.Counters, a.holder, a.have, a.supply.capacity
 	c.capacity.addSigned(capacity - b.Capacity())

@@ -11,7 +11,7 @@ import (
 
 // A source is the engine from which the ledgers of a policy get their credits. The ledger engine
 // supplies the policy's limit, the fair engine a
-// tenant's share, the rate engine a key's free units, and the region engine the credits that the
+// tenant's fair share, the rate engine a key's free units, and the region engine the credits that the
 // parent has granted. ledgerEngine.settleRequest treats all sources alike, and Machine.sourceOf
 // selects one.
 type source interface {

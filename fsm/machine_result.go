@@ -134,10 +134,10 @@ type LeaseResponse struct {
 	// Leasing is the policy's leasing block if the policy makes edges adapt their batch sizes, and nil
 	// otherwise. It must not be modified.
 	Leasing *policy.Leasing
-	// TenantShare is the tenant's weighted share of the budget, or the credits that the tenant
-	// already has if that is more. Headroom is how much of TenantShare can still be granted. Both
+	// TenantFairShare is the tenant's fair share of the budget, or the credits that the tenant
+	// already has if that is more. Headroom is how much of TenantFairShare can still be granted. Both
 	// are 0 unless the policy is a fair share.
-	TenantShare, Headroom escrow.Credits
+	TenantFairShare, Headroom escrow.Credits
 
 	// RootClock is set only by a region, for a budget that the root owns. Window is then on the root's
 	// clock, and RootClock is the instant on that clock from which TTL counts (region.Offer.RootNow).

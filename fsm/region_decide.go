@@ -372,8 +372,8 @@ func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.
 	p.Counters.addWithoutHolder(cost, 0)
 	e.reportDemand(p, key, Demand{Cost: cost})
 	d.Remaining = int64(o.Remaining())
-	if o.TenantShare > 0 {
-		d.Limit, d.Remaining = int64(o.TenantShare), min(d.Remaining, int64(o.TenantShare))
+	if o.TenantFairShare > 0 {
+		d.Limit, d.Remaining = int64(o.TenantFairShare), min(d.Remaining, int64(o.TenantFairShare))
 	}
 	return d
 }

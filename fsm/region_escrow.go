@@ -321,13 +321,13 @@ func (e *regionEngine) resetEmptySums() {
 }
 
 func appendUpstream(b []byte, s *region.Upstream) []byte {
-	b = appendNumbers(b, s.Limit, s.ParentLeft, s.Obtainable, s.TenantShare, s.Headroom, s.AllHolders.Demand)
+	b = appendNumbers(b, s.Limit, s.ParentLeft, s.Obtainable, s.TenantFairShare, s.Headroom, s.AllHolders.Demand)
 	return appendNumbers(appendNumbers(b, s.AllHolders.Holders), s.RefillTime, s.ResetAfter, s.ReportWithin)
 }
 
 func (r *reader) upstream() region.Upstream {
 	return region.Upstream{
-		Limit: r.credits(), ParentLeft: r.credits(), Obtainable: r.credits(), TenantShare: r.credits(), Headroom: r.credits(),
+		Limit: r.credits(), ParentLeft: r.credits(), Obtainable: r.credits(), TenantFairShare: r.credits(), Headroom: r.credits(),
 		AllHolders: escrow.Outlook{Demand: escrow.Credits(r.int()), Holders: int64(r.count(math.MaxInt32))},
 		Refill:     region.Refill{RefillTime: r.millis(), ResetAfter: r.millis(), ReportWithin: r.millis()},
 	}

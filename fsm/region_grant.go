@@ -153,9 +153,9 @@ func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) 
 	} else {
 		a.recordLease(&o.Ledger, e.m.now, resp.TTL)
 	}
-	if o.TenantShare > 0 {
-		resp.TenantShare, resp.Headroom = o.TenantShare, min(o.Headroom+o.Free(), o.TenantShare)
-		resp.Remaining = min(resp.Remaining, o.TenantShare)
+	if o.TenantFairShare > 0 {
+		resp.TenantFairShare, resp.Headroom = o.TenantFairShare, min(o.Headroom+o.Free(), o.TenantFairShare)
+		resp.Remaining = min(resp.Remaining, o.TenantFairShare)
 	}
 	if granted < a.need { // More credits may arrive from the parent one round trip from now.
 		p.Counters.refused++
@@ -193,7 +193,7 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 	}
 	if a.newest && !a.leaves {
 		// The region does not know the key's top-ups, but what remains is at most the limit plus those.
-		limit, length := cmp.Or(o.TenantShare, max(a.supply.limit, o.Remaining())), cmp.Or(o.RefillTime, p.FixedWindowLength())
+		limit, length := cmp.Or(o.TenantFairShare, max(a.supply.limit, o.Remaining())), cmp.Or(o.RefillTime, p.FixedWindowLength())
 		claim := e.m.ledgers.claim(a, &o.Ledger, limit, length, e.parent.UnreportedDivisor)
 		claim.Expected = min(claim.Expected, a.supply.limit)
 		after.Granted = o.Offer.Lease(h, claim, e.m.now)

@@ -295,7 +295,7 @@ func (s *extremeGenerator) exchangeWith(parent *extremeGenerator) {
 	}}
 	for i, a := range res.Leases {
 		if a.Err == nil {
-			rest := region.Upstream{ParentLeft: a.Left, TenantShare: a.TenantShare, Headroom: a.Headroom, AllHolders: a.Outlook}
+			rest := region.Upstream{ParentLeft: a.Left, TenantFairShare: a.TenantFairShare, Headroom: a.Headroom, AllHolders: a.Outlook}
 			link.Grants = append(link.Grants, region.Grant{
 				Policy: x.Leases[i].Policy, Key: "k0", Window: a.Window, Granted: a.Granted, TTL: a.TTL, Upstream: rest,
 			})

@@ -41,7 +41,7 @@ func ParseOverflow(name string) (Overflow, error) {
 
 // Overflow returns how the policy really decides the requests of keys for which it has no room. That
 // is OnMaxKeys, except that two kinds of policy deny instead of using a sketch. Under a FairShare, a
-// tenant's share depends on which other tenants are active, and a sketch does not record that. A
+// tenant's fair share depends on which other tenants are active, and a sketch does not record that. A
 // policy that CountsAtOwner promises exact counts, which a sketch overestimates.
 func (p *Policy) Overflow() Overflow {
 	if (p.Kind == FairShare || p.CountsAtOwner()) && p.OnMaxKeys == Sketch {

@@ -415,7 +415,7 @@ type StateUsage struct {
 	// The memory that the state takes, including the room that is set aside for keys with a record.
 	UsedBytes int64 `protobuf:"varint,2,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
 	// What each policy may take, whatever the other policies have.
-	PolicyShareBytes int64 `protobuf:"varint,3,opt,name=policy_share_bytes,json=policyShareBytes,proto3" json:"policy_share_bytes,omitempty"`
+	PolicyGuaranteedBytes int64 `protobuf:"varint,3,opt,name=policy_guaranteed_bytes,json=policyGuaranteedBytes,proto3" json:"policy_guaranteed_bytes,omitempty"`
 	// The three largest policies and the three largest callers, largest first.
 	LargestUsers  []*StateUser `protobuf:"bytes,4,rep,name=largest_users,json=largestUsers,proto3" json:"largest_users,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -466,9 +466,9 @@ func (x *StateUsage) GetUsedBytes() int64 {
 	return 0
 }
 
-func (x *StateUsage) GetPolicyShareBytes() int64 {
+func (x *StateUsage) GetPolicyGuaranteedBytes() int64 {
 	if x != nil {
-		return x.PolicyShareBytes
+		return x.PolicyGuaranteedBytes
 	}
 	return 0
 }
@@ -4483,7 +4483,7 @@ func (x *Ticket) GetRevoked() bool {
 	return false
 }
 
-type GetSharesRequest struct {
+type GetFairSharesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the policy.
 	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
@@ -4494,20 +4494,20 @@ type GetSharesRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *GetSharesRequest) Reset() {
-	*x = GetSharesRequest{}
+func (x *GetFairSharesRequest) Reset() {
+	*x = GetFairSharesRequest{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *GetSharesRequest) String() string {
+func (x *GetFairSharesRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*GetSharesRequest) ProtoMessage() {}
+func (*GetFairSharesRequest) ProtoMessage() {}
 
-func (x *GetSharesRequest) ProtoReflect() protoreflect.Message {
+func (x *GetFairSharesRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -4519,34 +4519,34 @@ func (x *GetSharesRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use GetSharesRequest.ProtoReflect.Descriptor instead.
-func (*GetSharesRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use GetFairSharesRequest.ProtoReflect.Descriptor instead.
+func (*GetFairSharesRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
-func (x *GetSharesRequest) GetPolicy() string {
+func (x *GetFairSharesRequest) GetPolicy() string {
 	if x != nil {
 		return x.Policy
 	}
 	return ""
 }
 
-func (x *GetSharesRequest) GetMaxResults() int32 {
+func (x *GetFairSharesRequest) GetMaxResults() int32 {
 	if x != nil {
 		return x.MaxResults
 	}
 	return 0
 }
 
-// GetSharesResponse describes the current window of a fair share. Amounts are in credits, and
+// GetFairSharesResponse describes the current window of a fair share. Amounts are in credits, and
 // times are Unix milliseconds on the cluster clock.
-type GetSharesResponse struct {
+type GetFairSharesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ClockMs       int64                  `protobuf:"varint,1,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	WindowStartMs int64                  `protobuf:"varint,2,opt,name=window_start_ms,json=windowStartMs,proto3" json:"window_start_ms,omitempty"`
 	WindowEndMs   int64                  `protobuf:"varint,3,opt,name=window_end_ms,json=windowEndMs,proto3" json:"window_end_ms,omitempty"`
 	Limit         int64                  `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
-	// The sum of TenantShare.granted over all tenants.
+	// The sum of TenantFairShare.granted over all tenants.
 	Granted int64 `protobuf:"varint,5,opt,name=granted,proto3" json:"granted,omitempty"`
 	// The credits that are held back for expected tenants.
 	HeldBack int64 `protobuf:"varint,6,opt,name=held_back,json=heldBack,proto3" json:"held_back,omitempty"`
@@ -4554,26 +4554,26 @@ type GetSharesResponse struct {
 	Tenants int64 `protobuf:"varint,7,opt,name=tenants,proto3" json:"tenants,omitempty"`
 	// The number of expected tenants, which were active recently and have not made a request in this
 	// window yet.
-	Expected      int64          `protobuf:"varint,8,opt,name=expected,proto3" json:"expected,omitempty"`
-	Shares        []*TenantShare `protobuf:"bytes,9,rep,name=shares,proto3" json:"shares,omitempty"`
+	Expected      int64              `protobuf:"varint,8,opt,name=expected,proto3" json:"expected,omitempty"`
+	FairShares    []*TenantFairShare `protobuf:"bytes,9,rep,name=fair_shares,json=fairShares,proto3" json:"fair_shares,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *GetSharesResponse) Reset() {
-	*x = GetSharesResponse{}
+func (x *GetFairSharesResponse) Reset() {
+	*x = GetFairSharesResponse{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *GetSharesResponse) String() string {
+func (x *GetFairSharesResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*GetSharesResponse) ProtoMessage() {}
+func (*GetFairSharesResponse) ProtoMessage() {}
 
-func (x *GetSharesResponse) ProtoReflect() protoreflect.Message {
+func (x *GetFairSharesResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -4585,81 +4585,82 @@ func (x *GetSharesResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use GetSharesResponse.ProtoReflect.Descriptor instead.
-func (*GetSharesResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use GetFairSharesResponse.ProtoReflect.Descriptor instead.
+func (*GetFairSharesResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
-func (x *GetSharesResponse) GetClockMs() int64 {
+func (x *GetFairSharesResponse) GetClockMs() int64 {
 	if x != nil {
 		return x.ClockMs
 	}
 	return 0
 }
 
-func (x *GetSharesResponse) GetWindowStartMs() int64 {
+func (x *GetFairSharesResponse) GetWindowStartMs() int64 {
 	if x != nil {
 		return x.WindowStartMs
 	}
 	return 0
 }
 
-func (x *GetSharesResponse) GetWindowEndMs() int64 {
+func (x *GetFairSharesResponse) GetWindowEndMs() int64 {
 	if x != nil {
 		return x.WindowEndMs
 	}
 	return 0
 }
 
-func (x *GetSharesResponse) GetLimit() int64 {
+func (x *GetFairSharesResponse) GetLimit() int64 {
 	if x != nil {
 		return x.Limit
 	}
 	return 0
 }
 
-func (x *GetSharesResponse) GetGranted() int64 {
+func (x *GetFairSharesResponse) GetGranted() int64 {
 	if x != nil {
 		return x.Granted
 	}
 	return 0
 }
 
-func (x *GetSharesResponse) GetHeldBack() int64 {
+func (x *GetFairSharesResponse) GetHeldBack() int64 {
 	if x != nil {
 		return x.HeldBack
 	}
 	return 0
 }
 
-func (x *GetSharesResponse) GetTenants() int64 {
+func (x *GetFairSharesResponse) GetTenants() int64 {
 	if x != nil {
 		return x.Tenants
 	}
 	return 0
 }
 
-func (x *GetSharesResponse) GetExpected() int64 {
+func (x *GetFairSharesResponse) GetExpected() int64 {
 	if x != nil {
 		return x.Expected
 	}
 	return 0
 }
 
-func (x *GetSharesResponse) GetShares() []*TenantShare {
+func (x *GetFairSharesResponse) GetFairShares() []*TenantFairShare {
 	if x != nil {
-		return x.Shares
+		return x.FairShares
 	}
 	return nil
 }
 
-// TenantShare describes one tenant of a fair share in the current window. Amounts are in credits.
-type TenantShare struct {
+// TenantFairShare describes one tenant of a fair share in the current window. Amounts are in
+// credits.
+type TenantFairShare struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Tenant string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// The tenant's weight, in thousandths.
 	Weight uint32 `protobuf:"varint,2,opt,name=weight,proto3" json:"weight,omitempty"`
-	// The tenant's share of the limit according to its weight.
+	// The tenant's fair share of the limit according to its weight.
 	Guaranteed int64 `protobuf:"varint,3,opt,name=guaranteed,proto3" json:"guaranteed,omitempty"`
 	// The tenant's used, assumed, reserved and leased credits. Those beyond guaranteed are borrowed
 	// from other tenants.
@@ -4681,20 +4682,20 @@ type TenantShare struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *TenantShare) Reset() {
-	*x = TenantShare{}
+func (x *TenantFairShare) Reset() {
+	*x = TenantFairShare{}
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *TenantShare) String() string {
+func (x *TenantFairShare) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*TenantShare) ProtoMessage() {}
+func (*TenantFairShare) ProtoMessage() {}
 
-func (x *TenantShare) ProtoReflect() protoreflect.Message {
+func (x *TenantFairShare) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -4706,75 +4707,75 @@ func (x *TenantShare) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use TenantShare.ProtoReflect.Descriptor instead.
-func (*TenantShare) Descriptor() ([]byte, []int) {
+// Deprecated: Use TenantFairShare.ProtoReflect.Descriptor instead.
+func (*TenantFairShare) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
-func (x *TenantShare) GetTenant() string {
+func (x *TenantFairShare) GetTenant() string {
 	if x != nil {
 		return x.Tenant
 	}
 	return ""
 }
 
-func (x *TenantShare) GetWeight() uint32 {
+func (x *TenantFairShare) GetWeight() uint32 {
 	if x != nil {
 		return x.Weight
 	}
 	return 0
 }
 
-func (x *TenantShare) GetGuaranteed() int64 {
+func (x *TenantFairShare) GetGuaranteed() int64 {
 	if x != nil {
 		return x.Guaranteed
 	}
 	return 0
 }
 
-func (x *TenantShare) GetGranted() int64 {
+func (x *TenantFairShare) GetGranted() int64 {
 	if x != nil {
 		return x.Granted
 	}
 	return 0
 }
 
-func (x *TenantShare) GetUsed() int64 {
+func (x *TenantFairShare) GetUsed() int64 {
 	if x != nil {
 		return x.Used
 	}
 	return 0
 }
 
-func (x *TenantShare) GetAssumed() int64 {
+func (x *TenantFairShare) GetAssumed() int64 {
 	if x != nil {
 		return x.Assumed
 	}
 	return 0
 }
 
-func (x *TenantShare) GetDebt() int64 {
+func (x *TenantFairShare) GetDebt() int64 {
 	if x != nil {
 		return x.Debt
 	}
 	return 0
 }
 
-func (x *TenantShare) GetRefused() int64 {
+func (x *TenantFairShare) GetRefused() int64 {
 	if x != nil {
 		return x.Refused
 	}
 	return 0
 }
 
-func (x *TenantShare) GetRefusedExhausted() int64 {
+func (x *TenantFairShare) GetRefusedExhausted() int64 {
 	if x != nil {
 		return x.RefusedExhausted
 	}
 	return 0
 }
 
-func (x *TenantShare) GetExpected() bool {
+func (x *TenantFairShare) GetExpected() bool {
 	if x != nil {
 		return x.Expected
 	}
@@ -7677,13 +7678,13 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12,\n" +
 	"\x05state\x18\x02 \x01(\v2\x16.tkcoord.v1.StateUsageR\x05state\x122\n" +
 	"\vnode_bounds\x18\x03 \x03(\v2\x11.tkcoord.v1.BoundR\n" +
-	"nodeBounds\"\xb2\x01\n" +
+	"nodeBounds\"\xbc\x01\n" +
 	"\n" +
 	"StateUsage\x12\x1b\n" +
 	"\tmax_bytes\x18\x01 \x01(\x03R\bmaxBytes\x12\x1d\n" +
 	"\n" +
-	"used_bytes\x18\x02 \x01(\x03R\tusedBytes\x12,\n" +
-	"\x12policy_share_bytes\x18\x03 \x01(\x03R\x10policyShareBytes\x12:\n" +
+	"used_bytes\x18\x02 \x01(\x03R\tusedBytes\x126\n" +
+	"\x17policy_guaranteed_bytes\x18\x03 \x01(\x03R\x15policyGuaranteedBytes\x12:\n" +
 	"\rlargest_users\x18\x04 \x03(\v2\x15.tkcoord.v1.StateUserR\flargestUsers\"q\n" +
 	"\tStateUser\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
@@ -8044,12 +8045,12 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x01n\x18\x02 \x01(\x03R\x01n\x12\x14\n" +
 	"\x05token\x18\x03 \x01(\x04R\x05token\x12\"\n" +
 	"\rexpires_in_ms\x18\x04 \x01(\x03R\vexpiresInMs\x12\x18\n" +
-	"\arevoked\x18\x05 \x01(\bR\arevoked\"K\n" +
-	"\x10GetSharesRequest\x12\x16\n" +
+	"\arevoked\x18\x05 \x01(\bR\arevoked\"O\n" +
+	"\x14GetFairSharesRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x1f\n" +
 	"\vmax_results\x18\x02 \x01(\x05R\n" +
-	"maxResults\"\xae\x02\n" +
-	"\x11GetSharesResponse\x12\x19\n" +
+	"maxResults\"\xbf\x02\n" +
+	"\x15GetFairSharesResponse\x12\x19\n" +
 	"\bclock_ms\x18\x01 \x01(\x03R\aclockMs\x12&\n" +
 	"\x0fwindow_start_ms\x18\x02 \x01(\x03R\rwindowStartMs\x12\"\n" +
 	"\rwindow_end_ms\x18\x03 \x01(\x03R\vwindowEndMs\x12\x14\n" +
@@ -8057,9 +8058,10 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\agranted\x18\x05 \x01(\x03R\agranted\x12\x1b\n" +
 	"\theld_back\x18\x06 \x01(\x03R\bheldBack\x12\x18\n" +
 	"\atenants\x18\a \x01(\x03R\atenants\x12\x1a\n" +
-	"\bexpected\x18\b \x01(\x03R\bexpected\x12/\n" +
-	"\x06shares\x18\t \x03(\v2\x17.tkcoord.v1.TenantShareR\x06shares\"\x9c\x02\n" +
-	"\vTenantShare\x12\x16\n" +
+	"\bexpected\x18\b \x01(\x03R\bexpected\x12<\n" +
+	"\vfair_shares\x18\t \x03(\v2\x1b.tkcoord.v1.TenantFairShareR\n" +
+	"fairShares\"\xa0\x02\n" +
+	"\x0fTenantFairShare\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\rR\x06weight\x12\x1e\n" +
 	"\n" +
@@ -8282,7 +8284,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\tDiskLevel\x12\x1a\n" +
 	"\x16DISK_LEVEL_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eDISK_LEVEL_LOW\x10\x01\x12\x13\n" +
-	"\x0fDISK_LEVEL_FULL\x10\x022\xcb\x0f\n" +
+	"\x0fDISK_LEVEL_FULL\x10\x022\xd7\x0f\n" +
 	"\x05Admin\x12?\n" +
 	"\x06Status\x12\x19.tkcoord.v1.StatusRequest\x1a\x1a.tkcoord.v1.StatusResponse\x12H\n" +
 	"\tBootstrap\x12\x1c.tkcoord.v1.BootstrapRequest\x1a\x1d.tkcoord.v1.BootstrapResponse\x12N\n" +
@@ -8294,8 +8296,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\rApplyPolicies\x12 .tkcoord.v1.ApplyPoliciesRequest\x1a!.tkcoord.v1.ApplyPoliciesResponse\x12Z\n" +
 	"\x0fPreviewPolicies\x12\".tkcoord.v1.PreviewPoliciesRequest\x1a#.tkcoord.v1.PreviewPoliciesResponse\x12]\n" +
 	"\x10GetPolicyHistory\x12#.tkcoord.v1.GetPolicyHistoryRequest\x1a$.tkcoord.v1.GetPolicyHistoryResponse\x12W\n" +
-	"\x0eReopenPolicies\x12!.tkcoord.v1.ReopenPoliciesRequest\x1a\".tkcoord.v1.ReopenPoliciesResponse\x12H\n" +
-	"\tGetShares\x12\x1c.tkcoord.v1.GetSharesRequest\x1a\x1d.tkcoord.v1.GetSharesResponse\x12Q\n" +
+	"\x0eReopenPolicies\x12!.tkcoord.v1.ReopenPoliciesRequest\x1a\".tkcoord.v1.ReopenPoliciesResponse\x12T\n" +
+	"\rGetFairShares\x12 .tkcoord.v1.GetFairSharesRequest\x1a!.tkcoord.v1.GetFairSharesResponse\x12Q\n" +
 	"\fGetOccupancy\x12\x1f.tkcoord.v1.GetOccupancyRequest\x1a .tkcoord.v1.GetOccupancyResponse\x12Q\n" +
 	"\fRevokeHolder\x12\x1f.tkcoord.v1.RevokeHolderRequest\x1a .tkcoord.v1.RevokeHolderResponse\x12S\n" +
 	"\fSaveSnapshot\x12\x1f.tkcoord.v1.SaveSnapshotRequest\x1a .tkcoord.v1.SaveSnapshotResponse0\x01\x12c\n" +
@@ -8386,9 +8388,9 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*RevokeHolderResponse)(nil),        // 47: tkcoord.v1.RevokeHolderResponse
 	(*EdgeShare)(nil),                   // 48: tkcoord.v1.EdgeShare
 	(*Ticket)(nil),                      // 49: tkcoord.v1.Ticket
-	(*GetSharesRequest)(nil),            // 50: tkcoord.v1.GetSharesRequest
-	(*GetSharesResponse)(nil),           // 51: tkcoord.v1.GetSharesResponse
-	(*TenantShare)(nil),                 // 52: tkcoord.v1.TenantShare
+	(*GetFairSharesRequest)(nil),        // 50: tkcoord.v1.GetFairSharesRequest
+	(*GetFairSharesResponse)(nil),       // 51: tkcoord.v1.GetFairSharesResponse
+	(*TenantFairShare)(nil),             // 52: tkcoord.v1.TenantFairShare
 	(*SaveSnapshotRequest)(nil),         // 53: tkcoord.v1.SaveSnapshotRequest
 	(*SaveSnapshotResponse)(nil),        // 54: tkcoord.v1.SaveSnapshotResponse
 	(*ApplyPoliciesRequest)(nil),        // 55: tkcoord.v1.ApplyPoliciesRequest
@@ -8481,7 +8483,7 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	49,  // 34: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
 	49,  // 35: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
 	49,  // 36: tkcoord.v1.RevokeHolderResponse.holder:type_name -> tkcoord.v1.Ticket
-	52,  // 37: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
+	52,  // 37: tkcoord.v1.GetFairSharesResponse.fair_shares:type_name -> tkcoord.v1.TenantFairShare
 	33,  // 38: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
 	33,  // 39: tkcoord.v1.PreviewPoliciesRequest.put:type_name -> tkcoord.v1.Policy
 	59,  // 40: tkcoord.v1.PreviewPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
@@ -8514,7 +8516,7 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	57,  // 67: tkcoord.v1.Admin.PreviewPolicies:input_type -> tkcoord.v1.PreviewPoliciesRequest
 	29,  // 68: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
 	61,  // 69: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
-	50,  // 70: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
+	50,  // 70: tkcoord.v1.Admin.GetFairShares:input_type -> tkcoord.v1.GetFairSharesRequest
 	44,  // 71: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
 	46,  // 72: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
 	53,  // 73: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
@@ -8546,7 +8548,7 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	58,  // 99: tkcoord.v1.Admin.PreviewPolicies:output_type -> tkcoord.v1.PreviewPoliciesResponse
 	30,  // 100: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
 	62,  // 101: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
-	51,  // 102: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	51,  // 102: tkcoord.v1.Admin.GetFairShares:output_type -> tkcoord.v1.GetFairSharesResponse
 	45,  // 103: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
 	47,  // 104: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
 	54,  // 105: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse

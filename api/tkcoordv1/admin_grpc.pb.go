@@ -29,7 +29,7 @@ const (
 	Admin_PreviewPolicies_FullMethodName     = "/tkcoord.v1.Admin/PreviewPolicies"
 	Admin_GetPolicyHistory_FullMethodName    = "/tkcoord.v1.Admin/GetPolicyHistory"
 	Admin_ReopenPolicies_FullMethodName      = "/tkcoord.v1.Admin/ReopenPolicies"
-	Admin_GetShares_FullMethodName           = "/tkcoord.v1.Admin/GetShares"
+	Admin_GetFairShares_FullMethodName       = "/tkcoord.v1.Admin/GetFairShares"
 	Admin_GetOccupancy_FullMethodName        = "/tkcoord.v1.Admin/GetOccupancy"
 	Admin_RevokeHolder_FullMethodName        = "/tkcoord.v1.Admin/RevokeHolder"
 	Admin_SaveSnapshot_FullMethodName        = "/tkcoord.v1.Admin/SaveSnapshot"
@@ -90,9 +90,9 @@ type AdminClient interface {
 	// the reason REGION if a region is asked for a policy of the root. With many keys it takes some
 	// seconds, because it responds only when the holds of all keys have ended.
 	ReopenPolicies(ctx context.Context, in *ReopenPoliciesRequest, opts ...grpc.CallOption) (*ReopenPoliciesResponse, error)
-	// GetShares reports how the tenants of a fair share divide its budget. The read is linearizable.
-	// It fails with NOT_FOUND if there is no such policy.
-	GetShares(ctx context.Context, in *GetSharesRequest, opts ...grpc.CallOption) (*GetSharesResponse, error)
+	// GetFairShares reports how the tenants of a fair share divide its budget. The read is
+	// linearizable. It fails with NOT_FOUND if there is no such policy.
+	GetFairShares(ctx context.Context, in *GetFairSharesRequest, opts ...grpc.CallOption) (*GetFairSharesResponse, error)
 	// GetOccupancy reports how a concurrency limit is divided among slots, permits and the shares of
 	// edges. The read is linearizable. It fails with NOT_FOUND if there is no such policy.
 	GetOccupancy(ctx context.Context, in *GetOccupancyRequest, opts ...grpc.CallOption) (*GetOccupancyResponse, error)
@@ -246,10 +246,10 @@ func (c *adminClient) ReopenPolicies(ctx context.Context, in *ReopenPoliciesRequ
 	return out, nil
 }
 
-func (c *adminClient) GetShares(ctx context.Context, in *GetSharesRequest, opts ...grpc.CallOption) (*GetSharesResponse, error) {
+func (c *adminClient) GetFairShares(ctx context.Context, in *GetFairSharesRequest, opts ...grpc.CallOption) (*GetFairSharesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(GetSharesResponse)
-	err := c.cc.Invoke(ctx, Admin_GetShares_FullMethodName, in, out, cOpts...)
+	out := new(GetFairSharesResponse)
+	err := c.cc.Invoke(ctx, Admin_GetFairShares_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -440,9 +440,9 @@ type AdminServer interface {
 	// the reason REGION if a region is asked for a policy of the root. With many keys it takes some
 	// seconds, because it responds only when the holds of all keys have ended.
 	ReopenPolicies(context.Context, *ReopenPoliciesRequest) (*ReopenPoliciesResponse, error)
-	// GetShares reports how the tenants of a fair share divide its budget. The read is linearizable.
-	// It fails with NOT_FOUND if there is no such policy.
-	GetShares(context.Context, *GetSharesRequest) (*GetSharesResponse, error)
+	// GetFairShares reports how the tenants of a fair share divide its budget. The read is
+	// linearizable. It fails with NOT_FOUND if there is no such policy.
+	GetFairShares(context.Context, *GetFairSharesRequest) (*GetFairSharesResponse, error)
 	// GetOccupancy reports how a concurrency limit is divided among slots, permits and the shares of
 	// edges. The read is linearizable. It fails with NOT_FOUND if there is no such policy.
 	GetOccupancy(context.Context, *GetOccupancyRequest) (*GetOccupancyResponse, error)
@@ -526,8 +526,8 @@ func (UnimplementedAdminServer) GetPolicyHistory(context.Context, *GetPolicyHist
 func (UnimplementedAdminServer) ReopenPolicies(context.Context, *ReopenPoliciesRequest) (*ReopenPoliciesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReopenPolicies not implemented")
 }
-func (UnimplementedAdminServer) GetShares(context.Context, *GetSharesRequest) (*GetSharesResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method GetShares not implemented")
+func (UnimplementedAdminServer) GetFairShares(context.Context, *GetFairSharesRequest) (*GetFairSharesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetFairShares not implemented")
 }
 func (UnimplementedAdminServer) GetOccupancy(context.Context, *GetOccupancyRequest) (*GetOccupancyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetOccupancy not implemented")
@@ -769,20 +769,20 @@ func _Admin_ReopenPolicies_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Admin_GetShares_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(GetSharesRequest)
+func _Admin_GetFairShares_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetFairSharesRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(AdminServer).GetShares(ctx, in)
+		return srv.(AdminServer).GetFairShares(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Admin_GetShares_FullMethodName,
+		FullMethod: Admin_GetFairShares_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AdminServer).GetShares(ctx, req.(*GetSharesRequest))
+		return srv.(AdminServer).GetFairShares(ctx, req.(*GetFairSharesRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1062,8 +1062,8 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Admin_ReopenPolicies_Handler,
 		},
 		{
-			MethodName: "GetShares",
-			Handler:    _Admin_GetShares_Handler,
+			MethodName: "GetFairShares",
+			Handler:    _Admin_GetFairShares_Handler,
 		},
 		{
 			MethodName: "GetOccupancy",

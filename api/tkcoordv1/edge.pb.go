@@ -1733,10 +1733,10 @@ type LeaseResponse struct {
 	// Set if the policy prescribes how edges size their batches. Otherwise each edge decides how many
 	// credits to request.
 	Batch *Batch `protobuf:"bytes,13,opt,name=batch,proto3" json:"batch,omitempty"`
-	// For a tenant of a fair share, its share by weight, or the credits that it already has if those
+	// The tenant's fair share by weight, or the credits that it already has if those
 	// are more. It is the limit to show to the tenant. It is 0 for other policies.
-	TenantShare int64 `protobuf:"varint,14,opt,name=tenant_share,json=tenantShare,proto3" json:"tenant_share,omitempty"`
-	// The part of tenant_share that can still be granted.
+	TenantFairShare int64 `protobuf:"varint,14,opt,name=tenant_fair_share,json=tenantFairShare,proto3" json:"tenant_fair_share,omitempty"`
+	// The part of tenant_fair_share that can still be granted.
 	TenantAvailable int64 `protobuf:"varint,15,opt,name=tenant_available,json=tenantAvailable,proto3" json:"tenant_available,omitempty"`
 	// If a region responds about a budget of the root, this is the root's cluster clock, on which the
 	// window is defined, and it replaces ExchangeResponse.clock_ms. Otherwise it is 0.
@@ -1873,9 +1873,9 @@ func (x *LeaseResponse) GetBatch() *Batch {
 	return nil
 }
 
-func (x *LeaseResponse) GetTenantShare() int64 {
+func (x *LeaseResponse) GetTenantFairShare() int64 {
 	if x != nil {
-		return x.TenantShare
+		return x.TenantFairShare
 	}
 	return 0
 }
@@ -2625,7 +2625,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x0fshadow_policies\x18F \x01(\v2\x1a.tkcoord.v1.ShadowPoliciesR\x0eshadowPolicies\"M\n" +
 	"\x0eShadowPolicies\x12%\n" +
 	"\x0epolicy_version\x18\x01 \x01(\x04R\rpolicyVersion\x12\x14\n" +
-	"\x05names\x18\x02 \x03(\tR\x05names\"\x8e\x05\n" +
+	"\x05names\x18\x02 \x03(\tR\x05names\"\x97\x05\n" +
 	"\rLeaseResponse\x12-\n" +
 	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12&\n" +
 	"\x0fwindow_start_ms\x18\x02 \x01(\x03R\rwindowStartMs\x12\"\n" +
@@ -2639,8 +2639,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x06demand\x18\n" +
 	" \x01(\x03R\x06demand\x12\x18\n" +
 	"\aholders\x18\v \x01(\x03R\aholders\x12'\n" +
-	"\x05batch\x18\r \x01(\v2\x11.tkcoord.v1.BatchR\x05batch\x12!\n" +
-	"\ftenant_share\x18\x0e \x01(\x03R\vtenantShare\x12)\n" +
+	"\x05batch\x18\r \x01(\v2\x11.tkcoord.v1.BatchR\x05batch\x12*\n" +
+	"\x11tenant_fair_share\x18\x0e \x01(\x03R\x0ftenantFairShare\x12)\n" +
 	"\x10tenant_available\x18\x0f \x01(\x03R\x0ftenantAvailable\x12\x19\n" +
 	"\bclock_ms\x18\x10 \x01(\x03R\aclockMs\x12\x1c\n" +
 	"\tremaining\x18\x12 \x01(\x03R\tremaining\x12(\n" +

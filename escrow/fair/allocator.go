@@ -10,15 +10,15 @@ import (
 )
 
 // An Allocator divides the budget of each window among tenants. Tenants that want more than their
-// share grow evenly by weight, and credits that other tenants leave unused are not wasted.
+// fair share grow evenly by weight, and credits that other tenants leave unused are not wasted.
 //
 // A tenant's level is the credits that it has in the window per unit of its weight. A request may
 // raise a tenant to level z if the remaining budget is then enough to set aside, for every other
 // tenant below z, the smaller of two amounts:
 //
 //   - the credits that would raise that tenant to z;
-//   - the remainder of that tenant's share, (1−τ)·weight·Λ, plus twice its pace so far for the rest
-//     of the window, 2·credits·(1−τ)/τ. Here τ is the elapsed fraction of the window, and Λ is the
+//   - the remainder of that tenant's fair share, (1−τ)·weight·Λ, plus twice its pace so far for the
+//     rest of the window, 2·credits·(1−τ)/τ. Here τ is the elapsed fraction of the window, and Λ is the
 //     limit divided by the total weight.
 //
 // A tenant that is behind can therefore catch up, and the credits that it does not use are
@@ -30,8 +30,8 @@ import (
 //
 // An indivisible request may need more than the rule allows. As an exception, it is allowed if no
 // tenant has a lower level and no tenant is expected. The credits that it takes beyond the tenant's
-// share become debt, which counts towards the tenant's level in later windows and is paid off by
-// one share per window. Without debt, a tenant that requests nearly the whole budget at once would
+// fair share become debt, which counts towards the tenant's level in later windows and is paid off by
+// one fair share per window. Without debt, a tenant that requests nearly the whole budget at once would
 // get it in every window.
 //
 // Edges that hold credits for a tenant report their expected demand. The sum tells each edge how
@@ -61,7 +61,7 @@ const (
 )
 
 // Take allows a request and spends its cost, or denies it. Even a denied request makes the tenant
-// active, so that it has a share of the current window.
+// active, so that it has a fair share of the current window.
 func (p *Allocator) Take(a *Account, q *Request) Result {
 	p.advanceWindow(q.Window)
 	p.activate(a, q)
@@ -174,7 +174,7 @@ func (p *Allocator) advanceWindow(window int64) {
 	p.levels.clear()
 }
 
-// activate adds the tenant to the current window if necessary, and updates its weight and share.
+// activate adds the tenant to the current window if necessary, and updates its weight and fair share.
 func (p *Allocator) activate(a *Account, q *Request) {
 	switch {
 	case a.Window != p.window:

@@ -95,7 +95,7 @@ type scenario struct {
 	tenants int
 	demand  func(tenant, window int, at float64) float64
 	// used is the minimum utilization of the usable budget. part is the minimum fraction of its
-	// share that a tenant must get if it wants at least that much.
+	// fair share that a tenant must get if it wants at least that much.
 	used, part float64
 }
 
@@ -178,8 +178,8 @@ func (s *scenario) play() (used, part float64) {
 	return float64(got) / float64(could), part
 }
 
-// A tenant that was active in the previous window gets its share of the rest of the window whenever
-// it arrives, whatever a greedy tenant did before.
+// A tenant that was active in the previous window gets its fair share of the rest of the window
+// whenever it arrives, whatever a greedy tenant did before.
 func TestLateJoiner(t *testing.T) {
 	for passed := escrow.Millis(0); passed < 100; passed += 9 {
 		s := harness{accounts: map[int]*Account{}}
@@ -204,12 +204,12 @@ func TestLateJoiner(t *testing.T) {
 	}
 }
 
-// A tenant that sends its demand as one large request gets no more than its share over many
-// windows. The others get their shares, or 90% of them if they never retry.
+// A tenant that sends its demand as one large request gets no more than its fair share over many
+// windows. The others get their fair shares, or 90% of them if they never retry.
 func TestNearlyEverything(t *testing.T) {
 	for _, cost := range []escrow.Credits{100, 500, 900} {
 		for _, greedy := range []int{1, 9} {
-			// requests per ms of the other tenants; with 1, each wants exactly its share
+			// requests per ms of the other tenants; with 1, each wants exactly its fair share
 			t.Run(fmt.Sprint(cost, "/", greedy), func(t *testing.T) {
 				r := testenv.Rand(0)
 				s := harness{accounts: map[int]*Account{}}

@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Weight is the size of a tenant's share relative to the shares of other tenants, in thousandths.
+// A Weight is the size of a tenant's fair share relative to the fair shares of other tenants, in thousandths.
 type Weight uint32
 
 const (
@@ -29,7 +29,7 @@ type Account struct {
 	Window int64
 	// Weight is the tenant's weight at its latest request or Reweigh. It is 0 if the tenant has
 	// never made a request, or is blocked: its Credits then count against the budget, but it has no
-	// share.
+	// fair share.
 	Weight  Weight
 	Credits escrow.Credits // Credits is the number of credits that the tenant received in Window.
 	// Forgiven is the number of credits that Forgive has taken off Credits in Window. It saturates at
@@ -83,8 +83,8 @@ type Request struct {
 // A Result is the decision on a Request, with the tenant's state after it.
 type Result struct {
 	Allowed bool
-	// Allowance is the tenant's limit for this window, as reported to clients: its share, plus the
-	// credits that it was allowed beyond that share. A later request may raise it.
+	// Allowance is the tenant's limit for this window, as reported to clients: its fair share, plus the
+	// credits that it was allowed beyond that fair share. A later request may raise it.
 	Allowance escrow.Credits
 	// Left is the unused part of Allowance. An Allocator caps it at what remains of the whole
 	// budget. It can be positive even after a denial.

@@ -35,7 +35,7 @@ func (x *instance) drip() []int64 {
 }
 
 // fill divides the limit by water-filling. In order of demand per weight, each tenant that wants
-// less than its share of the remainder gets its demand, and the others share the rest. Units left
+// less than its fair share of the remainder gets its demand, and the others share the rest. Units left
 // by rounding go to the lowest levels.
 func (x *instance) fill() []int64 {
 	order := make([]int, len(x.wants))

@@ -4,7 +4,7 @@ import "github.com/tkcoord/tkcoord/escrow"
 
 // Overdraw counts a cost that was already spent, although Take has just denied it or the tenant is
 // blocked. The cost reduces the budget of all tenants. The part of the cost above the tenant's
-// share is also a debt of that tenant in the following windows.
+// fair share is also a debt of that tenant in the following windows.
 func (p *Allocator) Overdraw(a *Account, q *Request) {
 	p.advanceWindow(q.Window)
 	p.activate(a, q)

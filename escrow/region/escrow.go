@@ -39,9 +39,9 @@ type Upstream struct {
 	// Obtainable is how many of the parent's credits the region could use in the whole window, if the
 	// other holders used no more than they have reported.
 	Obtainable escrow.Credits
-	// TenantShare is the tenant's weighted share of a fair-share policy, and Headroom is how much of that
+	// TenantFairShare is the tenant's fair share of a fair-share policy, and Headroom is how much of that
 	// share the parent can still grant. Both are 0 for other policies.
-	TenantShare, Headroom escrow.Credits
+	TenantFairShare, Headroom escrow.Credits
 	// AllHolders is the demand of all holders of the parent, including this region.
 	AllHolders escrow.Outlook
 	Refill

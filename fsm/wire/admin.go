@@ -14,26 +14,26 @@ import (
 )
 
 const (
-	// defaultMaxResults is the number of entries that GetShares and GetOccupancy list by default.
+	// defaultMaxResults is the number of entries that GetFairShares and GetOccupancy list by default.
 	defaultMaxResults = 100
 	// maxResultsLimit is the upper bound of a request's max_results field.
 	maxResultsLimit = 10_000
 )
 
-// GetSharesResponse builds the response to Admin.GetShares from a view of the state machine.
-func GetSharesResponse(v *fsm.View, req *tkcoordv1.GetSharesRequest) (*tkcoordv1.GetSharesResponse, error) {
+// GetFairSharesResponse builds the response to Admin.GetFairShares from a view of the state machine.
+func GetFairSharesResponse(v *fsm.View, req *tkcoordv1.GetFairSharesRequest) (*tkcoordv1.GetFairSharesResponse, error) {
 	s, err := v.TenantUsageOf(req.Policy, int(min(maxResultsLimit, max(0, cmp.Or(req.MaxResults, defaultMaxResults)))))
 	if err != nil {
 		return nil, err
 	}
-	res := &tkcoordv1.GetSharesResponse{
+	res := &tkcoordv1.GetFairSharesResponse{
 		ClockMs: int64(v.Now()), WindowStartMs: int64(s.Window.Start), WindowEndMs: int64(s.Window.End),
 		Limit: int64(s.Limit), Granted: int64(s.Granted), HeldBack: int64(s.HeldBack),
 		Tenants: int64(s.Tenants), Expected: int64(s.Expected),
 	}
 	for i := range s.List {
 		x := &s.List[i]
-		res.Shares = append(res.Shares, &tkcoordv1.TenantShare{
+		res.FairShares = append(res.FairShares, &tkcoordv1.TenantFairShare{
 			Tenant: x.Tenant, Weight: uint32(x.Weight), Guaranteed: int64(x.Share), Granted: int64(x.Credits),
 			Used: int64(x.Used), Assumed: int64(x.Assumed), Debt: int64(x.Debt),
 			Refused: int64(x.Refused), RefusedExhausted: int64(x.Exhausted), Expected: x.Expected,
@@ -173,7 +173,7 @@ func StateUsageToProto(s fsm.StateUsage) *tkcoordv1.StateUsage {
 	if s.MaxBytes == 0 {
 		return nil
 	}
-	out := &tkcoordv1.StateUsage{MaxBytes: int64(s.MaxBytes), UsedBytes: int64(s.Used), PolicyShareBytes: int64(s.PolicyShare)}
+	out := &tkcoordv1.StateUsage{MaxBytes: int64(s.MaxBytes), UsedBytes: int64(s.Used), PolicyGuaranteedBytes: int64(s.PolicyGuaranteed)}
 	for _, u := range s.Users {
 		user := &tkcoordv1.StateUser{Kind: "policy", Name: u.Name, UsedBytes: int64(u.Bytes), RoomBytes: int64(u.Room)}
 		if u.IsCaller {

@@ -89,7 +89,7 @@ func leaseResponseToProto(a *fsm.LeaseResponse) *tkcoordv1.LeaseResponse {
 		WindowStartMs: int64(a.Window.Start), WindowEndMs: int64(a.Window.End), Granted: int64(a.Granted),
 		TtlMs: int64(a.TTL), Limit: int64(a.Limit), Available: int64(a.Left), RetryAfterMs: int64(a.RetryAfter), WindowMs: int64(a.Length),
 		Demand: int64(a.Outlook.Demand), Holders: a.Outlook.Holders, Batch: batchToProto(a.Leasing),
-		TenantShare: int64(a.TenantShare), TenantAvailable: int64(a.Headroom), ClockMs: int64(a.RootClock),
+		TenantFairShare: int64(a.TenantFairShare), TenantAvailable: int64(a.Headroom), ClockMs: int64(a.RootClock),
 		Remaining: int64(a.Remaining), ReportWithinMs: int64(a.ReportWithin), ResetAfterMs: int64(a.ResetAfter),
 		RemainingAgeMs: int64(a.RemainingAge),
 	}

@@ -23,7 +23,7 @@ const RetryDelay = 250 * time.Millisecond
 // is not UNAVAILABLE, on which clients retry at once or apply a fail mode that may switch limits off.
 var overloadedStatus = wire.ErrorTable{{Err: ErrOverloaded, Code: codes.ResourceExhausted, Reason: reason.Overloaded}}.
 	Status(&wire.RetryError{
-		Err:   fmt.Errorf("%w: the caller exceeds its share of the cluster's capacity", ErrOverloaded),
+		Err:   fmt.Errorf("%w: the caller exceeds its part of the cluster's capacity", ErrOverloaded),
 		Delay: RetryDelay,
 	}, "")
 

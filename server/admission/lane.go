@@ -65,7 +65,7 @@ func (l *lane) flowOf(caller string) *flow {
 func (l *lane) room() int {
 	room := max(0, l.limit-l.inProgress)
 	if l.paced {
-		return min(room, int((1-maxReadShare)*l.pacer.budget))
+		return min(room, int((1-maxReadFraction)*l.pacer.budget))
 	}
 	return room
 }

@@ -34,9 +34,9 @@ const (
 	// is the number of bytes that take as long to read as one key takes to check.
 	refusalWeight      = CallWeight / 4
 	bytesPerReadWeight = 1024
-	// maxReadShare is the part of the rate that reading may take. Reading comes first, because calls
+	// maxReadFraction is the part of the rate that reading may take. Reading comes first, because calls
 	// that wait in a socket reach their deadlines unnoticed.
-	maxReadShare = 0.75
+	maxReadFraction = 0.75
 	// usageWindow is the time over which the pacer averages the work that was done.
 	usageWindow = 500 * time.Millisecond
 )
@@ -111,12 +111,12 @@ func (p *pacer) tick(now time.Time, elapsed, stalled, commitDelay time.Duration,
 	switch {
 	case p.reading:
 		p.reading = false
-		p.admitCredit = min(0, p.admitCredit) + max((1-maxReadShare)*p.budget, p.budget-p.readSpent)
+		p.admitCredit = min(0, p.admitCredit) + max((1-maxReadFraction)*p.budget, p.budget-p.readSpent)
 		return true
 	case now.Sub(p.lastPulse) >= pulseInterval:
 		p.budget = p.rate * min(now.Sub(p.lastPulse), 2*pulseInterval).Seconds()
 		p.reading, p.lastPulse, p.readSpent = true, now, 0
-		p.readCredit = min(0, p.readCredit) + maxReadShare*p.budget
+		p.readCredit = min(0, p.readCredit) + maxReadFraction*p.budget
 		p.resumeReads()
 	}
 	return false

@@ -92,7 +92,7 @@ func TestPolicyPages(t *testing.T) {
 		b.api(1, "/v1/permits/acquire", `{"policy": "jobs", "key": "ann"}`)
 		ops := b.as("operator")
 		ops.get("/console/policy?name=trial").want(200, "Shadow mode would have denied 2", "tom 2")
-		ops.get("/console/policy?name=tenants").want(200, "Tenants' shares", "7 of 100 granted", "acme")
+		ops.get("/console/policy?name=tenants").want(200, "Fair shares", "7 of 100 granted", "acme")
 		ops.get("/console/policy?name=tokens").want(200, "Admitted 2", "60 100")
 		ops.get("/console/policy?name=db").want(200, "3 of 4 in flight")
 		ops.get("/console/key?policy=jobs&key=ann").want(200, "1 of 2 in flight")

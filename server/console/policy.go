@@ -128,10 +128,10 @@ type policyPage struct {
 	Counters *tkcoordv1.PolicyCounters
 	KeyLists []keyList
 
-	Leases    *part[[]lease]
-	Shares    *part[*tkcoordv1.GetSharesResponse]
-	Occupancy *part[*tkcoordv1.GetOccupancyResponse]
-	Nearest   *nearestKeys
+	Leases     *part[[]lease]
+	FairShares *part[*tkcoordv1.GetFairSharesResponse]
+	Occupancy  *part[*tkcoordv1.GetOccupancyResponse]
+	Nearest    *nearestKeys
 }
 
 // nearestKeys is one page of the keys that are nearest to their limit.
@@ -183,8 +183,8 @@ func showPolicy(v *visit) {
 		page.Leases = partOf(v.readLeases(d, page.Traffic))
 	}
 	if d.Kind == policy.FairShare {
-		req := &tkcoordv1.GetSharesRequest{Policy: d.Name, MaxResults: maxRows}
-		page.Shares = partOf(callLeader(v, v.services.Admin.GetShares, req))
+		req := &tkcoordv1.GetFairSharesRequest{Policy: d.Name, MaxResults: maxRows}
+		page.FairShares = partOf(callLeader(v, v.services.Admin.GetFairShares, req))
 	}
 	if d.Kind == policy.Concurrency && !d.Concurrency.PerKey {
 		page.Occupancy = v.readOccupancy(d.Name, "")

@@ -153,11 +153,11 @@ type TenantUsage struct {
 	Expected      int64 `json:"expected"`
 	ActiveTenants int64 `json:"activeTenants"`
 	// Tenants lists the tenants with the highest usage.
-	Tenants []TenantShare `json:"tenants"`
+	Tenants []TenantFairShare `json:"tenants"`
 }
 
-// A TenantShare is the share and the usage of one tenant.
-type TenantShare struct {
+// A TenantFairShare is the share and the usage of one tenant.
+type TenantFairShare struct {
 	Tenant     string  `json:"tenant"`
 	Weight     float64 `json:"weight"`
 	Used       int64   `json:"used"`

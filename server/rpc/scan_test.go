@@ -55,7 +55,9 @@ policies:
 	board, helpdesk := tkcoordv1.NewAdminClient(conn), tkcoordv1.NewKeysClient(leader.as(certs.of("helpdesk", access.Support)))
 	scans := []func() error{
 		func() error { return errorOf(board.PreviewPolicies(ctx, preview)) },
-		func() error { return errorOf(board.GetShares(ctx, &tkcoordv1.GetSharesRequest{Policy: "tenants"})) },
+		func() error {
+			return errorOf(board.GetFairShares(ctx, &tkcoordv1.GetFairSharesRequest{Policy: "tenants"}))
+		},
 		func() error { return errorOf(board.GetOccupancy(ctx, &tkcoordv1.GetOccupancyRequest{Policy: "db"})) },
 		func() error { return errorOf(board.GetActivity(ctx, &tkcoordv1.GetActivityRequest{})) },
 		func() error { return errorOf(board.Digest(ctx, &tkcoordv1.DigestRequest{})) },

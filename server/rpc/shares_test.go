@@ -44,7 +44,7 @@ func TestSharesArePushed(t *testing.T) {
 		s.TtlMs != 0 {
 		t.Errorf("a got %v, b %v, and then a %v", a, b, s)
 	}
-	if _, err := n.adminClient().GetShares(ctx, &tkcoordv1.GetSharesRequest{Policy: "db"}); !strings.Contains(fmt.Sprint(err),
+	if _, err := n.adminClient().GetFairShares(ctx, &tkcoordv1.GetFairSharesRequest{Policy: "db"}); !strings.Contains(fmt.Sprint(err),
 		"without tenants") {
 		t.Errorf("the tenants of a policy that has none: %v", err)
 	}

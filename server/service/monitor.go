@@ -147,11 +147,11 @@ func fairStats(view *fsm.View) (all []monitor.Stat) {
 			WindowStart: int64(s.Window.Start), Limit: int64(s.Limit), EffectiveLimit: int64(s.Limit),
 			Pool: int64(max(0, s.Limit-s.Granted)), TotalUsed: int64(s.Granted),
 			HeldBack: int64(s.HeldBack), Expected: int64(s.Expected), ActiveTenants: int64(s.Tenants),
-			Tenants: []monitor.TenantShare{},
+			Tenants: []monitor.TenantFairShare{},
 		}
 		for i := range s.List {
 			x := &s.List[i]
-			v.Tenants = append(v.Tenants, monitor.TenantShare{
+			v.Tenants = append(v.Tenants, monitor.TenantFairShare{
 				Tenant: x.Tenant, Weight: float64(x.Weight) / float64(fair.One), Used: int64(x.Credits), Guaranteed: int64(x.Share),
 				Borrowed: int64(max(0, x.Credits-x.Share)), Refused: int64(x.Refused), RefusedForOthers: int64(x.Refused - x.Exhausted),
 			})

@@ -42,8 +42,8 @@ func (a *Admin) RevokeHolder(ctx context.Context, req *tkcoordv1.RevokeHolderReq
 	})
 }
 
-// GetShares returns how the budget of a fair share is divided among its tenants. The read is
+// GetFairShares returns how the budget of a fair share is divided among its tenants. The read is
 // linearizable.
-func (a *Admin) GetShares(ctx context.Context, req *tkcoordv1.GetSharesRequest) (*tkcoordv1.GetSharesResponse, error) {
-	return scanAtLeader(ctx, a, a.scans.reads, req, tkcoordv1.AdminClient.GetShares, wire.GetSharesResponse)
+func (a *Admin) GetFairShares(ctx context.Context, req *tkcoordv1.GetFairSharesRequest) (*tkcoordv1.GetFairSharesResponse, error) {
+	return scanAtLeader(ctx, a, a.scans.reads, req, tkcoordv1.AdminClient.GetFairShares, wire.GetFairSharesResponse)
 }

@@ -18,9 +18,9 @@ import (
 // the buffers of a connection take, and what a parser can make of bytesPerSlot bytes.
 const (
 	bytesPerSlot = 1 << 10
-	// Addresses that hold at most 1/shares of the slots rank equally for eviction. Otherwise a handshake, which takes
+	// Addresses that hold at most 1/parts of the slots rank equally for eviction. Otherwise a handshake, which takes
 	// several slots, would be evicted before the silent connections of many addresses.
-	shares = 64
+	parts = 64
 
 	// ClientSlots is the bound of the listeners for clients, about a thousand of which can have a TLS handshake in progress.
 	ClientSlots = 4096
@@ -114,7 +114,7 @@ func (l *Limiter) setSlots(c *Conn, slots int) {
 	s := c.source
 	l.slots += slots - c.slots
 	s.slots += slots - c.slots
-	c.slots, s.size = slots, max(s.slots, l.limit/shares)
+	c.slots, s.size = slots, max(s.slots, l.limit/parts)
 	switch {
 	case s.slots == 0:
 		heap.Remove(&l.largest, s.index)
@@ -145,7 +145,7 @@ type source struct {
 	// others. Each list is ordered by Conn.sequence.
 	unserved, served list.List
 	slots            int
-	// size is the number of slots, but at least one share.
+	// size is the number of slots, but at least one part.
 	size  int
 	index int // in Limiter.largest, or -1
 }

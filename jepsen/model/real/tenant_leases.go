@@ -277,7 +277,7 @@ func (r *tenantLeases) describeClient(b *strings.Builder, i int) {
 	}
 }
 
-// ReturnsTwice: what an edge returns of a tenant's share comes back twice.
+// ReturnsTwice: what an edge returns of a tenant's fair share comes back twice.
 const ReturnsTwice Rule = "share-returned-twice"
 
 func tenantLeaseRules() []Refutation {

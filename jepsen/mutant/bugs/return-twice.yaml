@@ -1,4 +1,4 @@
-about: counts the credits that an edge returns to a tenant's share twice
+about: counts the credits that an edge returns to a tenant's fair share twice
 edits:
   - package: fsm
     declaration: fairEngine.grant

@@ -48,10 +48,10 @@ type NodeStatus struct {
 
 // StateUsage describes the size of the state.
 type StateUsage struct {
-	MaxBytes         int64       `json:"max_bytes" doc:"The most memory that the records of keys and callers may take."`
-	UsedBytes        int64       `json:"used_bytes" doc:"The estimated memory that they take."`
-	PolicyShareBytes int64       `json:"policy_share_bytes" doc:"What each policy may take, whatever the other policies have."`
-	LargestUsers     []StateUser `json:"largest_users" doc:"The three largest policies and the three largest callers, largest first."`
+	MaxBytes              int64       `json:"max_bytes" doc:"The most memory that the records of keys and callers may take."`
+	UsedBytes             int64       `json:"used_bytes" doc:"The estimated memory that they take."`
+	PolicyGuaranteedBytes int64       `json:"policy_guaranteed_bytes" doc:"What each policy may take, whatever the other policies have."`
+	LargestUsers          []StateUser `json:"largest_users" doc:"The three largest policies and the three largest callers, largest first."`
 }
 
 // A StateUser is a policy or a caller that has records in the state.
@@ -68,7 +68,7 @@ func StateUsageOf(s *tkcoordv1.StateUsage) *StateUsage {
 		return nil
 	}
 	out := &StateUsage{
-		MaxBytes: s.MaxBytes, UsedBytes: s.UsedBytes, PolicyShareBytes: s.PolicyShareBytes, LargestUsers: []StateUser{},
+		MaxBytes: s.MaxBytes, UsedBytes: s.UsedBytes, PolicyGuaranteedBytes: s.PolicyGuaranteedBytes, LargestUsers: []StateUser{},
 	}
 	for _, u := range s.LargestUsers {
 		out.LargestUsers = append(out.LargestUsers, StateUser{u.Kind, u.Name, u.UsedBytes, u.RoomBytes})

@@ -109,7 +109,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Admin_GetBounds_FullMethodName:           readRoles,
 	tkcoordv1.Admin_SetBounds_FullMethodName:           operatorRoles,
 	tkcoordv1.Admin_PreviewPolicies_FullMethodName:     withGateway(readRoles),
-	tkcoordv1.Admin_GetShares_FullMethodName:           readRoles,
+	tkcoordv1.Admin_GetFairShares_FullMethodName:       readRoles,
 	tkcoordv1.Admin_GetOccupancy_FullMethodName:        readRoles,
 	tkcoordv1.Admin_SaveSnapshot_FullMethodName:        operatorRoles, // A snapshot contains all request keys.
 	tkcoordv1.Admin_TransferLeadership_FullMethodName:  operatorRoles,

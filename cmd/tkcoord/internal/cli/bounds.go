@@ -115,7 +115,8 @@ func (a *cli) showBounds(res *tkcoordv1.GetBoundsResponse) error {
 // showStateUsage prints the size of the state, followed by an empty line.
 func (a *cli) showStateUsage(s *jsonv1.StateUsage) error {
 	err := a.print("the state takes %s of its maximum size of %s (--%s)\neach policy can take at least %s\n\n",
-		capacity.FormatBytes(s.UsedBytes), capacity.FormatBytes(s.MaxBytes), maxStateSizeFlag, capacity.FormatBytes(s.PolicyShareBytes))
+		capacity.FormatBytes(s.UsedBytes), capacity.FormatBytes(s.MaxBytes), maxStateSizeFlag,
+		capacity.FormatBytes(s.PolicyGuaranteedBytes))
 	if err != nil || len(s.LargestUsers) == 0 {
 		return err
 	}

@@ -158,8 +158,9 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 	}
 	c.check(0, "tenants", "fay")
 	for i := range 3 { // every node reports the leader's state
-		res, err := c.admin(i).GetShares(t.Context(), &tkcoordv1.GetSharesRequest{Policy: "tenants"})
-		if err != nil || res.Granted != 1 || len(res.Shares) != 1 || res.Shares[0].Tenant != "fay" || res.Shares[0].Guaranteed != 10 {
+		res, err := c.admin(i).GetFairShares(t.Context(), &tkcoordv1.GetFairSharesRequest{Policy: "tenants"})
+		if err != nil || res.Granted != 1 || len(res.FairShares) != 1 || res.FairShares[0].Tenant != "fay" ||
+			res.FairShares[0].Guaranteed != 10 {
 			t.Errorf("shares %v, %v", res, err)
 		}
 	}

@@ -29,11 +29,11 @@ limit with perKey; 'tkcoord key get' shows one key of any policy.
 
 The tenants of a fair share have these columns, for the current window:
 
-  GUARANTEED  the tenant's share of the budget, according to its weight
+  GUARANTEED  the tenant's fair share of the budget, according to its weight
   GRANTED     its used, assumed, reserved and leased credits
   USED        the credits that are known to have been admitted
-  BORROWED    what it was granted beyond its share, which others did not need
-  DEBT        what it was granted beyond its share in earlier windows; this
+  BORROWED    what it got beyond its fair share, which others did not need
+  DEBT        what it was granted beyond its fair share in earlier windows; this
               counts as usage in the current window
   REFUSED     the number of its requests that were denied
   FOR OTHERS  how many of those were denied in favor of tenants that have less;
@@ -51,7 +51,8 @@ goes to other edges. The token of permits or a slot is what 'tkcoord policy
 revoke' needs.`,
 		Example: `  tkcoord policy status db --watch
   tkcoord policy status exports customer-17
-  tkcoord policy status tenants -o json | jq '.shares[] | select(.refused > 0)'`,
+  tkcoord policy status tenants -o json |
+    jq '.fair_shares[] | select(.refused > 0)'`,
 		Args:              wantArgs(1, 2, "NAME and an optional KEY"),
 		ValidArgsFunction: a.completePolicies(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -92,7 +93,7 @@ func fetchPolicyStatus(ctx context.Context, c *client, name, key string, maxResu
 	case key != "":
 		return "", nil, hint(fmt.Errorf("policy %q does not limit concurrency, so it takes no KEY", name), "tkcoord key get shows one key")
 	case all[0].Kind == policy.FairShare:
-		return fetchTenantUsage(ctx, c, &tkcoordv1.GetSharesRequest{Policy: name, MaxResults: maxResults})
+		return fetchTenantUsage(ctx, c, &tkcoordv1.GetFairSharesRequest{Policy: name, MaxResults: maxResults})
 	}
 	list, err := jsonv1.PolicyListOf(res, all)
 	if err != nil {

@@ -10,10 +10,10 @@ import (
 )
 
 // fetchTenantUsage returns the text and the JSON output of tkcoord policy status for a fair share.
-func fetchTenantUsage(ctx context.Context, c *client, req *tkcoordv1.GetSharesRequest) (string, any, error) {
+func fetchTenantUsage(ctx context.Context, c *client, req *tkcoordv1.GetFairSharesRequest) (string, any, error) {
 	res, err := scanCluster(ctx, c, retrySafe,
-		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetSharesResponse, error) {
-			return tkcoordv1.NewAdminClient(conn).GetShares(ctx, req)
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetFairSharesResponse, error) {
+			return tkcoordv1.NewAdminClient(conn).GetFairShares(ctx, req)
 		})
 	if err != nil {
 		return "", nil, err
@@ -21,17 +21,17 @@ func fetchTenantUsage(ctx context.Context, c *client, req *tkcoordv1.GetSharesRe
 	return tenantUsageText(res), newTenantUsageReport(req.Policy, res), nil
 }
 
-func tenantUsageText(res *tkcoordv1.GetSharesResponse) string {
+func tenantUsageText(res *tkcoordv1.GetFairSharesResponse) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "granted %d of %d, held back %d, %s left of %s\n", res.Granted, res.Limit, res.HeldBack,
 		formatDuration(res.WindowEndMs-res.ClockMs), formatDuration(res.WindowEndMs-res.WindowStartMs))
 	fmt.Fprintf(&b, "%s, and %d expected\n", pluralize(res.Tenants, "tenant"), res.Expected)
-	if len(res.Shares) == 0 {
+	if len(res.FairShares) == 0 {
 		return b.String()
 	}
 	var t table
 	t.row("TENANT", "WEIGHT", "GUARANTEED", "GRANTED", "USED", "BORROWED", "DEBT", "REFUSED", "FOR OTHERS", "STATE")
-	for _, s := range res.Shares {
+	for _, s := range res.FairShares {
 		state := "active"
 		if s.Expected {
 			state = "expected"
@@ -55,7 +55,7 @@ type tenantUsageReport struct {
 	HeldBack    int64          `json:"held_back"`
 	Tenants     int64          `json:"tenants"`
 	Expected    int64          `json:"expected"`
-	Shares      []tenantReport `json:"shares"`
+	FairShares  []tenantReport `json:"fair_shares"`
 }
 
 type tenantReport struct {
@@ -72,13 +72,13 @@ type tenantReport struct {
 	Expected      bool    `json:"expected"`
 }
 
-func newTenantUsageReport(policy string, res *tkcoordv1.GetSharesResponse) tenantUsageReport {
+func newTenantUsageReport(policy string, res *tkcoordv1.GetFairSharesResponse) tenantUsageReport {
 	r := tenantUsageReport{
 		Policy: policy, ClockMs: res.ClockMs, WindowStart: res.WindowStartMs, WindowEnd: res.WindowEndMs, Limit: res.Limit,
-		Granted: res.Granted, HeldBack: res.HeldBack, Tenants: res.Tenants, Expected: res.Expected, Shares: []tenantReport{},
+		Granted: res.Granted, HeldBack: res.HeldBack, Tenants: res.Tenants, Expected: res.Expected, FairShares: []tenantReport{},
 	}
-	for _, s := range res.Shares {
-		r.Shares = append(r.Shares, tenantReport{
+	for _, s := range res.FairShares {
+		r.FairShares = append(r.FairShares, tenantReport{
 			s.Tenant, float64(s.Weight) / 1000, s.Guaranteed, s.Granted, s.Used, s.Assumed, max(0, s.Granted-s.Guaranteed),
 			s.Debt, s.Refused, s.Refused - s.RefusedExhausted, s.Expected,
 		})

@@ -10,11 +10,11 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
 )
 
-func (n *testNode) GetShares(_ context.Context, req *tkcoordv1.GetSharesRequest) (*tkcoordv1.GetSharesResponse, error) {
+func (n *testNode) GetFairShares(_ context.Context, req *tkcoordv1.GetFairSharesRequest) (*tkcoordv1.GetFairSharesResponse, error) {
 	c := n.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	res, err := wire.GetSharesResponse(c.fake.Machine().Freeze(), req)
+	res, err := wire.GetFairSharesResponse(c.fake.Machine().Freeze(), req)
 	if err != nil {
 		return nil, fakecluster.Status(err)
 	}
