@@ -45,8 +45,8 @@ const (
 	JournalDisable JournalKind = "disable"
 	// JournalForget is like JournalDisable, for a change of policies that has also forgotten the counts.
 	JournalForget JournalKind = "forget"
-	// JournalRelease marks a ReleaseAssumed. It changes no totals, because those include no assumed units.
-	JournalRelease JournalKind = "release"
+	// JournalReleaseAssumed marks a ReleaseAssumed. It changes no totals, because those include no assumed units.
+	JournalReleaseAssumed JournalKind = "release-assumed"
 )
 
 // adjustmentKinds has the kind of the lines of each AdjustKey.

@@ -81,7 +81,7 @@ func auditJournal(
 	restarted := make(map[uint32]bool) // A line about all keys says that the totals of a count may start anew.
 	marked := make(map[string]bool)
 	for _, l := range lines {
-		if !l.HasKey && l.Kind != JournalRelease {
+		if !l.HasKey && l.Kind != JournalReleaseAssumed {
 			restarted[earlier[l.Policy]], restarted[counts[l.Policy]], marked[l.Policy] = true, true, true
 		}
 	}

@@ -178,7 +178,7 @@ func TestJournalLeavesAssumedUnitsOut(t *testing.T) {
 	j.must(j.put("p: {limit: 1000000, period: month, journal: true}"))
 	c.awaitWriteOffs()
 	j.wantLines(NewCheck("p", 1, "k"), "charge p -1 used 11 of 0")
-	j.wantLines(ReleaseAssumed{"p"}, "release p")
+	j.wantLines(ReleaseAssumed{"p"}, "release-assumed p")
 	j.wantLines(ReleaseAssumed{"p"})
 	_ = c.report(lost, 40, 60)
 	j.wantLines(NewCheck("p", 1, "k"), "charge p -1 used 42 of 0")

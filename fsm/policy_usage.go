@@ -331,7 +331,7 @@ func (m *Machine) releaseAssumed(c ReleaseAssumed) Result {
 	for _, limit := range limitsWithLedgers(m.lookUpPolicy([]byte(c.Policy)), m.lookUpPolicy) {
 		m.sketches.dropAll(limit.id)
 		if m.journal.isEnabled() && limit.writesJournal() {
-			m.journal.addPolicyLine(JournalRelease, &limit.Policy)
+			m.journal.addPolicyLine(JournalReleaseAssumed, &limit.Policy)
 		}
 		for _, name := range m.PoliciesWithCountOf(limit.Name) {
 			p := m.editPolicy([]byte(name))

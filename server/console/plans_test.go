@@ -94,7 +94,7 @@ func TestOperatorReleasesAssumedUsage(t *testing.T) {
 		ops.get(bob).want(200, "Assumed 4")
 		release.confirm().want(200, "The assumed usage was released")
 		ops.get(bob).want(200, "Remaining 10", "!Assumed 4")
-		ops.get("/console/audit").want(200, "ops operator policy release")
+		ops.get("/console/audit").want(200, "ops operator policy release-assumed")
 
 		ctx := metadata.AppendToOutgoingContext(b.t.Context(), "authorization", "Bearer token-of-the-client")
 		must(throttlekitv1.NewFleetClient(b.cluster.Conn()).Reserve(ctx, &throttlekitv1.ReserveRequest{Policy: "leased", Wants: 30}))

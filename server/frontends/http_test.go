@@ -206,7 +206,7 @@ func (c httpClient) list(ctx context.Context, p *policySpec, which selection, pl
 
 func (c httpClient) release(ctx context.Context, p *policySpec) (fields, error) {
 	var res struct{ Units int64 }
-	err := c.call(ctx, "/v1/keys/release", object{"policy": p.name}, "", &res)
+	err := c.call(ctx, "/v1/keys/release-assumed", object{"policy": p.name}, "", &res)
 	return fields{"units": res.Units}, err
 }
 

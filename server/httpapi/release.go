@@ -17,7 +17,7 @@ type ReleaseAssumedRequest struct {
 // addRelease registers the release of assumed usage.
 func addRelease(api *router, tag string) {
 	register(api, operation{
-		method: http.MethodPost, path: "/v1/keys/release", id: "release-assumed", tag: tag,
+		method: http.MethodPost, path: "/v1/keys/release-assumed", id: "release-assumed", tag: tag,
 		rpc:         tkcoordv1.Keys_ReleaseAssumed_FullMethodName,
 		summary:     "Give all keys of a policy back their assumed usage",
 		description: "Assumed units that were in fact admitted can then be admitted a second time. The call is safe to repeat.",

@@ -53,7 +53,7 @@ const (
 	changeClusterVersion = "raise-version"
 	changeClock          = "accept-clock"
 	changeReopen         = "policy reopen"
-	changeRelease        = "policy release"
+	changeReleaseAssumed = "policy release-assumed"
 	changeRevoke         = "policy revoke"
 	changeBounds         = "bounds set"
 	changeBootstrap      = "init"
@@ -164,7 +164,7 @@ var auditedMethods = map[string]string{
 	tkcoordv1.Keys_SetKeys_FullMethodName:              changeKeySet,
 	tkcoordv1.Keys_TopUpKey_FullMethodName:             changeKeyTopUp,
 	tkcoordv1.Keys_RevokeTopUp_FullMethodName:          changeKeyRevoke,
-	tkcoordv1.Keys_ReleaseAssumed_FullMethodName:       changeRelease,
+	tkcoordv1.Keys_ReleaseAssumed_FullMethodName:       changeReleaseAssumed,
 }
 
 // RecordDenied writes an audit record, in the background, for a request that the caller was not

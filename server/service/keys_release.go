@@ -26,7 +26,7 @@ func (k *Keys) ReleaseAssumed(ctx context.Context, req *tkcoordv1.ReleaseAssumed
 		if err != nil || req.ValidateOnly || previewed == (fsm.Released{}) {
 			return wire.ReleaseAssumedResponse(previewed), err
 		}
-		change := Change{Action: changeRelease, Target: req.Policy}
+		change := Change{Action: changeReleaseAssumed, Target: req.Policy}
 		change.Before = fmt.Sprintf("keys=%d units=%d sketch=%v", previewed.Keys, previewed.Units, previewed.Sketch)
 		applied, err := a.node.Propose(ctx, &fsm.Audited{Command: cmd, Note: a.audit.newNote(ctx, change)})
 		if err := cmp.Or(err, applied.Err); err != nil {

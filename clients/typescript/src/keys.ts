@@ -124,7 +124,7 @@ export class Keys {
 
   /** Gives all keys of a policy back their assumed units, which may be admitted again. */
   releaseAssumed(policy: string, options?: Options<api.ReleaseAssumedRequest>) {
-    return this.#call<api.AssumedReleased>("POST", "/v1/keys/release", { policy }, options);
+    return this.#call<api.AssumedReleased>("POST", "/v1/keys/release-assumed", { policy }, options);
   }
 
   async #call<Body>(

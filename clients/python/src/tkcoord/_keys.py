@@ -166,7 +166,7 @@ class AsyncKeys:
     ) -> models.AssumedReleased:
         """Gives all keys of a policy back their assumed units, which may be admitted again."""
         return await self._change(
-            models.AssumedReleased, "/v1/keys/release", policy=policy, **fields
+            models.AssumedReleased, "/v1/keys/release-assumed", policy=policy, **fields
         )
 
     async def _read(self, model: type[T], path: str, /, **fields: Any) -> T:

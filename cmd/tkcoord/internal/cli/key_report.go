@@ -215,7 +215,7 @@ func (r *keyText) commandsText() (text string) {
 		}
 		text = " See tkcoord key set and tkcoord key reset."
 		if r.Assumed > 0 {
-			text = " See tkcoord key set, tkcoord key reset and tkcoord policy release."
+			text = " See tkcoord key set, tkcoord key reset and tkcoord policy release-assumed."
 		}
 	default:
 		return ""

@@ -25,7 +25,7 @@ func newPolicyCommand(a *cli) *cobra.Command {
 		newPolicyShadowCommand(a),
 		newPolicyEnforceCommand(a),
 		newPolicyReopenCommand(a),
-		newPolicyReleaseCommand(a),
+		newPolicyReleaseAssumedCommand(a),
 		newPolicyRevokeCommand(a),
 		newPolicyMatchCommand(a),
 		newPolicyConvertCommand(a),

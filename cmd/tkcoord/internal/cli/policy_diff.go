@@ -16,7 +16,7 @@ func newPolicyDiffCommand(a *cli) *cobra.Command {
 	var names, files []string
 	cmd := &cobra.Command{
 		Use:   "diff {VERSION [VERSION] | -f FILE}",
-		Short: "Compare two versions of the policies, or the cluster with files",
+		Short: "Compare two policy versions, or the cluster with files",
 		Long: `Show how the policies of the second version differ from those of the first. With
 one version, compare it with the current policies.
 

@@ -14,7 +14,7 @@ func newPolicyRevokeCommand(a *cli) *cobra.Command {
 	var yes bool
 	cmd := &cobra.Command{
 		Use:   "revoke NAME TOKEN",
-		Short: "Take a lock, permits or a slot away from a holder that is stuck",
+		Short: "Take a lock, permits or a slot away from a stuck holder",
 		Long: `Revoke the lock, the permits or the slot that have a fencing token under a
 concurrency policy. 'tkcoord policy status' lists the holders with their tokens.
 

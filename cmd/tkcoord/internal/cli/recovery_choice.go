@@ -56,7 +56,7 @@ serving for more than ten minutes, you must choose, at a prompt or with
            limit once, by at most the limit.
 
 Credits that were leased in the recovered state count against the limits as
-assumed, and never as used. 'tkcoord policy release' gives them back.`
+assumed, and never as used. 'tkcoord policy release-assumed' gives them back.`
 
 // An expectedHold is the recovery hold of a policy, with the cost of ending it.
 type expectedHold struct {

@@ -12,8 +12,8 @@ it. --choose says how they continue:
 
   safety   Each key counts as if the region had spent its whole half, until its
            window ends or it has refilled. That half is shown as assumed, and
-           never as used. 'tkcoord policy release' gives it back later. This is
-           the default.
+           never as used. 'tkcoord policy release-assumed' gives it back
+           later. This is the default.
   service  Each key continues from the region's latest report, and may exceed
            its limit once, by at most half of the limit.`
 
@@ -37,7 +37,7 @@ func lostKeysText(r *tkcoordv1.RegionStatus, trustsReports bool) string {
 		return wrapText("", "Region "+r.Name+" may be the home of keys that were delegated before the recovery. "+risk)
 	}
 	effect := "Each counts as if the region had spent its whole half, until its window ends or it has refilled. " +
-		"That half is shown as assumed, and never as used. tkcoord policy release gives it back later, and " +
+		"That half is shown as assumed, and never as used. tkcoord policy release-assumed gives it back later, and " +
 		"--choose service continues from the latest reports at once. "
 	if trustsReports {
 		effect = "Each continues from the latest report, and may exceed its limit once, by at most half. "

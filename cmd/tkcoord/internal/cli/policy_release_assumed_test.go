@@ -7,7 +7,7 @@ import (
 )
 
 // The key bob starts with the estimate of a sketch, because it had no room at first.
-func TestPolicyRelease(t *testing.T) {
+func TestPolicyReleaseAssumed(t *testing.T) {
 	t.Parallel()
 	const policies = "version: 2\npolicies: {api: {limit: 10, period: 87600h, maxKeys: 1}, rate: {strategy: gcra, limit: 5, period: 1h}}"
 	c := startReal(t, 1, policies)
@@ -18,13 +18,13 @@ func TestPolicyRelease(t *testing.T) {
 	wantSays(t, c.on("key", "get", "api", "bob"), exitDone, "4 more, which may or may not have been admitted")
 	wantSays(t, c.on("key", "list", "api"), exitDone, "1 + 4 assumed")
 
-	wantSays(t, c.on("policy", "release", "api", "--dry-run"), exitDone, "would release 4 assumed units of 1 key", "by at most 4")
-	if r := c.on("policy", "release", "api"); r.code == exitDone {
+	wantSays(t, c.on("policy", "release-assumed", "api", "--dry-run"), exitDone, "would release 4 assumed units of 1 key", "by at most 4")
+	if r := c.on("policy", "release-assumed", "api"); r.code == exitDone {
 		t.Errorf("the release needs no confirmation: %+v", r)
 	}
-	wantSays(t, c.on("policy", "release", "rate", "--yes"), exitFailed, "no fixed windows")
+	wantSays(t, c.on("policy", "release-assumed", "rate", "--yes"), exitFailed, "no fixed windows")
 	var released jsonv1.AssumedReleased
-	c.on("policy", "release", "api", "--yes", "-o", "json").json(t, &released)
+	c.on("policy", "release-assumed", "api", "--yes", "-o", "json").json(t, &released)
 	var status jsonv1.KeyStatus
 	c.on("key", "get", "api", "bob", "-o", "json").json(t, &status)
 	if released.Units != 4 || !released.Sketch || status.Used != 1 || status.Assumed != 0 || status.Remaining != 19 {
@@ -36,8 +36,8 @@ func TestPolicyRelease(t *testing.T) {
 	if len(page.Incomplete) != 1 || page.Incomplete[0].Reason != "assumed" || page.Keys[0].Released != 4 {
 		t.Errorf("after the release, the list is %+v", page)
 	}
-	wantSays(t, c.on("policy", "release", "api"), exitDone, "nothing to release")
-	wantSays(t, c.on("audit"), exitDone, "policy release")
+	wantSays(t, c.on("policy", "release-assumed", "api"), exitDone, "nothing to release")
+	wantSays(t, c.on("audit"), exitDone, "policy release-assumed")
 }
 
 // Under billing periods, a key's period may have ended at any time, so a list of ended periods shows even the latest gap.

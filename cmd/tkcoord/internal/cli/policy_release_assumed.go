@@ -9,10 +9,10 @@ import (
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
 )
 
-func newPolicyReleaseCommand(a *cli) *cobra.Command {
+func newPolicyReleaseAssumedCommand(a *cli) *cobra.Command {
 	var dryRun, yes bool
 	cmd := &cobra.Command{
-		Use:   "release POLICY",
+		Use:   "release-assumed POLICY",
 		Short: "Give all keys of a policy back their assumed usage",
 		Long: `Give all keys of a policy back their assumed usage in the current windows.
 
@@ -25,8 +25,8 @@ Those that were in fact admitted can be admitted a second time after the
 release. The command shows how many that may be, and asks for confirmation. A
 release cannot be undone. It covers the policy's windows and shared count, and
 changes no ended period. Release a policy of the root at the root.`,
-		Example: `  tkcoord policy release api --dry-run
-  tkcoord policy release api --yes`,
+		Example: `  tkcoord policy release-assumed api --dry-run
+  tkcoord policy release-assumed api --yes`,
 		Args: wantArgs(1, 1, "one POLICY"),
 	}
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show what would be released")
