@@ -24,7 +24,7 @@ type Adjustment struct {
 	// Revoked is true if the call repeats a top-up that has been revoked.
 	Revoked bool
 	// WindowEnded is true if the window of the refunded charge or of the revoked top-up had ended, so that the current window is
-	// unchanged. A refund may still have corrected an ended period, and given credits back to a balance.
+	// unchanged. A refund may still have corrected an ended period, and given units back to a balance.
 	WindowEnded bool
 	// CorrectedPeriodEnd is the [PreviousPeriod.End] of the ended period whose usage a refund has lowered, or zero.
 	CorrectedPeriodEnd time.Time

@@ -105,10 +105,10 @@ func (m *Machine) fundsOf(p *policyState, key []byte, now clock.Millis) funds {
 	if b == nil {
 		return funds{}
 	}
-	return funds{b.creditsLeft(), p.isOnHold(b, now), m.keys.limitOf(p, key, policy.Requested{}, now).blockedUntil}
+	return funds{b.balanceLeft(), p.isOnHold(b, now), m.keys.limitOf(p, key, policy.Requested{}, now).blockedUntil}
 }
 
-// spendable returns how many credits may admit requests. A debt counts as 0, so that it takes nothing from the next allowance.
+// spendable returns how many units may admit requests. A debt counts as 0, so that it takes nothing from the next allowance.
 func (f funds) spendable() escrow.Credits {
 	if f.isOnHold || f.blockedUntil != 0 {
 		return 0
@@ -162,7 +162,7 @@ func (c *charging) testBalances() {
 	}
 }
 
-// partsOfBalances returns the parts that draw on a balance or name one, in the order in which they get its credits.
+// partsOfBalances returns the parts that draw on a balance or name one, in the order in which they get its units.
 func (c *charging) partsOfBalances() (all []*part) {
 	for i := range c.parts {
 		if x := &c.parts[i]; x.payer != nil || x.policy.IsBalance() {
@@ -180,7 +180,7 @@ func (c *charging) partsOfBalances() (all []*part) {
 }
 
 // testDraw tests a part that has a payer against its limit and its balance together, and returns how much it would draw. Other
-// parts take the given number of credits first.
+// parts take the given number of units first.
 func (c *charging) testDraw(x *part, taken int64) (drawn int64) {
 	if x.Allowed {
 		return 0
@@ -216,7 +216,7 @@ func (c *charging) testDraw(x *part, taken int64) (drawn int64) {
 	return drawn
 }
 
-// maySettlementsCover reports whether the limit and the balance of a part would have need units left, beyond the credits that other
+// maySettlementsCover reports whether the limit and the balance of a part would have need units left, beyond the units that other
 // parts take, if all open reservations were settled for nothing.
 func (c *charging) maySettlementsCover(x *part, f funds, need, taken int64) bool {
 	reserved := c.m.reservations.reservedUnits(x.policy, x.key, c.now)
@@ -238,7 +238,7 @@ func (m *Machine) drawOnBalance(x *part) {
 	m.countDraw(x.policy, x.key, x.drawn)
 }
 
-// countDraw counts n credits, which a key under p has drawn, under its balance.
+// countDraw counts n units, which a key under p has drawn, under its balance.
 func (m *Machine) countDraw(p *policyState, key []byte, n escrow.Credits) {
 	if n > 0 {
 		balance := m.editPolicy([]byte(p.Then))

@@ -225,7 +225,7 @@ func (m *creditsModel) passUntil(now clock.Millis) {
 
 // check checks the properties in the model, and that the machine has the same figures.
 func (m *creditsModel) check() {
-	var paid, reservedCredits int64
+	var paid, reservedOfBalance int64
 	for _, name := range slices.Sorted(maps.Keys(m.windows)) {
 		s, err := m.j.m.Keys().Describe(name, "k", policy.Requested{}, m.j.now)
 		m.want("error", err, nil)
@@ -239,7 +239,7 @@ func (m *creditsModel) check() {
 			m.want("units are conserved", w.own+w.paid, w.final+w.reserved)
 			m.want("credits pay only beyond the allowance", w.isExcused || w.paid <= max(0, w.final+w.reserved-w.lowest), true)
 			inBalance := min(w.reserved, w.returnable)
-			paid, reservedCredits = paid+w.paid, reservedCredits+inBalance
+			paid, reservedOfBalance = paid+w.paid, reservedOfBalance+inBalance
 			if age := len(m.windows[name]) - 1 - i; age < len(shown) {
 				want := [4]int64{max(0, w.own-w.reserved+inBalance), w.paid - inBalance, w.reserved, w.forgiven}
 				what := fmt.Sprintf("used, drawn, reserved and forgiven in window %d of %s", i, name)
@@ -249,7 +249,7 @@ func (m *creditsModel) check() {
 	}
 	m.want("money is conserved", m.bought-m.balance, paid)
 	s, _ := m.j.m.Keys().Describe("credits", "k", policy.Requested{}, m.j.now)
-	m.want("used and reserved credits", [2]int64{int64(s.Used), int64(s.Reserved)}, [2]int64{paid - reservedCredits, reservedCredits})
+	m.want("used and reserved credits", [2]int64{int64(s.Used), int64(s.Reserved)}, [2]int64{paid - reservedOfBalance, reservedOfBalance})
 }
 
 // step draws and executes one operation.

@@ -31,7 +31,7 @@ import (
 //     cut-off region's fallbacks.
 //  12. report applies shadow mode.
 //
-// All parts are tested before any is counted. Parts that draw on the same credits are merged or tested on top of each
+// All parts are tested before any is counted. Parts that draw on the same balance are merged or tested on top of each
 // other, so the counting has the outcome that the tests have predicted. The exception are crossing parts under the
 // policies of a pool, which cross the limit together, as one part.
 type charging struct {

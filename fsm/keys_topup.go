@@ -109,7 +109,7 @@ func (ops Keys) limitNamed(p *policyState, window string) *policyState {
 	return ops.m.lookUpPolicy([]byte(p.Name + policy.WindowSeparator + window))
 }
 
-// revocableOf returns how many credits a revocation of the top-up x takes back. It returns 0 if the window of x has ended.
+// revocableOf returns how many units a revocation of the top-up x takes back. It returns 0 if the window of x has ended.
 func (ops Keys) revocableOf(p *policyState, x *storedReference) escrow.Credits {
 	p = ops.limitNamed(p, x.window)
 	exists := p != nil && !p.deleted

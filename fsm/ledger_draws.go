@@ -45,12 +45,12 @@ func (d draws) splitReserved(reserved escrow.Credits) (inBalance, inLimit escrow
 
 // notePaymentByLimit must be called when the window pays from its own limit again, for a cost of which the balance has paid drawn.
 // unsettled is the sum of the estimates that settlements can still correct. Only those and that cost stay returnable, because
-// a refund of the limit's units would otherwise turn them into credits.
+// a refund of the limit's units would otherwise move them to the balance.
 func (d *draws) notePaymentByLimit(drawn, unsettled escrow.Credits) {
 	d.returnable = min(d.returnable, unsettled+drawn)
 }
 
-// take removes the credits that the balance gets of n units that are given back, and returns their number.
+// take removes the part that the balance gets of n units that are given back, and returns its size.
 func (d *draws) take(n escrow.Credits, isRefund bool) escrow.Credits {
 	n = min(n, d.returnable)
 	d.drawn, d.returnable = d.drawn-n, d.returnable-n
@@ -72,8 +72,8 @@ func (e *ledgerEngine) balanceOf(p *policyState, key []byte) *budget {
 	return nil
 }
 
-// creditsLeft returns what the budget of a prepaid balance has left. It is negative if the key is in debt.
-func (b *budget) creditsLeft() escrow.Credits { return b.adjustments().Capacity(0) - b.spent() }
+// balanceLeft returns what the budget of a prepaid balance has left. It is negative if the key is in debt.
+func (b *budget) balanceLeft() escrow.Credits { return b.adjustments().Capacity(0) - b.spent() }
 
 // payerOf returns the balance that has paid d, for reading, or nil if a change of policies has forgotten that count. It may run
 // concurrently with itself.
@@ -86,20 +86,20 @@ func (e *ledgerEngine) payerOf(d *draws, key []byte) *policyState {
 	return nil
 }
 
-// draw adds n credits of a key under a balance to d, and returns n. It returns 0 if balance is nil or the key has no balance there, so
-// that such a key leaves no record that never expires. The caller must count the credits under the balance.
+// draw adds n units of a key under a balance to d, and returns n. It returns 0 if balance is nil or the key has no balance there, so
+// that such a key leaves no record that never expires. The caller must count the units under the balance.
 func (e *ledgerEngine) draw(d *draws, balance *policyState, key []byte, n escrow.Credits) escrow.Credits {
 	if n <= 0 {
 		return 0
 	}
-	credits := e.balanceOf(balance, key)
-	if credits == nil {
+	b := e.balanceOf(balance, key)
+	if b == nil {
 		return 0
 	}
 	if payer := e.payerOf(d, key); payer == nil || payer.id != balance.id {
 		d.returnable = 0 // One balance must not get what another has paid.
 	}
-	d.drawn, d.returnable, d.from = min(d.drawn+n, escrow.MaxCredits), min(d.returnable+n, escrow.MaxCredits), credits.id()
+	d.drawn, d.returnable, d.from = min(d.drawn+n, escrow.MaxCredits), min(d.returnable+n, escrow.MaxCredits), b.id()
 	return n
 }
 
@@ -119,25 +119,25 @@ func (b *budget) allowance() escrow.Credits {
 }
 
 // splitCorrection applies to x, an ended period of a key, the part of c that concerns a balance. It returns that part, which is
-// negative if credits are given back.
-func (e *ledgerEngine) splitCorrection(x *endedPeriod, key []byte, c periodCorrection) (credits escrow.Credits) {
+// negative if units are given back.
+func (e *ledgerEngine) splitCorrection(x *endedPeriod, key []byte, c periodCorrection) (ofBalance escrow.Credits) {
 	d := x.draws()
 	if c.units <= 0 {
-		credits = -d.take(-c.units, c.isRefund)
+		ofBalance = -d.take(-c.units, c.isRefund)
 	} else {
 		room := max(0, x.allowance-x.Used-x.Assumed-x.Unreported)
-		credits = e.draw(&d, c.payer, key, c.units-room)
+		ofBalance = e.draw(&d, c.payer, key, c.units-room)
 	}
-	if credits < c.units {
-		d.notePaymentByLimit(credits, c.unsettled)
+	if ofBalance < c.units {
+		d.notePaymentByLimit(ofBalance, c.unsettled)
 	}
 	x.setDraws(d)
-	return credits
+	return ofBalance
 }
 
-// returnCredits gives n credits that draws.take has removed from d back to their balance. It returns how many the balance has got,
+// returnToBalance gives n units that draws.take has removed from d back to their balance. It returns how many the balance has got,
 // which are fewer if a refund under the balance itself has given them back already.
-func (e *ledgerEngine) returnCredits(d *draws, key []byte, n escrow.Credits) escrow.Credits {
+func (e *ledgerEngine) returnToBalance(d *draws, key []byte, n escrow.Credits) escrow.Credits {
 	if n == 0 {
 		return 0
 	}
@@ -170,20 +170,20 @@ func (e *ledgerEngine) drawsOf(p *policyState, key []byte, now clock.Millis) dra
 
 // adjustWithDraws is like adjust, but a refund goes to the balance first. A reset gives nothing to the balance.
 func (e *ledgerEngine) adjustWithDraws(p *policyState, k *resolvedKey, c *AdjustKey, reserved escrow.Credits) (Adjusted, *Wait, error) {
-	d, rest, credits := e.drawsOf(p, k.key, e.m.now), *c, escrow.Credits(0)
+	d, rest, ofBalance := e.drawsOf(p, k.key, e.m.now), *c, escrow.Credits(0)
 	if c.Kind == Refund {
 		b := e.budgetOf(p, k.key)
 		final := max(0, b.adjustments().Counted(b.spent())+d.returnable-reserved)
-		credits = d.take(min(escrow.Credits(c.Amount), final), true)
-		rest.Amount -= int64(credits)
+		ofBalance = d.take(min(escrow.Credits(c.Amount), final), true)
+		rest.Amount -= int64(ofBalance)
 	}
 	_, reservedInLimit := d.splitReserved(reserved)
 	own, wait, err := e.adjust(p, k, &rest, reservedInLimit)
-	if wait != nil || err != nil || credits == 0 {
+	if wait != nil || err != nil || ofBalance == 0 {
 		return Adjusted{Amount: own}, wait, err
 	}
 	e.editBudget(p, k.key).setDraws(d)
-	returned := e.returnCredits(&d, k.key, credits)
+	returned := e.returnToBalance(&d, k.key, ofBalance)
 	e.reportReturn(&d, k.key)
 	return Adjusted{Amount: own + returned, ToBalance: returned}, nil, nil
 }
@@ -203,7 +203,7 @@ func (r *reader) draws(tag fieldTag) draws {
 	}
 	d := draws{r.credits(), r.credits(), r.credits(), ledgerID{uint32(r.count(math.MaxUint32)), r.millis()}}
 	if d.returnable > d.drawn {
-		r.fail("a window can return more credits than it has drawn")
+		r.fail("a window can return more units than it has drawn")
 	}
 	return d
 }

@@ -64,7 +64,7 @@ type creditStore interface {
 	Holding() escrow.Holding
 	applyResponse(a escrow.LeaseResponse, sent escrow.Nanos)
 	spend(now escrow.Nanos, n escrow.Credits) bool
-	returnCredits(n escrow.Credits)
+	returnToBalance(n escrow.Credits)
 }
 
 // An edgeStore is a creditStore that spends credits like an edge.
@@ -78,7 +78,7 @@ func (s *edgeStore) applyResponse(a escrow.LeaseResponse, sent escrow.Nanos) {
 func (s *edgeStore) spend(now escrow.Nanos, n escrow.Credits) bool {
 	return s.Lease != nil && s.Spend(now, n)
 }
-func (s *edgeStore) returnCredits(n escrow.Credits) {
+func (s *edgeStore) returnToBalance(n escrow.Credits) {
 	if s.Lease != nil {
 		s.Return(n)
 	}
@@ -114,7 +114,7 @@ func (l *regionStore) spend(now escrow.Nanos, n escrow.Credits) bool {
 	return true
 }
 
-func (l *regionStore) returnCredits(n escrow.Credits) {
+func (l *regionStore) returnToBalance(n escrow.Credits) {
 	l.has.Returned += min(n, l.ledger.Left())
 	l.ledger.SetCapacity(l.has.Granted - l.has.Returned)
 }
@@ -220,7 +220,7 @@ func (w *world) deliverResponse(a response) {
 	p.answered = true
 	p.held.applyResponse(a.LeaseResponse, p.sent)
 	if a.IsRecall() {
-		p.held.returnCredits(most)
+		p.held.returnToBalance(most)
 	}
 }
 
@@ -309,7 +309,7 @@ func (w *world) round() {
 			w.deliverResponse(a)
 		}
 	case 19, 20, 21:
-		p.held.returnCredits(n + escrow.Credits(w.rnd.IntN(2))*most)
+		p.held.returnToBalance(n + escrow.Credits(w.rnd.IntN(2))*most)
 	case 22, 23, 24, 25:
 		w.now += escrow.Nanos(w.rnd.IntN(400)) * millisecond
 	case 26, 27, 28, 29, 30, 31:

@@ -267,7 +267,7 @@ func (e *ledgerEngine) giveBack(p *policyState, k *resolvedKey, n escrow.Credits
 	if b.debt() != debt {
 		e.updateCapacity(p, k, b)
 	}
-	e.returnCredits(&d, k.key, credits)
+	e.returnToBalance(&d, k.key, credits)
 }
 
 // collectKeys appends the keys that have a budget to the lists of their policies.

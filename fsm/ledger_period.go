@@ -105,7 +105,7 @@ type periodCorrection struct {
 }
 
 // correctEndedPeriod applies c to a period of a key. All late settlements and refunds pass through it. The caller must count drawn under
-// c.payer. drawn is negative if the period has given up credits, and returned is how many of them a balance has got back.
+// c.payer. drawn is negative if the period has given up drawn units, and returned is how many of them a balance has got back.
 func (e *ledgerEngine) correctEndedPeriod(p *policyState, key []byte, c periodCorrection) (drawn, returned escrow.Credits) {
 	var d draws
 	e.editPeriod(p, key, func(x *endedPeriod) bool { return x.End == c.end }, func(x *endedPeriod) {
@@ -120,7 +120,7 @@ func (e *ledgerEngine) correctEndedPeriod(p *policyState, key []byte, c periodCo
 		return drawn, 0
 	}
 	e.reportReturn(&d, key)
-	return drawn, e.returnCredits(&d, key, -drawn)
+	return drawn, e.returnToBalance(&d, key, -drawn)
 }
 
 // keepEnded stores the usage of a budget whose window has ended, before the budget is removed. p is nil for an orphan.

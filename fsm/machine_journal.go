@@ -75,7 +75,7 @@ type JournalCause struct {
 	Caller bound.Owner
 	// Reference is AdjustKey.Reference, and Reservation is the ID of a reservation. Both may be empty.
 	Reference, Reservation string
-	// DrawnBy names the policy for which a balance has paid, or has got credits back. It is empty in all other lines.
+	// DrawnBy names the policy for which a balance has paid, or has got units back. It is empty in all other lines.
 	DrawnBy string
 }
 

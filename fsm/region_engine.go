@@ -107,8 +107,8 @@ var regionCommands = []commandSpec{
 		func(m *Machine, c ParentLost) Result { return m.regions.applyParentLost(c) }),
 	newCommandSpec(KindMirror, (*reader).mirror, asCommand,
 		func(m *Machine, c Mirror) Result { return m.regions.mirrorPolicies(c) }),
-	newCommandSpec(KindReturnCredits, (*reader).returnCredits, asCommand,
-		func(m *Machine, c ReturnCredits) Result { return m.regions.returnCredits(c) }),
+	newCommandSpec(KindReturnCredits, (*reader).returnToBalance, asCommand,
+		func(m *Machine, c ReturnCredits) Result { return m.regions.returnToBalance(c) }),
 }
 
 // applyClockStep updates the topology after this cluster's clock has jumped forward from before to

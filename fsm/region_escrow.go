@@ -237,7 +237,7 @@ type CreditReturn struct {
 func (ReturnCredits) kind() Kind { return KindReturnCredits }
 
 // Validate returns an error if a field is out of range.
-func (c ReturnCredits) Validate() error { return validateByDecoding(c, (*reader).returnCredits) }
+func (c ReturnCredits) Validate() error { return validateByDecoding(c, (*reader).returnToBalance) }
 
 func (c ReturnCredits) append(b []byte) []byte {
 	return appendStructs(b, c.Returns, func(b []byte, k *CreditReturn) []byte {
@@ -245,13 +245,13 @@ func (c ReturnCredits) append(b []byte) []byte {
 	})
 }
 
-func (r *reader) returnCredits() ReturnCredits {
+func (r *reader) returnToBalance() ReturnCredits {
 	return ReturnCredits{readStructs(r, MaxLeaseRequests, func(r *reader) CreditReturn {
 		return CreditReturn{r.policyName(), r.string(MaxKeyLen), escrow.RecallKind(r.count(uint64(escrow.RecallReturns)))}
 	})}
 }
 
-func (e *regionEngine) returnCredits(c ReturnCredits) Result {
+func (e *regionEngine) returnToBalance(c ReturnCredits) Result {
 	for _, k := range c.Returns {
 		p, key := e.m.lookUpPolicy([]byte(k.Policy)), []byte(k.Key)
 		if p == nil {

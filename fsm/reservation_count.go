@@ -56,12 +56,12 @@ func (e *reservationEngine) reservedUnits(p *policyState, key []byte, now clock.
 	if len(e.reserved) == 0 {
 		return 0
 	}
-	return e.reserved[e.countOf(p, key, now)] + e.reservedCredits(p, key, now)
+	return e.reserved[e.countOf(p, key, now)] + e.reservedOfBalance(p, key, now)
 }
 
-// reservedCredits returns how many credits of a key under the balance p were drawn for open estimates, so that settlements may
+// reservedOfBalance returns how many units of a key under the balance p were drawn for open estimates, so that settlements may
 // give them back. It may run concurrently with itself.
-func (e *reservationEngine) reservedCredits(p *policyState, key []byte, now clock.Millis) (n escrow.Credits) {
+func (e *reservationEngine) reservedOfBalance(p *policyState, key []byte, now clock.Millis) (n escrow.Credits) {
 	add := func(d draws, reserved escrow.Credits) {
 		if d.from.count == p.id {
 			inBalance, _ := d.splitReserved(reserved)

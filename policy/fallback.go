@@ -33,7 +33,7 @@ func (p *Policy) FallbackPolicy() (derived Policy, ok bool) {
 }
 
 // sizeInFallback returns the size in the fallback of a plan or a pattern that has the size s, and does not mention the fallback.
-// A limit of 0 keeps its keys out during a cut too, except under Then, where such a key may have bought credits.
+// A limit of 0 keeps its keys out during a cut too, except under Then, where such a key may have a balance.
 func (p *Policy) sizeInFallback(s Size) Size {
 	return Size{Unlimited: s.Unlimited, Weight: s.Weight, ZeroLimit: s.ZeroLimit && p.Then == ""}
 }

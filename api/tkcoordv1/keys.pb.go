@@ -3689,7 +3689,8 @@ type RefundKeyResponse struct {
 	// the result of that call with the present status.
 	Repeated bool `protobuf:"varint,3,opt,name=repeated,proto3" json:"repeated,omitempty"`
 	// True if the windows of the charge at charged_at_ms had ended, so that the current windows
-	// are unchanged. The refund may still have corrected an ended period, and returned credits to a balance.
+	// are unchanged. The refund may still have corrected an ended period, and returned units to a
+	// balance.
 	WindowEnded bool `protobuf:"varint,4,opt,name=window_ended,json=windowEnded,proto3" json:"window_ended,omitempty"`
 	// The end of the ended period whose usage the refund has lowered, or 0 if there is none.
 	CorrectedPeriodEndMs int64 `protobuf:"varint,120,opt,name=corrected_period_end_ms,json=correctedPeriodEndMs,proto3" json:"corrected_period_end_ms,omitempty"`

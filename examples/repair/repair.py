@@ -198,7 +198,7 @@ def repeat_adjustment(cluster, line, is_current, journaled):
     if line.get("reference", "").startswith(OWN):
         return
     if "drawn_by" in line:
-        # An allowance without lines of its own must not return the same credits again.
+        # An allowance without lines of its own must not return the same units again.
         if line["amount"] > 0 and line["drawn_by"] not in journaled:
             allowance = line | {"policy": line["drawn_by"]}
             cluster.adjust("refund", allowance, amount=line["amount"], reference=reference)
@@ -219,7 +219,7 @@ def correct_usage(cluster, line, want):
         if amount > 0:
             cluster.adjust("refund", line, amount=amount, reference=OWN + os.urandom(16).hex())
 
-    refund(cluster.read_totals(line)["drawn"] - want["drawn"])  # A refund returns credits first.
+    refund(cluster.read_totals(line)["drawn"] - want["drawn"])  # The balance is refunded first.
     got = cluster.read_totals(line)
     missing = want["used"] + want["drawn"] - got["used"] - got["drawn"]
     refund(-missing)
@@ -281,7 +281,7 @@ def repair(cluster, directory):
             if is_lost_draw and line["drawn_by"] not in journaled:
                 raise Problem(
                     f"the balance is repaired, but {line['drawn_by']} lacks journal: true, so it "
-                    "has lost this key's usage, and its refunds cannot return the credits"
+                    "has lost this key's usage, and its refunds cannot go back to the balance"
                 )
 
     # All top-ups precede the debits, because an allowance draws only on a balance that exists.

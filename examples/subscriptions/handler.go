@@ -31,7 +31,7 @@ func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		"customer.subscription.deleted":
 		err = h.followSubscription(ctx, e)
 	case "payment_intent.succeeded":
-		err = h.addCredits(ctx, e)
+		err = h.addPurchase(ctx, e)
 	case "charge.refunded", "charge.dispute.funds_withdrawn", "charge.dispute.funds_reinstated":
 		err = h.followReversal(ctx, e)
 	}
@@ -73,16 +73,16 @@ func (h *handler) followSubscription(ctx context.Context, e event) error {
 	return err
 }
 
-// addCredits gives a customer the credits that a payment has bought.
-func (h *handler) addCredits(ctx context.Context, e event) error {
+// addPurchase gives a customer the units that a payment has bought.
+func (h *handler) addPurchase(ctx context.Context, e event) error {
 	var p payment
-	if err := json.Unmarshal(e.Data.Object, &p); err != nil || p.Metadata.Credits == 0 {
+	if err := json.Unmarshal(e.Data.Object, &p); err != nil || p.Metadata.Units == 0 {
 		return err
 	}
 	return h.topUp(ctx, p, p.ID)
 }
 
-// followReversal takes back the credits of a payment that is refunded in full or disputed. It
+// followReversal takes back the units of a payment that is refunded in full or disputed. It
 // returns them if the dispute is won.
 func (h *handler) followReversal(ctx context.Context, e event) error {
 	var r reversal
@@ -93,7 +93,7 @@ func (h *handler) followReversal(ctx context.Context, e event) error {
 		return nil
 	}
 	p, err := h.stripe.fetchPayment(ctx, r.PaymentID)
-	if err != nil || p.Metadata.Credits == 0 {
+	if err != nil || p.Metadata.Units == 0 {
 		return err
 	}
 	wonDispute := p.ID + "-won"
@@ -112,16 +112,16 @@ func (h *handler) revoke(ctx context.Context, p payment, reference string) error
 	if err := h.topUp(ctx, p, reference); err != nil {
 		return err
 	}
-	_, err := h.keys.RevokeTopUp(ctx, "credits", p.Customer, reference)
+	_, err := h.keys.RevokeTopUp(ctx, "balance", p.Customer, reference)
 	return err
 }
 
-// topUp adds the credits of a payment, unless they were added with this reference before.
+// topUp adds the units of a payment, unless they were added with this reference before.
 func (h *handler) topUp(ctx context.Context, p payment, reference string) error {
 	if p.Customer == "" {
 		return fmt.Errorf("the payment %s has no customer", p.ID)
 	}
 	options := edge.TopUpOptions{Reference: reference}
-	_, err := h.keys.TopUpWith(ctx, "credits", p.Customer, p.Metadata.Credits, options)
+	_, err := h.keys.TopUpWith(ctx, "balance", p.Customer, p.Metadata.Units, options)
 	return err
 }

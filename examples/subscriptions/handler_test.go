@@ -128,8 +128,8 @@ func TestEventsThatCannotApplyFail(t *testing.T) {
 			"unknown plan":       subscriptionEvent(now, "created", "active", "gold", now, now.AddDate(0, 1, 0)),
 			"no lookup key":      subscriptionEvent(now, "created", "active", "", now, now.AddDate(0, 1, 0)),
 			"unreadable payment": {now, "charge.dispute.funds_withdrawn", object{"id": "dp_1", "payment_intent": "pi_1"}},
-			"invalid credits":    {now, "payment_intent.succeeded", object{"id": "pi_1", "metadata": object{"credits": "many"}}},
-			"no customer":        {now, "payment_intent.succeeded", object{"id": "pi_1", "metadata": object{"credits": "5"}}},
+			"invalid units":      {now, "payment_intent.succeeded", object{"id": "pi_1", "metadata": object{"units": "many"}}},
+			"no customer":        {now, "payment_intent.succeeded", object{"id": "pi_1", "metadata": object{"units": "5"}}},
 		} {
 			if status := e.deliver(h); status != http.StatusInternalServerError {
 				t.Errorf("%s: the status is %d", name, status)

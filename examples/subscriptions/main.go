@@ -1,4 +1,4 @@
-// Subscriptions receives the events of the payment provider Stripe, and keeps each customer's plan, period and credits in step with them.
+// Subscriptions receives the events of the payment provider Stripe, and keeps each customer's plan, period and balance in step with them.
 // docs/developers/subscriptions.md explains it.
 package main
 

@@ -4,7 +4,7 @@ policies:
     limit: 100
     period: month
     billingPeriods: true
-    then: credits
+    then: balance
     journal: true
     plans: { pro: { limit: 1000 }, team: { limit: 5000 } }
-  credits: { limit: 0, period: never }
+  balance: { limit: 0, period: never }

@@ -53,8 +53,8 @@ type payment struct {
 	ID       string `json:"id"`
 	Customer string `json:"customer"`
 	Metadata struct {
-		// Credits is the number of credits that the payment buys. It is 0 for the invoice of a subscription.
-		Credits int64 `json:"credits,string"`
+		// Units is the number of units that the payment buys. It is 0 for the invoice of a subscription.
+		Units int64 `json:"units,string"`
 	} `json:"metadata"`
 }
 

@@ -43,7 +43,7 @@ var subscriptionEnd = date(13, 24)
 type standing struct {
 	plan                   string
 	periodStart, periodEnd int64 // in Unix seconds
-	boughtCredits          int64
+	boughtUnits            int64
 }
 
 // eventsOfTheYear returns the customer's events in order, and their payments.
@@ -52,10 +52,10 @@ func eventsOfTheYear() (events []providerEvent, api paymentsAPI) {
 		return subscriptionEvent(at, "updated", status, plan, date(month, 24), date(month+1, 24))
 	}
 	api = paymentsAPI{}
-	pay := func(at time.Time, id string, credits int) providerEvent {
+	pay := func(at time.Time, id string, units int) providerEvent {
 		api[id] = object{"id": id, "customer": customer, "metadata": object{}}
-		if credits > 0 {
-			api[id]["metadata"] = object{"credits": strconv.Itoa(credits)}
+		if units > 0 {
+			api[id]["metadata"] = object{"units": strconv.Itoa(units)}
 		}
 		return providerEvent{at, "payment_intent.succeeded", api[id]}
 	}
@@ -104,8 +104,8 @@ type step struct {
 type year struct {
 	// standings has the standing after the first n events, for each n at which exactly those events had arrived.
 	standings map[int]standing
-	// fromQuota and fromCredits are the customer's own books: how many admitted units each has paid for.
-	fromQuota, fromCredits int64
+	// fromQuota and fromBalance are the customer's own books: how many admitted units each has paid for.
+	fromQuota, fromBalance int64
 }
 
 // TestYear delivers a year of one customer's events promptly, and then late, twice and out of order. Whenever the events so far have
@@ -115,9 +115,9 @@ func TestYear(t *testing.T) {
 	events, api := eventsOfTheYear()
 	prompt := runYear(t, events, api, func(int) []time.Duration { return []time.Duration{time.Second} })
 	last := standing{"", date(12, 24).Unix(), subscriptionEnd.Unix(), 13000}
-	if got := prompt.standings[len(events)]; got != last || prompt.fromQuota != quotaOfTheYear || prompt.fromCredits == 0 {
-		t.Fatalf("a prompt delivery ends with %+v, %d units of quota and %d credits spent, want %+v, %d and some credits",
-			got, prompt.fromQuota, prompt.fromCredits, last, quotaOfTheYear)
+	if got := prompt.standings[len(events)]; got != last || prompt.fromQuota != quotaOfTheYear || prompt.fromBalance == 0 {
+		t.Fatalf("a prompt delivery ends with %+v, %d units of quota and %d units spent, want %+v, %d and some units",
+			got, prompt.fromQuota, prompt.fromBalance, last, quotaOfTheYear)
 	}
 
 	random, cancellation := testenv.Rand(0), len(events)-2
@@ -247,7 +247,7 @@ func deliverUntilAccepted(t *testing.T, e providerEvent, h *handler) {
 	t.Errorf("the handler does not accept %s of %v", e.kind, e.at)
 }
 
-// useUpQuota makes requests until the credits have to pay or a request is denied, and adds the admitted ones to the books.
+// useUpQuota makes requests until the balance has to pay or a request is denied, and adds the admitted ones to the books.
 func (y *year) useUpQuota(t *testing.T, tokens *edge.Limiter) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -261,7 +261,7 @@ func (y *year) useUpQuota(t *testing.T, tokens *edge.Limiter) {
 				break
 			}
 			y.fromQuota += cost - d.FromBalance
-			y.fromCredits += d.FromBalance
+			y.fromBalance += d.FromBalance
 			if d.FromBalance > 0 {
 				return
 			}
@@ -274,11 +274,11 @@ func readStanding(t *testing.T, keys *edge.Keys) standing {
 	if err != nil {
 		t.Fatal(err)
 	}
-	credits, err := keys.Get(t.Context(), "credits", customer)
+	balance, err := keys.Get(t.Context(), "balance", customer)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return standing{tokens.Plan, tokens.Record.PeriodStart.Unix(), tokens.Record.PeriodEnd.Unix(), credits.ToppedUp}
+	return standing{tokens.Plan, tokens.Record.PeriodStart.Unix(), tokens.Record.PeriodEnd.Unix(), balance.ToppedUp}
 }
 
 // checkJournal adds up the lines of all nodes, and compares the sums with the customer's books and with the cluster's balance.
@@ -297,13 +297,13 @@ func (y *year) checkJournal(t *testing.T, c *servertest.Cluster) {
 		}
 	}
 	want := map[string]int64{
-		"tokens charge": -y.fromQuota, "credits charge": -y.fromCredits, "credits topup": 27400, "credits revoke": -14400,
+		"tokens charge": -y.fromQuota, "balance charge": -y.fromBalance, "balance topup": 27400, "balance revoke": -14400,
 	}
 	if !maps.Equal(sums, want) {
 		t.Errorf("the journal adds up to %v, want %v", sums, want)
 	}
-	credits, err := c.NewEdge().Keys().Get(t.Context(), "credits", customer)
-	if err != nil || credits.Used != y.fromCredits {
-		t.Errorf("the balance has paid %d (%v), and the customer has counted %d", credits.Used, err, y.fromCredits)
+	balance, err := c.NewEdge().Keys().Get(t.Context(), "balance", customer)
+	if err != nil || balance.Used != y.fromBalance {
+		t.Errorf("the balance has paid %d (%v), and the customer has counted %d", balance.Used, err, y.fromBalance)
 	}
 }

@@ -109,10 +109,10 @@ var productionRuns = map[string]struct {
 
 // sendPayment sends a signed event to examples/subscriptions, and shows the customer's balance.
 const sendPayment = `now=$(date +%s) event='{"type": "payment_intent.succeeded",
-	"data": {"object": {"id": "pi_1", "customer": "acme", "metadata": {"credits": "500"}}}}'
+	"data": {"object": {"id": "pi_1", "customer": "acme", "metadata": {"units": "500"}}}}'
 signature=$(printf %s "$now.$event" | openssl dgst -sha256 -hmac whsec_test | sed 's/.* //')
 curl -sf -H "Stripe-Signature: t=$now,v1=$signature" -d "$event" http://127.0.0.1:8080/stripe
-tkcoord key get credits acme -o json | grep topped_up`
+tkcoord key get balance acme -o json | grep topped_up`
 
 // Each Go program of examples/ runs unchanged against the cluster of the production tutorial, with a token.
 func TestExamplesInProduction(t *testing.T) {

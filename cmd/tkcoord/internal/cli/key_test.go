@@ -277,7 +277,7 @@ func commandRunner(t *testing.T, addr string) func(stdin, command, want string) 
 	}
 }
 
-// A customer pays twice, and draws on prepaid credits in between.
+// A customer pays twice, and draws on a prepaid balance in between.
 func TestCommandsOfSubscription(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 1, "version: 2\npolicies:\n  api: {limit: 10, period: month, billingPeriods: true}\n"+

@@ -131,7 +131,7 @@ func TestExportOfALongKey(t *testing.T) {
 	c.on("check", "api", long).wants(t, exitNo, "")
 }
 
-func TestPreviewWarnsOfDrawnCredits(t *testing.T) {
+func TestPreviewWarnsOfDrawnUnits(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 1, "version: 2\npolicies: {trial: {limit: 10, period: never, then: credits}, credits: {limit: 0, period: never}}")
 	c.on("check", "trial", "ann").wants(t, exitDone, "")
