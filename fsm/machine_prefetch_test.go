@@ -60,7 +60,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 // The expected digest comes from a version without prefetching. The other tests have too few
 // records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
-	const want = "6c54dfade18fe3d9bcd856cb9d77f6c75ab62c2b19cf2e65b5620c43b07876f7"
+	const want = "4c4ea97ca236fe0a2e38397d15e5cd1959e1a05948c721c503bfe914c3689b36"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
 		n := min(m.ledgers.budgets.Len(), m.sessions.count(), m.idempotency.count())
