@@ -136,6 +136,12 @@ func (m *Machine) IsHomeOf(policyName, key string) bool {
 	return p != nil && m.homes.findUsable(p, []byte(key)) != nil
 }
 
+// StaysAtHome reports whether this region is the home of a key, and would keep it at home at the given number of charges a second even
+// if its policy were leased. It only reads, like Machine.Test.
+func (m *Machine) StaysAtHome(policyName, key string, perSecond int64) bool {
+	return m.IsHomeOf(policyName, key) && perSecond*int64(busyPeriod) < busyCharges*1000
+}
+
 // find returns the record of a key of the policy p for reading, or nil. It may run concurrently with itself.
 func (e *homeEngine) find(p *policyState, key []byte) *heldKey {
 	if e.table.Len() == 0 {

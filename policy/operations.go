@@ -83,10 +83,9 @@ func (p *Policy) CachesDenials() bool { return p.Serves(Charge) && !p.NoDenialCa
 func (p *Policy) GrantsLeases() bool { return p.Serves(Charge) && p.WhyNotLeased() == "" }
 
 // NeedsLeasingBlock reports whether the policy is not leased only because it has a calendar period and no leasing block. It is false if
-// the policy's limits are too small for leases anyway.
+// the policy comes from a ThrottleKit file whose twoTier block has chosen strict checks.
 func (p *Policy) NeedsLeasingBlock() bool {
-	most := int64(p.MostUnitsAtOnce())
-	return p.Serves(Charge) && p.WhyNotLeased() == unleasedCalendar && escrow.CanLease(most, most, 1, p.FixedWindowLength())
+	return p.Serves(Charge) && p.WhyNotLeased() == unleasedCalendar && p.ThrottleKit.Block != twoTier
 }
 
 // unleasedCalendar is the reason why a calendar quota is not leased by default. Customers pay for such quotas, and the credits of a holder

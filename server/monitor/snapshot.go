@@ -20,8 +20,8 @@ const ModeCluster = "cluster"
 
 // A Snapshot is the data that the Monitor service returns, for all nodes of a cluster together. Its
 // JSON encoding is the raw_json of the ThrottleKit contract, extended by the fields nodes, missing,
-// warnings and omittedPolicies of Meta, the field unleasedBusyKeys of a policy, the field
-// refusedByReason of Analytics, and the fields node and reason of a denial.
+// warnings and omittedPolicies of Meta, the fields unleasedBusyKeys and inherited of a policy, the
+// field refusedByReason of Analytics, and the fields node and reason of a denial.
 type Snapshot struct {
 	Meta Meta `json:"meta"`
 	// Policies lists the limiters and then the admitters, each sorted by name, and last
@@ -75,6 +75,8 @@ type PolicyView struct {
 	// UnleasedBusyKeys has the busy keys of a policy that is not leased only because it lacks a leasing block, each with the number of
 	// its admitted requests in the current window.
 	UnleasedBusyKeys []KeyCount `json:"unleasedBusyKeys,omitempty"`
+	// Inherited is true if the cluster is a region, and the policy belongs to the root.
+	Inherited bool `json:"inherited,omitempty"`
 }
 
 // Analytics holds a policy's counts for the current window.
@@ -156,7 +158,7 @@ type TenantUsage struct {
 	Tenants []TenantFairShare `json:"tenants"`
 }
 
-// A TenantFairShare is the share and the usage of one tenant.
+// A TenantFairShare is the fair share and the usage of one tenant.
 type TenantFairShare struct {
 	Tenant     string  `json:"tenant"`
 	Weight     float64 `json:"weight"`
@@ -227,6 +229,8 @@ type ConfiguredPolicy struct {
 	Shadow         bool
 	// NeedsLeasingBlock is the result of the policy's method of that name.
 	NeedsLeasingBlock bool
+	// Inherited is true if the cluster is a region, and the policy belongs to the root.
+	Inherited bool
 }
 
 // A View holds the inputs of a snapshot other than the nodes' reports.
@@ -242,6 +246,9 @@ type View struct {
 	// Forecast returns the forecast of key for requests of cost 1, or false if the policy does not
 	// support forecasts. Forecast may be nil.
 	Forecast func(policy, key string) (strategy.Forecast, bool)
+	// WouldLease reports whether a key with the given number of admitted requests a second would be leased if its policy had a leasing
+	// block. It is called only for the policies that need one.
+	WouldLease func(policy, key string, perSecond int64) bool
 }
 
 // NewSnapshot builds a snapshot from reports, which has one report from each node that responded.
@@ -297,7 +304,7 @@ func (v *View) policies(window int64, seen []PolicyReport) []PolicyView {
 
 func (v *View) policy(c ConfiguredPolicy, o *PolicyReport) PolicyView {
 	p := PolicyView{
-		Name: c.Name, Kind: c.Kind.String(), Strategy: c.Strategy, Shadow: c.Shadow,
+		Name: c.Name, Kind: c.Kind.String(), Strategy: c.Strategy, Shadow: c.Shadow, Inherited: c.Inherited,
 		Analytics: Analytics{
 			WindowStartedAt: o.Window, WindowMs: WindowMs, Allowed: o.Allowed, Denied: o.Denied, Total: o.Allowed + o.Denied,
 			TopRequested: keyCounts(o.TopRequested), TopDenied: keyCounts(o.TopDenied), RefusedByReason: o.ByReason.byName(),
@@ -323,7 +330,7 @@ func (v *View) policy(c ConfiguredPolicy, o *PolicyReport) PolicyView {
 		}
 	}
 	if c.NeedsLeasingBlock {
-		p.UnleasedBusyKeys = v.busyKeys(o)
+		p.UnleasedBusyKeys = v.unleasedBusyKeys(c.Name, o)
 	}
 	p.Forecast, p.ForecastUnavailable = v.forecast(c, o)
 	return p
@@ -336,15 +343,16 @@ const (
 	minBusyMs = 10_000
 )
 
-// busyKeys returns the keys of a report that are busy, with the numbers of their admitted requests.
-func (v *View) busyKeys(o *PolicyReport) (busy []KeyCount) {
-	least := busyRate * max(minBusyMs, v.At-o.Window) / 1000
+// unleasedBusyKeys returns the busy keys in the report of the named policy that a leasing block would make leased, with the numbers of
+// their admitted requests.
+func (v *View) unleasedBusyKeys(policy string, o *PolicyReport) (busy []KeyCount) {
+	elapsed := max(minBusyMs, v.At-o.Window)
 	for _, k := range o.TopRequested.Top().Keys {
 		admitted := k.Count - k.Error
 		if i := slices.IndexFunc(o.TopDenied.Keys, func(d Count) bool { return d.Key == k.Key }); i >= 0 {
 			admitted -= o.TopDenied.Keys[i].Count
 		}
-		if admitted >= least {
+		if perSecond := 1000 * admitted / elapsed; perSecond >= busyRate && v.WouldLease(policy, k.Key, perSecond) {
 			busy = append(busy, KeyCount{Key: k.Key, Count: admitted})
 		}
 	}

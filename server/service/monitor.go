@@ -15,6 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/capacity"
@@ -105,8 +106,9 @@ func (m *Monitor) view(ctx context.Context) (monitor.View, error) {
 	}
 	return monitor.View{
 		At: int64(now), Node: m.node.ID(), Policies: c.policies, ConcurrencyLimits: c.concurrencyLimits, Stats: stats,
-		Health:   &monitor.Health{Backend: "raft", FailMode: m.failMode, Reachable: &reachable, LeaseTableSize: &slots},
-		Forecast: func(policy, key string) (strategy.Forecast, bool) { return m.forecast(policy, key, now) },
+		Health:     &monitor.Health{Backend: "raft", FailMode: m.failMode, Reachable: &reachable, LeaseTableSize: &slots},
+		Forecast:   func(policy, key string) (strategy.Forecast, bool) { return m.forecast(policy, key, now) },
+		WouldLease: func(policy, key string, perSecond int64) bool { return m.wouldLease(policy, key, perSecond, now) },
 	}, nil
 }
 
@@ -119,6 +121,15 @@ func (m *Monitor) forecast(name, key string, now clock.Millis) (f strategy.Forec
 		ok = err == nil
 	})
 	return f, ok
+}
+
+// wouldLease implements monitor.View.WouldLease. The key must have enough units left for a lease, and must not prefer its home. A region
+// does not know the units of a key that it forwards, and assumes that there are enough.
+func (m *Monitor) wouldLease(name, key string, perSecond int64, now clock.Millis) bool {
+	var staysAtHome bool
+	m.node.Replica().Query(func(machine *fsm.Machine) { staysAtHome = machine.StaysAtHome(name, key, perSecond) })
+	f, isKnown := m.forecast(name, key, now)
+	return !staysAtHome && (!isKnown || escrow.CanLease(f.SpendableNow, f.SpendableNow, 1, 0))
 }
 
 // A monitorConfig describes the current policies in the form that Monitor shows.
@@ -170,7 +181,7 @@ func readMonitorConfig(r *transport.Replica) (c monitorConfig) {
 		c.hasFair = c.hasFair || p.Kind == policy.FairShare
 		configured := monitor.ConfiguredPolicy{
 			Name: p.Name, Strategy: string(p.ContractStrategy()), Kind: monitor.Limiter, Shadow: p.Shadow,
-			NeedsLeasingBlock: p.NeedsLeasingBlock(),
+			NeedsLeasingBlock: p.NeedsLeasingBlock(), Inherited: p.Inherited,
 		}
 		switch {
 		case p.Kind == policy.Limit && p.Serves(policy.Check):

@@ -124,6 +124,8 @@ func demoPolicy(name string, policies []policy.Policy) (policy.Policy, error) {
 	for _, p := range policies {
 		requests := p.GrantsLeases() && p.HasFixedWindows() && !p.Overdraft
 		switch {
+		case p.Name == name && p.NeedsLeasingBlock():
+			return policy.Policy{}, fmt.Errorf("--demo-policy: %q is not leased, because %s", name, p.WhyNotLeased())
 		case p.Name == name && !requests:
 			return policy.Policy{}, fmt.Errorf("--demo-policy: %q is %s, want a policy whose credits edges can lease in fixed windows",
 				name, policy.Describe(&p))
@@ -132,7 +134,8 @@ func demoPolicy(name string, policies []policy.Policy) (policy.Policy, error) {
 		}
 	}
 	if name == "" {
-		return policy.Policy{}, errors.New("--demo: there is no policy whose credits edges can lease in fixed windows")
+		return policy.Policy{}, errors.New("--demo: there is no policy whose credits edges can lease in fixed windows; " +
+			"one with a calendar period needs leasing: {}")
 	}
 	return policy.Policy{}, fmt.Errorf("--demo-policy: no policy %q", name)
 }

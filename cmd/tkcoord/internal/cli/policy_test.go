@@ -213,6 +213,7 @@ func TestSamplePolicies(t *testing.T) {
 		{"webhook", "", `"webhook" is gcra 100 per 10s, burst 20, want a policy whose credits edges can lease`},
 		{"checkout", "", "want a policy whose credits edges can lease"},
 		{"tokens", "", "want a policy whose credits edges can lease"},
+		{"monthly", "", "calendar period and no leasing block"},
 		{"nope", "", `no policy "nope"`},
 	} {
 		p, err := demoPolicy(tc.name, all)

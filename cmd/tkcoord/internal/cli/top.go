@@ -226,7 +226,11 @@ func leasingAdvice(s *monitor.Snapshot) string {
 		}
 		found++
 		if found <= maxNamed {
-			fmt.Fprintf(&b, "* %s is not leased, and its key %s is busy.\n", oneLine(p.Name), oneLine(shortKey(p.UnleasedBusyKeys[0].Key)))
+			name := oneLine(p.Name)
+			if p.Inherited {
+				name += ", a policy of the root,"
+			}
+			fmt.Fprintf(&b, "* %s is not leased, and its key %s is busy.\n", name, oneLine(shortKey(p.UnleasedBusyKeys[0].Key)))
 		}
 	}
 	if found == 0 {
@@ -235,7 +239,8 @@ func leasingAdvice(s *monitor.Snapshot) string {
 	if found > maxNamed {
 		fmt.Fprintf(&b, "* The same holds for %d more; -o json lists them as unleasedBusyKeys.\n", found-maxNamed)
 	}
-	b.WriteString(`  With "leasing: {}", most checks of a busy key need no write to the log.
+	b.WriteString(`  With "leasing: {}", most checks of a busy key need no write to the log,
+  unless they reserve, name a plan, are strict or have an idempotency key.
   A crash can then leave up to 1 % of its limit counted as assumed usage.
 `)
 	return b.String()
@@ -245,7 +250,7 @@ func policiesTable(s *monitor.Snapshot) *table {
 	all := slices.Clone(s.Policies)
 	slices.SortStableFunc(all, func(a, b monitor.PolicyView) int { return cmp.Compare(b.Analytics.Total, a.Analytics.Total) })
 	t := &table{}
-	t.row("POLICY", "KIND", "ALLOWED", "DENIED", "SHARE", "LIMIT", "P50", "P99", "REFUSED FOR")
+	t.row("POLICY", "KIND", "ALLOWED", "DENIED", "RATIO", "LIMIT", "P50", "P99", "REFUSED FOR")
 	for _, p := range all {
 		limit, p50, p99 := "", "", ""
 		if p.Limit != nil {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 	"github.com/tkcoord/tkcoord/server/monitor"
 )
@@ -48,7 +49,7 @@ func TestTopView(t *testing.T) {
 	const want = `1970-01-01T00:01:30.500Z  2 nodes reporting through a, 30s into the minute
 ! node c did not answer�[2J
 
-POLICY  KIND      ALLOWED  DENIED  SHARE    LIMIT  P50      P99       REFUSED FOR
+POLICY  KIND      ALLOWED  DENIED  RATIO    LIMIT  P50      P99       REFUSED FOR
 busy    quota     3        1       25.0 %   10     1.50 ms  20.00 ms  too large 1, unavailable 7
 jobs    admitter  0        2       100.0 %  -      -        -         limit 2 (concurrency 2)
 quiet   gcra      0        0       0.0 %    -      -        -         -
@@ -143,16 +144,41 @@ func TestTopShowsNativeStrategies(t *testing.T) {
 	}
 }
 
-// top recommends a leasing block only for a policy that it would make faster.
+// topViewOf returns the view of a cluster on a small terminal.
+func topViewOf(t *testing.T, c *testcluster.Cluster) string {
+	t.Helper()
+	res, err := tkcoordv1.NewAdminClient(c.Nodes[0].Conn()).GetActivity(t.Context(), &tkcoordv1.GetActivityRequest{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	view, err := newTopView(res.Json, screenSize{23, 80})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return view
+}
+
+// checkOften makes n checks of a key, and sleeps for the pause after each.
+func checkOften(t *testing.T, l *edge.Limiter, key string, n int, pause time.Duration) {
+	t.Helper()
+	for range n {
+		if _, err := l.Check(t.Context(), key, 1); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(pause)
+	}
+}
+
+// top recommends a leasing block only for a key that it would make faster.
 func TestTopAdvisesLeasing(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := testcluster.NewCluster(t, `version: 2
 policies:
-  monthly: {limit: 1000000, period: month}
+  monthly: {limit: 100, period: month, patterns: {"a*": {limit: 1000000}}}
   quiet: {limit: 1000000, period: month}
   flooded: {limit: 1000000, period: month, patterns: {"a*": {limit: 20}}}
-  small: {limit: 300, period: month}
+  small: {limit: 1000000, period: month, patterns: {"a*": {limit: 390}}}
   leased: {limit: 1000000, period: month, leasing: {}}
   never: {limit: 1000000, period: month, leasing: never}
   hourly: {limit: 1000000, period: 1h}
@@ -160,26 +186,36 @@ policies:
 		e := c.NewEdge()
 		requests := map[string]int{"monthly": 200, "quiet": 50, "flooded": 200, "small": 200, "leased": 200, "never": 200, "hourly": 200}
 		for policy, n := range requests {
-			for range n {
-				if _, err := e.Limiter(policy).Check(t.Context(), "ann", 1); err != nil {
-					t.Fatal(err)
-				}
-			}
+			checkOften(t, e.Limiter(policy), "ann", n, 0)
 		}
 		time.Sleep(3 * time.Second) // The edge reports the requests that it has decided itself.
-		res, err := tkcoordv1.NewAdminClient(c.Nodes[0].Conn()).GetActivity(t.Context(), &tkcoordv1.GetActivityRequest{})
-		if err != nil {
-			t.Fatal(err)
-		}
-		view, err := newTopView(res.Json, screenSize{23, 80})
 		const want = ` into the minute
 * monthly is not leased, and its key ann is busy.
-  With "leasing: {}", most checks of a busy key need no write to the log.
+  With "leasing: {}", most checks of a busy key need no write to the log,
+  unless they reserve, name a plan, are strict or have an idempotency key.
   A crash can then leave up to 1 % of its limit counted as assumed usage.
 
 `
-		if err != nil || !strings.Contains(view, want) {
-			t.Errorf("got %v and\n%swant\n%s", err, view, want)
+		if view := topViewOf(t, c); !strings.Contains(view, want) {
+			t.Errorf("got\n%swant\n%s", view, want)
+		}
+	})
+}
+
+// A key that has a home keeps it until it is much busier than a key that earns a lease elsewhere.
+func TestTopAdvisesLeasingInARegion(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		region := testcluster.NewCluster(t, "version: 2\npolicies: {monthly: {limit: 1000000, period: month}}").NewRegion("eu")
+		l := region.NewEdge().Limiter("monthly")
+		checkOften(t, l, "slow", 300, 25*time.Millisecond)
+		if view := topViewOf(t, region); strings.Contains(view, "not leased") {
+			t.Errorf("got\n%swant no advice for a key that would stay at home", view)
+		}
+		checkOften(t, l, "fast", 2000, time.Millisecond)
+		const want = "* monthly, a policy of the root, is not leased, and its key fast is busy.\n"
+		if view := topViewOf(t, region); !strings.Contains(view, want) {
+			t.Errorf("got\n%swant\n%s", view, want)
 		}
 	})
 }
