@@ -41,8 +41,9 @@ func newPolicyPreviewCommand(a *cli) *cobra.Command {
 	var replay replayFlags
 	var detailed bool
 	cmd := &cobra.Command{
-		Use:   "preview -f FILE",
-		Short: "Show what applying a policy file would change",
+		Use:        "preview -f FILE",
+		Short:      "Show what applying a policy file would change",
+		SuggestFor: []string{"plan", "diff"}, // Terraform and kubectl use these names.
 		Long: `Show what applying a policy file would change, and change nothing.
 
 ` + severalFilesHelp + `

@@ -199,6 +199,9 @@ func explainFlagError(cmd *cobra.Command, err error) error {
 	if !ok {
 		return usageError{err}
 	}
+	if args := cmd.Flags().Args(); cmd.HasSubCommands() && len(args) > 0 { // The flag may belong to the command that was meant.
+		return unknownCommand(cmd, args)
+	}
 	var names []string
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		if !f.Hidden {

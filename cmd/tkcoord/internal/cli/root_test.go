@@ -21,6 +21,8 @@ func TestCommandLines(t *testing.T) {
 		{"unknown command", "statsu", exitUsage, `tkcoord: unknown command "statsu": did you mean status? (see tkcoord --help)`},
 		{"unknown subcommand", "policy aply", exitUsage,
 			`tkcoord: policy: unknown command "aply": did you mean apply? (see tkcoord policy --help)`},
+		{"with a flag of another command", "policy plan -f p.yaml", exitUsage,
+			`tkcoord: policy: unknown command "plan": did you mean preview? (see tkcoord policy --help)`},
 		{"in a group", "recover", exitUsage, `tkcoord: unknown command "recover": did you mean operator recover? (see tkcoord --help)`},
 		{"far from any", "policy xyzzy", exitUsage, `tkcoord: policy: unknown command "xyzzy" (see tkcoord policy --help)`},
 		{"unknown flag", "status --lag", exitUsage, `tkcoord: status: unknown flag: --lag (see tkcoord status --help)`},
