@@ -59,7 +59,7 @@ var (
 	// ErrInvalid means that an argument, such as the policy name, the key or n, is out of range or
 	// malformed. [Edge.ConcurrencyLimiter] also returns it for a concurrency limiter that exists
 	// with other options.
-	ErrInvalid = errors.New("out of range")
+	ErrInvalid = errors.New("invalid argument")
 	// ErrExhausted means that the cluster has reached a bound on the size of its state, such as the
 	// number of keys of a concurrency limit, of holders of a share, of semaphore tickets, of
 	// waiting requests, or of open reservations. It does not mean that a rate limit was reached. A rate limit or a meter

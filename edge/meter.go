@@ -69,8 +69,8 @@ func (e *Edge) Meter(policy string) *Meter {
 	return m
 }
 
-// SetBatch makes the meter lease blocks of b.Size tokens, instead of leases that its keys have earned.
-// The unused part of a block is returned when the cluster recalls it, at Close and, if b.ReturnIdle is
+// SetBatch makes the meter lease batches of b.Size tokens, instead of leases that its keys have earned.
+// The unused part of a batch is returned when the cluster recalls it, at Close and, if b.ReturnIdle is
 // not 0, when the key has been idle for that long. SetBatch returns an error if a field of b is out of
 // range, or if the name of the policy is invalid.
 func (m *Meter) SetBatch(b Batch) error {

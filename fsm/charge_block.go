@@ -11,7 +11,7 @@ import (
 // lowered its own limit, or if the usage is a sketch's estimate.
 func (c *charging) hasExceededLimit(x *part) bool {
 	switch p := x.policy; {
-	case x.atHome == exceedsAttempts:
+	case x.homeFinding == exceedsAttempts:
 		return true
 	case p.BlockFor == 0 && p.WindowOf == "": // Only beginBlocks needs the result. A window blocks keys by the blockFor of its policy.
 		return false

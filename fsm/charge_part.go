@@ -33,7 +33,7 @@ type partRequest struct {
 	queued int64
 	// owner is the index of the part whose policy has this part as a window, and otherwise the part's own index.
 	owner int
-	// isAlternative, isIncurred and isCrossing are the fields of Part with those names, which can be combined.
+	// isAlternative, isIncurred and isCrossing are Part.Alternative, Part.Incurred and Part.Crossing, which can be combined.
 	isAlternative, isIncurred, isCrossing bool
 	// isShadow is true if the part or its policy is in shadow mode.
 	isShadow bool
@@ -56,6 +56,7 @@ const (
 )
 
 // A partPosition places a part behind the other parts that draw on the same count. mergeParts sets it, or recallForEach in ModeEach.
+// testParts and testBalances add the queued requests and the draws on a balance to ahead.
 type partPosition struct {
 	// ahead is the cost of the parts that take precedence over this one in the same count, of which incurredAhead was incurred.
 	ahead, incurredAhead int64
@@ -116,9 +117,9 @@ const (
 type partDelegation struct {
 	// delegation is the root's record of the key, except in ModeTest.
 	delegation *delegation
-	// returnWait is not nil if the part should wait for the key's return.
-	returnWait *Wait
-	atHome     homeFinding
+	// returnWait is not nil if the part should wait for the key's return or, in charging.awaitCredits, for its leased credits.
+	returnWait  *Wait
+	homeFinding homeFinding
 }
 
 // A homeFinding is what a key's home finds out about a part, beyond whether the part fits the key's limit. The zero value is nothing.
@@ -138,9 +139,9 @@ const (
 type partOutcome struct {
 	// room is set by Machine.applyMaxKeys.
 	room keyRoom
-	// fitWithWindows is the lowest fit of the part and its enforced windows. charging.testParts sets it.
-	fitWithWindows partFit
-	// cause is set by charging.explainDenials.
+	// overallFit is the lowest fit of the part and its enforced windows. charging.testParts sets it.
+	overallFit partFit
+	// cause is set by charging.explainDenials, and joinWindows adds the causes of the windows.
 	cause denialCause
 }
 
@@ -185,7 +186,7 @@ func (x *part) isTest() bool { return x.purpose == forTest || x.purpose == forCo
 func (x *part) fits() bool { return x.fit == fitsNow }
 
 // passes reports whether the part and all of its enforced windows fit.
-func (x *part) passes() bool { return x.fitWithWindows == fitsNow }
+func (x *part) passes() bool { return x.overallFit == fitsNow }
 
 // setNeed sets x.need.
 func (x *part) setNeed() { x.need = min(x.ahead+x.ownNeed(), strategy.MaxCost) }

@@ -35,7 +35,7 @@ func (c *charging) recallLeases() (wait *Wait) {
 		x := &c.parts[i]
 		switch {
 		case x.fit != mayFitAfterRecall || !c.needsRoomFor(x):
-		case c.admits(func(y *part) bool { return y.fitWithWindows != doesNotFit || y.isShadow }):
+		case c.admits(func(y *part) bool { return y.overallFit != doesNotFit || y.isShadow }):
 			wait = cmp.Or(wait, x.returnWait, c.m.counterOf(x.policy).recall(x))
 		case x.Reason == strategy.ReasonLeasedElsewhere && x.Remaining >= x.need:
 			// The request is denied in any case, so the other parts must determine the reason and the retry time.

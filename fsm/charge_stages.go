@@ -129,7 +129,7 @@ func (c *charging) findPolicies() (inherited int, _ error) {
 			}
 		}
 		if q.isAlternative && p.Then != "" {
-			const want = "false, because policy %q has then, and would spend credits although another part fits"
+			const want = "false, because policy %q has then, and would draw on its balance although another part fits"
 			return 0, fieldError("any_of", true, want, p.Name)
 		}
 		q.policy, q.isShadow = p, q.isShadow || p.Shadow
@@ -239,7 +239,7 @@ func (c *charging) addPart(q *requestedPart) *part {
 	return x
 }
 
-// purpose returns the purpose of the charge's parts.
+// purpose returns the purpose of the charge's parts. chargeTerms.validate allows a reservation only in ModeAll.
 func (c *charging) purpose() partPurpose {
 	switch {
 	case c.mode == ModeTest && c.operation == policy.Peek:
@@ -319,9 +319,9 @@ func (c *charging) testParts() {
 		default:
 			x.fit = mayFitAfterRecall
 		}
-		x.fitWithWindows = x.fit
+		x.overallFit = x.fit
 		if owner := &c.parts[x.owner]; !owner.policy.isTrial(x.policy) {
-			owner.fitWithWindows = min(owner.fitWithWindows, x.fit)
+			owner.overallFit = min(owner.overallFit, x.fit)
 		}
 	}
 	c.isAdmitted = c.admits(func(x *part) bool { return x.passes() || x.isShadow })

@@ -36,7 +36,7 @@
 // The arithmetic is in the packages escrow, policy/strategy and concurrency. The engines store its
 // values, decode commands, and ask for room in the state.
 //
-// Tables are copy-on-write (package internal/cow). [Machine.Freeze] therefore returns a [View] in
+// Tables are copy-on-write (fsm/internal/cow). [Machine.Freeze] therefore returns a [View] in
 // constant time, and another goroutine can write a snapshot from it while entries are applied.
 // Derived state, such as a queue of expiry times, is in no snapshot and is rebuilt after [Restore].
 //

@@ -43,7 +43,7 @@ func (e *homeEngine) testLimit(x *part, l *homeLimit, now clock.Millis) {
 }
 
 // applyHalf is the stage of a charging that follows Machine.testPart at a home. If the part does not fit the home's half, applyHalf
-// sets x.atHome to exceedsHalf or, while the root is unreachable, denies the part.
+// sets x.homeFinding to exceedsHalf or, while the root is unreachable, denies the part.
 func (e *homeEngine) applyHalf(x *part, now clock.Millis) {
 	p, l, parent := x.policy, x.limitAt(x.policy, now), e.m.Parent()
 	fits, retry := l.test(x, min(x.unitsAtOnce(), l.ceiling), now)
@@ -56,7 +56,7 @@ func (e *homeEngine) applyHalf(x *part, now clock.Millis) {
 	switch {
 	case fits && !isFull, isExhausted && !x.Allowed:
 	case !parent.Unreachable, isFull && x.owesCost():
-		x.atHome = exceedsHalf
+		x.homeFinding = exceedsHalf
 		e.askForRenewal(x)
 	case x.fits():
 		x.denyForOtherHalf(retry, e.m.now-parent.LastReplyAt)
@@ -150,11 +150,11 @@ func (m *Machine) timeOfKey(p *policyState, key []byte, now clock.Millis) (at cl
 // never travel to the root, and are the reason for no other denial.
 
 // testAttempts is the stage of a charging that follows homeEngine.applyHalf, for a part that fits the exact usage of its key.
-// It sets x.atHome, and denies the part if it must begin a block.
+// It sets x.homeFinding, and denies the part if it must begin a block.
 func (c *charging) testAttempts(x *part) {
-	// The home forwards a part that exceeds its half, and does so for every such part while the root is reachable.
+	// A part with the finding exceedsHalf goes to the root, so it is no attempt. In a cut, only an incurred cost gets that finding.
 	isAttempt := !x.isTest() && x.cost != 0
-	if !isAttempt || x.atHome == exceedsHalf || !c.m.Parent().Unreachable {
+	if !isAttempt || x.homeFinding == exceedsHalf || !c.m.Parent().Unreachable {
 		return
 	}
 	owner, l, trial := c.parts[x.owner].policy, x.limitAt(x.policy, c.homeNow), *x
@@ -169,9 +169,9 @@ func (c *charging) testAttempts(x *part) {
 	isOverLimit := !trial.Allowed && trial.Reason == strategy.ReasonLimit
 	switch {
 	case trial.Allowed && !x.fits():
-		x.atHome = lacksOnlyHalf
+		x.homeFinding = lacksOnlyHalf
 	case mayBeginBlock && isOverLimit:
-		x.atHome = exceedsAttempts
+		x.homeFinding = exceedsAttempts
 		if x.fits() {
 			x.denyForOtherHalf(clock.Millis(trial.RetryAfter), 0)
 		}
@@ -182,13 +182,13 @@ func (c *charging) testAttempts(x *part) {
 // without the halves.
 func (c *charging) countRefusals() {
 	awaitsRoot := c.needsRoot && c.isAdmitted
-	if awaitsRoot || !slices.ContainsFunc(c.parts, func(x part) bool { return x.atHome == lacksOnlyHalf }) {
+	if awaitsRoot || !slices.ContainsFunc(c.parts, func(x part) bool { return x.homeFinding == lacksOnlyHalf }) {
 		return
 	}
 	wouldPass := func(owner *part) bool {
 		return !slices.ContainsFunc(c.parts, func(x part) bool {
 			isEnforcedLimit := x.owner == owner.owner && !owner.policy.isTrial(x.policy)
-			fitsWithoutHalves := x.fits() || x.atHome == lacksOnlyHalf
+			fitsWithoutHalves := x.fits() || x.homeFinding == lacksOnlyHalf
 			return isEnforcedLimit && !fitsWithoutHalves
 		})
 	}

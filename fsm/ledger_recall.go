@@ -150,8 +150,8 @@ func (e *ledgerEngine) recallableNeed(x *part, now clock.Millis) escrow.Credits 
 func (x *part) awaitsOwnCost() bool { return x.isIncurred && x.cost == 0 && !x.isTest() }
 
 // awaitsLeases reports whether leased credits of a key may still come back, under a policy that has begun to count at the owner.
-// They are awaited for as long as those of a crashed edge, and while their region is cut off. The rest, such as tokens that an Envoy
-// has kept, goes on counting against the limit. awaitsLeases may run concurrently with itself.
+// They are awaited for as long as those of a crashed edge, and while their region is cut off. Credits that do not come back by
+// then go on counting against the limit. awaitsLeases may run concurrently with itself.
 func (e *ledgerEngine) awaitsLeases(p *policyState, key []byte, now clock.Millis) bool {
 	if !p.hasUnspentLeases() {
 		return false

@@ -322,7 +322,7 @@ func checkRule(r *policy.Rule, domain string, named *policy.Policy) error {
 	case r.Plan != "" && !named.Plans.Has(r.Plan):
 		return fieldError("plan", r.Plan, "a plan of %q, because the rule %q of %q names it", r.Policy, r.Descriptor, domain)
 	case named.Then != "" && r.QuotaMode:
-		const want = "no quotaMode in this rule of %q, because %q has then, and would spend credits although another rule has room"
+		const want = "no quotaMode in this rule of %q, because %q has then, and would draw on its balance although another rule has room"
 		return fieldError("rule", r.Descriptor.String(), want, domain, r.Policy)
 	case named.KeepsDebts() && !r.IsPrepaid() && !r.Postpaid:
 		const want = "`prepaid: true` in this rule of %q, or `postpaid: true` if Envoy reports its costs after the response, " +

@@ -132,7 +132,7 @@ func (c *charging) useHeldKeys() bool {
 			return false
 		}
 		wouldBeCounted := x.owesCost() || (c.isAdmitted && c.fitsWithWindows(x))
-		if x.atHome == exceedsHalf && wouldBeCounted {
+		if x.homeFinding == exceedsHalf && wouldBeCounted {
 			return false
 		}
 	}

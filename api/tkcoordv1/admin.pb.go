@@ -223,7 +223,7 @@ type ClusterSettings struct {
 	// default.
 	AuditBytes int64 `protobuf:"varint,6,opt,name=audit_bytes,json=auditBytes,proto3" json:"audit_bytes,omitempty"`
 	// The maximum state size: the most memory that the records of keys and callers may take, at least
-	// 1 MiB. 0 selects the largest budget that suits the node with the least memory.
+	// 1 MiB. 0 selects the largest size that suits the node with the least memory.
 	MaxStateBytes int64 `protobuf:"varint,7,opt,name=max_state_bytes,json=maxStateBytes,proto3" json:"max_state_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

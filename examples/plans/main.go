@@ -27,7 +27,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer e.Close() // Close returns the quota that this process has leased and not used.
+	defer e.Close() // Close gives back any units that this process has set aside.
 
 	options := edgehttp.DefaultOptions()
 	options.Key = customer

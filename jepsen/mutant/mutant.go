@@ -5,7 +5,7 @@
 // Every edit takes effect only if the environment variable TK_MUTANT names its bug, so one build
 // serves all mutants. "Mutants" in CONTRIBUTING.md describes the files.
 //
-// The same means give a build the artificial next log format, to which the upgrade test upgrades.
+// A second overlay adds an artificial next log format, which the upgrade test uses.
 //
 // This package is not a stable API.
 package mutant
@@ -48,7 +48,7 @@ type Patch struct {
 
 // An Edit changes one declaration. At most one of Replace, Before and After is set, to a text that
 // occurs exactly once in the declaration. Texts are compared token by token, so white space and
-// comments do not matter. Without a text, Code has further declarations, which follow this one.
+// comments do not matter. If none of the three is set, Code is added after the declaration, at the top level.
 type Edit struct {
 	// Package is a directory, relative to the root of the repository.
 	Package string

@@ -91,7 +91,7 @@ func (r *rule) reportedLimit(key string, d *strategy.Decision) *envoyv1.Limit {
 	// If the cost exceeds the key's capacity, a limit of 0 is the key's own.
 	isZeroOwnLimit := strategy.PropertiesOf(d.Reason).ExceedsCapacity
 	hasNoLimit := d.Limit == 0 && !isZeroOwnLimit
-	if hasNoLimit || r.Counter.Kind == policy.FairShare { // A fair share's decisions have the tenant's fair share.
+	if hasNoLimit || r.Counter.Kind == policy.FairShare { // Under a fair share, a decision has the limit of one tenant.
 		return r.limit
 	}
 	n, rate := d.Limit, &r.Counter.Rate

@@ -9,8 +9,8 @@
 //   - An ordinary call returns at once. [Table.AnswerWithoutLog] answers it if the request must wait.
 //     Otherwise the caller proposes it, and passes the outcome to [Table.RecordOutcome]. In both
 //     cases, a denied request may get a place, which it keeps for a short time.
-//   - A poll, [Table.Poll], keeps that place and is held until its turn. [Table.Run] then has the
-//     request proposed through [Config.Propose].
+//   - A poll, [Table.Poll], keeps that place and blocks until the request's turn. [Table.Run] then
+//     proposes the request through [Config.Propose].
 //
 // The package reaches its node only through [Config]. Package route connects it to the log, and
 // takes the calls to the leader. Package decide has the steps at the node that has received the
@@ -20,7 +20,7 @@
 //
 //  1. request.go defines a request, and table.go has the ways in which it joins and leaves the queues.
 //  2. verdict.go predicts what the log would say to a request.
-//  3. poll.go holds a call until its turn, and turns.go chooses the turns.
+//  3. poll.go blocks a call until its turn, and turns.go chooses the turns.
 //
 // This package is not a stable API.
 package queue

@@ -25,8 +25,8 @@ const (
 	// maxTestInterval is the longest time between two tests of a queue's first request. It bounds the delay after a change that
 	// wakes no queue, such as a step of the cluster clock.
 	maxTestInterval = time.Second
-	// recallPause is the least time between two commands of a request that a recall may admit.
-	recallPause = 25 * time.Millisecond
+	// recallRetryDelay is the least time between two commands of a request that a recall may admit.
+	recallRetryDelay = 25 * time.Millisecond
 )
 
 // These are the outcomes of Config.Waited.
@@ -54,7 +54,7 @@ type Config struct {
 	Now func() clock.Millis
 	// Waiters bounds the requests that have a place.
 	Waiters *capacity.Pool
-	// Propose has the log decide requests that were passed to Table.Poll, together and in order, and stores the outcome in each.
+	// Propose proposes requests that were passed to Table.Poll, together and in order, and stores the outcome in each.
 	Propose func(context.Context, []*Request)
 	// Draining is closed when the node shuts down, which ends all polls.
 	Draining <-chan struct{}
@@ -280,7 +280,7 @@ func (t *Table) recordResult(c *Request, w *waiter) {
 	now, retry := time.Now(), retryTimeOf(new(c.Charge.Join(c.Result.Decisions).Decision()))
 	w.retryAt = now.Add(retry)
 	if c.Result.Wait != nil { // The node that has received the request parks it, and calls again when the recall has made progress.
-		w.notBefore = now.Add(recallPause)
+		w.notBefore = now.Add(recallRetryDelay)
 		w.expireAfter(time.Duration(c.Result.Wait.Deadline-c.Result.Clock)*time.Millisecond + placeGrace)
 	} else if v := t.test(c, nil); v.err != nil || v.fits() {
 		w.notBefore = now.Add(min(retry, maxTestInterval))

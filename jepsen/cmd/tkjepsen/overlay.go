@@ -30,6 +30,6 @@ the environment variable TK_MUTANT selects a mutant by its name.`,
 			return err
 		},
 	}
-	c.Flags().BoolVar(&nextFormat, "next-format", false, "write the made-up next log format of tkjepsen upgrade instead of the mutants")
+	c.Flags().BoolVar(&nextFormat, "next-format", false, "write the artificial next log format of tkjepsen upgrade instead of the mutants")
 	return c
 }

@@ -22,7 +22,7 @@ func newRegionStatusCommand(a *cli) *cobra.Command {
 		Long: `Show the parent and the regions of a cluster, and what they hold.
 
 DELEGATED is the number of keys of which a region is the home. LOCAL is the
-share of its requests under the root's policies that the region has decided
+fraction of its requests under the root's policies that the region has decided
 itself in the last minute, without those that edges decide from their leases.
 
 POLICY WITHOUT A FALLBACK lists those of the root's policies under which a
@@ -98,7 +98,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 	holdings.row("REGION", "POLICY", "KEYS", "HELD", "USED")
 	rows := 0
 	for _, r := range res.Regions {
-		regions.row(r.Name, regionState(r), formatDuration(r.RoundTripMs), r.DelegatedKeys, localShareText(r.RecentRequests),
+		regions.row(r.Name, regionState(r), formatDuration(r.RoundTripMs), r.DelegatedKeys, localFractionText(r.RecentRequests),
 			r.Exchanges, r.Refused)
 		for _, h := range r.Holdings {
 			rows++
@@ -150,8 +150,8 @@ func regionAccessText(regions []*tkcoordv1.RegionStatus) (text string) {
 	return text
 }
 
-// localShareText formats the share of the requests that a region has decided itself, rounded down, or returns "-" if there were none.
-func localShareText(r *tkcoordv1.RecentRequests) string {
+// localFractionText formats the fraction of the requests that a region has decided itself, rounded down, or returns "-" if there were none.
+func localFractionText(r *tkcoordv1.RecentRequests) string {
 	if r.GetTotal() <= 0 {
 		return "-"
 	}
@@ -246,7 +246,7 @@ func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
 		fmt.Sprintf("the parent %s; round trip %s, %s\n", state, formatDuration(p.RoundTripMs), sample)
 	home := "this region is the home of " + pluralize(p.DelegatedKeys, "key")
 	if r := p.RecentRequests; r.GetTotal() > 0 {
-		home += fmt.Sprintf(", and has decided %s of %s itself in the last minute", localShareText(r), pluralize(r.Total, "request"))
+		home += fmt.Sprintf(", and has decided %s of %s itself in the last minute", localFractionText(r), pluralize(r.Total, "request"))
 	}
 	text += wrapText("", home)
 	if p.Problem != "" {

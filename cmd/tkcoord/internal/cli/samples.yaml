@@ -5,6 +5,7 @@ policies:
   # Counted in windows, from which edges can lease credits.
   api:      { limit: 1000, period: 10s }
   login:    { limit: 5, period: 1m }
+  # A calendar period, which is leased only if the policy asks for that.
   monthly:  { limit: 1000000, period: month }
   # Nodes lease 500 credits at a time and decide locally.
   leased:

@@ -97,7 +97,7 @@ func (r *snapshotReport) table(now time.Time) *table {
 	t.row("entry", r.Index)
 	t.row("format", fmt.Sprint("cluster version ", r.ClusterVersion))
 	t.row("members", memberNames(r.Members))
-	t.row("holds", fmt.Sprintf("%d budgets, %d edges", r.Budgets, r.Edges))
+	t.row("contains", fmt.Sprintf("%d budgets, %d edges", r.Budgets, r.Edges))
 	t.row("policies", strings.Join(r.Policies, ", "))
 	t.row("checksum", r.Checksum)
 	return t
