@@ -156,7 +156,8 @@ func TestAdaptiveLimitProtectsItsBackend(t *testing.T) {
 					// The rounds and probes of the limit last some latencies each, so a slower backend needs a longer phase.
 					period := 50 * b.service
 					time.Sleep(period)
-					slowdown, busy := b.measure(period)
+					// One series of probes can cost a sixth of the throughput in a single period, so the average needs two.
+					slowdown, busy := b.measure(2 * period)
 					t.Logf("%s: the median latency is %.2f times the service time, and the backend is %.0f %% busy",
 						phase.name, slowdown, 100*busy)
 					if slowdown >= 3 || busy < 0.85 {
