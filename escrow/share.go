@@ -33,6 +33,17 @@ func CanLease(limit, remaining, cost int64, length Millis) bool {
 	return ExceedsFloor(remaining, cost)
 }
 
+// MinLeasedLimit returns the smallest limit or burst of which Ledger.Target grants a lease to requests of cost 1, unless the holder
+// needs credits. length is as for IsLong.
+func MinLeasedLimit(length Millis) Credits {
+	// A lease is at most half of the credits above the floor, and in a long window at most half of the bound on unreported credits.
+	const room = 2 * MinLeaseRequests
+	if IsLong(length) {
+		return max(FloorRequests+room, unreportedDivisor*room)
+	}
+	return FloorRequests + room
+}
+
 // floorOf returns the floor in credits for requests of a typical cost. A cost of 0 counts as 1.
 func floorOf(cost uint32) Credits { return FloorRequests * Credits(max(1, cost)) }
 

@@ -41,6 +41,21 @@ func TestTarget(t *testing.T) {
 	}
 }
 
+func TestMinLeasedLimit(t *testing.T) {
+	for _, length := range []Millis{1000, LongWindow - 1, LongWindow, 0} {
+		least := MinLeasedLimit(length)
+		for _, limit := range []Credits{least - 1, least} {
+			l, claim := Open(Window{0, 1000}, limit), Claim{Want: limit}
+			if IsLong(length) {
+				claim.LongLimit = limit
+			}
+			if target := l.Target(1, claim, 0); (target > 0) != (limit == least) {
+				t.Errorf("MinLeasedLimit(%d) = %d, but the target under a limit of %d is %d", length, least, limit, target)
+			}
+		}
+	}
+}
+
 // Whatever holders want and in whatever order they ask, their leases leave the floor unleased, and a
 // repeated request gains nothing. No input makes the arithmetic overflow.
 func TestLeasesLeaveTheFloor(t *testing.T) {

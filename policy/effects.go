@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -98,10 +99,6 @@ func isLeasable(p *Policy) bool {
 	return countingMethod(p) == inWindows || p.Serves(Lease)
 }
 
-// minLeasedLimit is the smallest limit or burst of which the cluster grants a lease; see
-// escrow.Ledger.Target.
-const minLeasedLimit = escrow.FloorRequests + 4
-
 // leasingNote returns the note that says whether the keys of p can be leased, and if not, why. It is empty
 // for a policy that serves no charges, and for one window of another policy.
 func leasingNote(p *Policy) string {
@@ -111,6 +108,7 @@ func leasingNote(p *Policy) string {
 	if p.Rate.HasBurst() {
 		noun = "burst"
 	}
+	minLeasedLimit := escrow.MinLeasedLimit(cmp.Or(p.RefillTime(), p.FixedWindowLength()))
 	isTooSmallAnyway := p.WhyNotLeased() == unleasedCalendar && p.MostUnitsAtOnce() < minLeasedLimit
 	switch {
 	case !p.Serves(Charge) || p.WindowOf != "":
