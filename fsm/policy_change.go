@@ -3,6 +3,7 @@ package fsm
 import (
 	"cmp"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -300,11 +301,11 @@ func (m *Machine) checkReservingDomain(d *policy.Policy, changed map[string]*pol
 			}
 		}
 	})
-	if err != nil {
-		return fmt.Errorf("domain %q has reserveFor, which reserves under all rules of a request, so move one cluster's rules "+
-			"to another domain: %w", d.EnvoyDomain(), err)
+	if mixed, ok := errors.AsType[*FieldError](err); ok {
+		mixed.Want = fmt.Sprintf("policies of one cluster, because the domain %q has reserveFor, which reserves under all rules of "+
+			"a request: move one cluster's rules to another domain", d.EnvoyDomain())
 	}
-	return nil
+	return err
 }
 
 // checkRule returns an error if a rule of the given domain does not suit the policy that it names, which may be nil.

@@ -432,8 +432,9 @@ func TestEnvoyReservationsAcrossClustersAreRefused(t *testing.T) {
 		} {
 			err := apply(own + "domains: {d: " + rules + "}")
 			wantTwoOwners(t, rules, err, "own", "tokens")
-			if status.Code(err) != codes.InvalidArgument || !strings.Contains(fmt.Sprint(err), `domain "d" has reserveFor`) {
-				t.Errorf("%s: got %v, want an invalid request that names the domain", rules, err)
+			namesDomain := strings.Contains(fmt.Sprint(err), `domain "d" has reserveFor`)
+			if status.Code(err) != codes.InvalidArgument || !namesDomain || !strings.HasSuffix(err.Error(), "to another domain") {
+				t.Errorf("%s: got %v, want an invalid request that names the domain and ends with its remedy", rules, err)
 			}
 		}
 		eu.ApplyPolicies(`
