@@ -83,7 +83,9 @@ func listPoliciesWithoutFallback(m *fsm.Machine, inRegion bool) (names []string)
 	_, all := m.Policies()
 	for i := range all {
 		p := &all[i]
-		if isOfRoot := p.Inherited || !inRegion; isOfRoot && p.Kind != policy.Domain && p.Fallback == nil {
+		isOfRoot := p.Inherited || !inRegion
+		isLimit := p.Kind != policy.Domain // An Envoy domain only names the policies that count its requests.
+		if isOfRoot && isLimit && p.Fallback == nil {
 			names = append(names, p.Name)
 		}
 	}

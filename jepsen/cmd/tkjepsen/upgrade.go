@@ -19,7 +19,7 @@ func newUpgradeCommand() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "upgrade",
 		Short: "Replace the program of a running cluster by one with a next log format, and back",
-		Long: `Upgrade builds tkcoord twice, as it is and with a artificial next log format. It then
+		Long: `Upgrade builds tkcoord twice, as it is and with an artificial next log format. It then
 replaces the nodes of a cluster one by one, back, and forward again, and raises the
 cluster version, while edges admit requests. Replicas must stay equal, no limit may be
 exceeded and nothing forgotten. Then it upgrades a root, and after it a region.`,

@@ -155,18 +155,18 @@ func (f *fleet) abandon() {
 }
 
 // offer has requests come at random, with a mean time between them, until ctx ends.
-func (f *fleet) offer(ctx context.Context, g *edge.ConcurrencyLimiter, every time.Duration) {
+func (f *fleet) offer(ctx context.Context, limiter *edge.ConcurrencyLimiter, every time.Duration) {
 	about := func(d time.Duration) time.Duration { return time.Duration(rand.ExpFloat64() * float64(d)) }
 	for next := time.Now(); ctx.Err() == nil; {
 		next = next.Add(about(every))
 		time.Sleep(time.Until(next))
-		go func() { _ = f.request(context.WithoutCancel(ctx), g, about(largeWork)) }() // A refused request is shed.
+		go func() { _ = f.request(context.WithoutCancel(ctx), limiter, about(largeWork)) }() // A refused request is shed.
 	}
 }
 
-func (f *fleet) request(ctx context.Context, g *edge.ConcurrencyLimiter, work time.Duration) error {
+func (f *fleet) request(ctx context.Context, limiter *edge.ConcurrencyLimiter, work time.Duration) error {
 	from := time.Now()
-	s, err := g.Acquire(ctx, 1)
+	s, err := limiter.Acquire(ctx, 1)
 	if err != nil {
 		return err
 	}

@@ -80,14 +80,14 @@ type Reservation struct {
 
 // NewReservation returns the Reservation with the given ID, which has the parts of a first call in a domain.
 func NewReservation(id, domain string, parts []fsm.Part) Reservation {
-	h := Reservation{ID: id, Costs: make([]int64, len(parts)), counts: make([]string, len(parts))}
+	r := Reservation{ID: id, Costs: make([]int64, len(parts)), counts: make([]string, len(parts))}
 	for i := range parts {
-		h.Costs[i] = parts[i].Cost
+		r.Costs[i] = parts[i].Cost
 		if parts[i].Estimate {
-			h.counts[i] = countOf(domain, &parts[i])
+			r.counts[i] = countOf(domain, &parts[i])
 		}
 	}
-	return h
+	return r
 }
 
 // countOf identifies the policy and the key of a part in a domain. The hash is cryptographic, because a client may choose the key.
@@ -97,12 +97,12 @@ func countOf(domain string, part *fsm.Part) string {
 }
 
 // String returns the text that Envoy keeps: the ID, followed by "~COST" for each final part and by "~COST:COUNT" for each estimate.
-func (h *Reservation) String() string {
-	text := []byte(h.ID)
-	for i, cost := range h.Costs {
+func (r *Reservation) String() string {
+	text := []byte(r.ID)
+	for i, cost := range r.Costs {
 		text = strconv.AppendInt(append(text, '~'), cost, 10)
-		if h.counts[i] != "" {
-			text = append(append(text, ':'), h.counts[i]...)
+		if r.counts[i] != "" {
+			text = append(append(text, ':'), r.counts[i]...)
 		}
 	}
 	return string(text)
@@ -115,39 +115,43 @@ func ParseReservation(text string) Reservation {
 	if len(fields) < 2 || fields[0] == "" {
 		return Reservation{}
 	}
-	h := Reservation{ID: fields[0]}
+	r := Reservation{ID: fields[0]}
 	for _, field := range fields[1:] {
 		number, count, _ := strings.Cut(field, ":")
 		cost, err := strconv.ParseInt(number, 10, 64)
 		if err != nil || cost < 0 || cost > strategy.MaxCost {
 			return Reservation{}
 		}
-		h.Costs, h.counts = append(h.Costs, cost), append(h.counts, count)
+		r.Costs, r.counts = append(r.Costs, cost), append(r.counts, count)
 	}
-	return h
+	return r
 }
 
 // GiveBack sets each estimate to 0, for a request that has not run.
-func (h *Reservation) GiveBack() {
-	for i, count := range h.counts {
+func (r *Reservation) GiveBack() {
+	for i, count := range r.counts {
 		if count != "" {
-			h.Costs[i] = 0
+			r.Costs[i] = 0
 		}
 	}
 }
 
 // ResolveSecondCall is Resolve for the second call of a request in a domain. Each cost replaces the estimate with its policy and key
-// in h.Costs, and its match then loses its rule. An estimate for which the call has no cost stays as it is. All other costs have
+// in r.Costs, and its match then loses its rule. An estimate for which the call has no cost stays as it is. All other costs have
 // been spent too, so they become reported costs.
-func (h *Reservation) ResolveSecondCall(domain string, matches []*Match) {
+func (r *Reservation) ResolveSecondCall(domain string, matches []*Match) {
 	removeInactiveRules(matches)
-	isReplaced := make([]bool, len(h.Costs))
+	isReplaced := make([]bool, len(r.Costs))
 	for _, m := range matches {
+		if m.Rule == nil || m.IsRefund {
+			continue
+		}
+		countsNoCost := m.Rule.Policy == "" || m.Rule.TakesPermits()
+		keepsEstimate := m.reserves() && (!m.hasExplicitCost() || m.Hits > maxEnvoyCost)
 		switch {
-		case m.Rule == nil || m.IsRefund:
-		case m.Rule.Policy == "" || m.Rule.TakesPermits(), m.reserves() && (!m.hasExplicitCost() || m.Hits > maxEnvoyCost):
+		case countsNoCost, keepsEstimate:
 			m.Rule = nil
-		case h.replaceEstimate(countOf(domain, new(m.ToPart(m.Hits))), m.Hits, isReplaced), m.Hits == 0:
+		case r.replaceEstimate(countOf(domain, new(m.ToPart(m.Hits))), m.Hits, isReplaced), m.Hits == 0:
 			m.Rule = nil
 		default:
 			m.IsReported = true
@@ -157,16 +161,16 @@ func (h *Reservation) ResolveSecondCall(domain string, matches []*Match) {
 
 // replaceEstimate gives a cost to the first estimate with the given count that is not replaced yet. If all of them are, it adds the
 // cost to the first. It reports false if the count has no estimate.
-func (h *Reservation) replaceEstimate(count string, cost int64, isReplaced []bool) bool {
-	for i := range h.counts {
-		if h.counts[i] == count && !isReplaced[i] {
-			h.Costs[i], isReplaced[i] = cost, true
+func (r *Reservation) replaceEstimate(count string, cost int64, isReplaced []bool) bool {
+	for i := range r.counts {
+		if r.counts[i] == count && !isReplaced[i] {
+			r.Costs[i], isReplaced[i] = cost, true
 			return true
 		}
 	}
-	first := slices.Index(h.counts, count)
+	first := slices.Index(r.counts, count)
 	if first >= 0 {
-		h.Costs[first] = min(h.Costs[first]+cost, strategy.MaxCost)
+		r.Costs[first] = min(r.Costs[first]+cost, strategy.MaxCost)
 	}
 	return first >= 0
 }
