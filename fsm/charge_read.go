@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"errors"
+
 	"cmp"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -62,6 +64,22 @@ func (m *Machine) TestBehind(c *Charge, queued []int64, now clock.Millis) ([]str
 	}
 	test.applyHomeViews(res.Decisions)
 	return res.Decisions, nil
+}
+
+// FindBlock returns the denial of a part at now, in Unix ms, if its key is blocked and the part is enforced. Otherwise it returns nil.
+// reservation has the terms of the part's request, and may be nil. The only error wraps ErrUnknownPlan. FindBlock only reads.
+func (m *Machine) FindBlock(p *Part, reservation *ReservationTerms, now clock.Millis) (block *strategy.Decision, _ error) {
+	test := Charge{Parts: []Part{{Policy: p.Policy, Key: p.Key, Cost: 1, Requested: p.Requested, Shadow: p.Shadow}}}
+	test.Reservation = reservation // Only a reservation may name a concurrency limit.
+	tested, err := m.Test(&test, now)
+	if errors.Is(err, ErrUnknownPlan) {
+		return nil, err
+	}
+	// Shadow mode admits even a blocked key.
+	if err == nil && !tested[0].Allowed && strategy.PropertiesOf(tested[0].Reason).IsBlock {
+		block = &tested[0]
+	}
+	return block, nil
 }
 
 // TestBucket returns the decision of only the leaky bucket of a part, for one unit behind requests with the cost queued.

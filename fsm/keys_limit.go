@@ -168,12 +168,32 @@ func markBlocked(d *strategy.Decision, reason strategy.Reason, until, now clock.
 // which is "" if the client has sent only key. If the request's limit depends on a part of wholeKey that key lacks,
 // MatchPattern adds the key's pattern to requested, or fails with a FieldError if it has no whole key. It only reads.
 func (m *Machine) MatchPattern(policyName, key, wholeKey string, requested *policy.Requested) error {
-	p := m.lookUpPolicy([]byte(policyName))
-	needsPattern := requested.Plan == "" && !requested.IsMatched // A plan overrides all patterns.
-	if p == nil || !needsPattern {
-		return nil
+	if p := m.lookUpPolicy([]byte(policyName)); p != nil {
+		return p.matchPattern(key, wholeKey, requested)
 	}
-	if p.isMatchedByKey(key, wholeKey) {
+	return nil
+}
+
+// A SizeChecker applies the rules of one policy's plans and patterns in a process that has no Machine. It is safe for concurrent use.
+type SizeChecker struct{ policy policyState }
+
+// NewSizeChecker returns the SizeChecker of p, which must be valid.
+func NewSizeChecker(p *policy.Policy) *SizeChecker {
+	return &SizeChecker{policyState{Policy: *p, plans: p.Plans.Table(), patterns: p.Patterns.Table()}}
+}
+
+// MatchPattern is Machine.MatchPattern for the policy of c.
+func (c *SizeChecker) MatchPattern(key, wholeKey string, requested *policy.Requested) error {
+	return c.policy.matchPattern(key, wholeKey, requested)
+}
+
+// CheckPlan returns an error that wraps ErrUnknownPlan if name is neither "" nor a plan of the policy.
+func (c *SizeChecker) CheckPlan(name string) error { return c.policy.checkPlan(name) }
+
+// matchPattern implements Machine.MatchPattern.
+func (p *policyState) matchPattern(key, wholeKey string, requested *policy.Requested) error {
+	needsPattern := requested.Plan == "" && !requested.IsMatched // A plan overrides all patterns.
+	if !needsPattern || p.isMatchedByKey(key, wholeKey) {
 		return nil
 	}
 	if wholeKey == "" {

@@ -45,7 +45,7 @@ func (d *Decider) Attempt(ctx context.Context, begin time.Time, items []*Item) {
 		if x.Err != nil {
 			continue
 		}
-		x.Request = x.q.Request // Cluster.ExecuteOnce needs the patterns of long keys, and the terms of the wait.
+		x.Request = x.q.Request // Node.ExecuteOnce needs the patterns of long keys, and the terms of the wait.
 		if !x.q.beginsInOwnLog() || x.q.some(x.q.isIncurred) {
 			x.IsPending = true
 			continue
@@ -58,7 +58,7 @@ func (d *Decider) Attempt(ctx context.Context, begin time.Time, items []*Item) {
 		}
 	}
 	if len(toSend) > 0 {
-		d.cluster.ExecuteOnce(ctx, toSend)
+		d.node.ExecuteOnce(ctx, toSend)
 	}
 	for _, x := range toSend {
 		if x.Err == nil {

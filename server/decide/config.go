@@ -10,12 +10,13 @@ import (
 	"github.com/tkcoord/tkcoord/policy/strategy"
 )
 
-// Config connects a Decider to its node. All implementations of its interfaces must be safe for
+// Config connects a Decider to its process. All implementations of its interfaces must be safe for
 // concurrent use.
 type Config struct {
 	Catalog  Catalog
-	Replica  Replica
+	View     View
 	Cluster  Cluster
+	Node     Node
 	Recorder Recorder
 	// FailsOpen is true if requests with UseFailMode are admitted during an outage. Otherwise they
 	// are denied.
@@ -42,10 +43,12 @@ type Policy struct {
 	IsInherited bool
 }
 
-// A Replica is the node's own copy of the cluster's state, which may be behind the leader's.
-type Replica interface {
-	// Query calls read with the state machine, which read must not modify or keep.
-	Query(read func(*fsm.Machine))
+// A View is what the process knows about the cluster's state without asking. It may be behind the leader's state.
+type View interface {
+	// MatchPattern is fsm.Machine.MatchPattern for a part.
+	MatchPattern(part *fsm.Part) error
+	// FindBlock is fsm.Machine.FindBlock at the present time.
+	FindBlock(part *fsm.Part, reservation *fsm.ReservationTerms) (*strategy.Decision, error)
 	// Now returns the node's estimate of the cluster clock.
 	Now() clock.Millis
 	// KeyVersion returns a number that rises whenever the record or the count of a key is changed
@@ -55,8 +58,8 @@ type Replica interface {
 	IsServing() bool
 }
 
-// A Cluster takes requests to the leader of the node's cluster and, in a region, to the parent. A
-// Result has one decision for each part, or none after an error. The errors fall into four classes:
+// A Cluster takes requests to the leader. A Result has one decision for each part, or none after an error. The errors fall
+// into four classes:
 //
 //   - An error that wraps transport.ErrNotLeader, transport.ErrNotProposed or region.ErrParentUnreachable means that the
 //     request has had no effect.
@@ -67,13 +70,24 @@ type Cluster interface {
 	// Execute has the leader decide r. It waits for a leader, and retries for as long as r cannot
 	// be charged twice.
 	Execute(ctx context.Context, r *Request) (Result, error)
+	// Diagnose returns the cause of err, with which a request has failed that arrived at begin and
+	// asked for the given number of decisions. It also counts those decisions as undecided if the
+	// cluster is at fault.
+	Diagnose(ctx context.Context, begin time.Time, decisions int, err error) Cause
+}
+
+// A Node has the steps that only a member of the cluster can take. Its results and errors are like those of a Cluster.
+type Node interface {
+	// Query calls read with the node's replica of the state machine, which read must not modify or keep.
+	Query(read func(*fsm.Machine))
+
 	// ExecuteOnce makes one attempt at each of the items, in one log entry if possible, and stores
 	// their outcomes in them.
 	ExecuteOnce(ctx context.Context, items []*Item)
 	// AwaitRecall takes a result of r that has a Wait, and executes r again whenever the recall has
 	// made progress. If r runs out of time, its result keeps its Wait.
 	AwaitRecall(ctx context.Context, r *Request, waiting Result) (Result, error)
-	// AwaitTurn is like Execute for a request whose latest result had Turn.IsQueued, but first waits for its turn until
+	// AwaitTurn is like Cluster.Execute for a request whose latest result had Turn.IsQueued, but first waits for its turn until
 	// Queueing.PollEnd. It may return earlier with a result that is still queued.
 	AwaitTurn(ctx context.Context, r *Request) (Result, error)
 
@@ -81,11 +95,6 @@ type Cluster interface {
 	InRegion() bool
 	// Forward has the parent decide r. It fails with ErrDeadlineTooShort if r cannot wait for that.
 	Forward(ctx context.Context, r *Request) (Result, error)
-
-	// Diagnose returns the cause of err, with which a request has failed that arrived at begin and
-	// asked for the given number of decisions. It also counts those decisions as undecided if the
-	// cluster is at fault.
-	Diagnose(ctx context.Context, begin time.Time, decisions int, err error) Cause
 }
 
 // A Cause says why a request has failed.

@@ -17,7 +17,7 @@ func (d *Decider) mayUseCredits(q *request) bool {
 	if q.Credits != EarnedCredits && q.some(q.isAlternative) { // See ConfiguredCredits.
 		return false
 	}
-	return q.some(q.isLeasable) && d.replica.IsServing()
+	return q.some(q.isLeasable) && d.view.IsServing()
 }
 
 // mayEarnCredits reports whether q may count towards the leases of its keys. A test does not,

@@ -16,8 +16,9 @@ import (
 // A Decider decides the requests that one node receives. It is safe for concurrent use.
 type Decider struct {
 	catalog   Catalog
-	replica   Replica
+	view      View
 	cluster   Cluster
+	node      Node
 	recorder  Recorder
 	failsOpen bool
 	// credits is nil if the node leases none.
@@ -28,7 +29,9 @@ type Decider struct {
 
 // New returns a Decider that leases no credits.
 func New(cfg Config) *Decider {
-	return &Decider{catalog: cfg.Catalog, replica: cfg.Replica, cluster: cfg.Cluster, recorder: cfg.Recorder, failsOpen: cfg.FailsOpen}
+	return &Decider{
+		catalog: cfg.Catalog, view: cfg.View, cluster: cfg.Cluster, node: cfg.Node, recorder: cfg.Recorder, failsOpen: cfg.FailsOpen,
+	}
 }
 
 // UseCredits lets the Decider pay from the node's credits. It must be called before the first
@@ -91,16 +94,15 @@ func (d *Decider) accept(r *Request) (*request, error) {
 }
 
 // matchPatterns finds the patterns of the long keys and the IPv6 addresses of q, and forgets the whole keys; see fsm.Machine.MatchPattern.
-func (d *Decider) matchPatterns(q *request) (err error) {
+func (d *Decider) matchPatterns(q *request) error {
 	q.Parts = slices.Clone(q.Parts) // They belong to the caller.
-	d.replica.Query(func(m *fsm.Machine) {
-		for i := 0; i < len(q.Parts) && err == nil; i++ {
-			p := &q.Parts[i]
-			err = m.MatchPattern(p.Policy, p.Key, p.WholeKey, &p.Requested)
-			p.WholeKey = ""
+	for i := range q.Parts {
+		if err := d.view.MatchPattern(&q.Parts[i]); err != nil {
+			return err
 		}
-	})
-	return err
+		q.Parts[i].WholeKey = ""
+	}
+	return nil
 }
 
 // complete decides and records a request that has arrived at begin.

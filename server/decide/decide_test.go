@@ -28,7 +28,7 @@ import (
 // federated or leased by nodes if the name contains "shadow", "federated" or "leased". The key
 // "full" is denied, and the node has credits for the key "held".
 type script struct {
-	Cluster
+	Node
 	steps []string
 	// isBehind is true while the node knows no policy.
 	isBehind bool
@@ -43,7 +43,7 @@ type script struct {
 
 func newScript(failsOpen bool) (*script, *Decider) {
 	s := &script{cause: Outage}
-	d := New(Config{Catalog: s, Replica: s, Cluster: s, Recorder: s, FailsOpen: failsOpen})
+	d := New(Config{Catalog: s, View: s, Cluster: s, Node: s, Recorder: s, FailsOpen: failsOpen})
 	d.UseCredits(s)
 	return s, d
 }
@@ -72,6 +72,12 @@ func (s *script) Now() clock.Millis                { return 1000 }
 func (s *script) KeyVersion(string, string) uint64 { return s.keyVersion }
 func (s *script) IsServing() bool                  { return true }
 func (s *script) InRegion() bool                   { return true }
+
+func (s *script) MatchPattern(*fsm.Part) error { return nil }
+
+func (s *script) FindBlock(*fsm.Part, *fsm.ReservationTerms) (block *strategy.Decision, _ error) {
+	return block, nil
+}
 
 func (s *script) Diagnose(context.Context, time.Time, int, error) Cause { return s.cause }
 

@@ -73,7 +73,7 @@ func (d *Decider) cacheKeyOf(q *request) (key cacheKey) {
 		return cacheKey{}
 	}
 	for i := range q.Parts {
-		key.keyVersion += d.replica.KeyVersion(q.Parts[i].Policy, q.Parts[i].Key)
+		key.keyVersion += d.view.KeyVersion(q.Parts[i].Policy, q.Parts[i].Key)
 	}
 	key.sent = time.Now()
 	return key

@@ -19,23 +19,23 @@ func (q *request) mayBeAtHome(i int) bool { return q.regionMayBeHome && q.isDele
 // testsKeysAtHome reports whether q is a test whose keys are all at home here, as far as this node knows.
 func (d *Decider) testsKeysAtHome(q *request) (areHeld bool) {
 	if q.Mode == fsm.ModeTest && q.every(q.mayBeAtHome) {
-		d.replica.Query(func(m *fsm.Machine) {
+		d.node.Query(func(m *fsm.Machine) {
 			areHeld = q.every(func(i int) bool { return m.IsHomeOf(q.Parts[i].Policy, q.Parts[i].Key) })
 		})
 	}
 	return areHeld
 }
 
-// awaitRecallOrRenewal is like Cluster.AwaitRecall. A request waits at most once for the renewal of a delegated key, and then goes
+// awaitRecallOrRenewal is like Node.AwaitRecall. A request waits at most once for the renewal of a delegated key, and then goes
 // to the root. An incurred cost that cannot wait for the return of its key is counted without it.
 func (d *Decider) awaitRecallOrRenewal(ctx context.Context, q *request, waiting Result) (Result, error) {
 	if !q.isKnown {
 		d.resolve(q)
 	}
 	// NB: A node that is catching up may not know the policy yet, or that its region is a home.
-	q.NoWait = d.cluster.InRegion() && (!q.isKnown || q.some(q.isDelegable))
+	q.NoWait = d.node.InRegion() && (!q.isKnown || q.some(q.isDelegable))
 	defer func() { q.NoWait = false }()
-	res, err := d.cluster.AwaitRecall(ctx, &q.Request, waiting)
+	res, err := d.node.AwaitRecall(ctx, &q.Request, waiting)
 	if err != nil {
 		return res, err
 	}
@@ -77,11 +77,11 @@ func (d *Decider) askRootForRest(ctx context.Context, q *request, res Result) (R
 // forward has the parent decide q. It sends the numbers of the keys that are at home here along, as this node knows them.
 func (d *Decider) forward(ctx context.Context, q *request) (Result, error) {
 	if q.regionMayBeHome {
-		now := d.replica.Now()
-		d.replica.Query(func(m *fsm.Machine) { q.AtHome = m.ViewsAtHome(q.Parts, now) })
+		now := d.view.Now()
+		d.node.Query(func(m *fsm.Machine) { q.AtHome = m.ViewsAtHome(q.Parts, now) })
 		defer func() { q.AtHome = nil }()
 	}
-	return q.send(ctx, d.cluster.Forward)
+	return q.send(ctx, d.node.Forward)
 }
 
 // mayFailOpen reports whether this node, or the proxy that has sent q, may admit q if nobody decides it.
@@ -100,8 +100,8 @@ func (d *Decider) denyAtHome(q *request, err error) (Result, error) {
 	if !q.regionMayBeHome || !q.isPlainCharge() {
 		return Result{}, err
 	}
-	denials, now := make(map[int]strategy.Decision), d.replica.Now() // by the index of the part
-	d.replica.Query(func(m *fsm.Machine) {
+	denials, now := make(map[int]strategy.Decision), d.view.Now() // by the index of the part
+	d.node.Query(func(m *fsm.Machine) {
 		for i := range q.Parts {
 			if denial, ok := m.DenialAtHome(&q.Parts[i], now); ok && !q.isInShadow(i) {
 				denials[i] = denial

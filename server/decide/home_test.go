@@ -26,7 +26,7 @@ func (renewingHome) AwaitRecall(_ context.Context, _ *Request, waiting Result) (
 func TestLaggingNodeDoesNotDenyDuringRenewal(t *testing.T) {
 	for _, name := range []string{"missing", "federated-root"} {
 		s := new(script)
-		d := New(Config{Catalog: s, Replica: s, Cluster: renewingHome{s}, Recorder: s})
+		d := New(Config{Catalog: s, View: s, Cluster: renewingHome{s}, Node: renewingHome{s}, Recorder: s})
 		d.UseCredits(s)
 		if got := verdict(t, d, parse(name)); got != "admitted" {
 			t.Errorf("the request under the policy %s is %s, want it admitted by the root", name, got)

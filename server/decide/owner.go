@@ -14,7 +14,7 @@ import (
 // askOwner has the cluster that owns the policies of q decide it. A region first tries its own log,
 // unless it knows that only the root can decide.
 func (d *Decider) askOwner(ctx context.Context, q *request) (Result, error) {
-	if !d.cluster.InRegion() {
+	if !d.node.InRegion() {
 		return d.askLog(ctx, q)
 	}
 	res, err := Result{}, fsm.ErrForward
@@ -44,9 +44,9 @@ func (d *Decider) continuesAtParent(q *request, err error) (continues bool) {
 	// A region further up may be cut off too, and still decide q as the home of its keys, or by its fallbacks.
 	mayHaveHomeAbove := q.some(q.isDelegable) && !q.regionMayBeHome
 	mayBeDecidedAbove := mayHaveHomeAbove || q.some(q.hasFallback)
-	isCutOff := errors.Is(err, region.ErrParentUnreachable) && d.cluster.InRegion()
+	isCutOff := errors.Is(err, region.ErrParentUnreachable) && d.node.InRegion()
 	if isCutOff && mayBeDecidedAbove {
-		d.replica.Query(func(m *fsm.Machine) { continues = m.ParentMayDecide(q.Parts[0].Policy) })
+		d.node.Query(func(m *fsm.Machine) { continues = m.ParentMayDecide(q.Parts[0].Policy) })
 	}
 	return continues || errors.Is(err, fsm.ErrForward)
 }
@@ -163,7 +163,7 @@ func (d *Decider) retryWithFallbacks(ctx context.Context, q *request) (Result, e
 	return res, err
 }
 
-// send passes q to a method of Cluster. If the cluster has no room for the response to an optional
+// send passes q to a method of Cluster or Node. If the cluster has no room for the response to an optional
 // idempotency key, send removes the key from q and tries again.
 func (q *request) send(ctx context.Context, to func(context.Context, *Request) (Result, error)) (Result, error) {
 	res, err := to(ctx, &q.Request)

@@ -47,7 +47,7 @@ func explains(part *strategy.Decision, whole strategy.StackDecision) bool {
 // recordPart records the decision of the part with the index i.
 func (d *Decider) recordPart(ctx context.Context, q *request, res *Result, i int, took time.Duration) {
 	part, p, decision := &q.Parts[i], q.policies[i].Policy, res.Decisions[i]
-	// A block in the answer of a fail mode comes from the node's replica; see keepBlocks.
+	// A block in the answer of a fail mode comes from the View; see keepBlocks.
 	isFromFailMode := res.IsUndecided && (decision.Reason.Undecided() || strategy.PropertiesOf(decision.Reason).IsBlock)
 	switch {
 	case isFromFailMode:

@@ -215,10 +215,10 @@ func (d *Decider) resolve(q *request) {
 		d.findPolicies(q)
 	}
 	if q.isKnown && q.some(q.isDelegable) {
-		d.replica.Query(func(m *fsm.Machine) { q.regionMayBeHome = m.MayBeHome() })
+		d.node.Query(func(m *fsm.Machine) { q.regionMayBeHome = m.MayBeHome() })
 	}
 	if q.isKnown && q.some(q.hasFallback) {
-		d.replica.Query(func(m *fsm.Machine) { q.regionUsesFallbacks = m.UsesFallbacks() })
+		d.node.Query(func(m *fsm.Machine) { q.regionUsesFallbacks = m.UsesFallbacks() })
 	}
 }
 

@@ -107,7 +107,7 @@ func (d *Decider) undecidedParts(q *request, cause Cause) []strategy.Decision {
 		case q.failsClosed(i) && p.NeverResets():
 			x.RetryAfter = retry.Milliseconds()
 		case q.failsClosed(i) && cause != Overload: // The ThrottleKit contract specifies a denial until the end of the window.
-			now := d.replica.Now()
+			now := d.view.Now()
 			end := p.Cadence.At(now).End
 			x.ResetAt, x.RetryAfter = int64(end), max(1, int64(end-now))
 			x.CorrectRetryAfter(retry.Milliseconds())
@@ -140,26 +140,19 @@ func (q *request) admitsIf(isAllowed func(i int) bool) bool {
 	return q.admits(decisions)
 }
 
-// keepBlocks replaces the decision of each part by a denial if this node's replica says that its
-// key is blocked. It fails if a part names a plan that the replica does not know, so that a
-// FailMode does not hide a misspelled name.
-func (d *Decider) keepBlocks(q *request, decisions []strategy.Decision) (err error) {
-	now := d.replica.Now()
-	d.replica.Query(func(m *fsm.Machine) {
-		for i, p := range q.Parts {
-			test := fsm.Charge{Parts: []fsm.Part{{Policy: p.Policy, Key: p.Key, Cost: 1, Requested: p.Requested, Shadow: p.Shadow}}}
-			test.Reservation = q.Reservation // Only a reservation may name a concurrency limit.
-			switch tested, failure := m.Test(&test, now); {
-			case errors.Is(failure, fsm.ErrUnknownPlan):
-				err = failure
-			case failure != nil:
-			case tested[0].Allowed: // Shadow mode admits even a blocked key.
-			case strategy.PropertiesOf(tested[0].Reason).IsBlock:
-				decisions[i] = tested[0]
-			}
+// keepBlocks replaces the decision of each part by a denial if the View says that its key is blocked. It fails if a part names an
+// unknown plan, so that a FailMode does not hide a misspelled name.
+func (d *Decider) keepBlocks(q *request, decisions []strategy.Decision) error {
+	for i := range q.Parts {
+		block, err := d.view.FindBlock(&q.Parts[i], q.Reservation)
+		if err != nil {
+			return err
 		}
-	})
-	return err
+		if block != nil {
+			decisions[i] = *block
+		}
+	}
+	return nil
 }
 
 // decideWithoutShadow is called when the owner has failed to decide q with err. If some parts in

@@ -201,7 +201,7 @@ func timeBefore(deadline, now time.Time) time.Duration {
 
 // pollLeader waits for the turn of q in this cluster, and for a recall that the turn has begun.
 func (d *Decider) pollLeader(ctx context.Context, q *request) (Result, error) {
-	res, err := q.send(ctx, d.cluster.AwaitTurn)
+	res, err := q.send(ctx, d.node.AwaitTurn)
 	if err == nil && res.Wait != nil {
 		return d.awaitRecallOrRenewal(ctx, q, res)
 	}

@@ -22,7 +22,7 @@ func (r *Router) Execute(ctx context.Context, req *decide.Request) (decide.Resul
 	return c.result(r.explainUnknownPolicy(r.dispatchUntilDecided(ctx, &c.Call)))
 }
 
-// ExecuteOnce implements decide.Cluster.
+// ExecuteOnce implements decide.Node.
 func (r *Router) ExecuteOnce(ctx context.Context, items []*decide.Item) {
 	charges, calls := make([]*ChargeCall, len(items)), make([]*Call, len(items))
 	for i, x := range items {
@@ -42,14 +42,14 @@ func (r *Router) markCannotWait(ctx context.Context, c *ChargeCall) {
 	c.charge.CannotWaitForRoot = r.InRegion() && c.cannotWait(ctx, r.transitTime(new(r.ParentState())))
 }
 
-// AwaitRecall implements decide.Cluster.
+// AwaitRecall implements decide.Node.
 func (r *Router) AwaitRecall(ctx context.Context, req *decide.Request, waiting decide.Result) (decide.Result, error) {
 	c := newChargeCall(req)
 	c.SetResult(waiting)
 	return c.result(r.awaitRecall(ctx, &c.Call))
 }
 
-// Forward implements decide.Cluster.
+// Forward implements decide.Node.
 func (r *Router) Forward(ctx context.Context, req *decide.Request) (decide.Result, error) {
 	c := newChargeCall(req)
 	if c.queueing != nil && time.Now().Before(c.queueing.PollEnd) {

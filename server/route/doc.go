@@ -2,8 +2,8 @@
 // cluster or, in a region, possibly the parent.
 //
 // A [Call] holds one typed request. A [ChargeCall] has an fsm.Charge, and comes from the decide.Decider, for which the
-// [Router] is the decide.Cluster. A [MessageCall] has the protobuf request of one [Operation], such as [Admit], and comes
-// from [Dispatch] or a function like it. Both then take the same path:
+// [Router] is the decide.Cluster and the decide.Node. A [MessageCall] has the protobuf request of one [Operation], such as
+// [Admit], and comes from [Dispatch] or a function like it. Both then take the same path:
 //
 //	Router.dispatchUntilDecided        waits for a leader and retries
 //	Router.dispatchOnce

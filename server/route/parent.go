@@ -42,7 +42,7 @@ type Parent interface {
 	SetRecentRequests(*tkcoordv1.RecentRequests)
 }
 
-// InRegion implements decide.Cluster. It reports whether this node has a link to a parent, and was not given it by mistake.
+// InRegion implements decide.Node. It reports whether this node has a link to a parent, and was not given it by mistake.
 func (r *Router) InRegion() bool { return r.parent != nil && r.node.UsesParent() }
 
 // ParentState returns what this node's replica knows about the parent.

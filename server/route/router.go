@@ -19,6 +19,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/internal/security/pki"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/catalog"
 	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
@@ -63,7 +64,7 @@ type Config struct {
 }
 
 // A Router routes calls to the node that can execute them: this node if it is the leader, otherwise the leader, or in
-// a region possibly the parent cluster. It implements decide.Cluster and decide.Replica, and is safe for concurrent use.
+// a region possibly the parent cluster. It implements decide.Cluster and decide.View, and is safe for concurrent use.
 type Router struct {
 	// These fields are those of Config.
 	node               *transport.Node
@@ -160,18 +161,31 @@ func (r *Router) Peers() Peers { return Peers{r.forwarder} }
 // IsBacklogged reports whether the calls of a priority pile up on their way to the leader.
 func (r *Router) IsBacklogged(p admission.Priority) bool { return r.relays[p].IsBacklogged() }
 
-// Query implements decide.Replica.
+// Query implements decide.Node.
 func (r *Router) Query(read func(*fsm.Machine)) { r.node.Replica().Query(read) }
 
-// Now implements decide.Replica.
+// MatchPattern implements decide.View.
+func (r *Router) MatchPattern(p *fsm.Part) (err error) {
+	r.Query(func(m *fsm.Machine) { err = m.MatchPattern(p.Policy, p.Key, p.WholeKey, &p.Requested) })
+	return err
+}
+
+// FindBlock implements decide.View.
+func (r *Router) FindBlock(p *fsm.Part, reservation *fsm.ReservationTerms) (block *strategy.Decision, err error) {
+	now := r.Now()
+	r.Query(func(m *fsm.Machine) { block, err = m.FindBlock(p, reservation, now) })
+	return block, err
+}
+
+// Now implements decide.View.
 func (r *Router) Now() clock.Millis { return r.node.ClusterTime() }
 
-// KeyVersion implements decide.Replica.
+// KeyVersion implements decide.View.
 func (r *Router) KeyVersion(policy, key string) uint64 {
 	return r.node.Replica().KeyChanges().Version(policy, key)
 }
 
-// IsServing implements decide.Replica.
+// IsServing implements decide.View.
 func (r *Router) IsServing() bool { return r.node.Serving() == nil }
 
 // CheckClusterID returns an error if a request is addressed to another cluster than this node's. A

@@ -23,7 +23,7 @@ import (
 // errDraining ends a poll that has had no effect.
 var errDraining = fmt.Errorf("%w: this node is shutting down", transport.ErrNotLeader)
 
-// AwaitTurn implements decide.Cluster.
+// AwaitTurn implements decide.Node.
 func (r *Router) AwaitTurn(ctx context.Context, req *decide.Request) (decide.Result, error) {
 	c := newChargeCall(req)
 	err := r.pollLeader(ctx, c)

@@ -101,7 +101,7 @@ func New(cfg Config) *Services {
 		cfg: cfg, node: node, catalog: cfg.Catalog, router: router, drain: make(chan struct{}),
 		audit: newAuditor(node, router.Forwarder(), cfg.Log),
 		decider: decide.New(decide.Config{
-			Catalog: cfg.Catalog, Replica: router, Cluster: router, Recorder: cfg.Recorder, FailsOpen: cfg.Fail == FailOpen,
+			Catalog: cfg.Catalog, View: router, Cluster: router, Node: router, Recorder: cfg.Recorder, FailsOpen: cfg.Fail == FailOpen,
 		}),
 	}
 	if cfg.Callers != nil {

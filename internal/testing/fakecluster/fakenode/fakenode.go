@@ -34,7 +34,7 @@ type Node struct {
 // New returns a node of c that fails closed.
 func New(c *fakecluster.Cluster) *Node {
 	r := &route{cluster: c}
-	return &Node{decide.New(decide.Config{Catalog: r, Replica: r, Cluster: r, Recorder: r}), r}
+	return &Node{decide.New(decide.Config{Catalog: r, View: r, Cluster: r, Node: r, Recorder: r}), r}
 }
 
 // Charges returns how many of the node's charges the cluster has decided.
@@ -43,7 +43,7 @@ func (n *Node) Charges() int { return int(n.route.charges.Load()) }
 // A route implements the interfaces of decide.Config.
 type route struct {
 	// The embedded interface is nil. It stands for the methods that only regions and batches need.
-	decide.Cluster
+	decide.Node
 	cluster  *fakecluster.Cluster
 	policies atomic.Pointer[policyList]
 	charges  atomic.Int64
@@ -85,6 +85,16 @@ func (r *route) Now() clock.Millis                { return fakecluster.WallClock
 func (r *route) KeyVersion(string, string) uint64 { return r.cluster.Index() }
 func (r *route) IsServing() bool                  { return true }
 func (r *route) InRegion() bool                   { return false }
+
+func (r *route) MatchPattern(p *fsm.Part) (err error) {
+	r.Query(func(m *fsm.Machine) { err = m.MatchPattern(p.Policy, p.Key, p.WholeKey, &p.Requested) })
+	return err
+}
+
+func (r *route) FindBlock(p *fsm.Part, reservation *fsm.ReservationTerms) (block *strategy.Decision, err error) {
+	r.Query(func(m *fsm.Machine) { block, err = m.FindBlock(p, reservation, r.Now()) })
+	return block, err
+}
 
 func (r *route) Decision(context.Context, string, strategy.Name, string, int64, strategy.Decision, time.Duration) {
 }
