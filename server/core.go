@@ -99,7 +99,7 @@ func (s *Server) serveCalls(ctx context.Context) error {
 func (s *Server) openAPI() error {
 	if s.listeners.api != nil {
 		s.api = httpapi.NewServer(httpapi.Config{
-			Guard: s.guard, Services: s.services, Clock: s.node.ClusterTime, Console: s.newConsole(), Log: s.log,
+			Guard: s.guard, Backend: s.services, Services: s.services, Clock: s.node.ClusterTime, Console: s.newConsole(), Log: s.log,
 			Hosts: append([]string{s.cfg.AdvertiseHost}, s.cfg.API.Hosts...),
 		})
 	}

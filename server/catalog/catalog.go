@@ -18,10 +18,33 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// A Catalog caches the policies of this node's replica, so that requests can look them up without a
-// lock. It may lag slightly behind the replica. A Catalog is safe for concurrent use.
+// A Source has the policies that a Catalog caches. It must be safe for concurrent use.
+type Source interface {
+	// PolicyVersion returns a number that changes whenever a policy does. It is 0 before the first policy.
+	PolicyVersion() uint64
+	// Policies returns all policies, sorted by name, with their PolicyVersion.
+	Policies() (version uint64, all []fsm.PolicyStatus)
+	// Changed returns a channel that is closed when the policies may have changed.
+	Changed() <-chan struct{}
+}
+
+// A replicaSource is the Source of a node.
+type replicaSource struct{ *transport.Replica }
+
+func (r replicaSource) PolicyVersion() (version uint64) {
+	r.Query(func(m *fsm.Machine) { version = m.PolicyVersion() })
+	return version
+}
+
+func (r replicaSource) Policies() (version uint64, all []fsm.PolicyStatus) {
+	r.Query(func(m *fsm.Machine) { version, all = m.Policies() })
+	return version, all
+}
+
+// A Catalog caches the policies of a Source, so that requests can look them up without a lock. It may
+// lag slightly behind its Source. A Catalog is safe for concurrent use.
 type Catalog struct {
-	replica *transport.Replica
+	source  Source
 	current atomic.Pointer[Snapshot]
 
 	// mu serializes Refresh, so that an older snapshot never replaces a newer one.
@@ -59,8 +82,11 @@ type Entry struct {
 }
 
 // New returns the catalog of a replica. Call Run to keep it up to date.
-func New(r *transport.Replica) *Catalog {
-	c := &Catalog{replica: r}
+func New(r *transport.Replica) *Catalog { return NewFrom(replicaSource{r}) }
+
+// NewFrom is like New for any Source.
+func NewFrom(source Source) *Catalog {
+	c := &Catalog{source: source}
 	c.current.Store(newSnapshot(0, nil))
 	c.Refresh()
 	return c
@@ -70,7 +96,7 @@ func New(r *transport.Replica) *Catalog {
 func (c *Catalog) Run(ctx context.Context) {
 	for {
 		// NB: Take the channel before the Refresh, so that no change is missed.
-		changed := c.replica.Changed()
+		changed := c.source.Changed()
 		c.Refresh()
 		select {
 		case <-ctx.Done():
@@ -80,20 +106,12 @@ func (c *Catalog) Run(ctx context.Context) {
 	}
 }
 
-// Refresh implements decide.Catalog. It reloads the catalog from the replica if the policy version has changed.
+// Refresh implements decide.Catalog. It reloads the catalog from its Source if the policy version has changed.
 func (c *Catalog) Refresh() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	var version uint64
-	var all []fsm.PolicyStatus
-	c.replica.Query(func(m *fsm.Machine) {
-		version = m.PolicyVersion()
-		if version != c.current.Load().Version {
-			version, all = m.Policies()
-		}
-	})
-	if version != c.current.Load().Version {
-		c.current.Store(newSnapshot(version, all))
+	if c.source.PolicyVersion() != c.current.Load().Version {
+		c.current.Store(newSnapshot(c.source.Policies()))
 	}
 }
 
@@ -162,11 +180,11 @@ func (c *Catalog) LimitOf(name string) int64 {
 	return 0
 }
 
-// Policies returns the policies in the replica, and a channel that is closed when they may
+// Policies returns the policies of the Source, and a channel that is closed when they may
 // have changed. The policies must not be modified.
 func (c *Catalog) Policies() (all []*policy.Policy, changed <-chan struct{}) {
 	// NB: Take the channel before the Refresh, so that no change is missed.
-	changed = c.replica.Changed()
+	changed = c.source.Changed()
 	c.Refresh()
 	for _, e := range c.Current().All {
 		all = append(all, &e.Policy)
@@ -187,7 +205,7 @@ func (c *Catalog) ShadowPolicies(version uint64, mayUse func(policy string) bool
 
 // AddShadowPolicies sets res.ShadowPolicies if the list that the sender of req has may be out of date.
 func (c *Catalog) AddShadowPolicies(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse, mayUse func(policy string) bool) {
-	version := c.replica.Notice().PolicyVersion
+	version := c.source.PolicyVersion()
 	if version <= req.ShadowVersion {
 		return
 	}

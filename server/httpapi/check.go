@@ -104,7 +104,7 @@ func check(ctx context.Context, waiting Waiting, parts ...fsm.Part) (strategy.St
 	if len(parts) == 1 {
 		r.Parts[0].Alternative = false
 	}
-	res, err := requestIn(ctx).Charge(ctx, throttlekitv1.RateLimiter_Check_FullMethodName, servicesIn(ctx).Decide, r)
+	res, err := requestIn(ctx).Charge(ctx, throttlekitv1.RateLimiter_Check_FullMethodName, configIn(ctx).Backend.Decide, r)
 	if err != nil {
 		return strategy.StackDecision{}, nil, err
 	}
@@ -130,7 +130,7 @@ func (s *Server) debit(ctx context.Context, in *change[DebitRequest]) (*response
 
 // decideOne has the cluster decide a charge with one part, as a call of method.
 func (s *Server) decideOne(ctx context.Context, method string, charge fsm.Charge) (*response[jsonv1.Decision], error) {
-	res, err := requestIn(ctx).Charge(ctx, method, s.cfg.Services.Decide, &decide.Request{Charge: charge, Credits: decide.EarnedCredits})
+	res, err := requestIn(ctx).Charge(ctx, method, s.cfg.Backend.Decide, &decide.Request{Charge: charge, Credits: decide.EarnedCredits})
 	if err != nil {
 		return nil, err
 	}

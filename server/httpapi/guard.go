@@ -33,7 +33,7 @@ func (s *Server) guard(w http.ResponseWriter, r *http.Request, op *operation) {
 		return
 	}
 	defer req.End()
-	g := &guarded{HTTPRequest: req, services: s.cfg.Services, request: r, responseHeader: w.Header()}
+	g := &guarded{HTTPRequest: req, config: &s.cfg, request: r, responseHeader: w.Header()}
 	if r.Method == http.MethodPost {
 		if p := g.readBody(w, r, op); p != nil {
 			s.respond(w, op, p)
@@ -46,7 +46,7 @@ func (s *Server) guard(w http.ResponseWriter, r *http.Request, op *operation) {
 // respond sends the response of an operation, together with the node's present state.
 func (s *Server) respond(w http.ResponseWriter, op *operation, out output) {
 	if !op.forwardAuth {
-		w.Header()[stateHeader] = []string{s.cfg.Services.NodeState()}
+		w.Header()[stateHeader] = []string{s.cfg.Backend.NodeState()}
 	}
 	out.write(w)
 }

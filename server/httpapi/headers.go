@@ -22,7 +22,7 @@ func (s *Server) setLimitHeaders(ctx context.Context, policy string, decision st
 		resetAt = time.UnixMilli(d.ResetAtMs)
 	}
 	isOverLimit := !d.Allowed && strategy.PropertiesOf(decision.Reason).LimitReached
-	window := s.cfg.Services.TraitsOf(policy).DescribedWindowMs(isOverLimit, d.Fallback, d.Window)
+	window := s.cfg.Backend.TraitsOf(policy).DescribedWindowMs(isOverLimit, d.Fallback, d.Window)
 	fields := headers.Draft.Of(edge.Decision{
 		Allowed: d.Allowed, Unenforced: d.Unenforced, Limit: d.Limit, Remaining: d.Remaining, RemainingIsEstimate: d.RemainingIsEstimate,
 		Window: duration(window), WindowName: d.Window, Fallback: d.Fallback,

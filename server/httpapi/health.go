@@ -21,6 +21,6 @@ func (s *Server) addHealth(api *router) {
 		method: http.MethodGet, path: "/v1/health", id: "get-health", tag: "Cluster", rpc: grpc_health_v1.Health_Check_FullMethodName,
 		summary: "Find out whether this node is ready, and whether it is the leader", description: "The node answers by itself, at once.",
 	}, func(context.Context, *struct{}) (*response[Health], error) {
-		return &response[Health]{Health{State: s.cfg.Services.NodeState()}}, nil
+		return &response[Health]{Health{State: s.cfg.Backend.NodeState()}}, nil
 	})
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // Policies and keys are in the query or the body, never in the path, because clients and proxies
@@ -244,7 +245,7 @@ func addKeys(api *router) {
 	register(api, post("reset", reset, "Give a key its whole limit again"),
 		func(ctx context.Context, in *change[ResetKeyRequest]) (*response[jsonv1.KeyAdjusted], error) {
 			req := &tkcoordv1.ResetKeyRequest{Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan}
-			return adjusted(call(ctx, servicesIn(ctx).Keys.ResetKey, req))
+			return adjusted(call(ctx, keysOf, (*service.Keys).ResetKey, req))
 		})
 	register(api, post("topup", topUp, "Give a key more units in its current window"),
 		func(ctx context.Context, in *change[TopUpRequest]) (*response[jsonv1.KeyAdjusted], error) {
@@ -252,7 +253,7 @@ func addKeys(api *router) {
 				Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan, Amount: in.body.Amount,
 				Reference: in.body.Reference, Window: in.body.Window,
 			}
-			return adjusted(call(ctx, servicesIn(ctx).Keys.TopUpKey, req))
+			return adjusted(call(ctx, keysOf, (*service.Keys).TopUpKey, req))
 		})
 	addPause(api, tag)
 	addTopUps(api, tag)
@@ -263,13 +264,13 @@ func addKeys(api *router) {
 				Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan, Amount: in.body.Amount,
 				Reference: in.body.Reference, ChargedAtMs: in.body.ChargedAtMs,
 			}
-			return adjusted(call(ctx, servicesIn(ctx).Keys.RefundKey, req))
+			return adjusted(call(ctx, keysOf, (*service.Keys).RefundKey, req))
 		})
 }
 
 func getKey(ctx context.Context, in *getKeyInput) (*response[jsonv1.KeyStatus], error) {
 	req := &tkcoordv1.GetKeyRequest{Policy: in.Policy, Key: in.Key, Shortened: in.Shortened, Plan: in.Plan}
-	res, err := call(ctx, servicesIn(ctx).Keys.GetKey, req)
+	res, err := call(ctx, keysOf, (*service.Keys).GetKey, req)
 	if err != nil {
 		return nil, err
 	}
@@ -278,7 +279,7 @@ func getKey(ctx context.Context, in *getKeyInput) (*response[jsonv1.KeyStatus], 
 
 func lookUpKey(ctx context.Context, in *lookUpKeyInput) (*response[jsonv1.KeyLookup], error) {
 	req := &tkcoordv1.LookUpKeyRequest{Key: in.Key, Shortened: in.Shortened, PageToken: in.PageToken}
-	res, err := call(ctx, servicesIn(ctx).Keys.LookUpKey, req)
+	res, err := call(ctx, keysOf, (*service.Keys).LookUpKey, req)
 	if err != nil {
 		return nil, err
 	}
@@ -292,7 +293,7 @@ func listKeys(ctx context.Context, in *listKeysInput) (*response[jsonv1.KeyPage]
 	if in.NoPlan || in.Plan != "" {
 		req.Plan = &in.Plan
 	}
-	res, err := call(ctx, servicesIn(ctx).Keys.ListKeys, req)
+	res, err := call(ctx, keysOf, (*service.Keys).ListKeys, req)
 	if err != nil {
 		return nil, err
 	}
@@ -316,7 +317,7 @@ func setKeys(ctx context.Context, b *KeyBatch) (*response[jsonv1.KeysChanged], e
 		}
 	}
 	req := &tkcoordv1.SetKeysRequest{Policy: b.Policy, Changes: convertAll(b.Changes, KeyChange.toProto), ValidateOnly: b.DryRun}
-	res, err := call(ctx, servicesIn(ctx).Keys.SetKeys, req)
+	res, err := call(ctx, keysOf, (*service.Keys).SetKeys, req)
 	if err != nil {
 		return nil, err
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 type listDenialsInput struct {
@@ -27,7 +28,7 @@ func addKeyDenials(api *router) {
 
 func listDenials(ctx context.Context, in *listDenialsInput) (*response[jsonv1.KeyDenials], error) {
 	req := &tkcoordv1.ListDenialsRequest{Key: in.Key, Shortened: in.Shortened}
-	res, err := call(ctx, servicesIn(ctx).Keys.ListDenials, req)
+	res, err := call(ctx, keysOf, (*service.Keys).ListDenials, req)
 	if err != nil {
 		return nil, err
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // A PauseKeyRequest names one key, and says for how long its requests must stop.
@@ -28,7 +29,7 @@ func addPause(api *router, tag string) {
 
 func pauseKey(ctx context.Context, in *request[PauseKeyRequest]) (*response[jsonv1.KeyPaused], error) {
 	b := &in.body
-	res, err := call(ctx, servicesIn(ctx).Keys.PauseKey, &tkcoordv1.PauseKeyRequest{
+	res, err := call(ctx, keysOf, (*service.Keys).PauseKey, &tkcoordv1.PauseKeyRequest{
 		Policy: b.Policy, Key: b.Key, Shortened: b.Shortened, Plan: b.Plan, DurationMs: b.DurationMs, RetryAfter: b.RetryAfter,
 	})
 	if err != nil {

@@ -166,7 +166,7 @@ func register[I, O any, P outputPointer[O]](api *router, op operation, handler f
 // A guarded is a request that has passed Server.guard.
 type guarded struct {
 	*guard.HTTPRequest
-	services       *service.Services
+	config         *Config
 	request        *http.Request
 	body           []byte
 	responseHeader http.Header
@@ -189,13 +189,23 @@ func responseHeaderIn(ctx context.Context) http.Header {
 	return ctx.Value(guardedKey{}).(*guarded).responseHeader
 }
 
-func servicesIn(ctx context.Context) *service.Services {
-	return ctx.Value(guardedKey{}).(*guarded).services
-}
+func configIn(ctx context.Context) *Config { return ctx.Value(guardedKey{}).(*guarded).config }
 
-// call passes req through the guard to handle, on behalf of the caller of the operation that ctx belongs to.
-func call[Q, R proto.Message](ctx context.Context, handle func(context.Context, Q) (R, error), req Q) (R, error) {
-	return guard.Call(ctx, requestIn(ctx), handle, req)
+// These functions select the service for call.
+
+func chargesOf(s *service.Services) *service.Services { return s }
+func keysOf(s *service.Services) *service.Keys        { return s.Keys }
+func edgesOf(s *service.Services) *service.Edges      { return s.Edges }
+func adminOf(s *service.Services) *service.Admin      { return s.Admin }
+
+// call passes req through the guard to a method of a service, on behalf of the caller of the operation that ctx belongs to.
+func call[S any, Q, R proto.Message](
+	ctx context.Context, serviceOf func(*service.Services) S, method func(S, context.Context, Q) (R, error), req Q,
+) (R, error) {
+	cfg := configIn(ctx)
+	return guard.Call(ctx, requestIn(ctx), func(ctx context.Context, req Q) (R, error) {
+		return method(serviceOf(cfg.Services), ctx, req)
+	}, req)
 }
 
 // convertAll converts each element of a list. The result is not nil, so it is encoded as an array.

@@ -15,6 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 const (
@@ -144,7 +145,7 @@ func (s *Server) awaitPermits(ctx context.Context, req *tkcoordv1.AcquireRequest
 	for {
 		waited := time.Since(begin).Milliseconds()
 		req.WaitMs = min(max(0, b.WaitMs-waited), req.TtlMs/2)
-		res, err := callForTicket(ctx, servicesIn(ctx).Edges.Acquire, req, req.WaitMs)
+		res, err := callForTicket(ctx, (*service.Edges).Acquire, req, req.WaitMs)
 		switch {
 		case err != nil && s.draining.Err() != nil:
 			return Permit{}, true, status.Error(codes.Unavailable, "this node is shutting down: repeat the request at another node")
@@ -220,7 +221,7 @@ func renew(ctx context.Context, in *request[RenewRequest]) (*response[Permit], e
 	if in.body.TTLMs != 0 {
 		req.TtlMs = in.body.TTLMs
 	}
-	res, err := callForTicket(ctx, servicesIn(ctx).Edges.Acquire, req, 0)
+	res, err := callForTicket(ctx, (*service.Edges).Acquire, req, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -245,18 +246,18 @@ func withdraw(ctx context.Context, in *request[WithdrawRequest]) (*response[Rele
 
 func releaseTicket(ctx context.Context, ticket []byte) error {
 	req := &tkcoordv1.ReleaseTicketRequest{Ticket: ticket}
-	_, err := callForTicket(ctx, servicesIn(ctx).Edges.ReleaseTicket, req, 0)
+	_, err := callForTicket(ctx, (*service.Edges).ReleaseTicket, req, 0)
 	return err
 }
 
 // callForTicket is like call, but retries during an election. The node may delay each response by waitMs.
 func callForTicket[Q, R proto.Message](
-	ctx context.Context, handle func(context.Context, Q) (R, error), req Q, waitMs int64,
+	ctx context.Context, method func(*service.Edges, context.Context, Q) (R, error), req Q, waitMs int64,
 ) (none R, _ error) {
 	giveUp := time.Now().Add(leaderWait)
 	for {
 		attempt, cancel := context.WithTimeout(ctx, attemptTimeout+time.Duration(waitMs)*time.Millisecond)
-		res, err := call(attempt, handle, req)
+		res, err := call(attempt, edgesOf, method, req)
 		cancel()
 		// A call for a ticket takes effect only once, so an unknown outcome may be retried too.
 		isRetryable := status.Code(err) == codes.Unavailable || status.Code(err) == codes.Unknown

@@ -16,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/policy/policyproto"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 const yamlType = "application/yaml"
@@ -77,7 +78,7 @@ func getPolicies(ctx context.Context, names ...string) (*tkcoordv1.GetPoliciesRe
 	ctx, cancel := context.WithTimeout(ctx, adminTimeout)
 	defer cancel()
 	req := &tkcoordv1.GetPoliciesRequest{Names: names}
-	res, err := call(ctx, servicesIn(ctx).Admin.GetPolicies, req)
+	res, err := call(ctx, adminOf, (*service.Admin).GetPolicies, req)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -187,7 +188,7 @@ func (o *ChangeOptions) apply(ctx context.Context, version uint64, changes []pol
 	if o.DryRun {
 		return dryRun(ctx, preview, req)
 	}
-	res, err := call(ctx, servicesIn(ctx).Admin.ApplyPolicies, req)
+	res, err := call(ctx, adminOf, (*service.Admin).ApplyPolicies, req)
 	if err != nil {
 		return nil, err
 	}
@@ -198,7 +199,7 @@ func (o *ChangeOptions) apply(ctx context.Context, version uint64, changes []pol
 // dryRun returns the preview with the effects that the change would have.
 func dryRun(ctx context.Context, preview jsonv1.PolicyPreview, change *tkcoordv1.ApplyPoliciesRequest) (*previewResponse, error) {
 	req := &tkcoordv1.PreviewPoliciesRequest{Put: change.Put, Delete: change.Delete, Local: change.Local}
-	res, err := call(ctx, servicesIn(ctx).Admin.PreviewPolicies, req)
+	res, err := call(ctx, adminOf, (*service.Admin).PreviewPolicies, req)
 	if err != nil {
 		return nil, err
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // A ReleaseAssumedRequest names the policy whose assumed usage is released.
@@ -26,7 +27,7 @@ func addRelease(api *router, tag string) {
 
 func releaseAssumed(ctx context.Context, in *request[ReleaseAssumedRequest]) (*response[jsonv1.AssumedReleased], error) {
 	req := &tkcoordv1.ReleaseAssumedRequest{Policy: in.body.Policy, ValidateOnly: in.body.DryRun}
-	res, err := call(ctx, servicesIn(ctx).Keys.ReleaseAssumed, req)
+	res, err := call(ctx, keysOf, (*service.Keys).ReleaseAssumed, req)
 	if err != nil {
 		return nil, err
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // A ReservedPart is the estimated cost of a request under one policy.
@@ -118,7 +119,7 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*resp
 			return part
 		}),
 	}}
-	res, err := requestIn(ctx).Charge(ctx, tkcoordv1.Charges_Charge_FullMethodName, s.cfg.Services.Decide, r)
+	res, err := requestIn(ctx).Charge(ctx, tkcoordv1.Charges_Charge_FullMethodName, s.cfg.Backend.Decide, r)
 	if err != nil {
 		return nil, err
 	}
@@ -142,7 +143,7 @@ func settle(ctx context.Context, in *settleInput) (*response[jsonv1.Settlement],
 	if in.body.Cost != nil {
 		req.Costs = []int64{*in.body.Cost}
 	}
-	res, err := call(ctx, servicesIn(ctx).Settle, req)
+	res, err := call(ctx, chargesOf, (*service.Services).Settle, req)
 	if err != nil {
 		return nil, err
 	}
@@ -151,7 +152,7 @@ func settle(ctx context.Context, in *settleInput) (*response[jsonv1.Settlement],
 
 func renewReservationPermits(ctx context.Context, in *renewPermitsInput) (*response[Permit], error) {
 	req := &tkcoordv1.RenewPermitsRequest{Id: strings.ToValidUTF8(in.ID, "?"), TtlMs: in.body.TTLMs}
-	res, err := call(ctx, servicesIn(ctx).RenewPermits, req)
+	res, err := call(ctx, chargesOf, (*service.Services).RenewPermits, req)
 	switch {
 	case err != nil:
 		return nil, err
@@ -168,7 +169,7 @@ func listReservations(ctx context.Context, in *listReservationsInput) (*response
 	if in.hasKey {
 		req.Key = &in.Key
 	}
-	res, err := call(ctx, servicesIn(ctx).Keys.ListReservations, req)
+	res, err := call(ctx, keysOf, (*service.Keys).ListReservations, req)
 	if err != nil {
 		return nil, err
 	}
@@ -177,7 +178,7 @@ func listReservations(ctx context.Context, in *listReservationsInput) (*response
 
 func cancelReservation(ctx context.Context, in *request[CancelRequest]) (*response[jsonv1.Settlement], error) {
 	req := &tkcoordv1.CancelReservationRequest{Id: in.body.ID}
-	res, err := call(ctx, servicesIn(ctx).Keys.CancelReservation, req)
+	res, err := call(ctx, keysOf, (*service.Keys).CancelReservation, req)
 	if err != nil {
 		return nil, err
 	}

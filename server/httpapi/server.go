@@ -17,10 +17,12 @@ import (
 
 	"github.com/danielgtaylor/huma/v2"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/security/preauth"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/console"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/service"
 )
@@ -36,10 +38,19 @@ const (
 	maxHeaderBytes = 64 << 10
 )
 
+// A Backend has the methods of service.Services that need no replica. It must be safe for concurrent use.
+type Backend interface {
+	Decide(context.Context, *decide.Request) (decide.Result, error)
+	TraitsOf(policy string) *tkcoordv1.PolicyTraits
+	NodeState() string
+}
+
 // Config configures a Server. All fields but Hosts are required.
 type Config struct {
-	// Guard authorizes and admits the requests, and Services executes them.
-	Guard    *guard.Guard
+	// Guard authorizes and admits the requests, and Backend decides their charges.
+	Guard   *guard.Guard
+	Backend Backend
+	// Services executes all other calls.
 	Services *service.Services
 	// Clock returns the node's estimate of the cluster clock.
 	Clock func() clock.Millis

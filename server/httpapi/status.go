@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 func addStatus(api *router) {
@@ -16,7 +17,7 @@ func addStatus(api *router) {
 }
 
 func getStatus(ctx context.Context, _ *struct{}) (*response[jsonv1.Status], error) {
-	s, err := call(ctx, servicesIn(ctx).Admin.Status, &tkcoordv1.StatusRequest{})
+	s, err := call(ctx, adminOf, (*service.Admin).Status, &tkcoordv1.StatusRequest{})
 	if err != nil {
 		return nil, err
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/httpapi/jsonv1"
+	"github.com/tkcoord/tkcoord/server/service"
 )
 
 // A RevokeTopUpRequest names one top-up.
@@ -52,7 +53,7 @@ func listTopUps(ctx context.Context, in *listTopUpsInput) (*response[jsonv1.TopU
 	if in.hasKey {
 		req.Key = &in.Key
 	}
-	res, err := call(ctx, servicesIn(ctx).Keys.ListTopUps, req)
+	res, err := call(ctx, keysOf, (*service.Keys).ListTopUps, req)
 	if err != nil {
 		return nil, err
 	}
@@ -61,7 +62,7 @@ func listTopUps(ctx context.Context, in *listTopUpsInput) (*response[jsonv1.TopU
 }
 
 func revokeTopUp(ctx context.Context, in *change[RevokeTopUpRequest]) (*response[jsonv1.KeyAdjusted], error) {
-	return adjusted(call(ctx, servicesIn(ctx).Keys.RevokeTopUp, &tkcoordv1.RevokeTopUpRequest{
+	return adjusted(call(ctx, keysOf, (*service.Keys).RevokeTopUp, &tkcoordv1.RevokeTopUpRequest{
 		Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan, Reference: in.body.Reference,
 	}))
 }
