@@ -167,6 +167,8 @@ type Config struct {
 	exchange hook.ExchangeFunc
 	// divideKeys is set through hooks.DivideKeys.
 	divideKeys bool
+	// onNotice is set through hooks.WithNotices.
+	onNotice hook.NoticeFunc
 }
 
 // DefaultConfig returns a configuration with default values and a unique EdgeID. The caller must

@@ -75,8 +75,9 @@ func (e *Edge) awaitContact(ctx context.Context) {
 	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	// An edge inside a node has no addresses or credentials to check, and is opened without waiting.
-	if err := e.contact.err(); err != nil && e.cfg.exchange == nil {
+	// A node and an edge process open their edges without waiting, and report problems themselves.
+	isEmbedded := e.cfg.exchange != nil || e.cfg.onNotice != nil
+	if err := e.contact.err(); err != nil && !isEmbedded {
 		e.contact.logged = true
 		advice := "check its addresses, certificates and role"
 		if errors.Is(err, ErrExhausted) {

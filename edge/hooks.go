@@ -24,6 +24,13 @@ func (hooks) DivideKeys(cfg Config) Config {
 	return cfg
 }
 
+func (hooks) WithNotices(cfg Config, f hook.NoticeFunc) Config {
+	cfg.onNotice = f
+	return cfg
+}
+
+func (hooks) LinkOf(e *Edge) hook.Link { return link{e} }
+
 func (hooks) Refresh(e *Edge) { e.probeCluster() }
 
 func (hooks) ApplyNotices(e *Edge, m *tkcoordv1.WatchResponse) {

@@ -173,7 +173,7 @@ func (k *Key) spend(at clock.Nanos, n int64) bool {
 		return false
 	}
 	left, ok := l.Take(at, escrow.Credits(n))
-	if ok && (int64(left) <= k.piggybackMark.Load() || k.edge.onAdmit != nil) {
+	if ok && (n > 1 || int64(left) <= k.piggybackMark.Load() || k.edge.onAdmit != nil) {
 		k.afterSpend(l, at, n, left)
 	}
 	return ok
@@ -182,6 +182,9 @@ func (k *Key) spend(at clock.Nanos, n int64) bool {
 // afterSpend follows the admission of n units from the lease l, which has left credits now. At or below
 // lowWater the key causes an exchange. At or below piggybackMark it only joins the next one.
 func (k *Key) afterSpend(l *escrow.Lease, at clock.Nanos, n int64, left escrow.Credits) {
+	if n > 1 {
+		k.surplus.Add(n - 1)
+	}
 	if int64(left) <= k.lowWater.Load() {
 		k.enqueue()
 	} else if int64(left) <= k.piggybackMark.Load() && k.state.CompareAndSwap(stateHeld, statePiggyback) {

@@ -28,8 +28,13 @@ func (e *Edge) keyChangeTime(key string) *atomic.Int64 {
 // changedSince reports whether a notice for the key may have arrived at or after the time at, on the
 // edge's clock.
 func (l *Limiter) changedSince(key string, at clock.Nanos) bool {
-	latest := clock.Nanos(max(l.allChangedAt.Load(), l.edge.keyChangeTime(key).Load()))
+	latest := l.changedAt(key)
 	return latest != 0 && latest >= at
+}
+
+// changedAt returns when the latest notice that may concern the key has arrived, on the edge's clock, or 0 if none has.
+func (l *Limiter) changedAt(key string) clock.Nanos {
+	return clock.Nanos(max(l.allChangedAt.Load(), l.edge.keyChangeTime(key).Load()))
 }
 
 // applyKeyNotices applies the notices of changed keys in a message of the Watch stream. e.mu must be held.

@@ -52,16 +52,19 @@ func (e *Edge) watchOnce(ctx context.Context, isFirst bool) error {
 	if err != nil {
 		return err
 	}
-	for {
+	for beginsStream := true; ; beginsStream = false {
 		m, err := stream.Recv()
 		if err != nil {
 			return err
 		}
-		if isFirst { // A new edge has cached nothing that an earlier change could make stale.
-			m.KeyNoticesMissed, isFirst = false, false
+		if isFirst && beginsStream { // A new edge has cached nothing that an earlier change could make stale.
+			m.KeyNoticesMissed = false
 		}
 		if err := e.applyWatchEvent(m); err != nil {
 			return err
+		}
+		if e.cfg.onNotice != nil {
+			e.cfg.onNotice(m.GetPolicyVersion(), beginsStream)
 		}
 	}
 }

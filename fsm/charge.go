@@ -3,6 +3,7 @@ package fsm
 import (
 	"cmp"
 	"fmt"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -90,7 +91,7 @@ type Part struct {
 	// whole command with ErrUnknownPlan.
 	Requested policy.Requested
 	// WholeKey is the key that the client has sent if Key is its shortened form, the IPv6 address if Key is its prefix, and
-	// otherwise "". It is not in the log: the node that has received the request passes it to Machine.MatchPattern, and clears it.
+	// otherwise "". It is not in the log: the first node that gets the request passes it to Machine.MatchPattern, and clears it.
 	WholeKey string
 
 	// Alternative is true if the request needs only one of the parts with this attribute to fit. Those that fit are
@@ -169,6 +170,11 @@ func (p *Part) ShortenKey() {
 	if len(p.Key) > escrow.MaxWholeKeyLen {
 		p.Key, p.WholeKey = escrow.KeyOf(p.Key), p.Key
 	}
+}
+
+// HasEffect reports whether c can change a count, so that a repetition of c could count twice.
+func (c *Charge) HasEffect() bool {
+	return c.Mode != ModeTest && (c.Reservation != nil || slices.ContainsFunc(c.Parts, func(p Part) bool { return p.Cost > 0 }))
 }
 
 // IsCrossing reports whether c has only one part, which is crossing. Metrics do not count such a charge as a check.

@@ -180,3 +180,9 @@ func (p *Policy) ServedFromEscrow(op Operation) bool {
 	}
 	return op == Lease
 }
+
+// MayPace reports whether a request under p may have to wait for its turn although it has not asked to, because p or its fallback
+// is a leaky bucket.
+func (p *Policy) MayPace() bool {
+	return p.Rate.Name == LeakyBucket || (p.Fallback != nil && p.Fallback.Rate.Name == LeakyBucket)
+}

@@ -29,6 +29,16 @@
 // as an SDK client. Package monitor aggregates the decisions of the node for the Monitor service and
 // the metrics.
 //
+// # Edge processes
+//
+// [OpenEdge] assembles the process of "tkcoord edge" from some of the same packages. It has no Raft node, and package upstream takes
+// the place of service, route and transport:
+//
+//	httpapi, envoy ---> guard ---> decide ---> upstream ---> a node of the cluster
+//	                                 |            ^
+//	                                 v            |
+//	                             nodelease -------+
+//
 // # Testing
 //
 // The package reads no flags and installs no signal handlers. [Config.Network] replaces the
@@ -44,6 +54,7 @@
 //  4. nodelease.go wires up the node's own leases, and envoy.go the listener for Envoy.
 //  5. http.go serves the health probes and the metrics.
 //  6. metrics*.go define the instruments, and telemetry.go exports them by OTLP.
+//  7. edge.go runs an edge process, and edge_metrics.go has its instruments.
 //
 // To follow a request further, continue with the packages above, in their order.
 //

@@ -5,11 +5,8 @@ import (
 	"github.com/tkcoord/tkcoord/server/envoy"
 )
 
-// openEnvoy creates the server for the Envoy listener, if the node has one.
+// openEnvoy creates the server for the Envoy listener. A node without that listener still serves the calls that edges pass on.
 func (s *Server) openEnvoy() (err error) {
-	if s.listeners.envoy == nil {
-		return nil
-	}
 	cfg := envoy.Config{
 		HasRules:    func() bool { return s.node.CheckJoined() == nil && s.node.CheckTraffic() == nil },
 		IsReady:     func() bool { return s.services.ServiceHealth().IsReady() },
@@ -19,7 +16,7 @@ func (s *Server) openEnvoy() (err error) {
 		Tap:         s.guard.Tap,
 		Policies:    s.catalog.Policies,
 		Clock:       s.node.ClusterTime,
-		Decider:     s.services.Decider(),
+		Decide:      s.services.Decider().Decide,
 		Refund:      s.router.Refund,
 		Settle:      s.router.SettleForEnvoy,
 		Meter:       s.metrics.meter(),

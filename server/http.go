@@ -49,14 +49,17 @@ func httpHandler(n *transport.Node, services *service.Services, metrics http.Han
 	mux.HandleFunc("GET /safez", throttled(func(w http.ResponseWriter, r *http.Request) {
 		respondProbe(w, services.CheckSafeToStop(r.Context(), "")) // This calls all other nodes, and an old result would be unsafe.
 	}))
-	mux.HandleFunc("/", func(w http.ResponseWriter, req *http.Request) {
-		if req.Method != http.MethodGet && req.Method != http.MethodHead {
-			plainText(w, http.StatusMethodNotAllowed, "method not allowed")
-			return
-		}
-		plainText(w, http.StatusNotFound, "not found (try /metrics or /healthz)")
-	})
+	mux.HandleFunc("/", respondUnrouted)
 	return mux
+}
+
+// respondUnrouted answers a request that matches none of the operational endpoints.
+func respondUnrouted(w http.ResponseWriter, req *http.Request) {
+	if req.Method != http.MethodGet && req.Method != http.MethodHead {
+		plainText(w, http.StatusMethodNotAllowed, "method not allowed")
+		return
+	}
+	plainText(w, http.StatusNotFound, "not found (try /metrics or /healthz)")
 }
 
 // requireRole returns a handler that passes a request to h only if its bearer token has one of roles. It returns h if callers is nil.

@@ -58,15 +58,14 @@ type meterProvider interface {
 const maxPolicySeries = 500
 
 func newMetrics(t *telemetry) (*metrics, error) {
-	m := &metrics{registry: prometheus.NewRegistry()}
-	m.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	m := &metrics{registry: newRegistry()}
 	var err error
-	m.own, err = newMeterProvider(m.registry, t)
+	m.own, err = newMeterProvider(m.registry, t.readers())
 	if err != nil {
 		return nil, err
 	}
 	//nolint:staticcheck // The contract's names end in _total and have no units, and no translation strategy gives that.
-	m.contract, err = newMeterProvider(m.registry, t, otelprom.WithoutUnits())
+	m.contract, err = newMeterProvider(m.registry, t.readers(), otelprom.WithoutUnits())
 	if err != nil {
 		return nil, err
 	}
@@ -76,14 +75,20 @@ func newMetrics(t *telemetry) (*metrics, error) {
 	return m, nil
 }
 
-// newMeterProvider returns a provider whose instruments are registered with reg and exported
-// through t.
-func newMeterProvider(reg *prometheus.Registry, t *telemetry, names ...otelprom.Option) (meterProvider, error) {
+// newRegistry returns a registry with the metrics of the Go runtime and of the process.
+func newRegistry() *prometheus.Registry {
+	reg := prometheus.NewRegistry()
+	reg.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	return reg
+}
+
+// newMeterProvider returns a provider with the given options, whose instruments are registered with reg.
+func newMeterProvider(reg *prometheus.Registry, options []sdkmetric.Option, names ...otelprom.Option) (meterProvider, error) {
 	exporter, err := otelprom.New(append(names, otelprom.WithRegisterer(reg), otelprom.WithoutScopeInfo(), otelprom.WithoutTargetInfo())...)
 	if err != nil {
 		return nil, fmt.Errorf("metrics: %w", err)
 	}
-	return sdkmetric.NewMeterProvider(append(t.readers(), sdkmetric.WithReader(exporter))...), nil
+	return sdkmetric.NewMeterProvider(append(options, sdkmetric.WithReader(exporter))...), nil
 }
 
 // meterScope is the OpenTelemetry instrumentation scope of the node's meters.

@@ -25,7 +25,7 @@ type Network interface {
 	Dial(ctx context.Context, address string) (net.Conn, error)
 }
 
-// listeners holds the listeners of a node. A listener that is not configured is nil.
+// listeners holds the listeners of a node or an edge process. A listener that is not configured is nil.
 type listeners struct {
 	grpc, http, raft, api, envoy net.Listener
 	gossip                       memberlist.Transport // gossip is set only with a Config.Network.
@@ -57,11 +57,25 @@ func (l *listeners) listSlots(cfg *Config) []listenerSlot {
 
 // open opens the listeners that cfg asks for. The caller must call close even if open fails.
 func (l *listeners) open(cfg *Config) (err error) {
-	listen := func(address string) (net.Listener, error) { return net.Listen("tcp", address) }
-	if cfg.Network != nil {
-		listen = cfg.Network.Listen
+	if err := l.openSlots(cfg.Network, l.listSlots(cfg)); err != nil {
+		return err
 	}
-	for _, slot := range l.listSlots(cfg) {
+	if cfg.Network != nil && !cfg.Node.IsStandalone {
+		l.gossip, err = cfg.Network.ListenGossip(cfg.Node.Gossip.Bind)
+		if err != nil {
+			return fmt.Errorf("listen for gossip: %w", err)
+		}
+	}
+	return nil
+}
+
+// openSlots opens the listeners of the slots that are enabled. network may be nil.
+func (l *listeners) openSlots(network Network, slots []listenerSlot) (err error) {
+	listen := func(address string) (net.Listener, error) { return net.Listen("tcp", address) }
+	if network != nil {
+		listen = network.Listen
+	}
+	for _, slot := range slots {
 		if !slot.isEnabled {
 			continue
 		}
@@ -70,12 +84,6 @@ func (l *listeners) open(cfg *Config) (err error) {
 			return fmt.Errorf("listen for %s: %w", slot.purpose, err)
 		}
 		l.opened = append(l.opened, slot)
-	}
-	if cfg.Network != nil && !cfg.Node.IsStandalone {
-		l.gossip, err = cfg.Network.ListenGossip(cfg.Node.Gossip.Bind)
-		if err != nil {
-			return fmt.Errorf("listen for gossip: %w", err)
-		}
 	}
 	return nil
 }
@@ -132,6 +140,14 @@ func (s *Server) describeListeners() (all []*tkcoordv1.Listener) {
 		all = append(all, &tkcoordv1.Listener{Name: "gossip", Address: cfg.Node.Gossip.Bind, Encrypted: hasKey, Authenticates: hasKey})
 	}
 	return all
+}
+
+// addressOf returns the local address of l, or nil if l is nil.
+func addressOf(l net.Listener) net.Addr {
+	if l == nil {
+		return nil
+	}
+	return l.Addr()
 }
 
 // advertisedAddress returns the address of l with its host replaced by host, unless host is empty.

@@ -51,10 +51,10 @@ type Server struct {
 	guard       *guard.Guard
 	router      *route.Router
 	services    *service.Services
+	envoy       *envoy.Server
 	rpc         *rpc.Server
 	leaseHolder *nodelease.Holder
 	api         *httpapi.Server // api is nil without a listener for the HTTP API.
-	envoy       *envoy.Server   // envoy is nil without an Envoy listener.
 
 	// started is closed when a standalone node has bootstrapped itself and has tried to apply its policy file. For any other node, it is
 	// closed from the beginning.
@@ -79,10 +79,10 @@ func Open(cfg Config) (*Server, error) {
 		s.openParent,
 		s.openMonitor,
 		s.openCore,
+		s.openEnvoy,
 		s.openRPC,
 		s.openLeaseHolder,
 		s.openAPI,
-		s.openEnvoy,
 		func() error { return s.registerObservers(s.metrics.meter(), s.metrics.contractMeter()) },
 	}
 	for _, step := range steps {
@@ -169,9 +169,7 @@ func (s *Server) Run(ctx context.Context) error {
 	if s.api != nil {
 		g.Go(func() error { return s.api.Run(running, s.listeners.api) })
 	}
-	if s.envoy != nil {
-		g.Go(func() error { return s.envoy.Run(running, s.listeners.envoy) })
-	}
+	g.Go(func() error { return s.envoy.Run(running, s.listeners.envoy) })
 	if s.listeners.http != nil {
 		metrics := newMetricsHandler(s.services.WriteMetrics, s.metrics.registry, s.log)
 		handler := httpHandler(s.node, s.services, metrics, s.cfg.Profiles, s.cfg.metricsCallers())
@@ -201,9 +199,7 @@ func (s *Server) prepareShutdown() {
 	case <-time.After(s.cfg.ShutdownDelay):
 	case <-s.killed.Done():
 	}
-	if s.envoy != nil {
-		s.envoy.Drain()
-	}
+	s.envoy.Drain()
 	ctx, cancel := context.WithTimeout(s.killed, TransferTimeout)
 	defer cancel()
 	if err := s.node.StepDown(ctx); err != nil && s.killed.Err() == nil {
@@ -270,10 +266,13 @@ func (s *Server) WaitReady(ctx context.Context) error {
 	}
 }
 
-func (s *Server) waitJoined(ctx context.Context) error {
+func (s *Server) waitJoined(ctx context.Context) error { return awaitSuccess(ctx, s.node.CheckJoined) }
+
+// awaitSuccess blocks until check returns nil. It returns the error of ctx if ctx ends first.
+func awaitSuccess(ctx context.Context, check func() error) error {
 	t := time.NewTicker(10 * time.Millisecond)
 	defer t.Stop()
-	for s.node.CheckJoined() != nil {
+	for check() != nil {
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
@@ -300,17 +299,7 @@ func (s *Server) Catalog() *catalog.Catalog { return s.catalog }
 func (s *Server) GRPCAddr() net.Addr { return s.listeners.grpc.Addr() }
 
 // APIAddr returns the local address of the listener for the HTTP API, or nil if the node has none.
-func (s *Server) APIAddr() net.Addr {
-	if s.listeners.api == nil {
-		return nil
-	}
-	return s.listeners.api.Addr()
-}
+func (s *Server) APIAddr() net.Addr { return addressOf(s.listeners.api) }
 
 // EnvoyAddr returns the local address of the Envoy listener, or nil if the node has none.
-func (s *Server) EnvoyAddr() net.Addr {
-	if s.listeners.envoy == nil {
-		return nil
-	}
-	return s.listeners.envoy.Addr()
-}
+func (s *Server) EnvoyAddr() net.Addr { return addressOf(s.listeners.envoy) }

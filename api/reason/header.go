@@ -5,6 +5,9 @@ const (
 	// IdempotencyHeader carries the idempotency key of a request, as the field idempotency_key does.
 	// Requests that change nothing ignore it.
 	IdempotencyHeader = "idempotency-key"
+	// ApplicationHeader, with any value, makes an unauthenticated caller's reset or refund need the policy's applicationRefunds.
+	// An edge process sends it for its callers, whom a cluster without authentication could not tell from operators.
+	ApplicationHeader = "tkcoord-application"
 	// FleetSecretHeader carries the secret of the Fleet service.
 	FleetSecretHeader = "x-fleet-secret"
 	// MonitorSecretHeader carries the secret of the Monitor service.

@@ -163,7 +163,10 @@ type ChargeRequest struct {
 	// WaitStatus.arrival_us from an earlier call for the same request, which keeps its place. Together
 	// with a wait_ms of 0, it withdraws the request: the response is then a denial, unless the request
 	// has already been admitted under its idempotency key.
-	ArrivalUs     int64 `protobuf:"varint,10,opt,name=arrival_us,json=arrivalUs,proto3" json:"arrival_us,omitempty"`
+	ArrivalUs int64 `protobuf:"varint,10,opt,name=arrival_us,json=arrivalUs,proto3" json:"arrival_us,omitempty"`
+	// True if the caller may admit the request after the error UNAVAILABLE. A region that is cut off from
+	// its parent then responds with the denials that it knows, instead of that error.
+	MayFailOpen   bool `protobuf:"varint,11,opt,name=may_fail_open,json=mayFailOpen,proto3" json:"may_fail_open,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -266,6 +269,13 @@ func (x *ChargeRequest) GetArrivalUs() int64 {
 		return x.ArrivalUs
 	}
 	return 0
+}
+
+func (x *ChargeRequest) GetMayFailOpen() bool {
+	if x != nil {
+		return x.MayFailOpen
+	}
+	return false
 }
 
 // WaitStatus describes a request that has been allowed to wait. Its instants are on the wall clock of
@@ -392,6 +402,9 @@ type ChargePart struct {
 	Shadow bool `protobuf:"varint,10,opt,name=shadow,proto3" json:"shadow,omitempty"`
 	// True if key is the shortened form of a long key, as lists and reports show it.
 	Shortened bool `protobuf:"varint,11,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	// If key is the prefix of an IPv6 client, such as 2001:db8::, this may be the client's whole address.
+	// The policy's patterns are matched against it, as in forward authentication.
+	Address string `protobuf:"bytes,12,opt,name=address,proto3" json:"address,omitempty"`
 	// True if an incurred cost that cannot be counted is dropped, instead of failing the request. Nodes
 	// set it for the costs that Envoy reports.
 	BestEffort    bool `protobuf:"varint,140,opt,name=best_effort,json=bestEffort,proto3" json:"best_effort,omitempty"`
@@ -504,6 +517,13 @@ func (x *ChargePart) GetShortened() bool {
 		return x.Shortened
 	}
 	return false
+}
+
+func (x *ChargePart) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
 }
 
 func (x *ChargePart) GetBestEffort() bool {
@@ -1039,7 +1059,7 @@ var File_tkcoord_v1_charge_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\n" +
 	"\x17tkcoord/v1/charge.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xb7\x03\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xdb\x03\n" +
 	"\rChargeRequest\x12,\n" +
 	"\x05parts\x18\x01 \x03(\v2\x16.tkcoord.v1.ChargePartR\x05parts\x12*\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x16.tkcoord.v1.ChargeModeR\x04mode\x129\n" +
@@ -1053,7 +1073,8 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\apoll_ms\x18\t \x01(\x03H\x01R\x06pollMs\x88\x01\x01\x12\x1d\n" +
 	"\n" +
 	"arrival_us\x18\n" +
-	" \x01(\x03R\tarrivalUsB\n" +
+	" \x01(\x03R\tarrivalUs\x12\"\n" +
+	"\rmay_fail_open\x18\v \x01(\bR\vmayFailOpenB\n" +
 	"\n" +
 	"\b_wait_msB\n" +
 	"\n" +
@@ -1066,7 +1087,7 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\await_ms\x18\x03 \x01(\x03R\x06waitMs\x12$\n" +
 	"\x0ereceived_at_ms\x18\x04 \x01(\x03R\freceivedAtMs\x12&\n" +
 	"\x0fresponded_at_ms\x18\x05 \x01(\x03R\rrespondedAtMs\x12\"\n" +
-	"\rproceed_by_ms\x18\x06 \x01(\x03R\vproceedByMs\"\xcd\x02\n" +
+	"\rproceed_by_ms\x18\x06 \x01(\x03R\vproceedByMs\"\xe7\x02\n" +
 	"\n" +
 	"ChargePart\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
@@ -1081,7 +1102,8 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\bcrossing\x18\t \x01(\bR\bcrossing\x12\x16\n" +
 	"\x06shadow\x18\n" +
 	" \x01(\bR\x06shadow\x12\x1c\n" +
-	"\tshortened\x18\v \x01(\bR\tshortened\x12 \n" +
+	"\tshortened\x18\v \x01(\bR\tshortened\x12\x18\n" +
+	"\aaddress\x18\f \x01(\tR\aaddress\x12 \n" +
 	"\vbest_effort\x18\x8c\x01 \x01(\bR\n" +
 	"bestEffort\"M\n" +
 	"\x10ReservationTerms\x12\x15\n" +

@@ -1233,6 +1233,8 @@ type Traffic struct {
 	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The credits that admitted requests have spent.
 	Admitted int64 `protobuf:"varint,3,opt,name=admitted,proto3" json:"admitted,omitempty"`
+	// The number of those requests.
+	AdmittedRequests int64 `protobuf:"varint,4,opt,name=admitted_requests,json=admittedRequests,proto3" json:"admitted_requests,omitempty"`
 	// The numbers of requests that the edge refused without a decision of a node: from its cache of
 	// denials, or by its fail policy. The index is a throttlekit.v1.Reason, and trailing zeros may be
 	// omitted. A denial that a node sent is not included, because that node has counted it.
@@ -1292,6 +1294,13 @@ func (x *Traffic) GetKey() string {
 func (x *Traffic) GetAdmitted() int64 {
 	if x != nil {
 		return x.Admitted
+	}
+	return 0
+}
+
+func (x *Traffic) GetAdmittedRequests() int64 {
+	if x != nil {
+		return x.AdmittedRequests
 	}
 	return 0
 }
@@ -2076,6 +2085,215 @@ func (x *Problem) GetMessage() string {
 	return ""
 }
 
+type EdgePoliciesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The cluster to which the edge belongs; see ExchangeRequest.cluster_id.
+	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// The epoch and the version of the policies that the edge has. The epoch is empty if it has none.
+	Epoch         []byte `protobuf:"bytes,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Version       uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EdgePoliciesRequest) Reset() {
+	*x = EdgePoliciesRequest{}
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EdgePoliciesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EdgePoliciesRequest) ProtoMessage() {}
+
+func (x *EdgePoliciesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EdgePoliciesRequest.ProtoReflect.Descriptor instead.
+func (*EdgePoliciesRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *EdgePoliciesRequest) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
+}
+
+func (x *EdgePoliciesRequest) GetEpoch() []byte {
+	if x != nil {
+		return x.Epoch
+	}
+	return nil
+}
+
+func (x *EdgePoliciesRequest) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+// EdgePoliciesResponse is a part of the response to Policies. The first three fields are the same in
+// all parts.
+type EdgePoliciesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Versions can be compared only within one epoch. It changes when the cluster is recovered or
+	// replaced, and when the caller is confined to other policies.
+	Epoch []byte `protobuf:"bytes,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// The WatchResponse.policy_version that the edge has once it has applied the response. It is never
+	// lower than the version in a request with the same epoch.
+	Version uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	// If true, the response has only the changes since the request's version. Otherwise it has all policies.
+	IsIncremental bool          `protobuf:"varint,3,opt,name=is_incremental,json=isIncremental,proto3" json:"is_incremental,omitempty"`
+	Policies      []*EdgePolicy `protobuf:"bytes,4,rep,name=policies,proto3" json:"policies,omitempty"`
+	// The names of the policies that have been deleted.
+	Deleted       []string `protobuf:"bytes,5,rep,name=deleted,proto3" json:"deleted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EdgePoliciesResponse) Reset() {
+	*x = EdgePoliciesResponse{}
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EdgePoliciesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EdgePoliciesResponse) ProtoMessage() {}
+
+func (x *EdgePoliciesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EdgePoliciesResponse.ProtoReflect.Descriptor instead.
+func (*EdgePoliciesResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *EdgePoliciesResponse) GetEpoch() []byte {
+	if x != nil {
+		return x.Epoch
+	}
+	return nil
+}
+
+func (x *EdgePoliciesResponse) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *EdgePoliciesResponse) GetIsIncremental() bool {
+	if x != nil {
+		return x.IsIncremental
+	}
+	return false
+}
+
+func (x *EdgePoliciesResponse) GetPolicies() []*EdgePolicy {
+	if x != nil {
+		return x.Policies
+	}
+	return nil
+}
+
+func (x *EdgePoliciesResponse) GetDeleted() []string {
+	if x != nil {
+		return x.Deleted
+	}
+	return nil
+}
+
+// EdgePolicy is one policy in an EdgePoliciesResponse.
+type EdgePolicy struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// An encoded Policy.
+	Policy []byte `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
+	// True if this cluster is a region and the policy belongs to the root.
+	Inherited     bool `protobuf:"varint,3,opt,name=inherited,proto3" json:"inherited,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EdgePolicy) Reset() {
+	*x = EdgePolicy{}
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EdgePolicy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EdgePolicy) ProtoMessage() {}
+
+func (x *EdgePolicy) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EdgePolicy.ProtoReflect.Descriptor instead.
+func (*EdgePolicy) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *EdgePolicy) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *EdgePolicy) GetPolicy() []byte {
+	if x != nil {
+		return x.Policy
+	}
+	return nil
+}
+
+func (x *EdgePolicy) GetInherited() bool {
+	if x != nil {
+		return x.Inherited
+	}
+	return false
+}
+
 type WatchRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	EdgeId string                 `protobuf:"bytes,1,opt,name=edge_id,json=edgeId,proto3" json:"edge_id,omitempty"`
@@ -2087,7 +2305,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2099,7 +2317,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2112,7 +2330,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *WatchRequest) GetEdgeId() string {
@@ -2163,7 +2381,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2175,7 +2393,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2188,7 +2406,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *WatchResponse) GetLeader() *Leader {
@@ -2275,7 +2493,7 @@ type KeyNotice struct {
 
 func (x *KeyNotice) Reset() {
 	*x = KeyNotice{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2287,7 +2505,7 @@ func (x *KeyNotice) String() string {
 func (*KeyNotice) ProtoMessage() {}
 
 func (x *KeyNotice) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2300,7 +2518,7 @@ func (x *KeyNotice) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyNotice.ProtoReflect.Descriptor instead.
 func (*KeyNotice) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *KeyNotice) GetPolicy() string {
@@ -2343,7 +2561,7 @@ type RecallNotice struct {
 
 func (x *RecallNotice) Reset() {
 	*x = RecallNotice{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2355,7 +2573,7 @@ func (x *RecallNotice) String() string {
 func (*RecallNotice) ProtoMessage() {}
 
 func (x *RecallNotice) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2368,7 +2586,7 @@ func (x *RecallNotice) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecallNotice.ProtoReflect.Descriptor instead.
 func (*RecallNotice) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RecallNotice) GetPolicy() string {
@@ -2420,7 +2638,7 @@ type Leader struct {
 
 func (x *Leader) Reset() {
 	*x = Leader{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2432,7 +2650,7 @@ func (x *Leader) String() string {
 func (*Leader) ProtoMessage() {}
 
 func (x *Leader) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2445,7 +2663,7 @@ func (x *Leader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Leader.ProtoReflect.Descriptor instead.
 func (*Leader) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Leader) GetNodeId() string {
@@ -2581,11 +2799,12 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\tsmoothing\x18\x04 \x01(\x01R\tsmoothing\x12\x1c\n" +
 	"\ttolerance\x18\x05 \x01(\x01R\ttolerance\x12#\n" +
 	"\rbackoff_ratio\x18\x06 \x01(\x01R\fbackoffRatio\x12\x1c\n" +
-	"\taggregate\x18\a \x01(\tR\taggregate\"\xbf\x01\n" +
+	"\taggregate\x18\a \x01(\tR\taggregate\"\xec\x01\n" +
 	"\aTraffic\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
-	"\badmitted\x18\x03 \x01(\x03R\badmitted\x12(\n" +
+	"\badmitted\x18\x03 \x01(\x03R\badmitted\x12+\n" +
+	"\x11admitted_requests\x18\x04 \x01(\x03R\x10admittedRequests\x12(\n" +
 	"\x10denied_by_reason\x18\x05 \x03(\x03R\x0edeniedByReason\x12,\n" +
 	"\x12shadowed_by_reason\x18F \x03(\x03R\x10shadowedByReason\x12\x16\n" +
 	"\x06window\x18\x06 \x01(\tR\x06window\"\xfd\x02\n" +
@@ -2658,7 +2877,23 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\aProblem\x12*\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x12.tkcoord.v1.ReasonR\x06reason\x12\x14\n" +
 	"\x05field\x18\x02 \x01(\tR\x05field\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\"F\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\"d\n" +
+	"\x13EdgePoliciesRequest\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\fR\x05epoch\x12\x18\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\"\xbb\x01\n" +
+	"\x14EdgePoliciesResponse\x12\x14\n" +
+	"\x05epoch\x18\x01 \x01(\fR\x05epoch\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\x12%\n" +
+	"\x0eis_incremental\x18\x03 \x01(\bR\risIncremental\x122\n" +
+	"\bpolicies\x18\x04 \x03(\v2\x16.tkcoord.v1.EdgePolicyR\bpolicies\x12\x18\n" +
+	"\adeleted\x18\x05 \x03(\tR\adeleted\"V\n" +
+	"\n" +
+	"EdgePolicy\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x06policy\x18\x02 \x01(\fR\x06policy\x12\x1c\n" +
+	"\tinherited\x18\x03 \x01(\bR\tinherited\"F\n" +
 	"\fWatchRequest\x12\x17\n" +
 	"\aedge_id\x18\x01 \x01(\tR\x06edgeId\x12\x1d\n" +
 	"\n" +
@@ -2702,10 +2937,11 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x10REASON_EXHAUSTED\x10\x06\x12\x16\n" +
 	"\x12REASON_UNSUPPORTED\x10\a\x12\x14\n" +
 	"\x10REASON_NO_ESCROW\x10\b\x12\x1d\n" +
-	"\x19REASON_PARENT_UNREACHABLE\x10\t2\xbc\x03\n" +
+	"\x19REASON_PARENT_UNREACHABLE\x10\t2\x8d\x04\n" +
 	"\x04Edge\x12E\n" +
 	"\bExchange\x12\x1b.tkcoord.v1.ExchangeRequest\x1a\x1c.tkcoord.v1.ExchangeResponse\x12>\n" +
-	"\x05Watch\x12\x18.tkcoord.v1.WatchRequest\x1a\x19.tkcoord.v1.WatchResponse0\x01\x12B\n" +
+	"\x05Watch\x12\x18.tkcoord.v1.WatchRequest\x1a\x19.tkcoord.v1.WatchResponse0\x01\x12O\n" +
+	"\bPolicies\x12\x1f.tkcoord.v1.EdgePoliciesRequest\x1a .tkcoord.v1.EdgePoliciesResponse0\x01\x12B\n" +
 	"\aAcquire\x12\x1a.tkcoord.v1.AcquireRequest\x1a\x1b.tkcoord.v1.AcquireResponse\x12T\n" +
 	"\rReleaseTicket\x12 .tkcoord.v1.ReleaseTicketRequest\x1a!.tkcoord.v1.ReleaseTicketResponse\x12C\n" +
 	"\x06Decide\x12\x19.tkcoord.v1.DecideRequest\x1a\x1a.tkcoord.v1.DecideResponse(\x010\x01\x12N\n" +
@@ -2725,7 +2961,7 @@ func file_tkcoord_v1_edge_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_edge_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_tkcoord_v1_edge_proto_goTypes = []any{
 	(Reason)(0),                   // 0: tkcoord.v1.Reason
 	(*AcquireRequest)(nil),        // 1: tkcoord.v1.AcquireRequest
@@ -2745,15 +2981,18 @@ var file_tkcoord_v1_edge_proto_goTypes = []any{
 	(*LeaseResponse)(nil),         // 15: tkcoord.v1.LeaseResponse
 	(*Batch)(nil),                 // 16: tkcoord.v1.Batch
 	(*Problem)(nil),               // 17: tkcoord.v1.Problem
-	(*WatchRequest)(nil),          // 18: tkcoord.v1.WatchRequest
-	(*WatchResponse)(nil),         // 19: tkcoord.v1.WatchResponse
-	(*KeyNotice)(nil),             // 20: tkcoord.v1.KeyNotice
-	(*RecallNotice)(nil),          // 21: tkcoord.v1.RecallNotice
-	(*Leader)(nil),                // 22: tkcoord.v1.Leader
-	(*DecideRequest)(nil),         // 23: tkcoord.v1.DecideRequest
-	(*EndSequenceRequest)(nil),    // 24: tkcoord.v1.EndSequenceRequest
-	(*DecideResponse)(nil),        // 25: tkcoord.v1.DecideResponse
-	(*EndSequenceResponse)(nil),   // 26: tkcoord.v1.EndSequenceResponse
+	(*EdgePoliciesRequest)(nil),   // 18: tkcoord.v1.EdgePoliciesRequest
+	(*EdgePoliciesResponse)(nil),  // 19: tkcoord.v1.EdgePoliciesResponse
+	(*EdgePolicy)(nil),            // 20: tkcoord.v1.EdgePolicy
+	(*WatchRequest)(nil),          // 21: tkcoord.v1.WatchRequest
+	(*WatchResponse)(nil),         // 22: tkcoord.v1.WatchResponse
+	(*KeyNotice)(nil),             // 23: tkcoord.v1.KeyNotice
+	(*RecallNotice)(nil),          // 24: tkcoord.v1.RecallNotice
+	(*Leader)(nil),                // 25: tkcoord.v1.Leader
+	(*DecideRequest)(nil),         // 26: tkcoord.v1.DecideRequest
+	(*EndSequenceRequest)(nil),    // 27: tkcoord.v1.EndSequenceRequest
+	(*DecideResponse)(nil),        // 28: tkcoord.v1.DecideResponse
+	(*EndSequenceResponse)(nil),   // 29: tkcoord.v1.EndSequenceResponse
 }
 var file_tkcoord_v1_edge_proto_depIdxs = []int32{
 	12, // 0: tkcoord.v1.ExchangeRequest.lease_requests:type_name -> tkcoord.v1.LeaseRequest
@@ -2769,28 +3008,31 @@ var file_tkcoord_v1_edge_proto_depIdxs = []int32{
 	17, // 10: tkcoord.v1.LeaseResponse.problem:type_name -> tkcoord.v1.Problem
 	16, // 11: tkcoord.v1.LeaseResponse.batch:type_name -> tkcoord.v1.Batch
 	0,  // 12: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
-	22, // 13: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
-	8,  // 14: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
-	21, // 15: tkcoord.v1.WatchResponse.recalls:type_name -> tkcoord.v1.RecallNotice
-	20, // 16: tkcoord.v1.WatchResponse.key_notices:type_name -> tkcoord.v1.KeyNotice
-	14, // 17: tkcoord.v1.WatchResponse.shadow_policies:type_name -> tkcoord.v1.ShadowPolicies
-	5,  // 18: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
-	18, // 19: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
-	1,  // 20: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
-	3,  // 21: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
-	23, // 22: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
-	24, // 23: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
-	13, // 24: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
-	19, // 25: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
-	2,  // 26: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
-	4,  // 27: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
-	25, // 28: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
-	26, // 29: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
-	24, // [24:30] is the sub-list for method output_type
-	18, // [18:24] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	20, // 13: tkcoord.v1.EdgePoliciesResponse.policies:type_name -> tkcoord.v1.EdgePolicy
+	25, // 14: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
+	8,  // 15: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
+	24, // 16: tkcoord.v1.WatchResponse.recalls:type_name -> tkcoord.v1.RecallNotice
+	23, // 17: tkcoord.v1.WatchResponse.key_notices:type_name -> tkcoord.v1.KeyNotice
+	14, // 18: tkcoord.v1.WatchResponse.shadow_policies:type_name -> tkcoord.v1.ShadowPolicies
+	5,  // 19: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
+	21, // 20: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
+	18, // 21: tkcoord.v1.Edge.Policies:input_type -> tkcoord.v1.EdgePoliciesRequest
+	1,  // 22: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
+	3,  // 23: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
+	26, // 24: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
+	27, // 25: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
+	13, // 26: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
+	22, // 27: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
+	19, // 28: tkcoord.v1.Edge.Policies:output_type -> tkcoord.v1.EdgePoliciesResponse
+	2,  // 29: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
+	4,  // 30: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
+	28, // 31: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
+	29, // 32: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
+	26, // [26:33] is the sub-list for method output_type
+	19, // [19:26] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_edge_proto_init() }
@@ -2805,7 +3047,7 @@ func file_tkcoord_v1_edge_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_edge_proto_rawDesc), len(file_tkcoord_v1_edge_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   22,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,6 +21,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Edge_Exchange_FullMethodName      = "/tkcoord.v1.Edge/Exchange"
 	Edge_Watch_FullMethodName         = "/tkcoord.v1.Edge/Watch"
+	Edge_Policies_FullMethodName      = "/tkcoord.v1.Edge/Policies"
 	Edge_Acquire_FullMethodName       = "/tkcoord.v1.Edge/Acquire"
 	Edge_ReleaseTicket_FullMethodName = "/tkcoord.v1.Edge/ReleaseTicket"
 	Edge_Decide_FullMethodName        = "/tkcoord.v1.Edge/Decide"
@@ -59,6 +60,10 @@ type EdgeClient interface {
 	// recalls of the edge's credits. The first message describes the current state. The stream ends
 	// with UNAVAILABLE when the node shuts down.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
+	// Policies returns the policies that the caller may use, from the node's own copy. It is for
+	// "tkcoord edge", and refuses every role but edge, because such a process lends its credential to
+	// its own callers. The messages of the stream together are one response.
+	Policies(ctx context.Context, in *EdgePoliciesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[EdgePoliciesResponse], error)
 	// Acquire requests permits under a policy with a concurrency limit. Requests from all edges are
 	// served first come, first served. A ticket in the replicated state holds first the caller's
 	// place in the queue, and then its permits. The caller repeats the same request, on any node,
@@ -124,6 +129,25 @@ func (c *edgeClient) Watch(ctx context.Context, in *WatchRequest, opts ...grpc.C
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Edge_WatchClient = grpc.ServerStreamingClient[WatchResponse]
 
+func (c *edgeClient) Policies(ctx context.Context, in *EdgePoliciesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[EdgePoliciesResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Edge_ServiceDesc.Streams[1], Edge_Policies_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[EdgePoliciesRequest, EdgePoliciesResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Edge_PoliciesClient = grpc.ServerStreamingClient[EdgePoliciesResponse]
+
 func (c *edgeClient) Acquire(ctx context.Context, in *AcquireRequest, opts ...grpc.CallOption) (*AcquireResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(AcquireResponse)
@@ -146,7 +170,7 @@ func (c *edgeClient) ReleaseTicket(ctx context.Context, in *ReleaseTicketRequest
 
 func (c *edgeClient) Decide(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[DecideRequest, DecideResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Edge_ServiceDesc.Streams[1], Edge_Decide_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Edge_ServiceDesc.Streams[2], Edge_Decide_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -199,6 +223,10 @@ type EdgeServer interface {
 	// recalls of the edge's credits. The first message describes the current state. The stream ends
 	// with UNAVAILABLE when the node shuts down.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
+	// Policies returns the policies that the caller may use, from the node's own copy. It is for
+	// "tkcoord edge", and refuses every role but edge, because such a process lends its credential to
+	// its own callers. The messages of the stream together are one response.
+	Policies(*EdgePoliciesRequest, grpc.ServerStreamingServer[EdgePoliciesResponse]) error
 	// Acquire requests permits under a policy with a concurrency limit. Requests from all edges are
 	// served first come, first served. A ticket in the replicated state holds first the caller's
 	// place in the queue, and then its permits. The caller repeats the same request, on any node,
@@ -240,6 +268,9 @@ func (UnimplementedEdgeServer) Exchange(context.Context, *ExchangeRequest) (*Exc
 }
 func (UnimplementedEdgeServer) Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
+}
+func (UnimplementedEdgeServer) Policies(*EdgePoliciesRequest, grpc.ServerStreamingServer[EdgePoliciesResponse]) error {
+	return status.Error(codes.Unimplemented, "method Policies not implemented")
 }
 func (UnimplementedEdgeServer) Acquire(context.Context, *AcquireRequest) (*AcquireResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Acquire not implemented")
@@ -302,6 +333,17 @@ func _Edge_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Edge_WatchServer = grpc.ServerStreamingServer[WatchResponse]
+
+func _Edge_Policies_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(EdgePoliciesRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(EdgeServer).Policies(m, &grpc.GenericServerStream[EdgePoliciesRequest, EdgePoliciesResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Edge_PoliciesServer = grpc.ServerStreamingServer[EdgePoliciesResponse]
 
 func _Edge_Acquire_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(AcquireRequest)
@@ -392,6 +434,11 @@ var Edge_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "Watch",
 			Handler:       _Edge_Watch_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "Policies",
+			Handler:       _Edge_Policies_Handler,
 			ServerStreams: true,
 		},
 		{

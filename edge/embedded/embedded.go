@@ -16,6 +16,8 @@ import (
 // These types are declared in package hook, which package edge can import.
 type (
 	ExchangeFunc = hook.ExchangeFunc
+	Link         = hook.Link
+	NoticeFunc   = hook.NoticeFunc
 	Steps        = hook.Steps
 	StrictCheck  = hook.StrictCheck
 )
@@ -39,6 +41,12 @@ type EdgeHooks interface {
 	// DivideKeys returns a copy of cfg for an edge that divides cfg.MaxKeys among its policies by the
 	// rule of package bound, because those policies serve different callers.
 	DivideKeys(cfg edge.Config) edge.Config
+
+	// WithNotices returns a copy of cfg for an edge that calls f after each message of its Watch stream.
+	WithNotices(cfg edge.Config, f NoticeFunc) edge.Config
+
+	// LinkOf returns the Link of e, which must have connections.
+	LinkOf(e *edge.Edge) Link
 
 	// Refresh makes e start an exchange soon, even if it needs no credits.
 	Refresh(e *edge.Edge)

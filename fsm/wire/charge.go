@@ -3,6 +3,7 @@ package wire
 import (
 	"cmp"
 	"fmt"
+	"net/netip"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -62,8 +63,30 @@ func ChargeFromProto(req *tkcoordv1.ChargeRequest) (fsm.Charge, error) {
 		if !p.GetShortened() {
 			c.Parts[i].ShortenKey()
 		}
+		if address := p.GetAddress(); address != "" {
+			if !isPrefixOf(p.GetKey(), address) {
+				return fsm.Charge{}, &fsm.FieldError{Field: "address", Value: Quote(address), Want: "an IPv6 address whose prefix is the key"}
+			}
+			c.Parts[i].WholeKey = address
+		}
 	}
 	return c, nil
+}
+
+// isPrefixOf reports whether address is an IPv6 address, and key is that address with some of its last bits set to 0. Any other
+// pair would let a caller choose the pattern, and so the limit, of a key.
+func isPrefixOf(key, address string) bool {
+	prefix, prefixErr := netip.ParseAddr(key)
+	whole, wholeErr := netip.ParseAddr(address)
+	if prefixErr != nil || wholeErr != nil || !whole.Is6() || whole.Zone() != "" {
+		return false
+	}
+	for bits := whole.BitLen(); bits > 0; bits-- {
+		if netip.PrefixFrom(whole, bits).Masked().Addr() == prefix {
+			return true
+		}
+	}
+	return false
 }
 
 // ChargeToProto is the reverse of ChargeFromProto. The result lacks what a client cannot send; see
@@ -81,6 +104,11 @@ func ChargeToProto(c *fsm.Charge) *tkcoordv1.ChargeRequest {
 		p, w := &c.Parts[i], &slab[i]
 		w.Key, w.Shortened, w.Cost, w.BestEffort = p.Key, escrow.IsShortened(p.Key), p.Cost, p.BestEffort
 		w.Alternative, w.Incurred, w.Estimate, w.Crossing, w.Shadow = p.Alternative, p.Incurred, p.Estimate, p.Crossing, p.Shadow
+		if w.Shortened && p.WholeKey != "" {
+			w.Key, w.Shortened = p.WholeKey, false
+		} else {
+			w.Address = p.WholeKey
+		}
 		w.SamePolicy = i > 0 && p.Policy == c.Parts[i-1].Policy && p.Requested.Plan == c.Parts[i-1].Requested.Plan
 		if !w.SamePolicy {
 			w.Policy, w.Plan = p.Policy, p.Requested.Plan

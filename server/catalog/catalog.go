@@ -1,4 +1,4 @@
-// Package catalog has a node's view of the policies, in the form in which requests look them up.
+// Package catalog has the policies that a node or an edge process knows, in the form in which requests look them up.
 //
 // This package is not a stable API.
 package catalog
@@ -79,6 +79,16 @@ type Entry struct {
 	IsInherited bool
 	// traits describes the policy to edges. It is shared between responses, and never modified.
 	traits *tkcoordv1.PolicyTraits
+	// sizes is nil until the first call of Sizes.
+	sizes atomic.Pointer[fsm.SizeChecker]
+}
+
+// Sizes returns the checker of the policy's plans and patterns.
+func (e *Entry) Sizes() *fsm.SizeChecker {
+	if e.sizes.Load() == nil {
+		e.sizes.CompareAndSwap(nil, fsm.NewSizeChecker(&e.Policy))
+	}
+	return e.sizes.Load()
 }
 
 // New returns the catalog of a replica. Call Run to keep it up to date.

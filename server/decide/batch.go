@@ -51,7 +51,7 @@ func (d *Decider) Attempt(ctx context.Context, begin time.Time, items []*Item) {
 			continue
 		}
 		x.key = d.cacheKeyOf(x.q)
-		denial, isCached := d.repeatDenial(x.q, x.key)
+		denial, isCached := d.repeatDenial(x.Context, x.q, x.key)
 		x.Result, x.wasSent = denial, !isCached
 		if x.wasSent {
 			toSend = append(toSend, x)

@@ -13,11 +13,16 @@ import (
 // Config connects a Decider to its process. All implementations of its interfaces must be safe for
 // concurrent use.
 type Config struct {
-	Catalog  Catalog
-	View     View
-	Cluster  Cluster
-	Node     Node
+	Catalog Catalog
+	View    View
+	Cluster Cluster
+	// Node is nil in an edge process, whose Cluster has a node take those steps; see edge.go.
+	Node Node
+	// Recorder receives all results at a node. At an edge it receives only repeated denials and the answers of a FailMode, because
+	// the nodes record their own decisions, and the Credits report what they have paid for.
 	Recorder Recorder
+	// Linger returns for how long an edge waits for a decision after its caller's deadline; see Decider.askNode. A node needs none.
+	Linger func() time.Duration
 	// FailsOpen is true if requests with UseFailMode are admitted during an outage. Otherwise they
 	// are denied.
 	FailsOpen bool
@@ -68,7 +73,7 @@ type View interface {
 //   - Any other error means that the request was refused.
 type Cluster interface {
 	// Execute has the leader decide r. It waits for a leader, and retries for as long as r cannot
-	// be charged twice.
+	// be charged twice. At an edge, it has a node take r through all stages, including its waits.
 	Execute(ctx context.Context, r *Request) (Result, error)
 	// Diagnose returns the cause of err, with which a request has failed that arrived at begin and
 	// asked for the given number of decisions. It also counts those decisions as undecided if the

@@ -34,7 +34,7 @@ func (q *request) isLeasable(i int) bool {
 	if !isPlainCost || !p.GrantsLeases() {
 		return false
 	}
-	isPlainPolicy := p.Kind == policy.Limit && !p.Overdraft
+	isPlainPolicy := (p.Kind == policy.Limit || p.Kind == policy.FairShare) && !p.Overdraft
 	mayEarnLease := q.Credits == EarnedCredits && isPlainPolicy
 	return p.Leasing.ByNodes || mayEarnLease
 }

@@ -2,6 +2,7 @@ package decide
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync/atomic"
@@ -13,13 +14,14 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// A Decider decides the requests that one node receives. It is safe for concurrent use.
+// A Decider decides the requests that one node or edge process receives. It is safe for concurrent use.
 type Decider struct {
 	catalog   Catalog
 	view      View
 	cluster   Cluster
 	node      Node
 	recorder  Recorder
+	linger    func() time.Duration
 	failsOpen bool
 	// credits is nil if the node leases none.
 	credits  Credits
@@ -30,7 +32,8 @@ type Decider struct {
 // New returns a Decider that leases no credits.
 func New(cfg Config) *Decider {
 	return &Decider{
-		catalog: cfg.Catalog, view: cfg.View, cluster: cfg.Cluster, node: cfg.Node, recorder: cfg.Recorder, failsOpen: cfg.FailsOpen,
+		catalog: cfg.Catalog, view: cfg.View, cluster: cfg.Cluster, node: cfg.Node, recorder: cfg.Recorder,
+		linger: cfg.Linger, failsOpen: cfg.FailsOpen,
 	}
 }
 
@@ -81,7 +84,7 @@ func (d *Decider) accept(r *Request) (*request, error) {
 	if err := q.checkReservation(); err != nil {
 		return nil, err
 	}
-	if q.some(q.isInherited) {
+	if q.some(q.isInherited) && !d.isAtEdge() {
 		q.isDecidedByParent = new(atomic.Bool)
 	}
 	if !slices.ContainsFunc(q.Parts, func(p fsm.Part) bool { return escrow.IsShortened(p.Key) || p.WholeKey != "" }) {
@@ -100,7 +103,9 @@ func (d *Decider) matchPatterns(q *request) error {
 		if err := d.view.MatchPattern(&q.Parts[i]); err != nil {
 			return err
 		}
-		q.Parts[i].WholeKey = ""
+		if !d.isAtEdge() { // An edge cannot name a pattern to a node, which therefore matches the whole key again.
+			q.Parts[i].WholeKey = ""
+		}
 	}
 	return nil
 }
@@ -120,6 +125,9 @@ func (d *Decider) complete(ctx context.Context, q *request, begin time.Time) (Re
 	}
 	if err != nil {
 		return Result{}, err
+	}
+	if d.isAtEdge() {
+		return d.finishAtEdge(ctx, q, res), nil
 	}
 	d.record(ctx, q, &res, time.Since(begin))
 	if err := q.finishWait(ctx, &res); err != nil {
@@ -141,14 +149,17 @@ func (d *Decider) decide(ctx context.Context, q *request) (Result, error) {
 		return d.split(ctx, q, q.notAsked(), groups, d.decide)
 	}
 	if decisions := d.spendCredits(q); decisions != nil {
-		return Result{Decisions: decisions}, nil
+		return Result{Decisions: decisions, IsLocal: true}, nil
 	}
 	if paid, groups := d.spendCreditsOfEnforced(q); groups != nil {
 		return d.split(ctx, q, paid, groups, d.decide)
 	}
 	key := d.cacheKeyOf(q)
-	if denial, ok := d.repeatDenial(q, key); ok {
+	if denial, ok := d.repeatDenial(ctx, q, key); ok {
 		return denial, nil
+	}
+	if d.isAtEdge() {
+		return d.askNode(ctx, q, key)
 	}
 	res, err := d.sendToOwner(ctx, q)
 	if err != nil {
@@ -163,7 +174,7 @@ func (d *Decider) decide(ctx context.Context, q *request) (Result, error) {
 // decideEach is like decide for fsm.ModeEach. The node answers each part that it can, and the
 // others go on together.
 func (d *Decider) decideEach(ctx context.Context, q *request) (Result, error) {
-	res := Result{Decisions: make([]strategy.Decision, len(q.Parts))}
+	res := Result{Decisions: make([]strategy.Decision, len(q.Parts)), IsLocal: true}
 	open, keys := group{name: "open"}, make([]cacheKey, 0, len(q.Parts))
 	one := *q
 	for i := range q.Parts {
@@ -173,7 +184,7 @@ func (d *Decider) decideEach(ctx context.Context, q *request) (Result, error) {
 			continue
 		}
 		key := d.cacheKeyOf(&one)
-		if denial, ok := d.repeatDenial(&one, key); ok {
+		if denial, ok := d.repeatDenial(ctx, &one, key); ok {
 			res.Decisions[i] = denial.Decisions[0]
 			continue
 		}
@@ -204,13 +215,24 @@ func (d *Decider) sendToOwner(ctx context.Context, q *request) (Result, error) {
 	if q.Outlast == nil || !q.some(q.owesCost) {
 		return d.askOwner(ctx, q)
 	}
-	detached := *q
-	detached.Parts, detached.policies = slices.Clone(q.Parts), slices.Clone(q.policies)
-	res, err := q.Outlast(ctx, &detached.Charge, func(ctx context.Context) (Result, error) { return d.askOwner(ctx, &detached) })
-	if err != nil && ctx.Err() != nil {
-		err = fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, err)
+	detached := q.clone()
+	res, err := q.Outlast(ctx, &detached.Charge, func(ctx context.Context) (Result, error) { return d.askOwner(ctx, detached) })
+	return res, markAbandoned(ctx, err)
+}
+
+// clone returns a copy of q for a goroutine that may outlast the request.
+func (q *request) clone() *request {
+	c := *q
+	c.Parts, c.policies = slices.Clone(q.Parts), slices.Clone(q.policies)
+	return &c
+}
+
+// markAbandoned returns err, which may be nil, as an unknown outcome if ctx has ended while the request may still be on its way.
+func markAbandoned(ctx context.Context, err error) error {
+	if err == nil || ctx.Err() == nil || errors.Is(err, transport.ErrOutcomeUnknown) {
+		return err
 	}
-	return res, err
+	return fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, err)
 }
 
 // learn lets the node's cache and credits take note of the owner's result for q. key is from before
@@ -224,7 +246,7 @@ func (d *Decider) learn(q *request, key cacheKey, res *Result) {
 // ofPart returns the result of one part of a request in fsm.ModeEach. It shares the decision with
 // r.
 func (r *Result) ofPart(i int) Result {
-	one := Result{Decisions: r.Decisions[i : i+1], Wait: r.Wait, Clock: r.Clock, Transit: r.Transit}
+	one := Result{Decisions: r.Decisions[i : i+1], Wait: r.Wait, Clock: r.Clock, Transit: r.Transit, NoCache: r.NoCache}
 	if len(r.Balances) > 0 {
 		one.Balances = r.Balances[i : i+1]
 	}

@@ -1,6 +1,7 @@
 package decide
 
 import (
+	"context"
 	"hash/maphash"
 	"math"
 	"slices"
@@ -80,7 +81,7 @@ func (d *Decider) cacheKeyOf(q *request) (key cacheKey) {
 }
 
 // repeatDenial returns the cached denial of q, if there is one.
-func (d *Decider) repeatDenial(q *request, key cacheKey) (Result, bool) {
+func (d *Decider) repeatDenial(ctx context.Context, q *request, key cacheKey) (Result, bool) {
 	if key.sent.IsZero() {
 		return Result{}, false
 	}
@@ -89,6 +90,9 @@ func (d *Decider) repeatDenial(q *request, key cacheKey) (Result, bool) {
 		return Result{}, false
 	}
 	d.correctRemaining(q, &denial)
+	if d.isAtEdge() { // A node records the request as a whole.
+		d.record(ctx, q, &denial, 0)
+	}
 	return denial, true
 }
 
@@ -118,7 +122,7 @@ func (d *Decider) updateCache(q *request, key cacheKey, res *Result) {
 	case q.Mode == fsm.ModeTest:
 	case isCharged || q.some(q.owesCost):
 		d.denials.forget(q.Parts)
-	case key.sent.IsZero(): // The request is not cacheable.
+	case key.sent.IsZero() || res.NoCache: // The request is not cacheable.
 	case res.Wait != nil: // The recall for which the request could not wait may reverse the denial.
 	case q.Queueing != nil && q.Queueing.Arrival != 0, q.mayOutwait(res.Decisions): // The denial may come from a queue.
 	case q.some(func(i int) bool { return q.isProvisional(res, i) }), q.countsTowardsBlock(res.Decisions):
@@ -167,7 +171,7 @@ func (c *denialCache) lookup(q *request, key cacheKey) (Result, bool) {
 // repeatAt returns the denial with its times advanced to now. Both times err on the late side, so
 // that a caller who waits for RetryAfter does not come back too early.
 func (d *cachedDenial) repeatAt(now time.Time) Result {
-	res := Result{Decisions: slices.Clone(d.decisions), CacheAge: now.Sub(d.sent)}
+	res := Result{Decisions: slices.Clone(d.decisions), CacheAge: now.Sub(d.sent), IsLocal: true}
 	for i := range res.Decisions {
 		p := &res.Decisions[i]
 		p.RemainingIsEstimate = p.RemainingIsEstimate || p.Remaining > 0 // Other nodes may have admitted cheaper requests.
@@ -196,7 +200,8 @@ func (c *denialCache) record(q *request, key cacheKey, res *Result, received tim
 			lifetime = min(lifetime, p.ContractRetryAfter()-1)
 		}
 	}
-	expiry := key.sent.Add(min(time.Duration(lifetime)*time.Millisecond+min(res.Transit, received.Sub(key.sent)), MaxDenialAge))
+	maxAge := MaxDenialAge - res.CacheAge // A node may have repeated the denial to this edge.
+	expiry := key.sent.Add(min(time.Duration(lifetime)*time.Millisecond+min(res.Transit, received.Sub(key.sent)), maxAge))
 	if !received.Before(expiry) {
 		return
 	}
@@ -269,6 +274,7 @@ func (q *request) hash(key cacheKey) (hash uint64, cost int64) {
 	h.SetSeed(denialSeed)
 	maphash.WriteComparable(&h, [4]uint64{q.policyVersion, key.keyVersion, uint64(q.MaxDelay), uint64(q.Lead)})
 	for i, part := range q.Parts {
+		part.WholeKey = ""  // Its pattern is in part.Requested.
 		if q.IsCrossing() { // An exhausted limit denies every crossing charge, however small.
 			part.Cost = 0
 		}

@@ -26,6 +26,9 @@
 // with Raft, the relay to the leader and the link to the parent, and package nodelease implements
 // [Credits].
 //
+// An edge process has a Decider too, whose interfaces package upstream implements. It takes the first two
+// stages and the last one itself. In place of askOwner, it sends the request to a node.
+//
 // # Outcomes
 //
 // A denial is a Result. An error means that the request was not decided, and keeps the distinction
@@ -42,6 +45,7 @@
 //  5. split.go divides a request.
 //  6. undecided.go answers when nobody can decide.
 //  7. batch.go lets the items of one of the SDK's batches share their first attempt.
+//  8. edge.go has the steps that differ in an edge process.
 //
 // This package is not a stable API.
 package decide

@@ -84,10 +84,14 @@ func (d *Decider) forward(ctx context.Context, q *request) (Result, error) {
 	return q.send(ctx, d.node.Forward)
 }
 
-// mayFailOpen reports whether this node, or the proxy that has sent q, may admit q if nobody decides it.
-func (d *Decider) mayFailOpen(q *request) bool {
-	nodeFailsOpen, proxyMayFailOpen := q.FailMode == UseFailMode && d.failsOpen, q.FailMode == DenyIfClosed
-	return nodeFailsOpen || proxyMayFailOpen
+// MayFailOpen reports whether r may be admitted if nobody decides it, by its caller or by a Decider with the given Config.FailsOpen.
+func (r *Request) MayFailOpen(failsOpen bool) bool {
+	return r.leavesFailureToCaller() || (r.FailMode == UseFailMode && failsOpen)
+}
+
+// leavesFailureToCaller reports whether the caller of r, a proxy or an edge, may admit r after an error.
+func (r *Request) leavesFailureToCaller() bool {
+	return r.FailMode == DenyIfClosed || r.CallerMayFailOpen
 }
 
 // denyAtHome turns err, the failure to forward q, into denials for the keys that are at home here. Failing open would otherwise admit

@@ -7,7 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// Locality counts the requests under the root's policies that a node of a region has received from its clients. Tests are not counted.
+// Locality counts the requests under the root's policies that a node of a region has received from its clients, or that edges have
+// reported to it. Tests are not counted.
 type Locality struct {
 	// Local is how many of the Total requests the region has decided itself. The others were decided by the parent, or not at all.
 	Total, Local int64
@@ -51,15 +52,21 @@ func (d *Decider) countInRegion(q *request, err error) {
 	if isRejected := err != nil && !IsUndecided(err); isRejected {
 		return
 	}
-	c, one := &d.locality, Locality{Total: 1}
+	one := Locality{Total: 1}
 	if err == nil && !q.isDecidedByParent.Load() {
 		one.Local = 1
 	}
+	d.AddLocality(one)
+}
+
+// AddLocality counts requests under the root's policies. It is for those that the region's edges have answered by themselves.
+func (d *Decider) AddLocality(more Locality) {
+	c := &d.locality
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.advance(time.Now())
-	c.all.add(one)
-	c.buckets[c.current].add(one)
+	c.all.add(more)
+	c.buckets[c.current].add(more)
 }
 
 // Locality returns the counts since the node has started, and those of about the last minute.

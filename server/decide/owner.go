@@ -12,8 +12,11 @@ import (
 )
 
 // askOwner has the cluster that owns the policies of q decide it. A region first tries its own log,
-// unless it knows that only the root can decide.
+// unless it knows that only the root can decide. An edge leaves that choice to a node.
 func (d *Decider) askOwner(ctx context.Context, q *request) (Result, error) {
+	if d.isAtEdge() {
+		return q.send(ctx, d.cluster.Execute)
+	}
 	if !d.node.InRegion() {
 		return d.askLog(ctx, q)
 	}
@@ -137,7 +140,7 @@ func (d *Decider) askRoot(ctx context.Context, q *request) (Result, error) {
 	}
 	// A request that was not sent for lack of time is known to be uncharged, unless an earlier attempt has charged it.
 	isUncharged := errors.Is(err, ErrDeadlineTooShort) && !q.Once.mayRepeat()
-	if isUncharged || (IsUndecided(err) && d.mayFailOpen(q)) {
+	if isUncharged || (IsUndecided(err) && q.MayFailOpen(d.failsOpen)) {
 		return d.denyAtHome(q, err)
 	}
 	return res, err

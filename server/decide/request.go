@@ -31,6 +31,9 @@ type Request struct {
 	TestsLocally bool
 	// FailMode says how the request is answered if the cluster cannot decide it.
 	FailMode FailMode
+	// CallerMayFailOpen is true if FailMode is ReturnError, and the caller may admit the request after that error. The denials that
+	// the node knows without the owner then answer the request.
+	CallerMayFailOpen bool
 	// SkipsCache is true if a denial must come from the log, and not from the node's cache or the leader's state.
 	SkipsCache bool
 	// MaxWait bounds how long the request may wait for recalls. If it is 0, only its deadline does.
@@ -156,6 +159,10 @@ type Result struct {
 	Transit time.Duration
 	// CacheAge is the age of a denial that the node has repeated from its cache.
 	CacheAge time.Duration
+	// NoCache is true if an edge must not repeat the result from its cache, because the node has not allowed that.
+	NoCache bool
+	// IsLocal is true if this process has decided all parts from its own credits and cached denials.
+	IsLocal bool
 	// IsUndecided is true if nobody has decided the request, and Request.FailMode has answered it.
 	IsUndecided bool
 	// Failure is the error for which Request.FailMode or shadow mode has answered, or nil. It says whether the request may
@@ -214,10 +221,13 @@ func (d *Decider) resolve(q *request) {
 		d.catalog.Refresh()
 		d.findPolicies(q)
 	}
-	if q.isKnown && q.some(q.isDelegable) {
+	if !q.isKnown || d.isAtEdge() {
+		return
+	}
+	if q.some(q.isDelegable) {
 		d.node.Query(func(m *fsm.Machine) { q.regionMayBeHome = m.MayBeHome() })
 	}
-	if q.isKnown && q.some(q.hasFallback) {
+	if q.some(q.hasFallback) {
 		d.node.Query(func(m *fsm.Machine) { q.regionUsesFallbacks = m.UsesFallbacks() })
 	}
 }

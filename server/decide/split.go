@@ -131,7 +131,7 @@ func (q *request) separateParts() {
 // notAsked returns a result in which no part of q denies the request. Its decisions stand for the
 // parts that are never asked, because another group has denied the request.
 func (q *request) notAsked() Result {
-	res := Result{Decisions: make([]strategy.Decision, len(q.Parts))}
+	res := Result{Decisions: make([]strategy.Decision, len(q.Parts)), IsLocal: true}
 	for i, p := range q.policies {
 		res.Decisions[i] = strategy.Decision{
 			Allowed: true, Unenforced: q.isInShadow(i), Limit: p.ReportedLimit, Remaining: p.ReportedLimit, RemainingIsEstimate: true,
@@ -151,6 +151,7 @@ func (r *Result) merge(g group, decided *Result) {
 			r.Balances[i] = decided.Balances[n]
 		}
 	}
+	r.IsLocal = r.IsLocal && decided.IsLocal
 	r.Wait, r.Clock = cmp.Or(r.Wait, decided.Wait), cmp.Or(decided.Clock, r.Clock)
 	if !decided.Turn.DecidedAt.IsZero() {
 		r.Turn = decided.Turn

@@ -60,7 +60,7 @@ func (d *Decider) answerUndecided(ctx context.Context, q *request, begin time.Ti
 	}
 	isDecided := func(i int) bool { return len(partial.Decisions) > 0 && !partial.Decisions[i].Reason.Undecided() }
 	// Unless the caller needs an answer for each part, one denial answers the request.
-	if q.Mode == fsm.ModeAll || q.FailMode == DenyIfClosed {
+	if q.Mode == fsm.ModeAll || q.leavesFailureToCaller() {
 		if IsUndecided(err) && !q.admitsIf(func(i int) bool { return !isDecided(i) || partial.Decisions[i].Allowed }) {
 			return partial, nil
 		}

@@ -13,9 +13,11 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/policy/strategy"
@@ -28,7 +30,7 @@ import (
 // match a rule that has a policy.
 const maxDescriptors = 1024
 
-var errNotReady = status.Error(codes.Unavailable, "this node is not ready")
+var errNotReady = wire.Error(codes.Unavailable, "this node is not ready", reason.NotServing, nil)
 
 // An item holds the state of one descriptor while its request is being decided.
 type item struct {
@@ -62,6 +64,9 @@ func (s *Server) shouldRateLimit(
 	ctx context.Context, req *envoyv1.RateLimitRequest, caller *access.Identity,
 ) (*envoyv1.RateLimitResponse, error) {
 	items, matches, err := s.match(req)
+	if s.cfg.Upstream != nil && needsNode(req, items, err) {
+		return s.passOn(ctx, req, items, matches)
+	}
 	toSettle := findReservation(req)
 	err = cmp.Or(err, s.checkSecondCall(toSettle, matches))
 	deciding, trial := resolve(req.Domain, items, matches, toSettle)
@@ -76,19 +81,30 @@ func (s *Server) shouldRateLimit(
 		return nil, err
 	}
 	s.applyRefunds(callCtx, items, caller)
-	reservation, err := s.decide(callCtx, req.Domain, items, deciding)
+	reservation, err := s.decide(callCtx, req.Domain, items, deciding, s.charge)
 	if isAdmitted := err == nil && bindingItem(items) == nil; isAdmitted && trial != nil {
-		reservation, err = s.decide(callCtx, req.Domain, items, trial)
+		reservation, err = s.decide(callCtx, req.Domain, items, trial, s.charge)
 	}
-	err = cmp.Or(err, settleErr)
+	if err := cmp.Or(err, settleErr); err != nil {
+		return nil, statusOf(err)
+	}
+	return s.buildResponse(req, items, reservation), nil
+}
+
+// statusOf converts the error of a call that has not been decided.
+func statusOf(err error) error {
 	switch {
 	case errors.Is(err, admission.ErrOverloaded):
-		return nil, admission.Status(err)
+		return admission.Status(err)
 	case decide.IsInvalid(err):
-		return nil, status.Error(codes.InvalidArgument, status.Convert(err).Message())
-	case err != nil:
-		return nil, status.Error(codes.Unavailable, "no decision: "+status.Convert(err).Message())
+		return status.Error(codes.InvalidArgument, status.Convert(err).Message())
 	}
+	// The reason keeps an edge from repeating the call, whose reported costs may still be counted.
+	return wire.Error(codes.Unavailable, "no decision: "+status.Convert(err).Message(), reason.OutcomeUnknown, nil)
+}
+
+// buildResponse returns the response to req, whose items have been decided. reservation is nil unless the call has made one.
+func (s *Server) buildResponse(req *envoyv1.RateLimitRequest, items []item, reservation *descriptor.Reservation) *envoyv1.RateLimitResponse {
 	res := &envoyv1.RateLimitResponse{OverallCode: envoyv1.Code_CODE_OVER_LIMIT, Statuses: make([]*envoyv1.Status, len(items))}
 	now, binding := s.cfg.Clock(), bindingItem(items)
 	if binding == nil {
@@ -102,7 +118,7 @@ func (s *Server) shouldRateLimit(
 		}
 	}
 	res.DynamicMetadata = buildMetadata(req, items, binding, reservation)
-	return res, nil
+	return res
 }
 
 // bindingItem returns the item that denies the request for the longest time, or nil if the decisions
@@ -151,6 +167,9 @@ func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, []*descriptor.Mat
 		matches[i] = &items[i].Match
 	}
 	d := (*all)[policy.DomainName(req.Domain)]
+	if d == nil && s.cfg.Upstream != nil {
+		return items, matches, errUnknownAtEdge
+	}
 	if d == nil {
 		s.counts.passed[unknownDomain].Add(int64(len(items)))
 		s.unknownDomainLog.Do(func() {
@@ -235,19 +254,26 @@ func checkPolicies(matches []*descriptor.Match) error {
 // errUndecided means that a request depends on a descriptor that nobody could decide.
 var errUndecided = errors.New("the cluster that owns a policy cannot be reached")
 
-// decide sends the charge for some matches of the items, and stores its decisions in the items. If the request is
+// A chargeFunc decides the charge of a call in a domain. The reservation is nil unless the charge has made one.
+type chargeFunc func(ctx context.Context, domain string, charge fsm.Charge) ([]strategy.Decision, *descriptor.Reservation, error)
+
+// charge is the chargeFunc that asks Config.Decide.
+func (s *Server) charge(ctx context.Context, domain string, charge fsm.Charge) ([]strategy.Decision, *descriptor.Reservation, error) {
+	if charge.Reservation != nil {
+		return s.reserve(ctx, domain, charge)
+	}
+	decisions, err := s.submit(ctx, charge)
+	return decisions, nil, err
+}
+
+// decide passes the charge for some matches of the items to send, and stores its decisions in the items. If the request is
 // admitted, decide then calls awaitLeakyDelay. The reservation is nil unless the charge has made one.
 // An error means that the request is neither admitted nor denied.
 func (s *Server) decide(
-	ctx context.Context, domain string, items []item, matches []*descriptor.Match,
-) (reservation *descriptor.Reservation, err error) {
+	ctx context.Context, domain string, items []item, matches []*descriptor.Match, send chargeFunc,
+) (*descriptor.Reservation, error) {
 	charge, isDenied := descriptor.ChargeOf(matches)
-	var decisions []strategy.Decision
-	if charge.Reservation != nil {
-		decisions, reservation, err = s.reserve(ctx, domain, charge)
-	} else {
-		decisions, err = s.submit(ctx, charge)
-	}
+	decisions, reservation, err := send(ctx, domain, charge)
 	for i := range items {
 		it := &items[i]
 		switch {

@@ -80,7 +80,7 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 		HasRules: func() bool { return !n.behind.Load() },
 		IsReady:  func() bool { return true },
 		Policies: c.Policies, Clock: fakecluster.WallClock, Meter: noop.Meter{}, Log: log,
-		Decider: node.Decider, Refund: c.Refund,
+		Decide: node.Decide, Refund: c.Refund,
 	})
 	if err != nil {
 		t.Fatal(err)

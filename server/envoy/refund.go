@@ -62,7 +62,7 @@ func (s *Server) refund(ctx context.Context, it *item, caller *access.Identity) 
 
 // preview gives a refunded item the numbers of its key, as an admission.
 func (s *Server) preview(ctx context.Context, it *item) {
-	res, err := s.cfg.Decider.Decide(ctx, newRequest(fsm.Charge{Parts: []fsm.Part{it.ToPart(1)}, Mode: fsm.ModeTest}))
+	res, err := s.cfg.Decide(ctx, newRequest(fsm.Charge{Parts: []fsm.Part{it.ToPart(1)}, Mode: fsm.ModeTest}))
 	if err == nil {
 		it.Decision, it.decided = res.Decisions[0], true
 		it.Allowed, it.Reason, it.RetryAfter, it.Delay = true, strategy.ReasonNone, 0, 0

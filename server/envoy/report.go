@@ -51,7 +51,7 @@ func (s *Server) submit(ctx context.Context, charge fsm.Charge) ([]strategy.Deci
 	if slices.ContainsFunc(charge.Parts, isReportedCost) {
 		r.Once, r.Outlast = decide.Once{Key: rand.Text(), IsOptional: true}, s.sendReport
 	}
-	res, err := s.cfg.Decider.Decide(ctx, r)
+	res, err := s.cfg.Decide(ctx, r)
 	return res.Decisions, err
 }
 
@@ -98,9 +98,11 @@ func outlastCall[R any](ctx context.Context, s *Server, timeout time.Duration, s
 }
 
 // goInBackground starts run with a context that lasts for timeout. It reports false, and does nothing, if maxPendingReports
-// functions are running.
+// functions are running, or after finishReports.
 func (s *Server) goInBackground(timeout time.Duration, run func(context.Context)) bool {
-	return s.reports.TryGo(func() error {
+	s.reportsMu.RLock()
+	defer s.reportsMu.RUnlock()
+	return !s.reportsClosed && s.reports.TryGo(func() error {
 		ctx, cancel := context.WithTimeout(s.reporting, timeout)
 		defer cancel()
 		run(ctx)
@@ -109,8 +111,11 @@ func (s *Server) goInBackground(timeout time.Duration, run func(context.Context)
 }
 
 // finishReports waits for at most drainTime for the reported costs that are still pending after
-// their calls. It must be called after the last call has ended.
+// their calls.
 func (s *Server) finishReports() {
+	s.reportsMu.Lock()
+	s.reportsClosed = true
+	s.reportsMu.Unlock()
 	defer s.stopReporting()
 	defer time.AfterFunc(drainTime, s.stopReporting).Stop()
 	_ = s.reports.Wait() // The goroutines return no errors.

@@ -114,7 +114,7 @@ func (s *Server) reserve(ctx context.Context, domain string, charge fsm.Charge) 
 	r := newRequest(charge)
 	r.Caller.Owner, r.Reservation.Owner = ownerOf(domain), string(ownerOf(domain))
 	r.Once = decide.Once{Key: rand.Text(), IsOptional: true}
-	res, err := s.cfg.Decider.Decide(ctx, r)
+	res, err := s.cfg.Decide(ctx, r)
 	// A call whose reservations are all in shadow mode does not fail, so only the log shows that they have no effect.
 	if decide.IsInvalid(err) {
 		s.invalidReservationLog.Do(func() { s.cfg.Log.Error("refusing a reservation of Envoy", "domain", domain, "err", err) })
@@ -131,7 +131,7 @@ func (s *Server) reserve(ctx context.Context, domain string, charge fsm.Charge) 
 	isStarted := s.goInBackground(reportTimeout, func(ctx context.Context) {
 		toGiveBack := made
 		if toGiveBack == nil {
-			repeated, _ := s.cfg.Decider.Decide(ctx, r) // After another failure, the reservation expires.
+			repeated, _ := s.cfg.Decide(ctx, r) // After another failure, the reservation expires.
 			toGiveBack = repeated.Reservation
 		}
 		if toGiveBack != nil {

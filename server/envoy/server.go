@@ -1,4 +1,4 @@
-// Package envoy implements a node's listener for Envoy proxies. It serves the rate limit service
+// Package envoy implements the listener for Envoy proxies, of a node or an edge process. It serves the rate limit service
 // (RLS), which Envoy calls for each request, and gRPC health checks. docs/operators/envoy.md is the
 // user guide.
 //
@@ -37,14 +37,16 @@ import (
 	"github.com/tkcoord/tkcoord/server/internal/rpclimit"
 )
 
-// Config connects a Server to its node. Most of the functions are methods of guard.Guard. Only
-// Credentials and Authorize may be nil.
+// An AuthorizeFunc returns the caller's identity, or an error if the caller may not call method on policy.
+type AuthorizeFunc func(ctx context.Context, method, policy string) (*access.Identity, error)
+
+// Config connects a Server to its process. Most of the functions are methods of guard.Guard. Credentials and Authorize may be
+// nil. A node sets Refund and Settle, and an edge process sets Upstream instead.
 type Config struct {
 	// Credentials secures the listener. If it is nil, the listener uses plaintext.
 	Credentials credentials.TransportCredentials
-	// Authorize returns the caller's identity, or an error if the caller may not call method on
-	// policy. If it is nil, all calls are allowed.
-	Authorize func(ctx context.Context, method, policy string) (*access.Identity, error)
+	// Authorize authorizes the calls at the listener. If it is nil, all calls are allowed.
+	Authorize AuthorizeFunc
 
 	// Gate admits the node's calls, and GateName returns the name under which a call enters it.
 	Gate     *admission.Gate
@@ -61,15 +63,17 @@ type Config struct {
 	Policies func() (all []*policy.Policy, changed <-chan struct{})
 	// Clock returns this node's estimate of the cluster clock.
 	Clock func() clock.Millis
-	// Decider decides the charges of RLS calls.
-	Decider *decide.Decider
+	// Decide decides the charges of RLS calls, as decide.Decider.Decide does.
+	Decide func(context.Context, *decide.Request) (decide.Result, error)
 	// Refund gives the cost of part back to its key, but no more than the key has used. policies
 	// is the access.Identity.Policies of the caller.
 	Refund func(ctx context.Context, part fsm.Part, policies []string) error
 	// Settle executes the settlement of a reservation in the cluster that has it.
 	Settle func(context.Context, *fsm.Settle) error
-	Meter  metric.Meter
-	Log    *slog.Logger
+	// Upstream takes the calls that only a node can answer.
+	Upstream Upstream
+	Meter    metric.Meter
+	Log      *slog.Logger
 }
 
 // maxMessage bounds the encoded and the decoded size of a request in bytes. It is enough for
@@ -96,8 +100,14 @@ type Server struct {
 	// secondCallLog and invalidReservationLog throttle the errors of checkSecondCall and reserve.
 	secondCallLog, invalidReservationLog rate.Sometimes
 
-	// reports runs the goroutines that commit reported costs to the Raft log.
-	reports errgroup.Group
+	// isDraining is true once Drain has been called.
+	isDraining atomic.Bool
+
+	// reports runs the goroutines that commit reported costs to the Raft log. None is started once reportsClosed is true, which
+	// reportsMu guards.
+	reports       errgroup.Group
+	reportsMu     sync.RWMutex
+	reportsClosed bool
 	// reporting is the context of those goroutines. finishReports cancels it.
 	reporting     context.Context
 	stopReporting context.CancelFunc
@@ -123,13 +133,33 @@ func NewServer(cfg Config) (*Server, error) {
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 500 * time.Millisecond, PermitWithoutStream: true}),
 		grpc.WaitForHandlers(true),
 	)...)
-	s.grpc.RegisterService(&grpc.ServiceDesc{
-		ServiceName: envoyv1.RateLimitService,
-		Methods:     []grpc.MethodDesc{{MethodName: path.Base(envoyv1.ShouldRateLimit), Handler: s.handleCall}},
-	}, nil)
+	s.grpc.RegisterService(describeService(func(ctx context.Context, read func(any) error) (any, error) {
+		return s.handleCall(ctx, read, cfg.Authorize)
+	}), nil)
 	grpc_health_v1.RegisterHealthServer(s.grpc, s.health)
 	s.setHealth(grpc_health_v1.HealthCheckResponse_NOT_SERVING)
 	return s, s.instrument(cfg.Meter)
+}
+
+// ServiceForEdges returns RLS as a service for the node's main gRPC server, to which edge processes pass on some calls. That server
+// must have the credentials of the guard to which authorize belongs.
+func (s *Server) ServiceForEdges(authorize AuthorizeFunc) *grpc.ServiceDesc {
+	return describeService(func(ctx context.Context, read func(any) error) (any, error) {
+		if s.isDraining.Load() { // The node could no longer finish a report after its call.
+			return nil, errNotReady
+		}
+		return s.handleCall(ctx, read, authorize)
+	})
+}
+
+// describeService returns the description of RLS with the given handler. read decodes the request.
+func describeService(handle func(ctx context.Context, read func(any) error) (any, error)) *grpc.ServiceDesc {
+	return &grpc.ServiceDesc{ServiceName: envoyv1.RateLimitService, Methods: []grpc.MethodDesc{{
+		MethodName: path.Base(envoyv1.ShouldRateLimit),
+		Handler: func(_ any, ctx context.Context, read func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
+			return handle(ctx, read)
+		},
+	}}}
 }
 
 // classify implements admission.Classifier. While a rule has reserveFor, no call is shed by its headers, because only its request shows
@@ -139,8 +169,8 @@ func (s *Server) classify(_ context.Context, method string) (admission.Priority,
 }
 
 // handleCall is the gRPC handler of RLS. It authorizes and admits the call before it decodes the request.
-func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-	identity, err := s.cfg.Authorize(ctx, envoyv1.ShouldRateLimit, "")
+func (s *Server) handleCall(ctx context.Context, read func(any) error, authorize AuthorizeFunc) (any, error) {
+	identity, err := authorize(ctx, envoyv1.ShouldRateLimit, "")
 	if err != nil {
 		return nil, s.counts.recordRefusal(err)
 	}
@@ -155,7 +185,7 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 	}
 	// A caller that is restricted to some policies must be allowed to use the request's domain.
 	if len(identity.Policies) > 0 {
-		if _, err := s.cfg.Authorize(ctx, envoyv1.ShouldRateLimit, policy.DomainName(req.Domain)); err != nil {
+		if _, err := authorize(ctx, envoyv1.ShouldRateLimit, policy.DomainName(req.Domain)); err != nil {
 			return nil, s.counts.recordRefusal(err)
 		}
 	}
@@ -169,15 +199,21 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 	return res, err
 }
 
-// Run serves connections from l until ctx ends or Drain is called, and then closes l.
+// Run serves connections from l until ctx ends or Drain is called, and then closes l. If l is nil, Run serves only
+// the calls of ServiceForEdges, until ctx ends.
 func (s *Server) Run(ctx context.Context, l net.Listener) error {
-	ctx, cancel := context.WithCancel(ctx)
-	var watcher sync.WaitGroup
-	watcher.Go(func() {
+	watch := func(ctx context.Context) {
 		s.watchPolicies(ctx)
 		s.grpc.Stop()
 		s.finishReports()
-	})
+	}
+	if l == nil {
+		watch(ctx)
+		return nil
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	var watcher sync.WaitGroup
+	watcher.Go(func() { watch(ctx) })
 	err := s.grpc.Serve(readyListener{l, s})
 	cancel()
 	watcher.Wait()
@@ -212,6 +248,7 @@ const drainTime = 2 * time.Second
 // Drain makes Envoys move to other nodes. It finishes the calls in flight. Call Drain while the node
 // can still reach its cluster.
 func (s *Server) Drain() {
+	s.isDraining.Store(true)
 	s.health.Shutdown()
 	defer time.AfterFunc(drainTime, s.grpc.Stop).Stop()
 	s.grpc.GracefulStop()

@@ -26,8 +26,8 @@ type arrival struct {
 	// Only gRPC has the headers below. The two secrets are the first values of their headers, or "".
 	fleetSecret, monitorSecret string
 	// originalCaller has the values of incoming.CallerHeader.
-	originalCaller          []string
-	isForwarded, wantsIndex bool
+	originalCaller                            []string
+	isForwarded, wantsIndex, isForApplication bool
 }
 
 // grpcArrival returns the arrival of the gRPC call in ctx.
@@ -43,7 +43,7 @@ func grpcArrival(ctx context.Context) *arrival {
 		authorization: first("authorization"), idempotencyKeys: values(reason.IdempotencyHeader),
 		fleetSecret: first(reason.FleetSecretHeader), monitorSecret: first(reason.MonitorSecretHeader),
 		originalCaller: values(incoming.CallerHeader), isForwarded: len(values(incoming.ForwardedByHeader)) > 0,
-		wantsIndex: values(reason.IndexHeader) != nil,
+		wantsIndex: values(reason.IndexHeader) != nil, isForApplication: values(reason.ApplicationHeader) != nil,
 	}
 	a.conn, a.address = grpcConn(ctx)
 	return a

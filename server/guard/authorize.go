@@ -21,6 +21,9 @@ import (
 	"github.com/tkcoord/tkcoord/server/internal/rpcerr"
 )
 
+// errNotAtEdge refuses a call at an edge process, whose callers have at most the role client.
+var errNotAtEdge = rpcerr.Forbidden("an edge serves only the calls of the role client: send this request to a node")
+
 // authorize identifies the caller and checks that the caller's role allows the method. It needs
 // only the call's headers. It returns a context that carries the incoming.Call, or the status error
 // that refuses the call. If confined is true, the caller may use only some policies, and the
@@ -28,6 +31,9 @@ import (
 func (g *Guard) authorize(ctx context.Context, a *arrival, method string) (_ context.Context, confined bool, _ error) {
 	if err := cmp.Or(a.conn.refusal, a.conn.conn.check()); err != nil {
 		return nil, false, err
+	}
+	if g.node == nil && !methods.Allows(method, access.Client) {
+		return nil, false, errNotAtEdge
 	}
 	c, forwardedByNode, why := g.identify(a)
 	// A lenient node does not check a forwarded call, because the forwarding node has already counted any violation.
@@ -44,7 +50,7 @@ func (g *Guard) authorize(ctx context.Context, a *arrival, method string) (_ con
 	}
 	call := &incoming.Call{
 		Caller: c, IdempotencyKeys: a.idempotencyKeys, WantsIndex: a.wantsIndex, IsForwarded: a.isForwarded,
-		KeysRefusal: g.checkMaySeeKeys(a, c, method),
+		IsForApplication: a.isForApplication, KeysRefusal: g.checkMaySeeKeys(a, c, method),
 	}
 	if method == throttlekitv1.Fleet_Reserve_FullMethodName {
 		call.FleetDigest = g.fleetGate.presentedDigest(a)

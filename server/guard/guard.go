@@ -11,7 +11,9 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/security/access"
+	"github.com/tkcoord/tkcoord/internal/security/handshake"
 	"github.com/tkcoord/tkcoord/internal/security/pki"
 	"github.com/tkcoord/tkcoord/internal/security/preauth"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -67,11 +69,25 @@ type Config struct {
 	Traces *tracing.Tracer
 }
 
-// A Guard authorizes and admits the calls of all front ends of one node. It is safe for concurrent use.
+// EdgeConfig configures the Guard of an edge process. Its fields are like those of Config, and only TLS, Callers and Observe may be nil.
+type EdgeConfig struct {
+	Log *slog.Logger
+	// TLS must have no certificate authority, so that it identifies no client. All of Callers must have the role client.
+	TLS     *pki.TLS
+	Callers *access.Callers
+	// IsStopping reports whether the process has begun to shut down.
+	IsReady, IsStopping func() bool
+	Observe             func(method string, code codes.Code, took time.Duration)
+}
+
+// A Guard authorizes and admits the calls of all front ends of one node or edge process. It is safe for concurrent use.
 type Guard struct {
-	cfg     Config
-	node    *transport.Node
-	catalog *catalog.Catalog
+	cfg Config
+	// node and catalog are nil in an edge process.
+	node       *transport.Node
+	catalog    *catalog.Catalog
+	handshakes *handshake.Recorder
+	isStopping func() bool
 	// strangers bounds the connections whose clients have not authenticated yet.
 	strangers              *preauth.Limiter
 	gate                   *admission.Gate
@@ -83,32 +99,52 @@ type Guard struct {
 
 // New returns the guard of a node.
 func New(cfg Config) *Guard {
+	node := cfg.Node
+	return newGuard(cfg, node.Bounds(), node.Handshakes(), node.IsStopping, admission.Config{
+		Progress: node.AppliedIndex, CommitDelay: node.CommitDelay,
+		Backlogged: func(p admission.Priority) bool { return node.Backlogged(p == admission.High) || cfg.IsBacklogged(p) },
+	})
+}
+
+// NewForEdge returns the guard of an edge process. It refuses every method that the role client may not call, even if it
+// authenticates nobody. It serves neither Fleet nor the calls that nodes and regions forward.
+func NewForEdge(cfg EdgeConfig) *Guard {
+	common := Config{
+		Log: cfg.Log, TLS: cfg.TLS, Callers: cfg.Callers, IsReady: cfg.IsReady, Observe: cfg.Observe,
+		Denied: func(context.Context, string, string) {}, // An edge has no audit log.
+	}
+	// A call leaves the gate before it waits for the cluster, so only the processors delay calls at an edge, and they always
+	// make progress.
+	return newGuard(common, capacity.NewMonitor(cfg.Log), handshake.NewRecorder(cfg.Log), cfg.IsStopping, admission.Config{
+		Progress: func() uint64 { return uint64(time.Now().UnixNano()) }, CommitDelay: func() time.Duration { return 0 },
+		Backlogged: func(admission.Priority) bool { return false },
+	})
+}
+
+// newGuard returns a guard. gate has the fields that describe the process's progress.
+func newGuard(cfg Config, bounds *capacity.Monitor, handshakes *handshake.Recorder, isStopping func() bool, gate admission.Config) *Guard {
 	if cfg.Refused == nil {
 		cfg.Refused = func(string, bool) {}
 	}
 	if cfg.Queued == nil {
 		cfg.Queued = func(admission.Priority, time.Duration) {}
 	}
-	node := cfg.Node
 	g := &Guard{
-		cfg: cfg, node: node, catalog: cfg.Catalog, pools: newPools(node.Bounds(), cfg.Limits),
+		cfg: cfg, node: cfg.Node, catalog: cfg.Catalog, handshakes: handshakes, isStopping: isStopping, pools: newPools(bounds, cfg.Limits),
 		// The connections of strangers take at most a quarter of the processors, or half of one.
-		strangers:   preauth.NewLimiter(preauth.ClientSlots, max(1, runtime.GOMAXPROCS(0)/2), node.Handshakes()),
+		strangers:   preauth.NewLimiter(preauth.ClientSlots, max(1, runtime.GOMAXPROCS(0)/2), handshakes),
 		fleetGate:   secretGate{"fleet", reason.FleetSecretHeader, secretsOf(cfg.FleetSecrets), cfg.TrustsRemoteCallers},
 		monitorGate: secretGate{"monitor", reason.MonitorSecretHeader, secretsOf(cfg.MonitorSecrets), cfg.TrustsRemoteCallers},
 		refusals:    &refusals{observe: cfg.Refused, log: cfg.Log, all: make(map[refusedCaller]*tkcoordv1.Refusal)},
 	}
-	g.gate = admission.NewGate(admission.Config{
-		MaxDelay:    cmp.Or(cfg.MaxQueueDelay, admission.DefaultMaxDelay),
-		Bytes:       g.pools.requestBytes,
-		Progress:    node.AppliedIndex,
-		CommitDelay: node.CommitDelay,
-		Backlogged:  func(p admission.Priority) bool { return node.Backlogged(p == admission.High) || cfg.IsBacklogged(p) },
-		Observe:     cfg.Queued,
-		Log:         cfg.Log,
-	})
+	gate.MaxDelay, gate.Bytes = cmp.Or(cfg.MaxQueueDelay, admission.DefaultMaxDelay), g.pools.requestBytes
+	gate.Observe, gate.Log = cfg.Queued, cfg.Log
+	g.gate = admission.NewGate(gate)
 	return g
 }
+
+// Handshakes returns the record of the connections that have failed before their first request.
+func (g *Guard) Handshakes() *handshake.Recorder { return g.handshakes }
 
 // Gate returns the node's admission gate.
 func (g *Guard) Gate() *admission.Gate { return g.gate }

@@ -55,6 +55,9 @@ func (g *Guard) InsecureCredentials(l handshake.Listener) credentials.TransportC
 // that name is refused meanwhile, but a region that returns completes the TLS handshake and learns
 // why.
 func (g *Guard) regionAuthorities() map[string][]*x509.Certificate {
+	if g.node == nil {
+		return nil
+	}
 	var regions []fsm.RegionState
 	g.node.Replica().Query(func(m *fsm.Machine) { regions = slices.Concat(m.DestroyedRegions(), m.Regions()) })
 	by := make(map[string][]*x509.Certificate)
@@ -116,13 +119,13 @@ func (g *Guard) handshake(
 	watch func(conn net.Conn, paced *admission.Conn, caller *incoming.Caller) net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
 	caller := &incoming.Caller{Address: paced.RemoteAddr().String()}
-	watched := g.node.Handshakes().Watch(listener, paced)
+	watched := g.handshakes.Watch(listener, paced)
 	conn, info, err := g.secureConn(watched, secure)
 	if err != nil {
 		watched.Fail(err)
 		return conn, info, err
 	}
-	conn = g.node.Handshakes().ExpectHTTP(listener, conn)
+	conn = g.handshakes.ExpectHTTP(listener, conn)
 	id := connInfo{AuthInfo: info, caller: caller, limited: limited, reconnector: &reconnector{conn: paced, opened: time.Now()}}
 	t, _ := info.(credentials.TLSInfo)
 	if len(t.State.PeerCertificates) == 0 { // Each request is then identified by its token.

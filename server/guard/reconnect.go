@@ -27,7 +27,7 @@ type reconnector struct {
 // reconnectIfUnready asks the client of a call of method on conn to reconnect if this node is not ready. It does so only for
 // the calls of applications, because nodes, regions and operators choose their node themselves.
 func (g *Guard) reconnectIfUnready(conn *connInfo, method string) {
-	isStopping := g.node.IsStopping()
+	isStopping := g.isStopping()
 	isUnready := isStopping || !g.cfg.IsReady()
 	if !isUnready || methods.Priority(method) != admission.Normal {
 		return

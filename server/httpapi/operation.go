@@ -203,8 +203,12 @@ func call[S any, Q, R proto.Message](
 	ctx context.Context, serviceOf func(*service.Services) S, method func(S, context.Context, Q) (R, error), req Q,
 ) (R, error) {
 	cfg := configIn(ctx)
-	return guard.Call(ctx, requestIn(ctx), func(ctx context.Context, req Q) (R, error) {
-		return method(serviceOf(cfg.Services), ctx, req)
+	return guard.Call(ctx, requestIn(ctx), func(ctx context.Context, req Q) (res R, _ error) {
+		if cfg.Services != nil {
+			return method(serviceOf(cfg.Services), ctx, req)
+		}
+		res = res.ProtoReflect().New().Interface().(R)
+		return res, cfg.PassOn(ctx, req, res)
 	}, req)
 }
 

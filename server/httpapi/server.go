@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/danielgtaylor/huma/v2"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
@@ -45,18 +46,20 @@ type Backend interface {
 	NodeState() string
 }
 
-// Config configures a Server. All fields but Hosts are required.
+// Config configures a Server. All fields are required unless their comments say otherwise.
 type Config struct {
 	// Guard authorizes and admits the requests, and Backend decides their charges.
 	Guard   *guard.Guard
 	Backend Backend
-	// Services executes all other calls.
+	// Services executes all other calls at a node. An edge process has PassOn instead, which sends req to the cluster as a call of
+	// its gRPC method, and stores the response in res. Its error is a status error.
 	Services *service.Services
+	PassOn   func(ctx context.Context, req, res proto.Message) error
 	// Clock returns the node's estimate of the cluster clock.
 	Clock func() clock.Millis
-	// Hosts lists further DNS names by which clients may address a node that does not authenticate them.
+	// Hosts lists further DNS names by which clients may address a node that does not authenticate them. It may be empty.
 	Hosts []string
-	// Console serves the pages for browsers.
+	// Console serves the pages for browsers. It is nil in an edge process.
 	Console *console.Console
 	Log     *slog.Logger
 }
@@ -181,7 +184,9 @@ func (s *Server) newRouter() *http.ServeMux {
 	mux := http.NewServeMux()
 	api := s.addOperations(mux)
 	addForwardAuthMethods(mux)
-	s.addConsole(mux)
+	if s.cfg.Console != nil {
+		s.addConsole(mux)
+	}
 
 	document := sync.OnceValues(func() ([]byte, error) { return json.Marshal(s.newDocument()) })
 	mux.HandleFunc("GET /openapi.json", func(w http.ResponseWriter, _ *http.Request) {

@@ -85,8 +85,8 @@ func (h *Hub) RecordAdmission(a Admission) {
 // Traffic summarizes the decisions that an edge made locally for one key since its previous report.
 type Traffic struct {
 	Policy, Strategy, Key string
-	// Admitted is in credits. It equals the number of requests if each request costs 1.
-	Admitted int64
+	// Admitted is the number of admitted requests, and Units is the sum of their costs.
+	Admitted, Units int64
 	// Refused has numbers of requests.
 	Refused ReasonCounts
 	// Window is the strategy.Decision.Window of the requests that a limit has denied.

@@ -104,13 +104,13 @@ func (t *policyRecorder) addTraffic(now int64, key string, x *Traffic) {
 	t.totals.ByReason.add(&x.Refused)
 	t.countShadowed(key, &x.Shadowed)
 	allowed, denied := x.Admitted+x.Shadowed.Denied(), x.Refused.Denied()
+	t.totals.Units = saturatingAdd(t.totals.Units, x.Units)
 	if allowed+denied == 0 {
 		return
 	}
 	t.requestedKeys.add(key, allowed+denied)
 	t.allowed = saturatingAdd(t.allowed, allowed)
 	t.totals.Allowed = saturatingAdd(t.totals.Allowed, allowed)
-	t.totals.Units = saturatingAdd(t.totals.Units, x.Admitted)
 	if denied > 0 {
 		t.denied = saturatingAdd(t.denied, denied)
 		t.totals.Denied = saturatingAdd(t.totals.Denied, denied)

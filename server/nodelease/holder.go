@@ -4,7 +4,7 @@
 // The node acts as an edge of its own cluster, and follows the rules of package edge: a check for which
 // it holds no credits goes through the log, a lease is earned unless the policy prescribes a batch, and
 // the cluster can recall the credits. The credits expire with their window, or are pending units if the
-// strategy has no fixed windows. The limit is never exceeded.
+// strategy has no fixed windows. The limit is never exceeded. An edge process uses the package in the same way; see [Over].
 //
 // This package is not a stable API.
 package nodelease
@@ -86,6 +86,15 @@ func New(cfg Config) (*Holder, error) {
 	h := &Holder{cfg: cfg}
 	h.ctx, h.stop = context.WithCancel(context.Background())
 	return h, nil
+}
+
+// Over returns a Holder that leases through e, which has connections of its own and must divide its keys. now estimates the cluster
+// clock. Close and Abandon also apply to e.
+func Over(e *edge.Edge, now func() clock.Millis) *Holder {
+	h := &Holder{cfg: Config{Clock: now}}
+	h.ctx, h.stop = context.WithCancel(context.Background())
+	h.edge.Store(e)
+	return h
 }
 
 // Spend pays for 1 to edge.MaxParts parts from the node's credits, and returns their decisions. It

@@ -135,12 +135,7 @@ func (c *ChargeCall) countKeys() int           { return len(c.charge.Parts) }
 func (c *ChargeCall) isRead() bool             { return c.charge.Mode == fsm.ModeTest }
 func (c *ChargeCall) isConfinedByLeader() bool { return false }
 
-func (c *ChargeCall) isIdempotent() bool {
-	if c.Request.isRead() {
-		return true
-	}
-	return c.charge.Reservation == nil && !slices.ContainsFunc(c.charge.Parts, func(p fsm.Part) bool { return p.Cost > 0 })
-}
+func (c *ChargeCall) isIdempotent() bool { return !c.charge.HasEffect() }
 
 // isSingle implements Request. The first item of a batch of the SDK counts as single, because the second one follows at
 // once and ends the wait.

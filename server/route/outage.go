@@ -8,7 +8,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm/wire"
@@ -41,14 +40,7 @@ func hasShortDeadline(ctx context.Context, begin time.Time) bool {
 
 // Diagnose implements decide.Cluster.
 func (r *Router) Diagnose(ctx context.Context, begin time.Time, decisions int, err error) decide.Cause {
-	public := rpcerr.Public(err, r.log)
-	switch status.Code(public) {
-	case codes.NotFound, codes.Unimplemented, codes.InvalidArgument, codes.PermissionDenied, codes.Unauthenticated:
-		return decide.Refusal
-	}
-	why := reason.Of(public)
-	isShed := why == reason.Exhausted || why == reason.Overloaded
-	if isShed || errors.Is(ctx.Err(), context.Canceled) {
+	if rpcerr.IsRefusal(ctx, rpcerr.Public(err, r.log)) {
 		return decide.Refusal
 	}
 	isOutage := r.isOutage(ctx, begin, err)

@@ -26,6 +26,7 @@ func (s *Charges) Charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tk
 		return nil, rpcerr.Public(err, s.log)
 	}
 	r := &decide.Request{Charge: charge, Once: decide.Once{Key: req.IdempotencyKey}, Waiting: waitOptionsOf(req)}
+	r.CallerMayFailOpen = req.MayFailOpen
 	if !req.Strict {
 		r.Credits = decide.EarnedCredits
 	}

@@ -179,7 +179,7 @@ func (b *itemBatch) initItem(ctx context.Context, x *batchItem, item *tkcoordv1.
 	x.Once = decide.Once{Batch: b.req.Header, Position: item.Position, IsRetry: b.req.Retry}
 	x.MaxWait = min(max(time.Duration(item.WaitMs)*time.Millisecond, time.Nanosecond), route.MaxParkTime)
 	x.SkipsCache, x.Deadline = b.skipsCache, incoming.DeadlineAfter(b.begin, item.TimeLeftMs)
-	x.Waiting = waitOptionsOf(item.Charge)
+	x.Waiting, x.CallerMayFailOpen = waitOptionsOf(item.Charge), item.Charge.MayFailOpen
 	x.Waiting.PollMs = &noPoll
 	if traces := b.traces; traces != nil {
 		x.span = traces.StartItem(ctx, x.Caller.Method, item.Trace)

@@ -44,3 +44,8 @@ func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingSer
 	caller := incoming.CallerOf(stream.Context())
 	return e.services.Edges.Watch(stream.Context(), incoming.EdgeID(&caller, req.EdgeId), caller.MayUse, stream.Send)
 }
+
+// Policies is service.Edges.SendPolicies.
+func (e *Edge) Policies(req *tkcoordv1.EdgePoliciesRequest, stream grpc.ServerStreamingServer[tkcoordv1.EdgePoliciesResponse]) error {
+	return e.services.Edges.SendPolicies(stream.Context(), req, stream.Send)
+}

@@ -42,6 +42,9 @@ type Config struct {
 	Router   *route.Router
 	Log      *slog.Logger
 
+	// RateLimitService is Envoy's service, for the calls that edge processes pass on. It authorizes and admits its calls itself.
+	// It may be nil.
+	RateLimitService *grpc.ServiceDesc
 	// Listeners describes all listeners of the node, for Access.Diagnostics.
 	Listeners []*tkcoordv1.Listener
 	// Hub holds this node's monitoring data, and Recorder records every decision. Either may be nil.
@@ -108,6 +111,9 @@ func NewServer(cfg Config) *Server {
 	tkcoordv1.RegisterRegionServer(s.grpc, &Region{backend: b})
 	tkcoordv1.RegisterNodeServer(s.grpc, &Node{backend: b})
 	tkcoordv1.RegisterObserveServer(s.grpc, s.services.Observe)
+	if cfg.RateLimitService != nil {
+		s.grpc.Server.RegisterService(cfg.RateLimitService, nil)
+	}
 	grpc_health_v1.RegisterHealthServer(s.grpc, &healthService{Server: s.health, drain: s.drain})
 	reflection.Register(s.grpc)
 	return s

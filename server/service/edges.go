@@ -14,7 +14,9 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/capacity"
+	"github.com/tkcoord/tkcoord/policy/strategy"
 	"github.com/tkcoord/tkcoord/server/catalog"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/route"
@@ -162,7 +164,8 @@ func (s *Services) recordTraffic(traffic []*tkcoordv1.Traffic) {
 			continue
 		}
 		counts := monitor.Traffic{
-			Policy: p.Name, Strategy: string(p.ContractStrategy()), Key: t.Key, Admitted: t.Admitted, Limit: p.ReportedLimit,
+			Policy: p.Name, Strategy: string(p.ContractStrategy()), Key: t.Key, Limit: p.ReportedLimit,
+			Admitted: t.AdmittedRequests, Units: t.Admitted,
 		}
 		for i := range p.Windows {
 			if p.Windows[i].Name == t.Window {
@@ -172,12 +175,28 @@ func (s *Services) recordTraffic(traffic []*tkcoordv1.Traffic) {
 		copy(counts.Refused[:], t.DeniedByReason)
 		copy(counts.Shadowed[:], t.ShadowedByReason)
 		s.cfg.Hub.RecordTraffic(counts)
+		if p.IsInherited {
+			s.decider.AddLocality(localityOf(&counts))
+		}
 	}
+}
+
+// localityOf counts the requests that an edge of a region has answered. Those that its fail mode has answered were not decided.
+func localityOf(t *monitor.Traffic) decide.Locality {
+	l := decide.Locality{Total: t.Admitted, Local: t.Admitted}
+	for why := range strategy.Reason(len(t.Refused)) {
+		n := t.Refused[why] + t.Shadowed[why]
+		l.Total += n
+		if !why.Undecided() {
+			l.Local += n
+		}
+	}
+	return l
 }
 
 // isValidTraffic reports whether the key and the counts that an edge has reported are within their bounds.
 func isValidTraffic(t *tkcoordv1.Traffic) bool {
 	isInvalid := func(n int64) bool { return n < 0 || n > int64(escrow.MaxCredits) }
-	counts := slices.Concat(t.DeniedByReason, t.ShadowedByReason, []int64{t.Admitted})
+	counts := slices.Concat(t.DeniedByReason, t.ShadowedByReason, []int64{t.Admitted, t.AdmittedRequests})
 	return len(t.Key) <= escrow.MaxKeyLen && !slices.ContainsFunc(counts, isInvalid)
 }

@@ -71,14 +71,17 @@ func (k *Keys) PauseKey(ctx context.Context, req *tkcoordv1.PauseKeyRequest) (*t
 	return route.Change(ctx, k.router, route.PauseKey, req, route.KeyChange{})
 }
 
-// classifyChange says how a call of method, which changes keys, is treated for the given caller. byApplication is true for a
+// classifyChange says how a call of method, which changes keys, is treated for the caller of ctx. byApplication is true for a
 // reset or a refund that needs the policy's applicationRefunds. Such a change is not audited, because an application may make
 // one for each login. All front ends share this rule, and no field of a request affects it. For the calls of regions, see
 // route.Router.AdoptFromRegion.
-func classifyChange(method string, by incoming.Caller) (byApplication, isAudited bool) {
+func classifyChange(ctx context.Context, method string) (byApplication, isAudited bool) {
+	by := incoming.CallerOf(ctx)
 	switch {
 	case !methods.Allows(method, access.Client):
 		return false, true
+	case by.Via == "" && incoming.FromContext(ctx).IsForApplication:
+		return true, false
 	case by.Via == "":
 		// A caller without an identity may be an operator, who must not be refused, or an application, which would flood the log.
 		return false, false
@@ -94,7 +97,7 @@ func changeKeys[Q, R proto.Message](ctx context.Context, k *Keys, op *route.Oper
 	if err != nil {
 		return none, rpcerr.Status(err, "", k.log)
 	}
-	byApplication, isAudited := classifyChange(methods.OfRequest(req), incoming.CallerOf(ctx))
+	byApplication, isAudited := classifyChange(ctx, methods.OfRequest(req))
 	how := route.KeyChange{ByApplication: byApplication}
 	if isAudited {
 		how.Audit = new(k.admin.audit.newNote(ctx, change))

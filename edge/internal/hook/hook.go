@@ -8,6 +8,8 @@ import (
 	"context"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -21,6 +23,46 @@ var Hooks any
 // An ExchangeFunc makes one Exchange RPC of the Edge service, and returns the same errors as the
 // gRPC method.
 type ExchangeFunc func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error)
+
+// A NoticeFunc learns the version of the cluster's policies from a message of the Watch stream. beginsStream is true for the first
+// message of each stream. The function must not block.
+type NoticeFunc func(policyVersion uint64, beginsStream bool)
+
+// A Link lends the connections of an edge, and what the edge has learned through them, to a server that decides requests by rules of
+// its own. All keys are in the form that escrow.KeyOf returns, and all policies must exist. A Link is safe for concurrent use.
+type Link interface {
+	// Decide sends req as a strict check on the Decide stream, and waits for its result as edge.Key.Check does, with the same errors.
+	// After an error, mayHaveCharged is true if the cluster may have executed the check.
+	Decide(ctx context.Context, req *tkcoordv1.ChargeRequest) (res *tkcoordv1.BatchResult, mayHaveCharged bool, err error)
+	// Call passes the connection to one node to call. If call returns a status with the code Unavailable or DeadlineExceeded, later
+	// calls use another node. isHeld is true if the node may hold the call for long. Call returns the error of call, or edge.ErrClosed.
+	Call(isHeld bool, call func(*grpc.ClientConn) error) error
+	// Outage returns an error while the edge treats the cluster as unreachable or is closed, and otherwise nil.
+	Outage() error
+
+	// ClusterID returns the ID of the edge's cluster, or "" if it is not known yet.
+	ClusterID() string
+	// ClusterTime estimates the cluster clock.
+	ClusterTime() clock.Millis
+	// RoundTrip returns edge.Stats.RoundTrip.
+	RoundTrip() time.Duration
+
+	// KeyVersion returns a number that rises when the edge learns of a change of the key, unless it has already learned of one at the
+	// same instant.
+	KeyVersion(policy, key string) uint64
+	// HasChanged reports whether the edge may have learned of a change of the key within the time age.
+	HasChanged(policy, key string, age time.Duration) bool
+	// NoteKeyChange has the effect of a notice that the key has changed.
+	NoteKeyChange(policy, key string)
+
+	// NoteDecision takes note of d, which the cluster has decided at most age ago for a request with the given plan. If d is a block,
+	// the edge keeps it for FindBlock. If d is an admission, the edge forgets the key's block.
+	NoteDecision(policy, key, plan string, d *strategy.Decision, age time.Duration)
+	// FindBlock returns the denial of a request with the given plan if the edge knows that the key is blocked, and otherwise nil.
+	FindBlock(policy, key, plan string) *strategy.Decision
+	// CountDenial adds d, with which the server has denied a request or would have, to the traffic that the edge reports.
+	CountDenial(policy, key string, d *strategy.Decision)
+}
 
 // Steps drives an edge that has no goroutines, connections or timers. The caller runs each step of
 // the edge's loop and carries its exchanges, so a simulation can run hundreds of edges in one

@@ -91,19 +91,20 @@ var mayImport = map[string]string{
 	"server/console": domainAndAPI + " internal/security/access server/guard server/service server/internal " +
 		"server/monitor internal/health internal/capacity",
 	"server/envoy": domain + " internal/security/access api/envoyv1 edge fsm server/admission server/decide " +
-		"server/internal/rpclimit",
+		"api/reason fsm/wire internal/linger server/internal/rpclimit",
 
 	// The steps that all front ends share.
 	"server/guard": domainAndAPI + " " + callBasics + " internal/capacity internal/security/handshake " +
 		"internal/security/pki internal/security/preauth server/internal/rpclimit",
 	"server/service": domainAndAPI + " " + callBasics + " server/route server/journal server/monitor " +
 		"internal/capacity internal/health internal/security/pki",
-	"server/decide": domain + " api/reason api/tkcoordv1 fsm transport server/admission",
+	"server/decide":   domain + " api/reason api/tkcoordv1 fsm transport server/admission internal/linger",
+	"server/upstream": domainAndAPI + " " + callBasics + " edge edge/embedded",
 	"server/route": domainAndAPI + " " + callBasics + " server/queue transport/callstream internal/capacity " +
 		"internal/health internal/security/pki internal/policyset server/internal/rpclimit",
 
 	// The rest of the server.
-	"server": domain + " internal/security/access api/tkcoordv1 fsm/wire federation fsm transport server " +
+	"server": domain + " internal/security/access api/envoyv1 api/tkcoordv1 edge fsm/wire federation fsm transport server " +
 		"internal/security/handshake internal/health internal/security/pki internal/security/preauth",
 	"server/admission": "api/reason fsm/wire transport internal/bound internal/capacity internal/loglimit",
 	"server/catalog":   domainAndAPI + " fsm transport server/decide internal/policyset",
@@ -276,7 +277,7 @@ func TestLayers(t *testing.T) {
 // requestPath lists the steps of a request in their order. The first step has the front ends.
 var requestPath = [][]string{
 	{"server/rpc", "server/httpapi", "server/console", "server/envoy"},
-	{"server/guard"}, {"server/service"}, {"server/decide"}, {"server/route"}, {"transport"}, {"fsm"},
+	{"server/guard"}, {"server/service"}, {"server/decide"}, {"server/route", "server/upstream"}, {"transport"}, {"fsm"},
 }
 
 // stepOf returns the index of the step in requestPath that has dir, and the package of that step. step is -1 if there is none.

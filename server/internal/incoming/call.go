@@ -27,6 +27,8 @@ type Call struct {
 	// WantsIndex is true if the client has asked for reason.IndexHeader. It then expects the position
 	// of its own decision in the log, so its request must not be answered from the cache of denials.
 	WantsIndex bool
+	// IsForApplication is true if the call has reason.ApplicationHeader.
+	IsForApplication bool
 	// IsForwarded is true if the call has ForwardedByHeader.
 	IsForwarded bool
 	// KeysRefusal is the status error that says why the caller may not see the keys of other callers' requests, or nil.

@@ -58,6 +58,7 @@ var permissions = map[string][]access.Role{
 
 	tkcoordv1.Edge_Exchange_FullMethodName:      edgeRoles,
 	tkcoordv1.Edge_Watch_FullMethodName:         edgeRoles,
+	tkcoordv1.Edge_Policies_FullMethodName:      {access.Edge}, // The callers of an edge must not get the rights of an operator.
 	tkcoordv1.Edge_Acquire_FullMethodName:       clientRoles,
 	tkcoordv1.Edge_ReleaseTicket_FullMethodName: clientRoles,
 	tkcoordv1.Edge_Decide_FullMethodName:        clientRoles, // Its items need the same roles as Check and Debit.
@@ -86,7 +87,7 @@ var permissions = map[string][]access.Role{
 
 	tkcoordv1.Charges_RenewPermits_FullMethodName: clientRoles,
 
-	envoyv1.ShouldRateLimit: withGateway(clientRoles), // The Envoy listener serves this method.
+	envoyv1.ShouldRateLimit: withGateway(clientRoles),
 
 	tkcoordv1.Admin_Status_FullMethodName:              readOrNodeRoles,
 	tkcoordv1.Admin_GetPolicies_FullMethodName:         withGateway(readOrNodeRoles),

@@ -147,5 +147,19 @@ func Decode(encoded []byte) error {
 	if err := proto.Unmarshal(encoded, &s); err != nil || s.Code == 0 {
 		return fmt.Errorf("%w: cannot decode the reply: %v", transport.ErrOutcomeUnknown, err)
 	}
-	return errorTable.FromStatus(status.ErrorProto(&s))
+	return FromStatus(status.ErrorProto(&s))
+}
+
+// FromStatus converts a status error of another node back to the error that the other node converted.
+func FromStatus(err error) error { return errorTable.FromStatus(err) }
+
+// IsRefusal reports whether public, the result of Public for a request with the context ctx, has the cause decide.Refusal.
+func IsRefusal(ctx context.Context, public error) bool {
+	switch status.Code(public) {
+	case codes.NotFound, codes.Unimplemented, codes.InvalidArgument, codes.PermissionDenied, codes.Unauthenticated:
+		return true
+	}
+	why := reason.Of(public)
+	isShed := why == reason.Exhausted || why == reason.Overloaded
+	return isShed || errors.Is(ctx.Err(), context.Canceled)
 }

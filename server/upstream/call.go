@@ -1,0 +1,104 @@
+package upstream
+
+import (
+	"context"
+	"math/rand/v2"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/edge/embedded"
+	"github.com/tkcoord/tkcoord/server/admission"
+)
+
+const (
+	// attemptTimeout bounds one attempt, apart from the time for which the request asks to be held. It is the timeout that a node
+	// gives to a call without a deadline.
+	attemptTimeout = 4 * time.Second
+	// repeatableAttemptTimeout replaces attemptTimeout for a call that can be repeated, which therefore leaves a silent node sooner. It
+	// still covers a recall.
+	repeatableAttemptTimeout = 2500 * time.Millisecond
+	// maxRetryJitter bounds the random delay before a retry.
+	maxRetryJitter = 50 * time.Millisecond
+)
+
+// A call is one unary gRPC call to the cluster.
+type call struct {
+	method   string
+	req, res proto.Message
+	// isRepeatable is true if the call takes effect only once, however often it is sent.
+	isRepeatable bool
+	// hold is for how long a node may hold the call while its request waits for a turn.
+	hold time.Duration
+	// persists is true if the call must be tried until its context ends, even in an outage.
+	persists bool
+}
+
+// invoke sends x to one node after another, until a node answers or the attempts have failed for edge.Config.UnavailableAfter. It
+// repeats x after an unknown outcome only if x.isRepeatable is true. The error is a *failure.
+func (c *Cluster) invoke(ctx context.Context, x *call) error {
+	admission.Yield(ctx)
+	if field := x.req.ProtoReflect().Descriptor().Fields().ByName("cluster_id"); field != nil {
+		x.req.ProtoReflect().Set(field, protoreflect.ValueOfString(c.link.ClusterID()))
+	}
+	failingSince, mayHaveRun := time.Now(), false
+	for {
+		if err := c.link.Outage(); err != nil && !x.persists {
+			return c.newFailure(err, mayHaveRun, true)
+		}
+		isUnknown, err := c.attempt(ctx, x)
+		if err == nil {
+			return nil
+		}
+		if isAnswer(err) {
+			return c.newFailure(err, mayHaveRun, false)
+		}
+		embedded.Edge.Refresh(c.edge) // The SDK finds the leader, or finds out that the cluster is unreachable.
+		mayHaveRun = mayHaveRun || isUnknown
+		// The time in a queue says nothing about the cluster, and failing open would release all waiting requests at once. The caller
+		// repeats such a request itself, with the time that it has left.
+		wasHeld := x.hold > 0 && isUnknown
+		hasLasted := !wasHeld && ctx.Err() == nil && time.Since(failingSince) >= c.cfg.SDK.UnavailableAfter
+		if wasHeld || isUnknown && !x.isRepeatable || hasLasted && !x.persists {
+			return c.newFailure(err, mayHaveRun, hasLasted)
+		}
+		select {
+		case <-time.After(reason.RetryDelay(err) + rand.N(maxRetryJitter)):
+		case <-ctx.Done():
+			return c.newFailure(err, mayHaveRun, false)
+		}
+	}
+}
+
+// attempt sends x to one node. isUnknown is true if x has failed although the node may have executed it.
+func (c *Cluster) attempt(ctx context.Context, x *call) (isUnknown bool, err error) {
+	timeout := attemptTimeout + x.hold
+	if x.isRepeatable && x.hold == 0 {
+		timeout = repeatableAttemptTimeout
+	}
+	deadline, hasDeadline := ctx.Deadline()
+	isCallersDeadline := hasDeadline && time.Until(deadline) < timeout
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	var node peer.Peer // gRPC fills it in once it has a connection for the call.
+	closed := c.link.Call(x.hold > 0, func(conn *grpc.ClientConn) error {
+		err = conn.Invoke(ctx, x.method, x.req, x.res, grpc.Peer(&node))
+		// A request that has run out of its caller's time says nothing against the node.
+		if isCallersDeadline && (status.Code(err) == codes.DeadlineExceeded || reason.Of(err) == reason.OutcomeUnknown) {
+			return nil
+		}
+		return err
+	})
+	if err == nil {
+		return false, closed
+	}
+	// A node that attaches a reason other than OutcomeUnknown has not executed the call.
+	why := reason.Of(err)
+	return node.Addr != nil && (why == "" || why == reason.OutcomeUnknown), err
+}

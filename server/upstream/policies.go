@@ -1,0 +1,265 @@
+package upstream
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/fsm/wire"
+	"github.com/tkcoord/tkcoord/policy/policyproto"
+)
+
+const (
+	// fetchTimeout bounds one request for the policies, which may have many megabytes.
+	fetchTimeout = 30 * time.Second
+	// A failed request is repeated after a random delay, whose bound doubles from minFetchDelay to maxFetchDelay.
+	minFetchDelay, maxFetchDelay = 20 * time.Millisecond, time.Second
+)
+
+// errStarting says why the process is not ready before its first request for the policies has ended.
+var errStarting = errors.New("it is connecting to the cluster")
+
+// A policyCopy has the policies that the edge has received. It implements catalog.Source.
+type policyCopy struct {
+	// announced is the latest version that the Watch stream has named. wake has a value if the copy may be out of date.
+	announced atomic.Uint64
+	wake      chan struct{}
+	// problem says why the process is not ready, and is nil if it is.
+	problem atomic.Pointer[error]
+	// changes counts the changes of the copy. It serves as the catalog's version, because that of the cluster can fall in a recovery.
+	changes atomic.Uint64
+
+	// epoch and version are those of the latest EdgePoliciesResponse. Only Cluster.Run uses them.
+	epoch   []byte
+	version uint64
+
+	mu      sync.Mutex // guards the fields below, and orders the changes
+	byName  map[string]fsm.PolicyStatus
+	changed chan struct{}
+}
+
+func newPolicyCopy() *policyCopy {
+	p := &policyCopy{wake: make(chan struct{}, 1), byName: make(map[string]fsm.PolicyStatus), changed: make(chan struct{})}
+	p.problem.Store(&errStarting)
+	return p
+}
+
+// PolicyVersion implements catalog.Source.
+func (p *policyCopy) PolicyVersion() uint64 { return p.changes.Load() }
+
+// Policies implements catalog.Source.
+func (p *policyCopy) Policies() (uint64, []fsm.PolicyStatus) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	byName := func(a, b fsm.PolicyStatus) int { return strings.Compare(a.Name, b.Name) }
+	return p.changes.Load(), slices.SortedFunc(maps.Values(p.byName), byName)
+}
+
+// Changed implements catalog.Source.
+func (p *policyCopy) Changed() <-chan struct{} {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.changed
+}
+
+// noteVersion implements embedded.NoticeFunc. A new stream may come from a recovered cluster, or follow a change of the edge's
+// credential, so the same version may then stand for other policies.
+func (p *policyCopy) noteVersion(version uint64, beginsStream bool) {
+	if p.announced.Swap(version) != version || beginsStream {
+		p.requestFetch()
+	}
+}
+
+// requestFetch makes Cluster.Run ask for the policies again.
+func (p *policyCopy) requestFetch() {
+	select {
+	case p.wake <- struct{}{}:
+	default:
+	}
+}
+
+// apply applies a whole response. It leaves out a policy that it cannot decode, such as one with a setting of a newer release. The
+// requests under that policy then go to the cluster, like all that name an unknown policy.
+func (p *policyCopy) apply(res *tkcoordv1.EdgePoliciesResponse, log *slog.Logger) {
+	p.epoch, p.version = res.Epoch, res.Version
+	if res.IsIncremental && len(res.Policies)+len(res.Deleted) == 0 {
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if !res.IsIncremental {
+		clear(p.byName)
+	}
+	for _, name := range res.Deleted {
+		delete(p.byName, name)
+	}
+	for _, message := range res.Policies {
+		decoded, err := policyproto.Unmarshal(message.Policy)
+		if err != nil {
+			log.Warn("the edge cannot read a policy, and passes its requests on: upgrade the edge", "policy", message.Name, "err", err)
+			delete(p.byName, message.Name)
+			continue
+		}
+		p.byName[message.Name] = fsm.PolicyStatus{Policy: decoded, Inherited: message.Inherited}
+	}
+	p.changes.Add(1)
+	close(p.changed)
+	p.changed = make(chan struct{})
+}
+
+// CheckReady returns why the process must not serve requests, or nil. The process is ready once it has the policies. It stays ready in
+// an outage, but not if the cluster refuses its credential.
+func (c *Cluster) CheckReady() error {
+	if problem := c.policies.problem.Load(); problem != nil {
+		return *problem
+	}
+	return nil
+}
+
+// Run keeps the policies up to date until ctx ends.
+func (c *Cluster) Run(ctx context.Context) {
+	p, delay := c.policies, minFetchDelay
+	var reported problemKind
+	for failures := 0; ctx.Err() == nil; {
+		err := c.fetchPolicies(ctx)
+		if ctx.Err() != nil {
+			return
+		}
+		if err == nil {
+			c.catalog.Refresh()
+			if p.problem.Swap(nil) != nil {
+				c.cfg.Log.Info("the edge is ready", "policies", len(c.catalog.Current().All))
+			}
+			failures, reported = 0, noProblem
+		} else {
+			failures++
+			if hasUntriedAddress := failures < len(c.cfg.SDK.Addresses); !hasUntriedAddress || kindOf(err) != noNode {
+				reported = c.reportProblem(ctx, err, reported)
+			}
+		}
+		var retry <-chan time.Time
+		if isBehind := p.version < p.announced.Load(); err != nil || isBehind {
+			retry, delay = time.After(delay/2+rand.N(delay/2)), min(2*delay, maxFetchDelay)
+		} else {
+			delay = minFetchDelay
+		}
+		select {
+		case <-p.wake:
+		case <-retry:
+		case <-ctx.Done():
+		}
+	}
+}
+
+// fetchPolicies makes one attempt to bring the copy up to date.
+func (c *Cluster) fetchPolicies(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
+	defer cancel()
+	req := &tkcoordv1.EdgePoliciesRequest{ClusterId: c.link.ClusterID(), Epoch: c.policies.epoch, Version: c.policies.version}
+	whole := new(tkcoordv1.EdgePoliciesResponse)
+	err := c.link.Call(false, func(conn *grpc.ClientConn) error {
+		stream, err := tkcoordv1.NewEdgeClient(conn).Policies(ctx, req, grpc.MaxCallRecvMsgSize(wire.MaxUploadBytes+wire.MaxMessage))
+		for err == nil {
+			var part *tkcoordv1.EdgePoliciesResponse
+			part, err = stream.Recv()
+			if err == nil {
+				part.Policies, part.Deleted = append(whole.Policies, part.Policies...), append(whole.Deleted, part.Deleted...)
+				whole = part
+			}
+		}
+		return err
+	})
+	switch {
+	case !errors.Is(err, io.EOF):
+		return err
+	case len(whole.Epoch) == 0:
+		return status.Error(codes.Unimplemented, "the response is empty")
+	}
+	c.policies.apply(whole, c.cfg.Log)
+	return nil
+}
+
+// A problemKind classifies the failures of fetchPolicies by what an operator must do about them.
+type problemKind int
+
+const (
+	noProblem problemKind = iota
+	// noNode means that no node can be reached, and noService that the nodes cannot serve at the moment.
+	noNode
+	noService
+	wrongService
+	wrongCredential
+	wrongRole
+)
+
+func kindOf(err error) problemKind {
+	switch code := status.Code(err); {
+	case code == codes.Unauthenticated:
+		return wrongCredential
+	case code == codes.PermissionDenied:
+		return wrongRole
+	case code == codes.Unimplemented:
+		return wrongService
+	case reason.Of(err) != "":
+		return noService
+	}
+	return noNode
+}
+
+// reportProblem makes err, the failure of fetchPolicies, the reason why the process is not ready, unless it is an outage that the
+// process can bridge with the policies that it has. It logs a problem once, and returns the kind that it has logged last.
+func (c *Cluster) reportProblem(ctx context.Context, err error, reported problemKind) problemKind {
+	kind := kindOf(err)
+	isOutage := kind == noNode || kind == noService
+	// An outage must not replace a refusal either, because only a node's response can end that.
+	if kind == reported || isOutage && (c.CheckReady() == nil || reported > noService) {
+		return reported
+	}
+	problem, level := c.explain(ctx, kind, err), slog.LevelError
+	if kind == noService {
+		level = slog.LevelWarn
+	}
+	if ctx.Err() == nil {
+		c.policies.problem.Store(&problem)
+		c.cfg.Log.Log(ctx, level, "the edge is not ready, and keeps trying", "reason", problem)
+	}
+	return kind
+}
+
+// explain returns the reason for an operator why the process is not ready after err, which has the given kind.
+func (c *Cluster) explain(ctx context.Context, kind problemKind, err error) error {
+	addresses, message := strings.Join(c.cfg.SDK.Addresses, ", "), status.Convert(err).Message()
+	const advice = "give the edge a token or a certificate with the role edge"
+	switch kind {
+	case noNode:
+		if c.cfg.ExplainUnreachable != nil {
+			if cause := c.cfg.ExplainUnreachable(ctx); cause != nil {
+				return fmt.Errorf("it cannot reach the cluster: %w", cause)
+			}
+		}
+		return fmt.Errorf("it cannot reach the cluster at %s: %s", addresses, message)
+	case noService:
+		return fmt.Errorf("the cluster at %s cannot serve it yet: %s", addresses, message)
+	case wrongService:
+		return fmt.Errorf("%s is not the gRPC port of a node, which is usually 7700: %s", addresses, message)
+	case wrongCredential:
+		return fmt.Errorf("the cluster refuses its credential (%s): %s", message, advice)
+	}
+	return fmt.Errorf("its credential has the wrong role (%s): %s", message, advice)
+}
