@@ -24,17 +24,18 @@ type accessOptions struct {
 	fleetSecretFile, monitorSecretFile string
 	gossipKeyFile                      string
 	plainGRPC, acceptsPlaintext        bool
-	appToken, operatorToken            tokenOptions
+	appToken, edgeToken, operatorToken tokenOptions
 }
 
 func (o *accessOptions) tokens() []*tokenOptions {
-	return []*tokenOptions{&o.appToken, &o.operatorToken}
+	return []*tokenOptions{&o.appToken, &o.edgeToken, &o.operatorToken}
 }
 
 func defaultAccessOptions() accessOptions {
 	return accessOptions{
 		roles:         rolesEnforce,
 		appToken:      tokenOptions{caller: access.Identity{Name: "app", Role: access.Edge}},
+		edgeToken:     tokenOptions{caller: access.Identity{Name: "edge", Role: access.Edge}},
 		operatorToken: tokenOptions{caller: access.Identity{Name: "operator", Role: access.Operator}},
 	}
 }
@@ -52,9 +53,10 @@ func (o *tokenOptions) setting() string { return o.caller.Name + "-token" }
 
 func (o *tokenOptions) isSet() bool { return o.text != "" || o.file != "" }
 
-func (o *tokenOptions) register(f *pflag.FlagSet) {
-	f.StringVar(&o.file, o.setting()+"-file", "", fmt.Sprintf("`file` with the token of the caller %s, which has the role %s; "+
-		"%s can hold the token instead; without both, --standalone generates one", o.caller.Name, o.caller.Role, envName(o.setting())))
+// register defines the token's flags. purpose completes "file with the token", and otherwise says what happens without a token.
+func (o *tokenOptions) register(f *pflag.FlagSet, purpose, otherwise string) {
+	f.StringVar(&o.file, o.setting()+"-file", "",
+		fmt.Sprintf("`file` with the token %s; %s can hold the token instead; without both, %s", purpose, envName(o.setting()), otherwise))
 	f.StringVar(&o.text, o.setting(), "", "") // see checkSecretFlags
 	_ = f.MarkHidden(o.setting())             // fails only for an undefined flag
 }
@@ -93,7 +95,7 @@ func (o *accessOptions) listTokenFiles() (files []service.ReloadedFile) {
 
 // hasCallers reports whether any token or callers file is set.
 func (o *accessOptions) hasCallers() bool {
-	return o.callersFile != "" || o.appToken.isSet() || o.operatorToken.isSet()
+	return o.callersFile != "" || slices.ContainsFunc(o.tokens(), (*tokenOptions).isSet)
 }
 
 // openCallers opens the callers file and the tokens, except for generated tokens that do not exist yet. o.hasCallers must be true.
@@ -131,7 +133,7 @@ func (o *accessOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.callersFile, "callers", "",
 		"`file` that assigns roles to tokens, and to certificates without a role; see docs/operators/security.md")
 	for _, t := range o.tokens() {
-		t.register(f)
+		t.register(f, fmt.Sprintf("of the caller %s, which has the role %s", t.caller.Name, t.caller.Role), "--standalone generates one")
 	}
 	f.BoolVar(&o.plainGRPC, "tls-terminated-by-proxy", false,
 		"a proxy or mesh terminates TLS, so --grpc is plaintext; callers and nodes authenticate with tokens, see --callers")

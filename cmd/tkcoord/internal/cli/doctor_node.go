@@ -163,7 +163,7 @@ func (d *diagnosis) examineNodeSecurity(o *serveOptions) {
 	for _, secret := range []struct{ check, path string }{
 		{checkCertificates, o.tls.Key}, {checkGossip, o.access.gossipKeyFile}, {checkAccess, o.parent.tokenFile},
 		{checkAccess, o.access.callersFile}, {checkAccess, o.access.fleetSecretFile}, {checkAccess, o.access.monitorSecretFile},
-		{checkAccess, o.access.appToken.file}, {checkAccess, o.access.operatorToken.file},
+		{checkAccess, o.access.appToken.file}, {checkAccess, o.access.edgeToken.file}, {checkAccess, o.access.operatorToken.file},
 	} {
 		if err := pki.CheckPrivate(secret.path); err != nil {
 			d.fail(secret.check, "", err.Error(), "If others may have read the file, also replace its secret.")

@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/server"
 )
 
-// A serviceManager sends the state of a node to systemd, as sd_notify(3) describes. It sends nothing
+// A serviceManager sends the state of a node or an edge to systemd, as sd_notify(3) describes. It sends nothing
 // unless systemd has started the process with Type=notify.
 type serviceManager struct {
 	log *slog.Logger
@@ -33,6 +33,23 @@ const statusInterval = time.Second
 // followNode reports the end of the node's startup and each change of its conditions, until ctx ends.
 // It then reports that the node is stopping, and asks for the time that this takes with the given shutdown delay.
 func (m *serviceManager) followNode(ctx context.Context, s *server.Server, shutdownDelay time.Duration) {
+	m.follow(ctx, shutdownDelay, s.Node().AwaitStartup, func() string { return s.Services().ServiceHealth().Explain() })
+}
+
+// followEdge is like followNode for an edge, which has started as soon as it listens, even if its cluster is down.
+func (m *serviceManager) followEdge(ctx context.Context, e *server.Edge, shutdownDelay time.Duration) {
+	m.follow(ctx, shutdownDelay, func(context.Context) error { return nil }, func() string {
+		if err := e.CheckReady(); err != nil {
+			return "not ready: " + err.Error()
+		}
+		return ""
+	})
+}
+
+// follow implements followNode and followEdge. explain returns what is wrong with the process, or "".
+func (m *serviceManager) follow(
+	ctx context.Context, shutdownDelay time.Duration, awaitStartup func(context.Context) error, explain func() string,
+) {
 	if os.Getenv("NOTIFY_SOCKET") == "" {
 		return
 	}
@@ -41,10 +58,10 @@ func (m *serviceManager) followNode(ctx context.Context, s *server.Server, shutd
 	var awaiting sync.WaitGroup
 	defer awaiting.Wait()
 	started := make(chan error, 1)
-	awaiting.Go(func() { started <- s.Node().AwaitStartup(ctx) })
+	awaiting.Go(func() { started <- awaitStartup(ctx) })
 	ticker := time.NewTicker(statusInterval)
 	defer ticker.Stop()
-	status := func() string { return "STATUS=" + oneLine(cmp.Or(s.Services().ServiceHealth().Explain(), "serving")) }
+	status := func() string { return "STATUS=" + oneLine(cmp.Or(explain(), "serving")) }
 	for sent := ""; ; {
 		select {
 		case <-ctx.Done():

@@ -52,7 +52,7 @@ const (
 // rootHelpTemplate is the output of tkcoord --help, which must fit on one screen. It leaves the
 // global flags to the help of each command, and the root's description to the man page.
 const rootHelpTemplate = `Usage: tkcoord COMMAND [flags]. For the details, run tkcoord COMMAND --help.
-{{range $group := .Groups}}{{if eq .ID "` + groupOther + `"}}{{.Title}}
+{{- range $group := .Groups}}{{if eq .ID "` + groupOther + `"}}{{.Title}}
 {{- range $.Commands}}{{if and (eq .GroupID $group.ID) .IsAvailableCommand}} {{.Name}}{{end}}{{end}}
 {{else}}
 {{.Title}}
@@ -64,6 +64,7 @@ func commands(a *cli) []*cobra.Command {
 	return []*cobra.Command{
 		newDevCommand(a),
 		newServeCommand(a),
+		newEdgeCommand(a),
 		newInitCommand(a),
 		newStatusCommand(a),
 		newDoctorCommand(a),

@@ -14,11 +14,11 @@ import (
 // are --fleet-secret and --monitor-secret of a node. The ThrottleKit server has these flags too, so
 // the node accepts them with a warning.
 
-// secretSettings are the settings of a node whose values are secrets. Each has a counterpart with
+// secretSettings are the settings of a node or an edge whose values are secrets. Each has a counterpart with
 // the suffix -file.
-var secretSettings = []string{"gossip-key", "fleet-secret", "monitor-secret", "app-token", "operator-token"}
+var secretSettings = []string{"gossip-key", "fleet-secret", "monitor-secret", "app-token", "edge-token", "operator-token", "metrics-token"}
 
-// checkSecretFlags looks for secrets on the command line of a node. It returns a warning for each
+// checkSecretFlags looks for secrets on the command line of a node or an edge. It returns a warning for each
 // one that is accepted, and an error for the others. It must be called before resolveSettings,
 // which also marks flags as changed.
 func checkSecretFlags(flags *pflag.FlagSet) (advice []string, err error) {

@@ -39,22 +39,22 @@ type serveOptions struct {
 	denyList                    string
 	insecure                    bool
 	gossipKey                   string
-	logLevel, logFormat         string
-	profiles                    bool
-	services                    serviceOptions
-	access                      accessOptions
-	standalone                  standaloneOptions
-	backups                     backupOptions
-	parent                      parentOptions
-	api                         server.APIConfig
-	envoy                       envoyOptions
-	bounds                      nodeBoundOptions
-	maxQueueDelay               time.Duration
-	shutdownDelay               time.Duration
-	otlp                        string
-	journal                     string
-	tuning                      transport.NodeConfig
-	contract                    contractAddress
+	logOptions
+	profiles      bool
+	services      serviceOptions
+	access        accessOptions
+	standalone    standaloneOptions
+	backups       backupOptions
+	parent        parentOptions
+	api           server.APIConfig
+	envoy         envoyOptions
+	bounds        nodeBoundOptions
+	maxQueueDelay time.Duration
+	shutdownDelay time.Duration
+	otlp          string
+	journal       string
+	tuning        transport.NodeConfig
+	contract      contractAddress
 	// aliasNotice explains how --host and --port were interpreted. It is empty if neither was
 	// given.
 	aliasNotice    string
@@ -76,7 +76,7 @@ func defaultServeOptions() serveOptions {
 	return serveOptions{
 		nodeID: host, cluster: n.Cluster, data: "tkcoord-data",
 		grpc: "127.0.0.1:7700", raft: "127.0.0.1:7701", gossip: "127.0.0.1:7702", http: "127.0.0.1:7703",
-		logLevel: "info", logFormat: "text", services: defaultServiceOptions(), access: defaultAccessOptions(),
+		logOptions: defaultLogOptions(), services: defaultServiceOptions(), access: defaultAccessOptions(),
 		bounds: nodeBoundOptions{server.DefaultConfig().Limits}, backups: defaultBackupOptions(),
 		tuning: n, maxQueueDelay: server.DefaultConfig().MaxQueueDelay,
 	}
@@ -130,8 +130,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.BoolVar(&o.profiles, "pprof", false, "serve profiles at /debug/pprof/ of the HTTP address")
 	f.StringVar(&o.otlp, "otlp-endpoint", "", "`URL` to which metrics and traces are sent by OTLP over gRPC, "+
 		"such as http://127.0.0.1:4317; the standard variables OTEL_EXPORTER_OTLP_ENDPOINT and so on work, too")
-	f.StringVar(&o.logLevel, "log-level", o.logLevel, "lowest `level` that is logged: debug, info, warn or error")
-	f.StringVar(&o.logFormat, "log-format", o.logFormat, "`format` of the log on stderr: text or json")
+	o.logOptions.register(f)
 	o.contract.register(f)
 	f.DurationVar(&o.tuning.Heartbeat, "heartbeat", o.tuning.Heartbeat,
 		"how long the leader's heartbeats may be overdue before the other nodes elect a new leader")
@@ -172,7 +171,6 @@ func (o *serveOptions) validate() error {
 	key, err := base64.StdEncoding.DecodeString(o.gossipKey)
 	want(err == nil && slices.Contains([]int{0, 16, 24, 32}, len(key)), "gossip-key", "a secret", "16, 24 or 32 bytes in base64")
 	want(o.maxQueueDelay >= 50*time.Millisecond && o.maxQueueDelay <= time.Minute, "max-queue-delay", o.maxQueueDelay, "50ms to 1m")
-	want(o.shutdownDelay >= 0 && o.shutdownDelay <= 5*time.Minute, "shutdown-delay", o.shutdownDelay, "0 to 5m")
 	want(o.bounds.RequestBytes >= minBoundBytes, "max-request-bytes", o.bounds.RequestBytes, "at least 33554432")
 	t := &o.tuning
 	want(t.LogStore == store.WAL || t.LogStore == store.BoltDB, "log-store", t.LogStore, "wal or boltdb")
@@ -186,9 +184,7 @@ func (o *serveOptions) validate() error {
 	want(t.DigestEvery == 0 || t.DigestEvery >= time.Second, "digest-every", t.DigestEvery, "0 or at least 1s")
 	want(t.DeadAfter >= time.Second, "dead-after", t.DeadAfter, "at least 1s")
 	want(t.Proposer.MaxGather >= 0 && t.Proposer.MaxGather <= 100*time.Millisecond, "batch-wait", t.Proposer.MaxGather, "0 to 100ms")
-	want(slices.Contains([]string{"text", "json"}, o.logFormat), "log-format", o.logFormat, "text or json")
-	var level slog.Level
-	want(level.UnmarshalText([]byte(o.logLevel)) == nil, "log-level", o.logLevel, "debug, info, warn or error")
+	errs = append(errs, o.logOptions.validate(), validateShutdownDelay(o.shutdownDelay))
 	_, err = newOTLPConfig(o.otlp, os.Getenv)
 	errs = append(errs, o.services.validate(), err)
 	errs = append(errs, o.bounds.validate(), o.backups.validate(), o.validateStandalone())
@@ -210,6 +206,14 @@ func (o *serveOptions) validate() error {
 			"or give --insecure if everyone who reaches the port is trusted", o.gossip))
 	}
 	return errors.Join(errs...)
+}
+
+// validateShutdownDelay returns an error if the value of --shutdown-delay is out of range.
+func validateShutdownDelay(delay time.Duration) error {
+	if delay < 0 || delay > 5*time.Minute {
+		return fmt.Errorf("--shutdown-delay: got %v, want 0 to 5m", delay)
+	}
+	return nil
 }
 
 // hasTLS reports whether any of the node's TLS files is set.
@@ -583,6 +587,27 @@ func (o *serveOptions) openDenyList(log *slog.Logger) (*pki.DenyList, error) {
 		return pki.OpenDenyList(o.denyList, true, log)
 	}
 	return pki.OpenDenyList(filepath.Join(filepath.Dir(o.tls.CA), pki.DenyListFile), false, log)
+}
+
+// logOptions are the settings of the log of a node or an edge.
+type logOptions struct{ logLevel, logFormat string }
+
+func defaultLogOptions() logOptions { return logOptions{logLevel: "info", logFormat: "text"} }
+
+func (o *logOptions) register(f *pflag.FlagSet) {
+	f.StringVar(&o.logLevel, "log-level", o.logLevel, "lowest `level` that is logged: debug, info, warn or error")
+	f.StringVar(&o.logFormat, "log-format", o.logFormat, "`format` of the log on stderr: text or json")
+}
+
+func (o *logOptions) validate() error {
+	var errs []error
+	if o.logFormat != "text" && o.logFormat != "json" {
+		errs = append(errs, fmt.Errorf("--log-format: got %v, want text or json", o.logFormat))
+	}
+	if new(slog.Level).UnmarshalText([]byte(o.logLevel)) != nil {
+		errs = append(errs, fmt.Errorf("--log-level: got %v, want debug, info, warn or error", o.logLevel))
+	}
+	return errors.Join(errs...)
 }
 
 func newLogger(w io.Writer, level, format string) *slog.Logger {
