@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -116,6 +117,37 @@ func TestRunOneNode(t *testing.T) {
 	if !*long {
 		t.Skip("the test needs Redis; run it with -long")
 	}
+	text := updateCopyOfPage(t, "run --only one-node --duration 100ms --rounds 1 --kills 1")
+	if want := "1 of 100ms each, with one node"; !strings.Contains(text, want) {
+		t.Errorf("the page lacks %q:\n%s", want, text)
+	}
+}
+
+// TestRunEdgeProcess replaces the tables of an edge process after one short round. It accepts missed targets.
+func TestRunEdgeProcess(t *testing.T) {
+	if testing.Short() {
+		t.Skip("the test builds tkcoord")
+	}
+	text := updateCopyOfPage(t, "run --only edge-process --duration 100ms --rounds 1")
+	if want := "1 of 100ms each, with 3 nodes"; !strings.Contains(text, want) {
+		t.Errorf("the page lacks %q:\n%s", want, text)
+	}
+	if verdicts := regexp.MustCompile(`: (met|missed) \|`).FindAllString(text, -1); len(verdicts) != 12 {
+		t.Errorf("got %d verdicts, want three for each of four policies:\n%s", len(verdicts), text)
+	}
+	// A slow machine can only raise these latencies. A lower one means that the checks have bypassed the delay.
+	for _, name := range []string{"fixed window, at a node", "slow keys, at a node", "slow keys, at an edge"} {
+		_, cells, _ := strings.Cut(text, "| distant, "+name+" | ")
+		cell, _, _ := strings.Cut(cells, " ms")
+		if p50, err := strconv.ParseFloat(strings.ReplaceAll(cell, ",", ""), 64); err != nil || p50 < 80 {
+			t.Errorf("%s: got a median latency of %q ms, want at least the round trip of 80 ms", name, cell)
+		}
+	}
+}
+
+// updateCopyOfPage runs tkbench with the given arguments and with --out for a copy of the performance page, and returns that copy.
+func updateCopyOfPage(t *testing.T, args string) string {
+	t.Helper()
 	old, err := os.ReadFile("../../../docs/performance.md")
 	if err != nil {
 		t.Fatal(err)
@@ -128,12 +160,13 @@ func TestRunOneNode(t *testing.T) {
 	root := newRootCommand()
 	root.SetOut(t.Output())
 	root.SetErr(t.Output())
-	root.SetArgs(append(strings.Fields("run --only one-node --duration 100ms --rounds 1 --kills 1 --out"), dir))
+	root.SetArgs(append(strings.Fields(args), "--out", dir))
 	if err := root.ExecuteContext(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	text, err := os.ReadFile(page)
-	if want := "1 of 100ms each, with one node"; !strings.Contains(string(text), want) {
-		t.Errorf("the page lacks %q (%v):\n%s", want, err, text)
+	if err != nil {
+		t.Fatal(err)
 	}
+	return string(text)
 }

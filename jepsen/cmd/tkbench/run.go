@@ -57,6 +57,9 @@ These run only if --only names them:
               rate-limiter-flexible; it needs Redis, pip and npm
   one-node    the checks and restarts of a standalone node, beside one Redis that
               syncs each write
+  edge-process
+              HTTP checks at "tkcoord edge" beside the same checks at a node, and
+              whether the edge meets its targets; a missed target is not an error
   overload    decisions at three times the capacity of three throttled nodes
   edges       what edges admit for each CPU second of the nodes, beside Gubernator
   gcra        what a hot gcra key costs the nodes with leases, and without
@@ -73,6 +76,7 @@ Every grant is replicated and synced. No other machine is involved.`,
   tkbench run --out docs --gubernator ~/go/bin/gubernator --ratelimit ~/go/bin/service_cmd
   tkbench run --only clients --out docs
   tkbench run --only one-node --out docs
+  tkbench run --only edge-process --out docs
   tkbench run --only throughput --duration 10s --json bench.json
   tkbench run --only edges,freeze --duration 5s --rounds 3
   tkbench run --only failover --kills 50
@@ -117,7 +121,7 @@ func (o *runOptions) validate() error {
 		want(slices.Contains(bench.Measurements(), m), "only", m, "some of "+strings.Join(bench.Measurements(), ", "))
 	}
 	want(o.out == "" || len(c.Only) == 0 || o.hasOwnTables(), "only", c.Only,
-		"none, only "+bench.Clients+" or only "+bench.OneNode+" with --out")
+		"none, or exactly one of "+bench.Clients+", "+bench.OneNode+" and "+bench.EdgeProcess+" with --out")
 	return errors.Join(errs...)
 }
 
@@ -125,7 +129,7 @@ func (o *runOptions) measuresOnly(name string) bool { return slices.Equal(o.cfg.
 
 // hasOwnTables reports whether the run makes only a measurement that has its own part of the performance page.
 func (o *runOptions) hasOwnTables() bool {
-	return o.measuresOnly(bench.Clients) || o.measuresOnly(bench.OneNode)
+	return o.measuresOnly(bench.Clients) || o.measuresOnly(bench.OneNode) || o.measuresOnly(bench.EdgeProcess)
 }
 
 // findOthers locates the programs with which tkcoord is compared.
@@ -149,6 +153,9 @@ func (o *runOptions) findOthers() (err error) {
 	o.cfg.Wrk, err = findProgram("wrk", o.wrk, "wrk")
 	if err != nil {
 		return err
+	}
+	if o.measuresOnly(bench.EdgeProcess) {
+		o.cfg.Redis = "" // Unlike the other measurements with their own tables, this one does not run Redis.
 	}
 	if o.hasOwnTables() {
 		o.cfg.Etcd, o.cfg.Gubernator, o.cfg.Ratelimit = "", "", "" // The report must not name programs that have not run.
@@ -213,6 +220,8 @@ func (o *runOptions) write(report *bench.Report, stdout io.Writer) error {
 		return report.UpdateClientTable(page)
 	case o.measuresOnly(bench.OneNode):
 		return report.UpdateOneNodeTables(page)
+	case o.measuresOnly(bench.EdgeProcess):
+		return report.UpdateEdgeTables(page)
 	}
 	return report.UpdatePage(page)
 }

@@ -2,9 +2,9 @@
 // exchanges and ThrottleKit checks, the admissions of edges, concurrency limits, the cost of many
 // lease holders, the latency during snapshots and digests of a large state, failover times,
 // spurious elections on a busy machine, the processor time of an idle cluster, the rate of
-// decisions under overload, the checks and restarts of a standalone node, and what a check costs a
-// caller in Python or Node.js. If etcd, Gubernator, Redis or envoyproxy/ratelimit is installed, it
-// measures them too, for comparison.
+// decisions under overload, the checks and restarts of a standalone node, the checks at an edge
+// process, and what a check costs a caller in Python or Node.js. If etcd, Gubernator, Redis or
+// envoyproxy/ratelimit is installed, it measures them too, for comparison.
 //
 // Systems that are compared take turns within one run, because machines differ and the speed of a
 // shared machine changes from minute to minute.
@@ -57,6 +57,9 @@ type Row struct {
 	CPU     float64 `json:"server_cpu_us_per_op,omitempty"`
 	Note    string  `json:"note,omitempty"`
 	Samples int     `json:"samples,omitempty"`
+	// EdgeCPU is like CPU, but for an edge process. EdgeShare is the share of the checks that it has decided itself, from 0 to 1.
+	EdgeCPU   float64 `json:"edge_cpu_us_per_op,omitempty"`
+	EdgeShare float64 `json:"edge_share,omitempty"`
 }
 
 // A Ratio compares two results of one run. If they were measured in several rounds, Value is the
@@ -66,6 +69,15 @@ type Ratio struct {
 	Value float64 `json:"value"`
 	Min   float64 `json:"min"`
 	Max   float64 `json:"max"`
+	// Target is empty, or names the target for Value and says whether it was met. A missed target is not an error.
+	Target string `json:"target,omitempty"`
+}
+
+func (r *Ratio) setTarget(target string, isMet bool) {
+	r.Target = target + ": missed"
+	if isMet {
+		r.Target = target + ": met"
+	}
 }
 
 // newRatio summarizes the ratios of one or more rounds.
@@ -105,6 +117,7 @@ var measurements = []struct {
 	{"idle", true, (*Config).idle},
 	{Clients, false, (*Config).clients},
 	{OneNode, false, (*Config).oneNode},
+	{EdgeProcess, false, (*Config).edgeProcess},
 	{"overload", false, (*Config).overload},
 	{"edges", false, (*Config).edges},
 	{"gcra", false, (*Config).hotGCRA},

@@ -143,28 +143,42 @@ func (e *etcdCluster) elections(ctx context.Context) (int, error) {
 func (e *etcdCluster) metric(ctx context.Context, name string) ([]int, error) {
 	values := make([]int, len(e.clients))
 	for i, address := range e.clients {
-		req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/metrics", nil)
+		series, err := scrape(ctx, address, name)
 		if err != nil {
 			return nil, err
 		}
-		res, err := http.DefaultClient.Do(req)
-		if err != nil {
-			return nil, err
-		}
-		lines := bufio.NewScanner(res.Body)
-		for lines.Scan() {
-			if v, ok := strings.CutPrefix(lines.Text(), name+" "); ok {
-				n, err := strconv.ParseFloat(v, 64)
-				if err != nil {
-					return nil, err
-				}
-				values[i] = int(n)
-			}
-		}
-		if err := lines.Err(); err != nil {
-			return nil, err
-		}
-		_ = res.Body.Close() // it was read
+		values[i] = series[""]
 	}
 	return values, nil
+}
+
+// scrape returns the values of the named metric of the process at address. The keys are the labels of each series with their braces, or
+// "" for a series without labels.
+func scrape(ctx context.Context, address, name string) (map[string]int, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/metrics", nil)
+	if err != nil {
+		return nil, err
+	}
+	res, err := http.DefaultClient.Do(req)
+	if err != nil {
+		return nil, err
+	}
+	defer res.Body.Close()
+	if res.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("get %s: %s", req.URL, res.Status)
+	}
+	series, lines := map[string]int{}, bufio.NewScanner(res.Body)
+	for lines.Scan() {
+		rest, ok := strings.CutPrefix(lines.Text(), name)
+		if !ok || strings.IndexAny(rest, "{ ") != 0 {
+			continue
+		}
+		space := strings.LastIndexByte(rest, ' ')
+		value, err := strconv.ParseFloat(rest[space+1:], 64)
+		if err != nil {
+			return nil, err
+		}
+		series[rest[:space]] = int(value)
+	}
+	return series, lines.Err()
 }

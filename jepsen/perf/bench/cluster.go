@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/health"
+	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/host/local"
 )
 
@@ -22,7 +23,7 @@ const startTimeout = 30 * time.Second
 func startCluster(ctx context.Context, c *Config, name string, flags ...string) (*cluster, error) {
 	policies := filepath.Join(c.Dir, "policies.yaml")
 	text := fmt.Sprintf("version: 2\npolicies:\n  %s: { strategy: fixedWindow, limit: 9007199254740991, period: %dms }\n%s",
-		benchPolicy, measuredWindow.Milliseconds(), checkPolicies+concurrencyPolicies+refillPolicies+domainPolicies)
+		benchPolicy, measuredWindow.Milliseconds(), checkPolicies+concurrencyPolicies+refillPolicies+edgePolicies+domainPolicies)
 	if err := os.WriteFile(policies, []byte(text), 0o600); err != nil {
 		return nil, err
 	}
@@ -41,15 +42,21 @@ func startCluster(ctx context.Context, c *Config, name string, flags ...string) 
 // listeners returns the address of each node's listener with the given name, such as "api".
 func (cl *cluster) listeners(ctx context.Context, name string) (addresses []string, _ error) {
 	for _, n := range cl.Nodes {
-		line, err := n.AwaitReady(ctx)
+		address, err := listenerOf(ctx, n.Process, name)
 		if err != nil {
 			return nil, err
 		}
-		_, rest, _ := strings.Cut(strings.TrimSpace(line), " "+name+"=")
-		address, _, _ := strings.Cut(rest, " ")
 		addresses = append(addresses, address)
 	}
 	return addresses, nil
+}
+
+// listenerOf waits until a node or an edge is ready, and returns the address of its listener with the given name.
+func listenerOf(ctx context.Context, p *host.Process, name string) (string, error) {
+	line, err := p.AwaitReady(ctx)
+	_, rest, _ := strings.Cut(strings.TrimSpace(line), " "+name+"=")
+	address, _, _ := strings.Cut(rest, " ")
+	return address, err
 }
 
 // awaitServing returns once every node reports that it serves.

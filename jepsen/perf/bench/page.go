@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"slices"
@@ -40,7 +41,23 @@ var (
 	idleLayout = layout{"| | CPU time of all processes in a minute |\n|---|--:|", func(r Row) string {
 		return rounded(r.Value) + " ms"
 	}}
+	edgeLayout = layout{"| | per second | p50 | p99 | cluster's CPU for each | edge's CPU for each |\n|---|--:|--:|--:|--:|--:|",
+		func(r Row) string { return loadLayout.cells(r) + " | " + edgeCell(r, rounded(r.EdgeCPU)+" µs") }}
+	distantLayout = layout{"| | p50 | p99 | decided at the edge |\n|---|--:|--:|--:|", func(r Row) string {
+		return fmt.Sprintf("%s ms | %s ms | %s", rounded(r.P50), rounded(r.P99), edgeCell(r, fmt.Sprintf("%.0f %%", 100*r.EdgeShare)))
+	}}
+	memoryLayout = layout{"| | peak resident memory |\n|---|--:|", func(r Row) string {
+		return rounded(r.Value) + " MiB"
+	}}
 )
+
+// edgeCell returns text if r was measured at an edge process, and a dash otherwise.
+func edgeCell(r Row, text string) string {
+	if strings.HasSuffix(r.Name, atEdge) {
+		return text
+	}
+	return "–"
+}
 
 // A pageTable is a table of the performance page, with the names of its mark and its rows.
 type pageTable struct {
@@ -77,6 +94,13 @@ var oneNodeTables = []pageTable{
 	{"one-node-restarts", restartLayout, []string{afterStop, afterCrash, afterLoadedStop}},
 }
 
+// edgeTables lists the tables of the measurement EdgeProcess.
+var edgeTables = []pageTable{
+	{"edge-process-checks", edgeLayout, contenderNames(nearLoads)},
+	{"edge-process-memory", memoryLayout, []string{idleMemory, loadedMemory}},
+	{"edge-process-distant", distantLayout, contenderNames(distantLoads)},
+}
+
 // UpdatePage replaces the figures of the default run on the performance page at path. Each table lies
 // between the lines "<!-- measured: NAME -->" and "<!-- end -->". If the report lacks a row or the page
 // lacks a mark, the page stays unchanged, so that it never mixes two runs.
@@ -85,6 +109,11 @@ func (r *Report) UpdatePage(path string) error { return r.updateTables(path, "",
 // UpdateOneNodeTables is like UpdatePage, but replaces only the figures of the measurement OneNode.
 func (r *Report) UpdateOneNodeTables(path string) error {
 	return r.updateTables(path, OneNode+"-", oneNodeTables)
+}
+
+// UpdateEdgeTables is like UpdatePage, but replaces only the figures of the measurement EdgeProcess.
+func (r *Report) UpdateEdgeTables(path string) error {
+	return r.updateTables(path, EdgeProcess+"-", edgeTables)
 }
 
 // UpdateClientTable is like UpdatePage, but replaces only the table of the clients, which describes its own run.
@@ -121,12 +150,7 @@ func replaceParts(path string, parts map[string]string) error {
 
 // updateTables replaces the given tables, and the marks "run" and "ratios" with the given prefix.
 func (r *Report) updateTables(path, prefix string, tables []pageTable) error {
-	parts := map[string]string{prefix + "run": r.describeRun()}
-	ratios := []string{"| ratio | median | range of the rounds |\n|---|--:|--:|\n"}
-	for _, ratio := range r.Ratios {
-		ratios = append(ratios, fmt.Sprintf("| %s | %.2f | %.2f to %.2f |\n", ratio.Name, ratio.Value, ratio.Min, ratio.Max))
-	}
-	parts[prefix+"ratios"] = strings.Join(ratios, "")
+	parts := map[string]string{prefix + "run": r.describeRun(), prefix + "ratios": r.formatRatios()}
 	for _, table := range tables {
 		text, err := r.formatTable(table.layout, table.rows)
 		if err != nil {
@@ -137,13 +161,31 @@ func (r *Report) updateTables(path, prefix string, tables []pageTable) error {
 	return replaceParts(path, parts)
 }
 
+// formatRatios returns the Markdown for the ratios. It has a column for targets if any ratio has one.
+func (r *Report) formatRatios() string {
+	hasTargets := slices.ContainsFunc(r.Ratios, func(ratio Ratio) bool { return ratio.Target != "" })
+	lines := []string{"| ratio | median | range of the rounds |", "|---|--:|--:|"}
+	if hasTargets {
+		lines = []string{lines[0] + " target |", lines[1] + "---|"}
+	}
+	for _, ratio := range r.Ratios {
+		line := fmt.Sprintf("| %s | %.2f | %.2f to %.2f |", ratio.Name, ratio.Value, ratio.Min, ratio.Max)
+		if hasTargets {
+			line += " " + cmp.Or(ratio.Target, "–") + " |"
+		}
+		lines = append(lines, line)
+	}
+	return strings.Join(lines, "\n") + "\n"
+}
+
 func (r *Report) describeRun() string {
 	nodes := fmt.Sprint(r.Nodes, " nodes")
 	if r.Nodes == 1 {
 		nodes = "one node"
 	}
-	return fmt.Sprintf("- Date and commit: %s, %s\n- Machine: %s\n- Programs: %s, %s\n- Rounds: %d of %s each, with %s\n",
-		r.When.Format(time.DateOnly), r.Commit, r.Machine, r.Go, strings.Join(r.Others, ", "), r.Rounds, r.Duration, nodes)
+	programs := strings.Join(append([]string{r.Go}, r.Others...), ", ")
+	return fmt.Sprintf("- Date and commit: %s, %s\n- Machine: %s\n- Programs: %s\n- Rounds: %d of %s each, with %s\n",
+		r.When.Format(time.DateOnly), r.Commit, r.Machine, programs, r.Rounds, r.Duration, nodes)
 }
 
 // formatTable returns the Markdown for the named rows. It fails if the report lacks one.

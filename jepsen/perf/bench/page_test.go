@@ -9,9 +9,9 @@ import (
 	"testing"
 )
 
-// TestUpdatePage checks that the default run and those of the clients and of one node together replace
-// every table of the real performance page and none of its prose, and that an incomplete report replaces
-// nothing.
+// TestUpdatePage checks that the default run and those of the clients, of one node and of an edge together
+// replace every table of the real performance page and none of its prose, and that an incomplete report
+// replaces nothing.
 func TestUpdatePage(t *testing.T) {
 	page, err := os.ReadFile("../../../docs/performance.md")
 	if err != nil {
@@ -32,7 +32,7 @@ func TestUpdatePage(t *testing.T) {
 		return string(text), updateErr
 	}
 	var rows []Row
-	for _, table := range slices.Concat(pageTables, oneNodeTables) {
+	for _, table := range slices.Concat(pageTables, oneNodeTables, edgeTables) {
 		for _, name := range table.rows {
 			rows = append(rows, Row{Name: name, Value: 1_234_567, P50: 0.0456, P99: 20.9, CPU: 997})
 		}
@@ -58,6 +58,10 @@ func TestUpdatePage(t *testing.T) {
 	got, err = update((*Report).UpdateOneNodeTables, rows)
 	if err != nil || !strings.Contains(got, "<!-- measured: run -->\nSTALE") {
 		t.Errorf("the report of one node returned %v, or replaced the description of the default run:\n%s", err, got)
+	}
+	got, err = update((*Report).UpdateEdgeTables, rows)
+	if err != nil || !strings.Contains(got, "<!-- measured: run -->\nSTALE") {
+		t.Errorf("the report of an edge returned %v, or replaced the description of the default run:\n%s", err, got)
 	}
 	got, err = update((*Report).UpdatePage, rows)
 	if err != nil {

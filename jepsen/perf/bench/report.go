@@ -67,10 +67,10 @@ func (r *Report) WriteTable(w io.Writer) error {
 		fmt.Fprintf(t, "%s\t%.0f\t%s\t%.2f\t%.1f\t%.1f\t%s\n", row.Name, row.Value, row.Unit, row.P50, row.P99, row.CPU, row.Note)
 	}
 	if len(r.Ratios) > 0 {
-		fmt.Fprintln(t, "\nratio\tmedian\trange of the rounds")
+		fmt.Fprintln(t, "\nratio\tmedian\trange of the rounds\ttarget")
 	}
 	for _, ratio := range r.Ratios {
-		fmt.Fprintf(t, "%s\t%.2f\t%.2f to %.2f\n", ratio.Name, ratio.Value, ratio.Min, ratio.Max)
+		fmt.Fprintf(t, "%s\t%.2f\t%.2f to %.2f\t%s\n", ratio.Name, ratio.Value, ratio.Min, ratio.Max, ratio.Target)
 	}
 	if len(r.Skipped) > 0 {
 		fmt.Fprintln(t)

@@ -16,6 +16,9 @@ type sample struct {
 	took      time.Duration
 	latencies []time.Duration
 	cpu       time.Duration // of the server processes, unless the measurement says otherwise
+	// edgeCPU is the processor time of the edge process that was called, if any, and edgeOps is the number of its own decisions.
+	edgeCPU time.Duration
+	edgeOps int
 }
 
 // closedLoop measures callers that each make their next call as soon as the previous one has
@@ -74,12 +77,14 @@ func (s *sample) cpuPerOp() float64 {
 	return float64(s.cpu.Microseconds()) / float64(max(1, s.ops))
 }
 
+func (s *sample) edgeShare() float64 { return float64(s.edgeOps) / float64(max(1, s.ops)) }
+
 // row reports the sample, with per grants in each operation.
 func (s *sample) row(name, unit string, per int, note string) Row {
 	return Row{
 		Name: name, Value: s.rate() * float64(per), Unit: unit, Note: note, Samples: s.ops,
 		P50: s.medianLatency(), P99: ms(quantile(s.latencies, 0.99)),
-		CPU: s.cpuPerOp() / float64(per),
+		CPU: s.cpuPerOp() / float64(per), EdgeCPU: float64(s.edgeCPU.Microseconds()) / float64(max(1, s.ops)), EdgeShare: s.edgeShare(),
 	}
 }
 

@@ -62,6 +62,8 @@ type contender struct {
 	traffic demand
 	cpu     func() time.Duration
 	check   checkFunc
+	// edge is the edge process that check calls, or nil.
+	edge *edgeProcess
 	// runProgram, if it is not nil, measures with an external load generator instead of check.
 	runProgram func(context.Context, time.Duration) (sample, error)
 	samples    []sample
@@ -115,7 +117,7 @@ func (c *Config) strictChecks(ctx context.Context, r *Report) error {
 // run measures the contenders in turns, and adds their rows and ratios to r.
 func (t *contest) run(ctx context.Context, c *Config, r *Report) error {
 	for round := range c.Rounds + 1 {
-		c.logf("strict checks: round %d of %d", round, c.Rounds)
+		c.logf("checks: round %d of %d", round, c.Rounds)
 		for _, i := range rand.Perm(len(t.contenders)) {
 			x := t.contenders[i]
 			var s sample
@@ -150,21 +152,38 @@ func (x *contender) measure(ctx context.Context, round int, d time.Duration) (sa
 	if x.traffic.rate > 0 {
 		meanGap = time.Duration(x.callers) * time.Second / time.Duration(x.traffic.rate)
 	}
-	return pacedLoop(ctx, x.callers, meanGap, d, x.cpu, func(ctx context.Context, caller, n int) error {
+	call := func(ctx context.Context, caller, n int) error {
 		route := caller
 		if x.callers == 1 {
 			route = n
 		}
 		return x.check(ctx, route, keys[draw[caller]()])
-	})
+	}
+	loop := func() (sample, error) { return pacedLoop(ctx, x.callers, meanGap, d, x.cpu, call) }
+	if x.edge != nil {
+		return x.edge.observe(ctx, loop)
+	}
+	return loop()
 }
 
-func (t *contest) report(r *Report) {
+// samplesByName returns the rounds of each contender.
+func (t *contest) samplesByName() map[string][]sample {
 	samples := map[string][]sample{}
 	for _, x := range t.contenders {
 		samples[x.name] = x.samples
-		r.Rows = append(r.Rows, middle(x.samples).row(x.name, "requests/s", 1, fmt.Sprintf("%d in flight", x.callers)))
 	}
+	return samples
+}
+
+func (t *contest) report(r *Report) {
+	for _, x := range t.contenders {
+		row := middle(x.samples).row(x.name, "requests/s", 1, fmt.Sprintf("%d in flight", x.callers))
+		if x.edge != nil {
+			row.Note += fmt.Sprintf("; the edge decided %.1f %% and used %.0f us for each", 100*row.EdgeShare, row.EdgeCPU)
+		}
+		r.Rows = append(r.Rows, row)
+	}
+	samples := t.samplesByName()
 	for _, ratio := range strictRatios {
 		var rounds []float64
 		for i, theirs := range samples[ratio.theirs] {
