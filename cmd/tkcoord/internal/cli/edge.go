@@ -120,6 +120,9 @@ func (a *cli) configureEdge(cmd *cobra.Command, o *edgeOptions) (server.EdgeConf
 		return cfg, usageError{err}
 	}
 	c, err := a.connect(cmd)
+	if usage, ok := errors.AsType[usageError](err); ok {
+		err = usage.error // For the other commands, a missing token file is a usage error.
+	}
 	if err != nil {
 		return cfg, classifySettingsError(err, "")
 	}

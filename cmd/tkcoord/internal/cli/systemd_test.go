@@ -189,7 +189,7 @@ func TestNotifiesSystemdWithoutLeader(t *testing.T) {
 	}
 }
 
-// The unit does not restart a node that has exited with the code of a usage error. So that code must be
+// The units do not restart a process that has exited with the code of a usage error. So that code must be
 // reserved for errors that only other settings correct.
 func TestExitCodesOfSettings(t *testing.T) {
 	t.Parallel()
@@ -206,4 +206,7 @@ func TestExitCodesOfSettings(t *testing.T) {
 	}
 	serveWith().wants(t, exitFailed, `.*node-a.pem expired at .*\n`)
 	serveWith("--cluster", "other").wants(t, exitUsage, `.*this node needs one for .*\n`)
+
+	tkcoord(t, "edge", "--token-file", dir+"/edge.token").wants(t, exitFailed, `.*edge.token: no such file.*\n`)
+	tkcoord(t, "edge", "--tls-ca", dir+"/ca.pem").wants(t, exitUsage, `(?s).*--tls-cert and --tls-key missing.*`)
 }
