@@ -144,6 +144,11 @@ func (c *container) publish(port string) string {
 	if err != nil {
 		c.t.Fatal(err)
 	}
+	return c.publishAt(l, port)
+}
+
+// publishAt forwards the connections of l to a port of the container, and returns the address of l.
+func (c *container) publishAt(l net.Listener, port string) string {
 	c.t.Cleanup(func() { l.Close() })
 	go func() {
 		for {
@@ -272,6 +277,7 @@ func TestContainer(t *testing.T) {
 	}
 	for name, test := range map[string]func(*testing.T, *container){
 		"default": testDefaultContainer, "compose": testComposeService, "compose-dev": testDevService, "github": testGitHubService,
+		"edge": testEdgeContainer,
 	} {
 		t.Run(name, func(t *testing.T) { test(t, newContainer(t)) })
 	}
@@ -308,6 +314,29 @@ func testComposeService(t *testing.T, c *container) {
 	}
 	waitUntil(t, "the node applies the changed file", func() bool { return strings.Contains(c.check(token), `"limit":5000,`) })
 	c.stop()
+}
+
+// The image also runs an edge, which reaches the node of the Compose file without TLS, and has the image's health check.
+func testEdgeContainer(t *testing.T, node *container) {
+	const edgeToken, appToken = "the-token-of-the-edge", "the-token-of-its-callers"
+	node.configure("compose.yaml", map[string]string{"TKCOORD_EDGE_TOKEN": edgeToken})
+	node.start()
+	c := newContainer(t)
+	var l net.Listener
+	err := c.inNetwork(func() (err error) {
+		l, err = net.Listen("tcp", containerIP+":0")
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.Cmd = []string{"edge"}
+	c.Env = append(c.Env, "TKCOORD_ADDR="+node.publishAt(l, "7700"), "TKCOORD_TOKEN="+edgeToken, "TKCOORD_APP_TOKEN="+appToken)
+	c.start()
+	c.wantCheck("", "401 ")
+	c.wantCheck(appToken, `"limit":2,"remaining":1,`)
+	c.stop()
+	node.stop()
 }
 
 func testDevService(_ *testing.T, c *container) {

@@ -62,7 +62,7 @@ func (b *binary) nodePackage(format string, extras []file) (linuxPackage, error)
 	p := linuxPackage{
 		program: b, format: format,
 		description: "Coordinator for global rate limits, quotas and concurrency limits\n" +
-			"The node, which replicates its state with Raft, and the command-line client.",
+			"The node, which replicates its state with Raft, the edge, and the command-line client.",
 		settings: object{"scripts": object{
 			"preinstall": "scripts/preinstall.sh", "postinstall": "scripts/postinstall.sh",
 			"preremove": "scripts/preremove.sh", "postremove": "scripts/postremove.sh",
@@ -70,6 +70,7 @@ func (b *binary) nodePackage(format string, extras []file) (linuxPackage, error)
 		entries: []entry{
 			{file: file{"/usr/bin/tkcoord", 0o755, b.data}},
 			{file: file{"/etc/tkcoord", 0o750, nil}, kind: "dir", group: "tkcoord"},
+			{file: file{"/etc/tkcoord-edge", 0o750, nil}, kind: "dir", group: "tkcoord-edge"},
 			{file: file{"/usr/share/tkcoord", 0o755, nil}, kind: "dir"},
 		},
 	}
@@ -123,13 +124,14 @@ func (p *linuxPackage) install(f file) (err error) {
 		e.data, err = compressGzip(f.data)
 	case dir == "watch/":
 		e.name = "/usr/share/tkcoord/" + base
-	case base == "tkcoord.service":
+	case dir == "systemd/" && path.Ext(base) == ".service":
 		e.name = "/usr/lib/systemd/system/" + base
 		e.data = bytes.ReplaceAll(f.data, []byte("/usr/local/bin/"), []byte("/usr/bin/"))
 	case base == "tkcoord.sysusers":
 		e.name = "/usr/lib/sysusers.d/tkcoord.conf"
-	case base == "tkcoord.env":
-		e.name, e.mode, e.kind, e.group = "/etc/tkcoord/"+base, 0o640, "config|noreplace", "tkcoord"
+	case dir == "systemd/" && path.Ext(base) == ".env": // Each service has a directory and a group with its name.
+		service := strings.TrimSuffix(base, ".env")
+		e.name, e.mode, e.kind, e.group = "/etc/"+service+"/"+base, 0o640, "config|noreplace", service
 	case base == "tkcoord.bash":
 		e.name = "/usr/share/bash-completion/completions/tkcoord"
 	case base == "tkcoord.fish":

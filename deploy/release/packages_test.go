@@ -61,14 +61,18 @@ func TestPackageLifecycle(t *testing.T) {
 
 			const settings = "TKCOORD_NODE_ID=mine\n"
 			r.write("/etc/tkcoord/tkcoord.env", settings)
+			r.write("/etc/tkcoord-edge/tkcoord-edge.env", settings)
 			r.write("/etc/tkcoord/node.pem", "certificate")
 			r.write("/var/lib/tkcoord/identity", "data")
-			r.wantStep(install(final), "tkcoord was not restarted", "daemon-reload\nis-active --quiet tkcoord.service\n")
+			r.wantStep(install(final), "tkcoord was not restarted",
+				"daemon-reload\nis-active --quiet tkcoord.service\nis-active --quiet tkcoord-edge.service\n")
 			r.wantText("/usr/bin/tkcoord", "tkcoord 1.2.3 "+runtime.GOARCH)
 			r.wantText("/usr/bin/tkjepsen", "tkjepsen 1.2.3 "+runtime.GOARCH)
 			r.wantText("/etc/tkcoord/tkcoord.env", settings)
+			r.wantText("/etc/tkcoord-edge/tkcoord-edge.env", settings)
 
-			calls := "stop tkcoord.service\n--no-reload disable tkcoord.service\ndaemon-reload\n"
+			const units = "tkcoord-edge.service tkcoord.service\n"
+			calls := "stop " + units + "--no-reload disable " + units + "daemon-reload\n"
 			if m.format == "deb" {
 				calls += "daemon-reload\n" // A purge is a second step.
 			}
@@ -114,13 +118,16 @@ func (r scratchRoot) wantInstalled(format string) {
 		"/usr/bin/tkcoord": "root:root 755", "/etc/tkcoord": "root:tkcoord 750", "/etc/tkcoord/tkcoord.env": "root:tkcoord 640",
 		"/var/lib/tkcoord": "tkcoord:tkcoord 700", "/usr/share/man/man1/tkcoord.1.gz": "root:root 644", license: "root:root 644",
 		"/usr/share/bash-completion/completions/tkcoord": "root:root 644", "/usr/share/tkcoord/alerts.yaml": "root:root 644",
+		"/etc/tkcoord-edge": "root:tkcoord-edge 750", "/etc/tkcoord-edge/tkcoord-edge.env": "root:tkcoord-edge 640",
 	} {
 		if got := strings.TrimSpace(r.run("stat", "-c", "%U:%G %a", name)); got != want {
 			r.t.Errorf("%s is %s, want %s", name, got, want)
 		}
 	}
-	if unit := readText(r.t, r.dir+"/usr/lib/systemd/system/tkcoord.service"); !strings.Contains(unit, "\nExecStart=/usr/bin/tkcoord ") {
-		r.t.Errorf("the unit does not start the installed program:\n%s", unit)
+	for _, name := range []string{"tkcoord.service", "tkcoord-edge.service"} {
+		if unit := readText(r.t, r.dir+"/usr/lib/systemd/system/"+name); !strings.Contains(unit, "\nExecStart=/usr/bin/tkcoord ") {
+			r.t.Errorf("%s does not start the installed program:\n%s", name, unit)
+		}
 	}
 }
 

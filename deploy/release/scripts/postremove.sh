@@ -1,6 +1,6 @@
 #!/bin/sh
-# The data, the certificates and the service user remain, even after a purge: the data directory may
-# hold the last copy of the cluster's state.
+# The data, the certificates and the service users remain, even after a purge: the data directory
+# may hold the last copy of the cluster's state.
 set -e
 
 case "$1" in

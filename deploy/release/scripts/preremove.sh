@@ -1,5 +1,5 @@
 #!/bin/sh
-# Stops and disables the node if the package is removed, but not if it is upgraded.
+# Stops and disables the node and the edge if the package is removed, but not if it is upgraded.
 set -e
 
 # For a removal, dpkg passes "remove", and rpm passes 0, the number of versions that will remain.
@@ -9,8 +9,8 @@ remove | 0) ;;
 esac
 
 if [ -d /run/systemd/system ]; then
-	systemctl stop tkcoord.service || true
+	systemctl stop tkcoord-edge.service tkcoord.service || true
 fi
 if command -v systemctl >/dev/null; then
-	systemctl --no-reload disable tkcoord.service || true
+	systemctl --no-reload disable tkcoord-edge.service tkcoord.service || true
 fi

@@ -51,6 +51,7 @@ func TestUnderSystemd(t *testing.T) {
 		{"runbooks", func(w *workstation) { w.followPage(recoveryGuide) }},
 		{"superseded nodes", recoverBesideOldDisks},
 		{"removal and archive", replacePackageByArchive},
+		{"edge", runEdges},
 	} {
 		passed := t.Run(step.name, func(t *testing.T) {
 			w.t = t
@@ -232,10 +233,56 @@ func replacePackageByArchive(w *workstation) {
 	identity := w.doOn(machineC, "cat /var/lib/tkcoord/identity")
 	w.doOn(machineC, "apt-get remove --yes tkcoord")
 	w.wantProperty(machineC, "ActiveState", "inactive")
-	w.do("scp tkcoord-*.tar.gz %s:", machineC.ip)
-	w.doOn(machineC, "tar -xf tkcoord-*.tar.gz; cd tkcoord-*/\n"+w.findBlock(deployGuide, "systemd-sysusers").text)
+	w.installArchive(machineC)
 	w.configureAndEnable(machineC)
 	if got := w.doOn(machineC, "cat /var/lib/tkcoord/identity"); got != identity {
 		w.t.Errorf("the node's identity is %q, want %q", got, identity)
 	}
+}
+
+// An edge of the package runs beside the node a, and one of the archive on a machine without a node.
+func runEdges(w *workstation) {
+	w.followBlock(deployGuide, "role: edge")
+	for _, m := range allMachines {
+		w.doOn(m, "chgrp tkcoord /etc/tkcoord/callers.yaml; chmod 640 /etc/tkcoord/callers.yaml")
+		w.setVariable(m, "TKCOORD_CALLERS", "/etc/tkcoord/callers.yaml")
+	}
+	w.systemctlOnAll("stop")
+	w.enableEdge(machineA)
+	w.awaitEdgeStatus(machineA, "not ready: it cannot reach the cluster")
+	w.systemctlOnAll("start")
+	w.awaitEdgeServes(machineA)
+	w.fail("ssh %s runuser -u tkcoord-edge -- cat /etc/tkcoord/node-key.pem", machineA.ip)
+	w.wantEdgeProperties(machineA, "User=tkcoord-edge", "NRestarts=0")
+
+	// A shutdown of the machine stops both units by a conflict, as here. The edge ends cleanly, before the node begins to stop.
+	w.doOn(machineA, `systemd-run --wait --property={Conflicts,After}='tkcoord.service tkcoord-edge.service' true
+		show() { systemctl show --value --property "$@"; }
+		ended=$(show ExecMainExitTimestampMonotonic tkcoord-edge)
+		[ $ended -gt 0 ]; [ $ended -le $(show ActiveExitTimestampMonotonic tkcoord) ]`)
+	w.wantEdgeProperties(machineA, "Result=success", "ExecMainStatus=0")
+	w.doOn(machineA, "systemctl start tkcoord")
+
+	w.installArchive(backupMachine)
+	w.enableEdge(backupMachine)
+	w.awaitEdgeServes(backupMachine)
+	breakEdge(w, backupMachine)
+}
+
+// The edge on m serves again after a crash, a missing token and a wrong token. An invalid setting leaves it stopped.
+func breakEdge(w *workstation, m machine) {
+	w.doOn(m, "systemctl kill --signal QUIT tkcoord-edge")
+	w.await("ssh %s systemctl show --property NRestarts tkcoord-edge | grep -x NRestarts=1", m.ip)
+	w.awaitEdgeServes(m)
+
+	w.doOn(m, "rm /etc/tkcoord-edge/edge.token")
+	w.fail("ssh %s systemctl restart tkcoord-edge", m.ip)
+	w.doOn(m, "echo a-token-that-no-node-knows >wrong; install -m 640 -g tkcoord-edge wrong /etc/tkcoord-edge/edge.token")
+	w.awaitEdgeStatus(m, "not ready: the cluster refuses its credential")
+	w.doOn(m, "cat edge.token >/etc/tkcoord-edge/edge.token")
+	w.awaitEdgeServes(m)
+
+	w.doOn(m, "echo TKCOORD_FAIL=sometimes >>/etc/tkcoord-edge/tkcoord-edge.env")
+	w.fail("ssh %s systemctl restart tkcoord-edge", m.ip)
+	w.wantEdgeProperties(m, "ActiveState=failed", "ExecMainStatus=2") // A unit that waits for its restart is activating.
 }

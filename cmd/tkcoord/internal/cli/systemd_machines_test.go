@@ -63,7 +63,7 @@ func newWorkstation(t *testing.T) *workstation {
 		r.stop()
 		for _, m := range allMachines {
 			if t.Failed() {
-				out, _ := w.try("ssh %s journalctl --unit tkcoord --lines 30", m.ip) // The output has the error too.
+				out, _ := w.try("ssh %s journalctl --unit tkcoord --unit tkcoord-edge --lines 30", m.ip) // The output has the error too.
 				t.Logf("the journal of %s ends with:\n%s", m.ip, out)
 			}
 		}
@@ -161,6 +161,13 @@ func (w *workstation) installPackage(m machine, pattern string) string {
 	return w.doOn(m, withApt)
 }
 
+// installArchive copies the release's archive to a machine, and installs it with the guide's commands.
+func (w *workstation) installArchive(m machine) {
+	w.t.Helper()
+	w.do("scp tkcoord-*.tar.gz %s:", m.ip)
+	w.doOn(m, "tar -xf tkcoord-*.tar.gz; cd tkcoord-*/\n"+w.findBlock(deployGuide, "systemd-sysusers").text)
+}
+
 // configureAndEnable follows the section "systemd" of the guide on a machine.
 func (w *workstation) configureAndEnable(m machine) {
 	w.t.Helper()
@@ -198,6 +205,40 @@ func (w *workstation) wantProperty(m machine, name, want string) {
 func (w *workstation) awaitStatus(m machine, text string) {
 	w.t.Helper()
 	w.await("ssh %s systemctl status tkcoord | grep 'Status:.*%s'", m.ip, text)
+}
+
+// enableEdge follows the section "An edge under systemd" of the guide on a machine.
+func (w *workstation) enableEdge(m machine) {
+	w.t.Helper()
+	w.do("scp tls/ca.pem edge.token %s:", m.ip)
+	w.doOn(m, w.findBlock(deployGuide, "--now tkcoord-edge").text)
+}
+
+// wantEdgeProperties checks that the edge's unit on a machine has properties, each of which has the form NAME=VALUE.
+func (w *workstation) wantEdgeProperties(m machine, properties ...string) {
+	w.t.Helper()
+	for _, want := range properties {
+		name, _, _ := strings.Cut(want, "=")
+		if got := w.do("ssh %s systemctl show --property %s tkcoord-edge", m.ip, name); got != want {
+			w.t.Fatalf("the edge on %s has %s, want %s", m.ip, got, want)
+		}
+	}
+}
+
+// awaitEdgeStatus waits until the status line of the edge's unit on a machine begins with text.
+func (w *workstation) awaitEdgeStatus(m machine, text string) {
+	w.t.Helper()
+	w.await(`ssh %s systemctl status tkcoord-edge | grep 'Status: "%s'`, m.ip, text)
+}
+
+// awaitEdgeServes waits until the cluster is healthy and the edge on a machine is ready. The edge must then admit a request without
+// a token.
+func (w *workstation) awaitEdgeServes(m machine) {
+	w.t.Helper()
+	w.awaitHealthy()
+	w.awaitEdgeStatus(m, "serving")
+	const check = `curl --silent --noproxy '*' http://127.0.0.1:7605/v1/check -d '{"policy": "monthly", "key": "eve"}'`
+	wantInOutput(w.t, w.doOn(m, check), `"allowed":true`)
 }
 
 // readinessProbe returns a command that succeeds if the node on m is ready.

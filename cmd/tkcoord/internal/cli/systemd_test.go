@@ -17,24 +17,42 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/security/ca"
+	"github.com/tkcoord/tkcoord/internal/testing/docpage"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/server"
 )
 
-const unitFile = "../../../../deploy/systemd/tkcoord.service"
+const unitDir = "../../../../deploy/systemd/"
 
-// The unit has only directives that systemd knows, and gives a node enough time to stop cleanly.
+// Each unit has only directives that systemd knows, and gives its process enough time to stop cleanly.
 func TestSystemdUnit(t *testing.T) {
-	text, err := os.ReadFile(unitFile)
-	if err != nil {
-		t.Fatal(err)
+	for name, longestStop := range map[string]time.Duration{
+		"tkcoord.service":      server.TransferTimeout + server.DrainTimeout,
+		"tkcoord-edge.service": server.DrainTimeout + server.DefaultEdgeConfig().SDK.CloseTimeout,
+	} {
+		t.Run(name, func(t *testing.T) { checkUnit(t, name, longestStop) })
 	}
-	m := regexp.MustCompile(`(?m)^TimeoutStopSec=(\S+)$`).FindSubmatch(text)
+}
+
+// An edge has the sandbox of a node, without the directories and without Netlink.
+func TestSystemdSandboxOfEdge(t *testing.T) {
+	sandbox := func(unit string) []string {
+		_, text, _ := strings.Cut(docpage.Read(t, unitDir+unit), "\nUMask=")
+		return regexp.MustCompile(`(?m)^\w+=.*`).FindAllString(strings.Replace(text, " AF_NETLINK", "", 1), -1)
+	}
+	if got, want := sandbox("tkcoord-edge.service"), sandbox("tkcoord.service"); len(want) == 0 || !slices.Equal(got, want) {
+		t.Errorf("the sandbox is %q, want %q", got, want)
+	}
+}
+
+func checkUnit(t *testing.T, name string, longestStop time.Duration) {
+	text := docpage.Read(t, unitDir+name)
+	m := regexp.MustCompile(`(?m)^TimeoutStopSec=(\S+)$`).FindStringSubmatch(text)
 	if m == nil {
 		t.Fatal("TimeoutStopSec is missing")
 	}
-	stop, err := time.ParseDuration(string(m[1]))
-	if least := 2 * (server.TransferTimeout + server.DrainTimeout); err != nil || stop < least {
+	stop, err := time.ParseDuration(m[1])
+	if least := 2 * longestStop; err != nil || stop < least {
 		t.Errorf("TimeoutStopSec=%s, %v, want %v or more", m[1], err, least)
 	}
 	analyze, err := exec.LookPath("systemd-analyze")
@@ -46,7 +64,7 @@ func TestSystemdUnit(t *testing.T) {
 	for _, f := range []struct {
 		name, text string
 		mode       os.FileMode
-	}{{"etc/systemd/system/tkcoord.service", string(text), 0o644}, {"usr/local/bin/tkcoord", "#!", 0o755}, {"bin/sh", "#!", 0o755}} {
+	}{{"etc/systemd/system/" + name, text, 0o644}, {"usr/local/bin/tkcoord", "#!", 0o755}, {"bin/sh", "#!", 0o755}} {
 		path := filepath.Join(root, f.name)
 		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 			t.Fatal(err)
@@ -57,7 +75,7 @@ func TestSystemdUnit(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
-	verify := exec.CommandContext(ctx, analyze, "verify", "--root="+root, "--man=no", "--recursive-errors=no", "tkcoord.service")
+	verify := exec.CommandContext(ctx, analyze, "verify", "--root="+root, "--man=no", "--recursive-errors=no", name)
 	if out, err := verify.CombinedOutput(); err != nil || len(out) > 0 {
 		t.Errorf("systemd-analyze verify: %v\n%s", err, out)
 	}
@@ -67,7 +85,7 @@ func TestSystemdUnit(t *testing.T) {
 // configured paths. With the line for tokens uncommented, it identifies a caller by its token.
 func TestSystemdEnvironment(t *testing.T) {
 	t.Parallel()
-	text, err := os.ReadFile("../../../../deploy/systemd/tkcoord.env")
+	text, err := os.ReadFile(unitDir + "tkcoord.env")
 	if err != nil {
 		t.Fatal(err)
 	}
