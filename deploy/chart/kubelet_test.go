@@ -38,6 +38,7 @@ func TestKubelet(t *testing.T) {
 		{"commands", r.testCommands}, {"network", r.testNetworkPolicy}, {"policies", r.testRefusedPolicies}, {"upgrade", r.testUpgrade},
 		{"cut-off", r.testCutOff}, {"no-quorum", r.testNoQuorum}, {"restart", r.testRestart}, {"certificates", r.testCertificates},
 		{"scaling", r.testScaling}, {"volume", r.testLostVolume}, {"recovery", r.testRecovery}, {"restore", r.testRestore},
+		{"sidecar", r.testSidecar},
 	}
 	for _, c := range cases {
 		passed := t.Run(c.name, func(t *testing.T) {
@@ -59,7 +60,8 @@ func TestKubelet(t *testing.T) {
 func describeFailure(t *testing.T) {
 	if t.Failed() {
 		out, _ := exec.Command("bash", "-c", `kubectl get pods,jobs,pvc --output wide; kubectl events | tail -n 25
-			kubectl logs --selector app.kubernetes.io/name=tkcoord --prefix --all-containers --ignore-errors --tail 25`).CombinedOutput()
+			kubectl logs --selector app.kubernetes.io/name=tkcoord --prefix --all-containers --ignore-errors --tail 25
+			kubectl events --namespace web; kubectl logs --namespace web --selector app=web --prefix --all-containers`).CombinedOutput()
 		t.Logf("the state of the namespace:\n%s", out)
 	}
 }
@@ -446,4 +448,60 @@ func (r *reader) testRestore(t *testing.T) {
 	})
 	r.maintain(t, r.text(t, "Restoring a backup", "snapshot inspect"))
 	r.maintain(t, r.text(t, "Restoring a backup", "snapshot restore"))
+}
+
+// The application starts although its edge cannot reach the cluster, and is served from when the edge can until its own end. Only
+// with the optional probe does a new pod wait for the cluster.
+func (r *reader) testSidecar(t *testing.T) {
+	const section, admitted = "An edge as a sidecar", `200 {"allowed":true`
+	web := func(args ...string) string { return run(t, "kubectl", append([]string{"--namespace=web"}, args...)...) }
+	r.write(t, "values.yaml", docpage.Read(t, filepath.Join(r.dir, "values.yaml"))+r.text(t, "Network policy", "networkPolicy:"))
+	r.follow(t, section, "callersSecret")
+	r.follow(t, section, "kubectl create namespace")
+	r.awaitHealthy(t)
+	run(t, "kubectl", "label", "namespace", "web", "pod-security.kubernetes.io/enforce=restricted")
+	r.write(t, "web.yaml", strings.Replace(r.text(t, section, "kind: Deployment"), "registry.example.com/web:1.0", `sandbox:lab
+          securityContext: {runAsNonRoot: true, runAsUser: 1000, allowPrivilegeEscalation: false,
+            capabilities: {drop: [ALL]}, seccompProfile: {type: RuntimeDefault}}`, 1))
+
+	// The network policy does not admit the namespace yet.
+	commands := r.text(t, section, "kubectl apply")
+	out, err := r.tryShell(t, commands)
+	if err == nil {
+		t.Fatalf("the edge is ready without its cluster:\n%s", out)
+	}
+	wantText(t, out, "successfully rolled out", "the edge is not ready")
+	pod := web("get", "pods", "--output=jsonpath={.items[0].metadata.name}")
+	await(t, "the application has made its first check", func() error {
+		_, err := r.tryShell(t, "kubectl logs --namespace web --container app "+pod+" | grep start:")
+		return err
+	})
+	wantText(t, web("logs", "--container=app", pod), "start: 503 ")
+
+	run(t, "kubectl", "label", "namespace", "web", "team=shop")
+	await(t, "the edge is ready", func() error {
+		_, err := r.tryShell(t, commands)
+		return err
+	})
+	wantText(t, web("exec", "--container=app", pod, "--", "/sandbox", "check"), admitted)
+	curl := "curl --silent --write-out ' code %{http_code}' " + web("get", "pod", pod, "--output=jsonpath={.status.podIP}")
+	wantText(t, r.shell(t, curl+`:7603/metrics --oauth2-bearer "$(cat metrics.token)"`), "tkcoord_edge_ready", "code 200")
+	wantText(t, r.shell(t, curl+":7603/metrics"), "code 401")
+	wantText(t, r.shell(t, curl+":7605/v1/health || true"), "code 000")
+
+	// The probe holds a rollout during an outage. The old pod is followed until the rollout has replaced it.
+	run(t, "kubectl", "label", "namespace", "web", "team-")
+	r.write(t, "probe.yaml", "spec: {template: {spec: {initContainers: [{name: edge, "+
+		strings.TrimSpace(r.text(t, "Readiness of a pod with an edge", "readinessProbe"))+"}]}}}")
+	web("patch", "deployment/web", "--patch-file", filepath.Join(r.dir, "probe.yaml"))
+	await(t, "the new pod has failed its probe", func() error {
+		_, err := r.tryShell(t, "kubectl events --namespace web | grep 'Readiness probe failed.*503'")
+		return err
+	})
+	wantText(t, web("get", "deployment/web", "--output=jsonpath={.status.readyReplicas} of {.status.replicas}"), "1 of 2")
+	wantText(t, r.shell(t, `kubectl logs --namespace web --container app --follow `+pod+` >app.log &
+		until [ -s app.log ]; do sleep 0.1; done
+		kubectl label namespace web team=shop
+		kubectl rollout status --namespace web deployment/web
+		wait $!; cat app.log`), "stop: "+admitted)
 }

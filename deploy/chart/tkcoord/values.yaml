@@ -76,7 +76,7 @@ networkPolicy:
   # [{namespaceSelector: {matchLabels: {team: shop}}}, {ipBlock: {cidr: 192.0.2.0/24}}].
   # An empty list admits everybody.
   from:
-    # Clients and regions. These ports require a certificate or a token.
+    # Clients, edges and regions. These ports require a certificate or a token.
     grpc: []
     api: []
     envoy: []
