@@ -110,6 +110,11 @@ func TestGrowing(t *testing.T) {
 	old.stop()
 	followUnderLoad(blocks[move+1 : goBack])
 	r.mustExecute(shellBlock("curl -s http://192.0.2.1:7705/v1/health"), outputBlock("...this node needs https..."))
+	// An edge is served with the token that the standalone node has generated.
+	movedEdge := shellBlock("env " + strings.Join(strings.Fields(blocks[move].text)[1:], " ") +
+		" TKCOORD_TOKEN=$(ssh 192.0.2.1 cat /var/lib/tkcoord/edge.token) tkcoord edge --api 127.0.0.1:0 --envoy off --http off")
+	movedEdge.says = "ready api="
+	r.mustExecute(movedEdge)
 	r.mustExecute(shellBlock(`newest() { ls -t 192.0.2.1/backups/*.snap | head -n 1; }
 until tkcoord snapshot inspect $(newest) | grep 'node-1, node-2, node-3'; do sleep 1; done`))
 
