@@ -70,7 +70,9 @@ confine_kernel() {
 create_network() {
 	hostname lab
 	ip link set lo up
-	ip link add pods up type bridge
+	# Without an address of its own, a bridge takes that of a port. When that pod
+	# ends, the other pods lose DNS until they repeat ARP.
+	ip link add pods address 02:00:00:00:00:01 up type bridge
 	ip address add 192.0.2.1/24 dev pods
 	ip route add default dev pods
 	echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables
