@@ -65,7 +65,8 @@ func ChargeFromProto(req *tkcoordv1.ChargeRequest) (fsm.Charge, error) {
 		}
 		if address := p.GetAddress(); address != "" {
 			if !isPrefixOf(p.GetKey(), address) {
-				return fsm.Charge{}, &fsm.FieldError{Field: "address", Value: Quote(address), Want: "an IPv6 address whose prefix is the key"}
+				const want = "an IPv6 address whose prefix is the key"
+				return fsm.Charge{}, &fsm.FieldError{Field: "address", Value: Quote(address), Want: want}
 			}
 			c.Parts[i].WholeKey = address
 		}

@@ -25,8 +25,6 @@ type Upstream interface {
 	ShouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequest, persists bool) (*envoyv1.RateLimitResponse, error)
 	// AnswerUndecided is decide.Decider.AnswerUndecided.
 	AnswerUndecided(ctx context.Context, r *decide.Request, begin time.Time, err error) (decide.Result, error)
-	// Linger is decide.Config.Linger.
-	Linger() time.Duration
 	// NoteKeyChange makes the edge forget what it knows about the count of a key.
 	NoteKeyChange(policy, key string)
 }
@@ -62,17 +60,14 @@ func (s *Server) passOn(
 	ctx context.Context, req *envoyv1.RateLimitRequest, items []item, matches []*descriptor.Match,
 ) (*envoyv1.RateLimitResponse, error) {
 	begin, toSettle := time.Now(), findReservation(req)
+	reserves := slices.ContainsFunc(items, func(it item) bool { return it.Rule != nil && it.Rule.ReserveFor != 0 })
 	deciding, _ := resolve(req.Domain, items, matches, toSettle)
 	callCtx := withEarlyDeadline(ctx)
 	defer callCtx.release()
 	// Envoy never repeats a settlement, a refund or a reported cost, so such a call must reach a node even after Envoy has left.
 	persists := toSettle != nil || slices.ContainsFunc(matches, func(m *descriptor.Match) bool { return m.IsRefund || m.IsReported })
-	timeout := time.Until(callCtx.end) + s.cfg.Upstream.Linger()
-	if persists {
-		timeout = max(timeout, reportTimeout)
-	}
-	res, err := outlastCall(callCtx, s, timeout, func(detached context.Context) (*envoyv1.RateLimitResponse, error) {
-		res, err := s.cfg.Upstream.ShouldRateLimit(linger.WithDeadlineOf(detached, callCtx), req, persists)
+	send := func(ctx context.Context) (*envoyv1.RateLimitResponse, error) {
+		res, err := s.cfg.Upstream.ShouldRateLimit(linger.WithDeadlineOf(ctx, callCtx), req, persists)
 		if persists && decide.IsUndecided(err) {
 			s.counts.lostReports.Add(1)
 		}
@@ -80,7 +75,14 @@ func (s *Server) passOn(
 			s.giveBackLate(req.Domain, res)
 		}
 		return res, err
-	})
+	}
+	var res *envoyv1.RateLimitResponse
+	var err error
+	if persists || reserves {
+		res, err = outlastCall(callCtx, s, reportTimeout, send)
+	} else {
+		res, err = send(callCtx)
+	}
 	for i := range items {
 		if it := &items[i]; it.IsRefund && it.Rule != nil {
 			part := it.ToPart(it.refund)

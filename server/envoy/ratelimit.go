@@ -104,7 +104,9 @@ func statusOf(err error) error {
 }
 
 // buildResponse returns the response to req, whose items have been decided. reservation is nil unless the call has made one.
-func (s *Server) buildResponse(req *envoyv1.RateLimitRequest, items []item, reservation *descriptor.Reservation) *envoyv1.RateLimitResponse {
+func (s *Server) buildResponse(
+	req *envoyv1.RateLimitRequest, items []item, reservation *descriptor.Reservation,
+) *envoyv1.RateLimitResponse {
 	res := &envoyv1.RateLimitResponse{OverallCode: envoyv1.Code_CODE_OVER_LIMIT, Statuses: make([]*envoyv1.Status, len(items))}
 	now, binding := s.cfg.Clock(), bindingItem(items)
 	if binding == nil {

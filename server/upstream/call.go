@@ -48,6 +48,7 @@ func (c *Cluster) invoke(ctx context.Context, x *call) error {
 		x.req.ProtoReflect().Set(field, protoreflect.ValueOfString(c.link.ClusterID()))
 	}
 	failingSince, mayHaveRun := time.Now(), false
+	deadline, hasDeadline := ctx.Deadline() // ctx may outlast it; see package linger.
 	for {
 		if err := c.link.Outage(); err != nil && !x.persists {
 			return c.newFailure(err, mayHaveRun, true)
@@ -65,7 +66,8 @@ func (c *Cluster) invoke(ctx context.Context, x *call) error {
 		// repeats such a request itself, with the time that it has left.
 		wasHeld := x.hold > 0 && isUnknown
 		hasLasted := !wasHeld && ctx.Err() == nil && time.Since(failingSince) >= c.cfg.SDK.UnavailableAfter
-		if wasHeld || isUnknown && !x.isRepeatable || hasLasted && !x.persists {
+		isTooLate := hasLasted || hasDeadline && !time.Now().Before(deadline)
+		if wasHeld || isUnknown && !x.isRepeatable || isTooLate && !x.persists {
 			return c.newFailure(err, mayHaveRun, hasLasted)
 		}
 		select {

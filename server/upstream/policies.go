@@ -30,6 +30,9 @@ const (
 	fetchTimeout = 30 * time.Second
 	// A failed request is repeated after a random delay, whose bound doubles from minFetchDelay to maxFetchDelay.
 	minFetchDelay, maxFetchDelay = 20 * time.Millisecond, time.Second
+	// pollInterval is the longest time between two requests. Notices alone are not enough: the Watch stream may come from a node that
+	// is cut off from its cluster, and only a failed request makes an idle edge leave a node that has stopped.
+	pollInterval = 5 * time.Second
 )
 
 // errStarting says why the process is not ready before its first request for the policies has ended.
@@ -153,15 +156,15 @@ func (c *Cluster) Run(ctx context.Context) {
 				reported = c.reportProblem(ctx, err, reported)
 			}
 		}
-		var retry <-chan time.Time
+		pause := pollInterval
 		if isBehind := p.version < p.announced.Load(); err != nil || isBehind {
-			retry, delay = time.After(delay/2+rand.N(delay/2)), min(2*delay, maxFetchDelay)
+			pause, delay = delay, min(2*delay, maxFetchDelay)
 		} else {
 			delay = minFetchDelay
 		}
 		select {
 		case <-p.wake:
-		case <-retry:
+		case <-time.After(pause/2 + rand.N(pause/2)):
 		case <-ctx.Done():
 		}
 	}
@@ -195,7 +198,7 @@ func (c *Cluster) fetchPolicies(ctx context.Context) error {
 	return nil
 }
 
-// A problemKind classifies the failures of fetchPolicies by what an operator must do about them.
+// A problemKind classifies the failures of fetchPolicies by what an operator must do about them. The later kinds say more.
 type problemKind int
 
 const (
@@ -227,8 +230,8 @@ func kindOf(err error) problemKind {
 func (c *Cluster) reportProblem(ctx context.Context, err error, reported problemKind) problemKind {
 	kind := kindOf(err)
 	isOutage := kind == noNode || kind == noService
-	// An outage must not replace a refusal either, because only a node's response can end that.
-	if kind == reported || isOutage && (c.CheckReady() == nil || reported > noService) {
+	// An outage does not replace a report that has come from a node. The reason would otherwise alternate while one node is down.
+	if kind == reported || isOutage && (c.CheckReady() == nil || reported > kind) {
 		return reported
 	}
 	problem, level := c.explain(ctx, kind, err), slog.LevelError

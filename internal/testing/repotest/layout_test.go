@@ -301,6 +301,7 @@ func TestRequestPath(t *testing.T) {
 	exceptions := map[[2]string]bool{
 		{"server/httpapi", "server/console"}: true, // The console shares the listener of the HTTP API.
 		{"server/route", "server/decide"}:    true, // The router implements decide.Cluster, whose methods take the types of decide.
+		{"server/upstream", "server/decide"}: true, // So does an edge process's way to its cluster.
 	}
 	for _, file := range sourceFiles(t) {
 		if strings.HasSuffix(file.path, "_test.go") {

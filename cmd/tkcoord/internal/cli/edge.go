@@ -59,7 +59,8 @@ func (o *edgeOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.http, "http", o.http, "`address` for /metrics, /healthz and /readyz, or off")
 	o.appToken.register(f, "that callers of --api and --envoy must present", "both must be loopback addresses")
 	o.metricsToken.register(f, "that readers of /metrics must present", "only this machine gets the metrics")
-	f.StringVar(&o.certificate.Cert, "listen-tls-cert", "", "`file` with a server certificate for --api and --envoy, which then need a token")
+	f.StringVar(&o.certificate.Cert, "listen-tls-cert", "",
+		"`file` with a server certificate for --api and --envoy, which then need a token")
 	f.StringVar(&o.certificate.Key, "listen-tls-key", "", "`file` with the key of that certificate")
 	f.StringVar(&o.fail, "fail", o.fail, "`mode` for the checks that have no credits while the cluster is unreachable: closed or open")
 	f.DurationVar(&o.shutdownDelay, "shutdown-delay", 0,
