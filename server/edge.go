@@ -334,7 +334,9 @@ func (b edgeBackend) NodeState() string {
 }
 
 // ShouldRateLimit implements envoy.Upstream.
-func (b edgeBackend) ShouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequest, persists bool) (*envoyv1.RateLimitResponse, error) {
+func (b edgeBackend) ShouldRateLimit(
+	ctx context.Context, req *envoyv1.RateLimitRequest, persists bool,
+) (*envoyv1.RateLimitResponse, error) {
 	if err := b.checkServing(); err != nil {
 		return nil, err
 	}

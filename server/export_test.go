@@ -13,12 +13,19 @@ func (s *Server) Gatherer() prometheus.Gatherer { return s.metrics.registry }
 
 // NewMeterProvider returns a provider that exports to reg under the same naming rules as a node.
 func NewMeterProvider(reg *prometheus.Registry) (meterProvider, error) {
-	return newMeterProvider(reg, &telemetry{})
+	return newMeterProvider(reg, nil)
 }
 
 // CreateInstruments creates all instruments of this package with meter, which must not collect.
 func CreateInstruments(meter metric.Meter) error {
 	return errors.Join(new(metrics).createInstruments(meter), new(Server).registerObservers(meter, meter))
+}
+
+// CreateEdgeInstruments creates the instruments of an edge process with meter, and gives each of them a series.
+func CreateEdgeInstruments(meter metric.Meter) error {
+	m := new(edgeMetrics)
+	m.byPolicy.Store("api", new(requestCounts))
+	return m.createInstruments(meter, func() bool { return true })
 }
 
 // WatchCertificates registers the metrics of a node's certificates with meter.

@@ -78,6 +78,10 @@ func TestMetricsPage(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer forEnvoys.Drain()
+	processes := newInstruments(meters.Meter("edge process"))
+	if err := server.CreateEdgeInstruments(processes); err != nil {
+		t.Fatal(err)
+	}
 	authority := newAuthority(t)
 	c := testcluster.NewCluster(t, observedPolicies, testcluster.WithServerConfig(func(cfg *server.Config) {
 		cfg.Node.TLS = nodeTLS(t, authority, cfg.Node.ID, cfg.Node.Cluster)
@@ -100,6 +104,7 @@ func TestMetricsPage(t *testing.T) {
 		"node":            node.table(t, "tkcoord.", seen),
 		"envoy":           envoys.table(t, "tkcoord.envoy.", seenByEdges),
 		"edge":            edges.table(t, "tkcoord.edge.", seenByEdges),
+		"edge-process":    processes.table(t, "tkcoord.edge.", seenByEdges),
 	}, *update)
 	for name := range node.made {
 		if !strings.HasPrefix(name, "throttlekit.") && !strings.HasPrefix(name, "tkcoord.") {

@@ -78,7 +78,7 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent,
 	delegated := r.gauge("tkcoord.parent.delegated_keys", "", "Keys of which this region is the home.")
 	requests := r.counter("tkcoord.parent.requests", "",
 		"Requests of this node's clients under the root's policies, by whether this region has decided them itself. "+
-			"Reads, concurrency limits and the requests that edges decide from their leases are left out.")
+			"It includes the requests that edges have reported to this node, and leaves out reads and concurrency limits.")
 	fallbackUsed := r.counter("tkcoord.policy.fallback.used", "{credit}",
 		"Units that this region has counted under the policy's fallback, of which the root never learns.")
 	fallbackRefused := r.counter("tkcoord.policy.fallback.refused", "",

@@ -88,10 +88,11 @@ var (
 	envoyRLS = api{name: "RLS", atNodes: true, newClient: envoyClient}
 
 	httpCheck = api{name: "HTTP", atNodes: true, newClient: func(c *testcluster.Cluster, i int) client {
-		web, url := c.HTTPClient(), c.Nodes[i].APIURL()+"/v1/check"
-		return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
-			return postJSON(ctx, web, url, fmt.Sprintf(`{"policy": %q, "key": %q, "cost": %d}`, policy, key, cost))
-		}
+		return webClient(c.HTTPClient(), c.Nodes[i].APIURL())
+	}}
+
+	edgeProcess = api{name: "HTTP at edge processes", newClient: func(c *testcluster.Cluster, _ int) client {
+		return webClient(c.HTTPClient(), c.NewEdgeProcess().APIURL())
 	}}
 
 	forwardAuth = api{name: "forward authentication", atNodes: true, newClient: proxyClient}
@@ -100,7 +101,7 @@ var (
 		return chargeClient(c, i, false)
 	}}
 
-	allAPIs = []api{sdk, sdkStack, sdkMeter, contractCheck, contractStack, contractDebit, envoyRLS, httpCheck, grpcCharge}
+	allAPIs = []api{sdk, sdkStack, sdkMeter, contractCheck, contractStack, contractDebit, envoyRLS, httpCheck, edgeProcess, grpcCharge}
 )
 
 // newClients returns n clients, or one for each node if the API is served by nodes.
@@ -160,6 +161,13 @@ func reasonNamed(name string) edge.Reason {
 	return edge.Reason(throttlekitv1.Reason_value["REASON_"+name])
 }
 
+// webClient makes checks through the HTTP API at a base URL.
+func webClient(web *http.Client, url string) client {
+	return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+		return postJSON(ctx, web, url+"/v1/check", fmt.Sprintf(`{"policy": %q, "key": %q, "cost": %d}`, policy, key, cost))
+	}
+}
+
 // postJSON sends a body to an operation of a node's HTTP API that responds with a decision.
 func postJSON(ctx context.Context, web *http.Client, url, body string) (edge.Decision, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, strings.NewReader(body))
@@ -178,7 +186,7 @@ func postJSON(ctx context.Context, web *http.Client, url, body string) (edge.Dec
 	err = json.NewDecoder(res.Body).Decode(&d)
 	return edge.Decision{
 		Allowed: d.Allowed, Reason: reasonNamed(d.Reason), Remaining: d.Remaining, RemainingIsEstimate: d.RemainingIsEstimate,
-		RetryAfter: time.Duration(d.RetryAfterMs) * time.Millisecond,
+		RetryAfter: time.Duration(d.RetryAfterMs) * time.Millisecond, ResetAt: time.UnixMilli(d.ResetAtMs),
 	}, err
 }
 

@@ -177,7 +177,9 @@ type fairPath struct {
 
 // fairPaths returns the paths that the test compares. The first is the reference.
 func fairPaths() []fairPath {
-	all := []fairPath{{"node", contractCheck, 1}, {"ten-edges", sdk, 10}, {"one-edge", sdk, 1}}
+	all := []fairPath{
+		{"node", contractCheck, 1}, {"ten-edges", sdk, 10}, {"one-edge", sdk, 1}, {"processes", edgeProcess, 2}, {"http", httpCheck, 3},
+	}
 	return ifLong(all, all[:2])
 }
 

@@ -72,14 +72,15 @@ var documentedDifferences = []*exception{
 		},
 	},
 	{
-		// In an outage, only the root's nodes know all blocks. An edge knows those for which it has had a denial, and
-		// also repeats its other denials until their retry times.
+		// In an outage, only the root's nodes know all blocks. An edge knows those for which it has had a denial, and the
+		// SDK also repeats its other denials until their retry times.
 		name: "docs/reference/denials.md#reasons",
 		excuses: func(m *mismatch) bool {
 			if m.operation != "outage" || !m.failsOpen || m.isAdmittedByShadowMode() {
 				return false
 			}
-			return m.got == true && (m.via.inRegion() || m.via.api == sdkAPI) || m.got == false && m.via.api == sdkAPI && m.wasEverDenied
+			mayMissBlock := m.via.inRegion() || m.via.api == sdkAPI || m.via.isAtEdge
+			return m.got == true && mayMissBlock || m.got == false && m.via.api == sdkAPI && m.wasEverDenied
 		},
 	},
 	{

@@ -168,5 +168,5 @@ func (g *generator) settleWithOtherCosts(r *receipt) {
 		}
 		costs = append(costs, p.cost)
 	}
-	g.settle(call{via: g.drawSettler(r.site)}, r, costs)
+	g.settle(call{via: g.drawSettler(r.site, false)}, r, costs)
 }

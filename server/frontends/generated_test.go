@@ -197,13 +197,13 @@ func (g *generator) drawRequest() request {
 }
 
 // drawFrontEnd returns one of the front ends that match, or nil if none does. It first draws an API and a cluster, so
-// that the SDK is as likely as an API that each node has.
+// that the SDK and the APIs of an edge are as likely as an API that each node has.
 func (g *generator) drawFrontEnd(matches func(*frontEnd) bool) *frontEnd {
 	var all []*frontEnd
 	for _, f := range g.frontEnds {
 		switch {
 		case !matches(f):
-		case f.api == sdkAPI && !f.inRegion():
+		case f.node == nil && !f.inRegion():
 			all = append(all, f, f, f)
 		case f.site == eu:
 			all = append(all, f, f)
@@ -320,18 +320,18 @@ func (g *generator) sendSettlement() {
 	}
 }
 
-// drawSettler returns a front end of a site that serves reservations.
-func (g *generator) drawSettler(at site) *frontEnd {
+// drawSettler returns a front end of a site that serves reservations. An edge serves no operator.
+func (g *generator) drawSettler(at site, isOperator bool) *frontEnd {
 	return g.drawFrontEnd(func(f *frontEnd) bool {
 		_, ok := f.client.(settler)
-		return ok && f.site == at
+		return ok && f.site == at && !(isOperator && f.isAtEdge)
 	})
 }
 
 // settleReceipt settles a reservation, after an operator has looked for it and has sometimes canceled it.
 func (g *generator) settleReceipt(r *receipt) {
 	id := pick(g.rnd, r.parts...).keyID
-	operator := g.drawSettler(id.policy.owner())
+	operator := g.drawSettler(id.policy.owner(), true)
 	g.viewReservation(operator, r, id)
 	if (r.settlement == nil || r.settlement.Canceled) && oneIn(g.rnd, 5) {
 		g.cancel(call{via: operator, losesResponse: g.drawCall(operator).losesResponse}, r)
@@ -344,7 +344,7 @@ func (g *generator) settleReceipt(r *receipt) {
 		costs = append(costs, p.cost)
 	}
 	// Only the caller that has reserved can settle, and a caller in the region is not the same as one at the root.
-	via := g.drawSettler(r.site)
+	via := g.drawSettler(r.site, false)
 	g.settle(call{via: via, losesResponse: g.drawCall(via).losesResponse}, r, costs)
 	if !oneIn(g.rnd, 4) {
 		g.receipts = slices.DeleteFunc(g.receipts, func(x *receipt) bool { return x == r })
@@ -481,15 +481,17 @@ func (g *generator) sendChange(x keyChange) {
 // noticeTime is the time after which all edges and regions have heard that a key has changed.
 const noticeTime = 60 * time.Millisecond
 
-// sendRetry repeats an earlier operation at any node of the same cluster, as a caller does that has lost the response.
-// It must get the first response again, and change nothing.
+// sendRetry repeats an earlier operation at any node of the same cluster, or at the same edge, as a caller does that has lost the
+// response. It must get the first response again, and change nothing.
 func (g *generator) sendRetry() {
 	g.retries = slices.DeleteFunc(g.retries, func(r retry) bool { return time.Since(r.sentAt) > retryTime })
 	if len(g.retries) == 0 {
 		return
 	}
 	r := pick(g.rnd, g.retries...)
-	r.via = g.drawFrontEnd(func(f *frontEnd) bool { return f.api == r.via.api && f.site == r.via.site })
+	r.via = g.drawFrontEnd(func(f *frontEnd) bool {
+		return f.api == r.via.api && f.site == r.via.site && f.isAtEdge == r.via.isAtEdge
+	})
 	g.logf("repeat the operation of %.3fs through %v", r.sentAt.Sub(g.start).Seconds(), r.via)
 	got, err := g.run(call{via: r.via}, func(ctx context.Context) (fields, error) { return r.send(ctx, r.via) })
 	g.compare(r.observation, got, err, r.want)

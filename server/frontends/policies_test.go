@@ -306,6 +306,7 @@ func policyFile(policies []*policySpec, local bool) string {
 		}
 		plans := proPlan + ": " + describeSize(p, func(l *limitSpec) int64 { return l.planLimit })
 		keys := []string{describeLimit(p.limits[0]), fmt.Sprint("shadow: ", p.shadow), fmt.Sprint("cacheDenials: ", p.cacheDenials)}
+		keys = append(keys, "applicationRefunds: true") // The callers of an edge are applications.
 		if p.hasOverdraft() {
 			keys = append(keys, "overdraft: true")
 		}

@@ -92,15 +92,18 @@ func (p *policySpec) owner() site {
 type frontEnd struct {
 	api  api
 	site site
-	// node is nil for the SDK, which uses any node.
-	node   *testcluster.Node
-	client any
+	// node is nil for the SDK and for an edge process, which use any node. isAtEdge is true for the latter.
+	node     *testcluster.Node
+	isAtEdge bool
+	client   any
 }
 
 func (f *frontEnd) inRegion() bool { return f.site != rootSite }
 
 func (f *frontEnd) String() string {
 	switch {
+	case f.isAtEdge:
+		return string(f.api) + " at the edge of " + string(f.site)
 	case f.inRegion():
 		return string(f.api) + " in " + string(f.site)
 	case f.node != nil:
@@ -204,6 +207,12 @@ func newWorld(t *testing.T, policies []*policySpec, failsOpen bool) *world {
 			add(envoyAPI, n, envoyClient{n.EnvoyConn()})
 		}
 		add(sdkAPI, nil, newSDKClient(t, c, edgeFail))
+		process := c.NewEdgeProcess(func(cfg *server.EdgeConfig) { cfg.SDK.Fail = edgeFail })
+		web := webNode{c.HTTPClient(), process.APIURL()}
+		w.frontEnds = append(w.frontEnds,
+			&frontEnd{api: httpAPI, site: s, isAtEdge: true, client: applicationClient{httpClient{web}}},
+			&frontEnd{api: proxyAPI, site: s, isAtEdge: true, client: proxyClient{web}},
+			&frontEnd{api: envoyAPI, site: s, isAtEdge: true, client: envoyClient{process.EnvoyConn()}})
 	}
 	w.awaitCalm()
 	return w
@@ -215,6 +224,11 @@ func (w *world) at(name api) *frontEnd { return w.in(rootSite, name) }
 // in returns the first front end with the given API at a site.
 func (w *world) in(s site, name api) *frontEnd {
 	return w.frontEnds[slices.IndexFunc(w.frontEnds, func(f *frontEnd) bool { return f.site == s && f.api == name })]
+}
+
+// atEdge returns the front end with the given API at the edge process of a site.
+func (w *world) atEdge(s site, name api) *frontEnd {
+	return w.frontEnds[slices.IndexFunc(w.frontEnds, func(f *frontEnd) bool { return f.site == s && f.api == name && f.isAtEdge })]
 }
 
 // logf adds a line to the history that a failure prints.

@@ -16,6 +16,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm/wire"
+	"github.com/tkcoord/tkcoord/internal/testing/memnet"
 )
 
 // NewEdge returns an SDK client of the cluster with the default configuration. The client is closed
@@ -58,9 +59,14 @@ func (n *Node) Conn(opts ...grpc.DialOption) *grpc.ClientConn {
 
 // HTTPClient returns a new client that can reach the HTTP API of the nodes at their [Node.APIURL]. Its
 // connections are closed when the test ends.
-func (c *Cluster) HTTPClient() *http.Client {
+func (c *Cluster) HTTPClient() *http.Client { return c.newHTTPClient(c.network.client) }
+
+// HTTPClientAt is like HTTPClient for a client on a new host, which does not count as the machine of a node or an edge.
+func (c *Cluster) HTTPClientAt(ip string) *http.Client { return c.newHTTPClient(c.network.NewHost(ip)) }
+
+func (c *Cluster) newHTTPClient(host *memnet.Host) *http.Client {
 	transport := &http.Transport{DialContext: func(ctx context.Context, _, address string) (net.Conn, error) {
-		return c.network.client.Dial(ctx, address)
+		return host.Dial(ctx, address)
 	}}
 	c.t.Cleanup(transport.CloseIdleConnections)
 	return &http.Client{Transport: transport}

@@ -30,6 +30,8 @@ type Cluster struct {
 	options options
 	network *network
 	parent  *Cluster // parent is nil unless the cluster is a region.
+	// edges has the running edge processes of the cluster.
+	edges []*EdgeProcess
 	// journals has the path of the journal of each node that the cluster has had.
 	journals []string
 }
@@ -39,6 +41,8 @@ type network struct {
 	*memnet.Network
 	client   *memnet.Host
 	clusters []*Cluster
+	// edges is the number of edge processes that have been started.
+	edges int
 }
 
 // clientIP is the address of all clients. It is a loopback address because the nodes offer the
@@ -195,11 +199,14 @@ func (c *Cluster) Now() time.Time {
 	return time.UnixMilli(int64(c.Leader().server.Node().ClusterTime()))
 }
 
-// Partition cuts the cluster off from its clients, its parent and its regions until Heal is
-// called. The nodes still reach each other. As in a real partition, requests time out instead of
+// Partition cuts the cluster off from its clients, its edges, its parent and its regions until
+// Heal is called. The nodes still reach each other. As in a real partition, requests time out instead of
 // being refused.
 func (c *Cluster) Partition() {
 	outside := []string{clientIP}
+	for _, p := range c.edges {
+		outside = append(outside, p.ip)
+	}
 	for _, other := range c.network.clusters {
 		if other == c {
 			continue

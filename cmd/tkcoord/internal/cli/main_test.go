@@ -181,7 +181,13 @@ func (c *child) run() {
 		}
 		args = append(args, "--"+listener, at)
 	}
-	c.cmd, c.out, c.ended = exec.Command(os.Args[0], dropOverridden(args)...), &output{}, make(chan struct{})
+	c.runProgram(dropOverridden(args))
+}
+
+// runProgram starts the process with exactly these arguments.
+func (c *child) runProgram(args []string) {
+	c.t.Helper()
+	c.cmd, c.out, c.ended = exec.Command(os.Args[0], args...), &output{}, make(chan struct{})
 	c.cmd.Env = append(append(os.Environ(), asProgram+"=1"), c.env...)
 	c.cmd.Stdout, c.cmd.Stderr = c.out, c.out
 	if err := c.cmd.Start(); err != nil {

@@ -113,11 +113,13 @@ func wantUnauthenticated(t *testing.T, address string, service protoreflect.Serv
 func TestStandaloneTakesGivenTokens(t *testing.T) {
 	t.Parallel()
 	const app, operator, reader = "the-token-of-the-app", "the-token-of-the-operator", "the-token-of-the-reader"
+	const ofEdges = "the-token-of-the-edges"
 	n := newStandalone(t, dailyLimits("reports 10"), "--operator-token-file", fileOf(t, "token", operator+"\n"),
 		"--callers", fileOf(t, "callers.yaml", "- {name: board, role: reader, token: "+reader+"}"))
-	n.env = []string{"TKCOORD_APP_TOKEN=" + app}
+	n.env = []string{"TKCOORD_APP_TOKEN=" + app, "TKCOORD_EDGE_TOKEN=" + ofEdges}
 	n.startReady()
-	for token, want := range map[string]int{app: http.StatusOK, operator: http.StatusOK, reader: http.StatusForbidden} {
+	statuses := map[string]int{app: http.StatusOK, ofEdges: http.StatusOK, operator: http.StatusOK, reader: http.StatusForbidden}
+	for token, want := range statuses {
 		if code, body := n.check(token, "reports"); code != want {
 			t.Errorf("a check with %s: got %d %s, want %d", token, code, body, want)
 		}

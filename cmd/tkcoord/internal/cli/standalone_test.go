@@ -157,7 +157,7 @@ func TestStandaloneKeepsCountsAndTokens(t *testing.T) {
 	n.startReady()
 	n.wantRemaining("reports", 9)
 	app := n.token("app")
-	for _, caller := range []string{"app", "operator"} {
+	for _, caller := range []string{"app", "edge", "operator"} {
 		path := filepath.Join(n.data, caller+".token")
 		if said := n.out.String(); !strings.Contains(said, path) || strings.Contains(said, n.token(caller)) {
 			t.Errorf("the node must print the path %s, and not the token", path)

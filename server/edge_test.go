@@ -1,0 +1,689 @@
+package server_test
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/security/access"
+	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
+	"github.com/tkcoord/tkcoord/server"
+)
+
+// Package frontends compares the responses of an edge process with those of a node, and package acceptance counts its admissions.
+
+const edgePolicies = `
+policies:
+  busy: {limit: 100000, period: 1h}
+  rate: {strategy: gcra, limit: 100000, period: 1m}
+  tenants: {limit: 100000, period: 1h, fairShare: true}
+  batched: {limit: 100000, period: 1h, leasing: {batch: 5000}}
+  learned: {limit: 100000, period: 1s, leasing: {sizing: eoq, batch: 1, orderCost: 50, strandPenalty: 1}}
+  small: {limit: 3, period: 1h}
+  paid: {limit: 3, period: 1h, failOpen: false}
+  paced: {strategy: leakyBucket, limit: 1, period: 2s, maxDelay: 9s}
+  calls: {concurrency: {limit: 1, perKey: true}}
+domains:
+  d:
+    busy: {policy: busy}
+    small: {policy: small}
+    paid: {policy: paid}
+    gold: {policy: paid, limit: 5}
+    call: {policy: calls, reserveFor: 5m}
+    tokens: {policy: busy, postpaid: true}
+`
+
+// An edgeClient calls one edge process.
+type edgeClient struct {
+	t       *testing.T
+	process *testcluster.EdgeProcess
+	web     *http.Client
+	// token is sent with each HTTP request, unless it is empty.
+	token string
+}
+
+func newEdgeClient(t *testing.T, c *testcluster.Cluster, configure ...func(*server.EdgeConfig)) edgeClient {
+	return edgeClient{t: t, process: c.NewEdgeProcess(configure...), web: c.HTTPClient()}
+}
+
+func failOpen(cfg *server.EdgeConfig) { cfg.SDK.Fail = edge.FailOpen }
+
+// runWithEdges runs test on virtual time, with a cluster that has edgePolicies, and three nodes unless opts say otherwise.
+func runWithEdges(t *testing.T, test func(*testing.T, *testcluster.Cluster), opts ...testcluster.Option) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		test(t, testcluster.NewCluster(t, edgePolicies, append([]testcluster.Option{testcluster.WithNodes(3)}, opts...)...))
+	})
+}
+
+// send makes a request, which is a POST unless body is empty, and returns the status and the body of the response.
+func (c edgeClient) send(url, body string) string {
+	c.t.Helper()
+	method := http.MethodPost
+	if body == "" {
+		method = http.MethodGet
+	}
+	req, err := http.NewRequestWithContext(c.t.Context(), method, url, strings.NewReader(body))
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	if c.token != "" {
+		req.Header.Set("Authorization", "Bearer "+c.token)
+	}
+	res, err := c.web.Do(req)
+	if err != nil {
+		return err.Error()
+	}
+	defer res.Body.Close()
+	text, _ := io.ReadAll(res.Body) // A response that is cut short fails the caller's comparison.
+	return fmt.Sprint(res.StatusCode, " ", string(text))
+}
+
+// expect fails the test unless the response to a request to the HTTP API matches a regular expression.
+func (c edgeClient) expect(path, body, want string) {
+	c.t.Helper()
+	if got := c.send(c.process.APIURL()+path, body); !regexp.MustCompile(want).MatchString(got) {
+		c.t.Errorf("%s %s: got %s, want %s", path, body, got, want)
+	}
+}
+
+func checkBody(policy, key string) string {
+	return fmt.Sprintf(`{"policy": %q, "key": %q}`, policy, key)
+}
+
+// checkSteadily makes n checks of the key k with the given cost, 10 ms apart, and returns how many were admitted.
+func (c edgeClient) checkSteadily(policy string, n int, cost int64) (admitted int64) {
+	body := fmt.Sprintf(`{"policy": %q, "key": "k", "cost": %d}`, policy, cost)
+	for range n {
+		if strings.HasPrefix(c.send(c.process.APIURL()+"/v1/check", body), `200 {"allowed":true`) {
+			admitted++
+		}
+		time.Sleep(10 * time.Millisecond)
+	}
+	return admitted
+}
+
+// metric returns the value of the edge's series with the given name and labels, or -1 if there is none.
+func (c edgeClient) metric(series string) int64 {
+	_, rest, isFound := strings.Cut(c.send(c.process.ProbeURL()+"/metrics", ""), "\n"+series+" ")
+	value, _, _ := strings.Cut(rest, "\n")
+	n, err := strconv.ParseFloat(value, 64)
+	if !isFound || err != nil {
+		return -1
+	}
+	return int64(n)
+}
+
+// requests returns the number of requests under a policy with a result, by who has decided them.
+func (c edgeClient) requests(policy, decidedBy, result string) int64 {
+	return c.metric(fmt.Sprintf("tkcoord_edge_requests_total{decided_by=%q,policy=%q,result=%q}", decidedBy, policy, result))
+}
+
+// keyStatus returns the status of the key k.
+func keyStatus(t *testing.T, c *testcluster.Cluster, policy string) edge.KeyStatus {
+	t.Helper()
+	s, err := c.NewEdge().Keys().Get(t.Context(), policy, "k")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s
+}
+
+// askEnvoy sends the descriptor KEY=k of the domain d, which costs hits, and returns the overall code or the status code.
+func askEnvoy(ctx context.Context, conn *grpc.ClientConn, timeout time.Duration, key string, hits uint32) string {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	d := &envoyv1.Descriptor{Entries: []*envoyv1.Entry{{Key: key, Value: []byte("k")}}}
+	req := &envoyv1.RateLimitRequest{Domain: "d", Descriptors: []*envoyv1.Descriptor{d}, HitsAddend: hits}
+	res := new(envoyv1.RateLimitResponse)
+	if err := conn.Invoke(ctx, envoyv1.ShouldRateLimit, req, res); err != nil {
+		return status.Code(err).String()
+	}
+	return strings.TrimPrefix(res.OverallCode.String(), "CODE_")
+}
+
+// An edge decides nearly all checks of a busy key itself, and a graceful stop leaves exactly the admitted units charged.
+func TestEdgeDecidesBusyKeysAndReturnsItsCredits(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		const checks = 2000
+		for _, policy := range []string{"busy", "rate", "tenants", "batched", "learned"} {
+			client := newEdgeClient(t, c)
+			client.process.SetRoundTrip(8 * time.Millisecond)
+			admitted := client.checkSteadily(policy, checks, 1)
+			local, remote := client.requests(policy, "edge", "allowed"), client.requests(policy, "cluster", "allowed")
+			if admitted != checks || local+remote != checks || local < checks*9/10 {
+				t.Errorf("%s: %d of %d checks were admitted, %d at the edge and %d by the cluster", policy, admitted, checks, local, remote)
+			}
+			if held := client.metric(`tkcoord_edge_held{policy="batched"}`); policy == "batched" && held != 5000-local {
+				t.Errorf("the edge holds %d credits after it has spent %d, want the rest of a batch of 5000", held, local)
+			}
+			client.process.Stop()
+			if s := keyStatus(t, c, policy); s.Leased != 0 || s.ResetAt.Sub(c.Now()) > time.Minute && s.Used != admitted {
+				t.Errorf("%s: after the edge has stopped, the key has %+v, want %d used units and none leased", policy, s, admitted)
+			}
+		}
+	})
+}
+
+// With EOQ sizing, a key's batches grow from their first size to about √(2 · orderCost · demand / strandPenalty).
+func TestEdgeLearnsBatchSizes(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		client := newEdgeClient(t, c)
+		client.checkSteadily("learned", 6000, 1)
+		const answered = `tkcoord_edge_exchanges_total{answered="true"}`
+		before := client.metric(answered)
+		client.checkSteadily("learned", 1000, 1)
+		// A window has 100 checks, so the batch has about 100 credits. Batches of 1 would need 1,000 exchanges.
+		if exchanges := client.metric(answered) - before; exchanges < 5 || exchanges > 60 {
+			t.Errorf("1000 checks in 10 windows have taken %d exchanges", exchanges)
+		}
+	})
+}
+
+// A cut edge stays ready and spends its lease. It then applies its fail mode, but never to a policy that fails closed.
+func TestEdgeInACut(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		closed, open := newEdgeClient(t, c), newEdgeClient(t, c, failOpen)
+		envoy := open.process.EnvoyConn()
+		closed.checkSteadily("batched", 10, 1)
+		held := closed.metric(`tkcoord_edge_held{policy="batched"}`)
+		c.Partition()
+		if admitted := closed.checkSteadily("batched", int(held/100)+1, 100); admitted != held/100 || admitted < 40 {
+			t.Errorf("with %d credits, the cut edge has admitted %d checks of 100 units", held, admitted)
+		}
+		closed.expect("/v1/check", checkBody("small", "k"), `^503 `)
+		open.expect("/v1/check", checkBody("small", "k"), `^200 {"allowed":true,"reason":"UNAVAILABLE"`)
+		time.Sleep(20 * time.Second) // The connections end, so no later request can reach a node.
+		closed.expect("/v1/check", checkBody("small", "k"), `^503 .*"reason":"NOT_LEADER"`)
+		start := time.Now()
+		open.expect("/v1/check", checkBody("paid", "k"), `^503 `)
+		open.expect("/v1/debit", `{"policy": "small", "key": "k", "cost": 1}`, `^503 `)
+		open.expect("/v1/check", `{"policy": "small", "key": "k", "wait_ms": 1000}`, `^503 `)
+		open.expect("/v1/check", `{"policy": "small", "key": "k", "plan": "typo"}`, `^422 .*UNKNOWN_PLAN`)
+		open.expect("/v1/check", checkBody("typo", "k"), `^503 `)
+		open.expect("/v1/health", "", `"follower"`)
+		// Envoy may admit a request after an error. The rule gold makes the edge pass the whole call on.
+		for key, want := range map[string]string{"small": "Unavailable", "paid": "OVER_LIMIT", "gold": "OVER_LIMIT"} {
+			if got := askEnvoy(t.Context(), envoy, time.Second, key, 1); got != want {
+				t.Errorf("Envoy's descriptor %s: got %s, want %s", key, got, want)
+			}
+		}
+		if took := time.Since(start); took > time.Second {
+			t.Errorf("an edge that knows of the outage has made its callers wait for %v", took)
+		}
+		if got := open.send(open.process.ProbeURL()+"/readyz", ""); got != "200 ok\n" || open.requests("small", "nobody", "allowed") != 1 {
+			t.Errorf("the cut edge has the readiness %q, and has failed open %d times", got, open.requests("small", "nobody", "allowed"))
+		}
+		c.Heal()
+		time.Sleep(20 * time.Second)
+		closed.expect("/v1/check", checkBody("small", "after"), `^200 {"allowed":true,"reason":"NONE"`)
+	})
+}
+
+// The loss of a leader neither fails a check nor charges one twice.
+func TestEdgeOutlastsLeaders(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		c.ApplyPolicies("policies: {exact: {limit: 100000, period: 24h, leasing: never}}")
+		client := newEdgeClient(t, c)
+		client.process.SetRoundTrip(20 * time.Millisecond)
+		var callers sync.WaitGroup
+		for range 5 {
+			callers.Go(func() {
+				if admitted := client.checkSteadily("exact", 400, 1); admitted != 400 {
+					t.Errorf("%d of 400 checks were admitted", admitted)
+				}
+			})
+		}
+		for range 2 {
+			time.Sleep(3 * time.Second)
+			leader := c.Leader()
+			leader.Kill()
+			c.Leader()
+			leader.Start()
+		}
+		callers.Wait()
+		if s := keyStatus(t, c, "exact"); s.Used != 2000 {
+			t.Errorf("2000 checks were charged as %d", s.Used)
+		}
+	}, testcluster.WithNodeRoundTrip(4*time.Millisecond))
+}
+
+// Failing open would release all waiting requests at once, even if they have waited for longer than an outage takes to detect.
+func TestEdgeAdmitsNoWaiterWhoseNodeHasCrashed(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		client := newEdgeClient(t, c, failOpen)
+		var callers sync.WaitGroup
+		for range 3 {
+			callers.Go(func() { client.send(client.process.APIURL()+"/v1/check", checkBody("paced", "k")) })
+		}
+		time.Sleep(time.Millisecond)
+		callers.Go(func() { client.expect("/v1/check", checkBody("paced", "k"), `^503 .*OUTCOME_UNKNOWN`) })
+		time.Sleep(5 * time.Second)
+		c.Leader().Kill()
+		callers.Wait()
+	})
+}
+
+// A syncBuffer is a log that several goroutines write.
+type syncBuffer struct {
+	mu   sync.Mutex
+	text bytes.Buffer
+}
+
+func (b *syncBuffer) Write(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.Write(p)
+}
+
+func (b *syncBuffer) String() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.String()
+}
+
+// startWithLog starts an edge that fails open and need not become ready.
+func startWithLog(t *testing.T, c *testcluster.Cluster, token string) (edgeClient, *syncBuffer) {
+	log := new(syncBuffer)
+	process := c.StartEdgeProcess(failOpen, func(cfg *server.EdgeConfig) {
+		cfg.SDK.Token, cfg.Log = token, slog.New(slog.NewTextHandler(log, nil))
+	})
+	return edgeClient{t: t, process: process, web: c.HTTPClient()}, log
+}
+
+// expectNotReady fails the test unless the edge serves nothing, and gives a reason that contains cause, once in its log.
+func (c edgeClient) expectNotReady(log *syncBuffer, cause string) {
+	c.t.Helper()
+	if got := c.send(c.process.ProbeURL()+"/readyz", ""); !strings.HasPrefix(got, "503 ") || !strings.Contains(got, cause) {
+		c.t.Errorf("/readyz: got %s, want 503 and %q", got, cause)
+	}
+	if got := c.send(c.process.ProbeURL()+"/healthz", ""); got != "200 ok\n" || c.metric("tkcoord_edge_ready") != 0 {
+		c.t.Errorf("/healthz: got %s, and tkcoord_edge_ready is %d", got, c.metric("tkcoord_edge_ready"))
+	}
+	c.expect("/v1/health", "", `"unavailable"`)
+	c.expect("/v1/check", checkBody("small", "k"), `^503 .*`+cause)
+	c.expect("/v1/keys/reset", checkBody("small", "k"), `^503 .*`+cause)
+	if text := log.String(); strings.Count(text, cause) != 1 || strings.Count(text, "level=ERROR")+strings.Count(text, "level=WARN") != 1 {
+		c.t.Errorf("want one problem with %q in the log, got:\n%s", cause, text)
+	}
+}
+
+func TestEdgeStartsWhileTheClusterIsDown(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		for _, n := range c.Nodes {
+			n.Stop()
+		}
+		client, log := startWithLog(t, c, "")
+		time.Sleep(time.Minute)
+		client.expectNotReady(log, "cannot reach the cluster")
+		for _, n := range c.Nodes {
+			n.Start()
+		}
+		time.Sleep(5 * time.Second)
+		client.expect("/v1/check", checkBody("small", "k"), `^200 {"allowed":true,"reason":"NONE"`)
+	})
+}
+
+// While one node runs without a quorum, the edge keeps that node's reason, although it cannot reach the others.
+func TestEdgeKeepsOneReasonForAnOutage(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		for _, n := range c.Nodes {
+			n.Stop()
+		}
+		c.Nodes[0].Start()
+		client, log := startWithLog(t, c, "")
+		time.Sleep(time.Minute)
+		client.expect("/v1/check", checkBody("small", "k"), `^503 .*cannot serve it yet`)
+		if text := log.String(); strings.Count(text, "the edge is not ready") > 2 {
+			t.Errorf("the edge repeats its problem:\n%s", text)
+		}
+	})
+}
+
+const edgeCallers = `
+- {name: nodes, role: node, token: the-token-of-the-nodes}
+- {name: operator, role: operator, token: the-token-of-operator}
+- {name: app, role: client, token: the-token-of-app}
+- {name: edge, role: edge, token: the-token-of-edge}
+- {name: confined, role: edge, policies: [small], token: the-token-of-confined}
+- {name: gateway, role: edge, policies: ["d/"], token: the-token-of-gateway}
+`
+
+// withEdgeCallers gives the nodes a callers file with the text edgeCallers, and returns its path too.
+func withEdgeCallers(t *testing.T, isLenient bool) (testcluster.Option, string) {
+	path := filepath.Join(t.TempDir(), "callers.yaml")
+	if err := os.WriteFile(path, []byte(edgeCallers), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return testcluster.WithServerConfig(func(cfg *server.Config) {
+		callers, err := access.OpenCallers(path, slog.New(slog.DiscardHandler))
+		if err != nil {
+			t.Fatal(err)
+		}
+		cfg.Callers, cfg.Lenient = callers, isLenient
+	}), path
+}
+
+func withToken(token string) func(*server.EdgeConfig) {
+	return func(cfg *server.EdgeConfig) { cfg.SDK.Token = token }
+}
+
+func TestEdgeNeedsTheRoleEdge(t *testing.T) {
+	callers, _ := withEdgeCallers(t, false)
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		for token, cause := range map[string]string{
+			"": "refuses its credential", "a-token-with-a-typo": "the token is not known",
+			"the-token-of-app": "app has the role client", "the-token-of-operator": "operator has the role operator",
+		} {
+			client, log := startWithLog(t, c, token)
+			time.Sleep(time.Minute)
+			client.expectNotReady(log, cause)
+		}
+	}, callers)
+}
+
+// With an operator's credential, the callers of an edge could reset any key, even if the nodes only warn of wrong roles.
+func TestLenientNodeRefusesAnEdgeOfAnOperator(t *testing.T) {
+	callers, _ := withEdgeCallers(t, true)
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		client, log := startWithLog(t, c, "the-token-of-operator")
+		time.Sleep(time.Minute)
+		client.expectNotReady(log, "operator has the role operator")
+	}, callers)
+}
+
+// An edge follows the changes of its credential, and does not fail open when the credential is revoked.
+func TestEdgeFollowsItsCredential(t *testing.T) {
+	callers, path := withEdgeCallers(t, false)
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		client := newEdgeClient(t, c, failOpen, withToken("the-token-of-confined"))
+		change := func(from, to string) {
+			if err := os.WriteFile(path, []byte(strings.Replace(edgeCallers, from, to, 1)), 0o600); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(10 * time.Second)
+		}
+		client.expect("/v1/check", checkBody("busy", "k"), `^403 .*confined may not use the policy`)
+		change("[small]", "[small, busy]")
+		if client.checkSteadily("busy", 200, 1) != 200 || client.requests("busy", "edge", "allowed") < 100 {
+			t.Errorf("the edge has decided %d checks under a policy that it may now use", client.requests("busy", "edge", "allowed"))
+		}
+		change("confined, role: edge, policies: [small]", "confined, role: operator")
+		client.expect("/v1/keys/reset", checkBody("small", "k"), `^503 .*wrong role`)
+		change("the-token-of-confined", "the-token-of-another")
+		client.expect("/v1/check", checkBody("small", "k"), `^503 .*refuses its credential`)
+		change("", "")
+		client.expect("/v1/check", checkBody("small", "k"), `^200 {"allowed":true,"reason":"NONE"`)
+	}, callers)
+}
+
+// A confined edge allows no call of Envoy merely because it does not know the domain, or the policy of a rule.
+func TestConfinedEdgeServesEnvoy(t *testing.T) {
+	callers, _ := withEdgeCallers(t, false)
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		other := c.NewEdgeProcess(withToken("the-token-of-confined")).EnvoyConn()
+		if got := askEnvoy(t.Context(), other, time.Second, "small", 1); got != "PermissionDenied" {
+			t.Errorf("a domain that the edge may not use: got %s", got)
+		}
+		own := c.NewEdgeProcess(withToken("the-token-of-gateway")).EnvoyConn()
+		for n, want := range []string{"OK", "OK", "OK", "OVER_LIMIT"} {
+			if got := askEnvoy(t.Context(), own, time.Second, "small", 1); got != want {
+				t.Errorf("request %d under a policy that only the domain names: got %s, want %s", n+1, got, want)
+			}
+		}
+	}, callers)
+}
+
+// The main port authorizes Envoy's calls even if the Envoy listener does not.
+func TestMainPortAuthorizesCallsOfEnvoy(t *testing.T) {
+	callers, _ := withEdgeCallers(t, false)
+	insecure := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Envoy.Insecure = true })
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		if got := askEnvoy(t.Context(), c.Conn(), time.Second, "small", 1); got != "Unauthenticated" {
+			t.Errorf("a call without a token: got %s", got)
+		}
+	}, callers, insecure)
+}
+
+// No caller can choose the pattern, and so the limit, of a key by sending an unrelated address.
+func TestAddressMustBelongToItsKey(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		for pair, want := range map[[2]string]codes.Code{
+			{"2001:db8::", "2001:db8::1"}: codes.OK, {"2001:db9::", "2001:db8::1"}: codes.InvalidArgument,
+			{"ann", "2001:db8::1"}: codes.InvalidArgument, {"2001:db8::", "vip"}: codes.InvalidArgument,
+			{"10.0.0.0", "10.0.0.1"}: codes.InvalidArgument,
+		} {
+			part := &tkcoordv1.ChargePart{Policy: "small", Key: pair[0], Address: pair[1], Cost: 1}
+			req := &tkcoordv1.ChargeRequest{Parts: []*tkcoordv1.ChargePart{part}}
+			_, err := tkcoordv1.NewChargesClient(c.Conn()).Charge(t.Context(), req)
+			if status.Code(err) != want {
+				t.Errorf("the key %s with the address %s: got %v, want %v", pair[0], pair[1], err, want)
+			}
+		}
+	})
+}
+
+// The callers of an edge have the role client, even if neither the edge nor the cluster authenticates anybody.
+func TestEdgeServesOnlyApplications(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		client := newEdgeClient(t, c)
+		for path, body := range map[string]string{
+			"/v1/status": "", "/v1/policies": "", "/v1/keys?policy=small": "",
+			"/v1/keys/set":     `{"policy": "small", "key": "k", "limit": 9}`,
+			"/v1/keys/unblock": checkBody("small", "k"), "/v1/reservations/cancel": `{"id": "x"}`,
+		} {
+			client.expect(path, body, `^403 .*send this request to a node`)
+		}
+		client.expect("/console/key?policy=small&key=k", "", `^404 `)
+		client.expect("/v1/keys/reset", checkBody("small", "k"), `^403 .*REFUND_NOT_ALLOWED`)
+		client.expect("/v1/key?policy=small&key=k", "", `^200 `)
+		err := client.process.EnvoyConn().Invoke(t.Context(), "/throttlekit.v1.RateLimiter/Check", new(envoyv1.Entry), new(envoyv1.Entry))
+		if status.Code(err) != codes.Unimplemented {
+			t.Errorf("throttlekit.v1: got %v", err)
+		}
+	})
+}
+
+// An edge with a token serves only its holders, and never shows that token to the cluster.
+func TestEdgeWithAToken(t *testing.T) {
+	callers, _ := withEdgeCallers(t, false)
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		openToken := func(role access.Role, text string) *access.Callers {
+			token, err := access.FixedToken(access.Identity{Name: string(role), Role: role}, text)
+			all, openErr := access.OpenCallers("", nil, token)
+			if err != nil || openErr != nil {
+				t.Fatal(err, openErr)
+			}
+			return all
+		}
+		// The callers' token happens to be that of an operator at the cluster.
+		client := newEdgeClient(t, c, withToken("the-token-of-edge"), func(cfg *server.EdgeConfig) {
+			cfg.Callers = openToken(access.Client, "the-token-of-operator")
+			cfg.MetricsCallers = openToken(access.Reader, "the-token-of-prometheus")
+		})
+		envoy := client.process.EnvoyConn()
+		for token, isKnown := range map[string]bool{"": false, "the-token-of-edge": false, "the-token-of-operator": true} {
+			client.token = token
+			wantHTTP, wantEnvoy := `^401 `, "Unauthenticated"
+			if isKnown {
+				wantHTTP, wantEnvoy = `^200 `, "OK"
+				client.expect("/v1/keys/reset", checkBody("small", "k"), `^403 .*REFUND_NOT_ALLOWED`)
+			}
+			client.expect("/v1/check", checkBody("small", "k"), wantHTTP)
+			ctx := metadata.AppendToOutgoingContext(t.Context(), "authorization", "Bearer "+token)
+			if got := askEnvoy(ctx, envoy, time.Second, "small", 1); got != wantEnvoy || client.metric("tkcoord_edge_ready") != -1 {
+				t.Errorf("with the token %q, Envoy got %s, and tkcoord_edge_ready is %d", token, got, client.metric("tkcoord_edge_ready"))
+			}
+		}
+		client.token = "the-token-of-prometheus"
+		if ready := client.metric("tkcoord_edge_ready"); ready != 1 {
+			t.Errorf("with the token for metrics, tkcoord_edge_ready is %d", ready)
+		}
+	}, callers)
+}
+
+func TestEdgeShowsMetricsOnlyToItsMachineByDefault(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		client := newEdgeClient(t, c)
+		client.web = c.HTTPClientAt("198.19.200.1")
+		metrics, ready := client.send(client.process.ProbeURL()+"/metrics", ""), client.send(client.process.ProbeURL()+"/readyz", "")
+		if !strings.HasPrefix(metrics, "403 ") || ready != "200 ok\n" {
+			t.Errorf("another machine gets %.80q for the metrics, and %q for the readiness", metrics, ready)
+		}
+	})
+}
+
+// An edge applies new, changed and deleted rules, also after a recovery that takes the version of the policies back.
+func TestEdgeFollowsThePolicies(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		envoy := c.NewEdgeProcess().EnvoyConn()
+		expect := func(when, want string) {
+			t.Helper()
+			time.Sleep(15 * time.Second)
+			if got := askEnvoy(t.Context(), envoy, time.Second, "banned", 1); got != want {
+				t.Errorf("%s: got %s, want %s", when, got, want)
+			}
+		}
+		const banning = "domains: {d: {banned: {deny: 1m}}}"
+		c.ApplyPolicies(banning)
+		expect("with a new rule", "OVER_LIMIT")
+		backup := c.Backup()
+		applied, err := c.Leader().Server().Node().Propose(t.Context(), fsm.Policies{Delete: []string{"d/"}})
+		if err != nil || applied.Err != nil {
+			t.Fatal(applied.Err, err)
+		}
+		expect("without the domain", "OK")
+		c.ApplyPolicies("domains: {d: {banned: {unlimited: true}}}")
+		expect("with another rule", "OK")
+		c.RestoreForService(backup)
+		expect("after the recovery", "OVER_LIMIT")
+	})
+}
+
+// An edge that needs the cluster for none of its requests still learns of a new rule after the node that it was using has stopped.
+func TestIdleEdgeLeavesAStoppedNode(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		envoy := c.NewEdgeProcess().EnvoyConn()
+		for i, n := range c.Nodes {
+			n.Kill()
+			key := fmt.Sprint("banned", i)
+			c.ApplyPolicies("domains: {d: {" + key + ": {deny: 1m}}}")
+			time.Sleep(15 * time.Second)
+			if got := askEnvoy(t.Context(), envoy, time.Second, key, 1); got != "OVER_LIMIT" {
+				t.Errorf("without the node %s: got %s", n.Name, got)
+			}
+			n.Start()
+		}
+	})
+}
+
+// A proxy whose timeout is shorter than the round trip still gets decisions for busy keys, from leases and from cached denials.
+func TestEdgeLearnsFromLateDecisions(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		process := c.NewEdgeProcess()
+		process.SetRoundTrip(80 * time.Millisecond)
+		client := edgeClient{t: t, process: process, web: c.HTTPClient()}
+		client.checkSteadily("rate", 100, 1) // The edge measures the new round trip.
+		envoy := process.EnvoyConn()
+		for key, want := range map[string]string{"busy": "OK", "small": "OVER_LIMIT"} {
+			got := map[string]int{}
+			for range 1000 {
+				got[askEnvoy(t.Context(), envoy, 20*time.Millisecond, key, 1)]++
+				time.Sleep(10 * time.Millisecond)
+			}
+			if got[want] < 850 {
+				t.Errorf("the descriptor %s got %v, want mostly %s", key, got, want)
+			}
+		}
+		if got := askEnvoy(t.Context(), envoy, 20*time.Millisecond, "call", 1); got != "Unavailable" {
+			t.Errorf("a reservation that takes a round trip: got %s", got)
+		}
+		time.Sleep(time.Second)
+		if got := askEnvoy(t.Context(), envoy, time.Second, "call", 1); got != "OK" {
+			t.Errorf("the permit of a request that Envoy has given up is still taken: got %s", got)
+		}
+	})
+}
+
+// Envoy never repeats a reported cost, so the edge delivers it even if the cluster is back only after some seconds.
+func TestEdgeDeliversReportedCostsAfterAnOutage(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		c.ApplyPolicies("domains: {d: {tokens: {policy: busy, postpaid: true}, gold: {policy: batched, postpaid: true, limit: 500}}}")
+		envoy := c.NewEdgeProcess().EnvoyConn()
+		c.Nodes[0].Stop()
+		askEnvoy(t.Context(), envoy, 20*time.Millisecond, "tokens", 70)
+		askEnvoy(t.Context(), envoy, 20*time.Millisecond, "gold", 70) // The edge passes this call on.
+		time.Sleep(4 * time.Second)
+		c.Nodes[0].Start()
+		time.Sleep(10 * time.Second)
+		for _, policy := range []string{"busy", "batched"} {
+			if s := keyStatus(t, c, policy); s.Used != 70 {
+				t.Errorf("%s has %d used units, want 70", policy, s.Used)
+			}
+		}
+	}, testcluster.WithNodes(1))
+}
+
+// In a region that is cut off, a key that has used up its limit at its home stays denied although the edge fails open.
+func TestEdgeKeepsTheDenialsOfAHome(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root := testcluster.NewCluster(t, "policies: {api: {limit: 40, period: 1h}}")
+		eu := newFarRegion(root, "eu")
+		client := newEdgeClient(t, eu, failOpen)
+		admitted := client.checkSteadily("api", 2, 1)
+		time.Sleep(time.Second)
+		eu.PartitionFromParent()
+		time.Sleep(10 * time.Second)
+		admitted += client.checkSteadily("api", 100, 1)
+		if admitted < 10 || admitted > 40 {
+			t.Errorf("%d requests were admitted under a limit of 40", admitted)
+		}
+	})
+}
+
+// The cluster counts the requests that an edge has decided, whatever they cost, and so does a region's share of local decisions.
+func TestClusterSeesTheDecisionsOfAnEdge(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root := testcluster.NewCluster(t, edgePolicies)
+		eu := newFarRegion(root, "eu")
+		client := newEdgeClient(t, eu)
+		client.checkSteadily("batched", 1000, 7)
+		client.checkSteadily("small", 500, 1)
+		client.process.Stop()
+		time.Sleep(5 * time.Second)
+		res, err := tkcoordv1.NewAdminClient(eu.Conn()).GetTraffic(t.Context(), &tkcoordv1.GetTrafficRequest{})
+		got := map[string][2]int64{}
+		for _, p := range res.GetTraffic().GetPolicies() {
+			got[p.Policy] = [2]int64{p.Counts.Admitted, p.Counts.RefusedByReason[edge.ReasonLimit]}
+		}
+		if err != nil || got["batched"] != [2]int64{1000, 0} || got["small"] != [2]int64{3, 497} {
+			t.Errorf("the admitted and denied requests are %v, %v", got, err)
+		}
+		if recent := root.Leader().Server().Services().RecentRequestsOf("eu"); recent.GetTotal() != 1500 || recent.GetLocal() < 1400 {
+			t.Errorf("the root has the share %v for the region, want most of 1500 requests", recent)
+		}
+	})
+}
