@@ -6416,11 +6416,11 @@ func (x *DiskSpeed) GetLatencyUs() int64 {
 	return 0
 }
 
-// RecentRequests counts the requests under the root's policies that the nodes of a region have received
-// from their clients in about the last minute.
+// RecentRequests counts the requests under the root's policies that the nodes and edges of a region have
+// received from their clients in about the last minute.
 type RecentRequests struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// It leaves out reads, concurrency limits, and the requests that edges decide from their leases.
+	// It leaves out reads and concurrency limits.
 	Total int64 `protobuf:"varint,1,opt,name=total,proto3" json:"total,omitempty"`
 	// The requests that the region has decided itself. The others were decided by the parent, or not at all.
 	Local         int64 `protobuf:"varint,2,opt,name=local,proto3" json:"local,omitempty"`

@@ -397,7 +397,7 @@ func (x *PolicyTraffic) GetCounts() *TrafficCounts {
 // TrafficCounts counts requests by their outcome.
 type TrafficCounts struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The admitted requests. Edges report the credits that they have spent instead.
+	// The admitted requests.
 	Admitted int64 `protobuf:"varint,1,opt,name=admitted,proto3" json:"admitted,omitempty"`
 	// The refused requests for each reason. The index is a throttlekit.v1.Reason.
 	RefusedByReason []int64 `protobuf:"varint,2,rep,packed,name=refused_by_reason,json=refusedByReason,proto3" json:"refused_by_reason,omitempty"`

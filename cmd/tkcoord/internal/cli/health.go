@@ -22,11 +22,11 @@ func newHealthCommand(a *cli) *cobra.Command {
 		Use:     "health",
 		GroupID: groupOther,
 		Short:   "Check that the node on this machine is ready",
-		Long: `Check that a node is ready for traffic, as its /readyz reports it. The command
-needs no token or certificate. It is the health check of the container image,
-which has no other HTTP client.
+		Long: `Check that a node or an edge is ready for traffic, as its /readyz reports it.
+The command needs no token or certificate. It is the health check of the
+container image, which has no other HTTP client.
 
-The exit code is 0 if the node is ready, and 1 if it is not or does not respond.`,
+The exit code is 0 if it is ready, and 1 if it is not or does not respond.`,
 		Example:           "  tkcoord health\n  tkcoord health --http 192.0.2.1:7703",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
