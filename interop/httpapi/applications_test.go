@@ -23,7 +23,11 @@ import (
 )
 
 // An application is a web service that uses one of the client packages. Its routes are named after their operations.
-type application struct{ name, address string }
+type application struct {
+	name, address string
+	// usesEdges is true if the application has only the role client, so that it cannot top up a key.
+	usesEdges bool
+}
 
 type applications []application
 
@@ -44,7 +48,7 @@ func (c *cluster) startApplications(t *testing.T, addresses []string, env ...str
 		address := freeAddress(t)
 		_, port, _ := net.SplitHostPort(address)
 		serve(t, t.TempDir(), address, env, append(argv, port)...)
-		apps = append(apps, application{name, address})
+		apps = append(apps, application{name: name, address: address})
 	}
 	return apps
 }
@@ -161,13 +165,17 @@ func getJSON(ctx context.Context, transport *http.Transport, url, token string, 
 	return res.StatusCode
 }
 
-// leader waits until a node with TLS says that it leads, and returns its index.
+// leader waits until a node says that it leads, and returns its index.
 func (c *cluster) leader(t *testing.T) int {
 	leads := func(address string) bool {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		var health struct{ State string }
-		getJSON(ctx, c.transport(t), "https://"+address+"/v1/health", operatorToken, &health)
+		scheme, transport := "http://", &http.Transport{DisableKeepAlives: true}
+		if c.tlsDir != "" {
+			scheme, transport = "https://", c.transport(t)
+		}
+		getJSON(ctx, transport, scheme+address+"/v1/health", operatorToken, &health)
 		return health.State == "leader"
 	}
 	for end := time.Now().Add(startTimeout); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {

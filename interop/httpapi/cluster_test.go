@@ -20,6 +20,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/host/local"
+	"github.com/tkcoord/tkcoord/jepsen/host/netfault"
 )
 
 var (
@@ -53,8 +54,10 @@ policies:
 const (
 	clientToken   = "token-of-the-client"
 	operatorToken = "token-of-the-operator"
+	edgeToken     = "token-of-the-edges"
 	callers       = `- {name: nodes, role: node, token: token-of-the-nodes}
 - {name: shop, role: client, token: ` + clientToken + `}
+- {name: edges, role: edge, token: ` + edgeToken + `}
 - {name: ops, role: operator, token: ` + operatorToken + `}
 `
 )
@@ -64,6 +67,8 @@ type cluster struct {
 	*local.Cluster
 	// api has the address of each node's HTTP API.
 	api []string
+	// edges is empty unless the cluster is a result of withEdges. api then has the addresses of these edges.
+	edges []*edgeProcess
 	// tlsDir has ca.pem and the client certificate proxy.pem. It is empty if the cluster uses tokens.
 	tlsDir string
 	// binary is the path of the program.
@@ -141,11 +146,15 @@ func (c *cluster) startAll(t *testing.T) {
 	}
 }
 
-// withLeaderlessNode returns c with a node that has no leader in the place of the node with the index i. c
-// must use tokens.
+// withLeaderlessNode returns c with a node that has no leader in the place of the node with the index i, or
+// with an edge that has never reached a node if c has edges. c must use tokens.
 func (c *cluster) withLeaderlessNode(t *testing.T, i int) *cluster {
 	dir, changed := t.TempDir(), *c
 	changed.api = slices.Clone(c.api)
+	if len(c.edges) > 0 {
+		changed.api[i] = c.startEdge(t, nil, "--addr="+freeAddress(t)).api
+		return &changed
+	}
 	changed.api[i] = freeAddress(t)
 	argv := []string{c.binary, "serve", "--data=data", "--callers=" + write(t, dir, "callers.yaml", callers), "--api=" + changed.api[i]}
 	for _, listener := range []string{"grpc", "raft", "gossip", "http"} {
@@ -179,9 +188,21 @@ func (c *cluster) withOutage(t *testing.T, isFailing *atomic.Bool) *cluster {
 
 // serve starts a program, and waits until it listens at address. Its log is shown if the test fails.
 func serve(t *testing.T, dir, address string, env []string, argv ...string) {
+	p := startProgram(t, nil, dir, env, argv...)
+	await(t, argv[0]+" listens", func() bool {
+		if !p.Running() {
+			t.Fatalf("%s has exited", argv[0])
+		}
+		conn, err := net.Dial("tcp", address)
+		return err == nil && conn.Close() == nil
+	})
+}
+
+// startProgram starts a program in the network namespace of thread, which may be nil. Its log is shown if the test fails.
+func startProgram(t *testing.T, thread *netfault.Thread, dir string, env []string, argv ...string) *host.Process {
 	log := filepath.Join(dir, "log")
 	p, err := host.StartProcess(host.Spec{
-		Name: filepath.Base(argv[0]), Argv: func(int) []string { return argv }, Env: env, Dir: dir, Log: log,
+		Name: filepath.Base(argv[0]), Argv: func(int) []string { return argv }, Env: env, Dir: dir, Log: log, Thread: thread,
 	})
 	check(t, err)
 	t.Cleanup(func() {
@@ -190,13 +211,7 @@ func serve(t *testing.T, dir, address string, env []string, argv ...string) {
 			t.Logf("the log of %s:\n%s", argv[0], text)
 		}
 	})
-	await(t, argv[0]+" listens", func() bool {
-		if !p.Running() {
-			t.Fatalf("%s has exited", argv[0])
-		}
-		conn, err := net.Dial("tcp", address)
-		return err == nil && conn.Close() == nil
-	})
+	return p
 }
 
 func await(t *testing.T, what string, done func() bool) {

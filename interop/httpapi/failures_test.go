@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"maps"
 	"net/http"
 	"strings"
 	"sync"
@@ -40,6 +41,13 @@ func TestClientFailures(t *testing.T) {
 		{"flood", testFlood},
 		{"renewed token", testRenewedToken},
 		{"renewed certificate", testRenewedCertificate},
+		{"edges: busy key", testBusyKeyAtEdges},
+		{"edges: killed edge", testKilledEdge},
+		{"edges: stopped edge", testStoppedEdge},
+		{"edges: killed leader", testKilledLeaderBehindEdges},
+		{"edges: open blocks", testOpenBlocksMoveToAnotherEdge},
+		{"edges: all nodes killed", testAllKilledBehindEdges},
+		{"edges: partner", testPartnerAtEdges},
 	} {
 		// The nodes fail open, which must not override an application's choice.
 		t.Run(scenario.name, func(t *testing.T) { scenario.run(t, startCluster(t, true, "--fail=open")) })
@@ -82,17 +90,20 @@ func wantInvisible(t *testing.T, c *cluster, apps applications, fault func()) {
 
 // repeatOperations sends rounds of all operations until a few rounds after isOver, and then checks their effects.
 func (a application) repeatOperations(t *testing.T, c *cluster, isOver *atomic.Bool) {
-	rounds := 0
+	rounds, operations := 0, maps.Clone(idempotentOperations)
+	if a.usesEdges {
+		delete(operations, "topup")
+	}
 	for afterwards := 0; afterwards < 5 && !t.Failed(); rounds++ {
 		a.want(t, "check?key=plain", http.StatusOK)
-		for operation := range idempotentOperations {
+		for operation := range operations {
 			a.want(t, operation+"?key="+operation, http.StatusOK)
 		}
 		if isOver.Load() {
 			afterwards++
 		}
 	}
-	for operation, effect := range idempotentOperations {
+	for operation, effect := range operations {
 		a.wantChange(t, c, operation, effect*rounds)
 	}
 }

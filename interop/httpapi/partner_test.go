@@ -102,6 +102,12 @@ func (p *partner) judge(t *testing.T) {
 type job func(url string, patience time.Duration)
 
 func testPartner(t *testing.T, c *cluster) {
+	apps := c.startApplications(t, c.api, "TKCOORD_TOKEN="+clientToken)
+	wantPartnerRespected(t, c, apps, func() { check(t, c.Nodes[c.leader(t)].Kill()) })
+}
+
+// wantPartnerRespected has the applications and a Go program call the partner before, during and after a fault.
+func wantPartnerRespected(t *testing.T, c *cluster, apps applications, fault func()) {
 	recipe := read(t, "examples/partner/policies.yaml")
 	recipe = strings.Replace(recipe, "limit: 100, period: 61s", fmt.Sprintf("limit: %d, period: 11s", partnerQuota), 1)
 	check(t, c.Run(t.Context(), "policy", "apply", "--yes", "-f", write(t, c.dir, "partner.yaml", recipe)))
@@ -109,7 +115,7 @@ func testPartner(t *testing.T, c *cluster) {
 	provider := httptest.NewServer(p)
 	defer provider.Close()
 	jobs := map[string]job{"go": c.newGoJob(t)}
-	for _, a := range c.startApplications(t, c.api, "TKCOORD_TOKEN="+clientToken) {
+	for _, a := range apps {
 		jobs[a.name] = func(url string, patience time.Duration) {
 			a.want(t, fmt.Sprintf("partner?url=%s&wait_ms=%d&key=", url, patience.Milliseconds()), http.StatusOK)
 		}
@@ -130,7 +136,7 @@ func testPartner(t *testing.T, c *cluster) {
 		}
 	}
 	await(t, "the workers call the partner", func() bool { return t.Failed() || p.hasSeen(8, 0) })
-	check(t, c.Nodes[c.leader(t)].Kill())
+	fault()
 	await(t, "each client has paused the key", func() bool { return t.Failed() || p.hasSeen(2*partnerQuota, len(jobs)) })
 }
 

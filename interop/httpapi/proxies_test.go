@@ -90,18 +90,25 @@ func findEnvoy(t *testing.T) string {
 
 // blockOf returns the block of docs/operators/proxies.md that is saved under a name.
 func blockOf(t *testing.T, name string) string {
-	_, after, found := strings.Cut(read(t, "docs/operators/proxies.md"), "<!-- test: saved as "+name+" -->\n```text\n")
+	return blockIn(t, "docs/operators/proxies.md", name)
+}
+
+// blockIn returns the block that a page marks with a file's name.
+func blockIn(t *testing.T, page, name string) string {
+	_, after, found := strings.Cut(read(t, page), " as "+name+" -->\n```")
 	if !found {
-		t.Fatalf("docs/operators/proxies.md has no block %s", name)
+		t.Fatalf("%s has no block %s", page, name)
 	}
+	_, after, _ = strings.Cut(after, "\n")
 	block, _, _ := strings.Cut(after, "```\n")
-	testenv.RequireLocal(t, name+" in docs/operators/proxies.md", block)
+	testenv.RequireLocal(t, name+" in "+page, block)
 	return block
 }
 
 // TestProxies needs -long. This test checks the addresses in its configurations without the proxies.
 func TestConfigurationsAreLocal(t *testing.T) {
 	blockOf(t, "traefik.yaml")
+	blockIn(t, "docs/operators/envoy.md", "rls.yaml")
 	for _, p := range proxies {
 		blockOf(t, p.file)
 		blockOf(t, p.file+".tls")
@@ -120,9 +127,32 @@ func TestNginxExampleHasTheGuidesSettings(t *testing.T) {
 
 // A site is a proxy in front of an application that repeats what it receives, whatever the method is.
 type site struct {
-	address, url string
-	// served counts the requests that have reached the application.
+	// address and url are those of the proxy, and app is the address of the application.
+	address, url, app string
+	// served counts the requests that have reached the application. byKey maps each X-Api-Key to such a counter.
 	served atomic.Int64
+	byKey  sync.Map
+}
+
+// newSite starts the application for a proxy that will listen at address.
+func newSite(t *testing.T, address string) *site {
+	s := &site{address: address, url: "http://" + address}
+	app := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		s.served.Add(1)
+		s.counterOf(r.Header.Get("X-Api-Key")).Add(1)
+		body, _ := io.ReadAll(r.Body) // The test notices an incomplete body.
+		w.Header().Set("Seen-Method", r.Method)
+		w.Header()["Seen-Key"] = r.Header["X-Api-Key"]
+		fmt.Fprintf(w, "application: %s %s", r.Header.Get("Authorization"), body)
+	}))
+	t.Cleanup(app.Close)
+	s.app = app.Listener.Addr().String()
+	return s
+}
+
+func (s *site) counterOf(key string) *atomic.Int64 {
+	counter, _ := s.byKey.LoadOrStore(key, new(atomic.Int64))
+	return counter.(*atomic.Int64)
 }
 
 // start runs p with the page's configuration, in which rule replaces "login/ip".
@@ -132,19 +162,11 @@ func (p proxy) start(t *testing.T, c *cluster, rule string) *site {
 
 // startAt is like start, with the address at which the proxy listens.
 func (p proxy) startAt(t *testing.T, c *cluster, rule, address string) *site {
-	s := &site{address: address, url: "http://" + address}
-	app := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		s.served.Add(1)
-		body, _ := io.ReadAll(r.Body) // The test notices an incomplete body.
-		w.Header().Set("Seen-Method", r.Method)
-		w.Header()["Seen-Key"] = r.Header["X-Api-Key"]
-		fmt.Fprintf(w, "application: %s %s", r.Header.Get("Authorization"), body)
-	}))
-	t.Cleanup(app.Close)
+	s := newSite(t, address)
 	host, port, _ := net.SplitHostPort(address)
 	replacements := []string{"TOKEN", clientToken, "login/ip", rule, "//:8080", "//:" + port, "bind 127.0.0.1", "bind " + host}
 	for documented, actual := range map[string]string{
-		"7705": c.api[0], "7715": c.api[1], "7725": c.api[2], "8000": app.Listener.Addr().String(), "8080": address,
+		"7705": c.api[0], "7715": c.api[1%len(c.api)], "7725": c.api[2%len(c.api)], "8000": s.app, "8080": address,
 	} {
 		host, port, _ := net.SplitHostPort(actual)
 		replacements = append(replacements, "127.0.0.1:"+documented, actual,
@@ -164,10 +186,10 @@ func (p proxy) configFor(t *testing.T, c *cluster) string {
 		return config
 	}
 	settings := blockOf(t, p.file+".tls")
-	if p.usesCertificate {
-		config = strings.ReplaceAll(config, "TOKEN", "unknown")
-	} else {
+	if !p.usesCertificate {
 		settings = regexp.MustCompile(`.*proxy(-key)?\.pem.*\n`).ReplaceAllString(settings, "")
+	} else if len(c.edges) == 0 { // An edge asks for no certificate, so it needs the token.
+		config = strings.ReplaceAll(config, "TOKEN", "unknown")
 	}
 	place := regexp.MustCompile(`(\n *)(# TLS goes here\.)`).FindStringSubmatch(config)
 	return strings.NewReplacer(
@@ -290,16 +312,21 @@ var hostilePaths = []string{
 
 func TestProxies(t *testing.T) {
 	needLong(t)
-	for name, withTLS := range map[string]bool{"plaintext": false, "TLS": true} {
+	for name, setup := range map[string]struct{ withTLS, withEdges bool }{
+		"plaintext": {}, "TLS": {withTLS: true}, "edges": {withEdges: true}, "edges with TLS": {withTLS: true, withEdges: true},
+	} {
 		t.Run(name, func(t *testing.T) {
-			c := startCluster(t, withTLS)
+			c := startCluster(t, setup.withTLS)
+			if setup.withEdges {
+				c = c.withEdges(t, 3, c.protectEdges(t)...)
+			}
 			for name, p := range proxies {
 				tests := map[string]func(*testing.T, *cluster){
 					"by address": p.testByAddress, "by header": p.testByHeader, "methods": p.testMethods, "preflights": p.testPreflights,
 					"IPv6": p.testIPv6, "without a limit": p.testWithoutLimit, "identity": p.testIdentity,
 					"connections": p.testRefusalsKeepConnections,
 				}
-				if withTLS {
+				if setup.withTLS {
 					certified := p
 					certified.usesCertificate = true
 					tests["certificate"] = certified.testIdentity
@@ -318,6 +345,19 @@ func TestProxies(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// An edge on loopback needs no token, and ignores the one that a configuration sends. Only Envoy passes on the site's name.
+func TestProxiesAtEdgeWithoutToken(t *testing.T) {
+	needLong(t)
+	c := startCluster(t, false)
+	for name, p := range proxies {
+		var flags []string
+		if name == "envoy" {
+			flags = []string{"--api-hosts=shop.example"}
+		}
+		t.Run(name, func(t *testing.T) { p.testByAddress(t, c.withEdges(t, 1, flags...)) })
 	}
 }
 

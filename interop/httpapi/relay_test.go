@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"context"
 	"io"
 	"net"
 	"sync"
@@ -13,9 +14,29 @@ type relay struct {
 	address, target string
 	listener        net.Listener
 	accepting       sync.WaitGroup
+	// from is the network of address, and to that of target.
+	from, to network
 
 	mu    sync.Mutex
 	links []*link
+	// isCut is true if new connections are dropped too.
+	isCut bool
+}
+
+// A network is that of the test, or a netfault.Namespace.
+type network interface {
+	Listen(network, address string) (net.Listener, error)
+	Dial(ctx context.Context, network, address string) (net.Conn, error)
+}
+
+type testNetwork struct{}
+
+func (testNetwork) Listen(network, address string) (net.Listener, error) {
+	return net.Listen(network, address)
+}
+
+func (testNetwork) Dial(ctx context.Context, network, address string) (net.Conn, error) {
+	return new(net.Dialer).DialContext(ctx, network, address)
 }
 
 // A link is a client's connection to a relay, together with the relay's connection to its target.
@@ -26,7 +47,11 @@ type link struct {
 }
 
 func startRelay(t *testing.T, target string) *relay {
-	r := &relay{address: freeAddress(t), target: target}
+	return startRelayBetween(t, testNetwork{}, freeAddress(t), testNetwork{}, target)
+}
+
+func startRelayBetween(t *testing.T, from network, address string, to network, target string) *relay {
+	r := &relay{address: address, target: target, from: from, to: to}
 	r.listen(t)
 	t.Cleanup(r.close)
 	return r
@@ -34,7 +59,7 @@ func startRelay(t *testing.T, target string) *relay {
 
 // listen makes a new or closed relay accept connections.
 func (r *relay) listen(t *testing.T) {
-	listener, err := net.Listen("tcp", r.address)
+	listener, err := r.from.Listen("tcp", r.address)
 	check(t, err)
 	r.listener = listener
 	r.accepting.Go(func() {
@@ -49,7 +74,7 @@ func (r *relay) listen(t *testing.T) {
 }
 
 func (r *relay) connect(client net.Conn) {
-	server, err := net.Dial("tcp", r.target)
+	server, err := r.to.Dial(context.Background(), "tcp", r.target)
 	if err != nil {
 		_ = client.Close()
 		return
@@ -57,6 +82,7 @@ func (r *relay) connect(client net.Conn) {
 	l := &link{client: client, server: server}
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	l.isDropped.Store(r.isCut)
 	r.links = append(r.links, l)
 	go l.forward(client, server)
 	go l.forward(server, client)
@@ -68,6 +94,16 @@ func (r *relay) dropConnections() {
 	defer r.mu.Unlock()
 	for _, l := range r.links {
 		l.isDropped.Store(true)
+	}
+}
+
+// setCut begins or ends a cut, in which all connections are silently dropped.
+func (r *relay) setCut(isCut bool) {
+	r.mu.Lock()
+	r.isCut = isCut
+	r.mu.Unlock()
+	if isCut {
+		r.dropConnections()
 	}
 }
 
