@@ -69,6 +69,9 @@ const (
 	// NotLeader means that the node could not reach a leader. The request was not executed, and
 	// can be sent to another node. See LeaderKey.
 	NotLeader = "NOT_LEADER"
+	// ClusterUnreachable means that an edge process has had no contact with its cluster for longer than an election takes. The
+	// request was not executed. Another edge may still decide it, but a retry at this edge does not help for now.
+	ClusterUnreachable = "CLUSTER_UNREACHABLE"
 	// NotServing means that the node is not ready, has an alarm or is shutting down. See LeaderKey.
 	NotServing = "NOT_SERVING"
 	// Overloaded means that a node shed the request, because the caller sends more than its share of

@@ -82,7 +82,7 @@ class Retries {
   }
 
   /** Returns the pause after a failed attempt, or throws the error that ends the call. */
-  plan(node: Node, response: Response | undefined, usable: Node[]): number {
+  plan(node: Node, response: Response | undefined, usable: Node[], isWaiting: boolean): number {
     if (!response) {
       this.#failedAt.push(node);
       return this.#backoff();
@@ -102,12 +102,15 @@ class Retries {
     this.#failedAt.push(node);
     if (LASTING_REASONS.includes(body.reason))
       throw new UnavailableError(message, "UNAVAILABLE", details);
-    if (status >= 500 || status === 408) return this.#backoff();
+    // A caller in a queue outlasts an outage. Other callers must not pile up at an edge.
+    const isCutOff = body.reason === "CLUSTER_UNREACHABLE" && !isWaiting;
+    if ((status >= 500 && !isCutOff) || status === 408) return this.#backoff();
     // These failures may be those of one node: it has failed open (200), has not loaded a new token
-    // yet (401), or has reached a bound (429). Each other node gets one attempt. If none is usable
-    // now, the call waits for one.
+    // yet (401), has reached a bound (429), or is an edge that is cut off (503). Each other node
+    // gets one attempt. If none is usable now, the call waits for one.
     const hasOther = usable.length === 0 || usable.some((other) => this.attemptsAt(other) === 0);
-    if ([200, 401, 429].includes(status) && hasOther) return 0;
+    if ([200, 401, 429, 503].includes(status) && hasOther) return 0;
+    if (isCutOff) throw new UnavailableError(message, "UNAVAILABLE", details);
     // An election may have ended just after the node gave up, so one more attempt follows.
     if (status === 200 && body.reason && !this.#hasAskedAgain) {
       this.#hasAskedAgain = true;
@@ -254,7 +257,7 @@ export class Cluster {
         const message = messageOf(request, fields, credentials);
         const response = await this.#attempt(node, request, message, retries);
         if (response && isResult(response)) return response;
-        const pause = retries.plan(node, response, this.#usableNodes());
+        const pause = retries.plan(node, response, this.#usableNodes(), remainingWait(request) > 0);
         await sleep(Math.min(pause, retries.deadline - now()), signal);
       } finally {
         slots?.free();

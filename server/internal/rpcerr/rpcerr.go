@@ -61,6 +61,12 @@ var ErrNotServing = errors.New("this node does not serve")
 // the parent to be unreachable. Clients get the reason FORWARD, because another node may do better.
 var ErrNoLink = wire.WithMessage(region.ErrParentUnreachable, "this node has no connection to the parent of its region")
 
+// These errors of an edge process match transport.ErrNotProposed, but have reasons of their own.
+var (
+	ErrClusterUnreachable = wire.WithMessage(transport.ErrNotProposed, "the edge has lost its cluster")
+	ErrEdgeNotReady       = wire.WithMessage(transport.ErrNotProposed, "the edge is not ready")
+)
+
 // ErrBypassesFile means that the policies would differ from the node's policy file after a change.
 var ErrBypassesFile = errors.New("this node takes its policies from a file")
 
@@ -90,6 +96,8 @@ func Public(err error, log *slog.Logger) error {
 		reason string
 	}{
 		{transport.ErrOutcomeUnknown, reason.OutcomeUnknown},
+		{ErrClusterUnreachable, reason.ClusterUnreachable},
+		{ErrEdgeNotReady, reason.NotServing},
 		{transport.ErrNotLeader, reason.NotLeader},
 		{transport.ErrNotProposed, reason.NotLeader},
 		{transport.ErrNoSpace, reason.NoSpace},

@@ -166,15 +166,19 @@ class _Call:
         if reason in _LASTING_REASONS:
             raise _annotate(UnavailableError(f"the cluster cannot decide ({reason})"), details)
         pause = self._back_off(node)
-        if status >= 500 or status == 408:
+        # A caller in a queue outlasts an outage. Other callers must not pile up at an edge.
+        is_cut_off = reason == "CLUSTER_UNREACHABLE" and now() >= self._request.wait_until
+        if (status >= 500 and not is_cut_off) or status == 408:
             return pause
         # These failures may be those of one node: it has failed open (200), has not loaded a new
-        # token yet (401), or has reached a bound (429). Each other node gets one attempt. If none
-        # is usable now, the call waits for one.
+        # token yet (401), has reached a bound (429), or is an edge that is cut off (503). Each
+        # other node gets one attempt. If none is usable now, the call waits for one.
         usable = self._nodes.list_usable()
         has_other_node = not usable or any(other not in self._failures for other in usable)
-        if status in (200, 401, 429) and has_other_node:
+        if status in (200, 401, 429, 503) and has_other_node:
             return 0
+        if is_cut_off:
+            raise _annotate(UnavailableError("no edge can reach the cluster"), details)
         # An election may have ended just after the node gave up, so one more attempt follows.
         if status == 200 and reason and not self._has_asked_again:
             self._has_asked_again = True
