@@ -469,3 +469,21 @@ func TestOnlyIncurredCostsOutlastTheRequest(t *testing.T) {
 		t.Errorf("%s after %q, want an error after the incurred part alone", got, s.steps)
 	}
 }
+
+// The memory of a cached denial grows with its parts, so a bucket has room for only one of the largest stacks.
+func TestDenialCacheBoundsTheDecisionsOfABucket(t *testing.T) {
+	var c denialCache
+	for stack := range denialsPerBucket {
+		q, res := new(request), new(Result)
+		for i := range fsm.MaxParts {
+			q.Parts = append(q.Parts, fsm.Part{Policy: "p", Key: strconv.Itoa(i * (stack*fsm.MaxParts + 1)), Cost: 1})
+			q.policies = append(q.policies, Policy{Policy: new(policy.Policy)})
+			res.Decisions = append(res.Decisions, strategy.Decision{Allowed: i > 0, Reason: strategy.ReasonLimit, RetryAfter: 60_000})
+		}
+		now := time.Now()
+		c.record(q, cacheKey{sent: now}, res, now)
+	}
+	if denials := c.bucket(hashPartKey(&fsm.Part{Policy: "p", Key: "0"})); len(denials) != 1 {
+		t.Errorf("the bucket has %d denials, want the latest one", len(denials))
+	}
+}

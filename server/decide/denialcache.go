@@ -23,6 +23,8 @@ const (
 	// takes about 200 bytes, whatever the length of its key.
 	denialBuckets    = 1 << 13
 	denialsPerBucket = 8
+	// The denial of a stack takes that much for each part, so decisionsPerBucket bounds the parts in a bucket too.
+	decisionsPerBucket = fsm.MaxParts
 )
 
 // A denialCache remembers the requests that the Raft log has recently denied, so that a node can
@@ -215,11 +217,12 @@ func (c *denialCache) record(q *request, key cacheKey, res *Result, received tim
 	}
 	added.requestHash, added.minCost = q.hash(key)
 	added.maxCost = highestEquivalentCost(&res.Decisions[binding], added.minCost)
-	denials := []*cachedDenial{added}
+	denials, decisions := []*cachedDenial{added}, len(added.decisions)
 	for _, old := range c.bucket(added.keyHash) {
 		replaced := old.requestHash == added.requestHash && old.minCost >= added.minCost && old.maxCost <= added.maxCost
-		if len(denials) < denialsPerBucket && received.Before(old.expiry) && !replaced {
-			denials = append(denials, old)
+		hasRoom := len(denials) < denialsPerBucket && decisions+len(old.decisions) <= decisionsPerBucket
+		if hasRoom && received.Before(old.expiry) && !replaced {
+			denials, decisions = append(denials, old), decisions+len(old.decisions)
 		}
 	}
 	c.buckets[added.keyHash%denialBuckets].Store(&denials)
