@@ -183,7 +183,7 @@ func (k *Key) spend(at clock.Nanos, n int64) bool {
 // lowWater the key causes an exchange. At or below piggybackMark it only joins the next one.
 func (k *Key) afterSpend(l *escrow.Lease, at clock.Nanos, n int64, left escrow.Credits) {
 	if n > 1 {
-		k.surplus.Add(n - 1)
+		k.extraUnits.Add(n - 1)
 	}
 	if int64(left) <= k.lowWater.Load() {
 		k.enqueue()

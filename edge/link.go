@@ -50,6 +50,12 @@ func (l link) Outage() error             { return l.edge.knownError() }
 func (l link) ClusterID() string         { return l.edge.clusterID() }
 func (l link) ClusterTime() clock.Millis { return l.edge.grid.clusterTime(l.edge.now()) }
 
+func (l link) SinceExchange() time.Duration {
+	l.edge.mu.Lock()
+	defer l.edge.mu.Unlock()
+	return time.Duration(l.edge.now() - l.edge.lastReplyAt)
+}
+
 func (l link) RoundTrip() time.Duration {
 	l.edge.mu.Lock()
 	defer l.edge.mu.Unlock()

@@ -22,8 +22,8 @@ type traffic struct {
 	// admitted is the number of credits that requests have spent and that have not been reported as
 	// traffic yet.
 	admitted escrow.Credits
-	// surplus is by how much those credits exceed the number of their requests. A request with a cost of 1 need not touch it.
-	surplus atomic.Int64
+	// extraUnits is by how much those credits exceed the number of their requests. A request with a cost of 1 need not touch it.
+	extraUnits atomic.Int64
 	// totalAdmitted is the demand that the forecast sees: the credits that requests have spent until
 	// the latest tally, and the units that strict checks have earned.
 	totalAdmitted int64
@@ -142,7 +142,7 @@ func (e *Edge) addTraffic(b *exchangeBatch, now clock.Nanos) {
 		b.trafficKeys = append(b.trafficKeys, k)
 		b.req.Traffic = append(b.req.Traffic, &tkcoordv1.Traffic{
 			Policy: k.limiter.policy, Key: k.name, Admitted: int64(k.admitted),
-			AdmittedRequests: max(0, int64(k.admitted)-k.surplus.Load()), // The surplus may be ahead of the latest tally.
+			AdmittedRequests: max(0, int64(k.admitted)-k.extraUnits.Load()), // extraUnits may be ahead of the latest tally.
 			DeniedByReason:   k.denied.list(), ShadowedByReason: k.shadowed.Load().list(), Window: k.denyingWindow(),
 		})
 	}
@@ -162,7 +162,7 @@ func (e *Edge) ackTraffic(b *exchangeBatch, now clock.Nanos) {
 	for i, k := range b.trafficKeys {
 		t := b.req.Traffic[i]
 		k.admitted -= escrow.Credits(t.Admitted)
-		k.surplus.Add(t.AdmittedRequests - t.Admitted)
+		k.extraUnits.Add(t.AdmittedRequests - t.Admitted)
 		k.denied.subtract(t.DeniedByReason)
 		k.shadowed.Load().subtract(t.ShadowedByReason)
 		k.listed.Store(false)

@@ -129,7 +129,7 @@ func (e *Edge) handleOtherCluster(s *otherClusterError) bool {
 		e.startOver()
 		return true
 	}
-	if e.otherClusterID != s.id {
+	if isProcess := e.cfg.onNotice != nil; e.otherClusterID != s.id && !isProcess { // An edge process reports the problem itself.
 		e.otherClusterID = s.id
 		e.log.Error("ignoring a different cluster that responded at this edge's addresses. If the old cluster is permanently gone, "+
 			"set Config.ClusterID to the new cluster's ID, or set Config.AcceptNewCluster",

@@ -1,9 +1,8 @@
 package fsm
 
 import (
-	"errors"
-
 	"cmp"
+	"errors"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/policy"

@@ -79,7 +79,7 @@ func (s *Server) openRPC() error {
 	s.rpc = rpc.NewServer(rpc.Config{
 		Listener: s.listeners.grpc, Node: s.node, Catalog: s.catalog, Guard: s.guard, Services: s.services, Router: s.router, Log: s.log,
 		Listeners: s.describeListeners(), Hub: s.hub, Recorder: s.recorder, Traces: s.traces,
-		RateLimitService: s.envoy.ServiceForEdges(s.guard.Authorize),
+		RateLimitService: s.envoy.ServiceForEdges(s.guard.AuthorizeEdgeProcess),
 	})
 	return nil
 }

@@ -16,12 +16,10 @@ import (
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/internal/security/handshake"
 	"github.com/tkcoord/tkcoord/internal/security/pki"
@@ -52,6 +50,9 @@ type EdgeConfig struct {
 	TLS *pki.TLS
 	// MetricsCallers has the tokens for /metrics, with the role reader. If it is nil, only this machine gets the metrics.
 	MetricsCallers *access.Callers
+
+	// Limits has the bounds for the callers.
+	Limits guard.Limits
 
 	// ShutdownDelay is how long the edge keeps serving, although it is not ready, before it shuts down.
 	ShutdownDelay time.Duration
@@ -122,13 +123,14 @@ func (e *Edge) openCore() (err error) {
 		return err
 	}
 	c := e.cluster
-	e.holder = nodelease.Over(c.Edge(), c.Now)
+	e.holder = nodelease.NewWithEdge(c.Edge(), c.Now)
 	e.decider = decide.New(decide.Config{
 		Catalog: c.Catalog(), View: c, Cluster: c, Recorder: c, Linger: c.Linger, FailsOpen: sdk.Fail == edge.FailOpen,
 	})
 	e.decider.UseCredits(e.holder)
 	e.guard = guard.NewForEdge(guard.EdgeConfig{
-		Log: e.cfg.Log, TLS: e.cfg.TLS, Callers: e.cfg.Callers, IsReady: c.IsServing, IsStopping: e.isStopping.Load,
+		Log: e.cfg.Log, TLS: e.cfg.TLS, Callers: e.cfg.Callers, Limits: e.cfg.Limits,
+		IsReady: c.IsServing, IsStopping: e.isStopping.Load,
 	})
 	return nil
 }
@@ -137,14 +139,14 @@ func (e *Edge) openFrontEnds() (err error) {
 	c, g, backend := e.cluster, e.guard, edgeBackend{e.cluster, e}
 	if e.listeners.api != nil {
 		e.api = httpapi.NewServer(httpapi.Config{
-			Guard: g, Backend: backend, PassOn: backend.PassOn, Clock: c.Now, Hosts: e.cfg.API.Hosts, Log: e.cfg.Log,
+			Guard: g, Backend: backend, PassOn: c.PassOn, Clock: c.Now, Hosts: e.cfg.API.Hosts, Log: e.cfg.Log,
 		})
 	}
 	if e.listeners.envoy != nil {
 		e.envoy, err = envoy.NewServer(envoy.Config{
 			Credentials: g.Credentials(handshake.Envoy), Authorize: g.Authorize, Gate: g.Gate(), GateName: g.GateName, Tap: g.Tap,
-			HasRules: c.IsServing, IsReady: func() bool { return e.CheckReady() == nil }, Policies: c.Catalog().Policies, Clock: c.Now,
-			Decide: backend.decide, Upstream: backend, Meter: e.metrics.meter(), Log: e.cfg.Log,
+			HasRules: c.HasPolicies, IsReady: func() bool { return e.CheckReady() == nil }, Policies: c.Catalog().Policies,
+			Clock: c.Now, Decide: backend.decide, Upstream: backend, Meter: e.metrics.meter(), Log: e.cfg.Log,
 		})
 	}
 	return err
@@ -197,6 +199,7 @@ func (e *Edge) Run(ctx context.Context) error {
 // drain ends the calls in flight, and then returns the credits.
 func (e *Edge) drain() {
 	e.isStopping.Store(true)
+	e.cfg.Log.Info("shutting down", "delay", e.cfg.ShutdownDelay)
 	select {
 	case <-time.After(e.cfg.ShutdownDelay):
 	case <-e.killed.Done():
@@ -261,10 +264,11 @@ func (e *Edge) httpHandler() http.Handler {
 	return mux
 }
 
-// requireLoopback returns a handler that passes a request to h only if it comes from this machine.
+// requireLoopback returns a handler that passes a request to h only if it comes from this machine, and not from a web page.
 func requireLoopback(h http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		if client, err := netip.ParseAddrPort(r.RemoteAddr); err != nil || !client.Addr().Unmap().IsLoopback() {
+		client, err := netip.ParseAddrPort(r.RemoteAddr)
+		if err != nil || !client.Addr().Unmap().IsLoopback() || !httpapi.HasPrivateHost(r) {
 			plainText(w, http.StatusForbidden, "other machines need a token for the metrics: start the edge with --metrics-token-file")
 			return
 		}
@@ -278,15 +282,6 @@ type edgeBackend struct {
 	edge *Edge
 }
 
-// checkServing returns a status error while the edge lacks its policies or a credential with the right role. The edge then passes
-// nothing on, because that credential might give its callers more rights than the role client has.
-func (b edgeBackend) checkServing() error {
-	if err := b.CheckReady(); err != nil {
-		return rpcerr.Public(fmt.Errorf("the edge is not ready: %w", wire.WithMessage(rpcerr.ErrNotServing, err.Error())), b.edge.cfg.Log)
-	}
-	return nil
-}
-
 // decide decides a charge of any front end, and counts the result.
 func (b edgeBackend) decide(ctx context.Context, r *decide.Request) (decide.Result, error) {
 	res, err := b.edge.decider.Decide(ctx, r)
@@ -296,9 +291,6 @@ func (b edgeBackend) decide(ctx context.Context, r *decide.Request) (decide.Resu
 
 // Decide implements httpapi.Backend.
 func (b edgeBackend) Decide(ctx context.Context, r *decide.Request) (decide.Result, error) {
-	if err := b.checkServing(); err != nil {
-		return decide.Result{}, err
-	}
 	res, err := b.decide(ctx, r)
 	if res.Failure != nil {
 		res.Failure = rpcerr.Public(res.Failure, b.edge.cfg.Log)
@@ -307,14 +299,6 @@ func (b edgeBackend) Decide(ctx context.Context, r *decide.Request) (decide.Resu
 		return res, rpcerr.Public(err, b.edge.cfg.Log)
 	}
 	return res, nil
-}
-
-// PassOn is httpapi.Config.PassOn.
-func (b edgeBackend) PassOn(ctx context.Context, req, res proto.Message) error {
-	if err := b.checkServing(); err != nil {
-		return err
-	}
-	return b.Cluster.PassOn(ctx, req, res)
 }
 
 // TraitsOf implements httpapi.Backend.
@@ -337,9 +321,6 @@ func (b edgeBackend) NodeState() string {
 func (b edgeBackend) ShouldRateLimit(
 	ctx context.Context, req *envoyv1.RateLimitRequest, persists bool,
 ) (*envoyv1.RateLimitResponse, error) {
-	if err := b.checkServing(); err != nil {
-		return nil, err
-	}
 	res, err := b.Cluster.ShouldRateLimit(ctx, req, persists)
 	b.edge.metrics.countPassedOn(b.Catalog(), req, res)
 	return res, err

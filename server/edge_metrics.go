@@ -79,7 +79,8 @@ func (m *edgeMetrics) meter() metric.Meter { return m.provider.Meter(meterScope)
 func (m *edgeMetrics) createInstruments(meter metric.Meter, isReady func() bool) error {
 	_, err := meter.Int64ObservableCounter("tkcoord.edge.requests", metric.WithUnit("{request}"),
 		metric.WithDescription("Checks, debits, reservations and calls of Envoy, by the policy that has decided them, by `result`, "+
-			"and by `decided_by`: `edge`, `cluster`, or `nobody` after an error or under the fail mode."),
+			"and by `decided_by`: `edge`, `cluster`, or `nobody` after an error or under the fail mode. "+
+			"A call of Envoy that the edge passes on as a whole counts under its domain."),
 		metric.WithInt64Callback(m.observeRequests))
 	if err != nil {
 		return err

@@ -13,16 +13,19 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -215,7 +218,7 @@ func TestEdgeInACut(t *testing.T) {
 		closed.expect("/v1/check", checkBody("small", "k"), `^503 `)
 		open.expect("/v1/check", checkBody("small", "k"), `^200 {"allowed":true,"reason":"UNAVAILABLE"`)
 		time.Sleep(20 * time.Second) // The connections end, so no later request can reach a node.
-		closed.expect("/v1/check", checkBody("small", "k"), `^503 .*"reason":"NOT_LEADER"`)
+		closed.expect("/v1/check", checkBody("small", "k"), `^503 .*"reason":"CLUSTER_UNREACHABLE"`)
 		start := time.Now()
 		open.expect("/v1/check", checkBody("paid", "k"), `^503 `)
 		open.expect("/v1/debit", `{"policy": "small", "key": "k", "cost": 1}`, `^503 `)
@@ -238,6 +241,49 @@ func TestEdgeInACut(t *testing.T) {
 		c.Heal()
 		time.Sleep(20 * time.Second)
 		closed.expect("/v1/check", checkBody("small", "after"), `^200 {"allowed":true,"reason":"NONE"`)
+	})
+}
+
+// A denial for credits that are being recalled may be over in a moment, so an edge does not repeat it.
+func TestEdgeRepeatsNoDenialDuringARecall(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		holder, other := newEdgeClient(t, c), c.NewEdgeProcess().EnvoyConn()
+		c.ApplyPolicies("domains: {d: {all: {policy: batched, prepaid: true}}}")
+		holder.checkSteadily("batched", 10, 1)
+		holder.process.SetRoundTrip(400 * time.Millisecond)
+		const rest = 100000 - 10
+		first := askEnvoy(t.Context(), other, 100*time.Millisecond, "all", rest)
+		time.Sleep(500 * time.Millisecond)
+		if second := askEnvoy(t.Context(), other, time.Second, "all", rest); first != "OVER_LIMIT" || second != "OK" {
+			t.Errorf("during the recall, got %s, and afterwards %s", first, second)
+		}
+	})
+}
+
+// A silentStream loses all requests.
+type silentStream struct{ grpc.ClientStream }
+
+func (silentStream) SendMsg(any) error { return nil }
+
+// Checks that time out while exchanges succeed are no outage. A caller could otherwise lift its limits with a flood.
+func TestEdgeDoesNotFailOpenUnderOverload(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		loseChecks := grpc.WithChainStreamInterceptor(func(
+			ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
+		) (grpc.ClientStream, error) {
+			stream, err := open(ctx, desc, conn, method, opts...)
+			if err == nil && method == tkcoordv1.Edge_Decide_FullMethodName {
+				stream = silentStream{stream}
+			}
+			return stream, err
+		})
+		client := newEdgeClient(t, c, failOpen, func(cfg *server.EdgeConfig) {
+			cfg.SDK.DialOptions = append(cfg.SDK.DialOptions, loseChecks)
+		})
+		time.Sleep(time.Minute)
+		if admitted := client.checkSteadily("small", 20, 1); admitted != 0 {
+			t.Errorf("%d checks were admitted without a decision", admitted)
+		}
 	})
 }
 
@@ -282,6 +328,33 @@ func TestEdgeAdmitsNoWaiterWhoseNodeHasCrashed(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		c.Leader().Kill()
 		callers.Wait()
+	})
+}
+
+// A node that falls silent holds a waiting request for little longer than the request has asked to wait.
+func TestEdgeBoundsTheWaitAtASilentNode(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		client := newEdgeClient(t, c)
+		const check = `{"policy": "busy", "key": "k", "wait_ms": 1000}`
+		client.expect("/v1/check", check, `^200 `)
+		c.Partition()
+		start := time.Now()
+		client.expect("/v1/check", check, `^503 `)
+		if took := time.Since(start); took > 6*time.Second {
+			t.Errorf("the request has taken %v", took)
+		}
+	})
+}
+
+// The headers of a key's first request name a window of one period, although the edge's estimate of the cluster clock lags.
+func TestEdgeReportsTimesFromTheDecision(t *testing.T) {
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		c.ApplyPolicies("policies: {log: {strategy: slidingWindowLog, limit: 3, period: 1h}}")
+		client := newEdgeClient(t, c)
+		client.process.SetRoundTrip(400 * time.Millisecond)
+		client.checkSteadily("rate", 100, 1)
+		client.process.SetRoundTrip(0)
+		client.expect("/v1/check", checkBody("log", "k"), `"reset_after_ms":(3600000|359\d{4}),`)
 	})
 }
 
@@ -361,6 +434,21 @@ func TestEdgeKeepsOneReasonForAnOutage(t *testing.T) {
 	})
 }
 
+// An edge would otherwise respond to every check that its policy is unknown.
+func TestEdgeWaitsForThePoliciesOfTheRoot(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := testcluster.NewCluster(t, "policies: {}")
+		c.Nodes[0].Restart(func(cfg *server.Config) {
+			cfg.Parent.Addresses = []string{"198.19.200.1:7700"}
+			cfg.Parent.Options = []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}
+		})
+		client, log := startWithLog(t, c, "")
+		time.Sleep(time.Minute)
+		client.expectNotReady(log, "has not received the root's policies")
+	})
+}
+
 const edgeCallers = `
 - {name: nodes, role: node, token: the-token-of-the-nodes}
 - {name: operator, role: operator, token: the-token-of-operator}
@@ -377,12 +465,24 @@ func withEdgeCallers(t *testing.T, isLenient bool) (testcluster.Option, string) 
 		t.Fatal(err)
 	}
 	return testcluster.WithServerConfig(func(cfg *server.Config) {
-		callers, err := access.OpenCallers(path, slog.New(slog.DiscardHandler))
-		if err != nil {
-			t.Fatal(err)
-		}
-		cfg.Callers, cfg.Lenient = callers, isLenient
+		cfg.Callers, cfg.Lenient = readCallers(t, path), isLenient
 	}), path
+}
+
+func readCallers(t *testing.T, path string) *access.Callers {
+	callers, err := access.OpenCallers(path, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return callers
+}
+
+// writeCallers saves edgeCallers with one replacement, and waits until nodes and edges have followed.
+func writeCallers(t *testing.T, path, from, to string) {
+	if err := os.WriteFile(path, []byte(strings.Replace(edgeCallers, from, to, 1)), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	time.Sleep(15 * time.Second)
 }
 
 func withToken(token string) func(*server.EdgeConfig) {
@@ -418,12 +518,7 @@ func TestEdgeFollowsItsCredential(t *testing.T) {
 	callers, path := withEdgeCallers(t, false)
 	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
 		client := newEdgeClient(t, c, failOpen, withToken("the-token-of-confined"))
-		change := func(from, to string) {
-			if err := os.WriteFile(path, []byte(strings.Replace(edgeCallers, from, to, 1)), 0o600); err != nil {
-				t.Fatal(err)
-			}
-			time.Sleep(10 * time.Second)
-		}
+		change := func(from, to string) { writeCallers(t, path, from, to) }
 		client.expect("/v1/check", checkBody("busy", "k"), `^403 .*confined may not use the policy`)
 		change("[small]", "[small, busy]")
 		if client.checkSteadily("busy", 200, 1) != 200 || client.requests("busy", "edge", "allowed") < 100 {
@@ -432,9 +527,57 @@ func TestEdgeFollowsItsCredential(t *testing.T) {
 		change("confined, role: edge, policies: [small]", "confined, role: operator")
 		client.expect("/v1/keys/reset", checkBody("small", "k"), `^503 .*wrong role`)
 		change("the-token-of-confined", "the-token-of-another")
-		client.expect("/v1/check", checkBody("small", "k"), `^503 .*refuses its credential`)
+		client.expect("/v1/check", checkBody("small", "k"), `^503 .*refuses its credential.*NOT_SERVING`)
 		change("", "")
 		client.expect("/v1/check", checkBody("small", "k"), `^200 {"allowed":true,"reason":"NONE"`)
+	}, callers)
+}
+
+// Envoy admits a request after an error, so a revoked token must not lift the limits that fail closed.
+func TestRefusedEdgeStillFailsClosed(t *testing.T) {
+	callers, path := withEdgeCallers(t, false)
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		client := newEdgeClient(t, c, failOpen, withToken("the-token-of-edge"))
+		writeCallers(t, path, "the-token-of-edge", "the-token-of-another")
+		envoy := client.process.EnvoyConn()
+		for key, want := range map[string]string{"small": "Unavailable", "paid": "OVER_LIMIT", "gold": "OVER_LIMIT"} {
+			if got := askEnvoy(t.Context(), envoy, time.Second, key, 1); got != want {
+				t.Errorf("Envoy's descriptor %s: got %s, want %s", key, got, want)
+			}
+		}
+		if ready, failed := client.metric("tkcoord_edge_ready"), client.requests("small", "nobody", "error"); ready != 0 || failed != 1 {
+			t.Errorf("tkcoord_edge_ready is %d, and the edge has counted %d errors", ready, failed)
+		}
+	}, callers)
+}
+
+// An edge becomes ready while its token has reached only some of the nodes.
+func TestEdgeLooksForANodeThatKnowsItsToken(t *testing.T) {
+	callers, _ := withEdgeCallers(t, false)
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		const token = "the-token-of-the-new-edge"
+		path := filepath.Join(t.TempDir(), "callers.yaml")
+		writeCallers(t, path, "the-token-of-edge", token)
+		c.Nodes[2].Restart(func(cfg *server.Config) { cfg.Callers = readCallers(t, path) })
+		for range 5 { // Each edge begins at a random node.
+			client, log := startWithLog(t, c, token)
+			time.Sleep(time.Minute)
+			if ready := client.metric("tkcoord_edge_ready"); ready != 1 || strings.Contains(log.String(), "the edge is not ready") {
+				t.Errorf("tkcoord_edge_ready is %d, and the log has:\n%s", ready, log)
+			}
+		}
+	}, callers)
+}
+
+// The rights of an operator do not reach the callers of an edge, even before the edge has noticed that it has them.
+func TestApplicationHeaderOnlyLowersRights(t *testing.T) {
+	callers, _ := withEdgeCallers(t, false)
+	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
+		ctx := metadata.AppendToOutgoingContext(t.Context(), "authorization", "Bearer the-token-of-operator", reason.ApplicationHeader, "1")
+		_, err := tkcoordv1.NewKeysClient(c.Conn()).ResetKey(ctx, &tkcoordv1.ResetKeyRequest{Policy: "small", Key: "k"})
+		if status.Code(err) != codes.PermissionDenied {
+			t.Errorf("a reset without applicationRefunds: got %v", err)
+		}
 	}, callers)
 }
 
@@ -455,15 +598,19 @@ func TestConfinedEdgeServesEnvoy(t *testing.T) {
 	}, callers)
 }
 
-// The main port authorizes Envoy's calls even if the Envoy listener does not.
+// The main port takes Envoy's calls only from edges, even if the Envoy listener takes them from anybody.
 func TestMainPortAuthorizesCallsOfEnvoy(t *testing.T) {
 	callers, _ := withEdgeCallers(t, false)
-	insecure := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Envoy.Insecure = true })
+	openToAll := testcluster.WithServerConfig(func(cfg *server.Config) { cfg.Envoy.Insecure = true })
 	runWithEdges(t, func(t *testing.T, c *testcluster.Cluster) {
-		if got := askEnvoy(t.Context(), c.Conn(), time.Second, "small", 1); got != "Unauthenticated" {
-			t.Errorf("a call without a token: got %s", got)
+		results := map[string]string{"": "Unauthenticated", "the-token-of-app": "PermissionDenied", "the-token-of-edge": "OK"}
+		for token, want := range results {
+			ctx := metadata.AppendToOutgoingContext(t.Context(), "authorization", "Bearer "+token)
+			if got := askEnvoy(ctx, c.Conn(), time.Second, "small", 1); got != want {
+				t.Errorf("with the token %q: got %s, want %s", token, got, want)
+			}
 		}
-	}, callers, insecure)
+	}, callers, openToAll)
 }
 
 // No caller can choose the pattern, and so the limit, of a key by sending an unrelated address.
@@ -645,20 +792,31 @@ func TestEdgeDeliversReportedCostsAfterAnOutage(t *testing.T) {
 	}, testcluster.WithNodes(1))
 }
 
-// In a region that is cut off, a key that has used up its limit at its home stays denied although the edge fails open.
+// In a region that is cut off, a key that has used up its limit at its home stays denied, although Envoy admits a request after an error.
 func TestEdgeKeepsTheDenialsOfAHome(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root := testcluster.NewCluster(t, "policies: {api: {limit: 40, period: 1h}}")
+		root := testcluster.NewCluster(t, "policies: {api: {limit: 40, period: 1h}}\ndomains: {d: {api: {policy: api}}}")
 		eu := newFarRegion(root, "eu")
 		client := newEdgeClient(t, eu, failOpen)
-		admitted := client.checkSteadily("api", 2, 1)
+		envoy := client.process.EnvoyConn()
+		var admitted atomic.Int64
+		admitted.Add(client.checkSteadily("api", 2, 1))
 		time.Sleep(time.Second)
 		eu.PartitionFromParent()
+		var callers sync.WaitGroup
+		for range 100 { // These requests arrive before the region knows of the cut.
+			callers.Go(func() {
+				if askEnvoy(t.Context(), envoy, 500*time.Millisecond, "api", 1) != "OVER_LIMIT" {
+					admitted.Add(1)
+				}
+			})
+		}
+		callers.Wait()
 		time.Sleep(10 * time.Second)
-		admitted += client.checkSteadily("api", 100, 1)
-		if admitted < 10 || admitted > 40 {
-			t.Errorf("%d requests were admitted under a limit of 40", admitted)
+		admitted.Add(client.checkSteadily("api", 100, 1))
+		if n := admitted.Load(); n < 10 || n > 40 {
+			t.Errorf("%d requests were admitted under a limit of 40", n)
 		}
 	})
 }

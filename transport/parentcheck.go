@@ -218,6 +218,14 @@ var (
 	errNotJoined     = errors.New("its region has not received the root's policies yet: tkcoord region status has the reason")
 )
 
+// CheckRootPolicies returns an error while this node's cluster is waiting for its first policies from a root.
+func (n *Node) CheckRootPolicies() error {
+	if err := n.CheckTraffic(); errors.Is(err, errNotJoined) {
+		return err
+	}
+	return nil
+}
+
 // CheckTraffic returns the reason why this node should not be sent traffic because of its cluster's place
 // in the tree of regions, or nil. The node still serves the requests that it gets. An unreachable parent is
 // no such reason, because a region serves from its escrows and as the home of keys.

@@ -5,8 +5,8 @@ const (
 	// IdempotencyHeader carries the idempotency key of a request, as the field idempotency_key does.
 	// Requests that change nothing ignore it.
 	IdempotencyHeader = "idempotency-key"
-	// ApplicationHeader, with any value, makes an unauthenticated caller's reset or refund need the policy's applicationRefunds.
-	// An edge process sends it for its callers, whom a cluster without authentication could not tell from operators.
+	// ApplicationHeader, with any value, makes a reset or a refund need the policy's applicationRefunds, whatever the caller's role.
+	// An edge process sends it for its callers, which must not get the rights of an operator even if the edge has them.
 	ApplicationHeader = "tkcoord-application"
 	// FleetSecretHeader carries the secret of the Fleet service.
 	FleetSecretHeader = "x-fleet-secret"

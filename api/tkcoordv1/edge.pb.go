@@ -2151,8 +2151,8 @@ func (x *EdgePoliciesRequest) GetVersion() uint64 {
 // all parts.
 type EdgePoliciesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Versions can be compared only within one epoch. It changes when the cluster is recovered or
-	// replaced, and when the caller is confined to other policies.
+	// Versions can be compared only within one epoch. It differs between clusters, and changes when
+	// the cluster is recovered, and when the caller is confined to other policies.
 	Epoch []byte `protobuf:"bytes,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// The WatchResponse.policy_version that the edge has once it has applied the response. It is never
 	// lower than the version in a request with the same epoch.

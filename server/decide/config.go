@@ -16,7 +16,7 @@ type Config struct {
 	Catalog Catalog
 	View    View
 	Cluster Cluster
-	// Node is nil in an edge process, whose Cluster has a node take those steps; see edge.go.
+	// Node is nil in an edge process, which sends the requests that need those steps to a node; see edge.go.
 	Node Node
 	// Recorder receives all results at a node. At an edge it receives only repeated denials and the answers of a FailMode, because
 	// the nodes record their own decisions, and the Credits report what they have paid for.
@@ -54,7 +54,7 @@ type View interface {
 	MatchPattern(part *fsm.Part) error
 	// FindBlock is fsm.Machine.FindBlock at the present time.
 	FindBlock(part *fsm.Part, reservation *fsm.ReservationTerms) (*strategy.Decision, error)
-	// Now returns the node's estimate of the cluster clock.
+	// Now returns the process's estimate of the cluster clock.
 	Now() clock.Millis
 	// KeyVersion returns a number that rises whenever the record or the count of a key is changed
 	// by hand.

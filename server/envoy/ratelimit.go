@@ -30,7 +30,7 @@ import (
 // match a rule that has a policy.
 const maxDescriptors = 1024
 
-var errNotReady = wire.Error(codes.Unavailable, "this node is not ready", reason.NotServing, nil)
+var errNotReady = wire.Error(codes.Unavailable, "this process is not ready", reason.NotServing, nil)
 
 // An item holds the state of one descriptor while its request is being decided.
 type item struct {

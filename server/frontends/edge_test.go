@@ -105,6 +105,10 @@ var edgeCases = []edgeCase{
 		[]string{`POST /v1/check {"policy":"api","key":"a#"} reused#`, `POST /v1/check {"policy":"api","key":"b#"} reused#`},
 		"IDEMPOTENCY_KEY_REUSED",
 	},
+	{
+		"a pause ignores its idempotency key",
+		times(1, `POST /v1/keys/pause {"policy":"api","key":"paused#","duration_ms":1000} `+strings.Repeat("k", 65)), "200",
+	},
 	{"an unknown policy", times(1, `POST /v1/check {"policy":"apl","key":"#"}`), "UNKNOWN_POLICY"},
 	{"an unknown plan", times(1, `POST /v1/check {"policy":"api","key":"#","plan":"pri"}`), "UNKNOWN_PLAN"},
 	{"an unknown reservation", times(1, `POST /v1/reservations/x/settle {"cost":1}`), "UNKNOWN_RESERVATION"},

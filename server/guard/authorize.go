@@ -58,6 +58,18 @@ func (g *Guard) authorize(ctx context.Context, a *arrival, method string) (_ con
 	return incoming.NewContext(ctx, call), confined, nil
 }
 
+// AuthorizeEdgeProcess is like Authorize, but admits only edge processes.
+func (g *Guard) AuthorizeEdgeProcess(ctx context.Context, method, policy string) (*access.Identity, error) {
+	identity, err := g.Authorize(ctx, method, policy)
+	if err != nil {
+		return nil, err
+	}
+	if err := identity.CheckEdgeProcess(); err != nil {
+		return nil, rpcerr.Forbidden(err.Error())
+	}
+	return identity, nil
+}
+
 // Authorize authorizes a gRPC call on a listener that has Credentials, but no GRPCServer. It returns
 // the caller's identity, which must not be modified, or a status error. policy is the policy that
 // the request uses, or "" if that is not known yet.

@@ -69,15 +69,15 @@ type Config struct {
 	Traces *tracing.Tracer
 }
 
-// EdgeConfig configures the Guard of an edge process. Its fields are like those of Config, and only TLS, Callers and Observe may be nil.
+// EdgeConfig configures the Guard of an edge process. Its fields are like those of Config, and only TLS and Callers may be nil.
 type EdgeConfig struct {
 	Log *slog.Logger
 	// TLS must have no certificate authority, so that it identifies no client. All of Callers must have the role client.
 	TLS     *pki.TLS
 	Callers *access.Callers
+	Limits  Limits
 	// IsStopping reports whether the process has begun to shut down.
 	IsReady, IsStopping func() bool
-	Observe             func(method string, code codes.Code, took time.Duration)
 }
 
 // A Guard authorizes and admits the calls of all front ends of one node or edge process. It is safe for concurrent use.
@@ -110,7 +110,7 @@ func New(cfg Config) *Guard {
 // authenticates nobody. It serves neither Fleet nor the calls that nodes and regions forward.
 func NewForEdge(cfg EdgeConfig) *Guard {
 	common := Config{
-		Log: cfg.Log, TLS: cfg.TLS, Callers: cfg.Callers, IsReady: cfg.IsReady, Observe: cfg.Observe,
+		Log: cfg.Log, TLS: cfg.TLS, Callers: cfg.Callers, Limits: cfg.Limits, IsReady: cfg.IsReady,
 		Denied: func(context.Context, string, string) {}, // An edge has no audit log.
 	}
 	// A call leaves the gate before it waits for the cluster, so only the processors delay calls at an edge, and they always

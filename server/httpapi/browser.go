@@ -53,6 +53,10 @@ func (s *Server) checkHost(r *http.Request) *Problem {
 		"public DNS name %.255q: use its IP address, or add the name to --api-hosts", host))
 }
 
+// HasPrivateHost reports whether r is addressed to an IP address, or to a name that public DNS does not resolve. Such a request is not
+// the result of DNS rebinding.
+func HasPrivateHost(r *http.Request) bool { return isPrivateHost(hostOf(r)) }
+
 // hostOf returns the host that r is addressed to, in lower case and without a port or brackets.
 func hostOf(r *http.Request) string {
 	host, _, err := net.SplitHostPort(r.Host)

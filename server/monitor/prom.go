@@ -20,7 +20,7 @@ type Series struct {
 // AllSeries lists the metrics of the ThrottleKit contract, in the contract's order.
 var AllSeries = []Series{
 	{"throttlekit_allowed_total", "counter", []string{"policy"},
-		"Requests that this node admitted since it started, and credits that edges reported as admitted."},
+		"Requests that this node admitted since it started, and requests that edges reported as admitted."},
 	{"throttlekit_denied_total", "counter", []string{"policy"},
 		"Requests that this node denied since it started, and those that edges reported as denied."},
 	{"throttlekit_denied_by_axis_total", "counter", []string{"policy", "axis"},

@@ -21,7 +21,7 @@ const (
 
 // Counts counts requests by their outcome.
 type Counts struct {
-	// Admitted includes the credits that edges have reported.
+	// Admitted includes the requests that edges have reported.
 	Admitted int64
 	Refused  ReasonCounts
 	// Shadowed is the part of Admitted that only shadow mode has allowed.

@@ -4,7 +4,8 @@
 // The node acts as an edge of its own cluster, and follows the rules of package edge: a check for which
 // it holds no credits goes through the log, a lease is earned unless the policy prescribes a batch, and
 // the cluster can recall the credits. The credits expire with their window, or are pending units if the
-// strategy has no fixed windows. The limit is never exceeded. An edge process uses the package in the same way; see [Over].
+// strategy has no fixed windows. The limit is never exceeded. An edge process uses the package in the same way; see
+// [NewWithEdge].
 //
 // This package is not a stable API.
 package nodelease
@@ -88,9 +89,9 @@ func New(cfg Config) (*Holder, error) {
 	return h, nil
 }
 
-// Over returns a Holder that leases through e, which has connections of its own and must divide its keys. now estimates the cluster
-// clock. Close and Abandon also apply to e.
-func Over(e *edge.Edge, now func() clock.Millis) *Holder {
+// NewWithEdge returns a Holder that leases through e, which has connections of its own and must divide its keys. now estimates the
+// cluster clock. Close and Abandon also apply to e.
+func NewWithEdge(e *edge.Edge, now func() clock.Millis) *Holder {
 	h := &Holder{cfg: Config{Clock: now}}
 	h.ctx, h.stop = context.WithCancel(context.Background())
 	h.edge.Store(e)

@@ -202,6 +202,9 @@ func (x *batchItem) withSpan(ctx context.Context) context.Context {
 	return trace.ContextWithSpan(ctx, x.span)
 }
 
+// answerMarginDivisor says which part of an item's time is left for its result to reach an edge; see decideAlone.
+const answerMarginDivisor = 5
+
 // decideAlone completes a pending item in the same way as a unary call. ctx is the context of the
 // batch, and stream is that of its stream.
 func (b *itemBatch) decideAlone(ctx, stream context.Context, x *batchItem) {
@@ -211,6 +214,12 @@ func (b *itemBatch) decideAlone(ctx, stream context.Context, x *batchItem) {
 		ctx, cancel = context.WithDeadline(context.WithoutCancel(ctx), deadline.Add(x.MaxWait))
 		defer cancel()
 		defer context.AfterFunc(stream, cancel)()
+	}
+	if x.CallerMayFailOpen && !x.Deadline.IsZero() && b.router.InRegion() {
+		// If the parent is silent, the denials that this region knows must reach the caller before it gives up and admits the request.
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithDeadline(ctx, x.Deadline.Add(-x.Deadline.Sub(b.begin)/answerMarginDivisor))
+		defer cancel()
 	}
 	earlier := x.Err
 	b.services.Decider().Complete(x.withSpan(ctx), b.begin, &x.Item)

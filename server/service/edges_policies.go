@@ -1,12 +1,12 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/policy/policyproto"
 	"github.com/tkcoord/tkcoord/server/catalog"
 	"github.com/tkcoord/tkcoord/server/internal/incoming"
@@ -19,13 +19,13 @@ func (e *Edges) SendPolicies(
 	ctx context.Context, req *tkcoordv1.EdgePoliciesRequest, send func(*tkcoordv1.EdgePoliciesResponse) error,
 ) error {
 	caller := incoming.CallerOf(ctx)
-	if caller.Role != access.None && caller.Role != access.Edge { // A lenient node has let the call through.
-		return rpcerr.Forbidden(fmt.Sprintf("Policies needs the role edge, and %s has the role %s", caller.Name, caller.Role))
+	if err := caller.CheckEdgeProcess(); err != nil { // This also applies at a lenient node.
+		return rpcerr.Forbidden(err.Error())
 	}
 	if err := e.router.CheckServing(req.ClusterId); err != nil {
 		return err
 	}
-	if err := e.node.CheckJoined(); err != nil { // The replica may still be far behind.
+	if err := cmp.Or(e.node.CheckJoined(), e.node.CheckRootPolicies()); err != nil { // The replica may still lack policies.
 		return e.router.Status(fmt.Errorf("%w: %w", rpcerr.ErrNotServing, err))
 	}
 	// NB: Read the epoch first. If it changes meanwhile, the edge's next request gets all policies.

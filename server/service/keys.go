@@ -76,18 +76,15 @@ func (k *Keys) PauseKey(ctx context.Context, req *tkcoordv1.PauseKeyRequest) (*t
 // one for each login. All front ends share this rule, and no field of a request affects it. For the calls of regions, see
 // route.Router.AdoptFromRegion.
 func classifyChange(ctx context.Context, method string) (byApplication, isAudited bool) {
-	by := incoming.CallerOf(ctx)
+	by, isFromEdge := incoming.CallerOf(ctx), incoming.FromContext(ctx).IsForApplication
 	switch {
 	case !methods.Allows(method, access.Client):
 		return false, true
-	case by.Via == "" && incoming.FromContext(ctx).IsForApplication:
-		return true, false
 	case by.Via == "":
 		// A caller without an identity may be an operator, who must not be refused, or an application, which would flood the log.
-		return false, false
+		return isFromEdge, false
 	}
-	byApplication = by.Role.IsApplication()
-	return byApplication, !byApplication
+	return isFromEdge || by.Role.IsApplication(), !by.Role.IsApplication()
 }
 
 // changeKeys executes a request that changes keys. If the call is audited, the log entry that makes the

@@ -43,6 +43,9 @@ type call struct {
 // invoke sends x to one node after another, until a node answers or the attempts have failed for edge.Config.UnavailableAfter. It
 // repeats x after an unknown outcome only if x.isRepeatable is true. The error is a *failure.
 func (c *Cluster) invoke(ctx context.Context, x *call) error {
+	if err := c.checkServing(); err != nil {
+		return err
+	}
 	admission.Yield(ctx)
 	if field := x.req.ProtoReflect().Descriptor().Fields().ByName("cluster_id"); field != nil {
 		x.req.ProtoReflect().Set(field, protoreflect.ValueOfString(c.link.ClusterID()))
@@ -57,7 +60,7 @@ func (c *Cluster) invoke(ctx context.Context, x *call) error {
 		if err == nil {
 			return nil
 		}
-		if isAnswer(err) {
+		if isFinalError(err) {
 			return c.newFailure(err, mayHaveRun, false)
 		}
 		embedded.Edge.Refresh(c.edge) // The SDK finds the leader, or finds out that the cluster is unreachable.
@@ -65,10 +68,10 @@ func (c *Cluster) invoke(ctx context.Context, x *call) error {
 		// The time in a queue says nothing about the cluster, and failing open would release all waiting requests at once. The caller
 		// repeats such a request itself, with the time that it has left.
 		wasHeld := x.hold > 0 && isUnknown
-		hasLasted := !wasHeld && ctx.Err() == nil && time.Since(failingSince) >= c.cfg.SDK.UnavailableAfter
-		isTooLate := hasLasted || hasDeadline && !time.Now().Before(deadline)
+		hasOutlastedElection := !wasHeld && ctx.Err() == nil && time.Since(failingSince) >= c.cfg.SDK.UnavailableAfter
+		isTooLate := hasOutlastedElection || hasDeadline && !time.Now().Before(deadline)
 		if wasHeld || isUnknown && !x.isRepeatable || isTooLate && !x.persists {
-			return c.newFailure(err, mayHaveRun, hasLasted)
+			return c.newFailure(err, mayHaveRun, hasOutlastedElection)
 		}
 		select {
 		case <-time.After(reason.RetryDelay(err) + rand.N(maxRetryJitter)):

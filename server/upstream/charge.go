@@ -49,6 +49,9 @@ func (c *Cluster) Execute(ctx context.Context, r *decide.Request) (decide.Result
 	if err != nil {
 		return decide.Result{}, c.newFailure(fmt.Errorf("the response is invalid: %w", err), true, false)
 	}
+	if res.Clock != 0 {
+		c.decidedAt.Store(int64(res.Clock))
+	}
 	res.Turn.IsQueued = res.WaitStatus.GetQueued()
 	c.noteDecisions(r, &res, time.Since(sentAt)+res.CacheAge)
 	return res, nil
@@ -66,6 +69,9 @@ func (c *Cluster) fitsBatch(r *decide.Request) bool {
 
 // sendInBatch has the SDK send req, which it retries without charging it twice.
 func (c *Cluster) sendInBatch(ctx context.Context, _ *decide.Request, req *tkcoordv1.ChargeRequest) (*tkcoordv1.BatchResult, error) {
+	if err := c.checkServing(); err != nil {
+		return nil, err
+	}
 	admission.Yield(ctx)
 	req.WaitMs = new(int64) // A policy may just have become a leaky bucket.
 	res, mayHaveRun, err := c.link.Decide(ctx, req)
@@ -90,8 +96,9 @@ func (c *Cluster) sendAlone(ctx context.Context, r *decide.Request, req *tkcoord
 		method: tkcoordv1.Charges_Charge_FullMethodName, req: req, res: res,
 		isRepeatable: r.Once.Key != "" || !r.HasEffect(), persists: r.Outlast != nil && r.Once.Key != "",
 	}
-	if r.Queueing != nil || r.Lead > 0 {
-		x.hold = tkcoordv1.MaxPoll
+	x.hold = time.Duration(r.Lead) * time.Millisecond
+	if r.Queueing != nil {
+		x.hold += max(time.Millisecond, time.Until(r.Queueing.PollEnd))
 	}
 	return &tkcoordv1.BatchResult{Response: res, NoCache: true}, c.invoke(ctx, x)
 }

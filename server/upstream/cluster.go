@@ -3,6 +3,7 @@ package upstream
 import (
 	"context"
 	"log/slog"
+	"sync/atomic"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -30,6 +31,8 @@ type Cluster struct {
 	link     embedded.Link
 	policies *policyCopy
 	catalog  *catalog.Catalog
+	// decidedAt is the cluster clock of the latest decision that a node has sent, in Unix ms.
+	decidedAt atomic.Int64
 }
 
 // Open returns a Cluster without waiting for any node. It fails if cfg.SDK is invalid or names a file that cannot be read. Call Run to
@@ -38,7 +41,7 @@ func Open(cfg Config) (*Cluster, error) {
 	c := &Cluster{cfg: cfg, policies: newPolicyCopy()}
 	c.catalog = catalog.NewFrom(c.policies)
 	sdk := embedded.Edge.DivideKeys(embedded.Edge.WithNotices(cfg.SDK, c.policies.noteVersion))
-	sdk.Logger = slog.New(quietUnlessReady{cfg.Log.Handler(), c})
+	sdk.Logger = slog.New(sdkLogHandler{cfg.Log.Handler(), c})
 	now, cancel := context.WithCancel(context.Background())
 	cancel() // With a canceled context, Open does not wait for the first exchange.
 	var err error
@@ -50,22 +53,22 @@ func Open(cfg Config) (*Cluster, error) {
 	return c, nil
 }
 
-// quietUnlessReady is the handler of the SDK's log. While the process is not ready, Cluster.Run reports the cause once, and the
+// An sdkLogHandler handles the SDK's log. While the process is not ready, Cluster.Run reports the cause once, and the
 // SDK's messages would only repeat it in other words.
-type quietUnlessReady struct {
+type sdkLogHandler struct {
 	slog.Handler
 	cluster *Cluster
 }
 
-func (h quietUnlessReady) Enabled(ctx context.Context, level slog.Level) bool {
+func (h sdkLogHandler) Enabled(ctx context.Context, level slog.Level) bool {
 	if h.cluster.CheckReady() != nil {
 		level = slog.LevelDebug
 	}
 	return h.Handler.Enabled(ctx, level)
 }
 
-func (h quietUnlessReady) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return quietUnlessReady{h.Handler.WithAttrs(attrs), h.cluster}
+func (h sdkLogHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return sdkLogHandler{h.Handler.WithAttrs(attrs), h.cluster}
 }
 
 // Edge returns the SDK's edge, through which the process leases credits.
@@ -74,11 +77,18 @@ func (c *Cluster) Edge() *edge.Edge { return c.edge }
 // Catalog returns the policies that the edge's credential may use.
 func (c *Cluster) Catalog() *catalog.Catalog { return c.catalog }
 
-// Now implements decide.View.
-func (c *Cluster) Now() clock.Millis { return c.link.ClusterTime() }
+// Now implements decide.View. The SDK's estimate may lag a little, and a time before a decision would make its reset seem to be
+// more than one period away.
+func (c *Cluster) Now() clock.Millis {
+	return max(c.link.ClusterTime(), clock.Millis(c.decidedAt.Load()))
+}
 
 // IsServing implements decide.View.
 func (c *Cluster) IsServing() bool { return c.CheckReady() == nil }
+
+// HasPolicies reports whether the edge has ever received its policies. It keeps them while it is not ready, so that it can still deny
+// the requests under those that fail closed.
+func (c *Cluster) HasPolicies() bool { return c.policies.PolicyVersion() > 0 }
 
 // KeyVersion implements decide.View.
 func (c *Cluster) KeyVersion(policy, key string) uint64 { return c.link.KeyVersion(policy, key) }

@@ -1,7 +1,7 @@
 // Package upstream connects an edge process to its cluster. It has the place that package route has in a node: it implements the
-// interfaces of package decide, and takes all other calls to where they can be executed.
+// interfaces of package decide, and sends all other calls to a node.
 //
-// Everything goes through one edge of the Go SDK, which finds the leader, holds the leases, receives recalls and notices, and reports
+// All requests go through one edge of the Go SDK, which finds the leader, holds the leases, receives recalls and notices, and reports
 // the traffic. The only protocol is gRPC, and the only credential is that of the edge. A [Cluster] keeps no state that a restart
 // could lose.
 //

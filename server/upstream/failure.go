@@ -39,8 +39,8 @@ func statusIn(err error) *status.Status {
 	return nil
 }
 
-// isAnswer reports whether a node has refused a call with err, so that no retry would help for now.
-func isAnswer(err error) bool {
+// isFinalError reports whether a node has refused a call with err, so that no retry would help for now.
+func isFinalError(err error) bool {
 	s := statusIn(err)
 	switch s.Code() {
 	case codes.OK, codes.Unknown, codes.Canceled:
@@ -52,11 +52,11 @@ func isAnswer(err error) bool {
 	return reason.Of(s.Err()) != reason.OtherCluster
 }
 
-// newFailure converts the last error of a call. mayHaveRun is true if the cluster may have executed the call, and hasLasted is true if
-// the call, or the edge as a whole, has been failing for longer than an election takes.
-func (c *Cluster) newFailure(err error, mayHaveRun, hasLasted bool) *failure {
+// newFailure converts the last error of a call. mayHaveRun is true if the cluster may have executed the call.
+// hasOutlastedElection is true if the call, or the edge as a whole, has been failing for longer than an election takes.
+func (c *Cluster) newFailure(err error, mayHaveRun, hasOutlastedElection bool) *failure {
 	s := statusIn(err)
-	if isAnswer(err) {
+	if isFinalError(err) {
 		return c.fromAnswer(s, mayHaveRun)
 	}
 	message := err.Error()
@@ -64,11 +64,31 @@ func (c *Cluster) newFailure(err error, mayHaveRun, hasLasted bool) *failure {
 		message = s.Message()
 	}
 	cause, why := transport.ErrNotProposed, reason.NotLeader
-	if mayHaveRun {
-		cause, why = transport.ErrOutcomeUnknown, reason.OutcomeUnknown
+	// Each failure starts an exchange. Nodes give priority to exchanges, so those still succeed if callers merely overload the cluster.
+	isOutage := hasOutlastedElection && !errors.Is(err, edge.ErrClosed) && c.link.SinceExchange() >= c.cfg.SDK.UnavailableAfter/2
+	if kind := kindOf(err); kind == wrongCredential || kind == wrongCluster {
+		isOutage = false
+		c.policies.requestFetch() // It finds out whether all nodes refuse the edge.
 	}
-	public := wire.Error(codes.Unavailable, "the edge has got no decision from its cluster: "+wire.ValidUTF8(message), why, nil)
-	return &failure{status: status.Convert(public), cause: cause, isOutage: hasLasted && !errors.Is(err, edge.ErrClosed)}
+	switch {
+	case mayHaveRun:
+		cause, why = transport.ErrOutcomeUnknown, reason.OutcomeUnknown
+	case isOutage:
+		cause, why = rpcerr.ErrClusterUnreachable, reason.ClusterUnreachable
+	}
+	public := wire.Error(codes.Unavailable, "the edge received no decision from its cluster: "+wire.ValidUTF8(message), why, nil)
+	return &failure{status: status.Convert(public), cause: cause, isOutage: isOutage}
+}
+
+// checkServing returns a *failure while the process is not ready. The edge then sends nothing for its callers, because its credential
+// might give them more rights than the role client has.
+func (c *Cluster) checkServing() error {
+	problem := c.CheckReady()
+	if problem == nil {
+		return nil
+	}
+	public := wire.Error(codes.Unavailable, "the edge is not ready: "+wire.ValidUTF8(problem.Error()), reason.NotServing, nil)
+	return &failure{status: status.Convert(public), cause: rpcerr.ErrEdgeNotReady}
 }
 
 // fromAnswer converts the status with which a node has refused a call. mayHaveRun is true if an earlier attempt may have had an effect.
@@ -94,7 +114,7 @@ func (c *Cluster) Diagnose(ctx context.Context, _ time.Time, _ int, err error) d
 	if rpcerr.IsRefusal(ctx, rpcerr.Public(err, c.cfg.Log)) {
 		return decide.Refusal
 	}
-	if f, ok := errors.AsType[*failure](err); ok && f.isOutage && c.CheckReady() == nil {
+	if f, ok := errors.AsType[*failure](err); ok && f.isOutage && c.IsServing() {
 		return decide.Outage
 	}
 	return decide.NoAnswer

@@ -26,15 +26,17 @@ type keyRequest interface {
 // PassOn sends req to the cluster as a call of its gRPC method, with the idempotency key of the call in ctx, and stores the response in
 // res. The guard must have authorized the call. The error is a status error.
 func (c *Cluster) PassOn(ctx context.Context, req, res proto.Message) error {
-	key, err := incoming.IdempotencyKey(ctx, "")
-	if err != nil {
-		return rpcerr.Public(err, c.cfg.Log)
-	}
 	ctx = metadata.AppendToOutgoingContext(ctx, reason.ApplicationHeader, "true")
-	if key != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, reason.IdempotencyHeader, key)
-	}
 	x := &call{method: methods.OfRequest(req), req: req, res: res}
+	if _, takesKey := req.(interface{ GetIdempotencyKey() string }); takesKey {
+		key, err := incoming.IdempotencyKey(ctx, "")
+		if err != nil {
+			return rpcerr.Public(err, c.cfg.Log)
+		}
+		if key != "" {
+			ctx, x.isRepeatable = metadata.AppendToOutgoingContext(ctx, reason.IdempotencyHeader, key), true
+		}
+	}
 	changesKey := false
 	switch req := req.(type) {
 	case *tkcoordv1.AcquireRequest:
@@ -43,9 +45,9 @@ func (c *Cluster) PassOn(ctx context.Context, req, res proto.Message) error {
 		*tkcoordv1.LookUpKeyRequest:
 		x.isRepeatable = true
 	default:
-		x.isRepeatable, changesKey = key != "", true
+		changesKey = true
 	}
-	err = c.invoke(ctx, x)
+	err := c.invoke(ctx, x)
 	if changed, ok := req.(keyRequest); ok && changesKey && err == nil {
 		c.NoteKeyChange(changed.GetPolicy(), escrow.StoredKey(changed.GetKey(), changed.GetShortened()))
 	}

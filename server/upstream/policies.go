@@ -1,6 +1,7 @@
 package upstream
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -84,7 +85,8 @@ func (p *policyCopy) Changed() <-chan struct{} {
 // noteVersion implements embedded.NoticeFunc. A new stream may come from a recovered cluster, or follow a change of the edge's
 // credential, so the same version may then stand for other policies.
 func (p *policyCopy) noteVersion(version uint64, beginsStream bool) {
-	if p.announced.Swap(version) != version || beginsStream {
+	previous := p.announced.Swap(version)
+	if previous != version || beginsStream {
 		p.requestFetch()
 	}
 }
@@ -127,7 +129,7 @@ func (p *policyCopy) apply(res *tkcoordv1.EdgePoliciesResponse, log *slog.Logger
 }
 
 // CheckReady returns why the process must not serve requests, or nil. The process is ready once it has the policies. It stays ready in
-// an outage, but not if the cluster refuses its credential.
+// an outage, but not if the cluster refuses its credential or has been replaced.
 func (c *Cluster) CheckReady() error {
 	if problem := c.policies.problem.Load(); problem != nil {
 		return *problem
@@ -146,13 +148,15 @@ func (c *Cluster) Run(ctx context.Context) {
 		}
 		if err == nil {
 			c.catalog.Refresh()
-			if p.problem.Swap(nil) != nil {
+			if c.CheckReady() != nil {
+				p.problem.Store(nil)
 				c.cfg.Log.Info("the edge is ready", "policies", len(c.catalog.Current().All))
 			}
 			failures, reported = 0, noProblem
 		} else {
 			failures++
-			if hasUntriedAddress := failures < len(c.cfg.SDK.Addresses); !hasUntriedAddress || kindOf(err) != noNode {
+			// One node may be misconfigured, or may not have a new token yet. The first attempt may have gone to an unlisted leader.
+			if hasTriedAllNodes := failures > len(c.cfg.SDK.Addresses); hasTriedAllNodes {
 				reported = c.reportProblem(ctx, err, reported)
 			}
 		}
@@ -175,27 +179,47 @@ func (c *Cluster) fetchPolicies(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
 	req := &tkcoordv1.EdgePoliciesRequest{ClusterId: c.link.ClusterID(), Epoch: c.policies.epoch, Version: c.policies.version}
-	whole := new(tkcoordv1.EdgePoliciesResponse)
-	err := c.link.Call(false, func(conn *grpc.ClientConn) error {
-		stream, err := tkcoordv1.NewEdgeClient(conn).Policies(ctx, req, grpc.MaxCallRecvMsgSize(wire.MaxUploadBytes+wire.MaxMessage))
-		for err == nil {
-			var part *tkcoordv1.EdgePoliciesResponse
-			part, err = stream.Recv()
-			if err == nil {
-				part.Policies, part.Deleted = append(whole.Policies, part.Policies...), append(whole.Deleted, part.Deleted...)
-				whole = part
-			}
+	var whole *tkcoordv1.EdgePoliciesResponse
+	var err error
+	closed := c.link.Call(false, func(conn *grpc.ClientConn) error {
+		whole, err = receivePolicies(ctx, conn, req)
+		if err != nil && kindOf(err) > noService {
+			return errTryAnotherNode
 		}
 		return err
 	})
-	switch {
-	case !errors.Is(err, io.EOF):
+	if err := cmp.Or(err, closed); err != nil {
 		return err
-	case len(whole.Epoch) == 0:
-		return status.Error(codes.Unimplemented, "the response is empty")
 	}
 	c.policies.apply(whole, c.cfg.Log)
 	return nil
+}
+
+// errTryAnotherNode makes embedded.Link.Call leave a node.
+var errTryAnotherNode = status.Error(codes.Unavailable, "the node has refused the edge")
+
+// receivePolicies calls Edge.Policies, and joins the parts of its response.
+func receivePolicies(
+	ctx context.Context, conn *grpc.ClientConn, req *tkcoordv1.EdgePoliciesRequest,
+) (*tkcoordv1.EdgePoliciesResponse, error) {
+	stream, err := tkcoordv1.NewEdgeClient(conn).Policies(ctx, req, grpc.MaxCallRecvMsgSize(wire.MaxUploadBytes+wire.MaxMessage))
+	if err != nil {
+		return nil, err
+	}
+	whole := new(tkcoordv1.EdgePoliciesResponse)
+	for {
+		part, err := stream.Recv()
+		switch {
+		case errors.Is(err, io.EOF) && len(whole.Epoch) == 0:
+			return nil, status.Error(codes.Unimplemented, "the response is empty")
+		case errors.Is(err, io.EOF):
+			return whole, nil
+		case err != nil:
+			return nil, err
+		}
+		part.Policies, part.Deleted = append(whole.Policies, part.Policies...), append(whole.Deleted, part.Deleted...)
+		whole = part
+	}
 }
 
 // A problemKind classifies the failures of fetchPolicies by what an operator must do about them. The later kinds say more.
@@ -207,22 +231,32 @@ const (
 	noNode
 	noService
 	wrongService
+	wrongCluster
 	wrongCredential
 	wrongRole
 )
 
 func kindOf(err error) problemKind {
 	switch code := status.Code(err); {
-	case code == codes.Unauthenticated:
+	case code == codes.Unauthenticated, isRefusedCertificate(err):
 		return wrongCredential
 	case code == codes.PermissionDenied:
 		return wrongRole
 	case code == codes.Unimplemented:
 		return wrongService
+	case reason.Of(err) == reason.OtherCluster:
+		return wrongCluster
 	case reason.Of(err) != "":
 		return noService
 	}
 	return noNode
+}
+
+// isRefusedCertificate reports whether a node has ended a TLS handshake with an alert about the edge's certificate, as it does for a
+// revoked or an expired one. gRPC keeps only the text of that error.
+func isRefusedCertificate(err error) bool {
+	_, alert, isAlert := strings.Cut(err.Error(), "remote error: tls: ")
+	return isAlert && reason.Of(err) == "" && strings.Contains(alert, "certificate")
 }
 
 // reportProblem makes err, the failure of fetchPolicies, the reason why the process is not ready, unless it is an outage that the
@@ -261,6 +295,9 @@ func (c *Cluster) explain(ctx context.Context, kind problemKind, err error) erro
 		return fmt.Errorf("the cluster at %s cannot serve it yet: %s", addresses, message)
 	case wrongService:
 		return fmt.Errorf("%s is not the gRPC port of a node, which is usually 7700: %s", addresses, message)
+	case wrongCluster:
+		return fmt.Errorf("another cluster than before responds at %s: correct the addresses, or restart the edge if you have "+
+			"replaced the cluster", addresses)
 	case wrongCredential:
 		return fmt.Errorf("the cluster refuses its credential (%s): %s", message, advice)
 	}

@@ -28,7 +28,7 @@ type ExchangeFunc func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.
 // message of each stream. The function must not block.
 type NoticeFunc func(policyVersion uint64, beginsStream bool)
 
-// A Link lends the connections of an edge, and what the edge has learned through them, to a server that decides requests by rules of
+// A Link exposes the connections of an edge, and what the edge has learned through them, to a server that decides requests by rules of
 // its own. All keys are in the form that escrow.KeyOf returns, and all policies must exist. A Link is safe for concurrent use.
 type Link interface {
 	// Decide sends req as a strict check on the Decide stream, and waits for its result as edge.Key.Check does, with the same errors.
@@ -39,6 +39,8 @@ type Link interface {
 	Call(isHeld bool, call func(*grpc.ClientConn) error) error
 	// Outage returns an error while the edge treats the cluster as unreachable or is closed, and otherwise nil.
 	Outage() error
+	// SinceExchange returns the time since the edge's latest successful exchange.
+	SinceExchange() time.Duration
 
 	// ClusterID returns the ID of the edge's cluster, or "" if it is not known yet.
 	ClusterID() string

@@ -77,6 +77,20 @@ type Identity struct {
 	// policy with that prefix. An empty list allows all policies. The list applies to the roles
 	// Client, Edge, Support and Gateway.
 	Policies []string
+	// IsOnlyForSDK is true if the caller has the role Edge only to use the Go SDK, and may not act as an edge process.
+	IsOnlyForSDK bool
+}
+
+// CheckEdgeProcess returns an error unless the caller may act as an edge process. Such a process reads the definitions of its
+// policies, and passes on calls of Envoy, which can name their own limits. A caller without a role is left to the node's other checks.
+func (id *Identity) CheckEdgeProcess() error {
+	switch {
+	case id.IsOnlyForSDK:
+		return fmt.Errorf("%s is the token of applications, and edges have a token of their own", id.Name)
+	case id.Role != None && id.Role != Edge:
+		return fmt.Errorf("this call needs the role edge, and %s has the role %s", id.Name, id.Role)
+	}
+	return nil
 }
 
 // unnamedPrefix is the prefix of the Name of a certificate in which nameOf finds no name. The

@@ -34,7 +34,7 @@ func (o *accessOptions) tokens() []*tokenOptions {
 func defaultAccessOptions() accessOptions {
 	return accessOptions{
 		roles:         rolesEnforce,
-		appToken:      tokenOptions{caller: access.Identity{Name: "app", Role: access.Edge}},
+		appToken:      tokenOptions{caller: access.Identity{Name: "app", Role: access.Edge, IsOnlyForSDK: true}},
 		edgeToken:     tokenOptions{caller: access.Identity{Name: "edge", Role: access.Edge}},
 		operatorToken: tokenOptions{caller: access.Identity{Name: "operator", Role: access.Operator}},
 	}

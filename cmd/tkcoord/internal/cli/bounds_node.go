@@ -44,6 +44,15 @@ func (o *nodeBoundOptions) register(f *pflag.FlagSet) {
 	}
 }
 
+// registerForEdge is like register, for the bounds that the callers of an edge can reach.
+func (o *nodeBoundOptions) registerForEdge(f *pflag.FlagSet) {
+	for _, b := range o.list() {
+		if b.name == "connections" || b.name == "request_bytes" {
+			f.IntVar(b.limit, flagName(b.name), *b.limit, b.usage+"; the default is lower if the process has little memory")
+		}
+	}
+}
+
 // boundMemoryDivisor says which part of a node's memory its bounds may take together by default. minBoundBytes is the least that each
 // may take. A smaller bound on the memory for requests could refuse a single request of the largest size.
 const (

@@ -38,7 +38,7 @@ func newCertCommand(a *cli) *cobra.Command {
 		newCertRoleCommand(a, f, access.Operator, "Issue a certificate for an operator"),
 		newCertRoleCommand(a, f, access.Reader, "Issue a certificate for read-only access"),
 		newCertRoleCommand(a, f, access.Client, "Issue a certificate for an application that checks limits"),
-		newCertRoleCommand(a, f, access.Edge, "Issue a certificate for a program that uses the Go SDK"),
+		newCertRoleCommand(a, f, access.Edge, "Issue a certificate for an edge or a program with the Go SDK"),
 		newCertRoleCommand(a, f, access.Support, "Issue a certificate for staff who manage customers' keys"),
 		newCertRoleCommand(a, f, access.Gateway, "Issue a certificate for the relay of Envoy Gateway"),
 		newCertRevokeCommand(a, f), newCertConnectedCommand(a))

@@ -24,6 +24,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/security/access"
 	"github.com/tkcoord/tkcoord/internal/security/pki"
 	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/guard"
 	"github.com/tkcoord/tkcoord/server/service"
 )
 
@@ -36,6 +37,7 @@ type edgeOptions struct {
 	certificate   pki.Files
 	fail          string
 	shutdownDelay time.Duration
+	bounds        nodeBoundOptions
 	logOptions
 }
 
@@ -45,7 +47,7 @@ func defaultEdgeOptions() edgeOptions {
 		api: server.APIConfig{Address: "127.0.0.1:7605"}, envoy: "127.0.0.1:7604", http: "127.0.0.1:7603",
 		appToken:     tokenOptions{caller: access.Identity{Name: "app", Role: access.Client}},
 		metricsToken: tokenOptions{caller: access.Identity{Name: "metrics", Role: access.Reader}},
-		fail:         string(service.FailClosed), logOptions: defaultLogOptions(),
+		fail:         string(service.FailClosed), bounds: nodeBoundOptions{guard.DefaultLimits()}, logOptions: defaultLogOptions(),
 	}
 }
 
@@ -65,6 +67,7 @@ func (o *edgeOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.fail, "fail", o.fail, "`mode` for the checks that have no credits while the cluster is unreachable: closed or open")
 	f.DurationVar(&o.shutdownDelay, "shutdown-delay", 0,
 		"how long the edge keeps serving after SIGTERM while it is not ready, so that load balancers can move its clients")
+	o.bounds.registerForEdge(f)
 	o.logOptions.register(f)
 }
 
@@ -137,11 +140,25 @@ func (a *cli) configureEdge(cmd *cobra.Command, o *edgeOptions) (server.EdgeConf
 	if o.fail == string(service.FailOpen) {
 		cfg.SDK.Fail = edge.FailOpen
 	}
+	available, _ := systemMemorySources().available() // It is 0 if the limit is unknown.
+	o.fitToMemory(&cfg, flags, available)
 	cfg.ExplainUnreachable = func(ctx context.Context) error { return explainUnreachable(ctx, c) }
 	if err := errors.Join(a.opts.configureSDK(&cfg.SDK), o.openAccess(&cfg)); err != nil {
 		return cfg, classifySettingsError(err, "")
 	}
 	return cfg, nil
+}
+
+// An edge keeps its table of keys within the part 1/keyMemoryDivisor of its memory. edgeKeyBytes is about the most that one key takes.
+const keyMemoryDivisor, edgeKeyBytes = 6, 1536
+
+// fitToMemory sets the bounds of cfg for an edge with the given bytes of memory, which are 0 if they are unknown.
+func (o *edgeOptions) fitToMemory(cfg *server.EdgeConfig, flags *pflag.FlagSet, available int64) {
+	o.bounds.fitDefaults(flags, available)
+	cfg.Limits = o.bounds.Limits
+	if available > 0 {
+		cfg.SDK.MaxKeys = int(max(1, min(int64(cfg.SDK.MaxKeys), available/keyMemoryDivisor/edgeKeyBytes)))
+	}
 }
 
 // checkEdgeEnv returns an error if a variable looks like a misspelled setting of an edge. The settings of a node are no such
@@ -156,7 +173,7 @@ func checkEdgeEnv(flags *pflag.FlagSet) error {
 
 // validate reports every setting that is invalid, or that would let other machines call the edge without a token.
 func (o *edgeOptions) validate() error {
-	errs := []error{o.logOptions.validate(), validateShutdownDelay(o.shutdownDelay)}
+	errs := []error{o.logOptions.validate(), o.bounds.validate(), validateShutdownDelay(o.shutdownDelay)}
 	if o.fail != string(service.FailClosed) && o.fail != string(service.FailOpen) {
 		errs = append(errs, fmt.Errorf("--fail: got %q, want closed or open", o.fail))
 	}
@@ -189,16 +206,16 @@ func (o *edgeOptions) validate() error {
 // openAccess sets the fields of cfg that protect the listeners.
 func (o *edgeOptions) openAccess(cfg *server.EdgeConfig) error {
 	var appErr, metricsErr, tlsErr error
-	cfg.Callers, appErr = o.appToken.openAlone(cfg.Log)
-	cfg.MetricsCallers, metricsErr = o.metricsToken.openAlone(cfg.Log)
+	cfg.Callers, appErr = o.appToken.openSingleCaller(cfg.Log)
+	cfg.MetricsCallers, metricsErr = o.metricsToken.openSingleCaller(cfg.Log)
 	if o.certificate.Cert != "" {
 		cfg.TLS, tlsErr = o.certificate.OpenServer(cfg.Log)
 	}
 	return errors.Join(appErr, metricsErr, tlsErr)
 }
 
-// openAlone returns a list of callers that has only this token, or nil if the token is not set.
-func (o *tokenOptions) openAlone(log *slog.Logger) (callers *access.Callers, _ error) {
+// openSingleCaller returns a list of callers that has only this token, or nil if the token is not set.
+func (o *tokenOptions) openSingleCaller(log *slog.Logger) (callers *access.Callers, _ error) {
 	if !o.isSet() {
 		return callers, nil
 	}

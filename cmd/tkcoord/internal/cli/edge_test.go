@@ -4,15 +4,26 @@ import (
 	"crypto/tls"
 	"fmt"
 	"net/http"
+	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
 	"syscall"
 	"testing"
 
+	"github.com/spf13/pflag"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/internal/ports"
+	"github.com/tkcoord/tkcoord/internal/security/access"
+	"github.com/tkcoord/tkcoord/internal/security/ca"
 	"github.com/tkcoord/tkcoord/internal/security/pki"
+	"github.com/tkcoord/tkcoord/internal/security/secretfile"
 	"github.com/tkcoord/tkcoord/internal/testing/catest"
+	"github.com/tkcoord/tkcoord/server"
 )
 
 // The windows last years, so that none ends during a test.
@@ -87,6 +98,26 @@ func TestEdgeTakesItsFailModeFromTheEnvironment(t *testing.T) {
 	}
 }
 
+// The leases and the policies of an edge belong to one cluster. Failing open would admit everything until somebody restarts the edge.
+func TestEdgeNoticesAReplacedCluster(t *testing.T) {
+	t.Parallel()
+	n := newStandalone(t, edgePolicies)
+	n.startReady()
+	token := n.token("edge")
+	e := startEdge(t, []string{"TKCOORD_TOKEN=" + token}, "--addr", n.at["grpc"], "--fail", "open")
+	within(t, "the edge gets a decision", func() bool { return strings.Contains(checkAtEdge(t, e, "small"), `"reason":"NONE"`) })
+	n.kill()
+	if err := os.RemoveAll(n.data); err != nil {
+		t.Fatal(err)
+	}
+	n.env = []string{"TKCOORD_EDGE_TOKEN=" + token}
+	n.startReady()
+	e.awaitOutput(0, "level=ERROR.*another cluster than before.*restart the edge")
+	if got := checkAtEdge(t, e, "small"); !strings.HasPrefix(got, "503 ") || e.ready() {
+		t.Errorf("the edge must not be ready, but it responds with %s", got)
+	}
+}
+
 func TestEdgeExplainsAMistakeOnce(t *testing.T) {
 	t.Parallel()
 	n := newStandalone(t, edgePolicies)
@@ -101,6 +132,7 @@ func TestEdgeExplainsAMistakeOnce(t *testing.T) {
 		"needless CA": {[]string{"--addr", n.at["grpc"], "--token-file", ownToken, "--tls-ca", files.CA}, "TLS"},
 		"no token":    {[]string{"--addr", n.at["grpc"]}, "refuses its credential"},
 		"wrong token": {[]string{"--addr", n.at["grpc"], "--token-file", fileOf(t, "token", "a-token-with-a-typo")}, "is not known"},
+		"app's token": {[]string{"--addr", n.at["grpc"], "--token-file", filepath.Join(n.data, "app.token")}, "a token of their own"},
 		"wrong role":  {[]string{"--addr", n.at["grpc"], "--token-file", filepath.Join(n.data, "operator.token")}, "has the role operator"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -142,6 +174,74 @@ func TestEdgeWithTLSOnBothSides(t *testing.T) {
 		if code != want {
 			t.Errorf("with the token %q: got %d %s, want %d", sent, code, body, want)
 		}
+	}
+}
+
+// The token has the role edge for the Go SDK, but a descriptor of Envoy could name a limit.
+func TestAppTokenCannotSendLimits(t *testing.T) {
+	t.Parallel()
+	n := newStandalone(t, edgePolicies+"\ndomains: {d: {user: {policy: small}}}")
+	n.startReady()
+	descriptor := &envoyv1.Descriptor{
+		Entries: []*envoyv1.Entry{{Key: "user", Value: []byte("ann")}},
+		Limit:   &envoyv1.Override{RequestsPerUnit: 99, Unit: envoyv1.Unit_UNIT_DAY},
+	}
+	req, conn := &envoyv1.RateLimitRequest{Domain: "d", Descriptors: []*envoyv1.Descriptor{descriptor}}, dialPlain(t, n.at["grpc"])
+	for caller, isRefused := range map[string]bool{"app": true, "edge": false} {
+		token := grpc.PerRPCCredentials(secretfile.FixedToken(n.token(caller)))
+		err := conn.Invoke(t.Context(), envoyv1.ShouldRateLimit, req, new(envoyv1.RateLimitResponse), token)
+		if (status.Code(err) == codes.PermissionDenied) != isRefused {
+			t.Errorf("with the token of %s: got %v", caller, err)
+		}
+	}
+}
+
+// A failed TLS handshake looks like an outage, but revoking a certificate must not turn the limits off.
+func TestEdgeWithARevokedCertificate(t *testing.T) {
+	t.Parallel()
+	if testing.Short() {
+		t.Skip("starts processes")
+	}
+	c := startChildren(t, []string{"a"}, edgePolicies)
+	files, err := ca.IssueClient(ca.Request{Dir: c.dir, Cluster: "e2e", Name: "shop", Role: access.Edge, Validity: validity})
+	if err != nil {
+		t.Fatal(err)
+	}
+	e := startEdge(t, nil, "--addr", c.nodes[0].at["grpc"], "--fail", "open", "--tls-ca", files.CA, "--tls-cert", files.Cert,
+		"--tls-key", files.Key)
+	e.awaitOutput(0, `\nready api=`)
+	tkcoord(t, "cert", "revoke", "--yes", "--dir", c.dir, "--name", "shop").wants(t, exitDone, "")
+	e.awaitOutput(0, "level=ERROR.*refuses its credential")
+	if got := checkAtEdge(t, e, "small"); !strings.HasPrefix(got, "503 ") || e.ready() {
+		t.Errorf("the edge must not be ready, but it responds with %s", got)
+	}
+}
+
+func TestEdgeHidesItsMetricsFromWebPages(t *testing.T) {
+	t.Parallel()
+	e := startEdge(t, nil, "--addr", ports.Must(t))
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+e.at["http"]+"/metrics", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	req.Host, req.Close = "rebound.example.com", true
+	res, err := http.DefaultClient.Do(req)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer res.Body.Close()
+	if res.StatusCode != http.StatusForbidden {
+		t.Errorf("got the status %d", res.StatusCode)
+	}
+}
+
+func TestBoundsFitASmallEdge(t *testing.T) {
+	const available = 256 << 20
+	o, cfg := defaultEdgeOptions(), server.DefaultEdgeConfig()
+	o.fitToMemory(&cfg, pflag.NewFlagSet("edge", pflag.ContinueOnError), available)
+	total := cfg.SDK.MaxKeys*edgeKeyBytes + cfg.Limits.RequestBytes + cfg.Limits.Connections*48<<10
+	if total > available/2 || total < available/4 {
+		t.Errorf("%d keys and the limits %+v allow %d bytes, want a quarter to half of the memory", cfg.SDK.MaxKeys, cfg.Limits, total)
 	}
 }
 

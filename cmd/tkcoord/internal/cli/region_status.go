@@ -23,7 +23,7 @@ func newRegionStatusCommand(a *cli) *cobra.Command {
 
 DELEGATED is the number of keys of which a region is the home. LOCAL is the
 fraction of its requests under the root's policies that the region has decided
-itself in the last minute, without those that edges decide from their leases.
+in the last minute, at its nodes or at its edges.
 
 POLICY WITHOUT A FALLBACK lists those of the root's policies under which a
 region that is cut off from its parent serves only the keys of which it is the
