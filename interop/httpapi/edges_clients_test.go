@@ -110,6 +110,18 @@ func testAllKilledBehindEdges(t *testing.T, c *cluster) {
 	}
 }
 
+// Edges stay usable in an outage, but a call that they cannot decide does not wait for its timeout.
+func testOutageBehindEdges(t *testing.T, c *cluster) {
+	const timeout = 30 * time.Second
+	edges := c.withEdges(t, 2, c.protectEdges(t)...).edges
+	apps := c.startApplications(t, []string{edges[0].api, edges[1].api}, "TKCOORD_TOKEN="+clientToken, "TKCOORD_TIMEOUT="+timeout.String())
+	c.killAll(t)
+	apps.each(func(a application) {
+		a.wantWithin(t, 2*timeout, 5, "check?key=ann", http.StatusServiceUnavailable)
+		a.wantWithin(t, 2*timeout, 5, "lenient?key=bob", http.StatusOK)
+	})
+}
+
 // The workers wait for their turns, and pause the key, through an edge that is killed and then through the other one.
 func testPartnerAtEdges(t *testing.T, c *cluster) {
 	apps, edges, openSecond := c.startAtEdges(t)

@@ -373,7 +373,7 @@ func TestProxiesRateLimitServiceWithToken(t *testing.T) {
 						config += files.Replace(blockIn(t, "docs/operators/envoy.md", "tls.yaml"))
 					}
 					const service = "envoy_grpc: { cluster_name: tkcoord }"
-					header := "\n                  initial_metadata: [ { key: authorization, value: Bearer " + token + " } ]"
+					header := "\n" + strings.Replace(blockIn(t, "docs/operators/edge.md", "token.yaml"), "TOKEN", token, 1)
 					return strings.NewReplacer(service, service+header, "timeout: 0.25s", "timeout: 30s").Replace(config)
 				})
 			}

@@ -47,6 +47,7 @@ func TestClientFailures(t *testing.T) {
 		{"edges: killed leader", testKilledLeaderBehindEdges},
 		{"edges: open blocks", testOpenBlocksMoveToAnotherEdge},
 		{"edges: all nodes killed", testAllKilledBehindEdges},
+		{"edges: outage", testOutageBehindEdges},
 		{"edges: partner", testPartnerAtEdges},
 	} {
 		// The nodes fail open, which must not override an application's choice.
