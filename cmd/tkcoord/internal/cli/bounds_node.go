@@ -77,8 +77,12 @@ const minLimit = 5
 func (o *nodeBoundOptions) validate() error {
 	var errs []error
 	for _, b := range o.list() {
-		if *b.limit < minLimit || *b.limit > math.MaxInt32 {
-			errs = append(errs, fmt.Errorf("%s: got %d, want %d to %d", b.name.Flag(), *b.limit, minLimit, math.MaxInt32))
+		least := minLimit
+		if b.limit == &o.RequestBytes {
+			least = minBoundBytes
+		}
+		if *b.limit < least || *b.limit > math.MaxInt32 {
+			errs = append(errs, fmt.Errorf("%s: got %d, want %d to %d", b.name.Flag(), *b.limit, least, math.MaxInt32))
 		}
 	}
 	return errors.Join(errs...)

@@ -253,6 +253,7 @@ func TestEdgeRefusesUnsafeSettings(t *testing.T) {
 		"--api [::]:7605":                        "so its callers need a token",
 		"--api 7605":                             `--api: got "7605", want HOST:PORT or off`,
 		"--api off --envoy off":                  "would serve nobody",
+		"--max-request-bytes 1000":               "want 33554432 to",
 		"--fail opne":                            `--fail: got "opne", want closed or open`,
 		"--listen-tls-cert c":                    "must be given together",
 		"--listen-tls-cert c --listen-tls-key k": "the callers of an edge with TLS need a token",

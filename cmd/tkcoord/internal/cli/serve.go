@@ -171,7 +171,6 @@ func (o *serveOptions) validate() error {
 	key, err := base64.StdEncoding.DecodeString(o.gossipKey)
 	want(err == nil && slices.Contains([]int{0, 16, 24, 32}, len(key)), "gossip-key", "a secret", "16, 24 or 32 bytes in base64")
 	want(o.maxQueueDelay >= 50*time.Millisecond && o.maxQueueDelay <= time.Minute, "max-queue-delay", o.maxQueueDelay, "50ms to 1m")
-	want(o.bounds.RequestBytes >= minBoundBytes, "max-request-bytes", o.bounds.RequestBytes, "at least 33554432")
 	t := &o.tuning
 	want(t.LogStore == store.WAL || t.LogStore == store.BoltDB, "log-store", t.LogStore, "wal or boltdb")
 	want(t.Heartbeat >= 50*time.Millisecond && t.Heartbeat <= 30*time.Second, "heartbeat", t.Heartbeat, "50ms to 30s")
