@@ -60,7 +60,7 @@ func (s *Server) passOn(
 	ctx context.Context, req *envoyv1.RateLimitRequest, items []item, matches []*descriptor.Match,
 ) (*envoyv1.RateLimitResponse, error) {
 	begin, toSettle := time.Now(), findReservation(req)
-	reserves := slices.ContainsFunc(items, func(it item) bool { return it.Rule != nil && it.Rule.ReserveFor != 0 })
+	reserves := slices.ContainsFunc(matches, func(m *descriptor.Match) bool { return m.Rule != nil && m.Rule.ReserveFor != 0 })
 	deciding, _ := resolve(req.Domain, items, matches, toSettle)
 	callCtx := withEarlyDeadline(ctx)
 	defer callCtx.release()
