@@ -70,7 +70,8 @@ func (c *Cluster) invoke(ctx context.Context, x *call) error {
 		wasHeld := x.hold > 0 && isUnknown
 		hasOutlastedElection := !wasHeld && ctx.Err() == nil && time.Since(failingSince) >= c.cfg.SDK.UnavailableAfter
 		isTooLate := hasOutlastedElection || hasDeadline && !time.Now().Before(deadline)
-		if wasHeld || isUnknown && !x.isRepeatable || isTooLate && !x.persists {
+		couldCountTwice, mustGiveUp := isUnknown && !x.isRepeatable, isTooLate && !x.persists
+		if wasHeld || couldCountTwice || mustGiveUp {
 			return c.newFailure(err, mayHaveRun, hasOutlastedElection)
 		}
 		select {

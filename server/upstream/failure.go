@@ -22,7 +22,7 @@ import (
 type failure struct {
 	status *status.Status
 	cause  error
-	// isOutage is true if there is evidence that the cluster cannot decide, which no caller can bring about.
+	// isOutage is true if there is evidence that the cluster cannot decide. A caller's flood or short deadline is no such evidence.
 	isOutage bool
 }
 

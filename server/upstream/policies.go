@@ -265,7 +265,8 @@ func (c *Cluster) reportProblem(ctx context.Context, err error, reported problem
 	kind := kindOf(err)
 	isOutage := kind == noNode || kind == noService
 	// An outage does not replace a report that has come from a node. The reason would otherwise alternate while one node is down.
-	if kind == reported || isOutage && (c.CheckReady() == nil || reported > kind) {
+	keepsReason, staysReady := isOutage && reported > kind, isOutage && c.IsServing()
+	if kind == reported || keepsReason || staysReady {
 		return reported
 	}
 	problem, level := c.explain(ctx, kind, err), slog.LevelError
