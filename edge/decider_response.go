@@ -182,9 +182,7 @@ func (d *decider) delayRetry(b *itemBatch, f *failure, now clock.Nanos) {
 // failItem handles the failure of the current attempt for the item at a position of b.
 func (d *decider) failItem(b *itemBatch, position int, f *failure, now clock.Nanos) {
 	it := b.items[position]
-	// A node that attaches a reason other than OutcomeUnknown has not executed the item.
-	isOutcomeUnknown := f.why == "" || f.why == reason.OutcomeUnknown
-	b.withdraw(it, f.retryable && isOutcomeUnknown)
+	b.withdraw(it, f.retryable && reason.IsOutcomeUnknown(f.why))
 	isHeaderRefused := f.why == reason.SequenceEpoch || f.why == reason.BatchReused
 	isTooOld := now-it.firstSentAt >= maxRetryAge
 	mayBeCounted := it.outlivesCaller && it.maybeExecuted

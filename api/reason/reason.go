@@ -172,6 +172,10 @@ func Info(err error) *errdetails.ErrorInfo {
 // Of returns the reason of an error that a node returned, or "" if err has none.
 func Of(err error) string { return Info(err).GetReason() }
 
+// IsOutcomeUnknown reports whether a request that was sent, and that failed with the reason why, may have been executed. A node that
+// attaches any reason other than OutcomeUnknown has not executed the request. An error without a reason did not come from a node.
+func IsOutcomeUnknown(why string) bool { return why == "" || why == OutcomeUnknown }
+
 // Leader returns the leader's gRPC address from an error that a node returned, or "" if err has none.
 func Leader(err error) string { return Info(err).GetMetadata()[LeaderKey] }
 

@@ -2,7 +2,7 @@
 // state machine. It performs no I/O and knows nothing of Raft, so the server, a region's link to
 // its parent and the in-memory cluster of the tests all use the same conversions.
 //
-// The package lies below fsm because it knows the state machine's types, but it is not a part of the
+// The package is in the directory fsm because it knows the state machine's types, but it is not a part of the
 // deterministic core. Package fsm never imports it, and no replica runs it while applying an entry,
 // so it may use gRPC, contexts and the package time. TestLayout in internal/testing/repotest
 // enforces that separation.

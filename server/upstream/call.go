@@ -104,7 +104,5 @@ func (c *Cluster) attempt(ctx context.Context, x *call) (isUnknown bool, err err
 	if err == nil {
 		return false, closed
 	}
-	// A node that attaches a reason other than OutcomeUnknown has not executed the call.
-	why := reason.Of(err)
-	return node.Addr != nil && (why == "" || why == reason.OutcomeUnknown), err
+	return node.Addr != nil && reason.IsOutcomeUnknown(reason.Of(err)), err
 }

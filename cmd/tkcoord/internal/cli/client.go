@@ -234,7 +234,7 @@ func tryEachNode[R any](
 			return res, nil
 		}
 		why, leader := reason.Of(err), reason.Leader(err)
-		outcomeUnknown := why == "" || why == reason.OutcomeUnknown
+		outcomeUnknown := reason.IsOutcomeUnknown(why)
 		code := status.Code(err)
 		retryable := code == codes.Unavailable && !isFinalRefusal(why) || code == codes.Unknown
 		if !retryable || outcomeUnknown && e == retryUnsafe {

@@ -49,7 +49,7 @@ func callKeysPatiently[Q, R any](
 	attempt := func(c tkcoordv1.KeysClient, ctx context.Context, req Q, _ ...grpc.CallOption) (R, error) {
 		res, err := method(c, ctx, req)
 		delay = reason.RetryDelay(err)
-		if why := reason.Of(err); err != nil && e != retrySafe && (why == "" || why == reason.OutcomeUnknown) {
+		if err != nil && e != retrySafe && reason.IsOutcomeUnknown(reason.Of(err)) {
 			maybeApplied = true
 		}
 		return res, err
