@@ -21,7 +21,7 @@ type Config struct {
 	// Cluster is the name of the cluster. It also labels every packet, so that two clusters do not
 	// merge when one is given a seed of the other.
 	Cluster string
-	Site    string // label of the node's location, for display only
+	Site    string // label of the node's location
 
 	Bind      string // host:port to listen on, with TCP and UDP; port 0 picks a free port
 	Advertise string // host:port at which other nodes reach this one; "" means Bind
@@ -46,6 +46,7 @@ type Config struct {
 	ClusterID                             string // cluster identity; "" if not known yet
 	HasState                              bool   // Raft has a log entry, a term or a snapshot on this node
 	Removed                               bool   // the node was notified of its removal before a restart
+	NeverVotes                            bool
 
 	// JoinRetry is the initial delay between attempts to join while no other node responds. The
 	// delay doubles up to 30 s.
@@ -102,7 +103,7 @@ func (c Config) NodeInfo() NodeInfo {
 	return NodeInfo{
 		Cluster: c.Cluster, ClusterID: c.ClusterID, Site: c.Site,
 		RaftAddress: c.RaftAddress, GRPCAddress: c.GRPCAddress, HTTPAddress: c.HTTPAddress,
-		Version: c.Version, LogVersion: c.LogVersion, HasState: c.HasState, Removed: c.Removed,
+		Version: c.Version, LogVersion: c.LogVersion, HasState: c.HasState, Removed: c.Removed, NeverVotes: c.NeverVotes,
 	}
 }
 

@@ -15,7 +15,7 @@ import (
 type NodeInfo struct {
 	Cluster   string
 	ClusterID string // cluster identity (see package ident); empty until the node knows it
-	Site      string // label of the node's location, for display only
+	Site      string // label of the node's location
 
 	RaftAddress, GRPCAddress, HTTPAddress string
 
@@ -30,6 +30,8 @@ type NodeInfo struct {
 	ReachesParent bool // the parent of the node's cluster has responded to the node's latest ping
 
 	SlowDisk bool // the node's disk is slow; for display only
+
+	NeverVotes bool // the node was started with --non-voter
 }
 
 // CheckPeer returns an error if peer cannot belong to the same cluster as the node that n
@@ -62,6 +64,7 @@ const (
 	flagHasParent
 	flagReachesParent
 	flagSlowDisk
+	flagNeverVotes
 )
 
 // errNodeInfo means that metadata cannot be decoded, because it is truncated or uses the encoding
@@ -80,6 +83,7 @@ func (n *NodeInfo) flags() (f byte) {
 	}{
 		{n.HasState, flagHasState}, {n.Removed, flagRemoved}, {n.Leaving, flagLeaving},
 		{n.HasParent, flagHasParent}, {n.ReachesParent, flagReachesParent}, {n.SlowDisk, flagSlowDisk},
+		{n.NeverVotes, flagNeverVotes},
 	} {
 		if b.set {
 			f |= b.bit
@@ -132,7 +136,7 @@ func DecodeNodeInfo(b []byte) (NodeInfo, error) {
 	f := b[1]
 	n.HasState, n.Removed, n.Leaving = f&flagHasState != 0, f&flagRemoved != 0, f&flagLeaving != 0
 	n.HasParent, n.ReachesParent = f&flagHasParent != 0, f&flagReachesParent != 0
-	n.SlowDisk = f&flagSlowDisk != 0
+	n.SlowDisk, n.NeverVotes = f&flagSlowDisk != 0, f&flagNeverVotes != 0
 	r := infoReader{rest: b[2:]}
 	for _, s := range n.strings() {
 		*s = r.text()

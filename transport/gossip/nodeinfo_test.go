@@ -21,7 +21,7 @@ func drawNodeInfo(t *rapid.T) NodeInfo {
 		RaftAddress: text("raft", 60), GRPCAddress: text("grpc", 60), HTTPAddress: text("http", 60), Version: text("version", 40),
 		LogVersion: rapid.Uint32().Draw(t, "log version"),
 		HasState:   rapid.Bool().Draw(t, "state"), Removed: rapid.Bool().Draw(t, "removed"),
-		Leaving: rapid.Bool().Draw(t, "leaving"),
+		Leaving: rapid.Bool().Draw(t, "leaving"), NeverVotes: rapid.Bool().Draw(t, "never votes"),
 	}
 }
 

@@ -2,10 +2,7 @@ package membership
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"log/slog"
-	"slices"
 	"strconv"
 	"sync"
 	"time"
@@ -16,12 +13,13 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
-// newAutopilot returns the autopilot for one leadership term. ctx must end with that term.
+// newAutopilot returns the autopilot for one leadership term. ctx must end with that term. Autopilot
+// only judges the health of servers, and never changes the configuration itself.
 func (m *Controller) newAutopilot(ctx context.Context, l *leadership) *autopilot.Autopilot {
 	return autopilot.New(
-		pilotRaft{m.raft, m, l, ctx}, pilotDelegate{m, l, ctx},
+		m.raft, pilotDelegate{m, l, ctx},
 		autopilot.WithLogger(hraft.NewLogger(slog.New(asDebug{m.log.Handler()}))),
-		autopilot.WithPromoter(promoter{autopilot.DefaultPromoter(), m.cfg.MaxVoters}),
+		autopilot.WithPromoter(promoter{autopilot.DefaultPromoter()}),
 		autopilot.WithUpdateInterval(m.cfg.Interval),
 		autopilot.WithReconcileInterval(m.cfg.Interval),
 	)
@@ -44,61 +42,6 @@ func (h asDebug) Handle(ctx context.Context, r slog.Record) error {
 func (h asDebug) WithAttrs(a []slog.Attr) slog.Handler { return asDebug{h.Handler.WithAttrs(a)} }
 func (h asDebug) WithGroup(name string) slog.Handler   { return asDebug{h.Handler.WithGroup(name)} }
 
-// pilotRaft is the autopilot.Raft that autopilot is given. With the real Raft, autopilot would wait
-// for futures without a timeout, and would promote a server without checking that the configuration
-// is unchanged. So pilotRaft routes promotions through the Controller, which makes one change at a
-// time. Autopilot never adds, moves or removes servers itself.
-type pilotRaft struct {
-	raftServer
-	m   *Controller
-	l   *leadership
-	ctx context.Context // ends with the leadership; autopilot.Raft's methods take no context
-}
-
-// AddVoter implements autopilot.Raft. It promotes a non-voter synchronously, and returns a future
-// that is already resolved.
-func (p pilotRaft) AddVoter(id raft.ServerID, _ raft.ServerAddress, _ uint64, _ time.Duration) raft.IndexFuture {
-	err := p.promote(id)
-	if err != nil && !errors.Is(err, errObsolete) && p.ctx.Err() == nil {
-		p.l.limitedLog.Log(slog.LevelWarn, "promote "+string(id), "membership: server not promoted", "server", id, "err", err)
-	}
-	return doneFuture{err}
-}
-
-// errObsolete means that a promotion that autopilot requested has meanwhile been made or become
-// unnecessary.
-var errObsolete = errors.New("the configuration has changed")
-
-// promote makes the non-voter id a voter. It fails with errObsolete if the promotion is no longer
-// due, and with ErrQuorum if too few voters are reachable.
-func (p pilotRaft) promote(id raft.ServerID) error {
-	if err := p.m.lockConfig(p.ctx); err != nil {
-		return err
-	}
-	defer p.m.unlockConfig()
-	conf := p.m.Configuration()
-	s, ok := hraft.FindServer(conf, id)
-	if seats, replacements := voterSeats(conf); !ok || s.Suffrage != raft.Nonvoter ||
-		seats >= p.m.cfg.MaxVoters && !slices.Contains(replacements, id) {
-		return fmt.Errorf("promote %s: %w", id, errObsolete)
-	}
-	// An additional voter may increase the quorum, so enough voters must be reachable for the new
-	// one.
-	if reachable := p.m.countReachable(hraft.Voters(conf), p.l); reachable+1 < hraft.Majority(len(hraft.Voters(conf))+1) {
-		return fmt.Errorf("promote %s: %d of %d voters answer: %w", id, reachable, len(hraft.Voters(conf)), ErrQuorum)
-	}
-	defer p.l.wake() // a server that this one replaces can now be removed
-	return p.m.submitChange(p.ctx, p.l, "voter set", s, "it keeps up", func(prev uint64) raft.IndexFuture {
-		return p.m.raft.AddVoter(id, s.Address, prev, enqueueTimeout)
-	})
-}
-
-// doneFuture is a raft.IndexFuture that is already resolved.
-type doneFuture struct{ err error }
-
-func (s doneFuture) Error() error { return s.err }
-func (doneFuture) Index() uint64  { return 0 }
-
 // pilotDelegate supplies autopilot with its configuration and with the state of the servers.
 type pilotDelegate struct {
 	m   *Controller
@@ -110,11 +53,10 @@ type pilotDelegate struct {
 func (d pilotDelegate) AutopilotConfig() *autopilot.Config {
 	c := d.m.cfg
 	return &autopilot.Config{
-		CleanupDeadServers:      true,
-		LastContactThreshold:    c.MaxSilence,
-		MaxTrailingLogs:         c.MaxLag,
-		MinQuorum:               uint(c.MinServers),
-		ServerStabilizationTime: c.StableFor,
+		CleanupDeadServers:   true,
+		LastContactThreshold: c.MaxSilence,
+		MaxTrailingLogs:      c.MaxLag,
+		MinQuorum:            uint(c.MinServers),
 	}
 }
 

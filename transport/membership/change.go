@@ -67,21 +67,18 @@ func (m *Controller) Remove(ctx context.Context, id raft.ServerID) error {
 // promoteSpare promotes a healthy non-voter before the voter leaving is removed, if such a
 // non-voter would be promoted after the removal anyway.
 func (m *Controller) promoteSpare(ctx context.Context, l *leadership, conf raft.Configuration, leaving raft.ServerID) error {
-	seats, replacements := voterSeats(conf)
 	old, _ := hraft.FindServer(conf, leaving)
 	if _, replaced := ident.Replacement(old); replaced || old.Suffrage != raft.Voter {
 		return nil
 	}
 	health := m.Health()
-	spare := slices.DeleteFunc(slices.Clone(conf.Servers), func(s raft.Server) bool {
-		return s.Suffrage == raft.Voter || slices.Contains(replacements, s.ID) || !health[s.ID]
-	})
-	if promotions(seats-1, len(spare), m.cfg.MaxVoters) == 0 {
+	after := m.voteView(func(s raft.Server) bool { return health[s.ID] })
+	after.conf.Servers = slices.DeleteFunc(slices.Clone(conf.Servers), func(s raft.Server) bool { return s.ID == leaving })
+	c := after.planSeats()
+	if len(c.Promote) == 0 {
 		return nil
 	}
-	return m.submitChange(ctx, l, "voter set", spare[0], "it votes in place of "+string(leaving), func(prev uint64) raft.IndexFuture {
-		return m.raft.AddVoter(spare[0].ID, spare[0].Address, prev, enqueueTimeout)
-	})
+	return m.promote(ctx, l, raft.ServerID(c.Promote[0]), "it votes in place of "+string(leaving))
 }
 
 // Add adds a node that is present in gossip as a non-voter. It is needed only for a node that was

@@ -154,10 +154,10 @@ func (m *Controller) Removed() bool { return m.removed.Load() }
 
 // AwaitsVote reports whether a server is due to become a voter. It also returns true for a server
 // that is not in the configuration yet, and for a replacement that votes while its old server is
-// still in the configuration. It returns false for a non-voter whose promotion would exceed
-// Config.MaxVoters or make the number of voters even.
+// still in the configuration. It returns false for a non-voter unless the number of voters is about
+// to grow.
 func (m *Controller) AwaitsVote(id raft.ServerID) bool {
-	return awaitsVote(m.Configuration(), id, m.cfg.MaxVoters, m.Present)
+	return m.voteView(func(s raft.Server) bool { return s.ID == id || m.Present(s.ID) }).awaitsVote(id)
 }
 
 // Present reports whether a server is alive or suspect in gossip.

@@ -11,6 +11,7 @@
 //	controller.go   the Controller, and what it does on every node
 //	reconcile.go    the next change to make, as a function of the configuration and the directory
 //	replacement.go  how a node that lost its disk takes over the vote of its old server
+//	votes.go        which servers vote, by the rules of package placement
 //	leader.go       the leader's loop, which makes those changes
 //	change.go       changes that an operator requests, and how any change is submitted to Raft
 //	autopilot.go    health checks by hashicorp/raft-autopilot, with our own rules in promoter.go

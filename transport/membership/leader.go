@@ -77,6 +77,7 @@ func (m *Controller) Lead(ctx context.Context) error {
 	for {
 		changed := m.directory.Changed()
 		m.reconcile(ctx, l)
+		m.adjustVotes(ctx, l)
 		m.notifyRemoved(ctx, l)
 		select {
 		case <-ctx.Done():

@@ -44,13 +44,16 @@ func replace(old raft.Server, by raft.ServerID) serverChange {
 
 // planReplacement returns the next step of a replacement, if there is one. That is step 1 for a
 // server whose node has rejoined as a new server at any address, or step 3 for a server whose
-// replacement now votes.
+// replacement now votes or never will.
 func (v clusterView) planReplacement() serverChange {
 	for _, s := range v.conf.Servers {
 		replacement, replaced := ident.Replacement(s)
 		if h, ok := hraft.FindServer(v.conf, replacement); replaced && ok {
 			if h.Suffrage == raft.Voter && !v.present(s.ID) {
 				return serverChange{dropServer, s, fmt.Sprintf("node %s votes in its place", replacement)}
+			}
+			if v.neverVotes(replacement) && !v.present(s.ID) {
+				return serverChange{dropServer, s, fmt.Sprintf("node %s replaces it, and has --non-voter", replacement)}
 			}
 			continue
 		}
@@ -71,41 +74,17 @@ func (v clusterView) isReplacement(p gossip.Peer, s raft.Server) bool {
 	return id != s.ID && ident.NodeName(id) == ident.NodeName(s.ID) && p.Present() && (member || v.mayJoin(p))
 }
 
-// voterSeats returns the number of voters that the cluster will have once all replacements are
-// complete, and the ids of the replacements, whether or not they vote yet. A replaced server and
-// its replacement share one seat. So a spare never takes the seat of a replacement, and a
-// replacement preserves the number of voters even if that number is even.
-func voterSeats(conf raft.Configuration) (seats int, replacements []raft.ServerID) {
-	for _, s := range hraft.Voters(conf) {
-		replacement, replaced := ident.Replacement(s)
-		if replaced {
-			replacements = append(replacements, replacement)
-		}
-		if h, ok := hraft.FindServer(conf, replacement); !replaced || !ok || h.Suffrage != raft.Voter {
-			seats++
-		}
-	}
-	return seats, replacements
+// neverVotes reports whether the node of a server was started with --non-voter.
+func (v clusterView) neverVotes(id raft.ServerID) bool {
+	return slices.ContainsFunc(v.peers, func(p gossip.Peer) bool { return p.ID == string(id) && p.NeverVotes })
 }
 
-// awaitsVote reports whether server id is due to become a voter. It also returns true for a server
-// that is not in conf, and for a replacement that already votes while its old server is still in
-// the configuration, because the dead server counts towards the quorum size until it is removed.
-// present reports whether another server is present in gossip.
-func awaitsVote(conf raft.Configuration, id raft.ServerID, maxVoters int, present func(raft.ServerID) bool) bool {
-	seats, replacements := voterSeats(conf)
-	s, member := hraft.FindServer(conf, id)
-	if !member || slices.Contains(replacements, id) {
-		return true
-	}
-	if s.Suffrage == raft.Voter {
-		return false
-	}
-	candidates := 0
-	for _, o := range conf.Servers {
-		if o.Suffrage != raft.Voter && !slices.Contains(replacements, o.ID) && (o.ID == id || present(o.ID)) {
-			candidates++
+// replacementsIn returns the ids of the replacements of voters, whether or not they vote yet.
+func replacementsIn(conf raft.Configuration) (ids []raft.ServerID) {
+	for _, s := range hraft.Voters(conf) {
+		if replacement, replaced := ident.Replacement(s); replaced {
+			ids = append(ids, replacement)
 		}
 	}
-	return promotions(seats, candidates, maxVoters) > 0
+	return ids
 }

@@ -6,7 +6,6 @@ import (
 	"testing"
 
 	"github.com/hashicorp/raft"
-	autopilot "github.com/hashicorp/raft-autopilot"
 
 	"github.com/tkcoord/tkcoord/transport/gossip"
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
@@ -78,7 +77,7 @@ func TestAwaitsVote(t *testing.T) {
 		{"b c a/2", "a/2 b c", "a/2", false},
 	} {
 		present := func(id raft.ServerID) bool { return slices.Contains(strings.Fields(tc.here), string(id)) }
-		if got := awaitsVote(rafttest.ParseConfiguration(tc.conf), raft.ServerID(tc.id), 5, present); got != tc.want {
+		if got := testVoteView(rafttest.ParseConfiguration(tc.conf), present).awaitsVote(raft.ServerID(tc.id)); got != tc.want {
 			t.Errorf("%s with %s here: %s awaits a vote: %v, want %v", tc.conf, tc.here, tc.id, got, tc.want)
 		}
 	}
@@ -119,26 +118,24 @@ func TestReplacedTakesItsPlace(t *testing.T) {
 			}
 		}
 		slices.SortFunc(got, func(a, b string) int { return strings.Compare(strings.Trim(a, "()"), strings.Trim(b, "()")) })
-		if got := strings.Join(got, " "); got != tc.after || awaitsVote(v.conf, "a/2", 5, v.present) {
+		if got := strings.Join(got, " "); got != tc.after || testVoteView(v.conf, v.present).awaitsVote("a/2") {
 			t.Errorf("%s became %s, want %s and nobody who awaits a vote", tc.before, got, tc.after)
 		}
 	}
 }
 
-// promote gives votes as the promoter says.
-func promote(v *clusterView, stable func(raft.ServerID) bool) {
-	state := &autopilot.State{Servers: map[raft.ServerID]*autopilot.ServerState{}}
-	for _, s := range v.conf.Servers {
-		as := autopilot.RaftVoter
-		if s.Suffrage != raft.Voter {
-			as = autopilot.RaftNonVoter
-		}
-		state.Servers[s.ID] = &autopilot.ServerState{
-			State: as, Server: autopilot.Server{ID: s.ID, Address: s.Address}, Health: autopilot.ServerHealth{Healthy: stable(s.ID)},
-		}
+// testVoteView returns the voteView of servers without sites.
+func testVoteView(conf raft.Configuration, isUp func(raft.ServerID) bool) voteView {
+	return voteView{
+		conf: conf, maxVoters: 5, isUp: func(s raft.Server) bool { return isUp(s.ID) },
+		peer: func(string) (gossip.Peer, bool) { return gossip.Peer{}, true },
 	}
-	for _, id := range (promoter{maxVoters: 5}).CalculatePromotionsAndDemotions(&autopilot.Config{}, state).Promotions {
-		i := slices.IndexFunc(v.conf.Servers, func(s raft.Server) bool { return s.ID == id })
+}
+
+// promote gives votes as the leader would.
+func promote(v *clusterView, stable func(raft.ServerID) bool) {
+	for _, id := range testVoteView(v.conf, stable).plan().Promote {
+		i := slices.IndexFunc(v.conf.Servers, func(s raft.Server) bool { return string(s.ID) == id })
 		v.conf.Servers[i].Suffrage = raft.Voter
 	}
 }

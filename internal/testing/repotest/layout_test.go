@@ -71,12 +71,13 @@ var mayImport = map[string]string{
 
 	// The Raft node, and its link to a parent.
 	"transport": "clock escrow policy internal/security/access api/tkcoordv1 fsm transport internal/capacity " +
-		"transport/internal/gather internal/security/handshake internal/health internal/loglimit internal/security/pki",
+		"transport/internal/gather internal/security/handshake internal/health internal/loglimit internal/security/pki " +
+		"internal/placement",
 	"transport/callstream": "api/tkcoordv1 fsm transport internal/fairqueue transport/internal/gather",
 	"transport/gossip": "transport/internal internal/security/handshake internal/loglimit " +
 		"internal/security/preauth",
 	"transport/internal":   "internal/loglimit",
-	"transport/membership": "transport/internal transport/gossip transport/stream internal/loglimit",
+	"transport/membership": "transport/internal transport/gossip transport/stream internal/loglimit internal/placement",
 	"transport/store":      "fsm transport/internal",
 	"transport/stream": "internal/security/access fsm transport/internal transport/store " +
 		"internal/security/handshake internal/security/pki internal/security/preauth",
