@@ -91,6 +91,7 @@ type Promise struct {
 	// LogVersion is the newest log format that the node can read.
 	LogVersion  uint32
 	HasParent   bool  // the node was started with --parent
+	NeverVotes  bool  // NodeConfig.NeverVotes
 	MemoryBytes int64 // NodeConfig.MemoryBytes
 	// Refusal is the reason why the node does not take part in the bootstrap, or "" if it does.
 	Refusal string

@@ -279,6 +279,9 @@ func (r *initiator) checkRefusals() error {
 		switch us := r.n.cfg; {
 		case p.Refusal != "":
 			errs = append(errs, fmt.Errorf("%s (node %s) refuses: %s", a, ident.NodeName(raft.ServerID(p.ServerID)), p.Refusal))
+		case p.NeverVotes:
+			errs = append(errs, fmt.Errorf("%s was started with --non-voter, and all named nodes become voters: leave it out, "+
+				"and it joins automatically", a))
 		case p.Cluster != us.Cluster:
 			errs = append(errs, fmt.Errorf("%s has --cluster %s, but node %s has %s: they must be the same",
 				a, p.Cluster, us.ID, us.Cluster))

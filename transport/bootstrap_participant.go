@@ -74,7 +74,7 @@ func (n *Node) describeSelf() Promise {
 		ServerID: string(n.id), Cluster: n.cfg.Cluster, Wall: n.cfg.Clocks.Wall(),
 		LogVersion:  uint32(fsm.NewestFormat),
 		GRPCAddress: n.cfg.GRPCAddress, RaftAddress: n.cfg.RaftAddress, GossipAddress: g.Address(), ClusterID: n.clusterID(),
-		HasParent: n.replica.agent.Load() != nil, MemoryBytes: n.cfg.MemoryBytes,
+		HasParent: n.replica.agent.Load() != nil, MemoryBytes: n.cfg.MemoryBytes, NeverVotes: n.cfg.NeverVotes,
 	}
 	for _, s := range n.raft.GetConfiguration().Configuration().Servers {
 		a.Members = append(a.Members, string(s.ID))

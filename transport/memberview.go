@@ -25,6 +25,8 @@ type MemberStatus struct {
 	RaftAddress, GRPCAddress, HTTPAddress string
 
 	Voter, Leader bool
+	// NeverVotes is true if the server's node is known to have NodeConfig.NeverVotes.
+	NeverVotes bool
 	// Replaced is true if the server's node lost its disk and rejoined as a new server. This server
 	// is removed once its replacement votes.
 	Replaced bool
@@ -62,7 +64,7 @@ func (n *Node) Members() []MemberStatus {
 			Voter: s.Suffrage == raft.Voter, Leader: s.ID == leader, Gossip: "unknown", Lag: -1,
 		}
 		if info, ok := n.directory.lookup(s.ID); ok {
-			m.Site, m.Version, m.LogVersion = info.Site, info.Version, info.LogVersion
+			m.Site, m.Version, m.LogVersion, m.NeverVotes = info.Site, info.Version, info.LogVersion, info.NeverVotes
 			m.RaftAddress, m.GRPCAddress, m.HTTPAddress = info.RaftAddress, info.GRPCAddress, info.HTTPAddress
 		}
 		if p, ok := n.gossip.Load().Peer(string(s.ID)); ok {

@@ -35,12 +35,14 @@ import (
 type NodeConfig struct {
 	ID      string // node name; must not change across restarts
 	Cluster string // cluster name; nodes with another cluster name are refused
-	Site    string // label of the node's location, for display only; nodes of one cluster may differ
+	Site    string // label of the node's location; see package placement
 	Version string // release of the program, for display only
 
 	// IsStandalone makes the node the only member of its cluster; see standalone.go. RaftListener, RaftAddress and the addresses in
 	// Gossip are then ignored.
 	IsStandalone bool
+	// NeverVotes keeps the node from becoming a voter. OpenNode fails with ErrAlreadyVotes if the node is one.
+	NeverVotes bool
 
 	DataDir      string
 	LogStore     store.Backend // see store.Config.Backend
@@ -313,6 +315,9 @@ func (n *Node) openRaft() (err error) {
 			return fmt.Errorf("%s: %w", c.DataDir, err)
 		}
 	}
+	if err := n.checkNeverVotes(); err != nil {
+		return fmt.Errorf("%s: %w", c.DataDir, err)
+	}
 	// After a recovery, the new generation may be recorded only in the snapshot that Raft has just
 	// restored.
 	n.replica.Query(func(m *fsm.Machine) {
@@ -371,7 +376,7 @@ func (n *Node) gossipConfig() (gossip.Config, error) {
 	c := n.cfg.Gossip
 	c.NodeID, c.Cluster, c.Site, c.Version = string(n.id), n.cfg.Cluster, n.cfg.Site, n.cfg.Version
 	c.RaftAddress, c.GRPCAddress, c.HTTPAddress = n.cfg.RaftAddress, n.cfg.GRPCAddress, n.cfg.HTTPAddress
-	c.LogVersion, c.HasState = uint32(fsm.NewestFormat), n.hadState
+	c.LogVersion, c.HasState, c.NeverVotes = uint32(fsm.NewestFormat), n.hadState, n.cfg.NeverVotes
 	c.ClusterID, c.Handshakes = n.storedCluster, n.handshakes
 	var err error
 	c.Removed, err = n.wasRemoved()

@@ -91,6 +91,9 @@ func (n *Node) CheckJoined() error {
 	if err := n.CheckAvailable(); err != nil {
 		return err
 	}
+	if err := n.checkNeverVotes(); err != nil { // The leader may have promoted the node just as it stopped to get the flag.
+		return err
+	}
 	if n.members.AwaitsVote(n.id) {
 		n.configIndex.Store(0)
 		return errNotVoter

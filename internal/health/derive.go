@@ -100,6 +100,8 @@ type Facts struct {
 	ClaimedRegions []string
 	// AwaitedRegions names the regions that may still decide keys that this root had delegated before its recovery.
 	AwaitedRegions []string
+	// RootSurvival is nil unless the cluster is a root that has regions.
+	RootSurvival *tkcoordv1.SiteSurvival
 
 	Alarms []*tkcoordv1.Alarm
 	// Holds lists recovery holds, and UnlistedHolds counts the others.
@@ -229,6 +231,9 @@ func (d *derivation) addRegions() {
 		d.add(RegionNotReady, "it is not ready, and leaves the traffic to the nodes that reach the parent", "")
 	default:
 		d.add(RegionNotReady, d.RegionNotReady.Error(), "")
+	}
+	if s := d.RootSurvival; s != nil && !s.Survives && d.Unavailable == nil { // Without a leader, the node misjudges the members.
+		d.add(SiteCritical, "the regions depend on this root, and "+s.Summary, s.Advice)
 	}
 	for _, name := range d.Applicants {
 		d.add(RegionApplicant, "cluster "+name+" asks to be a region of this one", "to accept it, run: tkcoord region add "+name)

@@ -47,6 +47,7 @@ const (
 	RegionApplicant    Cause = "region-applicant"
 	RegionCopy         Cause = "region-copy"
 	RegionAwaited      Cause = "region-awaited"
+	SiteCritical       Cause = "site-critical"
 
 	CertificateMismatch Cause = "certificate-mismatch"
 	FileInvalid         Cause = "file-invalid"
@@ -109,6 +110,7 @@ var causes = map[Cause]traits{
 	RegionApplicant:    {title: "A cluster asks to be a region", ofCluster: true, warning: true},
 	RegionCopy:         {title: "A restored copy claims a region", ofCluster: true},
 	RegionAwaited:      {title: "The recovery waits for a region", ofCluster: true, warning: true},
+	SiteCritical:       {title: "The loss of one site can cut all regions off", ofCluster: true, warning: true},
 	NoQuorum:           {title: "The cluster has no leader", ofCluster: true, undecided: true},
 	Member:             {title: "A member is not healthy"},
 

@@ -18,6 +18,8 @@ type overviewPage struct {
 	Busiest []policyTotals
 	// Healthy is the number of healthy members.
 	Healthy int
+	// Sites says whether the cluster survives the loss of a site, and what to change.
+	Sites string
 }
 
 type policyTotals struct {
@@ -41,6 +43,9 @@ func showOverview(v *visit) {
 	page := overviewPage{Status: status, Traffic: v.readTraffic("")}
 	for _, c := range status.Conditions {
 		page.Notices = append(page.Notices, noticeOf(c))
+	}
+	if s := status.SiteSurvival; s != nil {
+		page.Sites = sentence(s.Summary) + " " + sentence(s.Advice)
 	}
 	for name, sum := range page.Traffic.ByPolicy() {
 		page.Busiest = append(page.Busiest, policyTotals{name, sum})

@@ -159,6 +159,24 @@ func TestEdgesAndRegions(t *testing.T) {
 	})
 }
 
+func TestSites(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const warning = "The loss of one site can cut all regions off"
+		const verdict = "The cluster does not survive the loss of site eu, which has 2 of the 3 voters. " +
+			"To change that, add a node at a third site."
+		root := testcluster.NewCluster(t, policies, testcluster.WithNodes(3), testcluster.WithSites("eu", "eu", "us", "ap"))
+		b := newBrowser(t, root)
+		b.get("/").want(200, verdict, "!"+warning)
+		region := root.NewRegion("west")
+		b.get("/").want(200, verdict, warning)
+		newBrowser(t, region).get("/").want(200, "the site of its only voter", "!"+warning)
+		root.AddNode()
+		time.Sleep(5 * time.Second)
+		b.get("/").want(200, "The cluster survives the loss of any one site.", "!To change that", "!"+warning)
+	})
+}
+
 func TestHomeRegion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

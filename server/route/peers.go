@@ -119,7 +119,7 @@ func (p Peers) PrepareBootstrap(ctx context.Context, address string, req transpo
 		ServerID: res.ServerId, Cluster: res.Cluster, GRPCAddress: res.GrpcAddress, RaftAddress: res.RaftAddress,
 		GossipAddress: res.GossipAddress, Wall: clock.Millis(res.WallMs), LogVersion: res.LogVersion, Refusal: res.Refusal,
 		ClusterID: res.ClusterId, Members: res.Members,
-		HasParent: res.HasParent, MemoryBytes: res.MemoryBytes,
+		HasParent: res.HasParent, MemoryBytes: res.MemoryBytes, NeverVotes: res.NeverVotes,
 	}
 	for _, s := range res.GossipPeers {
 		a.Visible = append(a.Visible, transport.VisibleNode{ServerID: s.ServerId, GRPCAddress: s.GrpcAddress})

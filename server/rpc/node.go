@@ -86,7 +86,7 @@ func (n *Node) PrepareBootstrap(_ context.Context, req *tkcoordv1.PrepareBootstr
 		ServerId: p.ServerID, Cluster: p.Cluster, GrpcAddress: p.GRPCAddress, RaftAddress: p.RaftAddress,
 		GossipAddress: p.GossipAddress, WallMs: int64(p.Wall), LogVersion: p.LogVersion, Refusal: p.Refusal, ClusterId: p.ClusterID,
 		Members:   p.Members,
-		HasParent: p.HasParent, MemoryBytes: p.MemoryBytes,
+		HasParent: p.HasParent, MemoryBytes: p.MemoryBytes, NeverVotes: p.NeverVotes,
 	}
 	for _, s := range p.Visible {
 		res.GossipPeers = append(res.GossipPeers, &tkcoordv1.GossipPeer{ServerId: s.ServerID, GrpcAddress: s.GRPCAddress})

@@ -97,7 +97,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 		ClockMs: int64(s.Clock), WallMs: int64(s.Wall), MedianLagMs: int64(s.MedianLag),
 		Elections: s.Elections, ClusterVersion: uint32(a.node.Replica().ClusterVersion()), LastTerm: s.LastTerm,
 		Ready: report.IsReady(), Deciding: report.IsDeciding(), Conditions: report, MemoryBytes: a.node.MemoryBytes(),
-		Standalone: a.node.IsStandalone(),
+		Standalone: a.node.IsStandalone(), SiteSurvival: a.node.SiteSurvival(),
 	}
 	res.Stale = res.Leader == nil
 	res.Holds, res.HeldPolicies = longestHolds(a.node)
@@ -119,7 +119,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 			NodeId: m.ID, Site: m.Site, RaftAddress: m.RaftAddress, GrpcAddress: m.GRPCAddress, HttpAddress: m.HTTPAddress,
 			Version: m.Version, Voter: m.Voter, Leader: m.Leader, Gossip: m.Gossip, Lag: m.Lag,
 			WallOffsetMs: m.WallOffset, Healthy: m.Healthy, LogVersion: m.LogVersion, ServerId: m.ServerID, Replaced: m.Replaced,
-			SlowDisk: m.SlowDisk,
+			SlowDisk: m.SlowDisk, NeverVotes: m.NeverVotes,
 		})
 	}
 	return res, nil

@@ -17,9 +17,10 @@ func (s *Services) Health() health.Report {
 	f.ParentMismatch, f.MemoryBytes = s.node.ParentMismatch(), s.node.MemoryBytes()
 	holds, count := longestHolds(s.node)
 	f.Holds, f.UnlistedHolds = holds, count-int64(len(holds))
-	isAccepted, now := false, s.node.ClusterTime()
+	isAccepted, isRootOfRegions, now := false, false, s.node.ClusterTime()
 	s.node.Replica().Query(func(m *fsm.Machine) {
 		f.ParentUnreachable, isAccepted = m.Parent().Unreachable, m.Position().AcceptedBy != 0
+		isRootOfRegions = m.Position().IsRootOfRegions
 		f.State = wire.StateUsageToProto(m.StateUsage())
 		for _, a := range m.Alarms() {
 			f.Alarms = append(f.Alarms, wire.AlarmToProto(a))
@@ -36,6 +37,9 @@ func (s *Services) Health() health.Report {
 			}
 		}
 	})
+	if isRootOfRegions {
+		f.RootSurvival = s.node.SiteSurvival()
+	}
 	f.Applicants = slices.Compact(slices.Sorted(slices.Values(f.Applicants)))
 	// Only the leader makes exchanges with the parent.
 	isJoining := s.cfg.Parent != nil && !isAccepted

@@ -57,6 +57,7 @@ type options struct {
 	roundTrip, nodeRoundTrip time.Duration
 	logger                   *slog.Logger
 	hasJournal               bool
+	sites                    []string
 	configure                []func(*server.Config)
 }
 
@@ -64,6 +65,12 @@ type options struct {
 // loss of one.
 func WithNodes(n int) Option {
 	return func(o *options) { o.nodes = n }
+}
+
+// WithSites sets the site of each node in turn, including those of Cluster.AddNode. By default, a
+// node has no site.
+func WithSites(sites ...string) Option {
+	return func(o *options) { o.sites = sites }
 }
 
 // WithRoundTrip sets the round-trip time between a region and its parent. The default is 0. It has no

@@ -70,6 +70,9 @@ func (c *Cluster) newNode() *Node {
 	cfg.Node.Gossip.Join = c.addresses(gossipPort)
 	cfg.Node.Log = c.options.logger.With("cluster", c.name, "node", n.Name)
 	cfg.Node.Fatal = func(err error) { c.t.Errorf("servertest: node %s failed: %v", n.Name, err) }
+	if number <= len(c.options.sites) {
+		cfg.Node.Site = c.options.sites[number-1]
+	}
 	if c.options.hasJournal {
 		cfg.Journal.Path = filepath.Join(c.t.TempDir(), "journal.jsonl")
 		c.journals = append(c.journals, cfg.Journal.Path)

@@ -17,6 +17,8 @@ type Status struct {
 	Members     []Member    `json:"members" doc:"The nodes of the cluster."`
 	Alarms      []Alarm     `json:"alarms" doc:"The alarms that the cluster has raised. Each is also among the conditions."`
 
+	SiteSurvival *SiteSurvival `json:"site_survival,omitempty" doc:"Whether the cluster survives the loss of any one site."`
+
 	HeldPolicies int64          `json:"held_policies,omitempty" doc:"The number of policies that are on hold after a recovery."`
 	Holds        []RecoveryHold `json:"holds,omitempty" doc:"The ten recovery holds that last longest."`
 }
@@ -44,6 +46,14 @@ type NodeStatus struct {
 	Deciding        bool        `json:"deciding" doc:"True if the node can get requests decided."`
 	Conditions      []Condition `json:"conditions" doc:"What needs attention at the node, and in the cluster as the node sees it."`
 	ParentAddresses []string    `json:"parent_addresses,omitempty" doc:"The addresses that the node was given with --parent."`
+}
+
+// SiteSurvival says whether a cluster keeps a quorum if all nodes with the same --site are lost.
+type SiteSurvival struct {
+	Survives      bool     `json:"survives" doc:"True if the healthy voters outside each site are a quorum."`
+	CriticalSites []string `json:"critical_sites" doc:"The sites whose loss is known to stop the cluster."`
+	Summary       string   `json:"summary" doc:"The result, for people. Its wording may change."`
+	Advice        string   `json:"advice" doc:"What to change, for people. It is empty if survives is true."`
 }
 
 // StateUsage describes the size of the state.
@@ -106,6 +116,7 @@ type Member struct {
 	Gossip       string `json:"gossip" enum:"alive,suspect,dead,left,unknown" doc:"The node's state in gossip."`
 	Healthy      bool   `json:"healthy" doc:"True if the node is reachable and up to date."`
 	SlowDisk     bool   `json:"slow_disk" doc:"True if the node's writes to its log stay slow."`
+	NeverVotes   bool   `json:"never_votes" doc:"True if the node is known to have been started with --non-voter."`
 	Lag          *int64 `json:"lag,omitempty" doc:"By how many log entries the node is behind the leader. Absent if unknown."`
 	WallOffsetMs int64  `json:"wall_offset_ms" doc:"The node's wall clock minus the cluster clock."`
 }
@@ -136,6 +147,9 @@ func StatusOf(s *tkcoordv1.StatusResponse) Status {
 	}
 	if s.Leader != nil && s.Leader.NodeId == s.NodeId {
 		out.MedianLagMs = new(s.MedianLagMs)
+	}
+	if x := s.SiteSurvival; x != nil {
+		out.SiteSurvival = &SiteSurvival{x.Survives, append([]string{}, x.CriticalSites...), x.Summary, x.Advice}
 	}
 	for _, a := range s.Alarms {
 		out.Alarms = append(out.Alarms, Alarm{Kind: a.Kind, NodeID: a.NodeId, Detail: a.Detail, RaisedAtMs: a.RaisedAtMs})
@@ -177,7 +191,7 @@ func MembersOf(members []*tkcoordv1.Member) []Member {
 		all[i] = Member{
 			NodeID: m.NodeId, ServerID: m.ServerId, Site: m.Site, Role: RoleOf(m), RaftAddress: m.RaftAddress, GRPCAddress: m.GrpcAddress,
 			HTTPAddress: m.HttpAddress, Version: m.Version, LogVersion: m.LogVersion, Gossip: m.Gossip, Healthy: m.Healthy,
-			SlowDisk: m.SlowDisk, WallOffsetMs: m.WallOffsetMs,
+			SlowDisk: m.SlowDisk, WallOffsetMs: m.WallOffsetMs, NeverVotes: m.NeverVotes,
 		}
 		if m.Lag >= 0 {
 			all[i].Lag = new(m.Lag)

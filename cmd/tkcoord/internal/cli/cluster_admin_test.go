@@ -16,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/fsm/wire"
 	"github.com/tkcoord/tkcoord/internal/health"
+	"github.com/tkcoord/tkcoord/internal/placement"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -67,6 +68,12 @@ func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1
 			NodeId: c.twice, ServerId: c.twice + "/0", Site: "eu-1", Voter: true, Replaced: true, Gossip: "left", Lag: -1,
 		})
 	}
+	var placed []placement.Node
+	for _, m := range res.Members {
+		placed = append(placed, placement.Node{Name: m.NodeId, Site: m.Site, IsVoter: m.Voter, IsDown: !m.Healthy, IsReplaced: m.Replaced})
+	}
+	s := placement.Assess(placed, 5)
+	res.SiteSurvival = &tkcoordv1.SiteSurvival{Survives: s.Survives, CriticalSites: s.CriticalSites, Summary: s.Summary, Advice: s.Advice}
 	return res, nil
 }
 

@@ -20,9 +20,9 @@ func newDoctorCommand(a *cli) *cobra.Command {
 		Use:     "doctor",
 		GroupID: groupCluster,
 		Short:   "Find the problems of a cluster or a node, and their fixes",
-		Long: `Check a cluster, and say what to do about each problem: quorum, nodes, alarms,
-recovery holds, clocks, certificates, access, files, refused callers, gossip
-keys, disks, memory, backups, versions, parents, and Envoy rules whose
+		Long: `Check a cluster, and say what to do about each problem: quorum, sites, nodes,
+alarms, recovery holds, clocks, certificates, access, files, refused callers,
+gossip keys, disks, memory, backups, versions, parents, and Envoy rules whose
 reservations expire. The command changes nothing, needs the role reader, and
 also works without a leader or with unreachable nodes.
 
@@ -73,6 +73,7 @@ const (
 	checkData         = "data"
 	checkPorts        = "ports"
 	checkQuorum       = "quorum"
+	checkSites        = "sites"
 	checkNodes        = "nodes"
 	checkAlarms       = "alarms"
 	checkHolds        = "holds"

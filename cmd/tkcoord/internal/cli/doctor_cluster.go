@@ -146,7 +146,7 @@ var checksByCause = map[health.Cause]string{
 	health.MemoryLow: checkMemory, health.StateFull: checkMemory, health.StateNearlyFull: checkMemory,
 	health.CertificateMismatch: checkCertificates, health.FileInvalid: checkFiles, health.FileDiffers: checkFiles,
 	health.PolicyFileRefused: checkFiles, health.BackupFailed: checkBackups,
-	health.JournalMissing: checkJournal, health.JournalFailed: checkJournal,
+	health.JournalMissing: checkJournal, health.JournalFailed: checkJournal, health.SiteCritical: checkSites,
 }
 
 // defaultAdvice has the advice of each check for a condition that has none of its own.
@@ -178,6 +178,7 @@ func (d *diagnosis) examineStatus(r *statusReport) {
 	}
 	if r.Leader != nil {
 		d.pass(checkNodes, "all members answer and serve")
+		d.pass(checkSites, r.sitesText())
 	}
 	if r.State != nil {
 		d.pass(checkMemory, "the state takes "+r.stateText)

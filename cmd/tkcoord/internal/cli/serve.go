@@ -87,7 +87,9 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	o.backups.register(f)
 	f.StringVar(&o.nodeID, "node-id", o.nodeID, "`name` of this node, unique in the cluster and the same at every start")
 	f.StringVar(&o.cluster, "cluster", o.cluster, "`name` of the cluster; nodes of another one are refused")
-	f.StringVar(&o.site, "site", "", "`label` of this node's location, such as a zone; only status and telemetry use it")
+	f.StringVar(&o.site, "site", "", "`label` of this node's location, such as a data center or a zone; "+
+		"the leader chooses voters so that the cluster survives the loss of a site")
+	f.BoolVar(&o.tuning.NeverVotes, "non-voter", false, "never become a voter; the node still has all data and serves requests")
 	f.Var(rejectedFlag{errRegionFlag}, "region", "")
 	f.Lookup("region").NoOptDefVal, f.Lookup("region").Hidden = "true", true
 	f.StringVar(&o.data, "data", o.data, "`directory` of this node's log and snapshots")

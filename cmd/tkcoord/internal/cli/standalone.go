@@ -37,7 +37,7 @@ const (
 )
 
 // clusterOnlySettings are the settings that would have no effect on a standalone node.
-var clusterOnlySettings = []string{"raft", "gossip", "join", "gossip-key", "gossip-key-file", "parent"}
+var clusterOnlySettings = []string{"raft", "gossip", "join", "gossip-key", "gossip-key-file", "parent", "non-voter"}
 
 func (o *standaloneOptions) register(f *pflag.FlagSet) {
 	f.BoolVar(&o.isOn, "standalone", false, "run as the only node, with tokens, and without init or ports for Raft and gossip")

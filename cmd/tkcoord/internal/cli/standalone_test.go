@@ -178,6 +178,7 @@ func TestStandaloneKeepsCountsAndTokens(t *testing.T) {
 	}
 
 	d, _ := runDoctor(t, n.asOperator()...)
+	d.wants(t, severityOK, checkSites, "the site of its only voter", "grow it to three nodes at three sites")
 	for _, f := range d.Findings {
 		isAboutMachine := f.Check == checkDisk || f.Check == checkClocks
 		if f.Severity != severityOK && f.Check != checkBackups && !isAboutMachine {
@@ -394,6 +395,7 @@ func TestStandaloneSettings(t *testing.T) {
 		{"--standalone --policies " + os.DevNull, "", "read again"},
 		{"--standalone --join 127.0.0.1:7702", "", "--join: a standalone node has no peers"},
 		{"--standalone", "TKCOORD_RAFT=127.0.0.1:7701", "--raft: a standalone node has no peers"},
+		{"--standalone --non-voter", "", "--non-voter: a standalone node has no peers"},
 		{"--standalone --roles warn", "", "without a token"},
 		{"--standalone --envoy 127.0.0.1:7704 --envoy-insecure", "", "needs a token for every call"},
 		{"--standalone --insecure", "TKCOORD_APP_TOKEN=" + token, "leave out --insecure"},

@@ -22,7 +22,8 @@ func newStatusCommand(a *cli) *cobra.Command {
 
 The command queries all addresses, and then all members that the first response
 lists. Problems, such as unreachable nodes and policies that are on hold after a
-recovery, are listed at the top, or under "conditions" in JSON output.
+recovery, are listed at the top, or under "conditions" in JSON output. The line
+"sites" says whether the cluster survives the loss of any one site.
 
 The exit code is 1 if no node responds, or if the cluster decides no requests,
 because it has no reachable leader or its disks are full. The error then says

@@ -66,8 +66,24 @@ func (r *statusReport) summaryTable() *table {
 	t.row("policies", r.ifKnown(fmt.Sprintf("version %d", r.PolicyVersion)))
 	t.row("in use", r.ifKnown(fmt.Sprintf("%s, %s", pluralize(r.Edges, "edge"), pluralize(r.Budgets, "budget"))))
 	t.row("state", r.ifKnown(r.stateText))
+	label := "sites"
+	for line := range strings.Lines(wrapText(strings.Repeat(" ", labelWidth), r.sitesText())) {
+		t.rows, label = append(t.rows, []string{label, strings.TrimSpace(line)}), ""
+	}
 	t.row("seen by", r.NodeID)
 	return &t
+}
+
+// sitesText says whether the cluster survives the loss of a site, and what to change unless a condition says that.
+func (r *statusReport) sitesText() string {
+	switch s := r.SiteSurvival; {
+	case s == nil:
+		return "unknown"
+	case s.Survives || r.health.Has(health.SiteCritical):
+		return s.Summary
+	default:
+		return s.Summary + "; " + s.Advice
+	}
 }
 
 // ifKnown returns text, which describes the replicated state, or "unknown" if the node r.NodeID has
