@@ -70,6 +70,7 @@ func newReader(t *testing.T) *reader {
 	for name, text := range map[string]string{
 		"tkcoord": fmt.Sprintf("case \"$* \" in *--base-port*) ;; 'dev '*) shift; set -- dev --base-port %d \"$@\" ;; esac\n", r.base) +
 			fmt.Sprintf(standaloneDefaults, r.base, r.base+3, r.base+5) +
+			fmt.Sprintf(edgeDefaults, r.base+16, r.base+17, r.base+19) +
 			"[ \"$1\" != serve ] || { printf \"'%s' \" \"$@\" >served; echo $$ >pid; }\n" +
 			fmt.Sprintf("%s=1 exec %q \"$@\"\n", asProgram, self),
 		"ssh": "cd \"" + r.dir + "/$1\"\nshift\nunset TKCOORD_ADDR TKCOORD_TLS_DIR\nexec sh -c \"$*\"\n",
@@ -130,6 +131,10 @@ const standaloneDefaults = `case "$* " in *' --standalone '*)
 esac
 `
 
+// edgeDefaults is the part of the reader's tkcoord that replaces the default ports of an edge.
+const edgeDefaults = `[ "$1" != edge ] || export TKCOORD_HTTP=127.0.0.1:%d TKCOORD_ENVOY=127.0.0.1:%d TKCOORD_API=127.0.0.1:%d
+`
+
 // avoidMidnight waits for the next day in UTC if a page could still be running then. The pages use up
 // daily and monthly quotas to show a denial, and their nodes run on the machine's clock. A page must
 // not use up a fixed window that is shorter than a day, because that window could end at any time.
@@ -180,10 +185,10 @@ func (r *reader) replace(pairs ...string) {
 }
 
 // replacePorts maps the ports that the pages use on 127.0.0.1 to the reader's own: those of
-// `tkcoord dev`, of an application (8000), of its proxy or server (8080) and of Envoy's admin
-// interface (9901). A node uses only the first six of its ten ports.
+// `tkcoord dev` and `tkcoord edge`, of an application (8000), of its proxy or server (8080) and of
+// Envoy's admin interface (9901). A node uses only the first six of its ten ports.
 func (r *reader) replacePorts() {
-	offsets := map[int]int{8000: 8, 8080: 9, 9901: 18}
+	offsets := map[int]int{7603: 16, 7604: 17, 7605: 19, 8000: 8, 8080: 9, 9901: 18}
 	for offset := range portsPerReader {
 		if offset%10 < 6 {
 			offsets[7700+offset] = offset
