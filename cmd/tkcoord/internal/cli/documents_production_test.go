@@ -17,7 +17,7 @@ func newProductionReader(t *testing.T) *reader {
 		t.Skip("starts processes at addresses of 127.0.0.0/8, which only Linux has")
 	}
 	r := newReader(t)
-	r.mustExecute(slices.DeleteFunc(clusterBlocks(t), func(b block) bool { return b.notRun != "" })...)
+	r.mustExecute(slices.DeleteFunc(clusterBlocks(t, productionPage), func(b block) bool { return b.notRun != "" })...)
 	r.mustExecute(shellBlock(`head -c 24 /dev/urandom | base64 > shop.token
 head -c 24 /dev/urandom | base64 > billing.token
 echo "- {name: shop, role: edge, token: '$(cat shop.token)'}" >> callers.yaml
@@ -103,6 +103,8 @@ var productionRuns = map[string]struct {
 	"fenced": {"", false, "TKCOORD_TLS_DIR= tkcoord lock deploy -- go run ./examples/fenced state.db v2", "deployed v2"},
 
 	"quickstart": {"docs/developers/quickstart.md", false, "go run ./examples/quickstart", "allowed, remaining: 0\ndenied: LIMIT"},
+
+	"sites": {sitesPage, true, "curl -s http://127.0.0.1:8080/quote", "admitted by a cluster"},
 
 	"subscriptions": {"docs/developers/subscriptions.md", true, sendPayment, `..."topped_up": 500...`},
 }

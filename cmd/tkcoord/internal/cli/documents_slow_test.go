@@ -16,7 +16,7 @@ func TestDocuments(t *testing.T) {
 		t.Skip("the machines of the pages are addresses of 127.0.0.0/8, which only Linux has")
 	}
 	for _, page := range pages(t) {
-		if page == growingPage {
+		if page == growingPage || page == sitesPage { // TestGrowing and TestThreeSites follow these.
 			continue
 		}
 		t.Run(strings.TrimPrefix(page, "docs/"), func(t *testing.T) {

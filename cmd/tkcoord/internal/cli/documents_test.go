@@ -28,18 +28,28 @@ func TestCodeBlocks(t *testing.T) {
 
 // withCluster inserts the blocks that start a cluster before the first block that needs one.
 func withCluster(t *testing.T, blocks []block) []block {
-	i := slices.IndexFunc(blocks, func(b block) bool { return b.needsCluster })
+	i := slices.IndexFunc(blocks, func(b block) bool { return b.needsCluster || b.needsSites })
 	if i < 0 {
 		return blocks
 	}
-	setup := clusterBlocks(t)
+	tutorial := productionPage
+	if blocks[i].needsSites {
+		tutorial = sitesPage
+	}
+	setup := clusterBlocks(t, tutorial)
 	setup[0].long = blocks[i].long
 	return slices.Insert(blocks, i, setup...)
 }
 
-// clusterBlocks returns the blocks of the production tutorial that start its cluster.
-func clusterBlocks(t *testing.T) []block {
-	setup := blocksOf(t, "docs/operators/production-cluster.md")
+// These tutorials start the clusters with which other pages continue.
+const (
+	productionPage = "docs/operators/production-cluster.md"
+	sitesPage      = "docs/operators/three-sites.md"
+)
+
+// clusterBlocks returns the blocks of a tutorial that start its clusters.
+func clusterBlocks(t *testing.T, tutorial string) []block {
+	setup := blocksOf(t, tutorial)
 	return setup[:1+slices.IndexFunc(setup, func(b block) bool { return b.completesCluster })]
 }
 

@@ -46,7 +46,9 @@ type directives struct {
 	// "needs a cluster": before the block runs, the reader follows
 	// docs/operators/production-cluster.md, which starts nodes with TLS on 192.0.2.1 to 192.0.2.3.
 	needsCluster bool
-	// "completes the cluster": the last block of that tutorial that "needs a cluster" runs.
+	// "needs three sites": like "needs a cluster", but with docs/operators/three-sites.md.
+	needsSites bool
+	// "completes the cluster": the last block of such a tutorial that the reader of another page runs.
 	completesCluster bool
 	// "needs PROGRAM": the rest of the page runs only with -long, and needs that program. The step
 	// "tutorials" of .ci/nightly installs it.
@@ -137,7 +139,8 @@ func (b *block) read(t *testing.T, comment string) {
 // readDirective parses one directive, and reports whether it is known.
 func (d *directives) readDirective(word string) bool {
 	switches := map[string]*bool{
-		"needs a cluster": &d.needsCluster, "completes the cluster": &d.completesCluster, "long": &d.long, "output": &d.output,
+		"needs a cluster": &d.needsCluster, "needs three sites": &d.needsSites, "completes the cluster": &d.completesCluster,
+		"long": &d.long, "output": &d.output,
 	}
 	if field := switches[word]; field != nil {
 		*field = true

@@ -26,7 +26,7 @@ type parentOptions struct {
 func (o *parentOptions) register(f *pflag.FlagSet) {
 	f.StringSliceVar(&o.addresses, "parent", nil, "gRPC `addresses` of the parent cluster; this cluster becomes its region, "+
 		"named by --cluster, after 'tkcoord region add' is run there. Set it on all nodes; "+
-		"the port may be left out; see docs/operators/regions.md")
+		"the port may be left out; see docs/operators/three-sites.md")
 	f.StringVar(&o.ca, "parent-ca", "",
 		"`file` with the CA certificates for verifying the parent; the default is --tls-ca")
 	f.StringVar(&o.tokenFile, "parent-token-file", "", "`file` with this region's token, for a parent that has no TLS of its own")
