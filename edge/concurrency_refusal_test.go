@@ -83,8 +83,8 @@ func (x concurrencyTraffic) play(t *testing.T, requests int) (shares, central fl
 	return shares, central
 }
 
-// With default options, concurrency limiters refuse at most one percentage point more than a
-// central semaphore.
+// With default options and within one cluster, concurrency limiters refuse at most one percentage
+// point more than a central semaphore.
 func TestConcurrencyLimitersRefuseLikeASemaphore(t *testing.T) {
 	const slow, quick = 500 * time.Millisecond, 20 * time.Millisecond
 	requests, traffic := 1000, []concurrencyTraffic{

@@ -2,6 +2,7 @@ package testcluster_test
 
 import (
 	"errors"
+	"fmt"
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
@@ -18,40 +19,47 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
-const concurrencyPolicy = `
-version: 2
-policies:
-  db: {concurrency: {limit: 40}}
-`
-
-// TestConcurrencyLimitersAtHalfLoad sends Poisson traffic through the middleware of 20 processes,
-// at half of their concurrency limit. A central semaphore would refuse next to nothing.
-func TestConcurrencyLimitersAtHalfLoad(t *testing.T) {
-	for _, name := range []string{"one cluster", "two regions"} {
-		t.Run(name, func(t *testing.T) {
+// TestConcurrencyLimitersBelowTheLimit sends Poisson traffic through the middleware of several processes, and to a central semaphore
+// that never waits. docs/decisions/concurrency.md quotes its results.
+func TestConcurrencyLimitersBelowTheLimit(t *testing.T) {
+	const ms = time.Millisecond
+	for _, tc := range []struct {
+		name string
+		// sites has the site of each process, and repeats. A site other than "root" is a region.
+		sites            []string
+		roundTrip        time.Duration
+		limit, processes int
+		// load is the offered work as a fraction of the limit.
+		load     float64
+		work     time.Duration
+		requests int
+		// The limiters must refuse between least and most percentage points more than the semaphore.
+		least, most float64
+	}{
+		{"one cluster at half load", []string{"root"}, 0, 40, 20, 0.5, 500 * ms, 500, -1, 1},
+		{"two regions at half load", []string{"us", "eu", "eu", "eu"}, 50 * ms, 40, 20, 0.5, 500 * ms, 500, -1, 1},
+		{"one cluster at 75 percent", []string{"root"}, 0, 24, 6, 0.75, 200 * ms, 2000, -6, 0},
+		{"three sites at 75 percent", []string{"root", "eu", "us"}, 80 * ms, 24, 6, 0.75, 200 * ms, 2000, 2, 11},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				const limit, work, requests = 40, 500 * time.Millisecond, 500
-				root := testcluster.NewCluster(t, concurrencyPolicy)
-				busy, quiet := root, root
-				if name == "two regions" {
-					far := testcluster.WithRoundTrip(50 * time.Millisecond)
-					busy, quiet = root.NewRegion("eu", far), root.NewRegion("us", far)
-				}
+				root := testcluster.NewCluster(t, fmt.Sprintf("version: 2\npolicies: {db: {concurrency: {limit: %d}}}", tc.limit))
 				var inFlight, refused atomic.Int64
 				backend := http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
-					if n := inFlight.Add(1); n > limit {
+					if n := inFlight.Add(1); n > int64(tc.limit) {
 						t.Errorf("%d requests are in flight", n)
 					}
-					time.Sleep(work)
+					time.Sleep(tc.work)
 					inFlight.Add(-1)
 				})
+				clusters := map[string]*testcluster.Cluster{"root": root}
 				var handlers []http.Handler
-				for i := range 20 {
-					cluster := busy
-					if i%4 == 0 {
-						cluster = quiet
+				for i := range tc.processes {
+					site := tc.sites[i%len(tc.sites)]
+					if clusters[site] == nil {
+						clusters[site] = root.NewRegion(site, testcluster.WithRoundTrip(tc.roundTrip))
 					}
-					l, err := cluster.NewEdge().ConcurrencyLimiter("db", edge.ConcurrencyOptions{})
+					l, err := clusters[site].NewEdge().ConcurrencyLimiter("db", edge.ConcurrencyOptions{})
 					if err != nil {
 						t.Fatal(err)
 					}
@@ -63,8 +71,12 @@ func TestConcurrencyLimitersAtHalfLoad(t *testing.T) {
 				}
 				random := testenv.Rand(0)
 				var calls sync.WaitGroup
-				for range requests {
-					time.Sleep(time.Duration(random.ExpFloat64() * float64(work) / (limit / 2)))
+				var admittedAt []time.Time // when the central semaphore has admitted each request
+				for range tc.requests {
+					time.Sleep(time.Duration(random.ExpFloat64() * float64(tc.work) / tc.load / float64(tc.limit)))
+					if n := len(admittedAt); n < tc.limit || time.Since(admittedAt[n-tc.limit]) >= tc.work {
+						admittedAt = append(admittedAt, time.Now())
+					}
 					h := handlers[random.IntN(len(handlers))]
 					calls.Go(func() {
 						w := httptest.NewRecorder()
@@ -75,14 +87,22 @@ func TestConcurrencyLimitersAtHalfLoad(t *testing.T) {
 					})
 				}
 				calls.Wait()
-				t.Logf("%d of %d requests were refused", refused.Load(), requests)
-				if refused.Load() > requests/100 {
-					t.Error("want at most 1 %")
+				percent := func(n int) float64 { return 100 * float64(n) / float64(tc.requests) }
+				got, central := percent(int(refused.Load())), percent(tc.requests-len(admittedAt))
+				t.Logf("the limiters refuse %.1f %%, a central semaphore %.1f %%", got, central)
+				if got-central < tc.least || got-central > tc.most {
+					t.Errorf("want a difference of %v to %v percentage points", tc.least, tc.most)
 				}
 			})
 		})
 	}
 }
+
+const concurrencyPolicy = `
+version: 2
+policies:
+  db: {concurrency: {limit: 40}}
+`
 
 // A logBuffer collects log lines. It is safe for concurrent use.
 type logBuffer struct {
