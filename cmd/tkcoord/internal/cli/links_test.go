@@ -59,14 +59,38 @@ func TestLinks(t *testing.T) {
 	}
 }
 
-// The home page of the site begins with the opening of the README, which ends at the README's first section, and with the picture.
+// The home page of the site begins with the opening of the README, which ends at the README's first section.
 func TestHomePageHasTheOpeningOfTheReadme(t *testing.T) {
 	t.Parallel()
 	opening, _, _ := strings.Cut(docpage.Read(t, "../../../../README.md"), "\n## ")
 	opening = strings.ReplaceAll(opening, "](docs/", "](")
-	rest, ok := strings.CutPrefix(docpage.Read(t, "../../../../docs/README.md"), opening)
-	if !ok || !strings.HasPrefix(rest, "\n![") {
-		t.Errorf("docs/README.md must begin with this text and a picture:\n%s", opening)
+	if !strings.HasPrefix(docpage.Read(t, "../../../../docs/README.md"), opening) {
+		t.Errorf("docs/README.md must begin with this text:\n%s", opening)
+	}
+}
+
+// The first screen of the README says what the system is, shows it, and states the bound in the words of the guarantees.
+func TestFirstScreenOfTheReadme(t *testing.T) {
+	t.Parallel()
+	const root, screenLines = "../../../../", 30
+	unwrap := func(text string) string { return strings.Join(strings.Fields(text), " ") }
+	screen := unwrap(strings.Join(strings.Split(docpage.Read(t, root+"README.md"), "\n")[:screenLines], "\n"))
+	_, summary, _ := strings.Cut(docpage.Read(t, root+"docs/guarantees.md"), "## Summary\n")
+	bound := strings.Join(strings.SplitAfter(unwrap(summary), ". ")[:2], "") // The promise and its assumptions.
+	for _, want := range []string{
+		"Raft", "rate budgets", "weighted-fair escrow", "concurrency limits", "regions", "leases", "stateless", "edges", "overshoot",
+		bound, "(docs/guarantees.md#exceptions)", "(docs/overview.svg)", "(docs/operators/regions.md)",
+		"one node", "paid plan", "LLM tokens", "partner API",
+	} {
+		if !strings.Contains(screen, want) {
+			t.Errorf("the first %d lines of README.md lack %q", screenLines, want)
+		}
+	}
+	picture := docpage.Read(t, root+"docs/overview.svg")
+	for _, label := range []string{"Root", "Region", "node", "edge", "lease", "escrow"} {
+		if !regexp.MustCompile(`<text[^>]*>` + label).MatchString(picture) {
+			t.Errorf("docs/overview.svg has no label %q", label)
+		}
 	}
 }
 
