@@ -1,45 +1,36 @@
 package cli
 
 import (
+	"cmp"
 	"context"
+	_ "embed"
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
-	"math/rand/v2"
-	"os"
-	"sync"
+	"slices"
 	"sync/atomic"
 	"time"
 
 	"github.com/spf13/pflag"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// demoOptions describe the fleet of edges that a demo runs.
+//go:embed demo.yaml
+var demoPolicyFile []byte
+
+// demoOptions are the settings of a demo.
 type demoOptions struct {
 	on         bool
-	edges      int
-	keys       int
-	rate       int
-	policy     string
 	killLeader time.Duration
 	duration   time.Duration
 }
 
-func defaultDemoOptions() demoOptions {
-	return demoOptions{edges: 10, keys: 100, rate: 2000}
-}
-
 func (o *demoOptions) register(f *pflag.FlagSet) {
-	f.BoolVar(&o.on, "demo", false, "send traffic from many edges, and show what is admitted and denied")
-	f.IntVar(&o.edges, "edges", o.edges, "with --demo: `number` of edges")
-	f.IntVar(&o.keys, "keys", o.keys, "with --demo: `number` of keys")
-	f.IntVar(&o.rate, "rate", o.rate, "with --demo: requests per second of each edge")
-	f.StringVar(&o.policy, "demo-policy", "", "with --demo: `name` of the policy; the default is the first one that edges can lease")
-	f.DurationVar(&o.killLeader, "kill-leader", 0, "with --demo: how often to kill the leader and start it again; 0 means never")
+	f.BoolVar(&o.on, "demo", false, "send traffic under three more policies, and show what is admitted")
+	f.DurationVar(&o.killLeader, "kill-leader", 0, "with --demo: how often to kill the leader, in place of any other fault")
 	f.DurationVar(&o.duration, "for", 0, "with --demo: stop after this time; 0 runs until Ctrl-C")
 }
 
@@ -50,173 +41,176 @@ func (o *demoOptions) validate(nodes int) error {
 			errs = append(errs, fmt.Errorf("--%s: got %v, want %s", flag, value, text))
 		}
 	}
-	want(o.edges >= 1 && o.edges <= 1000, "edges", o.edges, "1 to 1000")
-	want(o.keys >= 1 && o.keys <= 50_000, "keys", o.keys, "1 to 50000")
-	want(o.rate >= 1 && o.rate <= 1_000_000, "rate", o.rate, "1 to 1000000")
 	want(o.killLeader == 0 || o.killLeader >= time.Second, "kill-leader", o.killLeader, "0 or at least 1s")
 	want(o.killLeader == 0 || nodes > 1, "kill-leader", o.killLeader, "0 with a single node: no other node could take over")
 	want(o.duration >= 0, "for", o.duration, "0 or more")
+	want(o.on || o.killLeader == 0, "kill-leader", o.killLeader, "0 without --demo")
+	want(o.on || o.duration == 0, "for", o.duration, "0 without --demo")
 	return errors.Join(errs...)
 }
 
-// A demo is a fleet of edges in this process, with the statistics of their traffic.
-type demo struct {
-	opts    *demoOptions
-	cluster *devCluster
-	policy  policy.Policy
-	edges   []*edge.Edge
-	tally   tally
-	kills   atomic.Int64
-	// restarting is held while nodes of the root are killed or started. isRootDown is true while all of them are dead.
-	restarting sync.Mutex
-	isRootDown atomic.Bool
+// demoPolicies are the policies of demo.yaml.
+type demoPolicies struct {
+	budget, fairShare, concurrency policy.Policy
+	// tenants are the patterns of fairShare, from the highest weight to the lowest.
+	tenants []policy.NamedSize
 }
 
-// runDemo sends traffic and displays the results until ctx is done or o.duration has passed.
-func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies []policy.Policy, out io.Writer) (err error) {
-	if o.duration > 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, o.duration)
-		defer cancel()
+func (p *demoPolicies) all() []policy.Policy {
+	return []policy.Policy{p.budget, p.fairShare, p.concurrency}
+}
+
+func parseDemoPolicies() (p demoPolicies, err error) {
+	f, err := policy.Parse("demo.yaml", demoPolicyFile)
+	if err != nil {
+		return p, fmt.Errorf("policies of the demo: %w", err)
 	}
-	p, err := demoPolicy(o.policy, policies)
+	byKind := map[policy.Kind]*policy.Policy{policy.Limit: &p.budget, policy.FairShare: &p.fairShare, policy.Concurrency: &p.concurrency}
+	for _, parsed := range f.Policies {
+		*byKind[parsed.Kind] = parsed
+	}
+	for name, size := range p.fairShare.Patterns {
+		p.tenants = append(p.tenants, policy.NamedSize{Name: name, Size: size})
+	}
+	slices.SortFunc(p.tenants, func(a, b policy.NamedSize) int { return cmp.Compare(b.Weight, a.Weight) })
+	return p, nil
+}
+
+// A demo sends more requests from some edges than three policies admit, causes faults, and shows what the edges have admitted.
+type demo struct {
+	demoPolicies
+	// sites are the clusters to which edges connect.
+	sites []demoSite
+	// The faults take turns. Each begins after healthyFor without a fault, and lasts for faultFor.
+	faults               []demoFault
+	healthyFor, faultFor time.Duration
+	consoleURL           string
+
+	tally tally
+	// activeFault describes the current fault. It is nil between faults.
+	activeFault atomic.Pointer[string]
+}
+
+// A demoSite is a cluster to which edges of a demo connect.
+type demoSite struct {
+	// region is empty if the cluster has no regions and no parent.
+	region string
+	// config returns the configuration of a new edge.
+	config func() edge.Config
+}
+
+// A demoFault prepares a fault, and returns its description and the functions that begin and end it. The description
+// is empty if the fault is not possible at the moment.
+type demoFault func() (description string, begin, end func() error)
+
+// runDemo runs a demo on c until ctx is done, o.duration has passed, a node has failed or a limit was exceeded.
+func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies demoPolicies, out io.Writer) error {
+	// Each fault, and each pause between two faults, covers at least one complete window.
+	twoWindows := 2 * time.Duration(policies.budget.FixedWindowLength()) * time.Millisecond
+	d := &demo{demoPolicies: policies, consoleURL: c.apiURL() + "/", healthyFor: twoWindows, faultFor: twoWindows}
+	if len(c.regions) == 0 {
+		d.sites = []demoSite{{config: c.edgeConfig}}
+	} else if len(c.members) > 1 {
+		d.faults = []demoFault{c.killLeaderFault}
+	}
+	for _, r := range c.regions {
+		d.sites = append(d.sites, demoSite{r.name, r.edgeConfig})
+		d.faults = append(d.faults, r.cutFault)
+	}
+	if o.killLeader > 0 {
+		d.faults, d.healthyFor, d.faultFor = []demoFault{c.killLeaderFault}, o.killLeader/2, o.killLeader/2
+	}
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	if o.duration > 0 {
+		defer time.AfterFunc(o.duration, stop).Stop()
+	}
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return d.run(ctx, out) })
+	g.Go(func() error { return c.waitForFailure(ctx) })
+	return g.Wait()
+}
+
+// run runs the demo until ctx is done. It returns an error as soon as a limit was exceeded.
+func (d *demo) run(ctx context.Context, out io.Writer) error {
+	edges, err := d.openEdges(ctx)
+	for _, e := range edges {
+		defer e.Abandon() // The cluster stops with the demo, so it needs no credits back.
+	}
+	if ctx.Err() != nil {
+		return nil
+	}
 	if err != nil {
 		return err
 	}
-	d := &demo{opts: o, cluster: c, policy: p}
-	d.tally.init(int64(p.Limit))
-	defer func() {
-		for _, e := range d.edges {
-			if errors.Is(ctx.Err(), context.Canceled) {
-				// After Ctrl-C the nodes are stopping too, so the edge cannot return its credits.
-				e.Abandon()
-			}
-			err = errors.Join(err, e.Close())
-		}
-	}()
-	if len(c.regions) > 0 {
-		return d.runRegionDemo(ctx, newUserPolicy(policies, &p), out)
+	g, ctx := errgroup.WithContext(ctx)
+	d.startTraffic(ctx, g, edges)
+	g.Go(func() error { return d.causeFaults(ctx) })
+	g.Go(func() error { return d.show(ctx, out, len(edges)) })
+	err = g.Wait()
+	if excess := d.checkLimits(); excess != nil { // The requests that ended last are counted by now.
+		return excess
 	}
-	for i := range o.edges {
-		e, err := d.openEdge(ctx, i)
-		if err != nil {
+	if err == nil {
+		d.printSummary(out)
+	}
+	return err
+}
+
+// causeFaults causes the faults in turn until ctx is done. It ends the current fault before it returns.
+func (d *demo) causeFaults(ctx context.Context) error {
+	for n := 0; len(d.faults) > 0 && sleepUnlessDone(ctx, d.healthyFor); n++ {
+		description, begin, end := d.faults[n%len(d.faults)]()
+		if description == "" {
+			continue
+		}
+		over := time.Now().Add(d.faultFor)
+		d.activeFault.Store(&description)
+		if err := begin(); err != nil {
 			return err
 		}
-		d.edges = append(d.edges, e)
+		sleepUnlessDone(ctx, time.Until(over))
+		if err := end(); err != nil {
+			return err
+		}
+		d.activeFault.Store(nil)
 	}
-	work, stop := context.WithCancel(ctx)
-	var running sync.WaitGroup
-	for _, e := range d.edges {
-		running.Go(func() { d.sendTraffic(work, e) })
-	}
-	if o.killLeader > 0 {
-		running.Go(func() { d.killLeaders(work) })
-	}
-	d.show(ctx, out)
-	stop()
-	running.Wait()
 	return nil
 }
 
-// demoPolicy returns the policy with the given name or, if name is empty, the first policy whose
-// credits edges can lease in fixed windows. The demo compares the admissions of each window with the limit.
-func demoPolicy(name string, policies []policy.Policy) (policy.Policy, error) {
-	for _, p := range policies {
-		requests := p.GrantsLeases() && p.HasFixedWindows() && !p.Overdraft
-		switch {
-		case p.Name == name && p.NeedsLeasingBlock():
-			return policy.Policy{}, fmt.Errorf("--demo-policy: %q is not leased, because %s", name, p.WhyNotLeased())
-		case p.Name == name && !requests:
-			return policy.Policy{}, fmt.Errorf("--demo-policy: %q is %s, want a policy whose credits edges can lease in fixed windows",
-				name, policy.Describe(&p))
-		case p.Name == name || name == "" && requests:
-			return p, nil
-		}
-	}
-	if name == "" {
-		return policy.Policy{}, errors.New("--demo: there is no policy whose credits edges can lease in fixed windows; " +
-			"one with a calendar period needs leasing: {}")
-	}
-	return policy.Policy{}, fmt.Errorf("--demo-policy: no policy %q", name)
-}
-
-// demoUnavailableAfter is how long a request of the demo waits for credits before its edge treats
-// the cluster as unavailable and denies it. It is longer than an election takes on a busy machine.
-const demoUnavailableAfter = 10 * time.Second
-
-func (d *demo) openEdge(ctx context.Context, i int) (*edge.Edge, error) {
-	cfg := edge.DefaultConfig()
-	cfg.EdgeID = fmt.Sprintf("demo-%03d-%d", i, os.Getpid())
-	cfg.Addresses = d.cluster.addresses()
-	cfg.UnavailableAfter = demoUnavailableAfter
-	cfg.Logger = slog.New(slog.DiscardHandler) // log lines would disturb the live view
-	cfg.OnAdmit = d.tally.admitLeased
-	return edge.Open(ctx, cfg)
-}
-
-// sendTraffic sends one edge's requests at the configured rate until ctx is done.
-func (d *demo) sendTraffic(ctx context.Context, e *edge.Edge) {
-	l := e.Limiter(d.policy.Name)
-	rng := rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64()))
-	const exponent = 1.1
-	zipf := rand.NewZipf(rng, exponent, 1, uint64(d.opts.keys-1))
-	const slice = 5 * time.Millisecond
-	t := time.NewTicker(slice)
-	defer t.Stop()
-	due := 0.0
-	for last := time.Now(); ; {
-		select {
-		case <-ctx.Done():
-			return
-		case now := <-t.C:
-			due = min(due+now.Sub(last).Seconds()*float64(d.opts.rate), float64(d.opts.rate))
-			last = now
-		}
-		for ; due >= 1; due-- {
-			key := fmt.Sprintf("tenant-%d", zipf.Uint64())
-			dec, _ := l.Check(ctx, key, 1)
-			d.tally.admitStrict(key, &dec)
-			if ctx.Err() != nil {
-				return
-			}
-			if dec.Source == edge.FromFail {
-				d.tally.deniedUnavailable.Add(1)
-			}
-			if !dec.Allowed {
-				d.tally.denied.Add(1)
-			}
-		}
+// sleepUnlessDone waits for d or until ctx is done, and reports whether d has passed.
+func sleepUnlessDone(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
 	}
 }
 
-// killLeaders kills and restarts the leader at the interval of --kill-leader until ctx is done.
-func (d *demo) killLeaders(ctx context.Context) {
-	t := time.NewTicker(d.opts.killLeader)
-	defer t.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-t.C:
-		}
-		if err := d.restartLeader(); err != nil {
-			d.cluster.fail(err)
-			return
-		}
-	}
-}
+// edgeConfig returns the configuration of a new edge of the cluster.
+func (c *devCluster) edgeConfig() edge.Config { return edge.Config{Addresses: c.addresses()} }
 
-// restartLeader kills and restarts the leader, if there is one.
-func (d *demo) restartLeader() error {
-	d.restarting.Lock()
-	defer d.restarting.Unlock()
-	if d.isRootDown.Load() {
-		return nil
-	}
-	m := d.cluster.leader()
+// killLeaderFault is the demoFault that kills the cluster's leader, and starts it again.
+func (c *devCluster) killLeaderFault() (description string, begin, end func() error) {
+	m := c.leader()
 	if m == nil {
-		return nil
+		return "", nil, nil
 	}
-	d.kills.Add(1)
-	return errors.Join(d.cluster.kill(m), d.cluster.start(m))
+	description = "the leader " + m.id + " was killed"
+	if len(c.regions) > 0 {
+		description = "the root's leader " + m.id + " was killed"
+	}
+	return description, func() error { return c.kill(m) }, func() error { return c.start(m) }
+}
+
+// cutFault is the demoFault that cuts a region off from its parent.
+func (c *devCluster) cutFault() (description string, begin, end func() error) {
+	setCut := func(isCut bool) func() error {
+		return func() error {
+			c.link.Cut(isCut)
+			return nil
+		}
+	}
+	return fmt.Sprintf("region %.40s is cut off from the root", c.name), setCut(true), setCut(false)
 }

@@ -1,125 +1,113 @@
 package cli
 
 import (
-	"cmp"
-	"errors"
-	"slices"
+	"maps"
 	"sync"
-	"sync/atomic"
 
-	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A tally counts the demo's admissions by key and window, to verify that no limit is exceeded. It
-// is independent of the counters of the edges and the cluster.
+// A tally counts the results of a demo's requests as their callers see them. It reads no counter of an edge or of the
+// cluster. The zero value is ready for use, and is safe for concurrent use.
 type tally struct {
-	// deniedUnavailable counts the requests that were denied because the cluster was unavailable.
-	admitted, denied, deniedUnavailable atomic.Int64
-	limit                               int64
-
-	mu    sync.Mutex // guards the fields below
-	byKey map[keyWindow]int64
-	// newest is the end of the newest window, on the cluster clock.
-	newest escrow.Millis
-	// fullWindows counts the pairs of key and window whose admissions reached the limit.
-	fullWindows  int64
-	maxOvershoot int64 // the largest value of admitted − limit
+	mu sync.Mutex // guards the fields below
+	// windows has the counts of recent windows, by the end of the window. An admitted check counts in the window that
+	// has paid for it, and every other result in the window that contains the wall clock's time.
+	windows  map[escrow.Millis]map[tallyRow]tallyCounts
+	inFlight int64
+	// highest has the highest tallyCounts.used of each policy in any window.
+	highest map[string]int64
 }
 
-// A keyWindow identifies a window by its end, because a decision does not say when its window began.
-type keyWindow struct {
-	key string
-	end escrow.Millis
+// A tallyRow names the requests of a policy that belong to one region or tenant, or all of its requests if part is empty.
+type tallyRow struct{ policy, part string }
+
+// tallyCounts are the counts of one row in one window.
+type tallyCounts struct {
+	// used is what the limit bounds: the admitted requests, or the most requests that were in flight at once.
+	used int64
+	// local counts the admitted requests that did not wait for the cluster, and unavailable the requests that got no decision.
+	admitted, local, denied, unavailable int64
 }
 
-func (t *tally) init(limit int64) {
-	t.limit, t.byKey, t.maxOvershoot = limit, make(map[keyWindow]int64), -limit
-}
-
-// admitLeased is the edge.Config.OnAdmit of the demo's edges.
-func (t *tally) admitLeased(_, key string, n int64, w escrow.Window, _ clock.Nanos) {
-	t.admit(key, n, w.End)
-}
-
-// admitStrict counts the decision on a request of cost 1 if the cluster has admitted that request. A fallback admits requests in
-// addition to the limit, and has windows of its own.
-func (t *tally) admitStrict(key string, d *edge.Decision) {
-	switch {
-	case d.Allowed && d.Fallback:
-		t.admitted.Add(1)
-	case d.Allowed && d.Source == edge.FromExchange:
-		t.admit(key, 1, escrow.Millis(d.ResetAt.UnixMilli()))
-	}
-}
-
-// countDecision counts the result of a check of cost 1, unless admitLeased has done so.
-func (t *tally) countDecision(key string, d *edge.Decision, err error) {
-	if d.Allowed {
-		t.admitStrict(key, d)
-		return
-	}
-	t.denied.Add(1)
-	if errors.Is(err, edge.ErrUnavailable) {
-		t.deniedUnavailable.Add(1)
-	}
-}
-
-// admit counts n units in the window that ends at end.
-func (t *tally) admit(key string, n int64, end escrow.Millis) {
-	t.admitted.Add(n)
+// admit counts an admitted check in the window that ends at end.
+func (t *tally) admit(row tallyRow, end escrow.Millis, isLocal bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if end > t.newest {
-		// NB: edges may still admit requests in the previous window, so it is kept.
-		t.dropBefore(t.newest)
-		t.newest = end
-	}
-	at := keyWindow{key, end}
-	before := t.byKey[at]
-	t.byKey[at] = before + n
-	if before < t.limit && before+n >= t.limit {
-		t.fullWindows++
-	}
-	t.maxOvershoot = max(t.maxOvershoot, before+n-t.limit)
-}
-
-// dropBefore deletes the counts of windows that ended before end. t.mu must be held.
-func (t *tally) dropBefore(end escrow.Millis) {
-	for at := range t.byKey {
-		if at.end < end {
-			delete(t.byKey, at)
-		}
-	}
-}
-
-// overshoot returns the largest amount by which a limit was exceeded, 0 if none was, and the number
-// of times that a key reached its limit in a window.
-func (t *tally) overshoot() (worst, full int64) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return max(0, t.maxOvershoot), t.fullWindows
-}
-
-// A keyUsage is the number of units admitted for one key in the newest window.
-type keyUsage struct {
-	key      string
-	admitted int64
-}
-
-// topKeys returns up to maxKeys keys with the most admissions in the newest window.
-func (t *tally) topKeys(maxKeys int) []keyUsage {
-	t.mu.Lock()
-	var all []keyUsage
-	for at, n := range t.byKey {
-		if at.end == t.newest {
-			all = append(all, keyUsage{at.key, n})
-		}
-	}
-	t.mu.Unlock()
-	slices.SortFunc(all, func(a, b keyUsage) int {
-		return cmp.Or(cmp.Compare(b.admitted, a.admitted), cmp.Compare(len(a.key), len(b.key)), cmp.Compare(a.key, b.key))
+	t.update(row, end, func(c *tallyCounts) {
+		c.addAdmission(isLocal)
+		c.used++
 	})
-	return all[:min(maxKeys, len(all))]
+}
+
+// beginWork counts an admitted request under the concurrency limit, which is in flight until the call of endWork.
+func (t *tally) beginWork(row tallyRow, end escrow.Millis, isLocal bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.inFlight++
+	t.update(row, end, func(c *tallyCounts) {
+		c.addAdmission(isLocal)
+		c.used = max(c.used, t.inFlight)
+	})
+}
+
+func (t *tally) endWork() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.inFlight--
+}
+
+func (c *tallyCounts) addAdmission(isLocal bool) {
+	c.admitted++
+	if isLocal {
+		c.local++
+	}
+}
+
+// refuse counts a request that was denied, or that got no decision.
+func (t *tally) refuse(row tallyRow, end escrow.Millis, isDenied bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.update(row, end, func(c *tallyCounts) {
+		if isDenied {
+			c.denied++
+		} else {
+			c.unavailable++
+		}
+	})
+}
+
+// update applies change to the counts of row, and to those of its whole policy. t.mu must be held.
+func (t *tally) update(row tallyRow, end escrow.Millis, change func(*tallyCounts)) {
+	if t.windows == nil {
+		t.windows, t.highest = map[escrow.Millis]map[tallyRow]tallyCounts{}, map[string]int64{}
+	}
+	if t.windows[end] == nil {
+		const keptFor = 60_000 // ms, which is much longer than any request waits
+		maps.DeleteFunc(t.windows, func(older escrow.Millis, _ map[tallyRow]tallyCounts) bool { return older < end-keptFor })
+		t.windows[end] = map[tallyRow]tallyCounts{}
+	}
+	apply := func(row tallyRow) {
+		c := t.windows[end][row]
+		change(&c)
+		t.windows[end][row], t.highest[row.policy] = c, max(t.highest[row.policy], c.used)
+	}
+	apply(tallyRow{policy: row.policy})
+	if row.part != "" {
+		apply(row)
+	}
+}
+
+// countsIn returns the counts of the window that ends at end.
+func (t *tally) countsIn(end escrow.Millis) map[tallyRow]tallyCounts {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return maps.Clone(t.windows[end])
+}
+
+// highestUsage returns the most that a policy has admitted in one window, or has had in flight.
+func (t *tally) highestUsage(policy string) int64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.highest[policy]
 }

@@ -1,154 +1,156 @@
 package cli
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
-	"os"
+	"maps"
 	"strings"
 	"time"
 
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A frame is a sample of the demo's counters. The live view shows the rates between two frames.
-type frame struct {
-	at                          time.Time
-	admitted, denied, exchanges int64
-}
+// demoLegend explains the columns of the demo's table.
+const demoLegend = `ADMITTED     requests that were admitted, or the most that were in flight
+SHARE        the region's or the tenant's part of the admitted requests
+LOCAL        admissions that an edge decided from its lease, with no round trip
+DENIED       requests refused because of the limit
+UNAVAILABLE  requests refused because the cluster did not answer in time
+`
 
-// show displays the live view until ctx is done. It redraws a screen if out is a terminal, and
-// otherwise prints one line per second.
-func (d *demo) show(ctx context.Context, out io.Writer) {
-	live := isTerminal(out)
-	every := time.Second
-	if live {
-		every = 500 * time.Millisecond
-		fmt.Fprint(out, clearScreen)
-	}
-	t := time.NewTicker(every)
-	defer t.Stop()
-	begin, last := time.Now(), d.frame()
-	for {
-		select {
-		case <-ctx.Done():
-			d.printSummary(out, time.Since(begin))
-			return
-		case <-t.C:
-		}
-		now := d.frame()
-		if live {
-			fmt.Fprint(out, redraw(d.screen(last, now)))
-		} else {
-			d.printLine(out, last, now, time.Since(begin))
-		}
-		last = now
-	}
-}
-
-const clearScreen = "\x1b[H\x1b[2J"
-
-// redraw returns screen with the escape sequences that write it over the previous screen. Clearing
-// the terminal first would flicker.
-func redraw(screen string) string {
-	return "\x1b[H" + strings.ReplaceAll(screen, "\n", "\x1b[K\n") + "\x1b[J"
-}
-
-func isTerminal(w io.Writer) bool {
-	f, ok := w.(*os.File)
-	if !ok {
-		return false
-	}
-	st, err := f.Stat()
-	return err == nil && st.Mode()&os.ModeCharDevice != 0
-}
-
-func (d *demo) frame() frame {
-	f := frame{at: time.Now(), admitted: d.tally.admitted.Load(), denied: d.tally.denied.Load()}
-	for _, e := range d.edges {
-		f.exchanges += int64(e.Stats().Exchanges)
-	}
-	return f
-}
-
-func (d *demo) leaderAndTerm() (id string, term uint64) {
-	id = "none"
-	if m := d.cluster.leader(); m != nil {
-		id = m.id
-	}
-	for _, m := range d.cluster.members {
-		m.mu.Lock()
-		term = max(term, m.server.Node().Status().Term)
-		m.mu.Unlock()
-	}
-	return id, term
-}
-
-func rates(a, b frame) (admitted, denied, exchanges, perExchange float64) {
-	s := b.at.Sub(a.at).Seconds()
-	admitted, denied, exchanges = float64(b.admitted-a.admitted)/s, float64(b.denied-a.denied)/s, float64(b.exchanges-a.exchanges)/s
-	if exchanges > 0 {
-		perExchange = admitted / exchanges
-	}
-	return admitted, denied, exchanges, perExchange
-}
-
-func (d *demo) printLine(w io.Writer, a, b frame, since time.Duration) {
-	adm, den, exch, per := rates(a, b)
-	leader, term := d.leaderAndTerm()
-	worst, full := d.tally.overshoot()
-	fmt.Fprintf(w, "%4.0fs  admitted %8.0f/s  denied %7.0f/s  exchanges %6.0f/s  admissions/exchange %7.1f  leader %-4s term %-4d "+
-		"kills %-3d limit reached %-4d worst Δ %d  denied without coordinator %d\n",
-		since.Seconds(), adm, den, exch, per, leader, term, d.kills.Load(), full, worst, d.tally.deniedUnavailable.Load())
-}
-
-// Dimensions of the live view, chosen to fit a terminal of 24 lines and 80 columns.
 const (
-	demoKeys     = 10
-	demoBarWidth = 46 // columns of a full bar
+	// demoViewDelay is how long the view waits after the end of a window, for the responses that are still on their way.
+	demoViewDelay = 500 * time.Millisecond
+	demoBarWidth  = 20 // columns of a full bar
 )
 
-// screen renders the interval between frames a and b in 21 lines of at most 79 columns.
-func (d *demo) screen(a, b frame) string {
-	var s strings.Builder
-	row := func(format string, args ...any) { fmt.Fprintf(&s, format+"\n", args...) }
-	adm, den, exch, per := rates(a, b)
-	row("%s at %s, policy %s: %d per %s and key", pluralize(len(d.edges), "edge"), pluralize(len(d.cluster.members), "node"),
-		d.policy.Name, d.policy.Limit, policy.DescribePeriod(&d.policy))
-	row("")
-	row("%-12s admitted in this window, a full bar is the limit", "KEY")
-	keys := d.tally.topKeys(demoKeys)
-	for i := range demoKeys {
-		if i >= len(keys) {
-			row("")
-			continue
-		}
-		k := keys[i]
-		bar := int(min(demoBarWidth, k.admitted*demoBarWidth/d.tally.limit))
-		row("%-12s %s%s %d", k.key, strings.Repeat("#", bar), strings.Repeat(".", demoBarWidth-bar), k.admitted)
+// show displays each complete window and each change of the fault until ctx is done, or until a limit was exceeded. It
+// redraws a screen if out is a terminal, and otherwise appends to out.
+func (d *demo) show(ctx context.Context, out io.Writer, edges int) error {
+	where := "of one cluster"
+	if d.sites[0].region != "" {
+		where = "in " + pluralize(len(d.sites), "region")
 	}
-	row("")
-	leader, term := d.leaderAndTerm()
-	worst, full := d.tally.overshoot()
-	row("requests/s   %-9.0f admitted %-9.0f denied %.0f", adm+den, adm, den)
-	row("exchanges/s  %-9.0f with %.0f admissions each", exch, per)
-	row("leader       %-9s killed %-11d term %d (one per election)", leader, d.kills.Load(), term)
-	row("limit        reached %s by a key in a window; exceeded by Δ = %d", pluralize(full, "time"), worst)
-	row("no leader    %d denied because the cluster was unavailable", d.tally.deniedUnavailable.Load())
-	row("")
-	row("console %s/", d.cluster.apiURL())
-	row("Ctrl-C stops it")
-	return s.String()
+	title := fmt.Sprintf("%d edges (clients) %s send more requests than their limits allow.\n", edges, where)
+	footer := "The console is at " + d.consoleURL + ". Ctrl-C stops the demo.\n"
+	isLive := isTerminal(out)
+	if isLive {
+		fmt.Fprint(out, clearScreen)
+	} else {
+		fmt.Fprint(out, "\n"+title+demoLegend)
+	}
+	begin := time.Now()
+	shownEnd, shownFault, counts := d.windowAt(begin).End, "", "Waiting for the end of the first complete window.\n"
+	faultIn := map[escrow.Millis]string{} // the latest fault in each window that is not shown yet, by the window's end
+	for sleepUnlessDone(ctx, 100*time.Millisecond) {
+		now, fault := time.Now(), "none"
+		if description := d.activeFault.Load(); description != nil {
+			fault = *description
+			faultIn[d.windowAt(now).End] = fault
+		}
+		end := d.windowAt(now.Add(-demoViewDelay)).Start
+		isNewWindow := end > shownEnd
+		if isNewWindow {
+			counts = fmt.Sprintf("Counted by the clients in the window of %s that ended at second %.0f\nFault in that window: %s\n%s",
+				policy.DescribePeriod(&d.budget), time.UnixMilli(int64(end)).Sub(begin).Seconds(), cmp.Or(faultIn[end], "none"),
+				d.renderWindow(end))
+			maps.DeleteFunc(faultIn, func(older escrow.Millis, _ string) bool { return older <= end })
+		}
+		if err := d.checkLimits(); err != nil {
+			return err
+		}
+		status := fmt.Sprintf("Active fault at second %.0f: %s\n", now.Sub(begin).Seconds(), fault)
+		if isLive {
+			screen := title + status + "\n" + counts + "\n" + demoLegend + footer
+			fmt.Fprint(out, redraw(clip(screen, terminalSize(out))))
+		}
+		if !isLive && isNewWindow {
+			fmt.Fprint(out, "\n"+counts)
+		}
+		if !isLive && fault != shownFault {
+			fmt.Fprint(out, "\n"+status)
+		}
+		shownEnd, shownFault = max(shownEnd, end), fault
+	}
+	return nil
 }
 
-func (d *demo) printSummary(w io.Writer, took time.Duration) {
-	f := d.frame()
-	per := 0.0
-	if f.exchanges > 0 {
-		per = float64(f.admitted) / float64(f.exchanges)
+// renderWindow returns the table of the window that ends at end. The bars come last, so that a terminal of 80 columns cuts
+// off no figure.
+func (d *demo) renderWindow(end escrow.Millis) string {
+	var b strings.Builder
+	const format = "%-21.21s %11s  %10s %6s %6s %6v %11v %s\n"
+	fmt.Fprintf(&b, format, "POLICY", "LIMIT", "ADMITTED", "SHARE", "LOCAL", "DENIED", "UNAVAILABLE", "PART OF THE LIMIT")
+	counts := d.tally.countsIn(end)
+	addRow := func(p *policy.Policy, label, part string) {
+		c, limit, share := counts[tallyRow{p.Name, part}], "", ""
+		if part == "" {
+			limit = describeUsage(p, limitOf(p))
+		} else {
+			share = formatPercentage(c.admitted, counts[tallyRow{policy: p.Name}].admitted)
+		}
+		used := fmt.Sprint(c.used)
+		if p.Kind == policy.Concurrency {
+			used = describeUsage(p, c.used)
+		}
+		full := int(min(demoBarWidth, c.used*demoBarWidth/limitOf(p)))
+		bar := strings.Repeat("#", full) + strings.Repeat(".", demoBarWidth-full)
+		fmt.Fprintf(&b, format, label, limit, used, share, formatPercentage(c.local, c.admitted), c.denied, c.unavailable, bar)
 	}
-	worst, full := d.tally.overshoot()
-	fmt.Fprintf(w, "\nin %.0f s: admitted %d, denied %d (%d of them without a coordinator),\n%d exchanges with %.1f admissions each, "+
-		"leader killed %d times,\nlimit reached %d times, worst Δ %d\n",
-		took.Seconds(), f.admitted, f.denied, d.tally.deniedUnavailable.Load(), f.exchanges, per, d.kills.Load(), full, worst)
+	addRow(&d.budget, demoTitles[policy.Limit], "")
+	for _, site := range d.sites {
+		if site.region != "" {
+			addRow(&d.budget, "  region "+site.region, site.region)
+		}
+	}
+	addRow(&d.fairShare, demoTitles[policy.FairShare], "")
+	for _, tenant := range d.tenants {
+		addRow(&d.fairShare, fmt.Sprintf("  %s, %s", tenant.Name, tenant.Size), tenant.Name)
+	}
+	addRow(&d.concurrency, demoTitles[policy.Concurrency], "")
+	return b.String() + "No limit has been exceeded so far.\n"
+}
+
+// demoTitles has the names under which the view shows the policies of the demo.
+var demoTitles = map[policy.Kind]string{
+	policy.Limit: "Global budget", policy.FairShare: "Tenants' fair share", policy.Concurrency: "Concurrency limit",
+}
+
+// describeUsage formats n requests in the unit of p's limit.
+func describeUsage(p *policy.Policy, n int64) string {
+	if p.Kind == policy.Concurrency {
+		return fmt.Sprintf("%d at once", n)
+	}
+	return fmt.Sprintf("%d per %s", n, policy.DescribePeriod(p))
+}
+
+// formatPercentage formats part as a percentage of whole. It returns "" if whole is 0.
+func formatPercentage(part, whole int64) string {
+	if whole == 0 {
+		return ""
+	}
+	return fmt.Sprintf("%.1f%%", 100*float64(part)/float64(whole))
+}
+
+// checkLimits returns an error for each policy under which the edges have ever admitted more than the limit.
+func (d *demo) checkLimits() (err error) {
+	for _, p := range d.all() {
+		if highest := d.tally.highestUsage(p.Name); highest > limitOf(&p) {
+			err = errors.Join(err, fmt.Errorf("the limit of %s was exceeded: the edges admitted %s, and the limit is %d",
+				p.Name, describeUsage(&p, highest), limitOf(&p)))
+		}
+	}
+	return err
+}
+
+// printSummary prints the result of a demo in which no limit was exceeded.
+func (d *demo) printSummary(w io.Writer) {
+	fmt.Fprintln(w, "\nNo limit was exceeded. These were the highest counts:")
+	for _, p := range d.all() {
+		fmt.Fprintf(w, "  %-19s  %d of %s\n", demoTitles[p.Kind], d.tally.highestUsage(p.Name), describeUsage(&p, limitOf(&p)))
+	}
 }

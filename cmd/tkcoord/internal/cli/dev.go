@@ -59,7 +59,7 @@ type devOptions struct {
 }
 
 func newDevCommand(a *cli) *cobra.Command {
-	o := devOptions{nodes: 3, basePort: 7700, services: defaultServiceOptions(), demo: defaultDemoOptions()}
+	o := devOptions{nodes: 3, basePort: 7700, services: defaultServiceOptions()}
 	cmd := &cobra.Command{
 		Use:     "dev",
 		Short:   "Run a whole cluster in one process, with sample policies",
@@ -75,17 +75,15 @@ Five flags can also be set in the environment, for example in a container:
 TKCOORD_DEV_LISTEN, TKCOORD_DEV_NODES, TKCOORD_POLICIES, TKCOORD_API_HOSTS and
 TKCOORD_JOURNAL. The journal has the lines of the first node of each cluster.
 
-With --demo, a fleet of edges sends traffic, and a live view shows what is
-admitted and denied. With --kill-leader, the leader is killed repeatedly, and
-the view shows that no limit is exceeded and no request is denied as a result.
+With --regions, the cluster is the root of regions that share its limits.
 
-With --regions, the cluster is the root of regions that share its limits. The
-demo then shows that ordinary users are served while the root is down or their
-region is cut off, that a fallback serves new users meanwhile, and how the
-escrow of one busy key follows its demand.`,
+With --demo, edges ask for more than a global budget, a weighted fair share and
+a concurrency limit allow, and a table shows what they have admitted. With
+regions, the demo also kills the root's leader and cuts off each region in
+turn. The demo fails as soon as its edges have exceeded a limit.`,
 		Example: `  tkcoord dev
   tkcoord dev --nodes 5 --data ./cluster --policies limits.yaml
-  tkcoord dev --demo --edges 20 --rate 5000 --kill-leader 5s
+  tkcoord dev --demo --kill-leader 5s
   tkcoord dev --regions us,eu,ap --round-trip 80ms --demo`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			advice, err := checkSecretFlags(cmd.LocalFlags())
@@ -203,6 +201,14 @@ func runDev(ctx context.Context, o *devOptions, policies []policy.Policy, stdout
 	if o.verbose {
 		log = slog.New(slog.NewTextHandler(stderr, nil))
 	}
+	var ofDemo demoPolicies
+	if o.demo.on {
+		ofDemo, err = parseDemoPolicies()
+		if err != nil {
+			return err
+		}
+		policies = append(policies, ofDemo.all()...)
+	}
 	fmt.Fprintf(stdout, "starting %s, data in %s\n", pluralize(o.nodes+len(o.regions.names), "node"), dir)
 	c, err := openDevCluster(ctx, o, dir, policies, log)
 	if err != nil {
@@ -221,12 +227,9 @@ func runDev(ctx context.Context, o *devOptions, policies []policy.Policy, stdout
 	}
 	c.printOverview(stdout, policies)
 	if o.demo.on {
-		err = runDemo(ctx, &o.demo, c, policies, stdout)
+		err = runDemo(ctx, &o.demo, c, ofDemo, stdout)
 	} else {
-		select {
-		case <-ctx.Done():
-		case err = <-c.failed:
-		}
+		err = c.waitForFailure(ctx)
 	}
 	fmt.Fprintln(stdout, "stopping")
 	return err

@@ -199,6 +199,16 @@ func (c *devCluster) fail(err error) {
 	}
 }
 
+// waitForFailure returns the first error that stops a node, or nil when ctx is done.
+func (c *devCluster) waitForFailure(ctx context.Context) error {
+	select {
+	case <-ctx.Done():
+		return nil
+	case err := <-c.failed:
+		return err
+	}
+}
+
 // kill stops a member immediately, as a crash would, without transferring leadership.
 func (c *devCluster) kill(m *devMember) error {
 	m.mu.Lock()

@@ -192,7 +192,7 @@ func TestPolicyWithPlansAndWindows(t *testing.T) {
 	c.golden(c.on("policy", "get", "search", "tenants", "-o", "json"), "policy-get-plans.json")
 }
 
-// The samples of tkcoord dev have a policy for each command that it suggests, and one for its demo.
+// The samples of tkcoord dev have a policy for each command that it suggests.
 func TestSamplePolicies(t *testing.T) {
 	all, err := (&devOptions{strict: true}).initialPolicies(t.Context(), nil)
 	if err != nil {
@@ -205,20 +205,6 @@ func TestSamplePolicies(t *testing.T) {
 		root := newRootCommand(new(cli))
 		if cmd, args, err := root.Find(strings.Fields(line)[1:]); err != nil || cmd.HasSubCommands() || cmd.ParseFlags(args) != nil {
 			t.Errorf("the suggestion %q is not a command", line)
-		}
-	}
-	for _, tc := range []struct{ name, want, problem string }{
-		{"", "api", ""},
-		{"leased", "leased", ""},
-		{"webhook", "", `"webhook" is gcra 100 per 10s, burst 20, want a policy whose credits edges can lease`},
-		{"checkout", "", "want a policy whose credits edges can lease"},
-		{"tokens", "", "want a policy whose credits edges can lease"},
-		{"monthly", "", "calendar period and no leasing block"},
-		{"nope", "", `no policy "nope"`},
-	} {
-		p, err := demoPolicy(tc.name, all)
-		if p.Name != tc.want || (err == nil) != (tc.problem == "") || err != nil && !strings.Contains(err.Error(), tc.problem) {
-			t.Errorf("demoPolicy(%q) = %q, %v, want %q, %s", tc.name, p.Name, err, tc.want, tc.problem)
 		}
 	}
 }

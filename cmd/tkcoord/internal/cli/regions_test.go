@@ -480,6 +480,8 @@ func TestParentSettings(t *testing.T) {
 		"serve --cluster eu --parent-token-file file": "need --parent",
 		"dev --regions eu/paris,eu":                   "after PARENT",
 		"dev --regions eu,eu":                         "a new name",
+		"dev --regions eu --kill-leader 5s":           "without --demo",
+		"dev --regions eu --for 5s":                   "without --demo",
 		"dev --round-trip 80ms":                       "needs --regions",
 	} {
 		tkcoord(t, strings.Fields(args)...).wants(t, exitUsage, "(?s).*"+strings.ReplaceAll(want, " ", `\s+`)+".*")

@@ -227,28 +227,3 @@ func TestTopWithoutMonitor(t *testing.T) {
 	n.start()
 	tkcoord(t, "top", "--addr", n.Node().Addresses().GRPC).wants(t, exitFailed, `tkcoord: top: .*--monitor off\n`)
 }
-
-// The screen of the demo fits into 80x24, too.
-func TestDemoScreenFits(t *testing.T) {
-	t.Parallel() // it mostly waits
-	c := startReal(t, 3, "version: 2\npolicies:\n  a-policy: { strategy: fixedWindow, limit: 1000, period: 10s }\n")
-	d := demo{
-		opts: &demoOptions{}, cluster: c.devCluster,
-		policy: parse(t, "version: 2\npolicies:\n  a-policy: { strategy: fixedWindow, limit: 1000, period: 10s }\n")[0],
-	}
-	d.tally.init(1000)
-	for i := range 20 {
-		d.tally.admit(fmt.Sprintf("tenant-%d", i), int64(1000-50*i), 2)
-	}
-	d.tally.deniedUnavailable.Store(1e6)
-	d.kills.Store(1e6)
-	now := time.Now()
-	view := d.screen(frame{at: now}, frame{at: now.Add(time.Second), admitted: 1e6, denied: 1e6, exchanges: 1e6})
-	if clipped := clip(view, screenSize{23, 80}); clipped != view {
-		t.Errorf("it does not fit:\n%s", view)
-	}
-	if !strings.Contains(view, "\ntenant-0     "+strings.Repeat("#", demoBarWidth)+" 1000\n") ||
-		!strings.Contains(view, "reached 1 time by") {
-		t.Errorf("the limit was reached once:\n%s", view)
-	}
-}

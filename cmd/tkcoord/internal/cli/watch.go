@@ -2,6 +2,9 @@ package cli
 
 import (
 	"context"
+	"io"
+	"os"
+	"strings"
 	"time"
 )
 
@@ -41,4 +44,21 @@ func (a *cli) showEachSecond(ctx context.Context, watch bool, fetch func() (text
 		case <-t.C:
 		}
 	}
+}
+
+const clearScreen = "\x1b[H\x1b[2J"
+
+// redraw returns screen with the escape sequences that write it over the previous screen. Clearing
+// the terminal first would flicker.
+func redraw(screen string) string {
+	return "\x1b[H" + strings.ReplaceAll(screen, "\n", "\x1b[K\n") + "\x1b[J"
+}
+
+func isTerminal(w io.Writer) bool {
+	f, ok := w.(*os.File)
+	if !ok {
+		return false
+	}
+	st, err := f.Stat()
+	return err == nil && st.Mode()&os.ModeCharDevice != 0
 }
