@@ -79,7 +79,7 @@ func TestFirstScreenOfTheReadme(t *testing.T) {
 	bound := strings.Join(strings.SplitAfter(unwrap(summary), ". ")[:2], "") // The promise and its assumptions.
 	for _, want := range []string{
 		"Raft", "rate budgets", "weighted-fair escrow", "concurrency limits", "regions", "leases", "stateless", "edges", "overshoot",
-		bound, "(docs/guarantees.md#exceptions)", "(docs/overview.svg)", "(docs/operators/regions.md)",
+		bound, "(docs/guarantees.md#exceptions)", "(docs/overview.svg)", "(docs/operators/three-sites.md)",
 		"one node", "paid plan", "LLM tokens", "partner API",
 	} {
 		if !strings.Contains(screen, want) {
