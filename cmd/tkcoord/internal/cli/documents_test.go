@@ -37,7 +37,7 @@ func withCluster(t *testing.T, blocks []block) []block {
 		tutorial = sitesPage
 	}
 	setup := clusterBlocks(t, tutorial)
-	setup[0].long = blocks[i].long
+	setup[0].long, setup[0].stops, blocks[i].stops = blocks[i].long, blocks[i].stops, ""
 	return slices.Insert(blocks, i, setup...)
 }
 
