@@ -1,6 +1,7 @@
 package check
 
 import (
+	"slices"
 	"strings"
 	"time"
 
@@ -58,16 +59,23 @@ func timeOfDay(x *Case, p *problems) {
 			p.add(Problem{At: s.At, Index: s.Index}, "the cluster clock shows %v, and it is %v", date(s.Now+s.Jump), date(s.Wall))
 		}
 	}
+	p.noteEvidence(compared)
 	p.stat("stamps compared with the time of day", "%d", compared)
 	p.stat("furthest off", "%d ms", worst)
 }
 
 func date(t clock.Millis) string { return time.UnixMilli(int64(t)).UTC().Format(time.RFC3339) }
 
+// identityFaults are the prefixes of the nemeses that report violations.
+var identityFaults = []string{"disk-", "duplicate-", "recover-", "member-"}
+
 // identity reports what nemeses saw that must not be: whom the cluster lets in, and as
 // whom, does not show in its log.
 func identity(x *Case, p *problems) {
 	for _, f := range x.Faults {
+		if slices.ContainsFunc(identityFaults, func(prefix string) bool { return strings.Contains(f.Nemesis, prefix) }) {
+			p.noteEvidence(1)
+		}
 		for _, b := range f.Violations {
 			p.add(Problem{At: f.From}, "%s of %v: %s", f.Nemesis, f.Targets, b)
 		}

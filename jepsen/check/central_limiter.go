@@ -145,6 +145,7 @@ func centralLimiter(x *Case, p *problems) {
 			units += a.units
 		}
 	}
+	p.noteEvidence(len(all))
 	p.stat("keys", "%d", len(all))
 	p.stat("units replayed", "%d", units)
 }
@@ -252,6 +253,7 @@ func reservations(x *Case, p *problems) {
 			}
 		}
 	}
+	p.noteEvidence(settled + abandoned)
 	p.stat("reservations", "%d settled, %d left to expire", settled, abandoned)
 	x.Replayed.oracle.tickets.report(p)
 }

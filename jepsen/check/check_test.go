@@ -80,6 +80,23 @@ func TestGoodRun(t *testing.T) {
 	}
 }
 
+// The good run has neither regions nor public calls, and its only fault is a pause.
+func TestVerdictsWithoutEvidenceAreNotExercised(t *testing.T) {
+	var passed []string
+	for _, v := range Judge(newPlay(t).finish()) {
+		if v.State() == Passed {
+			passed = append(passed, v.Name)
+		}
+	}
+	want := []string{
+		"evidence", "I1 limit", "I1 owner", "I2 conservation", "I3 acknowledged", "I4 repeats", "I7 clock", "cluster time", "I9 replicas",
+		"I10 liveness", "I12 logs", "linearizable", "traffic", "faults", "last write",
+	}
+	if !slices.Equal(passed, want) {
+		t.Errorf("the verdicts %q have passed, want only %q", passed, want)
+	}
+}
+
 // TestBadRuns spoils the good run in one way at a time. want names all verdicts
 // that must fail, no more and no fewer, and text is part of a problem.
 func TestBadRuns(t *testing.T) {

@@ -55,6 +55,7 @@ func clocks(x *Case, p *problems) {
 		}
 	}
 	x.clientClocks(p)
+	p.noteEvidence(pairs)
 	p.stat("stamps compared", "%d", pairs)
 	p.stat("steps of the clock", "%d", steps)
 	if pairs > 0 {

@@ -129,6 +129,7 @@ func concurrencyShares(x *Case, p *problems) {
 	if len(b.shared) == 0 {
 		return
 	}
+	p.noteEvidence(len(wrote) + len(b.reclaims))
 	p.stat("writes that the resource took, and refused as too late", "%d, %d", len(wrote), refused)
 	p.stat("shares leaked", "%d", b.leaked)
 	spread := func(name string, all []time.Duration) {

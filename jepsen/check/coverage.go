@@ -47,6 +47,7 @@ func traffic(x *Case, p *problems) {
 			full++
 		}
 	}
+	p.noteEvidence(exchanges)
 	need("exchanges acknowledged", float64(exchanges), float64(x.Need.Exchanges))
 	need("of them per second before the faults", rate(warm, x.Phases), x.Need.WarmRate)
 	need("units admitted", float64(units), float64(x.Need.Admissions))
@@ -105,6 +106,7 @@ func faults(x *Case, p *problems) {
 				disturbed++
 			}
 		}
+		p.noteEvidence(n)
 		hit[f.Nemesis]++
 		p.stat(f.Nemesis, "%v to %v, %d operations under way, %d of them not acknowledged",
 			f.From.Sub(x.Phases.Boot).Round(1e6), f.end(x).Sub(x.Phases.Boot).Round(1e6), n, disturbed)
@@ -134,6 +136,7 @@ func lastWrite(x *Case, p *problems) {
 		p.add(Problem{At: l.At, Index: l.Index}, "the last write was acknowledged at index %d, the log ends at %d",
 			l.Index, x.Replayed.Last)
 	default:
+		p.noteEvidence(1)
 		p.stat("took", "%v", l.Took)
 		p.stat("index", "%d", l.Index)
 	}

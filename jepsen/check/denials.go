@@ -86,6 +86,7 @@ func falseDenials(x *Case, p *problems) {
 	for _, reason := range sortedKeys(reasons) {
 		p.stat("denials in the log: "+reason, "%d", reasons[reason])
 	}
+	p.noteEvidence(len(logged))
 	p.stat("denials at edges and nodes", "%d", judged)
 	x.checkAnswers(p)
 }

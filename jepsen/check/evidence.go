@@ -39,6 +39,7 @@ func evidence(x *Case, p *problems) {
 		ph.Quiet <= ph.End) {
 		p.add(Problem{}, "the phases of the run are not in order: %+v", ph)
 	}
+	p.noteEvidence(len(x.ops))
 	p.stat("clients", "%d", len(x.History))
 	p.stat("operations", "%d", len(x.ops))
 	p.stat("log", "%d entries committed, %.1f %% replayed", x.Replayed.Log.Committed, 100*x.Replayed.Coverage())

@@ -85,6 +85,7 @@ func fallbackLimits(x *Case, visitors [][]visit, p *problems) {
 	}
 	for _, kind := range []history.VisitKind{history.VisitCheck, history.VisitDebit, history.VisitReserve} {
 		for _, way := range []string{describeWay(kind, false), describeWay(kind, true)} {
+			p.noteEvidence(admitted[way])
 			p.stat(way, "fallbacks admitted %d and denied %d", admitted[way], denied[way])
 			if min(admitted[way], denied[way]) < x.Need.Fallbacks {
 				p.addShortfall("fallbacks admitted %d and denied %d %s, want at least %d of each",
@@ -155,6 +156,7 @@ func fallbackUse(x *Case, visitors [][]visit, p *problems) {
 			p.add(v.place(), "a fallback has decided a %s in %s, which was not cut off from the root", v.Kind, v.site.Name)
 		}
 	}
+	p.noteEvidence(judged)
 	p.stat("decisions in regions with a healthy link", "%d", judged)
 	if judged < x.Need.Fallbacks {
 		p.addShortfall("regions with a healthy link decided %d requests, want at least %d", judged, x.Need.Fallbacks)
@@ -211,6 +213,7 @@ func fallbackService(x *Case, visitors [][]visit, p *problems) {
 		}
 	}
 	for _, group := range sortedKeys(owed) {
+		p.noteEvidence(owed[group] / leastOwed)
 		p.stat(group, "%d of %d served", served[group], owed[group])
 		if owed[group] >= leastOwed && float64(served[group]) < x.Need.Served*float64(owed[group]) {
 			p.add(Problem{}, "light visitors were served in %d of %d %s", served[group], owed[group], group)

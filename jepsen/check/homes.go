@@ -112,6 +112,7 @@ func userLimits(x *Case, users map[history.Budget][]*userRequest, p *problems) {
 		}
 	}
 	x.checkHomeTimes(atHome, p)
+	p.noteEvidence(admitted)
 	p.stat("users", "%d", len(users))
 	p.stat("requests admitted", "%d, %d of them at home", admitted, len(atHome))
 }
@@ -158,6 +159,7 @@ func userDenials(x *Case, users map[history.Budget][]*userRequest, p *problems) 
 		}
 	}
 	for _, kind := range sortedKeys(judged) {
+		p.noteEvidence(judged[kind])
 		p.stat(kind, "%d", judged[kind])
 	}
 }

@@ -96,6 +96,7 @@ func userService(x *Case, users map[history.Budget][]*userRequest, p *problems) 
 		}
 	}
 	for _, group := range sortedKeys(owed) {
+		p.noteEvidence(owed[group] / leastOwed)
 		p.stat(group, "%d of %d admitted", admitted[group], owed[group])
 		if owed[group] >= leastOwed && float64(admitted[group]) < x.Need.Served*float64(owed[group]) {
 			p.add(Problem{}, "light users %s: %d of %d requests were admitted", group, admitted[group], owed[group])

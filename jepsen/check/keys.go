@@ -226,6 +226,7 @@ func keyChanges(x *Case, p *problems) {
 				e.index, describeKeyChange(&e.KeyChange))
 		}
 	}
+	p.noteEvidence(len(acknowledged) + effective)
 	p.stat("acknowledged", "%d", len(acknowledged))
 	p.stat("unknown outcomes", "%d, of which %d took effect", len(unknown), effective)
 }

@@ -14,6 +14,7 @@ func conservation(x *Case, p *problems) {
 			asks += len(e.cmd.Leases)
 		}
 	}
+	p.noteEvidence(asks)
 	p.stat("entries", "%d", len(x.Replayed.Steps))
 	p.stat("asks settled", "%d", asks)
 	p.stat("windows", "%d", len(x.Replayed.Windows))
@@ -48,6 +49,7 @@ func acknowledged(x *Case, p *problems) {
 			x.compare(o, e, p)
 		}
 	}
+	p.noteEvidence(ok)
 	p.stat("acknowledged", "%d", ok)
 	p.stat("unknown outcomes", "%d, of which %d took effect", unknown, effective)
 	if x.unseen > 0 {
@@ -132,6 +134,7 @@ func repeats(x *Case, p *problems) {
 			sent++
 		}
 	}
+	p.noteEvidence(effective)
 	p.stat("requests sent again", "%d", sent)
 	p.stat("requests that took effect again", "%d", effective)
 }

@@ -88,6 +88,7 @@ func limits(x *Case, p *problems) {
 		}
 	}
 	claims(x, all, edgeOf, p)
+	p.noteEvidence(len(all) - unknown)
 	p.stat("windows", "%d, %d of them spent to the last unit", len(all), full)
 	p.stat("units admitted", "%d", units)
 	if unknown > 0 {
@@ -177,6 +178,7 @@ func owners(x *Case, p *problems) {
 			}
 		}
 	}
+	p.noteEvidence(ended)
 	p.stat("slots of admissions in windows that ended", "%d", ended)
 	if known {
 		p.stat("closest to the end", "%v before it", (-closest).Round(time.Microsecond))

@@ -132,6 +132,7 @@ func linearizable(x *Case, p *problems) {
 			p.add(at, "no order of the %d operations on window %d was found in %v, and none refuted", len(history), id.Start, linearTime)
 		}
 	}
+	p.noteEvidence(ops)
 	p.stat("cells", "%d, the largest with %d operations", len(cells), largest)
 	p.stat("operations", "%d, want %d", ops, x.Need.Linear)
 	if ops < x.Need.Linear {

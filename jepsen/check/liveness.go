@@ -43,6 +43,7 @@ func liveness(x *Case, p *problems) {
 	}
 	x.checkClientsRecovered(p)
 	p99, then := percentile(before, 99), percentile(after, 99)
+	p.noteEvidence(min(len(x.Faults), len(after)))
 	p.stat("p99 before and after", "%v and %v", p99.Round(time.Microsecond), then.Round(time.Microsecond))
 	if len(after) == 0 {
 		p.add(Problem{At: x.Phases.Healed}, "no exchange was made after the faults")

@@ -85,6 +85,7 @@ func nodeLogs(x *Case, p *problems) {
 	for _, d := range x.Died {
 		p.add(Problem{}, "%s", d)
 	}
+	p.noteEvidence(len(x.Nodes))
 	p.stat("suspicious lines that the faults explain", "%d", excused)
 }
 

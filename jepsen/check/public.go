@@ -394,6 +394,7 @@ func decided(x *Case, p *problems) {
 			p.add(place(o), "the answer says that the clock was %d, at entry %d it was %d", c, e.index, e.now)
 		}
 	}
+	p.noteEvidence(ok)
 	p.stat("calls answered", "%d, %d of them peeks", ok, peeks)
 	p.stat("with an idempotency key", "%d", named)
 	p.stat("unknown outcomes", "%d, of which %d took effect", unknown, effective)

@@ -135,6 +135,7 @@ func publicLimits(x *Case, p *problems) {
 			full++
 		}
 	}
+	p.noteEvidence(len(sums))
 	p.stat("windows", "%d, %d of them spent to the last unit", len(sums), full)
 	if nodes > 0 {
 		p.stat("units admitted by nodes", "%d", nodes)
@@ -177,6 +178,7 @@ func (x *Case) spans(p *problems) {
 			checked++
 		}
 	}
+	p.noteEvidence(checked)
 	p.stat("keys without windows", "%d", checked)
 }
 
@@ -289,6 +291,7 @@ func publicDebits(x *Case, p *problems) {
 			}
 		}
 	}
+	p.noteEvidence(len(debitOps) + int(leased))
 	p.stat("windows of token budgets", "%d", len(debitOps))
 	p.stat("debited by edges from blocks", "%d", leased)
 	p.stat("overdrawn at most by", "%d", overdrawn)

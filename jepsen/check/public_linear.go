@@ -216,6 +216,7 @@ func publicOrder(x *Case, p *problems) {
 			p.add(at, "no order of the %d operations on %s was found in %v, and none refuted", len(h), b, linearTime)
 		}
 	}
+	p.noteEvidence(ops)
 	p.stat("keys", "%d, the largest with %d operations", len(keys), largest)
 	p.stat("operations", "%d, want %d", ops, x.Need.PublicLinear)
 	if ops < x.Need.PublicLinear && len(x.Replayed.Bridged) == 0 {

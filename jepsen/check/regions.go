@@ -111,6 +111,7 @@ func regionLimits(x *Case, p *problems) {
 	if shared < x.Need.Regional {
 		p.addShortfall("all clusters admitted in %d windows, want at least %d", shared, x.Need.Regional)
 	}
+	p.noteEvidence(len(sums))
 	p.stat("windows", "%d, %d of them used in all clusters, %d spent to the last unit", len(sums), shared, full)
 }
 
@@ -156,6 +157,7 @@ func regionEscrows(x *Case, p *problems) {
 					r.Name, sums[id], id.Start, kept[id])
 			}
 		}
+		p.noteEvidence(len(sums))
 		p.stat(r.Name, "%d windows; closest to an end: %v before it", len(sums), closest.Round(time.Microsecond))
 	}
 }
@@ -215,6 +217,7 @@ func regionService(x *Case, p *problems) {
 				p.add(Problem{At: x.Phases.Healed}, "%s had %s before the faults, and none after them", r.Name, what)
 			}
 		}
+		p.noteEvidence(min(len(x.Faults), len(before)))
 		p.stat(r.Name, "back after %v: %s", last.Sub(x.Phases.Healed).Round(time.Millisecond), strings.Join(sortedKeys(before), ", "))
 	}
 }

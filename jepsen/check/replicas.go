@@ -21,6 +21,7 @@ func replicas(x *Case, p *problems) {
 		p.add(Problem{}, "the replicas were not compared at the end")
 		return
 	}
+	p.noteEvidence(len(x.Digests.Nodes))
 	want, known := x.Replayed.Digests[x.Digests.Index]
 	if !known && !x.Replayed.missing(x.Digests.Index) {
 		p.add(Problem{Index: x.Digests.Index}, "the replicas were compared at entry %d, which the log does not have", x.Digests.Index)

@@ -32,6 +32,7 @@ func shadowMode(x *Case, p *problems) {
 			}
 		}
 	}
+	p.noteEvidence(total)
 	p.stat("stacks", "%d, of which %d were not decided and %d were allowed only by shadow mode", total, undecided, x.shadowedStacks())
 }
 

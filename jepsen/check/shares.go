@@ -158,6 +158,7 @@ func publicShares(x *Case, p *problems) {
 	}
 	x.checkLeasedShares(admitted, p)
 	if count > 0 {
+		p.noteEvidence(count)
 		p.stat("windows of shared budgets", "%d, %d of them spent to the last unit", count, full)
 		p.stat("denied to tenants", "%d", denied)
 	}
@@ -182,6 +183,7 @@ func (x *Case) checkLeasedShares(admitted map[sharedID]int64, p *problems) {
 		}
 	}
 	if units > 0 {
+		p.noteEvidence(int(units))
 		p.stat("admitted to tenants by edges", "%d", units)
 	}
 }

@@ -66,6 +66,7 @@ func slowDiskService(x *Case, p *problems) {
 			}
 		}
 		p.stat("last slow or failed exchange", "%v after the disk of %v became slow", lastBad.Round(time.Millisecond), f.Targets)
+		p.noteEvidence(len(all))
 		p.stat("then", "%d exchanges, %d of them slow or failed", len(all), bad)
 		if len(all) == 0 {
 			p.add(Problem{At: from}, "no exchange was sent from %v after the disk of %v became slow", DegradedGrace, f.Targets)

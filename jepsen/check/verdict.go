@@ -22,7 +22,10 @@ import (
 type Verdict struct {
 	Name  string `json:"name"`
 	Claim string `json:"claim"` // what holds if it is OK
-	OK    bool   `json:"ok"`
+	// OK is true if the checker has found no problem. That shows nothing unless Exercised is true too.
+	OK bool `json:"ok"`
+	// Exercised is true if the run had records that could have contradicted the claim.
+	Exercised bool `json:"exercised"`
 	// Problems are the first ones found; Found is how many there were.
 	Problems []Problem `json:"problems,omitempty"`
 	Found    int       `json:"found"`
@@ -30,6 +33,27 @@ type Verdict struct {
 	Stats []Stat `json:"stats,omitempty"`
 	// shortfalls say what the checker has seen too little of. The function Judge reports them in the verdict on traffic.
 	shortfalls []string
+}
+
+// A State summarizes a verdict or a limit for people.
+type State string
+
+// The states of verdicts and limits.
+const (
+	Passed       State = "passed"
+	Failed       State = "failed"
+	NotExercised State = "not exercised"
+)
+
+// State returns Passed only if the verdict rests on evidence.
+func (v Verdict) State() State {
+	switch {
+	case !v.OK:
+		return Failed
+	case v.Exercised:
+		return Passed
+	}
+	return NotExercised
 }
 
 // A Problem describes one violation and where it occurred.
@@ -59,7 +83,12 @@ type problems struct {
 	found      int
 	stats      []Stat
 	shortfalls []string
+	exercised  bool
 }
+
+// noteEvidence says that the checker has judged n records that could have contradicted its claim. The verdict of a checker that
+// never calls it with a positive n is NotExercised.
+func (p *problems) noteEvidence(n int) { p.exercised = p.exercised || n > 0 }
 
 // add reports a problem at a place.
 func (p *problems) add(at Problem, format string, args ...any) {
@@ -83,6 +112,7 @@ func (p *problems) stat(name, format string, args ...any) {
 // take adds the problems of another collection.
 func (p *problems) take(from problems) {
 	p.found += from.found
+	p.exercised = p.exercised || from.exercised
 	p.list = append(p.list, from.list[:min(len(from.list), maxProblems-len(p.list))]...)
 	p.stats = append(p.stats, from.stats...)
 	p.shortfalls = append(p.shortfalls, from.shortfalls...)
@@ -105,7 +135,8 @@ func (c Checker) Judge(x *Case) Verdict {
 		c.judgeTopology(x, &p)
 	}
 	return Verdict{
-		Name: c.Name, Claim: c.Claim, OK: p.found == 0, Problems: p.list, Found: p.found, Stats: p.stats, shortfalls: p.shortfalls,
+		Name: c.Name, Claim: c.Claim, OK: p.found == 0, Exercised: p.exercised || p.found > 0,
+		Problems: p.list, Found: p.found, Stats: p.stats, shortfalls: p.shortfalls,
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/jepsen/check"
 	"github.com/tkcoord/tkcoord/jepsen/report"
 	"github.com/tkcoord/tkcoord/jepsen/run"
 )
@@ -48,7 +49,12 @@ func verdictOf(r report.Result) string {
 const shownProblems = 3
 
 func printResult(w io.Writer, r report.Result) {
+	var notExercised []string
 	for _, v := range r.Verdicts {
+		if v.State() == check.NotExercised {
+			notExercised = append(notExercised, v.Name)
+			continue
+		}
 		sign := "ok  "
 		if !v.OK {
 			sign = "FAIL"
@@ -69,6 +75,9 @@ func printResult(w io.Writer, r report.Result) {
 			}
 			fmt.Fprintf(w, "         %s\n", strings.ReplaceAll(p.Text, "\n", "\n         "))
 		}
+	}
+	if len(notExercised) > 0 {
+		fmt.Fprintf(w, "  not exercised: %s\n", strings.Join(notExercised, ", "))
 	}
 	if !r.OK {
 		fmt.Fprintf(w, "  again: %s\n", r.Command)
