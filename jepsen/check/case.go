@@ -29,7 +29,8 @@ type Case struct {
 	unseen  int // acknowledged in a part of the log that is missing
 	public  publicCalls
 
-	clusters []*Case // the root and its regions; none in a run of one cluster
+	clusters []*Case   // the root and its regions; none in a run of one cluster
+	blackBox *blackBox // nil unless the run has a Plan
 }
 
 // NewCase puts the evidence together: it replays the log and finds out what

@@ -81,28 +81,46 @@ func rate(n int, ph Phases) float64 {
 	return 0
 }
 
+// An operation has the times and the outcome of a history.Op or a history.Request.
+type operation struct {
+	from, to history.Time
+	outcome  history.Outcome
+}
+
+// operations returns the calls of the workload that the clients have recorded individually.
+func (x *Case) operations() (all []operation) {
+	if x.blackBox == nil {
+		for _, o := range x.ops {
+			all = append(all, operation{o.At, o.Ended, o.Outcome})
+		}
+	}
+	for _, c := range x.History {
+		for _, r := range c.Requests {
+			all = append(all, operation{r.Sent, r.Received, r.Outcome})
+		}
+	}
+	return all
+}
+
 // faults checks that every fault overlapped operations: a fault that hit nobody
 // shows nothing. A run without nemeses has nothing to show here.
 func faults(x *Case, p *problems) {
 	if len(x.Nemeses) > 0 && len(x.Faults) == 0 {
 		p.add(Problem{}, "no fault was injected, although %v were to be", x.Nemeses)
 	}
-	hit := make(map[string]int)
+	hit, operations := make(map[string]int), x.operations()
 	for _, f := range x.Faults {
 		at := Problem{At: f.From}
 		if f.To == history.Never {
 			p.add(at, "%s of %v was not taken back", f.Nemesis, f.Targets)
 		}
 		n, disturbed := 0, 0
-		for _, o := range x.ops {
-			if o.At > f.To {
-				break
-			}
-			if o.Ended < f.From || o.At < x.Phases.Warm {
+		for _, o := range operations {
+			if o.from > f.To || o.to < f.From || o.from < x.Phases.Warm {
 				continue
 			}
 			n++
-			if o.Outcome != history.OK {
+			if o.outcome != history.OK {
 				disturbed++
 			}
 		}

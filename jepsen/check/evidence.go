@@ -14,9 +14,7 @@ const mostBend = 5 * time.Millisecond
 
 // evidence checks what the other checkers rely on.
 func evidence(x *Case, p *problems) {
-	if err := x.History.Validate(); err != nil {
-		p.add(Problem{}, "the histories: %v", err)
-	}
+	clientEvidence(x, p)
 	for _, c := range x.Replayed.Log.Conflicts {
 		p.add(Problem{}, "nodes disagree about the committed log: %s", c)
 	}
@@ -34,17 +32,25 @@ func evidence(x *Case, p *problems) {
 		p.add(Problem{}, "the machine's wall clock was set by %v during the run, by %d readings: the dates of entries mean nothing",
 			bend, len(x.Wall))
 	}
+	p.stat("log", "%d entries committed, %.1f %% replayed", x.Replayed.Log.Committed, 100*x.Replayed.Coverage())
+	p.stat("bridged by snapshots", "%d", span(x.Replayed.Bridged))
+	p.stat("wall clock bent by", "%v", x.Wall.MaxSkew())
+}
+
+// clientEvidence checks the histories and the phases of the run.
+func clientEvidence(x *Case, p *problems) {
+	if err := x.History.Validate(); err != nil {
+		p.add(Problem{}, "the histories: %v", err)
+	}
 	ph := x.Phases
 	if !(0 < ph.Boot && ph.Boot <= ph.Warm && ph.Warm <= ph.Faults && ph.Faults <= ph.Healed && ph.Healed <= ph.Quiet &&
 		ph.Quiet <= ph.End) {
 		p.add(Problem{}, "the phases of the run are not in order: %+v", ph)
 	}
-	p.noteEvidence(len(x.ops))
+	operations := x.operations()
+	p.noteEvidence(len(operations))
 	p.stat("clients", "%d", len(x.History))
-	p.stat("operations", "%d", len(x.ops))
-	p.stat("log", "%d entries committed, %.1f %% replayed", x.Replayed.Log.Committed, 100*x.Replayed.Coverage())
-	p.stat("bridged by snapshots", "%d", span(x.Replayed.Bridged))
-	p.stat("wall clock bent by", "%v", x.Wall.MaxSkew())
+	p.stat("operations", "%d", len(operations))
 }
 
 // recoveries counts the faults that end with a new generation of the cluster.

@@ -40,15 +40,18 @@ func Load(dir string) (*Case, error) {
 	if err != nil {
 		return nil, err
 	}
-	l, err := raftlog.Load(filepath.Join(dir, LogFile), filepath.Join(dir, SnapshotsDir))
-	if err != nil {
-		return nil, err
-	}
 	events, err := ReadEvents(filepath.Join(dir, EventsFile))
 	if err != nil {
 		return nil, err
 	}
 	lines, err := scanLogs(filepath.Join(dir, HostsDir))
+	if err != nil {
+		return nil, err
+	}
+	if m.Plan != nil {
+		return NewBlackBoxCase(m, h, PairEvents(events), lines)
+	}
+	l, err := raftlog.Load(filepath.Join(dir, LogFile), filepath.Join(dir, SnapshotsDir))
 	if err != nil {
 		return nil, err
 	}

@@ -34,6 +34,8 @@ type Meta struct {
 	Linear []string `json:"linear"`
 	// UserPolicies names the policies of ordinary users, whose keys the checkers of G11 judge.
 	UserPolicies []string `json:"user_policies,omitempty"`
+	// Plan is nil unless the run is a black-box run.
+	Plan *Plan `json:"plan,omitempty"`
 	// Excused are parts of log lines that the faults of this run explain.
 	Excused []string `json:"excused,omitempty"`
 	// Died describes the processes that exited unexpectedly, or that did not exit when they were
@@ -93,16 +95,20 @@ type Requirements struct {
 	// Shadowed is the number of stacks with an enforced part that only shadow mode must allow.
 	Shadowed int `json:"shadowed,omitempty"`
 	// AtHome is the number of requests of ordinary users that their homes must decide. Served is the share of
-	// the admissions that users are owed which they must get, in [0, 1]; see userService.
+	// the admissions that users are owed which they must get, in [0, 1]; see userService and servedShare.
 	AtHome int     `json:"at_home,omitempty"`
 	Served float64 `json:"served,omitempty"`
 	// Fallbacks is the number of requests that fallbacks must admit, and also deny, for each kind of visit and each API. If it is
 	// not 0, the run needs a cut that lasts for several seconds after the regions have noticed it.
 	Fallbacks int `json:"fallbacks,omitempty"`
+	// Exercised names the verdicts that must not be NotExercised. If EveryLimit is true, neither may a limit of a black-box run.
+	Exercised  []string `json:"exercised,omitempty"`
+	EveryLimit bool     `json:"every_limit,omitempty"`
 	// PromptAnswers requires that holders answer every recall in time until the first fault.
 	PromptAnswers bool `json:"prompt_answers,omitempty"`
 	// MayTimeOut accepts that all calls which a region forwards under one policy after the faults run out of time, as they can on a
-	// slow machine. The root must still decide at least one forwarded call of the region.
+	// slow machine. The root must still decide at least one forwarded call of the region. In a black-box run, a request without a
+	// decision then does not count as a request that was not served.
 	MayTimeOut bool `json:"may_time_out,omitempty"`
 	// Of calls of the public contract:
 	Public       int           `json:"public,omitempty"`        // decided

@@ -8,6 +8,8 @@
 // the real state machine and through a deliberately simple reference ledger (the type oracle). The
 // timestamps that Raft gives to log entries place the histories and the log on one timeline.
 //
+// A black-box run has a Plan instead of a log, and its limits are judged from the clients' histories alone.
+//
 // This package is not a stable API.
 package check
 
@@ -143,7 +145,7 @@ func (c Checker) Judge(x *Case) Verdict {
 // trafficVerdict is the name of the verdict that fails if a run has seen too little to be judged.
 const trafficVerdict = "traffic"
 
-// Checkers lists all of them, in the order in which a report shows them. The
+// Checkers lists the checkers of a run that is judged with its Raft log, in the order in which a report shows them. The
 // first one is about the evidence itself.
 func Checkers() []Checker {
 	return []Checker{
@@ -214,11 +216,39 @@ func Checkers() []Checker {
 	}
 }
 
-// Judge runs all checkers over a run.
+// BlackBoxCheckers is like Checkers for a black-box run.
+func BlackBoxCheckers() []Checker {
+	return []Checker{
+		{"evidence", "the records of the run are sound: the rest of the verdict means something", clientEvidence, theWhole},
+		{"no excess", "all clients together were admitted no more than each limit", noExcess, theWhole},
+		{"served", "outside the faults, the clients got most of what one central limiter would have admitted; " +
+			"every client got decisions again after the faults", servedShare, theWhole},
+		{"weights", "tenants that all want more than their fair shares divide the budget by weight", weights, theWhole},
+		{"balances", "a prepaid balance pays no more than its top-ups, only for what the allowance does not cover, and loses no top-up",
+			balances, theWhole},
+		{"pauses", "no waiting request is admitted during a pause of its key", pauses, theWhole},
+		{"site loss", "while one site is lost, the other regions go on serving without an operator", siteLoss, theWhole},
+		{"I12 logs", "no node panicked, raced or reported an error that the faults do not explain", nodeLogs, theWhole},
+		{trafficVerdict, "the traffic reached a limit, so that the run has judged something", limitsReached, theWhole},
+		{"faults", "every fault really hit operations", faults, theWhole},
+		{"identity", "no node comes back as who it was without its log, none takes the name of another, and a cluster is bootstrapped once",
+			identity, theWhole},
+	}
+}
+
+// Judge runs all checkers that apply to a run.
 func Judge(x *Case) []Verdict {
+	checkers := Checkers()
+	if x.blackBox != nil {
+		checkers = BlackBoxCheckers()
+	}
 	var all []Verdict
-	for _, c := range Checkers() {
-		all = append(all, c.Judge(x))
+	for _, c := range checkers {
+		v := c.Judge(x)
+		if !v.Exercised && slices.Contains(x.Need.Exercised, v.Name) {
+			v.shortfalls = append(v.shortfalls, "the verdict was not exercised")
+		}
+		all = append(all, v)
 	}
 	onTraffic := &all[slices.IndexFunc(all, func(v Verdict) bool { return v.Name == trafficVerdict })]
 	for _, v := range all {

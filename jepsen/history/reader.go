@@ -29,6 +29,7 @@ type Client struct {
 	Reserved []Reservation
 	Stacks   []ShadowStack
 	Visits   []Visit
+	Requests []Request // by the time of their end
 	// Truncated: the file ends in the middle of a line, as it does when its
 	// client is killed.
 	Truncated bool
@@ -50,6 +51,7 @@ type Op struct {
 	Version     uint64
 	PublicReply *PublicReply   // of a public call
 	Adjusted    escrow.Credits // of a change of a key
+	PausedUntil escrow.Millis  // of a pause
 }
 
 // An Admission is an Admitted record whose key number has been resolved to a Budget.
@@ -175,6 +177,8 @@ func (c *Client) take(l *line, n int, open map[int64]int) error {
 		c.Stacks = append(c.Stacks, *l.Stack)
 	case l.Visit != nil:
 		c.Visits = append(c.Visits, *l.Visit)
+	case l.Request != nil:
+		c.Requests = append(c.Requests, *l.Request)
 	case l.End != nil:
 		c.Complete = true
 	default:
@@ -193,7 +197,7 @@ func (c *Client) end(r *Return, open map[int64]int) error {
 		return fmt.Errorf("operation %d returns twice", r.Op)
 	}
 	o.Ended, o.Outcome, o.Error, o.Reply, o.Version, o.PublicReply = r.At, r.Outcome, r.Error, r.Reply, r.Version, r.Public
-	o.Adjusted = r.Adjusted
+	o.Adjusted, o.PausedUntil = r.Adjusted, r.PausedUntil
 	return nil
 }
 

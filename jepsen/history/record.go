@@ -49,6 +49,13 @@ const (
 	RoleResource = "resource" // checks fencing tokens, and asks no node
 )
 
+// Roles of the clients of a black-box run, which say how their requests reach the cluster.
+const (
+	RoleSDK         = "SDK"          // embeds the Go SDK
+	RoleHTTP        = "HTTP"         // calls the HTTP API of the nodes
+	RoleEdgeProcess = "tkcoord edge" // calls the HTTP API of an edge process
+)
+
 // Version of the format.
 const Version = 1
 
@@ -98,6 +105,8 @@ type Return struct {
 	Public  *PublicReply `json:"public,omitempty"` // of a public call that is OK
 	// Adjusted is the number of units that a top-up has added, or that a reset or a refund has given back.
 	Adjusted escrow.Credits `json:"adjusted,omitempty"`
+	// PausedUntil is when a pause ends, on the cluster clock.
+	PausedUntil escrow.Millis `json:"paused_until,omitempty"`
 }
 
 // An Exchange is a request to the Edge service.
@@ -171,6 +180,7 @@ const (
 	TopUp    KeyAction = "topUp" // Amount is the number of units.
 	Reset    KeyAction = "reset"
 	Refund   KeyAction = "refund" // Amount is the number of units.
+	Pause    KeyAction = "pause"  // Amount is the duration in ms.
 )
 
 // A KeyName assigns a number to a key of a policy, for use in later records of the same file.
@@ -227,5 +237,6 @@ type line struct {
 	Reserved *Reservation `json:"reserved,omitempty"`
 	Stack    *ShadowStack `json:"stack,omitempty"`
 	Visit    *Visit       `json:"visit,omitempty"`
+	Request  *Request     `json:"req,omitempty"`
 	End      *Time        `json:"end,omitempty"` // the client closed its record: nothing is missing
 }

@@ -59,6 +59,11 @@ func (c *Client) validate() error {
 			report("slot held: %+v", *h)
 		}
 	}
+	for i := range c.Requests {
+		if r := &c.Requests[i]; r.Received < r.Sent || r.HeldUntil < r.HeldFrom || r.Allowed && r.Outcome != OK {
+			report("request: %+v", *r)
+		}
+	}
 	return errors.Join(errs...)
 }
 

@@ -155,6 +155,13 @@ func (w *Writer) Visit(v Visit) {
 	w.flush()
 }
 
+// Request records a request of a black-box run that has ended. The record reaches the file with the next Flush.
+func (w *Writer) Request(r Request) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.put(line{Request: &r})
+}
+
 // Flush writes the sums of all time buckets that have ended, and returns the Writer's first error.
 // Call it about once per BucketWidth, because unwritten sums are lost if the process is killed.
 func (w *Writer) Flush() error {

@@ -16,8 +16,11 @@ import (
 // time on a busy machine, and bootstrapping twice is harmless.
 const bootstrapRetryInterval = 200 * time.Millisecond
 
-// bootstrap makes one cluster of all nodes, as `tkcoord init` does.
+// bootstrap makes one cluster of all nodes, as `tkcoord init` does. A standalone node does that by itself.
 func (c *Cluster) bootstrap(ctx context.Context) error {
+	if c.cfg.Standalone {
+		return nil
+	}
 	req, err := c.bootstrapRequest()
 	if err != nil {
 		return err

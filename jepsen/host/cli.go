@@ -31,7 +31,7 @@ func (c *Cluster) RunCLI(ctx context.Context, args ...string) ([]byte, error) {
 	}
 	args = append(args, "--addr="+strings.Join(endpoints, ","))
 	if c.tls != nil {
-		args = append(args, "--tls-cert="+c.files.Cert, "--tls-key="+c.files.Key, "--tls-ca="+c.files.CA)
+		args = append(args, tlsFlags(c.files)...)
 	}
 	return c.tool(ctx, c.net.operator(), args)
 }

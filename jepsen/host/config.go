@@ -39,7 +39,13 @@ type Config struct {
 	Regions        []string
 	RegionPolicies string
 	RegionEdges    int
-	RoundTrip      time.Duration // between two clusters
+	RoundTrip      time.Duration // between two clusters, or with SpreadRoot between two sites
+	// SpreadRoot puts the nodes of a root with Regions at three or more sites; see Cluster.Sites.
+	SpreadRoot bool
+	// Standalone runs the one node with --standalone, which takes its settings from its defaults and its policies from Policies.
+	Standalone bool
+	// API makes the nodes serve the HTTP API.
+	API bool
 
 	// What the cluster is bootstrapped with. The faults are measured by it: a long
 	// pause is longer than MaxLease, a clock drifts by up to DriftPPM.
@@ -97,6 +103,7 @@ func (c Config) Validate() error {
 		{c.Edges < 0 || c.Edges > maxEdges, fmt.Sprintf("%d edges, want 0 to %d", c.Edges, maxEdges)},
 		{c.Edges+c.RegionEdges*len(c.Regions) > maxEdges || len(c.Regions) > maxNodes,
 			fmt.Sprintf("%d regions: there are too few addresses for their hosts", len(c.Regions))},
+		{c.Standalone && (c.Nodes != 1 || len(c.Regions) > 0), "a standalone node has neither peers nor regions"},
 		{c.Log == nil, "no logger"},
 	} {
 		if p.wrong {

@@ -68,7 +68,7 @@ func (l *loopback) relay(name string, p place) error {
 	for _, d := range []struct {
 		port  int
 		class netfault.Class
-	}{{portCalls, netfault.Calls}, {portRaft, netfault.Raft}, {portGossip, netfault.Gossip}} {
+	}{{portCalls, netfault.Calls}, {portAPI, netfault.Calls}, {portRaft, netfault.Raft}, {portGossip, netfault.Gossip}} {
 		r, err := netfault.ListenRelay(netfault.RelayConfig{
 			Table: l.table, To: name, Class: d.class, Listen: at(p.public, d.port), Target: at(p.listen, d.port),
 			Who: l.owners.HostOf, Seed: l.seed,
@@ -91,8 +91,10 @@ func (l *loopback) relay(name string, p place) error {
 	return nil
 }
 
+// edge returns a place without relays, so no fault lies between an edge process and its callers. All edges share its address.
 func (l *loopback) edge(_ int, name string) (place, error) {
-	return l.owned(place{thread: l.thread}, name), nil
+	address := netip.AddrFrom4([4]byte{127, l.net[0], l.net[1], 200})
+	return l.owned(place{thread: l.thread, listen: address, public: address}, name), nil
 }
 
 // owned makes the relays know the host by its processes.

@@ -15,12 +15,13 @@ const (
 	portRaft   = 7701
 	portGossip = 7702
 	portHTTP   = 7703
+	portAPI    = 7705
 )
 
 // classes reports what a flow is about. HTTP is the harness's own business and is
 // never mistreated.
 func classes() netfault.Ports {
-	return netfault.Ports{portCalls: netfault.Calls, portRaft: netfault.Raft, portGossip: netfault.Gossip}
+	return netfault.Ports{portCalls: netfault.Calls, portAPI: netfault.Calls, portRaft: netfault.Raft, portGossip: netfault.Gossip}
 }
 
 // A place is where one host's process runs.

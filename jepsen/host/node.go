@@ -34,6 +34,7 @@ type Node struct {
 	disk    *disk // nil if Data is a directory like any other
 	place   place
 	gossip  string // address that is advertised
+	site    string // "" for a node of a root that is not spread
 	tls     []string
 
 	mu     sync.Mutex // guards the rest
@@ -59,7 +60,7 @@ func (c *Cluster) openNode(i int) (*Node, error) {
 		DataDir:   filepath.Join(dir, "data"),
 		Direct:    at(p.listen, portCalls),
 		HTTP:      at(p.listen, portHTTP),
-		cluster:   c, place: p, gossip: at(p.public, portGossip),
+		cluster:   c, place: p, gossip: at(p.public, portGossip), site: c.siteOfNode(i),
 	}
 	if c.cfg.TLS {
 		n.tls, err = c.certify(name, p)
@@ -104,13 +105,22 @@ func (n *Node) argv(int) []string {
 		"--cluster=" + n.cluster.Name(),
 		"--data=" + n.DataDir,
 		"--grpc=" + at(n.place.listen, portCalls),
-		"--raft=" + at(n.place.listen, portRaft),
-		"--gossip=" + at(n.place.listen, portGossip),
 		"--http=" + at(n.place.listen, portHTTP),
 		"--advertise=" + n.place.public.String(),
-		"--join=" + strings.Join(n.cluster.seeds(), ","),
 		"--heartbeat=" + c.Heartbeat.String(),
 		"--tick=" + c.Tick.String(),
+	}
+	if c.Standalone {
+		argv = append(argv, "--standalone", "--policies="+c.Policies)
+	} else {
+		argv = append(argv, "--raft="+at(n.place.listen, portRaft), "--gossip="+at(n.place.listen, portGossip),
+			"--join="+strings.Join(n.cluster.seeds(), ","))
+	}
+	if c.API || c.Standalone {
+		argv = append(argv, "--api="+at(n.place.listen, portAPI))
+	}
+	if c.SpreadRoot {
+		argv = append(argv, "--site="+n.site)
 	}
 	if !c.NoFaultHooks {
 		argv = append(argv, "--fault-file="+n.FaultFile.Path())
@@ -145,7 +155,11 @@ func (n *Node) AwaitServing(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	for _, part := range []string{"grpc=" + n.GRPCAddr, "raft=" + at(n.place.public, portRaft), "gossip=" + n.gossip} {
+	advertised := []string{"grpc=" + n.GRPCAddr}
+	if !n.cluster.cfg.Standalone {
+		advertised = append(advertised, "raft="+at(n.place.public, portRaft), "gossip="+n.gossip)
+	}
+	for _, part := range advertised {
 		if !strings.Contains(line+" ", " "+part+" ") {
 			return fmt.Errorf("%s advertises %q, want %s in it: faults would pass it by", n.Name(), line, part)
 		}

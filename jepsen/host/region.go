@@ -42,6 +42,18 @@ func (c *Cluster) Addresses() (all []string) {
 	return all
 }
 
+// APIURLs returns the URLs at which edges reach the HTTP API of all nodes, through whatever faults there are. It needs Config.API.
+func (c *Cluster) APIURLs() (all []string) {
+	scheme := "http://"
+	if c.cfg.TLS {
+		scheme = "https://"
+	}
+	for _, n := range c.nodes {
+		all = append(all, scheme+at(n.place.public, portAPI))
+	}
+	return all
+}
+
 // DialNear connects to one of Addresses from the host of that node. So the switch or the relays
 // need not carry it, which matters with a thousand connections.
 func (c *Cluster) DialNear(ctx context.Context, address string) (conn net.Conn, err error) {
@@ -57,21 +69,21 @@ func (c *Cluster) DialNear(ctx context.Context, address string) (conn net.Conn, 
 	return nil, fmt.Errorf("%s is no node of %s", address, c.Name())
 }
 
-// SetRoundTrip delays all that travels between nodes of different clusters, by half of d each
-// way. It takes all faults of the network away. Call it on the root.
+// SetRoundTrip delays all that travels between nodes at different sites, by half of d each
+// way. Each region is a site, and so is a root that is not spread. It takes all faults of the network away. Call it on the root.
 func (c *Cluster) SetRoundTrip(d time.Duration) {
 	c.Net.Heal()
 	if d == 0 {
 		return
 	}
-	of := make(map[string]*Cluster)
+	of := make(map[string]*Node)
 	for _, x := range c.WithRegions() {
 		for _, n := range x.nodes {
-			of[n.Name()] = x
+			of[n.Name()] = n
 		}
 	}
 	c.Net.Add(func(f netfault.Flow) (e netfault.Effect) {
-		if from, to := of[f.From], of[f.To]; from != nil && to != nil && from != to {
+		if from, to := of[f.From], of[f.To]; from != nil && to != nil && from.site != to.site {
 			e.Delay = d / 2
 		}
 		return e

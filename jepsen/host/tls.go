@@ -57,7 +57,11 @@ func (c *Cluster) tlsDir() string { return filepath.Join(c.cfg.Dir, "tls") }
 // ClientTLS certifies a client of the cluster, which must have been opened with
 // TLS.
 func (c *Cluster) ClientTLS(name string) (pki.Files, error) {
-	return ca.IssueClient(ca.Request{Dir: c.tlsDir(), Cluster: c.Name(), Name: name, Role: access.Operator, Validity: certValidity})
+	return c.issueClient(name, access.Operator)
+}
+
+func (c *Cluster) issueClient(name string, role access.Role) (pki.Files, error) {
+	return ca.IssueClient(ca.Request{Dir: c.tlsDir(), Cluster: c.Name(), Name: name, Role: role, Validity: certValidity})
 }
 
 // certify makes a node's certificate and returns the flags for it.
@@ -69,7 +73,15 @@ func (c *Cluster) certify(name string, p place) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	return []string{"--tls-cert=" + f.Cert, "--tls-key=" + f.Key, "--tls-ca=" + f.CA, "--gossip-key-file=" + c.gossipKeyFile()}, nil
+	if c.cfg.Standalone {
+		return tlsFlags(f), nil
+	}
+	return append(tlsFlags(f), "--gossip-key-file="+c.gossipKeyFile()), nil
+}
+
+// tlsFlags returns the flags that give tkcoord a certificate.
+func tlsFlags(f pki.Files) []string {
+	return []string{"--tls-cert=" + f.Cert, "--tls-key=" + f.Key, "--tls-ca=" + f.CA}
 }
 
 // Credentials are those of the harness towards nodes.

@@ -78,7 +78,7 @@ func All() []Nemesis {
 // Find returns the nemesis of a name. A name with plus signs is a combination.
 func Find(name string) (Nemesis, bool) {
 	var parts []Nemesis
-	known := slices.Concat(All(), wans(), longCuts(), outages())
+	known := slices.Concat(All(), wans(), longCuts(), outages(), OverSites())
 	for _, n := range All() {
 		known = append(known, inRegion(n))
 	}

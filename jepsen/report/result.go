@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/jepsen/check"
 )
@@ -27,14 +28,21 @@ type Result struct {
 	Nemeses  []string        `json:"nemeses"`
 	Command  string          `json:"command"`
 	Verdicts []check.Verdict `json:"verdicts"`
+	// Limits and NotJudged are set only for a black-box run.
+	Limits    []check.Limit    `json:"limits,omitempty"`
+	NotJudged []check.Omission `json:"not_judged,omitempty"`
 }
 
 // NewResult joins a run's description and its verdicts.
 func NewResult(x *check.Case, verdicts []check.Verdict) Result {
-	return Result{
+	r := Result{
 		OK: check.OK(verdicts), Name: x.Name, Seed: x.Seed, Version: x.Version, Mutant: x.Mutant,
-		Workload: x.Workload, Nemeses: x.Nemeses, Command: x.Command, Verdicts: verdicts,
+		Workload: x.Workload, Nemeses: x.Nemeses, Command: x.Command, Verdicts: verdicts, Limits: x.Limits(),
 	}
+	if x.Plan != nil {
+		r.NotJudged = x.Plan.NotJudged
+	}
+	return r
 }
 
 // Failed names the verdicts that are not OK.
@@ -46,6 +54,11 @@ func (r Result) Failed() []string {
 		}
 	}
 	return names
+}
+
+// inState returns the verdicts that have the given state.
+func (r Result) inState(state check.State) []check.Verdict {
+	return slices.DeleteFunc(slices.Clone(r.Verdicts), func(v check.Verdict) bool { return v.State() != state })
 }
 
 // Write puts result.json, the page and porcupine's view into the directory of a

@@ -194,6 +194,7 @@ func (r *runner) collect() error {
 // describe writes down what the run was.
 func (r *runner) describe() error {
 	for _, x := range r.regions {
+		x.meta.Plan = nil // The root has it.
 		r.meta.Regions = append(r.meta.Regions, x.meta)
 	}
 	data, err := json.MarshalIndent(r.meta, "", "  ")

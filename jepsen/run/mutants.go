@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/jepsen/report"
+	"github.com/tkcoord/tkcoord/jepsen/workload"
 )
 
 // A Mutant names a bug of package mutant, the scenario that must catch it, and the verdicts of which
@@ -35,6 +36,10 @@ func Mutants() []Mutant {
 	}
 	far := func(s *Scenario) { s.Edges = 2 }
 	longCut := func(s *Scenario) { s.Edges, s.Time = 1, DefaultScenario().Time }
+	// blackBox is for the mutants that a user's run must catch too, from the clients' records alone.
+	blackBox := func(name, verdict string) Mutant {
+		return newMutant(name, verdict, workload.AllKinds, func(s *Scenario) { s.Name, s.Edges = name+"-black-box", 2 })
+	}
 	return []Mutant{
 		newMutant("forget-used", "I1 limit", "hot", nil),
 		newMutant("grant-twice", "I4 repeats", "hot", nil),
@@ -99,5 +104,9 @@ func Mutants() []Mutant {
 		// The run has time for only one power cut. After it, a node may truncate its log, which seals a segment.
 		// A second cut would lose the index of that segment, and the node would refuse to start.
 		newMutant("nosync", "I3 acknowledged", "hot", func(s *Scenario) { s.Time = 7 * time.Second }, "power-cut-all"),
+		blackBox("forget-used", "no excess"),
+		blackBox("strict-apart", "no excess"),
+		blackBox("tenant-evicted", "no excess"),
+		blackBox("shares-apart", "no excess"),
 	}
 }

@@ -12,12 +12,13 @@ import (
 
 // TestMutants checks that each mutant has a valid scenario and verdicts that exist.
 func TestMutants(t *testing.T) {
+	checkers := slices.Concat(check.Checkers(), check.BlackBoxCheckers())
 	for _, p := range Mutants() {
 		if err := p.Scenario.Validate(); err != nil {
 			t.Errorf("%s: %v", p.Name, err)
 		}
 		for _, v := range p.Verdicts {
-			if !slices.ContainsFunc(check.Checkers(), func(c check.Checker) bool { return c.Name == v }) {
+			if !slices.ContainsFunc(checkers, func(c check.Checker) bool { return c.Name == v }) {
 				t.Errorf("%s is to be found by %q, which is no verdict", p.Name, v)
 			}
 		}

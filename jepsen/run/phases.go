@@ -1,6 +1,7 @@
 package run
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -30,8 +31,10 @@ func (r *runner) phases(ctx context.Context) error {
 		return err
 	}
 	r.meta.Phases.Quiet = history.Now()
-	if err := r.each(func(x *runner) error { return x.end(ctx) }); err != nil {
-		return err
+	if r.meta.Plan == nil { // A black-box run does not look inside the cluster.
+		if err := r.each(func(x *runner) error { return x.end(ctx) }); err != nil {
+			return err
+		}
 	}
 	r.stop(ctx)
 	r.meta.Phases.End = history.Now()
@@ -55,10 +58,10 @@ func (r *runner) stop(ctx context.Context) {
 }
 
 // traffic is the part of the run with clients.
-func (r *runner) traffic(ctx context.Context) error {
+func (r *runner) traffic(ctx context.Context) (err error) {
 	ph := &r.meta.Phases
 	ph.Boot = history.Now()
-	r.say.linef("boot", "%d nodes, %s, seed %d", r.s.Nodes, r.s.Workload, r.s.Seed)
+	r.say.linef("boot", "%d nodes, %s, seed %d", r.s.Nodes, r.s.Subject(), r.s.Seed)
 	bctx, cancel := context.WithTimeout(ctx, bootTime)
 	defer cancel()
 	initiator := r.cluster.Nodes()[0].FaultFile
@@ -68,8 +71,17 @@ func (r *runner) traffic(ctx context.Context) error {
 	if err := r.cluster.Start(bctx); err != nil {
 		return err
 	}
-	if err := r.each(func(x *runner) error { return x.startClients(bctx, r.regionAddresses()) }); err != nil {
-		return err
+	if r.meta.Plan != nil {
+		stopReading, startErr := r.startReadingClock(ctx)
+		if startErr != nil {
+			return startErr
+		}
+		defer func() { err = cmp.Or(err, stopReading()) }()
+	}
+	for site, x := range r.topology() {
+		if err := x.startClients(bctx, site, r.regionAddresses()); err != nil {
+			return err
+		}
 	}
 	ph.Warm = history.Now()
 	if err := r.warm(ctx); err != nil {
@@ -87,12 +99,17 @@ func (r *runner) traffic(ctx context.Context) error {
 	if err := pass(ctx, r.recoveryTime()); err != nil {
 		return err
 	}
-	var ended sync.WaitGroup // clients give back what they hold
+	return r.stopClients(ctx)
+}
+
+// stopClients ends the clients of all clusters, which give back what they hold.
+func (r *runner) stopClients(ctx context.Context) error {
+	var ended sync.WaitGroup
 	sctx, cancel := context.WithTimeout(ctx, stopTime)
 	defer cancel()
 	var edges []*host.Edge
-	for _, c := range r.cluster.WithRegions() {
-		edges = append(edges, c.Edges()...)
+	for _, x := range r.topology() {
+		edges = append(edges, x.clientHosts()...)
 	}
 	errs := make([]error, len(edges))
 	for i, e := range edges {
@@ -118,9 +135,18 @@ func pass(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// startClients starts the programs, one on each edge host.
-func (r *runner) startClients(ctx context.Context, regions []workload.Region) error {
-	for i, spec := range r.specs(r.cluster.Prefix(), r.cluster.Addresses()) {
+// clientHosts returns the edge hosts of the cluster that run the workload's programs.
+func (r *runner) clientHosts() []*host.Edge { return r.cluster.Edges()[:len(r.specs("", nil))] }
+
+// startClients starts the programs, one on each client host. site is the position of the cluster: 0 for the root, and then the regions.
+func (r *runner) startClients(ctx context.Context, site int, regions []workload.Region) error {
+	specs := r.specs(r.cluster.Prefix(), r.cluster.Addresses())
+	if r.meta.Plan != nil {
+		if err := r.startEdgeProcess(ctx, specs, site, 1+len(regions)); err != nil {
+			return err
+		}
+	}
+	for i, spec := range specs {
 		e := r.cluster.Edges()[i]
 		spec.FaultFile = e.FaultFile.Path()
 		spec.Region, spec.Regions = strings.TrimSuffix(r.cluster.Prefix(), "-"), regions
@@ -142,7 +168,7 @@ func (r *runner) startClients(ctx context.Context, regions []workload.Region) er
 			return err
 		}
 	}
-	for _, e := range r.cluster.Edges() {
+	for _, e := range r.clientHosts() {
 		if _, err := e.AwaitReady(ctx); err != nil {
 			return err
 		}

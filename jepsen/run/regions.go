@@ -29,7 +29,7 @@ func (r *runner) addRegions() {
 	for i, c := range r.cluster.Regions() {
 		x := &runner{Options: r.Options, s: r.s, workload: r.workload.InRegion(), cluster: c, say: r.say}
 		x.s.Seed += uint64(i+1) << 32
-		x.meta = check.Meta{Name: c.Name(), Need: r.meta.Need, Linear: []string{x.workload.Direct.Policy}}
+		x.meta = check.Meta{Name: c.Name(), Need: r.meta.Need, Plan: r.meta.Plan, Linear: []string{x.workload.Direct.Policy}}
 		r.regions = append(r.regions, x)
 	}
 }
@@ -46,6 +46,9 @@ func (r *runner) regionAddresses() (all []workload.Region) {
 // can saturate a small machine, so that the exchanges from an edge through its region to the root take
 // most of a window of one second. They get more windows in which to show that they serve again.
 func (r *runner) recoveryTime() time.Duration {
+	if r.workload.BlackBox != nil {
+		return r.workload.CalmTime()
+	}
 	if len(r.workload.Regions) > 0 {
 		return 4 * calmTime
 	}

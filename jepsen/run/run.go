@@ -61,7 +61,10 @@ func Run(ctx context.Context, s Scenario, o Options) (_ report.Result, err error
 	if err != nil {
 		return report.Result{}, fmt.Errorf("run %s: %w; see %s", s.Name, err, r.Dir)
 	}
-	if err := errors.Join(r.each((*runner).collect), r.describe()); err != nil {
+	if r.meta.Plan == nil {
+		err = r.each((*runner).collect)
+	}
+	if err := errors.Join(err, r.describe()); err != nil {
 		return report.Result{}, err
 	}
 	r.say.linef("check", "judging")
@@ -86,15 +89,19 @@ func Check(dir string) (report.Result, error) {
 
 // open makes everything but starts nothing.
 func (r *runner) open() (err error) {
-	r.workload, err = workload.Find(r.s.Workload)
+	r.workload, err = r.s.findWorkload()
 	if err != nil {
 		return err
 	}
 	r.meta = check.Meta{
 		Name: r.s.Name, Seed: r.s.Seed, Version: r.Version, Mutant: r.Mutant, Started: time.Now().UTC(),
 		Command:  r.Command + " " + strings.Join(r.s.Flags(), " "),
-		Workload: r.s.Workload, Nemeses: r.s.Nemeses, Need: r.s.needs(r.workload), Linear: []string{workload.CellPolicy},
+		Workload: r.s.Subject(), Nemeses: r.s.Nemeses, Need: r.s.needs(r.workload), Linear: []string{workload.CellPolicy},
 		Setup: map[string]string{},
+	}
+	if r.workload.BlackBox != nil {
+		r.meta.Plan = new(r.workload.Plan(r.s.Time))
+		r.meta.Excused = []string{edgeOutageError}
 	}
 	if r.workload.Public != nil {
 		r.meta.UserPolicies = r.workload.Public.UserPolicies
@@ -156,9 +163,15 @@ func (r *runner) openCluster(policies string) (err error) {
 	cfg.MaxLease = 1500 * time.Millisecond
 	cfg.Regions = r.workload.Regions
 	if len(cfg.Regions) > 0 {
-		cfg.RoundTrip, cfg.RegionPolicies = roundTrip, r.path("region-policies.yaml")
-		cfg.RegionEdges = len(r.workload.InRegion().Specs(r.s.Edges, workload.Spec{}))
+		cfg.RoundTrip = roundTrip
 		r.meta.Setup["regions"] = fmt.Sprintf("%v, round trip %v", cfg.Regions, roundTrip)
+	}
+	if r.meta.Plan != nil {
+		cfg.Edges++ // The last host of each cluster runs the edge process.
+		cfg.RegionEdges, cfg.API, cfg.Standalone, cfg.SpreadRoot = cfg.Edges, true, r.s.Standalone, len(cfg.Regions) > 0
+	} else if len(cfg.Regions) > 0 {
+		cfg.RegionPolicies = r.path("region-policies.yaml")
+		cfg.RegionEdges = len(r.workload.InRegion().Specs(r.s.Edges, workload.Spec{}))
 		if err := os.WriteFile(cfg.RegionPolicies, policy.Format(r.workload.InRegion().Policies), 0o644); err != nil {
 			return err
 		}
@@ -195,6 +208,9 @@ func (r *runner) openCluster(policies string) (err error) {
 		"compact":         r.s.Compact, "flags": cfg.Flags,
 	} {
 		r.meta.Setup[k] = fmt.Sprint(v)
+	}
+	if cfg.Standalone {
+		r.meta.Setup["max-lease-ttl"], r.meta.Setup["session-idle"] = "the default", "the default"
 	}
 	return nil
 }

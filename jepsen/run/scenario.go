@@ -5,6 +5,7 @@
 package run
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -22,14 +23,19 @@ import (
 type Scenario struct {
 	Name     string
 	Workload string
-	Nemeses  []string // their names; combinations have plus signs
-	Seed     uint64
-	Nodes    int
-	Edges    int           // SDK edges, beside the direct clients and the operator
-	Time     time.Duration // of traffic
-	Netns    bool          // network namespaces instead of loopback
-	TLS      bool
-	LogStore string // the nodes' --log-store; "" for their default
+	// Policies, if it is not empty, is the path of a policy file, whose black-box workload takes the place of Workload.
+	Policies string
+	// Regions and Standalone choose the clusters of a black-box workload. With regions, the root is spread over three or more sites.
+	Regions    []string
+	Standalone bool
+	Nemeses    []string // their names; combinations have plus signs
+	Seed       uint64
+	Nodes      int
+	Edges      int           // SDK edges, beside the direct clients and the operator
+	Time       time.Duration // of traffic
+	Netns      bool          // network namespaces instead of loopback
+	TLS        bool
+	LogStore   string // the nodes' --log-store; "" for their default
 	// DriftPPM is what the cluster is formed to bear of clocks that run fast or
 	// slow. The safety margin grows with it: at 500 it hides errors of a millisecond.
 	DriftPPM int64
@@ -66,12 +72,29 @@ const degradedTime = warmTime + check.DegradedGrace + check.DegradedProof + time
 // fallbacksTime is the time of traffic in which wan-long and a second fault of its length are not shortened.
 const fallbacksTime = warmTime + 2*(nemesis.LongCut+leastTurn) + calmTime
 
+// findWorkload returns the workload of the scenario.
+func (s Scenario) findWorkload() (w workload.Workload, err error) {
+	if s.Policies != "" {
+		w, err = readWorkload(s.Policies)
+	} else {
+		w, err = workload.Find(s.Workload)
+	}
+	if w.BlackBox != nil {
+		w.Regions = s.Regions
+	}
+	return w, err
+}
+
+// Subject returns the name of the scenario's workload, or the path of its policy file.
+func (s Scenario) Subject() string { return cmp.Or(s.Policies, s.Workload) }
+
 // Validate reports all problems at once.
 func (s Scenario) Validate() error {
 	var errs []error
-	if w, err := workload.Find(s.Workload); err != nil {
+	w, err := s.findWorkload()
+	if err != nil {
 		errs = append(errs, err)
-	} else if len(w.Regions) > 0 && s.mayLoseEntries() {
+	} else if w.BlackBox == nil && len(w.Regions) > 0 && s.mayLoseEntries() {
 		errs = append(errs, fmt.Errorf("snapshot-storm deletes log entries, but the checks of workload %q need the whole logs", w.Name))
 	}
 	for _, name := range s.Nemeses {
@@ -97,7 +120,10 @@ func (s Scenario) Validate() error {
 	if s.InitiatorClock != 0 && s.Nodes < 3 {
 		errs = append(errs, fmt.Errorf("an initiator with a wrong clock among %d nodes, want 3: fewer cannot tell who is right", s.Nodes))
 	}
-	return errors.Join(errs...)
+	if len(errs) > 0 {
+		return errors.Join(errs...)
+	}
+	return s.validateBlackBox(w)
 }
 
 // Requires returns the capabilities of the machine and of tkcoord without which the run cannot begin.
@@ -144,8 +170,16 @@ func (s Scenario) Flags() []string {
 		"--workload", s.Workload, "--seed", fmt.Sprint(s.Seed), "--nodes", fmt.Sprint(s.Nodes), "--edges", fmt.Sprint(s.Edges),
 		"--time", s.Time.String(), "--drift-ppm", fmt.Sprint(s.DriftPPM),
 	}
+	if s.Policies != "" {
+		flags[0], flags[1] = "--policies", s.Policies
+	}
+	if len(s.Regions) > 0 {
+		flags = append(flags, "--regions", strings.Join(s.Regions, ","))
+	}
 	if len(s.Nemeses) > 0 {
 		flags = append(flags, "--nemesis", strings.Join(s.Nemeses, ","))
+	} else if s.Policies != "" { // Otherwise the run would have the default faults.
+		flags = append(flags, "--nemesis=")
 	}
 	if s.LogStore != "" {
 		flags = append(flags, "--log-store", s.LogStore)
@@ -156,7 +190,10 @@ func (s Scenario) Flags() []string {
 	for _, f := range []struct {
 		on   bool
 		flag string
-	}{{s.Netns, "--netns"}, {s.TLS, "--tls"}, {s.Compact, "--compact"}, {s.Race, "--race"}, {s.Untimed, "--untimed"}} {
+	}{
+		{s.Standalone, "--standalone"}, {s.Netns, "--netns"}, {s.TLS, "--tls"}, {s.Compact, "--compact"}, {s.Race, "--race"},
+		{s.Untimed, "--untimed"},
+	} {
 		if f.on {
 			flags = append(flags, f.flag)
 		}
@@ -176,7 +213,7 @@ func (s Scenario) mayLoseEntries() bool {
 // HasRegions reports whether the scenario runs regions beside the root, and so several clusters. It is
 // false if the workload is unknown.
 func (s Scenario) HasRegions() bool {
-	w, err := workload.Find(s.Workload)
+	w, err := s.findWorkload()
 	return err == nil && len(w.Regions) > 0
 }
 
@@ -203,6 +240,9 @@ func (s Scenario) needs(w workload.Workload) check.Requirements {
 		n.Admissions, n.Denials, n.WarmRate = tenth(n.Admissions), tenth(n.Denials), n.WarmRate/10
 		n.FirstReply, n.CatchUp, n.SlowFloor = time.Hour, time.Hour, time.Hour
 		n.PromptAnswers, n.MayTimeOut, n.Served = false, true, min(n.Served, 0.7)
+	}
+	if slices.Contains(s.Nemeses, check.DestroySite) && n.EveryLimit {
+		n.Exercised = append(n.Exercised, "site loss")
 	}
 	if s.SharesMachine {
 		n.Recalls = 0
@@ -269,6 +309,8 @@ func CI() []Scenario {
 	users := func(d time.Duration) func(*Scenario) {
 		return func(s *Scenario) { s.Edges, s.Time = 1, d }
 	}
+	standalone := func(s *Scenario) { s.Standalone, s.Nodes, s.Edges = true, 1, 2 }
+	sites := func(s *Scenario) { s.Regions, s.Edges = []string{"us", "eu"}, 1 }
 	return []Scenario{
 		make("crash", "hot", func(s *Scenario) { s.Compact = true }, "kill-leader", "kill-all"),
 		make("pause", "hot", nil, "pause-leader-long", "edge-pause-long"),
@@ -299,6 +341,11 @@ func CI() []Scenario {
 		make("homes-lost-root", "homes", users(12*time.Second), "recover-backup"),
 		make("homes-lost-region", "homes", users(12*time.Second), "region-recover-backup"),
 		make("fallbacks", "fallbacks", users(fallbacksTime), "wan-long", "wan-flap"),
+		make("standalone", workload.AllKinds, standalone, "kill-all", "pause-leader-long", "edge-crash"),
+		make("waiting", "waiting", users(18*time.Second), "kill-leader", "partition-leader"),
+		make("balance", "balance", users(18*time.Second), "kill-leader", "kill-all"),
+		make("far-weights", workload.AllKinds, sites, "wan-cut", "kill-leader+region-kill-leader"),
+		make("lost-site", workload.AllKinds, sites, check.DestroySite),
 		make("mixed", "mixed", nil, "restart-rolling"),
 		make("packets", "boundaries", func(s *Scenario) { s.Netns = true }, "link-loss", "link-reorder+partition-mute", "link-duplicate"),
 	}

@@ -26,8 +26,8 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// A Spec configures one client program. Exactly one of Edge, Direct, Public, Admin and Resource is
-// set.
+// A Spec configures one client program. Exactly one of Edge, Direct, Public, Admin, Resource and
+// BlackBox is set.
 type Spec struct {
 	Client    string   `json:"client"` // name of its record
 	Identity  string   `json:"identity"`
@@ -42,11 +42,12 @@ type Spec struct {
 	Region  string   `json:"region,omitempty"`
 	Regions []Region `json:"regions,omitempty"`
 
-	Edge     *EdgeLoad   `json:"edge,omitempty"`
-	Direct   *DirectLoad `json:"direct,omitempty"`
-	Public   *PublicLoad `json:"public,omitempty"`
-	Admin    *AdminLoad  `json:"admin,omitempty"`
-	Resource bool        `json:"resource,omitempty"`
+	Edge     *EdgeLoad     `json:"edge,omitempty"`
+	Direct   *DirectLoad   `json:"direct,omitempty"`
+	Public   *PublicLoad   `json:"public,omitempty"`
+	Admin    *AdminLoad    `json:"admin,omitempty"`
+	Resource bool          `json:"resource,omitempty"`
+	BlackBox *BlackBoxLoad `json:"black_box,omitempty"`
 }
 
 // ReadSpec reads the spec of a program from a file and makes it that of a life of
@@ -120,6 +121,8 @@ func (s *Spec) program() (role string, run func(context.Context, *program) error
 		return history.RoleAdmin, runAdmin
 	case s.Resource:
 		return history.RoleResource, runResource
+	case s.BlackBox != nil:
+		return s.BlackBox.Role, runBlackBox
 	}
 	return "", nil
 }

@@ -24,6 +24,8 @@ type Workload struct {
 	// of their own.
 	Direct       DirectLoad
 	Requirements check.Requirements
+	// BlackBox, if it is not nil, takes the place of Edge, Public, Admin, Resource and Direct.
+	BlackBox *BlackBox
 }
 
 // CellPolicy is that of the direct clients: porcupine checks its budgets.
@@ -35,7 +37,7 @@ const usersPolicy = "users"
 // fixedBatch is the size of the leases of every second edge. The other edges forecast their demand.
 const fixedBatch = 24
 
-// Workloads lists all workloads.
+// Workloads lists the workloads that are judged with the Raft log; see also BlackBoxWorkloads.
 func Workloads() []Workload {
 	all := []Workload{
 		hot(), zipf(), boundaries(), returns(), long(), limits(), churn(), strict(), debits(), slots(),
@@ -55,7 +57,8 @@ const cellLimit = 40
 
 // Specs returns the programs of a run with so many edges: e1 and so on, then the
 // direct clients, then those of the public contract and the operator if there are
-// any. common holds what all have; its Client begins their names.
+// any. common holds what all have; its Client begins their names. The loads of a black-box workload
+// have only their roles.
 func (w Workload) Specs(edges int, common Spec) []Spec {
 	var all []Spec
 	add := func(edit func(*Spec)) {
@@ -64,6 +67,12 @@ func (w Workload) Specs(edges int, common Spec) []Spec {
 		s.Identity, s.Seed = s.Client, common.Seed*100+uint64(len(all))
 		edit(&s)
 		all = append(all, s)
+	}
+	if w.BlackBox != nil {
+		for _, role := range blackBoxRoles(edges) {
+			add(func(s *Spec) { s.BlackBox = &BlackBoxLoad{Role: role} })
+		}
+		return all
 	}
 	for i := range edges {
 		load := w.Edge
@@ -87,7 +96,7 @@ func (w Workload) Specs(edges int, common Spec) []Spec {
 
 // Find returns the workload of a name.
 func Find(name string) (Workload, error) {
-	all := Workloads()
+	all := slices.Concat(Workloads(), BlackBoxWorkloads())
 	i := slices.IndexFunc(all, func(w Workload) bool { return w.Name == name })
 	if i < 0 {
 		return Workload{}, fmt.Errorf("workload %q is not known, see tkjepsen list", name)

@@ -79,6 +79,12 @@ func printResult(w io.Writer, r report.Result) {
 	if len(notExercised) > 0 {
 		fmt.Fprintf(w, "  not exercised: %s\n", strings.Join(notExercised, ", "))
 	}
+	for _, l := range r.Limits {
+		fmt.Fprintf(w, "  limit %s: %s: %s\n", l.Name, l.State, l.Detail)
+	}
+	for _, o := range r.NotJudged {
+		fmt.Fprintf(w, "  not judged in %s: %s\n", o.Policy, o.Text)
+	}
 	if !r.OK {
 		fmt.Fprintf(w, "  again: %s\n", r.Command)
 	}

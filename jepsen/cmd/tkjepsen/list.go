@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"text/tabwriter"
 
@@ -22,7 +23,7 @@ hits the root, and with region- before its name it hits one region.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			t := tabwriter.NewWriter(c.OutOrStdout(), 0, 0, 2, ' ', 0)
-			for _, w := range workload.Workloads() {
+			for _, w := range slices.Concat(workload.Workloads(), workload.BlackBoxWorkloads()) {
 				fmt.Fprintf(t, "workload\t%s\t%s\n", w.Name, w.Description)
 			}
 			for _, s := range run.CI() {
@@ -30,9 +31,9 @@ hits the root, and with region- before its name it hits one region.`,
 			}
 			for _, p := range run.Mutants() {
 				bug, _ := mutant.Find(p.Name)
-				fmt.Fprintf(t, "mutant\t%s\t%s\n", p.Name, bug.About)
+				fmt.Fprintf(t, "mutant\t%s\t%s\n", p.Scenario.Name, bug.About)
 			}
-			for _, n := range append(nemesis.All(), nemesis.OverRegions()...) {
+			for _, n := range slices.Concat(nemesis.All(), nemesis.OverRegions(), nemesis.OverSites()) {
 				fmt.Fprintf(t, "nemesis\t%s\t%s", n.Name, n.Description)
 				for _, need := range n.Needs {
 					fmt.Fprintf(t, " (needs %s)", need)

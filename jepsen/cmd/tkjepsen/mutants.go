@@ -60,7 +60,7 @@ Without arguments it runs all mutants that the suites must catch.`,
 	return c
 }
 
-// chooseMutants returns the mutants with the given names, or all of them if there are no names.
+// chooseMutants returns the mutants that have the given names, or whose scenarios do, or all of them if there are no names.
 func chooseMutants(names []string) ([]run.Mutant, error) {
 	all := run.Mutants()
 	if len(names) == 0 {
@@ -68,11 +68,11 @@ func chooseMutants(names []string) ([]run.Mutant, error) {
 	}
 	var chosen []run.Mutant
 	for _, name := range names {
-		i := slices.IndexFunc(all, func(p run.Mutant) bool { return p.Name == name })
-		if i < 0 {
+		named := slices.DeleteFunc(slices.Clone(all), func(p run.Mutant) bool { return p.Name != name && p.Scenario.Name != name })
+		if len(named) == 0 {
 			return nil, fmt.Errorf("unknown mutant %q; see tkjepsen list", name)
 		}
-		chosen = append(chosen, all[i])
+		chosen = append(chosen, named...)
 	}
 	return chosen, nil
 }
@@ -117,7 +117,7 @@ func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Mut
 		}
 		began := time.Now()
 		bug, _ := mutant.Find(p.Name)
-		fmt.Fprintf(out, "%-14s %s\n", p.Name, bug.About)
+		fmt.Fprintf(out, "%-14s %s\n", p.Scenario.Name, bug.About)
 		res, err := runUntilCaught(out, p, func(p run.Mutant) (report.Result, error) { return f.runMutant(ctx, out, programs, p) })
 		if err != nil {
 			return fmt.Errorf("%s: %w", p.Name, err)
@@ -126,10 +126,10 @@ func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Mut
 		if !p.Caught(res) {
 			missed++
 			fmt.Fprintf(out, "%-14s NOT FOUND in %.0fs: %s, want %s to fail\n",
-				p.Name, took, verdictOf(res), strings.Join(p.Verdicts, " or "))
+				p.Scenario.Name, took, verdictOf(res), strings.Join(p.Verdicts, " or "))
 			continue
 		}
-		fmt.Fprintf(out, "%-14s found in %.0fs by %s\n", p.Name, took, strings.Join(res.Failed(), ", "))
+		fmt.Fprintf(out, "%-14s found in %.0fs by %s\n", p.Scenario.Name, took, strings.Join(res.Failed(), ", "))
 	}
 	if missed > 0 {
 		fmt.Fprintf(out, "\n%d of %d mutants were not found\n", missed, len(mutants))
@@ -144,7 +144,7 @@ var errNoVerdict = errors.New("the run ended without a verdict")
 
 // runUntilCaught runs the scenario of a mutant with up to maxMutantRuns seeds, and returns the outcome of the last run.
 func runUntilCaught(out io.Writer, p run.Mutant, runOnce func(run.Mutant) (report.Result, error)) (report.Result, error) {
-	for runs := 1; ; runs++ {
+	for name, runs := p.Scenario.Name, 1; ; runs++ {
 		res, err := runOnce(p)
 		switch {
 		case runs == maxMutantRuns:
@@ -157,7 +157,7 @@ func runUntilCaught(out io.Writer, p run.Mutant, runOnce func(run.Mutant) (repor
 			return res, err
 		}
 		p.Scenario.Seed++
-		p.Scenario.Name = fmt.Sprintf("%s-%d", p.Name, p.Scenario.Seed)
+		p.Scenario.Name = fmt.Sprintf("%s-%d", name, p.Scenario.Seed)
 	}
 }
 

@@ -57,6 +57,14 @@ instead, with --untimed and with seed 1 unless --seed is given. A scenario witho
 regions needs at most about one core, so --parallel may be the number of cores.
 Scenarios with regions always run one at a time.
 
+With --policies it tests your own policy file, on a cluster, a --standalone node
+or --regions. It sends traffic above and below each limit through the Go SDK, the
+HTTP API and tkcoord edge, and judges only what those clients saw. It lists the
+settings that it does not judge and the limits that it could not reach, and fails
+if it has judged nothing. Without --nemesis it picks faults that suit the clusters.
+The traffic goes on for at least 5 s after --time, and for two windows of a fair
+share whose period is at most a minute.
+
 A released tkcoord has no hooks for faults of its clocks and log writes. Such
 faults are reported as skipped. In a checkout, tkcoord is built with the hooks.
 
@@ -74,6 +82,10 @@ done or the only scenario was skipped.`,
 	c.Flags().IntVar(&f.parallel, "parallel", 1, "with --ci, the `number` of scenarios without regions that run at once")
 	c.Flags().Uint64Var(&s.Seed, "seed", 0, "`seed` of what is drawn; 0 draws one")
 	c.Flags().StringVar(&s.Workload, "workload", s.Workload, "`name` of the workload, see tkjepsen list")
+	c.Flags().StringVar(&s.Policies, "policies", "", "`file` with your own policies, to test instead of a workload")
+	c.Flags().BoolVar(&s.Standalone, "standalone", false, "with --policies, run one standalone node")
+	c.Flags().StringSliceVar(&s.Regions, "regions", nil,
+		"with --policies, run regions with these `names`, and a root that spans their sites; each cluster has --nodes nodes")
 	c.Flags().StringSliceVar(&s.Nemeses, "nemesis", nil, "`names` of nemeses, taken in turns; a plus sign combines two")
 	c.Flags().DurationVar(&s.Time, "time", s.Time, "`duration` of the traffic")
 	c.Flags().IntVar(&s.Nodes, "nodes", s.Nodes, "`number` of nodes")
@@ -214,6 +226,11 @@ func (f *runFlags) narrow(cmd *cobra.Command, drawn run.Scenario) run.Scenario {
 // scenarios are those that the flags ask for.
 func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 	if f.ci {
+		for _, name := range []string{"policies", "regions", "standalone"} {
+			if cmd.Flags().Changed(name) {
+				return nil, fmt.Errorf("--%s does not apply to --ci", name)
+			}
+		}
 		if cmd.Flags().Changed("only") && len(f.only) == 0 {
 			return nil, errors.New("--only names no scenario; tkjepsen list shows them")
 		}
@@ -228,7 +245,13 @@ func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 		f.scenario.Seed = uint64(time.Now().UnixNano()) % 1_000_000_000
 	}
 	s := f.scenario
-	if !cmd.Flags().Changed("workload") && !cmd.Flags().Changed("nemesis") {
+	if s.Standalone && !cmd.Flags().Changed("nodes") {
+		s.Nodes = 1
+	}
+	if cmd.Flags().Changed("policies") {
+		return scenarioForPolicies(cmd, s)
+	}
+	if !slices.ContainsFunc([]string{"workload", "nemesis", "regions", "standalone"}, cmd.Flags().Changed) {
 		mix := run.RandomScenario(s.Seed)
 		for _, flag := range []struct {
 			name string
@@ -256,6 +279,25 @@ func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 		if len(s.Nemeses) > 0 {
 			s.Name += "-" + strings.Join(s.Nemeses, "-")
 		}
+	}
+	return []run.Scenario{s}, s.Validate()
+}
+
+// scenarioForPolicies completes s, which tests a user's policies, with the defaults of such a run.
+func scenarioForPolicies(cmd *cobra.Command, s run.Scenario) ([]run.Scenario, error) {
+	changed := cmd.Flags().Changed
+	if s.Policies == "" || changed("workload") {
+		return nil, errors.New("--policies needs a file, and excludes --workload")
+	}
+	s.Name = cmp.Or(s.Name, "policies")
+	if !changed("time") {
+		s.Time = run.BlackBoxTime
+	}
+	if !changed("edges") && len(s.Regions) > 0 {
+		s.Edges = 1 // Each cluster has that many.
+	}
+	if !changed("nemesis") {
+		s.Nemeses = s.DefaultNemeses()
 	}
 	return []run.Scenario{s}, s.Validate()
 }
@@ -312,7 +354,7 @@ func (f *runFlags) options(ctx context.Context, out io.Writer) (run.Options, err
 // runScenario runs one scenario, and writes its progress and its verdicts to out.
 func (f *runFlags) runScenario(ctx context.Context, out io.Writer, s run.Scenario, o run.Options) (outcome, error) {
 	began := time.Now()
-	fmt.Fprintf(out, "\n=== %s: %s with %s\n", s.Name, s.Workload, orNone(s.Nemeses))
+	fmt.Fprintf(out, "\n=== %s: %s with %s\n", s.Name, s.Subject(), orNone(s.Nemeses))
 	o.Dir, o.Progress = filepath.Join(f.out, s.Name), out
 	res, err := run.Run(ctx, s, o)
 	if err != nil {

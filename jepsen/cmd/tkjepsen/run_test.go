@@ -2,6 +2,7 @@ package main
 
 import (
 	"os"
+	"path/filepath"
 	"reflect"
 	"slices"
 	"strings"
@@ -41,16 +42,71 @@ func TestRunRefuses(t *testing.T) {
 	}
 }
 
+// parseRun returns the scenarios that the flags of the command run ask for.
+func parseRun(t *testing.T, flags ...string) ([]run.Scenario, error) {
+	t.Helper()
+	f := runFlags{scenario: run.DefaultScenario()}
+	c := newRunCommandWith(&f)
+	if err := c.ParseFlags(flags); err != nil {
+		t.Fatal(err)
+	}
+	return f.scenarios(c)
+}
+
+func writePolicies(t *testing.T, text string) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "policies.yaml")
+	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return path
+}
+
+func TestRunRefusesWhatItCannotJudge(t *testing.T) {
+	good := "--policies " + writePolicies(t, "policies: {p: {limit: 5, period: 1s}}")
+	for line, want := range map[string]string{
+		"--policies missing.yaml": "no such file",
+		"--policies=":             "needs a file",
+		"--policies " + writePolicies(t, "policies: {p: {limit: 5, peroid: 1s}}"):               "peroid",
+		"--policies " + writePolicies(t, "policies: {p: {limit: 5, period: 1s, shadow: true}}"): "p: not judged",
+		good + " --workload hot":                       "excludes --workload",
+		good + " --ci":                                 "does not apply to --ci",
+		good + " --standalone --nodes 3":               "runs one node",
+		good + " --standalone --regions eu":            "without regions",
+		good + " --regions eu,eu":                      "is taken",
+		good + " --regions EU":                         "lower-case",
+		good + " --nemesis wan-cut":                    "needs --regions",
+		good + " --nemesis site-destroy-leader":        "needs --regions",
+		good + " --nemesis recover-backup":             "only with the log",
+		good + " --standalone --nemesis disk-lose-log": "more than a standalone node",
+		"--regions eu":                                 "need --policies",
+		"--workload hot --standalone":                  "need --policies",
+	} {
+		if _, err := parseRun(t, strings.Fields(line)...); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: got the error %v, want %q in it", line, err, want)
+		}
+	}
+}
+
+// A run of a user's policies has faults unless the user asks for none, and its report repeats it either way.
+func TestRunOfPoliciesIsRepeated(t *testing.T) {
+	path := writePolicies(t, "policies: {p: {limit: 5, period: 1s}}")
+	for flag, nemeses := range map[string]int{"--tls": 3, "--standalone": 2, "--regions=us,eu": 2, "--nemesis=": 0} {
+		first, err := parseRun(t, "--policies", path, flag)
+		if err != nil || len(first[0].Nemeses) != nemeses {
+			t.Fatalf("%s asks for %+v, %v, want %d nemeses", flag, first, err, nemeses)
+		}
+		if again, err := parseRun(t, first[0].Flags()...); err != nil || !reflect.DeepEqual(again, first) {
+			t.Errorf("%q asks for %+v, %v, want %+v", first[0].Flags(), again, err, first)
+		}
+	}
+}
+
 // standardScenarioNames returns the names of the scenarios that --ci runs with the given flags. It also
 // checks that they have a fixed seed, and no verdicts that depend on the speed of the machine.
 func standardScenarioNames(t *testing.T, flags ...string) (names []string) {
 	t.Helper()
-	f := runFlags{scenario: run.DefaultScenario()}
-	c := newRunCommandWith(&f)
-	if err := c.ParseFlags(append(flags, "--ci")); err != nil {
-		t.Fatal(err)
-	}
-	scenarios, err := f.scenarios(c)
+	scenarios, err := parseRun(t, append(flags, "--ci")...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -85,12 +141,7 @@ func TestCommandRepeatsScenario(t *testing.T) {
 		all = append(all, run.RandomScenario(seed+1))
 	}
 	for _, s := range all {
-		f := runFlags{scenario: run.DefaultScenario()}
-		c := newRunCommandWith(&f)
-		if err := c.ParseFlags(append(s.Flags(), "--name", s.Name)); err != nil {
-			t.Fatal(err)
-		}
-		got, err := f.scenarios(c)
+		got, err := parseRun(t, append(s.Flags(), "--name", s.Name)...)
 		if err != nil || len(got) != 1 || !reflect.DeepEqual(got[0], s) {
 			t.Errorf("%q asks for %+v, %v, want %+v", s.Flags(), got, err, s)
 		}
