@@ -11,20 +11,27 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// lanes draws what was done to the cluster: a lane for the phases of the run, one
-// for the terms of the log and one for each nemesis.
-func (s *series) lanes(x *check.Case) template.HTML {
+// faultLanes draws a lane for each nemesis. It returns "" for a run without faults.
+func (s *series) faultLanes(x *check.Case) template.HTML {
 	names := nemeses(x)
-	p := &plot{series: s, height: plotTop + (2+len(names))*laneHeight + 4}
-	p.text(0, 16, "title", "What was done")
-	y := float64(plotTop)
-	p.seconds(y, y+float64((2+len(names))*laneHeight), false)
-	p.phases(x.Phases, y)
-	p.terms(y + laneHeight)
-	for i, name := range names {
-		p.faultLane(x, name, y+float64((2+i)*laneHeight))
+	if len(names) == 0 {
+		return ""
 	}
-	return p.svg("Phases, terms and faults over time")
+	p := &plot{series: s, height: len(names)*laneHeight + 4}
+	p.text(plotLeft-8, 14, "legend end", "faults")
+	for i, name := range names {
+		p.faultLane(x, name, float64(i*laneHeight))
+	}
+	return p.svg("Faults over time")
+}
+
+// lanes draws a lane for the phases of the run, and one for the terms of the log.
+func (s *series) lanes(x *check.Case) template.HTML {
+	p := &plot{series: s, height: 2*laneHeight + 4}
+	p.seconds(0, 2*laneHeight, false)
+	p.phases(x.Phases, 0)
+	p.terms(laneHeight)
+	return p.svg("Phases and terms over time")
 }
 
 // nemeses lists those that did something or were to, in the order of the run.
@@ -79,14 +86,13 @@ func (p *plot) terms(y float64) {
 }
 
 func (p *plot) faultLane(x *check.Case, name string, y float64) {
-	p.text(plotLeft-8, y+14, "tick end", name)
 	for _, f := range x.Faults {
 		if f.Nemesis != name {
 			continue
 		}
 		to := min(f.To, x.Phases.End)
 		targets := strings.Join(f.Targets, " ")
-		p.bar(f.From, to, y, "hit", targets,
+		p.bar(f.From, to, y, "hit", name+": "+targets,
 			fmt.Sprintf("%s %s for %v %s", name, targets, to.Sub(f.From).Round(time.Millisecond), f.Detail))
 	}
 }

@@ -41,18 +41,31 @@ type offence struct {
 	Entry string // the entry of the log
 }
 
+// A site is an entry in the legend of the picture.
+type site struct {
+	Name   string
+	Colour int
+}
+
 // A pageData is what the page's template shows.
 type pageData struct {
 	Result
-	Meta     check.Meta
-	Title    string
-	Took     time.Duration
-	Setup    []check.Stat
-	Lanes    template.HTML
-	Charts   []template.HTML
-	Offences []offence
-	More     int // offences that are not shown
-	View     View
+	Meta  check.Meta
+	Title string
+	Took  time.Duration
+	Setup []check.Stat
+	// Sites, FaultLanes and Usages make up the picture with which the page begins.
+	Sites      []site
+	FaultLanes template.HTML
+	Usages     []template.HTML
+	// Lanes and Charts show what the log and the exchanges say. A black-box run has neither.
+	Lanes  template.HTML
+	Charts []template.HTML
+	// Judged has the verdicts with evidence, the failed ones first. NotExercised has the others.
+	Judged, NotExercised []check.Verdict
+	Offences             []offence
+	More                 int // offences that are not shown
+	View                 View
 	// For the script that follows the mouse.
 	PlotLeft, PlotRight int
 	Seconds             float64
@@ -83,8 +96,14 @@ func Page(x *check.Case, r Result, v View) ([]byte, error) {
 			}
 		}
 	}
-	d.Lanes = s.lanes(x)
-	d.Charts = s.charts(x, marks)
+	for i, name := range x.Sites() {
+		d.Sites = append(d.Sites, site{name, i % siteColours})
+	}
+	d.FaultLanes, d.Usages = s.faultLanes(x), s.usageCharts(x, d.Offences)
+	if x.Plan == nil {
+		d.Lanes, d.Charts = s.lanes(x), s.charts(x, marks)
+	}
+	d.Judged, d.NotExercised = slices.Concat(r.inState(check.Failed), r.inState(check.Passed)), r.inState(check.NotExercised)
 	var b bytes.Buffer
 	if err := t.Execute(&b, d); err != nil {
 		return nil, err
@@ -93,10 +112,6 @@ func Page(x *check.Case, r Result, v View) ([]byte, error) {
 }
 
 func (s *series) charts(x *check.Case, marks []history.Time) []template.HTML {
-	var faults []span
-	for _, f := range x.Faults {
-		faults = append(faults, span{f.From, min(f.To, x.Phases.End)})
-	}
 	all := []chart{
 		{
 			title:  "Edges",
@@ -128,7 +143,7 @@ func (s *series) charts(x *check.Case, marks []history.Time) []template.HTML {
 	}
 	var drawn []template.HTML
 	for _, c := range all {
-		c.faults, c.marks = faults, marks
+		c.faults, c.marks = faultSpans(x), marks
 		drawn = append(drawn, s.chart(c))
 	}
 	return drawn

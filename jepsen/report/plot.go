@@ -124,10 +124,15 @@ func (s *series) chart(c chart) template.HTML {
 	for _, k := range c.curves {
 		p.curve(k, scale, bottom, c.step)
 	}
-	for _, at := range c.marks {
+	p.mark(c.marks, top, bottom)
+	return p.svg(c.title)
+}
+
+// mark draws a line at the time of each problem.
+func (p *plot) mark(times []history.Time, top, bottom float64) {
+	for _, at := range times {
 		p.addf(`<line x1="%s" x2="%s" y1="%s" y2="%s" class="mark"/>`, num(p.x(at)), num(p.x(at)), num(top), num(bottom))
 	}
-	return p.svg(c.title)
 }
 
 // curve draws one line, in points where values are missing.

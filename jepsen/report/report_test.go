@@ -58,6 +58,36 @@ func TestPage(t *testing.T) {
 	}
 }
 
+func TestPageLeadsWithThePicture(t *testing.T) {
+	x, verdicts := load(t)
+	page, err := Page(x, NewResult(x, verdicts), View{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	picture, rest, _ := strings.Cut(string(page), "<h2>Verdicts</h2>")
+	for _, part := range []string{"admitted in the current window", `class="band s0"`, ">limit 100<", `class="hit"`, `class="fault"`} {
+		if !strings.Contains(picture, part) {
+			t.Errorf("the page has no %s before its verdicts", part)
+		}
+	}
+	result := NewResult(x, verdicts)
+	empty, passed := len(result.inState(check.NotExercised)), len(result.inState(check.Passed))
+	if empty == 0 || strings.Count(rest, "not exercised:") != empty || strings.Count(rest, "✓") != passed {
+		t.Errorf("the page does not show %d verdicts as not exercised, and only %d as passed", empty, passed)
+	}
+}
+
+// The peak of a column has the sites' units of one instant, although each site has more at another instant.
+func TestPeaks(t *testing.T) {
+	s := &series{from: 0, to: 100 * usageColumns}
+	got := s.peaks(check.Usage{Spans: []check.UsageSpan{
+		{From: 10, To: 20, Site: 0, Units: 5}, {From: 20, To: 150, Site: 1, Units: 4}, {From: 30, To: 40, Site: 0, Units: 2},
+	}}, 2)
+	if want := [][]int64{{2, 4}, {0, 4}, {0, 0}}; !slices.EqualFunc(got[:3], want, slices.Equal) {
+		t.Errorf("got the peaks %v, want %v", got[:3], want)
+	}
+}
+
 // TestPageIsSelfContained: nothing is fetched from anywhere.
 func TestPageIsSelfContained(t *testing.T) {
 	x, verdicts := load(t)
