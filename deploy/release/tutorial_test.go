@@ -15,25 +15,28 @@ import (
 // it, which shows their output. In the output, "..." stands for any text.
 var tutorialBlock = regexp.MustCompile("(?s)<!-- test: not run: TestRelease runs it[^>]*-->\n```sh\n(.*?)```\n\n```text\n(.*?)```")
 
-// readTutorial returns the matches of tutorialBlock in the fault suite's tutorial. Their commands must
-// name no address beyond this machine.
-func readTutorial(t *testing.T) [][]string {
-	page := readText(t, "../../docs/fault-suite.md")
-	blocks := tutorialBlock.FindAllStringSubmatch(page, -1)
-	if want := strings.Count(page, "TestRelease runs it"); len(blocks) != want || want == 0 {
-		t.Fatalf("found %d of %d blocks with their output", len(blocks), want)
+// readTutorial returns the matches of tutorialBlock in the fault suite's tutorial, and in the guide that
+// ends with a fault run. Their commands must name no address beyond this machine.
+func readTutorial(t *testing.T) (all [][]string) {
+	for _, path := range []string{"docs/fault-suite.md", "docs/operators/three-sites.md"} {
+		page := readText(t, "../../"+path)
+		blocks := tutorialBlock.FindAllStringSubmatch(page, -1)
+		if want := strings.Count(page, "TestRelease runs it"); len(blocks) != want || want == 0 {
+			t.Fatalf("%s: found %d of %d blocks with their output", path, len(blocks), want)
+		}
+		for _, block := range blocks {
+			testenv.RequireLocal(t, path, block[1])
+		}
+		all = append(all, blocks...)
 	}
-	for _, block := range blocks {
-		testenv.RequireLocal(t, "docs/fault-suite.md", block[1])
-	}
-	return blocks
+	return all
 }
 
 // TestRelease needs -long. This test checks the addresses in the tutorial without a release.
 func TestTutorialIsLocal(t *testing.T) { readTutorial(t) }
 
 // followTutorial runs the commands of the fault suite's tutorial as its reader would: as an ordinary
-// user, in an empty directory, and with only the unpacked archive on the PATH.
+// user, in a new directory, and with only the unpacked archive on the PATH.
 func followTutorial(t *testing.T, archive string) {
 	// Other users cannot enter the directory of t.TempDir.
 	dir, err := os.MkdirTemp("", "tkjepsen-tutorial-")
@@ -48,6 +51,7 @@ func followTutorial(t *testing.T, archive string) {
 	programs, home := dir+"/release", dir+"/home"
 	mustRun(t, "install", "-d", "-m", "755", dir, programs, home)
 	mustRun(t, "tar", "-xf", archive, "--strip-components=1", "-C", programs)
+	mustRun(t, "install", "-m", "644", "../../examples/sites/global.yaml", home) // The guide's reader has saved it.
 	var user *syscall.Credential
 	if os.Getuid() == 0 {
 		user = &syscall.Credential{Uid: nonRoot, Gid: nonRoot}
