@@ -395,7 +395,7 @@ func publicSlots(x *Case, p *problems) {
 	if held := x.Replayed.oracle.slots; held.taken > 0 {
 		p.stat("held for longest without being kept", "%v", held.oldest.Round(time.Millisecond))
 	}
-	p.noteEvidence(len(held) + int(x.Replayed.oracle.slots.taken))
+	p.noteEvidence(len(held) + x.Replayed.oracle.slots.taken)
 	p.stat("slots taken, reclaimed, left on purpose", "%d, %d, %d", x.Replayed.oracle.slots.taken, x.Replayed.oracle.slots.ended, left)
 }
 

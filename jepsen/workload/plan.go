@@ -259,8 +259,9 @@ func (plan *planner) addFairShare(p *policy.Policy, key string) {
 // These constants shape the traffic of a concurrency limit.
 const (
 	// maxInFlight is the number of requests that fill a limit. Under a higher limit, each request counts as several.
-	maxInFlight      = 32
-	minHold, maxHold = 400 * time.Millisecond, 1500 * time.Millisecond
+	maxInFlight = 32
+	// A permit also counts while its grant and its release travel, so a hold must be much longer than a round trip.
+	minHold, maxHold = 800 * time.Millisecond, 1500 * time.Millisecond
 )
 
 // addConcurrencyLimit adds the streams of a concurrency limit.
