@@ -43,7 +43,7 @@ func (n *Node) SiteSurvival() *tkcoordv1.SiteSurvival {
 var ErrAlreadyVotes = errors.New("the node was started with --non-voter, but it is a voter")
 
 // checkNeverVotes returns ErrAlreadyVotes if this node's latest Raft configuration contradicts
-// NodeConfig.NeverVotes. A mistaken flag thus cannot take a vote away from the cluster.
+// NodeConfig.NeverVotes. A mistaken flag thus cannot take the vote of a node that has its data.
 func (n *Node) checkNeverVotes() error {
 	if !n.cfg.NeverVotes {
 		return nil

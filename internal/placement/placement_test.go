@@ -56,6 +56,9 @@ func TestPlan(t *testing.T) {
 		"a1 b1 c1 (a2) (d1)":       "+d1 +a2",
 		"a1 a2 b1 c1 (a3) (b2)":    "+b2",
 		"a1 a2 b1 (c1)":            "+c1 -a2",
+		"a1 a2 b1 c1 (b2-)":        " -a2", // b2 has failed between the two promotions.
+		"a1 a2 b1 c1 (a3)":         " -a2",
+		"a1 a2 b1 c1-":             "",
 		"a2 a1 b1 (c1)":            "+c1 -a1", // The first node is the leader.
 		"a1 a2 b1 (a3) (c1)":       "+c1 -a2",
 		"a1 a2 b1 (c1!)":           "",
@@ -87,14 +90,14 @@ func TestAssess(t *testing.T) {
 		{"x1", "the site of its only voter", "set --site on x1, and run nodes at three or more sites"},
 		{"a1 x1 x2", "may not survive the loss of a site, because --site is not set on x1 and x2",
 			"set --site on x1 and x2, and run nodes at three or more sites"},
-		{"a1 a2 a3", "site a, which has 3 of the 3 voters", "add a node at each of two other sites, then remove a3 and a2" + remove},
+		{"a1 a2 a3", "site a, which has 3 of the 3 voters", "add a node at each of two other sites, then remove a3" + remove},
 		{"a1 a2 b1", "site a, which has 2 of the 3 voters", "add a node at a third site"},
 		{"a1 a2 b1 b2", "site a or b, each of which has half of the voters", "add a node at a third site"},
-		{"a1 a2 b1 c1", "site a, which has 2 of the 4 voters", "add a node at site b"},
+		{"a1 a2 b1 c1", "site a, which has 2 of the 4 voters", "wait for the leader to demote a voter"},
 		{"a1 a2 b1 (c1)", "site a,", "wait for the leader to promote c1"},
 		{"a1 a2 b1 (c1!)", "site a,", "restart c1 without --non-voter"},
 		{"a1 a2 b1 (c1-)", "site a,", "repair or replace c1"},
-		{"a1 a2 a3 a4 a5 (b1) (c1)", "site a, which has 5 of the 5 voters", "remove a5, a4, a3 and a2" + remove},
+		{"a1 a2 a3 a4 a5 (b1) (c1)", "site a, which has 5 of the 5 voters", "remove a5, a4 and a3" + remove},
 	} {
 		s := Assess(parse(tt.layout), maxVoters)
 		if !strings.Contains(s.Summary, tt.summary) || strings.TrimPrefix(s.Advice, "to change that, ") != tt.advice {
@@ -156,8 +159,9 @@ func TestPlanNeverLosesASite(t *testing.T) {
 			t.Fatalf("%v with %+v: the fatal sites change from %v to %v", nodes, c, was, is)
 		}
 		candidates := namesOf(nodes, func(n Node) bool { return !n.IsVoter && !n.IsDown && !n.NeverVotes })
+		mayDemote := 1 - countVoters(nodes)%2 // An odd number of voters tolerates as many failures as the next even number.
 		if slices.ContainsFunc(c.Promote, func(name string) bool { return !slices.Contains(candidates, name) }) ||
-			!after[0].IsVoter || countVoters(after) > maxVoters || countVoters(after) < countVoters(nodes) {
+			!after[0].IsVoter || countVoters(after) > maxVoters || countVoters(after) < countVoters(nodes)-mayDemote {
 			t.Fatalf("%v: the change %+v is not allowed", nodes, c)
 		}
 		if len(c.Promote) == 0 {

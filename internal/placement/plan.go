@@ -10,6 +10,9 @@ type Change struct {
 	Demote string
 }
 
+// IsZero reports whether c changes nothing.
+func (c Change) IsZero() bool { return len(c.Promote) == 0 && c.Demote == "" }
+
 // apply returns a copy of nodes with the change made.
 func (c Change) apply(nodes []Node) []Node {
 	nodes = slices.Clone(nodes)
@@ -20,24 +23,31 @@ func (c Change) apply(nodes []Node) []Node {
 }
 
 // Plan returns the next change of the voters. The names of the nodes must be unique and not empty.
-// The change never demotes the node leader, and never raises the number of critical sites.
+// The change never demotes the node leader. It never raises the number of critical sites, except that a lone voter also grows to three
+// with a node whose site is unknown.
 //
 // Plan makes the number of voters odd and as large as possible, up to maxVoters. An even number
 // needs a larger quorum than the odd number below it, and tolerates no more failures. If that leaves
 // a critical site, and moving one vote to a non-voter would leave none, Plan moves the vote instead.
-// A site that returns after its voter was replaced gets its vote back in this way.
+// A site that returns after its voter was replaced gets its vote back in this way. Plan also demotes
+// one of an even number of voters if that leaves no critical site, which undoes the first of two
+// promotions if the second node has failed in between.
 func Plan(nodes []Node, maxVoters int, leader string) Change {
 	candidates := namesOf(nodes, Node.isCandidate)
-	if len(candidates) == 0 {
-		return Change{}
-	}
 	growth := planGrowth(nodes, candidates, maxVoters)
 	if countCritical(growth.apply(nodes)) == 0 || slices.ContainsFunc(nodes, Node.isDownVoter) {
 		return growth
 	}
+	var promotions [][]string
+	if countVoters(nodes)%2 == 0 {
+		promotions = append(promotions, nil)
+	}
 	for _, to := range candidates {
+		promotions = append(promotions, []string{to})
+	}
+	for _, promote := range promotions {
 		for _, from := range slices.Backward(namesOf(nodes, Node.isVoter)) {
-			if move := (Change{Promote: []string{to}, Demote: from}); from != leader && countCritical(move.apply(nodes)) == 0 {
+			if move := (Change{Promote: promote, Demote: from}); from != leader && countCritical(move.apply(nodes)) == 0 {
 				return move
 			}
 		}
@@ -99,7 +109,7 @@ func costOf(nodes []Node, names []string) []int {
 
 // settle returns the nodes as they are once Plan has no further change.
 func settle(nodes []Node, maxVoters int) []Node {
-	for c := Plan(nodes, maxVoters, ""); len(c.Promote) > 0; c = Plan(nodes, maxVoters, "") {
+	for c := Plan(nodes, maxVoters, ""); !c.IsZero(); c = Plan(nodes, maxVoters, "") {
 		nodes = c.apply(nodes)
 	}
 	return nodes

@@ -63,6 +63,9 @@ func advise(nodes []Node, maxVoters int) (steps []string) {
 	}
 	next := Plan(nodes, maxVoters, "")
 	nodes = settle(slices.Clone(nodes), maxVoters)
+	if countCritical(nodes) == 0 && len(next.Promote) == 0 {
+		return []string{"wait for the leader to demote a voter"}
+	}
 	if countCritical(nodes) == 0 {
 		return []string{"wait for the leader to promote " + join(next.Promote, "and")}
 	}

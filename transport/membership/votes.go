@@ -88,7 +88,7 @@ func (m *Controller) adjustVotes(ctx context.Context, l *leadership) {
 	servers := l.pilot.GetState().Servers
 	c := m.voteView(func(s raft.Server) bool { return isDependable(s, servers[s.ID], m.cfg.StableFor) }).plan()
 	if err := m.changeVotes(ctx, l, c); err != nil && ctx.Err() == nil {
-		l.limitedLog.Log(slog.LevelWarn, "promote "+c.Promote[0], "membership: voters not changed", "err", err)
+		l.limitedLog.Log(slog.LevelWarn, fmt.Sprint("change voters ", c), "membership: voters not changed", "err", err)
 	}
 }
 
@@ -114,7 +114,7 @@ func (m *Controller) changeVotes(ctx context.Context, l *leadership, c placement
 	if err := m.checkRemovable(conf, s.ID, l); err != nil {
 		return fmt.Errorf("demote %s: %w", s.ID, err)
 	}
-	why := c.Promote[0] + " votes in its place, so that the cluster survives the loss of any site"
+	why := "the cluster then survives the loss of any site"
 	return m.submitChange(ctx, l, "voter demoted", s, why, func(prev uint64) raft.IndexFuture {
 		return m.raft.DemoteVoter(s.ID, prev, enqueueTimeout)
 	})

@@ -69,6 +69,16 @@ func TestGrowthAcrossSites(t *testing.T) {
 	})
 }
 
+// 2 + 1 + 1 voters depend on their first site, so one of its nodes gives up its vote until a fifth node joins.
+func TestFourVotersAtThreeSites(t *testing.T) {
+	runAtSites(t, 5, "aabbcb", func(c *Cluster) {
+		c.remove(c.Nodes[3])
+		c.wantVoters("abc")
+		c.AddNode()
+		c.wantVoters("aabbc")
+	})
+}
+
 // The nodes of a second site get no vote, but are ready, and take over the votes of the nodes that are removed.
 func TestMoveToAnotherSite(t *testing.T) {
 	runAtSites(t, 3, "aaabbb", func(c *Cluster) {
