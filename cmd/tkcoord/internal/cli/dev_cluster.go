@@ -125,7 +125,8 @@ func (c *devCluster) bootstrap(ctx context.Context, policies []policy.Policy) er
 // config returns the configuration of node number i. The number determines the node's ports.
 func (p *devPosition) config(o *devOptions, i int, id, dir string, files pki.Files, log *slog.Logger) (server.Config, error) {
 	s := defaultServeOptions()
-	s.nodeID, s.cluster, s.site, s.data = id, p.name, "local", nodeDir(dir, id)
+	s.nodeID, s.cluster, s.data = id, p.name, nodeDir(dir, id)
+	s.site = fmt.Sprint("site-", i+1) // Each node stands for a site, so that the root of regions gets no warning.
 	s.grpc, s.raft, s.gossip, s.http = o.address(i, 0), o.address(i, 1), o.address(i, 2), o.address(i, 3)
 	s.api.Address, s.envoy = o.address(i, 5), o.envoy.forNode(i)
 	for _, at := range []*string{&s.grpc, &s.raft, &s.gossip, &s.http, &s.api.Address, &s.envoy.address} {

@@ -178,7 +178,7 @@ func (d *diagnosis) examineStatus(r *statusReport) {
 	}
 	if r.Leader != nil {
 		d.pass(checkNodes, "all members answer and serve")
-		d.pass(checkSites, r.sitesText())
+		d.examineSites(r)
 	}
 	if r.State != nil {
 		d.pass(checkMemory, "the state takes "+r.stateText)
@@ -187,6 +187,22 @@ func (d *diagnosis) examineStatus(r *statusReport) {
 	d.pass(checkAlarms, "none is raised")
 	d.pass(checkHolds, "no policy is on a recovery hold")
 	d.pass(checkParents, "no problem with a parent or a region")
+}
+
+// examineSites warns about a cluster that has nodes at several sites, and yet does not survive the loss of each. A cluster at one site is
+// not meant to, and a root with regions has a condition for this.
+func (d *diagnosis) examineSites(r *statusReport) {
+	sites := make(map[string]bool)
+	for _, m := range r.Members {
+		if m.Site != "" {
+			sites[m.Site] = true
+		}
+	}
+	if s := r.SiteSurvival; s != nil && !s.Survives && len(sites) > 1 && !r.health.Has(health.SiteCritical) {
+		d.warn(checkSites, "", s.Summary, sentence(s.Advice))
+		return
+	}
+	d.pass(checkSites, r.sitesText())
 }
 
 func (d *diagnosis) examineQuorum(r *statusReport) {

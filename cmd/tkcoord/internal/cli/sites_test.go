@@ -12,8 +12,9 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
-// wantSites checks that status and doctor say the texts about the sites of a cluster, once its changes have ended.
-func wantSites(t *testing.T, c *testcluster.Cluster, severity string, critical []string, texts ...string) {
+// wantSites checks that status and doctor say the texts about the sites of a cluster, once its changes have ended. It reports
+// whether the cluster has the condition site-critical.
+func wantSites(t *testing.T, c *testcluster.Cluster, severity string, critical []string, texts ...string) (hasCondition bool) {
 	t.Helper()
 	time.Sleep(30 * time.Second)
 	var results []statusResult
@@ -35,12 +36,10 @@ func wantSites(t *testing.T, c *testcluster.Cluster, severity string, critical [
 		t.Fatal(err)
 	}
 	wantInOutput(t, text.String(), texts...)
-	if r.health.Has(health.SiteCritical) != (severity == severityWarn) {
-		t.Errorf("the conditions are %v, want the severity %s", r.health, severity)
-	}
 	var d diagnosis
 	d.examineStatus(r)
 	d.wants(t, severity, checkSites, texts...)
+	return r.health.Has(health.SiteCritical)
 }
 
 func TestStatusAndDoctorJudgeSites(t *testing.T) {
@@ -48,10 +47,13 @@ func TestStatusAndDoctorJudgeSites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		root := testcluster.NewCluster(t, "", testcluster.WithNodes(3), testcluster.WithSites("eu", "eu", "us", "ap"))
 		texts := []string{"does not survive the loss of site eu, which has 2 of the 3 voters", "add a node at a third site"}
-		wantSites(t, root, severityOK, []string{"eu"}, texts...)
+		withoutRegions := wantSites(t, root, severityWarn, []string{"eu"}, texts...)
 		region := root.NewRegion("west", testcluster.WithSites("us"))
-		wantSites(t, root, severityWarn, []string{"eu"}, texts...)
-		wantSites(t, region, severityOK, []string{"us"}, "the loss of site us, which has its only voter")
+		withRegions := wantSites(t, root, severityWarn, []string{"eu"}, texts...)
+		inRegion := wantSites(t, region, severityOK, []string{"us"}, "the loss of site us, which has its only voter")
+		if withoutRegions || !withRegions || inRegion {
+			t.Errorf("the condition: %t without regions, %t with them, %t in a region", withoutRegions, withRegions, inRegion)
+		}
 
 		third := root.AddNode()
 		wantSites(t, root, severityOK, nil, "the cluster survives the loss of any one site")
