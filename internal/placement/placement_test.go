@@ -39,7 +39,10 @@ func TestPlan(t *testing.T) {
 		"x1 x2 x3 (x4) (x5!)":      "",
 		"x1 x2 x3 x4 x5 (x6) (x7)": "",
 		"x1 x2 x3 x4 x5 x6 (x7)":   "",
-		"x1 x2 x3 (b1) (b2)":       "+b1 +b2",
+		"x1 x2 x3 (b1) (b2)":       "",
+		"a1 x1 c1 (a2) (a3)":       "", // The second voter may be at a third site.
+		"a1 a2 b1 (a3) (a4)":       "",
+		"a1 a2 b1 (a3) (b2)":       "+a3 +b2",
 		"a1 (a2) (a3) (b1) (c1)":   "+b1 +c1",
 		"a1 (b1) (b2)":             "+b1 +b2",
 		"a1 a2 (a3) (b1)":          "+a3", // A vote at b would only make the cluster depend on a second site.

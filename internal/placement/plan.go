@@ -78,21 +78,27 @@ func planGrowth(nodes []Node, candidates []string, maxVoters int) (best Change) 
 }
 
 // mayPromoteBoth reports whether two non-voters may join an odd number of voters, which raises the
-// quorum. They may if the cluster then survives the loss of any site, or if the margin of no site
-// that is not critical falls. So three voters at one site do not gain two at a second site: the first
-// site would stay critical, and while one of its nodes restarts, the second would be critical too.
+// quorum. They may if the cluster then survives the loss of any site, or if no margin falls.
+//
+// So three voters at one site do not gain two at a second site: the first site would stay critical,
+// and while one of its nodes restarts, the second would be critical too. Nor do 2 + 1 voters become
+// 4 + 1, from which no single move of a vote leads back to three sites.
 func mayPromoteBoth(nodes []Node, first, second string) bool {
 	sites, after := sitesOf(nodes), Change{Promote: []string{first, second}}.apply(nodes)
+	voterSites := sitesOf(slices.DeleteFunc(slices.Clone(after), func(n Node) bool { return !n.IsVoter }))
 	switch {
 	case countVoters(nodes) == 1: // A lone voter tolerates no failure, and three voters have at most one critical site.
 		return true
 	case len(sites) > 1 && slices.ContainsFunc(nodes, Node.isDownVoter): // The site of that voter may not be known.
 		return false
+	case countCritical(after) == 0:
+		return true
+	case len(voterSites) == 1: // The cluster is at one site, and gains tolerance of failed nodes.
+		return true
+	case slices.Contains(voterSites, ""): // The margins are not known, as while the nodes get their sites one by one.
+		return false
 	}
-	return countCritical(after) == 0 || !slices.ContainsFunc(sites, func(site string) bool {
-		before := margin(nodes, site)
-		return before >= 0 && margin(after, site) < before
-	})
+	return !slices.ContainsFunc(sites, func(site string) bool { return margin(after, site) < margin(nodes, site) })
 }
 
 // costOf ranks the promotions of the named nodes. It prefers the fewest critical sites at the end,

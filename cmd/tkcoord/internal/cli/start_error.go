@@ -27,8 +27,7 @@ var startErrorHints = []struct {
 	{syscall.ENOTDIR, "--data must be a directory"},
 	{transport.ErrHasOtherMembers, "on its own, it would grant the same budgets as they do: start it without --standalone; " +
 		"if they are permanently lost, see docs/operators/recovery.md"},
-	{transport.ErrAlreadyVotes, "start it without --non-voter, or remove it with tkcoord operator member remove, " +
-		"clear its data directory, and start it again"},
+	{transport.ErrAlreadyVotes, "start it without --non-voter; docs/operators/operations.md says how to take its vote away"},
 	{store.ErrIncomplete, store.ResetAdvice},
 	{store.ErrDamaged, damagedDiskHint},
 	{store.ErrLocked, "another process runs on this --data directory: each node needs its own"},
