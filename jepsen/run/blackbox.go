@@ -29,17 +29,24 @@ const BlackBoxTime = 30 * time.Second
 // maxRegions bounds the processes of a run to what one machine can carry, and maxBlackBoxTime the records that its checkers hold.
 const maxRegions, maxBlackBoxTime = 5, 5 * time.Minute
 
+// reservedNames are those of the root and of its sites.
+var reservedNames = []string{"root", "tkjepsen", "root-site", "third-site"}
+
 // edgeOutageError is the error that an edge process logs if it starts during an outage. The verdict "served" fails if it never recovers.
 const edgeOutageError = "the edge is not ready, and keeps trying"
 
-// readWorkload returns the black-box workload for the policy file at path.
-func readWorkload(path string) (workload.Workload, error) {
-	data, err := os.ReadFile(path)
-	if err != nil {
-		return workload.Workload{}, fmt.Errorf("--policies: %w", err)
+// readWorkload returns the black-box workload for the policy files at paths.
+func readWorkload(paths []string) (workload.Workload, error) {
+	var sources []policy.Source
+	for _, path := range paths {
+		data, err := os.ReadFile(path)
+		if err != nil {
+			return workload.Workload{}, fmt.Errorf("--policies: %w; name each file", err)
+		}
+		sources = append(sources, policy.Source{Name: path, Data: data})
 	}
-	file, err := policy.Parse(path, data)
-	return workload.ForPolicies(path, file.Policies), err
+	file, err := policy.ParseAll(sources, false)
+	return workload.ForPolicies(strings.Join(paths, ", "), file.Policies), err
 }
 
 // DefaultNemeses returns the faults for a user's policies if the user has chosen none.
@@ -94,8 +101,10 @@ func (s Scenario) validateBlackBox(w workload.Workload) error {
 	refuse(s.Time > maxBlackBoxTime, "--time: got %v, want at most %v for a black-box run", s.Time, maxBlackBoxTime)
 	for i, name := range s.Regions {
 		errs = append(errs, access.CheckLabel("region", name))
-		isTaken := name == "root" || name == "tkjepsen" || slices.Contains(s.Regions[:i], name)
-		refuse(isTaken || strings.Contains(name, "-"), "--regions: the name %q is taken, or has a hyphen", name)
+		refuse(slices.Contains(reservedNames, name) || slices.Contains(s.Regions[:i], name), "--regions: the name %q is taken", name)
+		// The name of a region and a hyphen begin the names of its hosts.
+		refuse(slices.ContainsFunc(s.Regions, func(other string) bool { return strings.HasPrefix(other, name+"-") }),
+			"--regions: the name of another region begins with %q", name+"-")
 	}
 	if plan := w.Plan(s.Time); len(plan.Streams) == 0 {
 		errs = append(errs, fmt.Errorf("%s has no policy that a run can judge", w.Name))

@@ -65,7 +65,7 @@ func (o *Options) prepare() error {
 		return err
 	}
 	if len(entries) > 0 {
-		return fmt.Errorf("%s is not empty: every run has a directory of its own", dir)
+		return fmt.Errorf("%s is not empty: every run has a directory of its own, so give another --name or --out", dir)
 	}
 	return nil
 }

@@ -57,6 +57,9 @@ func Run(ctx context.Context, s Scenario, o Options) (_ report.Result, err error
 		return report.Result{}, errors.Join(err, r.close())
 	}
 	err = r.phases(ctx)
+	if ctx.Err() != nil { // The other errors follow from this one.
+		err = fmt.Errorf("interrupted before its verdict: %w", ctx.Err())
+	}
 	err = errors.Join(err, r.close())
 	if err != nil {
 		return report.Result{}, fmt.Errorf("run %s: %w; see %s", s.Name, err, r.Dir)

@@ -23,8 +23,8 @@ import (
 type Scenario struct {
 	Name     string
 	Workload string
-	// Policies, if it is not empty, is the path of a policy file, whose black-box workload takes the place of Workload.
-	Policies string
+	// Policies, if it is not empty, has the paths of policy files, whose black-box workload takes the place of Workload.
+	Policies []string
 	// Regions and Standalone choose the clusters of a black-box workload. With regions, the root is spread over three or more sites.
 	Regions    []string
 	Standalone bool
@@ -74,7 +74,7 @@ const fallbacksTime = warmTime + 2*(nemesis.LongCut+leastTurn) + calmTime
 
 // findWorkload returns the workload of the scenario.
 func (s Scenario) findWorkload() (w workload.Workload, err error) {
-	if s.Policies != "" {
+	if len(s.Policies) > 0 {
 		w, err = readWorkload(s.Policies)
 	} else {
 		w, err = workload.Find(s.Workload)
@@ -85,8 +85,8 @@ func (s Scenario) findWorkload() (w workload.Workload, err error) {
 	return w, err
 }
 
-// Subject returns the name of the scenario's workload, or the path of its policy file.
-func (s Scenario) Subject() string { return cmp.Or(s.Policies, s.Workload) }
+// Subject returns the name of the scenario's workload, or the paths of its policy files.
+func (s Scenario) Subject() string { return cmp.Or(strings.Join(s.Policies, ", "), s.Workload) }
 
 // Validate reports all problems at once.
 func (s Scenario) Validate() error {
@@ -170,15 +170,15 @@ func (s Scenario) Flags() []string {
 		"--workload", s.Workload, "--seed", fmt.Sprint(s.Seed), "--nodes", fmt.Sprint(s.Nodes), "--edges", fmt.Sprint(s.Edges),
 		"--time", s.Time.String(), "--drift-ppm", fmt.Sprint(s.DriftPPM),
 	}
-	if s.Policies != "" {
-		flags[0], flags[1] = "--policies", s.Policies
+	if len(s.Policies) > 0 {
+		flags[0], flags[1] = "--policies", strings.Join(s.Policies, ",")
 	}
 	if len(s.Regions) > 0 {
 		flags = append(flags, "--regions", strings.Join(s.Regions, ","))
 	}
 	if len(s.Nemeses) > 0 {
 		flags = append(flags, "--nemesis", strings.Join(s.Nemeses, ","))
-	} else if s.Policies != "" { // Otherwise the run would have the default faults.
+	} else if len(s.Policies) > 0 { // Otherwise the run would have the default faults.
 		flags = append(flags, "--nemesis=")
 	}
 	if s.LogStore != "" {

@@ -82,7 +82,7 @@ done or the only scenario was skipped.`,
 	c.Flags().IntVar(&f.parallel, "parallel", 1, "with --ci, the `number` of scenarios without regions that run at once")
 	c.Flags().Uint64Var(&s.Seed, "seed", 0, "`seed` of what is drawn; 0 draws one")
 	c.Flags().StringVar(&s.Workload, "workload", s.Workload, "`name` of the workload, see tkjepsen list")
-	c.Flags().StringVar(&s.Policies, "policies", "", "`file` with your own policies, to test instead of a workload")
+	c.Flags().StringSliceVar(&s.Policies, "policies", nil, "`files` with your own policies, to test instead of a workload")
 	c.Flags().BoolVar(&s.Standalone, "standalone", false, "with --policies, run one standalone node")
 	c.Flags().StringSliceVar(&s.Regions, "regions", nil,
 		"with --policies, run regions with these `names`, and a root that spans their sites; each cluster has --nodes nodes")
@@ -286,7 +286,7 @@ func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 // scenarioForPolicies completes s, which tests a user's policies, with the defaults of such a run.
 func scenarioForPolicies(cmd *cobra.Command, s run.Scenario) ([]run.Scenario, error) {
 	changed := cmd.Flags().Changed
-	if s.Policies == "" || changed("workload") {
+	if len(s.Policies) == 0 || changed("workload") {
 		return nil, errors.New("--policies needs a file, and excludes --workload")
 	}
 	s.Name = cmp.Or(s.Name, "policies")

@@ -65,8 +65,10 @@ func writePolicies(t *testing.T, text string) string {
 func TestRunRefusesWhatItCannotJudge(t *testing.T) {
 	good := "--policies " + writePolicies(t, "policies: {p: {limit: 5, period: 1s}}")
 	for line, want := range map[string]string{
-		"--policies missing.yaml": "no such file",
-		"--policies=":             "needs a file",
+		"--policies missing.yaml " + good: "no such file",
+		good + " --regions us,us-east":    "begins with",
+		"--policies missing.yaml":         "no such file",
+		"--policies=":                     "needs a file",
 		"--policies " + writePolicies(t, "policies: {p: {limit: 5, peroid: 1s}}"):               "peroid",
 		"--policies " + writePolicies(t, "policies: {p: {limit: 5, period: 1s, shadow: true}}"): "p: not judged",
 		good + " --workload hot":                       "excludes --workload",
@@ -91,7 +93,7 @@ func TestRunRefusesWhatItCannotJudge(t *testing.T) {
 // A run of a user's policies has faults unless the user asks for none, and its report repeats it either way.
 func TestRunOfPoliciesIsRepeated(t *testing.T) {
 	path := writePolicies(t, "policies: {p: {limit: 5, period: 1s}}")
-	for flag, nemeses := range map[string]int{"--tls": 3, "--standalone": 2, "--regions=us,eu": 2, "--nemesis=": 0} {
+	for flag, nemeses := range map[string]int{"--tls": 3, "--standalone": 2, "--regions=us-east,eu": 2, "--nemesis=": 0} {
 		first, err := parseRun(t, "--policies", path, flag)
 		if err != nil || len(first[0].Nemeses) != nemeses {
 			t.Fatalf("%s asks for %+v, %v, want %d nemeses", flag, first, err, nemeses)
