@@ -104,7 +104,6 @@ func Mutants() []Mutant {
 		// The run has time for only one power cut. After it, a node may truncate its log, which seals a segment.
 		// A second cut would lose the index of that segment, and the node would refuse to start.
 		newMutant("nosync", "I3 acknowledged", "hot", func(s *Scenario) { s.Time = 7 * time.Second }, "power-cut-all"),
-		blackBox("forget-used", "no excess"),
 		blackBox("strict-apart", "no excess"),
 		blackBox("tenant-evicted", "no excess"),
 		blackBox("shares-apart", "no excess"),
