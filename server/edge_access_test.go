@@ -48,7 +48,7 @@ func readCallers(t *testing.T, path string) *access.Callers {
 	return callers
 }
 
-// writeCallers saves edgeCallers with one replacement, and waits until nodes and edges have followed.
+// writeCallers saves edgeCallers with one replacement, and waits until nodes and edges have reloaded the file.
 func writeCallers(t *testing.T, path, from, to string) {
 	if err := os.WriteFile(path, []byte(strings.Replace(edgeCallers, from, to, 1)), 0o600); err != nil {
 		t.Fatal(err)

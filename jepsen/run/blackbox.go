@@ -85,7 +85,8 @@ func (s Scenario) validateBlackBox(w workload.Workload) error {
 		if w.BlackBox == nil {
 			continue
 		}
-		refuse((isInRegion || family == "wan" || name == "outage-region") && len(s.Regions) == 0, "%s needs --regions", name)
+		hitsRegion := isInRegion || family == "wan" || name == "outage-region"
+		refuse(hitsRegion && len(s.Regions) == 0, "%s needs --regions", name)
 		refuse(family == "recover" || inRoot == check.DegradedLeader,
 			"%s can be judged only with the log, which a black-box run does not read", name)
 		refuse(s.Standalone && slices.Contains([]string{"disk", "duplicate", "leader", "member"}, family),

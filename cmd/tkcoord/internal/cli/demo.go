@@ -76,7 +76,7 @@ func parseDemoPolicies() (p demoPolicies, err error) {
 	return p, nil
 }
 
-// A demo sends more requests from some edges than three policies admit, causes faults, and shows what the edges have admitted.
+// A demo runs edges that ask for more than three policies admit. It injects faults, and shows what the edges have admitted.
 type demo struct {
 	demoPolicies
 	// sites are the clusters to which edges connect.

@@ -198,7 +198,8 @@ func (d *diagnosis) examineSites(r *statusReport) {
 			sites[m.Site] = true
 		}
 	}
-	if s := r.SiteSurvival; s != nil && !s.Survives && len(sites) > 1 && !r.health.Has(health.SiteCritical) {
+	needsOwnWarning := len(sites) > 1 && !r.health.Has(health.SiteCritical)
+	if s := r.SiteSurvival; s != nil && !s.Survives && needsOwnWarning {
 		d.warn(checkSites, "", s.Summary, sentence(s.Advice))
 		return
 	}
