@@ -15,6 +15,8 @@ import (
 type service struct {
 	admitted, expected int64
 	requests           int
+	// unknown is the number of units that are not expected because requests with an unknown outcome may have used them.
+	unknown int64
 }
 
 // add counts a request, which should have been admitted if isExpected is true. What a fallback admits does not count as served.
@@ -39,6 +41,9 @@ func (s service) judge(name string, least float64, p *problems) {
 	}
 	p.noteEvidence(s.requests)
 	p.stat(name, "%s", percent(min(s.admitted, s.expected), s.expected))
+	if s.unknown > 0 {
+		p.stat(name+", assumed charged", "%d units of requests with an unknown outcome", s.unknown)
+	}
 	if float64(s.admitted+1) < least*float64(s.expected) {
 		p.add(Problem{}, "%s: %d of %d units were admitted, want at least %.0f %%", name, s.admitted, s.expected, 100*least)
 	}
@@ -100,8 +105,10 @@ func (x *Case) serviceAboveLimit(t *testedPolicy) (s service, when string) {
 		case !r.stream.IsAbove && t.Kind != policy.FairShare:
 		case r.stream.IsAbove && isCompared(r):
 			s.add(r, !slices.ContainsFunc(paused, func(p pause) bool { return p.from <= r.earliest && r.earliest < p.to }) && central(r))
-		case r.isCounted() || r.Outcome == history.Info:
+		case r.isCounted():
 			central(r)
+		case r.Outcome == history.Info && central(r):
+			s.unknown += r.stream.Cost
 		}
 	}
 	return s, when
