@@ -46,7 +46,7 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 		cancel()
 		work.Wait()
 		n.mu.Lock()
-		n.voterStats = nil
+		n.voterStats, n.silentServers = nil, nil
 		n.mu.Unlock()
 		n.clock.BecomeFollower()
 		n.log.Info("no longer leading", "term", term)

@@ -208,6 +208,7 @@ type Node struct {
 	yieldedAt     time.Time              // when this node last yielded to another candidate; see LeaderGone
 	candidateAt   time.Time              // when this node last claimed the candidacy in a fast failover
 	voterStats    map[string]voterSample // latest stats of the other voters, by server id; leader only
+	silentServers map[string]bool        // ids of the servers that missed the latest request for stats; leader only
 }
 
 // OpenNode opens a node's data directory and starts Raft and gossip. The caller must call Run for
@@ -254,6 +255,7 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 	}
 	mc := membership.DefaultConfig()
 	mc.ID, mc.DeadAfter, mc.StableFor, mc.Stats = n.id, cfg.DeadAfter, cfg.stableFor, n.peerLastEntry
+	mc.CanVote = n.peerCanVote
 	mc.Elect, mc.Pause, mc.SaveRemoved, mc.Removed = n.triggerElection, n.pauseProposals, n.saveRemoved, n.removedServers
 	mc.VoteDelay = n.voteDelayOf
 	n.members, err = membership.New(mc, n.raft, n.directory, n.log)

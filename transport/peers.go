@@ -50,6 +50,7 @@ type PeerStats struct {
 	Disk         DiskStatus
 	Speed        store.Speed
 	IsStopping   bool // see Node.AnnounceStop
+	NeverVotes   bool // see NodeConfig.NeverVotes
 }
 
 // peerTimeout bounds one request to another node, or one round of concurrent requests.
@@ -89,7 +90,7 @@ const maxFollowerClockLag clock.Millis = 250
 
 // medianLag requests the voters' wall clocks and returns how far the cluster clock lags behind
 // their median. It returns false unless a majority of the voters, counting this node, responded. It
-// also updates n.voterStats.
+// also updates n.voterStats and n.silentServers.
 //
 // A follower that applied the last entry late, for example after a pause, estimates the cluster clock
 // too low until the next entry, and would set the clock back if it became the leader. medianLag
@@ -114,7 +115,12 @@ func (n *Node) medianLag(ctx context.Context) (clock.Millis, bool) {
 	})
 	lags := []clock.Millis{n.clock.WallOffset()}
 	samples := make(map[string]voterSample, len(answers))
+	silent := make(map[string]bool)
+	for _, m := range others {
+		silent[m.ServerID] = true
+	}
 	for _, a := range answers {
+		delete(silent, a.ServerID)
 		n.probeDisk(a.Speed)
 		if a.Voter {
 			lags = append(lags, a.offset)
@@ -122,7 +128,7 @@ func (n *Node) medianLag(ctx context.Context) (clock.Millis, bool) {
 		}
 	}
 	n.mu.Lock()
-	n.voterStats = samples
+	n.voterStats, n.silentServers = samples, silent
 	n.mu.Unlock()
 	return median(lags), len(lags) > voters/2
 }
@@ -139,6 +145,14 @@ func (n *Node) lastVoterStats() map[string]voterSample {
 func (n *Node) peerLastEntry(ctx context.Context, p gossip.Peer) (lastIndex, lastTerm uint64, err error) {
 	s, err := n.peers.Stats(ctx, p.GRPCAddress)
 	return s.LastIndex, s.LastTerm, err
+}
+
+// peerCanVote implements membership.Config.CanVote.
+func (n *Node) peerCanVote(ctx context.Context, p gossip.Peer) bool {
+	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
+	defer cancel()
+	s, err := n.peers.Stats(ctx, p.GRPCAddress)
+	return err == nil && !s.IsStopping && !s.NeverVotes
 }
 
 // median sorts v and returns its lower median, so that more than half of the clocks must be ahead

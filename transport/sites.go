@@ -13,7 +13,9 @@ import (
 )
 
 // SiteSurvival says whether the cluster survives the loss of any one site, as this node sees its
-// members. It returns nil if the node knows no voter.
+// members. The leader notices a failed member within two seconds, and a follower only through
+// gossip, which can take ten. SiteSurvival returns nil if the node knows no voter, or if it would
+// report survival without knowing a leader.
 //
 // A node learns the site of a member from that member, and keeps it only in memory. So it may not
 // know the site of a member that is down, which placement.Assess does not need.
@@ -25,19 +27,37 @@ func (n *Node) SiteSurvival() *tkcoordv1.SiteSurvival {
 		if slices.ContainsFunc(members, func(o MemberStatus) bool { return o.ID == m.ID && o.ServerID != m.ServerID }) {
 			name = m.ServerID // The node has lost its disk, and has two servers.
 		}
+		isDown := !m.Healthy || n.isSilentToLeader(m.ServerID)
 		nodes = append(nodes, placement.Node{
-			Name: name, Site: m.Site, IsVoter: m.Voter, IsDown: !m.Healthy, IsReplaced: m.Replaced, NeverVotes: m.NeverVotes,
+			Name: name, Site: m.Site, IsVoter: m.Voter, IsDown: isDown, IsReplaced: m.Replaced, NeverVotes: m.NeverVotes,
 		})
 	}
 	if len(nodes) == 0 {
 		return nil
 	}
 	s := placement.Assess(nodes, membership.DefaultConfig().MaxVoters)
+	if _, hasLeader := n.Leader(); s.Survives && !hasLeader {
+		return nil
+	}
 	if n.cfg.IsStandalone { // No node can join it.
 		s.Advice = "to change that, grow it to three nodes at three sites, as docs/operators/growing.md describes"
 	}
 	return &tkcoordv1.SiteSurvival{Survives: s.Survives, CriticalSites: s.CriticalSites, Summary: s.Summary, Advice: s.Advice}
 }
+
+// isSilentToLeader reports whether this node is the leader, and the server has not responded to its latest heartbeat or to its
+// latest request for stats. A heartbeat fails first if the server's process has exited, and the request if its network is lost.
+func (n *Node) isSilentToLeader(serverID string) bool {
+	if n.members.IsUnreachable(raft.ServerID(serverID)) {
+		return true
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.silentServers[serverID]
+}
+
+// NeverVotes returns NodeConfig.NeverVotes.
+func (n *Node) NeverVotes() bool { return n.cfg.NeverVotes }
 
 // ErrAlreadyVotes means that a node has NodeConfig.NeverVotes, and is a voter of its cluster.
 var ErrAlreadyVotes = errors.New("the node was started with --non-voter, but it is a voter")

@@ -1248,7 +1248,8 @@ type StatusResponse struct {
 	MemoryBytes int64 `protobuf:"varint,29,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
 	// True if the node was started with --standalone, so that it is meant to be the only member.
 	Standalone bool `protobuf:"varint,30,opt,name=standalone,proto3" json:"standalone,omitempty"`
-	// Whether the cluster survives the loss of any one site. Absent if the node knows no members.
+	// Whether the cluster survives the loss of any one site. The leader has the most recent view. It
+	// is absent if the node knows too little to say.
 	SiteSurvival *SiteSurvival `protobuf:"bytes,31,opt,name=site_survival,json=siteSurvival,proto3" json:"site_survival,omitempty"`
 	// The addresses that this node was given with --parent.
 	ParentAddresses []string `protobuf:"bytes,90,rep,name=parent_addresses,json=parentAddresses,proto3" json:"parent_addresses,omitempty"`
@@ -6324,8 +6325,10 @@ type StatsResponse struct {
 	FileDigests map[string][]byte `protobuf:"bytes,13,rep,name=file_digests,json=fileDigests,proto3" json:"file_digests,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The SHA-256 fingerprint of the node's certificate, in hexadecimal. It is empty without TLS.
 	CertificateFingerprint string `protobuf:"bytes,14,opt,name=certificate_fingerprint,json=certificateFingerprint,proto3" json:"certificate_fingerprint,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// True if the node was started with --non-voter.
+	NeverVotes    bool `protobuf:"varint,15,opt,name=never_votes,json=neverVotes,proto3" json:"never_votes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatsResponse) Reset() {
@@ -6461,6 +6464,13 @@ func (x *StatsResponse) GetCertificateFingerprint() string {
 		return x.CertificateFingerprint
 	}
 	return ""
+}
+
+func (x *StatsResponse) GetNeverVotes() bool {
+	if x != nil {
+		return x.NeverVotes
+	}
+	return false
 }
 
 // DiskSpeed describes how quickly a node's disk has recently completed appends to the log.
@@ -8272,7 +8282,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\"\x0e\n" +
-	"\fStatsRequest\"\xac\x05\n" +
+	"\fStatsRequest\"\xcd\x05\n" +
 	"\rStatsResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1d\n" +
@@ -8291,7 +8301,9 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"disk_speed\x18\f \x01(\v2\x15.tkcoord.v1.DiskSpeedR\tdiskSpeed\x12M\n" +
 	"\ffile_digests\x18\r \x03(\v2*.tkcoord.v1.StatsResponse.FileDigestsEntryR\vfileDigests\x127\n" +
-	"\x17certificate_fingerprint\x18\x0e \x01(\tR\x16certificateFingerprint\x1a>\n" +
+	"\x17certificate_fingerprint\x18\x0e \x01(\tR\x16certificateFingerprint\x12\x1f\n" +
+	"\vnever_votes\x18\x0f \x01(\bR\n" +
+	"neverVotes\x1a>\n" +
 	"\x10FileDigestsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"\\\n" +

@@ -21,14 +21,20 @@ type Node struct {
 	NeverVotes bool
 }
 
-func (n Node) isCandidate() bool { return !n.IsVoter && !n.IsDown && !n.NeverVotes }
-func (n Node) isDownVoter() bool { return n.IsVoter && n.IsDown }
-func (n Node) isVoter() bool     { return n.IsVoter }
+// IsCandidate reports whether the node is a non-voter that could become a voter now.
+func (n Node) IsCandidate() bool { return !n.IsVoter && !n.IsDown && !n.NeverVotes }
+
+func (n Node) isVoter() bool        { return n.IsVoter }
+func (n Node) isDownVoter() bool    { return n.IsVoter && n.IsDown }
+func (n Node) isHealthyVoter() bool { return n.IsVoter && !n.IsDown }
+
+// isOutside reports whether the node is known to be at another site than the given one.
+func (n Node) isOutside(site string) bool { return n.Site != "" && n.Site != site }
 
 // margin returns how many more voters may fail after the loss of a site. It is negative if the
 // site is critical. A voter without a site may be anywhere, so it counts as lost with every site.
 func margin(nodes []Node, site string) int {
-	remaining := namesOf(nodes, func(n Node) bool { return n.IsVoter && !n.IsDown && n.Site != site && n.Site != "" })
+	remaining := namesOf(nodes, func(n Node) bool { return n.isHealthyVoter() && n.isOutside(site) })
 	return len(remaining) - quorum(nodes)
 }
 

@@ -189,7 +189,7 @@ func TestPlanNeverLosesASite(t *testing.T) {
 func TestPlanGrows(t *testing.T) {
 	checkOften(t, func(t *rapid.T, nodes []Node) {
 		nodes = settle(slices.DeleteFunc(nodes, func(n Node) bool { return n.IsDown }), maxVoters)
-		candidates := namesOf(nodes, Node.isCandidate)
+		candidates := namesOf(nodes, Node.IsCandidate)
 		for _, first := range candidates {
 			for _, second := range candidates {
 				after := Change{Promote: []string{first, second}}.apply(nodes)

@@ -23,8 +23,8 @@ func (c Change) apply(nodes []Node) []Node {
 }
 
 // Plan returns the next change of the voters. The names of the nodes must be unique and not empty.
-// The change never demotes the node leader. It never raises the number of critical sites, except that a lone voter also grows to three
-// with a node whose site is unknown.
+// The change never demotes the node leader. It never raises the number of critical sites, except
+// that a lone voter also grows to three with a node whose site is unknown.
 //
 // Plan makes the number of voters odd and as large as possible, up to maxVoters. An even number
 // needs a larger quorum than the odd number below it, and tolerates no more failures. If that leaves
@@ -33,7 +33,7 @@ func (c Change) apply(nodes []Node) []Node {
 // one of an even number of voters if that leaves no critical site, which undoes the first of two
 // promotions if the second node has failed in between.
 func Plan(nodes []Node, maxVoters int, leader string) Change {
-	candidates := namesOf(nodes, Node.isCandidate)
+	candidates := namesOf(nodes, Node.IsCandidate)
 	growth := planGrowth(nodes, candidates, maxVoters)
 	if countCritical(growth.apply(nodes)) == 0 || slices.ContainsFunc(nodes, Node.isDownVoter) {
 		return growth
@@ -64,12 +64,13 @@ func planGrowth(nodes []Node, candidates []string, maxVoters int) (best Change) 
 			best, bestCost = Change{Promote: names}, cost
 		}
 	}
+	needsOne, needsTwo := voters%2 == 0 && voters < maxVoters, voters%2 == 1 && voters+2 <= maxVoters
 	for _, first := range candidates {
-		if voters%2 == 0 && voters < maxVoters { // The quorum stays the same, so the promotion cannot do harm.
+		if needsOne { // The quorum stays the same, so the promotion cannot do harm.
 			consider(first)
 		}
 		for _, second := range candidates {
-			if voters%2 == 1 && voters+2 <= maxVoters && first != second && mayPromoteBoth(nodes, first, second) {
+			if needsTwo && first != second && mayPromoteBoth(nodes, first, second) {
 				consider(first, second)
 			}
 		}

@@ -28,7 +28,7 @@ func Assess(nodes []Node, maxVoters int) Survival {
 		s.Summary = "the cluster has too few healthy voters for a quorum"
 		return s
 	}
-	unlabeled := namesOf(nodes, func(n Node) bool { return n.IsVoter && !n.IsDown && n.Site == "" })
+	unlabeled := namesOf(nodes, func(n Node) bool { return n.isHealthyVoter() && n.Site == "" })
 	s.CriticalSites = slices.DeleteFunc(sitesOf(nodes), func(site string) bool {
 		return site == "" || margin(nodes, site)+len(unlabeled) >= 0
 	})
@@ -103,7 +103,7 @@ func advise(nodes []Node, maxVoters int) (steps []string) {
 // after those steps. Of two sites, one always has at least half of the voters.
 func addMissingSites(nodes []Node, maxVoters int) (_ []Node, steps []string) {
 	usableSites := func() []string {
-		return sitesOf(slices.DeleteFunc(slices.Clone(nodes), func(n Node) bool { return !n.IsVoter && !n.isCandidate() }))
+		return sitesOf(slices.DeleteFunc(slices.Clone(nodes), func(n Node) bool { return !n.IsVoter && !n.IsCandidate() }))
 	}
 	for i, n := range nodes {
 		if sites := usableSites(); len(sites) >= 3 || n.Site == "" || slices.Contains(sites, n.Site) {

@@ -40,12 +40,9 @@ func showOverview(v *visit) {
 		}
 		return
 	}
-	page := overviewPage{Status: status, Traffic: v.readTraffic("")}
+	page := overviewPage{Status: status, Traffic: v.readTraffic(""), Sites: v.describeSites()}
 	for _, c := range status.Conditions {
 		page.Notices = append(page.Notices, noticeOf(c))
-	}
-	if s := status.SiteSurvival; s != nil {
-		page.Sites = sentence(s.Summary) + " " + sentence(s.Advice)
 	}
 	for name, sum := range page.Traffic.ByPolicy() {
 		page.Busiest = append(page.Busiest, policyTotals{name, sum})
@@ -60,6 +57,15 @@ func showOverview(v *visit) {
 		}
 	}
 	v.show("overview", "Overview", "overview", page)
+}
+
+// describeSites returns the leader's verdict on the loss of a site, or "" if the leader does not respond.
+func (v *visit) describeSites() string {
+	status, f := callLeader(v, v.services.Admin.LeaderStatus, &tkcoordv1.StatusRequest{})
+	if f != nil || status.SiteSurvival == nil {
+		return ""
+	}
+	return sentence(status.SiteSurvival.Summary) + " " + sentence(status.SiteSurvival.Advice)
 }
 
 // noticeOf returns the notice for a condition of the node or its cluster.

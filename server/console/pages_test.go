@@ -5,6 +5,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -174,6 +175,23 @@ func TestSites(t *testing.T) {
 		root.AddNode()
 		time.Sleep(5 * time.Second)
 		b.get("/").want(200, "The cluster survives the loss of any one site.", "!To change that", "!"+warning)
+	})
+}
+
+// A follower's console stops promising survival long before gossip has declared a lost voter dead.
+func TestSitesAfterAFailure(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := testcluster.NewCluster(t, policies, testcluster.WithNodes(3), testcluster.WithSites("eu", "us", "ap"))
+		leader := c.Leader()
+		followers := slices.DeleteFunc(slices.Clone(c.Nodes), func(n *testcluster.Node) bool { return n == leader })
+		b := newBrowser(t, c)
+		b.url = followers[0].APIURL()
+		time.Sleep(5 * time.Second)
+		b.get("/").want(200, "The cluster survives the loss of any one site.")
+		followers[1].Kill()
+		time.Sleep(300 * time.Millisecond)
+		b.get("/").want(200, "because it cannot count on "+followers[1].Name)
 	})
 }
 

@@ -33,6 +33,7 @@ func (p Peers) Stats(ctx context.Context, address string) (transport.PeerStats, 
 	return transport.PeerStats{
 		ID:           s.NodeId,
 		IsStopping:   s.Stopping,
+		NeverVotes:   s.NeverVotes,
 		LastTerm:     s.Term,
 		LastIndex:    s.LastIndex,
 		AppliedIndex: s.AppliedIndex,

@@ -37,6 +37,7 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 		Disk:         s.Disk.Proto(),
 		DiskSpeed:    transport.SpeedProto(s.Speed),
 		Stopping:     n.node.IsStopping(),
+		NeverVotes:   n.node.NeverVotes(),
 
 		RecentRequests: n.services.RecentRequests(),
 

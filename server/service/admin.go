@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -123,6 +124,21 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 		})
 	}
 	return res, nil
+}
+
+// leaderStatusTimeout bounds LeaderStatus, so that a leader that hangs delays no page of the console for long.
+const leaderStatusTimeout = time.Second
+
+// LeaderStatus returns the leader's Status. The leader is the first node to notice that a member has failed.
+func (a *Admin) LeaderStatus(ctx context.Context, req *tkcoordv1.StatusRequest) (*tkcoordv1.StatusResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, leaderStatusTimeout)
+	defer cancel()
+	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.Status, func() (*tkcoordv1.StatusResponse, error) {
+		if !a.node.IsLeading() {
+			return nil, transport.ErrNotLeader
+		}
+		return a.Status(ctx, req)
+	})
 }
 
 // Bootstrap bootstraps a new cluster, with this node as the initiator.

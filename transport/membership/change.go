@@ -74,7 +74,7 @@ func (m *Controller) promoteSpare(ctx context.Context, l *leadership, conf raft.
 	health := m.Health()
 	after := m.voteView(func(s raft.Server) bool { return health[s.ID] })
 	after.conf.Servers = slices.DeleteFunc(slices.Clone(conf.Servers), func(s raft.Server) bool { return s.ID == leaving })
-	c := after.planSeats()
+	c := m.planConfirmed(ctx, after, voteView.planSeats)
 	if len(c.Promote) == 0 {
 		return nil
 	}

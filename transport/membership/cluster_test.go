@@ -166,7 +166,7 @@ func (c *testCluster) run(n *testNode, address string) *testNode {
 		t.Fatal(err)
 	}
 	mc := quickMembership()
-	mc.ID, mc.Stats = n.id(), c.stats
+	mc.ID, mc.Stats, mc.CanVote = n.id(), c.stats, c.canVote
 	mc.Elect, mc.Pause = n.elect, n.pause
 	n.Controller, err = New(mc, n.node, testDirectory{n.gossip, c, n}, out.Logger())
 	if err != nil {
@@ -344,6 +344,11 @@ func (c *testCluster) stats(_ context.Context, p gossip.Peer) (lastIndex, lastTe
 	lastIndex = n.node.LastIndex()
 	err = n.store.GetLog(lastIndex, &l)
 	return lastIndex, l.Term, err
+}
+
+func (c *testCluster) canVote(ctx context.Context, p gossip.Peer) bool {
+	_, _, err := c.stats(ctx, p)
+	return err == nil
 }
 
 // poll is like rafttest.PollUntil, with a timeout that allows for a dozen elections on a busy

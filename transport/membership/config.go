@@ -44,6 +44,9 @@ type Config struct {
 
 	// Stats requests the index and term of the last entry in another server's log.
 	Stats func(ctx context.Context, p gossip.Peer) (lastIndex, lastTerm uint64, err error)
+	// CanVote asks another server whether it may become a voter now. It returns false if the server
+	// does not respond soon, is about to stop, or never votes.
+	CanVote func(ctx context.Context, p gossip.Peer) bool
 	// Elect makes another server start an election immediately.
 	Elect func(raft.Server) error
 	// Pause holds back new commands until resume is called. It returns when no command is in
@@ -87,6 +90,6 @@ func (c Config) Validate() error {
 	need(c.MaxVoters > 0 && c.MaxVoters%2 == 1, "max voters %d, want an odd number", c.MaxVoters)
 	need(c.MinServers >= 0, "min servers %d is negative", c.MinServers)
 	need(c.DeadAfter > 0 && c.StableFor > 0 && c.MaxSilence > 0 && c.RemovedAfter > 0 && c.Interval > 0, "durations must be positive")
-	need(c.Stats != nil && c.Elect != nil && c.Pause != nil, "no way to ask servers for stats or elections, or to pause")
+	need(c.Stats != nil && c.CanVote != nil && c.Elect != nil && c.Pause != nil, "no way to query servers, to start elections, or to pause")
 	return errors.Join(errs...)
 }

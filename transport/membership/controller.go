@@ -166,5 +166,11 @@ func (m *Controller) Present(id raft.ServerID) bool {
 	return ok && p.Present()
 }
 
+// IsUnreachable reports whether Lead is running, and a server does not respond to Raft's heartbeats.
+func (m *Controller) IsUnreachable(id raft.ServerID) bool {
+	l := m.lead.Load()
+	return l != nil && l.contact.unreachableFor(id) > 0
+}
+
 // MaxLag returns how many log entries a server may lack and still count as caught up.
 func (m *Controller) MaxLag() uint64 { return m.cfg.MaxLag }

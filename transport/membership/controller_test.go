@@ -367,6 +367,7 @@ func TestMembershipTransferToNobody(t *testing.T) {
 func TestMembershipConfigValidate(t *testing.T) {
 	c := quickMembership()
 	c.ID, c.Stats, c.Elect, c.Pause = "a", newTestCluster(t).stats, (&testNode{}).elect, (&testNode{}).pause
+	c.CanVote = newTestCluster(t).canVote
 	if err := c.Validate(); err != nil {
 		t.Fatal(err)
 	}

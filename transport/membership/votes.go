@@ -59,7 +59,7 @@ func (v voteView) planSeats() placement.Change {
 func (v voteView) plan() placement.Change {
 	for _, id := range replacementsIn(v.conf) {
 		s, isMember := hraft.FindServer(v.conf, id)
-		if n := v.node(s); isMember && !n.IsVoter && !n.IsDown && !n.NeverVotes {
+		if n := v.node(s); isMember && n.IsCandidate() {
 			return placement.Change{Promote: []string{n.Name}}
 		}
 	}
@@ -86,9 +86,30 @@ func (m *Controller) adjustVotes(ctx context.Context, l *leadership) {
 	}
 	defer m.unlockConfig()
 	servers := l.pilot.GetState().Servers
-	c := m.voteView(func(s raft.Server) bool { return isDependable(s, servers[s.ID], m.cfg.StableFor) }).plan()
+	v := m.voteView(func(s raft.Server) bool { return isDependable(s, servers[s.ID], m.cfg.StableFor) })
+	c := m.planConfirmed(ctx, v, voteView.plan)
 	if err := m.changeVotes(ctx, l, c); err != nil && ctx.Err() == nil {
 		l.limitedLog.Log(slog.LevelWarn, fmt.Sprint("change voters ", c), "membership: voters not changed", "err", err)
+	}
+}
+
+// planConfirmed returns the change that plan makes of v, after each server that the change promotes has confirmed that it can
+// vote. Autopilot's view of a server that has just failed is still healthy, and a failed voter would raise the quorum for good.
+// A server that does not confirm counts as down, so that plan can choose another one.
+func (m *Controller) planConfirmed(ctx context.Context, v voteView, plan func(voteView) placement.Change) placement.Change {
+	unconfirmed, seemsUp := make(map[string]bool), v.isUp
+	v.isUp = func(s raft.Server) bool { return seemsUp(s) && !unconfirmed[string(s.ID)] }
+	cannotVote := func(id string) bool {
+		p, isKnown := v.peer(id)
+		return !isKnown || !m.cfg.CanVote(ctx, p)
+	}
+	for {
+		c := plan(v)
+		i := slices.IndexFunc(c.Promote, cannotVote)
+		if i < 0 {
+			return c
+		}
+		unconfirmed[c.Promote[i]] = true
 	}
 }
 

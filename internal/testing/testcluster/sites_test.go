@@ -94,6 +94,77 @@ func TestMoveToAnotherSite(t *testing.T) {
 	})
 }
 
+// A spare that the leader still considers healthy gets no vote if it can no longer take one.
+func TestOnlyARespondingSpareIsPromoted(t *testing.T) {
+	for name, disable := range map[string]func(*Node){
+		"killed":      (*Node).Kill,
+		"isolated":    (*Node).Isolate,
+		"stopping":    func(n *Node) { n.server.Node().AnnounceStop() },
+		"never votes": func(n *Node) { n.Kill(); n.config.Node.NeverVotes = true; n.start() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			runAtSites(t, 3, "abcd", func(c *Cluster) {
+				spare := c.AddNode()
+				c.wantVoters("abc")
+				leaving := c.followerAmong(c.Nodes[:3])
+				disable(spare)
+				c.remove(leaving)
+				c.wantVoters(strings.Replace("abc", leaving.config.Node.Site, "", 1))
+			})
+		})
+	}
+}
+
+// followerAmong returns the first of the nodes that is not the leader.
+func (c *Cluster) followerAmong(nodes []*Node) *Node {
+	leader := c.Leader()
+	return nodes[slices.IndexFunc(nodes, func(n *Node) bool { return n != leader })]
+}
+
+// The leader stops promising survival soon after a voter has failed, and does not change its mind while gossip catches up.
+func TestSurvivalEndsWithAVoter(t *testing.T) {
+	for name, test := range map[string]struct {
+		fail   func(*Node)
+		within time.Duration
+	}{
+		"killed":   {(*Node).Kill, 300 * time.Millisecond},
+		"isolated": {(*Node).Isolate, 2100 * time.Millisecond},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runAtSites(t, 3, "abc", func(c *Cluster) {
+				c.wantVoters("abc")
+				leader := c.Leader().server.Node()
+				if s := leader.SiteSurvival(); !s.Survives {
+					c.t.Fatalf("before the failure: %v", s)
+				}
+				test.fail(c.followerAmong(c.Nodes))
+				failedAt := time.Now()
+				for time.Sleep(test.within); time.Since(failedAt) < 15*time.Second; time.Sleep(100 * time.Millisecond) {
+					if s := leader.SiteSurvival(); s.Survives {
+						c.t.Fatalf("%v after the failure: %v", time.Since(failedAt), s)
+					}
+				}
+			})
+		})
+	}
+}
+
+// A node that has lost its leader does not promise survival, although gossip still shows the other voters as alive.
+func TestNoSurvivalWithoutALeader(t *testing.T) {
+	runAtSites(t, 3, "abc", func(c *Cluster) {
+		c.wantVoters("abc")
+		follower := c.followerAmong(c.Nodes)
+		follower.Isolate()
+		node := follower.server.Node()
+		for _, hasLeader := node.Leader(); hasLeader; _, hasLeader = node.Leader() {
+			time.Sleep(10 * time.Millisecond)
+		}
+		if s := node.SiteSurvival(); s.GetSurvives() {
+			c.t.Errorf("got %v", s)
+		}
+	})
+}
+
 func TestReturningSiteRegainsItsVote(t *testing.T) {
 	runAtSites(t, 3, "abca", func(c *Cluster) {
 		c.AddNode()
