@@ -192,6 +192,9 @@ func (d *diagnosis) examineStatus(r *statusReport) {
 // examineSites warns about a cluster that has nodes at several sites, and yet does not survive the loss of each. A cluster at one site is
 // not meant to, and a root with regions has a condition for this.
 func (d *diagnosis) examineSites(r *statusReport) {
+	if r.SiteSurvival == nil {
+		return
+	}
 	sites := make(map[string]bool)
 	for _, m := range r.Members {
 		if m.Site != "" {
@@ -199,7 +202,7 @@ func (d *diagnosis) examineSites(r *statusReport) {
 		}
 	}
 	needsOwnWarning := len(sites) > 1 && !r.health.Has(health.SiteCritical)
-	if s := r.SiteSurvival; s != nil && !s.Survives && needsOwnWarning {
+	if s := r.SiteSurvival; !s.Survives && needsOwnWarning {
 		d.warn(checkSites, "", s.Summary, sentence(s.Advice))
 		return
 	}

@@ -12,12 +12,9 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/testcluster"
 )
 
-// wantSites checks that status and doctor say the texts about the sites of a cluster, once its changes have ended. It reports
-// whether the cluster has the condition site-critical.
-func wantSites(t *testing.T, c *testcluster.Cluster, severity string, critical []string, texts ...string) (hasCondition bool) {
+// statusOfRunning returns the status of each running node of a cluster.
+func statusOfRunning(t *testing.T, c *testcluster.Cluster) (results []statusResult) {
 	t.Helper()
-	time.Sleep(30 * time.Second)
-	var results []statusResult
 	for _, n := range c.Nodes {
 		if n.Server() != nil {
 			res, err := tkcoordv1.NewAdminClient(n.Conn()).Status(t.Context(), &tkcoordv1.StatusRequest{})
@@ -27,7 +24,15 @@ func wantSites(t *testing.T, c *testcluster.Cluster, severity string, critical [
 			results = append(results, statusResult{addr: n.Name, res: res})
 		}
 	}
-	r := newStatusReport(results)
+	return results
+}
+
+// wantSites checks that status and doctor say the texts about the sites of a cluster, once its changes have ended. It reports
+// whether the cluster has the condition site-critical.
+func wantSites(t *testing.T, c *testcluster.Cluster, severity string, critical []string, texts ...string) (hasCondition bool) {
+	t.Helper()
+	time.Sleep(30 * time.Second)
+	r := newStatusReport(statusOfRunning(t, c))
 	if s := r.SiteSurvival; s.Survives != (len(critical) == 0) || !slices.Equal(s.CriticalSites, critical) {
 		t.Errorf("the JSON has %+v, want the critical sites %v", s, critical)
 	}
@@ -66,6 +71,21 @@ func TestStatusAndDoctorJudgeSites(t *testing.T) {
 			n.Start()
 		}
 		wantSites(t, root, severityWarn, []string{"eu", "us"}, "site eu or us, because it cannot count on "+third.Name, "repair or replace")
+	})
+}
+
+// The leader's verdict can be older than the failure of a voter, because the command waits for that voter's response.
+func TestNoSurvivalBesideASilentVoter(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := testcluster.NewCluster(t, "", testcluster.WithNodes(3), testcluster.WithSites("eu", "us", "ap"))
+		wantSites(t, c, severityOK, nil, "the cluster survives the loss of any one site")
+		r := newStatusReport(statusOfRunning(t, c)[:2])
+		var d diagnosis
+		d.examineStatus(r)
+		if slices.ContainsFunc(d.Findings, func(f finding) bool { return f.Check == checkSites }) || r.sitesText() != "unknown" {
+			t.Errorf("status says %q, and doctor %+v", r.sitesText(), d.Findings)
+		}
 	})
 }
 

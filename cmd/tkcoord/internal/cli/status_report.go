@@ -52,7 +52,15 @@ func newStatusReport(results []statusResult) *statusReport {
 		}
 		r.Members = append(r.Members, member)
 	}
+	if view.SiteSurvival.GetSurvives() && slices.ContainsFunc(r.Members, memberReport.mayHaveJustFailed) {
+		r.SiteSurvival = nil // The verdict may count on that voter.
+	}
 	return r
+}
+
+// mayHaveJustFailed reports whether m is a voter that did not respond, although the cluster still considers it healthy.
+func (m memberReport) mayHaveJustFailed() bool {
+	return m.Role != jsonv1.RoleNonVoter && m.Healthy && m.Node == nil
 }
 
 // isForeign reports whether a response came from a node of another cluster.
