@@ -39,7 +39,7 @@ var ErrPeerUnreachable = errors.New("no connection")
 
 // PeerStats is the status that a node reports to other nodes.
 type PeerStats struct {
-	ID                                string
+	ID, ServerID                      string
 	LastTerm, LastIndex, AppliedIndex uint64
 	// Wall is the node's wall clock and Clock is its estimate of the cluster clock, both in Unix ms,
 	// when it responded.
@@ -152,7 +152,7 @@ func (n *Node) peerCanVote(ctx context.Context, p gossip.Peer) bool {
 	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
 	s, err := n.peers.Stats(ctx, p.GRPCAddress)
-	return err == nil && !s.IsStopping && !s.NeverVotes
+	return err == nil && s.ServerID == p.ID && !s.IsStopping && !s.NeverVotes
 }
 
 // median sorts v and returns its lower median, so that more than half of the clocks must be ahead

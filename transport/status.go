@@ -198,6 +198,9 @@ func (n *Node) MemoryBytes() int64 { return n.cfg.MemoryBytes }
 // ID returns the node's name.
 func (n *Node) ID() string { return n.cfg.ID }
 
+// OwnServerID returns this node's Raft server id, which changes when the node loses its disk.
+func (n *Node) OwnServerID() string { return string(n.id) }
+
 // Cluster returns the name of the node's cluster.
 func (n *Node) Cluster() string { return n.cfg.Cluster }
 

@@ -315,7 +315,8 @@ func (c *testNodes) Stats(_ context.Context, address string) (PeerStats, error) 
 	s := n.Status()
 	return PeerStats{
 		ID: s.ID, LastTerm: s.LastTerm, LastIndex: s.LastIndex, AppliedIndex: s.AppliedIndex, Wall: s.Wall, Newest: fsm.NewestFormat,
-		Clock: s.Clock, NameConflict: s.NameConflict, Disk: s.Disk, Reference: s.Reference, Speed: s.Speed, NeverVotes: n.NeverVotes(),
+		Clock: s.Clock, NameConflict: s.NameConflict, Disk: s.Disk, Reference: s.Reference, Speed: s.Speed,
+		ServerID: n.OwnServerID(), NeverVotes: n.NeverVotes(),
 	}, nil
 }
 

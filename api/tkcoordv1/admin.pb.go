@@ -6326,7 +6326,9 @@ type StatsResponse struct {
 	// The SHA-256 fingerprint of the node's certificate, in hexadecimal. It is empty without TLS.
 	CertificateFingerprint string `protobuf:"bytes,14,opt,name=certificate_fingerprint,json=certificateFingerprint,proto3" json:"certificate_fingerprint,omitempty"`
 	// True if the node was started with --non-voter.
-	NeverVotes    bool `protobuf:"varint,15,opt,name=never_votes,json=neverVotes,proto3" json:"never_votes,omitempty"`
+	NeverVotes bool `protobuf:"varint,15,opt,name=never_votes,json=neverVotes,proto3" json:"never_votes,omitempty"`
+	// The node's Raft server ID, which changes when the node loses its disk.
+	ServerId      string `protobuf:"bytes,16,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6471,6 +6473,13 @@ func (x *StatsResponse) GetNeverVotes() bool {
 		return x.NeverVotes
 	}
 	return false
+}
+
+func (x *StatsResponse) GetServerId() string {
+	if x != nil {
+		return x.ServerId
+	}
+	return ""
 }
 
 // DiskSpeed describes how quickly a node's disk has recently completed appends to the log.
@@ -8282,7 +8291,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\"\x0e\n" +
-	"\fStatsRequest\"\xcd\x05\n" +
+	"\fStatsRequest\"\xea\x05\n" +
 	"\rStatsResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1d\n" +
@@ -8303,7 +8312,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\ffile_digests\x18\r \x03(\v2*.tkcoord.v1.StatsResponse.FileDigestsEntryR\vfileDigests\x127\n" +
 	"\x17certificate_fingerprint\x18\x0e \x01(\tR\x16certificateFingerprint\x12\x1f\n" +
 	"\vnever_votes\x18\x0f \x01(\bR\n" +
-	"neverVotes\x1a>\n" +
+	"neverVotes\x12\x1b\n" +
+	"\tserver_id\x18\x10 \x01(\tR\bserverId\x1a>\n" +
 	"\x10FileDigestsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"\\\n" +

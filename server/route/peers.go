@@ -32,6 +32,7 @@ func (p Peers) Stats(ctx context.Context, address string) (transport.PeerStats, 
 	}
 	return transport.PeerStats{
 		ID:           s.NodeId,
+		ServerID:     s.ServerId,
 		IsStopping:   s.Stopping,
 		NeverVotes:   s.NeverVotes,
 		LastTerm:     s.Term,

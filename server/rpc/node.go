@@ -26,6 +26,7 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 	s := n.node.Status()
 	return &tkcoordv1.StatsResponse{
 		NodeId:       s.ID,
+		ServerId:     n.node.OwnServerID(),
 		Term:         s.LastTerm,
 		LastIndex:    s.LastIndex,
 		AppliedIndex: s.AppliedIndex,

@@ -45,7 +45,7 @@ type Config struct {
 	// Stats requests the index and term of the last entry in another server's log.
 	Stats func(ctx context.Context, p gossip.Peer) (lastIndex, lastTerm uint64, err error)
 	// CanVote asks another server whether it may become a voter now. It returns false if the server
-	// does not respond soon, is about to stop, or never votes.
+	// does not respond soon, is about to stop, or never votes, and if another server has its address.
 	CanVote func(ctx context.Context, p gossip.Peer) bool
 	// Elect makes another server start an election immediately.
 	Elect func(raft.Server) error

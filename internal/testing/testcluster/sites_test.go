@@ -115,6 +115,25 @@ func TestOnlyARespondingSpareIsPromoted(t *testing.T) {
 	}
 }
 
+// A spare that has lost its disk and restarted does not get a vote for its former server.
+func TestFormerServerOfASpareIsNotPromoted(t *testing.T) {
+	runAtSites(t, 3, "abcd", func(c *Cluster) {
+		spare := c.AddNode()
+		c.wantVoters("abc")
+		leaving, former := c.followerAmong(c.Nodes[:3]), spare.server.Node().OwnServerID()
+		spare.Kill()
+		empty := c.newNode().config.Node
+		spare.config.Node.DataDir, spare.config.Node.OpenDisk = empty.DataDir, empty.OpenDisk
+		spare.start()
+		c.remove(leaving)
+		for _, m := range c.Leader().server.Node().Members() {
+			if m.ServerID == former && m.Voter {
+				c.t.Errorf("the former server votes: %+v", m)
+			}
+		}
+	})
+}
+
 // followerAmong returns the first of the nodes that is not the leader.
 func (c *Cluster) followerAmong(nodes []*Node) *Node {
 	leader := c.Leader()
