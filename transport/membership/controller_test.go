@@ -372,7 +372,7 @@ func TestMembershipConfigValidate(t *testing.T) {
 		t.Fatal(err)
 	}
 	err := Config{MaxVoters: 4, MinServers: -1}.Validate()
-	for _, want := range []string{"no server id", "max voters 4", "min servers -1", "durations", "no way to ask"} {
+	for _, want := range []string{"no server id", "max voters 4", "min servers -1", "durations", "no way to query"} {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("Validate() = %v, lacks %q", err, want)
 		}
