@@ -139,15 +139,29 @@ func (c *slowCluster) transfer(to string) error {
 // wantSlow checks that exactly the given nodes report a slow disk, and that the status of every node names them.
 func (c *slowCluster) wantSlow(when string, slow ...*testcluster.Node) {
 	c.t.Helper()
-	for _, n := range c.Nodes {
+	statusOf := func(n *testcluster.Node) *tkcoordv1.StatusResponse {
 		s, err := tkcoordv1.NewAdminClient(n.Conn()).Status(c.t.Context(), &tkcoordv1.StatusRequest{})
-		if err != nil || health.Report(s.Conditions).Has(health.DiskSlow) != slices.Contains(slow, n) {
-			c.t.Fatalf("%s: %s has the conditions %v, %v", when, n.Name, s.GetConditions(), err)
+		if err != nil {
+			c.t.Fatalf("%s: the status of %s: %v", when, n.Name, err)
 		}
-		for _, m := range s.Members {
-			if m.SlowDisk != slices.ContainsFunc(slow, func(n *testcluster.Node) bool { return n.Name == m.NodeId }) {
-				c.t.Errorf("%s: %s describes the member %v", when, n.Name, m)
-			}
+		return s
+	}
+	for _, n := range c.Nodes {
+		if conditions := statusOf(n).Conditions; health.Report(conditions).Has(health.DiskSlow) != slices.Contains(slow, n) {
+			c.t.Fatalf("%s: %s has the conditions %v", when, n.Name, conditions)
+		}
+	}
+	isMisjudged := func(m *tkcoordv1.Member) bool {
+		return m.SlowDisk != slices.ContainsFunc(slow, func(n *testcluster.Node) bool { return n.Name == m.NodeId })
+	}
+	// A broadcast goes to random nodes, and can miss one. That node catches up when it exchanges its whole state, every 30 s.
+	deadline := time.Now().Add(2 * time.Minute)
+	for _, n := range c.Nodes {
+		for slices.ContainsFunc(statusOf(n).Members, isMisjudged) && time.Now().Before(deadline) {
+			time.Sleep(time.Second)
+		}
+		if members := statusOf(n).Members; slices.ContainsFunc(members, isMisjudged) {
+			c.t.Errorf("%s: %s describes the members %v", when, n.Name, members)
 		}
 	}
 }
