@@ -89,7 +89,7 @@ def generate(name: str, summary: str, schemas: dict[str, Any], *flags: str) -> N
     source = run(
         "datamodel_code_generator",
         "--input-file-type=openapi",
-        "--target-python-version=3.11",
+        "--target-python-version=3.15",
         "--enum-field-as-literal=all",
         "--strict-nullable",
         "--use-field-description",

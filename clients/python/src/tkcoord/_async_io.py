@@ -57,7 +57,7 @@ class _LoopPools:
         # closes its loop, so this one closes the pools.
         self.lifetime = self._close_with(loop)
 
-    async def _close_with(self, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
+    async def _close_with(self, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None]:
         try:
             yield
         finally:

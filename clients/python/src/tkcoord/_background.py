@@ -17,9 +17,8 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import TypeAlias
 
-Job: TypeAlias = Callable[[], object]
+type Job = Callable[[], object]
 
 log = logging.getLogger("tkcoord")
 

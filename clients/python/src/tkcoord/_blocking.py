@@ -2,7 +2,7 @@
 
 import functools
 from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
+from typing import Any, Concatenate, Unpack
 
 from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._client import AsyncClient
@@ -11,11 +11,8 @@ from tkcoord._keys import AsyncKeys
 from tkcoord._resource import AsyncBlock, Block
 from tkcoord._settings import ClientOptions
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def _blocking(
+def _blocking[**P, T](
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Any, P], T]:
     @functools.wraps(method)
@@ -25,7 +22,7 @@ def _blocking(
     return call
 
 
-def _blocking_resource(
+def _blocking_resource[**P, T](
     method: Callable[Concatenate[Any, P], AsyncBlock[T]],
 ) -> Callable[Concatenate[Any, P], Block[T]]:
     @functools.wraps(method)

@@ -12,13 +12,11 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 from tkcoord._background import ThreadSignal, now
 from tkcoord._exchange import IDLE_TIMEOUT, AbandonedError, BrokenError, Exchange, Node, Reply
-
-T = TypeVar("T")
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 # The seconds up to which the timeout of a TCP handshake grows.
@@ -122,7 +120,7 @@ class Connection:
                 # A TCP handshake cannot be resumed, and the network may be slow.
                 timeout = max(timeout, min(2 * timeout, _MAX_CONNECT_TIMEOUT))
 
-    def _poll(self, operation: Callable[..., T], *arguments: Any) -> T:
+    def _poll[T](self, operation: Callable[..., T], *arguments: Any) -> T:
         while True:
             try:
                 return operation(*arguments)

@@ -5,7 +5,7 @@ import math
 import time
 import uuid
 from collections.abc import Sequence
-from typing import Any, Literal, Self, TypedDict, TypeVar, Unpack
+from typing import Any, Literal, Self, TypedDict, Unpack
 
 from tkcoord._async_io import ASYNC_IO
 from tkcoord._background import now
@@ -30,8 +30,6 @@ from tkcoord._settings import MAX_TIMEOUT, ClientOptions, resolve_settings
 from tkcoord._turn import Admission
 from tkcoord.models import KeyPaused, Settlement
 from tkcoord.options import Part, ReservedPart
-
-D = TypeVar("D", bound=Decision)
 
 # How many seconds a debit is retried in the background.
 _DEBIT_TIMEOUT = 60.0
@@ -314,7 +312,9 @@ class AsyncClient:
         client._io, client.keys = io, AsyncKeys(self._settings, io)
         return client
 
-    async def _admit(self, model: type[D], admission: Admission, on_outage: OnOutage) -> D:
+    async def _admit[D: Decision](
+        self, model: type[D], admission: Admission, on_outage: OnOutage
+    ) -> D:
         try:
             response = await admission.run(find_cluster(self._settings), self._io)
         except UnavailableError as error:
@@ -346,7 +346,7 @@ def _find_unanswered(admission: Admission, error: BaseException) -> Request | No
     return admission.request if is_cancelled or (is_lost and not has_final_part) else None
 
 
-def _decode_decision(model: type[D], request: Request, response: Response) -> D:
+def _decode_decision[D: Decision](model: type[D], request: Request, response: Response) -> D:
     decision = decode(
         model, {"binding_policy": request.fields["policy"], **response.body, "headers": None}
     )
@@ -354,7 +354,7 @@ def _decode_decision(model: type[D], request: Request, response: Response) -> D:
     return decision
 
 
-def _decide_in_outage(
+def _decide_in_outage[D: Decision](
     model: type[D], request: Request, on_outage: OnOutage, error: UnavailableError
 ) -> D:
     """Returns the decision that on_outage makes in place of the cluster, or raises error."""

@@ -9,7 +9,7 @@ import random
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from tkcoord._background import Timer, Workers, log, now
@@ -36,7 +36,6 @@ from tkcoord.models import Problem
 if TYPE_CHECKING:
     from tkcoord._lease import Lease
 
-E = TypeVar("E", bound=Error)
 
 # Errors that are the same at all nodes, and that last longer than a call.
 _LASTING_REASONS = ("PARENT_UNREACHABLE", "NO_SPACE")
@@ -204,7 +203,7 @@ class _Call:
 _RANKS = {state: rank for rank, state in enumerate(USABLE_STATES)}
 
 
-def _annotate(error: E, details: str) -> E:
+def _annotate[E: Error](error: E, details: str) -> E:
     """Adds text with addresses as a note, because frameworks may show the message to end users."""
     error.add_note(details)
     return error

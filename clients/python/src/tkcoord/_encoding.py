@@ -5,12 +5,10 @@ import functools
 import math
 from collections.abc import Iterator, Mapping
 from types import UnionType
-from typing import Any, TypeAlias, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, cast, get_args, get_origin, get_type_hints
 from uuid import UUID
 
-T = TypeVar("T")
-
-Key: TypeAlias = str | int | UUID
+Key = str | int | UUID
 """Whose usage is counted, such as a customer's ID. The cluster stores it as a string."""
 
 _CONTAINERS = (dict, list)
@@ -36,7 +34,7 @@ def encode(fields: Mapping[str, Any]) -> dict[str, Any]:
     return encoded
 
 
-def require_list(parts: T) -> T:
+def require_list[T](parts: T) -> T:
     """Rejects an iterator of parts, because its second use would silently have none."""
     if isinstance(parts, Iterator):
         raise TypeError(f"the parts of a request must be a list, not a {type(parts).__name__}")
@@ -48,7 +46,7 @@ def to_ms(seconds: float | None) -> int | None:
     return None if seconds is None else math.ceil(seconds * 1000)
 
 
-def decode(model: type[T], body: Mapping[str, Any]) -> T:
+def decode[T](model: type[T], body: Mapping[str, Any]) -> T:
     """Builds a dataclass. It ignores unknown fields and keeps unknown values of enumerations."""
     return cast(T, _decode(model, body))
 

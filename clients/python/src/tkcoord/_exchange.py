@@ -7,11 +7,9 @@ The blocking IO never does, so run_blocking can run them without an event loop.
 import ssl
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from tkcoord._background import now
-
-T = TypeVar("T")
 
 USABLE_STATES = ("leader", "follower", "draining")
 """The states in which a node gets requests, from best to worst."""
@@ -120,7 +118,7 @@ class IO(Protocol):
         """Returns a signal for which the current thread or task can wait."""
 
 
-def run_blocking(work: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](work: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine that waits only through the blocking IO."""
     try:
         work.send(None)

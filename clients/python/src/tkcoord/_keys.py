@@ -2,7 +2,7 @@
 
 import uuid
 from collections.abc import Sequence
-from typing import Any, Literal, TypeVar, Unpack
+from typing import Any, Literal, Unpack
 
 from tkcoord import models, options
 from tkcoord._cluster import find_cluster
@@ -10,8 +10,6 @@ from tkcoord._encoding import Key, decode
 from tkcoord._exchange import IO
 from tkcoord._request import Request
 from tkcoord._settings import Settings
-
-T = TypeVar("T")
 
 
 class AsyncKeys:
@@ -169,12 +167,12 @@ class AsyncKeys:
             models.AssumedReleased, "/v1/keys/release-assumed", policy=policy, **fields
         )
 
-    async def _read(self, model: type[T], path: str, /, **fields: Any) -> T:
+    async def _read[T](self, model: type[T], path: str, /, **fields: Any) -> T:
         return await self._call(model, Request(path, fields, method="GET"))
 
-    async def _change(self, model: type[T], path: str, /, **fields: Any) -> T:
+    async def _change[T](self, model: type[T], path: str, /, **fields: Any) -> T:
         return await self._call(model, Request(path, fields, idempotency_key=uuid.uuid4().hex))
 
-    async def _call(self, model: type[T], request: Request) -> T:
+    async def _call[T](self, model: type[T], request: Request) -> T:
         response = await find_cluster(self._settings).call(request, self._io)
         return decode(model, response.body)

@@ -6,7 +6,7 @@ import os
 import threading
 from collections import OrderedDict
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from tkcoord._background import now
 
@@ -38,7 +38,7 @@ class LocalLimit:
             raise ValueError(f"got the period {self.period!r}, want seconds above 0")
 
 
-OnOutage: TypeAlias = Literal["refuse", "allow"] | LocalLimit
+type OnOutage = Literal["refuse", "allow"] | LocalLimit
 """What a call does if the cluster cannot decide.
 
 It raises UnavailableError, admits the request, or decides the request by a LocalLimit.

@@ -84,7 +84,7 @@ class PermitResource(Resource[Permit]):
         )
         try:
             grant = await self._request_grant(request, io)
-        except (APIError, ConfigError):
+        except APIError, ConfigError:
             raise
         except BaseException as error:
             if request.first_sent_at is not None:

@@ -7,7 +7,7 @@ import inspect
 import os
 from collections.abc import Callable
 from types import FrameType, TracebackType
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from tkcoord._async_io import ASYNC_IO
 from tkcoord._blocking_io import BLOCKING_IO
@@ -15,10 +15,8 @@ from tkcoord._errors import ConfigError
 from tkcoord._exchange import IO, run_blocking
 from tkcoord._response import BlockSite, ResponseScope, current_scope, find_generator
 
-T = TypeVar("T")
 
-
-class Resource(abc.ABC, Generic[T]):
+class Resource[T](abc.ABC):
     """A permit or a reservation, from its request to its end.
 
     Attributes:
@@ -67,7 +65,7 @@ class Resource(abc.ABC, Generic[T]):
     async def _release(self, io: IO, has_failed: bool) -> None: ...
 
 
-class _BaseBlock(Generic[T]):
+class _BaseBlock[T]:
     def __init__(self, resource: Resource[T]) -> None:
         self._resource = resource
         self._site: tuple[ResponseScope, BlockSite] | None = None
@@ -110,7 +108,7 @@ class _BaseBlock(Generic[T]):
         return value
 
 
-class Block(_BaseBlock[T]):
+class Block[T](_BaseBlock[T]):
     """A permit or a reservation of Client that has not been taken yet.
 
     Use it once, either in a with statement or by calling until_response_ends().
@@ -135,7 +133,7 @@ class Block(_BaseBlock[T]):
         run_blocking(self._exit(BLOCKING_IO, has_failed=kind is not None))
 
 
-class AsyncBlock(_BaseBlock[T]):
+class AsyncBlock[T](_BaseBlock[T]):
     """A permit or a reservation of AsyncClient that has not been taken yet.
 
     Use it once, either in an async with statement or by awaiting until_response_ends().

@@ -9,13 +9,13 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import FrameType
-from typing import Protocol, Self, TypeAlias
+from typing import Protocol, Self
 
 from tkcoord._blocking_io import BLOCKING_IO
 from tkcoord._errors import ConfigError, RefusalError
 from tkcoord._exchange import IO, run_blocking
 
-Headers: TypeAlias = list[tuple[str, str]]
+type Headers = list[tuple[str, str]]
 
 # The headers of an application's response that are wrong for a refusal that replaces it.
 _HEADERS_OF_BODY = (

@@ -5,7 +5,7 @@ import copy
 import functools
 import sys
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
-from typing import Any, TypeAlias, Unpack
+from typing import Any, Unpack
 
 from tkcoord._address import scope_key
 from tkcoord._async_io import ASYNC_IO
@@ -22,11 +22,11 @@ from tkcoord._rule import PreflightError, Rule, RuleOptions, is_preflight
 
 __all__ = ["RateLimitMiddleware", "RefusalMiddleware"]
 
-Scope: TypeAlias = MutableMapping[str, Any]
-Message: TypeAlias = MutableMapping[str, Any]
-Receive: TypeAlias = Callable[[], Awaitable[Message]]
-Send: TypeAlias = Callable[[Message], Awaitable[None]]
-App: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
+type Scope = MutableMapping[str, Any]
+type Message = MutableMapping[str, Any]
+type Receive = Callable[[], Awaitable[Message]]
+type Send = Callable[[Message], Awaitable[None]]
+type App = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 # For how many seconds the status of a stream waits for its first chunk.
 _STATUS_DELAY = 0.5
@@ -74,7 +74,7 @@ class RefusalMiddleware:
         await self.app(scope, receive, send)
 
     async def _refuse(
-        self, refusal: RefusalError, response: "_Response", scope: Scope, receive: Receive
+        self, refusal: RefusalError, response: _Response, scope: Scope, receive: Receive
     ) -> None:
         await response.limits.end(ASYNC_IO, has_failed=True)
         await response.limits.refund_for(refusal.status_code, ASYNC_IO)

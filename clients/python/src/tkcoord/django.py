@@ -3,7 +3,7 @@
 import functools
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping
-from typing import Any, TypeVar, Unpack, cast
+from typing import Any, Unpack, cast
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.core.handlers.asgi import ASGIRequest
@@ -27,13 +27,14 @@ from tkcoord._rule import PreflightError, Rule, RuleOptions, is_preflight
 
 __all__ = ["RefusalMiddleware", "rate_limit"]
 
-View = TypeVar("View", bound=Callable[..., Any])
 
 # The seconds after which a stream that nobody has begun to read counts as dropped.
 _UNREAD_TIMEOUT = 10.0
 
 
-def rate_limit(policy: str, **options: Unpack[RuleOptions]) -> Callable[[View], View]:
+def rate_limit[View: Callable[..., Any]](
+    policy: str, **options: Unpack[RuleOptions]
+) -> Callable[[View], View]:
     """Returns a decorator for views that sets the RateLimit headers, or responds with 429 or 503.
 
     The functions among the options get the request, and may use the database:

@@ -134,7 +134,7 @@ class Bound:
         """The most that the call can cost."""
         return self.weights.weigh(self.input, self.choices * max(self.output, _MIN_OUTPUT_TOKENS))
 
-    def lower_to(self, ceiling: int | None) -> "Bound":
+    def lower_to(self, ceiling: int | None) -> Bound:
         """Lowers the output limit until the total is at most ceiling, or raises RefusedError."""
         if ceiling is None or self.total <= ceiling:
             return self

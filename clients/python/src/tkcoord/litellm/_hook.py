@@ -122,7 +122,7 @@ class _State:
             try:
                 while await reading is not None:
                     reading = self.read_chunk(chunks)
-            except (Exception, asyncio.CancelledError):
+            except Exception, asyncio.CancelledError:
                 await self.abandon_stream()
 
     async def abandon_stream(self) -> None:
@@ -317,7 +317,7 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
         user_api_key_dict: object,
         response: AsyncIterable[object],
         request_data: Mapping[str, Any],
-    ) -> AsyncGenerator[object, None]:
+    ) -> AsyncGenerator[object]:
         """Passes a stream on, and charges it in full if LiteLLM abandons it."""
         state, chunks = self._find(request_data.get("proxy_server_request")), aiter(response)
         if state is None:
