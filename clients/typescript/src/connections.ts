@@ -73,6 +73,7 @@ const connectWithUndici: Connector = (origin, { secureContext }) => {
   // Only this signal ends a connection that is still being established.
   const closing = new AbortController();
   const client = new (loadUndici() as typeof Client)(origin, {
+    allowH2: false, // A pool of these connections would gain nothing from multiplexing.
     connect: { secureContext, signal: closing.signal, timeout: 0 },
     headersTimeout: 0,
     bodyTimeout: 0,
@@ -84,15 +85,14 @@ const connectWithUndici: Connector = (origin, { secureContext }) => {
         const reply: Reply = { status: 0, headers: [], text: "" };
         const chunks: Buffer[] = [];
         client.dispatch(message, {
-          onConnect() {},
-          onError: reject,
-          onHeaders(status, headers) {
+          onRequestStart() {},
+          onResponseError: (_, error) => reject(error),
+          onResponseStart({ rawHeaders }, status) {
             reply.status = status;
-            reply.headers = headers;
-            return true;
+            reply.headers = rawHeaders as Buffer[]; // Only HTTP/2 has another form.
           },
-          onData: (chunk) => chunks.push(chunk) > 0,
-          onComplete() {
+          onResponseData: (_, chunk) => chunks.push(chunk),
+          onResponseEnd() {
             reply.text = (
               chunks.length === 1 ? (chunks[0] as Buffer) : Buffer.concat(chunks)
             ).toString();
