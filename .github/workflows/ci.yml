@@ -20,7 +20,7 @@ jobs:
     # The fault suite needs root and network namespaces, and the tests need an init process that
     # reaps orphans.
     container:
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

@@ -16,7 +16,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       options: --privileged --init
     outputs:
       seeds: ${{ steps.seeds.outputs.failed }}
@@ -77,7 +77,7 @@ jobs:
   # in .ci runs it.
   vulnerabilities:
     runs-on: ubuntu-24.04
-    container: golang:1.26-bookworm
+    container: golang:1.27-bookworm
     steps:
       - uses: actions/checkout@v5
         with:

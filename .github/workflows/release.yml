@@ -20,7 +20,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5
@@ -33,7 +33,7 @@ jobs:
     needs: [full-run, long-tests]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    container: golang:1.26-bookworm
+    container: golang:1.27-bookworm
     steps:
       - uses: actions/checkout@v5
         with:
@@ -41,10 +41,12 @@ jobs:
           persist-credentials: false
       # A release is built without restored caches.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # Debian's Node.js is too old for the TypeScript package. The step release installs Python.
+      # Debian's Node.js and Python are too old for the client packages.
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
+      - uses: astral-sh/setup-uv@v6
+      - run: uv python install --default 3.15 && uv python dir --bin >>"$GITHUB_PATH"
       - run: .ci/nightly portability release install chart
       - run: go run ./deploy/release
       - uses: actions/upload-artifact@v4
@@ -109,7 +111,7 @@ jobs:
           path: dist
       - uses: actions/setup-node@v4
         with:
-          node-version: 24 # Trusted publishing needs npm 11.5.1.
+          node-version: 26
       - run: deploy/release/publish-npm.sh dist
 
   image:

@@ -16,7 +16,7 @@ jobs:
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
-    container: golang:1.26-bookworm
+    container: golang:1.27-bookworm
     steps:
       - uses: actions/checkout@v5
         with:

@@ -1,15 +1,18 @@
 name: Prepare
-description: Lets git use the checkout inside the container, installs Node.js, and restores Go's caches.
+description: Lets git use the checkout inside the container, installs Node.js and Python, and restores Go's caches.
 
 runs:
   using: composite
   steps:
     - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       shell: bash
-    # Debian's Node.js is too old for the TypeScript package.
+    # Debian's Node.js and Python are too old for the client packages.
     - uses: actions/setup-node@v4
       with:
-        node-version: 20
+        node-version: 26
+    - uses: astral-sh/setup-uv@v6
+    - run: uv python install --default 3.15 && uv python dir --bin >>"$GITHUB_PATH"
+      shell: bash
     - uses: actions/cache@v4
       with:
         path: |
