@@ -9,7 +9,7 @@ import (
 
 // The tests of this package are external, because package testcluster imports it.
 
-func (s *Server) Gatherer() prometheus.Gatherer { return s.metrics.registry }
+func (s *Server) Gatherer() prometheus.Gatherer { return s.metrics.gatherer }
 
 // NewMeterProvider returns a provider that exports to reg under the same naming rules as a node.
 func NewMeterProvider(reg *prometheus.Registry) (meterProvider, error) {

@@ -10,6 +10,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
+	dto "github.com/prometheus/client_model/go"
+	"github.com/prometheus/otlptranslator"
 	"go.opentelemetry.io/otel/attribute"
 	otelprom "go.opentelemetry.io/otel/exporters/prometheus"
 	"go.opentelemetry.io/otel/metric"
@@ -29,7 +31,8 @@ import (
 // metrics holds the OpenTelemetry instruments of one node. Their values are exposed to Prometheus
 // and optionally exported by OTLP. No series contains a request key.
 type metrics struct {
-	registry *prometheus.Registry
+	// gatherer has the metrics of both providers, of the Go runtime and of the process.
+	gatherer prometheus.Gatherer
 	// own provides the tkcoord.* metrics.
 	own meterProvider
 	// contract provides the throttlekit.* metrics, whose Prometheus names have no unit suffix.
@@ -58,14 +61,15 @@ type meterProvider interface {
 const maxPolicySeries = 500
 
 func newMetrics(t *telemetry) (*metrics, error) {
-	m := &metrics{registry: newRegistry()}
+	own, contract := newRegistry(), prometheus.NewRegistry()
+	m := &metrics{gatherer: prometheus.Gatherers{own, withCounterSuffixes(contract)}}
 	var err error
-	m.own, err = newMeterProvider(m.registry, t.readers())
+	m.own, err = newMeterProvider(own, t.readers())
 	if err != nil {
 		return nil, err
 	}
-	//nolint:staticcheck // The contract's names end in _total and have no units, and no translation strategy gives that.
-	m.contract, err = newMeterProvider(m.registry, t.readers(), otelprom.WithoutUnits())
+	withoutSuffixes := otelprom.WithTranslationStrategy(otlptranslator.UnderscoreEscapingWithoutSuffixes)
+	m.contract, err = newMeterProvider(contract, t.readers(), withoutSuffixes)
 	if err != nil {
 		return nil, err
 	}
@@ -73,6 +77,20 @@ func newMetrics(t *telemetry) (*metrics, error) {
 		return nil, fmt.Errorf("make instruments: %w", err)
 	}
 	return m, nil
+}
+
+// withCounterSuffixes appends _total to the names of the counters of g. The contract's names have that suffix but none for their
+// units, and the exporter adds either both or neither.
+func withCounterSuffixes(g prometheus.Gatherer) prometheus.Gatherer {
+	return prometheus.GathererFunc(func() ([]*dto.MetricFamily, error) {
+		families, err := g.Gather()
+		for _, family := range families {
+			if family.GetType() == dto.MetricType_COUNTER {
+				family.Name = new(family.GetName() + "_total")
+			}
+		}
+		return families, err
+	})
 }
 
 // newRegistry returns a registry with the metrics of the Go runtime and of the process.

@@ -171,7 +171,7 @@ func (s *Server) Run(ctx context.Context) error {
 	}
 	g.Go(func() error { return s.envoy.Run(running, s.listeners.envoy) })
 	if s.listeners.http != nil {
-		metrics := newMetricsHandler(s.services.WriteMetrics, s.metrics.registry, s.log)
+		metrics := newMetricsHandler(s.services.WriteMetrics, s.metrics.gatherer, s.log)
 		handler := httpHandler(s.node, s.services, metrics, s.cfg.Profiles, s.cfg.metricsCallers())
 		g.Go(func() error { return serveHTTP(running, s.listeners.http, handler, s.node.Handshakes()) })
 	}
