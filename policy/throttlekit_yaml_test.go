@@ -54,7 +54,8 @@ func TestSubset(t *testing.T) {
 			"nested flow maps are not supported: write the inner one on lines of its own"},
 		{"commas in braces", `a: { b: "x, y" }`, `expected a key and a colon, got "y\""`},
 		{"open braces", "a: { b: 1,\n  c: 2 }", `a map in braces must end on its line, got "{ b: 1,"`},
-		{"escapes that are none", `a: "\x41"`, `got "\x41", which is not a valid JSON string: invalid character 'x' in string escape code`},
+		{"escapes that are none", `a: "\x41"`,
+			`got "\x41", which is not a valid JSON string: invalid escape sequence ` + "`\\x` in string"},
 		{"65 levels", deep + strings.Repeat(" ", 64) + "k: 1", "more than 64 levels of maps"},
 		{"65 levels with braces", deep[:len(deep)-1] + " {}", "more than 64 levels of maps"},
 	} {

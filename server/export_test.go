@@ -30,3 +30,6 @@ func CreateEdgeInstruments(meter metric.Meter) error {
 
 // WatchCertificates registers the metrics of a node's certificates with meter.
 var WatchCertificates = watchCertificates
+
+// Registerer returns the registry of the node's own metrics.
+func (s *Server) Registerer() prometheus.Registerer { return s.metrics.registry }

@@ -31,7 +31,8 @@ import (
 // metrics holds the OpenTelemetry instruments of one node. Their values are exposed to Prometheus
 // and optionally exported by OTLP. No series contains a request key.
 type metrics struct {
-	// gatherer has the metrics of both providers, of the Go runtime and of the process.
+	// registry has all metrics but those of contract, and gatherer has all.
+	registry *prometheus.Registry
 	gatherer prometheus.Gatherer
 	// own provides the tkcoord.* metrics.
 	own meterProvider
@@ -62,7 +63,7 @@ const maxPolicySeries = 500
 
 func newMetrics(t *telemetry) (*metrics, error) {
 	own, contract := newRegistry(), prometheus.NewRegistry()
-	m := &metrics{gatherer: prometheus.Gatherers{own, withCounterSuffixes(contract)}}
+	m := &metrics{registry: own, gatherer: prometheus.Gatherers{own, withCounterSuffixes(contract)}}
 	var err error
 	m.own, err = newMeterProvider(own, t.readers())
 	if err != nil {

@@ -370,7 +370,7 @@ func TestFloodOfScrapes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		test, counter := newStrangersTest(t, "anonymous", 1), new(gatheringCounter)
-		test.cluster.Nodes[0].Server().Gatherer().(prometheus.Registerer).MustRegister(counter)
+		test.cluster.Nodes[0].Server().Registerer().MustRegister(counter)
 		const seconds = 10
 		end := time.Now().Add(seconds * time.Second)
 		var flood sync.WaitGroup
