@@ -43,13 +43,12 @@ func (a Allotment) Unspent() Credits { return a.Granted - a.Returned - a.Used }
 //   - No call raises outstanding above the current capacity.
 //   - outlook.expected is the sum of the holders' expected demand.
 //
-// A ledger with a single holder does not allocate. A Ledger is not safe for concurrent use.
+// A ledger without holders does not allocate. Copies of a Ledger share their holders; see Clone. A Ledger is not safe for
+// concurrent use.
 type Ledger struct {
-	// others holds the accounts of all holders but the first, or is nil if there are none. recall is
-	// nil until the first recall in the window. The pointers come first, so that the garbage collector
-	// need not scan the rest of the struct.
-	others   *allotments
-	recall   *recallState
+	// leases is nil if it would point to the zero value, as for most keys. The pointer comes first, so that
+	// the garbage collector need not scan the rest of the struct.
+	leases   *leaseState
 	window   Window
 	capacity Credits // the current capacity
 	peak     Credits // the highest capacity so far in this window
@@ -57,7 +56,15 @@ type Ledger struct {
 	outstanding Credits
 	used        Credits
 	untracked   Credits
-	outlook     outlook
+}
+
+// leaseState has the fields of a Ledger that only leases need.
+type leaseState struct {
+	// others holds the accounts of all holders but the first, or is nil if there are none. recall is
+	// nil until the first recall in the window.
+	others  *allotments
+	recall  *recallState
+	outlook outlook
 	// lastHolders is the number of holders in the previous window. It is next to leaseCost to avoid padding.
 	lastHolders int32
 	// leaseCost is the typical cost of a request at the latest lease that Target kept above a floor.
@@ -67,6 +74,35 @@ type Ledger struct {
 	first        HolderID
 	firstAccount account
 }
+
+// noLeases is the lease state of all ledgers that have none of their own. It is never modified.
+var noLeases leaseState
+
+// readLeases returns the ledger's lease state for reading.
+func (l *Ledger) readLeases() *leaseState {
+	if l.leases == nil {
+		return &noLeases
+	}
+	return l.leases
+}
+
+// editLeases returns the ledger's lease state for writing. The caller must leave it nonzero, or call dropEmptyLeases.
+func (l *Ledger) editLeases() *leaseState {
+	if l.leases == nil {
+		l.leases = new(leaseState)
+	}
+	return l.leases
+}
+
+// dropEmptyLeases frees the lease state if it is zero.
+func (l *Ledger) dropEmptyLeases() {
+	if *l.readLeases() == noLeases {
+		l.leases = nil
+	}
+}
+
+// HasLeaseState reports whether the ledger takes memory for holders, for a recall, or for the demand of the previous window.
+func (l *Ledger) HasLeaseState() bool { return l.leases != nil }
 
 // Open returns an empty ledger. The capacity must lie in [0, MaxCredits].
 func Open(w Window, capacity Credits) Ledger {
@@ -96,14 +132,14 @@ func (l *Ledger) Left() Credits { return max(0, l.capacity-l.outstanding) }
 
 // Holders returns how many holders have requested or been granted credits.
 func (l *Ledger) Holders() int {
-	n := 0
-	if l.first != 0 {
-		n = 1
+	switch s := l.readLeases(); {
+	case s.first == 0:
+		return 0
+	case s.others == nil:
+		return 1
+	default:
+		return 1 + len(s.others.list)
 	}
-	if l.others != nil {
-		n += len(l.others.list)
-	}
-	return n
 }
 
 // AllotmentOf returns the totals of h, and whether the ledger has an account for h.
@@ -230,7 +266,7 @@ func (l *Ledger) WithoutHolder() (taken, untracked Credits) {
 // HasLeased reports whether any credits, spent or not, are outstanding with a holder or an
 // untracked client. It may take time linear in the number of holders.
 func (l *Ledger) HasLeased() bool {
-	if l.first == 0 || l.outstanding == 0 {
+	if l.Holders() == 0 || l.outstanding == 0 {
 		return l.outstanding > l.used // true if there are untracked credits
 	}
 	taken, _ := l.WithoutHolder()
@@ -254,11 +290,12 @@ func (l *Ledger) HasUnspent() bool {
 
 // find returns h's account or nil.
 func (l *Ledger) find(h HolderID) *account {
-	if h == l.first && h != 0 {
-		return &l.firstAccount
+	s := l.readLeases()
+	if h == s.first && h != 0 {
+		return &s.firstAccount
 	}
-	if l.others != nil {
-		return l.others.find(h)
+	if s.others != nil {
+		return s.others.find(h)
 	}
 	return nil
 }
@@ -268,14 +305,15 @@ func (l *Ledger) findOrAdd(h HolderID) *account {
 	if a := l.find(h); a != nil {
 		return a
 	}
-	if l.first == 0 {
-		l.first = h
-		return &l.firstAccount
+	s := l.editLeases()
+	if s.first == 0 {
+		s.first = h
+		return &s.firstAccount
 	}
-	if l.others == nil {
-		l.others = &allotments{}
+	if s.others == nil {
+		s.others = &allotments{}
 	}
-	return l.others.add(h)
+	return s.others.add(h)
 }
 
 // Remove drops the account of h if h has no unspent credits. Its used credits then count as taken.
@@ -286,20 +324,22 @@ func (l *Ledger) Remove(h HolderID) {
 		return
 	}
 	l.setStatus(a, Responsive)
-	l.outlook.expected -= a.expected
+	s := l.leases
+	s.outlook.expected -= a.expected
 	switch {
-	case h != l.first:
-		l.others.remove(h)
-	case l.others == nil:
-		l.first, l.firstAccount = 0, account{}
+	case h != s.first:
+		s.others.remove(h)
+	case s.others == nil:
+		s.first, s.firstAccount = 0, account{}
 	default:
-		last := l.others.list[len(l.others.list)-1]
-		l.first, l.firstAccount = last.holder, last.account
-		l.others.remove(last.holder)
+		last := s.others.list[len(s.others.list)-1]
+		s.first, s.firstAccount = last.holder, last.account
+		s.others.remove(last.holder)
 	}
-	if l.others != nil && len(l.others.list) == 0 {
-		l.others = nil
+	if s.others != nil && len(s.others.list) == 0 {
+		s.others = nil
 	}
+	l.dropEmptyLeases()
 }
 
 // Each calls f for every holder, in an order that depends only on the calls that the ledger has had.
@@ -308,13 +348,14 @@ func (l *Ledger) Each(f func(HolderID, Allotment)) {
 }
 
 func (l *Ledger) eachAccount(f func(HolderID, *account)) {
-	if l.first == 0 {
+	s := l.readLeases()
+	if s.first == 0 {
 		return
 	}
-	f(l.first, &l.firstAccount)
-	if l.others != nil {
-		for i := range l.others.list {
-			f(l.others.list[i].holder, &l.others.list[i].account)
+	f(s.first, &s.firstAccount)
+	if s.others != nil {
+		for i := range s.others.list {
+			f(s.others.list[i].holder, &s.others.list[i].account)
 		}
 	}
 }
@@ -322,11 +363,15 @@ func (l *Ledger) eachAccount(f func(HolderID, *account)) {
 // Clone returns a deep copy of l.
 func (l *Ledger) Clone() Ledger {
 	c := *l
-	if l.others != nil {
-		c.others = l.others.clone()
+	if l.leases == nil {
+		return c
 	}
-	if l.recall != nil {
-		c.recall = new(*l.recall)
+	c.leases = new(*l.leases)
+	if others := l.leases.others; others != nil {
+		c.leases.others = others.clone()
+	}
+	if recall := l.leases.recall; recall != nil {
+		c.leases.recall = new(*recall)
 	}
 	return c
 }
@@ -344,8 +389,11 @@ func (l *Ledger) Check() error {
 		used += a.Used
 		expect += l.Expected(h)
 	})
-	if expect != l.outlook.expected {
-		err = errors.Join(err, fmt.Errorf("holders expect %d, and %d in sum", expect, l.outlook.expected))
+	if expect != l.TotalExpected() {
+		err = errors.Join(err, fmt.Errorf("holders expect %d, and %d in sum", expect, l.TotalExpected()))
+	}
+	if l.leases != nil && *l.leases == noLeases {
+		err = errors.Join(err, errors.New("the ledger keeps an empty lease state"))
 	}
 	if taken, untracked := l.WithoutHolder(); taken < 0 || untracked < 0 || untracked != l.untracked {
 		err = errors.Join(err, fmt.Errorf("sums over holders are outstanding %d, used %d; the ledger has %d, %d, "+

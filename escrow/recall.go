@@ -98,26 +98,29 @@ func (l *Ledger) Leased(now Millis, hasSession func(HolderID) bool) (leased Leas
 	return leased
 }
 
+// recall returns the state of the latest recall in the window, or nil.
+func (l *Ledger) recall() *recallState { return l.readLeases().recall }
+
 // LatestRecall returns the state of the latest recall in the window, which is zero if there was
 // none.
 func (l *Ledger) LatestRecall() Recall {
-	if l.recall == nil {
+	if l.recall() == nil {
 		return Recall{}
 	}
-	return l.recall.Recall
+	return l.recall().Recall
 }
 
 // Recalling returns the kind of the recall that runs at now, or NoRecall.
 func (l *Ledger) Recalling(now Millis) RecallKind {
-	if l.recall == nil || now >= l.recall.End {
+	if l.recall() == nil || now >= l.recall().End {
 		return NoRecall
 	}
-	return l.recall.Kind
+	return l.recall().Kind
 }
 
 // AwaitsAnswers reports whether a recall runs at now that a holder has yet to answer.
 func (l *Ledger) AwaitsAnswers(now Millis) bool {
-	return l.Recalling(now) != NoRecall && l.recall.awaited > 0
+	return l.Recalling(now) != NoRecall && l.recall().awaited > 0
 }
 
 // RecallFor starts or continues the recall for a request that needs more unleased credits than
@@ -131,27 +134,27 @@ func (l *Ledger) AwaitsAnswers(now Millis) bool {
 func (l *Ledger) RecallFor(needed Credits, now Millis, hasSession func(HolderID) bool, notify func(HolderID, RecallKind)) Millis {
 	switch {
 	case l.Recalling(now) == RecallReturns:
-	case l.Left() <= floorOf(l.leaseCost):
+	case l.Left() <= floorOf(l.readLeases().leaseCost):
 		l.StartRecall(RecallReturns, now, hasSession, notify)
 	case l.AwaitsAnswers(now):
-		l.recall.Needed = min(l.recall.Needed, needed)
-	case l.recall != nil && now < l.recall.End+ReportInterval:
-		return l.recall.End + ReportInterval
+		l.recall().Needed = min(l.recall().Needed, needed)
+	case l.recall() != nil && now < l.recall().End+ReportInterval:
+		return l.recall().End + ReportInterval
 	default:
 		l.StartRecall(RecallReports, now, hasSession, notify)
-		l.recall.Needed = needed
+		l.recall().Needed = needed
 	}
-	return l.recall.End
+	return l.recall().End
 }
 
 // ContinueRecall must be called after RecordAnswer. After the last answer to a recall of reports,
 // it recalls the holders' credits if those could still cover the request, whether or not that
 // request still waits.
 func (l *Ledger) ContinueRecall(now Millis, hasSession func(HolderID) bool, notify func(HolderID, RecallKind)) {
-	if l.Recalling(now) != RecallReports || l.recall.awaited > 0 {
+	if l.Recalling(now) != RecallReports || l.recall().awaited > 0 {
 		return
 	}
-	if missing := l.recall.Needed - l.Left(); missing > 0 && missing <= l.Leased(now, hasSession).Recallable {
+	if missing := l.recall().Needed - l.Left(); missing > 0 && missing <= l.Leased(now, hasSession).Recallable {
 		l.StartRecall(RecallReturns, now, hasSession, notify)
 	}
 }
@@ -160,7 +163,8 @@ func (l *Ledger) ContinueRecall(now Millis, hasSession func(HolderID) bool, noti
 // while holders have unspent credits from leases that Target has capped. Recalling them now spares
 // later requests the wait. After a recall of returns, it is false until the next such lease.
 func (l *Ledger) NeedsEarlyRecall(left Credits) bool {
-	return l.leaseCost > 0 && left <= floorOf(l.leaseCost) && l.Unspent() > 0
+	cost := l.readLeases().leaseCost
+	return cost > 0 && left <= floorOf(cost) && l.Unspent() > 0
 }
 
 // StartRecall starts a recall of the given kind at now, unless returns are already being recalled.
@@ -170,10 +174,11 @@ func (l *Ledger) StartRecall(kind RecallKind, now Millis, hasSession func(Holder
 	if running == RecallReturns {
 		return
 	}
-	if l.recall == nil {
-		l.recall = new(recallState)
+	s := l.editLeases()
+	if s.recall == nil {
+		s.recall = new(recallState)
 	}
-	r := l.recall
+	r := s.recall
 	r.SilentSince = l.SilentSince(now)
 	l.eachAccount(func(h HolderID, a *account) {
 		if a.status == Awaited && running == NoRecall {
@@ -189,14 +194,14 @@ func (l *Ledger) StartRecall(kind RecallKind, now Millis, hasSession func(Holder
 		r.End = now + RecallGrace
 	}
 	if kind == RecallReturns {
-		l.leaseCost = 0
+		s.leaseCost = 0
 	}
 }
 
 // SilentSince returns the end of the first recall in the window that a holder did not answer, or 0
 // if there was none before now.
 func (l *Ledger) SilentSince(now Millis) Millis {
-	r := l.recall
+	r := l.recall()
 	if r == nil {
 		return 0
 	}
@@ -220,18 +225,18 @@ func (l *Ledger) RecordAnswer(h HolderID, now Millis) {
 	if a.Unspent() <= 0 || hasReported {
 		l.setStatus(a, Responsive)
 	}
-	if waited && l.recall.awaited == 0 {
-		l.recall.End = min(l.recall.End, now+RecallGrace)
+	if waited && l.recall().awaited == 0 {
+		l.recall().End = min(l.recall().End, now+RecallGrace)
 	}
 }
 
 // RecordUnrecoverable may be called after RecordAnswer, with the Claim.Unrecoverable of the same
 // request. If h has no other unspent credits, the recall stops waiting for h, which becomes Silent.
 func (l *Ledger) RecordUnrecoverable(h HolderID, unrecoverable Credits, now Millis) {
-	if l.recall == nil {
+	if l.recall() == nil {
 		return
 	}
-	a, r := l.find(h), l.recall
+	a, r := l.find(h), l.recall()
 	if a == nil || a.status != Awaited || a.Unspent() > unrecoverable {
 		return
 	}
@@ -245,7 +250,7 @@ func (l *Ledger) RecordUnrecoverable(h HolderID, unrecoverable Credits, now Mill
 // MustReturn reports whether a response to h at now must tell it to return its unspent credits.
 // Every response repeats that, because the notice of a recall can be lost, or overtake a grant.
 func (l *Ledger) MustReturn(h HolderID, now Millis) bool {
-	if l.recall == nil {
+	if l.recall() == nil {
 		return false
 	}
 	switch l.StatusOf(h) {
@@ -269,10 +274,10 @@ func (l *Ledger) StatusOf(h HolderID) HolderStatus {
 
 func (l *Ledger) setStatus(a *account, status HolderStatus) {
 	if a.status == Awaited {
-		l.recall.awaited--
+		l.recall().awaited--
 	}
 	if status == Awaited {
-		l.recall.awaited++
+		l.recall().awaited++
 	}
 	a.status = status
 }
@@ -285,9 +290,11 @@ func (l *Ledger) LoadRecall(r Recall, leaseCost Credits) error {
 		return fmt.Errorf("recall %+v or lease cost %d is out of range", r, leaseCost)
 	}
 	if r.Kind != NoRecall {
-		l.recall = &recallState{Recall: r}
+		l.editLeases().recall = &recallState{Recall: r}
 	}
-	l.leaseCost = uint32(leaseCost)
+	if leaseCost > 0 {
+		l.editLeases().leaseCost = uint32(leaseCost)
+	}
 	return nil
 }
 
@@ -295,7 +302,7 @@ func (l *Ledger) LoadRecall(r Recall, leaseCost Credits) error {
 // cannot have that status.
 func (l *Ledger) LoadStatus(h HolderID, status HolderStatus) error {
 	a := l.find(h)
-	lacksRecall := l.recall == nil && status != Responsive
+	lacksRecall := l.recall() == nil && status != Responsive
 	if a == nil || status > Silent || lacksRecall {
 		return fmt.Errorf("holder %d cannot have the status %d", h, status)
 	}

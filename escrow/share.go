@@ -59,8 +59,8 @@ type outlook struct {
 // l's window, the new ledger remembers l's expected demand and number of holders.
 func (l *Ledger) Next(w Window, capacity Credits) Ledger {
 	n := Open(w, capacity)
-	if w.Start == l.window.End {
-		n.outlook.lastExpected, n.lastHolders = l.outlook.expected, int32(l.Holders())
+	if w.Start == l.window.End && l.Holders() > 0 {
+		n.leases = &leaseState{outlook: outlook{lastExpected: l.TotalExpected()}, lastHolders: int32(l.Holders())}
 	}
 	return n
 }
@@ -72,9 +72,9 @@ const maxExpected Credits = 1 << 62
 // already spent. Zero means that h gives no estimate. n is capped at the capacity.
 func (l *Ledger) SetExpected(h HolderID, n Credits) {
 	a := l.findOrAdd(h)
-	others := l.outlook.expected - a.expected
+	others := l.TotalExpected() - a.expected
 	a.expected = min(n, l.capacity, maxExpected-others)
-	l.outlook.expected = others + a.expected
+	l.leases.outlook.expected = others + a.expected
 }
 
 // Expected returns the demand that SetExpected recorded for h.
@@ -86,12 +86,13 @@ func (l *Ledger) Expected(h HolderID) Credits {
 }
 
 // TotalExpected returns the sum of the demand that the holders expect in this window.
-func (l *Ledger) TotalExpected() Credits { return l.outlook.expected }
+func (l *Ledger) TotalExpected() Credits { return l.readLeases().outlook.expected }
 
 // History returns the part of the outlook that cannot be derived from the holders' accounts: the
 // demand and the number of holders of the previous window.
 func (l *Ledger) History() Outlook {
-	return Outlook{l.outlook.lastExpected, int64(l.lastHolders)}
+	s := l.readLeases()
+	return Outlook{s.outlook.lastExpected, int64(s.lastHolders)}
 }
 
 // LoadHistory restores a value that History returned. It returns an error if a field is out of
@@ -100,7 +101,11 @@ func (l *Ledger) LoadHistory(p Outlook) error {
 	if p.Demand < 0 || p.Demand > maxExpected || p.Holders < 0 || p.Holders > math.MaxInt32 {
 		return fmt.Errorf("outlook %+v is out of range", p)
 	}
-	l.outlook.lastExpected, l.lastHolders = p.Demand, int32(p.Holders)
+	if p != l.History() {
+		s := l.editLeases()
+		s.outlook.lastExpected, s.lastHolders = p.Demand, int32(p.Holders)
+		l.dropEmptyLeases()
+	}
 	return nil
 }
 
@@ -116,8 +121,8 @@ type Outlook struct {
 // Outlook returns the current outlook. Demand and Holders are at least those of the previous
 // window, because few holders have sent a request early in a window.
 func (l *Ledger) Outlook() Outlook {
-	o := &l.outlook
-	return Outlook{max(o.expected, o.lastExpected), max(int64(l.Holders()), int64(l.lastHolders))}
+	past := l.History()
+	return Outlook{max(l.TotalExpected(), past.Demand), max(int64(l.Holders()), past.Holders)}
 }
 
 // A Claim is a holder's request for a larger grant.
@@ -176,9 +181,9 @@ func (l *Ledger) Target(h HolderID, c Claim, now Millis) Credits {
 	if !known {
 		holders++
 	}
-	share, all := expected, max(l.outlook.expected-l.Expected(h)+expected, l.outlook.lastExpected)
+	share, all := expected, max(l.TotalExpected()-l.Expected(h)+expected, l.History().Demand)
 	if expected == 0 {
-		share, all = 1, max(holders, Credits(l.lastHolders))
+		share, all = 1, max(holders, Credits(l.History().Holders))
 	}
 	consumed := have.Used + have.Returned
 	target := min(c.Want, consumed+partOf(max(0, spare/2), share, all))
@@ -204,7 +209,7 @@ func (l *Ledger) Lease(h HolderID, c Claim, now Millis) Credits {
 			l.setStatus(l.find(h), Responsive)
 		}
 		if granted > max(have.Granted, c.Need) && !c.NoFloor {
-			l.leaseCost = uint32(min(max(1, c.TypicalCost), math.MaxUint32))
+			l.leases.leaseCost = uint32(min(max(1, c.TypicalCost), math.MaxUint32))
 		}
 	}
 	if granted > 0 {
@@ -215,7 +220,7 @@ func (l *Ledger) Lease(h HolderID, c Claim, now Millis) Credits {
 
 // LeaseCost returns the typical cost by which the ledger judges when to recall early, or 0 if it has
 // no lease to recall.
-func (l *Ledger) LeaseCost() Credits { return Credits(l.leaseCost) }
+func (l *Ledger) LeaseCost() Credits { return Credits(l.readLeases().leaseCost) }
 
 // partOf returns ⌈c · share / all⌉, for 0 <= share <= all and all > 0.
 func partOf(c, share, all Credits) Credits {
