@@ -25,8 +25,11 @@ import (
 	"strings"
 )
 
-// alpha is the factor of the dynamic threshold. Changing it changes the results of log entries.
-const alpha = 4
+// A Factor is the factor of the dynamic threshold, at least 1. An owner that is alone can take Factor/(Factor+1) of the limit.
+type Factor int
+
+// defaultFactor is the factor of the package's rule. Changing it changes the results of log entries.
+const defaultFactor Factor = 4
 
 // A Name identifies a bound in errors, metrics and logs, for example "streams".
 type Name string
@@ -37,8 +40,11 @@ func (n Name) Flag() string { return "--max-" + strings.ReplaceAll(string(n), "_
 // Room returns how many more units an owner may take if it has held units, and free units of the
 // resource belong to nobody. free may be negative after a limit was lowered. The result is the
 // largest n with n ≤ free and held + (n−1) < 4 × (free − (n−1)), or 0 if there is none.
-func Room(held, free int) int {
-	return max(0, min(free, (alpha*free-held+alpha)/(alpha+1)))
+func Room(held, free int) int { return defaultFactor.Room(held, free) }
+
+// Room is like the function Room, with f in place of 4.
+func (f Factor) Room(held, free int) int {
+	return max(0, min(free, (int(f)*(free+1)-held)/(int(f)+1)))
 }
 
 // ErrReached is wrapped by every [Error].

@@ -20,7 +20,7 @@ func TestRoomEqualsTheRuleAppliedToEachUnit(t *testing.T) {
 	for held := range 60 {
 		for free := -3; free < 60; free++ {
 			want := 0
-			for want < free && held+want < alpha*(free-want) {
+			for want < free && held+want < int(defaultFactor)*(free-want) {
 				want++
 			}
 			if got := Room(held, free); got != want {
