@@ -47,6 +47,7 @@ type Config struct {
 	HasState                              bool   // Raft has a log entry, a term or a snapshot on this node
 	Removed                               bool   // the node was notified of its removal before a restart
 	NeverVotes                            bool
+	MemoryMiB                             uint32
 
 	// JoinRetry is the initial delay between attempts to join while no other node responds. The
 	// delay doubles up to 30 s.
@@ -104,6 +105,7 @@ func (c Config) NodeInfo() NodeInfo {
 		Cluster: c.Cluster, ClusterID: c.ClusterID, Site: c.Site,
 		RaftAddress: c.RaftAddress, GRPCAddress: c.GRPCAddress, HTTPAddress: c.HTTPAddress,
 		Version: c.Version, LogVersion: c.LogVersion, HasState: c.HasState, Removed: c.Removed, NeverVotes: c.NeverVotes,
+		MemoryMiB: c.MemoryMiB,
 	}
 }
 

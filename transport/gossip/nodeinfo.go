@@ -32,6 +32,8 @@ type NodeInfo struct {
 	SlowDisk bool // the node's disk is slow; for display only
 
 	NeverVotes bool // the node was started with --non-voter
+
+	MemoryMiB uint32 // the memory that the node may use, or 0 if that is unknown
 }
 
 // CheckPeer returns an error if peer cannot belong to the same cluster as the node that n
@@ -93,7 +95,7 @@ func (n *NodeInfo) flags() (f byte) {
 }
 
 // Encode returns the encoding of n: a version byte, a flag byte, each string with its length, and
-// then LogVersion as a varint. Later releases may append fields without changing the version byte,
+// then LogVersion and MemoryMiB as varints. Later releases may append fields without changing the version byte,
 // because decoders ignore trailing bytes.
 func (n *NodeInfo) Encode() []byte {
 	b := []byte{nodeInfoVersion, n.flags()}
@@ -101,11 +103,11 @@ func (n *NodeInfo) Encode() []byte {
 		b = binary.AppendUvarint(b, uint64(len(*s)))
 		b = append(b, *s...)
 	}
-	return binary.AppendUvarint(b, uint64(n.LogVersion))
+	return binary.AppendUvarint(binary.AppendUvarint(b, uint64(n.LogVersion)), uint64(n.MemoryMiB))
 }
 
 // maxFixedSize is the maximum size of the encoding, not counting the strings and their lengths.
-const maxFixedSize = 2 + binary.MaxVarintLen32
+const maxFixedSize = 2 + 2*binary.MaxVarintLen32
 
 // checkSize returns an error if the encoded metadata could exceed memberlist's limit, allowing for
 // the fields that can still grow.
@@ -142,6 +144,7 @@ func DecodeNodeInfo(b []byte) (NodeInfo, error) {
 		*s = r.text()
 	}
 	n.LogVersion = r.uint32()
+	n.MemoryMiB = r.uint32()
 	if r.bad {
 		return NodeInfo{}, errNodeInfo
 	}

@@ -19,8 +19,8 @@ func drawNodeInfo(t *rapid.T) NodeInfo {
 	return NodeInfo{
 		Cluster: text("cluster", 60), ClusterID: text("cluster id", maxClusterID), Site: text("site", 40),
 		RaftAddress: text("raft", 60), GRPCAddress: text("grpc", 60), HTTPAddress: text("http", 60), Version: text("version", 40),
-		LogVersion: rapid.Uint32().Draw(t, "log version"),
-		HasState:   rapid.Bool().Draw(t, "state"), Removed: rapid.Bool().Draw(t, "removed"),
+		LogVersion: rapid.Uint32().Draw(t, "log version"), MemoryMiB: rapid.Uint32().Draw(t, "memory"),
+		HasState: rapid.Bool().Draw(t, "state"), Removed: rapid.Bool().Draw(t, "removed"),
 		Leaving: rapid.Bool().Draw(t, "leaving"), NeverVotes: rapid.Bool().Draw(t, "never votes"),
 	}
 }
@@ -66,7 +66,7 @@ func TestNodeInfoFits(t *testing.T) {
 	}
 	n.RaftAddress = n.RaftAddress[1:]
 	n.ClusterID = strings.Repeat("i", maxClusterID)
-	n.LogVersion = 1<<32 - 1
+	n.LogVersion, n.MemoryMiB = 1<<32-1, 1<<32-1
 	if got := len(n.Encode()); got > memberlist.MetaMaxSize || got < memberlist.MetaMaxSize-3 {
 		t.Errorf("largest that fits has %d bytes of %d", got, memberlist.MetaMaxSize)
 	}

@@ -47,6 +47,10 @@ type Config struct {
 	// CanVote asks another server whether it may become a voter now. It returns false if the server
 	// does not respond soon, is about to stop, or never votes, and if another server has its address.
 	CanVote func(ctx context.Context, p gossip.Peer) bool
+	// CheckGrowth returns an error if a cluster with one voter must not add the node p. It must not block.
+	CheckGrowth func(p gossip.Peer) error
+	// PrepareGrowth is called before a cluster with one voter adds the node p, which it does only if the call succeeds.
+	PrepareGrowth func(ctx context.Context, p gossip.Peer) error
 	// Elect makes another server start an election immediately.
 	Elect func(raft.Server) error
 	// Pause holds back new commands until resume is called. It returns when no command is in
@@ -75,6 +79,9 @@ func DefaultConfig() Config {
 		RemovedAfter: 5 * time.Second,
 		Interval:     250 * time.Millisecond,
 		VoteDelay:    func(raft.ServerID) (time.Duration, bool) { return 0, false },
+
+		CheckGrowth:   func(gossip.Peer) error { return nil },
+		PrepareGrowth: func(context.Context, gossip.Peer) error { return nil },
 	}
 }
 

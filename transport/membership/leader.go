@@ -123,9 +123,28 @@ func (m *Controller) view(l *leadership) clusterView {
 	return clusterView{
 		conf: m.Configuration(), peers: m.directory.Members(), clusterID: self.ClusterID,
 		unreachable: func(id raft.ServerID) bool { return l.contact.unreachableFor(id) > 0 },
-		expelled:    l.isExpelled,
-		returned:    func(id raft.ServerID) bool { return l.returnedFor(id) > readdDelayFactor*m.cfg.RemovedAfter },
+		expelled:    l.isExpelled, checkGrowth: m.cfg.CheckGrowth,
+		returned: func(id raft.ServerID) bool { return l.returnedFor(id) > readdDelayFactor*m.cfg.RemovedAfter },
 	}
+}
+
+// GrowthRefusals says, for each node that waits to be added and that Config.CheckGrowth refuses, why it does so. It returns nil
+// unless this node is the leader.
+func (m *Controller) GrowthRefusals() (refusals []string) {
+	l := m.lead.Load()
+	if l == nil {
+		return nil
+	}
+	v := m.view(l)
+	for _, p := range v.peers {
+		if _, isServer := hraft.FindServer(v.conf, raft.ServerID(p.ID)); isServer || !p.Present() || !v.mayJoin(p) {
+			continue
+		}
+		if obstacle := v.growthObstacle(p); obstacle != "" {
+			refusals = append(refusals, obstacle)
+		}
+	}
+	return refusals
 }
 
 // readdDelayFactor times Config.RemovedAfter is how long the leader waits before it adds a former
@@ -136,6 +155,12 @@ const readdDelayFactor = 2
 // applyChange carries out one change. The caller must hold the configuration lock.
 func (m *Controller) applyChange(ctx context.Context, l *leadership, v clusterView, c serverChange) error {
 	s := c.server
+	if c.kind == addServer && v.hasOneVoter() {
+		p, _ := m.directory.Peer(string(s.ID)) // A node that has just left is prepared for like one that reports nothing.
+		if err := m.cfg.PrepareGrowth(ctx, p); err != nil {
+			return err
+		}
+	}
 	switch {
 	case c.kind == dropServer:
 		if err := m.checkRemovable(v.conf, s.ID, l); err != nil {

@@ -24,6 +24,8 @@ type clusterView struct {
 	// returned reports whether a former server has been back in gossip for long enough that it
 	// would have reported a removal by an operator.
 	returned func(raft.ServerID) bool
+	// checkGrowth is Config.CheckGrowth. It may be nil.
+	checkGrowth func(gossip.Peer) error
 }
 
 // A serverChange is one change that brings the Raft configuration closer to the nodes that exist.
@@ -135,7 +137,32 @@ func (v clusterView) planJoin(p gossip.Peer) (serverChange, string) {
 	case len(v.conf.Servers) >= maxServers:
 		return serverChange{}, fmt.Sprintf("node %s is not added: there are %d servers already", s.ID, maxServers)
 	}
+	if obstacle := v.growthObstacle(p); obstacle != "" {
+		return serverChange{}, obstacle
+	}
 	return serverChange{addServer, s, "it is new"}, ""
+}
+
+// growthObstacle says why Config.CheckGrowth refuses the new node p, or returns "". A cluster that has several voters is not
+// asked, because it may need p to replace one.
+func (v clusterView) growthObstacle(p gossip.Peer) string {
+	if !v.hasOneVoter() || v.checkGrowth == nil {
+		return ""
+	}
+	if err := v.checkGrowth(p); err != nil {
+		return fmt.Sprintf("node %s is not added: %v", p.ID, err)
+	}
+	return ""
+}
+
+func (v clusterView) hasOneVoter() bool {
+	voters := 0
+	for _, s := range v.conf.Servers {
+		if s.Suffrage == raft.Voter {
+			voters++
+		}
+	}
+	return voters == 1
 }
 
 // duplicateName returns a server that has the same node name as the new node p and is running at
